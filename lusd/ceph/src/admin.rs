@@ -201,7 +201,10 @@ impl Pool {
     pub(crate) fn prepare_removals(&self) {
         let pool = self.clone();
         tokio::spawn(async move {
-            if let Err(error) = pool.write(TRASH_OBJECT, WriteOp::new().create(false)).await {
+            // A failover opens many images at once, and a write costs the OSDs many reads.
+            if pool.read(TRASH_OBJECT, ReadOp::new().stat()).await.is_err()
+                && let Err(error) = pool.write(TRASH_OBJECT, WriteOp::new().create(false)).await
+            {
                 tracing::debug!(%error, pool = pool.name(), "cannot make the object for removed images");
             }
         });

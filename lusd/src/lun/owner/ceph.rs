@@ -129,13 +129,16 @@ impl RadosClient for CephClient {
             }
             let image = Image::open_by_id(&pool, image_id, OpenMode::ReadWrite).await?;
             let (features, mirror) = tokio::join!(image.features(), image.mirror_state());
+            let features = features?;
+            let object_map =
+                features.contains(Features::OBJECT_MAP).then(|| format!("rbd_object_map.{}", image.id()));
             let facts = ImageFacts {
-                exclusive_lock: features?.contains(Features::EXCLUSIVE_LOCK),
+                exclusive_lock: features.contains(Features::EXCLUSIVE_LOCK),
                 non_primary: mirror? == MirrorState::NonPrimary,
                 same_image: image.id() == image_id,
             };
             Ok(Ok(Opened {
-                image: Box::new(CephImage { image, pool, client: self.cluster.instance_id() }),
+                image: Box::new(CephImage { image, pool, object_map, client: self.cluster.instance_id() }),
                 facts,
             }))
         })
@@ -169,13 +172,19 @@ async fn may_write(pool: &Pool) -> Result<(), Error> {
 struct CephImage {
     image: Image,
     pool: Pool,
+    /// The object that has its object map.
+    object_map: Option<String>,
     /// The number of its client.
     client: u64,
 }
 
 impl OpenImage for CephImage {
     fn header(&self) -> Arc<dyn Header> {
-        Arc::new(CephHeader { pool: self.pool.clone(), object: self.image.header_object() })
+        Arc::new(CephHeader {
+            pool: self.pool.clone(),
+            object: self.image.header_object(),
+            object_map: self.object_map.clone(),
+        })
     }
 
     fn refresh(&self) -> Boxed<'_, Result<(), Error>> {
@@ -232,6 +241,7 @@ impl Updates for ImageUpdates {
 struct CephHeader {
     pool: Pool,
     object: String,
+    object_map: Option<String>,
 }
 
 impl Header for CephHeader {
@@ -252,6 +262,13 @@ impl Header for CephHeader {
     }
 
     fn break_lock<'a>(&'a self, locker: &'a LockHolder) -> Boxed<'a, Result<(), Error>> {
-        Box::pin(self.pool.break_lock(&self.object, RBD_LOCK, &locker.client, &locker.cookie))
+        // The same client has a lock on the object map. librbd would break it, too, but in three more turns to the OSDs while hosts wait.
+        let of_map = async {
+            if let Some(object) = &self.object_map {
+                let _ = self.pool.break_lock(object, RBD_LOCK, &locker.client, "").await;
+            }
+        };
+        let of_header = self.pool.break_lock(&self.object, RBD_LOCK, &locker.client, &locker.cookie);
+        Box::pin(async { tokio::join!(of_header, of_map).0 })
     }
 }
