@@ -4,8 +4,11 @@
 //! goes takes only its own units with it, and those spread over all others; one that comes takes its share from each.
 //! All arithmetic is of integers: every program computes the same, everywhere.
 
+use std::collections::BTreeSet;
+
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use crate::flag::Flag;
 use crate::id::{DaemonId, LuId};
 use crate::map::LusMap;
 use crate::model::{DaemonInstance, Placement};
@@ -46,6 +49,16 @@ pub fn choose<'a>(lu: &LuId, daemons: impl IntoIterator<Item = (&'a DaemonId, u3
         }
     }
     best.map(|(_, _, id)| id)
+}
+
+impl LusMap {
+    /// Who would get a unit if these daemons were declared down; none if it would stay where it is.
+    pub fn heir(&self, lu: &LuId, dead: &BTreeSet<DaemonId>) -> Option<&DaemonId> {
+        let placement = self.placement(lu).filter(|placement| dead.contains(&placement.owner))?;
+        Takers::of_others(self, |id| dead.contains(id))
+            .wanted(placement)
+            .filter(|_| !self.is_set(Flag::NoFailover))
+    }
 }
 
 /// The daemons that may have units, with their weights.
@@ -123,6 +136,20 @@ mod tests {
 
     fn units() -> impl Iterator<Item = LuId> {
         (0..10_000u128).map(|n| LuId(Uuid::from_u128(n)))
+    }
+
+    #[test]
+    fn the_heir_is_who_gets_the_unit() {
+        use crate::testing::{id, led_by, map_of, then, with_units, without};
+        let map = led_by(&with_units(&map_of(&["a", "b", "c"]), 30), "a");
+        let (after, dead) = (without(&map, "b"), [id("b")].into());
+        let held = then(&map, 0, |map, origin| crate::change::flags::set(map, origin, Flag::NoFailover));
+        for Placement { lu, owner, .. } in map.placements() {
+            let next = &after.placement(lu).unwrap().owner;
+            assert_eq!(map.heir(lu, &dead), (next != owner).then_some(next));
+            assert_eq!(held.heir(lu, &dead), None);
+        }
+        assert!(map.placements().any(|placement| placement.owner == id("b")));
     }
 
     #[test]

@@ -394,6 +394,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
         denied: denied.clone(),
         refusals: Refusals::start(registration.key.clone(), store.clone(), RecordStore::new(store.objects())),
         soft_threshold_percent: config.soft_threshold_percent,
+        suspects: watch::Sender::default(),
         drain_timeout: config.drain_timeout,
         maps: follow.maps(),
         service: service.clone(),
@@ -448,7 +449,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
         leads_sender,
     );
     let leading = match &linked_peers {
-        Some(peers) => leading.with_links(peers.sight()),
+        Some(peers) => leading.with_links(peers.sight(), shared.suspects.clone()),
         None => leading,
     };
     let leading = tokio::spawn(leading.run());

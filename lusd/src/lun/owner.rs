@@ -11,7 +11,7 @@
 //!
 //! The order of an attempt's steps is in [`steps`]. Nothing here is on the path of a read or a write.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -48,16 +48,14 @@ mod held;
 mod moving;
 pub mod rados;
 mod shape;
+mod standby;
 pub mod steps;
 
 use attempt::{Held, Trouble};
 use moving::{Later, Over, Ready};
 use rados::{OpenImage, Rados, Updates};
+use standby::Early;
 
-/// How often an LU that another daemon owns is looked at for its size, if no host asks for it.
-const LOOK_INTERVAL: Duration = Duration::from_secs(300);
-/// The same while no look has succeeded.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
 /// How often an owner asks the OSD whether it still is; every event that hints at a loss makes it ask at once.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a host that holds an LU by RESERVE may take to send something to its next owner: hosts look at their paths more often.
@@ -103,6 +101,8 @@ pub struct Shared {
     pub drain_timeout: Duration,
     /// The map as it is followed.
     pub maps: watch::Receiver<Arc<LusMap>>,
+    /// The daemons that the links give reason to doubt.
+    pub suspects: watch::Sender<BTreeSet<DaemonId>>,
     /// What connections share: those with commands that waited at a gate are woken.
     pub service: Arc<Service>,
 }
@@ -203,6 +203,8 @@ impl Owner {
             claimed: false,
             missed: None,
             held: None,
+            suspects: shared.suspects.subscribe(),
+            early: None,
         };
         let task = shared.rados.spawn(Box::pin(task.run().instrument(span)));
         Self { wanted, state, task }
@@ -254,6 +256,9 @@ struct Task {
     missed: Option<Instant>,
     /// When it was let go of for a moment, by the map, and until when hosts wait for it.
     held: Option<(Timestamp, Instant)>,
+    suspects: watch::Receiver<BTreeSet<DaemonId>>,
+    /// Its image, while its owner may be dead.
+    early: Option<Early>,
 }
 
 impl Task {
@@ -268,6 +273,7 @@ impl Task {
         let mut pause = RETRY_MIN;
         loop {
             let wanted = self.current();
+            self.early.take_if(|early| !early.is_of_use(&wanted));
             if wanted.gone || !wanted.here {
                 self.settle();
                 self.disclaim(&wanted.lu, &mut client).await;
@@ -379,46 +385,15 @@ impl Task {
         }
     }
 
-    /// Until the map wants something else, or `until`, looks at the size when a host asks for it, and now and then.
-    async fn idle(&mut self, unit: Arc<Unit>, until: Option<Instant>) -> Arc<Unit> {
-        let unseen = unit.scsi.capacity_bytes() == 0;
-        let interval = if unseen { LOOK_AGAIN } else { LOOK_INTERVAL };
-        tokio::select! {
-            biased;
-            _ = self.wanted.changed() => return unit,
-            () = tokio::time::sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => return unit,
-            () = unit.until_look_is_wanted() => {}
-            () = tokio::time::sleep(interval) => {}
-        }
-        let lu = self.current().lu;
-        let mut wanted = self.wanted.clone();
-        let seen = tokio::select! {
-            biased;
-            // What is placed here now must not wait for a look.
-            _ = wanted.changed() => None,
-            seen = self.look(&lu) => seen,
-        };
-        if seen.is_some() {
-            self.accept(&unit, false);
-        }
-        let shown = match seen {
-            Some(geometry) => self.reshape(unit.clone(), &lu, geometry, AccessState::Standby).await,
-            None => unit.clone(),
-        };
-        for unit in [unit, shown.clone()] {
-            unit.note_look(Instant::now().into_std(), seen.is_some());
-        }
-        self.shared.service.sessions.wake_all();
-        shown
-    }
-
     /// One attempt, given up when the map wants something else; replaces a client that is of no use any more.
     async fn try_hold(&mut self, lu: &Lu, client: &DataClient) -> Result<Held, Trouble> {
+        let early = self.early.take().and_then(|early| early.of(client));
         if self.dead.as_ref() == Some(client.addr()) {
+            drop(early);
             self.shared.clients.replace(&lu.id, client.addr()).await?;
             return Err(Trouble::ClientReplaced);
         }
-        let held = attempt::run(&self.shared, lu, client, &mut self.wanted, self.served).await;
+        let held = attempt::run(&self.shared, lu, client, &mut self.wanted, self.served, early).await;
         self.claimed = held.is_err();
         if let Err(trouble) = &held
             && trouble.is_of_client()

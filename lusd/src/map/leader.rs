@@ -14,6 +14,7 @@
 //! * What the leader writes is refused by the map once another term has begun; so nothing here has to be in time to be safe.
 //! * Evidence of the links is written only right after a renewal of the lease that RADOS answered quickly.
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,8 +23,8 @@ use std::time::Duration;
 use lus_map::change::{daemon, leader, placement};
 use lus_map::lease::LOOK_INTERVAL;
 use lus_map::{
-    Candidate, Change, ClientAddr, Evidence, Fenced, InstanceKey, InstanceState, Judge, Lease, LusMap,
-    Origin, Refusal, Roll, Verdict, candidate,
+    Candidate, Change, ClientAddr, DaemonId, Evidence, Fenced, InstanceKey, InstanceState, Judge, Lease,
+    LusMap, Origin, Refusal, Roll, Verdict, candidate,
 };
 use lus_map_store::{Looked, MapStore, Renewal, StoreError, Take};
 use tokio::sync::watch;
@@ -80,6 +81,7 @@ pub struct Driver {
     candidate: Candidate,
     verdicts: Vec<Verdict>,
     links: Option<watch::Receiver<Links>>,
+    suspects: watch::Sender<BTreeSet<DaemonId>>,
     evidence: Evidence,
     roll: Job<(Instant, Result<Roll, StoreError>)>,
     /// Who is dead by the evidence, since when that is known.
@@ -122,6 +124,7 @@ impl Driver {
             map,
             verdicts: Vec::new(),
             links: None,
+            suspects: watch::Sender::default(),
             roll: None,
             dead: Vec::new(),
             renewed: None,
@@ -138,9 +141,13 @@ impl Driver {
         }
     }
 
-    /// One that heeds what the links between daemons say.
-    pub fn with_links(self, links: watch::Receiver<Links>) -> Self {
-        Self { links: Some(links), ..self }
+    /// One that heeds what the links between daemons say, and tells `suspects` whom they give reason to doubt.
+    pub fn with_links(
+        self,
+        links: watch::Receiver<Links>,
+        suspects: watch::Sender<BTreeSet<DaemonId>>,
+    ) -> Self {
+        Self { links: Some(links), suspects, ..self }
     }
 
     /// One whose judge and evidence leave out rules.
@@ -250,6 +257,9 @@ impl Driver {
         let Some(links) = self.links.as_ref().map(|links| links.borrow().clone()) else { return false };
         let now = self.now();
         let fresh = links.at.elapsed() <= EVIDENCE_AGE_MAX;
+        let doubted = links.sight.own.keys().filter(|key| fresh && links.sight.doubted_for(key).is_some());
+        let doubted = doubted.map(|key| key.id.clone()).collect();
+        self.suspects.send_if_modified(|known| std::mem::replace(known, doubted) != *known);
         if fresh && self.roll.is_none() && self.evidence.wants_roll(now, &self.map, &links.sight) {
             self.evidence.calls(now);
             let store = self.store.clone();

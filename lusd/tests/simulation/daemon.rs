@@ -251,6 +251,7 @@ async fn start(
         denied: Arc::new(Denied::new(service.troubles.clone())),
         refusals: Refusals::start(me.clone(), store.clone(), records),
         soft_threshold_percent: 0,
+        suspects: watch::Sender::default(),
         drain_timeout: DRAIN_TIMEOUT,
         maps: maps.clone(),
         service,
@@ -329,7 +330,7 @@ async fn start(
         process.spawn(judge::run(daemon.clone(), rules));
     }
     let driver = Driver::new(me, store, driver_maps, fence, leads_sender)
-        .with_links(links)
+        .with_links(links, shared.suspects.clone())
         .with_rules(rules.unwrap_or(Rules::ALL), of_evidence(sim.broken));
     process.spawn(driver.run());
     let dog = watchdog::run(daemon.clone(), follow.clone());

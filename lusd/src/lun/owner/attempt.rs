@@ -14,7 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
-use super::rados::{Header, OpenImage};
+use super::rados::{Header, OpenImage, Opened};
 use super::steps::{Facts, LockHolder, Obstacle, Standing, Step};
 use super::{Shared, Wanted, close, holder, image_of, is_unwanted, until_not_wanted};
 use crate::lun::clients::{ClientError, DataClient};
@@ -156,21 +156,28 @@ struct Attempt<'a> {
 }
 
 /// Runs one attempt for `lu`, which was served last under the epoch `served`, through `client`, until `wanted` wants something else. What
-/// it opened is closed when it fails.
+/// it opened, or was opened `early`, is closed when it fails.
 pub(super) async fn run(
     shared: &Shared,
     lu: &Lu,
     client: &DataClient,
     wanted: &mut watch::Receiver<Wanted>,
     served: Epoch,
+    early: Option<Opened>,
 ) -> Result<Held, Trouble> {
     let turn = tokio::select! {
         biased;
+        // That has had its turn.
+        () = std::future::ready(()), if early.is_some() => None,
         turn = shared.turns.turn(lu) => turn,
         () = until_not_wanted(wanted, lu) => return Err(Trouble::NotPlaced),
     };
     let facts = Facts::new(holder(&shared.me, client), image_of(lu).is_some(), served);
     let mut attempt = Attempt { shared, lu, client, waiting: None, facts, image: None, turn };
+    if let Some(Opened { image, facts }) = early {
+        // Another daemon may have fenced somebody since.
+        (attempt.image, attempt.facts.image, attempt.facts.stale) = (Some(image), Some(facts), true);
+    }
     match attempt.steps(wanted).await {
         Ok(()) => attempt.held(),
         Err(trouble) => {

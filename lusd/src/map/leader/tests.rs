@@ -80,7 +80,8 @@ impl Bench {
             Box::pin(async move { Ok(addrs.into_iter().map(|addr| Fenced { addr, osd_epoch: 5 }).collect()) })
         });
         let (links, seen) = watch::channel(Links::default());
-        let driver = Driver::new(key.clone(), store, follow.maps(), fence, leads_sender).with_links(seen);
+        let driver = Driver::new(key.clone(), store, follow.maps(), fence, leads_sender)
+            .with_links(seen, watch::Sender::default());
         let driver = tokio::spawn(driver.run());
         self.nodes.push(Node { key, address, follow, leads, driver, links });
     }
