@@ -19,6 +19,7 @@ pub mod portals;
 mod refusal;
 pub mod target;
 mod together;
+pub mod upgrade;
 
 use std::collections::BTreeMap;
 
@@ -144,6 +145,7 @@ impl<'a> Draft<'a> {
         truncate(&mut origin.who);
         let increment = Increment { epoch: self.map.epoch().next(), why, origin, changes };
         writable(self.map, &increment)?;
+        upgrade::keeps_formats(self.map, &increment.changes)?;
         Ok(Change::Make { increment, said })
     }
 }

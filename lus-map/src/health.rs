@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use serde::{Serialize, Serializer};
 
+use crate::change::upgrade;
 use crate::flag::Flag;
 use crate::id::{LuId, LuName};
 use crate::map::LusMap;
@@ -174,6 +175,9 @@ fn flag_set(map: &LusMap) -> Option<HealthCheck> {
     let summary = format!("{} flag(s) set", set.join(","));
     let help = |name: &&str| match name.parse::<Flag>() {
         Ok(flag) => format!("{flag}: {}", flag.help()),
+        Err(_) if upgrade::level_of(name).is_some() => {
+            format!("{name}: new features wait, so that daemons can go back; in the end: lus upgrade finish")
+        }
         Err(_) => format!("{name}: of a newer version"),
     };
     let check = HealthCheck::of(Code::FlagSet, set.iter().map(help).collect())?;

@@ -11,6 +11,8 @@ use crate::time::Timestamp;
 pub enum Next {
     /// All that are up run the newest version.
     Nothing,
+    /// The same, and the map still keeps the formats from before.
+    Finish,
     /// This daemon can be restarted now.
     Restart(DaemonId),
     /// This one is to be restarted next, and that would be felt now.
@@ -29,22 +31,33 @@ pub struct Upgrade {
 impl Upgrade {
     /// That of `map`, for a program of version `own`.
     pub fn new(map: &LusMap, own: &str, silent: &Silent, now: Timestamp) -> Self {
-        let up = || map.daemons().filter(|daemon| daemon.state.is_up());
-        let versions = up().map(|daemon| daemon.version.as_str()).chain([own]);
-        let newest = versions.max_by_key(|version| order(version)).unwrap_or(own).to_owned();
+        let newest = newest(map, own).to_owned();
         let leads = |daemon: &DaemonInstance| map.leader().is_some_and(|leader| leader.daemon == daemon.id);
         let mut old: Vec<&DaemonInstance> =
-            up().filter(|daemon| is_older(&daemon.version, &newest)).collect();
+            outdated(map, own).filter(|daemon| daemon.state.is_up()).collect();
         // The leader last: else the lead would go from one that is about to end to the next.
         old.sort_by_key(|daemon| leads(daemon));
         let found = |daemon: &&DaemonInstance| obstacles(map, std::slice::from_ref(&daemon.id), silent, now);
         let next = match (old.iter().find(|daemon| found(daemon).is_empty()), old.first()) {
             (Some(daemon), _) => Next::Restart(daemon.id.clone()),
             (None, Some(daemon)) => Next::Wait(daemon.id.clone(), found(daemon)),
+            (None, None) if map.kept_writer().is_some() => Next::Finish,
             (None, None) => Next::Nothing,
         };
         Self { newest, next }
     }
+}
+
+/// The newest version: of a daemon that is up, or `own`.
+fn newest<'a>(map: &'a LusMap, own: &'a str) -> &'a str {
+    let up = map.daemons().filter(|daemon| daemon.state.is_up());
+    up.map(|daemon| daemon.version.as_str()).chain([own]).max_by_key(|version| order(version)).unwrap_or(own)
+}
+
+/// The daemons, up or not, that have an older one.
+pub(crate) fn outdated<'a>(map: &'a LusMap, own: &'a str) -> impl Iterator<Item = &'a DaemonInstance> {
+    let newest = newest(map, own);
+    map.daemons().filter(move |daemon| is_older(&daemon.version, newest))
 }
 
 /// Whether version `one` is older than `other`.
@@ -97,6 +110,7 @@ mod tests {
     fn one_after_the_other_and_the_leader_last() {
         let map = led_by(&map_of(&[("a", "0.1.0"), ("b", "0.1.0"), ("c", "0.1.0")]), "a");
         assert_eq!(next(&map, "0.1.0"), Next::Nothing);
+        assert_eq!(next(&then(&map, 0, crate::change::upgrade::start), "0.1.0"), Next::Finish);
         assert_eq!(next(&map, "0.2.0"), Next::Restart(id("b")));
         let map = led_by(&map_of(&[("a", "0.1.0"), ("b", "0.2.0"), ("c", "0.2.0")]), "a");
         assert_eq!(next(&map, "0.1.0"), Next::Restart(id("a")), "a daemon is newer than who asks");

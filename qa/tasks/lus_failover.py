@@ -242,6 +242,7 @@ class Upgrade(faults.Fault):
         self.old = remote.sh([BUILD_RELEASED, commit]).strip()
         for id_ in self.daemons.ids():
             self._restart(id_, self.old)
+        self.daemons.lus("upgrade", "start")
         self.left = self.daemons.ids()
         self.program = self.new
 

@@ -381,6 +381,17 @@ pub enum Refusal {
         /// The bound.
         limit: usize,
     },
+    /// It would close the way back from an upgrade.
+    #[error(
+        "an upgrade is not finished, and the version from before does not know what this would write: first run lus upgrade finish"
+    )]
+    Upgrading,
+    /// An upgrade cannot end.
+    #[error(
+        "not upgraded yet: {}; see lus upgrade status. To give the upgrade up, pass --yes-i-really-mean-it",
+        old_daemons(.0)
+    )]
+    NotUpgraded(Vec<DaemonId>),
     /// A newer program wrote it.
     #[error("'{key}' asks for writer level {min_writer}, this version has {WRITER}: use a newer version")]
     TooOld {
@@ -500,6 +511,8 @@ impl Refusal {
             | Self::Migrating { .. }
             | Self::LunKnown { .. }
             | Self::FlagSet(_)
+            | Self::Upgrading
+            | Self::NotUpgraded(_)
             | Self::DaemonUp(_)
             | Self::NoOtherDaemon { .. }
             | Self::Pinned { .. } => errno::EBUSY,

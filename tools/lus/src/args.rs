@@ -150,7 +150,7 @@ pub(crate) enum Command {
     Map(map::MapCommand),
     /// Take over the configuration of ceph-iscsi or of LIO.
     Import(import::ImportArgs),
-    /// See which daemon gets the new version next.
+    /// Bring the daemons to a new version, one after the other.
     #[command(subcommand)]
     Upgrade(upgrade::UpgradeCommand),
     /// Have daemons run by cephadm.

@@ -41,7 +41,7 @@ Exit codes that scripts may want to tell apart:
 | 2 | ENOENT | no such target, host, logical unit, daemon, image, pool, epoch; no pool for the map |
 | 4 | EINTR | a rollback was interrupted, and the disk stays released; or a migration was interrupted |
 | 13 | EACCES | the capabilities of this client, or of the daemons, do not suffice |
-| 16 | EBUSY | in use: mapped, has hosts or LUNs, its image is in another client's hands; a daemon that is up, or has no other to hand over to; a pin |
+| 16 | EBUSY | in use: mapped, has hosts or LUNs, its image is in another client's hands; a daemon that is up, or has no other to hand over to; a pin; an upgrade that is not finished |
 | 17 | EEXIST | it exists, and is other than asked for; the number, WWN or serial is another one's |
 | 22 | EINVAL | bad syntax, or a value that makes no sense |
 | 30 | EROFS | the image is a mirror's copy |

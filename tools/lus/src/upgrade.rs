@@ -1,8 +1,9 @@
-//! `lus upgrade status`: who runs what version, and who is to be restarted next. The rules are `lus_map::upgrade`'s.
+//! `lus upgrade`: its start and its finish, who runs what version, and who is to be restarted next. The rules are `lus_map::upgrade`'s.
 
 use std::fmt::Write;
 
 use clap::Subcommand;
+use lus_map::change::upgrade::{finish, start};
 use lus_map::stop::{Obstacle, Silent};
 use lus_map::upgrade::{Next, Upgrade, is_older};
 use lus_map::{DaemonInstance, LusMap, Timestamp};
@@ -21,24 +22,56 @@ Examples:
 The newest version is that of this command or of a daemon. Installing a package restarts no daemon. Restart the one that is named, and ask again until \
 there is none. Hosts keep their disks, and the daemon that leads comes last.";
 
+const START_EXAMPLES: &str = "\
+Examples:
+    lus upgrade start
+
+Run it before you restart the first daemon. It restarts none. Until lus upgrade finish, a command fails with EBUSY if it would write what the oldest \
+daemon does not know.";
+
+const FINISH_EXAMPLES: &str = "\
+Examples:
+    lus upgrade finish
+
+It fails with EBUSY while a daemon has an older version, also one that is down. Daemons cannot go back once you use a new feature.";
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
 /// `lus upgrade`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum UpgradeCommand {
+    /// Keep the formats that the daemons have now, so that they can go back.
+    #[command(after_long_help = START_EXAMPLES)]
+    Start,
     /// Show who runs what version, and who is to be restarted next.
     #[command(after_long_help = EXAMPLES)]
     Status,
+    /// Allow the formats of the new version.
+    #[command(after_long_help = FINISH_EXAMPLES)]
+    Finish {
+        /// Although daemons have an older version: after they went back.
+        #[arg(long)]
+        yes_i_really_mean_it: bool,
+    },
 }
 
 impl UpgradeCommand {
     /// Runs the verb.
     ///
     /// # Errors
-    /// What reading the map gives.
+    /// What reading and changing the map gives.
     pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
-        let Self::Status = self;
-        let map = session.map().await?;
-        let silent = session.silent(&map).await?;
-        Ok(reply(&map, env!("CARGO_PKG_VERSION"), &silent, session.now()))
+        match *self {
+            Self::Start => Ok(session.change(start).await?.granted()),
+            Self::Status => {
+                let map = session.map().await?;
+                let silent = session.silent(&map).await?;
+                Ok(reply(&map, VERSION, &silent, session.now()))
+            }
+            Self::Finish { yes_i_really_mean_it: anyway } => {
+                Ok(session.change(|map, origin| finish(map, origin, VERSION, anyway)).await?.granted())
+            }
+        }
     }
 }
 
@@ -66,6 +99,7 @@ fn reply(map: &LusMap, own: &str, silent: &Silent, now: Timestamp) -> Reply {
         Next::Nothing => {
             (format!("nothing: every daemon that is up runs {newest}"), json!({"action": "none"}))
         }
+        Next::Finish => ("lus upgrade finish".to_owned(), json!({"action": "finish"})),
         Next::Restart(id) => {
             (format!("restart lus.{id} with {newest}"), json!({"action": "restart", "daemon": id}))
         }
@@ -88,7 +122,10 @@ fn reply(map: &LusMap, own: &str, silent: &Silent, now: Timestamp) -> Reply {
             })
         })
         .collect();
-    Reply::data(text, json!({"newest": newest, "daemons": daemons, "next": json}))
+    Reply::data(
+        text,
+        json!({"newest": newest, "daemons": daemons, "next": json, "started": map.kept_writer().is_some()}),
+    )
 }
 
 #[cfg(test)]

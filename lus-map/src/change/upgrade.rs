@@ -1,0 +1,154 @@
+//! The way back from an upgrade: between `lus upgrade start` and `lus upgrade finish` the map keeps the formats of the daemons from before.
+//!
+//! A flag of the map has their writer level. Older programs keep a flag that they do not know, and would drop a field.
+
+use prost::Message;
+
+use super::{Change, Draft, Refusal};
+use crate::increment::{KeyChange, Origin};
+use crate::map::LusMap;
+use crate::model::{DaemonInstance, WRITER};
+use crate::upgrade::outdated;
+use crate::wire::pb;
+
+/// The flag, before its level.
+const FLAG: &str = "upgrade-from-";
+/// The writer level of the first release, which does not say its own.
+const FIRST_WRITER: u32 = 2;
+
+/// The writer level that a flag keeps, if it is that of an upgrade.
+pub(crate) fn level_of(flag: &str) -> Option<u32> {
+    flag.strip_prefix(FLAG)?.parse().ok()
+}
+
+impl LusMap {
+    /// During an upgrade: the writer level above which nothing new is written.
+    pub fn kept_writer(&self) -> Option<u32> {
+        self.meta().flags.iter().filter_map(|flag| level_of(flag)).min()
+    }
+}
+
+/// Keeps the formats of the oldest daemon, up or not.
+///
+/// # Errors
+/// [`Refusal::TooOld`] for a map of a newer program.
+pub fn start(map: &LusMap, origin: &Origin) -> Result<Change, Refusal> {
+    if map.kept_writer().is_some() {
+        return Ok(Change::Already { said: "an upgrade is started already".to_owned() });
+    }
+    let level = map.daemons().map(|daemon| daemon.writer.max(FIRST_WRITER)).min().unwrap_or(WRITER);
+    let mut meta = map.meta().clone();
+    meta.flags.insert(format!("{FLAG}{level}"));
+    let mut draft = Draft::new(map, origin);
+    draft.put(&meta);
+    let said = "upgrade started: daemons can go back to their version until lus upgrade finish";
+    draft.finish("upgrade start".to_owned(), said.to_owned())
+}
+
+/// Allows all formats, for a program of version `own`. With `anyway` also while daemons are older.
+///
+/// # Errors
+/// [`Refusal::NotUpgraded`]; [`Refusal::TooOld`] for a map of a newer program.
+pub fn finish(map: &LusMap, origin: &Origin, own: &str, anyway: bool) -> Result<Change, Refusal> {
+    let old: Vec<_> = outdated(map, own).map(|daemon: &DaemonInstance| daemon.id.clone()).collect();
+    if !old.is_empty() && !anyway {
+        return Err(Refusal::NotUpgraded(old));
+    }
+    let mut meta = map.meta().clone();
+    meta.flags.retain(|flag| level_of(flag).is_none());
+    if meta.flags == map.meta().flags {
+        return Ok(Change::Already { said: "no upgrade is started: all features can be used".to_owned() });
+    }
+    let mut draft = Draft::new(map, origin);
+    draft.put(&meta);
+    draft.finish("upgrade finish".to_owned(), "upgrade finished: all features can be used".to_owned())
+}
+
+/// Refuses what the daemons from before an upgrade could not change again. What had such a format before may keep it.
+pub(super) fn keeps_formats(map: &LusMap, changes: &[KeyChange]) -> Result<(), Refusal> {
+    let Some(kept) = map.kept_writer() else { return Ok(()) };
+    let level = |raw: &Option<Vec<u8>>| {
+        raw.as_deref().and_then(|raw| pb::AnyEntity::decode(raw).ok()).map_or(0, |entity| entity.min_writer)
+    };
+    match changes.iter().any(|change| level(&change.new) > kept.max(level(&change.old))) {
+        true => Err(Refusal::Upgrading),
+        false => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::change::{group, target};
+    use crate::id::Iqn;
+    use crate::testing::{START, id, led_by, map_of, origin, registered, then, with_units, without};
+
+    fn store() -> Iqn {
+        "iqn.2026-11.com.example:store".parse().unwrap()
+    }
+
+    /// Of daemons a and b; b is of an older version, with this writer level.
+    fn mixed(writer: u32) -> LusMap {
+        let map = then(&map_of(&["a", "b"]), 0, |map, origin| target::create(map, origin, &store(), false));
+        then(&map, 0, |map, origin| {
+            let mut draft = Draft::new(map, origin);
+            let b = map.daemon(&id("b")).unwrap().clone();
+            draft.put(&DaemonInstance { writer, version: "0.1".to_owned(), ..b });
+            draft.finish(String::new(), String::new())
+        })
+    }
+
+    fn upgraded(map: &LusMap) -> LusMap {
+        registered(map, "b", "10.0.0.9:0/2".parse().unwrap())
+    }
+
+    /// A change that asks for writer level 5.
+    fn add_group(map: &LusMap, origin: &Origin) -> Result<Change, Refusal> {
+        let knowledge = group::Knowledge { logins: &crate::Logins::default(), deleted: false };
+        group::add(map, origin, &store(), &"esx".parse().unwrap(), &[], knowledge)
+    }
+
+    fn now(map: &LusMap) -> Origin {
+        origin(map.epoch().next(), START)
+    }
+
+    #[test]
+    fn new_formats_wait_for_the_finish() {
+        let started = upgraded(&then(&mixed(0), 0, start));
+        assert_eq!(started.kept_writer(), Some(FIRST_WRITER));
+        assert!(matches!(start(&started, &now(&started)), Ok(Change::Already { .. })), "the level stays");
+        assert_eq!(add_group(&started, &now(&started)), Err(Refusal::Upgrading));
+        assert_eq!(with_units(&started, 1).lus().count(), 1, "old formats are written");
+        let finished = then(&started, 0, |map, origin| finish(map, origin, "1", false));
+        assert_eq!(then(&finished, 0, add_group).all_groups().count(), 1);
+        assert!(matches!(finish(&finished, &now(&finished), "1", false), Ok(Change::Already { .. })));
+    }
+
+    #[test]
+    fn what_the_oldest_daemon_knows_is_written() {
+        for (writer, allowed) in [(4, false), (5, true)] {
+            let started = then(&mixed(writer), 0, start);
+            assert_eq!(add_group(&started, &now(&started)).is_ok(), allowed, "{writer}");
+        }
+    }
+
+    #[test]
+    fn what_has_a_new_format_can_be_changed() {
+        let started = then(&then(&mixed(0), 0, add_group), 0, start);
+        let opened = then(&started, 0, |map, origin| {
+            let mut draft = Draft::new(map, origin);
+            draft.put(&crate::Target { open: true, ..map.target(&store()).unwrap().clone() });
+            draft.finish(String::new(), String::new())
+        });
+        assert!(opened.target(&store()).unwrap().min_writer > FIRST_WRITER);
+    }
+
+    #[test]
+    fn an_old_daemon_holds_up_the_finish_also_while_it_is_down() {
+        let started = led_by(&then(&mixed(0), 0, start), "a");
+        for map in [without(&started, "b"), started] {
+            assert_eq!(finish(&map, &now(&map), "1", false), Err(Refusal::NotUpgraded(vec![id("b")])));
+            assert_eq!(then(&map, 0, |map, origin| finish(map, origin, "1", true)).kept_writer(), None);
+        }
+    }
+}
