@@ -1,5 +1,6 @@
 //! How the cluster is, in the form of `ceph health`: codes with a severity, a summary, and a line for each thing.
 
+mod mute;
 mod numbers;
 mod paths;
 
@@ -18,6 +19,7 @@ use crate::record::{LuRecord, LuState};
 use crate::time::Timestamp;
 use crate::trouble::Code;
 
+pub use self::mute::{MUTES_OBJECT, Mute};
 pub use self::paths::one_path;
 
 /// How long a unit may take to its owner before that is said: a move with all its patience.

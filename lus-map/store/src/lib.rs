@@ -23,6 +23,7 @@ mod lease;
 mod logins;
 #[cfg(any(test, feature = "memory"))]
 pub mod memory;
+mod mutes;
 mod objects;
 mod peers;
 mod rados;

@@ -5,10 +5,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use lus_map::logins::{LISTED_PREFIX, LOGINS_OBJECT, left_key, left_prefix, login_key, target_prefix};
 use lus_map::{DaemonId, Iqn, Listed, Login, Logins};
-use lusd_ceph::Error;
 
 use crate::error::StoreError;
-use crate::objects::{Objects, OmapRange, Read, Write};
+use crate::objects::{Objects, OmapRange, Read, Write, write_or_create};
 
 /// Pairs read or written in one operation.
 const PAGE_PAIRS: usize = 512;
@@ -145,15 +144,6 @@ impl LoginStore {
 
     /// Writes to the object, which the first write makes.
     async fn write(&self, write: Write) -> Result<(), StoreError> {
-        let missing = |result: &Result<(), Error>| result.as_ref().is_err_and(Error::is_not_found);
-        let written = self.objects.write(LOGINS_OBJECT, write.clone()).await;
-        if !missing(&written) {
-            return Ok(written?);
-        }
-        match self.objects.write(LOGINS_OBJECT, Write { create: true, ..write.clone() }).await {
-            // Another daemon has made it meanwhile.
-            Err(error) if error.is_exists() => Ok(self.objects.write(LOGINS_OBJECT, write).await?),
-            created => Ok(created?),
-        }
+        Ok(write_or_create(&*self.objects, LOGINS_OBJECT, write).await?)
     }
 }

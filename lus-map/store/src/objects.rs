@@ -135,3 +135,16 @@ pub trait Objects: Send + Sync + 'static {
         timeout: Duration,
     ) -> Boxed<'a, Result<NotifyReply, Error>>;
 }
+
+/// Writes to an object that the first write makes.
+pub(crate) async fn write_or_create(objects: &dyn Objects, object: &str, write: Write) -> Result<(), Error> {
+    match objects.write(object, write.clone()).await {
+        Err(error) if error.is_not_found() => {}
+        written => return written,
+    }
+    match objects.write(object, Write { create: true, ..write.clone() }).await {
+        // Somebody else has made it meanwhile.
+        Err(error) if error.is_exists() => objects.write(object, write).await,
+        created => created,
+    }
+}

@@ -2,6 +2,8 @@
 //!
 //! The map's own checks are `lus_map::health`'s. Here those come in that ask others: the images, their locks, the daemons.
 
+mod mute;
+
 use std::fmt::Write;
 
 use clap::Args;
@@ -10,6 +12,8 @@ use lus_map::health::{SERVE_GRACE, health, status};
 use lus_map::{Code, HealthCheck, Lu, LusMap, Timestamp};
 use serde_json::{Map, Value, json};
 
+use self::mute::MuteCommand;
+pub(crate) use self::mute::Mutes;
 use crate::error::Result;
 use crate::lu::facts::{Facts, gather_told};
 use crate::lu::state::State;
@@ -43,37 +47,49 @@ pub(crate) struct HealthArgs {
     /// Say which daemons and logical units are meant.
     #[arg(value_name = "detail", value_parser = PossibleValuesParser::new(["detail"]))]
     detail: Option<String>,
+    #[command(subcommand)]
+    verb: Option<MuteCommand>,
 }
 
 impl HealthArgs {
     /// Looks at everything and says what is not well.
     pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
-        let checks = match session.find_map().await? {
-            Found::Map(map) => {
-                let (told, lost) = tokio::join!(gather_told(session, &map), lost::checks(session, &map));
-                let (facts, told) = told?;
-                checks(&map, &facts, &Told { found: lost?, ..told }, session.now())
-            }
-            Found::Nothing => Vec::new(),
-            Found::Lost(error) => vec![lost::lost(&error)],
-        };
-        let detail = self.detail.is_some();
-        Ok(Reply::data(plain(&checks, detail), json(&checks, detail)))
+        if let Some(verb) = &self.verb {
+            return verb.run(session).await;
+        }
+        let checks = look(session).await?;
+        let (mutes, detail) = (Mutes::in_force(session, &checks).await, self.detail.is_some());
+        Ok(Reply::data(plain(&checks, &mutes, detail), json(&checks, &mutes, detail)))
     }
 }
 
+/// All that is not well now, muted or not.
+async fn look(session: &Session) -> Result<Vec<HealthCheck>> {
+    Ok(match session.find_map().await? {
+        Found::Map(map) => {
+            let (told, lost) = tokio::join!(gather_told(session, &map), lost::checks(session, &map));
+            let (facts, told) = told?;
+            checks(&map, &facts, &Told { found: lost?, ..told }, session.now())
+        }
+        Found::Nothing => Vec::new(),
+        Found::Lost(error) => vec![lost::lost(&error)],
+    })
+}
+
 /// `HEALTH_WARN 1 daemon is down; ...`, and with `detail` the checks, a line for each thing.
-fn plain(checks: &[HealthCheck], detail: bool) -> String {
-    let summaries: Vec<&str> = checks.iter().map(|check| check.summary.as_str()).collect();
-    let mut text = format!("{} {}", status(checks), summaries.join("; ")).trim_end().to_owned() + "\n";
+fn plain(checks: &[HealthCheck], mutes: &Mutes, detail: bool) -> String {
+    let counting = mutes.leave(checks);
+    let summaries: Vec<String> =
+        counting.iter().map(|check| check.summary.clone()).chain(mutes.summary()).collect();
+    let mut text = format!("{} {}", status(&counting), summaries.join("; ")).trim_end().to_owned() + "\n";
     if detail {
-        text.extend(checks.iter().map(|check| format!("{check}\n")));
+        text.extend(checks.iter().map(|check| format!("{}{check}\n", mutes.mark(check))));
     }
     text
 }
 
-/// As `ceph health -f json` has it.
-pub(crate) fn json(checks: &[HealthCheck], detail: bool) -> Value {
+/// As `ceph health -f json` has it. It tells of mutes only where there are some.
+pub(crate) fn json(checks: &[HealthCheck], mutes: &Mutes, detail: bool) -> Value {
     let all: Map<String, Value> = checks
         .iter()
         .map(|check| {
@@ -82,10 +98,17 @@ pub(crate) fn json(checks: &[HealthCheck], detail: bool) -> Value {
             if detail {
                 json["detail"] = check.detail.iter().map(|line| json!({"message": line})).collect();
             }
+            if mutes.of(check).is_some() {
+                json["muted"] = true.into();
+            }
             (check.code.to_string(), json)
         })
         .collect();
-    json!({"status": status(checks), "checks": all})
+    let mut json = json!({"status": status(&mutes.leave(checks)), "checks": all});
+    if mutes.summary().is_some() {
+        json["mutes"] = mutes.json();
+    }
+    json
 }
 
 /// All that keeps the health from being OK; `facts` are of all units of `map`, in its order.
@@ -195,8 +218,11 @@ mod tests {
         let map = with_lu(&led(&with_daemon(&empty(), "a", 1), "a"), 1);
         let found = checks(&map, &[served(&map, 1)], &Told::default(), later());
         assert_eq!(found, []);
-        assert_eq!(plain(&found, true), "HEALTH_OK\n");
-        assert_eq!(json(&found, true).to_string(), r#"{"status":"HEALTH_OK","checks":{}}"#);
+        assert_eq!(plain(&found, &Mutes::default(), true), "HEALTH_OK\n");
+        assert_eq!(
+            json(&found, &Mutes::default(), true).to_string(),
+            r#"{"status":"HEALTH_OK","checks":{}}"#
+        );
     }
 
     #[test]
@@ -218,7 +244,7 @@ mod tests {
         let silent_a = Told { silent: vec!["a".parse().unwrap()], ..Told::default() };
         let found = checks(&map, &units, &silent_a, later());
         assert_eq!(
-            plain(&found, true),
+            plain(&found, &Mutes::default(), true),
             "HEALTH_ERR nomove flag(s) set; 1 logical unit is not served by its owner; 1 logical unit is locked by a client \
              that is not of LUS; 1 logical unit is not served yet; 1 logical unit without a readable image; 1 daemon does \
              not answer\n\
@@ -236,15 +262,15 @@ mod tests {
              [WRN] LUS_DAEMON_SILENT: 1 daemon does not answer\n    \
              lus.a does not answer\n"
         );
-        assert_eq!(plain(&found, false).lines().count(), 1);
-        let short = json(&found, false);
+        assert_eq!(plain(&found, &Mutes::default(), false).lines().count(), 1);
+        let short = json(&found, &Mutes::default(), false);
         assert_eq!(short["status"], "HEALTH_ERR");
         assert_eq!(
             short["checks"]["LUS_LU_STARTING"],
             json!({"severity": "HEALTH_WARN", "summary": {"message": "1 logical unit is not served yet", "count": 1}})
         );
         assert_eq!(
-            json(&found, true)["checks"]["LUS_LU_STARTING"]["detail"],
+            json(&found, &Mutes::default(), true)["checks"]["LUS_LU_STARTING"]["detail"],
             json!([{"message": "rbd/2 is opening"}])
         );
     }

@@ -180,7 +180,7 @@ const HEALTH_TAIL: &str = "
 The severity is the usual one. `LUS_DAEMON_DOWN` is an error when no daemon is up.
 
 Daemons report their own troubles through Ceph's manager, every few seconds. Without a manager `lus health` shows what the map and the images say.
-Other programs read `lus health detail -f json`.
+Other programs read `lus health detail -f json`. `lus health mute` leaves out [a check that you know of](operate.md#mute-a-check).
 ";
 
 /// The same table for Ceph's manager, whose module puts together what several daemons report.

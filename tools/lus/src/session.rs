@@ -261,10 +261,18 @@ impl Session {
 
     /// What the cluster's manager answers to a command; none without a manager, or the right to ask it.
     pub(crate) async fn manager(&self, prefix: &str) -> Option<Value> {
-        let command = json!({"prefix": prefix, "format": "json"}).to_string();
-        let asked = tokio::time::timeout(MANAGER_TIMEOUT, self.cluster.mon_command(command)).await;
-        let (answer, _) = asked.ok()?.ok()?;
+        let answer = self.ask_monitors(&json!({"prefix": prefix, "format": "json"})).await?.ok()?;
         serde_json::from_slice(&answer).ok()
+    }
+
+    /// What the monitors answer to a command that nothing depends on; none if they take their time.
+    pub(crate) async fn ask_monitors(
+        &self,
+        command: &Value,
+    ) -> Option<std::result::Result<Vec<u8>, lusd_ceph::Error>> {
+        let asked =
+            tokio::time::timeout(MANAGER_TIMEOUT, self.cluster.mon_command(command.to_string())).await;
+        Some(asked.ok()?.map(|(answer, _)| answer))
     }
 
     /// Which hosts may know the LUN numbers of `targets`.

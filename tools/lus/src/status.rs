@@ -9,7 +9,7 @@ use lus_map::{DaemonInstance, HealthCheck, Leader, LusMap, Timestamp};
 use serde_json::{Map, Value, json};
 
 use crate::error::Result;
-use crate::health;
+use crate::health::{self, Mutes};
 use crate::lu::facts::{Facts, gather_told};
 use crate::lu::state::State;
 use crate::map::lost;
@@ -53,6 +53,7 @@ pub(crate) async fn run(session: &Session) -> Result<Reply> {
     let fsid = session.cluster.fsid().to_owned();
     let mut status = Status::of(fsid, map.as_deref(), &facts, &told, session.now());
     status.checks.extend(lost);
+    status.mutes = Mutes::in_force(session, &status.checks).await;
     Ok(Reply::data(status.plain(), status.json()))
 }
 
@@ -62,6 +63,7 @@ struct Status {
     /// None before the map is created.
     epoch: Option<u64>,
     checks: Vec<HealthCheck>,
+    mutes: Mutes,
     flags: Vec<String>,
     /// The start that leads.
     leader: Option<Leader>,
@@ -86,6 +88,7 @@ impl Status {
             fsid,
             epoch: map.map(|map| map.epoch().0),
             checks: map.map_or_else(Vec::new, |map| health::checks(map, facts, told, now)),
+            mutes: Mutes::default(),
             flags: map.map_or_else(Vec::new, |map| map.meta().flags.iter().cloned().collect()),
             leader: map.and_then(LusMap::leader).filter(|leader| leads(map, leader)).cloned(),
             daemons: daemons().map(id).collect(),
@@ -100,10 +103,10 @@ impl Status {
     }
 
     fn plain(&self) -> String {
-        let mut text = String::new();
-        let _ = writeln!(text, "  cluster:\n    id:     {}\n    health: {}", self.fsid, status(&self.checks));
-        for check in &self.checks {
-            let _ = writeln!(text, "            {}", check.summary);
+        let (mut text, counting) = (String::new(), self.mutes.leave(&self.checks));
+        let _ = writeln!(text, "  cluster:\n    id:     {}\n    health: {}", self.fsid, status(&counting));
+        for line in counting.into_iter().map(|check| check.summary).chain(self.mutes.summary()) {
+            let _ = writeln!(text, "            {line}");
         }
         let _ = match self.epoch {
             Some(epoch) => writeln!(text, "    map:    e{epoch}"),
@@ -145,7 +148,7 @@ impl Status {
             self.states.iter().map(|(state, units)| (state.to_string(), json!(units))).collect();
         json!({
             "fsid": self.fsid,
-            "health": health::json(&self.checks, false),
+            "health": health::json(&self.checks, &self.mutes, false),
             "lusmap": {
                 "epoch": self.epoch,
                 "num_daemons": self.daemons.len(),

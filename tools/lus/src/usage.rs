@@ -45,7 +45,7 @@ struct Named<'a> {
 impl Named<'_> {
     /// Whether the words name a noun without one of its verbs, or begin with no word that is known.
     fn is_incomplete(&self) -> bool {
-        self.command.has_subcommands() && (self.unknown || !self.path.is_empty())
+        if self.path.is_empty() { self.unknown } else { self.command.is_subcommand_required_set() }
     }
 }
 
@@ -180,10 +180,10 @@ pub(crate) fn leaves(root: &Command) -> Vec<(String, &Command)> {
     fn walk<'a>(path: &str, command: &'a Command, found: &mut Vec<(String, &'a Command)>) {
         for sub in command.get_subcommands().filter(|sub| sub.get_name() != "help" && !sub.is_hide_set()) {
             let path = format!("{path} {}", sub.get_name()).trim_start().to_owned();
-            match sub.has_subcommands() {
-                true => walk(&path, sub, found),
-                false => found.push((path, sub)),
+            if !sub.is_subcommand_required_set() {
+                found.push((path.clone(), sub));
             }
+            walk(&path, sub, found);
         }
     }
     let mut found = Vec::new();

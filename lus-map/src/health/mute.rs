@@ -1,0 +1,143 @@
+//! Checks that an administrator knows of, in the manner of `ceph health mute`.
+//!
+//! Ceph's monitors see each check come and go. Nobody sees all of ours unless asked, so a mute remembers which things it is for.
+
+use prost::Message;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{HealthCheck, Severity};
+use crate::model::BASE_WRITER;
+use crate::time::Timestamp;
+use crate::wire::pb;
+
+/// The object that has the mutes, beside the map.
+pub const MUTES_OBJECT: &str = "lus_mutes";
+
+/// A check that does not count for the health.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Mute {
+    /// That of the check.
+    pub code: String,
+    /// When it ends by itself.
+    pub until: Option<Timestamp>,
+    /// It stays when the check goes, or gets worse.
+    pub sticky: bool,
+    severity: Severity,
+    things: Vec<u64>,
+}
+
+impl Mute {
+    /// For as long as `check` is there, and no worse.
+    pub fn of(check: &HealthCheck, until: Option<Timestamp>) -> Self {
+        let code = check.code.to_string();
+        Self { code, until, sticky: false, severity: check.severity, things: things(check) }
+    }
+
+    /// For whatever has this code.
+    pub fn sticky(code: &str, until: Option<Timestamp>) -> Self {
+        Self { code: code.to_owned(), until, sticky: true, severity: Severity::Err, things: Vec::new() }
+    }
+
+    /// Whether it is still in force, where `checks` are all that is not well.
+    pub fn holds(&self, checks: &[HealthCheck], now: Timestamp) -> bool {
+        let is_no_worse = |check: &HealthCheck| {
+            let mut known = self.things.iter();
+            check.severity <= self.severity && things(check).iter().all(|thing| known.any(|it| it == thing))
+        };
+        let mut meant = checks.iter().filter(|check| check.code == self.code).peekable();
+        self.until.is_none_or(|until| now < until)
+            && (self.sticky || meant.peek().is_some() && meant.all(is_no_worse))
+    }
+
+    /// Its stored form.
+    pub fn encode(&self) -> Vec<u8> {
+        pb::Mute {
+            min_writer: BASE_WRITER,
+            code: self.code.clone(),
+            until_us: self.until.map_or(0, |until| until.0),
+            sticky: self.sticky,
+            error: self.severity == Severity::Err,
+            things: self.things.clone(),
+        }
+        .encode_to_vec()
+    }
+
+    /// What is stored under `code`. What cannot be read mutes nothing.
+    pub fn decode(code: &str, raw: &[u8]) -> Option<Self> {
+        let mute = pb::Mute::decode(raw).ok().filter(|mute| mute.code == code)?;
+        Some(Self {
+            code: mute.code,
+            until: (mute.until_us != 0).then_some(Timestamp(mute.until_us)),
+            sticky: mute.sticky,
+            severity: if mute.error { Severity::Err } else { Severity::Warn },
+            things: mute.things,
+        })
+    }
+}
+
+/// A mark of each line, ascending. Counts and durations in a line change while its trouble lasts, so they are left out. An epoch tells one
+/// outage from the next, and stays. What a daemon reports ends with its name and the microsecond at which it began: that is mark enough.
+fn things(check: &HealthCheck) -> Vec<u64> {
+    let is_number = |word: &str| word.trim_matches(|c: char| c.is_ascii_punctuation()).parse::<f64>().is_ok();
+    let mark = |line: &String| {
+        if let Some((_, reported)) = line.rsplit_once(" (lus.").filter(|(_, rest)| rest.contains(" since ")) {
+            return xxh3_64(reported.as_bytes());
+        }
+        let before = [""].into_iter().chain(line.split(' '));
+        let lasting =
+            line.split(' ').zip(before).filter(|(word, before)| *before == "epoch" || !is_number(word));
+        xxh3_64(lasting.map(|(word, _)| word).collect::<String>().as_bytes())
+    };
+    let mut things: Vec<u64> = check.detail.iter().map(mark).collect();
+    things.sort_unstable();
+    things
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::trouble::Code;
+
+    const NOW: Timestamp = Timestamp(100);
+    const A: &str = "lus.a is down since epoch 7; start it";
+    const B: &str = "lus.b is 12.5 s (80%) late";
+
+    fn check(lines: &[&str]) -> HealthCheck {
+        HealthCheck::of(Code::DaemonDown, lines.iter().map(|line| (*line).to_owned()).collect()).unwrap()
+    }
+
+    #[test]
+    fn it_is_for_the_things_that_there_were() {
+        let mute = Mute::of(&check(&[A, B]), None);
+        let holds = |lines: &[&str]| mute.holds(&[check(lines)], NOW);
+        assert!(holds(&[B, A]) && holds(&[A]) && holds(&["lus.b is 14 s (81%) late"]));
+        assert!(!holds(&[A, B, B]), "one more");
+        assert!(!holds(&["lus.c is 12.5 s (80%) late"]), "another one");
+        assert!(!holds(&["lus.a is down since epoch 9; start it"]), "once more");
+        assert!(!mute.holds(&[HealthCheck { severity: Severity::Err, ..check(&[A]) }], NOW), "worse");
+        assert!(!mute.holds(&[HealthCheck { code: "LUS_OTHER".into(), ..check(&[A]) }], NOW), "over");
+    }
+
+    #[test]
+    fn a_daemon_may_change_its_words() {
+        let mute = Mute::of(&check(&["1 login failed (lus.a since 12:00:01.5)"]), None);
+        assert!(mute.holds(&[check(&["2 logins failed (lus.a since 12:00:01.5)"])], NOW));
+        assert!(!mute.holds(&[check(&["1 login failed (lus.a since 13:00:07.2)"])], NOW));
+    }
+
+    #[test]
+    fn a_sticky_one_ends_by_its_time_alone() {
+        let mute = Mute::sticky("LUS_DAEMON_DOWN", Some(Timestamp(101)));
+        assert!(mute.holds(&[], NOW) && mute.holds(&[check(&[A])], NOW));
+        assert!(!mute.holds(&[check(&[A])], Timestamp(101)));
+    }
+
+    #[test]
+    fn stored() {
+        for mute in [Mute::of(&check(&[A, B]), Some(NOW)), Mute::sticky("LUS_DAEMON_DOWN", None)] {
+            assert_eq!(Mute::decode("LUS_OTHER", &mute.encode()), None);
+            assert_eq!(Mute::decode("LUS_DAEMON_DOWN", &mute.encode()), Some(mute));
+        }
+        assert_eq!(Mute::decode("LUS_DAEMON_DOWN", b"\xff"), None);
+    }
+}

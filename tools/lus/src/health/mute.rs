@@ -1,0 +1,238 @@
+//! `lus health mute` and `unmute`, and what a mute does to the health that is shown.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use jiff::{SignedDuration, Span, SpanRelativeTo};
+use lus_map::health::Mute;
+use lus_map::{Code, HealthCheck, Timestamp};
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use crate::error::{Failure, Result};
+use crate::output::Reply;
+use crate::session::Session;
+
+/// How long health waits for the mutes. Without them it shows every check.
+const WAIT: Duration = Duration::from_secs(2);
+
+const MUTE_EXAMPLES: &str = "\
+Examples:
+    lus health mute LUS_DAEMON_DOWN 4h
+    lus health mute LUS_HOST_PATHS --sticky
+
+A muted check does not count for the health. lus health detail still shows it. The mute ends when the check goes, names something new, or becomes an \
+error. Where ceph -s shows the check, it is muted there too.";
+
+const UNMUTE_EXAMPLES: &str = "\
+Examples:
+    lus health unmute LUS_DAEMON_DOWN
+    lus health unmute";
+
+/// The verbs of `lus health`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum MuteCommand {
+    /// Leave a check out of the health.
+    #[command(after_long_help = MUTE_EXAMPLES)]
+    Mute {
+        /// The check, as lus health detail names it.
+        #[arg(value_name = "CODE")]
+        code: String,
+        /// For how long: 90s, 30m, 4h, 2d, 1w [default: without an end].
+        #[arg(value_name = "TTL", value_parser = ttl)]
+        ttl: Option<Duration>,
+        /// Keep the mute when the check goes, or gets worse.
+        #[arg(long)]
+        sticky: bool,
+    },
+    /// Let a muted check count again.
+    #[command(after_long_help = UNMUTE_EXAMPLES)]
+    Unmute {
+        /// The check [default: all].
+        #[arg(value_name = "CODE")]
+        code: Option<String>,
+    },
+}
+
+/// A number alone is seconds, as for Ceph.
+fn ttl(text: &str) -> std::result::Result<Duration, String> {
+    let span = text.parse::<Span>().or_else(|_| format!("{text}s").parse());
+    let ttl = span.and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours())).ok();
+    let ttl = ttl.filter(|ttl| ttl.as_secs() > 0).map(SignedDuration::unsigned_abs);
+    ttl.ok_or_else(|| format!("'{text}' is no duration such as 90s, 30m, 4h, 2d or 1w"))
+}
+
+impl MuteCommand {
+    /// Runs the verb.
+    ///
+    /// # Errors
+    /// ENOENT for a code that there is not, or that is not raised and not to be sticky.
+    pub(super) async fn run(&self, session: &Session) -> Result<Reply> {
+        match self {
+            Self::Mute { code, ttl, sticky } => mute(session, code, *ttl, *sticky).await,
+            Self::Unmute { code } => unmute(session, code.as_deref()).await,
+        }
+    }
+}
+
+async fn mute(session: &Session, code: &str, ttl: Option<Duration>, sticky: bool) -> Result<Reply> {
+    let checks = super::look(session).await?;
+    let raised = checks.iter().find(|check| check.code == code);
+    if raised.is_none() {
+        known(code)?;
+    }
+    let until =
+        ttl.map(|ttl| Timestamp(session.now().0.saturating_add(ttl.as_secs().saturating_mul(1_000_000))));
+    let mute = match raised {
+        _ if sticky => Mute::sticky(code, until),
+        Some(check) => Mute::of(check, until),
+        None => {
+            let why = format!("health alert {code} is not currently raised; --sticky mutes it in advance");
+            return Err(Failure::not_found(why));
+        }
+    };
+    session.store().mute(&mute).await?;
+    let mut of_ceph = json!({"prefix": "health mute", "code": code, "sticky": sticky});
+    if let Some(ttl) = ttl {
+        of_ceph["ttl"] = format!("{}s", ttl.as_secs()).into();
+    }
+    let end = until.map(|until| format!(" until {until}")).unwrap_or_default();
+    Ok(tell_ceph(session, &of_ceph, Reply::done(format!("{code} is muted{end}"))).await)
+}
+
+async fn unmute(session: &Session, code: Option<&str>) -> Result<Reply> {
+    let mut codes: Vec<String> = session.store().mutes().await?.into_iter().map(|mute| mute.code).collect();
+    if let Some(code) = code {
+        if !codes.iter().any(|muted| muted == code) {
+            known(code)?;
+        }
+        codes = vec![code.to_owned()];
+    }
+    if codes.is_empty() {
+        return Ok(Reply::done("nothing is muted"));
+    }
+    session.store().unmute(codes.clone()).await?;
+    let mut reply = Reply::done(format!("{} unmuted", codes.join(", ")));
+    for code in codes {
+        reply = tell_ceph(session, &json!({"prefix": "health unmute", "code": code}), reply).await;
+    }
+    Ok(reply)
+}
+
+fn known(code: &str) -> Result<()> {
+    match Code::ALL.iter().any(|known| known.name() == code) {
+        true => Ok(()),
+        false => {
+            Err(Failure::not_found(format!("no such health check {code}; lus health --help lists them")))
+        }
+    }
+}
+
+/// Has the monitors do the same. They know a check only where the manager's module runs.
+async fn tell_ceph(session: &Session, command: &Value, reply: Reply) -> Reply {
+    match session.ask_monitors(command).await {
+        Some(Err(error)) if !error.is_not_found() => reply.note(format!("ceph -s stays as it is: {error}")),
+        Some(_) => reply,
+        None => reply.note("ceph -s may stay as it is: the monitors do not answer"),
+    }
+}
+
+/// The mutes that are in force at one moment.
+#[derive(Debug, Default)]
+pub(crate) struct Mutes {
+    all: Vec<Mute>,
+    now: Timestamp,
+}
+
+impl Mutes {
+    /// Those that hold for `checks`. The others are ended, where this client may write.
+    pub(crate) async fn in_force(session: &Session, checks: &[HealthCheck]) -> Self {
+        let Ok(Ok(stored)) = timeout(WAIT, session.store().mutes()).await else { return Self::default() };
+        let now = session.now();
+        let (all, over): (Vec<_>, Vec<_>) = stored.into_iter().partition(|mute| mute.holds(checks, now));
+        if !over.is_empty() {
+            let _ =
+                timeout(WAIT, session.store().unmute(over.into_iter().map(|mute| mute.code).collect())).await;
+        }
+        Self { all, now }
+    }
+
+    /// The mute of a check.
+    pub(super) fn of(&self, check: &HealthCheck) -> Option<&Mute> {
+        self.all.iter().find(|mute| mute.code == check.code)
+    }
+
+    /// The checks that count.
+    pub(crate) fn leave(&self, checks: &[HealthCheck]) -> Vec<HealthCheck> {
+        checks.iter().filter(|check| self.of(check).is_none()).cloned().collect()
+    }
+
+    /// `(muted: LUS_FLAG_SET(59m) LUS_HOST_PATHS)`.
+    pub(crate) fn summary(&self) -> Option<String> {
+        let word = |mute: &Mute| {
+            mute.code.clone() + &self.left(mute).map(|left| format!("({left})")).unwrap_or_default()
+        };
+        let words: Vec<String> = self.all.iter().map(word).collect();
+        (!words.is_empty()).then(|| format!("(muted: {})", words.join(" ")))
+    }
+
+    /// `(MUTED, ttl 59m, STICKY) `, before a check's detail.
+    pub(super) fn mark(&self, check: &HealthCheck) -> String {
+        let Some(mute) = self.of(check) else { return String::new() };
+        let ttl = self.left(mute).map(|left| format!(", ttl {left}")).unwrap_or_default();
+        format!("(MUTED{ttl}{}) ", if mute.sticky { ", STICKY" } else { "" })
+    }
+
+    /// For programs.
+    pub(super) fn json(&self) -> Value {
+        self.all
+            .iter()
+            .map(|mute| json!({"code": mute.code, "ttl": mute.until, "sticky": mute.sticky}))
+            .collect()
+    }
+
+    /// The time that a mute has left, in the largest unit of which there are two.
+    fn left(&self, mute: &Mute) -> Option<String> {
+        let seconds = mute.until?.distance(self.now).as_secs();
+        let units = [(86_400, 'd'), (3600, 'h'), (60, 'm')];
+        let (length, unit) = units.into_iter().find(|(length, _)| seconds >= 2 * length).unwrap_or((1, 's'));
+        Some(format!("{}{unit}", seconds / length))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::health::{json, plain};
+
+    #[test]
+    fn durations() {
+        for (text, seconds) in
+            [("90", 90), ("30m", 1800), ("1h30m", 5400), ("2 days", 172_800), ("1w", 604_800)]
+        {
+            assert_eq!(ttl(text), Ok(Duration::from_secs(seconds)), "{text}");
+        }
+        for text in ["", "0", "-1h", "5ms", "soon", "99999999999999999999h"] {
+            assert!(ttl(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn golden() {
+        let checks = [HealthCheck::of(Code::DaemonDown, vec!["lus.a is down".to_owned()]).unwrap()];
+        let all = vec![
+            Mute::sticky("LUS_DAEMON_DOWN", Some(Timestamp(3_599_000_000))),
+            Mute::sticky("LUS_FLAG_SET", None),
+        ];
+        let mutes = Mutes { all, now: Timestamp(0) };
+        assert_eq!(
+            plain(&checks, &mutes, true),
+            "HEALTH_OK (muted: LUS_DAEMON_DOWN(59m) LUS_FLAG_SET)\n\
+             (MUTED, ttl 59m, STICKY) [WRN] LUS_DAEMON_DOWN: 1 daemon is down\n    lus.a is down\n"
+        );
+        let shown = json(&checks, &mutes, false);
+        assert_eq!(shown["status"], "HEALTH_OK");
+        assert_eq!(shown["checks"]["LUS_DAEMON_DOWN"]["muted"], true);
+        assert_eq!(shown["mutes"][1], json!({"code": "LUS_FLAG_SET", "ttl": null, "sticky": true}));
+    }
+}
