@@ -84,7 +84,7 @@ impl Tasks {
 
     fn tell_capacity(&self, tag: TaskTag, command: &ScsiCommand, cx: &mut Carrier<'_, impl Transport>) {
         let lun = Lun::from_wire(command.lun.to_be_bytes());
-        let slot = lun.and_then(|lun| self.luns.0.get(&lun));
+        let slot = lun.and_then(|lun| self.luns.get(lun));
         let context = Context { lun, port: &self.port, session: &self.luns };
         let unit = slot.map(|slot| &*slot.unit);
         match lusd_scsi::plan(command.cdb.as_slice(), &context, slot.map(|slot| slot.scsi())) {

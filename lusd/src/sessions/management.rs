@@ -88,7 +88,7 @@ impl Tasks {
     /// A task management function has arrived.
     pub(super) fn task_management(&mut self, request: &TmfRequest, cx: &mut Carrier<'_, impl Transport>) {
         let lun = Lun::from_wire(request.lun.to_be_bytes());
-        let unit = lun.and_then(|lun| self.luns.0.get(&lun)).map(|slot| slot.unit.clone());
+        let unit = lun.and_then(|lun| self.luns.get(lun)).map(|slot| slot.unit.clone());
         info!(function = ?request.function, ?lun, lu = unit.as_ref().map(|unit| unit.name.as_str()), "task management");
         let tag = request.initiator_task_tag;
         match request.function {
@@ -130,7 +130,7 @@ impl Tasks {
                     _ => UnitAttention::PowerOn,
                 };
                 let waits = Waits::default();
-                for slot in self.luns.0.values() {
+                for slot in self.luns.slots() {
                     // To the unit's owner it is a reset of that unit alone.
                     if !self.manage_away(&slot.unit, TmfFunction::LogicalUnitReset, &waits, cx) {
                         reset(&slot.unit, &waits.left, cx);
@@ -141,7 +141,7 @@ impl Tasks {
                 self.end_many(request, None, waits, cx);
             }
             TmfFunction::ItNexusReset => {
-                for slot in self.luns.0.values() {
+                for slot in self.luns.slots() {
                     slot.nexus.reset();
                     slot.unit.desk.reset.notify_one();
                 }
@@ -186,7 +186,7 @@ impl Tasks {
     fn query(&mut self, request: &TmfRequest, unit: &Arc<Unit>, proto: &mut impl Transport) {
         let tag = request.initiator_task_tag;
         if request.function == TmfFunction::QueryAsynchronousEvent {
-            let slot = self.luns.0.values().find(|slot| Arc::ptr_eq(&slot.unit, unit));
+            let slot = self.luns.slots().find(|slot| Arc::ptr_eq(&slot.unit, unit));
             return match slot.and_then(|slot| slot.nexus.pending(&unit.scsi)) {
                 // SAM-5 7.9: UADE depth 1 (how many more there are is not said), then the sense.
                 Some(code) => {
@@ -222,7 +222,7 @@ impl Tasks {
                 Task::Running { unit, reply, entry, .. } => {
                     // A change of reservations hears from who makes it whether it has ended its own command.
                     let preempted = |slot: &Slot| !reply.reserves && slot.nexus.aborts() != entry.aborts;
-                    entry.is_ended(unit) || self.luns.0.get(&reply.lun).is_some_and(preempted)
+                    entry.is_ended(unit) || self.luns.get(reply.lun).is_some_and(preempted)
                 }
                 Task::Asking(asking) => asking.is_ended(),
                 // Its unit's owner ends it.
@@ -372,7 +372,7 @@ impl Tasks {
         if self.management.logout.as_deref().is_some_and(are_gone) && !self.is_busy() {
             self.management.logout = None;
             // What its nexuses held by RESERVE is free when the answer leaves.
-            self.luns.0.clear();
+            self.luns.clear();
             proto.logout_complete();
         }
     }

@@ -235,12 +235,12 @@ impl Tasks {
     ) -> Flow {
         let tag = command.tag;
         let lun = Lun::from_wire(command.lun.to_be_bytes());
-        let mut slot = lun.and_then(|lun| self.luns.0.get(&lun));
+        let mut slot = lun.and_then(|lun| self.luns.get(lun));
         if self.via.is_some() || slot.is_none_or(|slot| slot.unit.scsi.access() != AccessState::Serving) {
             if let Some(flow) = self.pass_on(command, came, cx) {
                 return flow;
             }
-            slot = lun.and_then(|lun| self.luns.0.get(&lun));
+            slot = lun.and_then(|lun| self.luns.get(lun));
         }
         let context = Context { lun, port: &self.port, session: &self.luns };
         let mut plan = match lusd_scsi::plan(command.cdb.as_slice(), &context, slot.map(Slot::scsi)) {
@@ -385,7 +385,7 @@ impl Tasks {
     }
 
     fn slot(&self, lun: Lun, unit: &Arc<Unit>) -> Option<&Slot> {
-        self.luns.0.get(&lun).filter(|slot| Arc::ptr_eq(&slot.unit, unit))
+        self.luns.get(lun).filter(|slot| Arc::ptr_eq(&slot.unit, unit))
     }
 
     /// By whatever limits, its turn has come.

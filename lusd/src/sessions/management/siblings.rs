@@ -80,7 +80,7 @@ impl Tasks {
     pub(super) fn waits_on(&self) -> Option<&Arc<Unit>> {
         let (command, _) = self.waiting.as_ref()?;
         let lun = Lun::from_wire(command.lun.to_be_bytes())?;
-        self.luns.0.get(&lun).map(|slot| &slot.unit)
+        self.luns.get(lun).map(|slot| &slot.unit)
     }
 
     /// ABORT TASK of what is not here: its connection may have failed (RFC 7143 11.5.1), and have left it under way.
@@ -110,6 +110,6 @@ impl Tasks {
     /// The connection is gone: nothing is answered any more, and the nexuses are lost.
     pub fn close(&mut self) {
         self.tasks.clear();
-        self.luns.0.clear();
+        self.luns.clear();
     }
 }

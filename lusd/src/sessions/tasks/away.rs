@@ -145,7 +145,7 @@ impl Tasks {
         cx: &mut Carrier<'_, impl Transport>,
     ) -> Option<Flow> {
         let lun = Lun::from_wire(command.lun.to_be_bytes());
-        let slot = lun.and_then(|lun| self.luns.0.get(&lun));
+        let slot = lun.and_then(|lun| self.luns.get(lun));
         if self.via.is_some() {
             let wanted: Option<LuId> = command.note.as_deref().map(|note| Beside::from_note(note).unit);
             let serves =
@@ -431,7 +431,7 @@ impl Tasks {
     fn take_back(&mut self, tag: TaskTag, away: Away, cx: &mut Carrier<'_, impl Transport>) {
         let Away { unit, command, data, charge, entry, .. } = away;
         let lun = Lun::from_wire(command.lun.to_be_bytes());
-        let slot = lun.and_then(|lun| self.luns.0.get(&lun)).filter(|slot| Arc::ptr_eq(&slot.unit, &unit));
+        let slot = lun.and_then(|lun| self.luns.get(lun)).filter(|slot| Arc::ptr_eq(&slot.unit, &unit));
         let context = Context { lun, port: &self.port, session: &self.luns };
         let mut plan = match lusd_scsi::plan(command.cdb.as_slice(), &context, slot.map(Slot::scsi)) {
             Ok(plan) => plan,
@@ -475,7 +475,7 @@ impl Tasks {
         cx: &Carrier<'_, impl Transport>,
     ) -> bool {
         let Some(forwarder) = self.forwarder(unit, cx) else { return false };
-        let found = self.luns.0.iter().find(|(_, slot)| Arc::ptr_eq(&slot.unit, unit));
+        let found = self.luns.iter().find(|(_, slot)| Arc::ptr_eq(&slot.unit, unit));
         let Some(lun) = found.map(|(lun, _)| u64::from_be_bytes(lun.to_wire())) else { return false };
         waits.left.set(waits.left.get() + 1);
         let (unit, left, refused) = (unit.clone(), waits.left.clone(), waits.refused.clone());

@@ -1,7 +1,6 @@
 //! What a session sees: its LUNs, and what it is told when they change.
 
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -35,11 +34,38 @@ impl Slot {
     }
 }
 
-/// The LUNs of a session.
+/// The LUNs of a session, ascending.
 #[derive(Default)]
-pub(in crate::sessions) struct Luns(pub(in crate::sessions) BTreeMap<Lun, Slot>);
+pub(in crate::sessions) struct Luns(Vec<(Lun, Slot)>);
+
+/// What `lun` has in a list that ascends. Numbers are mostly given from 0 on, and so are their own place: with many sessions each step of a
+/// search would miss the processor's cache.
+#[inline]
+fn find<T>(all: &[(Lun, T)], lun: Lun) -> Option<&T> {
+    match all.get(usize::from(lun.number())) {
+        Some((there, found)) if *there == lun => Some(found),
+        _ => all.binary_search_by_key(&lun, |(there, _)| *there).ok().map(|at| &all[at].1),
+    }
+}
 
 impl Luns {
+    #[inline]
+    pub(in crate::sessions) fn get(&self, lun: Lun) -> Option<&Slot> {
+        find(&self.0, lun)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &(Lun, Slot)> {
+        self.0.iter()
+    }
+
+    pub(in crate::sessions) fn slots(&self) -> impl Iterator<Item = &Slot> {
+        self.0.iter().map(|(_, slot)| slot)
+    }
+
+    pub(in crate::sessions) fn clear(&mut self) {
+        self.0.clear();
+    }
+
     pub(super) fn units(&self) -> impl Iterator<Item = (Lun, &Arc<Unit>)> {
         self.0.iter().map(|(lun, slot)| (*lun, &slot.unit))
     }
@@ -62,7 +88,7 @@ fn tell(proto: &mut impl Transport, lun: u64, attention: UnitAttention, format: 
 impl Tasks {
     /// The connection to the daemon that it came by is lost. The host's session with that one may go on.
     pub fn part(&self) {
-        self.luns.0.values().for_each(|slot| slot.nexus.part(&slot.unit.scsi));
+        self.luns.slots().for_each(|slot| slot.nexus.part(&slot.unit.scsi));
     }
 
     /// Takes over what has changed of what it sees, if something has, and tells the host.
@@ -83,13 +109,12 @@ impl Tasks {
         let news = membership.session.news(self.luns.units());
         if news.inventory {
             let attention = UnitAttention::ReportedLunsDataHasChanged;
-            self.luns.0.values().for_each(|slot| slot.nexus.establish(attention));
+            self.luns.slots().for_each(|slot| slot.nexus.establish(attention));
             // LUN 0: it answers REPORT LUNS whether there is a unit or not.
             tell(proto, 0, attention, SenseFormat::Fixed);
         }
         for lun in news.resized {
-            let format =
-                self.luns.0.get(&lun).map_or(SenseFormat::Fixed, |slot| slot.unit.scsi.sense_format());
+            let format = self.luns.get(lun).map_or(SenseFormat::Fixed, |slot| slot.unit.scsi.sense_format());
             let lun = u64::from_be_bytes(lun.to_wire());
             tell(proto, lun, UnitAttention::CapacityDataHasChanged, format);
         }
@@ -116,10 +141,12 @@ impl Tasks {
         self.port.portal_group_tag = port;
         self.port.relative_target_port = port;
         self.port.target_port_group = port;
-        self.luns.0.retain(|lun, slot| wanted.get(lun).is_some_and(|unit| Arc::ptr_eq(unit, &slot.unit)));
+        self.luns.0.retain(|(lun, slot)| wanted.get(lun).is_some_and(|unit| Arc::ptr_eq(unit, &slot.unit)));
+        let mut kept =
+            std::mem::replace(&mut self.luns.0, Vec::with_capacity(wanted.len())).into_iter().peekable();
         for (lun, unit) in wanted {
             let (membership, read_only) = (&self.membership, target.is_read_only(&self.initiator.name, lun));
-            let slot = self.luns.0.entry(lun).or_insert_with(|| {
+            let slot = kept.next_if(|(there, _)| *there == lun).map(|(_, slot)| slot).unwrap_or_else(|| {
                 let port =
                     Nexus { initiator: self.initiator.clone(), target_port: self.port.relative_target_port };
                 let session = self.via.as_ref().and_then(|via| via.session).map(|session| session.as_u128());
@@ -132,7 +159,26 @@ impl Tasks {
                 Slot { unit, nexus, tally: OnceCell::new() }
             });
             slot.nexus.set_read_only(read_only);
+            self.luns.0.push((lun, slot));
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_number_finds_what_another_one_has() {
+        let lun = |number| Lun::new(number).unwrap();
+        for given in 0..64 {
+            let is_given = |number: &u16| given >> number & 1 == 1;
+            let all: Vec<_> = (0..6).filter(is_given).map(|number| (lun(number), number)).collect();
+            for number in 0..8 {
+                assert_eq!(find(&all, lun(number)).copied(), Some(number).filter(is_given), "{all:?}");
+            }
+            assert_eq!(find(&all, Lun::REPORT_LUNS), None);
+        }
     }
 }

@@ -93,7 +93,7 @@ impl Tasks {
             entry.is_ended(&ended) || aborts.as_ref().is_some_and(|nexus| nexus.aborts() != entry.aborts)
         });
         let find = |target: &Target| {
-            let mut slots = self.luns.0.iter();
+            let mut slots = self.luns.iter();
             let (lun, slot) = slots.find(|(_, slot)| target.is(&slot.unit.scsi, &self.port))?;
             let (nexus, aborts) = (slot.nexus.handle(), slot.nexus.aborts());
             Some(Place { unit: slot.unit.clone(), nexus, aborts, elsewhere: self.elsewhere(*lun, &halt, cx) })

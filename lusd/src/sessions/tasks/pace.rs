@@ -95,7 +95,7 @@ impl Tasks {
 
     #[cold]
     fn try_more(&mut self, slowed: Slowed, cx: &mut Carrier<'_, impl Transport>) {
-        let slot = self.pace.lun.and_then(|lun| self.luns.0.get(&lun));
+        let slot = self.pace.lun.and_then(|lun| self.luns.get(lun));
         let most = (2 * slowed.enough).max(ALWAYS);
         // What comes goes through, so it is not the limits that keep the others.
         let is_over = slowed.allowed >= most && !self.is_held_up();
