@@ -145,11 +145,7 @@ fn whole(offset: u64, len: u64) -> Bytes {
 
 pub(super) fn submit_ram(store: &RamStore, op: Primitive) -> Bytes {
     match op {
-        Primitive::Read { offset, len } => {
-            let mut data = buffer::with_room(len);
-            store.read(offset, len as u64, &mut data);
-            return data.freeze();
-        }
+        Primitive::Read { offset, len } => return store.read(offset, len),
         Primitive::Write { offset, data } => store.write(offset, &data),
         Primitive::Flush => {}
         Primitive::Mapped { offset, len } => return whole(offset, len),

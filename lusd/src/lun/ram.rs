@@ -2,17 +2,35 @@
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, RwLock};
 
-use bytes::{BufMut, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use lusd_ceph::CompletionQueue;
 
 use super::backend::{Primitive, submit_ram};
+use super::buffer;
 
 /// Bytes under one lock; memory is taken when a chunk is first written.
 const CHUNK: u64 = 1 << 20;
 
+/// A chunk has its bytes in parts of this length. A long read is sent from its part: who writes there meanwhile writes to a copy.
+const PART: usize = 256 << 10;
+
+/// A shorter read is copied: that costs less than the copy of a part, bytes.
+const LENT_MIN: usize = PART / 2;
+
+/// A part that is being sent.
+struct Lent(Arc<BytesMut>);
+
+impl AsRef<[u8]> for Lent {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+type Chunk = RwLock<Option<[Arc<BytesMut>; CHUNK as usize / PART]>>;
+
 /// Memory of one `ram:` logical unit. Offsets and lengths in bytes; the caller has checked them against the capacity.
 pub struct RamStore {
-    chunks: Vec<RwLock<Option<Box<[u8]>>>>,
+    chunks: Vec<Chunk>,
     /// Set where it can be made to hang.
     hangs: Option<Arc<Hang>>,
 }
@@ -98,31 +116,44 @@ impl RamStore {
     /// smaller: what was checked against the larger capacity a moment ago still finds its place.
     pub fn resized(&self, capacity: u64) -> Self {
         let store = Self::new(capacity.max(self.chunks.len() as u64 * CHUNK));
-        let take = |chunk: &RwLock<Option<Box<[u8]>>>| {
-            chunk.write().unwrap_or_else(|poisoned| poisoned.into_inner()).take()
-        };
+        let take = |chunk: &Chunk| chunk.write().unwrap_or_else(|poisoned| poisoned.into_inner()).take();
         for (new, old) in store.chunks.iter().zip(&self.chunks) {
             *new.write().unwrap_or_else(|poisoned| poisoned.into_inner()) = take(old);
         }
         store
     }
 
-    /// Appends `len` bytes from `offset` on to `out`.
-    pub fn read(&self, offset: u64, len: u64, out: &mut BytesMut) {
-        self.each(offset, len, |chunk, at, n, _| {
-            match chunk.read().unwrap_or_else(|poisoned| poisoned.into_inner()).as_deref() {
-                Some(bytes) => out.extend_from_slice(&bytes[at..at + n]),
+    /// `len` bytes from `offset` on, as they are now.
+    pub fn read(&self, offset: u64, len: usize) -> Bytes {
+        let at = (offset % CHUNK) as usize;
+        if len >= LENT_MIN && at % PART + len <= PART {
+            let chunk = self.chunks[(offset / CHUNK) as usize].read();
+            if let Some(parts) = &*chunk.unwrap_or_else(|poisoned| poisoned.into_inner()) {
+                return Bytes::from_owner(Lent(parts[at / PART].clone())).slice(at % PART..at % PART + len);
+            }
+        }
+        let mut out = buffer::with_room(len);
+        self.each(offset, len as u64, |chunk, at, n, _| {
+            match &*chunk.read().unwrap_or_else(|poisoned| poisoned.into_inner()) {
+                Some(parts) => {
+                    in_parts(at, n).for_each(|(part, range)| out.extend_from_slice(&parts[part][range]))
+                }
                 None => out.put_bytes(0, n),
             }
         });
+        out.freeze()
     }
 
     /// Writes `data` at `offset`.
     pub fn write(&self, offset: u64, data: &[u8]) {
-        self.each(offset, data.len() as u64, |chunk, at, n, done| {
+        self.each(offset, data.len() as u64, |chunk, at, n, mut done| {
             let mut chunk = chunk.write().unwrap_or_else(|poisoned| poisoned.into_inner());
-            let bytes = chunk.get_or_insert_with(|| vec![0; CHUNK as usize].into_boxed_slice());
-            bytes[at..at + n].copy_from_slice(&data[done..done + n]);
+            let parts = chunk.get_or_insert_with(|| std::array::from_fn(|_| blank()));
+            for (part, range) in in_parts(at, n) {
+                let data = &data[done..done + range.len()];
+                Arc::make_mut(&mut parts[part])[range].copy_from_slice(data);
+                done += data.len();
+            }
         });
     }
 
@@ -132,8 +163,8 @@ impl RamStore {
             let mut chunk = chunk.write().unwrap_or_else(|poisoned| poisoned.into_inner());
             if n == CHUNK as usize {
                 *chunk = None;
-            } else if let Some(bytes) = chunk.as_deref_mut() {
-                bytes[at..at + n].fill(0);
+            } else if let Some(parts) = &mut *chunk {
+                in_parts(at, n).for_each(|(part, range)| Arc::make_mut(&mut parts[part])[range].fill(0));
             }
         });
     }
@@ -155,12 +186,7 @@ impl RamStore {
     }
 
     /// Calls `f(chunk, offset in the chunk, bytes, bytes before these)` for each chunk touched.
-    fn each(
-        &self,
-        offset: u64,
-        len: u64,
-        mut f: impl FnMut(&RwLock<Option<Box<[u8]>>>, usize, usize, usize),
-    ) {
+    fn each(&self, offset: u64, len: u64, mut f: impl FnMut(&Chunk, usize, usize, usize)) {
         let mut done = 0;
         while done < len {
             let at = (offset + done) % CHUNK;
@@ -171,14 +197,39 @@ impl RamStore {
     }
 }
 
+/// A part of zeros.
+fn blank() -> Arc<BytesMut> {
+    let mut part = buffer::with_room(PART);
+    part.put_bytes(0, PART);
+    Arc::new(part)
+}
+
+/// The parts that have `n` bytes of a chunk from `at` on, and where in each.
+fn in_parts(at: usize, n: usize) -> impl Iterator<Item = (usize, std::ops::Range<usize>)> {
+    (at / PART..(at + n).div_ceil(PART))
+        .map(move |part| (part, at.saturating_sub(part * PART)..(at + n - part * PART).min(PART)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn read(store: &RamStore, offset: u64, len: u64) -> Vec<u8> {
-        let mut out = BytesMut::new();
-        store.read(offset, len, &mut out);
-        out.to_vec()
+        store.read(offset, len as usize).to_vec()
+    }
+
+    #[test]
+    fn a_long_read_is_no_copy_and_sees_no_later_write() {
+        let (store, at) = (RamStore::new(2 * CHUNK), CHUNK + (PART + 512) as u64);
+        let data: Vec<u8> = (0..LENT_MIN).map(|i| (i % 251) as u8 + 1).collect();
+        store.write(at, &data);
+        let first = store.read(at, LENT_MIN);
+        assert_eq!(first.as_ptr(), store.read(at, LENT_MIN).as_ptr());
+        store.write(at, b"new");
+        let second = store.read(at, LENT_MIN);
+        store.zero(at, 2);
+        assert!(first == data && second.starts_with(b"new") && second[3..] == data[3..]);
+        assert_eq!(read(&store, at, 3), b"\0\0w");
     }
 
     #[test]
