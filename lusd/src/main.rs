@@ -12,6 +12,7 @@ use lusd::map::register::Over;
 use lusd::observe::crash::{self, Reporter};
 use lusd::observe::log::{self, Log};
 use lusd::process::{self, Detached, EarlierLife, PidFile};
+use lusd_malloc as _;
 use tracing::{error, info, warn};
 
 /// Threads of the control side; connections have their shards.

@@ -25,6 +25,7 @@ BUILD = {
     "librados-dev": "/usr/include/rados/librados.h",
     "libradospp-dev": "/usr/include/rados/librados.hpp",
     "librbd-dev": "/usr/include/rbd/librbd.h",
+    "libtcmalloc-minimal4": "/usr/lib/*/libtcmalloc_minimal.so.4",
     "protobuf-compiler": "protoc",
 }
 CLIENTS = {

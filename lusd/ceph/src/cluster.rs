@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use crate::{
     ClientAddr, ClusterOptions, Errno, Error, Pool, Result,
     error::{blocking, check, cstring, name_cstring},
-    options::{IMAGE_SAFETY, NOT_EVERYWHERE, THROTTLES},
+    options::{IMAGE_SAFETY, NOT_EVERYWHERE, READ_AHEAD, THROTTLES},
     reaper,
 };
 
@@ -347,6 +347,10 @@ fn configure(handle: &Handle, options: &ClusterOptions) -> Result<()> {
         }
         for option in THROTTLES {
             conf_set(handle, option, c"0")?;
+        }
+        let (option, of_ceph, ours) = READ_AHEAD;
+        if conf_get(handle.0, option).is_ok_and(|found| found == of_ceph) {
+            conf_set(handle, option, ours)?;
         }
     }
     Ok(())

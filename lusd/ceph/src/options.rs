@@ -1,6 +1,6 @@
 //! How to reach a cluster, and the options without which images are not safe.
 
-use std::path::PathBuf;
+use std::{ffi::CStr, path::PathBuf};
 
 /// Options of a client that opens images, with the only value that is safe. They are set before the client connects and read back
 /// afterwards (a monitor's configuration must not win), and compared once more with what the pool and the image override.
@@ -32,6 +32,10 @@ pub(crate) const NOT_EVERYWHERE: [&str; 1] = ["rados_replica_read_policy"];
 /// hangs, that is for ever, and for every image of the client. So a client that opens images has none (0). Whoever submits has bounds of its own:
 /// the daemon its data memory and command windows.
 pub(crate) const THROTTLES: [&str; 2] = ["objecter_inflight_ops", "objecter_inflight_op_bytes"];
+
+/// How far the messenger of a client for images reads ahead: the option, Ceph's default, and ours. With Ceph's, the answer to a read of 4 KiB
+/// takes several system calls. With ours, one call takes several answers. A value from the file or the command line stays.
+pub(crate) const READ_AHEAD: (&str, &str, &CStr) = ("ms_tcp_prefetch_max_size", "4096", c"32768");
 
 /// What [`Cluster::connect`](crate::Cluster::connect) needs. Later sources win: the file, `CEPH_ARGS`, `argv`, `keyring`, `options`.
 #[derive(Clone, Debug, PartialEq, Eq)]

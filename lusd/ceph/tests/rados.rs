@@ -38,6 +38,19 @@ async fn connect_and_say_who() {
 }
 
 #[tokio::test]
+async fn the_messenger_reads_ahead_unless_it_is_told_how_far() {
+    const OPTION: &str = "ms_tcp_prefetch_max_size";
+    let bytes = async |options| {
+        let cluster = Cluster::connect(options).await.unwrap();
+        let bytes: u64 = cluster.conf_get(OPTION).unwrap().parse().unwrap();
+        cluster.shutdown().await;
+        bytes
+    };
+    assert!(bytes(options()).await >= 32 << 10);
+    assert_eq!(bytes(options().option(OPTION, "8192")).await, 8192);
+}
+
+#[tokio::test]
 async fn a_key_of_a_type_to_come_is_named() {
     let keyring = std::env::temp_dir().join(format!("lus-key-{}", std::process::id()));
     std::fs::write(&keyring, "[client.admin]\n\tkey = YwAAAAAAAAAAABAAAAAAAAAAAAAAAAAAAAAAAA==\n").unwrap();
