@@ -17,7 +17,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 use super::json::{Entries, parse};
-use super::plan::{Disk, Given, Plan, image};
+use super::plan::{Disk, Given, OF_SUSE, Plan, image};
 
 /// The newest version that is known.
 const VERSION_MAX: u64 = 11;
@@ -58,6 +58,7 @@ struct ConfigDisk {
     pool: Option<String>,
     image: Option<String>,
     wwn: Option<String>,
+    backstore: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -251,6 +252,9 @@ pub(super) fn plan(text: &str) -> Result<Plan, String> {
 fn disks(plan: &mut Plan, disks: &Entries<ConfigDisk>) -> HashMap<String, ImageSpec> {
     let mut images = HashMap::new();
     for (name, disk) in &disks.0 {
+        if disk.backstore.as_deref() == Some("rbd") {
+            plan.leave(format!("size, vendor and product of disk {name}"), OF_SUSE);
+        }
         let spec = match (&disk.pool, &disk.image) {
             (Some(pool), Some(image)) => ImageSpec::new(pool, "", image).map_err(|bad| bad.to_string()),
             _ => image(name),
@@ -366,6 +370,12 @@ mod tests {
         let ((_, name), group) = plan.groups.first_key_value().unwrap();
         assert_eq!((name.as_str(), group.hosts.len()), ("esx", 1));
         assert_eq!(group.luns, [(lus_map::Lun::new(1).unwrap(), image("rbd/files").unwrap())].into());
+    }
+
+    #[test]
+    fn a_disk_of_suse_is_named() {
+        let plan = plan(&NEWEST.replacen("\"user:rbd\"", "\"rbd\"", 1)).unwrap();
+        assert!(matches!(&plan.left[..], [left] if left.why == OF_SUSE), "{:?}", plan.left);
     }
 
     #[test]

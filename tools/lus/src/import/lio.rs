@@ -8,7 +8,7 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::json::{Entries, parse};
-use super::plan::{Disk, Given, Plan, image};
+use super::plan::{Disk, Given, OF_SUSE, Plan, image};
 
 /// Where the kernel's images are, as udev names them.
 const KERNEL_IMAGES: &str = "/dev/rbd/";
@@ -249,6 +249,7 @@ fn disk(storage: &Storage) -> Result<(ImageSpec, Disk), String> {
             }
         }
         Some(name) if storage.plugin == "block" => Ok((image(name)?, disk)),
+        _ if storage.plugin == "rbd" => Err(OF_SUSE.to_owned()),
         _ if device.starts_with("/dev/rbd") => Err(format!(
             "{device} does not say which image it is; `rbd device list` on its gateway does: write {KERNEL_IMAGES}POOL/IMAGE into a copy \
              of the file"

@@ -8,6 +8,9 @@ use lus_map::{
     BlockSize, Credentials, GroupName, ImageSpec, Iqn, LuName, Lun, PhysicalBlockSize, Secret, Subject, Wwn,
 };
 
+/// What is said of a disk of the backstore `rbd`, which only SUSE's and PetaSAN's kernels have.
+pub(super) const OF_SUSE: &str = "SUSE's and PetaSAN's targets may show one block more than the image has: follow doc/migrate.md before hosts log in";
+
 /// What LIO and tcmu-runner say for the vendor.
 const VENDOR: &str = "LIO-ORG";
 /// Hex digits of a serial that LIO and tcmu-runner put into a WWN.
