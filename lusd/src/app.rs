@@ -394,7 +394,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
         denied: denied.clone(),
         refusals: Refusals::start(registration.key.clone(), store.clone(), RecordStore::new(store.objects())),
         soft_threshold_percent: config.soft_threshold_percent,
-        suspects: watch::Sender::default(),
+        suspects: Arc::default(),
         drain_timeout: config.drain_timeout,
         maps: follow.maps(),
         service: service.clone(),

@@ -11,7 +11,7 @@
 //!
 //! The order of an attempt's steps is in [`steps`]. Nothing here is on the path of a read or a write.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -55,6 +55,7 @@ use attempt::{Held, Trouble};
 use moving::{Later, Over, Ready};
 use rados::{OpenImage, Rados, Updates};
 use standby::Early;
+pub use standby::Suspects;
 
 /// How often an owner asks the OSD whether it still is; every event that hints at a loss makes it ask at once.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -102,7 +103,7 @@ pub struct Shared {
     /// The map as it is followed.
     pub maps: watch::Receiver<Arc<LusMap>>,
     /// The daemons that the links give reason to doubt.
-    pub suspects: watch::Sender<BTreeSet<DaemonId>>,
+    pub suspects: Arc<Suspects>,
     /// What connections share: those with commands that waited at a gate are woken.
     pub service: Arc<Service>,
 }
@@ -203,7 +204,6 @@ impl Owner {
             claimed: false,
             missed: None,
             held: None,
-            suspects: shared.suspects.subscribe(),
             early: None,
         };
         let task = shared.rados.spawn(Box::pin(task.run().instrument(span)));
@@ -256,7 +256,6 @@ struct Task {
     missed: Option<Instant>,
     /// When it was let go of for a moment, by the map, and until when hosts wait for it.
     held: Option<(Timestamp, Instant)>,
-    suspects: watch::Receiver<BTreeSet<DaemonId>>,
     /// Its image, while its owner may be dead.
     early: Option<Early>,
 }

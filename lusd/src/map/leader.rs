@@ -14,7 +14,6 @@
 //! * What the leader writes is refused by the map once another term has begun; so nothing here has to be in time to be safe.
 //! * Evidence of the links is written only right after a renewal of the lease that RADOS answered quickly.
 
-use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -23,8 +22,8 @@ use std::time::Duration;
 use lus_map::change::{daemon, leader, placement};
 use lus_map::lease::LOOK_INTERVAL;
 use lus_map::{
-    Candidate, Change, ClientAddr, DaemonId, Evidence, Fenced, InstanceKey, InstanceState, Judge, Lease,
-    LusMap, Origin, Refusal, Roll, Verdict, candidate,
+    Candidate, Change, ClientAddr, Evidence, Fenced, InstanceKey, InstanceState, Judge, Lease, LusMap,
+    Origin, Refusal, Roll, Verdict, candidate,
 };
 use lus_map_store::{Looked, MapStore, Renewal, StoreError, Take};
 use tokio::sync::watch;
@@ -32,6 +31,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tracing::{debug, info, warn};
 
 use crate::lun::fencer::FenceError;
+use crate::lun::owner::Suspects;
 use crate::peer::Looked as Links;
 
 /// Looks between two looks at whether units are to be moved, while the map stays as it is.
@@ -81,7 +81,7 @@ pub struct Driver {
     candidate: Candidate,
     verdicts: Vec<Verdict>,
     links: Option<watch::Receiver<Links>>,
-    suspects: watch::Sender<BTreeSet<DaemonId>>,
+    suspects: Arc<Suspects>,
     evidence: Evidence,
     roll: Job<(Instant, Result<Roll, StoreError>)>,
     /// Who is dead by the evidence, since when that is known.
@@ -124,7 +124,7 @@ impl Driver {
             map,
             verdicts: Vec::new(),
             links: None,
-            suspects: watch::Sender::default(),
+            suspects: Arc::default(),
             roll: None,
             dead: Vec::new(),
             renewed: None,
@@ -142,11 +142,7 @@ impl Driver {
     }
 
     /// One that heeds what the links between daemons say, and tells `suspects` whom they give reason to doubt.
-    pub fn with_links(
-        self,
-        links: watch::Receiver<Links>,
-        suspects: watch::Sender<BTreeSet<DaemonId>>,
-    ) -> Self {
+    pub fn with_links(self, links: watch::Receiver<Links>, suspects: Arc<Suspects>) -> Self {
         Self { links: Some(links), suspects, ..self }
     }
 
@@ -258,8 +254,7 @@ impl Driver {
         let now = self.now();
         let fresh = links.at.elapsed() <= EVIDENCE_AGE_MAX;
         let doubted = links.sight.own.keys().filter(|key| fresh && links.sight.doubted_for(key).is_some());
-        let doubted = doubted.map(|key| key.id.clone()).collect();
-        self.suspects.send_if_modified(|known| std::mem::replace(known, doubted) != *known);
+        self.suspects.set(doubted.map(|key| key.id.clone()).collect());
         if fresh && self.roll.is_none() && self.evidence.wants_roll(now, &self.map, &links.sight) {
             self.evidence.calls(now);
             let store = self.store.clone();

@@ -251,7 +251,7 @@ async fn start(
         denied: Arc::new(Denied::new(service.troubles.clone())),
         refusals: Refusals::start(me.clone(), store.clone(), records),
         soft_threshold_percent: 0,
-        suspects: watch::Sender::default(),
+        suspects: Arc::default(),
         drain_timeout: DRAIN_TIMEOUT,
         maps: maps.clone(),
         service,

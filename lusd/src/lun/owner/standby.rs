@@ -6,9 +6,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use lus_map::{ClientAddr, DaemonId, Lu};
 use lusd_scsi::AccessState;
-use tokio::sync::watch;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::info;
 
@@ -23,6 +24,23 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(300);
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
 /// How long an image stays open on suspicion. Its watch keeps others from removing it.
 const EARLY_KEPT: Duration = Duration::from_secs(5);
+
+/// The daemons that the links give reason to doubt. A `watch` would wake its tasks in a random order, which a simulation cannot repeat.
+#[derive(Debug, Default)]
+pub struct Suspects {
+    ids: ArcSwap<BTreeSet<DaemonId>>,
+    new: Notify,
+}
+
+impl Suspects {
+    /// These are all of them now.
+    pub fn set(&self, ids: BTreeSet<DaemonId>) {
+        let ids = Arc::new(ids);
+        if !ids.is_subset(&self.ids.swap(ids.clone())) {
+            self.new.notify_waiters();
+        }
+    }
+}
 
 /// An image that was opened before its LU was placed here.
 pub(super) struct Early {
@@ -49,9 +67,10 @@ fn may_need(wanted: &Wanted, lu: &Lu) -> bool {
 }
 
 /// Ends with a new suspicion by which the LU would come here.
-async fn until_heir(shared: &Shared, suspects: &mut watch::Receiver<BTreeSet<DaemonId>>, lu: &Lu) {
-    while image_of(lu).is_some() && !lu.released && suspects.changed().await.is_ok() {
-        if shared.maps.borrow().heir(&lu.id, &suspects.borrow()) == Some(&shared.me.id) {
+async fn until_heir(shared: &Shared, lu: &Lu) {
+    while image_of(lu).is_some() && !lu.released {
+        shared.suspects.new.notified().await;
+        if shared.maps.borrow().heir(&lu.id, &shared.suspects.ids.load()) == Some(&shared.me.id) {
             return;
         }
     }
@@ -69,7 +88,7 @@ impl Task {
             biased;
             _ = self.wanted.changed() => return unit,
             () = tokio::time::sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => return unit,
-            () = until_heir(&self.shared, &mut self.suspects, &lu), if kept.is_none() => {
+            () = until_heir(&self.shared, &lu), if kept.is_none() => {
                 self.early = self.open_early(lu).await;
                 return unit;
             }

@@ -81,7 +81,7 @@ impl Bench {
         });
         let (links, seen) = watch::channel(Links::default());
         let driver = Driver::new(key.clone(), store, follow.maps(), fence, leads_sender)
-            .with_links(seen, watch::Sender::default());
+            .with_links(seen, Arc::default());
         let driver = tokio::spawn(driver.run());
         self.nodes.push(Node { key, address, follow, leads, driver, links });
     }
