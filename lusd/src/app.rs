@@ -31,6 +31,7 @@ use crate::listener::Bound;
 use crate::lun::clients::{DataClient, DataClients};
 use crate::lun::denied::Denied;
 use crate::lun::fencer::Fencer;
+use crate::lun::fresh::Fresh;
 use crate::lun::owner::ceph::{self, Ceph};
 use crate::lun::owner::rados::Rados;
 use crate::lun::owner::{PoolTurns, Shared};
@@ -390,6 +391,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
         clients: Arc::new(DataClients::new(rados.clone(), key, store.clone(), fencer.clone(), clients)),
         rados,
         turns: PoolTurns::new(config.open_parallel),
+        newest: Fresh::default(),
         queue: Queue::default(),
         denied: denied.clone(),
         refusals: Refusals::start(registration.key.clone(), store.clone(), RecordStore::new(store.objects())),

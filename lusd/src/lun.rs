@@ -11,6 +11,7 @@ pub mod erase;
 pub mod errnos;
 pub mod failing;
 pub mod fencer;
+pub mod fresh;
 pub mod gate;
 pub mod images;
 pub mod job;

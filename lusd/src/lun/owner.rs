@@ -33,6 +33,7 @@ use super::clients::{DataClient, DataClients, Follower};
 use super::denied::Denied;
 use super::describe::Geometry;
 use super::fencer::Fencer;
+use super::fresh::Fresh;
 use super::gate::LuEpoch;
 use super::queue::Queue;
 use super::ram::RamStore;
@@ -82,6 +83,8 @@ pub struct Shared {
     pub control: DataClient,
     /// The map.
     pub store: MapStore,
+    /// Reads of the map that owners share.
+    pub newest: Fresh<Arc<LusMap>>,
     /// The records.
     pub records: RecordStore,
     /// Fences.
@@ -106,6 +109,13 @@ pub struct Shared {
     pub suspects: Arc<Suspects>,
     /// What connections share: those with commands that waited at a gate are woken.
     pub service: Arc<Service>,
+}
+
+impl Shared {
+    /// The map as RADOS has it now.
+    async fn newest_map(&self) -> Result<Arc<LusMap>, lus_map_store::StoreError> {
+        self.newest.get(self.store.latest()).await
+    }
 }
 
 /// Turns at opening and closing, for each pool its own: a pool that hangs does not hold up another.

@@ -13,6 +13,7 @@ use lus_map_store::{AckWhen, MapStore, MapWatch, RecordStore, WatchOptions};
 use lusd::lun::clients::{DataClient, DataClients};
 use lusd::lun::denied::Denied;
 use lusd::lun::fencer::Fencer;
+use lusd::lun::fresh::Fresh;
 use lusd::lun::owner::{Made, Owner, PoolTurns, Shared, State, Wanted};
 use lusd::lun::queue::Queue;
 use lusd::lun::refusals::Refusals;
@@ -247,6 +248,7 @@ async fn start(
         fencer: fencer.clone(),
         clients: Arc::new(clients),
         turns: PoolTurns::new(TURNS),
+        newest: Fresh::default(),
         queue: if sim.breaks(Rule::HolderAwaited) { Queue::impatient() } else { Queue::default() },
         denied: Arc::new(Denied::new(service.troubles.clone())),
         refusals: Refusals::start(me.clone(), store.clone(), records),

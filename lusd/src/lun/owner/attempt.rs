@@ -282,7 +282,7 @@ impl Attempt<'_> {
 
     /// The newest map, which still places the LU here.
     async fn still_placed(&self) -> Result<Arc<LusMap>, Trouble> {
-        let map = self.shared.store.latest().await?;
+        let map = self.shared.newest_map().await?;
         let me = &self.shared.me;
         let here = map.placement(&self.lu.id).is_some_and(|placement| placement.owner == me.id);
         if here && map.instance(&me.id, me.up_from).is_some() { Ok(map) } else { Err(Trouble::NotPlaced) }
@@ -445,7 +445,7 @@ impl Attempt<'_> {
 
     /// Who is `addr`? The map and the blocklist know.
     async fn look_up(&self, addr: &ClientAddr) -> Result<Standing, Trouble> {
-        let map = self.shared.store.latest().await?;
+        let map = self.shared.newest_map().await?;
         if map.fenced_at(addr).is_some() || self.shared.fencer.is_fenced_for_good(addr).await? {
             return Ok(Standing::FencedForGood);
         }

@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,7 +12,6 @@ use lusd_ceph::{
     OpenMode, Pool, ReadOp,
 };
 use lusd_scsi::Operation;
-use tokio::sync::Mutex;
 
 use super::rados::{Header, Listed, OpenImage, Opened, Rados, RadosClient, Updates};
 use super::steps::{ImageFacts, LockHolder};
@@ -21,6 +19,7 @@ use crate::lun::backend::Backend;
 use crate::lun::clients::{ClientError, DataClient};
 use crate::lun::describe::Geometry;
 use crate::lun::erase;
+use crate::lun::fresh::Fresh;
 use crate::lun::images::{Absent, absent, pool_of};
 
 /// librbd's name of the exclusive lock on an image's header.
@@ -40,10 +39,7 @@ impl Rados for Ceph {
 struct CephClient {
     cluster: Cluster,
     addr: ClientAddr,
-    /// How many have asked for the newest OSD map, and how many of them one had when it was asked for last: the owners of a thousand images ask at
-    /// the same time.
-    asked: AtomicU64,
-    seen: Mutex<u64>,
+    osdmap: Fresh<()>,
 }
 
 /// A client that is connected.
@@ -52,7 +48,7 @@ struct CephClient {
 /// For an address that the map does not take.
 pub fn client(cluster: Cluster) -> Result<DataClient, lus_map::BadName> {
     let addr = cluster.address().to_string().parse()?;
-    Ok(Arc::new(CephClient { cluster, addr, asked: AtomicU64::new(0), seen: Mutex::new(0) }))
+    Ok(Arc::new(CephClient { cluster, addr, osdmap: Fresh::default() }))
 }
 
 async fn look(cluster: Cluster, lu: Arc<Lu>) -> Result<Geometry, Error> {
@@ -79,16 +75,7 @@ impl RadosClient for CephClient {
     }
 
     fn see_osdmap(&self) -> Boxed<'_, Result<(), Error>> {
-        Box::pin(async {
-            let mine = self.asked.fetch_add(1, SeqCst) + 1;
-            let mut seen = self.seen.lock().await;
-            if *seen < mine {
-                let all = self.asked.load(SeqCst);
-                self.cluster.wait_for_latest_osdmap().await?;
-                *seen = all;
-            }
-            Ok(())
-        })
+        Box::pin(self.osdmap.get(self.cluster.wait_for_latest_osdmap()))
     }
 
     fn osdmap_epoch(&self) -> Boxed<'_, Result<u64, Error>> {

@@ -45,7 +45,7 @@ impl Task {
 
     /// Tells whether it did: with an old map in hand it might fence a command that has gone on.
     async fn try_take_back(&self, lu: &Lu, held: Timestamp, client: &DataClient) -> Result<bool, Trouble> {
-        let map = self.shared.store.latest().await?;
+        let map = self.shared.newest_map().await?;
         let now = map.lu(&lu.id).filter(|now| now.released && self.is_placed_here(&map, now));
         let migration = now.and_then(|now| now.migration.as_ref());
         let Some(migration) = migration.filter(|migration| migration.held == Some(held)) else {
