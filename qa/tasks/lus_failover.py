@@ -1,10 +1,12 @@
 """
 Disturb daemons under a host with several paths
 """
+import itertools
 import json
 import logging
 import pathlib
 import random
+import signal
 import sys
 import time
 
@@ -42,6 +44,12 @@ CLIENT_SECONDS = 3600
 BUSY = 4
 # As many as are looked at.
 EVENTS = 1000
+# An OSD stands still for so many seconds, in turn: less than the grace of a daemon, more than that, and more than RADOS keeps a silent watch.
+OSD_STOPS = (1, 4, 7)
+# And all of them run for so many between.
+OSD_RUNS = 2
+# One deep scrub of all placement groups takes no longer, seconds.
+SCRUB_SECONDS = 300
 
 
 def task(ctx, config):
@@ -81,12 +89,16 @@ def task(ctx, config):
                                 cuts need `overrides: {lusd: {cuts: true}}`
             osd-pause           `ceph osd pause` for `seconds`: nothing may come of it. The
                                 client's limit give-up must be longer
+            osd-stop            one OSD after the other gets SIGSTOP, and SIGCONT some seconds
+                                later, for `seconds`: nothing may come of it
+            deep-scrub          of all placement groups, again and again for `seconds`:
+                                nothing may come of it
             upgrade             `before` runs everywhere; each round restarts the next daemon
                                 with the version that is tested, as `lus upgrade status`
                                 says, then each with `before` again, and so on
             overload            four busy processes for each processor of each machine with
                                 a daemon, for `seconds`: nothing may come of it
-        seconds: 60             of osd-pause and overload
+        seconds: 60             of osd-pause, osd-stop, deep-scrub and overload
         before: 0466af5         the commit of an earlier version, which is built (ten minutes)
         rounds: 3
         disks: 6
@@ -180,6 +192,10 @@ class Calm(faults.Fault):
         events = json.loads(self.daemons.lus("events", str(EVENTS), "-f", "json"))
         return [(event["epoch"], event["kind"], event["subject"], event["reason"]) for event in events if event["kind"] in self.kinds]
 
+    def ceph(self, *words: str) -> str:
+        (mon,) = self.ctx.cluster.only(misc.get_first_mon(self.ctx, {}, "ceph")).remotes
+        return mon.sh(["sudo", "ceph", "--cluster", "ceph", *words])
+
 
 class OsdPause(Calm):
     """
@@ -189,15 +205,58 @@ class OsdPause(Calm):
     name = "without an answer of RADOS"
 
     def befall(self, id_, luns):
-        self.ceph("pause")
+        self.ceph("osd", "pause")
         time.sleep(self.seconds)
 
     def undo(self, id_, before):
-        self.ceph("unpause")
+        self.ceph("osd", "unpause")
 
-    def ceph(self, verb):
-        (mon,) = self.ctx.cluster.only(misc.get_first_mon(self.ctx, {}, "ceph")).remotes
-        mon.run(args=["sudo", "ceph", "--cluster", "ceph", "osd", verb])
+
+class OsdStop(Calm):
+    """
+    OSDs are slow, and not so slow that Ceph takes them for down. The map and the leader's lease are on one of them
+    """
+
+    name = "served by OSDs that stood still"
+
+    def befall(self, id_: str, luns: list[int]) -> None:
+        osds = list(self.ctx.daemons.iter_daemons_of_role("osd"))
+        end = time.monotonic() + self.seconds
+        for seconds in itertools.cycle(OSD_STOPS):
+            for osd in osds:
+                osd.signal(signal.SIGSTOP)
+                try:
+                    time.sleep(seconds)
+                finally:
+                    osd.signal(signal.SIGCONT)
+                time.sleep(OSD_RUNS)
+            if time.monotonic() > end:
+                return
+
+
+class DeepScrub(Calm):
+    """
+    OSDs read and compare all that they have, the map too
+    """
+
+    name = "served by OSDs that scrubbed"
+
+    def befall(self, id_: str, luns: list[int]) -> None:
+        end = time.monotonic() + self.seconds
+        while time.monotonic() < end:
+            before, late = self.stamps(), time.monotonic() + SCRUB_SECONDS
+            self.ceph("osd", "deep-scrub", "all")
+            while left := before & self.stamps():
+                if time.monotonic() > late:
+                    raise path_rounds.Broken("not scrubbed within %d s: %s" % (SCRUB_SECONDS, sorted(left)))
+                time.sleep(2)
+            log.info("all %d placement groups were scrubbed", len(before))
+
+    def stamps(self) -> set[tuple[str, str]]:
+        """
+        Each placement group, and when its last deep scrub ended
+        """
+        return {(pg["pgid"], pg["last_deep_scrub_stamp"]) for pg in json.loads(self.ceph("pg", "ls", "-f", "json"))["pg_stats"]}
 
 
 class Overload(Calm):
@@ -288,4 +347,4 @@ class Upgrade(faults.Fault):
         self.daemons.start(id_)
 
 
-FAULTS = {**faults.FAULTS, "upgrade": Upgrade, "osd-pause": OsdPause, "overload": Overload}
+FAULTS = {**faults.FAULTS, "upgrade": Upgrade, "osd-pause": OsdPause, "osd-stop": OsdStop, "deep-scrub": DeepScrub, "overload": Overload}
