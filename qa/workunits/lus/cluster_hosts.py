@@ -1,6 +1,7 @@
 #!/usr/bin/python3 -Bs
 """Two Linux hosts with dm-multipath share a disk that two daemons serve, as a cluster does, and shut each other out by persistent reservations.
 
+- `mpathpersist` on the maps, with both types of reservation that let registrants write: register, reserve, refuse, preempt and abort, release, unregister.
 - `fence_scsi` and `fence_mpath` of Debian, unmodified: hosts register; one fences the other, which cannot write by any path
   any more, and can read; the disk moves to the other daemon, and that holds; the fenced host comes back.
 - What Windows' validation of a cluster's disks asks for, by sg_persist on every path of both hosts: register, reserve, refuse, preempt, release, clear.
@@ -8,6 +9,7 @@
 Environment: none. Takes root where it runs, and the package fence-agents."""
 
 import pathlib
+import re
 import shutil
 import sys
 import tempfile
@@ -26,6 +28,10 @@ MOVED_SECONDS = 60
 KEPT_OUT = "Invalid exchange"
 # sg_persist: a reservation conflict.
 CONFLICT = 24
+# mpathpersist: the same.
+MAP_CONFLICT = 11
+# Types of reservations, as it names them.
+TYPES = {5: "Write Exclusive, registrants only", 7: "Write Exclusive, all registrants"}
 
 
 class Host:
@@ -102,6 +108,37 @@ def fence(cluster, agent, hosts):
     qa.say(f"{agent}: a host that is fenced writes by no path, before and after the disk has moved, and comes back")
 
 
+def by_maps(hosts: list[Host], kind: int) -> None:
+    """mpathpersist, which chooses the paths itself, with this type of reservation."""
+    own, other = hosts
+
+    def out(host: Host, words: str, status: int = 0) -> None:
+        host.machine.do(f"mpathpersist --out {words} {host.map}", status=status)
+
+    def require_state(registered: list[Host], is_reserved: bool) -> None:
+        said = own.machine.do(f"for what in keys reservation; do mpathpersist --in --read-$what {own.map}; done")
+        keys = sorted(re.findall(r"^\s*0x(\w+)\s*$", said, re.M))
+        wanted = [host.key for host in registered for _ in host.paths]
+        qa.require(keys == wanted and (TYPES[kind] in said) == is_reserved, f"the keys are to be {wanted}, {'' if is_reserved else 'not '}reserved:\n{said}")
+
+    for host in hosts:
+        out(host, f"--register --param-sark=0x{host.key}")
+    out(own, f"--reserve --prout-type={kind} --param-rk=0x{own.key}")
+    require_state(hosts, True)
+    out(other, f"--preempt-abort --prout-type={kind} --param-rk=0x{other.key} --param-sark=0x{own.key}")
+    require_state([other], True)
+    check_writes(hosts, (False, True), f"preempted by mpathpersist, with type {kind},")
+    out(own, f"--reserve --prout-type={kind} --param-rk=0x{own.key}", MAP_CONFLICT)
+    out(own, f"--register-ignore --param-sark=0x{own.key}")
+    check_writes([own], (True,), f"registered again by mpathpersist, with type {kind},")
+    out(other, f"--release --prout-type={kind} --param-rk=0x{other.key}")
+    require_state(hosts, False)
+    for host in hosts:
+        out(host, f"--register --param-rk=0x{host.key} --param-sark=0")
+    require_state([], False)
+    qa.say(f"mpathpersist, type {kind}: a host is registered on every path, shut out of every path, and comes back")
+
+
 def persist(host, words, status=0, paths=None):
     """sg_persist on each path; all must end with this status."""
     for path in host.paths if paths is None else paths:
@@ -165,6 +202,8 @@ def main():
         hosts = [Host(machine, key, folder / key) for machine, key in zip((one, two), KEYS, strict=True)]
         for host in hosts:
             host.attach(target.iqn, portals, owned)
+        for kind in TYPES:
+            by_maps(hosts, kind)
         for agent in ("fence_scsi", "fence_mpath"):
             fence(cluster, agent, hosts)
         validate(hosts)

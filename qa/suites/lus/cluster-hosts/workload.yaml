@@ -1,5 +1,5 @@
 meta:
-- desc: fence_scsi, fence_mpath, and the steps of Windows' validation of a cluster's disks
+- desc: mpathpersist, fence_scsi, fence_mpath, and the steps of Windows' validation of a cluster's disks
 tasks:
 - workunit:
     timeout: 25m
