@@ -15,6 +15,7 @@ from typing import Any
 
 import clusters
 import qa
+import user_pages
 
 sys.path.insert(0, str(qa.ROOT / "tools" / "lib"))
 import packages  # noqa: E402
@@ -67,13 +68,17 @@ class Dashboard:
         qa.await_true("the dashboard answers", self._login, START_S, pause=0.5)
 
     def register(self, url: str) -> None:
-        """Makes the REST API of iSCSI known, as an administrator does."""
-        file = qa.scratch("gateway") / "url"
-        file.write_text(url)
-        self._ceph("dashboard", "set-iscsi-api-ssl-verification", "false")
-        # The dashboard follows its own settings a moment later.
-        add = ["ceph", "dashboard", "iscsi-gateway-add", "-i", file]
-        qa.await_true("the dashboard takes the API", lambda: qa.run(add, env=self.cluster.env, check=False).returncode == 0, START_S, pause=0.3)
+        """Makes the REST API of iSCSI known, by the commands of doc/api.md."""
+        folder = qa.scratch("gateway")
+
+        def shell(line: str) -> str:
+            # The dashboard follows its own settings a moment later.
+            words = ["sh", "-c", f'cd "$0" && {line}', folder]
+            qa.await_true(line, lambda: qa.run(words, env=self.cluster.env, check=False).returncode == 0, START_S, pause=0.3)
+            return ""
+
+        admin = user_pages.Typist(user_pages.Place.DASHBOARD, shell, {"https://dashboard:PASSWORD@HOST:5000": url})
+        admin.type(*admin.left)
 
     def ask(self, method: str, path: str, body: Any = None) -> Any:
         """A call of the dashboard's own REST API; a task that it begins is waited for."""

@@ -1,0 +1,164 @@
+"""The commands of the pages for users, and where each is tested.
+
+A command is a line of a block, or of a table of steps. `place_of` fails for one that the tables here do not know. A check takes its commands from the pages
+by a `Typist`, so a page that changes is tested as it then stands."""
+
+import dataclasses
+import enum
+import re
+from collections.abc import Callable, Iterator, Mapping
+
+import qa
+
+
+class Place(enum.Enum):
+    """Where a command is tested."""
+
+    CLUSTER = "typed by qa/checks/manual"
+    SYSTEM = "typed on a clean system by qa/checks/packages"
+    DASHBOARD = "typed by qa/checks/api"
+    HOST = "typed on a Linux host by QA_FULL=1 qa/checks/manual"
+    REWORDED = "run in other words"
+    UNTRIED = "run by no test"
+
+
+# Not read for commands: the first is written from the parser's own tables, the second has those of the benches.
+REFERENCES = ("doc/cli.md", "doc/performance.md")
+# Pages whose tables have steps, in a column "command".
+WITH_STEPS = ("doc/migrate.md", "doc/site.md")
+# How blocks begin that are a picture, a file, or what a command prints.
+NO_COMMANDS = ("initiators (", "/var/log/lus/*.log {", "OPTIONS=", "[lus]", "node.session.auth.", "HEALTH_OK ", "1CEPH_LUS_")
+
+# What no test runs, and why: by page and heading, and by a command's beginning.
+UNTRIED_PARTS = {
+    "doc/hosts/windows.md": "takes Windows",
+    "doc/hosts/README.md#Windows": "takes Windows",
+    "doc/hosts/esxi.md": "takes ESXi",
+    "doc/hosts/README.md#VMware ESXi": "takes ESXi",
+}
+UNTRIED = {
+    "ceph orch ": "takes cephadm",
+    "systemctl disable ceph-FSID@": "takes cephadm",
+    "systemctl enable ceph-FSID@": "takes cephadm",
+    "curl --user admin ": "takes a gateway of ceph-iscsi",
+    "systemctl disable --now rbd-target-api ": "takes a gateway of ceph-iscsi",
+    "targetcli ": "takes a gateway of LIO",
+    "systemctl disable --now target ": "takes a gateway of LIO",
+    "rbd device unmap ": "takes a gateway of LIO",
+    "systemctl restart ": "takes a running systemd",
+    "systemctl stop ": "takes a running systemd",
+    "systemctl enable --now ceph-rbd-mirror@": "takes a running systemd",
+    "scp ": "takes a second machine",
+    "cargo install ": "builds all of LUS once more",
+}
+# By a command's beginning: the file that runs it with other options or by another tool, and its words for that.
+REWORDED = {
+    "tools/vstart demo": ("qa/checks/vstart-demo", '"$vstart" demo --dir'),
+    "tools/check": (".ci/run", "exec tools/check"),
+    "tools/package --install": ("qa/lib/clean_system.py", '"tools/package", "--no-build"'),
+    "podman build ": ("qa/lib/container_image.py", 'buildah("build",'),
+    "apt-get install open-iscsi": ("qa/lib/vm/image.py", '"open-iscsi multipath-tools '),
+    "rbd mirror pool peer bootstrap import ": ("qa/checks/site", '"bootstrap", "import", "--site-name", "b", "--direction", "rx-tx"'),
+}
+# By a command's beginning. The first place that fits counts.
+TYPED = {
+    Place.SYSTEM: (
+        *("apt-get install ./", "apt-get purge ", "install -", "chown ceph ", "rm -r /var/"),
+        *("systemctl enable --now ceph-lus", "systemctl disable --now ceph-lus"),
+        *("lusd ", "lus daemon auth a", "lus daemon auth ID", "ceph daemon /run/", "ceph auth get-or-create client.rbd-mirror."),
+    ),
+    Place.DASHBOARD: ('echo "https://dashboard:', "ceph dashboard ", "rm url"),
+    Place.HOST: (
+        *("cat /etc/iscsi/", "cat iscsid-lus.conf ", "cp 60-lus.rules ", "mkdir -p /etc/multipath/", "ls -l /dev/disk/"),
+        *("iscsiadm ", "multipath -", "multipathd ", "umount ", "sg_"),
+    ),
+    Place.CLUSTER: ("lus ", "ceph ", "rbd ", "rados ", "printf ", "openssl ", "rm gateway.json", "sed ", "umask "),
+}
+
+
+@dataclasses.dataclass(frozen=True)
+class Command:
+    """One line that a reader types, without its comment."""
+
+    page: str
+    heading: str
+    text: str
+
+
+def pages() -> list[str]:
+    """All pages for users."""
+    doc = qa.ROOT / "doc"
+    return [str(path.relative_to(qa.ROOT)) for path in (qa.ROOT / "README.md", *sorted(doc.glob("*.md")), *sorted(doc.glob("hosts/*.md")))]
+
+
+def commands(*only: str) -> list[Command]:
+    """The commands of these pages, or of all, in their order."""
+    found = []
+    for page in only or (page for page in pages() if page not in REFERENCES):
+        for part in re.split(r"(?m)^#+ ", (qa.ROOT / page).read_text())[1:]:
+            found += [Command(page, part.splitlines()[0], re.sub(r"\s+#\s.*", "", line)) for line in _lines(part, page in WITH_STEPS)]
+    return found
+
+
+def _lines(part: str, with_steps: bool) -> Iterator[str]:
+    for fenced, indented, table in re.findall(r"(?m)^```.*\n((?:.*\n)*?)```$|((?:^ {4}.*\S.*\n)+)|((?:^\|.*\n)+)", part):
+        lines = [line.strip() for line in (fenced or indented).splitlines() if line.strip()]
+        if lines and not lines[0].startswith(NO_COMMANDS):
+            yield from [line[2:] for line in lines if line.startswith("$ ")] or lines
+        rows = [[cell.strip() for cell in row.split("|")] for row in table.splitlines()]
+        if with_steps and rows and "command" in rows[0]:
+            for row in rows[2:]:
+                yield from re.findall(r"`([^`]+)`", row[rows[0].index("command")])
+
+
+def place_of(command: Command) -> Place:
+    """Where it is tested."""
+    if {command.page, f"{command.page}#{command.heading}"} & UNTRIED_PARTS.keys() or command.text.startswith(tuple(UNTRIED)):
+        return Place.UNTRIED
+    if command.text.startswith(tuple(REWORDED)):
+        return Place.REWORDED
+    for place, starts in TYPED.items():
+        if command.text.startswith(starts):
+            return place
+    raise qa.Failed(f"{command.page}: no test runs this, and qa/lib/user_pages.py has no reason for that: {command.text}")
+
+
+def check_tables() -> None:
+    """The tables here have nothing that the pages, or the tests, have lost."""
+    texts = [command.text for command in commands()]
+    for start in (*UNTRIED, *REWORDED, *(start for starts in TYPED.values() for start in starts)):
+        qa.require(any(text.startswith(start) for text in texts), f"qa/lib/user_pages.py: no page has `{start}` any more")
+    for start, (test, words) in REWORDED.items():
+        qa.require(words in (qa.ROOT / test).read_text(), f"{start}: {test} has no {words}")
+
+
+def filled(text: str, values: Mapping[str, str]) -> str:
+    """A command with these values in the place of whole words."""
+    for word, value in values.items():
+        text = value.join(re.split(rf"(?<![\w-]){re.escape(word)}(?![\w-])", text))
+    return text
+
+
+class Typist:
+    """Types the commands of one place, in the order that a check needs."""
+
+    def __init__(self, place: Place, shell: Callable[[str], str], values: Mapping[str, str]) -> None:
+        self._shell = shell
+        self.values = dict(values)
+        self._all = {command.text for command in commands()}
+        self.left = [command.text for command in commands() if place_of(command) is place]
+
+    def take(self, start: str) -> str:
+        """The one command that is `start`, or begins so. The caller runs it."""
+        found = {start} & self._all or {text for text in self._all if text.startswith(start)}
+        qa.require(len(found) == 1, f"the pages have not one command that begins with `{start}`: {sorted(found)}")
+        self.left = [text for text in self.left if text not in found]
+        return filled(found.pop(), self.values)
+
+    def type(self, *starts: str) -> str:
+        """Runs these commands. What they print."""
+        return "".join(self._shell(self.take(start)) for start in starts)
+
+    def finish(self) -> None:
+        """No command of the place was left out."""
+        qa.require(not self.left, f"commands of the pages that were not typed: {self.left}")
