@@ -297,6 +297,7 @@ fn level(from: Source) -> &'static str {
 /// Commands that have ended.
 fn historic(ops: &[Ended]) -> Value {
     let show = |op: &Ended| {
+        let (what, waits) = (op.what, op.waits());
         json!({
             "initiated_at": op.initiated_at.to_string(),
             "duration": op.took().as_secs_f64(),
@@ -304,16 +305,22 @@ fn historic(ops: &[Ended]) -> Value {
                 "daemon": op.took().saturating_sub(op.times.in_rados()).as_secs_f64(),
                 "rados": op.times.in_rados().as_secs_f64(),
             },
+            "waits": {
+                "socket": waits.socket.as_secs_f64(),
+                "gate": waits.gate.as_secs_f64(),
+                "librbd": waits.librbd.as_secs_f64(),
+                "send": waits.send.as_secs_f64(),
+            },
             "host": &*op.host,
             "lu": op.lu,
-            "operation": match op.kind {
+            "operation": match what.kind {
                 Kind::Read => "read",
                 Kind::Write => "write",
                 Kind::Other => "other",
             },
-            "offset": op.offset,
-            "bytes": op.bytes,
-            "good": op.good,
+            "offset": what.offset,
+            "bytes": what.bytes,
+            "good": what.good,
         })
     };
     ops.iter().map(show).collect()

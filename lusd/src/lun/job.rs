@@ -136,6 +136,8 @@ pub struct Entry {
     pub alive: Instant,
     /// The daemon took the command in then.
     pub begun: Instant,
+    /// For so long it waited for the host's data then.
+    pub for_data_us: u32,
 }
 
 impl Entry {
@@ -327,7 +329,8 @@ mod tests {
     }
 
     fn now() -> Entry {
-        Entry { reset_generation: 0, aborts: 0, alive: Instant::now(), begun: Instant::now() }
+        let now = Instant::now();
+        Entry { reset_generation: 0, aborts: 0, alive: now, begun: now, for_data_us: 0 }
     }
 
     fn medium(unit: &Unit) -> Bytes {

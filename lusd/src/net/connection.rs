@@ -364,6 +364,16 @@ impl Connection {
 
     /// Writes until nothing is left or the socket takes no more.
     fn write(&mut self) -> Result<(), End> {
+        let waiting = self.proto.output_len();
+        let written = self.write_what_fits();
+        if let Some(tasks) = self.tasks.as_mut().filter(|tasks| tasks.has_unsent()) {
+            let left = self.proto.output_len();
+            tasks.note_sent(&self.shard, waiting - left, left);
+        }
+        written
+    }
+
+    fn write_what_fits(&mut self) -> Result<(), End> {
         let mut moved = false;
         while self.has_output() {
             let written = {

@@ -20,6 +20,19 @@ pub const SLOW: Duration = Duration::from_secs(1);
 /// What takes less is never worth a look.
 const FLOOR: Duration = Duration::from_millis(1);
 
+/// What a command did.
+#[derive(Clone, Copy, Debug)]
+pub struct What {
+    /// Its kind.
+    pub kind: Kind,
+    /// First byte on the medium.
+    pub offset: u64,
+    /// Bytes that it moved, or was to move.
+    pub bytes: u64,
+    /// Whether it ended well.
+    pub good: bool,
+}
+
 /// A command that has ended.
 #[derive(Clone, Debug)]
 pub struct Ended {
@@ -28,23 +41,39 @@ pub struct Ended {
     /// The logical unit's.
     pub lu: String,
     /// What it did.
-    pub kind: Kind,
-    /// First byte on the medium.
-    pub offset: u64,
-    /// Bytes that it moved, or was to move.
-    pub bytes: u64,
-    /// Whether it ended well.
-    pub good: bool,
+    pub what: What,
     /// When it was where.
     pub times: Times,
+    /// When the socket had taken its answer.
+    pub sent: Instant,
     /// When it was taken in, by the machine's clock.
     pub initiated_at: Timestamp,
 }
 
+/// Where the time of a command went. Together these are all of it.
+#[derive(Clone, Copy, Debug)]
+pub struct Waits {
+    /// For the data that the host sends.
+    pub socket: Duration,
+    /// For its turn: blocks that others have, a limit, a move, memory.
+    pub gate: Duration,
+    /// For librbd and the OSDs.
+    pub librbd: Duration,
+    /// For the host to take the answer.
+    pub send: Duration,
+}
+
 impl Ended {
-    /// From command to answer.
+    /// From the command until its answer was sent.
     pub fn took(&self) -> Duration {
-        self.times.took()
+        self.sent.saturating_duration_since(self.times.begun)
+    }
+
+    /// The same, stage by stage.
+    pub fn waits(&self) -> Waits {
+        let (socket, librbd) = (self.times.for_data, self.times.in_rados());
+        let gate = self.times.took().saturating_sub(socket + librbd);
+        Waits { socket, gate, librbd, send: self.sent.saturating_duration_since(self.times.ended) }
     }
 }
 
@@ -77,23 +106,27 @@ impl History {
         self.lists.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// A command has ended; `tell` says which, if that is to be kept.
+    /// The answer to a command was `sent`; `names` gives those of its host and its logical unit, if it is to be kept.
     #[inline]
-    pub fn note(&self, times: Times, tell: impl FnOnce() -> (Arc<str>, String, Kind, u64, u64, bool)) {
-        if micros(times.took()) > self.floor_us.load(Relaxed) {
-            self.keep(times, tell());
+    pub fn note(
+        &self,
+        what: What,
+        times: Times,
+        sent: Instant,
+        names: impl FnOnce() -> Option<(Arc<str>, String)>,
+    ) {
+        if micros(sent.saturating_duration_since(times.begun)) > self.floor_us.load(Relaxed)
+            && let Some(names) = names()
+        {
+            self.keep(what, times, sent, names);
         }
     }
 
     #[cold]
-    fn keep(
-        &self,
-        times: Times,
-        (host, lu, kind, offset, bytes, good): (Arc<str>, String, Kind, u64, u64, bool),
-    ) {
+    fn keep(&self, what: What, times: Times, sent: Instant, (host, lu): (Arc<str>, String)) {
         let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let initiated_at = Timestamp(micros(since_1970.saturating_sub(times.begun.elapsed())));
-        let ended = Ended { host, lu, kind, offset, bytes, good, times, initiated_at };
+        let ended = Ended { host, lu, what, times, sent, initiated_at };
         let mut lists = self.lists();
         if ended.took() >= SLOW {
             if lists.slow.len() == KEPT {
@@ -116,7 +149,7 @@ impl History {
     /// Forgets what is too long ago. To be called now and then.
     pub fn expire(&self, now: Instant) {
         let mut lists = self.lists();
-        lists.slowest.retain(|ended| now.saturating_duration_since(ended.times.ended) < REMEMBERED);
+        lists.slowest.retain(|ended| now.saturating_duration_since(ended.sent) < REMEMBERED);
         self.set_floor(&lists);
     }
 
@@ -135,15 +168,19 @@ impl History {
 mod tests {
     use super::*;
 
+    /// A read at the offset `ms` that takes so long.
+    fn read(history: &History, begun: Instant, ms: u64) {
+        let ended = begun + Duration::from_millis(ms);
+        let times = Times { begun, for_data: Duration::ZERO, submitted: begun, ended };
+        let what = What { kind: Kind::Read, offset: ms, bytes: 512, good: true };
+        history.note(what, times, ended, || Some(("iqn.a:x".into(), "rbd/a".to_owned())));
+    }
+
     #[test]
     fn the_slowest_are_kept_for_a_while() {
         let (history, begun) = (History::default(), Instant::now());
-        let note = |ms: u64, at: Duration| {
-            let begun = begun + at;
-            let times = Times { begun, submitted: begun, ended: begun + Duration::from_millis(ms) };
-            history.note(times, || ("iqn.a:x".into(), "rbd/a".to_owned(), Kind::Read, ms, 512, true));
-        };
-        let kept = || history.slowest().iter().map(|ended| ended.offset).collect::<Vec<_>>();
+        let note = |ms: u64, at: Duration| read(&history, begun + at, ms);
+        let kept = || history.slowest().iter().map(|ended| ended.what.offset).collect::<Vec<_>>();
         for ms in 0..100 {
             note(ms, Duration::ZERO);
         }
@@ -161,10 +198,9 @@ mod tests {
     fn every_slow_one_is_among_the_last() {
         let (history, begun) = (History::default(), Instant::now());
         for ms in (1001..1001 + 3 * KEPT as u64).rev() {
-            let times = Times { begun, submitted: begun, ended: begun + Duration::from_millis(ms) };
-            history.note(times, || ("iqn.a:x".into(), "rbd/a".to_owned(), Kind::Write, ms, 512, false));
+            read(&history, begun, ms);
         }
-        let slow: Vec<u64> = history.slow().iter().map(|ended| ended.offset).collect();
+        let slow: Vec<u64> = history.slow().iter().map(|ended| ended.what.offset).collect();
         assert_eq!((slow.len(), slow.last()), (KEPT, Some(&1001)), "though all before it were slower");
     }
 }

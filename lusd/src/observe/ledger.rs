@@ -389,7 +389,8 @@ mod tests {
 
     fn read(tally: &Tally, bytes: u64) {
         let now = Instant::now();
-        tally.done(Kind::Read, bytes, Times { begun: now, submitted: now, ended: now });
+        let times = Times { begun: now, for_data: Duration::ZERO, submitted: now, ended: now };
+        tally.done(Kind::Read, bytes, times);
     }
 
     fn reads(sums: &Sums) -> (u64, u64) {

@@ -54,6 +54,8 @@ impl Kind {
 pub struct Times {
     /// The daemon took it in.
     pub begun: Instant,
+    /// For so long it waited for the host's data then.
+    pub for_data: Duration,
     /// It went to RADOS.
     pub submitted: Instant,
     /// It was answered.

@@ -11,6 +11,7 @@
 //! Invariant: a task is ended exactly once, by `respond` or `abandon`; the protocol layer asserts it.
 
 mod away;
+mod counts;
 mod data;
 mod event;
 mod fence;
@@ -34,6 +35,7 @@ use lusd_scsi::{
 use tracing::debug;
 
 pub(super) use self::away::not_here;
+use self::counts::Unsent;
 pub use self::event::{Event, Over};
 use self::fence::Answer;
 use self::luns::Luns;
@@ -57,7 +59,7 @@ use crate::net::memory::Charge;
 use crate::net::shard::Shard;
 use crate::net::shard::inbox::{Inbox, Outcome};
 use crate::net::shard::operations::Started;
-use crate::observe::tally::{Kind, Times};
+use crate::observe::tally::Kind;
 
 /// An initiator message that makes no sense: here a task attribute (SAM-5 8.6.2).
 const INVALID_MESSAGE_ERROR: SenseCode = SenseCode { key: SenseKey::IllegalRequest, asc: 0x49, ascq: 0 };
@@ -101,6 +103,8 @@ pub struct Tasks {
     portal: Option<IpAddr>,
     /// Reads and writes that came from there and are not counted yet.
     detours: u32,
+    /// Answers that wait for the socket.
+    unsent: Unsent,
     /// Its place among the session's connections.
     pub(super) membership: Option<Membership>,
     /// Resets of any unit that were looked at.
@@ -147,6 +151,7 @@ impl Tasks {
             via,
             portal,
             detours: 0,
+            unsent: Unsent::default(),
             membership,
             resets_seen: shard.service.resets(),
         };
@@ -282,6 +287,7 @@ impl Tasks {
             aborts: slot.nexus.aborts(),
             alive: came,
             begun: cx.now,
+            for_data_us: 0,
         };
         self.order.note(command, &unit, &self.membership);
         if self.looks_first(command, &unit, entry, cx) {
@@ -454,7 +460,7 @@ impl Tasks {
                         let tally = slot.tally(cx.shard, &self.initiator.name);
                         tally.at_once(reply.kind, reply.transfer_length);
                     } else {
-                        self.count(slot, &reply, &outcome, (entry.begun, cx.now), cx);
+                        self.count(&reply, &outcome, (&entry, cx.now), cx);
                     }
                 }
                 answer(cx.proto, tag, &unit, reply, outcome);
@@ -485,32 +491,6 @@ impl Tasks {
         refuse(cx.proto, tag, &check, Some(unit), reply.transfer_length);
     }
 
-    /// Counts what has ended, for the disk and its host; `since` it was taken in, and submitted.
-    fn count(
-        &self,
-        slot: &Slot,
-        reply: &Reply,
-        outcome: &Outcome,
-        since: (Instant, Instant),
-        cx: &Carrier<'_, impl Transport>,
-    ) {
-        let tally = slot.tally(cx.shard, &self.initiator.name);
-        let good = matches!(
-            outcome,
-            Outcome::Done(Ok(_)) | Outcome::Data(_) | Outcome::Reserved(reserve::Reply::Answer(Ok(())))
-        );
-        let times = Times { begun: since.0, submitted: since.1, ended: cx.now };
-        if good {
-            tally.done(reply.kind, reply.transfer_length, times);
-        } else {
-            tally.failed();
-        }
-        cx.shard.service.history.note(times, || {
-            let (host, lu) = (self.initiator.name.as_str().into(), slot.unit.name.clone());
-            (host, lu, reply.kind, reply.at, reply.transfer_length, good)
-        });
-    }
-
     /// An operation has ended.
     fn outcome(
         &mut self,
@@ -524,9 +504,9 @@ impl Tasks {
         self.jobs.retain(|(held, _)| *held != tag);
         let task = self.take(tag);
         if let Some(Task::Running { unit, reply, entry, submitted }) = &task
-            && let Some(slot) = self.slot(reply.lun, unit)
+            && self.slot(reply.lun, unit).is_some()
         {
-            self.count(slot, reply, &outcome, (entry.begun, *submitted), cx);
+            self.count(reply, &outcome, (entry, *submitted), cx);
         }
         let proto = &mut *cx.proto;
         match (task, outcome) {

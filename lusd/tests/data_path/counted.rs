@@ -2,11 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use lusd::observe::history::{Ended, Waits};
 use lusd::observe::tally::{Kind, Sums};
 use lusd_scsi::SenseKey;
 
 use crate::gateway::{Gateway, HOST, OTHER_HOST, limits, until};
 use crate::initiator::{Command, pattern};
+use crate::stale::pass;
 
 /// Reads and writes, and their bytes.
 fn io(sums: &Sums) -> [(u64, u64); 2] {
@@ -40,12 +42,68 @@ fn commands_are_counted_for_the_disk_and_for_their_host() {
     assert_eq!(hosts, [(HOST, [(1, 4096), (2, 12_288)]), (OTHER_HOST, [(1, 512), (0, 0)])]);
     assert_eq!(sums.errors[SenseKey::IllegalRequest as usize], 1);
 
+    until("it is in the history", || gateway.service.history.slowest().iter().any(|op| op.what.offset > 0));
     let slowest = gateway.service.history.slowest().swap_remove(0);
-    assert_eq!((&*slowest.host, slowest.kind, slowest.offset), (HOST, Kind::Write, 64 * 512));
+    assert_eq!((&*slowest.host, slowest.what.kind, slowest.what.offset), (HOST, Kind::Write, 64 * 512));
     let busy = ledger.look("a", begun + Duration::from_secs(1));
     assert_eq!((busy.rows.len(), &*busy.rows[0].host, busy.rows[0].load.writes), (2, HOST, 2));
 
     drop((host, other));
     gateway.memory_is_back();
     assert_eq!(io(&ledger.read(&[]).all), io(sums), "it outlives its connections");
+}
+
+/// For so long a command is held in one stage.
+const HELD: Duration = Duration::from_millis(300);
+
+/// The command at `lba` has waited in `stage`, and the stages are all of its time.
+#[track_caller]
+fn has_waited(gateway: &Gateway, lba: u64, stage: fn(Waits) -> Duration) {
+    let find = || gateway.service.history.slowest().into_iter().find(|op| op.what.offset == lba * 512);
+    until("it is in the history", || find().is_some());
+    let op: Ended = find().unwrap();
+    let waits = op.waits();
+    assert!(stage(waits) >= HELD, "{waits:?}");
+    assert_eq!(waits.socket + waits.gate + waits.librbd + waits.send, op.took());
+}
+
+#[test]
+fn the_history_says_in_which_stage_a_command_waited() {
+    let (gateway, hanging) = Gateway::with_hanging(limits(), 1);
+    let mut host = gateway.session();
+    let tag = host.submit(&Command::write(8, &pattern(1, 4096)).immediate(0));
+    let r2t = host.receive().unwrap();
+    pass(HELD);
+    host.answer_r2t(&r2t);
+    host.answer(tag).good();
+    has_waited(&gateway, 8, |waits| waits.socket);
+
+    let barrier = gateway.runtime.block_on(hanging.unit.gate.barrier()).unwrap();
+    let tag = host.submit(&Command::read(16, 8));
+    // It is taken in when the ping behind it is answered.
+    host.ping();
+    pass(HELD);
+    drop(barrier);
+    gateway.service.sessions.wake_all();
+    host.answer(tag).good();
+    has_waited(&gateway, 16, |waits| waits.gate);
+
+    let tag = hanging.write(&mut host, 24);
+    pass(HELD);
+    hanging.end();
+    host.answer(tag).good();
+    has_waited(&gateway, 24, |waits| waits.librbd);
+
+    // Its answer stands behind more than the sockets hold.
+    let tag = hanging.write(&mut host, 32);
+    let reads = [(); 12].map(|()| host.submit(&Command::read(64, 2048)));
+    let counted = |kind| gateway.service.ledger.read(&[]).all.of(kind).count();
+    until("all reads are answered", || counted(Kind::Read) == 13);
+    hanging.end();
+    until("the write is answered", || counted(Kind::Write) == 3);
+    pass(HELD);
+    for tag in reads.into_iter().chain([tag]) {
+        host.answer(tag).good();
+    }
+    has_waited(&gateway, 32, |waits| waits.send);
 }

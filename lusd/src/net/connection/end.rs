@@ -107,6 +107,7 @@ impl Connection {
             if is_cut_off {
                 tasks.part();
             }
+            tasks.note_sent(&self.shard, 0, 0);
             tasks.close();
         }
         if !matches!(end, End::Reset(_) | End::Evicted | End::Eof | End::Io(_)) {

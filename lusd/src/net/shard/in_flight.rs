@@ -121,7 +121,7 @@ mod tests {
         let (inbox, stop) = (Inbox::new(Arc::default()), Rc::new(Cell::new(false)));
         inbox.host.set("iqn.a:host".into()).unwrap();
         let now = Instant::now();
-        let entry = Entry { reset_generation: 0, aborts: 0, alive: now, begun: now };
+        let entry = Entry { reset_generation: 0, aborts: 0, alive: now, begun: now, for_data_us: 0 };
         let listed = Listed { unit, inbox, entry, operation: "erase", range: None, stop: stop.clone() };
         let shown = shard.list(listed);
         let seen = || shard.in_flight().into_iter().map(|job| (job.host, job.given_up)).collect::<Vec<_>>();

@@ -422,7 +422,7 @@ mod tests {
         let op = BlockOp::Write { range: Range { offset: 0, len: 512 }, fua: false };
         assert_eq!(unit.scsi.admit(&op), Ok(()));
         let now = Instant::now();
-        let entry = Entry { reset_generation: 0, aborts: 0, alive: now, begun: now };
+        let entry = Entry { reset_generation: 0, aborts: 0, alive: now, begun: now, for_data_us: 0 };
         let work = Work { op, data: Bytes::from_static(&[7; 512]) };
         let request = Request { work, charge: None, entry };
         let enter = || shard.enter(&unit, &request, &Arc::default(), |_| None);

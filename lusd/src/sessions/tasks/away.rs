@@ -175,6 +175,7 @@ impl Tasks {
             aborts: slot.nexus.aborts(),
             alive: came,
             begun: cx.now,
+            for_data_us: 0,
         };
         if let Some(lun) = lun {
             self.pace.note(lun);

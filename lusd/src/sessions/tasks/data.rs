@@ -179,7 +179,10 @@ impl Tasks {
             }
             Some(Task::Collecting { lun, unit, plan, charge, missing, proves, entry }) => {
                 let alive = if proves { cx.since } else { entry.alive };
-                let (data, charge, entry) = (data.freeze(), Some(charge), Entry { alive, ..entry });
+                let for_data = cx.now.saturating_duration_since(entry.begun);
+                let for_data_us = u32::try_from(for_data.as_micros()).unwrap_or(u32::MAX);
+                let (data, charge) = (data.freeze(), Some(charge));
+                let entry = Entry { alive, for_data_us, ..entry };
                 if missing == 0 {
                     return self.carry_out(tag, lun, unit, plan, data, charge, entry, cx);
                 }
