@@ -44,6 +44,8 @@ WANTED = {
     "units image-kib": Wanted(True, 1024),
     "mixed header/none-4k": Wanted(False, 0.9),
     "mixed header/none-1m": Wanted(False, 0.9),
+    "mixed both/none-4k": Wanted(False, 0.9),
+    "mixed both/none-1m": Wanted(False, 0.9),
 }
 
 
