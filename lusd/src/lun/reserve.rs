@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   sessions ─ Ask ─► Desk ─► carry_out: decide ─► Keeper writes ─► publish ─► what is inside is set apart ─► answer
-//!                                          └─ nothing changes ─────────────────────────────────────────────► answer
+//!                                          └─ nothing changes: Keeper confirms ────────────────────────────► answer
 //! ```
 //!
 //! Nobody waits for what is under way, which may never end. Where some nexus may do less afterwards, what it has inside the gate keeps its
@@ -11,7 +11,8 @@
 //! beyond the process, [`serve_volatile`] does. What MODE SELECT has set counts at once, and is written in the same way before that is answered.
 //!
 //! Invariants: an ask is answered exactly once, or its session is reset; nothing of an ask that was ended, or whose initiator may have given
-//! it up, is begun; no change counts before it is written, nor is answered before every shard acts on it.
+//! it up, is begun; no change counts before it is written, nor is answered before every shard acts on it; no ask is answered by a state
+//! that the LU's next holder may have changed.
 
 pub mod record;
 
@@ -168,6 +169,8 @@ pub type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Where reservations are kept. Returns when the outcome is known.
 pub trait Keeper: Send {
+    /// Looks whether the state that counts here is the one that is kept: a holder may not know yet that it was replaced.
+    fn confirm(&mut self) -> Boxed<'_, Written>;
     /// Writes the next state.
     fn write<'a>(&'a mut self, next: &'a Reservations) -> Boxed<'a, Written>;
     /// Writes who holds the LU by RESERVE.
@@ -181,6 +184,10 @@ pub trait Keeper: Send {
 pub struct Volatile;
 
 impl Keeper for Volatile {
+    fn confirm(&mut self) -> Boxed<'_, Written> {
+        Box::pin(std::future::ready(Written::Done))
+    }
+
     fn write<'a>(&'a mut self, _: &'a Reservations) -> Boxed<'a, Written> {
         Box::pin(std::future::ready(Written::Done))
     }
@@ -239,7 +246,7 @@ async fn make(
 ) -> Made {
     let written = match &decision {
         None => keeper.settle(unit).await,
-        Some(Decision::Answer(_)) => Written::Done,
+        Some(Decision::Answer(_)) => keeper.confirm().await,
         Some(Decision::Persist(change)) => keeper.write(&change.next).await,
         Some(Decision::Hold) => keeper.write_holder(Some(ask.nexus.nexus())).await,
         Some(Decision::LetGo) => keeper.write_holder(None).await,

@@ -148,6 +148,11 @@ impl RecordKeeper {
                     warn!("the record names another holder");
                     return Written::Lost;
                 }
+                // An attempt without an answer may stand, and nothing can be found out any more.
+                Err(error) if error.is_fenced() => {
+                    warn!(%error, "cannot keep reservations");
+                    return Written::Lost;
+                }
                 Err(error) => {
                     unknown |= is_unknown(&error);
                     warn!(%error, unknown, "cannot keep reservations");
@@ -171,17 +176,10 @@ impl RecordKeeper {
 
     /// What is kept, if it is another state than ours: somebody else has changed it.
     pub async fn look(&mut self) -> Option<Reservations> {
-        match self.records.read(&self.record.lu).await {
-            Ok(Some(found)) if found.state.holder() == Some(&self.holder) => {
-                self.record = found;
-                self.other()
-            }
+        match self.confirm().await {
+            Written::Other(other) => Some(other),
             // Whose the LU is, is looked at elsewhere.
-            Ok(_) => None,
-            Err(error) => {
-                warn!(%error, "cannot look at the record");
-                None
-            }
+            Written::Done | Written::NotDone | Written::Lost => None,
         }
     }
 }
@@ -195,6 +193,22 @@ fn is_unknown(error: &StoreError) -> bool {
 }
 
 impl Keeper for RecordKeeper {
+    fn confirm(&mut self) -> Boxed<'_, Written> {
+        Box::pin(async move {
+            match self.records.read(&self.record.lu).await {
+                Ok(Some(found)) if found.state.holder() == Some(&self.holder) => {
+                    self.record = found;
+                    self.other().map_or(Written::Done, Written::Other)
+                }
+                Ok(_) => Written::Lost,
+                Err(error) => {
+                    warn!(%error, "cannot look at the record");
+                    Written::NotDone
+                }
+            }
+        })
+    }
+
     fn write<'a>(&'a mut self, next: &'a Reservations) -> Boxed<'a, Written> {
         Box::pin(self.set(next))
     }

@@ -20,6 +20,10 @@ struct Bench {
 struct Scripted(Vec<Written>);
 
 impl Keeper for Scripted {
+    fn confirm(&mut self) -> Boxed<'_, Written> {
+        Box::pin(std::future::ready(self.0.remove(0)))
+    }
+
     fn write<'a>(&'a mut self, _: &'a Reservations) -> Boxed<'a, Written> {
         Box::pin(std::future::ready(self.0.remove(0)))
     }
@@ -108,7 +112,8 @@ async fn what_somebody_else_wrote_is_taken_over_before_it_is_decided_again() {
     let bench = Bench::new();
     assert_eq!(bench.run(0, register(1), &mut Volatile).await, GOOD);
     let cleared = Reservations { generation: 9, ..Reservations::default() };
-    let reply = bench.run(0, reserve(1), &mut Scripted(vec![Written::Other(cleared.clone())])).await;
+    let reply =
+        bench.run(0, reserve(1), &mut Scripted(vec![Written::Other(cleared.clone()), Written::Done])).await;
     assert_eq!(reply, Some(Reply::Answer(Err(Refusal::Conflict))), "it is not registered any more");
     assert_eq!(*bench.unit.scsi.reservations(), cleared);
     let other = Written::Other(Reservations { generation: 20, ..Reservations::default() });
@@ -149,12 +154,29 @@ async fn when_the_lu_is_lost_nothing_is_answered_and_nothing_enters() {
     assert!(bench.unit.was_lost(LuEpoch(1)));
 }
 
+/// The next holder may have let another host preempt this one.
+#[tokio::test]
+async fn what_changes_nothing_is_not_answered_by_a_holder_that_was_replaced() {
+    let bench = Bench::new();
+    assert_eq!(bench.run(0, register(1), &mut Volatile).await, GOOD);
+    assert_eq!(bench.run(0, reserve(1), &mut Volatile).await, GOOD);
+    for (written, reply) in
+        [(Written::Done, GOOD), (Written::NotDone, Some(Reply::Busy)), (Written::Lost, None)]
+    {
+        assert_eq!(bench.run(0, reserve(1), &mut Scripted(vec![written])).await, reply);
+    }
+}
+
 /// The record may take long to be written, and what is inside may never end: nobody is held off for that.
 #[tokio::test]
 async fn others_go_on_while_a_change_is_written() {
     let bench = Bench::new();
     struct Looking<'a>(&'a Unit, usize);
     impl Keeper for Looking<'_> {
+        fn confirm(&mut self) -> Boxed<'_, Written> {
+            unreachable!("each ask changes something")
+        }
+
         fn write<'a>(&'a mut self, _: &'a Reservations) -> Boxed<'a, Written> {
             let permit = self.0.gate.enter(0).expect("nobody holds the gate");
             let _ = self.0.gate.leave(permit);

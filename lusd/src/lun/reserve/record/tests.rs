@@ -102,6 +102,13 @@ async fn an_unknown_outcome_is_found_out() {
 }
 
 #[tokio::test]
+async fn who_is_fenced_does_not_say_that_nothing_was_written() {
+    let (memory, mut keeper) = keeper().await;
+    memory.fail_writes([WriteFault::LostUnanswered, WriteFault::Fails(Errno::ESHUTDOWN)]);
+    assert_eq!(keeper.write(&state(1)).await, Written::Lost);
+}
+
+#[tokio::test]
 async fn who_else_writes_the_record_is_seen() {
     let (_, mut keeper) = keeper().await;
     assert_eq!(keeper.write(&state(1)).await, Written::Done);
@@ -122,9 +129,11 @@ async fn who_else_writes_the_record_is_seen() {
     keeper.record = keeper.records.transition(&LU, LuRecord::clear_reservations).await.unwrap();
     let cleared = Reservations { generation: 7, ..Reservations::default() };
     assert_eq!(keeper.write(&state(7)).await, Written::Other(cleared));
+    assert_eq!(keeper.confirm().await, Written::Done);
     // Another daemon holds it.
     let me = keeper.holder.clone();
     keeper.records.transition(&LU, |record| record.release(&me)).await.unwrap();
     keeper.records.transition(&LU, |record| record.claim(&holder("b"))).await.unwrap();
+    assert_eq!(keeper.confirm().await, Written::Lost);
     assert_eq!((keeper.look().await, keeper.write(&state(6)).await), (None, Written::Lost));
 }
