@@ -9,6 +9,7 @@ use lus_map::change::{daemon as change, flags, lu};
 use tokio::time::sleep;
 
 use crate::image::Image;
+use crate::links::{Cut, Way};
 use crate::sim::{Sim, Weather};
 use crate::world::{Act, Site, Trigger, World, lu_name};
 
@@ -95,7 +96,7 @@ pub(crate) async fn inflict(world: &Arc<World>, profile: Profile) {
 async fn one_fault(world: &Arc<World>) {
     let sim = world.sim.clone();
     let site = any_site(world);
-    match sim.index(23) {
+    match sim.index(25) {
         0 | 1 => world.does(&site, Act::Crash { restart: a_while(&sim) }),
         2..=4 => world.does(&site, Act::Stop { time: a_while(&sim) }),
         5..=9 => {
@@ -127,6 +128,10 @@ async fn one_fault(world: &Arc<World>) {
                 let (world, after) = (world.clone(), a_while(&sim));
                 tokio::spawn(async move {
                     sleep(after).await;
+                    // Its end may take longer.
+                    while !daemon.process.is_dead() {
+                        sleep(Duration::from_secs(1)).await;
+                    }
                     world.launch(&site, None);
                 });
             }
@@ -140,6 +145,10 @@ async fn one_fault(world: &Arc<World>) {
             world.administer(|map, origin| flags::set(map, origin, flag)).await;
         }
         19 => interrupt_leader(world),
+        20 | 21 => {
+            let others = if sim.chance(500) { 1 } else { world.sites().len() - 1 };
+            part_one_way(world, &site, others, a_while(&sim));
+        }
         _ => one_move(world).await,
     }
 }
@@ -147,7 +156,13 @@ async fn one_fault(world: &Arc<World>) {
 /// Nothing that a daemon could be blamed for.
 async fn one_nuisance(world: &Arc<World>) {
     let sim = world.sim.clone();
-    match sim.index(7) {
+    match sim.index(8) {
+        7 => {
+            let time = a_while(&sim);
+            if world.take_turn(time) {
+                part_one_way(world, &any_site(world), 1, time);
+            }
+        }
         6 => {
             let time = a_while(&sim);
             if world.take_turn(time) {
@@ -215,14 +230,9 @@ fn cut(world: &Arc<World>, site: &Arc<Site>) {
 /// Other daemons do not reach it for a while.
 pub(crate) fn isolate(world: &Arc<World>, site: &Arc<Site>, time: Duration) {
     world.sim.note(|| format!("lus.{} is cut off from others for {time:?}", site.id));
-    let others: Vec<Arc<Site>> =
-        world.sites().into_iter().filter(|other| other.index != site.index).collect();
-    others.iter().for_each(|other| world.network.part(site, other));
-    let (world, site) = (world.clone(), site.clone());
-    tokio::spawn(async move {
-        sleep(time).await;
-        others.iter().for_each(|other| world.network.join(&site, other));
-    });
+    let others = (0..world.sites().len()).filter(|other| *other != site.index);
+    let ways = others.flat_map(|other| [(site.index, other), (other, site.index)]);
+    sever(world, ways.collect(), Cut::Packets, time);
 }
 
 /// Two daemons do not reach each other for a while.
@@ -231,11 +241,25 @@ pub(crate) fn part(world: &Arc<World>, time: Duration) {
     let at = world.sim.index(sites.len());
     let (one, other) = (sites[at].clone(), sites[(at + 1) % sites.len()].clone());
     world.sim.note(|| format!("lus.{} and lus.{} do not reach each other for {time:?}", one.id, other.id));
-    world.network.part(&one, &other);
+    sever(world, vec![(one.index, other.index), (other.index, one.index)], Cut::Packets, time);
+}
+
+/// The ways from a machine to so many others are cut for a while, or the ways from them to it.
+fn part_one_way(world: &Arc<World>, site: &Site, others: usize, time: Duration) {
+    let (sim, sites) = (&world.sim, world.sites().len());
+    let (outward, cut) = (sim.chance(500), if sim.chance(700) { Cut::Packets } else { Cut::Connections });
+    let way = |other: usize| if outward { (site.index, other) } else { (other, site.index) };
+    let ways: Vec<Way> = (1..=others).map(|step| way((site.index + step) % sites)).collect();
+    sim.note(|| format!("no {cut:?} on the ways {ways:?} for {time:?}"));
+    sever(world, ways, cut, time);
+}
+
+fn sever(world: &Arc<World>, ways: Vec<Way>, cut: Cut, time: Duration) {
+    ways.iter().for_each(|way| world.network.part(*way, cut));
     let world = world.clone();
     tokio::spawn(async move {
         sleep(time).await;
-        world.network.join(&one, &other);
+        ways.iter().for_each(|way| world.network.join(*way, cut));
     });
 }
 

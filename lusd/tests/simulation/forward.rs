@@ -9,8 +9,9 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use crate::daemon::Daemon;
+use crate::reservations::Who;
 use crate::rules::Rule;
-use crate::sim::lock;
+use crate::sim::{Case, lock};
 use crate::target::{Answer, Ask, Connection, Message, PARKED_POLL, STALL_BOUND, Session};
 use crate::world::World;
 
@@ -42,7 +43,7 @@ impl Daemon {
                     break Answer::NotReady;
                 }
                 let reply = match self.who_serves(lu).await {
-                    Some(owner) => self.errand(&owner, lu, ask, came).await,
+                    Some(owner) => self.errand(&owner, session.who, lu, ask, came).await,
                     None => Reply::Unsent,
                 };
                 if !session.goes_on(&self.sim) {
@@ -51,17 +52,18 @@ impl Daemon {
                 match reply {
                     Reply::Answer(Answer::NotHere) | Reply::Unsent => {}
                     Reply::Answer(answer) => break answer,
-                    Reply::Lost if matches!(ask, Ask::Read { .. }) || self.sim.breaks(Rule::ForwardOnce) => {}
+                    Reply::Lost
+                        if matches!(ask, Ask::Read { .. } | Ask::In)
+                            || self.sim.breaks(Rule::ForwardOnce) => {}
                     Reply::Lost => return session.end(),
                 }
                 sleep(PARKED_POLL).await;
             };
+            if let (Ask::Out(_), Answer::Good) = (ask, answer) {
+                self.sim.count(Case::ChangeForwarded);
+            }
             session.answer(tag, answer);
         })
-    }
-
-    fn reaches(&self, world: &World, other: &Daemon) -> bool {
-        world.network.reach(&self.site, &other.site) && other.process.is_running()
     }
 
     /// Asks the others.
@@ -69,18 +71,22 @@ impl Daemon {
         let world = self.world.upgrade()?;
         sleep(self.sim.ms(1..=3)).await;
         let mut others = world.network.starts().into_iter().filter(|other| other.me != self.me);
-        others.find(|other| self.reaches(&world, other) && other.serves(lu))
+        others.find(|other| {
+            world.network.connects(self.site.index, other.site.index)
+                && other.process.is_running()
+                && other.serves(lu)
+        })
     }
 
     /// Sends a command that came at `came`, and waits for its end.
-    async fn errand(&self, owner: &Arc<Daemon>, lu: usize, ask: Ask, came: Instant) -> Reply {
+    async fn errand(&self, owner: &Arc<Daemon>, who: Who, lu: usize, ask: Ask, came: Instant) -> Reply {
         let (Some(world), clock) = (self.world.upgrade(), lock(&self.clocks).get(&owner.me).copied()) else {
             return Reply::Unsent;
         };
         let Some(came) = clock.and_then(|clock| clock.checked_sub(came.elapsed())) else {
             return Reply::Unsent;
         };
-        let login = tokio::time::timeout(LET_GO / 4, owner.login());
+        let login = tokio::time::timeout(LET_GO / 4, owner.login(who));
         let Ok(Some(connection)) = login.await else { return Reply::Unsent };
         let (answer, mut answered) = oneshot::channel();
         let session = connection.session.clone();
@@ -103,7 +109,7 @@ impl Daemon {
                 answer = &mut answered => return answer.map_or(Reply::Lost, Reply::Answer),
                 () = sleep(TICK) => {}
             }
-            if self.reaches(&world, owner) {
+            if world.network.carries(owner.site.index, self.site.index) && owner.process.is_running() {
                 heard = Instant::now();
             } else if heard.elapsed() > LET_GO {
                 return Reply::Lost;
@@ -117,7 +123,8 @@ impl Daemon {
         while session.goes_on(&self.sim) {
             sleep(TICK).await;
             let Some(other) = world.sites().into_iter().find(|site| site.index == of) else { return };
-            if world.network.reach(&self.site, &other) && other.process().is_some_and(|it| it.is_running()) {
+            if world.network.carries(of, self.site.index) && other.process().is_some_and(|it| it.is_running())
+            {
                 heard = Instant::now();
             } else if heard.elapsed() > LET_GO / 2 && !self.sim.breaks(Rule::ForwardLetGo) {
                 session.end();
@@ -134,13 +141,13 @@ async fn carry(
     (lu, ask, came): (usize, Ask, Instant),
     answer: oneshot::Sender<Answer>,
 ) {
-    let way = async || {
+    let way = async |from: usize, to: usize| {
         sleep(world.sim.ms(1..=3)).await;
-        while !world.sites().iter().any(|site| site.index == from && world.network.reach(site, &owner.site)) {
+        while !world.network.carries(from, to) {
             sleep(TICK).await;
         }
     };
-    way().await;
+    way(from, owner.site.index).await;
     if connection.commands.send(Message::Forwarded { lu, ask, came }).await.is_err() {
         return;
     }
@@ -149,7 +156,7 @@ async fn carry(
     else {
         return;
     };
-    way().await;
+    way(owner.site.index, from).await;
     let _ = answer.send(found);
     let _ = connection.commands.send(Message::Close).await;
 }

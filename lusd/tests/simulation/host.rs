@@ -1,4 +1,5 @@
 //! A host: one write or read at a time on blocks of its own, each write a newer number, mostly on the path that says that it is optimized.
+//! Now and then it reads or changes the reservations. Where it is shut out it registers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,15 +8,32 @@ use std::time::Duration;
 use lusd_scsi::AccessState;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use crate::reservations::{Out, Who};
 use crate::target::{Answer, Ask, Connection, Message};
 use crate::world::{Site, World};
 
 /// How long it waits for the answer to a login, or to a question about paths.
 const PATH_TIMEOUT: Duration = Duration::from_secs(2);
+/// With so many changes of reservations that were never answered it sends only those that it needs: each makes the oracle slower.
+const UNKNOWN_MAX: usize = 4;
+/// The changes that it draws from.
+const CHANGES: [Out; 10] = [
+    Out::Register,
+    Out::Register,
+    Out::Register,
+    Out::Reserve,
+    Out::Reserve,
+    Out::Preempt,
+    Out::PreemptAndAbort,
+    Out::Release,
+    Out::Unregister,
+    Out::Clear,
+];
 
 struct Host {
     world: Arc<World>,
     lu: usize,
+    index: usize,
     blocks: Vec<usize>,
     connections: BTreeMap<usize, Connection>,
     number: u64,
@@ -23,12 +41,15 @@ struct Host {
     path: usize,
     /// The last command on this path was answered.
     settled: bool,
+    /// Its last write met a reservation.
+    shut_out: bool,
 }
 
 /// Runs for as long as the simulation does.
-pub(crate) async fn run(world: Arc<World>, lu: usize, blocks: Vec<usize>) {
+pub(crate) async fn run(world: Arc<World>, lu: usize, index: usize, blocks: Vec<usize>) {
+    let (connections, settled, shut_out) = (BTreeMap::new(), false, false);
     let mut host =
-        Host { world, lu, blocks, connections: BTreeMap::new(), number: 0, tag: 0, path: 0, settled: false };
+        Host { world, lu, index, blocks, connections, number: 0, tag: 0, path: 0, settled, shut_out };
     loop {
         sleep(host.world.sim.ms(10..=300)).await;
         match host.find_path().await {
@@ -48,7 +69,7 @@ impl Host {
         for turn in 0..sites.len() {
             let at = (self.path + turn) % sites.len();
             if !self.connections.contains_key(&at) {
-                match timeout(PATH_TIMEOUT, login(&sites[at], &self.world)).await {
+                match timeout(PATH_TIMEOUT, login(&sites[at], &self.world, self.index)).await {
                     Ok(Some(connection)) => drop(self.connections.insert(at, connection)),
                     Ok(None) | Err(_) => continue,
                 }
@@ -93,11 +114,37 @@ impl Host {
         answer
     }
 
+    /// The same for a command whose answer depends on the reservations.
+    async fn ask_on_record(&mut self, path: usize, ask: Ask, patience: Duration) -> Option<Answer> {
+        let who = Who { host: self.index, path };
+        self.world.oracle.sent(self.lu, who, ask);
+        let answer = self.ask(path, ask, patience).await;
+        self.world.oracle.answered(self.lu, who, ask, answer);
+        answer
+    }
+
+    /// A command about reservations, if it is time for one.
+    fn about_reservations(&mut self) -> Option<Ask> {
+        let World { sim, oracle, .. } = &*self.world;
+        if std::mem::take(&mut self.shut_out) && sim.chance(700) {
+            Some(Ask::Out(Out::Register))
+        } else if sim.chance(80) && oracle.unknown_changes(self.lu) < UNKNOWN_MAX {
+            Some(Ask::Out(CHANGES[sim.index(CHANGES.len())]))
+        } else {
+            sim.chance(60).then_some(Ask::In)
+        }
+    }
+
     async fn does_io(&mut self, path: usize) {
         let sim = self.world.sim.clone();
         let block = self.blocks[sim.index(self.blocks.len())];
         let patience = sim.ms(5000..=6000);
         let lu = self.lu;
+        if let Some(ask) = self.about_reservations() {
+            let answer = self.ask_on_record(path, ask, patience).await;
+            self.settled = answer.is_some_and(|answer| answer != Answer::NotReady);
+            return;
+        }
         if sim.chance(200) {
             let least = self.world.oracle.newest(lu, block);
             let answer = self.ask(path, Ask::Read { block }, patience).await;
@@ -109,8 +156,9 @@ impl Host {
         }
         self.number += 1;
         let number = self.number;
-        let answer = self.ask(path, Ask::Write { block, number }, patience).await;
-        self.settled = answer == Some(Answer::Good);
+        let answer = self.ask_on_record(path, Ask::Write { block, number }, patience).await;
+        self.shut_out = answer == Some(Answer::Conflict);
+        self.settled = self.shut_out || answer == Some(Answer::Good);
         match answer {
             Some(Answer::Good) => self.world.oracle.acked(&self.world.rados.state(), lu, block, number),
             Some(_) => {}
@@ -123,12 +171,12 @@ impl Host {
 }
 
 /// A login is answered by a process that runs, after some messages.
-async fn login(site: &Arc<Site>, world: &World) -> Option<Connection> {
+async fn login(site: &Arc<Site>, world: &World, host: usize) -> Option<Connection> {
     let daemon = site.daemon()?;
     for _ in 0..2 {
         daemon.process.runs().await;
         sleep(world.sim.ms(1..=3)).await;
     }
     daemon.process.runs().await;
-    daemon.login().await
+    daemon.login(Who { host, path: site.index }).await
 }

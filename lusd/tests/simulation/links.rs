@@ -1,10 +1,11 @@
 //! The links between daemons: each hears the others four times a second, with whom they reach; as `lusd::peer`, and with its table.
 //!
-//! A connection needs both directions, so a way that is shut in one of them is shut.
+//! A way is cut in one direction, as TCP meets it. Where packets are lost, no connection is made from either end; one that stands carries the other
+//! direction until its sender misses the acknowledgements. Where connections are kept out, those from the other end carry both directions.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lus_map::sight::{BEAT_INTERVAL, Reach};
@@ -16,21 +17,31 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::daemon::Daemon;
-use crate::sim::lock;
-use crate::world::{Site, World};
+use crate::sim::{Case, lock};
+use crate::world::World;
 
 /// A connection on which nothing comes for so long is closed.
 const QUIET_MAX: Duration = Duration::from_secs(1);
+/// How long a sender goes on without acknowledgements.
+const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(1);
+
+/// What does not get from one machine to another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Cut {
+    Packets,
+    /// New connections, as behind a firewall.
+    Connections,
+}
+
+/// From a machine to a machine, by their indexes.
+pub(crate) type Way = (usize, usize);
 
 /// Which machines do not reach each other, and who runs where.
 #[derive(Default)]
 pub(crate) struct Network {
-    cut: Mutex<BTreeSet<(usize, usize)>>,
+    /// Since when.
+    cuts: Mutex<BTreeMap<(Way, Cut), Instant>>,
     starts: Mutex<BTreeMap<InstanceKey, Arc<Daemon>>>,
-}
-
-fn pair(one: &Site, other: &Site) -> (usize, usize) {
-    (one.index.min(other.index), one.index.max(other.index))
 }
 
 impl Network {
@@ -43,27 +54,32 @@ impl Network {
         lock(&self.starts).values().cloned().collect()
     }
 
-    fn cut(&self) -> MutexGuard<'_, BTreeSet<(usize, usize)>> {
-        lock(&self.cut)
+    pub(crate) fn part(&self, way: Way, cut: Cut) {
+        lock(&self.cuts).entry((way, cut)).or_insert_with(Instant::now);
     }
 
-    /// Two machines do not reach each other.
-    pub(crate) fn part(&self, one: &Site, other: &Site) {
-        self.cut().insert(pair(one, other));
-    }
-
-    /// They do again.
-    pub(crate) fn join(&self, one: &Site, other: &Site) {
-        self.cut().remove(&pair(one, other));
+    pub(crate) fn join(&self, way: Way, cut: Cut) {
+        lock(&self.cuts).remove(&(way, cut));
     }
 
     /// Everybody reaches everybody.
     pub(crate) fn heal(&self) {
-        self.cut().clear();
+        lock(&self.cuts).clear();
     }
 
-    pub(crate) fn reach(&self, one: &Site, other: &Site) -> bool {
-        one.index == other.index || !self.cut().contains(&pair(one, other))
+    /// Whether a new connection is made, or refused by the machine itself.
+    pub(crate) fn connects(&self, from: usize, to: usize) -> bool {
+        let cuts = lock(&self.cuts);
+        let against =
+            [((from, to), Cut::Connections), ((from, to), Cut::Packets), ((to, from), Cut::Packets)];
+        !against.iter().any(|cut| cuts.contains_key(cut))
+    }
+
+    /// Whether a connection that stands carries this direction.
+    pub(crate) fn carries(&self, from: usize, to: usize) -> bool {
+        let cuts = lock(&self.cuts);
+        !cuts.contains_key(&((from, to), Cut::Packets))
+            && cuts.get(&((to, from), Cut::Packets)).is_none_or(|since| since.elapsed() < UNACKNOWLEDGED_MAX)
     }
 }
 
@@ -86,15 +102,22 @@ pub(crate) async fn run(world: Arc<World>, me: Arc<Daemon>, sight: watch::Sender
         for key in up.filter(|key| *key != me.me) {
             let Some(other) = lock(&world.network.starts).get(&key).cloned() else { continue };
             let link = links.entry(key.clone()).or_insert(Link { open: false, heard: at });
-            let reached = world.network.reach(&me.site, &other.site);
+            let (network, here, there) = (&world.network, me.site.index, other.site.index);
+            let reached = network.connects(here, there);
+            let stands = reached || link.open || network.connects(there, here);
             if other.process.is_dead() && reached {
                 if std::mem::take(&mut link.open) {
                     table.closed(&key);
                 }
                 table.refused(&key, now);
-            } else if reached && other.process.is_running() {
+            } else if stands && network.carries(there, here) && other.process.is_running() {
+                if !network.carries(here, there) {
+                    me.sim.count(Case::HeardOneWay);
+                } else if !reached && network.connects(there, here) {
+                    me.sim.count(Case::ConnectsOneWay);
+                }
                 if !std::mem::replace(&mut link.open, true) {
-                    table.opened(&key, true);
+                    table.opened(&key, reached);
                 }
                 link.heard = at;
                 lock(&me.clocks).insert(key.clone(), at);
@@ -115,7 +138,7 @@ pub(crate) async fn run(world: Arc<World>, me: Arc<Daemon>, sight: watch::Sender
         for envelope in elector.take_messages() {
             let to =
                 lock(&world.network.starts).values().find(|start| start.me.up_from.0 == envelope.to).cloned();
-            if let Some(to) = to.filter(|to| world.network.reach(&me.site, &to.site)) {
+            if let Some(to) = to.filter(|to| world.network.carries(me.site.index, to.site.index)) {
                 lock(&to.ballots).push((envelope.group, envelope.message));
             }
         }

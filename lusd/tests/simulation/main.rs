@@ -7,9 +7,9 @@
 //! ```
 //!
 //! Real are the map and its changes, the compare-and-set of map, lease and records, the follower, judge, candidate and driver of the
-//! leader, the owners of LUs with all that they do, their clients and fences, the gate, the watchdog's findings. [`ceph`] is what owners see of
+//! leader, the owners of LUs with all that they do, their clients and fences, reservations, the gate, the watchdog's findings. [`ceph`] is what owners see of
 //! Ceph; [`links`] is the network between them. The start and the end of a daemon, the watchdog's questions, the path of a command and that to another
-//! daemon are bound to sockets and threads in the product: [`daemon`], [`watchdog`], [`target`] and [`forward`] do the same here, in the same order and with the same waits. Who changes the one has to
+//! daemon are bound to sockets and threads in the product: [`daemon`], [`watchdog`], [`target`], [`reserve`] and [`forward`] do the same here, in the same order and with the same waits. Who changes the one has to
 //! change the other.
 //!
 //! Invariant: a seed gives the same run each time. One thread, a clock that runs when nothing else does, one source of random numbers;
@@ -29,6 +29,8 @@ mod objects;
 mod oracle;
 mod process;
 mod rados;
+mod reservations;
+mod reserve;
 mod rules;
 mod run;
 mod sim;

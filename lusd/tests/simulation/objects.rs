@@ -163,11 +163,15 @@ pub(crate) fn error(op: &'static str, object: &str, errno: Errno) -> Error {
 }
 
 /// What a write is, and what was done with it: places to crash, or to be stopped. Nothing, if it is a lease.
-fn steps_of(object: &str, write: &Write) -> [&'static str; 2] {
+fn steps_of(oracle: &Oracle, object: &str, write: &Write) -> [&'static str; 2] {
     if object == MAP_OBJECT {
         return if write.set_omap.is_empty() { [""; 2] } else { ["map:write", "map:written"] };
     }
-    match record_in(object, write).map(|record| record.state) {
+    let record = record_in(object, write);
+    if record.as_ref().is_some_and(|record| oracle.changes_reservations(record)) {
+        return ["reserve", "reserved"];
+    }
+    match record.map(|record| record.state) {
         Some(LuState::New) => ["create", "created"],
         Some(LuState::Serving { .. }) => ["claim", "claimed"],
         Some(LuState::Moving { .. }) => ["announce", "announced"],
@@ -190,6 +194,13 @@ fn keep_epoch(object: &str, write: &mut Write) {
     write.data = Some(record.encode().into());
     write.set_xattrs.retain(|(name, _)| *name != LU_EPOCH_XATTR);
     write.set_xattrs.push((LU_EPOCH_XATTR, before));
+}
+
+/// A release drops the reservations.
+fn drop_reservations(object: &str, write: &mut Write) {
+    if let Some(record) = record_in(object, write).filter(|record| record.state == LuState::Released) {
+        write.data = Some(LuRecord { reservations: Default::default(), ..record }.encode().into());
+    }
 }
 
 impl SimObjects {
@@ -217,6 +228,9 @@ impl SimObjects {
         if name.starts_with(RECORD_PREFIX) {
             if sim.breaks(Rule::EpochRaised) {
                 keep_epoch(object, &mut write);
+            }
+            if sim.breaks(Rule::ReservationsLeft) {
+                drop_reservations(object, &mut write);
             }
             if sim.breaks(Rule::RecordCompared) {
                 write.compare.clear();
@@ -254,7 +268,7 @@ impl Objects for SimObjects {
     fn write<'a>(&'a self, object: &'a str, write: Write) -> Boxed<'a, Result<(), Error>> {
         Box::pin(async move {
             self.client.process.runs().await;
-            let [before, after] = steps_of(object, &write);
+            let [before, after] = steps_of(&self.oracle, object, &write);
             self.at(before).await;
             let sim = self.client.rados.sim.clone();
             if !sim.chance(sim.weather().unanswered) {

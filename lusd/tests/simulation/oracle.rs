@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use lus_map::record::RECORD_PREFIX;
+use lus_map::record::{RECORD_PREFIX, record_object};
 use lus_map::{
     ClientAddr, Flag, Increment, InstanceKey, InstanceState, LuId, LuRecord, LuState, LusMap, MAP_OBJECT,
     Verdict, increment_key,
@@ -14,8 +14,10 @@ use lus_map::{
 
 use crate::image::{BLOCKS, Image, Locker};
 use crate::rados::{Client, State};
-use crate::sim::{Sim, found, lock};
-use crate::world::lu_index;
+use crate::reservations::{History, Who};
+use crate::sim::{Case, Sim, found, lock};
+use crate::target::{Answer, Ask};
+use crate::world::{lu_id, lu_index};
 
 /// How long an owner may serve that does not hold the lock: it asks each ten seconds, and RADOS may take its time.
 const UNLOCKED_MAX: Duration = Duration::from_secs(90);
@@ -33,6 +35,8 @@ pub(crate) enum Kind {
     Twice,
     /// A read gives what was there before an acknowledged write.
     StaleRead,
+    /// What hosts are told of reservations, or may write under them, fits no order of their commands.
+    Reservations,
     /// All is well again, and an LU is not served, a daemon not up, or nobody leads.
     Liveness,
     /// The map breaks its invariants, or does not follow from the one before.
@@ -67,8 +71,8 @@ impl Kind {
     /// What hosts or an administrator can see. The others are about how it comes to that, and would mostly be found first.
     pub(crate) fn is_outside(self) -> bool {
         use Kind::{
-            EpochBack, Foreign, Liveness, NeedlessFence, NeedlessVerdict, StaleRead, Twice, TwoServe, Undone,
-            Unlocked,
+            EpochBack, Foreign, Liveness, NeedlessFence, NeedlessVerdict, Reservations, StaleRead, Twice,
+            TwoServe, Undone, Unlocked,
         };
         matches!(
             self,
@@ -77,6 +81,7 @@ impl Kind {
                 | Undone
                 | Twice
                 | StaleRead
+                | Reservations
                 | Liveness
                 | NeedlessVerdict
                 | NeedlessFence
@@ -113,6 +118,9 @@ struct Inner {
     /// Commands inside, by the holder's client and the LU.
     inside: BTreeMap<(String, usize), Arc<AtomicU64>>,
     foreign: BTreeSet<String>,
+    histories: Vec<History>,
+    /// By record: what the next change of its reservations is a case of.
+    inherited: BTreeMap<String, Case>,
     verdicts: u32,
     goods: u64,
 }
@@ -129,7 +137,8 @@ pub(crate) struct Oracle {
 
 impl Oracle {
     pub(crate) fn new(sim: Arc<Sim>, lus: usize, calm: bool, outside_only: bool) -> Arc<Self> {
-        let inner = Inner { acked: vec![[0; BLOCKS]; lus], ..Inner::default() };
+        let inner =
+            Inner { acked: vec![[0; BLOCKS]; lus], histories: vec![History::new(); lus], ..Inner::default() };
         Arc::new(Self { sim, calm, outside_only, inner: Mutex::new(inner) })
     }
 
@@ -183,6 +192,17 @@ impl Oracle {
             .values()
             .filter(|record| record.state.holder().is_some_and(|holder| holder.addr.as_str() == addr));
         named.map(|record| lu_index(&record.lu)).collect()
+    }
+
+    /// The epoch of an LU's newest holder.
+    pub(crate) fn lu_epoch(&self, lu: usize) -> u64 {
+        self.inner().records.get(&record_object(&lu_id(lu))).map_or(0, |record| record.lu_epoch.0)
+    }
+
+    /// Whether `next` has other reservations than the record that stands, in the same epoch.
+    pub(crate) fn changes_reservations(&self, next: &LuRecord) -> bool {
+        let differs = |now: &LuRecord| now.lu_epoch == next.lu_epoch && now.reservations != next.reservations;
+        self.inner().records.get(&record_object(&next.lu)).is_some_and(differs)
     }
 
     /// An LU is served through this image.
@@ -285,6 +305,14 @@ impl Oracle {
         let Some(before) = before else { return };
         let (was, is) = (before.state.holder(), record.state.holder());
         let other_holder = is.is_some() && was != is;
+        if other_holder && !record.reservations.registrations.is_empty() {
+            let case = if was.is_some() { Case::ChangeAfterFailover } else { Case::ChangeAfterMove };
+            inner.inherited.insert(name.to_owned(), case);
+        } else if record.reservations != before.reservations
+            && let Some(case) = inner.inherited.remove(name)
+        {
+            self.sim.count(case);
+        }
         if record.version != before.version + 1
             || record.lu_epoch < before.lu_epoch
             || (other_holder && record.lu_epoch <= before.lu_epoch)
@@ -378,6 +406,32 @@ impl Oracle {
                 format_args!("lu{lu} block {block}: {number}, {least} is acknowledged"),
             );
         }
+    }
+
+    /// A host sends a command whose answer depends on the reservations.
+    pub(crate) fn sent(&self, lu: usize, who: Who, ask: Ask) {
+        self.inner().histories[lu].sends(who, ask);
+    }
+
+    /// It is answered, or given up.
+    pub(crate) fn answered(&self, lu: usize, who: Who, ask: Ask, answer: Option<Answer>) {
+        match (ask, answer) {
+            (Ask::Out(_), None) => self.sim.count(Case::ChangeUnanswered),
+            (Ask::Write { .. }, Some(Answer::Conflict)) => self.sim.count(Case::WriteRefused),
+            _ => {}
+        }
+        let told = || format!("lu{lu}: {ask:?} of {who:?} gets {answer:?}");
+        if matches!(ask, Ask::Out(_)) {
+            self.sim.note(told);
+        }
+        if let Err(book) = self.inner().histories[lu].ends(who.host, answer) {
+            self.found(Kind::Reservations, format_args!("{} after {book:?}", told()));
+        }
+    }
+
+    /// How many changes of an LU's reservations were never answered.
+    pub(crate) fn unknown_changes(&self, lu: usize) -> usize {
+        self.inner().histories[lu].unknown()
     }
 
     /// A start answers GOOD, through `client`, in a session that lives.

@@ -56,6 +56,10 @@ rules! {
     ForwardLetGo,
     /// A write whose end is not known is not sent again.
     ForwardOnce,
+    /// Who releases an LU leaves its reservations in the record.
+    ReservationsLeft,
+    /// A write is held against the reservations when it has passed the gate.
+    ReservationsAsked,
     /// Nobody writes as the leader of a term that is over.
     Term,
     JudgeNotItself,

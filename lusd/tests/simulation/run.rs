@@ -1,5 +1,6 @@
 //! One run: a world, its hosts, its faults, and what the oracles found.
 
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use crate::fault::{self, Profile};
 use crate::host;
 use crate::oracle::Finding;
 use crate::rules::Rule;
-use crate::sim::{Sim, Weather};
+use crate::sim::{Case, Sim, Weather};
 use crate::world::{Act, Trigger, World};
 
 /// What happens in a run.
@@ -76,6 +77,7 @@ pub(crate) struct Outcome {
     pub(crate) trace: Vec<String>,
     pub(crate) goods: u64,
     pub(crate) verdicts: u32,
+    pub(crate) cases: BTreeMap<Case, u64>,
     /// Of [`Scene::Step`]: whether the step was reached.
     pub(crate) reached: bool,
 }
@@ -131,8 +133,8 @@ async fn simulate(plan: Plan, sim: Arc<Sim>) -> Outcome {
         sleep(sim.ms(0..=500)).await;
     }
     for lu in 0..lus {
-        tokio::spawn(host::run(world.clone(), lu, vec![0]));
-        tokio::spawn(host::run(world.clone(), lu, vec![1, 2]));
+        tokio::spawn(host::run(world.clone(), lu, 0, vec![0]));
+        tokio::spawn(host::run(world.clone(), lu, 1, vec![1, 2]));
     }
     let mut reached = false;
     match plan.scene {
@@ -151,7 +153,7 @@ async fn simulate(plan: Plan, sim: Arc<Sim>) -> Outcome {
         world.oracle.settle(&world.rados.state(), profile == Profile::Quiet);
     }
     let (goods, verdicts) = (world.oracle.goods(), world.oracle.verdicts());
-    Outcome { finding: sim.finding(), trace: sim.trace(), goods, verdicts, reached }
+    Outcome { finding: sim.finding(), trace: sim.trace(), goods, verdicts, cases: sim.cases(), reached }
 }
 
 /// Steps that are made only where a lock or a client is lost.

@@ -1,5 +1,6 @@
 //! What all parts of one run share: seeded random numbers, the trace, the rule that is broken on purpose, what the oracles found.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -28,6 +29,37 @@ pub(crate) struct Weather {
     pub(crate) unanswered: u32,
 }
 
+/// What is counted, since an oracle says nothing of what does not happen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Case {
+    /// Registrations came with an LU that was released, and its next holder changes them.
+    ChangeAfterMove,
+    /// The same with one that was taken from its holder.
+    ChangeAfterFailover,
+    /// A change of reservations is answered that came by another daemon.
+    ChangeForwarded,
+    /// One is never answered.
+    ChangeUnanswered,
+    /// A write meets a reservation.
+    WriteRefused,
+    /// A daemon is heard by one that it does not hear.
+    HeardOneWay,
+    /// A daemon cannot connect to one that can connect to it.
+    ConnectsOneWay,
+}
+
+impl Case {
+    pub(crate) const ALL: [Self; 7] = [
+        Self::ChangeAfterMove,
+        Self::ChangeAfterFailover,
+        Self::ChangeForwarded,
+        Self::ChangeUnanswered,
+        Self::WriteRefused,
+        Self::HeardOneWay,
+        Self::ConnectsOneWay,
+    ];
+}
+
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
@@ -46,6 +78,7 @@ pub(crate) struct Sim {
     trace: Mutex<Trace>,
     weather: Mutex<Weather>,
     finding: Mutex<Option<Finding>>,
+    cases: Mutex<BTreeMap<Case, u64>>,
 }
 
 impl Sim {
@@ -58,6 +91,7 @@ impl Sim {
             trace: Mutex::new(trace),
             weather: Mutex::default(),
             finding: Mutex::default(),
+            cases: Mutex::default(),
         })
     }
 
@@ -128,6 +162,14 @@ impl Sim {
 
     pub(crate) fn trace(&self) -> Vec<String> {
         lock(&self.trace).lines.take().unwrap_or_default()
+    }
+
+    pub(crate) fn count(&self, case: Case) {
+        *lock(&self.cases).entry(case).or_default() += 1;
+    }
+
+    pub(crate) fn cases(&self) -> BTreeMap<Case, u64> {
+        lock(&self.cases).clone()
     }
 
     /// An oracle has found something; the first finding stands.

@@ -8,13 +8,14 @@ use std::time::Duration;
 use lusd::lun::gate::{LuEpoch, Permit, Refused, Verdict};
 use lusd::lun::unit::Unit;
 use lusd_ceph::Errno;
-use lusd_scsi::AccessState;
+use lusd_scsi::{AccessState, NexusLu, Reserved};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
 use crate::daemon::Daemon;
 use crate::image::Image;
 use crate::process::Process;
+use crate::reservations::{Book, Out, Who};
 use crate::rules::Rule;
 use crate::sim::{Sim, lock};
 
@@ -102,13 +103,21 @@ pub(crate) enum Ask {
     Read {
         block: usize,
     },
+    /// PERSISTENT RESERVE IN.
+    In,
+    Out(Out),
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Answer {
     Access(AccessState),
     Good,
     Data(u64),
+    Book(Book),
+    /// RESERVATION CONFLICT.
+    Conflict,
+    /// A book, or the conflict of a write, from a daemon that does not know yet that the LU has a newer holder. No oracle looks at it.
+    Outdated,
     /// CHECK CONDITION, not ready, or BUSY: nothing was done.
     NotReady,
     /// To another daemon: nothing was done, since the LU is not served here.
@@ -141,6 +150,8 @@ pub(crate) struct Connection {
 
 pub(crate) struct Session {
     id: u64,
+    pub(crate) who: Who,
+    pub(crate) slot: Mutex<Option<(Arc<Unit>, Arc<NexusLu>)>>,
     pub(crate) shard: Arc<Shard>,
     /// Stalls of the shard before this session.
     stalls: OnceLock<u64>,
@@ -151,6 +162,7 @@ pub(crate) struct Session {
 impl Session {
     /// Its end, by whichever side: nothing of it is answered, nothing more of it is submitted.
     pub(crate) fn end(&self) {
+        lock(&self.slot).take();
         if !self.over.swap(true, SeqCst) {
             let _ = self.answers.try_send((0, Answer::Reset));
         }
@@ -216,7 +228,7 @@ pub(crate) struct Sessions {
 
 impl Daemon {
     /// A login, in the process. `None`: refused.
-    pub(crate) async fn login(self: &Arc<Self>) -> Option<Connection> {
+    pub(crate) async fn login(self: &Arc<Self>, who: Who) -> Option<Connection> {
         if self.isolated.load(SeqCst) || !self.listening.load(SeqCst) {
             return None;
         }
@@ -224,8 +236,8 @@ impl Daemon {
         let (answers, received) = mpsc::channel(INBOX);
         let id = self.sessions.next.fetch_add(1, SeqCst);
         let shard = self.shards[self.sim.index(self.shards.len())].clone();
-        let stalls = OnceLock::new();
-        let session = Arc::new(Session { id, shard, stalls, over: AtomicBool::new(false), answers });
+        let (slot, stalls, over) = (Mutex::default(), OnceLock::new(), AtomicBool::new(false));
+        let session = Arc::new(Session { id, who, slot, shard, stalls, over, answers });
         lock(&self.sessions.all).insert(id, session.clone());
         let (thread, (granted, grant)) = (session.shard.thread.clone(), oneshot::channel());
         self.process.spawn(thread.gate(self.clone().serve_session(session.clone(), inbox, granted)));
@@ -263,12 +275,18 @@ impl Daemon {
                     let thread = session.shard.thread.clone();
                     self.process.spawn(thread.gate(self.clone().forward(session.clone(), tag, lu, ask)));
                 }
+                Message::Command { tag, lu, ask: ask @ (Ask::In | Ask::Out(_)) } => {
+                    self.reserve(&session, tag, lu, ask, Instant::now());
+                }
                 Message::Command { tag, lu, ask } => self.carry_out(&session, tag, lu, ask, Answer::NotReady),
                 Message::Forwarded { lu, .. } if !self.serves(lu) => session.answer(0, Answer::NotHere),
                 Message::Forwarded { ask: Ask::Write { .. }, came, .. }
                     if came.elapsed() > STALL_BOUND && !self.sim.breaks(Rule::ForwardAge) =>
                 {
                     session.answer(0, Answer::NotReady);
+                }
+                Message::Forwarded { lu, ask: ask @ (Ask::In | Ask::Out(_)), came } => {
+                    self.reserve(&session, 0, lu, ask, came);
                 }
                 Message::Forwarded { lu, ask, .. } => self.carry_out(&session, 0, lu, ask, Answer::NotHere),
             }
@@ -331,6 +349,12 @@ impl Daemon {
             begun = self.begin(lu, &session);
         };
         let (unit, image, epoch) = (inside.unit.clone(), inside.image.clone(), inside.epoch);
+        let is_refused =
+            matches!(ask, Ask::Write { .. }) && !session.nexus(&unit).handle().may(Reserved::Conflict);
+        if is_refused && !self.sim.breaks(Rule::ReservationsAsked) {
+            session.shard.between.fetch_sub(1, SeqCst);
+            return session.answer(tag, self.as_known(lu, &unit, Answer::Conflict));
+        }
         // Between gate and submit: the process may be stopped here.
         sleep(self.sim.ms(0..=1)).await;
         if self.site.reached("submit") {
@@ -341,7 +365,7 @@ impl Daemon {
             _ if unit.backend().is_none() => Err(Errno::EROFS),
             Ask::Write { block, number } => image.write(block, number, epoch.0).await.map(|()| Answer::Good),
             Ask::Read { block } => image.read(block).await.map(Answer::Data),
-            Ask::Access => Err(Errno::EINVAL),
+            Ask::Access | Ask::In | Ask::Out(_) => Err(Errno::EINVAL),
         };
         if shut == Answer::NotHere && self.site.reached("forwarded") {
             tokio::task::yield_now().await;

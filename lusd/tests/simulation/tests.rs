@@ -1,5 +1,6 @@
 //! Seeds, every step with something that happens there, and every rule left out.
 
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -9,11 +10,13 @@ use crate::fault::Profile;
 use crate::oracle::Kind;
 use crate::rules::Rule;
 use crate::run::{Outcome, Plan, Scene, run};
-use crate::sim::lock;
+use crate::sim::{Case, lock};
 use crate::world::Act;
 
 /// Seeds without being told how many.
 const SEEDS: u64 = 200;
+/// Each [`Case`] comes at least once in so many seeds.
+const SEEDS_PER_CASE: u64 = 20;
 /// Seeds that are tried to show that a rule is left out.
 const RULE_SEEDS: u64 = 40;
 /// Seeds that are tried to get to a step.
@@ -44,6 +47,8 @@ const STEPS: &[&str] = &[
     "submit",
     "forward",
     "forwarded",
+    "reserve",
+    "reserved",
     "announce",
     "announced",
     "release",
@@ -83,6 +88,7 @@ struct Sum {
     failed: Vec<String>,
     goods: u64,
     verdicts: u64,
+    cases: BTreeMap<Case, u64>,
 }
 
 /// Runs all plans, on a few threads.
@@ -102,6 +108,9 @@ fn sum_of(plans: &[Plan]) -> Sum {
                         sum.failed.extend(failed);
                         sum.goods += outcome.goods;
                         sum.verdicts += u64::from(outcome.verdicts);
+                        for (case, count) in outcome.cases {
+                            *sum.cases.entry(case).or_default() += count;
+                        }
                         sum.failed.len()
                     };
                     let done = done.fetch_add(1, SeqCst) + 1;
@@ -130,13 +139,20 @@ fn describe(plan: Plan) -> String {
 }
 
 fn expect_none(plans: &[Plan]) {
-    let Sum { failed, goods, verdicts } = sum_of(plans);
+    let Sum { failed, goods, verdicts, cases } = sum_of(plans);
     let (runs, bad) = (plans.len(), failed.len());
     tell(&format!(
-        "{runs} runs, {bad} failed; {goods} writes acknowledged, {verdicts} daemons declared down"
+        "{runs} runs, {bad} failed; {goods} writes acknowledged, {verdicts} daemons declared down; {cases:?}"
     ));
     assert!(failed.is_empty(), "{bad} of {runs} runs:\n{}", failed.join("\n"));
     assert!(goods > 0 && (verdicts > 0 || runs < 20), "nothing happens in these runs");
+    for case in Case::ALL {
+        let count = cases.get(&case).copied().unwrap_or(0);
+        assert!(
+            count >= runs as u64 / SEEDS_PER_CASE || runs < SEEDS as usize,
+            "{case:?}: {count} in {runs} runs"
+        );
+    }
 }
 
 /// `LUS_SIM_SEEDS` seeds from `LUS_SIM_SEED` on; one alone with its whole trace.
@@ -258,6 +274,8 @@ const SHOWN: &[Shown] = &[
     fault(&[Rule::ForwardOnce], Scene::Step("forwarded", CRASH), &[Kind::Twice]),
     // Either stands in for the other.
     fault(&[Rule::ForwardAge, Rule::ForwardLetGo], Scene::Step("forward", PART), &[Kind::Undone]),
+    fault(&[Rule::ReservationsLeft], Scene::Slow, &[Kind::Reservations]),
+    fault(&[Rule::ReservationsAsked], IN_FLIGHT, &[Kind::Reservations]),
     fault(&[Rule::Term], Scene::Leader, &[Kind::Term]),
     calm(&[Rule::JudgeHeard], Scene::Blinks),
     fault(&[Rule::JudgeNoFailover], Scene::NoFailover, &[Kind::Judge]),
