@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 const WINDOW: Duration = Duration::from_secs(60);
 /// As many in one window are no accident.
 const MANY: u32 = 1000;
+/// Who sent none for so long has stopped. The slowest host that sends [`MANY`] is noted every 4 s.
+const STOPPED: Duration = Duration::from_secs(15);
 /// Names that are watched at the same time; beyond it no further one is.
 const NAMES_MAX: usize = 1024;
 
@@ -20,6 +22,7 @@ pub(super) struct Detours(HashMap<String, Count>);
 #[derive(Debug)]
 struct Count {
     begun: Instant,
+    noted: Instant,
     now: u32,
     before: u32,
 }
@@ -45,15 +48,18 @@ impl Detours {
                 return;
             }
         }
-        let count = self.0.entry(initiator.to_owned()).or_insert(Count { begun: now, now: 0, before: 0 });
+        let first = Count { begun: now, noted: now, now: 0, before: 0 };
+        let count = self.0.entry(initiator.to_owned()).or_insert(first);
         count.turn(now);
+        count.noted = now;
         count.now = count.now.saturating_add(commands);
     }
 
     /// Who sent many for a whole window, and goes on.
     pub(super) fn found(&mut self, now: Instant) -> Vec<String> {
         self.0.retain(|_, count| count.turn(now));
-        let found = self.0.iter().filter(|(_, count)| count.before >= MANY);
+        let goes_on = |count: &Count| now.saturating_duration_since(count.noted) < STOPPED;
+        let found = self.0.iter().filter(|(_, count)| count.before >= MANY && goes_on(count));
         found.map(|(initiator, _)| initiator.clone()).collect()
     }
 }
@@ -78,7 +84,7 @@ mod tests {
             assert!(found.is_empty() || second >= 60, "{found:?} after {second} s");
             assert_eq!(found.contains(&"iqn.a:long".to_owned()), second >= 60, "after {second} s");
             assert!(!found.contains(&"iqn.a:rare".to_owned()));
-            assert!(second < 120 || !found.contains(&"iqn.a:short".to_owned()), "after {second} s");
+            assert!(!found.contains(&"iqn.a:short".to_owned()), "after {second} s");
         }
         assert!(detours.found(at(400)).is_empty());
     }
