@@ -1,6 +1,7 @@
 //! Disks that another daemon serves: three daemons in one process, and hosts that come to whichever.
 
 mod copies;
+mod preempted;
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -35,6 +36,10 @@ struct Ring {
     down: [AtomicBool; DAEMONS],
     /// Nothing passes between daemons, and nobody is told.
     cut: AtomicBool,
+    /// What this daemon sends for its hosts is kept, and comes later.
+    keeps: [AtomicBool; DAEMONS],
+    /// Something is being kept.
+    has_kept: AtomicBool,
     /// The owner lives, and only who asks does not reach it.
     parted: AtomicBool,
     /// By so much what is known of clocks is too old, ms.
@@ -71,7 +76,7 @@ impl Others for Road {
     fn connect(&self, to: &InstanceKey) -> Connecting {
         let service = self.ring.services[index(to)].clone();
         let via = Via { daemon: key(self.own), group_tag: self.own as u16 + 1, session: None };
-        let (is_up, ring) = (self.is_up(to), self.ring.clone());
+        let (is_up, ring, own) = (self.is_up(to), self.ring.clone(), self.own);
         Box::pin(async move {
             if !is_up {
                 return Err(io::ErrorKind::ConnectionRefused.into());
@@ -82,9 +87,9 @@ impl Others for Road {
                 io::Result::Ok((near, listener.accept()?.0))
             };
             let ((near, a), (b, stream)) = (pair()?, pair()?);
-            for (from, to) in [(a.try_clone()?, b.try_clone()?), (b, a)] {
+            for (from, to, sender) in [(a.try_clone()?, b.try_clone()?, Some(own)), (b, a, None)] {
                 let ring = ring.clone();
-                std::thread::spawn(move || pass(&ring, from, to));
+                std::thread::spawn(move || pass(&ring, from, to, sender));
             }
             service.send_to_shard(0, Accepted { stream, begun: None, via: Some(via) });
             Ok(near)
@@ -100,10 +105,14 @@ impl Others for Road {
     }
 }
 
-/// Copies what comes, and the end; nothing at all while the line is cut.
-fn pass(ring: &Ring, mut from: TcpStream, mut to: TcpStream) {
+/// Copies what comes, and the end; nothing at all while the line is cut. `sender`: the daemon whose commands these are.
+fn pass(ring: &Ring, mut from: TcpStream, mut to: TcpStream, sender: Option<usize>) {
     let mut bytes = vec![0; 64 << 10];
     while let Ok(n @ 1..) = from.read(&mut bytes) {
+        if let Some(keeps) = sender.map(|sender| &ring.keeps[sender]).filter(|keeps| keeps.load(SeqCst)) {
+            ring.has_kept.store(true, SeqCst);
+            until("it may go on", || !keeps.load(SeqCst));
+        }
         if !ring.cut.load(SeqCst) && to.write_all(&bytes[..n]).is_err() {
             break;
         }
