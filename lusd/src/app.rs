@@ -374,6 +374,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
     if let Some((peers, beats, streams)) = linked {
         let (me, maps) = (registration.key.clone(), follow.maps());
         linked_peers = Some(peers.clone());
+        tokio::spawn(peers::reset_after_pauses(peers.clone(), service.clone()));
         // It ends with the links.
         tokio::spawn(road::receive(streams, service.clone(), maps.clone()));
         (heart, road) = (Some(beats), Some(Arc::new(MapRoad { me, peers, maps }) as Road));

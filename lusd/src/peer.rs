@@ -11,6 +11,7 @@
 //! Invariants:
 //! * Heartbeats wait for nothing but the network: their thread does nothing else, and asks RADOS nothing.
 //! * A link is with one start of a daemon. Another start at the same address is another one, and says so.
+//! * After a pause that this daemon's own clock does not show, no clock of another one is news before its hosts are reset.
 //! * Whatever comes from a peer has a bound; a stranger costs one short handshake.
 
 use std::collections::BTreeMap;
@@ -27,7 +28,7 @@ use lus_map::peer::PeerKey;
 use lus_map::sight::{BEAT_INTERVAL, Reach, Sight};
 use lus_map::{DaemonId, Epoch, InstanceKey, LusMap};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, timeout};
 use tracing::{debug, warn};
@@ -91,6 +92,8 @@ struct Shared {
     sight: watch::Sender<Looked>,
     /// RADOS does not answer this daemon.
     cut: AtomicBool,
+    /// A pause was found.
+    paused: Notify,
     ballots: Mutex<Ballots>,
 }
 
@@ -193,6 +196,7 @@ impl Peers {
             reach: watch::Sender::default(),
             sight: watch::Sender::default(),
             cut: AtomicBool::new(false),
+            paused: Notify::new(),
             ballots,
         });
         let (accepted, streams) = mpsc::channel(ACCEPTED_MAX);
@@ -230,6 +234,18 @@ impl Peers {
     /// The clock of a start as it is told with each heartbeat. To be kept: its newest value is read without a lock.
     pub fn clock(&self, of: &InstanceKey) -> PeerClock {
         self.0.table().clock(of)
+    }
+
+    /// Waits until the clock of another daemon shows that this one was paused; gives how often it was. The clocks that are known here
+    /// stand until [`Peers::settle`] is told that number. For one caller.
+    pub async fn paused(&self) -> u64 {
+        self.0.paused.notified().await;
+        self.0.table().pauses()
+    }
+
+    /// Nothing is left of what hosts sent before so many pauses.
+    pub fn settle(&self, pauses: u64) {
+        self.0.table().settle(pauses);
     }
 
     /// Tells others whether RADOS answers this daemon.

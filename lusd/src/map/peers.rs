@@ -1,4 +1,5 @@
-//! What a daemon needs to meet others: the key, out of RADOS, and an address, for the map.
+//! What a daemon needs to meet others: the key, out of RADOS, and an address, for the map. And what it does when they show
+//! that it was paused.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::ops::RangeInclusive;
@@ -16,6 +17,7 @@ use tracing::warn;
 use crate::config::Config;
 use crate::observe::troubles::Troubles;
 use crate::peer::{self, Accepted, Heart, Peers};
+use crate::service::Service;
 
 /// Where Ceph's daemons listen, if its configuration does not say.
 const PORTS: RangeInclusive<u16> = 6800..=7300;
@@ -84,6 +86,23 @@ impl Doors {
         maps: watch::Receiver<Arc<LusMap>>,
     ) -> anyhow::Result<(Peers, Heart, mpsc::Receiver<Accepted>)> {
         Peers::start(me, self.key, self.secure, self.listener, maps)
+    }
+}
+
+/// A virtual machine may be paused with its clock. What hosts have sent is then older than it seems, and may be given up: their connections are
+/// reset. Until these have ended, commands go on with the clocks of before the pause, and their owners find them late.
+pub async fn reset_after_pauses(peers: Peers, service: Arc<Service>) {
+    loop {
+        let pauses = peers.paused().await;
+        // Before the reset: who logs in after it stays.
+        let sessions = service.sessions.list();
+        service.sessions.reset_all();
+        for session in sessions {
+            for (_, connection) in session.members {
+                connection.gone().await;
+            }
+        }
+        peers.settle(pauses);
     }
 }
 

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use super::ballots::Ballot;
 use super::handshake::{HandshakeError, Purpose, Start};
@@ -38,6 +38,9 @@ const PAUSE_MIN: Duration = Duration::from_millis(5);
 struct Beat {
     /// Microseconds by the sender's own clock.
     clock: u64,
+    /// The newest value of the receiver's clock that the sender had before it read its own.
+    #[serde(default)]
+    echo: Option<u64>,
     /// The sender's map.
     epoch: u64,
     /// Whom it reaches.
@@ -117,9 +120,11 @@ async fn say(
 ) -> io::Result<()> {
     loop {
         let reach = shared.reach.borrow().iter().map(|(key, reach)| (key.into(), *reach)).collect();
-        let clock = u64::try_from(shared.now().as_micros()).unwrap_or(u64::MAX);
+        let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+        let echo = shared.table().clock(peer).newest().map(micros);
         let beat = Beat {
-            clock,
+            clock: micros(shared.now()),
+            echo,
             epoch: shared.maps.borrow().epoch().0,
             reach,
             cut: shared.cut.load(Relaxed),
@@ -153,12 +158,114 @@ async fn hear(shared: &Shared, peer: &InstanceKey, mut reader: impl AsyncRead + 
         timeout(QUIET_MAX, read).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
         let beat: Beat = serde_json::from_slice(&frame)?;
         let told = beat.reach.iter().filter_map(|(start, reach)| Some((start.key()?, *reach))).collect();
-        let clock = Duration::from_micros(beat.clock);
+        let (clock, echo) = (Duration::from_micros(beat.clock), beat.echo.map(Duration::from_micros));
+        let missed = shared.table().compare(peer, shared.now(), clock, echo);
+        if let Some(missed) = missed {
+            warn!(%peer, ?missed, "this daemon was paused, and its clock too: its connections are reset");
+            shared.paused.notify_one();
+        }
         if shared.table().heard(peer, shared.now(), clock, told, beat.cut) {
             shared.publish();
         }
         if !beat.ballots.is_empty() && shared.ballots().receive(&beat.ballots) {
             shared.beats.send_replace(());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use lus_map::Epoch;
+    use lus_map::peer::PeerKey;
+    use socket2::SockRef;
+    use tokio::net::TcpSocket;
+
+    use super::*;
+    use crate::peer::handshake::{Identity, initiate};
+    use crate::peer::tests::{Daemon, PATIENCE, daemons};
+    use crate::service::{Limits, Service};
+    use crate::sessions::registry::{Nexus, Seat, Stop};
+
+    fn visitor() -> InstanceKey {
+        InstanceKey { id: "z".parse().unwrap(), up_from: Epoch(1) }
+    }
+
+    /// A link to `daemon` on which the test speaks; `packet` is the most that TCP may put into one.
+    async fn link(daemon: &Daemon, packet: Option<u32>) -> PeerStream {
+        let address = daemon.peers.0.maps.borrow().daemon(&daemon.me.id).unwrap().peer.unwrap();
+        let socket = TcpSocket::new_v4().unwrap();
+        if let Some(packet) = packet {
+            SockRef::from(&socket).set_tcp_mss(packet).unwrap();
+        }
+        let mut stream = socket.connect(address).await.unwrap();
+        let identity = Identity { me: visitor(), key: PeerKey::new([1; 32]), secure: false };
+        let keys = initiate(&mut stream, &identity, &daemon.me, Purpose::Link).await.unwrap();
+        PeerStream::new(stream, daemon.me.clone(), keys)
+    }
+
+    /// The next heartbeat, and its bytes on the wire.
+    async fn next(link: &mut PeerStream) -> (Beat, usize) {
+        let mut frame = vec![0; link.read_u32_le().await.unwrap() as usize];
+        link.read_exact(&mut frame).await.unwrap();
+        (serde_json::from_slice(&frame).unwrap(), HEAD_BYTES + LENGTH_BYTES + frame.len())
+    }
+
+    /// Answers the next heartbeat with a clock that is so many seconds ahead of it; gives that clock, and the echo that came.
+    async fn answer(link: &mut PeerStream, ahead: u64) -> (u64, Option<u64>) {
+        let (heard, _) = next(link).await;
+        let clock = heard.clock + ahead * 1_000_000;
+        let beat = format!(r#"{{"clock":{clock},"echo":{},"epoch":1,"reach":[]}}"#, heard.clock);
+        let frame = [&(beat.len() as u32).to_le_bytes()[..], beat.as_bytes()].concat();
+        link.write_all(&frame).await.unwrap();
+        link.flush().await.unwrap();
+        (clock, heard.echo)
+    }
+
+    #[tokio::test]
+    async fn a_heartbeat_fills_the_longest_packet_of_its_path() {
+        let (all, _maps) = daemons(1);
+        for packet in [1460, 8960] {
+            let mut link = link(&all[0], Some(packet)).await;
+            // Less what TCP's options take.
+            let room = SockRef::from(link.get_ref()).tcp_mss().unwrap();
+            assert!((packet - 40..=packet).contains(&room), "{room}");
+            assert_eq!(next(&mut link).await.1, room as usize);
+        }
+        // Those of the loopback are longer than any network's.
+        assert_eq!(next(&mut link(&all[0], None).await).await.1, PACKET_BYTES_MAX);
+    }
+
+    #[tokio::test]
+    async fn a_daemon_that_was_paused_resets_its_hosts_before_it_takes_the_new_time() {
+        const PAUSE_S: u64 = 3600;
+        let (all, _maps) = daemons(1);
+        let (peers, service) = (&all[0].peers, Service::new(Limits::default(), 1));
+        tokio::spawn(crate::map::peers::reset_after_pauses(peers.clone(), service.clone()));
+        let host = service.sessions.enter(Arc::default(), Ipv4Addr::LOCALHOST.into());
+        let nexus = Nexus { initiator: "iqn.a:host".to_owned(), isid: [0; 6], target: None, via: None };
+        service.sessions.take(nexus.clone(), &host, Seat { tsih: 1, cid: 0, shard: 0 });
+        let knows_the_new_time = || peers.clock(&visitor()).newest().unwrap().as_secs() >= PAUSE_S;
+        let mut link = link(&all[0], None).await;
+        let all_of_it = async {
+            let (first, _) = answer(&mut link, 1).await;
+            while answer(&mut link, 1).await.1 < Some(first) {}
+            assert_eq!(host.stop(), Stop::No);
+            while host.stop() != Stop::Reset {
+                answer(&mut link, PAUSE_S).await;
+            }
+            for _ in 0..3 {
+                answer(&mut link, PAUSE_S).await;
+            }
+            assert!(!knows_the_new_time(), "what the host has sent would seem young");
+            service.sessions.leave(&host, Some(&nexus));
+            let again = service.sessions.enter(Arc::default(), Ipv4Addr::LOCALHOST.into());
+            while !knows_the_new_time() {
+                answer(&mut link, PAUSE_S).await;
+            }
+            assert_eq!(again.stop(), Stop::No, "one pause, one reset");
+        };
+        timeout(PATIENCE, all_of_it).await.unwrap();
     }
 }

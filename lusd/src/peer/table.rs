@@ -10,6 +10,11 @@ use lus_map::{InstanceKey, LusMap};
 
 /// A daemon that did not run for longer does not know who was silent meanwhile.
 const LATE_MAX: Duration = Duration::from_millis(500);
+/// A daemon whose clock has missed more was paused. A command may be older than it seems by this and one [`BEAT_INTERVAL`]: with the stall
+/// bound that is less than hosts wait ([`GIVE_UP_MIN`](crate::service::GIVE_UP_MIN)).
+const MISSED_MAX: Duration = Duration::from_secs(1);
+/// Another clock may run faster by one part in so many: chrony slews by a twelfth at most.
+const DRIFT_PART: u32 = 8;
 
 /// The newest value of a daemon's clock that is known here.
 #[derive(Debug, Clone, Default)]
@@ -26,10 +31,27 @@ impl PeerClock {
     }
 }
 
+/// A value of another daemon's clock, and the newest one of this daemon's that was known there: it was read no earlier.
+#[derive(Debug, Clone, Copy)]
+struct Reading {
+    clock: Duration,
+    echo: Duration,
+}
+
+impl Reading {
+    /// By how much `clock`, which is here at `now`, has gone further than it can have since. A delay on the way only makes that less.
+    fn missed(self, now: Duration, clock: Duration) -> Duration {
+        let passed = now.saturating_sub(self.echo);
+        clock.saturating_sub(self.clock).saturating_sub(passed + passed / DRIFT_PART)
+    }
+}
+
 /// The links with one start of a daemon, in both directions.
 #[derive(Debug, Default)]
 struct Link {
     clock: PeerClock,
+    /// The first one with the newest echo.
+    reading: Option<Reading>,
     /// Whether a connection to its address ever stood.
     reached: bool,
     /// Connections that stand.
@@ -71,6 +93,9 @@ pub struct Table {
     /// When this daemon looked last, and since when it does so without a gap.
     looked: Duration,
     awake: Duration,
+    /// How often it was found to have been paused, and after how many of these its hosts were reset.
+    pauses: u64,
+    settled: u64,
 }
 
 impl Table {
@@ -122,6 +147,40 @@ impl Table {
         }
     }
 
+    /// Compares a heartbeat's clock with this daemon's own, of which `echo` was known there; to be done before [`Table::heard`]. Where the own
+    /// one has stood still, gives for how long at least: then no clock is news until [`Table::settle`].
+    pub fn compare(
+        &mut self,
+        key: &InstanceKey,
+        now: Duration,
+        clock: Duration,
+        echo: Option<Duration>,
+    ) -> Option<Duration> {
+        let before = self.link(key).reading;
+        let missed = before.map(|before| before.missed(now, clock)).filter(|missed| *missed > MISSED_MAX);
+        if let Some(missed) = missed {
+            self.pauses += 1;
+            // The other links are about to show the same pause.
+            for reading in self.links.values_mut().filter_map(|link| link.reading.as_mut()) {
+                reading.clock = reading.clock.saturating_add(missed);
+            }
+        }
+        if let Some(echo) = echo.filter(|echo| *echo <= now && before.is_none_or(|was| *echo > was.echo)) {
+            self.link(key).reading = Some(Reading { clock, echo });
+        }
+        missed
+    }
+
+    /// How many pauses were found.
+    pub fn pauses(&self) -> u64 {
+        self.pauses
+    }
+
+    /// Nothing is left of what hosts sent before so many pauses were found.
+    pub fn settle(&mut self, pauses: u64) {
+        self.settled = pauses;
+    }
+
     /// It said something; `cut`: that RADOS does not answer it. Gives whether that, or what it told of others, is news.
     pub fn heard(
         &mut self,
@@ -131,8 +190,11 @@ impl Table {
         told: BTreeMap<InstanceKey, Reach>,
         cut: bool,
     ) -> bool {
+        let is_settled = self.settled == self.pauses;
         let link = self.link(key);
-        link.clock.heard(clock);
+        if is_settled {
+            link.clock.heard(clock);
+        }
         link.heard = Some(now);
         let news = link.told.as_ref().is_none_or(|(_, before)| *before != told) || cut != link.cut.is_some();
         link.cut = cut.then(|| link.cut.unwrap_or(now));
@@ -210,6 +272,68 @@ mod tests {
         let late = now + GRACE * 3;
         assert_eq!(table.look(late).reach(&key()), Reach::Stands);
         assert_eq!(table.look(late + STEP).reach(&key()), Reach::Stands);
+    }
+
+    /// A heartbeat of `id`, all in milliseconds; whether it shows a pause.
+    fn beat(table: &mut Table, id: &str, now: u64, clock: u64, echo: u64) -> bool {
+        let key = InstanceKey { id: id.parse().unwrap(), up_from: Epoch(1) };
+        let [now, clock, echo] = [now, clock, echo].map(Duration::from_millis);
+        let missed = table.compare(&key, now, clock, Some(echo));
+        table.heard(&key, now, clock, BTreeMap::new(), false);
+        missed.is_some()
+    }
+
+    #[test]
+    fn a_pause_is_found_once_and_no_clock_is_news_until_it_is_settled() {
+        let mut table = Table::default();
+        let newest = |table: &mut Table| table.clock(&key()).newest().unwrap().as_millis();
+        assert!(!beat(&mut table, "b", 1000, 50_000, 900) && !beat(&mut table, "c", 1000, 7000, 900));
+        // Ten seconds pass, and none of them here. What was on its way comes first.
+        assert!(!beat(&mut table, "b", 1010, 50_250, 1000));
+        assert!(beat(&mut table, "c", 1020, 17_020, 1000));
+        assert!(!beat(&mut table, "b", 1030, 60_030, 1000) && !beat(&mut table, "c", 1270, 17_270, 1250));
+        assert_eq!((table.pauses(), newest(&mut table)), (1, 50_250));
+        // Another one, before the first is settled.
+        assert!(beat(&mut table, "c", 1520, 19_520, 1500));
+        table.settle(1);
+        assert!(!beat(&mut table, "b", 1530, 62_530, 1500));
+        assert_eq!(newest(&mut table), 50_250);
+        table.settle(2);
+        assert!(!beat(&mut table, "b", 1780, 62_780, 1750));
+        assert_eq!(newest(&mut table), 62_780);
+    }
+
+    #[test]
+    fn a_pause_is_found_where_all_heartbeats_of_it_come() {
+        let mut table = Table::default();
+        let found = (0..8).position(|n| beat(&mut table, "b", 1000, 50_000 + n * 250, 900));
+        assert_eq!(found, Some(5));
+    }
+
+    #[test]
+    fn what_is_no_pause() {
+        // Each is: now, its clock, its echo.
+        let cases: [(&str, &[[u64; 3]]); 7] = [
+            ("a late heartbeat", &[[1000, 1000, 900], [6000, 1250, 1150], [6001, 6000, 1400]]),
+            ("a late first one", &[[6000, 1000, 900], [6001, 6000, 5900]]),
+            ("two connections", &[[6000, 6000, 5900], [6001, 1000, 900], [6250, 6250, 6150]]),
+            ("a link that comes back", &[[1000, 1000, 900], [3_601_000, 3_901_000, 900]]),
+            ("a standstill that the clock shows", &[[1000, 1000, 900], [61_000, 61_000, 900]]),
+            ("a pause of the other one", &[[1000, 1000, 900], [9000, 1250, 900], [9250, 1500, 9100]]),
+            ("an echo of what was never said", &[[1000, 1000, 90_000], [9000, 9000, 8900]]),
+        ];
+        for (case, beats) in cases {
+            let mut table = Table::default();
+            for [now, clock, echo] in beats {
+                assert!(!beat(&mut table, "b", *now, *clock, *echo), "{case}");
+            }
+        }
+    }
+
+    #[test]
+    fn what_a_pause_may_hide_is_not_given_up_yet() {
+        use crate::service::{GIVE_UP_MIN, STALL_BOUND};
+        assert!(STALL_BOUND + MISSED_MAX + 2 * BEAT_INTERVAL < GIVE_UP_MIN);
     }
 
     #[test]

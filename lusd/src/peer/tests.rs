@@ -10,17 +10,17 @@ use uuid::Uuid;
 use super::*;
 
 /// For a machine that is busy with other things.
-const PATIENCE: Duration = Duration::from_secs(60);
+pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 
-struct Daemon {
-    me: InstanceKey,
-    peers: Peers,
+pub(super) struct Daemon {
+    pub(super) me: InstanceKey,
+    pub(super) peers: Peers,
     heart: Heart,
     streams: mpsc::Receiver<Accepted>,
 }
 
 /// Starts daemons `a`, `b`, ... in a map that names them all.
-fn daemons(count: u8) -> (Vec<Daemon>, watch::Sender<Arc<LusMap>>) {
+pub(super) fn daemons(count: u8) -> (Vec<Daemon>, watch::Sender<Arc<LusMap>>) {
     let origin =
         |epoch: Epoch| Origin::new(Uuid::from_u128(epoch.0.into()), Timestamp(epoch.0), "client.test");
     let mut map = LusMap::create(&change::create(Uuid::from_u128(1), &origin(Epoch(1)))).unwrap();
