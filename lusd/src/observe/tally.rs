@@ -230,6 +230,7 @@ mod tests {
         let begun = Instant::now();
         let times = |submitted, ended| Times {
             begun,
+            for_data: Duration::ZERO,
             submitted: begun + Duration::from_micros(submitted),
             ended: begun + Duration::from_micros(ended),
         };
