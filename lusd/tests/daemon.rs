@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use lus_map::change::lu::move_to;
 use lus_map::{DaemonId, Epoch, LuState};
-use lusd_ceph::OpenMode;
+use lusd_ceph::{Image, OpenMode, WriteOp};
 use rustix::process::Signal;
 use support::{Bench, Daemon, ceph, served_by, until};
 
@@ -301,4 +301,31 @@ async fn in_the_foreground_it_waits_for_the_monitors() {
     assert!(status.code().is_some_and(|code| code != 0), "no waiting mends a wrong key: {log}");
     assert!(log.contains("cannot start yet"), "a monitor without a quorum refuses it, too: {log}");
     bench.remove(&[]).await;
+}
+
+/// An owner may die between a change of the header and its word to the others.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_image_that_was_opened_before_a_fence_is_read_anew_only_if_it_has_changed() {
+    const GROWN: u64 = 1 << 30;
+    let bench = Bench::new().await;
+    let id = bench.image("x").await;
+    let map = bench.store.latest().await.unwrap();
+    let client = lusd::lun::owner::ceph::client(bench.cluster.clone()).unwrap();
+    let image = client.open(map.lu(&id).unwrap()).await.unwrap().unwrap().image;
+    let header =
+        Image::header_object_of(&bench.images.image_id(&bench.image_name("x")).await.unwrap().unwrap());
+
+    let mut other = bench.images.watch(&header, Duration::from_secs(30)).await.unwrap();
+    image.refresh().await.unwrap();
+    let told = tokio::time::timeout(Duration::from_millis(200), other.next()).await;
+    assert!(told.is_err(), "librbd is made to read a header that it has");
+    other.close().await.unwrap();
+
+    let grow = WriteOp::new().omap_set([("size", GROWN.to_le_bytes().to_vec())]);
+    bench.images.write(&header, grow).await.unwrap();
+    assert_ne!(image.geometry().size, GROWN);
+    image.refresh().await.unwrap();
+    until("it has the new size", || image.geometry().size == GROWN).await;
+    image.close().await.unwrap();
+    bench.remove(&["x"]).await;
 }

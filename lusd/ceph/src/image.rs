@@ -321,7 +321,12 @@ impl Image {
 
     /// The object that holds the image's metadata and its lock `rbd_lock`.
     pub fn header_object(&self) -> String {
-        format!("rbd_header.{}", self.inner.id)
+        Self::header_object_of(&self.inner.id)
+    }
+
+    /// The same of the image with this id.
+    pub fn header_object_of(id: &str) -> String {
+        format!("rbd_header.{id}")
     }
 
     /// How it was opened.

@@ -14,7 +14,7 @@ use std::{
 use lusd_ceph_sys as sys;
 
 use crate::{
-    CreateOptions, Error, Pool, ReadOp, Result,
+    CreateOptions, Error, Image, Pool, ReadOp, Result,
     admin::{RawOptions, on_progress},
     error::{check, name_cstring},
     turns::blocking_in,
@@ -101,7 +101,7 @@ impl Pool {
     /// # Errors
     /// ENOENT for a missing image; [`Error::Malformed`] for a value in no known form.
     pub async fn migration(&self, image_id: &str) -> Result<Option<Migration>> {
-        let header = header(image_id);
+        let header = Image::header_object_of(image_id);
         let mut found = self.read(&header, ReadOp::new().omap_vals_by_keys([KEY])).await?;
         let Some(raw) = found.omap.remove(KEY) else { return Ok(None) };
         Migration::decode(&raw).map(Some).ok_or(Error::Malformed { object: header, what: "migration" })
@@ -166,7 +166,8 @@ impl Pool {
     /// # Errors
     /// ENOENT for a missing image; EINVAL if there is no migration.
     pub async fn clear_migration(&self, image_id: &str) -> Result<()> {
-        let (inner, object) = (self.inner.clone(), name_cstring("image id", &header(image_id))?);
+        let (inner, object) =
+            (self.inner.clone(), name_cstring("image id", &Image::header_object_of(image_id))?);
         blocking_in(self.id(), "migration_remove", move || {
             // SAFETY: live ioctx, terminated names, nothing goes in or comes out.
             let rc = unsafe {
@@ -204,10 +205,6 @@ impl Pool {
         })
         .await
     }
-}
-
-fn header(image_id: &str) -> String {
-    format!("rbd_header.{image_id}")
 }
 
 #[cfg(test)]

@@ -111,7 +111,8 @@ impl RadosClient for CephClient {
             };
             let pool = pool_of(&self.cluster, lu, spec).await?;
             // librbd opens also what is half removed.
-            if let Some(absent) = absent(&pool, spec, image_id).await? {
+            let (absent, version) = tokio::join!(absent(&pool, spec, image_id), version(&pool, image_id));
+            if let Some(absent) = absent? {
                 return Ok(Err(absent));
             }
             let image = Image::open_by_id(&pool, image_id, OpenMode::ReadWrite).await?;
@@ -124,10 +125,8 @@ impl RadosClient for CephClient {
                 non_primary: mirror? == MirrorState::NonPrimary,
                 same_image: image.id() == image_id,
             };
-            Ok(Ok(Opened {
-                image: Box::new(CephImage { image, pool, object_map, client: self.cluster.instance_id() }),
-                facts,
-            }))
+            let client = self.cluster.instance_id();
+            Ok(Ok(Opened { image: Box::new(CephImage { image, pool, object_map, client, version }), facts }))
         })
     }
 
@@ -156,6 +155,12 @@ async fn may_write(pool: &Pool) -> Result<(), Error> {
     }
 }
 
+/// RADOS' version of an image's header: each change makes another one, a watch does not.
+async fn version(pool: &Pool, image_id: &str) -> Option<u64> {
+    let read = pool.read(&Image::header_object_of(image_id), ReadOp::new().stat()).await;
+    read.ok().map(|reply| reply.version)
+}
+
 struct CephImage {
     image: Image,
     pool: Pool,
@@ -163,6 +168,8 @@ struct CephImage {
     object_map: Option<String>,
     /// The number of its client.
     client: u64,
+    /// That of its header before it was opened.
+    version: Option<u64>,
 }
 
 impl OpenImage for CephImage {
@@ -175,8 +182,12 @@ impl OpenImage for CephImage {
     }
 
     fn refresh(&self) -> Boxed<'_, Result<(), Error>> {
-        // What librbd itself sends after each change. Its own watch answers when the image has heard of it; the next call reads the header.
         Box::pin(async {
+            // One turn to the OSDs in place of seven, while hosts wait.
+            if self.version.is_some() && self.version == version(&self.pool, self.image.id()).await {
+                return Ok(());
+            }
+            // What librbd itself sends after each change. Its own watch answers when the image has heard of it; the next call reads the header.
             let object = self.image.header_object();
             let told = self.pool.notify(&object, Bytes::new(), REFRESH_TIMEOUT).await?;
             let heard = told.acks.iter().any(|ack| ack.watcher.client == self.client);

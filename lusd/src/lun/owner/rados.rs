@@ -86,7 +86,7 @@ pub trait OpenImage: Send + Sync + 'static {
     /// Its header, which may be looked at when the image is closed.
     fn header(&self) -> Arc<dyn Header>;
 
-    /// Has the header read again before anything else is done with the image.
+    /// Has the header read again before anything else is done with the image, unless it is as it was before the image was opened.
     fn refresh(&self) -> Boxed<'_, Result<(), Error>>;
 
     /// Takes the exclusive lock. EROFS: a living client has it.

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use lus_map::caps::{self, Caps, Place, Use};
 use lus_map::{DaemonId, LusMap};
-use lusd_ceph::{Errno, Pool, ReadOp};
+use lusd_ceph::{Errno, Image, Pool, ReadOp};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -120,7 +120,7 @@ pub(crate) async fn places(
     let mut places = vec![(Place::new(pool.name(), pool.namespace()), Use::Images)];
     let (mut pool, mut image_id) = (pool.clone(), image_id.to_owned());
     for depth in 0..=PARENTS_MAX {
-        let header = format!("rbd_header.{image_id}");
+        let header = Image::header_object_of(&image_id);
         let keys = ReadOp::new().omap_vals_by_keys([DATA_POOL_KEY, PARENT_KEY]);
         let Ok(reply) = pool.read(&header, keys).await else { break };
         let data = reply.omap.get(DATA_POOL_KEY).and_then(|raw| raw.as_ref().try_into().ok());

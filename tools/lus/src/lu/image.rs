@@ -181,7 +181,7 @@ pub(super) async fn is_copy(pool: &Pool, image_id: &str) -> Result<bool> {
 /// # Errors
 /// What reading gives; ENOENT for a missing image; EIO for a header in no known form.
 pub(super) async fn size(pool: &Pool, image_id: &str) -> Result<u64> {
-    let header = header(image_id);
+    let header = Image::header_object_of(image_id);
     let reply = pool.read(&header, ReadOp::new().omap_vals_by_keys([SIZE_KEY])).await?;
     let bytes = reply.omap.get(SIZE_KEY).and_then(|raw| raw.as_ref().try_into().ok());
     bytes.map(u64::from_le_bytes).ok_or_else(|| Failure::new(Errno::EIO, format!("{header}: malformed size")))
@@ -206,7 +206,7 @@ pub(super) async fn locks(
 /// # Errors
 /// What listing gives; ENOENT for a missing image.
 pub(super) async fn lockers(pool: &Pool, image_id: &str) -> Result<Vec<Locker>> {
-    Ok(pool.list_lockers(&header(image_id), LOCK_NAME).await?)
+    Ok(pool.list_lockers(&Image::header_object_of(image_id), LOCK_NAME).await?)
 }
 
 /// Whether an image has snapshots, which keep it from being removed.
@@ -214,7 +214,8 @@ pub(super) async fn lockers(pool: &Pool, image_id: &str) -> Result<Vec<Locker>> 
 /// # Errors
 /// What reading gives; ENOENT for a missing image.
 pub(super) async fn has_snapshots(pool: &Pool, image_id: &str) -> Result<bool> {
-    let read = pool.read(&header(image_id), ReadOp::new().omap_vals("", "snapshot_", 1)).await?;
+    let read =
+        pool.read(&Image::header_object_of(image_id), ReadOp::new().omap_vals("", "snapshot_", 1)).await?;
     Ok(!read.omap.is_empty())
 }
 
@@ -237,8 +238,4 @@ pub(super) fn migrating(spec: &ImageSpec) -> Failure {
         "image {spec} migrates, and some of its data is in another one; to end that, see: rbd status {spec}"
     );
     Failure::new(Errno::EBUSY, why)
-}
-
-fn header(image_id: &str) -> String {
-    format!("rbd_header.{image_id}")
 }

@@ -28,7 +28,7 @@ use lus_map::change::lu::Found;
 use lus_map::{
     DaemonInstance, ImageSpec, Lu, LuId, LuName, LusMap, MIGRATION_WRITER, Migration, Origin, change,
 };
-use lusd_ceph::{Errno, MigrationState, MirrorState, OpenMode, Pool, Whereabouts};
+use lusd_ceph::{Errno, Image, MigrationState, MirrorState, OpenMode, Pool, Whereabouts};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -504,7 +504,7 @@ fn all_hold<'a>(mut daemons: impl Iterator<Item = &'a DaemonInstance>) -> Result
 
 /// Whether nobody has an image open for writing, which is waited for.
 async fn closes(pool: &Pool, image_id: &str, wait: Duration) -> Result<bool> {
-    let (header, deadline) = (format!("rbd_header.{image_id}"), Instant::now() + wait);
+    let (header, deadline) = (Image::header_object_of(image_id), Instant::now() + wait);
     while !pool.list_watchers(&header).await?.is_empty() {
         if Instant::now() >= deadline {
             return Ok(false);
