@@ -52,7 +52,7 @@ pub use crate::plan::{After, Context, Parameters, Plan, SessionView, Step, Unit,
 pub use crate::port::{TARGET_NAME_BYTES_MAX, TargetPort, TaskManagementFunctions};
 pub use crate::reservation::{
     Access, Action, Change, Decision, InitiatorPort, Nexus, NexusHandle, REGISTRATIONS_MAX, Refusal,
-    Registration, ReservationType, Reservations, ReserveRequest, Reserved, Specified, Unsettled,
+    Registration, Report, ReservationType, Reservations, ReserveRequest, Reserved, Specified, Unsettled,
 };
 pub use crate::sbc::lba_status;
 pub use crate::sense::{

@@ -56,7 +56,7 @@ impl Unit<'_> {
 pub struct Plan {
     /// Bytes of data-out that the command wants; 0: none.
     pub transfer_out: u64,
-    /// Bytes of data-in that the command returns when it ends with GOOD; for the residual count.
+    /// Bytes of data-in that the command returns when it ends with GOOD; for the residual count. 0 for [`Step::Reserve`], whose answer tells.
     pub transfer_in: u64,
     /// What is to be done.
     pub step: Step,
@@ -75,8 +75,6 @@ pub enum Step {
     Block(BlockOp),
     /// Ask whoever keeps the reservations.
     Reserve(ReserveRequest),
-    /// Nothing: this status, without data.
-    Status(Status),
 }
 
 /// A command that depends on the contents of its data-out.
@@ -175,10 +173,6 @@ impl Plan {
         Plan { step: Step::Reserve(request), ..Plan::done() }
     }
 
-    pub(crate) fn status(status: Status) -> Plan {
-        Plan { step: Step::Status(status), ..Plan::done() }
-    }
-
     pub(crate) fn parameters(kind: ParametersKind, transfer_out: u64) -> Plan {
         Plan { transfer_out, transfer_in: 0, step: Step::Parameters(Parameters(kind)), exact_at: None }
     }
@@ -220,7 +214,7 @@ impl Plan {
                     return Ok(whole);
                 }
             }
-            Step::Reply(_) | Step::Parameters(_) | Step::Block(_) | Step::Reserve(_) | Step::Status(_) => {}
+            Step::Reply(_) | Step::Parameters(_) | Step::Block(_) | Step::Reserve(_) => {}
         }
         Ok(available.min(self.transfer_out))
     }
@@ -304,7 +298,7 @@ pub fn plan(cdb: &[u8], context: &Context<'_>, unit: Option<Unit<'_>>) -> Result
             // Where another daemon serves, what was known here may be out of date.
             let refused = access != Access::Free && !row.reserved_for(&cdb).is_allowed(access);
             if refused && unit.lu.access() == AccessState::Serving {
-                return Ok(Plan::status(Status::ReservationConflict));
+                return Ok(Plan::reserve(ReserveRequest::Refused));
             }
             if row.flags.has(Flags::WRITES) {
                 unit.check_writable()?;

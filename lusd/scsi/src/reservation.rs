@@ -38,6 +38,7 @@ pub(crate) use self::command::{
     PrOut, clear, preempt, preempt_and_abort, register, register_and_ignore_existing_key, register_and_move,
     release, release_6, release_10, reserve, reserve_6, reserve_10,
 };
+pub use self::report::Report;
 pub(crate) use self::report::{read_full_status, read_keys, read_reservation, report_capabilities};
 
 /// Registrations of one logical unit: enough for 64 hosts on 8 paths. One more is INSUFFICIENT REGISTRATION RESOURCES.

@@ -5,6 +5,8 @@
 //!                                          └─ nothing changes: Keeper confirms ────────────────────────────► answer
 //! ```
 //!
+//! PERSISTENT RESERVE IN, and a command that meets a reservation, change nothing. One confirmation serves all asks that waited when it began.
+//!
 //! Nobody waits for what is under way, which may never end. Where some nexus may do less afterwards, what it has inside the gate keeps its
 //! blocks until it ends: who is answered here finds them as they were, or waits. What comes later, and what waits, is looked at under the new
 //! reservation. Whoever serves the LU takes asks from its desk: the owner's task, whose keeper is the LU's record. Where nothing is kept
@@ -22,6 +24,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
+use bytes::Bytes;
 use lusd_scsi::{Decision, Nexus, NexusHandle, Refusal, Reservations, ReserveRequest};
 use tokio::sync::{Notify, oneshot};
 use tracing::info;
@@ -54,6 +57,8 @@ pub struct Ask {
 pub enum Reply {
     /// By the rules.
     Answer(Result<(), Refusal>),
+    /// GOOD, with this data-in.
+    Report(Bytes),
     /// Nothing was done; to be sent again.
     Busy,
     /// Nothing was done: the LU is not served here.
@@ -75,6 +80,19 @@ pub struct Desk {
 struct Asks {
     open: bool,
     waiting: VecDeque<Ask>,
+    /// So many at the front came before the keeper last found the LU to be this daemon's.
+    confirmed: usize,
+    /// The same holds for the one that is carried out.
+    is_confirmed: bool,
+}
+
+impl Asks {
+    fn take(&mut self) -> Option<Ask> {
+        let ask = self.waiting.pop_front()?;
+        self.is_confirmed = self.confirmed > 0;
+        self.confirmed = self.confirmed.saturating_sub(1);
+        Some(ask)
+    }
 }
 
 impl Desk {
@@ -100,16 +118,30 @@ impl Desk {
     /// The next ask. Safe to drop while pending.
     pub async fn next(&self) -> Ask {
         loop {
-            if let Some(ask) = self.asks().waiting.pop_front() {
+            if let Some(ask) = self.asks().take() {
                 return ask;
             }
             self.come.notified().await;
         }
     }
 
+    /// Has the keeper confirm, unless it did since the ask came that is carried out.
+    async fn confirm(&self, keeper: &mut dyn Keeper) -> Written {
+        if std::mem::take(&mut self.asks().is_confirmed) {
+            return Written::Done;
+        }
+        let waited = self.asks().waiting.len();
+        let written = keeper.confirm().await;
+        if written == Written::Done {
+            self.asks().confirmed = waited;
+        }
+        written
+    }
+
     /// The LU is served from now on.
     pub fn open(&self) {
-        self.asks().open = true;
+        let mut asks = self.asks();
+        (asks.open, asks.confirmed) = (true, 0);
     }
 
     /// The LU is not served any more: what waits is told so.
@@ -211,22 +243,28 @@ pub async fn serve_volatile(unit: Arc<Unit>, service: Arc<Service>) {
 
 /// Carries one ask out. No other is carried out at the same time.
 pub async fn carry_out(unit: &Arc<Unit>, service: &Service, ask: Ask, keeper: &mut dyn Keeper) {
+    let mut is_changed = false;
     let reply = loop {
         if let Some(reply) = ask.is_over(unit) {
             break reply;
         }
         let decision = ask.request.as_ref().map(|request| unit.scsi.decide(&ask.nexus, request));
-        match make(unit, service, &ask, decision, keeper).await {
+        let made = make(unit, service, &ask, decision, keeper).await;
+        is_changed |= matches!(made, Made::Stands | Made::Otherwise);
+        match made {
             Made::Stands => break Reply::Answer(Ok(())),
             Made::Not(reply) => break reply,
-            Made::Otherwise => {}
+            Made::Otherwise if unit.gate.is_serving() => {}
+            Made::Otherwise => break Reply::Displaced,
             // The ask is dropped with its answer: its session is reset.
             Made::Lost => return,
         }
     };
     ask.reply(reply);
-    // What the gate held off, and what was aborted.
-    service.sessions.wake_all();
+    if is_changed {
+        // What the gate held off, and what was aborted.
+        service.sessions.wake_all();
+    }
 }
 
 enum Made {
@@ -246,7 +284,7 @@ async fn make(
 ) -> Made {
     let written = match &decision {
         None => keeper.settle(unit).await,
-        Some(Decision::Answer(_)) => keeper.confirm().await,
+        Some(Decision::Answer(_) | Decision::Report(_)) => unit.desk.confirm(keeper).await,
         Some(Decision::Persist(change)) => keeper.write(&change.next).await,
         Some(Decision::Hold) => keeper.write_holder(Some(ask.nexus.nexus())).await,
         Some(Decision::LetGo) => keeper.write_holder(None).await,
@@ -258,7 +296,7 @@ async fn make(
         },
         Written::Other(found) => {
             adopt(unit, service, found).await;
-            if unit.gate.is_serving() { Made::Otherwise } else { Made::Not(Reply::Displaced) }
+            Made::Otherwise
         }
         Written::NotDone => Made::Not(Reply::Busy),
         Written::Lost => {
@@ -272,6 +310,7 @@ async fn make(
 async fn take_effect(unit: &Arc<Unit>, service: &Service, ask: &Ask, decision: Decision) -> Made {
     let narrows = match decision {
         Decision::Answer(answer) => return Made::Not(Reply::Answer(answer)),
+        Decision::Report(data) => return Made::Not(Reply::Report(data)),
         Decision::LetGo => {
             unit.scsi.let_go(&ask.nexus);
             false

@@ -18,7 +18,7 @@ pub(super) struct Reply {
     /// First byte on the medium, for INFORMATION.
     pub(super) at: u64,
     pub(super) writes: bool,
-    /// It changes reservations.
+    /// The keeper of reservations answers it.
     pub(super) reserves: bool,
     /// What it counts as.
     pub(super) kind: Kind,
@@ -122,7 +122,7 @@ pub(super) fn answer(proto: &mut impl Transport, tag: TaskTag, unit: &Unit, repl
     }
 }
 
-/// What became of a request to change reservations.
+/// What became of a request to the keeper of reservations.
 fn answer_reserved(
     proto: &mut impl Transport,
     tag: TaskTag,
@@ -133,12 +133,13 @@ fn answer_reserved(
     let length = reply.transfer_length;
     match reserved {
         reserve::Reply::Answer(Ok(())) => good(proto, tag, Bytes::new(), length),
+        reserve::Reply::Report(data) => answer(proto, tag, unit, reply, Outcome::Data(data)),
         reserve::Reply::Answer(Err(Refusal::Conflict)) => {
             put_off(proto, tag, Status::ReservationConflict, length);
         }
         reserve::Reply::Answer(Err(Refusal::Check(check))) => refuse(proto, tag, &check, Some(unit), length),
         reserve::Reply::Busy => put_off(proto, tag, Status::Busy, length),
-        reserve::Reply::Displaced => refuse(proto, tag, &unit.scsi.displaced(None), Some(unit), length),
+        reserve::Reply::Displaced => unreachable!("the session knows where the command goes then"),
         reserve::Reply::Aborted => end(proto, tag, unit, reply.is_told, length),
     }
 }

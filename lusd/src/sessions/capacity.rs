@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lusd_sam::{DataOut, ScsiCommand, TaskTag, Transport};
-use lusd_scsi::{Context, Lun, Step};
+use lusd_scsi::{Context, Lun, Status, Step};
 
 use super::answer::{end, good, put_off, refuse};
 use super::tasks::{Carrier, Task, Tasks};
@@ -95,7 +95,8 @@ impl Tasks {
                 }
                 match plan.step {
                     Step::Reply(data) => good(cx.proto, tag, data, plan.transfer_in),
-                    Step::Status(status) => put_off(cx.proto, tag, status, 0),
+                    // The unit is served here by now, and reserved: the command meets that when it comes again.
+                    Step::Reserve(_) => put_off(cx.proto, tag, Status::Busy, 0),
                     _ => unreachable!("READ CAPACITY touches no block"),
                 }
             }

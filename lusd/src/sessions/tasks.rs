@@ -263,10 +263,6 @@ impl Tasks {
                 return Flow::Taken;
             }
         };
-        if let Step::Status(status) = plan.step {
-            put_off(cx.proto, tag, status, 0);
-            return Flow::Taken;
-        }
         let (Some(lun), Some(slot)) = (lun, slot) else {
             // Only what is answered without a logical unit gets here: INQUIRY, REPORT LUNS, REQUEST SENSE.
             match plan.step {
@@ -350,7 +346,6 @@ impl Tasks {
         let op = match plan.step {
             Step::Reply(reply) => return good(cx.proto, tag, reply, transfer_length),
             Step::Block(op) => op,
-            Step::Status(status) => return put_off(cx.proto, tag, status, transfer_length),
             Step::Reserve(request) => {
                 return self.reserve(tag, lun, unit, Some(request), transfer_length, entry, cx);
             }
@@ -525,6 +520,11 @@ impl Tasks {
             (Some(Task::Running { unit, reply, .. }), Outcome::Reserved(reserve::Reply::Answer(Ok(())))) => {
                 self.answer_behind_others(tag, &unit, Answer::Good, reply.transfer_length, proto);
                 self.answer_management(proto);
+                Ok(())
+            }
+            (Some(Task::Running { unit, reply, .. }), Outcome::Reserved(reserve::Reply::Displaced)) => {
+                self.displace(tag, &unit, &reply, cx);
+                self.answer_management(cx.proto);
                 Ok(())
             }
             (Some(Task::Running { unit, reply, .. }), outcome) => {

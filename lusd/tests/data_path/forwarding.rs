@@ -22,7 +22,9 @@ use lusd_scsi::{AccessState, BlockSize, PortGroup, PortGroups, UnitAttention};
 
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits, lun, until};
 use crate::initiator::{Command, Gone, Initiator, pattern, tmf};
-use crate::reservations::{PREEMPT, REGISTER, REGISTRANTS_ONLY, RESERVE, conflicts, keys, out};
+use crate::reservations::{
+    PREEMPT, REGISTER, REGISTRANTS_ONLY, RESERVE, conflicts, keep_busy, keys, out, read_keys,
+};
 use crate::stale;
 use crate::throttle::{iops, reads_beside_a_flood};
 
@@ -281,6 +283,18 @@ fn a_host_hears_once_that_its_nexus_has_begun_and_then_of_moves() {
     assert_eq!(news(&mut host), [(6, 0x2a, 6)], "by the one that it is logged in to");
     cluster.moves(1, 0);
     assert_eq!(news(&mut host), [(6, 0x2a, 6)]);
+}
+
+#[test]
+fn what_waits_for_the_keeper_of_reservations_follows_its_disk() {
+    let cluster = Cluster::start(&limits());
+    let mut host = cluster.gateways[1].session();
+    let go_on = keep_busy(&cluster.gateways[0]);
+    let report = host.submit(&read_keys());
+    host.stays_quiet();
+    cluster.moves(0, 2);
+    assert_eq!(host.answer(report).code(), (6, 0x2a, 6), "the next owner answers");
+    go_on.send(()).unwrap();
 }
 
 #[test]

@@ -25,10 +25,13 @@ pub(crate) fn out(service: u8, kind: u8, key: u64, new_key: u64) -> Command {
     Command { data, ..Command::new(&[0x5f, service, kind, 0, 0, 0, 0, 0, 24, 0]) }
 }
 
+pub(crate) fn read_keys() -> Command {
+    Command { reads: 256, ..Command::new(&[0x5e, 0, 0, 0, 0, 0, 0, 1, 0, 0]) }
+}
+
 /// READ KEYS: PRgeneration and the keys.
 pub(crate) fn keys(host: &mut Initiator) -> (u32, Vec<u64>) {
-    let read = Command { reads: 256, ..Command::new(&[0x5e, 0, 0, 0, 0, 0, 0, 1, 0, 0]) };
-    let data = host.run(&read).good().data;
+    let data = host.run(&read_keys()).good().data;
     let keys = data[8..].chunks_exact(8).map(|key| u64::from_be_bytes(key.try_into().unwrap()));
     (u32::from_be_bytes(data[..4].try_into().unwrap()), keys.collect())
 }
@@ -96,7 +99,7 @@ fn what_waits_for_its_data_meets_the_reservation_of_then() {
 }
 
 /// Keeps the one thread busy on which reservations are changed, until it is told to go on.
-fn keep_busy(gateway: &Gateway) -> std::sync::mpsc::SyncSender<()> {
+pub(crate) fn keep_busy(gateway: &Gateway) -> std::sync::mpsc::SyncSender<()> {
     let (go_on, busy) = std::sync::mpsc::sync_channel(1);
     gateway.runtime.spawn(async move { busy.recv() });
     go_on
@@ -275,6 +278,22 @@ fn what_waits_for_its_turn_is_not_begun_when_its_session_has_ended() {
     go_on.send(()).unwrap();
     host.answer(reserve).good();
     assert_eq!(keys(&mut host), (2, vec![1, 2]));
+}
+
+/// The daemon may have been replaced, and not know it.
+#[test]
+fn reports_and_conflicts_wait_for_who_keeps_the_reservations() {
+    let (gateway, _) = Gateway::with_ram(limits(), 2);
+    let (mut host, mut other) = two(&gateway);
+    host.run(&out(RESERVE, WRITE_EXCLUSIVE, 1, 0)).good();
+    let go_on = keep_busy(&gateway);
+    let (report, refused) = (other.submit(&read_keys()), other.submit(&write(0)));
+    other.stays_quiet();
+    host.run(&write(0)).good();
+    go_on.send(()).unwrap();
+    assert_eq!(other.answer(report).good().data.len(), 24);
+    assert!(conflicts(&other.answer(refused)));
+    gateway.memory_is_back();
 }
 
 #[test]

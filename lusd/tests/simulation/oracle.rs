@@ -17,7 +17,7 @@ use crate::rados::{Client, State};
 use crate::reservations::{History, Who};
 use crate::sim::{Case, Sim, found, lock};
 use crate::target::{Answer, Ask};
-use crate::world::{lu_id, lu_index};
+use crate::world::lu_index;
 
 /// How long an owner may serve that does not hold the lock: it asks each ten seconds, and RADOS may take its time.
 const UNLOCKED_MAX: Duration = Duration::from_secs(90);
@@ -192,11 +192,6 @@ impl Oracle {
             .values()
             .filter(|record| record.state.holder().is_some_and(|holder| holder.addr.as_str() == addr));
         named.map(|record| lu_index(&record.lu)).collect()
-    }
-
-    /// The epoch of an LU's newest holder.
-    pub(crate) fn lu_epoch(&self, lu: usize) -> u64 {
-        self.inner().records.get(&record_object(&lu_id(lu))).map_or(0, |record| record.lu_epoch.0)
     }
 
     /// Whether `next` has other reservations than the record that stands, in the same epoch.

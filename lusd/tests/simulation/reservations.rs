@@ -124,7 +124,7 @@ impl History {
                 }
                 self.unknown.push(change);
             }
-            (_, None | Some(Answer::Outdated)) => {}
+            (_, None) => {}
             (_, Some(Answer::NotReady)) => self.courses.retain(|course| course.answers[host].is_none()),
             (_, Some(answer)) => self.courses = self.leading_to(host, answer),
         }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use lusd::lun::reserve::{self, Reply};
 use lusd::lun::unit::Unit;
 use lusd_scsi::{
-    After, CheckCondition, Context, InitiatorPort, Lun, Nexus, NexusLu, Refusal, ReservationType, SenseKey,
-    SessionView, Step, TargetPort, TaskManagementFunctions,
+    After, CheckCondition, Context, InitiatorPort, Lun, Nexus, NexusLu, Refusal, ReservationType,
+    ReserveRequest, SenseKey, SessionView, Step, TargetPort, TaskManagementFunctions,
 };
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -107,19 +107,26 @@ impl Daemon {
     pub(crate) fn reserve(&self, session: &Arc<Session>, tag: u64, lu: usize, ask: Ask, came: Instant) {
         let unit = self.offered[lu].unit().expect("it is served");
         let nexus = session.nexus(&unit);
-        let request = match plan(lusd_scsi::Unit { lu: &unit.scsi, nexus: &nexus }, session.who, ask) {
-            Ok(Step::Reserve(request)) => Some(request),
-            Ok(Step::Reply(data)) => {
-                return session.answer(tag, self.as_known(lu, &unit, Answer::Book(decode(&data))));
-            }
-            Err(check) if check.code.key == SenseKey::NotReady => {
-                return session.answer(tag, Answer::NotReady);
-            }
-            other => return found!(self.sim, Reservations, "lu{lu}: {other:?} of {ask:?}"),
-        };
+        match plan(lusd_scsi::Unit { lu: &unit.scsi, nexus: &nexus }, session.who, ask) {
+            Ok(Step::Reserve(request)) => self.ask_desk(session, tag, &unit, request, came),
+            Err(check) if check.code.key == SenseKey::NotReady => session.answer(tag, Answer::NotReady),
+            other => found!(self.sim, Reservations, "lu{lu}: {other:?} of {ask:?}"),
+        }
+    }
+
+    /// Has the unit's owner answer a command.
+    pub(crate) fn ask_desk(
+        &self,
+        session: &Arc<Session>,
+        tag: u64,
+        unit: &Arc<Unit>,
+        request: ReserveRequest,
+        came: Instant,
+    ) {
+        let (nexus, name) = (session.nexus(unit), unit.name.clone());
         let (answer, answered) = oneshot::channel();
         unit.desk.put(reserve::Ask {
-            request,
+            request: Some(request),
             nexus: nexus.handle(),
             reset_generation: unit.reset_generation(),
             aborts: nexus.aborts(),
@@ -131,7 +138,8 @@ impl Daemon {
             let answer = match answered.await {
                 Ok(Reply::Answer(Ok(()))) => Answer::Good,
                 Ok(Reply::Answer(Err(Refusal::Conflict))) => Answer::Conflict,
-                Ok(Reply::Answer(other)) => return found!(sim, Reservations, "lu{lu}: {other:?} of {ask:?}"),
+                Ok(Reply::Answer(other)) => return found!(sim, Reservations, "{name}: {other:?}"),
+                Ok(Reply::Report(data)) => Answer::Book(decode(&data)),
                 Ok(Reply::Busy | Reply::Displaced) => Answer::NotReady,
                 Ok(Reply::Aborted) => return,
                 Err(_) => return session.end(),
@@ -140,10 +148,5 @@ impl Daemon {
                 session.answer(tag, answer);
             }
         }));
-    }
-
-    /// An answer for which RADOS is not asked.
-    pub(crate) fn as_known(&self, lu: usize, unit: &Unit, answer: Answer) -> Answer {
-        if self.oracle.lu_epoch(lu) > unit.gate.epoch().0 { Answer::Outdated } else { answer }
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use lusd::lun::gate::{LuEpoch, Permit, Refused, Verdict};
 use lusd::lun::unit::Unit;
 use lusd_ceph::Errno;
-use lusd_scsi::{AccessState, NexusLu, Reserved};
+use lusd_scsi::{AccessState, NexusLu, ReserveRequest, Reserved};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
@@ -116,8 +116,6 @@ pub(crate) enum Answer {
     Book(Book),
     /// RESERVATION CONFLICT.
     Conflict,
-    /// A book, or the conflict of a write, from a daemon that does not know yet that the LU has a newer holder. No oracle looks at it.
-    Outdated,
     /// CHECK CONDITION, not ready, or BUSY: nothing was done.
     NotReady,
     /// To another daemon: nothing was done, since the LU is not served here.
@@ -353,7 +351,7 @@ impl Daemon {
             matches!(ask, Ask::Write { .. }) && !session.nexus(&unit).handle().may(Reserved::Conflict);
         if is_refused && !self.sim.breaks(Rule::ReservationsAsked) {
             session.shard.between.fetch_sub(1, SeqCst);
-            return session.answer(tag, self.as_known(lu, &unit, Answer::Conflict));
+            return self.ask_desk(&session, tag, &unit, ReserveRequest::Refused, came);
         }
         // Between gate and submit: the process may be stopped here.
         sleep(self.sim.ms(0..=1)).await;

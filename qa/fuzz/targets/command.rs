@@ -122,7 +122,7 @@ impl Bed {
     fn reserve(&self, who: usize, request: &ReserveRequest) {
         let (before, handle) = (self.lu.reservations(), self.nexuses[who].handle());
         match self.lu.decide(&handle, request) {
-            Decision::Answer(_) => return,
+            Decision::Answer(_) | Decision::Report(_) => return,
             Decision::Persist(change) => {
                 assert!(change.next.is_sound(), "{:?} after {before:?}", change.next);
                 assert!(change.next.generation.wrapping_sub(before.generation) <= 1);

@@ -3,8 +3,10 @@
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
+use bytes::Bytes;
+
 use super::action::{Action, Change, Known, Refusal};
-use super::{Access, InitiatorPort, Nexus, Registration, Reservations, Reserved};
+use super::{Access, InitiatorPort, Nexus, Registration, Report, Reservations, Reserved};
 use crate::attention::{AttentionLog, Told, UnitAttention};
 
 /// What goes with a logical unit to the target that serves it next, beside the persistent reservations.
@@ -33,6 +35,10 @@ pub enum ReserveRequest {
     Reserve,
     /// RELEASE (6) and (10).
     Release,
+    /// PERSISTENT RESERVE IN.
+    Report(Report),
+    /// Any other command, which met a reservation of others. That counts only if the logical unit is still this target's.
+    Refused,
 }
 
 /// What comes of a [`ReserveRequest`].
@@ -40,6 +46,8 @@ pub enum ReserveRequest {
 pub enum Decision {
     /// Nothing changes; this is the answer.
     Answer(Result<(), Refusal>),
+    /// Nothing changes; GOOD, with this data-in.
+    Report(Bytes),
     /// To be made durable, and then published.
     Persist(Change),
     /// [`crate::LogicalUnit::hold`], while nothing is under way.
@@ -270,16 +278,17 @@ impl Book {
         self.state().persistent.clone()
     }
 
-    pub(crate) fn is_reserved_by_spc2(&self) -> bool {
-        self.state().spc2.is_some()
-    }
-
     pub(crate) fn decide(&self, member: &Member, request: &ReserveRequest, target_ports: &[u16]) -> Decision {
         let state = self.state();
         match request {
             ReserveRequest::Persistent(action) => state.decide_persistent(member, action, target_ports),
             ReserveRequest::Reserve => state.decide_spc2(member, true),
             ReserveRequest::Release => state.decide_spc2(member, false),
+            // While a nexus holds the logical unit by RESERVE no persistent reservation is told of, nor made (SPC-2 5.5.1).
+            ReserveRequest::Report(report) if state.spc2.is_none() => {
+                Decision::Report(report.of(&state.persistent))
+            }
+            ReserveRequest::Report(_) | ReserveRequest::Refused => Decision::Answer(Err(Refusal::Conflict)),
         }
     }
 

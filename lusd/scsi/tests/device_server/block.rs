@@ -394,7 +394,7 @@ fn every_operation_that_modifies_is_marked_so_in_the_table() {
         let plan = bed.plan(&cdb).unwrap();
         let op = match plan.step {
             Step::Block(op) => Some(op),
-            Step::Reply(_) | Step::Reserve(_) | Step::Status(_) => None,
+            Step::Reply(_) | Step::Reserve(_) => None,
             Step::Parameters(parameters) => {
                 let mut list = vec![0; plan.transfer_out as usize];
                 if row.name == "UNMAP" {

@@ -78,6 +78,7 @@ impl Shared {
         let (lu, nexus) = (&self.bed.lu, self.nexuses[who].handle());
         match lu.decide(&nexus, request) {
             Decision::Answer(answer) => return answer,
+            Decision::Report(_) => {}
             Decision::Persist(change) => {
                 assert!(change.next.is_sound(), "{:?}", change.next);
                 lu.publish(change);
@@ -92,14 +93,12 @@ impl Shared {
         let plan = self.plan(who, cdb)?;
         let request = match plan.step {
             Step::Reserve(request) => request,
-            Step::Status(Status::ReservationConflict) => return CONFLICT,
             Step::Reply(_) | Step::Block(_) => return Ok(()),
             Step::Parameters(parameters) => match parameters.finish(self.unit(who), data_out)? {
                 After::Reserve(request) => request,
                 After::Status(Status::ReservationConflict) => return CONFLICT,
                 other => panic!("{other:?}"),
             },
-            other => panic!("{other:?}"),
         };
         self.request(who, &request)
     }
@@ -117,7 +116,16 @@ impl Shared {
     }
 
     fn read(&self, who: usize, service: u8) -> Vec<u8> {
-        data(self.plan(who, &cdb_in(service, 0xffff)).unwrap())
+        self.report(self.unit(who), &cdb_in(service, 0xffff))
+    }
+
+    fn report(&self, unit: Unit<'_>, cdb: &[u8]) -> Vec<u8> {
+        let step = plan(cdb, &self.bed.context(Some(Lun::ZERO)), Some(unit)).unwrap().step;
+        let Step::Reserve(request) = step else { panic!("{step:?}") };
+        match self.bed.lu.decide(&unit.nexus.handle(), &request) {
+            Decision::Report(data) => data.into(),
+            other => panic!("{other:?}"),
+        }
     }
 
     fn generation(&self) -> u32 {
@@ -130,7 +138,7 @@ impl Shared {
 
     /// Type and key of READ RESERVATION.
     fn reservation(&self) -> Option<(u8, u64)> {
-        let data = self.bed.data(&cdb_in(1, 0xffff));
+        let data = self.report(self.bed.unit(), &cdb_in(1, 0xffff));
         assert_eq!(data[4..8], ((data.len() - 8) as u32).to_be_bytes());
         (data.len() > 8).then(|| (data[21], u64::from_be_bytes(data[8..16].try_into().unwrap())))
     }
@@ -147,9 +155,8 @@ impl Shared {
 
     fn is_allowed(&self, who: usize, cdb: &[u8]) -> bool {
         match self.plan(who, cdb).unwrap().step {
-            Step::Status(status) => {
-                assert_eq!(status, Status::ReservationConflict);
-                false
+            Step::Reserve(request @ (ReserveRequest::Refused | ReserveRequest::Report(_))) => {
+                self.request(who, &request) != CONFLICT
             }
             _ => true,
         }
@@ -574,8 +581,11 @@ fn reports_count_what_they_do_not_return() {
     let keys = lu.read(0, 0);
     assert_eq!(keys, [[0, 0, 0, 3], [0, 0, 0, 16], [0; 4], [0, 0, 0, 1], [0; 4], [0, 0, 0, 2]].concat());
     for length in [0, 4, 8, 12, 16] {
-        let plan = lu.plan(2, &cdb_in(0, length)).unwrap();
-        assert_eq!(data(plan), keys[..usize::from(length)], "truncated, the length is not");
+        assert_eq!(
+            lu.report(lu.unit(2), &cdb_in(0, length)),
+            keys[..usize::from(length)],
+            "truncated, the length is not"
+        );
     }
     let mut reservation = vec![0, 0, 0, 3, 0, 0, 0, 16, 0, 0, 0, 0, 0, 0, 0, 2];
     reservation.extend([0, 0, 0, 0, 0, 6, 0, 0]);
@@ -762,7 +772,7 @@ fn registrations_are_bounded() {
     let full = Fault::InsufficientRegistrationResources.into();
     assert_eq!(lu.out(0, REGISTER, 0, 0, 1), Err(Refusal::Check(full)));
     assert_eq!(lu.keys().len(), REGISTRATIONS_MAX);
-    assert_eq!(data(lu.plan(0, &cdb_in(0, 8)).unwrap())[4..], (8 * REGISTRATIONS_MAX as u32).to_be_bytes());
+    assert_eq!(lu.report(lu.unit(0), &cdb_in(0, 8))[4..], (8 * REGISTRATIONS_MAX as u32).to_be_bytes());
 }
 
 #[test]

@@ -167,6 +167,28 @@ async fn what_changes_nothing_is_not_answered_by_a_holder_that_was_replaced() {
     }
 }
 
+/// A host that was shut out may send very many. Those that come while the keeper looks need a look of their own.
+#[tokio::test]
+async fn one_confirmation_serves_the_asks_that_waited_when_it_began() {
+    let bench = Bench::new();
+    let put = || {
+        let (ask, answered) = bench.ask(0, ReserveRequest::Refused);
+        bench.unit.desk.put(ask);
+        answered
+    };
+    let mut answers = vec![put(), put(), put(), put()];
+    let mut keeper = Scripted(vec![Written::NotDone, Written::Done, Written::Lost]);
+    for turn in 0..5 {
+        carry_out(&bench.unit, &bench.service, bench.unit.desk.next().await, &mut keeper).await;
+        if turn == 1 {
+            answers.push(put());
+        }
+    }
+    let answers: Vec<_> = answers.iter_mut().map(|answered| answered.try_recv().ok()).collect();
+    let conflict = || Some(Reply::Answer(Err(Refusal::Conflict)));
+    assert_eq!(answers, [Some(Reply::Busy), conflict(), conflict(), conflict(), None]);
+}
+
 /// The record may take long to be written, and what is inside may never end: nobody is held off for that.
 #[tokio::test]
 async fn others_go_on_while_a_change_is_written() {

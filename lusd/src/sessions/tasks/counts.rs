@@ -45,7 +45,9 @@ impl Tasks {
         let tally = slot.tally(cx.shard, &self.initiator.name);
         let good = matches!(
             outcome,
-            Outcome::Done(Ok(_)) | Outcome::Data(_) | Outcome::Reserved(reserve::Reply::Answer(Ok(())))
+            Outcome::Done(Ok(_))
+                | Outcome::Data(_)
+                | Outcome::Reserved(reserve::Reply::Answer(Ok(())) | reserve::Reply::Report(_))
         );
         let for_data = Duration::from_micros(entry.for_data_us.into());
         let times = Times { begun: entry.begun, for_data, submitted, ended: cx.now };

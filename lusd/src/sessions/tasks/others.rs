@@ -1,4 +1,4 @@
-//! Tasks that others carry out: changes of reservations, and copies.
+//! Tasks that others carry out: what depends on reservations, and copies.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::sessions::answer::{Reply, put_off, refuse_gone};
 pub(super) type Stop = Box<dyn Fn() -> Option<Rc<Recall>>>;
 
 impl Tasks {
-    /// Asks whoever serves the unit to change its reservations; without a request, to keep what MODE SELECT has set.
+    /// Asks whoever serves the unit about its reservations; without a request, to keep what MODE SELECT has set.
     #[expect(clippy::too_many_arguments, reason = "a task's parts, taken apart by the caller")]
     pub(super) fn reserve(
         &mut self,
