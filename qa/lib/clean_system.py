@@ -91,9 +91,9 @@ class System:
         qa.require(child.poll() is None, f"{' '.join(words)} ended with {child.returncode}; see {self.path('/var/log/ceph')}")
         return Daemon(child)
 
-    def use_disk(self, *commands: str) -> None:
-        """Commands of qemu-io on LUN 0 of TARGET, through this system's daemon."""
-        url = f"iscsi://{self.portal}/{TARGET}/0"
+    def use_disk(self, *commands: str, portal: str = "") -> None:
+        """Commands of qemu-io on LUN 0 of TARGET, through this system's first daemon or the one at `portal`."""
+        url = f"iscsi://{portal or self.portal}/{TARGET}/0"
         qa.await_true("the disk is ready", lambda: "tur good" in qa.run([qa.client("probe"), url, "tur"], check=False).stdout, START_S, pause=0.2)
         said = qa.run(["qemu-io", "-f", "raw", *(word for command in commands for word in ("-c", command)), url]).stdout
         qa.require("failed" not in said, said)

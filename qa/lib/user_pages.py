@@ -45,10 +45,7 @@ UNTRIED = {
     "targetcli ": "takes a gateway of LIO",
     "systemctl disable --now target ": "takes a gateway of LIO",
     "rbd device unmap ": "takes a gateway of LIO",
-    "systemctl restart ": "takes a running systemd",
-    "systemctl stop ": "takes a running systemd",
-    "systemctl enable --now ceph-rbd-mirror@": "takes a running systemd",
-    "scp ": "takes a second machine",
+    "systemctl restart iscsid multipathd": "takes a Linux host with systemd, and that of qa/vm has none",
     "cargo install ": "builds all of LUS once more",
 }
 # By a command's beginning: the file that runs it with other options or by another tool, and its words for that.
@@ -64,7 +61,8 @@ REWORDED = {
 TYPED = {
     Place.SYSTEM: (
         *("apt-get install ./", "apt-get purge ", "install -", "chown ceph ", "rm -r /var/"),
-        *("systemctl enable --now ceph-lus", "systemctl disable --now ceph-lus"),
+        *("systemctl enable --now ceph-lus", "systemctl disable --now ceph-lus", "systemctl restart ceph-lus", "systemctl stop 'ceph-lus"),
+        *("scp ", "systemctl enable --now ceph-rbd-mirror@"),
         *("lusd ", "lus daemon auth a", "lus daemon auth ID", "ceph daemon /run/", "ceph auth get-or-create client.rbd-mirror."),
     ),
     Place.DASHBOARD: ('echo "https://dashboard:', "ceph dashboard ", "rm url"),
