@@ -99,6 +99,7 @@ const DAEMON: &[Metric] = &[
     ),
     row("data_memory_bytes", Kind::Gauge, "mem", "Data memory in use"),
     row("data_memory_limit_bytes", Kind::Gauge, "", "Data memory that the daemon may use: lus_data_memory"),
+    row("heap_bytes", Kind::Gauge, "", "Memory that is allocated and not freed, librbd's included"),
     row(
         "forwarded_commands_total",
         Kind::Counter,
@@ -267,6 +268,7 @@ impl Serving {
             logins.turned_away,
             service.memory.used() as u64,
             service.limits.data_memory as u64,
+            lusd_ceph::heap_bytes().unwrap_or(0) as u64,
             service.ledger.forwarded(),
             service.ledger.moves(),
             self.fences.load(Relaxed),
