@@ -42,10 +42,12 @@ WANTED = {
     "idle session-kib": Wanted(True, 64),
     "units unit-kib": Wanted(True, 1024),
     "units image-kib": Wanted(True, 1024),
-    "mixed header/none-4k": Wanted(False, 0.9),
-    "mixed header/none-1m": Wanted(False, 0.9),
-    "mixed both/none-4k": Wanted(False, 0.9),
-    "mixed both/none-1m": Wanted(False, 0.9),
+    **{
+        f"{part} {digests}/none-{load}": Wanted(False, 0.9)
+        for part in ("mixed", "mixed-image")
+        for digests in ("header", "both")
+        for load in ("4k", "1m")
+    },
 }
 
 
