@@ -29,7 +29,8 @@ fn commands_are_counted_for_the_disk_and_for_their_host() {
     host.run(&Command::read(u32::MAX - 1, 1));
     let slow = hanging.write(&mut host, 64);
     let submitted = Instant::now();
-    until("it takes its time", || submitted.elapsed() > Duration::from_millis(20));
+    let longest = submitted - begun + Duration::from_millis(20);
+    until("it has taken longer than all before it", || submitted.elapsed() > longest);
     hanging.end();
     host.answer(slow).good();
 
