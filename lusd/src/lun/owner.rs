@@ -605,17 +605,20 @@ impl Task {
             known: to_kept(&unit.scsi.reservations()),
         };
         Box::pin(async move {
-            match ask {
-                Some(ask) => reserve::carry_out(&unit, &service, ask, &mut keeper).await,
-                None => {
-                    if let Some(other) = keeper.look().await {
-                        reserve::adopt(&unit, &service, other).await;
-                        service.sessions.wake_all();
+            let work = async {
+                match ask {
+                    Some(ask) => reserve::carry_out(&unit, &service, ask, &mut keeper).await,
+                    None => {
+                        if let Some(other) = keeper.look().await {
+                            reserve::adopt(&unit, &service, other).await;
+                            service.sessions.wake_all();
+                        }
+                        // Else the next look does.
+                        let _ = keeper.settle(&unit).await;
                     }
-                    // Else the next look does.
-                    let _ = keeper.settle(&unit).await;
                 }
-            }
+            };
+            unit.desk.during(&unit, work).await;
             keeper.record
         })
     }

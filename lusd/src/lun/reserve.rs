@@ -6,6 +6,7 @@
 //! ```
 //!
 //! PERSISTENT RESERVE IN, and a command that meets a reservation, change nothing. One confirmation serves all asks that waited when it began.
+//! While the keeper hangs, only a change that it has begun waits for it. All other asks are BUSY in time.
 //!
 //! Nobody waits for what is under way, which may never end. Where some nexus may do less afterwards, what it has inside the gate keeps its
 //! blocks until it ends: who is answered here finds them as they were, or waits. What comes later, and what waits, is looked at under the new
@@ -20,9 +21,9 @@ pub mod record;
 
 use std::collections::VecDeque;
 use std::future::Future;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lusd_scsi::{Decision, Nexus, NexusHandle, Refusal, Reservations, ReserveRequest};
@@ -34,6 +35,8 @@ use crate::service::Service;
 
 /// Asks that wait at one LU; one more is BUSY.
 const WAITING_MAX: usize = 1024;
+/// How often they are looked at while the keeper is busy.
+const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A request of a session.
 #[derive(Debug)]
@@ -79,18 +82,19 @@ pub struct Desk {
 #[derive(Debug, Default)]
 struct Asks {
     open: bool,
-    waiting: VecDeque<Ask>,
-    /// So many at the front came before the keeper last found the LU to be this daemon's.
-    confirmed: usize,
-    /// The same holds for the one that is carried out.
+    /// Each with the number of those that came before it.
+    waiting: VecDeque<(u64, Ask)>,
+    came: u64,
+    /// So many had come before the keeper last found the LU to be this daemon's.
+    confirmed: u64,
+    /// The one that is carried out is among them.
     is_confirmed: bool,
 }
 
 impl Asks {
     fn take(&mut self) -> Option<Ask> {
-        let ask = self.waiting.pop_front()?;
-        self.is_confirmed = self.confirmed > 0;
-        self.confirmed = self.confirmed.saturating_sub(1);
+        let (number, ask) = self.waiting.pop_front()?;
+        self.is_confirmed = number < self.confirmed;
         Some(ask)
     }
 }
@@ -107,7 +111,9 @@ impl Desk {
             () if !asks.open => Reply::Displaced,
             () if asks.waiting.len() >= WAITING_MAX => Reply::Busy,
             () => {
-                asks.waiting.push_back(ask);
+                let number = asks.came;
+                asks.came += 1;
+                asks.waiting.push_back((number, ask));
                 return self.come.notify_one();
             }
         };
@@ -130,18 +136,30 @@ impl Desk {
         if std::mem::take(&mut self.asks().is_confirmed) {
             return Written::Done;
         }
-        let waited = self.asks().waiting.len();
+        let came = self.asks().came;
         let written = keeper.confirm().await;
         if written == Written::Done {
-            self.asks().confirmed = waited;
+            self.asks().confirmed = came;
         }
         written
     }
 
+    /// Does `work`, which keeps the asks of `unit` waiting. Those that may not be begun any more are answered meanwhile.
+    pub async fn during<T>(&self, unit: &Unit, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        loop {
+            if let Ok(done) = tokio::time::timeout(LOOK_INTERVAL, &mut work).await {
+                return done;
+            }
+            self.asks()
+                .waiting
+                .retain_mut(|(_, ask)| ask.is_over(unit).map(|reply| ask.reply_early(reply)).is_none());
+        }
+    }
+
     /// The LU is served from now on.
     pub fn open(&self) {
-        let mut asks = self.asks();
-        (asks.open, asks.confirmed) = (true, 0);
+        self.asks().open = true;
     }
 
     /// The LU is not served any more: what waits is told so.
@@ -151,7 +169,7 @@ impl Desk {
             asks.open = false;
             std::mem::take(&mut asks.waiting)
         };
-        for ask in waiting {
+        for (_, ask) in waiting {
             ask.reply(Reply::Displaced);
         }
     }
@@ -161,6 +179,11 @@ impl Ask {
     fn reply(self, reply: Reply) {
         // Nobody waits for it any more: its connection is gone.
         let _ = self.answer.send(reply);
+    }
+
+    /// Answers an ask that is still held. It has ended then, and further replies go nowhere.
+    fn reply_early(&mut self, reply: Reply) {
+        let _ = std::mem::replace(&mut self.answer, oneshot::channel().0).send(reply);
     }
 
     /// Whether its command was ended, or its session has.
@@ -242,14 +265,14 @@ pub async fn serve_volatile(unit: Arc<Unit>, service: Arc<Service>) {
 }
 
 /// Carries one ask out. No other is carried out at the same time.
-pub async fn carry_out(unit: &Arc<Unit>, service: &Service, ask: Ask, keeper: &mut dyn Keeper) {
+pub async fn carry_out(unit: &Arc<Unit>, service: &Service, mut ask: Ask, keeper: &mut dyn Keeper) {
     let mut is_changed = false;
     let reply = loop {
         if let Some(reply) = ask.is_over(unit) {
             break reply;
         }
         let decision = ask.request.as_ref().map(|request| unit.scsi.decide(&ask.nexus, request));
-        let made = make(unit, service, &ask, decision, keeper).await;
+        let made = make(unit, service, &mut ask, decision, keeper).await;
         is_changed |= matches!(made, Made::Stands | Made::Otherwise);
         match made {
             Made::Stands => break Reply::Answer(Ok(())),
@@ -278,13 +301,22 @@ enum Made {
 async fn make(
     unit: &Arc<Unit>,
     service: &Service,
-    ask: &Ask,
+    ask: &mut Ask,
     decision: Option<Decision>,
     keeper: &mut dyn Keeper,
 ) -> Made {
     let written = match &decision {
         None => keeper.settle(unit).await,
-        Some(Decision::Answer(_) | Decision::Report(_)) => unit.desk.confirm(keeper).await,
+        Some(Decision::Answer(_) | Decision::Report(_)) => {
+            let mut confirm = pin!(unit.desk.confirm(keeper));
+            if let Ok(written) = tokio::time::timeout(service.limits.stall_bound, &mut confirm).await {
+                written
+            } else {
+                ask.reply_early(Reply::Busy);
+                // A question for each further ask would fill the RADOS client.
+                confirm.await
+            }
+        }
         Some(Decision::Persist(change)) => keeper.write(&change.next).await,
         Some(Decision::Hold) => keeper.write_holder(Some(ask.nexus.nexus())).await,
         Some(Decision::LetGo) => keeper.write_holder(None).await,

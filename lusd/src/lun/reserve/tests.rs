@@ -189,6 +189,62 @@ async fn one_confirmation_serves_the_asks_that_waited_when_it_began() {
     assert_eq!(answers, [Some(Reply::Busy), conflict(), conflict(), conflict(), None]);
 }
 
+/// Its first question ends after a minute, and the others at once. It counts them.
+struct Slow(usize);
+
+impl Slow {
+    fn ask(&mut self) -> Boxed<'_, Written> {
+        self.0 += 1;
+        let takes = Duration::from_secs(if self.0 == 1 { 60 } else { 0 });
+        Box::pin(async move {
+            tokio::time::sleep(takes).await;
+            Written::Done
+        })
+    }
+}
+
+impl Keeper for Slow {
+    fn confirm(&mut self) -> Boxed<'_, Written> {
+        self.ask()
+    }
+
+    fn write<'a>(&'a mut self, _: &'a Reservations) -> Boxed<'a, Written> {
+        self.ask()
+    }
+
+    fn write_holder<'a>(&'a mut self, _: Option<&'a Nexus>) -> Boxed<'a, Written> {
+        self.ask()
+    }
+
+    fn settle<'a>(&'a mut self, _: &'a Unit) -> Boxed<'a, Written> {
+        self.ask()
+    }
+}
+
+/// A host that hears nothing aborts, and may stop its whole session. BUSY for a change that is being written would be a lie.
+#[tokio::test(start_paused = true)]
+async fn while_the_keeper_hangs_only_a_change_that_it_has_begun_waits() {
+    for (first, expected) in [(ReserveRequest::Refused, (Some(Reply::Busy), 3)), (register(1), (GOOD, 60))] {
+        let (bench, begun, mut keeper) = (Bench::new(), tokio::time::Instant::now(), Slow(0));
+        let Bench { unit, service, .. } = &bench;
+        let put = |request, patience_s| {
+            let (ask, answered) = bench.ask(0, request);
+            unit.desk.put(Ask { before: begun.into_std() + Duration::from_secs(patience_s), ..ask });
+            async move { (answered.await.ok(), begun.elapsed().as_secs()) }
+        };
+        let (first, patient, hasty) = (put(first, 1), put(ReserveRequest::Refused, 100), put(register(2), 2));
+        let serve = async {
+            for _ in 0..2 {
+                unit.desk.during(unit, carry_out(unit, service, unit.desk.next().await, &mut keeper)).await;
+            }
+        };
+        let (first, patient, hasty, ()) = tokio::join!(first, patient, hasty, serve);
+        assert_eq!(first, expected);
+        assert_eq!(hasty, (Some(Reply::Busy), 2));
+        assert_eq!(patient, (Some(Reply::Answer(Err(Refusal::Conflict))), 60));
+    }
+}
+
 /// The record may take long to be written, and what is inside may never end: nobody is held off for that.
 #[tokio::test]
 async fn others_go_on_while_a_change_is_written() {
