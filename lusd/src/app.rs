@@ -140,6 +140,7 @@ pub async fn run(
     let mut interrupt = signal(SignalKind::interrupt()).context("SIGINT")?;
     let troubles = Arc::<Troubles>::default();
     tokio::spawn(keep_log(log.clone(), troubles.clone()));
+    tokio::spawn(process::release_memory());
     // It ends with this function.
     let admin = Admin::start(config.clone(), log.clone(), troubles.clone());
     let drain_timeout = config.drain_timeout;

@@ -1,4 +1,4 @@
-//! The process: detaching, user and group, open-file limit, pid file, notifying whoever waits for the daemon to be ready.
+//! The process: detaching, user and group, open-file limit, free memory, pid file, notifying whoever waits for the daemon to be ready.
 //!
 //! A daemon is started by a second run of the program in a session of its own: so nothing is forked while threads run. The first one stays
 //! until the second says that it is ready, or ends with its exit code.
@@ -30,6 +30,17 @@ const SETTLED: Duration = Duration::from_secs(300);
 const READY: &[u8] = b"ready\n";
 /// Open files that a daemon wants: a socket per connection, and what librados needs per OSD.
 const OPEN_FILES_WANTED: u64 = 1 << 20;
+/// So many free bytes go back to the kernel at a time, so often. A busy daemon takes them again, page by page.
+const RELEASE_BYTES: usize = 16 << 20;
+const RELEASE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Has resident memory fall after a burst. Left to itself, tcmalloc keeps nearly all that it ever had. Never ends.
+pub async fn release_memory() {
+    loop {
+        tokio::time::sleep(RELEASE_INTERVAL).await;
+        lusd_ceph::release_heap(RELEASE_BYTES);
+    }
+}
 
 /// Runs the program again, detached, and waits until it is ready.
 ///
