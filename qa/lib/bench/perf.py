@@ -14,22 +14,27 @@ _SAMPLE = re.compile(r"^(?P<comm>\S.*?)\s+\d+(/\d+)?\s")
 
 
 def record(row, side, load, runtime, osds, folder):
-    """Records the side's process for `runtime` seconds of a measurement of three times that, and writes `perf-ROW-SIDE.top` (functions by their share), `.folded`
-    (stacks with their counts, for flame graphs) and `.parts` (shares by thread and library) to `folder`; returns the paths."""
-    qa.require(shutil.which("perf"), "perf is not installed; run: apt-get install linux-perf")
+    """Records the side's process for `runtime` seconds of a measurement of three times that, and reports it as `perf-ROW-SIDE` in `folder`; returns the paths."""
     base = folder / f"perf-{row.name}-{side.name}"
+    measure(row, side, load, runtime * 3, osds, lambda pid: watch(pid, runtime, base))
+    return report(base)
+
+
+def watch(pid, seconds, base):
+    """Records a process, for `report`."""
+    qa.require(shutil.which("perf"), "perf is not installed; run: apt-get install linux-perf")
+    words = ["perf", "record", "-q", "-F", _HERTZ, "-g", "-p", pid, "-o", base.with_suffix(".data"), "--", "sleep", seconds]
+    qa.run(words, timeout=seconds + _MARGIN_S)
+
+
+def report(base):
+    """Writes `.top` (functions by their share), `.folded` (stacks with their counts, for flame graphs) and `.parts` (shares by thread and library); returns the paths."""
     data = base.with_suffix(".data")
-
-    def watch(pid):
-        words = ["perf", "record", "-q", "-F", _HERTZ, "-g", "-p", pid, "-o", data, "--", "sleep", runtime]
-        qa.run(words, timeout=runtime + _MARGIN_S)
-
-    measure(row, side, load, runtime * 3, osds, watch)
     top = qa.run(["perf", "report", "-i", data, "--stdio", "--no-children", "-g", "none", "--percent-limit", "0.3"], timeout=300).stdout
     parts = qa.run(["perf", "report", "-i", data, "--stdio", "--no-children", "-g", "none", "--sort", "comm,dso"], timeout=300).stdout
     script = qa.run(["perf", "script", "-i", data, "-F", "comm,tid,ip,sym"], timeout=300).stdout
     stacks = fold(script)
-    qa.require(stacks, f"perf saw nothing of {side.name}")
+    qa.require(stacks, f"perf saw nothing for {base.name}")
     paths = [base.with_suffix(".top"), base.with_suffix(".folded"), base.with_suffix(".parts")]
     paths[0].write_text(top)
     paths[1].write_text("".join(f"{stack} {count}\n" for stack, count in sorted(stacks.items())))
