@@ -18,6 +18,7 @@ class Place(enum.Enum):
     SYSTEM = "typed on a clean system by qa/checks/packages"
     DASHBOARD = "typed by qa/checks/api"
     HOST = "typed on a Linux host by QA_FULL=1 qa/checks/manual"
+    SOURCE = "typed by QA_FULL=1 qa/checks/from-source"
     REWORDED = "run in other words"
     UNTRIED = "run by no test"
 
@@ -45,8 +46,6 @@ UNTRIED = {
     "targetcli ": "takes a gateway of LIO",
     "systemctl disable --now target ": "takes a gateway of LIO",
     "rbd device unmap ": "takes a gateway of LIO",
-    "systemctl restart iscsid multipathd": "takes a Linux host with systemd, and that of qa/vm has none",
-    "cargo install ": "builds all of LUS once more",
 }
 # By a command's beginning: the file that runs it with other options or by another tool, and its words for that.
 REWORDED = {
@@ -65,10 +64,11 @@ TYPED = {
         *("scp ", "systemctl enable --now ceph-rbd-mirror@"),
         *("lusd ", "lus daemon auth a", "lus daemon auth ID", "ceph daemon /run/", "ceph auth get-or-create client.rbd-mirror."),
     ),
+    Place.SOURCE: ("cargo install ",),
     Place.DASHBOARD: ('echo "https://dashboard:', "ceph dashboard ", "rm url"),
     Place.HOST: (
         *("cat /etc/iscsi/", "cat iscsid-lus.conf ", "cp 60-lus.rules ", "mkdir -p /etc/multipath/", "ls -l /dev/disk/"),
-        *("iscsiadm ", "multipath -", "multipathd ", "umount ", "sg_"),
+        *("iscsiadm ", "multipath -", "multipathd ", "umount ", "sg_", "systemctl restart iscsid "),
     ),
     Place.CLUSTER: ("lus ", "ceph ", "rbd ", "rados ", "printf ", "openssl ", "rm gateway.json", "sed ", "umask "),
 }

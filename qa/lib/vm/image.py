@@ -25,14 +25,14 @@ NET = "198.19.255"
 NET6 = "fd4c:5553:ff"
 WANTED = (
     "bash coreutils util-linux mount grep sed mawk diffutils findutils procps psmisc kmod udev dmsetup iproute2 libc-bin busybox-static qemu-guest-agent "
-    "open-iscsi multipath-tools kpartx sg3-utils sg3-utils-udev lsscsi e2fsprogs fio"
+    "open-iscsi multipath-tools kpartx sg3-utils sg3-utils-udev lsscsi e2fsprogs fio systemd"
 ).split()
 # Needed by maintainer scripts and by tools in Perl and Python only, none of which run here.
 UNNEEDED = re.compile(
     r"python3|libpython3|perl|libperl|initramfs-tools|klibc|libklibc|linux-base|linux-image-amd64|dpkg|debconf|adduser|cpio|tar|passwd|login|base-files|"
     r"media-types|sensible-utils|dmidecode|libdb5|libsqlite|libgdbm|init-system-helpers"
 )
-NOT_UNPACKED = ("./usr/share/*", "./boot/System.map*", "./lib/systemd/system/*", "*/gconv/*", "*/udev/hwdb.d/*")
+NOT_UNPACKED = ("./usr/share/*", "./boot/System.map*", "*/gconv/*", "*/udev/hwdb.d/*")
 # What the root disk needs, and then what an initiator needs; modprobe tells what these depend on.
 FIRST_MODULES = "virtio_pci virtio_blk ext4 crc32c_generic".split()
 MODULES = (
@@ -40,7 +40,7 @@ MODULES = (
     "sch_ingress cls_u32 act_mirred crc32c_intel crc32_pclmul crct10dif_pclmul"
 ).split()
 # What must run in the guest: it is seen at once whether a library is missing.
-PROGRAMS = "iscsid iscsiadm multipathd multipath fio sg_inq sg_rtpg mkfs.ext4 e2fsck debugfs udevadm qemu-ga timeout".split()
+PROGRAMS = "iscsid iscsiadm multipathd multipath fio sg_inq sg_rtpg mkfs.ext4 e2fsck debugfs udevadm qemu-ga systemctl timeout".split()
 # Names that udev's rules use.
 GROUPS = {"root": 0, "tty": 5, "disk": 6, "lp": 7, "kmem": 15, "dialout": 20, "cdrom": 24, "tape": 26, "audio": 29, "video": 44, "kvm": 101, "render": 103, "input": 104, "sgx": 105}
 STEP_SECONDS = 600
@@ -164,6 +164,8 @@ def _settle(root):
     (root / "etc/group").write_text("".join(f"{name}:x:{number}:\n" for name, number in GROUPS.items()))
     (root / "init").write_text((HERE / "guest" / "init").read_text().replace("NET.", f"{NET}.").replace("NET6:", f"{NET6}:"))
     (root / "init").chmod(0o755)
+    shutil.copy(HERE / "guest" / "qemu-guest-agent.service", root / "usr/lib/systemd/system")
+    (root / "etc/machine-id").write_text(f"{1:032x}\n")
     (root / "etc/iscsi/initiatorname.iscsi").write_text("InitiatorName=iqn.1993-08.org.debian:01:lus-host\n")
     _run(["chroot", root, "ldconfig"])
 

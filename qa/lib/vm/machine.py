@@ -35,7 +35,7 @@ _KVM_CREATE_VCPU = 0xAE41
 _KVM_FAILED = CACHE / "kvm-failed"
 
 
-def up(folder, accelerator="auto", memory=768, disk=None, ipv6=False):
+def up(folder, accelerator="auto", memory=768, disk=None, ipv6=False, systemd=False):
     """Starts a machine whose sockets and console are in `folder`, and returns when its initiator is ready; nothing where it runs already. `memory` in MiB.
 
     With `disk`, a name in QEMU's options (`driver=iscsi,portal=...`), it boots from that disk by its BIOS and the disk's boot loader, and what it writes stays there.
@@ -53,7 +53,7 @@ def up(folder, accelerator="auto", memory=768, disk=None, ipv6=False):
     for kind in kinds:
         begun = time.monotonic()
         try:
-            _boot(folder, made, kind, memory, disk, ipv6)
+            _boot(folder, made, kind, memory, disk, ipv6, systemd)
             progress("vm", f"up after {time.monotonic() - begun:.1f} s ({kind})")
             return
         except Failure as failure:
@@ -113,11 +113,11 @@ def _process(connection):
         os.close(handle)
 
 
-def _boot(folder, made, kind, memory, disk, ipv6):
+def _boot(folder, made, kind, memory, disk, ipv6, systemd):
     agent.make_line(folder)
     with open(folder / "qemu.log", "wb") as log:
         child = subprocess.Popen(
-            _words(made, kind, memory, disk, ipv6), cwd=folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+            _words(made, kind, memory, disk, ipv6, systemd), cwd=folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
         )
     end = time.monotonic() + BOOT_SECONDS[kind]
     while not agent.answers(folder):
@@ -131,12 +131,12 @@ def _boot(folder, made, kind, memory, disk, ipv6):
         time.sleep(POLL_SECONDS)
 
 
-def _words(made, kind, memory, disk, ipv6):
+def _words(made, kind, memory, disk, ipv6, systemd):
     six = f"ipv6-net={NET6}::/64,ipv6-host={NET6}::2,ipv6-dns={NET6}::3" if ipv6 else "ipv6=off"
     return [
         *(QEMU, "-nodefaults", "-no-user-config", "-display", "none", "-no-reboot"),
         *("-machine", "pc", "-accel", ACCELERATOR[kind], "-cpu", PROCESSOR[kind], "-m", str(memory)),
-        *(_boots_by_itself(disk) if disk else _is_booted(made)),
+        *(_boots_by_itself(disk) if disk else _is_booted(made, systemd)),
         *("-netdev", f"user,id=net,net={NET}.0/24,host={NET}.2,dns={NET}.3,{six}", "-device", "virtio-net-pci,netdev=net,romfile="),
         *("-chardev", "file,id=console,path=console", "-serial", "chardev:console"),
         *("-device", "virtio-serial-pci", "-device", "virtio-rng-pci"),
@@ -145,10 +145,10 @@ def _words(made, kind, memory, disk, ipv6):
     ]
 
 
-def _is_booted(made):
+def _is_booted(made, systemd):
     """The kernel from here; what is written to the disk goes with the machine."""
     return [
-        *("-kernel", made / "vmlinux", "-initrd", made / "initrd", "-append", KERNEL_OPTIONS),
+        *("-kernel", made / "vmlinux", "-initrd", made / "initrd", "-append", KERNEL_OPTIONS + (" manager=systemd" if systemd else "")),
         *("-drive", f"if=none,id=root,format=raw,snapshot=on,file={str(made / 'root.img').replace(',', ',,')}", "-device", "virtio-blk-pci,drive=root"),
     ]
 

@@ -65,7 +65,9 @@ def _parser():
         made.add_argument("--accel", choices=("auto", "kvm", "tcg"), default="auto", help="how the processor is made (default: kvm where it works)")
         made.add_argument("--memory", type=int, default=768, metavar="MIB", help="(default 768)")
         made.add_argument("--ipv6", action="store_true", help="with IPv6: QEMU's network then stands still for seconds now and then")
-        made.add_argument("--disk", metavar="OPTIONS", help="boot from this disk, in the words of QEMU's -blockdev, and write to it (default: a disk whose changes are forgotten)")
+        root = made.add_mutually_exclusive_group()
+        root.add_argument("--systemd", action="store_true", help="systemd runs the initiator's daemons, by Debian's units: it takes longer to boot")
+        root.add_argument("--disk", metavar="OPTIONS", help="boot from this disk, in the words of QEMU's -blockdev, and write to it (default: a disk whose changes are forgotten)")
     for made in runs:
         made.add_argument("--timeout", type=float, metavar="SECONDS", help="for the command, not the boot (default: none)")
     for made in (boots[0], runs[0], verb("down", _down, "end a machine")):
@@ -89,7 +91,7 @@ def _disk(options):
 
 def _up(options):
     packages.ensure(options.install, packages.VM)
-    machine.up(options.dir, options.accel, options.memory, options.disk, options.ipv6)
+    machine.up(options.dir, options.accel, options.memory, options.disk, options.ipv6, options.systemd)
 
 
 def _down(options):
@@ -107,7 +109,7 @@ def _run(options):
     with tempfile.TemporaryDirectory(prefix="lus-vm.") as folder:
         folder = pathlib.Path(folder)
         try:
-            machine.up(folder, options.accel, options.memory, options.disk, options.ipv6)
+            machine.up(folder, options.accel, options.memory, options.disk, options.ipv6, options.systemd)
             return _print(agent.run(folder, ["bash", "-s", "--", *options.arguments], script, options.timeout))
         finally:
             machine.down(folder)
