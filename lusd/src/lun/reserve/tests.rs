@@ -238,7 +238,8 @@ async fn while_the_keeper_hangs_only_a_change_that_it_has_begun_waits() {
                 unit.desk.during(unit, carry_out(unit, service, unit.desk.next().await, &mut keeper)).await;
             }
         };
-        let (first, patient, hasty, ()) = tokio::join!(first, patient, hasty, serve);
+        let all = async { tokio::join!(first, patient, hasty, serve) };
+        let (first, patient, hasty, ()) = tokio::time::timeout(Duration::from_secs(90), all).await.unwrap();
         assert_eq!(first, expected);
         assert_eq!(hasty, (Some(Reply::Busy), 2));
         assert_eq!(patient, (Some(Reply::Answer(Err(Refusal::Conflict))), 60));
