@@ -25,6 +25,9 @@ const LOOK_AGAIN: Duration = Duration::from_secs(10);
 /// How long an image stays open on suspicion. Its watch keeps others from removing it.
 const EARLY_KEPT: Duration = Duration::from_secs(5);
 
+/// How long a suspicion stands before images are opened. A process that has ended is declared down sooner, unless opens take the processors.
+const EARLY_AFTER: Duration = Duration::from_millis(150);
+
 /// The daemons that the links give reason to doubt. A `watch` would wake its tasks in a random order, which a simulation cannot repeat.
 #[derive(Debug, Default)]
 pub struct Suspects {
@@ -66,12 +69,12 @@ fn may_need(wanted: &Wanted, lu: &Lu) -> bool {
     !wanted.gone && !wanted.lu.released && has_same_image(&wanted.lu, lu)
 }
 
-/// Ends with a new suspicion by which the LU would come here.
+/// Ends soon after a new suspicion by which the LU would come here.
 async fn until_heir(shared: &Shared, lu: &Lu) {
     while image_of(lu).is_some() && !lu.released {
         shared.suspects.new.notified().await;
         if shared.maps.borrow().heir(&lu.id, &shared.suspects.ids.load()) == Some(&shared.me.id) {
-            return;
+            return tokio::time::sleep(EARLY_AFTER).await;
         }
     }
     std::future::pending().await
