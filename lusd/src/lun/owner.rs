@@ -11,10 +11,9 @@
 //!
 //! The order of an attempt's steps is in [`steps`]. Nothing here is on the path of a read or a write.
 
-use std::collections::HashMap;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::{
@@ -23,7 +22,7 @@ use lus_map::{
 };
 use lus_map_store::{MapStore, RecordStore};
 use lusd_scsi::{AccessState, Operation};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tracing::{Instrument, debug, error, info, info_span, warn};
@@ -51,12 +50,14 @@ pub mod rados;
 mod shape;
 mod standby;
 pub mod steps;
+mod turns;
 
 use attempt::{Held, Trouble};
 use moving::{Later, Over, Ready};
 use rados::{OpenImage, Rados, Updates};
 use standby::Early;
 pub use standby::Suspects;
+pub use turns::PoolTurns;
 
 /// How often an owner asks the OSD whether it still is; every event that hints at a loss makes it ask at once.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -115,28 +116,6 @@ impl Shared {
     /// The map as RADOS has it now.
     async fn newest_map(&self) -> Result<Arc<LusMap>, lus_map_store::StoreError> {
         self.newest.get(self.store.latest()).await
-    }
-}
-
-/// Turns at opening and closing, for each pool its own: a pool that hangs does not hold up another.
-pub struct PoolTurns {
-    parallel: usize,
-    pools: Mutex<HashMap<String, Arc<Semaphore>>>,
-}
-
-impl PoolTurns {
-    /// `parallel` at the same time in each pool.
-    pub fn new(parallel: usize) -> Self {
-        Self { parallel, pools: Mutex::new(HashMap::new()) }
-    }
-
-    async fn turn(&self, lu: &Lu) -> Option<OwnedSemaphorePermit> {
-        let pool = pool_of(lu);
-        let semaphore = {
-            let mut pools = self.pools.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-            pools.entry(pool).or_insert_with(|| Arc::new(Semaphore::new(self.parallel))).clone()
-        };
-        semaphore.acquire_owned().await.ok()
     }
 }
 

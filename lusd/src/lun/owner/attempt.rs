@@ -16,7 +16,7 @@ use tracing::{debug, info, warn};
 
 use super::rados::{Header, OpenImage, Opened};
 use super::steps::{Facts, LockHolder, Obstacle, Standing, Step};
-use super::{Shared, Wanted, close, holder, image_of, is_unwanted, until_not_wanted};
+use super::{Shared, Wanted, close, holder, image_of, is_unwanted, pool_of, until_not_wanted};
 use crate::lun::clients::{ClientError, DataClient};
 use crate::lun::fencer::FenceError;
 use crate::lun::images::Absent;
@@ -34,6 +34,8 @@ const LATE: Duration = Duration::from_secs(3);
 /// How long the leader may take to fence who is down, and how often is looked whether it has.
 const LEADER_FENCES_WITHIN: Duration = Duration::from_millis(2500);
 const FENCE_POLL: Duration = Duration::from_millis(10);
+/// So long after its beginning an attempt may wait for others to open their images: the monitors may take as long for its fence.
+const TOGETHER_WITHIN: Duration = Duration::from_secs(1);
 /// How long a lock may be held by one that has released the LU. Then it is fenced.
 const UNLOCK_PATIENCE: Duration = Duration::from_secs(1);
 /// How often it is looked at.
@@ -153,6 +155,7 @@ struct Attempt<'a> {
     image: Option<Box<dyn OpenImage>>,
     /// Given back where another daemon is waited for.
     turn: Option<OwnedSemaphorePermit>,
+    begun: Instant,
 }
 
 /// Runs one attempt for `lu`, which was served last under the epoch `served`, through `client`, until `wanted` wants something else. What
@@ -165,6 +168,7 @@ pub(super) async fn run(
     served: Epoch,
     early: Option<Opened>,
 ) -> Result<Held, Trouble> {
+    let begun = Instant::now();
     let turn = tokio::select! {
         biased;
         // That has had its turn.
@@ -173,7 +177,7 @@ pub(super) async fn run(
         () = until_not_wanted(wanted, lu) => return Err(Trouble::NotPlaced),
     };
     let facts = Facts::new(holder(&shared.me, client), image_of(lu).is_some(), served);
-    let mut attempt = Attempt { shared, lu, client, waiting: None, facts, image: None, turn };
+    let mut attempt = Attempt { shared, lu, client, waiting: None, facts, image: None, turn, begun };
     if let Some(Opened { image, facts }) = early {
         // Another daemon may have fenced somebody since.
         (attempt.image, attempt.facts.image, attempt.facts.stale) = (Some(image), Some(facts), true);
@@ -241,6 +245,8 @@ impl Attempt<'_> {
                 };
                 self.facts.note_fenced(fenced.clone());
                 self.tell_of_fence(&map, fenced);
+                // All go on together. Else the I/O of the first ones holds up each step of the others, in OSDs that are busy.
+                shared.turns.until_free(&pool_of(self.lu), self.begun + TOGETHER_WITHIN).await;
             }
             Step::SeeOsdMap => {
                 self.client.see_osdmap().await?;
@@ -289,15 +295,14 @@ impl Attempt<'_> {
     }
 
     /// The fence of `addr`, if the leader makes it. The monitors hold a round back until a second after the last one: a second fence beside the
-    /// leader's would come so much later.
+    /// leader's would come so much later. The leader's own LUs wait for the map too, so that they do not hold up what the others wait for.
     async fn fenced_by_leader(&self, mut map: Arc<LusMap>, addr: &ClientAddr) -> Option<Fenced> {
-        let me = &self.shared.me;
         let end = Instant::now() + LEADER_FENCES_WITHIN;
         loop {
             if let Some(osd_epoch) = map.fenced_at(addr) {
                 return Some(Fenced { addr: addr.clone(), osd_epoch });
             }
-            let leads = map.leader().map(|leader| leader.instance()).filter(|leader| leader != me);
+            let leads = map.leader().map(|leader| leader.instance());
             let leads = leads.and_then(|leader| map.instance(&leader.id, leader.up_from));
             let down = map.daemons().any(|daemon| {
                 matches!(daemon.state, InstanceState::Down { .. })

@@ -1,0 +1,63 @@
+//! Turns at opening and closing, for each pool its own: a pool that hangs does not hold up another.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use lus_map::Lu;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+
+use super::pool_of;
+
+/// How often is looked whether all turns are free.
+const FREE_POLL: Duration = Duration::from_millis(10);
+
+/// See the module's text.
+pub struct PoolTurns {
+    parallel: usize,
+    pools: Mutex<HashMap<String, Arc<Semaphore>>>,
+}
+
+impl PoolTurns {
+    /// `parallel` at the same time in each pool.
+    pub fn new(parallel: usize) -> Self {
+        Self { parallel, pools: Mutex::new(HashMap::new()) }
+    }
+
+    pub(super) async fn turn(&self, lu: &Lu) -> Option<OwnedSemaphorePermit> {
+        self.of(&pool_of(lu)).acquire_owned().await.ok()
+    }
+
+    /// Returns when nobody has a turn in `pool`, or at `end`. Keeps nobody from having one.
+    pub(super) async fn until_free(&self, pool: &str, end: Instant) {
+        let turns = self.of(pool);
+        while turns.available_permits() < self.parallel && Instant::now() < end {
+            tokio::time::sleep(FREE_POLL).await;
+        }
+    }
+
+    fn of(&self, pool: &str) -> Arc<Semaphore> {
+        let mut pools = self.pools.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+        pools.entry(pool.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(self.parallel))).clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn turns_of_a_pool_are_waited_for_and_not_for_long() {
+        for (pool, turn_ms, expected_ms) in [("rbd", 295, 300), ("rbd", 60_000, 1000), ("other", 295, 0)] {
+            let (turns, begun) = (PoolTurns::new(4), Instant::now());
+            let turn = turns.of("rbd").acquire_owned().await;
+            tokio::spawn(async move {
+                tokio::time::sleep(Duration::from_millis(turn_ms)).await;
+                drop(turn);
+            });
+            turns.until_free(pool, begun + Duration::from_secs(1)).await;
+            assert_eq!(begun.elapsed().as_millis(), expected_ms);
+        }
+    }
+}
