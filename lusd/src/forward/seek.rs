@@ -28,6 +28,9 @@ use crate::net::shard::inbox::Outcome;
 
 /// Pause after all have said that they do not serve a unit.
 const PAUSE: Duration = Duration::from_millis(20);
+/// Where a shard seeks many units it pauses so long for each, up to a bound: its questions must not hold up those who take them over.
+const PAUSE_EACH: Duration = Duration::from_millis(1);
+const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// How long an answer to the question who serves is waited for.
 const ASKED_MAX: Duration = Duration::from_secs(1);
 /// Where nobody was found for so long the unit is in standby here: its host may have a path to where it is served. Longer than the next owner
@@ -135,6 +138,16 @@ impl Place {
     }
 }
 
+thread_local! {
+    /// Searches under way on this shard.
+    static SEARCHES: Cell<u32> = const { Cell::new(0) };
+}
+
+/// From one question of a search to the next.
+fn pause() -> Duration {
+    (PAUSE_EACH * SEARCHES.get()).clamp(PAUSE, PAUSE_MAX)
+}
+
 /// While it lives one task seeks; then another one may.
 struct Search(Rc<Place>);
 
@@ -142,12 +155,14 @@ impl Search {
     fn begin(place: &Rc<Place>) -> Self {
         place.lost.set(Instant::now().checked_sub(place.lost_for().unwrap_or_default()));
         place.looked.set(None);
+        SEARCHES.set(SEARCHES.get() + 1);
         Self(place.clone())
     }
 }
 
 impl Drop for Search {
     fn drop(&mut self) {
+        SEARCHES.set(SEARCHES.get() - 1);
         self.0.looked.set(Some(Instant::now()));
         self.0.is_sought.set(false);
         self.0.found.notify_waiters();
@@ -360,7 +375,7 @@ impl Forwarder {
                     asks.spawn_local(async move {
                         let serves = forwarder.serves(&daemon, &unit, lun).await;
                         if !serves {
-                            tokio::time::sleep(PAUSE).await;
+                            tokio::time::sleep(pause()).await;
                         }
                         (daemon, serves)
                     });
@@ -373,7 +388,7 @@ impl Forwarder {
                     }
                     asked.remove(&daemon);
                 }
-                () = tokio::time::sleep(PAUSE) => {}
+                () = tokio::time::sleep(pause()) => {}
             }
         }
         None
@@ -460,6 +475,15 @@ mod tests {
 
         fn now(&self) -> Duration {
             Duration::ZERO
+        }
+    }
+
+    #[test]
+    fn many_searches_ask_less_often() {
+        let mut searches: Vec<Search> = (0..1000).map(|_| Search::begin(&Rc::default())).collect();
+        for (count, expected_ms) in [(1000, 200), (100, 100), (1, 20)] {
+            searches.truncate(count);
+            assert_eq!(pause().as_millis(), expected_ms);
         }
     }
 
