@@ -33,6 +33,8 @@ RAW, FILES = 0, 1
 SIZE_MIB = 48
 # A host looks for paths that are back each 5 to 20 s. The machine may be emulated, and others may use this one.
 PATHS_SECONDS = 400
+# RestartSec of the unit.
+RESTART_SECONDS = 1
 # Two passes, one of which began after the fault. Its stall is in them.
 PASSES, PASSES_SECONDS = 2, 600
 # Longer than a session without an answer, or one that was reset, keeps what it has.
@@ -72,6 +74,7 @@ def task(ctx, config):
 
         client: client.0        whose machine has the host
         faults: [drain, restart]    those of lus_failover, and
+            respawn             SIGKILL, and a start when systemd would make it
             kill-all            SIGKILL to every daemon: all I/O waits until they are back,
                                 and ends well; at the end, without queueing, it must not
         rounds: number of daemons   of each fault; a round is for the next daemon
@@ -188,6 +191,8 @@ class _Run:
     def _fault(self, name, id_, seconds):
         if name == "kill-all":
             return KillAll(lusd.Daemons(self.ctx), IMAGES, self.ids)
+        if name == "respawn":
+            return Respawn(lusd.Daemons(self.ctx), IMAGES, [id_])
         return lus_failover.make_fault(self.ctx, name, IMAGES, seconds, [id_])
 
     def _round(self, name, id_, seconds):
@@ -227,4 +232,17 @@ class KillAll(faults.Kill):
     moves = False
 
 
-FAULTS = dict(lus_failover.FAULTS, **{"kill-all": KillAll})
+class Respawn(faults.Crash):
+    """
+    A crash under the unit that the package has
+    """
+
+    name = "killed, and started as by systemd"
+
+    def befall(self, id_, luns):
+        self.daemons.kill(id_)
+        time.sleep(RESTART_SECONDS)
+        self.daemons.start(id_)
+
+
+FAULTS = dict(lus_failover.FAULTS, **{"kill-all": KillAll, "respawn": Respawn})
