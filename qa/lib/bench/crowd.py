@@ -88,6 +88,13 @@ def resident(pid: int) -> int:
     return int(found[1]) * 1024
 
 
+def anonymous(pid: int) -> int:
+    """Bytes that a process has now and that are no pages of files, in memory or swapped out. The kernel takes those of files away, and gives them back, as it likes."""
+    found = re.findall(r"^(?:RssAnon|VmSwap):\s+(\d+) kB", pathlib.Path(f"/proc/{pid}/status").read_text(), re.MULTILINE)
+    qa.require(found, f"process {pid} has no memory")
+    return sum(int(kib) for kib in found) * 1024
+
+
 def cpu_percent(pid: int, seconds: float) -> float:
     """What a process uses of one core, for so long."""
     begun, before = time.monotonic(), probe.cpu_seconds(pid)
