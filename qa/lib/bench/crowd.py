@@ -89,7 +89,7 @@ def resident(pid: int) -> int:
 
 
 def anonymous(pid: int) -> int:
-    """Bytes that a process has now and that are no pages of files, in memory or swapped out. The kernel takes those of files away, and gives them back, as it likes."""
+    """Bytes that a process has now and that are no pages of files, in memory or swapped out. The kernel takes those of files away as it likes."""
     found = re.findall(r"^(?:RssAnon|VmSwap):\s+(\d+) kB", pathlib.Path(f"/proc/{pid}/status").read_text(), re.MULTILINE)
     qa.require(found, f"process {pid} has no memory")
     return sum(int(kib) for kib in found) * 1024
