@@ -313,6 +313,7 @@ async fn register(
         // Where there is something to fence, that is the trial; but not again and again, each time by a start that comes to nothing.
         register::check_fencing(&control, &options, &config).await?;
     }
+    process::limit_caches(config.shards, config.data_clients * config.data_client_threads);
     let service = Service::with_troubles(config.limits.clone(), config.shards, troubles.clone());
     let secrets = secrets::follow(&control, &config.pool, service.clone()).await?;
     let rados: Arc<dyn Rados> = Arc::new(Ceph(options.for_images().tuned(config.data_client_threads)));

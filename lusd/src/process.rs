@@ -33,6 +33,18 @@ const OPEN_FILES_WANTED: u64 = 1 << 20;
 /// So many free bytes go back to the kernel at a time, so often. A busy daemon takes them again, page by page.
 const RELEASE_BYTES: usize = 16 << 20;
 const RELEASE_INTERVAL: Duration = Duration::from_secs(10);
+/// Freed bytes that a thread which carries data may keep, on average. With half of it long writes take 3 % more CPU.
+const CACHE_BYTES_PER_THREAD: usize = 2 << 20;
+/// A client for images works with its messenger threads, and as many of librados.
+const THREADS_PER_CLIENT_THREAD: usize = 2;
+
+/// Bounds what threads keep of the memory that they free. tcmalloc's own bound is 32 MiB, and sessions that come and go fill it for hours.
+pub fn limit_caches(shards: usize, client_threads: usize) {
+    let threads = shards + client_threads * THREADS_PER_CLIENT_THREAD;
+    if let Some(bytes) = lusd_ceph::limit_thread_caches(threads * CACHE_BYTES_PER_THREAD) {
+        tracing::info!(bytes, "tcmalloc's thread caches are limited");
+    }
+}
 
 /// Has resident memory fall after a burst. Left to itself, tcmalloc keeps nearly all that it ever had. Never ends.
 pub async fn release_memory() {

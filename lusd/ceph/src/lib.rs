@@ -57,7 +57,7 @@ pub use errno::Errno;
 pub use error::{Error, Result};
 pub use extents::Mapped;
 pub use fatal::{FatalSignal, on_fatal_signal};
-pub use heap::{heap_bytes, release_heap};
+pub use heap::{heap_bytes, limit_thread_caches, release_heap};
 pub use image::{Image, ImageUpdates, Layout, OpenMode};
 pub use io::{IO_MAX_BYTES, RANGE_MAX_BYTES, SubmitError, WRITE_MAX_BUFFERS};
 pub use migration::{Migration, MigrationState};
