@@ -19,7 +19,7 @@ const RECORD_WITHIN: Duration = Duration::from_secs(1);
 const LOST_COUNTS: Duration = Duration::from_secs(3600);
 /// Lost sessions remembered for a host, and hosts remembered that have only such.
 const LOST_MAX: usize = 64;
-/// Hosts that a daemon puts on record in its life: an open target takes any name. Those beyond count as one that never goes.
+/// Hosts that a daemon has on record at a time: an open target takes any name. Those beyond count as one that never goes.
 const HOSTS_MAX: usize = if cfg!(test) { 64 } else { 16_384 };
 
 /// A target and an initiator, by their names.
@@ -46,12 +46,14 @@ struct Host {
     /// The epoch that the daemon lived by when it came.
     since: Epoch,
     record: Record,
+    /// It is one of [`State::recorded`].
+    counts: bool,
 }
 
 #[derive(Debug, Default)]
 struct State {
     hosts: HashMap<Names, Host>,
-    /// Hosts that were put on record, ever.
+    /// Hosts that were put on record by their names, and not taken off.
     recorded: usize,
     /// Targets with more hosts than are listed.
     crowded: HashSet<String>,
@@ -102,7 +104,13 @@ impl Visits {
         let mut state = self.lock();
         // Under the lock: whoever comes after a look at all hosts lives by that epoch at least.
         let since = Epoch(self.lives_by.load(SeqCst));
-        let new = || Host { sessions: HashMap::new(), lost: HashMap::new(), since, record: Record::Due };
+        let new = || Host {
+            sessions: HashMap::new(),
+            lost: HashMap::new(),
+            since,
+            record: Record::Due,
+            counts: false,
+        };
         let host = state.hosts.entry(names.clone()).or_insert_with(new);
         if host.record == Record::Over {
             (host.record, host.since) = (Record::Due, since);
@@ -166,9 +174,11 @@ impl Visits {
             match host.record {
                 Record::Over => due.leave.push(names.clone()),
                 Record::Written if !all => {}
-                Record::Due if *recorded + new >= HOSTS_MAX => drop(crowded.insert(names.0.clone())),
+                Record::Due if !host.counts && *recorded + new >= HOSTS_MAX => {
+                    drop(crowded.insert(names.0.clone()))
+                }
                 Record::Due | Record::Written => {
-                    new += usize::from(host.record == Record::Due);
+                    new += usize::from(host.record == Record::Due && !host.counts);
                     due.enter.push((names.clone(), host.since));
                 }
             }
@@ -193,12 +203,14 @@ impl Visits {
                 hosts.get_mut(names).filter(|host| host.since == *since && host.record == Record::Due)
             {
                 host.record = Record::Written;
-                *recorded += 1;
+                *recorded += usize::from(!host.counts);
+                host.counts = true;
             }
         }
         for names in &due.leave {
             // It may have come back meanwhile.
-            if hosts.get(names).is_some_and(|host| host.record == Record::Over) {
+            if let Some(host) = hosts.get(names).filter(|host| host.record == Record::Over) {
+                *recorded -= usize::from(host.counts);
                 hosts.remove(names);
             }
         }
@@ -325,6 +337,32 @@ mod tests {
         assert_eq!(write(&visits), Due::default());
         all.into_iter().for_each(Visit::log_out);
         assert!(!write(&visits).leave.contains(&names("")));
+    }
+
+    #[test]
+    fn hosts_that_have_logged_out_leave_room_for_others() {
+        let visits = Arc::new(Visits::default());
+        let enter = |name: &str| visits.enter(TARGET, name, [1; 6]);
+        let came = |name: &str| vec![(names(name), Epoch(0))];
+        (1..HOSTS_MAX).for_each(|n| drop(enter(&format!("lost{n}"))));
+        write(&visits);
+        for n in 0..3 {
+            let name = format!("h{n}");
+            let visit = enter(&name);
+            assert_eq!(write(&visits).enter, came(&name));
+            visit.log_out();
+            // It is back before it was taken off, and has its place still.
+            let visit = enter(&name);
+            assert_eq!(write(&visits).enter, came(&name));
+            visit.log_out();
+            // This one never had a place, and frees none.
+            enter("brief").log_out();
+            assert_eq!(write(&visits).leave.len(), 2);
+        }
+        let _last = enter("last");
+        assert_eq!(write(&visits).enter, came("last"));
+        let _more = enter("one-more");
+        assert_eq!(write(&visits).enter, came(""));
     }
 
     #[tokio::test(start_paused = true)]
