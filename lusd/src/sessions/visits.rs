@@ -175,7 +175,7 @@ impl Visits {
                 Record::Over => due.leave.push(names.clone()),
                 Record::Written if !all => {}
                 Record::Due if !host.counts && *recorded + new >= HOSTS_MAX => {
-                    drop(crowded.insert(names.0.clone()))
+                    crowded.insert(names.0.clone());
                 }
                 Record::Due | Record::Written => {
                     new += usize::from(host.record == Record::Due && !host.counts);
