@@ -101,7 +101,13 @@ fn what_waits_for_its_data_meets_the_reservation_of_then() {
 /// Keeps the one thread busy on which reservations are changed, until it is told to go on.
 pub(crate) fn keep_busy(gateway: &Gateway) -> std::sync::mpsc::SyncSender<()> {
     let (go_on, busy) = std::sync::mpsc::sync_channel(1);
-    gateway.runtime.spawn(async move { busy.recv() });
+    let (began, is_busy) = std::sync::mpsc::sync_channel(1);
+    gateway.runtime.spawn(async move {
+        began.send(()).unwrap();
+        busy.recv()
+    });
+    // A task that is only queued lets those that are awake go first.
+    is_busy.recv_timeout(PATIENCE).expect("the thread takes the task");
     go_on
 }
 
