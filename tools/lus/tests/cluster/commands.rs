@@ -1,7 +1,5 @@
 //! The whole program against a real cluster, without any daemon.
 
-mod support;
-
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -10,7 +8,7 @@ use lus_map_store::{MapWatch, WatchOptions};
 use lusd_ceph::{CreateOptions, Features};
 use serde_json::json;
 
-use support::{Fixture, IMAGES, Player, play, rbd, run, unique};
+use crate::support::{Fixture, IMAGES, Player, play, rbd, run, unique};
 
 const TARGET: &str = "iqn.2026-11.io.lus:test";
 const HOST: &str = "iqn.1994-05.com.redhat:web1";

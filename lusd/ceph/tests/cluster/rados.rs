@@ -1,12 +1,11 @@
 //! librados against a real cluster: clients, objects, watch and notify.
 
-mod support;
-
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lusd_ceph::{Cluster, Errno, Error, ReadOp, WatchEvent, WriteOp};
-use support::{connect, options, pool, pool_name, unique};
+
+use crate::support::{connect, options, pool, pool_name, unique};
 
 #[tokio::test]
 async fn connect_and_say_who() {

@@ -11,12 +11,10 @@
 //! ! an event                               rendered
 //! ```
 
-mod common;
-
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use common::{Pdu, Peer};
+use crate::common::{self, Pdu, Peer};
 use lusd_iscsi::bhs::{Bhs, Opcode};
 use lusd_iscsi::chap::{ChallengeKey, ChapGrant, Credentials, Secret};
 use lusd_iscsi::pdu::{Isid, LoginRequest, LoginResponse, Stage};

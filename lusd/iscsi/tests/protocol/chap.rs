@@ -1,8 +1,6 @@
 //! No dialogue gets in without the secret.
 
-mod common;
-
-use common::{INITIATOR, Peer, TARGET};
+use crate::common::{INITIATOR, Peer, TARGET};
 use lusd_iscsi::chap::{ChallengeKey, ChapGrant, Credentials, Secret};
 use lusd_iscsi::pdu::Stage;
 use lusd_iscsi::{Authentication, Config, Event, LoginGrant};

@@ -1,14 +1,13 @@
 //! A pool that is full: what needs space fails and says so, what needs none goes on, and other pools do not notice.
 
-mod support;
-
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use lusd_ceph::{Cluster, CreateOptions, Errno, Image, OpenMode, Pool};
 use smallvec::smallvec;
-use support::{Waiter, connect, image, owned_image, pool_name, remove, unique};
+
+use crate::support::{Waiter, connect, image, owned_image, pool_name, remove, unique};
 
 const OBJECT: u64 = 4 << 20;
 /// Monitors look at quotas every few seconds, at statistics that are as old.

@@ -1,8 +1,6 @@
 //! Sessions of several connections (RFC 7143 4.2.2.1, 4.2.5.1, 6.3.4, 11.14).
 
-mod common;
-
-use common::{INITIATOR, Peer, TARGET, pattern};
+use crate::common::{INITIATOR, Peer, TARGET, pattern};
 use lusd_iscsi::bhs::Opcode;
 use lusd_iscsi::pdu::{
     LoginRequest, LogoutRequest, LogoutResponse, LogoutResult, Reject, RejectReason, TaskManagementRequest,

@@ -1,15 +1,14 @@
 //! `lus map` against a real cluster: what is lost, and what comes back.
 
-mod support;
-
 use std::os::unix::fs::PermissionsExt;
 
 use lus_map::backup::Backup;
 use lus_map::change::lu::AddLu;
 use lus_map::{Backend, Change, LuId, LuName, LusMap, MAP_OBJECT, Origin, Refusal, change};
 use lusd_ceph::WriteOp;
-use support::{Fixture, IMAGES, Said, rbd, unique};
 use uuid::Uuid;
+
+use crate::support::{Fixture, IMAGES, Said, rbd, unique};
 
 const TARGET: &str = "iqn.2026-11.io.lus:kept";
 

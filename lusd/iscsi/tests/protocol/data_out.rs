@@ -1,14 +1,13 @@
 //! Data to the target: immediate, unsolicited, asked for; and what goes wrong with it.
 
-mod common;
-
 use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
-use common::{Peer, encode, pattern, unsolicited};
 use lusd_iscsi::bhs::Opcode;
 use lusd_iscsi::pdu::{AsyncCode, AsyncMessage, DataOut as DataOutPdu, Reject, RejectReason, ScsiCommand};
 use lusd_iscsi::{CloseReason, Config, DataOut, DataOutFailure, Event, Response, Serial, TaskTag};
+
+use crate::common::{self, Peer, encode, pattern, unsolicited};
 
 const UNASKED: &str = "InitialR2T=No\0FirstBurstLength=8192\0MaxBurstLength=16384\0";
 const KIB: u32 = 1024;

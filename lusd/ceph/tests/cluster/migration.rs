@@ -1,11 +1,10 @@
 //! An image goes to another one while somebody writes, on a real cluster.
 
-mod support;
-
 use bytes::{Bytes, BytesMut};
 use lusd_ceph::{Image, MigrationState, OpenMode, TrashedBy, Whereabouts};
 use smallvec::smallvec;
-use support::{Waiter, data, owned_image, pool, remove, unique};
+
+use crate::support::{Waiter, data, owned_image, pool, remove, unique};
 
 const MIB: u64 = 1 << 20;
 const LEN: usize = 4096;

@@ -1,13 +1,12 @@
 //! Fencing against a real cluster: what a blocklisted client sees, and that its writes do not land.
 
-mod support;
-
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use lusd_ceph::{Errno, Image, OpenMode, ReadOp, WatchEvent, WriteOp};
 use smallvec::smallvec;
-use support::{Waiter, connect, data, pool, pool_name, remove, unique};
+
+use crate::support::{self, Waiter, connect, data, pool, pool_name, remove, unique};
 
 /// Long enough for the test, short enough to leave no rubbish in a cluster that lives on.
 const EXPIRE: Duration = Duration::from_secs(600);

@@ -1,16 +1,15 @@
 //! Whatever comes in, in whatever state: no panic, no growth, and at most one end.
 
-mod common;
-
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use common::{INITIATOR, Peer, TARGET, pattern};
 use lusd_iscsi::bhs::{Bhs, Opcode};
 use lusd_iscsi::{
     Config, DataOut, Event, LoginGrant, LoginStatus, Response, TargetRecord, TaskTag, TmfResponse,
 };
 use proptest::prelude::*;
+
+use crate::common::{self, INITIATOR, Peer, TARGET, pattern};
 
 /// A daemon that answers everything in some way, by a stream of numbers.
 struct Daemon {

@@ -1,11 +1,10 @@
 //! Disks in RBD's trash, on a real cluster, without any daemon.
 
-mod support;
-
 use std::process::Command;
 
 use lusd_ceph::{ReadOp, WriteOp};
-use support::{Fixture, IMAGES, rbd, run, unique};
+
+use crate::support::{Fixture, IMAGES, rbd, run, unique};
 
 #[test]
 fn a_name_in_the_trash_is_taken() {

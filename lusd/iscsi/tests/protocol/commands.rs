@@ -1,12 +1,11 @@
 //! Commands, their order, their answers: two ends on a virtual clock.
 
-mod common;
-
 use bytes::Bytes;
-use common::{Peer, pattern};
 use lusd_iscsi::bhs::{Opcode, RESERVED_TAG};
 use lusd_iscsi::pdu::{Ahs, Reject, RejectReason, Residual, ScsiCommand};
 use lusd_iscsi::{CloseReason, Config, DataOut, Event, Response, Serial, TaskAttribute};
+
+use crate::common::{self, Peer, pattern};
 
 fn small_window(size: u32) -> Config {
     Config { command_window: size, ..Config::default() }

@@ -1,10 +1,8 @@
 //! Task management, pings, text, logout, asynchronous messages, discovery.
 
-mod common;
-
 use std::time::Duration;
 
-use common::{INITIATOR, Pdu, Peer, TARGET, pattern};
+use crate::common::{self, INITIATOR, Pdu, Peer, TARGET, pattern};
 use lusd_iscsi::bhs::{Bhs, FINAL, IMMEDIATE, Opcode, RESERVED_TAG};
 use lusd_iscsi::pdu::{
     AsyncCode, AsyncMessage, LogoutResponse, LogoutResult, NopIn, NopOut, Reject, RejectReason, ScsiCommand,

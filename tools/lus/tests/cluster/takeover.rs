@@ -1,7 +1,5 @@
 //! Daemons in and out, moves, takeovers, flags, events: the whole program against a real cluster, without any daemon.
 
-mod support;
-
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -9,7 +7,7 @@ use std::time::{Duration, Instant};
 use lus_map::{LusMap, Origin, change};
 use serde_json::json;
 
-use support::{Fixture, IMAGES, end, play, unique};
+use crate::support::{Fixture, IMAGES, end, play, unique};
 
 #[test]
 fn flags_and_health() {

@@ -1,7 +1,5 @@
 //! librbd against a real cluster: images, and every trap that the layer closes.
 
-mod support;
-
 use std::{
     sync::{
         Arc,
@@ -16,7 +14,8 @@ use lusd_ceph::{
     MirrorState, OpBuffers, OpenMode, RANGE_MAX_BYTES, TrashedBy, WRITE_MAX_BUFFERS, Whereabouts,
 };
 use smallvec::smallvec;
-use support::{Waiter, connect, data, image, options, owned_image, pool, pool_name, remove, unique};
+
+use crate::support::{Waiter, connect, data, image, options, owned_image, pool, pool_name, remove, unique};
 
 const MIB: u64 = 1 << 20;
 

@@ -1,0 +1,9 @@
+//! Tests of the store on in-memory objects. They form one program, which is linked once.
+
+mod lease;
+mod logins;
+mod records;
+mod replace;
+mod secrets;
+mod store;
+mod watch;

@@ -1,0 +1,8 @@
+//! Tests of the librados and librbd wrappers against a real cluster: `eval "$(tools/vstart env)"` first.
+
+mod fence;
+mod full;
+mod migration;
+mod rados;
+mod rbd;
+mod support;
