@@ -162,13 +162,17 @@ Examples:
     lus lu clone rbd/web1 rbd/web2          as it is now
 
 The clone is a disk of its own, with another WWN and serial. It has the block size, vendor and product of the first one, and may be \
-written. Without @SNAPSHOT the command makes a snapshot for it. The clone reads from that snapshot until it is flattened: lus lu flatten.";
+written. Without @SNAPSHOT the command makes a snapshot for it. The clone reads from that snapshot until it is flattened: lus lu flatten.
+
+A disk cannot be cloned while it migrates.";
 
 const FLATTEN_EXAMPLES: &str = "\
 Examples:
     lus lu flatten rbd/web2
 
-Copies what a clone still reads from its parent. Hosts use the disk meanwhile. Then the parent's snapshot can be removed.";
+Copies what a clone still reads from its parent. Hosts use the disk meanwhile. Then the parent's snapshot can be removed.
+
+A disk cannot be flattened while it migrates or has clones of its own. Flatten its clones first.";
 
 const LS_EXAMPLES: &str = "\
 OWNER is the daemon that is to serve it. STATE is

@@ -8,7 +8,7 @@ use lusd_ceph::{Errno, OpenMode, Pool, Whereabouts};
 
 use super::progress::progress;
 use super::release::{MARK, ROLLBACK};
-use super::snap::{Disk, snapshot_name};
+use super::snap::{Disk, clones_told, snapshot_name};
 use super::{Identity, caps, create, image};
 use crate::error::{Failure, Result};
 use crate::output::Reply;
@@ -36,7 +36,7 @@ pub(super) fn source(text: &str) -> std::result::Result<Source, String> {
 /// Makes a clone of a unit's image, and offers it.
 ///
 /// # Errors
-/// ENOENT; EEXIST if `new` is there and no such clone; what cloning and the map give.
+/// ENOENT; EBUSY while the source migrates; EEXIST if `new` is there and no such clone; what cloning and the map give.
 pub(super) async fn clone(session: &Session, source: &Source, new: &LuName) -> Result<Reply> {
     let LuName::Rbd(spec) = new else {
         return Err(Failure::invalid(format!("{new} is no image: a clone is called POOL/IMAGE")));
@@ -45,6 +45,8 @@ pub(super) async fn clone(session: &Session, source: &Source, new: &LuName) -> R
     if disk.map.lu_now_named(new).is_some() {
         return existing(session, &disk, source, new).await;
     }
+    // A clone of a migrating image keeps reading from the old image, which the migration removes.
+    disk.stays().await?;
     let pool = image::pool(&session.cluster, spec).await?;
     if pool.image_id(spec.image()).await?.is_some() {
         return Err(Failure::new(
@@ -132,13 +134,22 @@ async fn existing(session: &Session, disk: &Disk, source: &Source, new: &LuName)
 /// Copies into a clone what it still reads from its parent.
 ///
 /// # Errors
-/// ENOENT; EROFS if the lock's holder does not do it.
+/// ENOENT; EBUSY while the disk migrates or has clones; EROFS if the lock's holder does not do it.
 pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
     let disk = Disk::find(session, name).await?;
+    // During a migration librbd copies nothing from the parent, and then detaches the image from it all the same.
+    disk.stays().await?;
     let work = disk.with(OpenMode::ReadWrite, async |image| {
         let Some((parent, snapshot)) = image.parent().await? else {
             return Ok(format!("logical unit '{name}' reads from no other image: nothing to flatten"));
         };
+        // librbd reads a parent's header only when it opens a clone. An open clone would go on reading from its grandparent.
+        let clones = disk.pool.clones(&disk.image_id, None).await?;
+        if !clones.is_empty() {
+            let clones = clones_told(&disk.map, &clones);
+            let why = format!("logical unit {name} cannot be flattened safely while it has {clones}");
+            return Err(Failure::new(Errno::EBUSY, why));
+        }
         let flattened = image.flatten(progress("Flattening image")).await;
         flattened.map_err(|error| disk.refused(error))?;
         Ok(format!(

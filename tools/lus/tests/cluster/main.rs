@@ -1,6 +1,7 @@
 //! Tests of the `lus` program against a real cluster: `eval "$(tools/vstart env)"` first.
 
 mod backup;
+mod clones;
 mod commands;
 mod support;
 mod takeover;
