@@ -264,7 +264,7 @@ impl LogicalUnit {
 
     /// MAXIMUM ATOMIC TRANSFER LENGTH, ATOMIC ALIGNMENT and ATOMIC TRANSFER LENGTH GRANULARITY, all the same. Linux (from 6.11 on) merges
     /// neighbours into one atomic write as long as that is not longer than the maximum, wherever it then begins; what has only one length
-    /// is never merged, so never over the end of an object. More is taken: see [`LogicalUnit::atomic_bytes_max`].
+    /// is never merged, so never over the end of an object. Multiples of this length are accepted too: see [`LogicalUnit::atomic_bytes_max`].
     pub fn atomic_unit_bytes(&self) -> u64 {
         /// The page of MySQL, and a cluster of file systems made for it.
         const PAGE_BYTES: u64 = 16 << 10;

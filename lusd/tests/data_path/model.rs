@@ -17,6 +17,9 @@ const WINDOW: usize = 3 << 20;
 const CAPACITY: u64 = 8 << 20;
 const STEPS: usize = 400;
 
+/// The alignment and granularity of WRITE ATOMIC, in bytes.
+const ATOMIC_UNIT: usize = 16 << 10;
+
 /// Of the kind that everybody's `rand` was; the same numbers each time.
 struct Dice(u64);
 
@@ -84,6 +87,7 @@ impl World {
                 self.disks[unit][at..at + len].iter_mut().zip(data).for_each(|(old, new)| *old |= new);
             }
             7 => {
+                let (at, len) = (at.min(WINDOW - ATOMIC_UNIT) / ATOMIC_UNIT * ATOMIC_UNIT, ATOMIC_UNIT);
                 let data = self.dice.bytes(len);
                 self.run(unit, &self.command(0x9c, 0, at, len, data.clone())).good();
                 self.disks[unit][at..at + len].copy_from_slice(&data);

@@ -157,8 +157,12 @@ def check_compound(twin):
     twin.step("COMPARE AND WRITE", f"dd if=$t of=/run/old bs=$b skip={third} count=8 status=none; cat /run/old /run/a >/run/caw; {compare}", f"put /run/a {third}")
     twin.step("a COMPARE AND WRITE of what is not there", compare, status=MISCOMPARE)
     twin.step("ORWRITE", f"sg_write_x --or --in=/run/ff --lba={within} --num=1 $d", f"put /run/ff {within}")
-    twin.step("WRITE ATOMIC", f"sg_write_x --atomic=0 --in=/run/a --lba={twin.object - 8} --num=8 $d", f"put /run/a {twin.object - 8}")
-    twin.step("a WRITE ATOMIC into two objects", f"sg_write_x --atomic=0 --in=/run/b --lba={twin.object - 4} --num=8 $d", status=ILLEGAL_REQUEST)
+    unit = twin.of_kib(16)
+    atomic = "sg_write_x --atomic=0 --in=/run/{} --lba={} --num={} $d".format
+    twin.machine.do("head -c 16K /dev/urandom >/run/unit; cat /run/unit /run/unit >/run/units")
+    twin.step("WRITE ATOMIC", atomic("unit", twin.object - unit, unit), f"put /run/unit {twin.object - unit}")
+    twin.step("a WRITE ATOMIC into two objects", atomic("units", twin.object - unit, 2 * unit), status=ILLEGAL_REQUEST)
+    twin.step("a misaligned WRITE ATOMIC", atomic("unit", 1, unit), status=ILLEGAL_REQUEST)
     odd = 2 * twin.object - 95
     for words in ("", "--16"):
         twin.step("WRITE AND VERIFY", f"sg_write_verify {words} --in=/run/b --lba={odd} --num=8 $d", f"put /run/b {odd}")

@@ -7,6 +7,8 @@ use crate::bed::*;
 const LAST: u64 = BLOCKS - 1;
 /// Blocks of an object.
 const OBJECT: u64 = (4 << 20) / 512;
+/// Blocks of the announced atomic unit.
+const UNIT: u64 = (16 << 10) / 512;
 
 fn range(lba: u64, blocks: u64) -> Range {
     Range { offset: lba * 512, len: blocks * 512 }
@@ -45,10 +47,10 @@ fn data_of_another_length_is_refused_whole() {
         (compare_and_write(0, 0, 2), 13, 2048),
         (compare_and_write(0, 0, 0), 13, 0),
         (cdb16(0x8b, 0, 0, 4), 10, 2048),
-        (write_atomic(0, 4), 12, 2048),
+        (write_atomic(0, UNIT as u16), 12, UNIT * 512),
     ];
     for (cdb, at, len) in cases {
-        for available in [0, 512, 1024, 2047, 2048, 2049, 4096] {
+        for available in [0, 512, 1024, 2047, 2048, 2049, 4096, UNIT * 512, UNIT * 512 + 1] {
             let mut plan = bed.plan(&cdb).unwrap();
             let expected = if available == len { Ok(len) } else { Err(in_cdb(at, None)) };
             assert_eq!(plan.limit_data_out(&bed.lu, available), expected, "{cdb:02x?} {available}");
@@ -89,20 +91,39 @@ fn orwrite_moves_what_a_write_moves() {
 #[test]
 fn an_atomic_write_lies_in_one_object() {
     let bed = Bed::new();
-    for (lba, blocks) in [(0, 1), (0, OBJECT), (OBJECT - 1, 1), (OBJECT, OBJECT), (OBJECT - 8, 8), (LAST, 1)]
+    for (lba, blocks) in
+        [(0, UNIT), (0, OBJECT), (OBJECT - UNIT, UNIT), (OBJECT, OBJECT), (BLOCKS - UNIT, UNIT)]
     {
         let op = BlockOp::WriteAtomic(range(lba, blocks));
         assert_eq!((op.modifies(), op.alone()), (true, Some(range(lba, blocks))));
         assert_eq!(bed.op(&write_atomic(lba, blocks as u16)), (op, blocks * 512, 0));
     }
-    assert_eq!(bed.error(&write_atomic(OBJECT - 1, 2)), in_cdb(2, None), "two objects");
-    assert_eq!(bed.error(&write_atomic(1, OBJECT as u16)), in_cdb(2, None), "two objects");
+    assert_eq!(bed.error(&write_atomic(OBJECT - UNIT, 2 * UNIT as u16)), in_cdb(2, None), "two objects");
+    assert_eq!(bed.error(&write_atomic(UNIT, OBJECT as u16)), in_cdb(2, None), "two objects");
     assert_eq!(bed.error(&write_atomic(0, OBJECT as u16 + 1)), in_cdb(12, None), "more than announced");
     assert_eq!(bed.error(&write_atomic(LAST, 2)), CheckCondition::lba_out_of_range(BLOCKS));
     assert_eq!(bed.data(&write_atomic(3, 0)), []);
     let mut boundary = write_atomic(0, 8);
     boundary[11] = 8;
     assert_eq!(bed.error(&boundary), in_cdb(11, 3), "ATOMIC BOUNDARY");
+}
+
+#[test]
+fn an_atomic_write_keeps_to_the_announced_alignment_and_granularity() {
+    for block_size in [BlockSize::B512, BlockSize::B4096] {
+        let bed = Bed::with(LogicalUnitConfig { block_size, physical_block_exponent: 0, ..config() });
+        let page = bed.data(&vpd(0xb0));
+        let field = |at: usize| u32::from_be_bytes(page[at..at + 4].try_into().unwrap()) as u16;
+        let (alignment, granularity) = (u64::from(field(48)), field(52));
+        assert!(alignment > 1 && granularity > 1);
+        assert!(bed.plan(&write_atomic(alignment, granularity)).is_ok());
+        for lba in [1, alignment - 1, alignment + 1] {
+            assert_eq!(bed.error(&write_atomic(lba, granularity)), in_cdb(2, None), "LBA {lba}");
+        }
+        for blocks in [1, granularity - 1, granularity + 1] {
+            assert_eq!(bed.error(&write_atomic(0, blocks)), in_cdb(12, None), "{blocks} blocks");
+        }
+    }
 }
 
 /// As Linux does it (drivers/scsi/sd.c, block/blk-merge.c): writes of a power of two between granularity and maximum, aligned to their

@@ -385,6 +385,7 @@ fn every_operation_that_modifies_is_marked_so_in_the_table() {
         // One block, one parameter list, where the CDB has a length.
         match (row.name, row.usage.len()) {
             ("UNMAP", _) => cdb[8] = 24,
+            ("WRITE ATOMIC (16)", _) => cdb[13] = 32,
             ("SANITIZE, OVERWRITE" | "SANITIZE, BLOCK ERASE", _) => {}
             (_, 10) if row.flags.has(Flags::READS) || row.flags.has(Flags::WRITES) => cdb[8] = 1,
             (_, 12) if row.flags.has(Flags::READS) || row.flags.has(Flags::WRITES) => cdb[9] = 1,

@@ -88,7 +88,7 @@ const COMMANDS: &[About] = &[
     ("EXTENDED COPY (LID1)", "between block devices; 8 targets, 16 segments", &["copy::a_segment_names_bytes_of_its_units", "copy::a_unit_is_named_by_any_of_its_designators", "copy::segments_that_cannot_be_copied_abort", "copy::lists_that_do_not_add_up_are_refused"]),
     ("RECEIVE COPY", "", &["copy::results_are_kept_by_list_identifier", "copy::what_is_announced_is_what_is_taken"]),
     ("ORWRITE", "", &["atomic::orwrite_moves_what_a_write_moves"]),
-    ("WRITE ATOMIC", "within one RADOS object; 16 KiB are announced", &["atomic::an_atomic_write_lies_in_one_object", "atomic::no_atomic_writes_merge_over_the_end_of_an_object"]),
+    ("WRITE ATOMIC", "within one RADOS object, in aligned units of 16 KiB", &["atomic::an_atomic_write_lies_in_one_object", "atomic::an_atomic_write_keeps_to_the_announced_alignment_and_granularity", "atomic::no_atomic_writes_merge_over_the_end_of_an_object"]),
     ("REPORT LUNS", "select reports 00, 01, 02, 10, 11, 12", &["primary::report_luns_lists_what_the_session_sees", "attention::report_luns_clears_what_it_reports", "well_known::it_is_ready_and_lists_the_inventory"]),
     ("REPORT TARGET PORT GROUPS", "both formats; implicit access only", &["alua::both_formats_byte_by_byte", "alua::states_while_a_unit_moves", "alua::every_daemon_says_the_same"]),
     ("REPORT SUPPORTED OPERATION CODES", "all, one, one with service action; timeouts", &["table::the_list_of_all_commands_is_what_plan_knows", "table::one_command_reports_its_usage", "table::all_commands_with_timeouts_have_20_byte_descriptors"]),
