@@ -53,6 +53,8 @@ pub fn watch(log: Log, reports: Option<Reporter>) {
         if let Some(reports) = &reports {
             reports.report(panic);
         }
+        // The release profile aborts here anyway. The dev profile would unwind, and leave a daemon that lacks a thread.
+        std::process::abort();
     }));
 }
 
