@@ -150,7 +150,7 @@ mod tests {
         run(|| panic!("planted"));
         let (sender, receiver) = mpsc::sync_channel(1);
         run(move || sender.send(()).unwrap());
-        receiver.recv_timeout(Duration::from_secs(10)).expect("the last job ran beside the hanging ones");
+        receiver.recv_timeout(Duration::from_secs(60)).expect("the last job ran beside the hanging ones");
         barrier.wait();
     }
 }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Recall;
+use crate::clock;
 use crate::lun::unit::Unit;
 use crate::net::shard::inbox::Inbox;
 
@@ -73,7 +74,7 @@ impl Halt {
 
     /// Whether its host was there within `bound`. One that is quiet is asked in time.
     pub fn is_heard(&self, bound: Duration) -> bool {
-        let silence = self.heard().elapsed();
+        let silence = clock::since(self.heard());
         if silence > bound / 2 {
             self.inbox.ask();
         }

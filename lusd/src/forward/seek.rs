@@ -22,6 +22,7 @@ use uuid::Uuid;
 
 use super::inner::{Inner, Reply};
 use super::{Beside, LET_GO, NOT_HERE, Road, is_own};
+use crate::clock;
 use crate::lun::throttle::Turn;
 use crate::lun::unit::Unit;
 use crate::net::shard::inbox::Outcome;
@@ -133,8 +134,8 @@ impl Place {
     /// For how long nobody was found. While nobody looks somebody may serve it: a search that ended long ago says nothing.
     fn lost_for(&self) -> Option<Duration> {
         let (lost, looked) = (self.lost.get()?, self.looked.get());
-        let counts = looked.is_none_or(|looked| looked.elapsed() < REMEMBERED);
-        counts.then(|| looked.unwrap_or_else(Instant::now).saturating_duration_since(lost))
+        let counts = looked.is_none_or(|looked| clock::since(looked) < REMEMBERED);
+        counts.then(|| looked.unwrap_or_else(clock::now).saturating_duration_since(lost))
     }
 }
 
@@ -153,7 +154,7 @@ struct Search(Rc<Place>);
 
 impl Search {
     fn begin(place: &Rc<Place>) -> Self {
-        place.lost.set(Instant::now().checked_sub(place.lost_for().unwrap_or_default()));
+        place.lost.set(clock::now().checked_sub(place.lost_for().unwrap_or_default()));
         place.looked.set(None);
         SEARCHES.set(SEARCHES.get() + 1);
         Self(place.clone())
@@ -163,7 +164,7 @@ impl Search {
 impl Drop for Search {
     fn drop(&mut self) {
         SEARCHES.set(SEARCHES.get() - 1);
-        self.0.looked.set(Some(Instant::now()));
+        self.0.looked.set(Some(clock::now()));
         self.0.is_sought.set(false);
         self.0.found.notify_waiters();
     }
@@ -336,7 +337,7 @@ impl Forwarder {
 
     /// What goes beside a command that came at `since`; none while the owner's clock is not known.
     fn note(&self, owner: &InstanceKey, unit: &Unit, since: Instant) -> Option<Box<[u8; 24]>> {
-        let clock = self.road.clock(owner)?.saturating_sub(since.elapsed());
+        let clock = self.road.clock(owner)?.saturating_sub(clock::since(since));
         Some(Box::new(Beside { unit: unit.id, clock }.to_note()))
     }
 
@@ -396,7 +397,7 @@ impl Forwarder {
 
     /// Asks a daemon whether it serves the unit.
     async fn serves(self: &Rc<Self>, daemon: &InstanceKey, unit: &Unit, lun: u64) -> bool {
-        let Some(note) = self.note(daemon, unit, Instant::now()) else { return false };
+        let Some(note) = self.note(daemon, unit, clock::now()) else { return false };
         let command = Command {
             lun,
             cdb: Cdb::new(&INQUIRY).expect("a short CDB"),

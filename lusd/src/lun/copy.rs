@@ -9,7 +9,7 @@ use std::fmt::Debug;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use lusd_scsi::{
@@ -24,6 +24,7 @@ use super::gate::{Gate, Permit, Refused};
 use super::job::{Entry, Failure, Steps, leave};
 use super::throttle::{self, Throttle};
 use super::unit::Unit;
+use crate::clock;
 
 /// Bytes that are copied at once: the memory of a copy.
 pub const PIECE_BYTES: usize = 1 << 20;
@@ -146,7 +147,7 @@ impl Copying<'_> {
         let (mut lost, mut pause) = (None, PAUSES.0);
         loop {
             self.until_heard().await?;
-            let begun = Instant::now();
+            let begun = clock::now();
             let elsewhere = place.elsewhere.as_ref().filter(|elsewhere| elsewhere.is_at(&place.unit));
             let tried = match elsewhere {
                 Some(_) if place.nexus.has_left() => Tried::NotServed,
@@ -159,7 +160,8 @@ impl Copying<'_> {
                 Tried::PutOff => lost = None,
                 Tried::NotServed => {
                     let since = *lost.get_or_insert(begun);
-                    if place.elsewhere.is_none() || place.nexus.has_left() || since.elapsed() > OWNER_MAX {
+                    if place.elsewhere.is_none() || place.nexus.has_left() || clock::since(since) > OWNER_MAX
+                    {
                         return Err(Failure::Check(Fault::CopyTargetNotReachable.into()));
                     }
                 }
@@ -220,10 +222,10 @@ impl Copying<'_> {
                 break place;
             }
         };
-        let turn = throttle::turn([throttle], bytes, Instant::now(), TURN_MAX).at();
-        while turn > Instant::now() {
+        let turn = throttle::turn([throttle], bytes, clock::now(), TURN_MAX).at();
+        while turn > clock::now() {
             self.goes_on()?;
-            tokio::time::sleep(turn.saturating_duration_since(Instant::now()).min(HELD_RETRY)).await;
+            tokio::time::sleep(turn.saturating_duration_since(clock::now()).min(HELD_RETRY)).await;
         }
         Ok(())
     }

@@ -10,7 +10,7 @@
 //! looks erased, and nobody goes on with it unasked.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use lusd_ceph::Image;
@@ -22,6 +22,7 @@ use super::backend::{Backend, BackendError, Primitive};
 use super::gate::{LuEpoch, Permit, Refused};
 use super::job::{Failure, Steps, leave};
 use super::unit::Unit;
+use crate::clock;
 use crate::service::Service;
 
 /// Bytes of one piece: a few objects at a time, so that others on the same OSDs get their turn.
@@ -172,7 +173,7 @@ impl Erasing<'_> {
             });
             for offset in (0..capacity).step_by(PIECE_BYTES as usize) {
                 let range = Range { offset, len: PIECE_BYTES.min(capacity - offset) };
-                let begun = Instant::now();
+                let begun = clock::now();
                 self.step(&[range], piece(range, pattern.as_ref(), self.unit.scsi.is_thin())).await?;
                 done += range.len;
                 let progress = u128::from(done) * 65_536 / (u128::from(capacity) * u128::from(passes));
@@ -180,7 +181,7 @@ impl Erasing<'_> {
                 self.unit.scsi.set_operation(under_way(erasure.kind, progress));
                 let least = Duration::from_millis(range.len * 1000 / OVERWRITE_RATE);
                 match pattern {
-                    Some(_) => tokio::time::sleep(least.saturating_sub(begun.elapsed())).await,
+                    Some(_) => tokio::time::sleep(least.saturating_sub(clock::since(begun))).await,
                     None => tokio::task::yield_now().await,
                 }
             }

@@ -31,6 +31,7 @@ use super::backend::{Backend, BackendError, Primitive, Submitted};
 use super::gate::{LuEpoch, Permit, Verdict};
 use super::unit::Unit;
 use super::work::{Work, difference};
+use crate::clock;
 use crate::net::shard::under_way::Late;
 
 /// How often is looked whether what waits may still be begun.
@@ -109,7 +110,7 @@ impl Steps {
     pub fn complete(&self, completed: Completed) {
         let step = self.waiting.borrow_mut().remove((completed.token & !STEP) as usize);
         if let Some(since) = step.seen {
-            step.answers.note_slow(since, Instant::now());
+            step.answers.note_slow(since, clock::now());
         }
         let data = match completed.buffers {
             OpBuffers::Read(data) => data.freeze(),
@@ -244,7 +245,7 @@ impl Job<'_> {
         if self.stop.get() || self.entry.is_ended(self.unit) {
             return Err(Failure::Aborted);
         }
-        if self.entry.alive.elapsed() > self.stall_bound {
+        if clock::since(self.entry.alive) > self.stall_bound {
             return Err(Failure::Late);
         }
         Ok(())

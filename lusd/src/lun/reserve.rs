@@ -31,6 +31,7 @@ use tokio::sync::{Notify, oneshot};
 use tracing::info;
 
 use super::unit::Unit;
+use crate::clock;
 use crate::service::Service;
 
 /// Asks that wait at one LU; one more is BUSY.
@@ -198,7 +199,7 @@ impl Ask {
     fn is_over(&self, unit: &Unit) -> Option<Reply> {
         if self.is_ended(unit) {
             Some(Reply::Aborted)
-        } else if tokio::time::Instant::now().into_std() > self.before {
+        } else if clock::now() > self.before {
             Some(Reply::Busy)
         } else {
             None

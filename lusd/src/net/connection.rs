@@ -36,6 +36,7 @@ use super::line::Line;
 use super::memory::ConnectionMemory;
 use super::shard::inbox::Inbox;
 use super::shard::{Accepted, Begun, Shard};
+use crate::clock;
 use crate::forward::Via;
 use crate::sessions::answer;
 use crate::sessions::registry::{ConnectionHandle, Nexus, Stop};
@@ -177,7 +178,7 @@ impl Connection {
             }
         }
         let iscsi = if via.is_some() { &service.others_iscsi } else { &service.limits.iscsi };
-        let now = Instant::now();
+        let now = clock::now();
         let address = address_of(&stream);
         let line = Line::new(stream, now, service.limits.stall_bound);
         shard.lines.add(&line);
@@ -220,7 +221,7 @@ impl Connection {
         {
             return end;
         }
-        let mut looked = Instant::now();
+        let mut looked = clock::now();
         let mut look = pin!(tokio::time::sleep(TICK));
         loop {
             match self.round().await {
@@ -255,7 +256,7 @@ impl Connection {
                 () = until(turn), if turn.is_some() => {}
                 () = &mut look => {
                     self.look_at_timers();
-                    looked = Instant::now();
+                    looked = clock::now();
                     look.as_mut().reset(self.next_look(looked).into());
                 }
             }
@@ -264,7 +265,7 @@ impl Connection {
 
     /// Handles what is there now: outcomes, input, output.
     async fn round(&mut self) -> Result<Pace, End> {
-        let now = Instant::now();
+        let now = clock::now();
         if self.shard.note_running(now) != self.stalls {
             return Err(End::Reset("the daemon stood still: what is in it may be given up by now"));
         }
@@ -391,7 +392,7 @@ impl Connection {
                     moved = true;
                 }
                 Err(err) if err.kind() == io::ErrorKind::WouldBlock => {
-                    let now = Instant::now();
+                    let now = clock::now();
                     let since = if moved { now } else { self.output_since.unwrap_or(now) };
                     self.output_since = Some(since);
                     if now.duration_since(since) > self.shard.service.limits.send_timeout {
@@ -407,7 +408,7 @@ impl Connection {
     }
 
     async fn events(&mut self) -> Result<(), End> {
-        let mut now = Instant::now();
+        let mut now = clock::now();
         while let Some(event) = self.proto.poll(now) {
             if self.probe.is_some() {
                 self.follow_probe(now);
@@ -427,7 +428,7 @@ impl Connection {
                     let membership = self.take_place(&info).await?;
                     self.go_on_record().await;
                     // What was sent behind the login, without waiting for its answer, has grown old with it.
-                    now = Instant::now();
+                    now = clock::now();
                     self.line.arrivals.borrow_mut().is_invited(now);
                     let request = info.request;
                     info!(initiator = %request.initiator_name, session = ?request.session_type, tsih = info.tsih, chap = self.authenticates, "logged in");

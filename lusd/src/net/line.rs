@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use tokio::net::TcpStream;
 
 use super::arrivals::Arrivals;
+use crate::clock;
 
 /// See the module's text.
 #[derive(Debug)]
@@ -61,7 +62,7 @@ pub struct Lines {
 
 impl Default for Lines {
     fn default() -> Self {
-        Self { begun: Instant::now(), lines: RefCell::default() }
+        Self { begun: clock::now(), lines: RefCell::default() }
     }
 }
 

@@ -25,6 +25,7 @@ use anyhow::Context;
 use lusd_ceph::{CompletionQueue, QueueWaiter};
 use lusd_iscsi::SessionHandle;
 use slab::Slab;
+use tokio::runtime::Runtime;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tracing::{error, warn};
 
@@ -33,6 +34,7 @@ use self::operations::Op;
 use self::under_way::{LOOK_INTERVAL, Silent};
 use super::connection;
 use super::line::Lines;
+use crate::clock;
 use crate::forward::{Halt, Via};
 use crate::lun::job::Steps;
 use crate::lun::unit::Unit;
@@ -80,13 +82,22 @@ pub struct ShardHandle {
 impl ShardHandle {
     /// Starts shard `index`. It ends when the handle is dropped and its connections have ended.
     pub fn start(index: usize, service: Arc<Service>) -> anyhow::Result<Self> {
+        Self::start_with(index, service, |_| {})
+    }
+
+    /// Like [`start`](Self::start), but first calls `prepare` on the shard's thread. Tests inject their clock there.
+    pub fn start_with(
+        index: usize,
+        service: Arc<Service>,
+        prepare: impl FnOnce(&Runtime) + Send + 'static,
+    ) -> anyhow::Result<Self> {
         let queue = CompletionQueue::new().context("cannot create a completion queue (eventfd)")?;
         let (accepted, incoming) = mpsc::channel(ACCEPT_QUEUE);
         service.open_door(index, &accepted);
         let (pings, pinged) = mpsc::channel(1);
         let thread = std::thread::Builder::new()
             .name(format!("lus-shard-{index}"))
-            .spawn(move || run(index, service, queue, incoming, pinged))
+            .spawn(move || run(index, service, queue, incoming, pinged, prepare))
             .context("cannot start a shard thread")?;
         Ok(Self { accepted, pings: Pinger(pings), thread: Some(thread) })
     }
@@ -133,11 +144,13 @@ fn run(
     queue: Arc<CompletionQueue>,
     mut incoming: mpsc::Receiver<Accepted>,
     mut pinged: mpsc::Receiver<oneshot::Sender<()>>,
+    prepare: impl FnOnce(&Runtime),
 ) {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(err) => return error!(%err, "cannot start a shard's runtime"),
     };
+    prepare(&runtime);
     let local = tokio::task::LocalSet::new();
     local.block_on(&runtime, async move {
         let shard = Shard::new(index, service, queue);
@@ -172,10 +185,10 @@ fn run(
 async fn clock(shard: Rc<Shard>) {
     let mut tick = tokio::time::interval(CLOCK_TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let (mut silent, mut looked) = (Silent::default(), Instant::now());
+    let (mut silent, mut looked) = (Silent::default(), clock::now());
     loop {
         tick.tick().await;
-        let now = Instant::now();
+        let now = clock::now();
         shard.note_running(now);
         shard.look_after(now);
         if now.saturating_duration_since(looked) >= LOOK_INTERVAL {
@@ -183,7 +196,7 @@ async fn clock(shard: Rc<Shard>) {
             shard.look_for_silence(&mut silent, now);
         }
         // With the time of now: what has come before is not to seem younger.
-        shard.lines.look(Instant::now());
+        shard.lines.look(clock::now());
     }
 }
 
@@ -262,9 +275,9 @@ impl Shard {
             sessions: RefCell::default(),
             lines: Lines::default(),
             idle: Notify::new(),
-            ran: Cell::new(Instant::now()),
+            ran: Cell::new(clock::now()),
             stalls: Cell::new(0),
-            looked: Cell::new(Instant::now()),
+            looked: Cell::new(clock::now()),
         })
     }
 

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use lus_map::Timestamp;
 
 use super::tally::{Kind, Times};
+use crate::clock;
 
 /// Commands that each list keeps.
 pub const KEPT: usize = 20;
@@ -125,7 +126,7 @@ impl History {
     #[cold]
     fn keep(&self, what: What, times: Times, sent: Instant, (host, lu): (Arc<str>, String)) {
         let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let initiated_at = Timestamp(micros(since_1970.saturating_sub(times.begun.elapsed())));
+        let initiated_at = Timestamp(micros(since_1970.saturating_sub(clock::since(times.begun))));
         let ended = Ended { host, lu, what, times, sent, initiated_at };
         let mut lists = self.lists();
         if ended.took() >= SLOW {

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use tracing::warn;
 
 use super::registry::ConnectionHandle;
+use crate::clock;
 
 /// At most one line in this time about logins that were let go.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -43,7 +44,7 @@ impl Logins {
         let victim = victim(here)?;
         let (from, victim) = here.remove(&victim)?;
         self.portal_of.remove(&victim.id);
-        let now = Instant::now();
+        let now = clock::now();
         if self.quiet_until.is_none_or(|until| now >= until) {
             self.quiet_until = Some(now + LOG_INTERVAL);
             warn!(%portal, %from, max, "too many logins at once: those that take the longest are closed");

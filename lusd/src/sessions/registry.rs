@@ -8,7 +8,6 @@ use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Instant;
 
 use lusd_iscsi::LoginStatus;
 use tokio::sync::{Notify, watch};
@@ -16,6 +15,7 @@ use tokio::sync::{Notify, watch};
 use super::detours::Detours;
 use super::logins::Logins;
 use super::namesakes::Namesakes;
+use crate::clock;
 
 /// What names an I_T nexus at this daemon: initiator port (name and ISID) and target port (name; the group tag is the daemon's).
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -151,12 +151,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Sessions {
     /// So many reads and writes of `initiator` came by way of another daemon.
     pub fn note_detours(&self, initiator: &str, commands: u32) {
-        lock(&self.detours).note(initiator, commands, Instant::now());
+        lock(&self.detours).note(initiator, commands, clock::now());
     }
 
     /// Hosts that send many although they are logged in here.
     pub fn detours(&self) -> Vec<String> {
-        let mut found = lock(&self.detours).found(Instant::now());
+        let mut found = lock(&self.detours).found(clock::now());
         if !found.is_empty() {
             let nexuses = lock(&self.nexuses);
             let is_here = |initiator: &String| {
@@ -280,7 +280,7 @@ impl Sessions {
         let older = lock(&self.nexuses).insert(nexus, place).map(|older| older.members).unwrap_or_default();
         let older: Vec<_> = older.into_iter().map(|(_, holder)| holder).collect();
         if let (Some(older), false) = (older.first(), is_forwarded) {
-            lock(&self.namesakes).note(&initiator, older.peer, handle.peer, Instant::now());
+            lock(&self.namesakes).note(&initiator, older.peer, handle.peer, clock::now());
         }
         older.iter().for_each(|holder| holder.ask(Stop::Reset));
         older
@@ -288,7 +288,7 @@ impl Sessions {
 
     /// iSCSI names that two hosts have, and where these last came from.
     pub fn namesakes(&self) -> Vec<(String, [IpAddr; 2])> {
-        lock(&self.namesakes).found(Instant::now())
+        lock(&self.namesakes).found(clock::now())
     }
 
     /// A connection that had entered has closed its socket.

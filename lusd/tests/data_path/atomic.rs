@@ -2,6 +2,7 @@
 
 use lusd::lun::unit::Unit;
 
+use crate::clock;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, limits, until};
 use crate::initiator::{Command, Initiator, pattern, tmf};
 
@@ -84,7 +85,7 @@ fn hosts_that_race_lose_no_step() {
     std::thread::scope(|scope| {
         for i in 0..HOSTS {
             let mut host = gateway.session_of(&format!("{HOST}{i}"), "");
-            scope.spawn(move || {
+            clock::spawn_scoped(scope, move || {
                 for _ in 0..STEPS {
                     loop {
                         let found = host.run(&Command::read(5, 1)).good().data;
@@ -118,7 +119,7 @@ fn an_atomic_write_is_read_whole() {
     writer.run(&write_atomic(0, &values[0])).good();
     std::thread::scope(|scope| {
         let values = &values;
-        let writing = scope.spawn(move || {
+        let writing = clock::spawn_scoped(scope, move || {
             for i in 1..=12 {
                 writer.run(&write_atomic(0, &values[i % 2])).good();
             }
@@ -128,7 +129,7 @@ fn an_atomic_write_is_read_whole() {
             assert!(values.contains(&found), "half of one, half of the other");
         }
     });
-    assert_eq!(reader.fails(&write_atomic(8191, &[0; 1024])), INVALID_FIELD_IN_CDB, "two objects");
+    assert_eq!(reader.fails(&write_atomic(8192 - 32, &[0; 32 << 10])), INVALID_FIELD_IN_CDB, "two objects");
 }
 
 /// Stands for an operation that librbd has not ended.

@@ -3,6 +3,7 @@
 use lus_map::{Chap, Credentials, Iqn, Secret, Secrets, Subject, Timestamp};
 use sha2::Digest;
 
+use crate::clock;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits};
 use crate::initiator::{Command, Initiator};
 
@@ -121,7 +122,7 @@ fn nobody_gets_around_it() {
     challenged(&mut host, HOST, TARGET);
     assert_eq!(host.login_step(SECURITY_TO_FULL, ""), Err((2, 7)), "nothing is shown");
     assert_eq!(gateway.service.authenticator.counters().failed, 3);
-    let told = gateway.service.refused.found(std::time::Instant::now());
+    let told = gateway.service.refused.found(clock::now());
     assert!(told[0].1.starts_with("it shows no CHAP name and secret, or wrong ones: "), "{told:?}");
 }
 

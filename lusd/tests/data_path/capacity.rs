@@ -1,10 +1,9 @@
 //! READ CAPACITY through a daemon that does not serve the unit: what was seen of the image, looked at again when it is asked for.
 
-use std::time::Instant;
-
 use lusd::lun::unit::Unit;
 use lusd_scsi::AccessState;
 
+use crate::clock;
 use crate::gateway::{Gateway, OTHER_HOST, limits};
 use crate::initiator::{Command, Initiator};
 
@@ -34,7 +33,7 @@ fn size(host: &mut Initiator, tag: u32) -> u64 {
 fn look(gateway: &Gateway, unit: &Unit, bytes: u64) {
     gateway.runtime.block_on(unit.until_look_is_wanted());
     unit.scsi.set_capacity_bytes(bytes);
-    unit.note_look(Instant::now(), true);
+    unit.note_look(clock::now(), true);
     gateway.service.sessions.wake_all();
 }
 
@@ -75,7 +74,7 @@ fn an_answer_waits_for_a_look_for_a_while_only() {
         let ask = host.submit(&ask);
         host.quiet();
         gateway.runtime.block_on(unit.until_look_is_wanted());
-        unit.note_look(Instant::now(), false);
+        unit.note_look(clock::now(), false);
         gateway.service.sessions.wake_all();
         assert_eq!(size(&mut host, ask), 64 * MIB);
     }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use lusd::lun::unit::Unit;
 use lusd_scsi::UnitAttention;
 
+use crate::clock;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits_with, until};
 use crate::initiator::{Command, Gone, Initiator, Pdu, pattern, tmf};
 use crate::reservations::{PREEMPT_AND_ABORT, REGISTER, REGISTRANTS_ONLY, out};
@@ -47,7 +48,7 @@ pub(crate) fn while_acknowledging<T>(other: &mut Initiator, body: impl FnOnce() 
     let over = AtomicBool::new(false);
     other.cmd_sn += 16;
     std::thread::scope(|scope| {
-        scope.spawn(|| {
+        clock::spawn_scoped(scope, || {
             while !over.load(SeqCst) {
                 other.quiet();
             }

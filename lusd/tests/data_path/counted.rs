@@ -1,14 +1,14 @@
 //! What hosts do is counted where it ends: for the disk, for the host, and for `lus top`.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lusd::observe::history::{Ended, Waits};
 use lusd::observe::tally::{Kind, Sums};
 use lusd_scsi::SenseKey;
 
+use crate::clock::{self, pass};
 use crate::gateway::{Gateway, HOST, OTHER_HOST, limits, until};
 use crate::initiator::{Command, pattern};
-use crate::stale::pass;
 
 /// Reads and writes, and their bytes.
 fn io(sums: &Sums) -> [(u64, u64); 2] {
@@ -20,7 +20,7 @@ fn commands_are_counted_for_the_disk_and_for_their_host() {
     let (gateway, hanging) = Gateway::with_hanging(limits(), 1);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
     let ledger = &gateway.service.ledger;
-    let begun = Instant::now();
+    let begun = clock::now();
     assert_eq!(ledger.look("a", begun).ms, 0);
     host.run(&Command::write(0, &pattern(1, 8192))).good();
     host.run(&Command::read(0, 8)).good();
@@ -28,9 +28,9 @@ fn commands_are_counted_for_the_disk_and_for_their_host() {
     // Beyond the end.
     host.run(&Command::read(u32::MAX - 1, 1));
     let slow = hanging.write(&mut host, 64);
-    let submitted = Instant::now();
+    let submitted = clock::now();
     let longest = submitted - begun + Duration::from_millis(20);
-    until("it has taken longer than all before it", || submitted.elapsed() > longest);
+    until("it has taken longer than all before it", || clock::since(submitted) > longest);
     hanging.end();
     host.answer(slow).good();
 

@@ -4,6 +4,7 @@ use lusd::lun::backend::Backend;
 use lusd::lun::ram::RamStore;
 use lusd_scsi::BlockSize;
 
+use crate::clock;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, limits};
 use crate::initiator::{Command, Initiator, pattern};
 
@@ -263,7 +264,7 @@ fn two_shards_serve_one_unit() {
     let mut hosts: Vec<_> = (0..4).map(|i| gateway.session_of([HOST, OTHER_HOST][i % 2], UNASKED)).collect();
     std::thread::scope(|scope| {
         for (i, host) in hosts.iter_mut().enumerate() {
-            scope.spawn(move || {
+            clock::spawn_scoped(scope, move || {
                 for round in 0..ROUNDS {
                     let lba = (i as u32 * ROUNDS + round) * BLOCKS;
                     let data = pattern(lba, BLOCKS as usize * 512);

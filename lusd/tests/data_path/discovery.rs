@@ -1,10 +1,9 @@
 //! What initiators may see, and who gets in.
 
-use std::time::Instant;
-
 use lusd::service::{Limits, Redirect};
 use lusd::sessions::view::{Portal, TargetView, View};
 
+use crate::clock;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits, until};
 use crate::initiator::{Command, Gone, Pdu};
 
@@ -27,7 +26,7 @@ fn troubles(gateway: &Gateway) -> String {
 fn who_does_not_get_in_is_noted_with_what_helps() {
     let gateway = Gateway::start(limits(), 1);
     let told = || {
-        let found = gateway.service.refused.found(Instant::now());
+        let found = gateway.service.refused.found(clock::now());
         found.into_iter().map(|(_, why)| why).collect::<Vec<_>>()
     };
     let knock = |target| (0..3).for_each(|_| assert!(gateway.connect().login(HOST, target, "").is_err()));

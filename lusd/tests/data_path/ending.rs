@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use lusd::service::{Limits, STALL_BOUND};
 
+use crate::clock;
 use crate::connections::{join, logout_answer, send_logout};
 use crate::gateway::{Gateway, HOST, Hanging, OTHER_HOST, TARGET, limits, limits_with, until};
 use crate::initiator::{Command, Gone, Initiator, op, pattern, tmf};
@@ -44,13 +45,12 @@ fn a_logout_that_was_asked_for_ends_the_other_connections() {
 
 /// However long that takes.
 #[test]
-#[expect(clippy::disallowed_methods, reason = "blocks a test's own thread, not a shard")]
 fn what_a_logout_leaves_behind_is_not_forgotten_by_the_clock() {
     let (gateway, hanging) = start();
     let mut a = leading(&gateway);
     hanging.write(&mut a, 8);
     a.logout();
-    std::thread::sleep(STALL_BOUND);
+    clock::pass(STALL_BOUND);
     hanging.keeps_its_blocks(&mut gateway.session(), 8);
 }
 
@@ -234,7 +234,6 @@ fn commands_wait_for_what_a_lost_connection_left_behind() {
 /// A login by another port of the initiator is answered whatever a dropped connection has left behind, whether its peer listens to the
 /// farewell or not.
 #[test]
-#[expect(clippy::disallowed_methods, reason = "blocks a test's own thread, not a shard")]
 fn a_login_does_not_wait_for_what_a_dropped_connection_left_behind() {
     const LIMIT: Duration = Duration::from_millis(100);
     for listens in [true, false] {
@@ -254,7 +253,7 @@ fn a_login_does_not_wait_for_what_a_dropped_connection_left_behind() {
                 old.submit(&Command::read(i * 16_384, 16_384));
             }
             old.submit_without_unsolicited(&write);
-            std::thread::sleep(LIMIT * 10);
+            clock::pass(LIMIT * 10);
         }
         hanging.keeps_its_blocks(&mut gateway.session(), 8);
     }

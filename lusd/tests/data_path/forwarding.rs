@@ -20,6 +20,7 @@ use lusd::service::{Limits, Service};
 use lusd::sessions::view::TargetView;
 use lusd_scsi::{AccessState, BlockSize, PortGroup, PortGroups, UnitAttention};
 
+use crate::clock;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits, lun, until};
 use crate::initiator::{Command, Gone, Initiator, pattern, tmf};
 use crate::reservations::{
@@ -91,7 +92,7 @@ impl Others for Road {
             let ((near, a), (b, stream)) = (pair()?, pair()?);
             for (from, to, sender) in [(a.try_clone()?, b.try_clone()?, Some(own)), (b, a, None)] {
                 let ring = ring.clone();
-                std::thread::spawn(move || pass(&ring, from, to, sender));
+                clock::spawn(move || pass(&ring, from, to, sender));
             }
             service.send_to_shard(0, Accepted { stream, begun: None, via: Some(via) });
             Ok(near)
@@ -103,7 +104,7 @@ impl Others for Road {
     }
 
     fn now(&self) -> Duration {
-        Duration::from_secs(3600) + self.begun.elapsed()
+        Duration::from_secs(3600) + clock::since(self.begun)
     }
 }
 
@@ -139,7 +140,7 @@ impl Cluster {
         let gateways: Vec<_> = (0..DAEMONS).map(|_| Gateway::start(limits.clone(), 2)).collect();
         let services = gateways.iter().map(|gateway| gateway.service.clone()).collect();
         let ring = Arc::new(Ring { services, ..Ring::default() });
-        let (id, begun) = (LuId(uuid::Uuid::new_v4()), Instant::now());
+        let (id, begun) = (LuId(uuid::Uuid::new_v4()), clock::now());
         let mut units = Vec::new();
         for (own, gateway) in gateways.iter().enumerate() {
             let unit = gateway.unit_of(id, CAPACITY, BlockSize::B512, AccessState::Standby);
@@ -321,13 +322,13 @@ fn a_disk_that_nobody_is_found_for_is_in_standby() {
     let cluster = Cluster::start(&Limits { stall_bound: Duration::from_secs(1), ..limits() });
     let mut host = cluster.gateways[1].session();
     let stopped = cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby));
-    let begun = Instant::now();
+    let begun = clock::now();
     assert_eq!(host.run(&Command::read(0, 8)).status, 0x08, "BUSY");
-    assert!(begun.elapsed() < SOUGHT_MAX);
+    assert!(clock::since(begun) < SOUGHT_MAX);
     for _ in 0..2 {
         assert_eq!(host.run(&Command::test_unit_ready()).code(), (2, 4, 0x0b));
     }
-    assert!(begun.elapsed() > SOUGHT_MAX);
+    assert!(clock::since(begun) > SOUGHT_MAX);
     cluster.units[0].serve(cluster.next_epoch(), stopped.unwrap());
     news(&mut host);
     host.run(&write(0, 1)).good();
@@ -358,11 +359,11 @@ fn a_disk_whose_owner_lives_elsewhere_is_in_standby_soon() {
     let mut host = cluster.gateways[1].session();
     drop(cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby)));
     cluster.ring.parted.store(true, SeqCst);
-    let begun = Instant::now();
+    let begun = clock::now();
     for _ in 0..2 {
         assert_eq!(host.run(&Command::test_unit_ready()).code(), (2, 4, 0x0b));
     }
-    assert!((PARTED_MAX..SOUGHT_MAX).contains(&begun.elapsed()), "{:?}", begun.elapsed());
+    assert!((PARTED_MAX..SOUGHT_MAX).contains(&clock::since(begun)), "{:?}", clock::since(begun));
 }
 
 #[test]
@@ -554,14 +555,14 @@ fn writes_that_wait_leave_memory_to_others() {
     let cluster = Cluster::start(&Limits { stall_bound: STALL, ..for_three_at_once() });
     let mut host = cluster.gateways[1].session();
     let write = |i: u32| Command::write(i % 256 * 256, &pattern(1, LARGE)).immediate(LARGE / 4);
-    let begun = Instant::now();
+    let begun = clock::now();
     let mut done = 0;
     for i in 0..24 {
         host.submit(&write(i));
     }
     while done < 40 {
         let (_, answer) = host.any_answer();
-        assert!(begun.elapsed() < STALL, "all of them waited");
+        assert!(clock::since(begun) < STALL, "all of them waited");
         done += u32::from(answer.status == 0);
         host.submit(&write(done));
     }
@@ -588,20 +589,24 @@ fn nothing_waits_long_for_the_memory_of_what_does_not_end() {
     let cluster = Cluster::start(&for_three_at_once());
     let mut host = cluster.gateways[1].session();
     cluster.hang.begin(0..u64::MAX);
-    let begun = Instant::now();
+    let begun = clock::now();
     for i in 0..8 {
         host.submit(&Command::write(i * 1024, &pattern(1, LARGE)));
     }
     for _ in 0..5 {
         assert_eq!(host.any_answer().1.status, 0x08, "BUSY");
-        assert!((Duration::from_millis(2500)..LET_GO).contains(&begun.elapsed()), "{:?}", begun.elapsed());
+        assert!(
+            (Duration::from_millis(2500)..LET_GO).contains(&clock::since(begun)),
+            "{:?}",
+            clock::since(begun)
+        );
     }
     // What waits can be aborted.
     for command in [Command::read(0, 256), Command::write(0, &pattern(1, LARGE))] {
         // What comes after a pause is as old as that, until the daemon has looked once more.
         for _ in 0..2 {
             host.ping();
-            stale::pass(LOOK);
+            clock::pass(LOOK);
         }
         let waits = host.submit(&command);
         host.quiet();
@@ -618,9 +623,9 @@ fn a_write_is_as_old_at_its_owner_as_where_it_came() {
     host.run(&write(0, 1)).good();
     let barrier = cluster.gateways[0].runtime.block_on(cluster.units[0].gate.barrier()).unwrap();
     cluster.ring.late_ms.store(2000, SeqCst);
-    let begun = Instant::now();
+    let begun = clock::now();
     assert_eq!(host.run(&write(0, 2)).status, 0x08, "BUSY");
-    assert!(begun.elapsed() < Duration::from_millis(2500), "{:?}", begun.elapsed());
+    assert!(clock::since(begun) < Duration::from_millis(2500), "{:?}", clock::since(begun));
     drop(barrier);
 }
 
@@ -650,7 +655,7 @@ fn a_reservation_outlives_the_way_to_the_owner() {
     // The connections between them end by that; the owner hears of it when the next one comes.
     let lose_each_other = || {
         cluster.ring.cut.store(true, SeqCst);
-        stale::pass(LET_GO + Duration::from_secs(1));
+        clock::pass(LET_GO + Duration::from_secs(1));
         cluster.ring.cut.store(false, SeqCst);
     };
     host.run(&Command::new(&[0x16])).good();

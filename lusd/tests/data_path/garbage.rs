@@ -1,5 +1,6 @@
 //! Bytes that make no sense, after a login: connections end, the daemon does not.
 
+use crate::clock;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits, until};
 use crate::initiator::{Command, Initiator, Pdu, pattern};
 
@@ -136,7 +137,7 @@ fn pdu(random: &mut Random, cmd_sn: &mut u32) -> Vec<u8> {
 
 /// Reads away what there is, so that the target can go on sending.
 fn drain(initiator: Initiator) -> std::thread::JoinHandle<()> {
-    std::thread::spawn(move || initiator.discard_to_the_end())
+    clock::spawn(move || initiator.discard_to_the_end())
 }
 
 #[test]

@@ -16,17 +16,18 @@ use lusd::net::shard::ShardHandle;
 use lusd::service::{Limits, Service};
 use lusd::sessions::view::{LunTable, Portal, TargetView, View};
 use lusd_scsi::{AccessState, BlockSize, Identity, LogicalUnit, LogicalUnitConfig, Lun};
-use tokio::runtime::Runtime;
-use tokio::sync::watch;
+use tokio::runtime::Handle;
+use tokio::sync::{oneshot, watch};
 
+use crate::clock::Handoff;
 use crate::initiator::{Command, Initiator, pattern};
 
 pub(crate) const TARGET: &str = "iqn.2026-11.io.lus:disk";
 pub(crate) const HOST: &str = "iqn.2026-11.io.lus:host";
 pub(crate) const OTHER_HOST: &str = "iqn.2026-11.io.lus:other";
 
-/// Long enough for the slowest machine; nothing waits for it to pass.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+/// A limit in real time that only guards against a hang.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Waits for a condition.
 #[expect(clippy::disallowed_methods, reason = "blocks a test's own thread, not a shard")]
@@ -145,28 +146,52 @@ impl Hanging {
 pub(crate) struct Gateway {
     pub service: Arc<Service>,
     pub address: SocketAddr,
-    pub runtime: Runtime,
+    pub runtime: Handle,
     shards: Option<Arc<Vec<ShardHandle>>>,
     stop: watch::Sender<bool>,
     accepting: Option<tokio::task::JoinHandle<()>>,
+    _running: oneshot::Sender<()>,
+}
+
+/// Starts the thread for the accept loop and for reservations, on the test's clock. The thread ends when the sender is dropped.
+fn control_runtime() -> (Handle, oneshot::Sender<()>) {
+    let (handoff, (running, ended)) = (Handoff::new(), oneshot::channel());
+    let (started, handle) = std::sync::mpsc::sync_channel(1);
+    std::thread::spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        handoff.join_with(&runtime);
+        started.send(runtime.handle().clone()).unwrap();
+        let _ = runtime.block_on(ended);
+    });
+    (handle.recv().unwrap(), running)
 }
 
 impl Gateway {
     /// Listens on an address of its own, with nothing to see.
     pub(crate) fn start(limits: Limits, shards: usize) -> Self {
         note_panics();
-        let runtime =
-            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let (runtime, running) = control_runtime();
         let service = Service::new(limits, shards);
-        let handles: Vec<_> = (0..shards).map(|i| ShardHandle::start(i, service.clone()).unwrap()).collect();
-        let handles = Arc::new(handles);
+        let start = |index| {
+            let handoff = Handoff::new();
+            ShardHandle::start_with(index, service.clone(), |runtime| handoff.join_with(runtime)).unwrap()
+        };
+        let handles = Arc::new((0..shards).map(start).collect::<Vec<_>>());
         let (stop, stopped) = watch::channel(false);
         let guard = runtime.enter();
         let listeners = Bound::bind(&["127.0.0.1:0".parse().unwrap()]).unwrap().listen().unwrap();
         let address = listeners.addresses()[0];
         let accepting = tokio::spawn(listeners.run(service.clone(), handles.clone(), stopped));
         drop(guard);
-        Self { service, address, runtime, shards: Some(handles), stop, accepting: Some(accepting) }
+        Self {
+            service,
+            address,
+            runtime,
+            shards: Some(handles),
+            stop,
+            accepting: Some(accepting),
+            _running: running,
+        }
     }
 
     /// One target with one `ram:` unit of 64 MiB as LUN 0, open to everyone.

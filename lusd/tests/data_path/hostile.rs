@@ -1,10 +1,11 @@
 //! Peers that mean harm: what they can take is bounded, and others are served meanwhile.
 
 use std::net::{SocketAddr, TcpStream};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lusd::service::Limits;
 
+use crate::clock;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits, limits_with, until};
 use crate::initiator::{Command, Gone, Initiator, Pdu, pattern};
 
@@ -98,20 +99,19 @@ fn one_peer_leaves_places_for_others() {
 fn a_login_that_drips() {
     const TIMEOUT: Duration = Duration::from_secs(2);
     let (gateway, _) = Gateway::with_ram(limits_with(|iscsi| iscsi.login_timeout = TIMEOUT), 1);
-    let begun = Instant::now();
+    let begun = clock::now();
     let mut drip = gateway.connect();
     until("it is there", || gateway.service.sessions.connections() == 1);
     let text = format!("InitiatorName={HOST}\0TargetName={TARGET}\0");
     let bytes = Pdu::new(0x43, 0x87).with(text.as_bytes()).encode();
-    #[expect(clippy::disallowed_methods, reason = "blocks a test's own thread, not a shard")]
     for byte in bytes {
         if drip.send_bytes(&[byte]).is_err() || gateway.service.sessions.connections() == 0 {
             break;
         }
-        std::thread::sleep(Duration::from_millis(100));
+        clock::pass(Duration::from_millis(100));
     }
     until("it is let go", || gateway.service.sessions.connections() == 0);
-    assert!(begun.elapsed() >= TIMEOUT);
+    assert!(clock::since(begun) >= TIMEOUT);
 }
 
 /// The longest additional headers, the longest data segment, and one byte more.
@@ -204,7 +204,9 @@ fn a_socket_that_is_not_read() {
 #[test]
 fn a_socket_that_is_never_empty() {
     const ROUNDS: u32 = 20;
-    let limits = limits_with(|iscsi| iscsi.data_out_timeout = Duration::from_millis(500));
+    const DATA_OUT_TIMEOUT: Duration = Duration::from_millis(500);
+    let _paused = clock::pause();
+    let limits = limits_with(|iscsi| iscsi.data_out_timeout = DATA_OUT_TIMEOUT);
     let (gateway, _) = Gateway::with_ram(limits, 1);
     let mut host = gateway.session_of(OTHER_HOST, "");
     let mut greedy = gateway.session();
@@ -214,18 +216,13 @@ fn a_socket_that_is_never_empty() {
     greedy.ping();
     let ping = Pdu::new(0x40, 0x80).put_u32(16, u32::MAX).put_u32(20, u32::MAX).put_u32(24, greedy.cmd_sn);
     let flood = ping.encode().repeat(20_000);
-    std::thread::scope(|scope| {
-        let sender = scope.spawn(|| {
-            let begun = Instant::now();
-            while greedy.send_bytes(&flood).is_ok() {}
-            begun.elapsed()
-        });
-        let begun = Instant::now();
-        for _ in 0..ROUNDS {
-            host.run(&Command::read(0, 8)).good();
-        }
-        let (served, ended) = (begun.elapsed(), sender.join().unwrap());
-        assert!(served < Duration::from_secs(10), "{ROUNDS} reads took {served:?}");
-        assert!(ended < Duration::from_secs(10), "its write was let stand for {ended:?}");
+    let sender = clock::spawn(move || while greedy.send_bytes(&flood).is_ok() {});
+    for _ in 0..ROUNDS {
+        host.run(&Command::read(0, 8)).good();
+    }
+    assert!(!sender.is_finished(), "the reads were served only after the flood");
+    until("the flooding connection is closed for its missing data", || {
+        clock::tick();
+        sender.is_finished()
     });
 }

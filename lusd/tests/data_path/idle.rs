@@ -1,14 +1,14 @@
 //! The connection of an idle host sleeps until the host is to be asked for a sign of life: for an hour here. Whoever changes what it sees or may
 //! do wakes it.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lusd::service::{IDLE_REST, Limits, STALL_BOUND};
 use lusd::sessions::registry::Stop;
 
+use crate::clock::{self, pass};
 use crate::gateway::{Gateway, HOST, OTHER_HOST, limits, limits_with};
 use crate::initiator::{Command, Gone, pattern};
-use crate::stale::pass;
 use crate::throttle::iops;
 
 const NOP_IN: u8 = 0x20;
@@ -95,10 +95,10 @@ fn a_host_that_is_idle_is_asked_before_it_seems_silent() {
     let (gateway, _) = Gateway::with_ram(Limits { idle_rest: IDLE_REST, ..Limits::default() }, 1);
     let mut host = gateway.session_of(HOST, "");
     for _ in 0..3 {
-        let begun = Instant::now();
+        let begun = clock::now();
         let ping = host.receive().unwrap();
         assert_eq!(ping.opcode(), NOP_IN);
-        assert!(begun.elapsed() < STALL_BOUND - Duration::from_millis(250), "{:?}", begun.elapsed());
+        assert!(clock::since(begun) < STALL_BOUND - Duration::from_millis(250), "{:?}", clock::since(begun));
         host.answer_ping(&ping);
     }
     pass(Duration::from_secs(2));

@@ -1,11 +1,12 @@
 //! The daemon's data path in one process: shards, connections, sessions and units as the daemon puts them together, on `ram:` and
 //! `null:`, with a scripted initiator on the other end of a real TCP connection. What it sends and reads is encoded here, byte for byte
-//! from RFC 7143, and shares nothing with the target's codec.
+//! from RFC 7143, and shares nothing with the target's codec. Time is virtual: see [`clock`].
 #![forbid(unsafe_code)]
 
 mod atomic;
 mod authentication;
 mod capacity;
+mod clock;
 mod connections;
 mod copy;
 mod counted;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use lusd::lun::gate::Barrier;
 use lusd::lun::unit::Unit;
 
+use crate::clock;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits, until};
 use crate::initiator::{Command, Initiator, Pdu, op, pattern, tmf};
 use crate::reservations::{PREEMPT_AND_ABORT, REGISTER, out};
@@ -419,11 +420,11 @@ fn fast_aborts_wait_for_no_data_and_tell_the_others() {
     half_written(&mut host, 0, 0);
     half_written(&mut other, 0, 8);
     half_written(&mut old, 0, 16);
-    let begun = std::time::Instant::now();
+    let begun = clock::now();
     assert_eq!(host.tmf(tmf::LOGICAL_UNIT_RESET, 0), COMPLETE);
     let told = other.other(op::ASYNC_MESSAGE);
     assert_eq!((told.bhs[36], told.bhs[9]), (TASK_TERMINATION, 0));
-    assert!(begun.elapsed() < std::time::Duration::from_secs(60));
+    assert!(clock::since(begun) < std::time::Duration::from_secs(60));
     // It would fail on a message.
     for session in [&mut host, &mut old, &mut idle] {
         session.quiet();

@@ -2,11 +2,12 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lusd::lun::unit::Unit;
 use lusd::service::{Limits, STALL_BOUND};
 
+use crate::clock;
 use crate::gateway::{Gateway, HOST, limits, limits_with, until};
 use crate::initiator::{Command, Gone, Initiator, pattern};
 
@@ -101,7 +102,7 @@ fn many_writers_share_little_memory() {
     let mut hosts: Vec<_> =
         (0..6).map(|_| gateway.session_of(HOST, "MaxRecvDataSegmentLength=65536\0")).collect();
     std::thread::scope(|scope| {
-        let sampler = scope.spawn(|| {
+        let sampler = clock::spawn_scoped(scope, || {
             let mut most = 0;
             while !done.load(SeqCst) {
                 most = most.max(memory.used());
@@ -112,7 +113,7 @@ fn many_writers_share_little_memory() {
         let workers: Vec<_> = hosts
             .iter_mut()
             .enumerate()
-            .map(|(i, host)| scope.spawn(move || work(host, i as u32 * 16_384, 48, LEN, 16)))
+            .map(|(i, host)| clock::spawn_scoped(scope, move || work(host, i as u32 * 16_384, 48, LEN, 16)))
             .collect();
         let results: Vec<_> = workers.into_iter().map(|worker| worker.join()).collect();
         done.store(true, SeqCst);
@@ -211,7 +212,7 @@ fn who_waits_for_memory_goes_on_when_there_is_some() {
     // In whatever order: each has to send its data when it is asked.
     std::thread::scope(|scope| {
         for (host, tag) in &mut waiting {
-            scope.spawn(|| host.answer(*tag).good());
+            clock::spawn_scoped(scope, || host.answer(*tag).good());
         }
     });
     // One whose peer goes away while it waits is no hindrance either.
@@ -285,7 +286,7 @@ fn a_pool_that_hangs_leaves_the_others_their_memory() {
             hung.push((i, host.submit(&Command::write(at, &pattern(at, LEN)).all_immediate())));
         }
     }
-    let begun = Instant::now();
+    let begun = clock::now();
     for (i, host) in hosts.iter_mut().enumerate() {
         for n in 0..16 {
             let at = (i as u32 * 16 + n) * 8;
@@ -293,7 +294,7 @@ fn a_pool_that_hangs_leaves_the_others_their_memory() {
             assert!(host.run(&Command::read(at, 8).on(1)).good().data == pattern(at, 4096));
         }
     }
-    assert!(begun.elapsed() < STALL_BOUND, "they have waited");
+    assert!(clock::since(begun) < STALL_BOUND, "they have waited");
     until("it is known to hang", || hanging.unit.answers.is_silent());
     assert!(!healthy.answers.is_silent());
     for host in &mut hosts {

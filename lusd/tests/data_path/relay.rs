@@ -3,7 +3,8 @@
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex};
-use std::thread;
+
+use crate::clock;
 
 /// Whether what the initiator sends is kept.
 #[derive(Default)]
@@ -24,13 +25,13 @@ impl Relay {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let (address, cut) = (listener.local_addr().unwrap(), Arc::<Cut>::default());
         let of_all = cut.clone();
-        thread::spawn(move || {
+        clock::spawn(move || {
             for near in listener.incoming() {
                 let (near, far) = (near.unwrap(), TcpStream::connect(portal).unwrap());
                 let (back, there) = (far.try_clone().unwrap(), near.try_clone().unwrap());
                 let cut = of_all.clone();
-                thread::spawn(move || pump(near, far, Some(&cut)));
-                thread::spawn(move || pump(back, there, None));
+                clock::spawn(move || pump(near, far, Some(&cut)));
+                clock::spawn(move || pump(back, there, None));
             }
         });
         Self { address, cut }

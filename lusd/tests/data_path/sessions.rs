@@ -2,6 +2,7 @@
 
 use lusd::sessions::view::TargetView;
 
+use crate::clock;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits, lun, until};
 use crate::initiator::{Command, Gone, Initiator, pattern};
 
@@ -71,7 +72,8 @@ fn many_logins_for_one_place() {
             // Each is logged in, or is reset before it is.
             initiator.receive().is_ok().then_some(initiator)
         };
-        let logins: Vec<_> = (0..12).map(|_| scope.spawn(move || login(gateway.connect()))).collect();
+        let logins: Vec<_> =
+            (0..12).map(|_| clock::spawn_scoped(scope, move || login(gateway.connect()))).collect();
         logins.into_iter().filter_map(|login| login.join().unwrap()).collect()
     });
     until("one is left", || gateway.service.sessions.connections() == 1);

@@ -1,11 +1,12 @@
 //! What is held off for too long, in the socket or behind it, is not carried out late: its initiator may have given it up, and written
 //! something newer elsewhere.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lusd::service::{GIVE_UP_MIN, IDLE_REST, Limits, STALL_BOUND};
 
 use crate::atomic::compare_and_write;
+use crate::clock::{self, pass};
 use crate::connections::join;
 use crate::copy::copy;
 use crate::forwarding::Cluster;
@@ -28,15 +29,10 @@ fn is_busy(host: &mut Initiator, tag: u32) {
     assert_eq!(host.answer(tag).status, BUSY);
 }
 
-#[expect(clippy::disallowed_methods, reason = "blocks a test's own thread, not a shard")]
-pub(crate) fn pass(time: Duration) {
-    std::thread::sleep(time);
-}
-
 /// Lets time pass for a host that answers its pings.
 pub(crate) fn live(host: &mut Initiator, time: Duration) {
-    let begun = Instant::now();
-    while begun.elapsed() < time {
+    let begun = clock::now();
+    while clock::since(begun) < time {
         pass(VAGUE / 2);
         host.ping();
     }
@@ -59,14 +55,14 @@ fn a_write_that_a_gate_holds_off_for_too_long_is_busy() {
     let (gateway, unit) = Gateway::with_ram(bounded(), 1);
     let mut host = gateway.session();
     let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
-    let begun = Instant::now();
+    let begun = clock::now();
     let write = host.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
     let same = host.submit(&Command::write_same(8, 8, &pattern(2, 512)));
     let read = host.submit(&Command::read(0, 16));
     for tag in [write, same, read] {
         is_busy(&mut host, tag);
     }
-    assert!(begun.elapsed() > STALL_BOUND - VAGUE);
+    assert!(clock::since(begun) > STALL_BOUND - VAGUE);
     // One that has come since then goes on when it may.
     let young = host.submit(&Command::write(16, &pattern(3, 4096)).all_immediate());
     host.quiet();
@@ -132,10 +128,10 @@ fn who_takes_its_time_to_send_its_data_is_served() {
     host.ping();
     let r2t = host.r2ts.pop().expect("an R2T");
     let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
-    let asked = Instant::now();
+    let asked = clock::now();
     host.answer_r2t(&r2t);
     is_busy(&mut host, write);
-    assert!(asked.elapsed() > STALL_BOUND - VAGUE);
+    assert!(clock::since(asked) > STALL_BOUND - VAGUE);
     drop(barrier);
     assert!(host.run(&Command::read(0, 8)).good().data == pattern(1, 4096));
 }
@@ -150,7 +146,7 @@ fn who_waits_for_memory_is_busy_before_what_is_behind_it_is_old() {
     first.stays_quiet();
     let r2t = first.r2ts.pop().expect("an R2T");
     let mut host = gateway.session_of(OTHER_HOST, "");
-    let begun = Instant::now();
+    let begun = clock::now();
     let writes: Vec<_> = (0..4)
         .map(|i| {
             host.submit(&Command::write(512 + i * 8, &pattern(i, 4096)).immediate(2048 + i as usize * 512))
@@ -162,7 +158,7 @@ fn who_waits_for_memory_is_busy_before_what_is_behind_it_is_old() {
         first.ping();
     }
     host.answer(behind).good();
-    assert!(begun.elapsed() > STALL_BOUND / 3 * 2 - VAGUE);
+    assert!(clock::since(begun) > STALL_BOUND / 3 * 2 - VAGUE);
     first.answer_r2t(&r2t);
     first.answer(held).good();
     assert!(host.run(&Command::read(512, 32)).good().data == [0; 16 * KIB]);
@@ -185,10 +181,10 @@ fn what_stood_unread_for_too_long_resets_its_connection() {
     let (gateway, _) = Gateway::with_ram(bounded(), 1);
     let (mut idle, mut host) = (gateway.session_of(OTHER_HOST, ""), gateway.session_of(HOST, LONG_SEGMENTS));
     host.receive_little();
-    let begun = Instant::now();
+    let begun = clock::now();
     send_without_reading(&mut host);
     until("it is reset", || gateway.service.sessions.connections() == 1);
-    assert!(begun.elapsed() > STALL_BOUND - VAGUE);
+    assert!(clock::since(begun) > STALL_BOUND - VAGUE);
     gateway.memory_is_back();
     let gone = loop {
         if let Err(gone) = host.receive_to_the_end() {
@@ -408,12 +404,12 @@ fn a_silent_connection_of_several_is_reset_early() {
     let (gateway, _) = Gateway::with_ram(limits, 1);
     let mut leading = gateway.session_of(HOST, "MaxConnections=2\0");
     let silent = join(&gateway, &leading, 1).unwrap();
-    let begun = Instant::now();
+    let begun = clock::now();
     while gateway.service.sessions.connections() == 2 {
         leading.ping();
         pass(VAGUE / 4);
-        assert!(begun.elapsed() < Duration::from_secs(30));
+        assert!(clock::since(begun) < Duration::from_secs(30));
     }
-    assert!(begun.elapsed() > STALL_BOUND);
+    assert!(clock::since(begun) > STALL_BOUND);
     drop(silent);
 }

@@ -3,18 +3,18 @@
 use std::collections::{HashMap, VecDeque};
 use std::num::NonZeroU64;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lus_map::Limits;
 use lusd::lun::throttle::Throttle;
 use lusd::lun::unit::Unit;
 use lusd::sessions::view::{LunTable, TargetView};
 
+use crate::clock::{self, pass};
 use crate::copy::copy;
 use crate::forwarding::Cluster;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits, lun};
 use crate::initiator::{Command, Initiator, pattern, tmf};
-use crate::stale::pass;
 
 const TASK_SET_FULL: u8 = 0x28;
 /// A command is not held for longer.
@@ -37,7 +37,7 @@ fn host_limited(units: &[(u16, &Arc<Unit>)], limits: Limits) -> TargetView {
 
 /// Carries out `count` of a command, `depth` at a time.
 fn run(host: &mut Initiator, command: &Command, depth: usize, count: usize) -> Duration {
-    let begun = Instant::now();
+    let begun = clock::now();
     for _ in 0..depth.min(count) {
         host.submit(command);
     }
@@ -47,17 +47,16 @@ fn run(host: &mut Initiator, command: &Command, depth: usize, count: usize) -> D
             host.submit(command);
         }
     }
-    begun.elapsed()
+    clock::since(begun)
 }
 
-/// Whether that took as long as `amount` takes at `rate`: 50 ms may be caught up on, and the last one is paid for afterwards. A busy machine may
-/// take longer.
+/// Asserts that `amount` was transferred at `rate`. The limiter allows a burst of 50 ms, and charges the `last` command after it starts.
 #[track_caller]
 fn is_rate(took: Duration, amount: u64, last: u64, rate: u64) {
     let wanted = (amount - last) as f64 / rate as f64 - 0.05;
     let took = took.as_secs_f64();
-    assert!(took > wanted - 0.01, "took {took} s, {wanted} s are the least");
-    assert!(took < wanted * 1.1 + 0.5, "took {took} s, {wanted} s were wanted");
+    assert!(took > wanted - 0.02, "took {took} s, {wanted} s are the least");
+    assert!(took < wanted + 0.1, "took {took} s, {wanted} s were wanted");
 }
 
 #[test]
@@ -68,7 +67,7 @@ fn a_limited_disk_has_its_rate_and_another_one_all_there_is() {
     gateway.show(&[(0, &limited), (1, &free)]);
     let mut host = gateway.session();
     let (slow, fast) = (Command::read(0, 8), Command::read(0, 8).on(1));
-    let begun = Instant::now();
+    let begun = clock::now();
     let mut waits: Vec<u32> = (0..32).map(|_| host.submit(&slow)).collect();
     host.submit(&fast);
     let (mut slow_done, mut fast_done) = (0, 0);
@@ -83,9 +82,12 @@ fn a_limited_disk_has_its_rate_and_another_one_all_there_is() {
         } else {
             host.submit(&fast);
             fast_done += 1;
+            if fast_done % 8 == 0 {
+                pass(clock::STEP);
+            }
         }
     }
-    is_rate(begun.elapsed(), 200, 1, 200);
+    is_rate(clock::since(begun), 200, 1, 200);
     assert!(fast_done > slow_done, "{fast_done} reads of the disk without a limit");
 }
 
@@ -94,13 +96,13 @@ fn all_hosts_and_shards_share_a_disks_limit() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     unit.set_limits(iops(300));
     let mut hosts = [HOST, OTHER_HOST].map(|name| gateway.session_of(name, ""));
-    let begun = Instant::now();
+    let begun = clock::now();
     std::thread::scope(|scope| {
         for host in &mut hosts {
-            scope.spawn(|| run(host, &Command::read(0, 8), 8, 120));
+            clock::spawn_scoped(scope, || run(host, &Command::read(0, 8), 8, 120));
         }
     });
-    is_rate(begun.elapsed(), 240, 1, 300);
+    is_rate(clock::since(begun), 240, 1, 300);
 }
 
 #[test]
@@ -117,11 +119,11 @@ fn bytes_count_and_what_is_discarded_or_zeroed_does_not() {
     zeroes.cdb[10..14].copy_from_slice(&16384u32.to_be_bytes());
     assert!(run(&mut host, &zeroes, 1, 20) < Duration::from_secs(5), "160 MiB would take 20 s");
     // A copy is made of reads and writes.
-    let begun = Instant::now();
+    let begun = clock::now();
     host.run(&copy(&[&unit], &[(2048, 0, 50_000)])).good();
     host.run(&Command::write(0, &pattern(1, 1 << 20))).good();
     host.run(&copy(&[&unit], &[(2048, 0, 50_000)])).good();
-    assert!(begun.elapsed() > Duration::from_millis(200), "{:?}", begun.elapsed());
+    assert!(clock::since(begun) > Duration::from_millis(200), "{:?}", clock::since(begun));
 }
 
 #[test]
@@ -147,11 +149,11 @@ fn copies_and_commands_of_hosts_leave_each_other_their_turns() {
     // Others have as much to do as they like.
     unit.set_limits(iops(50));
     std::thread::scope(|scope| {
-        scope.spawn(|| flood(&mut other));
+        clock::spawn_scoped(scope, || flood(&mut other));
         pass(HELD_MAX);
-        let begun = Instant::now();
+        let begun = clock::now();
         host.run(&copy(&[&unit], &[(2048, 0, 2048)])).good();
-        assert!(begun.elapsed() < 5 * HELD_MAX, "{:?}", begun.elapsed());
+        assert!(clock::since(begun) < 5 * HELD_MAX, "{:?}", clock::since(begun));
     });
 }
 
@@ -160,18 +162,18 @@ fn who_would_wait_for_too_long_is_told_after_a_second() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     unit.set_limits(iops(10));
     let mut host = gateway.session();
-    let begun = Instant::now();
+    let begun = clock::now();
     let tags: Vec<u32> = (0..20).map(|_| host.submit(&Command::read(0, 8))).collect();
     // What moves no data is never held.
     host.run(&Command::test_unit_ready()).good();
     host.run(&Command::new(&[0x35])).good();
-    let held = begun.elapsed();
+    let held = clock::since(begun);
     let answers: Vec<u8> = tags.iter().map(|tag| host.answer(*tag).status).collect();
     let good = answers.iter().take_while(|status| **status == 0).count();
     assert!(good >= 11, "{answers:?}");
     assert!(answers[good..].iter().all(|status| *status == TASK_SET_FULL), "{answers:?}");
-    assert!(good < 20 || begun.elapsed() > Duration::from_secs(2), "{answers:?}");
-    assert!(held < HELD_MAX && begun.elapsed() > HELD_MAX - Duration::from_millis(60));
+    assert!(good < 20 || clock::since(begun) > Duration::from_secs(2), "{answers:?}");
+    assert!(held < HELD_MAX && clock::since(begun) > HELD_MAX - Duration::from_millis(60));
 }
 
 #[test]
@@ -190,11 +192,11 @@ fn what_is_to_be_refused_holds_no_memory() {
     let mut host = gateway.session();
     unit.set_limits(bandwidth(100 << 10));
     host.run(&Command::read(0, 2048)).good();
-    let begun = Instant::now();
+    let begun = clock::now();
     let write = host.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
     host.quiet();
     gateway.memory_is_back();
-    assert!(begun.elapsed() < HELD_MAX);
+    assert!(clock::since(begun) < HELD_MAX);
     assert_eq!(host.answer(write).status, TASK_SET_FULL);
 }
 
@@ -244,7 +246,7 @@ fn those_that_wait_leave_half_of_the_window_to_others() {
     host.run(&Command::read(0, 1).on(1)).good();
     limited.set_limits(bandwidth(100 << 10));
     host.run(&Command::read(0, 2048)).good();
-    let begun = Instant::now();
+    let begun = clock::now();
     for _ in 0..100 {
         host.submit(&Command::read(0, 8));
     }
@@ -253,24 +255,24 @@ fn those_that_wait_leave_half_of_the_window_to_others() {
     }
     host.quiet();
     host.run(&Command::write(0, &pattern(1, 1 << 20)).on(1)).good();
-    assert!(begun.elapsed() < HELD_MAX, "too slow to tell");
+    assert!(clock::since(begun) < HELD_MAX, "too slow to tell");
     for _ in 0..64 {
         assert_eq!(host.any_answer().1.status, TASK_SET_FULL);
     }
-    assert!(begun.elapsed() >= HELD_MAX);
+    assert!(clock::since(begun) >= HELD_MAX);
 }
 
 /// Fills the command window for some seconds; how many commands were good, and how many TASK SET FULL, after the first two.
 fn flood(host: &mut Initiator) -> (u32, u32) {
-    let (begun, mut good, mut full, mut under_way) = (Instant::now(), 0, 0, 0);
-    while begun.elapsed() < Duration::from_secs(6) {
+    let (begun, mut good, mut full, mut under_way) = (clock::now(), 0, 0, 0);
+    while clock::since(begun) < Duration::from_secs(6) {
         while host.cmd_sn <= host.max_cmd_sn() {
             host.submit(&Command::read(0, 8));
             under_way += 1;
         }
         let status = host.any_answer().1.status;
         under_way -= 1;
-        if begun.elapsed() > Duration::from_secs(2) {
+        if clock::since(begun) > Duration::from_secs(2) {
             *(if status == TASK_SET_FULL { &mut full } else { &mut good }) += 1;
         }
     }
@@ -289,9 +291,9 @@ fn a_host_of_one_disk_keeps_what_would_be_refused() {
         let (good, full) = flood(&mut host);
         assert!((150..250).contains(&good) && full < good / 3, "at {at}: {good} good, {full} TASK SET FULL");
         // Later, when nothing waits any more, it may send as many as ever.
-        let begun = Instant::now();
+        let begun = clock::now();
         while host.max_cmd_sn() < host.cmd_sn + 120 {
-            assert!(begun.elapsed() < Duration::from_secs(10), "at {at}: the window stays small");
+            assert!(clock::since(begun) < Duration::from_secs(10), "at {at}: the window stays small");
             pass(HELD_MAX / 10);
             host.run(&Command::read(0, 8)).good();
         }
@@ -306,23 +308,26 @@ fn a_host_has_its_limit_over_all_its_disks_and_others_have_none() {
     gateway.publish([(TARGET.to_owned(), view)].into());
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
     let mut second = gateway.session();
-    let begun = Instant::now();
+    let begun = clock::now();
     std::thread::scope(|scope| {
-        scope.spawn(|| run(&mut host, &Command::read(0, 8), 4, 80));
-        scope.spawn(|| run(&mut second, &Command::read(0, 8).on(1), 4, 80));
+        clock::spawn_scoped(scope, || run(&mut host, &Command::read(0, 8), 4, 80));
+        clock::spawn_scoped(scope, || run(&mut second, &Command::read(0, 8).on(1), 4, 80));
         let took = run(&mut other, &Command::read(0, 8), 4, 80);
         assert!(took < Duration::from_millis(500), "{took:?}");
     });
-    is_rate(begun.elapsed(), 160, 1, 200);
+    is_rate(clock::since(begun), 160, 1, 200);
     gateway.show(&[(0, &units[0]), (1, &units[1])]);
     assert!(run(&mut host, &Command::read(0, 8), 4, 160) < Duration::from_millis(500), "without a new login");
 }
 
 /// What a host reads of LUN 1, one after the other, while it has more to read of LUN 0 than it may send. It sends commands in their order.
 pub(crate) fn reads_beside_a_flood(host: &mut Initiator) -> u32 {
+    /// Commands that are answered at once would stop the clock, so the host takes 20,000 answers a second at most.
+    const ANSWERS_PER_STEP: u32 = 200;
+    let mut answered = 0;
     let mut waiting: VecDeque<u16> = [0; 128].into_iter().chain([1]).collect();
-    let (begun, mut sent, mut done) = (Instant::now(), HashMap::new(), 0);
-    while begun.elapsed() < 4 * HELD_MAX {
+    let (begun, mut sent, mut done) = (clock::now(), HashMap::new(), 0);
+    while clock::since(begun) < 4 * HELD_MAX {
         while host.cmd_sn <= host.max_cmd_sn()
             && let Some(lun) = waiting.pop_front()
         {
@@ -331,8 +336,12 @@ pub(crate) fn reads_beside_a_flood(host: &mut Initiator) -> u32 {
         let (tag, answer) = host.any_answer();
         let lun = sent.remove(&tag).expect("a command that was sent");
         waiting.push_back(lun);
+        answered += 1;
+        if answered % ANSWERS_PER_STEP == 0 {
+            pass(clock::STEP);
+        }
         // The first ones are refused after a second.
-        done += u32::from(lun == 1 && answer.status == 0 && begun.elapsed() > 2 * HELD_MAX);
+        done += u32::from(lun == 1 && answer.status == 0 && clock::since(begun) > 2 * HELD_MAX);
     }
     done
 }
@@ -356,12 +365,12 @@ fn limits_hold_by_way_of_another_daemon() {
     let mut host = cluster.gateways[1].session();
     // The first command finds the owner, and hears of the new nexus.
     host.clear_attentions(0);
-    let begun = Instant::now();
+    let begun = clock::now();
     std::thread::scope(|scope| {
-        scope.spawn(|| run(&mut host, &Command::read(0, 8), 8, 80));
-        scope.spawn(|| run(&mut direct, &Command::read(0, 8), 8, 80));
+        clock::spawn_scoped(scope, || run(&mut host, &Command::read(0, 8), 8, 80));
+        clock::spawn_scoped(scope, || run(&mut direct, &Command::read(0, 8), 8, 80));
     });
-    is_rate(begun.elapsed(), 160, 1, 200);
+    is_rate(clock::since(begun), 160, 1, 200);
 
     // A host's limit is each daemon's own: what comes by another one was counted there.
     cluster.units[0].set_limits(Limits::default());
@@ -370,21 +379,21 @@ fn limits_hold_by_way_of_another_daemon() {
         gateway.publish_as(at as u16 + 1, [(TARGET.to_owned(), view)].into());
     }
     let mut direct = cluster.gateways[0].session();
-    let begun = Instant::now();
+    let begun = clock::now();
     std::thread::scope(|scope| {
-        scope.spawn(|| run(&mut host, &Command::read(0, 8), 8, 80));
-        scope.spawn(|| run(&mut direct, &Command::read(0, 8), 8, 80));
+        clock::spawn_scoped(scope, || run(&mut host, &Command::read(0, 8), 8, 80));
+        clock::spawn_scoped(scope, || run(&mut direct, &Command::read(0, 8), 8, 80));
     });
-    is_rate(begun.elapsed(), 80, 1, 100);
+    is_rate(clock::since(begun), 80, 1, 100);
     // It can be ended, and is full, as at the owner.
     let view = host_limited(&[(0, &cluster.units[1])], bandwidth(100 << 10));
     cluster.gateways[1].publish_as(2, [(TARGET.to_owned(), view)].into());
     host.run(&Command::read(0, 2048)).good();
     let (aborted, held) = (host.submit(&Command::read(0, 8)), host.submit(&Command::read(0, 8)));
-    let begun = Instant::now();
+    let begun = clock::now();
     host.quiet();
     cluster.gateways[1].memory_is_back();
     assert_eq!(host.abort(0, aborted), 0);
-    assert!(begun.elapsed() < HELD_MAX);
+    assert!(clock::since(begun) < HELD_MAX);
     assert_eq!(host.answer(held).status, TASK_SET_FULL);
 }

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lusd::sessions::visits::{Names, Visits};
 
+use crate::clock;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits, until};
 use crate::initiator::{Command, op};
 
@@ -62,7 +63,7 @@ fn only_a_logout_of_its_own_takes_a_host_off_the_record() {
 fn a_login_does_not_hang_with_the_record() {
     let (gateway, _unit) = Gateway::with_ram(limits(), 1);
     gateway.service.visits.keep();
-    let begun = Instant::now();
+    let begun = clock::now();
     gateway.session().run(&Command::test_unit_ready()).good();
-    assert!(begun.elapsed() >= Duration::from_secs(1), "it waited for the record first");
+    assert!(clock::since(begun) >= Duration::from_secs(1), "it waited for the record first");
 }

@@ -19,6 +19,7 @@ mod gateway;
 mod initiator;
 
 mod attack;
+mod clock;
 mod host;
 mod target;
 

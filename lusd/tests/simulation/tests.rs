@@ -13,8 +13,10 @@ use crate::run::{Outcome, Plan, Scene, run};
 use crate::sim::{Case, lock};
 use crate::world::Act;
 
-/// Seeds without being told how many.
-const SEEDS: u64 = 200;
+/// The default number of seeds. `tools/check --full` and `qa/simulate` run more.
+const SEEDS: u64 = 50;
+/// The frequency of each [`Case`] is checked from this many runs on.
+const RUNS_FOR_CASES: usize = 200;
 /// Each [`Case`] comes at least once in so many seeds.
 const SEEDS_PER_CASE: u64 = 20;
 /// Seeds that are tried to show that a rule is left out.
@@ -149,7 +151,7 @@ fn expect_none(plans: &[Plan]) {
     for case in Case::ALL {
         let count = cases.get(&case).copied().unwrap_or(0);
         assert!(
-            count >= runs as u64 / SEEDS_PER_CASE || runs < SEEDS as usize,
+            count >= runs as u64 / SEEDS_PER_CASE || runs < RUNS_FOR_CASES,
             "{case:?}: {count} in {runs} runs"
         );
     }

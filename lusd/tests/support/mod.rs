@@ -11,8 +11,8 @@ use lus_map::{Backend, ImageSpec, LuId, LuRecord, LuState, change};
 use lus_map_store::{MapStore, RecordStore};
 use lusd_ceph::{Cluster, ClusterOptions, CreateOptions, Features, Image, OpenMode, Pool};
 
-/// What is waited for comes within this time, or not at all.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Only guards against a hang.
+const PATIENCE: Duration = Duration::from_secs(120);
 const IMAGE_BYTES: u64 = 16 << 20;
 
 static NEXT: AtomicU32 = AtomicU32::new(0);

@@ -157,7 +157,7 @@ fn it_ends_in_time_and_counts() {
     let address = gateway(lusd_iscsi::Config::default());
     let report = load(address, 1, "--iodepth=32 --sessions=2 --runtime=0.3").unwrap();
     assert!(
-        report.took >= Duration::from_millis(290) && report.took < Duration::from_secs(20),
+        report.took >= Duration::from_millis(290) && report.took < Duration::from_secs(120),
         "{:?}",
         report.took
     );

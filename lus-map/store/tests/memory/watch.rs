@@ -200,3 +200,13 @@ async fn daemons_say_what_their_hosts_do() {
     let all = AllBusy { daemons: vec![busy("a"), busy("b")], ..AllBusy::default() };
     assert_eq!(writer.ask_busy().await.unwrap(), all);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_change_does_not_wait_for_a_watcher_that_is_slow_to_acknowledge() {
+    let (_, writer, _watch) = start(WatchOptions { ack: AckWhen::Applied, ..Default::default() }).await;
+    let begun = Instant::now();
+    let updated = writer.update(|map, origin| target::create(map, origin, &iqn(1), false)).await.unwrap();
+    assert_eq!(begun.elapsed(), Duration::ZERO);
+    assert_eq!(updated.wait_for_watchers().await.missing, 1);
+    assert_eq!(begun.elapsed(), Duration::from_secs(1));
+}

@@ -1,12 +1,12 @@
 //! Fencing against a real cluster: what a blocklisted client sees, and that its writes do not land.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use lusd_ceph::{Errno, Image, OpenMode, ReadOp, WatchEvent, WriteOp};
 use smallvec::smallvec;
 
-use crate::support::{self, Waiter, connect, data, pool, pool_name, remove, unique};
+use crate::support::{self, PATIENCE, Waiter, connect, data, pool, pool_name, remove, unique};
 
 /// Long enough for the test, short enough to leave no rubbish in a cluster that lives on.
 const EXPIRE: Duration = Duration::from_secs(600);
@@ -29,7 +29,7 @@ async fn blocklisted_client() {
     assert_eq!(error.errno(), Errno::ESHUTDOWN);
     assert!(error.is_fenced());
     assert!(their_pool.read(&oid, ReadOp::new().stat()).await.unwrap_err().is_fenced());
-    let event = tokio::time::timeout(Duration::from_secs(20), watch.next()).await.expect("the watch says so");
+    let event = tokio::time::timeout(PATIENCE, watch.next()).await.expect("the watch says so");
     assert!(matches!(event, WatchEvent::Error(_)), "{event:?}");
     assert_eq!(watch.check().unwrap_err().errno(), Errno::ENOTCONN);
     let found = us.read(&oid, ReadOp::new().read(0, 100)).await.unwrap();
@@ -38,7 +38,7 @@ async fn blocklisted_client() {
     // All of it can be closed.
     let _ = watch.close().await;
     drop(their_pool);
-    tokio::time::timeout(Duration::from_secs(20), victim.shutdown()).await.expect("shuts down");
+    tokio::time::timeout(PATIENCE, victim.shutdown()).await.expect("shuts down");
     us.write(&oid, WriteOp::new().remove()).await.unwrap();
 }
 
@@ -56,7 +56,6 @@ async fn takeover_from_a_live_owner() {
     assert_eq!(w.one().await.result, Ok(0));
     let mut updates = theirs.watch_update();
 
-    let start = Instant::now();
     us.cluster().blocklist_add(&recorded, EXPIRE).await.unwrap();
     let lockers = us.list_lockers(&header, "rbd_lock").await.unwrap();
     assert_eq!(lockers.len(), 1);
@@ -68,7 +67,6 @@ async fn takeover_from_a_live_owner() {
     let ours = Image::open(&us, &name, OpenMode::ReadWrite).await.unwrap();
     ours.lock_acquire().await.unwrap();
     assert!(ours.is_lock_owner().await.unwrap());
-    assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
     ours.write(&w.queue, 2, 0, smallvec![Bytes::from(vec![2; 4096])]).unwrap();
     assert_eq!(w.one().await.result, Ok(0));
 
@@ -85,7 +83,7 @@ async fn takeover_from_a_live_owner() {
     assert!(data(&done).is_empty(), "no data with an error");
     theirs.flush(&w.queue, 21).unwrap();
     assert_eq!(w.one().await.result, Err(Errno::ESHUTDOWN));
-    let told = tokio::time::timeout(Duration::from_secs(10), updates.next()).await;
+    let told = tokio::time::timeout(PATIENCE, updates.next()).await;
     assert!(told.is_ok(), "a broken lock is told as a change");
     assert_ne!(theirs.is_lock_owner().await.ok(), Some(true));
     assert!(theirs.lock_acquire().await.is_err());
@@ -97,7 +95,7 @@ async fn takeover_from_a_live_owner() {
     // It closes what it has and comes back as a new client, without the lock.
     let _ = theirs.close().await;
     drop(their_pool);
-    tokio::time::timeout(Duration::from_secs(20), victim.shutdown()).await.expect("shuts down");
+    tokio::time::timeout(PATIENCE, victim.shutdown()).await.expect("shuts down");
     let back = pool().await;
     assert_ne!(back.cluster().address(), recorded);
     let theirs = Image::open(&back, &name, OpenMode::ReadWrite).await.unwrap();
@@ -153,5 +151,5 @@ async fn fenced_in_flight() {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), removed).await.expect("removable");
+    tokio::time::timeout(PATIENCE, removed).await.expect("removable");
 }

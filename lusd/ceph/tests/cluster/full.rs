@@ -7,11 +7,9 @@ use bytes::{Bytes, BytesMut};
 use lusd_ceph::{Cluster, CreateOptions, Errno, Image, OpenMode, Pool};
 use smallvec::smallvec;
 
-use crate::support::{Waiter, connect, image, owned_image, pool_name, remove, unique};
+use crate::support::{PATIENCE, Waiter, connect, image, owned_image, pool_name, remove, unique};
 
 const OBJECT: u64 = 4 << 20;
-/// Monitors look at quotas every few seconds, at statistics that are as old.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 fn ceph(args: &[&str]) {
     let status = Command::new("ceph").args(args).stdout(Stdio::null()).stderr(Stdio::null()).status();

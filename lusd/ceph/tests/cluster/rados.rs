@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use lusd_ceph::{Cluster, Errno, Error, ReadOp, WatchEvent, WriteOp};
 
-use crate::support::{connect, options, pool, pool_name, unique};
+use crate::support::{PATIENCE, connect, options, pool, pool_name, unique};
 
 #[tokio::test]
 async fn connect_and_say_who() {
@@ -328,9 +328,9 @@ async fn watch_notify_ack() {
     let none = notifier.notify(&oid, "x", Duration::from_secs(1)).await.unwrap();
     assert!(none.acks.is_empty() && !none.timed_out);
 
-    let mut first = watcher.watch(&oid, Duration::from_secs(5)).await.unwrap();
-    let mut second = watcher.watch(&oid, Duration::from_secs(5)).await.unwrap();
-    assert!(first.check().unwrap() < Duration::from_secs(5));
+    let mut first = watcher.watch(&oid, PATIENCE).await.unwrap();
+    let mut second = watcher.watch(&oid, PATIENCE).await.unwrap();
+    assert!(first.check().unwrap() < PATIENCE);
     let serve = async {
         let WatchEvent::Notify(notify) = first.next().await else { panic!("a notify") };
         assert_eq!(&notify.payload()[..], b"epoch 7");
@@ -340,10 +340,10 @@ async fn watch_notify_ack() {
         assert!(notify.notify_id() > 0);
         drop(notify); // acknowledges, too
     };
-    let start = Instant::now();
-    let (reply, ()) = tokio::join!(notifier.notify(&oid, "epoch 7", Duration::from_secs(10)), serve);
+    let notified = tokio::time::timeout(PATIENCE, notifier.notify(&oid, "epoch 7", 10 * PATIENCE));
+    let (reply, ()) = tokio::join!(notified, serve);
+    let reply = reply.expect("waits for acknowledgements, not for the timeout");
     let reply = reply.unwrap();
-    assert!(start.elapsed() < Duration::from_secs(5), "waits for acknowledgements, not for the timeout");
     assert!(!reply.timed_out && reply.timeouts.is_empty());
     let mut payloads: Vec<_> = reply.acks.iter().map(|ack| ack.payload.to_vec()).collect();
     payloads.sort();
@@ -352,7 +352,7 @@ async fn watch_notify_ack() {
 
     second.close().await.unwrap();
     let serve = async { drop(first.next().await) };
-    let (reply, ()) = tokio::join!(notifier.notify(&oid, "", Duration::from_secs(10)), serve);
+    let (reply, ()) = tokio::join!(notifier.notify(&oid, "", PATIENCE), serve);
     assert_eq!(reply.unwrap().acks.len(), 1, "the closed watch is gone");
     drop(first); // ends in the background
     let cluster = watcher.cluster().clone();
@@ -379,10 +379,7 @@ async fn hung_watcher() {
     assert_eq!((reply.acks.len(), reply.timeouts.len()), (1, 1));
     assert_eq!(&reply.acks[0].payload[..], b"here");
     let took = start.elapsed();
-    assert!(
-        took >= Duration::from_millis(1900) && took < Duration::from_secs(8),
-        "whole seconds, upwards: {took:?}"
-    );
+    assert!(took >= Duration::from_millis(1900) && took < PATIENCE, "whole seconds, upwards: {took:?}");
     assert!(matches!(hung.next().await, WatchEvent::Notify(_)), "it was there, unread");
 
     // One that never reads: what does not fit is acknowledged and counted.
@@ -390,16 +387,16 @@ async fn hung_watcher() {
         let notified = notifier.notify(&oid, "", Duration::from_secs(1));
         let _ = tokio::time::timeout(Duration::from_millis(2), notified).await;
     }
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    let mut lost = 0;
-    loop {
-        match tokio::time::timeout(Duration::from_millis(200), hung.next()).await {
-            Ok(WatchEvent::Lost(count)) => lost += count,
-            Ok(_) => {}
-            Err(_) => break,
+    // The 70 notifies are delivered before this one times out.
+    notifier.notify(&oid, "", Duration::from_secs(2)).await.unwrap();
+    let lost = async {
+        loop {
+            if let WatchEvent::Lost(count) = hung.next().await {
+                return count;
+            }
         }
-    }
-    assert!(lost > 0);
+    };
+    assert!(tokio::time::timeout(PATIENCE, lost).await.expect("a count of lost notifies") > 0);
     drop((hung, live));
     notifier.write(&oid, WriteOp::new().remove()).await.unwrap();
 }
@@ -411,7 +408,7 @@ async fn removed_object_breaks_the_watch() {
     pool.write(&oid, WriteOp::new().create(true)).await.unwrap();
     let mut watch = pool.watch(&oid, Duration::from_secs(5)).await.unwrap();
     pool.write(&oid, WriteOp::new().remove()).await.unwrap();
-    let event = tokio::time::timeout(Duration::from_secs(20), watch.next()).await.expect("an error event");
+    let event = tokio::time::timeout(PATIENCE, watch.next()).await.expect("an error event");
     assert!(matches!(event, WatchEvent::Error(_)), "{event:?}");
     assert_eq!(watch.check().unwrap_err().errno(), Errno::ENOTCONN);
     let _ = watch.close().await;

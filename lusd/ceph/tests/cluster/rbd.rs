@@ -15,7 +15,9 @@ use lusd_ceph::{
 };
 use smallvec::smallvec;
 
-use crate::support::{Waiter, connect, data, image, options, owned_image, pool, pool_name, remove, unique};
+use crate::support::{
+    PATIENCE, Waiter, connect, data, image, options, owned_image, pool, pool_name, remove, unique,
+};
 
 const MIB: u64 = 1 << 20;
 
@@ -448,12 +450,12 @@ async fn resize_is_told() {
     admin.close().await.unwrap();
     remove(&pool, image).await;
     let ended = async { while updates.next().await.is_some() {} };
-    tokio::time::timeout(Duration::from_secs(10), ended).await.expect("ends with the image");
+    tokio::time::timeout(PATIENCE, ended).await.expect("ends with the image");
 }
 
 async fn told(updates: &mut ImageUpdates, size: u64) {
     let wait = async { while updates.next().await.expect("the image is open") != size {} };
-    tokio::time::timeout(Duration::from_secs(10), wait).await.expect("told in time");
+    tokio::time::timeout(PATIENCE, wait).await.expect("told in time");
 }
 
 /// Everything is dropped while operations are in flight: the image closes after them, nothing hangs, nothing crashes.
@@ -484,7 +486,7 @@ async fn dropped_in_flight() {
         let round = (done.token * 20 / 32) as u8;
         assert!(data(&done).iter().all(|&b| b == round), "a write was lost");
     }
-    tokio::time::timeout(Duration::from_secs(20), close).await.expect("closes").unwrap().unwrap();
+    tokio::time::timeout(PATIENCE, close).await.expect("closes").unwrap().unwrap();
 
     // The last references of all go on librbd's threads: image, pool and client close by themselves.
     let cluster = connect().await;
@@ -495,9 +497,7 @@ async fn dropped_in_flight() {
         image.read(&w.queue, i, i * 4096, BytesMut::with_capacity(4096), 4096).unwrap();
     }
     drop((w, image, mine));
-    tokio::time::timeout(Duration::from_secs(20), cluster.shutdown())
-        .await
-        .expect("ends when the reads have");
+    tokio::time::timeout(PATIENCE, cluster.shutdown()).await.expect("ends when the reads have");
     // Once more, without anybody who waits.
     let cluster = connect().await;
     let mine = cluster.pool(&pool_name(), None).await.unwrap();
@@ -512,7 +512,7 @@ async fn dropped_in_flight() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), removed).await.expect("the handle closed by itself");
+    tokio::time::timeout(PATIENCE, removed).await.expect("the handle closed by itself");
 }
 
 /// Two shards, 32 operations deep each, random reads and writes of one image; every read must find what its shard wrote there last.

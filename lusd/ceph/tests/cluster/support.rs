@@ -14,6 +14,9 @@ use lusd_ceph::{
     QueueWaiter,
 };
 
+/// Only guards against a hang.
+pub const PATIENCE: Duration = Duration::from_secs(120);
+
 /// The pool for objects and images; `LUS_TEST_POOL` names another one.
 pub fn pool_name() -> String {
     std::env::var("LUS_TEST_POOL").unwrap_or_else(|_| "rbd".into())
@@ -75,7 +78,7 @@ impl Waiter {
         Waiter { waiter: QueueWaiter::new(queue.clone()).expect("its event in epoll"), queue }
     }
 
-    /// The next `count` completions or more. Panics after 60 s.
+    /// The next `count` completions or more. Panics after [`PATIENCE`].
     pub async fn wait(&self, count: usize) -> Vec<Completed> {
         let mut done = Vec::new();
         let all = async {
@@ -87,7 +90,7 @@ impl Waiter {
                 self.waiter.wait().await.expect("epoll");
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), all).await.expect("completions in time");
+        tokio::time::timeout(PATIENCE, all).await.expect("completions in time");
         done
     }
 

@@ -14,6 +14,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
+use crate::clock;
+
 /// A shard that was not seen to run for so long is taken to stand still. A command is submitted up to 3 s after its initiator began to wait
 /// for it, and given up after 5 s at the earliest ([`GIVE_UP_MIN`](crate::service::GIVE_UP_MIN)): whatever stalls in between is found
 /// before that. Idle shards note twice a second that they run.
@@ -45,7 +47,7 @@ impl Standstill {
             count: AtomicU64::new(0),
             isolated: AtomicBool::new(false),
             shards: (0..shards).map(|_| Shard::default()).collect(),
-            begun: Instant::now(),
+            begun: clock::now(),
         }
     }
 

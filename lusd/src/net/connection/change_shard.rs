@@ -1,11 +1,11 @@
 //! A login that is found to belong to a session on another shard goes on there: the protocol is taken through the same bytes again.
 
 use std::rc::Rc;
-use std::time::Instant;
 
 use tracing::warn;
 
 use super::{Connection, End};
+use crate::clock;
 use crate::net::shard::{Accepted, Begun};
 
 impl Connection {
@@ -36,7 +36,7 @@ impl Connection {
             rest = &rest[n..];
             self.note_received(&begun.received[begun.received.len() - rest.len() - n..][..n]);
             self.proto.received(n);
-            self.line.arrivals.borrow_mut().received(Instant::now(), n);
+            self.line.arrivals.borrow_mut().received(clock::now(), n);
             self.events().await?;
             let again = sent.min(self.proto.output_len());
             self.proto.sent(again);

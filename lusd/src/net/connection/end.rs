@@ -3,12 +3,13 @@
 use std::io;
 use std::net::Shutdown;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lusd_iscsi::{AsyncEvent, CloseReason};
 use socket2::SockRef;
 
 use super::Connection;
+use crate::clock;
 use crate::sessions::registry::{ConnectionHandle, Stop};
 use crate::sessions::tasks::{Event, Over, Tasks};
 
@@ -154,7 +155,7 @@ impl Connection {
 
     /// Answers what is in flight.
     async fn finish(&mut self) {
-        while self.tell(Event::Ends, Instant::now()).is_ok() && self.write().is_ok() {
+        while self.tell(Event::Ends, clock::now()).is_ok() && self.write().is_ok() {
             let is_at_work = self.tasks.as_ref().is_some_and(Tasks::is_at_work);
             // A newer login may take its place meanwhile.
             if !is_at_work || self.handle.stop() == Stop::Reset {

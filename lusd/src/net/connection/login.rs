@@ -12,6 +12,7 @@ use lusd_scsi::TaskManagementFunctions;
 use tracing::{info, warn};
 
 use super::{Connection, End};
+use crate::clock;
 use crate::net::shard::Shard;
 use crate::service::{Redirect, Service};
 use crate::sessions::refused::Knock;
@@ -59,7 +60,7 @@ impl Connection {
             authenticator.wanted(target, initiator)?
         };
         self.authenticates = wanted != Authentication::None;
-        if self.authenticates && !authenticator.admits(self.address, initiator, Instant::now()) {
+        if self.authenticates && !authenticator.admits(self.address, initiator, clock::now()) {
             self.note_refused(
                 initiator,
                 target,
@@ -87,7 +88,7 @@ impl Connection {
     fn note_refused(&self, initiator: &str, target: Option<&str>, why: impl Into<String>) {
         if self.via.is_none() {
             let knock = self.knock(initiator, target);
-            self.shard.service.refused.note(knock, why.into(), Instant::now());
+            self.shard.service.refused.note(knock, why.into(), clock::now());
         }
     }
 

@@ -13,6 +13,7 @@ use tracing::debug;
 
 use super::end::End;
 use super::{Connection, TICK};
+use crate::clock;
 use crate::net::tcp;
 use crate::sessions::tasks::{Event, Tasks};
 
@@ -30,7 +31,7 @@ pub(super) struct Probe {
 impl Connection {
     /// Does what is due by the clock. Initiators that answer no pings (iPXE, that of UEFI) live as long as their TCP acknowledges them.
     pub(super) fn look_at_timers(&mut self) {
-        let now = Instant::now();
+        let now = clock::now();
         if self.proto.needs_voucher(now) && self.has_acknowledged_all() {
             self.proto.vouch();
         }
@@ -88,7 +89,7 @@ impl Connection {
         if tasks.membership().is_some_and(|membership| !membership.others(None).is_empty()) {
             return Err(End::Reset("it was silent for too long: what it sends may be given up by now"));
         }
-        self.tell(Event::Silence, Instant::now())?;
+        self.tell(Event::Silence, clock::now())?;
         self.proto.probe();
         self.probe = Some(Probe { stat_sn: self.proto.next_stat_sn(), acknowledged: None });
         debug!("was silent for some seconds: BUSY for writes that it sent before");

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use lusd_sam::TaskTag;
@@ -14,6 +14,7 @@ use super::Shard;
 use super::in_flight::{Listed, name};
 use super::inbox::{Inbox, Outcome};
 use super::operations::{Started, leave};
+use crate::clock;
 use crate::forward::{Halt, Recall};
 use crate::lun::backend::BackendError;
 use crate::lun::copy::{Copying, Place};
@@ -180,7 +181,7 @@ impl Shard {
     ) {
         let shard = self.me.upgrade().expect("lives while it is used");
         let (unit, inbox, halt) = (unit.clone(), inbox.clone(), halt.clone());
-        let stalls = self.note_running(Instant::now());
+        let stalls = self.note_running(clock::now());
         let shown = self.list(Listed {
             unit: unit.clone(),
             inbox: inbox.clone(),
@@ -194,7 +195,7 @@ impl Shard {
             let _shown = shown;
             let going = || {
                 let gone = halt.is_over() || shard.service.is_isolated();
-                let stood_still = shard.note_running(Instant::now()) != stalls;
+                let stood_still = shard.note_running(clock::now()) != stalls;
                 if gone || stood_still { Err(Failure::Aborted) } else { Ok(()) }
             };
             let is_heard = || halt.is_heard(shard.service.limits.stall_bound);

@@ -12,6 +12,7 @@ use lusd_scsi::CheckCondition;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
+use crate::clock;
 use crate::forward::Answer;
 use crate::lun::backend::BackendError;
 use crate::lun::job::Failure;
@@ -81,7 +82,7 @@ impl Inbox {
             outcomes: RefCell::new(VecDeque::new()),
             notify,
             host: OnceCell::new(),
-            heard: Cell::new(Instant::now()),
+            heard: Cell::new(clock::now()),
             asks: Cell::new(false),
             closed: Cell::new(false),
             revoked: Cell::new(false),

@@ -17,6 +17,7 @@ use tracing::debug;
 
 use super::Shard;
 use super::inbox::{Inbox, Outcome};
+use crate::clock;
 use crate::lun::backend::{BackendError, Submitted};
 use crate::lun::gate::{Permit, Refused};
 use crate::lun::job::{self, Entry, Steps};
@@ -332,7 +333,7 @@ impl Shard {
         drop(ops);
         let (inbox, tag) = (op.inbox.clone(), op.tag);
         if let Some(since) = op.seen.take() {
-            op.unit.answers.note_slow(since, Instant::now());
+            op.unit.answers.note_slow(since, clock::now());
         }
         let advanced = match op.next(&data) {
             Ok(more) => self.advance(&mut op, more),

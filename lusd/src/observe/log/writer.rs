@@ -236,7 +236,7 @@ mod tests {
 
     use super::*;
 
-    const SOON: Duration = Duration::from_secs(10);
+    const SOON: Duration = Duration::from_secs(60);
 
     #[expect(clippy::disallowed_methods, reason = "it is a test's own thread")]
     fn until(what: &str, mut done: impl FnMut() -> bool) {
@@ -278,10 +278,9 @@ mod tests {
         let log = LogWriter::start(Some(path), false).unwrap();
         let line = [&[b'x'; 1023][..], b"\n"].concat();
         let sent = WAITING_MAX + 1000;
-        let begun = Instant::now();
+        // Nothing reads the pipe yet, so a write that waited for the disk would never return.
         (0..sent).for_each(|_| log.write(&line));
         log.settle(Duration::from_millis(20));
-        assert!(begun.elapsed() < SILENCE, "nobody waits for the disk");
         assert!(log.trouble(Instant::now() + SILENCE).unwrap().contains("hangs"));
         let (mut written, mut missing) = (0, 0);
         for line in io::BufReader::new(reader).lines().map(Result::unwrap) {

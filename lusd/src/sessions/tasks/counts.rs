@@ -7,6 +7,7 @@ use lusd_sam::Transport;
 use lusd_scsi::Lun;
 
 use super::{Carrier, Tasks};
+use crate::clock;
 use crate::lun::job::Entry;
 use crate::lun::reserve;
 use crate::net::shard::Shard;
@@ -68,7 +69,7 @@ impl Tasks {
 
     /// The socket has taken `taken` bytes, and `left` still wait. None are left of a connection that ends.
     pub fn note_sent(&mut self, shard: &Shard, taken: usize, left: usize) {
-        let (Unsent { answers, sent }, now) = (&mut self.unsent, Instant::now());
+        let (Unsent { answers, sent }, now) = (&mut self.unsent, clock::now());
         *sent += taken as u64;
         for new in answers.iter_mut().rev().take_while(|answer| answer.end.is_none()) {
             new.end = Some(*sent + left as u64);

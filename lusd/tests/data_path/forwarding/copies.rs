@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lusd::forward::LET_GO;
 use lusd::lun::backend::Backend;
@@ -12,6 +12,7 @@ use lusd::sessions::view::TargetView;
 use lusd_scsi::AccessState;
 
 use super::{Cluster, without_the_owner, write};
+use crate::clock;
 use crate::copy::copy;
 use crate::gateway::{HOST, OTHER_HOST, TARGET, limits, lun, until};
 use crate::initiator::{Command, Gone, Initiator, pattern, tmf};
@@ -210,13 +211,13 @@ fn an_end_is_told_when_the_owner_has_let_go() {
         bed.cluster.ring.cut.store(true, SeqCst);
         let tag = bed.host.submit(&bed.copy());
         bed.host.stays_quiet();
-        let begun = Instant::now();
+        let begun = clock::now();
         if is_reset {
             assert_eq!(other.tmf(tmf::LOGICAL_UNIT_RESET, 1), 0);
         } else {
             assert_eq!(bed.host.abort(1, tag), 0);
         }
-        let time = begun.elapsed();
+        let time = clock::since(begun);
         assert!((SILENCE..LET_GO + SILENCE).contains(&time), "{time:?}, reset: {is_reset}");
         bed.cluster.ring.cut.store(false, SeqCst);
     }

@@ -757,7 +757,7 @@ fn ways_to_connect() {
     let nobody = tempfile_conf("mon_host = 127.0.0.1:1\nfsid = 00000000-0000-0000-0000-000000000001\n");
     let lost = run(bare().args(["-c", &nobody, "-k", &keyring, "--connect-timeout", "2", "target", "ls"]));
     assert!(lost.failure(110).contains("no monitor answered"), "{lost:?}");
-    assert!(began.elapsed() < Duration::from_secs(20));
+    assert!(began.elapsed() < Duration::from_secs(120), "librados alone would try for 300 s");
     let _ = std::fs::remove_file(nobody);
 }
 

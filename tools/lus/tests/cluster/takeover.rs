@@ -281,7 +281,7 @@ fn a_foreign_holder_is_fenced_when_told_to() {
     let reason = told["reason"].as_str().unwrap();
     assert!(reason.ends_with(&format!(", not of LUS, had the lock of {image}: taken over")), "{reason}");
     // The OSD refuses it from the moment on at which it has that OSD map itself.
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + Duration::from_secs(120);
     let failed = loop {
         match f.runtime.block_on(player.image.is_lock_owner()) {
             Err(error) => break error,

@@ -1,0 +1,238 @@
+//! A virtual clock for each test. It advances only while every thread of that test is blocked.
+//!
+//! Work therefore takes no time, and neither does waiting for a CPU: a test measures the same durations on an idle machine and on
+//! an overloaded one. The test's thread, its gateways and the threads from [`spawn`] and [`spawn_scoped`] share the clock.
+//!
+//! A loop that never blocks stops the clock. Such a loop must call [`pass`] or [`tick`] to let timers expire.
+
+use std::cell::OnceCell;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, Condvar, Mutex};
+use std::thread::{self, JoinHandle, Scope, ScopedJoinHandle};
+use std::time::{Duration, Instant};
+
+use tokio::runtime::Runtime;
+use tokio::sync::watch;
+
+/// The resolution of the clock.
+pub(crate) const STEP: Duration = Duration::from_millis(10);
+/// Real time between two steps, at least. The kernel's TCP timers run in real time and must not fall too far behind.
+const REAL_STEP: Duration = Duration::from_millis(2);
+/// The clock starts this far ahead of real time. A paused runtime can only be moved forward, and code that reads the system clock
+/// by mistake fails its tests.
+const AHEAD: Duration = Duration::from_secs(24 * 3600);
+
+struct Clock {
+    start: Instant,
+    steps: AtomicU32,
+    /// Wakes the runtimes after a step.
+    timers: watch::Sender<()>,
+    /// Deadlines of the threads in [`pass`].
+    sleepers: Mutex<Vec<Instant>>,
+    deadline_reached: Condvar,
+    /// `/proc/thread-self/status` of each thread.
+    threads: Mutex<Vec<File>>,
+    /// Threads that are about to start and are not in `threads` yet.
+    starting: AtomicUsize,
+    stopped: AtomicBool,
+}
+
+impl Clock {
+    fn now(&self) -> Instant {
+        self.start + STEP * self.steps.load(SeqCst)
+    }
+
+    /// The sum of the threads' context switches, or `None` if a thread is runnable.
+    fn switches_if_blocked(&self) -> Option<u64> {
+        let (mut buffer, mut switches) = ([0; 8192], 0);
+        for status in self.threads.lock().unwrap().iter() {
+            // Reading fails once the thread has exited.
+            let Ok(len) = status.read_at(&mut buffer, 0) else { continue };
+            let text = std::str::from_utf8(&buffer[..len]).expect("the status of a thread is text");
+            if !text.lines().any(|line| line.starts_with("State:\tS")) {
+                return None;
+            }
+            let count = text.lines().rev().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:\t"));
+            switches += count.expect("a count of context switches").parse::<u64>().unwrap();
+        }
+        (self.starting.load(SeqCst) == 0).then_some(switches)
+    }
+
+    /// One scan is not enough: a thread could wake one that was already scanned, and then block.
+    fn is_idle(&self) -> bool {
+        self.switches_if_blocked().is_some_and(|first| self.switches_if_blocked() == Some(first))
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "blocks the clock's own thread, not a shard")]
+    fn drive(&self) {
+        while !self.stopped.load(SeqCst) {
+            thread::sleep(REAL_STEP);
+            if self.is_idle() {
+                self.steps.fetch_add(1, SeqCst);
+                self.timers.send_replace(());
+                if self.sleepers.lock().unwrap().iter().any(|deadline| *deadline <= self.now()) {
+                    self.deadline_reached.notify_all();
+                }
+            }
+        }
+    }
+}
+
+/// A thread's reference to its clock. The clock stops when the thread that created it exits.
+struct Current {
+    clock: Arc<Clock>,
+    is_creator: bool,
+}
+
+impl Drop for Current {
+    fn drop(&mut self) {
+        self.clock.stopped.fetch_or(self.is_creator, SeqCst);
+    }
+}
+
+thread_local! {
+    static CURRENT: OnceCell<Current> = const { OnceCell::new() };
+}
+
+fn register(clock: Arc<Clock>, is_creator: bool) -> Current {
+    clock.threads.lock().unwrap().push(File::open("/proc/thread-self/status").expect("procfs"));
+    let injected = clock.clone();
+    lusd::clock::inject(move || injected.now());
+    Current { clock, is_creator }
+}
+
+/// The clock of the calling thread. The first call on a test's thread creates it.
+fn current() -> Arc<Clock> {
+    let create = || {
+        let clock = Arc::new(Clock {
+            start: Instant::now() + AHEAD,
+            steps: AtomicU32::new(0),
+            timers: watch::Sender::new(()),
+            sleepers: Mutex::default(),
+            deadline_reached: Condvar::new(),
+            threads: Mutex::default(),
+            starting: AtomicUsize::new(0),
+            stopped: AtomicBool::new(false),
+        });
+        let current = register(clock.clone(), true);
+        thread::spawn(move || clock.drive());
+        current
+    };
+    CURRENT.with(|current| current.get_or_init(create).clock.clone())
+}
+
+/// Passes the clock on to a new thread. The clock stands still while this value exists.
+pub(crate) struct Handoff(Arc<Clock>);
+
+impl Handoff {
+    pub(crate) fn new() -> Self {
+        let clock = current();
+        clock.starting.fetch_add(1, SeqCst);
+        Self(clock)
+    }
+
+    /// Puts the calling thread on the clock.
+    fn join(&self) {
+        let is_new = CURRENT.with(|current| current.set(register(self.0.clone(), false)).is_ok());
+        assert!(is_new, "the thread already has a clock");
+    }
+
+    /// Puts the calling thread, and the timers of its single-threaded runtime, on the clock.
+    pub(crate) fn join_with(self, runtime: &Runtime) {
+        self.join();
+        let (clock, mut steps) = (self.0.clone(), self.0.timers.subscribe());
+        let catch_up = async move || {
+            let behind = clock.now().saturating_duration_since(tokio::time::Instant::now().into_std());
+            tokio::time::advance(behind).await;
+        };
+        runtime.block_on(async {
+            tokio::time::pause();
+            catch_up().await;
+        });
+        // An idle paused runtime would jump to its next timer. Tokio does not do that while a blocking task runs.
+        let (running, ended) = std::sync::mpsc::sync_channel::<()>(0);
+        runtime.spawn_blocking(move || ended.recv());
+        runtime.spawn(async move {
+            let _running = running;
+            while steps.changed().await.is_ok() {
+                catch_up().await;
+            }
+        });
+    }
+}
+
+impl Drop for Handoff {
+    fn drop(&mut self) {
+        self.0.starting.fetch_sub(1, SeqCst);
+    }
+}
+
+/// Stops the clock until the result is dropped.
+pub(crate) fn pause() -> impl Drop {
+    Handoff::new()
+}
+
+fn on_this_clock<T>(work: impl FnOnce() -> T + Send) -> impl FnOnce() -> T + Send {
+    let handoff = Handoff::new();
+    move || {
+        handoff.join();
+        drop(handoff);
+        work()
+    }
+}
+
+/// Starts a thread that shares the caller's clock.
+pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    thread::spawn(on_this_clock(work))
+}
+
+/// Starts a scoped thread that shares the caller's clock.
+pub(crate) fn spawn_scoped<'scope, T: Send + 'scope>(
+    scope: &'scope Scope<'scope, '_>,
+    work: impl FnOnce() -> T + Send + 'scope,
+) -> ScopedJoinHandle<'scope, T> {
+    scope.spawn(on_this_clock(work))
+}
+
+/// The virtual time.
+pub(crate) fn now() -> Instant {
+    current().now()
+}
+
+/// The virtual time that has passed since `earlier`.
+pub(crate) fn since(earlier: Instant) -> Duration {
+    now() - earlier
+}
+
+/// Blocks until `time` has passed on the virtual clock.
+pub(crate) fn pass(time: Duration) {
+    let clock = current();
+    let deadline = clock.now() + time;
+    let mut sleepers = clock.sleepers.lock().unwrap();
+    sleepers.push(deadline);
+    let mut sleepers = clock.deadline_reached.wait_while(sleepers, |_| clock.now() < deadline).unwrap();
+    let own = sleepers.iter().position(|other| *other == deadline).expect("pushed above");
+    sleepers.swap_remove(own);
+}
+
+/// Advances the clock by one step at once, for a test whose threads never all block.
+pub(crate) fn tick() {
+    let clock = current();
+    clock.steps.fetch_add(1, SeqCst);
+    clock.timers.send_replace(());
+}
+
+#[test]
+fn the_clock_stands_still_while_a_thread_is_busy() {
+    let (begun, real) = (now(), Instant::now());
+    let busy = spawn(move || {
+        while real.elapsed() < 50 * REAL_STEP {}
+        since(begun)
+    });
+    pass(Duration::from_secs(1));
+    assert!(since(begun) >= Duration::from_secs(1));
+    // The threads may both block for a moment while the second one starts.
+    assert!(busy.join().unwrap() <= 2 * STEP);
+}
