@@ -7,7 +7,23 @@ use clap::{ArgAction, Command};
 use crate::args::command;
 
 /// A value for each placeholder of a command's form.
-const SAMPLES: [(&str, &str); 17] = [
+const SAMPLES: &[(&str, &str)] = &[
+    ("address", "192.0.2.1"),
+    ("address:port", "192.0.2.1:5000"),
+    ("code", "LUS_LU_RELEASED"),
+    ("daemons", "a"),
+    ("folder", "man"),
+    ("group", "esx"),
+    ("hosts", "iqn.1994-05.com.redhat:web1"),
+    ("image", "lus:latest"),
+    ("networks", "192.0.2.0/24"),
+    ("new", "rbd/y"),
+    ("pool", "ssd"),
+    ("pool/image", "ssd/x"),
+    ("snapshot", "monday"),
+    ("source", "rbd/x@monday"),
+    ("to", "ssd"),
+    ("ttl", "1h"),
     ("chap", "abcdefgh"),
     ("daemon", "a"),
     ("epoch", "7"),
@@ -19,7 +35,7 @@ const SAMPLES: [(&str, &str); 17] = [
     ("n", "3"),
     ("name", "abcdefgh"),
     ("number", "5"),
-    ("seconds", "60"),
+    ("seconds", "30"),
     ("size", "10G"),
     ("target", "iqn.2026-11.com.example:store"),
     ("text", "GOLD"),
@@ -56,7 +72,7 @@ fn typed(form: &str, choice: usize) -> Vec<String> {
             choices[choice % choices.len()].to_owned()
         }
     };
-    form.split_whitespace().map(|word| value(word.trim_matches(['[', ']']))).collect()
+    form.split_whitespace().map(|word| value(word.trim_matches(['[', ']', '.']))).collect()
 }
 
 /// The same without what stands in brackets.

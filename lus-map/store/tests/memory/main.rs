@@ -1,8 +1,10 @@
 //! Tests of the store on in-memory objects. They form one program, which is linked once.
 
+mod export;
 mod lease;
 mod logins;
 mod records;
+mod released;
 mod replace;
 mod secrets;
 mod store;
