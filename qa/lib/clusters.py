@@ -34,12 +34,13 @@ class Cluster(qa.Cluster):
 
     @classmethod
     @contextlib.contextmanager
-    def private(cls, name, lusds, osds=1, fsid=None, pools=(), hosts=False):
+    def private(cls, name, lusds, osds=1, fsid=None, pools=(), hosts=False, profile=None):
         """A cluster of the check's own, destroyed afterwards; with `hosts` its daemons can be cut off."""
         path = qa.BUILD / name
         qa.run([VSTART, "destroy", "--dir", path], check=False, timeout=60)
         qa.say(f"starting a cluster with {lusds} daemons in {path}")
         more = [*(("--fsid", fsid) if fsid else ()), *(("--hosts",) if hosts else ()), *(word for pool in pools for word in ("--pool", pool))]
+        more += ["--profile", profile] if profile else []
         qa.run([VSTART, "up", "--dir", path, "--osds", osds, "--lusds", lusds, "--no-build", *more], timeout=180)
         try:
             yield cls(_vstart_env(path))
@@ -50,6 +51,15 @@ class Cluster(qa.Cluster):
     def vstart(self, *words, timeout=180):
         """tools/vstart on this cluster."""
         return qa.run([VSTART, *words, "--dir", self.dir], timeout=timeout)
+
+    @contextlib.contextmanager
+    def flag(self, name):
+        """Sets a flag of the map, such as `nomove`, for the length of a block."""
+        self.lus("set", name)
+        try:
+            yield
+        finally:
+            self.lus("unset", name)
 
     def daemons(self):
         """The cluster's daemons, in the order of their names."""

@@ -37,12 +37,7 @@ def package() -> pathlib.Path:
     if not unpacked.exists():
         shutil.rmtree(place, ignore_errors=True)
         place.mkdir(parents=True)
-        # apt's own user may not write there, and says so.
-        got = qa.run(["sh", "-c", 'cd "$0" && apt-get download ceph-mgr-dashboard', place], check=False, timeout=120)
-        found = list(place.glob("ceph-mgr-dashboard_*.deb"))
-        if not found:
-            raise qa.Skipped(f"ceph-mgr-dashboard cannot be fetched: {(got.stderr.strip() or got.stdout.strip()).splitlines()[-1]}")
-        qa.run(["dpkg-deb", "-x", found[0], place / "package"])
+        qa.run(["dpkg-deb", "-x", packages.download("ceph-mgr-dashboard", place), place / "package"])
     return unpacked
 
 

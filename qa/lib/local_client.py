@@ -37,7 +37,7 @@ class Host:
 
     def __init__(self, client: str, log: pathlib.Path) -> None:
         self.client, self.log = client, log
-        self._read, self._marks = 0, list[str]()
+        self._read, self._marks, self._read_from = 0, list[str](), log
 
     def begin(self, words: Sequence[str]) -> Run:
         return Run(qa.spawn([qa.client(self.client), *words], stdin=-1, stdout=-1, stderr=-1, text=True))
@@ -48,9 +48,13 @@ class Host:
         return self.log.stat().st_size
 
     def records(self) -> list[str]:
-        if self.log.exists():
+        log = pathlib.Path(self.log)
+        if log != self._read_from:
+            # The rounds of stale_rounds.py each have a log of their own.
+            self._read, self._marks, self._read_from = 0, [], log
+        if log.exists():
             # Only what is new: a log grows by some 50 KiB a second.
-            with self.log.open() as file:
+            with log.open() as file:
                 file.seek(self._read)
                 whole, newline, _ = file.read().rpartition("\n")
             self._read += len(whole + newline)

@@ -10,7 +10,7 @@ import qa
 
 
 def folder(name: str, *requirements: str, timeout: int = 600) -> pathlib.Path:
-    """Where the packages are, with what they need; a check puts it into `sys.path`. Without pip or the network the check is skipped."""
+    """Where the packages are, with what they need; a check puts it into `sys.path`."""
     made_of = hashlib.sha256("\n".join([sys.version, *requirements]).encode()).hexdigest()[:12]
     place = qa.BUILD / "pypi" / f"{name}-{made_of}"
     place.parent.mkdir(parents=True, exist_ok=True)
@@ -23,7 +23,7 @@ def folder(name: str, *requirements: str, timeout: int = 600) -> pathlib.Path:
             words = ["install", "--no-input", "--disable-pip-version-check", "--quiet", "--target", fresh, *requirements]
             done = qa.run([_python(), "-m", "pip", *words], check=False, timeout=timeout)
             if done.returncode != 0:
-                raise qa.Skipped(f"pip cannot install {' '.join(requirements)}: {(done.stderr.strip() or 'no reason given').splitlines()[-1]}")
+                raise qa.Failed(f"pip cannot install {' '.join(requirements)}: {(done.stderr.strip() or 'no reason given').splitlines()[-1]}")
             fresh.rename(place)
     return place
 

@@ -13,6 +13,10 @@ ROOT = pathlib.Path(__file__).resolve().parents[2]
 # Cargo's name of a profile -> its folder below the target folder.
 PROFILES = {"release": "release", "dev": "debug"}
 BINARIES = ("lusd", "lus")
+# Overrides the default profile of tools/vstart and qa/run. tools/check sets it for its steps.
+PROFILE_VARIABLE = "LUS_PROFILE"
+# Every build in the dev profile uses these arguments, so that cargo resolves the same features and compiles each crate once.
+ALL_FEATURES = ("--workspace", "--all-features")
 _RUSTUP = "curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh"
 
 
@@ -29,6 +33,28 @@ def bin_dir(profile):
 def built(profile):
     """Whether the binaries are there."""
     return all((bin_dir(profile) / name).exists() for name in BINARIES)
+
+
+def default_profile(fallback):
+    """The profile that the environment names, or `fallback`."""
+    profile = os.environ.get(PROFILE_VARIABLE) or fallback
+    if profile not in PROFILES:
+        raise Failure(f"{PROFILE_VARIABLE} is '{profile}'", f"set it to {' or '.join(PROFILES)}")
+    return profile
+
+
+def newest_profile():
+    """The profile whose binaries were built last; dev if none is built."""
+    times = {profile: max((bin_dir(profile) / name).stat().st_mtime for name in BINARIES) for profile in PROFILES if built(profile)}
+    return max(times, key=times.get, default="dev")
+
+
+def arguments(profile):
+    """The arguments of `cargo build` for the binaries."""
+    if profile == "release":
+        return ["--release", *(word for name in BINARIES for word in ("-p", name))]
+    # With --examples cargo includes the features of dev-dependencies, as it does for tests.
+    return [*ALL_FEATURES, "--examples", *(word for name in BINARIES for word in ("--bin", name))]
 
 
 def environment():
@@ -61,7 +87,7 @@ def build(profile):
     """Builds the binaries, or finds that nothing changed; cargo shows its own progress."""
     cargo = require_cargo()
     progress("build", f"cargo build, profile {profile}" + ("" if built(profile) else " (the first time takes minutes)"))
-    words = [cargo, "build", "--profile", profile, *(word for name in BINARIES for word in ("-p", name))]
+    words = [cargo, "build", *arguments(profile)]
     done = subprocess.run(words, cwd=ROOT, env=environment(), stdin=subprocess.DEVNULL, stdout=2)
     if done.returncode != 0:
         raise Failure("the build failed, see above", "for the bare cluster without daemons: tools/vstart up --lusds 0")

@@ -259,7 +259,7 @@ class Cluster:
                 raise Failure(f"{self.dir} is not empty and not a cluster of vstart's", "give another --dir, or empty it")
             self._check_disk(DISK_BASE, osds or 1)
             self.state = {"fsid": str(fsid or uuid.uuid4()), "osds": 0, "lusds": 0, "listen": "127.0.0.1", "pools": []}
-            self.state["profile"] = "release"
+            self.state["profile"] = build.default_profile("dev")
             self.state["osd_size"] = osd_size or 16 << 30
             self._set_hosts(hosts)
             self.state["port_base"] = self._free_base(port_base or ports.BASE)

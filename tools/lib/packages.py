@@ -34,10 +34,13 @@ CLIENTS = {
     "qemu-utils": "qemu-img",
     "qemu-block-extra": "/usr/lib/*/qemu/block-iscsi.so",
 }
+# What the tests of the gate run, and what the clients in qa/clients are built with.
+TESTS = {"git": "git", "xz-utils": "xz"}
+TEST_CLIENTS = {"libiscsi-dev": "/usr/include/iscsi/iscsi.h"}
 # What qa/ builds its clients and fio's libiscsi engine with.
 CHECKS = {
+    **TEST_CLIENTS,
     "dpkg-dev": "dpkg-source",
-    "libiscsi-dev": "/usr/include/iscsi/iscsi.h",
     "make": "make",
     "mmdebstrap": "mmdebstrap",
     "pkg-config": "pkg-config",
@@ -74,6 +77,8 @@ BROWSER = {"chromium": "chromium", "chromium-driver": "chromedriver"}
 PACKAGE = {"debhelper": "dh", "dpkg-dev": "dpkg-buildpackage", "git": "git", "help2man": "help2man", "librbd1": "/usr/lib/*/librbd.so.1"}
 # What qa/bench/micro counts instructions with.
 MICRO = {"valgrind": "valgrind"}
+# What only the long runs of tools/check --soak use.
+SOAK = {"debootstrap": "debootstrap", "fence-agents": "fence_scsi", "lintian": "lintian"}
 
 _POLICY = pathlib.Path("/usr/sbin/policy-rc.d")
 _POLICY_MARK = "# Placed by LUS's tools for the time of one installation: no service may start."
@@ -107,6 +112,31 @@ def ensure(install, *groups):
         raise Failure(f"apt-get ended without an error, but these are still missing: {' '.join(left)}")
 
 
+def update_lists():
+    """Refreshes apt's package lists. Stale lists name versions that the archive no longer has."""
+    progress("packages", "updates the package lists and tries again")
+    _apt("update")
+
+
+def ensure_lists():
+    """Fetches apt's package lists if there are none, as in a container image. Checks find Debian's archive through them."""
+    if shutil.which("apt-get", path=_SEARCH_PATH) and not _query("apt-get", "indextargets", "Created-By: Packages").strip():
+        update_lists()
+
+
+def download(name, folder):
+    """Downloads a package into an empty folder without installing it; the path of the file."""
+    for is_retry in (False, True):
+        if is_retry:
+            update_lists()
+        # apt's own user may not write there, and says so.
+        done = subprocess.run(["apt-get", "download", name], cwd=folder, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+        found = list(folder.glob(f"{name}_*.deb"))
+        if done.returncode == 0 and found:
+            return found[0]
+    raise Failure(f"apt-get cannot download {name}: {(done.stderr or done.stdout).strip()}")
+
+
 def _proved(proof):
     if proof.startswith("/"):
         return bool(glob.glob(proof))
@@ -118,8 +148,7 @@ def _install(names):
     with _no_services():
         # A fresh machine has no package lists; one that was not updated for long has lists of versions that are gone.
         if _apt("install", *_specify(names)) != 0:
-            progress("packages", "updates the package lists and tries again")
-            _apt("update")
+            update_lists()
             if _apt("install", *_specify(names)) != 0:
                 raise Failure("apt-get failed, see above", "repair it (often: apt-get --fix-broken install), then repeat")
 

@@ -1,7 +1,6 @@
 """Steps that run one after the other, or some side by side: progress while they run, a log of each, and a sum at the end."""
 
 import dataclasses
-import itertools
 import os
 import pathlib
 import re
@@ -11,8 +10,8 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 
+import schedule
 import ui
 from ui import Failure
 
@@ -21,8 +20,7 @@ _SIGN_OF_LIFE_SECONDS = 60
 _TAIL_LINES = 40
 # From SIGTERM to SIGKILL for a step that is over its limit; a check cleans up in it.
 _GRACE_SECONDS = 20
-# Steps that run side by side. Those wait more than they work: for clusters that start, and for time to pass.
-_LANES = 3
+_SLOWEST = 10
 # One prints at a time.
 _printing = threading.RLock()
 # Those that run. A terminal has one line for them: the first has it.
@@ -44,12 +42,14 @@ class Outcome:
 
 @dataclasses.dataclass
 class Step:
-    """One step: a name, what it does, whether it needs the cluster, and whether it may run beside its neighbours of that kind."""
+    """One step: a name, what it does, and the shared cluster that it uses. schedule.Scheduled describes the other fields."""
 
     name: str
     run: Callable
-    cluster: bool = False
+    cluster: object = None
     beside: bool = False
+    after: tuple[str, ...] = ()
+    needs: tuple[str, ...] = ()
 
 
 class Context:
@@ -85,29 +85,34 @@ class Context:
                 print(f"{self.label}  {self.elapsed():5.0f} s  {self._note or 'still runs'}", flush=True)
 
 
-def run_all(steps, logs, ready):
-    """Runs the steps and prints the sum; the exit status. `ready(context)` is the outcome of a step that cannot have its cluster."""
+def run_all(steps, logs):
+    """Runs the steps and prints the sum; the exit status."""
     logs.mkdir(parents=True, exist_ok=True)
     total = Outcome()
     width = max(len(step.name) for step in steps)
-    failures, skips = [], []
+    failures, skips, times = [], [], []
+    not_passed, begun = set(), time.monotonic()
 
-    def run(numbered):
-        number, step = numbered
+    def run(index):
+        number, step = index + 1, steps[index]
         log = logs / f"{step.name.replace(' ', '-')}.log"
         log.write_text("")
         context = Context(f"[{number:2}/{len(steps)}] {step.name:{width}}", log)
-        context.alive(force=not sys.stdout.isatty() and step.name == "tests")
+        context.alive(force=not sys.stdout.isatty() and step.name == "build")
         _running.append(context)
         try:
-            outcome = (ready(context) if step.cluster else None) or _run(step, context)
+            missing = [name for name in step.needs if name in not_passed]
+            outcome = Outcome(skipped=1, reason=f"the step '{missing[0]}' did not pass") if missing else _run(step, context)
         finally:
             _running.remove(context)
+        if outcome.failed or not outcome.passed:
+            not_passed.add(step.name)
         with _printing:
             _print_outcome(context, outcome)
+            times.append((context.elapsed(), step.name))
         return step, outcome, log
 
-    for step, outcome, log in _in_lanes(run, list(enumerate(steps, 1))):
+    for step, outcome, log in schedule.run(steps, run, _over.set):
         if outcome.failed:
             failures.append((step.name, outcome, log))
         if outcome.skipped:
@@ -115,6 +120,9 @@ def run_all(steps, logs, ready):
         total.passed += outcome.passed
         total.failed += outcome.failed
         total.skipped += outcome.skipped
+    print(f"\nslowest steps, of {time.monotonic() - begun:.0f} s in all:")
+    for seconds, name in sorted(times, reverse=True)[:_SLOWEST]:
+        print(f"{seconds:7.0f} s  {name}")
     print()
     for name, outcome in skips:
         print(f"{ui.colour('skipped', 'yellow', sys.stdout)}  {name}: {outcome.reason}")
@@ -124,24 +132,9 @@ def run_all(steps, logs, ready):
     return 1 if total.failed else 0
 
 
-def _in_lanes(run, numbered):
-    """The results of `run` for each step, in their order; neighbours that may run side by side do."""
-    for beside, group in itertools.groupby(numbered, lambda one: one[1].beside):
-        if beside:
-            with ThreadPoolExecutor(_LANES) as lanes:
-                try:
-                    yield from lanes.map(run, group)
-                except BaseException:
-                    _over.set()
-                    lanes.shutdown(cancel_futures=True)
-                    raise
-        else:
-            yield from map(run, group)
-
-
 def _run(step, context):
     try:
-        return step.run(context)
+        return (step.cluster and step.cluster.ready(context)) or step.run(context)
     except (OSError, Failure) as error:
         with open(context.log, "a") as log:
             log.write(f"{error}\n")
@@ -178,7 +171,7 @@ def by_test_results(status, log):
     if status != 0 and not outcome.failed:
         # It did not build, or a test program was killed.
         outcome.failed = 1
-        outcome.reason = f"cargo test exited with {status}"
+        outcome.reason = "a test program did not build, or ended without a result"
     elif not outcome.passed + outcome.failed + outcome.skipped:
         outcome.failed = 1
         outcome.reason = "no test ran"

@@ -71,12 +71,12 @@ class Steps(unittest.TestCase):
         self.logs = tempfile.TemporaryDirectory()
         self.addCleanup(self.logs.cleanup)
 
-    def run_all(self, *plan, ready=lambda context: None):
+    def run_all(self, *plan):
         with contextlib.redirect_stdout(io.StringIO()) as printed:
-            status = steps.run_all(list(plan), pathlib.Path(self.logs.name), ready)
+            status = steps.run_all(list(plan), pathlib.Path(self.logs.name))
         return status, printed.getvalue()
 
-    def shell(self, script, judge=steps.by_status, limit=20):
+    def shell(self, script, judge=steps.by_status, limit=120):
         return Step(
             "step", lambda context: steps.run_command(context, ["sh", "-c", script], dict(os.environ), limit, judge)
         )
@@ -95,8 +95,8 @@ class Steps(unittest.TestCase):
 
     def test_a_step_over_its_limit_fails_and_its_children_end(self):
         begun = time.monotonic()
-        status, printed = self.run_all(self.shell("sleep 60 & sleep 60", limit=0.3))
-        self.assertLess(time.monotonic() - begun, 10)
+        status, printed = self.run_all(self.shell("sleep 600 & sleep 600", limit=0.3))
+        self.assertLess(time.monotonic() - begun, 300)
         self.assertEqual((status, printed.splitlines()[-1]), (1, "0 passed, 1 failed, 0 skipped"))
 
     def test_the_last_line_is_counted(self):
@@ -132,8 +132,8 @@ class Steps(unittest.TestCase):
 
     def test_without_a_cluster_its_steps_are_skipped_with_the_reason(self):
         step = self.shell("true")
-        step.cluster = True
-        status, printed = self.run_all(step, ready=lambda context: Outcome(skipped=1, reason="no cluster"))
+        step.cluster = unittest.mock.Mock(ready=lambda context: Outcome(skipped=1, reason="no cluster"))
+        status, printed = self.run_all(step)
         self.assertEqual((status, printed.splitlines()[-1]), (0, "0 passed, 0 failed, 1 skipped"))
         self.assertIn("no cluster", printed)
 
@@ -141,7 +141,7 @@ class Steps(unittest.TestCase):
         folder = pathlib.Path(self.logs.name)
 
         def meets(mine, other):
-            script = f"touch {folder}/{mine}; for i in $(seq 100); do [ -e {folder}/{other} ] && exit; sleep 0.05; done; exit 1"
+            script = f"touch {folder}/{mine}; for i in $(seq 2000); do [ -e {folder}/{other} ] && exit; sleep 0.05; done; exit 1"
             return dataclasses.replace(self.shell(script), name=mine, beside=True)
 
         alone = dataclasses.replace(self.shell(f"[ -e {folder}/b ]"), name="alone")

@@ -123,8 +123,8 @@ def _parser():
         action="store_true",
         help="each LUS daemon in a network namespace of its own, which `cut` and `heal` are for (takes root; stays so at the next `up`)",
     )
-    shape.add_argument("--profile", choices=build.PROFILES, help="of the build (default release)")
-    shape.add_argument("--no-build", action="store_true", help="take the binaries as they are")
+    shape.add_argument("--profile", choices=build.PROFILES, help="of the build: dev is quick to build, release is optimized (default dev)")
+    shape.add_argument("--no-build", action="store_true", help="take the binaries as they are; a new cluster takes those built last")
 
     parser = argparse.ArgumentParser(prog=PROGRAM, description=ABOUT, formatter_class=raw)
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
@@ -169,6 +169,8 @@ def _up(options, cluster):
 
 
 def _start(options, cluster, install):
+    if options.no_build and not options.profile and cluster.state is None:
+        options.profile = build.default_profile(build.newest_profile())
     cluster.prepare(
         osds=options.osds,
         lusds=options.lusds,

@@ -153,7 +153,7 @@ class Run:
 
     def _order(self, job, place):
         """What the job's process is told."""
-        words = [str(TEUTH / "bin"), str(place.work / "bin"), str(build.bin_dir("release")), *os.environ.get("PATH", os.defpath).split(":")]
+        words = [str(TEUTH / "bin"), str(place.work / "bin"), str(build.bin_dir(self.options.profile)), *os.environ.get("PATH", os.defpath).split(":")]
         return {
             "archive": str(place.archive),
             "work": str(place.work),

@@ -12,3 +12,5 @@ tasks:
       client.0: [lus/conformance.py]
     env:
       LEAST: "209"
+      # Seconds for one test. The limit only guards against a hang.
+      LIMIT: "120"

@@ -1,0 +1,89 @@
+"""Maps changed files to the steps of `tools/check --full` that cover them."""
+
+import fnmatch
+import pathlib
+import subprocess
+from collections.abc import Iterable, Sequence
+
+from ui import Failure
+
+EVERYTHING = ("*",)
+DATA_PATH = ("microbench", "hostile peers", "suite clients", "suite conformance", "suite durability", "qa memory", "qa one-pool-hangs", "qa two-daemons")
+OWNERSHIP = (
+    *("whole simulation", "suite thrash", "suite multipath", "suite durability", "suite smoke"),
+    *("qa two-daemons", "qa restart", "qa many-lus", "qa dead-data", "qa full-osd", "qa images", "qa keys", "qa rights"),
+)
+MONITORING = ("qa daemon", "qa health")
+ADMIN = ("qa cli", "qa manual")
+
+# The first row with a matching pattern decides. `*` also matches `/`. A file that no row matches selects every step.
+# The steps are patterns too. `{}` stands for the name that follows the row's first folder.
+RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
+    (("lusd/tests/hostile/*", "lusd/tests/data_path/gateway.rs", "lusd/tests/data_path/initiator*"), ("hostile peers",)),
+    (("lusd/tests/simulation/*",), ("whole simulation",)),
+    (("qa/tests/test_runner.py", "qa/tests/suites/*", "qa/tests/workunits/*"), ("qa runner",)),
+    # The gate covers these completely.
+    (("*/tests/*", "*/test_*.py", "doc/internals/*", "qa/*.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "lusd/*.md", "LICENSE"), ()),
+    ((".ci/*", ".gitignore", "clippy.toml", "deny.toml", "pyproject.toml", "rustfmt.toml", "tools/lib/lint.py", "tools/lib/layout.py"), ()),
+    (("doc/*", "README.md", "CHANGELOG.md"), ("qa manual", "qa packages", "qa api", "qa site")),
+    (("qa/checks/vstart-common.sh",), ("qa vstart-*",)),
+    (("qa/checks/*",), ("qa {}",)),
+    (("qa/suites/lus/*",), ("suite {}",)),
+    (("qa/tasks/*", "qa/workunits/*", "qa/lus/*", "qa/lib/teuth/*", "qa/run"), ("suite *", "qa runner")),
+    (("qa/released/*",), ("qa released",)),
+    (("qa/fuzz/*",), ("fuzz",)),
+    (("qa/micro/*", "qa/bench/micro*"), ("microbench",)),
+    (("qa/bench/*", "qa/simulate", "qa/fresh"), ()),
+    (("qa/load/*",), ("build lus-load", "qa two-daemons", "qa one-pool-hangs")),
+    (("tools/debian/*", "tools/container/*", "tools/package", "tools/lib/package.py"), ("qa packages",)),
+    (("tools/mgr/*", "tools/monitoring/*"), (*MONITORING, "qa packages")),
+    (("tools/lib/demo.py",), ("qa vstart-demo",)),
+    (("tools/lus/src/api*",), ("qa api",)),
+    (("tools/lus/src/lu/*", "tools/lus/src/lu.rs"), (*ADMIN, "qa images", "qa api", "qa site", "qa full-osd", "qa released")),
+    (("tools/lus/*",), (*ADMIN, *MONITORING, "qa api", "qa map-backup", "qa released", "qa rights", "qa site", "qa two-daemons", "suite auth")),
+    (("lusd/iscsi/*", "lusd/sam/*", "lusd/scsi/*"), (*DATA_PATH, "fuzz", "suite auth", "suite kernel", "suite multipath")),
+    (("lusd/src/net*", "lusd/src/sessions*", "lusd/src/forward*"), (*DATA_PATH, "suite auth", "suite multipath", "suite thrash", "qa daemon")),
+    (("lusd/src/lun/owner*", "lusd/src/peer*", "lusd/raft/*"), OWNERSHIP),
+    (("lusd/src/lun*",), (*DATA_PATH, *OWNERSHIP)),
+    (("lusd/src/map*",), (*OWNERSHIP, "qa health", "qa map-backup", "qa released", "qa portals", "qa site", "suite auth")),
+    (("lusd/src/admin*", "lusd/src/metrics*", "lusd/src/observe*"), (*MONITORING, "microbench", "qa released", "qa one-pool-hangs")),
+    (("lusd/src/portals*",), ("qa portals", "suite smoke")),
+)
+
+
+def patterns_of(path: str) -> tuple[str, ...]:
+    """The patterns of the step names that cover a file."""
+    for paths, covering in RULES:
+        if any(fnmatch.fnmatchcase(path, pattern) for pattern in paths):
+            name = path.removeprefix(paths[0].removesuffix("*")).split("/")[0]
+            return tuple(pattern.replace("{}", name) for pattern in covering)
+    return EVERYTHING
+
+
+def covering(paths: Iterable[str], names: Sequence[str]) -> set[str]:
+    """The step names in `names` that cover at least one of `paths`."""
+    patterns = {pattern for path in paths for pattern in patterns_of(path)}
+    return {name for name in names if any(fnmatch.fnmatchcase(name, pattern) for pattern in patterns)}
+
+
+def default_revision(root: pathlib.Path) -> str:
+    """The current branch's upstream, or `main` if it has none."""
+    known = (name for name in ("@{upstream}", "main") if _git(root, "rev-parse", "--verify", "--quiet", name).returncode == 0)
+    return next(known, "HEAD")
+
+
+def paths_since(root: pathlib.Path, revision: str) -> list[str]:
+    """The files that have changed since the history left `revision`, including uncommitted and untracked files."""
+    base = _git(root, "merge-base", "--end-of-options", revision, "HEAD")
+    if base.returncode != 0:
+        raise Failure(f"cannot compare with '{revision}': {base.stderr.strip() or 'no common history'}", "name a commit, a branch or a tag")
+    # Both names of a renamed file count.
+    listings = (_git(root, "diff", "--name-only", "--no-renames", "-z", base.stdout.strip()), _git(root, "ls-files", "--others", "--exclude-standard", "-z"))
+    for listing in listings:
+        if listing.returncode != 0:
+            raise Failure(f"git cannot list the changed files: {listing.stderr.strip()}")
+    return sorted({path for listing in listings for path in listing.stdout.split("\0") if path})
+
+
+def _git(root: pathlib.Path, *words: str) -> "subprocess.CompletedProcess[str]":
+    return subprocess.run(["git", *words], cwd=root, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", check=False)

@@ -1,0 +1,79 @@
+"""A Ceph cluster that several steps of tools/check share."""
+
+import pathlib
+import subprocess
+from collections.abc import Sequence
+
+import build
+import steps
+from cluster import Cluster
+from steps import Context, Outcome, Step
+
+VSTART = build.ROOT / "tools" / "vstart"
+LIMIT_S = 600
+
+
+class SharedCluster:
+    """Started before the first step that uses it, and destroyed after the last."""
+
+    def __init__(self, name: str, folder: pathlib.Path, lusds: int, profile: str, keep: bool) -> None:
+        self.name, self._folder, self._lusds, self._profile, self._keep = name, folder, lusds, profile, keep
+        self._started = False
+
+    def exports(self) -> dict[str, str]:
+        """The environment of `tools/vstart env`."""
+        return Cluster(self._folder).exports()
+
+    def stopped(self) -> list[str]:
+        """The daemons that are not running."""
+        return Cluster(self._folder).stopped()
+
+    def around(self, chosen: Sequence[Step]) -> list[Step]:
+        """`chosen`, with the steps that start and stop this cluster if any step uses it. Its users run one after the other."""
+        users = [index for index, step in enumerate(chosen) if step.cluster is self]
+        if not users:
+            return list(chosen)
+        first, last = chosen[users[0]], chosen[users[-1]]
+        start = Step(f"{self.name} starts", self._start, beside=first.beside, needs=first.needs)
+        previous = start
+        for index in users:
+            chosen[index].after += (previous.name,)
+            chosen[index].needs += (start.name,)
+            previous = chosen[index]
+        stop = Step(f"{self.name} stops", self._stop, beside=last.beside, after=(last.name,), needs=(start.name,))
+        return [*chosen[: users[0]], start, *chosen[users[0] : users[-1] + 1], stop, *chosen[users[-1] + 1 :]]
+
+    def ready(self, context: Context) -> Outcome | None:
+        """Restarts the daemons that an earlier step left stopped. Returns the outcome of the step if that fails."""
+        stopped = self.stopped()
+        if stopped:
+            context.note(f"restarts {' '.join(stopped)}")
+            if self._vstart(context, "up", "--no-build").failed:
+                return Outcome(failed=1, reason=f"{' '.join(stopped)} did not start again")
+        return None
+
+    def end(self) -> None:
+        """Destroys the cluster after an interruption or a failed start."""
+        if self._started and not self._keep:
+            subprocess.run([VSTART, "destroy", "--dir", self._folder], stdin=subprocess.DEVNULL, capture_output=True, check=False)
+
+    def _start(self, context: Context) -> Outcome:
+        self._vstart(context, "destroy")
+        # A failed start can leave processes too.
+        self._started = True
+        return self._vstart(context, "up", "--osds", "1", "--lusds", str(self._lusds), "--profile", self._profile, "--no-build")
+
+    def _stop(self, context: Context) -> Outcome:
+        crashes = Cluster(self._folder).crashes()
+        if crashes:
+            context.log.write_text("".join(f"{name}\n" for name in crashes))
+            self._keep = True
+            return Outcome(failed=1, reason=f"a daemon crashed: see {self._folder}/crash")
+        if self._keep:
+            return Outcome(passed=1, reason=f"kept: tools/vstart status --dir {self._folder}")
+        outcome = self._vstart(context, "destroy")
+        self._started = bool(outcome.failed)
+        return outcome
+
+    def _vstart(self, context: Context, verb: str, *words: str) -> Outcome:
+        return steps.run_command(context, [VSTART, verb, "--dir", self._folder, *words], build.environment(), LIMIT_S)

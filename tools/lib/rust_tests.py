@@ -1,0 +1,74 @@
+"""Builds all Rust test programs in one cargo run, and runs them without cargo.
+
+Cargo locks its target folder and runs one test program at a time. Running the programs directly lets them overlap with clippy and with each other.
+"""
+
+import dataclasses
+import json
+import pathlib
+import re
+import subprocess
+from collections.abc import Callable, Iterable, Mapping
+
+import build
+import steps
+from steps import Context, Outcome
+
+CLUSTER_FEATURE = "cluster-tests"
+
+
+@dataclasses.dataclass(frozen=True)
+class Program:
+    """A test executable."""
+
+    # The name of the cargo target, such as `data_path`.
+    name: str
+    path: str
+    # The folder of its package. Cargo runs tests there.
+    folder: str
+    needs_cluster: bool
+
+
+def programs_of(messages: Iterable[str]) -> list[Program]:
+    """The test programs that cargo's JSON messages announce."""
+    found = []
+    for message in (json.loads(line) for line in messages if line.startswith("{")):
+        if message["reason"] == "compiler-artifact" and message["executable"] and message["profile"]["test"]:
+            target, folder = message["target"], pathlib.Path(message["manifest_path"]).parent
+            found.append(Program(target["name"], message["executable"], str(folder), CLUSTER_FEATURE in target.get("required-features", [])))
+    return sorted(found, key=lambda program: program.path)
+
+
+class RustTests:
+    """The test programs of one run of tools/check."""
+
+    def __init__(self, cargo: str, environment: Mapping[str, str]) -> None:
+        self._cargo, self._environment = cargo, environment
+        self._programs: list[Program] = []
+
+    def build(self, context: Context, limit: int) -> Outcome:
+        """Builds the test programs, `lusd` and `lus` in the dev profile."""
+        words = [self._cargo, "test", "--locked", *build.ALL_FEATURES, "--no-run"]
+        outcome = steps.run_command(context, words, self._environment, limit)
+        if outcome.failed:
+            return outcome
+        # Everything is built, so this run only lists the artifacts.
+        listed = subprocess.run([*words, "--message-format=json"], cwd=build.ROOT, env=self._environment, capture_output=True, text=True, check=False)
+        self._programs = programs_of(listed.stdout.splitlines())
+        return outcome if listed.returncode == 0 else Outcome(failed=1, reason="cargo cannot list the test programs")
+
+    def run(self, context: Context, wanted: Callable[[Program], bool], arguments: Iterable[str], environment: Mapping[str, str], limit: int) -> Outcome:
+        """Runs the wanted programs one after the other and counts their tests."""
+        status = 0
+        for program in filter(wanted, self._programs):
+            words = ["env", "--chdir", program.folder, program.path, *arguments]
+            outcome = steps.run_command(context, words, {**self._environment, **environment}, limit)
+            if outcome.timed_out:
+                return outcome
+            status |= outcome.failed
+        outcome = steps.by_test_results(status, context.log)
+        # A failed step shows the end of its log, which may belong to a program that passed.
+        text = context.log.read_text(errors="replace")
+        with context.log.open("a") as log:
+            log.writelines(re.findall(r"^---- .*?(?=^stack backtrace:|^---- |^failures:)", text, re.MULTILINE | re.DOTALL))
+        return outcome

@@ -1,0 +1,166 @@
+"""Tests of how tools/check chooses and orders its steps."""
+
+import contextlib
+import fnmatch
+import io
+import os
+import pathlib
+import subprocess
+import tempfile
+import unittest
+import unittest.mock
+
+import build
+import changed
+import check
+import packages
+import schedule
+import steps
+import tiers
+from steps import Outcome, Step
+from ui import Failure
+
+
+def chosen(*words):
+    plan = tiers.Tiers("cargo", None, False)
+    with contextlib.redirect_stderr(io.StringIO()):
+        selected = check.choose(plan, check._parser().parse_args(words))
+    for cluster in plan.clusters:
+        selected = cluster.around(selected)
+    return {step.name: step for step in selected}
+
+
+class Tiers(unittest.TestCase):
+    def test_every_check_and_suite_is_in_a_tier(self):
+        names = {*chosen("--full"), *chosen("--soak")}
+        for path in (tiers.QA / "checks").iterdir():
+            if os.access(path, os.X_OK):
+                self.assertTrue({f"qa {path.name}", f"soak {path.name}"} & names, path.name)
+            if "qa.full()" in path.read_text():
+                self.assertIn(f"soak {path.name}", names)
+        for path in tiers.SUITES.glob("[!.]*/"):
+            self.assertIn(f"soak suite {path.name}", names)
+
+    def test_each_tier_contains_the_smaller_one(self):
+        self.assertLess(set(chosen("--quick")), set(chosen()))
+        self.assertLess(set(chosen()), set(chosen("--full")))
+
+    def test_the_gate_has_one_cluster_and_no_release_build(self):
+        gate = chosen()
+        self.assertEqual([name for name in gate if name.endswith("starts")], ["cluster starts"])
+        self.assertNotIn(tiers.BUILD_RELEASE, gate)
+        self.assertTrue(all(step.cluster for name, step in gate.items() if (tiers.QA / "checks" / name.removeprefix("qa ")).exists()))
+        self.assertFalse(any(step.cluster for step in chosen("--quick").values()))
+
+    def test_only_adds_the_build_and_the_cluster(self):
+        self.assertEqual(list(chosen("--only", "clippy")), ["clippy"])
+        self.assertEqual(list(chosen("--only", "qa kill")), ["build", "cluster starts", "qa kill", "cluster stops"])
+        self.assertEqual(list(chosen("--only", "suite clients")), ["build release", "suite clients"])
+        with self.assertRaises(Failure):
+            chosen("--quick", "--only", "suite clients")
+
+    def test_checks_that_measure_time_run_alone(self):
+        full = chosen("--full")
+        for name in ("hostile peers", "qa api", "qa daemon", "qa images", "qa memory", "qa one-pool-hangs", "qa restart", "qa two-daemons"):
+            self.assertFalse(full[name].beside, name)
+
+    def test_every_tier_can_be_scheduled(self):
+        for words in ((), ("--quick",), ("--full",), ("--soak",)):
+            plan = list(chosen(*words).values())
+            self.assertCountEqual(schedule.run(plan, lambda index: index, lambda: None), range(len(plan)))
+
+
+class Changed(unittest.TestCase):
+    def setUp(self):
+        self.added = [step.name for step in tiers.Tiers("cargo", None, False).full()]
+
+    def test_paths_select_their_steps(self):
+        for path, wanted in {
+            "qa/checks/images": {"qa images"},
+            "qa/suites/lus/smoke/base.yaml": {"suite smoke"},
+            "tools/lus/src/api/call.rs": {"qa api"},
+            "lusd/scsi/tests/device_server/atomic.rs": set(),
+            "doc/internals/map.md": set(),
+            "lus-map/src/wire.rs": set(self.added),
+            "a/new/folder.rs": set(self.added),
+        }.items():
+            self.assertEqual(changed.covering([path], self.added), wanted, path)
+
+    def test_no_rule_is_stale(self):
+        files = subprocess.check_output(["git", "ls-files", "--cached", "--others", "--exclude-standard"], cwd=build.ROOT, text=True).splitlines()
+        for paths, names in changed.RULES:
+            for pattern in paths:
+                self.assertTrue(fnmatch.filter(files, pattern), f"no file matches {pattern}")
+            for pattern in names:
+                self.assertTrue(fnmatch.filter(self.added, pattern.replace("{}", "*")), f"no step matches {pattern}")
+
+    def test_committed_renamed_modified_and_new_files_count(self):
+        root = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+
+        def git(*words):
+            subprocess.run(["git", "-c", "user.name=t", "-c", "user.email=t@example.com", *words], cwd=root, check=True, capture_output=True)
+
+        git("init", "--initial-branch=main")
+        for name in ("same", "old name", "modified"):
+            (root / name).write_text(name)
+        git("add", ".")
+        git("commit", "--message=base")
+        git("switch", "--create", "work")
+        git("mv", "old name", "new name")
+        git("commit", "--message=rename")
+        (root / "modified").write_text("more")
+        (root / "untracked").touch()
+        self.assertEqual(changed.paths_since(root, changed.default_revision(root)), ["modified", "new name", "old name", "untracked"])
+        self.assertEqual(changed.paths_since(root, "HEAD"), ["modified", "untracked"])
+        with self.assertRaisesRegex(Failure, "nosuch"):
+            changed.paths_since(root, "nosuch")
+
+
+class Schedule(unittest.TestCase):
+    def test_a_step_that_runs_alone_is_a_barrier(self):
+        plan = [Step("a", None, beside=True), Step("alone", None), Step("b", None, beside=True)]
+        self.assertIsNone(schedule.next_step(plan, {0}, set()))
+        self.assertEqual(schedule.next_step(plan, set(), {0}), 1)
+        self.assertIsNone(schedule.next_step(plan, {1}, {0}))
+
+    def test_a_waiting_step_is_overtaken(self):
+        plan = [Step("a", None, beside=True), Step("b", None, beside=True, after=("a",)), Step("c", None, beside=True, after=("not in this run",))]
+        self.assertEqual(schedule.next_step(plan, {0}, set()), 2)
+        self.assertEqual(schedule.next_step(plan, {2}, {0}), 1)
+
+    def run_all(self, plan):
+        logs = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+        with contextlib.redirect_stdout(io.StringIO()) as printed:
+            return steps.run_all(plan, logs), printed.getvalue().splitlines()
+
+    def test_after_a_failed_build_its_users_are_listed_as_skipped_and_the_run_fails(self):
+        status, lines = self.run_all([Step("build", lambda _: Outcome(failed=1)), Step("tests", lambda _: self.fail("ran"), needs=("build",))])
+        self.assertEqual((status, lines[-1]), (1, "0 passed, 1 failed, 1 skipped"))
+        self.assertEqual(lines[-3], "skipped  tests: the step 'build' did not pass")
+
+    def test_the_ten_slowest_steps_are_listed(self):
+        with unittest.mock.patch.object(steps.Context, "elapsed", lambda context: int(context.log.stem)):
+            _, lines = self.run_all([Step(str(seconds), lambda _: Outcome(passed=1)) for seconds in range(1, 13)])
+        self.assertEqual([line.split()[-1] for line in lines[-12:-2]], [str(seconds) for seconds in range(12, 2, -1)])
+        self.assertTrue(lines[-13].startswith("slowest steps"))
+
+
+class Download(unittest.TestCase):
+    """A stand-in for apt-get fails until its lists are updated."""
+
+    def download(self, script):
+        folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+        (folder / "apt-get").write_text(f"#!/bin/sh\n{script}\n")
+        (folder / "apt-get").chmod(0o755)
+        with (
+            unittest.mock.patch.dict(os.environ, PATH=f"{folder}:{os.environ['PATH']}"),
+            unittest.mock.patch.object(packages, "update_lists", (folder / "updated").touch),
+        ):
+            return packages.download("thing", folder)
+
+    def test_stale_lists_are_refreshed(self):
+        self.assertEqual(self.download("[ -e updated ] && touch thing_2_all.deb").name, "thing_2_all.deb")
+
+    def test_a_download_that_fails_again_is_an_error(self):
+        with self.assertRaisesRegex(Failure, "404"):
+            self.download("echo 404 >&2; exit 100")
