@@ -36,12 +36,27 @@ const SAMPLES: &[(&str, &str)] = &[
     ("name", "abcdefgh"),
     ("number", "5"),
     ("seconds", "30"),
-    ("size", "10G"),
+    ("size", "16M"),
     ("target", "iqn.2026-11.com.example:store"),
     ("text", "GOLD"),
     ("detail", "detail"),
     ("iqn", "iqn.2026-11.com.example:store"),
 ];
+
+/// Optional parts that a command cannot take both or neither of, which its form does not show, and the two ways to write them.
+const ALTERNATIVES: &[(&str, [&str; 2])] = &[
+    ("[<target>] [--all]", ["<target> [--all]", "--all"]),
+    ("[<networks>...] [--off]", ["<networks>...", "--off"]),
+    ("[--host <initiator_iqn>] [--group <group>]", ["[--host <initiator_iqn>]", "[--group <group>]"]),
+];
+
+/// A form, or one form for each of its [`ALTERNATIVES`].
+fn variants(form: &str) -> Vec<String> {
+    match ALTERNATIVES.iter().find(|(parts, _)| form.contains(parts)) {
+        Some((parts, ways)) => ways.iter().map(|way| form.replace(parts, way)).collect(),
+        None => vec![form.to_owned()],
+    }
+}
 
 /// The references of the released versions, by commit.
 fn references() -> Vec<(String, String)> {
@@ -95,7 +110,7 @@ fn each_form_is_taken_as_before() {
         let forms =
             between(&between(&reference, "## Commands", "## Global options").join("\n"), "```", "```")
                 .into_iter()
-                .map(str::to_owned)
+                .flat_map(variants)
                 .collect::<Vec<_>>();
         assert!(forms.len() > 30, "{commit}: {} commands", forms.len());
         for form in forms {
