@@ -164,7 +164,7 @@ Examples:
 The clone is a disk of its own, with another WWN and serial. It has the block size, vendor and product of the first one, and may be \
 written. Without @SNAPSHOT the command makes a snapshot for it. The clone reads from that snapshot until it is flattened: lus lu flatten.
 
-A disk cannot be cloned while it migrates.";
+A disk cannot be cloned while it migrates or is being flattened.";
 
 const FLATTEN_EXAMPLES: &str = "\
 Examples:

@@ -14,6 +14,9 @@ use crate::error::{Failure, Result};
 use crate::output::Reply;
 use crate::session::Session;
 
+/// Key in an image's metadata while `lus lu flatten` works on it. The value is the image's id, because clones inherit metadata.
+const FLATTENING: &str = "lus_flattening";
+
 /// What is cloned: `rbd/web1@monday`, or `rbd/web1` as it is now.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Source {
@@ -36,7 +39,7 @@ pub(super) fn source(text: &str) -> std::result::Result<Source, String> {
 /// Makes a clone of a unit's image, and offers it.
 ///
 /// # Errors
-/// ENOENT; EBUSY while the source migrates; EEXIST if `new` is there and no such clone; what cloning and the map give.
+/// ENOENT; EBUSY while the source migrates or is being flattened; EEXIST if `new` is there and no such clone; what cloning and the map give.
 pub(super) async fn clone(session: &Session, source: &Source, new: &LuName) -> Result<Reply> {
     let LuName::Rbd(spec) = new else {
         return Err(Failure::invalid(format!("{new} is no image: a clone is called POOL/IMAGE")));
@@ -94,6 +97,8 @@ async fn make(session: &Session, disk: &Disk, snapshot: &str, pool: &Pool, new: 
     disk.pool.clone_image(&parent, snapshot, pool, spec.image()).await?;
     let identity = Identity::default().or_like(&disk.lu);
     let offered = async {
+        // A flatten sets its mark before it lists clones, so one of the two commands always sees the other.
+        is_not_being_flattened(disk).await?;
         // It has the metadata of its parent, and with it perhaps the marks of that unit.
         let clone = lusd_ceph::Image::open(pool, spec.image(), OpenMode::ReadWrite).await?;
         let unmarked = async {
@@ -112,6 +117,21 @@ async fn make(session: &Session, disk: &Disk, snapshot: &str, pool: &Pool, new: 
         }
         Err(failure) => Err(create::undo(session, pool, spec, failure).await),
     }
+}
+
+async fn is_not_being_flattened(disk: &Disk) -> Result<()> {
+    let is_marked = disk.with(OpenMode::ReadOnly, async |image| {
+        let mark = image.metadata(FLATTENING).await?;
+        Ok(mark.as_ref() == Some(&disk.image_id) && image.parent().await?.is_some())
+    });
+    if !is_marked.await? {
+        return Ok(());
+    }
+    let name = disk.lu.name();
+    let why = format!(
+        "logical unit {name} is being flattened; wait for that, or if it was interrupted: lus lu flatten {name}"
+    );
+    Err(Failure::new(Errno::EBUSY, why))
 }
 
 /// The unit is there: fine if it is the clone that is asked for.
@@ -144,14 +164,29 @@ pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
             return Ok(format!("logical unit '{name}' reads from no other image: nothing to flatten"));
         };
         // librbd reads a parent's header only when it opens a clone. An open clone would go on reading from its grandparent.
-        let clones = disk.pool.clones(&disk.image_id, None).await?;
-        if !clones.is_empty() {
+        let has_no_clones = async || {
+            let clones = disk.pool.clones(&disk.image_id, None).await?;
+            if clones.is_empty() {
+                return Ok(());
+            }
             let clones = clones_told(&disk.map, &clones);
             let why = format!("logical unit {name} cannot be flattened safely while it has {clones}");
-            return Err(Failure::new(Errno::EBUSY, why));
+            Err(Failure::new(Errno::EBUSY, why))
+        };
+        let mark =
+            async |value| image.set_metadata(FLATTENING, value).await.map_err(|error| disk.refused(error));
+        has_no_clones().await?;
+        mark(Some(&disk.image_id)).await?;
+        // A clone may have been made before the mark was set.
+        if let Err(failure) = has_no_clones().await {
+            mark(None).await?;
+            return Err(failure);
         }
+        // After an error the mark stays, because the lock's holder may still be copying.
         let flattened = image.flatten(progress("Flattening image")).await;
         flattened.map_err(|error| disk.refused(error))?;
+        // The mark means nothing on an image without a parent, so a failure to remove it is harmless.
+        let _ = mark(None).await;
         Ok(format!(
             "logical unit '{name}' is flattened: it does not need {}/{}@{snapshot} any more",
             parent.pool, parent.name

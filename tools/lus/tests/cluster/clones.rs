@@ -1,8 +1,10 @@
 //! `lus lu clone` and `lus lu flatten` refuse the cases in which librbd would lose a clone's data.
 
+use std::process::{Child, Command, Stdio};
+
 use serde_json::Value;
 
-use crate::support::{Fixture, IMAGES, rbd, unique};
+use crate::support::{Fixture, IMAGES, rbd, run, unique};
 
 const EBUSY: i32 = 16;
 
@@ -64,4 +66,56 @@ fn a_migrating_disk_is_neither_cloned_nor_flattened() {
     f.lus(&format!("lu flatten {moved}")).sentence();
     f.lus(&format!("lu clone {moved} {clone}")).sentence();
     [clone, moved, parent].iter().for_each(|lu| remove(&f, lu));
+}
+
+fn signal(child: &Child, name: &str) {
+    assert_eq!(run(Command::new("sh").args(["-c", &format!("kill -s {name} {}", child.id())])).code, 0);
+}
+
+/// Starts to flatten `lu`, and stops the command halfway. Returns `None` if it was faster than this test.
+fn stopped_flatten(f: &Fixture, lu: &str) -> Option<Child> {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_lus"));
+    let mut child =
+        command.args(["--lus-pool", &f.map_pool, "lu", "flatten", lu]).stderr(Stdio::null()).spawn().unwrap();
+    let is_marked = || rbd(&format!("image-meta list {lu}")).contains("lus_flattening");
+    while child.try_wait().unwrap().is_none() {
+        if is_marked() {
+            signal(&child, "STOP");
+            if is_marked() && has_parent(lu) {
+                return Some(child);
+            }
+            signal(&child, "CONT");
+        }
+    }
+    None
+}
+
+#[test]
+fn a_disk_is_not_cloned_until_its_flatten_has_ended() {
+    let f = Fixture::new();
+    let [gold, vm] = names(["gold", "vm"]);
+    // Many small objects, copied one at a time, stand in for a large disk.
+    rbd(&format!(
+        "create {gold} --size 2M --object-size 4K --image-feature layering,exclusive-lock,deep-flatten"
+    ));
+    rbd(&format!("config image set {gold} rbd_concurrent_management_ops 1"));
+    f.lus(&format!("lu add {gold}")).sentence();
+    let attempt = |_| {
+        let [template] = names(["template"]);
+        f.lus(&format!("lu clone {gold} {template}")).sentence();
+        f.lus(&format!("lu snap create {template} base")).sentence();
+        let flatten = stopped_flatten(&f, &template);
+        if flatten.is_none() {
+            remove(&f, &template);
+        }
+        Some((flatten?, template))
+    };
+    let (mut flatten, template) = (0..5).find_map(attempt).expect("a flatten that marks its image");
+
+    let said = f.lus(&format!("lu clone {template}@base {vm}"));
+    signal(&flatten, "CONT");
+    assert!(said.failure(EBUSY).ends_with(&format!("lus lu flatten {template}")), "{said:?}");
+    assert!(flatten.wait().unwrap().success());
+    f.lus(&format!("lu clone {template}@base {vm}")).sentence();
+    [vm, template, gold].iter().for_each(|lu| remove(&f, lu));
 }
