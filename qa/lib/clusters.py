@@ -48,6 +48,12 @@ class Cluster(qa.Cluster):
             qa.end_children()
             qa.run([VSTART, "destroy", "--dir", path], check=False, timeout=60)
 
+    def optimized(self):
+        """This cluster, if it runs the release build. A benchmark of the dev build would mean nothing."""
+        profile = vstart.Cluster(self.dir).state["profile"]
+        qa.require(profile == "release", f"the cluster runs the {profile} build; run `tools/vstart down`, then `tools/vstart up --profile release`")
+        return self
+
     def vstart(self, *words, timeout=180):
         """tools/vstart on this cluster."""
         return qa.run([VSTART, *words, "--dir", self.dir], timeout=timeout)

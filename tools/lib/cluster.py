@@ -281,7 +281,9 @@ class Cluster:
         if osd_size and osd_size != self.state["osd_size"]:
             progress("cluster", f"OSDs that exist keep their size; new ones get {ui.size(osd_size)}")
             self.state["osd_size"] = osd_size
-        self.state["profile"] = profile or self.state["profile"]
+        if profile and profile != self.state["profile"]:
+            self._require_stopped("the daemons' build profile must change", self.lusd_names())
+            self.state["profile"] = profile
         if listen and self.state.get("hosts"):
             raise Failure("on hosts of their own the daemons listen at the addresses of those", "leave out --listen, or --hosts")
         if listen and listen != self.state["listen"]:
