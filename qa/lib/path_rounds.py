@@ -14,7 +14,7 @@ DOUBLED_S = 3  # until something was read that is known
 BEGIN_S = 90  # the client waits 60 s for its disks
 SETTLE_S = (1.0, 2.5)  # of undisturbed writing before each round
 POLL_S = 0.1
-MARK_S = 10
+MARK_S = 60
 AMISS = (*LOSSES, "doubled", "errors", "unanswered", "late_answers")
 
 

@@ -50,15 +50,17 @@ class Rounds:
         self.host, self.gateway, self.iqn, self.log, self.say = host, gateway, iqn, log, say
         self.luns = []
 
-    def run(self, kind, count, dice, depth):
-        """COUNT rounds, none of which may find an old write; the number of writes that were inside."""
+    def run(self, kind, count, dice, depth, allows_late_good=False):
+        """COUNT rounds, none of which may find an old write; the number of writes that were inside.
+
+        A daemon that is stopped just before it sends GOOD for durable writes sends it when it continues. `allows_late_good` accepts that."""
         inside = 0
         for number in range(1, count + 1):
             held, found = self.round(kind, dice, depth, f"{number}", prove=number == 1)
             wrong = [f"{where}: {self._amiss(counts)}" for where, counts in found.items() if self._amiss(counts)]
             if wrong:
                 raise Broken(f"round {number}: an old write came after newer data: {'; '.join(wrong)}")
-            if held["late_good"] or not held["ended"]:
+            if (held["late_good"] and not allows_late_good) or not held["ended"]:
                 raise Broken(f"round {number}: the old session was answered with GOOD {held['late_good']} times after its writes were given up, and ended with {held['ended']}")
             self.gateway.fenced()
             self.say(f"round {number}: {held['inside']} writes were inside; newer data stands in all {held['blocks']} blocks; {held['ended']}")

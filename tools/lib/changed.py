@@ -22,6 +22,8 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("lusd/tests/hostile/*", "lusd/tests/data_path/gateway.rs", "lusd/tests/data_path/initiator*"), ("hostile peers",)),
     (("lusd/tests/simulation/*",), ("whole simulation",)),
     (("qa/tests/test_runner.py", "qa/tests/suites/*", "qa/tests/workunits/*"), ("qa runner",)),
+    (("lusd/ceph/tests/*", "qa/load/tests/*"), ("timing",)),
+    (("qa/lib/test_cu.py",), ("suite conformance",)),
     # The gate covers these completely.
     (("*/tests/*", "*/test_*.py", "doc/internals/*", "qa/*.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "lusd/*.md", "LICENSE"), ()),
     ((".ci/*", ".gitignore", "clippy.toml", "deny.toml", "pyproject.toml", "rustfmt.toml", "tools/lib/lint.py", "tools/lib/layout.py"), ()),

@@ -20,7 +20,7 @@ PROGRAM = "tools/check"
 ABOUT = """\
 Runs the project's checks, and installs the Debian packages that they need.
 
-    tools/check                      the gate: format, lints, all Rust tests, and one real cluster with two daemons
+    tools/check                      the gate: format, lints, the Rust tests, and one real cluster with two daemons
     tools/check --quick              the gate without the cluster
     tools/check --changed [REV]      the gate, and the steps of --full that cover the files changed since REV
     tools/check --full               the gate, then qa/checks and suites against the optimized programs (about an hour)
@@ -87,6 +87,8 @@ def choose(plan, options):
 def _run(options):
     plan = tiers.Tiers(build.require_cargo(), options.jobs, options.keep)
     chosen = choose(plan, options)
+    for cluster in plan.clusters:
+        chosen = cluster.around(chosen)
     if options.list:
         print(*(step.name for step in chosen), sep="\n")
         return 0
@@ -108,8 +110,6 @@ def _run(options):
     if options.soak:
         needed += [packages.BENCH, packages.SOAK]
     packages.ensure(True, *needed)
-    for cluster in plan.clusters:
-        chosen = cluster.around(chosen)
     try:
         return steps.run_all(chosen, tiers.WORK / "log")
     finally:

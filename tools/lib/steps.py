@@ -210,6 +210,8 @@ def run_command(context, words, environment, limit, judge=by_status):
         while child.poll() is None and time.monotonic() < end and not _over.is_set():
             context.alive()
             time.sleep(0.1)
+        if child.returncode is None and _over.is_set():
+            return Outcome(failed=1, reason="interrupted")
         if child.returncode is None:
             return Outcome(failed=1, reason=f"not done within {limit} s", timed_out=True)
     finally:

@@ -61,7 +61,7 @@ class Tiers(unittest.TestCase):
 
     def test_checks_that_measure_time_run_alone(self):
         full = chosen("--full")
-        for name in ("hostile peers", "qa api", "qa daemon", "qa images", "qa memory", "qa one-pool-hangs", "qa restart", "qa two-daemons"):
+        for name in ("hostile peers", "timing", "qa api", "qa daemon", "qa images", "qa memory", "qa one-pool-hangs", "qa restart", "qa two-daemons"):
             self.assertFalse(full[name].beside, name)
 
     def test_every_tier_can_be_scheduled(self):
@@ -80,6 +80,7 @@ class Changed(unittest.TestCase):
             "qa/suites/lus/smoke/base.yaml": {"suite smoke"},
             "tools/lus/src/api/call.rs": {"qa api"},
             "lusd/scsi/tests/device_server/atomic.rs": set(),
+            "qa/lib/test_cu.py": {"suite conformance"},
             "doc/internals/map.md": set(),
             "lus-map/src/wire.rs": set(self.added),
             "a/new/folder.rs": set(self.added),

@@ -40,6 +40,9 @@ SOAK_FRAGMENTS = {"thrash": "long", "calm": "overload", "failover": "long", "dur
 # Rust test programs that have a step of their own. `hostile` measures time.
 DATA_PATH, SIMULATION, HOSTILE = "data_path", "simulation", "hostile"
 
+# Rust tests that assert limits on real time if LUS_TEST_TIMING is set.
+TIMING_TESTS = ("fence::takeover_from_a_live_owner", "rados::hung_watcher", "idle_sessions_answer_pings")
+
 # Limits in seconds. They only guard against hangs.
 LIMIT_CARGO = 3000
 LIMIT_SCRIPT = 600
@@ -150,6 +153,12 @@ class Tiers:
             # Checks that run alone would otherwise build it while nothing else runs.
             "build lus-load": self._command("nice", self._cargo, "build", "--locked", "--release", "-p", "lus-load", limit=LIMIT_CARGO),
         }
+
+        def timing(context: Context) -> Outcome:
+            environment = {**self._release_cluster.exports(), "LUS_TEST_TIMING": "1"}
+            outcome = self._tests.run(context, lambda program: program.name in ("cluster", "gateway"), ["--exact", *TIMING_TESTS], environment, LIMIT_TESTS)
+            return outcome if outcome.failed or outcome.passed == len(TIMING_TESTS) else Outcome(failed=1, reason="a test in TIMING_TESTS does not exist")
+
         return [
             self._build_release(),
             Step("whole simulation", simulation, beside=True, needs=(BUILD,)),
@@ -160,6 +169,7 @@ class Tiers:
             *(self._suite(f"suite {name}", name) for name in FULL_SUITES),
             *(check for check in checks if check.beside),
             Step("hostile peers", self._rust(lambda program: program.name == HOSTILE), needs=(BUILD,)),
+            Step("timing", timing, cluster=self._release_cluster, needs=(BUILD_RELEASE, BUILD)),
             *sorted((check for check in checks if not check.beside), key=lambda check: check.cluster is None),
         ]
 
@@ -176,7 +186,7 @@ class Tiers:
             "fuzz": (QA / "fuzz" / "run", "--seconds", "900"),
             "churn": (QA / "bench" / "many", "--churn", "3600", "--churn-pause", "3"),
             "demo on a bare Debian": (QA / "fresh", "tools/vstart demo"),
-            **{f"client {name}": (QA / "clients" / "prove", name) for name in ("durability", "multipath", "stale")},
+            **{f"client {name}": (QA / "clients" / "prove", name) for name in ("qemu", "fio-verify", "durability", "multipath", "stale")},
         }
         suites = sorted(path.name for path in SUITES.iterdir() if path.is_dir() and not path.name.startswith("."))
         return [

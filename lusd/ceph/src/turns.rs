@@ -68,7 +68,7 @@ mod tests {
         runtime.block_on(async {
             tokio::time::sleep(Duration::from_millis(50)).await;
             let other = blocking_in(HANGS - 1, "answer", || Ok(7));
-            let answer = tokio::time::timeout(Duration::from_secs(30), other).await;
+            let answer = tokio::time::timeout(Duration::from_secs(60), other).await;
             assert_eq!(answer.expect("it has a thread").unwrap(), 7);
             drop(release);
             for call in calls {

@@ -86,7 +86,7 @@ mod tests {
             tokio::select! {
                 biased;
                 () = tokio::time::sleep(Duration::from_micros(200)), if seen % 3 == 0 => {}
-                result = tokio::time::timeout(Duration::from_secs(20), waiter.wait()) => {
+                result = tokio::time::timeout(Duration::from_secs(60), waiter.wait()) => {
                     result.unwrap_or_else(|_| panic!("lost wake after {seen}")).unwrap();
                 }
             }

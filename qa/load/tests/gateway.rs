@@ -145,7 +145,9 @@ fn many_units_and_a_mix() {
 #[test]
 fn idle_sessions_answer_pings() {
     let ms = Duration::from_millis;
-    let config = lusd_iscsi::Config { nop_interval: ms(50), nop_timeout: ms(200), ..Default::default() };
+    // Only a short timeout shows that pings are answered. `tools/check --full` sets the variable while nothing else runs.
+    let nop_timeout = if std::env::var_os("LUS_TEST_TIMING").is_some() { ms(200) } else { ms(120_000) };
+    let config = lusd_iscsi::Config { nop_interval: ms(50), nop_timeout, ..Default::default() };
     let report = load(gateway(config), 0, "--iodepth=0 --sessions=20 --initiator=iqn.a:host-% --runtime=1");
     let report = report.unwrap();
     assert_eq!(report.total_ios(), 0);

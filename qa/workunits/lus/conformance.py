@@ -22,7 +22,7 @@ import qa  # noqa: E402
 import test_cu  # noqa: E402
 
 NAME = "conformance"
-READY_SECONDS = 30
+READY_SECONDS = 120
 # The one that is not scored alone.
 NOT_ALONE = "LUNResetSimpleAsync"
 TMF_SUITE = "iSCSITMF"

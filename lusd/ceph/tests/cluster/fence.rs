@@ -1,6 +1,6 @@
 //! Fencing against a real cluster: what a blocklisted client sees, and that its writes do not land.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use lusd_ceph::{Errno, Image, OpenMode, ReadOp, WatchEvent, WriteOp};
@@ -56,6 +56,7 @@ async fn takeover_from_a_live_owner() {
     assert_eq!(w.one().await.result, Ok(0));
     let mut updates = theirs.watch_update();
 
+    let start = Instant::now();
     us.cluster().blocklist_add(&recorded, EXPIRE).await.unwrap();
     let lockers = us.list_lockers(&header, "rbd_lock").await.unwrap();
     assert_eq!(lockers.len(), 1);
@@ -67,6 +68,7 @@ async fn takeover_from_a_live_owner() {
     let ours = Image::open(&us, &name, OpenMode::ReadWrite).await.unwrap();
     ours.lock_acquire().await.unwrap();
     assert!(ours.is_lock_owner().await.unwrap());
+    assert!(!support::checks_timing() || start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
     ours.write(&w.queue, 2, 0, smallvec![Bytes::from(vec![2; 4096])]).unwrap();
     assert_eq!(w.one().await.result, Ok(0));
 

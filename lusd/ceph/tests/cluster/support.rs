@@ -17,6 +17,11 @@ use lusd_ceph::{
 /// Only guards against a hang.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
+/// Whether limits on real time are asserted. `tools/check --full` sets the variable while nothing else runs.
+pub fn checks_timing() -> bool {
+    std::env::var_os("LUS_TEST_TIMING").is_some()
+}
+
 /// The pool for objects and images; `LUS_TEST_POOL` names another one.
 pub fn pool_name() -> String {
     std::env::var("LUS_TEST_POOL").unwrap_or_else(|_| "rbd".into())
