@@ -3,9 +3,10 @@
 //! Work therefore takes no time, and neither does waiting for a CPU: a test measures the same durations on an idle machine and on
 //! an overloaded one. The test's thread, its gateways and the threads from [`spawn`] and [`spawn_scoped`] share the clock.
 //!
-//! A loop that never blocks stops the clock. Such a loop must call [`pass`] or [`tick`] to let timers expire.
+//! An initiator that polls in a loop never lets all threads block. Its requests therefore cost a little time: see [`count_request`].
+//! Any other loop that never blocks must call [`pass`] or [`tick`] to let timers expire.
 
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering::SeqCst};
@@ -20,6 +21,8 @@ use tokio::sync::watch;
 pub(crate) const STEP: Duration = Duration::from_millis(10);
 /// Real time between two steps, at least. The kernel's TCP timers run in real time and must not fall too far behind.
 const REAL_STEP: Duration = Duration::from_millis(2);
+/// Requests of one thread that cost one step.
+const REQUESTS_PER_STEP: u32 = 256;
 /// The clock starts this far ahead of real time. A paused runtime can only be moved forward, and code that reads the system clock
 /// by mistake fails its tests.
 const AHEAD: Duration = Duration::from_secs(24 * 3600);
@@ -42,6 +45,14 @@ struct Clock {
 impl Clock {
     fn now(&self) -> Instant {
         self.start + STEP * self.steps.load(SeqCst)
+    }
+
+    fn step(&self) {
+        self.steps.fetch_add(1, SeqCst);
+        self.timers.send_replace(());
+        if self.sleepers.lock().unwrap().iter().any(|deadline| *deadline <= self.now()) {
+            self.deadline_reached.notify_all();
+        }
     }
 
     /// The sum of the threads' context switches, or `None` if a thread is runnable.
@@ -70,11 +81,7 @@ impl Clock {
         while !self.stopped.load(SeqCst) {
             thread::sleep(REAL_STEP);
             if self.is_idle() {
-                self.steps.fetch_add(1, SeqCst);
-                self.timers.send_replace(());
-                if self.sleepers.lock().unwrap().iter().any(|deadline| *deadline <= self.now()) {
-                    self.deadline_reached.notify_all();
-                }
+                self.step();
             }
         }
     }
@@ -219,9 +226,18 @@ pub(crate) fn pass(time: Duration) {
 
 /// Advances the clock by one step at once, for a test whose threads never all block.
 pub(crate) fn tick() {
-    let clock = current();
-    clock.steps.fetch_add(1, SeqCst);
-    clock.timers.send_replace(());
+    current().step();
+}
+
+/// Counts a command or a ping of the calling thread. After every [`REQUESTS_PER_STEP`] of them the clock advances, unless it is paused.
+pub(crate) fn count_request() {
+    thread_local! {
+        static REQUESTS: Cell<u32> = const { Cell::new(0) };
+    }
+    REQUESTS.set(REQUESTS.get() + 1);
+    if REQUESTS.get().is_multiple_of(REQUESTS_PER_STEP) && current().starting.load(SeqCst) == 0 {
+        tick();
+    }
 }
 
 #[test]
@@ -235,4 +251,11 @@ fn the_clock_stands_still_while_a_thread_is_busy() {
     assert!(since(begun) >= Duration::from_secs(1));
     // The threads may both block for a moment while the second one starts.
     assert!(busy.join().unwrap() <= 2 * STEP);
+}
+
+#[test]
+fn a_thread_that_polls_advances_the_clock() {
+    let begun = now();
+    (0..10 * REQUESTS_PER_STEP).for_each(|_| count_request());
+    assert!(since(begun) >= 10 * STEP);
 }

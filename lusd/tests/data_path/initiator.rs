@@ -334,6 +334,7 @@ impl Initiator {
 
     /// Sends a command with its unasked data; returns its task tag.
     pub(crate) fn submit(&mut self, command: &Command) -> u32 {
+        crate::clock::count_request();
         let tag = self.submit_without_unsolicited(command);
         if command.unsolicited > 0 {
             self.send_unsolicited(tag, command);
@@ -509,6 +510,7 @@ impl Initiator {
 
     #[track_caller]
     pub(crate) fn ping(&mut self) {
+        crate::clock::count_request();
         let (tag, pdu) = self.nop_out();
         self.send(&pdu);
         let answer = self.other(op::NOP_IN);

@@ -9,3 +9,5 @@ impl Handoff {
 
     pub(crate) fn join_with(self, _: &tokio::runtime::Runtime) {}
 }
+
+pub(crate) fn count_request() {}
