@@ -73,8 +73,7 @@ async fn what_a_killed_one_left_is_fenced_before_it_is_served() {
     let entry = listed.lines().find(|line| line.starts_with(&old)).expect("the old client is fenced");
     let year = |text: &str| text.split([' ', '-']).nth(1).and_then(|year| year.parse::<i32>().ok()).unwrap();
     assert!(year(entry) >= i32::from(jiff::Zoned::now().year()) + 9, "{entry}");
-    daemon.signal(Signal::TERM);
-    assert!(daemon.ended().await.0.success());
+    daemon.stop().await;
     bench.remove(&["x"]).await;
 }
 
@@ -94,9 +93,7 @@ async fn one_that_is_fenced_comes_back_through_another_client() {
     bench.until_locked("x", served_by(&record).as_deref()).await;
     daemon.until_log("serving epoch=2").await;
     daemon.until_log("was on the blocklist already, by somebody else").await;
-    daemon.signal(Signal::TERM);
-    let (status, log) = daemon.ended().await;
-    assert!(status.success(), "{log}");
+    daemon.stop().await;
     bench.remove(&["x"]).await;
 }
 
@@ -115,8 +112,7 @@ async fn a_foreign_holder_is_left_alone() {
     foreign.lock_release().await.unwrap();
     foreign.close().await.unwrap();
     daemon.until_log("serving").await;
-    daemon.signal(Signal::TERM);
-    assert!(daemon.ended().await.0.success());
+    daemon.stop().await;
     bench.remove(&["x"]).await;
 }
 
@@ -144,8 +140,7 @@ async fn an_older_start_gives_way() {
     let (status, log) = older.ended().await;
     assert!(status.code() == Some(17) && log.contains("is superseded"), "{log}");
     assert_eq!(bench.record(&lu).await.unwrap().lu_epoch, Epoch(2));
-    newer.signal(Signal::TERM);
-    assert!(newer.ended().await.0.success());
+    newer.stop().await;
     bench.remove(&["x"]).await;
 }
 
@@ -239,8 +234,7 @@ async fn a_move_and_an_orderly_end_fence_nobody() {
     let listed = ceph(&["osd", "blocklist", "ls"]);
     assert!(clients.iter().all(|client| !listed.contains(client.as_str())), "{listed}");
     let last = daemons.remove(0);
-    last.signal(Signal::TERM);
-    assert!(last.ended().await.0.success());
+    last.stop().await;
     bench.remove(&["x"]).await;
 }
 
@@ -290,8 +284,7 @@ async fn in_the_foreground_it_waits_for_the_monitors() {
     }
     daemon.until_log("connection ended").await;
     assert_eq!(daemon.log().matches("connection ended").count(), 1, "{}", daemon.log());
-    daemon.signal(Signal::TERM);
-    assert!(daemon.ended().await.0.success());
+    daemon.stop().await;
 
     let key = bench.dir.path().join("wrong.keyring");
     let wrong = "AQBrj0BpAAAAABAAxZLmoJ1dpvTSIXpIQuTWAw==";

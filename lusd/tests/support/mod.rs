@@ -225,6 +225,14 @@ impl Daemon {
         rustix::process::kill_process(pid, signal).expect("a living process");
     }
 
+    /// Stops the daemon with SIGTERM and expects exit status 0. A daemon can serve before it is ready, and SIGTERM then fails its start.
+    pub(crate) async fn stop(mut self) {
+        self.until_log(" ready\n").await;
+        self.signal(rustix::process::Signal::TERM);
+        let (status, log) = self.ended().await;
+        assert!(status.success(), "{status}:\n{log}");
+    }
+
     /// Waits for its end.
     pub(crate) async fn ended(self) -> (ExitStatus, String) {
         self.ended_within(PATIENCE).await
