@@ -15,6 +15,7 @@ use tokio::sync::watch;
 
 use crate::{
     ClientAddr, ClusterOptions, Errno, Error, Pool, Result,
+    config_file::check_config_files,
     error::{blocking, check, cstring, name_cstring},
     options::{IMAGE_SAFETY, NOT_EVERYWHERE, READ_AHEAD, THROTTLES},
     reaper,
@@ -338,6 +339,9 @@ fn configure(handle: &Handle, options: &ClusterOptions) -> Result<()> {
     for (option, value) in &options.options {
         conf_set(handle, option, &cstring("option value", value)?)?;
     }
+    for option in ["keyring", "keyfile"] {
+        check_config_files(&conf_get(handle.0, option).unwrap_or_default())?;
+    }
     if options.for_images {
         for (option, value) in IMAGE_SAFETY {
             match conf_set(handle, option, &cstring("option value", value)?) {
@@ -370,11 +374,12 @@ fn require_safe(handle: sys::rados_t) -> Result<()> {
 }
 
 fn read_conf(handle: &Handle, conf: Option<&Path>) -> Result<()> {
+    let named = conf.map(|p| p.display().to_string()).or_else(|| std::env::var("CEPH_CONF").ok());
+    named.as_deref().map_or(Ok(()), check_config_files)?;
     let path = conf.map(|conf| path_cstring("configuration file", conf)).transpose()?;
     // SAFETY: live handle; a terminated path, or null for CEPH_CONF and the default places.
     let rc =
         unsafe { sys::rados_conf_read_file(handle.0, path.as_ref().map_or(ptr::null(), |p| p.as_ptr())) };
-    let named = conf.map(|p| p.display().to_string()).or_else(|| std::env::var("CEPH_CONF").ok());
     if rc == -libc::ENOENT && named.is_none() {
         return Ok(()); // no file in the default places: the monitors may be named by CEPH_ARGS or argv
     }

@@ -28,6 +28,12 @@ pub enum Error {
         /// The cephx entity.
         name: String,
     },
+    /// A configuration file or keyring is above the size limit, or is a device.
+    #[error("{path}: a configuration file or keyring must be a file of at most {} MiB", crate::CONFIG_FILE_BYTES_MAX >> 20)]
+    FileTooLarge {
+        /// The file.
+        path: String,
+    },
     /// A monitor refused a command; `status` is its own explanation.
     #[error("mon command {command}: {status} {errno}")]
     MonCommand {
@@ -89,6 +95,7 @@ impl Error {
         match self {
             Error::Os { errno, .. } | Error::MonCommand { errno, .. } => *errno,
             Error::UnknownArgument(_) | Error::InvalidArgument { .. } => Errno::EINVAL,
+            Error::FileTooLarge { .. } => Errno::from_raw(libc::EFBIG),
             Error::UnsafeOption { .. } => Errno::EPERM,
             Error::Malformed { .. } | Error::UnreadableKey { .. } => Errno::EIO,
             Error::Unstable { .. } => Errno::EAGAIN,
