@@ -81,6 +81,9 @@ pub enum ConfigError {
         /// Why.
         error: std::io::Error,
     },
+    /// The file is too large.
+    #[error(transparent)]
+    TooLarge(#[from] lusd_ceph::Error),
     /// The file is malformed.
     #[error("{path}: {error}")]
     File {
@@ -114,6 +117,7 @@ impl ConfigError {
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Read { error, .. } => error.raw_os_error().and_then(|n| u8::try_from(n).ok()).unwrap_or(5),
+            Self::TooLarge(_) => 27, // EFBIG
             _ => 22,
         }
     }
@@ -624,10 +628,12 @@ fn read_ini(path: &Path) -> Result<Ini, ConfigError> {
     use std::io::Read;
     let read = |error| ConfigError::Read { path: path.to_owned(), error };
     let mut text = Vec::new();
+    lusd_ceph::check_config_file(path)?;
     let file = std::fs::File::open(path).map_err(read)?;
-    file.take(ini::FILE_BYTES_MAX + 1).read_to_end(&mut text).map_err(read)?;
-    if text.len() as u64 > ini::FILE_BYTES_MAX {
-        return Err(read(std::io::Error::from_raw_os_error(27))); // EFBIG
+    // The size of a pipe is not known in advance.
+    file.take(lusd_ceph::CONFIG_FILE_BYTES_MAX + 1).read_to_end(&mut text).map_err(read)?;
+    if text.len() as u64 > lusd_ceph::CONFIG_FILE_BYTES_MAX {
+        return Err(lusd_ceph::Error::FileTooLarge { path: path.display().to_string() }.into());
     }
     Ini::parse(&String::from_utf8_lossy(&text))
         .map_err(|error| ConfigError::File { path: path.to_owned(), error })
@@ -797,5 +803,12 @@ mod tests {
         let missing = Cli::parse(["-i", "a", "-c", "/nonexistent/x"].map(str::to_owned)).unwrap();
         let missing = Config::local(missing, &environment()).unwrap_err();
         assert_eq!(missing.exit_code(), 2);
+    }
+
+    #[test]
+    fn an_endless_file_is_refused() {
+        let error = read_ini(Path::new("/dev/zero")).unwrap_err();
+        assert!(error.exit_code() == 27 && error.to_string().contains("4 MiB"), "{error}");
+        assert_eq!(read_ini(Path::new("/dev/null")).unwrap(), Ini::default());
     }
 }

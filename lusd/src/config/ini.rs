@@ -1,14 +1,20 @@
-//! ceph.conf, as far as options of our own stand in it. librados reads the same file for its own.
+//! Reads ceph.conf for the options of `lusd`. librados reads the same file for its own options.
 //!
-//! Sections in brackets; `name = value`; a name is the same with blanks, dashes and underscores; `#` and `;` begin a comment unless
-//! escaped or inside quotes; a backslash at the end of a line continues it.
+//! A file that Ceph accepts yields the values that Ceph reads; a property test compares the two through `ceph-conf`.
+//!
+//! | text | meaning |
+//! |---|---|
+//! | `#`, `;` | starts a comment, which ends with its line |
+//! | `\` before a line end | joins two lines, except in a comment or in quotes |
+//! | `\` before any other character | that character, literally |
+//! | `"` or `'` | quotes a value only as the value's first character; anywhere else it is an ordinary character |
+//!
+//! Beyond Ceph, a dash in an option name counts as an underscore, and `[client.lus]` applies to `client.lus.a`. Some files that
+//! Ceph rejects are accepted here; librados then reports the error.
 
 use std::collections::HashMap;
 
 use super::options::canonical;
-
-/// Largest file that is read, bytes.
-pub const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// A parsed file.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -34,36 +40,18 @@ impl Ini {
     pub fn parse(text: &str) -> Result<Self, BadLine> {
         let mut ini = Self::default();
         let mut section = "global".to_owned();
-        let mut lines = text.lines().enumerate();
-        while let Some((at, first)) = lines.next() {
-            let mut line = first.to_owned();
-            while let Some(shortened) = continued(&line) {
-                line = shortened;
-                match lines.next() {
-                    Some((_, next)) => line.push_str(next),
-                    None => break,
-                }
+        let mut input = Scanner { rest: text };
+        while input.next_statement() {
+            let before = &text[..text.len() - input.rest.len()];
+            let bad = |what| BadLine { line: before.matches('\n').count() + 1, what };
+            if input.eat('[') {
+                section = input.section_name().map_err(bad)?;
+            } else {
+                let name = input.option_name().map_err(bad)?;
+                let value = input.value().map_err(bad)?;
+                ini.sections.entry(section.clone()).or_default().insert(name, value);
             }
-            let bad = |what| BadLine { line: at + 1, what };
-            let line = strip(&line).map_err(bad)?;
-            let line = line.trim();
-            if line.is_empty() {
-                continue;
-            }
-            if let Some(rest) = line.strip_prefix('[') {
-                let name = rest.strip_suffix(']').ok_or(bad("a section's name ends with ]"))?.trim();
-                if name.is_empty() {
-                    return Err(bad("a section has a name"));
-                }
-                section = name.to_owned();
-                continue;
-            }
-            let (name, value) = line.split_once('=').ok_or(bad("expected [SECTION] or NAME = VALUE"))?;
-            let name = canonical(name);
-            if name.is_empty() {
-                return Err(bad("an option has a name"));
-            }
-            ini.sections.entry(section.clone()).or_default().insert(name, value.trim().to_owned());
+            input.end_of_statement().map_err(bad)?;
         }
         Ok(ini)
     }
@@ -105,91 +93,125 @@ impl Ini {
     }
 }
 
-/// The line without the backslash that continues it.
-fn continued(line: &str) -> Option<String> {
-    let trimmed = line.trim_end();
-    let shortened = trimmed.strip_suffix('\\')?;
-    // An escaped backslash is a backslash.
-    let before = shortened.bytes().rev().take_while(|b| *b == b'\\').count();
-    (before % 2 == 0).then(|| shortened.to_owned())
+const BLANKS: [char; 2] = [' ', '\t'];
+const LINE_ENDS: [char; 2] = ['\r', '\n'];
+const COMMENT_STARTS: [char; 2] = ['#', ';'];
+/// C's `isspace`, by which Ceph trims values and splits option names.
+const SPACES: [char; 6] = [' ', '\t', '\n', '\x0b', '\x0c', '\r'];
+
+/// The unread part of the file.
+struct Scanner<'a> {
+    rest: &'a str,
 }
 
-/// The line without comment, quotes and escapes.
-fn strip(line: &str) -> Result<String, &'static str> {
-    let mut out = String::with_capacity(line.len());
-    let mut quote = None;
-    let mut chars = line.chars();
-    while let Some(c) = chars.next() {
-        match (c, quote) {
-            ('\\', _) => out.push(chars.next().unwrap_or('\\')),
-            ('#' | ';', None) => break,
-            ('"' | '\'', None) => quote = Some(c),
-            (c, Some(open)) if c == open => quote = None,
-            _ => out.push(c),
+impl Scanner<'_> {
+    /// Skips comments and line continuations, which may stand between any two characters outside quotes.
+    fn skip_ignored(&mut self) {
+        loop {
+            let continued = ["\\\r\n", "\\\n", "\\\r"].iter().find_map(|mark| self.rest.strip_prefix(mark));
+            self.rest = match continued {
+                Some(rest) => rest,
+                None if self.rest.starts_with(COMMENT_STARTS) => {
+                    self.rest.trim_start_matches(|c| !LINE_ENDS.contains(&c))
+                }
+                None => return,
+            };
         }
     }
-    if quote.is_some() { Err("a quote is not closed") } else { Ok(out) }
+
+    /// Skips any of `chars`, and the comments and line continuations among them.
+    fn skip_all(&mut self, chars: &[char]) {
+        self.skip_ignored();
+        while self.rest.starts_with(chars) {
+            self.rest = self.rest.trim_start_matches(chars);
+            self.skip_ignored();
+        }
+    }
+
+    /// Skips empty lines and indentation. False at the end of the file.
+    fn next_statement(&mut self) -> bool {
+        self.skip_all(&[' ', '\t', '\r', '\n']);
+        !self.rest.is_empty()
+    }
+
+    fn end_of_statement(&mut self) -> Result<(), &'static str> {
+        self.skip_all(&BLANKS);
+        match self.rest.is_empty() || self.rest.starts_with(LINE_ENDS) {
+            true => Ok(()),
+            false => Err("unexpected text after the closing quote or bracket"),
+        }
+    }
+
+    fn eat(&mut self, wanted: char) -> bool {
+        self.rest.strip_prefix(wanted).map(|rest| self.rest = rest).is_some()
+    }
+
+    /// Reads one character and resolves an escape. `None` at a line end, a comment, or one of `stops`.
+    fn text_char(&mut self, stops: &[char]) -> Option<char> {
+        let mut chars = self.rest.chars();
+        let ends = |c: &char| stops.contains(c) || LINE_ENDS.contains(c) || COMMENT_STARTS.contains(c);
+        let mut c = chars.next().filter(|c| !ends(c))?;
+        if c == '\\' && !chars.as_str().starts_with(LINE_ENDS) {
+            c = chars.next().unwrap_or(c);
+        }
+        self.rest = chars.as_str();
+        Some(c)
+    }
+
+    /// Reads unquoted text, across continued lines, up to a line end or one of `stops`.
+    fn text(&mut self, stops: &[char]) -> String {
+        let next = || {
+            self.skip_ignored();
+            self.text_char(stops)
+        };
+        std::iter::from_fn(next).collect()
+    }
+
+    /// Reads the name and the closing bracket. Ceph does not trim the name.
+    fn section_name(&mut self) -> Result<String, &'static str> {
+        let name = self.text(&[']']);
+        match (self.eat(']'), name.is_empty()) {
+            (false, _) => Err("the section name has no closing ]"),
+            (true, true) => Err("the section name is empty"),
+            (true, false) => Ok(name),
+        }
+    }
+
+    /// Reads the name and the equals sign. Ceph takes the name as written, so an escape or a line continuation inside it makes
+    /// the name of an unknown option.
+    fn option_name(&mut self) -> Result<String, &'static str> {
+        let start = self.rest;
+        let mut len = 0;
+        while self.text_char(&['=', '[']).is_some() {
+            len = start.len() - self.rest.len();
+            // To Ceph a tab is a character of the name, and is trimmed later.
+            self.skip_all(&[' ']);
+        }
+        if !self.eat('=') {
+            return Err("expected [SECTION] or NAME = VALUE");
+        }
+        let words: Vec<&str> = start[..len].split(SPACES).filter(|word| !word.is_empty()).collect();
+        if len == 0 { Err("the option name is empty") } else { Ok(canonical(&words.join("_"))) }
+    }
+
+    fn value(&mut self) -> Result<String, &'static str> {
+        // Only one run of blanks may precede an opening quote.
+        self.skip_ignored();
+        self.rest = self.rest.trim_start_matches(BLANKS);
+        self.skip_ignored();
+        let value = match ['"', '\''].into_iter().find(|quote| self.eat(*quote)) {
+            None => self.text(&[]),
+            Some(quote) => {
+                let value = std::iter::from_fn(|| self.text_char(&[quote])).collect();
+                if !self.eat(quote) {
+                    return Err("the quote is not closed; inside quotes, write # and ; as \\# and \\;");
+                }
+                value
+            }
+        };
+        Ok(value.trim_matches(SPACES).to_owned())
+    }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use proptest::prelude::*;
-
-    const TEXT: &str = "\
-; the file of a test
-fsid = 1
-[global]
-  log file = /var/log/x   # a comment
-  lus-data-memory = 2G
-[client]
-lus_pool = 'a # b ; c'
-lus portal = 10.0.0.1, \\
-    10.0.0.2
-[client.lus]
-lus_shards=3
-lus_shards = 4 ; the last one counts
-[client.lus.a]
-lus_shards = 5
-[client.lus.ab]
-lus_shards = 6
-[mon]
-lus_x = 1
-";
-
-    #[test]
-    fn sections_inherit_by_dotted_prefix() {
-        let ini = Ini::parse(TEXT).unwrap();
-        let find = |name, option| ini.find(name, option);
-        assert_eq!(find("client.lus.a", "lus_shards"), Some("5"));
-        assert_eq!(find("client.lus.b", "lus_shards"), Some("4"));
-        assert_eq!(find("client.lus.a.b", "lus_shards"), Some("5"));
-        assert_eq!(find("client.admin", "lus_shards"), None);
-        assert_eq!(find("client.lus.a", "lus_pool"), Some("a # b ; c"));
-        assert_eq!(find("client.lus.a", "lus_portal"), Some("10.0.0.1,     10.0.0.2"));
-        assert_eq!(find("client.lus.a", "lus_data_memory"), Some("2G"));
-        assert_eq!(find("client.lus.a", "log_file"), Some("/var/log/x"));
-        assert_eq!(find("client.lus.a", "fsid"), Some("1"), "before any section it is global");
-        assert_eq!(
-            ini.names("client.lus.a", "lus_"),
-            ["lus_data_memory", "lus_pool", "lus_portal", "lus_shards"],
-            "what is in [mon] is not seen"
-        );
-    }
-
-    #[test]
-    fn bad_lines_are_named() {
-        for (text, line) in [("a = 1\nfoo\n", 2), ("[x\n", 1), ("\n\n[]\n", 3), ("= 1", 1), ("a = 'x\n", 1)] {
-            assert_eq!(Ini::parse(text).unwrap_err().line, line, "{text}");
-        }
-        assert_eq!(Ini::parse("a = b \\\\\nc = d").unwrap().find("client", "a"), Some("b \\"));
-        assert_eq!(Ini::parse("a = b\\").unwrap().find("client", "a"), Some("b"));
-    }
-
-    proptest! {
-        #[test]
-        fn no_text_panics(text in "[\\[\\]a-c= \\\\\"'#;\n.]{0,80}") {
-            let _ = Ini::parse(&text).map(|ini| ini.names("client.a.b", ""));
-        }
-    }
-}
+mod tests;
