@@ -49,6 +49,7 @@ mod placement;
 pub mod record;
 pub mod secrets;
 pub mod sight;
+pub mod size;
 pub mod stop;
 mod table;
 #[cfg(test)]

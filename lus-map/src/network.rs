@@ -1,39 +1,33 @@
-//! Addresses that begin alike, as `192.0.2.0/24` and `2001:db8::/32` name them. One address is a network of its own.
+//! IP networks in CIDR notation: the one parser for host portals, `lus api --trusted` and Ceph's `cluster_network`.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::str::FromStr;
 
+use ipnet::IpNet;
 use serde::{Serialize, Serializer};
 
 use crate::id::BadName;
 
-/// Addresses with the same first bits; the others are 0 here.
+/// Longest text that is parsed, bytes. An IPv6 address with a prefix length has at most 49.
+const TEXT_BYTES_MAX: usize = 64;
+/// Bits that precede the IPv4 address in an IPv4-mapped IPv6 address.
+const MAPPED_PREFIX_BITS: u8 = 96;
+
+/// An IP network. A bare address is a network of one address. Host bits are cleared, as Ceph does: `192.0.2.1/24` is `192.0.2.0/24`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Network {
-    ip: IpAddr,
-    bits: u8,
-}
-
-/// How many bits an address has.
-fn width(ip: IpAddr) -> u8 {
-    if ip.is_ipv4() { 32 } else { 128 }
-}
-
-/// An address with its first `bits` alone.
-fn masked(ip: IpAddr, bits: u8) -> IpAddr {
-    let rest = u32::from(width(ip).saturating_sub(bits));
-    match ip {
-        IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits() & u32::MAX.checked_shl(rest).unwrap_or(0)).into(),
-        IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() & u128::MAX.checked_shl(rest).unwrap_or(0)).into(),
-    }
-}
+pub struct Network(IpNet);
 
 impl Network {
-    /// Whether an address is one of these. An IPv4 address that comes by an IPv6 socket is the IPv4 address.
+    /// Whether `ip` is in this network. An IPv4-mapped address counts as IPv4.
     pub fn holds(&self, ip: IpAddr) -> bool {
-        let ip = ip.to_canonical();
-        ip.is_ipv4() == self.ip.is_ipv4() && masked(ip, self.bits) == self.ip
+        self.0.contains(&ip.to_canonical())
+    }
+
+    /// Parses a list in an option of Ceph, such as `10.1.0.0/16, 2001:db8::/32`. Invalid entries are skipped.
+    pub fn list(text: &str) -> Vec<Self> {
+        let entries = text.split([',', ';', ' ', '\t']).filter(|entry| entry.contains('/'));
+        entries.filter_map(|entry| entry.parse().ok()).collect()
     }
 }
 
@@ -41,35 +35,30 @@ impl FromStr for Network {
     type Err = BadName;
 
     fn from_str(text: &str) -> Result<Self, BadName> {
-        let bad = |why| BadName::new("network", text, why);
-        let (address, bits) = match text.split_once('/') {
-            Some((address, bits)) => (address, Some(bits)),
-            None => (text, None),
-        };
-        let form = "the form is ADDRESS or ADDRESS/BITS, without a port";
-        let ip: IpAddr = address.parse().map_err(|_| bad(form))?;
-        let ip = ip.to_canonical();
-        let bits = match bits {
-            None => width(ip),
-            Some(bits) if !bits.bytes().all(|digit| digit.is_ascii_digit()) => return Err(bad(form)),
-            Some(bits) => bits
-                .parse()
-                .ok()
-                .filter(|bits| *bits <= width(ip))
-                .ok_or_else(|| bad("it has more bits than an address"))?,
-        };
-        if masked(ip, bits) != ip {
-            return Err(bad(
-                "the address has more bits set than the network: leave them 0, or name the address alone",
-            ));
+        let bad_form =
+            || BadName::new("network", text, "the form is ADDRESS or ADDRESS/BITS, without a port");
+        if text.len() > TEXT_BYTES_MAX {
+            return Err(bad_form());
         }
-        Ok(Self { ip, bits })
+        let (address, bits) = match text.trim().split_once('/') {
+            Some((address, bits)) => (address, Some(bits)),
+            None => (text.trim(), None),
+        };
+        let given: IpAddr = address.parse().map_err(|_| bad_form())?;
+        let ip = given.to_canonical();
+        let Some(bits) = bits else { return Ok(Self(ip.into())) };
+        let bits = match bits.parse::<u8>().map_err(|_| bad_form())? {
+            bits @ MAPPED_PREFIX_BITS.. if ip != given => bits - MAPPED_PREFIX_BITS,
+            bits => bits,
+        };
+        let too_long = |_| BadName::new("network", text, "it has more bits than an address");
+        Ok(Self(IpNet::new(ip, bits).map_err(too_long)?.trunc()))
     }
 }
 
 impl fmt::Display for Network {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.bits == width(self.ip) { self.ip.fmt(f) } else { write!(f, "{}/{}", self.ip, self.bits) }
+        if self.0.prefix_len() == self.0.max_prefix_len() { self.0.addr().fmt(f) } else { self.0.fmt(f) }
     }
 }
 
@@ -98,19 +87,45 @@ mod tests {
             assert_eq!(of.to_string(), network);
             assert!(of.holds(inside.parse().unwrap()) && !of.holds(outside.parse().unwrap()), "{network}");
         }
-        assert_eq!("192.0.2.7/32".parse::<Network>().unwrap().to_string(), "192.0.2.7");
+        for (text, canonical) in [
+            ("192.0.2.7/32", "192.0.2.7"),
+            ("192.0.2.1/24", "192.0.2.0/24"),
+            (" 2001:DB8::1/32", "2001:db8::/32"),
+            ("::ffff:192.0.2.0/120", "192.0.2.0/24"),
+        ] {
+            assert_eq!(text.parse::<Network>().unwrap().to_string(), canonical);
+        }
         for bad in [
             "",
             "x",
+            "192.0.2",
             "192.0.2.1:3260",
             "192.0.2.0/33",
-            "192.0.2.1/24",
             "192.0.2.0/",
-            "192.0.2.0/+8",
+            "192.0.2.0/-1",
+            "192.0.2.0/24/1",
             "::/129",
             "/8",
         ] {
             assert!(bad.parse::<Network>().is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn lists_of_ceph() {
+        let list = Network::list("10.1.0.7/16,0.0.0.0/33, nonsense; 2001:db8::/32");
+        assert_eq!(list.iter().map(Network::to_string).collect::<Vec<_>>(), ["10.1.0.0/16", "2001:db8::/32"]);
+    }
+
+    proptest::proptest! {
+        #![proptest_config(crate::testing::seeded(256))]
+
+        #[test]
+        fn a_network_holds_the_addresses_with_its_prefix(ip: u32, bits in 0..=32u32, flipped in 0..32u32) {
+            let address = |bits: u32| IpAddr::V4(bits.into());
+            let network: Network = format!("{}/{bits}", address(ip)).parse().unwrap();
+            assert_eq!(network.to_string().parse(), Ok(network));
+            assert_eq!(network.holds(address(ip ^ (1 << (31 - flipped)))), flipped >= bits);
         }
     }
 }

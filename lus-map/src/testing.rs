@@ -101,3 +101,9 @@ pub(crate) fn with_units(map: &LusMap, count: u128) -> LusMap {
         then(&map, 0, |map, origin| change::lu::add(map, origin, &ask))
     })
 }
+
+/// Settings for a property test that runs the same cases every time.
+pub(crate) fn seeded(cases: u32) -> proptest::test_runner::Config {
+    let rng_seed = proptest::test_runner::RngSeed::Fixed(33);
+    proptest::test_runner::Config { cases, rng_seed, failure_persistence: None, ..Default::default() }
+}

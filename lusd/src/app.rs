@@ -59,7 +59,7 @@ use crate::observe::service_map::{self, Counts, Sources};
 use crate::observe::troubles::Troubles;
 use crate::observe::watchdog::Watchdog;
 use crate::peer::{Heart, Peers};
-use crate::portals::{self, Finder, Network};
+use crate::portals::{self, Finder};
 use crate::process::{self, Detached, EarlierLife};
 use crate::service::Service;
 
@@ -323,7 +323,7 @@ async fn register(
         listens: config.portals.clone(),
         set: config.announced.clone(),
         ceph,
-        cluster_networks: Network::list(&control.conf_get("cluster_network").unwrap_or_default()),
+        cluster_networks: lus_map::Network::list(&control.conf_get("cluster_network").unwrap_or_default()),
     };
     let told = finder.look().portals;
     let was_here = map.daemon(&config.id).is_some();

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::change::daemon;
-use lus_map::{About, ClientAddr, Code, InstanceKey};
+use lus_map::{About, ClientAddr, Code, InstanceKey, Network};
 use lus_map_store::MapStore;
 use nix::net::if_::InterfaceFlags;
 use tracing::{info, warn};
@@ -74,35 +74,6 @@ pub struct Finder {
     pub ceph: Option<IpAddr>,
     /// `cluster_network`: of OSDs among themselves.
     pub cluster_networks: Vec<Network>,
-}
-
-/// Addresses with the same first bits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Network {
-    ip: IpAddr,
-    bits: u32,
-}
-
-impl Network {
-    /// Those of a list as Ceph has it, `10.1.0.0/16, 2001:db8::/32`; what is no network is left out.
-    pub fn list(text: &str) -> Vec<Self> {
-        let network = |text: &str| {
-            let (ip, bits) = text.split_once('/')?;
-            Some(Self { ip: ip.parse().ok()?, bits: bits.parse().ok()? })
-        };
-        text.split([',', ' ']).filter_map(network).collect()
-    }
-
-    fn holds(&self, ip: IpAddr) -> bool {
-        let differs = |differences: u128, width: u32| {
-            differences.checked_shr(width.saturating_sub(self.bits)).unwrap_or(0)
-        };
-        match (self.ip, ip) {
-            (IpAddr::V4(a), IpAddr::V4(b)) => differs((a.to_bits() ^ b.to_bits()).into(), 32) == 0,
-            (IpAddr::V6(a), IpAddr::V6(b)) => differs(a.to_bits() ^ b.to_bits(), 128) == 0,
-            _ => false,
-        }
-    }
 }
 
 /// The address of a RADOS client.
@@ -317,14 +288,6 @@ mod tests {
     fn addresses_of_others_are_translated() {
         let told = ["0.0.0.0:3260", "127.0.0.1:3260", "203.0.113.7:3260"].map(|told| told.parse().unwrap());
         assert_eq!(translated(&told), ["203.0.113.7".parse::<IpAddr>().unwrap()]);
-    }
-
-    #[test]
-    fn networks_hold_their_addresses() {
-        let networks = Network::list("10.1.0.0/16,0.0.0.0/33, nonsense, 2001:db8::/32");
-        let holds = |ip: &str| networks.iter().filter(|network| network.holds(ip.parse().unwrap())).count();
-        assert_eq!(["10.1.255.1", "10.2.0.1", "2001:db8:1::1", "2001:db9::1"].map(holds), [1, 0, 1, 0]);
-        assert!(Network::list("0.0.0.0/0")[0].holds("192.0.2.1".parse().unwrap()));
     }
 
     #[test]

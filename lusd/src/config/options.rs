@@ -341,19 +341,9 @@ fn decimal(text: &str) -> Option<u64> {
     if text.bytes().all(|b| b.is_ascii_digit()) { text.parse().ok() } else { None }
 }
 
+/// A bare number counts bytes, as in Ceph's options.
 fn bytes(text: &str) -> Option<u64> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let n = decimal(text.get(..digits)?)?;
-    let unit = text[digits..].trim().to_ascii_lowercase();
-    let shift = match unit.strip_suffix("ib").or_else(|| unit.strip_suffix(['b', 'i'])).unwrap_or(&unit) {
-        "" if unit.is_empty() || unit == "b" => 0,
-        "k" => 10,
-        "m" => 20,
-        "g" => 30,
-        "t" => 40,
-        _ => return None,
-    };
-    n.checked_mul(1 << shift)
+    lus_map::size::parse(text, 1).ok()
 }
 
 /// `1G`.
@@ -447,6 +437,7 @@ mod tests {
             ("1 G", GI),
             ("2Ti", 1 << 41),
             ("9b", 9),
+            ("4GB", 4 * GI),
         ] {
             assert_eq!(bytes(text), Some(n), "{text}");
         }

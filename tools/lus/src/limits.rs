@@ -103,6 +103,6 @@ mod tests {
         for zero in [iops("0"), bandwidth("0")] {
             assert!(zero.unwrap_err().contains("none takes the limit away"));
         }
-        assert!(bandwidth("fast").is_err() && bandwidth("10MB").is_err());
+        assert!(bandwidth("fast").is_err() && bandwidth("10Mbit").is_err());
     }
 }

@@ -4,13 +4,12 @@ use std::fmt;
 use std::str::FromStr;
 
 use lus_map::BlockSize;
+use lus_map::size::{self, UNITS};
 
 /// librbd and the READ CAPACITY arithmetic of every initiator stay inside signed 64 bits.
 const SIZE_BYTES_MAX: u64 = i64::MAX as u64;
 /// A bare number counts these, as for `rbd create --size`.
 const UNIT_DEFAULT_BYTES: u64 = 1 << 20;
-/// Letters of the binary units by their power of 1024.
-const UNITS: &str = "BKMGTPE";
 
 /// A size in bytes, above zero.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,43 +34,20 @@ impl FromStr for Size {
     type Err = BadSize;
 
     fn from_str(text: &str) -> Result<Self, BadSize> {
-        let text = text.trim();
-        let bad = |why| BadSize { text: text.chars().take(64).collect(), why };
-        let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-        let (digits, unit) = text.split_at(end);
-        if digits.is_empty() {
-            return Err(bad(
-                "the form is a whole number and a unit: 512M, 10G, 1T (a bare number counts MiB)",
-            ));
-        }
-        let unit_bytes = match unit.trim_start() {
-            "" => UNIT_DEFAULT_BYTES,
-            unit if unit.starts_with(['.', ',']) => {
-                return Err(bad("a whole number is wanted: 1536M for 1.5G"));
+        let why = match size::parse(text, UNIT_DEFAULT_BYTES) {
+            Ok(bytes @ 1..=SIZE_BYTES_MAX) => return Ok(Self(bytes)),
+            Ok(0) => "it must not be zero",
+            Ok(_) | Err(size::BadSize::Overflow) => "it is too large",
+            Err(size::BadSize::NoNumber) => {
+                "the form is a whole number and a unit: 512M, 10G, 1T (a bare number counts MiB)"
             }
-            unit => unit_bytes(unit).ok_or_else(|| {
-                bad("the units are B, K, M, G, T, P and E, or KiB and so on: powers of 1024, as for rbd")
-            })?,
+            Err(size::BadSize::Fraction) => "a whole number is wanted: 1536M for 1.5G",
+            Err(size::BadSize::Unit) => {
+                "the units are B, K, M, G, T, P and E, or KiB and so on: powers of 1024, as for rbd"
+            }
         };
-        let bytes = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(unit_bytes));
-        match bytes {
-            Some(0) => Err(bad("it must not be zero")),
-            Some(bytes) if bytes <= SIZE_BYTES_MAX => Ok(Self(bytes)),
-            _ => Err(bad("it is too large")),
-        }
+        Err(BadSize { text: text.trim().chars().take(64).collect(), why })
     }
-}
-
-/// The bytes of `G`, `g`, `Gi` or `GiB`; none for anything else, `GB` too, which many take for a power of 1000.
-fn unit_bytes(unit: &str) -> Option<u64> {
-    let mut letters = unit.chars();
-    let power = UNITS.find(letters.next()?.to_ascii_uppercase())?;
-    let rest = letters.as_str();
-    let known = match power {
-        0 => rest.is_empty(),
-        _ => rest.is_empty() || rest.eq_ignore_ascii_case("i") || rest.eq_ignore_ascii_case("ib"),
-    };
-    known.then(|| 1 << (10 * power))
 }
 
 impl Size {
@@ -126,6 +102,7 @@ mod tests {
             ("10g", 10 << 30),
             ("10Gi", 10 << 30),
             ("10GiB", 10 << 30),
+            ("10GB", 10 << 30),
             ("10 GiB", 10 << 30),
             (" 10gib\r\n", 10 << 30),
             ("1P", 1 << 50),
@@ -144,7 +121,6 @@ mod tests {
             ("+1G", "the form is"),
             ("1.5G", "a whole number"),
             ("1,024M", "a whole number"),
-            ("10GB", "the units are"),
             ("10X", "the units are"),
             ("10Bi", "the units are"),
             ("10Gib2", "the units are"),
