@@ -20,8 +20,8 @@ mod config;
 mod disks;
 mod gateway;
 mod guard;
+mod gwcli;
 mod info;
-mod network;
 mod offer;
 mod request;
 mod server;
@@ -34,14 +34,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Args;
+use lus_map::Network;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::error::{Failure, Result};
 use crate::output::{Reply, tell};
 use crate::session::Session;
+pub(crate) use gateway::GATEWAY;
 use guard::Guard;
-use network::Network;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -56,10 +57,10 @@ pub(crate) struct ApiArgs {
     /// Where to listen
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "[::]:5000")]
     listen: SocketAddr,
-    /// File with the certificate, and those that vouch for it (PEM)
+    /// File with the certificate and its chain (PEM, at most 1 MiB)
     #[arg(long, value_name = "FILE")]
     cert: PathBuf,
-    /// File with the certificate's key (PEM)
+    /// File with the certificate's key (PEM, at most 1 MiB)
     #[arg(long, value_name = "FILE")]
     key: PathBuf,
     /// File with user and password [default: $LUS_API_USER and $LUS_API_PASSWORD]

@@ -67,7 +67,7 @@ pub(crate) struct Cli {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct Global {
-    /// Ceph configuration file [default: $CEPH_CONF, else /etc/ceph/CLUSTER.conf]
+    /// Ceph configuration file, at most 4 MiB [default: $CEPH_CONF, else /etc/ceph/CLUSTER.conf]
     #[arg(short, long, value_name = "FILE", global = true)]
     pub(crate) conf: Option<PathBuf>,
     /// Name of the client for authentication, such as client.admin [default: the one in $CEPH_ARGS, else client.admin]
@@ -79,7 +79,7 @@ pub(crate) struct Global {
     /// Name of the cluster [default: ceph]
     #[arg(long, value_name = "CLUSTER", global = true)]
     pub(crate) cluster: Option<String>,
-    /// File with the client's key [default: as the configuration says]
+    /// File with the client's key, at most 4 MiB [default: as the configuration says]
     #[arg(short, long, value_name = "FILE", global = true)]
     pub(crate) keyring: Option<PathBuf>,
     /// Form of the data: plain, json or json-pretty

@@ -1,9 +1,50 @@
 //! Files as people and their editors save them: a byte-order mark, UTF-16 as PowerShell writes it, any line ends, empty lines around the text.
 
 use std::borrow::Cow;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+use lusd_ceph::Errno;
+
+use crate::error::{Failure, Result};
+use crate::size::Size;
 
 /// UTF-8's mark, which Notepad writes.
 const UTF8_MARK: &[u8] = b"\xef\xbb\xbf";
+
+/// Reads a whole file, pipe or device of at most `bytes_max`.
+///
+/// # Errors
+/// EINVAL for a longer one; the errno of a failed read.
+pub(crate) fn read_file(path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
+    read(File::open(path), path, bytes_max)
+}
+
+/// As [`read_file`], but `-` stands for standard input.
+///
+/// # Errors
+/// As [`read_file`].
+pub(crate) fn read_file_or_stdin(path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
+    if path == Path::new("-") {
+        read(Ok(io::stdin().lock()), path, bytes_max)
+    } else {
+        read_file(path, bytes_max)
+    }
+}
+
+fn read(opened: io::Result<impl Read>, path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
+    let shown = path.display();
+    let mut raw = Vec::new();
+    opened.and_then(|input| input.take(bytes_max + 1).read_to_end(&mut raw)).map_err(|error| {
+        let errno = error.raw_os_error().map_or(Errno::EIO, Errno::from_raw);
+        Failure::new(errno, format!("cannot read {shown}: {error}"))
+    })?;
+    if raw.len() as u64 > bytes_max {
+        return Err(Failure::invalid(format!("{shown}: it is longer than the limit of {}", Size(bytes_max))));
+    }
+    Ok(raw)
+}
 
 /// The lines of a file, without empty ones before and behind the text. What is in no Unicode form stays as it is.
 pub(crate) fn lines(raw: &[u8]) -> Vec<Vec<u8>> {
@@ -79,5 +120,13 @@ mod tests {
         assert_eq!(lines(b"a\n\nb"), [&b"a"[..], b"", b"b"], "an empty line inside is one");
         assert_eq!(lines(b"x\0y"), [b"x\0y"], "half a letter");
         assert!(lines(b"").is_empty() && lines(b"\r\n\r\n").is_empty() && lines(UTF8_MARK).is_empty());
+    }
+
+    #[test]
+    fn input_beyond_the_limit_is_refused() {
+        let of_len = |len| read(Ok(io::repeat(b'x').take(len)), Path::new("f"), 1024);
+        assert_eq!(of_len(1024).unwrap().len(), 1024);
+        assert_eq!(of_len(1025), Err(Failure::invalid("f: it is longer than the limit of 1 KiB")));
+        assert_eq!(read_file(Path::new("/dev/zero"), 1024).unwrap_err().errno, Errno::EINVAL);
     }
 }

@@ -35,6 +35,7 @@ pub(super) enum Call {
     Client,
     ClientAuth,
     ClientLun,
+    ClientLuns,
     HostGroups,
     HostGroup,
     DiscoveryAuth,
@@ -45,7 +46,7 @@ type Row = (&'static str, &'static [Method], Call, &'static str);
 
 use Method::{Delete, Get, Put};
 
-const TABLE: [Row; 23] = [
+const TABLE: [Row; 24] = [
     ("api", &[Get], Call::Calls, "what can be asked"),
     ("api/_ping", &[Get], Call::Ping, "whether the API answers"),
     ("api/settings", &[Get], Call::Settings, "what targets and disks can be set to"),
@@ -76,6 +77,7 @@ const TABLE: [Row; 23] = [
     ("api/client/{target}/{host}", &[Put, Delete], Call::Client, "let a host in, or not any more"),
     ("api/clientauth/{target}/{host}", &[Put], Call::ClientAuth, "CHAP of a host, as for a target"),
     ("api/clientlun/{target}/{host}", &[Put, Delete], Call::ClientLun, "a disk of a host: disk"),
+    ("api/_clientlun/{target}/{host}", &[Get], Call::ClientLuns, "the disks of a host, with their LUNs"),
     ("api/hostgroups/{target}", &[Get], Call::HostGroups, "the names of the groups of hosts"),
     (
         "api/hostgroup/{target}/{group}",
@@ -170,6 +172,7 @@ impl Asked {
             Call::Client => clients::client(session, method, name(0), name(1)).await,
             Call::ClientAuth => auth::client(session, name(0), name(1), fields).await,
             Call::ClientLun => clients::lun(session, method, name(0), name(1), fields).await,
+            Call::ClientLuns => info::client_luns(session, name(0), name(1)).await,
             Call::HostGroups => info::groups(session, name(0)).await,
             Call::HostGroup => clients::group(session, method, name(0), name(1), fields).await,
             Call::DiscoveryAuth => auth::discovery(session, fields).await,

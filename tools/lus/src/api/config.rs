@@ -78,7 +78,7 @@ fn target(map: &LusMap, secrets: Option<&Secrets>, target: &Target, addresses: &
     let hosts = map.hosts(iqn).filter(|host| !is_nobody(&host.initiator));
     let clients: Map<String, Value> = hosts
         .map(|host| {
-            let luns = luns(map, map.view(iqn, &host.initiator).map(|(lun, lu)| (lu.id, lun)));
+            let luns = client_luns(map, iqn, &host.initiator);
             let group = host.group.as_ref().map_or("", GroupName::as_str);
             let auth = auth(secrets, &Subject::Host(iqn.clone(), host.initiator.clone()));
             (host.initiator.to_string(), json!({"auth": auth, "group_name": group, "luns": luns}))
@@ -98,6 +98,11 @@ fn target(map: &LusMap, secrets: Option<&Secrets>, target: &Target, addresses: &
         "portals": portals(addresses),
         "updated": target.created,
     })
+}
+
+/// The disks that a host sees, with their LUNs.
+pub(super) fn client_luns(map: &LusMap, target: &Iqn, host: &Iqn) -> Map<String, Value> {
+    luns(map, map.view(target, host).map(|(lun, lu)| (lu.id, lun)))
 }
 
 /// A group of hosts.

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use lus_map::{DaemonInstance, LusMap};
 
 /// Its name. The Dashboard takes a name without a dot for one of an older ceph-iscsi, and asks for another one again and again.
-pub(super) const GATEWAY: &str = "lus.cluster";
+pub(crate) const GATEWAY: &str = "lus.cluster";
 
 /// Where hosts reach it: the addresses of all daemons that are up, or of the others where none is. Those on Ceph's own network come last.
 pub(super) fn addresses(map: &LusMap) -> Vec<IpAddr> {

@@ -1,7 +1,5 @@
 //! Who may ask: by address, then by user and password.
 
-use std::fs::File;
-use std::io::Read;
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -9,7 +7,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use constant_time_eq::constant_time_eq;
 
-use super::network::Network;
+use lus_map::Network;
+
 use crate::error::{Failure, Result};
 use crate::text;
 
@@ -69,11 +68,7 @@ pub(super) fn credentials(file: Option<&Path>) -> Result<Credentials> {
         };
     };
     let shown = path.display();
-    let mut raw = Vec::new();
-    File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut raw)).map_err(|error| {
-        let errno = error.raw_os_error().map_or(lusd_ceph::Errno::EIO, lusd_ceph::Errno::from_raw);
-        Failure::new(errno, format!("cannot read {shown}: {error}"))
-    })?;
+    let raw = text::read_file(path, FILE_BYTES_MAX)?;
     let lines = text::lines(&raw);
     let line = |at: usize| lines.get(at).and_then(|line| std::str::from_utf8(line).ok());
     match (line(0), line(1), lines.len()) {
@@ -105,7 +100,7 @@ impl Guard {
 
     /// Whether requests are taken from `address`.
     pub(super) fn trusts(&self, address: IpAddr) -> bool {
-        address.to_canonical().is_loopback() || self.trusted.iter().any(|network| network.contains(address))
+        address.to_canonical().is_loopback() || self.trusted.iter().any(|network| network.holds(address))
     }
 
     /// Looks at the header Authorization (RFC 7617).

@@ -122,6 +122,16 @@ pub(super) async fn client(session: &Session, target: &str, host: &str) -> Resul
     Ok(Answer::data(json!({"alias": "", "state": state, "ip_address": []})))
 }
 
+/// `api/_clientlun/T/C`: `gwcli` reads the LUN of a disk here after it has mapped the disk.
+pub(super) async fn client_luns(session: &Session, target: &str, host: &str) -> Result<Answer> {
+    let (map, target) = with_target(session, target).await?;
+    let host = iqn(host)?;
+    if !map.admits(&target, &host) {
+        return Err(Failure::not_found(format!("host '{host}' is not one of target '{target}'")));
+    }
+    Ok(Answer::data(json!({"message": config::client_luns(&map, &target, &host)})))
+}
+
 /// Whether a host has logged in to a target, and has not logged out by itself since.
 ///
 /// # Errors

@@ -27,17 +27,21 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use super::answer::Answer;
 use super::call::{self, Asked};
 use super::guard::{Denied, Guard};
+use super::gwcli;
 use super::request::{Fields, Method, parts};
 use super::turns::{OF_RADOS_MAX, Turns};
 use crate::error::{Failure, Result};
 use crate::output::tell;
 use crate::session::Session;
+use crate::text;
 
 /// Requests under way at once, each on a connection of its own. The next ones wait in the socket.
 const REQUESTS_MAX: u32 = 64;
 const _: () = assert!(OF_RADOS_MAX < REQUESTS_MAX as usize);
 /// The same of addresses that are not trusted: they are told so.
 const STRANGERS_MAX: usize = 4;
+/// Largest certificate or key file, bytes. A chain has a few KiB.
+const PEM_BYTES_MAX: u64 = 1 << 20;
 /// Largest head of a request, bytes: names of targets and hosts have 223 each.
 const HEAD_BYTES_MAX: usize = 16 << 10;
 /// Largest form, bytes: a group of hosts names its disks.
@@ -60,16 +64,20 @@ const ACCEPT_AGAIN: Duration = Duration::from_millis(200);
 /// The server's part of TLS.
 ///
 /// # Errors
-/// What reading the files gives; EINVAL for what is in them.
+/// EINVAL for a file that cannot be read, is too long, or has no valid certificate or key.
 pub(super) fn tls(cert: &Path, key: &Path) -> Result<TlsAcceptor> {
     let bad = |path: &Path| {
         let shown = path.display().to_string();
         move |error: &dyn std::fmt::Display| Failure::invalid(format!("{shown}: {error}"))
     };
-    let certs =
-        CertificateDer::pem_file_iter(cert).and_then(Iterator::collect::<std::result::Result<Vec<_>, _>>);
+    let read =
+        |path| text::read_file(path, PEM_BYTES_MAX).map_err(|failure| Failure::invalid(failure.message));
+    let (cert_pem, key_pem) = (read(cert)?, read(key)?);
+    let certs: std::result::Result<Vec<_>, _> =
+        CertificateDer::pem_slice_iter(&text::decoded(&cert_pem)).collect();
     let certs = certs.map_err(|error| bad(cert)(&error))?;
-    let private = PrivateKeyDer::from_pem_file(key).map_err(|error| bad(key)(&error))?;
+    let private =
+        PrivateKeyDer::from_pem_slice(&text::decoded(&key_pem)).map_err(|error| bad(key)(&error))?;
     #[expect(
         deprecated,
         reason = "ring has no post-quantum key exchange; the provider that has one is a large library in C"
@@ -168,13 +176,17 @@ fn response(answer: &Answer) -> Response<Full<Bytes>> {
 
 async fn answer(shared: Arc<Shared>, peer: IpAddr, place: Place, request: Request<Incoming>) -> Answer {
     let peer = peer.to_canonical();
+    let is_gwcli = gwcli::is_sender(request.headers());
     let (asked, fields) = match take(&shared.guard, peer, request).await {
         Ok(taken) => taken,
         Err(answer) => return answer,
     };
     // On its own: a connection that breaks must not leave half of it done.
     let work = tokio::spawn(async move {
-        let answer = carry_out(&shared, &asked, &fields, peer).await;
+        let mut answer = carry_out(&shared, &asked, &fields, peer).await;
+        if is_gwcli && asked.method == Method::Get && answer.status == StatusCode::OK {
+            gwcli::adapt(asked.call, &mut answer.json);
+        }
         if answer.status == StatusCode::SERVICE_UNAVAILABLE {
             shared.fenced.notify_one();
         }
