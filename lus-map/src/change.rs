@@ -14,6 +14,7 @@ pub mod leader;
 mod levels;
 pub mod lu;
 pub mod lun;
+pub(crate) mod names;
 pub mod placement;
 pub mod portals;
 mod refusal;
@@ -125,6 +126,7 @@ impl<'a> Draft<'a> {
     pub(crate) fn finish(mut self, why: String, said: String) -> Result<Change, Refusal> {
         self.raise_units();
         self.require_portals();
+        self.require_extended_names()?;
         let mut changes = Vec::with_capacity(self.changes.len());
         for (key, new) in self.changes {
             let old = self.map.raw(&key).map(<[u8]>::to_vec);

@@ -139,10 +139,10 @@ impl fmt::Display for LuId {
     }
 }
 
-/// An iSCSI node name (RFC 7143 4.2.7): `iqn.`, `eui.` or `naa.`, lower case.
+/// An iSCSI node name (RFC 7143 4.2.7): `iqn.`, `eui.` or `naa.`, normalized as RFC 3722 says (case folding and NFKC).
 ///
-/// Upper case is folded (RFC 3722 maps it). Of RFC 3722's characters the ASCII ones are taken, and `_` too, which it
-/// prohibits but which hosts carry. Names outside ASCII are refused.
+/// Real initiators and targets bend the `iqn.` form: AIX omits the date, targetcli takes the month 00, tgt checks nothing. So any
+/// printable text without a space may follow `iqn.`, except for `/` and `,`, which separate names in keys and lists.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Iqn(Arc<str>);
 
@@ -151,23 +151,39 @@ impl Iqn {
     pub fn as_str(&self) -> &str {
         &self.0
     }
+
+    /// True for a name that release 0.2 cannot parse. A map that holds one requires the feature `extended-names`.
+    pub fn is_extended(&self) -> bool {
+        let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"-.:_".contains(&b);
+        self.0.strip_prefix("iqn.").is_some_and(|rest| !rest.bytes().all(is_plain) || !iqn_form(rest))
+    }
+
+    /// The spelling under which a name from a login is looked up and recorded. An open target also admits initiators whose
+    /// name is not a valid [`Iqn`]; only the ASCII letters of such a name are folded.
+    pub fn normalize(text: &str) -> String {
+        text.parse::<Self>().map_or_else(|_| text.to_ascii_lowercase(), |name| name.to_string())
+    }
 }
 
 impl FromStr for Iqn {
     type Err = BadName;
 
     fn from_str(text: &str) -> Result<Self, BadName> {
+        const TOO_LONG: &str = "it is longer than 223 bytes";
         let bad = |why| Err(BadName::new("iSCSI name", text, why));
         if text.len() > ISCSI_NAME_BYTES_MAX {
-            return bad("it is longer than 223 bytes");
+            return bad(TOO_LONG);
         }
-        if !text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-.:_".contains(&b)) {
-            return bad("only letters, digits, '-', '.', ':' and '_' are allowed");
+        let Some(name) = prepare(text) else { return bad("it has a character that RFC 3722 prohibits") };
+        if name.len() > ISCSI_NAME_BYTES_MAX {
+            return bad(TOO_LONG);
         }
-        let name = text.to_ascii_lowercase();
+        if name.bytes().any(|b| b.is_ascii_control() || b" /,".contains(&b)) {
+            return bad("spaces, control characters, '/' and ',' are not allowed");
+        }
         let hex = |digits: &str| digits.bytes().all(|b| b.is_ascii_hexdigit());
         if let Some(rest) = name.strip_prefix("iqn.") {
-            if !iqn_form(rest) {
+            if rest.is_empty() {
                 return bad("the form is iqn.YYYY-MM.REVERSED.DOMAIN[:NAME]");
             }
         } else if let Some(rest) = name.strip_prefix("eui.") {
@@ -183,6 +199,16 @@ impl FromStr for Iqn {
         }
         Ok(Self(name.into()))
     }
+}
+
+/// Applies RFC 3722, which uses the tables of nameprep (RFC 3491) outside ASCII. `None` if a character is prohibited.
+fn prepare(text: &str) -> Option<String> {
+    if text.is_ascii() {
+        return Some(text.to_ascii_lowercase());
+    }
+    let name = stringprep::nameprep(text).ok()?;
+    // A stored name must parse to itself. Characters newer than Unicode 3.2 can normalize to capital letters.
+    stringprep::nameprep(&name).is_ok_and(|again| again == name).then(|| name.into_owned())
 }
 
 /// Whether `rest`, what follows `iqn.`, is a date, a reversed domain, and perhaps `:` and a name (RFC 7143 4.2.7.4).
@@ -516,22 +542,21 @@ mod tests {
         ] {
             assert_eq!(text::<Iqn>(good).as_deref(), Ok(good));
             assert_eq!(text::<Iqn>(&good.to_uppercase()).as_deref(), Ok(good), "case is folded");
+            assert!(!good.parse::<Iqn>().unwrap().is_extended(), "{good}");
         }
         for bad in [
             "",
             "iqn",
             "iqn.",
             "foo",
-            "iqn.2026.io.lus:a",
-            "iqn.2026-13.io.lus:a",
-            "iqn.2026-00.io.lus:a",
-            "iqn.2026-1.io.lus:a",
-            "iqn.2026-11.:a",
-            "iqn.2026-11.io..lus",
-            "iqn.2026-11.io.lus:",
             "iqn.2026-11.io.lus:a b",
             "iqn.2026-11.io.lus:a/b",
-            "iqn.2026-11.io.lus:\u{e9}",
+            "iqn.2026-11.io.lus:a,b",
+            "iqn.2026-11.io.lus:a\n",
+            "iqn.2026-11.io.lus:a\u{a0}b",
+            "iqn.2026-11.io.lus:\u{202e}a",
+            // NFKC turns this into "a/c".
+            "iqn.2026-11.io.lus:\u{2100}",
             "eui.0123",
             "eui.02004567a425678g",
             "naa.0123",
@@ -542,6 +567,40 @@ mod tests {
         assert_eq!(long.len(), ISCSI_NAME_BYTES_MAX);
         assert!(text::<Iqn>(&long).is_ok());
         assert!(text::<Iqn>(&format!("{long}a")).is_err());
+    }
+
+    #[test]
+    fn names_that_bend_the_rfc_are_extended() {
+        for name in [
+            "iqn.localhost.hostid.7f000001",
+            "iqn.2022-00.com.example:node1",
+            "iqn.2026-13.io.lus:a",
+            "iqn.2017.11.com.example:node2",
+            "iqn.2026-1.io.lus:a",
+            "iqn.2026-11.io..lus",
+            "iqn.2010-04.org.ipxe:",
+            "iqn.2026-11.io.lus:db+log@site",
+            "iqn.1991-05.com.microsoft:b\u{fc}ro-pc",
+            "iqn.1991-05.com.microsoft:\u{670d}\u{52a1}\u{5668}",
+        ] {
+            assert_eq!(text::<Iqn>(&name.to_uppercase()).as_deref(), Ok(name));
+            assert!(name.parse::<Iqn>().unwrap().is_extended(), "{name}");
+        }
+        assert_eq!(Iqn::normalize("iqn.x:BU\u{308}RO"), "iqn.x:b\u{fc}ro", "composed");
+        assert_eq!(Iqn::normalize("My Host"), "my host");
+        assert!(text::<Iqn>(&format!("iqn.{}", "\u{3300}".repeat(70))).is_err(), "too long after NFKC");
+    }
+
+    proptest::proptest! {
+        #![proptest_config(crate::testing::seeded(512))]
+
+        #[test]
+        fn a_parsed_name_parses_to_itself(text in "iqn\\.([ -~]|[\u{a0}-\u{24ff}]|\\PC){0,6}") {
+            if let Ok(name) = text.parse::<Iqn>() {
+                assert_eq!(name.as_str().parse().as_ref(), Ok(&name));
+                assert!(!name.as_str().contains(['/', ',', ' ']));
+            }
+        }
     }
 
     #[test]

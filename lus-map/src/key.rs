@@ -116,11 +116,29 @@ pub struct BadKey {
     pub why: String,
 }
 
+/// Precedes every key that holds an [extended name](Iqn::is_extended). Release 0.2 reports a name that it cannot parse as a
+/// corrupt map. It skips a key of an unknown kind, and so gets as far as naming the required feature that it lacks.
+const EXTENDED_PREFIX: &str = "ext.";
+
+impl Key {
+    /// The first name in this key that release 0.2 cannot parse.
+    pub(crate) fn extended_name(&self) -> Option<&Iqn> {
+        let (target, host) = match self {
+            Self::Target(target) | Self::Group(GroupKey { target, .. }) => (target, None),
+            Self::Host(key) => (&key.target, Some(&key.initiator)),
+            Self::Lun(key) => (&key.target, key.host.as_ref()),
+            _ => return None,
+        };
+        std::iter::once(target).chain(host).find(|name| name.is_extended())
+    }
+}
+
 impl FromStr for Key {
     type Err = BadKey;
 
     fn from_str(key: &str) -> Result<Self, BadKey> {
-        let parsed = match key.split_once('.') {
+        let extended = key.strip_prefix(EXTENDED_PREFIX);
+        let parsed = match extended.unwrap_or(key).split_once('.') {
             _ if key.len() > KEY_BYTES_MAX => Err("it is longer than 512 bytes".to_owned()),
             None if key == "meta" => Ok(Self::Meta),
             None if key == "leader" => Ok(Self::Leader),
@@ -132,9 +150,15 @@ impl FromStr for Key {
             Some(("place", rest)) => lu(rest).map(Self::Place),
             Some(("hostgroup", rest)) => group(rest).map(Self::Group),
             Some(("inc", _)) => Err("increments are no entities".to_owned()),
-            _ => Ok(Self::Other(key.into())),
+            _ => return Ok(Self::Other(key.into())),
         };
-        parsed.map_err(|why| BadKey { key: key.to_owned(), why })
+        let canonical = parsed.and_then(|key| match key.extended_name().is_some() == extended.is_some() {
+            true => Ok(key),
+            false => {
+                Err(format!("a key begins with '{EXTENDED_PREFIX}' if and only if it has an extended name"))
+            }
+        });
+        canonical.map_err(|why| BadKey { key: key.to_owned(), why })
     }
 }
 
@@ -185,6 +209,9 @@ fn digits(text: &str, len: usize) -> Option<u64> {
 
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.extended_name().is_some() {
+            f.write_str(EXTENDED_PREFIX)?;
+        }
         match self {
             Self::Meta => f.write_str("meta"),
             Self::Daemon(key) => write!(f, "daemon.{}.{:0EPOCH_DIGITS$}", key.id, key.up_from),

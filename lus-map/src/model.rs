@@ -19,11 +19,11 @@ use crate::network::Network;
 use crate::time::Timestamp;
 
 /// The writer level of this program: it may write what asks for no more (`min_writer`).
-pub const WRITER: u32 = 6;
+pub const WRITER: u32 = 7;
 /// What entities ask for that hold nothing which older programs would lose.
 pub(crate) const BASE_WRITER: u32 = 1;
 /// The required features that this program knows.
-pub const FEATURES: &[&str] = &[DISABLED, HOST_PORTALS];
+pub const FEATURES: &[&str] = &[DISABLED, HOST_PORTALS, crate::change::names::EXTENDED_NAMES];
 /// Required by a map that was restored on another cluster, until `lus map enable`: nothing is served, by older programs either.
 pub(crate) const DISABLED: &str = "disabled";
 /// Required by a map in which hosts may use some portals only: older daemons would let them in at all.

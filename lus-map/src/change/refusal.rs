@@ -101,6 +101,18 @@ pub enum Refusal {
     /// Daemons are up that know no hosts with portals of their own.
     #[error("{} would let the host in at every portal: upgrade and restart first", old_daemons(.0))]
     OldDaemons(Vec<DaemonId>),
+    /// The map has daemons that could not read it any more with this name in it.
+    #[error(
+        "the name '{name}' needs LUS 0.3 or later, and {} could not read the map with it: upgrade first, or remove a daemon that is \
+         gone with lus daemon rm",
+        old_daemons(.daemons)
+    )]
+    NameNeedsUpgrade {
+        /// The extended name.
+        name: Iqn,
+        /// The older daemons, up or not.
+        daemons: Vec<DaemonId>,
+    },
     /// No such logical unit.
     #[error("no such logical unit {0}")]
     NoSuchLu(LuName),
@@ -516,6 +528,7 @@ impl Refusal {
             | Self::DaemonUp(_)
             | Self::NoOtherDaemon { .. }
             | Self::Pinned { .. } => errno::EBUSY,
+            Self::NameNeedsUpgrade { .. } => errno::EPERM,
             Self::DaemonNotUp(_) | Self::DaemonOut(_) => errno::EHOSTDOWN,
             Self::SizeOfImage(_) | Self::Invalid { .. } => errno::EINVAL,
             Self::NoFreeLun(_) | Self::TooMany { .. } => errno::ENOSPC,

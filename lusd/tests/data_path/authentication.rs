@@ -194,3 +194,28 @@ fn who_fails_too_often_waits() {
     let counters = gateway.service.authenticator.counters();
     assert_eq!((counters.failed, counters.turned_away), (8, 1));
 }
+
+#[test]
+fn a_chap_name_that_is_an_iscsi_name_matches_in_any_case() {
+    const WEB: &str = "iqn.1994-05.com.redhat:Web1";
+    const OFFICE: &str = "iqn.1991-05.com.microsoft:B\u{dc}RO-PC";
+    let gateway = gateway();
+    let own_secret = |host: &str| {
+        let initiator = credentials(iqn(host).as_str(), OF_HOST);
+        (Subject::Host(iqn(TARGET), iqn(host)), Chap { initiator, target: None, changed: Timestamp(0) })
+    };
+    let of_all = (Subject::Target(iqn(TARGET)), chap(OF_ALL, None));
+    gateway.service.authenticator.set(secrets(&[own_secret(WEB), own_secret(OFFICE), of_all]));
+    let logs_in = |host: &str, chap_name: &str, secret: &str| {
+        let mut initiator = gateway.connect();
+        let (identifier, challenge) = challenged(&mut initiator, host, TARGET);
+        let response = response(identifier, secret, &challenge);
+        initiator.login_step(SECURITY_TO_FULL, &format!("CHAP_N={chap_name}\0CHAP_R={response}\0")).is_ok()
+    };
+    for host in [WEB, OFFICE] {
+        assert!(logs_in(host, host, OF_HOST) && logs_in(host, &host.to_lowercase(), OF_HOST), "{host}");
+        assert!(!logs_in(host, host, OF_ALL), "{host} has a secret of its own");
+    }
+    assert!(!logs_in(WEB, "iqn.1994-05.com.redhat:Web2", OF_HOST));
+    assert!(logs_in(HOST, "web1", OF_ALL) && !logs_in(HOST, "Web1", OF_ALL), "other names match exactly");
+}

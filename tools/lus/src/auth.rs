@@ -1,8 +1,6 @@
 //! `lus target auth ...`, `lus host auth ...`, `lus discovery auth ...`: who has to show by CHAP who it is. Secrets come from a file or from
 //! stdin, or are made here; never from the command line, which others can see.
 
-use std::fs::File;
-use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
@@ -205,13 +203,16 @@ pub(crate) fn known_target(map: &LusMap, target: &Iqn) -> Result<()> {
     map.target(target).map(drop).ok_or_else(|| no_such_target(target))
 }
 
-/// Whether a host may log in: to an open target any may.
+/// Checks that a host may log in; an open target admits any host.
+///
+/// A host with an extended name must be in the map even then. Release 0.2 cannot read secrets that hold such a name, and only the
+/// map keeps that release out.
 ///
 /// # Errors
 /// ENOENT with the way to let it in.
 pub(crate) fn known_host(map: &LusMap, target: &Iqn, initiator: &Iqn) -> Result<()> {
     let found = map.target(target).ok_or_else(|| no_such_target(target))?;
-    if found.open || map.host(target, initiator).is_some() {
+    if (found.open && !initiator.is_extended()) || map.host(target, initiator).is_some() {
         return Ok(());
     }
     Err(Failure::not_found(format!(
@@ -317,16 +318,8 @@ pub(crate) fn make_secret() -> Result<Secret> {
 
 /// The secrets of a file, a line each: one, or two for both directions.
 fn lines(path: &Path, mutual: bool) -> Result<Vec<Secret>> {
-    let mut text = Vec::new();
-    let read = match path.to_str() {
-        Some("-") => io::stdin().lock().take(FILE_BYTES_MAX + 1).read_to_end(&mut text),
-        _ => File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut text)),
-    };
+    let text = crate::text::read_file_or_stdin(path, FILE_BYTES_MAX)?;
     let shown = path.display();
-    read.map_err(|error| {
-        let errno = error.raw_os_error().map_or(lusd_ceph::Errno::EIO, lusd_ceph::Errno::from_raw);
-        Failure::new(errno, format!("cannot read {shown}: {error}"))
-    })?;
     secrets_of(&text, mutual)
         .map_err(|failure| Failure::new(failure.errno, format!("{shown}: {}", failure.message)))
 }
@@ -430,5 +423,21 @@ mod tests {
         let chap = Chap { initiator, target, changed: lus_map::Timestamp(0) };
         let reply = format!("{:?}", show(&chap));
         assert!(reply.contains("web1 secret-of-host") && reply.contains("disk secret-of-disk"), "{reply}");
+    }
+
+    #[test]
+    fn an_extended_name_needs_a_host_entry_before_it_gets_a_secret() {
+        use lus_map::change;
+
+        use crate::testing::{empty, then};
+
+        let [target, web, aix]: [Iqn; 3] =
+            ["iqn.2026-11.io.lus:t", "iqn.1994-05.com.redhat:web1", "iqn.localhost.hostid.7f000001"]
+                .map(|name| name.parse().unwrap());
+        let map = then(&empty(), |map, origin| change::target::create(map, origin, &target, true));
+        assert!(known_host(&map, &target, &web).is_ok());
+        assert!(known_host(&map, &target, &aix).unwrap_err().message.contains("lus host add"));
+        let map = then(&map, |map, origin| change::host::add(map, origin, &target, &aix));
+        assert!(known_host(&map, &target, &aix).is_ok());
     }
 }

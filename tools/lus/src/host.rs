@@ -186,7 +186,7 @@ impl HostCommand {
 
 /// Takes a host off the record of those that may know LUN numbers, and gives back what nobody else knows.
 async fn forget(session: &Session, target: &Iqn, initiator: &str, really: bool) -> Result<Reply> {
-    let initiator = initiator.to_ascii_lowercase();
+    let initiator = Iqn::normalize(initiator);
     let logins = session.logins(std::slice::from_ref(target)).await?;
     let is_meant = |login: &&Login| initiator == "*" || login.initiator == initiator;
     let meant: Vec<&Login> = logins.of(target).filter(is_meant).collect();

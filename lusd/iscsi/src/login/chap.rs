@@ -122,7 +122,7 @@ fn judge(
     let own = grant.key.challenge(&grant.nonce);
     // All of it is looked at in each case: neither the status nor the time says what was wrong.
     let expected = algorithm.response(grant.identifier, &grant.initiator.secret, &own);
-    let is_name = is_same(name.as_bytes(), grant.initiator.name.as_bytes());
+    let is_name = is_same(comparable(name).as_bytes(), comparable(&grant.initiator.name).as_bytes());
     let is_response = is_same(&response, &expected);
     // What we would have answered ourselves is our answer, made to come back (RFC 7143 9.2.1).
     let is_ours = grant.target.as_ref().is_some_and(|target| {
@@ -152,4 +152,11 @@ fn their_challenge(keys: &Keys<'_>) -> Result<Option<(u8, Vec<u8>)>, LoginStatus
     let identifier = text::number(identifier).and_then(|n| u8::try_from(n).ok());
     let challenge = text::binary(challenge, CHALLENGE_LEN_MAX);
     identifier.zip(challenge).map(Some).ok_or(LoginStatus::InitiatorError)
+}
+
+/// A CHAP name in the form in which it is compared. Initiators use their iSCSI name by default, spelled as it was configured, so
+/// an iSCSI name is normalized (RFC 3722). Any other name must match exactly.
+fn comparable(name: &str) -> std::borrow::Cow<'_, str> {
+    let is_iscsi_name = |name: &str| ["iqn.", "eui.", "naa."].iter().any(|kind| name.starts_with(kind));
+    stringprep::nameprep(name).ok().filter(|name| is_iscsi_name(name)).unwrap_or(name.into())
 }

@@ -116,11 +116,9 @@ impl Connection {
     }
 
     pub(super) fn login(&mut self, mut request: LoginRequest) {
-        // iSCSI names are compared in lower case (RFC 7143 4.2.7.2); the map keeps them so.
-        request.initiator_name.make_ascii_lowercase();
-        if let Some(name) = &mut request.target_name {
-            name.make_ascii_lowercase();
-        }
+        // iSCSI names are compared in their normalized form (RFC 7143 4.2.7.2), which is how the map stores them.
+        request.initiator_name = lus_map::Iqn::normalize(&request.initiator_name);
+        request.target_name = request.target_name.as_deref().map(lus_map::Iqn::normalize);
         if let Some(via) = &mut self.via {
             via.session = request.initiator_alias.as_deref().and_then(|alias| alias.parse().ok());
         }
@@ -316,8 +314,7 @@ impl Connection {
                     && match request {
                         SendTargetsRequest::All => true,
                         SendTargetsRequest::This => Some(name.as_str()) == own,
-                        // Names are compared in lower case (RFC 7143 4.2.7.2).
-                        SendTargetsRequest::Named(wanted) => name.eq_ignore_ascii_case(wanted),
+                        SendTargetsRequest::Named(wanted) => **name == lus_map::Iqn::normalize(wanted),
                     }
             })
             .map(|(name, target)| {

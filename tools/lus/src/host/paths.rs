@@ -79,7 +79,7 @@ fn seen(map: &LusMap, targets: &[Iqn], recorded: &Logins, told: impl Fn(&str) ->
     };
     let seen = |target: &Iqn, host: String, logins: Vec<&Login>| {
         let daemons: BTreeSet<DaemonId> = logins.iter().map(|login| login.daemon.clone()).collect();
-        let luns = host.parse().map_or(0, |host: Iqn| map.view(target, &host).count());
+        let luns = visible_luns(map, target, &host);
         let mut problems = told(&host);
         let logged_out = recorded.left(target, &host).filter(|_| daemons.is_empty());
         if let Some(when) = logged_out {
@@ -102,6 +102,14 @@ fn seen(map: &LusMap, targets: &[Iqn], recorded: &Logins, told: impl Fn(&str) ->
         .iter()
         .flat_map(|target| of_target(target).into_iter().map(move |(host, at)| (target, host, at)));
     each.map(|(target, host, logins)| seen(target, host, logins)).collect()
+}
+
+/// Counts the LUNs of a host. An open target also admits names that the map cannot hold; such a host sees the LUNs of all hosts.
+fn visible_luns(map: &LusMap, target: &Iqn, host: &str) -> usize {
+    match host.parse::<Iqn>() {
+        Ok(host) => map.view(target, &host).count(),
+        Err(_) => map.luns(target).filter(|mapping| mapping.host.is_none()).count(),
+    }
 }
 
 #[cfg(test)]
@@ -159,5 +167,19 @@ mod tests {
         assert_eq!(problems(&logins)[1].2, "lus.c is not up", "it came back");
         let out = "it logged out on 1970-01-01T00:00:00.000000+0000; it sees no disk";
         assert_eq!(problems(&logins)[0].2, out);
+    }
+
+    #[test]
+    fn a_host_with_any_name_sees_the_luns_of_an_open_target() {
+        let target: Iqn = "iqn.2026-11.io.lus:t".parse().unwrap();
+        let map =
+            then(&with_lu(&empty(), 1), |map, origin| change::target::create(map, origin, &target, true));
+        let lu = "rbd/1".parse().unwrap();
+        let ask =
+            MapLun { target: target.clone(), lu, lun: None, host: None, deleted: false, read_only: false };
+        let map = then(&map, |map, origin| change::lun::map(map, origin, &ask, &Logins::default()));
+        for host in ["iqn.localhost.hostid.7f000001", "my host"] {
+            assert_eq!(visible_luns(&map, &target, host), 1, "{host}");
+        }
     }
 }
