@@ -15,8 +15,6 @@ mod json;
 mod lio;
 mod plan;
 
-use std::fs::File;
-use std::io::Read;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
@@ -25,14 +23,14 @@ use lus_map::change::lu::AddLu;
 use lus_map::change::lun::MapLun;
 use lus_map::increment::CHANGES_MAX;
 use lus_map::{
-    Change, Chap, Credentials, GroupName, Iqn, Logins, LuId, LuName, LusMap, Origin, Refusal, Secrets,
-    Subject, change,
+    Change, Chap, Credentials, GroupName, ImageSpec, Iqn, Logins, LuId, LuName, LusMap, Origin,
+    PhysicalBlockSize, Refusal, Secrets, Subject, change,
 };
-use lusd_ceph::Errno;
+use lusd_ceph::{Errno, Pool};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use self::plan::{Login, Plan, auth_command};
+use self::plan::{Disk, Login, Plan, auth_command};
 use crate::auth::make_secret;
 use crate::error::{Failure, Result};
 use crate::lu::{caps, create, image};
@@ -48,13 +46,15 @@ Examples:
     lus import ceph-iscsi gateway.json
     lus import lio /etc/target/saveconfig.json
 
-Targets, hosts, LUN numbers, CHAP secrets, WWNs and serials stay: hosts find their disks again. What cannot be taken over is named, each with \
-what to do. The images stay where they are. Stop the old gateways first: they take the lock of an image from whoever has it.
+Targets, hosts, LUN numbers, CHAP secrets, WWNs, serials and block sizes stay: hosts find their disks again. Everything that changes or cannot be \
+imported is reported, with what to do. The images stay where they are. Stop the old gateways first: they take the lock of an image from whoever has it.
 
 doc/migrate.md has all steps.";
 
 /// No configuration is longer, bytes: 10,000 disks take a tenth of it.
 const FILE_BYTES_MAX: u64 = 32 << 20;
+/// The first bytes of a gzip file.
+const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 /// The CHAP name of those whose secret could not be taken over.
 const SHUT_NAME: &str = "secret-missing";
 
@@ -74,7 +74,7 @@ pub(crate) struct ImportArgs {
     /// Whose configuration it is.
     #[arg(value_name = "KIND")]
     kind: Kind,
-    /// The configuration.
+    /// The configuration, at most 32 MiB; - is stdin.
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// Show what would be made, and make nothing.
@@ -156,20 +156,8 @@ impl ImportArgs {
     }
 
     fn read(&self) -> Result<Plan> {
-        let shown = self.file.display();
-        let mut raw = Vec::new();
-        let read =
-            File::open(&self.file).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut raw));
-        read.map_err(|error| {
-            let errno = error.raw_os_error().map_or(Errno::EIO, Errno::from_raw);
-            Failure::new(errno, format!("cannot read {shown}: {error}"))
-        })?;
-        let plan = if raw.len() as u64 > FILE_BYTES_MAX {
-            Err(format!("it is longer than {FILE_BYTES_MAX} bytes"))
-        } else {
-            plan(self.kind, &raw)
-        };
-        plan.map_err(|why| Failure::invalid(format!("{shown}: {why}")))
+        let raw = text::read_file_or_stdin(&self.file, FILE_BYTES_MAX)?;
+        plan(self.kind, &raw).map_err(|why| Failure::invalid(format!("{}: {why}", self.file.display())))
     }
 
     fn json(&self, plan: &Plan) -> Value {
@@ -180,7 +168,7 @@ impl ImportArgs {
         let lus = plan.disks.iter().map(|(image, disk)| {
             json!({
                 "lu": image, "wwn": disk.wwn, "serial": disk.serial, "vendor": disk.vendor(), "product": disk.product,
-                "block_size": disk.block_size, "read_only": disk.read_only,
+                "block_size": disk.block_size, "physical_block_size": disk.physical_block_size(), "read_only": disk.read_only,
             })
         });
         let luns = plan.luns.iter().map(|(key, image)| {
@@ -211,15 +199,20 @@ impl ImportArgs {
             "host_groups": groups.collect::<Vec<_>>(),
             "auth": auth.collect::<Vec<_>>(),
             "left": plan.left,
+            "changes": plan.changes,
         })
     }
 }
 
 /// What a file says. It may have a byte-order mark, or be in UTF-16.
 fn plan(kind: Kind, raw: &[u8]) -> std::result::Result<Plan, String> {
+    if raw.starts_with(GZIP_MAGIC) {
+        return Err("it is compressed, as targetcli's backups are: unpack it with gunzip".to_owned());
+    }
     let text = text::decoded(raw);
     let text = std::str::from_utf8(&text)
         .map_err(|_| "it is neither UTF-8 nor UTF-16: save it anew as one of them".to_owned())?;
+    let text = &json::document(text)?;
     let plan = match kind {
         Kind::CephIscsi => ceph_iscsi::plan(text)?,
         Kind::Lio => lio::plan(text)?,
@@ -243,7 +236,9 @@ async fn units(session: &Session, map: &LusMap, plan: &mut Plan) -> Result<Vec<A
     for (spec, disk) in plan.disks.clone() {
         let fit = async {
             let pool = image::pool(&session.cluster, &spec).await?;
-            create::examine(session, &names, &pool, &spec, disk.block_size).await
+            let fit = create::examine(session, &names, &pool, &spec, disk.block_size).await?;
+            report_size(plan, &pool, &spec, disk.size_bytes).await?;
+            Ok::<_, Failure>(fit)
         };
         let fit = match fit.await {
             Ok(fit) => fit,
@@ -256,7 +251,7 @@ async fn units(session: &Session, map: &LusMap, plan: &mut Plan) -> Result<Vec<A
         places.extend(fit.places.into_iter().filter(|place| !places.contains(place)).collect::<Vec<_>>());
         units.push(AddLu {
             block_size: disk.block_size,
-            physical_block_size: disk.physical_block_size,
+            physical_block_size: physical_block_size(plan, map, &spec, &disk),
             wwn: Some(disk.wwn.clone()),
             serial: Some(disk.serial.clone()),
             vendor: Some(disk.vendor().to_owned()),
@@ -268,6 +263,40 @@ async fn units(session: &Session, map: &LusMap, plan: &mut Plan) -> Result<Vec<A
     }
     caps::require(session, map, &places).await?;
     Ok(units)
+}
+
+/// Records that hosts will see another capacity than the old gateway reported.
+async fn report_size(plan: &mut Plan, pool: &Pool, spec: &ImageSpec, before: Option<u64>) -> Result<()> {
+    let Some(before) = before else { return Ok(()) };
+    let image = image::look(pool, spec).await?;
+    let now = image.size();
+    image.close().await?;
+    if now != before {
+        plan.change(
+            format!("size of disk {spec}"),
+            format!("the old gateway reported {before} bytes; LUS reports the image's {now}"),
+        );
+    }
+    Ok(())
+}
+
+/// The physical block size to ask for. Release 0.2 imported kernel RBD devices with the default; such a unit keeps its value, so
+/// that the import can be repeated.
+fn physical_block_size(
+    plan: &mut Plan,
+    map: &LusMap,
+    spec: &ImageSpec,
+    disk: &Disk,
+) -> Option<PhysicalBlockSize> {
+    let Some(lu) = map.lu_now_named(&LuName::Rbd(spec.clone())) else { return disk.physical_block_size() };
+    if Some(lu.physical_block_size) != disk.physical_block_size() {
+        let (before, now) = (disk.block_size.bytes(), lu.physical_block_size.bytes());
+        plan.change(
+            format!("physical block size of disk {spec}"),
+            format!("it was {before} bytes; the existing logical unit keeps {now}"),
+        );
+    }
+    None
 }
 
 /// One thing that is to be there.
@@ -334,7 +363,8 @@ fn steps(intents: &[Intent]) -> Vec<&[Intent]> {
     let mut steps = Vec::new();
     let mut rest = intents;
     while !rest.is_empty() {
-        let mut changes = 0;
+        // One change is reserved for a required feature.
+        let mut changes = 1;
         let fits = |intent: &&Intent| {
             changes += intent.changes();
             changes <= CHANGES_MAX
@@ -416,11 +446,13 @@ fn with(
     Ok(next)
 }
 
-/// With what cannot be taken over.
+/// Adds a note for everything that changes or is not imported.
 fn noted(reply: Reply, plan: &Plan) -> Reply {
-    plan.left
-        .iter()
-        .fold(reply, |reply, left| reply.note(format!("not taken over: {}: {}", left.what, left.why)))
+    let changes = plan.changes.iter().map(|change| ("changes", change));
+    let left = plan.left.iter().map(|left| ("not taken over", left));
+    changes
+        .chain(left)
+        .fold(reply, |reply, (kind, note)| reply.note(format!("{kind}: {}: {}", note.what, note.why)))
 }
 
 /// The CHAP names of a host and of its target.
@@ -453,7 +485,16 @@ fn rows(plan: &Plan) -> Vec<Vec<String>> {
     }
     for (image, disk) in &plan.disks {
         let access = if disk.read_only { ", read-only" } else { "" };
-        rows.push(row("lu", image, format!("WWN {}, serial {}{access}", disk.wwn, disk.serial)));
+        rows.push(row(
+            "lu",
+            image,
+            format!(
+                "WWN {}, serial {}, blocks of {} bytes{access}",
+                disk.wwn,
+                disk.serial,
+                disk.block_size.bytes()
+            ),
+        ));
     }
     for (key, image) in &plan.luns {
         let (target, host, lun) = key;
@@ -538,6 +579,24 @@ mod tests {
         assert!(plan(Kind::Lio, b"\xff\x00\xfe").unwrap_err().contains("neither UTF-8"));
         assert!(plan(Kind::Lio, b"{\"storage_objects\": []}").unwrap_err().contains("neither"));
         assert!(plan(Kind::Lio, SAMPLES[0].1.as_bytes()).unwrap_err().contains("lus import ceph-iscsi"));
+    }
+
+    #[test]
+    fn as_a_terminal_shows_it() {
+        const WARNING: &str =
+            "\x1b[0;1;31mWarning: Could not load preferences file /root/.gwcli/prefs.bin.\n\x1b[0m";
+        for (kind, text) in SAMPLES {
+            let wanted = rows(&plan(kind, text.as_bytes()).unwrap());
+            for output in
+                [format!("{WARNING}{text}"), format!("[root@gw1 ~]# gwcli export\r\n{text}[root@gw1 ~]# ")]
+            {
+                assert_eq!(rows(&plan(kind, output.as_bytes()).unwrap()), wanted);
+            }
+            assert!(plan(kind, text.repeat(2).as_bytes()).unwrap_err().contains("more JSON follows"));
+            assert!(plan(kind, format!("[\n{text}]").as_bytes()).is_err());
+        }
+        assert!(plan(Kind::Lio, b"warning\n{\n?}").unwrap_err().contains("line 3"));
+        assert!(plan(Kind::Lio, b"\x1f\x8b\x08\0").unwrap_err().contains("gunzip"));
     }
 
     #[test]

@@ -7,16 +7,16 @@
 //! | 8 | CHAP in fields of its own, before `name/secret` |
 //! | 11 | targets have LUN numbers and secrets for any initiator |
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 
-use lus_map::{ImageSpec, Iqn, PhysicalBlockSize, Subject};
+use lus_map::{ImageSpec, Iqn, Subject};
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
-use super::json::{Entries, parse};
+use super::json::{self, Entries, parse};
 use super::plan::{Disk, Given, OF_SUSE, Plan, image};
 
 /// The newest version that is known.
@@ -50,7 +50,21 @@ struct Config {
     clients: Entries<Client>,
     /// Up to version 3.
     #[serde(default)]
+    controls: Entries<Value>,
+    /// Up to version 3.
+    #[serde(default)]
     groups: Entries<Group>,
+}
+
+impl Config {
+    fn gateway_entry(&self, key: &str) -> Option<&Value> {
+        self.gateways.0.iter().find(|(name, _)| name == key).map(|(_, value)| value)
+    }
+}
+
+/// The values that an administrator changed with `reconfigure`, as `NAME=VALUE`.
+fn settings(controls: &Entries<Value>) -> Vec<String> {
+    controls.0.iter().map(|(name, value)| format!("{name}={value}")).collect()
 }
 
 #[derive(Deserialize)]
@@ -59,12 +73,18 @@ struct ConfigDisk {
     image: Option<String>,
     wwn: Option<String>,
     backstore: Option<String>,
+    #[serde(default)]
+    controls: Entries<Value>,
 }
 
 #[derive(Deserialize)]
 struct Target {
-    #[serde(default = "yes")]
+    #[serde(default = "yes", deserialize_with = "json::switch")]
     acl_enabled: bool,
+    #[serde(default)]
+    controls: Entries<Value>,
+    /// The addresses of its portals.
+    ip_list: Option<BTreeSet<String>>,
     #[serde(default)]
     auth: Auth,
     #[serde(default)]
@@ -116,7 +136,7 @@ impl GroupDisks {
             Self::Names(names) => names.iter().map(|name| (name, None)).collect(),
             Self::Known(disks) => disks
                 .iter()
-                .map(|(name, known)| (name, known.get("lun_id").and_then(Value::as_u64)))
+                .map(|(name, known)| (name, known.get("lun_id").and_then(json::as_number)))
                 .collect(),
         }
     }
@@ -124,6 +144,7 @@ impl GroupDisks {
 
 #[derive(Deserialize)]
 struct Number {
+    #[serde(deserialize_with = "json::number")]
     lun_id: u64,
 }
 
@@ -169,9 +190,11 @@ struct Auth {
     chap_mutual: Option<String>,
     username: Option<String>,
     password: Option<String>,
+    #[serde(deserialize_with = "json::switch")]
     password_encryption_enabled: bool,
     mutual_username: Option<String>,
     mutual_password: Option<String>,
+    #[serde(deserialize_with = "json::switch")]
     mutual_password_encryption_enabled: bool,
 }
 
@@ -223,19 +246,28 @@ pub(super) fn plan(text: &str) -> Result<Plan, String> {
         }
     }
     let mut config: Config = parse(text)?;
+    if config.gateway_entry(crate::api::GATEWAY).is_some() {
+        // Its `wwn` has another meaning, and it has no block sizes.
+        return Err(
+            "it is an export of `lus api`, not of ceph-iscsi; copy a LUS map with: lus map backup FILE"
+                .to_owned(),
+        );
+    }
     let mut plan = Plan::default();
     let images = disks(&mut plan, &config.disks);
     if config.version <= 3
-        && let Some((_, Value::String(name))) = config.gateways.0.iter().find(|(name, _)| name == "iqn")
+        && let Some(Value::String(name)) = config.gateway_entry("iqn").cloned()
     {
         let target = Target {
             acl_enabled: true,
+            controls: std::mem::take(&mut config.controls),
+            ip_list: config.gateway_entry("ip_list").and_then(|list| BTreeSet::deserialize(list).ok()),
             auth: Auth::default(),
             disks: TargetDisks::default(),
             clients: std::mem::take(&mut config.clients),
             groups: std::mem::take(&mut config.groups),
         };
-        config.targets.0.push((name.clone(), target));
+        config.targets.0.push((name, target));
     }
     for (name, found) in &config.targets.0 {
         if let Some(iqn) = plan.target(name, !found.acl_enabled) {
@@ -265,9 +297,9 @@ fn disks(plan: &mut Plan, disks: &Entries<ConfigDisk>) -> HashMap<String, ImageS
             .filter(|wwn| !wwn.is_empty())
             .ok_or("it has no WWN: it was never finished".to_owned());
         match spec.and_then(|spec| Ok((spec, Disk::new(known?, PRODUCT)?))) {
-            Ok((spec, mut disk)) => {
-                disk.physical_block_size = PhysicalBlockSize::new(disk.block_size.bytes());
-                if let Some(image) = plan.disk(spec, disk) {
+            Ok((spec, imported)) => {
+                if let Some(image) = plan.disk(spec, imported) {
+                    plan.settings(format!("disk {image}"), &settings(&disk.controls));
                     images.insert(name.clone(), image);
                 }
             }
@@ -280,6 +312,10 @@ fn disks(plan: &mut Plan, disks: &Entries<ConfigDisk>) -> HashMap<String, ImageS
 }
 
 fn target(plan: &mut Plan, images: &HashMap<String, ImageSpec>, iqn: &Iqn, found: &Target) {
+    plan.settings(format!("target '{iqn}'"), &settings(&found.controls));
+    if let Some(addresses) = &found.ip_list {
+        plan.portals(iqn, addresses);
+    }
     if let Some(given) = found.auth.given() {
         plan.login(Subject::Target(iqn.clone()), &given);
     }
@@ -291,9 +327,11 @@ fn target(plan: &mut Plan, images: &HashMap<String, ImageSpec>, iqn: &Iqn, found
             plan.leave(format!("the LUN numbers of target '{iqn}'"), format!("{why} {iqn}"));
         }
         for (place, (name, number)) in disks.into_iter().enumerate() {
-            if let Some(image) = images.get(name) {
-                // As ceph-iscsi numbers them itself when it brings such a configuration up to date.
-                plan.lun(iqn, None, number.unwrap_or(place as u64), image);
+            // As ceph-iscsi numbers them itself when it brings such a configuration up to date.
+            let number = number.unwrap_or(place as u64);
+            match images.get(name) {
+                Some(image) => plan.lun(iqn, None, number, image),
+                None => plan.lun_without_disk(iqn, None, number, name, false),
             }
         }
     }
@@ -311,8 +349,9 @@ fn target(plan: &mut Plan, images: &HashMap<String, ImageSpec>, iqn: &Iqn, found
             None => {}
         }
         for (disk, number) in &client.luns.0 {
-            if let Some(image) = images.get(disk) {
-                plan.lun(iqn, Some(&host), number.lun_id, image);
+            match images.get(disk) {
+                Some(image) => plan.lun(iqn, Some(&host), number.lun_id, image),
+                None => plan.lun_without_disk(iqn, Some(&host), number.lun_id, disk, false),
             }
         }
     }
@@ -478,5 +517,29 @@ mod tests {
             let why = plan(text).unwrap_err();
             assert!(why.contains(says), "{says}: {why}");
         }
+    }
+
+    #[test]
+    fn portals_and_settings_are_reported() {
+        let changes = |text: &str| format!("{:?}", plan(text).unwrap().changes);
+        let newest = changes(&NEWEST.replace(
+            "\"controls\": {},\n            \"created\": \"2024/03/05 08:11",
+            "\"controls\": {\"cmdsn_depth\": 8}, \"created\": \"",
+        ));
+        for part in ["qfull_timeout=18", "cmdsn_depth=8", "only at 192.0.2.11, 192.0.2.12"] {
+            assert!(newest.contains(part), "{part}: {newest}");
+        }
+        assert!(changes(OLD).contains("only at 192.0.2.11, 192.0.2.12"));
+    }
+
+    #[test]
+    fn a_lun_number_may_be_a_string() {
+        let text = NEWEST.replace("\"lun_id\": 5", "\"lun_id\": \"5\"");
+        assert_eq!(luns(&plan(&text).unwrap()), luns(&plan(NEWEST).unwrap()));
+    }
+
+    #[test]
+    fn an_export_of_lus_is_refused() {
+        assert!(plan(&NEWEST.replace("gw1.example.com", "lus.cluster")).unwrap_err().contains("lus api"));
     }
 }

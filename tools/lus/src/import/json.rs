@@ -3,9 +3,93 @@
 use std::fmt;
 use std::marker::PhantomData;
 
-use serde::de::{DeserializeOwned, Error, MapAccess, Visitor};
+use serde::de::{DeserializeOwned, Error, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
+use serde_json::Value;
 use serde_json::error::Category;
+
+/// Most lines of other output that are skipped before the document.
+const PREAMBLE_LINES_MAX: usize = 32;
+
+/// Cuts the JSON document out of a tool's output. `gwcli export` prints warnings before it, and a terminal capture has prompts
+/// around it. Skipped lines come back as empty lines, so that errors have the right line numbers.
+///
+/// # Errors
+/// More JSON follows the document, as after `>>` to an existing file.
+pub(super) fn document(text: &str) -> Result<String, String> {
+    let mut start = 0;
+    let mut skipped = None;
+    for (number, line) in text.split_inclusive('\n').take(PREAMBLE_LINES_MAX + 1).enumerate() {
+        // Only the first text may be indented: a later indented brace is inside some other structure.
+        let content = if text[..start].trim().is_empty() { line.trim_start() } else { without_color(line) };
+        if content.starts_with('{') {
+            start += line.len() - content.len();
+            skipped = Some(number);
+            break;
+        }
+        if line.trim() == "[" {
+            break;
+        }
+        start += line.len();
+    }
+    let Some(skipped) = skipped else { return Ok(text.to_owned()) };
+    let mut json = &text[start..];
+    let mut values = serde_json::Deserializer::from_str(json).into_iter::<IgnoredAny>();
+    if let Some(Ok(_)) = values.next() {
+        let (first, rest) = json.split_at(values.byte_offset());
+        if rest.contains(['{', '}', '"']) {
+            let line = skipped + first.lines().count();
+            return Err(format!(
+                "more JSON follows the end of the configuration in line {line}; export it into a new file"
+            ));
+        }
+        json = first;
+    }
+    Ok("\n".repeat(skipped) + json)
+}
+
+/// Strips leading ANSI color codes.
+fn without_color(mut line: &str) -> &str {
+    let is_parameter = |c: char| c.is_ascii_digit() || c == ';';
+    while let Some(rest) =
+        line.strip_prefix("\x1b[").and_then(|code| code.trim_start_matches(is_parameter).strip_prefix('m'))
+    {
+        line = rest;
+    }
+    line
+}
+
+/// A number, which may be written as a string or a boolean.
+pub(super) fn as_number(value: &Value) -> Option<u64> {
+    match value {
+        Value::Bool(on) => Some(u64::from(*on)),
+        Value::String(text) => text.trim().parse().ok(),
+        value => value.as_u64(),
+    }
+}
+
+/// Deserializes a field by [`as_number`].
+pub(super) fn number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+    let value = Value::deserialize(deserializer)?;
+    as_number(&value)
+        .ok_or_else(|| D::Error::custom(format_args!("expected a number of 0 or more, found {value}")))
+}
+
+/// Deserializes a boolean, which some versions of the tools write as 0 or 1. Null is false.
+pub(super) fn switch<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
+    match Value::deserialize(deserializer)? {
+        Value::Null => Ok(false),
+        value => match as_number(&value) {
+            Some(number @ (0 | 1)) => Ok(number == 1),
+            _ => Err(D::Error::custom(format_args!("expected true or false, found {value}"))),
+        },
+    }
+}
+
+/// Deserializes a string. Null is the empty string.
+pub(super) fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
+}
 
 /// The value that `text` holds.
 ///

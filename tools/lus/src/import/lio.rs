@@ -1,13 +1,15 @@
 //! The configuration of LIO, the target of Linux: `saveconfig.json`, as targetcli and rtslib-fb write it.
 
-use std::collections::{HashMap, HashSet};
+mod access;
 
-use lus_map::{BlockSize, ImageSpec, Iqn, PhysicalBlockSize, Subject};
+use std::collections::HashMap;
+
+use lus_map::{BlockSize, ImageSpec, Subject};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use super::json::{Entries, parse};
+use super::json::{self, Entries, parse};
 use super::plan::{Disk, Given, OF_SUSE, Plan, image};
 
 /// Where the kernel's images are, as udev names them.
@@ -42,11 +44,7 @@ struct Attributes(Entries<Value>);
 
 impl Attributes {
     fn number(&self, name: &str) -> Option<u64> {
-        match &self.0.0.iter().find(|(of, _)| of == name)?.1 {
-            Value::Bool(on) => Some(u64::from(*on)),
-            Value::String(text) => text.trim().parse().ok(),
-            value => value.as_u64(),
-        }
+        json::as_number(&self.0.0.iter().find(|(of, _)| of == name)?.1)
     }
 
     fn is_on(&self, name: &str) -> bool {
@@ -62,11 +60,52 @@ struct Storage {
     dev: Option<String>,
     /// Of tcmu-runner's.
     config: Option<String>,
+    /// Of tcmu-runner's: `NAME=VALUE,...`.
+    control: Option<String>,
+    size: Option<Value>,
     wwn: Option<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "json::switch")]
     readonly: bool,
     #[serde(default)]
     attributes: Attributes,
+}
+
+impl Storage {
+    /// A user backstore has no `block_size` attribute; rtslib saves its block size in `control`.
+    fn block_size(&self) -> Result<BlockSize, String> {
+        let mut controls = self.control.iter().flat_map(|control| control.split(','));
+        let bytes = match controls.find_map(|control| control.trim().strip_prefix("hw_block_size=")) {
+            Some(text) => text.to_owned(),
+            None => {
+                let attribute = |name| self.attributes.number(name);
+                attribute("block_size").or_else(|| attribute("hw_block_size")).unwrap_or(512).to_string()
+            }
+        };
+        bytes
+            .parse()
+            .ok()
+            .and_then(BlockSize::new)
+            .ok_or(format!("it has blocks of {bytes} bytes; LUS has 512 and 4096"))
+    }
+
+    /// The product in INQUIRY data.
+    fn product(&self) -> String {
+        match self.plugin.as_str() {
+            "user" => "TCMU device".to_owned(),
+            _ if self.attributes.is_on("emulate_model_alias") => self.name.chars().take(ALIAS_LEN).collect(),
+            "fileio" => "FILEIO".to_owned(),
+            "ramdisk" => "RAMDISK-MCP".to_owned(),
+            _ => "IBLOCK".to_owned(),
+        }
+    }
+
+    /// SCSI features that were off, and that LUS always offers. tcmu-runner ignores these attributes.
+    fn disabled_features(&self) -> Vec<String> {
+        let features = ["emulate_tpu", "emulate_tpws", "emulate_caw", "emulate_3pc", "emulate_pr"];
+        let disabled =
+            features.iter().filter(|name| self.plugin != "user" && self.attributes.number(name) == Some(0));
+        disabled.map(|name| format!("{name}=0")).collect()
+    }
 }
 
 #[derive(Deserialize)]
@@ -79,8 +118,11 @@ struct Target {
 
 #[derive(Deserialize)]
 struct PortalGroup {
-    #[serde(default = "yes")]
+    #[serde(default, deserialize_with = "json::number")]
+    tag: u64,
+    #[serde(default = "yes", deserialize_with = "json::switch")]
     enable: bool,
+    portals: Option<Vec<Portal>>,
     #[serde(default)]
     attributes: Attributes,
     #[serde(default)]
@@ -96,7 +138,13 @@ fn yes() -> bool {
 }
 
 #[derive(Deserialize)]
+struct Portal {
+    ip_address: String,
+}
+
+#[derive(Deserialize)]
 struct Lun {
+    #[serde(deserialize_with = "json::number")]
     index: u64,
     storage_object: String,
 }
@@ -114,16 +162,18 @@ struct Acl {
 
 #[derive(Deserialize)]
 struct MappedLun {
+    #[serde(deserialize_with = "json::number")]
     index: u64,
+    #[serde(deserialize_with = "json::number")]
     tpg_lun: u64,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "json::switch")]
     write_protect: bool,
 }
 
 #[derive(Deserialize)]
 struct Fabric {
     name: String,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "json::switch")]
     discovery_enable_auth: bool,
     #[serde(flatten)]
     auth: Auth,
@@ -133,13 +183,13 @@ struct Fabric {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Auth {
-    #[serde(alias = "discovery_userid", alias = "userid")]
+    #[serde(alias = "discovery_userid", alias = "userid", deserialize_with = "json::text")]
     chap_userid: String,
-    #[serde(alias = "discovery_password", alias = "password")]
+    #[serde(alias = "discovery_password", alias = "password", deserialize_with = "json::text")]
     chap_password: String,
-    #[serde(alias = "discovery_mutual_userid", alias = "mutual_userid")]
+    #[serde(alias = "discovery_mutual_userid", alias = "mutual_userid", deserialize_with = "json::text")]
     chap_mutual_userid: String,
-    #[serde(alias = "discovery_mutual_password", alias = "mutual_password")]
+    #[serde(alias = "discovery_mutual_password", alias = "mutual_password", deserialize_with = "json::text")]
     chap_mutual_password: String,
 }
 
@@ -153,15 +203,6 @@ impl Auth {
             own_secret: Some(&self.chap_mutual_password),
         })
     }
-}
-
-/// A LUN before it is known who else has the disk.
-struct Seen {
-    target: Iqn,
-    host: Option<Iqn>,
-    number: u64,
-    image: ImageSpec,
-    read_only: bool,
 }
 
 /// What the configuration says.
@@ -185,62 +226,45 @@ pub(super) fn plan(text: &str) -> Result<Plan, String> {
         let path = format!("/backstores/{}/{}", storage.plugin, storage.name);
         match disk(storage) {
             Ok((image, disk)) => {
-                if let Some(image) = plan.disk(image, disk)
-                    && images.insert(path.clone(), image).is_some()
-                {
+                let Some(image) = plan.disk(image, disk) else { continue };
+                plan.settings(format!("disk {image}"), &storage.disabled_features());
+                if images.insert(path.clone(), image).is_some() {
                     return Err(format!("'{path}' comes twice"));
                 }
             }
             Err(why) => plan.leave(format!("disk {path}"), why),
         }
     }
-    let mut seen = Vec::new();
-    for found in &config.targets {
-        if found.fabric != "iscsi" {
-            plan.leave(format!("target '{}'", found.wwn), format!("LUS speaks iSCSI, not {}", found.fabric));
-            continue;
-        }
-        let groups: Vec<&PortalGroup> = found.tpgs.iter().filter(|group| group.enable).collect();
-        if groups.is_empty() {
-            let why = "it was switched off; to have it all the same: lus target create";
-            plan.leave(format!("target '{}'", found.wwn), format!("{why} {}", found.wwn));
-            continue;
-        }
-        let open = groups.iter().any(|group| group.attributes.is_on("generate_node_acls"));
-        if let Some(iqn) = plan.target(&found.wwn, open) {
-            groups.iter().for_each(|group| portal_group(&mut plan, &images, &iqn, group, &mut seen));
-        }
-    }
-    luns(&mut plan, seen);
+    access::import(&mut plan, &images, &config.targets);
     let discovery =
         config.fabric_modules.iter().find(|fabric| fabric.name == "iscsi" && fabric.discovery_enable_auth);
-    if let Some(given) = discovery.and_then(|fabric| fabric.auth.given()) {
-        plan.login(Subject::Discovery, &given);
+    match discovery.map(|fabric| fabric.auth.given()) {
+        Some(Some(given)) => plan.login(Subject::Discovery, &given),
+        Some(None) => plan.shut(Subject::Discovery, "", "LIO required a secret but had none"),
+        None => {}
     }
     Ok(plan.finished())
 }
 
 /// The image behind a storage object, and how hosts know it.
 fn disk(storage: &Storage) -> Result<(ImageSpec, Disk), String> {
+    if storage.plugin == "pscsi" {
+        return Err("it passes a SCSI device through; LUS serves only RBD images".to_owned());
+    }
     let serial = storage.wwn.as_deref().filter(|wwn| !wwn.is_empty());
     let serial = serial.ok_or("it has no WWN; write the file anew with: targetcli saveconfig")?;
-    let alias = storage.attributes.is_on("emulate_model_alias");
-    let kernel_product =
-        if alias { storage.name.chars().take(ALIAS_LEN).collect() } else { "IBLOCK".to_owned() };
     let is_user = storage.plugin == "user";
-    let mut disk = Disk::new(serial, if is_user { "TCMU device" } else { &kernel_product })?;
-    let bytes = storage.attributes.number("block_size").unwrap_or(512);
-    disk.block_size = u32::try_from(bytes)
-        .ok()
-        .and_then(BlockSize::new)
-        .ok_or(format!("it has blocks of {bytes} bytes; LUS has 512 and 4096"))?;
-    disk.read_only = storage.readonly;
+    let disk = Disk {
+        block_size: storage.block_size()?,
+        read_only: storage.readonly,
+        size_bytes: storage.size.as_ref().and_then(json::as_number),
+        ..Disk::new(serial, &storage.product())?
+    };
     let device = storage.dev.as_deref().unwrap_or_default();
     let config = storage.config.as_deref().unwrap_or_default();
     let name = if is_user { config.strip_prefix(USER_IMAGES) } else { device.strip_prefix(KERNEL_IMAGES) };
     match name {
         Some(name) if is_user => {
-            disk.physical_block_size = PhysicalBlockSize::new(disk.block_size.bytes());
             let mut parts = name.split(';');
             let name = parts.next().unwrap_or_default();
             match parts.find_map(|option| option.strip_prefix("conf=")).filter(|conf| *conf != CEPH_CONF) {
@@ -254,88 +278,15 @@ fn disk(storage: &Storage) -> Result<(ImageSpec, Disk), String> {
             "{device} does not say which image it is; `rbd device list` on its gateway does: write {KERNEL_IMAGES}POOL/IMAGE into a copy \
              of the file"
         )),
+        _ if storage.plugin == "block" => Err(format!(
+            "it is no RBD image; copy its data into one, take the physical block size from `blockdev --getpbsz {device}`, then: lus lu add \
+             POOL/IMAGE {}",
+            disk.options()
+        )),
         _ => Err(format!(
             "it is no RBD image; copy its data into one, then: lus lu add POOL/IMAGE {}",
             disk.options()
         )),
-    }
-}
-
-fn portal_group(
-    plan: &mut Plan,
-    images: &HashMap<String, ImageSpec>,
-    target: &Iqn,
-    group: &PortalGroup,
-    seen: &mut Vec<Seen>,
-) {
-    let asks = group.attributes.is_on("authentication");
-    let open = group.attributes.is_on("generate_node_acls");
-    let disks: HashMap<u64, &ImageSpec> =
-        group.luns.iter().filter_map(|lun| Some((lun.index, images.get(&lun.storage_object)?))).collect();
-    if open {
-        let read_only = group.attributes.number("demo_mode_write_protect") != Some(0);
-        seen.extend(disks.iter().map(|(number, image)| Seen {
-            target: target.clone(),
-            host: None,
-            number: *number,
-            image: (*image).clone(),
-            read_only,
-        }));
-        match group.auth.given() {
-            Some(given) => plan.login(Subject::Target(target.clone()), &given),
-            None if asks => plan.shut(Subject::Target(target.clone()), "", "it has none, but asks for one"),
-            None => {}
-        }
-    }
-    for acl in &group.node_acls {
-        let Some(host) = plan.host(target, &acl.node_wwn) else { continue };
-        let subject = Subject::Host(target.clone(), host.clone());
-        // -1, and whatever else is no switch: as the portal group says.
-        let asks = acl.attributes.number("authentication").map_or(asks, |asks| asks != 0);
-        match acl.auth.given() {
-            Some(given) => {
-                if !asks {
-                    let why = format!(
-                        "LIO did not ask for it, LUS does; without: lus host auth rm {target} {host}"
-                    );
-                    plan.leave(format!("a login without the secret of {subject}"), why);
-                }
-                plan.login(subject, &given);
-            }
-            None if asks => plan.shut(subject, "", "it has none, and so could not log in"),
-            None => {}
-        }
-        seen.extend(acl.mapped_luns.iter().filter_map(|lun| {
-            let image = (*disks.get(&lun.tpg_lun)?).clone();
-            let (target, host) = (target.clone(), Some(host.clone()));
-            Some(Seen { target, host, number: lun.index, image, read_only: lun.write_protect })
-        }));
-    }
-}
-
-/// Adds the LUNs. A disk that nobody may write becomes a read-only one.
-fn luns(plan: &mut Plan, mut seen: Vec<Seen>) {
-    seen.sort_by(|a, b| (&a.target, &a.host, a.number).cmp(&(&b.target, &b.host, b.number)));
-    let written: HashSet<ImageSpec> =
-        seen.iter().filter(|lun| !lun.read_only).map(|lun| lun.image.clone()).collect();
-    for Seen { target, host, number, image, read_only } in seen {
-        if read_only && written.contains(&image) {
-            match &host {
-                Some(host) => plan.lun_to_read(&target, host, number, &image),
-                None => plan.leave(
-                    format!("LUN {number} of target '{target}'"),
-                    format!(
-                        "it was read-only for hosts without a name there, while others write {image}; for each that is to read it: lus lun \
-                         map {target} {image} --lun {number} --read-only --host HOST"
-                    ),
-                ),
-            }
-            continue;
-        }
-        if read_only && let Some(disk) = plan.disks.get_mut(&image) {
-            disk.read_only = true;
-        }
-        plan.lun(&target, host.as_ref(), number, &image);
     }
 }
 
@@ -363,10 +314,16 @@ mod tests {
         let reader = "iqn.1991-05.com.microsoft:reader".parse().unwrap();
         assert_eq!(readers, [(Some(reader), 0)], "the other host writes it");
         let left: Vec<&str> = plan.left.iter().map(|left| left.what.as_str()).collect();
-        assert_eq!(left.len(), 2, "{:?}", plan.left);
+        assert_eq!(left.len(), 3, "{:?}", plan.left);
         assert_eq!(left[0], "disk /backstores/fileio/old");
         assert!(plan.left[0].why.contains("lus lu add POOL/IMAGE --wwn 6001405e1f2a3b4c5d647898abcdef01"));
-        assert!(left[1].contains("reader"), "{left:?}");
+        assert!(
+            plan.left[1].why.ends_with("--lun 8 --host iqn.1991-05.com.microsoft:office"),
+            "{:?}",
+            plan.left
+        );
+        assert!(left[2].contains("reader"), "{left:?}");
+        assert_eq!(plan.changes, []);
         assert!(matches!(plan.logins[&Subject::Discovery], Login::Kept { .. }));
         assert_eq!(plan.logins.values().filter(|login| **login == Login::Shut).count(), 1);
     }
@@ -412,5 +369,40 @@ mod tests {
         let off = plan(&SAMPLE.replace("\"enable\": true", "\"enable\": false")).unwrap();
         assert!(fc.targets.is_empty() && off.targets.is_empty());
         assert_eq!((fc.disks.len(), off.disks.len()), (2, 2), "the disks keep their names");
+    }
+
+    #[test]
+    fn block_sizes_are_kept() {
+        let text = SAMPLE
+            .replace("\"block_size\": 512, \"emulate_model_alias\": 0", "\"cmd_time_out\": 30")
+            .replace("hw_block_size=512", "hw_block_size=4096")
+            .replace("{\"block_size\": 512}", "{\"block_size\": 4096}");
+        let plan = plan(&text).unwrap();
+        let sizes = |name| {
+            let disk = &plan.disks[&image(name).unwrap()];
+            (disk.block_size.bytes(), disk.physical_block_size().unwrap().bytes())
+        };
+        assert_eq!((sizes("rbd/golden"), sizes("rbd/backup")), ((4096, 4096), (512, 512)));
+        let command = &plan.left[0].why;
+        assert!(
+            command.ends_with("--product 'FILEIO' --block-size 4096 --physical-block-size 4096"),
+            "{command}"
+        );
+    }
+
+    #[test]
+    fn booleans_may_be_numbers() {
+        let text = SAMPLE.replace("true", "1").replace("false", "0");
+        let [plan, wanted] = [&text, SAMPLE].map(|text| plan(text).unwrap());
+        assert_eq!(
+            (plan.luns, plan.readers, plan.disks, plan.logins),
+            (wanted.luns, wanted.readers, wanted.disks, wanted.logins)
+        );
+    }
+
+    #[test]
+    fn discovery_that_required_a_missing_secret_stays_closed() {
+        let plan = plan(&SAMPLE.replace("\"everybody\"", "null")).unwrap();
+        assert_eq!(plan.logins[&Subject::Discovery], Login::Shut);
     }
 }

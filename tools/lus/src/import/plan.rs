@@ -37,6 +37,8 @@ pub(super) struct Plan {
     pub(super) logins: BTreeMap<Subject, Login>,
     /// What cannot be taken over.
     pub(super) left: Vec<Left>,
+    /// What is imported, but behaves differently than on the old gateway.
+    pub(super) changes: Vec<Left>,
     /// The disks by their WWNs.
     wwns: BTreeMap<Wwn, ImageSpec>,
     /// The LUNs by target, host and disk.
@@ -57,9 +59,9 @@ pub(super) struct Disk {
     pub(super) serial: String,
     pub(super) product: String,
     pub(super) block_size: BlockSize,
-    /// None: not known.
-    pub(super) physical_block_size: Option<PhysicalBlockSize>,
     pub(super) read_only: bool,
+    /// The capacity that the old gateway reported, if its configuration has one.
+    pub(super) size_bytes: Option<u64>,
 }
 
 impl Disk {
@@ -77,8 +79,8 @@ impl Disk {
             serial: serial.to_owned(),
             product: product.to_owned(),
             block_size: BlockSize::B512,
-            physical_block_size: None,
             read_only: false,
+            size_bytes: None,
         })
     }
 
@@ -87,9 +89,18 @@ impl Disk {
         VENDOR
     }
 
-    /// The options of `lus lu add` that give an image this identity.
+    /// tcmu-runner, the kernel's RBD driver and LIO's file backstore all report physical blocks of the logical size.
+    pub(super) fn physical_block_size(&self) -> Option<PhysicalBlockSize> {
+        PhysicalBlockSize::new(self.block_size.bytes())
+    }
+
+    /// The options of `lus lu add` that give an image this identity, geometry and access.
     pub(super) fn options(&self) -> String {
-        format!("--wwn {} --serial {} --vendor {VENDOR} --product '{}'", self.wwn, self.serial, self.product)
+        let (bytes, access) = (self.block_size.bytes(), if self.read_only { " --read-only" } else { "" });
+        format!(
+            "--wwn {} --serial {} --vendor {VENDOR} --product '{}' --block-size {bytes} --physical-block-size {bytes}{access}",
+            self.wwn, self.serial, self.product
+        )
     }
 }
 
@@ -119,7 +130,7 @@ pub(super) struct Given<'a> {
     pub(super) own_secret: Option<&'a str>,
 }
 
-/// What cannot be taken over.
+/// Something that is not imported, or that changes.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, serde::Serialize)]
 pub(super) struct Left {
     /// What it is.
@@ -132,6 +143,36 @@ impl Plan {
     /// Remembers that something cannot be taken over.
     pub(super) fn leave(&mut self, what: impl Into<String>, why: impl Into<String>) {
         self.left.push(Left { what: what.into(), why: why.into() });
+    }
+
+    /// Records a difference from the old gateway in something that is imported.
+    pub(super) fn change(&mut self, what: impl Into<String>, why: impl Into<String>) {
+        self.changes.push(Left { what: what.into(), why: why.into() });
+    }
+
+    /// Records that a target loses its restriction to the old gateway's addresses. No addresses: it had no portal.
+    pub(super) fn portals(&mut self, target: &Iqn, addresses: &BTreeSet<String>) {
+        let before = match addresses.is_empty() {
+            true => "it had no portal, so no host could log in".to_owned(),
+            false => {
+                format!("hosts could log in only at {}", Vec::from_iter(addresses.iter().cloned()).join(", "))
+            }
+        };
+        let after = "LUS serves it at every portal of every daemon (lus_portal); to restrict a host";
+        self.change(
+            format!("portals of target '{target}'"),
+            format!("{before}. {after}: lus host portals {target} HOST NETWORK"),
+        );
+    }
+
+    /// Records settings of the old gateway, as `NAME=VALUE`, that LUS does not take over.
+    pub(super) fn settings(&mut self, of: String, settings: &[String]) {
+        if !settings.is_empty() {
+            self.change(
+                format!("settings of {of}"),
+                format!("LUS uses its own values instead of {}", settings.join(", ")),
+            );
+        }
     }
 
     /// Whether there is nothing at all.
@@ -208,6 +249,28 @@ impl Plan {
         }
         self.luns.insert((target.clone(), host.cloned(), lun), image.clone());
         self.numbers.insert((target.clone(), host.cloned(), image.clone()), lun);
+    }
+
+    /// Records a LUN whose disk is not imported, with the command that restores the same access.
+    pub(super) fn lun_without_disk(
+        &mut self,
+        target: &Iqn,
+        host: Option<&Iqn>,
+        number: u64,
+        disk: &str,
+        read_only: bool,
+    ) {
+        let whose = host.map(|host| format!(" for host '{host}'")).unwrap_or_default();
+        let access = match (host, read_only) {
+            (Some(host), true) => format!(" --host {host} --read-only"),
+            (Some(host), false) => format!(" --host {host}"),
+            (None, true) => " --host HOST --read-only".to_owned(),
+            (None, false) => String::new(),
+        };
+        self.leave(
+            format!("LUN {number} of target '{target}'{whose}"),
+            format!("its disk {disk} is not imported; after adding that: lus lun map {target} POOL/IMAGE --lun {number}{access}"),
+        );
     }
 
     /// The same for one host that may only read it, while others write it.
@@ -380,6 +443,7 @@ impl Plan {
         // Portal groups of one target say the same.
         let mut said = HashSet::new();
         self.left.retain(|left| said.insert(left.clone()));
+        self.changes.retain(|change| said.insert(change.clone()));
         self
     }
 }

@@ -1,0 +1,59 @@
+//! Names and files as users have them.
+
+use serde_json::json;
+
+use crate::support::{Fixture, rbd, unique};
+
+#[test]
+fn configuration_files_have_a_size_limit() {
+    const EFBIG: i32 = 27;
+    let f = Fixture::new();
+    let sparse = std::env::temp_dir().join(unique("large"));
+    std::fs::File::create(&sparse).unwrap().set_len((4 << 20) + 1).unwrap();
+    let files = ["/dev/zero", sparse.to_str().unwrap()];
+    let said = ["-c", "-k"].map(|option| files.map(|file| f.lus(&format!("{option} {file} target ls"))));
+    std::fs::remove_file(&sparse).unwrap();
+    for said in said.iter().flatten() {
+        assert!(said.failure(EFBIG).contains("at most 4 MiB"), "{said:?}");
+    }
+}
+
+#[test]
+fn an_import_keeps_names_and_block_sizes_and_reports_a_new_size() {
+    const TARGET: &str = "iqn.2022-00.com.example:store";
+    const HOST: &str = "iqn.localhost.hostid.7f000001";
+    let f = Fixture::new();
+    let [user, kernel] = ["user", "kernel"].map(|kind| format!("rbd/{}", unique(kind)));
+    for image in [&user, &kernel] {
+        rbd(&format!("create --size 16M {image}"));
+    }
+    let config = json!({
+        "storage_objects": [
+            {"name": "u", "plugin": "user", "config": format!("rbd/{user}"), "control": "hw_block_size=4096", "size": 8 << 20, "wwn": "1"},
+            {"name": "k", "plugin": "block", "dev": format!("/dev/rbd/{kernel}"), "wwn": "2"},
+        ],
+        "targets": [{"wwn": TARGET, "fabric": "iscsi", "tpgs": [{
+            "luns": [{"index": 0, "storage_object": "/backstores/user/u"}],
+            "node_acls": [{"node_wwn": HOST, "mapped_luns": [{"index": 3, "tpg_lun": 0}]}],
+        }]}],
+    });
+    let file = std::env::temp_dir().join(unique("saveconfig"));
+    std::fs::write(&file, config.to_string()).unwrap();
+    let [first, again] = [(); 2].map(|()| f.lus(&format!("import lio {}", file.display())));
+    std::fs::remove_file(&file).unwrap();
+    assert!(first.sentence().contains(&format!("changes: size of disk {user}")), "{first:?}");
+    assert!(again.sentence().contains("all there already"), "{again:?}");
+    for (image, bytes) in [(&user, 4096), (&kernel, 512)] {
+        let lu = f.lus(&format!("lu info {image} -f json")).json();
+        assert_eq!(
+            (&lu["block_size"], &lu["physical_block_size"]),
+            (&json!(bytes), &json!(bytes)),
+            "{image}"
+        );
+    }
+    assert_eq!(f.lus(&format!("lun ls {TARGET} -f json")).json()[0]["host"], HOST);
+    assert_eq!(f.lus("dump -f json").json()["required_features"], json!(["extended-names"]));
+    for image in [&user, &kernel] {
+        rbd(&format!("rm --no-progress {image}"));
+    }
+}
