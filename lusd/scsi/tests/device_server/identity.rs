@@ -140,6 +140,14 @@ fn be32(page: &[u8], at: usize) -> u32 {
     u32::from_be_bytes(page[at..at + 4].try_into().unwrap())
 }
 
+/// ESXi reclaims space automatically only up to this granularity (doc/hosts/esxi.md).
+#[test]
+fn objects_of_1_mib_give_an_unmap_granularity_of_1_mib() {
+    let limits = Limits { object_bytes: 1 << 20, ..Limits::default() };
+    let bed = Bed::with(LogicalUnitConfig { limits, ..config() });
+    assert_eq!(be32(&bed.data(&vpd(0xb0)), 28), 2048);
+}
+
 #[test]
 fn block_limits_announce_the_limits() {
     for (bed, shift) in [(Bed::new(), 9), (Bed::b4096(), 12)] {
