@@ -43,18 +43,18 @@ impl NexusLu {
 
     /// The same for a host that may only read, or write too. It is told by nothing else than that the nexus has begun.
     pub fn reading_only(self, read_only: bool) -> NexusLu {
-        self.member.set_read_only(read_only);
+        self.book.set_read_only(&self.member, read_only);
         self
     }
 
     /// Changes that; it is told of a difference (WP is a mode parameter).
     pub fn set_read_only(&self, read_only: bool) {
-        if self.member.set_read_only(read_only) != read_only {
+        if self.book.set_read_only(&self.member, read_only) {
             self.establish(UnitAttention::ModeParametersChanged);
         }
     }
 
-    /// Whether this host may not write, whatever others may.
+    /// Whether the host's LUN mapping is read-only. Such a nexus changes neither the medium nor any state that other nexuses share.
     #[inline]
     pub fn is_read_only(&self) -> bool {
         self.member.is_read_only()
@@ -73,8 +73,13 @@ impl NexusLu {
     /// It is lost, and goes on as if it had just begun (I_T NEXUS RESET, SAM-5 6.3.4): what it held by RESERVE is free; registrations and
     /// persistent reservations stay.
     pub fn reset(&self) {
+        self.reset_as(UnitAttention::NexusLoss);
+    }
+
+    /// Resets this nexus alone and reports `attention` to it. This is all that a logical unit reset from a read-only nexus does.
+    pub fn reset_as(&self, attention: UnitAttention) {
         self.book.reset(&self.member);
-        self.establish(UnitAttention::NexusLoss);
+        self.establish(attention);
     }
 
     /// The unit attention that would be reported next; it stays pending (QUERY ASYNCHRONOUS EVENT, SAM-5 7.9).

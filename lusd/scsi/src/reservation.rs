@@ -21,6 +21,7 @@
 //! - PRgeneration rises by one with each REGISTER, REGISTER AND IGNORE EXISTING KEY, REGISTER AND MOVE, CLEAR, PREEMPT and PREEMPT AND ABORT that
 //!   did something, and with nothing else.
 //! - While there is a registration no SPC-2 reservation is made, and the other way round.
+//! - A nexus with a read-only LUN mapping neither registers nor reserves, and takes nothing away from other nexuses.
 
 mod access;
 mod action;

@@ -8,6 +8,9 @@
 //! reports by FastAbort (4.2.3.4). Initiators are known that never send it, so the wait has an end: target transfer tags are not used
 //! again, and what comes later is dropped.
 //!
+//! A reset through a read-only LUN mapping affects the requesting nexus only. It still completes, because initiators send it during error
+//! recovery.
+//!
 //! Of a session of several connections all tasks are meant. The answer to a function that ends many waits until the initiator has
 //! acknowledged what was sent on the other connections before (4.2.2.3.3: else it might meet an answer of an ended task later).
 
@@ -88,7 +91,8 @@ impl Tasks {
     /// A task management function has arrived.
     pub(super) fn task_management(&mut self, request: &TmfRequest, cx: &mut Carrier<'_, impl Transport>) {
         let lun = Lun::from_wire(request.lun.to_be_bytes());
-        let unit = lun.and_then(|lun| self.luns.get(lun)).map(|slot| slot.unit.clone());
+        let slot = lun.and_then(|lun| self.luns.get(lun));
+        let unit = slot.map(|slot| slot.unit.clone());
         info!(function = ?request.function, ?lun, lu = unit.as_ref().map(|unit| unit.name.as_str()), "task management");
         let tag = request.initiator_task_tag;
         match request.function {
@@ -109,7 +113,7 @@ impl Tasks {
                 self.end_many(request, Some(&unit), Waits::default(), cx);
             }
             TmfFunction::LogicalUnitReset => {
-                let Some(unit) = unit else {
+                let (Some(slot), Some(unit)) = (slot, unit) else {
                     return cx.proto.tmf_response(tag, TmfResponse::LunDoesNotExist);
                 };
                 if self.via.is_some() && unit.scsi.access() != AccessState::Serving {
@@ -118,11 +122,13 @@ impl Tasks {
                 }
                 let waits = Waits::default();
                 if !self.manage_away(&unit, request.function, &waits, cx) {
-                    reset(&unit, &waits.left, cx);
-                    unit.scsi.reset(UnitAttention::DeviceReset, None);
-                    unit.desk.reset.notify_one();
+                    reset_lun(slot, UnitAttention::DeviceReset, &waits, cx);
                 }
                 self.end_many(request, Some(&unit), waits, cx);
+            }
+            // A cold reset drops the sessions of all hosts. RFC 7143 11.5.1 makes it subject to access controls.
+            TmfFunction::TargetColdReset if !self.may_reset_cold() => {
+                cx.proto.tmf_response(tag, TmfResponse::FunctionAuthorizationFailed);
             }
             TmfFunction::TargetWarmReset | TmfFunction::TargetColdReset => {
                 let attention = match request.function {
@@ -133,9 +139,7 @@ impl Tasks {
                 for slot in self.luns.slots() {
                     // To the unit's owner it is a reset of that unit alone.
                     if !self.manage_away(&slot.unit, TmfFunction::LogicalUnitReset, &waits, cx) {
-                        reset(&slot.unit, &waits.left, cx);
-                        slot.unit.scsi.reset(attention, None);
-                        slot.unit.desk.reset.notify_one();
+                        reset_lun(slot, attention, &waits, cx);
                     }
                 }
                 self.end_many(request, None, waits, cx);
@@ -159,6 +163,11 @@ impl Tasks {
             // Control mode page: no NACA (SPC-4 4.5.4).
             TmfFunction::ClearAca => cx.proto.tmf_response(tag, TmfResponse::FunctionNotSupported),
         }
+    }
+
+    /// Whether the host has LUNs, and none of them is mapped read-only.
+    fn may_reset_cold(&self) -> bool {
+        self.luns.slots().next().is_some() && self.luns.slots().all(|slot| !slot.nexus.is_read_only())
     }
 
     /// Ends the tasks of the session on `unit`, or all, on whichever connection, without an answer; the function is answered when they have
@@ -497,6 +506,17 @@ impl Tasks {
 
 fn are_gone(connections: &[Arc<ConnectionHandle>]) -> bool {
     connections.iter().all(|connection| connection.is_gone())
+}
+
+/// Resets the logical unit behind `slot`, or only the slot's nexus if its mapping is read-only.
+fn reset_lun(slot: &Slot, attention: UnitAttention, waits: &Waits, cx: &Carrier<'_, impl Transport>) {
+    if slot.nexus.is_read_only() {
+        slot.nexus.reset_as(attention);
+    } else {
+        reset(&slot.unit, &waits.left, cx);
+        slot.unit.scsi.reset(attention, None);
+    }
+    slot.unit.desk.reset.notify_one();
 }
 
 /// Ends the tasks of all sessions on `unit`, and counts it in `left` until every shard has seen to it.

@@ -27,6 +27,7 @@ mod memory;
 mod messages;
 mod model;
 mod order;
+mod read_only;
 mod relay;
 mod reservations;
 mod sessions;

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::action::{Action, Change, Known, Refusal};
 use super::{Access, InitiatorPort, Nexus, Registration, Report, Reservations, Reserved};
 use crate::attention::{AttentionLog, Told, UnitAttention};
+use crate::sense::{CheckCondition, Fault};
 
 /// What goes with a logical unit to the target that serves it next, beside the persistent reservations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -69,7 +70,7 @@ pub(crate) struct Member {
     aborts: AtomicU64,
     /// Its session has ended. Written under the book's lock.
     left: AtomicBool,
-    /// It may not write, whatever others may.
+    /// The host's LUN mapping is read-only. Written under the book's lock.
     read_only: AtomicBool,
     pub(crate) told: Told,
 }
@@ -88,11 +89,6 @@ impl Member {
     #[inline]
     pub(crate) fn is_read_only(&self) -> bool {
         self.read_only.load(Ordering::Acquire)
-    }
-
-    /// Returns what it was.
-    pub(crate) fn set_read_only(&self, read_only: bool) -> bool {
-        self.read_only.swap(read_only, Ordering::AcqRel)
     }
 }
 
@@ -149,17 +145,22 @@ impl State {
         self.members.iter().filter_map(Weak::upgrade)
     }
 
-    fn access_of(&self, id: u64, nexus: &Nexus) -> Access {
-        match self.spc2 {
-            Some(holder) if holder != id => Access::ReservedBySpc2,
-            _ => self.persistent.access_of(nexus),
+    fn access_of(&self, member: &Member) -> Access {
+        if self.spc2.is_some_and(|holder| holder != member.id) {
+            return Access::ReservedBySpc2;
+        }
+        let admits_registrants = self.persistent.kind.is_some_and(super::ReservationType::admits_registrants);
+        match self.persistent.access_of(&member.nexus) {
+            // A read-only nexus may not register, so it gets the read access that a registration would give it.
+            Access::ExclusiveAccess if admits_registrants && member.is_read_only() => Access::WriteExclusive,
+            access => access,
         }
     }
 
     /// Tells every nexus what is left to it.
     fn spread(&self) {
         for member in self.members() {
-            let access = self.access_of(member.id, &member.nexus);
+            let access = self.access_of(&member);
             member.access.store(access as u8, Ordering::Release);
         }
     }
@@ -215,6 +216,22 @@ impl State {
         }
     }
 
+    /// Decides a PERSISTENT RESERVE OUT of a read-only nexus, which may only give up what it got while it could write.
+    ///
+    /// Even a bare registration affects other hosts: it makes their RESERVE (6) conflict, keeps an All Registrants reservation alive, and
+    /// sets APTPL.
+    fn decide_read_only(&self, member: &Member, action: &Action, target_ports: &[u16]) -> Decision {
+        match *action {
+            Action::Release { .. } => self.decide_persistent(member, action, target_ports),
+            Action::Register { key, new_key: 0, also: None, all_target_ports, .. } => {
+                let aptpl = self.persistent.aptpl;
+                let unregister = Action::Register { key, new_key: 0, also: None, all_target_ports, aptpl };
+                self.decide_persistent(member, &unregister, target_ports)
+            }
+            _ => write_protected(),
+        }
+    }
+
     fn decide_persistent(&self, member: &Member, action: &Action, target_ports: &[u16]) -> Decision {
         if self.spc2.is_some() {
             return Decision::Answer(Err(Refusal::Conflict));
@@ -228,6 +245,10 @@ impl State {
             Err(refusal) => Decision::Answer(Err(refusal)),
         }
     }
+}
+
+fn write_protected() -> Decision {
+    Decision::Answer(Err(CheckCondition::from(Fault::WriteProtected).into()))
 }
 
 impl Book {
@@ -245,9 +266,21 @@ impl Book {
         let read_only = AtomicBool::new(false);
         let member = Arc::new(Member { id, nexus, session, access, aborts, left, read_only, told });
         state.settle(&member);
-        member.access.store(state.access_of(id, &member.nexus) as u8, Ordering::Release);
+        member.access.store(state.access_of(&member) as u8, Ordering::Release);
         state.members.push(Arc::downgrade(&member));
         member
+    }
+
+    /// Marks a nexus as read-only or writable. Returns true if that is a change.
+    pub(crate) fn set_read_only(&self, member: &Member, read_only: bool) -> bool {
+        // Every new view calls this for every nexus: the common case takes no lock.
+        if member.is_read_only() == read_only {
+            return false;
+        }
+        let state = self.state();
+        let changed = member.read_only.swap(read_only, Ordering::AcqRel) != read_only;
+        member.access.store(state.access_of(member) as u8, Ordering::Release);
+        changed
     }
 
     /// The nexus is lost: what it held by RESERVE is free.
@@ -281,6 +314,10 @@ impl Book {
     pub(crate) fn decide(&self, member: &Member, request: &ReserveRequest, target_ports: &[u16]) -> Decision {
         let state = self.state();
         match request {
+            ReserveRequest::Persistent(action) if member.is_read_only() => {
+                state.decide_read_only(member, action, target_ports)
+            }
+            ReserveRequest::Reserve if member.is_read_only() => write_protected(),
             ReserveRequest::Persistent(action) => state.decide_persistent(member, action, target_ports),
             ReserveRequest::Reserve => state.decide_spc2(member, true),
             ReserveRequest::Release => state.decide_spc2(member, false),

@@ -49,6 +49,10 @@ impl ModeSelect {
             at += bytes.len();
         }
         if after != before {
+            // All nexuses share the mode parameters: SWP would stop their writes, D_SENSE and TAS change what they receive.
+            if unit.nexus.is_read_only() {
+                return Err(Fault::WriteProtected.into());
+            }
             after.apply(unit.lu);
             unit.lu.raise(UnitAttention::ModeParametersChanged, Some(unit.nexus));
         }

@@ -13,6 +13,7 @@ mod logs;
 mod mode;
 mod primary;
 mod random;
+mod read_only;
 mod reservation;
 mod table;
 mod thresholds;
