@@ -61,7 +61,9 @@ fn look(service: &Service) {
     });
     service.troubles.replace(Code::HostRefused, refused);
     let twins = service.sessions.namesakes().into_iter().map(|(initiator, [one, other])| {
-        let text = format!("{one} and {other} both log in as {initiator}, and end each other's sessions");
+        let hosts =
+            if one == other { format!("two hosts behind {one}") } else { format!("{one} and {other}") };
+        let text = format!("{hosts} both log in as {initiator}, and end each other's sessions");
         (About::Named(initiator), text)
     });
     service.troubles.replace(Code::HostTwice, twins);

@@ -1,6 +1,9 @@
 //! Hosts that share an iSCSI name: each login of the one ends the session of the other, and neither gets anywhere.
 //!
 //! A host that logs in anew from another address of its own does so once or twice. Two hosts do it again and again, in turn.
+//!
+//! Behind one address (NAT, a hypervisor's user-mode network) the addresses prove nothing. There a displacement counts only if the
+//! displaced connection was still in use: a host that reconnects has closed its old connection, or has been silent on it.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
@@ -10,6 +13,8 @@ use std::time::{Duration, Instant};
 const TURNS: usize = 4;
 /// How long one counts.
 const WINDOW: Duration = Duration::from_secs(300);
+/// The conflict is over when no session was displaced for this long. Initiators retry a login within seconds.
+const QUIET: Duration = Duration::from_secs(60);
 /// Names that are watched at the same time; beyond it no further one is.
 const NAMES_MAX: usize = 1024;
 
@@ -26,9 +31,6 @@ struct Turns {
 impl Namesakes {
     /// A login of `initiator` from `newer` ended a session that it had from `older`.
     pub(super) fn note(&mut self, initiator: &str, older: IpAddr, newer: IpAddr, now: Instant) {
-        if older == newer {
-            return;
-        }
         self.expire(now);
         if self.0.len() >= NAMES_MAX && !self.0.contains_key(initiator) {
             return;
@@ -54,7 +56,11 @@ impl Namesakes {
     /// Names that two hosts have, and where these last came from.
     pub(super) fn found(&mut self, now: Instant) -> Vec<(String, [IpAddr; 2])> {
         self.expire(now);
-        let found = self.0.iter().filter(|(_, turns)| turns.at.len() >= TURNS);
+        let is_recent = |at: &Instant| now.saturating_duration_since(*at) <= QUIET;
+        let found = self
+            .0
+            .iter()
+            .filter(|(_, turns)| turns.at.len() >= TURNS && turns.at.back().is_some_and(is_recent));
         found.map(|(initiator, turns)| (initiator.clone(), turns.last)).collect()
     }
 }
@@ -69,17 +75,16 @@ mod tests {
         let begun = Instant::now();
         let at = |seconds| begun + Duration::from_secs(seconds);
         let mut namesakes = Namesakes::default();
-        for n in 0..9 {
-            namesakes.note("iqn.a:same", a, a, at(n));
-        }
         namesakes.note("iqn.a:moved", a, b, at(0));
-        assert!(namesakes.found(at(9)).is_empty(), "one host, from one address or another");
+        assert!(namesakes.found(at(9)).is_empty(), "one host that changed its address");
         for (n, [older, newer]) in [[a, b], [b, a], [a, b], [b, a]].into_iter().enumerate() {
             assert!(namesakes.found(at(10)).is_empty());
             namesakes.note("iqn.a:twins", older, newer, at(10 + n as u64));
         }
         assert_eq!(namesakes.found(at(20)), [("iqn.a:twins".to_owned(), [b, a])]);
-        assert!(namesakes.found(at(311)).is_empty(), "one of the four is old");
+        assert!(namesakes.found(at(74)).is_empty(), "the hosts have stopped");
+        namesakes.note("iqn.a:twins", a, b, at(312));
+        assert!(namesakes.found(at(312)).is_empty(), "one of the last four is old");
         assert!(namesakes.found(at(999)).is_empty() && namesakes.0.is_empty());
     }
 }

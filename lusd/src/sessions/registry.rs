@@ -87,6 +87,8 @@ pub struct ConnectionHandle {
     pub id: u64,
     peer: IpAddr,
     stop: AtomicU8,
+    /// A login from the same address has reinstated the connection's session.
+    displaced_by_same_address: AtomicBool,
     /// Wakes the connection's task.
     pub notify: Arc<Notify>,
     gone: watch::Sender<bool>,
@@ -176,6 +178,7 @@ impl Sessions {
             id,
             peer,
             stop: AtomicU8::new(Stop::No as u8),
+            displaced_by_same_address: AtomicBool::new(false),
             notify,
             gone: watch::Sender::new(false),
         });
@@ -280,10 +283,22 @@ impl Sessions {
         let older = lock(&self.nexuses).insert(nexus, place).map(|older| older.members).unwrap_or_default();
         let older: Vec<_> = older.into_iter().map(|(_, holder)| holder).collect();
         if let (Some(older), false) = (older.first(), is_forwarded) {
-            lock(&self.namesakes).note(&initiator, older.peer, handle.peer, clock::now());
+            if older.peer == handle.peer {
+                // Only the older connection can tell whether it was still in use: see `note_reset_in_use`.
+                older.displaced_by_same_address.store(true, SeqCst);
+            } else {
+                lock(&self.namesakes).note(&initiator, older.peer, handle.peer, clock::now());
+            }
         }
         older.iter().for_each(|holder| holder.ask(Stop::Reset));
         older
+    }
+
+    /// A connection is reset while its initiator still uses it. If a login from the same address caused that, it came from another host.
+    pub fn note_reset_in_use(&self, handle: &ConnectionHandle, nexus: &Nexus) {
+        if handle.displaced_by_same_address.load(SeqCst) {
+            lock(&self.namesakes).note(&nexus.initiator, handle.peer, handle.peer, clock::now());
+        }
     }
 
     /// iSCSI names that two hosts have, and where these last came from.

@@ -12,6 +12,7 @@ mod copy;
 mod counted;
 mod data;
 mod discovery;
+mod duplicate_names;
 mod ending;
 mod erase;
 mod forwarding;

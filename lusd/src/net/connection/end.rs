@@ -10,6 +10,8 @@ use socket2::SockRef;
 
 use super::Connection;
 use crate::clock;
+use crate::net::tcp;
+use crate::service::GIVE_UP_MIN;
 use crate::sessions::registry::{ConnectionHandle, Stop};
 use crate::sessions::tasks::{Event, Over, Tasks};
 
@@ -90,8 +92,19 @@ impl Connection {
         let _ = flushed.await;
     }
 
+    /// Whether the initiator has neither closed the connection nor been silent for long enough to have timed it out.
+    fn is_in_use(&self) -> bool {
+        clock::since(self.line.arrivals.borrow().heard()) < GIVE_UP_MIN
+            && tcp::is_established(&self.line.stream).unwrap_or(false)
+    }
+
     /// Ends the connection.
     pub(super) async fn end(mut self, end: &End) {
+        if let (End::Reset(_), Some(nexus)) = (end, &self.nexus)
+            && self.is_in_use()
+        {
+            self.shard.service.sessions.note_reset_in_use(&self.handle, nexus);
+        }
         if matches!(end, End::Asked | End::LoggedOut) {
             self.finish_in_order(end).await;
         }

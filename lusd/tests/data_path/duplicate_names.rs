@@ -1,0 +1,52 @@
+//! Two hosts with one iSCSI name behind one address are detected, and a single host is not mistaken for them.
+
+use std::net::Shutdown;
+
+use lusd::service::GIVE_UP_MIN;
+
+use crate::clock;
+use crate::gateway::{Gateway, HOST, TARGET, limits};
+use crate::initiator::Initiator;
+
+const LOGINS: usize = 8;
+
+/// Logs in `LOGINS` times with one ISID. `before_next` gets each session before the next login reinstates it.
+fn names_found_after_logins(before_next: impl Fn(&mut Initiator)) -> Vec<String> {
+    let (gateway, _) = Gateway::with_ram(limits(), 2);
+    let mut old = gateway.session();
+    for _ in 0..LOGINS {
+        before_next(&mut old);
+        let mut new = gateway.connect();
+        new.isid = old.isid;
+        new.login(HOST, TARGET, "").unwrap();
+        old = new;
+    }
+    gateway.service.sessions.namesakes().into_iter().map(|(name, _)| name).collect()
+}
+
+#[test]
+fn hosts_that_displace_each_others_live_sessions_are_found() {
+    let _paused = clock::pause();
+    assert_eq!(names_found_after_logins(Initiator::ping), [HOST]);
+}
+
+#[test]
+fn a_host_that_closes_its_connection_and_reconnects_is_one_host() {
+    assert!(names_found_after_logins(|old| old.stream.shutdown(Shutdown::Write).unwrap()).is_empty());
+}
+
+#[test]
+fn a_host_that_times_out_and_reconnects_is_one_host() {
+    assert!(names_found_after_logins(|_| clock::pass(GIVE_UP_MIN)).is_empty());
+}
+
+#[test]
+fn a_host_with_several_sessions_is_one_host() {
+    let (gateway, _) = Gateway::with_ram(limits(), 2);
+    let mut sessions: Vec<_> = (0..LOGINS).map(|_| gateway.session()).collect();
+    gateway.service.sessions.reset_all();
+    for session in &mut sessions {
+        session.end();
+    }
+    assert!(gateway.service.sessions.namesakes().is_empty());
+}
