@@ -87,19 +87,19 @@ codes! {
     DaemonPortal "LUS_DAEMON_PORTAL" Warn, "1 portal is not clear", "{} portals are not clear",
         "a daemon waits for the address of its portal, which its host does not have, or had to guess which of its addresses hosts can reach", "set lus_portal, or lus_portal_announce";
     DaemonLink "LUS_DAEMON_LINK" Warn, "1 link between daemons does not stand", "{} links between daemons do not stand",
-        "a daemon does not reach another one, or has no links: a crash is noticed later", "let daemons reach each other at their peer addresses: lus_peer_address";
+        "a daemon has no links, does not reach another one, or their link keeps breaking, most often because it loses large frames: the daemon cannot serve the other one's disks, and a crash is noticed later", "give the gateways and the switches between them the same MTU; let daemons reach each other at their peer addresses: lus_peer_address";
     NoLeader "LUS_NO_LEADER" Warn, "no daemon leads: what fails now is not failed over", "no daemon leads: what fails now is not failed over",
-        "no daemon leads: what fails is not failed over", "wait some seconds; else look at the daemons' logs";
+        "no daemon leads, or the leader cannot use its lease or write the map: what fails is not failed over", "wait some seconds; else the line says why, or the daemons' logs do";
     FlagSet "LUS_FLAG_SET" Warn, "1 flag is set", "{} flags are set",
         "a flag of lus set is set", "lus unset FLAG";
     FenceMissing "LUS_FENCE_MISSING" Err, "1 fence was missing", "{} fences were missing",
-        "clients whose old writes must not land are not on the blocklist: somebody removed their entries, or a daemon cannot make them; LUS tries again", "leave the entries of LUS on the blocklist; if a right is missing: lus daemon auth ID";
+        "clients whose old writes must not land are not on the blocklist: somebody removed their entries, or a daemon cannot make them; LUS tries again", "leave the entries of LUS on the blocklist; if a right is missing: lus daemon auth ID, then restart that daemon";
     MapLost "LUS_MAP_LOST" Err, "the LUS map is lost", "the LUS map is lost",
         "the map is gone, or older than what the daemons know", "lus map restore FILE";
     MapDisabled "LUS_MAP_DISABLED" Err, "the LUS map is not enabled: nothing is served", "the LUS map is not enabled: nothing is served",
         "the map was restored from another cluster, whose disks have the same WWNs", "make sure that no host sees the disks of both clusters, then: lus map enable";
     MapRefused "LUS_MAP_REFUSED" Err, "1 daemon refuses the map", "{} daemons refuse the map",
-        "a daemon cannot use the map as it is: it is too old for it, or cannot read it", "upgrade the daemon, or see its reason";
+        "a daemon cannot use the map as it is: it is too old for it, or cannot read it or the record of logged-in hosts", "upgrade the daemon, or see its reason";
     PoolFull "LUS_POOL_FULL" Warn, "1 pool is full or nearly so", "{} pools are full or nearly so",
         "a pool with logical units has little or no room", "add OSDs, raise its quota, or remove data";
     LuNoOwner "LUS_LU_NO_OWNER" Err, "1 logical unit is without an owner that is up", "{} logical units are without an owner that is up",
@@ -127,7 +127,7 @@ codes! {
     HostRefused "LUS_HOST_REFUSED" Warn, "1 login is refused again and again", "{} logins are refused again and again",
         "logins of a host are refused again and again: its secret is wrong, or nobody let it in, or its target is gone", "the line says why, and what helps; or have the host end its attempts";
     HostTwice "LUS_HOST_TWICE" Warn, "1 iSCSI name is used by two hosts", "{} iSCSI names are used by two hosts each",
-        "two hosts log in with one name, and displace each other", "give each host a name of its own";
+        "two hosts log in with one name, from two addresses or from behind one, and displace each other", "give each host a name of its own";
     HostPaths "LUS_HOST_PATHS" Warn, "1 host has one path only", "{} hosts have one path only",
         "a host is logged in to one daemon, while there are several", "log it in to the portals of the others, with multipath";
     HostDetour "LUS_HOST_DETOUR" Warn, "1 host uses long paths", "{} hosts use long paths",

@@ -377,6 +377,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
         let (me, maps) = (registration.key.clone(), follow.maps());
         linked_peers = Some(peers.clone());
         tokio::spawn(peers::reset_after_pauses(peers.clone(), service.clone()));
+        tokio::spawn(peers::report_link_faults(peers.clone(), service.troubles.clone()));
         // It ends with the links.
         tokio::spawn(road::receive(streams, service.clone(), maps.clone()));
         (heart, road) = (Some(beats), Some(Arc::new(MapRoad { me, peers, maps }) as Road));
@@ -435,7 +436,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
         reconciler.epoch.clone(),
         leads.clone(),
     );
-    let recording = tokio::spawn(keeper.run(was_here));
+    let recording = tokio::spawn(keeper.with_troubles(service.troubles.clone()).run(was_here));
     let shards = (0..config.shards)
         .map(|index| ShardHandle::start(index, service.clone()))
         .collect::<anyhow::Result<Vec<_>>>()?;
@@ -457,7 +458,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
         Some(peers) => leading.with_links(peers.sight(), shared.suspects.clone()),
         None => leading,
     };
-    let leading = tokio::spawn(leading.run());
+    let leading = tokio::spawn(leading.with_troubles(service.troubles.clone()).run());
     let fences = fences::Keeper {
         me: registration.key.clone(),
         store: store.clone(),

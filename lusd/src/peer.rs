@@ -34,10 +34,12 @@ use tokio::time::{Instant, MissedTickBehavior, timeout};
 use tracing::{debug, warn};
 
 use self::ballots::Ballots;
+use self::faults::LinkHistory;
 use self::handshake::{Identity, Keys, Purpose, Visitor};
 use self::table::Table;
 
 pub mod ballots;
+mod faults;
 pub mod handshake;
 mod link;
 pub mod stream;
@@ -95,6 +97,8 @@ struct Shared {
     /// A pause was found.
     paused: Notify,
     ballots: Mutex<Ballots>,
+    /// The recent failures of the outgoing link to each daemon that is up.
+    histories: Mutex<BTreeMap<InstanceKey, LinkHistory>>,
 }
 
 /// What the links say, and when they said it.
@@ -198,6 +202,7 @@ impl Peers {
             cut: AtomicBool::new(false),
             paused: Notify::new(),
             ballots,
+            histories: Mutex::default(),
         });
         let (accepted, streams) = mpsc::channel(ACCEPTED_MAX);
         let (stop, stopped) = oneshot::channel();
@@ -260,6 +265,15 @@ impl Peers {
         self.0.now()
     }
 
+    /// The daemons to which the link has a lasting fault, each with a description for `lus health`.
+    pub fn link_faults(&self) -> Vec<(DaemonId, String)> {
+        let (histories, now) = (self.0.histories(), self.0.now());
+        histories
+            .iter()
+            .filter_map(|(key, history)| Some((key.id.clone(), history.fault(&key.id, now)?)))
+            .collect()
+    }
+
     /// Who reaches whom: anew with each heartbeat, and at once when it changes.
     pub fn sight(&self) -> watch::Receiver<Looked> {
         self.0.sight.subscribe()
@@ -278,6 +292,17 @@ impl Shared {
 
     fn ballots(&self) -> MutexGuard<'_, Ballots> {
         self.ballots.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    }
+
+    fn histories(&self) -> MutexGuard<'_, BTreeMap<InstanceKey, LinkHistory>> {
+        self.histories.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    }
+
+    /// Records an event of the outgoing link to `peer`.
+    fn record(&self, peer: &InstanceKey, event: faults::Event) {
+        if let Some(history) = self.histories().get_mut(peer) {
+            history.record(event, self.now());
+        }
     }
 
     /// Looks at all links. What changed is told to others at once.
@@ -334,9 +359,11 @@ async fn follow(shared: &Arc<Shared>) {
         let up =
             |key: &InstanceKey| map.instance(&key.id, key.up_from).is_some_and(|daemon| daemon.state.is_up());
         links.retain(|key, _| up(key));
+        shared.histories().retain(|key, _| up(key));
         for daemon in map.daemons().filter(|daemon| daemon.state.is_up()) {
             let (key, Some(address)) = (daemon.key(), daemon.peer) else { continue };
             if key != shared.identity.me && !links.contains_key(&key) {
+                shared.histories().insert(key.clone(), LinkHistory::new(address));
                 let mut task = JoinSet::new();
                 task.spawn(link::keep(shared.clone(), key.clone(), address));
                 links.insert(key, task);

@@ -130,7 +130,15 @@ impl Keeper {
                 seen = None;
                 continue;
             }
-            match self.look(seen, &mut told).await {
+            let looked = self.look(seen, &mut told).await;
+            let failure = match &looked {
+                Err(Trouble::Fence(error)) => {
+                    Some(format!("the leader cannot check or restore the fences: {error}"))
+                }
+                Ok(_) | Err(Trouble::Store(_)) => None,
+            };
+            self.service.troubles.record_attempt(Code::FenceMissing, "blocklist", failure);
+            match looked {
                 Ok(now) => seen = Some(now),
                 Err(error) => warn!(%error, "cannot look after the fences; it is tried again"),
             }

@@ -22,7 +22,7 @@ use std::time::Duration;
 use lus_map::change::{daemon, leader, placement};
 use lus_map::lease::LOOK_INTERVAL;
 use lus_map::{
-    Candidate, Change, ClientAddr, Evidence, Fenced, InstanceKey, InstanceState, Judge, Lease, LusMap,
+    Candidate, Change, ClientAddr, Code, Evidence, Fenced, InstanceKey, InstanceState, Judge, Lease, LusMap,
     Origin, Refusal, Roll, Verdict, candidate,
 };
 use lus_map_store::{Looked, MapStore, Renewal, StoreError, Take};
@@ -30,8 +30,10 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::{debug, info, warn};
 
+use super::rights::is_map_lost;
 use crate::lun::fencer::FenceError;
 use crate::lun::owner::Suspects;
+use crate::observe::troubles::Troubles;
 use crate::peer::Looked as Links;
 
 /// Looks between two looks at whether units are to be moved, while the map stays as it is.
@@ -101,6 +103,7 @@ pub struct Driver {
     pause: bool,
     looks: u32,
     leads: watch::Sender<Option<u64>>,
+    troubles: Option<Arc<Troubles>>,
 }
 
 impl Driver {
@@ -138,7 +141,21 @@ impl Driver {
             pause: false,
             looks: 0,
             leads,
+            troubles: None,
         }
+    }
+
+    /// Reports operations that keep failing to `troubles`: the map may name a leader that is up, and yet nothing fails over.
+    pub fn with_troubles(self, troubles: Arc<Troubles>) -> Self {
+        Self { troubles: Some(troubles), ..self }
+    }
+
+    fn record_attempt(&self, operation: &str, error: Option<&StoreError>) {
+        let Some(troubles) = &self.troubles else { return };
+        // A refusal means that a newer map exists, and a lost map has its own health check.
+        let error = error.filter(|error| !matches!(error, StoreError::Refused(_)) && !is_map_lost(error));
+        let failure = error.map(|error| format!("the daemon cannot {operation}: {error}"));
+        troubles.record_attempt(Code::NoLeader, operation, failure);
     }
 
     /// One that heeds what the links between daemons say, and tells `suspects` whom they give reason to doubt.
@@ -222,6 +239,7 @@ impl Driver {
         if self.overdue {
             return;
         }
+        self.record_attempt("read the leader's lease", look.as_ref().err());
         if let Err(error) = &look {
             debug!(%error, "cannot look at the watchers");
         }
@@ -385,6 +403,7 @@ impl Driver {
     }
 
     fn led(&mut self, led: Result<Led, StoreError>) {
+        self.record_attempt("write the leader's lease", led.as_ref().err());
         match led {
             Ok(Led::Taken(map, lease, asked)) => {
                 self.renewed = Some((asked, asked.elapsed()));
@@ -405,6 +424,7 @@ impl Driver {
     }
 
     fn worked(&mut self, done: Result<Arc<LusMap>, StoreError>) {
+        self.record_attempt("write the leader's decisions to the map", done.as_ref().err());
         match done {
             Ok(map) => self.newer(map),
             Err(StoreError::Refused(refusal @ (Refusal::NotLeader { .. } | Refusal::FlagSet(_)))) => {

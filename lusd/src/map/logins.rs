@@ -14,12 +14,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::change::known;
-use lus_map::{Change, DaemonId, Epoch, InstanceKey, Iqn, Listed, Login, Logins, LunMapping, LusMap};
+use lus_map::{Change, Code, DaemonId, Epoch, InstanceKey, Iqn, Listed, Login, Logins, LunMapping, LusMap};
 use lus_map_store::{LoginStore, MapStore, StoreError};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
+use super::rights::is_map_lost;
+use crate::observe::troubles::Troubles;
 use crate::sessions::visits::{Due, Names, Visits};
 
 /// How long to wait before what failed is tried again.
@@ -46,6 +48,7 @@ pub struct Keeper {
     seen: Arc<LusMap>,
     tidy_at: Instant,
     pause: Duration,
+    troubles: Arc<Troubles>,
 }
 
 impl Keeper {
@@ -63,7 +66,32 @@ impl Keeper {
         let seen = maps.borrow().clone();
         let logins = LoginStore::new(store.objects());
         let (listed, tidy_at, pause) = (Epoch(0), Instant::now(), TIDY_FIRST);
-        Self { me, visits, logins, store, maps, epoch, leads, listed, seen, tidy_at, pause }
+        Self {
+            me,
+            visits,
+            logins,
+            store,
+            maps,
+            epoch,
+            leads,
+            listed,
+            seen,
+            tidy_at,
+            pause,
+            troubles: Arc::default(),
+        }
+    }
+
+    /// Reports to `troubles` when the record stays unusable.
+    pub fn with_troubles(self, troubles: Arc<Troubles>) -> Self {
+        Self { troubles, ..self }
+    }
+
+    fn record_attempt(&self, error: Option<&StoreError>) {
+        let failure = error.filter(|error| !is_map_lost(error)).map(|error| {
+            format!("the daemon cannot use the record of logged-in hosts, so no LUN number is freed: {error}")
+        });
+        self.troubles.record_attempt(Code::MapRefused, "record of hosts", failure);
     }
 
     /// Runs until it is dropped. `was_here`: there was a start of this daemon before, perhaps of a version that kept no record.
@@ -72,7 +100,9 @@ impl Keeper {
         loop {
             let epoch = *self.epoch.borrow_and_update();
             self.visits.live_by(epoch);
-            let wait = match self.work(epoch, complete_from).await {
+            let worked = self.work(epoch, complete_from).await;
+            self.record_attempt(worked.as_ref().err());
+            let wait = match worked {
                 Ok(()) if self.is_behind(epoch) => complete_from.max(Instant::now() + RETRY),
                 Ok(()) if self.tidies() => self.tidy_at.max(Instant::now() + RETRY),
                 Ok(()) => Instant::now() + TIDY_LAST,
@@ -99,7 +129,10 @@ impl Keeper {
             match self.logins.read(&[]).await {
                 Ok(logins) if logins.is_kept_by(&self.me.id) => return Instant::now(),
                 Ok(_) => return Instant::now() + COME_BACK,
-                Err(error) => warn!(%error, "cannot read the record of hosts"),
+                Err(error) => {
+                    warn!(%error, "cannot read the record of hosts");
+                    self.record_attempt(Some(&error));
+                }
             }
             tokio::time::sleep(RETRY).await;
         }

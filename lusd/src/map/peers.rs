@@ -4,6 +4,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use lus_map::peer::{PEER_KEY_BYTES, PEERS_OBJECT, PeerKey};
@@ -21,6 +22,8 @@ use crate::service::Service;
 
 /// Where Ceph's daemons listen, if its configuration does not say.
 const PORTS: RangeInclusive<u16> = 6800..=7300;
+/// How often the links are checked for lasting faults.
+const FAULT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An address that is bound, and the key: before the map names this start.
 #[derive(Debug)]
@@ -86,6 +89,16 @@ impl Doors {
         maps: watch::Receiver<Arc<LusMap>>,
     ) -> anyhow::Result<(Peers, Heart, mpsc::Receiver<Accepted>)> {
         Peers::start(me, self.key, self.secure, self.listener, maps)
+    }
+}
+
+/// Reports links with a lasting fault to health. Without its link to a disk's owner, a daemon cannot serve that disk.
+pub async fn report_link_faults(peers: Peers, troubles: Arc<Troubles>) {
+    loop {
+        let faults =
+            peers.link_faults().into_iter().map(|(peer, text)| (About::Named(peer.to_string()), text));
+        troubles.replace(Code::DaemonLink, faults);
+        tokio::time::sleep(FAULT_POLL_INTERVAL).await;
     }
 }
 

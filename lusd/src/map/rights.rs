@@ -76,14 +76,17 @@ pub fn trouble_of(error: &StoreError, name: &str, pool: &str) -> Option<(Code, S
             let command = caps::auth_command(name, pool, &[]);
             Some((Code::DaemonCaps, format!("its caps do not let it use pool '{pool}'; run: {command}")))
         }
-        StoreError::NoMap | StoreError::Lost { .. } | StoreError::Replaced { .. } => {
-            Some((Code::MapLost, error.to_string()))
-        }
+        _ if is_map_lost(error) => Some((Code::MapLost, error.to_string())),
         StoreError::Load(_) | StoreError::Apply(_) | StoreError::OtherCluster { .. } => {
             Some((Code::MapRefused, error.to_string()))
         }
         _ => None,
     }
+}
+
+/// Whether `error` says that the map is gone or was replaced.
+pub(super) fn is_map_lost(error: &StoreError) -> bool {
+    matches!(error, StoreError::NoMap | StoreError::Lost { .. } | StoreError::Replaced { .. })
 }
 
 /// Whether a new client may.

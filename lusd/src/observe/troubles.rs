@@ -13,6 +13,10 @@ use tokio::time::Instant;
 
 /// Hosts that were turned away try again within seconds. If none had to be for so long, there is room.
 const ROOM_AFTER: Duration = Duration::from_secs(60);
+/// An operation that is retried is reported once it has failed for this long.
+const FAILING_AFTER: Duration = Duration::from_secs(10);
+/// The report ends this long after the last failure if the operation is not retried.
+const FAILING_EXPIRY: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
 struct Trouble {
@@ -20,6 +24,8 @@ struct Trouble {
     text: String,
     /// When it is over, unless it is raised again; none: when it is settled.
     until: Option<Instant>,
+    /// Set while the failures of a retried operation are too recent to report: the time of the first one.
+    first_failure: Option<Instant>,
 }
 
 /// See the module's text.
@@ -50,6 +56,20 @@ impl Troubles {
         self.raise_for(ROOM_AFTER, Code::DaemonFull, About::Named(portal.to_owned()), text);
     }
 
+    /// Records one attempt of an operation that is retried; `failure` is its error text. Only failures that persist are reported.
+    pub fn record_attempt(&self, code: Code, operation: &str, failure: Option<String>) {
+        let (mut all, key) = (self.all(), (code, About::Named(operation.to_owned())));
+        let Some(text) = failure else {
+            all.remove(&key);
+            return;
+        };
+        let at = Instant::now();
+        let first = Trouble { since: now(), text: String::new(), until: None, first_failure: Some(at) };
+        let trouble = all.entry(key).or_insert(first);
+        (trouble.text, trouble.until) = (text, Some(at + FAILING_EXPIRY));
+        trouble.first_failure.take_if(|first| at - *first >= FAILING_AFTER);
+    }
+
     fn note(&self, code: Code, about: About, text: String, until: Option<Instant>) -> bool {
         let mut all = self.all();
         match all.get_mut(&(code, about.clone())) {
@@ -58,7 +78,7 @@ impl Troubles {
                 std::mem::replace(&mut trouble.text, text) != trouble.text
             }
             None => {
-                all.insert((code, about), Trouble { since: now(), text, until });
+                all.insert((code, about), Trouble { since: now(), text, until, first_failure: None });
                 true
             }
         }
@@ -93,6 +113,7 @@ impl Troubles {
         let all = self.all();
         let mut troubles: Vec<Reported> = all
             .iter()
+            .filter(|(_, trouble)| trouble.first_failure.is_none())
             .map(|((code, about), trouble)| Reported::new(*code, about, trouble.since, &trouble.text))
             .collect();
         troubles.sort_by_key(|reported| !reported.error);
@@ -155,6 +176,25 @@ mod tests {
         troubles.raise(Code::DaemonLog, About::Daemon, "its disk is full");
         tokio::time::advance(ROOM_AFTER * 2).await;
         assert_eq!(told(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_retried_operation_is_reported_only_while_it_keeps_failing() {
+        let troubles = Troubles::default();
+        let reported = || troubles.report().troubles.len();
+        let attempt = |fails: bool| troubles.record_attempt(Code::NoLeader, "lease", fails.then(String::new));
+        attempt(true);
+        tokio::time::advance(FAILING_AFTER).await;
+        assert_eq!(reported(), 0, "a single failure");
+        attempt(true);
+        assert_eq!(reported(), 1);
+        attempt(false);
+        attempt(true);
+        assert_eq!(reported(), 0, "a success starts the count again");
+        tokio::time::advance(FAILING_AFTER).await;
+        attempt(true);
+        tokio::time::advance(FAILING_EXPIRY).await;
+        assert_eq!(reported(), 0, "no longer retried");
     }
 
     #[test]

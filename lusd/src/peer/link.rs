@@ -20,6 +20,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
 use super::ballots::Ballot;
+use super::faults::Event;
 use super::handshake::{HandshakeError, Purpose, Start};
 use super::stream::{HEAD_BYTES, PeerStream};
 use super::{ConnectError, Shared, dial};
@@ -61,7 +62,11 @@ pub(super) async fn keep(shared: Arc<Shared>, to: InstanceKey, address: SocketAd
             Ok(stream) => {
                 info!(peer = %to, %address, "linked");
                 pause = PAUSE_MIN;
+                let mtu = getsockopt(&stream.get_ref().as_fd(), sockopt::IpMtu).ok();
+                let mtu = mtu.and_then(|mtu| usize::try_from(mtu).ok()).map(|mtu| mtu.min(PACKET_BYTES_MAX));
+                shared.record(&to, Event::Connected { mtu });
                 let ended = converse(&shared, stream, true).await;
+                shared.record(&to, Event::Lost(ended.to_string()));
                 info!(peer = %to, %address, error = %ended, "link lost");
             }
             Err(error) => {
@@ -70,6 +75,7 @@ pub(super) async fn keep(shared: Arc<Shared>, to: InstanceKey, address: SocketAd
                     shared.publish();
                 }
                 debug!(peer = %to, %address, %error, "no link");
+                shared.record(&to, Event::ConnectFailed(error.to_string()));
                 sleep(pause).await;
                 pause = (pause * 2).min(BEAT_INTERVAL);
             }
