@@ -13,7 +13,7 @@ OWNERSHIP = (
     *("whole simulation", "suite thrash", "suite multipath", "suite durability", "suite smoke"),
     *("qa two-daemons", "qa restart", "qa many-lus", "qa dead-data", "qa full-osd", "qa images", "qa keys", "qa rights"),
 )
-MONITORING = ("qa daemon", "qa health")
+MONITORING = ("qa daemon", "qa health*")
 ADMIN = ("qa cli", "qa manual")
 
 # The first row with a matching pattern decides. `*` also matches `/`. A file that no row matches selects every step.
@@ -24,7 +24,9 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/tests/test_runner.py", "qa/tests/suites/*", "qa/tests/workunits/*"), ("qa runner",)),
     (("lusd/ceph/tests/*", "qa/load/tests/*"), ("timing",)),
     (("qa/lib/test_cu.py",), ("suite conformance",)),
+    (("qa/lib/health_scenarios.py", "qa/clients/fast_clock.c"), ("qa health-*",)),
     # The gate covers these completely.
+    (("qa/lib/health_inventory.py",), ()),
     (("*/tests/*", "*/test_*.py", "doc/internals/*", "qa/*.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "lusd/*.md", "LICENSE"), ()),
     ((".ci/*", ".gitignore", "clippy.toml", "deny.toml", "pyproject.toml", "rustfmt.toml", "tools/lib/lint.py", "tools/lib/layout.py"), ()),
     (("doc/*", "README.md", "CHANGELOG.md"), ("qa manual", "qa packages", "qa api", "qa site")),
@@ -44,12 +46,12 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("tools/lus/src/lu/*", "tools/lus/src/lu.rs"), (*ADMIN, "qa images", "qa api", "qa site", "qa full-osd", "qa released")),
     (("tools/lus/*",), (*ADMIN, *MONITORING, "qa api", "qa map-backup", "qa released", "qa rights", "qa site", "qa two-daemons", "suite auth")),
     (("lusd/iscsi/*", "lusd/sam/*", "lusd/scsi/*"), (*DATA_PATH, "fuzz", "suite auth", "suite kernel", "suite multipath")),
-    (("lusd/src/net*", "lusd/src/sessions*", "lusd/src/forward*"), (*DATA_PATH, "suite auth", "suite multipath", "suite thrash", "qa daemon")),
-    (("lusd/src/lun/owner*", "lusd/src/peer*", "lusd/raft/*"), OWNERSHIP),
+    (("lusd/src/net*", "lusd/src/sessions*", "lusd/src/forward*"), (*DATA_PATH, "suite auth", "suite multipath", "suite thrash", *MONITORING)),
+    (("lusd/src/lun/owner*", "lusd/src/peer*", "lusd/raft/*"), (*OWNERSHIP, "qa health-*")),
     (("lusd/src/lun*",), (*DATA_PATH, *OWNERSHIP)),
-    (("lusd/src/map*",), (*OWNERSHIP, "qa health", "qa map-backup", "qa released", "qa portals", "qa site", "suite auth")),
+    (("lusd/src/map*",), (*OWNERSHIP, "qa health*", "qa map-backup", "qa released", "qa portals", "qa site", "suite auth")),
     (("lusd/src/admin*", "lusd/src/metrics*", "lusd/src/observe*"), (*MONITORING, "microbench", "qa released", "qa one-pool-hangs")),
-    (("lusd/src/portals*",), ("qa portals", "suite smoke")),
+    (("lusd/src/portals*",), ("qa portals", "qa health-daemons", "suite smoke")),
 )
 
 

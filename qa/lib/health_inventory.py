@@ -1,0 +1,91 @@
+"""The causes that doc/health.md names, each with the test that produces it on a real cluster.
+
+tools/lib/test_health_inventory.py, in the gate, fails if a code of lus-map/src/trouble.rs has no row here, or if a row's test is gone.
+A new code, or a new cause of a code, gets one row."""
+
+from typing import NamedTuple
+
+
+class Cause(NamedTuple):
+    """One way to raise a health code."""
+
+    code: str
+    cause: str
+    # The file of the test, which mentions the code.
+    path: str
+    # A function of that file that produces the cause.
+    function: str
+
+
+HEALTH, DAEMONS, DISKS = "qa/checks/health", "qa/checks/health-daemons", "qa/checks/health-disks"
+
+CAUSES = (
+    Cause("LUS_DAEMON_DOWN", "the daemon died", HEALTH, "down"),
+    Cause("LUS_DAEMON_DOWN", "the daemon ended in order", DAEMONS, "portal_address_missing"),
+    Cause("LUS_DAEMON_SILENT", "the process is stopped", HEALTH, "silent"),
+    Cause("LUS_DAEMON_FLAPPING", "the daemon died three times", DAEMONS, "flapping"),
+    Cause("LUS_DAEMON_STUCK", "a shard stands still", DAEMONS, "thread_stuck"),
+    Cause("LUS_DAEMON_STUCK", "a RADOS client stands still", DAEMONS, "thread_stuck"),
+    Cause("LUS_DAEMON_CAPS", "no right to the map's pool", HEALTH, "caps"),
+    Cause("LUS_DAEMON_CAPS", "no right to an image's pool", "qa/checks/rights", "check"),
+    Cause("LUS_DAEMON_KEY", "the monitors refuse the key", "qa/checks/keys", "check"),
+    Cause("LUS_DAEMON_TURN", "a new key (QA_FULL=1)", DAEMONS, "waits_for_turn"),
+    Cause("LUS_DAEMON_TURN", "new capabilities (QA_FULL=1)", DAEMONS, "waits_for_turn"),
+    Cause("LUS_DAEMON_FENCED", "the machine's address is blocklisted", DAEMONS, "address_blocklisted"),
+    Cause("LUS_DAEMON_LOG", "the log file blocks", HEALTH, "log"),
+    Cause("LUS_DAEMON_METRICS", "the port is taken", "qa/checks/daemon", "check_metrics"),
+    Cause("LUS_DAEMON_SOCKET", "the folder is missing", DAEMONS, "badly_set_up"),
+    Cause("LUS_DAEMON_FULL", "too many connections", DAEMONS, "no_room"),
+    Cause("LUS_DAEMON_FULL", "too many logins", DAEMONS, "no_room"),
+    Cause("LUS_DAEMON_FULL", "too many sessions", DAEMONS, "no_room"),
+    Cause("LUS_DAEMON_FULL", "no data memory", DAEMONS, "no_room"),
+    Cause("LUS_DAEMON_FULL", "no file descriptors for a connection", DAEMONS, "no_room"),
+    # Not produced: a start without threads or memory, which Ceph's libraries usually abort on before the daemon can report it.
+    Cause("LUS_DAEMON_FULL", "no file descriptors to start", DAEMONS, "no_room_to_start"),
+    Cause("LUS_DAEMON_OPTION", "an unknown option", HEALTH, "misspelled"),
+    Cause("LUS_DAEMON_OPTION", "no right to read the configuration", DAEMONS, "badly_set_up"),
+    Cause("LUS_DAEMON_CLOCK", "the clock is ahead", DAEMONS, "badly_set_up"),
+    Cause("LUS_DAEMON_PORTAL", "the machine lacks the address", DAEMONS, "portal_address_missing"),
+    Cause("LUS_DAEMON_PORTAL", "the machine is on several networks", DAEMONS, "badly_set_up"),
+    Cause("LUS_DAEMON_LINK", "the daemon has no links", HEALTH, "unlinked"),
+    Cause("LUS_DAEMON_LINK", "the other daemon is unreachable", DAEMONS, "link_cut"),
+    Cause("LUS_DAEMON_LINK", "the link keeps breaking", DAEMONS, "link_cut"),
+    Cause("LUS_DAEMON_LINK", "the link loses large frames", DAEMONS, "large_frames_lost"),
+    Cause("LUS_NO_LEADER", "no daemon leads", DISKS, "no_leader"),
+    Cause("LUS_NO_LEADER", "the lease is unusable", DISKS, "no_leader"),
+    Cause("LUS_FLAG_SET", "a flag is set", HEALTH, "flag"),
+    Cause("LUS_FENCE_MISSING", "the blocklist was cleared", HEALTH, "cleared"),
+    Cause("LUS_FENCE_MISSING", "the leader may not fence", DAEMONS, "cannot_fence"),
+    Cause("LUS_MAP_LOST", "the map is gone", HEALTH, "lost"),
+    Cause("LUS_MAP_LOST", "the map is older than the daemons'", DISKS, "map_rolled_back"),
+    Cause("LUS_MAP_DISABLED", "a restore on another cluster", "qa/checks/map-backup", "bring_elsewhere"),
+    Cause("LUS_MAP_REFUSED", "the daemon is too old", DISKS, "map_unusable"),
+    Cause("LUS_MAP_REFUSED", "the map is corrupt", DISKS, "map_unusable"),
+    Cause("LUS_MAP_REFUSED", "the record of hosts is corrupt", DISKS, "changed_while_down"),
+    Cause("LUS_POOL_FULL", "little room", DISKS, "pool_full"),
+    Cause("LUS_POOL_FULL", "no room", DISKS, "pool_full"),
+    Cause("LUS_LU_NO_OWNER", "no daemon is up", DISKS, "changed_while_down"),
+    Cause("LUS_LU_NOT_SERVED", "the owner hangs", DISKS, "owner_hangs"),
+    Cause("LUS_LU_STARTING", "the owner has not opened the image yet", DISKS, "owner_hangs"),
+    Cause("LUS_LU_SILENT", "a placement group is inactive", DISKS, "data_unavailable"),
+    Cause("LUS_LU_ERRORS", "an object is unreadable", DISKS, "data_unavailable"),
+    Cause("LUS_LU_ERRORS", "a SANITIZE was cut off", DISKS, "changed_while_down"),
+    Cause("LUS_LU_RELEASED", "lus lu release", HEALTH, "released"),
+    Cause("LUS_LU_MIGRATING", "an interrupted migration", "qa/checks/images", "check_migrated"),
+    Cause("LUS_FOREIGN_HOLDER", "another client holds the lock", "qa/checks/cli", "check_takeover"),
+    Cause("LUS_IMAGE_MISSING", "the image was removed", HEALTH, "gone"),
+    Cause("LUS_IMAGE_CHANGED", "renamed", HEALTH, "renamed"),
+    Cause("LUS_IMAGE_CHANGED", "trashed", DISKS, "changed_while_down"),
+    Cause("LUS_IMAGE_CHANGED", "remade", DISKS, "changed_while_down"),
+    Cause("LUS_IMAGE_CHANGED", "not primary", "qa/checks/site", "refuse_copy"),
+    Cause("LUS_IMAGE_TWICE", "a promotion by force", "qa/checks/site", "come_back"),
+    Cause("LUS_HOST_REFUSED", "a wrong secret", DISKS, "hosts_misconfigured"),
+    Cause("LUS_HOST_REFUSED", "the host was not added", DISKS, "hosts_misconfigured"),
+    Cause("LUS_HOST_REFUSED", "the target is gone", HEALTH, "refused"),
+    Cause("LUS_HOST_TWICE", "from two addresses", DISKS, "hosts_misconfigured"),
+    Cause("LUS_HOST_TWICE", "from behind one address", DISKS, "hosts_misconfigured"),
+    Cause("LUS_HOST_PATHS", "a login at one daemon only", DISKS, "hosts_misconfigured"),
+    Cause("LUS_HOST_DETOUR", "I/O on all paths", "qa/checks/two-daemons", "check_detour"),
+    Cause("LUS_HOST_PORTALS", "the host's only daemon is down", DAEMONS, "portal_address_missing"),
+    Cause("LUS_LUN_HIGH", "239 disks in one target", DISKS, "many_luns"),
+)
