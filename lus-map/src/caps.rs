@@ -33,12 +33,12 @@ pub fn init_command(lus_pool: &str) -> String {
 pub fn auth_command(daemon: impl fmt::Display, lus_pool: &str, pools: &[Place]) -> String {
     let daemon = daemon.to_string();
     let id = daemon.strip_prefix("client.lus.").unwrap_or(&daemon);
-    let start = format!("lus{} daemon auth {id}", lus_pool_option(lus_pool));
-    pools.iter().fold(start, |command, place| format!("{command} --pool {place}"))
+    let start = format!("lus{}", lus_pool_option(lus_pool)) + &crate::command!(" daemon auth {}", id);
+    pools.iter().fold(start, |command, place| command + &crate::command!(" --pool {}", place))
 }
 
 fn lus_pool_option(lus_pool: &str) -> String {
-    if lus_pool == LUS_POOL { String::new() } else { format!(" --lus-pool {lus_pool}") }
+    if lus_pool == LUS_POOL { String::new() } else { crate::command!(" --lus-pool {}", lus_pool) }
 }
 
 /// Where images or their data are: `POOL`, or `POOL/NAMESPACE`.

@@ -11,8 +11,9 @@ use std::time::Duration;
 use serde::{Serialize, Serializer};
 
 use crate::change::upgrade;
+use crate::command;
 use crate::flag::Flag;
-use crate::id::{LuId, LuName};
+use crate::id::{ClientAddr, LuId, LuName};
 use crate::map::LusMap;
 use crate::model::{DaemonInstance, FLAPPING_WINDOW, InstanceState, Lu, Placement};
 use crate::record::{LuRecord, LuState};
@@ -133,7 +134,10 @@ fn daemon_down(map: &LusMap) -> Option<HealthCheck> {
             _ => "is down since",
         };
         let (id, epoch) = (&daemon.id, daemon.state.down_at().unwrap_or_default());
-        format!("lus.{id} {how} epoch {epoch}; start it, or forget it for good: lus daemon rm {id}")
+        format!(
+            "lus.{id} {how} epoch {epoch}; start it, or forget it for good: {}",
+            command!("lus daemon rm {}", id)
+        )
     });
     let detail: Vec<String> = detail.collect();
     let none_up = map.daemons().all(|daemon| !daemon.state.is_up());
@@ -203,7 +207,10 @@ fn lu_released(map: &LusMap) -> Option<HealthCheck> {
     let detail = released.map(|lu| {
         let name = lu.name();
         match &lu.migration {
-            None => format!("{name} is released; to have it served again: lus lu reacquire {name}"),
+            None => format!(
+                "{name} is released; to have it served again: {}",
+                command!("lus lu reacquire {}", name)
+            ),
             Some(migration) => format!(
                 "{name} is released on its way to {}; to go on: {}",
                 migration.to,
@@ -220,6 +227,9 @@ fn lu_migrating(map: &LusMap) -> Option<HealthCheck> {
         let (name, migration) = (lu.name(), lu.migration.as_ref()?);
         let command = migration.command(&name);
         Some(match name == LuName::Rbd(migration.to.clone()) {
+            _ if migration.abort.is_some() => {
+                format!("the migration of {name} is being aborted; if no command is running: {command}")
+            }
             true => {
                 format!("some data of {name} is still in another pool; if no command copies it: {command}")
             }
@@ -227,6 +237,25 @@ fn lu_migrating(map: &LusMap) -> Option<HealthCheck> {
         })
     });
     HealthCheck::of(Code::LuMigrating, detail.collect())
+}
+
+/// Operations on record whose commands are `silent`. An interrupted migration has its own check.
+pub fn interrupted(map: &LusMap, silent: &[ClientAddr]) -> Option<HealthCheck> {
+    let mut detail = Vec::new();
+    for lu in map.lus() {
+        let migrates = |by: &ClientAddr| lu.migration.as_ref().is_some_and(|migration| migration.by == *by);
+        for running in lu.operations.iter().filter(|it| silent.contains(&it.by) && !migrates(&it.by)) {
+            detail.push(format!(
+                "{}: '{}' started at {} and was interrupted; to resume it: {}; to give it up: {}",
+                lu.name(),
+                running.operation,
+                running.since,
+                running.command,
+                command!("lus lu op clear {}", lu.name())
+            ));
+        }
+    }
+    HealthCheck::of(Code::LuOperation, detail)
 }
 
 /// Units whose owner does not serve them by their `records`, and had the time to: the part of [`health`] that needs these.

@@ -19,6 +19,7 @@
 //! - A secret is in no map, no record, no increment, and in nothing that `Debug` or `Serialize` shows.
 #![forbid(unsafe_code)]
 
+pub mod advice;
 mod apply;
 pub mod backup;
 pub mod busy;
@@ -43,10 +44,12 @@ pub mod logins;
 mod map;
 mod model;
 mod network;
+pub mod operation;
 pub mod overview;
 pub mod peer;
 mod placement;
 pub mod record;
+pub mod request;
 pub mod secrets;
 pub mod sight;
 pub mod size;
@@ -84,11 +87,11 @@ pub use limits::{Limits, NewLimits};
 pub use logins::{Listed, Login, Logins};
 pub use map::LusMap;
 pub use model::{
-    ADDRESSES_MAX, Backend, BlockSize, DOWNS_MAX, DaemonInstance, FEATURES, FENCED_MAX, FLAPPING_DOWNS,
-    FLAPPING_WINDOW, Fenced, GroupLun, Host, HostGroup, InstanceState, Leader, Lu, LunMapping,
-    MIGRATION_WRITER, Meta, Migration, PORTALS_MAX, PRODUCT_BYTES_MAX, PRODUCT_DEFAULT, PhysicalBlockSize,
-    Placement, PlacementReason, SERIAL_BYTES_MAX, Target, VENDOR_BYTES_MAX, VENDOR_DEFAULT, WEIGHT_DEFAULT,
-    WEIGHT_MAX, WRITER,
+    ADDRESSES_MAX, Abort, Backend, BlockSize, DOWNS_MAX, DaemonInstance, FEATURES, FENCED_MAX,
+    FLAPPING_DOWNS, FLAPPING_WINDOW, Fenced, GroupLun, Host, HostGroup, InstanceState, Leader, Lu,
+    LunMapping, MIGRATION_WRITER, Meta, Migration, PORTALS_MAX, PRODUCT_BYTES_MAX, PRODUCT_DEFAULT,
+    PhysicalBlockSize, Placement, PlacementReason, SERIAL_BYTES_MAX, Target, VENDOR_BYTES_MAX,
+    VENDOR_DEFAULT, WEIGHT_DEFAULT, WEIGHT_MAX, WRITER,
 };
 pub use network::Network;
 pub use placement::choose;

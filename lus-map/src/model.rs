@@ -16,6 +16,7 @@ use crate::key::{GroupKey, HostKey, InstanceKey, LunKey};
 use crate::known::Gone;
 use crate::limits::Limits;
 use crate::network::Network;
+use crate::operation::{OPERATION_WRITER, Running};
 use crate::time::Timestamp;
 
 /// The writer level of this program: it may write what asks for no more (`min_writer`).
@@ -568,6 +569,21 @@ pub struct Lu {
     /// Where its data goes, until all of it is there.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub migration: Option<Migration>,
+    /// The administrative operations in progress.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub operations: Vec<Running>,
+    /// A RADOS client hung while it opened this image. Daemons open the image in a client of its own until that has succeeded once.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub suspect: bool,
+}
+
+/// The new image of a migration that is being aborted. It is removed once its changes are in the old image.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Abort {
+    /// The id of its pool.
+    pub pool_id: u64,
+    /// Its image id.
+    pub image_id: String,
 }
 
 /// The data of a unit goes to another image while hosts use it.
@@ -590,17 +606,24 @@ pub struct Migration {
     pub from_pool_id: Option<u64>,
     /// The RADOS client of the command that is at it, or was. Whoever goes on fences it first.
     pub by: ClientAddr,
+    /// Set once an abort has begun. The migration cannot go forward after that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub abort: Option<Abort>,
 }
 
 impl Migration {
     /// What begins it, or goes on with it, for a unit that is called `lu`.
     pub fn command(&self, lu: &LuName) -> String {
-        if *lu == LuName::Rbd(self.to.clone()) {
-            return format!("lus lu migrate {lu} {}", self.to.pool());
+        match &self.data_pool {
+            _ if self.abort.is_some() => {
+                crate::command!("lus lu migrate {} --abort --yes-i-really-mean-it", lu)
+            }
+            _ if *lu == LuName::Rbd(self.to.clone()) => {
+                crate::command!("lus lu migrate {} {}", lu, self.to.pool())
+            }
+            Some(pool) => crate::command!("lus lu migrate {} {} --data-pool {}", lu, self.to, pool),
+            None => crate::command!("lus lu migrate {} {}", lu, self.to),
         }
-        let data_pool =
-            self.data_pool.as_ref().map_or_else(String::new, |pool| format!(" --data-pool {pool}"));
-        format!("lus lu migrate {lu} {}{data_pool}", self.to)
     }
 }
 
@@ -610,9 +633,19 @@ impl Lu {
         self.backend.name()
     }
 
+    /// A changed copy, with the writer level that its new values need. A higher level that a newer program set stays.
+    pub(crate) fn edited(&self, edit: impl FnOnce(&mut Self)) -> Self {
+        let mut lu = self.clone();
+        edit(&mut lu);
+        let kept = if self.min_writer == self.writer() { BASE_WRITER } else { self.min_writer };
+        Self { min_writer: kept.max(lu.writer()), ..lu }
+    }
+
     /// The writer level that its values ask for.
     pub(crate) fn writer(&self) -> u32 {
+        let is_aborting = self.migration.as_ref().is_some_and(|migration| migration.abort.is_some());
         match () {
+            () if is_aborting || !self.operations.is_empty() => OPERATION_WRITER,
             () if self.migration.is_some() => MIGRATION_WRITER,
             () if !self.limits.is_none() => LIMITS_WRITER,
             () if self.released => RELEASED_WRITER,

@@ -50,14 +50,22 @@ pub enum Obstacle {
     NotServed(Vec<LuName>),
     /// An older start of this daemon could not serve these, and the present one has not been asked.
     #[error(
-        "lus.{daemon} could not serve {} before it started anew; to see whether it can now: lus lu move {} {daemon}",
-        few(.lus), first(.lus)
+        "lus.{daemon} could not serve {} before it started anew; to see whether it can now: {}",
+        few(.lus), move_first(.lus, .daemon)
     )]
     Untried {
         /// The daemon.
         daemon: DaemonId,
         /// The logical units.
         lus: Vec<LuName>,
+    },
+    /// The daemons that stay were asked, and none of them could open these.
+    #[error("no other daemon could open {}: {why}", few(.lus))]
+    Unopenable {
+        /// The logical units.
+        lus: Vec<LuName>,
+        /// The reason for the first of them.
+        why: String,
     },
     /// They live in the daemon's memory.
     #[error("the data of {} would be lost", few(.0))]
@@ -88,8 +96,8 @@ fn few(names: &[LuName]) -> String {
     }
 }
 
-fn first(names: &[LuName]) -> String {
-    names.first().map(ToString::to_string).unwrap_or_default()
+fn move_first(names: &[LuName], daemon: &DaemonId) -> String {
+    names.first().map(|name| crate::command!("lus lu move {} {}", name, daemon)).unwrap_or_default()
 }
 
 /// Whether a daemon is there for hosts while those of `ids` are stopped.

@@ -116,12 +116,20 @@ codes! {
         "lus lu release let go of a disk; hosts are told that it is not ready", "lus lu reacquire LU";
     LuMigrating "LUS_LU_MIGRATING" Warn, "1 logical unit is half migrated", "{} logical units are half migrated",
         "lus lu migrate copies the data of a disk to another pool, or was interrupted; hosts go on", "wait for the command, or give it again";
+    LuOperation "LUS_LU_OPERATION" Warn, "1 operation was interrupted", "{} operations were interrupted",
+        "a lus command died while it changed a disk", "repeat the command, or give it up: lus lu op clear LU";
+    LuQuarantined "LUS_LU_QUARANTINED" Err, "1 logical unit is quarantined", "{} logical units are quarantined",
+        "an image cannot be opened safely: a pool or a parent that it needs was deleted, it has an unsafe option, a rollback is unfinished, or opening it hangs; other disks are not affected", "run the command in the line, or remove the logical unit: lus lu rm LU";
     ForeignHolder "LUS_FOREIGN_HOLDER" Err, "1 logical unit is locked by a client that is not of LUS", "{} logical units are locked by clients that are not of LUS",
         "a client outside of LUS holds the lock of an image", "end that client, or lus lu takeover LU";
     ImageMissing "LUS_IMAGE_MISSING" Warn, "1 logical unit without a readable image", "{} logical units without a readable image",
         "the image of a logical unit cannot be read", "bring the image or its pool back, or remove the logical unit: lus lu rm LU";
     ImageChanged "LUS_IMAGE_CHANGED" Warn, "1 image was changed outside of LUS", "{} images were changed outside of LUS",
         "somebody renamed, trashed, remade or demoted the image of a logical unit", "the line says what; mend it before the next move";
+    ImageOption "LUS_IMAGE_OPTION" Warn, "1 pool or image has an unsafe option", "{} pools or images have an unsafe option",
+        "a pool or an image overrides a librbd option, such as rbd_cache; its disks are served until their next move or failover", "remove the override: rbd config pool remove POOL OPTION, or rbd config image remove POOL/IMAGE OPTION";
+    MirrorClone "LUS_MIRROR_CLONE" Warn, "1 mirrored disk is a clone", "{} mirrored disks are clones",
+        "a clone is mirrored, and its copy at the other site may lack data of its parent", "disable its mirroring, flatten it, and enable mirroring again: doc/site.md";
     ImageTwice "LUS_IMAGE_TWICE" Warn, "1 image is primary at two sites", "{} images are primary at two sites",
         "after a promotion by force both sites serve a disk, each with data of its own; after a move in order this passes within a minute", "serve it at one site only: doc/site.md, Site A is there again";
     HostRefused "LUS_HOST_REFUSED" Warn, "1 login is refused again and again", "{} logins are refused again and again",

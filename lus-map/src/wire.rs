@@ -19,12 +19,13 @@ use crate::key::{BadKey, InstanceKey, Key, MAP_OBJECT};
 use crate::known::Gone;
 use crate::limits::Limits;
 use crate::model::{
-    ADDRESSES_MAX, Backend, BlockSize, DOWNS_MAX, DaemonInstance, FENCED_MAX, Fenced, GroupLun, Host,
+    ADDRESSES_MAX, Abort, Backend, BlockSize, DOWNS_MAX, DaemonInstance, FENCED_MAX, Fenced, GroupLun, Host,
     HostGroup, InstanceState, Leader, Lu, LunMapping, Meta, Migration, PORTALS_MAX, PRODUCT_BYTES_MAX,
     PhysicalBlockSize, Placement, PlacementReason, REFUSED_MAX, SERIAL_BYTES_MAX, Target, VENDOR_BYTES_MAX,
     WEIGHT_DEFAULT, WEIGHT_MAX, is_line_text, is_scsi_text,
 };
 use crate::network::Network;
+use crate::operation::{ANCESTORS_MAX, COMMAND_BYTES_MAX, Running};
 use crate::time::Timestamp;
 
 /// The generated types. Nothing outside of the wire modules sees them.
@@ -543,7 +544,15 @@ impl Entity for Lu {
                 from: Some(encode_image(&migration.from, &migration.from_id)),
                 by: migration.by.to_string(),
                 from_pool_id: migration.from_pool_id.unwrap_or(0),
+                abort_image_id: migration
+                    .abort
+                    .as_ref()
+                    .map(|abort| abort.image_id.clone())
+                    .unwrap_or_default(),
+                abort_pool_id: migration.abort.as_ref().map_or(0, |abort| abort.pool_id),
             }),
+            operations: self.operations.iter().map(encode_running).collect(),
+            suspect: self.suspect,
         }
         .encode_to_vec()
     }
@@ -582,6 +591,8 @@ impl Entity for Lu {
             limits: limits(lu.limits),
             trashed: Some(Timestamp(lu.trashed_us)).filter(|at| at.0 != 0),
             migration: lu.migration.map(migration).transpose()?,
+            operations: lu.operations.into_iter().map(running).collect::<Result<_, _>>()?,
+            suspect: lu.suspect,
         })
     }
 }
@@ -613,7 +624,32 @@ fn migration(migration: pb::lu::Migration) -> Result<Migration, String> {
     let held = Some(Timestamp(migration.held_us)).filter(|at| at.0 != 0);
     let (from, from_id) = image(migration.from.unwrap_or_default())?;
     let from_pool_id = Some(migration.from_pool_id).filter(|id| *id != 0);
-    Ok(Migration { to, data_pool, held, from, from_id, from_pool_id, by: name(&migration.by)? })
+    let abort = match migration.abort_image_id {
+        image_id if image_id.is_empty() => None,
+        image_id if is_line_text(&image_id) => Some(Abort { pool_id: migration.abort_pool_id, image_id }),
+        _ => return Err("the image id of an abort is too long or unprintable".to_owned()),
+    };
+    Ok(Migration { to, data_pool, held, from, from_id, from_pool_id, by: name(&migration.by)?, abort })
+}
+
+fn encode_running(running: &Running) -> pb::lu::Running {
+    pb::lu::Running {
+        operation: running.operation.clone(),
+        command: running.command.clone(),
+        by: running.by.to_string(),
+        since_us: running.since.0,
+        ancestors: running.ancestors.iter().map(|id| id.0.as_bytes().to_vec()).collect(),
+    }
+}
+
+fn running(running: pb::lu::Running) -> Result<Running, String> {
+    let pb::lu::Running { operation, command, by, since_us, ancestors } = running;
+    let is_command = command.len() <= COMMAND_BYTES_MAX && !command.chars().any(char::is_control);
+    if !is_line_text(&operation) || !is_command || ancestors.len() > ANCESTORS_MAX {
+        return Err("the record of an operation is too long or unprintable".to_owned());
+    }
+    let ancestors = ancestors.iter().map(|id| uuid(id).map(LuId)).collect::<Result<_, _>>()?;
+    Ok(Running { operation, command, by: name(&by)?, since: Timestamp(since_us), ancestors })
 }
 
 /// As it is stored: 0 for what it is where nothing else was asked for.

@@ -98,7 +98,7 @@ struct Running {
     leading: JoinHandle<()>,
     fences: JoinHandle<()>,
     recording: JoinHandle<()>,
-    watchdog: JoinHandle<Arc<LusMap>>,
+    watchdog: JoinHandle<Over>,
     rights: JoinHandle<Over>,
     registration: Registration,
     /// Set while this daemon leads.
@@ -368,7 +368,14 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
     let fencer = Arc::new(Fencer::new(control_client.clone(), config.blocklist_expire));
     let name = Some(registration.key.clone());
     let busy = Some(metrics::tell_busy(service.clone(), &registration.key));
-    let follow = WatchOptions { ack: AckWhen::Applied, name, busy, ..WatchOptions::default() };
+    let (requests, incoming) = tokio::sync::mpsc::channel(crate::map::requests::REQUESTS_MAX);
+    let follow = WatchOptions {
+        ack: AckWhen::Applied,
+        name,
+        busy,
+        requests: Some(requests),
+        ..WatchOptions::default()
+    };
     let follow = Arc::new(MapWatch::start(store.clone(), follow).await.context("cannot follow the LUS map")?);
     service_map::register(&control, &config).await;
     let linked = doors.map(|doors| doors.start(registration.key.clone(), follow.maps())).transpose()?;
@@ -401,6 +408,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
         refusals: Refusals::start(registration.key.clone(), store.clone(), RecordStore::new(store.objects())),
         soft_threshold_percent: config.soft_threshold_percent,
         suspects: Arc::default(),
+        clones: Arc::default(),
         drain_timeout: config.drain_timeout,
         maps: follow.maps(),
         service: service.clone(),
@@ -414,8 +422,9 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
         ceph: finder.ceph,
     };
     let rooms = Rooms::follow(control.clone(), config.pool_usage_interval);
-    let reconciler =
+    let mut reconciler =
         Reconciler::start(shared.clone(), service.clone(), own, follow.clone(), rooms, control.clone(), road);
+    reconciler.answer(shared.clone(), incoming);
     let mut first = reconciler.first.clone();
     let (fenced, _) = tokio::join!(
         register::fence_older(&store, &fencer, registration.to_fence.clone(), &config),
@@ -603,10 +612,7 @@ impl Running {
             let changed = tokio::select! {
                 changed = maps.changed() => changed,
                 changed = health.changed() => changed,
-                found = &mut self.watchdog => {
-                    let over = found.ok().and_then(|map| register::is_over(&map, key));
-                    return over.unwrap_or_else(|| Over::lost_sight(key));
-                }
+                over = &mut self.watchdog => return over.unwrap_or_else(|_| Over::lost_sight(key)),
                 over = &mut self.rights => return over.unwrap_or_else(|_| Over::lost_sight(key)),
             };
             if changed.is_err() {
@@ -633,6 +639,11 @@ impl Running {
         }
         if let Over::Superseded { .. } = over {
             return Err(over.into());
+        }
+        if let Over::Replaced(_) = over
+            && let Ok(pool) = self.control.pool(&self.config.pool, None).await
+        {
+            crate::map::restored::protect(MapStore::open(&pool), &self.follow.map()).await;
         }
         Ok(Ended::Again(EarlierLife::next(earlier, lived, self.registration.key.up_from)))
     }

@@ -16,6 +16,7 @@ pub mod gate;
 pub mod images;
 pub mod job;
 pub mod owner;
+pub mod probe;
 pub mod queue;
 pub mod ram;
 pub mod refusals;

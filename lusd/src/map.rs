@@ -7,6 +7,8 @@ pub mod logins;
 pub mod peers;
 pub mod reconcile;
 pub mod register;
+pub mod requests;
+pub mod restored;
 pub mod rights;
 pub mod road;
 pub mod secrets;

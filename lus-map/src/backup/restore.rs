@@ -5,10 +5,14 @@ use std::collections::HashSet;
 use uuid::Uuid;
 
 use super::Backup;
+use crate::change::names::all_daemons_can_read;
+use crate::change::restore::protect_numbers;
+use crate::change::{Change, Refusal};
 use crate::check::Violation;
-use crate::id::{DaemonId, Epoch};
+use crate::id::{DaemonId, Epoch, LuName};
 use crate::increment::{Increment, Origin};
 use crate::key::Key;
+use crate::logins::Logins;
 use crate::map::LusMap;
 use crate::model::{DISABLED, DaemonInstance, Lu, Meta, WRITER};
 use crate::wire::{Entity, LoadError};
@@ -37,6 +41,17 @@ pub enum RestoreRefusal {
     /// A newer program wrote it.
     #[error("the map in it asks for writer level {0}, this version has {WRITER}: use a newer one")]
     TooOld(u32),
+    /// The restore would forget a disk in the middle of an operation.
+    #[error("logical unit {lu} is not in the backup, and is in the middle of an operation; first: {command}")]
+    Busy {
+        /// The logical unit.
+        lu: LuName,
+        /// The command that finishes the operation.
+        command: String,
+    },
+    /// A daemon could not read it.
+    #[error(transparent)]
+    Refused(Refusal),
     /// It does not become a map.
     #[error(transparent)]
     Load(#[from] LoadError),
@@ -68,6 +83,12 @@ impl Backup {
             return Err(RestoreRefusal::TooOld(old.min_writer));
         }
         let same = self.is_of(there.fsid);
+        for lu in there.map.into_iter().flat_map(LusMap::lus).filter(|lu| self.map.lu(&lu.id).is_none()) {
+            let migration = lu.migration.as_ref().map(|migration| migration.command(&lu.name()));
+            if let Some(command) = migration.or_else(|| Some(lu.operations.first()?.command.clone())) {
+                return Err(RestoreRefusal::Busy { lu: lu.name(), command });
+            }
+        }
         let known = there.map.map_or(Epoch(0), LusMap::epoch).max(there.epoch).max(self.map.epoch());
         let since_s = origin.when.0.saturating_sub(self.map.modified().0) / 1_000_000;
         let skipped = EPOCHS_SKIPPED.max(since_s.saturating_mul(CHANGES_PER_SECOND));
@@ -100,12 +121,12 @@ impl Backup {
         let rest = self.map.raw_entries().filter(|(key, _)| stays(key));
         for (key, raw) in rest {
             let unit = match key {
-                Key::Lu(id) if !same => self.map.lu(&id).filter(|lu| lu.pool_id.is_some()),
+                Key::Lu(id) => self.map.lu(&id).and_then(|lu| self.updated(lu, there)),
                 _ => None,
             };
             let raw = match unit {
                 Some(lu) if lu.min_writer > WRITER => return Err(RestoreRefusal::TooOld(lu.min_writer)),
-                Some(lu) => Lu { pool_id: None, ..lu.clone() }.to_bytes(),
+                Some(lu) => lu.to_bytes(),
                 None => raw.to_vec(),
             };
             entries.push((key.to_string(), raw));
@@ -117,8 +138,54 @@ impl Backup {
         {
             return Err(RestoreRefusal::Broken(first));
         }
+        if let Some(name) = map.raw_entries().find_map(|(key, _)| key.extended_name().cloned()) {
+            all_daemons_can_read(&map, &name).map_err(RestoreRefusal::Refused)?;
+        }
         let why = format!("restore the backup of epoch {} of cluster {}", self.map.epoch(), self.map.fsid());
         Ok((map, Increment { epoch, why, origin: origin.clone(), changes: Vec::new() }))
+    }
+
+    /// A unit of the backup as it is to be restored; `None` if it stays as it is.
+    ///
+    /// The state of its image is not configuration. If the map in place knows the unit, that map says where the image is and what is being done
+    /// to it: an older state could serve an image that is half rolled back, or the source of a migration.
+    fn updated(&self, lu: &Lu, there: &There<'_>) -> Option<Lu> {
+        let same = self.is_of(there.fsid);
+        let is_free = |now: &&Lu| self.map.lu_now_named(&now.name()).is_none_or(|other| other.id == lu.id);
+        let now =
+            there.map.and_then(|map| map.lu(&lu.id)).filter(|now| same && now.backend.size_bytes().is_none());
+        let updated = lu.edited(|lu| {
+            lu.operations.clear();
+            lu.pool_id = lu.pool_id.filter(|_| same);
+            let Some(now) = now else { return };
+            (lu.released, lu.trashed, lu.suspect) = (now.released, now.trashed, now.suspect);
+            (lu.migration, lu.operations) = (now.migration.clone(), now.operations.clone());
+            if is_free(&now) {
+                (lu.backend, lu.pool_id, lu.former_names) =
+                    (now.backend.clone(), now.pool_id, now.former_names.clone());
+            }
+        });
+        (updated != *lu).then_some(updated)
+    }
+}
+
+impl LusMap {
+    /// This restored map, which is not stored yet, after [`protect_numbers`] for the hosts of the map `before`.
+    ///
+    /// # Errors
+    /// What [`protect_numbers`] refuses.
+    pub fn with_numbers_of(
+        mut self,
+        before: &Self,
+        logins: &Logins,
+        origin: &Origin,
+    ) -> Result<Self, Refusal> {
+        while let Change::Make { increment, .. } = protect_numbers(&self, origin, before, logins)? {
+            for change in increment.changes {
+                self.set(&change.key, change.new.as_deref()).expect("what an intent writes can be read");
+            }
+        }
+        Ok(self)
     }
 }
 

@@ -4,7 +4,8 @@ mod image;
 mod place;
 
 pub use image::{
-    Found, forgotten, found, migrate, migrated, migrating, reacquire, release, settled, taken_back,
+    Found, aborted_to, forgotten, found, migrate, migrated, migrating, reacquire, release, settled,
+    taken_back,
 };
 pub use place::{move_to, pin, unpin};
 
@@ -46,6 +47,8 @@ pub struct AddLu {
     pub read_only: bool,
     /// The number of the image's pool, where that is known.
     pub pool_id: Option<u64>,
+    /// Its limits.
+    pub limits: Limits,
 }
 
 impl AddLu {
@@ -62,6 +65,7 @@ impl AddLu {
             product: None,
             read_only: false,
             pool_id: None,
+            limits: Limits::default(),
         }
     }
 
@@ -123,9 +127,11 @@ pub fn add(map: &LusMap, origin: &Origin, ask: &AddLu) -> Result<Change, Refusal
         pool_id: ask.pool_id,
         former_names: Vec::new(),
         released: false,
-        limits: Limits::default(),
+        limits: ask.limits,
         trashed: None,
         migration: None,
+        operations: Vec::new(),
+        suspect: false,
     };
     lu.min_writer = lu.writer();
     valid(&lu)?;
@@ -295,9 +301,7 @@ pub fn set_read_only(
 pub fn limit(map: &LusMap, origin: &Origin, name: &LuName, new: &NewLimits) -> Result<Change, Refusal> {
     let found = map.lu_named(name).ok_or_else(|| Refusal::NoSuchLu(name.clone()))?;
     let limits = new.of(found.limits)?;
-    let mut lu = Lu { limits, ..found.clone() };
-    // What another program asked for besides stays.
-    lu.min_writer = if found.min_writer == found.writer() { 0 } else { found.min_writer }.max(lu.writer());
+    let lu = found.edited(|lu| lu.limits = limits);
     let mut draft = Draft::new(map, origin);
     draft.put(&lu);
     draft.finish(format!("lu limit {name}: {limits}"), format!("limits of logical unit '{name}': {limits}"))

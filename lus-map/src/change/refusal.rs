@@ -6,6 +6,7 @@ use crate::key::Key;
 use crate::known::Known;
 use crate::model::WRITER;
 use crate::network::Network;
+use crate::operation::{Conflict, Operation, State};
 
 /// Why an intent is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -31,8 +32,8 @@ pub enum Refusal {
     },
     /// The host is in another group.
     #[error(
-        "host {initiator} is in host group {group}, and a host has one group: take it out first, by lus host group rm {target} {group} \
-         {initiator}"
+        "host {initiator} is in host group {group}, and a host has one group: take it out first, by {}",
+        leave_group(.target, .group, .initiator)
     )]
     OtherGroup {
         /// The target.
@@ -45,7 +46,8 @@ pub enum Refusal {
     /// A host that is to join a group has a LUN of its own that is not to be the group's.
     #[error(
         "host {initiator} has logical unit {lu} of its own as LUN {lun}, and host group {group} does not have it. Take it from the host first, \
-         by lus lun unmap {target} {lu} --host {initiator}, or give it to the group"
+         by {}, or give it to the group",
+        unmap_own(.target, .lu, .initiator)
     )]
     OwnLun {
         /// The target.
@@ -177,6 +179,9 @@ pub enum Refusal {
         /// That command.
         command: String,
     },
+    /// The table of operations rules it out.
+    #[error("{0}")]
+    Conflict(Box<Conflict>),
     /// The image is another unit's.
     #[error("the image of {lu} is that of logical unit {holder}")]
     ImageTaken {
@@ -487,10 +492,23 @@ mod errno {
     pub(super) const ESTALE: (i32, &str) = (116, "ESTALE");
 }
 
+fn leave_group(target: &Iqn, group: &GroupName, initiator: &Iqn) -> String {
+    crate::command!("lus host group rm {} {} {}", target, group, initiator)
+}
+
+fn unmap_own(target: &Iqn, lu: &LuName, initiator: &Iqn) -> String {
+    crate::command!("lus lun unmap {} {} --host {}", target, lu, initiator)
+}
+
 impl Refusal {
     fn code(&self) -> (i32, &'static str) {
         match self {
             Self::NotForHost { why, .. } => why.code(),
+            Self::Conflict(conflict) => match (conflict.state, conflict.operation) {
+                (Some(State::Trashed), Operation::Migrate) => errno::EEXIST,
+                (Some(State::Trashed), _) => errno::ENOENT,
+                _ => errno::EBUSY,
+            },
             Self::NoSuchTarget(_)
             | Self::NoSuchHost { .. }
             | Self::NoSuchGroup { .. }

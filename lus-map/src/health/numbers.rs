@@ -27,7 +27,10 @@ fn near(map: &LusMap, target: &Iqn) -> Option<String> {
         format!("the next LUN of target {target} is {next}, and Windows sees none above {WINDOWS_LAST}");
     Some(match known {
         0 => line,
-        known => format!("{line}; {known} numbers wait for hosts to log out: lus lun ls {target}"),
+        known => format!(
+            "{line}; {known} numbers wait for hosts to log out: {}",
+            crate::command!("lus lun ls {}", target)
+        ),
     })
 }
 

@@ -29,6 +29,7 @@ mod peers;
 mod rados;
 mod record;
 mod replace;
+mod request;
 mod roll;
 mod secrets;
 mod store;
@@ -45,6 +46,7 @@ pub use objects::{
 pub use peers::peer_key;
 pub use rados::RadosObjects;
 pub use record::{RecordStore, RecordWrite, TransitionError};
+pub use request::Incoming;
 pub use secrets::{SecretStore, SecretWatch, SecretsError};
 pub use store::MapStore;
 #[cfg(any(test, feature = "memory"))]

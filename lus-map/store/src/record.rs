@@ -15,7 +15,7 @@ const ATTEMPTS: u32 = 8;
 /// The records of logical units in a pool. Cheap to clone.
 #[derive(Clone)]
 pub struct RecordStore {
-    objects: Arc<dyn Objects>,
+    pub(crate) objects: Arc<dyn Objects>,
 }
 
 /// What became of a write.

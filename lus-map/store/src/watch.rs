@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::{Epoch, InstanceKey, LusMap, MAP_OBJECT};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::busy::{self, TellBusy};
 use crate::error::StoreError;
 use crate::objects::{Acknowledge, ObjectEvent, ObjectWatch};
+use crate::request::Incoming;
 use crate::roll;
 use crate::store::MapStore;
 
@@ -42,6 +43,8 @@ pub struct WatchOptions {
     pub name: Option<InstanceKey>,
     /// What it answers to who asks what hosts do; without it, nothing.
     pub busy: Option<TellBusy>,
+    /// Where requests of `lus` go. They get an empty response if there is no queue, or if it is full.
+    pub requests: Option<mpsc::Sender<Incoming>>,
 }
 
 impl Default for WatchOptions {
@@ -53,6 +56,7 @@ impl Default for WatchOptions {
             ack: AckWhen::Read,
             name: None,
             busy: None,
+            requests: None,
         }
     }
 }
@@ -218,7 +222,14 @@ impl Follower {
             Event::Watch(ObjectEvent::Notify(said, acknowledge)) if busy::is_question(&said) => {
                 acknowledge(&self.options.busy.as_ref().map(|tell| tell.0().encode()).unwrap_or_default());
             }
-            Event::Watch(ObjectEvent::Notify(_, acknowledge)) => {
+            Event::Watch(ObjectEvent::Notify(said, acknowledge)) => {
+                if let Some(request) = lus_map::request::decode(&said) {
+                    match self.options.requests.as_ref().and_then(|requests| requests.try_reserve().ok()) {
+                        Some(queue) => queue.send(Incoming { request, acknowledge }),
+                        None => acknowledge(b""),
+                    }
+                    return;
+                }
                 self.look().await;
                 let epoch = self.maps.borrow().epoch();
                 match self.options.ack {

@@ -377,7 +377,7 @@ impl Args<'_> {
             _ => (to.clone(), String::new()),
         };
         let (data_pool, by) = (self.option("data"), self.option("by").unwrap());
-        Migration { to, data_pool, held: None, from, from_id, from_pool_id: unit.pool_id, by }
+        Migration { to, data_pool, held: None, from, from_id, from_pool_id: unit.pool_id, by, abort: None }
     }
 
     /// `id=IMAGE_ID=POOL/IMAGE` of each, in pool 7.

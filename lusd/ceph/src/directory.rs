@@ -16,6 +16,8 @@ use lusd_ceph_sys as sys;
 const DIRECTORY: &str = "rbd_directory";
 /// Lists what is in the trash.
 const TRASH: &str = "rbd_trash";
+/// Lists the mirrored images.
+const MIRRORING: &str = "rbd_mirroring";
 /// Ids that are looked for in one operation; an OSD gives no more than 1024 values at once.
 const IDS_AT_ONCE: usize = 512;
 /// Room for the name of a pool, with its end.
@@ -83,6 +85,20 @@ impl Pool {
         let key = format!("name_{name}");
         let found = self.values(DIRECTORY, std::slice::from_ref(&key)).await?;
         found.get(&key).map(|raw| text(raw).ok_or_else(|| malformed(DIRECTORY))).transpose()
+    }
+
+    /// Returns those of the images that have mirroring enabled.
+    ///
+    /// # Errors
+    /// What the cluster says.
+    pub async fn mirrored_images(&self, ids: &[String]) -> Result<Vec<String>> {
+        let mut mirrored = Vec::new();
+        for ids in ids.chunks(IDS_AT_ONCE) {
+            let keys: Vec<String> = ids.iter().map(|id| format!("image_{id}")).collect();
+            let found = self.values(MIRRORING, &keys).await?;
+            mirrored.extend(found.keys().filter_map(|key| key.strip_prefix("image_")).map(str::to_owned));
+        }
+        Ok(mirrored)
     }
 
     async fn values(&self, object: &str, keys: &[String]) -> Result<BTreeMap<String, Bytes>> {

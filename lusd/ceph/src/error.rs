@@ -130,7 +130,7 @@ impl Error {
 
     /// cephx or the image's state forbids it (EPERM, EACCES).
     pub fn is_permission_denied(&self) -> bool {
-        matches!(self.errno(), Errno::EPERM | Errno::EACCES)
+        matches!(self.os(), Some(Errno::EPERM | Errno::EACCES))
     }
 
     /// Whether the change took effect is not known; re-read before the next step.

@@ -84,7 +84,58 @@ extern "C" fn on_extent(offset: u64, len: usize, exists: c_int, arg: *mut c_void
     0
 }
 
+/// The data that [`Image::count_bytes`] counts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Counted {
+    /// The data in the image's own objects.
+    Own,
+    /// All data that the image reads, including its parents'.
+    WithParents,
+    /// The ranges that were written or discarded since this snapshot.
+    ChangedSince(String),
+}
+
+/// Adds up the lengths of extents, on the thread that calls `rbd_diff_iterate2`.
+extern "C" fn on_counted(_: u64, len: usize, _: c_int, arg: *mut c_void) -> c_int {
+    // SAFETY: `arg` is the sum that was given to the call, which is under way and uses it nowhere else.
+    let sum = unsafe { &mut *arg.cast::<u64>() };
+    *sum = sum.saturating_add(len as u64);
+    0
+}
+
 impl Image {
+    /// Counts the image's data. Without `exact` it counts whole objects, which is an upper bound and fast with fast-diff.
+    ///
+    /// # Errors
+    /// What librbd returns.
+    pub async fn count_bytes(&self, counted: &Counted, exact: bool) -> Result<u64> {
+        let since = match counted {
+            Counted::ChangedSince(snapshot) => Some(crate::error::name_cstring("snapshot name", snapshot)?),
+            Counted::Own | Counted::WithParents => None,
+        };
+        let (include_parent, whole_object) = (u8::from(*counted == Counted::WithParents), u8::from(!exact));
+        self.call("rbd_diff_iterate2", move |inner| {
+            let mut sum = 0u64;
+            let since = since.as_ref().map_or(ptr::null(), |name| name.as_ptr());
+            // SAFETY: live handle, a terminated name or none; the callback takes `sum` for what it is, and runs during the call only.
+            let rc = unsafe {
+                let arg = (&raw mut sum).cast();
+                sys::rbd_diff_iterate2(
+                    inner.raw(),
+                    since,
+                    0,
+                    inner.size(),
+                    include_parent,
+                    whole_object,
+                    Some(on_counted),
+                    arg,
+                )
+            };
+            check("rbd_diff_iterate2", inner.name(), rc).map(|_| sum)
+        })
+        .await
+    }
+
     /// As [`extents`](Self::extents), for the path of data: completes with [`Mapped`] as what was read. Where that cannot be told within a second, all of the
     /// range is taken for data. To be called inside a tokio runtime.
     ///

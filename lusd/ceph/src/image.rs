@@ -13,10 +13,9 @@ use lusd_ceph_sys as sys;
 use tokio::sync::watch;
 
 use crate::{
-    Error, Features, MirrorState, Pool, Result,
+    Error, Features, ImageOptions, MirrorState, Pool, Result,
     cluster::text,
     error::{check, cstring, name_cstring},
-    options::IMAGE_SAFETY,
     reaper,
     turns::blocking_in,
 };
@@ -25,10 +24,6 @@ use crate::{
 const ID_MAX_BYTES: usize = 256;
 /// Room for a value of an image's metadata, with its end.
 const METADATA_MAX_BYTES: usize = 256;
-/// Most options that librbd lists for an image (16.2 has 64 or so).
-const IMAGE_OPTIONS_MAX: usize = 4096;
-/// Options that limit how many bytes are written in a second.
-const RATE_LIMITS: [&str; 2] = ["rbd_qos_bps_limit", "rbd_qos_write_bps_limit"];
 /// Most lock owners that are listed: the exclusive lock has one at most.
 const LOCK_OWNERS_MAX: usize = 16;
 
@@ -72,8 +67,8 @@ pub(crate) struct Inner {
     id: String,
     layout: Layout,
     data_pool_id: i64,
-    /// See [`Image::rate_limit`]; 0: none.
-    rate_limit: AtomicU64,
+    /// See [`Image::rate_limit`].
+    rate_limit: Option<u64>,
     /// Looks at what is there that are under way.
     pub(crate) looks: Arc<AtomicU32>,
     mode: OpenMode,
@@ -211,7 +206,7 @@ impl Inner {
             id,
             layout: Layout { object_size: 0, stripe_unit: 0, stripe_count: 0 },
             data_pool_id: -1,
-            rate_limit: AtomicU64::new(0),
+            rate_limit: None,
             looks: Arc::default(),
             mode,
             pool,
@@ -287,7 +282,11 @@ impl Image {
         inner.layout = read_layout(&inner)?;
         // SAFETY: live handle.
         inner.data_pool_id = unsafe { sys::rbd_get_data_pool_id(inner.raw) };
-        check_image_options(&inner, writes)?;
+        let options = ImageOptions::of_image(&inner)?;
+        inner.rate_limit = options.rate_limit();
+        if writes {
+            options.check()?;
+        }
         let inner = Arc::new(inner);
         if writes {
             watch_updates(&inner)?;
@@ -346,7 +345,7 @@ impl Image {
 
     /// Bytes a second that RBD lets be written, by the limits of the image, its pool or the client as they were when it was opened; none without a limit.
     pub fn rate_limit(&self) -> Option<u64> {
-        Some(self.inner.rate_limit.load(Ordering::Relaxed)).filter(|limit| *limit > 0)
+        self.inner.rate_limit
     }
 
     /// Size in bytes, as of the last change of the header that this handle has seen. Free of cost.
@@ -561,78 +560,6 @@ fn read_layout(inner: &Inner) -> Result<Layout> {
     Ok(Layout { object_size: info.obj_size, stripe_unit, stripe_count })
 }
 
-/// What the image and its pool override wins over the client's options: compare what is in effect, if it is to be written, and note the limits.
-fn check_image_options(inner: &Inner, writes: bool) -> Result<()> {
-    let mut room = 128;
-    loop {
-        let empty = sys::rbd_config_option_t { name: ptr::null_mut(), value: ptr::null_mut(), source: 0 };
-        let mut options = vec![empty; room];
-        let mut count = c_int::try_from(room).unwrap_or(c_int::MAX);
-        // SAFETY: live handle, room for `count` options.
-        let rc = unsafe { sys::rbd_config_image_list(inner.raw, options.as_mut_ptr(), &mut count) };
-        if rc == -libc::ERANGE && room < IMAGE_OPTIONS_MAX {
-            room = usize::try_from(count).unwrap_or(0).clamp(room * 2, IMAGE_OPTIONS_MAX);
-            continue;
-        }
-        check("rbd_config_image_list", &inner.name, rc)?;
-        let filled = &options[..usize::try_from(count).unwrap_or(0).min(room)];
-        let limit = filled.iter().filter_map(rate_limit).min().unwrap_or(0);
-        inner.rate_limit.store(limit, Ordering::Relaxed);
-        let result = if writes { filled.iter().try_for_each(check_image_option) } else { Ok(()) };
-        // SAFETY: as librbd filled them, freed once.
-        unsafe { sys::rbd_config_image_list_cleanup(options.as_mut_ptr(), count) };
-        return result;
-    }
-}
-
-/// The limit that an option sets for what is written, bytes a second; none for another option, or where it is unlimited.
-fn rate_limit(option: &sys::rbd_config_option_t) -> Option<u64> {
-    if option.name.is_null() || option.value.is_null() {
-        return None;
-    }
-    // SAFETY: terminated strings from librbd, alive until the list is cleaned up.
-    let (name, value) = unsafe { (CStr::from_ptr(option.name), CStr::from_ptr(option.value)) };
-    let limits = RATE_LIMITS.into_iter().any(|limit| limit.as_bytes() == name.to_bytes());
-    value.to_str().ok().filter(|_| limits).and_then(number).filter(|limit| *limit > 0)
-}
-
-/// A number as Ceph's options have it, perhaps with a letter for a power of 1000: `50M`.
-fn number(text: &str) -> Option<u64> {
-    let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (digits, unit) = text.split_at(end);
-    let power = match unit.trim().chars().next() {
-        None => 0,
-        Some(letter) => u32::try_from("BKMGTPE".find(letter.to_ascii_uppercase())?).ok()?,
-    };
-    digits.parse::<u64>().ok()?.checked_mul(1000u64.checked_pow(power)?)
-}
-
-fn check_image_option(option: &sys::rbd_config_option_t) -> Result<()> {
-    if option.name.is_null() || option.value.is_null() {
-        return Ok(());
-    }
-    // SAFETY: terminated strings from librbd, alive until the list is cleaned up.
-    let (name, found) = unsafe { (CStr::from_ptr(option.name), CStr::from_ptr(option.value)) };
-    let Some((name, wanted)) = IMAGE_SAFETY.into_iter().find(|(safe, _)| safe.as_bytes() == name.to_bytes())
-    else {
-        return Ok(());
-    };
-    if found.to_bytes() == wanted.as_bytes() {
-        return Ok(());
-    }
-    let level = match option.source {
-        sys::RBD_CONFIG_SOURCE_POOL => "pool",
-        sys::RBD_CONFIG_SOURCE_IMAGE => "image",
-        _ => "client",
-    };
-    Err(Error::UnsafeOption {
-        option: name.into(),
-        found: found.to_string_lossy().into_owned(),
-        wanted,
-        level,
-    })
-}
-
 fn watch_updates(inner: &Arc<Inner>) -> Result<()> {
     let arg = Box::into_raw(Box::new(Arc::downgrade(inner)));
     let mut handle = 0;
@@ -687,21 +614,4 @@ fn lock_owners(inner: &Inner) -> Result<Vec<String>> {
     // SAFETY: as librbd filled them, freed once.
     unsafe { sys::rbd_lock_get_owners_cleanup(owners.as_mut_ptr(), count) };
     Ok(names)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::number;
-
-    #[test]
-    fn numbers_of_options() {
-        for (text, value) in
-            [("0", 0), ("52428800", 52_428_800), ("50M", 50_000_000), ("1 k", 1000), ("2G", 2_000_000_000)]
-        {
-            assert_eq!(number(text), Some(value), "{text}");
-        }
-        for text in ["", "M", "-1", "5x", "99999999999999999999", "99E"] {
-            assert_eq!(number(text), None, "{text}");
-        }
-    }
 }

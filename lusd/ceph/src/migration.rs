@@ -67,21 +67,25 @@ pub struct Migration {
     pub name: String,
     /// Its id.
     pub id: String,
+    /// The bytes that the destination may read from the source.
+    pub overlap: u64,
     /// How far it is.
     pub state: MigrationState,
 }
 
 impl Migration {
-    fn decode(raw: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(raw: &[u8]) -> Option<Self> {
         let mut rest = raw.get(VERSION_BYTES..)?;
         let is_destination = rest.split_off_first()? == &2;
         let pool_id = i64::from_le_bytes(rest.split_off(..8)?.try_into().ok()?);
         let [namespace, name, id] = [text(&mut rest)?, text(&mut rest)?, text(&mut rest)?];
         let snapshots = usize::try_from(u32::from_le_bytes(rest.split_off(..4)?.try_into().ok()?)).ok()?;
-        // The size that they share, and two flags, come in between.
-        rest.split_off(..snapshots.checked_mul(SNAPSHOT_BYTES)?.checked_add(10)?)?;
+        rest.split_off(..snapshots.checked_mul(SNAPSHOT_BYTES)?)?;
+        let overlap = u64::from_le_bytes(rest.split_off(..8)?.try_into().ok()?);
+        // Two flags come before the state.
+        rest.split_off(..2)?;
         let state = MigrationState::decode(*rest.first()?);
-        Some(Self { is_destination, pool_id, namespace, name, id, state })
+        Some(Self { is_destination, pool_id, namespace, name, id, overlap, state })
     }
 }
 
@@ -125,6 +129,8 @@ impl Pool {
         let options = CreateOptions { data_pool: data_pool.map(str::to_owned), ..CreateOptions::default() };
         blocking_in(self.id(), "rbd_migration_prepare", move || {
             let options = RawOptions::new(&options)?;
+            // The destination of a clone is a clone, too. By default librbd may choose format 1, which needs a protected snapshot.
+            options.set(sys::RBD_IMAGE_OPTION_CLONE_FORMAT, crate::snapshot::CLONE_FORMAT)?;
             // SAFETY: live ioctxs and options, terminated names.
             let rc = unsafe {
                 sys::rbd_migration_prepare(from.raw(), c_image.as_ptr(), to.raw(), c_name.as_ptr(), options.0)
@@ -238,7 +244,7 @@ mod tests {
                 (found.is_destination, found.pool_id, &found.namespace[..], &found.name[..], &found.id[..]),
                 (is_destination, 7, "blue", "web1", "12ab")
             );
-            assert_eq!(found.state, MigrationState::Executing);
+            assert_eq!((found.overlap, found.state), (1 << 30, MigrationState::Executing));
         }
         let raw = encoded(1, 4);
         for len in 0..raw.len() - 4 {

@@ -18,7 +18,7 @@ use crate::{
 /// Most snapshots of an image, and clones of them, that are listed.
 const LISTED_MAX: usize = 1 << 16;
 /// Clones of this form need no protected snapshot. Ceph 13.2 and newer read them.
-const CLONE_FORMAT: u64 = 2;
+pub(crate) const CLONE_FORMAT: u64 = 2;
 
 /// A snapshot that somebody made of one image.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,6 +44,8 @@ pub struct LinkedImage {
     pub name: String,
     /// Its internal id.
     pub id: String,
+    /// Whether it is in the trash.
+    pub trashed: bool,
 }
 
 impl Image {
@@ -131,16 +133,25 @@ impl Image {
 
 impl Pool {
     /// Makes image `name` of pool `into` a clone of a snapshot of image `parent` of this pool, with the parent's features and metadata.
+    /// The clone does not inherit a data pool: `data_pool` names its own.
     ///
     /// # Errors
     /// EEXIST; ENOENT; EINVAL if the parent lacks the feature layering.
-    pub async fn clone_image(&self, parent: &str, snapshot: &str, into: &Pool, name: &str) -> Result<()> {
+    pub async fn clone_image(
+        &self,
+        parent: &str,
+        snapshot: &str,
+        into: &Pool,
+        name: &str,
+        data_pool: Option<&str>,
+    ) -> Result<()> {
+        let options = CreateOptions { data_pool: data_pool.map(str::to_owned), ..CreateOptions::default() };
         let (from, to) = (self.inner.clone(), into.inner.clone());
         let c_parent = name_cstring("image name", parent)?;
         let c_snapshot = name_cstring("snapshot name", snapshot)?;
         let c_name = name_cstring("image name", name)?;
         blocking_in(into.id(), "rbd_clone3", move || {
-            let options = RawOptions::new(&CreateOptions::default())?;
+            let options = RawOptions::new(&options)?;
             options.set(sys::RBD_IMAGE_OPTION_CLONE_FORMAT, CLONE_FORMAT)?;
             // SAFETY: live ioctxs and options, terminated names.
             let rc = unsafe {
@@ -280,6 +291,7 @@ fn linked(image: &sys::rbd_linked_image_spec_t) -> LinkedImage {
         namespace: owned(image.pool_namespace),
         name: owned(image.image_name),
         id: owned(image.image_id),
+        trashed: image.trash,
     }
 }
 

@@ -14,7 +14,7 @@ const ANSWER_BYTES_MAX: usize = 16 << 20;
 pub struct PoolUsage {
     /// What it holds.
     pub stored_bytes: u64,
-    /// What it still takes before its first OSD is full, or its quota (`max_bytes`) is used up.
+    /// What it still takes before its first OSD is full, or one of its quotas is used up.
     pub available_bytes: u64,
 }
 
@@ -47,7 +47,9 @@ fn usage(stats: &Value) -> Option<PoolUsage> {
     // 0 is no quota.
     let quota = stats["quota_bytes"].as_u64().filter(|quota| *quota != 0);
     let available_bytes = quota.map_or(room, |quota| room.min(quota.saturating_sub(stored_bytes)));
-    Some(PoolUsage { stored_bytes, available_bytes })
+    let objects_max = stats["quota_objects"].as_u64().filter(|quota| *quota != 0);
+    let is_full = objects_max.is_some_and(|most| stats["objects"].as_u64() >= Some(most));
+    Some(PoolUsage { stored_bytes, available_bytes: if is_full { 0 } else { available_bytes } })
 }
 
 #[cfg(test)]
@@ -59,6 +61,7 @@ mod tests {
         let json = br#"{"stats":{"num_osds":1},"pools":[
             {"name":"rbd","id":1,"stats":{"stored":41943112,"objects":15,"max_avail":15974595584,"quota_objects":0,"quota_bytes":104857600}},
             {"name":"over","id":7,"stats":{"stored":30,"max_avail":100,"quota_bytes":20}},
+            {"name":"counted","id":8,"stats":{"stored":30,"max_avail":100,"objects":5,"quota_objects":5}},
             {"name":"roomy","id":9,"stats":{"stored":30,"max_avail":100,"quota_bytes":1000}},
             {"name":".lus","id":2,"stats":{"stored":0,"max_avail":15974595584,"quota_bytes":0}}]}"#;
         let usage = parse(json).unwrap();
@@ -67,7 +70,8 @@ mod tests {
         assert_eq!(of(7), Some((30, 0)));
         assert_eq!(of(9), Some((30, 100)));
         assert_eq!(of(2), Some((0, 15_974_595_584)));
-        assert_eq!(usage.len(), 4);
+        assert_eq!(of(8), Some((30, 0)));
+        assert_eq!(usage.len(), 5);
         for bad in [&b""[..], b"{}", b"x", br#"{"pools":[{"id":1,"stats":{"stored":-1,"max_avail":1}}]}"#] {
             assert_eq!(parse(bad), None);
         }

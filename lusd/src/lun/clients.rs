@@ -1,14 +1,17 @@
 //! The RADOS clients through which this daemon opens images. Each LU uses one of them, always the same one; a fence hits all LUs of one
-//! client, and no other.
+//! client, and no other. An LU whose image may hang a client is [isolated](DataClients::isolate) in one of its own.
 //!
 //! Invariant: a client's address stands in the map before the client opens anything read-write.
 
+use std::collections::HashMap;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use lus_map::{ClientAddr, Epoch, InstanceKey, LuId, change};
 use lus_map_store::{MapStore, StoreError};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::fencer::{FenceError, Fencer};
@@ -42,6 +45,14 @@ struct Slot {
 }
 
 impl Slot {
+    fn new(client: DataClient) -> Arc<Self> {
+        Arc::new(Self {
+            current: Mutex::new(client),
+            replaced: Notify::new(),
+            replacing: tokio::sync::Mutex::default(),
+        })
+    }
+
     fn lock(&self) -> MutexGuard<'_, DataClient> {
         self.current.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
@@ -63,6 +74,11 @@ impl Follower {
         let current = self.slot.current();
         self.seen.clone_from(current.addr());
         current
+    }
+
+    /// The address of the one that was seen last.
+    pub fn seen(&self) -> &ClientAddr {
+        &self.seen
     }
 
     /// Returns when there is another one than was seen last. Safe to drop while pending.
@@ -87,6 +103,25 @@ pub struct DataClients {
     store: MapStore,
     fencer: Arc<Fencer>,
     slots: Vec<Arc<Slot>>,
+    isolated: Mutex<HashMap<LuId, Arc<Slot>>>,
+    /// The LUs whose images librbd is opening or locking, with the client and the time of the call.
+    opening: Mutex<HashMap<LuId, (ClientAddr, Instant)>>,
+}
+
+/// Marks a call of librbd as in progress until it is dropped.
+pub struct Opening<'a> {
+    clients: &'a DataClients,
+    lu: LuId,
+}
+
+impl Drop for Opening<'_> {
+    fn drop(&mut self) {
+        locked(&self.clients.opening).remove(&self.lu);
+    }
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl DataClients {
@@ -104,29 +139,76 @@ impl DataClients {
         assert!(!clients.is_empty(), "at least one client for images");
         let slot = |client: DataClient| {
             fencer.protect(client.addr().clone());
-            Arc::new(Slot {
-                current: Mutex::new(client),
-                replaced: Notify::new(),
-                replacing: tokio::sync::Mutex::default(),
-            })
+            Slot::new(client)
         };
         let slots = clients.into_iter().map(slot).collect();
-        Self { rados, instance, store, fencer, slots }
+        Self { rados, instance, store, fencer, slots, isolated: Mutex::default(), opening: Mutex::default() }
     }
 
-    fn slot(&self, lu: &LuId) -> &Arc<Slot> {
+    fn slot(&self, lu: &LuId) -> Arc<Slot> {
         let at = lu.0.as_u128() % self.slots.len() as u128;
-        &self.slots[at as usize]
+        locked(&self.isolated).get(lu).unwrap_or(&self.slots[at as usize]).clone()
+    }
+
+    /// Gives `lu` a client of its own for the rest of this start, unless it has one. The watchdog does not ask that client.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn isolate(&self, lu: &LuId) -> Result<(), ClientError> {
+        if !self.is_isolated(lu) {
+            let slot = Slot::new(self.connect().await?);
+            locked(&self.isolated).insert(*lu, slot);
+        }
+        Ok(())
+    }
+
+    /// Whether `lu` has a client of its own.
+    pub fn is_isolated(&self, lu: &LuId) -> bool {
+        locked(&self.isolated).contains_key(lu)
+    }
+
+    /// Notes that librbd is opening or locking the image of `lu` in `client`.
+    pub fn opening(&self, lu: &LuId, client: &ClientAddr) -> Opening<'_> {
+        locked(&self.opening).insert(*lu, (client.clone(), Instant::now()));
+        Opening { clients: self, lu: *lu }
+    }
+
+    /// How long the current such call for `lu` has taken.
+    pub fn opening_for(&self, lu: &LuId) -> Option<Duration> {
+        locked(&self.opening).get(lu).map(|(_, since)| since.elapsed())
+    }
+
+    /// The LUs with such a call in `client`.
+    pub fn opening_in(&self, client: &ClientAddr) -> Vec<LuId> {
+        locked(&self.opening).iter().filter(|(_, (addr, _))| addr == client).map(|(lu, _)| *lu).collect()
+    }
+
+    /// Connects one more client and puts it on record.
+    async fn connect(&self) -> Result<DataClient, ClientError> {
+        let client = self.rados.connect().await?;
+        let (id, up_from): (_, Epoch) = (&self.instance.id, self.instance.up_from);
+        let addrs = [client.addr().clone()];
+        // What is on record and not protected is fenced.
+        self.fencer.protect(client.addr().clone());
+        let recorded = self
+            .store
+            .update(|map, origin| change::daemon::add_data_addrs(map, origin, (id, up_from), &addrs))
+            .await;
+        if let Err(error) = recorded {
+            self.fencer.unprotect(client.addr());
+            return Err(error.into());
+        }
+        Ok(client)
     }
 
     /// The client of `lu`, now and when it is replaced.
     pub fn of(&self, lu: &LuId) -> Follower {
-        let slot = self.slot(lu).clone();
+        let slot = self.slot(lu);
         let seen = slot.lock().addr().clone();
         Follower { slot, seen }
     }
 
-    /// All of them, as they are now.
+    /// The shared ones, as they are now.
     pub fn current(&self) -> Vec<DataClient> {
         self.slots.iter().map(|slot| slot.current()).collect()
     }
@@ -142,19 +224,7 @@ impl DataClients {
         if slot.lock().addr() != dead {
             return Ok(());
         }
-        let client = self.rados.connect().await?;
-        let (id, up_from): (_, Epoch) = (&self.instance.id, self.instance.up_from);
-        let addrs = [client.addr().clone()];
-        // What is on record and not protected is fenced.
-        self.fencer.protect(client.addr().clone());
-        let recorded = self
-            .store
-            .update(|map, origin| change::daemon::add_data_addrs(map, origin, (id, up_from), &addrs))
-            .await;
-        if let Err(error) = recorded {
-            self.fencer.unprotect(client.addr());
-            return Err(error.into());
-        }
+        let client = self.connect().await?;
         info!(old = %dead, new = %client.addr(), "the RADOS client for images is replaced");
         self.fencer.unprotect(dead);
         *slot.lock() = client;
@@ -174,7 +244,8 @@ impl DataClients {
 
     /// Every client, for the end: they are shut down when the last image is closed.
     pub async fn shutdown(self) {
-        for slot in self.slots {
+        let isolated = self.isolated.into_inner().unwrap_or_else(PoisonError::into_inner);
+        for slot in self.slots.into_iter().chain(isolated.into_values()) {
             let client = slot.current();
             drop(slot);
             client.shutdown().await;

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use lus_map::request::PoolRef;
 use lus_map::{About, Code, Lu, LuId};
+use tokio::sync::watch;
 
 use super::owner::pool_of;
 use crate::observe::troubles::Troubles;
@@ -11,13 +13,15 @@ use crate::observe::troubles::Troubles;
 /// See the module's text.
 pub struct Denied {
     units: Mutex<BTreeMap<LuId, Arc<Lu>>>,
+    /// Pools that a command is about to use, and that this daemon's clients may not.
+    wanted: watch::Sender<Vec<PoolRef>>,
     troubles: Arc<Troubles>,
 }
 
 impl Denied {
     /// None yet. Health is told by `troubles`.
     pub fn new(troubles: Arc<Troubles>) -> Self {
-        Self { units: Mutex::default(), troubles }
+        Self { units: Mutex::default(), wanted: watch::Sender::default(), troubles }
     }
 
     fn units(&self) -> MutexGuard<'_, BTreeMap<LuId, Arc<Lu>>> {
@@ -39,6 +43,16 @@ impl Denied {
         if units.values().all(|other| pool_of(other) != pool) {
             self.troubles.settle(Code::DaemonCaps, &About::Named(pool));
         }
+    }
+
+    /// Asks for a new client to be tried with `pools` now.
+    pub fn want_pools(&self, pools: Vec<PoolRef>) {
+        self.wanted.send_replace(pools);
+    }
+
+    /// The calls of [`want_pools`](Self::want_pools) from now on.
+    pub fn wanted_pools(&self) -> watch::Receiver<Vec<PoolRef>> {
+        self.wanted.subscribe()
     }
 
     /// One of each pool.

@@ -130,6 +130,8 @@ pub(crate) mod tests {
             former_names: Vec::new(),
             trashed: None,
             migration: None,
+            operations: Vec::new(),
+            suspect: false,
             released: false,
             limits: lus_map::Limits::default(),
         }

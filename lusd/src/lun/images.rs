@@ -13,12 +13,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lus_map::change::lu::{Found, found};
-use lus_map::{About, Backend, Code, DaemonId, ImageSpec, Lu, LuId, LuName, LusMap};
-use lusd_ceph::{Cluster, Pool, TrashedBy, Whereabouts};
+use lus_map::{About, Backend, Code, DaemonId, ImageSpec, Lu, LuId, LuName, LusMap, advice, command};
+use lusd_ceph::{Cluster, Error, Pool, TrashedBy, Whereabouts};
 use tokio::task::JoinSet;
 use tracing::{debug, info, warn};
 
 use super::owner::Shared;
+use super::probe::option_reason;
 
 /// How often each directory is read.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -31,23 +32,35 @@ const IN_ONE_STEP: usize = 2048;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Absent {
     /// There is none of this id any more.
-    #[error("its image {0} is gone: the unit can only be removed, with 'lus lu rm {0}'")]
+    #[error("its image {} is gone; the logical unit can only be removed: {}", .0, remove(.0))]
     Gone(ImageSpec),
     /// There is none of this id any more, but another one of its name.
-    #[error(
-        "its image {0} was removed and made again, which is another disk: 'lus lu rm {0} --keep-image', then 'lus lu add {0}'"
-    )]
+    #[error("its image {} was removed and made again, which is another disk; to serve that: {}", .0, add_again(.0))]
     Remade(ImageSpec),
     /// It was being removed.
-    #[error(
-        "the removal of its image {0} has begun, and some of its data may be gone: 'lus lu rm {0}' ends it"
-    )]
+    #[error("the removal of its image {} has begun, and some of its data may be gone; to finish it: {}", .0, remove(.0))]
     Removing(ImageSpec),
     /// Its data moved to another image.
-    #[error(
-        "its image {0} was migrated: 'lus lu release {0}', then 'lus lu reacquire {0} --image POOL/IMAGE' takes the new one"
-    )]
+    #[error("its image {} was migrated; to serve the new one: {}", .0, take_new(.0))]
     Migrated(ImageSpec),
+    /// Opening it would hang librbd or serve wrong data.
+    #[error("{0}")]
+    Quarantined(String),
+    /// The image or its pool overrides an option that safety depends on.
+    #[error("{0}")]
+    UnsafeOption(String),
+}
+
+fn remove(image: &ImageSpec) -> String {
+    command!("lus lu rm {} --yes-i-really-mean-it", image)
+}
+
+fn add_again(image: &ImageSpec) -> String {
+    command!("lus lu rm {} --keep-image --yes-i-really-mean-it && lus lu add {}", image, image)
+}
+
+fn take_new(image: &ImageSpec) -> String {
+    command!("lus lu release {} && lus lu reacquire {} --image POOL/IMAGE", image, image)
 }
 
 /// Opens the pool of an LU's image: by its number where the map has it, so that the pool may be renamed.
@@ -115,6 +128,8 @@ struct Look {
     news: bool,
     /// What is not in order with images of units that are placed here.
     seen: Vec<(LuId, Option<String>)>,
+    /// See [`unsafe_pool_option`].
+    unsafe_option: Option<String>,
 }
 
 /// The places where a unit of `me` is, with all units there: images may exchange their names.
@@ -140,12 +155,13 @@ fn is_here(map: &LusMap, lu: &Lu, me: &DaemonId) -> bool {
 }
 
 async fn look(cluster: Cluster, units: Vec<Unit>) -> lusd_ceph::Result<Look> {
-    let mut look = Look { found: Vec::new(), news: false, seen: Vec::new() };
+    let mut look = Look { found: Vec::new(), news: false, seen: Vec::new(), unsafe_option: None };
     let Some(first) = units.first() else { return Ok(look) };
     let pool = pool_of(&cluster, &first.lu, &first.image).await?;
     let ids: Vec<String> = units.iter().map(|unit| unit.image_id.clone()).collect();
     let whereabouts = pool.find_images(&ids).await?;
     let pool_id = u64::try_from(pool.id()).unwrap_or_default();
+    look.unsafe_option = unsafe_pool_option(&pool, &units).await?;
     for (unit, at) in units.into_iter().zip(whereabouts) {
         if let Whereabouts::Named(name) = &at
             && let Ok(image) = ImageSpec::new(pool.name(), pool.namespace(), name)
@@ -156,7 +172,7 @@ async fn look(cluster: Cluster, units: Vec<Unit>) -> lusd_ceph::Result<Look> {
         if !unit.here {
             continue;
         }
-        let in_trash = |command: &str| format!("its image is in the trash: '{command}' brings it back");
+        let in_trash = |command: &str| format!("its image is in the trash; to bring it back: {command}");
         // An interrupted migration has put it there.
         let left = unit.lu.migration.as_ref().filter(|migration| migration.from_id == unit.image_id);
         let seen = match (why_absent(&pool, &unit.image, Some(&at)).await?, left) {
@@ -166,7 +182,10 @@ async fn look(cluster: Cluster, units: Vec<Unit>) -> lusd_ceph::Result<Look> {
             (Some(absent), _) => Some(absent.to_string()),
             (None, left) if matches!(at, Whereabouts::Trash { .. }) => Some(match left {
                 Some(migration) => in_trash(&migration.command(&unit.lu.name())),
-                None => in_trash(&format!("rbd trash restore {} {}", pool_path(&pool), unit.image_id)),
+                None => {
+                    let options = advice::pool_options(pool.name(), pool.namespace());
+                    in_trash(&[&command!("rbd trash restore {}", unit.image_id), options.as_str()].join(" "))
+                }
             }),
             (None, _) => None,
         };
@@ -175,12 +194,22 @@ async fn look(cluster: Cluster, units: Vec<Unit>) -> lusd_ceph::Result<Look> {
     Ok(look)
 }
 
-/// As `rbd trash` wants it.
-fn pool_path(pool: &Pool) -> String {
-    match pool.namespace() {
-        "" => format!("--pool {}", pool.name()),
-        namespace => format!("--pool {} --namespace {namespace}", pool.name()),
+/// Why the pool's options would keep one of the units here from being opened again.
+async fn unsafe_pool_option(pool: &Pool, units: &[Unit]) -> lusd_ceph::Result<Option<String>> {
+    let options = pool.image_options().await?;
+    if options.check().is_ok() {
+        return Ok(None);
     }
+    for unit in units.iter().filter(|unit| unit.here) {
+        // An image may override its pool. What an image sets itself is reported by its owner.
+        let Ok(header) = pool.image_header(&unit.image_id, &[]).await else { continue };
+        if let Err(error @ Error::UnsafeOption { level: "pool", .. }) =
+            options.clone().with_overrides(&header).check()
+        {
+            return Ok(option_reason(&unit.image, &error));
+        }
+    }
+    Ok(None)
 }
 
 /// Looks again and again, as long as the daemon serves. A pool that does not answer is not asked a second time meanwhile.
@@ -205,13 +234,28 @@ pub async fn follow(shared: Arc<Shared>, control: Cluster) {
                 Ok((place, looked)) => {
                     asked.remove(&place);
                     match looked {
-                        Ok(look) => news.tell(&shared, look).await,
+                        Ok(mut look) => {
+                            tell_option(&shared, &place, look.unsafe_option.take());
+                            news.tell(&shared, look).await;
+                        }
                         Err(error) => debug!(pool = place.pool, %error, "cannot see what its images are called"),
                     }
                 }
                 Err(error) => warn!(%error, "a look at the names of images ended badly"),
             }
         }
+    }
+}
+
+/// Raises the health check for a pool's unsafe option. It expires by itself when this daemon has no units there any more.
+fn tell_option(shared: &Shared, place: &Place, reason: Option<String>) {
+    let about = About::Named(format!("{}/{}", place.pool, place.namespace));
+    let Some(reason) = reason else {
+        shared.service.troubles.settle(Code::ImageOption, &about);
+        return;
+    };
+    if shared.service.troubles.raise_for(3 * INTERVAL, Code::ImageOption, about, &reason) {
+        warn!("images of this pool could not be opened again: {reason}");
     }
 }
 

@@ -45,7 +45,9 @@ use crate::service::Service;
 mod attempt;
 pub mod ceph;
 mod held;
+mod inspect;
 mod moving;
+mod quarantine;
 pub mod rados;
 mod shape;
 mod standby;
@@ -53,6 +55,8 @@ pub mod steps;
 mod turns;
 
 use attempt::{Held, Trouble};
+use inspect::Inspector;
+pub use inspect::ServedClones;
 use moving::{Later, Over, Ready};
 use rados::{OpenImage, Rados, Updates};
 use standby::Early;
@@ -102,6 +106,8 @@ pub struct Shared {
     pub denied: Arc<Denied>,
     /// When hosts of thin LUs are told: percent of its pool's room that is available then; 0 for never.
     pub soft_threshold_percent: u8,
+    /// The served clones, for requests to reopen them.
+    pub clones: Arc<ServedClones>,
     /// How long a gate may take to drain in order.
     pub drain_timeout: Duration,
     /// The map as it is followed.
@@ -134,7 +140,7 @@ fn image_of(lu: &Lu) -> Option<&ImageSpec> {
 }
 
 /// The pool of its image, or nothing.
-pub(super) fn pool_of(lu: &Lu) -> String {
+pub(crate) fn pool_of(lu: &Lu) -> String {
     image_of(lu).map_or("", ImageSpec::pool).to_owned()
 }
 
@@ -194,6 +200,7 @@ impl Owner {
             missed: None,
             held: None,
             early: None,
+            foreign_until: None,
         };
         let task = shared.rados.spawn(Box::pin(task.run().instrument(span)));
         Self { wanted, state, task }
@@ -247,6 +254,8 @@ struct Task {
     held: Option<(Timestamp, Instant)>,
     /// Its image, while its owner may be dead.
     early: Option<Early>,
+    /// Until when hosts wait without an error for a foreign lock to go.
+    foreign_until: Option<Instant>,
 }
 
 impl Task {
@@ -263,6 +272,7 @@ impl Task {
             let wanted = self.current();
             self.early.take_if(|early| !early.is_of_use(&wanted));
             if wanted.gone || !wanted.here {
+                self.foreign_until = None;
                 self.settle();
                 self.disclaim(&wanted.lu, &mut client).await;
             }
@@ -283,10 +293,9 @@ impl Task {
                 self.set(State::Opening);
                 unit.scsi.set_access(AccessState::Transitioning);
             }
-            let current = client.now();
-            match self.try_hold(&wanted.lu, &current).await {
+            match self.try_hold(&unit, &wanted.lu, &mut client).await {
                 Ok(held) => {
-                    pause = RETRY_MIN;
+                    (pause, self.foreign_until) = (RETRY_MIN, None);
                     self.settle();
                     self.accept(&unit, true);
                     unit = self.fit(unit, &wanted.lu, &held).await;
@@ -374,20 +383,36 @@ impl Task {
     }
 
     /// One attempt, given up when the map wants something else; replaces a client that is of no use any more.
-    async fn try_hold(&mut self, lu: &Lu, client: &DataClient) -> Result<Held, Trouble> {
+    async fn try_hold(&mut self, unit: &Unit, lu: &Lu, follower: &mut Follower) -> Result<Held, Trouble> {
+        let client = &follower.now();
         let early = self.early.take().and_then(|early| early.of(client));
         if self.dead.as_ref() == Some(client.addr()) {
             drop(early);
             self.shared.clients.replace(&lu.id, client.addr()).await?;
             return Err(Trouble::ClientReplaced);
         }
-        let held = attempt::run(&self.shared, lu, client, &mut self.wanted, self.served, early).await;
+        // The record may name the shared client, which this daemon must not fence.
+        let held = if lu.suspect && (!self.claimed || self.shared.clients.is_isolated(&lu.id)) {
+            drop(early);
+            self.try_isolated(unit, lu, follower).await
+        } else {
+            attempt::run(
+                &self.shared,
+                lu,
+                client,
+                &mut self.wanted,
+                self.served,
+                early,
+                &mut self.foreign_until,
+            )
+            .await
+        };
         self.claimed = held.is_err();
         if let Err(trouble) = &held
             && trouble.is_of_client()
         {
-            warn!(reason = %trouble, client = %client.addr(), "the RADOS client is of no use any more");
-            self.shared.clients.replace(&lu.id, client.addr()).await?;
+            warn!(reason = %trouble, client = %follower.seen(), "the RADOS client is of no use any more");
+            self.shared.clients.replace(&lu.id, follower.seen()).await?;
         }
         held
     }
@@ -438,7 +463,7 @@ impl Task {
             let stays = has_same_image(&wanted.lu, lu);
             let to = wanted.elsewhere.filter(|_| stays && !wanted.gone && !wanted.here);
             if to.is_none() && (wanted.gone || !wanted.here || !stays) {
-                return self.release(unit, held, epoch).await;
+                return self.release(unit, held, epoch, AccessState::Standby).await;
             }
             if let Some(to) = &to {
                 if !self.announce(unit, &mut held, epoch, to).await {
@@ -457,6 +482,10 @@ impl Task {
             let ready = to.as_ref().map(|to| self.ready(&held, to, &later));
             let over = match (self.watch_over(unit, lu, &mut held, epoch, client, ready).await, &to) {
                 (End::Lost, _) => Over::Lost,
+                (End::Stale, _) => {
+                    info!("reopening the image");
+                    return self.release(unit, held, epoch, AccessState::Transitioning).await;
+                }
                 (End::Ready(_turn), Some(to)) => self.move_away(unit, &mut held, epoch, to, &mut later).await,
                 (End::Ready(_) | End::OtherWanted, _) => Over::Stays,
             };
@@ -479,6 +508,10 @@ impl Task {
         mut ready: Option<Ready>,
     ) -> End {
         let mut updates = held.image.as_ref().map(|image| image.updates());
+        if let Some(image) = &held.image {
+            // It may have been resized before the subscription.
+            self.resize(unit, image.geometry().size);
+        }
         let mut check: Option<Check> = None;
         let mut changing: Option<Changing> = None;
         let mut tick =
@@ -509,11 +542,14 @@ impl Task {
                 turn = until_ready(&mut ready), if changing.is_none() => return End::Ready(turn),
                 updated = updated(&mut updates) => {
                     self.resize(unit, updated);
+                    held.inspector.iter_mut().for_each(|inspector| inspector.schedule(true));
                     ask = true;
                 }
+                () = until_stale(&mut held.inspector), if changing.is_none() => return End::Stale,
                 () = client.changed() => ask = true,
                 _ = tick.tick() => {
                     ask = true;
+                    held.inspector.iter_mut().for_each(|inspector| inspector.schedule(false));
                     self.give_up_absent(unit);
                     if ready.is_some() && changing.is_none() && !self.move_later(held).await {
                         unit.lost(epoch, false);
@@ -602,11 +638,9 @@ impl Task {
         })
     }
 
-    /// Lets it go in order.
-    async fn release(&mut self, unit: &Arc<Unit>, held: Held, epoch: LuEpoch) {
-        let Ok(backend) =
-            tokio::time::timeout(self.shared.drain_timeout, unit.stop(AccessState::Standby)).await
-        else {
+    /// Lets it go in order. Hosts are told `access` from now on.
+    async fn release(&mut self, unit: &Arc<Unit>, held: Held, epoch: LuEpoch, access: AccessState) {
+        let Ok(backend) = tokio::time::timeout(self.shared.drain_timeout, unit.stop(access)).await else {
             error!(gate = ?unit.gate, "commands do not end: not released; whoever takes it over fences us");
             (self.dead, self.stuck) = (Some(held.holder.addr), true);
             return;
@@ -669,7 +703,16 @@ enum End {
     OtherWanted,
     /// The other daemon has the image open, and it is this LU's turn.
     Ready(Option<OwnedSemaphorePermit>),
+    /// Its image has to be reopened.
+    Stale,
     Lost,
+}
+
+async fn until_stale(inspector: &mut Option<Inspector>) {
+    match inspector {
+        Some(inspector) => inspector.until_stale().await,
+        None => std::future::pending().await,
+    }
 }
 
 async fn until_ready(ready: &mut Option<Ready>) -> Option<OwnedSemaphorePermit> {

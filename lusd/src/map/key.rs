@@ -46,7 +46,9 @@ impl Keyring {
     /// The lines that have keys, of the first file that is there.
     async fn keys(&self) -> Vec<String> {
         for file in &self.0 {
-            if let Ok(text) = tokio::fs::read_to_string(file).await {
+            if lusd_ceph::check_config_file(file.as_ref()).is_ok()
+                && let Ok(text) = tokio::fs::read_to_string(file).await
+            {
                 let is_key = |line: &&str| line.starts_with("key") || line.starts_with('[');
                 return text.lines().map(str::trim).filter(is_key).map(str::to_owned).collect();
             }

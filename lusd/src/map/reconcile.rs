@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use lus_map::change::daemon;
 use lus_map::{DaemonId, Epoch, Iqn, Lu, LuId, LusMap, MapDiff, WRITER};
-use lus_map_store::MapWatch;
+use lus_map_store::{Incoming, MapWatch};
 use lusd_ceph::Cluster;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
@@ -104,6 +104,11 @@ impl Reconciler {
         };
         let task = tokio::spawn(state.run(follow, made, asked, stopped));
         Self { stop, task, images: looks, first, epoch, counts, ask }
+    }
+
+    /// Answers the requests of `lus` until the reconciler stops.
+    pub fn answer(&mut self, shared: Arc<Shared>, requests: mpsc::Receiver<Incoming>) {
+        self.images.spawn(super::requests::answer(shared, requests));
     }
 
     /// Releases every LU, and waits for that.

@@ -213,6 +213,9 @@ pub enum Over {
     /// The same of a pool of images.
     #[error("its clients may not use {0}, and new ones may")]
     PoolRegained(String),
+    /// A client for images hung while it opened an image.
+    #[error("its RADOS client {0} hangs")]
+    Hung(lus_map::ClientAddr),
     /// The monitors shut its clients out within hours.
     #[error("its keyring has another key")]
     Rekeyed,

@@ -14,7 +14,7 @@ use tracing::debug;
 use super::register::Over;
 use super::turn::Turn;
 use crate::lun::denied::Denied;
-use crate::lun::owner::ceph;
+use crate::lun::probe;
 use crate::observe::troubles::Troubles;
 
 /// How often a daemon that lacks rights tries whether a new client has them.
@@ -100,9 +100,34 @@ async fn may_read_map(options: ClusterOptions, pool: &str) -> anyhow::Result<()>
 /// Resolves when a new client may use images of a pool that this daemon's clients may not, and it is this daemon's turn to start again: others may have got the
 /// same rights. `again`: the process has started again before.
 pub async fn watch_over_pools(denied: Arc<Denied>, options: ClusterOptions, again: bool, turn: Turn) -> Over {
-    let over = until_a_pool_is_back(&denied, &options, again).await;
+    let over = tokio::select! {
+        over = until_a_pool_is_back(&denied, &options, again) => over,
+        over = until_wanted_pools_are_allowed(&denied, &options) => over,
+    };
     turn.take(TURN_PATIENCE, "its capabilities were mended", || async { true }).await;
     over
+}
+
+/// Resolves when a new client may use the pools that a command has probed in vain.
+async fn until_wanted_pools_are_allowed(denied: &Denied, options: &ClusterOptions) -> Over {
+    let mut wanted = denied.wanted_pools();
+    while wanted.changed().await.is_ok() {
+        let pools = wanted.borrow_and_update().clone();
+        let trial = async {
+            let client = Cluster::connect(options.clone()).await?;
+            let mut tried = Ok(());
+            for pool in &pools {
+                tried = tried.and(probe::pool(&client, pool).await);
+            }
+            client.shutdown().await;
+            tried
+        };
+        match tokio::time::timeout(RIGHTS_INTERVAL, trial).await {
+            Ok(Ok(())) => return Over::PoolRegained("the destination of a migration".to_owned()),
+            tried => debug!(?tried, "a new client may not use the pools either"),
+        }
+    }
+    std::future::pending().await
 }
 
 async fn until_a_pool_is_back(denied: &Denied, options: &ClusterOptions, again: bool) -> Over {
@@ -129,9 +154,9 @@ async fn until_a_pool_is_back(denied: &Denied, options: &ClusterOptions, again: 
     }
 }
 
-async fn may_use(options: ClusterOptions, lu: Arc<Lu>) -> lusd_ceph::Result<()> {
+async fn may_use(options: ClusterOptions, lu: Arc<Lu>) -> Result<(), probe::Unfit> {
     let client = Cluster::connect(options).await?;
-    let used = ceph::may_use(&client, &lu).await;
+    let used = probe::disk(&client, &lu).await;
     client.shutdown().await;
     used
 }

@@ -10,9 +10,9 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use lus_map::health::{health, not_served, one_path};
+use lus_map::health::{health, interrupted, not_served, one_path};
 use lus_map::overview::Overview;
-use lus_map::{HealthCheck, Iqn, Logins, LuId, LuRecord, LusMap, Timestamp};
+use lus_map::{ClientAddr, HealthCheck, Iqn, Logins, LuId, LuRecord, LusMap, Timestamp};
 use lus_map_store::{LoginStore, RecordStore, StoreError};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -49,6 +49,8 @@ pub struct Lookout {
 struct Seen {
     not_served: Option<HealthCheck>,
     logins: Logins,
+    /// The clients of commands that did not answer.
+    silent: Vec<ClientAddr>,
 }
 
 impl Lookout {
@@ -94,13 +96,15 @@ impl Lookout {
         }
         let targets: Vec<Iqn> = map.targets().map(|target| target.iqn.clone()).collect();
         let logins = self.logins.read(&targets).await?;
-        Ok(Seen { not_served: not_served(map, records, now()), logins })
+        let silent = self.records.interrupted(map.lus()).await?;
+        Ok(Seen { not_served: not_served(map, records, now()), logins, silent })
     }
 }
 
 fn checks(map: &LusMap, seen: &Seen, now: Timestamp) -> Vec<HealthCheck> {
     let mut checks = health(map, [], now);
     checks.extend(seen.not_served.clone());
+    checks.extend(interrupted(map, &seen.silent));
     checks.extend(one_path(map, &seen.logins, now));
     checks
 }

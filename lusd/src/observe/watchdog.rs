@@ -6,6 +6,9 @@
 //! | isolated | neither the monitors nor any OSD answers any client for [`SILENCE`] | sessions are reset, nothing is submitted, no login is granted |
 //! | cut | the same for half as long | the other daemons are told, and ask RADOS whether this one answers there |
 //!
+//! If a client for images gets stuck while it opens images, these are first marked as [suspect](lus_map::Lu::suspect), so that they cannot
+//! stop the next daemon too. If the client stays stuck, the daemon restarts.
+//!
 //! All end by themselves. The daemon is not isolated any more only when the map, read anew, still says that this start is up.
 //!
 //! Who stood still itself knows nothing of the time between: then everybody gets the whole time again. So do the clients for images when the one for
@@ -15,13 +18,15 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lus_map::{About, ClientAddr, Code, InstanceKey, LusMap};
+use lus_map::change::operation;
+use lus_map::{About, ClientAddr, Code, InstanceKey, LuId, LusMap};
 use lus_map_store::{MapStore, MapWatch, StoreError};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::{error, info, warn};
 
 use crate::lun::clients::{DataClient, DataClients};
+use crate::map::register::{self, Over};
 use crate::net::shard::Pinger;
 use crate::peer::Peers;
 use crate::service::Service;
@@ -36,6 +41,9 @@ const ASK_INTERVAL: Duration = Duration::from_secs(1);
 const TICK: Duration = Duration::from_millis(250);
 /// Who looks less often than this stood still.
 const GAP: Duration = Duration::from_millis(1500);
+
+/// How long a client may stay stuck in a suspect image before the daemon restarts. A lone daemon has nobody to declare it down.
+const HUNG_AFTER: Duration = Duration::from_secs(2);
 
 /// Who is asked.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -194,8 +202,9 @@ pub struct Watchdog {
 }
 
 impl Watchdog {
-    /// Runs until it finds, after an isolation, that the map does not say any more that this start is up: that map.
-    pub async fn run(self) -> Arc<LusMap> {
+    /// Runs until it finds, after an isolation, that the map does not say any more that this start is up; or until an image has hung a client.
+    pub async fn run(self) -> Over {
+        let mut suspects: Option<(Vec<LuId>, Instant)> = None;
         let mut pulses = Pulses::new(Instant::now());
         let mut questions = JoinSet::new();
         let mut tick = tokio::time::interval(TICK);
@@ -218,7 +227,7 @@ impl Watchdog {
                             info!("RADOS answers again, and the map says that this start is up: serving again");
                             self.service.set_isolated(false);
                         }
-                        Ok(map) => return map,
+                        Ok(map) => return register::is_over(&map, &self.me).unwrap_or_else(|| Over::lost_sight(&self.me)),
                         Err(error) => warn!(%error, "cannot read the map"),
                     }
                     continue;
@@ -226,6 +235,20 @@ impl Watchdog {
             }
             let now = Instant::now();
             let found = pulses.look(now, self.service.completions());
+            match (&found.stuck, &suspects) {
+                (Some(Who::Data(addr)), None) if found.stuck != findings.stuck => {
+                    let lus = self.clients.opening_in(addr);
+                    suspects = self.mark(&lus, true).await.then(|| (lus, Instant::now()));
+                }
+                (Some(Who::Data(addr)), Some((_, since))) if since.elapsed() >= HUNG_AFTER => {
+                    return Over::Hung(addr.clone());
+                }
+                (None, Some((lus, _))) => {
+                    self.mark(lus, false).await;
+                    suspects = None;
+                }
+                _ => {}
+            }
             self.tell(&findings, &found);
             if let Some(peers) = &self.peers {
                 // One that is stuck is to be judged without delay, though its links stand.
@@ -239,6 +262,24 @@ impl Watchdog {
             if now >= ask_at {
                 ask_at = now + ASK_INTERVAL;
                 self.ask(&mut pulses, &mut questions, now);
+            }
+        }
+    }
+
+    /// Marks LUs as suspect in the map, or clears the marks. Returns whether there were any and the map was changed.
+    async fn mark(&self, lus: &[LuId], suspect: bool) -> bool {
+        if lus.is_empty() {
+            return false;
+        }
+        let update = self.store.update(|map, origin| operation::suspect(map, origin, lus, suspect));
+        match tokio::time::timeout(GAP / 2, update).await {
+            Ok(Ok(updated)) => {
+                warn!("{}", updated.said);
+                true
+            }
+            failed => {
+                warn!(error = ?failed.ok().and_then(Result::err), "cannot note in the map which images may hang a RADOS client");
+                false
             }
         }
     }

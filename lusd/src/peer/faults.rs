@@ -107,7 +107,7 @@ impl LinkHistory {
         const ICMP_HEADER_BYTES: usize = 8;
         let ip_header_bytes = if self.address.is_ipv4() { 20 } else { 40 };
         let payload = mtu.saturating_sub(ip_header_bytes + ICMP_HEADER_BYTES);
-        format!("ping -c 3 -M do -s {payload} {}", self.address.ip())
+        lus_map::command!("ping -c 3 -M do -s {} {}", payload, self.address.ip())
     }
 }
 

@@ -254,6 +254,7 @@ async fn start(
         refusals: Refusals::start(me.clone(), store.clone(), records),
         soft_threshold_percent: 0,
         suspects: Arc::default(),
+        clones: Arc::default(),
         drain_timeout: DRAIN_TIMEOUT,
         maps: maps.clone(),
         service,

@@ -194,7 +194,7 @@ pub(crate) fn command() -> clap::Command {
     fn examples_first(command: clap::Command) -> clap::Command {
         command.help_template(HELP_TEMPLATE).mut_subcommands(examples_first)
     }
-    Cli::command().mut_subcommands(examples_first)
+    crate::if_exists::offer(Cli::command()).mut_subcommands(examples_first)
 }
 
 #[cfg(test)]

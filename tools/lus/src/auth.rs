@@ -216,7 +216,8 @@ pub(crate) fn known_host(map: &LusMap, target: &Iqn, initiator: &Iqn) -> Result<
         return Ok(());
     }
     Err(Failure::not_found(format!(
-        "host '{initiator}' is not one of target '{target}'; add it with: lus host add {target} {initiator}"
+        "host '{initiator}' is not one of target '{target}'; add it with: {}",
+        lus_map::command!("lus host add {} {}", target, initiator)
     )))
 }
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use lus_map::{Refusal, SecretsRefusal};
+use lus_map::{LuName, Refusal, SecretsRefusal, command};
 use lus_map_store::{SecretsError, StoreError};
 use lusd_ceph::Errno;
 
@@ -16,17 +16,36 @@ pub(crate) struct Failure {
     pub(crate) errno: Errno,
     /// Says what is wrong and, where there is one, the way out.
     pub(crate) message: String,
+    /// What callers distinguish besides the error number.
+    pub(crate) kind: Kind,
+}
+
+/// See [`Failure::kind`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// Nothing special.
+    Other,
+    /// The object of the command does not exist. `--if-exists` makes this a success.
+    Absent,
+    /// The command is about to change an image, and has to be recorded in the map first.
+    Unclaimed,
 }
 
 impl Failure {
     /// A failure of the given kind.
     pub(crate) fn new(errno: Errno, message: impl Into<String>) -> Self {
-        Self { errno, message: message.into() }
+        Self { errno, message: message.into(), kind: Kind::Other }
     }
 
     /// Something that is named does not exist.
     pub(crate) fn not_found(message: impl Into<String>) -> Self {
         Self::new(Errno::ENOENT, message)
+    }
+
+    /// The same failure, of another kind.
+    #[must_use]
+    pub(crate) fn of_kind(self, kind: Kind) -> Self {
+        Self { kind, ..self }
     }
 
     /// An argument that parses and makes no sense all the same.
@@ -75,7 +94,8 @@ impl From<SecretsRefusal> for Failure {
             | SecretsRefusal::Name
             | SecretsRefusal::BothDirections(_) => Errno::EINVAL,
         };
-        Self::new(errno, refusal.to_string())
+        let kind = if matches!(refusal, SecretsRefusal::NotSet(_)) { Kind::Absent } else { Kind::Other };
+        Self::new(errno, refusal.to_string()).of_kind(kind)
     }
 }
 
@@ -99,15 +119,35 @@ impl From<Refusal> for Failure {
                 ": they may still write; the next start of lus.{id} fences them, and so does whoever takes a logical unit \
                  that they hold; pass --yes-i-really-mean-it to forget them"
             ),
-            Refusal::Pinned { lu, .. } => format!("; take the pin away with: lus lu unpin {lu}"),
-            Refusal::DaemonOut(id) => format!("; let it have some with: lus daemon in {id}"),
+            Refusal::Pinned { lu, .. } => {
+                format!("; take the pin away with: {}", command!("lus lu unpin {}", lu))
+            }
+            Refusal::DaemonOut(id) => {
+                format!("; let it have some with: {}", command!("lus daemon in {}", id))
+            }
             Refusal::InTrash(lu) => {
-                format!("; to have it back: lus lu restore {lu}; to remove it for good: lus lu rm {lu}")
+                format!("; {}", out_of_trash(lu))
             }
             _ => String::new(),
         };
-        Self::new(Errno::from_raw(refusal.errno()), format!("{refusal}{hint}"))
+        let kind = match &refusal {
+            Refusal::NoSuchTarget(_)
+            | Refusal::NoSuchHost { .. }
+            | Refusal::NoSuchGroup { .. }
+            | Refusal::NoSuchLu(_)
+            | Refusal::NoSuchDaemon(_)
+            | Refusal::NotMapped { .. }
+            | Refusal::NotInGroup { .. } => Kind::Absent,
+            _ => Kind::Other,
+        };
+        Self::new(Errno::from_raw(refusal.errno()), format!("{refusal}{hint}")).of_kind(kind)
     }
+}
+
+/// The two ways out of the trash.
+pub(crate) fn out_of_trash(lu: &LuName) -> String {
+    let (restore, remove) = (command!("lus lu restore {}", lu), command!("lus lu rm {}", lu));
+    format!("to have it back: {restore}; to remove it for good: {remove}")
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::fmt::Write;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 use lus_map::health::{SERVE_GRACE, health, status};
-use lus_map::{Code, HealthCheck, Lu, LusMap, Timestamp};
+use lus_map::{Code, HealthCheck, Lu, LusMap, Timestamp, command};
 use serde_json::{Map, Value, json};
 
 use self::mute::MuteCommand;
@@ -127,12 +127,21 @@ pub(crate) fn checks(map: &LusMap, facts: &[Facts], told: &Told, now: Timestamp)
     };
     check(Code::ForeignHolder, &|lu, facts| {
         let lock = facts.in_the_way()?;
-        Some(format!("{} is locked by {lock}; to take it over: lus lu takeover {0}", lu.name()))
+        Some(format!(
+            "{} is locked by {lock}; to take it over: {}",
+            lu.name(),
+            command!("lus lu takeover {}", lu.name())
+        ))
     });
     check(Code::ImageChanged, &|lu, facts| {
         // Its owner says so too, where there is one.
-        (facts.copy && told.of_lu(lu.id).next().is_none())
-            .then(|| format!("{0}: its image is a copy of a mirror: rbd mirror image promote {0}", lu.name()))
+        (facts.copy && told.of_lu(lu.id).next().is_none()).then(|| {
+            format!(
+                "{}: its image is a copy of a mirror: {}",
+                lu.name(),
+                command!("rbd mirror image promote {}", lu.name())
+            )
+        })
     });
     check(Code::LuStarting, &|lu, facts| {
         (facts.foreign().is_none() && is_starting(map, lu, facts, now))
@@ -232,7 +241,12 @@ mod tests {
         for n in 1..=4 {
             map = with_lu(&map, n);
         }
-        let foreign = Lock { client: "client.9".into(), addr: "192.0.2.9:0/9".parse().ok(), daemon: None };
+        let foreign = Lock {
+            client: "client.9".into(),
+            addr: "192.0.2.9:0/9".parse().ok(),
+            daemon: None,
+            command: false,
+        };
         let serving = served(&map, 4).record.unwrap();
         let released = serving.release(serving.state.holder().unwrap()).unwrap();
         let units = [
@@ -278,7 +292,12 @@ mod tests {
     #[test]
     fn nobody_is_told_to_fence_who_mirrors_a_copy() {
         let map = with_lu(&led(&with_daemon(&empty(), "a", 1), "a"), 1);
-        let mirror = Lock { client: "client.9".into(), addr: "192.0.2.9:0/9".parse().ok(), daemon: None };
+        let mirror = Lock {
+            client: "client.9".into(),
+            addr: "192.0.2.9:0/9".parse().ok(),
+            daemon: None,
+            command: false,
+        };
         let of = |copy| Facts { locks: vec![mirror.clone()], copy, ..facts(State::Opening) };
         let found = |copy| checks(&map, &[of(copy)], &Told::default(), later());
         assert_eq!(codes(&found(false)), ["LUS_FOREIGN_HOLDER"]);

@@ -391,7 +391,10 @@ fn ask(
 fn refused(refusal: Refusal) -> Failure {
     let hint = match &refusal {
         Refusal::LuDiffers { lu, .. } => {
-            format!("; for the one of the file: lus lu rm {lu} --keep-image, then import again")
+            format!(
+                "; for the one of the file: {}, then import again",
+                lus_map::command!("lus lu rm {} --keep-image", lu)
+            )
         }
         _ => String::new(),
     };

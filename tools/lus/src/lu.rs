@@ -4,31 +4,42 @@
 //! - An image that this command created is in the map when it succeeds, and gone when it fails; only where the outcome of the
 //!   map's change is unknown it stays, and the error says so.
 //! - An image is removed after its daemon has let go of it, never before; its unit goes last, so that whatever was interrupted can be repeated.
+//! - A command that changes an existing image runs as an [`operation`], with its row in the table: see [`plan`].
 //! - Data of an image goes only with `--yes-i-really-mean-it`.
 
 mod access;
 pub(crate) mod caps;
 mod clone;
 pub(crate) mod create;
+pub(crate) mod daemons;
+mod disk;
 pub(crate) mod facts;
+mod family;
+mod flatten;
+mod former;
 pub(crate) mod image;
 mod info;
 mod migrate;
+pub(crate) mod mirror;
+mod observe;
+mod op;
+mod operation;
 mod patience;
 mod place;
+mod plan;
 mod progress;
 mod release;
 mod rename;
 mod reservation;
 mod resize;
 mod rm;
+mod room;
 mod shape;
 mod snap;
 pub(crate) mod state;
 mod step;
 mod takeover;
 mod trash;
-pub(crate) mod twice;
 
 pub(crate) use release::found_in;
 pub(crate) use rm::remove_unmapped;
@@ -37,7 +48,9 @@ pub(crate) use shape::Shape;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use lus_map::change::lu::AddLu;
-use lus_map::{Backend, BlockSize, DaemonId, Lu, LuId, LuName, PhysicalBlockSize, Refusal, Wwn, change};
+use lus_map::{
+    Backend, BlockSize, DaemonId, Limits, Lu, LuId, LuName, PhysicalBlockSize, Refusal, Wwn, change,
+};
 use uuid::Uuid;
 
 use crate::args::{Really, daemon_id};
@@ -67,7 +80,10 @@ Examples:
     lus lu add rbd/web1 --wwn 600144f0a1b2c3d4e5f60718293a4b5c --serial 0a1b2c3d
 
 --wwn, --serial, --vendor and --product keep a disk's identity when it moves here from another array, so that hosts take it for \
-the same disk. The image needs the feature exclusive-lock.";
+the same disk. The image needs the feature exclusive-lock.
+
+An image that was removed with lus lu rm --keep-image keeps its block size. With its former --wwn it is the same disk again: it also keeps \
+its other names, its access and its limits.";
 
 const UNRESERVE_EXAMPLES: &str = "\
 Examples:
@@ -135,12 +151,17 @@ const MIGRATE_EXAMPLES: &str = "\
 Examples:
     lus lu migrate rbd/web1 ssd
     lus lu migrate rbd/web1 ssd/shop1 --data-pool ec
+    lus lu migrate ssd/web1 --abort --yes-i-really-mean-it
 
 The disk goes to another pool while hosts use it. They wait for a second or a few, once, and see the same disk: WWN, serial, LUNs and \
 reservations stay. Then the command copies the data, which takes its time, and removes the old image. Ctrl-C stops it, and the command \
-goes on when it is repeated. There is no way back but another migration.
+goes on when it is repeated.
 
-An image that is mirrored, or has snapshots, cannot go.";
+Before it starts, the command checks that the pool has room and that the running daemons can write to it. An image that is mirrored, or has \
+snapshots, cannot migrate. A clone stays a clone: its parent's data does not move.
+
+--abort takes an unfinished migration back, and keeps all that hosts have written. Hosts cannot use the disk while its changes are copied back. \
+They wait for 15 s, and then get errors until the copy is complete.";
 
 const RENAME_EXAMPLES: &str = "\
 Examples:
@@ -161,8 +182,8 @@ Examples:
     lus lu clone rbd/web1@monday rbd/web2
     lus lu clone rbd/web1 rbd/web2          as it is now
 
-The clone is a disk of its own, with another WWN and serial. It has the block size, vendor and product of the first one, and may be \
-written. Without @SNAPSHOT the command makes a snapshot for it. The clone reads from that snapshot until it is flattened: lus lu flatten.
+The clone is a disk of its own, with another WWN and serial. It has the block size, vendor and product of the first one. In the same \
+pool it also has its data pool. It is writable, has no limits and is not mirrored. Without @SNAPSHOT the command makes a snapshot for it. The clone reads from that snapshot until it is flattened: lus lu flatten.
 
 A disk cannot be cloned while it migrates or is being flattened.";
 
@@ -172,7 +193,8 @@ Examples:
 
 Copies what a clone still reads from its parent. Hosts use the disk meanwhile. Then the parent's snapshot can be removed.
 
-A disk cannot be flattened while it migrates or has clones of its own. Flatten its clones first.";
+The disk's own clones are reopened at the end, which pauses their hosts for a moment. It cannot be flattened while it, a parent or a clone \
+migrates, or while a parent or a clone is being flattened.";
 
 const LS_EXAMPLES: &str = "\
 OWNER is the daemon that is to serve it. STATE is
@@ -327,11 +349,16 @@ pub(crate) enum LuCommand {
         #[arg(value_name = "LU")]
         lu: LuName,
         /// The pool, where it keeps its name and namespace, or what to call its image there
-        #[arg(value_name = "POOL[/IMAGE]")]
-        to: migrate::Destination,
+        #[arg(value_name = "POOL[/IMAGE]", required_unless_present = "abort")]
+        to: Option<migrate::Destination>,
         /// Pool that takes the data, such as an erasure coded one
         #[arg(long, value_name = "POOL")]
         data_pool: Option<String>,
+        /// Take an unfinished migration back
+        #[arg(long, conflicts_with_all = ["to", "data_pool"])]
+        abort: bool,
+        #[command(flatten)]
+        really: Really,
     },
     /// Take all reservations of a logical unit away.
     #[command(after_long_help = UNRESERVE_EXAMPLES)]
@@ -376,6 +403,9 @@ pub(crate) enum LuCommand {
     /// Make, list, remove and roll back to snapshots of a logical unit.
     #[command(subcommand)]
     Snap(snap::SnapCommand),
+    /// List operations in progress, and give up interrupted ones.
+    #[command(subcommand)]
+    Op(op::OpCommand),
     /// Offer a clone of a logical unit as another one.
     #[command(after_long_help = CLONE_EXAMPLES)]
     Clone {
@@ -385,6 +415,9 @@ pub(crate) enum LuCommand {
         /// What to call the clone.
         #[arg(value_name = "POOL/IMAGE")]
         new: LuName,
+        /// Pool that takes the clone's data [default: that of the parent, if the clone is in the parent's pool]
+        #[arg(long, value_name = "POOL")]
+        data_pool: Option<String>,
     },
     /// Make a clone independent of its parent.
     #[command(after_long_help = FLATTEN_EXAMPLES)]
@@ -457,6 +490,12 @@ pub(crate) struct Identity {
     /// Refuse writes: hosts see a write-protected disk
     #[arg(long)]
     read_only: bool,
+    /// The id of a disk that is added again.
+    #[arg(skip)]
+    id: Option<LuId>,
+    /// The limits of a disk that is added again.
+    #[arg(skip)]
+    limits: Limits,
 }
 
 fn block_size() -> impl TypedValueParser<Value = BlockSize> {
@@ -493,17 +532,19 @@ impl Identity {
         Self { wwn: Some(wwn), serial, ..Self::default() }
     }
 
-    /// The request for a unit of this identity on `backend`, with a fresh id.
+    /// The request for a unit of this identity on `backend`.
     fn ask(&self, backend: Backend) -> AddLu {
+        let id = self.id.unwrap_or_else(|| LuId(Uuid::new_v4()));
         AddLu {
             block_size: self.block_size(),
             physical_block_size: Some(self.physical_block_size.unwrap_or_default()),
-            wwn: self.wwn.clone(),
+            wwn: self.wwn.clone().filter(|wwn| wwn.as_str() != former::wwn_of(&id, None)),
+            limits: self.limits,
             serial: self.serial.clone(),
             vendor: self.vendor.clone(),
             product: self.product.clone(),
             read_only: self.read_only,
-            ..AddLu::new(LuId(Uuid::new_v4()), backend)
+            ..AddLu::new(id, backend)
         }
     }
 }
@@ -511,6 +552,13 @@ impl Identity {
 impl LuCommand {
     /// Runs the verb.
     pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
+        match self.plan(session).await {
+            Some(plan) => operation::run(session, operation::Work::Command(self), plan).await,
+            None => Box::pin(self.execute(session)).await,
+        }
+    }
+
+    async fn execute(&self, session: &Session) -> Result<Reply> {
         match self {
             Self::Create { lu, size, identity, shape } => {
                 create::create(session, lu, *size, identity, shape).await
@@ -526,9 +574,10 @@ impl LuCommand {
             Self::Reacquire { lu, image, really } => {
                 release::reacquire(session, lu, image.as_ref(), really.yes).await
             }
-            Self::Migrate { lu, to, data_pool } => {
-                migrate::migrate(session, lu, to, data_pool.as_deref()).await
+            Self::Migrate { lu, to: Some(to), data_pool, really, .. } => {
+                migrate::migrate(session, lu, to, data_pool.as_deref(), really.yes).await
             }
+            Self::Migrate { lu, to: None, really, .. } => migrate::abort(session, lu, really.yes).await,
             Self::Unreserve { lu, really } => reservation::unreserve(session, lu, really.yes).await,
             Self::Resize { lu, size, really } => resize::resize(session, lu, *size, really.yes).await,
             Self::Access { lu, access } => access::set(session, lu, *access).await,
@@ -539,8 +588,11 @@ impl LuCommand {
                 Ok(changed.granted())
             }
             Self::Snap(command) => command.run(session).await,
-            Self::Clone { source, new } => clone::clone(session, source, new).await,
-            Self::Flatten { lu } => clone::flatten(session, lu).await,
+            Self::Op(command) => command.run(session).await,
+            Self::Clone { source, new, data_pool } => {
+                clone::clone(session, source, new, data_pool.as_deref()).await
+            }
+            Self::Flatten { lu } => flatten::flatten(session, lu).await,
             Self::Rename { lu, new } => rename::rename(session, lu, new).await,
             Self::Trash { lu, really } => trash::trash(session, lu, really.yes).await,
             Self::Restore { lu } => trash::restore(session, lu).await,

@@ -186,7 +186,10 @@ fn list(map: Option<&LusMap>, target: &Iqn, logins: &Logins, only_known: bool) -
     }
     Ok(match known.len().saturating_sub(KNOWN_TOLD) {
         0 => reply,
-        more => reply.note(format!("{more} more numbers are known: lus lun ls {target} --known")),
+        more => reply.note(format!(
+            "{more} more numbers are known: {}",
+            lus_map::command!("lus lun ls {} --known", target)
+        )),
     })
 }
 

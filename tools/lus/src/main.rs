@@ -21,6 +21,7 @@ mod events;
 mod flag;
 mod health;
 mod host;
+mod if_exists;
 mod import;
 mod init;
 mod limits;
@@ -63,12 +64,16 @@ fn main() -> ExitCode {
     let given: Vec<OsString> = std::env::args_os().map(without_line_end).collect();
     let words: Vec<String> = given.iter().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
     let root = args::command();
-    let parsed = root.clone().try_get_matches_from(given).and_then(|matches| Cli::from_arg_matches(&matches));
-    let cli = match parsed {
-        Ok(cli) => cli,
+    let parsed = root
+        .clone()
+        .try_get_matches_from(given)
+        .and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
+    let (cli, matches) = match parsed {
+        Ok(parsed) => parsed,
         Err(error) => return explain(usage::answer(&root, &words, &error)),
     };
-    let done = run(&cli).and_then(|reply| {
+    let done = if if_exists::is_given(&matches) { if_exists::forgive(run(&cli)) } else { run(&cli) };
+    let done = done.and_then(|reply| {
         let printed = reply.print(cli.global.format);
         printed.map_err(|error| Failure::new(Errno::EIO, format!("stdout: {error}")))?;
         reply.verdict()

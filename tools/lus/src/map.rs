@@ -8,7 +8,8 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use lus_map::backup::{Backup, There};
 use lus_map::change::lu::Found;
-use lus_map::{Backend, Epoch, ImageSpec, Lu, LusMap, Secrets, change};
+use lus_map::change::restore::conflicts;
+use lus_map::{Backend, Epoch, ImageSpec, Iqn, Lu, LusMap, Secrets, change, command};
 use lus_map_store::StoreError;
 use lusd_ceph::{Errno, MirrorState};
 use uuid::Uuid;
@@ -174,8 +175,12 @@ impl RestoreArgs {
             .map_err(|refusal| Failure::new(Errno::EPERM, format!("{}: {refusal}", self.file.display())))?;
         // First the secrets: nobody who had to authenticate may get in without.
         self.restore_secrets(session, &backup).await?;
-        let (epoch, said) = (map.epoch(), content(&map));
         let missing = if backup.is_of(fsid) { Vec::new() } else { images(session, &map).await?.missing };
+        let (map, kept) = match there.map {
+            Some(before) => keep_what_hosts_know(session, map, before, backup.map()).await?,
+            None => (map, Vec::new()),
+        };
+        let (epoch, said) = (map.epoch(), content(&map));
         let notified = store.replace(over, map, &increment).await?;
         // Whoever does not hear of it sees it when it polls.
         let _ = notified.finished().await;
@@ -183,6 +188,7 @@ impl RestoreArgs {
             "the map has {said} again, as in epoch {}; it is epoch {epoch} now",
             backup.map().epoch()
         ));
+        reply = kept.into_iter().fold(reply, Reply::note);
         if !backup.is_of(fsid) {
             reply = reply.note(format!(
                 "the backup is of cluster {}: nothing is served before `lus map enable`, since a host must never see the disks of both",
@@ -226,6 +232,40 @@ impl RestoreArgs {
             count(backup.secrets(), "host or target"),
         )))
     }
+}
+
+/// Takes those LUNs out of the restored `map` under which hosts know another disk from the map `before`.
+/// Also returns notes on everything that differs from the backup.
+async fn keep_what_hosts_know(
+    session: &Session,
+    map: LusMap,
+    before: &LusMap,
+    backup: &LusMap,
+) -> Result<(LusMap, Vec<String>)> {
+    let mut targets: Vec<Iqn> =
+        before.all_luns().chain(before.all_known_luns()).map(|lun| lun.target.clone()).collect();
+    targets.sort();
+    targets.dedup();
+    let logins = session.logins(&targets).await?;
+    let mut notes = Vec::new();
+    for lun in conflicts(&map, before, &logins) {
+        let Some(name) = map.lu(&lun.lu).map(Lu::name) else { continue };
+        let to = match (&lun.group, &lun.host) {
+            (Some(group), _) => command!(" --group {}", group),
+            (None, Some(host)) => command!(" --host {}", host),
+            (None, None) => String::new(),
+        };
+        let again = command!("lus lun map {} {} --lun {}", lun.target, name, lun.lun)
+            + &to
+            + if lun.read_only { " --read-only" } else { "" };
+        notes.push(format!("{name} is not mapped, because hosts that are logged in know another disk as LUN {}; when they have logged out: {again}", lun.lun));
+    }
+    notes.sort();
+    notes.dedup();
+    let state = |lu: &Lu| (lu.backend.clone(), lu.released, lu.trashed.is_some());
+    let changed = map.lus().filter(|lu| backup.lu(&lu.id).is_some_and(|old| state(old) != state(lu)));
+    notes.extend(changed.map(|lu| format!("{} keeps the name and state that its image has now", lu.name())));
+    Ok((map.with_numbers_of(before, &logins, &session.store().origin())?, notes))
 }
 
 /// That `backup` would take the place of `map`, and what would be lost.

@@ -87,9 +87,13 @@ fn ids(hosts: &[String]) -> Result<Vec<DaemonId>> {
 fn commands(hosts: &[String], ids: &[DaemonId]) -> String {
     let mut text = "# First, a user for each host, whose keyring cephadm keeps there:\n".to_owned();
     for (host, id) in hosts.iter().zip(ids) {
-        text += &format!("#   lus daemon auth {id} -o - >/dev/null\n");
-        text += &format!(
-            "#   ceph orch client-keyring set client.lus.{id} {host} --owner {CEPH_UID}:{CEPH_UID}\n"
+        text += &lus_map::command!("#   lus daemon auth {} -o - >/dev/null\n", id);
+        text += &lus_map::command!(
+            "#   ceph orch client-keyring set client.lus.{} {} --owner {}:{}\n",
+            id,
+            host,
+            CEPH_UID,
+            CEPH_UID
         );
     }
     text

@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::io::{self, Write};
 
 use clap::ValueEnum;
+use lus_map::advice::printable_lines;
 use serde::Serialize;
 use serde_json::Value;
 use serde_json::ser::PrettyFormatter;
@@ -39,13 +40,13 @@ pub(crate) struct Reply {
 }
 
 impl Reply {
-    /// Data in both forms.
+    /// Data in both forms. Control characters in the text are escaped, because it may contain names from outside LUS.
     ///
     /// # Panics
     /// If `json` has a map whose keys are no strings: a mistake of ours.
     pub(crate) fn data(plain: impl Into<String>, json: impl Serialize) -> Self {
         let json = serde_json::to_value(json).expect("a reply is a JSON value");
-        Self { plain: plain.into(), json: Some(json), ..Self::default() }
+        Self { plain: printable_lines(&plain.into()).into_owned(), json: Some(json), ..Self::default() }
     }
 
     /// Text that is the same in every format, such as a script.
@@ -56,6 +57,13 @@ impl Reply {
     /// No data: a sentence that says what was done.
     pub(crate) fn done(sentence: impl Into<String>) -> Self {
         Self::default().note(sentence)
+    }
+
+    /// With a terminal control sequence before the text for people.
+    #[must_use]
+    pub(crate) fn after(mut self, sequence: &'static str) -> Self {
+        self.plain.insert_str(0, sequence);
+        self
     }
 
     /// With one more sentence.
@@ -133,7 +141,7 @@ impl Reply {
 
 /// A line on stderr. If it cannot be written, because a disk is full, it is missing: `eprintln!` would end the process in the middle of its work.
 pub(crate) fn tell(line: impl Display) {
-    let _ = writeln!(io::stderr(), "{line}");
+    let _ = writeln!(io::stderr(), "{}", printable_lines(&line.to_string()));
 }
 
 fn pretty(json: &Value) -> String {

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use lus_map::operation::Operation;
 use lus_map::secrets::{CHALLENGE_KEY_BYTES, SECRETS_NAMESPACE};
 use lus_map::stop::Silent;
 use lus_map::{
-    Change, Epoch, Increment, Iqn, Lease, Logins, LuId, LuRecord, LusMap, Origin, Refusal, Secrets,
-    SecretsRefusal, Timestamp,
+    Change, ClientAddr, Epoch, Increment, Iqn, Lease, Logins, LuId, LuRecord, LusMap, Origin, Refusal,
+    Secrets, SecretsRefusal, Timestamp,
 };
 use lus_map_store::{
     LoginStore, MapStore, NotifyOutcome, RecordStore, RecordWrite, SecretStore, SecretsError, StoreError,
@@ -16,7 +17,7 @@ use lusd_ceph::{Cluster, ClusterOptions, Errno};
 use serde_json::{Value, json};
 
 use crate::args::Global;
-use crate::error::{Failure, Result};
+use crate::error::{Failure, Kind, Result};
 use crate::output::{Reply, count, tell};
 
 /// A command says that it still waits when the cluster did not answer for so long.
@@ -41,6 +42,21 @@ pub(crate) struct Session {
     pool: String,
     /// How the client was made.
     options: ClusterOptions,
+    /// The operation that this session was connected for.
+    claimed: Option<Claimed>,
+}
+
+/// An operation that has passed the table of operations.
+#[derive(Debug, Clone)]
+pub(crate) struct Claimed {
+    /// The address of its RADOS client, once there is one.
+    pub(crate) addr: Option<ClientAddr>,
+    /// The operation.
+    pub(crate) operation: Operation,
+    /// When its first attempt began.
+    pub(crate) since: Timestamp,
+    /// An earlier attempt was fenced, and may have done the work.
+    pub(crate) is_repeated: bool,
 }
 
 /// What stands where the map belongs.
@@ -116,7 +132,14 @@ impl Session {
             Ok(pool) => {
                 let store = MapStore::open(&pool);
                 let records = RecordStore::new(store.objects());
-                Ok(Self { records, store, cluster, pool: global.lus_pool.clone(), options: options(global) })
+                Ok(Self {
+                    records,
+                    store,
+                    cluster,
+                    pool: global.lus_pool.clone(),
+                    options: options(global),
+                    claimed: None,
+                })
             }
             Err(error) => {
                 // Awaited, as in `close`: the process must not end while librados's threads do.
@@ -127,6 +150,36 @@ impl Session {
                 }
             }
         }
+    }
+
+    /// Connects another client for one operation, so that the operation can be fenced. Also returns its address.
+    ///
+    /// # Errors
+    /// What connecting gives.
+    pub(crate) async fn for_operation(&self, claimed: Claimed) -> Result<(Self, ClientAddr)> {
+        let cluster = waiting("the cluster's monitors", Cluster::connect(self.options.clone())).await?;
+        let addr: ClientAddr = cluster
+            .address()
+            .to_string()
+            .parse()
+            .map_err(|error| Failure::new(Errno::EIO, format!("own address: {error}")))?;
+        let store = MapStore::open(&cluster.pool(&self.pool, None).await?).seeded_from(&self.store);
+        let records = RecordStore::new(store.objects());
+        let claimed = Some(Claimed { addr: Some(addr.clone()), ..claimed });
+        Ok((
+            Self { cluster, store, records, pool: self.pool.clone(), options: self.options.clone(), claimed },
+            addr,
+        ))
+    }
+
+    /// The operation of this session. A command calls this before it first changes an existing image.
+    ///
+    /// # Errors
+    /// [`Kind::Unclaimed`] in a session without one: the command is then recorded in the map and run again.
+    pub(crate) fn claimed(&self) -> Result<&Claimed> {
+        let unclaimed =
+            || Failure::new(Errno::EAGAIN, "the disk was changed in this moment; repeat the command");
+        self.claimed.as_ref().ok_or_else(|| unclaimed().of_kind(Kind::Unclaimed))
     }
 
     /// How the client was made.

@@ -20,7 +20,7 @@ pub(crate) fn table(columns: &[Column], rows: impl IntoIterator<Item = Vec<Strin
     table.load_style(comfy_table::presets::NOTHING);
     table.set_content_arrangement(ContentArrangement::Disabled);
     let cell = |text: String, align: Align| {
-        Cell::new(text).set_alignment(match align {
+        Cell::new(lus_map::advice::printable(&text)).set_alignment(match align {
             Align::Left => CellAlignment::Left,
             Align::Right => CellAlignment::Right,
         })

@@ -95,8 +95,18 @@ impl Told {
             let Some(name) = unit.map_or(Some(None), |lu| lu.map(|lu| Some(lu.name().to_string()))) else {
                 continue;
             };
+            // The line from the image's lock says the same, and has the remedy.
+            let names_lock = |check: &HealthCheck| {
+                let is_about = |line: &String| {
+                    name.as_ref().is_some_and(|name| line.starts_with(&format!("{name} is locked by ")))
+                };
+                check.code == reported.code && check.detail.iter().any(is_about)
+            };
+            if checks.iter().any(names_lock) {
+                continue;
+            }
             if let Some(name) = &name
-                && reported.code == Code::LuNotServed.name()
+                && [Code::LuNotServed.name(), Code::LuQuarantined.name()].contains(&&*reported.code)
             {
                 let (concluded, prefix) =
                     ([Code::LuNotServed.name(), Code::LuStarting.name()], format!("{name} is "));

@@ -199,10 +199,11 @@ impl TopArgs {
         loop {
             let shown = self.show(&all);
             if self.once {
-                return Ok(shown.reply(""));
+                return Ok(shown.reply());
             }
             let reads = shown
-                .reply(if clears { CLEAR } else { "" })
+                .reply()
+                .after(if clears { CLEAR } else { "" })
                 .print_to_reader(format)
                 .map_err(|error| Failure::new(Errno::EIO, format!("stdout: {error}")))?;
             if !reads {
@@ -301,8 +302,8 @@ struct Shown {
 }
 
 impl Shown {
-    fn reply(&self, before: &str) -> Reply {
-        Reply::data(format!("{before}{}", self.plain()), self.json())
+    fn reply(&self) -> Reply {
+        Reply::data(self.plain(), self.json())
     }
 
     fn plain(&self) -> String {

@@ -4,12 +4,13 @@ use std::fmt::Write;
 
 use clap::Subcommand;
 use lus_map::change::upgrade::{finish, start};
-use lus_map::stop::{Obstacle, Silent};
+use lus_map::stop::Obstacle;
 use lus_map::upgrade::{Next, Upgrade, is_older};
-use lus_map::{DaemonInstance, LusMap, Timestamp};
+use lus_map::{DaemonInstance, LusMap};
 use serde_json::json;
 
 use crate::error::Result;
+use crate::lu::daemons::unopenable;
 use crate::output::Reply;
 use crate::session::Session;
 use crate::table::{Align, Column, table};
@@ -66,7 +67,13 @@ impl UpgradeCommand {
             Self::Status => {
                 let map = session.map().await?;
                 let silent = session.silent(&map).await?;
-                Ok(reply(&map, VERSION, &silent, session.now()))
+                let mut upgrade = Upgrade::new(&map, VERSION, &silent, session.now());
+                if let Next::Restart(id) = upgrade.next.clone()
+                    && let Some(obstacle) = unopenable(session, std::slice::from_ref(&id)).await?
+                {
+                    upgrade.next = Next::Wait(id, vec![obstacle]);
+                }
+                Ok(reply(&map, upgrade))
             }
             Self::Finish { yes_i_really_mean_it: anyway } => {
                 Ok(session.change(|map, origin| finish(map, origin, VERSION, anyway)).await?.granted())
@@ -83,8 +90,7 @@ const COLUMNS: [Column; 5] = [
     ("HOST", Align::Left),
 ];
 
-fn reply(map: &LusMap, own: &str, silent: &Silent, now: Timestamp) -> Reply {
-    let Upgrade { newest, next } = Upgrade::new(map, own, silent, now);
+fn reply(map: &LusMap, Upgrade { newest, next }: Upgrade) -> Reply {
     let done = |daemon: &DaemonInstance| !is_older(&daemon.version, &newest);
     let rows = map.daemons().map(|daemon| {
         let word = if done(daemon) { "done" } else { "to do" };
@@ -130,6 +136,9 @@ fn reply(map: &LusMap, own: &str, silent: &Silent, now: Timestamp) -> Reply {
 
 #[cfg(test)]
 mod tests {
+    use lus_map::Timestamp;
+    use lus_map::stop::Silent;
+
     use super::*;
     use crate::testing::{empty, led, origin, with_daemon, with_lu};
 
@@ -138,7 +147,7 @@ mod tests {
         let map = with_lu(&led(&with_daemon(&with_daemon(&empty(), "a", 1), "b", 2), "a"), 1);
         let version = map.daemons().next().unwrap().version.clone();
         let later = Timestamp(origin().when.0 + 3_600_000_000);
-        let shown = |own: &str| reply(&map, own, &Silent::default(), later);
+        let shown = |own: &str| reply(&map, Upgrade::new(&map, own, &Silent::default(), later));
         assert!(
             shown(&version)
                 .plain()
@@ -148,7 +157,7 @@ mod tests {
         assert!(answer.plain().ends_with("\nnext: restart lus.b with 99.0\n"), "{}", answer.plain());
         assert_eq!(answer.json()["next"], json!({"action": "restart", "daemon": "b"}));
         assert_eq!(answer.json()["daemons"][0]["done"], false);
-        let soon = reply(&map, "99.0", &Silent::default(), origin().when);
+        let soon = reply(&map, Upgrade::new(&map, "99.0", &Silent::default(), origin().when));
         assert_eq!(soon.json()["next"]["action"], "wait");
         assert!(
             soon.plain().contains("next: lus.b, but not now: lus.a is up for less than 30 s"),

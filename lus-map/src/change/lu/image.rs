@@ -198,6 +198,28 @@ pub fn migrating(
     served_again(map, origin, lu, found, format!("lu migrate {}: served", lu.name()))
 }
 
+/// Gives a unit its old image back: `by` has copied all changes of an aborted migration into it. The unit stays released.
+///
+/// # Errors
+/// As [`migrating`].
+pub fn aborted_to(map: &LusMap, origin: &Origin, by: &ClientAddr, old: &Found) -> Result<Change, Refusal> {
+    let lu = map.lu(&old.lu).ok_or(Refusal::NoSuchLuId(old.lu))?;
+    let aborts = |migration: &Migration| migration.by == *by && migration.abort.is_some();
+    if !lu.released || !lu.migration.as_ref().is_some_and(aborts) {
+        return Err(lost(lu));
+    }
+    if let Some(other) = map.lu_now_named(&LuName::Rbd(old.image.clone())).filter(|other| other.id != lu.id) {
+        return Err(Refusal::ImageTaken { lu: lu.name(), holder: other.name() });
+    }
+    let mut unit = lu.clone();
+    rename(&mut unit, old.image.clone(), old.image_id.clone());
+    (unit.pool_id, unit.migration) = (Some(old.pool_id), lu.migration.clone());
+    let mut draft = Draft::new(map, origin);
+    draft.put(&unit);
+    let why = format!("lu migrate {} --abort: back in {}", lu.name(), old.image);
+    draft.finish(why.clone(), why)
+}
+
 /// All data of a unit is in its image, says `by`.
 ///
 /// # Errors
@@ -215,11 +237,7 @@ pub fn migrated(map: &LusMap, origin: &Origin, id: &LuId, by: &ClientAddr) -> Re
 
 /// The unit without its migration.
 fn ended(lu: &Lu) -> Lu {
-    let mut unit = Lu { migration: None, ..lu.clone() };
-    if lu.min_writer == lu.writer() {
-        unit.min_writer = unit.writer();
-    }
-    unit
+    lu.edited(|lu| lu.migration = None)
 }
 
 /// Ends a migration that cannot go on, since an image is gone. The unit is released then, if it is still as it was `seen`: somebody has to say where

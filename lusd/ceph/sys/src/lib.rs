@@ -347,6 +347,21 @@ unsafe extern "C" {
         max_options: *mut c_int,
     ) -> c_int;
     pub fn rbd_config_image_list_cleanup(options: *mut rbd_config_option_t, max_options: c_int);
+    pub fn rbd_config_pool_list(
+        io_ctx: rados_ioctx_t,
+        options: *mut rbd_config_option_t,
+        max_options: *mut c_int,
+    ) -> c_int;
+    pub fn rbd_config_pool_list_cleanup(options: *mut rbd_config_option_t, max_options: c_int);
+    pub fn rbd_read(image: rbd_image_t, ofs: u64, len: size_t, buf: *mut c_char) -> ssize_t;
+    pub fn rbd_write(image: rbd_image_t, ofs: u64, len: size_t, buf: *const c_char) -> ssize_t;
+    pub fn rbd_write_zeroes(
+        image: rbd_image_t,
+        ofs: u64,
+        len: size_t,
+        zero_flags: c_int,
+        op_flags: c_int,
+    ) -> ssize_t;
     pub fn rbd_create4(io: rados_ioctx_t, name: *const c_char, size: u64, opts: rbd_image_options_t)
     -> c_int;
     pub fn rbd_diff_iterate2(

@@ -96,7 +96,7 @@ async fn snapshots_and_clones() {
     assert!(age < 600, "made {age} s ago");
 
     assert_eq!(pool.clones(image.id(), None).await.unwrap(), []);
-    pool.clone_image(&name, "old", &pool, &clone).await.unwrap();
+    pool.clone_image(&name, "old", &pool, &clone, None).await.unwrap();
     for snapshot in [None, Some("old")] {
         let [found] = &pool.clones(image.id(), snapshot).await.unwrap()[..] else { panic!("one clone") };
         assert_eq!((&found.pool[..], &found.name), (pool.name(), &clone));

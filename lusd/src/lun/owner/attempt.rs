@@ -14,6 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
+use super::inspect::Inspector;
 use super::rados::{Header, OpenImage, Opened};
 use super::steps::{Facts, LockHolder, Obstacle, Standing, Step};
 use super::{Shared, Wanted, close, holder, image_of, is_unwanted, pool_of, until_not_wanted};
@@ -21,8 +22,8 @@ use crate::lun::clients::{ClientError, DataClient};
 use crate::lun::fencer::FenceError;
 use crate::lun::images::Absent;
 
-/// Steps of one attempt: the longest way has 14; more means that others change the record all the time.
-const STEPS_MAX: usize = 64;
+/// Steps of one attempt: the longest way has 14, and 3 for each second of [`FOREIGN_PATIENCE`]. More means that others change the record all the time.
+const STEPS_MAX: usize = 128;
 /// How often the record of a holder that is about to let go is looked at: that is a part of the stall that hosts see.
 const MOVING_POLL: Duration = Duration::from_millis(20);
 /// The same while it has not begun to.
@@ -41,6 +42,13 @@ const UNLOCK_PATIENCE: Duration = Duration::from_secs(1);
 /// How often it is looked at.
 const UNLOCK_POLL: Duration = Duration::from_millis(10);
 
+/// How long hosts wait without an error for a foreign lock that appears during a handover. `rbd` takes a free lock for a snapshot or a resize.
+const FOREIGN_PATIENCE: Duration = crate::forward::SOUGHT_MAX;
+/// How often that lock is polled.
+const FOREIGN_POLL: Duration = Duration::from_millis(50);
+/// How long the inspection of a clone may take before it is served.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// An LU that is ours.
 pub(super) struct Held {
     /// The record that names us.
@@ -51,6 +59,8 @@ pub(super) struct Held {
     pub(super) image: Option<Box<dyn OpenImage>>,
     /// Its header.
     pub(super) header: Option<Arc<dyn Header>>,
+    /// Detects that the image has to be reopened.
+    pub(super) inspector: Option<Inspector>,
 }
 
 /// Why an attempt ended without the LU.
@@ -62,6 +72,12 @@ pub(super) enum Trouble {
     /// It has no image to be served from.
     #[error(transparent)]
     Absent(#[from] Absent),
+    /// Opening its image hangs.
+    #[error("{0}")]
+    Quarantined(String),
+    /// Its chain of parents changed while it was being opened.
+    #[error("its chain of parents has changed, or cannot be read")]
+    Stale,
     /// The newest map does not place it here.
     #[error("not placed here any more")]
     NotPlaced,
@@ -111,7 +127,7 @@ impl Trouble {
     pub(super) fn needs_somebody(&self) -> bool {
         match self {
             Self::Obstacle(obstacle) => obstacle.needs_somebody(),
-            Self::Absent(_) => true,
+            Self::Absent(_) | Self::Quarantined(_) => true,
             Self::Ceph(error) => error.is_not_found() || error.is_permission_denied(),
             _ => false,
         }
@@ -122,15 +138,20 @@ impl Trouble {
         match self {
             Self::Obstacle(Obstacle::ForeignHolder(_)) => Code::ForeignHolder,
             Self::Obstacle(Obstacle::OtherImage | Obstacle::NonPrimary) => Code::ImageChanged,
+            Self::Absent(Absent::Quarantined(_) | Absent::UnsafeOption(_)) | Self::Quarantined(_) => {
+                Code::LuQuarantined
+            }
             Self::Ceph(error) if error.is_not_found() => Code::ImageMissing,
             _ => Code::LuNotServed,
         }
     }
 
-    /// Another daemon may be able to serve it: what this one lacks are capabilities, or a newer version.
+    /// Another daemon may be able to serve it: what this one lacks are capabilities, or a newer version. After an option became unsafe,
+    /// the daemon that still has the image open can go on serving it.
     pub(super) fn is_of_this_daemon(&self) -> bool {
         match self {
-            Self::Obstacle(Obstacle::Record(lus_map::RecordError::TooOld { .. })) => true,
+            Self::Obstacle(Obstacle::Record(lus_map::RecordError::TooOld { .. }))
+            | Self::Absent(Absent::UnsafeOption(_)) => true,
             Self::Ceph(error) | Self::Fence(FenceError::Ceph(error)) => {
                 error.is_permission_denied() || error.errno() == Errno::ENOSYS
             }
@@ -156,34 +177,38 @@ struct Attempt<'a> {
     /// Given back where another daemon is waited for.
     turn: Option<OwnedSemaphorePermit>,
     begun: Instant,
+    /// The end of [`FOREIGN_PATIENCE`], once a foreign lock was found. It outlasts the attempt.
+    foreign_until: &'a mut Option<Instant>,
 }
 
 /// Runs one attempt for `lu`, which was served last under the epoch `served`, through `client`, until `wanted` wants something else. What
 /// it opened, or was opened `early`, is closed when it fails.
 pub(super) async fn run(
-    shared: &Shared,
+    shared: &Arc<Shared>,
     lu: &Lu,
     client: &DataClient,
     wanted: &mut watch::Receiver<Wanted>,
     served: Epoch,
     early: Option<Opened>,
+    foreign_until: &mut Option<Instant>,
 ) -> Result<Held, Trouble> {
     let begun = Instant::now();
     let turn = tokio::select! {
         biased;
-        // That has had its turn.
-        () = std::future::ready(()), if early.is_some() => None,
+        // An early open has had its turn, and a suspect image might keep one for ever.
+        () = std::future::ready(()), if early.is_some() || lu.suspect => None,
         turn = shared.turns.turn(lu) => turn,
         () = until_not_wanted(wanted, lu) => return Err(Trouble::NotPlaced),
     };
     let facts = Facts::new(holder(&shared.me, client), image_of(lu).is_some(), served);
-    let mut attempt = Attempt { shared, lu, client, waiting: None, facts, image: None, turn, begun };
+    let mut attempt =
+        Attempt { shared, lu, client, waiting: None, facts, image: None, turn, begun, foreign_until };
     if let Some(Opened { image, facts }) = early {
         // Another daemon may have fenced somebody since.
         (attempt.image, attempt.facts.image, attempt.facts.stale) = (Some(image), Some(facts), true);
     }
     match attempt.steps(wanted).await {
-        Ok(()) => attempt.held(),
+        Ok(()) => inspected(shared, lu, attempt.held()?).await,
         Err(trouble) => {
             // In order, where there is time for it: whoever is to have it next finds no lock.
             if let (Trouble::NotPlaced, Some(image)) = (&trouble, attempt.image.take()) {
@@ -192,6 +217,20 @@ pub(super) async fn run(
             Err(trouble)
         }
     }
+}
+
+/// Starts to inspect the image, and gives it up if it is a clone that is stale already.
+async fn inspected(shared: &Arc<Shared>, lu: &Lu, mut held: Held) -> Result<Held, Trouble> {
+    let Some(header) = held.header.clone() else { return Ok(held) };
+    let inspector = Inspector::new(shared, lu, header);
+    if !matches!(tokio::time::timeout(INSPECT_TIMEOUT, inspector.is_stale_already()).await, Ok(Ok(false))) {
+        if let Some(image) = held.image {
+            close(image).await;
+        }
+        return Err(Trouble::Stale);
+    }
+    held.inspector = Some(inspector);
+    Ok(held)
 }
 
 impl Attempt<'_> {
@@ -206,6 +245,8 @@ impl Attempt<'_> {
             if step == Step::Serve {
                 return Ok(());
             }
+            let _opening =
+                step.calls_librbd().then(|| self.shared.clients.opening(&lu.id, self.client.addr()));
             if step.may_be_left() {
                 tokio::select! {
                     biased;
@@ -222,7 +263,7 @@ impl Attempt<'_> {
     fn held(self) -> Result<Held, Trouble> {
         let record = self.facts.record.flatten().ok_or(Trouble::Endless)?;
         let header = self.image.as_ref().map(|image| image.header());
-        Ok(Held { record, holder: self.facts.me, image: self.image, header })
+        Ok(Held { record, holder: self.facts.me, image: self.image, header, inspector: None })
     }
 
     async fn take(&mut self, step: Step) -> Result<(), Trouble> {
@@ -261,9 +302,26 @@ impl Attempt<'_> {
             Step::ListLockers => self.list_lockers().await?,
             Step::LookUp(addr) => {
                 let standing = self.look_up(&addr).await?;
+                // Hosts cannot be waiting for a unit that was never served.
+                let was_served = self.record()?.lu_epoch > Epoch(1);
+                self.facts.awaits_foreign = standing == Standing::Foreign
+                    && was_served
+                    && Instant::now()
+                        < *self.foreign_until.get_or_insert_with(|| Instant::now() + FOREIGN_PATIENCE);
                 self.facts.note_standing(standing);
             }
-            Step::AwaitUnlock(locker) => self.await_unlock(&locker).await?,
+            Step::AwaitUnlock(locker) => {
+                if !self.await_unlock(&locker, UNLOCK_POLL).await? {
+                    warn!(client = %locker.client, "the lock was not released in time: its holder is fenced");
+                    self.facts.unlock_overdue = true;
+                }
+            }
+            Step::AwaitForeign(locker) => {
+                self.turn = None;
+                self.await_unlock(&locker, FOREIGN_POLL).await?;
+                // An administrator may have fenced it meanwhile, so it is looked up again.
+                self.facts.note_unlocked();
+            }
             Step::Break(locker) => self.break_lock(&locker).await?,
             Step::Acquire => match self.image()?.lock_acquire().await {
                 Ok(()) => self.facts.acquired = true,
@@ -328,6 +386,9 @@ impl Attempt<'_> {
             Some(daemon) if !daemon.state.is_up() || daemon.id == self.shared.me.id => return,
             Some(daemon) => format!("of lus.{}, which is up and does not let go of {lu}", daemon.id),
             None if map.fenced_at(addr).is_some() => return,
+            None if map.lu(&self.lu.id).is_some_and(|lu| lu.has_command(addr)) => {
+                format!("of a lus command, which had the lock of {lu} during a handover")
+            }
             None => format!("on no daemon's record, and held {lu}"),
         };
         let (store, me) = (self.shared.store.clone(), self.shared.me.clone());
@@ -411,20 +472,18 @@ impl Attempt<'_> {
         }
     }
 
-    /// Returns when another one, or nobody, has the lock, or the time for it is over.
-    async fn await_unlock(&mut self, locker: &LockHolder) -> Result<(), Trouble> {
+    /// Waits up to [`UNLOCK_PATIENCE`] for `locker` to release the lock. Returns whether it has.
+    async fn await_unlock(&mut self, locker: &LockHolder, poll: Duration) -> Result<bool, Trouble> {
         let end = Instant::now() + UNLOCK_PATIENCE;
         while Instant::now() < end {
-            tokio::time::sleep(UNLOCK_POLL).await;
+            tokio::time::sleep(poll).await;
             self.list_lockers().await?;
             if self.facts.lockers.as_ref().and_then(|lockers| lockers.first()) != Some(locker) {
                 self.facts.note_unlocked();
-                return Ok(());
+                return Ok(true);
             }
         }
-        warn!(client = %locker.client, "released, and its lock is still held: its holder is fenced");
-        self.facts.unlock_overdue = true;
-        Ok(())
+        Ok(false)
     }
 
     async fn write(&mut self, next: LuRecord) -> Result<(), Trouble> {
@@ -458,10 +517,13 @@ impl Attempt<'_> {
             daemon.to_fence.contains(addr)
                 || (!daemon.state.is_up() && daemon.unfenced().any(|known| known == addr))
         });
-        // To copy, librbd takes a lock that is free: a migration does not need it.
-        let migration = map.lu(&self.lu.id).and_then(|lu| lu.migration.as_ref());
-        let abandoned = abandoned || migration.is_some_and(|migration| migration.by == *addr);
-        let leaving = map.daemons().any(|daemon| daemon.state.is_up() && daemon.data_addrs.contains(addr));
+        // librbd takes a free lock and does the work itself. A fenced command starts again, and then leaves the work to the owner.
+        let lu = map.lu(&self.lu.id);
+        let running = lu.and_then(|lu| lu.operations.iter().find(|running| running.by == *addr));
+        let is_short = running.is_some_and(|running| running.kind().is_some_and(|kind| !kind.is_long()));
+        let abandoned = abandoned || (!is_short && lu.is_some_and(|lu| lu.has_command(addr)));
+        let leaving =
+            is_short || map.daemons().any(|daemon| daemon.state.is_up() && daemon.data_addrs.contains(addr));
         Ok(match () {
             () if abandoned => Standing::Abandoned,
             () if leaving => Standing::Leaving,

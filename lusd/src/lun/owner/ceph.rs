@@ -8,12 +8,12 @@ use bytes::Bytes;
 use lus_map::{Backend as MapBackend, ClientAddr, Lu, MAP_OBJECT};
 use lus_map_store::Boxed;
 use lusd_ceph::{
-    Blocked, Cluster, ClusterOptions, Errno, Error, Features, Image, ImageUpdates, Locker, MirrorState,
-    OpenMode, Pool, ReadOp,
+    Blocked, Chain, Cluster, ClusterOptions, Errno, Error, Features, Image, ImageOptions, ImageUpdates,
+    Locker, MirrorState, OpenMode, Pool, ReadOp,
 };
 use lusd_scsi::Operation;
 
-use super::rados::{Header, Listed, OpenImage, Opened, Rados, RadosClient, Updates};
+use super::rados::{Header, Inspection, Listed, OpenImage, Opened, Rados, RadosClient, Updates};
 use super::steps::{ImageFacts, LockHolder};
 use crate::lun::backend::Backend;
 use crate::lun::clients::{ClientError, DataClient};
@@ -21,6 +21,7 @@ use crate::lun::describe::Geometry;
 use crate::lun::erase;
 use crate::lun::fresh::Fresh;
 use crate::lun::images::{Absent, absent, pool_of};
+use crate::lun::probe::{ROLLBACK, option_reason, quarantine_reason};
 
 /// librbd's name of the exclusive lock on an image's header.
 const RBD_LOCK: &str = "rbd_lock";
@@ -54,15 +55,24 @@ pub fn client(cluster: Cluster) -> Result<DataClient, lus_map::BadName> {
 async fn look(cluster: Cluster, lu: Arc<Lu>) -> Result<Geometry, Error> {
     let MapBackend::Rbd { image: spec, image_id } = &lu.backend else { return Ok(Geometry::of_map(&lu)) };
     let pool = pool_of(&cluster, &lu, spec).await?;
-    let image = Image::open_by_id(&pool, image_id, OpenMode::ReadOnly).await?;
-    let geometry = Geometry::of_image(&image);
-    image.close().await?;
-    Ok(geometry)
+    // No `rbd_open`: every daemon looks at every image, so an image that hangs librbd would stop them all at once.
+    let (chain, options) = tokio::join!(pool.image_chain(image_id, &[]), pool.image_options());
+    let header = chain?.header;
+    Ok(Geometry {
+        size: header.size,
+        object_size: header.layout.contiguous(),
+        data_pool: Some(header.data_pool_id.unwrap_or(pool.id())),
+        rate_limit: options?.with_overrides(&header).rate_limit(),
+    })
 }
 
 impl RadosClient for CephClient {
     fn addr(&self) -> &ClientAddr {
         &self.addr
+    }
+
+    fn cluster(&self) -> Option<&Cluster> {
+        Some(&self.cluster)
     }
 
     fn ping(&self, pool: &str) -> Boxed<'static, ()> {
@@ -111,11 +121,24 @@ impl RadosClient for CephClient {
             };
             let pool = pool_of(&self.cluster, lu, spec).await?;
             // librbd opens also what is half removed.
-            let (absent, version) = tokio::join!(absent(&pool, spec, image_id), version(&pool, image_id));
+            // The chain is read before librbd reads it, so a change in between makes the image look stale and never fresh.
+            let (absent, chain) =
+                tokio::join!(absent(&pool, spec, image_id), pool.image_chain(image_id, &[ROLLBACK]));
             if let Some(absent) = absent? {
                 return Ok(Err(absent));
             }
-            let image = Image::open_by_id(&pool, image_id, OpenMode::ReadWrite).await?;
+            let chain = chain?;
+            if let Some(reason) = quarantine_reason(spec, &chain) {
+                return Ok(Err(Absent::Quarantined(reason)));
+            }
+            let image = match Image::open_by_id(&pool, image_id, OpenMode::ReadWrite).await {
+                Ok(image) => image,
+                Err(error) => {
+                    return option_reason(spec, &error)
+                        .map(|why| Err(Absent::UnsafeOption(why)))
+                        .ok_or(error);
+                }
+            };
             let (features, mirror) = tokio::join!(image.features(), image.mirror_state());
             let features = features?;
             let object_map =
@@ -126,7 +149,10 @@ impl RadosClient for CephClient {
                 same_image: image.id() == image_id,
             };
             let client = self.cluster.instance_id();
-            Ok(Ok(Opened { image: Box::new(CephImage { image, pool, object_map, client, version }), facts }))
+            Ok(Ok(Opened {
+                image: Box::new(CephImage { image, pool, object_map, client, chain: Arc::new(chain) }),
+                facts,
+            }))
         })
     }
 
@@ -134,24 +160,6 @@ impl RadosClient for CephClient {
         let cluster = self.cluster.clone();
         drop(self);
         Box::pin(cluster.shutdown())
-    }
-}
-
-/// Whether `client` may do with the image of `lu` what its owner does. Changes nothing.
-///
-/// # Errors
-/// Whatever stands against it.
-pub async fn may_use(client: &Cluster, lu: &Arc<Lu>) -> Result<(), Error> {
-    look(client.clone(), lu.clone()).await?;
-    let MapBackend::Rbd { image, .. } = &lu.backend else { return Ok(()) };
-    may_write(&pool_of(client, lu, image).await?).await
-}
-
-/// Whether a client may change objects of a pool, found out by removing a lock that nobody has.
-async fn may_write(pool: &Pool) -> Result<(), Error> {
-    match pool.break_lock("lus_no_such_object", RBD_LOCK, "client.0", "").await {
-        Err(error) if error.is_not_found() => Ok(()),
-        tried => tried,
     }
 }
 
@@ -168,8 +176,8 @@ struct CephImage {
     object_map: Option<String>,
     /// The number of its client.
     client: u64,
-    /// That of its header before it was opened.
-    version: Option<u64>,
+    /// Its header and its ancestors before it was opened.
+    chain: Arc<Chain>,
 }
 
 impl OpenImage for CephImage {
@@ -178,13 +186,15 @@ impl OpenImage for CephImage {
             pool: self.pool.clone(),
             object: self.image.header_object(),
             object_map: self.object_map.clone(),
+            image_id: self.image.id().to_owned(),
+            chain: self.chain.clone(),
         })
     }
 
     fn refresh(&self) -> Boxed<'_, Result<(), Error>> {
         Box::pin(async {
             // One turn to the OSDs in place of seven, while hosts wait.
-            if self.version.is_some() && self.version == version(&self.pool, self.image.id()).await {
+            if Some(self.chain.header.version) == version(&self.pool, self.image.id()).await {
                 return Ok(());
             }
             // What librbd itself sends after each change. Its own watch answers when the image has heard of it; the next call reads the header.
@@ -240,6 +250,8 @@ struct CephHeader {
     pool: Pool,
     object: String,
     object_map: Option<String>,
+    image_id: String,
+    chain: Arc<Chain>,
 }
 
 impl Header for CephHeader {
@@ -268,5 +280,26 @@ impl Header for CephHeader {
         };
         let of_header = self.pool.break_lock(&self.object, RBD_LOCK, &locker.client, &locker.cookie);
         Box::pin(async { tokio::join!(of_header, of_map).0 })
+    }
+
+    fn ancestors(&self) -> Vec<String> {
+        self.chain.ancestors.iter().map(|ancestor| ancestor.link.image_id.clone()).collect()
+    }
+
+    fn inspect(&self, header_changed: bool) -> Option<Boxed<'static, Result<Inspection, Error>>> {
+        if !header_changed && self.chain.ancestors.is_empty() && self.chain.pools.len() == 1 {
+            return None;
+        }
+        let (pool, image_id, opened) = (self.pool.clone(), self.image_id.clone(), self.chain.clone());
+        Some(Box::pin(async move {
+            let now = pool.image_chain(&image_id, &[]).await?;
+            let has_parent = !now.ancestors.is_empty();
+            Ok(Inspection {
+                // librbd follows a flatten of the image itself.
+                is_stale: now.missing.is_some() || (has_parent && now.ancestors != opened.ancestors),
+                has_parent,
+                unsafe_option: ImageOptions::default().with_overrides(&now.header).check().err(),
+            })
+        }))
     }
 }

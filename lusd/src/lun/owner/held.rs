@@ -54,7 +54,9 @@ impl Task {
         // Whatever the command has not done by now, it never does.
         self.shared.fencer.fence(&migration.by).await?;
         client.see_osdmap().await?;
+        let opening = self.shared.clients.opening(&lu.id, client.addr());
         close(client.open(lu).await??.image).await;
+        drop(opening);
         let taken = self.shared.store.update(|map, origin| change::lu::taken_back(map, origin, &lu.id, held));
         taken.await?;
         Ok(true)

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use lus_map::{ClientAddr, Lu};
 use lus_map_store::Boxed;
-use lusd_ceph::Error;
+use lusd_ceph::{Cluster, Error};
 use lusd_scsi::Operation;
 use tokio::task::JoinHandle;
 
@@ -43,6 +43,11 @@ pub struct Listed {
 pub trait RadosClient: Send + Sync + 'static {
     /// Its address, as the map has it.
     fn addr(&self) -> &ClientAddr;
+
+    /// The librados client, for [probes](crate::lun::probe). The simulation has none.
+    fn cluster(&self) -> Option<&Cluster> {
+        None
+    }
 
     /// Looks at the map's object in `pool`. An error is an answer, too.
     fn ping(&self, pool: &str) -> Boxed<'static, ()>;
@@ -124,6 +129,28 @@ pub trait Header: Send + Sync + 'static {
 
     /// Breaks a lock; fences nobody.
     fn break_lock<'a>(&'a self, locker: &'a LockHolder) -> Boxed<'a, Result<(), Error>>;
+
+    /// The ids of the images that this one read from when it was opened.
+    fn ancestors(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Compares the image with what it was when it was opened. `None` if there is nothing to compare: the image depends on no other image
+    /// or pool, and its header has not changed.
+    fn inspect(&self, _header_changed: bool) -> Option<Boxed<'static, Result<Inspection, Error>>> {
+        None
+    }
+}
+
+/// The result of [`Header::inspect`].
+#[derive(Debug)]
+pub struct Inspection {
+    /// The open image must not be served any longer.
+    pub is_stale: bool,
+    /// It is still a clone.
+    pub has_parent: bool,
+    /// An option of the image that would keep it from being opened again.
+    pub unsafe_option: Option<Error>,
 }
 
 /// Changes of an image's header.

@@ -66,12 +66,12 @@ impl Early {
 }
 
 fn may_need(wanted: &Wanted, lu: &Lu) -> bool {
-    !wanted.gone && !wanted.lu.released && has_same_image(&wanted.lu, lu)
+    !wanted.gone && !wanted.lu.released && !wanted.lu.suspect && has_same_image(&wanted.lu, lu)
 }
 
 /// Ends soon after a new suspicion by which the LU would come here.
 async fn until_heir(shared: &Shared, lu: &Lu) {
-    while image_of(lu).is_some() && !lu.released {
+    while image_of(lu).is_some() && !lu.released && !lu.suspect {
         shared.suspects.new.notified().await;
         if shared.maps.borrow().heir(&lu.id, &shared.suspects.ids.load()) == Some(&shared.me.id) {
             return tokio::time::sleep(EARLY_AFTER).await;
@@ -129,6 +129,7 @@ impl Task {
                 _ = self.wanted.changed() => return None,
                 turn = self.shared.turns.turn(&lu) => turn,
             };
+            let _opening = self.shared.clients.opening(&lu.id, client.addr());
             tokio::select! {
                 biased;
                 _ = self.wanted.wait_for(|wanted| !may_need(wanted, &lu)) => None,

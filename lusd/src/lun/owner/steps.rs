@@ -48,9 +48,9 @@ pub struct ImageFacts {
 pub enum Standing {
     /// On the blocklist for years.
     FencedForGood,
-    /// On record as a client of a daemon's start that is over: ours to fence.
+    /// On record as a client of a daemon's start that is over, or of a long `lus` command: ours to fence.
     Abandoned,
-    /// A client of another daemon that is up: it has released the LU, and gives the lock up in a moment.
+    /// A client of another daemon that has released the LU, or of a short `lus` command. It gives the lock up in a moment.
     Leaving,
     /// Anyone else: left alone.
     Foreign,
@@ -83,6 +83,8 @@ pub struct Facts {
     pub standing: Option<Standing>,
     /// A locker that was [`Leaving`](Standing::Leaving) had its time.
     pub unlock_overdue: bool,
+    /// Hosts still wait without an error for a [`Foreign`](Standing::Foreign) locker.
+    pub awaits_foreign: bool,
     /// `rbd_lock_acquire` returned 0.
     pub acquired: bool,
     /// librbd asked the OSD: we own the lock.
@@ -116,6 +118,8 @@ pub enum Step {
     LookUp(ClientAddr),
     /// Wait until this lock is gone, or its holder had its time.
     AwaitUnlock(LockHolder),
+    /// Wait a moment for a foreign client to release this lock.
+    AwaitForeign(LockHolder),
     /// Break this lock.
     Break(LockHolder),
     /// `rbd_lock_acquire`.
@@ -156,6 +160,11 @@ impl Obstacle {
 }
 
 impl Step {
+    /// Whether it calls librbd, which a bad image can hang.
+    pub fn calls_librbd(&self) -> bool {
+        matches!(self, Self::Open | Self::Acquire | Self::Confirm)
+    }
+
     /// Whether it may be left in the middle when the map wants something else: nothing has begun that others would have to know of.
     pub fn may_be_left(&self) -> bool {
         !matches!(self, Self::Write(_) | Self::Acquire | Self::Confirm | Self::Serve)
@@ -178,6 +187,7 @@ impl Facts {
             lockers: None,
             standing: None,
             unlock_overdue: false,
+            awaits_foreign: false,
             acquired: false,
             confirmed: false,
         }
@@ -285,6 +295,7 @@ impl Facts {
             Some(Standing::Abandoned) => Step::Fence(addr.clone()),
             Some(Standing::Leaving) if self.unlock_overdue => Step::Fence(addr.clone()),
             Some(Standing::Leaving) => Step::AwaitUnlock(locker.clone()),
+            Some(Standing::Foreign) if self.awaits_foreign => Step::AwaitForeign(locker.clone()),
             Some(Standing::Foreign) => Step::Wait(Obstacle::ForeignHolder(locker.clone())),
         }
     }

@@ -23,8 +23,8 @@ pub(super) async fn client(session: &Session, method: Method, target: &str, host
     }
     if info::is_logged_in(session, &target, &initiator).await? {
         return Err(Failure::invalid(format!(
-            "host '{initiator}' is logged in to target '{target}': log it out first; if it is gone for good: lus host forget {target} \
-             {initiator} --yes-i-really-mean-it"
+            "host '{initiator}' is logged in to target '{target}': log it out first; if it is gone for good: {}",
+            lus_map::command!("lus host forget {} {} --yes-i-really-mean-it", target, initiator)
         )));
     }
     Ok(HostCommand::Rm { target, initiator, really: Really { yes: true } }.run(session).await?.into())

@@ -215,6 +215,7 @@ fn write(path: &Path, keyring: &str, entity: &str, owner: Option<(u32, u32)>) ->
         let why = format!("{} is no regular file, and stays; -o - writes to stdout", path.display());
         return Err(Failure::invalid(why));
     }
+    lusd_ceph::check_config_file(path)?;
     match fs::read_to_string(path) {
         Ok(text) if text == keyring => return Ok(path.to_owned()),
         Ok(text)

@@ -1,11 +1,12 @@
 //! `lus daemon ok-to-stop`: a question for scripts, as `ceph osd ok-to-stop` is. The rules are `lus_map::stop`'s.
 
-use lus_map::stop::{Silent, hosts_that_wait, obstacles};
-use lus_map::{DaemonId, Iqn, LusMap, Refusal, Timestamp};
+use lus_map::stop::{Obstacle, hosts_that_wait, obstacles};
+use lus_map::{DaemonId, Iqn, LusMap, Refusal};
 use lusd_ceph::Errno;
 use serde_json::json;
 
 use crate::error::{Failure, Result};
+use crate::lu::daemons::unopenable;
 use crate::output::{Reply, count};
 use crate::session::Session;
 
@@ -14,7 +15,7 @@ Examples:
     lus daemon ok-to-stop a && systemctl stop ceph-lus@a
     until lus daemon ok-to-stop a; do sleep 5; done
 
-The exit code is 0 if others take the logical units and hosts still reach them. Otherwise it is 16 (EBUSY), and the reason is on stderr. Hosts that \
+The exit code is 0 if others take the logical units, have checked that they can open them, and hosts still reach them. Otherwise it is 16 (EBUSY), and the reason is on stderr. Hosts that \
 have logged in at these daemons only are named: their disks stand still until one of these is back, and the answer may be yes all the same.";
 
 /// Looks at the map, asks who is there, and answers.
@@ -26,11 +27,15 @@ pub(super) async fn run(session: &Session, ids: &[DaemonId]) -> Result<Reply> {
     let targets: Vec<Iqn> = map.targets().map(|target| target.iqn.clone()).collect();
     let silent = session.silent(&map).await?;
     let waiting = hosts_that_wait(&map, &session.logins(&targets).await?, ids, &silent);
-    Ok(reply(&map, ids, &silent, &waiting, session.now()))
+    let mut found = obstacles(&map, ids, &silent, session.now());
+    if found.is_empty() {
+        found.extend(unopenable(session, ids).await?);
+    }
+    Ok(reply(&map, ids, &found, &waiting))
 }
 
-fn reply(map: &LusMap, ids: &[DaemonId], silent: &Silent, waiting: &[String], now: Timestamp) -> Reply {
-    let reasons: Vec<String> = obstacles(map, ids, silent, now).iter().map(ToString::to_string).collect();
+fn reply(map: &LusMap, ids: &[DaemonId], obstacles: &[Obstacle], waiting: &[String]) -> Reply {
+    let reasons: Vec<String> = obstacles.iter().map(ToString::to_string).collect();
     let units = map.placements().filter(|placement| ids.contains(&placement.owner)).count();
     let json = json!({
         "ok_to_stop": reasons.is_empty(),
@@ -59,12 +64,18 @@ fn reply(map: &LusMap, ids: &[DaemonId], silent: &Silent, waiting: &[String], no
 
 #[cfg(test)]
 mod tests {
+    use lus_map::Timestamp;
+    use lus_map::stop::Silent;
+
     use super::*;
     use crate::testing::{empty, led, origin, with_daemon, with_lu};
 
     #[test]
     fn the_exit_code_answers() {
         let later = Timestamp(origin().when.0 + 3_600_000_000);
+        let reply = |map: &LusMap, ids: &[DaemonId], silent: &Silent, waiting: &[String], now| {
+            reply(map, ids, &obstacles(map, ids, silent, now), waiting)
+        };
         let map = with_lu(&led(&with_daemon(&empty(), "a", 1), "a"), 1);
         let a: DaemonId = "a".parse().unwrap();
         let everybody = Silent::default();

@@ -279,12 +279,14 @@ fn disk(storage: &Storage) -> Result<(ImageSpec, Disk), String> {
              of the file"
         )),
         _ if storage.plugin == "block" => Err(format!(
-            "it is no RBD image; copy its data into one, take the physical block size from `blockdev --getpbsz {device}`, then: lus lu add \
-             POOL/IMAGE {}",
+            "it is no RBD image; copy its data into one, take the physical block size from `{}`, then: {}{}",
+            lus_map::command!("blockdev --getpbsz {}", device),
+            lus_map::command!("lus lu add POOL/IMAGE "),
             disk.options()
         )),
         _ => Err(format!(
-            "it is no RBD image; copy its data into one, then: lus lu add POOL/IMAGE {}",
+            "it is no RBD image; copy its data into one, then: {}{}",
+            lus_map::command!("lus lu add POOL/IMAGE "),
             disk.options()
         )),
     }

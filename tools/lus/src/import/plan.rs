@@ -97,10 +97,14 @@ impl Disk {
     /// The options of `lus lu add` that give an image this identity, geometry and access.
     pub(super) fn options(&self) -> String {
         let (bytes, access) = (self.block_size.bytes(), if self.read_only { " --read-only" } else { "" });
-        format!(
-            "--wwn {} --serial {} --vendor {VENDOR} --product '{}' --block-size {bytes} --physical-block-size {bytes}{access}",
-            self.wwn, self.serial, self.product
-        )
+        let names = lus_map::command!(
+            "--wwn {} --serial {} --vendor {} --product {}",
+            self.wwn,
+            self.serial,
+            VENDOR,
+            self.product
+        );
+        format!("{names} --block-size {bytes} --physical-block-size {bytes}{access}")
     }
 }
 
@@ -161,7 +165,7 @@ impl Plan {
         let after = "LUS serves it at every portal of every daemon (lus_portal); to restrict a host";
         self.change(
             format!("portals of target '{target}'"),
-            format!("{before}. {after}: lus host portals {target} HOST NETWORK"),
+            format!("{before}. {after}: {}", lus_map::command!("lus host portals {} HOST NETWORK", target)),
         );
     }
 
@@ -199,7 +203,10 @@ impl Plan {
     /// Lets an initiator log in to a target; gives its name as LUS writes it.
     pub(super) fn host(&mut self, target: &Iqn, name: &str) -> Option<Iqn> {
         let host = name.parse::<Iqn>().map_err(|bad| {
-            let why = format!("{bad}; name the host otherwise, then: lus host add {target} INITIATOR_IQN");
+            let why = format!(
+                "{bad}; name the host otherwise, then: {}",
+                lus_map::command!("lus host add {} INITIATOR_IQN", target)
+            );
             self.leave(format!("host '{name}' of target '{target}'"), why);
         });
         let host = host.ok()?;
@@ -213,7 +220,10 @@ impl Plan {
         if self.disks.contains_key(&image) {
             self.leave(what, "another disk has the same image: map that one with lus lun map");
         } else if let Some(other) = self.wwns.get(&disk.wwn) {
-            let why = format!("{other} has the same WWN; as a disk of its own: lus lu add {image}");
+            let why = format!(
+                "{other} has the same WWN; as a disk of its own: {}",
+                lus_map::command!("lus lu add {}", image)
+            );
             self.leave(what, why);
         } else {
             self.wwns.insert(disk.wwn.clone(), image.clone());
@@ -228,10 +238,11 @@ impl Plan {
         let whose = host.map(|host| format!(" for host '{host}'")).unwrap_or_default();
         let what = format!("LUN {number} of target '{target}'{whose}, {image}");
         let Some(lun) = u16::try_from(number).ok().and_then(Lun::new) else {
-            let option = host.map(|host| format!(" --host {host}")).unwrap_or_default();
+            let option = host.map(|host| lus_map::command!(" --host {}", host)).unwrap_or_default();
             let highest = lus_map::LUN_MAX;
             let why = format!(
-                "{highest} is the highest number; for another one: lus lun map {target} {image}{option}"
+                "{highest} is the highest number; for another one: {}{option}",
+                lus_map::command!("lus lun map {} {}", target, image)
             );
             return self.leave(what, why);
         };
@@ -262,14 +273,17 @@ impl Plan {
     ) {
         let whose = host.map(|host| format!(" for host '{host}'")).unwrap_or_default();
         let access = match (host, read_only) {
-            (Some(host), true) => format!(" --host {host} --read-only"),
-            (Some(host), false) => format!(" --host {host}"),
+            (Some(host), true) => lus_map::command!(" --host {} --read-only", host),
+            (Some(host), false) => lus_map::command!(" --host {}", host),
             (None, true) => " --host HOST --read-only".to_owned(),
             (None, false) => String::new(),
         };
         self.leave(
             format!("LUN {number} of target '{target}'{whose}"),
-            format!("its disk {disk} is not imported; after adding that: lus lun map {target} POOL/IMAGE --lun {number}{access}"),
+            format!(
+                "its disk {disk} is not imported; after adding that: {}{access}",
+                lus_map::command!("lus lun map {} POOL/IMAGE --lun {}", target, number)
+            ),
         );
     }
 
@@ -297,8 +311,10 @@ impl Plan {
         let name: GroupName = match name.parse() {
             Ok(name) => name,
             Err(bad) => {
-                let why =
-                    format!("{bad}; its hosts keep their disks. To make one: lus host group add {target}");
+                let why = format!(
+                    "{bad}; its hosts keep their disks. To make one: {}",
+                    lus_map::command!("lus host group add {} GROUP", target)
+                );
                 return self.leave(what, why);
             }
         };
@@ -320,7 +336,7 @@ impl Plan {
                 match self.number_for_nobody(target, &group, image, *given) {
                     Ok(lun) => drop(group.luns.insert(lun, ImageSpec::clone(image))),
                     Err(why) => {
-                        let map = format!("lus lun map {target} {image} --group {name}");
+                        let map = lus_map::command!("lus lun map {} {} --group {}", target, image, name);
                         self.leave(format!("{image} of {what}"), format!("{why}; for hosts to come: {map}"));
                     }
                 }
@@ -451,9 +467,9 @@ impl Plan {
 /// `lus ... auth set` or `rm`, for a subject.
 pub(super) fn auth_command(subject: &Subject, verb: &str) -> String {
     match subject {
-        Subject::Discovery => format!("lus discovery auth {verb}"),
-        Subject::Target(target) => format!("lus target auth {verb} {target}"),
-        Subject::Host(target, host) => format!("lus host auth {verb} {target} {host}"),
+        Subject::Discovery => lus_map::command!("lus discovery auth {}", verb),
+        Subject::Target(target) => lus_map::command!("lus target auth {} {}", verb, target),
+        Subject::Host(target, host) => lus_map::command!("lus host auth {} {} {}", verb, target, host),
     }
 }
 

@@ -1,26 +1,29 @@
-//! `lus lu clone` and `lus lu flatten`: a unit made from a snapshot of another one, and cut loose from it.
+//! `lus lu clone`: a unit made from a snapshot of another one.
 //!
 //! Invariant: a clone is another disk. It has its own id, WWN and serial, and no mark that says otherwise.
 
-use lus_map::caps::{Place, Use};
-use lus_map::{LuName, change};
-use lusd_ceph::{Errno, OpenMode, Pool, Whereabouts};
+use std::fmt;
 
-use super::progress::progress;
+use lus_map::caps::{Place, Use};
+use lus_map::{ImageSpec, LuName, change, command};
+use lusd_ceph::{Counted, Errno, ImageHeader, OpenMode, Pool, Whereabouts};
+
+use super::disk::Disk;
+use super::observe::FLATTENING;
 use super::release::{MARK, ROLLBACK};
-use super::snap::{Disk, clones_told, snapshot_name};
-use super::{Identity, caps, create, image};
+use super::snap::snapshot_name;
+use super::{Identity, caps, create, former, image};
 use crate::error::{Failure, Result};
 use crate::output::Reply;
 use crate::session::Session;
 
-/// Key in an image's metadata while `lus lu flatten` works on it. The value is the image's id, because clones inherit metadata.
-const FLATTENING: &str = "lus_flattening";
+/// Digits of the time in the name of a snapshot that is made for a clone.
+const TIME_DIGITS: usize = 14;
 
 /// What is cloned: `rbd/web1@monday`, or `rbd/web1` as it is now.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Source {
-    lu: LuName,
+    pub(super) lu: LuName,
     snapshot: Option<String>,
 }
 
@@ -36,11 +39,23 @@ pub(super) fn source(text: &str) -> std::result::Result<Source, String> {
     Ok(Source { lu: lu.parse().map_err(|error: lus_map::BadName| error.to_string())?, snapshot })
 }
 
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.lu)?;
+        self.snapshot.as_ref().map_or(Ok(()), |snapshot| write!(f, "@{snapshot}"))
+    }
+}
+
 /// Makes a clone of a unit's image, and offers it.
 ///
 /// # Errors
-/// ENOENT; EBUSY while the source migrates or is being flattened; EEXIST if `new` is there and no such clone; what cloning and the map give.
-pub(super) async fn clone(session: &Session, source: &Source, new: &LuName) -> Result<Reply> {
+/// ENOENT; EEXIST if `new` is there and no such clone; what cloning and the map give.
+pub(super) async fn clone(
+    session: &Session,
+    source: &Source,
+    new: &LuName,
+    data_pool: Option<&str>,
+) -> Result<Reply> {
     let LuName::Rbd(spec) = new else {
         return Err(Failure::invalid(format!("{new} is no image: a clone is called POOL/IMAGE")));
     };
@@ -48,37 +63,55 @@ pub(super) async fn clone(session: &Session, source: &Source, new: &LuName) -> R
     if disk.map.lu_now_named(new).is_some() {
         return existing(session, &disk, source, new).await;
     }
-    // A clone of a migrating image keeps reading from the old image, which the migration removes.
-    disk.stays().await?;
     let pool = image::pool(&session.cluster, spec).await?;
-    if pool.image_id(spec.image()).await?.is_some() {
-        return Err(Failure::new(
-            Errno::EEXIST,
-            format!("image {spec} already exists; to offer it as it is: lus lu add {spec}"),
-        ));
+    if let Some(id) = pool.image_id(spec.image()).await? {
+        let Some(snapshot) = left_behind(&disk, source, &pool, spec, &id).await? else {
+            let why = format!(
+                "image {spec} already exists; to offer it as it is: {}",
+                command!("lus lu add {}", spec)
+            );
+            return Err(Failure::new(Errno::EEXIST, why));
+        };
+        session.claimed()?;
+        return offer(session, &disk, &snapshot, &pool, spec).await;
     }
-    let place = (Place::new(spec.pool(), spec.namespace()), Use::Images);
-    caps::require(session, &disk.map, &[place]).await?;
+    let chain = disk.chain().await?;
+    image::check_inherited_options(&pool, spec, (&disk.spec, &chain.header)).await?;
+    let (data_pool, data_note) = choose_data_pool(&disk, &chain.header, &pool, data_pool).await?;
+    let mut places = vec![(Place::new(spec.pool(), spec.namespace()), Use::Images)];
+    places.extend(data_pool.iter().map(|pool| (Place::new(pool, spec.namespace()), Use::Images)));
+    caps::require(session, &disk.map, &places).await?;
     let snapshot = match &source.snapshot {
         Some(name) => disk.snapshot(name).await?.name,
         None => {
-            let now: String =
-                session.now().to_string().chars().filter(char::is_ascii_digit).take(14).collect();
-            let name = format!("{}-{now}", spec.image());
-            disk.create(&name).await?;
+            let time: String = session
+                .claimed()?
+                .since
+                .to_string()
+                .chars()
+                .filter(char::is_ascii_digit)
+                .take(TIME_DIGITS)
+                .collect();
+            let name = format!("{}-{time}", spec.image());
+            disk.create(session, &name).await?;
             name
         }
     };
-    let made = make(session, &disk, &snapshot, &pool, new).await;
+    session.claimed()?;
+    let made = make(session, &disk, &snapshot, (&pool, spec), data_pool.as_deref()).await;
+    let made = made.map(|reply| data_note.into_iter().chain(not_inherited(&disk)).fold(reply, Reply::note));
     let parent = format!("{}@{snapshot}", disk.spec);
     match (made, &source.snapshot) {
         (Ok(reply), Some(_)) => Ok(reply),
-        (Ok(reply), None) => Ok(reply.note(format!(
-            "it reads from snapshot '{parent}', which was made for it: keep that until lus lu flatten {new}"
-        ))),
+        (Ok(reply), None) => {
+            let flatten = command!("lus lu flatten {}", new);
+            Ok(reply.note(format!(
+                "it reads from snapshot '{parent}', which was made for it: keep that until {flatten}"
+            )))
+        }
         (Err(failure), Some(_)) => Err(failure),
         (Err(mut failure), None) => {
-            if let Err(left) = disk.remove(&snapshot).await {
+            if let Err(left) = disk.remove(session, &snapshot).await {
                 failure.message +=
                     &format!("; snapshot {parent} was made for it and is left: {}", left.message);
             }
@@ -87,51 +120,117 @@ pub(super) async fn clone(session: &Session, source: &Source, new: &LuName) -> R
     }
 }
 
-async fn make(session: &Session, disk: &Disk, snapshot: &str, pool: &Pool, new: &LuName) -> Result<Reply> {
-    let LuName::Rbd(spec) = new else { return Err(Failure::invalid(format!("{new} is no image"))) };
+/// The clone's data pool, and a note if its data does not go where the parent's is.
+async fn choose_data_pool(
+    disk: &Disk,
+    header: &ImageHeader,
+    pool: &Pool,
+    asked: Option<&str>,
+) -> Result<(Option<String>, Option<String>)> {
+    if let Some(asked) = asked {
+        return Ok((Some(image::named_data_pool(pool.cluster(), asked, "").await?.name().to_owned()), None));
+    }
+    if header.data_pool_id.is_none() {
+        return Ok((None, None));
+    }
+    let parents = image::data_pool(&disk.pool, header).await?.name().to_owned();
+    if pool.id() == disk.pool.id() {
+        return Ok((Some(parents), None));
+    }
+    Ok((
+        None,
+        Some(format!(
+            "the clone is in another pool, and does not use its parent's data pool '{parents}'; --data-pool sets one"
+        )),
+    ))
+}
+
+/// A note on the restrictions of the source that its clone does not have.
+fn not_inherited(disk: &Disk) -> Option<String> {
+    let differences = [(disk.lu.read_only, "is writable"), (!disk.lu.limits.is_none(), "has no limits")];
+    let differences: Vec<&str> =
+        differences.into_iter().filter_map(|(differs, text)| differs.then_some(text)).collect();
+    (!differences.is_empty())
+        .then(|| format!("unlike {}, the clone {}", disk.spec, differences.join(" and ")))
+}
+
+/// The parent's snapshot, if the image `id` is the untouched clone that an interrupted command has left.
+async fn left_behind(
+    disk: &Disk,
+    source: &Source,
+    pool: &Pool,
+    spec: &ImageSpec,
+    id: &str,
+) -> Result<Option<String>> {
+    let header = pool.image_header(id, &[]).await?;
+    let is_clone =
+        |link: &&lusd_ceph::ParentLink| link.image_id == disk.image_id && link.pool_id == disk.pool.id();
+    let Some(link) = header.head_parent().filter(is_clone) else { return Ok(None) };
+    let Some(snapshot) = disk.pool.snapshot_entry(&disk.image_id, link.snapshot_id).await? else {
+        return Ok(None);
+    };
+    let time = snapshot.name.strip_prefix(spec.image()).and_then(|rest| rest.strip_prefix('-'));
+    let is_asked = match &source.snapshot {
+        Some(name) => *name == snapshot.name,
+        None => time.is_some_and(|time| time.len() == TIME_DIGITS),
+    };
+    if !is_asked || former::Former::read(pool, id).await?.is_some_and(|former| former.is_of(id)) {
+        return Ok(None);
+    }
+    let image = image::look_at(pool, spec, id).await?;
+    let written = image.count_bytes(&Counted::Own, false).await;
+    image.close().await?;
+    Ok((written? == 0).then_some(snapshot.name))
+}
+
+async fn make(
+    session: &Session,
+    disk: &Disk,
+    snapshot: &str,
+    (pool, spec): (&Pool, &ImageSpec),
+    data_pool: Option<&str>,
+) -> Result<Reply> {
     // By its name of today: librbd finds parents by no id.
     let found = disk.pool.find_images(std::slice::from_ref(&disk.image_id)).await?.pop();
     let Some(Whereabouts::Named(parent)) = found else {
         return Err(Failure::not_found(format!("no such image {}", disk.spec)));
     };
-    disk.pool.clone_image(&parent, snapshot, pool, spec.image()).await?;
-    let identity = Identity::default().or_like(&disk.lu);
-    let offered = async {
-        // A flatten sets its mark before it lists clones, so one of the two commands always sees the other.
-        is_not_being_flattened(disk).await?;
-        // It has the metadata of its parent, and with it perhaps the marks of that unit.
-        let clone = lusd_ceph::Image::open(pool, spec.image(), OpenMode::ReadWrite).await?;
-        let unmarked = async {
-            clone.set_metadata(MARK, None).await?;
-            clone.set_metadata(ROLLBACK, None).await
-        };
-        let unmarked = unmarked.await;
-        clone.close().await?;
-        unmarked?;
-        create::offer(session, pool, spec, &identity).await
-    };
-    match offered.await {
-        Ok(changed) => {
-            let said = format!("logical unit '{new}' cloned from '{}@{snapshot}'", disk.spec);
-            Ok(create::reply(&changed, new, said))
-        }
+    disk.pool.clone_image(&parent, snapshot, pool, spec.image(), data_pool).await?;
+    match offer(session, disk, snapshot, pool, spec).await {
+        Ok(reply) => Ok(reply),
         Err(failure) => Err(create::undo(session, pool, spec, failure).await),
     }
 }
 
-async fn is_not_being_flattened(disk: &Disk) -> Result<()> {
-    let is_marked = disk.with(OpenMode::ReadOnly, async |image| {
-        let mark = image.metadata(FLATTENING).await?;
-        Ok(mark.as_ref() == Some(&disk.image_id) && image.parent().await?.is_some())
-    });
-    if !is_marked.await? {
-        return Ok(());
+/// Puts a new clone into the map.
+async fn offer(
+    session: &Session,
+    disk: &Disk,
+    snapshot: &str,
+    pool: &Pool,
+    spec: &ImageSpec,
+) -> Result<Reply> {
+    // Where operations are not recorded, a flatten sets its mark before it lists clones. So one of the two commands always sees the other.
+    let parent = disk.pool.image_header(&disk.image_id, &[FLATTENING]).await?;
+    if parent.metadata.get(FLATTENING) == Some(&disk.image_id) && parent.head_parent().is_some() {
+        let why = format!(
+            "logical unit {} is being flattened; first: {}",
+            disk.spec,
+            command!("lus lu flatten {}", disk.spec)
+        );
+        return Err(Failure::new(Errno::EBUSY, why));
     }
-    let name = disk.lu.name();
-    let why = format!(
-        "logical unit {name} is being flattened; wait for that, or if it was interrupted: lus lu flatten {name}"
-    );
-    Err(Failure::new(Errno::EBUSY, why))
+    // It has the metadata of its parent, and with it perhaps the marks of that unit.
+    let id = pool
+        .image_id(spec.image())
+        .await?
+        .ok_or_else(|| Failure::not_found(format!("no such image {spec}")))?;
+    for key in [MARK, ROLLBACK, former::KEY] {
+        pool.set_image_metadata(&id, key, None).await?;
+    }
+    let changed = create::offer(session, pool, spec, &Identity::default().or_like(&disk.lu)).await?;
+    let said = format!("logical unit '{spec}' cloned from '{}@{snapshot}'", disk.spec);
+    Ok(create::reply(&changed, &LuName::Rbd(spec.clone()), said))
 }
 
 /// The unit is there: fine if it is the clone that is asked for.
@@ -149,50 +248,6 @@ async fn existing(session: &Session, disk: &Disk, source: &Source, new: &LuName)
             format!("logical unit {new} already exists, and is no such clone: choose another name"),
         )),
     }
-}
-
-/// Copies into a clone what it still reads from its parent.
-///
-/// # Errors
-/// ENOENT; EBUSY while the disk migrates or has clones; EROFS if the lock's holder does not do it.
-pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
-    let disk = Disk::find(session, name).await?;
-    // During a migration librbd copies nothing from the parent, and then detaches the image from it all the same.
-    disk.stays().await?;
-    let work = disk.with(OpenMode::ReadWrite, async |image| {
-        let Some((parent, snapshot)) = image.parent().await? else {
-            return Ok(format!("logical unit '{name}' reads from no other image: nothing to flatten"));
-        };
-        // librbd reads a parent's header only when it opens a clone. An open clone would go on reading from its grandparent.
-        let has_no_clones = async || {
-            let clones = disk.pool.clones(&disk.image_id, None).await?;
-            if clones.is_empty() {
-                return Ok(());
-            }
-            let clones = clones_told(&disk.map, &clones);
-            let why = format!("logical unit {name} cannot be flattened safely while it has {clones}");
-            Err(Failure::new(Errno::EBUSY, why))
-        };
-        let mark =
-            async |value| image.set_metadata(FLATTENING, value).await.map_err(|error| disk.refused(error));
-        has_no_clones().await?;
-        mark(Some(&disk.image_id)).await?;
-        // A clone may have been made before the mark was set.
-        if let Err(failure) = has_no_clones().await {
-            mark(None).await?;
-            return Err(failure);
-        }
-        // After an error the mark stays, because the lock's holder may still be copying.
-        let flattened = image.flatten(progress("Flattening image")).await;
-        flattened.map_err(|error| disk.refused(error))?;
-        // The mark means nothing on an image without a parent, so a failure to remove it is harmless.
-        let _ = mark(None).await;
-        Ok(format!(
-            "logical unit '{name}' is flattened: it does not need {}/{}@{snapshot} any more",
-            parent.pool, parent.name
-        ))
-    });
-    Ok(Reply::done(work.await?))
 }
 
 #[cfg(test)]

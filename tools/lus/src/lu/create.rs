@@ -1,11 +1,15 @@
 //! `lus lu create` and `lus lu add`.
 
 use lus_map::caps::{Place, Use};
-use lus_map::{Backend, BlockSize, ImageSpec, Lu, LuName, LusMap, change};
+use lus_map::change::lu::AddLu;
+use lus_map::{Backend, BlockSize, Holder, ImageSpec, Lu, LuId, LuName, LusMap, Refusal, change, command};
 use lusd_ceph::{CreateOptions, Errno, Pool};
+use tokio::time::Instant;
 
+use super::former::{self, Former};
+use super::release::{RELEASE_POLL, RELEASE_WAIT};
 use super::shape::Shape;
-use super::{Identity, caps, image};
+use super::{Identity, caps, image, patience};
 use crate::error::{Failure, Result};
 use crate::output::Reply;
 use crate::session::{Changed, Session};
@@ -57,6 +61,7 @@ async fn create_rbd(
     let pool = image::pool(&session.cluster, spec).await?;
     let place = (Place::new(spec.pool(), spec.namespace()), Use::Images);
     caps::require(session, &map, &[place]).await?;
+    image::check_options(&pool, spec, None).await?;
     image::create(&pool, spec, size, options).await?;
     match offer(session, &pool, spec, identity).await {
         Ok(changed) => Ok(reply(&changed, &name, created(&changed, &name))),
@@ -73,10 +78,41 @@ pub(super) async fn offer(
 ) -> Result<Changed> {
     let names = caps::PoolNames::read(session).await?;
     let fit = examine(session, &names, pool, spec, identity.block_size()).await?;
-    caps::require(session, &*session.map_to_change().await?, &fit.places).await?;
+    let map = session.map_to_change().await?;
+    caps::require(session, &map, &fit.places).await?;
+    // The map compares given WWNs only.
+    if let Some(wwn) = &identity.wwn
+        && let Some(holder) = map.lus().find(|lu| former::wwn_of(&lu.id, lu.wwn.as_ref()) == wwn.as_str())
+        && !holder.backend.is_named(&fit.backend.name())
+    {
+        return Err(Refusal::WwnTaken { wwn: wwn.clone(), holder: holder.name() }.into());
+    }
+    if let Some(id) = &identity.id {
+        until_let_go(session, id, spec).await?;
+    }
     let mut ask = identity.ask(fit.backend);
     ask.pool_id = fit.pool_id;
     session.change(|map, origin| change::lu::add(map, origin, &ask)).await
+}
+
+/// Waits until the daemon that served a removed unit has released it: the same id is about to be used again.
+async fn until_let_go(session: &Session, id: &LuId, spec: &ImageSpec) -> Result<()> {
+    let deadline = Instant::now() + RELEASE_WAIT;
+    loop {
+        let (record, map) = (session.record(id).await?, session.map().await?);
+        let is_up = |holder: &&Holder| {
+            map.instance(&holder.daemon, holder.up_from).is_some_and(|it| it.state.is_up())
+        };
+        let holder = record.as_ref().and_then(|record| record.state.holder()).filter(is_up);
+        let Some(holder) = holder.filter(|_| map.lu(id).is_none()) else { return Ok(()) };
+        if Instant::now() >= deadline {
+            return Err(Failure::new(
+                Errno::EBUSY,
+                format!("lus.{} has not let go of {spec} yet; repeat the command", holder.daemon),
+            ));
+        }
+        tokio::time::sleep(RELEASE_POLL).await;
+    }
 }
 
 /// An image that is fit to be served.
@@ -102,7 +138,7 @@ pub(crate) async fn examine(
 ) -> Result<Fit> {
     let image = image::look(pool, spec).await?;
     let checked = async {
-        image::fit(&image, spec).await?;
+        image::fit(pool, &image, spec).await?;
         Size(image.size())
             .in_blocks(block_size)
             .map_err(|why| Failure::invalid(format!("image {spec}: {why}")))
@@ -112,7 +148,8 @@ pub(crate) async fn examine(
     image.close().await?;
     if checked? == 0 {
         return Err(Failure::invalid(format!(
-            "image {spec} has no size; give it one with: rbd resize --size SIZE {spec}"
+            "image {spec} has no size; give it one with: {}",
+            command!("rbd resize --size SIZE {}", spec)
         )));
     }
     let places = caps::places(session, names, pool, &image_id).await;
@@ -128,8 +165,10 @@ pub(super) async fn undo(session: &Session, pool: &Pool, spec: &ImageSpec, mut f
         Err(_) => true,
     };
     if unknown || in_map {
-        failure.message +=
-            &format!("; image {spec} was created and is left: see 'lus lu ls', then 'lus lu add {spec}'");
+        failure.message += &format!(
+            "; image {spec} was created and is left: see 'lus lu ls', then: {}",
+            command!("lus lu add {}", spec)
+        );
         return failure;
     }
     if let Err(error) = pool.remove_image(spec.image(), |_, _| {}).await {
@@ -144,24 +183,59 @@ pub(super) async fn undo(session: &Session, pool: &Pool, spec: &ImageSpec, mut f
 /// ENOENT for a missing image, EINVAL for one that cannot be served, what the map refuses.
 pub(super) async fn add(session: &Session, lu: &LuName, identity: &Identity) -> Result<Reply> {
     let LuName::Rbd(spec) = lu else {
-        return Err(Failure::invalid(format!("{lu} is no image; create it with: lus lu create {lu} SIZE")));
+        return Err(Failure::invalid(format!(
+            "{lu} is no image; create it with: {}",
+            command!("lus lu create {} SIZE", lu)
+        )));
     };
     let map = session.map_to_change().await?;
     if let Some(found) = map.lu_now_named(lu) {
-        return existing(session, found, spec, None, identity).await;
+        // The same command gives the same result as when it added the unit.
+        let identity = as_before(session, spec, identity)
+            .await
+            .map_or_else(|_| identity.clone(), |(identity, _)| identity);
+        return existing(session, found, spec, None, &identity).await;
     }
     let pool = image::pool(&session.cluster, spec).await?;
-    let changed = offer(session, &pool, spec, identity).await.map_err(|failure| match failure.errno {
-        Errno::ENOENT => {
-            Failure::not_found(format!("{}; to create it: lus lu create {spec} SIZE", failure.message))
-        }
+    let (identity, notes) = as_before(session, spec, identity).await?;
+    let changed = offer(session, &pool, spec, &identity).await.map_err(|failure| match failure.errno {
+        Errno::ENOENT if failure.message.starts_with("no such image") => Failure::not_found(format!(
+            "{}; to create it: {}",
+            failure.message,
+            command!("lus lu create {} SIZE", spec)
+        )),
         _ => failure,
     })?;
-    let mut said = reply(&changed, lu, changed.said.clone());
-    for note in foreign_locks(&pool, &changed.map, lu).await? {
-        said = said.note(note);
-    }
-    Ok(said)
+    let notes = notes
+        .into_iter()
+        .chain(encryption(&pool, spec).await)
+        .chain(foreign_locks(&pool, &changed.map, lu).await?);
+    Ok(notes.fold(reply(&changed, lu, changed.said.clone()), Reply::note))
+}
+
+/// Completes `identity` with what the image was before it was removed from the map.
+async fn as_before(
+    session: &Session,
+    spec: &ImageSpec,
+    identity: &Identity,
+) -> Result<(Identity, Vec<String>)> {
+    let pool = image::pool(&session.cluster, spec).await?;
+    let Some(id) = pool.image_id(spec.image()).await? else { return Ok((identity.clone(), Vec::new())) };
+    Ok(identity.again(Former::read(&pool, &id).await?.as_ref(), &LuName::Rbd(spec.clone()), &id))
+}
+
+/// A note for an encrypted image. The data pool is not waited for.
+pub(crate) async fn encryption(pool: &Pool, spec: &ImageSpec) -> Option<String> {
+    let read = async {
+        let image = image::look(pool, spec).await?;
+        let is_encrypted = image::is_encrypted(&image).await;
+        image.close().await?;
+        is_encrypted
+    };
+    let is_encrypted = tokio::time::timeout(patience::FIRST, read).await.ok()?.ok()?;
+    is_encrypted.then(|| {
+        format!("image {spec} is encrypted with LUKS, and LUS does not decrypt it: hosts see the LUKS header and ciphertext, and need the passphrase")
+    })
 }
 
 /// What there is to say of clients that are using the image.
@@ -193,12 +267,15 @@ async fn existing(
             return Err(Failure::new(
                 Errno::EEXIST,
                 format!(
-                    "logical unit {spec} already exists with a size of {is}; change it with: lus lu resize {spec} SIZE"
+                    "logical unit {spec} already exists with a size of {is}; change it with: {}",
+                    command!("lus lu resize {} SIZE", spec)
                 ),
             ));
         }
     }
-    let ask = identity.ask(lu.backend.clone());
+    let is_same =
+        identity.wwn.as_ref().is_some_and(|wwn| wwn.as_str() == former::wwn_of(&lu.id, lu.wwn.as_ref()));
+    let ask = AddLu { wwn: identity.wwn.clone().filter(|_| !is_same), ..identity.ask(lu.backend.clone()) };
     let changed = session.change(|map, origin| change::lu::add(map, origin, &ask)).await?;
     Ok(reply(&changed, &lu.name(), changed.said.clone()))
 }

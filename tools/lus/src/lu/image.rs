@@ -1,12 +1,15 @@
 //! What the commands need of RBD images.
 
-use lus_map::{ImageSpec, Lu, LuRecord, LusMap};
+use lus_map::{ImageSpec, Lu, LuRecord, LusMap, advice, command};
 use lusd_ceph::{
-    Cluster, CreateOptions, Errno, Features, Image, Locker, MirrorState, OpenMode, Pool, ReadOp,
+    Chain, Cluster, CreateOptions, Errno, Error, Features, Image, ImageHeader, ImageOptions, Locker,
+    MirrorState, OpenMode, Pool, ReadOp,
 };
 
 use crate::error::{Failure, Result};
+use crate::lu::family::Relative;
 use crate::lu::state::Lock;
+use crate::session::Session;
 use crate::size::Size;
 
 /// The name of the exclusive lock on an image's header object.
@@ -23,18 +26,11 @@ pub(crate) async fn pool(cluster: &Cluster, spec: &ImageSpec) -> Result<Pool> {
     let pool = spec.pool();
     cluster.pool(pool, namespace).await.map_err(|error| match error.is_not_found() {
         true => Failure::not_found(format!(
-            "unrecognized pool '{pool}'; create it with: ceph osd pool create {pool} && rbd pool init {pool}"
+            "unrecognized pool '{pool}'; create it with: {}",
+            command!("ceph osd pool create {} && rbd pool init {}", pool, pool)
         )),
         false => error.into(),
     })
-}
-
-/// A pool and namespace, as `rbd trash` wants them.
-pub(super) fn options(pool: &Pool) -> String {
-    match pool.namespace() {
-        "" => format!("--pool {}", pool.name()),
-        namespace => format!("--pool {} --namespace {namespace}", pool.name()),
-    }
 }
 
 /// The pool of a unit's image: by its number where the map has it, whatever it is called now.
@@ -70,15 +66,21 @@ pub(super) async fn look_at(pool: &Pool, spec: &ImageSpec, image_id: &str) -> Re
 /// # Errors
 /// As there.
 pub(super) async fn open_at(pool: &Pool, spec: &ImageSpec, image_id: &str, mode: OpenMode) -> Result<Image> {
-    match Image::open_by_id(pool, image_id, mode).await {
-        Err(error) if error.is_not_found() => {
-            Err(Failure::not_found(match pool.image_id(spec.image()).await {
-                Ok(Some(_)) => format!("another image has taken the name {spec}"),
-                _ => format!("no such image {spec}"),
-            }))
-        }
-        image => Ok(image?),
+    if mode == OpenMode::ReadWrite {
+        // librbd would hang if the data pool is gone.
+        chain(pool, spec, image_id).await?;
     }
+    match Image::open_by_id(pool, image_id, mode).await {
+        Err(error) if error.is_not_found() => Err(missing(pool, spec).await),
+        image => image.map_err(|error| unsafe_option(spec, error)),
+    }
+}
+
+async fn missing(pool: &Pool, spec: &ImageSpec) -> Failure {
+    Failure::not_found(match pool.image_id(spec.image()).await {
+        Ok(Some(_)) => format!("another image has taken the name {spec}"),
+        _ => format!("no such image {spec}"),
+    })
 }
 
 /// Opens an image for a look at it: without a watch, without the lock.
@@ -106,18 +108,22 @@ pub(super) async fn create(pool: &Pool, spec: &ImageSpec, size: Size, options: C
         match error.errno() {
             Errno::EEXIST => Failure::new(
                 Errno::EEXIST,
-                format!("image {spec} already exists; to offer it as it is: lus lu add {spec}"),
+                format!(
+                    "image {spec} already exists; to offer it as it is: {}",
+                    command!("lus lu add {}", spec)
+                ),
             ),
             Errno::ENOENT if !spec.namespace().is_empty() => Failure::not_found(format!(
-                "no namespace '{}' in pool '{}'; create it with: rbd namespace create {1}/{0}",
+                "no namespace '{}' in pool '{}'; create it with: {}",
                 spec.namespace(),
-                spec.pool()
+                spec.pool(),
+                command!("rbd namespace create {}", format!("{}/{}", spec.pool(), spec.namespace()))
             )),
             Errno::EINVAL | Errno::ENOTSUP if data_pool.is_some() => {
                 let data_pool = data_pool.unwrap_or_default();
                 Failure::invalid(format!(
-                    "{error}; if '{data_pool}' is erasure coded, it has to take overwrites: ceph osd pool set {data_pool} \
-                     allow_ec_overwrites true"
+                    "{error}; if '{data_pool}' is erasure coded, it has to take overwrites: {}",
+                    command!("ceph osd pool set {} allow_ec_overwrites true", data_pool)
                 ))
             }
             _ => error.into(),
@@ -141,11 +147,13 @@ fn default_features(cluster: &Cluster) -> Option<Features> {
 /// Refuses what a daemon would refuse to serve, with the way out.
 ///
 /// # Errors
-/// EINVAL for an image without the exclusive lock, EROFS for a mirror's copy.
-pub(super) async fn fit(image: &Image, spec: &ImageSpec) -> Result<()> {
+/// EINVAL for an image without the exclusive lock, EROFS for a mirror's copy, EPERM for an unsafe option, ENOENT if something that it needs is gone.
+pub(super) async fn fit(pool: &Pool, image: &Image, spec: &ImageSpec) -> Result<()> {
+    check_options(pool, spec, Some(&chain(pool, spec, image.id()).await?.header)).await?;
     if !image.features().await?.contains(Features::EXCLUSIVE_LOCK) {
         return Err(Failure::invalid(format!(
-            "image {spec} lacks the feature exclusive-lock; enable it with: rbd feature enable {spec} exclusive-lock"
+            "image {spec} lacks the feature exclusive-lock; enable it with: {}",
+            command!("rbd feature enable {} exclusive-lock", spec)
         )));
     }
     match image.mirror_state().await? {
@@ -159,8 +167,8 @@ pub(super) fn copy(spec: &ImageSpec) -> Failure {
     Failure::new(
         Errno::EROFS,
         format!(
-            "image {spec} is the copy of a mirror that is primary elsewhere; make this one primary with: \
-             rbd mirror image promote {spec}"
+            "image {spec} is the copy of a mirror that is primary elsewhere; make this one primary with: {}",
+            command!("rbd mirror image promote {}", spec)
         ),
     )
 }
@@ -209,33 +217,103 @@ pub(super) async fn lockers(pool: &Pool, image_id: &str) -> Result<Vec<Locker>> 
     Ok(pool.list_lockers(&Image::header_object_of(image_id), LOCK_NAME).await?)
 }
 
-/// Whether an image has snapshots, which keep it from being removed.
+/// An image's header and all that it depends on.
 ///
 /// # Errors
-/// What reading gives; ENOENT for a missing image.
-pub(super) async fn has_snapshots(pool: &Pool, image_id: &str) -> Result<bool> {
-    let read =
-        pool.read(&Image::header_object_of(image_id), ReadOp::new().omap_vals("", "snapshot_", 1)).await?;
-    Ok(!read.omap.is_empty())
+/// ENOENT if the image, or a pool or parent that it needs, is gone.
+pub(super) async fn chain(pool: &Pool, spec: &ImageSpec, image_id: &str) -> Result<Chain> {
+    match pool.image_chain(image_id, &[]).await {
+        Ok(Chain { missing: Some(missing), .. }) => {
+            Err(Failure::not_found(format!("image {spec} is unusable: {missing}")))
+        }
+        Err(error) if error.is_not_found() => Err(missing(pool, spec).await),
+        chain => Ok(chain?),
+    }
 }
 
-/// Refuses what cannot be done with an image that `rbd migration` or `lus lu migrate` is at: librbd would mix old and new data, or say no halfway.
+/// The pool that holds the data objects of an image of `pool`.
 ///
 /// # Errors
-/// EBUSY with the way to go on; what reading gives; a missing image is none that migrates.
-pub(super) async fn stays(pool: &Pool, spec: &ImageSpec, image_id: &str) -> Result<()> {
-    match pool.migration(image_id).await {
-        Ok(None) => Ok(()),
-        Err(error) if error.is_not_found() => Ok(()),
-        Ok(Some(_)) => Err(migrating(spec)),
-        Err(error) => Err(error.into()),
+/// ENOENT.
+pub(super) async fn data_pool(pool: &Pool, header: &ImageHeader) -> Result<Pool> {
+    let Some(id) = header.data_pool_id else { return Ok(pool.clone()) };
+    Ok(pool.cluster().pool_by_id(id, Some(pool.namespace())).await?)
+}
+
+/// A pool that the user has named for an image's data.
+///
+/// # Errors
+/// ENOENT.
+pub(super) async fn named_data_pool(cluster: &Cluster, pool: &str, namespace: &str) -> Result<Pool> {
+    cluster.pool(pool, Some(namespace)).await.map_err(|error| match error.is_not_found() {
+        true => Failure::not_found(format!("unrecognized pool '{pool}'")),
+        false => error.into(),
+    })
+}
+
+/// The snapshot that a clone reads from, as `POOL/IMAGE@SNAPSHOT`. `None` for an image that is no clone.
+///
+/// # Errors
+/// What reading the parent's header gives.
+pub(super) async fn parent_name(session: &Session, header: &ImageHeader) -> Result<Option<String>> {
+    let Some(link) = header.head_parent() else { return Ok(None) };
+    let parent = Relative::parent(session, link).await?;
+    let snapshot = parent.pool.snapshot_entry(&link.image_id, link.snapshot_id).await?;
+    let name = format!(
+        "{}@{}",
+        parent.name,
+        snapshot.map_or_else(|| link.snapshot_id.to_string(), |entry| entry.name)
+    );
+    Ok(Some(advice::printable(&name).into_owned()))
+}
+
+/// Refuses librbd options with which no daemon would open `spec` in `pool`. `header` has the overrides that the image has or inherits.
+///
+/// # Errors
+/// EPERM with the command that corrects the option.
+pub(super) async fn check_options(pool: &Pool, spec: &ImageSpec, header: Option<&ImageHeader>) -> Result<()> {
+    let options = header.into_iter().fold(pool.image_options().await?, ImageOptions::with_overrides);
+    options.check().map_err(|error| unsafe_option(spec, error))
+}
+
+/// The same for a new image `spec` that inherits the overrides of another one.
+///
+/// # Errors
+/// As [`check_options`].
+pub(super) async fn check_inherited_options(
+    pool: &Pool,
+    spec: &ImageSpec,
+    (from, header): (&ImageSpec, &ImageHeader),
+) -> Result<()> {
+    pool.image_options().await?.with_overrides(header).check().map_err(|error| {
+        let is_inherited = matches!(error, Error::UnsafeOption { level: "image", .. });
+        unsafe_option(if is_inherited { from } else { spec }, error)
+    })
+}
+
+/// Adds the remedy to the error for an unsafe option.
+fn unsafe_option(spec: &ImageSpec, error: Error) -> Failure {
+    match &error {
+        Error::UnsafeOption { option, found, wanted, level } => {
+            Failure::new(error.errno(), advice::unsafe_option(spec, option, found, wanted, level))
+        }
+        _ => error.into(),
     }
+}
+
+/// Whether an image begins with a LUKS header. librbd marks the header of a formatted clone with another magic.
+///
+/// # Errors
+/// What reading gives.
+pub(super) async fn is_encrypted(image: &Image) -> Result<bool> {
+    Ok(image.size() >= 6 && matches!(&image.read_at(0, 6).await?[..], b"LUKS\xba\xbe" | b"RBDL\xba\xbe"))
 }
 
 /// EBUSY for an image that migrates.
 pub(super) fn migrating(spec: &ImageSpec) -> Failure {
     let why = format!(
-        "image {spec} migrates, and some of its data is in another one; to end that, see: rbd status {spec}"
+        "image {spec} migrates, and some of its data is in another one; to end that, see: {}",
+        command!("rbd status {}", spec)
     );
     Failure::new(Errno::EBUSY, why)
 }

@@ -3,9 +3,8 @@
 use std::collections::HashMap;
 use std::fmt::Write;
 
-use lus_map::{Backend, ImageSpec, Lu, LuId, LuName, LuRecord, LunMapping, LusMap};
+use lus_map::{Backend, ImageSpec, Lu, LuId, LuName, LuRecord, LunMapping, LusMap, command};
 use lusd_ceph::{Features, Layout, MirrorState};
-use lusd_scsi::Naa;
 use serde_json::{Value, json};
 
 use super::facts::{Facts, gather_told};
@@ -91,8 +90,22 @@ enum Picture {
     /// Its pool does not answer.
     Silent,
     /// It can.
-    Seen { size: u64, layout: Layout, features: Features, mirror: MirrorState },
+    Seen { size: u64, layout: Layout, features: Features, mirror: MirrorState, storage: Storage },
 }
+
+/// Where an image's data is, and in which form.
+#[derive(Debug, Default)]
+struct Storage {
+    /// The pool of its data objects, if that is a separate one.
+    data_pool: Option<String>,
+    /// The snapshot that it is a clone of.
+    parent: Option<String>,
+    /// Whether it begins with a LUKS header; `None` if its data pool did not answer.
+    encrypted: Option<bool>,
+}
+
+/// How long the first bytes of an image are waited for.
+const READ_WAIT: std::time::Duration = std::time::Duration::from_millis(700);
 
 /// Everything about one unit.
 #[derive(Debug)]
@@ -137,7 +150,10 @@ pub(super) async fn info(session: &Session, name: &LuName) -> Result<Reply> {
         (Picture::Seen { mirror: MirrorState::NonPrimary, .. }, Backend::Rbd { image, .. })
             if !lu.released =>
         {
-            Some(format!("waits for its image to be primary here: rbd mirror image promote {image}"))
+            Some(format!(
+                "waits for its image to be primary here: {}",
+                command!("rbd mirror image promote {}", image)
+            ))
         }
         _ => step(map, lu, record.as_ref(), known, fenced),
     };
@@ -152,14 +168,29 @@ async fn look(session: &Session, map: &LusMap, lu: &Lu, record: Option<&LuRecord
     let Backend::Rbd { image: spec, image_id } = &lu.backend else { return (Picture::None, Vec::new()) };
     let seen = async {
         let pool = image::pool_of(&session.cluster, lu, spec).await?;
+        let header = image::chain(&pool, spec, image_id).await?.header;
         let image = image::look_at(&pool, spec, image_id).await?;
+        let data_pool = image::data_pool(&pool, &header).await?;
+        let storage = Storage {
+            data_pool: header.data_pool_id.map(|_| data_pool.name().to_owned()),
+            parent: image::parent_name(session, &header).await?,
+            encrypted: tokio::time::timeout(READ_WAIT, image::is_encrypted(&image))
+                .await
+                .ok()
+                .and_then(Result::ok),
+        };
+        let is_reading = storage.encrypted.is_none();
         let picture = Picture::Seen {
             size: image.size(),
             layout: image.layout(),
             features: image.features().await?,
             mirror: image.mirror_state().await?,
+            storage,
         };
-        image.close().await?;
+        // Closing would wait for the read.
+        if !is_reading {
+            image.close().await?;
+        }
         Ok::<_, crate::error::Failure>((
             picture,
             image::locks(&pool, image_id, map, record).await.unwrap_or_default(),
@@ -182,10 +213,7 @@ impl Unit<'_> {
 
     /// The world wide name as hosts see it.
     fn wwn(&self) -> String {
-        match &self.lu.wwn {
-            Some(wwn) => wwn.to_string(),
-            None => Naa::from_id(*self.lu.id.0.as_bytes()).to_string(),
-        }
+        super::former::wwn_of(&self.lu.id, self.lu.wwn.as_ref())
     }
 
     fn luns(&self) -> impl Iterator<Item = &LunMapping> {
@@ -238,12 +266,20 @@ impl Unit<'_> {
         line("vendor", &format!("{}, product: {}", lu.vendor, lu.product));
         line("created", &lu.created.to_string());
         line("backend", &self.backend());
-        if let Picture::Seen { layout, features, mirror, .. } = &self.picture {
+        if let Picture::Seen { layout, features, mirror, storage, .. } = &self.picture {
             line("objects", &Size(layout.object_size).to_string());
             line("features", &features.to_string());
-            if *mirror != MirrorState::Disabled {
-                line("mirroring", mirror_word(*mirror));
-            }
+            line("data pool", storage.data_pool.as_deref().unwrap_or("none"));
+            line("parent", storage.parent.as_deref().unwrap_or("none"));
+            line("mirroring", mirror_word(*mirror));
+            line("encryption", encryption_word(storage.encrypted));
+        }
+        if let Some(migration) = &lu.migration {
+            let state = if migration.abort.is_some() { ", being aborted" } else { "" };
+            line("migration", &format!("from {} to {}{state}", migration.from, migration.to));
+        }
+        for running in &lu.operations {
+            line("operation", &format!("{}, since {}", running.command, running.since));
         }
         line("owner", &self.owner());
         if let Some(pin) = self.map.placement(&lu.id).and_then(|placement| placement.pin.as_ref()) {
@@ -301,6 +337,7 @@ impl Unit<'_> {
             "created": lu.created,
             "backend": lu.backend,
             "migration": lu.migration,
+            "operations": lu.operations,
             "placement": self.map.placement(&lu.id),
             "state": self.state,
             "step": self.step,
@@ -316,12 +353,15 @@ impl Unit<'_> {
                 Backend::Rbd { image, .. } => json!({"error": no_answer(image)}),
                 Backend::Ram { .. } | Backend::Null { .. } => Value::Null,
             },
-            Picture::Seen { layout, features, mirror, .. } => json!({
+            Picture::Seen { layout, features, mirror, storage, .. } => json!({
                 "object_size": layout.object_size,
                 "stripe_unit": layout.stripe_unit,
                 "stripe_count": layout.stripe_count,
                 "features": features.names().collect::<Vec<_>>(),
                 "mirroring": mirror_word(*mirror),
+                "data_pool": storage.data_pool,
+                "parent": storage.parent,
+                "encryption": encryption_word(storage.encrypted),
             }),
         };
         json
@@ -330,6 +370,10 @@ impl Unit<'_> {
 
 fn no_answer(image: &ImageSpec) -> String {
     format!("pool '{}' does not answer", image.pool())
+}
+
+fn encryption_word(encrypted: Option<bool>) -> &'static str {
+    encrypted.map_or("unknown", |encrypted| if encrypted { "luks" } else { "none" })
 }
 
 fn mirror_word(mirror: MirrorState) -> &'static str {

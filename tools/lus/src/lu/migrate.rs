@@ -9,12 +9,13 @@
 //! Invariants:
 //! - One command is at it, through the RADOS client that the map names: see [`hand`].
 //! - How far it is, the map and the headers of both images say, so the same command goes on after whatever ended it.
-//! - Once a daemon may have written to the new image, nothing goes back: those writes would be lost. The map may be a restored one, and older than the
+//! - Once a daemon may have written to the new image, only [`abort`] goes back, which copies those writes. The map may be a restored one, and older than the
 //!   images: what their headers say counts. See [`way`].
 //! - An image with snapshots stays. librbd copies each of its objects in several writes, and where these are interrupted, hosts would get old data.
 //! - librbd copies once at a time: a second copy of the same image would abort the daemon that does it. So whatever an earlier command left under way
 //!   in a daemon ends first, by opening the image anew.
 
+mod abort;
 mod hand;
 mod way;
 
@@ -26,18 +27,20 @@ use std::time::Duration;
 use lus_map::caps::{Place, Use};
 use lus_map::change::lu::Found;
 use lus_map::{
-    DaemonInstance, ImageSpec, Lu, LuId, LuName, LusMap, MIGRATION_WRITER, Migration, Origin, change,
+    DaemonInstance, ImageSpec, Lu, LuName, LusMap, MIGRATION_WRITER, Migration, Origin, change, command,
 };
-use lusd_ceph::{Errno, Image, MigrationState, MirrorState, OpenMode, Pool, Whereabouts};
+use lusd_ceph::{Counted, Errno, Image, MigrationState, MirrorState, OpenMode, Pool, Whereabouts};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+pub(super) use self::abort::abort;
 use self::hand::{Hand, destination, end, end_others};
 use self::way::{Ahead, End};
+use super::disk::Disk;
 use super::progress::progress;
 use super::release::{MARK, RELEASE_WAIT, found_in, mark};
-use super::snap::{Disk, until_interrupted};
-use super::{caps, image, no_such_lu};
+use super::snap::until_interrupted;
+use super::{caps, daemons, family, image, no_such_lu, room};
 use crate::error::{Failure, Result};
 use crate::init;
 use crate::output::{Reply, tell};
@@ -77,6 +80,15 @@ impl FromStr for Destination {
     }
 }
 
+impl Display for Destination {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Pool(pool) => f.write_str(pool),
+            Self::Image(image) => image.fmt(f),
+        }
+    }
+}
+
 impl Destination {
     /// What the image `from` is to be called.
     fn of(&self, from: &ImageSpec) -> Result<ImageSpec> {
@@ -97,6 +109,7 @@ pub(super) async fn migrate(
     name: &LuName,
     to: &Destination,
     data_pool: Option<&str>,
+    ignore_room: bool,
 ) -> Result<Reply> {
     if !matches!(name, LuName::Rbd(_)) {
         return Err(Failure::invalid(format!(
@@ -104,38 +117,25 @@ pub(super) async fn migrate(
         )));
     }
     let mut disk = Disk::find(session, name).await?;
-    change::lu::not_in_trash(&disk.lu)?;
-    let (id, mut to) = (disk.lu.id, to.of(&disk.spec)?);
-    loop {
-        if disk.lu.migration.is_some() {
-            end_others(session, &disk.lu).await?;
-            disk = find(session, &id).await?;
-        }
-        let begun = disk.lu.migration.as_ref().and_then(|migration| migration.data_pool.clone());
-        let step = Step { session, disk, to, data_pool: data_pool.map(str::to_owned).or(begun) };
-        let Some(way) = step.look().await? else { return Ok(step.done()) };
-        let hand = Hand::new(session, &id).await?;
-        let done = step.go(&hand, way).await;
-        let fenced = done.is_err() && hand.is_fenced(session).await;
-        hand.close().await;
-        if done.is_ok() {
-            return Ok(step.done());
-        }
-        disk = find(session, &id).await?;
-        match &disk.lu.migration {
-            // It had the lock when a daemon came for the disk.
-            Some(migration) if fenced && disk.has_moved() => to = migration.to.clone(),
-            _ => return done.map(|()| step.done()),
-        }
-        tell("another daemon has taken the disk over: going on");
+    let mut to = to.of(&disk.spec)?;
+    if disk.lu.migration.is_some() {
+        end_others(session, &disk.lu).await?;
+        disk = Disk::of_id(session, &disk.lu.id).await?;
     }
-}
-
-/// The image of a unit, whatever it is called by now.
-async fn find(session: &Session, id: &LuId) -> Result<Disk> {
-    let map = session.map().await?;
-    let lu = map.lu(id).ok_or_else(|| Failure::not_found(format!("no such logical unit {id}")))?;
-    Disk::find(session, &lu.name()).await
+    // The disk may have been renamed since the first attempt.
+    if session.claimed().is_ok_and(|claimed| claimed.is_repeated) && disk.has_moved() {
+        to = disk.spec.clone();
+    }
+    let begun = disk.lu.migration.as_ref().and_then(|migration| migration.data_pool.clone());
+    let step = Step { session, disk, to, data_pool: data_pool.map(str::to_owned).or(begun) };
+    if let Some(way) = step.look().await? {
+        let hand = Hand::of(session)?;
+        if way == Way::Make && step.to != step.disk.spec {
+            step.preflight(ignore_room).await?;
+        }
+        step.go(&hand, way).await?;
+    }
+    step.done().await
 }
 
 /// How to go on.
@@ -170,17 +170,21 @@ impl Step<'_> {
             if disk.spec == self.to {
                 return self.has_data_pool().await.map(|()| None);
             }
-            if disk.lu.released {
-                let first = format!("to have it served again: lus lu reacquire {name}");
-                let why = format!("logical unit {name} is released; {first}");
-                return Err(Failure::new(Errno::EBUSY, why));
-            }
             self.is_alone().await?;
             return self.fits(None).await.map(|()| Some(Way::Make));
         };
+        if migration.abort.is_some() {
+            let why =
+                format!("the migration of {name} is being aborted; first: {}", migration.command(&name));
+            return Err(Failure::new(Errno::EBUSY, why));
+        }
         let first = |to: &ImageSpec| {
-            let command = format!("lus lu migrate {name} {to}");
-            Err(Failure::new(Errno::EBUSY, format!("{name} is on its way to {to}; go on with: {command}")))
+            let (abort, command) =
+                (command!("lus lu migrate {} --abort", name), command!("lus lu migrate {} {}", name, to));
+            Err(Failure::new(
+                Errno::EBUSY,
+                format!("{name} is on its way to {to}; to take that back: {abort}; or go on with: {command}"),
+            ))
         };
         let (ahead, new) = disk.ahead(self.session).await?;
         match ahead {
@@ -209,8 +213,12 @@ impl Step<'_> {
         };
         let new = new.and_then(|pool| ImageSpec::new(pool.name(), pool.namespace(), &found.name).ok());
         let Some(new) = new else { return Ok(image::migrating(&disk.spec)) };
-        let first = format!("to have it served from there: lus lu reacquire {name} --image {new}");
-        let then = format!("then: rbd migration execute {new}, and rbd migration commit {new}");
+        let first = format!(
+            "to have it served from there: {}",
+            command!("lus lu reacquire {} --image {}", name, new)
+        );
+        let then =
+            format!("then: {}", command!("rbd migration execute {} && rbd migration commit {}", new, new));
         let why = format!("the data of {name} has gone on to image {new}; {first}; {then}");
         Ok(Failure::new(Errno::EBUSY, why))
     }
@@ -225,16 +233,13 @@ impl Step<'_> {
         }
         let pool = wanted.name();
         Err(Failure::invalid(format!(
-            "image {spec} has its data in another pool, and an image that goes to '{pool}' needs a new name: lus lu migrate {spec} {spec}-{pool} \
-             --data-pool {pool}"
+            "image {spec} has its data in another pool, and an image that goes to '{pool}' needs a new name: {}",
+            command!("lus lu migrate {} {} --data-pool {}", spec, format!("{spec}-{pool}"), pool)
         )))
     }
 
     async fn find_data_pool(&self, pool: &str) -> Result<Pool> {
-        self.session.cluster.pool(pool, None).await.map_err(|error| match error.is_not_found() {
-            true => Failure::not_found(format!("unrecognized pool '{pool}'")),
-            false => error.into(),
-        })
+        image::named_data_pool(&self.session.cluster, pool, self.to.namespace()).await
     }
 
     /// Whether nobody outside of LUS uses the image.
@@ -254,7 +259,8 @@ impl Step<'_> {
         let to = image::pool(&session.cluster, &self.to).await?;
         if !init::is_for(&session.cluster, pool, "rbd").await? {
             return Err(Failure::invalid(format!(
-                "pool '{pool}' is not for images; rbd pool init {pool} makes it one"
+                "pool '{pool}' is not for images; to make it one: {}",
+                command!("rbd pool init {}", pool)
             )));
         }
         if to.image_id(self.to.image()).await?.is_some_and(|id| Some(&id[..]) != ours) {
@@ -268,13 +274,17 @@ impl Step<'_> {
         }
         caps::require(session, &disk.map, &places).await?;
         self.has_no_snapshots().await?;
+        image::check_inherited_options(&to, &self.to, (spec, &disk.chain().await?.header)).await?;
         disk.with(OpenMode::ReadOnly, async |image| {
-            image::fit(image, spec).await?;
+            image::fit(&disk.pool, image, spec).await?;
             match image.mirror_state().await? {
                 MirrorState::Disabled => Ok(()),
                 _ => Err(Failure::new(
                     Errno::EBUSY,
-                    format!("image {spec} is mirrored, and its copy would not follow; first: rbd mirror image disable {spec}"),
+                    format!(
+                        "image {spec} is mirrored, and its copy would not follow; first: {}",
+                        command!("rbd mirror image disable {}", spec)
+                    ),
                 )),
             }
         })
@@ -282,16 +292,46 @@ impl Step<'_> {
     }
 
     async fn has_no_snapshots(&self) -> Result<()> {
-        let (disk, spec) = (&self.disk, &self.disk.spec);
-        if !image::has_snapshots(&disk.pool, &disk.image_id).await? {
+        let Some(snapshots) = family::describe_snapshots(self.session, &self.disk).await? else {
             return Ok(());
-        }
-        let clones = disk.pool.clones(&disk.image_id, None).await.unwrap_or_default();
-        let why = match clones.is_empty() {
-            true => format!("snapshots, which cannot go with it; remove them first: rbd snap purge {spec}"),
-            false => super::snap::clones_told(&disk.map, &clones),
         };
-        Err(Failure::new(Errno::EBUSY, format!("image {spec} has {why}")))
+        Err(Failure::new(
+            Errno::EBUSY,
+            format!("image {} cannot migrate, because it has {snapshots}", self.disk.spec),
+        ))
+    }
+
+    /// Checks that the destination has room and that the running daemons can write to it. Says which properties change.
+    async fn preflight(&self, ignore_room: bool) -> Result<()> {
+        let (session, disk) = (self.session, &self.disk);
+        all_hold(disk.map.daemons())?;
+        let mut pools = vec![image::pool(&session.cluster, &self.to).await?];
+        if let Some(pool) = &self.data_pool {
+            pools.push(self.find_data_pool(pool).await?);
+        }
+        let data_pool = &pools[pools.len() - 1];
+        if !ignore_room {
+            let has_room = disk.with(OpenMode::ReadOnly, async |image| {
+                room::require_for(session, data_pool, "the migration", image, (Counted::Own, None)).await
+            });
+            has_room.await.map_err(|failure| match failure.errno {
+                Errno::ENOSPC => Failure::new(
+                    failure.errno,
+                    failure.message + ", or pass --yes-i-really-mean-it to start anyway",
+                ),
+                _ => failure,
+            })?;
+        }
+        daemons::may_write(session, &disk.lu, &pools).await?;
+        let before = image::data_pool(&disk.pool, &disk.chain().await?.header).await?;
+        if before.id() != disk.pool.id() && before.id() != data_pool.id() && self.data_pool.is_none() {
+            tell(format_args!(
+                "{} leaves its data pool '{}'; --data-pool sets one for the new image",
+                disk.spec,
+                before.name()
+            ));
+        }
+        Ok(())
     }
 
     /// Does it.
@@ -305,7 +345,7 @@ impl Step<'_> {
             }
         };
         let (to, data_pool, by) = (self.to.clone(), self.data_pool.clone(), hand.addr.clone());
-        let migration = Migration { to, data_pool, held: None, from, from_id, from_pool_id, by };
+        let migration = Migration { to, data_pool, held: None, from, from_id, from_pool_id, by, abort: None };
         let migration = &migration;
         // The daemons hear of it meanwhile: hosts wait for every moment of this.
         let claim = |hold| {
@@ -339,7 +379,7 @@ impl Step<'_> {
             served.await.map_err(|failure| go_on(failure, &command))?;
             tell(format_args!("hosts waited for {:.1} s", since.elapsed().as_secs_f64()));
         }
-        let disk = find(self.session, &lu.id).await?;
+        let disk = Disk::of_id(self.session, &lu.id).await?;
         let command = disk.lu.migration.as_ref().map_or(command, |now| now.command(&disk.lu.name()));
         *told = interrupted(&command);
         drop(told);
@@ -350,7 +390,11 @@ impl Step<'_> {
     async fn exchange(&self, hand: &Hand, way: Way) -> Result<Option<Found>> {
         let disk = &self.disk;
         if !closes(&disk.pool, &disk.image_id, LET_GO_WAIT).await? {
-            let why = format!("image {} is still open somewhere: see 'rbd status'", disk.spec);
+            let why = format!(
+                "image {} is still open somewhere; see: {}",
+                disk.spec,
+                command!("rbd status {}", disk.spec)
+            );
             return Err(Failure::new(Errno::EBUSY, why));
         }
         let id = match way {
@@ -375,9 +419,9 @@ impl Step<'_> {
         let disk = &self.disk;
         // Somebody may have made one in this moment.
         self.has_no_snapshots().await?;
-        let (from, to) = (hand.pool(&disk.pool).await?, image::pool(&hand.cluster, &self.to).await?);
+        let (from, to) = (&disk.pool, image::pool(&hand.cluster, &self.to).await?);
         // It is copied with the rest: a map that was restored may have to find the unit's image by it.
-        mark(&from, &disk.image_id, MARK, Some(&disk.lu.id.to_string())).await?;
+        mark(from, &disk.image_id, MARK, Some(&disk.lu.id.to_string())).await?;
         let name = current_name(disk).await?;
         from.prepare_migration(&name, &to, self.to.image(), self.data_pool.as_deref()).await?;
         let found = from.migration(&disk.image_id).await?.map(|found| found.id);
@@ -390,7 +434,7 @@ impl Step<'_> {
         let served =
             |map: &LusMap, origin: &Origin| change::lu::migrating(map, origin, id, &hand.addr, found);
         self.session.store().update(served).await?;
-        find(self.session, id).await
+        Disk::of_id(self.session, id).await
     }
 
     /// Has the unit served from the image that it had, where the new one could not be made.
@@ -417,11 +461,13 @@ impl Step<'_> {
     /// Copies what the new image lacks, and removes the old one.
     async fn finish(&self, hand: &Hand, disk: &Disk) -> Result<()> {
         if let Some(migration) = disk.lu.migration.as_ref().filter(|_| disk.has_moved()) {
-            let pool = hand.pool(&disk.pool).await?;
+            let pool = &disk.pool;
             if let Some(found) = pool.migration(&disk.image_id).await? {
                 if found.state != MigrationState::Executed {
                     pool.execute_migration(&current_name(disk).await?, progress("Copying")).await?;
                 }
+                // A clone that `rbd` made meanwhile still reads from the old image.
+                daemons::reopen_clones(self.session, &disk.image_id).await?;
                 // It may have been renamed meanwhile.
                 let name = current_name(disk).await?;
                 pool.commit_migration(&name, progress("Removing the old image")).await?;
@@ -438,8 +484,18 @@ impl Step<'_> {
         Ok(())
     }
 
-    fn done(&self) -> Reply {
-        Reply::done(format!("logical unit '{}' has all its data in {}", self.to, self.to.pool()))
+    /// Says where the data is now.
+    async fn done(&self) -> Result<Reply> {
+        let disk = Disk::of_id(self.session, &self.disk.lu.id).await?;
+        let (name, header) = (&disk.spec, disk.pool.image_header(&disk.image_id, &[]).await?);
+        let pool = image::data_pool(&disk.pool, &header).await?.name().to_owned();
+        Ok(Reply::done(match image::parent_name(self.session, &header).await? {
+            None => format!("logical unit '{name}' has all its data in {pool}"),
+            Some(parent) => format!(
+                "logical unit '{name}' has its own data in {pool}, and still reads from its parent {parent}; to copy that too: {}",
+                command!("lus lu flatten {}", name)
+            ),
+        }))
     }
 }
 
@@ -458,6 +514,10 @@ impl Disk {
                 Some(found) if !found.is_destination => End::Part(MigrationState::Other),
                 _ => own,
             };
+            // The new image cannot be read without the old one, until the commit.
+            if header.is_some() && self.pool.image_chain(&self.image_id, &[]).await?.missing.is_some() {
+                return Ok((Ahead::Lost, None));
+            }
             return Ok((way::from_new(own, self.lu.released), None));
         }
         let Some(found) = header else { return Ok((way::from_old(own, End::Gone), None)) };
@@ -517,7 +577,10 @@ async fn closes(pool: &Pool, image_id: &str, wait: Duration) -> Result<bool> {
 fn failed(to: &ImageSpec) -> Failure {
     Failure::new(
         Errno::EIO,
-        format!("the migration to {to} failed, or somebody aborts it: see 'rbd status {to}'"),
+        format!(
+            "the migration to {to} failed, or somebody aborts it; see: {}",
+            command!("rbd status {}", to)
+        ),
     )
 }
 
@@ -526,9 +589,22 @@ fn lost(name: &LuName, migration: &Migration, has_moved: bool) -> Failure {
     let why = format!("{name} was on its way from {from} to {to}, and one of these images is gone");
     // The map names the one that is.
     let left = if has_moved { from } else { to };
-    let first =
-        format!("to have it served from the image that has its data: lus lu reacquire {name} --image {left}");
+    let first = format!(
+        "to have it served from the image that has its data: {}",
+        command!("lus lu reacquire {} --image {}", name, left)
+    );
     Failure::not_found(format!("{why}; {first}"))
+}
+
+/// Whether the migration of a unit cannot go on, because one of its images is gone.
+///
+/// # Errors
+/// What reading the images gives.
+pub(super) async fn is_lost(session: &Session, lu: &Lu) -> Result<bool> {
+    Ok(match Disk::of_id(session, &lu.id).await {
+        Ok(disk) => disk.ahead(session).await?.0 == Ahead::Lost,
+        Err(failure) => failure.errno == Errno::ENOENT,
+    })
 }
 
 /// Ends the migration of a unit, if there is one, that cannot go on since an image is gone. Gives the unit as it is then: released.
@@ -539,11 +615,7 @@ pub(super) async fn forget_lost(session: &Session, lu: &Lu) -> Result<Lu> {
     if lu.migration.is_none() {
         return Ok(lu.clone());
     }
-    let lost = match Disk::find(session, &lu.name()).await {
-        Ok(disk) => disk.ahead(session).await?.0 == Ahead::Lost,
-        Err(failure) => failure.errno == Errno::ENOENT,
-    };
-    if !lost {
+    if !is_lost(session, lu).await? {
         change::lu::settled(lu)?;
     }
     end_others(session, lu).await?;

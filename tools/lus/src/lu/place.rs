@@ -64,7 +64,8 @@ fn went(changed: &Changed, name: &LuName) -> bool {
 
 /// The answer to what has begun and goes on.
 fn begun(reply: Reply, map: &LusMap, name: &LuName) -> Reply {
-    let reply = reply.note(format!("watch it with: lus lu info {name}; lus events"));
+    let reply =
+        reply.note(format!("watch it with: {}; lus events", lus_map::command!("lus lu info {}", name)));
     match is_volatile(map, name) {
         true => reply.note("what was in the memory of its last owner is lost"),
         false => reply,

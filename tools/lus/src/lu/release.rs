@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use lus_map::change::lu::Found;
-use lus_map::{Backend, ImageSpec, Lu, LuName, LusMap, change};
+use lus_map::{Backend, ImageSpec, Lu, LuName, LusMap, change, command};
 use lusd_ceph::{Errno, Image, OpenMode, Pool, TrashedBy, Whereabouts};
 use tokio::time::Instant;
 
@@ -30,6 +30,7 @@ pub(super) const ROLLBACK: &str = "lus_rollback";
 /// # Errors
 /// ENOENT; EINVAL for a unit without an image; EBUSY while a daemon still has it.
 pub(super) async fn release(session: &Session, name: &LuName) -> Result<Reply> {
+    claim_if_image(session, name).await?;
     let changed = session.change(|map, origin| change::lu::release(map, origin, name)).await?;
     let lu = changed.map.lu_named(name).ok_or_else(|| no_such_lu(name))?;
     let Backend::Rbd { image: spec, image_id } = &lu.backend else { return Ok(changed.revoked()) };
@@ -47,6 +48,15 @@ pub(super) async fn release(session: &Session, name: &LuName) -> Result<Reply> {
     })
 }
 
+/// Calls [`Session::claimed`] if `name` is a unit with an image. For any other name the map's refusal follows.
+pub(super) async fn claim_if_image(session: &Session, name: &LuName) -> Result<()> {
+    let map = session.map_if_any().await?;
+    match map.as_ref().and_then(|map| map.lu_named(name)).map(|lu| &lu.backend) {
+        Some(Backend::Rbd { .. }) => session.claimed().map(drop),
+        _ => Ok(()),
+    }
+}
+
 /// Waits until no daemon has the image of a unit that is released in `map`.
 ///
 /// # Errors
@@ -59,7 +69,7 @@ pub(super) async fn until_free(pool: &Pool, image_id: &str, map: &LusMap, name: 
             Ok(locks) => locks.into_iter().find(|lock| {
                 // A client that is fenced cannot let go; rbd breaks its lock.
                 let fenced = |addr| map.fenced_at(addr).is_some();
-                !lock.is_foreign() && !lock.addr.as_ref().is_some_and(fenced)
+                lock.daemon.is_some() && !lock.addr.as_ref().is_some_and(fenced)
             }),
             Err(failure) if failure.errno == Errno::ENOENT => None,
             Err(failure) => return Err(failure),
@@ -80,6 +90,9 @@ pub(super) async fn until_free(pool: &Pool, image_id: &str, map: &LusMap, name: 
 
 /// Changes the image's metadata under its lock, which a client that is gone loses by that.
 pub(super) async fn mark(pool: &Pool, image_id: &str, key: &'static str, value: Option<&str>) -> Result<()> {
+    if let Some(missing) = pool.image_chain(image_id, &[]).await?.missing {
+        return Err(Failure::not_found(missing.to_string()));
+    }
     let image = Image::open_by_id(pool, image_id, OpenMode::ReadWrite).await?;
     let marked = async {
         image.lock_acquire().await?;
@@ -120,6 +133,7 @@ pub(super) async fn reacquire(
         }
         Some(from) => return Err(Failure::invalid(format!("{from} is no image"))),
     };
+    session.claimed()?;
     if from.is_some() {
         migrate::forget_lost(session, lu).await?;
     }
@@ -138,7 +152,10 @@ async fn not_in_use(session: &Session, lu: &Lu, spec: &ImageSpec, image_id: &str
         return Ok(());
     };
     let name = lu.name();
-    let why = format!("logical unit {name} is served from image {spec}; first: lus lu release {name}");
+    let why = format!(
+        "logical unit {name} is served from image {spec}; first: {}",
+        command!("lus lu release {}", name)
+    );
     Err(Failure::new(Errno::EBUSY, why))
 }
 
@@ -147,12 +164,16 @@ async fn own(session: &Session, lu: &Lu, spec: &ImageSpec, image_id: &str, reall
     let name = lu.name();
     let pool = image::pool_of(&session.cluster, lu, spec).await?;
     let found = pool.find_images(&[image_id.to_owned()]).await?.pop();
-    let hint = format!("if its data is in another image now: lus lu reacquire {name} --image POOL/IMAGE");
+    let hint = format!(
+        "if its data is in another image now: {}",
+        command!("lus lu reacquire {} --image POOL/IMAGE", name)
+    );
     let current = match found {
         Some(Whereabouts::Named(current)) => current,
         Some(Whereabouts::Trash { by: TrashedBy::User | TrashedBy::Other, .. }) => {
             return Err(Failure::not_found(format!(
-                "image {spec} is in the trash; to have it back: lus lu restore {name}"
+                "image {spec} is in the trash; to have it back: {}",
+                command!("lus lu restore {}", name)
             )));
         }
         Some(Whereabouts::Trash { .. }) => {
@@ -170,20 +191,24 @@ async fn own(session: &Session, lu: &Lu, spec: &ImageSpec, image_id: &str, reall
         .map_err(|error| Failure::invalid(error.to_string()))?;
     let image = image::look_at(&pool, &spec, image_id).await?;
     let checked = async {
-        image::fit(&image, &spec).await?;
+        image::fit(&pool, &image, &spec).await?;
         Ok::<_, Failure>(image.metadata(ROLLBACK).await?)
     };
     let checked = checked.await;
     image.close().await?;
     match checked? {
         None => {}
-        Some(_) if really => mark(&pool, image_id, ROLLBACK, None).await?,
+        Some(_) if really => {
+            session.claimed()?;
+            mark(&pool, image_id, ROLLBACK, None).await?;
+        }
         Some(snapshot) => {
             return Err(Failure::new(
                 Errno::EPERM,
                 format!(
-                    "image {spec} is half rolled back to snapshot '{snapshot}'; go on with: lus lu snap rollback {name} {snapshot} \
-                     --yes-i-really-mean-it.  To serve the mixture of old and new data, pass --yes-i-really-mean-it here."
+                    "image {spec} is half rolled back to snapshot '{snapshot}'. To serve the mixture of old and new data, pass \
+                     --yes-i-really-mean-it here; or go on with: {}",
+                    command!("lus lu snap rollback {} {} --yes-i-really-mean-it", name, snapshot)
                 ),
             ));
         }
@@ -196,7 +221,7 @@ async fn other(session: &Session, lu: &Lu, image_id: &str, spec: &ImageSpec, rea
     let pool = image::pool(&session.cluster, spec).await?;
     let image = image::look(&pool, spec).await?;
     let checked = async {
-        image::fit(&image, spec).await?;
+        image::fit(&pool, &image, spec).await?;
         Size(image.size())
             .in_blocks(lu.block_size)
             .map_err(|why| Failure::invalid(format!("image {spec}: {why}")))?;

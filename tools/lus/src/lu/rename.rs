@@ -1,7 +1,7 @@
 //! `lus lu rename`: an image gets another name, while hosts use it.
 
 use lus_map::change::lu::{Found, not_in_trash};
-use lus_map::{Backend, Lu, LuName, LusMap, change};
+use lus_map::{Backend, Lu, LuName, LusMap, change, command};
 use lusd_ceph::{Errno, Whereabouts};
 
 use super::{image, no_such_lu};
@@ -25,7 +25,8 @@ pub(super) async fn rename(session: &Session, name: &LuName, new: &LuName) -> Re
     };
     if (spec.pool(), spec.namespace()) != (wanted.pool(), wanted.namespace()) {
         return Err(Failure::invalid(format!(
-            "{wanted} is in another pool or namespace than {spec}; to move its data there: lus lu migrate {name} {wanted}"
+            "{wanted} is in another pool or namespace than {spec}; to move its data there: {}",
+            command!("lus lu migrate {} {}", name, wanted)
         )));
     }
     is_free(map, lu, new)?;
@@ -35,6 +36,7 @@ pub(super) async fn rename(session: &Session, name: &LuName, new: &LuName) -> Re
         return Err(Failure::not_found(format!("no such image {spec}")));
     };
     if current != wanted.image() {
+        session.claimed()?;
         pool.rename_image(&current, wanted.image()).await.map_err(|error| match error.errno() {
             Errno::EEXIST => Failure::new(Errno::EEXIST, format!("image {wanted} already exists")),
             _ => error.into(),

@@ -1,8 +1,10 @@
 //! `lus lu resize`.
 
-use lus_map::{Backend, ImageSpec, Lu, LuName, change};
-use lusd_ceph::{Errno, Image, OpenMode};
+use lus_map::operation::Operation;
+use lus_map::{Backend, Lu, LuName, change};
+use lusd_ceph::{Errno, OpenMode};
 
+use super::disk::Disk;
 use super::progress::progress;
 use super::{image, no_such_lu};
 use crate::error::{Failure, Result};
@@ -19,7 +21,7 @@ pub(super) async fn resize(session: &Session, name: &LuName, size: Size, really:
     let lu = map.as_ref().and_then(|map| map.lu_named(name)).ok_or_else(|| no_such_lu(name))?;
     size.in_blocks(lu.block_size).map_err(Failure::invalid)?;
     match &lu.backend {
-        Backend::Rbd { image, image_id } => resize_rbd(session, lu, (image, image_id), size, really).await,
+        Backend::Rbd { .. } => resize_rbd(session, lu, size, really).await,
         Backend::Ram { size_bytes, .. } | Backend::Null { size_bytes, .. } => {
             may_shrink(name, Size(*size_bytes), size, really)?;
             let changed =
@@ -29,31 +31,26 @@ pub(super) async fn resize(session: &Session, name: &LuName, size: Size, really:
     }
 }
 
-async fn resize_rbd(
-    session: &Session,
-    lu: &Lu,
-    (spec, image_id): (&ImageSpec, &str),
-    size: Size,
-    really: bool,
-) -> Result<Reply> {
-    let pool = image::pool_of(&session.cluster, lu, spec).await?;
-    let name = LuName::Rbd(spec.clone());
-    let is = Size(image::size(&pool, image_id).await?);
+async fn resize_rbd(session: &Session, lu: &Lu, size: Size, really: bool) -> Result<Reply> {
+    let disk = Disk::of_id(session, &lu.id).await?;
+    let name = disk.lu.name();
+    let is = Size(image::size(&disk.pool, &disk.image_id).await?);
     if is == size {
         return Ok(Reply::done(format!("logical unit '{name}' already has a size of {size}")));
     }
     may_shrink(&name, is, size, really)?;
-    let image = Image::open_by_id(&pool, image_id, OpenMode::ReadWrite).await?;
-    let resized = image.resize_with(size.0, really, progress("Resizing image")).await;
-    let closed = image.close().await;
-    resized.map_err(|error| match error.errno() {
-        Errno::EROFS => Failure::new(
-            Errno::EROFS,
-            format!("the holder of the lock of image {spec} does not change its size: {error}; see 'lus lu info {spec}'"),
-        ),
-        _ => error.into(),
-    })?;
-    closed?;
+    // The table of operations was checked for the size that the image had a moment ago.
+    let shrinks = session.claimed()?.operation == Operation::Shrink;
+    if size < is && !shrinks {
+        return Err(Failure::new(
+            Errno::EAGAIN,
+            format!("{name} was resized in this moment; repeat the command"),
+        ));
+    }
+    let resized = disk.with(OpenMode::ReadWrite, async |image| {
+        Ok(image.resize_with(size.0, shrinks, progress("Resizing image")).await)
+    });
+    resized.await?.map_err(|error| disk.refused(error))?;
     Ok(Reply::done(format!("logical unit '{name}' resized from {is} to {size}")))
 }
 

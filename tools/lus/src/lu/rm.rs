@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
-use lus_map::{Backend, ImageSpec, Lu, LuId, LuName, LusMap, change};
+use lus_map::{Backend, ImageSpec, Lu, LuId, LuName, LusMap, Refusal, change, command};
 use lusd_ceph::{Errno, Pool, Whereabouts};
 use tokio::time::Instant;
 
+use super::disk::Disk;
+use super::operation::{self, Plan, Work};
 use super::progress::progress;
+use super::release::claim_if_image;
 use super::state::Lock;
-use super::{image, migrate, no_such_lu, snap};
+use super::{family, former, image, migrate, no_such_lu};
 use crate::error::{Failure, Result};
 use crate::output::{Reply, count, tell};
 use crate::session::{Changed, Heard, Session};
@@ -44,6 +47,11 @@ pub(super) async fn remove(
 /// # Errors
 /// As [`remove`]; EBUSY for a unit that is mapped.
 pub(crate) async fn remove_unmapped(session: &Session, name: &LuName) -> Result<Reply> {
+    operation::run(session, Work::RemoveUnmapped(name), Plan::remove(name)).await
+}
+
+/// The body of [`remove_unmapped`].
+pub(super) async fn remove_if_unmapped(session: &Session, name: &LuName) -> Result<Reply> {
     let map = session.map().await?;
     let lu = map.lu_now_named(name).ok_or_else(|| not_so_named(&map, name))?;
     carry_out(session, &map, lu, name, false, false).await
@@ -66,6 +74,14 @@ async fn carry_out(
         }
         _ => None,
     };
+    // A refusal must not leave a record of the operation.
+    if let Err(refusal @ Refusal::LuInUse { .. }) =
+        change::lu::remove(map, &session.store().origin(), name, unmap)
+    {
+        return Err(refusal.into());
+    }
+    claim_if_image(session, name).await?;
+    let remembered = if keep_image { former::remember(session, lu).await } else { Ok(()) };
     if let Some(doomed) = &doomed {
         let changed = session.change(|map, origin| change::lu::retire(map, origin, name, unmap)).await?;
         doomed.remove(session, &changed, id).await?;
@@ -74,14 +90,21 @@ async fn carry_out(
     if doomed.is_some() {
         session.remove_record(&id).await?;
     }
-    Ok(changed.revoked())
+    Ok(match remembered {
+        Ok(()) => changed.revoked(),
+        Err(failure) => changed.revoked().note(format!(
+            "its block size, names, access and limits could not be stored in its image: {}",
+            failure.message
+        )),
+    })
 }
 
 /// The failure for a name that no unit has now. What is to be destroyed is called by its name of today: another image may have the old one.
 fn not_so_named(map: &LusMap, name: &LuName) -> Failure {
     match map.lu_named(name).map(Lu::name) {
         Some(now) => Failure::not_found(format!(
-            "no such logical unit {name}: its image was renamed; to remove it: lus lu rm {now}"
+            "no such logical unit {name}: its image was renamed; to remove it: {}",
+            command!("lus lu rm {}", now)
         )),
         None => no_such_lu(name),
     }
@@ -148,7 +171,6 @@ impl<'a> Doomed<'a> {
             pool => pool?,
         };
         let doomed = Self { pool, spec, image_id };
-        image::stays(&doomed.pool, spec, image_id).await?;
         let record = session.record(&lu.id).await?;
         let locks = match image::locks(&doomed.pool, image_id, map, record.as_ref()).await {
             Err(failure) if failure.errno == Errno::ENOENT => return Ok(Some(doomed)),
@@ -163,12 +185,7 @@ impl<'a> Doomed<'a> {
                 ),
             ));
         }
-        if image::has_snapshots(&doomed.pool, image_id).await? {
-            let clones = doomed.pool.clones(image_id, None).await.unwrap_or_default();
-            let why = match clones.is_empty() {
-                true => format!("snapshots; remove them first: rbd snap purge {spec}"),
-                false => snap::clones_told(map, &clones),
-            };
+        if let Some(why) = family::describe_snapshots(session, &Disk::of_id(session, &lu.id).await?).await? {
             return Err(Failure::new(
                 Errno::ENOTEMPTY,
                 format!("image {spec} has {why}; or pass --keep-image to leave the image"),
@@ -227,7 +244,9 @@ impl<'a> Doomed<'a> {
     async fn left(&self, map: &LusMap, error: lusd_ceph::Error) -> Failure {
         let spec = self.spec;
         let why = match error.errno() {
-            Errno::ENOTEMPTY => format!("it has snapshots; remove them with: rbd snap purge {spec}"),
+            Errno::ENOTEMPTY => {
+                format!("it has snapshots; remove them with: {}", command!("lus lu snap purge {}", spec))
+            }
             Errno::EBUSY => match self.locks(map).await.unwrap_or_default().first() {
                 Some(lock) => format!("it is still in use by {lock}"),
                 None => "it is still in use".to_owned(),

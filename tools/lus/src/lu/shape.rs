@@ -4,7 +4,7 @@ use clap::Args;
 use lus_map::{Backend, LuName};
 use lusd_ceph::{CreateOptions, OpenMode};
 
-use super::snap::Disk;
+use super::disk::Disk;
 use super::{Identity, no_such_lu};
 use crate::error::{Failure, Result};
 use crate::session::Session;

@@ -8,19 +8,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Subcommand;
-use lus_map::{Backend, ImageSpec, Iqn, Logins, Lu, LuId, LuName, LusMap, Timestamp, change};
-use lusd_ceph::{Errno, Image, ImageSnapshot, LinkedImage, OpenMode, Pool};
+use lus_map::advice::printable;
+use lus_map::{Iqn, Logins, LuId, LuName, LusMap, Timestamp, command};
+use lusd_ceph::{Counted, Errno, ImageSnapshot, OpenMode};
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use super::disk::Disk;
 use super::progress::progress;
-use super::{image, no_such_lu, release};
+use super::{daemons, family, image, release, room};
 use crate::args::Really;
-use crate::error::{Failure, Result};
-use crate::output::{Reply, first_few};
+use crate::error::{Failure, Kind, Result};
+use crate::output::{Reply, count, first_few, tell};
 use crate::session::Session;
 use crate::size::Size;
 use crate::table::{Align, Column, table};
@@ -40,6 +42,12 @@ Examples:
     lus lu snap rm rbd/web1 monday
 
 A snapshot that has clones stays: flatten them first, with lus lu flatten.";
+
+const PURGE_EXAMPLES: &str = "\
+Examples:
+    lus lu snap purge rbd/web1
+
+If one of the snapshots has clones or is protected, none is removed.";
 
 const ROLLBACK_EXAMPLES: &str = "\
 Examples:
@@ -78,7 +86,14 @@ pub(crate) enum SnapCommand {
         #[arg(value_name = "NAME", value_parser = snapshot_name)]
         snapshot: String,
     },
-    /// Give a logical unit the data back that it had.
+    /// Remove all snapshots of a logical unit.
+    #[command(after_long_help = PURGE_EXAMPLES)]
+    Purge {
+        /// The logical unit.
+        #[arg(value_name = "LU")]
+        lu: LuName,
+    },
+    /// Roll a logical unit back to a snapshot.
     #[command(after_long_help = ROLLBACK_EXAMPLES)]
     Rollback {
         /// The logical unit.
@@ -96,9 +111,10 @@ impl SnapCommand {
     /// Runs the verb.
     pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
         match self {
-            Self::Create { lu, snapshot } => Disk::find(session, lu).await?.create(snapshot).await,
+            Self::Create { lu, snapshot } => Disk::find(session, lu).await?.create(session, snapshot).await,
             Self::Ls { lu } => Ok(list(&Disk::find(session, lu).await?.snapshots().await?)),
-            Self::Rm { lu, snapshot } => Disk::find(session, lu).await?.remove(snapshot).await,
+            Self::Rm { lu, snapshot } => Disk::find(session, lu).await?.remove(session, snapshot).await,
+            Self::Purge { lu } => Disk::find(session, lu).await?.purge(session).await,
             Self::Rollback { lu, snapshot, really } => rollback(session, lu, snapshot, really.yes).await,
         }
     }
@@ -115,53 +131,7 @@ pub(super) fn snapshot_name(text: &str) -> std::result::Result<String, String> {
     }
 }
 
-/// A unit's image.
-pub(super) struct Disk {
-    pub(super) map: Arc<LusMap>,
-    pub(super) lu: Lu,
-    pub(super) pool: Pool,
-    pub(super) spec: ImageSpec,
-    pub(super) image_id: String,
-}
-
 impl Disk {
-    /// Finds the image of a unit.
-    ///
-    /// # Errors
-    /// ENOENT; EINVAL for a unit without an image.
-    pub(super) async fn find(session: &Session, name: &LuName) -> Result<Self> {
-        let map = session.map_if_any().await?.ok_or_else(|| no_such_lu(name))?;
-        let lu = map.lu_named(name).ok_or_else(|| no_such_lu(name))?.clone();
-        let Backend::Rbd { image: spec, image_id } = lu.backend.clone() else {
-            return Err(Failure::invalid(format!("logical unit {name} has no image, and so no snapshots")));
-        };
-        let pool = image::pool_of(&session.cluster, &lu, &spec).await?;
-        Ok(Self { map, lu, pool, spec, image_id })
-    }
-
-    /// Whether none of its data is in another image.
-    ///
-    /// # Errors
-    /// EBUSY with the way to go on.
-    pub(super) async fn stays(&self) -> Result<()> {
-        change::lu::settled(&self.lu)?;
-        image::stays(&self.pool, &self.spec, &self.image_id).await
-    }
-
-    /// Opens the image, and closes it when `work` is done.
-    pub(super) async fn with<T>(
-        &self,
-        mode: OpenMode,
-        work: impl AsyncFnOnce(&Image) -> Result<T>,
-    ) -> Result<T> {
-        let image = image::open_at(&self.pool, &self.spec, &self.image_id, mode).await?;
-        let done = work(&image).await;
-        let closed = image.close().await;
-        let done = done?;
-        closed?;
-        Ok(done)
-    }
-
     async fn snapshots(&self) -> Result<Vec<ImageSnapshot>> {
         self.with(OpenMode::ReadOnly, async |image| Ok(image.snapshots().await?)).await
     }
@@ -174,7 +144,11 @@ impl Disk {
         let found = self.snapshots().await?.into_iter().find(|snapshot| snapshot.name == name);
         let spec = &self.spec;
         found.ok_or_else(|| {
-            Failure::not_found(format!("no such snapshot {spec}@{name}; to see them: lus lu snap ls {spec}"))
+            let why = format!(
+                "no such snapshot {spec}@{name}; to see them: {}",
+                command!("lus lu snap ls {}", spec)
+            );
+            Failure::not_found(why).of_kind(Kind::Absent)
         })
     }
 
@@ -182,7 +156,8 @@ impl Disk {
     ///
     /// # Errors
     /// EROFS if the lock's holder does not do it.
-    pub(super) async fn create(&self, name: &str) -> Result<Reply> {
+    pub(super) async fn create(&self, session: &Session, name: &str) -> Result<Reply> {
+        session.claimed()?;
         let spec = &self.spec;
         let made =
             self.with(OpenMode::ReadWrite, async |image| Ok(image.create_snapshot(name).await)).await?;
@@ -200,53 +175,52 @@ impl Disk {
     ///
     /// # Errors
     /// ENOENT; EBUSY if it has clones, or is protected.
-    pub(super) async fn remove(&self, name: &str) -> Result<Reply> {
-        let spec = &self.spec;
-        let found = self.snapshot(name).await?;
-        // librbd would remove it from sight, and keep it.
-        let clones = self.pool.clones(&self.image_id, Some(name)).await?;
-        if !clones.is_empty() {
-            let clones = clones_told(&self.map, &clones);
-            return Err(Failure::new(Errno::EBUSY, format!("snapshot {spec}@{name} has {clones}")));
+    pub(super) async fn remove(&self, session: &Session, name: &str) -> Result<Reply> {
+        match self.snapshot(name).await {
+            Ok(found) => self.remove_all(session, &[found]).await?,
+            Err(failure)
+                if failure.kind == Kind::Absent && session.claimed().is_ok_and(|it| it.is_repeated) => {}
+            Err(failure) => return Err(failure),
         }
-        if found.protected {
-            return Err(Failure::new(
-                Errno::EBUSY,
-                format!(
-                    "snapshot {spec}@{name} is protected; if it may go: rbd snap unprotect {spec}@{name}"
-                ),
-            ));
-        }
-        let removed = self.with(OpenMode::ReadWrite, async |image| Ok(image.remove_snapshot(name).await));
-        removed.await?.map_err(|error| self.refused(error))?;
-        Ok(Reply::done(format!("snapshot '{spec}@{name}' removed")))
+        Ok(Reply::done(format!("snapshot '{}@{name}' removed", self.spec)))
     }
 
-    /// The failure of what the lock's holder was asked to do.
-    pub(super) fn refused(&self, error: lusd_ceph::Error) -> Failure {
-        let spec = &self.spec;
-        match error.errno() {
-            Errno::EROFS => Failure::new(
-                Errno::EROFS,
-                format!(
-                    "the holder of the lock of image {spec} does not do it: {error}; see 'lus lu info {spec}'"
-                ),
-            ),
-            _ => error.into(),
+    async fn purge(&self, session: &Session) -> Result<Reply> {
+        let snapshots = self.snapshots().await?;
+        if !snapshots.is_empty() {
+            self.remove_all(session, &snapshots).await?;
         }
+        Ok(Reply::done(format!("{} of '{}' removed", count(snapshots.len(), "snapshot"), self.spec)))
     }
-}
 
-/// Names clones, and says what to do with them: `clones: rbd/a, rbd/b; flatten or remove them first: lus lu flatten rbd/a`.
-pub(super) fn clones_told(map: &LusMap, clones: &[LinkedImage]) -> String {
-    let name = |clone: &LinkedImage| match &clone.namespace[..] {
-        "" => format!("{}/{}", clone.pool, clone.name),
-        namespace => format!("{}/{namespace}/{}", clone.pool, clone.name),
-    };
-    let first = clones.first().map(name).unwrap_or_default();
-    let is_unit = first.parse().is_ok_and(|name| map.lu_now_named(&name).is_some());
-    let flatten = if is_unit { "lus lu flatten" } else { "rbd flatten" };
-    format!("clones: {}; flatten or remove them first: {flatten} {first}", first_few(clones.iter().map(name)))
+    /// Removes snapshots, or none of them if one has to stay.
+    async fn remove_all(&self, session: &Session, snapshots: &[ImageSnapshot]) -> Result<()> {
+        for snapshot in snapshots {
+            let name = format!("{}@{}", self.spec, snapshot.name);
+            // librbd would remove it from sight, and keep it.
+            let clones = family::clones(session, &self.pool, &self.image_id, Some(&snapshot.name)).await?;
+            let why = match () {
+                () if !clones.is_empty() => {
+                    format!("has {}", family::describe_clones(&self.map, &clones).await?)
+                }
+                () if snapshot.protected => {
+                    format!("is protected; if it may go: {}", command!("rbd snap unprotect {}", name))
+                }
+                () => continue,
+            };
+            return Err(Failure::new(Errno::EBUSY, format!("snapshot {} {why}", printable(&name))));
+        }
+        session.claimed()?;
+        // A served clone may still read from the snapshot through a parent that was flattened since.
+        daemons::reopen_clones(session, &self.image_id).await?;
+        let removed = self.with(OpenMode::ReadWrite, async |image| {
+            for snapshot in snapshots {
+                image.remove_snapshot(&snapshot.name).await.map_err(|error| self.refused(error))?;
+            }
+            Ok(())
+        });
+        removed.await
+    }
 }
 
 const COLUMNS: [Column; 4] =
@@ -275,7 +249,6 @@ fn list(snapshots: &[ImageSnapshot]) -> Reply {
 /// ENOENT; EPERM without `really`, naming the hosts; what letting go, rolling back and taking back gives, with the way to go on.
 async fn rollback(session: &Session, name: &LuName, snapshot: &str, really: bool) -> Result<Reply> {
     let disk = Disk::find(session, name).await?;
-    disk.stays().await?;
     let found = disk.snapshot(snapshot).await?;
     Size(found.size)
         .in_blocks(disk.lu.block_size)
@@ -296,7 +269,31 @@ async fn rollback(session: &Session, name: &LuName, snapshot: &str, really: bool
             format!("image {} is in use by {lock}; stop that client first", disk.spec),
         ));
     }
-    let again = format!("lus lu snap rollback {name} {snapshot} --yes-i-really-mean-it");
+    session.claimed()?;
+    let data_pool = image::data_pool(&disk.pool, &disk.chain().await?.header).await?;
+    let checked = disk.with(OpenMode::ReadOnly, async |image| {
+        image::fit(&disk.pool, image, &disk.spec).await?;
+        room::require_for(
+            session,
+            &data_pool,
+            "the rollback",
+            image,
+            (Counted::ChangedSince(snapshot.to_owned()), None),
+        )
+        .await
+    });
+    checked.await?;
+    if !disk.lu.released
+        && !disk
+            .pool
+            .image_header(&disk.image_id, &[release::ROLLBACK])
+            .await?
+            .metadata
+            .contains_key(release::ROLLBACK)
+    {
+        daemons::can_reopen(session, &disk.lu).await?;
+    }
+    let again = command!("lus lu snap rollback {} {} --yes-i-really-mean-it", name, snapshot);
     let stays = |errno, why: &str| {
         Failure::new(
             errno,
@@ -317,7 +314,8 @@ async fn rollback(session: &Session, name: &LuName, snapshot: &str, really: bool
     release::reacquire(session, name, None, false).await.map_err(|failure| {
         let why = &failure.message;
         let told = format!(
-            "logical unit {name} is rolled back and stays released: {why}; then: lus lu reacquire {name}"
+            "logical unit {name} is rolled back and stays released: {why}; then: {}",
+            command!("lus lu reacquire {}", name)
         );
         Failure::new(failure.errno, told)
     })?;
@@ -375,7 +373,7 @@ pub(super) fn until_interrupted(failure: &Arc<Mutex<Failure>>) -> JoinSet<()> {
                 Ok(failure) => failure.clone(),
                 Err(_) => Failure::new(Errno::EINTR, "interrupted while hosts wait: repeat the command"),
             };
-            eprintln!("\n{failure}");
+            tell(format_args!("\n{failure}"));
             lusd_ceph::exit_at_once(failure.exit_code())
         });
     }
@@ -431,25 +429,5 @@ mod tests {
         assert_eq!(told(&hosts(&map, lu_id(2), &logins)), format!("{HOST}1, {HOST}2"));
         logins.enter(login("iqn.2026-11.x:t", String::new()));
         assert_eq!(told(&hosts(&map, lu_id(1), &logins)), format!("others, {HOST}1"));
-    }
-
-    #[test]
-    fn clones_and_their_way_out() {
-        let clone = |namespace: &str, name: &str| LinkedImage {
-            pool: "rbd".into(),
-            namespace: namespace.into(),
-            name: name.into(),
-            id: "1".into(),
-        };
-        assert_eq!(
-            clones_told(&map(), &[clone("", "1"), clone("a", "x")]),
-            "clones: rbd/1, rbd/a/x; flatten or remove them first: lus lu flatten rbd/1"
-        );
-        let many: Vec<_> = (10..20).map(|n| clone("", &n.to_string())).collect();
-        let told = clones_told(&map(), &many);
-        assert!(
-            told.ends_with("rbd/17 and 2 more; flatten or remove them first: rbd flatten rbd/10"),
-            "{told}"
-        );
     }
 }

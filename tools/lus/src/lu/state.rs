@@ -128,8 +128,11 @@ pub(crate) struct Lock {
     pub(crate) client: String,
     /// Its address, where it is in a form that is known.
     pub(crate) addr: Option<ClientAddr>,
-    /// The daemon whose client it is; none: it is foreign to LUS.
+    /// The daemon whose client it is.
     pub(crate) daemon: Option<DaemonId>,
+    /// It is the client of a `lus` command that is on record.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) command: bool,
 }
 
 impl Lock {
@@ -137,13 +140,19 @@ impl Lock {
     pub(crate) fn of(locker: &Locker, map: &LusMap, record: Option<&LuRecord>) -> Self {
         let addr = locker.addr.as_ref().and_then(|addr| addr.to_string().parse::<ClientAddr>().ok());
         let daemon = addr.as_ref().and_then(|addr| owner_of(map, record, addr));
-        Self { client: locker.client.clone(), addr, daemon }
+        let command = daemon.is_none() && addr.as_ref().is_some_and(|addr| is_of_lus(map, addr));
+        Self { client: locker.client.clone(), addr, daemon, command }
     }
 
-    /// Whether no daemon of the map is known to be this client.
+    /// Whether the client is neither a daemon nor a command that the map knows.
     pub(crate) fn is_foreign(&self) -> bool {
-        self.daemon.is_none()
+        self.daemon.is_none() && !self.command
     }
+}
+
+/// Whether the map knows a RADOS client as a daemon or a command.
+pub(super) fn is_of_lus(map: &LusMap, addr: &ClientAddr) -> bool {
+    owner_of(map, None, addr).is_some() || map.lus().any(|lu| lu.has_command(addr))
 }
 
 /// The daemon that has or had the RADOS client `addr`, as far as record and map remember.
@@ -164,6 +173,7 @@ impl fmt::Display for Lock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.daemon {
             Some(daemon) => write!(f, "lus.{daemon}, {}", self.client)?,
+            None if self.command => write!(f, "a lus command, {}", self.client)?,
             None => write!(f, "FOREIGN client {}", self.client)?,
         }
         match &self.addr {
@@ -196,8 +206,12 @@ mod tests {
         let map = with_daemon(&with_lu(&empty(), 1), "a", 1);
         let held = holder(&map, 2);
         let record = LuRecord::new(lu_id(1)).claim(&held).unwrap();
-        let lock =
-            |addr: &ClientAddr| Lock { client: "client.1".into(), addr: Some(addr.clone()), daemon: None };
+        let lock = |addr: &ClientAddr| Lock {
+            client: "client.1".into(),
+            addr: Some(addr.clone()),
+            daemon: None,
+            command: false,
+        };
         let own = lock(&held.addr);
         let other = lock(&"127.0.0.1:0/99".parse().unwrap());
         let state = |locks: &[Lock]| State::Serving.with_locks(Some(&record), locks);

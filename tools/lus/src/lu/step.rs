@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lus_map::record::handover;
-use lus_map::{DaemonInstance, Flag, Handover, Holder, Lu, LuRecord, LuState, LusMap};
+use lus_map::{DaemonInstance, Flag, Handover, Holder, Lu, LuRecord, LuState, LusMap, command};
 
 use super::state::Lock;
 
@@ -18,10 +18,16 @@ pub(super) fn step(
     fenced: bool,
 ) -> Option<String> {
     if lu.trashed.is_some() {
-        return Some(format!("it is in the trash; to have it back: lus lu restore {}", lu.name()));
+        return Some(format!(
+            "it is in the trash; to have it back: {}",
+            command!("lus lu restore {}", lu.name())
+        ));
     }
     if lu.released && record.is_none_or(|record| record.state.holder().is_none()) {
-        return Some(format!("it is released; to have it served again: lus lu reacquire {}", lu.name()));
+        return Some(format!(
+            "it is released; to have it served again: {}",
+            command!("lus lu reacquire {}", lu.name())
+        ));
     }
     let Some(placement) = map.placement(&lu.id) else {
         return Some("no daemon is there to own it: the first one that is up and in does".to_owned());
@@ -33,7 +39,10 @@ pub(super) fn step(
     if let Some(lock) = locks.into_iter().flatten().find(|lock| lock.is_foreign()) {
         return Some(match fenced {
             true => format!("lus.{owner} is to break the lock of {}, which is fenced", lock.client),
-            false => format!("waits for {lock} to let go; to take it over: lus lu takeover {}", lu.name()),
+            false => format!(
+                "waits for {lock} to let go; to take it over: {}",
+                command!("lus lu takeover {}", lu.name())
+            ),
         });
     }
     let new = LuRecord::new(lu.id);
@@ -120,6 +129,7 @@ mod tests {
 
     fn lock(nonce: u32, daemon: Option<&str>) -> Lock {
         Lock {
+            command: false,
             client: "client.5".into(),
             addr: format!("192.0.2.1:0/{nonce}").parse().ok(),
             daemon: daemon.map(|id| id.parse().unwrap()),

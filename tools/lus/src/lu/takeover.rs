@@ -152,8 +152,13 @@ fn short_lived(holder: &Lock, entry: &Blocked, name: &LuName) -> Failure {
         Errno::EBUSY,
         format!(
             "{} was put on the blocklist by somebody else, until {until}, and that cannot be made longer. Make sure that this \
-             client is gone, then run: ceph osd blocklist rm {addr} && lus lu takeover {name} --yes-i-really-mean-it",
-            label(holder)
+             client is gone, then run: {}",
+            label(holder),
+            lus_map::command!(
+                "ceph osd blocklist rm {} && lus lu takeover {} --yes-i-really-mean-it",
+                addr,
+                name
+            )
         ),
     )
 }
@@ -168,7 +173,8 @@ fn next(map: &LusMap, name: &LuName) -> String {
     match owner {
         Some(owner) => {
             format!(
-                "lus.{owner} takes logical unit '{name}' within seconds; watch it with: lus lu info {name}"
+                "lus.{owner} takes logical unit '{name}' within seconds; watch it with: {}",
+                lus_map::command!("lus lu info {}", name)
             )
         }
         None => format!("the next daemon that owns logical unit '{name}' takes it"),
@@ -183,7 +189,12 @@ mod tests {
     #[test]
     fn what_is_said() {
         let name: LuName = "rbd/1".parse().unwrap();
-        let foreign = Lock { client: "client.9".into(), addr: "192.0.2.9:0/9".parse().ok(), daemon: None };
+        let foreign = Lock {
+            client: "client.9".into(),
+            addr: "192.0.2.9:0/9".parse().ok(),
+            daemon: None,
+            command: false,
+        };
         let warning = uncertain(&foreign, &name).to_string();
         assert!(warning.starts_with(
             "Error EPERM: WARNING: logical unit rbd/1 is locked by FOREIGN client client.9 (192.0.2.9:0/9). Taking"

@@ -2,14 +2,13 @@
 //!
 //! Invariant: the unit stays in the map, and its image keeps its id in RBD's trash. Nothing of either is made anew.
 
-use lus_map::{Backend, LuName, change};
+use lus_map::{Backend, LuName, advice, change, command};
 use lusd_ceph::{Errno, TrashedBy, Whereabouts};
 use tokio::time::Instant;
 
-use super::release::{RELEASE_POLL, RELEASE_WAIT, reacquire, until_free};
-use super::snap::Disk;
+use super::release::{RELEASE_POLL, RELEASE_WAIT, claim_if_image, reacquire, until_free};
 use super::{image, no_such_lu};
-use crate::error::{Failure, Result};
+use crate::error::{Failure, Result, out_of_trash};
 use crate::output::Reply;
 use crate::session::Session;
 
@@ -18,9 +17,10 @@ use crate::session::Session;
 /// # Errors
 /// ENOENT; EINVAL for a unit without an image; EBUSY while it is mapped, without `really`, or while somebody has its image open.
 pub(super) async fn trash(session: &Session, name: &LuName, really: bool) -> Result<Reply> {
-    if let Ok(disk) = Disk::find(session, name).await {
-        disk.stays().await?;
+    if let Some(map) = session.map_if_any().await? {
+        change::lu::trash(&map, &session.store().origin(), name, really)?;
     }
+    claim_if_image(session, name).await?;
     let changed = session.change(|map, origin| change::lu::trash(map, origin, name, really)).await?;
     let lu = changed.map.lu_now_named(name).ok_or_else(|| no_such_lu(name))?;
     let Backend::Rbd { image: spec, image_id } = &lu.backend else { return Err(no_such_lu(name)) };
@@ -33,13 +33,14 @@ pub(super) async fn trash(session: &Session, name: &LuName, really: bool) -> Res
             Some(Whereabouts::Trash { by: TrashedBy::User | TrashedBy::Other, .. }) => break,
             Some(Whereabouts::Trash { by: TrashedBy::Migration, .. }) => {
                 return Err(Failure::not_found(format!(
-                    "image {spec} was migrated; say where its data is, then repeat the command: lus lu reacquire {name} --image \
-                     POOL/IMAGE"
+                    "image {spec} was migrated; say where its data is, then repeat the command: {}",
+                    command!("lus lu reacquire {} --image POOL/IMAGE", name)
                 )));
             }
             Some(Whereabouts::Trash { by: TrashedBy::Removal, .. } | Whereabouts::Gone) | None => {
                 return Err(Failure::not_found(format!(
-                    "its image {spec} is gone: the unit can only be removed, with 'lus lu rm {name}'"
+                    "its image {spec} is gone; the logical unit can only be removed: {}",
+                    command!("lus lu rm {} --yes-i-really-mean-it", name)
                 )));
             }
         };
@@ -54,15 +55,14 @@ pub(super) async fn trash(session: &Session, name: &LuName, really: bool) -> Res
                     error.errno(),
                     format!(
                         "logical unit {name} is released, but its image is not in the trash yet: {error}; then repeat the command, \
-                         or have it served again: lus lu restore {name}"
+                         or have it served again: {}",
+                        command!("lus lu restore {}", name)
                     ),
                 ));
             }
         }
     }
-    Ok(changed
-        .revoked()
-        .note(format!("to have it back: lus lu restore {name}; to remove it for good: lus lu rm {name}")))
+    Ok(changed.revoked().note(out_of_trash(name)))
 }
 
 /// Takes a unit's image out of the trash, and has it served again.
@@ -77,13 +77,15 @@ pub(super) async fn restore(session: &Session, name: &LuName) -> Result<Reply> {
         if let Some(Whereabouts::Trash { name: old, by: TrashedBy::User | TrashedBy::Other }) =
             pool.find_images(std::slice::from_ref(image_id)).await?.pop()
         {
+            session.claimed()?;
             pool.restore_image(image_id, &old).await.map_err(|error| match error.errno() {
                 Errno::EEXIST => Failure::new(
                     Errno::EEXIST,
                     format!(
-                        "another image is called {spec} now; choose a new name: rbd trash restore {} --image NEW {image_id}, then: \
-                         lus lu restore {name}",
-                        image::options(&pool)
+                        "another image is called {spec} now; choose a new name: {} {}, then: {}",
+                        command!("rbd trash restore {} --image NEW", image_id),
+                        advice::pool_options(pool.name(), pool.namespace()),
+                        command!("lus lu restore {}", name)
                     ),
                 ),
                 _ => error.into(),

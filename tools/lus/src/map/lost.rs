@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use lus_map::caps::{Place, Use, auth_command, reaches};
-use lus_map::health::one_path;
+use lus_map::health::{interrupted, one_path};
 use lus_map::{Backend, Code, DaemonId, Epoch, HealthCheck, Iqn, LuRecord, LusMap};
 use lus_map_store::StoreError;
 use lusd_ceph::Errno;
 
 use crate::error::Result;
-use crate::lu::{caps, twice};
+use crate::lu::{caps, mirror};
 use crate::session::Session;
 
 /// Records of units that the map does not know that are read at most.
@@ -35,8 +35,16 @@ pub(crate) fn lost(error: &StoreError) -> HealthCheck {
 /// # Errors
 /// What reading the records gives.
 pub(crate) async fn checks(session: &Session, map: &LusMap) -> Result<Vec<HealthCheck>> {
-    let (checks, twice) = tokio::join!(of_map(session, map), twice::check(session, map));
-    Ok(checks?.into_iter().chain(twice).collect())
+    let (checks, mirrors, operations) =
+        tokio::join!(of_map(session, map), mirror::checks(session, map), operations(session, map));
+    Ok(checks?.into_iter().chain(mirrors).chain(operations).collect())
+}
+
+/// The check for interrupted commands. A user who may not ask them gets none.
+async fn operations(session: &Session, map: &LusMap) -> Option<HealthCheck> {
+    let silent = session.records().interrupted(map.lus()).await.ok().filter(|silent| !silent.is_empty())?;
+    // A command that has ended meanwhile does not answer either.
+    interrupted(&*session.map().await.ok()?, &silent)
 }
 
 async fn of_map(session: &Session, map: &LusMap) -> Result<Vec<HealthCheck>> {

@@ -80,7 +80,10 @@ fn add_target<'a>(plan: &mut Plan, found: &'a Target) -> Option<(Iqn, Vec<&'a Po
     if groups.is_empty() {
         plan.leave(
             what,
-            format!("it was switched off; to have it all the same: lus target create {}", found.wwn),
+            format!(
+                "it was switched off; to have it all the same: {}",
+                lus_map::command!("lus target create {}", found.wwn)
+            ),
         );
         return None;
     }
@@ -187,8 +190,8 @@ fn add_luns(plan: &mut Plan, grants: BTreeSet<Grant>) {
                 None => plan.leave(
                     format!("LUN {number} of target '{target}'"),
                     format!(
-                        "it was read-only for hosts without a name there, while others write {image}; for each that is to read it: lus lun \
-                         map {target} {image} --lun {number} --read-only --host HOST"
+                        "it was read-only for hosts without a name there, while others write {image}; for each that is to read it: {}",
+                        lus_map::command!("lus lun map {} {} --lun {} --read-only --host HOST", target, image, number)
                     ),
                 ),
             }
@@ -223,8 +226,7 @@ fn report_wider_access(plan: &mut Plan, images: &Images, target: &Iqn, groups: &
             plan.change(
                 format!("access of host '{host}' to {image}"),
                 format!(
-                    "its ACL did not allow it to {gains} this disk, but LUN {lun} of an open target is for every host; to prevent that: \
-                     lus lun unmap {target} {image}"
+                    "its ACL did not allow it to {gains} this disk, but LUN {lun} of an open target is for every host; to prevent that: {}", lus_map::command!("lus lun unmap {} {}", target, image)
                 ),
             );
         }

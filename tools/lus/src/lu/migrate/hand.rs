@@ -1,85 +1,36 @@
-//! Who changes images for one `lus lu migrate`: a RADOS client of its own.
+//! The steps of a migration that change images, and the fence of an earlier command.
 //!
-//! The map has its address. It watches the unit's record, and answers there while the command lives. So a second command at the same time is
-//! refused, and what an abandoned one left under way is fenced before another one goes on. A daemon that finds the image's lock in its hands
-//! fences it, too: to copy, librbd takes a lock that is free.
+//! They run in the RADOS client of the command's [operation](crate::lu::operation), which the migration's record in the map names.
 
-use std::time::Duration;
-
-use lus_map::record::record_object;
-use lus_map::{ClientAddr, Lu, LuId, Migration};
-use lusd_ceph::{Cluster, Errno, MigrationState, Pool, TrashedBy, Watch, WatchEvent, Whereabouts};
-use tokio::task::JoinSet;
-use tokio::time::timeout;
+use lus_map::{ClientAddr, Lu, Migration, command};
+use lusd_ceph::{Cluster, Errno, MigrationState, Pool, TrashedBy, Whereabouts};
 
 use super::way::{End, may_undo};
 use crate::error::{Failure, Result};
 use crate::lu::progress::progress;
-use crate::lu::{image, takeover};
-use crate::output::tell;
+use crate::lu::{image, operation};
 use crate::session::Session;
 
-/// The OSD forgets the watch of a client that is silent for so long.
-const WATCH_TIMEOUT: Duration = Duration::from_secs(30);
-/// Between two attempts to watch again.
-const WATCH_PAUSE: Duration = Duration::from_secs(1);
-/// A command that lives has so long to say so.
-const ANSWER_WAIT: Duration = Duration::from_secs(3);
-/// How long the client may take to end.
-const CLOSE_WAIT: Duration = Duration::from_secs(1);
-
-/// See the module's text.
+/// The RADOS client of the command.
 pub(super) struct Hand {
     /// The client.
     pub(super) cluster: Cluster,
     /// Its address.
     pub(super) addr: ClientAddr,
-    /// Says that it lives.
-    _answers: JoinSet<()>,
 }
 
 impl Hand {
-    /// Connects one for the unit `lu`.
+    /// That of a session's operation.
     ///
     /// # Errors
-    /// What connecting and watching gives.
-    pub(super) async fn new(session: &Session, lu: &LuId) -> Result<Self> {
-        session.records().read_or_create(lu).await?;
-        let cluster = Cluster::connect(session.options().clone()).await?;
-        let addr = cluster.address().to_string().parse();
-        let addr = addr.map_err(|error| Failure::new(Errno::EIO, format!("own address: {error}")))?;
-        let (pool, object) = (cluster.pool(session.lus_pool(), None).await?, record_object(lu));
-        let mut watch = pool.watch(&object, WATCH_TIMEOUT).await?;
-        let mut answers = JoinSet::new();
-        answers.spawn(async move {
-            loop {
-                match watch.next().await {
-                    WatchEvent::Notify(asked) => drop(asked.ack(&[])),
-                    WatchEvent::Lost(_) => {}
-                    WatchEvent::Error(_) => watch = watch_again(&pool, &object).await,
-                }
-            }
-        });
-        Ok(Self { cluster, addr, _answers: answers })
-    }
-
-    /// Ends it.
-    pub(super) async fn close(mut self) {
-        self._answers.shutdown().await;
-        let _ = timeout(CLOSE_WAIT, self.cluster.shutdown()).await;
-    }
-
-    /// Whether somebody has put it on the blocklist.
-    pub(super) async fn is_fenced(&self, session: &Session) -> bool {
-        takeover::blocked(&session.cluster, &self.addr).await.is_ok_and(|entry| entry.is_some())
-    }
-
-    /// The same pool, by this client.
-    ///
-    /// # Errors
-    /// ENOENT.
-    pub(super) async fn pool(&self, pool: &Pool) -> Result<Pool> {
-        Ok(self.cluster.pool_by_id(pool.id(), Some(pool.namespace())).await?)
+    /// As [`Session::claimed`].
+    pub(super) fn of(session: &Session) -> Result<Self> {
+        let addr = session
+            .claimed()?
+            .addr
+            .clone()
+            .ok_or_else(|| Failure::new(Errno::EIO, "the operation has no client"))?;
+        Ok(Self { cluster: session.cluster.clone(), addr })
     }
 
     /// Gives an image its name back whose migration did not come so far that anybody could open the new one, and removes what there is of that.
@@ -87,7 +38,6 @@ impl Hand {
     /// # Errors
     /// EEXIST if another image has its name by now; EBUSY, before anything is changed, if hosts may have written to the new one.
     pub(super) async fn undo(&self, pool: &Pool, image_id: &str) -> Result<()> {
-        let pool = self.pool(pool).await?;
         if let Some(found) = pool.migration(image_id).await? {
             let to = destination(&self.cluster, &found).await?;
             let new = match &to {
@@ -144,10 +94,10 @@ impl Hand {
 fn unknown(migration: &Migration) -> Failure {
     let Migration { from, from_id, .. } = migration;
     let why = format!("somebody changed the old image {from}, of id {from_id}, and it stays");
-    Failure::new(Errno::EBUSY, format!("{why}; see 'rbd trash ls --all {}'", from.pool()))
+    Failure::new(Errno::EBUSY, format!("{why}; see: {}", command!("rbd trash ls --all {}", from.pool())))
 }
 
-fn ignore_missing(done: lusd_ceph::Result<()>) -> lusd_ceph::Result<()> {
+pub(super) fn ignore_missing(done: lusd_ceph::Result<()>) -> lusd_ceph::Result<()> {
     done.or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
 }
 
@@ -194,29 +144,19 @@ pub(super) async fn new_end(pool: &Pool, image_id: &str, from: &str) -> Result<E
     }
 }
 
-/// Watches an object whose watch broke, as soon as that can be.
-async fn watch_again(pool: &Pool, object: &str) -> Watch {
-    loop {
-        match pool.watch(object, WATCH_TIMEOUT).await {
-            Ok(watch) => return watch,
-            Err(_) => tokio::time::sleep(WATCH_PAUSE).await,
-        }
-    }
-}
-
-/// Ends what is left of a command that migrated `lu`.
+/// Fences an earlier command that migrated `lu`.
 ///
 /// # Errors
-/// EBUSY while that command lives.
+/// EBUSY while that command is running.
 pub(super) async fn end_others(session: &Session, lu: &Lu) -> Result<()> {
-    let Some(migration) = &lu.migration else { return Ok(()) };
-    let name = lu.name();
-    tell(format_args!("looking whether another command migrates {name} ..."));
-    let pool = session.cluster.pool(session.lus_pool(), None).await?;
-    let answer = pool.notify(&record_object(&lu.id), "", ANSWER_WAIT).await;
-    if answer.is_ok_and(|answer| !answer.acks.is_empty()) {
-        let why = format!("another command migrates {name}, through the RADOS client {}", migration.by);
+    let own = Hand::of(session)?.addr;
+    let Some(migration) = lu.migration.as_ref().filter(|migration| migration.by != own) else {
+        return Ok(());
+    };
+    if session.records().silent_commands(lu, vec![migration.by.clone()]).await?.is_empty() {
+        let why =
+            format!("another command migrates {}, through the RADOS client {}", lu.name(), migration.by);
         return Err(Failure::new(Errno::EBUSY, why));
     }
-    takeover::fence(&session.cluster, &migration.by).await
+    operation::fence(session, &migration.by).await
 }

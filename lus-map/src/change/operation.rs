@@ -1,0 +1,104 @@
+//! Records the start and the end of an [operation](crate::operation) on a logical unit.
+
+use super::{Change, Draft, Refusal};
+use crate::id::{ClientAddr, LuId};
+use crate::increment::Origin;
+use crate::map::LusMap;
+use crate::operation::{ANCESTORS_MAX, COMMAND_BYTES_MAX, Observed, Operation, RUNNING_MAX, Running, check};
+use crate::wire::{ENTITY_BYTES_MAX, Entity};
+
+/// The start of an operation.
+#[derive(Debug, Clone)]
+pub struct Begin {
+    /// Its logical unit.
+    pub lu: LuId,
+    /// The operation.
+    pub operation: Operation,
+    /// The command line that resumes it.
+    pub command: String,
+    /// The RADOS client that does the work.
+    pub by: ClientAddr,
+    /// What the command has read from the images.
+    pub observed: Observed,
+    /// The clients of interrupted commands on the same logical unit, which are fenced. Their records are dropped.
+    pub replaces: Vec<ClientAddr>,
+}
+
+/// Checks the table and records the operation. During an upgrade it only checks: see [`LusMap::records_operations`].
+///
+/// # Errors
+/// [`Refusal::Conflict`], [`Refusal::NoSuchLuId`], [`Refusal::TooMany`].
+pub fn begin(map: &LusMap, origin: &Origin, ask: &Begin) -> Result<Change, Refusal> {
+    let lu = map.lu(&ask.lu).ok_or(Refusal::NoSuchLuId(ask.lu))?;
+    let is_replaced = |running: &Running| running.by == ask.by || ask.replaces.contains(&running.by);
+    let mut lu = lu.edited(|lu| lu.operations.retain(|running| !is_replaced(running)));
+    check(map, &lu, ask.operation, &ask.observed).map_err(Refusal::Conflict)?;
+    if lu.operations.len() >= RUNNING_MAX {
+        return Err(Refusal::TooMany { what: "operations on one logical unit", limit: RUNNING_MAX });
+    }
+    if ask.command.len() > COMMAND_BYTES_MAX || ask.command.chars().any(char::is_control) {
+        return Err(Refusal::Invalid {
+            what: "command line",
+            why: "it is too long or unprintable".to_owned(),
+        });
+    }
+    if map.records_operations() {
+        let running = Running {
+            operation: ask.operation.name().to_owned(),
+            command: ask.command.clone(),
+            by: ask.by.clone(),
+            since: origin.when,
+            ancestors: ask.observed.ancestors.iter().copied().take(ANCESTORS_MAX).collect(),
+        };
+        lu = lu.edited(|lu| lu.operations.push(running));
+    }
+    let mut draft = Draft::new(map, origin);
+    if map.lu(&ask.lu) != Some(&lu) {
+        draft.put(&lu);
+    }
+    if lu.to_bytes().len() > ENTITY_BYTES_MAX / 2 {
+        return Err(Refusal::TooMany {
+            what: "operations on one logical unit",
+            limit: lu.operations.len().saturating_sub(1),
+        });
+    }
+    let why = format!("lu {} {}: started", ask.operation, lu.name());
+    draft.finish(why.clone(), why)
+}
+
+/// Removes the record of the client `by`. `outcome` is for the log: `done`, `failed` or `cleared`.
+///
+/// # Errors
+/// [`Refusal::TooOld`].
+pub fn end(
+    map: &LusMap,
+    origin: &Origin,
+    id: &LuId,
+    by: &ClientAddr,
+    outcome: &str,
+) -> Result<Change, Refusal> {
+    let found = map.lu(id).and_then(|lu| Some((lu, lu.operations.iter().find(|running| running.by == *by)?)));
+    let Some((lu, running)) = found else {
+        return Ok(Change::Already { said: "the operation is not on record".to_owned() });
+    };
+    let mut draft = Draft::new(map, origin);
+    draft.put(&lu.edited(|lu| lu.operations.retain(|running| running.by != *by)));
+    let why = format!("lu {} {}: {outcome}", running.operation, lu.name());
+    draft.finish(why.clone(), why)
+}
+
+/// Sets or clears [`Lu::suspect`](crate::Lu::suspect) of the logical units that exist.
+///
+/// # Errors
+/// [`Refusal::TooOld`].
+pub fn suspect(map: &LusMap, origin: &Origin, ids: &[LuId], suspect: bool) -> Result<Change, Refusal> {
+    let mut draft = Draft::new(map, origin);
+    let mut names = Vec::new();
+    for lu in ids.iter().filter_map(|id| map.lu(id)) {
+        draft.put(&lu.edited(|lu| lu.suspect = suspect));
+        names.push(lu.name().to_string());
+    }
+    let what = if suspect { "may hang a RADOS client" } else { "opens normally again" };
+    let why = format!("{}: {what}", names.join(", "));
+    draft.finish(why.clone(), why)
+}

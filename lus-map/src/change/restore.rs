@@ -1,0 +1,85 @@
+//! Keeps LUN numbers safe across a restore of the map.
+//!
+//! Hosts that stay logged in know their disks by the numbers of the map that was replaced. No such number may lead to another disk, neither
+//! in the restored map nor by a later `lus lun map`.
+
+use std::collections::BTreeSet;
+
+use super::{Change, Draft, Refusal};
+use crate::increment::{CHANGES_MAX, Origin};
+use crate::key::LunKey;
+use crate::known::Known;
+use crate::logins::Logins;
+use crate::map::LusMap;
+use crate::model::{HostGroup, LunMapping};
+
+/// Whether a host may still use the number of `mapping`, which is live or gone in the map `before`.
+fn is_known(before: &LusMap, mapping: &LunMapping, logins: &Logins) -> bool {
+    if mapping.gone.is_some() {
+        return matches!(before.knows(mapping, logins), Known::Hosts(_));
+    }
+    let sees = |name: &str| name.is_empty() || mapping.host.as_ref().is_none_or(|host| host.as_str() == name);
+    logins.of(&mapping.target).any(|login| login.since <= before.epoch() && sees(&login.initiator))
+}
+
+/// The LUNs of `map` that share a number and a host with `old`.
+fn overlapping<'a>(map: &'a LusMap, old: &'a LunMapping) -> impl Iterator<Item = &'a LunMapping> {
+    let of_number =
+        map.luns(&old.target).skip_while(|new| new.lun < old.lun).take_while(|new| new.lun == old.lun);
+    of_number.filter(|new| new.meets(old.host.as_ref()))
+}
+
+/// The LUNs of the restored `map` under which a host knows another disk. A group's LUN counts for all hosts of the group.
+pub fn conflicts<'a>(map: &'a LusMap, before: &LusMap, logins: &Logins) -> Vec<&'a LunMapping> {
+    let mut keys: BTreeSet<LunKey> = BTreeSet::new();
+    for old in before.all_luns().chain(before.all_known_luns()).filter(|old| is_known(before, old, logins)) {
+        for new in overlapping(map, old).filter(|new| new.lu != old.lu) {
+            let same_group =
+                |other: &&LunMapping| other.lun == new.lun && new.group.is_some() && other.group == new.group;
+            keys.extend(map.luns(&new.target).filter(same_group).map(LunMapping::key).chain([new.key()]));
+        }
+    }
+    map.all_luns().filter(|mapping| keys.contains(&mapping.key())).collect()
+}
+
+/// Takes the [`conflicts`] out of the restored `map`, and reserves the numbers that hosts know from the map `before`.
+/// One step changes a limited number of keys: repeat it until nothing is left to do.
+///
+/// # Errors
+/// [`Refusal::TooOld`].
+pub fn protect_numbers(
+    map: &LusMap,
+    origin: &Origin,
+    before: &LusMap,
+    logins: &Logins,
+) -> Result<Change, Refusal> {
+    let mut draft = Draft::new(map, origin);
+    let conflicts = conflicts(map, before, logins);
+    // A group's LUN goes in one step for all its hosts.
+    if let Some(first) = conflicts.first() {
+        for new in conflicts.iter().filter(|new| new.target == first.target && new.lun == first.lun) {
+            draft.forget(new.key());
+            if let Some(group) = new.group.as_ref().and_then(|name| map.group(&new.target, name)) {
+                let luns = group.luns.iter().filter(|it| it.lun != new.lun).copied().collect();
+                draft.put(&HostGroup { luns, ..group.clone() });
+            }
+        }
+        let why = format!("restore: hosts know another disk as LUN {} of target {}", first.lun, first.target);
+        return draft.finish(why.clone(), why);
+    }
+    for old in before.all_luns().chain(before.all_known_luns()).filter(|old| is_known(before, old, logins)) {
+        let is_mapped = overlapping(map, old).any(|new| new.host.is_none() || new.host == old.host);
+        let is_reserved = map.luns.get(&old.key()).is_some_and(|known| {
+            known.lu == old.lu && known.gone.as_ref().is_some_and(|gone| gone.since > before.epoch())
+        });
+        if !is_mapped && !is_reserved && draft.len() < CHANGES_MAX {
+            let Some(mut known) = old.left(before) else { continue };
+            if let Some(gone) = &mut known.gone {
+                gone.since = map.epoch();
+            }
+            draft.put(&known);
+        }
+    }
+    let why = "restore: keep the LUN numbers that hosts know".to_owned();
+    draft.finish(why.clone(), why)
+}

@@ -1,0 +1,380 @@
+//! Which administrative operation is allowed in which state of a disk, of its parents and of its clones.
+//!
+//! [`Operation::rule`] is the table. A command checks it and records itself in the logical unit in one change of the map
+//! ([`change::operation::begin`](crate::change::operation::begin)), so two administrators cannot race.
+//! `doc/operate.md` prints the table.
+
+use std::fmt;
+
+use serde::Serialize;
+
+use crate::id::{ClientAddr, LuId, LuName};
+use crate::map::LusMap;
+use crate::model::{Backend, Lu};
+use crate::time::Timestamp;
+
+/// The writer level of a logical unit with a running operation or an aborted migration.
+/// Daemons of this level also recognize the lock of a `lus` command, reopen clones and answer [requests](crate::request).
+pub const OPERATION_WRITER: u32 = 7;
+/// Most operations that may run on one logical unit at a time.
+pub const RUNNING_MAX: usize = 64;
+/// Most ancestors that a record lists.
+pub const ANCESTORS_MAX: usize = 256;
+/// Longest command line in a record, in bytes.
+pub const COMMAND_BYTES_MAX: usize = 8192;
+
+macro_rules! operations {
+    ($($operation:ident $name:literal;)+) => {
+        /// A kind of administrative command on a disk.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub enum Operation {
+            $(#[doc = concat!("`", $name, "`.")] $operation,)+
+        }
+
+        impl Operation {
+            /// All operations, in the order of the documentation.
+            pub const ALL: &[Self] = &[$(Self::$operation),+];
+
+            /// The name in messages and in the stored record.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$operation => $name,)+
+                }
+            }
+        }
+    };
+}
+
+operations! {
+    Snapshot "snap create";
+    RemoveSnapshot "snap rm";
+    Rollback "snap rollback";
+    Clone "clone";
+    Flatten "flatten";
+    Grow "resize (grow)";
+    Shrink "resize (shrink)";
+    Migrate "migrate";
+    AbortMigration "migrate --abort";
+    Rename "rename";
+    Release "release";
+    Reacquire "reacquire";
+    Trash "trash";
+    Restore "restore";
+    Remove "rm";
+    Detach "rm --keep-image";
+}
+
+/// A state of a disk that can rule out an operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum State {
+    /// `lus lu release` let go of it.
+    Released,
+    /// `lus lu trash` put it into the trash.
+    Trashed,
+    /// `lus lu migrate` has begun and not finished, whether or not the command still runs.
+    Migrating,
+    /// A migration is replacing one of its images with the other. This takes seconds.
+    Switching,
+    /// Its image is part of a migration that the map does not know: one by `rbd migration`.
+    RbdMigration,
+    /// This operation is in progress.
+    Busy(Operation),
+}
+
+/// One row of the table.
+#[derive(Debug, Clone, Copy)]
+pub struct Rule {
+    /// The operations that may be in progress on the disk when this one starts. All others rule it out.
+    pub beside: &'static [Operation],
+    /// The states of the disk that rule it out.
+    pub disk: &'static [State],
+    /// The states of a parent, grandparent and so on that rule it out.
+    pub ancestors: &'static [State],
+    /// The states of a clone, or of a clone's clone, that rule it out.
+    pub descendants: &'static [State],
+}
+
+impl Operation {
+    /// The table.
+    pub fn rule(self) -> Rule {
+        use Operation::{Clone, Flatten, Grow, Migrate, Reacquire, RemoveSnapshot, Rename, Snapshot};
+        use State::{Busy, Migrating, RbdMigration, Released, Switching, Trashed};
+        // An open clone reads its ancestors' headers once. Two changes in one chain would let one of them copy from a stale view.
+        const CHANGING: &[State] = &[Busy(Flatten), Busy(Migrate), Migrating, RbdMigration];
+        let row = |beside, disk| Rule { beside, disk, ancestors: &[], descendants: &[] };
+        match self {
+            Snapshot => row(&[Snapshot, RemoveSnapshot, Clone, Flatten, Grow, Migrate, Rename], &[Switching]),
+            RemoveSnapshot => row(&[Snapshot, RemoveSnapshot, Flatten, Grow, Migrate, Rename], &[Switching]),
+            Self::Rollback => row(&[], &[Trashed, Migrating, RbdMigration]),
+            // A clone of a migrating image keeps reading from the old image, which the migration removes.
+            Clone => Rule {
+                ancestors: &[Migrating, RbdMigration],
+                ..row(&[Snapshot, Clone, Grow], &[Trashed, Migrating, RbdMigration])
+            },
+            // During a migration librbd copies nothing from the parent, and still detaches the image from it.
+            Flatten => Rule {
+                ancestors: CHANGING,
+                descendants: CHANGING,
+                ..row(
+                    &[Snapshot, RemoveSnapshot, Flatten, Grow, Rename, Reacquire],
+                    &[Migrating, RbdMigration],
+                )
+            },
+            Grow => row(&[Snapshot, RemoveSnapshot, Clone, Flatten, Migrate, Rename], &[Switching]),
+            // The source of a migration keeps its size, so data that was cut off would come back.
+            Self::Shrink => row(&[], &[Migrating, RbdMigration]),
+            Migrate => Rule { ancestors: CHANGING, ..row(&[], &[Released, Trashed]) },
+            Self::AbortMigration => Rule { ancestors: CHANGING, ..row(&[], &[]) },
+            Rename => row(&[Snapshot, RemoveSnapshot, Flatten, Grow, Migrate], &[Trashed, Switching]),
+            Self::Release | Self::Detach => row(&[], &[Migrating]),
+            Reacquire | Self::Restore => row(&[Snapshot, RemoveSnapshot, Clone, Flatten, Grow], &[Migrating]),
+            Self::Trash | Self::Remove => row(&[], &[Migrating, RbdMigration]),
+        }
+    }
+
+    /// Whether its duration depends on the amount of data. Other commands wait for a short operation, and are refused during a long one.
+    pub fn is_long(self) -> bool {
+        matches!(
+            self,
+            Self::Rollback
+                | Self::Flatten
+                | Self::Shrink
+                | Self::Migrate
+                | Self::AbortMigration
+                | Self::Remove
+        )
+    }
+
+    /// Whether the record of an interrupted command must stay until an administrator resumes or clears it.
+    ///
+    /// The owner of the disk continues a flatten after its command has died. Other operations stop with their command, or leave a state of
+    /// their own, so the next command may drop their records.
+    pub fn outlives_its_command(self) -> bool {
+        self == Self::Flatten
+    }
+}
+
+impl fmt::Display for Operation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+impl fmt::Display for State {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Released => f.write_str("is released"),
+            Self::Trashed => f.write_str("is in the trash"),
+            Self::Migrating => f.write_str("is migrating"),
+            Self::Switching => f.write_str("is switching to its other image"),
+            Self::RbdMigration => f.write_str("migrates with 'rbd migration'"),
+            Self::Busy(operation) => write!(f, "is busy with '{operation}'"),
+        }
+    }
+}
+
+/// The record of an operation in progress.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Running {
+    /// [`Operation::name`]. A newer version may write names that this one does not know.
+    pub operation: String,
+    /// The command line that resumes it.
+    pub command: String,
+    /// The RADOS client that does the work. Blocklisting it stops the command.
+    pub by: ClientAddr,
+    /// When it started.
+    pub since: Timestamp,
+    /// The logical units whose images the disk reads from.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ancestors: Vec<LuId>,
+}
+
+impl Running {
+    /// The operation, if this version knows it.
+    pub fn kind(&self) -> Option<Operation> {
+        Operation::ALL.iter().copied().find(|operation| operation.name() == self.operation)
+    }
+}
+
+/// How a disk is related to the one that a command is about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Relation {
+    /// It is that disk.
+    Itself,
+    /// That disk reads from it.
+    Ancestor,
+    /// It reads from that disk.
+    Descendant,
+}
+
+/// What a command has read from the images, which the map does not know.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Observed {
+    /// The logical units whose images the disk reads from.
+    pub ancestors: Vec<LuId>,
+    /// States that the headers of related images show, each with the image's name.
+    pub states: Vec<(Relation, String, State)>,
+    /// The disk's migration cannot continue because one of its images is gone.
+    pub migration_is_lost: bool,
+}
+
+/// Why the table rules out an operation.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Conflict {
+    /// The operation that is refused.
+    pub operation: Operation,
+    /// Its disk.
+    pub lu: LuName,
+    /// The disk that is in the way.
+    pub other: String,
+    /// How the two are related.
+    pub relation: Relation,
+    /// The state of the other disk. None for an operation of a newer version.
+    pub state: Option<State>,
+    /// The record that is in the way, and its logical unit.
+    pub running: Option<(LuId, Running)>,
+    /// The command that ends the state, if there is one.
+    pub remedy: Option<String>,
+}
+
+impl fmt::Display for Conflict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { operation, lu, other, .. } = self;
+        write!(f, "'{operation}' is not possible now: ")?;
+        match self.relation {
+            Relation::Itself => write!(f, "logical unit {lu} ")?,
+            Relation::Ancestor => write!(f, "{lu} reads from {other}, which ")?,
+            Relation::Descendant => write!(f, "{other} reads from {lu}, and ")?,
+        }
+        match (&self.running, self.state) {
+            (Some((_, running)), _) => {
+                write!(f, "is busy with '{}' since {}", running.operation, running.since)?
+            }
+            (None, Some(state)) => write!(f, "{state}")?,
+            (None, None) => f.write_str("is busy")?,
+        }
+        self.remedy.as_ref().map_or(Ok(()), |remedy| write!(f, "; first: {remedy}"))
+    }
+}
+
+impl Lu {
+    /// Whether `client` is that of a `lus` command on this unit.
+    pub fn has_command(&self, client: &ClientAddr) -> bool {
+        let migration = self.migration.iter().map(|migration| &migration.by);
+        self.operations.iter().map(|running| &running.by).chain(migration).any(|by| by == client)
+    }
+
+    /// The states that the map shows, apart from running operations.
+    fn states(&self) -> Vec<State> {
+        let is_moving = self.operations.iter().any(|running| running.kind() == Some(Operation::Migrate));
+        let Some(migration) = &self.migration else {
+            let released = self.released && self.trashed.is_none();
+            let states = [
+                (released, State::Released),
+                (self.trashed.is_some(), State::Trashed),
+                (is_moving, State::Switching),
+            ];
+            return states.into_iter().filter_map(|(holds, state)| holds.then_some(state)).collect();
+        };
+        let has_old_image =
+            matches!(&self.backend, Backend::Rbd { image_id, .. } if *image_id == migration.from_id);
+        match self.released || migration.abort.is_some() || (has_old_image && is_moving) {
+            true => vec![State::Migrating, State::Switching],
+            false => vec![State::Migrating],
+        }
+    }
+
+    /// The command that ends a state.
+    fn remedy(&self, state: State) -> Option<String> {
+        let name = self.name();
+        match state {
+            State::Released => Some(crate::command!("lus lu reacquire {}", name)),
+            State::Trashed => Some(crate::command!("lus lu restore {}", name)),
+            State::Migrating | State::Switching => {
+                self.migration.as_ref().map(|migration| migration.command(&name))
+            }
+            State::RbdMigration | State::Busy(_) => None,
+        }
+    }
+}
+
+impl LusMap {
+    /// Whether commands record their operations. During an upgrade they only check the table, because older daemons cannot change a
+    /// logical unit that has a record.
+    pub fn records_operations(&self) -> bool {
+        self.kept_writer().is_none_or(|kept| kept >= OPERATION_WRITER) && self.daemons_know_operations()
+    }
+
+    /// Whether all daemons that are up have [`OPERATION_WRITER`].
+    pub fn daemons_know_operations(&self) -> bool {
+        self.daemons().all(|daemon| !daemon.state.is_up() || daemon.writer >= OPERATION_WRITER)
+    }
+}
+
+/// Checks the table for `operation` on `lu`.
+///
+/// # Errors
+/// The first conflict. Running operations come first, so that the caller can wait for them or clear them.
+pub fn check(map: &LusMap, lu: &Lu, operation: Operation, observed: &Observed) -> Result<(), Box<Conflict>> {
+    let rule = operation.rule();
+    let conflict = |relation, other: String, state, running, remedy| {
+        Err(Box::new(Conflict { operation, lu: lu.name(), other, relation, state, running, remedy }))
+    };
+    let states_of = |relation| match relation {
+        Relation::Itself => rule.disk,
+        Relation::Ancestor => rule.ancestors,
+        Relation::Descendant => rule.descendants,
+    };
+    let ancestors = || observed.ancestors.iter().filter_map(|id| map.lu(id));
+    let own = lu.operations.iter().map(|running| (Relation::Itself, lu, running));
+    let above =
+        ancestors().flat_map(|lu| lu.operations.iter().map(move |running| (Relation::Ancestor, lu, running)));
+    let below = map.lus().filter(|_| !rule.descendants.is_empty());
+    let below =
+        below.flat_map(|lu| lu.operations.iter().map(move |running| (Relation::Descendant, lu, running)));
+    for (relation, other, running) in
+        own.chain(above).chain(below.filter(|(_, _, running)| running.ancestors.contains(&lu.id)))
+    {
+        let allowed = match (relation, running.kind()) {
+            (_, None) => false,
+            (Relation::Itself, Some(kind)) => rule.beside.contains(&kind),
+            (_, Some(kind)) => !states_of(relation).contains(&State::Busy(kind)),
+        };
+        if !allowed {
+            let state = running.kind().map(State::Busy);
+            return conflict(
+                relation,
+                other.name().to_string(),
+                state,
+                Some((other.id, running.clone())),
+                None,
+            );
+        }
+    }
+    let itself = Some((Relation::Itself, lu)).filter(|_| !observed.migration_is_lost);
+    for (relation, other) in itself.into_iter().chain(ancestors().map(|lu| (Relation::Ancestor, lu))) {
+        if let Some(state) = other.states().into_iter().find(|state| states_of(relation).contains(state)) {
+            return conflict(relation, other.name().to_string(), Some(state), None, other.remedy(state));
+        }
+    }
+    for (relation, other, state) in &observed.states {
+        let refused = match (relation, state) {
+            (Relation::Itself, State::Busy(kind)) => !rule.beside.contains(kind),
+            _ => states_of(*relation).contains(state),
+        };
+        if refused {
+            let remedy = match state {
+                State::Busy(Operation::Flatten) => Some(crate::command!("lus lu flatten {}", other)),
+                State::RbdMigration => {
+                    Some(crate::command!("rbd migration execute {} && rbd migration commit {}", other, other))
+                }
+                _ => other.parse().ok().and_then(|name| map.lu_named(&name)?.remedy(*state)),
+            };
+            return conflict(*relation, other.clone(), Some(*state), None, remedy);
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

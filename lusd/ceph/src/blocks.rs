@@ -1,0 +1,57 @@
+//! Blocking reads and writes of an image, for administration. The data path is in `io`.
+
+use lusd_ceph_sys as sys;
+
+use crate::{Errno, Error, IO_MAX_BYTES, Image, Result};
+
+/// Turns the result of a call that returns a byte count into that count.
+fn transferred(op: &'static str, image: &str, rc: isize) -> Result<usize> {
+    usize::try_from(rc).map_err(|_| {
+        let errno = i32::try_from(rc).map_or(Errno::EIO, Errno::from_raw);
+        Error::Os { op, object: image.to_owned(), errno }
+    })
+}
+
+fn bounded(len: usize) -> Result<()> {
+    (len <= IO_MAX_BYTES).then_some(()).ok_or(Error::InvalidArgument { what: "length" })
+}
+
+impl Image {
+    /// Reads up to `len` bytes at `offset`. The result is shorter at the end of the image.
+    ///
+    /// # Errors
+    /// What librbd returns; [`Error::InvalidArgument`] for more than [`IO_MAX_BYTES`].
+    pub async fn read_at(&self, offset: u64, len: usize) -> Result<Vec<u8>> {
+        bounded(len)?;
+        self.call("rbd_read", move |inner| {
+            let mut data = vec![0u8; len];
+            // SAFETY: live handle, room for `len` bytes.
+            let rc = unsafe { sys::rbd_read(inner.raw(), offset, len, data.as_mut_ptr().cast()) };
+            data.truncate(transferred("rbd_read", inner.name(), rc)?);
+            Ok(data)
+        })
+        .await
+    }
+
+    /// Writes `data` at `offset`, durably. Data that is all zeroes takes no space. The caller holds the exclusive lock.
+    ///
+    /// # Errors
+    /// As [`read_at`](Self::read_at); EIO if the range ends beyond the image.
+    pub async fn write_at(&self, offset: u64, data: Vec<u8>) -> Result<()> {
+        bounded(data.len())?;
+        self.call("rbd_write", move |inner| {
+            // SAFETY: live handle, `data` has that many bytes.
+            let rc = unsafe {
+                match data.iter().all(|byte| *byte == 0) {
+                    true => sys::rbd_write_zeroes(inner.raw(), offset, data.len(), 0, 0),
+                    false => sys::rbd_write(inner.raw(), offset, data.len(), data.as_ptr().cast()),
+                }
+            };
+            if transferred("rbd_write", inner.name(), rc)? == data.len() {
+                return Ok(());
+            }
+            Err(Error::Os { op: "rbd_write", object: inner.name().to_owned(), errno: Errno::EIO })
+        })
+        .await
+    }
+}

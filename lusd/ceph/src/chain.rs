@@ -1,0 +1,157 @@
+//! The images and pools that an image depends on: its parents, the source of its migration, and their data pools.
+//!
+//! librbd reads the header and the object map of a parent once, when it opens the clone. If the chain changes later, the open clone is stale.
+
+use crate::{Cluster, Error, ImageHeader, MigrationState, ParentLink, Pool, Result, SnapshotKind};
+
+/// Longest chain of parents that is followed. Longer chains, and loops in corrupt headers, are errors.
+const DEPTH_MAX: usize = 256;
+
+/// A parent, grandparent and so on of an image.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Ancestor {
+    /// The image and snapshot.
+    pub link: ParentLink,
+    /// The state of its live migration, if it is the destination of one.
+    pub migration: Option<MigrationState>,
+}
+
+/// A pool and namespace that an image reads from.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct UsedPool {
+    /// The pool's id.
+    pub id: i64,
+    /// The namespace.
+    pub namespace: String,
+    /// Whether the image also writes there.
+    pub writable: bool,
+}
+
+/// Something that an image needs and that no longer exists.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Missing {
+    /// The image's own data pool.
+    #[error("its data pool (id {0}) was deleted")]
+    DataPool(i64),
+    /// A pool of a parent or of a migration's source.
+    #[error("it reads from another image, whose pool (id {0}) was deleted")]
+    Pool(i64),
+    /// A parent, a parent's snapshot or a migration's source.
+    #[error("it reads from another image (id {0}), which was deleted or has lost the snapshot")]
+    Image(String),
+}
+
+/// An image with everything that it depends on.
+#[derive(Clone, Debug)]
+pub struct Chain {
+    /// The image's own header.
+    pub header: ImageHeader,
+    /// Its ancestors, the parent first.
+    pub ancestors: Vec<Ancestor>,
+    /// True if the parent's snapshot was removed and only remains for its clones.
+    pub parent_is_trashed: bool,
+    /// All pools that it uses, its own first.
+    pub pools: Vec<UsedPool>,
+    /// The first missing dependency. The other fields are then incomplete.
+    pub missing: Option<Missing>,
+}
+
+/// Why following a chain stopped early.
+enum Stop {
+    Missing(Missing),
+    Failed(Error),
+}
+
+impl Stop {
+    fn of(error: Error, missing: Missing) -> Self {
+        if error.is_not_found() { Self::Missing(missing) } else { Self::Failed(error) }
+    }
+}
+
+impl Chain {
+    /// Opens a pool and notes that the image uses it.
+    async fn use_pool(&mut self, cluster: &Cluster, used: UsedPool) -> std::result::Result<Pool, Stop> {
+        let missing = if used.writable { Missing::DataPool(used.id) } else { Missing::Pool(used.id) };
+        let pool = cluster.pool_by_id(used.id, Some(&used.namespace)).await;
+        let pool = pool.map_err(|error| Stop::of(error, missing))?;
+        if !self.pools.iter().any(|other| other.id == used.id && other.namespace == used.namespace) {
+            self.pools.push(used);
+        }
+        Ok(pool)
+    }
+
+    async fn follow(&mut self, pool: &Pool) -> std::result::Result<(), Stop> {
+        let cluster = pool.cluster();
+        let (mut header, mut namespace) = (self.header.clone(), pool.namespace().to_owned());
+        let mut parent = header.head_parent().cloned();
+        for depth in 0..DEPTH_MAX {
+            if let Some(id) = header.data_pool_id {
+                self.use_pool(cluster, UsedPool { id, namespace, writable: depth == 0 }).await?;
+            }
+            // An import from outside the cluster has no source image.
+            let source =
+                header.migration.filter(|migration| migration.is_destination && migration.pool_id >= 0);
+            let (id, image_id, link) = match (source, parent) {
+                // The source has the same parent as the destination had at the start.
+                (Some(source), _) => {
+                    namespace = source.namespace;
+                    (source.pool_id, source.id, None)
+                }
+                (None, Some(link)) => {
+                    namespace = link.namespace.clone();
+                    (link.pool_id, link.image_id.clone(), Some(link))
+                }
+                (None, None) => return Ok(()),
+            };
+            let used = UsedPool { id, namespace: namespace.clone(), writable: false };
+            let pool = self.use_pool(cluster, used).await?;
+            let read = pool.read_header(&image_id, &[], link.as_ref().map(|link| link.snapshot_id)).await;
+            let (next, snapshot) = read.map_err(|error| Stop::of(error, Missing::Image(image_id.clone())))?;
+            parent = match (link, snapshot) {
+                (None, _) => next.head_parent().cloned(),
+                (Some(_), None) => return Err(Stop::Missing(Missing::Image(image_id))),
+                (Some(link), Some(snapshot)) => {
+                    self.parent_is_trashed |=
+                        self.ancestors.is_empty() && snapshot.kind == SnapshotKind::Trashed;
+                    let migration = next.migration.as_ref().filter(|migration| migration.is_destination);
+                    self.ancestors
+                        .push(Ancestor { link, migration: migration.map(|migration| migration.state) });
+                    next.parent.clone().filter(|_| snapshot.uses_parent)
+                }
+            };
+            header = next;
+        }
+        Err(Stop::Failed(Error::Malformed {
+            object: self.header.object_prefix.clone(),
+            what: "chain of parents",
+        }))
+    }
+}
+
+impl Pool {
+    /// Reads the header of an image, with the given metadata keys, and the headers of all images that it reads from.
+    ///
+    /// # Errors
+    /// ENOENT if the image itself is missing; any other error of a read.
+    pub async fn image_chain(&self, image_id: &str, metadata: &[&str]) -> Result<Chain> {
+        let chain = self.read_chain(image_id, metadata).await?;
+        // A flatten or a commit may have removed a dependency between two reads.
+        if chain.missing.is_some() { self.read_chain(image_id, metadata).await } else { Ok(chain) }
+    }
+
+    async fn read_chain(&self, image_id: &str, metadata: &[&str]) -> Result<Chain> {
+        let mut chain = Chain {
+            header: self.image_header(image_id, metadata).await?,
+            ancestors: Vec::new(),
+            parent_is_trashed: false,
+            pools: vec![UsedPool { id: self.id(), namespace: self.namespace().to_owned(), writable: true }],
+            missing: None,
+        };
+        match chain.follow(self).await {
+            Ok(()) => {}
+            Err(Stop::Missing(missing)) => chain.missing = Some(missing),
+            Err(Stop::Failed(error)) => return Err(error),
+        }
+        Ok(chain)
+    }
+}

@@ -1,0 +1,335 @@
+//! Reads an image's header object directly, without opening the image.
+//!
+//! One read replaces the dozen that `rbd_open` needs, and it cannot hang librbd. The encodings are those of `cls_rbd` for image format 2.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use crate::{Error, Features, Image, Layout, Migration, Pool, ReadOp, Result, WriteOp};
+
+/// Prefix of the omap keys that hold image metadata.
+const METADATA_PREFIX: &str = "metadata_";
+/// Prefix of the omap keys that hold snapshots.
+const SNAPSHOT_PREFIX: &str = "snapshot_";
+/// Prefix of the metadata keys that override librbd's options.
+pub(crate) const OPTION_PREFIX: &str = "conf_";
+/// The omap keys of [`ImageHeader`], besides metadata.
+const KEYS: [&str; 9] = [
+    "size",
+    "order",
+    "features",
+    "stripe_unit",
+    "stripe_count",
+    "object_prefix",
+    "data_pool_id",
+    "parent",
+    "migration",
+];
+/// First version of a snapshot's encoding that has no embedded parent (Ceph 14).
+const SNAPSHOT_VERSION: u8 = 8;
+
+/// The fields of an image's header.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ImageHeader {
+    /// The RADOS version of the header object. A change of the header raises it; a watch does not.
+    pub version: u64,
+    /// Size in bytes.
+    pub size: u64,
+    /// Object size and striping.
+    pub layout: Layout,
+    /// The enabled features.
+    pub features: Features,
+    /// Prefix of the names of its data objects.
+    pub object_prefix: String,
+    /// The separate data pool, if it has one.
+    pub data_pool_id: Option<i64>,
+    /// The parent that the image or one of its snapshots reads from.
+    pub parent: Option<ParentLink>,
+    /// The live migration that the image is part of.
+    pub migration: Option<Migration>,
+    /// The requested metadata keys that exist, and the overrides of [checked options](crate::ImageOptions).
+    pub metadata: BTreeMap<String, String>,
+}
+
+/// The link from a clone to its parent snapshot.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ParentLink {
+    /// The parent's pool.
+    pub pool_id: i64,
+    /// The parent's namespace.
+    pub namespace: String,
+    /// The parent's image id.
+    pub image_id: String,
+    /// The id of the parent's snapshot.
+    pub snapshot_id: u64,
+    /// False after a flatten without deep-flatten: only older snapshots still use the link.
+    pub used_by_head: bool,
+}
+
+/// Who created a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SnapshotKind {
+    /// `rbd snap create`.
+    User,
+    /// `rbd group snap create`.
+    Group,
+    /// A removed snapshot that still has clones. librbd deletes it when the last clone detaches.
+    Trashed,
+    /// Snapshot-based mirroring.
+    Mirror,
+    /// A kind or an encoding that this version does not know.
+    Unknown,
+}
+
+/// A snapshot's entry in the header.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SnapshotEntry {
+    /// Its name.
+    pub name: String,
+    /// Who created it.
+    pub kind: SnapshotKind,
+    /// Whether it may read from the image's parent.
+    pub uses_parent: bool,
+}
+
+/// A cursor over Ceph's little-endian encoding.
+struct Decoder<'a>(&'a [u8]);
+
+impl<'a> Decoder<'a> {
+    fn bytes(&mut self, len: usize) -> Option<&'a [u8]> {
+        self.0.split_off(..len)
+    }
+
+    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
+        self.bytes(N)?.try_into().ok()
+    }
+
+    fn byte(&mut self) -> Option<u8> {
+        self.array().map(u8::from_le_bytes)
+    }
+
+    fn u64(&mut self) -> Option<u64> {
+        self.array().map(u64::from_le_bytes)
+    }
+
+    fn sized(&mut self) -> Option<&'a [u8]> {
+        let len = u32::from_le_bytes(self.array()?);
+        self.bytes(usize::try_from(len).ok()?)
+    }
+
+    fn string(&mut self) -> Option<String> {
+        Some(String::from_utf8_lossy(self.sized()?).into_owned())
+    }
+
+    /// A versioned structure: its version, the lowest version that can read it, and its body.
+    fn versioned(&mut self) -> Option<(u8, u8, Self)> {
+        Some((self.byte()?, self.byte()?, Self(self.sized()?)))
+    }
+}
+
+impl ParentLink {
+    fn decode(raw: &[u8]) -> Option<Self> {
+        let (version, _, mut body) = Decoder(raw).versioned()?;
+        let pool_id = i64::from_le_bytes(body.array()?);
+        let namespace = if version >= 2 { body.string()? } else { String::new() };
+        let (image_id, snapshot_id) = (body.string()?, body.u64()?);
+        // Version 2 made the head's overlap optional.
+        let used_by_head = version < 2 || body.byte()? != 0;
+        Some(Self { pool_id, namespace, image_id, snapshot_id, used_by_head })
+    }
+}
+
+impl SnapshotEntry {
+    fn decode(raw: &[u8]) -> Option<Self> {
+        let (_, compatible, mut body) = Decoder(raw).versioned()?;
+        body.u64()?;
+        let name = body.string()?;
+        if compatible < SNAPSHOT_VERSION {
+            return Some(Self { name, kind: SnapshotKind::Unknown, uses_parent: true });
+        }
+        // Size, protection status and flags.
+        body.bytes(8 + 1 + 8)?;
+        let kind = match u32::from_le_bytes(body.versioned()?.2.array()?) {
+            0 => SnapshotKind::User,
+            1 => SnapshotKind::Group,
+            2 => SnapshotKind::Trashed,
+            3 => SnapshotKind::Mirror,
+            _ => SnapshotKind::Unknown,
+        };
+        // Timestamp and number of children.
+        body.bytes(8 + 4)?;
+        Some(Self { name, kind, uses_parent: body.byte()? != 0 })
+    }
+}
+
+impl ImageHeader {
+    fn decode(version: u64, omap: &BTreeMap<String, Bytes>) -> Option<Self> {
+        let field = |key: &str| omap.get(key).map(|raw| Decoder(raw));
+        let number = |key: &str| field(key)?.u64();
+        let object_size = 1u64.checked_shl(field("order")?.byte()?.into())?;
+        let layout = Layout {
+            object_size,
+            stripe_unit: number("stripe_unit").filter(|unit| *unit > 0).unwrap_or(object_size),
+            stripe_count: number("stripe_count").unwrap_or(1).max(1),
+        };
+        let parent = match omap.get("parent") {
+            Some(raw) => Some(ParentLink::decode(raw)?).filter(|parent| parent.pool_id >= 0),
+            None => None,
+        };
+        let migration = match omap.get("migration") {
+            Some(raw) => Some(Migration::decode(raw)?),
+            None => None,
+        };
+        Some(Self {
+            version,
+            size: number("size")?,
+            layout,
+            features: Features(number("features")?),
+            object_prefix: field("object_prefix")?.string()?,
+            data_pool_id: number("data_pool_id").and_then(|id| i64::try_from(id).ok()),
+            parent,
+            migration,
+            metadata: metadata_of(omap),
+        })
+    }
+
+    /// The parent that the image's current data reads from.
+    pub fn head_parent(&self) -> Option<&ParentLink> {
+        self.parent.as_ref().filter(|parent| parent.used_by_head)
+    }
+}
+
+fn metadata_of(omap: &BTreeMap<String, Bytes>) -> BTreeMap<String, String> {
+    let entry = |(key, value): (&String, &Bytes)| {
+        Some((key.strip_prefix(METADATA_PREFIX)?.to_owned(), String::from_utf8_lossy(value).into_owned()))
+    };
+    omap.iter().filter_map(entry).collect()
+}
+
+impl Pool {
+    /// Reads the header of an image, with the given metadata keys.
+    ///
+    /// # Errors
+    /// ENOENT for a missing image; [`Error::Malformed`] for an unknown encoding.
+    pub async fn image_header(&self, image_id: &str, metadata: &[&str]) -> Result<ImageHeader> {
+        Ok(self.read_header(image_id, metadata, None).await?.0)
+    }
+
+    /// Reads the header of an image and the entry of one snapshot, in one operation.
+    pub(crate) async fn read_header(
+        &self,
+        image_id: &str,
+        metadata: &[&str],
+        snapshot_id: Option<u64>,
+    ) -> Result<(ImageHeader, Option<SnapshotEntry>)> {
+        let object = Image::header_object_of(image_id);
+        let snapshot_key = snapshot_id.map(|id| format!("{SNAPSHOT_PREFIX}{id:016x}"));
+        let options = crate::image_options::checked().map(|name| format!("{OPTION_PREFIX}{name}"));
+        let metadata = metadata.iter().map(|key| (*key).to_owned()).chain(options);
+        let keys = KEYS.map(str::to_owned).into_iter().chain(snapshot_key.clone());
+        let keys = keys.chain(metadata.map(|key| format!("{METADATA_PREFIX}{key}")));
+        let reply = self.read(&object, ReadOp::new().omap_vals_by_keys(keys)).await?;
+        let malformed = || Error::Malformed { object: object.clone(), what: "image header" };
+        let header = ImageHeader::decode(reply.version, &reply.omap).ok_or_else(malformed)?;
+        let snapshot = snapshot_key.and_then(|key| reply.omap.get(&key));
+        Ok((header, snapshot.map(|raw| SnapshotEntry::decode(raw).ok_or_else(malformed)).transpose()?))
+    }
+
+    /// The entry of one snapshot, if it exists.
+    ///
+    /// # Errors
+    /// As [`image_header`](Self::image_header).
+    pub async fn snapshot_entry(&self, image_id: &str, snapshot_id: u64) -> Result<Option<SnapshotEntry>> {
+        Ok(self.read_header(image_id, &[], Some(snapshot_id)).await?.1)
+    }
+
+    /// All snapshots of an image, including those of groups, of mirroring and in the trash. Oldest first.
+    ///
+    /// # Errors
+    /// As [`image_header`](Self::image_header).
+    pub async fn snapshot_entries(&self, image_id: &str) -> Result<Vec<SnapshotEntry>> {
+        let object = Image::header_object_of(image_id);
+        let read = self.snapshot(&object, SNAPSHOT_PREFIX).await?;
+        let malformed = || Error::Malformed { object: object.clone(), what: "snapshot" };
+        read.omap.values().map(|raw| SnapshotEntry::decode(raw).ok_or_else(malformed)).collect()
+    }
+
+    /// Sets or removes a metadata key in an image's header, without taking the exclusive lock.
+    /// Clients that have the image open are not notified, so this must not be used for librbd's options.
+    ///
+    /// # Errors
+    /// ENOENT for a missing image.
+    pub async fn set_image_metadata(&self, image_id: &str, key: &str, value: Option<&str>) -> Result<()> {
+        let (key, op) = (format!("{METADATA_PREFIX}{key}"), WriteOp::new().assert_exists());
+        let op = match value {
+            Some(value) => op.omap_set([(key, value.to_owned())]),
+            None => op.omap_rm_keys([key]),
+        };
+        self.write(&Image::header_object_of(image_id), op).await.map(drop)
+    }
+
+    /// Replaces the metadata of image `image_id`, which nobody may have open, with that of another image.
+    ///
+    /// # Errors
+    /// ENOENT if one of the images is missing.
+    pub async fn copy_image_metadata(&self, image_id: &str, from: &Pool, from_id: &str) -> Result<()> {
+        let object = Image::header_object_of(image_id);
+        let new = from.snapshot(&Image::header_object_of(from_id), METADATA_PREFIX).await?.omap;
+        let old = self.snapshot(&object, METADATA_PREFIX).await?.omap;
+        let removed: Vec<String> = old.into_keys().filter(|key| !new.contains_key(key)).collect();
+        self.write(&object, WriteOp::new().assert_exists().omap_rm_keys(removed).omap_set(new))
+            .await
+            .map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sized(body: &[u8]) -> Vec<u8> {
+        [&(body.len() as u32).to_le_bytes()[..], body].concat()
+    }
+
+    fn versioned(version: u8, parts: &[&[u8]]) -> Vec<u8> {
+        [&[version, version][..], &sized(&parts.concat())].concat()
+    }
+
+    #[test]
+    fn parent_links_of_both_versions() {
+        let (pool, snapshot, overlap) = (7i64.to_le_bytes(), 4u64.to_le_bytes(), 4096u64.to_le_bytes());
+        let link = |namespace: &str, used_by_head| ParentLink {
+            pool_id: 7,
+            namespace: namespace.into(),
+            image_id: "12ab".into(),
+            snapshot_id: 4,
+            used_by_head,
+        };
+        let old = versioned(1, &[&pool, &sized(b"12ab"), &snapshot, &overlap]);
+        let new = versioned(2, &[&pool, &sized(b"blue"), &sized(b"12ab"), &snapshot, &[1], &overlap]);
+        let flattened = versioned(2, &[&pool, &sized(b"blue"), &sized(b"12ab"), &snapshot, &[0]]);
+        assert_eq!(ParentLink::decode(&old), Some(link("", true)));
+        assert_eq!(ParentLink::decode(&new), Some(link("blue", true)));
+        assert_eq!(ParentLink::decode(&flattened), Some(link("blue", false)));
+        for len in 0..new.len() {
+            assert_eq!(ParentLink::decode(&new[..len]), None, "{len}");
+        }
+    }
+
+    #[test]
+    fn snapshot_entries() {
+        let entry = |kind: u32, overlap: &[u8]| {
+            let namespace = versioned(1, &[&kind.to_le_bytes(), b"more"]);
+            versioned(8, &[&[0; 8], &sized(b"monday"), &[0; 17], &namespace, &[0; 12], overlap])
+        };
+        let read = |raw: &[u8]| SnapshotEntry::decode(raw).map(|it| (it.name, it.kind, it.uses_parent));
+        assert_eq!(read(&entry(0, &[0])), Some(("monday".into(), SnapshotKind::User, false)));
+        assert_eq!(read(&entry(2, &[1; 9])), Some(("monday".into(), SnapshotKind::Trashed, true)));
+        assert_eq!(read(&entry(9, &[0])), Some(("monday".into(), SnapshotKind::Unknown, false)));
+        let raw = entry(3, &[0]);
+        for len in 0..raw.len() {
+            assert_eq!(read(&raw[..len]), None, "{len}");
+        }
+    }
+}

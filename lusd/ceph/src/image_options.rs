@@ -1,0 +1,150 @@
+//! The librbd options in effect for an image or a pool. An image's overrides win over its pool's, and those over the client's configuration.
+
+use std::collections::BTreeMap;
+use std::ffi::{CStr, c_int};
+use std::ptr;
+
+use lusd_ceph_sys as sys;
+
+use crate::error::check;
+use crate::header::OPTION_PREFIX;
+use crate::image::Inner;
+use crate::options::IMAGE_SAFETY;
+use crate::turns::blocking_in;
+use crate::{Error, ImageHeader, Pool, Result};
+
+/// Most options that librbd lists for an image (16.2 has 64 or so).
+const OPTIONS_MAX: usize = 4096;
+/// Options that limit how many bytes are written in a second.
+const RATE_LIMITS: [&str; 2] = ["rbd_qos_bps_limit", "rbd_qos_write_bps_limit"];
+
+/// The names of the options that [`ImageOptions`] keeps.
+pub(crate) fn checked() -> impl Iterator<Item = &'static str> {
+    IMAGE_SAFETY.into_iter().map(|(name, _)| name).chain(RATE_LIMITS)
+}
+
+/// The options that matter to LUS, each with its value and the level that sets it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ImageOptions(BTreeMap<&'static str, (String, &'static str)>);
+
+impl ImageOptions {
+    pub(crate) fn of_image(inner: &Inner) -> Result<Self> {
+        // SAFETY: live handle; `list` passes room for `count` options.
+        let fill = |options, count| unsafe { sys::rbd_config_image_list(inner.raw(), options, count) };
+        Self::list("rbd_config_image_list", inner.name(), fill, sys::rbd_config_image_list_cleanup)
+    }
+
+    fn list(
+        op: &'static str,
+        object: &str,
+        fill: impl Fn(*mut sys::rbd_config_option_t, *mut c_int) -> c_int,
+        cleanup: unsafe extern "C" fn(*mut sys::rbd_config_option_t, c_int),
+    ) -> Result<Self> {
+        let mut room = 128;
+        loop {
+            let empty = sys::rbd_config_option_t { name: ptr::null_mut(), value: ptr::null_mut(), source: 0 };
+            let mut options = vec![empty; room];
+            let mut count = c_int::try_from(room).unwrap_or(c_int::MAX);
+            let rc = fill(options.as_mut_ptr(), &raw mut count);
+            if rc == -libc::ERANGE && room < OPTIONS_MAX {
+                room = usize::try_from(count).unwrap_or(0).clamp(room * 2, OPTIONS_MAX);
+                continue;
+            }
+            check(op, object, rc)?;
+            let filled = &options[..usize::try_from(count).unwrap_or(0).min(room)];
+            let listed = Self(filled.iter().filter_map(entry).collect());
+            // SAFETY: as librbd filled them, freed once.
+            unsafe { cleanup(options.as_mut_ptr(), count) };
+            return Ok(listed);
+        }
+    }
+
+    /// These options with the overrides of an image applied.
+    #[must_use]
+    pub fn with_overrides(mut self, header: &ImageHeader) -> Self {
+        for name in checked() {
+            if let Some(value) = header.metadata.get(&format!("{OPTION_PREFIX}{name}")) {
+                self.0.insert(name, (value.clone(), "image"));
+            }
+        }
+        self
+    }
+
+    /// The lowest limit on written bytes per second, if there is one.
+    pub fn rate_limit(&self) -> Option<u64> {
+        let limits = RATE_LIMITS.into_iter().filter_map(|name| number(&self.0.get(name)?.0));
+        limits.filter(|limit| *limit > 0).min()
+    }
+
+    /// Checks that an image with these options can be written safely.
+    ///
+    /// # Errors
+    /// [`Error::UnsafeOption`] for the first option that has another value than the safe one.
+    pub fn check(&self) -> Result<()> {
+        for (name, wanted) in IMAGE_SAFETY {
+            if let Some((found, level)) = self.0.get(name).filter(|(found, _)| found != wanted) {
+                return Err(Error::UnsafeOption { option: name.into(), found: found.clone(), wanted, level });
+            }
+        }
+        Ok(())
+    }
+}
+
+fn entry(option: &sys::rbd_config_option_t) -> Option<(&'static str, (String, &'static str))> {
+    if option.name.is_null() || option.value.is_null() {
+        return None;
+    }
+    // SAFETY: terminated strings from librbd, alive until the list is cleaned up.
+    let (name, value) = unsafe { (CStr::from_ptr(option.name), CStr::from_ptr(option.value)) };
+    let name = checked().find(|known| known.as_bytes() == name.to_bytes())?;
+    let level = match option.source {
+        sys::RBD_CONFIG_SOURCE_POOL => "pool",
+        sys::RBD_CONFIG_SOURCE_IMAGE => "image",
+        _ => "client",
+    };
+    Some((name, (value.to_string_lossy().into_owned(), level)))
+}
+
+/// A number as Ceph's options have it, perhaps with a letter for a power of 1000: `50M`.
+fn number(text: &str) -> Option<u64> {
+    let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    let (digits, unit) = text.split_at(end);
+    let power = match unit.trim().chars().next() {
+        None => 0,
+        Some(letter) => u32::try_from("BKMGTPE".find(letter.to_ascii_uppercase())?).ok()?,
+    };
+    digits.parse::<u64>().ok()?.checked_mul(1000u64.checked_pow(power)?)
+}
+
+impl Pool {
+    /// The options that this client would use for an image of this pool that has no overrides.
+    ///
+    /// # Errors
+    /// What librbd returns.
+    pub async fn image_options(&self) -> Result<ImageOptions> {
+        let (inner, name) = (self.inner.clone(), self.name().to_owned());
+        blocking_in(self.id(), "rbd_config_pool_list", move || {
+            // SAFETY: live ioctx; `list` passes room for `count` options.
+            let fill = |options, count| unsafe { sys::rbd_config_pool_list(inner.raw(), options, count) };
+            ImageOptions::list("rbd_config_pool_list", &name, fill, sys::rbd_config_pool_list_cleanup)
+        })
+        .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::number;
+
+    #[test]
+    fn numbers_of_options() {
+        for (text, value) in
+            [("0", 0), ("52428800", 52_428_800), ("50M", 50_000_000), ("1 k", 1000), ("2G", 2_000_000_000)]
+        {
+            assert_eq!(number(text), Some(value), "{text}");
+        }
+        for text in ["", "M", "-1", "5x", "99999999999999999999", "99E"] {
+            assert_eq!(number(text), None, "{text}");
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Checks whether a RADOS client could serve an image or write to a pool, without opening the image and without changing anything.
+
+use lus_map::request::PoolRef;
+use lus_map::{Backend, ImageSpec, Lu, advice, command};
+use lusd_ceph::{Chain, Cluster, Error, Features, Pool, ReadOp};
+
+use super::images::{absent, pool_of};
+
+/// The metadata key that `lus lu snap rollback` sets until the rollback is complete.
+pub const ROLLBACK: &str = "lus_rollback";
+/// An object that does not exist, for testing capabilities.
+const NO_OBJECT: &str = "lus_no_such_object";
+
+/// Why a client could not serve an image.
+#[derive(Debug, thiserror::Error)]
+pub enum Unfit {
+    /// No daemon could.
+    #[error("{0}")]
+    Image(String),
+    /// A read failed, or the client's capabilities are too narrow.
+    #[error(transparent)]
+    Ceph(#[from] Error),
+}
+
+/// Why librbd must not open an image for writing, with the remedy. `chain` must include the metadata key [`ROLLBACK`].
+pub fn quarantine_reason(image: &ImageSpec, chain: &Chain) -> Option<String> {
+    if let Some(missing) = &chain.missing {
+        // librbd blocks the client's callback thread when it opens such an image for writing.
+        let remove = command!("lus lu rm {} --yes-i-really-mean-it", image);
+        return Some(format!(
+            "{missing}; its data is lost, and the logical unit can only be removed: {remove}"
+        ));
+    }
+    let snapshot = chain.header.metadata.get(ROLLBACK)?;
+    let resume = command!("lus lu snap rollback {} {} --yes-i-really-mean-it", image, snapshot);
+    Some(format!("its image is half rolled back; to finish the rollback: {resume}"))
+}
+
+/// The description of [`Error::UnsafeOption`], with the remedy. `None` for other errors.
+pub fn option_reason(image: &ImageSpec, error: &Error) -> Option<String> {
+    let Error::UnsafeOption { option, found, wanted, level } = error else { return None };
+    Some(advice::unsafe_option(image, option, found, wanted, level))
+}
+
+/// Checks that `client` could serve `lu`.
+///
+/// # Errors
+/// [`Unfit`].
+pub async fn disk(client: &Cluster, lu: &Lu) -> Result<(), Unfit> {
+    let Backend::Rbd { image, image_id } = &lu.backend else { return Ok(()) };
+    let pool = pool_of(client, lu, image).await?;
+    if let Some(absent) = absent(&pool, image, image_id).await? {
+        return Err(Unfit::Image(absent.to_string()));
+    }
+    let chain = pool.image_chain(image_id, &[ROLLBACK]).await?;
+    if let Some(reason) = quarantine_reason(image, &chain) {
+        return Err(Unfit::Image(reason));
+    }
+    if !chain.header.features.contains(Features::EXCLUSIVE_LOCK) {
+        let enable = command!("rbd feature enable {} exclusive-lock", image);
+        return Err(Unfit::Image(format!("its image lacks the feature exclusive-lock; run: {enable}")));
+    }
+    if let Err(error) = pool.image_options().await?.with_overrides(&chain.header).check() {
+        return Err(option_reason(image, &error).map_or(Unfit::Ceph(error), Unfit::Image));
+    }
+    for used in &chain.pools {
+        let pool = client.pool_by_id(used.id, Some(&used.namespace)).await?;
+        may_use(&pool, used.writable).await?;
+    }
+    Ok(())
+}
+
+/// Checks that `client` may write to a pool.
+///
+/// # Errors
+/// EPERM if it may not; ENOENT for a missing pool.
+pub async fn pool(client: &Cluster, pool: &PoolRef) -> Result<(), Error> {
+    client.wait_for_latest_osdmap().await?;
+    may_use(&client.pool_by_id(pool.id, Some(&pool.namespace)).await?, true).await
+}
+
+/// An OSD checks capabilities before it looks for the object, so any other error means that access is allowed.
+async fn may_use(pool: &Pool, writes: bool) -> Result<(), Error> {
+    let tried = match writes {
+        true => pool.break_lock(NO_OBJECT, "rbd_lock", "client.0", "").await,
+        false => pool.read(NO_OBJECT, ReadOp::new().stat()).await.map(drop),
+    };
+    tried.or_else(|error| if error.is_permission_denied() || error.is_fenced() { Err(error) } else { Ok(()) })
+}

@@ -1,0 +1,40 @@
+//! Protects the LUN numbers that hosts know when another map replaces the one that this daemon followed.
+//!
+//! `lus map restore` does the same if it can read the map in place. If that map was lost, only the running daemons still have it.
+
+use std::time::Duration;
+
+use lus_map::change::restore::{conflicts, protect_numbers};
+use lus_map::{Iqn, LusMap};
+use lus_map_store::{LoginStore, MapStore, StoreError};
+use tracing::{error, warn};
+
+/// How long the restart of the daemon may be delayed.
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Applies [`protect_numbers`] to the map in `store`, which must not have read an earlier map. The daemon serves nothing meanwhile.
+pub async fn protect(store: MapStore, before: &LusMap) {
+    match tokio::time::timeout(TIMEOUT, try_protect(&store, before)).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => {
+            error!(%error, "cannot protect the LUN numbers that hosts know from the previous map")
+        }
+        Err(_) => error!(
+            "cannot protect the LUN numbers that hosts know from the previous map: RADOS does not answer"
+        ),
+    }
+}
+
+async fn try_protect(store: &MapStore, before: &LusMap) -> Result<(), StoreError> {
+    let mut targets: Vec<Iqn> =
+        before.all_luns().chain(before.all_known_luns()).map(|lun| lun.target.clone()).collect();
+    targets.sort();
+    targets.dedup();
+    let logins = LoginStore::new(store.objects()).read(&targets).await?;
+    let map = store.load().await?;
+    for lun in conflicts(&map, before, &logins) {
+        warn!(target = %lun.target, lun = %lun.lun, "unmapping a restored LUN: a host knows another disk under its number");
+    }
+    while store.update(|map, origin| protect_numbers(map, origin, before, &logins)).await?.changed() {}
+    Ok(())
+}

@@ -1,0 +1,219 @@
+//! What commands ask of the running daemons: to prove that they can serve a disk, and to reopen stale clones.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lus_map::caps::{Place, auth_command};
+use lus_map::operation::OPERATION_WRITER;
+use lus_map::request::{PoolRef, Problem, Request, Response};
+use lus_map::stop::Obstacle;
+use lus_map::{Backend, DaemonId, InstanceKey, Lu, LusMap};
+use lusd_ceph::{Errno, Pool};
+use tokio::time::{Instant, sleep};
+
+use super::image;
+use super::patience::Patience;
+use crate::error::{Failure, Result};
+use crate::output::tell;
+use crate::session::Session;
+
+/// How long the responses to one request are waited for. Daemons give up after 10 s.
+const RESPONSE_WAIT: Duration = Duration::from_secs(15);
+/// How long a daemon that matters may fail to respond. The others declare a dead one down sooner.
+const SILENCE_WAIT: Duration = Duration::from_secs(30);
+/// How long daemons may take to restart with new capabilities, one after the other.
+const RESTART_WAIT: Duration = Duration::from_secs(240);
+/// The pause before a request is repeated.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// The responses to one request.
+struct Answers {
+    /// The map after the request.
+    map: Arc<LusMap>,
+    responses: Vec<Response>,
+    /// Daemons that are up, know requests, and did not respond.
+    silent: Vec<InstanceKey>,
+}
+
+async fn ask(session: &Session, request: &Request) -> Result<Answers> {
+    let responses = session.store().request(request, RESPONSE_WAIT).await?;
+    let map = session.map().await?;
+    let asked = map.daemons().filter(|daemon| daemon.state.is_up() && daemon.writer >= OPERATION_WRITER);
+    let silent =
+        asked.map(|daemon| daemon.key()).filter(|key| !responses.iter().any(|it| it.is_from(key))).collect();
+    Ok(Answers { map, responses, silent })
+}
+
+impl Answers {
+    fn problems(&self) -> impl Iterator<Item = (&str, &Problem)> {
+        self.responses.iter().flat_map(|it| it.problems.iter().map(|problem| (it.daemon.as_str(), problem)))
+    }
+
+    fn lu(&self, problem: &Problem) -> Option<&Lu> {
+        self.map.lu(&problem.lu.as_ref()?.parse().ok()?)
+    }
+}
+
+/// Returns when no daemon serves a clone with a stale view of the image `image_id`.
+///
+/// # Errors
+/// EBUSY if a daemon cannot confirm that.
+pub(super) async fn reopen_clones(session: &Session, image_id: &str) -> Result<()> {
+    reopen(session, Request::ReopenClones { image_id: image_id.to_owned() }).await
+}
+
+/// Sends a request to reopen images, and waits until each daemon that serves a clone has carried it out.
+///
+/// # Errors
+/// EBUSY if a daemon cannot confirm that.
+pub(super) async fn reopen(session: &Session, request: Request) -> Result<()> {
+    let deadline = Instant::now() + SILENCE_WAIT;
+    loop {
+        let answers = ask(session, &request).await?;
+        let why = match answers.problems().next() {
+            Some((daemon, problem)) => {
+                let clone =
+                    answers.lu(problem).map_or_else(|| "its clones".to_owned(), |lu| lu.name().to_string());
+                format!("lus.{daemon} cannot confirm that it has reopened {clone}: {}", problem.text)
+            }
+            None => match serving_a_clone(session, &answers).await? {
+                Some(daemon) => format!("lus.{daemon} serves clones and does not answer"),
+                None => return Ok(()),
+            },
+        };
+        if Instant::now() >= deadline {
+            return Err(Failure::new(
+                Errno::EBUSY,
+                format!("{why}; see lus health detail, then repeat the command"),
+            ));
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// A silent daemon that holds a clone.
+async fn serving_a_clone(session: &Session, answers: &Answers) -> Result<Option<DaemonId>> {
+    for lu in answers.map.lus().filter(|_| !answers.silent.is_empty()) {
+        let Backend::Rbd { image: spec, image_id } = &lu.backend else { continue };
+        let record = session.record(&lu.id).await?;
+        let Some(holder) = record.as_ref().and_then(|record| record.state.holder()) else { continue };
+        if answers.silent.iter().any(|key| key.id == holder.daemon && key.up_from == holder.up_from) {
+            let Ok(pool) = image::pool_of(&session.cluster, lu, spec).await else { continue };
+            if pool.image_header(image_id, &[]).await.is_ok_and(|header| header.parent.is_some()) {
+                return Ok(Some(holder.daemon.clone()));
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// Has the running daemons prove that they may write to `pools`, where `lu` is about to go.
+///
+/// A RADOS client keeps the capabilities that it had when it connected. A daemon that has been given new ones restarts, which is waited for.
+///
+/// # Errors
+/// EBUSY if the unit has no owner that answers; EACCES if a daemon may not use a pool.
+pub(super) async fn may_write(session: &Session, lu: &Lu, pools: &[Pool]) -> Result<()> {
+    let places: Vec<Place> = pools.iter().map(|pool| Place::new(pool.name(), pool.namespace())).collect();
+    let pools =
+        pools.iter().map(|pool| PoolRef { id: pool.id(), namespace: pool.namespace().to_owned() }).collect();
+    let (request, start) = (Request::ProbePools { pools }, Instant::now());
+    let mut restarting: Option<String> = None;
+    loop {
+        let answers = ask(session, &request).await?;
+        let owner = answers.map.placement(&lu.id).and_then(|placement| answers.map.daemon(&placement.owner));
+        let has_owner =
+            owner.is_some_and(|owner| owner.state.is_up() && !answers.silent.contains(&owner.key()));
+        let failure = match answers.problems().next() {
+            None if has_owner => return Ok(()),
+            None => Failure::new(
+                Errno::EBUSY,
+                format!("no daemon is there to serve {}; see lus health detail", lu.name()),
+            ),
+            Some((daemon, problem)) if problem.denied => {
+                let allow = auth_command(daemon, session.lus_pool(), &places);
+                if restarting.replace(daemon.to_owned()).as_deref() != Some(daemon) {
+                    tell(format_args!(
+                        "waiting for lus.{daemon} to restart with the capabilities for pool '{}' ...",
+                        places[0]
+                    ));
+                }
+                Failure::new(
+                    Errno::EACCES,
+                    format!("lus.{daemon} may not write to pool '{}'; run: {allow}", places[0]),
+                )
+            }
+            Some((daemon, problem)) => Failure::new(
+                Errno::EBUSY,
+                format!("lus.{daemon} cannot use pool '{}': {}", places[0], problem.text),
+            ),
+        };
+        let is_anybody_up = answers.map.daemons().any(|daemon| daemon.state.is_up());
+        let patience = if restarting.is_some() { RESTART_WAIT } else { SILENCE_WAIT };
+        if start.elapsed() >= patience || (!is_anybody_up && restarting.is_none()) {
+            return Err(failure);
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// Has the owner of `lu` prove that it could open the image again.
+///
+/// # Errors
+/// EBUSY with the owner's reason.
+pub(super) async fn can_reopen(session: &Session, lu: &Lu) -> Result<()> {
+    let answers =
+        ask(session, &Request::ProbeDisks { owners: Vec::new(), lus: vec![lu.id.to_string()] }).await?;
+    let owner = answers.map.placement(&lu.id).map(|placement| placement.owner.as_str());
+    match answers.problems().find(|(daemon, _)| Some(*daemon) == owner) {
+        Some((daemon, problem)) => Err(Failure::new(
+            Errno::EBUSY,
+            format!("lus.{daemon} could not serve {} again: {}", lu.name(), problem.text),
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Asks the other daemons whether they could open the disks that the daemons `ids` serve. Returns the disks that none of them could.
+///
+/// # Errors
+/// What reading the map gives. A user who may not ask the daemons gets no obstacle.
+pub(crate) async fn unopenable(session: &Session, ids: &[DaemonId]) -> Result<Option<Obstacle>> {
+    let request =
+        Request::ProbeDisks { owners: ids.iter().map(ToString::to_string).collect(), lus: Vec::new() };
+    let answers = match ask(session, &request).await {
+        Err(failure) if matches!(failure.errno, Errno::EPERM | Errno::EACCES) => return Ok(None),
+        answers => answers?,
+    };
+    let takers: Vec<InstanceKey> = answers
+        .map
+        .daemons()
+        .filter(|daemon| daemon.takes_units() && !ids.contains(&daemon.id))
+        .map(|daemon| daemon.key())
+        .collect();
+    let responses: Vec<&Response> =
+        answers.responses.iter().filter(|it| takers.iter().any(|key| it.is_from(key))).collect();
+    let (mut blocked, patience) = (BTreeMap::new(), Patience::default());
+    for problem in responses.first().into_iter().flat_map(|first| &first.problems) {
+        let is_shared = responses.iter().all(|other| other.problems.iter().any(|it| it.lu == problem.lu));
+        // A daemon that did not respond may have other capabilities. It would find the same image.
+        let may_differ = problem.denied && responses.len() < takers.len();
+        let Some(lu) = answers.lu(problem).filter(|_| is_shared && !may_differ) else { continue };
+        if patience.wait(is_served(session, &answers.map, lu)).await == Some(true) {
+            blocked.insert(lu.name(), problem.text.clone());
+        }
+    }
+    let why = blocked.values().next().cloned();
+    Ok(why.map(|why| Obstacle::Unopenable { lus: blocked.into_keys().collect(), why }))
+}
+
+/// A disk that nobody serves now loses nothing when its owner stops.
+async fn is_served(session: &Session, map: &LusMap, lu: &Lu) -> bool {
+    let Backend::Rbd { image: spec, image_id } = &lu.backend else { return false };
+    let Ok(pool) = image::pool_of(&session.cluster, lu, spec).await else { return false };
+    let locks = image::locks(&pool, image_id, map, None).await.unwrap_or_default();
+    locks.iter().any(|lock| {
+        lock.daemon.is_some() && lock.addr.as_ref().is_some_and(|addr| map.fenced_at(addr).is_none())
+    })
+}

@@ -1,0 +1,142 @@
+//! The parents and clones of an image, and the advice for a command that its clones or snapshots are in the way of.
+
+use lus_map::advice::{pool_options, printable};
+use lus_map::{Backend, Lu, LusMap, command};
+use lusd_ceph::{LinkedImage, ParentLink, Pool, SnapshotKind, Whereabouts};
+
+use super::disk::Disk;
+use crate::error::Result;
+use crate::output::first_few;
+use crate::session::Session;
+
+/// An image that is the parent or a clone of another one. It need not be a logical unit.
+pub(super) struct Relative {
+    pub(super) pool: Pool,
+    pub(super) id: String,
+    /// `POOL/IMAGE` or `POOL/NAMESPACE/IMAGE`.
+    pub(super) name: String,
+    trashed: bool,
+}
+
+impl Relative {
+    fn new(pool: Pool, id: String, image: &str, trashed: bool) -> Self {
+        let name = match pool.namespace() {
+            "" => format!("{}/{image}", pool.name()),
+            namespace => format!("{}/{namespace}/{image}", pool.name()),
+        };
+        Self { pool, id, name, trashed }
+    }
+
+    /// The image that a link leads to.
+    pub(super) async fn parent(session: &Session, link: &ParentLink) -> Result<Self> {
+        let pool = session.cluster.pool_by_id(link.pool_id, Some(&link.namespace)).await?;
+        let (image, trashed) = match pool.find_images(std::slice::from_ref(&link.image_id)).await?.pop() {
+            Some(Whereabouts::Named(name)) => (name, false),
+            Some(Whereabouts::Trash { name, .. }) => (name, true),
+            Some(Whereabouts::Gone) | None => (link.image_id.clone(), true),
+        };
+        Ok(Self::new(pool, link.image_id.clone(), &image, trashed))
+    }
+
+    /// The logical unit that has this image, or that is migrating away from it.
+    pub(super) fn lu<'a>(&self, map: &'a LusMap) -> Option<&'a Lu> {
+        let is_here = |pool_id: Option<u64>| pool_id.is_none_or(|id| i64::try_from(id) == Ok(self.pool.id()));
+        map.lus().find(|lu| {
+            matches!(&lu.backend, Backend::Rbd { image_id, .. } if *image_id == self.id && is_here(lu.pool_id))
+                || lu.migration.as_ref().is_some_and(|it| it.from_id == self.id && is_here(it.from_pool_id))
+        })
+    }
+
+    /// The next command on the way to making this clone independent of its parent.
+    async fn detach(&self, map: &LusMap) -> Result<String> {
+        let header = self.pool.image_header(&self.id, &[]).await?;
+        let lu = self.lu(map);
+        // Without deep-flatten, a flatten leaves the clone's snapshots attached.
+        let is_flattened = header.head_parent().is_none();
+        Ok(match lu.map(|lu| (lu.name(), &lu.migration)) {
+            Some((name, Some(migration))) => migration.command(&name),
+            _ if header.migration.is_some() => {
+                command!("rbd migration execute {} && rbd migration commit {}", self.name, self.name)
+            }
+            Some((name, None)) if is_flattened => command!("lus lu snap purge {}", name),
+            Some((name, None)) => command!("lus lu flatten {}", name),
+            None if self.trashed => {
+                command!("rbd trash restore {} ", self.id)
+                    + &pool_options(self.pool.name(), self.pool.namespace())
+            }
+            None if is_flattened => command!("rbd snap purge {}", self.name),
+            None => command!("rbd flatten {}", self.name),
+        })
+    }
+}
+
+/// The clones of one snapshot of an image, or of all its snapshots.
+pub(super) async fn clones(
+    session: &Session,
+    pool: &Pool,
+    image_id: &str,
+    snapshot: Option<&str>,
+) -> Result<Vec<Relative>> {
+    let mut clones = Vec::new();
+    if pool.snapshot_entries(image_id).await?.is_empty() {
+        return Ok(clones);
+    }
+    for LinkedImage { pool, namespace, name, id, trashed } in pool.clones(image_id, snapshot).await? {
+        clones.push(Relative::new(session.cluster.pool(&pool, Some(&namespace)).await?, id, &name, trashed));
+    }
+    Ok(clones)
+}
+
+/// The clones of an image, their clones, and so on.
+pub(super) async fn descendants(session: &Session, pool: &Pool, image_id: &str) -> Result<Vec<Relative>> {
+    let mut all = clones(session, pool, image_id, None).await?;
+    let mut next = 0;
+    while let Some(clone) = all.get(next) {
+        let more = clones(session, &clone.pool, &clone.id, None).await;
+        // It may have been removed meanwhile.
+        all.extend(more.or_else(|failure| {
+            if failure.errno == lusd_ceph::Errno::ENOENT { Ok(Vec::new()) } else { Err(failure) }
+        })?);
+        next += 1;
+    }
+    Ok(all)
+}
+
+/// Names clones and says how to detach the first one: `clones: rbd/a, rbd/b; flatten or remove them first: lus lu flatten rbd/a`.
+pub(super) async fn describe_clones(map: &LusMap, clones: &[Relative]) -> Result<String> {
+    let names = first_few(clones.iter().map(|clone| printable(&clone.name).into_owned()));
+    let Some(first) = clones.first() else { return Ok("clones".to_owned()) };
+    let detach = first.detach(map).await?;
+    Ok(match detach.contains(" snap purge ") {
+        true => format!(
+            "clones: {names}; that one is flattened, but its snapshots are not; remove those first: {detach}"
+        ),
+        false => format!("clones: {names}; flatten or remove them first: {detach}"),
+    })
+}
+
+/// Describes the snapshots that keep a disk's image from being removed or migrated, with the next command. `None` if there are none.
+/// Mirror snapshots do not count: librbd removes them with the image.
+pub(super) async fn describe_snapshots(session: &Session, disk: &Disk) -> Result<Option<String>> {
+    let mut snapshots = disk.pool.snapshot_entries(&disk.image_id).await?;
+    snapshots.retain(|snapshot| snapshot.kind != SnapshotKind::Mirror);
+    if snapshots.is_empty() {
+        return Ok(None);
+    }
+    let clones = clones(session, &disk.pool, &disk.image_id, None).await?;
+    if !clones.is_empty() {
+        return describe_clones(&disk.map, &clones).await.map(Some);
+    }
+    let has = |kinds: &[SnapshotKind]| snapshots.iter().any(|snapshot| kinds.contains(&snapshot.kind));
+    Ok(match () {
+        () if has(&[SnapshotKind::User, SnapshotKind::Unknown]) => {
+            Some(format!("snapshots; remove them first: {}", command!("lus lu snap purge {}", disk.spec)))
+        }
+        () if has(&[SnapshotKind::Group]) => Some(format!(
+            "group snapshots; remove them with rbd group snap rm; to see them: {}",
+            command!("rbd snap ls --all {}", disk.spec)
+        )),
+        // librbd removes a trashed snapshot without clones by itself.
+        () => None,
+    })
+}

@@ -1,0 +1,118 @@
+//! `lus lu flatten`: copies into a clone what it still reads from its parent.
+//!
+//! Invariant: when the command succeeds, no daemon serves a descendant of the disk that still reads from the disk's former parent.
+
+use lus_map::advice::printable;
+use lus_map::{LuName, command};
+use lusd_ceph::{Chain, Counted, Errno, Image, MirrorState, OpenMode};
+
+use super::disk::Disk;
+use super::observe::FLATTENING;
+use super::progress::progress;
+use super::state::is_of_lus;
+use super::{daemons, family, image, room};
+use crate::error::{Failure, Result};
+use crate::output::Reply;
+use crate::session::Session;
+
+/// Flattens a disk.
+///
+/// # Errors
+/// ENOENT; EBUSY if the disk has clones that cannot be reopened; ENOSPC; EROFS if the lock's holder refuses.
+pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
+    let disk = Disk::find(session, name).await?;
+    let chain = disk.chain().await?;
+    let Some(parent) = image::parent_name(session, &chain.header).await? else {
+        // An interrupted command may have come this far.
+        daemons::reopen_clones(session, &disk.image_id).await?;
+        return Ok(Reply::done(format!(
+            "logical unit '{name}' reads from no other image: nothing to flatten"
+        )));
+    };
+    clones_can_follow(session, &disk, &chain).await?;
+    session.claimed()?;
+    let data_pool = image::data_pool(&disk.pool, &chain.header).await?;
+    let is_mirrored = disk.with(OpenMode::ReadOnly, async |image| {
+        room::require_for(
+            session,
+            &data_pool,
+            "the flatten",
+            image,
+            (Counted::WithParents, Some(Counted::Own)),
+        )
+        .await?;
+        Ok(image.mirror_state().await? != MirrorState::Disabled)
+    });
+    let is_mirrored = is_mirrored.await?;
+    let mark = async |value| disk.pool.set_image_metadata(&disk.image_id, FLATTENING, value).await;
+    if !disk.map.records_operations() {
+        // A clone checks for the mark after it is made, so one of the two commands always sees the other.
+        mark(Some(&disk.image_id)).await?;
+        if let Err(failure) = clones_can_follow(session, &disk, &chain).await {
+            mark(None).await?;
+            return Err(failure);
+        }
+    }
+    let flattened = disk
+        .with(OpenMode::ReadWrite, async |image| Ok(image.flatten(progress("Flattening image")).await))
+        .await?;
+    let header = disk.pool.image_header(&disk.image_id, &[FLATTENING]).await?;
+    // Another command's flatten may have finished first.
+    if header.head_parent().is_some() {
+        flattened.map_err(|error| disk.refused(error))?;
+    }
+    daemons::reopen_clones(session, &disk.image_id).await?;
+    if header.metadata.contains_key(FLATTENING) {
+        mark(None).await?;
+    }
+    let mut reply = Reply::done(match header.parent {
+        None => format!("logical unit '{name}' is flattened: it does not need {parent} any more"),
+        Some(_) => format!(
+            "logical unit '{name}' is flattened; it lacks the feature deep-flatten, so its snapshots still need {parent}"
+        ),
+    });
+    if is_mirrored {
+        let resync = command!("rbd mirror image resync {}", disk.spec);
+        reply =
+            reply.note(format!("its copy at the other site may lack the parent's data; run there: {resync}"));
+    }
+    Ok(reply)
+}
+
+/// Checks that all open descendants of the disk can be reopened before its parent's snapshot can go.
+async fn clones_can_follow(session: &Session, disk: &Disk, chain: &Chain) -> Result<()> {
+    let descendants = family::descendants(session, &disk.pool, &disk.image_id).await?;
+    if descendants.is_empty() {
+        return Ok(());
+    }
+    let mut why = None;
+    if !disk.map.daemons_know_operations() {
+        why = Some("daemons of an older version cannot reopen clones".to_owned());
+    } else if chain.parent_is_trashed {
+        why = Some(
+            "the snapshot of its parent was removed, and disappears at the end of the flatten".to_owned(),
+        );
+    }
+    for descendant in descendants.iter().filter(|_| why.is_none()).collect::<Vec<_>>() {
+        let watchers =
+            descendant.pool.list_watchers(&Image::header_object_of(&descendant.id)).await.unwrap_or_default();
+        // A client is in the map before it opens an image.
+        let map = session.map().await?;
+        if let Some(watcher) =
+            watchers.iter().find(|watcher| !watcher.parse().is_ok_and(|addr| is_of_lus(&map, &addr)))
+        {
+            why = Some(format!(
+                "{} is open in {watcher}, a client outside of LUS that would have to reopen it",
+                printable(&descendant.name)
+            ));
+            break;
+        }
+    }
+    let Some(why) = why else { return Ok(()) };
+    let clones = family::clones(session, &disk.pool, &disk.image_id, None).await?;
+    let clones = family::describe_clones(&disk.map, &clones).await?;
+    Err(Failure::new(
+        Errno::EBUSY,
+        format!("logical unit {} cannot be flattened safely, because {why}; it has {clones}", disk.spec),
+    ))
+}

@@ -1,0 +1,221 @@
+//! Remembers what a disk was when `lus lu rm --keep-image` removes it, so that `lus lu add` can make it the same disk again.
+//!
+//! The Ceph Dashboard removes and adds a disk to rename its target. Hosts take a disk with the same WWN for the same disk, so its block size,
+//! names, access and limits must not change on the way.
+
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use lus_map::{Backend, BlockSize, Limits, Lu, LuId, PhysicalBlockSize, Wwn, command};
+use lusd_ceph::Pool;
+use lusd_scsi::Naa;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::{Identity, image};
+use crate::error::{Failure, Result};
+use crate::session::Session;
+
+/// The key in the image's metadata. Its value is [`Former`] as JSON.
+pub(super) const KEY: &str = "lus_identity";
+/// `--keep-image` must work when the image's pool does not answer.
+const WRITE_WAIT: Duration = Duration::from_secs(5);
+
+/// The stored properties. Readers ignore fields that they do not know.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Former {
+    /// Copies and clones of the image inherit its metadata, and have another id.
+    image_id: String,
+    id: Uuid,
+    /// None if the WWN is derived from the id.
+    wwn: Option<String>,
+    serial: String,
+    vendor: String,
+    product: String,
+    block_size: u32,
+    physical_block_size: u32,
+    read_only: bool,
+    iops: Option<NonZeroU64>,
+    bandwidth: Option<NonZeroU64>,
+    burst_s: u32,
+}
+
+/// The WWN that hosts see.
+pub(super) fn wwn_of(id: &LuId, given: Option<&Wwn>) -> String {
+    given.map_or_else(|| Naa::from_id(*id.0.as_bytes()).to_string(), ToString::to_string)
+}
+
+impl Former {
+    fn of(lu: &Lu, image_id: &str) -> Self {
+        Self {
+            image_id: image_id.to_owned(),
+            id: lu.id.0,
+            wwn: lu.wwn.as_ref().map(ToString::to_string),
+            serial: lu.serial.clone(),
+            vendor: lu.vendor.clone(),
+            product: lu.product.clone(),
+            block_size: lu.block_size.bytes(),
+            physical_block_size: lu.physical_block_size.bytes(),
+            read_only: lu.read_only,
+            iops: lu.limits.iops,
+            bandwidth: lu.limits.bandwidth,
+            burst_s: lu.limits.burst_s,
+        }
+    }
+
+    /// What is stored in an image. `None` if there is nothing, or nothing readable.
+    pub(super) async fn read(pool: &Pool, image_id: &str) -> Result<Option<Self>> {
+        let header = pool.image_header(image_id, &[KEY]).await?;
+        Ok(header.metadata.get(KEY).and_then(|json| serde_json::from_str(json).ok()))
+    }
+
+    /// Whether it was stored in this very image, and not inherited.
+    pub(super) fn is_of(&self, image_id: &str) -> bool {
+        self.image_id == image_id
+    }
+
+    fn wwn(&self) -> String {
+        self.wwn.clone().unwrap_or_else(|| wwn_of(&LuId(self.id), None))
+    }
+
+    fn limits(&self) -> Limits {
+        Limits { iops: self.iops, bandwidth: self.bandwidth, burst_s: self.burst_s }
+    }
+
+    /// Its access and limits, if they are not the defaults.
+    fn restrictions(&self) -> Vec<String> {
+        let limits = (!self.limits().is_none()).then(|| format!("limited to {}", self.limits()));
+        self.read_only.then(|| "read-only".to_owned()).into_iter().chain(limits).collect()
+    }
+}
+
+/// Stores a unit's properties in its image.
+///
+/// # Errors
+/// What writing gives; ETIMEDOUT. A missing image is no error.
+pub(super) async fn remember(session: &Session, lu: &Lu) -> Result<()> {
+    let Backend::Rbd { image: spec, image_id } = &lu.backend else { return Ok(()) };
+    let json = serde_json::to_string(&Former::of(lu, image_id)).unwrap_or_default();
+    let write = async {
+        let pool = image::pool_of(&session.cluster, lu, spec).await?;
+        Ok::<_, Failure>(pool.set_image_metadata(image_id, KEY, Some(&json)).await?)
+    };
+    match tokio::time::timeout(WRITE_WAIT, write).await {
+        Ok(Err(failure)) if failure.errno == lusd_ceph::Errno::ENOENT => Ok(()),
+        Ok(written) => written,
+        Err(_) => {
+            Err(Failure::new(lusd_ceph::Errno::ETIMEDOUT, format!("pool '{}' does not answer", spec.pool())))
+        }
+    }
+}
+
+impl Identity {
+    /// Completes what was asked for with what the image `image_id` was before. Also returns notes for the user.
+    ///
+    /// With its former WWN it is the same disk, and keeps everything that is not given. Without, it is a new disk that only keeps its block
+    /// sizes, because its partition table depends on them.
+    pub(super) fn again(
+        &self,
+        former: Option<&Former>,
+        name: &lus_map::LuName,
+        image_id: &str,
+    ) -> (Self, Vec<String>) {
+        let mut identity = self.clone();
+        let asked = self.wwn.as_ref().map(ToString::to_string);
+        let Some(former) = former else {
+            // By default the serial is the unit's id, from which the other names of the disk are derived.
+            let id = self.serial.as_deref().and_then(|serial| Uuid::try_parse(serial).ok()).map(LuId);
+            identity.id = id.filter(|id| asked == Some(wwn_of(id, None)));
+            return (identity, Vec::new());
+        };
+        let mut notes = Vec::new();
+        let before = BlockSize::new(former.block_size);
+        identity.block_size = self.block_size.or(before);
+        if identity.block_size == before {
+            identity.physical_block_size =
+                self.physical_block_size.or(PhysicalBlockSize::new(former.physical_block_size));
+        } else {
+            notes.push(format!(
+                "it had blocks of {} bytes: hosts will not find its partitions",
+                former.block_size
+            ));
+        }
+        let restrictions = former.restrictions().join(" and ");
+        if asked == Some(former.wwn()) {
+            identity.serial.get_or_insert_with(|| former.serial.clone());
+            identity.vendor.get_or_insert_with(|| former.vendor.clone());
+            identity.product.get_or_insert_with(|| former.product.clone());
+            identity.id = (identity.block_size == before).then_some(LuId(former.id));
+            identity.read_only |= former.read_only;
+            identity.limits = former.limits();
+            notes.extend((!restrictions.is_empty()).then(|| format!("it is {restrictions}, as before")));
+        } else if former.is_of(image_id) {
+            let lost =
+                if restrictions.is_empty() { String::new() } else { format!(", and it was {restrictions}") };
+            let back =
+                command!("lus lu rm {} --keep-image && lus lu add {} --wwn {}", name, name, former.wwn());
+            notes.push(format!(
+                "hosts see a new disk: before, it had the WWN {}{lost}; to have that disk back: {back}",
+                former.wwn()
+            ));
+        }
+        (identity, notes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{empty, lu_id, with_lu};
+
+    fn former() -> Former {
+        let lu = with_lu(&empty(), 1).lu(&lu_id(1)).unwrap().clone();
+        let limits = Limits { iops: NonZeroU64::new(500), ..Limits::default() };
+        Former::of(
+            &Lu { block_size: BlockSize::B4096, read_only: true, vendor: "LIO-ORG".into(), limits, ..lu },
+            "12ab",
+        )
+    }
+
+    fn again(identity: &Identity, former: Option<&Former>) -> (Identity, String) {
+        let (identity, notes) = identity.again(former, &"rbd/1".parse().unwrap(), "12ab");
+        (identity, notes.join("; "))
+    }
+
+    #[test]
+    fn the_stored_form_stays_readable() {
+        let json = r#"{"image_id":"12ab","id":"00000000-0000-0000-0000-000000000001","wwn":null,
+            "serial":"00000000000000000000000000000001","vendor":"LIO-ORG","product":"LUS","block_size":4096,"physical_block_size":4096,
+            "read_only":true,"iops":500,"bandwidth":null,"burst_s":0,"of_a_newer_version":1}"#;
+        assert_eq!(serde_json::from_str::<Former>(json).unwrap(), former());
+    }
+
+    #[test]
+    fn the_same_wwn_makes_the_same_disk() {
+        let (identity, notes) =
+            again(&Identity::known(former().wwn().parse().unwrap(), None), Some(&former()));
+        assert_eq!(
+            (identity.id, identity.block_size, identity.read_only),
+            (Some(lu_id(1)), Some(BlockSize::B4096), true)
+        );
+        assert_eq!((identity.vendor.as_deref(), identity.limits), (Some("LIO-ORG"), former().limits()));
+        assert!(notes.starts_with("it is read-only and limited to"), "{notes}");
+    }
+
+    #[test]
+    fn without_the_wwn_only_the_block_size_stays() {
+        let (identity, notes) = again(&Identity::default(), Some(&former()));
+        assert_eq!(
+            (identity.id, identity.block_size, identity.read_only),
+            (None, Some(BlockSize::B4096), false)
+        );
+        assert!(notes.contains("it was read-only") && notes.ends_with("--wwn 3000000000000001"), "{notes}");
+    }
+
+    #[test]
+    fn default_names_give_the_id_back_without_a_stored_form() {
+        let known = |serial: &str| Identity::known(former().wwn().parse().unwrap(), Some(serial.to_owned()));
+        assert_eq!(again(&known(&former().serial), None).0.id, Some(lu_id(1)));
+        assert_eq!(again(&known(&"2".repeat(32)), None).0.id, None);
+    }
+}

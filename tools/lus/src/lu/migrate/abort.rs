@@ -1,0 +1,380 @@
+//! `lus lu migrate --abort`: a disk goes back to its old image, with everything that hosts have written since the migration began.
+//!
+//! ```text
+//! hold the disk ─► copy the new image's changes into the old one ─► serve the old one ─► remove the new one
+//! ```
+//!
+//! `rbd_migration_abort` is not used: it removes the new image even if copying its data back has failed.
+//!
+//! Invariants:
+//! - The old image only receives what the new image reads at the same offset. So the new image's content never changes, and it can be served
+//!   again after an interrupted copy.
+//! - The old image leaves the trash only when the copy is complete. It is never written by this command after that.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lus_map::change::lu::Found;
+use lus_map::{Abort, ImageSpec, LuName, LusMap, Migration, Origin, change, command};
+use lusd_ceph::{Errno, Image, ImageHeader, OpenMode, Pool, ReadOp, TrashedBy, Whereabouts};
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+
+use super::hand::{Hand, destination, end_others, ignore_missing};
+use super::way::Ahead;
+use super::{Destination, LET_GO_WAIT, all_hold, closes, go_on, interrupted, lost};
+use crate::error::{Failure, Result};
+use crate::lu::disk::Disk;
+use crate::lu::progress::progress;
+use crate::lu::release::found_in;
+use crate::lu::snap::until_interrupted;
+use crate::lu::{daemons, family, image, room};
+use crate::output::Reply;
+use crate::session::Session;
+
+/// How often the hold is renewed. The owner takes a disk back after 15 s, and fences the command.
+const RENEWAL: Duration = Duration::from_secs(4);
+/// Objects that are looked up at the same time.
+const LOOKUPS: usize = 64;
+/// Ranges that are copied at the same time.
+const COPIES: usize = 8;
+/// Most bytes in one such range.
+const CHUNK: u64 = 4 << 20;
+
+/// Aborts the migration of a unit, or resumes an abort.
+///
+/// # Errors
+/// EPERM without `really` for a mapped disk; EBUSY if the migration is past its commit, or the disk has snapshots; ENOSPC.
+pub(in crate::lu) async fn abort(session: &Session, name: &LuName, really: bool) -> Result<Reply> {
+    let mut disk = Disk::find(session, name).await?;
+    let Some(migration) = disk.lu.migration.clone() else {
+        return Ok(Reply::done(format!(
+            "logical unit '{name}' is not migrating: its data is in {}",
+            disk.spec
+        )));
+    };
+    let hand = Hand::of(session)?;
+    end_others(session, &disk.lu).await?;
+    disk = Disk::of_id(session, &disk.lu.id).await?;
+    if migration.abort.is_none() && !disk.has_moved() {
+        match disk.ahead(session).await? {
+            // Nobody has written to the new image.
+            (Ahead::Make, _) => {
+                super::migrate(session, name, &Destination::Image(disk.spec.clone()), None, really).await?;
+                return Ok(done(&disk.spec));
+            }
+            (Ahead::Take, Some(id)) => disk = take_new(session, &hand, &disk, &migration, id).await?,
+            (Ahead::Lost, _) => return Err(lost(name, &migration, false)),
+            _ => return Err(super::failed(&migration.to)),
+        }
+    }
+    let from = image::pool_numbered(&session.cluster, migration.from_pool_id, &migration.from).await?;
+    let pool_id = u64::try_from(disk.pool.id()).unwrap_or_default();
+    let abort = migration.abort.clone().unwrap_or_else(|| Abort { pool_id, image_id: disk.image_id.clone() });
+    let migration = Migration { by: hand.addr.clone(), abort: Some(abort.clone()), ..migration };
+    let command = migration.command(&disk.lu.name());
+    let step = Step { session, hand, from, migration };
+    if disk.has_moved() {
+        step.check(&disk, really).await?;
+    }
+    let _interrupts = until_interrupted(&Arc::new(Mutex::new(interrupted(&command))));
+    let finished = async {
+        match disk.has_moved() {
+            true => step.switch_back(&disk).await?,
+            false => step.claim(disk.lu.released, &disk).await?,
+        }
+        step.finish(&disk, &abort).await
+    };
+    finished.await.map(|spec| done(&spec)).map_err(|failure| go_on(failure, &command))
+}
+
+fn done(spec: &ImageSpec) -> Reply {
+    Reply::done(format!("migration aborted: logical unit '{spec}' has all its data in its old image"))
+}
+
+/// Points the map to the new image, which exists and may have been written to.
+async fn take_new(
+    session: &Session,
+    hand: &Hand,
+    disk: &Disk,
+    migration: &Migration,
+    id: String,
+) -> Result<Disk> {
+    let header = disk.pool.migration(&disk.image_id).await?.ok_or_else(|| super::failed(&migration.to))?;
+    let pool = destination(&session.cluster, &header).await?.ok_or_else(|| super::failed(&migration.to))?;
+    let found = found_in(&pool, &disk.lu, migration.to.clone(), id);
+    let migration = Migration { by: hand.addr.clone(), ..migration.clone() };
+    session.change(|map, origin| change::lu::migrate(map, origin, &disk.lu, &migration, true)).await?;
+    session
+        .change(|map, origin| change::lu::migrating(map, origin, &disk.lu.id, &hand.addr, Some(&found)))
+        .await?;
+    Disk::of_id(session, &disk.lu.id).await
+}
+
+struct Step<'a> {
+    session: &'a Session,
+    hand: Hand,
+    /// The pool of the old image.
+    from: Pool,
+    /// The record of the migration during the abort.
+    migration: Migration,
+}
+
+impl Step<'_> {
+    /// The name that the old image gets back.
+    async fn old_name(&self) -> Result<Option<(ImageSpec, bool)>> {
+        let found = self.from.find_images(std::slice::from_ref(&self.migration.from_id)).await?.pop();
+        let (name, is_source) = match found {
+            Some(Whereabouts::Trash { name, by: TrashedBy::Migration }) => (name, true),
+            Some(Whereabouts::Named(name) | Whereabouts::Trash { name, by: TrashedBy::User }) => {
+                (name, false)
+            }
+            _ => return Ok(None),
+        };
+        let spec = ImageSpec::new(self.from.name(), self.from.namespace(), &name);
+        Ok(Some((spec.map_err(|error| Failure::invalid(error.to_string()))?, is_source)))
+    }
+
+    /// Checks everything that could keep the abort from finishing. `disk` has the new image.
+    async fn check(&self, disk: &Disk, really: bool) -> Result<()> {
+        let (session, name) = (self.session, disk.lu.name());
+        let new = disk.pool.image_header(&disk.image_id, &[]).await?;
+        let is_linked =
+            new.migration.as_ref().is_some_and(|it| it.is_destination && it.id == self.migration.from_id);
+        let Some((old_name, _)) = self.old_name().await?.filter(|(_, is_source)| *is_source && is_linked)
+        else {
+            let finish = Migration { abort: None, ..self.migration.clone() }.command(&name);
+            let why = format!(
+                "all data of {name} has arrived, and its old image is being removed; to finish that: {finish}"
+            );
+            return Err(Failure::new(Errno::EBUSY, why));
+        };
+        if let Some(snapshots) = family::describe_snapshots(session, disk).await? {
+            return Err(Failure::new(
+                Errno::EBUSY,
+                format!("the old image cannot take snapshots over, and {name} has {snapshots}"),
+            ));
+        }
+        if self.from.image_id(old_name.image()).await?.is_some()
+            || disk.map.lu_now_named(&LuName::Rbd(old_name.clone())).is_some()
+        {
+            return Err(Failure::new(
+                Errno::EEXIST,
+                format!("another image has the old name {old_name}; rename it first"),
+            ));
+        }
+        all_hold(disk.map.daemons())?;
+        if !disk.map.records_operations() {
+            return Err(lus_map::Refusal::Upgrading.into());
+        }
+        let old = self.from.image_header(&self.migration.from_id, &[]).await?;
+        image::check_options(&self.from, &old_name, Some(&old)).await?;
+        if !really && disk.map.all_luns().any(|mapping| mapping.lu == disk.lu.id) {
+            let why = format!(
+                "hosts cannot use {name} while its changes are copied back. They wait for 15 s, and then get I/O errors until the copy is \
+                 complete. Unmount a large disk first, then pass --yes-i-really-mean-it"
+            );
+            return Err(Failure::new(Errno::EPERM, why));
+        }
+        let old_data = image::data_pool(&self.from, &old).await?;
+        let changed =
+            Changed::find((&image::data_pool(&disk.pool, &new).await?, &new), (&old_data, &old)).await?;
+        room::require(session, &old_data, "the abort", changed.growth).await?;
+        daemons::may_write(session, &disk.lu, &[self.from.clone(), old_data]).await
+    }
+
+    /// Records this command as the one that aborts the migration. With `hold`, hosts wait for the disk from now on.
+    async fn claim(&self, hold: bool, disk: &Disk) -> Result<()> {
+        let claim = |map: &LusMap, origin: &Origin| {
+            // A renewal finds its own record.
+            let own = map
+                .lu(&disk.lu.id)
+                .filter(|lu| lu.released && lu.migration.as_ref().is_some_and(|it| it.by == self.hand.addr));
+            change::lu::migrate(map, origin, own.unwrap_or(&disk.lu), &self.migration, hold)
+        };
+        Ok(self.session.store().update(claim).await.map(drop)?)
+    }
+
+    /// Copies the changes back, and points the map to the old image. If that fails, the new image is served again.
+    async fn switch_back(&self, disk: &Disk) -> Result<()> {
+        self.claim(true, disk).await?;
+        let renew = async {
+            loop {
+                tokio::time::sleep(RENEWAL).await;
+                if let Err(failure) = self.claim(true, disk).await {
+                    return failure;
+                }
+            }
+        };
+        let copied = tokio::select! {
+            copied = self.copy_back(disk) => copied,
+            failure = renew => Err(failure),
+        };
+        let (id, by) = (&disk.lu.id, &self.hand.addr);
+        if let Err(failure) = copied {
+            self.session.change(|map, origin| change::lu::migrating(map, origin, id, by, None)).await?;
+            return Err(failure);
+        }
+        let (spec, _) = self.old_name().await?.ok_or_else(|| super::failed(&self.migration.from))?;
+        let old: Found = found_in(&self.from, &disk.lu, spec, self.migration.from_id.clone());
+        Ok(self
+            .session
+            .store()
+            .update(|map, origin| change::lu::aborted_to(map, origin, by, &old))
+            .await
+            .map(drop)?)
+    }
+
+    async fn copy_back(&self, disk: &Disk) -> Result<()> {
+        let old_id = &self.migration.from_id;
+        if !closes(&disk.pool, &disk.image_id, LET_GO_WAIT).await? {
+            let why = format!(
+                "image {} is still open somewhere; see: {}",
+                disk.spec,
+                command!("rbd status {}", disk.spec)
+            );
+            return Err(Failure::new(Errno::EBUSY, why));
+        }
+        if !disk.pool.snapshot_entries(&disk.image_id).await?.is_empty() {
+            let purge = command!("rbd snap purge {}", disk.spec);
+            return Err(Failure::new(
+                Errno::EBUSY,
+                format!("image {} has snapshots; remove them first: {purge}", disk.spec),
+            ));
+        }
+        // librbd does not write to the source of a migration.
+        if self.from.migration(old_id).await?.is_some() {
+            self.from.clear_migration(old_id).await?;
+        }
+        let (new, old) =
+            (disk.pool.image_header(&disk.image_id, &[]).await?, self.from.image_header(old_id, &[]).await?);
+        let (new_data, old_data) =
+            (image::data_pool(&disk.pool, &new).await?, image::data_pool(&self.from, &old).await?);
+        let changed = Changed::find((&new_data, &new), (&old_data, &old)).await?;
+        let to = Image::open_by_id(&self.from, old_id, OpenMode::ReadWrite).await?;
+        let copied = disk.with(OpenMode::ReadOnly, async |from| {
+            to.lock_acquire().await?;
+            if to.size() != new.size {
+                to.resize(new.size, true).await?;
+            }
+            changed.copy(from, &to).await
+        });
+        let copied = copied.await;
+        to.close().await?;
+        copied?;
+        Ok(self.from.copy_image_metadata(old_id, &disk.pool, &disk.image_id).await?)
+    }
+
+    /// Serves the old image, and removes the new one.
+    async fn finish(&self, disk: &Disk, new: &Abort) -> Result<ImageSpec> {
+        let (session, id, by) = (self.session, &disk.lu.id, &self.hand.addr);
+        self.from.restore_migrated(&self.migration.from_id).await?;
+        let disk = Disk::of_id(session, id).await?;
+        if disk.lu.released {
+            session.change(|map, origin| change::lu::migrating(map, origin, id, by, None)).await?;
+        }
+        match image::pool_numbered(&session.cluster, Some(new.pool_id), &self.migration.to).await {
+            Ok(pool) => remove(&pool, &new.image_id).await?,
+            Err(failure) if failure.errno == Errno::ENOENT => {}
+            Err(failure) => return Err(failure),
+        }
+        session.change(|map, origin| change::lu::migrated(map, origin, id, by)).await?;
+        Ok(disk.spec)
+    }
+}
+
+/// Removes the new image, however far an earlier removal came.
+async fn remove(pool: &Pool, image_id: &str) -> Result<()> {
+    if pool.migration(image_id).await.is_ok_and(|migration| migration.is_some()) {
+        pool.clear_migration(image_id).await?;
+    }
+    let report = progress("Removing the new image");
+    Ok(ignore_missing(match pool.find_images(&[image_id.to_owned()]).await?.pop() {
+        Some(Whereabouts::Named(name)) => pool.remove_image(&name, report).await,
+        Some(Whereabouts::Trash { .. }) => pool.remove_trashed(image_id, report).await,
+        Some(Whereabouts::Gone) | None => Ok(()),
+    })?)
+}
+
+/// The parts of a disk in which its two images may differ.
+struct Changed {
+    /// The numbers of object sets. A set is `period` consecutive bytes of the disk, striped over its objects.
+    sets: BTreeSet<u64>,
+    period: u64,
+    size: u64,
+    /// The bytes by which the old image grows.
+    growth: u64,
+}
+
+/// The size of an object; `None` if it does not exist.
+async fn object_size(pool: &Pool, prefix: &str, number: u64) -> Result<Option<u64>> {
+    match pool.read(&format!("{prefix}.{number:016x}"), ReadOp::new().stat()).await {
+        Ok(reply) => Ok(Some(reply.stat.map_or(0, |stat| stat.size))),
+        Err(error) if error.is_not_found() => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+impl Changed {
+    /// Looks up the objects of both images, each given with its data pool. Where the new image has none, it reads from the old one.
+    /// A discard leaves an empty object, which librbd's list of extents would not show.
+    async fn find(
+        (new_pool, new): (&Pool, &ImageHeader),
+        (old_pool, old): (&Pool, &ImageHeader),
+    ) -> Result<Self> {
+        let (count, overlap) =
+            (new.layout.stripe_count, new.migration.as_ref().map_or(0, |migration| migration.overlap));
+        let period = new.layout.object_size * count;
+        let mut changed = Self { sets: BTreeSet::new(), period, size: new.size, growth: 0 };
+        let (objects, mut report) = (new.size.div_ceil(period) * count, progress("Looking for changes"));
+        let (mut numbers, mut lookups) = (0..objects, JoinSet::new());
+        loop {
+            for number in numbers.by_ref().take(LOOKUPS - lookups.len()) {
+                let sides = [(new_pool, new), (old_pool, old)]
+                    .map(|(pool, header)| (pool.clone(), header.object_prefix.clone()));
+                lookups.spawn(async move {
+                    let [new, old] = sides.each_ref().map(|(pool, prefix)| object_size(pool, prefix, number));
+                    tokio::try_join!(new, old).map(|sizes| (number / count, sizes))
+                });
+            }
+            let Some(found) = lookups.join_next().await else { return Ok(changed) };
+            let (set, (new, old)) = found.map_err(|error| Failure::new(Errno::EIO, error.to_string()))??;
+            // Beyond the overlap the new image reads zeroes, and the old one may have data from an earlier attempt.
+            if new.is_some() || (old.is_some() && (set + 1) * period > overlap) {
+                changed.sets.insert(set);
+            }
+            changed.growth += new.unwrap_or(0).saturating_sub(old.unwrap_or(0));
+            report(numbers.start, objects);
+        }
+    }
+
+    /// Makes `to` equal to `from` in these parts.
+    async fn copy(&self, from: &Image, to: &Image) -> Result<()> {
+        let step = self.period.min(CHUNK);
+        let chunks = |set: &u64| {
+            let (start, end) = (set * self.period, ((set + 1) * self.period).min(self.size));
+            (0..self.period.div_ceil(step))
+                .map(move |at| start + at * step)
+                .filter(move |at| *at < end)
+                .map(move |at| (at, step.min(end - at)))
+        };
+        let (total, mut report) =
+            (self.sets.iter().flat_map(chunks).count() as u64, progress("Copying back"));
+        let (mut ranges, mut copies, mut done) = (self.sets.iter().flat_map(chunks), JoinSet::new(), 0);
+        loop {
+            for (offset, len) in ranges.by_ref().take(COPIES - copies.len()) {
+                let (from, to, len) = (from.clone(), to.clone(), len as usize);
+                copies.spawn(async move {
+                    let (wanted, found) =
+                        tokio::try_join!(from.read_at(offset, len), to.read_at(offset, len))?;
+                    if wanted == found { Ok(()) } else { to.write_at(offset, wanted).await }
+                });
+            }
+            let Some(copied) = copies.join_next().await else { return Ok(()) };
+            copied.map_err(|error| Failure::new(Errno::EIO, error.to_string()))??;
+            done += 1;
+            report(done, total);
+        }
+    }
+}

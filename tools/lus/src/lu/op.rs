@@ -1,0 +1,135 @@
+//! `lus lu op ...`: the operations that are on record in the map.
+
+use clap::Subcommand;
+use lus_map::operation::Operation;
+use lus_map::request::Request;
+use lus_map::{LuName, command};
+use lusd_ceph::Errno;
+use serde_json::{Value, json};
+
+use super::disk::Disk;
+use super::observe::FLATTENING;
+use super::{daemons, no_such_lu, operation};
+use crate::error::{Failure, Result};
+use crate::output::Reply;
+use crate::session::Session;
+use crate::table::{Align, Column, table};
+
+const LS_EXAMPLES: &str = "\
+A command that changes a disk's image records itself in the map, so that other commands cannot get in its way. STATE is
+
+    running      the command answers
+    interrupted  the command has died; run COMMAND to resume it, or give it up with lus lu op clear";
+
+const CLEAR_EXAMPLES: &str = "\
+Examples:
+    lus lu op clear rbd/web2
+
+Fences the interrupted commands of a disk and removes their records. A running command is left alone. The disk stays as it is: \
+a flatten stops, and the disk remains a clone. A migration, a rollback or a removal stays unfinished, and lus health says how to finish it.";
+
+const COLUMNS: [Column; 5] = [
+    ("LU", Align::Left),
+    ("OPERATION", Align::Left),
+    ("STATE", Align::Left),
+    ("SINCE", Align::Left),
+    ("COMMAND", Align::Left),
+];
+
+/// `lus lu op`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum OpCommand {
+    /// List the operations in progress, and those that were interrupted.
+    #[command(after_long_help = LS_EXAMPLES)]
+    Ls,
+    /// Give up the interrupted operations of a logical unit.
+    #[command(after_long_help = CLEAR_EXAMPLES)]
+    Clear {
+        /// The logical unit.
+        #[arg(value_name = "LU")]
+        lu: LuName,
+    },
+}
+
+impl OpCommand {
+    /// Runs the verb.
+    pub(super) async fn run(&self, session: &Session) -> Result<Reply> {
+        match self {
+            Self::Ls => list(session).await,
+            Self::Clear { lu } => clear(session, lu).await,
+        }
+    }
+}
+
+async fn list(session: &Session) -> Result<Reply> {
+    let (mut rows, mut entries) = (Vec::new(), Vec::<Value>::new());
+    if let Some(map) = session.map_if_any().await? {
+        let silent = session.records().interrupted(map.lus()).await?;
+        // A command that has ended meanwhile does not answer either.
+        for lu in session.map().await?.lus() {
+            for running in &lu.operations {
+                let state = if silent.contains(&running.by) { "interrupted" } else { "running" };
+                let (name, operation, since, command) =
+                    (lu.name(), &running.operation, running.since, &running.command);
+                rows.push(vec![
+                    name.to_string(),
+                    operation.clone(),
+                    state.to_owned(),
+                    since.to_string(),
+                    command.clone(),
+                ]);
+                entries.push(json!({
+                    "lu": name, "operation": operation, "state": state, "since": since, "command": command, "client": running.by,
+                }));
+            }
+        }
+    }
+    Ok(Reply::data(table(&COLUMNS, rows), entries))
+}
+
+async fn clear(session: &Session, name: &LuName) -> Result<Reply> {
+    let map = session.map_if_any().await?;
+    let lu = map.as_ref().and_then(|map| map.lu_named(name)).ok_or_else(|| no_such_lu(name))?;
+    let dead = operation::dead_records(session, lu, |_| true).await?;
+    if let Some(running) = lu.operations.first().filter(|_| dead.is_empty()) {
+        let why = format!("'{}' on {name} is still running; stop that command first", running.operation);
+        return Err(Failure::new(Errno::EBUSY, why));
+    }
+    let is_flatten = |running: &lus_map::operation::Running| running.kind() == Some(Operation::Flatten);
+    let mut cleared: Vec<String> = dead.iter().map(|running| format!("'{}'", running.operation)).collect();
+    for running in &dead {
+        operation::fence(session, &running.by).await?;
+    }
+    if !lu.operations.iter().any(|running| is_flatten(running) && !dead.contains(running)) {
+        match stop_flatten(session, name, dead.iter().any(is_flatten)).await {
+            Ok(true) if dead.is_empty() => cleared.push("'flatten'".to_owned()),
+            Err(failure) if !matches!(failure.errno, Errno::ENOENT | Errno::EINVAL) => return Err(failure),
+            _ => {}
+        }
+    }
+    for running in &dead {
+        operation::clear(session, &lu.id, running).await?;
+    }
+    Ok(match cleared.is_empty() {
+        true => Reply::done(format!("logical unit '{name}' has no interrupted operation")),
+        false => Reply::done(format!(
+            "{} of logical unit '{name}' cleared; to see the disk: {}",
+            cleared.join(", "),
+            command!("lus lu info {}", name)
+        )),
+    })
+}
+
+/// Stops the flatten that the owner continues for a dead command. Returns whether there was a sign of one.
+async fn stop_flatten(session: &Session, name: &LuName, is_recorded: bool) -> Result<bool> {
+    let disk = Disk::find(session, name).await?;
+    let header = disk.pool.image_header(&disk.image_id, &[FLATTENING]).await?;
+    if !is_recorded && header.metadata.get(FLATTENING) != Some(&disk.image_id) {
+        return Ok(false);
+    }
+    daemons::reopen(session, Request::ReopenImage { image_id: disk.image_id.clone() }).await?;
+    // The flatten may have finished.
+    daemons::reopen_clones(session, &disk.image_id).await?;
+    disk.pool.set_image_metadata(&disk.image_id, FLATTENING, None).await?;
+    Ok(true)
+}

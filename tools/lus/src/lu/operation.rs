@@ -1,0 +1,353 @@
+//! Runs a command as an [operation](lus_map::operation): checked against the table, recorded in the map, and fenceable.
+//!
+//! ```text
+//! check the table ─► run until the first change ─► record ─► run again, in a RADOS client of its own ─► remove the record
+//!                      └─ refused, or nothing to do              └─ fenced by a daemon: wait for the owner, record again
+//! ```
+//!
+//! A command calls [`Session::claimed`] before its first change, which ends the first run. So a command that is refused leaves no trace in
+//! the map, and one that goes ahead has validated everything while its record excluded other commands.
+//!
+//! librbd takes an image's lock if it is free, as during a handover, and then does the work itself. The next owner fences such a client.
+//! The command then starts again, and librbd leaves the work to that owner.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use lus_map::change::operation::{Begin, begin, end};
+use lus_map::operation::{Conflict, Operation, Running, State, check};
+use lus_map::record::record_object;
+use lus_map::{Backend, ClientAddr, Lu, LuId, LuName, Refusal, command};
+use lus_map_store::StoreError;
+use lusd_ceph::{Errno, Pool, Watch, WatchEvent};
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::disk::Disk;
+use super::observe::observe;
+use super::{LuCommand, image, takeover};
+use crate::error::{Failure, Kind, Result};
+use crate::output::{Reply, tell};
+use crate::session::{Claimed, Session};
+
+/// How often a command starts again after a daemon has fenced it.
+const ATTEMPTS: u32 = 20;
+/// How long a command waits for a short operation that is in its way.
+const SHORT_WAIT: Duration = Duration::from_secs(30);
+/// How long it waits before it says so.
+const WAIT_NOTICE: Duration = Duration::from_secs(2);
+/// How long a fenced command waits for the owner to take the lock.
+const OWNER_WAIT: Duration = Duration::from_secs(20);
+/// The interval of both waits.
+const POLL: Duration = Duration::from_millis(100);
+/// The OSD drops the watch of a client that is silent for this long.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause between two attempts to watch again.
+const WATCH_PAUSE: Duration = Duration::from_secs(1);
+
+/// A command's row in the table.
+pub(super) struct Plan<'a> {
+    /// The disk.
+    pub(super) lu: &'a LuName,
+    /// The operation.
+    pub(super) operation: Operation,
+    /// The command line that resumes it.
+    pub(super) command: String,
+}
+
+/// What runs as an operation.
+#[derive(Clone, Copy)]
+pub(super) enum Work<'a> {
+    /// A verb of `lus lu`.
+    Command(&'a LuCommand),
+    /// The removal of a disk that must not be mapped, for the REST API.
+    RemoveUnmapped(&'a LuName),
+}
+
+impl Work<'_> {
+    async fn execute(self, session: &Session) -> Result<Reply> {
+        match self {
+            Self::Command(command) => Box::pin(command.execute(session)).await,
+            Self::RemoveUnmapped(name) => Box::pin(super::rm::remove_if_unmapped(session, name)).await,
+        }
+    }
+}
+
+/// Runs `work`.
+///
+/// # Errors
+/// EBUSY if the table rules it out; the command's own errors.
+pub(super) async fn run(session: &Session, work: Work<'_>, plan: Plan<'_>) -> Result<Reply> {
+    let map = session.map_if_any().await?;
+    let found = map.as_ref().and_then(|map| Some((map, map.lu_named(plan.lu)?)));
+    // The command reports a missing unit itself. A unit without an image changes in one step of the map.
+    let Some((map, lu)) = found.filter(|(_, lu)| matches!(lu.backend, Backend::Rbd { .. })) else {
+        return work.execute(session).await;
+    };
+    if lu.operations.is_empty() {
+        match check(map, lu, plan.operation, &observe(session, map, lu, plan.operation).await?) {
+            Err(conflict) if conflict.running.is_some() || conflict.state == Some(State::Switching) => {}
+            Err(conflict) => return Err(Refusal::Conflict(conflict).into()),
+            Ok(()) => match work.execute(session).await {
+                Err(failure) if failure.kind == Kind::Unclaimed => {}
+                done => return done,
+            },
+        }
+    }
+    let mut claimed =
+        Claimed { addr: None, operation: plan.operation, since: session.now(), is_repeated: false };
+    for _ in 0..ATTEMPTS {
+        let claim = Claim::take(session, &lu.id, &plan, claimed).await?;
+        let done = tokio::select! {
+            done = claim.execute(work) => done,
+            () = claim.until_fenced(session) => Err(Failure::new(Errno::ESHUTDOWN, "the command was fenced")),
+        };
+        if done.is_ok() || !claim.is_fenced(session).await {
+            return claim.end(session, done).await;
+        }
+        claimed = Claimed { is_repeated: true, ..claim.session.claimed()?.clone() };
+        let addr = claim.addr.clone();
+        claim.close().await;
+        if !session.map().await?.lu(&lu.id).is_some_and(|lu| lu.has_command(&addr)) {
+            let why = "this command was taken for dead, and another command has taken over or cleared its operation";
+            return Err(Failure::new(Errno::ECANCELED, why));
+        }
+        tell("another daemon has taken the disk over: going on");
+    }
+    Err(Failure::new(
+        Errno::EBUSY,
+        format!("the disk changes its owner all the time; to go on: {}", plan.command),
+    ))
+}
+
+/// An operation in progress.
+struct Claim {
+    /// The session that does the work.
+    session: Session,
+    addr: ClientAddr,
+    lu: LuId,
+    /// Tells other commands that this one is alive.
+    answers: JoinSet<()>,
+    /// Rung when the watch breaks, as a fence makes it do.
+    broken: Arc<Notify>,
+}
+
+/// Whether the map cannot be written, although the command may work: its pool is full, or this user may only read it.
+fn cannot_record(failure: &Failure) -> bool {
+    matches!(failure.errno, Errno::ENOSPC | Errno::EDQUOT | Errno::EPERM | Errno::EACCES)
+}
+
+impl Claim {
+    async fn take(outer: &Session, lu: &LuId, plan: &Plan<'_>, previous: Claimed) -> Result<Self> {
+        let replaces = previous.addr.iter().cloned().collect();
+        let (session, addr) = outer.for_operation(previous).await?;
+        let mut claim = Self { session, addr, lu: *lu, answers: JoinSet::new(), broken: Arc::default() };
+        let recorded = match claim.answer().await {
+            Ok(()) => claim.record(plan, replaces).await,
+            Err(failure) if cannot_record(&failure) => claim.check_only(plan).await,
+            Err(failure) => Err(failure),
+        };
+        match recorded {
+            Ok(()) => Ok(claim),
+            Err(failure) => {
+                claim.close().await;
+                Err(failure)
+            }
+        }
+    }
+
+    /// Starts to answer on the unit's record.
+    async fn answer(&mut self) -> Result<()> {
+        self.session.records().read_or_create(&self.lu).await?;
+        let (pool, object) =
+            (self.session.cluster.pool(self.session.lus_pool(), None).await?, record_object(&self.lu));
+        let mut watch = pool.watch(&object, WATCH_TIMEOUT).await?;
+        let (addr, broken) = (self.addr.clone(), self.broken.clone());
+        self.answers.spawn(async move {
+            loop {
+                match watch.next().await {
+                    WatchEvent::Notify(asked) => drop(asked.ack(addr.as_str().as_bytes())),
+                    WatchEvent::Lost(_) => {}
+                    WatchEvent::Error(_) => watch = watch_again(&pool, &object, &broken).await,
+                }
+            }
+        });
+        Ok(())
+    }
+
+    async fn check_only(&self, plan: &Plan<'_>) -> Result<()> {
+        let map = self.session.map().await?;
+        let lu = map.lu(&self.lu).ok_or(Refusal::NoSuchLuId(self.lu))?;
+        let observed = observe(&self.session, &map, lu, plan.operation).await?;
+        Ok(check(&map, lu, plan.operation, &observed).map_err(Refusal::Conflict)?)
+    }
+
+    /// Records the operation. Drops the records of dead commands, and waits for short operations.
+    async fn record(&self, plan: &Plan<'_>, mut replaces: Vec<ClientAddr>) -> Result<()> {
+        let (session, start) = (&self.session, Instant::now());
+        let mut has_told = false;
+        loop {
+            let map = session.map().await?;
+            let lu = map.lu(&self.lu).ok_or_else(|| super::no_such_lu(plan.lu))?;
+            let may_go = |running: &Running| {
+                !replaces.contains(&running.by)
+                    && running
+                        .kind()
+                        .is_some_and(|kind| kind == plan.operation || !kind.outlives_its_command())
+            };
+            for dead in dead_records(session, lu, may_go).await? {
+                fence(session, &dead.by).await?;
+                replaces.push(dead.by);
+            }
+            let observed = observe(session, &map, lu, plan.operation).await?;
+            let ask = Begin {
+                lu: self.lu,
+                operation: plan.operation,
+                command: plan.command.clone(),
+                by: self.addr.clone(),
+                observed,
+                replaces: replaces.clone(),
+            };
+            let conflict = match session.store().update(|map, origin| begin(map, origin, &ask)).await {
+                Ok(_) => return Ok(()),
+                Err(StoreError::Refused(Refusal::Conflict(conflict))) => conflict,
+                Err(error @ StoreError::Ceph(_)) => {
+                    let failure = Failure::from(error);
+                    return if cannot_record(&failure) { Ok(()) } else { Err(failure) };
+                }
+                Err(error) => return Err(error.into()),
+            };
+            if !self.may_pass(&conflict).await? || start.elapsed() >= SHORT_WAIT {
+                return Err(Refusal::Conflict(conflict).into());
+            }
+            if start.elapsed() >= WAIT_NOTICE && !std::mem::replace(&mut has_told, true) {
+                tell(format_args!("waiting: {conflict}"));
+            }
+            sleep(POLL).await;
+        }
+    }
+
+    /// Whether a conflict is worth waiting for. Clears a dead command's record that is in the way, if that is safe.
+    ///
+    /// # Errors
+    /// EBUSY for a record that an administrator has to resume or clear.
+    async fn may_pass(&self, conflict: &Conflict) -> Result<bool> {
+        let Some((id, running)) = &conflict.running else {
+            return Ok(conflict.state == Some(State::Switching));
+        };
+        let map = self.session.map().await?;
+        let Some(lu) = map.lu(id).filter(|lu| lu.operations.contains(running)) else { return Ok(true) };
+        if dead_records(&self.session, lu, |other| other == running).await?.is_empty() {
+            return Ok(running.kind().is_some_and(|kind| !kind.is_long()));
+        }
+        if running.kind().is_some_and(|kind| !kind.outlives_its_command()) {
+            clear(&self.session, id, running).await?;
+            return Ok(true);
+        }
+        let give_up = command!("lus lu op clear {}", lu.name());
+        let why = format!(
+            "{conflict}, which was interrupted; to give it up: {give_up}; to finish it first: {}",
+            running.command
+        );
+        Err(Failure::new(Errno::EBUSY, why))
+    }
+
+    async fn execute(&self, work: Work<'_>) -> Result<Reply> {
+        if self.session.claimed()?.is_repeated {
+            self.until_served().await?;
+        }
+        work.execute(&self.session).await
+    }
+
+    /// Waits until the owner has the image's lock, so that librbd does not take it again.
+    async fn until_served(&self) -> Result<()> {
+        let deadline = Instant::now() + OWNER_WAIT;
+        while Instant::now() < deadline {
+            let disk = Disk::of_id(&self.session, &self.lu).await?;
+            let locks = image::locks(&disk.pool, &disk.image_id, &disk.map, None).await?;
+            let owner = disk.map.placement(&self.lu).map(|placement| &placement.owner);
+            if disk.lu.released
+                || locks.iter().any(|lock| lock.daemon.is_some() && lock.daemon.as_ref() == owner)
+            {
+                break;
+            }
+            sleep(POLL).await;
+        }
+        Ok(())
+    }
+
+    async fn is_fenced(&self, outer: &Session) -> bool {
+        takeover::blocked(&outer.cluster, &self.addr).await.is_ok_and(|entry| entry.is_some())
+    }
+
+    /// A fenced call of librbd may wait for half a minute before it fails.
+    async fn until_fenced(&self, outer: &Session) {
+        loop {
+            self.broken.notified().await;
+            if self.is_fenced(outer).await {
+                return;
+            }
+        }
+    }
+
+    /// Removes the record, and returns the command's result.
+    async fn end(self, outer: &Session, done: Result<Reply>) -> Result<Reply> {
+        let outcome = if done.is_ok() { "done" } else { "failed" };
+        let ended = outer.change(|map, origin| end(map, origin, &self.lu, &self.addr, outcome)).await;
+        self.close().await;
+        match (done, ended) {
+            (Ok(reply), Err(failure)) => {
+                Ok(reply.note(format!("its record stays in the map: {}", failure.message)))
+            }
+            (done, _) => done,
+        }
+    }
+
+    async fn close(mut self) {
+        self.answers.shutdown().await;
+        self.session.close().await;
+    }
+}
+
+/// Watches an object again after the watch broke.
+async fn watch_again(pool: &Pool, object: &str, broken: &Notify) -> Watch {
+    loop {
+        match pool.watch(object, WATCH_TIMEOUT).await {
+            Ok(watch) => return watch,
+            Err(error) if error.is_fenced() => broken.notify_one(),
+            Err(_) => {}
+        }
+        sleep(WATCH_PAUSE).await;
+    }
+}
+
+/// The `wanted` records of `lu` whose commands do not answer.
+pub(super) async fn dead_records(
+    session: &Session,
+    lu: &Lu,
+    wanted: impl Fn(&Running) -> bool,
+) -> Result<Vec<Running>> {
+    let clients =
+        lu.operations.iter().filter(|running| wanted(running)).map(|running| running.by.clone()).collect();
+    let silent = session.records().silent_commands(lu, clients).await?;
+    if silent.is_empty() {
+        return Ok(Vec::new());
+    }
+    // A command removes its record before it stops answering.
+    let map = session.map().await?;
+    let left = map.lu(&lu.id).into_iter().flat_map(|lu| &lu.operations);
+    Ok(left.filter(|running| silent.contains(&running.by)).cloned().collect())
+}
+
+/// Makes sure that a command which may only be paused changes nothing any more.
+pub(super) async fn fence(session: &Session, client: &ClientAddr) -> Result<()> {
+    takeover::fence(&session.cluster, client).await?;
+    Ok(session.cluster.wait_for_latest_osdmap().await?)
+}
+
+/// Fences a dead command and removes its record.
+pub(super) async fn clear(session: &Session, lu: &LuId, running: &Running) -> Result<()> {
+    fence(session, &running.by).await?;
+    session.change(|map, origin| end(map, origin, lu, &running.by, "cleared")).await.map(drop)
+}

@@ -1,0 +1,111 @@
+//! Assigns each `lus lu` command its row in the [table of operations](lus_map::operation).
+
+use lus_map::operation::Operation;
+use lus_map::{LuName, command};
+
+use super::LuCommand;
+use super::disk::Disk;
+use super::operation::Plan;
+use super::snap::SnapCommand;
+use crate::session::Session;
+
+fn sure(command: String, really: bool) -> String {
+    if really { command + " --yes-i-really-mean-it" } else { command }
+}
+
+fn with_option(command: String, option: &str, value: Option<impl std::fmt::Display>) -> String {
+    value.into_iter().fold(command, |command, value| command + &command!(" {} {}", option, value))
+}
+
+impl LuCommand {
+    /// The command's operation. `None` for a command that changes no existing image, and so is allowed in every state.
+    ///
+    /// The match has no wildcard, so a new command does not compile without a decision.
+    pub(super) async fn plan(&self, session: &Session) -> Option<Plan<'_>> {
+        let (lu, operation, command) = match self {
+            Self::Create { .. }
+            | Self::Add { .. }
+            | Self::Ls
+            | Self::Info { .. }
+            | Self::Move { .. }
+            | Self::Pin { .. }
+            | Self::Unpin { .. }
+            | Self::Takeover { .. }
+            | Self::Unreserve { .. }
+            | Self::Access { .. }
+            | Self::Limit { .. }
+            | Self::Op(_)
+            | Self::Snap(SnapCommand::Ls { .. }) => return None,
+            // It only asks for confirmation.
+            Self::Rm { keep_image: false, really, .. } if !really.yes => return None,
+            Self::Rm { lu, keep_image: false, .. } => return Some(Plan::remove(lu)),
+            Self::Rm { lu, keep_image: true, really } => {
+                (lu, Operation::Detach, sure(command!("lus lu rm {} --keep-image", lu), really.yes))
+            }
+            Self::Release { lu } => (lu, Operation::Release, command!("lus lu release {}", lu)),
+            Self::Reacquire { lu, image, really } => {
+                let command = with_option(command!("lus lu reacquire {}", lu), "--image", image.as_ref());
+                (lu, Operation::Reacquire, sure(command, really.yes))
+            }
+            Self::Migrate { lu, to: Some(to), data_pool, really, .. } => {
+                let command =
+                    with_option(command!("lus lu migrate {} {}", lu, to), "--data-pool", data_pool.as_ref());
+                (lu, Operation::Migrate, sure(command, really.yes))
+            }
+            Self::Migrate { lu, to: None, really, .. } => {
+                (lu, Operation::AbortMigration, sure(command!("lus lu migrate {} --abort", lu), really.yes))
+            }
+            Self::Resize { lu, size, really } => {
+                let operation =
+                    if shrinks(session, lu, size.0).await { Operation::Shrink } else { Operation::Grow };
+                (lu, operation, sure(command!("lus lu resize {} {}B", lu, size.0), really.yes))
+            }
+            Self::Snap(SnapCommand::Create { lu, snapshot }) => {
+                (lu, Operation::Snapshot, command!("lus lu snap create {} {}", lu, snapshot))
+            }
+            Self::Snap(SnapCommand::Rm { lu, snapshot }) => {
+                (lu, Operation::RemoveSnapshot, command!("lus lu snap rm {} {}", lu, snapshot))
+            }
+            Self::Snap(SnapCommand::Purge { lu }) => {
+                (lu, Operation::RemoveSnapshot, command!("lus lu snap purge {}", lu))
+            }
+            Self::Snap(SnapCommand::Rollback { lu, snapshot, really }) => (
+                lu,
+                Operation::Rollback,
+                sure(command!("lus lu snap rollback {} {}", lu, snapshot), really.yes),
+            ),
+            Self::Clone { source, new, data_pool } => {
+                let command = with_option(
+                    command!("lus lu clone {} {}", source, new),
+                    "--data-pool",
+                    data_pool.as_ref(),
+                );
+                (&source.lu, Operation::Clone, command)
+            }
+            Self::Flatten { lu } => (lu, Operation::Flatten, command!("lus lu flatten {}", lu)),
+            Self::Rename { lu, new } => (lu, Operation::Rename, command!("lus lu rename {} {}", lu, new)),
+            Self::Trash { lu, really } => {
+                (lu, Operation::Trash, sure(command!("lus lu trash {}", lu), really.yes))
+            }
+            Self::Restore { lu } => (lu, Operation::Restore, command!("lus lu restore {}", lu)),
+        };
+        Some(Plan { lu, operation, command })
+    }
+}
+
+impl<'a> Plan<'a> {
+    /// The removal of a unit with its image.
+    pub(super) fn remove(lu: &'a LuName) -> Self {
+        Self {
+            lu,
+            operation: Operation::Remove,
+            command: command!("lus lu rm {} --yes-i-really-mean-it", lu),
+        }
+    }
+}
+
+/// Errors are left for the command to report.
+async fn shrinks(session: &Session, name: &LuName, bytes: u64) -> bool {
+    let Ok(disk) = Disk::find(session, name).await else { return false };
+    super::image::size(&disk.pool, &disk.image_id).await.is_ok_and(|size| bytes < size)
+}
