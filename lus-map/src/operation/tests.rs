@@ -1,11 +1,13 @@
 use uuid::Uuid;
 
 use super::*;
+use crate::backup::{Backup, RestoreRefusal, There};
 use crate::change::lu::{self, AddLu};
-use crate::change::operation::{Begin, begin, end};
+use crate::change::operation::{Begin, begin, end, suspect};
 use crate::change::{Refusal, upgrade};
-use crate::model::{BASE_WRITER, Migration};
+use crate::model::{Abort, BASE_WRITER, Migration};
 use crate::testing::{START, map_of, origin, then};
+use crate::wire::Entity;
 
 const GOLD: u128 = 1;
 const TEMPLATE: u128 = 2;
@@ -54,9 +56,8 @@ fn allows(map: &LusMap, disk: u128, operation: Operation) -> bool {
     refusal(map, &ask(disk, operation, 2)).is_none()
 }
 
-fn migrating(map: &LusMap, disk: u128, hold: bool) -> LusMap {
-    let seen = map.lu(&id(disk)).unwrap();
-    let migration = Migration {
+fn migration() -> Migration {
+    Migration {
         to: crate::ImageSpec::new("ssd", "", "new").unwrap(),
         data_pool: None,
         held: None,
@@ -65,8 +66,41 @@ fn migrating(map: &LusMap, disk: u128, hold: bool) -> LusMap {
         from_pool_id: None,
         by: client(1),
         abort: None,
-    };
-    then(map, 0, |map, origin| lu::migrate(map, origin, seen, &migration, hold))
+    }
+}
+
+fn aborting() -> Migration {
+    Migration { abort: Some(Abort { pool_id: 5, image_id: "new".to_owned() }), ..migration() }
+}
+
+fn migrating(map: &LusMap, disk: u128, hold: bool) -> LusMap {
+    let seen = map.lu(&id(disk)).unwrap();
+    then(map, 0, |map, origin| lu::migrate(map, origin, seen, &migration(), hold))
+}
+
+/// The disks, served by a daemon of the previous writer level.
+fn with_old_daemon() -> LusMap {
+    then(&disks(), 0, |map, origin| {
+        let mut draft = crate::change::Draft::new(map, origin);
+        let daemon = map.daemons().next().unwrap().clone();
+        draft.put(&crate::DaemonInstance { writer: OPERATION_WRITER - 1, ..daemon });
+        draft.finish(String::new(), String::new())
+    })
+}
+
+/// Stores `lu` in `map` and reads the map again.
+fn reloaded(map: &LusMap, lu: &Lu) -> Result<Lu, crate::wire::LoadError> {
+    let entries = map.raw_entries().map(|(key, raw)| {
+        (key.to_string(), if key == crate::Key::Lu(lu.id) { lu.to_bytes() } else { raw.to_vec() })
+    });
+    let entries: Vec<_> = entries.collect();
+    let map = LusMap::decode(map.epoch(), START, entries.iter().map(|(key, raw)| (key.as_str(), &raw[..])))?;
+    Ok(map.lu(&lu.id).unwrap().clone())
+}
+
+fn restored(backup: &LusMap, over: &LusMap) -> Result<LusMap, RestoreRefusal> {
+    let there = There { fsid: over.fsid(), map: Some(over), epoch: over.epoch() };
+    Ok(Backup::new(backup.clone(), 0).restored(&there, &origin(over.epoch().next(), START))?.0)
 }
 
 #[test]
@@ -142,15 +176,80 @@ fn a_record_is_replaced_and_removed_without_a_trace() {
 
 #[test]
 fn nothing_is_recorded_during_an_upgrade_from_an_older_version() {
-    let map = then(&disks(), 0, |map, origin| {
-        let mut draft = crate::change::Draft::new(map, origin);
-        let daemon = map.daemons().next().unwrap().clone();
-        draft.put(&crate::DaemonInstance { writer: OPERATION_WRITER - 1, ..daemon });
-        draft.finish(String::new(), String::new())
-    });
+    let map = with_old_daemon();
     for map in [then(&map, 0, upgrade::start), map] {
         let change = begin(&map, &origin(map.epoch().next(), START), &ask(VM, Operation::Flatten, 1));
         assert!(matches!(change, Ok(crate::Change::Already { .. })), "{change:?}");
         assert!(!allows(&migrating(&map, VM, false), VM, Operation::Flatten), "the table still applies");
     }
+}
+
+#[test]
+fn new_formats_are_refused_until_the_upgrade_is_finished() {
+    let map = then(&with_old_daemon(), 0, upgrade::start);
+    let map = crate::testing::registered(&map, "a", client(9));
+    assert_eq!((map.kept_writer(), map.daemons_know_operations()), (Some(OPERATION_WRITER - 1), true));
+    let now = origin(map.epoch().next(), START);
+    let change = begin(&map, &now, &ask(VM, Operation::Flatten, 1));
+    assert!(matches!(change, Ok(crate::Change::Already { .. })), "{change:?}");
+    let abort =
+        |map: &LusMap, origin: &_| lu::migrate(map, origin, map.lu(&id(VM)).unwrap(), &aborting(), true);
+    assert_eq!(abort(&map, &now), Err(Refusal::Upgrading));
+    // Quarantine has to work during an upgrade, so the mark needs no new level.
+    let marked = then(&map, 0, |map, origin| suspect(map, origin, &[id(VM)], true));
+    assert_eq!(marked.lu(&id(VM)).map(|lu| (lu.suspect, lu.min_writer)), Some((true, BASE_WRITER)));
+
+    let map = then(&map, 0, |map, origin| upgrade::finish(map, origin, "1", false));
+    for map in [then(&map, 0, abort), started(&map, VM, Operation::Flatten)] {
+        assert_eq!(map.lu(&id(VM)).unwrap().min_writer, OPERATION_WRITER);
+    }
+}
+
+#[test]
+fn records_marks_and_aborts_survive_the_wire() {
+    let map = started(&disks(), VM, Operation::Flatten);
+    let lu = map.lu(&id(VM)).unwrap().edited(|lu| {
+        let newer = Running { operation: "encrypt".to_owned(), by: client(2), ..lu.operations[0].clone() };
+        lu.operations.push(newer);
+        (lu.suspect, lu.migration) = (true, Some(aborting()));
+    });
+    assert_eq!(lu.operations[0].ancestors, [id(GOLD), id(TEMPLATE)]);
+    assert_eq!(reloaded(&map, &lu).unwrap(), lu);
+
+    let damages: [fn(&mut Lu); 5] = [
+        |lu| lu.operations[0].command = "x".repeat(COMMAND_BYTES_MAX + 1),
+        |lu| lu.operations[0].command.push('\x1b'),
+        |lu| lu.operations[0].operation.push('\n'),
+        |lu| lu.operations[0].ancestors = vec![id(GOLD); ANCESTORS_MAX + 1],
+        |lu| lu.migration.as_mut().unwrap().abort.as_mut().unwrap().image_id.push('\n'),
+    ];
+    for (index, damage) in damages.into_iter().enumerate() {
+        assert!(reloaded(&map, &lu.edited(damage)).is_err(), "damage {index}");
+    }
+}
+
+#[test]
+fn a_restore_does_not_drop_a_disk_during_an_operation() {
+    let (backup, lu) = (map_of(&["a"]), disks().lu(&id(VM)).unwrap().name());
+    for (map, command) in [
+        (started(&disks(), VM, Operation::Flatten), "lus lu x"),
+        (migrating(&disks(), VM, false), "lus lu migrate rbd/d3 ssd/new"),
+    ] {
+        let busy = RestoreRefusal::Busy { lu: lu.clone(), command: command.to_owned() };
+        assert_eq!(restored(&backup, &map).err(), Some(busy));
+    }
+    assert_eq!(restored(&backup, &disks()).unwrap().lus().count(), 0);
+}
+
+#[test]
+fn a_restore_keeps_the_current_state_of_each_image() {
+    let idle = disks();
+    let marked = then(&idle, 0, |map, origin| suspect(map, origin, &[id(VM)], true));
+    for busy in [started(&idle, VM, Operation::Flatten), migrating(&idle, VM, true), marked] {
+        for (backup, now) in [(&idle, &busy), (&busy, &idle)] {
+            assert_eq!(restored(backup, now).unwrap().lu(&id(VM)), now.lu(&id(VM)));
+        }
+    }
+    let stale = restored(&started(&idle, VM, Operation::Flatten), &map_of(&["a"])).unwrap();
+    assert_eq!(stale.lu(&id(VM)), idle.lu(&id(VM)), "the records of a backup are dropped");
 }

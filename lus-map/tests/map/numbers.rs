@@ -1,6 +1,8 @@
 //! No host that knows a disk under a number ever finds another one there: random histories of administrators, daemons that follow the map
 //! late, and hosts that come, are cut off, and log out.
 
+mod restore;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use lus_map::change::daemon::{self, Register};

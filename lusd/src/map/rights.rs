@@ -155,7 +155,8 @@ async fn until_a_pool_is_back(denied: &Denied, options: &ClusterOptions, again: 
 }
 
 async fn may_use(options: ClusterOptions, lu: Arc<Lu>) -> Result<(), probe::Unfit> {
-    let client = Cluster::connect(options).await?;
+    // The probe also checks librbd's options, so this client needs those of a data client.
+    let client = Cluster::connect(options.for_images()).await?;
     let used = probe::disk(&client, &lu).await;
     client.shutdown().await;
     used

@@ -87,7 +87,11 @@ impl Others for Road {
             let pair = || {
                 let listener = TcpListener::bind("127.0.0.1:0")?;
                 let near = TcpStream::connect(listener.local_addr()?)?;
-                io::Result::Ok((near, listener.accept()?.0))
+                let far = listener.accept()?.0;
+                // As in the daemon. Nagle's algorithm would wait for a delayed ACK in real time, while the virtual clock runs on.
+                near.set_nodelay(true)?;
+                far.set_nodelay(true)?;
+                io::Result::Ok((near, far))
             };
             let ((near, a), (b, stream)) = (pair()?, pair()?);
             for (from, to, sender) in [(a.try_clone()?, b.try_clone()?, Some(own)), (b, a, None)] {

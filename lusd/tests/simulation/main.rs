@@ -25,6 +25,7 @@ mod host;
 mod image;
 mod judge;
 mod links;
+mod locks;
 mod objects;
 mod oracle;
 mod process;

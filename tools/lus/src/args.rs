@@ -39,7 +39,8 @@ What is there, and is it well:
     lus lun ls iqn.2026-11.com.example:store
 
 Data goes to stdout (-f json for programs), sentences go to stderr. A command that fails says `Error ENOENT: ...` and \
-its exit code is that error number; one that finds its work done already says so and succeeds.";
+its exit code is that error number. Repeating a command that creates or sets something succeeds. A second rm or unmap fails with ENOENT \
+unless --if-exists is given.";
 
 /// Administers LUS, the Logical Unit Server of a Ceph cluster.
 #[derive(Debug, Parser)]

@@ -157,8 +157,8 @@ The disk goes to another pool while hosts use it. They wait for a second or a fe
 reservations stay. Then the command copies the data, which takes its time, and removes the old image. Ctrl-C stops it, and the command \
 goes on when it is repeated.
 
-Before it starts, the command checks that the pool has room and that the running daemons can write to it. An image that is mirrored, or has \
-snapshots, cannot migrate. A clone stays a clone: its parent's data does not move.
+Before it starts, the command checks that the pool has room and that the running daemons can write to it. \
+--yes-i-really-mean-it skips the check for room. An image that is mirrored, or has snapshots, cannot migrate. A clone stays a clone: its parent's data does not move.
 
 --abort takes an unfinished migration back, and keeps all that hosts have written. Hosts cannot use the disk while its changes are copied back. \
 They wait for 15 s, and then get errors until the copy is complete.";
@@ -202,7 +202,7 @@ OWNER is the daemon that is to serve it. STATE is
     serving    by its owner
     stalled    by its owner, but its pool does not answer
     silent     on record as its owner's, who does not answer
-    opening    its owner is opening it, or waits for its lock
+    opening    its owner is opening it, waits for its lock, or cannot open it: see lus health detail
     moving     from the daemon that still serves it to its owner
     takeover   its last daemon is gone, and its owner is taking it over
     released   by its last owner and not taken yet, or let go of with lus lu release

@@ -33,7 +33,10 @@ Examples:
     lus map restore /var/backups/lus-map.json
 
 On the cluster that the backup is of, daemons serve the logical units again within seconds, and no fence is forgotten. What was \
-configured after the backup is lost.
+configured after the backup is lost. A disk that is still in the map keeps the current name and state of its image.
+
+A LUN is left unmapped if a logged-in host knows another disk under its number. The command prints how to map it after the host has logged \
+out. The restore is refused while an operation runs on a disk that is not in the backup.
 
 On another cluster nothing is served before lus map enable: a host that saw the disks of both clusters would take them for two paths to one disk, and \
 mix their data.";

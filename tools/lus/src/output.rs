@@ -45,8 +45,13 @@ impl Reply {
     /// # Panics
     /// If `json` has a map whose keys are no strings: a mistake of ours.
     pub(crate) fn data(plain: impl Into<String>, json: impl Serialize) -> Self {
+        Self::file(printable_lines(&plain.into()), json)
+    }
+
+    /// As [`data`](Self::data), for the content of a file such as a keyring: nothing is escaped.
+    pub(crate) fn file(content: impl Into<String>, json: impl Serialize) -> Self {
         let json = serde_json::to_value(json).expect("a reply is a JSON value");
-        Self { plain: printable_lines(&plain.into()).into_owned(), json: Some(json), ..Self::default() }
+        Self { plain: content.into(), json: Some(json), ..Self::default() }
     }
 
     /// Text that is the same in every format, such as a script.

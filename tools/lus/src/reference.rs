@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, Command};
 
+use lus_map::operation::{Operation, State};
 use lus_map::{Code, Severity};
 use serde_json::{Map, Value, json};
 
@@ -28,7 +29,8 @@ const CONVENTIONS: &str = "\
 |---|---|
 | stdout | data: plain text, `-f json` on one line, `-f json-pretty` indented |
 | stderr | sentences for people: `target 'iqn...' created`, and errors |
-| success | exit code 0, also where the work was done already: `target 'iqn...' already exists` |
+| success | exit code 0, also when a command that creates or sets something is repeated: `target 'iqn...' already exists` |
+| already removed | a second `rm` or `unmap` fails with ENOENT; with `--if-exists` it succeeds |
 | failure | `Error ENOENT: no such target iqn...`; the exit code is the error number, here 2 |
 | bad syntax | `Invalid command: ...`, the command's form, `Error EINVAL: invalid command`; exit code 22 |
 | danger | what is in use, destroys data, or takes an image from another client asks for `--yes-i-really-mean-it` (EBUSY, EPERM) |
@@ -41,13 +43,15 @@ Exit codes that scripts may want to tell apart:
 | 2 | ENOENT | no such target, host, logical unit, daemon, image, pool, epoch; no pool for the map |
 | 4 | EINTR | a rollback was interrupted, and the disk stays released; or a migration was interrupted |
 | 13 | EACCES | the capabilities of this client, or of the daemons, do not suffice |
-| 16 | EBUSY | in use: mapped, has hosts or LUNs, its image is in another client's hands; a daemon that is up, or has no other to hand over to; a pin; an upgrade that is not finished |
+| 16 | EBUSY | [another operation](operate.md#commands-that-overlap) rules the command out; in use: mapped, has hosts or LUNs, its image is in another client's hands; a daemon that is up, or has no other to hand over to; a pin; an upgrade that is not finished |
 | 17 | EEXIST | it exists, and is other than asked for; the number, WWN or serial is another one's |
 | 22 | EINVAL | bad syntax, or a value that makes no sense |
+| 28 | ENOSPC | the pool has no room for a migration, a flatten or a rollback |
 | 30 | EROFS | the image is a mirror's copy |
 | 39 | ENOTEMPTY | the image has snapshots and was left |
 | 110 | ETIMEDOUT | no answer; for a change it says that its outcome is not known |
 | 112 | EHOSTDOWN | the daemon that is to have the logical unit is not up, or out |
+| 125 | ECANCELED | the command stopped answering, and another command resumed or cleared its operation |
 
 A change is one compare-and-set of the map's next epoch: commands that run at the same time all take effect, one after another. A
 command that takes something away waits, about a second at most, until the daemons say that they follow, and says so where one
@@ -209,4 +213,46 @@ fn reference_is_current() {
             "{page} is not what the code says; write it anew: LUS_BLESS=1 cargo test -p lus reference"
         );
     }
+}
+
+/// The table of operations for doc/operate.md.
+fn operations() -> String {
+    let cell = |items: Vec<String>| if items.is_empty() { "-".to_owned() } else { items.join(", ") };
+    let state = |state: &State| match state {
+        State::Released => "released".to_owned(),
+        State::Trashed => "in the trash".to_owned(),
+        State::Migrating => "migrating".to_owned(),
+        State::Switching => "switching images".to_owned(),
+        State::RbdMigration => "in an `rbd migration`".to_owned(),
+        State::Busy(operation) => format!("running `{operation}`"),
+    };
+    let mut text = "| `lus lu ...` | may start while the disk runs | not while the disk is | not while a parent is | not while a clone is |\n\
+                    |---|---|---|---|---|\n"
+        .to_owned();
+    for operation in Operation::ALL {
+        let rule = operation.rule();
+        let beside = cell(rule.beside.iter().map(|other| format!("`{other}`")).collect());
+        let [disk, parent, clone] = [rule.disk, rule.ancestors, rule.descendants]
+            .map(|states| cell(states.iter().map(state).collect()));
+        let _ = writeln!(text, "| `{operation}` | {beside} | {disk} | {parent} | {clone} |");
+    }
+    text
+}
+
+#[test]
+fn the_table_of_operations_is_current() {
+    const START: &str = "<!-- operations -->\n";
+    const END: &str = "<!-- /operations -->";
+    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../doc/operate.md");
+    let found = std::fs::read_to_string(&path).unwrap();
+    let (before, rest) = found.split_once(START).expect("doc/operate.md has the start marker");
+    let (_, after) = rest.split_once(END).expect("doc/operate.md has the end marker");
+    let wanted = format!("{before}{START}\n{}\n{END}{after}", operations());
+    if std::env::var_os(BLESS).is_some() {
+        return std::fs::write(&path, wanted).unwrap();
+    }
+    assert!(
+        found == wanted,
+        "the table in doc/operate.md differs from Operation::rule; regenerate it: LUS_BLESS=1 cargo test -p lus reference"
+    );
 }

@@ -314,9 +314,9 @@ mod tests {
                        target create <target> [--open]\n\
                        target ls\n\
                        target info <target>\n\
-                       target rm <target> [--yes-i-really-mean-it]\n\
+                       target rm <target> [--yes-i-really-mean-it] [--if-exists]\n\
                        target auth set <target> [--chap-name <name>] [--in-file <file>] [--mutual] [--mutual-name <name>]\n\
-                       target auth rm <target>\n\
+                       target auth rm <target> [--if-exists]\n\
                        target auth ls\n\
                        Error EINVAL: invalid command\n";
         assert_eq!(invalid("target"), targets);

@@ -1,5 +1,6 @@
 //! Tests of the librados and librbd wrappers against a real cluster: `eval "$(tools/vstart env)"` first.
 
+mod chain;
 mod fence;
 mod full;
 mod migration;

@@ -80,7 +80,7 @@ pub(super) async fn run(
     let keyring = keyring(&user);
     let mut data = json!({"entity": user.entity, "caps": user.caps, "keyring": null});
     if out.is_some_and(|out| out == Path::new(STDOUT)) {
-        return Ok(Reply::data(keyring, data).note(said));
+        return Ok(Reply::file(keyring, data).note(said));
     }
     let written = match out {
         Some(path) => write(path, &keyring, &entity, None),

@@ -387,7 +387,7 @@ mod tests {
         assert_eq!((sizes("rbd/golden"), sizes("rbd/backup")), ((4096, 4096), (512, 512)));
         let command = &plan.left[0].why;
         assert!(
-            command.ends_with("--product 'FILEIO' --block-size 4096 --physical-block-size 4096"),
+            command.ends_with("--product FILEIO --block-size 4096 --physical-block-size 4096"),
             "{command}"
         );
     }

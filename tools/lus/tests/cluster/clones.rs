@@ -1,10 +1,11 @@
 //! `lus lu clone` and `lus lu flatten` refuse the cases in which librbd would lose a clone's data.
+//! `lus lu snap purge` keeps the snapshots that clones need.
 
 use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
 
-use crate::support::{Fixture, IMAGES, rbd, run, unique};
+use crate::support::{Fixture, IMAGES, end, play, rbd, run, unique};
 
 const EBUSY: i32 = 16;
 
@@ -25,7 +26,7 @@ fn remove(f: &Fixture, lu: &str) {
 }
 
 #[test]
-fn a_disk_with_clones_is_flattened_after_them() {
+fn a_disk_is_flattened_only_if_its_open_clones_can_be_reopened() {
     let f = Fixture::new();
     let [gold, template, vm] = names(["gold", "template", "vm"]);
     f.lus(&format!("lu create {gold} 16M")).sentence();
@@ -33,15 +34,40 @@ fn a_disk_with_clones_is_flattened_after_them() {
     f.lus(&format!("lu clone {template} {vm}")).sentence();
     assert!(f.lus(&format!("lu flatten {gold}")).sentence().contains("nothing to flatten"));
 
+    let foreign = play(&f, &vm);
     let said = f.lus(&format!("lu flatten {template}"));
+    end(&f, foreign);
     assert!(said.failure(EBUSY).ends_with(&format!("lus lu flatten {vm}")), "{said:?}");
     assert!(has_parent(&template));
 
-    for lu in [&vm, &template] {
-        f.lus(&format!("lu flatten {lu}")).sentence();
-        assert!(!has_parent(lu));
-    }
+    f.lus(&format!("lu flatten {template}")).sentence();
+    assert!(!has_parent(&template) && has_parent(&vm));
     [vm, template, gold].iter().for_each(|lu| remove(&f, lu));
+}
+
+#[test]
+fn a_purge_removes_all_snapshots_or_none() {
+    let f = Fixture::new();
+    let [gold, vm] = names(["gold", "vm"]);
+    f.lus(&format!("lu create {gold} 16M")).sentence();
+    for snapshot in ["first", "cloned", "protected"] {
+        f.lus(&format!("lu snap create {gold} {snapshot}")).sentence();
+    }
+    f.lus(&format!("lu clone {gold}@cloned {vm}")).sentence();
+    rbd(&format!("snap protect {gold}@protected"));
+    let purge = || f.lus(&format!("lu snap purge {gold}"));
+    let count = || f.lus(&format!("lu snap ls {gold} -f json")).json().as_array().unwrap().len();
+
+    assert!(purge().failure(EBUSY).ends_with(&format!("lus lu flatten {vm}")));
+    f.lus(&format!("lu flatten {vm}")).sentence();
+    assert!(purge().failure(EBUSY).ends_with(&format!("rbd snap unprotect {gold}@protected")));
+    assert_eq!(count(), 3);
+
+    rbd(&format!("snap unprotect {gold}@protected"));
+    assert_eq!(purge().sentence(), format!("3 snapshots of '{gold}' removed"));
+    assert_eq!(count(), 0);
+    purge().sentence();
+    [vm, gold].iter().for_each(|lu| remove(&f, lu));
 }
 
 #[test]
@@ -77,11 +103,12 @@ fn stopped_flatten(f: &Fixture, lu: &str) -> Option<Child> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_lus"));
     let mut child =
         command.args(["--lus-pool", &f.map_pool, "lu", "flatten", lu]).stderr(Stdio::null()).spawn().unwrap();
-    let is_marked = || rbd(&format!("image-meta list {lu}")).contains("lus_flattening");
+    let store = f.store();
+    let is_recorded = || f.runtime.block_on(store.load()).unwrap().lus().any(|lu| !lu.operations.is_empty());
     while child.try_wait().unwrap().is_none() {
-        if is_marked() {
+        if is_recorded() {
             signal(&child, "STOP");
-            if is_marked() && has_parent(lu) {
+            if is_recorded() && has_parent(lu) {
                 return Some(child);
             }
             signal(&child, "CONT");
@@ -110,12 +137,19 @@ fn a_disk_is_not_cloned_until_its_flatten_has_ended() {
         }
         Some((flatten?, template))
     };
-    let (mut flatten, template) = (0..5).find_map(attempt).expect("a flatten that marks its image");
+    let (mut flatten, template) = (0..5).find_map(attempt).expect("a flatten that is recorded in the map");
 
     let said = f.lus(&format!("lu clone {template}@base {vm}"));
+    let listed = f.lus("lu op ls -f json");
     signal(&flatten, "CONT");
+    let listed = listed.json();
+    assert_eq!(
+        [&listed[0]["lu"], &listed[0]["operation"], &listed[0]["state"]],
+        [&template[..], "flatten", "interrupted"]
+    );
     assert!(said.failure(EBUSY).ends_with(&format!("lus lu flatten {template}")), "{said:?}");
     assert!(flatten.wait().unwrap().success());
+    assert_eq!(f.lus("lu op ls -f json").data().trim(), "[]");
     f.lus(&format!("lu clone {template}@base {vm}")).sentence();
     [vm, template, gold].iter().for_each(|lu| remove(&f, lu));
 }

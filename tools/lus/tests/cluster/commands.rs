@@ -265,10 +265,10 @@ fn images_are_created_and_removed() {
         exists.failure(17),
         format!("Error EEXIST: image {image} already exists; to offer it as it is: lus lu add {image}")
     );
-    assert_eq!(
-        f.lus(&format!("lu add {image}")).sentence(),
-        format!("logical unit '{image}' added\n{NO_DAEMON}")
-    );
+    let added = f.lus(&format!("lu add {image}"));
+    let start =
+        format!("logical unit '{image}' added\n{NO_DAEMON}\nhosts see a new disk: before, it had the WWN ");
+    assert!(added.sentence().starts_with(&start), "{added:?}");
     let again = f.lus(&format!("lu add {image}"));
     assert_eq!(again.sentence(), format!("logical unit '{image}' already exists\n{NO_DAEMON}"));
     let removed = f.lus(&format!("lu rm {image} --yes-i-really-mean-it"));
@@ -384,10 +384,10 @@ fn snapshots_keep_an_image() {
     f.lus(&format!("lu create {image} 64M")).sentence();
     rbd(&format!("snap create {image}@one --no-progress"));
     let said = f.lus(&format!("lu rm {image} --yes-i-really-mean-it"));
-    assert!(said.failure(39).contains(&format!("rbd snap purge {image}")), "{said:?}");
+    assert!(said.failure(39).contains(&format!("lus lu snap purge {image}")), "{said:?}");
     let info = f.lus(&format!("lu info {image} -f json")).json();
     assert_ne!(info["state"], "released", "nothing was begun");
-    rbd(&format!("snap purge {image} --no-progress"));
+    f.lus(&format!("lu snap purge {image}")).sentence();
     f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).sentence();
     assert_eq!(run(Command::new("rbd").args(["info", &image])).code, 2);
 }

@@ -3,6 +3,7 @@
 mod backup;
 mod clones;
 mod commands;
+mod if_exists;
 mod input;
 mod support;
 mod takeover;

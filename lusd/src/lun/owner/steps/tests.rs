@@ -176,6 +176,24 @@ fn lockers() {
 }
 
 #[test]
+fn a_foreign_lock_is_awaited_and_never_broken() {
+    let mut f = Facts { image: Some(GOOD), lockers: Some(vec![locker(1)]), awaits_foreign: true, ..ours() };
+    assert_eq!(f.next(), Step::LookUp(addr(1)));
+    f.note_standing(Standing::Foreign);
+    assert_eq!(f.next(), Step::AwaitForeign(locker(1)));
+    assert!(f.next().may_be_left() && !f.next().calls_librbd());
+    let overdue = Facts { awaits_foreign: false, unlock_overdue: true, ..f.clone() };
+    assert_eq!(overdue.next(), Step::Wait(Obstacle::ForeignHolder(locker(1))));
+
+    f.note_unlocked();
+    assert_eq!(f.next(), Step::ListLockers);
+    f.lockers = Some(vec![locker(3)]);
+    assert_eq!(f.next(), Step::LookUp(addr(3)), "the next locker may be a command");
+    f.note_standing(Standing::Abandoned);
+    assert_eq!(f.next(), Step::Fence(addr(3)));
+}
+
+#[test]
 fn nothing_is_served_unconfirmed() {
     let mut f = Facts { image: Some(GOOD), lockers: Some(vec![]), acquired: true, ..ours() };
     assert_eq!(f.next(), Step::Confirm);
@@ -360,6 +378,7 @@ impl Party {
                 world.open.insert(me);
                 return Some(Got::Serves);
             }
+            Step::AwaitForeign(_) => return Some(Got::Waits),
             Step::Wait(obstacle) => {
                 assert!(self.foreign.is_some(), "{obstacle}");
                 return Some(Got::Waits);

@@ -1,0 +1,132 @@
+//! The same invariant across restores of the map.
+
+use lus_map::backup::{Backup, There};
+use lus_map::change::restore::{conflicts, protect_numbers};
+use proptest::sample::Index;
+use proptest::test_runner::RngSeed;
+
+use super::*;
+
+impl Site {
+    /// Restores `backup`. If the map in place `is_lost`, a daemon protects the numbers; otherwise the command does.
+    fn restore(&mut self, backup: &LusMap, is_lost: bool) {
+        let (before, logins) = (self.map().clone(), self.logins.clone());
+        let epoch = before.epoch();
+        let origin = Origin::new(Uuid::from_u128(epoch.next().0.into()), Timestamp(epoch.next().0), "test");
+        let there = There { fsid: before.fsid(), map: Some(&before).filter(|_| !is_lost), epoch };
+        let (map, _) = Backup::new(backup.clone(), 0).restored(&there, &origin).unwrap();
+        self.maps.push(if is_lost { map } else { map.with_numbers_of(&before, &logins, &origin).unwrap() });
+        // Daemons do this in both cases.
+        for step in 0.. {
+            let count = self.maps.len();
+            self.change(|map, origin| protect_numbers(map, origin, &before, &logins)).unwrap();
+            if self.maps.len() == count {
+                break;
+            }
+            assert!(is_lost && step < 100, "numbers were left to protect in step {step}");
+        }
+        assert_eq!(self.map().check(), Ok(()));
+        assert!(conflicts(self.map(), &before, &logins).is_empty());
+        (0..2).for_each(|daemon| self.act(&Act::Restart(daemon)).unwrap());
+    }
+
+    fn play(&mut self, acts: &[Act]) {
+        acts.iter().for_each(|act| self.act(act).unwrap());
+    }
+
+    /// The LUNs of a host, as numbers and names.
+    fn luns(&self, target: u8, host: u8) -> Vec<String> {
+        let (target, host) = (target_name(target), host_name(host));
+        self.map().view(&target, &host).map(|(lun, lu)| format!("{lun} {}", lu.name())).collect()
+    }
+}
+
+fn map(target: u8, lu: u8, lun: Option<u8>, host: Option<u8>) -> Act {
+    Act::Map { target, lu, lun, host, deleted: false }
+}
+
+/// Frees the numbers that no host knows.
+const RELEASE: [Act; 5] =
+    [Act::Follow(0, 255), Act::Follow(1, 255), Act::List(0), Act::List(1), Act::Release];
+
+fn login(target: u8, host: u8) -> [Act; 2] {
+    [Act::Follow(0, 255), Act::Login { host, target, daemon: 0 }]
+}
+
+#[test]
+fn a_lun_is_restored_unless_a_host_knows_another_disk_there() {
+    for (is_lost, is_logged_in) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut site = Site::new();
+        site.play(&[map(0, 0, Some(0), None), map(0, 2, Some(1), None)]);
+        let backup = site.map().clone();
+        site.play(&[Act::Unmap { target: 0, lu: 0, host: None }]);
+        site.play(&RELEASE);
+        site.play(&[map(0, 1, Some(0), None)]);
+        if is_logged_in {
+            site.play(&login(0, 0));
+        }
+        site.restore(&backup, is_lost);
+        assert_eq!(site.luns(0, 0), ["0 null:n0", "1 null:n2"][usize::from(is_logged_in)..]);
+    }
+}
+
+#[test]
+fn a_number_that_the_backup_lacks_stays_reserved_until_the_host_logs_out() {
+    let mut site = Site::new();
+    let backup = site.map().clone();
+    site.play(&[map(0, 0, Some(0), None)]);
+    site.play(&login(0, 0));
+    site.restore(&backup, false);
+    site.play(&RELEASE);
+    site.play(&[map(0, 1, Some(0), None), map(0, 2, None, None)]);
+    assert_eq!(site.luns(0, 0), ["1 null:n2"]);
+
+    site.play(&login(0, 0));
+    site.play(&[Act::Logout { host: 0, target: 0, daemon: 0 }]);
+    site.play(&RELEASE);
+    site.play(&[map(0, 1, Some(0), None)]);
+    assert_eq!(site.luns(0, 0), ["0 null:n1", "1 null:n2"]);
+}
+
+#[test]
+fn a_group_loses_its_lun_for_all_hosts_and_other_hosts_keep_theirs() {
+    let mut site = Site::new();
+    let map_group = Act::MapGroup { group: 0, lu: 0, lun: Some(0), deleted: false };
+    site.play(&[Act::Join(0, 0, false), Act::Join(0, 1, false), map_group, map(1, 3, Some(0), Some(2))]);
+    let backup = site.map().clone();
+    site.play(&[Act::UnmapGroup(0, 0), Act::Leave(0, 0)]);
+    site.play(&RELEASE);
+    site.play(&[map(1, 1, Some(0), Some(0))]);
+    site.play(&login(1, 0));
+    assert_eq!(site.luns(1, 0), ["0 null:n1"]);
+    site.restore(&backup, false);
+    assert_eq!([0, 1, 2].map(|host| site.luns(1, host).join(",")), ["", "", "0 null:n3"]);
+    assert!(site.map().group(&target_name(1), &group_name(0)).unwrap().luns.is_empty());
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        cases: 200, rng_seed: RngSeed::Fixed(33), failure_persistence: None, ..ProptestConfig::default()
+    })]
+
+    #[test]
+    fn no_restore_shows_a_host_another_disk_under_a_known_number(
+        rounds in proptest::collection::vec((proptest::collection::vec(act(), 1..60), any::<Index>(), any::<bool>()), 1..4),
+    ) {
+        let mut site = Site::new();
+        let mut backups = vec![site.map().clone()];
+        for (acts, backup, is_lost) in &rounds {
+            for act in acts {
+                site.act(act)?;
+                backups.push(site.map().clone());
+            }
+            site.restore(backup.get(&backups), *is_lost);
+            // The hosts reconnect, and still have their disks.
+            for (target, host, daemon) in site.disks.keys().cloned().collect::<Vec<_>>() {
+                let target = (0..2).find(|n| target_name(*n) == target).unwrap();
+                let host = (0..3).find(|n| host_name(*n) == host).unwrap();
+                site.act(&Act::Login { host, target, daemon })?;
+            }
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! A client takes an image's lock in the middle of a handover, as librbd does when it finds the lock free.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use lus_map::change::lu;
+use lus_map::change::operation::{Begin, begin};
+use lus_map::operation::{Observed, Operation};
+use lusd::forward::SOUGHT_MAX;
+use lusd_scsi::AccessState;
+use tokio::time::{sleep, timeout};
+
+use crate::daemon::Daemon;
+use crate::image::Locker;
+use crate::reservations::Who;
+use crate::sim::Sim;
+use crate::target::{Answer, Ask, Message};
+use crate::world::{World, lu_id, lu_name};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A move whose new owner finds the lock taken.
+struct Handover {
+    world: Arc<World>,
+    owner: Arc<Daemon>,
+    /// The address of the client that took the lock.
+    locker: String,
+}
+
+impl Handover {
+    /// The locker is a `lus` command on record with `operation`, or a foreign client.
+    async fn start(operation: Option<Operation>) -> Self {
+        let world = World::new(Sim::new(1, &[], false), 2, 1, true, false).await;
+        for site in world.sites() {
+            world.launch(&site, None);
+            sleep(SECOND).await;
+        }
+        sleep(8 * SECOND).await;
+        let locker = world.outsider().addr.to_string();
+        if let Some(operation) = operation {
+            let ask = Begin {
+                lu: lu_id(0),
+                operation,
+                command: format!("lus lu {operation}"),
+                by: locker.parse().unwrap(),
+                observed: Observed::default(),
+                replaces: Vec::new(),
+            };
+            assert!(world.administer(|map, origin| begin(map, origin, &ask)).await);
+        } else {
+            world.oracle.add_foreign(&locker);
+        }
+        let daemons = world.sites().into_iter().filter_map(|site| site.daemon());
+        let [owner] = &daemons.filter(|daemon| !daemon.serves(0)).collect::<Vec<_>>()[..] else {
+            panic!("one of the two daemons serves the disk")
+        };
+        assert!(world.administer(|map, origin| lu::move_to(map, origin, &lu_name(0), &owner.me.id)).await);
+        let unlocked = async {
+            while world.rados.state().images[0].lock.is_some() {
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        timeout(10 * SECOND, unlocked).await.expect("the old owner releases the lock");
+        world.rados.state().images[0].lock =
+            Some(Locker { client: "client.7".to_owned(), cookie: "auto 7".to_owned(), addr: locker.clone() });
+        Self { owner: owner.clone(), world, locker }
+    }
+
+    /// The access state that the new owner reports to hosts.
+    async fn access(&self) -> AccessState {
+        let mut connection = self.owner.login(Who { host: 0, path: 0 }).await.expect("a login");
+        assert!(connection.commands.try_send(Message::Command { tag: 1, lu: 0, ask: Ask::Access }).is_ok());
+        match connection.answers.recv().await {
+            Some((_, Answer::Access(state))) => state,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn has_lock(&self) -> bool {
+        self.world.rados.state().images[0].lock.as_ref().is_some_and(|lock| lock.addr == self.locker)
+    }
+
+    fn unlock(&self) {
+        assert!(self.has_lock(), "the lock was broken");
+        self.world.rados.state().images[0].lock = None;
+    }
+
+    fn is_fenced(&self) -> bool {
+        self.world.rados.state().is_fenced_for_good(&self.locker, self.world.sim.now())
+    }
+
+    /// Asserts that the new owner serves after `time`, and that no oracle objects.
+    async fn is_served_after(&self, time: Duration) {
+        sleep(time).await;
+        assert_eq!(self.access().await, AccessState::Serving);
+        assert_eq!(self.world.sim.finding().map(|finding| finding.to_string()), None);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn hosts_wait_for_a_foreign_lock() {
+    let handover = Handover::start(None).await;
+    for _ in 1..SOUGHT_MAX.as_secs() {
+        sleep(SECOND).await;
+        assert_eq!(handover.access().await, AccessState::Transitioning);
+    }
+    handover.unlock();
+    handover.is_served_after(SECOND / 2).await;
+    assert!(!handover.is_fenced());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_foreign_lock_that_stays_ends_the_wait_and_is_not_broken() {
+    let handover = Handover::start(None).await;
+    sleep(SOUGHT_MAX + 2 * SECOND).await;
+    for _ in 0..60 {
+        let access = handover.access().await;
+        assert!(!matches!(access, AccessState::Transitioning | AccessState::Serving), "{access:?}");
+        sleep(SECOND).await;
+    }
+    handover.unlock();
+    handover.is_served_after(60 * SECOND).await;
+    assert!(!handover.is_fenced());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_command_is_fenced() {
+    let handover = Handover::start(Some(Operation::Flatten)).await;
+    handover.is_served_after(3 * SECOND).await;
+    assert!(handover.is_fenced() && !handover.has_lock());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_short_command_may_finish() {
+    let handover = Handover::start(Some(Operation::Snapshot)).await;
+    sleep(SECOND / 2).await;
+    handover.unlock();
+    handover.is_served_after(SECOND / 2).await;
+    assert!(!handover.is_fenced());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_short_command_that_keeps_the_lock_is_fenced() {
+    let handover = Handover::start(Some(Operation::Snapshot)).await;
+    handover.is_served_after(5 * SECOND).await;
+    assert!(handover.is_fenced() && !handover.has_lock());
+}
