@@ -161,7 +161,10 @@ impl RestoreArgs {
         };
         let (over, epoch) = match &present {
             Present::Map(map) => (Some(map.epoch()), map.epoch()),
-            Present::Nothing => (None, store.epoch().await.unwrap_or(Epoch(0))),
+            Present::Nothing => {
+                let left = store.epoch().await.unwrap_or(Epoch(0));
+                (None, left.max(last_daemon_start(session, backup.map()).await))
+            }
         };
         let there = match &present {
             Present::Map(map) => Some(&**map),
@@ -235,6 +238,22 @@ impl RestoreArgs {
             count(backup.secrets(), "host or target"),
         )))
     }
+}
+
+/// The highest epoch in which a holder of one of the backup's logical units started.
+///
+/// Running daemons ignore a map with a lower epoch than theirs. After an earlier restore, theirs is far above that of the backup.
+async fn last_daemon_start(session: &Session, backup: &LusMap) -> Epoch {
+    let mut last = Epoch(0);
+    for lu in backup.lus() {
+        // An unreadable record must not prevent the restore.
+        if let Ok(Some(record)) = session.record(&lu.id).await
+            && let Some(holder) = record.state.holder()
+        {
+            last = last.max(holder.up_from);
+        }
+    }
+    last
 }
 
 /// Takes those LUNs out of the restored `map` under which hosts know another disk from the map `before`.

@@ -70,6 +70,29 @@ fn a_map_that_is_lost_comes_back() {
 }
 
 #[test]
+fn a_second_restore_of_a_lost_map_is_newer_than_the_daemons_map() {
+    let f = Fixture::new();
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("map.json").display().to_string();
+    f.lus("lu create ram:one 64M").sentence();
+    f.lus(&format!("map backup {file}")).sentence();
+    let restore = || {
+        lose(&f, MAP_OBJECT);
+        f.lus(&format!("map restore {file}")).sentence();
+        f.runtime.block_on(f.store().load()).unwrap()
+    };
+    let lu = restore().lus().next().unwrap().id;
+
+    let addr: lus_map::ClientAddr = "192.0.2.1:0/2".parse().unwrap();
+    let (daemon, up_from) = f.register("a", "192.0.2.1:0/1", std::slice::from_ref(&addr));
+    let (holder, records) = (lus_map::Holder { daemon, up_from, addr }, f.records());
+    let record = f.runtime.block_on(records.read_or_create(&lu)).unwrap();
+    f.runtime.block_on(records.write(&record, &record.claim(&holder).unwrap())).unwrap();
+    let followed = f.runtime.block_on(f.store().load()).unwrap().epoch();
+    assert!(restore().epoch() > followed);
+}
+
+#[test]
 fn on_another_cluster_a_disk_in_the_trash_gets_no_image() {
     let f = Fixture::new();
     let names = ["kept", "trashed"].map(|kind| format!("{IMAGES}/{}", unique(kind)));

@@ -82,7 +82,7 @@ fn whoever_trashed_an_image_it_comes_back() {
     trashed_by(&f, &image_id, 1);
     rbd(&format!("create {image} --size 64M"));
     let taken = f.lus(&format!("lu restore {image}"));
-    assert!(taken.failure(17).contains(&format!("rbd trash restore --image NEW {image_id} --pool {IMAGES}")));
+    assert!(taken.failure(17).contains(&format!("rbd trash restore {image_id} --image NEW --pool {IMAGES}")));
     rbd(&format!("rm {image} --no-progress"));
     f.lus(&format!("lu restore {image}")).sentence();
     let after = f.lus(&format!("lu info {image} -f json")).json();
