@@ -9,7 +9,7 @@
 //! Invariants:
 //! - One command is at it, through the RADOS client that the map names: see [`hand`].
 //! - How far it is, the map and the headers of both images say, so the same command goes on after whatever ended it.
-//! - Once a daemon may have written to the new image, only [`abort`] goes back, which copies those writes. The map may be a restored one, and older than the
+//! - Once a daemon may have written to the new image, only [`abort()`] goes back, which copies those writes. The map may be a restored one, and older than the
 //!   images: what their headers say counts. See [`way`].
 //! - An image with snapshots stays. librbd copies each of its objects in several writes, and where these are interrupted, hosts would get old data.
 //! - librbd copies once at a time: a second copy of the same image would abort the daemon that does it. So whatever an earlier command left under way

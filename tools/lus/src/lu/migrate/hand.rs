@@ -1,6 +1,6 @@
 //! The steps of a migration that change images, and the fence of an earlier command.
 //!
-//! They run in the RADOS client of the command's [operation](crate::lu::operation), which the migration's record in the map names.
+//! They run in the RADOS client of the command's [operation], which the migration's record in the map names.
 
 use lus_map::{ClientAddr, Lu, Migration, command};
 use lusd_ceph::{Cluster, Errno, MigrationState, Pool, TrashedBy, Whereabouts};
