@@ -18,6 +18,7 @@ class Cause(NamedTuple):
 
 
 HEALTH, DAEMONS, DISKS = "qa/checks/health", "qa/checks/health-daemons", "qa/checks/health-disks"
+OPERATIONS, QUARANTINE = "qa/checks/operations", "qa/checks/quarantine"
 
 CAUSES = (
     Cause("LUS_DAEMON_DOWN", "the daemon died", HEALTH, "down"),
@@ -72,12 +73,18 @@ CAUSES = (
     Cause("LUS_LU_ERRORS", "a SANITIZE was cut off", DISKS, "changed_while_down"),
     Cause("LUS_LU_RELEASED", "lus lu release", HEALTH, "released"),
     Cause("LUS_LU_MIGRATING", "an interrupted migration", "qa/checks/images", "check_migrated"),
+    Cause("LUS_LU_OPERATION", "a killed flatten", OPERATIONS, "killed_flatten"),
+    Cause("LUS_LU_QUARANTINED", "a pool of the image or its parent was deleted", QUARANTINE, "data_pool_removed"),
+    Cause("LUS_LU_QUARANTINED", "an unsafe option", QUARANTINE, "unsafe_option"),
+    Cause("LUS_LU_QUARANTINED", "opening the image hangs", QUARANTINE, "image_hangs"),
     Cause("LUS_FOREIGN_HOLDER", "another client holds the lock", "qa/checks/cli", "check_takeover"),
     Cause("LUS_IMAGE_MISSING", "the image was removed", HEALTH, "gone"),
     Cause("LUS_IMAGE_CHANGED", "renamed", HEALTH, "renamed"),
     Cause("LUS_IMAGE_CHANGED", "trashed", DISKS, "changed_while_down"),
     Cause("LUS_IMAGE_CHANGED", "remade", DISKS, "changed_while_down"),
     Cause("LUS_IMAGE_CHANGED", "not primary", "qa/checks/site", "refuse_copy"),
+    Cause("LUS_IMAGE_OPTION", "an image or a pool sets rbd_cache", QUARANTINE, "unsafe_option"),
+    Cause("LUS_MIRROR_CLONE", "a clone is mirrored", OPERATIONS, "notes"),
     Cause("LUS_IMAGE_TWICE", "a promotion by force", "qa/checks/site", "come_back"),
     Cause("LUS_HOST_REFUSED", "a wrong secret", DISKS, "hosts_misconfigured"),
     Cause("LUS_HOST_REFUSED", "the host was not added", DISKS, "hosts_misconfigured"),

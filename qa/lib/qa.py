@@ -190,8 +190,12 @@ def client(name):
 
 def digest_env():
     """The environment in which a program on libiscsi offers HeaderDigest=CRC32C and nothing else."""
-    library = _built("digest.so", [QA / "clients" / "digest.c"], [], ["-shared", "-fPIC"])
-    return {**os.environ, "LD_PRELOAD": str(library)}
+    return {**os.environ, "LD_PRELOAD": str(preloaded("digest"))}
+
+
+def preloaded(name):
+    """The path of the library `qa/clients/NAME.c`, built for LD_PRELOAD."""
+    return _built(f"{name}.so", [QA / "clients" / f"{name}.c"], [], ["-shared", "-fPIC"])
 
 
 def _built(name, sources, headers, flags):

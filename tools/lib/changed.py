@@ -25,6 +25,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("lusd/ceph/tests/*", "qa/load/tests/*"), ("timing",)),
     (("qa/lib/test_cu.py",), ("suite conformance",)),
     (("qa/lib/health_scenarios.py", "qa/clients/fast_clock.c"), ("qa health-*",)),
+    (("qa/lib/admin.py", "qa/clients/hang_open.c"), ("qa operations", "qa quarantine")),
     # The gate covers these completely.
     (("qa/lib/health_inventory.py",), ()),
     (("*/tests/*", "*/test_*.py", "doc/internals/*", "qa/*.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "lusd/*.md", "LICENSE"), ()),
