@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use lus_map::change::lu::Found;
 use lus_map::{Abort, ImageSpec, LuName, LusMap, Migration, Origin, change, command};
-use lusd_ceph::{Errno, Image, ImageHeader, OpenMode, Pool, ReadOp, TrashedBy, Whereabouts};
+use lusd_ceph::{Errno, Image, ImageHeader, MigrationState, OpenMode, Pool, ReadOp, TrashedBy, Whereabouts};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
@@ -323,8 +323,9 @@ impl Changed {
         (new_pool, new): (&Pool, &ImageHeader),
         (old_pool, old): (&Pool, &ImageHeader),
     ) -> Result<Self> {
-        let (count, overlap) =
-            (new.layout.stripe_count, new.migration.as_ref().map_or(0, |migration| migration.overlap));
+        // Once all data has arrived, the new image no longer reads from the old one, and a discard removes its object.
+        let reading = new.migration.as_ref().filter(|migration| migration.state != MigrationState::Executed);
+        let (count, overlap) = (new.layout.stripe_count, reading.map_or(0, |migration| migration.overlap));
         let period = new.layout.object_size * count;
         let mut changed = Self { sets: BTreeSet::new(), period, size: new.size, growth: 0 };
         let (objects, mut report) = (new.size.div_ceil(period) * count, progress("Looking for changes"));
