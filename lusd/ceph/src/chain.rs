@@ -88,9 +88,12 @@ impl Chain {
             if let Some(id) = header.data_pool_id {
                 self.use_pool(cluster, UsedPool { id, namespace, writable: depth == 0 }).await?;
             }
-            // An import from outside the cluster has no source image.
-            let source =
-                header.migration.filter(|migration| migration.is_destination && migration.pool_id >= 0);
+            // An import from outside the cluster has no source image, and librbd does not open the source once all data has arrived.
+            let source = header.migration.filter(|migration| {
+                migration.is_destination
+                    && migration.pool_id >= 0
+                    && migration.state != MigrationState::Executed
+            });
             let (id, image_id, link) = match (source, parent) {
                 // The source has the same parent as the destination had at the start.
                 (Some(source), _) => {

@@ -468,9 +468,14 @@ impl Step<'_> {
                 }
                 // A clone that `rbd` made meanwhile still reads from the old image.
                 daemons::reopen_clones(self.session, &disk.image_id).await?;
-                // It may have been renamed meanwhile.
-                let name = current_name(disk).await?;
-                pool.commit_migration(&name, progress("Removing the old image")).await?;
+                if destination(&self.session.cluster, &found).await?.is_some() {
+                    // It may have been renamed meanwhile.
+                    let name = current_name(disk).await?;
+                    pool.commit_migration(&name, progress("Removing the old image")).await?;
+                } else {
+                    // The old pool was deleted after all data had arrived. librbd cannot commit without it.
+                    pool.clear_migration(&disk.image_id).await?;
+                }
             }
             hand.remove(migration, &disk.image_id).await?;
         }
@@ -514,7 +519,7 @@ impl Disk {
                 Some(found) if !found.is_destination => End::Part(MigrationState::Other),
                 _ => own,
             };
-            // The new image cannot be read without the old one, until the commit.
+            // The new image cannot be read without the old one, until all data has arrived.
             if header.is_some() && self.pool.image_chain(&self.image_id, &[]).await?.missing.is_some() {
                 return Ok((Ahead::Lost, None));
             }
