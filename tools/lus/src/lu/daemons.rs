@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use lus_map::caps::{Place, auth_command};
 use lus_map::operation::OPERATION_WRITER;
-use lus_map::request::{PoolRef, Problem, Request, Response};
+use lus_map::request::{PROBLEMS_MAX, PoolRef, Problem, Request, Response};
 use lus_map::stop::Obstacle;
-use lus_map::{Backend, DaemonId, InstanceKey, Lu, LusMap};
+use lus_map::{Backend, DaemonId, InstanceKey, Lu, LuId, LusMap};
 use lusd_ceph::{Errno, Pool};
 use tokio::time::{Instant, sleep};
 
@@ -158,21 +158,26 @@ pub(super) async fn may_write(session: &Session, lu: &Lu, pools: &[Pool]) -> Res
     }
 }
 
-/// Has the owner of `lu` prove that it could open the image again.
+/// Has the owners of `lus` prove that they could open the images again. A disk that is not served now has nothing to lose.
 ///
 /// # Errors
-/// EBUSY with the owner's reason.
-pub(super) async fn can_reopen(session: &Session, lu: &Lu) -> Result<()> {
-    let answers =
-        ask(session, &Request::ProbeDisks { owners: Vec::new(), lus: vec![lu.id.to_string()] }).await?;
-    let owner = answers.map.placement(&lu.id).map(|placement| placement.owner.as_str());
-    match answers.problems().find(|(daemon, _)| Some(*daemon) == owner) {
-        Some((daemon, problem)) => Err(Failure::new(
-            Errno::EBUSY,
-            format!("lus.{daemon} could not serve {} again: {}", lu.name(), problem.text),
-        )),
-        None => Ok(()),
+/// EBUSY with an owner's reason.
+pub(super) async fn can_reopen(session: &Session, lus: &[LuId]) -> Result<()> {
+    let patience = Patience::default();
+    for lus in lus.chunks(PROBLEMS_MAX) {
+        let lus = lus.iter().map(ToString::to_string).collect();
+        let answers = ask(session, &Request::ProbeDisks { owners: Vec::new(), lus }).await?;
+        for (daemon, problem) in answers.problems() {
+            let is_owned =
+                |lu: &&Lu| answers.map.placement(&lu.id).is_some_and(|at| at.owner.as_str() == daemon);
+            let Some(lu) = answers.lu(problem).filter(is_owned) else { continue };
+            if patience.wait(is_served(session, &answers.map, lu)).await != Some(false) {
+                let why = format!("lus.{daemon} could not serve {} again: {}", lu.name(), problem.text);
+                return Err(Failure::new(Errno::EBUSY, why));
+            }
+        }
     }
+    Ok(())
 }
 
 /// Asks the other daemons whether they could open the disks that the daemons `ids` serve. Returns the disks that none of them could.

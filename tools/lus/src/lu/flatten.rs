@@ -3,7 +3,7 @@
 //! Invariant: when the command succeeds, no daemon serves a descendant of the disk that still reads from the disk's former parent.
 
 use lus_map::advice::printable;
-use lus_map::{LuName, command};
+use lus_map::{LuId, LuName, command};
 use lusd_ceph::{Chain, Counted, Errno, Image, MirrorState, OpenMode};
 
 use super::disk::Disk;
@@ -29,8 +29,9 @@ pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
             "logical unit '{name}' reads from no other image: nothing to flatten"
         )));
     };
-    clones_can_follow(session, &disk, &chain).await?;
+    let descendants = clones_can_follow(session, &disk, &chain).await?;
     session.claimed()?;
+    daemons::can_reopen(session, &descendants).await?;
     let data_pool = image::data_pool(&disk.pool, &chain.header).await?;
     let is_mirrored = disk.with(OpenMode::ReadOnly, async |image| {
         room::require_for(
@@ -79,11 +80,11 @@ pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
     Ok(reply)
 }
 
-/// Checks that all open descendants of the disk can be reopened before its parent's snapshot can go.
-async fn clones_can_follow(session: &Session, disk: &Disk, chain: &Chain) -> Result<()> {
+/// Checks that all open descendants of the disk can be reopened before its parent's snapshot can go. Returns the logical units among them.
+async fn clones_can_follow(session: &Session, disk: &Disk, chain: &Chain) -> Result<Vec<LuId>> {
     let descendants = family::descendants(session, &disk.pool, &disk.image_id).await?;
     if descendants.is_empty() {
-        return Ok(());
+        return Ok(Vec::new());
     }
     let mut why = None;
     if !disk.map.daemons_know_operations() {
@@ -108,7 +109,9 @@ async fn clones_can_follow(session: &Session, disk: &Disk, chain: &Chain) -> Res
             break;
         }
     }
-    let Some(why) = why else { return Ok(()) };
+    let Some(why) = why else {
+        return Ok(descendants.iter().filter_map(|descendant| Some(descendant.lu(&disk.map)?.id)).collect());
+    };
     let clones = family::clones(session, &disk.pool, &disk.image_id, None).await?;
     let clones = family::describe_clones(&disk.map, &clones).await?;
     Err(Failure::new(

@@ -127,6 +127,7 @@ async fn stop_flatten(session: &Session, name: &LuName, is_recorded: bool) -> Re
     if !is_recorded && header.metadata.get(FLATTENING) != Some(&disk.image_id) {
         return Ok(false);
     }
+    daemons::can_reopen(session, &[disk.lu.id]).await?;
     daemons::reopen(session, Request::ReopenImage { image_id: disk.image_id.clone() }).await?;
     // The flatten may have finished.
     daemons::reopen_clones(session, &disk.image_id).await?;

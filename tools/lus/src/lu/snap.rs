@@ -291,7 +291,7 @@ async fn rollback(session: &Session, name: &LuName, snapshot: &str, really: bool
             .metadata
             .contains_key(release::ROLLBACK)
     {
-        daemons::can_reopen(session, &disk.lu).await?;
+        daemons::can_reopen(session, &[disk.lu.id]).await?;
     }
     let again = command!("lus lu snap rollback {} {} --yes-i-really-mean-it", name, snapshot);
     let stays = |errno, why: &str| {
