@@ -266,22 +266,22 @@ impl Watchdog {
         }
     }
 
-    /// Marks LUs as suspect in the map, or clears the marks. Returns whether there were any and the map was changed.
+    /// Marks LUs as suspect in the map, or clears the marks. Returns false if there are none, or if the change has failed.
+    /// A slow change continues in the background, because the watchdog must not stand still.
     async fn mark(&self, lus: &[LuId], suspect: bool) -> bool {
         if lus.is_empty() {
             return false;
         }
-        let update = self.store.update(|map, origin| operation::suspect(map, origin, lus, suspect));
-        match tokio::time::timeout(GAP / 2, update).await {
-            Ok(Ok(updated)) => {
-                warn!("{}", updated.said);
-                true
+        let (store, lus) = (self.store.clone(), lus.to_vec());
+        let update = tokio::spawn(async move {
+            let updated = store.update(|map, origin| operation::suspect(map, origin, &lus, suspect)).await;
+            match &updated {
+                Ok(updated) => warn!("{}", updated.said),
+                Err(error) => warn!(%error, "cannot note in the map which images may hang a RADOS client"),
             }
-            failed => {
-                warn!(error = ?failed.ok().and_then(Result::err), "cannot note in the map which images may hang a RADOS client");
-                false
-            }
-        }
+            updated.is_ok()
+        });
+        !matches!(tokio::time::timeout(GAP / 2, update).await, Ok(Ok(false) | Err(_)))
     }
 
     fn is_up(&self, map: &LusMap) -> bool {
