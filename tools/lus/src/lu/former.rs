@@ -20,6 +20,8 @@ use crate::session::Session;
 pub(super) const KEY: &str = "lus_identity";
 /// `--keep-image` must work when the image's pool does not answer.
 const WRITE_WAIT: Duration = Duration::from_secs(5);
+/// Most earlier identities that an image keeps.
+const EARLIER_MAX: usize = 4;
 
 /// The stored properties. Readers ignore fields that they do not know.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,6 +40,9 @@ pub(super) struct Former {
     iops: Option<NonZeroU64>,
     bandwidth: Option<NonZeroU64>,
     burst_s: u32,
+    /// What the image was under other WWNs, the latest first. A disk that was added without its WWN by mistake can still be had back.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    earlier: Vec<Former>,
 }
 
 /// The WWN that hosts see.
@@ -60,7 +65,18 @@ impl Former {
             iops: lu.limits.iops,
             bandwidth: lu.limits.bandwidth,
             burst_s: lu.limits.burst_s,
+            earlier: Vec::new(),
         }
+    }
+
+    /// Keeps the other identities of the same image from `stored`, which this one replaces.
+    fn after(mut self, stored: Option<Self>) -> Self {
+        if let Some(mut stored) = stored.filter(|stored| stored.is_of(&self.image_id)) {
+            let (wwn, earlier) = (self.wwn(), std::mem::take(&mut stored.earlier));
+            let others = [stored].into_iter().chain(earlier).filter(|other| other.wwn() != wwn);
+            self.earlier = others.take(EARLIER_MAX).collect();
+        }
+        self
     }
 
     /// What is stored in an image. `None` if there is nothing, or nothing readable.
@@ -95,9 +111,10 @@ impl Former {
 /// What writing gives; ETIMEDOUT. A missing image is no error.
 pub(super) async fn remember(session: &Session, lu: &Lu) -> Result<()> {
     let Backend::Rbd { image: spec, image_id } = &lu.backend else { return Ok(()) };
-    let json = serde_json::to_string(&Former::of(lu, image_id)).unwrap_or_default();
     let write = async {
         let pool = image::pool_of(&session.cluster, lu, spec).await?;
+        let former = Former::of(lu, image_id).after(Former::read(&pool, image_id).await?);
+        let json = serde_json::to_string(&former).unwrap_or_default();
         Ok::<_, Failure>(pool.set_image_metadata(image_id, KEY, Some(&json)).await?)
     };
     match tokio::time::timeout(WRITE_WAIT, write).await {
@@ -128,6 +145,7 @@ impl Identity {
             identity.id = id.filter(|id| asked == Some(wwn_of(id, None)));
             return (identity, Vec::new());
         };
+        let former = former.earlier.iter().find(|earlier| asked == Some(earlier.wwn())).unwrap_or(former);
         let mut notes = Vec::new();
         let before = BlockSize::new(former.block_size);
         identity.block_size = self.block_size.or(before);
@@ -142,6 +160,8 @@ impl Identity {
         }
         let restrictions = former.restrictions().join(" and ");
         if asked == Some(former.wwn()) {
+            // The REST API derives a serial from the id that it is given.
+            identity.serial.take_if(|serial| Uuid::try_parse(serial) == Ok(former.id));
             identity.serial.get_or_insert_with(|| former.serial.clone());
             identity.vendor.get_or_insert_with(|| former.vendor.clone());
             identity.product.get_or_insert_with(|| former.product.clone());
