@@ -34,6 +34,7 @@ mod errno;
 mod error;
 mod extents;
 mod fatal;
+mod flatten;
 mod header;
 mod heap;
 mod image;

@@ -113,22 +113,6 @@ impl Image {
     pub async fn parent(&self) -> Result<Option<(LinkedImage, String)>> {
         self.call("rbd_get_parent", parent).await
     }
-
-    /// Copies what the image has of its parent, so that it depends on it no more. The lock's owner does it, if there is one. `progress` as for
-    /// [`roll_back`](Self::roll_back).
-    ///
-    /// # Errors
-    /// EINVAL for an image without a parent; EROFS if the lock's owner does not do it.
-    pub async fn flatten(&self, progress: impl FnMut(u64, u64) + Send + 'static) -> Result<()> {
-        self.call("rbd_flatten_with_progress", move |inner| {
-            let mut progress = progress;
-            let (callback, arg) = on_progress(&mut progress);
-            // SAFETY: live handle, a callback that takes its argument for what it is, which lives during the call.
-            let rc = unsafe { sys::rbd_flatten_with_progress(inner.raw(), callback, arg) };
-            check("rbd_flatten_with_progress", inner.name(), rc).map(drop)
-        })
-        .await
-    }
 }
 
 impl Pool {

@@ -374,6 +374,7 @@ unsafe extern "C" {
         cb: Option<extern "C" fn(ofs: u64, len: size_t, exists: c_int, arg: *mut c_void) -> c_int>,
         arg: *mut c_void,
     ) -> c_int;
+    pub fn rbd_get_overlap(image: rbd_image_t, overlap: *mut u64) -> c_int;
     pub fn rbd_flatten_with_progress(
         image: rbd_image_t,
         cb: librbd_progress_fn_t,

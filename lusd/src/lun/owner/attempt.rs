@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::change::fence;
+use lus_map::operation::Operation;
 use lus_map::record::{MOVE_PATIENCE, handover};
 use lus_map::{
     ClientAddr, Code, Epoch, Fenced, Handover, Holder, InstanceState, Lu, LuRecord, LuState, LusMap,
@@ -177,6 +178,8 @@ struct Attempt<'a> {
     /// Given back where another daemon is waited for.
     turn: Option<OwnedSemaphorePermit>,
     begun: Instant,
+    /// The only flatten on record was fenced because it had the lock. It starts again without another fence.
+    has_fenced_flatten: bool,
     /// The end of [`FOREIGN_PATIENCE`], once a foreign lock was found. It outlasts the attempt.
     foreign_until: &'a mut Option<Instant>,
 }
@@ -201,8 +204,18 @@ pub(super) async fn run(
         () = until_not_wanted(wanted, lu) => return Err(Trouble::NotPlaced),
     };
     let facts = Facts::new(holder(&shared.me, client), image_of(lu).is_some(), served);
-    let mut attempt =
-        Attempt { shared, lu, client, waiting: None, facts, image: None, turn, begun, foreign_until };
+    let mut attempt = Attempt {
+        shared,
+        lu,
+        client,
+        waiting: None,
+        facts,
+        image: None,
+        turn,
+        begun,
+        has_fenced_flatten: false,
+        foreign_until,
+    };
     if let Some(Opened { image, facts }) = early {
         // Another daemon may have fenced somebody since.
         (attempt.image, attempt.facts.image, attempt.facts.stale) = (Some(image), Some(facts), true);
@@ -231,6 +244,15 @@ async fn inspected(shared: &Arc<Shared>, lu: &Lu, mut held: Held) -> Result<Held
     }
     held.inspector = Some(inspector);
     Ok(held)
+}
+
+/// The clients of the flattens of `lu` that are on record.
+fn flattens(map: &LusMap, lu: &Lu) -> Vec<ClientAddr> {
+    let operations = map.lu(&lu.id).into_iter().flat_map(|lu| &lu.operations);
+    operations
+        .filter(|running| running.kind() == Some(Operation::Flatten))
+        .map(|running| running.by.clone())
+        .collect()
 }
 
 impl Attempt<'_> {
@@ -278,6 +300,7 @@ impl Attempt<'_> {
             Step::Fence(addr) => {
                 // With an old map in hand we might fence who has every right to hold it.
                 let map = self.still_placed().await?;
+                self.has_fenced_flatten = flattens(&map, self.lu) == [addr.clone()];
                 // The others may open theirs meanwhile.
                 self.turn = None;
                 let fenced = match self.fenced_by_leader(map.clone(), &addr).await {
@@ -323,11 +346,7 @@ impl Attempt<'_> {
                 self.facts.note_unlocked();
             }
             Step::Break(locker) => self.break_lock(&locker).await?,
-            Step::Acquire => match self.image()?.lock_acquire().await {
-                Ok(()) => self.facts.acquired = true,
-                Err(error) if error.errno() == Errno::EROFS => return Err(Trouble::LockTaken),
-                Err(error) => return Err(error.into()),
-            },
+            Step::Acquire => self.acquire().await?,
             Step::Confirm => {
                 if !self.image()?.is_lock_owner().await? {
                     return Err(Trouble::LockTaken);
@@ -342,6 +361,32 @@ impl Attempt<'_> {
 
     fn image(&self) -> Result<&dyn OpenImage, Trouble> {
         self.image.as_deref().ok_or(Trouble::Endless)
+    }
+
+    async fn acquire(&mut self) -> Result<(), Trouble> {
+        self.fence_flattens().await?;
+        match self.image()?.lock_acquire().await {
+            Ok(()) => self.facts.acquired = true,
+            Err(error) if error.errno() == Errno::EROFS => return Err(Trouble::LockTaken),
+            Err(error) => return Err(error.into()),
+        }
+        Ok(())
+    }
+
+    /// Makes each `lus lu flatten` of the LU start again. Otherwise librbd would repeat its request here, and that pass would skip the objects
+    /// that the former holder has entered in the object map but not copied. The command copies those first.
+    async fn fence_flattens(&self) -> Result<(), Trouble> {
+        let is_clone = !self.image()?.header().ancestors().is_empty();
+        if !is_clone || self.has_fenced_flatten {
+            return Ok(());
+        }
+        let map = self.shared.newest_map().await?;
+        for command in flattens(&map, self.lu).iter().filter(|command| map.fenced_at(command).is_none()) {
+            let fenced = self.shared.fencer.fence(command).await?;
+            self.tell_of_fence(&map, fenced);
+            self.client.see_osdmap().await?;
+        }
+        Ok(())
     }
 
     /// The newest map, which still places the LU here.
@@ -387,7 +432,7 @@ impl Attempt<'_> {
             Some(daemon) => format!("of lus.{}, which is up and does not let go of {lu}", daemon.id),
             None if map.fenced_at(addr).is_some() => return,
             None if map.lu(&self.lu.id).is_some_and(|lu| lu.has_command(addr)) => {
-                format!("of a lus command, which had the lock of {lu} during a handover")
+                format!("of a lus command, which worked on {lu} during a handover")
             }
             None => format!("on no daemon's record, and held {lu}"),
         };

@@ -4,7 +4,7 @@
 
 use lus_map::advice::printable;
 use lus_map::{LuId, LuName, command};
-use lusd_ceph::{Chain, Counted, Errno, Image, MirrorState, OpenMode};
+use lusd_ceph::{Chain, Counted, Errno, Image, MirrorState, OpenMode, Pool};
 
 use super::disk::Disk;
 use super::observe::FLATTENING;
@@ -14,6 +14,9 @@ use super::{daemons, family, image, room};
 use crate::error::{Failure, Result};
 use crate::output::Reply;
 use crate::session::Session;
+
+/// How often a flatten starts again in one RADOS client.
+const PASSES_MAX: u32 = 20;
 
 /// Flattens a disk.
 ///
@@ -54,9 +57,7 @@ pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
             return Err(failure);
         }
     }
-    let flattened = disk
-        .with(OpenMode::ReadWrite, async |image| Ok(image.flatten(progress("Flattening image")).await))
-        .await?;
+    let flattened = copy_from_parent(&disk, &data_pool).await?;
     let header = disk.pool.image_header(&disk.image_id, &[FLATTENING]).await?;
     // Another command's flatten may have finished first.
     if header.head_parent().is_some() {
@@ -78,6 +79,23 @@ pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
             reply.note(format!("its copy at the other site may lack the parent's data; run there: {resync}"));
     }
     Ok(reply)
+}
+
+/// Runs librbd's flatten and returns its result. A pass that follows a change of the owner starts from here, because the former owner may
+/// have left unfinished copyups. If the pass would run in the new owner, that daemon fences this command.
+async fn copy_from_parent(disk: &Disk, data_pool: &Pool) -> Result<lusd_ceph::Result<()>> {
+    let mut passes = 0;
+    loop {
+        disk.with(OpenMode::ReadOnly, async |image| Ok(image.finish_copyups(&disk.pool, data_pool).await?))
+            .await?;
+        let pass = disk
+            .with(OpenMode::ReadWrite, async |image| Ok(image.flatten(progress("Flattening image")).await));
+        passes += 1;
+        match pass.await? {
+            Err(error) if error.errno() == Errno::ECANCELED && passes < PASSES_MAX => {}
+            flattened => return Ok(flattened),
+        }
+    }
 }
 
 /// Checks that all open descendants of the disk can be reopened before its parent's snapshot can go. Returns the logical units among them.

@@ -1,0 +1,176 @@
+//! Flattens a clone without losing the objects that its object map lists by mistake.
+//!
+//! librbd enters an object in the object map before it copies it up from the parent. If the client dies or is fenced in between, the map lists
+//! an object that does not exist. Reads still find the parent's data, but a flatten skips the object, and its data is lost with the parent
+//! (Ceph tracker 68998). So each pass of a flatten must follow [`Image::finish_copyups`].
+
+use std::ffi::{c_int, c_void};
+use std::ptr;
+
+use lusd_ceph_sys as sys;
+use tokio::task::JoinSet;
+
+use crate::error::{check, name_cstring};
+use crate::turns::blocking_in;
+use crate::{Error, Image, ImageHeader, Pool, ReadOp, Result};
+
+/// Bytes before the states in an object map: the length of its header, the header's version and length, and the number of objects.
+const MAP_HEADER_BYTES: u64 = 18;
+/// An object's state takes two bits, the first object in the highest ones.
+const STATES_PER_BYTE: u64 = 4;
+/// Bytes of an object map that are read at a time.
+const MAP_CHUNK: u64 = 64 << 10;
+/// Objects that are looked up at the same time.
+const LOOKUPS: usize = 64;
+/// Most bytes in one read of the image.
+const READ_CHUNK: u64 = 4 << 20;
+
+/// The numbers of the objects that `states` lists as existing, the first state being that of object `first`.
+fn listed(states: &[u8], first: u64) -> impl Iterator<Item = u64> {
+    // OBJECT_EXISTS is 1 and OBJECT_EXISTS_CLEAN is 3.
+    let exists = states.iter().flat_map(|byte| [6, 4, 2, 0].map(|shift| (byte >> shift) & 1 == 1));
+    (first..).zip(exists).filter_map(|(number, exists)| exists.then_some(number))
+}
+
+fn object_name(header: &ImageHeader, number: u64) -> String {
+    format!("{}.{number:016x}", header.object_prefix)
+}
+
+/// The offsets in the image of an object's stripe units, in order.
+fn stripe_units(header: &ImageHeader, number: u64) -> impl Iterator<Item = u64> + use<> {
+    let (layout, unit) = (header.layout, header.layout.contiguous());
+    let (set, column) = (number / layout.stripe_count, number % layout.stripe_count);
+    let start = set * layout.object_size * layout.stripe_count + column * unit;
+    (0..layout.object_size / unit).map(move |row| start + row * unit * layout.stripe_count)
+}
+
+/// Those of the objects `numbers` that do not exist.
+async fn missing(data: &Pool, header: &ImageHeader, numbers: Vec<u64>) -> Result<Vec<u64>> {
+    let (mut numbers, mut lookups, mut missing) = (numbers.into_iter(), JoinSet::new(), Vec::new());
+    loop {
+        for number in numbers.by_ref().take(LOOKUPS - lookups.len()) {
+            let (data, name) = (data.clone(), object_name(header, number));
+            lookups.spawn(async move { (number, data.read(&name, ReadOp::new().stat()).await) });
+        }
+        let Some(found) = lookups.join_next().await else { return Ok(missing) };
+        match found.map_err(|_| Error::Shutdown { op: "stat" })? {
+            (number, Err(error)) if error.is_not_found() => missing.push(number),
+            (_, found) => drop(found?),
+        }
+    }
+}
+
+/// Creates a data object with `content`, unless it exists. Without a snapshot context the content also counts for all snapshots.
+async fn copy_up(data: &Pool, name: String, content: Vec<u8>) -> Result<()> {
+    let (inner, object) = (data.inner.clone(), name_cstring("object name", &name)?);
+    blocking_in(data.id(), "copyup", move || {
+        let (class, method, input) = (c"rbd".as_ptr(), c"copyup".as_ptr(), content.as_ptr().cast());
+        // SAFETY: live ioctx, terminated names, `content` has that many bytes, nothing comes out.
+        let rc = unsafe {
+            sys::rados_exec(
+                inner.raw(),
+                object.as_ptr(),
+                class,
+                method,
+                input,
+                content.len(),
+                ptr::null_mut(),
+                0,
+            )
+        };
+        check("copyup", &name, rc).map(drop)
+    })
+    .await
+}
+
+impl Image {
+    /// Copies up the objects that the object map lists and that do not exist. `pool` has the image's header, and `data` its objects.
+    ///
+    /// This never changes what the image reads, so it needs no lock, and hosts may write meanwhile.
+    ///
+    /// # Errors
+    /// What RADOS and librbd return.
+    pub async fn finish_copyups(&self, pool: &Pool, data: &Pool) -> Result<()> {
+        let (header, overlap) = (pool.image_header(self.id(), &[]).await?, self.overlap().await?);
+        let count = header.layout.stripe_count;
+        let objects = overlap.div_ceil(header.layout.object_size * count) * count;
+        let (map, bytes) = (format!("rbd_object_map.{}", self.id()), objects.div_ceil(STATES_PER_BYTE));
+        let reads_parent =
+            |number: &u64| stripe_units(&header, *number).next().is_some_and(|at| at < overlap);
+        for at in (0..bytes.div_ceil(MAP_CHUNK)).map(|chunk| chunk * MAP_CHUNK) {
+            let read = ReadOp::new().read(MAP_HEADER_BYTES + at, MAP_CHUNK.min(bytes - at) as usize);
+            let states = match pool.read(&map, read).await {
+                Err(error) if error.is_not_found() => return Ok(()),
+                reply => reply?.data,
+            };
+            let numbers = listed(&states, at * STATES_PER_BYTE).filter(reads_parent).collect();
+            for number in missing(data, &header, numbers).await? {
+                let content = self.read_object(&header, number, overlap).await?;
+                if content.iter().any(|byte| *byte != 0) {
+                    copy_up(data, object_name(&header, number), content).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The bytes of the image that belong in an object, as far as they lie before `end`.
+    async fn read_object(&self, header: &ImageHeader, number: u64, end: u64) -> Result<Vec<u8>> {
+        let mut content = Vec::new();
+        for start in stripe_units(header, number) {
+            let end = end.min(start + header.layout.contiguous());
+            for at in (start..end).step_by(READ_CHUNK as usize) {
+                content.extend(self.read_at(at, READ_CHUNK.min(end - at) as usize).await?);
+            }
+        }
+        Ok(content)
+    }
+
+    /// How many bytes from its start the image may read from its parent.
+    async fn overlap(&self) -> Result<u64> {
+        self.call("rbd_get_overlap", |inner| {
+            let mut overlap = 0;
+            // SAFETY: live handle, room for the result.
+            let rc = unsafe { sys::rbd_get_overlap(inner.raw(), &raw mut overlap) };
+            check("rbd_get_overlap", inner.name(), rc).map(|_| overlap)
+        })
+        .await
+    }
+
+    /// Copies what the image has of its parent, so that it depends on it no more. The lock's owner does it, if there is one. `progress` as for
+    /// [`roll_back`](Self::roll_back).
+    ///
+    /// If that owner goes away, librbd starts another pass by itself. Such a pass is cancelled if it runs in this client.
+    ///
+    /// # Errors
+    /// ECANCELED in that case; EINVAL for an image without a parent; EROFS if the lock's owner does not do it.
+    pub async fn flatten(&self, mut progress: impl FnMut(u64, u64) + Send + 'static) -> Result<()> {
+        type Report<'a> = &'a mut dyn FnMut(u64, u64) -> c_int;
+        extern "C" fn call(offset: u64, total: u64, arg: *mut c_void) -> c_int {
+            // SAFETY: `arg` is `report` below; librbd calls from one thread at a time, and not after it has returned.
+            unsafe { (*arg.cast::<Report<'_>>())(offset, total) }
+        }
+        self.call("rbd_flatten_with_progress", move |inner| {
+            let mut last = None;
+            let mut report: Report<'_> = &mut |offset, total| {
+                progress(offset, total);
+                if last.replace(offset).is_some_and(|last| offset <= last) { -libc::ECANCELED } else { 0 }
+            };
+            // SAFETY: live handle, a callback that takes its argument for what it is, which lives during the call.
+            let rc =
+                unsafe { sys::rbd_flatten_with_progress(inner.raw(), Some(call), (&raw mut report).cast()) };
+            check("rbd_flatten_with_progress", inner.name(), rc).map(drop)
+        })
+        .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::listed;
+
+    #[test]
+    fn only_existing_and_clean_objects_are_listed() {
+        assert_eq!(listed(&[0b0001_1011, 0b0100_0000], 8).collect::<Vec<_>>(), [9, 11, 12]);
+    }
+}
