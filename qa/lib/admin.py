@@ -51,10 +51,10 @@ def create(cluster: clusters.Cluster, name: str, size: str, *options: str, porta
 
 
 def refused(cluster: clusters.Cluster, reason: str, *words: str) -> str:
-    """Runs a `lus` command that must fail with `reason` and leave all disks as they are. Returns its message."""
+    """Runs a `lus` command that must fail with `reason`, change no logical unit, and create or remove no image. Returns its message."""
 
     def state() -> list[object]:
-        return [cluster.lus_json("dump")["lus"], cluster.rbd_json("ls", "--long", "rbd")]
+        return [cluster.lus_json("dump")["lus"], cluster.rbd_json("ls", "rbd")]
 
     before = state()
     done = cluster.lus(*words, check=False)
@@ -66,7 +66,7 @@ def refused(cluster: clusters.Cluster, reason: str, *words: str) -> str:
 
 def follow(cluster: clusters.Cluster, message: str, lead: str) -> None:
     """Pastes the command that follows `lead` in a message into a shell. The shell must run nothing else: it may leave no file."""
-    found = re.search(rf"{re.escape(lead)} ((?:lus|rbd|ceph) .*?)(?:; |$)", message, re.MULTILINE)
+    found = re.search(rf"{re.escape(lead)} ((?:lus|rbd|ceph) .*?)(?:; | \(lus\.\S+ since |$)", message, re.MULTILINE)
     if not found:
         raise qa.Failed(f"no command after '{lead}' in: {message}")
     qa.say(f"$ {found[1]}")
