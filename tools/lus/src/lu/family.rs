@@ -2,7 +2,7 @@
 
 use lus_map::advice::{pool_options, printable};
 use lus_map::{Backend, Lu, LusMap, command};
-use lusd_ceph::{LinkedImage, ParentLink, Pool, SnapshotKind, Whereabouts};
+use lusd_ceph::{LinkedImage, Missing, ParentLink, Pool, SnapshotKind, Whereabouts};
 
 use super::disk::Disk;
 use crate::error::Result;
@@ -102,9 +102,13 @@ pub(super) async fn descendants(session: &Session, pool: &Pool, image_id: &str) 
     Ok(all)
 }
 
+fn names(images: &[Relative]) -> String {
+    first_few(images.iter().map(|image| printable(&image.name).into_owned()))
+}
+
 /// Names clones and says how to detach the first one: `clones: rbd/a, rbd/b; flatten or remove them first: lus lu flatten rbd/a`.
 pub(super) async fn describe_clones(map: &LusMap, clones: &[Relative]) -> Result<String> {
-    let names = first_few(clones.iter().map(|clone| printable(&clone.name).into_owned()));
+    let names = names(clones);
     let Some(first) = clones.first() else { return Ok("clones".to_owned()) };
     let detach = first.detach(map).await?;
     Ok(match detach.contains(" snap purge ") {
@@ -124,6 +128,18 @@ pub(super) async fn describe_snapshots(session: &Session, disk: &Disk) -> Result
         return Ok(None);
     }
     let clones = clones(session, &disk.pool, &disk.image_id, None).await?;
+    // LUS does not open an image that lacks a pool or a parent, so neither a flatten nor its own purge would work.
+    if let Some(missing) = disk.pool.image_chain(&disk.image_id, &[]).await?.missing {
+        return Ok(Some(match missing {
+            _ if !clones.is_empty() => {
+                format!("clones: {}; they are lost with it, so remove them first", names(&clones))
+            }
+            Missing::DataPool(_) => {
+                format!("snapshots; remove them first: {}", command!("rbd snap purge {}", disk.spec))
+            }
+            _ => format!("snapshots that cannot be removed, because {missing}"),
+        }));
+    }
     if !clones.is_empty() {
         return describe_clones(&disk.map, &clones).await.map(Some);
     }
