@@ -84,7 +84,12 @@ def start(cluster: clusters.Cluster, *words: str) -> subprocess.Popen[str]:
 def writing(url: str, offset: int = 0) -> Iterator[qemu.Writer]:
     """A host writes and verifies 1 MiB at `offset` during the block, and must get no error. Its last writes are read back afterwards."""
     writer = qemu.Writer(url, offset, 4)
-    qa.await_true("the host has written", lambda: len(writer.written) == writer.blocks, health.RAISED_S)
+    try:
+        qa.await_true("the host has written", lambda: len(writer.written) == writer.blocks, health.RAISED_S)
+    except qa.Failed:
+        # This names the host's error.
+        writer.end()
+        raise
     yield writer
     writer.end()
     writer.verify(url)
