@@ -19,8 +19,8 @@ START_S = 30
 class Api:
     """One instance on a free port of the loopback."""
 
-    def __init__(self, cluster: qa.Cluster, name: str, keyring: pathlib.Path) -> None:
-        self.folder = qa.scratch("api")
+    def __init__(self, cluster: qa.Cluster, name: str, keyring: pathlib.Path, folder: str = "api") -> None:
+        self.folder = qa.scratch(folder)
         self.port = qa.free_port()
         self.log = self.folder / "log"
         self.cert, self.key, self.credentials = (self.folder / part for part in ("api.crt", "api.key", "api.secret"))

@@ -26,7 +26,7 @@ import install  # noqa: E402
 import network  # noqa: E402
 
 sys.modules["teuthology.task.install"] = install
-from tasks import ceph, lus_failover, lus_multipath, lus_stale_write, lus_thrash, lusd, workunit  # noqa: E402
+from tasks import ceph, lus_admin_model, lus_failover, lus_multipath, lus_stale_write, lus_thrash, lusd, workunit  # noqa: E402
 
 SUITES = QA / "suites"
 SEEDS = (1, 2, 3, 11, 2026)
@@ -145,6 +145,7 @@ class EveryJob(unittest.TestCase):
         self.each_task(lambda config, _name, inner: lus_failover._merged(context_of(config), inner), "lus_failover")
         self.each_task(lambda config, _name, inner: lus_multipath._merged(context_of(config), inner), "lus_multipath")
         self.each_task(lambda config, _name, inner: lusd.merged(context_of(config), inner, "lus_thrash", lus_thrash.DEFAULTS), "lus_thrash")
+        self.each_task(lambda config, name, inner: lusd.merged(context_of(config), inner, name, lus_admin_model.DEFAULTS), "lus_admin_model")
 
     def test_kinds_of_stale_writes_are_what_the_task_takes(self):
         self.each_task(lambda config, _name, inner: lus_stale_write._merged(context_of(config), inner), "lus_stale_write")

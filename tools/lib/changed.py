@@ -10,11 +10,11 @@ from ui import Failure
 EVERYTHING = ("*",)
 DATA_PATH = ("microbench", "hostile peers", "suite clients", "suite conformance", "suite durability", "qa memory", "qa one-pool-hangs", "qa two-daemons")
 OWNERSHIP = (
-    *("whole simulation", "suite thrash", "suite multipath", "suite durability", "suite smoke"),
+    *("whole simulation", "suite thrash", "suite multipath", "suite durability", "suite smoke", "suite admin-model"),
     *("qa two-daemons", "qa restart", "qa many-lus", "qa dead-data", "qa full-osd", "qa images", "qa keys", "qa rights"),
 )
 MONITORING = ("qa daemon", "qa health*")
-ADMIN = ("qa cli", "qa manual")
+ADMIN = ("qa cli", "qa manual", "suite admin-model")
 
 # The first row with a matching pattern decides. `*` also matches `/`. A file that no row matches selects every step.
 # The steps are patterns too. `{}` stands for the name that follows the row's first folder.
@@ -26,6 +26,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/lib/test_cu.py",), ("suite conformance",)),
     (("qa/lib/health_scenarios.py", "qa/clients/fast_clock.c"), ("qa health-*",)),
     (("qa/lib/admin.py", "qa/clients/hang_open.c"), ("qa operations", "qa quarantine")),
+    (("qa/lib/admin_model/*", "qa/clients/session.c", "qa/checks/admin-model"), ("suite admin-model",)),
     # The gate covers these completely.
     (("qa/lib/health_inventory.py",), ()),
     (("*/tests/*", "*/test_*.py", "doc/internals/*", "qa/*.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "lusd/*.md", "LICENSE"), ()),

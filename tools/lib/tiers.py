@@ -30,13 +30,14 @@ BUILD, BUILD_RELEASE = "build", "build release"
 FULL_SUITES = ("smoke", "clients", "auth", "durability")
 # Suites of which --full runs one job: a text in the job's description, and a fragment that shortens the job.
 FULL_JOBS = {
+    "admin-model": ("admin-model", None),
     "multipath": ("fault/restart", "short"),
     "kernel": ("workload/boot", None),
     "conformance": ("block/512 one-copy roles store/ram", None),
     "thrash": ("thrash", "short"),
 }
 # --soak runs every suite as it is, and these suites once more with a fragment that makes them harder.
-SOAK_FRAGMENTS = {"thrash": "long", "calm": "overload", "failover": "long", "durability": "long"}
+SOAK_FRAGMENTS = {"admin-model": "long", "thrash": "long", "calm": "overload", "failover": "long", "durability": "long"}
 # Rust test programs that have a step of their own. `hostile` measures time.
 DATA_PATH, SIMULATION, HOSTILE = "data_path", "simulation", "hostile"
 

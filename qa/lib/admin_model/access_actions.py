@@ -1,0 +1,191 @@
+"""Commands on targets, hosts, groups and LUNs, through `lus` and the REST API."""
+
+from admin_model.action import action
+from admin_model.choice import Choices, NotApplicable
+from admin_model.disk_actions import is_unit
+from admin_model.initiator import CHAP_NAME
+from admin_model.model import Disk, Group, Host, Target
+from admin_model.verify import check_login
+from admin_model.world import REALLY, World
+
+GROUP = "group"
+# Reserved for documentation (RFC 5737), so no daemon has a portal there.
+OTHER_NETWORK = "192.0.2.0/24"
+
+
+def _target(world: World, choices: Choices) -> Target:
+    return choices.one("target", world.model.targets.values())
+
+
+def _other_host(world: World, choices: Choices, target: Target) -> str:
+    """Any host but the writer, which stays logged in."""
+    return choices.one("host", [name for name in target.hosts if (target.iqn, name) != (world.main_target, world.main_host)])
+
+
+def _members(target: Target) -> list[str]:
+    return [name for name, host in target.hosts.items() if host.group]
+
+
+def _is_stable(world: World, disk: Disk) -> bool:
+    return is_unit(disk) and not any(operation.disk is disk and operation.is_destructive for operation in world.unfinished)
+
+
+@action("access", 1.5, overlaps=True)
+def create_or_remove_target(world: World, choices: Choices) -> None:
+    iqn, by_rest = world.other_target, choices.chance("rest", 0.4)
+    target = world.model.targets.get(iqn)
+    if target is None:
+        world.must("PUT target" if by_rest else "lus target create", iqn)
+        world.model.targets[iqn] = Target(iqn)
+    elif by_rest and choices.chance("gateway", 0.5):
+        world.must(choices.one("method", ("PUT gateway", "DELETE gateway")), iqn, "lus.cluster")
+    elif (world.run("DELETE target", iqn) if by_rest else world.must("lus target rm", iqn, REALLY)).ok:
+        del world.model.targets[iqn]
+
+
+@action("access", 5, overlaps=True)
+def add_host(world: World, choices: Choices) -> None:
+    target = _target(world, choices)
+    name = choices.one("host", [name for name in world.other_hosts if name not in target.hosts])
+    # It is refused if it knows another disk under a number that all hosts have.
+    if world.run("PUT client" if choices.chance("rest", 0.4) else "lus host add", target.iqn, name, must=not target.disks).ok:
+        target.hosts[name] = Host()
+
+
+@action("access", 1, overlaps=True)
+def remove_host(world: World, choices: Choices) -> None:
+    target = _target(world, choices)
+    name = _other_host(world, choices, target)
+    if (world.run("DELETE client", target.iqn, name) if choices.chance("rest", 0.4) else world.must("lus host rm", target.iqn, name, REALLY)).ok:
+        del target.hosts[name]
+        check_login(world, target, name)
+
+
+@action("access", 2)
+def reboot_host(world: World, choices: Choices) -> None:
+    """The host forgets its disks, so their numbers can be used again."""
+    target = _target(world, choices)
+    name = choices.one("host", target.hosts)
+    with world.writer.lock:
+        world.writer.mounted.clear()
+    world.note(f"{name} logs out of {target.iqn}")
+    world.initiators[target.iqn, name].log_out()
+    if choices.chance("forget", 0.4):
+        world.run("lus host forget", target.iqn, name, REALLY)
+
+
+@action("access", 9, overlaps=True)
+def map_disk(world: World, choices: Choices) -> None:
+    target, disk = _target(world, choices), world.disk(choices, lambda disk: _is_stable(world, disk))
+    scope = choices.one("scope", target.scopes())
+    hosts = list(target.hosts) if scope in ("all", "reserve") else _members(target) if scope == GROUP else [scope]
+    mapping = target.scopes()[scope]
+    # The model does not say how two mappings of one disk for one host are merged.
+    others = target.mappings() if scope == "all" else [target.disks, mapping, *(target.view(name) for name in hosts)]
+    if any(disk.key in other for other in others):
+        raise NotApplicable
+    read_only, number = choices.chance("read-only", 0.25), choices.one("number", (None, 0, 1, 2), lambda number: 4 if number is None else 1)
+    if scope == "reserve":
+        read_only, result = False, world.run("PUT targetlun", target.iqn, f"disk={disk.name}", *([] if number is None else [f"lun_id={number}"]))
+    elif scope != "all" and choices.chance("rest", 0.3):
+        request = ("PUT hostgroup", target.iqn, scope, f"disks={disk.name}") if scope == GROUP else ("PUT clientlun", target.iqn, scope, f"disk={disk.name}")
+        read_only, result = False, world.run(*request)
+    else:
+        options = [] if scope == "all" else ["--group" if scope == GROUP else "--host", scope]
+        options += (["--read-only"] if read_only else []) + ([] if number is None else ["--lun", str(number)])
+        result = world.run("lus lun map", target.iqn, disk.name, *options, must=number is None)
+    if result.ok:
+        mapping[disk.key] = read_only
+
+
+@action("access", 4, overlaps=True)
+def unmap_disk(world: World, choices: Choices) -> None:
+    target = _target(world, choices)
+    scopes = target.scopes()
+    scope = choices.one("scope", [scope for scope, mapping in scopes.items() if mapping], lambda scope: 0.4 if scope == world.main_host else 1)
+    disk = world.disk(choices, lambda disk: disk.key in scopes[scope] and _is_stable(world, disk))
+    world.writer.unmount(disk)
+    if scope == "reserve":
+        world.must("DELETE targetlun", target.iqn, f"disk={disk.name}")
+    elif scope in target.hosts and choices.chance("rest", 0.3):
+        world.must("DELETE clientlun", target.iqn, scope, f"disk={disk.name}")
+    else:
+        world.must("lus lun unmap", target.iqn, disk.name, *([] if scope == "all" else ["--group" if scope == GROUP else "--host", scope]))
+    del scopes[scope][disk.key]
+
+
+@action("access", 3, overlaps=True)
+def join_or_leave_group(world: World, choices: Choices) -> None:
+    target = _target(world, choices)
+    name, by_rest = _other_host(world, choices, target), choices.chance("rest", 0.4)
+    host, group = target.hosts[name], target.groups.get(GROUP, Group())
+    if host.group is None:
+        if host.disks.keys() & group.disks.keys():
+            raise NotApplicable
+        if (world.run("PUT hostgroup", target.iqn, GROUP, f"members={name}") if by_rest else world.run("lus host group add", target.iqn, GROUP, name)).ok:
+            host.group, target.groups[GROUP] = GROUP, group
+    elif by_rest:
+        # As with ceph-iscsi, the host keeps the group's disks.
+        if world.run("PUT hostgroup", target.iqn, GROUP, f"members={name}", "action=remove").ok:
+            host.group, host.disks = None, {**host.disks, **group.disks}
+    elif world.run("lus host group rm", target.iqn, GROUP, name, REALLY).ok:
+        host.group = None
+
+
+@action("access", 1, overlaps=True)
+def remove_group(world: World, choices: Choices) -> None:
+    target = _target(world, choices)
+    if GROUP not in target.groups:
+        raise NotApplicable
+    by_rest = choices.chance("rest", 0.5)
+    if (world.run("DELETE hostgroup", target.iqn, GROUP) if by_rest else world.must("lus host group rm", target.iqn, GROUP, REALLY)).ok:
+        group = target.groups.pop(GROUP)
+        for host in (target.hosts[name] for name in _members(target)):
+            host.group, host.disks = None, {**host.disks, **(group.disks if by_rest else {})}
+
+
+@action("access", 1.5, overlaps=True)
+def restrict_portals(world: World, choices: Choices) -> None:
+    target = _target(world, choices)
+    name, allowed = _other_host(world, choices, target), choices.one("allowed", (None, True, False))
+    networks = ["--off"] if allowed is None else sorted({portal.rpartition(":")[0] for portal in world.site.portals}) if allowed else [OTHER_NETWORK]
+    if target.hosts[name].group and choices.chance("group", 0.5):
+        world.must("lus host group portals", target.iqn, GROUP, *networks)
+        target.groups[GROUP].portals = allowed
+    else:
+        world.must("lus host portals", target.iqn, name, *networks)
+        target.hosts[name].portals = allowed
+    check_login(world, target, name)
+
+
+def secret_options(world: World, secret: str) -> tuple[object, ...]:
+    path = world.site.folder / "secret"
+    path.write_text(f"{secret}\n")
+    return ("--chap-name", CHAP_NAME, "-i", path)
+
+
+@action("access", 2, overlaps=True)
+def change_secret(world: World, choices: Choices) -> None:
+    target = _target(world, choices)
+    name = _other_host(world, choices, target)
+    of_target = target.iqn != world.main_target and choices.chance("of the target", 0.5)
+    owner: Target | Host = target if of_target else target.hosts[name]
+    names = (target.iqn,) if of_target else (target.iqn, name)
+    secret = None if owner.secret and choices.chance("remove", 0.6) else f"secret-{world.step:0>7}"
+    if choices.chance("rest", 0.4):
+        world.must("PUT targetauth" if of_target else "PUT clientauth", *names, f"username={CHAP_NAME if secret else ''}", f"password={secret or ''}")
+    elif secret:
+        world.must("lus target auth set" if of_target else "lus host auth set", *names, *secret_options(world, secret))
+    else:
+        world.must("lus target auth rm" if of_target else "lus host auth rm", *names)
+    owner.secret = secret
+    check_login(world, target, name)
+
+
+@action("access", 0.7, overlaps=True)
+def limit_host(world: World, choices: Choices) -> None:
+    target = _target(world, choices)
+    name = choices.one("host", target.hosts)
+    host = target.hosts[name]
+    host.iops = None if host.iops else 3000
+    world.must("lus host limit", target.iqn, name, *(("--iops", host.iops) if host.iops else ("--off",)))

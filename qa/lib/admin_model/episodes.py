@@ -1,0 +1,93 @@
+"""Runs episodes of random steps, and shortens the list of steps of one that fails."""
+
+import contextlib
+import dataclasses
+import itertools
+import time
+from collections.abc import Mapping
+
+import qa
+from admin_model import access_actions, cluster_actions, disk_actions, long_actions  # noqa: F401 (they register the actions)
+from admin_model.action import ACTIONS, perform
+from admin_model.choice import Choices
+from admin_model.site import Site
+from admin_model.verify import verify
+from admin_model.world import World
+
+# Each episode stresses one area: the actions of its first steps, and factors for the weights of the others.
+PROFILES: dict[str, tuple[tuple[str, ...], dict[str, float]]] = {
+    "chains": (("create", "clone", "clone"), {"access": 0, "cluster": 0, "disks": 0.25, "placement": 0.5}),
+    "everything": (("create", "clone"), {"access": 0.25}),
+    "access": (("create", "create", "add_host", "back_up_map"), {"snapshots": 0.1, "long": 0.15, "disks": 0.3, "placement": 0.3, "cluster": 1.5}),
+    "disks": (("create", "create"), {"access": 0.05, "disks": 1.5}),
+}
+FAULT_CHANCE = 0.07
+
+# The number of a step, and its action. Without an action, one is drawn.
+Step = tuple[int, str | None]
+_attempts = itertools.count(1)
+
+
+@dataclasses.dataclass
+class Outcome:
+    steps: list[Step]
+    history: list[str]
+    failure: str | None
+
+
+@dataclasses.dataclass
+class Runner:
+    site: Site
+    # Factors that replace those of the profiles.
+    factors: Mapping[str, float]
+    profile: str | None
+    is_verbose: bool
+
+    def profile_of(self, seed: int) -> str:
+        return self.profile or list(PROFILES)[seed % len(PROFILES)]
+
+    def draw(self, seed: int, count: int) -> Outcome:
+        first = PROFILES[self.profile_of(seed)][0]
+        return self.run(seed, list(enumerate([*first, *[None] * (count - len(first))], 1)))
+
+    def run(self, seed: int, steps: list[Step]) -> Outcome:
+        world = World(self.site, seed, next(_attempts), self.factors, self.is_verbose)
+        outcome = Outcome([], world.history, None)
+        factors = {**PROFILES[self.profile_of(seed)][1], **self.factors}
+        try:
+            world.begin()
+            for number, name in steps:
+                self._step(world, Choices(f"{seed}/{number}"), (number, name), {name: 1} if name else factors, outcome)
+            world.step, world.is_disturbed = "end", False
+            long_actions.resume_all(world)
+            verify(world, True)
+        except qa.Failed as failure:
+            outcome.failure = str(failure)
+        finally:
+            world.end()
+        return outcome
+
+    def _step(self, world: World, choices: Choices, step: Step, factors: Mapping[str, float], outcome: Outcome) -> None:
+        number, name = step
+        world.step, world.recent, world.touched, world.is_disturbed = str(number), world.touched or world.recent, [], False
+        has_fault = self.site.daemons and choices.chance("fault", FAULT_CHANCE * self.factors.get("faults", 1))
+        with cluster_actions.daemon_fails_meanwhile(world, choices) if has_fault else contextlib.nullcontext():
+            perform(world, choices, [ACTIONS[name]] if name else list(ACTIONS.values()), factors, lambda it: outcome.steps.append((number, str(it))))
+        verify(world, False)
+
+    def shorten(self, seed: int, failed: Outcome, seconds: float) -> Outcome:
+        """Leaves out ever smaller runs of steps, and keeps each shorter list that still fails. Timing can make a list pass that could fail."""
+        deadline, size = time.monotonic() + seconds, max(1, len(failed.steps) // 2)
+        while size:
+            end = len(failed.steps) - 1
+            while end > 0:
+                if time.monotonic() > deadline:
+                    return failed
+                start = max(0, end - size)
+                outcome = self.run(seed, failed.steps[:start] + failed.steps[end:])
+                if outcome.failure:
+                    failed = outcome
+                    qa.say(f"it also fails with {len(failed.steps)} steps")
+                end = min(start, len(failed.steps) - 1)
+            size //= 2
+        return failed

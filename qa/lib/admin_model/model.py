@@ -1,0 +1,205 @@
+"""What the disks should contain, and who should see them. Nothing here talks to the cluster."""
+
+import dataclasses
+import enum
+from collections.abc import Iterator
+
+
+class State(enum.Enum):
+    SERVED = enum.auto()
+    RELEASED = enum.auto()
+    TRASHED = enum.auto()
+    # An image without a logical unit.
+    DETACHED = enum.auto()
+
+
+@dataclasses.dataclass(frozen=True)
+class Identity:
+    """How a host recognizes a disk."""
+
+    wwn: str
+    serial: str
+    vendor: str
+    product: str
+    block_size: int
+    physical_block_size: int
+
+
+@dataclasses.dataclass(eq=False)
+class Snapshot:
+    disk: "Disk"
+    name: str
+    data: bytes
+    parent: "Snapshot | None"
+
+    def __str__(self) -> str:
+        return self.name
+
+
+@dataclasses.dataclass(eq=False)
+class Disk:
+    key: str
+    name: str
+    data: bytearray
+    block_size: int = 512
+    physical_block_size: int = 4096
+    vendor: str = "CEPH"
+    product: str = "LUS"
+    # Empty until LUS has chosen them.
+    wwn: str = ""
+    serial: str = ""
+    read_only: bool = False
+    iops: int | None = None
+    data_pool: str | None = None
+    deep_flatten: bool = True
+    mirrored: bool = False
+    state: State = State.SERVED
+    # A restore of the map dropped its unit, so the image does not remember its identity.
+    is_forgotten: bool = False
+    parent: Snapshot | None = None
+    snapshots: list[Snapshot] = dataclasses.field(default_factory=list)
+    # The name that an unfinished migration gives it.
+    destination: str | None = None
+    # The offset and the previous content of each write during this step.
+    journal: list[tuple[int, bytes]] = dataclasses.field(default_factory=list)
+
+    def __str__(self) -> str:
+        return self.key
+
+    @property
+    def identity(self) -> Identity:
+        return Identity(self.wwn, self.serial, self.vendor, self.product, self.block_size, self.physical_block_size)
+
+    @property
+    def pool(self) -> str:
+        return self.name.split("/")[0]
+
+    @property
+    def reads_removed_snapshot(self) -> bool:
+        return self.parent is not None and self.parent not in self.parent.disk.snapshots
+
+    def write(self, offset: int, data: bytes) -> None:
+        self.journal.append((offset, bytes(self.data[offset : offset + len(data)])))
+        self.data[offset : offset + len(data)] = data
+
+    def resize(self, size: int) -> None:
+        self.data = self.data[:size] + bytes(max(0, size - len(self.data)))
+
+    def versions_since(self, mark: int) -> Iterator[bytes]:
+        """Each content that it had since its journal had `mark` entries, the newest first."""
+        data = bytearray(self.data)
+        yield bytes(data)
+        for offset, previous in reversed(self.journal[mark:]):
+            data[offset : offset + len(previous)] = previous
+            yield bytes(data)
+
+    def flatten(self) -> None:
+        self.parent = None
+        for snapshot in self.snapshots if self.deep_flatten else ():
+            snapshot.parent = None
+
+    def parents(self) -> list[Snapshot]:
+        """The snapshots that it, or one of its own snapshots, reads from."""
+        return [parent for parent in (self.parent, *(snapshot.parent for snapshot in self.snapshots)) if parent]
+
+
+@dataclasses.dataclass
+class Host:
+    secret: str | None = None
+    iops: int | None = None
+    group: str | None = None
+    # None if it has no list of portals; otherwise whether the list contains the daemons' portals.
+    portals: bool | None = None
+    # The key of each disk that is mapped for it alone, and whether that mapping is read-only.
+    disks: dict[str, bool] = dataclasses.field(default_factory=dict)
+
+
+@dataclasses.dataclass
+class Group:
+    portals: bool | None = None
+    disks: dict[str, bool] = dataclasses.field(default_factory=dict)
+
+
+@dataclasses.dataclass
+class Target:
+    iqn: str
+    secret: str | None = None
+    hosts: dict[str, Host] = dataclasses.field(default_factory=dict)
+    groups: dict[str, Group] = dataclasses.field(default_factory=dict)
+    disks: dict[str, bool] = dataclasses.field(default_factory=dict)
+    # Disks that the REST API has given to the target and to no host.
+    reserved: dict[str, bool] = dataclasses.field(default_factory=dict)
+
+    def __str__(self) -> str:
+        return self.iqn.rpartition("-")[2]
+
+    def view(self, initiator: str) -> dict[str, bool]:
+        host = self.hosts[initiator]
+        return {**self.disks, **host.disks, **(self.groups[host.group].disks if host.group else {})}
+
+    def admits(self, initiator: str) -> bool:
+        host = self.hosts.get(initiator)
+        if host is None:
+            return False
+        of_group = self.groups[host.group].portals if host.group else None
+        return (of_group if host.portals is None else host.portals) is not False
+
+    def secret_of(self, initiator: str) -> str | None:
+        return (self.hosts[initiator].secret if initiator in self.hosts else None) or self.secret
+
+    def scopes(self) -> dict[str, dict[str, bool]]:
+        """The disks of each scope: `all`, `reserve`, a host's name, or a group's name."""
+        of_hosts = {name: host.disks for name, host in self.hosts.items()}
+        return {"all": self.disks, "reserve": self.reserved, **of_hosts, **{name: group.disks for name, group in self.groups.items()}}
+
+    def mappings(self) -> list[dict[str, bool]]:
+        return list(self.scopes().values())
+
+
+@dataclasses.dataclass
+class Model:
+    disks: dict[str, Disk] = dataclasses.field(default_factory=dict)
+    targets: dict[str, Target] = dataclasses.field(default_factory=dict)
+
+    def units(self) -> list[Disk]:
+        return [disk for disk in self.disks.values() if disk.state is not State.DETACHED]
+
+    def clones(self, disk: Disk, snapshot: Snapshot | None = None) -> list[Disk]:
+        return [other for other in self.disks.values() if any(parent.disk is disk and snapshot in (None, parent) for parent in other.parents())]
+
+    def has_snapshots(self, disk: Disk) -> bool:
+        """A snapshot that `rbd` removed stays, hidden, while it has clones."""
+        return bool(disk.snapshots or self.clones(disk))
+
+    def family(self, disk: Disk) -> list[Disk]:
+        """The disk and all disks that are connected to it by cloning."""
+        found = [disk]
+        for member in found:
+            found += {other for other in (*self.clones(member), *(parent.disk for parent in member.parents())) if other not in found}
+        return found
+
+    def is_mapped(self, disk: Disk) -> bool:
+        return any(disk.key in mapping for target in self.targets.values() for mapping in target.mappings())
+
+    def unmap(self, disk: Disk) -> None:
+        for target in self.targets.values():
+            for mapping in target.mappings():
+                mapping.pop(disk.key, None)
+
+    def remove(self, disk: Disk) -> None:
+        self.unmap(disk)
+        del self.disks[disk.key]
+
+
+def stamp(label: str, offset: int, size: int) -> bytes:
+    """Data in which each 512-byte sector says who wrote it, and where."""
+    return b"".join(f"<{label} at {at}>".encode().ljust(512, b".") for at in range(offset, offset + size, 512))
+
+
+def difference(found: bytes, expected: bytes) -> str:
+    """Describes how two contents differ."""
+    if len(found) != len(expected):
+        return f"has {len(found)} bytes instead of {len(expected)}"
+    wrong = [at for at in range(0, len(found), 512) if found[at : at + 512] != expected[at : at + 512]]
+    first = [data[wrong[0] : wrong[0] + 512].rstrip(b".\0")[:60].decode(errors="replace") or "zeroes" for data in (found, expected)]
+    return f"has {len(wrong)} wrong sectors; the first, at byte {wrong[0]}, has {first[0]} instead of {first[1]}"

@@ -1,0 +1,153 @@
+"""Compares the cluster with the model after a step."""
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+import qa
+from admin_model.initiator import DATA_PROTECT, NOT_READY, Initiator, IoError
+from admin_model.model import Disk, State, Target, difference, stamp
+from admin_model.world import World
+
+# How long a change of the configuration may take to reach hosts. It only guards against a hang. Content is never waited for.
+SETTLE_S = 30
+
+
+def verify(world: World, everything: bool) -> None:
+    """Checks all disks through iSCSI. `rbd export` checks the relatives of the step's disks, or with `everything` all of them."""
+    with world.writer.lock:
+        if world.writer.failure:
+            raise world.writer.failure
+        for disk in world.model.disks.values():
+            world.follow_migration(disk)
+            disk.journal.clear()
+        _check_map(world)
+        world.writer.mounted.clear()
+        compared: set[Disk] = set()
+        for initiator in world.initiators.values():
+            _check_host(world, initiator, compared)
+        related = {member for disk in (*world.touched, *world.recent) for member in world.model.family(disk)}
+        for disk in world.model.disks.values():
+            if disk.state is not State.TRASHED and (everything or disk in related):
+                _check_image(world, disk, everything or disk in world.touched)
+
+
+def _equal(what: str, found: object, expected: object) -> None:
+    qa.require(found == expected, f"{what}: found {found}, expected {expected}")
+
+
+def _eventually(what: str, look: Callable[[], object], expected: object) -> None:
+    deadline = time.monotonic() + SETTLE_S
+    while (found := look()) != expected and time.monotonic() < deadline:
+        time.sleep(0.1)
+    _equal(what, found, expected)
+
+
+def _same_data(what: str, found: bytes, expected: bytes | bytearray) -> None:
+    if found != expected:
+        raise qa.Failed(f"{what} {difference(found, bytes(expected))}")
+
+
+def _check_map(world: World) -> None:
+    units: dict[str, dict[str, Any]] = {}
+
+    def names() -> list[str]:
+        found = world.units()
+        units.update({lu["name"]: lu for lu in found})
+        return sorted(lu["name"] for lu in found)
+
+    _eventually("logical units", names, sorted(disk.name for disk in world.model.units()))
+    for disk in world.model.units():
+        lu = units[disk.name]
+        if not disk.wwn:
+            disk.wwn, disk.serial = world.site.cluster.lus_json("lu", "info", disk.name)["wwn"], lu["serial"]
+            qa.require(all(other.wwn != disk.wwn for other in world.model.disks.values() if other is not disk), f"{disk.name} has another disk's WWN")
+        state = State.TRASHED if lu.get("trashed") else State.RELEASED if lu["released"] else State.SERVED
+        found = (state, lu["read_only"], (lu.get("limits") or {}).get("iops"), lu["serial"], lu["block_size"])
+        _equal(f"state, access, limit, serial and block size of {disk.name}", found, (disk.state, disk.read_only, disk.iops, disk.serial, disk.block_size))
+        if world.is_idle(disk):
+            _equal(f"operations on record for {disk.name}", (lu.get("operations") or None, lu.get("migration")), (None, None))
+
+
+def _check_host(world: World, initiator: Initiator, compared: set[Disk]) -> None:
+    target = world.model.targets.get(initiator.target)
+    if target is None or not target.admits(initiator.name):
+        _eventually(f"{initiator} has a session", initiator.is_logged_in, False)
+        return
+    initiator.secret = target.secret_of(initiator.name)
+    expected = {world.model.disks[key].wwn: (world.model.disks[key], read_only) for key, read_only in target.view(initiator.name).items()}
+    luns: dict[int, str] = {}
+
+    def scan() -> list[str]:
+        luns.clear()
+        luns.update(initiator.scan())
+        return sorted(luns.values())
+
+    _eventually(f"disks of {initiator}", scan, sorted(expected))
+    for lun, wwn in luns.items():
+        _equal(f"disk that {initiator} knows as LUN {lun}", wwn, initiator.known.setdefault(lun, wwn))
+        disk, read_only = expected[wwn]
+        if disk.state is State.SERVED:
+            _check_disk(initiator, lun, disk, read_only, disk not in compared)
+            compared.add(disk)
+            if (target.iqn, initiator.name) == (world.main_target, world.main_host) and not read_only:
+                world.writer.mounted[disk] = lun
+        else:
+            _equal(f"sense key of a read from the released {disk.name}", _sense_key(initiator.read, lun, disk.block_size, 0, disk.block_size), NOT_READY)
+
+
+def _sense_key(command: Callable[..., object], *arguments: object) -> int | None:
+    try:
+        command(*arguments)
+    except IoError as error:
+        return error.key
+    return None
+
+
+def _check_disk(initiator: Initiator, lun: int, disk: Disk, read_only: bool, whole: bool) -> None:
+    what = f"{disk.name}, as {initiator} sees it,"
+    _equal(f"{what} has the identity", initiator.identity(lun), disk.identity)
+    _eventually(f"{what} has the size", lambda: initiator.capacity(lun)[0], len(disk.data))
+    size = len(disk.data) if whole else 4096
+    _same_data(what, initiator.read(lun, disk.block_size, 0, size), disk.data[:size])
+    # It writes what is there already, so the model holds whatever the result.
+    key = _sense_key(initiator.write, lun, disk.block_size, 0, bytes(disk.data[:4096]))
+    _equal(f"{what} answers a write with the sense key", key, DATA_PROTECT if read_only or disk.read_only else None)
+
+
+def _check_image(world: World, disk: Disk, with_properties: bool) -> None:
+    site = world.site
+    _same_data(f"the export of {disk.name}", site.export(disk.name), disk.data)
+    if not with_properties:
+        return
+    _equal(f"snapshots of {disk.name}", sorted(it["name"] for it in site.cluster.rbd_json("snap", "ls", disk.name)), sorted(map(str, disk.snapshots)))
+    for snapshot in disk.snapshots:
+        _same_data(f"the export of {disk.name}@{snapshot}", site.export(f"{disk.name}@{snapshot}"), snapshot.data)
+    if world.is_idle(disk):
+        info = site.cluster.rbd_json("info", disk.name)
+        found = (info.get("data_pool"), "deep-flatten" in info["features"], "mirroring" in info, info.get("parent", {}).get("image"))
+        expected = (disk.data_pool, disk.deep_flatten, disk.mirrored, disk.parent and disk.parent.disk.name.rpartition("/")[2])
+        _equal(f"data pool, deep-flatten, mirroring and parent of {disk.name}", found, expected)
+
+
+def check_login(world: World, target: Target, name: str) -> None:
+    """Checks that a host is refused without the access or the secret that it needs."""
+    initiator = world.initiators[target.iqn, name]
+    if not target.admits(name):
+        _eventually(f"{initiator} may log in", lambda: initiator.may_log_in(target.secret_of(name)), False)
+    elif target.secret_of(name):
+        _eventually(f"{initiator} may log in without its secret", lambda: initiator.may_log_in(None), False)
+        _eventually(f"{initiator} may log in with its secret", lambda: initiator.may_log_in(target.secret_of(name)), True)
+
+
+def fill(world: World, disk: Disk) -> None:
+    """Writes the first content of a new disk through iSCSI. Some ranges stay unallocated."""
+    verify(world, False)
+    with world.writer.lock:
+        lun = world.writer.mounted.get(disk)
+        if lun is None or disk.read_only:
+            return
+        for offset in range(0, len(disk.data), qa.MIB):
+            data = stamp(f"{disk} first", offset, qa.MIB * 7 // 8)
+            world.initiators[world.main_target, world.main_host].write(lun, disk.block_size, offset, data)
+            disk.write(offset, data)

@@ -1,0 +1,174 @@
+"""One episode: the model, the hosts, and the commands that have run."""
+
+import dataclasses
+import os
+import shlex
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import qa
+from admin_model.choice import Choices
+from admin_model.initiator import Initiator
+from admin_model.model import Disk, Host, Model, State, Target
+from admin_model.site import Process, Result, Site
+from admin_model.writer import Writer
+
+REALLY = "--yes-i-really-mean-it"
+DISKS_MAX = 6
+
+
+@dataclasses.dataclass(eq=False)
+class Operation:
+    """A long command that is running, or was interrupted."""
+
+    disk: Disk
+    verb: str
+    # Built again for each attempt, because the disk's name may have changed.
+    words: Callable[[], tuple[object, ...]]
+    effect: Callable[[], None]
+    # It changes the content or the existence of the disk, so no host has the disk mounted.
+    is_destructive: bool = False
+    process: Process | None = None
+    # The name that the disk had before a migration.
+    origin: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.verb} {self.disk}"
+
+
+@dataclasses.dataclass
+class Backup:
+    path: str
+    targets: dict[str, Target]
+    # The name, the access and the limit of each logical unit, by the disk's key.
+    units: dict[str, tuple[str, bool, int | None]]
+
+
+class World:
+    def __init__(self, site: Site, seed: int, attempt: int, factors: Mapping[str, float], is_verbose: bool) -> None:
+        # The weights of the command line.
+        self.factors = factors
+        self.site, self.model, self._is_verbose = site, Model(), is_verbose
+        # All images and targets of the episode start with this.
+        self.prefix = f"model{os.getpid()}x{attempt}"
+        self.main_target, self.other_target = (f"{qa.IQN}:{self.prefix}-{name}" for name in ("main", "other"))
+        self.main_host, *self.other_hosts = (f"{qa.IQN}:host-{name}" for name in ("writer", "one", "two"))
+        pairs = [(target, host) for target in (self.main_target, self.other_target) for host in (self.main_host, *self.other_hosts)]
+        self.initiators = {pair: Initiator(site.portals, *pair) for pair in pairs}
+        self.writer = Writer(self.initiators[self.main_target, self.main_host], seed)
+        self.history: list[str] = []
+        self.step = ""
+        self.unfinished: list[Operation] = []
+        self.backup: Backup | None = None
+        # The disks that this step has used, and those that the previous one used.
+        self.touched: list[Disk] = []
+        self.recent: list[Disk] = []
+        # True while daemons may be failing. A command may then stop and ask to be repeated.
+        self.is_disturbed = False
+        self.rbd_may_remove_snapshots_at = 0.0
+
+    def begin(self) -> None:
+        self.must("lus target create", self.main_target)
+        self.must("lus host add", self.main_target, self.main_host)
+        self.model.targets[self.main_target] = Target(self.main_target, hosts={self.main_host: Host()})
+
+    def note(self, text: str) -> None:
+        line = f"{self.step:>4}  {text}".replace(f"{qa.IQN}:", "").replace(f"{self.prefix}-", "")
+        self.history.append(line)
+        if self._is_verbose:
+            qa.say(line)
+
+    def start(self, verb: str, *words: object) -> Process:
+        self.note(f"{verb} {shlex.join(map(str, words))}")
+        return self.site.start(verb, *words)
+
+    def ended(self, verb: str, result: Result) -> Result:
+        self.site.counts[verb][result.ok] += 1
+        if not result.ok:
+            self.note(f"    {verb} failed: {result.output[-400:]}")
+        qa.require("panicked" not in result.output, f"{verb} crashed: {result.output}")
+        return result
+
+    def run(self, verb: str, *words: object, must: bool = False) -> Result:
+        """Runs a command line, or a request such as `PUT disk` whose words of the form `name=value` are its fields. With `must` a refusal is a failure."""
+        if verb.split()[0].isupper():
+            self.note(f"{verb} {shlex.join(map(str, words))}")
+            fields = dict(str(word).split("=", 1) for word in words if "=" in str(word))
+            result = self.ended(verb, self.site.rest(verb, *(word for word in words if "=" not in str(word)), **fields))
+        else:
+            result = self.ended(verb, self.start(verb, *words).result())
+        qa.require(result.ok or not must, f"{verb} was refused without a reason that the model knows: {result.output}")
+        return result
+
+    def must(self, verb: str, *words: object) -> Result:
+        return self.run(verb, *words, must=True)
+
+    def on_image(self, disk: Disk, verb: str, *words: object, must: bool = True) -> bool:
+        """Runs a command on a disk's image. It must succeed if `must` holds and no operation is in its way."""
+        result = self.run(verb, *words, must=must and self.is_idle(disk))
+        if result.ok:
+            # A destructive operation excludes all others, so this command has run after it.
+            for operation in [it for it in self.unfinished if it.disk is disk and it.is_destructive and it.process]:
+                self.finish(operation)
+        return result.ok
+
+    def finish(self, operation: Operation) -> Result:
+        """Waits for an operation's command, and applies its effect if it has succeeded."""
+        assert operation.process
+        result, operation.process = self.ended(operation.verb, operation.process.result()), None
+        if result.ok:
+            self.unfinished.remove(operation)
+            with self.writer.lock:
+                operation.effect()
+        return result
+
+    def is_idle(self, disk: Disk) -> bool:
+        family = self.model.family(disk)
+        return not any(operation.disk in family for operation in self.unfinished)
+
+    def units(self) -> list[dict[str, Any]]:
+        """This episode's logical units, as the map has them."""
+        return [lu for lu in self.site.cluster.lus_json("dump")["lus"] if f"/{self.prefix}-" in lu["name"]]
+
+    def follow_migration(self, disk: Disk) -> None:
+        """A migrating disk has either its old or its new name."""
+        if disk.destination not in (None, disk.name) and any(lu["name"] == disk.destination for lu in self.units()):
+            disk.name = str(disk.destination)
+
+    def disk(self, choices: Choices, wanted: Callable[[Disk], object] = lambda disk: disk.state is State.SERVED) -> Disk:
+        """Chooses a disk. Relatives of the last step's disks are more likely, and busy disks even more."""
+        busy = [operation.disk for operation in self.unfinished]
+        near = [member for disk in (*busy, *self.recent) for member in self.model.family(disk)]
+        disk = choices.one("disk", filter(wanted, self.model.disks.values()), lambda disk: 12 if disk in busy else 4 if disk in near else 1)
+        self.touched.append(disk)
+        self.follow_migration(disk)
+        return disk
+
+    def new_name(self, choices: Choices, place: str | None = None) -> str:
+        """A name for an image that this step creates."""
+        place = place or choices.one("pool", self.site.pools) + (f"/{self.site.namespace}" if choices.chance("namespace", 0.2) else "")
+        return f"{place}/{self.prefix}-d{self.step}"
+
+    def end(self) -> None:
+        """Removes all that the episode has made, whatever state it is in."""
+        self.writer.stop()
+        cluster = self.site.cluster
+        for operation in self.unfinished:
+            if operation.process:
+                operation.process.result()
+            self.follow_migration(operation.disk)
+            self.site.start(operation.verb, *operation.words()).result()
+        for initiator in self.initiators.values():
+            initiator.log_out()
+        for target in (self.main_target, self.other_target):
+            cluster.lus("target", "rm", target, REALLY, check=False)
+            cluster.lus("host", "forget", target, "*", REALLY, check=False)
+        for lu in self.units():
+            if lu.get("trashed"):
+                cluster.lus("lu", "restore", lu["name"], check=False)
+            cluster.lus("lu", "rm", lu["name"], "--keep-image", REALLY, check=False)
+        # Clones are newer than their parents.
+        for disk in reversed(self.model.disks.values()):
+            if self.model.has_snapshots(disk):
+                cluster.rbd("snap", "purge", disk.name, check=False)
+            cluster.rbd("rm", disk.name, check=False)

@@ -1,0 +1,6 @@
+meta:
+- desc: ten minutes of random administration, with fresh seeds
+tasks:
+- lus_admin_model:
+    pools: [rbd, ssd]
+    data_pools: [ec]

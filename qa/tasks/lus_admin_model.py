@@ -1,0 +1,80 @@
+"""
+Run the model test of administration (qa/lib/admin_model)
+"""
+
+import logging
+import pathlib
+import sys
+from typing import Any
+
+from teuthology import misc
+from teuthology.orchestra import run
+
+from tasks import lusd
+
+QA = pathlib.Path(__file__).resolve().parents[1]
+sys.path.insert(0, str(QA / "lib"))
+import c_sources  # noqa: E402
+
+log = logging.getLogger(__name__)
+
+DEFAULTS = {"client": "client.0", "seconds": 600, "seed": None, "pools": ["rbd"], "data_pools": [], "options": []}
+REQUEST = "request:"
+
+
+def task(ctx: Any, config: dict[str, Any] | None) -> None:
+    """
+    Run random administrative commands while a host writes, and compare the disks with a model.
+
+    The test runs on the client's machine. It asks this task to kill, stop and start daemons.
+
+    Keys, all optional; `overrides: lus_admin_model:` is merged into them:
+
+        client: client.0
+        seconds: 600            how long new episodes are started
+        seed: a random number   of the first episode
+        pools: [rbd]            pools for images; the daemons must be allowed to use them
+        data_pools: []          pools for the data of images
+        options: []             more options of the test, such as [--weight, flatten=5]
+    """
+    settings = lusd.merged(ctx, config, "lus_admin_model", DEFAULTS)
+    (remote,) = ctx.cluster.only(settings["client"]).remotes
+    folder = f"{misc.get_testdir(ctx)}/admin-model"
+    options = ["--exclusive", "--verbose", "--seconds", settings["seconds"], *settings["options"]]
+    options += [] if settings["seed"] is None else ["--seed", settings["seed"]]
+    options += [word for option, key in (("--pool", "pools"), ("--data-pool", "data_pools")) for pool in settings[key] for word in (option, pool)]
+    try:
+        _upload(remote, folder)
+        args = ["sudo", "env", f"PYTHONPATH={folder}/qa/lib", "/usr/bin/python3", "-B", "-m", "admin_model", *map(str, options)]
+        _serve(ctx, remote.run(args=args, stdin=run.PIPE, stdout=run.PIPE, wait=False, check_status=False))
+    finally:
+        remote.run(args=["sudo", "rm", "-rf", "--", folder])
+
+
+def _upload(remote: Any, folder: str) -> None:
+    remote.run(args=["mkdir", "-p", "--", f"{folder}/qa/lib/admin_model", f"{folder}/qa/clients"])
+    modules = [QA / "lib" / f"{name}.py" for name in ("qa", "rest", "c_sources")]
+    for path in [*modules, *(QA / "lib" / "admin_model").glob("*.py"), *c_sources.of("session")]:
+        remote.write_file(f"{folder}/qa/{path.relative_to(QA)}", path.read_bytes())
+
+
+def _serve(ctx: Any, process: Any) -> None:
+    """Logs the test's output and carries out its requests."""
+    daemons, last_lines = lusd.Daemons(ctx), ["", ""]
+    try:
+        for received in iter(process.stdout.readline, None):
+            line = received.decode(errors="replace") if isinstance(received, bytes) else received
+            if not line:
+                break
+            if line.startswith(REQUEST):
+                _, verb, id_ = line.split()
+                {"kill": daemons.kill, "stop": daemons.stop, "start": daemons.start}[verb](id_)
+                process.stdin.write("done\n")
+                process.stdin.flush()
+            elif line.strip():
+                log.info("%s", line.rstrip())
+                last_lines = [last_lines[1], line]
+    finally:
+        process.stdin.close()
+    if process.wait() != 0:
+        raise AssertionError(f"the model test failed: {''.join(last_lines)}")
