@@ -274,7 +274,15 @@ impl Step<'_> {
         }
         caps::require(session, &disk.map, &places).await?;
         self.has_no_snapshots().await?;
-        image::check_inherited_options(&to, &self.to, (spec, &disk.chain().await?.header)).await?;
+        let chain = disk.chain().await?;
+        if chain.parent_is_trashed {
+            let flatten = command!("lus lu flatten {}", spec);
+            let why = format!(
+                "image {spec} cannot migrate, because the snapshot that it reads from was removed; first: {flatten}"
+            );
+            return Err(Failure::new(Errno::EBUSY, why));
+        }
+        image::check_inherited_options(&to, &self.to, (spec, &chain.header)).await?;
         disk.with(OpenMode::ReadOnly, async |image| {
             image::fit(&disk.pool, image, spec).await?;
             match image.mirror_state().await? {
