@@ -582,7 +582,7 @@ pub struct Lu {
 pub struct Abort {
     /// The id of its pool.
     pub pool_id: u64,
-    /// Its image id.
+    /// The image's id.
     pub image_id: String,
 }
 

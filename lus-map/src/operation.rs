@@ -75,7 +75,7 @@ pub enum State {
     Migrating,
     /// A migration is replacing one of its images with the other. This takes seconds.
     Switching,
-    /// Its image is part of a migration that the map does not know: one by `rbd migration`.
+    /// The disk's image is part of a migration that the map does not know: one by `rbd migration`.
     RbdMigration,
     /// This operation is in progress.
     Busy(Operation),
@@ -199,15 +199,15 @@ impl Running {
 /// How a disk is related to the one that a command is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Relation {
-    /// It is that disk.
+    /// The two are the same disk.
     Itself,
-    /// That disk reads from it.
+    /// The command's disk reads from this one.
     Ancestor,
-    /// It reads from that disk.
+    /// This disk reads from the command's disk.
     Descendant,
 }
 
-/// What a command has read from the images, which the map does not know.
+/// State that a command has read from the images, and that the map lacks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Observed {
     /// The logical units whose images the disk reads from.
@@ -223,7 +223,7 @@ pub struct Observed {
 pub struct Conflict {
     /// The operation that is refused.
     pub operation: Operation,
-    /// Its disk.
+    /// The disk of the refused operation.
     pub lu: LuName,
     /// The disk that is in the way.
     pub other: String,

@@ -20,7 +20,7 @@ pub struct PoolRef {
     pub namespace: String,
 }
 
-/// What a daemon is asked to do.
+/// A request to a daemon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "request", rename_all = "snake_case")]
 pub enum Request {
@@ -32,7 +32,7 @@ pub enum Request {
     },
     /// Reopen this image, if it is a served clone. This ends a flatten that the daemon runs for a dead command.
     ReopenImage {
-        /// Its id.
+        /// The daemon's id.
         image_id: String,
     },
     /// Check that the daemon's running RADOS clients may write to these pools. A daemon that may not tries new clients at once.

@@ -173,7 +173,7 @@ impl LusMap {
     /// This restored map, which is not stored yet, after [`protect_numbers`] for the hosts of the map `before`.
     ///
     /// # Errors
-    /// What [`protect_numbers`] refuses.
+    /// The refusals of [`protect_numbers`].
     pub fn with_numbers_of(
         mut self,
         before: &Self,

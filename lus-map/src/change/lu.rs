@@ -47,7 +47,7 @@ pub struct AddLu {
     pub read_only: bool,
     /// The number of the image's pool, where that is known.
     pub pool_id: Option<u64>,
-    /// Its limits.
+    /// The unit's limits.
     pub limits: Limits,
 }
 

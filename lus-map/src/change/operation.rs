@@ -10,7 +10,7 @@ use crate::wire::{ENTITY_BYTES_MAX, Entity};
 /// The start of an operation.
 #[derive(Debug, Clone)]
 pub struct Begin {
-    /// Its logical unit.
+    /// The operation's logical unit.
     pub lu: LuId,
     /// The operation.
     pub operation: Operation,
@@ -18,7 +18,7 @@ pub struct Begin {
     pub command: String,
     /// The RADOS client that does the work.
     pub by: ClientAddr,
-    /// What the command has read from the images.
+    /// The state of the images, as the command read it.
     pub observed: Observed,
     /// The clients of interrupted commands on the same logical unit, which are fenced. Their records are dropped.
     pub replaces: Vec<ClientAddr>,

@@ -20,7 +20,7 @@ impl Image {
     /// Reads up to `len` bytes at `offset`. The result is shorter at the end of the image.
     ///
     /// # Errors
-    /// What librbd returns; [`Error::InvalidArgument`] for more than [`IO_MAX_BYTES`].
+    /// The errors of librbd; [`Error::InvalidArgument`] for more than [`IO_MAX_BYTES`].
     pub async fn read_at(&self, offset: u64, len: usize) -> Result<Vec<u8>> {
         bounded(len)?;
         self.call("rbd_read", move |inner| {

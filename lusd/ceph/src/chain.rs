@@ -46,7 +46,7 @@ pub enum Missing {
 pub struct Chain {
     /// The image's own header.
     pub header: ImageHeader,
-    /// Its ancestors, the parent first.
+    /// The image's ancestors, the parent first.
     pub ancestors: Vec<Ancestor>,
     /// True if the parent's snapshot was removed and only remains for its clones.
     pub parent_is_trashed: bool,

@@ -90,7 +90,7 @@ impl Pool {
     /// Returns those of the images that have mirroring enabled.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// The errors of RADOS.
     pub async fn mirrored_images(&self, ids: &[String]) -> Result<Vec<String>> {
         let mut mirrored = Vec::new();
         for ids in ids.chunks(IDS_AT_ONCE) {

@@ -107,7 +107,7 @@ impl Image {
     /// Counts the image's data. Without `exact` it counts whole objects, which is an upper bound and fast with fast-diff.
     ///
     /// # Errors
-    /// What librbd returns.
+    /// The errors of librbd.
     pub async fn count_bytes(&self, counted: &Counted, exact: bool) -> Result<u64> {
         let since = match counted {
             Counted::ChangedSince(snapshot) => Some(crate::error::name_cstring("snapshot name", snapshot)?),

@@ -89,7 +89,7 @@ impl Image {
     /// This never changes what the image reads, so it needs no lock, and hosts may write meanwhile.
     ///
     /// # Errors
-    /// What RADOS and librbd return.
+    /// The errors of RADOS and librbd.
     pub async fn finish_copyups(&self, pool: &Pool, data: &Pool) -> Result<()> {
         let (header, overlap) = (pool.image_header(self.id(), &[]).await?, self.overlap().await?);
         let count = header.layout.stripe_count;

@@ -67,7 +67,7 @@ pub struct ParentLink {
     pub used_by_head: bool,
 }
 
-/// Who created a snapshot.
+/// The origin of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotKind {
     /// `rbd snap create`.
@@ -85,9 +85,9 @@ pub enum SnapshotKind {
 /// A snapshot's entry in the header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotEntry {
-    /// Its name.
+    /// The snapshot's name.
     pub name: String,
-    /// Who created it.
+    /// The snapshot's origin.
     pub kind: SnapshotKind,
     /// Whether it may read from the image's parent.
     pub uses_parent: bool,

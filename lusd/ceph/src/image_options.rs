@@ -120,7 +120,7 @@ impl Pool {
     /// The options that this client would use for an image of this pool that has no overrides.
     ///
     /// # Errors
-    /// What librbd returns.
+    /// The errors of librbd.
     pub async fn image_options(&self) -> Result<ImageOptions> {
         let (inner, name) = (self.inner.clone(), self.name().to_owned());
         blocking_in(self.id(), "rbd_config_pool_list", move || {

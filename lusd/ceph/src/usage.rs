@@ -14,7 +14,7 @@ const ANSWER_BYTES_MAX: usize = 16 << 20;
 pub struct PoolUsage {
     /// What it holds.
     pub stored_bytes: u64,
-    /// What it still takes before its first OSD is full, or one of its quotas is used up.
+    /// The bytes that the pool can take before its first OSD is full, or one of its quotas is used up.
     pub available_bytes: u64,
 }
 

@@ -188,7 +188,7 @@ impl DataClients {
         let client = self.rados.connect().await?;
         let (id, up_from): (_, Epoch) = (&self.instance.id, self.instance.up_from);
         let addrs = [client.addr().clone()];
-        // What is on record and not protected is fenced.
+        // A recorded client that is not protected is fenced.
         self.fencer.protect(client.addr().clone());
         let recorded = self
             .store

@@ -509,7 +509,7 @@ impl Task {
     ) -> End {
         let mut updates = held.image.as_ref().map(|image| image.updates());
         if let Some(image) = &held.image {
-            // It may have been resized before the subscription.
+            // The image may have been resized before the subscription.
             self.resize(unit, image.geometry().size);
         }
         let mut check: Option<Check> = None;
@@ -703,7 +703,7 @@ enum End {
     OtherWanted,
     /// The other daemon has the image open, and it is this LU's turn.
     Ready(Option<OwnedSemaphorePermit>),
-    /// Its image has to be reopened.
+    /// The unit's image has to be reopened.
     Stale,
     Lost,
 }

@@ -15,7 +15,7 @@ const STABLE_AFTER: Duration = Duration::from_secs(20);
 /// A link is unstable once this many connections in a row were lost early.
 const LOSSES_MIN: u32 = 4;
 
-/// What happened to the link.
+/// The event on the link.
 #[derive(Debug)]
 pub(super) enum Event {
     /// The handshake succeeded. `mtu` is the size of the packets that heartbeats fill, in bytes.

@@ -47,7 +47,7 @@ def create_or_remove_target(world: World, choices: Choices) -> None:
 def add_host(world: World, choices: Choices) -> None:
     target = _target(world, choices)
     name = choices.one("host", [name for name in world.other_hosts if name not in target.hosts])
-    # It is refused if it knows another disk under a number that all hosts have.
+    # The host is refused if it knows another disk under a number that all hosts have.
     if world.run("PUT client" if choices.chance("rest", 0.4) else "lus host add", target.iqn, name, must=not target.disks).ok:
         target.hosts[name] = Host()
 

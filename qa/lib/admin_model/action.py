@@ -14,7 +14,7 @@ class Action:
     body: Body
     group: str
     weight: float
-    # It may run while a long command does.
+    # The action may run while a long command does.
     overlaps: bool
 
     def __str__(self) -> str:

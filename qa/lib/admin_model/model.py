@@ -1,4 +1,4 @@
-"""What the disks should contain, and who should see them. Nothing here talks to the cluster."""
+"""The expected content and visibility of the disks. Nothing here talks to the cluster."""
 
 import dataclasses
 import enum

@@ -110,7 +110,7 @@ def _check_disk(initiator: Initiator, lun: int, disk: Disk, read_only: bool, who
     _eventually(f"{what} has the size", lambda: initiator.capacity(lun)[0], len(disk.data))
     size = len(disk.data) if whole else 4096
     _same_data(what, initiator.read(lun, disk.block_size, 0, size), disk.data[:size])
-    # It writes what is there already, so the model holds whatever the result.
+    # The write repeats the present data, so the model holds whatever the result.
     key = _sense_key(initiator.write, lun, disk.block_size, 0, bytes(disk.data[:4096]))
     _equal(f"{what} answers a write with the sense key", key, DATA_PROTECT if read_only or disk.read_only else None)
 

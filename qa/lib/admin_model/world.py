@@ -26,7 +26,7 @@ class Operation:
     # Built again for each attempt, because the disk's name may have changed.
     words: Callable[[], tuple[object, ...]]
     effect: Callable[[], None]
-    # It changes the content or the existence of the disk, so no host has the disk mounted.
+    # The command changes the content or the existence of the disk, so no host has the disk mounted.
     is_destructive: bool = False
     process: Process | None = None
     # The name that the disk had before a migration.

@@ -16,7 +16,7 @@ pub(crate) struct Failure {
     pub(crate) errno: Errno,
     /// Says what is wrong and, where there is one, the way out.
     pub(crate) message: String,
-    /// What callers distinguish besides the error number.
+    /// Kinds of failure that callers distinguish besides the error number.
     pub(crate) kind: Kind,
 }
 

@@ -155,7 +155,7 @@ impl Session {
     /// Connects another client for one operation, so that the operation can be fenced. Also returns its address.
     ///
     /// # Errors
-    /// What connecting gives.
+    /// Connection errors.
     pub(crate) async fn for_operation(&self, claimed: Claimed) -> Result<(Self, ClientAddr)> {
         let cluster = waiting("the cluster's monitors", Cluster::connect(self.options.clone())).await?;
         let addr: ClientAddr = cluster

@@ -86,7 +86,7 @@ proptest! {
 }
 
 /// Files of a few lines that mostly set the option `lus_x`, in the spellings and with the characters that matter to a parser.
-/// They are ASCII, because Debian's build of Ceph 16.2 aborts on other characters outside quotes.
+/// The characters are ASCII, because Debian's build of Ceph 16.2 aborts on other characters outside quotes.
 fn files() -> impl Strategy<Value = String> {
     const PIECES: &[&str] = &[
         "a", "b7", "a", " ", "\t", "'", "\"", "=", "[", "]", "\\", "\\\\", "\\#", "\\;", "\\\"", "\\ ",

@@ -76,7 +76,7 @@ pub(super) enum Trouble {
     /// Opening its image hangs.
     #[error("{0}")]
     Quarantined(String),
-    /// Its chain of parents changed while it was being opened.
+    /// The image's chain of parents changed while it was being opened.
     #[error("its chain of parents has changed, or cannot be read")]
     Stale,
     /// The newest map does not place it here.

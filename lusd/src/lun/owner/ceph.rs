@@ -176,7 +176,7 @@ struct CephImage {
     object_map: Option<String>,
     /// The number of its client.
     client: u64,
-    /// Its header and its ancestors before it was opened.
+    /// The image's header and ancestors before it was opened.
     chain: Arc<Chain>,
 }
 

@@ -147,7 +147,7 @@ pub trait Header: Send + Sync + 'static {
 pub struct Inspection {
     /// The open image must not be served any longer.
     pub is_stale: bool,
-    /// It is still a clone.
+    /// The image is still a clone.
     pub has_parent: bool,
     /// An option of the image that would keep it from being opened again.
     pub unsafe_option: Option<Error>,

@@ -37,7 +37,7 @@ pub(super) struct Plan {
     pub(super) logins: BTreeMap<Subject, Login>,
     /// What cannot be taken over.
     pub(super) left: Vec<Left>,
-    /// What is imported, but behaves differently than on the old gateway.
+    /// Items that are imported, but behave differently than on the old gateway.
     pub(super) changes: Vec<Left>,
     /// The disks by their WWNs.
     wwns: BTreeMap<Wwn, ImageSpec>,

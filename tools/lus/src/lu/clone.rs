@@ -220,7 +220,7 @@ async fn offer(
         );
         return Err(Failure::new(Errno::EBUSY, why));
     }
-    // It has the metadata of its parent, and with it perhaps the marks of that unit.
+    // The clone has the metadata of its parent, and with it perhaps the marks of that unit.
     let id = pool
         .image_id(spec.image())
         .await?

@@ -1,4 +1,4 @@
-//! What commands ask of the running daemons: to prove that they can serve a disk, and to reopen stale clones.
+//! Requests from commands to the running daemons: to prove that they can serve a disk, and to reopen stale clones.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -183,7 +183,7 @@ pub(super) async fn can_reopen(session: &Session, lus: &[LuId]) -> Result<()> {
 /// Asks the other daemons whether they could open the disks that the daemons `ids` serve. Returns the disks that none of them could.
 ///
 /// # Errors
-/// What reading the map gives. A user who may not ask the daemons gets no obstacle.
+/// Errors from reading the map. A user who may not ask the daemons gets no obstacle.
 pub(crate) async fn unopenable(session: &Session, ids: &[DaemonId]) -> Result<Option<Obstacle>> {
     let request =
         Request::ProbeDisks { owners: ids.iter().map(ToString::to_string).collect(), lus: Vec::new() };

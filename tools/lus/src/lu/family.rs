@@ -93,7 +93,7 @@ pub(super) async fn descendants(session: &Session, pool: &Pool, image_id: &str) 
     let mut next = 0;
     while let Some(clone) = all.get(next) {
         let more = clones(session, &clone.pool, &clone.id, None).await;
-        // It may have been removed meanwhile.
+        // The image may have been removed meanwhile.
         all.extend(more.or_else(|failure| {
             if failure.errno == lusd_ceph::Errno::ENOENT { Ok(Vec::new()) } else { Err(failure) }
         })?);

@@ -40,7 +40,7 @@ pub(super) struct Former {
     iops: Option<NonZeroU64>,
     bandwidth: Option<NonZeroU64>,
     burst_s: u32,
-    /// What the image was under other WWNs, the latest first. A disk that was added without its WWN by mistake can still be had back.
+    /// The image's identities under other WWNs, the latest first. A disk that was added without its WWN by mistake can still be had back.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     earlier: Vec<Former>,
 }
@@ -79,7 +79,7 @@ impl Former {
         self
     }
 
-    /// What is stored in an image. `None` if there is nothing, or nothing readable.
+    /// The identity stored in an image. `None` if there is nothing, or nothing readable.
     pub(super) async fn read(pool: &Pool, image_id: &str) -> Result<Option<Self>> {
         let header = pool.image_header(image_id, &[KEY]).await?;
         Ok(header.metadata.get(KEY).and_then(|json| serde_json::from_str(json).ok()))
@@ -98,7 +98,7 @@ impl Former {
         Limits { iops: self.iops, bandwidth: self.bandwidth, burst_s: self.burst_s }
     }
 
-    /// Its access and limits, if they are not the defaults.
+    /// The disk's access and limits, if they are not the defaults.
     fn restrictions(&self) -> Vec<String> {
         let limits = (!self.limits().is_none()).then(|| format!("limited to {}", self.limits()));
         self.read_only.then(|| "read-only".to_owned()).into_iter().chain(limits).collect()
@@ -108,7 +108,7 @@ impl Former {
 /// Stores a unit's properties in its image.
 ///
 /// # Errors
-/// What writing gives; ETIMEDOUT. A missing image is no error.
+/// Write errors; ETIMEDOUT. A missing image is no error.
 pub(super) async fn remember(session: &Session, lu: &Lu) -> Result<()> {
     let Backend::Rbd { image: spec, image_id } = &lu.backend else { return Ok(()) };
     let write = async {

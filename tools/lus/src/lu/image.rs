@@ -254,7 +254,7 @@ pub(super) async fn named_data_pool(cluster: &Cluster, pool: &str, namespace: &s
 /// The snapshot that a clone reads from, as `POOL/IMAGE@SNAPSHOT`. `None` for an image that is no clone.
 ///
 /// # Errors
-/// What reading the parent's header gives.
+/// Errors from reading the parent's header.
 pub(super) async fn parent_name(session: &Session, header: &ImageHeader) -> Result<Option<String>> {
     let Some(link) = header.head_parent() else { return Ok(None) };
     let parent = Relative::parent(session, link).await?;
@@ -304,7 +304,7 @@ fn unsafe_option(spec: &ImageSpec, error: Error) -> Failure {
 /// Whether an image begins with a LUKS header. librbd marks the header of a formatted clone with another magic.
 ///
 /// # Errors
-/// What reading gives.
+/// Read errors.
 pub(super) async fn is_encrypted(image: &Image) -> Result<bool> {
     Ok(image.size() >= 6 && matches!(&image.read_at(0, 6).await?[..], b"LUKS\xba\xbe" | b"RBDL\xba\xbe"))
 }

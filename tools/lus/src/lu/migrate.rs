@@ -477,7 +477,7 @@ impl Step<'_> {
                 // A clone that `rbd` made meanwhile still reads from the old image.
                 daemons::reopen_clones(self.session, &disk.image_id).await?;
                 if destination(&self.session.cluster, &found).await?.is_some() {
-                    // It may have been renamed meanwhile.
+                    // The image may have been renamed meanwhile.
                     let name = current_name(disk).await?;
                     pool.commit_migration(&name, progress("Removing the old image")).await?;
                 } else {
@@ -612,7 +612,7 @@ fn lost(name: &LuName, migration: &Migration, has_moved: bool) -> Failure {
 /// Whether the migration of a unit cannot go on, because one of its images is gone.
 ///
 /// # Errors
-/// What reading the images gives.
+/// Errors from reading the images.
 pub(super) async fn is_lost(session: &Session, lu: &Lu) -> Result<bool> {
     Ok(match Disk::of_id(session, &lu.id).await {
         Ok(disk) => disk.ahead(session).await?.0 == Ahead::Lost,

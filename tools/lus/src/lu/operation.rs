@@ -56,7 +56,7 @@ pub(super) struct Plan<'a> {
     pub(super) command: String,
 }
 
-/// What runs as an operation.
+/// The work of an operation.
 #[derive(Clone, Copy)]
 pub(super) enum Work<'a> {
     /// A verb of `lus lu`.

@@ -36,7 +36,7 @@ impl LuCommand {
             | Self::Limit { .. }
             | Self::Op(_)
             | Self::Snap(SnapCommand::Ls { .. }) => return None,
-            // It only asks for confirmation.
+            // The command only asks for confirmation.
             Self::Rm { keep_image: false, really, .. } if !really.yes => return None,
             Self::Rm { lu, keep_image: false, .. } => return Some(Plan::remove(lu)),
             Self::Rm { lu, keep_image: true, really } => {

@@ -130,7 +130,7 @@ pub(crate) struct Lock {
     pub(crate) addr: Option<ClientAddr>,
     /// The daemon whose client it is.
     pub(crate) daemon: Option<DaemonId>,
-    /// It is the client of a `lus` command that is on record.
+    /// The holder is the client of a `lus` command that is on record.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) command: bool,
 }

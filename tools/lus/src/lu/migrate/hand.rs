@@ -20,7 +20,7 @@ pub(super) struct Hand {
 }
 
 impl Hand {
-    /// That of a session's operation.
+    /// The client of a session's operation.
     ///
     /// # Errors
     /// As [`Session::claimed`].
