@@ -10,7 +10,7 @@ MAX_LINES = 800
 # The only crates with `unsafe`; all others forbid it in their root.
 UNSAFE_BELOW = ("lusd/ceph/", "lusd/completion/")
 # Layers that know no runtime, no clock and no chance.
-PURE_CRATES = ("lus-map", "lus-spec", "lusd-iscsi", "lusd-sam", "lusd-scsi")
+PURE_CRATES = ("lus-map", "lus-spec", "lusd-iscsi", "lusd-rados", "lusd-sam", "lusd-scsi")
 NOT_IN_PURE_CRATES = ("tokio", "rand", "getrandom")
 # Crates that a layer must not depend on. Cargo rejects cycles; these are the remaining rules of ARCHITECTURE.md.
 FORBIDDEN = {

@@ -1,0 +1,7 @@
+//! Ceph's client protocol, as far as reading objects needs it. The crate has no I/O, clock or randomness: bytes, times
+//! and nonces are arguments. `lusd-native` drives it.
+#![forbid(unsafe_code)]
+
+pub mod address;
+pub mod encoding;
+pub mod pg;
