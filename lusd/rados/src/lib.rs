@@ -3,5 +3,10 @@
 #![forbid(unsafe_code)]
 
 pub mod address;
+pub mod cephx;
 pub mod encoding;
+pub mod features;
+pub mod monitor;
+pub mod msgr;
+pub mod osd;
 pub mod pg;
