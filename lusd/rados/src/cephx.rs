@@ -7,6 +7,8 @@ mod authorizer;
 mod key;
 pub mod keyring;
 mod login;
+#[cfg(test)]
+mod tests;
 mod ticket;
 
 pub(crate) use authorizer::Authorizer;

@@ -4,6 +4,8 @@
 //! choice of a monitor are the caller's. Requests made before [`Event::Ready`] are sent when the handshake is complete.
 
 mod messages;
+#[cfg(test)]
+mod tests;
 
 use std::time::Duration;
 

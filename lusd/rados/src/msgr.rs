@@ -12,6 +12,10 @@ mod connection;
 mod frame;
 mod handshake;
 mod reader;
+#[cfg(test)]
+pub(crate) mod testing;
+#[cfg(test)]
+mod tests;
 mod writer;
 
 pub(crate) use connection::{Connection, Incoming, MessageType, Sender};

@@ -4,6 +4,8 @@
 //! keeps no record of requests: matching replies, timeouts and retries are the caller's.
 
 mod messages;
+#[cfg(test)]
+mod tests;
 
 use crate::address::EntityAddress;
 use crate::cephx::{Authorizer, Tickets};

@@ -225,3 +225,58 @@ impl Rfc8009 {
         Some(buffer.split_off(BLOCK_BYTES))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hex<T: TryFrom<Vec<u8>, Error: fmt::Debug>>(text: &str) -> T {
+        let bytes = (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap());
+        bytes.collect::<Vec<u8>>().try_into().unwrap()
+    }
+
+    /// RFC 8009, appendix A, for aes256-cts-hmac-sha384-192 and the usage 2.
+    #[test]
+    fn the_vectors_of_rfc_8009_hold() {
+        let keys = Rfc8009::new(&hex("6d404d37faf79f9df0d33568d320669800eb4836472ea8a026d16b7182460c52"), 2);
+        let encryption: [u8; 32] = hex("56ab22bee63d82d7bc5227f6773f8ea7a5eb1c825160c38312980c442e5c7e49");
+        let integrity: [u8; 24] = hex("69b16514e3cd8e56b82010d5c73012b622c4d00ffc23ed1f");
+        assert_eq!((keys.encryption, keys.integrity), (encryption, integrity));
+        for (len, confounder, ciphertext, mac) in [
+            (
+                0,
+                "f764e9fa15c276478b2c7d0c4e5f58e4",
+                "41f53fa5bfe7026d91faf9be959195a0",
+                "58707273a96a40f0a01960621ac612748b9bbfbe7eb4ce3c",
+            ),
+            (
+                6,
+                "b80d3251c1f6471494256ffe712d0b9a",
+                "4ed7b37c2bcac8f74f23c1cf07e62bc7b75fb3f637b9",
+                "f559c7f664f69eab7b6092237526ea0d1f61cb20d69d10f2",
+            ),
+            (
+                16,
+                "53bf8a0d105265d4e276428624ce5e63",
+                "bc47ffec7998eb91e8115cf8d19dac4bbbe2e163e87dd37f49beca92027764f6",
+                "8cf51f14d798c2273f35df574d1f932e40c4ff255b36a266",
+            ),
+            (
+                21,
+                "763e65367e864f02f55153c7e3b58af1",
+                "40013e2df58e8751957d2878bcd2d6fe101ccfd556cb1eae79db3c3ee86429f2b2a602ac86",
+                "fef6ecb647d6295fae077a1feb517508d2c16b4192e01f62",
+            ),
+        ] {
+            let plain: Vec<u8> = (0..len).collect();
+            let sealed: Vec<u8> = hex(&[ciphertext, mac].concat());
+            assert_eq!(keys.encrypt(hex(confounder), &plain), sealed);
+            assert_eq!(keys.decrypt(&sealed), Some(plain));
+            for at in 0..sealed.len() {
+                let mut damaged = sealed.clone();
+                damaged[at] ^= 1;
+                assert_eq!((keys.decrypt(&damaged), keys.decrypt(&sealed[..at])), (None, None));
+            }
+        }
+    }
+}

@@ -129,10 +129,11 @@ impl Authenticator for Login {
         let method = *self.methods.first().ok_or(Error::NoMethod)?;
         self.server_challenge = None;
         // With cephx, a monitor refuses a global ID that comes without its ticket.
-        self.identity.take_if(|identity| method == Method::Cephx && identity.auth_ticket.is_none());
+        let reclaimed =
+            self.identity().filter(|identity| method == Method::None || identity.auth_ticket.is_some());
         let mut out = vec![AUTH_MODE_MONITOR];
         put_client_name(&mut out, &self.name);
-        out.put_u64_le(self.identity.as_ref().map_or(0, Identity::global_id));
+        out.put_u64_le(reclaimed.map_or(0, Identity::global_id));
         Ok((method, out))
     }
 

@@ -189,3 +189,20 @@ impl Connection {
         Ok(())
     }
 }
+
+#[cfg(test)]
+impl Connection {
+    /// Skips the handshake, and returns the daemon's end.
+    pub(crate) fn establish(&mut self, mode: Mode) -> super::testing::Daemon {
+        let daemon;
+        self.sender = Sender::default();
+        (daemon, self.reader.cipher, self.sender.writer.cipher) = super::testing::Daemon::new(mode);
+        self.state = State::Established(Established { mode, peer_features: crate::features::SUPPORTED });
+        daemon
+    }
+
+    /// Returns the capacity of all buffers.
+    pub(crate) fn buffer_bytes(&self) -> usize {
+        self.reader.capacity() + self.sender.writer.capacity()
+    }
+}

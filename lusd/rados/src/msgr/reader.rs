@@ -169,6 +169,11 @@ impl Reader {
         (self.head.len() >= lead_end && missing > 0).then_some((&mut self.bulk, missing))
     }
 
+    #[cfg(test)]
+    pub(super) fn capacity(&self) -> usize {
+        self.head.capacity() + self.bulk.capacity()
+    }
+
     /// Leaves the inline buffer of secure mode in `head`.
     fn read_preamble(&mut self, input: &mut &[u8]) -> Result<Option<Preamble>, Error> {
         match &mut self.cipher {

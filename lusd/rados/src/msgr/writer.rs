@@ -39,6 +39,11 @@ impl Writer {
         }
     }
 
+    #[cfg(test)]
+    pub(super) fn capacity(&self) -> usize {
+        self.buffer.capacity()
+    }
+
     /// Appends bytes that are not a frame.
     pub(super) fn raw(&mut self, bytes: &[u8]) {
         self.buffer.put_slice(bytes);
