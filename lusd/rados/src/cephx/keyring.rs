@@ -53,11 +53,13 @@ impl Keyring {
             if line.is_empty() || line.starts_with(['#', ';']) {
                 continue;
             }
-            while line.ends_with('\\')
+            let mut last = first.trim();
+            while last.ends_with('\\')
                 && let Some((next, _)) = lines.next()
             {
+                last = next.trim();
                 line.pop();
-                line.push_str(next.trim());
+                line.push_str(last);
             }
             if let Some(rest) = line.strip_prefix('[') {
                 let (name, _comment) = rest.split_once(']').ok_or(KeyringError::Syntax(number))?;

@@ -74,6 +74,7 @@ fn keyrings_are_parsed_as_people_write_them() {
     for text in [
         format!("[client.a]\n\tkey = {AES}\n\tcaps mon = \"allow command \\\"osd blocklist\\\"; a=b\"\n"),
         format!("\u{feff}# comment \\\r\n[ client.a ] ; comment\r\n\r\nkey={AES} # comment"),
+        format!("[client.b]\ncaps mon = \\\\\\\n\n[client.a]\nkey = {AES}"),
         format!("[client.a]\nkey = \"{AES}\"\n[client.ab]\nkey = {AES256K}\n[client.b]\nkey = damaged"),
         format!(
             "[client.a]\ncaps osd = \"allow r, \\\n  allow w\"\nkey = {start}\\\n  {end}\npending key = {AES256K}"
