@@ -3,5 +3,7 @@
 #![forbid(unsafe_code)]
 
 pub mod address;
+pub mod crush;
 pub mod encoding;
+pub mod osdmap;
 pub mod pg;

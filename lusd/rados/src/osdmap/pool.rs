@@ -1,0 +1,125 @@
+//! Pools (Ceph's `pg_pool_t`), and the step from an object's name to its PG.
+
+use std::ops::RangeInclusive;
+
+use super::{Unsupported, skip_list};
+use crate::crush::hash::{hash_bytes, hash2};
+use crate::encoding::{DecodeError, Decoder};
+use crate::pg::PgId;
+
+/// The encodings of Ceph 16 to 20. They differ only behind the fields that are read here.
+const VERSIONS: RangeInclusive<u8> = 29..=32;
+
+const TYPE_REPLICATED: u8 = 1;
+const HASH_RJENKINS: u8 = 2;
+
+const FLAG_HASHPSPOOL: u64 = 1 << 0;
+const FLAG_EC_OVERWRITES: u64 = 1 << 2;
+const FLAG_BULK: u64 = 1 << 17;
+/// Bits 0 to 15 concern fullness, scrubbing, snapshots and protection from changes. Bit 16 (`eio`) tells clients to
+/// fail all I/O, and a pool with bit 18 (`crimson`) has OSDs that fence differently.
+const SUPPORTED_FLAGS: u64 = (0xffff & !FLAG_EC_OVERWRITES) | FLAG_BULK;
+
+/// Separates the namespace from the name in the hash's input.
+const NAMESPACE_SEPARATOR: u8 = 0x1f;
+
+/// A replicated pool whose objects can be placed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Pool {
+    id: i64,
+    pub(super) replicas: u8,
+    pub(super) rule: u8,
+    pg_count: u32,
+    /// `pgp_num`: PGs from this number up are placed with the PG that they were split from.
+    placement_count: u32,
+    hashes_pool_id: bool,
+}
+
+/// An object's place in its pool.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Location {
+    /// The hash of the namespace and name, which a request carries beside the PG.
+    pub hash: u32,
+    /// The PG that holds the object.
+    pub pg: PgId,
+}
+
+impl Pool {
+    /// Returns the number of PGs (`pg_num`).
+    pub fn pg_count(&self) -> u32 {
+        self.pg_count
+    }
+
+    /// Finds the PG of an object that has no locator key. The default namespace is empty.
+    pub fn locate(&self, namespace: &[u8], name: &[u8]) -> Location {
+        let hash = match namespace {
+            [] => hash_bytes(&[name]),
+            _ => hash_bytes(&[namespace, &[NAMESPACE_SEPARATOR], name]),
+        };
+        Location { hash, pg: PgId { pool: self.id, seed: stable_modulo(hash, self.pg_count) } }
+    }
+
+    /// Returns the input to CRUSH for one of the pool's PGs.
+    pub(super) fn crush_input(&self, seed: u32) -> u32 {
+        let (seed, id) = (stable_modulo(seed, self.placement_count), self.id as u32);
+        if self.hashes_pool_id { hash2(seed, id) } else { seed.wrapping_add(id) }
+    }
+
+    /// Reads a pool's ID and description.
+    pub(super) fn decode_entry(
+        input: &mut Decoder<'_>,
+    ) -> Result<(i64, Result<Self, Unsupported>), DecodeError> {
+        let id = input.i64()?;
+        // Any version can be skipped by its length, so an unknown one affects this pool only.
+        let (version, mut body) = input.versioned("pool", u8::MAX)?;
+        if !VERSIONS.contains(&version) {
+            return Ok((id, Err(Unsupported::Version)));
+        }
+        let [kind, replicas, rule, name_hash] = body.array()?;
+        let (pg_count, placement_count) = (body.u32()?, body.u32()?);
+        // Two obsolete PG counts, the epoch of the last change, and the sequence number and epoch of pool snapshots.
+        body.take(4 + 4 + 4 + 8 + 4)?;
+        skip_list(&mut body, |snapshot| {
+            snapshot.u64().and_then(|_| snapshot.versioned("snapshot", u8::MAX))
+        })?;
+        skip_list(&mut body, Decoder::array::<16>)?; // Intervals of removed snapshots.
+        let (_owner, flags) = (body.u64()?, body.u64()?);
+        // An obsolete interval, `min_size`, and two quotas.
+        body.take(4 + 1 + 8 + 8)?;
+        let tiers: Vec<_> = body.list(Decoder::i64)?;
+        let (tier_of, cache_mode, read_tier, write_tier) =
+            (body.i64()?, body.u8()?, body.i64()?, body.i64()?);
+
+        let pool = if kind != TYPE_REPLICATED {
+            Err(Unsupported::NotReplicated)
+        } else if name_hash != HASH_RJENKINS {
+            Err(Unsupported::NameHash)
+        } else if !tiers.is_empty() || cache_mode != 0 || [tier_of, read_tier, write_tier] != [-1; 3] {
+            Err(Unsupported::Tier)
+        } else if flags & !SUPPORTED_FLAGS != 0 {
+            Err(Unsupported::PoolFlag)
+        } else if replicas == 0
+            || !(1..=pg_count).contains(&placement_count)
+            || i32::try_from(pg_count).is_err()
+        {
+            Err(Unsupported::PoolGeometry)
+        } else {
+            Ok(Self {
+                id,
+                replicas,
+                rule,
+                pg_count,
+                placement_count,
+                hashes_pool_id: flags & FLAG_HASHPSPOOL != 0,
+            })
+        };
+        Ok((id, pool))
+    }
+}
+
+/// Reduces `value` to `0..count` as linear hashing does, so that raising `count` by one splits exactly one PG.
+fn stable_modulo(value: u32, count: u32) -> u32 {
+    let span = count.next_power_of_two();
+    let low = value & (span - 1);
+    if low < count { low } else { low - span / 2 }
+}
