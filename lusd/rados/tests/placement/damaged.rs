@@ -1,0 +1,216 @@
+//! Stored maps after a change: damaged, out of order, or from a release that does not exist yet.
+
+use std::sync::LazyLock;
+
+use bytes::BufMut;
+use lusd_rados::encoding::{DecodeError, put_bytes, put_versioned};
+use lusd_rados::osdmap::{MAX_OSDS, MAX_OSDS_PER_PG, OsdMap, Unsupported};
+use lusd_rados::pg::PgId;
+use proptest::prelude::*;
+use proptest::sample::Index;
+use proptest::test_runner::RngSeed;
+
+use crate::exercise::{place_objects, reseal};
+use crate::stored::{RELEASES, Recording};
+
+/// Offsets in a full map: the two versions, and the version of the first pool.
+const ENVELOPE_VERSION: usize = 0;
+const CLIENT_VERSION: usize = 6;
+const FIRST_POOL_VERSION: usize = 12 + 16 + 4 + 16 + 4 + 8;
+
+/// Each release's recording, and the map of each of its epochs.
+static RECORDINGS: LazyLock<[(Recording, Vec<OsdMap>); 3]> = LazyLock::new(|| {
+    RELEASES.map(Recording::load).map(|recording| {
+        let maps = recording.replay();
+        (recording, maps)
+    })
+});
+
+fn newest() -> &'static (Recording, Vec<OsdMap>) {
+    &RECORDINGS[2]
+}
+
+fn with_byte(bytes: &[u8], offset: usize, value: u8) -> Vec<u8> {
+    let mut bytes = bytes.to_vec();
+    bytes[offset] = value;
+    reseal(&mut bytes).unwrap();
+    bytes
+}
+
+/// An increment with the fields that monitors do not produce on request.
+#[derive(Default)]
+struct Increment<'a> {
+    flags: Option<i32>,
+    full_map: &'a [u8],
+    osd_count: Option<i32>,
+    /// An OSD to mark out.
+    out: Option<i32>,
+    /// The `pg_temp` entry of PG 1.0.
+    pg_temp: &'a [i32],
+}
+
+impl Increment<'_> {
+    fn apply_to(&self, map: &OsdMap) -> Result<OsdMap, DecodeError> {
+        let mut bytes = Vec::new();
+        put_versioned(&mut bytes, 8, 7, |out| {
+            put_versioned(out, 9, 1, |out| {
+                out.put_slice(&map.fsid());
+                out.put_u32_le(map.epoch() + 1);
+                out.put_bytes(0, 16);
+                out.put_i32_le(self.flags.unwrap_or(-1));
+                put_bytes(out, self.full_map);
+                put_bytes(out, &[]);
+                out.put_i32_le(self.osd_count.unwrap_or(-1));
+                out.put_bytes(0, 5 * 4); // Empty lists of pools, addresses and states.
+                out.put_u32_le(self.out.is_some().into());
+                self.out.iter().flat_map(|&osd| [osd, 0]).for_each(|word| out.put_i32_le(word));
+                out.put_u32_le(1);
+                PgId { pool: 1, seed: 0 }.encode(out);
+                out.put_u32_le(self.pg_temp.len() as u32);
+                self.pg_temp.iter().for_each(|&osd| out.put_i32_le(osd));
+                out.put_bytes(0, 12 * 4 + 2 * 8); // The other lists, and two times.
+            });
+            put_versioned(out, 9, 1, |_| {});
+            out.put_u64(0);
+        });
+        reseal(&mut bytes).unwrap();
+        map.apply(&bytes)
+    }
+}
+
+#[test]
+fn every_truncation_and_every_changed_byte_is_refused() {
+    fn check(bytes: &[u8], decode: impl Fn(&[u8]) -> Result<OsdMap, DecodeError>) {
+        let mut changed = bytes.to_vec();
+        for offset in 0..bytes.len() {
+            assert_eq!(decode(&bytes[..offset]), Err(DecodeError::Truncated));
+            changed[offset] ^= 1 << (offset % 8);
+            assert!(decode(&changed).is_err(), "offset {offset}");
+            changed[offset] = bytes[offset];
+        }
+    }
+    for (recording, maps) in RECORDINGS.iter() {
+        check(&recording.last, OsdMap::decode);
+        check(&recording.increments[0], |bytes| maps[0].apply(bytes));
+    }
+}
+
+#[test]
+fn an_increment_of_another_epoch_or_cluster_is_refused() {
+    let (recording, maps) = newest();
+    let wrong_epoch = Err(DecodeError::Invalid("epoch of an OSD map increment"));
+    assert_eq!(maps[1].apply(&recording.increments[0]), wrong_epoch);
+    assert_eq!(maps[1].apply(&recording.increments[2]), wrong_epoch);
+    let foreign = &RECORDINGS[0].0.increments[1];
+    assert_eq!(maps[1].apply(foreign), Err(DecodeError::Invalid("cluster ID of an OSD map increment")));
+}
+
+#[test]
+fn an_embedded_full_map_replaces_the_map_if_it_has_the_next_epoch() {
+    let (recording, maps) = newest();
+    let increment = Increment { full_map: &recording.last, ..Increment::default() };
+    assert_eq!(increment.apply_to(&maps[maps.len() - 2]).ok().as_ref(), maps.last());
+    assert_eq!(increment.apply_to(&maps[0]), Err(DecodeError::Invalid("epoch of an OSD map increment")));
+}
+
+#[test]
+fn a_newer_encoding_of_the_map_is_refused_even_if_it_is_compatible() {
+    let (recording, maps) = newest();
+    for (offset, version) in [(ENVELOPE_VERSION, 9), (CLIENT_VERSION, 11)] {
+        let decoded = OsdMap::decode(&with_byte(&recording.last, offset, version));
+        assert_eq!(decoded, Err(DecodeError::Version { name: "OSD map", version }));
+    }
+    for (offset, version) in [(ENVELOPE_VERSION, 9), (CLIENT_VERSION, 10)] {
+        let applied = maps[0].apply(&with_byte(&recording.increments[0], offset, version));
+        assert_eq!(applied, Err(DecodeError::Version { name: "OSD map increment", version }));
+    }
+}
+
+#[test]
+fn a_newer_or_invalid_pool_leaves_the_other_pools_usable() {
+    let size = FIRST_POOL_VERSION + 7;
+    let pg_num_high_byte = size + 6;
+    for (offset, value, why) in [
+        (FIRST_POOL_VERSION, 33, Unsupported::Version),
+        (size, 0, Unsupported::PoolGeometry),
+        (pg_num_high_byte, 0x80, Unsupported::PoolGeometry),
+    ] {
+        let map = OsdMap::decode(&with_byte(&newest().0.last, offset, value)).unwrap();
+        let verdicts: Vec<_> = map.pool_ids().map(|id| map.pool(id).err()).collect();
+        assert_eq!(verdicts[..2], [Some(why), None]);
+    }
+}
+
+#[test]
+fn an_unknown_cluster_flag_makes_pools_unsupported_until_it_is_cleared() {
+    let with_flags =
+        |map, flags| Increment { flags: Some(flags), ..Increment::default() }.apply_to(map).unwrap();
+    let flagged = with_flags(newest().1.last().unwrap(), 1 << 24);
+    let pool = flagged.pool_ids().next().unwrap();
+    assert_eq!(flagged.pool(pool), Err(Unsupported::ClusterFlag));
+    assert!(with_flags(&flagged, 1 << 23).pool(pool).is_ok());
+    assert_eq!(with_flags(&flagged, 0).pool(999), Err(Unsupported::NoSuchPool));
+}
+
+#[test]
+fn the_limits_on_osds_hold() {
+    let map = newest().1.last().unwrap();
+    let error = |increment: Increment<'_>| increment.apply_to(map).err();
+    let osd_count = |count: usize| error(Increment { osd_count: Some(count as i32), ..Increment::default() });
+    assert_eq!(osd_count(MAX_OSDS), None);
+    assert_eq!(osd_count(MAX_OSDS + 1), Some(DecodeError::Invalid("number of OSDs")));
+
+    let pg_temp = |len| error(Increment { pg_temp: &vec![0; len], ..Increment::default() });
+    assert_eq!(pg_temp(MAX_OSDS_PER_PG), None);
+    assert_eq!(pg_temp(MAX_OSDS_PER_PG + 1), Some(DecodeError::Invalid("number of OSDs of a PG")));
+
+    let out = |osd| error(Increment { out: Some(osd), ..Increment::default() });
+    let unknown = Some(DecodeError::Invalid("OSD ID in an OSD map increment"));
+    assert_eq!([out(2), out(3), out(-1)], [None, unknown, unknown]);
+}
+
+/// Overwrites a few bytes, preferring the values at which counts and IDs change their meaning.
+pub(crate) fn mutations() -> impl Strategy<Value = Vec<(Index, u8)>> {
+    prop::collection::vec((any::<Index>(), prop_oneof![0..6_u8, 0xfa..=0xff_u8, any::<u8>()]), 1..5)
+}
+
+pub(crate) fn mutate(bytes: &[u8], mutations: &[(Index, u8)]) -> Vec<u8> {
+    let mut bytes = bytes.to_vec();
+    for (offset, value) in mutations {
+        *offset.get_mut(&mut bytes) = *value;
+    }
+    bytes
+}
+
+pub(crate) fn seeded() -> ProptestConfig {
+    ProptestConfig {
+        cases: 500,
+        rng_seed: RngSeed::Fixed(1),
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    }
+}
+
+proptest! {
+    #![proptest_config(seeded())]
+
+    #[test]
+    fn a_mutated_map_is_refused_or_usable(release: Index, mutations in mutations()) {
+        let mut bytes = mutate(&release.get(&*RECORDINGS).0.last, &mutations);
+        reseal(&mut bytes);
+        if let Ok(map) = OsdMap::decode(&bytes) {
+            place_objects(&map);
+        }
+    }
+
+    #[test]
+    fn a_mutated_increment_is_refused_or_usable(release: Index, epoch: Index, mutations in mutations()) {
+        let (recording, maps) = release.get(&*RECORDINGS);
+        let index = epoch.index(recording.increments.len());
+        let mut bytes = mutate(&recording.increments[index], &mutations);
+        reseal(&mut bytes);
+        if let Ok(map) = maps[index].apply(&bytes) {
+            place_objects(&map);
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! The invariants that hold for any input. The property tests and the fuzz targets share them.
+
+use lusd_rados::crush::{CrushMap, WEIGHT_ONE};
+use lusd_rados::encoding::Decoder;
+use lusd_rados::osdmap::{OsdMap, Unsupported};
+use lusd_rados::pg::PgId;
+
+/// One placement can take [`lusd_rados::crush::MAX_HASHES`], so an input gets only a few.
+const POOLS_OR_RULES_TRIED: usize = 4;
+
+/// Corrects the CRC of a changed full map or increment, so that the change reaches the decoder.
+pub(crate) fn reseal(bytes: &mut [u8]) -> Option<()> {
+    let (_, mut envelope) = Decoder::new(bytes).versioned("envelope", u8::MAX).ok()?;
+    for _part in ["clients", "OSDs"] {
+        envelope.versioned("part", u8::MAX).ok()?;
+    }
+    let (before, rest) = bytes.split_at_mut(bytes.len() - envelope.remaining().len());
+    let (crc, after) = rest.split_first_chunk_mut()?;
+    *crc = (!crc32c::crc32c_append(crc32c::crc32c(before), after)).to_le_bytes();
+    Some(())
+}
+
+/// A supported pool places every object, on OSDs of the map, unless the work limit is reached.
+pub(crate) fn place_objects(map: &OsdMap) {
+    for (id, pool) in
+        map.pool_ids().filter_map(|id| Some((id, map.pool(id).ok()?))).take(POOLS_OR_RULES_TRIED)
+    {
+        let last = PgId { pool: id, seed: pool.pg_count() - 1 };
+        for pg in [pool.locate(b"namespace", b"name").pg, last] {
+            match map.mapping(pg) {
+                Ok(mapping) => {
+                    let mut osds = mapping.up.iter().chain(&mapping.acting);
+                    assert!(osds.all(|&osd| usize::try_from(osd).is_ok_and(|osd| osd < map.osd_count())));
+                    assert_eq!(mapping.up_primary, mapping.up.first().copied());
+                }
+                Err(why) => assert_eq!(why, Unsupported::Limit),
+            }
+        }
+        assert_eq!(map.mapping(PgId { seed: pool.pg_count(), ..last }), Err(Unsupported::NoSuchPg));
+    }
+}
+
+/// A supported rule yields at most the wanted number of items and no OSD that is out, unless the work limit is reached.
+pub(crate) fn run_rules(crush: &CrushMap, replicas: u8, input: u32) {
+    let reweight = |osd: i32| [WEIGHT_ONE, WEIGHT_ONE / 2, WEIGHT_ONE, 0][osd as usize % 4];
+    for rule in
+        (0..=u8::MAX).filter(|&rule| crush.check_rule(rule, replicas).is_ok()).take(POOLS_OR_RULES_TRIED)
+    {
+        match crush.place(rule, replicas, 0, input, &reweight) {
+            Ok(items) => {
+                assert!(items.len() <= replicas.into());
+                assert!(items.iter().all(|&item| item < 0 || reweight(item) != 0));
+            }
+            Err(why) => assert_eq!(why, Unsupported::Limit),
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! Maps and increments from real monitors, with the results of Ceph's own tools.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use lusd_rados::encoding::Decoder;
+use lusd_rados::osdmap::OsdMap;
+
+use crate::describe::describe;
+
+pub(crate) const RELEASES: [&str; 3] = ["ceph16", "ceph18", "ceph20"];
+
+/// The full map of epoch 1, every later increment, and the full map of the last epoch.
+pub(crate) struct Recording {
+    pub first: Vec<u8>,
+    pub increments: Vec<Vec<u8>>,
+    pub last: Vec<u8>,
+}
+
+impl Recording {
+    pub(crate) fn load(release: &str) -> Self {
+        let bytes = read(release, "maps");
+        let mut input = Decoder::new(&bytes);
+        let mut maps: Vec<_> = std::iter::from_fn(|| input.bytes().ok().map(<[u8]>::to_vec)).collect();
+        Self { first: maps.remove(0), last: maps.pop().unwrap(), increments: maps }
+    }
+
+    /// Returns the map of every epoch. Increment `n` applies to map `n`.
+    pub(crate) fn replay(&self) -> Vec<OsdMap> {
+        let mut maps = vec![OsdMap::decode(&self.first).unwrap()];
+        for increment in &self.increments {
+            maps.push(maps.last().unwrap().apply(increment).unwrap());
+        }
+        maps
+    }
+}
+
+fn read(release: &str, name: &str) -> Vec<u8> {
+    std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/placement").join(release).join(name))
+        .unwrap()
+}
+
+fn read_text(release: &str, name: &str) -> String {
+    String::from_utf8(read(release, name)).unwrap()
+}
+
+/// Each paragraph of `epochs.txt` has the lines that an epoch removes from and adds to the description of the map.
+#[test]
+fn every_epoch_equals_the_output_of_osd_dump_and_osdmaptool() {
+    for release in RELEASES {
+        let (maps, text) = (Recording::load(release).replay(), read_text(release, "epochs.txt"));
+        let epochs: Vec<_> = text.split("\n\n").collect();
+        assert_eq!(maps.len(), epochs.len());
+        let mut expected = BTreeSet::new();
+        for (map, changes) in maps.iter().zip(epochs) {
+            for line in changes.lines() {
+                match line.split_at(1) {
+                    ("+", line) => expected.insert(line.to_owned()),
+                    (_, line) => expected.remove(line),
+                };
+            }
+            assert_eq!(BTreeSet::from_iter(describe(map)), expected, "{release}");
+        }
+    }
+}
+
+#[test]
+fn the_increments_lead_to_the_last_full_map() {
+    for release in RELEASES {
+        let recording = Recording::load(release);
+        assert_eq!(recording.replay().pop(), Some(OsdMap::decode(&recording.last).unwrap()), "{release}");
+    }
+}
+
+/// Each line of `objects.txt` has a namespace, a name, and the hash and PG that `ceph osd map` gave.
+#[test]
+fn objects_have_the_hash_and_pg_that_the_monitor_gave() {
+    for release in RELEASES {
+        let map = OsdMap::decode(&Recording::load(release).last).unwrap();
+        let pool = map.pool(map.pool_ids().last().unwrap()).unwrap();
+        for line in read_text(release, "objects.txt").lines() {
+            let [namespace, name, expected] = line.split('\t').collect::<Vec<_>>().try_into().unwrap();
+            let location = pool.locate(namespace.as_bytes(), name.as_bytes());
+            assert_eq!(format!("{:x} {}", location.hash, location.pg), expected, "{release}: {line}");
+        }
+    }
+}
+
+#[test]
+fn a_map_can_be_shared_between_threads() {
+    let recording = Recording::load(RELEASES[0]);
+    let map = OsdMap::decode(&recording.last).unwrap();
+    let (borrowed, owned) = (&map, map.clone());
+    assert!(std::thread::scope(|scope| scope.spawn(move || *borrowed == owned).join().unwrap()));
+}
