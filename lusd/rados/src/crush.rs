@@ -31,9 +31,9 @@ pub const MAX_DEPTH: usize = 16;
 pub const MAX_STEPS: usize = 64;
 /// Limit on each retry count of a supported rule. Ceph's default is 50.
 pub const MAX_TRIES: u32 = 1 << 16;
-/// Limit on the hashes of one placement, which bounds it to some tens of milliseconds. Three replicas on 100 hosts
+/// Limit on the hashes of one placement, which bounds it to about 10 ms. Three replicas on 100 hosts
 /// take about 400.
-pub const MAX_HASHES: usize = 1 << 20;
+pub const MAX_HASHES: usize = 1 << 18;
 
 /// The fixed-point value 1.0 of weights and primary affinities.
 pub const WEIGHT_ONE: u32 = 0x1_0000;

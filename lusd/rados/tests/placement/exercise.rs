@@ -5,7 +5,8 @@ use lusd_rados::encoding::Decoder;
 use lusd_rados::osdmap::{OsdMap, Unsupported};
 use lusd_rados::pg::PgId;
 
-/// One placement can take [`lusd_rados::crush::MAX_HASHES`], so an input gets only a few.
+/// One placement can take [`lusd_rados::crush::MAX_HASHES`], so an input gets only a few, and none after
+/// one that reached the limit.
 const POOLS_OR_RULES_TRIED: usize = 4;
 
 /// Corrects the CRC of a changed full map or increment, so that the change reaches the decoder.
@@ -33,7 +34,7 @@ pub(crate) fn place_objects(map: &OsdMap) {
                     assert!(osds.all(|&osd| usize::try_from(osd).is_ok_and(|osd| osd < map.osd_count())));
                     assert_eq!(mapping.up_primary, mapping.up.first().copied());
                 }
-                Err(why) => assert_eq!(why, Unsupported::Limit),
+                Err(why) => return assert_eq!(why, Unsupported::Limit),
             }
         }
         assert_eq!(map.mapping(PgId { seed: pool.pg_count(), ..last }), Err(Unsupported::NoSuchPg));
@@ -51,7 +52,7 @@ pub(crate) fn run_rules(crush: &CrushMap, replicas: u8, input: u32) {
                 assert!(items.len() <= replicas.into());
                 assert!(items.iter().all(|&item| item < 0 || reweight(item) != 0));
             }
-            Err(why) => assert_eq!(why, Unsupported::Limit),
+            Err(why) => return assert_eq!(why, Unsupported::Limit),
         }
     }
 }
