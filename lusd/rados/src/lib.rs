@@ -4,9 +4,11 @@
 
 pub mod address;
 pub mod cephx;
+pub mod crush;
 pub mod encoding;
 pub mod features;
 pub mod monitor;
 pub mod msgr;
 pub mod osd;
+pub mod osdmap;
 pub mod pg;
