@@ -9,10 +9,12 @@ import json
 import os
 import pathlib
 import socket
+import struct
 import subprocess
 import sys
 import tempfile
 import textwrap
+import threading
 import time
 import unittest
 import unittest.mock
@@ -21,7 +23,7 @@ HERE = pathlib.Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent / "lib"))
 sys.path.insert(0, str(HERE.parents[1] / "tools" / "lib"))
 import qa  # noqa: E402
-from bench import figures, load, measurement, perf, plot, probe, report, rows, sides, spdk  # noqa: E402
+from bench import figures, idle, load, measurement, native, perf, plot, probe, report, rows, sides, spdk  # noqa: E402
 from bench.rows import Row  # noqa: E402
 
 
@@ -44,9 +46,9 @@ class Rows(unittest.TestCase):
     def test_the_table(self):
         names = [row.name for row in rows.ROWS]
         wanted = [f"{b}-4k-{op}-qd{d}" for b in ("null", "ram", "rbd") for op in ("randread", "randwrite") for d in (1, 32)]
-        wanted += [f"{b}-256k-{op}-qd8" for b in ("null", "ram", "rbd") for op in ("read", "write")] + ["null-4k-randread-qd16-s4"]
+        wanted += [f"{b}-256k-{op}-qd8" for b in ("null", "ram", "rbd") for op in ("read", "write")] + ["null-4k-randread-qd16-s4", "rbd-4k-randrw-qd32"]
         self.assertEqual(sorted(names), sorted(wanted))
-        self.assertEqual(len(names), 19)
+        self.assertEqual(len(names), 20)
 
     def test_every_name_comes_back(self):
         for row in rows.ROWS:
@@ -76,6 +78,11 @@ class Rows(unittest.TestCase):
         words = Row.parse("null-256k-write-qd8-s4").fio_words()
         for word in ("--rw=write", "--bs=256k", "--iodepth=8", "--numjobs=4", f"--size={256 << 20}", "--norandommap", "--group_reporting"):
             self.assertIn(word, words)
+
+    def test_a_mixed_row_has_70_percent_reads_with_both_loads(self):
+        row = Row.parse("rbd-4k-randrw-qd32")
+        for words in (row.fio_words(), load._lus_load_words(row)):
+            self.assertEqual(words[:2], ["--rw=randrw", "--rwmixread=70"])
 
 
 class Figures(unittest.TestCase):
@@ -108,6 +115,15 @@ class Figures(unittest.TestCase):
     def test_each_round_begins_with_another_side(self):
         self.assertEqual([figures.order(["a", "b", "c"], number) for number in range(4)], [list("abc"), list("bca"), list("cab"), list("abc")])
 
+    def test_p99_is_compared(self):
+        self.assertEqual(figures.ratios({"a": [measured(p99_us=3.0)], "b": [measured(p99_us=4.0)]})["a/b"]["p99"]["median"], 0.75)
+
+    def test_the_idle_goal_takes_the_worst_backend_of_lusd(self):
+        judged = lambda idle_: [figures.judge({}, idle_)[-1][key] for key in ("value", "met")]  # noqa: E731
+        self.assertEqual(judged({"null": {"lusd": 0.5, "spdk": 100.0}, "rbd": {"lusd": 1.9}}), [1.9, True])
+        self.assertEqual(judged({"null": {"lusd": 0.5}, "rbd": {"lusd": 2.0}}), [2.0, False])
+        self.assertEqual(judged({"null": {"spdk": 100.0}}), [None, None])
+
     def judged(self, cpu, ratio):
         both = {"ratio": {"median": ratio, "rounds": [ratio]}, "cpu": {"median": cpu, "rounds": [cpu]}}
         return {item["goal"]: item["met"] for item in figures.judge({"null-4k-randread-qd32": {"pairs": {"lusd/tgt": both}}})}
@@ -116,11 +132,15 @@ class Figures(unittest.TestCase):
         good, bad = self.judged(0.5, 1.0), self.judged(0.51, 0.99)
         self.assertTrue(good["cpu null-4k-randread-qd32 lusd/tgt <= 0.5"] and good["ratio null-4k-randread-qd32 lusd/tgt >= 1.0"])
         self.assertEqual([met for met in bad.values() if met is not None], [False, False])
-        self.assertEqual(list(good.values()).count(None), len(figures.GOALS) - 2)
+        self.assertEqual(list(good.values()).count(None), len(good) - 2)
 
     def test_goals_name_rows_of_the_table(self):
         for goal in figures.GOALS:
             self.assertIn(Row.parse(goal.row), rows.ROWS)
+
+    def test_every_goal_is_judged_in_a_full_run(self):
+        results = {row.name: {"pairs": figures.ratios({name: [measured()] for name in sides.of_backend(row.backend, sides.SIDES)})} for row in rows.ROWS}
+        self.assertEqual([item["goal"] for item in figures.judge(results, {"rbd": {"lusd": 1.0}}) if item["met"] is None], [])
 
 
 class Report(unittest.TestCase):
@@ -131,12 +151,19 @@ class Report(unittest.TestCase):
         self.rows = {"null-4k-randread-qd32": report.row_result(both, [["lusd", "tgt"], ["tgt", "lusd"], ["lusd", "tgt"]])}
 
     def test_lines(self):
-        self.assertEqual(report.ratio_lines(self.rows), "ratio null-4k-randread-qd32 lusd/tgt 2.00\ncpu null-4k-randread-qd32 lusd/tgt 0.50")
+        self.assertEqual(report.ratio_lines(self.rows), "ratio null-4k-randread-qd32 lusd/tgt 2.00\ncpu null-4k-randread-qd32 lusd/tgt 0.50\np99 null-4k-randread-qd32 lusd/tgt 1.00")
+
+    def test_the_comparison_has_the_ratios_of_the_sides_that_ran(self):
+        by_side = {"lusd": [measured(300, 20.0, p99_us=500.0, native_percent=99.5)], "lusd-librbd": [measured(200, 50.0, p99_us=1000.0)], "librbd": [measured(250)]}
+        lines = report.comparison({"r": report.row_result(by_side, [list(by_side)])}).splitlines()
+        self.assertEqual(lines[0].split(), "row lusd IOPS CPU us p99 us native % CPU/lusd-librbd IOPS/lusd-librbd IOPS/librbd p99/lusd-librbd".split())
+        self.assertEqual(lines[1].split(), ["r", "300", "20.0", "500", "99.5", "0.40", "1.50", "1.20", "0.50"])
+        self.assertEqual(report.comparison({"r": report.row_result({"tgt": [measured()]}, [["tgt"]])}), "")
 
     def test_goal_lines(self):
         lines = report.goal_lines(figures.judge(self.rows)).splitlines()
         self.assertEqual(lines[0], "target cpu null-4k-randread-qd32 lusd/tgt <= 0.5: 0.50 met")
-        self.assertEqual(lines[-1], "target ratio rbd-256k-read-qd8 lusd/librbd >= 0.8: not measured")
+        self.assertIn("target ratio rbd-256k-read-qd8 lusd/librbd >= 0.95: not measured", lines)
 
     def test_the_table_has_least_median_and_most(self):
         self.assertIn("200 [100..300]", report.table(self.rows))
@@ -181,7 +208,11 @@ class CommandLine(unittest.TestCase):
         for words, wanted in (((), (5, 5)), (("--quick",), (3, 3)), (("--quick", "--rounds", "7"), (7, 3)), (("--runtime", "1"), (5, 1))):
             options = self.program.parse(words)
             self.assertEqual((options.rounds, options.runtime), wanted)
-        self.assertEqual(options.sides, ["lusd", "tgt", "librbd"])
+        self.assertEqual(options.sides, ["lusd", "lusd-librbd", "tgt", "librbd"])
+
+    def test_the_sides_that_perf_records(self):
+        for words, wanted in (((), []), (("--perf",), ["lusd", "tgt"]), (("--perf", "lusd"), ["lusd"])):
+            self.assertEqual(self.program.parse(["--sides", "lusd,tgt", *words]).perf, wanted)
 
     def test_refusals(self):
         self.assertIn("fits no row", self.refused("--only", "x*"))
@@ -191,6 +222,9 @@ class CommandLine(unittest.TestCase):
         self.assertIn("needs --spdk", self.refused("--sides", "lusd,spdk"))
         self.assertIn("there is no", self.refused("--spdk", "/nowhere"))
         self.assertIn("has null", self.refused("--sides", "librbd"))
+        self.assertIn("has null", self.refused("--sides", "lusd-librbd"))
+        self.assertIn("--perf: tgt is none", self.refused("--sides", "lusd", "--perf", "tgt"))
+        self.assertIn("--osds takes a cluster of its own", self.refused("--osds", "3", "--cluster", "given"))
 
     def test_who_needs_a_cluster(self):
         needs = lambda *words: self.program.needs_cluster(self.program.parse(words))  # noqa: E731
@@ -242,6 +276,20 @@ class Measurement(unittest.TestCase):
         self.assertAlmostEqual(result["cpu_us"] * result["iops_per_core"], 1e6, places=3)
         self.assertEqual(set(figures.METRICS) - set(result), set())
 
+    def test_a_mixed_row_counts_reads_and_writes(self):
+        # Neither direction alone has half of the depth in flight.
+        reads = {"total_ios": 700, "iops": 350.0, "bw_bytes": 7e6, "runtime": 2000, "lat_ns": latency(40e6)}
+        writes = {"total_ios": 300, "iops": 150.0, "bw_bytes": 3e6, "runtime": 2000, "lat_ns": {"mean": 100e6, "percentile": {"99.000000": 200e6}}}
+        result = self.measure("null-4k-randrw-qd32", FakeLoad(self.address, 1, {"read": reads, "write": writes}))
+        self.assertEqual([result[key] for key in ("ios", "iops", "mb_per_s", "depth_mean", "p99_us", "write_p99_us")], [1000, 500.0, 10.0, 29.0, 9000.0, 200_000.0])
+        self.assertAlmostEqual(result["fio_cpu_us"], 4.0)
+
+    def test_polling_outside_of_the_loads_runtime_is_not_counted(self):
+        self.side.polls = True
+        snapshots = [{"wall": wall, "busy": 0, "steal": 0, "target": cpu, "osds": 0} for wall, cpu in ((0, 0), (3, 4))]
+        with unittest.mock.patch.object(measurement, "_snapshot", side_effect=snapshots), unittest.mock.patch.object(probe, "cpu_rate", return_value=1.0):
+            self.assertEqual(self.measure("null-4k-randread-qd1", FakeLoad(self.address))["cpu_us"], 3000.0)
+
     def test_sessions_are_counted_at_the_target(self):
         deep = {"read": {"total_ios": 1000, "iops": 500.0, "bw_bytes": 1, "runtime": 2000, "lat_ns": latency(16 * 4 * 2e6)}}
         self.assertEqual(self.measure("null-4k-randread-qd16-s4", FakeLoad(self.address, 4, deep))["connections"], 4)
@@ -262,6 +310,139 @@ class Measurement(unittest.TestCase):
         result = measurement.measure(Row.parse("rbd-4k-randread-qd1"), direct, FakeLoad(self.address, 0), 1, [os.getpid()])
         self.assertEqual((result["cpu_us"], result["connections"]), (result["fio_cpu_us"], 0))
         self.assertGreater(result["osd_cpu_us"], 0)
+
+
+class FakeAdminSocket:
+    """lusd's admin socket with `lus_native_io` and its counters. The mode None is a build without the option."""
+
+    def __init__(self, path, mode):
+        self.mode, self.reads = mode, {"native": 7000, "librbd": {"off": 9000}}
+        self.listener = socket.socket(socket.AF_UNIX)
+        self.listener.bind(str(path))
+        self.listener.listen()
+        threading.Thread(target=self.serve, daemon=True).start()
+
+    def count(self, native_reads, **librbd):
+        self.reads["native"] += native_reads
+        for reason, count in librbd.items():
+            self.reads["librbd"][reason] = self.reads["librbd"].get(reason, 0) + count
+
+    def serve(self):
+        with contextlib.suppress(OSError):
+            while True:
+                with self.listener.accept()[0] as client:
+                    answer = self.answer(json.loads(client.recv(4096).rstrip(b"\0"))).encode()
+                    client.sendall(struct.pack(">I", len(answer)) + answer)
+
+    def answer(self, request):
+        if request["prefix"] == "config show":
+            return json.dumps({"lus_native_io": self.mode} if self.mode else {})
+        if self.mode and request["prefix"] == "native status":
+            return json.dumps({"mode": self.mode, "reads": self.reads})
+        if self.mode and (request["prefix"], request["var"]) == ("config set", "lus_native_io"):
+            self.mode = request["val"]
+            return json.dumps({"success": ""})
+        return "ERROR: (22) Invalid argument\n"
+
+    def close(self):
+        self.listener.shutdown(socket.SHUT_RDWR)
+        self.listener.close()
+
+
+class NativeReads(unittest.TestCase):
+    """Each side of lusd sets its mode, and a measurement whose reads took the other path is refused."""
+
+    def setUp(self):
+        listener = self.enterContext(socket.create_server(("127.0.0.1", 0), backlog=64))
+        self.address = listener.getsockname()
+        self.enterContext(unittest.mock.patch.object(probe, "connections", side_effect=[0, 1] * 9))
+        self.folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+        (self.folder / "run").mkdir()
+        self.admin = FakeAdminSocket(self.folder / "run" / "ceph-client.lus.a.asok", "reads")
+        self.addCleanup(self.admin.close)
+        self.warm_up = self.enterContext(unittest.mock.patch.object(qa, "fio", side_effect=self.read_as_configured))
+
+    def read_as_configured(self, *_):
+        self.admin.count(512) if self.admin.mode == "reads" else self.admin.count(0, off=512)
+
+    def measure(self, name, native_reads, row="rbd-4k-randread-qd1", **librbd):
+        """A measurement on a side, during which the daemon counts these reads."""
+        bench, daemon = sides.Bench(None, self.folder), unittest.mock.Mock(pid=os.getpid())
+        bench.cluster, daemon.name = unittest.mock.Mock(dir=self.folder), "lus.a"
+        fake = FakeLoad(self.address)
+        fake.job["write"], run = fake.job["read"], fake.run
+
+        def counted_run(*arguments):
+            self.mode_during_run = self.admin.mode
+            self.admin.count(native_reads, **librbd)
+            return run(*arguments)
+
+        fake.run = counted_run
+        with bench._lusd_side(name, "rbd", daemon, f"iscsi://127.0.0.1:{self.address[1]}/iqn.x/0") as side:
+            return measurement.measure(Row.parse(row), side, fake, 1, [])
+
+    def test_the_share_is_that_of_the_measurement_alone(self):
+        result = self.measure("lusd", 950, timeout=50)
+        self.assertEqual([result[key] for key in ("native_percent", "native_reads", "librbd_reads")], [95.0, 950, {"timeout": 50}])
+
+    def test_too_few_native_reads_are_refused_with_the_reasons(self):
+        with self.assertRaisesRegex(qa.Failed, r"at least 95 %.*94.9 %.*'timeout': 51"):
+            self.measure("lusd", 949, timeout=51)
+        with self.assertRaisesRegex(qa.Failed, "0 reads were native"):
+            self.measure("lusd", 0)
+
+    def test_the_librbd_side_switches_the_option_off_and_restores_it(self):
+        self.assertEqual(self.measure("lusd-librbd", 0, off=1000)["native_percent"], 0)
+        self.assertEqual((self.mode_during_run, self.admin.mode), ("off", "reads"))
+
+    def test_one_native_read_on_the_librbd_side_is_refused(self):
+        with self.assertRaisesRegex(qa.Failed, "expected none"):
+            self.measure("lusd-librbd", 1, off=999)
+        self.assertEqual(self.admin.mode, "reads")
+
+    def test_a_write_row_has_no_share(self):
+        self.assertIsNone(self.measure("lusd", 0, row="rbd-4k-randwrite-qd1")["native_percent"])
+
+    def test_the_warm_up_lasts_until_reads_are_native(self):
+        native_reads = iter((0, 400, 512))
+        self.warm_up.side_effect = lambda *_: self.admin.count(count := next(native_reads), connecting=512 - count)
+        self.assertEqual(self.measure("lusd", 1000)["native_percent"], 100)
+        self.assertEqual(self.warm_up.call_count, 3)
+
+    def test_a_build_without_the_option_is_measured_without_a_share(self):
+        self.admin.mode = None
+        for name in sides.LUSD_MODES:
+            with contextlib.redirect_stdout(io.StringIO()) as said:
+                self.assertIsNone(self.measure(name, 0)["native_percent"])
+            self.assertIn("has no option lus_native_io", said.getvalue())
+
+    def test_errors_of_the_admin_socket_are_failures(self):
+        self.admin.mode = None
+        with self.assertRaisesRegex(qa.Failed, "refuses `native status`"):
+            native.Control(self.folder / "run" / "ceph-client.lus.a.asok").reads()
+        with self.assertRaisesRegex(qa.Failed, "no answer"):
+            native.Control(self.folder / "absent.asok").mode()
+
+
+class Idle(unittest.TestCase):
+    """The CPU at rest counts only if the session was logged in throughout."""
+
+    def measure(self, script, connections=1):
+        client = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory())) / "session"
+        client.write_text(f"#!/bin/sh\n{script}\n")
+        client.chmod(0o755)
+        with unittest.mock.patch.object(qa, "client", return_value=client), unittest.mock.patch.object(probe, "connections", return_value=connections):
+            with unittest.mock.patch.object(probe, "cpu_rate", return_value=0.25):
+                return idle.measure(sides.Side("lusd", os.getpid(), "iscsi://127.0.0.1:1/iqn.x/0"), 1)
+
+    def test_percent_of_a_core(self):
+        self.assertEqual(self.measure("echo; exec cat"), 25.0)
+
+    def test_a_missing_session_is_refused(self):
+        with self.assertRaisesRegex(qa.Failed, "cannot log in"):
+            self.measure("exit 1")
+        with self.assertRaisesRegex(qa.Failed, "0 connections"):
+            self.measure("echo; exec cat", connections=0)
 
 
 class Probe(unittest.TestCase):
@@ -343,10 +524,10 @@ class Load(unittest.TestCase):
 
 FAKE_SPDK = """\
 #!/usr/bin/python3 -Bs
-import json, socket, sys
+import json, os, socket, sys
 words = sys.argv[1:]
 record = open({record!r}, "a")
-record.write(json.dumps(words) + "\\n")
+record.write(json.dumps([os.environ.get("CEPH_CONF"), *words]) + "\\n")
 listener = socket.socket(socket.AF_UNIX)
 listener.bind(words[words.index("-r") + 1])
 listener.listen()
@@ -363,7 +544,8 @@ while True:
         if request["method"] == {refuses!r}:
             answer["error"] = {{"code": -32602, "message": "Invalid parameters"}}
         else:
-            answer["result"] = True
+            reactors = {{"tick_rate": 1000, "reactors": [{{"busy": 500 * request["id"], "idle": 9}}]}}
+            answer["result"] = {{"iscsi_get_connections": [], "framework_get_reactors": reactors}}.get(request["method"], True)
         text = json.dumps(answer, indent=2).encode()
         client.sendall(text[:7])
         client.sendall(text[7:])
@@ -376,13 +558,13 @@ class Spdk(unittest.TestCase):
     def setUp(self):
         self.folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
 
-    def start(self, kind, size, refuses=None):
+    def start(self, kind, size, refuses=None, **rbd):
         program_ = self.folder / "iscsi_tgt"
         program_.write_text(textwrap.dedent(FAKE_SPDK).format(record=str(self.folder / "record"), refuses=refuses))
         program_.chmod(0o755)
         target = spdk.Spdk(program_, self.folder, "iqn.2026-11.io.lus.qa:spdk")
         self.addCleanup(target.stop)
-        target.start(kind, size)
+        target.start(kind, size, **rbd)
         return target
 
     def record(self):
@@ -391,9 +573,12 @@ class Spdk(unittest.TestCase):
     def test_the_requests(self):
         target = self.start("ram", 256 << 20)
         words, *requests = self.record()
-        self.assertEqual(words, ["-m", "0x1", "--no-huge", "-s", "1280", "-r", target.socket])
+        environment = ["--env-context", "--no-huge --legacy-mem", "--iova-mode", "va", "--no-pci"]
+        self.assertEqual(words[1:], ["-m", "0x1", *environment, "-s", "1280", "-r", target.socket, "--wait-for-rpc"])
         host, port = target.portal.split(":")
         wanted = [
+            ("iscsi_set_options", {"max_queue_depth": 128, "first_burst_length": 65536, "max_r2t_per_connection": 32, "immediate_data_pool_size": 2048}),
+            ("framework_start_init", {}),
             ("bdev_malloc_create", {"name": "disk", "num_blocks": 524288, "block_size": 512}),
             ("iscsi_create_portal_group", {"tag": 1, "portals": [{"host": host, "port": port}]}),
             ("iscsi_create_initiator_group", {"tag": 1, "initiators": ["ANY"], "netmasks": ["ANY"]}),
@@ -404,20 +589,31 @@ class Spdk(unittest.TestCase):
                     "alias_name": "bench",
                     "pg_ig_maps": [{"pg_tag": 1, "ig_tag": 1}],
                     "luns": [{"bdev_name": "disk", "lun_id": 0}],
-                    "queue_depth": 64,
+                    "queue_depth": 128,
                     "disable_chap": True,
                 },
             ),
         ]
-        self.assertEqual(requests, [{"jsonrpc": "2.0", "id": n, "method": method, "params": params} for n, (method, params) in enumerate(wanted, 1)])
+        self.assertEqual(requests, [{"jsonrpc": "2.0", "id": n, "method": method, **({"params": params} if params else {})} for n, (method, params) in enumerate(wanted, 1)])
         self.assertEqual(target.url, f"iscsi://{target.portal}/iqn.2026-11.io.lus.qa:spdk/0")
 
     def test_null_takes_no_memory_for_its_disk(self):
         self.start("null", sides.NULL_SIZE)
-        words, request, *_ = self.record()
+        words, _, _, request, *_ = self.record()
         self.assertEqual(request["method"], "bdev_null_create")
         self.assertEqual(request["params"], {"name": "disk", "num_blocks": sides.NULL_SIZE // 512, "block_size": 512})
         self.assertEqual(words[words.index("-s") + 1], "1024")
+
+    def test_rbd_takes_the_image_and_the_configuration_of_the_other_sides(self):
+        self.start("rbd", 256 << 20, image="pool/image", conf=self.folder / "ceph.conf")
+        words, _, _, request, *_ = self.record()
+        self.assertEqual(words[0], str(self.folder / "ceph.conf"))
+        self.assertEqual(request["method"], "bdev_rbd_create")
+        self.assertEqual(request["params"], {"name": "disk", "pool_name": "pool", "rbd_name": "image", "user_id": "admin", "block_size": 512})
+
+    def test_the_reactors_busy_share(self):
+        side = sides.SpdkSide("spdk", self.start("null", 1 << 30))
+        self.assertEqual(side.figures(rows.ROWS[0], 0.1, 2.0), {"busy_percent": 20.0})
 
     def test_it_stands_still_between_measurements(self):
         target = self.start("null", 1 << 30)

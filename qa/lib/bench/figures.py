@@ -6,13 +6,15 @@ import statistics
 
 # What one measurement has, with the figure's unit in its name. None where a side has no such thing (OSDs without Ceph).
 METRICS = ("iops", "mb_per_s", "p50_us", "p99_us", "cpu_us", "fio_cpu_us", "osd_cpu_us", "iops_per_core", "steal_percent", "other_percent")
+METRICS += ("native_percent", "busy_percent")  # lusd's share of native reads; the share of the time in which SPDK's polls found work
 # What is compared between two sides: the word of the output -> the metric.
-COMPARED = {"ratio": "iops", "cpu": "cpu_us"}
+COMPARED = {"ratio": "iops", "cpu": "cpu_us", "p99": "p99_us"}
+IDLE_PERCENT_MAX = 2  # of one core, for lusd with one idle session
 
 
 @dataclasses.dataclass(frozen=True)
 class Goal:
-    """A target: the ratio of two sides of a row (by IOPS: `ratio`, by CPU for an operation: `cpu`) is at least, or at most, so much."""
+    """A target: the ratio of two sides of a row (by IOPS: `ratio`, by CPU for an operation: `cpu`, by latency: `p99`) is at least, or at most, so much."""
 
     row: str
     what: str
@@ -32,9 +34,19 @@ GOALS = (
     Goal("null-4k-randread-qd32", "cpu", "lusd/tgt", True, 0.5),
     Goal("null-4k-randread-qd32", "ratio", "lusd/tgt", False, 1.0),
     Goal("ram-256k-read-qd8", "ratio", "lusd/tgt", False, 1.5),
-    Goal("rbd-4k-randread-qd32", "ratio", "lusd/tgt", False, 1.5),
-    Goal("rbd-4k-randread-qd32", "ratio", "lusd/librbd", False, 0.7),
-    Goal("rbd-256k-read-qd8", "ratio", "lusd/librbd", False, 0.8),
+    Goal("rbd-4k-randread-qd1", "cpu", "lusd/lusd-librbd", True, 0.5),
+    Goal("rbd-4k-randread-qd1", "ratio", "lusd/librbd", False, 0.9),
+    Goal("rbd-4k-randread-qd1", "ratio", "lusd/tgt", False, 1.3),
+    Goal("rbd-4k-randread-qd32", "cpu", "lusd/lusd-librbd", True, 0.5),
+    Goal("rbd-4k-randread-qd32", "ratio", "lusd/librbd", False, 1.0),
+    Goal("rbd-4k-randread-qd32", "ratio", "lusd/tgt", False, 1.6),
+    Goal("rbd-4k-randread-qd32", "p99", "lusd/tgt", True, 1.0),
+    Goal("rbd-256k-read-qd8", "cpu", "lusd/lusd-librbd", True, 0.65),
+    Goal("rbd-256k-read-qd8", "ratio", "lusd/librbd", False, 0.95),
+    Goal("rbd-256k-read-qd8", "ratio", "lusd/tgt", False, 1.25),
+    # Native reads must not slow writes down. The bound leaves 5 % for noise.
+    *(Goal(row, "ratio", "lusd/lusd-librbd", False, 0.95) for row in ("rbd-4k-randwrite-qd32", "rbd-256k-write-qd8")),
+    *(Goal(row, "cpu", "lusd/spdk", True, 1.0) for row in ("null-4k-randread-qd32", "rbd-4k-randread-qd1", "rbd-4k-randread-qd32", "rbd-256k-read-qd8")),
 )
 
 
@@ -68,11 +80,14 @@ def ratios(by_side):
     return result
 
 
-def judge(rows):
-    """Every goal with what was measured: `{"goal", "value", "met"}`; value and met are None where a side or the row was not measured."""
+def judge(rows, idle=None):
+    """Every goal with what was measured: `{"goal", "value", "met"}`; value and met are None where a side or the row was not measured.
+    `idle`: backend -> side -> CPU at rest, in percent of one core."""
     result = []
     for goal in GOALS:
         pair = rows.get(goal.row, {}).get("pairs", {}).get(goal.pair)
         value = pair[goal.what]["median"] if pair else None
         result.append({"goal": str(goal), "value": value, "met": None if value is None else goal.met(value)})
+    value = max((by_side["lusd"] for by_side in (idle or {}).values() if "lusd" in by_side), default=None)
+    result.append({"goal": f"idle lusd < {IDLE_PERCENT_MAX} % of a core", "value": value, "met": None if value is None else value < IDLE_PERCENT_MAX})
     return result

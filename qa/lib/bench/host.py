@@ -12,7 +12,7 @@ import sys
 import qa
 
 
-def about(settings, load, lusd=None, env=None):
+def about(settings, load, lusd=None, env=None, spdk=None):
     """Machine, versions, commit and command line, for results.json. `lusd`: its program; `env`: where its libraries and Ceph's tools are found."""
     return {
         "date": datetime.datetime.now(datetime.timezone.utc).isoformat(timespec="seconds"),
@@ -22,6 +22,7 @@ def about(settings, load, lusd=None, env=None):
         "versions": {
             "lusd": _first(lusd, "--version") if lusd else None,
             "tgt": _first("tgtd", "--version"),
+            "spdk": _first(spdk, "--version") if spdk else None,
             "ceph": _first("ceph", "--version", env=env),
             "librbd": _package("librbd1"),
             "libiscsi": _package("libiscsi7"),

@@ -97,9 +97,9 @@ def _reap(child, limit_s):
 class LusLoad:
     """lus-load (qa/load), for rows that would measure fio; rows without a target are fio's."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, binary=None):
         self.fio = Fio(folder)
-        self.binary = lus_load_binary()
+        self.binary = binary or lus_load_binary()
         self.folder = folder
 
     def prepare(self, row, side):
@@ -115,8 +115,7 @@ class LusLoad:
             return self.fio.run(row, side, runtime, watch)
         report = self._load([*_lus_load_words(row), side.url, f"--runtime={runtime}"], runtime + PATIENCE_S, watch, runtime / 2)
         job = report["jobs"][0]
-        direction = job["write" if row.writes else "read"]
-        return Outcome(job, job["cpu_us_per_io"] * direction["total_ios"] / 1e6)
+        return Outcome(job, job["cpu_us_per_io"] * sum(job[direction]["total_ios"] for direction in row.directions) / 1e6)
 
     def _load(self, words, limit_s, watch=None, half_s=0):
         argv = [self.binary, "--format=json", *words]
@@ -142,7 +141,7 @@ def lus_load_binary():
 
 
 def _lus_load_words(row):
-    words = [f"--rw={row.op}", f"--bs={row.block}", f"--iodepth={row.depth}", f"--sessions={row.sessions}"]
+    words = [*row.pattern_words(), f"--bs={row.block}", f"--iodepth={row.depth}", f"--sessions={row.sessions}"]
     return [*words, f"--size={SIZE}"]
 
 

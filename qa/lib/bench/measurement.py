@@ -3,7 +3,7 @@
 import time
 
 import qa
-from relay import Relay
+from relay import Switch
 
 from bench import probe
 from bench.rows import ROWS
@@ -12,6 +12,7 @@ from bench.sides import Side
 # By Little's law the load had this many requests in flight (IOPS times mean latency); below this share of the depth it was not the row that was measured.
 DEPTH_SHARE_MIN = 0.5
 _PATIENCE_S = 10
+_POLL_SAMPLE_S = 0.2
 # What a login settles that a figure depends on. Sides must agree on the first two; where they differ in others it is said.
 _DIGESTS = ("HeaderDigest", "DataDigest")
 _LOGIN = (*_DIGESTS, "InitialR2T", "ImmediateData", "MaxOutstandingR2T", "MaxBurstLength", "FirstBurstLength", "MaxRecvDataSegmentLength")
@@ -25,9 +26,11 @@ def agreed(made, load):
         if not side.portal:
             continue
         side.resume()
-        with Relay(side.portal) as relay:
+        with Switch(side.portal) as relay:
             load.prepare(ROWS[0], Side(f"{side.name} through a relay", side.pid, side.url.replace(side.portal, relay.portal)))
             result[side.name] = {key: relay.agreed(key) for key in _LOGIN}
+            # Ends the relay's accept(). Otherwise a SIGCHLD from pausing SPDK can restart it on the next relay's socket, which reuses the descriptor.
+            relay.cut()
         side.pause()
     for key in _LOGIN:
         values = {name: login[key] for name, login in result.items()}
@@ -57,29 +60,36 @@ def _measure(row, side, load, runtime, osds, watch):
             watch(target)
 
     load.prepare(row, side)
+    if row.backend == "rbd":
+        side.warm_up()
     if side.portal:
         gone = lambda: probe.connections(side.pid, side.portal) == 0  # noqa: E731
         qa.await_true(f"{side.name} has no connection left of the load before", gone, _PATIENCE_S)
+    poll_rate = probe.cpu_rate(side.pid, _POLL_SAMPLE_S) if side.polls else 0.0
+    counters = side.counters()
     before = _snapshot(side, osds)
     outcome = load.run(row, side, runtime, look)
     spent = {name: value - before[name] for name, value in _snapshot(side, osds).items()}
-    job = outcome.job["write" if row.writes else "read"]
-    ios, latency = job["total_ios"], job["lat_ns"]
-    qa.require(ios > 0, f"{row.name} on {side.name}: no request ended")
+    jobs = [outcome.job[direction] for direction in row.directions]
+    qa.require(all(job["total_ios"] > 0 for job in jobs), f"{row.name} on {side.name}: no request ended")
+    ios, iops, bytes_per_s = (sum(job[key] for job in jobs) for key in ("total_ios", "iops", "bw_bytes"))
+    latency, runtime_s = jobs[0]["lat_ns"], jobs[0]["runtime"] / 1e3  # a mixed row shows the latency of its reads
     sessions = row.sessions if side.portal else 0
     qa.require(seen["connections"] == sessions, f"{row.name} on {side.name}: {seen['connections']} connections at {side.portal}, not {sessions}")
-    depth = job["iops"] * latency["mean"] / 1e9
+    depth = sum(job["iops"] * job["lat_ns"]["mean"] for job in jobs) / 1e9
     wanted = row.depth * row.sessions
     qa.require(depth >= wanted * DEPTH_SHARE_MIN or wanted == 1, f"{row.name} on {side.name}: {depth:.1f} requests in flight in the mean, not {wanted}")
     cpu = spent["target"] if side.pid else outcome.cpu_s
     if side.polls:
-        cpu *= job["runtime"] / 1e3 / spent["wall"]  # it polls while the load starts and ends, too
+        cpu -= poll_rate * (spent["wall"] - runtime_s)  # it polls while the load starts and ends, too
+        qa.require(cpu > 0, f"{row.name} on {side.name}: the load's start and end outweigh its I/O; use a longer --runtime")
     others = spent["busy"] - spent["target"] - outcome.cpu_s - spent["osds"]
     return {
-        "iops": job["iops"],
-        "mb_per_s": job["bw_bytes"] / 1e6,
+        "iops": iops,
+        "mb_per_s": bytes_per_s / 1e6,
         "p50_us": latency["percentile"]["50.000000"] / 1e3,
         "p99_us": latency["percentile"]["99.000000"] / 1e3,
+        "write_p99_us": jobs[-1]["lat_ns"]["percentile"]["99.000000"] / 1e3 if "write" in row.directions else None,
         "mean_us": latency["mean"] / 1e3,
         "cpu_us": cpu * 1e6 / ios,
         "fio_cpu_us": outcome.cpu_s * 1e6 / ios,
@@ -89,9 +99,12 @@ def _measure(row, side, load, runtime, osds, watch):
         "other_percent": max(0.0, others) * 100 / spent["wall"],
         "ios": ios,
         "depth_mean": depth,
-        "runtime_s": job["runtime"] / 1e3,
+        "runtime_s": runtime_s,
         "connections": seen["connections"],
         "threads": seen["threads"],
+        "native_percent": None,
+        "busy_percent": None,
+        **side.figures(row, counters, runtime_s),
     }
 
 

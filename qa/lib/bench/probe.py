@@ -28,6 +28,13 @@ def cpu_seconds(pid):
         return time.clock_gettime((~pid << 3) | 2)  # as clock_getcpuclockid(3) makes them
 
 
+def cpu_rate(pid, seconds):
+    """Waits for `seconds`; returns how many cores the process used meanwhile."""
+    begun, before = time.monotonic(), cpu_seconds(pid)
+    time.sleep(seconds)
+    return (cpu_seconds(pid) - before) / (time.monotonic() - begun)
+
+
 def machine_seconds():
     """(busy, steal): processor time that was used, and that the hypervisor kept from this machine, over all cores."""
     fields = [int(word) / _TICKS for word in pathlib.Path("/proc/stat").read_text().splitlines()[0].split()[1:]]

@@ -14,12 +14,14 @@ _COLUMNS = (
     ("MB/s", 8),
     ("p50 us", 9),
     ("p99 us", 9),
-    ("CPU us", 8),
+    ("CPU us", 10),
     ("fio us", 8),
     ("OSD us", 8),
     ("IOPS/core", 10),
     ("steal %", 8),
     ("other %", 8),
+    ("native %", 9),
+    ("busy %", 7),
 )
 
 
@@ -37,20 +39,20 @@ class Progress:
         self.spent += took
         left = round(self.spent / self.done * (self.total - self.done))
         qa.say(
-            f"{self.done:>3}/{self.total} {row.name:<24} round {number + 1}/{rounds} {side:<7} {measured['iops']:>9,.0f} IOPS "
+            f"{self.done:>3}/{self.total} {row.name:<24} round {number + 1}/{rounds} {side:<11} {measured['iops']:>9,.0f} IOPS "
             f"{measured['cpu_us']:>7.2f} us CPU  {left // 60}:{left % 60:02} left"
         )
 
 
 def table(rows):
     """The figures of all rows and sides, as text; `rows` as in results.json."""
-    lines = [f"{'':<9}" + "".join(f"{title:>{width}}" for title, width in _COLUMNS) + "  threads"]
+    lines = [f"{'':<13}" + "".join(f"{title:>{width}}" for title, width in _COLUMNS) + "  threads"]
     for name, row in rows.items():
         lines += [f"{name}  ({len(row['order'][0])} sides, {len(row['order'])} rounds)"]
         for side, data in row["sides"].items():
             threads = data["rounds"][-1]["threads"]
             shards = f", {threads['lus-shard']} shards" if "lus-shard" in threads else ""
-            lines += [f"  {side:<7}" + "".join(f"{cell:>{width}}" for cell, (_, width) in zip(_cells(data["summary"]), _COLUMNS)) + f"  {sum(threads.values())}{shards}"]
+            lines += [f"  {side:<11}" + "".join(f"{cell:>{width}}" for cell, (_, width) in zip(_cells(data["summary"]), _COLUMNS)) + f"  {sum(threads.values())}{shards}"]
     return "\n".join(lines)
 
 
@@ -70,7 +72,45 @@ def _cells(summary):
         median("iops_per_core"),
         median("steal_percent", 1),
         median("other_percent", 1),
+        median("native_percent", 1),
+        median("busy_percent"),
     ]
+
+
+def comparison(rows):
+    """One line for each row that has the side lusd: its figures, and its ratios to the other sides. Empty without such a row."""
+    lines = {name: _compared(row) for name, row in rows.items() if "lusd" in row["sides"]}
+    if not lines:
+        return ""
+    titles = [title for title in next(iter(lines.values())) if any(cells[title] != "-" for cells in lines.values())]
+    grid = [["row", *titles], *([name, *(cells[title] for title in titles)] for name, cells in lines.items())]
+    widths = [max(map(len, column)) for column in zip(*grid)]
+    return "\n".join("  ".join([line[0].ljust(widths[0]), *map(str.rjust, line[1:], widths[1:])]) for line in grid)
+
+
+def _compared(row):
+    def median(side, metric, digits):
+        found = row["sides"][side]["summary"][metric] if side in row["sides"] else None
+        return f"{found['median']:,.{digits}f}" if found else "-"
+
+    def ratio(word, side):
+        pair = row["pairs"].get(f"lusd/{side}")
+        return f"{pair[word]['median']:.2f}" if pair else "-"
+
+    return {
+        "lusd IOPS": median("lusd", "iops", 0),
+        "CPU us": median("lusd", "cpu_us", 1),
+        "p99 us": median("lusd", "p99_us", 0),
+        "native %": median("lusd", "native_percent", 1),
+        **{f"CPU/{side}": ratio("cpu", side) for side in ("lusd-librbd", "spdk")},
+        **{f"IOPS/{side}": ratio("ratio", side) for side in ("lusd-librbd", "librbd", "tgt", "spdk")},
+        **{f"p99/{side}": ratio("p99", side) for side in ("lusd-librbd", "tgt", "spdk")},
+    }
+
+
+def idle_lines(idle):
+    """`idle BACKEND SIDE 0.31 % of a core` for each side that was measured at rest."""
+    return "\n".join(f"idle {backend} {side} {percent:.2f} % of a core" for backend, by_side in idle.items() for side, percent in by_side.items())
 
 
 def noise_line(rows):
@@ -82,9 +122,9 @@ def noise_line(rows):
 
 
 def ratio_lines(rows):
-    """`ratio ROW A/B 1.31` and `cpu ROW A/B 0.42` for every row and pair of sides; also for scripts."""
+    """`ratio ROW A/B 1.31`, `cpu ROW A/B 0.42` and `p99 ROW A/B 0.80` for every row and pair of sides; also for scripts."""
     found = [(word, row, pair, ratio["median"]) for row, data in rows.items() for pair, both in data["pairs"].items() for word, ratio in both.items()]
-    return "\n".join(f"{word} {row} {pair} {median:.2f}" for word, row, pair, median in sorted(found, key=lambda item: item[0] == "cpu"))
+    return "\n".join(f"{word} {row} {pair} {median:.2f}" for word, row, pair, median in sorted(found, key=lambda item: list(figures.COMPARED).index(item[0])))
 
 
 def goal_lines(judged):
@@ -104,7 +144,7 @@ def row_result(sides, order):
 
 def write(path, about, rows, complete):
     """Writes results.json; `complete` is false until the last row is in it."""
-    text = json.dumps({"schema": SCHEMA, "complete": complete, **about, "rows": rows, "targets": figures.judge(rows)}, indent=1)
+    text = json.dumps({"schema": SCHEMA, "complete": complete, **about, "rows": rows, "targets": figures.judge(rows, about.get("idle"))}, indent=1)
     fresh = path.with_suffix(".new")
     fresh.write_text(text + "\n")
     fresh.rename(path)

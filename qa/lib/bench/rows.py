@@ -5,7 +5,8 @@ import fnmatch
 import re
 
 BACKENDS = ("null", "ram", "rbd")
-OPS = ("randread", "randwrite", "read", "write")
+OPS = ("randread", "randwrite", "randrw", "read", "write")
+MIXED_READ_PERCENT = 70  # of a randrw row
 DEPTH_MAX = 128  # commands of one session; lusd's window
 SESSIONS_MAX = 64
 BLOCK_KIB_MAX = 1024  # lusd's MaxBurstLength: one command is one burst for every target
@@ -55,9 +56,18 @@ class Row:
         """Whether it writes."""
         return self.op.endswith("write")
 
+    @property
+    def directions(self):
+        """The sections of fio's report that hold the row's operations, reads first."""
+        return ("read", "write") if self.op == "randrw" else ("write",) if self.writes else ("read",)
+
+    def pattern_words(self):
+        """The options that select the row's pattern; fio and lus-load take the same."""
+        return [f"--rw={self.op}", *([f"--rwmixread={MIXED_READ_PERCENT}"] if self.op == "randrw" else [])]
+
     def fio_words(self):
         """fio's words for it, the same for every target; where the load goes and how long it runs is not among them."""
-        words = [f"--rw={self.op}", f"--bs={self.block >> 10}k", f"--iodepth={self.depth}", f"--numjobs={self.sessions}", f"--size={SIZE}"]
+        words = [*self.pattern_words(), f"--bs={self.block >> 10}k", f"--iodepth={self.depth}", f"--numjobs={self.sessions}", f"--size={SIZE}"]
         # No map of the blocks that were visited: it is fio's own cost. Sessions count together. Latency is the whole of it, submission included.
         return [*words, "--norandommap", "--group_reporting", "--lat_percentiles=1", "--clat_percentiles=0"]
 
@@ -70,6 +80,8 @@ def _table():
             yield Row(backend, 256 << 10, big, 8)
         if backend == "null":
             yield Row(backend, 4 << 10, "randread", 16, 4)
+        if backend == "rbd":
+            yield Row(backend, 4 << 10, "randrw", 32)
 
 
 ROWS = tuple(_table())

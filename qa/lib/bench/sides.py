@@ -5,16 +5,21 @@ import errno
 import os
 import pathlib
 import subprocess
+import time
 
 import qa
 from tgt import Tgt
 
+from bench import native
 from bench.rows import SIZE
 from bench.spdk import Spdk
 
 NULL_SIZE = 1 << 40  # tgt's null device has this size and no other
 _LUSD_START_S = 30
 _TGT_END_S = 5
+# Reads that reach each of an image's 64 objects, and so each OSD. Their offsets differ from the measurement's, which must not find its blocks cached.
+_WARM_UP = ("--rw=randread", "--bs=4k", "--iodepth=8", f"--size={SIZE}", "--number_ios=512", "--randrepeat=0")
+_WARM_UP_S = 15  # for lusd's native path to come up
 _WATCH_S = 45  # an image that a client left open has its watch for 30 s
 # One librbd for all who use it: these are what lusd sets (lusd/ceph/src/options.rs; lus_data_client_threads is 1). Without the cache a write that was
 # acknowledged is on the OSDs, for everybody; one thread each is what costs least for an operation. So the limit is that of the same librbd.
@@ -70,6 +75,50 @@ class Side:
     def pause(self):
         """After a measurement."""
 
+    def warm_up(self):
+        """Before a measurement on RBD: makes the target connect to the OSDs."""
+        if self.url:
+            qa.fio(self.url, *_WARM_UP)
+
+    def counters(self):
+        """The target's own counters before a measurement, for `figures`."""
+
+    def figures(self, row, before, runtime_s):
+        """Further figures of a measurement, from the target's own counters."""
+        return {}
+
+
+class NativeSide(Side):
+    """lusd on RBD in one mode of `lus_native_io`. Two such sides share a daemon, so each sets its mode before a measurement."""
+
+    def __init__(self, name, pid, url, control, mode):
+        super().__init__(name, pid, url)
+        self.control, self.mode = control, mode
+
+    def resume(self):
+        self.control.set_mode(self.mode)
+
+    def warm_up(self):
+        """Repeats the warm-up until its reads take the path of this mode. If they never do, `figures` rejects the measurement."""
+        deadline = time.monotonic() + _WARM_UP_S
+        while True:
+            before = self.control.reads()
+            super().warm_up()
+            if self.control.reads().since(before).fit(self.mode) or time.monotonic() > deadline:
+                return
+
+    def counters(self):
+        return self.control.reads()
+
+    def figures(self, row, before, runtime_s):
+        """The share of native reads. qa.Failed if the reads did not take the path of this mode."""
+        if "read" not in row.directions:
+            return {}
+        reads = self.control.reads().since(before)
+        wanted = f"at least {native.PERCENT_MIN} %" if self.mode == native.READS else "none"
+        qa.require(reads.fit(self.mode), f"{row.name} on {self.name}: expected {wanted} of the reads to be native, but {reads}")
+        return {"native_percent": reads.percent, "native_reads": reads.native, "librbd_reads": reads.librbd}
+
 
 class SpdkSide(Side):
     """SPDK runs only while it is measured."""
@@ -78,7 +127,11 @@ class SpdkSide(Side):
 
     def __init__(self, name, spdk):
         super().__init__(name, spdk.pid, spdk.url)
-        self.resume, self.pause = spdk.resume, spdk.pause
+        self.resume, self.pause, self.counters = spdk.resume, spdk.pause, spdk.busy_seconds
+
+    def figures(self, row, before, runtime_s):
+        """The share of the time in which the reactor had work. During the rest it polled in vain, which counts as CPU too."""
+        return {"busy_percent": (self.counters() - before) * 100 / runtime_s}
 
 
 class Bench:
@@ -94,10 +147,12 @@ class Bench:
         with contextlib.ExitStack() as stack:
             made = [stack.enter_context(_MAKERS[_kind(name)](self, name, backend)) for name in names]
             for side in made:
+                side.resume()
                 if side.url:
                     qa.run([qa.client("firstwrite"), _LUSD_START_S, side.url])
                     if backend == "ram":
                         qa.fio(side.url, "--rw=write", "--bs=256k", "--iodepth=8", f"--size={SIZE}")
+                side.pause()
                 # What was written last lies in no cache of an OSD; a first reader must not pay for the others.
                 if backend == "rbd":
                     self._pass("read", _image(side.name))
@@ -108,16 +163,32 @@ class Bench:
         """The cluster's daemon with one LU."""
         daemons = self.cluster.daemons()
         qa.require(len(daemons) == 1, f"the bench needs a cluster with one LUS daemon, this one has {len(daemons)}: the LU may be placed on any")
-        with self.cluster.target("bench") as target, self._image(name, backend):
+        with self.cluster.target(f"bench-{name}") as target, self._image(name, backend):
             try:
                 if backend == "rbd":
                     self.cluster.lus("lu", "add", _image(name))
                     lun = target.map(_image(name))
                 else:
                     lun = target.create(f"{backend}:qa-bench", f"{({'null': NULL_SIZE, 'ram': SIZE}[backend]) >> 20}M")
-                yield Side(name, daemons[0].pid, target.url(lun, portal=daemons[0].portal))
+                with self._lusd_side(name, backend, daemons[0], target.url(lun, portal=daemons[0].portal)) as side:
+                    yield side
             finally:
                 target.remove()  # before its image goes
+
+    @contextlib.contextmanager
+    def _lusd_side(self, name, backend, daemon, url):
+        """A side of the daemon. `lus_native_io` gets its value back afterwards, since the cluster may outlive the run."""
+        control = native.Control(self.cluster.dir / "run" / f"ceph-client.{daemon.name}.asok")
+        original = control.mode() if backend == "rbd" else None
+        if original is None:
+            if backend == "rbd":
+                qa.say(f"{name}: this lusd has no option {native.OPTION}; all its reads go through librbd")
+            yield Side(name, daemon.pid, url)
+            return
+        try:
+            yield NativeSide(name, daemon.pid, url, control, LUSD_MODES[name])
+        finally:
+            control.set_mode(original)
 
     @contextlib.contextmanager
     def tgt(self, name, backend):
@@ -146,15 +217,17 @@ class Bench:
 
     @contextlib.contextmanager
     def spdk_side(self, name, backend):
-        """A null or memory device of SPDK."""
+        """A null device, a memory device or an image, served by SPDK."""
         folder = self.folder / name
         folder.mkdir(exist_ok=True)
         spdk = Spdk(self.spdk, folder, f"{qa.IQN}:{name}")
-        try:
-            spdk.start(backend, {"null": NULL_SIZE, "ram": SIZE}[backend])
-            yield SpdkSide(name, spdk)
-        finally:
-            spdk.stop()
+        with self._image(name, backend):
+            try:
+                spdk.start(backend, NULL_SIZE if backend == "null" else SIZE, _image(name), self.conf)
+                spdk.pause()
+                yield SpdkSide(name, spdk)
+            finally:
+                spdk.stop()
 
     @contextlib.contextmanager
     def _image(self, name, backend):
@@ -181,13 +254,14 @@ class Bench:
         self.cluster.rbd("bench", "--io-type", kind, "--io-size", "4M", "--io-threads", "4", "--io-total", f"{SIZE >> 20}M", "--io-pattern", "seq", image)
 
 
-_MAKERS = {"lusd": Bench.lusd, "tgt": Bench.tgt, "librbd": Bench.librbd, "spdk": Bench.spdk_side}
-_BACKENDS = {"lusd": ("null", "ram", "rbd"), "tgt": ("null", "ram", "rbd"), "librbd": ("rbd",), "spdk": ("null", "ram")}
+LUSD_MODES = {"lusd": native.READS, "lusd-librbd": native.OFF}  # the sides that are lusd, with their values of lus_native_io
+_MAKERS = {"lusd": Bench.lusd, "lusd-librbd": Bench.lusd, "spdk": Bench.spdk_side, "tgt": Bench.tgt, "librbd": Bench.librbd}
+_BACKENDS = {"lusd": ("null", "ram", "rbd"), "lusd-librbd": ("rbd",), "spdk": ("null", "ram", "rbd"), "tgt": ("null", "ram", "rbd"), "librbd": ("rbd",)}
 SIDES = tuple(_MAKERS)
 
 
 def _kind(name):
-    return name.partition("-")[0]
+    return name.removesuffix("-2")
 
 
 def known(name):

@@ -1,0 +1,76 @@
+"""Native reads of lusd in the benchmark: switches `lus_native_io` at run time, and checks which path the reads of a measurement took."""
+
+import dataclasses
+import json
+import pathlib
+import socket
+import struct
+from typing import Any
+
+import qa
+
+OPTION = "lus_native_io"
+READS, OFF = "reads", "off"
+# With a lower share of native reads, a measurement says too little about the native path.
+PERCENT_MIN = 95
+_TIMEOUT_S = 10
+
+
+@dataclasses.dataclass(frozen=True)
+class Reads:
+    """Counts of reads: those served natively, and those served by librbd for each reason."""
+
+    native: int
+    librbd: dict[str, int]
+
+    def since(self, before: "Reads") -> "Reads":
+        """The reads that were counted after `before`."""
+        grown = {reason: count - before.librbd.get(reason, 0) for reason, count in self.librbd.items()}
+        return Reads(self.native - before.native, {reason: count for reason, count in grown.items() if count})
+
+    @property
+    def percent(self) -> float:
+        """The share of native reads; 0 if no read was counted."""
+        return 100 * self.native / (self.native + sum(self.librbd.values())) if self.native else 0.0
+
+    def fit(self, mode: str) -> bool:
+        """Whether the reads took the path that `mode` selects."""
+        return self.percent >= PERCENT_MIN if mode == READS else self.native == 0
+
+    def __str__(self) -> str:
+        return f"{self.native} reads were native ({self.percent:.1f} %); reads through librbd, by reason: {self.librbd}"
+
+
+class Control:
+    """The option and the counters of one lusd, through its admin socket."""
+
+    def __init__(self, path: pathlib.Path) -> None:
+        self._path = path
+
+    def mode(self) -> str | None:
+        """The option's value; None for a build that predates native reads."""
+        return self._ask("config show").get(OPTION)
+
+    def set_mode(self, mode: str) -> None:
+        """Sets the option, and waits until it is in effect."""
+        self._ask("config set", var=OPTION, val=mode)
+        qa.await_true(f"`native status` shows the mode {mode}", lambda: self._ask("native status")["mode"] == mode, _TIMEOUT_S)
+
+    def reads(self) -> Reads:
+        """The counters since the daemon's start."""
+        reads = self._ask("native status")["reads"]
+        return Reads(reads["native"], reads["librbd"])
+
+    def _ask(self, prefix: str, **arguments: str) -> Any:
+        try:
+            with socket.socket(socket.AF_UNIX) as connection:
+                connection.settimeout(_TIMEOUT_S)
+                connection.connect(str(self._path))
+                connection.sendall(json.dumps({"prefix": prefix, "format": "json", **arguments}).encode() + b"\0")
+                with connection.makefile("rb") as stream:
+                    (length,) = struct.unpack(">I", stream.read(4))
+                    answer = stream.read(length).decode()
+        except (OSError, struct.error) as error:
+            raise qa.Failed(f"{self._path}: no answer to `{prefix}`: {error}") from None
+        qa.require(not answer.startswith("ERROR"), f"lusd refuses `{prefix}`: {answer.strip()}")
+        return json.loads(answer)
