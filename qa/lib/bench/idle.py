@@ -4,7 +4,6 @@ import select
 import subprocess
 
 import qa
-
 from bench import probe
 from bench.sides import Side
 

@@ -18,7 +18,8 @@ NULL_SIZE = 1 << 40  # tgt's null device has this size and no other
 _LUSD_START_S = 30
 _TGT_END_S = 5
 # Reads that reach each of an image's 64 objects, and so each OSD. Their offsets differ from the measurement's, which must not find its blocks cached.
-_WARM_UP = ("--rw=randread", "--bs=4k", "--iodepth=8", f"--size={SIZE}", "--number_ios=512", "--randrepeat=0")
+# Each shard of lusd has its own connections to the OSDs, so there is a session for each core.
+_WARM_UP = ("--rw=randread", "--bs=4k", "--iodepth=4", f"--size={SIZE}", "--number_ios=256", "--randrepeat=0", f"--numjobs={os.cpu_count()}")
 _WARM_UP_S = 15  # for lusd's native path to come up
 _WATCH_S = 45  # an image that a client left open has its watch for 30 s
 # One librbd for all who use it: these are what lusd sets (lusd/ceph/src/options.rs; lus_data_client_threads is 1). Without the cache a write that was
