@@ -55,6 +55,9 @@ class Relay:
         return self
 
     def __exit__(self, *_):
+        # Closing alone does not end a blocked accept, which could then take a connection meant for the port's next user.
+        with contextlib.suppress(OSError):
+            self.listener.shutdown(socket.SHUT_RDWR)
         self.listener.close()
 
 
