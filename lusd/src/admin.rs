@@ -39,6 +39,7 @@ use crate::metrics::perf;
 use crate::serving::DaemonState;
 
 pub mod command;
+mod native;
 pub mod socket;
 
 /// Retry interval when the admin socket cannot be opened.
@@ -174,6 +175,7 @@ impl Shared {
             Command::Sessions => Ok(self.serving()?.sessions()),
             Command::KillSession(tsih) => self.serving()?.kill_session(tsih).await,
             Command::Units => self.serving()?.units().await,
+            Command::NativeStatus => Ok(native::status(&self.serving()?.native)),
             Command::InFlight => Ok(self.serving()?.in_flight().await),
             Command::Slowest => {
                 let ops = historic(&self.serving()?.service.block.op_tracker.slowest());
@@ -239,14 +241,27 @@ impl Shared {
 
     fn set_option(&self, name: &str, value: &str) -> Result<Value, CommandError> {
         let row = find(name)?;
-        if row.name != options::LOG {
-            let text = format!(
-                "{} is read when the daemon starts: set it in the configuration, and restart",
-                row.name
-            );
-            return Err(CommandError::new(Errno::EPERM, text));
+        match row.name {
+            options::LOG => self.set_log(row, value)?,
+            options::NATIVE_IO => {
+                let serving = self.serving()?;
+                let mut config = lock(&self.config);
+                config.record_override(row, value).map_err(|error| invalid(error.to_string()))?;
+                serving.native.set_enabled(config.native_reads);
+            }
+            name => {
+                let text = format!(
+                    "{name} is read when the daemon starts: set it in the configuration, and restart"
+                );
+                return Err(CommandError::new(Errno::EPERM, text));
+            }
         }
-        let invalid = |error: String| CommandError::new(Errno::EINVAL, error);
+        info!(option = row.name, value, "option changed through the admin socket");
+        Ok(json!({row.name: value}))
+    }
+
+    fn set_log(&self, row: &options::OptionSpec, value: &str) -> Result<(), CommandError> {
+        let name = row.name;
         // A misspelled level would be parsed as a target name, which would disable all other logging.
         let level = |part: &str| part.rsplit('=').next().unwrap_or_default().trim().parse::<LevelFilter>();
         if value.split(',').any(|part| level(part).is_err()) {
@@ -256,10 +271,12 @@ impl Shared {
         }
         let mut config = lock(&self.config);
         self.log.set_filter(value).map_err(|error| invalid(format!("{name}: {error}")))?;
-        config.record_override(row, value).map_err(|error| invalid(error.to_string()))?;
-        info!(option = row.name, value, "option changed through the admin socket");
-        Ok(json!({row.name: value}))
+        config.record_override(row, value).map_err(|error| invalid(error.to_string()))
     }
+}
+
+fn invalid(text: String) -> CommandError {
+    CommandError::new(Errno::EINVAL, text)
 }
 
 fn find(name: &str) -> Result<&'static options::OptionSpec, CommandError> {

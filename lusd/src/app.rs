@@ -40,6 +40,7 @@ use lusd_control::rados::clients::DataClient;
 use lusd_control::rados::librbd::{self, Ceph};
 use lusd_iscsi_tcp::listener::Bound;
 use lusd_peer::{HeartbeatThread, Peers};
+use lusd_rbd::settings::LibradosSettings;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -77,6 +78,7 @@ struct Running {
     peers: Option<Peers>,
     plane: ControlPlane<IscsiFrontEnd>,
     service: DataPath,
+    native: Arc<lusd_native::Service>,
     secrets: SecretWatch,
     /// Sends heartbeats to peer daemons.
     heart: Option<HeartbeatThread>,
@@ -267,6 +269,7 @@ struct Registered {
     control_client: DataClient,
     store: MapStore,
     service: DataPath,
+    native: Arc<lusd_native::Service>,
     secrets: SecretWatch,
     bound: Bound,
     peer_listener: Option<links::PeerListener>,
@@ -331,7 +334,9 @@ async fn register(
     let iscsi = service.iscsi.clone();
     let secrets =
         secrets::follow(&control, &config.pool, move |secrets| iscsi.authenticator.set(secrets)).await?;
-    let rados: Arc<dyn Rados> = Arc::new(Ceph(options.for_images().tuned(config.data_client_threads)));
+    let native = lusd_native::Service::new(config.native_reads, config.shards, process::native_sockets_max());
+    let options = options.for_images().tuned(config.data_client_threads);
+    let rados: Arc<dyn Rados> = Arc::new(Ceph { options, native: native.clone() });
     let clients = connect_clients(&rados, config.data_clients).await?;
     let ceph = control.address().to_string().parse().ok().and_then(|client| portals::ip_of(&client));
     let finder = PortalFinder {
@@ -362,6 +367,7 @@ async fn register(
         control_client,
         store,
         service,
+        native,
         secrets,
         bound,
         peer_listener,
@@ -383,6 +389,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
         control_client,
         store,
         service,
+        native,
         secrets,
         bound,
         peer_listener,
@@ -431,11 +438,14 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
         peers: peers.clone(),
         plane,
         service,
+        native,
         secrets,
         heart,
         config,
     };
     running.monitor_credentials(&store, again);
+    let settings = LibradosSettings(running.control.clone());
+    running.plane.spawn(TaskKind::Monitor, running.native.clone().follow_monitors(settings));
     let announce = portals::follow(
         finder,
         store.clone(),
@@ -566,6 +576,7 @@ impl Running {
             leads: self.plane.leads(),
             units: reconciler.list_requests.clone(),
             fences: self.plane.fence_count(),
+            native: self.native.clone(),
         }
     }
 

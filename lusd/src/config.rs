@@ -162,6 +162,8 @@ pub struct Config {
     /// Number of messenger and callback threads in each RADOS client for image I/O. librados uses the least CPU per
     /// operation with one.
     pub data_client_threads: usize,
+    /// Whether reads go directly to the OSDs where possible.
+    pub native_reads: bool,
     /// Expiry time of the blocklist entries created by fencing.
     pub blocklist_expire: Duration,
     /// How long each phase of the shutdown after SIGTERM may go without progress.
@@ -339,6 +341,7 @@ impl Config {
             shards: 1,
             data_clients: 1,
             data_client_threads: 1,
+            native_reads: false,
             blocklist_expire: Duration::ZERO,
             drain_timeout: Duration::ZERO,
             open_parallel: 1,
@@ -392,7 +395,9 @@ impl Config {
     /// # Errors
     /// [`ConfigError::Value`].
     pub fn record_override(&mut self, option: &OptionSpec, text: &str) -> Result<(), ConfigError> {
-        self.settings.put(option.name, text.to_owned(), Source::AdminSocket)
+        self.settings.put(option.name, text.to_owned(), Source::AdminSocket)?;
+        self.native_reads = self.settings.text(options::NATIVE_IO) == options::NATIVE_READS;
+        Ok(())
     }
 
     /// Copies the logging options from `early`, the configuration that was used to set up logging before the monitors'
@@ -447,6 +452,7 @@ impl Config {
         };
         self.data_clients = s.number("lus_data_clients");
         self.data_client_threads = s.number("lus_data_client_threads");
+        self.native_reads = s.text(options::NATIVE_IO) == options::NATIVE_READS;
         self.blocklist_expire = s.time("lus_blocklist_expire");
         self.drain_timeout = s.time("lus_drain_timeout");
         self.open_parallel = s.number("lus_open_parallel");

@@ -120,6 +120,18 @@ const DAEMON: &[Metric] = &[
     row("leader", Kind::Gauge, "", "1 if this daemon is the leader"),
 ];
 
+const NATIVE: &[Metric] = &[
+    row("reads_total", Kind::Counter, "nrd", "Reads that went directly to an OSD"),
+    row("connections", Kind::Gauge, "", "Connections to OSDs for native reads"),
+];
+
+const NATIVE_FALLBACK: &[Metric] = &[row(
+    "reads_total",
+    Kind::Counter,
+    "",
+    "Reads of RBD images that librbd served, by the reason why they were not native",
+)];
+
 const FLOATING_PORTAL: &[Metric] = &[row(
     "active",
     Kind::Gauge,
@@ -244,6 +256,19 @@ fn bdev(map: &LusMap, unit: &Unit) -> (&'static str, String) {
     ("bdev_name", map.lu(&unit.id).map_or_else(|| unit.name.clone(), |lu| lu.name().to_string()))
 }
 
+fn native(counts: &lusd_native::Counts) -> Group {
+    let values = [counts.native, counts.connections].map(Value::Number);
+    Group { name: "lus_native", metrics: NATIVE, rows: vec![(Vec::new(), values.into())] }
+}
+
+fn native_fallbacks(counts: &lusd_native::Counts) -> Group {
+    let rows = counts
+        .librbd
+        .iter()
+        .map(|(reason, count)| (vec![("reason", reason.name().to_owned())], vec![Value::Number(*count)]));
+    Group { name: "lus_native_fallback", metrics: NATIVE_FALLBACK, rows: rows.collect() }
+}
+
 const ONE: [Value; 1] = [Value::Number(1)];
 
 impl DaemonState {
@@ -255,6 +280,8 @@ impl DaemonState {
         let map = self.maps.borrow().clone();
         let mut groups = vec![self.gateway(), self.daemon(), self.health(), self.floating_portals(&map)];
         groups.push(all(&reading));
+        let counts = self.native.counts();
+        groups.extend([native(&counts), native_fallbacks(&counts)]);
         groups.extend(of_units(&reading, &served, &map));
         groups.push(of_hosts(&reading));
         groups.push(self.host_states(&view));
@@ -264,7 +291,7 @@ impl DaemonState {
 
     /// Collects only the daemon-wide metrics, which have no labels.
     pub fn own_metrics(&self) -> Vec<Group> {
-        vec![self.daemon(), all(&self.service.block.stats.read(&[]))]
+        vec![self.daemon(), all(&self.service.block.stats.read(&[])), native(&self.native.counts())]
     }
 
     fn gateway(&self) -> Group {

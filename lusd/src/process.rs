@@ -284,6 +284,12 @@ pub fn raise_open_files() -> Option<u64> {
     }
 }
 
+/// Returns how many file descriptors native reads may use: a quarter of the limit, so that they cannot lock hosts out.
+pub fn native_sockets_max() -> usize {
+    let limit = rustix::process::getrlimit(Resource::Nofile).current.unwrap_or(OPEN_FILES_WANTED);
+    usize::try_from(limit / 4).unwrap_or(usize::MAX)
+}
+
 /// The PID file, locked for the life of the daemon. The lock decides whether a daemon is running, so neither a reused
 /// PID nor a zombie blocks a new start. The file is removed on drop if it still holds this process's PID.
 #[derive(Debug)]

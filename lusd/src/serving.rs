@@ -30,4 +30,6 @@ pub struct DaemonState {
     pub units: mpsc::Sender<oneshot::Sender<Vec<LuStatus>>>,
     /// Number of RADOS clients that this daemon has fenced.
     pub fences: Arc<AtomicU64>,
+    /// The state of native reads.
+    pub native: Arc<lusd_native::Service>,
 }

@@ -15,6 +15,7 @@ OWNERSHIP = (
     *("qa two-daemons", "qa restart", "qa many-lus", "qa dead-data", "qa full-osd", "qa images", "qa keys", "qa rights", *PATHS),
     "qa group-snapshots",
 )
+NATIVE = ("qa native-*", "suite clients", "suite thrash", "suite admin-model")
 PACKAGES = ("qa packages", "qa rpm", "qa ansible")
 MONITORING = ("qa daemon", "qa health*")
 ADMIN = ("qa cli", "qa manual", "suite admin-model", "qa address-rules", "qa group-snapshots")
@@ -32,6 +33,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/lib/portal_testbed.py",), PATHS),
     (("qa/lib/admin_model/initiator.py", "qa/clients/session.c"), ("suite admin-model", *PATHS)),
     (("qa/lib/admin_model/*", "qa/checks/admin-model"), ("suite admin-model",)),
+    (("qa/lib/placement/*", "lusd/rados/examples/placement.rs", "lusd/rados/tests/placement/describe.rs"), ("qa placement",)),
     # The gate covers these completely.
     (("qa/lib/health_inventory.py",), ()),
     (("*/tests/*", "*/test_*.py", "doc/internals/*", "qa/*.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "lusd/*.md", "LICENSE"), ()),
@@ -59,7 +61,8 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("lusd/iscsi/*", "lusd/sam/*", "lusd/scsi/*"), (*DATA_PATH, "fuzz", "suite auth", "suite kernel", "suite multipath")),
     (("lusd/iscsi-tcp/*", "lusd/tasks/*"), (*DATA_PATH, "suite auth", "suite multipath", "suite thrash", *MONITORING, *PATHS)),
     (("lusd/control/src/owner*", "lusd/control/src/rados*", "lusd/peer/*", "lusd/raft/*"), (*OWNERSHIP, "qa health-*")),
-    (("lusd/block/*", "lusd/completion/*", "lusd/rbd/*"), (*DATA_PATH, *OWNERSHIP, *MONITORING)),
+    (("lusd/block/*", "lusd/completion/*", "lusd/rbd/*"), (*DATA_PATH, *OWNERSHIP, *MONITORING, *NATIVE)),
+    (("lusd/native/*", "lusd/rados/*"), (*NATIVE, "qa placement", "fuzz", "qa keys", "qa one-pool-hangs")),
     (("lusd/control/src/map*",), (*OWNERSHIP, "qa health*", "qa map-backup", "qa released", "qa portals", "qa site", "suite auth")),
     (("lusd/src/admin*", "lusd/src/metrics*", "lusd/src/log*", "lusd/src/crash*"), (*MONITORING, "microbench", "qa released", "qa one-pool-hangs", *PATHS)),
     (("lusd/control/src/portals*",), ("qa portals", "qa health-daemons", "suite smoke", *PATHS)),

@@ -15,6 +15,7 @@ NOT_IN_PURE_CRATES = ("tokio", "rand", "getrandom")
 # Crates that a layer must not depend on. Cargo rejects cycles; these are the remaining rules of ARCHITECTURE.md.
 FORBIDDEN = {
     "lusd-block": ("lusd-ceph", "lusd-iscsi"),
+    "lusd-native": ("lusd-ceph", "lusd-iscsi"),
     "lusd-tasks": ("lusd-ceph", "lusd-iscsi", "lusd-rbd"),
     "lusd-iscsi-tcp": ("lusd-ceph", "lusd-rbd", "lusd-control"),
     "lusd-control": ("lusd-iscsi", "lusd-iscsi-tcp"),

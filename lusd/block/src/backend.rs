@@ -10,7 +10,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use lusd_completion::{CompletionQueue, Errno, Mapped};
+use lusd_completion::{Errno, Mapped};
+
+use crate::shard::ShardContext;
 
 /// A primitive backend operation. Offsets and lengths are in bytes, block-aligned and within the capacity.
 #[derive(Clone, Debug)]
@@ -80,7 +82,7 @@ impl Primitive {
 pub enum Submitted {
     /// The operation completed synchronously. For a read, contains the data.
     Done(Result<Bytes, BackendError>),
-    /// The operation will complete later, on the calling thread's completion queue and with the caller's token.
+    /// The operation will complete later, on the calling shard and with the caller's token.
     Pending,
 }
 
@@ -99,9 +101,9 @@ pub fn shared(backend: impl Backend) -> SharedBackend {
 /// Stores the blocks of one logical unit. All shards (I/O threads) call it concurrently, each after passing the LU's
 /// gate (its ownership check).
 pub trait Backend: Any + Send + Sync {
-    /// Starts `op` without blocking. [`Submitted::Pending`] promises exactly one completion under `token` on `queue`, which is the
-    /// calling shard's queue.
-    fn submit(&self, queue: &Arc<CompletionQueue>, op: Primitive, token: u64) -> Submitted;
+    /// Starts `op` without blocking. [`Submitted::Pending`] promises exactly one completion under `token` on `shard`, which is the
+    /// calling shard.
+    fn submit(&self, shard: &ShardContext, op: Primitive, token: u64) -> Submitted;
 
     /// Whether reads allocate a buffer. If so, the task layer reserves buffer space before it submits a read.
     fn read_needs_buffer(&self) -> bool {

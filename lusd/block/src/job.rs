@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use lusd_common::clock;
-use lusd_completion::{Completed, CompletionQueue, OpBuffers};
+use lusd_completion::Errno;
 use lusd_scsi::{BlockOp, CheckCondition, Fault, Range};
 use slab::Slab;
 use tokio::sync::oneshot;
@@ -32,6 +32,7 @@ use tokio::sync::oneshot;
 use crate::backend::{BackendError, Primitive, Submitted};
 use crate::gate::{LuEpoch, Permit, Verdict};
 use crate::lu::Unit;
+use crate::shard::ShardContext;
 use crate::shard::slow_scan::SlowOpScan;
 use crate::slow_ops::SlowOpState;
 use crate::work::{Work, difference};
@@ -46,7 +47,7 @@ const STEP_TOKEN_BIT: u64 = 1 << 63;
 
 /// Submits the backend I/O of one shard's multi-step operations (jobs), and tracks that I/O while it is in flight.
 pub struct Steps {
-    queue: Arc<CompletionQueue>,
+    shard: ShardContext,
     waiting: RefCell<Slab<Step>>,
 }
 
@@ -60,9 +61,9 @@ struct Step {
 }
 
 impl Steps {
-    /// Creates an empty set of steps that complete on `queue`.
-    pub fn new(queue: Arc<CompletionQueue>) -> Self {
-        Self { queue, waiting: RefCell::new(Slab::new()) }
+    /// Creates an empty set of steps that complete on `shard`.
+    pub fn new(shard: ShardContext) -> Self {
+        Self { shard, waiting: RefCell::new(Slab::new()) }
     }
 
     /// Returns whether a completion token belongs to one step of a multi-step operation (a job).
@@ -88,7 +89,7 @@ impl Steps {
                 seen: None,
                 ended,
             });
-            match backend.submit(&self.queue, op, STEP_TOKEN_BIT | slot as u64) {
+            match backend.submit(&self.shard, op, STEP_TOKEN_BIT | slot as u64) {
                 Submitted::Pending => end,
                 Submitted::Done(result) => {
                     self.waiting.borrow_mut().remove(slot);
@@ -112,19 +113,15 @@ impl Steps {
     }
 
     /// Delivers the result of a completed step to its job.
-    pub fn complete(&self, completed: Completed) {
-        let step = self.waiting.borrow_mut().remove((completed.token & !STEP_TOKEN_BIT) as usize);
+    pub fn complete(&self, token: u64, result: Result<Bytes, Errno>) {
+        let step = self.waiting.borrow_mut().remove((token & !STEP_TOKEN_BIT) as usize);
         if let Some(since) = step.seen {
             step.slow_ops.record_slow_completion(since, clock::now());
         }
-        let data = match completed.buffers {
-            OpBuffers::Read(data) => data.freeze(),
-            _ => Bytes::new(),
-        };
-        let result = match completed.result {
+        let result = match result {
             Err(errno) => Err(BackendError::from_errno(errno)),
-            Ok(_) if data.len() < step.read_len => Err(BackendError::OutOfRange),
-            Ok(_) => Ok(data),
+            Ok(data) if data.len() < step.read_len => Err(BackendError::OutOfRange),
+            Ok(data) => Ok(data),
         };
         // The job may have stopped waiting, which is fine.
         let _ = step.ended.send(result);
@@ -327,7 +324,10 @@ mod tests {
     }
 
     fn run(unit: &Unit, entry: TaskStamp, op: BlockOp, data: &[u8]) -> Result<Bytes, Failure> {
-        let (steps, stop) = (Steps::new(CompletionQueue::new().unwrap()), Cell::new(false));
+        let (steps, stop) = (
+            Steps::new(ShardContext::detached(lusd_completion::CompletionQueue::new().unwrap())),
+            Cell::new(false),
+        );
         let (epoch, stall_bound) = (unit.gate.epoch(), Duration::from_secs(3));
         let job = Job { steps: &steps, unit, epoch, entry, stall_bound, stop: &stop };
         let work = Work { op, data: Bytes::copy_from_slice(data) };
@@ -340,7 +340,7 @@ mod tests {
     }
 
     fn medium(unit: &Unit) -> Bytes {
-        let steps = Steps::new(CompletionQueue::new().unwrap());
+        let steps = Steps::new(ShardContext::detached(lusd_completion::CompletionQueue::new().unwrap()));
         let read = steps.perform(unit, unit.gate.epoch(), Primitive::Read { offset: 0, len: 4 });
         tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(read).unwrap()
     }

@@ -8,6 +8,7 @@
 //! Shards share only the LUs (through atomics) and the session registry (rarely accessed).
 
 pub mod broadcast;
+mod context;
 pub mod in_flight;
 pub mod inbox;
 mod jobs;
@@ -17,19 +18,21 @@ pub mod slow_scan;
 use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
-use std::rc::{Rc, Weak};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use bytes::Bytes;
 use lusd_common::clock;
-use lusd_completion::{CompletionQueue, QueueWaiter};
+use lusd_completion::{Completed, CompletionQueue, OpBuffers, QueueWaiter};
 use slab::Slab;
 use tokio::runtime::Runtime;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tracing::{error, warn};
 
+pub use self::context::ShardContext;
 use self::in_flight::JobInfo;
 pub use self::jobs::CopyRequest;
 use self::operations::Op;
@@ -214,12 +217,16 @@ async fn serve_broadcasts(shard: Rc<Shard>) {
 
 /// Sleeps on the queue's eventfd and hands completions to the connections that wait for them.
 async fn reactor(shard: Rc<Shard>) {
-    let waiter = match QueueWaiter::new(shard.queue.clone()) {
+    let waiter = match QueueWaiter::new(shard.context.queue.clone()) {
         Ok(waiter) => waiter,
         Err(err) => return error!(%err, "cannot watch a completion queue"),
     };
     loop {
-        if shard.queue.drain(|completed| shard.complete(completed)) > 0 {
+        let complete = |Completed { token, result, buffers }| {
+            let data = if let OpBuffers::Read(data) = buffers { data.freeze() } else { Bytes::new() };
+            shard.complete(token, result.map(|_| data));
+        };
+        if shard.context.queue.drain(complete) > 0 {
             shard.service.note_completions(shard.index);
         }
         if let Err(err) = waiter.wait().await {
@@ -234,17 +241,18 @@ pub struct Shard {
     pub index: usize,
     /// State shared by the whole daemon.
     pub service: Arc<BlockService>,
-    queue: Arc<CompletionQueue>,
+    context: ShardContext,
     ops: RefCell<Slab<Op>>,
     /// Multi-step jobs, listed by `dump_ops_in_flight`.
     jobs: RefCell<Slab<JobInfo>>,
     /// Abort handles of the EXTENDED COPY commands running on this shard.
     copies: RefCell<Vec<Rc<CopyAbort>>>,
     steps: Steps,
-    me: Weak<Self>,
     /// Number of running connections and jobs. The shard does not exit until it reaches zero.
     busy: Cell<usize>,
     front_ends: RefCell<Vec<Rc<dyn FrontEndState>>>,
+    /// The state that back ends keep on this shard; see [`ShardContext::state`].
+    back_ends: RefCell<Vec<Rc<dyn Any>>>,
     idle: Notify,
     /// Time of the shard's last heartbeat. `stalls` counts the gaps between heartbeats that exceeded `STALL_BOUND`
     /// (3 s).
@@ -261,14 +269,14 @@ impl Shard {
         Rc::new_cyclic(|me| Self {
             index,
             service,
-            steps: Steps::new(queue.clone()),
-            me: me.clone(),
-            queue,
+            steps: Steps::new(ShardContext { index, queue: queue.clone(), shard: me.clone() }),
+            context: ShardContext { index, queue, shard: me.clone() },
             ops: RefCell::new(Slab::new()),
             jobs: RefCell::default(),
             copies: RefCell::default(),
             busy: Cell::new(0),
             front_ends: RefCell::default(),
+            back_ends: RefCell::default(),
             idle: Notify::new(),
             last_heartbeat: Cell::new(clock::now()),
             stalls: Cell::new(0),
@@ -278,7 +286,7 @@ impl Shard {
 
     /// Spawns a task that keeps the shard running until the task finishes.
     fn spawn(&self, work: impl Future<Output = ()> + 'static) {
-        let shard = self.me.upgrade().expect("the shard outlives its callers");
+        let shard = self.context.shard.upgrade().expect("the shard outlives its callers");
         self.busy.set(self.busy.get() + 1);
         tokio::task::spawn_local(async move {
             work.await;

@@ -64,6 +64,8 @@ pub(crate) struct Inner {
     size: AtomicU64,
     updates: watch::Sender<u64>,
     refresh_queued: AtomicBool,
+    /// Number of header changes that librbd has reported.
+    header_changes: AtomicU64,
     update_watch: OnceLock<UpdateWatch>,
     name: String,
     id: String,
@@ -201,6 +203,7 @@ impl Inner {
             size: AtomicU64::new(0),
             updates: watch::Sender::new(0),
             refresh_queued: AtomicBool::new(false),
+            header_changes: AtomicU64::new(0),
             update_watch: OnceLock::new(),
             name,
             id,
@@ -219,9 +222,9 @@ impl Inner {
 extern "C" fn on_update(arg: *mut c_void) {
     // SAFETY: `arg` is the box given with the watch; it lives until rbd_update_unwatch has returned, which waits for this callback.
     let weak = unsafe { &*arg.cast::<Weak<Inner>>() };
-    if let Some(inner) = weak.upgrade()
-        && !inner.refresh_queued.swap(true, Ordering::AcqRel)
-    {
+    let Some(inner) = weak.upgrade() else { return };
+    inner.header_changes.fetch_add(1, Ordering::Release);
+    if !inner.refresh_queued.swap(true, Ordering::AcqRel) {
         reaper::run(move || {
             inner.refresh_queued.store(false, Ordering::Release);
             if let Err(error) = inner.refresh() {
@@ -357,6 +360,13 @@ impl Image {
     /// Returns the cached size in bytes, as of the last header change that this handle has seen.
     pub fn size(&self) -> u64 {
         self.inner.size()
+    }
+
+    /// Returns a counter that rises with every change of the header or of the image's options. Unlike [`Image::size`],
+    /// it has risen by the time the command that made the change returns.
+    #[inline]
+    pub fn header_changes(&self) -> u64 {
+        self.inner.header_changes.load(Ordering::Acquire)
     }
 
     /// Subscribes to header changes: a resize, a snapshot or a broken lock. Each notification carries the size, which

@@ -18,10 +18,13 @@ use crate::{Error, ImageHeader, Pool, Result};
 const OPTIONS_MAX: usize = 4096;
 /// The librbd QoS options that limit write bandwidth.
 const RATE_LIMITS: [&str; 2] = ["rbd_qos_bps_limit", "rbd_qos_write_bps_limit"];
+/// The other QoS limits of librbd.
+const OTHER_LIMITS: [&str; 4] =
+    ["rbd_qos_iops_limit", "rbd_qos_read_iops_limit", "rbd_qos_write_iops_limit", "rbd_qos_read_bps_limit"];
 
 /// The names of the librbd options that LUS checks, and that [`ImageOptions`] therefore stores.
 pub(crate) fn checked() -> impl Iterator<Item = &'static str> {
-    IMAGE_SAFETY.into_iter().map(|(name, _)| name).chain(RATE_LIMITS)
+    IMAGE_SAFETY.into_iter().map(|(name, _)| name).chain(RATE_LIMITS).chain(OTHER_LIMITS)
 }
 
 /// The librbd options that LUS checks (safety settings and QoS limits), each with its value and the level that sets it:
@@ -76,6 +79,12 @@ impl ImageOptions {
     pub fn rate_limit(&self) -> Option<u64> {
         let limits = RATE_LIMITS.into_iter().filter_map(|name| number(&self.0.get(name)?.0));
         limits.filter(|limit| *limit > 0).min()
+    }
+
+    /// Whether any RBD QoS limit is set. A value that cannot be parsed counts as a limit.
+    pub fn has_qos_limit(&self) -> bool {
+        let mut values = RATE_LIMITS.into_iter().chain(OTHER_LIMITS).filter_map(|name| self.0.get(name));
+        values.any(|(value, _)| number(value) != Some(0))
     }
 
     /// Checks that an image with these options can be written safely.

@@ -1,22 +1,35 @@
-//! The `rbd:` back end: stores a logical unit's blocks in an RBD image, through librbd.
+//! The `rbd:` back end: stores a logical unit's blocks in an RBD image, through librbd. Reads go
+//! directly to the OSDs where [`native`] allows it.
 #![forbid(unsafe_code)]
 
-use std::sync::Arc;
+pub mod native;
+mod object_ends;
+pub mod settings;
 
 use bytes::Bytes;
 use lusd_block::backend::{Backend, BackendError, BackendFuture, Primitive, Submitted, fully_mapped};
+use lusd_block::shard::ShardContext;
 use lusd_block::{buffer, erase};
 use lusd_ceph::Image;
-use lusd_completion::CompletionQueue;
 use lusd_scsi::Operation;
 use smallvec::{SmallVec, smallvec};
 
+use self::native::NativeReads;
+
 /// An RBD image that is open read-write, with its exclusive lock held.
-pub struct RbdBackend(pub Image);
+pub struct RbdBackend {
+    /// The image.
+    pub image: Image,
+    /// The image's native reads. `None` if its RADOS client has none.
+    pub native: Option<NativeReads>,
+}
 
 impl Backend for RbdBackend {
-    fn submit(&self, queue: &Arc<CompletionQueue>, op: Primitive, token: u64) -> Submitted {
-        let image = &self.0;
+    fn submit(&self, shard: &ShardContext, op: Primitive, token: u64) -> Submitted {
+        if self.native.as_ref().is_some_and(|native| native.submit(shard, &op, token)) {
+            return Submitted::Pending;
+        }
+        let (image, queue) = (&self.image, &shard.queue);
         let result = match op {
             Primitive::Read { offset, len } => {
                 image.read(queue, token, offset, buffer::with_capacity(len), len)
@@ -44,12 +57,12 @@ impl Backend for RbdBackend {
     }
 
     fn extents(&self, offset: u64, len: u64) -> BackendFuture<Vec<(u64, u64)>> {
-        let image = self.0.clone();
+        let image = self.image.clone();
         Box::pin(async move { image.extents(offset, len).await.map_err(|error| error.errno()) })
     }
 
     fn set_metadata(&self, key: &'static str, value: Option<&'static str>) -> BackendFuture<()> {
-        let image = self.0.clone();
+        let image = self.image.clone();
         Box::pin(async move { image.set_metadata(key, value).await.map_err(|error| error.errno()) })
     }
 }

@@ -30,6 +30,8 @@ pub enum Command {
     KillSession(u16),
     /// `lu ls`
     Units,
+    /// `native status`
+    NativeStatus,
     /// `dump_ops_in_flight`
     InFlight,
     /// `dump_historic_ops`
@@ -97,9 +99,12 @@ const COMMANDS: &[Row] = &[
         Ok(Command::ConfigDiff)
     }),
     row("config get", &[VAR], "get the value of an option", |given| Ok(Command::ConfigGet(given.text(VAR)?))),
-    row("config set", &[VAR, VAL], "set an option until the daemon restarts (lus_log only)", |given| {
-        Ok(Command::ConfigSet(given.text(VAR)?, given.text(VAL)?))
-    }),
+    row(
+        "config set",
+        &[VAR, VAL],
+        "set an option until the daemon restarts (lus_log and lus_native_io only)",
+        |given| Ok(Command::ConfigSet(given.text(VAR)?, given.text(VAL)?)),
+    ),
     row("config show", &[], "show all lusd options", |_| Ok(Command::ConfigShow)),
     row("counter dump", &[LOGGER, COUNTER], "dump daemon, per-disk and per-host counters", |given| {
         Ok(Command::Counters(Show::Values, given.filter()?))
@@ -123,6 +128,12 @@ const COMMANDS: &[Row] = &[
     row("help", &[], "list available commands", |_| Ok(Command::Help)),
     row("log reopen", &[], "reopen the log file", |_| Ok(Command::ReopenLog)),
     row("lu ls", &[], "list logical units and their state on this daemon", |_| Ok(Command::Units)),
+    row(
+        "native status",
+        &[],
+        "show how many reads went directly to the OSDs, and why the others did not",
+        |_| Ok(Command::NativeStatus),
+    ),
     row("perf dump", &[LOGGER, COUNTER], "dump the daemon's perf counters", |given| {
         Ok(Command::Perf(Show::Values, given.filter()?))
     }),

@@ -47,8 +47,12 @@ pub const ISCSI_PORT: u16 = 3260;
 /// Maximum number of portals per daemon, as limited by the LUS map's format.
 pub const PORTALS_MAX: usize = lus_map::PORTALS_MAX;
 
-/// Name of the log filter option, the only option that can be changed at runtime.
+/// Name of the log filter option, which can be changed at runtime.
 pub const LOG: &str = "lus_log";
+/// Name of the option for native I/O, which can be changed at runtime.
+pub const NATIVE_IO: &str = "lus_native_io";
+/// The value of [`NATIVE_IO`] that enables native reads.
+pub const NATIVE_READS: &str = "reads";
 
 const fn row(name: &'static str, kind: Kind, default: &'static str, doc: &'static str) -> OptionSpec {
     OptionSpec { name, kind, default, doc }
@@ -106,6 +110,13 @@ pub const OPTIONS: &[OptionSpec] = &[
         Kind::Count(1, 16),
         "1",
         "number of messenger and callback threads in each RADOS client for image I/O",
+    ),
+    row(
+        NATIVE_IO,
+        Kind::Choice(&[NATIVE_READS, "off"]),
+        NATIVE_READS,
+        "send reads directly to the OSDs where possible, which takes less CPU than librbd (reads), or use librbd for \
+         all I/O (off); the admin socket can change this while the daemon runs",
     ),
     row("lus_data_memory", Kind::Bytes(8 * MI, 1 << 44), "1G", "maximum I/O buffer memory of the daemon"),
     row(

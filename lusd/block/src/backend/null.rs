@@ -1,12 +1,11 @@
 //! The `null:` back end: reads return zeros and writes are discarded. It measures the target without any storage.
 
 use std::future::ready;
-use std::sync::Arc;
 
 use bytes::Bytes;
-use lusd_completion::CompletionQueue;
 
 use super::{Backend, BackendFuture, Primitive, Submitted, fully_mapped};
+use crate::shard::ShardContext;
 
 /// Size of the static buffer [`ZEROS`], from which all reads are served. Equal to the maximum transfer length of a
 /// command.
@@ -18,7 +17,7 @@ static ZEROS: [u8; ZEROS_LEN] = [0; ZEROS_LEN];
 pub struct Null;
 
 impl Backend for Null {
-    fn submit(&self, _: &Arc<CompletionQueue>, op: Primitive, _: u64) -> Submitted {
+    fn submit(&self, _: &ShardContext, op: Primitive, _: u64) -> Submitted {
         Submitted::Done(Ok(match op {
             Primitive::Read { len, .. } => Bytes::from_static(&ZEROS[..len]),
             Primitive::Mapped { offset, len } => fully_mapped(offset, len),

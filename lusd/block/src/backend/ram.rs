@@ -11,6 +11,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use super::{Backend, BackendFuture, Primitive, Submitted, fully_mapped};
 use crate::buffer;
+use crate::shard::ShardContext;
 
 /// Size in bytes of the chunks into which the store is divided. Each chunk has its own lock and is allocated on its
 /// first write.
@@ -214,8 +215,8 @@ impl RamStore {
 }
 
 impl Backend for RamStore {
-    fn submit(&self, queue: &Arc<CompletionQueue>, op: Primitive, token: u64) -> Submitted {
-        match self.intercept(queue, op, token) {
+    fn submit(&self, shard: &ShardContext, op: Primitive, token: u64) -> Submitted {
+        match self.intercept(&shard.queue, op, token) {
             Some(op) => Submitted::Done(Ok(submit_ram(self, op))),
             None => Submitted::Pending,
         }

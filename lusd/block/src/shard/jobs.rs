@@ -62,7 +62,7 @@ impl Shard {
     ) -> Started {
         let work = Work { op: request.work.op.clone(), data: std::mem::take(&mut request.work.data) };
         let (charge, entry) = (request.charge.take(), request.entry);
-        let shard = self.me.upgrade().expect("the shard outlives its callers");
+        let shard = self.context.shard.upgrade().expect("the shard outlives its callers");
         let (unit, inbox, stop) = (unit.clone(), inbox.clone(), Rc::new(Cell::new(false)));
         let stopped = stop.clone();
         let registration = self.register_job(JobInfo {
@@ -146,7 +146,7 @@ impl Shard {
             Ok(None) => return Started::Done(Outcome::Done(Ok(Bytes::new()))),
             Err(check) => return Started::Done(Outcome::Check(check)),
         };
-        let shard = self.me.upgrade().expect("the shard outlives its callers");
+        let shard = self.context.shard.upgrade().expect("the shard outlives its callers");
         let (immediate, stage) = (erasure.immediate, watch::Sender::new(Stage::Beginning));
         let mut seen = stage.subscribe();
         let erased = unit.clone();
@@ -203,7 +203,7 @@ impl Shard {
         tag: TaskTag,
         entry: TaskStamp,
     ) {
-        let shard = self.me.upgrade().expect("the shard outlives its callers");
+        let shard = self.context.shard.upgrade().expect("the shard outlives its callers");
         let (unit, inbox) = (unit.clone(), inbox.clone());
         let stalls = self.heartbeat(clock::now());
         let registration = self.register_job(JobInfo {

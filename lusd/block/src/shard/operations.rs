@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lusd_common::clock;
-use lusd_completion::{Completed, OpBuffers};
+use lusd_completion::Errno;
 use lusd_sam::TaskTag;
 use lusd_scsi::{BlockOp, Operation};
 use tokio::sync::Notify;
@@ -244,7 +244,7 @@ impl Shard {
             // slot is filled only if the operation does not complete immediately.
             let (token, read_len) = (self.ops.borrow().vacant_key(), primitive.read_len());
             let submitted = match unit.backend().as_ref() {
-                Some(backend) => backend.submit(&self.queue, primitive, token as u64),
+                Some(backend) => backend.submit(&self.context, primitive, token as u64),
                 None => Submitted::Done(Err(BackendError::Lost)),
             };
             if let Submitted::Done(ended) = submitted {
@@ -321,7 +321,7 @@ impl Shard {
         // The submission order does not matter: only UNMAP submits more than one backend operation at a time.
         while let Some(part) = parts.pop() {
             op.read_len = part.read_len();
-            match backend.submit(&self.queue, part, token) {
+            match backend.submit(&self.context, part, token) {
                 Submitted::Pending => op.outstanding += 1,
                 Submitted::Done(Ok(bytes)) => data = bytes,
                 Submitted::Done(Err(err)) => op.error = worse(op.error, err),
@@ -330,26 +330,25 @@ impl Shard {
         data
     }
 
-    pub(super) fn complete(&self, completed: Completed) {
-        if Steps::is_step(completed.token) {
-            return self.steps.complete(completed);
+    /// Handles the completion of one backend operation. The result of a read contains its data.
+    pub(super) fn complete(&self, token: u64, result: Result<Bytes, Errno>) {
+        if Steps::is_step(token) {
+            return self.steps.complete(token, result);
         }
-        let token = completed.token as usize;
+        let token = token as usize;
         let mut ops = self.ops.borrow_mut();
-        let op = ops.get_mut(token).expect("librbd completed an operation that was never submitted");
+        let op = ops.get_mut(token).expect("a back end completed an operation that was never submitted");
         op.outstanding -= 1;
-        if let Err(errno) = completed.result {
-            debug!(unit = %op.unit.name, %errno, "librbd operation failed");
-            op.error = worse(op.error, BackendError::from_errno(errno));
-        }
-        let data = match completed.buffers {
-            OpBuffers::Read(data) => data.freeze(),
-            _ => Bytes::new(),
-        };
-        if completed.result.is_ok() && data.len() < op.read_len {
+        match &result {
+            Err(errno) => {
+                debug!(unit = %op.unit.name, %errno, "librbd operation failed");
+                op.error = worse(op.error, BackendError::from_errno(*errno));
+            }
             // The image shrank during the read. Fail the command rather than invent data past the end.
-            op.error = worse(op.error, BackendError::OutOfRange);
+            Ok(data) if data.len() < op.read_len => op.error = worse(op.error, BackendError::OutOfRange),
+            Ok(_) => {}
         }
+        let data = result.unwrap_or_default();
         if op.outstanding > 0 {
             return;
         }

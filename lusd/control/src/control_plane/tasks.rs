@@ -17,7 +17,8 @@ pub enum TaskKind {
     PortalAgent,
     /// Reports status to Ceph. Stops when a clean shutdown stops accepting connections.
     Reporter,
-    /// A task that monitors blocklist entries, or the daemon's cephx key and caps, or runs schedules. It stops once all LUs are released.
+    /// A task that follows the blocklist, the OSD map, or the daemon's cephx key and caps, or runs schedules. It stops once
+    /// all LUs are released.
     Monitor,
     /// The watchdog. Stops once all LUs are released, or the instance ends.
     Watchdog,

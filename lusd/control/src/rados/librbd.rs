@@ -15,6 +15,7 @@ use lusd_ceph::{
     ImageUpdates, Locker, MirrorState, OpenMode, Pool, ReadOp,
 };
 use lusd_rbd::RbdBackend;
+use lusd_rbd::native::{NativeClient, NativeReads};
 use lusd_scsi::Operation;
 
 use super::clients::{ClientError, DataClient};
@@ -30,12 +31,21 @@ const RBD_LOCK: &str = "rbd_lock";
 /// How long to wait for librbd to acknowledge a header refresh notification.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A real Ceph cluster. Holds the options with which image clients connect.
-pub struct Ceph(pub ClusterOptions);
+/// A real Ceph cluster.
+pub struct Ceph {
+    /// The options with which image clients connect.
+    pub options: ClusterOptions,
+    /// The daemon's native reads.
+    pub native: Arc<lusd_native::Service>,
+}
 
 impl Rados for Ceph {
     fn connect(&self) -> Boxed<'_, Result<DataClient, ClientError>> {
-        Box::pin(async { Ok(client(Cluster::connect(self.0.clone()).await?)?) })
+        Box::pin(async {
+            let cluster = Cluster::connect(self.options.clone()).await?;
+            let native = NativeClient::new(self.native.clone(), &cluster);
+            Ok(wrap(cluster, Some(native))?)
+        })
     }
 }
 
@@ -43,15 +53,20 @@ struct CephClient {
     cluster: Cluster,
     addr: ClientAddr,
     osdmap: SingleFlight<()>,
+    native: Option<NativeClient>,
 }
 
-/// Wraps a connected cluster handle as a [`DataClient`].
+/// Wraps a connected cluster handle as a [`DataClient`] without native reads.
 ///
 /// # Errors
 /// Fails if the client's address is not valid for the map.
 pub fn client(cluster: Cluster) -> Result<DataClient, lus_map::InvalidName> {
+    wrap(cluster, None)
+}
+
+fn wrap(cluster: Cluster, native: Option<NativeClient>) -> Result<DataClient, lus_map::InvalidName> {
     let addr = cluster.address().to_string().parse()?;
-    Ok(Arc::new(CephClient { cluster, addr, osdmap: SingleFlight::default() }))
+    Ok(Arc::new(CephClient { cluster, addr, osdmap: SingleFlight::default(), native }))
 }
 
 async fn read_geometry(cluster: Cluster, lu: Arc<Lu>) -> Result<Geometry, Error> {
@@ -153,7 +168,14 @@ impl RadosClient for CephClient {
             };
             let client = self.cluster.instance_id();
             Ok(Ok(Opened {
-                image: Box::new(CephImage { image, pool, object_map, client, chain: Arc::new(chain) }),
+                image: Box::new(CephImage {
+                    image,
+                    pool,
+                    object_map,
+                    client,
+                    chain: Arc::new(chain),
+                    native: self.native.clone(),
+                }),
                 facts,
             }))
         })
@@ -182,6 +204,7 @@ struct CephImage {
     client: u64,
     /// The image's header and its chain of parents, as read just before the image was opened.
     chain: Arc<Chain>,
+    native: Option<NativeClient>,
 }
 
 impl OpenImage for CephImage {
@@ -242,7 +265,8 @@ impl OpenImage for CephImage {
     }
 
     fn backend(&self) -> Box<dyn Backend> {
-        Box::new(RbdBackend(self.image.clone()))
+        let native = |client| NativeReads::new(client, self.pool.clone(), self.image.clone());
+        Box::new(RbdBackend { image: self.image.clone(), native: self.native.clone().map(native) })
     }
 
     fn snapshots(&self) -> Option<Box<dyn ImageSnapshots>> {

@@ -1,0 +1,105 @@
+//! Counts the reads that were native, and the reasons why the others were not.
+
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+macro_rules! reasons {
+    ($($reason:ident $name:literal $text:literal,)+) => {
+        /// The reason why librbd served a read.
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        pub enum Reason {
+            $(#[doc = $text] $reason,)+
+        }
+
+        impl Reason {
+            /// All reasons.
+            pub const ALL: &[Self] = &[$(Self::$reason),+];
+
+            /// Returns the name under which the admin socket and the metrics show the reason.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$reason => $name,)+
+                }
+            }
+        }
+    };
+}
+
+reasons! {
+    Disabled "disabled" "The option `lus_native_io` is `off`.",
+    ImageCheck "image_check" "The image was opened or its header changed, and it has not been checked yet.",
+    ImageUnsupported "image_unsupported" "The image has a feature or a layout that native reads do not support.",
+    ImageQos "image_qos" "The image has an RBD QoS limit, which only librbd enforces.",
+    NotInOneObject "not_in_one_object" "The read crosses an object boundary or the end of the image.",
+    ObjectNotFound "object_not_found" "The OSD replied that the object does not exist.",
+    ObjectShort "object_short" "The OSD replied that the object ends before the read does.",
+    ObjectAbsent "object_absent" "An earlier read found that the object, or this part of it, does not exist.",
+    AccessTime "access_time" "librbd gets one read a minute, so that it updates the image's access time.",
+    NoMap "no_map" "The daemon has no monitor session, or its OSD map is older than the takeover of the disk.",
+    Paused "paused" "The cluster has the `pause` flag.",
+    PoolUnsupported "pool_unsupported" "The pool has a type, a flag or a CRUSH rule that native reads do not support.",
+    NoPrimary "no_primary" "The PG has no primary OSD with a msgr2 address.",
+    NotConnected "not_connected" "The connection to the OSD is not established.",
+    OsdUnsupported "osd_unsupported" "The OSD has a protocol feature that this version of LUS does not know.",
+    Limit "limit" "The shard has its maximum of connections, or the connection its maximum of reads in flight.",
+    PgSuspended "pg_suspended" "The PG recently had a timeout, a backoff or an error.",
+    PgChanged "pg_changed" "A new OSD map changed the PG while the read was in flight.",
+    Backoff "backoff" "The OSD sent a backoff for the PG.",
+    ConnectionLost "connection_lost" "The connection ended while the read was in flight.",
+    Timeout "timeout" "The OSD did not reply within a second.",
+    Fenced "fenced" "The OSD replied that the data client is blocklisted.",
+    OsdError "osd_error" "The OSD replied with another error.",
+}
+
+const REASONS: usize = Reason::ALL.len();
+
+/// The counters of one shard. Only that shard's thread writes them, so an increment needs no atomic addition.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+pub(crate) struct ShardCounters {
+    native: AtomicU64,
+    librbd: [AtomicU64; REASONS],
+    connections: AtomicU64,
+}
+
+fn add(counter: &AtomicU64, count: u64) {
+    counter.store(counter.load(Relaxed) + count, Relaxed);
+}
+
+impl ShardCounters {
+    pub(crate) fn count_native(&self, reads: usize) {
+        add(&self.native, reads as u64);
+    }
+
+    pub(crate) fn count_librbd(&self, reason: Reason) {
+        add(&self.librbd[reason as usize], 1);
+    }
+
+    pub(crate) fn set_connections(&self, count: usize) {
+        self.connections.store(count as u64, Relaxed);
+    }
+}
+
+/// The counters of all shards, added up.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Counts {
+    /// Reads that an OSD answered natively.
+    pub native: u64,
+    /// Reads that librbd served, for each reason.
+    pub librbd: Vec<(Reason, u64)>,
+    /// Established connections to OSDs.
+    pub connections: u64,
+}
+
+impl Counts {
+    pub(crate) fn of(shards: &[ShardCounters]) -> Self {
+        let sum = |counter: &dyn Fn(&ShardCounters) -> &AtomicU64| -> u64 {
+            shards.iter().map(|shard| counter(shard).load(Relaxed)).sum()
+        };
+        Self {
+            native: sum(&|shard| &shard.native),
+            librbd: Reason::ALL.iter().map(|&it| (it, sum(&|shard| &shard.librbd[it as usize]))).collect(),
+            connections: sum(&|shard| &shard.connections),
+        }
+    }
+}

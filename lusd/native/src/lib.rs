@@ -1,0 +1,24 @@
+//! Native reads: each shard reads RADOS objects directly from the OSDs, on its own thread. This crate does the I/O;
+//! `lusd-rados` implements the protocol. Decision 16 gives the design and its reasons.
+//!
+//! ```text
+//!   monitor task ──ClusterView (OSD map, tickets)──► driver of each shard ──► one connection per data client and OSD
+//!                                                       ▲          │
+//!                              lusd-rbd ──Service::read─┘          └──Requester::fall_back──► librbd
+//! ```
+//!
+//! Invariants
+//! * Only a reply with all the requested bytes completes a read. In every other case the read is handed to librbd, so librbd alone decides
+//!   which errors a host sees.
+//! * No read waits for a connection, a map or a ticket.
+//! * Each read is counted once: as native, or under the [`Reason`] for which librbd served it.
+#![forbid(unsafe_code)]
+
+mod counters;
+mod monitor;
+mod service;
+mod shard;
+
+pub use counters::{Counts, Reason};
+pub use monitor::{Settings, SettingsSource};
+pub use service::{CONNECTIONS_PER_SHARD_MAX, Client, ObjectRead, Request, Requester, Service, Status};

@@ -1,0 +1,174 @@
+//! The driver of one shard: routes each read to a connection, and follows the OSD map and the clock.
+
+mod connection;
+mod routes;
+mod socket;
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lusd_block::shard::ShardContext;
+use lusd_common::clock;
+use lusd_rados::address::EntityAddress;
+use lusd_rados::osd;
+use lusd_rados::pg::{OsdId, PgId};
+use tokio::sync::watch;
+use tokio::time::MissedTickBehavior;
+
+use self::connection::Connection;
+use self::routes::Routes;
+use crate::counters::{Reason, ShardCounters};
+use crate::service::{ClusterView, ObjectRead, Request, Service};
+
+/// The resolution of all timeouts.
+const TICK: Duration = Duration::from_millis(250);
+/// Size of the receive buffer that all connections of a shard share.
+const STAGING_BYTES: usize = 128 << 10;
+/// The shard's index forms the top bits of its transaction IDs, because all shards share one global ID.
+const TID_SHARD_SHIFT: u32 = 56;
+
+/// The data client's address, and the OSD.
+type ConnectionKey = (EntityAddress, OsdId);
+
+/// The native reads of one shard.
+pub(crate) struct Driver {
+    service: Arc<Service>,
+    shard: ShardContext,
+    /// `None` while there is no working monitor session.
+    routes: RefCell<Option<Routes>>,
+    connections: RefCell<HashMap<ConnectionKey, Rc<RefCell<Connection>>>>,
+    staging: RefCell<Box<[u8]>>,
+    last_tid: Cell<u64>,
+}
+
+impl Driver {
+    /// Creates the driver and starts its task on the calling shard.
+    pub(crate) fn start(service: Arc<Service>, shard: ShardContext) -> Rc<Self> {
+        let mut views = service.view.subscribe();
+        let routes = views.borrow_and_update().clone().map(Routes::new);
+        let driver = Rc::new(Self {
+            last_tid: ((shard.index as u64) << TID_SHARD_SHIFT).into(),
+            service,
+            shard,
+            routes: RefCell::new(routes),
+            connections: RefCell::default(),
+            staging: RefCell::new(vec![0; STAGING_BYTES].into()),
+        });
+        tokio::task::spawn_local(driver.clone().run(views));
+        driver
+    }
+
+    /// Sends a read, or returns the reason why it cannot be sent now.
+    pub(crate) fn read(self: &Rc<Self>, read: &ObjectRead<'_>, request: Request) -> Result<(), Reason> {
+        let mut routes = self.routes.borrow_mut();
+        let routes =
+            routes.as_mut().filter(|routes| routes.epoch() >= read.min_epoch).ok_or(Reason::NoMap)?;
+        let (location, primary) = routes.locate(read, &self.service)?;
+        let mut connections = self.connections.borrow_mut();
+        let is_full = connections.len() >= self.service.connections_per_shard;
+        let connection = match connections.entry((read.client.address, primary)) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(_) if is_full => return Err(Reason::Limit),
+            Entry::Vacant(entry) => {
+                let address = routes.view.map.osd_address(primary).ok_or(Reason::NoPrimary)?;
+                entry.insert(Rc::new(RefCell::new(Connection::new(read.client, primary, address))))
+            }
+        };
+        Connection::open_if_due(connection, self, &routes.view);
+        self.last_tid.set(self.last_tid.get() + 1);
+        let op = osd::Read {
+            tid: self.last_tid.get(),
+            epoch: routes.epoch(),
+            pg: location.pg,
+            hash: location.hash,
+            namespace: read.namespace,
+            object: read.name,
+            offset: read.offset,
+            len: read.len,
+        };
+        connection.borrow_mut().send(&op, request)
+    }
+
+    async fn run(self: Rc<Self>, mut views: watch::Receiver<Option<Arc<ClusterView>>>) {
+        let mut tick = tokio::time::interval(TICK);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut was_skipped = false;
+        loop {
+            tokio::select! {
+                Ok(()) = views.changed() => {
+                    let view = views.borrow_and_update().clone();
+                    self.change_view(view);
+                }
+                due = tick.tick() => {
+                    // After a pause of this thread, the replies that are waiting in the sockets must be read first.
+                    was_skipped = !was_skipped && due.elapsed() > TICK;
+                    if !was_skipped {
+                        self.tick();
+                    }
+                }
+            }
+        }
+    }
+
+    /// Switches to a new view. An OSD silently drops reads that the new map sends elsewhere, so those go to librbd.
+    fn change_view(&self, view: Option<Arc<ClusterView>>) {
+        let Some(view) = view else {
+            // Reads in flight stay valid, and their timeout covers any map change that the daemon now misses.
+            return drop(self.routes.take());
+        };
+        let old = self.routes.take();
+        let new = Routes::new(view.clone());
+        self.connections.borrow_mut().retain(|_, connection| {
+            let mut connection = connection.borrow_mut();
+            if !connection.fits(&view) {
+                connection.close(self, Reason::PgChanged);
+                return false;
+            }
+            let has_changed = |pg| !old.as_ref().is_some_and(|old| old.has_same_mapping(&new, pg));
+            connection.fall_back_pgs(self, has_changed, Reason::PgChanged);
+            true
+        });
+        self.routes.replace(Some(new));
+    }
+
+    fn tick(&self) {
+        let now = clock::now();
+        if let Some(routes) = self.routes.borrow_mut().as_mut() {
+            routes.resume_due(now);
+        }
+        let mut established = 0;
+        self.connections.borrow_mut().retain(|_, connection| {
+            let mut connection = connection.borrow_mut();
+            let is_enabled = self.service.is_enabled();
+            if !is_enabled || connection.is_unused(now) {
+                connection.close(self, if is_enabled { Reason::ConnectionLost } else { Reason::Disabled });
+                return false;
+            }
+            connection.check_timeouts(self, now);
+            established += usize::from(connection.is_established());
+            true
+        });
+        self.counters().set_connections(established);
+    }
+
+    fn counters(&self) -> &ShardCounters {
+        &self.service.counters[self.shard.index]
+    }
+
+    /// Hands a read that was sent natively to librbd.
+    fn fall_back(&self, request: &Request, reason: Reason) {
+        self.counters().count_librbd(reason);
+        request.requester.fall_back(&self.shard.queue, request, reason);
+    }
+
+    /// Suspends or resumes native reads from one PG.
+    fn set_suspended(&self, pg: PgId, suspended: bool) {
+        if let Some(routes) = self.routes.borrow_mut().as_mut() {
+            routes.set_suspended(pg, suspended);
+        }
+    }
+}

@@ -1,0 +1,328 @@
+//! Decides which reads of an image go directly to the OSDs, and maps them to objects.
+//!
+//! An object that exists holds all its data, also in a clone, so a read needs neither the object map nor the parent. If
+//! the object does not exist or ends early, librbd serves the read: only librbd knows whether a shrink is under way.
+//!
+//! The first read after the takeover, and after each header change, starts a check of the image in the background.
+//! librbd serves all reads until the check has finished.
+
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwapOption;
+use lusd_block::backend::Primitive;
+use lusd_block::buffer;
+use lusd_block::shard::ShardContext;
+use lusd_ceph::{Cluster, Features, Image, ImageHeader, ImageOptions, Pool};
+use lusd_common::clock;
+use lusd_completion::CompletionQueue;
+use lusd_native::{Client, ObjectRead, Reason, Request, Requester, Service, SettingsSource};
+use smallvec::SmallVec;
+use tokio::sync::Notify;
+use tokio::task::AbortHandle;
+use tracing::{Instrument, debug, info};
+
+use crate::object_ends::ObjectEnds;
+use crate::settings::LibradosSettings;
+
+/// The image features that do not change where an image's data is, or who must see its reads.
+const SUPPORTED: Features = Features(
+    Features::LAYERING.0
+        | Features::STRIPINGV2.0
+        | Features::EXCLUSIVE_LOCK.0
+        | Features::OBJECT_MAP.0
+        | Features::FAST_DIFF.0
+        | Features::DEEP_FLATTEN.0
+        | Features::DATA_POOL.0
+        | Features::OPERATIONS.0,
+);
+/// librbd updates an image's access time when it serves a read, by default at most once a minute.
+const ACCESS_TIME_INTERVAL_S: u64 = 60;
+/// Delay before a failed check is repeated.
+const CHECK_RETRY: Duration = Duration::from_secs(5);
+
+/// The native reads of one RADOS data client.
+#[derive(Clone)]
+pub struct NativeClient {
+    service: Arc<Service>,
+    identity: Arc<Client>,
+}
+
+impl NativeClient {
+    /// Creates the native counterpart of the data client `cluster`.
+    pub fn new(service: Arc<Service>, cluster: &Cluster) -> Self {
+        let address = cluster.address();
+        let (socket, settings) =
+            (SocketAddr::new(address.ip(), address.port()), LibradosSettings(cluster.clone()).settings());
+        Self { service, identity: Client::new(socket, address.nonce(), settings.ok()) }
+    }
+}
+
+/// The native reads of one served image.
+pub struct NativeReads {
+    shared: Arc<Shared>,
+    checker: AbortHandle,
+}
+
+struct Shared {
+    client: NativeClient,
+    image: Image,
+    checked: ArcSwapOption<CheckedImage>,
+    /// True from the request for a check until its result is stored.
+    is_checking: AtomicBool,
+    check_wanted: Arc<Notify>,
+}
+
+/// The result of a check. It is valid until the header changes.
+struct CheckedImage {
+    image: Image,
+    /// The value of [`Image::header_changes`] before the header was read.
+    header_changes: u64,
+    /// The reason why no read of this image is native, if there is one.
+    obstacle: Option<Reason>,
+    /// An OSD map epoch that contains the fence of the previous owner. An OSD catches up with the epoch of a request
+    /// before it replies, so no write of that owner can follow a native read.
+    min_epoch: u32,
+    size: u64,
+    object_size: u64,
+    pool: i64,
+    namespace: String,
+    object_prefix: String,
+    ends: ObjectEnds,
+    since: Instant,
+    /// The number of whole access time intervals from `since` to the last read that was given to librbd.
+    access_interval: AtomicU64,
+}
+
+impl NativeReads {
+    /// Prepares native reads of `image`, which is in `pool`. The caller must hold the exclusive lock, and must have
+    /// fenced the previous owner. The checks run on the caller's runtime.
+    pub fn new(client: NativeClient, pool: Pool, image: Image) -> Self {
+        let check_wanted = Arc::<Notify>::default();
+        let shared = Arc::new(Shared {
+            client,
+            image,
+            checked: ArcSwapOption::empty(),
+            is_checking: AtomicBool::new(false),
+            check_wanted: check_wanted.clone(),
+        });
+        let checker = tokio::spawn(run_checks(Arc::downgrade(&shared), pool, check_wanted).in_current_span());
+        Self { shared, checker: checker.abort_handle() }
+    }
+
+    /// Returns true if `op` is a read and has been sent natively. Otherwise the caller must submit `op` to librbd.
+    pub(crate) fn submit(&self, shard: &ShardContext, op: &Primitive, token: u64) -> bool {
+        let (offset, len, is_discard) = match *op {
+            Primitive::Read { offset, len } => {
+                let sent = self.read(shard, token, offset, len);
+                return sent
+                    .inspect_err(|reason| self.shared.client.service.count_librbd(shard, *reason))
+                    .is_ok();
+            }
+            Primitive::Flush | Primitive::Mapped { .. } => return false,
+            Primitive::Write { offset, ref data } => (offset, data.len() as u64, false),
+            Primitive::WriteSame { offset, len, .. } => (offset, len, false),
+            Primitive::WriteZeroes { offset, len, may_unmap } => (offset, len, may_unmap),
+        };
+        if let Some(checked) = &*self.shared.checked.load() {
+            let last = offset + len.saturating_sub(1);
+            if is_discard {
+                checked.ends.note_discard(offset, last)
+            } else {
+                checked.ends.note_write(offset, last)
+            }
+        }
+        false
+    }
+
+    fn read(&self, shard: &ShardContext, token: u64, offset: u64, len: usize) -> Result<(), Reason> {
+        let Shared { client, checked, is_checking, check_wanted, .. } = &*self.shared;
+        if !client.service.is_enabled() {
+            return Err(Reason::Disabled);
+        }
+        let checked = checked.load();
+        let Some(checked) = checked.as_ref().filter(|checked| checked.is_current()) else {
+            if !is_checking.swap(true, Acquire) {
+                check_wanted.notify_one();
+            }
+            return Err(if client.service.has_map() { Reason::ImageCheck } else { Reason::NoMap });
+        };
+        checked.obstacle.map_or(Ok(()), Err)?;
+        let (object, within) = (offset / checked.object_size, offset % checked.object_size);
+        // RADOS takes a length of zero for the whole object.
+        if len == 0 || within + len as u64 > checked.object_size || offset + len as u64 > checked.size {
+            return Err(Reason::NotInOneObject);
+        }
+        if checked.ends.is_missing(offset + len as u64 - 1) {
+            return Err(Reason::ObjectAbsent);
+        }
+        if checked.take_access_time_turn() {
+            return Err(Reason::AccessTime);
+        }
+        let read = ObjectRead {
+            client: &client.identity,
+            min_epoch: checked.min_epoch,
+            pool: checked.pool,
+            namespace: checked.namespace.as_bytes(),
+            name: &object_name(&checked.object_prefix, object),
+            offset: within,
+            len: len as u32,
+        };
+        client.service.read(shard, &read, Request { requester: checked.clone(), token, offset, len })
+    }
+}
+
+impl Drop for NativeReads {
+    fn drop(&mut self) {
+        self.checker.abort();
+    }
+}
+
+impl CheckedImage {
+    fn is_current(&self) -> bool {
+        self.header_changes == self.image.header_changes()
+    }
+
+    /// Returns true once in each access time interval.
+    fn take_access_time_turn(&self) -> bool {
+        let interval = clock::since(self.since).as_secs() / ACCESS_TIME_INTERVAL_S;
+        self.access_interval.load(Relaxed) < interval
+            && self.access_interval.fetch_max(interval, Relaxed) < interval
+    }
+}
+
+impl Requester for CheckedImage {
+    fn fall_back(&self, queue: &Arc<CompletionQueue>, request: &Request, reason: Reason) {
+        let &Request { token, offset, len, .. } = request;
+        if reason == Reason::ObjectNotFound {
+            self.ends.note_not_found(offset);
+        }
+        if let Err(refused) = self.image.read(queue, token, offset, buffer::with_capacity(len), len) {
+            queue.complete(token, Err(refused.errno));
+        }
+    }
+
+    fn note_end(&self, offset: u64) {
+        self.ends.note_end(offset);
+    }
+}
+
+/// Returns the name of a data object: the prefix, a dot, and the object's number in 16 hexadecimal digits.
+fn object_name(prefix: &str, object: u64) -> SmallVec<[u8; 64]> {
+    let mut name = SmallVec::from_slice(prefix.as_bytes());
+    name.push(b'.');
+    name.extend((0..16).rev().map(|digit| b"0123456789abcdef"[(object >> (4 * digit)) as usize & 15]));
+    name
+}
+
+/// Returns the reason why no read of an image can be native, if there is one.
+fn obstacle(header: &ImageHeader, options: &ImageOptions) -> Option<Reason> {
+    let is_plain =
+        SUPPORTED.contains(header.features) && header.migration.is_none() && header.layout.stripe_count == 1;
+    if !is_plain || options.check().is_err() {
+        Some(Reason::ImageUnsupported)
+    } else {
+        options.has_qos_limit().then_some(Reason::ImageQos)
+    }
+}
+
+/// Checks the image whenever a read asks for it. The task holds no reference to the image while it waits, so it cannot
+/// delay a handover.
+async fn run_checks(shared: Weak<Shared>, pool: Pool, wanted: Arc<Notify>) {
+    let mut last_obstacle = None;
+    loop {
+        wanted.notified().await;
+        let before = |it: Arc<Shared>| {
+            (it.client.service.clone(), it.image.id().to_owned(), it.image.header_changes())
+        };
+        let Some((service, image_id, header_changes)) = shared.upgrade().map(before) else { return };
+        let (header, options, min_epoch) =
+            tokio::join!(pool.image_header(&image_id, &[]), pool.image_options(), service.newest_epoch());
+        let (header, options) = match header.and_then(|header| Ok((header, options?))) {
+            Ok(read) => read,
+            Err(error) => {
+                debug!(%error, "cannot check the image for native reads");
+                tokio::time::sleep(CHECK_RETRY).await;
+                shared.upgrade().inspect(|shared| shared.is_checking.store(false, Release));
+                continue;
+            }
+        };
+        let options = options.with_overrides(&header);
+        let obstacle = obstacle(&header, &options);
+        if std::mem::replace(&mut last_obstacle, obstacle) != obstacle
+            && let Some(reason) = obstacle
+        {
+            let features: Vec<_> = header.features.names().collect();
+            let (stripe_count, unsafe_option) =
+                (header.layout.stripe_count, options.check().err().map(|it| it.to_string()));
+            info!(
+                reason = reason.name(),
+                ?features,
+                stripe_count,
+                unsafe_option,
+                "native reads do not support this image; using librbd"
+            );
+        }
+        let Some(shared) = shared.upgrade() else { return };
+        shared.checked.store(Some(Arc::new(CheckedImage {
+            image: shared.image.clone(),
+            header_changes,
+            obstacle,
+            min_epoch,
+            size: header.size,
+            object_size: header.layout.object_size,
+            pool: header.data_pool_id.unwrap_or(pool.id()),
+            namespace: pool.namespace().to_owned(),
+            ends: ObjectEnds::new(header.size, header.layout.object_size),
+            object_prefix: header.object_prefix,
+            since: clock::now(),
+            access_interval: AtomicU64::new(0),
+        })));
+        shared.is_checking.store(false, Release);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lusd_ceph::Layout;
+
+    use super::*;
+
+    #[test]
+    fn objects_are_named_as_librbd_names_them() {
+        assert_eq!(*object_name("rbd_data.3.10ab", 0x1f0), *b"rbd_data.3.10ab.00000000000001f0");
+    }
+
+    #[test]
+    fn an_unknown_feature_striping_an_unsafe_option_or_a_limit_is_an_obstacle() {
+        let of = |change: &dyn Fn(&mut ImageHeader)| {
+            let mut header = ImageHeader {
+                version: 1,
+                size: 1 << 30,
+                layout: Layout { object_size: 4 << 20, stripe_unit: 4 << 20, stripe_count: 1 },
+                features: SUPPORTED,
+                object_prefix: String::new(),
+                data_pool_id: None,
+                parent: None,
+                migration: None,
+                metadata: Default::default(),
+            };
+            change(&mut header);
+            obstacle(&header, &ImageOptions::default().with_overrides(&header))
+        };
+        let with = |name: &str, value: &str| {
+            of(&|header| drop(header.metadata.insert(format!("conf_{name}"), value.into())))
+        };
+        assert_eq!(of(&|_| ()), None);
+        for feature in [Features::JOURNALING, Features::MIGRATING, Features::DIRTY_CACHE, Features(1 << 40)] {
+            assert_eq!(of(&|header| header.features.0 |= feature.0), Some(Reason::ImageUnsupported));
+        }
+        assert_eq!(of(&|header| header.layout.stripe_count = 2), Some(Reason::ImageUnsupported));
+        assert_eq!(with("rbd_read_from_replica_policy", "balance"), Some(Reason::ImageUnsupported));
+        assert_eq!(with("rbd_qos_read_iops_limit", "100"), Some(Reason::ImageQos));
+        assert_eq!(with("rbd_qos_read_iops_limit", "0"), None);
+    }
+}
