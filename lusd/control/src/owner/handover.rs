@@ -33,6 +33,7 @@ use tracing::{debug, info, warn};
 
 use super::attempt::Held;
 use super::reservations::handover_to_stored;
+use super::snapshots::{SnapshotHung, SnapshotWorker};
 use super::{Shared, Task, close};
 use crate::rados::Header;
 
@@ -87,7 +88,8 @@ impl HandoverBackoff {
 
 /// A future that resolves when the LU can be handed over. It yields a permit from the per-pool limit on concurrent
 /// opens and closes.
-pub(super) type HandoverReady = Pin<Box<dyn Future<Output = Option<OwnedSemaphorePermit>> + Send>>;
+pub(super) type HandoverReady =
+    Pin<Box<dyn Future<Output = Result<Option<OwnedSemaphorePermit>, SnapshotHung>> + Send>>;
 
 impl Task {
     /// Notes in the LU record that the LU is being handed over to the daemon `to`, unless that is already noted.
@@ -117,8 +119,15 @@ impl Task {
     }
 
     /// Returns a future that resolves when the handover can begin: the backoff has passed, the daemon `to` has opened
-    /// the image, and the per-pool concurrency limit has a free permit.
-    pub(super) fn ready(&self, held: &Held, to: &DaemonId, backoff: &HandoverBackoff) -> HandoverReady {
+    /// the image, the snapshot worker has stopped, and the per-pool concurrency limit has a free permit.
+    pub(super) fn ready(
+        &self,
+        held: &Held,
+        to: &DaemonId,
+        backoff: &HandoverBackoff,
+        snapshots: Option<&SnapshotWorker>,
+    ) -> HandoverReady {
+        let stop_snapshots = snapshots.map(SnapshotWorker::stop);
         let (shared, lu, to) = (self.shared.clone(), self.wanted.borrow().lu.clone(), to.clone());
         let header = held.header.clone();
         let backoff = backoff.0.map(|(at, _)| at);
@@ -129,7 +138,10 @@ impl Task {
             if let Some(header) = header {
                 wait_for_open(&shared, &to, &*header).await;
             }
-            shared.pool_limit.acquire(&lu).await
+            if let Some(stop) = stop_snapshots {
+                stop.await?;
+            }
+            Ok(shared.pool_limit.acquire(&lu).await)
         })
     }
 

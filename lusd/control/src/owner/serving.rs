@@ -1,7 +1,6 @@
 //! The part of an LU's task that runs while this daemon owns the LU: admitting I/O, monitoring the lock and the image,
 //! and ending ownership by release or by loss.
 
-use super::snapshots::SnapshotWorker;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -24,6 +23,7 @@ use super::inspect::Inspector;
 use super::reservations::{
     RecordReservationStore, from_stored, handover_from_stored, handover_to_stored, to_stored,
 };
+use super::snapshots::{SnapshotHung, SnapshotWorker};
 use super::{State, Task, close, has_same_image};
 use crate::rados::Updates;
 use crate::rados::clients::ClientWatch;
@@ -65,55 +65,78 @@ impl Task {
         unit.serve(epoch, Arc::new(backend));
         self.set(State::Serving(epoch));
         info!(epoch = epoch.0, size = unit.scsi.capacity_bytes(), "serving");
-        let mut later = HandoverBackoff::default();
-        loop {
+        match self.serve_until_end(unit, lu, &mut held, epoch, client).await {
+            End::HandedOver => {}
+            End::Release(access) => self.release(unit, held, epoch, access).await,
+            End::Lost => self.handle_loss(unit, held, epoch).await,
+        }
+    }
+
+    /// Follows the map while the LU is served. Unless the LU is lost, no snapshot operation is running afterwards.
+    async fn serve_until_end(
+        &mut self,
+        unit: &Arc<Unit>,
+        lu: &Lu,
+        held: &mut Held,
+        epoch: LuEpoch,
+        client: &mut ClientWatch,
+    ) -> End {
+        let (mut later, mut snapshots) = (HandoverBackoff::default(), None::<SnapshotWorker>);
+        let access = loop {
             let wanted = self.current();
             let stays = has_same_image(&wanted.lu, lu);
             let to = wanted.elsewhere.filter(|_| stays && !wanted.gone && !wanted.here);
             if to.is_none() && (wanted.gone || !wanted.here || !stays) {
-                return self.release(unit, held, epoch, AccessState::Standby).await;
+                break AccessState::Standby;
             }
             if let Some(to) = &to {
-                if !self.announce(unit, &mut held, epoch, to).await {
-                    return self.handle_loss(unit, held, epoch).await;
+                if !self.announce(unit, held, epoch, to).await {
+                    return End::Lost;
                 }
             } else {
                 later = HandoverBackoff::default();
                 self.resize_volatile(unit, &wanted.lu).await;
                 if matches!(held.record.state, LuState::Moving { .. })
-                    && let HandoverOutcome::Lost = self.cancel_handover(&mut held).await
+                    && let HandoverOutcome::Lost = self.cancel_handover(held).await
                 {
                     unit.lost(epoch, false);
-                    return self.handle_loss(unit, held, epoch).await;
+                    return End::Lost;
                 }
             }
-            let ready = to.as_ref().map(|to| self.ready(&held, to, &later));
-            let snapshots = held.image.as_ref().and_then(|image| image.snapshots());
-            let snapshots = snapshots.map(|image| {
-                SnapshotWorker::start(&self.shared.snapshots, &self.shared.service, unit, image)
+            snapshots = snapshots.filter(|worker| !worker.is_stopped()).or_else(|| {
+                let image = held.image.as_ref()?.snapshots()?;
+                Some(SnapshotWorker::start(&self.shared.snapshots, &self.shared.service, unit, image))
             });
-            let event = self.monitor(unit, lu, &mut held, epoch, client, ready).await;
-            let over = match (after_snapshots(event, snapshots, unit, epoch).await, &to) {
-                (MonitorEvent::Lost, _) => HandoverOutcome::Lost,
+            let goal = to.as_ref().map(|to| self.ready(held, to, &later, snapshots.as_ref()));
+            let goal = goal.map_or(Goal::Stay, Goal::HandOver);
+            match (self.monitor(unit, lu, held, epoch, client, goal).await, &to) {
+                (MonitorEvent::Lost, _) => return End::Lost,
                 (MonitorEvent::Stale, _) => {
                     info!("reopening the image");
-                    return self.release(unit, held, epoch, AccessState::Transitioning).await;
+                    break AccessState::Transitioning;
                 }
                 (MonitorEvent::Ready(_permit), Some(to)) => {
-                    self.hand_over(unit, &mut held, epoch, to, &mut later).await
+                    // The stopped worker would keep the image open.
+                    snapshots = None;
+                    match self.hand_over(unit, held, epoch, to, &mut later).await {
+                        HandoverOutcome::Gone => return End::HandedOver,
+                        HandoverOutcome::Stays => {}
+                        HandoverOutcome::Lost => return End::Lost,
+                    }
                 }
-                (MonitorEvent::Ready(_) | MonitorEvent::DesiredChanged, _) => HandoverOutcome::Stays,
-            };
-            match over {
-                HandoverOutcome::Gone => return,
-                HandoverOutcome::Stays => {}
-                HandoverOutcome::Lost => return self.handle_loss(unit, held, epoch).await,
+                (MonitorEvent::Ready(_) | MonitorEvent::DesiredChanged, _) => {}
             }
+        };
+        let Some(stop) = snapshots.as_ref().map(SnapshotWorker::stop) else { return End::Release(access) };
+        let goal = Goal::Release(Box::pin(async { stop.await.map(|()| None) }));
+        match self.monitor(unit, lu, held, epoch, client, goal).await {
+            MonitorEvent::Lost => End::Lost,
+            _ => End::Release(access),
         }
     }
 
     /// Monitors a served LU until ownership is lost, the map changes what this daemon should do with it, its image has
-    /// to be reopened, or the future `ready` signals that a handover can begin.
+    /// to be reopened, or the handover or release of `goal` can begin.
     async fn monitor(
         &mut self,
         unit: &Arc<Unit>,
@@ -121,8 +144,9 @@ impl Task {
         held: &mut Held,
         epoch: LuEpoch,
         client: &mut ClientWatch,
-        mut ready: Option<HandoverReady>,
+        mut goal: Goal,
     ) -> MonitorEvent {
+        let (is_moving, is_releasing) = (matches!(goal, Goal::HandOver(_)), matches!(goal, Goal::Release(_)));
         let mut updates = held.image.as_ref().map(|image| image.updates());
         if let Some(image) = &held.image {
             // The image may have been resized before the subscription to its header changes began.
@@ -148,27 +172,36 @@ impl Task {
                     changing = None;
                     held.record = record;
                 }
-                changed = self.wanted.changed(), if changing.is_none() => {
+                changed = self.wanted.changed(), if changing.is_none() && !is_releasing => {
                     let wanted = self.current();
                     let stays = wanted.here && has_same_image(&wanted.lu, lu);
-                    if changed.is_err() || wanted.gone || !stays || ready.is_some() {
+                    if changed.is_err() || wanted.gone || !stays || is_moving {
                         return MonitorEvent::DesiredChanged;
                     }
                     self.resize_volatile(unit, &wanted.lu).await;
                 }
-                permit = until_ready(&mut ready), if changing.is_none() => return MonitorEvent::Ready(permit),
+                ready = goal.until_ready(), if changing.is_none() => match ready {
+                    Ok(permit) => return MonitorEvent::Ready(permit),
+                    Err(hung) => {
+                        error!("{hung}; giving up the LU and fencing its RADOS client");
+                        unit.lost(epoch, false);
+                        return MonitorEvent::Lost;
+                    }
+                },
                 updated = updated(&mut updates) => {
                     self.resize(unit, updated);
                     held.inspector.iter_mut().for_each(|inspector| inspector.schedule(true));
                     ask = true;
                 }
-                () = until_stale(&mut held.inspector), if changing.is_none() => return MonitorEvent::Stale,
+                () = until_stale(&mut held.inspector), if changing.is_none() && !is_releasing => {
+                    return MonitorEvent::Stale;
+                }
                 () = client.changed() => ask = true,
                 _ = tick.tick() => {
                     ask = true;
                     held.inspector.iter_mut().for_each(|inspector| inspector.schedule(false));
                     self.expire_absent_holder(unit);
-                    if ready.is_some() && changing.is_none() && !self.extend_handover(held).await {
+                    if is_moving && changing.is_none() && !self.extend_handover(held).await {
                         unit.lost(epoch, false);
                     }
                     // An administrator may have cleared the reservations.
@@ -335,39 +368,42 @@ impl Task {
 enum MonitorEvent {
     /// The map has changed what this daemon should do with the LU, or the daemon is stopping.
     DesiredChanged,
-    /// The next owner has opened the image, so the handover can begin. Carries the permit from the per-pool limit on
-    /// concurrent opens and closes.
+    /// The handover or release can begin. For a handover, carries the permit from the per-pool limit on concurrent
+    /// opens and closes.
     Ready(Option<OwnedSemaphorePermit>),
     /// The LU's image has to be reopened.
     Stale,
     Lost,
 }
 
-/// Waits for the LU's snapshot operations, so that none of them completes after the next owner has taken over. A lost
-/// LU does not wait, because its RADOS client gets fenced.
-async fn after_snapshots(
-    event: MonitorEvent,
-    worker: Option<SnapshotWorker>,
-    unit: &Unit,
-    epoch: LuEpoch,
-) -> MonitorEvent {
-    let Some(worker) = worker.filter(|_| !matches!(event, MonitorEvent::Lost)) else { return event };
-    tokio::select! {
-        () = worker.stop() => event,
-        () = unit.gate.revoked(epoch) => MonitorEvent::Lost,
+/// The next step for a served LU, with the future that tells when the step can begin.
+enum Goal {
+    Stay,
+    HandOver(HandoverReady),
+    /// The release is decided, and waits only for a running snapshot operation.
+    Release(HandoverReady),
+}
+
+impl Goal {
+    async fn until_ready(&mut self) -> Result<Option<OwnedSemaphorePermit>, SnapshotHung> {
+        match self {
+            Self::HandOver(ready) | Self::Release(ready) => ready.await,
+            Self::Stay => std::future::pending().await,
+        }
     }
+}
+
+/// How this daemon's ownership of an LU ends.
+enum End {
+    HandedOver,
+    /// The LU has to be released. Hosts then see the given access state.
+    Release(AccessState),
+    Lost,
 }
 
 async fn until_stale(inspector: &mut Option<Inspector>) {
     match inspector {
         Some(inspector) => inspector.until_stale().await,
-        None => std::future::pending().await,
-    }
-}
-
-async fn until_ready(ready: &mut Option<HandoverReady>) -> Option<OwnedSemaphorePermit> {
-    match ready {
-        Some(ready) => ready.await,
         None => std::future::pending().await,
     }
 }

@@ -4,8 +4,9 @@
 //! Invariants:
 //! - A snapshot is created only between a `Hold` and its deadline, and is confirmed only if the hold lasted until the
 //!   snapshot was complete.
-//! - One LU's steps run one at a time, in the order of arrival, and all have ended before the LU is handed over. So
-//!   once the current owner has confirmed `Remove`, the snapshot cannot appear later.
+//! - One LU's steps run one at a time, in the order of arrival, and none is running when the LU is handed over,
+//!   unless its RADOS client is fenced. So once the current owner has confirmed `Remove`, the snapshot cannot appear
+//!   later.
 
 use std::collections::{BTreeMap, HashMap};
 use std::pin::pin;
@@ -18,7 +19,7 @@ use lusd_block::gate::{Barrier, LuEpoch};
 use lusd_block::lu::Unit;
 use lusd_block::service::BlockService;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument, info, warn};
@@ -30,6 +31,9 @@ use crate::rados::ImageSnapshots;
 const STALL_MARGIN: Duration = Duration::from_millis(400);
 /// How long a single disk waits for `Create`. Its I/O is not held, because RBD's snapshot is consistent by itself.
 const UNHELD_TIMEOUT: Duration = Duration::from_secs(10);
+/// A step that has run for this long no longer delays a handover or release. Giving up on the step fences the RADOS
+/// client, which interrupts the client's other LUs, so the timeout outlasts a monitor election and a dead watcher.
+const HUNG_AFTER: Duration = Duration::from_secs(60);
 /// Maximum number of queued steps per LU.
 const QUEUE: usize = 8;
 
@@ -89,12 +93,26 @@ impl PendingOutcomes {
     }
 }
 
-/// The task that executes one served LU's steps. Dropping it cancels the task, which is safe only if the LU's RADOS
-/// client gets fenced.
+/// A step did not complete within [`HUNG_AFTER`]. Its librbd call cannot be cancelled, and may still take effect.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("a snapshot operation did not complete within {HUNG_AFTER:?}")]
+pub(super) struct SnapshotHung;
+
+/// Mutual exclusion between the steps and [`SnapshotWorker::stop`].
+struct StepLock {
+    /// Has one permit, which the running step holds. Closed when the worker stops.
+    permit: Semaphore,
+    /// When the running step began.
+    running_since: Mutex<Option<Instant>>,
+}
+
+/// The task that executes one served LU's steps. Dropping it cancels the task, which is safe only if the worker has
+/// stopped or the LU's RADOS client gets fenced.
 pub(super) struct SnapshotWorker {
     queues: Arc<SnapshotQueues>,
     lu: LuId,
-    task: JoinSet<()>,
+    lock: Arc<StepLock>,
+    _task: JoinSet<()>,
 }
 
 impl SnapshotWorker {
@@ -109,14 +127,26 @@ impl SnapshotWorker {
         let steps =
             Steps { unit: unit.clone(), epoch: unit.gate.epoch(), service: service.clone(), image, jobs };
         let mut task = JoinSet::new();
-        task.spawn(steps.run().in_current_span());
-        Self { queues: queues.clone(), lu: unit.id, task }
+        let lock = Arc::new(StepLock { permit: Semaphore::new(1), running_since: Mutex::new(None) });
+        task.spawn(steps.run(lock.clone()).in_current_span());
+        Self { queues: queues.clone(), lu: unit.id, lock, _task: task }
     }
 
-    /// Accepts no more steps, ends a hold that still waits for `Create`, and waits for the queued steps to complete.
-    pub(super) async fn stop(mut self) {
-        self.queues.0.lock().remove(&self.lu);
-        self.task.join_next().await;
+    /// Returns a future that waits for the running step, and then stops the worker. Queued steps get no outcome. If the
+    /// future is dropped before that, the worker continues.
+    pub(super) fn stop(&self) -> impl Future<Output = Result<(), SnapshotHung>> + use<> {
+        let lock = self.lock.clone();
+        async move {
+            let since = lock.running_since.lock().unwrap_or_else(Instant::now);
+            let _permit =
+                timeout_at(since + HUNG_AFTER, lock.permit.acquire()).await.or(Err(SnapshotHung))?;
+            lock.permit.close();
+            Ok(())
+        }
+    }
+
+    pub(super) fn is_stopped(&self) -> bool {
+        self.lock.permit.is_closed()
     }
 }
 
@@ -148,12 +178,15 @@ struct Steps {
 }
 
 impl Steps {
-    async fn run(mut self) {
+    async fn run(mut self, lock: Arc<StepLock>) {
         while let Some(job) = self.jobs.recv().await {
+            let Ok(_permit) = lock.permit.acquire().await else { return };
+            *lock.running_since.lock() = Some(Instant::now());
             match job.step {
                 SnapshotStep::Hold => self.hold(job).await,
                 _ => self.execute(job).await,
             }
+            *lock.running_since.lock() = None;
         }
     }
 

@@ -140,7 +140,32 @@ async fn a_handover_waits_for_a_snapshot_that_has_begun() {
     let (owner, worker) = Owner::start(5000);
     assert!(is_done(owner.send(Hold, "s")).await);
     let _created = owner.send(Create, "s");
-    worker.stop().await;
+    assert_eq!(worker.stop().await, Ok(()));
     assert_eq!(owner.snapshots(), 1);
     assert!(!is_done(owner.send(Remove, "s")).await, "only the next owner answers");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cancelled_handover_leaves_the_worker_running() {
+    let (owner, worker) = Owner::start(2000);
+    assert!(is_done(owner.send(Hold, "s")).await);
+    let created = owner.send(Create, "s");
+    assert!(tokio::time::timeout(Duration::from_secs(1), worker.stop()).await.is_err());
+    assert!(is_done(created).await && is_done(owner.send(Remove, "s")).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hung_snapshot_is_given_up_and_never_confirmed() {
+    let ((owner, worker), start) = (Owner::start(90_000), Instant::now());
+    // A single disk is not held, so its snapshot has no deadline of its own.
+    let send = |step| {
+        owner.queues.submit(&SnapshotRequest { step, snapshot: "s".to_owned(), lus: vec![LU.to_string()] })
+    };
+    assert!(is_done(send(Hold)).await);
+    let created = send(Create);
+    // Each new map epoch restarts the wait, and must not extend it.
+    assert!(tokio::time::timeout(HUNG_AFTER / 2, worker.stop()).await.is_err());
+    assert_eq!((worker.stop().await, start.elapsed()), (Err(SnapshotHung), HUNG_AFTER));
+    owner.unit.lost(LuEpoch(1), false);
+    assert!(!is_done(created).await && owner.snapshots() == 1);
 }

@@ -27,7 +27,9 @@ const CREATE_EXAMPLES: &str = "Examples:\
  \n    lus lu group snap create db monday\
  \n\nThe daemons hold I/O on all members for about a second, and for 2.6 s at most. The snapshots contain what the disks \
  would after a power failure of the host. Every member must be served. If an owner changes or the hold runs out, the \
- command fails with EAGAIN, leaves no snapshot, and can be repeated.";
+ command fails with EAGAIN, leaves no snapshot, and can be repeated.\
+ \n\nIf Ceph does not answer, writes to a member whose snapshot has begun stay blocked until it does, and a move or release \
+ of that member waits for up to 60 s.";
 
 const ROLLBACK_EXAMPLES: &str = "Examples:\
  \n    lus lu group snap rollback db monday                            only list the affected hosts\
