@@ -3,7 +3,7 @@
 //! The scheduler keeps no state that matters: a new leader reads the time of each schedule's last snapshot from the
 //! catalog. Two daemons that briefly both lead can at worst take one snapshot too many.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use lus_map::{Code, HealthSubject, LuId, LusMap, Schedule, ScheduleKey, Snapshot
 use lus_map_store::{MapStore, NewSet, SnapshotError};
 use lusd_common::health::HealthChecks;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{self, JoinSet};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
@@ -44,6 +44,7 @@ pub struct Scheduler {
 }
 
 /// The result of a schedule's latest run.
+#[derive(Clone)]
 struct Run {
     /// The schedule as it was then. A changed schedule runs again at once.
     schedule: Schedule,
@@ -72,6 +73,37 @@ impl Status {
     }
 }
 
+/// The runs in progress.
+#[derive(Default)]
+struct Running {
+    tasks: JoinSet<Run>,
+    /// The lane of each task (see [`lane_of`]), and its run as it began.
+    begun: HashMap<task::Id, (SnapshotScope, Run)>,
+}
+
+impl Running {
+    /// Starts `work`, unless another run is using the lane.
+    fn start<F>(&mut self, lane: SnapshotScope, run: Run, work: impl FnOnce(Run) -> F)
+    where
+        F: Future<Output = Run> + Send + 'static,
+    {
+        if self.begun.values().all(|(busy, _)| *busy != lane) {
+            self.begun.insert(self.tasks.spawn(work(run.clone())).id(), (lane, run));
+        }
+    }
+
+    /// Waits for a run to end. A task that has panicked or was cancelled counts as a failed run, and is retried.
+    async fn next(&mut self) -> Option<Run> {
+        match self.tasks.join_next_with_id().await? {
+            Ok((id, run)) => self.begun.remove(&id).map(|_| run),
+            Err(error) => {
+                let (_, run) = self.begun.remove(&error.id())?;
+                Some(Run { error: Some(format!("internal error: {error}")), ..run })
+            }
+        }
+    }
+}
+
 impl Scheduler {
     /// Runs until the daemon stops.
     pub async fn run(self) {
@@ -89,8 +121,7 @@ impl Scheduler {
 
     async fn run_schedules(&self) {
         let (mut maps, mut statuses) = (self.maps.clone(), HashMap::<ScheduleKey, Status>::new());
-        let mut running: JoinSet<(SnapshotScope, Run)> = JoinSet::new();
-        let mut busy = HashSet::new();
+        let mut running = Running::default();
         loop {
             let (map, now) = (maps.borrow_and_update().clone(), self.store.origin().when);
             statuses.retain(|key, _| map.schedule(key).is_some_and(|schedule| is_active(&map, schedule)));
@@ -103,28 +134,18 @@ impl Scheduler {
             // Failing schedules go last, so that a hung pool does not keep other disks waiting.
             due.sort_by_key(|schedule| status(schedule).map(|status| (status.failures > 0, status.ended)));
             for schedule in due {
-                if running.len() == PARALLEL {
+                if running.tasks.len() == PARALLEL {
                     break;
                 }
-                let lane = lane_of(&map, &schedule.scope);
-                if busy.insert(lane.clone()) {
-                    let (store, schedule) = (self.store.clone(), schedule.clone());
-                    let last = status(&schedule).and_then(|status| status.run.last);
-                    running.spawn(async move {
-                        (
-                            lane,
-                            run_once(&store, Run { schedule, last, error: None, has_snapshot: false }).await,
-                        )
-                    });
-                }
+                let (store, last) = (self.store.clone(), status(schedule).and_then(|status| status.run.last));
+                let run = Run { schedule: schedule.clone(), last, error: None, has_snapshot: false };
+                running.start(lane_of(&map, &schedule.scope), run, |run| async move {
+                    run_once(&store, run).await
+                });
             }
             let is_idle = map.schedules().next().is_none();
             tokio::select! {
-                Some(ended) = running.join_next() => {
-                    let (lane, run) = ended.expect("a schedule's task does not panic");
-                    busy.remove(&lane);
-                    record(&map, &mut statuses, run);
-                }
+                Some(run) = running.next() => record(&map, &mut statuses, run),
                 () = sleep(TICK), if !is_idle => {}
                 changed = maps.changed(), if is_idle => if changed.is_err() {
                     return;
@@ -298,4 +319,34 @@ async fn run_once(store: &MapStore, mut run: Run) -> Run {
     };
     run.error = work.await.err();
     run
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run_of(scope: &SnapshotScope) -> Run {
+        let (scope, every) = (scope.clone(), "1h".parse().unwrap());
+        let schedule = Schedule { min_writer: 7, scope, every, keep: 1, created: Timestamp(0) };
+        Run { schedule, last: None, error: None, has_snapshot: false }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_panic_fails_only_its_own_run_and_frees_the_lane() {
+        let [db, mail] = ["group:db", "group:mail"].map(|scope| scope.parse::<SnapshotScope>().unwrap());
+        let succeed = |run| async {
+            sleep(TICK).await;
+            run
+        };
+        let mut running = Running::default();
+        running.start(db.clone(), run_of(&db), |_| async { panic!("a bug") });
+        running.start(db.clone(), run_of(&db), succeed);
+        running.start(mail.clone(), run_of(&mail), succeed);
+        let failed = running.next().await.unwrap();
+        assert!(failed.schedule.scope == db && failed.error.unwrap().contains("a bug"));
+        assert_eq!(running.next().await.map(|run| (run.schedule.scope, run.error)), Some((mail, None)));
+        assert!(running.next().await.is_none(), "a busy lane started a second run");
+        running.start(db.clone(), run_of(&db), succeed);
+        assert_eq!(running.next().await.map(|run| (run.schedule.scope, run.error)), Some((db, None)));
+    }
 }
