@@ -21,6 +21,7 @@ COMPLETIONS = {
 FILES = {
     "etc/default/ceph-lus-api": TOOLS / "debian/lus.ceph-lus-api.default",
     "etc/multipath/conf.d/lus.conf": HOSTS / "multipath-lus.conf",
+    "etc/needrestart/conf.d/ceph-lus.conf": TOOLS / "needrestart/ceph-lus.conf",
     "usr/lib/firewalld/services/ceph-lus.xml": TOOLS / "firewalld/ceph-lus.xml",
     "usr/lib/firewalld/services/ceph-lus-peer.xml": TOOLS / "firewalld/ceph-lus-peer.xml",
     "usr/lib/systemd/system/ceph-lus.target": TOOLS / "debian/lusd.ceph-lus.target",

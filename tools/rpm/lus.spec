@@ -70,6 +70,8 @@ prefer the path of the daemon that owns a disk.
 
 %install
 cp -a %{lus_tree}/. %{buildroot}
+# Enterprise Linux does not restart services after an upgrade of their libraries.
+rm -r %{buildroot}%{_sysconfdir}/needrestart
 gzip -9n %{buildroot}%{_mandir}/man8/*.8
 for name in lusd lus-host ceph-mgr-lus; do
     cp -a %{buildroot}%{_datadir}/licenses/lus %{buildroot}%{_datadir}/licenses/$name

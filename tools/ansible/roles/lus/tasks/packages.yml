@@ -62,7 +62,7 @@
             chdir: "{{ __lus_package_copy.path }}"
           environment:
             DEBIAN_FRONTEND: noninteractive
-            # Ubuntu's needrestart would restart the daemons of all nodes at once.
+            # The package exempts lusd from Ubuntu's needrestart. This also spares the node's other services.
             NEEDRESTART_MODE: l
           vars:
             __lus_ceph_common: "{{ [] if __lus_installed.stdout_lines | select('match', 'installed ceph-common[-_][0-9]') | list else ['ceph-common'] }}"
