@@ -25,9 +25,14 @@ impl Network {
         self.0.contains(&ip.to_canonical())
     }
 
+    /// Whether every address of `other` is in this network.
+    pub fn covers(&self, other: &Self) -> bool {
+        self.0.contains(&other.0)
+    }
+
     /// Whether the two networks have an address in common.
     pub fn overlaps(&self, other: &Self) -> bool {
-        self.0.contains(&other.0) || other.0.contains(&self.0)
+        self.covers(other) || other.covers(self)
     }
 
     /// Parses a network list from a Ceph option, such as `10.1.0.0/16, 2001:db8::/32`. Invalid entries are skipped.

@@ -33,7 +33,7 @@ use lusd_ceph::{Errno, Pool};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use self::plan::{ChapSetting, Disk, Plan, auth_command};
+use self::plan::{ChapSetting, Disk, Plan};
 use crate::auth::generate_secret;
 use crate::error::{Failure, Result};
 use crate::lu::{caps, create, image};
@@ -110,7 +110,8 @@ impl ImportArgs {
             Some(map) => (*map).clone(),
             None => empty_map(session)?,
         };
-        check_address_rules(&plan, &map)?;
+        existing::keep_address_rules(&mut plan, &map)?;
+        existing::report_new_hosts(&mut plan, &map);
         plan.resolve_duplicates(&map);
         // Stores of tgt that are not imported are not in the plan. Do not create only their empty targets.
         let disks = plan.disks.len() + usize::from(self.kind == Kind::Tgt);
@@ -260,26 +261,6 @@ fn empty_map(session: &Session) -> Result<LusMap> {
     let fsid = Uuid::try_parse(session.cluster.fsid())
         .map_err(|error| unfit(format!("the cluster's fsid: {error}")))?;
     LusMap::create(&change::create(fsid, &session.store().origin())).map_err(|error| unfit(error.to_string()))
-}
-
-/// Fails if an existing target would expose the imported disks to a network that the file does not list. Replacing the
-/// target's rule instead would close the sessions of its current hosts.
-fn check_address_rules(plan: &Plan, map: &LusMap) -> Result<()> {
-    for (iqn, networks) in &plan.allow {
-        let is_listed = |allow: &[Network]| !allow.is_empty() && allow.iter().all(|it| networks.contains(it));
-        if map.target(iqn).is_some_and(|target| !is_listed(&target.allow)) {
-            let allow = lus_map::command!("lus target allow {}", iqn);
-            return Err(Failure::new(
-                Errno::EEXIST,
-                format!(
-                    "target '{iqn}' already exists with a different address rule; to use the one from the file, run \
-                     {allow} {}, then import again",
-                    joined(networks, " ")
-                ),
-            ));
-        }
-    }
-    Ok(())
 }
 
 fn joined(networks: &[Network], separator: &str) -> String {
@@ -510,13 +491,7 @@ async fn missing_credentials(session: &Session, plan: &Plan) -> Result<Vec<(Subj
             Some(_) if *login == ChapSetting::LockedOut => continue,
             Some(old) if old.initiator == initiator && old.target == target => continue,
             Some(old) if old.initiator.name() != LOCKED_OUT_NAME => {
-                return Err(Failure::new(
-                    Errno::EEXIST,
-                    format!(
-                        "{subject} already has a different secret; to use the one from the file, run {}, then import again",
-                        auth_command(subject, "rm")
-                    ),
-                ));
+                return Err(existing::different_secret(subject, &initiator, target.as_ref()));
             }
             _ => chaps.push((subject.clone(), Chap { initiator, target, changed: session.now() })),
         }

@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::*;
-use crate::import::check_address_rules;
+use crate::import::existing;
 use crate::import::plan::{ChapSetting, image};
 use crate::import::tests::made;
 use crate::testing::empty;
@@ -118,12 +118,41 @@ fn addresses_become_the_address_rule() {
 fn an_existing_target_must_not_admit_other_networks() {
     let (one, other) = ("initiator-address 192.0.2.0/24", "initiator-address 198.51.100.0/24");
     let both = format!("{one}\n{other}");
-    for (existing, file, is_accepted) in
-        [(one, one, true), (one, &both, true), (&both, one, false), (other, one, false), ("", one, false)]
-    {
-        let map = made(&target(existing).unwrap());
-        assert_eq!(check_address_rules(&target(file).unwrap(), &map).is_ok(), is_accepted, "{existing}");
+    let narrow = "initiator-address 192.0.2.7";
+    for (before, file, is_accepted) in [
+        (one, one, true),
+        (one, &both, true),
+        (narrow, one, true),
+        (one, "", true),
+        (one, narrow, false),
+        (&both, one, false),
+        (other, one, false),
+        ("", one, false),
+    ] {
+        let (first, mut plan) = (target(before).unwrap(), target(file).unwrap());
+        assert_eq!(
+            existing::keep_address_rules(&mut plan, &made(&first)).is_ok(),
+            is_accepted,
+            "{before}, {file}"
+        );
+        let is_reported = plan.changes.iter().any(|note| note.why.starts_with("the existing rule stays"));
+        assert_eq!(is_reported, is_accepted && before != file, "{before}, {file}");
+        assert!(!is_accepted || plan.allow == first.allow);
     }
+}
+
+#[test]
+fn a_repeat_names_the_hosts_that_it_adds() {
+    let [one, two] = ["one", "two"].map(|host| format!("initiator-name iqn.2012-04.com.example:{host}\n"));
+    let named = |map: &lus_map::LusMap| {
+        let mut plan = target(&format!("initiator-address 127.0.0.1\n{one}{two}")).unwrap();
+        plan.changes.clear();
+        existing::report_new_hosts(&mut plan, map);
+        Vec::from_iter(plan.changes.into_iter().map(|note| note.what))
+    };
+    let hosts = named(&made(&target(&format!("initiator-address 127.0.0.1\n{one}")).unwrap()));
+    assert!(matches!(&hosts[..], [host] if host.contains(":two'")), "{hosts:?}");
+    assert_eq!(named(&crate::testing::empty()), [""; 0], "a first import lists no hosts");
 }
 
 #[test]
@@ -134,9 +163,8 @@ fn an_existing_target_is_not_shared_with_other_hosts_or_disks() {
         format!("initiator-address 127.0.0.1\n{}", String::from_iter(hosts.chain(disks)))
     };
     let map = made(&target(&file(&["one"], &["a"])).unwrap());
-    let refusal = |text: String| {
-        crate::import::existing::check(&target(&text).unwrap(), &map, None).err().map(|it| it.message)
-    };
+    let refusal =
+        |text: String| existing::check(&target(&text).unwrap(), &map, None).err().map(|it| it.message);
     assert_eq!(refusal(file(&["one"], &["a"])), None);
     assert_eq!(refusal(file(&["one", "two"], &["a", "b"])), None);
     assert!(refusal(file(&["two"], &["a", "b"])).unwrap().contains(":one would see rbd/b"));
