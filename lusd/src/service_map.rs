@@ -50,7 +50,7 @@ fn update_health_checks(service: &DataPath) {
         );
         service.block.health_checks.raise_full("data memory", text);
     }
-    let refused = service.iscsi.login_failures.recurring(Instant::now()).into_iter().map(|failure| {
+    let refused = service.iscsi.refused_logins(Instant::now()).into_iter().map(|failure| {
         let text = format!("{}: {}", failure.attempt, failure.cause);
         (
             HealthSubject::Host {

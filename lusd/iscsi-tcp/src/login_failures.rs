@@ -9,6 +9,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use lusd_tasks::view::{AddressRefused, View};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::authentication::host_prefix;
@@ -70,6 +71,8 @@ struct Host {
     times: u32,
     last: Instant,
     why: String,
+    /// True if an address rule refused the latest attempt.
+    is_by_rule: bool,
 }
 
 impl Host {
@@ -104,9 +107,14 @@ impl LoginFailures {
 
     /// Records a rejected login. `why` gives the cause and the remedy.
     pub fn record(&self, attempt: LoginAttempt<'_>, why: String, now: Instant) {
+        self.count(attempt, why, false, now);
+    }
+
+    fn count(&self, attempt: LoginAttempt<'_>, why: String, is_by_rule: bool, now: Instant) {
         let mut hosts = self.hosts(now);
         if let Some(host) = hosts.iter_mut().find(|host| host.is(attempt)) {
             (host.times, host.last, host.why) = (host.times.saturating_add(1), now, why);
+            (host.address, host.is_by_rule) = (attempt.address, is_by_rule);
             return;
         }
         let mut times: u32 = 1;
@@ -121,13 +129,26 @@ impl LoginFailures {
             return;
         }
         let (initiator, target) = (attempt.initiator.to_owned(), attempt.target.map(str::to_owned));
-        hosts.push(Host { address: attempt.address, initiator, target, times, last: now, why });
+        hosts.push(Host { address: attempt.address, initiator, target, times, last: now, why, is_by_rule });
     }
 
-    /// Like [`record`](Self::record), but the host is reported after its first attempt. A host that an address rule
-    /// refuses usually does not retry.
-    pub fn record_and_report(&self, attempt: LoginAttempt<'_>, why: &str, now: Instant) {
-        (0..REPORT_THRESHOLD).for_each(|_| self.record(attempt, why.to_owned(), now));
+    /// Records a login that an address rule has refused. The host is reported after its first attempt, because such a
+    /// host usually does not retry.
+    pub fn record_address(&self, attempt: LoginAttempt<'_>, refused: AddressRefused, now: Instant) {
+        (0..REPORT_THRESHOLD).for_each(|_| self.count(attempt, refused.to_string(), true, now));
+    }
+
+    /// Checks the hosts that an address rule has refused against the rules in `view`, and clears the entries of those
+    /// that no rule refuses any more.
+    pub fn recheck_addresses(&self, view: &View) {
+        self.0.lock().retain_mut(|host| {
+            if !host.is_by_rule {
+                return true;
+            }
+            let target = host.target.as_deref().and_then(|name| view.targets.get(name));
+            let refused = target.and_then(|target| target.check_source(&host.initiator, host.address).err());
+            refused.inspect(|refused| host.why = refused.to_string()).is_some()
+        });
     }
 
     /// Clears the entry for a host that has logged in successfully.

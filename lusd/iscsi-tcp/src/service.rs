@@ -3,13 +3,13 @@
 use std::net::SocketAddr;
 use std::os::fd::BorrowedFd;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use lusd_block::service::BlockService;
 use lusd_tasks::service::TaskService;
 
 use crate::authentication::Authenticator;
-use crate::login_failures::LoginFailures;
+use crate::login_failures::{LoginFailures, RecurringFailure};
 pub use crate::peer_session::open_peer_session;
 
 /// Extra delay before pinging an initiator that has no commands in flight. The ping replies must still arrive at
@@ -99,6 +99,12 @@ impl IscsiService {
             keep_floating: OnceLock::new(),
             peer_protocol: Arc::new(peer_protocol),
         })
+    }
+
+    /// Returns the logins that keep failing, without those whose address rule has been lifted since.
+    pub fn refused_logins(&self, now: Instant) -> Vec<RecurringFailure> {
+        self.login_failures.recheck_addresses(&self.tasks.view());
+        self.login_failures.recurring(now)
     }
 
     /// The block layer.

@@ -37,7 +37,7 @@ fn discovers(gateway: &Gateway, source: &str, host: &str) -> bool {
 }
 
 fn causes(gateway: &Gateway) -> Vec<String> {
-    let failures = gateway.service.iscsi.login_failures.recurring(clock::now());
+    let failures = gateway.service.iscsi.refused_logins(clock::now());
     failures.into_iter().map(|failure| format!("{}: {}", failure.attempt, failure.cause)).collect()
 }
 
@@ -68,6 +68,25 @@ fn a_login_must_satisfy_the_rules_of_both_the_host_and_the_target() {
         login(&gateway, INSIDE, "iqn.2026-11.com.example:unknown").is_err(),
         "a rule admits no new names"
     );
+}
+
+#[test]
+fn a_refusal_is_reported_only_while_a_rule_causes_it() {
+    let gateway = Gateway::start(limits(), 1);
+    let publish = |target: &str, host: &str| {
+        let host_allow = [(HOST.to_owned(), networks(host))].into();
+        let target = TargetView { allow: networks(target), host_allow, ..named(&[HOST]) };
+        gateway.publish([(TARGET.to_owned(), target)].into());
+    };
+    publish(INSIDE, INSIDE);
+    assert!(login(&gateway, OUTSIDE, HOST).is_err());
+    assert!((0..3).all(|_| login(&gateway, INSIDE, OTHER_HOST).is_err()));
+    assert!(causes(&gateway)[0].ends_with("lus target allow"));
+    publish("127.0.0.0/8", INSIDE);
+    assert!(causes(&gateway)[0].ends_with("lus host allow"));
+    publish("127.0.0.0/8", OUTSIDE);
+    let left = causes(&gateway);
+    assert!(matches!(&left[..], [unknown] if unknown.ends_with("lus host add")), "{left:?}");
 }
 
 #[test]

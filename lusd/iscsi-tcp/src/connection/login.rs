@@ -222,7 +222,7 @@ impl Connection {
     fn report_address(&self, initiator: &str, target: &str, refused: AddressRefused) {
         warn!(%initiator, target, address = %self.address.to_canonical(), "access refused: {refused}");
         let attempt = self.login_attempt(initiator, Some(target));
-        self.service.login_failures.record_and_report(attempt, &refused.to_string(), clock::now());
+        self.service.login_failures.record_address(attempt, refused, clock::now());
     }
 
     /// Checks that the host is allowed to use this portal.
