@@ -27,7 +27,9 @@ Examples:
 Creates the user client.lus.ID, or adds missing caps to it. Existing caps and the key are kept. The \
 caps cover the LUS map, the pools given with --pool, and all pools that hold logical units, their \
 data or their parent images. If no pool is given and no logical unit uses one yet, the caps cover every pool with \
-the rbd application. A running daemon picks up new caps automatically within minutes.";
+the rbd application. A running daemon picks up new caps automatically within minutes.
+
+With -f json, the field changed tells whether the user, its caps or the keyring file changed. The JSON never contains the key.";
 
 /// The application tag of RBD pools.
 const RBD: &str = "rbd";
@@ -76,20 +78,15 @@ pub(super) async fn run(
         ));
     };
     let keyring = keyring(&user);
-    let mut data = json!({"entity": user.entity, "caps": user.caps, "keyring": null});
+    let changed = found.is_none() || caps != had;
+    let mut data = json!({"entity": user.entity, "caps": user.caps, "keyring": null, "changed": changed});
     if out.is_some_and(|out| out == Path::new(STDOUT)) {
         return Ok(Reply::file(keyring, data).note(message));
     }
-    let written = match out {
-        Some(path) => write(path, &keyring, &entity, None),
-        None => {
-            let path = default_keyring_path(session, id);
-            let owner = owner_above(&path);
-            write(&path, &keyring, &entity, owner)
-        }
-    }?;
-    data["keyring"] = json!(written);
-    Ok(Reply::data("", data).note(message).note(format!("its keyring is {}", written.display())))
+    let path = out.map_or_else(|| default_keyring_path(session, id), Path::to_owned);
+    let is_written = write(&path, &keyring, &entity, owner_above(&path).filter(|_| out.is_none()))?;
+    (data["keyring"], data["changed"]) = (json!(path), json!(changed || is_written));
+    Ok(Reply::data("", data).note(message).note(format!("its keyring is {}", path.display())))
 }
 
 async fn set(session: &Session, prefix: &str, entity: &str, caps: &Caps) -> Result<()> {
@@ -206,8 +203,8 @@ fn owner_above(path: &Path) -> Option<(u32, u32)> {
 }
 
 /// Atomically writes a keyring with mode 0600, creating parent directories as needed. Refuses to overwrite a file that
-/// has other users' keys.
-fn write(path: &Path, keyring: &str, entity: &str, owner: Option<(u32, u32)>) -> Result<PathBuf> {
+/// has other users' keys. Returns false if the file already has this content.
+fn write(path: &Path, keyring: &str, entity: &str, owner: Option<(u32, u32)>) -> Result<bool> {
     let failed = |error: std::io::Error| {
         let errno = Errno::from_raw(error.raw_os_error().unwrap_or(Errno::EIO.raw()));
         Failure::new(
@@ -229,7 +226,7 @@ fn write(path: &Path, keyring: &str, entity: &str, owner: Option<(u32, u32)>) ->
     }
     lusd_ceph::check_config_file(path)?;
     match fs::read_to_string(path) {
-        Ok(text) if text == keyring => return Ok(path.to_owned()),
+        Ok(text) if text == keyring => return Ok(false),
         Ok(text)
             if text
                 .lines()
@@ -267,7 +264,7 @@ fn write(path: &Path, keyring: &str, entity: &str, owner: Option<(u32, u32)>) ->
         let _ = fs::remove_file(&new);
         return Err(failed(error));
     }
-    Ok(path.to_owned())
+    Ok(true)
 }
 
 #[cfg(test)]
@@ -291,7 +288,7 @@ mod tests {
         let folder = std::env::temp_dir().join(format!("lus-keyring-{}", std::process::id()));
         let path = folder.join("ceph-a/keyring");
         let text = "[client.lus.a]\n\tkey = abc\n";
-        assert_eq!(write(&path, text, "client.lus.a", None).unwrap(), path);
+        assert_eq!([(); 2].map(|()| write(&path, text, "client.lus.a", None).unwrap()), [true, false]);
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         // A new key takes the place of the old one, and nothing else is left behind.
         write(&path, "[client.lus.a]\n\tkey = def\n", "client.lus.a", owner_above(&path)).unwrap();

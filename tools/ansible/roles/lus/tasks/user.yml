@@ -17,22 +17,15 @@
          | map(attribute='hostname') | list }}
   when: __lus_daemons.rc | default(__lus_enoent) == 0
 
-# Tasks that see the key have no_log, which also hides their errors. The task after them shows the standard error, which has no key.
 - name: Create the user, or add missing caps
   ansible.builtin.command:
-    argv: "{{ __lus_lus + ['daemon', 'auth', lus_daemon_id, '-o', '-'] + ['--pool='] | product(lus_pools) | map('join') | list }}"
+    argv: "{{ __lus_lus + ['daemon', 'auth', lus_daemon_id, '-o', '-', '-f', 'json'] + ['--pool='] | product(lus_pools) | map('join') | list }}"
   delegate_to: "{{ __lus_admin }}"
   register: __lus_auth
-  changed_when: __lus_auth.rc == 0 and 'already has the required caps' not in __lus_auth.stderr
-  failed_when: false
-  no_log: true
+  changed_when: __lus_auth.rc == 0 and (__lus_auth.stdout | from_json).changed
   when: not ansible_check_mode
 
-- name: Show why the user was not created
-  ansible.builtin.fail:
-    msg: "{{ __lus_auth.stderr }}"
-  when: not ansible_check_mode and __lus_auth.rc != 0
-
+# A task that sees the key has no_log, which also hides its errors. The task after it shows the standard error, which has no key.
 - name: Read the user
   ansible.builtin.command:
     argv: "{{ __lus_ceph + ['auth', 'get', __lus_user, '-f', 'json'] }}"
@@ -42,7 +35,12 @@
   failed_when: false
   check_mode: false
   no_log: true
-  when: ansible_check_mode and __lus_commands.rc == 0
+  when: __lus_commands.rc == 0
+
+- name: Show why the user cannot be read
+  ansible.builtin.fail:
+    msg: "{{ __lus_entity.stderr }}"
+  when: not ansible_check_mode and __lus_entity.rc != 0
 
 - name: Report changes of the user
   ansible.builtin.debug:
@@ -82,7 +80,7 @@
     mode: "0600"
   vars:
     __lus_key: "{{ (__lus_entity.stdout | from_json)[0].key if __lus_entity.rc | default(__lus_enoent) == 0 else '' }}"
-    __lus_keyring: "{{ '[%s]\n\tkey = %s' % (__lus_user, __lus_key) if ansible_check_mode else __lus_auth.stdout }}"
+    __lus_keyring: "{{ '[%s]\n\tkey = %s' % (__lus_user, __lus_key) }}"
   register: __lus_keyring_file
   diff: false
   no_log: true
