@@ -67,7 +67,7 @@ pub(crate) enum MapCommand {
 #[derive(Debug, Args)]
 #[command(after_long_help = BACKUP_EXAMPLES)]
 pub(crate) struct BackupArgs {
-    /// Output file; with --keep, the directory for the backups
+    /// Output file; with --keep, the directory for the backups, which is created if needed
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// Write a timestamped file into the directory and keep only the last N backups

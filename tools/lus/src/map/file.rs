@@ -25,13 +25,15 @@ pub(super) fn secrets_path(path: &Path) -> PathBuf {
     with_suffix(path, ".secrets")
 }
 
-/// Returns a timestamped backup path in `folder`, creating the directory if needed.
+/// Returns a timestamped backup path in `folder`, creating the directory and its parents if needed.
 ///
 /// # Errors
 /// The directory cannot be created.
 pub(super) fn timestamped_path(folder: &Path, now: Timestamp) -> Result<PathBuf> {
     if !folder.is_dir() {
-        let made = std::fs::DirBuilder::new().mode(0o700).create(folder);
+        // The parents keep the default mode, because other programs may share them, as with /var/backups.
+        let made = folder.parent().map_or(Ok(()), std::fs::create_dir_all);
+        let made = made.and_then(|()| std::fs::DirBuilder::new().mode(0o700).create(folder));
         made.map_err(|error| failure("create", folder, &error))?;
     }
     let time: String = now.to_string().chars().filter(char::is_ascii_digit).take(14).collect();
@@ -100,6 +102,13 @@ pub(super) fn write(path: &Path, text: &str, mode: u32) -> Result<()> {
     if path.is_dir() {
         return Err(Failure::new(Errno::EISDIR, format!("{} is a directory", path.display())));
     }
+    if let Some(folder) =
+        path.parent().filter(|it| !it.as_os_str().is_empty() && matches!(it.try_exists(), Ok(false)))
+    {
+        let create = lus_map::command!("mkdir -p {}", folder.display());
+        let why = format!("the directory {} does not exist; to create it: {create}", folder.display());
+        return Err(Failure::not_found(why));
+    }
     let new = with_suffix(path, &format!(".new.{}", std::process::id()));
     let written = OpenOptions::new()
         .write(true)
@@ -157,8 +166,9 @@ mod tests {
         assert_eq!(maps(), ["lus-map-20270116080000.json", "lus-map-20270118080000.json"]);
         remove_old(&folder, &write_at(2), 2).unwrap();
         assert_eq!(maps(), ["lus-map-20270116080000.json", "lus-map-20270117080000.json"]);
-        let missing = timestamped_path(&dir.path().join("no/such"), day(0)).unwrap_err();
-        assert!(missing.message.contains("no/such"), "{missing}");
+        let nested = dir.path().join("no/such");
+        write(&timestamped_path(&nested, day(0)).unwrap(), "map", MODE).unwrap();
+        assert_eq!(std::fs::metadata(&nested).unwrap().permissions().mode() & 0o777, 0o700);
     }
 
     #[test]
@@ -174,7 +184,7 @@ mod tests {
         assert_eq!(write(&dir, "x", MODE).unwrap_err().errno, Errno::EISDIR);
         let missing = write(&dir.join("no/such"), "x", MODE).unwrap_err();
         assert_eq!(missing.errno, Errno::ENOENT);
-        assert!(missing.message.contains("no/such"), "{missing}");
+        assert!(missing.message.contains("/no does not exist; to create it: mkdir -p "), "{missing}");
         assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 1, "nothing is left");
         std::fs::remove_dir_all(&dir).unwrap();
     }
