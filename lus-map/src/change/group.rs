@@ -20,7 +20,7 @@ use crate::model::lun_quarantine::LunQuarantine;
 use crate::model::{
     BASE_WRITER, GROUP_WRITER, GroupLun, Host, HostGroup, LunMapping, READ_ONLY_WRITER, Target,
 };
-use crate::value::id::{GroupName, Iqn, LuName, Lun};
+use crate::value::id::{GroupName, Iqn, LuId, LuName, Lun};
 use crate::value::network::Network;
 
 /// Maximum number of host groups across all targets.
@@ -73,18 +73,18 @@ fn hosts_of<'a>(map: &'a LusMap, target: &Iqn, hosts: &[Iqn]) -> Result<Vec<&'a 
 /// Index, by host, of a target's mapped LUNs and of its unmapped LUNs whose numbers are still reserved.
 struct LunIndex<'a> {
     map: &'a LusMap,
-    /// Mappings by host. The key `None` holds the mappings for all hosts.
-    by_host: HashMap<Option<&'a Iqn>, Vec<&'a LunMapping>>,
+    /// All entries by host and number. The host `None` stands for all hosts.
+    by_number: HashMap<(Option<&'a Iqn>, Lun), &'a LunMapping>,
+    /// The mapped LUNs by host and LU.
+    by_lu: HashMap<(Option<&'a Iqn>, LuId), &'a LunMapping>,
     knowledge: QuarantineContext<'a>,
 }
 
 impl<'a> LunIndex<'a> {
     fn new(map: &'a LusMap, target: &Iqn, quarantine: QuarantineContext<'a>) -> Self {
-        let mut by_host: HashMap<Option<&Iqn>, Vec<&LunMapping>> = HashMap::new();
-        for mapping in map.lun_entries(target) {
-            by_host.entry(mapping.host.as_ref()).or_default().push(mapping);
-        }
-        Self { map, by_host, knowledge: quarantine }
+        let by_number = map.lun_entries(target).map(|it| ((it.host.as_ref(), it.lun), it)).collect();
+        let by_lu = map.luns(target).map(|it| ((it.host.as_ref(), it.lu), it)).collect();
+        Self { map, by_number, by_lu, knowledge: quarantine }
     }
 
     /// Maps one of the group's LUNs to `host`. If the host already has an identical mapping, that mapping becomes the
@@ -97,8 +97,8 @@ impl<'a> LunIndex<'a> {
         group_lun: GroupLun,
     ) -> Result<(), Refusal> {
         let scopes = [None, Some(host)];
-        let numbers = || scopes.iter().filter_map(|scope| self.by_host.get(scope)).flatten().copied();
-        let seen = || numbers().filter(|mapping| mapping.gone.is_none());
+        let numbered =
+            || scopes.iter().filter_map(|scope| self.by_number.get(&(*scope, group_lun.lun))).copied();
         let refused = |why: Refusal| Refusal::GroupLunConflict {
             initiator: host.clone(),
             group: group.name.clone(),
@@ -107,7 +107,7 @@ impl<'a> LunIndex<'a> {
         };
         let unit = self.map.lu(&group_lun.lu).ok_or(Refusal::NoSuchLuId(group_lun.lu))?;
         let (min_writer, name) = (GROUP_WRITER, Some(group.name.clone()));
-        if let Some(has) = seen().find(|mapping| mapping.lu == group_lun.lu) {
+        if let Some(&has) = scopes.iter().find_map(|scope| self.by_lu.get(&(*scope, group_lun.lu))) {
             let (lu, target, lun) = (unit.name(), group.target.clone(), has.lun);
             if has.host.is_none() || has.lun != group_lun.lun {
                 let (host, group) = (has.host.clone(), has.group.clone());
@@ -120,15 +120,10 @@ impl<'a> LunIndex<'a> {
             draft.put(&LunMapping { min_writer, group: name, ..has.clone() });
             return Ok(());
         }
-        if let Some(taken) = seen().find(|mapping| mapping.lun == group_lun.lun) {
+        if let Some(taken) = numbered().find(|mapping| mapping.gone.is_none()) {
             return Err(refused(lun_taken(self.map, taken)));
         }
-        let mut others = numbers().filter(|mapping| {
-            mapping.gone.is_some()
-                && mapping.lun == group_lun.lun
-                && mapping.lu != group_lun.lu
-                && !self.knowledge.deleted
-        });
+        let mut others = numbered().filter(|mapping| mapping.lu != group_lun.lu && !self.knowledge.deleted);
         if let Some((mapping, known)) = others.find_map(|mapping| {
             let known = self.map.quarantine_status_for(mapping, self.knowledge.logins, host);
             (known != LunQuarantine::Free).then_some((mapping, known))

@@ -47,10 +47,11 @@ fn numbers(count: usize) -> String {
 /// Stores `mapping`, and removes the quarantine entries that reserved its LUN number for the same hosts. The caller has
 /// checked that the number is free for those hosts.
 pub(super) fn replace(draft: &mut Draft<'_>, map: &LusMap, mapping: &LunMapping) {
-    let known = map.quarantined_luns(&mapping.target).filter(|known| known.lun == mapping.lun);
-    // A mapping for a single host does not remove a reservation (quarantine) of the LUN that applies to all hosts.
-    let covered = known.filter(|known| mapping.host.is_none() || known.host == mapping.host);
-    covered.for_each(|known| draft.purge_lun(known.key()));
+    // A mapping for a single host overwrites only that host's entry. A reservation that applies to all hosts stays.
+    if mapping.host.is_none() {
+        let known = map.quarantined_luns(&mapping.target).filter(|known| known.lun == mapping.lun);
+        known.for_each(|known| draft.purge_lun(known.key()));
+    }
     draft.put(mapping);
     debug_assert!(
         map.luns.get(&mapping.key()).is_none_or(|known| known.gone.is_some()),

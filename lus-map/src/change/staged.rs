@@ -4,15 +4,21 @@
 //! time for a large configuration. [`Staged`] keeps indexes, and evaluates the unchanged request against a view of the map
 //! that has only the LUs and LUNs in the request's [`Scope`]. The store still checks all invariants on the whole map.
 
+mod group_edit;
+
 use std::collections::{BTreeSet, HashMap};
 
+use self::group_edit::GroupEdit;
+use super::group::GROUP_LUNS_MAX;
 use super::lu::{AddLu, LUS_MAX};
 use super::lun::LUNS_MAX;
 use super::{Change, Draft, Refusal};
-use crate::increment::Origin;
+use crate::increment::{KeyChange, Origin};
 use crate::map::LusMap;
-use crate::map::key::{Key, LunKey};
-use crate::model::Backend;
+use crate::map::key::{HostKey, Key, LunKey};
+use crate::map::table::Table;
+use crate::map::wire::Entity;
+use crate::model::{Backend, HostGroup};
 use crate::value::id::{GroupName, Iqn, LuId, LuName, Lun, Wwn};
 
 /// The LUs and LUNs that a request reads or changes.
@@ -30,6 +36,8 @@ pub enum Scope<'a> {
     GroupLun(&'a Iqn, &'a GroupName, &'a LuName, Lun),
     /// The LUNs of a host group, as a host that joins or leaves it sees them.
     Member(&'a Iqn, &'a GroupName, &'a Iqn),
+    /// One host of a target and its LUNs, without its group.
+    Host(&'a Iqn, &'a Iqn),
 }
 
 /// A property that no two LUs share.
@@ -63,21 +71,65 @@ pub struct Staged<'a> {
     /// The LUN entries of each LU, by host.
     luns: HashMap<LuId, HashMap<Option<Iqn>, BTreeSet<LunKey>>>,
     members: HashMap<(Iqn, GroupName), BTreeSet<Iqn>>,
+    host_luns: HashMap<HostKey, BTreeSet<LunKey>>,
+    /// The group of the latest requests, if those had the scope [`Scope::GroupLun`]. Its entry in `next` is outdated.
+    edit: Option<GroupEdit>,
 }
 
 impl<'a> Staged<'a> {
     /// Starts a change of `map`.
     pub fn new(map: &'a LusMap, origin: &'a Origin) -> Self {
-        let (lus, luns, members) = Default::default();
+        let (changed, lus, luns, members, host_luns, edit) = Default::default();
         let mut staged =
-            Self { base: map, origin, next: map.clone(), changed: BTreeSet::new(), lus, luns, members };
+            Self { base: map, origin, next: map.clone(), changed, lus, luns, members, host_luns, edit };
         map.raw_entries().for_each(|(key, _)| staged.index(&key));
         staged
     }
 
     /// The map with the requests so far applied. Its epoch is not advanced.
-    pub fn map(&self) -> &LusMap {
-        &self.next
+    pub fn into_map(mut self) -> LusMap {
+        self.end_edit();
+        self.next
+    }
+
+    /// Makes `edit` the group that `scope` maps or unmaps a LUN for, if any.
+    fn prepare_edit(&mut self, scope: Scope<'_>) {
+        let Scope::GroupLun(target, name, ..) = scope else { return self.end_edit() };
+        if self.edit.as_ref().is_none_or(|edit| (&edit.header.target, &edit.header.name) != (target, name)) {
+            self.end_edit();
+            self.edit = self.next.group(target, name).map(GroupEdit::new);
+        }
+    }
+
+    /// Writes the edited group back to the map, if a request has changed it.
+    fn end_edit(&mut self) {
+        let Some(group) = self.edit.take().map(GroupEdit::into_group) else { return };
+        if self.next.group(&group.target, &group.name) != Some(&group) {
+            self.next.set(&group.omap_key(), Some(&group.to_bytes())).expect("an encoded group can be read");
+        }
+    }
+
+    /// Applies the change of one key. Returns the size in bytes that the key adds to a commit.
+    fn apply(&mut self, change: &KeyChange) -> Result<usize, Refusal> {
+        let mut omitted = 0;
+        if let (Key::Group(_), Some(edit)) = (&change.key, &mut self.edit) {
+            let luns = |raw: &Option<Vec<u8>>| {
+                HostGroup::from_bytes(raw.as_deref().unwrap_or_default()).expect("the group stays").luns
+            };
+            let before = edit.lun_count();
+            edit.replace(&luns(&change.old), &luns(&change.new));
+            if edit.lun_count() > GROUP_LUNS_MAX.max(before) {
+                return Err(Refusal::TooMany { what: "LUNs of a host group", limit: GROUP_LUNS_MAX });
+            }
+            omitted = edit.omitted_bytes();
+        } else {
+            self.next.set(&change.key, change.new.as_deref()).expect("what an intent writes can be read");
+            self.index(&change.key);
+        }
+        self.changed.insert(change.key.clone());
+        // A commit stores the key and the new value twice: in the map and in its history.
+        let size = |raw: &Option<Vec<u8>>| raw.as_ref().map_or(0, |raw| raw.len() + omitted);
+        Ok(size(&change.old) + 2 * (size(&change.new) + change.key.to_string().len()))
     }
 
     fn index(&mut self, key: &Key) {
@@ -94,6 +146,10 @@ impl<'a> Staged<'a> {
                     .entry(key.host.clone())
                     .or_default()
                     .insert(key.clone());
+                if let Some(initiator) = key.host.clone() {
+                    let host = HostKey { target: key.target.clone(), initiator };
+                    self.host_luns.entry(host).or_default().insert(key.clone());
+                }
             }
             Key::Host(key) => {
                 let Some(group) = self.next.hosts.get(key).and_then(|host| host.group.clone()) else {
@@ -114,7 +170,11 @@ impl<'a> Staged<'a> {
         scope: Scope<'_>,
         intent: impl FnOnce(&LusMap, &Origin) -> Result<Change, Refusal>,
     ) -> Result<Vec<(Key, usize)>, Refusal> {
+        self.prepare_edit(scope);
         let view = self.view(scope);
+        if view.is_none() {
+            self.end_edit();
+        }
         let change = intent(view.as_ref().unwrap_or(&self.next), self.origin)?;
         let Change::Make { increment, .. } = change else { return Ok(Vec::new()) };
         // A view cannot tell which features the whole map needs. `finish` derives them.
@@ -123,12 +183,7 @@ impl<'a> Staged<'a> {
         let (lus, luns) = (self.next.lus.len(), self.next.luns.len());
         let mut sizes = Vec::new();
         for change in increment.changes.into_iter().filter(|change| is_whole || change.key != Key::Meta) {
-            self.next.set(&change.key, change.new.as_deref()).expect("what an intent writes can be read");
-            self.index(&change.key);
-            self.changed.insert(change.key.clone());
-            // A commit stores the key and the new value twice: in the map and in its history.
-            let (old, new) = (change.old.map_or(0, |raw| raw.len()), change.new.map_or(0, |raw| raw.len()));
-            let bytes = old + 2 * (new + change.key.to_string().len());
+            let bytes = self.apply(&change)?;
             sizes.push((change.key, bytes));
         }
         if self.next.lus.len() > LUS_MAX.max(lus) {
@@ -144,7 +199,8 @@ impl<'a> Staged<'a> {
     ///
     /// # Errors
     /// As [`together`](super::together).
-    pub fn finish(self, why: &str) -> Result<Change, Refusal> {
+    pub fn finish(mut self, why: &str) -> Result<Change, Refusal> {
+        self.end_edit();
         let mut draft = Draft::new(self.base, self.origin);
         let raw = |key: &Key| self.next.raw(key).map(<[u8]>::to_vec);
         draft.changes = self.changed.iter().map(|key| (key.clone(), raw(key))).collect();
@@ -181,14 +237,23 @@ impl<'a> Staged<'a> {
                     members.iter().filter_map(|host| self.next.host(target, host)).map(|host| host.key());
                 view.hosts =
                     hosts.filter_map(|key| Some((key.clone(), self.next.hosts.get(&key)?.clone()))).collect();
-                let luns = &self.next.group(target, group)?.luns;
-                let holder = luns.iter().find(|other| other.lun == lun).map(|other| other.lu);
-                (holder.into_iter().chain([lu]).collect(), self.visible(target, Some(&members), lu, lun))
+                let excerpt = self.edit.as_ref()?.excerpt(lu, lun);
+                view.groups = Table::default();
+                view.set(&excerpt.omap_key(), Some(&excerpt.to_bytes())).ok()?;
+                let lus = excerpt.luns.iter().map(|it| it.lu).chain([lu]).collect();
+                (lus, self.visible(target, Some(&members), lu, lun))
             }
             Scope::Member(target, group, host) => {
                 let luns = &self.next.group(target, group)?.luns;
                 let visible = luns.iter().flat_map(|it| self.visible(target, Some(&[host]), it.lu, it.lun));
                 (luns.iter().map(|it| it.lu).collect(), visible.collect())
+            }
+            Scope::Host(target, host) => {
+                let key = HostKey { target: target.clone(), initiator: host.clone() };
+                view.hosts = Table::from_iter([(key.clone(), self.next.hosts.get(&key)?.clone())]);
+                // The removal of an address rule searches the whole view for another one.
+                (view.groups, view.placements, view.schedules, view.disk_groups) = Default::default();
+                (Vec::new(), self.host_luns.get(&key).into_iter().flatten().cloned().collect())
             }
         };
         if let Scope::Lun(target, None, _, lun) = scope {

@@ -65,7 +65,8 @@ pub(crate) fn cut(
         logins.set_watermark(LoginWatermark { daemon: daemon.key(), epoch: Epoch(u64::MAX) })
     });
     let mut staged = Staged::new(map, origin);
-    let (mut batches, mut keys, mut bytes) = (Vec::<Batch>::new(), 0, 0);
+    // The size of each key in the current batch. A key that many units change, such as a host group, counts once.
+    let (mut batches, mut keys, mut bytes) = (Vec::<Batch>::new(), HashMap::new(), 0);
     for (index, unit) in
         plan.revocations.iter().chain(&plan.changes).enumerate().filter(|(_, unit)| !unit.is_empty())
     {
@@ -88,12 +89,20 @@ pub(crate) fn cut(
         }
         let is_after_wait = batches.last().is_some_and(|batch| batch.awaits_logins);
         let awaits_logins = plan.reuses_luns && index >= plan.revocations.len();
-        (keys, bytes) = (keys + sizes.len(), bytes + size);
-        if batches.is_empty() || awaits_logins != is_after_wait || keys > keys_wanted || bytes > BYTES_MAX {
+        for (key, size) in &sizes {
+            let counted: &mut usize = keys.entry(key.clone()).or_default();
+            bytes += size.saturating_sub(*counted);
+            *counted = *size.max(counted);
+        }
+        if batches.is_empty()
+            || awaits_logins != is_after_wait
+            || keys.len() > keys_wanted
+            || bytes > BYTES_MAX
+        {
             batches.push(Batch { steps: Vec::new(), awaits_logins });
-            (keys, bytes) = (sizes.len(), size);
+            (keys, bytes) = (sizes, size);
         }
         batches.last_mut().expect("a batch was just started").steps.extend(unit.iter().cloned());
     }
-    Ok((batches, staged.map().clone()))
+    Ok((batches, staged.into_map()))
 }

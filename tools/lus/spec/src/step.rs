@@ -151,6 +151,7 @@ impl Op {
             Self::Join(target, group, host) | Self::Leave(target, group, host) => {
                 Scope::Member(target, group, host)
             }
+            Self::AllowHost(target, host, _) | Self::RemoveHost(target, host) => Scope::Host(target, host),
             Self::Map { target, to, lu, lun, .. } | Self::Unmap { target, to, lu, lun } => match to {
                 Audience::Group(group) => Scope::GroupLun(target, group, lu, *lun),
                 to => Scope::Lun(target, to.host(), lu, *lun),

@@ -245,6 +245,58 @@ fn a_large_spec_is_cut_into_commits() {
 }
 
 #[test]
+fn a_large_host_group_is_filled_and_pruned_in_few_commits() {
+    let disks = Vec::from_iter((0..1000).map(|n| format!("a/{n}"))).join(", ");
+    let group = format!("hosts: [{STORE}-h], groups: {{name: g, hosts: [{STORE}-h], luns: [{disks}]}}");
+    let (mut map, logins) = (empty(), Logins::default());
+    for (target, luns) in [(group, 1000), (format!("hosts: [{STORE}-h]"), 0)] {
+        let text = format!("disks: [{disks}]\ntargets: {{name: {STORE}, {target}}}");
+        let (batches, after) =
+            crate::check(&plan_of(&map, &text, true).unwrap(), &map, &origin(), &logins).unwrap();
+        assert_eq!(batches.len(), 1, "the group's entry counts once");
+        map = commit(&map, batches[0].change(&map, &origin(), &logins, "").unwrap());
+        assert_eq!(map.all_luns().count(), luns);
+        assert!(map.all_groups().eq(after.all_groups()));
+    }
+}
+
+#[test]
+fn a_host_group_with_too_many_luns_is_refused() {
+    let disks = Vec::from_iter((0..=change::group::GROUP_LUNS_MAX).map(|n| format!("a/{n}"))).join(", ");
+    let text = format!("disks: [{disks}]\ntargets: {{name: {STORE}, groups: {{name: g, luns: [{disks}]}}}}");
+    let error = apply(&empty(), &text, false).map(drop).unwrap_err().to_string();
+    assert!(error.starts_with("line 2") && error.contains("LUNs of a host group"), "{error}");
+}
+
+#[test]
+fn only_prune_removes_a_host() {
+    let spec = |hosts: &str| format!("disks: [a/a]\ntargets: {{name: {STORE}, hosts: [{hosts}]}}");
+    let [stays, goes] =
+        ["stays", "goes"].map(|it| format!("{{name: {STORE}-{it}, allow: 10.0.0.0/24, luns: [a/a]}}"));
+    let map = apply(&empty(), &spec(&format!("{stays}, {goes}")), false).unwrap();
+    assert_eq!(differences(&map, &spec(&stays), false), [""; 0]);
+    let pruned = apply(&map, &spec(&stays), true).unwrap();
+    assert_eq!(
+        Vec::from_iter(pruned.all_hosts().map(|it| it.initiator.to_string())),
+        [format!("{STORE}-stays")]
+    );
+    assert_eq!(pruned.all_luns().count(), 1);
+}
+
+#[test]
+fn the_schedule_of_a_trashed_disk_is_paused_and_survives_an_export() {
+    let map = apply(&empty(), "disks: [a/a]\nschedules: {disk: a/a, every: 1h, keep: 2}", false).unwrap();
+    let paused = |map: &LusMap| Vec::from_iter(map.schedules().map(|schedule| map.is_paused(schedule)));
+    assert_eq!(paused(&map), [false]);
+    let name = "a/a".parse().unwrap();
+    let map = commit(&map, change::lu::release(&map, &origin(), &name).unwrap());
+    let map = commit(&map, change::lu::trash(&map, &origin(), &name, false).unwrap());
+    assert_eq!(paused(&map), [true]);
+    assert_eq!(differences(&map, &exported(&map), true), [""; 0]);
+    assert_eq!(paused(&apply(&empty(), &exported(&map), false).unwrap()), [true]);
+}
+
+#[test]
 fn the_designators_of_a_disk_from_tgt_survive_an_export() {
     let text = "disks: [{name: rbd/a, t10_id: 'IET     00010001', second_wwn: '3000000100000001'}]";
     let map = apply(&empty(), text, false).unwrap();

@@ -101,6 +101,17 @@ proptest! {
     }
 
     #[test]
+    fn one_commit_has_the_same_result_as_its_steps(old in spec(), new in spec()) {
+        let (before, origin, logins) = (apply(&empty(), &old, false).unwrap(), super::origin(), &Logins::default());
+        let (batches, _) = crate::check(&super::plan_of(&before, &new, true).unwrap(), &before, &origin, logins).unwrap();
+        if let Some(batch) = batches.first() {
+            let steps = batch.steps.iter().map(|step| move |map: &_, origin: &_| step.op.change(map, origin, logins));
+            let together = lus_map::change::together(&before, &origin, "apply", "apply", steps);
+            prop_assert_eq!(batch.change(&before, &origin, logins, "apply"), together);
+        }
+    }
+
+    #[test]
     fn a_host_never_loses_a_lun_that_it_keeps(old in spec(), new in spec()) {
         let before = apply(&empty(), &old, false).unwrap();
         prop_assume!(!super::plan_of(&before, &new, true).unwrap().reuses_luns);
