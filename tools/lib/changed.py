@@ -48,7 +48,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/micro/*", "qa/bench/micro*"), ("microbench",)),
     (("qa/bench/*", "qa/simulate", "qa/fresh"), ()),
     (("qa/load/*",), ("build lus-load", "qa two-daemons", "qa one-pool-hangs")),
-    (("tools/debian/*", "tools/rpm/*", "tools/firewalld/*", "tools/container/*", "tools/package", "tools/lib/package.py", "tools/lib/package_*.py"), PACKAGES),
+    (("tools/debian/*", "tools/rpm/*", "tools/firewalld/*", "tools/needrestart/*", "tools/container/*", "tools/package", "tools/lib/package.py", "tools/lib/package_*.py"), PACKAGES),
     (("tools/lib/abi.py", "tools/lib/ceph-16.2-symbols.txt"), PACKAGES),
     (("tools/ansible/*", "qa/lib/ansible_nodes.py"), ("qa ansible",)),
     (("tools/mgr/*", "tools/monitoring/*"), (*MONITORING, "qa packages")),
