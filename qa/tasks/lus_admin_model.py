@@ -15,6 +15,7 @@ from tasks import lusd
 QA = pathlib.Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(QA / "lib"))
 import c_sources  # noqa: E402
+import native  # noqa: E402
 
 log = logging.getLogger(__name__)
 
@@ -27,6 +28,7 @@ def task(ctx: Any, config: dict[str, Any] | None) -> None:
     Run random administrative commands while a host writes, and compare the disks with a model.
 
     The test runs on the client's machine. It asks this task to kill, stop and start daemons.
+    Some of the hosts' reads must be native.
 
     Keys, all optional; `overrides: lus_admin_model:` is merged into them:
 
@@ -46,7 +48,8 @@ def task(ctx: Any, config: dict[str, Any] | None) -> None:
     try:
         _upload(remote, folder)
         args = ["sudo", "env", f"PYTHONPATH={folder}/qa/lib", "/usr/bin/python3", "-B", "-m", "admin_model", *map(str, options)]
-        _serve(ctx, remote.run(args=args, stdin=run.PIPE, stdout=run.PIPE, wait=False, check_status=False))
+        with native.expected(lusd.Daemons(ctx), log.info):
+            _serve(ctx, remote.run(args=args, stdin=run.PIPE, stdout=run.PIPE, wait=False, check_status=False))
     finally:
         remote.run(args=["sudo", "rm", "-rf", "--", folder])
 

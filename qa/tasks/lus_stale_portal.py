@@ -13,6 +13,7 @@ from tasks import lusd
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "lib"))
 import floating  # noqa: E402
+import native  # noqa: E402
 import remote_client  # noqa: E402
 import stale_portal_rounds  # noqa: E402
 
@@ -71,7 +72,7 @@ def task(ctx: Any, config: Any) -> None:
         setup = stale_portal_rounds.Setup(daemons, writer, checker, lambda: _export(remote, f"{folder}/image"), IQN, IMAGE, address, log.info)
         rounds = stale_portal_rounds.Rounds(setup)
         rounds.prove(path)
-        with floating.portals(daemons.lus, prefixed):
+        with floating.portals(daemons.lus, prefixed), native.expected(daemons, log.info):
             rounds.run(config["kind"], config["rounds"], path)
 
 

@@ -15,6 +15,7 @@ from teuthology.exceptions import ConfigError
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "lib"))
 import faults  # noqa: E402
 import kill_rounds  # noqa: E402
+import native  # noqa: E402
 import remote_client  # noqa: E402
 import stale_rounds  # noqa: E402
 
@@ -53,6 +54,7 @@ def task(ctx, config):
     through the new daemon and by `rbd export`. The RADOS client by which the old daemon
     held each LU must be on the blocklist, for years. First it is proved that an old write
     would be found: one is planted. No daemon is moved to meanwhile (`lus set nomove`).
+    Some of the reads must be native.
 
     For example::
 
@@ -99,7 +101,7 @@ def task(ctx, config):
         gateway = _Gateway(ctx, remote, images, folder, config)
         remote_client.lus(remote, "set", "nomove")
         try:
-            with remote_client.kept(ctx, remote, role, folder, "stale") as path:
+            with remote_client.kept(ctx, remote, role, folder, "stale") as path, native.expected(lusd.Daemons(ctx), log.info):
                 rounds = stale_rounds.Rounds(host, gateway, IQN, path, log.info)
                 rounds.run(config["kind"], config["rounds"], random.Random(seed), config["depth"])
         finally:

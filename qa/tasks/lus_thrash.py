@@ -20,6 +20,7 @@ from tasks import ceph, lusd  # type: ignore[attr-defined]  # ceph is that of ce
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "lib"))
 import floating  # noqa: E402
+import native  # noqa: E402
 import path_rounds  # noqa: E402
 import remote_client  # noqa: E402
 import single_path  # noqa: E402
@@ -64,6 +65,7 @@ def task(ctx: Any, config: Any) -> None:
     acknowledged write may be lost, undone, torn or misplaced, and none may land late or
     twice; what the administrator made is there, once; and after each round every daemon is
     up, every LU served and every portal active within two minutes (qa/lib/thrash.py).
+    Some of the hosts' reads must be native.
 
     For example::
 
@@ -113,9 +115,9 @@ def task(ctx: Any, config: Any) -> None:
             if config["prove"]:
                 rounds.prove(*options)
                 rounds.prove_doubled(*options)
-            numbers = _numbers(config["seconds"], config["rounds"])
             writing = ["--writers", config["writers"], "--seconds", host.seconds, "--swaps", "--every-path"]
-            with _single_path_hosts(ctx, config, remote, thrasher):
+            with _single_path_hosts(ctx, config, remote, thrasher), native.expected(daemons, log.info) as meter:
+                numbers = _numbers(config["seconds"], config["rounds"], meter)
                 rounds.run(thrasher, numbers, random.Random(seed), *options, *writing)
         log.info("seed %d: %d rounds, healed within %.1f s; %d changes by the administrator", seed, thrasher.number, thrasher.slowest, administrator.count)
 
@@ -149,15 +151,16 @@ def _single_path_hosts(ctx: Any, config: Any, remote: Any, thrasher: thrash.Thra
     log.info("%d floating portals, moved %d times by command", len(portals), thrasher.portal_moves)
 
 
-def _numbers(seconds: float, most: int | None) -> Iterator[int]:
+def _numbers(seconds: float, most: int | None, meter: native.Meter) -> Iterator[int]:
     """
-    1 and on, for as long as rounds may begin
+    1 and on, for as long as rounds may begin. The meter is sampled after each round, because the next one may restart daemons
     """
     end = time.monotonic() + seconds
     number = 0
     while time.monotonic() < end and number != most:
         number += 1
         yield number
+        meter.sample()
 
 
 @contextlib.contextmanager

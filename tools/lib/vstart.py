@@ -119,6 +119,13 @@ def _parser():
         help="a further pool for images, which the daemons may use (repeatable)",
     )
     shape.add_argument(
+        "--option",
+        action="append",
+        type=_option,
+        metavar="NAME=VALUE",
+        help="an option for the section [global] of ceph.conf (repeatable; replaces the options of an earlier `up`)",
+    )
+    shape.add_argument(
         "--listen", type=_address, metavar="ADDR", help="where the daemons' portals listen (default 127.0.0.1)"
     )
     shape.add_argument(
@@ -188,6 +195,7 @@ def _start(options, cluster, install):
         profile=options.profile,
         hosts=options.hosts,
         fsid=options.fsid,
+        conf={"global": dict(options.option)} if options.option else None,
     )
     profile = cluster.state["profile"]
     missing = [name for name in cluster.lusd_names() if not cluster.process(name).pid()]
@@ -377,6 +385,13 @@ def _pool(text):
     if not re.fullmatch(r"[A-Za-z0-9_][A-Za-z0-9_.-]*", text):
         raise argparse.ArgumentTypeError("must be of letters, digits, _, - and dots, and not begin with a dot")
     return text
+
+
+def _option(text):
+    found = re.fullmatch(r"(\w[\w -]*)=(.*)", text)
+    if not found:
+        raise argparse.ArgumentTypeError("must be NAME=VALUE, on one line")
+    return found[1], found[2]
 
 
 def _address(text):

@@ -7,6 +7,7 @@ import random
 import sys
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 
 import qa
 from admin_model.action import ACTIONS
@@ -75,12 +76,13 @@ def _report(options: argparse.Namespace, runner: Runner, seed: int, failed: Outc
     return qa.Failed(f"{shortest.failure}\nto repeat it, with the same pools and weights: --seed {seed} --replay {steps}")
 
 
-def main(words: list[str], daemons: Callable[[], Daemons]) -> None:
+def main(words: list[str], daemons: Callable[[], Daemons], around: Callable[[], AbstractContextManager[object]] = nullcontext) -> None:
+    """Runs the episodes inside the context that `around` returns."""
     options = _arguments(words)
     site = Site(qa.Cluster.given(), options.pool or ["rbd"], options.data_pool, daemons() if options.exclusive else None)
     runner = Runner(site, dict(options.weight), options.profile, options.verbose)
     deadline, total = time.monotonic() + options.seconds, 0
-    with site.prepared():
+    with site.prepared(), around():
         for seed in itertools.count(options.seed):
             outcome = runner.run(seed, options.replay) if options.replay else runner.draw(seed, options.steps)
             if outcome.failure:

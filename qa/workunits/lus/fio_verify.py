@@ -1,5 +1,5 @@
 #!/usr/bin/python3 -Bs
-"""fio writes at random, reads back and verifies: 4 KiB, CRC32C of each block, depth 32.
+"""fio writes at random, reads back and verifies: 4 KiB, CRC32C of each block, depth 32. Over 95 % of the reads must be native.
 
 fio is Debian's, built from its source package with the libiscsi engine.
 
@@ -11,10 +11,12 @@ import pathlib
 import sys
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "lib"))
+import native  # noqa: E402
 import qa  # noqa: E402
 from relay import Relay  # noqa: E402
 
 DEPTH = 32
+NATIVE_SHARE = 0.95
 
 
 def check_login(url, digest):
@@ -44,7 +46,9 @@ def main():
     size = os.environ.get("SIZE", "256M")
     with qa.disk("fio", size) as url:
         check_login(url, digest)
-        verify(url, size, digest)
+        # fio reads only after it has written every block.
+        with native.expected_locally(NATIVE_SHARE):
+            verify(url, size, digest)
 
 
 qa.run_check(main)

@@ -10,6 +10,7 @@ import shutil
 import sys
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "lib"))
+import native  # noqa: E402
 import qa  # noqa: E402
 import qemu  # noqa: E402
 from relay import Relay  # noqa: E402
@@ -72,7 +73,8 @@ def main():
     digest = qa.digest_wanted()
     with qa.disk("qemu", f"{IMAGE_MIB}M") as url:
         check_info(url, digest)
-        check_image(pathlib.Path.cwd(), url, digest)
+        with native.expected_locally():
+            check_image(pathlib.Path.cwd(), url, digest)
         bench(url, digest)
 
 
