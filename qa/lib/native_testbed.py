@@ -135,7 +135,7 @@ class Disk:
         if failure is None:
             for host in self._hosts:
                 host.log_out()
-            self.cluster.lus("lun", "unmap", admin.TARGET, self.name, admin.SURE)
+            self.cluster.lus("lun", "unmap", admin.TARGET, self.name)
 
     def new_host(self, id_: str = "a") -> Initiator:
         """Returns another libiscsi host, whose only path leads to this daemon."""

@@ -10,8 +10,9 @@ import health_scenarios as health
 
 # A native connection names two addresses: that of its data client, and one of its shard. librados names only one.
 _ADDRESSES = r"\[(?P<client>[\d.]+:\d+/\d+),v2:(?P<shard>[\d.]+:\d+/\d+)\]"
-_REQUEST = re.compile(rf"<== \S+ {_ADDRESSES} \d+ ==== osd_op\(client[\d.]+:(?P<tid>\d+) .* \((?P<mode>crc|secure) \d+ \d+ \d+\)")
-_REPLY = re.compile(rf"--> {_ADDRESSES} -- osd_op_reply\((?P<tid>\d+) .* = (?P<result>-?\d+)")
+_CONNECTION = r".* con (?P<connection>\w+)"
+_REQUEST = re.compile(rf"<== .* ==== osd_op\(client[\d.]+:(?P<tid>\d+) .* \((?P<mode>crc|secure) \d+ \d+ \d+\){_CONNECTION}")
+_REPLY = re.compile(rf"--> {_ADDRESSES} -- osd_op_reply\((?P<tid>\d+) .* = (?P<result>-?\d+){_CONNECTION}")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -41,11 +42,11 @@ class Trace:
     def reads(self) -> list[Read]:
         """Returns the native reads in the order of their replies."""
         text = self._text()
-        requests = {found.group("shard", "tid"): found for found in _REQUEST.finditer(text)}
+        requests = {found.group("connection", "tid"): found for found in _REQUEST.finditer(text)}
         return [
             Read(reply["client"], reply["shard"], request["mode"], int(reply["result"]), request.start(), reply.start())
             for reply in _REPLY.finditer(text)
-            if (request := requests.get(reply.group("shard", "tid")))
+            if (request := requests.get(reply.group("connection", "tid")))
         ]
 
     def _text(self) -> str:
