@@ -48,7 +48,7 @@ def task(ctx: Any, config: dict[str, Any] | None) -> None:
     try:
         _upload(remote, folder)
         args = ["sudo", "env", f"PYTHONPATH={folder}/qa/lib", "/usr/bin/python3", "-B", "-m", "admin_model", *map(str, options)]
-        with native.expected(lusd.Daemons(ctx), log.info):
+        with native.expected(lusd.Daemons(ctx), log.info, reads_min=native.MODEL_READS_MIN):
             _serve(ctx, remote.run(args=args, stdin=run.PIPE, stdout=run.PIPE, wait=False, check_status=False))
     finally:
         remote.run(args=["sudo", "rm", "-rf", "--", folder])

@@ -11,6 +11,8 @@ from admin_model.world import World
 
 # How long a change of the configuration may take to reach hosts. It only guards against a hang. Content is never waited for.
 SETTLE_S = 30
+# Distance between the small reads of a whole disk. It is no multiple of an object size, so they fall on different offsets.
+SAMPLE_STRIDE = 132 << 10
 
 
 def verify(world: World, everything: bool) -> None:
@@ -111,6 +113,9 @@ def _check_disk(initiator: Initiator, lun: int, disk: Disk, read_only: bool, who
     _eventually(f"{what} has the size", lambda: initiator.capacity(lun)[0], len(disk.data))
     size = len(disk.data) if whole else 4096
     _same_data(what, initiator.read(lun, disk.block_size, 0, size), disk.data[:size])
+    # Only a read inside one object is native, and the model's objects are small.
+    for at in range(0, len(disk.data) - 4095, SAMPLE_STRIDE) if whole else ():
+        _same_data(f"{what} at byte {at}", initiator.read(lun, disk.block_size, at, 4096), disk.data[at : at + 4096])
     # The write repeats the present data, so the model holds whatever the result.
     key = _sense_key(initiator.write, lun, disk.block_size, 0, bytes(disk.data[:4096]))
     _equal(f"{what} answers a write with the sense key", key, DATA_PROTECT if read_only or disk.read_only else None)
