@@ -89,7 +89,8 @@ class Meter:
 def expected(daemons: Daemons, say: Callable[[str], None], share: float = 0, reads_min: int = 0) -> Iterator[Meter]:
     """Requires that more than `share` of the block's reads are native, unless no daemon has native reads enabled.
 
-    A block with fewer than `reads_min` counted reads is not judged. All daemons must be running at both ends of the block, and whenever the meter is sampled."""
+    A block with fewer than `reads_min` counted reads is not judged.
+    All daemons must be running at both ends of the block, and whenever the meter is sampled."""
     meter = Meter(lambda: enabled_statuses(daemons))
     is_enabled = meter.has_daemons
     yield meter
