@@ -34,6 +34,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/lib/admin_model/initiator.py", "qa/clients/session.c"), ("suite admin-model", *PATHS)),
     (("qa/lib/admin_model/*", "qa/checks/admin-model"), ("suite admin-model",)),
     (("qa/lib/placement/*", "lusd/rados/examples/placement.rs", "lusd/rados/tests/placement/describe.rs"), ("qa placement",)),
+    (("qa/lib/native*", "qa/lib/osd_log.py", "qa/lib/monitors.py"), NATIVE),
     # The gate covers these completely.
     (("qa/lib/health_inventory.py",), ()),
     (("*/tests/*", "*/test_*.py", "doc/internals/*", "qa/*.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "lusd/*.md", "LICENSE"), ()),
