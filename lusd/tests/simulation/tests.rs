@@ -252,7 +252,7 @@ const SHOWN: &[Shown] = &[
     fault(&[Rule::AddressesStay], Scene::Unlock, &[Kind::LeftRecord]),
     fault(&[Rule::ToFenceInherited], Scene::Twin, &[Kind::LeftRecord]),
     fault(&[Rule::SupersededEnds], Scene::Twin, &[Kind::Liveness]),
-    fault(&[Rule::FenceThoughFree], Scene::Step("acquire", CRASH), &[Kind::TakenUnfenced]),
+    fault(&[Rule::FenceThoughFree], Scene::Step("acquire", CRASH), &[Kind::LeftRecord, Kind::TakenUnfenced]),
     fault(&[Rule::FenceTheLeaving], UNLOCKING, &[Kind::BrokenUnfenced]),
     Shown {
         broken: &[Rule::HolderAwaited],
