@@ -27,8 +27,17 @@ fuzz_target!(|text: &str| {
     });
     let disks = Disks::new(&spec, &empty).unwrap();
     let Ok(steps) = plan(&spec, &empty, &disks, &new.collect::<Vec<_>>(), false) else { return };
-    let Ok((_, map)) = lus_spec::check(&steps, &empty, &origin, &Logins::default()) else { return };
-    assert_eq!(map.check(), Ok(()));
+    let logins = Logins::default();
+    let Ok((batches, _)) = lus_spec::check(&steps, &empty, &origin, &logins) else { return };
+    // The map that `check` returns is a preview, without the epoch and the features that a commit sets.
+    let mut map = empty;
+    for batch in batches {
+        if let change::Change::Make { increment, .. } = batch.change(&map, &origin, &logins, "fuzz").unwrap()
+        {
+            map = map.apply(&increment).unwrap();
+        }
+        assert_eq!(map.check(), Ok(()));
+    }
     let again = lus_spec::parse(&lus_spec::to_yaml(&lus_spec::export(&map, None, &HashMap::new()))).unwrap();
     let steps = plan(&again, &map, &Disks::new(&again, &map).unwrap(), &[], true).unwrap();
     assert_eq!(steps.steps().count(), 0, "{steps:?}");
