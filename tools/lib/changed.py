@@ -92,13 +92,19 @@ def default_revision(root: pathlib.Path) -> str:
     return next(known, "HEAD")
 
 
-def paths_since(root: pathlib.Path, revision: str) -> list[str]:
-    """The files that have changed since the history left `revision`, including uncommitted and untracked files."""
+def merge_base(root: pathlib.Path, revision: str) -> str:
+    """The commit at which the history left `revision`."""
     base = _git(root, "merge-base", "--end-of-options", revision, "HEAD")
     if base.returncode != 0:
         raise Failure(f"cannot compare with '{revision}': {base.stderr.strip() or 'no common history'}", "name a commit, a branch or a tag")
+    return base.stdout.strip()
+
+
+def paths_since(root: pathlib.Path, revision: str) -> list[str]:
+    """The files that have changed since the history left `revision`, including uncommitted and untracked files."""
+    base = merge_base(root, revision)
     # Both names of a renamed file count.
-    listings = (_git(root, "diff", "--name-only", "--no-renames", "-z", base.stdout.strip()), _git(root, "ls-files", "--others", "--exclude-standard", "-z"))
+    listings = (_git(root, "diff", "--name-only", "--no-renames", "-z", base), _git(root, "ls-files", "--others", "--exclude-standard", "-z"))
     for listing in listings:
         if listing.returncode != 0:
             raise Failure(f"git cannot list the changed files: {listing.stderr.strip()}")

@@ -2,12 +2,14 @@
 
 import argparse
 import fcntl
+import pathlib
 import signal
 import sys
 
 import build
 import changed
 import packages
+import results
 import schedule
 import steps
 import tiers
@@ -16,6 +18,8 @@ from build import ROOT
 from ui import Failure
 
 PROGRAM = "tools/check"
+# The options that choose steps. The first one that is set names the tier of a run.
+SELECTION = ("only", "quick", "changed", "full", "soak")
 
 ABOUT = """\
 Runs the project's checks, and installs the Debian packages that they need.
@@ -26,6 +30,8 @@ Runs the project's checks, and installs the Debian packages that they need.
     tools/check --full               the gate, then qa/checks and suites against the optimized programs (about an hour)
     tools/check --soak               the long runs: every suite, thrashing, overload, churn, fuzzing (many hours)
     tools/check --only clippy        only the steps of the gate or of --full with this text in their name
+    tools/check --resume             continues the last run: repeats the steps that failed or did not run
+    tools/check --full --resume      continues the last run of --full, even if other runs followed it
     tools/check --full --list        the names of the steps
 
 Each step's output is in target/check/log. The last line is `N passed, N failed, N skipped`: each test and each other
@@ -58,6 +64,8 @@ def _parser():
     tier.add_argument("--full", action="store_true", help="run the gate and all checks of moderate length")
     tier.add_argument("--soak", action="store_true", help="run the long tests, without the gate")
     parser.add_argument("--only", action="append", metavar="TEXT", help="only steps with TEXT in their name, and the builds they need (repeatable)")
+    parser.add_argument("--resume", action="store_true", help="continue the last run, or the last run of the given tier")
+    parser.add_argument("--again", action="append", default=[], metavar="TEXT", help="with --resume, also repeat passed steps with TEXT in their name (repeatable)")
     parser.add_argument("--list", action="store_true", help="print the steps' names and do nothing")
     parser.add_argument("--jobs", type=int, metavar="N", help="cargo's parallel jobs (default: as many as cores)")
     parser.add_argument("--keep", action="store_true", help="leave the shared clusters running")
@@ -67,7 +75,7 @@ def _parser():
 def choose(plan, options):
     """The steps that the options ask for, with those that they need."""
     gate = [] if options.soak else plan.gate()
-    added = plan.soak() if options.soak else plan.full()
+    added = plan.soak() if options.soak else plan.full(on_change=not options.full)
     names = {step.name for step in gate if not (options.quick and step.cluster)}
     if options.changed is not None:
         revision = options.changed or changed.default_revision(ROOT)
@@ -84,9 +92,40 @@ def choose(plan, options):
     return schedule.with_needs([*gate, *added], lambda step: step.name in names)
 
 
+def start_or_resume(plan: tiers.Tiers, options: argparse.Namespace, folder: pathlib.Path) -> tuple[results.Run, list[steps.Step]]:
+    """The record of the run, which is kept in `folder`, and the steps that are left to do."""
+    selection = {name: getattr(options, name) for name in SELECTION}
+    tier = next((name for name, value in selection.items() if value not in (None, False)), None)
+    commit = results.commit_of(ROOT)
+    if not options.resume:
+        if options.again:
+            raise Failure("--again needs --resume")
+        if options.changed is not None:
+            # A branch can move before the run is resumed.
+            selection["changed"] = changed.merge_base(ROOT, options.changed or changed.default_revision(ROOT))
+        return results.Run(folder / f"{tier or 'gate'}.json", commit, selection), choose(plan, options)
+    if options.only:
+        raise Failure("--resume runs all remaining steps, so it does not take --only", "to repeat a step that has passed, use --again")
+    run = results.Run.last(folder, tier, commit)
+    chosen = choose(plan, argparse.Namespace(**run.selection))
+    for text in options.again:
+        if not any(text in step.name for step in chosen):
+            raise Failure(f"no step of the resumed run has {text} in its name")
+    known = {step.name for step in chosen} | {name for cluster in plan.clusters for name in (cluster.start_step, cluster.stop_step)}
+    run.results = {name: result for name, result in run.results.items() if name in known}
+
+    def is_left(step: steps.Step) -> bool:
+        cluster_failed = step.cluster is not None and run.has_failed(step.cluster.stop_step)
+        return cluster_failed or not run.has_passed(step.name) or any(text in step.name for text in options.again)
+
+    left = schedule.with_needs(chosen, is_left)
+    ui.progress("resume", f"{len(left)} of {len(chosen)} steps of the run '{run.path.stem}' are left, including the builds that they need")
+    return run, left
+
+
 def _run(options):
     plan = tiers.Tiers(build.require_cargo(), options.jobs, options.keep)
-    chosen = choose(plan, options)
+    run, chosen = start_or_resume(plan, options, tiers.WORK / "runs")
     for cluster in plan.clusters:
         chosen = cluster.around(chosen)
     if options.list:
@@ -102,16 +141,17 @@ def _run(options):
     needed = [packages.BUILD, packages.VENV, packages.TESTS]
     if any(step.cluster for step in chosen):
         needed += [packages.CLUSTER, packages.CLIENTS, packages.TEST_CLIENTS]
-    if any(step.name == tiers.BUILD_RELEASE for step in chosen):
+    beyond_gate = any(step.name == tiers.BUILD_RELEASE for step in chosen)
+    if beyond_gate:
         # All at once: steps that run side by side would wait for each other's installations.
         needed += [packages.CLUSTER, packages.CLIENTS, packages.CHECKS, packages.MIRROR, packages.NETWORK, packages.PACKAGE]
-        needed += [packages.VM, packages.MICRO, packages.DASHBOARD]
+        needed += [packages.VM, packages.MICRO, packages.DASHBOARD, packages.BENCH]
         packages.ensure_lists()
-    if options.soak:
-        needed += [packages.BENCH, packages.SOAK]
+    if run.selection["soak"]:
+        needed += [packages.SOAK]
     packages.ensure(True, *needed)
     try:
-        return steps.run_all(chosen, tiers.WORK / "log")
+        return steps.run_all(chosen, tiers.WORK / "log", run, schedule.LANES_FULL if beyond_gate else schedule.LANES)
     finally:
         for cluster in plan.clusters:
             cluster.end()

@@ -18,6 +18,7 @@ class SharedCluster:
 
     def __init__(self, name: str, folder: pathlib.Path, lusds: int, profile: str, keep: bool) -> None:
         self.name, self._folder, self._lusds, self._profile, self._keep = name, folder, lusds, profile, keep
+        self.start_step, self.stop_step = f"{name} starts", f"{name} stops"
         self._started = False
 
     def exports(self) -> dict[str, str]:
@@ -34,23 +35,27 @@ class SharedCluster:
         if not users:
             return list(chosen)
         first, last = chosen[users[0]], chosen[users[-1]]
-        start = Step(f"{self.name} starts", self._start, beside=first.beside, needs=first.needs)
+        start = Step(self.start_step, self._start, beside=first.beside, needs=first.needs)
         previous = start
         for index in users:
             chosen[index].after += (previous.name,)
             chosen[index].needs += (start.name,)
             previous = chosen[index]
-        stop = Step(f"{self.name} stops", self._stop, beside=last.beside, after=(last.name,), needs=(start.name,))
+        stop = Step(self.stop_step, self._stop, beside=last.beside, after=(last.name,), needs=(start.name,))
         return [*chosen[: users[0]], start, *chosen[users[0] : users[-1] + 1], stop, *chosen[users[-1] + 1 :]]
 
-    def ready(self, context: Context) -> Outcome | None:
-        """Restarts the daemons that an earlier step left stopped. Returns the outcome of the step if that fails."""
+    def run(self, step: Step, context: Context) -> Outcome:
+        """Restarts the daemons that an earlier step left stopped, and runs `step`. It fails if a daemon crashes meanwhile."""
         stopped = self.stopped()
         if stopped:
             context.note(f"restarts {' '.join(stopped)}")
             if self._vstart(context, "up", "--no-build").failed:
                 return Outcome(failed=1, reason=f"{' '.join(stopped)} did not start again")
-        return None
+        before = set(Cluster(self._folder).crashes())
+        outcome: Outcome = step.run(context)
+        if set(Cluster(self._folder).crashes()) - before:
+            return Outcome(failed=1, reason=f"a daemon crashed: see {self._folder}/crash")
+        return outcome
 
     def end(self) -> None:
         """Destroys the cluster after an interruption or a failed start."""

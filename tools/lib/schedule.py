@@ -6,6 +6,8 @@ from typing import Protocol, TypeVar
 
 # Steps that may run at the same time. Most of them wait for clusters and timers more than they compute.
 LANES = 3
+# The checks of --full wait even more, for timeouts and health reports.
+LANES_FULL = 5
 
 
 class Scheduled(Protocol):
@@ -24,7 +26,7 @@ S = TypeVar("S", bound=Scheduled)
 R = TypeVar("R")
 
 
-def next_step(steps: Sequence[Scheduled], running: set[int], ended: set[int]) -> int | None:
+def next_step(steps: Sequence[Scheduled], running: set[int], ended: set[int], lanes: int = LANES) -> int | None:
     """The index of the first step that may start now. A step that runs alone waits for all earlier steps and holds back all later ones."""
     unfinished = {step.name for index, step in enumerate(steps) if index not in ended}
     for index, step in enumerate(steps):
@@ -32,20 +34,20 @@ def next_step(steps: Sequence[Scheduled], running: set[int], ended: set[int]) ->
             continue
         if not step.beside:
             return index if not running and ended >= set(range(index)) else None
-        if index not in running and len(running) < LANES and unfinished.isdisjoint((*step.after, *step.needs)):
+        if index not in running and len(running) < lanes and unfinished.isdisjoint((*step.after, *step.needs)):
             return index
     return None
 
 
-def run(steps: Sequence[S], start: Callable[[int], R], interrupt: Callable[[], None]) -> Iterator[R]:
+def run(steps: Sequence[S], start: Callable[[int], R], interrupt: Callable[[], None], lanes: int = LANES) -> Iterator[R]:
     """Calls `start` with the index of each step and yields the results as the steps end. After an exception, `interrupt` must end the running steps."""
     running: dict[Future[R], int] = {}
     ended: set[int] = set()
-    with ThreadPoolExecutor(LANES) as lanes:
+    with ThreadPoolExecutor(lanes) as pool:
         try:
             while len(ended) < len(steps):
-                while (index := next_step(steps, set(running.values()), ended)) is not None:
-                    running[lanes.submit(start, index)] = index
+                while (index := next_step(steps, set(running.values()), ended, lanes)) is not None:
+                    running[pool.submit(start, index)] = index
                 if not running:
                     raise ValueError("the remaining steps wait for each other")
                 for future in wait(running, return_when=FIRST_COMPLETED).done:

@@ -85,17 +85,23 @@ class Context:
                 print(f"{self.label}  {self.elapsed():5.0f} s  {self._note or 'still runs'}", flush=True)
 
 
-def run_all(steps, logs):
-    """Runs the steps and prints the sum; the exit status."""
+def run_all(steps, logs, record=None, lanes=schedule.LANES):
+    """Runs the steps and prints the sum; the exit status. `record` is a results.Run, whose earlier results count too."""
     logs.mkdir(parents=True, exist_ok=True)
     total = Outcome()
-    width = max(len(step.name) for step in steps)
+    width = max((len(step.name) for step in steps), default=0)
     failures, skips, times = [], [], []
     not_passed, begun = set(), time.monotonic()
+    if record:
+        record.begin(steps)
+    earlier = {name: result.outcome for name, result in record.results.items()} if record else {}
+
+    def log_of(name):
+        return logs / f"{name.replace(' ', '-')}.log"
 
     def run(index):
         number, step = index + 1, steps[index]
-        log = logs / f"{step.name.replace(' ', '-')}.log"
+        log = log_of(step.name)
         log.write_text("")
         context = Context(f"[{number:2}/{len(steps)}] {step.name:{width}}", log)
         context.alive(force=not sys.stdout.isatty() and step.name == "build")
@@ -110,16 +116,22 @@ def run_all(steps, logs):
         with _printing:
             _print_outcome(context, outcome)
             times.append((context.elapsed(), step.name))
-        return step, outcome, log
+            if record and not _over.is_set():
+                record.record(step.name, outcome, context.elapsed())
+        return step.name, outcome
 
-    for step, outcome, log in schedule.run(steps, run, _over.set):
+    for name, outcome in (*earlier.items(), *schedule.run(steps, run, _over.set, lanes)):
         if outcome.failed:
-            failures.append((step.name, outcome, log))
+            failures.append((name, outcome, log_of(name)))
         if outcome.skipped:
-            skips.append((step.name, outcome))
+            skips.append((name, outcome))
         total.passed += outcome.passed
         total.failed += outcome.failed
         total.skipped += outcome.skipped
+    if earlier:
+        print("\nall results of this run, each with the commit that it tested:", *record.table(), sep="\n")
+    elif record:
+        print(f"\nall steps tested commit {record.commit}")
     print(f"\nslowest steps, of {time.monotonic() - begun:.0f} s in all:")
     for seconds, name in sorted(times, reverse=True)[:_SLOWEST]:
         print(f"{seconds:7.0f} s  {name}")
@@ -134,7 +146,7 @@ def run_all(steps, logs):
 
 def _run(step, context):
     try:
-        return (step.cluster and step.cluster.ready(context)) or step.run(context)
+        return step.cluster.run(step, context) if step.cluster else step.run(context)
     except (OSError, Failure) as error:
         with open(context.log, "a") as log:
             log.write(f"{error}\n")

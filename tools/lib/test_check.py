@@ -7,6 +7,7 @@ import os
 import pathlib
 import subprocess
 import tempfile
+import threading
 import unittest
 import unittest.mock
 
@@ -14,6 +15,7 @@ import build
 import changed
 import check
 import packages
+import results
 import schedule
 import steps
 import tiers
@@ -72,7 +74,7 @@ class Tiers(unittest.TestCase):
 
 class Changed(unittest.TestCase):
     def setUp(self):
-        self.added = [step.name for step in tiers.Tiers("cargo", None, False).full()]
+        self.added = [step.name for step in tiers.Tiers("cargo", None, False).full(on_change=True)]
 
     def test_paths_select_their_steps(self):
         for path, wanted in {
@@ -86,6 +88,12 @@ class Changed(unittest.TestCase):
             "a/new/folder.rs": set(self.added),
         }.items():
             self.assertEqual(changed.covering([path], self.added), wanted, path)
+
+    def test_a_check_of_the_tier_changed_runs_in_soak_and_for_its_files(self):
+        self.assertNotIn("qa ansible", chosen("--full"))
+        self.assertIn("soak ansible", chosen("--soak"))
+        with unittest.mock.patch.object(changed, "paths_since", lambda *_: ["tools/ansible/site.yml"]):
+            self.assertIn("qa ansible", chosen("--changed"))
 
     def test_no_rule_is_stale(self):
         files = subprocess.check_output(["git", "ls-files", "--cached", "--others", "--exclude-standard"], cwd=build.ROOT, text=True).splitlines()
@@ -144,6 +152,79 @@ class Schedule(unittest.TestCase):
             _, lines = self.run_all([Step(str(seconds), lambda _: Outcome(passed=1)) for seconds in range(1, 13)])
         self.assertEqual([line.split()[-1] for line in lines[-12:-2]], [str(seconds) for seconds in range(12, 2, -1)])
         self.assertTrue(lines[-13].startswith("slowest steps"))
+
+
+class Resume(unittest.TestCase):
+    """The real plans, with steps that only report an outcome."""
+
+    def setUp(self):
+        self.folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+
+    def check(self, *words, commit="c1", failing=(), interrupted=None):
+        """Returns the steps that ran, the exit status and the printed lines."""
+        plan, ran = tiers.Tiers("cargo", None, False), []
+
+        def run_step(step, _context):
+            if step.name == interrupted:
+                raise KeyboardInterrupt
+            ran.append(step.name)
+            return Outcome(failed=1) if step.name in failing else Outcome(passed=1)
+
+        with (
+            contextlib.redirect_stderr(io.StringIO()),
+            contextlib.redirect_stdout(io.StringIO()) as printed,
+            unittest.mock.patch.object(results, "commit_of", lambda _: commit),
+            unittest.mock.patch.object(steps, "_run", run_step),
+            unittest.mock.patch.object(steps, "_over", threading.Event()),
+        ):
+            run, left = check.start_or_resume(plan, check._parser().parse_args(words), self.folder)
+            for cluster in plan.clusters:
+                left = cluster.around(left)
+            status = None
+            with contextlib.suppress(KeyboardInterrupt):
+                status = steps.run_all(left, self.folder / "log", run, lanes=1)
+        return ran, status, printed.getvalue().splitlines()
+
+    def test_a_failed_step_is_repeated_with_its_build_and_each_result_names_its_commit(self):
+        everything, status, _ = self.check("--full", failing=["qa kill"])
+        self.assertEqual(status, 1)
+        ran, status, lines = self.check("--resume", commit="c2")
+        self.assertEqual(ran, ["build", "cluster starts", "qa kill", "cluster stops"])
+        self.assertEqual((status, lines[-1]), (0, f"{len(everything)} passed, 0 failed, 0 skipped"))
+        commits = {line.split(" s  ")[1]: line.split()[0] for line in lines if line.startswith(("c1 ", "c2 "))}
+        self.assertEqual(commits, {name: "c2" if name in ran else "c1" for name in everything})
+        self.assertEqual(self.check("--resume")[:2], ([], 0))
+
+    def test_an_interrupted_run_repeats_only_its_builds(self):
+        first, _, _ = self.check("--full", interrupted="qa cli")
+        second, _, _ = self.check("--resume")
+        self.assertEqual(set(first) & set(second), {tiers.BUILD, tiers.BUILD_RELEASE})
+        self.assertEqual({*first, *second}, set(chosen("--full")))
+
+    def test_steps_that_a_failed_build_skipped_are_repeated(self):
+        self.check(failing=["build"])
+        self.assertIn("tests data path", self.check("--resume")[0])
+
+    def test_a_crash_on_a_shared_cluster_repeats_its_steps(self):
+        self.check(failing=["cluster stops"])
+        self.assertIn("qa kill", self.check("--resume")[0])
+
+    def test_another_run_does_not_replace_the_results_of_a_tier(self):
+        self.check("--full", failing=["clippy"])
+        self.check("--full", "--only", "layout")
+        self.assertEqual(self.check("--full", "--resume", "--again", "python")[0], ["python", "clippy"])
+
+    def test_a_new_run_forgets_earlier_results(self):
+        everything, _, _ = self.check("--quick")
+        self.check("--quick", interrupted="build")
+        self.assertEqual(self.check("--resume")[0], everything)
+
+    def test_a_missing_or_damaged_record_is_an_error(self):
+        with self.assertRaisesRegex(Failure, "no run"):
+            self.check("--resume")
+        (self.folder / "full.json").write_text('{"selection"')
+        with self.assertRaisesRegex(Failure, "damaged"):
+            self.check("--resume")
 
 
 class Download(unittest.TestCase):

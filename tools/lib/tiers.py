@@ -79,8 +79,8 @@ class Check:
         text = path.read_text(errors="replace")
         settings = dict(re.findall(r"^# (tier|time-limit|beside|cluster): (\S+)$", text, re.MULTILINE))
         tier, beside = settings.get("tier", "full"), settings.get("beside") == "others"
-        if tier not in ("gate", "full", "soak"):
-            raise Failure(f"{path}: unknown tier '{tier}'", "use gate, full or soak")
+        if tier not in ("gate", "full", "changed", "soak"):
+            raise Failure(f"{path}: unknown tier '{tier}'", "use gate, full, changed or soak")
         shared = tier == "gate" or not (beside or settings.get("cluster") == "own")
         return cls(path, tier, int(settings.get("time-limit", LIMIT_CHECK)), beside or tier == "gate", shared, "qa.full()" in text)
 
@@ -143,10 +143,14 @@ class Tiers:
             *_in_order(lints, after=(BUILD,)),
         ]
 
-    def full(self) -> list[Step]:
-        """The steps that --full adds to the gate. Steps that measure time come last and run alone."""
+    def full(self, on_change: bool = False) -> list[Step]:
+        """The steps that --full adds to the gate. Steps that measure time come last and run alone.
+
+        `on_change` adds the checks of --soak that --changed and --only can select."""
         needs = (BUILD_RELEASE,)
-        checks = [self._check(check, self._release_cluster, self._release, needs) for check in Check.all() if check.tier == "full"]
+        wanted = [check for check in Check.all() if check.tier == "full" or (on_change and check.tier == "changed")]
+        # A check's time limit stands for its length.
+        checks = [self._check(check, self._release_cluster, self._release, needs) for check in sorted(wanted, key=lambda check: -check.limit)]
         simulation = self._rust(lambda program: program.name == SIMULATION, env={"LUS_SIM_SEEDS": "200"})
         computing = {
             "fuzz": self._command("nice", QA / "fuzz" / "run", "--seconds", "5", limit=LIMIT_CARGO),
@@ -180,7 +184,7 @@ class Tiers:
         checks = [
             self._check(dataclasses.replace(check, limit=LIMIT_SOAK_JOB, beside=False), self._release_cluster, long_form, needs, "soak")
             for check in Check.all()
-            if check.has_long_form or check.tier == "soak"
+            if check.has_long_form or check.tier in ("changed", "soak")
         ]
         commands = {
             "simulation": (QA / "simulate", "--seeds", "10000"),
