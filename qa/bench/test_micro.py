@@ -75,22 +75,22 @@ class Runs(unittest.TestCase):
             after = json.loads(path.read_text())["instructions"] if path.exists() else None
         return status, printed.getvalue(), after
 
-    def test_a_change_is_told_and_not_judged(self):
-        status, printed, _ = self.run_micro({"a": 100}, {"a": 200})
-        self.assertEqual((status, printed.splitlines()[-1]), (0, "micro: worst +100.0 % (a), best +100.0 % (a)"))
+    def test_a_small_change_is_reported(self):
+        status, printed, _ = self.run_micro({"a": 100}, {"a": 104})
+        self.assertEqual((status, printed.splitlines()[-1]), (0, "micro: worst +4.0 % (a), best +4.0 % (a)"))
         self.assertIn("note: valgrind is valgrind-2, the baseline was made with valgrind-1", printed)
 
-    def test_a_command_may_need_some_more_instructions_but_not_many(self):
+    def test_any_count_over_the_limit_fails(self):
         before = {"command::read.one": 1000, "command::write.one": 1000, "pdu::parse.plain": 1000}
         now = {"command::read.one": 1050, "command::write.one": 1051, "pdu::parse.plain": 2000}
         status, _, _ = self.run_micro(before, now, made_with="valgrind-2")
-        self.assertIn("over 5 % more instructions than in the baseline: command::write.one +5.1 % (", status)
-        self.assertEqual(self.run_micro(before, {**now, "command::write.one": 1}, made_with="valgrind-2")[0], 0)
+        self.assertIn("over 5 % more instructions than in the baseline: command::write.one +5.1 %, pdu::parse.plain +100.0 % (", status)
+        self.assertEqual(self.run_micro(before, {**now, "command::write.one": 1, "pdu::parse.plain": 1}, made_with="valgrind-2")[0], 0)
         self.assertEqual(self.run_micro(before, now, made_with="valgrind-2", save=True)[::2], (0, now))
-        self.assertEqual(self.run_micro(before, now, made_with="valgrind-2", only=["pdu"])[0], 0)
+        self.assertEqual(self.run_micro(before, now, made_with="valgrind-2", only=["read"])[0], 0)
         status, printed, _ = self.run_micro(before, now, made_with="valgrind-1")
-        self.assertEqual(status, 0)
-        self.assertIn("the baseline was made with valgrind-1: no change is judged", printed)
+        self.assertIn("the baseline was made with another valgrind", status)
+        self.assertIn("the baseline was made with valgrind-1", printed)
 
     def test_new_and_gone_benches_fail_until_they_are_saved(self):
         status, _, after = self.run_micro({"a": 1, "old": 1}, {"a": 1, "fresh": 1})
