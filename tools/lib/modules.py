@@ -10,6 +10,11 @@ import shutil
 # Where Ceph's packages have them, and where ours is.
 STOCK = pathlib.Path("/usr/share/ceph/mgr")
 OURS = pathlib.Path(__file__).resolve().parents[1] / "mgr" / "lus"
+# Optional modules that have nothing to do with RBD or LUS. A manager imports every module at its start, enabled or not, which costs seconds of CPU time.
+OMITTED = frozenset({
+    "alerts", "influx", "insights", "localpool", "mirroring", "osd_support", "restful",
+    "selftest", "snap_schedule", "stats", "telegraf", "test_orchestrator", "zabbix",
+})
 
 # Health checks about modules alone. They are muted, so that `ceph health` speaks of the rest.
 CHECKS = ("MGR_MODULE_DEPENDENCY", "MGR_MODULE_ERROR", "RECENT_MGR_MODULE_CRASH")
@@ -29,7 +34,7 @@ def collect(folder: pathlib.Path) -> None:
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir()
     for entry in STOCK.iterdir():
-        if entry.name != OURS.name:
+        if entry.name != OURS.name and entry.name not in OMITTED:
             (folder / entry.name).symlink_to(entry)
     shutil.copytree(OURS, folder / OURS.name, ignore=shutil.ignore_patterns("__pycache__"))
 
