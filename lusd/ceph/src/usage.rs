@@ -10,12 +10,17 @@ use crate::{Cluster, Error, Result};
 const REPLY_MAX_BYTES: usize = 16 << 20;
 
 /// The used and available space of a pool, in bytes of user data (without replicas or parity).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PoolUsage {
     /// The amount of data stored in the pool.
     pub stored_bytes: u64,
     /// The bytes that the pool can take before its first OSD is full, or one of its quotas is used up.
     pub available_bytes: u64,
+    /// The bytes that the pool can take before its first OSD is full, regardless of quotas. Other pools on the same
+    /// OSDs draw on the same space.
+    pub osd_available_bytes: u64,
+    /// The number of objects that the pool's object quota still allows, if it has one.
+    pub available_objects: Option<u64>,
 }
 
 impl Cluster {
@@ -49,8 +54,10 @@ fn usage(stats: &Value) -> Option<PoolUsage> {
     let quota = stats["quota_bytes"].as_u64().filter(|quota| *quota != 0);
     let available_bytes = quota.map_or(max_avail, |quota| max_avail.min(quota.saturating_sub(stored_bytes)));
     let objects_max = stats["quota_objects"].as_u64().filter(|quota| *quota != 0);
-    let is_full = objects_max.is_some_and(|most| stats["objects"].as_u64() >= Some(most));
-    Some(PoolUsage { stored_bytes, available_bytes: if is_full { 0 } else { available_bytes } })
+    let available_objects =
+        objects_max.map(|most| most.saturating_sub(stats["objects"].as_u64().unwrap_or(0)));
+    let available_bytes = if available_objects == Some(0) { 0 } else { available_bytes };
+    Some(PoolUsage { stored_bytes, available_bytes, osd_available_bytes: max_avail, available_objects })
 }
 
 #[cfg(test)]

@@ -140,7 +140,11 @@ mod tests {
         let mut rooms = PoolUsageMonitor { usage, task: tokio::spawn(std::future::pending()) };
         rooms.update_units(&units, &health_checks);
         assert_eq!([1, 2, 3, 4, 5].map(of), [None; 5]);
-        let usage = |available_bytes, stored_bytes| PoolUsage { stored_bytes, available_bytes };
+        let usage = |available_bytes, stored_bytes| PoolUsage {
+            stored_bytes,
+            available_bytes,
+            ..PoolUsage::default()
+        };
         sender.send_replace(Usage::from([(5, usage(10, 90)), (6, usage(70, 30)), (8, usage(1, 99))]));
         rooms.changed().await;
         rooms.update_units(&units, &health_checks);

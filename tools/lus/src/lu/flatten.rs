@@ -8,6 +8,7 @@ use lus_map::{LuId, LuName, command};
 use lusd_ceph::{Chain, Counted, Errno, Image, MirrorState, OpenMode, Pool};
 
 use super::disk::Disk;
+use super::free_space::Demand;
 use super::observe::FLATTENING;
 use super::progress::progress;
 use super::state::is_lus_client;
@@ -38,17 +39,10 @@ pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
     session.claimed()?;
     daemons::require_reopenable(session, &descendants).await?;
     let data_pool = image::data_pool(&disk.pool, &chain.header).await?;
-    let is_mirrored = disk.with(OpenMode::ReadOnly, async |image| {
-        free_space::require_for(
-            session,
-            &data_pool,
-            "the flatten",
-            image,
-            (Counted::WithParents, Some(Counted::Own)),
-        )
-        .await?;
-        Ok(image.mirror_state().await? != MirrorState::Disabled)
-    });
+    let inherited = Demand::copy(&disk, &data_pool, (Counted::WithParents, Some(Counted::Own)));
+    free_space::require_all(session, "the flatten", &[inherited]).await?;
+    let is_mirrored =
+        disk.with(OpenMode::ReadOnly, async |image| Ok(image.mirror_state().await? != MirrorState::Disabled));
     let is_mirrored = is_mirrored.await?;
     let mark = async |value| disk.pool.set_image_metadata(&disk.image_id, FLATTENING, value).await;
     if !disk.map.records_operations() {

@@ -1,83 +1,135 @@
-//! Checks a pool's free space before a command copies data into it. A full pool makes writes fail on all its LUs.
+//! Checks free space before a command writes to pools. A full pool makes writes fail on all its LUs.
+//!
+//! A command on several disks passes all of them in one call, so that their sum is checked.
 
-use lusd_ceph::{Counted, Errno, Image, Pool};
+mod room;
 
+use lusd_ceph::{Counted, Image, OpenMode, Pool};
+
+use super::disk::Disk;
 use super::progress::progress;
-use crate::error::{Failure, Result};
+use crate::error::Result;
 use crate::session::Session;
-use crate::size::Size;
+
+pub(super) use room::Need;
+use room::Room;
 
 /// An image's used space is measured in about 100 ranges, so that progress can be shown. Each range is a multiple of
 /// this size, the largest RBD object size.
 const RANGE_UNIT: u64 = 32 << 20;
+/// An empty image consists of an id object, a header and an object map.
+const EMPTY_IMAGE: Need = Need { bytes: 4096, objects: 3 };
 
-/// Returns a pool's free space in bytes, or `None` if this user lacks the caps to query the monitors.
-async fn available(session: &Session, pool: &Pool) -> Result<Option<u64>> {
-    match session.cluster.pool_usage().await {
-        Ok(usage) => Ok(usage.get(&pool.id()).map(|usage| usage.available_bytes)),
-        Err(error) if error.is_permission_denied() => Ok(None),
-        Err(error) => Err(error.into()),
+/// A part of an image: the data that the first element selects, minus the data that the second one selects.
+type Selection = (Counted, Option<Counted>);
+
+/// The data of one disk that a command will write to a pool.
+pub(super) struct Demand<'a> {
+    pub(super) disk: &'a Disk,
+    /// The pool that receives the data objects.
+    pub(super) pool: Pool,
+    /// The part of the disk that takes new space.
+    pub(super) bytes: Selection,
+    /// The part of the disk that takes new objects.
+    pub(super) objects: Selection,
+}
+
+impl<'a> Demand<'a> {
+    /// The demand of copying `data` into new objects in `pool`.
+    pub(super) fn copy(disk: &'a Disk, pool: &Pool, data: Selection) -> Self {
+        Self { disk, pool: pool.clone(), bytes: data.clone(), objects: data }
     }
 }
 
-fn no_space_error(pool: &Pool, what: &str, needed: u64, available: u64) -> Failure {
-    let (name, needed, available) = (pool.name(), Size(needed), Size(available));
-    let why = format!(
-        "{what} needs about {needed} in pool '{name}', which has room for {available}; add OSDs, raise its quota or remove data"
-    );
-    Failure::new(Errno::ENOSPC, why)
-}
-
-/// Checks that `pool` has `needed` bytes of free space.
+/// Checks that the pools have room for the sum of `needs`.
 ///
 /// # Errors
 /// ENOSPC.
-pub(super) async fn require(session: &Session, pool: &Pool, what: &str, needed: u64) -> Result<()> {
-    match available(session, pool).await? {
-        Some(available) if available == 0 || needed > available => {
-            Err(no_space_error(pool, what, needed, available))
-        }
-        _ => Ok(()),
-    }
+pub(super) async fn require(session: &Session, what: &str, needs: &[(&Pool, Need)]) -> Result<()> {
+    let room = Room::read(&session.cluster, needs.iter().map(|(pool, _)| *pool)).await?;
+    room.check(what, &needs.iter().map(|(pool, need)| (pool.id(), *need)).collect::<Vec<_>>())
 }
 
-/// Checks that `pool` has enough free space for the data of `image` that `counted` selects, minus the data that
-/// `except` selects.
+/// Checks that there is room for one empty image or clone for each entry of `pools`. Images are thin, so their sizes
+/// and data pools do not matter.
 ///
 /// # Errors
-/// ENOSPC; errors from counting the image's data.
-pub(super) async fn require_for(
-    session: &Session,
-    pool: &Pool,
-    what: &str,
-    image: &Image,
-    (counted, except): (Counted, Option<Counted>),
-) -> Result<()> {
-    let Some(available) = available(session, pool).await? else { return Ok(()) };
-    // Estimate the needed space in increasingly exact and expensive ways: the image size, whole objects, then exact
-    // extents (one request per object).
-    let (size, fits) = (image.size(), |needed| needed <= available && available > 0);
-    let (step, mut needed) = ((size / 100).max(1).next_multiple_of(RANGE_UNIT), 0);
-    for (exact, title) in [(false, "Counting objects"), (true, "Counting data")] {
-        let mut report = progress(title);
-        needed = 0;
-        for start in (0..size.div_ceil(step)).map(|index| index * step) {
-            // Stop measuring if the rest of the image would fit into the pool even when fully allocated.
-            if fits(needed + (size - start)) {
+/// ENOSPC.
+pub(super) async fn require_new_images(session: &Session, what: &str, pools: &[Pool]) -> Result<()> {
+    require(session, what, &pools.iter().map(|pool| (pool, EMPTY_IMAGE)).collect::<Vec<_>>()).await
+}
+
+/// The ways to lower the estimate of a [`Need`], in order of cost.
+#[derive(Clone, Copy, PartialEq)]
+enum Pass {
+    Objects,
+    BytesOfWholeObjects,
+    /// Takes one request per object.
+    ExactBytes,
+}
+
+/// Checks that the pools have room for the sum of `demands`. Starts from the images' sizes, and measures their data
+/// only until the estimate fits.
+///
+/// # Errors
+/// ENOSPC; errors from counting an image's data.
+pub(super) async fn require_all(session: &Session, what: &str, demands: &[Demand<'_>]) -> Result<()> {
+    let room = Room::read(&session.cluster, demands.iter().map(|demand| &demand.pool)).await?;
+    let mut needs = Vec::new();
+    for demand in demands {
+        let header = demand.disk.chain().await?.header;
+        let objects = header.size.div_ceil(header.layout.object_size);
+        needs.push((demand.pool.id(), Need { bytes: header.size, objects }));
+    }
+    for pass in [Pass::Objects, Pass::BytesOfWholeObjects, Pass::ExactBytes] {
+        for (index, demand) in demands.iter().enumerate() {
+            if room.check(what, &needs).is_ok() {
                 return Ok(());
             }
-            report(start, size);
-            let range = start..size.min(start + step);
-            let mut bytes = image.count_bytes(&counted, range.clone(), exact).await?;
-            if let Some(except) = &except {
-                bytes = bytes.saturating_sub(image.count_bytes(except, range, exact).await?);
+            if pass == Pass::Objects && !room.has_object_quota(demand.pool.id()) {
+                continue;
             }
-            needed += bytes;
-        }
-        report(size, size);
-        if fits(needed) {
-            return Ok(());
+            let measured = demand.disk.with(OpenMode::ReadOnly, async |image| {
+                let lower = |bytes: u64| {
+                    let need = &mut needs[index].1;
+                    match pass {
+                        Pass::Objects => need.objects = bytes.div_ceil(image.layout().object_size),
+                        Pass::BytesOfWholeObjects | Pass::ExactBytes => need.bytes = bytes,
+                    }
+                    room.check(what, &needs).is_ok()
+                };
+                let data = if pass == Pass::Objects { &demand.objects } else { &demand.bytes };
+                measure(image, data, pass == Pass::ExactBytes, lower).await
+            });
+            measured.await?;
         }
     }
-    Err(no_space_error(pool, what, needed, available))
+    room.check(what, &needs)
+}
+
+/// Measures a part of an image. After each range, passes an upper bound in bytes to `fits`, and stops if that returns
+/// true.
+async fn measure(
+    image: &Image,
+    (counted, except): &Selection,
+    exact: bool,
+    mut fits: impl FnMut(u64) -> bool,
+) -> Result<()> {
+    let (size, mut report) =
+        (image.size(), progress(if exact { "Counting data" } else { "Counting objects" }));
+    let (step, mut found) = ((size / 100).max(1).next_multiple_of(RANGE_UNIT), 0);
+    for start in (0..size.div_ceil(step)).map(|index| index * step) {
+        report(start, size);
+        let end = size.min(start + step);
+        let mut bytes = image.count_bytes(counted, start..end, exact).await?;
+        if let Some(except) = except {
+            bytes = bytes.saturating_sub(image.count_bytes(except, start..end, exact).await?);
+        }
+        found += bytes;
+        if fits(found + (size - end)) {
+            break;
+        }
+    }
+    report(size, size);
+    Ok(())
 }

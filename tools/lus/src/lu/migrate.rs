@@ -341,10 +341,8 @@ impl Step<'_> {
         }
         let data_pool = &pools[pools.len() - 1];
         if !skip_space_check {
-            let has_space = disk.with(OpenMode::ReadOnly, async |image| {
-                free_space::require_for(session, data_pool, "the migration", image, (Counted::Own, None))
-                    .await
-            });
+            let demands = [free_space::Demand::copy(disk, data_pool, (Counted::Own, None))];
+            let has_space = free_space::require_all(session, "the migration", &demands);
             has_space.await.map_err(|failure| match failure.errno {
                 Errno::ENOSPC => Failure::new(
                     failure.errno,

@@ -14,6 +14,7 @@ use lusd_ceph::{Counted, Errno, Image, ImageSnapshot, OpenMode};
 use tokio::sync::Mutex;
 
 use super::disk::Disk;
+use super::free_space::Demand;
 use super::group::snap::{all_sets, find_group, find_set, member_disks, member_names, require_claimed};
 use super::progress::progress;
 use super::snap::exit_on_signal;
@@ -39,7 +40,8 @@ pub(super) async fn single(session: &Session, name: &LuName, snapshot: &str, rea
             &hosts,
         ));
     }
-    preflight(session, &disk, snapshot).await?;
+    preflight(session, &disk).await?;
+    require_room(session, std::slice::from_ref(&disk), snapshot).await?;
     let again = command!("lus lu snap rollback {} {} --yes-i-really-mean-it", name, snapshot);
     let stays = |errno, why: &str| {
         Failure::new(
@@ -53,7 +55,7 @@ pub(super) async fn single(session: &Session, name: &LuName, snapshot: &str, rea
     release::release(session, name).await?;
     let rolled_back = disk.with(OpenMode::ReadWrite, async |image| {
         mark(image, snapshot).await?;
-        image.roll_back(snapshot, progress("Rolling back to snapshot")).await?;
+        roll_back(image, snapshot).await?;
         Ok(image.set_metadata(release::ROLLBACK, None).await?)
     });
     rolled_back.await.map_err(|failure| stays(failure.errno, &failure.message))?;
@@ -102,7 +104,12 @@ pub(super) async fn group(
     }
     for disk in &disks {
         find_snapshot(disk, &image_snapshot).await?;
-        preflight(session, disk, &image_snapshot).await?;
+        preflight(session, disk).await?;
+    }
+    // Members that an interrupted run has rolled back still count as changed, but need no more room. A refusal based
+    // on the sum would keep the group offline for no reason.
+    for together in disks.chunks(if is_resumed { 1 } else { disks.len().max(1) }) {
+        require_room(session, together, &image_snapshot).await?;
     }
     require_claimed(session, &map, &group)?;
     let again = command!("lus lu group snap rollback {} {} --yes-i-really-mean-it", name, snapshot);
@@ -171,7 +178,7 @@ async fn roll_back_all(disks: &[Disk], snapshot: &str) -> Result<()> {
         print_stderr(format_args!("{} ({} of {})", disk.spec, number + 1, disks.len()));
         let rolled_back = disk.with(OpenMode::ReadWrite, async |image| {
             image.lock_acquire().await?;
-            Ok(image.roll_back(snapshot, progress("Rolling back to snapshot")).await?)
+            roll_back(image, snapshot).await
         });
         rolled_back.await?;
     }
@@ -190,8 +197,24 @@ async fn find_snapshot(disk: &Disk, snapshot: &str) -> Result<ImageSnapshot> {
     Ok(found)
 }
 
-/// Checks that the rollback can complete, and that the LU can be served again afterwards.
-async fn preflight(session: &Session, disk: &Disk, snapshot: &str) -> Result<()> {
+/// Checks that the data pools have room for the rollback of all `disks`.
+async fn require_room(session: &Session, disks: &[Disk], snapshot: &str) -> Result<()> {
+    let mut demands = Vec::new();
+    for disk in disks {
+        let newest = disk.with(OpenMode::ReadOnly, async |image| Ok(image.snapshots().await?.pop())).await?;
+        demands.push(Demand {
+            disk,
+            pool: image::data_pool(&disk.pool, &disk.chain().await?.header).await?,
+            bytes: (Counted::ChangedSince(snapshot.to_owned()), None),
+            // The OSDs clone each object that the image still shares with its newest snapshot, even an unchanged one.
+            objects: (Counted::Own, newest.map(|it| Counted::ChangedSince(it.name))),
+        });
+    }
+    free_space::require_all(session, "the rollback", &demands).await
+}
+
+/// Checks that the image is free for the rollback, and that the LU can be served again afterwards.
+async fn preflight(session: &Session, disk: &Disk) -> Result<()> {
     let record = session.record(&disk.lu.id).await?;
     let locks = image::locks(&disk.pool, &disk.image_id, &disk.map, record.as_ref()).await?;
     // Fail if a non-LUS client holds the image's lock, unless the LU is already offline (released). In that case the
@@ -204,19 +227,8 @@ async fn preflight(session: &Session, disk: &Disk, snapshot: &str) -> Result<()>
         ));
     }
     session.claimed()?;
-    let data_pool = image::data_pool(&disk.pool, &disk.chain().await?.header).await?;
-    let checked = disk.with(OpenMode::ReadOnly, async |image| {
-        image::check_servable(&disk.pool, image, &disk.spec).await?;
-        free_space::require_for(
-            session,
-            &data_pool,
-            "the rollback",
-            image,
-            (Counted::ChangedSince(snapshot.to_owned()), None),
-        )
-        .await
-    });
-    checked.await?;
+    disk.with(OpenMode::ReadOnly, async |image| image::check_servable(&disk.pool, image, &disk.spec).await)
+        .await?;
     if !disk.lu.released
         && !disk
             .pool
@@ -230,13 +242,20 @@ async fn preflight(session: &Session, disk: &Disk, snapshot: &str) -> Result<()>
     Ok(())
 }
 
-/// Takes the image's lock and marks the image as being rolled back. Repairs the object map after an interrupted rollback.
+/// Takes the image's lock and marks the image as being rolled back.
 async fn mark(image: &Image, snapshot: &str) -> Result<()> {
     image.lock_acquire().await?;
-    if image.metadata(release::ROLLBACK).await?.is_some() {
-        image.rebuild_object_map(progress("Rebuilding the object map")).await?;
-    }
     Ok(image.set_metadata(release::ROLLBACK, Some(snapshot)).await?)
+}
+
+/// Rolls back an image that is locked and marked.
+///
+/// An interrupted rollback leaves objects that the object map lists as absent, and librbd would skip them. Nothing
+/// shows whether that happened to an `rbd snap rollback`, so the object map is always rebuilt first. The rebuild exposes
+/// the stale objects, so the mark must already keep daemons from serving the image.
+async fn roll_back(image: &Image, snapshot: &str) -> Result<()> {
+    image.rebuild_object_map(progress("Rebuilding the object map")).await?;
+    Ok(image.roll_back(snapshot, progress("Rolling back to snapshot")).await?)
 }
 
 fn done(message: String, hosts: &BTreeSet<String>) -> Reply {

@@ -7,7 +7,7 @@ use lusd_ceph::Errno;
 use super::snap::{find_group, find_set, member_disks, set_name};
 use crate::error::{Failure, Result};
 use crate::lu::clone::Source;
-use crate::lu::{LuCommand, image};
+use crate::lu::{LuCommand, free_space, image};
 use crate::output::{Reply, print_stderr};
 use crate::session::Session;
 
@@ -29,6 +29,7 @@ pub(super) async fn clone(
     let (map, _) = find_group(session, name).await?;
     let set = find_set(session, name, snapshot).await?;
     let mut clones: Vec<(Source, LuName)> = Vec::new();
+    let mut new_in = Vec::new();
     for disk in member_disks(session, &set).await? {
         let image = format!("{new}-{}", disk.spec.image());
         let spec = ImageSpec::new(pool.unwrap_or(disk.spec.pool()), disk.spec.namespace(), &image)
@@ -59,6 +60,8 @@ pub(super) async fn clone(
                     format!("image {spec} already exists: choose another group name"),
                 ));
             }
+        } else {
+            new_in.push(into);
         }
         clones.push((Source { lu: disk.lu.name(), snapshot: Some(set.image_snapshot()) }, clone));
     }
@@ -70,6 +73,7 @@ pub(super) async fn clone(
             format!("disk group {new} already exists: choose another name"),
         ));
     }
+    free_space::require_new_images(session, "the group clone", &new_in).await?;
     for (source, new) in clones {
         let reply = Box::pin(LuCommand::Clone { source, new, data_pool: None }.run(session)).await?;
         print_stderr(reply.joined_notes());

@@ -30,6 +30,7 @@ use super::client::{MigrationClient, destination, fence_previous_command, ignore
 use super::{Destination, interrupted, lost, require_pause_support, with_resume_hint};
 use crate::error::{Failure, Result};
 use crate::lu::disk::Disk;
+use crate::lu::free_space::Need;
 use crate::lu::progress::progress;
 use crate::lu::release::found_in;
 use crate::lu::snap::exit_on_signal;
@@ -190,7 +191,7 @@ impl Step<'_> {
         let changed =
             ChangedRanges::find((&image::data_pool(&disk.pool, &new).await?, &new), (&old_data, &old))
                 .await?;
-        free_space::require(session, &old_data, "the abort", changed.growth).await?;
+        free_space::require(session, "the abort", &[(&old_data, changed.growth)]).await?;
         daemons::require_write_access(session, &disk.lu, &[self.from.clone(), old_data]).await
     }
 
@@ -314,8 +315,8 @@ struct ChangedRanges {
     sets: BTreeSet<u64>,
     period: u64,
     size: u64,
-    /// The number of bytes by which copying the changes back grows the old image.
-    growth: u64,
+    /// The bytes and objects by which copying the changes back grows the old image.
+    growth: Need,
 }
 
 /// The size of an object; `None` if it does not exist.
@@ -340,7 +341,7 @@ impl ChangedRanges {
         let reading = new.migration.as_ref().filter(|migration| migration.state != MigrationState::Executed);
         let (count, overlap) = (new.layout.stripe_count, reading.map_or(0, |migration| migration.overlap));
         let period = new.layout.object_size * count;
-        let mut changed = Self { sets: BTreeSet::new(), period, size: new.size, growth: 0 };
+        let mut changed = Self { sets: BTreeSet::new(), period, size: new.size, growth: Need::default() };
         let (objects, mut report) = (new.size.div_ceil(period) * count, progress("Looking for changes"));
         let (mut numbers, mut lookups) = (0..objects, JoinSet::new());
         loop {
@@ -360,7 +361,8 @@ impl ChangedRanges {
             if new.is_some() || (old.is_some() && (set + 1) * period > overlap) {
                 changed.sets.insert(set);
             }
-            changed.growth += new.unwrap_or(0).saturating_sub(old.unwrap_or(0));
+            changed.growth.objects += u64::from(new.is_some() && old.is_none());
+            changed.growth.bytes += new.unwrap_or(0).saturating_sub(old.unwrap_or(0));
             report(numbers.start, objects);
         }
     }
