@@ -1,4 +1,4 @@
-//! The table of options in doc/deploy.md is made from the one in the code. `LUS_BLESS=1` writes it instead of comparing it.
+//! The table of options in doc/options.md is made from the one in the code. `LUS_BLESS=1` writes it instead of comparing it.
 #![forbid(unsafe_code)]
 
 use std::fmt::Write as _;
@@ -22,7 +22,7 @@ fn table() -> String {
 
 #[test]
 fn the_documented_options_are_those_of_the_code() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../doc/deploy.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../doc/options.md");
     let page = std::fs::read_to_string(&path).unwrap();
     let (before, rest) = page.split_once(BEGIN).expect("the mark before the table");
     let (found, after) = rest.split_once(END).expect("the mark behind the table");
@@ -31,5 +31,5 @@ fn the_documented_options_are_those_of_the_code() {
         std::fs::write(&path, format!("{before}{BEGIN}{wanted}{END}{after}")).unwrap();
         return;
     }
-    assert_eq!(found, wanted, "doc/deploy.md: write it anew: LUS_BLESS=1 cargo test -p lusd --test options");
+    assert_eq!(found, wanted, "doc/options.md: write it anew: LUS_BLESS=1 cargo test -p lusd --test options");
 }

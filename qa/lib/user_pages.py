@@ -31,16 +31,14 @@ REFERENCES = ("doc/cli.md", "doc/performance.md")
 WITH_STEPS = ("doc/migrate.md", "doc/site.md")
 # How blocks begin that are a picture, a file, or what a command prints.
 NO_COMMANDS = (
-    *("initiators (", "/var/log/lus/*.log {", "OPTIONS=", "[lus]", "node.session.auth.", "HEALTH_OK ", "1CEPH_LUS_", "<disk "),
-    *("lus_admin:", "portals:", '{"changed":'),
+    *("/var/log/lus/*.log {", "OPTIONS=", "[lus]", "node.session.auth.", "HEALTH_OK ", "1CEPH_LUS_", "<disk "),
+    *("lus_admin:", "scrape_configs:", "portals:", '{"changed":'),
 )
 
 # What no test runs, and why: by page and heading, and by a command's beginning.
 UNTRIED_PARTS = {
     "doc/hosts/windows.md": "takes Windows",
-    "doc/hosts/README.md#Windows": "takes Windows",
     "doc/hosts/esxi.md": "takes ESXi",
-    "doc/hosts/README.md#VMware ESXi": "takes ESXi",
     "doc/hosts/proxmox.md": "takes Proxmox VE",
     "doc/hosts/xcp-ng.md": "takes XCP-ng",
     "doc/hosts/ovirt.md": "takes oVirt",
@@ -48,6 +46,8 @@ UNTRIED_PARTS = {
 }
 UNTRIED = {
     "ceph orch ": "takes cephadm",
+    "curl --proto ": "downloads the installer of Rust",
+    "systemctl restart ceph-mgr.target": "takes a manager under systemd",
     "dnf ": "takes Enterprise Linux",
     "firewall-cmd ": "takes a running firewalld; qa/checks/rpm adds the services offline",
     "systemctl disable ceph-FSID@": "takes cephadm",
@@ -78,7 +78,7 @@ TYPED = {
     Place.SYSTEM: (
         *("apt-get install ./", "apt-get purge ", "install -", "chown ceph ", "rm -r /var/"),
         *("systemctl enable --now ceph-lus", "systemctl disable --now ceph-lus", "systemctl restart ceph-lus", "systemctl stop 'ceph-lus"),
-        *("scp ", "systemctl enable --now ceph-rbd-mirror@"),
+        *("scp ", "systemctl start ceph-lus", "systemctl kill ", "systemctl enable --now ceph-rbd-mirror@"),
         *("lusd ", "lus daemon auth a", "lus daemon auth ID", "ceph daemon /run/", "ceph auth get-or-create client.rbd-mirror."),
     ),
     Place.ANSIBLE: ("ansible-playbook ",),
@@ -88,6 +88,7 @@ TYPED = {
     Place.HOST: (
         *("cat /etc/iscsi/", "cat iscsid-lus.conf ", "cp 60-lus.rules ", "mkdir -p /etc/multipath/", "ls -l /dev/disk/"),
         *("iscsiadm ", "multipath -", "multipathd ", "umount ", "sg_", "systemctl restart iscsid "),
+        *("mkfs.ext4 ", "mount ", "while date "),
     ),
     Place.CLUSTER: ("lus ", "ceph ", "rbd ", "rados ", "printf ", "openssl ", "rm gateway.json", "sed ", "umask "),
 }
@@ -100,6 +101,8 @@ class Command:
     page: str
     heading: str
     text: str
+    # The expected output, from a comment `# shows: TEXT`.
+    shows: str = ""
 
 
 def pages() -> list[str]:
@@ -113,7 +116,8 @@ def commands(*only: str) -> list[Command]:
     found = []
     for page in only or (page for page in pages() if page not in REFERENCES):
         for part in re.split(r"(?m)^#+ ", (qa.ROOT / page).read_text())[1:]:
-            found += [Command(page, part.splitlines()[0], re.sub(r"\s+#\s.*", "", line)) for line in _lines(part, page in WITH_STEPS)]
+            for line in _lines(part, page in WITH_STEPS):
+                found.append(Command(page, part.splitlines()[0], re.sub(r"\s+#\s.*", "", line), line.partition("# shows: ")[2]))
     return found
 
 
@@ -154,6 +158,11 @@ def filled(text: str, values: Mapping[str, str]) -> str:
     for word, value in values.items():
         text = value.join(re.split(rf"(?<![\w-]){re.escape(word)}(?![\w-])", text))
     return text
+
+
+def on_loopback(text: str) -> str:
+    """A command with its IPv4 documentation addresses moved to 127.0.0.0/8. A test machine's real network may use those addresses."""
+    return re.sub(r"\b(192(?=\.0\.2\.)|198(?=\.51\.100\.)|203(?=\.0\.113\.))", "127", text)
 
 
 class Typist:

@@ -21,7 +21,7 @@ from ui import Failure, progress
 PROGRAM = "tools/package"
 ABOUT = """\
 Builds this checkout once, and packs it as the Debian packages and RPMs lusd, lus, lus-host and ceph-mgr-lus, and as a tar archive.
-Prints their paths. Built on Debian 12, they also suit Ubuntu 22.04, Enterprise Linux 9 and later systems (doc/packages.md).
+Prints their paths. Built on Debian 12, they also suit Ubuntu 22.04, Enterprise Linux 9 and later systems (doc/install.md).
 Uncommitted changes are packed too, and the version then contains "dirty".
 """
 FORMATS = {"deb": package_formats.deb, "rpm": package_formats.rpm, "tar": package_formats.tar}

@@ -13,7 +13,7 @@ from admin_model.world import DISKS_MAX, REALLY, World
 
 # Small objects, copied one at a time, make a flatten or a migration last long enough for another command to meet it.
 OBJECT_SIZES = {"16K": 6, "64K": 2, "1M": 1}
-# doc/operate.md tells administrators to wait this long between `rbd flatten` and `rbd snap rm`.
+# doc/disks.md tells administrators to wait this long between `rbd flatten` and `rbd snap rm`.
 RBD_FLATTEN_S = 15
 
 
@@ -183,7 +183,7 @@ def clone(world: World, choices: Choices) -> None:
 @action("snapshots", 1)
 def flatten_with_rbd(world: World, choices: Choices) -> None:
     disk = world.disk(choices, lambda disk: disk.state is State.SERVED and disk.parent and world.is_idle(disk))
-    # doc/operate.md rules this out: the parent's snapshot would disappear under the open clones.
+    # doc/disks.md rules this out: the parent's snapshot would disappear under the open clones.
     if world.is_disturbed or (world.model.clones(disk) and disk.reads_removed_snapshot):
         raise NotApplicable
     world.must("rbd flatten", "--no-progress", disk.name)

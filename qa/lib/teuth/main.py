@@ -29,7 +29,7 @@ Runs a suite: its jobs are what teuthology makes of a folder of qa/suites, each 
     qa/run lus/smoke --keep           leaves the cluster of a failed job running
 
 Logs, one folder for each job, are in target/qa/archive. The last line is `N passed, N failed, N skipped`; the exit status is 0 if none
-failed and at least one ran. The same folders run on a teuthology lab; qa/README.md says how and where the two differ.
+failed and at least one ran. The same folders run on a teuthology lab; qa/suites/README.md says how and where the two differ.
 """
 
 

@@ -42,16 +42,23 @@ Exit codes that scripts may need to distinguish:
 | 1 | EPERM | `--yes-i-really-mean-it` is missing, and the command would destroy data, blocklist a client or forget a client that is not fenced yet; or the map was written by a newer version of LUS |
 | 2 | ENOENT | no such target, host, logical unit, daemon, image, pool or epoch; or the LUS pool does not exist |
 | 4 | EINTR | a migration or a snapshot rollback was interrupted; after an interrupted rollback, the disk is not served |
+| 5 | EIO | Ceph or a stored object gave an unexpected result, or the output could not be written |
+| 11 | EAGAIN | a concurrent change interfered, or a group snapshot could not be taken in time; repeat the command |
 | 13 | EACCES | this client or the daemons lack the required cephx capabilities |
-| 16 | EBUSY | [another operation](operate.md#commands-that-overlap) conflicts with the command; the disk is mapped, pinned or locked by another client; the target, host or group to remove is in use; the daemon is still up, or no other daemon can take over its disks; an upgrade is in progress |
+| 16 | EBUSY | [another operation](operations.md#commands-that-overlap) conflicts with the command; the disk is mapped, pinned or locked by another client; the target, host or group to remove is in use; the daemon is still up, or no other daemon can take over its disks; an upgrade is in progress |
 | 17 | EEXIST | the object exists with different settings; the LUN, WWN or serial number is already in use |
+| 21 | EISDIR | the file to write is a directory |
 | 22 | EINVAL | bad syntax or an invalid value |
 | 28 | ENOSPC | the pool has too little free space for a migration, a flatten or a rollback |
 | 30 | EROFS | the image is a non-primary mirror copy |
 | 39 | ENOTEMPTY | the image has snapshots and was not removed |
+| 95 | ENOTSUP | a daemon cannot take part in a migration: it is too old, or has no address for links |
+| 108 | ESHUTDOWN | the RADOS client of the command was fenced or blocklisted |
 | 110 | ETIMEDOUT | the operation timed out; if the command was making a change, the change may or may not have been applied |
 | 112 | EHOSTDOWN | the destination daemon is not up, or is out |
 | 125 | ECANCELED | the command stalled, and meanwhile another `lus` command took over or abandoned its operation |
+
+Other errors of Ceph and of the operating system keep their own numbers.
 
 Each change atomically creates the next epoch of the LUS map, so concurrent commands all take effect, one after another. A command
 that revokes access waits up to about a second for the daemons to acknowledge it, and warns if one does not. A command that moves
@@ -184,7 +191,7 @@ const HEALTH_TAIL: &str = "
 The table shows the default severity. `LUS_DAEMON_DOWN` is an error when no daemon is up.
 
 Daemons report their own health checks through the Ceph manager every few seconds. Without a manager, `lus health` shows only the checks derived from the map and the images.
-Scripts can read `lus health detail -f json`. `lus health mute` [silences a known problem](operate.md#mute-a-check).
+Scripts can read `lus health detail -f json`. `lus health mute` [silences a known problem](monitoring.md#mute-a-check).
 ";
 
 /// Generates codes.json, the health check summaries that the mgr module uses to aggregate the daemons' reports.
@@ -215,7 +222,7 @@ fn reference_is_current() {
     }
 }
 
-/// Generates the table in doc/operate.md that shows which LU operations may run at the same time.
+/// Generates the table in doc/operations.md that shows which LU operations may run at the same time.
 fn operations() -> String {
     let cell = |items: Vec<String>| if items.is_empty() { "-".to_owned() } else { items.join(", ") };
     let state = |state: &State| match state {
@@ -244,16 +251,16 @@ fn operations() -> String {
 fn the_table_of_operations_is_current() {
     const START: &str = "<!-- operations -->\n";
     const END: &str = "<!-- /operations -->";
-    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../doc/operate.md");
+    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../doc/operations.md");
     let found = std::fs::read_to_string(&path).unwrap();
-    let (before, rest) = found.split_once(START).expect("doc/operate.md has the start marker");
-    let (_, after) = rest.split_once(END).expect("doc/operate.md has the end marker");
+    let (before, rest) = found.split_once(START).expect("doc/operations.md has the start marker");
+    let (_, after) = rest.split_once(END).expect("doc/operations.md has the end marker");
     let wanted = format!("{before}{START}\n{}\n{END}{after}", operations());
     if std::env::var_os(BLESS).is_some() {
         return std::fs::write(&path, wanted).unwrap();
     }
     assert!(
         found == wanted,
-        "the table in doc/operate.md differs from Operation::rule; regenerate it: LUS_BLESS=1 cargo test -p lus reference"
+        "the table in doc/operations.md differs from Operation::rule; regenerate it: LUS_BLESS=1 cargo test -p lus reference"
     );
 }

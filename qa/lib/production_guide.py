@@ -1,0 +1,134 @@
+"""Runs doc/production.md from top to bottom, on a Ceph cluster without LUS.
+
+The processes of tools/vstart stand in for systemd's units. The host is Linux in a virtual machine, or else QEMU's initiator.
+A comment `# shows: A ... B` in the page is an assertion: the command must come to print A, and then B."""
+
+import re
+import shlex
+import shutil
+from collections.abc import Callable
+
+import clusters
+import guest
+import qa
+import user_pages
+from user_pages import Command, Place
+
+PAGE = "doc/production.md"
+TARGET, HOST = "iqn.2026-11.com.example:store", "iqn.1994-05.com.redhat:web1"
+# Only guards against a hang.
+WAIT_S = 180
+
+
+class Guide:
+    """The state of one run. `host` types commands in the virtual machine `machine`."""
+
+    def __init__(self, cluster: clusters.Cluster, machine: guest.Guest | None = None, host: user_pages.Typist | None = None) -> None:
+        self.cluster, self.machine, self.host = cluster, machine, host
+        self.a, self.b = cluster.daemons()
+        self.folder = qa.scratch("production")
+        self.values = {"192.0.2.10:3260": self.a.portal, "192.0.2.11:3260": self.b.portal}
+
+    def run(self) -> None:
+        """Leaves both daemons running, and the host logged in."""
+        self._remove_lus()
+        commands = user_pages.commands(PAGE)
+        stand_ins = self._stand_ins()
+        for command in commands:
+            stand_in = next((start for start in stand_ins if command.text.startswith(start)), None)
+            place = user_pages.place_of(command)
+            if stand_in:
+                stand_ins.pop(stand_in)()
+            elif place is Place.CLUSTER:
+                self._type(command, self._on_gateway)
+            elif place is Place.HOST and self.machine:
+                self._type(command, self._on_host)
+        qa.require(not stand_ins, f"{PAGE} has lost these steps: {list(stand_ins)}")
+        if self.machine:
+            self.machine.do("systemctl stop ticks")
+        qa.say(f"{PAGE}: the disk survives a killed daemon")
+
+    def _remove_lus(self) -> None:
+        for daemon in (self.a, self.b):
+            daemon.stop()
+            self._on_gateway(f"ceph auth rm client.{daemon.name}")
+        self._on_gateway("ceph config set mon mon_allow_pool_delete true && ceph osd pool rm .lus .lus --yes-i-really-really-mean-it")
+
+    def _stand_ins(self) -> dict[str, Callable[[], object]]:
+        """Replacements for the steps that need a node of their own, by the beginning of the command."""
+        keyring_a, keyring_b = (self.cluster.dir / daemon.name / "keyring" for daemon in (self.a, self.b))
+        steps: dict[str, Callable[[], object]] = {
+            "lus daemon auth a": lambda: self.cluster.lus("daemon", "auth", "a", "-o", keyring_a),
+            "install -D ": lambda: shutil.copy(self.folder / "b.keyring", keyring_b),
+            "systemctl enable --now ceph-lus.target ceph-lus@a": lambda: self._start(self.a),
+            "systemctl enable --now ceph-lus.target ceph-lus@b": lambda: self._start(self.b),
+            "systemctl start ceph-lus-backup": lambda: self.cluster.lus("map", "backup", self.folder / "backups", "--keep", "30"),
+            "while date ": self._write,
+            "systemctl kill ": self.a.kill,
+            "systemctl start ceph-lus@a": self._verify_and_restart,
+        }
+        return steps
+
+    def _start(self, daemon: clusters.Lusd) -> None:
+        # Two daemons on one machine cannot share the page's metrics port.
+        daemon.start("--lus-metrics-port", "0")
+
+    def _type(self, command: Command, shell: Callable[[str], str]) -> None:
+        output = shell(command.text)
+        if command.shows:
+            pattern = re.compile(".*".join(map(re.escape, user_pages.filled(command.shows, self.values).split(" ... "))), re.DOTALL)
+            try:
+                output = qa.await_true(command.text, lambda: pattern.search(shell(command.text)), WAIT_S, pause=1).string
+            except qa.Failed:
+                raise qa.Failed(f"{PAGE}: `{command.text}` does not show `{command.shows}`:\n{shell(command.text)}") from None
+        if command.text.startswith("cat /etc/iscsi/"):
+            self.values[HOST] = output.split("InitiatorName=")[-1].strip()
+        elif command.text.startswith("lus host auth set "):
+            self._set_secret(output.split()[-1])
+        elif command.text == "multipath -ll":
+            self.values["MAP"] = output.split()[0]
+
+    def _on_gateway(self, text: str) -> str:
+        line = user_pages.on_loopback(user_pages.filled(text, self.values))
+        return str(qa.run(["sh", "-c", f"cd {shlex.quote(str(self.folder))} && {line}"], env=self.cluster.env).stdout)
+
+    def _on_host(self, text: str, wrap: Callable[[str], str] = str) -> str:
+        assert self.machine and self.host
+        self.host.values.update(self.values)
+        return str(self.machine.do(f"cd /run; udevadm settle; {wrap(user_pages.on_loopback(self.host.take(text)))}"))
+
+    def _set_secret(self, secret: str) -> None:
+        self.values["SECRET"] = secret
+        if self.machine:
+            settings = "".join(re.findall(r"(?m)^ {4}(node\.session\.auth\..*\n)", (qa.ROOT / PAGE).read_text()))
+            self.machine.run(["sh", "-c", "cat >>/etc/iscsi/iscsid.conf"], user_pages.filled(settings, self.values).encode(), WAIT_S)
+
+    def _qemu_io(self, portal: str, *commands: str) -> None:
+        disk = f"driver=iscsi,transport=tcp,portal={portal},target={TARGET},lun=0,initiator-name={HOST},user={HOST},password-secret=chap"
+        secret = f"secret,id=chap,data={self.values['SECRET'].replace(',', ',,')}"
+        qa.run(["qemu-io", "--object", secret, "--image-opts", disk, *(word for command in commands for word in ("-c", command))])
+
+    def _await_ticks(self) -> None:
+        """The host's loop completes further writes. It ends at its first error."""
+        machine = self.machine
+        assert machine
+
+        def ticks() -> int:
+            return int(machine.read("systemctl is-active -q ticks; cat /mnt/ticks 2>/dev/null | wc -l || true"))
+
+        before = ticks()
+        qa.await_true("the host keeps writing", lambda: ticks() > before + 2, WAIT_S, pause=1)
+
+    def _write(self) -> None:
+        if self.machine:
+            self._on_host("while date ", lambda loop: f"systemd-run --unit ticks sh -c {shlex.quote(loop)}")
+            self._await_ticks()
+        else:
+            self._qemu_io(self.a.portal, "write -P 1 0 1M")
+
+    def _verify_and_restart(self) -> None:
+        if self.machine:
+            self._await_ticks()
+        else:
+            self._qemu_io(self.b.portal, "read -P 1 0 1M", "write -P 2 0 1M", "read -P 2 0 1M")
+        self._start(self.a)
