@@ -1,0 +1,60 @@
+"""The documentation has no broken link, and agrees with the checks and with the exit codes of `lus`."""
+
+import errno
+import pathlib
+import re
+import tempfile
+import unittest
+
+import check_table
+import links
+
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+
+
+class LinksTest(unittest.TestCase):
+    maxDiff = None
+
+    def test_no_link_is_broken(self):
+        self.assertEqual(links.problems(ROOT), [])
+
+    def test_an_index_links_to_each_user_page(self):
+        indexes = (ROOT / "README.md", ROOT / "doc/hosts/README.md")
+        linked = {path.resolve() for source, path, _ in links.references(ROOT) if source in indexes}
+        self.assertEqual({*ROOT.glob("doc/*.md"), *ROOT.glob("doc/hosts/*.md")} - linked, set())
+
+    def test_missing_pages_and_headings_are_reported(self):
+        with tempfile.TemporaryDirectory() as folder:
+            root = pathlib.Path(folder)
+            (root / "doc").mkdir()
+            (root / "doc/a.md").write_text(
+                "# `ceph -s`\n## I/O\n## I/O\n```\n# comment\n```\n"
+                "[good](#ceph--s) [good](a.md#io-1) [good](https://example.com) `[code](x)` [bad](#comment) [`bad`](../b.md)\n"
+            )
+            (root / "main.rs").write_text("see doc/a.md, doc/c.md, the section 'I/O' in doc/a.md and the section 'Old \\\n    name' in doc/a.md")
+            expected = [
+                "doc/a.md: doc/a.md has no heading #comment",
+                "doc/a.md: there is no b.md",
+                "main.rs: doc/a.md has no heading #old-name",
+                "main.rs: there is no doc/c.md",
+            ]
+            self.assertEqual(links.problems(root), expected)
+
+
+class CheckTableTest(unittest.TestCase):
+    def test_table_is_current(self):
+        page = check_table.README.read_text()
+        self.assertTrue(page == check_table.updated(page), "qa/README.md is out of date; run: python3 tools/lib/check_table.py")
+
+    def test_summary_is_the_first_paragraph(self):
+        self.assertEqual(check_table.summary('#!/usr/bin/python3\n"""One\na|b.\n\nUsage."""\n'), "One a\\|b.")
+        self.assertEqual(check_table.summary("#!/bin/sh\n# One\n# two.\n# tier: gate\n"), "One two.")
+
+
+class ExitCodesTest(unittest.TestCase):
+    def test_each_errno_that_lus_chooses_has_a_row(self):
+        sources = "".join(path.read_text().split("#[cfg(test)]\nmod tests {")[0] for path in (ROOT / "tools/lus/src").rglob("*.rs"))
+        chosen = set(re.findall(r"(?:(?:Failure|Self)::new\(|=>)\s*(?:\w+::)?Errno::(E[A-Z0-9]+)", sources))
+        self.assertGreater(len(chosen), 10)
+        documented = {int(code) for code in re.findall(r"(?m)^\| (\d+) \| E\w+ \|", (ROOT / "doc/cli.md").read_text())}
+        self.assertEqual({name for name in chosen if getattr(errno, name) not in documented}, set(), "add a row in tools/lus/src/reference.rs")
