@@ -114,7 +114,7 @@ pub const OPTIONS: &[OptionSpec] = &[
     row(
         NATIVE_IO,
         Kind::Choice(&[NATIVE_READS, "off"]),
-        "off",
+        NATIVE_READS,
         "send reads directly to the OSDs where possible, which takes less CPU than librbd (reads), or use librbd for \
          all I/O (off); the admin socket can change this while the daemon runs",
     ),
