@@ -4,9 +4,11 @@
 //! keeps no record of requests: matching replies, timeouts and retries are the caller's.
 
 mod messages;
+mod sparse;
 #[cfg(test)]
 mod tests;
 
+pub use self::sparse::SparseData;
 use crate::address::EntityAddress;
 use crate::cephx::{Authorizer, Tickets};
 use crate::msgr::{
@@ -83,6 +85,15 @@ pub enum Event {
         /// the request, which the session does not remember.
         data: Vec<u8>,
     },
+    /// The answer to a sparse read that succeeded. One that failed gets an [`Event::Reply`].
+    SparseReply {
+        /// From the request.
+        tid: u64,
+        /// The epoch of the OSD's map.
+        epoch: u32,
+        /// The extents and their data.
+        data: SparseData,
+    },
     /// The OSD drops requests for some or all objects of a PG, or accepts them again. The session has acknowledged it.
     Backoff {
         /// The PG.
@@ -93,7 +104,10 @@ pub enum Event {
         id: u64,
     },
     /// The OSD sent OSD maps, because a request had an old epoch. The maps are discarded.
-    Map,
+    Map {
+        /// The OSD's newest epoch, unless the message was too long to be decoded.
+        newest: Option<u32>,
+    },
 }
 
 /// The protocol state of one connection to an OSD. When idle it holds under 8 KiB.
@@ -131,10 +145,19 @@ impl Session {
     /// Appends a request to the output. Returns false, and appends nothing, if the session is not ready or if a length
     /// is out of range. An OSD would take a length of zero for the whole object.
     pub fn send_read(&mut self, read: &Read<'_>) -> bool {
+        self.send(read, false)
+    }
+
+    /// Like [`Self::send_read`], but the OSD leaves the object's holes out of its reply.
+    pub fn send_sparse_read(&mut self, read: &Read<'_>) -> bool {
+        self.send(read, true)
+    }
+
+    fn send(&mut self, read: &Read<'_>, is_sparse: bool) -> bool {
         let in_range = (1..=DATA_BYTES_MAX).contains(&(read.len as usize))
             && read.object.len().max(read.namespace.len()) <= NAME_BYTES_MAX;
         let Some(sender) = self.connection.sender().filter(|_| in_range) else { return false };
-        messages::send_read(sender, read);
+        messages::send_read(sender, read, is_sparse);
         true
     }
 
@@ -156,7 +179,9 @@ impl Session {
                 Incoming::Message(message) => match message.kind {
                     messages::REPLY => on_event(messages::decode_reply(message)?),
                     messages::BACKOFF => on_event(messages::accept_backoff(sender, &message)?),
-                    messages::OSD_MAP => on_event(Event::Map),
+                    messages::OSD_MAP => {
+                        on_event(Event::Map { newest: messages::decode_newest_epoch(&message).ok() })
+                    }
                     _ => {}
                 },
                 Incoming::KeepaliveAck => {}

@@ -178,8 +178,16 @@ fn large_maps_and_unknown_messages_are_skipped_without_memory() {
             all.extend(events(&mut session, chunk).unwrap());
             assert!(session.connection.buffer_bytes() < 2048);
         }
-        assert_eq!(all, [Event::Map, reply(0, b"data")]);
+        assert_eq!(all, [Event::Map { newest: None }, reply(0, b"data")]);
     }
+}
+
+#[test]
+fn a_small_map_message_tells_the_newest_epoch() {
+    let mut front = vec![0; 16];
+    let (increments, epoch, len, full_maps, oldest, newest) = (1, 10, 0, 0, 3, 12);
+    [increments, epoch, len, full_maps, oldest, newest].into_iter().for_each(|it| front.put_u32_le(it));
+    assert_eq!(outcome(OSD_MAP, 4, &front, b""), Ok(vec![Event::Map { newest: Some(12) }]));
 }
 
 #[test]

@@ -44,6 +44,12 @@ impl OsdMap {
         Ok(Mapping { up_primary: up.first().copied(), up, acting, acting_primary })
     }
 
+    /// Whether an OSD that has the map `newer` drops a request for `pg` that was sent with this map.
+    pub fn drops_requests(&self, newer: &Self, pg: PgId) -> bool {
+        let (Ok(old), Ok(new)) = (self.pool(pg.pool), newer.pool(pg.pool)) else { return true };
+        old.drops_requests(new, pg.seed) || self.mapping(pg) != newer.mapping(pg)
+    }
+
     /// Applies `pg-upmap`, `pg-upmap-items` and `pg-upmap-primary`. An entry whose target is out has no effect.
     fn apply_upmaps(&self, pg: PgId, osds: &mut OsdList) {
         let is_out = |osd: OsdId| self.osd(osd).is_some_and(|osd| osd.reweight == 0);

@@ -33,6 +33,11 @@ pub struct Pool {
     /// `pgp_num`: PGs from this number up are placed with the PG that they were split from.
     placement_count: u32,
     hashes_pool_id: bool,
+    min_replicas: u8,
+    /// `pg_num_pending`: below `pg_count` while a merge is prepared.
+    pending_count: u32,
+    /// `last_force_op_resend`: the OSDs drop requests of older epochs.
+    resend_epoch: u32,
 }
 
 /// An object's place in its pool.
@@ -57,6 +62,15 @@ impl Pool {
             _ => hash_bytes(&[namespace, &[NAMESPACE_SEPARATOR], name]),
         };
         Location { hash, pg: PgId { pool: self.id, seed: stable_modulo(hash, self.pg_count) } }
+    }
+
+    /// Whether the change from this pool to `newer` makes OSDs drop their requests for a PG, even if the PG stays in place.
+    pub(super) fn drops_requests(&self, newer: &Self, seed: u32) -> bool {
+        let state = |pool: &Self| {
+            let shares = [pool.pg_count, pool.pending_count].map(|count| hash_modulus(seed, count));
+            (shares, pool.replicas, pool.min_replicas, pool.resend_epoch)
+        };
+        state(self) != state(newer)
     }
 
     /// Returns the input to CRUSH for one of the pool's PGs.
@@ -84,11 +98,11 @@ impl Pool {
         })?;
         skip_list(&mut body, Decoder::array::<16>)?; // Intervals of removed snapshots.
         let (_owner, flags) = (body.u64()?, body.u64()?);
-        // An obsolete interval, `min_size`, and two quotas.
-        body.take(4 + 1 + 8 + 8)?;
+        let (_obsolete, min_replicas, _quotas) = (body.u32()?, body.u8()?, body.take(8 + 8)?);
         let tiers: Vec<_> = body.list(Decoder::i64)?;
         let (tier_of, cache_mode, read_tier, write_tier) =
             (body.i64()?, body.u8()?, body.i64()?, body.i64()?);
+        let (pending_count, resend_epoch) = decode_resend_fields(&mut body)?;
 
         let pool = if kind != TYPE_REPLICATED {
             Err(Unsupported::NotReplicated)
@@ -100,6 +114,7 @@ impl Pool {
             Err(Unsupported::PoolFlag)
         } else if replicas == 0
             || !(1..=pg_count).contains(&placement_count)
+            || !(1..=pg_count).contains(&pending_count)
             || i32::try_from(pg_count).is_err()
         {
             Err(Unsupported::PoolGeometry)
@@ -111,10 +126,37 @@ impl Pool {
                 pg_count,
                 placement_count,
                 hashes_pool_id: flags & FLAG_HASHPSPOOL != 0,
+                min_replicas,
+                pending_count,
+                resend_epoch,
             })
         };
         Ok((id, pool))
     }
+}
+
+/// Returns `pg_num_pending` and `last_force_op_resend` from the fields that follow a pool's tiers.
+fn decode_resend_fields(body: &mut Decoder<'_>) -> Result<(u32, u32), DecodeError> {
+    fn skip_settings(input: &mut Decoder<'_>) -> Result<(), DecodeError> {
+        skip_list(input, |entry| entry.bytes().and_then(|_| entry.bytes()))
+    }
+    skip_settings(body)?;
+    body.versioned("hit set", u8::MAX)?;
+    // The stripe width and the settings of a cache tier, then the erasure code profile, then more such settings.
+    body.take(3 * 4 + 2 * 8 + 4 * 4)?;
+    body.bytes()?;
+    body.take(2 * 4 + 8 + 2 * 4 + 2 + 2 * 4)?;
+    let (_options, _resend_epoch_of_old_clients) = (body.versioned("pool options", u8::MAX)?, body.u32()?);
+    skip_list(body, |application| application.bytes().and_then(|_| skip_settings(application)))?;
+    let (_created, _target_counts, pending_count) = (body.u64()?, body.take(4 + 4)?, body.u32()?);
+    let (_obsolete, resend_epoch) = (body.take(4 + 4)?, body.u32()?);
+    Ok((pending_count, resend_epoch))
+}
+
+/// Returns the modulus by which the hashes of a PG's objects equal its seed. It changes when the PG splits or merges.
+fn hash_modulus(seed: u32, count: u32) -> Option<u32> {
+    let span = count.next_power_of_two();
+    (seed < count).then_some(if (seed | (span / 2)) < count { span } else { span / 2 })
 }
 
 /// Reduces `value` to `0..count` as linear hashing does, so that raising `count` by one splits exactly one PG.
@@ -122,4 +164,45 @@ fn stable_modulo(value: u32, count: u32) -> u32 {
     let span = count.next_power_of_two();
     let low = value & (span - 1);
     if low < count { low } else { low - span / 2 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pool(pg_count: u32) -> Pool {
+        Pool {
+            id: 1,
+            replicas: 3,
+            rule: 0,
+            pg_count,
+            placement_count: 1,
+            hashes_pool_id: true,
+            min_replicas: 2,
+            pending_count: pg_count,
+            resend_epoch: 0,
+        }
+    }
+
+    #[test]
+    fn a_split_or_merge_drops_the_requests_of_exactly_the_pgs_whose_objects_change() {
+        for (old, new) in (1..20).flat_map(|old| (1..20).map(move |new| (old, new))) {
+            for seed in 0..old {
+                let changes = (0..32)
+                    .any(|hash| (stable_modulo(hash, old) == seed) != (stable_modulo(hash, new) == seed));
+                assert_eq!(pool(old).drops_requests(&pool(new), seed), changes, "{old} {new} {seed}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_forced_resend_a_new_min_size_and_a_pending_merge_drop_requests() {
+        for newer in [
+            Pool { resend_epoch: 5, ..pool(8) },
+            Pool { min_replicas: 1, ..pool(8) },
+            Pool { pending_count: 7, ..pool(8) },
+        ] {
+            assert!(pool(8).drops_requests(&newer, 3));
+        }
+    }
 }
