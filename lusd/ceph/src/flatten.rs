@@ -12,28 +12,14 @@ use lusd_ceph_sys as sys;
 use tokio::task::JoinSet;
 
 use crate::error::{check, name_cstring};
+use crate::object_map::{MAP_CHUNK, MAP_HEADER_BYTES, STATES_PER_BYTE, listed};
 use crate::pool_limit::blocking_in;
 use crate::{Error, Image, ImageHeader, Pool, ReadOp, Result};
 
-/// Size of the object map's header, which precedes the states: the header length, the encoding version and length, and
-/// the object count.
-const MAP_HEADER_BYTES: u64 = 18;
-/// Number of object states in one byte of the object map. Each state takes two bits, starting with the most
-/// significant.
-const STATES_PER_BYTE: u64 = 4;
-/// Number of object map bytes read at a time.
-const MAP_CHUNK: u64 = 64 << 10;
 /// Maximum number of concurrent object lookups.
 const LOOKUPS: usize = 64;
 /// Maximum size of one image read, in bytes.
 const READ_CHUNK: u64 = 4 << 20;
-
-/// Returns the numbers of the objects that `states` marks as existing. `states` starts at object number `first`.
-fn listed(states: &[u8], first: u64) -> impl Iterator<Item = u64> {
-    // OBJECT_EXISTS is 1 and OBJECT_EXISTS_CLEAN is 3.
-    let exists = states.iter().flat_map(|byte| [6, 4, 2, 0].map(|shift| (byte >> shift) & 1 == 1));
-    (first..).zip(exists).filter_map(|(number, exists)| exists.then_some(number))
-}
 
 fn object_name(header: &ImageHeader, number: u64) -> String {
     format!("{}.{number:016x}", header.object_prefix)
@@ -170,15 +156,5 @@ impl Image {
             check("rbd_flatten_with_progress", inner.name(), rc).map(drop)
         })
         .await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::listed;
-
-    #[test]
-    fn only_existing_and_clean_objects_are_listed() {
-        assert_eq!(listed(&[0b0001_1011, 0b0100_0000], 8).collect::<Vec<_>>(), [9, 11, 12]);
     }
 }

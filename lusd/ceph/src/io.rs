@@ -41,6 +41,34 @@ pub struct SubmitError {
     pub buffers: OpBuffers,
 }
 
+type Observer = Box<dyn FnOnce(bool) + Send>;
+
+/// The number under which an operation completes on its queue, and optionally an observer of the completion.
+pub struct Token {
+    token: u64,
+    observer: Option<Observer>,
+}
+
+impl Token {
+    /// `observer` is told whether the operation succeeded, before the completion is posted. It runs on a librbd thread,
+    /// so it must not block. If the operation cannot be submitted, the observer is dropped without a call.
+    pub fn observed(token: u64, observer: impl FnOnce(bool) + Send + 'static) -> Self {
+        Self { token, observer: Some(Box::new(observer)) }
+    }
+}
+
+impl From<u64> for Token {
+    fn from(token: u64) -> Self {
+        Self { token, observer: None }
+    }
+}
+
+/// The argument of librbd's callback.
+struct Submission {
+    op: Box<Op>,
+    observer: Option<Observer>,
+}
+
 impl Image {
     /// Reads `len` bytes at `offset` and appends them to `buf`, whose spare capacity must be at least `len`.
     ///
@@ -49,11 +77,12 @@ impl Image {
     pub fn read(
         &self,
         queue: &Arc<CompletionQueue>,
-        token: u64,
+        token: impl Into<Token>,
         offset: u64,
         buf: BytesMut,
         len: usize,
     ) -> Result<(), SubmitError> {
+        let Token { token, observer } = token.into();
         if len > IO_MAX_BYTES || buf.capacity() - buf.len() < len {
             return Err(SubmitError { errno: Errno::EINVAL, buffers: OpBuffers::Read(buf) });
         }
@@ -63,7 +92,7 @@ impl Image {
         let mut op = Op::new(queue, token, Some(self.inner.clone()), OpBuffers::Read(buf), len);
         let data = op.read_ptr();
         // SAFETY: the operation owns `len` writable bytes at `data` until it completes; the range is inside the image.
-        self.submit(op, |image, completion| unsafe {
+        self.submit(op, observer, |image, completion| unsafe {
             sys::rbd_aio_read(image, offset, len, data.cast(), completion)
         })
     }
@@ -76,10 +105,11 @@ impl Image {
     pub fn write(
         &self,
         queue: &Arc<CompletionQueue>,
-        token: u64,
+        token: impl Into<Token>,
         offset: u64,
         data: SmallVec<[Bytes; 2]>,
     ) -> Result<(), SubmitError> {
+        let Token { token, observer } = token.into();
         let len: usize = data.iter().map(Bytes::len).sum();
         let errno = if len > IO_MAX_BYTES || data.len() > WRITE_MAX_BUFFERS {
             Err(Errno::EINVAL)
@@ -93,7 +123,7 @@ impl Image {
             let part = part.as_ptr();
             let op = Op::new(queue, token, Some(self.inner.clone()), OpBuffers::Write(data), 0);
             // SAFETY: the operation owns `len` bytes at `part` until it completes; the range is inside the image.
-            return self.submit(op, |image, completion| unsafe {
+            return self.submit(op, observer, |image, completion| unsafe {
                 sys::rbd_aio_write(image, offset, len, part.cast(), completion)
             });
         }
@@ -105,7 +135,7 @@ impl Image {
         let op = Op::new(queue, token, Some(self.inner.clone()), OpBuffers::Write(data), 0);
         // SAFETY: librbd reads the iovec array only during the call. The operation owns the buffers until it completes,
         // and librbd does not write to them.
-        self.submit(op, |image, completion| unsafe {
+        self.submit(op, observer, |image, completion| unsafe {
             sys::rbd_aio_writev(image, parts.as_ptr(), parts.len() as i32, offset, completion)
         })
     }
@@ -118,7 +148,7 @@ impl Image {
     pub fn flush(&self, queue: &Arc<CompletionQueue>, token: u64) -> Result<(), SubmitError> {
         let op = Op::new(queue, token, Some(self.inner.clone()), OpBuffers::None, 0);
         // SAFETY: live handle.
-        self.submit(op, |image, completion| unsafe { sys::rbd_aio_flush(image, completion) })
+        self.submit(op, None, |image, completion| unsafe { sys::rbd_aio_flush(image, completion) })
     }
 
     /// Deallocates a range, best effort. librbd skips any part that does not cover whole units of
@@ -137,7 +167,9 @@ impl Image {
         self.check_long_range(offset, len)?;
         let op = Op::new(queue, token, Some(self.inner.clone()), OpBuffers::None, 0);
         // SAFETY: live handle, a range inside the image.
-        self.submit(op, |image, completion| unsafe { sys::rbd_aio_discard(image, offset, len, completion) })
+        self.submit(op, None, |image, completion| unsafe {
+            sys::rbd_aio_discard(image, offset, len, completion)
+        })
     }
 
     /// Zeroes a range of any length and alignment. Deallocates it where possible, or allocates it if `thick` is set.
@@ -147,16 +179,17 @@ impl Image {
     pub fn write_zeroes(
         &self,
         queue: &Arc<CompletionQueue>,
-        token: u64,
+        token: impl Into<Token>,
         offset: u64,
         len: u64,
         thick: bool,
     ) -> Result<(), SubmitError> {
+        let Token { token, observer } = token.into();
         self.check_long_range(offset, len)?;
         let flags = if thick { sys::RBD_WRITE_ZEROES_FLAG_THICK_PROVISION } else { 0 };
         let op = Op::new(queue, token, Some(self.inner.clone()), OpBuffers::None, 0);
         // SAFETY: live handle, a range inside the image.
-        self.submit(op, |image, completion| unsafe {
+        self.submit(op, observer, |image, completion| unsafe {
             sys::rbd_aio_write_zeroes(image, offset, len as usize, completion, flags, 0)
         })
     }
@@ -168,11 +201,12 @@ impl Image {
     pub fn write_same(
         &self,
         queue: &Arc<CompletionQueue>,
-        token: u64,
+        token: impl Into<Token>,
         offset: u64,
         len: u64,
         pattern: Bytes,
     ) -> Result<(), SubmitError> {
+        let Token { token, observer } = token.into();
         let errno = if pattern.is_empty()
             || pattern.len() > IO_MAX_BYTES
             || !len.is_multiple_of(pattern.len() as u64)
@@ -188,7 +222,7 @@ impl Image {
         }
         let op = Op::new(queue, token, Some(self.inner.clone()), buffers, 0);
         // SAFETY: the operation owns the pattern until it completes; the range is inside the image.
-        self.submit(op, |image, completion| unsafe {
+        self.submit(op, observer, |image, completion| unsafe {
             sys::rbd_aio_writesame(image, offset, len as usize, data.cast(), data_len, completion, 0)
         })
     }
@@ -211,15 +245,16 @@ impl Image {
     fn submit(
         &self,
         op: Box<Op>,
+        observer: Option<Observer>,
         call: impl FnOnce(sys::rbd_image_t, sys::rbd_completion_t) -> i32,
     ) -> Result<(), SubmitError> {
-        let op = Box::into_raw(op);
+        let op = Box::into_raw(Box::new(Submission { op, observer }));
         let mut completion: sys::rbd_completion_t = std::ptr::null_mut();
         // SAFETY: the callback runs once and takes ownership of `op`.
         let rc = unsafe { sys::rbd_aio_create_completion(op.cast(), Some(complete), &mut completion) };
         if rc != 0 {
             // SAFETY: no completion was created, so we still own `op`.
-            let op = unsafe { Box::from_raw(op) };
+            let op = unsafe { Box::from_raw(op).op };
             return Err(SubmitError { errno: Errno::from_raw(rc), buffers: op.into_buffers() });
         }
         // `op` may complete and be freed on another thread before this call returns, so it must not be touched after a
@@ -229,7 +264,7 @@ impl Image {
             // SAFETY: librbd rejected the operation and will not call back, so we still own the completion and `op`.
             let op = unsafe {
                 sys::rbd_aio_release(completion);
-                Box::from_raw(op)
+                Box::from_raw(op).op
             };
             return Err(SubmitError { errno: Errno::from_raw(rc), buffers: op.into_buffers() });
         }
@@ -246,6 +281,11 @@ extern "C" fn complete(completion: sys::rbd_completion_t, arg: *mut c_void) {
         sys::rbd_aio_release(completion);
         result
     };
-    // SAFETY: `arg` is the operation that was leaked for this completion.
-    unsafe { finish(arg.cast(), result) }
+    // SAFETY: `arg` is the submission that was leaked for this completion.
+    let Submission { op, observer } = *unsafe { Box::from_raw(arg.cast()) };
+    if let Some(observer) = observer {
+        observer(result >= 0);
+    }
+    // SAFETY: librbd is done with the operation, and `result` is its result.
+    unsafe { finish(Box::into_raw(op), result) }
 }
