@@ -445,7 +445,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
     };
     running.monitor_credentials(&store, again);
     let settings = LibradosSettings(running.control.clone());
-    running.plane.spawn(TaskKind::Monitor, running.native.clone().follow_monitors(settings));
+    running.plane.spawn(TaskKind::Monitor, running.native.clone().run(settings, health_checks.clone()));
     let announce = portals::follow(
         finder,
         store.clone(),

@@ -103,6 +103,9 @@ codes! {
          usually because jumbo frames are dropped; the daemon cannot forward I/O for the other daemon's disks, \
          and crashes take longer to detect", "use the same MTU on the gateways and \
          the switches between them; make sure that daemons can reach each other's lus_peer_address";
+    DaemonNative "LUS_DAEMON_NATIVE" Warn, "1 daemon has failing native reads", "{} daemons have failing native reads",
+        "a daemon's native reads have been failing for a minute; librbd serves them instead, which takes more CPU", "fix the cause named by lus health \
+         detail, or set lus_native_io to off";
     NoLeader "LUS_NO_LEADER" Warn, "no leader: failover is not possible", "no leader: failover is not possible",
         "no daemon is the leader, or the leader cannot renew its lease or write the LUS map, so logical units cannot fail over", "wait a few seconds; if this persists, \
          see lus health detail or the daemons' logs";

@@ -4,7 +4,6 @@
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -68,6 +67,8 @@ pub trait SettingsSource: Send + Sync {
 enum SessionError {
     #[error("{0}")]
     Settings(String),
+    #[error("{0}")]
+    UnsupportedSettings(String),
     #[error("no monitor has a msgr2 address")]
     NoMonitor,
     #[error(transparent)]
@@ -90,12 +91,28 @@ enum SessionError {
     Reconfigured,
 }
 
+impl SessionError {
+    /// Whether the cause is a setting or a release that native reads do not support. Checksums are always wrong with
+    /// `ms_crc_data = false`.
+    fn is_unsupported(&self) -> bool {
+        use msgr::Error::{Banner, Checksum, Decode, MissingFeatures};
+        matches!(
+            self,
+            Self::UnsupportedSettings(_)
+                | Self::NoMonitor
+                | Self::Map(DecodeError::Version { .. })
+                | Self::Protocol(
+                    Banner | Checksum | MissingFeatures(_) | Decode(DecodeError::Version { .. })
+                )
+        )
+    }
+}
+
 impl Service {
     /// Keeps a monitor session for as long as native reads are enabled. Never returns.
-    pub async fn follow_monitors(self: Arc<Self>, source: impl SettingsSource) {
+    pub(crate) async fn follow_monitors(&self, source: impl SettingsSource) {
         let mut switch = self.switch.subscribe();
-        let mut follower =
-            Follower { service: &self, source, untried: Vec::new(), identity: None, newest: 0 };
+        let mut follower = Follower { service: self, source, untried: Vec::new(), identity: None, newest: 0 };
         while switch.wait_for(|enabled| *enabled).await.is_ok() {
             tokio::select! {
                 _ = async { switch.wait_for(|enabled| !enabled).await.map(drop) } => {}
@@ -131,6 +148,7 @@ impl<S: SettingsSource> Follower<'_, S> {
             let begun = Instant::now();
             let mut monitor = None;
             let Err(error) = self.session(&mut monitor).await;
+            self.service.diagnostics.lock().is_cluster_unsupported |= error.is_unsupported();
             let error =
                 monitor.map_or_else(|| error.to_string(), |address| format!("monitor {address}: {error}"));
             if self.service.has_map() && begun.elapsed() >= STABLE_AFTER {
@@ -158,7 +176,7 @@ impl<S: SettingsSource> Follower<'_, S> {
         }
         let peer = self.untried.pop().ok_or(SessionError::NoMonitor)?;
         let address = peer.socket.ok_or(SessionError::NoMonitor)?;
-        let settings = self.source.settings().map_err(SessionError::Settings)?;
+        let settings = self.source.settings().map_err(SessionError::UnsupportedSettings)?;
         let key = match self.source.key().await {
             Err(error) if !settings.methods.contains(&Method::None) => {
                 return Err(SessionError::Settings(error));
@@ -259,7 +277,7 @@ impl<S: SettingsSource> Active<'_, '_, S> {
         if now - last_input > SILENCE_MAX {
             return Err(SessionError::Silent);
         }
-        if self.follower.source.settings().map_err(SessionError::Settings)? != self.settings {
+        if self.follower.source.settings().map_err(SessionError::UnsupportedSettings)? != self.settings {
             return Err(SessionError::Reconfigured);
         }
         if let Some(renewal) = &mut self.renewal {
@@ -333,6 +351,7 @@ impl<S: SettingsSource> Active<'_, '_, S> {
         service.publish(Some(ClusterView { map: map.clone(), tickets: tickets.clone(), settings }));
         let mut diagnostics = service.diagnostics.lock();
         (diagnostics.monitor, diagnostics.monitor_error) = (Some(self.address), None);
+        diagnostics.is_cluster_unsupported = false;
     }
 }
 

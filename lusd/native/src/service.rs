@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use lusd_block::shard::ShardContext;
+use lusd_common::health::HealthChecks;
 use lusd_completion::CompletionQueue;
 use lusd_rados::address::{AddressType, EntityAddress};
 use lusd_rados::cephx::Tickets;
@@ -17,7 +18,9 @@ use tokio::sync::watch;
 use tracing::info;
 
 use crate::counters::{Counts, Reason, ShardCounters};
-use crate::monitor::Settings;
+use crate::health;
+use crate::monitor::{Settings, SettingsSource};
+use crate::recent_writes::RecentWrites;
 use crate::shard::Driver;
 
 /// Maximum number of OSD connections of one shard: enough for 1,000 OSDs and one data client.
@@ -88,6 +91,9 @@ pub trait Requester {
     /// Submits the read to librbd, which completes it on `queue`.
     fn fall_back(&self, queue: &Arc<CompletionQueue>, request: &Request, reason: Reason);
 
+    /// Like [`fall_back`](Self::fall_back), and sets `is_complete` when librbd has completed the read.
+    fn duplicate(&self, queue: &Arc<CompletionQueue>, request: &Request, is_complete: Arc<AtomicBool>);
+
     /// Reports that the byte at this offset of the image is beyond the end of its object.
     fn note_end(&self, offset: u64);
 }
@@ -134,13 +140,16 @@ pub struct Status {
     pub unsupported_pools: Vec<(i64, String)>,
 }
 
-/// The details that only the admin socket needs.
+/// The details that only the admin socket and the health check need.
 #[derive(Default)]
 pub(crate) struct Diagnostics {
     pub(crate) monitor: Option<SocketAddr>,
     pub(crate) tickets_received: u64,
     pub(crate) monitor_error: Option<String>,
     pub(crate) last_osd_error: Option<String>,
+    pub(crate) last_image_error: Option<String>,
+    /// Whether there is no monitor session because of a setting or a release that native reads do not support.
+    pub(crate) is_cluster_unsupported: bool,
     unsupported_pools: BTreeMap<i64, Unsupported>,
 }
 
@@ -151,6 +160,10 @@ pub struct Service {
     pub(crate) switch: watch::Sender<bool>,
     /// `None` while there is no working monitor session.
     pub(crate) view: watch::Sender<Option<Arc<ClusterView>>>,
+    /// Whether `view` has a value, for the data path.
+    has_map: AtomicBool,
+    /// The writes that native reads must avoid. A back end enters every write, also while native reads are disabled.
+    pub recent_writes: RecentWrites,
     /// The number of the latest call to `newest_epoch`.
     pub(crate) epoch_wanted: watch::Sender<u64>,
     /// The number of the latest call to `newest_epoch` that a monitor has answered, and the answer.
@@ -163,12 +176,14 @@ pub struct Service {
 
 impl Service {
     /// Creates the state for `shards` shards that together may use `sockets_max` file descriptors. No read is native
-    /// until [`Service::follow_monitors`] runs.
+    /// until [`Service::run`] runs.
     pub fn new(enabled: bool, shards: usize, sockets_max: usize) -> Arc<Self> {
         Arc::new(Self {
             enabled: AtomicBool::new(enabled),
             switch: watch::Sender::new(enabled),
             view: watch::Sender::new(None),
+            has_map: AtomicBool::new(false),
+            recent_writes: RecentWrites::new(),
             epoch_wanted: watch::Sender::new(0),
             epoch_answered: watch::Sender::new((0, 0)),
             counters: (0..shards).map(|_| ShardCounters::default()).collect(),
@@ -176,6 +191,15 @@ impl Service {
             diagnostics: Mutex::default(),
             connection_counter: AtomicU64::new(1),
         })
+    }
+
+    /// Follows the monitors, confirms writes and reports failures. Never returns.
+    pub async fn run(self: Arc<Self>, source: impl SettingsSource, health_checks: Arc<HealthChecks>) {
+        tokio::join!(
+            self.follow_monitors(source),
+            self.recent_writes.confirm(|| self.newest_epoch()),
+            health::report(&self, &health_checks)
+        );
     }
 
     /// Whether native reads are enabled.
@@ -186,7 +210,7 @@ impl Service {
 
     /// Whether the daemon has a monitor session and an OSD map.
     pub fn has_map(&self) -> bool {
-        self.view.borrow().is_some()
+        self.has_map.load(Relaxed)
     }
 
     /// Enables or disables native reads. Disabling them closes all their connections.
@@ -269,6 +293,11 @@ impl Service {
         }
     }
 
+    /// Records why the reads of an image are counted as [`Reason::ImageError`].
+    pub fn note_image_error(&self, error: String) {
+        self.diagnostics.lock().last_image_error = Some(error);
+    }
+
     /// Hands a new view to the shards.
     pub(crate) fn publish(&self, view: Option<ClusterView>) {
         if let Some(view) = &view {
@@ -277,6 +306,7 @@ impl Service {
                 .unsupported_pools
                 .retain(|id, why| view.map.pool(*id).err() == Some(*why));
         }
+        self.has_map.store(view.is_some(), Relaxed);
         self.view.send_replace(view.map(Arc::new));
     }
 }

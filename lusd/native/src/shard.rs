@@ -1,8 +1,10 @@
 //! The driver of one shard: routes each read to a connection, and follows the OSD map and the clock.
 
 mod connection;
+mod in_flight;
 mod routes;
 mod socket;
+mod suspensions;
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -15,7 +17,7 @@ use lusd_block::shard::ShardContext;
 use lusd_common::clock;
 use lusd_rados::address::EntityAddress;
 use lusd_rados::osd;
-use lusd_rados::pg::{OsdId, PgId};
+use lusd_rados::pg::OsdId;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
@@ -38,8 +40,10 @@ type ConnectionKey = (EntityAddress, OsdId);
 pub(crate) struct Driver {
     service: Arc<Service>,
     shard: ShardContext,
-    /// `None` while there is no working monitor session.
+    /// `None` until the first monitor session works.
     routes: RefCell<Option<Routes>>,
+    /// The newest epoch that an OSD has mentioned.
+    osd_epoch: Cell<u32>,
     connections: RefCell<HashMap<ConnectionKey, Rc<RefCell<Connection>>>>,
     staging: RefCell<Box<[u8]>>,
     last_tid: Cell<u64>,
@@ -55,6 +59,7 @@ impl Driver {
             service,
             shard,
             routes: RefCell::new(routes),
+            osd_epoch: Cell::new(0),
             connections: RefCell::default(),
             staging: RefCell::new(vec![0; STAGING_BYTES].into()),
         });
@@ -65,8 +70,9 @@ impl Driver {
     /// Sends a read, or returns the reason why it cannot be sent now.
     pub(crate) fn read(self: &Rc<Self>, read: &ObjectRead<'_>, request: Request) -> Result<(), Reason> {
         let mut routes = self.routes.borrow_mut();
-        let routes =
-            routes.as_mut().filter(|routes| routes.epoch() >= read.min_epoch).ok_or(Reason::NoMap)?;
+        let min_epoch = read.min_epoch.max(self.osd_epoch.get());
+        let routes = routes.as_mut().filter(|routes| self.service.has_map() && routes.epoch() >= min_epoch);
+        let routes = routes.ok_or(Reason::NoMap)?;
         let (location, primary) = routes.locate(read, &self.service)?;
         let mut connections = self.connections.borrow_mut();
         let is_full = connections.len() >= self.service.connections_per_shard;
@@ -116,30 +122,22 @@ impl Driver {
 
     /// Switches to a new view. An OSD silently drops reads that the new map sends elsewhere, so those go to librbd.
     fn change_view(&self, view: Option<Arc<ClusterView>>) {
-        let Some(view) = view else {
-            // Reads in flight stay valid, and their timeout covers any map change that the daemon now misses.
-            return drop(self.routes.take());
-        };
-        let old = self.routes.take();
-        let new = Routes::new(view.clone());
+        // Without a monitor session the reads in flight stay valid, and so does the map that they were sent with.
+        let Some(view) = view else { return };
+        let Some(old) = self.routes.replace(Some(Routes::new(view.clone()))) else { return };
         self.connections.borrow_mut().retain(|_, connection| {
             let mut connection = connection.borrow_mut();
             if !connection.fits(&view) {
                 connection.close(self, Reason::PgChanged);
                 return false;
             }
-            let has_changed = |pg| !old.as_ref().is_some_and(|old| old.has_same_mapping(&new, pg));
-            connection.fall_back_pgs(self, has_changed, Reason::PgChanged);
+            connection.follow_map(self, &old.view.map, &view.map);
             true
         });
-        self.routes.replace(Some(new));
     }
 
     fn tick(&self) {
         let now = clock::now();
-        if let Some(routes) = self.routes.borrow_mut().as_mut() {
-            routes.resume_due(now);
-        }
         let mut established = 0;
         self.connections.borrow_mut().retain(|_, connection| {
             let mut connection = connection.borrow_mut();
@@ -165,10 +163,8 @@ impl Driver {
         request.requester.fall_back(&self.shard.queue, request, reason);
     }
 
-    /// Suspends or resumes native reads from one PG.
-    fn set_suspended(&self, pg: PgId, suspended: bool) {
-        if let Some(routes) = self.routes.borrow_mut().as_mut() {
-            routes.set_suspended(pg, suspended);
-        }
+    /// Stops native reads until this shard's map is as new as an OSD's.
+    fn note_osd_epoch(&self, epoch: u32) {
+        self.osd_epoch.set(self.osd_epoch.get().max(epoch));
     }
 }

@@ -2,9 +2,11 @@
 //! directly to the OSDs where [`native`] allows it.
 #![forbid(unsafe_code)]
 
+mod listed_objects;
 pub mod native;
 mod object_ends;
 pub mod settings;
+mod write_tracker;
 
 use bytes::Bytes;
 use lusd_block::backend::{Backend, BackendError, BackendFuture, Primitive, Submitted, fully_mapped};
@@ -29,6 +31,7 @@ impl Backend for RbdBackend {
         if self.native.as_ref().is_some_and(|native| native.submit(shard, &op, token)) {
             return Submitted::Pending;
         }
+        let tracked = self.native.as_ref().map_or(token.into(), |native| native.track(&op, token));
         let (image, queue) = (&self.image, &shard.queue);
         let result = match op {
             Primitive::Read { offset, len } => {
@@ -36,7 +39,7 @@ impl Backend for RbdBackend {
             }
             Primitive::Write { offset, data } => {
                 let buffers: SmallVec<[Bytes; 2]> = smallvec![data];
-                image.write(queue, token, offset, buffers)
+                image.write(queue, tracked, offset, buffers)
             }
             Primitive::Flush => image.flush(queue, token),
             Primitive::Mapped { offset, len } if image.rate_limit().is_some() => {
@@ -44,10 +47,10 @@ impl Backend for RbdBackend {
             }
             Primitive::Mapped { offset, len } => return Submitted::Done(Ok(fully_mapped(offset, len))),
             Primitive::WriteZeroes { offset, len, may_unmap } => {
-                image.write_zeroes(queue, token, offset, len, !may_unmap)
+                image.write_zeroes(queue, tracked, offset, len, !may_unmap)
             }
             Primitive::WriteSame { offset, len, pattern } => {
-                image.write_same(queue, token, offset, len, pattern)
+                image.write_same(queue, tracked, offset, len, pattern)
             }
         };
         match result {

@@ -1,7 +1,8 @@
 //! Decides which reads of an image go directly to the OSDs, and maps them to objects.
 //!
-//! An object that exists holds all its data, also in a clone, so a read needs neither the object map nor the parent. If
-//! the object does not exist or ends early, librbd serves the read: only librbd knows whether a shrink is under way.
+//! An object that exists holds all its data, also in a clone, so a read does not need the parent. librbd serves the read
+//! if the object map does not list the object, or if the object is missing or ends early: only librbd knows whether a
+//! shrink is under way.
 //!
 //! The first read after the takeover, and after each header change, starts a check of the image in the background.
 //! librbd serves all reads until the check has finished.
@@ -16,7 +17,7 @@ use arc_swap::ArcSwapOption;
 use lusd_block::backend::Primitive;
 use lusd_block::buffer;
 use lusd_block::shard::ShardContext;
-use lusd_ceph::{Cluster, Features, Image, ImageHeader, ImageOptions, Pool};
+use lusd_ceph::{Cluster, Features, Image, ImageHeader, ImageOptions, Pool, Token};
 use lusd_common::clock;
 use lusd_completion::CompletionQueue;
 use lusd_native::{Client, ObjectRead, Reason, Request, Requester, Service, SettingsSource};
@@ -25,8 +26,10 @@ use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tracing::{Instrument, debug, info};
 
+use crate::listed_objects::ListedObjects;
 use crate::object_ends::ObjectEnds;
 use crate::settings::LibradosSettings;
+use crate::write_tracker::{Change, WriteTracker};
 
 /// The image features that do not change where an image's data is, or who must see its reads.
 const SUPPORTED: Features = Features(
@@ -74,6 +77,8 @@ struct Shared {
     /// True from the request for a check until its result is stored.
     is_checking: AtomicBool,
     check_wanted: Arc<Notify>,
+    has_check_failed: AtomicBool,
+    writes: Arc<WriteTracker>,
 }
 
 /// The result of a check. It is valid until the header changes.
@@ -91,6 +96,8 @@ struct CheckedImage {
     pool: i64,
     namespace: String,
     object_prefix: String,
+    /// `None` if the image has no object map.
+    listed: Option<Arc<ListedObjects>>,
     ends: ObjectEnds,
     since: Instant,
     /// The number of whole access time intervals from `since` to the last read that was given to librbd.
@@ -103,6 +110,8 @@ impl NativeReads {
     pub fn new(client: NativeClient, pool: Pool, image: Image) -> Self {
         let check_wanted = Arc::<Notify>::default();
         let shared = Arc::new(Shared {
+            writes: WriteTracker::new(client.service.clone()),
+            has_check_failed: AtomicBool::new(false),
             client,
             image,
             checked: ArcSwapOption::empty(),
@@ -115,31 +124,38 @@ impl NativeReads {
 
     /// Returns true if `op` is a read and has been sent natively. Otherwise the caller must submit `op` to librbd.
     pub(crate) fn submit(&self, shard: &ShardContext, op: &Primitive, token: u64) -> bool {
-        let (offset, len, is_discard) = match *op {
-            Primitive::Read { offset, len } => {
-                let sent = self.read(shard, token, offset, len);
-                return sent
-                    .inspect_err(|reason| self.shared.client.service.count_librbd(shard, *reason))
-                    .is_ok();
+        let Primitive::Read { offset, len } = *op else { return false };
+        let sent = self.read(shard, token, offset, len);
+        sent.inspect_err(|reason| self.shared.client.service.count_librbd(shard, *reason)).is_ok()
+    }
+
+    /// Returns the token under which `op` must be submitted to librbd if it changes data.
+    pub(crate) fn track(&self, op: &Primitive, token: u64) -> Token {
+        let (offset, len, change) = match *op {
+            Primitive::Read { .. } | Primitive::Flush | Primitive::Mapped { .. } => return token.into(),
+            Primitive::Write { offset, ref data } => (offset, data.len() as u64, Change::Data),
+            Primitive::WriteSame { offset, len, ref pattern } if pattern.iter().any(|byte| *byte != 0) => {
+                (offset, len, Change::Data)
             }
-            Primitive::Flush | Primitive::Mapped { .. } => return false,
-            Primitive::Write { offset, ref data } => (offset, data.len() as u64, false),
-            Primitive::WriteSame { offset, len, .. } => (offset, len, false),
-            Primitive::WriteZeroes { offset, len, may_unmap } => (offset, len, may_unmap),
+            Primitive::WriteZeroes { offset, len, may_unmap: true } => (offset, len, Change::Discard),
+            Primitive::WriteSame { offset, len, .. } | Primitive::WriteZeroes { offset, len, .. } => {
+                (offset, len, Change::Zeros)
+            }
         };
         if let Some(checked) = &*self.shared.checked.load() {
             let last = offset + len.saturating_sub(1);
-            if is_discard {
+            if change == Change::Discard {
                 checked.ends.note_discard(offset, last)
             } else {
                 checked.ends.note_write(offset, last)
             }
         }
-        false
+        self.shared.writes.begin(change, offset, len, token)
     }
 
     fn read(&self, shard: &ShardContext, token: u64, offset: u64, len: usize) -> Result<(), Reason> {
-        let Shared { client, checked, is_checking, check_wanted, .. } = &*self.shared;
+        let Shared { client, checked, is_checking, check_wanted, has_check_failed, writes, .. } =
+            &*self.shared;
         if !client.service.is_enabled() {
             return Err(Reason::Disabled);
         }
@@ -148,7 +164,8 @@ impl NativeReads {
             if !is_checking.swap(true, Acquire) {
                 check_wanted.notify_one();
             }
-            return Err(if client.service.has_map() { Reason::ImageCheck } else { Reason::NoMap });
+            let reason = if has_check_failed.load(Relaxed) { Reason::ImageError } else { Reason::ImageCheck };
+            return Err(if client.service.has_map() { reason } else { Reason::NoMap });
         };
         checked.obstacle.map_or(Ok(()), Err)?;
         let (object, within) = (offset / checked.object_size, offset % checked.object_size);
@@ -156,15 +173,19 @@ impl NativeReads {
         if len == 0 || within + len as u64 > checked.object_size || offset + len as u64 > checked.size {
             return Err(Reason::NotInOneObject);
         }
-        if checked.ends.is_missing(offset + len as u64 - 1) {
+        let is_listed = checked.listed.as_ref().is_none_or(|listed| listed.contains(object));
+        if !is_listed || checked.ends.is_missing(offset + len as u64 - 1) {
             return Err(Reason::ObjectAbsent);
         }
+        let Some(write_epoch) = writes.min_epoch(offset, len as u64) else {
+            return Err(if client.service.has_map() { Reason::RecentWrite } else { Reason::NoMap });
+        };
         if checked.take_access_time_turn() {
             return Err(Reason::AccessTime);
         }
         let read = ObjectRead {
             client: &client.identity,
-            min_epoch: checked.min_epoch,
+            min_epoch: checked.min_epoch.max(write_epoch),
             pool: checked.pool,
             namespace: checked.namespace.as_bytes(),
             name: &object_name(&checked.object_prefix, object),
@@ -186,6 +207,13 @@ impl CheckedImage {
         self.header_changes == self.image.header_changes()
     }
 
+    /// Returns false if librbd refused the read, which has then completed with an error.
+    fn read_with_librbd(&self, queue: &Arc<CompletionQueue>, request: &Request, token: Token) -> bool {
+        let &Request { offset, len, .. } = request;
+        let submitted = self.image.read(queue, token, offset, buffer::with_capacity(len), len);
+        submitted.inspect_err(|refused| queue.complete(request.token, Err(refused.errno))).is_ok()
+    }
+
     /// Returns true once in each access time interval.
     fn take_access_time_turn(&self) -> bool {
         let interval = clock::since(self.since).as_secs() / ACCESS_TIME_INTERVAL_S;
@@ -196,12 +224,17 @@ impl CheckedImage {
 
 impl Requester for CheckedImage {
     fn fall_back(&self, queue: &Arc<CompletionQueue>, request: &Request, reason: Reason) {
-        let &Request { token, offset, len, .. } = request;
         if reason == Reason::ObjectNotFound {
-            self.ends.note_not_found(offset);
+            self.ends.note_not_found(request.offset);
         }
-        if let Err(refused) = self.image.read(queue, token, offset, buffer::with_capacity(len), len) {
-            queue.complete(token, Err(refused.errno));
+        self.read_with_librbd(queue, request, request.token.into());
+    }
+
+    fn duplicate(&self, queue: &Arc<CompletionQueue>, request: &Request, is_complete: Arc<AtomicBool>) {
+        let observer = is_complete.clone();
+        let token = Token::observed(request.token, move |_| observer.store(true, Relaxed));
+        if !self.read_with_librbd(queue, request, token) {
+            is_complete.store(true, Relaxed);
         }
     }
 
@@ -229,6 +262,28 @@ fn obstacle(header: &ImageHeader, options: &ImageOptions) -> Option<Reason> {
     }
 }
 
+/// Reads the header of an image, and its object map if it has one.
+///
+/// The flag that marks a map as invalid is ignored. librbd then reads every object, so any subset is safe.
+async fn read_image(
+    pool: &Pool,
+    image_id: &str,
+    writes: &WriteTracker,
+) -> lusd_ceph::Result<(ImageHeader, Option<Arc<ListedObjects>>)> {
+    let header = pool.image_header(image_id, &[]).await?;
+    let (size, object_size) = (header.size, header.layout.object_size);
+    let listed = header
+        .features
+        .contains(Features::OBJECT_MAP)
+        .then(|| Arc::new(ListedObjects::new(size, object_size)));
+    // A write that completes from here on is entered in the new table, and an earlier one is in the stored map.
+    writes.listed.store(listed.clone());
+    if let Some(listed) = &listed {
+        pool.scan_object_map(image_id, size.div_ceil(object_size), |object| listed.insert(object)).await?;
+    }
+    Ok((header, listed))
+}
+
 /// Checks the image whenever a read asks for it. The task holds no reference to the image while it waits, so it cannot
 /// delay a handover.
 async fn run_checks(shared: Weak<Shared>, pool: Pool, wanted: Arc<Notify>) {
@@ -236,15 +291,23 @@ async fn run_checks(shared: Weak<Shared>, pool: Pool, wanted: Arc<Notify>) {
     loop {
         wanted.notified().await;
         let before = |it: Arc<Shared>| {
-            (it.client.service.clone(), it.image.id().to_owned(), it.image.header_changes())
+            (
+                it.client.service.clone(),
+                it.writes.clone(),
+                it.image.id().to_owned(),
+                it.image.header_changes(),
+            )
         };
-        let Some((service, image_id, header_changes)) = shared.upgrade().map(before) else { return };
-        let (header, options, min_epoch) =
-            tokio::join!(pool.image_header(&image_id, &[]), pool.image_options(), service.newest_epoch());
-        let (header, options) = match header.and_then(|header| Ok((header, options?))) {
+        let Some((service, writes, image_id, header_changes)) = shared.upgrade().map(before) else { return };
+        let (image, options, min_epoch) =
+            tokio::join!(read_image(&pool, &image_id, &writes), pool.image_options(), service.newest_epoch());
+        let read = image.and_then(|image| Ok((image, options?)));
+        shared.upgrade().inspect(|shared| shared.has_check_failed.store(read.is_err(), Relaxed));
+        let ((header, listed), options) = match read {
             Ok(read) => read,
             Err(error) => {
                 debug!(%error, "cannot check the image for native reads");
+                service.note_image_error(error.to_string());
                 tokio::time::sleep(CHECK_RETRY).await;
                 shared.upgrade().inspect(|shared| shared.is_checking.store(false, Release));
                 continue;
@@ -276,6 +339,7 @@ async fn run_checks(shared: Weak<Shared>, pool: Pool, wanted: Arc<Notify>) {
             object_size: header.layout.object_size,
             pool: header.data_pool_id.unwrap_or(pool.id()),
             namespace: pool.namespace().to_owned(),
+            listed,
             ends: ObjectEnds::new(header.size, header.layout.object_size),
             object_prefix: header.object_prefix,
             since: clock::now(),

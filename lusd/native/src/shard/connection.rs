@@ -3,11 +3,10 @@
 //! ```text
 //!   closed ──a read needs it, and the backoff has passed──► handshake ──► established
 //!     ▲                                                         │             │
-//!     └───────────── error, timeout or fence; reads in flight go to librbd ───┘
+//!     └───────────── error, silence or fence; reads in flight go to librbd ───┘
 //! ```
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
 use std::fmt::Display;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
@@ -19,19 +18,23 @@ use lusd_common::backoff::Backoff;
 use lusd_common::clock;
 use lusd_completion::Errno;
 use lusd_rados::address::EntityAddress;
+use lusd_rados::encoding::DecodeError;
 use lusd_rados::features;
 use lusd_rados::msgr::Mode;
 use lusd_rados::osd::{self, Event, Session};
+use lusd_rados::osdmap::OsdMap;
 use lusd_rados::pg::{OsdId, PgId};
 use tokio::task::AbortHandle;
 use tracing::debug;
 
+use super::in_flight::{InFlight, Lost, PendingRead};
+use super::suspensions::{SUSPENSION, Suspensions};
 use super::{Driver, socket};
 use crate::counters::Reason;
 use crate::service::{Client, ClusterView, Request, random};
 
-/// A read without a reply goes to librbd after this time.
-const READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// Reads from this length on are sparse. It is the default of librbd's `rbd_sparse_read_threshold_bytes`.
+const SPARSE_MIN_BYTES: u32 = 64 << 10;
 /// Time limit for connecting and authenticating.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection that no read has needed for this long is closed.
@@ -43,11 +46,10 @@ const READS_MAX: usize = 1024;
 /// No read is added while this many bytes wait to be sent.
 const OUTPUT_MAX_BYTES: usize = 64 << 10;
 
-struct PendingRead {
-    tid: u64,
-    pg: PgId,
-    sent: Instant,
+struct SentRead {
     request: Request,
+    /// The offset in the object.
+    offset: u64,
 }
 
 /// The parts of a connection that exist only while its socket does.
@@ -63,13 +65,12 @@ pub(super) struct Connection {
     osd: OsdId,
     address: EntityAddress,
     open: Option<Open>,
-    /// The reads in flight, in ascending order of their transaction IDs.
-    pending: VecDeque<PendingRead>,
+    in_flight: InFlight<SentRead>,
+    suspensions: Suspensions,
     /// Wakes the socket's task when there is output.
     pub(super) waker: Option<Waker>,
     /// When a read last needed this connection.
     last_used: Instant,
-    last_input: Instant,
     backoff: Backoff,
     retry_at: Instant,
 }
@@ -82,10 +83,10 @@ impl Connection {
             osd,
             address,
             open: None,
-            pending: VecDeque::new(),
+            in_flight: InFlight::new(now),
+            suspensions: Suspensions::default(),
             waker: None,
             last_used: now,
-            last_input: now,
             backoff: RECONNECT,
             retry_at: now,
         }
@@ -140,25 +141,35 @@ impl Connection {
 
     /// Whether the connection is idle, or its data client is gone.
     pub(super) fn is_unused(&self, now: Instant) -> bool {
-        self.client.strong_count() == 0 || (self.pending.is_empty() && now - self.last_used > IDLE_TIMEOUT)
+        self.client.strong_count() == 0
+            || (self.in_flight.count() == 0 && now - self.last_used > IDLE_TIMEOUT)
     }
 
     /// Queues a read. The socket's task runs after the submitting task, so one write carries all reads of a batch.
     pub(super) fn send(&mut self, op: &osd::Read<'_>, request: Request) -> Result<(), Reason> {
         self.last_used = clock::now();
         let session = self.open.as_mut().map(|open| &mut open.session);
-        let session = session.filter(|session| session.is_ready()).ok_or(Reason::NotConnected)?;
+        let Some(session) = session.filter(|session| session.is_ready()) else {
+            return Err(if self.backoff == RECONNECT {
+                Reason::NotConnected
+            } else {
+                Reason::OsdUnreachable
+            });
+        };
         // Ceph does not promise that a fence covers these connections, so a release that was not tested gets no reads.
         if session.peer_features().is_none_or(|offered| offered & !features::SUPPORTED != 0) {
             return Err(Reason::OsdUnsupported);
         }
-        if self.pending.len() >= READS_MAX
+        self.suspensions.admit(op.pg, self.last_used)?;
+        let send = if op.len >= SPARSE_MIN_BYTES { Session::send_sparse_read } else { Session::send_read };
+        if self.in_flight.count() >= READS_MAX
             || session.output().len() >= OUTPUT_MAX_BYTES
-            || !session.send_read(op)
+            || !send(session, op)
         {
             return Err(Reason::Limit);
         }
-        self.pending.push_back(PendingRead { tid: op.tid, pg: op.pg, sent: self.last_used, request });
+        let request = SentRead { request, offset: op.offset };
+        self.in_flight.push(PendingRead { tid: op.tid, pg: op.pg, sent: self.last_used, request });
         if let Some(waker) = self.waker.take() {
             waker.wake();
         }
@@ -167,86 +178,133 @@ impl Connection {
 
     /// Handles the events of one batch of input. Appends the token and the data of each successful read to `done`.
     pub(super) fn handle(&mut self, driver: &Driver, events: &mut Vec<Event>, done: &mut Vec<(u64, Bytes)>) {
-        self.last_input = clock::now();
+        self.in_flight.last_input = clock::now();
         for event in events.drain(..) {
             match event {
-                Event::Reply { tid, result, data, .. } => done.extend(self.reply(driver, tid, result, data)),
-                Event::Backoff { pg, blocked, .. } => {
-                    // The OSD drops the reads that a backoff covers, and expects the client to send them again.
-                    driver.set_suspended(pg, blocked);
-                    self.fall_back_pgs(driver, |it| it == pg, Reason::Backoff);
+                // An earlier event of this batch has closed the connection.
+                _ if self.open.is_none() => {}
+                Event::Reply { tid, result, epoch, data } => {
+                    driver.note_osd_epoch(epoch);
+                    done.extend(self.reply(driver, tid, result, |_| Ok(data.into())));
                 }
-                _ => {}
+                Event::SparseReply { tid, epoch, data } => {
+                    driver.note_osd_epoch(epoch);
+                    done.extend(
+                        self.reply(driver, tid, 0, |read| data.expand(read.offset, read.request.len)),
+                    );
+                }
+                Event::Backoff { pg, blocked: true, id } => {
+                    // The OSD drops the reads that a backoff covers, and expects the client to send them again.
+                    self.fall_back_pgs(driver, |it| it == pg, Reason::Backoff);
+                    if !self.suspensions.begin_backoff(pg, id) {
+                        self.fail(driver, &"too many backoffs");
+                    }
+                }
+                Event::Backoff { pg, blocked: false, id } => self.suspensions.end_backoff(pg, id),
+                Event::Map { newest: Some(epoch) } => driver.note_osd_epoch(epoch),
+                Event::Map { newest: None } | Event::Ready => {}
             }
         }
     }
 
-    fn reply(&mut self, driver: &Driver, tid: u64, result: i32, data: Vec<u8>) -> Option<(u64, Bytes)> {
-        // A read that is no longer pending has been handed to librbd.
-        let at = self.pending.binary_search_by_key(&tid, |read| read.tid).ok()?;
-        let PendingRead { pg, request, .. } = self.pending.remove(at)?;
-        let reason = if result >= 0 && data.len() <= request.len {
-            self.backoff = RECONNECT;
-            if data.len() == request.len {
-                return Some((request.token, data.into()));
+    fn reply(
+        &mut self,
+        driver: &Driver,
+        tid: u64,
+        result: i32,
+        data: impl FnOnce(&SentRead) -> Result<Bytes, DecodeError>,
+    ) -> Option<(u64, Bytes)> {
+        let PendingRead { pg, sent, request: read, .. } = self.in_flight.answer(tid)?;
+        let request = &read.request;
+        let reason = match data(&read) {
+            Ok(data) if result >= 0 && data.len() <= request.len => {
+                self.note_success(pg, sent);
+                if data.len() == request.len {
+                    return Some((request.token, data));
+                }
+                // Padding with zeros would be wrong if a shrink has just truncated the object.
+                request.requester.note_end(request.offset + data.len() as u64);
+                Reason::ObjectShort
             }
-            // Padding with zeros would be wrong if a shrink has just truncated the object.
-            request.requester.note_end(request.offset + data.len() as u64);
-            Reason::ObjectShort
-        } else if result == -Errno::ENOENT.raw() {
-            Reason::ObjectNotFound
-        } else if result == -Errno::ESHUTDOWN.raw() {
-            self.fail(driver, &"the data client is blocklisted");
-            Reason::Fenced
-        } else {
-            debug!(osd = self.osd, %pg, result, "native read failed; using librbd");
-            driver.set_suspended(pg, true);
-            Reason::OsdError
+            _ if result == -Errno::ENOENT.raw() => {
+                self.note_success(pg, sent);
+                Reason::ObjectNotFound
+            }
+            _ if result == -Errno::ESHUTDOWN.raw() => {
+                self.fail(driver, &"the data client is blocklisted");
+                Reason::Fenced
+            }
+            _ => {
+                let error: &dyn Display =
+                    if result < 0 { &Errno::from_raw(result) } else { &"invalid reply" };
+                self.suspend(driver, pg, error);
+                Reason::OsdError
+            }
         };
-        driver.fall_back(&request, reason);
+        driver.fall_back(request, reason);
         None
     }
 
-    /// Hands the reads in flight to librbd whose PG is selected by `which`.
-    pub(super) fn fall_back_pgs(
-        &mut self,
-        driver: &Driver,
-        mut which: impl FnMut(PgId) -> bool,
-        reason: Reason,
-    ) {
-        self.pending.retain(|read| {
-            let selected = which(read.pg);
-            if selected {
-                driver.fall_back(&read.request, reason);
-            }
-            !selected
-        });
+    fn note_success(&mut self, pg: PgId, sent: Instant) {
+        self.backoff = RECONNECT;
+        self.suspensions.note_success(pg, sent);
     }
 
-    /// Hands overdue reads to librbd, and closes the connection if the OSD has fallen silent.
-    pub(super) fn check_timeouts(&mut self, driver: &Driver, now: Instant) {
-        let mut is_silent = false;
-        while let Some(read) = self.pending.pop_front_if(|read| now - read.sent >= READ_TIMEOUT) {
-            is_silent |= self.last_input < read.sent;
-            driver.set_suspended(read.pg, true);
-            driver.fall_back(&read.request, Reason::Timeout);
+    fn suspend(&mut self, driver: &Driver, pg: PgId, error: &dyn Display) {
+        self.note_error(driver, &format_args!("PG {pg}: {error}"));
+        self.suspensions.note_failure(pg, clock::now());
+    }
+
+    fn note_error(&self, driver: &Driver, error: &dyn Display) {
+        debug!(osd = self.osd, %error, "native reads failed; using librbd");
+        // A shard never waits for a lock. An error that persists is recorded the next time.
+        if let Some(mut diagnostics) = driver.service.diagnostics.try_lock() {
+            diagnostics.last_osd_error = Some(format!("osd.{}: {error}", self.osd));
         }
-        if is_silent {
-            self.fail(driver, &"no reply");
-        } else if !self.is_established()
+    }
+
+    /// Hands the reads to librbd that the OSD drops because of a new map.
+    pub(super) fn follow_map(&mut self, driver: &Driver, old: &OsdMap, new: &OsdMap) {
+        let has_changed = |pg| old.drops_requests(new, pg);
+        self.fall_back_pgs(driver, has_changed, Reason::PgChanged);
+        self.suspensions.forget_failures(has_changed);
+        // The primary ends its backoffs itself, and may have sent them under the new map already.
+        self.suspensions
+            .forget_backoffs(|pg| !new.mapping(pg).is_ok_and(|it| it.acting_primary == Some(self.osd)));
+    }
+
+    /// Hands the reads in flight to librbd whose PG is selected by `which`.
+    fn fall_back_pgs(&mut self, driver: &Driver, which: impl Fn(PgId) -> bool, reason: Reason) {
+        self.in_flight.remove_pgs(which, |read| driver.fall_back(&read.request, reason));
+    }
+
+    /// Looks for lost reads, and for a handshake that takes too long.
+    pub(super) fn check_timeouts(&mut self, driver: &Driver, now: Instant) {
+        const NO_REPLY: &str = "no reply, although librbd gets one";
+        if let Some(Lost { pg, is_silent }) = self.in_flight.take_lost(now) {
+            self.suspend(driver, pg, &NO_REPLY);
+            self.fall_back_pgs(driver, |it| it == pg, Reason::PgSuspended);
+            if is_silent {
+                // Each such failure stalls the hosts for seconds, so it must not be repeated soon.
+                self.backoff = std::cmp::max_by_key(self.backoff, SUSPENSION, Backoff::delay);
+                self.fail(driver, &NO_REPLY);
+            }
+        }
+        if let Some((SentRead { request, .. }, is_complete)) = self.in_flight.take_overdue(now) {
+            driver.counters().count_librbd(Reason::Timeout);
+            request.requester.duplicate(&driver.shard.queue, &request, is_complete);
+        }
+        if !self.is_established()
             && self.open.as_ref().is_some_and(|open| now - open.since > HANDSHAKE_TIMEOUT)
         {
             self.fail(driver, &"the handshake timed out");
         }
-        if self.pending.is_empty() && now - self.last_used > READ_TIMEOUT {
-            self.pending.shrink_to_fit();
-        }
+        self.in_flight.shrink_if_idle(now);
     }
 
     /// Closes the connection after an error. A later read opens it again.
     pub(super) fn fail(&mut self, driver: &Driver, error: &dyn Display) {
-        debug!(osd = self.osd, %error, "native connection failed");
-        driver.service.diagnostics.lock().last_osd_error = Some(format!("osd.{}: {error}", self.osd));
+        self.note_error(driver, error);
         self.retry_at = clock::now() + self.backoff.step();
         self.close(driver, Reason::ConnectionLost);
     }
@@ -257,6 +315,7 @@ impl Connection {
             open.task.abort();
         }
         self.waker = None;
+        self.suspensions.forget_backoffs(|_| true);
         self.fall_back_pgs(driver, |_| true, reason);
     }
 }

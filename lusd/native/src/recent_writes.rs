@@ -1,0 +1,194 @@
+//! Keeps native reads away from data that librados may have written under a newer OSD map than the shards have.
+//!
+//! A former primary that has not heard of its replacement still answers reads, and librados does not tell the epoch of
+//! its own map. So a range is read through librbd from the submission of a write until the write is *confirmed*: a
+//! monitor has named its newest epoch, in answer to a request that was made after the write completed. The write took
+//! place in that epoch or an older one, so each primary from that epoch on has it.
+//!
+//! One request confirms a *round*: all writes of the daemon that completed since the previous request. Ranges share
+//! the slots of a table of fixed size. A collision only sends a read to librbd.
+
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicU32, AtomicU64};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+/// The pause between two rounds. It limits a daemon to 20 requests a second, which a monitor answers from memory.
+const ROUND_PAUSE: Duration = Duration::from_millis(50);
+/// Longer writes are entered in the coarse table, so that no write touches many slots.
+const FINE_WRITE_MAX_BYTES: u64 = 256 << 10;
+/// The low bits of a slot count its writes in flight. The others hold the round of the last completed one.
+const COUNT_BITS: u32 = 24;
+const COUNT_MASK: u64 = (1 << COUNT_BITS) - 1;
+
+/// A range of bytes of an image.
+#[derive(Clone, Copy, Debug)]
+pub struct ImageRange {
+    /// From [`RecentWrites::new_image`].
+    pub image: u32,
+    /// The first byte.
+    pub offset: u64,
+    /// The number of bytes.
+    pub len: u64,
+}
+
+/// `SLOTS` slots that each stand for `UNIT` bytes.
+struct Table<const UNIT: u64, const SLOTS: u64>(Box<[AtomicU64]>);
+
+impl<const UNIT: u64, const SLOTS: u64> Table<UNIT, SLOTS> {
+    fn new() -> Self {
+        Self((0..SLOTS).map(|_| AtomicU64::new(0)).collect())
+    }
+
+    fn slots(&self, range: ImageRange) -> impl Iterator<Item = &AtomicU64> {
+        let units = range.offset / UNIT..range.offset.saturating_add(range.len).div_ceil(UNIT);
+        units.map(move |unit| {
+            // Neighbours share a cache line. The hash separates images, and offsets that differ by the table's span.
+            let start =
+                (unit / SLOTS + (u64::from(range.image) << 20)).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
+            &self.0[((start + unit) % SLOTS) as usize]
+        })
+    }
+}
+
+/// The writes of all images of a daemon that are not confirmed yet.
+pub struct RecentWrites {
+    fine: Table<{ 8 << 10 }, { 1 << 17 }>,
+    coarse: Table<{ 1 << 20 }, { 1 << 14 }>,
+    images: AtomicU32,
+    /// The round that a write joins when it completes.
+    open_round: AtomicU64,
+    /// The last round that has a write.
+    wanted_round: AtomicU64,
+    wanted: Notify,
+    confirmed_round: AtomicU64,
+    /// No write up to `confirmed_round` took place in a newer epoch.
+    epoch: AtomicU32,
+}
+
+impl RecentWrites {
+    pub(crate) fn new() -> Self {
+        Self {
+            fine: Table::new(),
+            coarse: Table::new(),
+            images: AtomicU32::new(0),
+            open_round: AtomicU64::new(1),
+            wanted_round: AtomicU64::new(0),
+            wanted: Notify::new(),
+            confirmed_round: AtomicU64::new(0),
+            epoch: AtomicU32::new(0),
+        }
+    }
+
+    /// Returns a number for an image that has been opened.
+    pub fn new_image(&self) -> u32 {
+        self.images.fetch_add(1, SeqCst)
+    }
+
+    /// Records a write or a discard, before it is submitted.
+    pub fn begin(&self, range: ImageRange) {
+        self.update(range, |slot| slot + 1);
+    }
+
+    /// Records the completion of a write, whatever its result. Must follow each [`begin`](Self::begin) once.
+    pub fn end(&self, range: ImageRange) {
+        let round = self.open_round.load(SeqCst);
+        self.update(range, |slot| slot.max((round << COUNT_BITS) | (slot & COUNT_MASK)) - 1);
+        if self.wanted_round.load(SeqCst) < round && self.wanted_round.fetch_max(round, SeqCst) < round {
+            self.wanted.notify_one();
+        }
+    }
+
+    fn update(&self, range: ImageRange, change: impl Fn(u64) -> u64) {
+        let update = |slot: &AtomicU64| {
+            slot.update(SeqCst, SeqCst, &change);
+        };
+        if range.len <= FINE_WRITE_MAX_BYTES {
+            self.fine.slots(range).for_each(update);
+        } else {
+            self.coarse.slots(range).for_each(update);
+        }
+    }
+
+    /// Returns the oldest epoch with which the range may be read, or `None` if it may have an unconfirmed write.
+    pub fn min_epoch(&self, range: ImageRange) -> Option<u32> {
+        let confirmed = self.confirmed_round.load(SeqCst);
+        let mut slots = self.fine.slots(range).chain(self.coarse.slots(range)).map(|slot| slot.load(SeqCst));
+        slots
+            .all(|slot| slot & COUNT_MASK == 0 && slot >> COUNT_BITS <= confirmed)
+            .then(|| self.epoch.load(SeqCst))
+    }
+
+    /// Confirms the writes as they complete. `newest_epoch` asks a monitor. Never returns.
+    pub(crate) async fn confirm<F: Future<Output = u32>>(&self, newest_epoch: impl Fn() -> F) {
+        loop {
+            self.wanted.notified().await;
+            let round = self.open_round.fetch_add(1, SeqCst);
+            self.epoch.fetch_max(newest_epoch().await, SeqCst);
+            self.confirmed_round.store(round, SeqCst);
+            tokio::time::sleep(ROUND_PAUSE).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tokio::sync::{mpsc, oneshot};
+
+    use super::*;
+
+    fn range(offset: u64, len: u64) -> ImageRange {
+        ImageRange { image: 1, offset, len }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_request_after_its_completion_confirms_a_write() {
+        let writes = Arc::new(RecentWrites::new());
+        let ((monitor, mut requests), confirmer) = (mpsc::channel(1), writes.clone());
+        let ask = move || {
+            let (request, answer) = oneshot::channel();
+            monitor.try_send(request).unwrap();
+            async { answer.await.unwrap() }
+        };
+        tokio::spawn(async move { confirmer.confirm(ask).await });
+        let [early, late, twice] = [0, 1, 2].map(|mib| range(mib << 20, 512));
+        let epochs = async || {
+            tokio::time::sleep(Duration::from_secs(3600)).await;
+            [early, late, twice].map(|range| writes.min_epoch(range))
+        };
+        [early, late, twice, twice].into_iter().for_each(|range| writes.begin(range));
+        writes.end(early);
+        writes.end(twice);
+        let request = requests.recv().await.unwrap();
+        writes.end(late);
+        assert_eq!(epochs().await, [None; 3]);
+        request.send(7).unwrap();
+        assert_eq!(epochs().await, [Some(7), None, None]);
+        requests.recv().await.unwrap().send(8).unwrap();
+        assert_eq!(epochs().await, [Some(8), Some(8), None]);
+        assert!(requests.is_empty(), "no write has completed since the last request");
+    }
+
+    #[test]
+    fn a_write_of_any_length_covers_its_bytes_and_little_else() {
+        let start = (1 << 40) - 512;
+        for len in [512, 1024, FINE_WRITE_MAX_BYTES, FINE_WRITE_MAX_BYTES + 512, 1 << 30] {
+            let writes = RecentWrites::new();
+            writes.begin(range(start, len));
+            for read in [
+                range(start - (4 << 20), (4 << 20) + 1),
+                range(start + len / 2, 1),
+                range(start + len - 1, 512),
+            ] {
+                assert_eq!(writes.min_epoch(read), None, "{len} {read:?}");
+            }
+            assert!(writes.min_epoch(range(start + len + (1 << 20), 512)).is_some());
+            let others =
+                (2..102).filter_map(|image| writes.min_epoch(ImageRange { image, ..range(start, 512) }));
+            assert!(others.count() > 85);
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! The reads in flight on one connection, and the test that tells a lost read from a slow one.
+//!
+//! An OSD keeps a request until it can answer, even after the connection has closed. So a read has no timeout: giving
+//! it to librbd would double the load of an OSD that is already in trouble. But an OSD drops a misdirected request
+//! without a word, and a connection can die without one. To find out, a single overdue read is *duplicated* through
+//! librbd. Only if librbd gets a reply and the original gets none, the original counts as lost.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use lusd_common::backoff::Backoff;
+use lusd_rados::pg::PgId;
+
+/// The age at which a read is overdue, and the pause between two duplicates. It doubles with each duplicate.
+const OVERDUE: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(16));
+/// [`OVERDUE`] starts again after this time without a duplicate.
+const CALM: Duration = Duration::from_secs(60);
+/// How much later than its duplicate the original may be answered.
+const GRACE: Duration = Duration::from_secs(1);
+/// Maximum number of duplicates in flight. With two, a PG that hangs does not hide a lost read of another.
+const DUPLICATES_MAX: usize = 2;
+
+pub(super) struct PendingRead<R> {
+    pub(super) tid: u64,
+    pub(super) pg: PgId,
+    pub(super) sent: Instant,
+    pub(super) request: R,
+}
+
+struct Duplicate {
+    tid: u64,
+    pg: PgId,
+    sent: Instant,
+    is_complete: Arc<AtomicBool>,
+    completed: Option<Instant>,
+}
+
+/// A read that librbd has completed, and whose original has no reply.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) struct Lost {
+    pub(super) pg: PgId,
+    /// Whether the connection had no input at all in the meantime.
+    pub(super) is_silent: bool,
+}
+
+pub(super) struct InFlight<R> {
+    /// In ascending order of their transaction IDs.
+    reads: VecDeque<PendingRead<R>>,
+    duplicates: Vec<Duplicate>,
+    overdue: Backoff,
+    last_duplicate: Option<Instant>,
+    pub(super) last_input: Instant,
+    /// When the newest read that has a reply was sent.
+    newest_answered: Instant,
+}
+
+impl<R> InFlight<R> {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            reads: VecDeque::new(),
+            duplicates: Vec::new(),
+            overdue: OVERDUE,
+            last_duplicate: None,
+            last_input: now,
+            newest_answered: now,
+        }
+    }
+
+    /// Returns the number of requests that the OSD has yet to answer.
+    pub(super) fn count(&self) -> usize {
+        self.reads.len() + self.duplicates.len()
+    }
+
+    pub(super) fn push(&mut self, read: PendingRead<R>) {
+        self.reads.push_back(read);
+    }
+
+    /// Records a reply. Returns its read, unless librbd has taken that over.
+    pub(super) fn answer(&mut self, tid: u64) -> Option<PendingRead<R>> {
+        let Ok(at) = self.reads.binary_search_by_key(&tid, |read| read.tid) else {
+            self.duplicates.retain(|duplicate| duplicate.tid != tid);
+            return None;
+        };
+        self.reads.remove(at).inspect(|read| self.newest_answered = self.newest_answered.max(read.sent))
+    }
+
+    /// Removes the reads of the selected PGs, and passes each to `removed`.
+    pub(super) fn remove_pgs(&mut self, which: impl Fn(PgId) -> bool, mut removed: impl FnMut(&R)) {
+        self.duplicates.retain(|duplicate| !which(duplicate.pg));
+        self.reads.retain(|read| {
+            let is_selected = which(read.pg);
+            if is_selected {
+                removed(&read.request);
+            }
+            !is_selected
+        });
+    }
+
+    /// Returns a read to duplicate, if one is due, and the flag to set when librbd has completed it.
+    pub(super) fn take_overdue(&mut self, now: Instant) -> Option<(R, Arc<AtomicBool>)> {
+        if self.last_duplicate.take_if(|last| now - *last >= CALM).is_some() {
+            self.overdue = OVERDUE;
+        }
+        let limit = self.overdue.delay();
+        if self.duplicates.len() >= DUPLICATES_MAX
+            || self.last_duplicate.is_some_and(|last| now - last < limit)
+        {
+            return None;
+        }
+        let at = self.reads.iter().position(|read| self.duplicates.iter().all(|it| it.pg != read.pg))?;
+        // While replies arrive roughly in order, the read is only waiting for its turn.
+        let sent = self.reads[at].sent;
+        if now - sent.max(self.last_input) < limit && self.newest_answered < sent + limit {
+            return None;
+        }
+        let PendingRead { tid, pg, request, .. } = self.reads.remove(at)?;
+        let is_complete = Arc::<AtomicBool>::default();
+        self.duplicates.push(Duplicate {
+            tid,
+            pg,
+            sent: now,
+            is_complete: is_complete.clone(),
+            completed: None,
+        });
+        self.last_duplicate = Some(now);
+        self.overdue.step();
+        Some((request, is_complete))
+    }
+
+    /// Returns a lost read, once.
+    pub(super) fn take_lost(&mut self, now: Instant) -> Option<Lost> {
+        let is_lost = |it: &mut Duplicate| {
+            it.is_complete.load(Relaxed) && now - *it.completed.get_or_insert(now) >= GRACE
+        };
+        let at = self.duplicates.iter_mut().position(is_lost)?;
+        let Duplicate { pg, sent, .. } = self.duplicates.remove(at);
+        (self.overdue, self.last_duplicate) = (OVERDUE, None);
+        Some(Lost { pg, is_silent: self.last_input < sent })
+    }
+
+    /// Frees the memory of a past burst.
+    pub(super) fn shrink_if_idle(&mut self, now: Instant) {
+        if self.reads.is_empty() && now - self.last_input > OVERDUE.delay() {
+            self.reads.shrink_to_fit();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Scene {
+        reads: InFlight<u64>,
+        now: Instant,
+        duplicates: Vec<(u64, Arc<AtomicBool>)>,
+        lost: Vec<(u32, bool)>,
+    }
+
+    impl Scene {
+        fn with_reads(count: u64) -> Self {
+            let now = Instant::now();
+            let mut scene = Self { reads: InFlight::new(now), now, duplicates: Vec::new(), lost: Vec::new() };
+            (0..count).for_each(|tid| scene.send(tid));
+            scene
+        }
+
+        /// Two reads in a row share a PG.
+        fn send(&mut self, tid: u64) {
+            let pg = PgId { pool: 1, seed: tid as u32 / 2 };
+            self.reads.push(PendingRead { tid, pg, sent: self.now, request: tid });
+        }
+
+        fn answer(&mut self, tid: u64) -> bool {
+            self.reads.last_input = self.now;
+            self.reads.answer(tid).is_some()
+        }
+
+        fn wait(&mut self, seconds: u32) {
+            for _ in 0..4 * seconds {
+                self.now += Duration::from_millis(250);
+                self.lost.extend(self.reads.take_lost(self.now).map(|it| (it.pg.seed, it.is_silent)));
+                self.duplicates.extend(self.reads.take_overdue(self.now));
+            }
+        }
+    }
+
+    #[test]
+    fn an_osd_that_hangs_gets_two_duplicates_and_completes_the_other_reads() {
+        let mut scene = Scene::with_reads(64);
+        scene.wait(3600);
+        assert_eq!(scene.duplicates.iter().map(|it| it.0).collect::<Vec<_>>(), [0, 2]);
+        scene.duplicates.iter().for_each(|it| it.1.store(true, Relaxed));
+        scene.wait(1);
+        assert_eq!((0..64).filter(|tid| scene.answer(*tid)).count(), 62);
+        scene.wait(60);
+        assert_eq!((scene.lost.len(), scene.reads.count()), (0, 0));
+    }
+
+    #[test]
+    fn a_long_queue_that_moves_gets_no_duplicate() {
+        let mut scene = Scene::with_reads(64);
+        for tid in 0..500 {
+            scene.wait(1);
+            assert!(scene.answer(tid ^ 1));
+            scene.send(tid + 64);
+        }
+        assert!(scene.duplicates.is_empty());
+    }
+
+    #[test]
+    fn an_osd_that_is_slow_for_every_read_gets_few_duplicates() {
+        let mut scene = Scene::with_reads(0);
+        for tid in 0..200 {
+            scene.send(tid);
+            scene.wait(3);
+            scene.answer(tid);
+        }
+        assert!((1..=10).contains(&scene.duplicates.len()));
+    }
+
+    #[test]
+    fn a_dead_connection_is_found_beside_a_pg_that_hangs() {
+        let mut scene = Scene::with_reads(4);
+        scene.wait(6);
+        scene.duplicates[1].1.store(true, Relaxed);
+        scene.wait(2);
+        assert_eq!(scene.lost, [(1, true)]);
+    }
+
+    #[test]
+    fn a_dropped_read_is_found_on_a_busy_connection() {
+        let mut scene = Scene::with_reads(1);
+        for tid in 2..7 {
+            scene.send(tid);
+            scene.answer(tid);
+            scene.wait(1);
+            scene.duplicates.iter().for_each(|it| it.1.store(true, Relaxed));
+        }
+        assert_eq!(scene.lost, [(0, false)]);
+    }
+}

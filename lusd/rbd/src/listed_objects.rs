@@ -1,0 +1,69 @@
+//! The objects of an image that librbd's object map is known to list. Only these may be read natively.
+//!
+//! librbd neither reads nor discards an object that its map calls absent. Such an object can exist all the same, for
+//! example after an interrupted rollback, and its data is stale. A missing bit only sends reads to librbd. A bit that
+//! outlives the map's entry is harmless too, because the lock's owner removes an object before it marks it absent.
+
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// librbd's limit on the entries of an object map. It limits the bits to 32 MB.
+const OBJECTS_MAX: u64 = 256_000_000;
+
+/// One bit for each object.
+pub(crate) struct ListedObjects {
+    object_size: u64,
+    words: Box<[AtomicU64]>,
+}
+
+impl ListedObjects {
+    pub(crate) fn new(image_size: u64, object_size: u64) -> Self {
+        let objects = image_size.div_ceil(object_size).min(OBJECTS_MAX);
+        Self { object_size, words: (0..objects.div_ceil(64)).map(|_| AtomicU64::new(0)).collect() }
+    }
+
+    fn position(&self, object: u64) -> Option<(&AtomicU64, u64)> {
+        Some((self.words.get((object / 64) as usize)?, 1 << (object % 64)))
+    }
+
+    pub(crate) fn contains(&self, object: u64) -> bool {
+        self.position(object).is_some_and(|(word, bit)| word.load(Relaxed) & bit != 0)
+    }
+
+    pub(crate) fn insert(&self, object: u64) {
+        // Most calls change nothing, and then must not take the cache line from the shards.
+        if let Some((word, bit)) = self.position(object).filter(|_| !self.contains(object)) {
+            word.fetch_or(bit, Relaxed);
+        }
+    }
+
+    /// Records that data was written successfully. librbd has then entered the objects in its map.
+    pub(crate) fn note_written(&self, offset: u64, len: u64) {
+        (offset / self.object_size..(offset + len).div_ceil(self.object_size))
+            .for_each(|object| self.insert(object));
+    }
+
+    /// Records a discard. librbd asks no OSD for the objects that it covers entirely.
+    pub(crate) fn note_discard(&self, offset: u64, len: u64) {
+        let objects = offset.div_ceil(self.object_size)..(offset + len) / self.object_size;
+        for (word, bit) in objects.filter_map(|object| self.position(object)) {
+            word.fetch_and(!bit, Relaxed);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_write_lists_the_objects_that_it_touches_and_a_discard_drops_those_that_it_covers() {
+        let objects = ListedObjects::new(100 * 4096, 4096);
+        let listed = || (0..1000).filter(|object| objects.contains(*object)).collect::<Vec<_>>();
+        objects.note_written(63 * 4096 - 1, 3 * 4096 + 1);
+        objects.note_written(500 * 4096, 4096);
+        assert_eq!(listed(), [62, 63, 64, 65]);
+        objects.note_discard(62 * 4096 + 1, 4 * 4096 - 2);
+        assert_eq!(listed(), [62, 65]);
+    }
+}
