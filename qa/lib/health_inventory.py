@@ -44,6 +44,7 @@ CAUSES = (
     Cause("LUS_DAEMON_FULL", "no file descriptors for a connection", DAEMONS, "no_room"),
     # Not produced: a start without threads or memory, which Ceph's libraries usually abort on before the daemon can report it.
     Cause("LUS_DAEMON_FULL", "no file descriptors to start", DAEMONS, "no_room_to_start"),
+    Cause("LUS_DAEMON_NATIVE", "the keyring is gone", "qa/checks/native-reads", "failing"),
     Cause("LUS_DAEMON_OPTION", "an unknown option", HEALTH, "misspelled"),
     Cause("LUS_DAEMON_OPTION", "no right to read the configuration", DAEMONS, "badly_set_up"),
     Cause("LUS_DAEMON_CLOCK", "the clock is ahead", DAEMONS, "badly_set_up"),

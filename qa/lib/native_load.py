@@ -83,7 +83,7 @@ class Load:
         self.await_true(f"the hosts complete {count} reads", lambda: self.reads >= wanted)
 
     def await_native(self) -> None:
-        """Waits until a scan of all objects, and so of all PGs, and the concurrent reads need no librbd."""
+        """Waits until a scan of all objects, and so of all PGs, and the concurrent reads need librbd only for the latest writes."""
         reads, last = testbed.meter(self.disk.cluster), Counts()
 
         def is_native() -> bool:
@@ -91,7 +91,7 @@ class Load:
             for number in range(self.objects):
                 self.read(self.disk.host, number * PAGES_PER_OBJECT, 1)
             last = reads.sample()
-            return last.keys() <= {NATIVE, "access_time"} and last.total() >= self.objects
+            return last.keys() <= {NATIVE, "access_time", "recent_write"} and last.total() >= self.objects and last[NATIVE] > self.objects // 2
 
         try:
             self.await_true("all reads are native", is_native, pause=0.3)

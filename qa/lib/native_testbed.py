@@ -1,4 +1,4 @@
-"""Disks with known content, and the daemons' view of native reads, for the checks `native-reads` and `native-faults`."""
+"""Disks with known content, and the daemons' view of native reads, for the checks `native-*`."""
 
 import contextlib
 import os
@@ -21,7 +21,7 @@ import asok  # clusters has added tools/lib to the path
 
 BLOCK = 512
 KIB, MIB = 1 << 10, qa.MIB
-# Only guards against a hang. On a busy machine a native read can time out, which suspends its PG for 10 s.
+# Only guards against a hang. A lost read suspends its PG for 10 s.
 SETTLED_S = 90
 POLL_S = 0.1
 
@@ -86,11 +86,11 @@ def configured(cluster: clusters.Cluster, who: str, name: str, value: object) ->
         ceph(cluster, "config", "rm", who, name)
 
 
-def ceph_sockets(cluster: clusters.Cluster, daemon: clusters.Lusd) -> dict[int, int]:
+def ceph_sockets(cluster: clusters.Cluster, pid: int) -> dict[int, int]:
     """Returns the kernel's view of a daemon's connections to monitors and OSDs: the peer's port for each local port."""
     vectors = [entry["public_addrs"] for entry in (*cluster.ceph("mon", "dump")["mons"], *cluster.ceph("osd", "dump")["osds"])]
     ports = {port_of(address["addr"]) for vector in vectors for address in vector["addrvec"]}
-    process, owned = pathlib.Path(f"/proc/{daemon.pid}"), set()
+    process, owned = pathlib.Path(f"/proc/{pid}"), set()
     for descriptor in (process / "fd").iterdir():
         with contextlib.suppress(FileNotFoundError):
             owned.add(os.readlink(descriptor))
