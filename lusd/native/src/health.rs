@@ -16,8 +16,9 @@ const LASTING_SAMPLES: u32 = 12;
 /// A sample is bad if at least one of this many attempted reads failed.
 const FAILED_ONE_IN: u64 = 20;
 /// The reasons that are neither normal operation, nor a setting, nor a state in which librbd waits too.
-const FAILURES: [Reason; 6] = [
+const FAILURES: [Reason; 7] = [
     Reason::NoMap,
+    Reason::OldMap,
     Reason::ImageError,
     Reason::OsdUnreachable,
     Reason::ConnectionLost,
@@ -60,7 +61,7 @@ pub(crate) async fn report(service: &Service, health_checks: &HealthChecks) {
         }
         let finding = streak.add(&before, &now).map(|reason| {
             let error = match reason {
-                Reason::NoMap => &diagnostics.monitor_error,
+                Reason::NoMap | Reason::OldMap => &diagnostics.monitor_error,
                 Reason::ImageError => &diagnostics.last_image_error,
                 _ => &diagnostics.last_osd_error,
             };

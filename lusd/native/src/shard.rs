@@ -70,9 +70,10 @@ impl Driver {
     /// Sends a read, or returns the reason why it cannot be sent now.
     pub(crate) fn read(self: &Rc<Self>, read: &ObjectRead<'_>, request: Request) -> Result<(), Reason> {
         let mut routes = self.routes.borrow_mut();
-        let min_epoch = read.min_epoch.max(self.osd_epoch.get());
-        let routes = routes.as_mut().filter(|routes| self.service.has_map() && routes.epoch() >= min_epoch);
-        let routes = routes.ok_or(Reason::NoMap)?;
+        let routes = routes.as_mut().filter(|_| self.service.has_map()).ok_or(Reason::NoMap)?;
+        if routes.epoch() < read.min_epoch.max(self.osd_epoch.get()) {
+            return Err(Reason::OldMap);
+        }
         let (location, primary) = routes.locate(read, &self.service)?;
         let mut connections = self.connections.borrow_mut();
         let is_full = connections.len() >= self.service.connections_per_shard;
