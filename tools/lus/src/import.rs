@@ -13,26 +13,26 @@
 mod ceph_iscsi;
 mod existing;
 mod includes;
+mod intent;
 mod json;
 mod lio;
 mod plan;
 mod tgt;
 
+use std::collections::HashMap;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
-use lus_map::change::group::{self, MapGroupLun, QuarantineContext};
 use lus_map::change::lu::AddLu;
-use lus_map::change::lun::MapLun;
-use lus_map::increment::CHANGES_MAX;
 use lus_map::{
-    Change, Chap, Credentials, GroupName, ImageSpec, Iqn, Logins, LuId, LuName, LusMap, Network, Origin,
-    PhysicalBlockSize, Refusal, Secrets, Subject, change,
+    Backend, Change, Chap, Credentials, ImageSpec, Iqn, Lu, LuId, LuName, LusMap, Network, PhysicalBlockSize,
+    Refusal, Secrets, Subject, Timestamp, change,
 };
-use lusd_ceph::{Errno, Pool};
+use lusd_ceph::{Errno, Image, Pool, ReadOp};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
+use self::intent::{batch_change, batches, intents};
 use self::plan::{ChapSetting, Disk, Plan};
 use crate::auth::generate_secret;
 use crate::error::{Failure, Result};
@@ -57,6 +57,8 @@ See doc/migrate.md for the full procedure.";
 
 /// Maximum size of a configuration file. 10,000 disks need about a tenth of this.
 const FILE_BYTES_MAX: u64 = 32 << 20;
+/// The omap key of the creation time in an image's header. The value starts with the seconds: 4 bytes, little endian.
+const CREATED_KEY: &str = "create_timestamp";
 /// The first bytes of a gzip file.
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 /// The CHAP name that is stored when a secret could not be imported. It is paired with a random secret, so the affected
@@ -106,15 +108,15 @@ impl ImportArgs {
     /// reject the import.
     pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
         let mut plan = self.read()?;
+        plan.check_limits().map_err(Failure::invalid)?;
         let map = match session.map_if_any().await? {
             Some(map) => (*map).clone(),
             None => empty_map(session)?,
         };
-        existing::keep_address_rules(&mut plan, &map)?;
-        existing::report_new_hosts(&mut plan, &map);
         plan.resolve_duplicates(&map);
         // Stores of tgt that are not imported are not in the plan. Do not create only their empty targets.
         let disks = plan.disks.len() + usize::from(self.kind == Kind::Tgt);
+        existing::skip_renamed(&mut plan, &map);
         let units = prepare_lus(session, &map, &mut plan).await?;
         if units.is_empty() && (disks > 0 || plan.targets.is_empty()) {
             let reasons: Vec<String> =
@@ -124,12 +126,22 @@ impl ImportArgs {
                 reasons.join("\n    ")
             )));
         }
+        let secrets = match session.secrets().await {
+            // A user who may not read secrets can still import a file that has none.
+            Err(failure) if plan.chap.is_empty() && matches!(failure.errno, Errno::EPERM | Errno::EACCES) => {
+                None
+            }
+            secrets => secrets?,
+        };
+        existing::merge(&mut plan, &map)?;
+        existing::report_secrets(&mut plan, &map, secrets.as_ref());
+        plan.check_limits().map_err(Failure::invalid)?;
         let targets: Vec<Iqn> = plan.targets.keys().cloned().collect();
         let logins = session.logins(&targets).await?;
         let intents = intents(&plan, units);
         let why = format!("import {}", self.file.display());
         if self.kind == Kind::Tgt {
-            existing::check(&plan, &map, session.secrets().await?.as_ref())?;
+            existing::check_no_lockout(&plan, &map, secrets.as_ref())?;
         }
         // Apply the whole import to a copy of the map first, so that nothing is changed if any part is rejected.
         let mut next = map;
@@ -141,7 +153,7 @@ impl ImportArgs {
                 next = next.apply(&increment).map_err(|error| Failure::new(Errno::EIO, error.to_string()))?;
             }
         }
-        let chaps = missing_credentials(session, &plan).await?;
+        let chaps = missing_credentials(session, &plan, secrets.as_ref())?;
         let content = format!(
             "{}, {}, {}, {}",
             count(plan.targets.len(), "target"),
@@ -270,19 +282,24 @@ fn joined(networks: &[Network], separator: &str) -> String {
 /// Builds an `AddLu` request for each image that exists and can be served. Removes the other disks from the plan.
 async fn prepare_lus(session: &Session, map: &LusMap, plan: &mut Plan) -> Result<Vec<AddLu>> {
     let names = caps::PoolNames::read(session).await?;
-    let mut units = Vec::new();
+    let lus: HashMap<LuName, &Lu> = map.lus().map(|lu| (lu.name(), lu)).collect();
+    let (mut units, mut unfit) = (Vec::new(), Vec::new());
     let mut places = Vec::new();
     for (spec, disk) in plan.disks.clone() {
+        let existing = lus.get(&LuName::Rbd(spec.clone())).copied();
         let fit = async {
             let pool = image::pool(&session.cluster, &spec).await?;
             let fit = create::validate_image(session, &names, &pool, &spec, disk.block_size).await?;
             report_size(plan, &pool, &spec, disk.size_bytes).await?;
+            if let (None, Backend::Rbd { image_id, .. }) = (existing, &fit.backend) {
+                report_age(plan, &pool, &spec, image_id).await?;
+            }
             Ok::<_, Failure>(fit)
         };
         let fit = match fit.await {
             Ok(fit) => fit,
             Err(failure) if matches!(failure.errno, Errno::ENOENT | Errno::EINVAL | Errno::EROFS) => {
-                plan.remove_disk(&spec, format!("{}; fix this and import again", failure.message));
+                unfit.push((spec, format!("{}; fix this and import again", failure.message)));
                 continue;
             }
             Err(failure) => return Err(failure),
@@ -290,7 +307,7 @@ async fn prepare_lus(session: &Session, map: &LusMap, plan: &mut Plan) -> Result
         places.extend(fit.places.into_iter().filter(|place| !places.contains(place)).collect::<Vec<_>>());
         units.push(AddLu {
             block_size: disk.block_size,
-            physical_block_size: physical_block_size(plan, map, &spec, &disk),
+            physical_block_size: physical_block_size(plan, existing, &spec, &disk),
             wwn: Some(disk.wwn.clone()),
             serial: Some(disk.serial.clone()),
             vendor: Some(disk.vendor.clone()),
@@ -301,6 +318,7 @@ async fn prepare_lus(session: &Session, map: &LusMap, plan: &mut Plan) -> Result
             ..AddLu::new(LuId(Uuid::new_v4()), fit.backend)
         });
     }
+    plan.remove_disks(unfit);
     caps::require(session, map, &places).await?;
     Ok(units)
 }
@@ -320,16 +338,33 @@ async fn report_size(plan: &mut Plan, pool: &Pool, spec: &ImageSpec, before: Opt
     Ok(())
 }
 
+/// Adds a note to the import plan if the image is newer than the old gateway's disk. That is no reason to refuse it,
+/// because a migrated, mirrored or restored image is newer too.
+async fn report_age(plan: &mut Plan, pool: &Pool, spec: &ImageSpec, image_id: &str) -> Result<()> {
+    let Some(registered) = plan.registered.get(spec) else { return Ok(()) };
+    let header =
+        pool.read(&Image::header_object_of(image_id), ReadOp::new().omap_vals_by_keys([CREATED_KEY])).await?;
+    let Some(seconds) = header.omap.get(CREATED_KEY).and_then(|raw| raw.first_chunk()) else { return Ok(()) };
+    let created = Timestamp(u64::from(u32::from_le_bytes(*seconds)) * 1_000_000);
+    if plan::day(&created.to_string()) > *registered {
+        plan.change(
+            format!("image of disk {spec}"),
+            format!("it was created {created}, after the file's disk; before hosts log in, check that it has that disk's data"),
+        );
+    }
+    Ok(())
+}
+
 /// The physical block size to request for an imported disk, or `None` to leave an existing LU as it is. An existing LU
 /// may differ: LUS 0.2 imported kernel RBD devices with the default physical block size, and repeating such an import
 /// must still succeed.
 fn physical_block_size(
     plan: &mut Plan,
-    map: &LusMap,
+    existing: Option<&Lu>,
     spec: &ImageSpec,
     disk: &Disk,
 ) -> Option<PhysicalBlockSize> {
-    let Some(lu) = map.lu_by_current_name(&LuName::Rbd(spec.clone())) else {
+    let Some(lu) = existing else {
         return Some(disk.physical_block_size);
     };
     if lu.physical_block_size != disk.physical_block_size {
@@ -342,131 +377,18 @@ fn physical_block_size(
     None
 }
 
-/// One object that the import adds to the map.
-enum Intent {
-    /// A target, whether it is open, and its address rule.
-    Target(Iqn, bool, Vec<Network>),
-    Host(Iqn, Iqn),
-    Lu(Box<AddLu>),
-    Lun(MapLun),
-    Group(Iqn, GroupName, Vec<Iqn>),
-    /// A LUN of a host group, and the number of hosts in the group.
-    GroupLun(MapGroupLun, usize),
-}
-
-/// A function that builds one map change.
-type Step<'a> = dyn Fn(&LusMap, &Origin) -> std::result::Result<Change, Refusal> + 'a;
-
-impl Intent {
-    fn to_change(
-        &self,
-        map: &LusMap,
-        origin: &Origin,
-        logins: &Logins,
-    ) -> std::result::Result<Change, Refusal> {
-        match self {
-            Self::Target(iqn, open, allow)
-                if allow.is_empty() || map.target(iqn).is_some_and(|it| !it.allow.is_empty()) =>
-            {
-                change::target::create(map, origin, iqn, *open)
-            }
-            // Both steps form one intent, so that no batch publishes the target without its address rule.
-            Self::Target(iqn, open, allow) => {
-                let steps: [&Step<'_>; 2] =
-                    [&|map, origin| change::target::create(map, origin, iqn, *open), &|map, origin| {
-                        change::allow::target(map, origin, iqn, allow)
-                    }];
-                change::together(map, origin, "import", "imported", steps)
-            }
-            Self::Host(target, host) => change::host::add(map, origin, target, host),
-            Self::Lu(request) => change::lu::add(map, origin, request),
-            Self::Lun(request) => change::lun::map(map, origin, request, logins),
-            Self::Group(target, name, hosts) => {
-                group::add(map, origin, target, name, hosts, QuarantineContext { logins, deleted: false })
-            }
-            Self::GroupLun(request, _) => {
-                group::map_lun(map, origin, request, QuarantineContext { logins, deleted: false })
-            }
-        }
-    }
-
-    /// The maximum number of entries in the LUS map that adding this object changes.
-    fn changes(&self) -> usize {
-        match self {
-            Self::Target(..) | Self::Host(..) | Self::Lun(_) => 1,
-            Self::Lu(_) => 2,
-            Self::Group(_, _, hosts) => 2 + hosts.len(),
-            Self::GroupLun(_, hosts) => 1 + hosts,
-        }
-    }
-}
-
-/// Converts the import plan into a list of objects to add to the map, in dependency order.
-fn intents(plan: &Plan, units: Vec<AddLu>) -> Vec<Intent> {
-    let targets =
-        plan.targets.iter().map(|(iqn, open)| Intent::Target(iqn.clone(), *open, plan.allowed(iqn).to_vec()));
-    let hosts = plan.hosts.iter().map(|(target, host)| Intent::Host(target.clone(), host.clone()));
-    let units = units.into_iter().map(|request| Intent::Lu(Box::new(request)));
-    let luns = plan.luns.iter().map(|(key, image)| {
-        let (read_only, (target, host, lun)) = (plan.read_only_luns.contains(key), key.clone());
-        let lu = LuName::Rbd(image.clone());
-        Intent::Lun(MapLun { target, lu, lun: Some(lun), host, deleted: false, read_only })
-    });
-    // Host groups come last, so that the per-host LUN mappings added earlier become the mappings of the hosts' group.
-    let groups = plan.groups.iter().flat_map(|((target, name), group)| {
-        let hosts = group.hosts.iter().cloned().collect();
-        let luns = group.luns.iter().map(|(lun, image)| {
-            let (target, group_name, lu) = (target.clone(), name.clone(), LuName::Rbd(image.clone()));
-            let request = MapGroupLun { target, group: group_name, lu, lun: Some(*lun), read_only: false };
-            Intent::GroupLun(request, group.hosts.len())
-        });
-        std::iter::once(Intent::Group(target.clone(), name.clone(), hosts)).chain(luns)
-    });
-    targets.chain(hosts).chain(units).chain(luns).chain(groups).collect()
-}
-
-/// Splits the objects to import into batches that each fit into one map change.
-fn batches(intents: &[Intent]) -> Vec<&[Intent]> {
-    let mut steps = Vec::new();
-    let mut rest = intents;
-    while !rest.is_empty() {
-        // Count one extra change per batch, in case the batch must also add to the map's list of required features.
-        let mut changes = 1;
-        let fits = |intent: &&Intent| {
-            changes += intent.changes();
-            changes <= CHANGES_MAX
-        };
-        let (step, later) = rest.split_at(rest.iter().take_while(fits).count().max(1));
-        steps.push(step);
-        rest = later;
-    }
-    steps
-}
-
-fn batch_change(
-    map: &LusMap,
-    origin: &Origin,
-    why: &str,
-    step: &[Intent],
-    logins: &Logins,
-) -> std::result::Result<Change, Refusal> {
-    let intents =
-        step.iter().map(|intent| |map: &LusMap, origin: &Origin| intent.to_change(map, origin, logins));
-    change::together(map, origin, why, "imported", intents)
-}
-
 /// Converts a rejected map change into a command failure. Adds the remedy if the LU already exists with different
 /// attributes.
 fn explain_refusal(refusal: Refusal) -> Failure {
     let hint = match &refusal {
         Refusal::LuDiffers { lu, .. } => {
             format!(
-                "; to use the definition from the file, run {}, then import again",
+                "; if its image has the data of the file's disk, run {}, then import again",
                 lus_map::command!("lus lu rm {} --keep-image", lu)
             )
         }
         Refusal::WwnTaken { .. } => {
-            "; if the disk is from a second tgt server, give it another scsi_id, which renames it on its hosts".to_owned()
+            "; the file may be out of date. If the disk is from a second tgt server, give it another scsi_id, which renames it on its hosts".to_owned()
         }
         _ => String::new(),
     };
@@ -475,14 +397,14 @@ fn explain_refusal(refusal: Refusal) -> Failure {
 }
 
 /// The imported CHAP credentials that are not stored in the cluster yet.
-async fn missing_credentials(session: &Session, plan: &Plan) -> Result<Vec<(Subject, Chap)>> {
-    if plan.chap.is_empty() {
-        return Ok(Vec::new());
-    }
-    let existing = session.secrets().await?;
+fn missing_credentials(
+    session: &Session,
+    plan: &Plan,
+    existing: Option<&Secrets>,
+) -> Result<Vec<(Subject, Chap)>> {
     let mut chaps = Vec::new();
     for (subject, login) in &plan.chap {
-        let old = existing.as_ref().and_then(|secrets| secrets.chap(subject));
+        let old = existing.and_then(|secrets| secrets.chap(subject));
         let (initiator, target) = match login {
             ChapSetting::Kept { initiator, target } => (initiator.clone(), target.clone()),
             ChapSetting::LockedOut => (Credentials::new(LOCKED_OUT_NAME, generate_secret()?)?, None),
@@ -497,7 +419,7 @@ async fn missing_credentials(session: &Session, plan: &Plan) -> Result<Vec<(Subj
         }
     }
     // Validate the new credentials against the stored ones before anything is changed.
-    if let Some(existing) = &existing {
+    if let Some(existing) = existing {
         with_credentials(existing, &chaps)?;
     }
     Ok(chaps)
@@ -508,11 +430,8 @@ fn with_credentials(
     secrets: &Secrets,
     chaps: &[(Subject, Chap)],
 ) -> std::result::Result<Option<Secrets>, lus_map::SecretsChangeError> {
-    let mut next = None;
-    for (subject, chap) in chaps {
-        next = Some(next.as_ref().unwrap_or(secrets).set(subject, chap.clone())?);
-    }
-    Ok(next)
+    let changes: Vec<_> = chaps.iter().map(|(subject, chap)| (subject.clone(), Some(chap.clone()))).collect();
+    (!changes.is_empty()).then(|| secrets.with_changes(&changes)).transpose()
 }
 
 /// Adds a message to `reply` for each item that behaves differently after the import or is not imported.
@@ -594,7 +513,7 @@ fn rows(plan: &Plan) -> Vec<Vec<String>> {
 mod tests {
     use std::collections::BTreeMap;
 
-    use lus_map::Backend;
+    use lus_map::Logins;
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
 
@@ -609,6 +528,10 @@ mod tests {
 
     /// The map with all that a plan says, its images given.
     pub(super) fn made(plan: &Plan) -> LusMap {
+        imported(plan, empty()).unwrap()
+    }
+
+    pub(super) fn imported(plan: &Plan, map: LusMap) -> std::result::Result<LusMap, Refusal> {
         let units = plan.disks.iter().enumerate().map(|(n, (image, disk))| AddLu {
             wwn: Some(disk.wwn.clone()),
             serial: Some(disk.serial.clone()),
@@ -620,10 +543,36 @@ mod tests {
             )
         });
         let intents = intents(plan, units.collect());
-        let map = empty();
-        match batch_change(&map, &origin(), "import", &intents, &Logins::default()).unwrap() {
+        Ok(match batch_change(&map, &origin(), "import", &intents, &Logins::default())? {
             Change::Make { increment, .. } => map.apply(&increment).unwrap(),
             Change::Already { .. } => map,
+        })
+    }
+
+    #[test]
+    fn input_beyond_a_limit_is_refused() {
+        let with = |rest: String| {
+            plan(Kind::CephIscsi, format!(r#"{{"version": 11, "disks": {{}}, {rest}}}"#).as_bytes())?
+                .check_limits()
+        };
+        let keys = |count, prefix: &str| {
+            Vec::from_iter((0..count).map(|n| format!(r#""{prefix}{n}": {{"lun_id": 0}}"#))).join(",")
+        };
+        let name = format!("iqn.2026-11.com.example:{}", "x".repeat(190));
+        for (rest, says) in [
+            (format!(r#""x": [{}0]"#, "0,".repeat(2_000_000)), "2000000 values"),
+            (format!(r#""x": [{}0]"#, "{},".repeat(400_000)), "400000 objects"),
+            (format!(r#""x": "{}""#, r#"\""#.repeat(2049)), "longer than 4096"),
+            (format!(r#""targets": {{{}}}"#, keys(4097, &name)), "4096 targets"),
+            (
+                format!(
+                    r#""targets": {{"{name}": {{"clients": {{"{name}": {{"luns": {{{}}}}}}}}}}}"#,
+                    keys(40_000, "")
+                ),
+                "differences",
+            ),
+        ] {
+            assert!(with(rest).unwrap_err().contains(says), "{says}");
         }
     }
 

@@ -7,10 +7,9 @@ use lus_map::{ImageSpec, Iqn, Subject};
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
-use serde_json::Value;
 
-use super::json::{self, Entries, parse};
-use super::plan::{Disk, Plan, RawCredentials, SUSE_BACKSTORE_NOTE, image};
+use super::json::{self, Entries, Scalar, parse};
+use super::plan::{Disk, Plan, RawCredentials, SUSE_BACKSTORE_NOTE, day, image};
 
 /// The newest supported configuration version.
 const VERSION_MAX: u64 = 11;
@@ -25,6 +24,8 @@ struct FormatProbe {
     version: Option<u64>,
     disks: Option<IgnoredAny>,
     storage_objects: Option<IgnoredAny>,
+    #[serde(default)]
+    gateways: Entries<IgnoredAny>,
 }
 
 #[derive(Deserialize)]
@@ -38,28 +39,28 @@ struct Config {
     /// The gateways. Up to configuration version 3, which supports only one target, this object also holds the target's
     /// IQN.
     #[serde(default)]
-    gateways: Entries<Value>,
+    gateways: Gateways,
     /// The target's clients (hosts) in configuration versions up to 3, which support only one target.
     #[serde(default)]
     clients: Entries<Client>,
     /// The target's controls (tuning options) in configuration versions up to 3, which support only one target.
     #[serde(default)]
-    controls: Entries<Value>,
+    controls: Entries<Scalar>,
     /// The target's host groups in configuration versions up to 3, which support only one target.
     #[serde(default)]
     groups: Entries<Group>,
 }
 
-impl Config {
-    fn gateway_entry(&self, key: &str) -> Option<&Value> {
-        self.gateways.0.iter().find(|(name, _)| name == key).map(|(_, value)| value)
-    }
+#[derive(Default, Deserialize)]
+struct Gateways {
+    iqn: Option<String>,
+    ip_list: Option<BTreeSet<String>>,
 }
 
 /// Formats ceph-iscsi's controls, the tuning options that an administrator changed with `gwcli`'s `reconfigure`, as
 /// `NAME=VALUE`.
-fn settings(controls: &Entries<Value>) -> Vec<String> {
-    controls.0.iter().map(|(name, value)| format!("{name}={value}")).collect()
+fn settings(controls: &Entries<Scalar>) -> Vec<String> {
+    controls.0.iter().map(|(name, Scalar(value))| format!("{name}={value}")).collect()
 }
 
 #[derive(Deserialize)]
@@ -68,8 +69,10 @@ struct ConfigDisk {
     image: Option<String>,
     wwn: Option<String>,
     backstore: Option<String>,
+    /// As `YYYY/MM/DD HH:MM:SS`, in UTC.
+    created: Option<String>,
     #[serde(default)]
-    controls: Entries<Value>,
+    controls: Entries<Scalar>,
 }
 
 #[derive(Deserialize)]
@@ -77,7 +80,7 @@ struct Target {
     #[serde(default = "yes", deserialize_with = "json::switch")]
     acl_enabled: bool,
     #[serde(default)]
-    controls: Entries<Value>,
+    controls: Entries<Scalar>,
     /// The target's portal addresses.
     ip_list: Option<BTreeSet<String>>,
     #[serde(default)]
@@ -88,6 +91,13 @@ struct Target {
     clients: Entries<Client>,
     #[serde(default)]
     groups: Entries<Group>,
+}
+
+impl Target {
+    /// Whether any initiator may log in. ceph-iscsi turns ACLs on whenever it defines a client.
+    fn is_open(&self) -> bool {
+        !self.acl_enabled && self.clients.0.is_empty()
+    }
 }
 
 fn yes() -> bool {
@@ -115,7 +125,13 @@ struct Group {
 #[serde(untagged)]
 enum GroupDisks {
     Names(Vec<String>),
-    Known(BTreeMap<String, Value>),
+    Known(BTreeMap<String, Option<GroupDisk>>),
+}
+
+#[derive(Deserialize)]
+struct GroupDisk {
+    #[serde(default)]
+    lun_id: Scalar,
 }
 
 impl Default for GroupDisks {
@@ -131,7 +147,7 @@ impl GroupDisks {
             Self::Names(names) => names.iter().map(|name| (name, None)).collect(),
             Self::Known(disks) => disks
                 .iter()
-                .map(|(name, known)| (name, known.get("lun_id").and_then(json::as_number)))
+                .map(|(name, known)| (name, known.as_ref().and_then(|it| json::as_number(&it.lun_id.0))))
                 .collect(),
         }
     }
@@ -195,7 +211,7 @@ struct Auth {
 }
 
 impl Auth {
-    /// The CHAP credentials, or `None` if no user name is set.
+    /// The CHAP credentials, or `None` if none are set. Incomplete ones count as set, so that they block logins.
     fn credentials(&self) -> Option<RawCredentials<'_>> {
         let (name, secret) =
             name_and_secret(&self.username, &self.password, self.password_encryption_enabled, &self.chap);
@@ -205,7 +221,13 @@ impl Auth {
             self.mutual_password_encryption_enabled,
             &self.chap_mutual,
         );
-        (!name.is_empty()).then_some(RawCredentials { name, secret, mutual_name, mutual_secret })
+        let is_damaged = self.chap.as_ref().is_some_and(|old| !old.is_empty() && !old.contains('/'));
+        (!name.is_empty() || secret != Some("") || is_damaged).then_some(RawCredentials {
+            name,
+            secret,
+            mutual_name,
+            mutual_secret,
+        })
     }
 }
 
@@ -244,7 +266,7 @@ pub(super) fn plan(text: &str) -> Result<Plan, String> {
         }
     }
     let mut config: Config = parse(text)?;
-    if config.gateway_entry(crate::api::GATEWAY).is_some() {
+    if kind.gateways.0.iter().any(|(name, _)| name == crate::api::GATEWAY) {
         // Reject a configuration that was exported from LUS's own ceph-iscsi-compatible API (`lus api`): its `wwn`
         // field means something else than in ceph-iscsi, and it lacks block sizes.
         return Err(
@@ -255,12 +277,12 @@ pub(super) fn plan(text: &str) -> Result<Plan, String> {
     let mut plan = Plan::default();
     let images = disks(&mut plan, &config.disks);
     if config.version <= 3
-        && let Some(Value::String(name)) = config.gateway_entry("iqn").cloned()
+        && let Some(name) = config.gateways.iqn.take()
     {
         let target = Target {
             acl_enabled: true,
             controls: std::mem::take(&mut config.controls),
-            ip_list: config.gateway_entry("ip_list").and_then(|list| BTreeSet::deserialize(list).ok()),
+            ip_list: config.gateways.ip_list.take(),
             auth: Auth::default(),
             disks: TargetDisks::default(),
             clients: std::mem::take(&mut config.clients),
@@ -269,7 +291,7 @@ pub(super) fn plan(text: &str) -> Result<Plan, String> {
         config.targets.0.push((name, target));
     }
     for (name, found) in &config.targets.0 {
-        if let Some(iqn) = plan.target(name, !found.acl_enabled) {
+        if let Some(iqn) = plan.target(name, found.is_open()) {
             target(&mut plan, &images, &iqn, found);
         }
     }
@@ -299,6 +321,7 @@ fn disks(plan: &mut Plan, disks: &Entries<ConfigDisk>) -> HashMap<String, ImageS
             Ok((spec, imported)) => {
                 if let Some(image) = plan.disk(spec, imported) {
                     plan.settings(format!("disk {image}"), &settings(&disk.controls));
+                    plan.registered.extend(disk.created.as_ref().map(|time| (image.clone(), day(time))));
                     images.insert(name.clone(), image);
                 }
             }
@@ -319,7 +342,11 @@ fn target(plan: &mut Plan, images: &HashMap<String, ImageSpec>, iqn: &Iqn, found
     if let Some(given) = found.auth.credentials() {
         plan.add_chap(Subject::Target(iqn.clone()), &given);
     }
-    if !found.acl_enabled {
+    if !found.acl_enabled && !found.is_open() {
+        let why = "ceph-iscsi enables the ACLs of a target that has clients, so only those may log in";
+        plan.skip(format!("acl_enabled=false of target '{iqn}'"), why);
+    }
+    if found.is_open() {
         let mut disks: Vec<_> = found.disks.0.iter().collect();
         disks.sort();
         if disks.iter().any(|(_, number)| number.is_none()) {
@@ -339,6 +366,8 @@ fn target(plan: &mut Plan, images: &HashMap<String, ImageSpec>, iqn: &Iqn, found
     // Once the target or any of its hosts has a CHAP secret, LIO rejects all logins to that target without CHAP.
     let closed = found.auth.credentials().is_some()
         || found.clients.0.iter().any(|(_, client)| client.auth.credentials().is_some());
+    let of_target: HashMap<&String, Option<u64>> =
+        found.disks.0.iter().map(|(name, lun)| (name, *lun)).collect();
     for (name, client) in &found.clients.0 {
         let Some(host) = plan.host(iqn, name) else { continue };
         let subject = Subject::Host(iqn.clone(), host.clone());
@@ -353,15 +382,28 @@ fn target(plan: &mut Plan, images: &HashMap<String, ImageSpec>, iqn: &Iqn, found
         }
         for (disk, number) in &client.luns.0 {
             match images.get(disk) {
+                // Versions up to 3 do not list the target's disks.
+                Some(image) if !of_target.is_empty() && !of_target.contains_key(disk) => {
+                    let map = lus_map::command!(
+                        "lus lun map {} {} --lun {} --host {}",
+                        iqn,
+                        image,
+                        number.lun_id,
+                        host
+                    );
+                    plan.skip(
+                        format!("LUN {} of target '{iqn}' for host '{host}', {image}", number.lun_id),
+                        format!("ceph-iscsi maps only the disks of the target, and this is not one; to map it: {map}"),
+                    );
+                }
                 Some(image) => plan.lun(iqn, Some(&host), number.lun_id, image),
                 None => plan.lun_without_disk(iqn, Some(&host), number.lun_id, disk, false),
             }
         }
     }
     for (name, group) in &found.groups.0 {
-        let of_target = |name: &String| found.disks.0.iter().find(|(other, _)| other == name)?.1;
         let numbered = |(name, number): (&String, Option<u64>)| {
-            Some((images.get(name)?, number.or_else(|| of_target(name))))
+            Some((images.get(name)?, number.or_else(|| *of_target.get(name)?)))
         };
         let disks: Vec<(&ImageSpec, Option<u64>)> =
             group.disks.all().into_iter().filter_map(numbered).collect();
@@ -485,6 +527,10 @@ mod tests {
     #[test]
     fn any_initiator() {
         let text = NEWEST.replace("\"acl_enabled\": true", "\"acl_enabled\": false");
+        let with_clients = plan(&text).unwrap();
+        assert!(with_clients.targets.values().all(|open| !open) && with_clients.skipped.len() == 1);
+        assert_eq!(luns(&with_clients), luns(&plan(NEWEST).unwrap()));
+        let text = text.replace("\"clients\"", "\"ignored\"");
         let numbered = plan(&text).unwrap();
         assert!(numbered.targets.values().all(|open| *open));
         assert_eq!(luns(&numbered)[..2], ["* 0 rbd/mail", "* 1 rbd/files"]);
@@ -497,6 +543,27 @@ mod tests {
         let listed = plan(&list).unwrap();
         assert_eq!(luns(&listed)[..2], ["* 0 rbd/files", "* 1 rbd/mail"]);
         assert!(listed.skipped.iter().any(|left| left.why.contains("lus lun ls")), "{:?}", listed.skipped);
+    }
+
+    #[test]
+    fn a_secret_without_a_name_blocks_logins() {
+        for text in
+            [NEWEST.replace("mailhost1", "").replace("esxhost1", ""), OLD.replace("/from-mail/host1", "")]
+        {
+            let plan = plan(&text).unwrap();
+            assert_eq!(
+                Vec::from_iter(plan.chap.into_values()),
+                vec![ChapSetting::LockedOut; plan.hosts.len()]
+            );
+        }
+    }
+
+    #[test]
+    fn a_client_gets_only_disks_of_its_target() {
+        let plan =
+            plan(&NEWEST.replace("\"disks\": {\"rbd/mail\": {\"lun_id\": 0}, ", "\"disks\": {")).unwrap();
+        assert_eq!(luns(&plan), ["mail1 5 rbd/files", "esx1-4f2a 1 rbd/files"]);
+        assert_eq!(plan.skipped.len(), 1);
     }
 
     #[test]

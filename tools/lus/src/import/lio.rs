@@ -1,15 +1,15 @@
 //! Parser for `saveconfig.json`, the configuration of the Linux LIO target as written by targetcli and rtslib-fb.
 
 mod access;
+mod portal_groups;
 
 use std::collections::HashMap;
 
 use lus_map::{BlockSize, ImageSpec, Subject};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde_json::Value;
 
-use super::json::{self, Entries, parse};
+use super::json::{self, Entries, Scalar, parse};
 use super::plan::{Disk, Plan, RawCredentials, SUSE_BACKSTORE_NOTE, image};
 
 /// Path prefix of the udev symlinks for kernel RBD devices.
@@ -41,11 +41,19 @@ struct Config {
 /// LIO attributes: numbers and booleans, which may be written as strings.
 #[derive(Default, Deserialize)]
 #[serde(transparent)]
-struct Attributes(Entries<Value>);
+struct Attributes(Entries<Scalar>);
 
 impl Attributes {
+    fn get(&self, name: &str) -> Option<&Scalar> {
+        self.0.0.iter().find(|(of, _)| of == name).map(|(_, value)| value)
+    }
+
     fn number(&self, name: &str) -> Option<u64> {
-        json::as_number(&self.0.0.iter().find(|(of, _)| of == name)?.1)
+        json::as_number(&self.get(name)?.0)
+    }
+
+    fn text(&self, name: &str) -> Option<&str> {
+        self.get(name)?.0.as_str()
     }
 
     fn is_on(&self, name: &str) -> bool {
@@ -63,12 +71,21 @@ struct Storage {
     config: Option<String>,
     /// The tuning options of a tcmu-runner backstore, as `NAME=VALUE,...`.
     control: Option<String>,
-    size: Option<Value>,
+    size: Option<Scalar>,
     wwn: Option<String>,
     #[serde(default, deserialize_with = "json::switch")]
     readonly: bool,
     #[serde(default)]
     attributes: Attributes,
+    #[serde(default)]
+    alua_tpgs: Vec<AluaGroup>,
+}
+
+#[derive(Deserialize)]
+struct AluaGroup {
+    /// 0 and 1 are the active states.
+    #[serde(default)]
+    alua_access_state: Scalar,
 }
 
 impl Storage {
@@ -128,6 +145,9 @@ struct PortalGroup {
     portals: Option<Vec<Portal>>,
     #[serde(default)]
     attributes: Attributes,
+    /// The iSCSI login keys.
+    #[serde(default)]
+    parameters: Attributes,
     #[serde(default)]
     luns: Vec<Lun>,
     #[serde(default)]
@@ -143,6 +163,10 @@ fn yes() -> bool {
 #[derive(Deserialize)]
 struct Portal {
     ip_address: String,
+    #[serde(default)]
+    port: Scalar,
+    #[serde(default, deserialize_with = "json::switch")]
+    iser: bool,
 }
 
 #[derive(Deserialize)]
@@ -169,9 +193,12 @@ struct MappedLun {
     index: u64,
     #[serde(deserialize_with = "json::number")]
     tpg_lun: u64,
-    #[serde(default, deserialize_with = "json::switch")]
-    write_protect: bool,
+    /// Without it, the portal group's `prod_mode_write_protect` applies.
+    write_protect: Option<Switch>,
 }
+
+#[derive(Clone, Copy, Deserialize)]
+struct Switch(#[serde(deserialize_with = "json::switch")] bool);
 
 #[derive(Deserialize)]
 struct Fabric {
@@ -232,6 +259,12 @@ pub(super) fn plan(text: &str) -> Result<Plan, String> {
             Ok((image, disk)) => {
                 let Some(image) = plan.disk(image, disk) else { continue };
                 plan.settings(format!("disk {image}"), &storage.disabled_features());
+                if storage.alua_tpgs.iter().any(|group| json::as_number(&group.alua_access_state.0) > Some(1))
+                {
+                    let why =
+                        "an ALUA group was standby, unavailable or offline; in LUS every path serves I/O";
+                    plan.change(format!("paths of disk {image}"), why);
+                }
                 if images.insert(path.clone(), image).is_some() {
                     return Err(format!("duplicate storage object '{path}'"));
                 }
@@ -260,7 +293,7 @@ fn disk(storage: &Storage) -> Result<(ImageSpec, Disk), String> {
     let is_user = storage.plugin == "user";
     let disk = Disk {
         read_only: storage.readonly,
-        size_bytes: storage.size.as_ref().and_then(json::as_number),
+        size_bytes: storage.size.as_ref().and_then(|size| json::as_number(&size.0)),
         ..Disk::new(serial, &storage.product(), storage.block_size()?)?
     };
     let device = storage.dev.as_deref().unwrap_or_default();
@@ -323,11 +356,11 @@ mod tests {
         assert_eq!(left[0], "disk /backstores/fileio/old");
         assert!(plan.skipped[0].why.contains("lus lu add POOL/IMAGE --wwn 6001405e1f2a3b4c5d647898abcdef01"));
         assert!(
-            plan.skipped[1].why.ends_with("--lun 8 --host iqn.1991-05.com.microsoft:office"),
+            plan.skipped[2].why.ends_with("--lun 8 --host iqn.1991-05.com.microsoft:office"),
             "{:?}",
             plan.skipped
         );
-        assert!(left[2].contains("reader"), "{left:?}");
+        assert!(left[1].contains("reader"), "{left:?}");
         assert_eq!(plan.changes, []);
         assert!(matches!(plan.chap[&Subject::Discovery], ChapSetting::Kept { .. }));
         assert_eq!(plan.chap.values().filter(|login| **login == ChapSetting::LockedOut).count(), 1);
@@ -342,7 +375,11 @@ mod tests {
         };
         let open = of("\"demo_mode_write_protect\": 1", "\"demo_mode_write_protect\": 0");
         assert!(open.targets.values().all(|open| *open));
-        assert_eq!(open.luns.keys().filter(|(_, host, _)| host.is_none()).count(), 2);
+        assert_eq!(
+            open.luns.keys().filter(|(_, host, _)| host.is_none()).count(),
+            0,
+            "an ACL restricts each"
+        );
         let target = Subject::Target(open.targets.keys().next().unwrap().clone());
         assert_eq!(open.chap[&target], ChapSetting::LockedOut, "it asks for a secret that it does not have");
         let unasked = of("\"authentication\": 1", "\"authentication\": 0");

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
+use lus_map::change::{group::GROUPS_MAX, host::HOSTS_MAX, lu::LUS_MAX, lun::LUNS_MAX, target::TARGETS_MAX};
 use lus_map::{
     BlockSize, Credentials, Designators, GroupName, ImageSpec, Iqn, LuName, Lun, LusMap, Network,
     PhysicalBlockSize, Secret, Subject, Wwn,
@@ -19,6 +20,8 @@ const VENDOR: &str = "LIO-ORG";
 const WWN_DIGITS: usize = 25;
 /// Maximum length of an imported serial number in bytes.
 const SERIAL_BYTES_MAX: usize = lus_map::SERIAL_BYTES_MAX;
+/// Maximum total size of the notes in bytes: several for each LU that the map can hold.
+const NOTES_BYTES_MAX: usize = 32 << 20;
 
 /// The objects that an import creates, and notes on the items that are skipped or will behave differently.
 #[derive(Debug, Default)]
@@ -43,6 +46,12 @@ pub(super) struct Plan {
     pub(super) skipped: Vec<ImportNote>,
     /// Items that are imported, but behave differently than on the old gateway.
     pub(super) changes: Vec<ImportNote>,
+    /// The day, as `YYYYMMDD`, on which the old gateway registered a disk, if the file says so.
+    pub(super) registered: BTreeMap<ImageSpec, String>,
+    /// The total size of the notes, including those that were dropped beyond [`NOTES_BYTES_MAX`].
+    notes_bytes: usize,
+    /// The elements of `hosts` that are in a group.
+    grouped: BTreeSet<(Iqn, Iqn)>,
     /// Index of the disks by WWN, to detect duplicates.
     wwns: BTreeMap<Wwn, ImageSpec>,
     /// Reverse index of `luns`: the LUN of each image, by target and host.
@@ -152,12 +161,38 @@ pub(super) struct ImportNote {
 impl Plan {
     /// Records an item that cannot be imported.
     pub(super) fn skip(&mut self, what: impl Into<String>, why: impl Into<String>) {
-        self.skipped.push(ImportNote { what: what.into(), why: why.into() });
+        let note = self.note(what.into(), why.into());
+        self.skipped.extend(note);
     }
 
     /// Records a difference from the old gateway in something that is imported.
     pub(super) fn change(&mut self, what: impl Into<String>, why: impl Into<String>) {
-        self.changes.push(ImportNote { what: what.into(), why: why.into() });
+        let note = self.note(what.into(), why.into());
+        self.changes.extend(note);
+    }
+
+    fn note(&mut self, what: String, why: String) -> Option<ImportNote> {
+        self.notes_bytes += size_of::<ImportNote>() + what.len() + why.len();
+        (self.notes_bytes <= NOTES_BYTES_MAX).then_some(ImportNote { what, why })
+    }
+
+    /// Checks that the plan can fit into a map, and that no note was dropped.
+    ///
+    /// # Errors
+    /// A message that names the limit.
+    pub(super) fn check_limits(&self) -> Result<(), String> {
+        let counts = [
+            (self.targets.len(), TARGETS_MAX, "targets"),
+            (self.hosts.len(), HOSTS_MAX, "hosts"),
+            (self.groups.len(), GROUPS_MAX, "host groups"),
+            (self.disks.len(), LUS_MAX, "disks"),
+            (self.luns.len(), LUNS_MAX, "LUNs"),
+            (self.notes_bytes, NOTES_BYTES_MAX, "bytes of differences to report"),
+        ];
+        match counts.into_iter().find(|(count, limit, _)| count > limit) {
+            Some((_, limit, what)) => Err(format!("the configuration has more than {limit} {what}")),
+            None => Ok(()),
+        }
     }
 
     /// Notes that an imported target will be served on all portals, not only on the old gateway's `addresses`. An empty
@@ -372,16 +407,16 @@ impl Plan {
         for member in members {
             let host =
                 member.parse().ok().filter(|host| self.hosts.contains(&(target.clone(), Iqn::clone(host))));
-            let Some(host) = host else { continue };
-            let of_target = |((of, _), _): &(&(Iqn, GroupName), &Group)| of == target;
-            if self.groups.iter().filter(of_target).any(|(_, other)| other.hosts.contains(&host)) {
+            let Some(host) = host.filter(|host| !group.hosts.contains(host)) else { continue };
+            if !self.grouped.insert((target.clone(), host.clone())) {
                 let why = "it is in another group already, and keeps its disks";
                 self.skip(format!("host '{host}' of {what}"), why);
             } else {
                 group.hosts.insert(host);
             }
         }
-        for (image, given) in disks {
+        let mut seen = HashSet::new();
+        for (image, given) in disks.iter().filter(|(image, _)| seen.insert(*image)) {
             if group.hosts.is_empty() {
                 match self.lun_for_empty_group(target, &group, image, *given) {
                     Ok(lun) => drop(group.luns.insert(lun, ImageSpec::clone(image))),
@@ -397,9 +432,11 @@ impl Plan {
             }
             let number =
                 |host| self.numbers.get(&(target.clone(), Some(Iqn::clone(host)), ImageSpec::clone(image)));
-            let numbers: BTreeSet<Option<&Lun>> = group.hosts.iter().map(number).collect();
-            match Vec::from_iter(numbers)[..] {
-                [Some(lun)] => drop(group.luns.insert(*lun, ImageSpec::clone(image))),
+            let mut numbers = group.hosts.iter().map(number);
+            match numbers.next().flatten() {
+                Some(lun) if numbers.all(|other| other == Some(lun)) => {
+                    drop(group.luns.insert(*lun, ImageSpec::clone(image)))
+                }
                 _ => self.skip(
                     format!("{image} of {what}"),
                     "its hosts use different LUNs for it; each host keeps its own mapping",
@@ -491,13 +528,17 @@ impl Plan {
         self.skip(format!("the target's own secret for {subject}"), why);
     }
 
-    /// Removes a disk and its LUNs from the plan, and records the reason.
-    pub(super) fn remove_disk(&mut self, image: &ImageSpec, why: impl Into<String>) {
-        self.disks.remove(image);
-        self.luns.retain(|_, other| other != image);
+    /// Removes disks and their LUNs from the plan, and records the reasons.
+    pub(super) fn remove_disks(&mut self, disks: Vec<(ImageSpec, String)>) {
+        for (image, why) in disks {
+            self.disks.remove(&image);
+            self.skip(format!("disk {image}"), why);
+        }
+        self.luns.retain(|_, image| self.disks.contains_key(image));
         self.read_only_luns.retain(|key| self.luns.contains_key(key));
-        self.groups.values_mut().for_each(|group| group.luns.retain(|_, other| other != image));
-        self.skip(format!("disk {image}"), why);
+        self.groups
+            .values_mut()
+            .for_each(|group| group.luns.retain(|_, image| self.disks.contains_key(image)));
     }
 
     /// Finalizes the plan. Drops any mutual CHAP secret that is also an initiator's secret (RFC 7143 9.2.1), and
@@ -526,6 +567,11 @@ impl Plan {
         self.changes.retain(|change| seen.insert(change.clone()));
         self
     }
+}
+
+/// The day, as `YYYYMMDD`, of a time that is written from the year downwards.
+pub(super) fn day(time: &str) -> String {
+    time.chars().filter(char::is_ascii_digit).take("YYYYMMDD".len()).collect()
 }
 
 /// The `lus ... auth set` or `lus ... auth rm` command line for `subject`.
@@ -578,7 +624,9 @@ mod tests {
         let mut plan = Plan::default();
         let target = plan.target("iqn.2026-11.com.example:Store", false).unwrap();
         let host = plan.host(&target, "iqn.1994-05.com.redhat:web1").unwrap();
-        let [one, two] = ["rbd/one", "rbd/two"].map(|name| image(name).unwrap());
+        let [one, two] = ["rbd/one", "rbd/two"].map(|name| {
+            plan.disk(image(name).unwrap(), Disk::new(name, "x", BlockSize::B512).unwrap()).unwrap()
+        });
         plan.lun(&target, None, 0, &one);
         plan.lun(&target, Some(&host), 0, &one);
         assert!(plan.skipped.is_empty() && plan.luns.len() == 1);
@@ -588,7 +636,7 @@ mod tests {
         assert_eq!((plan.skipped.len(), plan.luns.len()), (3, 1), "{:?}", plan.skipped);
         plan.lun(&target, Some(&host), 1, &two);
         assert_eq!(plan.luns.len(), 2);
-        plan.remove_disk(&one, "it is gone");
+        plan.remove_disks(vec![(one, "it is gone".to_owned())]);
         assert_eq!(plan.luns.len(), 1);
     }
 

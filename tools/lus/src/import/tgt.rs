@@ -57,11 +57,14 @@ pub(super) fn plan(
     if config.nested("target").next().is_none() {
         return Err(format!("{name}: neither this file nor its includes have a <target> block"));
     }
-    let mut import = Import { plan: Plan::default(), accounts: Accounts::default(), config: &config };
+    let is_on = |name| config.all(name).iter().any(|value| value.text == "On");
+    let uses_isns = is_on("iSNS") && is_on("iSNSAccessControl");
+    let mut import =
+        Import { uses_isns, plan: Plan::default(), accounts: Accounts::default(), config: &config };
     report_ignored(&mut import.plan, &config, &[GLOBAL_DIRECTIVES], &["target"], "outside of a target");
     let discovery = ["incomingdiscoveryuser", "outgoingdiscoveryuser"];
     import.accounts.import(&mut import.plan, Some(Subject::Discovery), &config, discovery)?;
-    if import.is_on("iSNS") {
+    if is_on("iSNS") {
         import.plan.skip("iSNS", "LUS does not register with an iSNS server; hosts must use SendTargets");
     }
     let mut unused = replacements.clone();
@@ -76,6 +79,7 @@ pub(super) fn plan(
         let stores = stores::of_target(&mut import.plan, target, tid, replacements)?;
         stores.iter().for_each(|store| drop(unused.remove(store.path)));
         import.target(name, target, stores)?;
+        import.plan.check_limits()?;
     }
     if let Some(path) = unused.keys().next() {
         return Err(format!("--store: tgt served no store '{path}'; write the path exactly as in {name}"));
@@ -92,16 +96,14 @@ pub(super) fn plan(
 }
 
 struct Import<'a> {
+    /// Whether an iSNS server restricted access.
+    uses_isns: bool,
     plan: Plan,
     accounts: Accounts,
     config: &'a Block,
 }
 
 impl Import<'_> {
-    fn is_on(&self, name: &str) -> bool {
-        self.config.all(name).iter().any(|value| value.text == "On")
-    }
-
     fn target(&mut self, name: &str, target: &Block, stores: Vec<stores::Store<'_>>) -> Result<(), String> {
         let known = [TARGET_DIRECTIVES, LUN_DIRECTIVES, LOGIN_KEYS];
         report_ignored(&mut self.plan, target, &known, &STORE_KINDS, "in a target");
@@ -113,7 +115,7 @@ impl Import<'_> {
             (_, Some(state)) if state.text != "ready" => Some(format!("its state is {}", state.text)),
             _ => None,
         };
-        let admission = Admission::of(target, self.is_on("iSNS") && self.is_on("iSNSAccessControl"));
+        let admission = Admission::of(target, self.uses_isns);
         let iqn = match obstacle {
             Some(why) => {
                 self.plan.skip(format!("target '{name}'"), why);

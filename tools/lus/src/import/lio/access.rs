@@ -1,242 +1,229 @@
 //! Translates LIO's access rules (portal groups, ACLs, demo mode, CHAP) into targets, hosts and LUNs.
 //!
-//! LIO controls access per portal group, LUS per target. The import plan notes every resulting change in access, for
-//! the user to review.
+//! LIO controls access per portal group, and a host with an ACL does not see the LUNs of demo mode. LUS controls access
+//! per target, and every host sees the target-wide LUNs.
+//!
+//! Invariant: with a given name and secret, an initiator can read or write a disk only if it could in LIO. Access that
+//! cannot be imported without breaking this is left out, with a note.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
-use std::net::IpAddr;
+use std::collections::{BTreeMap, HashMap, HashSet};
 
-use lus_map::{ImageSpec, Iqn, Subject};
+use lus_map::{ImageSpec, Iqn, Secret, Subject, command};
 
-use super::{Acl, PortalGroup, Target};
-use crate::import::plan::Plan;
+use super::portal_groups::add_target;
+use super::{Auth, PortalGroup, Target};
+use crate::import::plan::{Plan, auth_command};
 
 /// The images of the imported disks, by the path of their storage object.
 type Images = HashMap<String, ImageSpec>;
+/// The LUNs that an initiator sees, by number and path of the storage object. The value is true for a writable LUN.
+type View<'a> = BTreeMap<(u64, &'a str), bool>;
 
-/// One LUN that LIO exported to one host or to all hosts. The derived order puts LUNs for all hosts first, and a
-/// writable LUN before its read-only duplicate.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Grant {
-    target: Iqn,
-    /// The host that sees the LUN, or `None` for any initiator without an ACL (demo mode).
-    host: Option<Iqn>,
-    number: u64,
-    image: ImageSpec,
-    read_only: bool,
+/// What one portal group grants to the host of one ACL, or in demo mode to all other initiators.
+struct Grant<'a> {
+    tag: u64,
+    auth: &'a Auth,
+    requires_chap: bool,
+    /// The entries of a [`View`].
+    luns: Vec<((u64, &'a str), bool)>,
 }
 
-impl PortalGroup {
-    fn is_open(&self) -> bool {
-        self.attributes.is_on("generate_node_acls")
-    }
-
-    fn requires_chap(&self) -> bool {
-        self.attributes.is_on("authentication")
-    }
-
-    fn acl(&self, host: &Iqn) -> Option<&Acl> {
-        self.node_acls.iter().find(|acl| Iqn::normalize(&acl.node_wwn) == host.as_str())
-    }
-
-    /// The LUNs that an initiator sees in this portal group, given its ACL or `None` for demo mode. Each entry is the
-    /// LUN, the storage object's path, and whether the LUN is read-only.
-    fn view(&self, acl: Option<&Acl>) -> Vec<(u64, &str, bool)> {
-        let Some(acl) = acl else {
-            let read_only = self.attributes.number("demo_mode_write_protect") != Some(0);
-            let luns = self.luns.iter().filter(|_| self.is_open());
-            return luns.map(|lun| (lun.index, lun.storage_object.as_str(), read_only)).collect();
-        };
-        let mapped = acl.mapped_luns.iter().filter_map(|mapped| {
-            let lun = self.luns.iter().find(|lun| lun.index == mapped.tpg_lun)?;
-            Some((mapped.index, lun.storage_object.as_str(), mapped.write_protect))
-        });
-        mapped.collect()
-    }
+/// The grants of one target.
+struct Grants<'a> {
+    target: Iqn,
+    portal_groups: usize,
+    demo: Vec<Grant<'a>>,
+    /// By normalized initiator name.
+    acls: BTreeMap<String, Vec<Grant<'a>>>,
 }
 
 /// Adds LIO's targets to the import plan, with their hosts, CHAP secrets and LUNs.
 pub(super) fn import(plan: &mut Plan, images: &Images, targets: &[Target]) {
-    let mut grants = BTreeSet::new();
-    let mut imported = Vec::new();
+    let mut all = Vec::new();
     for found in targets {
         let Some((target, groups)) = add_target(plan, found) else { continue };
-        for group in &groups {
-            add_portal_group(plan, images, &target, group, &mut grants);
+        let mut grants =
+            Grants { target, portal_groups: groups.len(), demo: Vec::new(), acls: BTreeMap::new() };
+        groups.into_iter().for_each(|group| grants.add(plan, group));
+        all.push(grants);
+    }
+    let grants = all.iter().flat_map(|grants| grants.demo.iter().chain(grants.acls.values().flatten()));
+    let written = grants.flat_map(|grant| &grant.luns).filter(|(_, writable)| *writable);
+    let mut import = Import { plan, images, written: written.map(|((_, disk), _)| *disk).collect() };
+    all.iter().for_each(|grants| import.target(grants));
+}
+
+impl<'a> Grants<'a> {
+    /// Adds the grants of a portal group. A missing attribute has the kernel's default.
+    fn add(&mut self, plan: &mut Plan, group: &'a PortalGroup) {
+        let (tag, attributes) = (group.tag, &group.attributes);
+        let requires_chap = attributes.number("authentication") != Some(0);
+        let disks: BTreeMap<u64, &str> =
+            group.luns.iter().map(|lun| (lun.index, &lun.storage_object[..])).collect();
+        if group.is_open() {
+            let writable = attributes.number("demo_mode_write_protect") == Some(0);
+            let luns = disks.iter().map(|(number, disk)| ((*number, *disk), writable)).collect();
+            // Older kernels reject AuthMethod=None unless the portal group lists it.
+            let offers_none =
+                group.parameters.text("AuthMethod").is_none_or(|methods| methods.contains("None"));
+            let requires_chap = requires_chap || (!offers_none && group.auth.credentials().is_some());
+            self.demo.push(Grant { tag, auth: &group.auth, requires_chap, luns });
         }
-        imported.push((target, groups));
-    }
-    add_luns(plan, grants);
-    for (target, groups) in &imported {
-        report_wider_access(plan, images, target, groups);
-    }
-}
-
-/// Adds a LIO target to the import plan. Returns its IQN and its enabled portal groups, or `None` if the target is
-/// skipped.
-fn add_target<'a>(plan: &mut Plan, found: &'a Target) -> Option<(Iqn, Vec<&'a PortalGroup>)> {
-    let what = format!("target '{}'", found.wwn);
-    if found.fabric != "iscsi" {
-        plan.skip(what, format!("LUS supports only iSCSI, not {}", found.fabric));
-        return None;
-    }
-    let (groups, disabled): (Vec<_>, Vec<_>) = found.tpgs.iter().partition(|group| group.enable);
-    if groups.is_empty() {
-        plan.skip(
-            what,
-            format!(
-                "it was disabled; to create it anyway: {}",
-                lus_map::command!("lus target create {}", found.wwn)
-            ),
-        );
-        return None;
-    }
-    let target = plan.target(&found.wwn, groups.iter().any(|group| group.is_open()))?;
-    for group in disabled {
-        plan.skip(
-            format!("portal group {} of {what}", group.tag),
-            "it was disabled, so its ACLs and LUNs give no access",
-        );
-    }
-    if groups.len() > 1 {
-        let tags: Vec<String> = groups.iter().map(|group| group.tag.to_string()).collect();
-        plan.change(
-            format!("portal groups {} of {what}", tags.join(", ")),
-            "they are merged: on every portal, a host gets its LUNs from all of them, and needs a CHAP secret if \
-             any of them required one",
-        );
-    }
-    // LIO writes IPv6 addresses in brackets.
-    let is_wildcard = |address: &String| {
-        address.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_unspecified())
-    };
-    let portals = groups.iter().filter_map(|group| group.portals.as_ref()).flatten();
-    let addresses: BTreeSet<String> = portals.map(|portal| portal.ip_address.clone()).collect();
-    if groups.iter().all(|group| group.portals.is_some()) && !addresses.iter().any(is_wildcard) {
-        plan.portals(&target, &addresses);
-    }
-    Some((target, groups))
-}
-
-fn add_portal_group(
-    plan: &mut Plan,
-    images: &Images,
-    target: &Iqn,
-    group: &PortalGroup,
-    grants: &mut BTreeSet<Grant>,
-) {
-    let mut grant = |plan: &mut Plan, host: Option<&Iqn>, acl| {
-        for (number, disk, read_only) in group.view(acl) {
-            match images.get(disk).cloned() {
-                Some(image) => drop(grants.insert(Grant {
-                    target: target.clone(),
-                    host: host.cloned(),
-                    number,
-                    image,
-                    read_only,
-                })),
-                None => plan.lun_without_disk(target, host, number, disk, read_only),
+        let write_protect = attributes.is_on("prod_mode_write_protect");
+        for acl in &group.node_acls {
+            let mut luns = Vec::new();
+            for mapped in &acl.mapped_luns {
+                let writable = !mapped.write_protect.map_or(write_protect, |on| on.0);
+                match disks.get(&mapped.tpg_lun) {
+                    Some(disk) => luns.push(((mapped.index, *disk), writable)),
+                    None => plan.skip(
+                        format!(
+                            "LUN {} of target '{}' for host '{}'",
+                            mapped.index, self.target, acl.node_wwn
+                        ),
+                        format!("portal group {tag} has no LUN {}; the file may be damaged", mapped.tpg_lun),
+                    ),
+                }
             }
+            // An ACL's `authentication` value of -1 means that the portal group's setting applies.
+            let requires_chap = acl.attributes.number("authentication").map_or(requires_chap, |on| on != 0);
+            let grant = Grant { tag, auth: &acl.auth, requires_chap, luns };
+            self.acls.entry(Iqn::normalize(&acl.node_wwn)).or_default().push(grant);
         }
-    };
-    if group.is_open() {
-        grant(plan, None, None);
-        add_secret(plan, Subject::Target(target.clone()), &group.auth, group.requires_chap());
     }
-    for acl in &group.node_acls {
-        let Some(host) = plan.host(target, &acl.node_wwn) else { continue };
-        grant(plan, Some(&host), Some(acl));
-        // An ACL's `authentication` value of -1 means that the portal group's setting applies.
-        let required = acl.attributes.number("authentication").map_or(group.requires_chap(), |on| on != 0);
-        let subject = Subject::Host(target.clone(), host);
-        if !required
-            && acl.auth.credentials().is_none()
-            && plan.chap.contains_key(&Subject::Target(target.clone()))
-        {
-            plan.change(
-                format!("CHAP of {subject}"),
-                "LIO let it log in without a secret; LUS requires the target's secret",
+}
+
+/// The LUNs that any of `grants` has, writable if any lets the initiator write.
+fn union<'a>(grants: impl IntoIterator<Item = &'a Grant<'a>>) -> View<'a> {
+    let mut view = View::new();
+    for (lun, writable) in grants.into_iter().flat_map(|grant| &grant.luns) {
+        *view.entry(*lun).or_default() |= writable;
+    }
+    view
+}
+
+struct Import<'a> {
+    plan: &'a mut Plan,
+    images: &'a Images,
+    /// The storage objects that some initiator could write. The other mapped ones become read-only LUs.
+    written: HashSet<&'a str>,
+}
+
+impl Import<'_> {
+    fn target(&mut self, grants: &Grants<'_>) {
+        let target = &grants.target;
+        let demo = self.add_secret(Subject::Target(target.clone()), &grants.demo);
+        let demo: Vec<View<'_>> = demo.into_iter().map(|grant| union([grant])).collect();
+        let mut hosts = Vec::new();
+        for (name, acls) in &grants.acls {
+            let host = self.plan.host(target, name);
+            let view = match &host {
+                Some(host) => union(self.add_secret(Subject::Host(target.clone(), host.clone()), acls)),
+                None => union(acls),
+            };
+            hosts.push((name, host, view));
+        }
+        for (lun @ (number, disk), writable) in union(&grants.demo) {
+            let lacks = |view: &View<'_>| view.get(&lun) < Some(&writable);
+            let why = if demo.len() < grants.portal_groups || demo.iter().any(lacks) {
+                "only some portal groups gave this access, and LUS serves a target at all portals".to_owned()
+            } else if let Some((name, ..)) = hosts.iter().find(|(.., view)| lacks(view)) {
+                format!("host '{name}' would get it too, although its ACL gave it less or another LUN")
+            } else if !writable && self.written.contains(disk) {
+                "it was read-only, while other hosts write the disk".to_owned()
+            } else {
+                self.add_lun(target, None, lun, writable);
+                continue;
+            };
+            let image = self.images.get(disk).map_or("POOL/IMAGE".to_owned(), ToString::to_string);
+            let map = command!(
+                "lus host add {} HOST && lus lun map {} {} --lun {} --host HOST",
+                target,
+                target,
+                image,
+                number
+            );
+            self.plan.skip(
+                format!("LUN {number} of target '{target}' for initiators without an ACL, {disk}"),
+                format!(
+                    "{why}; for each host that needs it: {map}{}",
+                    if writable { "" } else { " --read-only" }
+                ),
             );
         }
-        add_secret(plan, subject, &acl.auth, required);
+        for (_, host, view) in hosts {
+            let Some(host) = host else { continue };
+            view.into_iter().for_each(|(lun, writable)| self.add_lun(target, Some(&host), lun, writable));
+        }
     }
-}
 
-fn add_secret(plan: &mut Plan, subject: Subject, auth: &super::Auth, required: bool) {
-    match auth.credentials() {
-        Some(given) => {
-            if !required {
-                let command = crate::import::plan::auth_command(&subject, "rm");
-                plan.skip(
-                    format!("a login without the secret of {subject}"),
-                    format!("LIO did not require the secret, but LUS does; to remove it: {command}"),
+    fn add_lun(&mut self, target: &Iqn, host: Option<&Iqn>, (number, disk): (u64, &str), writable: bool) {
+        let Some(image) = self.images.get(disk) else {
+            return self.plan.lun_without_disk(target, host, number, disk, !writable);
+        };
+        match host {
+            _ if writable => {}
+            Some(host) if self.written.contains(disk) => {
+                return self.plan.read_only_lun(target, host, number, image);
+            }
+            _ => self.plan.disks.get_mut(image).into_iter().for_each(|disk| disk.read_only = true),
+        }
+        self.plan.lun(target, host, number, image);
+    }
+
+    /// Imports one secret for `subject`, and returns the grants that LIO gave to an initiator with that secret.
+    fn add_secret<'g>(&mut self, subject: Subject, grants: &'g [Grant<'g>]) -> Vec<&'g Grant<'g>> {
+        let stored = || grants.iter().filter_map(|grant| Some((grant, grant.auth.credentials()?)));
+        let required = stored().find(|(grant, _)| grant.requires_chap);
+        if let Some((_, given)) = &required {
+            self.plan.add_chap(subject.clone(), given);
+        } else if !grants.is_empty() && grants.iter().all(|grant| grant.requires_chap) {
+            self.plan.lock_out(subject, "", "LIO required a secret but had none");
+            return grants.iter().collect();
+        } else if let Some((grant, given)) = stored().next() {
+            // LIO accepted logins with and without this secret, and LUS must choose. A host probably uses the secret of
+            // its own ACL, but nothing says that all initiators of demo mode know the shared one.
+            if matches!(subject, Subject::Host(..))
+                && Secret::new(grant.auth.chap_password.as_bytes()).is_ok()
+            {
+                self.plan.add_chap(subject.clone(), &given);
+            } else {
+                let set = auth_command(&subject, "set") + &command!(" --chap-name={} -i FILE", given.name);
+                self.plan.skip(
+                    format!("the secret of {subject}"),
+                    format!("LIO did not require it. Hosts that insist on CHAP cannot log in until you require it: {set}"),
                 );
             }
-            plan.add_chap(subject, &given);
         }
-        None if required => plan.lock_out(subject, "", "LIO required a secret but had none"),
-        None => {}
-    }
-}
-
-/// Adds the LUNs to the plan. An LU that no host may write becomes read-only.
-fn add_luns(plan: &mut Plan, grants: BTreeSet<Grant>) {
-    let written: HashSet<ImageSpec> =
-        grants.iter().filter(|lun| !lun.read_only).map(|lun| lun.image.clone()).collect();
-    let mut grants = Vec::from_iter(grants);
-    // Merge the copies of a LUN mapping that appears in several portal groups. If any of them let the host write, the
-    // LUN stays writable.
-    grants.dedup_by(|a, b| {
-        (&a.target, &a.host, a.number, &a.image) == (&b.target, &b.host, b.number, &b.image)
-    });
-    for Grant { target, host, number, image, read_only } in grants {
-        if read_only && written.contains(&image) {
-            match &host {
-                Some(host) => plan.read_only_lun(&target, host, number, &image),
-                None => plan.skip(
-                    format!("LUN {number} of target '{target}'"),
-                    format!(
-                        "it was read-only for hosts without an ACL, while other hosts write {image}; for each host \
-                         that needs to read it: {}",
-                        lus_map::command!("lus lun map {} {} --lun {} --read-only --host HOST", target, image, number)
-                    ),
-                ),
-            }
-            continue;
+        if grants.iter().any(|grant| !grant.requires_chap) {
+            self.report_required_secret(&subject);
         }
-        if read_only && let Some(disk) = plan.disks.get_mut(&image) {
-            disk.read_only = true;
-        }
-        plan.lun(&target, host.as_ref(), number, &image);
-    }
-}
-
-/// Adds a note to the import plan for each disk to which a host gains access. In LIO, a host with an ACL does not see
-/// the demo mode LUNs. In LUS, a host sees the LUNs that are mapped to all hosts in addition to its own.
-fn report_wider_access(plan: &mut Plan, images: &Images, target: &Iqn, groups: &[&PortalGroup]) {
-    let of_all = plan.luns.iter().filter(|((of, host, _), _)| of == target && host.is_none());
-    let of_all: Vec<_> = of_all.map(|((.., lun), image)| (*lun, image.clone())).collect();
-    if of_all.is_empty() {
-        return;
-    }
-    let hosts: Vec<Iqn> =
-        plan.hosts.iter().filter(|(of, _)| of == target).map(|(_, host)| host.clone()).collect();
-    for host in hosts {
-        let before: Vec<_> = groups.iter().flat_map(|group| group.view(group.acl(&host))).collect();
-        for (lun, image) in &of_all {
-            let had = before.iter().filter(|(_, disk, _)| images.get(*disk) == Some(image));
-            let gains = match (had.map(|(.., read_only)| *read_only).min(), plan.disks[image].read_only) {
-                (None, true) => "read",
-                (None, false) => "read and write",
-                (Some(true), false) => "write",
-                _ => continue,
-            };
-            plan.change(
-                format!("access of host '{host}' to {image}"),
-                format!(
-                    "its ACL did not allow it to {gains} this disk, but LUN {lun} of an open target is for every host; to prevent that: {}", lus_map::command!("lus lun unmap {} {}", target, image)
-                ),
+        let secret = |grant: &Grant<'g>| (&grant.auth.chap_userid, &grant.auth.chap_password);
+        let imported = required.map(|(grant, _)| secret(grant));
+        let (admitted, refused): (Vec<_>, Vec<_>) =
+            grants.iter().partition(|grant| !grant.requires_chap || Some(secret(grant)) == imported);
+        for grant in refused {
+            self.plan.skip(
+                format!("the LUNs and the secret of {subject} in portal group {}", grant.tag),
+                "that group required another secret, and LUS has only one; add missing LUNs with: lus lun map",
             );
+        }
+        admitted
+    }
+
+    /// Notes that `subject` now needs a secret, if so. LIO admitted it without one.
+    fn report_required_secret(&mut self, subject: &Subject) {
+        if self.plan.chap.contains_key(subject) {
+            let remove = auth_command(subject, "rm");
+            self.plan.skip(
+                format!("a login without the secret of {subject}"),
+                format!("LIO did not require the secret, but LUS does; to remove it: {remove}"),
+            );
+        } else if let Subject::Host(target, _) = subject
+            && self.plan.chap.contains_key(&Subject::Target(target.clone()))
+        {
+            let why = "LIO let it log in without a secret; LUS requires the target's secret";
+            self.plan.change(format!("CHAP of {subject}"), why);
         }
     }
 }
@@ -248,6 +235,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::import::plan::ChapSetting;
 
     const HOST: &str = "iqn.1994-05.com.redhat:web1";
 
@@ -266,8 +254,7 @@ mod tests {
                 (0..2).filter_map(|n| Some(json!({"index": n, "tpg_lun": n, "write_protect": disks[n]?})));
             json!({"node_wwn": HOST, "mapped_luns": mapped.collect::<Vec<_>>()})
         });
-        let attributes =
-            json!({"generate_node_acls": demo.is_some(), "demo_mode_write_protect": demo.unwrap_or(true)});
+        let attributes = json!({"authentication": 0, "generate_node_acls": demo.is_some(), "demo_mode_write_protect": demo.unwrap_or(true)});
         json!({"attributes": attributes, "luns": luns, "node_acls": Vec::from_iter(acls)})
     }
 
@@ -299,36 +286,103 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_that_lio_did_not_require_is_reported() {
-        let open = with(group(Some(false), Some([Some(false); 2])), "chap_userid", json!("all"));
-        let said = notes(&plan_of(&[with(open, "chap_password", json!("twelve-letters"))]));
-        assert!(
-            said.contains("lus target auth rm") && said.contains("requires the target's secret"),
-            "{said}"
+    fn a_portal_group_that_no_host_could_reach_gives_no_remote_access() {
+        let at = |portals| with(group(Some(false), None), "portals", portals);
+        let local = at(json!([{"ip_address": "127.0.0.1"}]));
+        assert!(plan_of(&[at(json!([]))]).luns.is_empty());
+        assert!(plan_of(&[local.clone(), group(None, None)]).targets.values().all(|open| !open));
+        assert_eq!(plan_of(&[local]).allow.len(), 1);
+    }
+
+    #[test]
+    fn ports_iser_and_login_keys_are_reported() {
+        let iser = with(
+            group(None, None),
+            "portals",
+            json!([{"ip_address": "0.0.0.0", "port": 3261, "iser": true}]),
         );
+        let said = notes(&plan_of(&[with(
+            iser,
+            "parameters",
+            json!({"DataDigest": "CRC32C", "MaxConnections": "1"}),
+        )]));
+        assert!(said.contains("instead of DataDigest=CRC32C, iser=true, port=3261"), "{said}");
+    }
+
+    const SECRETS: [&str; 2] = ["the-first-secret", "the-second-secret"];
+
+    /// Gives demo mode and the ACL of `group` one of [`SECRETS`].
+    fn with_secret(mut group: Value, required: bool, secret: Option<usize>) -> Value {
+        group["attributes"]["authentication"] = json!(required);
+        for path in ["", "/node_acls/0"] {
+            if let (Some(holder), Some(secret)) = (group.pointer_mut(path), secret) {
+                holder["chap_userid"] = json!("user");
+                holder["chap_password"] = json!(SECRETS[secret]);
+            }
+        }
+        group
+    }
+
+    #[test]
+    fn an_optional_secret_is_kept_only_for_an_acl() {
+        let optional = with_secret(group(Some(false), Some([Some(false); 2])), false, Some(0));
+        let plan = plan_of(std::slice::from_ref(&optional));
+        assert!(matches!(Vec::from_iter(plan.chap.keys())[..], [Subject::Host(..)]));
+        assert!(notes(&plan).contains("lus target auth set") && notes(&plan).contains("lus host auth rm"));
+        assert_eq!(plan_of(&[with(optional, "parameters", json!({"AuthMethod": "CHAP"}))]).chap.len(), 2);
+    }
+
+    #[test]
+    fn missing_values_have_the_kernels_defaults() {
+        let mut group =
+            with(group(None, Some([None; 2])), "attributes", json!({"prod_mode_write_protect": 1}));
+        group["node_acls"][0]["mapped_luns"] =
+            json!([{"index": 0, "tpg_lun": 0}, {"index": 1, "tpg_lun": 9}]);
+        let plan = plan_of(&[group]);
+        assert_eq!(Vec::from_iter(plan.chap.values()), [&ChapSetting::LockedOut]);
+        assert!(plan.disks.values().next().unwrap().read_only && notes(&plan).contains("has no LUN 9"));
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { failure_persistence: None, rng_seed: RngSeed::Fixed(60), ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig {
+            cases: 2000, failure_persistence: None, rng_seed: RngSeed::Fixed(60), ..ProptestConfig::default()
+        })]
 
         /// Access is `None` (no LUN), `Some(false)` (read) or `Some(true)` (write), so that more access is greater.
         #[test]
-        fn access_never_changes_silently(groups in prop::collection::vec(any::<(Option<bool>, Option<[Option<bool>; 2]>)>(), 1..3)) {
-            let plan = plan_of(&groups.iter().map(|(demo, acl)| group(*demo, *acl)).collect::<Vec<_>>());
-            for (n, host) in [(0, HOST), (1, HOST), (0, "iqn.1994-05.com.redhat:other")] {
-                let write_protect = |(demo, acl): &(Option<bool>, Option<[Option<bool>; 2]>)| {
-                    acl.filter(|_| host == HOST).map_or(*demo, |disks| disks[n])
-                };
-                let before = groups.iter().filter_map(write_protect).map(|protected| !protected).max();
-                let name = format!("rbd/d{n}");
-                let seen = plan.luns.iter().filter(|((_, of, _), image)| {
-                    image.to_string() == name && of.as_ref().is_none_or(|of| of.as_str() == host)
-                });
-                let after = seen.map(|(key, image)| !plan.read_only_luns.contains(key) && !plan.disks[image].read_only).max();
-                let widened = plan.changes.iter().any(|change| change.what == format!("access of host '{host}' to {name}"));
-                prop_assert_eq!(after > before, widened, "{} {}: {}", host, name, notes(&plan));
-                prop_assert!(after >= before || plan.skipped.iter().any(|left| left.why.contains(&name)), "{} {}", host, name);
-            }
+        fn access_never_widens_and_never_narrows_silently(
+            groups in prop::collection::vec(
+                (any::<(Option<bool>, Option<[Option<bool>; 2]>, bool)>(), prop::option::of(0..2usize)), 1..4),
+            (is_named, disk, secret) in (any::<bool>(), 0..2usize, prop::option::of(0..2usize)),
+        ) {
+            let json = groups.iter().map(|((demo, acl, required), secret)| with_secret(group(*demo, *acl), *required, *secret));
+            let plan = plan_of(&json.collect::<Vec<_>>());
+            let before = groups.iter().map(|((demo, acl, required), stored)| {
+                let protected = acl.filter(|_| is_named).map_or(*demo, |disks| disks[disk])?;
+                (!required || (stored.is_some() && *stored == secret)).then_some(!protected)
+            });
+            let (most, least) = (before.clone().max().unwrap(), before.min().unwrap());
+
+            let (target, open) = plan.targets.first_key_value().unwrap();
+            let host: Iqn = if is_named { HOST } else { "iqn.1994-05.com.redhat:other" }.parse().unwrap();
+            let own = plan.chap.get(&Subject::Host(target.clone(), host.clone()));
+            let is_authenticated = match own.or(plan.chap.get(&Subject::Target(target.clone()))) {
+                Some(ChapSetting::Kept { initiator, .. }) => secret.is_some_and(|it| SECRETS[it].as_bytes() == initiator.secret().expose()),
+                other => other.is_none(),
+            };
+            let is_admitted = is_authenticated && (*open || plan.hosts.contains(&(target.clone(), host.clone())));
+            let seen = plan.luns.iter().filter(|((_, of, _), image)| {
+                is_admitted && image.to_string() == format!("rbd/d{disk}") && of.as_ref().is_none_or(|of| *of == host)
+            });
+            let after = seen.map(|(key, image)| !plan.read_only_luns.contains(key) && !plan.disks[image].read_only).max();
+
+            // An initiator without an ACL may have reached only one of the portal groups.
+            let limit = if is_named { most } else { least };
+            let said = notes(&plan);
+            prop_assert!(after <= limit, "{}", said);
+            let is_named_loss = [&format!("block/d{disk}"), "another secret", "without the secret", "without a secret", "had none"]
+                .iter().any(|words| said.contains(words));
+            prop_assert!(after == most || is_named_loss, "{}", said);
         }
     }
 }

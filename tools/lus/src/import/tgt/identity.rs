@@ -19,6 +19,8 @@ use crate::import::plan::Disk;
 const SERIAL_BYTES: usize = 36;
 /// Maximum number of parameters in a store or a target. tgtd knows 17 for a disk.
 const PARAMETERS_MAX: usize = 64;
+/// Maximum total size of those parameters in bytes. Each store repeats the parameters of its target.
+const PARAMETERS_BYTES_MAX: usize = 1024;
 /// The parameters that the import reads.
 const IMPORTED: [&str; 8] =
     ["scsi_id", "scsi_sn", "vendor_id", "product_id", "readonly", "lbppbe", "online", "path"];
@@ -58,10 +60,23 @@ impl<'a> Attributes<'a> {
             directives.insert(name, text);
             directives.extend(pairs(rest));
         }
-        params.extend(block.all("params").iter().flat_map(|value| pairs(&value.text)));
+        for (name, value) in block.all("params").iter().flat_map(|value| pairs(&value.text)) {
+            params.insert(name, value);
+            if params.len() > PARAMETERS_MAX {
+                break;
+            }
+        }
         params.extend(block.all("mode_page").first().map(|value| ("mode_page", &value.text[..])));
         if directives.len() + params.len() > PARAMETERS_MAX {
             return Err(format!("{}: this block has more than {PARAMETERS_MAX} parameters", block.at));
+        }
+        let bytes: usize =
+            directives.iter().chain(&params).map(|(name, value)| name.len() + value.len()).sum();
+        if bytes > PARAMETERS_BYTES_MAX {
+            return Err(format!(
+                "{}: this block has more than {PARAMETERS_BYTES_MAX} bytes of parameters",
+                block.at
+            ));
         }
         Ok(Self { directives, params, ambiguous: None })
     }

@@ -45,6 +45,9 @@ pub(super) fn of_target<'a>(
     let lun_of = |block: &Block| block.one("lun")?.map(|value| number(value, "lun")).transpose();
     let empty = Block { at: target.at.clone(), ..Block::default() };
     let listed = list(target)?;
+    if listed.len() > usize::from(lus_map::LUN_MAX) {
+        return Err(format!("{}: this target has more than {} stores", target.at, lus_map::LUN_MAX));
+    }
     let reserved = listed.iter().filter_map(|(_, _, own)| lun_of((*own)?).transpose());
     let reserved = reserved.collect::<Result<BTreeSet<u32>, _>>()?;
     let mut free = (1..).filter(|lun| !reserved.contains(lun));

@@ -15,6 +15,8 @@ pub(in crate::import) const FILES_MAX: usize = 50_000;
 const LINE_BYTES_MAX: usize = 4096;
 /// Maximum number of directives and blocks: 20 for each LU that the map can hold.
 const STATEMENTS_MAX: usize = 1_000_000;
+/// Maximum number of blocks and one-line stores: a target and a store for each LU that the map can hold.
+const BLOCKS_MAX: usize = 100_000;
 /// Maximum nesting of blocks, and of includes. tgt uses two levels of blocks.
 const DEPTH_MAX: usize = 16;
 
@@ -86,6 +88,7 @@ pub(super) fn parse(name: &str, text: &str, includes: &mut dyn Includes) -> Resu
         patterns: HashSet::new(),
         bytes: 0,
         statements: 0,
+        blocks: 0,
         current: Block::default(),
         parents: Vec::new(),
     };
@@ -104,6 +107,7 @@ struct Parser<'a> {
     patterns: HashSet<String>,
     bytes: usize,
     statements: usize,
+    blocks: usize,
     /// The innermost open block.
     current: Block,
     /// For each open block, its kind and name, and the block that contains it.
@@ -120,6 +124,9 @@ impl Parser<'_> {
         let (mut in_comment, mut pending) = (false, String::new());
         let text = text.replace("\r\n", "\n");
         for (index, line) in text.split(['\n', '\r']).enumerate() {
+            if line.is_empty() && pending.is_empty() {
+                continue;
+            }
             let at = Position(name.clone(), index + 1);
             if pending.len() + line.len() > LINE_BYTES_MAX {
                 return Err(format!("{at}: the line is longer than {LINE_BYTES_MAX} bytes"));
@@ -135,6 +142,11 @@ impl Parser<'_> {
                 Some((pattern, optional)) => self.include(pattern, optional, &at, depth)?,
                 None => self.statement(line.trim(), &at).map_err(|why| format!("{at}: {why}"))?,
             }
+        }
+        if in_comment || !pending.is_empty() {
+            return Err(format!(
+                "{name}: the file is truncated: it ends inside a /* comment or a continued line"
+            ));
         }
         Ok(())
     }
@@ -167,6 +179,11 @@ impl Parser<'_> {
         if self.statements > STATEMENTS_MAX {
             return Err(format!("the configuration has more than {STATEMENTS_MAX} directives"));
         }
+        let is_store = super::STORE_KINDS.iter().any(|kind| line.starts_with(kind));
+        self.blocks += usize::from(is_store || (line.starts_with('<') && !line.starts_with("</")));
+        if self.blocks > BLOCKS_MAX {
+            return Err(format!("the configuration has more than {BLOCKS_MAX} blocks and stores"));
+        }
         if line.contains(|c: char| c.is_control() && c != '\t') {
             return Err("the line has a control character; this is not a targets.conf".to_owned());
         }
@@ -187,7 +204,7 @@ impl Parser<'_> {
             return Err("here-documents are not supported; write the value on one line".to_owned());
         }
         let value = Value { text: unescaped(unquoted(value, '"')), at: at.clone() };
-        self.current.directives.entry(name.to_owned()).or_default().push(value);
+        self.current.directives.entry(name.to_owned()).or_insert_with(|| Vec::with_capacity(1)).push(value);
         Ok(())
     }
 

@@ -129,12 +129,9 @@ fn an_existing_target_must_not_admit_other_networks() {
         (other, one, false),
         ("", one, false),
     ] {
-        let (first, mut plan) = (target(before).unwrap(), target(file).unwrap());
-        assert_eq!(
-            existing::keep_address_rules(&mut plan, &made(&first)).is_ok(),
-            is_accepted,
-            "{before}, {file}"
-        );
+        let (first, mut plan) =
+            (target(before).unwrap(), target(&format!("{file}\nbacking-store new")).unwrap());
+        assert_eq!(existing::merge(&mut plan, &made(&first)).is_ok(), is_accepted, "{before}, {file}");
         let is_reported = plan.changes.iter().any(|note| note.why.starts_with("the existing rule stays"));
         assert_eq!(is_reported, is_accepted && before != file, "{before}, {file}");
         assert!(!is_accepted || plan.allow == first.allow);
@@ -147,7 +144,7 @@ fn a_repeat_names_the_hosts_that_it_adds() {
     let named = |map: &lus_map::LusMap| {
         let mut plan = target(&format!("initiator-address 127.0.0.1\n{one}{two}")).unwrap();
         plan.changes.clear();
-        existing::report_new_hosts(&mut plan, map);
+        existing::merge(&mut plan, map).unwrap();
         Vec::from_iter(plan.changes.into_iter().map(|note| note.what))
     };
     let hosts = named(&made(&target(&format!("initiator-address 127.0.0.1\n{one}")).unwrap()));
@@ -163,8 +160,13 @@ fn an_existing_target_is_not_shared_with_other_hosts_or_disks() {
         format!("initiator-address 127.0.0.1\n{}", String::from_iter(hosts.chain(disks)))
     };
     let map = made(&target(&file(&["one"], &["a"])).unwrap());
-    let refusal =
-        |text: String| existing::check(&target(&text).unwrap(), &map, None).err().map(|it| it.message);
+    let refusal = |text: String| {
+        let mut plan = target(&text).unwrap();
+        existing::merge(&mut plan, &map)
+            .and_then(|()| existing::check_no_lockout(&plan, &map, None))
+            .err()
+            .map(|it| it.message)
+    };
     assert_eq!(refusal(file(&["one"], &["a"])), None);
     assert_eq!(refusal(file(&["one", "two"], &["a", "b"])), None);
     assert!(refusal(file(&["two"], &["a", "b"])).unwrap().contains(":one would see rbd/b"));
@@ -200,6 +202,20 @@ fn a_second_server_gives_up_duplicate_serials_and_second_wwns() {
         (&disk.serial[..], disk.designators.as_ref().unwrap().second_wwn()),
         (disk.wwn.as_str(), None)
     );
+}
+
+#[test]
+fn truncated_and_oversized_files_are_refused() {
+    let stores = |count| String::from_iter((0..count).map(|n| format!("backing-store d{n}\n")));
+    for (result, says) in [
+        (read(&format!("{SAMPLE}/* cut\n")), "truncated"),
+        (read(&format!("{SAMPLE}incomingdiscoveryuser \\")), "truncated"),
+        (target(&stores(16_384)), "16383 stores"),
+        (target(&stores(100_000)), "100000 blocks"),
+        (target(&format!("params x={}", "y".repeat(1024))), "1024 bytes"),
+    ] {
+        assert!(result.unwrap_err().contains(says), "{says}");
+    }
 }
 
 proptest! {
