@@ -45,7 +45,7 @@ class Guide:
                 self._type(command, self._on_host)
         qa.require(not stand_ins, f"{PAGE} has lost these steps: {list(stand_ins)}")
         if self.machine:
-            self.machine.do("systemctl stop ticks")
+            self.machine.do("kill $(cat /run/ticks.pid); sync")
         qa.say(f"{PAGE}: the disk survives a killed daemon")
 
     def _remove_lus(self) -> None:
@@ -114,14 +114,14 @@ class Guide:
         assert machine
 
         def ticks() -> int:
-            return int(machine.read("systemctl is-active -q ticks; cat /mnt/ticks 2>/dev/null | wc -l || true"))
+            return int(machine.read("kill -0 $(cat /run/ticks.pid); cat /mnt/ticks 2>/dev/null | wc -l || true"))
 
         before = ticks()
         qa.await_true("the host keeps writing", lambda: ticks() > before + 2, WAIT_S, pause=1)
 
     def _write(self) -> None:
         if self.machine:
-            self._on_host("while date ", lambda loop: f"systemd-run --unit ticks sh -c {shlex.quote(loop)}")
+            self._on_host("while date ", lambda loop: f"sh -c {shlex.quote(loop)} </dev/null &>/dev/null & echo $! >/run/ticks.pid")
             self._await_ticks()
         else:
             self._qemu_io(self.a.portal, "write -P 1 0 1M")

@@ -49,7 +49,7 @@ Exit codes that scripts may need to distinguish:
 | 17 | EEXIST | the object exists with different settings; the LUN, WWN or serial number is already in use |
 | 21 | EISDIR | the file to write is a directory |
 | 22 | EINVAL | bad syntax or an invalid value |
-| 28 | ENOSPC | the pool has too little free space for a migration, a flatten or a rollback |
+| 28 | ENOSPC | the pool has too little free space for a migration, a flatten, a rollback or new images |
 | 30 | EROFS | the image is a non-primary mirror copy |
 | 39 | ENOTEMPTY | the image has snapshots and was not removed |
 | 95 | ENOTSUP | a daemon cannot take part in a migration: it is too old, or has no address for links |
