@@ -68,7 +68,7 @@ pub use model::{
     PhysicalBlockSize, Placement, PlacementReason, SERIAL_BYTES_MAX, Target, VENDOR_BYTES_MAX,
     VENDOR_DEFAULT, WEIGHT_DEFAULT, WEIGHT_MAX, WRITER,
 };
-pub use model::{sessions, snapshot_set};
+pub use model::{sessions, snapshot_hold, snapshot_set};
 pub use record::{Handover, Holder, LuRecord, LuState, RecordError};
 pub use value::designators::{Designators, T10_ID_BYTES_MAX};
 pub use value::id::{

@@ -10,6 +10,7 @@ pub(crate) mod placement;
 pub(crate) mod portal;
 pub(crate) mod schedule;
 pub mod sessions;
+pub mod snapshot_hold;
 pub mod snapshot_set;
 
 use std::collections::BTreeSet;

@@ -95,6 +95,7 @@ CAUSES = (
     Cause("LUS_HOST_REFUSED", "an address rule excludes the host", "qa/checks/address-rules", "refusals_are_explained"),
     Cause("LUS_SCHEDULE_BEHIND", "a member is released", SNAPSHOTS, "schedule_problems"),
     Cause("LUS_SCHEDULE_RETENTION", "an expired snapshot's former member is released", SNAPSHOTS, "schedule_problems"),
+    Cause("LUS_SCHEDULE_RETENTION", "a client keeps an expired snapshot open", "qa/checks/snapshot-retention", "idle_reader"),
     Cause("LUS_SNAPSHOT_LEFTOVER", "a member of an interrupted snapshot is released", SNAPSHOTS, "killed_command"),
     Cause("LUS_HOST_TWICE", "from two addresses", DISKS, "hosts_misconfigured"),
     Cause("LUS_HOST_TWICE", "from behind one address", DISKS, "hosts_misconfigured"),

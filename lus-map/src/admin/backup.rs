@@ -81,6 +81,25 @@ pub enum BackupError {
 pub struct Backup {
     map: LusMap,
     secrets: usize,
+    mirror_ids: MirrorIds,
+}
+
+/// The global mirror IDs of the mirrored images, by LU ID.
+pub type MirrorIds = BTreeMap<String, String>;
+
+/// Has its own checksum, because older versions ignore this part of the file.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct MirrorContent {
+    ids: MirrorIds,
+    checksum: String,
+}
+
+impl MirrorContent {
+    fn new(ids: &MirrorIds) -> Option<Self> {
+        let sum =
+            ids.iter().fold(Checksum::default(), |sum, (lu, id)| sum.part(lu.as_bytes()).part(id.as_bytes()));
+        (!ids.is_empty()).then(|| Self { ids: ids.clone(), checksum: sum.hex() })
+    }
 }
 
 /// JSON layout shared by the map file and the secrets file.
@@ -103,6 +122,8 @@ struct MapContent {
     secrets: usize,
     /// The stored bytes of each map entry in base64, by key.
     entities: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    mirror: Option<MirrorContent>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -214,7 +235,18 @@ fn bytes_of(text: &str) -> Result<Vec<u8>, BackupError> {
 impl Backup {
     /// Creates a backup of `map`. `secrets` is the number of targets and hosts that have CHAP secrets.
     pub fn new(map: LusMap, secrets: usize) -> Self {
-        Self { map, secrets }
+        Self { map, secrets, mirror_ids: MirrorIds::new() }
+    }
+
+    /// Adds the IDs by which another site recognizes the mirrored images.
+    #[must_use]
+    pub fn with_mirror_ids(self, mirror_ids: MirrorIds) -> Self {
+        Self { mirror_ids, ..self }
+    }
+
+    /// The IDs of the mirrored images. Backups from before version 0.4 have none.
+    pub fn mirror_ids(&self) -> &MirrorIds {
+        &self.mirror_ids
     }
 
     /// The saved map.
@@ -236,6 +268,7 @@ impl Backup {
             modified: self.map.modified().to_string(),
             secrets: self.secrets,
             entities: entities.collect(),
+            mirror: MirrorContent::new(&self.mirror_ids),
         }
     }
 
@@ -253,14 +286,17 @@ impl Backup {
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, BackupError> {
         let file: File<MapContent> = read(bytes, MAP_FORMAT)?;
         let content = file.content;
-        if content.checksum(file.version) != file.checksum {
+        let mirror_ids = content.mirror.as_ref().map(|it| it.ids.clone()).unwrap_or_default();
+        if content.checksum(file.version) != file.checksum
+            || content.mirror != MirrorContent::new(&mirror_ids)
+        {
             return Err(BackupError::Checksum);
         }
         let decoded = content.entities.iter().map(|(key, value)| Ok((key.as_str(), bytes_of(value)?)));
         let entities: Vec<(&str, Vec<u8>)> = decoded.collect::<Result<_, BackupError>>()?;
         let entries = entities.iter().map(|(key, raw)| (*key, raw.as_slice()));
         let map = LusMap::decode(Epoch(content.epoch), Timestamp(content.modified_us), entries);
-        Ok(Self { map: map.map_err(BackupError::Map)?, secrets: content.secrets })
+        Ok(Self { map: map.map_err(BackupError::Map)?, secrets: content.secrets, mirror_ids })
     }
 
     /// Serializes the secrets file. The caller must make the file readable only by its owner.

@@ -79,11 +79,15 @@ pub enum SnapshotStep {
     Create,
     /// End the hold without a snapshot.
     Release,
-    /// Confirm that the snapshot has no clones and is not protected.
+    /// Confirm that the snapshot has no clones and no readers, and is not protected.
     CheckRemove,
     /// Remove the snapshot if it exists, unless it has clones or is protected.
     Remove,
 }
+
+/// Begins the reason in [`MemberOutcome::Failed`] if the snapshot has readers. A leader of version 0.3 could not decode
+/// another variant.
+pub const BEING_READ: &str = "waiting for a reader: ";
 
 /// The outcome of a [`SnapshotStep`] for one member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -199,8 +199,8 @@ codes! {
         "a scheduled snapshot is overdue by its interval, but at least 30 seconds and at most 10 minutes", "fix the cause that lus health detail \
          names, or remove the schedule with lus lu schedule rm";
     ScheduleRetention "LUS_SCHEDULE_RETENTION" Warn, "1 schedule cannot remove old snapshots", "{} schedules cannot remove old snapshots",
-        "a schedule repeatedly fails to remove a snapshot that has expired and has no clones", "fix the cause that lus health detail names, \
-         or remove the snapshot with lus lu snap rm or lus lu group snap rm";
+        "a schedule repeatedly fails to remove a snapshot that has expired and has no clones, or has long waited for a reader or a hold", "fix the cause \
+         that lus health detail names: let the reader finish, or release the hold. If no backup needs it, remove the snapshot with lus lu snap rm or lus lu group snap rm";
     SnapshotLeftover "LUS_SNAPSHOT_LEFTOVER" Warn, "1 incomplete snapshot cannot be removed", "{} incomplete snapshots cannot be removed",
         "a group snapshot or scheduled snapshot was interrupted while it was created or removed, and the leader cannot clean it up", "put its \
          disks back into service and flatten its clones, or remove it with lus lu group snap rm";

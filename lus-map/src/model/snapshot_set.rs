@@ -6,6 +6,7 @@
 use prost::Message;
 use serde::Serialize;
 
+use crate::map::LusMap;
 use crate::map::wire::{message, name, pb};
 use crate::model::disk_group::{SNAPSHOT_WRITER, decode_members};
 use crate::model::schedule::{Schedule, SnapshotScope};
@@ -53,6 +54,8 @@ pub struct SnapshotSet {
     pub sequence: u64,
     /// The interval and creation time of the schedule that took the snapshot. `None` if an administrator did.
     pub schedule: Option<(Interval, Timestamp)>,
+    /// The creation time of the group, which tells it from other groups of that name. Version 0.3 did not record it.
+    pub group_created: Option<Timestamp>,
 }
 
 /// Whether `text` can be the name of a set: 1 to [`SET_NAME_BYTES_MAX`] bytes without `/`, `@` or control characters.
@@ -64,6 +67,11 @@ pub fn is_set_name(text: &str) -> bool {
 /// The prefix of the keys of the complete sets of `scope`.
 pub fn complete_prefix(scope: &SnapshotScope) -> String {
     format!("set.{scope}/")
+}
+
+/// The [pending key](SnapshotSet::pending_key) of the set that an RBD snapshot with this name would belong to.
+pub fn pending_key_of(image_snapshot: &str) -> Option<String> {
+    image_snapshot.rsplit_once('.').map(|(_, id)| format!("{PENDING_PREFIX}{id}"))
 }
 
 impl SnapshotSet {
@@ -84,6 +92,16 @@ impl SnapshotSet {
     /// The omap key of the set in the other states.
     pub fn pending_key(&self) -> String {
         format!("{PENDING_PREFIX}{:012x}", self.id)
+    }
+
+    /// Whether the set's group is not in `map`, even if another group has its name. The members' snapshots then count
+    /// as ordinary ones.
+    pub fn is_orphaned(&self, map: &LusMap) -> bool {
+        let SnapshotScope::Group(name) = &self.scope else { return false };
+        map.disk_group(name).is_none_or(|group| match self.group_created {
+            Some(created) => created != group.created,
+            None => self.created < group.created && !map.schedules_of(&self.scope).any(|it| self.is_of(it)),
+        })
     }
 
     /// Whether `schedule` took this snapshot.
@@ -109,6 +127,7 @@ impl SnapshotSet {
             sequence: self.sequence,
             schedule_every_s: self.schedule.map_or(0, |(every, _)| every.seconds()),
             schedule_created_us: self.schedule.map_or(0, |(_, created)| created.0),
+            group_created_us: self.group_created.map(|created| created.0),
         }
         .encode_to_vec()
     }
@@ -133,6 +152,7 @@ impl SnapshotSet {
             sequence: stored.sequence,
             schedule: Interval::from_seconds(stored.schedule_every_s)
                 .map(|every| (every, Timestamp(stored.schedule_created_us))),
+            group_created: stored.group_created_us.map(Timestamp),
         };
         let own_key = if state == SetState::Complete { set.complete_key() } else { set.pending_key() };
         (stored.min_writer <= crate::WRITER && own_key == key).then_some(set)
@@ -174,6 +194,7 @@ mod tests {
             created: Timestamp(sequence),
             sequence,
             schedule: by.map(|schedule| (schedule.every, schedule.created)),
+            group_created: None,
         }
     }
 

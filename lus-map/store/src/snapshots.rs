@@ -7,19 +7,21 @@
 //!
 //! Each transition is a compare-and-set of the object's version, so an attempt is either committed or aborted.
 
+mod holds;
 mod protocol;
+mod schedules;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use bytes::Bytes;
-use lus_map::SnapshotScope;
+use lus_map::snapshot_hold::{SnapshotHold, hold_prefix};
 use lus_map::snapshot_set::{PENDING_PREFIX, SNAPSHOTS_OBJECT, SetState, SnapshotSet, complete_prefix};
+use lus_map::{LusMap, SnapshotScope};
 use lusd_ceph::{Errno, Error};
 pub use protocol::{NewSet, SnapshotError, TakenSet};
 
 use crate::error::StoreError;
-use crate::objects::{Objects, OmapRange, Read, ReadReply, Write};
+use crate::objects::{OmapRange, Read, ReadReply, Write};
 use crate::store::MapStore;
 
 /// The xattr that changes with every write.
@@ -32,14 +34,18 @@ const ATTEMPTS: usize = 256;
 /// Access to the catalog of snapshot sets.
 #[derive(Clone)]
 pub struct SnapshotCatalog {
-    objects: Arc<dyn Objects>,
+    store: MapStore,
 }
 
 /// The stored entries of one set: the one under its pending key, and the one under its name.
 struct Entries {
     pending: Option<SnapshotSet>,
-    /// The ID of the complete set with this name. `Some(None)` if the entry cannot be decoded.
-    named: Option<Option<u64>>,
+    /// The complete set with this name. `Some(None)` if the entry cannot be decoded.
+    named: Option<Option<SnapshotSet>>,
+    /// True if the set itself is complete.
+    is_complete: bool,
+    /// The holds on the members' snapshots.
+    holds: Vec<SnapshotHold>,
 }
 
 /// The new state of a set.
@@ -51,17 +57,22 @@ enum Transition {
 impl MapStore {
     /// The catalog of snapshot sets in this store's pool.
     pub fn snapshots(&self) -> SnapshotCatalog {
-        SnapshotCatalog { objects: self.objects() }
+        SnapshotCatalog { store: self.clone() }
     }
 }
 
 impl SnapshotCatalog {
-    /// The complete sets of `scope`, oldest first.
+    /// The complete sets of `scope`, oldest first. Those of another group that had the same name are left out.
     ///
     /// # Errors
     /// [`StoreError::Ceph`].
     pub async fn complete(&self, scope: &SnapshotScope) -> Result<Vec<SnapshotSet>, StoreError> {
-        self.list(complete_prefix(scope)).await
+        let mut sets = self.list(complete_prefix(scope)).await?;
+        if matches!(scope, SnapshotScope::Group(_)) && !sets.is_empty() {
+            let map = self.store.latest().await?;
+            sets.retain(|set| !set.is_orphaned(&map));
+        }
+        Ok(sets)
     }
 
     /// The sets of all scopes that are being created or removed, oldest first.
@@ -73,25 +84,34 @@ impl SnapshotCatalog {
     }
 
     async fn read(&self, read: Read) -> Result<Option<ReadReply>, Error> {
-        match self.objects.read(SNAPSHOTS_OBJECT, read).await {
+        match self.store.objects().read(SNAPSHOTS_OBJECT, read).await {
             Err(error) if error.is_not_found() => Ok(None),
             reply => reply.map(Some),
         }
     }
 
     async fn list(&self, prefix: String) -> Result<Vec<SnapshotSet>, StoreError> {
-        let (mut sets, mut start_after) = (Vec::new(), String::new());
+        let mut sets = self.scan(prefix, SnapshotSet::decode).await?;
+        sets.sort_by_key(|set| (set.sequence, set.created));
+        Ok(sets)
+    }
+
+    async fn scan<T>(
+        &self,
+        prefix: String,
+        decode: fn(&str, &[u8]) -> Option<T>,
+    ) -> Result<Vec<T>, StoreError> {
+        let (mut entries, mut start_after) = (Vec::new(), String::new());
         loop {
             let omap = Some(OmapRange { start_after, prefix: prefix.clone(), max: PAGE });
             let reply = self.read(Read { omap, ..Read::default() }).await?.unwrap_or_default();
-            sets.extend(reply.omap.iter().filter_map(|(key, raw)| SnapshotSet::decode(key, raw)));
+            entries.extend(reply.omap.iter().filter_map(|(key, raw)| decode(key, raw)));
             match reply.omap.into_keys().next_back().filter(|_| reply.more) {
                 Some(last) => start_after = last,
                 None => break,
             }
         }
-        sets.sort_by_key(|set| (set.sequence, set.created));
-        Ok(sets)
+        Ok(entries)
     }
 
     /// Records an attempt before any snapshot is taken, so that its snapshots can be found if it is interrupted.
@@ -99,29 +119,35 @@ impl SnapshotCatalog {
         self.update(set, |_| Some(Transition::To(SetState::Creating))).await.map(drop)
     }
 
-    /// Marks an attempt as complete. Returns false if the attempt was aborted, or another set has the name.
-    async fn commit(&self, set: &SnapshotSet) -> Result<bool, StoreError> {
+    /// Marks an attempt as complete. Returns false if the attempt was aborted, or another set has the name. An
+    /// orphaned set gives up its name.
+    async fn commit(&self, map: &LusMap, set: &SnapshotSet) -> Result<bool, StoreError> {
         let may_commit = |found: &Entries| {
-            found.named.is_none() && found.pending.as_ref().is_some_and(|it| it.state == SetState::Creating)
+            let is_orphaned = |it: &Option<SnapshotSet>| it.as_ref().is_some_and(|it| it.is_orphaned(map));
+            found.named.as_ref().is_none_or(is_orphaned)
+                && found.pending.as_ref().is_some_and(|it| it.state == SetState::Creating)
         };
         self.update(set, |found| may_commit(found).then_some(Transition::To(SetState::Complete))).await
     }
 
     /// Marks an attempt as failed. Returns false if the attempt was committed instead.
     async fn abort(&self, set: &SnapshotSet) -> Result<bool, StoreError> {
-        let is_committed = |found: &Entries| found.named == Some(Some(set.id));
-        self.update(set, |found| (!is_committed(found)).then_some(Transition::To(SetState::Removing))).await
+        self.update(set, |found| (!found.is_complete).then_some(Transition::To(SetState::Removing))).await
     }
 
     /// Marks a complete set as being removed, which frees its name. Returns false if the set is no longer complete.
     ///
     /// # Errors
-    /// [`StoreError::Ceph`]. Safe to retry.
-    pub async fn retire(&self, set: &SnapshotSet) -> Result<bool, StoreError> {
-        self.update(set, |found| {
-            (found.named == Some(Some(set.id))).then_some(Transition::To(SetState::Removing))
-        })
-        .await
+    /// [`SnapshotError::Held`]; [`StoreError::Ceph`]. Safe to retry.
+    pub async fn retire(&self, map: &LusMap, set: &SnapshotSet) -> Result<bool, SnapshotError> {
+        let mut unheld = Ok(());
+        let retired = self
+            .update(set, |found| {
+                unheld = protocol::check_not_held(map, &found.holds);
+                (found.is_complete && unheld.is_ok()).then_some(Transition::To(SetState::Removing))
+            })
+            .await?;
+        unheld.map(|()| retired)
     }
 
     /// Removes a set from the catalog. Any snapshots that its members still have become ordinary snapshots.
@@ -136,34 +162,49 @@ impl SnapshotCatalog {
     async fn update(
         &self,
         set: &SnapshotSet,
-        decide: impl Fn(&Entries) -> Option<Transition>,
+        mut decide: impl FnMut(&Entries) -> Option<Transition>,
     ) -> Result<bool, StoreError> {
         let (pending_key, complete_key) = (set.pending_key(), set.complete_key());
-        for _ in 0..ATTEMPTS {
-            let keys = vec![pending_key.clone(), complete_key.clone()];
-            let reply = self.read(Read { xattrs: true, keys, ..Read::default() }).await?;
-            let omap = reply.as_ref().map_or_else(BTreeMap::new, |reply| reply.omap.clone());
+        let keys = vec![pending_key.clone(), complete_key.clone()];
+        let holds =
+            OmapRange { prefix: hold_prefix(&set.image_snapshot()), max: PAGE, ..OmapRange::default() };
+        self.transact(Read { keys, omap: Some(holds), ..Read::default() }, |omap| {
             let decoded = |key: &String| omap.get(key).map(|raw| SnapshotSet::decode(key, raw));
-            let found = Entries {
-                pending: decoded(&pending_key).flatten(),
-                named: decoded(&complete_key).map(|set| set.map(|set| set.id)),
-            };
-            let Some(transition) = decide(&found) else { return Ok(false) };
-            let mut own = vec![pending_key.clone()];
-            own.extend((found.named == Some(Some(set.id))).then(|| complete_key.clone()));
-            let mut write = Write { create: reply.is_none(), ..Write::default() };
+            let named = decoded(&complete_key);
+            let is_complete = matches!(&named, Some(Some(it)) if it.id == set.id);
+            let holds = omap.iter().filter_map(|(key, raw)| SnapshotHold::decode(key, raw)).collect();
+            let transition =
+                decide(&Entries { pending: decoded(&pending_key).flatten(), named, is_complete, holds })?;
+            let mut write = Write { remove_omap: vec![pending_key.clone()], ..Write::default() };
+            write.remove_omap.extend(is_complete.then(|| complete_key.clone()));
             if let Transition::To(state) = transition {
                 let key = if state == SetState::Complete { &complete_key } else { &pending_key };
-                own.retain(|other| other != key);
+                write.remove_omap.retain(|other| other != key);
                 write.set_omap.push((key.clone(), SnapshotSet { state, ..set.clone() }.encode().into()));
             }
-            let version = reply.and_then(|mut reply| reply.xattrs.remove(VERSION_XATTR));
+            Some(write)
+        })
+        .await
+    }
+
+    /// Reads entries, and applies the write that `decide` chooses if the catalog has not changed meanwhile. Returns false
+    /// if it chooses none.
+    async fn transact(
+        &self,
+        read: Read,
+        mut decide: impl FnMut(&BTreeMap<String, Bytes>) -> Option<Write>,
+    ) -> Result<bool, StoreError> {
+        for _ in 0..ATTEMPTS {
+            let reply = self.read(Read { xattrs: true, ..read.clone() }).await?;
+            let (create, mut reply) = (reply.is_none(), reply.unwrap_or_default());
+            let Some(mut write) = decide(&reply.omap) else { return Ok(false) };
+            let version = reply.xattrs.remove(VERSION_XATTR);
             let number =
                 version.as_ref().and_then(|raw| str::from_utf8(raw).ok()?.parse::<u64>().ok()).unwrap_or(0);
-            write.remove_omap = own;
+            write.create = create;
             write.compare.extend(version.map(|version| (VERSION_XATTR, version)));
             write.set_xattrs.push((VERSION_XATTR, Bytes::from(number.wrapping_add(1).to_string())));
-            match self.objects.write(SNAPSHOTS_OBJECT, write).await {
+            match self.store.objects().write(SNAPSHOTS_OBJECT, write).await {
                 Ok(()) => return Ok(true),
                 Err(error)
                     if error.is_exists() || error.is_not_found() || error.errno() == Errno::ECANCELED => {}

@@ -17,7 +17,7 @@ const DIRECTORY: &str = "rbd_directory";
 /// The object that lists the images in the trash.
 const TRASH: &str = "rbd_trash";
 /// The object that lists the mirrored images.
-const MIRRORING: &str = "rbd_mirroring";
+pub(crate) const MIRRORING: &str = "rbd_mirroring";
 /// Number of ids looked up per operation. An OSD returns at most 1024 omap values at a time.
 const LOOKUP_BATCH: usize = 512;
 /// Buffer size for a pool name, including the NUL.
@@ -99,6 +99,34 @@ impl Pool {
             mirrored.extend(found.keys().filter_map(|key| key.strip_prefix("image_")).map(str::to_owned));
         }
         Ok(mirrored)
+    }
+
+    /// Returns the global IDs of the mirrored images by image ID. An image has the same global ID at every site.
+    ///
+    /// # Errors
+    /// Any error from RADOS.
+    pub async fn mirror_ids(&self) -> Result<BTreeMap<String, String>> {
+        let (mut ids, mut after) = (BTreeMap::new(), String::new());
+        loop {
+            let page = match self
+                .read(MIRRORING, ReadOp::new().omap_vals(after, "global_", LOOKUP_BATCH as u64))
+                .await
+            {
+                Err(error) if error.is_not_found() => return Ok(ids),
+                page => page?,
+            };
+            ids.extend(page.omap.iter().filter_map(|(key, raw)| {
+                // The value is the image ID, after its 32-bit length.
+                Some((
+                    str::from_utf8(raw.get(4..)?).ok()?.to_owned(),
+                    key.strip_prefix("global_")?.to_owned(),
+                ))
+            }));
+            match page.omap.into_keys().next_back().filter(|_| page.more) {
+                Some(last) => after = last,
+                None => return Ok(ids),
+            }
+        }
     }
 
     async fn values(&self, object: &str, keys: &[String]) -> Result<BTreeMap<String, Bytes>> {

@@ -51,6 +51,7 @@ mod options;
 mod pool;
 mod pool_limit;
 mod raw_operation;
+mod readers;
 mod reaper;
 mod snapshot;
 mod usage;

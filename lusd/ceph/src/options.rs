@@ -90,7 +90,8 @@ impl ClusterOptions {
     #[must_use]
     pub fn for_images(mut self) -> ClusterOptions {
         self.for_images = true;
-        self
+        // An image's access timestamp then shows only the reads of other programs: see `Pool::has_recent_read`.
+        self.option("rbd_atime_update_interval", "0")
     }
 
     /// Tunes the client for the data path: librados gets `threads` callback threads and `threads` messenger threads

@@ -87,6 +87,26 @@ impl Image {
         .await
     }
 
+    /// Protects a snapshot from removal, or ends its protection. Succeeds if the snapshot is already in that state.
+    ///
+    /// # Errors
+    /// ENOENT; ENOSYS without the feature layering; EBUSY if a clone of format 1 needs the protection.
+    pub async fn protect_snapshot(&self, name: &str, protected: bool) -> Result<()> {
+        let c_name = name_cstring("snapshot name", name)?;
+        let op = if protected { "rbd_snap_protect" } else { "rbd_snap_unprotect" };
+        self.call(op, move |inner| {
+            // SAFETY: the handle is live and the name is NUL-terminated.
+            let (rc, already) = unsafe {
+                match protected {
+                    true => (sys::rbd_snap_protect(inner.raw(), c_name.as_ptr()), -libc::EBUSY),
+                    false => (sys::rbd_snap_unprotect(inner.raw(), c_name.as_ptr()), -libc::EINVAL),
+                }
+            };
+            if rc == already { Ok(()) } else { check(op, inner.name(), rc).map(drop) }
+        })
+        .await
+    }
+
     /// Removes the [half-removed](crate::SnapshotEntry::is_half_removed) snapshots among `entries`.
     ///
     /// # Errors

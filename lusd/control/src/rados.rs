@@ -143,6 +143,10 @@ pub trait ImageSnapshots: Send + Sync + 'static {
     /// Returns whether a snapshot has clones or is protected, or `None` if it does not exist.
     fn is_in_use<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<Option<bool>, Error>>;
 
+    /// Looks for clients that may be reading a snapshot. Returns the addresses of the image's watchers, and whether a
+    /// client outside LUS has read the image recently.
+    fn readers<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<(Vec<String>, bool), Error>>;
+
     /// Removes a snapshot if it exists, and finishes the removals that a failover has interrupted.
     fn remove<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<(), Error>>;
 

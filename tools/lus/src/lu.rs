@@ -21,6 +21,7 @@ mod flatten;
 mod former;
 mod free_space;
 mod group;
+mod hold;
 pub(crate) mod image;
 mod info;
 mod migrate;

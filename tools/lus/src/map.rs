@@ -2,6 +2,7 @@
 
 mod file;
 pub(crate) mod lost;
+mod mirror_ids;
 
 use std::path::PathBuf;
 
@@ -9,7 +10,7 @@ use clap::{Args, Subcommand};
 use lus_map::backup::{Backup, RestoreDestination};
 use lus_map::change::lu::FoundImage;
 use lus_map::change::restore::conflicts;
-use lus_map::{Backend, Epoch, ImageSpec, Iqn, Lu, LusMap, Secrets, change, command};
+use lus_map::{Backend, Epoch, ImageSpec, Iqn, Lu, LusMap, Secrets, SnapshotScope, change, command};
 use lus_map_store::StoreError;
 use lusd_ceph::{Errno, MirrorState};
 use uuid::Uuid;
@@ -46,7 +47,8 @@ Examples:
     lus map enable
 
 First make sure that no host can still see the disks of the original cluster, \
-because the restored disks have the same WWNs. Each disk is served from the image with the same name in this cluster.";
+because the restored disks have the same WWNs. Each disk is served from the image with the same name in this cluster, \
+unless its mirror ID shows that it is another image than in the backup.";
 
 /// After a restore on another cluster, `lus map enable` stores each LU's new RBD image id. This is the number of LUs
 /// updated per map change.
@@ -118,7 +120,8 @@ impl BackupArgs {
         let map = session.map().await?;
         let secrets = session.secrets().await?.filter(|secrets| secrets.iter().next().is_some());
         let subjects = secrets.as_ref().map_or(0, |secrets| secrets.iter().count());
-        let backup = Backup::new((*map).clone(), subjects);
+        let backup =
+            Backup::new((*map).clone(), subjects).with_mirror_ids(mirror_ids::collect(session, &map).await?);
         let path = match self.keep {
             Some(_) => file::timestamped_path(&self.file, session.now())?,
             None => self.file.clone(),
@@ -172,9 +175,7 @@ impl RestoreArgs {
             ExistingMap::Nothing => None,
         };
         let configured = there.filter(|map| map.lus().next().is_some() || map.targets().next().is_some());
-        if let Some(map) = configured.filter(|_| !self.really.yes) {
-            return Err(overwrite_error(map, backup.map()));
-        }
+        let snapshot_notes = self.confirm(session, configured, backup.map()).await?;
         let there = RestoreDestination { fsid, map: there, epoch };
         let origin = store.origin();
         let restored = backup.restored(&there, &origin);
@@ -185,6 +186,7 @@ impl RestoreArgs {
         let missing = if backup.is_from_cluster(fsid) {
             Vec::new()
         } else {
+            mirror_ids::store(session, &map, backup.mirror_ids()).await?;
             resolve_images(session, &map).await?.missing
         };
         let (map, kept) = match there.map {
@@ -199,7 +201,7 @@ impl RestoreArgs {
             "restored {said} from epoch {}; the map is now at epoch {epoch}",
             backup.map().epoch()
         ));
-        reply = kept.into_iter().fold(reply, Reply::note);
+        reply = kept.into_iter().chain(snapshot_notes).fold(reply, Reply::note);
         if !backup.is_from_cluster(fsid) {
             reply = reply.note(format!(
                 "the backup is from cluster {}: nothing is served until you run `lus map enable`, because a host \
@@ -208,6 +210,41 @@ impl RestoreArgs {
             ));
         }
         Ok(missing.iter().fold(reply, |reply, name| reply.note(format!("there is no image {name} here"))))
+    }
+
+    /// Requires confirmation if the restore replaces a configuration or deletes snapshots. Returns notes on the snapshots.
+    async fn confirm(
+        &self,
+        session: &Session,
+        current: Option<&LusMap>,
+        backup: &LusMap,
+    ) -> Result<Vec<String>> {
+        let catalog = session.store().snapshots();
+        let deleted = catalog.deleted_by(current, backup).await?;
+        let warning =
+            format!("the backup's schedules will *PERMANENTLY DELETE* {}", count(deleted, "snapshot"));
+        let mut notes = Vec::from_iter((deleted > 0).then(|| warning.clone()));
+        let Some(current) = current else {
+            let refusal =
+                Failure::new(Errno::EPERM, warning + "; to restore it, pass --yes-i-really-mean-it");
+            return if deleted > 0 && !self.really.yes { Err(refusal) } else { Ok(notes) };
+        };
+        for group in Vec::from_iter(current.disk_groups()) {
+            if backup.disk_group(&group.name).is_some_and(|old| old.created == group.created) {
+                continue;
+            }
+            let (name, sets) =
+                (&group.name, catalog.complete(&SnapshotScope::Group(group.name.clone())).await?);
+            if !sets.is_empty() {
+                let sets = count(sets.len(), "snapshot");
+                notes.push(format!("disk group {name} is dropped, and the single disks keep its {sets}"));
+            }
+        }
+        if self.really.yes {
+            return Ok(notes);
+        }
+        notes.insert(0, overwrite_error(current, backup).message);
+        Err(Failure::new(Errno::EPERM, notes.join("; ")))
     }
 
     /// Merges the backed-up CHAP secrets into the current ones. Where both have a secret for the same host, target or
@@ -322,15 +359,19 @@ fn overwrite_error(map: &LusMap, backup: &LusMap) -> Failure {
 }
 
 /// The result of looking up the RBD images of a restored map's LUs by name in this cluster.
+#[derive(Default)]
 struct Images {
     found: Vec<FoundImage>,
     missing: Vec<String>,
+    /// Names that another image has taken since the backup. Their LUs are not in `found`.
+    replaced: Vec<String>,
     /// Names of the found images that are non-primary RBD mirror copies.
     copies: Vec<String>,
 }
 
 async fn resolve_images(session: &Session, map: &LusMap) -> Result<Images> {
-    let mut images = Images { found: Vec::new(), missing: Vec::new(), copies: Vec::new() };
+    let (mut images, mut local) = (Images::default(), mirror_ids::LocalIds::default());
+    let recorded = mirror_ids::load(session, map).await?;
     for (lu, spec) in named(map) {
         let found = async {
             let pool = image::pool(&session.cluster, spec).await?;
@@ -338,10 +379,16 @@ async fn resolve_images(session: &Session, map: &LusMap) -> Result<Images> {
             let found = found_in(&pool, lu, spec.clone(), open.id().to_owned());
             let mirror = open.mirror_state().await;
             open.close().await?;
-            Ok::<_, Failure>((found, mirror? == MirrorState::NonPrimary))
+            if let Some(wanted) = recorded.get(&lu.id.to_string())
+                && local.is_other_image(&pool, &found.image_id, wanted).await?
+            {
+                return Ok(None);
+            }
+            Ok::<_, Failure>(Some((found, mirror? == MirrorState::NonPrimary)))
         };
         match found.await {
-            Ok((found, copy)) => {
+            Ok(None) => images.replaced.push(spec.to_string()),
+            Ok(Some((found, copy))) => {
                 images.found.push(found);
                 images.copies.extend(copy.then(|| spec.to_string()));
             }
@@ -368,6 +415,14 @@ impl EnableArgs {
             return Ok(Reply::done("the map is enabled"));
         }
         let images = resolve_images(session, &map).await?;
+        let replaced = format!(
+            "these images have other mirror IDs than in the backup, so they may hold other disks' data: {}",
+            images.replaced.join(", ")
+        );
+        if !images.replaced.is_empty() && !self.really.yes {
+            let advice = "; restore a newer backup, undo the renames, or pass --yes-i-really-mean-it to serve the others";
+            return Err(Failure::new(Errno::EPERM, replaced + advice));
+        }
         if !images.missing.is_empty() && !self.really.yes {
             return Err(Failure::not_found(format!(
                 "there is no image {}; copy {} to this cluster first, or pass --yes-i-really-mean-it to serve the others",
@@ -388,7 +443,10 @@ impl EnableArgs {
         for some in images.found.chunks(IMAGES_PER_CHANGE) {
             session.change(|map, origin| change::enable::identify(map, origin, some)).await?;
         }
-        Ok(session.change(change::enable::enable).await?.into_reply())
+        let reply = session.change(change::enable::enable).await?.into_reply();
+        let advice =
+            "; they are not served until you name their images: lus lu reacquire LU --image POOL/IMAGE";
+        Ok(if images.replaced.is_empty() { reply } else { reply.note(replaced + advice) })
     }
 }
 

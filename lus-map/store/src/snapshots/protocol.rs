@@ -12,7 +12,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lus_map::request::{MemberOutcome, Request, SnapshotRequest, SnapshotStep};
+use lus_map::request::{BEING_READ, MemberOutcome, Request, SnapshotRequest, SnapshotStep};
+use lus_map::snapshot_hold::SnapshotHold;
 use lus_map::snapshot_set::{SET_ID_MASK, SetState, SnapshotSet};
 use lus_map::{Backend, Interval, LuId, LusMap, SnapshotScope, Timestamp};
 use tokio::time::{Instant, sleep};
@@ -71,6 +72,17 @@ pub enum SnapshotError {
     /// A member's snapshot has clones or is protected.
     #[error("the snapshot of {0} has clones or is protected")]
     InUse(String),
+    /// A member's snapshot has a hold, which the text describes.
+    #[error("{0}")]
+    Held(String),
+    /// A client outside LUS may be reading a member's snapshot.
+    #[error("{lu}: {why}")]
+    BeingRead {
+        /// The member's name.
+        lu: String,
+        /// The evidence.
+        why: String,
+    },
     /// The disk or group is missing or has no members.
     #[error("there is no logical unit to snapshot")]
     NoMembers,
@@ -97,6 +109,10 @@ impl MapStore {
         let newest = catalog.complete(&new.scope).await?.pop();
         let mut set = SnapshotSet {
             members: members.ok_or(SnapshotError::NoMembers)?,
+            group_created: match &new.scope {
+                SnapshotScope::Group(name) => map.disk_group(name).map(|group| group.created),
+                SnapshotScope::Lu(_) => None,
+            },
             scope: new.scope,
             name: new.name,
             id: self.origin().id.as_u64_pair().1 & SET_ID_MASK,
@@ -125,7 +141,7 @@ impl MapStore {
         };
         let error = match created {
             Err(error) => error,
-            Ok(_) => match catalog.commit(&set).await {
+            Ok(_) => match catalog.commit(map, &set).await {
                 Ok(true) => return Ok(taken),
                 Ok(false) => SnapshotError::Superseded,
                 Err(error) => error.into(),
@@ -156,6 +172,10 @@ impl MapStore {
         let remaining = existing_members(map, set);
         if set.state == SetState::Removing {
             self.reopen_clones(map, &remaining).await?;
+            if set.schedule.is_some() {
+                // A reader may have started since the set expired.
+                self.repeat_step(map, &remaining, SnapshotStep::CheckRemove, timeout).await?;
+            }
         }
         self.repeat_step(map, &remaining, SnapshotStep::Remove, timeout).await?;
         self.snapshots().forget(set).await?;
@@ -165,11 +185,12 @@ impl MapStore {
     /// Removes a complete set through the owners of its members.
     ///
     /// # Errors
-    /// [`SnapshotError::InUse`], with nothing changed, if a member's snapshot has clones. After any other error the set
-    /// may be pending.
+    /// [`SnapshotError::InUse`], [`SnapshotError::Held`] or [`SnapshotError::BeingRead`] if the set is still needed.
+    /// After an error the set may be pending.
     pub async fn expire_snapshot(&self, map: &LusMap, set: &SnapshotSet) -> Result<(), SnapshotError> {
+        check_not_held(map, &self.snapshots().holds(Some(&set.image_snapshot())).await?)?;
         self.step(map, &existing_members(map, set), SnapshotStep::CheckRemove, None).await?;
-        if self.snapshots().retire(set).await? {
+        if self.snapshots().retire(map, set).await? {
             let retired = SnapshotSet { state: SetState::Removing, ..set.clone() };
             self.discard_snapshot(map, &retired, READY_TIMEOUT).await?;
         }
@@ -240,6 +261,9 @@ impl MapStore {
                     Some(_) if holders.is_some_and(|holders| holders.get(id) != Some(&daemon)) => {}
                     Some(MemberOutcome::Done) => drop(confirmed.insert(*id, daemon)),
                     Some(MemberOutcome::InUse) => return Err(SnapshotError::InUse(map.lu_name(id))),
+                    Some(MemberOutcome::Failed(why)) if why.starts_with(BEING_READ) => {
+                        return Err(SnapshotError::BeingRead { lu: map.lu_name(id), why: why.clone() });
+                    }
                     Some(MemberOutcome::Failed(why)) => error = Some(format!("lus.{}: {why}", daemon.0)),
                     None => {}
                 }
@@ -261,6 +285,12 @@ impl MapStore {
         }
         Ok(confirmed)
     }
+}
+
+/// Fails if one of `holds` is on a disk in the map. LUS removes no snapshots of other images.
+pub(super) fn check_not_held(map: &LusMap, holds: &[SnapshotHold]) -> Result<(), SnapshotError> {
+    let hold = holds.iter().find(|hold| map.lu(&hold.lu).is_some());
+    hold.map_or(Ok(()), |hold| Err(SnapshotError::Held(hold.describe(map))))
 }
 
 /// Returns `set` without the members that have been removed from the map, whose images LUS no longer manages.

@@ -1,7 +1,8 @@
+use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::change::lu::AddLu;
-use lus_map::change::{disk_group, lu};
+use lus_map::change::{disk_group, lu, schedule};
 use lus_map::request::{MemberOutcome, Request, Response, SnapshotStep};
 use lus_map::{Backend, Epoch, InstanceKey, LuId, LuName, LusMap};
 use parking_lot::Mutex;
@@ -128,7 +129,7 @@ async fn a_failed_attempt_stays_pending_until_its_removal_is_confirmed() {
     assert!(matches!(site.take("s").await, Err(SnapshotError::NotCleanedUp(_))));
     let pending = site.store.snapshots().pending().await.unwrap();
     assert!(
-        !site.store.snapshots().commit(&pending[0]).await.unwrap(),
+        !site.store.snapshots().commit(&site.map, &pending[0]).await.unwrap(),
         "an aborted attempt cannot be committed"
     );
     assert_eq!(site.counts().await, (0, 1));
@@ -141,7 +142,7 @@ async fn a_commit_with_an_unknown_outcome_is_not_undone() {
     let again = SnapshotSet { name: "t".to_owned(), id: 7, state: SetState::Creating, ..set };
     site.store.snapshots().begin(&again).await.unwrap();
     site.memory.fail_writes([WriteFault::AppliedTimeout]);
-    assert!(site.store.snapshots().commit(&again).await.is_err());
+    assert!(site.store.snapshots().commit(&site.map, &again).await.is_err());
     assert!(!site.store.discard_snapshot(&site.map, &again, Duration::ZERO).await.unwrap());
     assert_eq!(site.counts().await, (2, 0));
     assert!(!site.steps.lock().contains(&SnapshotStep::Remove));
@@ -163,4 +164,98 @@ async fn a_set_with_a_clone_of_one_member_does_not_expire() {
     let set = site.take("s").await.unwrap().set;
     assert!(matches!(site.store.expire_snapshot(&site.map, &set).await, Err(SnapshotError::InUse(_))));
     assert_eq!(site.counts().await, (1, 0));
+}
+
+fn hold_on(set: &SnapshotSet) -> [SnapshotHold; 1] {
+    let key = format!("hold.{}/{}/tape", set.image_snapshot(), set.members[1]);
+    [SnapshotHold::decode(&key, &[]).unwrap()]
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hold_and_a_removal_exclude_each_other() {
+    let site = Site::start(WILLING).await;
+    let (set, catalog) = (site.take("s").await.unwrap().set, site.store.snapshots());
+    assert_eq!(catalog.hold(&hold_on(&set)).await.unwrap(), None);
+    assert!(matches!(catalog.retire(&site.map, &set).await, Err(SnapshotError::Held(_))));
+    assert_eq!(site.counts().await, (1, 0));
+    catalog.release(&hold_on(&set)[0]).await.unwrap();
+    assert!(catalog.retire(&site.map, &set).await.unwrap());
+    assert_eq!(catalog.hold(&hold_on(&set)).await.unwrap(), Some(SetState::Removing));
+    assert_eq!(catalog.holds(None).await.unwrap(), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_interrupted_expiry_waits_for_a_reader() {
+    let site = Site::start(|step, _| match step {
+        SnapshotStep::CheckRemove => {
+            Some((1, MemberOutcome::Failed(lus_map::request::BEING_READ.to_owned())))
+        }
+        _ => Some((1, MemberOutcome::Done)),
+    })
+    .await;
+    let mut set = site.take("s").await.unwrap().set;
+    (set.state, set.schedule) = (SetState::Removing, Some(("1h".parse().unwrap(), set.created)));
+    site.store.snapshots().retire(&site.map, &set).await.unwrap();
+    let discarded = site.store.discard_snapshot(&site.map, &set, Duration::ZERO).await;
+    assert!(matches!(discarded, Err(SnapshotError::BeingRead { .. })));
+    assert!(!site.steps.lock().contains(&SnapshotStep::Remove));
+}
+
+#[tokio::test(start_paused = true)]
+async fn io_is_not_held_until_a_slow_watcher_is_gone() {
+    let site = Site::start(WILLING).await;
+    let silent = site.store.objects().watch(lus_map::MAP_OBJECT, Duration::from_secs(30)).await.unwrap();
+    assert!(matches!(site.take("s").await, Err(SnapshotError::SlowWatcher)));
+    let (taken, ()) = tokio::join!(site.take("s"), async {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        assert!(!site.steps.lock().contains(&SnapshotStep::Hold));
+        drop(silent);
+    });
+    taken.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_later_group_of_the_same_name_starts_without_snapshots() {
+    let mut site = Site::start(WILLING).await;
+    let (old, catalog) = (site.take("s").await.unwrap().set, site.store.snapshots());
+    let of_0_3 = SnapshotSet { name: "t".to_owned(), id: 7, group_created: None, ..old };
+    catalog.begin(&of_0_3).await.unwrap();
+    catalog.commit(&site.map, &of_0_3).await.unwrap();
+    assert_eq!(site.counts().await, (2, 0));
+    let (group, lus) = ("db".parse().unwrap(), ["rbd/d0".parse().unwrap()]);
+    site.store.update(|map, origin| disk_group::remove(map, origin, &group, false)).await.unwrap();
+    site.map = site.store.update(|map, origin| disk_group::add(map, origin, &group, &lus)).await.unwrap().map;
+    assert_eq!(site.counts().await, (0, 0));
+    let new = site.take("s").await.unwrap().set;
+    assert_eq!(catalog.complete(&scope()).await.unwrap(), [new]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_snapshots_that_a_map_change_deletes_are_counted() {
+    let (site, every) = (Site::start(WILLING).await, "1h".parse().unwrap());
+    let keeping = async |keep| {
+        site.store.update(|map, origin| schedule::add(map, origin, &scope(), every, keep)).await.unwrap().map
+    };
+    let (nine, four, one) = (keeping(9).await, keeping(4).await, keeping(1).await);
+    let schedule = one.schedules().next().map(|it| (every, it.created));
+    for n in 0..5 {
+        let new = NewSet { scope: scope(), name: n.to_string(), schedule, cleanup_timeout: Duration::ZERO };
+        site.store.take_snapshot(&one, new).await.unwrap();
+    }
+    site.take("manual").await.unwrap();
+    let none =
+        site.store.update(|map, origin| schedule::remove(map, origin, &scope(), None)).await.unwrap().map;
+    let (added_again, catalog) = (keeping(1).await, site.store.snapshots());
+    for (before, after, deleted) in [
+        (&nine, &one, 4),
+        (&four, &one, 3),
+        (&one, &four, 0),
+        (&nine, &none, 0),
+        (&none, &added_again, 0),
+        (&none, &nine, 5),
+        (&added_again, &nine, 5),
+    ] {
+        assert_eq!(catalog.deleted_by(Some(before), after).await.unwrap(), deleted);
+    }
+    assert_eq!(catalog.deleted_by(None, &four).await.unwrap(), 1);
 }

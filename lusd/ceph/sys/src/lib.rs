@@ -508,6 +508,8 @@ unsafe extern "C" {
         namespace_type: *mut rbd_snap_namespace_type_t,
     ) -> c_int;
     pub fn rbd_snap_get_timestamp(image: rbd_image_t, snap_id: u64, timestamp: *mut timespec) -> c_int;
+    pub fn rbd_snap_protect(image: rbd_image_t, snap_name: *const c_char) -> c_int;
+    pub fn rbd_snap_unprotect(image: rbd_image_t, snap_name: *const c_char) -> c_int;
     pub fn rbd_snap_is_protected(
         image: rbd_image_t,
         snap_name: *const c_char,

@@ -3,6 +3,9 @@
 //! The scheduler keeps no state that matters: a new leader reads the time of each schedule's last snapshot from the
 //! catalog. Two daemons that briefly both lead can at worst take one snapshot too many.
 
+mod crash_guard;
+mod expiry;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,12 +13,14 @@ use std::time::Duration;
 use lus_map::operation::{Observed, Operation, check};
 use lus_map::snapshot_set::SnapshotSet;
 use lus_map::{Code, HealthSubject, LuId, LusMap, Schedule, ScheduleKey, SnapshotScope, Timestamp};
-use lus_map_store::{MapStore, NewSet, SnapshotError};
+use lus_map_store::{MapStore, NewSet};
 use lusd_common::health::HealthChecks;
 use tokio::sync::watch;
 use tokio::task::{self, JoinSet};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
+
+use crash_guard::CrashGuard;
 
 /// Interval at which the scheduler looks for schedules that are due.
 const TICK: Duration = Duration::from_secs(1);
@@ -24,6 +29,8 @@ const PARALLEL: usize = 8;
 /// Delay after a schedule's first failure. The delay grows with each further failure, up to [`RETRY_MAX`].
 const RETRY: Duration = Duration::from_secs(3);
 const RETRY_MAX: Duration = Duration::from_secs(60);
+/// Interval at which a removal that waits for a reader is retried.
+const READER_POLL: Duration = Duration::from_secs(15);
 /// Interval at which the catalog is searched for pending sets.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// A set that has been pending for this long is treated as abandoned. An attempt that succeeds takes at most 15 s.
@@ -54,6 +61,18 @@ struct Run {
     error: Option<String>,
     /// True if the run got as far as removing expired snapshots, so that `error` concerns only those.
     has_snapshot: bool,
+    /// True if an expired snapshot was kept for a reader, and that is not yet worth reporting.
+    awaits_reader: bool,
+    /// True if this leader has completed a run of the schedule, even a failed one.
+    has_returned: bool,
+}
+
+impl Run {
+    /// A run that is about to begin.
+    fn new(schedule: Schedule, previous: Option<&Self>) -> Self {
+        let (last, has_returned) = previous.map_or((None, false), |run| (run.last, run.has_returned));
+        Self { schedule, last, error: None, has_snapshot: false, awaits_reader: false, has_returned }
+    }
 }
 
 struct Status {
@@ -67,7 +86,7 @@ impl Status {
         match self.failures {
             _ if self.run.schedule != *schedule => true,
             _ if self.run.has_snapshot && schedule.due(self.run.last, now) <= now => true,
-            0 if self.run.has_snapshot => false,
+            0 if self.run.has_snapshot => self.run.awaits_reader && self.ended.elapsed() >= READER_POLL,
             failures => self.ended.elapsed() >= RETRY.saturating_mul(failures).min(RETRY_MAX),
         }
     }
@@ -93,6 +112,7 @@ impl Running {
     }
 
     /// Waits for a run to end. A task that has panicked or was cancelled counts as a failed run, and is retried.
+    /// In `lusd` a panic aborts the process instead: see [`CrashGuard`].
     async fn next(&mut self) -> Option<Run> {
         match self.tasks.join_next_with_id().await? {
             Ok((id, run)) => self.begun.remove(&id).map(|_| run),
@@ -121,7 +141,7 @@ impl Scheduler {
 
     async fn run_schedules(&self) {
         let (mut maps, mut statuses) = (self.maps.clone(), HashMap::<ScheduleKey, Status>::new());
-        let mut running = Running::default();
+        let (mut running, guard) = (Running::default(), Arc::new(CrashGuard::new(self.store.snapshots())));
         loop {
             let (map, now) = (maps.borrow_and_update().clone(), self.store.origin().when);
             statuses.retain(|key, _| map.schedule(key).is_some_and(|schedule| is_active(&map, schedule)));
@@ -137,10 +157,9 @@ impl Scheduler {
                 if running.tasks.len() == PARALLEL {
                     break;
                 }
-                let (store, last) = (self.store.clone(), status(schedule).and_then(|status| status.run.last));
-                let run = Run { schedule: schedule.clone(), last, error: None, has_snapshot: false };
-                running.start(lane_of(&map, &schedule.scope), run, |run| async move {
-                    run_once(&store, run).await
+                let run = Run::new(schedule.clone(), status(schedule).map(|status| &status.run));
+                running.start(lane_of(&map, &schedule.scope), run, |run| {
+                    run_guarded(self.store.clone(), guard.clone(), run)
                 });
             }
             let is_idle = map.schedules().next().is_none();
@@ -156,12 +175,17 @@ impl Scheduler {
 
     fn report(&self, map: &LusMap, statuses: &HashMap<ScheduleKey, Status>, now: Timestamp) {
         let (mut behind, mut retention) = (Vec::new(), Vec::new());
-        for Status { run: Run { schedule, last, error, has_snapshot }, failures, .. } in statuses.values() {
+        for Status { run: Run { schedule, last, error, has_snapshot, has_returned, .. }, failures, .. } in
+            statuses.values()
+        {
             let name = || {
                 format!("the schedule of {} (every {})", map.describe_scope(&schedule.scope), schedule.every)
             };
             let cause = error.as_deref().unwrap_or("it waits for other schedules; use longer intervals");
-            if schedule.is_behind(*last, now) {
+            if !has_returned {
+                let text = format!("{} does not run: {cause}", name());
+                behind.extend((*failures >= FAILURES_REPORTED).then(|| (HealthSubject::Named(name()), text)));
+            } else if schedule.is_behind(*last, now) {
                 let since = last
                     .map_or("has no snapshot yet".to_owned(), |last| format!("has no snapshot since {last}"));
                 behind.push((HealthSubject::Named(name()), format!("{} {since}: {cause}", name())));
@@ -266,21 +290,32 @@ fn check_members(
     Ok(())
 }
 
+/// Reads the latest map, if it still has `schedule`. An administrator may have removed that or raised its retention.
+async fn map_with(store: &MapStore, schedule: &Schedule) -> Result<Option<Arc<LusMap>>, String> {
+    let map = store.latest().await.map_err(|error| error.to_string())?;
+    Ok(Some(map).filter(|map| map.schedule(&schedule.key()) == Some(schedule)))
+}
+
+/// Runs a schedule, under the guard until one of its runs has returned.
+async fn run_guarded(store: MapStore, guard: Arc<CrashGuard>, run: Run) -> Run {
+    let work = run_once(&store, Run { has_returned: true, ..run.clone() });
+    if run.has_returned {
+        return work.await;
+    }
+    let guarded = guard.run(&run.schedule, work).await;
+    guarded.unwrap_or_else(|why| Run { error: Some(why), ..run })
+}
+
 /// Takes the schedule's snapshot if one is due, and removes its expired ones.
 async fn run_once(store: &MapStore, mut run: Run) -> Run {
     let (schedule, last, has_snapshot) = (&run.schedule, &mut run.last, &mut run.has_snapshot);
-    // The schedule is read again before each change: an administrator may have removed it or raised its retention.
-    let current = async || {
-        let map = store.latest().await.map_err(|error| error.to_string())?;
-        Ok::<_, String>(Some(map).filter(|map| map.schedule(&schedule.key()) == Some(schedule)))
-    };
     let work = async {
         let mut sets =
             store.snapshots().complete(&schedule.scope).await.map_err(|error| error.to_string())?;
         *last = schedule.last(&sets);
         let now = store.origin().when;
         if schedule.due(*last, now) <= now {
-            let Some(map) = current().await? else { return Ok(()) };
+            let Some(map) = map_with(store, schedule).await? else { return Ok(false) };
             check_members(
                 store,
                 &map,
@@ -298,55 +333,12 @@ async fn run_once(store: &MapStore, mut run: Run) -> Run {
             sets.push(taken.set);
         }
         *has_snapshot = true;
-        // One snapshot that cannot be removed must not keep the others.
-        let mut result = Ok(());
-        for set in schedule.expired(&sets) {
-            let Some(map) = current().await? else { break };
-            let expired = async {
-                check_members(store, &map, &set.members, Operation::RemoveSnapshot)?;
-                if let Some(lu) = set.members.iter().filter_map(|id| map.lu(id)).find(|lu| lu.released) {
-                    let state = if lu.trashed.is_some() { "in the trash" } else { "released" };
-                    return Err(format!("snapshot '{}' includes {}, which is {state}", set.name, lu.name()));
-                }
-                match store.expire_snapshot(&map, set).await {
-                    Ok(()) | Err(SnapshotError::InUse(_)) => Ok(()),
-                    Err(error) => Err(error.to_string()),
-                }
-            };
-            result = result.and(expired.await);
-        }
-        result
+        expiry::expire(store, schedule, &sets, now).await
     };
-    run.error = work.await.err();
+    let result = work.await;
+    (run.awaits_reader, run.error) = (result == Ok(true), result.err());
     run
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn run_of(scope: &SnapshotScope) -> Run {
-        let (scope, every) = (scope.clone(), "1h".parse().unwrap());
-        let schedule = Schedule { min_writer: 7, scope, every, keep: 1, created: Timestamp(0) };
-        Run { schedule, last: None, error: None, has_snapshot: false }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_panic_fails_only_its_own_run_and_frees_the_lane() {
-        let [db, mail] = ["group:db", "group:mail"].map(|scope| scope.parse::<SnapshotScope>().unwrap());
-        let succeed = |run| async {
-            sleep(TICK).await;
-            run
-        };
-        let mut running = Running::default();
-        running.start(db.clone(), run_of(&db), |_| async { panic!("a bug") });
-        running.start(db.clone(), run_of(&db), succeed);
-        running.start(mail.clone(), run_of(&mail), succeed);
-        let failed = running.next().await.unwrap();
-        assert!(failed.schedule.scope == db && failed.error.unwrap().contains("a bug"));
-        assert_eq!(running.next().await.map(|run| (run.schedule.scope, run.error)), Some((mail, None)));
-        assert!(running.next().await.is_none(), "a busy lane started a second run");
-        running.start(db.clone(), run_of(&db), succeed);
-        assert_eq!(running.next().await.map(|run| (run.schedule.scope, run.error)), Some((db, None)));
-    }
-}
+mod tests;

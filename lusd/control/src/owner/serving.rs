@@ -105,7 +105,14 @@ impl Task {
             }
             snapshots = snapshots.filter(|worker| !worker.is_stopped()).or_else(|| {
                 let image = held.image.as_ref()?.snapshots()?;
-                Some(SnapshotWorker::start(&self.shared.snapshots, &self.shared.service, unit, image))
+                let is_daemon = super::snapshots::daemon_clients(self.shared.maps.clone());
+                Some(SnapshotWorker::start(
+                    &self.shared.snapshots,
+                    &self.shared.service,
+                    unit,
+                    image,
+                    is_daemon,
+                ))
             });
             let goal = to.as_ref().map(|to| self.ready(held, to, &later, snapshots.as_ref()));
             let goal = goal.map_or(Goal::Stay, Goal::HandOver);

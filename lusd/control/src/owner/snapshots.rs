@@ -13,13 +13,13 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lus_map::LuId;
-use lus_map::request::{MemberOutcome, SnapshotRequest, SnapshotStep};
+use lus_map::request::{BEING_READ, MemberOutcome, SnapshotRequest, SnapshotStep};
+use lus_map::{LuId, LusMap};
 use lusd_block::gate::{Barrier, LuEpoch};
 use lusd_block::lu::Unit;
 use lusd_block::service::BlockService;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument, info, warn};
@@ -36,6 +36,16 @@ const UNHELD_TIMEOUT: Duration = Duration::from_secs(10);
 const HUNG_AFTER: Duration = Duration::from_secs(60);
 /// Maximum number of queued steps per LU.
 const QUEUE: usize = 8;
+
+/// Tells whether a RADOS client's address belongs to a daemon.
+type ClientFilter = Box<dyn Fn(&str) -> bool + Send + Sync>;
+
+/// Matches the clients of all daemons in the latest map.
+pub(super) fn daemon_clients(maps: watch::Receiver<Arc<LusMap>>) -> ClientFilter {
+    Box::new(move |addr| {
+        maps.borrow().daemons().any(|daemon| daemon.unfenced().any(|it| it.as_str() == addr))
+    })
+}
 
 /// One step for one LU.
 struct Job {
@@ -121,11 +131,18 @@ impl SnapshotWorker {
         service: &Arc<BlockService>,
         unit: &Arc<Unit>,
         image: Box<dyn ImageSnapshots>,
+        is_daemon: ClientFilter,
     ) -> Self {
         let (sender, jobs) = mpsc::channel(QUEUE);
         queues.0.lock().insert(unit.id, sender);
-        let steps =
-            Steps { unit: unit.clone(), epoch: unit.gate.epoch(), service: service.clone(), image, jobs };
+        let steps = Steps {
+            unit: unit.clone(),
+            epoch: unit.gate.epoch(),
+            service: service.clone(),
+            image,
+            is_daemon,
+            jobs,
+        };
         let mut task = JoinSet::new();
         let lock = Arc::new(StepLock { permit: Semaphore::new(1), running_since: Mutex::new(None) });
         task.spawn(steps.run(lock.clone()).in_current_span());
@@ -174,6 +191,7 @@ struct Steps {
     epoch: LuEpoch,
     service: Arc<BlockService>,
     image: Box<dyn ImageSnapshots>,
+    is_daemon: ClientFilter,
     jobs: mpsc::Receiver<Job>,
 }
 
@@ -252,17 +270,30 @@ impl Steps {
         job.finish(result);
     }
 
-    /// Removes the snapshot, if it exists. With `dry_run`, only checks that it has no clones.
+    /// Removes the snapshot, if it exists. With `dry_run`, only checks that it has no clones and no readers.
     async fn remove(&self, snapshot: &str, dry_run: bool) -> Result<MemberOutcome, String> {
         let is_in_use = self.image.is_in_use(snapshot).await.map_err(|error| error.to_string())?;
         if is_in_use == Some(true) {
             return Ok(MemberOutcome::InUse);
         }
-        if !dry_run {
+        if dry_run {
+            self.check_no_readers(snapshot).await?;
+        } else {
             self.image.remove(snapshot).await.map_err(|error| error.to_string())?;
             info!(snapshot, existed = is_in_use.is_some(), "snapshot removed");
         }
         self.confirm().await
+    }
+
+    async fn check_no_readers(&self, snapshot: &str) -> Result<(), String> {
+        let (watchers, was_read) = self.image.readers(snapshot).await.map_err(|error| error.to_string())?;
+        match watchers.iter().find(|watcher| !(self.is_daemon)(watcher)) {
+            Some(client) => Err(format!("{BEING_READ}client {client} has the image or a snapshot open")),
+            None if was_read => Err(format!(
+                "{BEING_READ}a client outside LUS has read the image or a snapshot in the last minutes"
+            )),
+            None => Ok(()),
+        }
     }
 
     /// Confirms a step if this daemon still owns the LU. A former owner cannot know what its successor has done.

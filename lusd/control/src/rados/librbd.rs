@@ -281,7 +281,22 @@ struct CephSnapshots {
 
 impl ImageSnapshots for CephSnapshots {
     fn create<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<(), Error>> {
-        Box::pin(self.image.create_snapshot(name))
+        Box::pin(async move {
+            self.pool.rewind_access_time(self.image.id()).await?;
+            self.image.create_snapshot(name).await
+        })
+    }
+
+    fn readers<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<(Vec<String>, bool), Error>> {
+        Box::pin(async move {
+            let (pool, image) = (&self.pool, self.image.id());
+            match pool.snapshot_entries(image).await?.into_iter().find(|entry| entry.name == name) {
+                Some(entry) => {
+                    Ok((pool.image_watchers(image).await?, pool.has_recent_read(image, entry.id).await?))
+                }
+                None => Ok((Vec::new(), false)),
+            }
+        })
     }
 
     fn is_in_use<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<Option<bool>, Error>> {

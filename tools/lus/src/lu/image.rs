@@ -37,7 +37,7 @@ pub(crate) async fn pool(cluster: &Cluster, spec: &ImageSpec) -> Result<Pool> {
 ///
 /// # Errors
 /// ENOENT for a missing pool.
-pub(super) async fn pool_of(cluster: &Cluster, lu: &Lu, spec: &ImageSpec) -> Result<Pool> {
+pub(crate) async fn pool_of(cluster: &Cluster, lu: &Lu, spec: &ImageSpec) -> Result<Pool> {
     pool_by_id_or_name(cluster, lu.pool_id, spec).await
 }
 

@@ -39,7 +39,12 @@ impl LuCommand {
             | Self::Limit { .. }
             | Self::Op(_)
             | Self::Schedule(_)
-            | Self::Snap(SnapCommand::Ls { .. }) => return None,
+            | Self::Snap(
+                SnapCommand::Ls { .. }
+                | SnapCommand::Hold { .. }
+                | SnapCommand::Release { .. }
+                | SnapCommand::Holds { .. },
+            ) => return None,
             Self::Group(command) => return group_plan(session, command).await,
             // Without `--yes-i-really-mean-it`, `lus lu rm` only prints a warning and changes no image.
             Self::Rm { keep_image: false, really, .. } if !really.yes => return None,
@@ -114,7 +119,11 @@ async fn group_plan(session: &Session, command: &GroupCommand) -> Option<Plan> {
             (group, Operation::GroupRollback, with_confirmation(command, really.yes))
         }
         GroupCommand::Snap(
-            GroupSnapCommand::Ls { .. } | GroupSnapCommand::Rm { .. } | GroupSnapCommand::Purge { .. },
+            GroupSnapCommand::Ls { .. }
+            | GroupSnapCommand::Rm { .. }
+            | GroupSnapCommand::Purge { .. }
+            | GroupSnapCommand::Hold { .. }
+            | GroupSnapCommand::Release { .. },
         )
         | GroupCommand::Add { .. }
         | GroupCommand::Ls

@@ -1,13 +1,14 @@
 //! `lus lu schedule ...`: snapshot schedules with retention. The leader runs them.
 
 use clap::{Args, Subcommand};
-use lus_map::change::schedule;
+use lus_map::change::{Change, schedule};
 use lus_map::{GroupName, Interval, LuId, LuName, LusMap, Refusal, SnapshotScope, command};
 use lusd_ceph::Errno;
 use serde_json::json;
 
+use crate::args::Really;
 use crate::error::{Failure, Result};
-use crate::output::Reply;
+use crate::output::{Reply, count};
 use crate::session::Session;
 use crate::table::{Align, Column, table};
 
@@ -15,8 +16,9 @@ const ADD_EXAMPLES: &str = "Examples:\
  \n    lus lu schedule add rbd/web1 --every 1h --keep 24\
  \n    lus lu schedule add --group db --every 1d --keep 7\
  \n\nThe first snapshot is taken at once, and later ones at multiples of the interval in UTC: on the hour, or at midnight. \
- A disk or group can have several schedules with different intervals. Repeating the command changes --keep.\
- \n\nA schedule removes only the snapshots that it took, and keeps those that have clones or are protected.";
+ A disk or group can have several schedules with different intervals. Repeating the command changes --keep. \
+ If that deletes snapshots, it needs --yes-i-really-mean-it.\
+ \n\nA schedule removes only the snapshots that it took, and keeps those that have clones, or are held or protected.";
 
 const RM_EXAMPLES: &str = "Examples:\
  \n    lus lu schedule rm rbd/web1                  all schedules of the disk\
@@ -67,6 +69,8 @@ pub(crate) enum ScheduleCommand {
         /// Number of snapshots to keep, at most 500
         #[arg(long, value_name = "COUNT")]
         keep: u32,
+        #[command(flatten)]
+        really: Really,
     },
     /// List the schedules, with their last and next snapshots
     Ls,
@@ -86,10 +90,8 @@ impl ScheduleCommand {
     pub(super) async fn run(&self, session: &Session) -> Result<Reply> {
         let changed = match self {
             Self::Ls => return list(session).await,
-            Self::Add { scope, every, keep } => {
-                session
-                    .change(|map, origin| schedule::add(map, origin, &scope.resolve(map)?, *every, *keep))
-                    .await?
+            Self::Add { scope, every, keep, really } => {
+                return add(session, scope, *every, *keep, really.yes).await;
             }
             Self::Rm { scope, every } => {
                 session
@@ -99,6 +101,32 @@ impl ScheduleCommand {
         };
         Ok(changed.into_reply())
     }
+}
+
+async fn add(
+    session: &Session,
+    scope: &ScopeArgs,
+    every: Interval,
+    keep: u32,
+    really: bool,
+) -> Result<Reply> {
+    let intent = |map: &LusMap, origin: &_| schedule::add(map, origin, &scope.resolve(map)?, every, keep);
+    let mut deleted = 0;
+    if let Some(map) = session.map_if_any().await?
+        && let Change::Make { increment, .. } = intent(&map, &session.store().origin())?
+    {
+        let after = map.apply(&increment).map_err(|error| Failure::new(Errno::EIO, error.to_string()))?;
+        deleted = session.store().snapshots().deleted_by(Some(&map), &after).await?;
+    }
+    let snapshots = count(deleted, "snapshot");
+    if deleted > 0 && !really {
+        let why = format!(
+            "this will *PERMANENTLY DELETE* {snapshots}; to keep only {keep}, pass --yes-i-really-mean-it"
+        );
+        return Err(Failure::new(Errno::EPERM, why));
+    }
+    let reply = session.change(intent).await?.into_reply();
+    Ok(if deleted > 0 { reply.note(format!("the schedule will delete {snapshots}")) } else { reply })
 }
 
 /// Refuses to migrate a disk that has a schedule, and says how to proceed. The schedule would keep adding snapshots,

@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::disk::Disk;
+use super::hold::{self, HOLD_EXAMPLES, Tag};
 use super::{daemons, family};
 use crate::args::Really;
 use crate::error::{Failure, Kind, Result};
@@ -39,7 +40,7 @@ const RM_EXAMPLES: &str = "Examples:\
 
 const PURGE_EXAMPLES: &str = "Examples:\
  \n    lus lu snap purge rbd/web1\
- \n\nIf any snapshot has clones or is protected, the command fails and removes no snapshots.";
+ \n\nIf any snapshot has clones, is held or is protected, the command fails and removes no snapshots.";
 
 const ROLLBACK_EXAMPLES: &str = "Examples:\
  \n    lus lu snap rollback rbd/web1 monday                            only list the affected hosts\
@@ -84,6 +85,35 @@ pub(crate) enum SnapCommand {
         #[arg(value_name = "LU")]
         lu: LuName,
     },
+    /// Keep a snapshot from being removed, as during a backup
+    #[command(after_long_help = HOLD_EXAMPLES)]
+    Hold {
+        /// Logical unit that has the snapshot
+        #[arg(value_name = "LU")]
+        lu: LuName,
+        /// Snapshot to hold
+        #[arg(value_name = "NAME", value_parser = snapshot_name)]
+        snapshot: String,
+        #[command(flatten)]
+        tag: Tag,
+    },
+    /// Release a hold on a snapshot
+    Release {
+        /// Logical unit that has the snapshot
+        #[arg(value_name = "LU")]
+        lu: LuName,
+        /// Snapshot to release
+        #[arg(value_name = "NAME", value_parser = snapshot_name)]
+        snapshot: String,
+        #[command(flatten)]
+        tag: Tag,
+    },
+    /// List the holds on snapshots
+    Holds {
+        /// Logical unit whose holds to list [default: all]
+        #[arg(value_name = "LU")]
+        lu: Option<LuName>,
+    },
     /// Roll a logical unit back to a snapshot
     #[command(after_long_help = ROLLBACK_EXAMPLES)]
     Rollback {
@@ -106,6 +136,9 @@ impl SnapCommand {
             Self::Ls { lu } => Ok(list(&Disk::find(session, lu).await?.snapshots().await?)),
             Self::Rm { lu, snapshot } => Disk::find(session, lu).await?.remove(session, snapshot).await,
             Self::Purge { lu } => Disk::find(session, lu).await?.purge(session).await,
+            Self::Hold { lu, snapshot, tag } => tag.hold(session, lu, snapshot).await,
+            Self::Release { lu, snapshot, tag } => tag.release(session, lu, snapshot).await,
+            Self::Holds { lu } => hold::list(session, lu.as_ref()).await,
             Self::Rollback { lu, snapshot, really } => {
                 super::rollback::single(session, lu, snapshot, really.yes).await
             }
@@ -241,8 +274,9 @@ impl Disk {
         Ok(())
     }
 
-    /// Fails with EBUSY if the snapshot has clones or is protected.
+    /// Fails with EBUSY if the snapshot is held, has clones or is protected.
     pub(super) async fn check_unused(&self, session: &Session, snapshot: &ImageSnapshot) -> Result<()> {
+        self.check_not_held(session, &snapshot.name).await?;
         let name = format!("{}@{}", self.spec, snapshot.name);
         // Check for clones here, because librbd would only move such a snapshot to its trash and keep the data.
         let clones = family::clones(session, &self.pool, &self.image_id, Some(&snapshot.name)).await?;

@@ -34,6 +34,10 @@ impl ImageSnapshots for Image {
         Box::pin(async move { Ok(self.snapshots.lock().get(name).map(|_| false)) })
     }
 
+    fn readers<'a>(&'a self, _: &'a str) -> Boxed<'a, Result<(Vec<String>, bool), Error>> {
+        Box::pin(async { Ok((Vec::new(), false)) })
+    }
+
     fn remove<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<(), Error>> {
         self.snapshots.lock().remove(name);
         Box::pin(async { Ok(()) })
@@ -63,6 +67,7 @@ impl Owner {
             &BlockService::without_front_end(1),
             &unit,
             Box::new(image.clone()),
+            Box::new(|_| true),
         );
         (Self { queues, unit, image }, worker)
     }

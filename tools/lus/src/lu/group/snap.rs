@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use crate::args::Really;
 use crate::error::{Failure, Kind, Result};
 use crate::lu::disk::Disk;
+use crate::lu::hold::{HOLD_EXAMPLES, Tag};
 use crate::lu::snap::SnapCommand;
 use crate::lu::{LuCommand, rollback};
 use crate::output::{Reply, count, print_stderr};
@@ -71,6 +72,29 @@ pub(crate) enum GroupSnapCommand {
         #[arg(value_name = "GROUP")]
         group: GroupName,
     },
+    /// Keep a snapshot of a disk group from being removed, as during a backup
+    #[command(after_long_help = HOLD_EXAMPLES)]
+    Hold {
+        /// Name of the disk group
+        #[arg(value_name = "GROUP")]
+        group: GroupName,
+        /// Snapshot to hold
+        #[arg(value_name = "NAME", value_parser = set_name)]
+        snapshot: String,
+        #[command(flatten)]
+        tag: Tag,
+    },
+    /// Release a hold on a snapshot of a disk group
+    Release {
+        /// Name of the disk group
+        #[arg(value_name = "GROUP")]
+        group: GroupName,
+        /// Snapshot to release
+        #[arg(value_name = "NAME", value_parser = set_name)]
+        snapshot: String,
+        #[command(flatten)]
+        tag: Tag,
+    },
     /// Roll all members of a disk group back to a snapshot
     #[command(after_long_help = ROLLBACK_EXAMPLES)]
     Rollback {
@@ -102,6 +126,8 @@ impl GroupSnapCommand {
                 let removed = count(remove(session, group, None).await?, "snapshot");
                 Ok(Reply::done(format!("{removed} of disk group '{group}' removed")))
             }
+            Self::Hold { group, snapshot, tag } => tag.hold_group(session, group, snapshot).await,
+            Self::Release { group, snapshot, tag } => tag.release_group(session, group, snapshot).await,
             Self::Rollback { group, snapshot, really } => {
                 rollback::group(session, group, snapshot, really.yes).await
             }
@@ -250,7 +276,10 @@ async fn remove(session: &Session, name: &GroupName, wanted: Option<&str>) -> Re
         if sets.len() > 1 {
             print_stderr(format_args!("removing snapshot {} of {}: {}", number + 1, sets.len(), set.name));
         }
-        catalog.retire(set).await?;
+        catalog.retire(&map, set).await.map_err(|error| match error {
+            SnapshotError::Store(error) => error.into(),
+            error => Failure::new(Errno::EBUSY, error.to_string()),
+        })?;
         for lu in members(set) {
             let remove = LuCommand::Snap(SnapCommand::Rm { lu: lu.name(), snapshot: set.image_snapshot() });
             match Box::pin(remove.run(session)).await {
