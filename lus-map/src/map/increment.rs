@@ -8,7 +8,8 @@ use serde::ser::{Serialize, SerializeStruct, Serializer};
 use uuid::Uuid;
 
 use crate::map::key::{Key, increment_key};
-use crate::map::wire::{Corrupt, pb};
+use crate::map::wire::{Corrupt, Entity, pb};
+use crate::model::Lu;
 use crate::value::id::Epoch;
 use crate::value::time::Timestamp;
 
@@ -78,6 +79,12 @@ pub struct Increment {
 }
 
 impl Increment {
+    /// The LUs that this increment removes, in their last state. Skips a value that cannot be decoded.
+    pub fn removed_lus(&self) -> impl Iterator<Item = Lu> {
+        let removals = self.changes.iter().filter(|it| matches!(it.key, Key::Lu(_)) && it.new.is_none());
+        removals.filter_map(|change| Lu::from_bytes(change.old.as_ref()?).ok())
+    }
+
     /// The omap key under which the increment is stored.
     pub fn omap_key(&self) -> String {
         increment_key(self.epoch)

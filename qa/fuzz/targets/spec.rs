@@ -1,5 +1,5 @@
 //! Fuzzes the spec of `lus apply`. A spec that is accepted must give a valid map, and the export of that map must plan no
-//! change.
+//! change and be refused when it is truncated.
 
 #![no_main]
 
@@ -38,7 +38,11 @@ fuzz_target!(|text: &str| {
         }
         assert_eq!(map.check(), Ok(()));
     }
-    let again = lus_spec::parse(&lus_spec::to_yaml(&lus_spec::export(&map, None, &HashMap::new()))).unwrap();
+    let file = lus_spec::to_file(&lus_spec::export(&map, None, &HashMap::new()), &[]);
+    if let Some(cut) = file.get(..text.len() * 31 % (file.len() - 1)) {
+        assert!(lus_spec::parse(cut).is_err(), "{cut}");
+    }
+    let again = lus_spec::parse(&file).unwrap();
     let steps = plan(&again, &map, &Disks::new(&again, &map).unwrap(), &[], true).unwrap();
     assert_eq!(steps.steps().count(), 0, "{steps:?}");
 });

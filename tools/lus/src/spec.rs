@@ -6,10 +6,12 @@
 //!
 //! Invariants:
 //! - Nothing changes before the whole file has been checked against the map, the secrets and the images.
+//! - The identity of a removed disk returns only with its data, and no flag overrides that.
 //! - A secret is in place before the map admits its host, and is removed only after the map has its final state.
 //! - Each step follows from the difference between the file and the cluster, so an interrupted apply can be repeated.
 
 mod apply;
+mod confirm;
 mod progress;
 mod secrets;
 
@@ -60,7 +62,8 @@ pub(crate) struct ApplyArgs {
     /// Remove what the file does not list, and reset omitted keys to their defaults; images are kept
     #[arg(long)]
     prune: bool,
-    /// Confirm removing a portal that is in use, removing or moving a RAM disk, or an IPv6 portal in a Ceph network
+    /// Confirm the risky changes that the command lists without this flag, such as deleting snapshots or removing a
+    /// disk that is in use
     #[arg(long = "yes-i-really-mean-it")]
     really: bool,
 }
@@ -113,23 +116,25 @@ async fn map_or_empty(session: &Session) -> Result<Arc<LusMap>> {
 pub(crate) async fn export(session: &Session) -> Result<Reply> {
     let map = map_or_empty(session).await?;
     let secrets = session.secrets().await?;
-    let (mut images, mut sizes, mut notes) = (Images::new(session).await?, HashMap::new(), Vec::new());
+    let (mut images, mut facts, mut notes) = (Images::new(session).await?, HashMap::new(), Vec::new());
     let mut unresponsive = HashSet::new();
     let mut progress = Progress::new("reading images", map.lus().count());
     for lu in map.lus() {
         progress.advance(1);
         let LuName::Rbd(image) = lu.name() else { continue };
         if unresponsive.contains(image.pool()) {
+            notes.push(format!("the size and layout of {image} are omitted: its pool does not answer"));
             continue;
         }
-        match images.size(lu).await {
-            Ok(size) => sizes.extend(size.map(|size| (lu.id, size))),
+        match images.facts(lu).await {
+            Ok(image) => facts.extend(image.map(|image| (lu.id, image))),
             Err(failure) => {
                 unresponsive.extend((failure.errno == Errno::ETIMEDOUT).then(|| image.pool().to_owned()));
-                notes.push(format!("the size of {image} is omitted: {}", failure.message));
+                notes.push(format!("the size and layout of {image} are omitted: {}", failure.message));
             }
         }
     }
-    let spec = lus_spec::export(&map, secrets.as_ref(), &sizes);
-    Ok(notes.into_iter().fold(Reply::file(lus_spec::to_yaml(&spec), spec), Reply::note))
+    let spec = lus_spec::export(&map, secrets.as_ref(), &facts);
+    let text = lus_spec::to_file(&spec, &notes);
+    Ok(notes.into_iter().fold(Reply::file(text, spec), Reply::note))
 }

@@ -9,8 +9,18 @@ use lus_map::{
 };
 use serde_json::{Value, json};
 
+use crate::model::Layout;
 use crate::parse::VERSION;
 use crate::wwn_of;
+
+/// The properties of a disk that are stored in its image.
+#[derive(Debug, Clone)]
+pub struct ImageFacts {
+    /// The size in bytes.
+    pub size: u64,
+    /// The layout, without the striping and the features if they are the usual ones.
+    pub layout: Layout,
+}
 
 /// Formats a size in the largest unit that divides it: `10G`, `1536M`.
 pub fn exact_size(bytes: u64) -> String {
@@ -18,13 +28,13 @@ pub fn exact_size(bytes: u64) -> String {
     format!("{}{}", bytes >> (10 * power), &UNITS[power..=power])
 }
 
-/// Builds the spec of `map`. `image_sizes` has the sizes of the RBD images, as far as they are known.
-pub fn export(map: &LusMap, secrets: Option<&Secrets>, image_sizes: &HashMap<LuId, u64>) -> Value {
+/// Builds the spec of `map`. `images` describes the RBD images that could be read.
+pub fn export(map: &LusMap, secrets: Option<&Secrets>, images: &HashMap<LuId, ImageFacts>) -> Value {
     let name_of = |id: &LuId| map.lu(id).map(Lu::name);
     let portals = map.floating_portals().map(|portal| {
         json!({"address": portal.address.to_string(), "port": portal.port, "prefer": portal.prefer.as_ref().map(daemon)})
     });
-    let disks: BTreeMap<_, _> = map.lus().map(|lu| (lu.name(), disk(map, lu, image_sizes))).collect();
+    let disks: BTreeMap<_, _> = map.lus().map(|lu| (lu.name(), disk(map, lu, images.get(&lu.id)))).collect();
     let disk_groups = map.disk_groups().map(|group| {
         json!({"name": group.name, "disks": group.members.iter().filter_map(name_of).collect::<BTreeSet<_>>()})
     });
@@ -81,14 +91,19 @@ fn daemon(id: &lus_map::DaemonId) -> String {
     format!("lus.{id}")
 }
 
-fn disk(map: &LusMap, lu: &Lu, image_sizes: &HashMap<LuId, u64>) -> Value {
-    let (state, image_id) = match &lu.backend {
-        Backend::Rbd { image_id, .. } if lu.trashed.is_some() => (Some("trashed"), Some(image_id)),
-        _ => (lu.released.then_some("released"), None),
+fn disk(map: &LusMap, lu: &Lu, image: Option<&ImageFacts>) -> Value {
+    let state = if lu.trashed.is_some() { Some("trashed") } else { lu.released.then_some("released") };
+    let image_id = match &lu.backend {
+        // Version 0.3 reads the id of a trashed image, and knows only the bare form.
+        Backend::Rbd { image_id, .. } if lu.trashed.is_some() => Some(image_id.clone()),
+        Backend::Rbd { image_id, .. } => Some(format!("{image_id}@{}", map.fsid())),
+        Backend::Ram { .. } | Backend::Null { .. } => None,
     };
+    let Layout { data_pool, object_size, striping, features } =
+        image.map(|it| it.layout.clone()).unwrap_or_default();
     json!({
         "name": lu.name(),
-        "size": lu.backend.size_bytes().or(image_sizes.get(&lu.id).copied()).map(exact_size),
+        "size": lu.backend.size_bytes().or(image.map(|it| it.size)).map(exact_size),
         "read_only": lu.read_only,
         "limits": limits(lu.limits),
         "pin": map.placement(&lu.id).and_then(|placement| placement.pin.as_ref()).map(daemon),
@@ -101,6 +116,11 @@ fn disk(map: &LusMap, lu: &Lu, image_sizes: &HashMap<LuId, u64>) -> Value {
         "product": Some(&lu.product).filter(|product| *product != PRODUCT_DEFAULT),
         "block_size": lu.block_size,
         "physical_block_size": Some(lu.physical_block_size).filter(|size| *size != PhysicalBlockSize::default()),
+        "data_pool": data_pool,
+        "object_size": object_size.map(exact_size),
+        "stripe_unit": striping.map(|(unit, _)| exact_size(unit)),
+        "stripe_count": striping.map(|(_, count)| count),
+        "features": features,
         "state": state,
         "image_id": image_id,
     })

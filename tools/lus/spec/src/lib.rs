@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   text ──yaml──► tree ──parse──► Spec ──plan──► steps ──check──► batches, one map commit each
-//!   map ──export──► JSON value ──to_yaml──► text
+//!   map ──export──► JSON value ──to_file──► text
 //! ```
 //!
 //! Invariants:
@@ -12,24 +12,32 @@
 #![forbid(unsafe_code)]
 
 mod batch;
+mod counts;
 mod emit;
+mod events;
 mod export;
 mod fields;
+mod frame;
+mod in_use;
 pub mod model;
 mod parse;
 pub mod plan;
 mod step;
 #[cfg(test)]
 mod tests;
+mod typo;
 mod yaml;
 
 use lus_map::{LuId, Refusal, Wwn};
 
 pub use batch::{Batch, check};
 pub use emit::to_yaml;
-pub use export::{exact_size, export};
+pub use export::{ImageFacts, exact_size, export};
+pub use frame::to_file;
+pub use in_use::removals_in_use;
 pub use parse::parse;
 pub use step::{Action, Difference, Op, Step};
+pub use typo::Spellings;
 pub use yaml::FILE_BYTES_MAX;
 
 /// A line of the spec, counted from 1. Removals by `--prune` have line 0.

@@ -46,9 +46,28 @@ pub struct Disk {
     pub product: Option<String>,
     pub block_size: Option<BlockSize>,
     pub physical_block_size: Option<PhysicalBlockSize>,
+    pub layout: Layout,
+    /// The image that had this entry's identity.
+    pub image: Option<ImageRef>,
+    pub state: State,
+}
+
+/// The properties that an image gets when it is created.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Layout {
     pub data_pool: Option<String>,
     pub object_size: Option<u64>,
-    pub state: State,
+    /// `stripe_unit` and `stripe_count`.
+    pub striping: Option<(u64, u64)>,
+    pub features: Option<Vec<String>>,
+}
+
+/// The value of `image_id`: `ID@FSID` or `ID`.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct ImageRef {
+    pub id: String,
+    /// The fsid of the Ceph cluster in which `id` is valid.
+    pub cluster: Option<String>,
 }
 
 /// The state in which a disk is added.

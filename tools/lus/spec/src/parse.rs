@@ -10,8 +10,8 @@ use lus_map::{BlockSize, Iqn, Limits, LuId, LuName, Network, PhysicalBlockSize, 
 
 use crate::fields::{Fields, Parsed, boolean, bytes, name, number, or_none, scalar};
 use crate::model::{
-    Auth, Chap, Disk, DiskGroup, Host, HostGroup, Mapping, Portal, Schedule, Scheduled, SecretSource, Spec,
-    State, Target,
+    Auth, Chap, Disk, DiskGroup, Host, HostGroup, ImageRef, Layout, Mapping, Portal, Schedule, Scheduled,
+    SecretSource, Spec, State, Target,
 };
 use crate::yaml::{self, Node, Value};
 use crate::{Error, Line, Result};
@@ -38,6 +38,9 @@ const DISK_KEYS: &[&str] = &[
     "physical_block_size",
     "data_pool",
     "object_size",
+    "stripe_unit",
+    "stripe_count",
+    "features",
     "state",
     "image_id",
 ];
@@ -59,6 +62,7 @@ pub fn parse(text: &str) -> Result<Spec> {
             "the file is empty; an empty configuration is written as 'version: 1'",
         ));
     }
+    crate::counts::check(&documents)?;
     for document in &documents {
         let fields = Fields::new(document, "a spec", SPEC_KEYS)?;
         fields.optional("version", |text| match number(text) {
@@ -83,7 +87,22 @@ pub fn parse(text: &str) -> Result<Spec> {
     unique("this schedule", spec.schedules.iter().map(|it| (it.line, (&it.of, it.every))))?;
     unique("this target", spec.targets.iter().map(|it| (it.line, &it.name)))?;
     unique("this chap entry", spec.auth.iter().map(|it| (it.line, &it.subject)))?;
+    forget_copied_images(&mut spec.disks);
     Ok(spec)
+}
+
+/// Drops an `image_id` that is left over from copying an exported entry to describe a new disk.
+fn forget_copied_images(disks: &mut [Disk]) {
+    let mut uses: HashMap<ImageRef, usize> = HashMap::new();
+    for disk in disks.iter_mut() {
+        disk.image.take_if(|it| disk.id.is_none() && disk.wwn.is_none() && it.cluster.is_some());
+        if let Some(image) = &disk.image {
+            *uses.entry(image.clone()).or_default() += 1;
+        }
+    }
+    for disk in disks {
+        disk.image.take_if(|image| uses[&*image] > 1);
+    }
 }
 
 /// Fails at the first item that is equal to an earlier one.
@@ -139,22 +158,55 @@ fn disk(node: &Node) -> Result<Disk> {
             let why = || "expected a power of two from 512 to 65536".to_owned();
             block(text).and_then(PhysicalBlockSize::new).ok_or_else(why)
         })?,
-        data_pool: fields.optional("data_pool", name)?,
-        object_size: fields.optional("object_size", |text| match bytes(text)? {
-            size if size.is_power_of_two() && (4 << 10..=32 << 20).contains(&size) => Ok(size),
-            _ => Err("expected a power of two from 4K to 32M".to_owned()),
-        })?,
+        layout: layout(&fields)?,
+        image: fields.optional("image_id", image_ref)?,
         state: match state.unwrap_or(Some(State::Served)) {
             Some(state) => state,
-            None => State::Trashed { image_id: fields.required("image_id", name)? },
+            None => State::Trashed { image_id: fields.required("image_id", image_ref)?.id },
         },
     };
-    let needs_image = disk.data_pool.is_some() || disk.object_size.is_some() || disk.state != State::Served;
+    let needs_image = disk.layout != Layout::default() || disk.state != State::Served;
     if needs_image && !matches!(disk.name, LuName::Rbd(_)) {
-        let why = format!("{} is not an image, so it has no data_pool, object_size or state", disk.name);
+        let why = format!(
+            "{} is not an image, so it has no data_pool, object_size, striping, features or state",
+            disk.name
+        );
         return Err(Error::invalid(node.line, why));
     }
     Ok(disk)
+}
+
+fn image_ref(text: &str) -> Parsed<ImageRef> {
+    let Some((id, cluster)) = text.split_once('@') else {
+        return Ok(ImageRef { id: text.to_owned(), cluster: None });
+    };
+    let cluster: uuid::Uuid = cluster.parse().map_err(|_| "expected a Ceph cluster's fsid after the @")?;
+    Ok(ImageRef { id: id.to_owned(), cluster: Some(cluster.to_string()) })
+}
+
+fn layout(fields: &Fields) -> Result<Layout> {
+    let object_size = fields.optional("object_size", |text| match bytes(text)? {
+        size if size.is_power_of_two() && (4 << 10..=32 << 20).contains(&size) => Ok(size),
+        _ => Err("expected a power of two from 4K to 32M".to_owned()),
+    })?;
+    let striping = match (
+        fields.optional("stripe_unit", bytes)?,
+        fields.optional("stripe_count", number::<u64>)?,
+    ) {
+        (None, None) => None,
+        (Some(unit @ 512..), Some(count @ 1..))
+            if object_size.is_some_and(|size| size.is_multiple_of(unit)) =>
+        {
+            Some((unit, count))
+        }
+        _ => {
+            let why = "striping needs an object_size, a stripe_unit of at least 512B that divides it, and a stripe_count";
+            return Err(Error::invalid(fields.line, why));
+        }
+    };
+    let features = fields.list("features", |item| scalar(item, "features", name))?;
+    let features = fields.node("features").map(|_| features);
+    Ok(Layout { data_pool: fields.optional("data_pool", name)?, object_size, striping, features })
 }
 
 fn designators(fields: &Fields, line: crate::Line) -> Result<Option<Designators>> {

@@ -19,7 +19,7 @@ use std::num::NonZeroU16;
 
 use lus_map::change::floating::AddPortal;
 use lus_map::change::lu::AddLu;
-use lus_map::{DaemonId, LusMap};
+use lus_map::{DaemonId, LuName, LusMap};
 
 pub use self::disks::{Disks, Match};
 use crate::model::Spec;
@@ -65,6 +65,8 @@ struct Planner<'a> {
     map: &'a LusMap,
     disks: &'a Disks<'a>,
     prune: bool,
+    /// The new disks that are not added, because their images have left the trash.
+    skipped: HashSet<LuName>,
     plan: Plan,
 }
 
@@ -79,7 +81,7 @@ pub fn plan(
     new: &[Option<NewDisk>],
     prune: bool,
 ) -> Result<Plan> {
-    let mut planner = Planner { map, disks, prune, plan: Plan::default() };
+    let mut planner = Planner { map, disks, prune, skipped: HashSet::new(), plan: Plan::default() };
     let listed: HashSet<_> = spec.targets.iter().map(|target| &target.name).collect();
     for gone in map.targets().filter(|target| prune && !listed.contains(&target.iqn)) {
         planner.remove_target(&gone.iqn)?;

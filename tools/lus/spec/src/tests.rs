@@ -1,5 +1,7 @@
 //! Tests of the whole crate: from text to a map, and back.
 
+mod in_use;
+mod input;
 mod properties;
 
 use std::collections::HashMap;
@@ -98,6 +100,10 @@ fn differences(map: &LusMap, text: &str, prune: bool) -> Vec<String> {
     plan.steps().filter_map(|step| step.difference.as_ref()).map(ToString::to_string).collect()
 }
 
+fn example() -> &'static str {
+    include_str!("../../../../doc/spec.md").split("```").find_map(|it| it.strip_prefix("yaml")).unwrap()
+}
+
 #[track_caller]
 fn assert_error(text: &str, expected: &str) {
     let error = apply(&empty(), text, false).map(drop).unwrap_err().to_string();
@@ -106,8 +112,7 @@ fn assert_error(text: &str, expected: &str) {
 
 #[test]
 fn the_example_of_the_manual_applies_and_survives_an_export() {
-    let example =
-        include_str!("../../../../doc/spec.md").split("```").find_map(|it| it.strip_prefix("yaml")).unwrap();
+    let example = example();
     let map = apply(&empty(), example, false).unwrap();
     let counts =
         (map.lus().count(), map.all_luns().count(), map.schedules().count(), map.floating_portals().count());
@@ -294,6 +299,9 @@ fn the_schedule_of_a_trashed_disk_is_paused_and_survives_an_export() {
     assert_eq!(paused(&map), [true]);
     assert_eq!(differences(&map, &exported(&map), true), [""; 0]);
     assert_eq!(paused(&apply(&empty(), &exported(&map), false).unwrap()), [true]);
+    let (spec, elsewhere) = (parse(&exported(&map)).unwrap(), empty());
+    let skipped = plan(&spec, &elsewhere, &Disks::new(&spec, &elsewhere).unwrap(), &[None], false).unwrap();
+    assert_eq!(skipped.steps().count(), 0, "the schedule is skipped with its disk");
 }
 
 #[test]

@@ -5,16 +5,19 @@
 use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 
-use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, Tag};
+use saphyr_parser::{Event, ScalarStyle, Tag};
 
+use crate::events::{Events, events};
 use crate::{Error, Line, Result};
 
-/// Maximum size of a spec in bytes. An export of 50,000 disks, the map's limit, needs about a third of this.
+/// Maximum size of a spec in bytes. An export of 50,000 disks, the map's limit, needs about half of this.
 pub const FILE_BYTES_MAX: usize = 32 << 20;
 /// Maximum nesting of lists and mappings, also through aliases. The format itself needs 7 levels.
 const DEPTH_MAX: usize = 32;
 /// Maximum number of keys, values and collections. An alias counts as everything that it stands for.
 const NODES_MAX: usize = 2_000_000;
+/// Maximum number of anchors in a file, and of keys in one mapping. Each takes room in several hash tables.
+const NAMES_MAX: usize = 100_000;
 /// Maximum length of a key or a value in bytes: that of a path.
 const SCALAR_BYTES_MAX: usize = 4096;
 
@@ -43,14 +46,16 @@ pub(crate) struct Entry {
 struct Anchored {
     value: Value,
     nodes: usize,
+    bytes: usize,
     height: usize,
 }
 
-struct Builder<'a, I> {
-    text: &'a str,
-    events: I,
+struct Builder<'a> {
+    events: Events<'a>,
     anchors: HashMap<usize, Anchored>,
     nodes: usize,
+    /// The total length of the keys and values so far, with aliases expanded.
+    bytes: usize,
 }
 
 /// Parses all documents of `text`.
@@ -63,9 +68,8 @@ pub(crate) fn documents(text: &str) -> Result<Vec<Node>> {
         return Err(Error::invalid(before.matches('\n').count() + 1, "the file contains a NUL character"));
     }
     let text = text.trim_start_matches('\u{feff}');
-    let events =
-        Parser::new_from_str(text).map(|event| event.map(|(event, span)| (event, span.start.line())));
-    let mut builder = Builder { text, events, anchors: HashMap::new(), nodes: 0 };
+    crate::frame::check(text)?;
+    let mut builder = Builder { events: events(text), anchors: HashMap::new(), nodes: 0, bytes: 0 };
     let mut documents = Vec::new();
     loop {
         match builder.next()? {
@@ -76,16 +80,9 @@ pub(crate) fn documents(text: &str) -> Result<Vec<Node>> {
     }
 }
 
-impl<'a, I: Iterator<Item = std::result::Result<(Event<'a>, Line), ScanError>>> Builder<'a, I> {
+impl<'a> Builder<'a> {
     fn next(&mut self) -> Result<(Event<'a>, Line)> {
-        let event = self.events.next().ok_or_else(|| Error::invalid(1, "the file ends unexpectedly"))?;
-        event.map_err(|error| {
-            let line = error.marker().line();
-            let mut near = self.text.lines().skip(line.saturating_sub(1)).take(2);
-            let has_tab = near.any(|text| text.trim_start_matches(' ').starts_with('\t'));
-            let hint = if has_tab { "; indent with spaces, not with tabs" } else { "" };
-            Error::invalid(line, format!("invalid YAML: {}{hint}", error.info()))
-        })
+        self.events.next().ok_or_else(|| Error::invalid(1, "the file ends unexpectedly"))?
     }
 
     /// Builds the node that starts with `event`. Also returns its height.
@@ -94,13 +91,14 @@ impl<'a, I: Iterator<Item = std::result::Result<(Event<'a>, Line), ScanError>>> 
         if depth > DEPTH_MAX {
             return Err(too_deep());
         }
-        let first = self.nodes;
+        let (nodes_before, bytes_before) = (self.nodes, self.bytes);
         self.nodes += 1;
         let (value, height, anchor, tag) = match event {
             Event::Scalar(text, ..) if text.len() > SCALAR_BYTES_MAX => {
                 return Err(Error::invalid(line, format!("a value is longer than {SCALAR_BYTES_MAX} bytes")));
             }
             Event::Scalar(text, style, anchor, tag) => {
+                self.bytes += text.len();
                 let is_plain =
                     style == ScalarStyle::Plain && tag.as_ref().is_none_or(|tag| tag.suffix == "null");
                 let is_null = is_plain && matches!(&*text, "" | "~" | "null" | "Null" | "NULL");
@@ -112,12 +110,16 @@ impl<'a, I: Iterator<Item = std::result::Result<(Event<'a>, Line), ScanError>>> 
             }
             Event::MappingStart(anchor, tag) => {
                 let (items, height) = self.children(depth)?;
+                if items.len() > 2 * NAMES_MAX {
+                    return Err(Error::invalid(line, format!("a mapping has more than {NAMES_MAX} keys")));
+                }
                 (mapping(&items)?, height, anchor, tag)
             }
             Event::Alias(id) => {
                 let found = self.anchors.get(&id);
                 let found = found.ok_or_else(|| Error::invalid(line, "an alias is inside its own anchor"))?;
                 self.nodes += found.nodes;
+                self.bytes += found.bytes;
                 (found.value.clone(), found.height, 0, None)
             }
             _ => return Err(Error::invalid(line, "invalid YAML: expected a value")),
@@ -133,8 +135,16 @@ impl<'a, I: Iterator<Item = std::result::Result<(Event<'a>, Line), ScanError>>> 
                 format!("with its aliases expanded, the file has more than {NODES_MAX} keys and values");
             return Err(Error::invalid(line, why));
         }
+        if self.bytes > FILE_BYTES_MAX {
+            let why = format!("with its aliases expanded, the file is longer than {FILE_BYTES_MAX} bytes");
+            return Err(Error::invalid(line, why));
+        }
         if anchor != 0 {
-            self.anchors.insert(anchor, Anchored { value: value.clone(), nodes: self.nodes - first, height });
+            let (nodes, bytes) = (self.nodes - nodes_before, self.bytes - bytes_before);
+            self.anchors.insert(anchor, Anchored { value: value.clone(), nodes, bytes, height });
+            if self.anchors.len() > NAMES_MAX {
+                return Err(Error::invalid(line, format!("the file has more than {NAMES_MAX} anchors")));
+            }
         }
         Ok((Node { line, value }, height))
     }

@@ -103,6 +103,11 @@ fn refuse(
 pub(crate) struct PoolNames(HashMap<i64, String>);
 
 impl PoolNames {
+    /// The name of the pool `id`, if it exists.
+    pub(super) fn name(&self, id: i64) -> Option<&str> {
+        self.0.get(&id).map(String::as_str)
+    }
+
     /// Fetches the pool names from the monitors.
     ///
     /// # Errors

@@ -1,6 +1,8 @@
 //! `lus lu create` and `lus lu add`.
 
 pub(crate) mod declared;
+pub(crate) mod layout;
+mod provenance;
 
 use lus_map::caps::{PoolAccess, PoolNamespace};
 use lus_map::change::lu::AddLu;

@@ -106,6 +106,11 @@ impl Former {
         self.image_id == image_id
     }
 
+    /// The id and the WWN of this LU and of the earlier ones.
+    pub(super) fn identities(&self) -> impl Iterator<Item = (LuId, String)> {
+        [self].into_iter().chain(&self.earlier).map(|it| (LuId(it.id), it.wwn()))
+    }
+
     fn wwn(&self) -> String {
         self.wwn.clone().unwrap_or_else(|| wwn_of(&LuId(self.id), None))
     }

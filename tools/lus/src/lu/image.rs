@@ -103,16 +103,16 @@ pub(crate) async fn open_read_only(pool: &Pool, spec: &ImageSpec) -> Result<Imag
     })
 }
 
-/// Creates an image with `options`. Its features are the cluster's defaults plus exclusive-lock.
+/// Creates an image with `options`. Its features default to the cluster's, plus exclusive-lock.
 ///
 /// # Errors
 /// EEXIST, with the command that adds the existing image.
 pub(super) async fn create(pool: &Pool, spec: &ImageSpec, size: Size, options: CreateOptions) -> Result<()> {
-    let data_pool = options.data_pool.clone();
+    let (data_pool, given) = (options.data_pool.clone(), options.features);
     // `None` selects `rbd_default_features`, which includes exclusive-lock unless it was configured otherwise.
     let create = |features| pool.create_image(spec.image(), size.0, CreateOptions { features, ..options });
     let configured = default_features(pool.cluster());
-    let features = configured.filter(|features| !features.contains(Features::EXCLUSIVE_LOCK));
+    let features = given.or(configured.filter(|features| !features.contains(Features::EXCLUSIVE_LOCK)));
     create(features.map(|features| features | Features::EXCLUSIVE_LOCK)).await.map_err(|error| {
         match error.errno() {
             Errno::EEXIST => Failure::new(

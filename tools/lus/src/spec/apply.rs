@@ -1,23 +1,25 @@
 //! Checks a spec against the cluster, and applies it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
 use lus_map::operation::Operation;
 use lus_map::{Iqn, Logins, LuName, LusMap};
 use lus_spec::model::{Disk, Spec};
 use lus_spec::plan::{self, Disks, Match, NewDisk, Plan};
-use lus_spec::{Action, Batch, Difference, Op, exact_size};
+use lus_spec::{Action, Batch, Difference, ImageFacts, Op, exact_size};
 use lusd_ceph::Errno;
 use serde_json::json;
 
+use super::confirm::Risks;
 use super::progress::Progress;
 use super::secrets::SecretChanges;
 use super::{ApplyArgs, map_or_empty};
 use crate::error::{Failure, Result};
 use crate::lu::create::declared::{self, Images};
+use crate::lu::create::layout;
 use crate::output::{Reply, count};
 use crate::session::Session;
-use crate::{lun, portal, text};
+use crate::{lun, text};
 
 /// The state of the images, compared with the spec.
 #[derive(Default)]
@@ -43,8 +45,11 @@ impl ApplyArgs {
         let disks = Disks::new(&spec, &map).map_err(|error| self.failure(error))?;
         let mut images = Images::new(session).await?;
         let mut found = self.inspect(session, &map, &disks, &mut images).await?;
-        let targets: Vec<Iqn> = spec.targets.iter().map(|target| target.name.clone()).collect();
-        let logins = session.logins(&targets).await?;
+        images.check_room().await?;
+        let prunable = map.targets().filter(|_| self.prune).map(|target| &target.iqn);
+        let targets: BTreeSet<&Iqn> =
+            spec.targets.iter().map(|target| &target.name).chain(prunable).collect();
+        let logins = session.logins(&Vec::from_iter(targets.into_iter().cloned())).await?;
         let check = |new: &[Option<NewDisk>]| {
             let plan =
                 plan::plan(&spec, &map, &disks, new, self.prune).map_err(|error| self.failure(error))?;
@@ -53,11 +58,17 @@ impl ApplyArgs {
         };
         let (plan, mut batches, after) = check(&found.new)?;
         self.check_steps(session, &map, &disks, &plan).await?;
-        let secrets = SecretChanges::plan(session, self, &spec, &after).await?;
+        let mut risks = Risks::new(self);
+        risks.add_plan(session, &plan, (&map, &after), &logins).await?;
+        for (disk, doubt) in doubtful_names(&map, &disks, &plan, &found, &mut images).await? {
+            risks.add(disk.line, Errno::EPERM, format!("{} is a new, empty image; {doubt}", disk.name));
+        }
+        let secrets = SecretChanges::plan(session, self, &spec, &after, &mut risks).await?;
+        let confirmed = risks.confirm()?;
         let differences = plan.steps().filter_map(|step| step.difference.as_ref());
         let differences: Vec<Difference> =
             differences.chain(&found.differences).chain(&secrets.differences).cloned().collect();
-        let mut notes: Vec<String> = found.notes.drain(..).chain(plan.notes).collect();
+        let mut notes: Vec<String> = found.notes.drain(..).chain(plan.notes).chain(confirmed).collect();
         if !self.dry_run && !differences.is_empty() {
             let work = async {
                 session.load_or_create_map().await?;
@@ -110,7 +121,7 @@ impl ApplyArgs {
             let (name, current) = match *found {
                 Match::Existing(..) if disk.size.is_none() => (disk.name.clone(), None),
                 Match::Existing(_, lu) => {
-                    (lu.name(), images.size(lu).await.map_err(at)?.zip(Some(lu.block_size)))
+                    (lu.name(), images.facts(lu).await.map_err(at)?.zip(Some(lu.block_size)))
                 }
                 Match::New(_) => {
                     let seen = images.inspect(map, disk).await.map_err(at)?;
@@ -118,10 +129,20 @@ impl ApplyArgs {
                     changes.missing.extend(seen.is_missing.then_some((changes.new.len(), disk)));
                     changes.notes.extend(seen.notes);
                     changes.new.push(seen.new);
-                    (disk.name.clone(), seen.size.zip(block_size))
+                    (disk.name.clone(), seen.image.zip(block_size))
                 }
             };
-            if let Some((current, block_size)) = current
+            if let Some((image, _)) = &current {
+                let keys = layout::differences(&disk.layout, &image.layout).map_err(at)?.join(", ");
+                let note = || {
+                    format!(
+                        "line {}: {name} keeps its {keys}; the file's values apply only to a new image",
+                        disk.line
+                    )
+                };
+                changes.notes.extend((!keys.is_empty()).then(note));
+            }
+            if let Some((ImageFacts { size: current, .. }, block_size)) = current
                 && let Some(size) = disk.growth(block_size, current).map_err(|error| self.failure(error))?
             {
                 if let Match::Existing(_, lu) = found {
@@ -136,7 +157,7 @@ impl ApplyArgs {
         Ok(changes)
     }
 
-    /// Makes the checks of the ordinary commands that need more than the map.
+    /// Makes the checks of the ordinary commands that need more than the map, and that no flag overrides.
     async fn check_steps(
         &self,
         session: &Session,
@@ -146,17 +167,6 @@ impl ApplyArgs {
     ) -> Result<()> {
         for step in plan.steps() {
             let checked = match &step.op {
-                Op::AddPortal(new) if !self.really => {
-                    portal::require_outside_ceph(session, new.address.ip()).await
-                }
-                Op::RemovePortal(ip) if !self.really => portal::require_unused(session, *ip).await,
-                Op::Pin(name @ LuName::Ram(_), Some(to)) => declared::check_pin(map, name, to, self.really),
-                Op::RemoveDisk(name @ LuName::Ram(_)) if !self.really => Err(Failure::new(
-                    Errno::EPERM,
-                    format!(
-                        "removing {name} destroys its data; list it in the file, or pass --yes-i-really-mean-it"
-                    ),
-                )),
                 Op::RemoveDisk(name @ LuName::Rbd(_)) => match disks.current(name) {
                     Some(lu) => declared::check_operation(session, map, lu, Operation::Detach).await,
                     None => Ok(()),
@@ -222,6 +232,33 @@ impl ApplyArgs {
         };
         notes.into_iter().fold(Reply::data(plain, json), Reply::note).note(summary)
     }
+}
+
+/// Returns the missing images whose names are probably mistakes, each with the reason.
+async fn doubtful_names<'a>(
+    map: &LusMap,
+    disks: &Disks<'_>,
+    plan: &Plan,
+    found: &ImageChanges<'a>,
+    images: &mut Images<'_>,
+) -> Result<Vec<(&'a Disk, String)>> {
+    let pruned = plan.steps().filter_map(|step| match &step.op {
+        Op::RemoveDisk(LuName::Rbd(spec)) => Some((spec.image(), spec)),
+        _ => None,
+    });
+    let (pruned, mut doubts) = (pruned.collect::<HashMap<_, _>>(), Vec::new());
+    for (_, disk) in &found.missing {
+        let LuName::Rbd(spec) = &disk.name else { continue };
+        let doubt = match pruned.get(spec.image()) {
+            Some(old) => {
+                let migrate = lus_map::command!("lus lu migrate {} {}", old, spec);
+                Some(format!("to move the data of {old} there instead: {migrate}"))
+            }
+            None => images.doubt_name(map, disks, spec).await?,
+        };
+        doubts.extend(doubt.map(|doubt| (*disk, doubt)));
+    }
+    Ok(doubts)
 }
 
 /// Reads the logins that decide whether the batch may reuse a LUN number, as `lus lun map` does.

@@ -10,6 +10,7 @@ use lus_spec::{Action, Difference};
 use lusd_ceph::Errno;
 
 use super::ApplyArgs;
+use super::confirm::Risks;
 use crate::auth::{self, DISCOVERY_NAME};
 use crate::error::{Failure, Result};
 use crate::output::count;
@@ -34,6 +35,7 @@ impl SecretChanges {
         args: &ApplyArgs,
         spec: &Spec,
         after: &LusMap,
+        risks: &mut Risks<'_>,
     ) -> Result<Self> {
         let mut changes = Self::default();
         if spec.auth.is_empty() && !args.prune {
@@ -47,8 +49,9 @@ impl SecretChanges {
                 before.inspect(|_| changes.remove(subject));
                 continue;
             };
-            let wanted =
-                resolve(session, &args.input, subject, chap, before).map_err(|it| args.at(*line, it))?;
+            let warn = |why| risks.add(*line, Errno::EPERM, why);
+            let wanted = resolve(session, &args.input, subject, chap, before, warn)
+                .map_err(|it| args.at(*line, it))?;
             if before.is_some_and(|it| (&it.initiator, &it.target) == (&wanted.initiator, &wanted.target)) {
                 continue;
             }
@@ -132,26 +135,37 @@ impl SecretChanges {
     }
 }
 
-/// Completes the credentials of the spec with the stored ones and the secret files.
+/// Completes the credentials of the spec with the stored ones and the secret files. Calls `warn` for a file that
+/// looks truncated.
 fn resolve(
     session: &Session,
     spec: &Path,
     subject: &Subject,
     chap: &model::Chap,
     stored: Option<&Chap>,
+    mut warn: impl FnMut(String),
 ) -> Result<Chap> {
     let (initiator_name, target_name) = match subject {
         Subject::Discovery => (DISCOVERY_NAME, DISCOVERY_NAME),
         Subject::Target(target) => (target.as_str(), target.as_str()),
         Subject::Host(target, host) => (host.as_str(), target.as_str()),
     };
-    let credentials = |key: &str,
-                       name: &Option<String>,
-                       source: &SecretSource,
-                       stored: Option<&Credentials>,
-                       default| {
+    let mut credentials = |key: &str,
+                           name: &Option<String>,
+                           source: &SecretSource,
+                           stored: Option<&Credentials>,
+                           default| {
         let secret = match (source, stored) {
-            (SecretSource::File(path), _) => read_secret(&spec.parent().unwrap_or(Path::new("")).join(path))?,
+            (SecretSource::File(path), _) => {
+                let (secret, has_line_end) = read_secret(&spec.parent().unwrap_or(Path::new("")).join(path))?;
+                let lost = stored.and_then(|it| it.secret().expose().strip_prefix(secret.expose()));
+                if !has_line_end && lost.is_some_and(|lost| !lost.is_empty()) {
+                    warn(format!(
+                        "{path} looks truncated, which locks hosts out: it has only the start of the stored secret"
+                    ));
+                }
+                secret
+            }
             (SecretSource::Keep, Some(stored)) => stored.secret().clone(),
             (SecretSource::Keep, None) => {
                 let why = format!("{subject} has no stored {key} to keep; name a file with '{key}_file'");
@@ -170,9 +184,11 @@ fn resolve(
     Ok(Chap { initiator, target: target.transpose()?, changed: session.now() })
 }
 
-fn read_secret(path: &Path) -> Result<Secret> {
-    match &text::lines(&text::read_file(path, auth::FILE_BYTES_MAX)?)[..] {
-        [line] => auth::parse_secret(line),
+/// Also returns whether the file has a final line end.
+fn read_secret(path: &Path) -> Result<(Secret, bool)> {
+    let raw = text::read_file(path, auth::FILE_BYTES_MAX)?;
+    match &text::lines(&raw)[..] {
+        [line] => Ok((auth::parse_secret(line)?, matches!(text::decoded(&raw).last(), Some(b'\n' | b'\r')))),
         lines => Err(Failure::invalid(format!(
             "{} has {}; expected one line with the secret",
             path.display(),

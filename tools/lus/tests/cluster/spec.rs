@@ -1,9 +1,14 @@
 //! `lus export` and `lus apply` on a real cluster, without any daemon.
 
+mod confirm;
+mod copy;
+mod old_files;
+mod site;
+
 use std::path::Path;
 
 use lusd_ceph::Image;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::support::{Fixture, IMAGES, Said, rbd, run, unique};
 
@@ -42,7 +47,7 @@ fn apply_creates_grows_and_prunes_but_keeps_images() {
     assert!(changed(&apply(&f, dir.path(), &spec("8M"), "--dry-run")));
     let late_error = spec("8M") + "  chap: {secret: keep}\n";
     assert!(apply(&f, dir.path(), &late_error, "").failure(2).contains("line 6: target"));
-    assert!(!exists(&disk) && f.lus("export").data() == "version: 1\n");
+    assert!(!exists(&disk) && f.lus("export -f json").json() == json!({"version": 1}));
 
     assert!(changed(&apply(&f, dir.path(), &spec("8M"), "")));
     assert!(!changed(&apply(&f, dir.path(), &spec("8M"), "--prune")));
@@ -50,7 +55,7 @@ fn apply_creates_grows_and_prunes_but_keeps_images() {
     assert!(apply(&f, dir.path(), &spec("8M"), "--prune").failure(22).contains("never shrinks"));
     assert!(!changed(&apply(&f, dir.path(), "version: 1", "")));
     assert!(changed(&apply(&f, dir.path(), "version: 1", "--prune")));
-    assert_eq!((f.lus("export").data(), size(&disk)), ("version: 1\n", (16 << 20).into()));
+    assert_eq!((f.lus("export -f json").json(), size(&disk)), (json!({"version": 1}), (16 << 20).into()));
     rbd(&format!("rm {disk} --no-progress"));
 }
 
@@ -113,7 +118,7 @@ fn chap_is_removed_only_on_request() {
     assert!(export.contains("secret: keep") && !export.contains("-secret-"), "{export}");
     assert!(!changed(&apply(&f, dir.path(), &export, "--prune")));
     assert!(changed(&apply(&f, dir.path(), &chap("none"), "")));
-    assert_eq!(stored(), serde_json::json!([]));
+    assert_eq!(stored(), json!([]));
 }
 
 #[test]

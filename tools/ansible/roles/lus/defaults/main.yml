@@ -7,3 +7,4 @@ lus_options: {}
 lus_spec: ""
 lus_secret_files: []
 lus_prune: false
+lus_confirm: false

@@ -32,10 +32,11 @@
 
     - name: Run lus apply
       ansible.builtin.command:
-        argv: "{{ __lus_lus + ['apply', '-i', './' ~ lus_spec | basename, '-f', 'json'] + __lus_flags }}"
+        argv: "{{ __lus_lus + ['apply', '-i', './' ~ lus_spec | basename, '-f', 'json'] + __lus_flags + __lus_confirm }}"
         chdir: "{{ __lus_spec_copy.path }}"
       vars:
         __lus_flags: "{{ (['--prune'] if lus_prune | bool else []) + (['--dry-run'] if ansible_check_mode else []) }}"
+        __lus_confirm: "{{ ['--yes-i-really-mean-it'] if lus_confirm | bool else [] }}"
       register: __lus_applied
       changed_when: __lus_applied.rc == 0 and (__lus_applied.stdout | from_json).changed
       check_mode: false

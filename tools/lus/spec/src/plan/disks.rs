@@ -65,6 +65,11 @@ impl<'a> Disks<'a> {
         Ok(Self { matches, listed, named, kept })
     }
 
+    /// Whether the spec has an entry for the disk or image `name`.
+    pub fn lists(&self, name: &LuName) -> bool {
+        self.listed.contains_key(name) || self.current(name).is_some_and(|lu| self.kept.contains(&lu.id))
+    }
+
     /// The LU that has `name` as its current name.
     pub fn current(&self, name: &LuName) -> Option<&'a Lu> {
         self.named.get(name).copied().filter(|lu| lu.backend.is_named(name))
@@ -157,7 +162,10 @@ impl Planner<'_> {
             let unit = match *found {
                 Match::Existing(disk, lu) => self.change_disk(disk, lu, &mut writable)?,
                 Match::New(disk) => {
-                    let Some(Some(new)) = new.next() else { continue };
+                    let Some(Some(new)) = new.next() else {
+                        self.skipped.insert(disk.name.clone());
+                        continue;
+                    };
                     let wwn = wwn_of(&new.request.id, new.request.wwn.as_ref());
                     if let Some(holder) = wwns.insert(wwn.clone(), disk.name.clone()) {
                         return Err(Error::invalid(disk.line, format!("the WWN {wwn} belongs to {holder}")));
@@ -304,6 +312,7 @@ impl Planner<'_> {
                     Some(SnapshotScope::Group(name.clone())),
                     format!("disk group {name}"),
                 ),
+                Scheduled::Disk(name) if self.skipped.contains(name) => continue,
                 Scheduled::Disk(name) => {
                     let name = self.resolve(schedule.line, name)?;
                     let scope = self.disks.current(&name).map(|lu| SnapshotScope::Lu(lu.id));

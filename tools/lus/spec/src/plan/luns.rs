@@ -139,7 +139,9 @@ impl Planner<'_> {
         };
         entries.sort_by_cached_key(rank);
         let (mut wanted, mut after, mut next_free) = (Luns::new(), Views::default(), HashMap::new());
-        let mut common: BTreeSet<u16> = (0..=lus_map::LUN_MAX).filter(|_| !entries.is_empty()).collect();
+        // Among this many numbers, one is free for each entry.
+        let needed = entries.len() + before.any_disk.len() + reserved.any_disk.len();
+        let mut common: BTreeSet<u16> = (0..=lus_map::LUN_MAX).take(needed).collect();
         let staying =
             self.map.hosts(&target.name).filter_map(|host| Some((&host.initiator, host.group.as_ref()?)));
         let joining = members.iter().flat_map(|(group, hosts)| hosts.iter().map(move |host| (host, group)));

@@ -8,23 +8,24 @@ use lus_map::caps::{PoolAccess, PoolNamespace};
 use lus_map::change::lu::AddLu;
 use lus_map::operation::{Operation, check};
 use lus_map::{Backend, DaemonId, ImageSpec, Lu, LuName, LusMap, Refusal};
-use lus_spec::exact_size;
 use lus_spec::model::{Disk, State};
-use lus_spec::plan::NewDisk;
-use lusd_ceph::{CreateOptions, Errno, Image, ImageLocation, Pool, ReadOp};
+use lus_spec::plan::{Disks, NewDisk};
+use lus_spec::{ImageFacts, Spellings, exact_size};
+use lusd_ceph::{Errno, Image, ImageLocation, Pool, ReadOp};
 
-use super::{validate_image, wait_for_release};
+use super::provenance::Provenance;
+use super::{layout, validate_image, wait_for_release};
 use crate::args::Really;
 use crate::error::{Failure, Kind, Result};
 use crate::lu::former::Former;
 use crate::lu::observe::observe;
-use crate::lu::{Identity, LuCommand, caps, image, place};
+use crate::lu::{Identity, LuCommand, caps, free_space, image, place};
 use crate::output::{Reply, print_stderr};
 use crate::session::Session;
 use crate::size::Size;
 
-/// Timeout for reading an image's size, after which its pool counts as unresponsive.
-const SIZE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for reading an image's header, after which its pool counts as unresponsive.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a name without an image must persist before it counts as left over from an interrupted creation.
 const LEFTOVER_WAIT: Duration = Duration::from_secs(3);
 
@@ -32,8 +33,8 @@ const LEFTOVER_WAIT: Duration = Duration::from_secs(3);
 pub(crate) struct Inspected {
     /// The disk to add, or `None` to skip it. If the image is yet to be created, its id is a placeholder.
     pub(crate) new: Option<NewDisk>,
-    /// The size of the image, or `None` if the image is yet to be created or the disk has none.
-    pub(crate) size: Option<u64>,
+    /// The image, or `None` if it is yet to be created or the disk has none.
+    pub(crate) image: Option<ImageFacts>,
     /// Whether the image is yet to be created.
     pub(crate) is_missing: bool,
     /// Messages for the user.
@@ -47,12 +48,34 @@ pub(crate) struct Images<'a> {
     pools: HashMap<(Option<u64>, String, String), Pool>,
     /// The pools and namespaces that the daemons' caps are known to cover.
     permitted: Vec<(PoolNamespace, PoolAccess)>,
+    /// Read on first use.
+    provenance: Option<Provenance<'a>>,
+    /// The names of the images that the spec does not list, by pool and namespace.
+    unlisted: HashMap<(i64, String), Spellings>,
+    /// The pool of each image that is yet to be created.
+    to_create: Vec<Pool>,
 }
 
 impl<'a> Images<'a> {
     pub(crate) async fn new(session: &'a Session) -> Result<Self> {
         let names = caps::PoolNames::read(session).await?;
-        Ok(Self { session, names, pools: HashMap::new(), permitted: Vec::new() })
+        Ok(Self {
+            session,
+            names,
+            pools: HashMap::new(),
+            permitted: Vec::new(),
+            provenance: None,
+            unlisted: HashMap::new(),
+            to_create: Vec::new(),
+        })
+    }
+
+    async fn provenance(&mut self, map: &LusMap) -> Result<&mut Provenance<'a>> {
+        let read = match self.provenance.take() {
+            Some(read) => read,
+            None => Provenance::read(self.session, map).await?,
+        };
+        Ok(self.provenance.insert(read))
     }
 
     async fn pool(&mut self, id: Option<u64>, spec: &ImageSpec) -> Result<Pool> {
@@ -63,19 +86,55 @@ impl<'a> Images<'a> {
         Ok(self.pools[&key].clone())
     }
 
-    /// The size of an LU's image. `None` for an LU without an image or in the trash.
-    pub(crate) async fn size(&mut self, lu: &Lu) -> Result<Option<u64>> {
+    /// Describes an LU's image. `None` for an LU without an image or in the trash.
+    pub(crate) async fn facts(&mut self, lu: &Lu) -> Result<Option<ImageFacts>> {
         let (Backend::Rbd { image: spec, image_id }, None) = (&lu.backend, lu.trashed) else {
             return Ok(None);
         };
         let pool = self.pool(lu.pool_id, spec).await?;
-        match tokio::time::timeout(SIZE_TIMEOUT, image::size(&pool, image_id)).await {
+        match tokio::time::timeout(HEADER_TIMEOUT, self.read_facts(&pool, image_id)).await {
             Ok(Err(failure)) if failure.errno == Errno::ENOENT => {
                 Err(Failure::not_found(format!("the image of {spec} is gone")))
             }
-            Ok(size) => size.map(Some),
+            Ok(facts) => facts.map(Some),
             Err(_) => Err(Failure::new(Errno::ETIMEDOUT, format!("pool '{}' does not answer", spec.pool()))),
         }
+    }
+
+    async fn read_facts(&self, pool: &Pool, image_id: &str) -> Result<ImageFacts> {
+        let header = pool.image_header(image_id, &[]).await?;
+        // The name of a deleted pool is unknown. Omitting it would put a copy's data into the image's own pool.
+        let name = |id| self.names.name(id).map_or_else(|| format!("deleted-pool-{id}"), str::to_owned);
+        Ok(ImageFacts { size: header.size, layout: layout::describe(&header, header.data_pool_id.map(name)) })
+    }
+
+    /// Says why the name of the missing image `spec` is probably a mistake, if it is.
+    pub(crate) async fn doubt_name(
+        &mut self,
+        map: &LusMap,
+        disks: &Disks<'_>,
+        spec: &ImageSpec,
+    ) -> Result<Option<String>> {
+        if let Some(place) = self.provenance(map).await?.renamed(&LuName::Rbd(spec.clone())).await? {
+            return Ok(Some(format!("the removed disk of that name has its data in {place}")));
+        }
+        let pool = self.pool(None, spec).await?;
+        let key = (pool.id(), spec.namespace().to_owned());
+        let sibling = |name: &str| ImageSpec::new(spec.pool(), spec.namespace(), name).ok().map(LuName::Rbd);
+        if !self.unlisted.contains_key(&key) {
+            let names = pool.list_images().await?.into_iter().map(|image| image.name);
+            let names = names.filter(|name| sibling(name).is_some_and(|name| !disks.lists(&name)));
+            self.unlisted.insert(key.clone(), Spellings::new(names));
+        }
+        Ok(self.unlisted[&key]
+            .similar(spec.image())
+            .and_then(sibling)
+            .map(|name| format!("did you mean {name}?")))
+    }
+
+    /// Checks that the pools have room for all missing images that were inspected.
+    pub(crate) async fn check_room(&self) -> Result<()> {
+        free_space::require_new_images(self.session, "the spec", &self.to_create).await
     }
 
     /// Checks that a disk which is not in `map` can be added, without changing anything.
@@ -97,8 +156,11 @@ impl<'a> Images<'a> {
             LuName::Ram(name) => Backend::Ram { name: name.clone(), size_bytes: size()? },
             LuName::Null(name) => Backend::Null { name: name.clone(), size_bytes: size()? },
         };
+        if has_identity(disk) {
+            self.provenance(map).await?.check_volatile(disk)?;
+        }
         let new = Some(NewDisk { request: identity.add_request(backend), details: exact_size(size()?) });
-        Ok(Inspected { new, size: None, is_missing: false, notes: Vec::new() })
+        Ok(Inspected { new, image: None, is_missing: false, notes: Vec::new() })
     }
 
     async fn inspect_image(
@@ -114,7 +176,7 @@ impl<'a> Images<'a> {
             let request = AddLu { pool_id: u64::try_from(pool.id()).ok(), ..identity.add_request(backend) };
             Some(NewDisk { request, details })
         };
-        let mut found = Inspected { new: None, size: None, is_missing: false, notes: Vec::new() };
+        let mut found = Inspected { new: None, image: None, is_missing: false, notes: Vec::new() };
         if let State::Trashed { image_id } = &disk.state {
             match pool.find_images(std::slice::from_ref(image_id)).await?.pop() {
                 Some(ImageLocation::Trash { name, .. }) if name == spec.image() => {
@@ -133,6 +195,9 @@ impl<'a> Images<'a> {
                 seen
             }
             Err(failure) if failure.kind == Kind::NoSuchImage => {
+                if has_identity(disk) {
+                    self.provenance(map).await?.check_image(disk, (&pool, spec), None).await?;
+                }
                 let no_size =
                     || Failure::not_found(format!("no such image {spec}; give the disk a size to create it"));
                 let size = disk.size.ok_or_else(no_size)?;
@@ -151,6 +216,9 @@ impl<'a> Images<'a> {
             }
             Err(failure) => return Err(failure),
         };
+        if has_identity(disk) {
+            self.provenance(map).await?.check_image(disk, (&pool, spec), Some(&image_id)).await?;
+        }
         let (restored, notes) =
             given.with_former(Former::read(&pool, &image_id).await?.as_ref(), &disk.name, &image_id);
         // An entry with an id is complete, and must not be mixed with an identity that the image had at another time.
@@ -169,7 +237,7 @@ impl<'a> Images<'a> {
             wait_for_release(self.session, id, spec).await?;
         }
         found.new = new(&identity, &image_id, format!("existing image of {}", exact_size(size)));
-        Ok(Inspected { size: Some(size), ..found })
+        Ok(Inspected { image: Some(self.read_facts(&pool, &image_id).await?), ..found })
     }
 
     async fn check_creation(
@@ -180,7 +248,8 @@ impl<'a> Images<'a> {
         spec: &ImageSpec,
     ) -> Result<()> {
         let mut places = vec![(PoolNamespace::new(spec.pool(), spec.namespace()), PoolAccess::Images)];
-        if let Some(data_pool) = &disk.data_pool {
+        self.to_create.push(pool.clone());
+        if let Some(data_pool) = &layout::options(&disk.layout)?.data_pool {
             image::named_data_pool(&self.session.cluster, data_pool, spec.namespace()).await?;
             places.push((PoolNamespace::new(data_pool, spec.namespace()), PoolAccess::Images));
         }
@@ -212,18 +281,15 @@ impl<'a> Images<'a> {
         let (LuName::Rbd(spec), Some(size)) = (&disk.name, disk.size) else { return Ok(()) };
         let pool = self.pool(None, spec).await?;
         remove_leftover(&pool, spec).await?;
-        let (object_size, data_pool) = (disk.object_size, disk.data_pool.clone());
-        image::create(
-            &pool,
-            spec,
-            Size(size),
-            CreateOptions { object_size, data_pool, ..Default::default() },
-        )
-        .await?;
+        image::create(&pool, spec, Size(size), layout::options(&disk.layout)?).await?;
         request.backend =
             validate_image(self.session, &self.names, &pool, spec, request.block_size).await?.backend;
         Ok(())
     }
+}
+
+fn has_identity(disk: &Disk) -> bool {
+    disk.id.is_some() || disk.wwn.is_some() || disk.serial.is_some()
 }
 
 async fn exists(pool: &Pool, object: &str) -> Result<bool> {
@@ -293,9 +359,9 @@ pub(crate) async fn check_operation(
         .map_err(Refusal::Conflict)?)
 }
 
-/// Fails unless `really` is set if pinning a `ram:` disk to `to` would destroy its data.
-pub(crate) fn check_pin(map: &LusMap, name: &LuName, to: &DaemonId, really: bool) -> Result<()> {
-    place::confirm_data_loss(map, name, to, really)
+/// Fails if pinning a `ram:` disk to `to` would destroy its data.
+pub(crate) fn check_pin(map: &LusMap, name: &LuName, to: &DaemonId) -> Result<()> {
+    place::confirm_data_loss(map, name, to, false)
 }
 
 /// Runs `lus lu resize`, which refuses to shrink.

@@ -1,0 +1,97 @@
+//! The changes that `lus apply` makes only with confirmation.
+
+use lus_map::snapshot_set::{SNAPSHOTS_OBJECT, SetState, SnapshotSet};
+use lusd_ceph::WriteOp;
+
+use super::changed;
+use super::site::{REALLY, Site};
+
+#[test]
+fn all_risks_of_a_prune_are_listed() {
+    let site = Site::new();
+    site.apply("disks: {name: 'ram:r', size: 8M}\ntargets: {name: STORE, hosts: WEB, luns: 'ram:r'}", "")
+        .data();
+    site.log_in();
+    site.refuses("disks: 'ram:r'", "--prune", 16, "removing target STORE takes a disk from WEB");
+    for risk in ["destroys its data", "removing host WEB"] {
+        site.refuses("{}", "--prune", 1, risk);
+    }
+    assert!(changed(&site.apply("{}", &format!("--prune {REALLY}"))));
+}
+
+const GROUP: &str = "disks: {name: POOL/a, size: 8M}\ndisk_groups: {name: db, disks: POOL/a}\nschedules: {group: db, every: 1h, keep: 24}";
+
+/// Applies [`GROUP`], and enters snapshots of its schedule in the catalog, as a daemon would.
+fn with_snapshots(count: u64) -> Site {
+    let site = Site::new();
+    site.apply(GROUP, "").data();
+    let map = site.f.runtime.block_on(site.f.store().latest()).unwrap();
+    let schedule = map.schedules().next().unwrap();
+    let sets = (1..=count).map(|n| SnapshotSet {
+        scope: schedule.scope.clone(),
+        name: format!("s{n}"),
+        id: n,
+        state: SetState::Complete,
+        members: map.lus().map(|lu| lu.id).collect(),
+        created: schedule.created,
+        sequence: n,
+        schedule: Some((schedule.every, schedule.created)),
+        group_created: map.disk_groups().next().map(|group| group.created),
+    });
+    let write = WriteOp::new().omap_set(sets.map(|set| (set.complete_key(), set.encode())));
+    site.f.runtime.block_on(async {
+        let pool = site.f.cluster().pool(&site.f.map_pool, None).await.unwrap();
+        pool.write(SNAPSHOTS_OBJECT, write).await.unwrap();
+    });
+    site
+}
+
+#[test]
+fn prune_refuses_a_group_with_snapshots() {
+    with_snapshots(1).refuses(
+        "disks: POOL/a",
+        &format!("--prune {REALLY}"),
+        16,
+        "disk group db has snapshots",
+    );
+    let site = Site::new();
+    site.apply(GROUP, "").data();
+    assert!(changed(&site.apply("disks: POOL/a", "--prune")));
+}
+
+#[test]
+fn a_lower_keep_says_how_many_snapshots_it_deletes() {
+    let site = with_snapshots(5);
+    assert!(changed(&site.apply(&GROUP.replace("24", "5"), "")));
+    site.refuses(&GROUP.replace("24", "2"), "", 1, "3 snapshots");
+    let confirmed = site.apply(&GROUP.replace("24", "2"), REALLY);
+    assert!(changed(&confirmed) && confirmed.stderr.contains("3 snapshots"), "{confirmed:?}");
+}
+
+#[test]
+fn a_mistyped_name_is_not_a_new_image() {
+    let site = Site::new();
+    site.run("lu create POOL/data1 8M; rbd namespace create POOL/far");
+    let spec = |name: &str| format!("disks:\n- {{name: POOL/{name}, size: 8M}}\n");
+    site.refuses(&spec("dtaa1"), "", 1, "did you mean POOL/data1?");
+    site.refuses(&spec("far/data1"), "--prune", 1, "lus lu migrate POOL/data1 POOL/far/data1");
+    for fine in [spec("data2"), spec("far/data1"), spec("dtaa1") + "- POOL/data1"] {
+        assert!(changed(&site.apply(&fine, "--dry-run")));
+    }
+    assert!(changed(&site.apply(&spec("dtaa1"), REALLY)));
+}
+
+#[test]
+fn a_truncated_secret_file_does_not_replace_the_secret() {
+    let (site, secret) = (Site::new(), "fourteen-bytes");
+    let apply = |content: &str| {
+        std::fs::write(site.dir.path().join("secret"), content).unwrap();
+        site.apply("discovery: {chap: {secret_file: secret}}", "")
+    };
+    assert!(changed(&apply(&format!("{secret}\n"))));
+    for length in 0..secret.len() {
+        assert_ne!(apply(&secret[..length]).code, 0, "{length}");
+    }
+    assert!(!changed(&apply(secret)));
+    assert!(changed(&apply("fourteen-byte\n")));
+}

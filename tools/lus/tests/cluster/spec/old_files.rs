@@ -1,0 +1,130 @@
+//! An old export gives an identity only to the content that had it.
+
+use super::changed;
+use super::site::{REALLY, Site, without};
+use crate::support::run;
+
+const SWAP: &str = "rbd mv POOL/a POOL/c; rbd mv POOL/b POOL/a; rbd mv POOL/c POOL/b";
+
+/// Returns a site with the disk `a`, its export, and the export as version 0.3 wrote it.
+fn exported() -> (Site, [String; 2]) {
+    let site = Site::new();
+    let export = site.run("lu create POOL/a 8M; export");
+    let of_0_3 = without(&export, &["image_id", "object_size", "# lus export"]);
+    (site, [export, of_0_3])
+}
+
+#[track_caller]
+fn all_refused(site: &Site, files: &[String], message: &str) {
+    for file in files {
+        site.refuses(file, REALLY, 17, message);
+    }
+}
+
+fn lose_map(site: &Site) {
+    let rados =
+        |words: &[&str]| run(std::process::Command::new("rados").args(["-p", &site.f.map_pool]).args(words));
+    for object in rados(&["ls"]).data().lines().filter(|name| name.starts_with("lu")) {
+        rados(&["rm", object]).data();
+    }
+}
+
+#[test]
+fn a_renamed_or_trashed_image_is_named() {
+    let (site, files) = exported();
+    site.run("lu rename POOL/a POOL/b; lu release POOL/b");
+    assert!(!changed(&site.apply(&files[0], "--prune")));
+    site.apply("{}", "--prune").data();
+    all_refused(&site, &files, "its data in POOL/b");
+    all_refused(&site, &[without(&files[1], &["id"])], "its data in POOL/b");
+    site.refuses("disks: {name: POOL/a, size: 8M}", "", 1, "its data in POOL/b");
+    // The copy inherits the metadata that names the identity.
+    site.run("rbd cp POOL/b POOL/a");
+    all_refused(&site, &files, "its data in POOL/b");
+    site.run("rbd rm POOL/a; rbd trash mv POOL/b");
+    let said = site.apply(&files[1], "");
+    site.run(said.failure(17).lines().next().unwrap().rsplit_once(": ").unwrap().1);
+    let renamed = files[0].replace("/a\n", "/b\n");
+    site.apply(&renamed, "").data();
+    assert_eq!(site.run("export"), renamed);
+}
+
+#[test]
+fn a_migrated_image_keeps_the_identity() {
+    let (site, files) = exported();
+    site.run("rbd namespace create POOL/far; lu release POOL/a; rbd migration prepare POOL/a POOL/far/a");
+    site.run("rbd migration execute POOL/far/a; rbd migration commit POOL/far/a");
+    site.run("lu reacquire POOL/a --image POOL/far/a");
+    assert!(!changed(&site.apply(&files[0], "--prune")));
+    site.apply("{}", "--prune").data();
+    all_refused(&site, &files, "its data in POOL/far/a");
+    site.run(
+        "rbd migration prepare POOL/far/a POOL/a; rbd migration execute POOL/a; rbd migration commit POOL/a",
+    );
+    assert!(changed(&site.apply(&files[0], "")));
+}
+
+#[test]
+fn a_deleted_disk_does_not_return_empty() {
+    let (site, files) = exported();
+    site.run(&format!("lu rm POOL/a {REALLY}"));
+    all_refused(&site, &files, "a new, empty POOL/a");
+    site.apply(&without(&files[0], &["id", "wwn"]), "--dry-run").data();
+    // No host has the disk and its data is gone, so a WWN that was chosen by hand is free again.
+    site.apply(&without(&files[1], &["id"]), "--dry-run").data();
+    site.run("rbd create POOL/a --size 8M");
+    all_refused(&site, &files, "the image POOL/a");
+    let said = site.apply(&files[1], "");
+    let advice = said.failure(17).rsplit('\'').nth(1).unwrap();
+    assert!(changed(&site.apply(&format!("{}    {advice}\n", files[1]), "")));
+}
+
+#[test]
+fn swapped_images_are_detected_without_the_map() {
+    let (site, files) = exported();
+    lose_map(&site);
+    site.run(&format!("rbd create POOL/b --size 8M; {SWAP}"));
+    all_refused(&site, &files[..1], "its data in POOL/b");
+    site.run(SWAP);
+    assert!(changed(&site.apply(&files[1], "")));
+    site.run(&format!("lu rm POOL/a --keep-image; {SWAP}"));
+    lose_map(&site);
+    all_refused(&site, &files, "its data in POOL/b");
+}
+
+#[test]
+fn swapped_disks_keep_their_luns() {
+    let site = Site::new();
+    let spec = "disks: [{name: POOL/a, size: 8M}, {name: POOL/b, size: 16M}]\ntargets: {name: STORE, luns: [POOL/a, POOL/b]}";
+    site.apply(spec, "").data();
+    let export = site.run("export");
+    site.run("lu rename POOL/a POOL/c; lu rename POOL/b POOL/a; lu rename POOL/c POOL/b");
+    assert!(!changed(&site.apply(&export, "--prune")));
+    site.apply("{}", "--prune").data();
+    all_refused(&site, &[export], "its data in POOL/b");
+}
+
+#[test]
+fn a_former_name_that_another_image_has_taken_is_ambiguous() {
+    let (site, files) = exported();
+    site.run("lu rename POOL/a POOL/b");
+    assert!(!changed(&site.apply("disks: POOL/a", "--prune")));
+    site.run("rbd create POOL/a --size 8M");
+    site.refuses("disks: POOL/a", "--prune", 17, "both an image and a former name of POOL/b");
+    assert!(!changed(&site.apply(&files[0], "--prune")));
+}
+
+#[test]
+fn an_identity_that_a_host_has_is_not_reused() {
+    let site = Site::new();
+    let disks = ["{name: POOL/a, size: 8M, wwn: '5001405000000001'}", "{name: 'ram:r', size: 8M, serial: r}"];
+    let spec = format!(
+        "disks: [{}]\ntargets: {{name: STORE, open: true, luns: [POOL/a, 'ram:r']}}",
+        disks.join(", ")
+    );
+    site.apply(&spec, "").data();
+    site.log_in();
+    site.apply("{}", &format!("--prune {REALLY}")).data();
+    site.run("rbd rm POOL/a");
+    all_refused(&site, &disks.map(|disk| format!("disks: {disk}")), "a host that is logged in");
+}
