@@ -12,7 +12,12 @@ const SAMPLES: &[(&str, &str)] = &[
     ("address", "192.0.2.1"),
     ("address:port", "192.0.2.1:5000"),
     ("code", "LUS_LU_RELEASED"),
+    ("count", "3"),
     ("daemons", "a"),
+    ("id", "a"),
+    ("interval", "1h"),
+    ("lus", "rbd/x"),
+    ("path=pool/image", "/srv/x.img=rbd/x"),
     ("folder", "man"),
     ("group", "esx"),
     ("hosts", "iqn.1994-05.com.redhat:web1"),
@@ -50,6 +55,9 @@ const ALTERNATIVES: &[(&str, [&str; 2])] = &[
     ("[<target>] [--all]", ["<target> [--all]", "--all"]),
     ("[<networks>...] [--off]", ["<networks>...", "--off"]),
     ("[--host <initiator_iqn>] [--group <group>]", ["[--host <initiator_iqn>]", "[--group <group>]"]),
+    ("[<lu>] [--group <group>]", ["<lu>", "--group <group>"]),
+    ("portal add <address>", ["portal add 192.0.2.1/24", "portal add 2001:db8::1/64"]),
+    ("group clone <source> <new>", ["group clone db@monday test", "group clone db@1 db2"]),
 ];
 
 /// Expands a usage line into its two valid forms if it contains a fragment from [`ALTERNATIVES`]. Otherwise returns the

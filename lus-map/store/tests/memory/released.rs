@@ -32,7 +32,7 @@ impl Release {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../qa/released");
         let paths = std::fs::read_dir(root).unwrap().map(|entry| entry.unwrap().path());
         let all: Vec<_> = paths.filter(|path| path.is_dir()).map(Self::read).collect();
-        assert!(all.len() >= 2, "a release is missing");
+        assert!(all.len() >= 3, "a release is missing");
         all
     }
 
@@ -120,7 +120,10 @@ async fn records_keep_their_reservations() {
                 reserved.push(lu.name().to_string());
             }
         }
-        assert_eq!(reserved, [json(&release.folder.join("contents.json"))["reserved"].as_str().unwrap()]);
+        assert_eq!(
+            reserved,
+            Vec::from_iter(json(&release.folder.join("contents.json"))["reserved"].as_str())
+        );
     }
 }
 
