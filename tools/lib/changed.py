@@ -13,12 +13,12 @@ PATHS = ("qa floating-portals", "qa host-paths")
 OWNERSHIP = (
     *("whole simulation", "suite thrash", "suite multipath", "suite durability", "suite smoke", "suite admin-model"),
     *("qa two-daemons", "qa restart", "qa many-lus", "qa dead-data", "qa full-osd", "qa images", "qa keys", "qa rights", *PATHS),
-    "qa group-snapshots",
+    *("qa group-snapshots", "qa snapshot-retention"),
 )
 NATIVE = ("qa native-*", "suite clients", "suite thrash", "suite admin-model")
 PACKAGES = ("qa packages", "qa rpm", "qa ansible")
 MONITORING = ("qa daemon", "qa health*")
-ADMIN = ("qa cli", "qa manual", "suite admin-model", "qa address-rules", "qa group-snapshots")
+ADMIN = ("qa cli", "qa manual", "suite admin-model", "qa address-rules", "qa group-snapshots", "qa snapshot-retention")
 
 # The first row with a matching pattern decides. `*` also matches `/`. A file that no row matches selects every step.
 # The steps are patterns too. `{}` stands for the name that follows the row's first folder.
@@ -30,6 +30,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/lib/test_cu.py",), ("suite conformance",)),
     (("qa/lib/health_scenarios.py", "qa/clients/fast_clock.c"), ("qa health-*", *PATHS)),
     (("qa/lib/admin.py", "qa/clients/hang_open.c"), ("qa operations", "qa quarantine", *PATHS)),
+    (("qa/lib/production_guide.py",), ("qa manual",)),
     (("qa/lib/portal_testbed.py",), PATHS),
     (("qa/lib/admin_model/initiator.py", "qa/clients/session.c"), ("suite admin-model", *PATHS)),
     (("qa/lib/admin_model/*", "qa/checks/admin-model"), ("suite admin-model",)),
@@ -55,7 +56,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("tools/mgr/*", "tools/monitoring/*"), (*MONITORING, "qa packages")),
     (("tools/lib/demo.py",), ("qa vstart-demo",)),
     (("tools/lus/src/api*",), ("qa api",)),
-    (("tools/lus/src/import*",), (*ADMIN, "qa import-tgt", "fuzz")),
+    (("tools/lus/src/import*",), (*ADMIN, "qa import-*", "fuzz")),
     (("tools/lus/spec/*", "tools/lus/src/spec*"), (*ADMIN, "qa ansible", "fuzz")),
     (("tools/lus/src/lu/*", "tools/lus/src/lu.rs"), (*ADMIN, "qa images", "qa api", "qa site", "qa full-osd", "qa released")),
     (("tools/lus/*",), (*ADMIN, *MONITORING, "qa api", "qa map-backup", "qa released", "qa rights", "qa site", "qa two-daemons", "suite auth", *PATHS)),
