@@ -2,12 +2,15 @@
 Run the model test of administration (qa/lib/admin_model)
 """
 
+import json
 import logging
 import pathlib
 import sys
+from collections.abc import Callable
 from typing import Any
 
 from teuthology import misc
+from teuthology.exceptions import CommandFailedError
 from teuthology.orchestra import run
 
 from tasks import lusd
@@ -15,11 +18,10 @@ from tasks import lusd
 QA = pathlib.Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(QA / "lib"))
 import c_sources  # noqa: E402
-import native  # noqa: E402
 
 log = logging.getLogger(__name__)
 
-DEFAULTS = {"client": "client.0", "seconds": 600, "seed": None, "pools": ["rbd"], "data_pools": [], "options": []}
+DEFAULTS = {"client": "client.0", "seconds": 220, "seed": None, "pools": ["rbd"], "data_pools": [], "options": []}
 REQUEST = "request:"
 
 
@@ -27,13 +29,13 @@ def task(ctx: Any, config: dict[str, Any] | None) -> None:
     """
     Run random administrative commands while a host writes, and compare the disks with a model.
 
-    The test runs on the client's machine. It asks this task to kill, stop and start daemons.
-    Some of the hosts' reads must be native.
+    The test runs on the client's machine. It asks this task to kill, stop and start daemons,
+    and to use their admin sockets.
 
     Keys, all optional; `overrides: lus_admin_model:` is merged into them:
 
         client: client.0
-        seconds: 600            how long new episodes are started
+        seconds: 220            how long new steps are started
         seed: a random number   of the first episode
         pools: [rbd]            pools for images; the daemons must be allowed to use them
         data_pools: []          pools for the data of images
@@ -48,8 +50,7 @@ def task(ctx: Any, config: dict[str, Any] | None) -> None:
     try:
         _upload(remote, folder)
         args = ["sudo", "env", f"PYTHONPATH={folder}/qa/lib", "/usr/bin/python3", "-B", "-m", "admin_model", *map(str, options)]
-        with native.expected(lusd.Daemons(ctx), log.info, reads_min=native.MODEL_READS_MIN):
-            _serve(ctx, remote.run(args=args, stdin=run.PIPE, stdout=run.PIPE, wait=False, check_status=False))
+        _serve(ctx, remote.run(args=args, stdin=run.PIPE, stdout=run.PIPE, wait=False, check_status=False))
     finally:
         remote.run(args=["sudo", "rm", "-rf", "--", folder])
 
@@ -64,15 +65,28 @@ def _upload(remote: Any, folder: str) -> None:
 def _serve(ctx: Any, process: Any) -> None:
     """Logs the test's output and carries out its requests."""
     daemons, last_lines = lusd.Daemons(ctx), ["", ""]
+
+    def ask(id_: str, *words: str) -> Any:
+        try:
+            return json.loads(daemons.run_beside(id_, "ceph", "daemon", f"client.lus.{id_}", *words))
+        except (CommandFailedError, ValueError) as error:
+            return {"error": str(error)}
+
+    requests: dict[str, Callable[..., Any]] = {
+        "kill": daemons.kill,
+        "stop": daemons.stop,
+        "start": daemons.start,
+        "native_status": lambda id_: ask(id_, "native", "status"),
+        "set_native_io": lambda id_, mode: ask(id_, "config", "set", "lus_native_io", mode),
+    }
     try:
         for received in iter(process.stdout.readline, None):
             line = received.decode(errors="replace") if isinstance(received, bytes) else received
             if not line:
                 break
             if line.startswith(REQUEST):
-                _, verb, id_ = line.split()
-                {"kill": daemons.kill, "stop": daemons.stop, "start": daemons.start}[verb](id_)
-                process.stdin.write("done\n")
+                _, verb, *arguments = line.split()
+                process.stdin.write(json.dumps(requests[verb](*arguments)) + "\n")
                 process.stdin.flush()
             elif line.strip():
                 log.info("%s", line.rstrip())

@@ -2,29 +2,35 @@
 
 import argparse
 import itertools
+import json
+import math
 import os
 import random
 import sys
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from typing import Any
 
 import qa
 from admin_model.action import ACTIONS
 from admin_model.episodes import PROFILES, Outcome, Runner, Step
 from admin_model.site import Daemons, Site
 
-# Starts a line on stdout that asks the parent process to kill, stop or start a daemon.
+# Starts a line on stdout that asks the parent process to act on a daemon.
 REQUEST = "request:"
 
 
 class AskParent:
-    """The daemons of a teuthology job. The task reads each request, and answers with a line when it is done."""
+    """The daemons of a teuthology job. The task reads each request, and answers with a line of JSON when it is done."""
 
-    def _ask(self, verb: str, id_: str) -> None:
+    def _ask(self, verb: str, id_: str, argument: str = "") -> Any:
         # One write, so that the output of another thread cannot split the line.
-        os.write(sys.stdout.fileno(), f"\n{REQUEST} {verb} {id_}\n".encode())
-        qa.require(sys.stdin.readline(), f"nobody would {verb} lus.{id_}")
+        os.write(sys.stdout.fileno(), f"\n{REQUEST} {verb} {id_} {argument}\n".encode())
+        answer = sys.stdin.readline()
+        qa.require(answer, f"the request {verb} for lus.{id_} was not answered")
+        reply = json.loads(answer)
+        qa.require(not (reply and "error" in reply), f"the request {verb} for lus.{id_} failed: {reply}")
+        return reply
 
     def kill(self, id_: str) -> None:
         self._ask("kill", id_)
@@ -34,6 +40,12 @@ class AskParent:
 
     def start(self, id_: str) -> None:
         self._ask("start", id_)
+
+    def native_status(self, id_: str) -> dict[str, Any]:
+        return self._ask("native_status", id_)
+
+    def set_native_io(self, id_: str, mode: str) -> None:
+        self._ask("set_native_io", id_, mode)
 
 
 def _steps(text: str) -> list[Step]:
@@ -53,7 +65,7 @@ def _factor(text: str) -> tuple[str, float]:
 def _arguments(words: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="admin-model", description="A seeded random test of administration.")
     parser.add_argument("--seed", type=int, default=random.SystemRandom().getrandbits(30), help="seed of the first episode (default: random)")
-    parser.add_argument("--seconds", type=float, default=0, help="start episodes with the following seeds for this long (default: one episode)")
+    parser.add_argument("--seconds", type=float, default=0, help="run episodes with the following seeds for this long (default: one episode)")
     parser.add_argument("--steps", type=int, default=30, help="steps in an episode (default: 30)")
     parser.add_argument("--replay", type=_steps, metavar="NUMBER:ACTION,...", help="run these steps of the seed, as a failure prints them")
     parser.add_argument("--profile", choices=PROFILES, help="area to stress (default: depends on the seed)")
@@ -61,7 +73,7 @@ def _arguments(words: list[str]) -> argparse.Namespace:
     parser.add_argument("--shorten", type=float, default=300, metavar="SECONDS", help="time for shortening a failure (default: 300)")
     parser.add_argument("--pool", action="append", help="pool for images (default: rbd)")
     parser.add_argument("--data-pool", action="append", default=[], help="pool for the data of images")
-    parser.add_argument("--exclusive", action="store_true", help="nobody else uses the cluster: also kill daemons, restore the map, set flags")
+    parser.add_argument("--exclusive", action="store_true", help="nobody else uses the cluster: also kill daemons, change the whole map and lus_native_io")
     parser.add_argument("--verbose", action="store_true", help="print each command")
     return parser.parse_args(words)
 
@@ -76,15 +88,14 @@ def _report(options: argparse.Namespace, runner: Runner, seed: int, failed: Outc
     return qa.Failed(f"{shortest.failure}\nto repeat it, with the same pools and weights: --seed {seed} --replay {steps}")
 
 
-def main(words: list[str], daemons: Callable[[], Daemons], around: Callable[[], AbstractContextManager[object]] = nullcontext) -> None:
-    """Runs the episodes inside the context that `around` returns."""
+def main(words: list[str], daemons: Callable[[], Daemons]) -> Site:
     options = _arguments(words)
     site = Site(qa.Cluster.given(), options.pool or ["rbd"], options.data_pool, daemons() if options.exclusive else None)
     runner = Runner(site, dict(options.weight), options.profile, options.verbose)
     deadline, total = time.monotonic() + options.seconds, 0
-    with site.prepared(), around():
+    with site.prepared():
         for seed in itertools.count(options.seed):
-            outcome = runner.run(seed, options.replay) if options.replay else runner.draw(seed, options.steps)
+            outcome = runner.run(seed, options.replay) if options.replay else runner.draw(seed, options.steps, deadline if options.seconds else math.inf)
             if outcome.failure:
                 raise _report(options, runner, seed, outcome)
             total += len(outcome.steps)
@@ -92,6 +103,8 @@ def main(words: list[str], daemons: Callable[[], Daemons], around: Callable[[], 
             if time.monotonic() >= deadline:
                 break
     qa.say("succeeded/refused: " + ", ".join(f"{verb} {count[True]}/{count[False]}" for verb, count in sorted(site.counts.items())))
+    qa.say("checked: " + ", ".join(f"{count} {what}" for what, count in sorted(site.checked.items())))
+    return site
 
 
 if __name__ == "__main__":

@@ -67,8 +67,7 @@ def reboot_host(world: World, choices: Choices) -> None:
     """The host forgets its disks, so their numbers can be used again."""
     target = _target(world, choices)
     name = choices.one("host", target.hosts)
-    with world.writer.lock:
-        world.writer.mounted.clear()
+    world.unmount_all()
     world.note(f"{name} logs out of {target.iqn}")
     world.initiators[target.iqn, name].log_out()
     if choices.chance("forget", 0.4):

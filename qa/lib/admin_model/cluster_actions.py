@@ -13,6 +13,8 @@ from admin_model.choice import Choices, NotApplicable
 from admin_model.disk_actions import is_unit
 from admin_model.initiator import CHAP_NAME
 from admin_model.model import Disk, State, Target
+from admin_model.site import COMMAND_S
+from admin_model.verify import listed_group_snapshots
 from admin_model.world import REALLY, Backup, World
 
 
@@ -56,6 +58,7 @@ def _fail(world: World, choices: Choices, id_: str) -> None:
         world.model.remove_daemon(id_)
     time.sleep(3 * choices.fraction("absence") ** 2)
     daemons.start(id_)
+    world.site.set_native_io("reads", id_)
     world.note(f"lus.{id_} is up again")
 
 
@@ -114,7 +117,8 @@ def back_up_map(world: World, choices: Choices) -> None:
     path = str(world.site.folder / "backup.json")
     world.must("lus map backup", path)
     units = {disk.key: (disk.name, disk.read_only, disk.iops) for disk in world.model.units()}
-    world.backup = Backup(path, copy.deepcopy(world.model.targets), units, copy.deepcopy(world.model.portals))
+    model = world.model
+    world.backup = Backup(path, copy.deepcopy(model.targets), units, copy.deepcopy(model.portals), copy.copy(model.members), dict(model.schedules))
 
 
 @action("cluster", 2)
@@ -124,11 +128,12 @@ def restore_map(world: World, choices: Choices) -> None:
     backup, model = world.backup, world.model
     if backup is None or any(disk.state is State.TRASHED and disk.key not in backup.units for disk in model.disks.values()):
         raise NotApplicable
-    with world.writer.lock:
-        world.writer.mounted.clear()
+    world.unmount_all()
+    epoch = world.site.cluster.lus_json("dump")["epoch"]
     result = world.run("lus map restore", backup.path, REALLY, must=not world.unfinished)
     if not result.ok:
         return
+    _await_restarts(world, epoch)
     _keep_newer_secrets(backup.targets, model.targets)
     model.targets, model.portals, world.backup = backup.targets, backup.portals, None
     for disk in model.units():
@@ -136,9 +141,37 @@ def restore_map(world: World, choices: Choices) -> None:
             _, disk.read_only, disk.iops = backup.units[disk.key]
         else:
             disk.state, disk.is_forgotten = State.DETACHED, True
+    _restore_group_and_schedules(world, backup)
     for key in backup.units.keys() - model.disks.keys():
+        if model.members and key in model.members:
+            world.must("lus lu group rm", world.group, backup.units[key][0])
+            model.members.remove(key)
         world.must("lus lu rm", backup.units[key][0], "--keep-image", REALLY)
+        model.unschedule(key)
     _drop_missing_luns(world, result.output)
+
+
+def _await_restarts(world: World, epoch: int) -> None:
+    """After a restore the daemons restart in place, and forget lus_native_io."""
+
+    def have_restarted() -> bool:
+        return all(it["state"] == "up" and it["up_from"] > epoch for it in world.site.cluster.lus_json("daemon", "ls"))
+
+    qa.await_true("the daemons restart after the restore", have_restarted, COMMAND_S, pause=0.3)
+    world.site.set_native_io("reads")
+
+
+def _restore_group_and_schedules(world: World, backup: Backup) -> None:
+    model = world.model
+    model.schedules = backup.schedules
+    model.set_members(backup.members)
+    if model.members is not None and backup.has_lost_group:
+        # The present snapshots are those of a later group with the same name. They must stay on the images in any case.
+        listed = listed_group_snapshots(world)
+        model.group_snapshots = [it for it in model.group_snapshots if it.name in listed]
+    # A schedule that returns resumes the retention of its snapshots.
+    for snapshot in (it for disk in model.disks.values() for it in disk.scheduled if it.schedule in model.schedules):
+        snapshot.is_orphan = False
 
 
 def _keep_newer_secrets(restored: dict[str, Target], present: dict[str, Target]) -> None:

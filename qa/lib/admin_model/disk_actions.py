@@ -116,12 +116,20 @@ def journal_mark(world: World, disk: Disk) -> int:
 def record_snapshot(world: World, disk: Disk, name: str, mark: int) -> Snapshot:
     """A snapshot must have the content that the disk had at some moment during the command."""
     world.follow_migration(disk)
-    found = world.site.export(f"{disk.name}@{name}")
+    found = world.site.images.read(f"{disk.name}@{name}")
     with world.writer.lock:
         if not any(version == found for version in disk.versions_since(mark)):
             raise qa.Failed(f"the new snapshot {disk.name}@{name} {difference(found, bytes(disk.data))}")
     disk.snapshots.append(Snapshot(disk, name, found, disk.parent))
     return disk.snapshots[-1]
+
+
+def record_removal(world: World, snapshot: Snapshot) -> None:
+    what = f"{snapshot.disk.name}@{snapshot}"
+    qa.require(not snapshot.holds, f"{what} was removed although it is held")
+    is_part = any(snapshot in whole.parts and snapshot.disk.wwn in whole.wwns for whole in world.model.group_snapshots)
+    qa.require(not is_part, f"{what} was removed although it is a part of a group snapshot")
+    snapshot.disk.remove_snapshot(snapshot)
 
 
 def _rbd_is_permitted(world: World, choices: Choices, disk: Disk) -> bool:
@@ -142,26 +150,31 @@ def snapshot(world: World, choices: Choices) -> None:
 def remove_snapshot(world: World, choices: Choices) -> None:
     disk = world.disk(choices, lambda disk: is_unit(disk) and disk.snapshots)
     found = choices.one("snapshot", disk.snapshots, lambda it: 1 if world.model.clones(disk, it) else 6)
-    if _rbd_is_permitted(world, choices, disk):
+    is_part = world.model.is_part(found)
+    if not (is_part or found.holds) and _rbd_is_permitted(world, choices, disk):
         time.sleep(max(0, world.rbd_may_remove_snapshots_at - time.monotonic()))
         done = world.on_image(disk, "rbd snap rm", f"{disk.name}@{found}")
     else:
-        done = world.on_image(disk, "lus lu snap rm", disk.name, found, must=not world.model.clones(disk, found))
+        done = world.on_image(disk, "lus lu snap rm", disk.name, found, must=not (is_part or world.is_in_use(found)))
     if done:
-        disk.snapshots.remove(found)
+        record_removal(world, found)
 
 
 @action("snapshots", 0.7, overlaps=True)
 def purge_snapshots(world: World, choices: Choices) -> None:
-    disk = world.disk(choices, lambda disk: is_unit(disk) and disk.snapshots)
-    if world.on_image(disk, "lus lu snap purge", disk.name, must=not world.model.clones(disk)):
-        disk.snapshots.clear()
+    disk = world.disk(choices, lambda disk: is_unit(disk) and disk.all_snapshots and not world.model.is_scheduled(disk))
+    may_refuse = world.model.clones(disk) or any(world.is_in_use(it) or world.model.is_part(it) for it in disk.all_snapshots)
+    # It may have parts of scheduled group snapshots.
+    if world.on_image(disk, "lus lu snap purge", disk.name, must=not (may_refuse or (disk.was_scheduled and world.has_used_groups))):
+        for snapshot in disk.all_snapshots:
+            record_removal(world, snapshot)
 
 
 def register_clone(world: World, parent: Snapshot, key: str, name: str, data_pool: str | None = None) -> None:
     new = copy.copy(parent.disk)
     new.key, new.name, new.data, new.parent, new.snapshots, new.journal = key, name, bytearray(parent.data), parent, [], []
     new.wwn, new.serial, new.read_only, new.iops, new.mirrored, new.state, new.destination = "", "", False, None, False, State.SERVED, None
+    new.was_scheduled, new.scheduled, new.past = False, [], set()
     new.data_pool = data_pool or (parent.disk.data_pool if new.pool == parent.disk.pool else None)
     _register(world, new)
 
@@ -210,9 +223,9 @@ def grow(world: World, choices: Choices) -> None:
 
 @action("disks", 1.5, overlaps=True)
 def rename(world: World, choices: Choices) -> None:
-    disk = world.disk(choices, is_unit)
+    disk = world.disk(choices, lambda disk: is_unit(disk) or (disk.state is State.DETACHED and world.is_idle(disk)))
     name = world.new_name(choices, disk.name.rpartition("/")[0])
-    by_rbd = disk.state is State.SERVED and _rbd_is_permitted(world, choices, disk)
+    by_rbd = disk.state is State.DETACHED or (disk.state is State.SERVED and _rbd_is_permitted(world, choices, disk))
     if world.on_image(disk, "rbd rename" if by_rbd else "lus lu rename", disk.name, name):
         disk.name, disk.destination = name, disk.destination and name
 
@@ -258,7 +271,7 @@ def reacquire(world: World, choices: Choices) -> None:
     if disk.snapshots and world.is_idle(disk) and choices.chance("rollback", 0.5):
         found = choices.one("snapshot", disk.snapshots)
         world.must("rbd snap rollback", "--no-progress", f"{disk.name}@{found}")
-        disk.data = bytearray(found.data)
+        disk.replace(found.data)
     if world.on_image(disk, "lus lu reacquire", disk.name):
         disk.state = State.SERVED
 
@@ -267,7 +280,7 @@ def reacquire(world: World, choices: Choices) -> None:
 def trash(world: World, choices: Choices) -> None:
     disk = world.disk(choices)
     world.writer.unmount(disk)
-    result = world.run("lus lu trash", disk.name, REALLY, must=world.is_idle(disk))
+    result = world.run("lus lu trash", disk.name, REALLY, must=world.is_idle(disk) and not world.model.is_member(disk))
     if result.ok:
         world.finish_destructive(disk)
         qa.require(("mirroring" in result.output) == disk.mirrored, f"mirroring was {'on' if disk.mirrored else 'off'}, and the trash said: {result.output}")
@@ -298,14 +311,15 @@ def unmap_everywhere(world: World, disk: Disk) -> None:
 def detach(world: World, choices: Choices) -> None:
     disk = world.disk(choices, lambda disk: is_unit(disk) and not any(it.disk is disk and it.is_destructive for it in world.unfinished))
     world.writer.unmount(disk)
-    if choices.chance("rest", 0.4) and world.is_idle(disk):
+    must = not world.model.is_member(disk)
+    if must and choices.chance("rest", 0.4) and world.is_idle(disk):
         unmap_everywhere(world, disk)
         done = world.on_image(disk, "DELETE disk", disk.name, "preserve_image=true")
     else:
-        done = world.on_image(disk, "lus lu rm", disk.name, "--keep-image", REALLY)
+        done = world.on_image(disk, "lus lu rm", disk.name, "--keep-image", REALLY, must=must)
     if done:
-        disk.state, world.backup = State.DETACHED, None
-        world.model.unmap(disk)
+        world.backup = None
+        world.model.detach(disk)
 
 
 @action("disks", 6, overlaps=True)

@@ -4,17 +4,21 @@ import contextlib
 import dataclasses
 import itertools
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 import qa
 from admin_model import (  # noqa: F401 (they register the actions)
     access_actions,
+    backup_actions,
     cluster_actions,
     disk_actions,
     group_actions,
     import_actions,
     long_actions,
+    native_actions,
+    old_spec_actions,
     portal_actions,
+    schedule_actions,
     spec_actions,
 )
 from admin_model.action import ACTIONS, perform
@@ -23,12 +27,17 @@ from admin_model.site import Site
 from admin_model.verify import verify
 from admin_model.world import World
 
+_FEW = {"groups": 0.3, "schedules": 0.3, "backups": 0.3, "holds": 0.3, "native": 0.3}
+_RARE = {"access": 0.1, "cluster": 0.1, "disks": 0.3, "long": 0.3, "placement": 0.5, "snapshots": 0.15}
 # Each episode stresses one area: the actions of its first steps, and factors for the weights of the others.
 PROFILES: dict[str, tuple[tuple[str, ...], dict[str, float]]] = {
-    "chains": (("create", "clone", "clone"), {"access": 0, "cluster": 0, "disks": 0.25, "placement": 0.5}),
+    "chains": (("create", "clone", "clone"), {"access": 0, "cluster": 0, "disks": 0.25, "placement": 0.5, "specs": 0, "schedules": 0.1, "groups": 0.3}),
     "everything": (("create", "clone"), {"access": 0.25}),
-    "access": (("create", "create", "add_host", "back_up_map"), {"snapshots": 0.1, "long": 0.15, "disks": 0.3, "placement": 0.3, "cluster": 1.5}),
-    "disks": (("create", "create"), {"access": 0.05, "disks": 1.5}),
+    "access": (("create", "create", "add_host", "back_up_map"), {"snapshots": 0.1, "long": 0.15, "disks": 0.3, "placement": 0.3, "cluster": 1.5, **_FEW}),
+    "disks": (("create", "create"), {"access": 0.05, "disks": 1.5, **_FEW}),
+    "specs": (("create", "create", "save_export"), {**_RARE, **_FEW, "specs": 5, "save_export": 2, "rename": 6, "detach": 4, "remove": 2, "cluster": 0.5}),
+    "backups": (("create", "create", "add_schedule"), {**_RARE, "backups": 3, "specs": 0.3, "back_up_map": 1, "restore_map": 1, "snapshots": 0.4}),
+    "native": (("create", "snapshot"), {**_RARE, "native": 3, "snapshots": 0.6, "specs": 0, "schedules": 0, "groups": 0.1, "backups": 0.3}),
 }
 FAULT_CHANCE = 0.07
 
@@ -55,11 +64,13 @@ class Runner:
     def profile_of(self, seed: int) -> str:
         return self.profile or list(PROFILES)[seed % len(PROFILES)]
 
-    def draw(self, seed: int, count: int) -> Outcome:
+    def draw(self, seed: int, count: int, deadline: float) -> Outcome:
+        """Starts no step after the deadline."""
         first = PROFILES[self.profile_of(seed)][0]
-        return self.run(seed, list(enumerate([*first, *[None] * (count - len(first))], 1)))
+        steps = enumerate([*first, *[None] * (count - len(first))], 1)
+        return self.run(seed, itertools.takewhile(lambda _: time.monotonic() < deadline, steps))
 
-    def run(self, seed: int, steps: list[Step]) -> Outcome:
+    def run(self, seed: int, steps: Iterable[Step]) -> Outcome:
         world = World(self.site, seed, next(_attempts), self.factors, self.is_verbose)
         outcome = Outcome([], world.history, None)
         factors = {**PROFILES[self.profile_of(seed)][1], **self.factors}
@@ -69,7 +80,9 @@ class Runner:
                 self._step(world, Choices(f"{seed}/{number}"), (number, name), {name: 1} if name else factors, outcome)
             world.step, world.is_disturbed = "end", False
             long_actions.resume_all(world)
+            backup_actions.finish_all(world)
             verify(world, True)
+            native_actions.compare_all(world)
         except qa.Failed as failure:
             outcome.failure = str(failure)
         finally:

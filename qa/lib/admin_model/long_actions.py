@@ -114,14 +114,15 @@ def roll_back(world: World, choices: Choices) -> None:
     snapshot = choices.one("snapshot", disk.snapshots)
 
     def effect() -> None:
-        disk.data, disk.journal, disk.state = bytearray(snapshot.data), [], State.SERVED
+        disk.replace(snapshot.data)
+        disk.state = State.SERVED
 
     _run(world, choices, Operation(disk, "lus lu snap rollback", lambda: (disk.name, snapshot, REALLY), effect, is_destructive=True), True)
 
 
 @action("long", 1.5, overlaps=True)
 def shrink(world: World, choices: Choices) -> None:
-    disk = world.disk(choices, lambda disk: _is_free(world, disk) and len(disk.data) > qa.MIB)
+    disk = world.disk(choices, lambda disk: _is_free(world, disk) and len(disk.data) >= 2 * qa.MIB)
     size = len(disk.data) // qa.MIB - 1
     _run(world, choices, Operation(disk, "lus lu resize", lambda: (disk.name, f"{size}M", REALLY), lambda: disk.resize(size * qa.MIB), True), True)
 
@@ -130,7 +131,7 @@ def shrink(world: World, choices: Choices) -> None:
 def remove(world: World, choices: Choices) -> None:
     tries_any = choices.chance("any disk", 0.2)
     disk = world.disk(choices, lambda disk: _is_free(world, disk) and len(world.model.disks) > 2 and (tries_any or not world.model.has_snapshots(disk)))
-    must = not world.model.has_snapshots(disk)
+    must = not (world.model.has_snapshots(disk) or world.model.is_member(disk))
     if choices.chance("rest", 0.25) and must and world.is_idle(disk):
         unmap_everywhere(world, disk)
         world.must("DELETE disk", disk.name, "preserve_image=false")

@@ -2,7 +2,13 @@
 
 import dataclasses
 import enum
+import zlib
 from collections.abc import Iterator
+
+# The scope of the disk group's schedules. The scope of a disk's own schedule is the disk's key.
+GROUP_SCOPE = "group"
+# A scope and an interval.
+ScheduleKey = tuple[str, str]
 
 
 class State(enum.Enum):
@@ -31,6 +37,16 @@ class Snapshot:
     name: str
     data: bytes
     parent: "Snapshot | None"
+    # The disk's WWN when each tag was placed. If the image becomes another disk, the snapshot stays protected.
+    holds: dict[str, str] = dataclasses.field(default_factory=dict)
+    # The schedule that took it.
+    schedule: ScheduleKey | None = None
+    # Its schedule was removed, so no schedule may delete it.
+    is_orphan: bool = False
+    # Its schedule may delete it as soon as nobody uses it.
+    is_expired: bool = False
+    # An administrator has asked for its removal.
+    is_removed: bool = False
 
     def __str__(self) -> str:
         return self.name
@@ -62,6 +78,12 @@ class Disk:
     destination: str | None = None
     # The offset and the previous content of each write during this step.
     journal: list[tuple[int, bytes]] = dataclasses.field(default_factory=list)
+    # A schedule has covered it, so it may have snapshots that the model has not seen.
+    was_scheduled: bool = False
+    # The scheduled snapshots that the model has seen. They are not in `snapshots`.
+    scheduled: list[Snapshot] = dataclasses.field(default_factory=list)
+    # The fingerprint of each earlier content that an unseen scheduled snapshot may have.
+    past: set[int] = dataclasses.field(default_factory=set)
 
     def __str__(self) -> str:
         return self.key
@@ -78,11 +100,34 @@ class Disk:
     def reads_removed_snapshot(self) -> bool:
         return self.parent is not None and self.parent not in self.parent.disk.snapshots
 
+    @property
+    def all_snapshots(self) -> list[Snapshot]:
+        return [*self.snapshots, *self.scheduled]
+
+    @property
+    def can_be_scheduled(self) -> bool:
+        """Without deep-flatten, unseen snapshots would keep the parent of a flattened clone in use."""
+        return self.deep_flatten or not self.parent
+
+    def _remember(self) -> None:
+        if self.was_scheduled:
+            self.past.add(fingerprint(self.data))
+
+    def replace(self, data: bytes) -> None:
+        self._remember()
+        self.data, self.journal = bytearray(data), []
+
+    def remove_snapshot(self, snapshot: Snapshot) -> None:
+        snapshot.is_removed = True
+        (self.scheduled if snapshot.schedule else self.snapshots).remove(snapshot)
+
     def write(self, offset: int, data: bytes) -> None:
+        self._remember()
         self.journal.append((offset, bytes(self.data[offset : offset + len(data)])))
         self.data[offset : offset + len(data)] = data
 
     def resize(self, size: int) -> None:
+        self._remember()
         self.data = self.data[:size] + bytes(max(0, size - len(self.data)))
 
     def versions_since(self, mark: int) -> Iterator[bytes]:
@@ -95,7 +140,7 @@ class Disk:
 
     def flatten(self) -> None:
         self.parent = None
-        for snapshot in self.snapshots if self.deep_flatten else ():
+        for snapshot in self.all_snapshots if self.deep_flatten else ():
             snapshot.parent = None
 
     def parents(self) -> list[Snapshot]:
@@ -160,12 +205,57 @@ class Portal:
     tag: int
 
 
+@dataclasses.dataclass(eq=False)
+class GroupSnapshot:
+    name: str
+    parts: list[Snapshot]
+    # The WWNs of the members. An image that is added again as a new disk is another member.
+    wwns: set[str]
+
+    def __str__(self) -> str:
+        return self.name
+
+
 @dataclasses.dataclass
 class Model:
     disks: dict[str, Disk] = dataclasses.field(default_factory=dict)
     targets: dict[str, Target] = dataclasses.field(default_factory=dict)
     # By address.
     portals: dict[str, Portal] = dataclasses.field(default_factory=dict)
+    # The keys of the disk group's members. None if there is no group.
+    members: set[str] | None = None
+    # The snapshots of the group that an administrator took.
+    group_snapshots: list[GroupSnapshot] = dataclasses.field(default_factory=list)
+    # The number of snapshots that each schedule keeps.
+    schedules: dict[ScheduleKey, int] = dataclasses.field(default_factory=dict)
+
+    def covered_by(self, scope: str) -> list[Disk]:
+        keys = (self.members or set()) if scope == GROUP_SCOPE else {scope}
+        return [disk for disk in self.disks.values() if disk.key in keys]
+
+    def is_member(self, disk: Disk) -> bool:
+        return disk.key in (self.members or ())
+
+    def is_scheduled(self, disk: Disk) -> bool:
+        return any(disk in self.covered_by(scope) for scope, _ in self.schedules)
+
+    def unschedule(self, scope: str) -> None:
+        self.schedules = {key: keep for key, keep in self.schedules.items() if key[0] != scope}
+
+    def is_part(self, snapshot: Snapshot) -> bool:
+        return any(snapshot in whole.parts for whole in self.group_snapshots)
+
+    def set_members(self, members: set[str] | None) -> None:
+        """The snapshots of a group that is removed become ordinary snapshots of its disks."""
+        self.members = members
+        if members is None:
+            self.group_snapshots.clear()
+            self.unschedule(GROUP_SCOPE)
+
+    def detach(self, disk: Disk) -> None:
+        disk.state = State.DETACHED
+        self.unmap(disk)
+        self.unschedule(disk.key)
 
     def remove_daemon(self, id_: str) -> None:
         for portal in self.portals.values():
@@ -179,8 +269,8 @@ class Model:
         return [other for other in self.disks.values() if any(parent.disk is disk and snapshot in (None, parent) for parent in other.parents())]
 
     def has_snapshots(self, disk: Disk) -> bool:
-        """A snapshot that `rbd` removed stays, hidden, while it has clones."""
-        return bool(disk.snapshots or self.clones(disk))
+        """Whether it may have snapshots. One that `rbd` removed stays, hidden, while it has clones."""
+        return bool(disk.snapshots or disk.was_scheduled or self.clones(disk))
 
     def family(self, disk: Disk) -> list[Disk]:
         """The disk and all disks that are connected to it by cloning."""
@@ -198,8 +288,13 @@ class Model:
                 mapping.pop(disk.key, None)
 
     def remove(self, disk: Disk) -> None:
-        self.unmap(disk)
+        self.detach(disk)
         del self.disks[disk.key]
+
+
+def fingerprint(data: bytes | bytearray) -> int:
+    """Ignores zeroes at the end, because the model learns of a new size later than a schedule does."""
+    return zlib.crc32(data.rstrip(b"\0"))
 
 
 def stamp(label: str, offset: int, size: int) -> bytes:

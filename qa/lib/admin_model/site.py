@@ -6,18 +6,19 @@ import dataclasses
 import os
 import pathlib
 import pty
-import shlex
 import subprocess
 import threading
+import time
 import urllib.parse
-from collections.abc import Iterator
-from typing import Protocol
+from collections.abc import Callable, Iterator
+from typing import Any, Protocol
 
 import qa
 import rest
+from admin_model.images import Images
 
-# Only guards against a hang.
-COMMAND_S = 300
+# These only guard against a hang.
+COMMAND_S, ADMIN_SOCKET_S = 300, 60
 API_USER = "lus-model"
 
 
@@ -25,6 +26,8 @@ class Daemons(Protocol):
     def kill(self, id_: str) -> None: ...
     def stop(self, id_: str) -> None: ...
     def start(self, id_: str) -> None: ...
+    def native_status(self, id_: str) -> dict[str, Any]: ...
+    def set_native_io(self, id_: str, mode: str) -> None: ...
 
 
 @dataclasses.dataclass(frozen=True)
@@ -66,6 +69,16 @@ class Process:
         return Result(self.child.returncode == 0, "\n".join(lines).strip())
 
 
+def _retried(request: Callable[..., Any], *arguments: str) -> Any:
+    """A daemon's admin socket refuses requests for a moment after the map shows the daemon as up."""
+    deadline = time.monotonic() + ADMIN_SOCKET_S
+    while time.monotonic() < deadline:
+        with contextlib.suppress(qa.Failed):
+            return request(*arguments)
+        time.sleep(0.2)
+    return request(*arguments)
+
+
 class Site:
     """`daemons` is None if other tests use the cluster too. Commands that affect the whole cluster are then left out."""
 
@@ -74,9 +87,12 @@ class Site:
         self.portals: list[str] = cluster.portals
         self.daemon_ids: list[str] = sorted(daemon["id"] for daemon in cluster.lus_json("daemon", "ls"))
         self.folder: pathlib.Path = qa.scratch(f"admin-model-{os.getpid()}")
+        self.images = Images()
         self.namespace = "model"
         # How often each verb succeeded and was refused.
         self.counts: dict[str, collections.Counter[bool]] = collections.defaultdict(collections.Counter)
+        # How often each oracle that depends on a drawn situation has had something to check.
+        self.checked: collections.Counter[str] = collections.Counter()
         self._api: rest.Api | None = None
 
     @contextlib.contextmanager
@@ -88,18 +104,35 @@ class Site:
         caps = ", ".join(f"profile rbd pool={pool}" for pool in (*self.pools, *self.data_pools))
         self._ceph("auth", "get-or-create", f"client.{API_USER}", "mon", "profile rbd", "osd", f"{caps}, allow rwx pool=.lus", "-o", keyring)
         self._api = rest.Api(self.cluster, API_USER, keyring, f"{self.folder.name}/api")
+        modes = {id_: _retried(self.daemons.native_status, id_)["mode"] for id_ in self.daemon_ids} if self.daemons else {}
         try:
             self._api.start()
             if self.daemons:
                 # Otherwise the daemons that the test kills would be held back as flapping.
                 self.cluster.lus("set", "noout")
+                self.set_native_io("reads")
             yield
         finally:
+            self.images.close()
             if self._api.process:
                 qa.end(self._api.process)
             if self.daemons:
                 self.cluster.lus("unset", "noout")
             self._ceph("auth", "rm", f"client.{API_USER}")
+            for id_, mode in modes.items():
+                # A daemon that has crashed must not hide the test's own failure.
+                with contextlib.suppress(qa.Failed):
+                    self.set_native_io(mode, id_)
+
+    def set_native_io(self, mode: str, only: str | None = None) -> None:
+        assert self.daemons
+        for id_ in [only] if only else self.daemon_ids:
+            _retried(self.daemons.set_native_io, id_, mode)
+
+    def native_reads(self) -> int:
+        """The number of native reads since the daemons started."""
+        assert self.daemons
+        return sum(_retried(self.daemons.native_status, id_)["reads"]["native"] for id_ in self.daemon_ids)
 
     def _ceph(self, *words: object) -> None:
         qa.run(["ceph", *words], env=self.cluster.env)
@@ -115,8 +148,3 @@ class Site:
         status, answer = self._api.ask(method, "/".join(("", route, *(urllib.parse.quote(str(name)) for name in names))), **fields)
         qa.require(status in (200, 400), f"{verb} has the status {status}: {answer}")
         return Result(status == 200, answer.get("message", ""))
-
-    def export(self, name: str) -> bytes:
-        done = subprocess.run(["rbd", "export", "--no-progress", name, "-"], env=self.cluster.env, capture_output=True, timeout=COMMAND_S, check=False)
-        qa.require(done.returncode == 0, f"rbd export {shlex.quote(name)} failed: {done.stderr.decode(errors='replace')}")
-        return done.stdout

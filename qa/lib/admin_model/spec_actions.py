@@ -1,4 +1,4 @@
-"""`lus export` and `lus apply`. Each action edits an export, and applies it with --prune."""
+"""`lus export` and `lus apply`. Each action makes a valid edit to a present export, and applies it."""
 
 import json
 import tempfile
@@ -10,12 +10,12 @@ from admin_model.choice import Choices, NotApplicable
 from admin_model.cluster_actions import require_whole_cluster
 from admin_model.model import Host, State
 from admin_model.verify import check_login
-from admin_model.world import World
+from admin_model.world import REALLY, World
 
 Spec = dict[str, Any]
 
 
-def _export(world: World) -> Spec:
+def export(world: World) -> Spec:
     """--prune affects the whole map, so the episode must be its only user."""
     require_whole_cluster(world)
     world.note("lus export")
@@ -27,12 +27,16 @@ def _named(entries: list[Spec], name: str) -> Spec:
     return next(entry for entry in entries if entry["name"] == name)
 
 
-def _apply(world: World, spec: Spec, changes: bool, must: bool = True) -> bool:
+def _maybe_prune(choices: Choices) -> list[str]:
+    return ["--prune"] if choices.chance("--prune", 0.5) else []
+
+
+def _apply(world: World, spec: Spec, *options: str, changes: bool, must: bool = True) -> bool:
     """Applies the spec, and compares what --dry-run reports before and afterwards with the expectation."""
     with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
         json.dump(spec, file)
         file.flush()
-        words = ("-i", file.name, "--prune")
+        words = ("-i", file.name, *options)
         planned = world.run("lus apply", *words, "--dry-run", "-f", "json", must=must)
         if not planned.ok:
             return False
@@ -48,16 +52,17 @@ def apply_export(world: World, choices: Choices) -> None:
     """Nothing changes, whatever state the disks are in. A running rollback, shrink or removal would outdate the export."""
     if any(operation.is_destructive for operation in world.unfinished):
         raise NotApplicable
-    _apply(world, _export(world), changes=False)
+    _apply(world, export(world), *_maybe_prune(choices), changes=False)
 
 
 @action("disks", 1)
 def apply_disk(world: World, choices: Choices) -> None:
     """Grows a disk and changes its limit."""
     disk = world.disk(choices, lambda it: it.state is State.SERVED and it.destination is None)
-    spec, size, iops = _export(world), len(disk.data) + 65536, choices.one("iops", (None, 20000, 50000))
-    _named(spec["disks"], disk.name).update(size=f"{size}B", limits={"iops": iops})
-    _apply(world, spec, changes=True)
+    spec, size, iops = export(world), len(disk.data) + 65536, choices.one("iops", (None, 20000, 50000))
+    _named(spec["disks"], disk.name).update(size=f"{size}B", limits={"iops": iops} if iops else "none")
+    _apply(world, spec, *_maybe_prune(choices), changes=True)
+    world.writer.unmount(disk)
     disk.resize(size)
     disk.iops = iops
 
@@ -66,18 +71,19 @@ def apply_disk(world: World, choices: Choices) -> None:
 def apply_host(world: World, choices: Choices) -> None:
     """Adds a host, or prunes one together with its LUNs, its membership and its secret."""
     target = choices.one("target", world.model.targets.values())
-    name, spec = choices.one("host", [it for it in world.other_hosts if it != world.main_host]), _export(world)
+    name, spec = choices.one("host", [it for it in world.other_hosts if it != world.main_host]), export(world)
     entry = _named(spec["targets"], target.iqn)
     others = [host for host in entry.get("hosts", []) if host["name"] != name]
     if name not in target.hosts:
         entry["hosts"] = [*others, name]
-        _apply(world, spec, changes=True)
-        target.hosts[name] = Host()
+        # The host is refused if it knows another disk under a number that all hosts have.
+        if _apply(world, spec, *_maybe_prune(choices), changes=True, must=not target.disks):
+            target.hosts[name] = Host()
         return
     entry["hosts"] = others
     for group in entry.get("groups", []):
         group["hosts"] = [member for member in group.get("hosts", []) if member != name]
-    _apply(world, spec, changes=True)
+    _apply(world, spec, "--prune", *([REALLY] if target.view(name) else []), changes=True)
     del target.hosts[name]
     check_login(world, target, name)
 
@@ -87,15 +93,15 @@ def apply_lun(world: World, choices: Choices) -> None:
     """Maps a disk to all hosts of a target, or prunes such a mapping."""
     target = choices.one("target", world.model.targets.values())
     disk = world.disk(choices, lambda it: it.state is State.SERVED and (it.key in target.disks or all(it.key not in of for of in target.mappings())))
-    spec = _export(world)
+    spec = export(world)
     entry = _named(spec["targets"], target.iqn)
     entry["luns"] = [lun for lun in entry.get("luns", []) if lun["disk"] != disk.name]
     if disk.key in target.disks:
         world.writer.unmount(disk)
-        _apply(world, spec, changes=True)
+        _apply(world, spec, "--prune", changes=True)
         del target.disks[disk.key]
         return
     read_only, number = choices.chance("read-only", 0.25), choices.one("number", (None, 0, 1, 2))
     entry["luns"].append({"disk": disk.name, "lun": number, "read_only": read_only})
-    if _apply(world, spec, changes=True, must=number is None):
+    if _apply(world, spec, *_maybe_prune(choices), changes=True, must=number is None):
         target.disks[disk.key] = read_only

@@ -5,8 +5,9 @@ from collections.abc import Callable
 from typing import Any
 
 import qa
+from admin_model import retention
 from admin_model.initiator import DATA_PROTECT, NOT_READY, Initiator, IoError
-from admin_model.model import Disk, State, Target, difference, stamp
+from admin_model.model import GROUP_SCOPE, Disk, ScheduleKey, State, Target, difference, stamp
 from admin_model.world import World
 
 # How long a change of the configuration may take to reach hosts. It only guards against a hang. Content is never waited for.
@@ -16,7 +17,7 @@ SAMPLE_STRIDE = 132 << 10
 
 
 def verify(world: World, everything: bool) -> None:
-    """Checks all disks through iSCSI. `rbd export` checks the relatives of the step's disks, or with `everything` all of them."""
+    """Checks all disks through iSCSI. librbd reads the relatives of the step's disks, or with `everything` all of them."""
     with world.writer.lock:
         if world.writer.failure:
             raise world.writer.failure
@@ -25,6 +26,8 @@ def verify(world: World, everything: bool) -> None:
             disk.journal.clear()
         _check_map(world)
         _equal("floating portals", world.portals(), world.model.portals)
+        _check_group_and_schedules(world, everything)
+        retention.check(world)
         world.writer.mounted.clear()
         compared: set[Disk] = set()
         for initiator in world.initiators.values():
@@ -64,12 +67,40 @@ def _check_map(world: World) -> None:
         lu = units[disk.name]
         if not disk.wwn:
             disk.wwn, disk.serial = world.site.cluster.lus_json("lu", "info", disk.name)["wwn"], lu["serial"]
-            qa.require(all(other.wwn != disk.wwn for other in world.model.disks.values() if other is not disk), f"{disk.name} has another disk's WWN")
+        qa.require(world.identities.setdefault(disk.wwn, disk) is disk, f"{disk.name} has the WWN of {world.identities[disk.wwn].name}")
         state = State.TRASHED if lu.get("trashed") else State.RELEASED if lu["released"] else State.SERVED
         found = (state, lu["read_only"], (lu.get("limits") or {}).get("iops"), lu["serial"], lu["block_size"])
         _equal(f"state, access, limit, serial and block size of {disk.name}", found, (disk.state, disk.read_only, disk.iops, disk.serial, disk.block_size))
         if world.is_idle(disk):
             _equal(f"operations on record for {disk.name}", (lu.get("operations") or None, lu.get("migration")), (None, None))
+
+
+def listed_members(world: World) -> set[str] | None:
+    keys = {disk.name: disk.key for disk in world.model.units()}
+    groups = world.site.cluster.lus_json("lu", "group", "ls")
+    return next(({keys.get(name, name) for name in it["members"]} for it in groups if it["group"] == world.group), None)
+
+
+def listed_schedules(world: World) -> dict[ScheduleKey, int]:
+    scopes = {world.group: GROUP_SCOPE, **{disk.name: disk.key for disk in world.model.units()}}
+    entries = ((it["group"] or it["lu"], it) for it in world.site.cluster.lus_json("lu", "schedule", "ls"))
+    return {(scopes[name], it["every"]): it["keep"] for name, it in entries if name in scopes}
+
+
+def listed_group_snapshots(world: World) -> dict[str, str]:
+    """The name on the images of each complete group snapshot that an administrator took."""
+    listed = world.site.cluster.lus_json("lu", "group", "snap", "ls", world.group)
+    return {it["name"]: it["image_snapshot"] for it in listed if it["state"] == "complete" and not it["schedule"]}
+
+
+def _check_group_and_schedules(world: World, everything: bool) -> None:
+    model = world.model
+    if world.has_used_groups:
+        _equal("members of the disk group", listed_members(world), model.members)
+    if model.members is not None:
+        _equal("snapshots of the disk group", sorted(listed_group_snapshots(world)), sorted(map(str, model.group_snapshots)))
+    if everything or model.schedules or world.earlier_schedules:
+        _equal("schedules", listed_schedules(world), model.schedules)
 
 
 def _check_host(world: World, initiator: Initiator, compared: set[Disk]) -> None:
@@ -123,12 +154,13 @@ def _check_disk(initiator: Initiator, lun: int, disk: Disk, read_only: bool, who
 
 def _check_image(world: World, disk: Disk, with_properties: bool) -> None:
     site = world.site
-    _same_data(f"the export of {disk.name}", site.export(disk.name), disk.data)
+    _same_data(f"the image {disk.name}", site.images.read(disk.name), disk.data)
     if not with_properties:
         return
-    _equal(f"snapshots of {disk.name}", sorted(it["name"] for it in site.cluster.rbd_json("snap", "ls", disk.name)), sorted(map(str, disk.snapshots)))
+    names = [name for name in site.images.snapshot_names(disk.name) if not (disk.was_scheduled and retention.schedule_of(disk, name))]
+    _equal(f"snapshots of {disk.name}", sorted(names), sorted(map(str, disk.snapshots)))
     for snapshot in disk.snapshots:
-        _same_data(f"the export of {disk.name}@{snapshot}", site.export(f"{disk.name}@{snapshot}"), snapshot.data)
+        _same_data(f"the snapshot {disk.name}@{snapshot}", site.images.read(f"{disk.name}@{snapshot}"), snapshot.data)
     if world.is_idle(disk):
         info = site.cluster.rbd_json("info", disk.name)
         found = (info.get("data_pool"), "deep-flatten" in info["features"], "mirroring" in info, info.get("parent", {}).get("image"))
@@ -154,6 +186,6 @@ def fill(world: World, disk: Disk) -> None:
         if lun is None or disk.read_only:
             return
         for offset in range(0, len(disk.data), qa.MIB):
-            data = stamp(f"{disk} first", offset, qa.MIB * 7 // 8)
+            data = stamp(f"{disk} first", offset, qa.MIB * 3 // 4)
             world.initiators[world.main_target, world.main_host].write(lun, disk.block_size, offset, data)
             disk.write(offset, data)

@@ -9,7 +9,8 @@ from typing import Any
 import qa
 from admin_model.choice import Choices
 from admin_model.initiator import Initiator
-from admin_model.model import Disk, Host, Model, Portal, State, Target
+from admin_model.model import Disk, Host, Model, Portal, ScheduleKey, Snapshot, State, Target
+from admin_model.reader import Reader
 from admin_model.site import Process, Result, Site
 from admin_model.writer import Writer
 
@@ -43,6 +44,24 @@ class Backup:
     # The name, the access and the limit of each logical unit, by the disk's key.
     units: dict[str, tuple[str, bool, int | None]]
     portals: dict[str, Portal]
+    members: set[str] | None
+    schedules: dict[ScheduleKey, int]
+    # The disk group has been removed since.
+    has_lost_group: bool = False
+
+
+@dataclasses.dataclass
+class Export:
+    """The output of `lus export` at an earlier step."""
+
+    step: str
+    text: str
+    # Shallow copies of the logical units as they were then.
+    units: list[Disk]
+    targets: dict[str, Target]
+
+    def __str__(self) -> str:
+        return self.step
 
 
 class World:
@@ -69,7 +88,14 @@ class World:
         # True while daemons may be failing. A command may then stop and ask to be repeated.
         self.is_disturbed = False
         self.rbd_may_remove_snapshots_at = 0.0
+        self.group = f"{self.prefix}-group"
         self.has_used_groups = False
+        self.exports: list[Export] = []
+        self.readers: list[Reader] = []
+        # The disk of each WWN that this episode has seen, including disks that are gone.
+        self.identities: dict[str, Disk] = {}
+        # The schedules as they were before this step.
+        self.earlier_schedules: dict[ScheduleKey, int] = {}
 
     def begin(self) -> None:
         self.must("lus target create", self.main_target)
@@ -77,7 +103,7 @@ class World:
         self.model.targets[self.main_target] = Target(self.main_target, hosts={self.main_host: Host()})
 
     def note(self, text: str) -> None:
-        line = f"{self.step:>4}  {text}".replace(f"{qa.IQN}:", "").replace(f"{self.prefix}-", "")
+        line = f"{self.step:>4}  {text}".replace(f"{qa.IQN}:", "").replace(f"{self.prefix}-", "").replace(f"{self.site.folder}/", "")
         self.history.append(line)
         if self._is_verbose:
             qa.say(line)
@@ -133,6 +159,19 @@ class World:
         family = self.model.family(disk)
         return not any(operation.disk in family for operation in self.unfinished)
 
+    def is_in_use(self, snapshot: Snapshot) -> bool:
+        """Whether LUS has a reason to refuse its removal."""
+        return bool(snapshot.holds or self.model.clones(snapshot.disk, snapshot))
+
+    def set_members(self, members: set[str] | None) -> None:
+        self.model.set_members(members)
+        if self.backup and members is None:
+            self.backup.has_lost_group = True
+
+    def unmount_all(self) -> None:
+        with self.writer.lock:
+            self.writer.mounted.clear()
+
     def units(self) -> list[dict[str, Any]]:
         """This episode's logical units, as the map has them."""
         return [lu for lu in self.site.cluster.lus_json("dump")["lus"] if f"/{self.prefix}-" in lu["name"]]
@@ -166,6 +205,8 @@ class World:
         """Removes all that the episode has made, whatever state it is in."""
         self.writer.stop()
         cluster = self.site.cluster
+        for reader in self.readers:
+            reader.abort()
         for operation in self.unfinished:
             if operation.process:
                 operation.process.result()
@@ -173,12 +214,15 @@ class World:
             self.site.start(operation.verb, *operation.words()).result()
         for initiator in self.initiators.values():
             initiator.log_out()
+        for disk in self.model.units():
+            for snapshot, tag in ((it, tag) for it in disk.all_snapshots for tag in it.holds):
+                cluster.lus("lu", "snap", "release", disk.name, snapshot, "--tag", tag, check=False)
         for address in self.portal_addresses:
             cluster.lus("portal", "rm", address, REALLY, check=False)
         for target in (self.main_target, self.other_target):
             cluster.lus("target", "rm", target, REALLY, check=False)
             cluster.lus("host", "forget", target, "*", REALLY, check=False)
-        for group in (f"{self.prefix}-group", f"{self.prefix}-copy") if self.has_used_groups else ():
+        for group in (self.group, f"{self.prefix}-copy") if self.has_used_groups else ():
             cluster.lus("lu", "group", "rm", group, REALLY, check=False)
         for lu in self.units():
             if lu.get("trashed"):
@@ -186,6 +230,8 @@ class World:
             cluster.lus("lu", "rm", lu["name"], "--keep-image", REALLY, check=False)
         # Clones are newer than their parents.
         for disk in reversed(self.model.disks.values()):
+            for snapshot in (it for it in disk.all_snapshots if it.holds):
+                cluster.rbd("snap", "unprotect", f"{disk.name}@{snapshot}", check=False)
             if self.model.has_snapshots(disk):
                 cluster.rbd("snap", "purge", disk.name, check=False)
             cluster.rbd("rm", disk.name, check=False)

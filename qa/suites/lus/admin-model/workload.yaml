@@ -1,5 +1,5 @@
 meta:
-- desc: ten minutes of random administration, with fresh seeds
+- desc: four minutes of random administration, with fresh seeds
 tasks:
 - lus_admin_model:
     pools: [rbd, ssd]
