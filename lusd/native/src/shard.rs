@@ -5,13 +5,13 @@ mod in_flight;
 mod routes;
 mod socket;
 mod suspensions;
+mod ticker;
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use lusd_block::shard::ShardContext;
 use lusd_common::clock;
@@ -19,15 +19,13 @@ use lusd_rados::address::EntityAddress;
 use lusd_rados::osd;
 use lusd_rados::pg::OsdId;
 use tokio::sync::watch;
-use tokio::time::MissedTickBehavior;
 
 use self::connection::Connection;
 use self::routes::Routes;
+use self::ticker::Ticker;
 use crate::counters::{Reason, ShardCounters};
 use crate::service::{ClusterView, ObjectRead, Request, Service};
 
-/// The resolution of all timeouts.
-const TICK: Duration = Duration::from_millis(250);
 /// Size of the receive buffer that all connections of a shard share.
 const STAGING_BYTES: usize = 128 << 10;
 /// The shard's index forms the top bits of its transaction IDs, because all shards share one global ID.
@@ -101,22 +99,14 @@ impl Driver {
     }
 
     async fn run(self: Rc<Self>, mut views: watch::Receiver<Option<Arc<ClusterView>>>) {
-        let mut tick = tokio::time::interval(TICK);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut was_skipped = false;
+        let mut ticker = Ticker::new();
         loop {
             tokio::select! {
                 Ok(()) = views.changed() => {
                     let view = views.borrow_and_update().clone();
                     self.change_view(view);
                 }
-                due = tick.tick() => {
-                    // After a pause of this thread, the replies that are waiting in the sockets must be read first.
-                    was_skipped = !was_skipped && due.elapsed() > TICK;
-                    if !was_skipped {
-                        self.tick();
-                    }
-                }
+                () = ticker.tick() => self.tick(),
             }
         }
     }

@@ -20,7 +20,7 @@ const OVERDUE: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_sec
 const CALM: Duration = Duration::from_secs(60);
 /// How much later than its duplicate the original may be answered.
 const GRACE: Duration = Duration::from_secs(1);
-/// Maximum number of duplicates in flight. With two, a PG that hangs does not hide a lost read of another.
+/// Maximum number of duplicates in flight for one pool. With two, a PG that hangs does not hide a lost read of another.
 const DUPLICATES_MAX: usize = 2;
 
 pub(super) struct PendingRead<R> {
@@ -105,12 +105,10 @@ impl<R> InFlight<R> {
             self.overdue = OVERDUE;
         }
         let limit = self.overdue.delay();
-        if self.duplicates.len() >= DUPLICATES_MAX
-            || self.last_duplicate.is_some_and(|last| now - last < limit)
-        {
+        if self.last_duplicate.is_some_and(|last| now - last < limit) {
             return None;
         }
-        let at = self.reads.iter().position(|read| self.duplicates.iter().all(|it| it.pg != read.pg))?;
+        let at = self.reads.iter().position(|read| self.may_duplicate(read.pg))?;
         // While replies arrive roughly in order, the read is only waiting for its turn.
         let sent = self.reads[at].sent;
         if now - sent.max(self.last_input) < limit && self.newest_answered < sent + limit {
@@ -128,6 +126,11 @@ impl<R> InFlight<R> {
         self.last_duplicate = Some(now);
         self.overdue.step();
         Some((request, is_complete))
+    }
+
+    fn may_duplicate(&self, pg: PgId) -> bool {
+        self.duplicates.iter().all(|it| it.pg != pg)
+            && self.duplicates.iter().filter(|it| it.pg.pool == pg.pool).count() < DUPLICATES_MAX
     }
 
     /// Returns a lost read, once.
@@ -229,6 +232,16 @@ mod tests {
         scene.duplicates[1].1.store(true, Relaxed);
         scene.wait(2);
         assert_eq!(scene.lost, [(1, true)]);
+    }
+
+    #[test]
+    fn a_pool_that_hangs_does_not_hide_a_lost_read_of_another_pool() {
+        let mut scene = Scene::with_reads(64);
+        scene.wait(600);
+        let read = PendingRead { tid: 64, pg: PgId { pool: 2, seed: 99 }, sent: scene.now, request: 64 };
+        scene.reads.push(read);
+        scene.wait(3);
+        assert_eq!(scene.duplicates.iter().map(|it| it.0).collect::<Vec<_>>(), [0, 2, 64]);
     }
 
     #[test]
