@@ -290,7 +290,8 @@ impl Steps {
         match watchers.iter().find(|watcher| !(self.is_daemon)(watcher)) {
             Some(client) => Err(format!("{BEING_READ}client {client} has the image or a snapshot open")),
             None if was_read => Err(format!(
-                "{BEING_READ}a client outside LUS has read the image or a snapshot in the last minutes"
+                "{BEING_READ}a client outside LUS has read the image, a snapshot or a clone in the last minutes; if that \
+                 is rbd-mirror or a clone's user, set rbd_atime_update_interval to 0 for its Ceph user, and restart it"
             )),
             None => Ok(()),
         }

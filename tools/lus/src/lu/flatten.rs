@@ -24,7 +24,8 @@ const PASSES_MAX: u32 = 20;
 /// Flattens an LU's image.
 ///
 /// # Errors
-/// ENOENT; EBUSY if the LU has clones that cannot be reopened; ENOSPC; EROFS if the lock holder rejects the request.
+/// ENOENT; EBUSY if the LU has held snapshots, or clones that cannot be reopened; ENOSPC; EROFS if the lock holder
+/// rejects the request.
 pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
     let disk = Disk::find(session, name).await?;
     let chain = disk.chain().await?;
@@ -36,6 +37,7 @@ pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
         )));
     };
     let descendants = check_descendants(session, &disk, &chain).await?;
+    disk.check_holds_allow_flatten(session).await?;
     session.claimed()?;
     daemons::require_reopenable(session, &descendants).await?;
     let data_pool = image::data_pool(&disk.pool, &chain.header).await?;

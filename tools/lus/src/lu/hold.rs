@@ -2,18 +2,23 @@
 //!
 //! A hold is a record in the catalog, which orders it against expiry, and RBD's protection of the snapshot, which `rbd`
 //! and older versions of LUS obey too. The record is written first and removed last, so both commands can be repeated.
+//!
+//! Holds and flattens exclude each other. A read-only client does not notice a flatten, and keeps reading the former
+//! parent's snapshot, which nothing protects any more. Each command writes its own record, and then looks for the other's.
 
 use std::time::Duration;
 
 use clap::Args;
+use lus_map::operation::Operation;
 use lus_map::snapshot_hold::SnapshotHold;
 use lus_map::snapshot_set::{SET_NAME_BYTES_MAX, SetState, is_set_name};
-use lus_map::{GroupName, LuName};
+use lus_map::{GroupName, LuId, LuName, command};
 use lusd_ceph::{Errno, Features, OpenMode};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::disk::Disk;
+use super::family;
 use super::group::snap::{find_group, find_set, member_disks};
 use crate::error::{Failure, Result};
 use crate::output::{Reply, print_stderr};
@@ -68,6 +73,7 @@ impl Tag {
         snapshot: &str,
         label: Option<&str>,
     ) -> Result<()> {
+        check_not_flattening(session, disks).await?;
         let mut holds = Vec::new();
         for disk in disks {
             // Another job may place or release its hold meanwhile. Its protection must not pass for an administrator's.
@@ -107,7 +113,7 @@ impl Tag {
                 Err(failure) => return Err(failure),
             }
         }
-        Ok(())
+        check_not_flattening(session, disks).await
     }
 
     /// Releases the hold on a snapshot of one disk.
@@ -147,6 +153,27 @@ impl Tag {
         let state = if holds.is_empty() { "was not" } else { "is no longer" };
         Ok(Reply::done(format!("snapshot '{label}' {state} held by '{}'", self.tag)))
     }
+}
+
+/// Fails with EBUSY if one of `disks`, or a disk that it reads from, is being flattened.
+async fn check_not_flattening(session: &Session, disks: &[Disk]) -> Result<()> {
+    let map = session.map().await?;
+    for disk in disks {
+        let (chain, mut lus) = (disk.chain().await?, Vec::from_iter(map.lu(&disk.lu.id)));
+        for ancestor in &chain.ancestors {
+            let ancestor = family::Relative::parent(session, &ancestor.link).await?;
+            lus.extend(ancestor.lu(&map));
+        }
+        lus.retain(|lu| lu.operations.iter().any(|it| it.kind() == Some(Operation::Flatten)));
+        if let Some(lu) = lus.first() {
+            let (name, finish) = (lu.name(), command!("lus lu flatten {}", lu.name()));
+            let why = format!(
+                "logical unit {name} is being flattened, which could damage a backup; wait, or finish it: {finish}"
+            );
+            return Err(Failure::new(Errno::EBUSY, why));
+        }
+    }
+    Ok(())
 }
 
 async fn release(session: &Session, hold: &SnapshotHold) -> Result<()> {
@@ -196,6 +223,24 @@ impl Disk {
     pub(super) async fn check_not_held(&self, session: &Session, snapshot: &str) -> Result<()> {
         let holds = self.holds(session, snapshot).await?;
         holds.first().map_or(Ok(()), |hold| Err(Failure::new(Errno::EBUSY, hold.describe(&self.map))))
+    }
+
+    /// Fails with EBUSY if a held snapshot reads from this disk's parent.
+    pub(super) async fn check_holds_allow_flatten(&self, session: &Session) -> Result<()> {
+        let holds = session.store().snapshots().holds(None).await?;
+        if holds.is_empty() {
+            return Ok(());
+        }
+        let descendants = family::descendants(session, &self.pool, &self.image_id).await?;
+        let affected: Vec<LuId> =
+            descendants.iter().filter_map(|it| Some(it.lu(&self.map)?.id)).chain([self.lu.id]).collect();
+        let Some(hold) = holds.iter().find(|hold| affected.contains(&hold.lu)) else { return Ok(()) };
+        let why = format!(
+            "logical unit {} cannot be flattened while a backup may read from its parent: {}",
+            self.spec,
+            hold.describe(&self.map)
+        );
+        Err(Failure::new(Errno::EBUSY, why))
     }
 
     /// Protects or unprotects a snapshot, and reads the result back. Returns false if the image does not support that.
