@@ -5,10 +5,12 @@
 
 use serde_json::Value;
 
+use crate::model::Disk;
 use crate::{Error, Result, to_yaml};
 
 const BEGIN: &str = "# lus export: this file is complete only with its end line";
-const END: &str = "# end of lus export";
+/// The last line of an export.
+pub const END: &str = "# end of lus export";
 
 /// Formats an export as a YAML file. `omissions` describe the parts that could not be read.
 pub fn to_file(spec: &Value, omissions: &[String]) -> String {
@@ -29,4 +31,15 @@ pub(crate) fn check(text: &str) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Whether `text`, which lists `disks`, has the form of a YAML export of version 0.3.
+pub(crate) fn is_unframed_export(text: &str, disks: &[Disk]) -> bool {
+    let is_exported = |disk: &Disk| {
+        disk.id.is_some() && disk.wwn.is_some() && disk.image.as_ref().is_none_or(|it| it.cluster.is_none())
+    };
+    text.starts_with("version: 1")
+        && !text.contains(END)
+        && !disks.is_empty()
+        && disks.iter().all(is_exported)
 }

@@ -7,6 +7,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use lus_map::{GroupName, Iqn, Logins, LuName, LusMap};
 
+use crate::model::Spec;
 use crate::plan::Plan;
 use crate::{Difference, Op};
 
@@ -68,4 +69,27 @@ pub fn removals_in_use<'a>(
         found.extend(step.difference.as_ref().zip(user));
     }
     found
+}
+
+/// Returns a disk that a logged-in host loses because an export of version 0.3 ends just before its LUN.
+///
+/// Only the file's last list of LUNs is examined. Any later list belongs to a host, a group or a target that the file
+/// lacks too, which [`removals_in_use`] finds.
+pub fn lost_at_end(spec: &Spec, before: &LusMap, after: &LusMap, logins: &Logins) -> Option<LuName> {
+    let target = spec.targets.last().filter(|_| spec.is_unframed_export)?;
+    let (group, host, listed) = match (target.groups.last(), target.hosts.last()) {
+        (Some(group), _) => (Some(&group.name), None, &group.luns),
+        (None, Some(host)) => (None, Some(&host.name), &host.luns),
+        (None, None) => (None, None, &target.luns),
+    };
+    let highest = listed.iter().filter_map(|it| it.lun).max();
+    let hosts: BTreeSet<&str> = logins.for_target(&target.name).map(|login| &*login.initiator).collect();
+    let is_logged_in = |host: &Iqn| hosts.contains(host.as_str()) || hosts.contains("");
+    let kept: BTreeSet<_> = after.luns(&target.name).map(|it| (it.host.as_ref(), it.lu)).collect();
+    let lost = before
+        .luns(&target.name)
+        .filter(|it| it.group.as_ref() == group && (group.is_some() || it.host.as_ref() == host))
+        .filter(|it| Some(it.lun) > highest && !hosts.is_empty() && it.host.as_ref().is_none_or(is_logged_in))
+        .find(|it| !kept.contains(&(it.host.as_ref(), it.lu)) && !kept.contains(&(None, it.lu)))?;
+    Some(before.lu(&lost.lu)?.name())
 }

@@ -19,6 +19,8 @@ pub struct Spec {
     pub targets: Vec<Target>,
     /// The `chap` keys of discovery, targets and hosts.
     pub auth: Vec<Auth>,
+    /// Whether the file looks like a YAML export of version 0.3, which does not show whether it is complete.
+    pub is_unframed_export: bool,
 }
 
 #[derive(Debug, Clone)]

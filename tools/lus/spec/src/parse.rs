@@ -87,6 +87,7 @@ pub fn parse(text: &str) -> Result<Spec> {
     unique("this schedule", spec.schedules.iter().map(|it| (it.line, (&it.of, it.every))))?;
     unique("this target", spec.targets.iter().map(|it| (it.line, &it.name)))?;
     unique("this chap entry", spec.auth.iter().map(|it| (it.line, &it.subject)))?;
+    spec.is_unframed_export = crate::frame::is_unframed_export(text, &spec.disks);
     forget_copied_images(&mut spec.disks);
     Ok(spec)
 }

@@ -53,8 +53,9 @@ fn is_mistyped(one: &str, other: &str) -> bool {
     }
     let (one, other) = (runs(one, char::is_alphabetic), runs(other, char::is_alphabetic));
     let Some((a, b)) = one.iter().zip(&other).find(|(a, b)| a != b) else { return false };
-    // Another last letter continues a series, as in `diska` and `diskb`.
-    let is_series = a.chars().rev().skip(1).eq(b.chars().rev().skip(1));
+    // Another last or first letter continues a series, as in `diska` and `diskb`, or `ddrive` and `edrive`.
+    let is_series =
+        a.chars().rev().skip(1).eq(b.chars().rev().skip(1)) || a.chars().skip(1).eq(b.chars().skip(1));
     one.len() == other.len() && !is_series && a.chars().count().max(b.chars().count()) >= WORD_LETTERS_MIN
 }
 
@@ -97,6 +98,10 @@ mod tests {
             "sda|sdb",
             "diska|diskb",
             "disk-a|disk-b",
+            "sql1-ddrive|sql1-edrive",
+            "db-a|db-b",
+            "web|web2",
+            "web|www",
             "nodea1|nodeb1",
             "disk1|disk1b",
             "east|west",

@@ -59,16 +59,17 @@ impl ApplyArgs {
         let (plan, mut batches, after) = check(&found.new)?;
         self.check_steps(session, &map, &disks, &plan).await?;
         let mut risks = Risks::new(self);
-        risks.add_plan(session, &plan, (&map, &after), &logins).await?;
+        risks.add_plan(session, &spec, &plan, (&map, &after), &logins).await?;
         for (disk, doubt) in doubtful_names(&map, &disks, &plan, &found, &mut images).await? {
             risks.add(disk.line, Errno::EPERM, format!("{} is a new, empty image; {doubt}", disk.name));
         }
         let secrets = SecretChanges::plan(session, self, &spec, &after, &mut risks).await?;
-        let confirmed = risks.confirm()?;
+        let warnings = risks.confirm()?;
+        let needs_confirmation = !self.really && !warnings.is_empty();
         let differences = plan.steps().filter_map(|step| step.difference.as_ref());
         let differences: Vec<Difference> =
             differences.chain(&found.differences).chain(&secrets.differences).cloned().collect();
-        let mut notes: Vec<String> = found.notes.drain(..).chain(plan.notes).chain(confirmed).collect();
+        let mut notes: Vec<String> = found.notes.drain(..).chain(plan.notes).chain(warnings).collect();
         if !self.dry_run && !differences.is_empty() {
             let work = async {
                 session.load_or_create_map().await?;
@@ -90,7 +91,7 @@ impl ApplyArgs {
                 )
             })?;
         }
-        Ok(self.reply(&differences, notes))
+        Ok(self.reply(&differences, notes, needs_confirmation))
     }
 
     fn read(&self) -> Result<Spec> {
@@ -221,10 +222,17 @@ impl ApplyArgs {
         Ok(detached)
     }
 
-    fn reply(&self, differences: &[Difference], notes: Vec<String>) -> Reply {
+    fn reply(&self, differences: &[Difference], mut notes: Vec<String>, needs_confirmation: bool) -> Reply {
         let plain: String = differences.iter().map(|difference| format!("{difference}\n")).collect();
-        let json =
-            json!({"changed": !differences.is_empty(), "dry_run": self.dry_run, "changes": differences});
+        let json = json!({
+            "changed": !differences.is_empty(),
+            "dry_run": self.dry_run,
+            "needs_confirmation": needs_confirmation,
+            "changes": differences,
+        });
+        if needs_confirmation {
+            notes.push("without --dry-run, this needs --yes-i-really-mean-it".to_owned());
+        }
         let summary = match (differences.len(), self.dry_run) {
             (0, _) => "nothing to change".to_owned(),
             (changes, true) => format!("nothing was changed; would make {}", count(changes, "change")),

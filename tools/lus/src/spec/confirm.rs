@@ -1,6 +1,7 @@
 //! The changes of `lus apply` that need `--yes-i-really-mean-it`.
 
 use lus_map::{Logins, LuName, LusMap};
+use lus_spec::model::Spec;
 use lus_spec::plan::Plan;
 use lus_spec::{Line, Op};
 use lusd_ceph::Errno;
@@ -16,11 +17,13 @@ use crate::session::Session;
 pub(super) struct Risks<'a> {
     args: &'a ApplyArgs,
     found: Vec<Failure>,
+    /// Whether a risk concerns a portal or a RAM disk. For compatibility with version 0.3, only those fail a dry run.
+    fails_dry_run: bool,
 }
 
 impl<'a> Risks<'a> {
     pub(super) fn new(args: &'a ApplyArgs) -> Self {
-        Self { args, found: Vec::new() }
+        Self { args, found: Vec::new(), fails_dry_run: false }
     }
 
     pub(super) fn add(&mut self, line: Line, errno: Errno, why: String) {
@@ -31,6 +34,7 @@ impl<'a> Risks<'a> {
     pub(super) async fn add_plan(
         &mut self,
         session: &Session,
+        spec: &Spec,
         plan: &Plan,
         (before, after): (&LusMap, &LusMap),
         logins: &Logins,
@@ -48,6 +52,7 @@ impl<'a> Risks<'a> {
             match checked {
                 Err(failure) if [Errno::EPERM, Errno::EBUSY].contains(&failure.errno) => {
                     self.found.push(self.args.at(step.line, failure));
+                    self.fails_dry_run = true;
                 }
                 other => other?,
             }
@@ -60,6 +65,14 @@ impl<'a> Risks<'a> {
                 format!("removing {kind} {name} takes a disk from {host}, which is logged in"),
             );
         }
+        if let Some(disk) = lus_spec::lost_at_end(spec, before, after, logins) {
+            let why = format!(
+                "the file may be truncated: it ends before the LUN of {disk}, which a logged-in host uses; if it is \
+                 complete, add the line '{}'",
+                lus_spec::END_LINE
+            );
+            self.add(0, Errno::EBUSY, why);
+        }
         let deleted = session.store().snapshots().deleted_by(Some(before), after).await?;
         if deleted > 0 {
             let why = format!("a lower 'keep' will *PERMANENTLY DELETE* {}", count(deleted, "snapshot"));
@@ -68,14 +81,15 @@ impl<'a> Risks<'a> {
         Ok(())
     }
 
-    /// Returns the confirmed risks, as notes for the user.
+    /// Returns the risks as notes for the user, if they are confirmed or this is a dry run.
     ///
     /// # Errors
-    /// All risks, if they are not confirmed.
+    /// All risks otherwise.
     pub(super) fn confirm(self) -> Result<Vec<String>> {
         let errno = self.found.first().map(|first| first.errno);
         let messages: Vec<String> = self.found.into_iter().map(|risk| risk.message).collect();
-        let Some(errno) = errno.filter(|_| !self.args.really) else { return Ok(messages) };
+        let may_proceed = self.args.really || (self.args.dry_run && !self.fails_dry_run);
+        let Some(errno) = errno.filter(|_| !may_proceed) else { return Ok(messages) };
         let advice = "nothing was changed; correct the file, or pass --yes-i-really-mean-it (with --dry-run to see \
                       all changes first)";
         Err(Failure::new(errno, format!("{}\n{advice}", messages.join("\n"))))

@@ -1,9 +1,9 @@
 //! The removals that need confirmation.
 
-use lus_map::{Epoch, Login, Logins};
+use lus_map::{Epoch, Login, Logins, LusMap};
 
-use super::{STORE, apply, empty, origin, plan_of};
-use crate::removals_in_use;
+use super::{STORE, apply, empty, exported, origin, plan_of};
+use crate::{END_LINE, lost_at_end, parse, removals_in_use};
 
 const OWN: &str = "hosts: {name: HOST, luns: a/a}";
 const COMMON: &str = "hosts: HOST, luns: a/a";
@@ -15,7 +15,11 @@ fn spec(target: &str) -> String {
 
 /// The kinds of object whose removal needs confirmation while `host` is logged in.
 fn risky(old: &str, new: &str, host: &str) -> Vec<&'static str> {
-    let (before, mut logins) = (apply(&empty(), &spec(old), false).unwrap(), Logins::default());
+    risky_on(&apply(&empty(), &spec(old), false).unwrap(), new, host)
+}
+
+fn risky_on(before: &LusMap, new: &str, host: &str) -> Vec<&'static str> {
+    let mut logins = Logins::default();
     let (target, daemon) = (STORE.parse().unwrap(), "a".parse().unwrap());
     logins.insert(Login {
         target,
@@ -24,9 +28,14 @@ fn risky(old: &str, new: &str, host: &str) -> Vec<&'static str> {
         since: Epoch(1),
         when: origin().when,
     });
-    let plan = plan_of(&before, new, true).unwrap();
-    let (_, after) = crate::check(&plan, &before, &origin(), &logins).unwrap();
-    removals_in_use(&plan, &before, &after, &logins).iter().map(|(removal, _)| removal.kind).collect()
+    let plan = plan_of(before, new, true).unwrap();
+    let (_, after) = crate::check(&plan, before, &origin(), &logins).unwrap();
+    let at_end = lost_at_end(&parse(new).unwrap(), before, &after, &logins).map(|_| "end");
+    removals_in_use(&plan, before, &after, &logins)
+        .iter()
+        .map(|(removal, _)| removal.kind)
+        .chain(at_end)
+        .collect()
 }
 
 #[test]
@@ -46,4 +55,25 @@ fn a_removal_needs_confirmation_only_if_a_host_loses_a_disk() {
         assert_eq!(risky(old, &new, "stranger"), [""; 0], "{old} -> {new}");
     }
     assert_eq!(risky("open: true, luns: a/a", "{}", "stranger"), ["target", "disk"]);
+}
+
+#[test]
+fn no_truncation_of_an_old_export_takes_a_disk_unconfirmed() {
+    for target in [OWN, GROUP, "open: true, luns: a/a"] {
+        let before = apply(&empty(), &spec(target).replace("a/a", "[a/a, a/b]"), false).unwrap();
+        let export = exported(&before);
+        let lines: Vec<&str> = export.trim_end().lines().filter(|line| !line.contains("image_id")).collect();
+        let cuts = (1..lines.len()).map(|length| lines[..length].join("\n"));
+        for cut in cuts.filter(|cut| parse(cut).is_ok()) {
+            assert!(!risky_on(&before, &cut, "host").is_empty(), "{cut}");
+        }
+        // Each LUN has two lines.
+        let (head, luns) = lines.split_at(lines.len() - 4);
+        let [without_last, without_first] =
+            [&luns[..2], &luns[2..]].map(|lun| [head, lun].concat().join("\n"));
+        assert_eq!(risky_on(&before, &without_last, "host"), ["end"]);
+        for edited in [without_first, format!("{without_last}\n{END_LINE}")] {
+            assert!(risky_on(&before, &edited, "host").is_empty(), "{edited}");
+        }
+    }
 }

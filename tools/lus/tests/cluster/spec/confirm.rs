@@ -12,7 +12,7 @@ fn all_risks_of_a_prune_are_listed() {
     site.apply("disks: {name: 'ram:r', size: 8M}\ntargets: {name: STORE, hosts: WEB, luns: 'ram:r'}", "")
         .data();
     site.log_in();
-    site.refuses("disks: 'ram:r'", "--prune", 16, "removing target STORE takes a disk from WEB");
+    site.needs_confirmation("disks: 'ram:r'", "--prune", 16, "removing target STORE takes a disk from WEB");
     for risk in ["destroys its data", "removing host WEB"] {
         site.refuses("{}", "--prune", 1, risk);
     }
@@ -63,7 +63,7 @@ fn prune_refuses_a_group_with_snapshots() {
 fn a_lower_keep_says_how_many_snapshots_it_deletes() {
     let site = with_snapshots(5);
     assert!(changed(&site.apply(&GROUP.replace("24", "5"), "")));
-    site.refuses(&GROUP.replace("24", "2"), "", 1, "3 snapshots");
+    site.needs_confirmation(&GROUP.replace("24", "2"), "", 1, "3 snapshots");
     let confirmed = site.apply(&GROUP.replace("24", "2"), REALLY);
     assert!(changed(&confirmed) && confirmed.stderr.contains("3 snapshots"), "{confirmed:?}");
 }
@@ -73,10 +73,10 @@ fn a_mistyped_name_is_not_a_new_image() {
     let site = Site::new();
     site.run("lu create POOL/data1 8M; rbd namespace create POOL/far");
     let spec = |name: &str| format!("disks:\n- {{name: POOL/{name}, size: 8M}}\n");
-    site.refuses(&spec("dtaa1"), "", 1, "did you mean POOL/data1?");
-    site.refuses(&spec("far/data1"), "--prune", 1, "lus lu migrate POOL/data1 POOL/far/data1");
+    site.needs_confirmation(&spec("dtaa1"), "", 1, "did you mean POOL/data1?");
+    site.needs_confirmation(&spec("far/data1"), "--prune", 1, "lus lu migrate POOL/data1 POOL/far/data1");
     for fine in [spec("data2"), spec("far/data1"), spec("dtaa1") + "- POOL/data1"] {
-        assert!(changed(&site.apply(&fine, "--dry-run")));
+        assert_eq!(site.apply(&fine, "--dry-run").json()["needs_confirmation"].as_bool(), Some(false));
     }
     assert!(changed(&site.apply(&spec("dtaa1"), REALLY)));
 }

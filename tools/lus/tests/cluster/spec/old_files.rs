@@ -37,7 +37,7 @@ fn a_renamed_or_trashed_image_is_named() {
     site.apply("{}", "--prune").data();
     all_refused(&site, &files, "its data in POOL/b");
     all_refused(&site, &[without(&files[1], &["id"])], "its data in POOL/b");
-    site.refuses("disks: {name: POOL/a, size: 8M}", "", 1, "its data in POOL/b");
+    site.needs_confirmation("disks: {name: POOL/a, size: 8M}", "", 1, "its data in POOL/b");
     // The copy inherits the metadata that names the identity.
     site.run("rbd cp POOL/b POOL/a");
     all_refused(&site, &files, "its data in POOL/b");

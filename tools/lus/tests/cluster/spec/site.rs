@@ -3,7 +3,7 @@
 use lus_map::{Epoch, Login, LoginWatermark};
 use lus_map_store::LoginStore;
 
-use super::{STORE, WEB, apply};
+use super::{STORE, WEB, apply, changed};
 use crate::support::{Fixture, Said, rbd};
 
 pub(super) const REALLY: &str = "--yes-i-really-mean-it";
@@ -43,6 +43,29 @@ impl Site {
     /// Asserts that the dry run and the real run both fail like this, and change neither the map nor the list of images.
     #[track_caller]
     pub(super) fn refuses(&self, spec: &str, options: &str, code: i32, message: &str) {
+        self.changes_nothing(|| {
+            for mode in ["--dry-run", ""] {
+                let said = self.apply(spec, &format!("{options} {mode}"));
+                assert!(said.failure(code).contains(&self.expand(message)), "{message}: {said:?}");
+            }
+        });
+    }
+
+    /// Like [`Self::refuses`], but the dry run lists the changes and only warns.
+    #[track_caller]
+    pub(super) fn needs_confirmation(&self, spec: &str, options: &str, code: i32, message: &str) {
+        let message = self.expand(message);
+        self.changes_nothing(|| {
+            let dry = self.apply(spec, &format!("{options} --dry-run"));
+            assert!(changed(&dry) && dry.stderr.contains(&message) && dry.stderr.contains(REALLY), "{dry:?}");
+            assert_eq!(dry.json()["needs_confirmation"].as_bool(), Some(true));
+            let said = self.apply(spec, options);
+            assert!(said.failure(code).contains(&message), "{message}: {said:?}");
+        });
+    }
+
+    #[track_caller]
+    fn changes_nothing(&self, commands: impl FnOnce()) {
         let images = || {
             self.f.runtime.block_on(async {
                 let pool = self.f.cluster().pool(&self.f.map_pool, None).await.unwrap();
@@ -51,10 +74,7 @@ impl Site {
         };
         let epoch = || self.f.runtime.block_on(self.f.store().latest()).ok().map(|map| map.epoch());
         let before = (images(), epoch());
-        for mode in ["--dry-run", ""] {
-            let said = self.apply(spec, &format!("{options} {mode}"));
-            assert!(said.failure(code).contains(&self.expand(message)), "{message}: {said:?}");
-        }
+        commands();
         assert_eq!((images(), epoch()), before);
     }
 
