@@ -36,6 +36,7 @@ use self::intent::{batch_change, batches, intents};
 use self::plan::{ChapSetting, Disk, Plan};
 use crate::auth::generate_secret;
 use crate::error::{Failure, Result};
+use crate::lu::create::provenance::Provenance;
 use crate::lu::{caps, create, image};
 use crate::output::{Reply, count};
 use crate::session::Session;
@@ -285,6 +286,7 @@ async fn prepare_lus(session: &Session, map: &LusMap, plan: &mut Plan) -> Result
     let lus: HashMap<LuName, &Lu> = map.lus().map(|lu| (lu.name(), lu)).collect();
     let (mut units, mut unfit) = (Vec::new(), Vec::new());
     let mut places = Vec::new();
+    let mut provenance = Provenance::read(session, map).await?;
     for (spec, disk) in plan.disks.clone() {
         let existing = lus.get(&LuName::Rbd(spec.clone())).copied();
         let fit = async {
@@ -292,6 +294,9 @@ async fn prepare_lus(session: &Session, map: &LusMap, plan: &mut Plan) -> Result
             let fit = create::validate_image(session, &names, &pool, &spec, disk.block_size).await?;
             report_size(plan, &pool, &spec, disk.size_bytes).await?;
             if let (None, Backend::Rbd { image_id, .. }) = (existing, &fit.backend) {
+                if let Some(why) = provenance.wwn_conflict(disk.wwn.as_str(), &pool, image_id).await? {
+                    return Err(Failure::invalid(why));
+                }
                 report_age(plan, &pool, &spec, image_id).await?;
             }
             Ok::<_, Failure>(fit)

@@ -2,7 +2,7 @@
 
 pub(crate) mod declared;
 pub(crate) mod layout;
-mod provenance;
+pub(crate) mod provenance;
 
 use lus_map::caps::{PoolAccess, PoolNamespace};
 use lus_map::change::lu::AddLu;

@@ -1,4 +1,4 @@
-//! Keeps `lus apply` from giving the identity of a removed disk to other content.
+//! Keeps `lus apply` and `lus import` from giving the identity of a removed disk to other content.
 //!
 //! No single source knows every removed disk, so all of these are consulted:
 //!
@@ -48,7 +48,7 @@ enum Tag {
 type TaggedImages = HashMap<Key, (Tag, String)>;
 
 /// The traces that removed disks have left in the cluster.
-pub(super) struct Provenance<'a> {
+pub(crate) struct Provenance<'a> {
     session: &'a Session,
     /// The LUs that the map's history has removed, oldest first.
     removed: Vec<Lu>,
@@ -63,7 +63,7 @@ pub(super) struct Provenance<'a> {
 }
 
 impl<'a> Provenance<'a> {
-    pub(super) async fn read(session: &'a Session, map: &LusMap) -> Result<Self> {
+    pub(crate) async fn read(session: &'a Session, map: &LusMap) -> Result<Self> {
         let mut removed = Vec::new();
         let last = if session.map_if_any().await?.is_some() { map.epoch().0 } else { 0 };
         let mut after = last.saturating_sub(INCREMENTS_KEPT);
@@ -179,6 +179,37 @@ impl<'a> Provenance<'a> {
         match tag != Some(Tag::Inherited) && (was_served || in_file.is_some()) {
             true => Err(refusal(disk, found, "this cluster has had, and whose image was not found")),
             false => Ok(()),
+        }
+    }
+
+    /// Says why `wwn` must not go to the image `found` of `pool`, if a removed disk had it with other content. A WWN is free
+    /// again once that content is deleted and no host has the disk.
+    pub(crate) async fn wwn_conflict(
+        &mut self,
+        wwn: &str,
+        pool: &Pool,
+        found: &str,
+    ) -> Result<Option<String>> {
+        let key = Key::Wwn(wwn.to_owned());
+        let elsewhere =
+            |place: String| format!("its WWN belongs to a removed disk that has its data in {place}");
+        if let Some(lu) = self.index.get(&key).map(|at| &self.removed[*at]) {
+            if matches!(&lu.backend, Backend::Rbd { image_id, .. } if image_id.as_str() == found) {
+                return Ok(None);
+            }
+            if let Some(place) = self.locate_lu(lu).await? {
+                return Ok(Some(elsewhere(place)));
+            }
+            let why =
+                "its WWN belongs to a deleted disk that a logged-in host still has; log the host out first";
+            return Ok(self.cached.contains(&Key::Id(lu.id)).then(|| why.to_owned()));
+        }
+        match self.search(pool, std::slice::from_ref(&key)).await? {
+            Some((Tag::Own, name)) => {
+                let is_original = tags(pool, found).await?.contains(&(key, Tag::Own));
+                Ok((!is_original).then(|| elsewhere(use_name(pool, &name))))
+            }
+            _ => Ok(None),
         }
     }
 
