@@ -133,7 +133,7 @@ class Steps(unittest.TestCase):
 
     def test_without_a_cluster_its_steps_are_skipped_with_the_reason(self):
         step = self.shell("true")
-        step.cluster = unittest.mock.Mock(ready=lambda context: Outcome(skipped=1, reason="no cluster"))
+        step.cluster = unittest.mock.Mock(run=lambda step, context: Outcome(skipped=1, reason="no cluster"))
         status, printed = self.run_all(step)
         self.assertEqual((status, printed.splitlines()[-1]), (0, "0 passed, 0 failed, 1 skipped"))
         self.assertIn("no cluster", printed)
