@@ -11,8 +11,6 @@ import qa
 
 # The key of the native reads in `Counts`. The other keys are the reasons why librbd served a read.
 NATIVE = "native"
-# A short run of the model test may end with restarted daemons and no mapped disk.
-MODEL_READS_MIN = 50
 
 Counts = collections.Counter[str]
 Status = Mapping[str, Any]
@@ -86,10 +84,9 @@ class Meter:
 
 
 @contextlib.contextmanager
-def expected(daemons: Daemons, say: Callable[[str], None], share: float = 0, reads_min: int = 0) -> Iterator[Meter]:
+def expected(daemons: Daemons, say: Callable[[str], None], share: float = 0) -> Iterator[Meter]:
     """Requires that more than `share` of the block's reads are native, unless no daemon has native reads enabled.
 
-    A block with fewer than `reads_min` counted reads is not judged.
     All daemons must be running at both ends of the block, and whenever the meter is sampled."""
     meter = Meter(lambda: enabled_statuses(daemons))
     is_enabled = meter.has_daemons
@@ -98,14 +95,11 @@ def expected(daemons: Daemons, say: Callable[[str], None], share: float = 0, rea
         say("native reads are not checked: no daemon has them enabled")
         return
     meter.sample()
-    if meter.total.total() < reads_min:
-        say(f"native reads are not checked: the daemons have counted only {describe(meter.total)} since they started")
-        return
     if meter.total[NATIVE] <= share * meter.total.total():
         raise qa.Failed(f"{f'at most {share:.0%} of the reads were' if share else 'no read was'} native: {describe(meter.total)}")
     say(f"{meter.total[NATIVE] / meter.total.total():.1%} of the reads were native: {describe(meter.total)}")
 
 
-def expected_locally(share: float = 0, reads_min: int = 0) -> contextlib.AbstractContextManager[object]:
+def expected_locally(share: float = 0) -> contextlib.AbstractContextManager[object]:
     """Like `expected`, for the cluster of the environment. The disk of QA_URL may belong to another gateway, so it is not checked."""
-    return contextlib.nullcontext() if os.environ.get("QA_URL") else expected(LocalDaemons(qa.Cluster.given()), qa.say, share, reads_min)
+    return contextlib.nullcontext() if os.environ.get("QA_URL") else expected(LocalDaemons(qa.Cluster.given()), qa.say, share)
