@@ -146,18 +146,20 @@ class Tiers:
     def full(self, on_change: bool = False) -> list[Step]:
         """The steps that --full adds to the gate. Steps that measure time come last and run alone.
 
-        `on_change` adds the checks of --soak that --changed and --only can select."""
+        `on_change` adds the steps of --soak that --changed and --only can select."""
         needs = (BUILD_RELEASE,)
         wanted = [check for check in Check.all() if check.tier == "full" or (on_change and check.tier == "changed")]
         # A check's time limit stands for its length.
         checks = [self._check(check, self._release_cluster, self._release, needs) for check in sorted(wanted, key=lambda check: -check.limit)]
         simulation = self._rust(lambda program: program.name == SIMULATION, env={"LUS_SIM_SEEDS": "200"})
         computing = {
-            "fuzz": self._command("nice", QA / "fuzz" / "run", "--seconds", "5", limit=LIMIT_CARGO),
             "microbench": self._command("nice", QA / "bench" / "micro", limit=LIMIT_CARGO, judge=_with_last_line),
             # Checks that run alone would otherwise build it while nothing else runs.
             "build lus-load": self._command("nice", self._cargo, "build", "--locked", "--release", "-p", "lus-load", limit=LIMIT_CARGO),
         }
+        if on_change:
+            # The instrumented build takes far longer than the run.
+            computing["fuzz"] = self._command("nice", QA / "fuzz" / "run", "--seconds", "5", limit=LIMIT_CARGO)
 
         def timing(context: Context) -> Outcome:
             environment = {**self._release_cluster.exports(), "LUS_TEST_TIMING": "1"}
