@@ -138,6 +138,8 @@ def _run(options):
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         raise Failure("tools/check is already running in this checkout", "wait for it, or use another clone") from None
+    # If the installation fails, --resume must find this run and not the one before it.
+    run.begin(chosen)
     needed = [packages.BUILD, packages.VENV, packages.TESTS]
     if any(step.cluster for step in chosen):
         needed += [packages.CLUSTER, packages.CLIENTS, packages.TEST_CLIENTS]

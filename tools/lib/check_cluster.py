@@ -20,6 +20,7 @@ class SharedCluster:
         self.name, self._folder, self._lusds, self._profile, self._keep = name, folder, lusds, profile, keep
         self.start_step, self.stop_step = f"{name} starts", f"{name} stops"
         self._started = False
+        self._crashes: set[str] = set()
 
     def exports(self) -> dict[str, str]:
         """The environment of `tools/vstart env`."""
@@ -45,15 +46,15 @@ class SharedCluster:
         return [*chosen[: users[0]], start, *chosen[users[0] : users[-1] + 1], stop, *chosen[users[-1] + 1 :]]
 
     def run(self, step: Step, context: Context) -> Outcome:
-        """Restarts the daemons that an earlier step left stopped, and runs `step`. It fails if a daemon crashes meanwhile."""
+        """Restarts the daemons that an earlier step left stopped, and runs `step`. It fails if a daemon has crashed since the previous step."""
         stopped = self.stopped()
         if stopped:
             context.note(f"restarts {' '.join(stopped)}")
             if self._vstart(context, "up", "--no-build").failed:
                 return Outcome(failed=1, reason=f"{' '.join(stopped)} did not start again")
-        before = set(Cluster(self._folder).crashes())
         outcome: Outcome = step.run(context)
-        if set(Cluster(self._folder).crashes()) - before:
+        before, self._crashes = self._crashes, set(Cluster(self._folder).crashes())
+        if self._crashes - before:
             return Outcome(failed=1, reason=f"a daemon crashed: see {self._folder}/crash")
         return outcome
 

@@ -92,8 +92,6 @@ def run_all(steps, logs, record=None, lanes=schedule.LANES):
     width = max((len(step.name) for step in steps), default=0)
     failures, skips, times = [], [], []
     not_passed, begun = set(), time.monotonic()
-    if record:
-        record.begin(steps)
     earlier = {name: result.outcome for name, result in record.results.items()} if record else {}
 
     def log_of(name):

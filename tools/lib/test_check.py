@@ -180,6 +180,7 @@ class Resume(unittest.TestCase):
             run, left = check.start_or_resume(plan, check._parser().parse_args(words), self.folder)
             for cluster in plan.clusters:
                 left = cluster.around(left)
+            run.begin(left)
             status = None
             with contextlib.suppress(KeyboardInterrupt):
                 status = steps.run_all(left, self.folder / "log", run, lanes=1)
