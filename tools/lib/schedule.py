@@ -16,6 +16,8 @@ class Scheduled(Protocol):
     name: str
     # False if the step must have the machine to itself.
     beside: bool
+    # True for a step that only computes, at the lowest priority. It takes no lane, and goes on beside steps that run alone.
+    background: bool
     # Steps that must have ended first. Names that are not part of the run are ignored.
     after: tuple[str, ...]
     # Like `after`, but these steps must also pass.
@@ -29,6 +31,11 @@ R = TypeVar("R")
 def next_step(steps: Sequence[Scheduled], running: set[int], ended: set[int], lanes: int = LANES) -> int | None:
     """The index of the first step that may start now. A step that runs alone waits for all earlier steps and holds back all later ones."""
     unfinished = {step.name for index, step in enumerate(steps) if index not in ended}
+    background = {index for index, step in enumerate(steps) if step.background}
+    for index in sorted(background - running - ended):
+        if unfinished.isdisjoint((*steps[index].after, *steps[index].needs)):
+            return index
+    running, ended = running - background, ended | background
     for index, step in enumerate(steps):
         if index in ended:
             continue
@@ -43,7 +50,7 @@ def run(steps: Sequence[S], start: Callable[[int], R], interrupt: Callable[[], N
     """Calls `start` with the index of each step and yields the results as the steps end. After an exception, `interrupt` must end the running steps."""
     running: dict[Future[R], int] = {}
     ended: set[int] = set()
-    with ThreadPoolExecutor(lanes) as pool:
+    with ThreadPoolExecutor(lanes + sum(step.background for step in steps)) as pool:
         try:
             while len(ended) < len(steps):
                 while (index := next_step(steps, set(running.values()), ended, lanes)) is not None:

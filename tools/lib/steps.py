@@ -21,6 +21,8 @@ _TAIL_LINES = 40
 # From SIGTERM to SIGKILL for a step that is over its limit; a check cleans up in it.
 _GRACE_SECONDS = 20
 _SLOWEST = 10
+# Each step has its own session, and Linux may share the CPU equally among sessions whatever their processes' priority (sched(7), autogroup).
+_LOWEST_PRIORITY = ("sh", "-c", '{ echo 19 >/proc/self/autogroup; } 2>/dev/null; exec nice -n 19 "$@"', "sh")
 # One prints at a time.
 _printing = threading.RLock()
 # Those that run. A terminal has one line for them: the first has it.
@@ -50,12 +52,14 @@ class Step:
     beside: bool = False
     after: tuple[str, ...] = ()
     needs: tuple[str, ...] = ()
+    background: bool = False
 
 
 class Context:
     """A running step, for what it calls: where its log is, and a line of progress."""
 
-    def __init__(self, label, log):
+    def __init__(self, label, log, background=False):
+        self.background = background
         self.label = label
         self.log = log
         self._begun = time.monotonic()
@@ -101,7 +105,7 @@ def run_all(steps, logs, record=None, lanes=schedule.LANES):
         number, step = index + 1, steps[index]
         log = log_of(step.name)
         log.write_text("")
-        context = Context(f"[{number:2}/{len(steps)}] {step.name:{width}}", log)
+        context = Context(f"[{number:2}/{len(steps)}] {step.name:{width}}", log, step.background)
         context.alive(force=not sys.stdout.isatty() and step.name == "build")
         _running.append(context)
         try:
@@ -206,7 +210,7 @@ def run_command(context, words, environment, limit, judge=by_status):
         log.write(f"$ {' '.join(words)}\n")
         log.flush()
         child = subprocess.Popen(
-            words,
+            [*_LOWEST_PRIORITY, *words] if context.background else words,
             cwd=pathlib.Path(__file__).resolve().parents[2],
             env=environment,
             stdin=subprocess.DEVNULL,

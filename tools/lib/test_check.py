@@ -1,6 +1,7 @@
 """Tests of how tools/check chooses and orders its steps."""
 
 import contextlib
+import dataclasses
 import fnmatch
 import io
 import os
@@ -132,6 +133,17 @@ class Schedule(unittest.TestCase):
         self.assertEqual(schedule.next_step(plan, set(), {0}), 1)
         self.assertIsNone(schedule.next_step(plan, {1}, {0}))
 
+    def test_a_background_step_takes_no_lane_and_holds_back_no_step(self):
+        plan = [Step("a", None, beside=True), Step("computes", None, background=True, after=("a",)), Step("b", None, beside=True), Step("alone", None)]
+        self.assertIsNone(schedule.next_step(plan, {0}, set(), lanes=1))
+        self.assertEqual(schedule.next_step(plan, {2}, {0}, lanes=1), 1)
+        self.assertEqual(schedule.next_step(plan, {1}, {0}, lanes=1), 2)
+        self.assertEqual(schedule.next_step(plan, {1}, {0, 2}), 3)
+
+    def test_a_background_step_has_the_lowest_priority(self):
+        step = Step("a", lambda context: steps.run_command(context, ["sh", "-c", '[ "$(nice)" = 19 ]'], os.environ, 600), background=True)
+        self.assertEqual(self.run_all([step])[0], 0)
+
     def test_a_waiting_step_is_overtaken(self):
         plan = [Step("a", None, beside=True), Step("b", None, beside=True, after=("a",)), Step("c", None, beside=True, after=("not in this run",))]
         self.assertEqual(schedule.next_step(plan, {0}, set()), 2)
@@ -180,6 +192,8 @@ class Resume(unittest.TestCase):
             run, left = check.start_or_resume(plan, check._parser().parse_args(words), self.folder)
             for cluster in plan.clusters:
                 left = cluster.around(left)
+            # One step at a time makes the point of an interruption exact.
+            left = [dataclasses.replace(step, background=False) for step in left]
             run.begin(left)
             status = None
             with contextlib.suppress(KeyboardInterrupt):

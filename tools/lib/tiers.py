@@ -50,6 +50,7 @@ LIMIT_SCRIPT = 600
 LIMIT_TESTS = 1800
 LIMIT_CHECK = 300
 LIMIT_SUITE = 1800
+LIMIT_BACKGROUND = 3 * 3600
 LIMIT_SOAK_JOB = 5400
 LIMIT_SOAK = 12 * 3600
 SKIPPED_STATUS = 77
@@ -151,15 +152,13 @@ class Tiers:
         wanted = [check for check in Check.all() if check.tier == "full" or (on_change and check.tier == "changed")]
         # A check's time limit stands for its length.
         checks = [self._check(check, self._release_cluster, self._release, needs) for check in sorted(wanted, key=lambda check: -check.limit)]
-        simulation = self._rust(lambda program: program.name == SIMULATION, env={"LUS_SIM_SEEDS": "200"})
-        computing = {
-            "microbench": self._command("nice", QA / "bench" / "micro", limit=LIMIT_CARGO, judge=_with_last_line),
-            # Checks that run alone would otherwise build it while nothing else runs.
-            "build lus-load": self._command("nice", self._cargo, "build", "--locked", "--release", "-p", "lus-load", limit=LIMIT_CARGO),
-        }
+        simulation = self._rust(lambda program: program.name == SIMULATION, env={"LUS_SIM_SEEDS": "200"}, limit=LIMIT_BACKGROUND)
+        computing = {"microbench": self._command(QA / "bench" / "micro", limit=LIMIT_BACKGROUND, judge=_with_last_line)}
         if on_change:
             # The instrumented build takes far longer than the run.
-            computing["fuzz"] = self._command("nice", QA / "fuzz" / "run", "--seconds", "5", limit=LIMIT_CARGO)
+            computing["fuzz"] = self._command(QA / "fuzz" / "run", "--seconds", "5", limit=LIMIT_BACKGROUND)
+        # Checks that run alone would otherwise build it while nothing else runs.
+        load = self._command("nice", self._cargo, "build", "--locked", "--release", "-p", "lus-load", limit=LIMIT_CARGO)
 
         def timing(context: Context) -> Outcome:
             environment = {**self._release_cluster.exports(), "LUS_TEST_TIMING": "1"}
@@ -168,10 +167,12 @@ class Tiers:
 
         return [
             self._build_release(),
-            Step("whole simulation", simulation, beside=True, needs=(BUILD,)),
+            Step("whole simulation", simulation, needs=(BUILD,), background=True),
+            # A fuzz target fails if one input takes too long, so it cannot run at the lowest priority.
+            *(Step(name, run, beside=True, after=needs, background=name != "fuzz") for name, run in computing.items()),
             # The long steps start first, so that none is left to wait for at the end.
             *(self._suite(f"suite {name}", name, "--filter", job, *_fragment(name, fragment)) for name, (job, fragment) in FULL_JOBS.items()),
-            *_in_order(computing, after=needs),
+            Step("build lus-load", load, beside=True, after=needs),
             Step("qa runner", self._command(QA / "tests" / "test_runner.py", env=self._release, limit=LIMIT_SUITE), beside=True, needs=needs),
             *(self._suite(f"suite {name}", name) for name in FULL_SUITES),
             *(check for check in checks if check.beside),
@@ -207,8 +208,8 @@ class Tiers:
     def _command(self, *words: object, env: Mapping[str, str] | None = None, limit: int = LIMIT_SCRIPT, judge: Judge = steps.by_status) -> Run:
         return lambda context: steps.run_command(context, words, env or self._dev, limit, judge)
 
-    def _rust(self, wanted: Callable[[Program], bool], *arguments: str, env: Mapping[str, str] | None = None) -> Run:
-        return lambda context: self._tests.run(context, wanted, arguments, env or {}, LIMIT_TESTS)
+    def _rust(self, wanted: Callable[[Program], bool], *arguments: str, env: Mapping[str, str] | None = None, limit: int = LIMIT_TESTS) -> Run:
+        return lambda context: self._tests.run(context, wanted, arguments, env or {}, limit)
 
     def _build_release(self) -> Step:
         words = ("nice", self._cargo, "build", "--locked", *build.arguments("release"))
