@@ -6,6 +6,7 @@ import os
 import socket
 import struct
 import subprocess
+import threading
 from collections.abc import Callable, Iterator, Sequence
 
 import clusters
@@ -99,9 +100,15 @@ def managed(daemon: clusters.Lusd, *flags: object) -> Iterator[None]:
     address = f"lus-qa-notify-{os.getpid()}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(f"\0{address}")
-        start_with(daemon, f"NOTIFY_SOCKET=@{address}", *flags, wait=False)
-        yield
-    # The socket is closed first: nobody reads it, and a full one would block the daemon.
+        # A full socket would block the daemon. It holds ten messages, which is about three attempts to start.
+        reader = threading.Thread(target=lambda: list(iter(lambda: manager.recv(4096), b"")))
+        reader.start()
+        try:
+            start_with(daemon, f"NOTIFY_SOCKET=@{address}", *flags, wait=False)
+            yield
+        finally:
+            manager.shutdown(socket.SHUT_RD)
+            reader.join()
     daemon.stop()
     daemon.start()
 
