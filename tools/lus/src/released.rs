@@ -56,7 +56,7 @@ const ALTERNATIVES: &[(&str, [&str; 2])] = &[
     ("[<networks>...] [--off]", ["<networks>...", "--off"]),
     ("[--host <initiator_iqn>] [--group <group>]", ["[--host <initiator_iqn>]", "[--group <group>]"]),
     ("[<lu>] [--group <group>]", ["<lu>", "--group <group>"]),
-    ("[<to>] [--data-pool <pool>] [--abort]", ["[<to>] [--data-pool <pool>]", "--abort"]),
+    ("[<to>] [--data-pool <pool>] [--abort]", ["<to> [--data-pool <pool>]", "--abort"]),
     ("portal add <address>", ["portal add 192.0.2.1/24", "portal add 2001:db8::1/64"]),
     ("group clone <source> <new>", ["group clone db@monday test", "group clone db@1 db2"]),
 ];
