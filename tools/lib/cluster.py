@@ -338,7 +338,10 @@ class Cluster:
                 for i in range(self.state["osds"])
                 if i not in known
             ]
-            for name, pg_num in [("rbd", 32), (".lus", 8), *((name, 16) for name in self.state["pools"])]:
+            # rbd comes first, so that it gets the ID that the maps in qa/released have for it.
+            if "rbd" not in pools:
+                self._create_pool(rados, "rbd", 32)
+            for name, pg_num in [(".lus", 8), *((name, 16) for name in self.state["pools"])]:
                 if name not in pools:
                     jobs.append(pool.submit(self._create_pool, rados, name, pg_num))
             for job in jobs:
