@@ -292,7 +292,7 @@ mod tests {
                 .into()
         };
         let rbd = [(PoolNamespace::new("rbd", ""), PoolAccess::Images)];
-        // What vstart and the manual of earlier versions gave is enough.
+        // The caps that vstart and the manual of earlier versions gave are enough.
         for whole in [
             of(
                 "allow profile rbd, allow r, allow command 'config-key get' with key prefix 'lus/'",

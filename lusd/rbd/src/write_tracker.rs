@@ -8,7 +8,7 @@ use lusd_native::{ImageRange, Service};
 
 use crate::listed_objects::ListedObjects;
 
-/// What a change does to librbd's object map.
+/// The effect of a change on librbd's object map.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Change {
     /// Data is written. After a success the map lists the objects.

@@ -19,7 +19,7 @@ type Images = HashMap<String, ImageSpec>;
 /// The LUNs that an initiator sees, by number and path of the storage object. The value is true for a writable LUN.
 type View<'a> = BTreeMap<(u64, &'a str), bool>;
 
-/// What one portal group grants to the host of one ACL, or in demo mode to all other initiators.
+/// The access that one portal group grants to the host of one ACL, or in demo mode to all other initiators.
 struct Grant<'a> {
     tag: u64,
     auth: &'a Auth,

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::error::{Failure, Result};
 use crate::size::Size;
 
-/// What a command adds to a pool, without replicas or parity.
+/// The usage that a command adds to a pool, without replicas or parity.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::lu) struct Need {
     pub(in crate::lu) bytes: u64,
