@@ -11,6 +11,7 @@ use lusd_scsi::AccessState;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::single_path::SinglePath;
+use crate::pause;
 use crate::portals::Portal;
 use crate::reservations::{Out, Who};
 use crate::target::{Answer, Ask, Connection, Message};
@@ -49,6 +50,8 @@ struct Host {
     shut_out: bool,
     /// Set if the host uses a floating portal instead of `connections`.
     single_path: Option<SinglePath>,
+    /// How many of a thousand writes follow a pause.
+    pauses: u32,
 }
 
 /// Runs for as long as the simulation does. With a `portal`, that is the host's only path.
@@ -58,6 +61,7 @@ pub(crate) async fn run(
     index: usize,
     blocks: Vec<usize>,
     portal: Option<Arc<Portal>>,
+    pauses: u32,
 ) {
     let (connections, settled, shut_out) = (BTreeMap::new(), false, false);
     let single_path = portal.map(|portal| SinglePath { portal, connection: None });
@@ -74,6 +78,7 @@ pub(crate) async fn run(
         settled,
         shut_out,
         single_path,
+        pauses,
     };
     loop {
         sleep(host.world.sim.ms(10..=300)).await;
@@ -120,10 +125,20 @@ impl Host {
         if let Some(single_path) = &mut self.single_path {
             return single_path.ask(tag, lu, ask, patience).await;
         }
+        let sim = &self.world.sim;
+        let pauses = matches!(ask, Ask::Write { .. }) && sim.chance(self.pauses);
+        if pauses {
+            sleep(sim.ms(3000..=5000)).await;
+        }
         let end = Instant::now() + patience;
         sleep(Duration::from_millis(1)).await;
         let connection = self.connections.get_mut(&path)?;
-        let sent = connection.commands.try_send(Message::Command { tag, lu, ask });
+        let sent = if pauses {
+            pause::send(sim, connection, (tag, lu, ask), patience);
+            Ok(())
+        } else {
+            connection.commands.try_send(Message::Command { tag, lu, ask })
+        };
         let mut answer = None;
         while sent.is_ok() {
             match timeout_at(end, connection.answers.recv()).await {
@@ -138,6 +153,7 @@ impl Host {
         }
         if answer.is_none()
             && let Some(connection) = self.connections.remove(&path)
+            && !pauses
         {
             // Behind all that was sent before.
             let _ = connection.commands.try_send(Message::Close);

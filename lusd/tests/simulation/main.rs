@@ -14,7 +14,7 @@
 //! | processes, threads, and the wiring of an instance | [`process`], [`daemon`] |
 //! | RADOS and librbd | [`rados`], [`objects`], [`image`], [`ceph`] |
 //! | the network, heartbeats, and iSCSI sessions between daemons | [`links`], [`peer_session`] |
-//! | a command's path from the host to the gate or the forwarder | [`target`], [`reserve`], [`forward`] |
+//! | a command's path from the host to the gate or the forwarder | [`target`], [`pause`], [`reserve`], [`forward`] |
 //! | the addresses of floating portals, and the agent that holds them | [`portals`] |
 //!
 //! The last three rows model code that is tied to sockets and shard threads. They follow its order of steps and its timeouts, and
@@ -37,6 +37,7 @@ mod links;
 mod locks;
 mod objects;
 mod oracle;
+mod pause;
 mod peer_session;
 mod portals;
 mod process;

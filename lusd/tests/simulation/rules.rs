@@ -50,6 +50,12 @@ rules! {
     Drained,
     /// Who stood still resets its sessions.
     StallBound,
+    /// A write that arrives after a network outage gets BUSY, even if its host still answers an R2T.
+    OutageRefused,
+    /// A TCP acknowledgement does not confirm a write that arrived after a silence.
+    TcpAckIsNoProof,
+    /// Neither does the reply to a ping.
+    PingIsNoProof,
     /// What another daemon sent is too old by the owner's clock.
     ForwardAge,
     /// An owner lets go of what a silent daemon sent.

@@ -19,6 +19,8 @@ use crate::{host, portals};
 
 /// Of the runs whose faults are drawn from the seed, those whose seed is a multiple of this have floating portals.
 const PORTAL_SEEDS: u64 = 3;
+/// Likewise for a host that pauses before some of its writes.
+const PAUSE_SEEDS: u64 = 2;
 
 /// What happens in a run.
 #[derive(Clone, Copy, Debug, Default)]
@@ -62,6 +64,8 @@ pub(crate) enum Scene {
     PortalLeavesForwarder,
     /// A floating portal moves away from a stopped forwarder, which takes over the LU and misses the map change.
     PortalLeavesNextOwner,
+    /// A host often pauses before a write, and its network delays some of these writes.
+    HostPauses,
 }
 
 /// How a run is made.
@@ -146,10 +150,15 @@ async fn simulate(plan: Plan, sim: Arc<Sim>) -> Outcome {
         world.launch(&site, None);
         sleep(sim.ms(0..=500)).await;
     }
+    let pauses = match plan.scene {
+        Scene::HostPauses => 200,
+        Scene::BySeed if plan.seed.is_multiple_of(PAUSE_SEEDS) => 30,
+        _ => 0,
+    };
     for lu in 0..lus {
-        tokio::spawn(host::run(world.clone(), lu, 0, vec![0], None));
+        tokio::spawn(host::run(world.clone(), lu, 0, vec![0], None, pauses));
         let portal = has_portals.then(|| world.portals[lu % portals].clone());
-        tokio::spawn(host::run(world.clone(), lu, 1, vec![1, 2], portal));
+        tokio::spawn(host::run(world.clone(), lu, 1, vec![1, 2], portal, 0));
     }
     let mut reached = false;
     match plan.scene {
@@ -284,7 +293,7 @@ async fn again_and_again(world: &Arc<World>, scene: Scene) {
             }
             Scene::PortalLeavesForwarder => portals::move_from_stopped_forwarder(world).await,
             Scene::PortalLeavesNextOwner => portals::move_from_next_owner(world).await,
-            Scene::BySeed | Scene::Step(..) => {}
+            Scene::BySeed | Scene::Step(..) | Scene::HostPauses => {}
         }
         sleep(world.sim.ms(20_000..=30_000)).await;
     }

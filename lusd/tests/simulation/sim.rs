@@ -50,10 +50,14 @@ pub(crate) enum Case {
     WriteRepeated,
     /// A daemon resets a session, or refuses its login, because the session's floating portal has moved.
     SessionSuperseded,
+    /// A host confirms a write that it sent after a pause.
+    WriteConfirmed,
+    /// A host is asked to confirm a write that it has abandoned.
+    WriteUnconfirmed,
 }
 
 impl Case {
-    pub(crate) const ALL: [Self; 9] = [
+    pub(crate) const ALL: [Self; 11] = [
         Self::ChangeAfterMove,
         Self::ChangeAfterFailover,
         Self::ChangeForwarded,
@@ -63,6 +67,8 @@ impl Case {
         Self::ConnectsOneWay,
         Self::WriteRepeated,
         Self::SessionSuperseded,
+        Self::WriteConfirmed,
+        Self::WriteUnconfirmed,
     ];
 }
 

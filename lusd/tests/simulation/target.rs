@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::daemon::Daemon;
 use crate::image::Image;
+use crate::pause::Silence;
 use crate::process::Process;
 use crate::reservations::{Book, Out, Who};
 use crate::rules::Rule;
@@ -139,6 +140,8 @@ pub(crate) enum Message {
         lu: usize,
         ask: Ask,
     },
+    /// A write, with its tag and LU, that ends a silence of the connection.
+    AfterSilence((u64, usize, Ask), Silence),
     /// A command that another daemon forwards for its host.
     Forwarded {
         tag: u64,
@@ -319,6 +322,14 @@ impl Daemon {
         }
         let _ = granted.send(());
         let mut forwarder = None;
+        let mut start = |command: (u64, usize, Ask), came: Instant| {
+            if self.serves(command.1) {
+                return self.execute(&session, command, came, Answer::NotReady);
+            }
+            forwarder = forwarder.take().or_else(|| self.forwarder(&session));
+            let forward = self.clone().forward(forwarder.clone(), session.clone(), command, came);
+            self.process.spawn(session.shard.thread.gate(forward));
+        };
         while let Some(message) = inbox.recv().await {
             if !session.goes_on(&self.sim) {
                 break;
@@ -330,20 +341,12 @@ impl Daemon {
                     let access = unit.map_or(AccessState::Standby, |unit| unit.scsi.access());
                     session.answer(tag, Answer::Access(access));
                 }
-                Message::Command { tag, lu, ask } if self.serves(lu) => {
-                    self.execute(&session, (tag, lu, ask), Instant::now(), Answer::NotReady);
-                }
-                Message::Command { tag, lu, ask } => {
-                    forwarder = forwarder.or_else(|| self.forwarder(&session));
-                    // Read the clock now: the process may be stopped before the new task first runs.
-                    let forward = self.clone().forward(
-                        forwarder.clone(),
-                        session.clone(),
-                        (tag, lu, ask),
-                        Instant::now(),
-                    );
-                    self.process.spawn(session.shard.thread.gate(forward));
-                }
+                Message::Command { tag, lu, ask } => start((tag, lu, ask), Instant::now()),
+                Message::AfterSilence(command, silence) => match silence.confirm(&self.sim).await {
+                    Some(_) if !session.goes_on(&self.sim) => break,
+                    Some(came) => start(command, came),
+                    None => session.answer(command.0, Answer::NotReady),
+                },
                 Message::Forwarded { tag, header, ask } => self.execute_forwarded(&session, tag, header, ask),
             }
         }

@@ -273,6 +273,9 @@ const SHOWN: &[Shown] = &[
     fault(&[Rule::RecordCompared], Scene::Unanswered, &[Kind::Record]),
     fault(&[Rule::Drained], Scene::Slow, &[Kind::ReleasedInside]),
     fault(&[Rule::StallBound], Scene::Shard(STUCK), &[Kind::Undone]),
+    fault(&[Rule::OutageRefused], Scene::HostPauses, &[Kind::Undone]),
+    fault(&[Rule::TcpAckIsNoProof], Scene::HostPauses, &[Kind::Undone]),
+    fault(&[Rule::PingIsNoProof], Scene::HostPauses, &[Kind::Undone]),
     fault(&[Rule::ForwardOnce], Scene::Step("forwarded", CRASH), &[Kind::Twice]),
     // Either stands in for the other.
     fault(&[Rule::ForwardAge, Rule::ForwardLetGo], Scene::Step("forward", PART), &[Kind::Undone]),

@@ -1,0 +1,76 @@
+//! A write that ends a silence of its connection (decision 9): the host's and the network's part, and a model of the rule in
+//! `lusd_iscsi_tcp::connection::keepalive`.
+//!
+//! The host is the worst case. It abandons a write without an abort, keeps the connection, and may still answer pings on it.
+
+use std::time::Duration;
+
+use lusd_block::service::STALL_BOUND;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::rules::Rule;
+use crate::sim::{Case, Sim};
+use crate::target::{Ask, Connection, Message};
+
+/// A host's answer to the ping and the R2T that follow a silence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reply {
+    /// Only TCP acknowledges.
+    Nothing,
+    Ping,
+    DataOut,
+}
+
+/// The daemon's view of a silence that has just ended.
+pub(crate) struct Silence {
+    /// True if the host's TCP responded throughout.
+    is_pause: bool,
+    challenge: oneshot::Sender<()>,
+    reply: oneshot::Receiver<Reply>,
+}
+
+impl Silence {
+    /// Holds a write until the host confirms it. Returns when the host was last known to wait, or `None` for BUSY.
+    pub(crate) async fn confirm(self, sim: &Sim) -> Option<Instant> {
+        if !self.is_pause && !sim.breaks(Rule::OutageRefused) {
+            return None;
+        }
+        let asked = Instant::now();
+        self.challenge.send(()).ok()?;
+        let is_confirmed = match timeout(STALL_BOUND, self.reply).await.ok()?.ok()? {
+            Reply::Nothing => sim.breaks(Rule::TcpAckIsNoProof),
+            Reply::Ping => sim.breaks(Rule::PingIsNoProof),
+            Reply::DataOut => true,
+        };
+        sim.count(if is_confirmed { Case::WriteConfirmed } else { Case::WriteUnconfirmed });
+        (is_confirmed && asked.elapsed() <= STALL_BOUND).then_some(asked)
+    }
+}
+
+/// Sends a write after a pause, over a network that the seed chooses. The host waits for the write for `patience`.
+pub(crate) fn send(sim: &Sim, connection: &Connection, command: (u64, usize, Ask), patience: Duration) {
+    let (is_pause, delay, reply_delay) = match sim.index(4) {
+        // An outage, after which the network is slow.
+        0 => (false, sim.ms(3000..=7000), sim.ms(0..=2900)),
+        // A path that loses only large segments, until the host has given up.
+        1 => (true, patience + sim.ms(0..=3000), sim.ms(0..=2)),
+        // A healthy network, and a host that answers late or at once.
+        2 => (true, Duration::ZERO, sim.ms(0..=8000)),
+        _ => (true, Duration::ZERO, sim.ms(0..=2)),
+    };
+    let after_timeout = if sim.chance(500) { Reply::Ping } else { Reply::Nothing };
+    let (commands, end) = (connection.commands.clone(), Instant::now() + patience);
+    let ((challenge, challenged), (replies, reply)) = (oneshot::channel(), oneshot::channel());
+    tokio::spawn(async move {
+        sleep(delay).await;
+        let _ = commands.try_send(Message::AfterSilence(command, Silence { is_pause, challenge, reply }));
+        if challenged.await.is_ok() {
+            let reply = if Instant::now() < end { Reply::DataOut } else { after_timeout };
+            sleep(reply_delay).await;
+            let _ = replies.send(reply);
+            // Keep the connection open while the daemon acts on the reply.
+            sleep(STALL_BOUND).await;
+        }
+    });
+}
