@@ -12,6 +12,7 @@ mod change_shard;
 mod end;
 mod keepalive;
 mod login;
+mod pause;
 
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -43,6 +44,7 @@ use tracing::{Instrument, debug, info, info_span, warn};
 
 use self::end::End;
 use self::keepalive::Probe;
+use self::pause::NetworkWatch;
 use crate::service::IscsiService;
 use crate::shard_state::ShardState;
 use crate::socket::TimedSocket;
@@ -169,6 +171,10 @@ struct Connection {
     /// The outstanding NOP-In ping, sent after a gap in received data. The reply proves that the initiator is still
     /// alive.
     probe: Option<Probe>,
+    /// Set while the host ignores a ping.
+    watch: Option<NetworkWatch>,
+    /// True while commands that arrived after a pause may be waiting for the host's confirmation.
+    has_held_tasks: bool,
     tasks: Option<Tasks>,
     /// Guard that keeps the host listed as logged in, so that the LUN numbers it has cached are not reused. Set at
     /// login.
@@ -245,6 +251,8 @@ impl Connection {
         Self {
             proto: lusd_iscsi::Connection::new(iscsi.clone(), now, seed),
             probe: None,
+            watch: None,
+            has_held_tasks: false,
             inbox: Inbox::new(notify.clone()),
             memory: ConnectionMemory::new(
                 service.tasks.memory_for(via.as_ref()),
@@ -298,7 +306,9 @@ impl Connection {
                     // The `select!` below would be ready at once, starving timers and other tasks on the shard, so
                     // yield explicitly.
                     tokio::task::yield_now().await;
-                    self.poll_timers();
+                    if let Err(end) = self.poll_timers() {
+                        return end;
+                    }
                     continue;
                 }
                 Err(end) => return end,
@@ -325,7 +335,7 @@ impl Connection {
                 () = memory.freed(), if waits_for_memory => {}
                 () = until(next_admission), if next_admission.is_some() => {}
                 () = &mut timer => {
-                    self.poll_timers();
+                    if let Err(end) = self.poll_timers() { return end }
                     last_poll = clock::now();
                     timer.as_mut().reset(self.next_timer_poll(last_poll).into());
                 }
@@ -421,13 +431,13 @@ impl Connection {
                     received.extend_from_slice(&target.buf[target.buf.len() - n..]);
                 }
                 self.proto.received(n);
-                let gap_ended = {
+                let silence = {
                     let mut arrivals = self.socket.arrivals.borrow_mut();
                     arrivals.received(now, n);
-                    arrivals.take_gap_ended()
+                    arrivals.take_silence()
                 };
-                if gap_ended {
-                    self.begin_probe()?;
+                if let Some(silence) = silence {
+                    self.begin_probe(silence)?;
                 }
                 Ok(true)
             }
@@ -484,7 +494,17 @@ impl Connection {
         let mut now = clock::now();
         while let Some(event) = self.proto.poll(now) {
             if self.probe.is_some() {
-                self.check_probe(now);
+                self.check_probe(now)?;
+                if let ProtocolEvent::Command(command) = &event
+                    && self.probe.is_some()
+                    && self.via.is_none()
+                    && command.bidi_read_length.is_none()
+                {
+                    match self.dispatch(Event::CommandAfterSilence(command.clone()), now)? {
+                        Flow::Taken => continue,
+                        Flow::NoMemory => return Ok(()),
+                    }
+                }
             }
             match event {
                 ProtocolEvent::Login(request) => {
@@ -577,9 +597,9 @@ impl Connection {
             }
         }
         if self.probe.is_some() && !self.proto.is_probing() {
-            // The initiator's reply to the probe (NOP-In) produces no protocol event, but an EXTENDED COPY may be
-            // waiting for that reply.
-            self.check_probe(now);
+            // The initiator's reply to the probe (NOP-In) produces no protocol event, but an EXTENDED COPY or a held
+            // command may be waiting for that reply.
+            self.check_probe(now)?;
         }
         if !self.proto.is_waiting() && !self.proto.is_output_full() {
             let mut arrivals = self.socket.arrivals.borrow_mut();

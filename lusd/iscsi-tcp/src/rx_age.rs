@@ -44,11 +44,22 @@ pub(crate) struct RxAgeTracker {
     /// Start of the receive gap (a silence longer than `bound`) that preceded the current input. Cleared when the
     /// initiator answers a ping sent after the gap.
     gap_start: Option<Instant>,
-    /// Set when input arrives after a gap. Cleared by `take_gap_ended`.
-    gap_ended: bool,
+    /// The longest silence that input has ended since the last call of `take_silence`.
+    ended: Option<Silence>,
+    /// Length from which a silence is reported.
+    silence_min: Duration,
     /// The stall bound: the maximum age of input. Input that stays unprocessed for longer is stale, and a longer
     /// silence on the connection counts as a receive gap.
     bound: Duration,
+}
+
+/// A time without input.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Silence {
+    /// Over three quarters of the stall bound. The input after it is not late, but has little time left.
+    Short,
+    /// Longer than the stall bound: a receive gap.
+    Gap,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -72,7 +83,8 @@ impl RxAgeTracker {
             last_heard: now,
             end: 0,
             gap_start: None,
-            gap_ended: false,
+            ended: None,
+            silence_min: bound / 4 * 3,
             bound,
         }
     }
@@ -88,18 +100,26 @@ impl RxAgeTracker {
     /// notes a receive gap: the input may have been held up in the network.
     fn advance_to(&mut self, now: Instant, end: u64) {
         if end > self.end {
-            if now.saturating_duration_since(self.last_heard) > self.bound {
-                self.gap_start.get_or_insert(self.last_heard);
-                self.gap_ended = true;
+            if now.saturating_duration_since(self.last_heard) > self.silence_min {
+                self.end_silence(now);
             }
             (self.end, self.last_heard) = (end, now);
         }
     }
 
-    /// Returns true if input has resumed after a long silence (a receive gap), and clears that flag.
+    #[cold]
+    fn end_silence(&mut self, now: Instant) {
+        let is_gap = now.saturating_duration_since(self.last_heard) > self.bound;
+        if is_gap {
+            self.gap_start.get_or_insert(self.last_heard);
+        }
+        self.ended = self.ended.max(Some(if is_gap { Silence::Gap } else { Silence::Short }));
+    }
+
+    /// Returns the silence that input has ended since the last call, if any.
     #[inline]
-    pub(crate) fn take_gap_ended(&mut self) -> bool {
-        std::mem::take(&mut self.gap_ended)
+    pub(crate) fn take_silence(&mut self) -> Option<Silence> {
+        self.ended.take()
     }
 
     /// Returns the last time at which the initiator was known to be alive. Input after a long silence (a receive gap)
@@ -108,16 +128,21 @@ impl RxAgeTracker {
         self.gap_start.unwrap_or(self.last_heard)
     }
 
+    /// Returns true from the end of a receive gap until [`RxAgeTracker::clear_gap`].
+    pub(crate) fn is_in_gap(&self) -> bool {
+        self.gap_start.is_some()
+    }
+
     /// Stops treating input as possibly delayed by a long silence (a receive gap). Called when the initiator has
-    /// answered a ping, which proves that further input was sent after the gap.
-    pub(crate) fn clear_gap(&mut self) {
-        (self.gap_start, self.sent_after) = (None, self.since);
+    /// answered a request of the time `asked`, which proves that further input was sent after that time.
+    pub(crate) fn clear_gap(&mut self, asked: Instant) {
+        (self.gap_start, self.sent_after) = (None, self.sent_after.max(asked));
     }
 
     /// Restarts the detection of receive gaps (long silences) when the initiator is first allowed to send commands.
     /// Time that the initiator spent waiting for the login response is not a gap.
     pub(crate) fn restart_gap_detection(&mut self, now: Instant) {
-        (self.gap_start, self.gap_ended) = (None, false);
+        (self.gap_start, self.ended) = (None, None);
         (self.sent_after, self.last_heard) = (self.since, now);
     }
 
@@ -259,7 +284,7 @@ mod tests {
             (from..ms).step_by(250).for_each(|idle| assert!(!line.round(idle, u64::MAX)));
             line.socket = 48;
             assert!(!line.round(ms, u64::MAX), "what is read at once is not stale");
-            line.arrivals.take_gap_ended()
+            line.arrivals.take_silence() == Some(Silence::Gap)
         };
         assert!(!comes_at(&mut line, 0, 3_000));
         // Of a pause that is none yet what comes after it has its age all the same.
@@ -274,7 +299,7 @@ mod tests {
         // Each silence has an end of its own: who had answered by then may have been cut off again.
         assert!(comes_at(&mut line, 9_500, 12_500));
         assert_eq!(line.since(), 5_900);
-        line.arrivals.clear_gap();
+        line.arrivals.clear_gap(line.begun + Duration::from_millis(12_500));
         assert!(line.since() >= 12_000);
         assert_eq!(line.arrivals.last_heard(), line.begun + Duration::from_millis(12_500));
         // An initiator that could not speak was not silent.

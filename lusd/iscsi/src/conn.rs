@@ -7,6 +7,7 @@
 //! ```
 
 mod command;
+mod confirm;
 mod data_in;
 mod data_out;
 mod login;
@@ -129,6 +130,10 @@ pub struct Connection {
     login: Option<Box<Login>>,
     session_type: SessionType,
     params: Params,
+    /// The largest write that [`Connection::accept_whole`] takes.
+    whole_bytes_max: u32,
+    /// Transfer tag of the probe that new Data-Out transfers must confirm. See [`Connection::require_confirmation`].
+    confirms_probe: Option<u32>,
     cid: u16,
     session: Session,
     tsih: u16,
@@ -173,6 +178,8 @@ impl Connection {
             login: Some(Box::new(Login::new(config.clone()))),
             session_type: SessionType::Normal,
             params: Params::default(),
+            whole_bytes_max: 0,
+            confirms_probe: None,
             cid: 0,
             session: Session::new(&config),
             tsih: 0,

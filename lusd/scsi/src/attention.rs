@@ -291,10 +291,29 @@ impl NexusAttentions {
         self.publish(&queue);
     }
 
+    /// Returns true if no unit attention is pending.
+    #[inline]
+    pub(crate) fn is_quiet(&self, log: &AttentionLog) -> bool {
+        self.quiet_at.load(Ordering::Acquire) == log.generation.load(Ordering::Acquire)
+    }
+
+    /// Implements [`crate::NexusLu::keep_path_attentions`].
+    #[cold]
+    pub(crate) fn keep_for_path(&self, log: &AttentionLog) -> bool {
+        const OF_PATH: u16 = 1 << UnitAttention::ReportedLunsDataHasChanged as u16
+            | 1 << UnitAttention::AsymmetricAccessStateChanged as u16;
+        let latest = lock(&log.latest);
+        let mut queue = lock(&self.queue);
+        queue.absorb(&latest, log.generation.load(Ordering::Acquire));
+        queue.pending.0 &= OF_PATH | 1 << UnitAttention::PowerOn as u16;
+        self.publish(&queue);
+        queue.pending.0 & OF_PATH != 0
+    }
+
     /// Removes and returns the next unit attention to report. Costs two atomic loads if none is pending.
     #[inline]
     pub(crate) fn take(&self, log: &AttentionLog) -> Option<CheckCondition> {
-        if self.quiet_at.load(Ordering::Acquire) == log.generation.load(Ordering::Acquire) {
+        if self.is_quiet(log) {
             return None;
         }
         self.take_pending(log)

@@ -49,7 +49,7 @@ pub use crate::lu::{
     LogicalUnitError, MAX_TRANSFER_BYTES, Naa, Operation, SERIAL_BYTES_MAX, SpaceUsage,
 };
 pub use crate::lun::Lun;
-pub use crate::nexus::{NexusLu, SessionAttentions};
+pub use crate::nexus::NexusLu;
 pub use crate::plan::{Context, NextStep, Parameters, Plan, SessionView, Step, Unit, plan};
 pub use crate::port::{TARGET_NAME_BYTES_MAX, TargetPort, TaskManagementFunctions};
 pub use crate::reservation::{
@@ -64,7 +64,7 @@ pub use crate::sense::{
 pub use crate::sense_data::SenseData;
 pub use crate::spc::{CopyRecord, CopyStep, ExtendedCopy, Target};
 pub use crate::status::Status;
-pub use crate::table::{Flags, Row, commands, is_repeatable};
+pub use crate::table::{Flags, LateEffect, Row, commands, is_repeatable, late_effect};
 
 /// Page codes of the VPD pages that INQUIRY serves.
 pub fn vpd_pages() -> impl Iterator<Item = u8> {

@@ -391,6 +391,8 @@ impl LogicalUnit {
     /// follows from the access state. An LU that is changing owner reports ASYMMETRIC ACCESS STATE TRANSITION, so that
     /// hosts query the ALUA states and retry on the new path. Reporting STANDBY would make hosts fail this path.
     pub fn not_serving_sense(&self, nexus: Option<&NexusLu>) -> CheckCondition {
+        // Wait until a concurrent `set_access` has raised its unit attention, or the retry would be refused too.
+        drop(self.alua.read());
         let attention = nexus
             .and_then(|nexus| nexus.take_only(&self.attentions, UnitAttention::AsymmetricAccessStateChanged));
         attention.unwrap_or_else(|| {

@@ -100,17 +100,19 @@ impl NexusLu {
         self.member.attentions.forget(UnitAttention::ReportedLunsDataHasChanged);
     }
 
-    /// Discards this nexus's pending unit attentions, because another daemon serves the LU and reports its own. Returns
-    /// those that concern the session rather than the LU: POWER ON and REPORTED LUNS DATA HAS CHANGED.
-    pub fn drain_attentions(&self, lu: &crate::LogicalUnit) -> SessionAttentions {
-        let mut drained = SessionAttentions::default();
-        while let Some(check) = self.take(&lu.attentions) {
-            drained.is_new |= check.code == UnitAttention::PowerOn.code();
-            if check.code == UnitAttention::ReportedLunsDataHasChanged.code() {
-                drained.luns = Some(check);
-            }
-        }
-        drained
+    /// Discards the pending unit attentions that the LU's owner reports, because that is another daemon. Returns true if
+    /// this daemon must report one itself: REPORTED LUNS DATA HAS CHANGED or ASYMMETRIC ACCESS STATE CHANGED. POWER ON
+    /// stays pending for [`NexusLu::take_power_on`].
+    #[inline]
+    pub fn keep_path_attentions(&self, lu: &crate::LogicalUnit) -> bool {
+        !self.attentions().is_quiet(&lu.attentions) && self.attentions().keep_for_path(&lu.attentions)
+    }
+
+    /// Clears the POWER ON unit attention. Returns true if it was pending, which means that the nexus is new.
+    #[inline]
+    pub fn take_power_on(&self, lu: &crate::LogicalUnit) -> bool {
+        !self.attentions().is_quiet(&lu.attentions)
+            && self.take_only(&lu.attentions, UnitAttention::PowerOn).is_some()
     }
 
     /// The access that the current reservations allow this nexus.
@@ -152,17 +154,6 @@ impl NexusLu {
     pub(crate) fn attentions(&self) -> &NexusAttentions {
         &self.member.attentions
     }
-}
-
-/// The pending unit attentions that concern the session rather than the LU, as returned by
-/// [`NexusLu::drain_attentions`].
-#[derive(Debug, Default)]
-pub struct SessionAttentions {
-    /// REPORTED LUNS DATA HAS CHANGED, if it was pending. This daemon must report it even though another daemon serves
-    /// the LU.
-    pub luns: Option<CheckCondition>,
-    /// True if the POWER ON unit attention was still pending, which means that the nexus is new.
-    pub is_new: bool,
 }
 
 impl Drop for NexusLu {

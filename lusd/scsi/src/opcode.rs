@@ -1,6 +1,7 @@
 //! Recognizes commands by their CDB without planning them, and builds the CDBs that a daemon sends as an initiator.
 
 const TEST_UNIT_READY: u8 = 0x00;
+const REQUEST_SENSE: u8 = 0x03;
 const READ_6: u8 = 0x08;
 const WRITE_6: u8 = 0x0a;
 const INQUIRY: u8 = 0x12;
@@ -30,6 +31,12 @@ const REPORT_SUPPORTED_TMFS: u8 = 0x0d;
 #[inline]
 pub fn is_test_unit_ready(cdb: &[u8]) -> bool {
     matches!(cdb, [TEST_UNIT_READY, ..])
+}
+
+/// Returns true for REQUEST SENSE.
+#[inline]
+pub fn is_request_sense(cdb: &[u8]) -> bool {
+    matches!(cdb, [REQUEST_SENSE, ..])
 }
 
 /// Returns true for the operation code of EXTENDED COPY, with any service action.

@@ -45,14 +45,6 @@ impl<'a> SenseData<'a> {
     pub fn has_code(self, code: SenseCode) -> bool {
         self.has_key(code.key) && self.has_additional_code(code)
     }
-
-    /// Replaces the ASC and ASCQ in `bytes` with those of `code`. Does nothing if the sense data has no such fields.
-    pub fn set_additional_code(bytes: &mut [u8], code: SenseCode) {
-        let at = SenseData::new(bytes).map(|sense| sense.asc_at);
-        if let Some(field) = at.and_then(|at| bytes.get_mut(at..at + 2)) {
-            field.copy_from_slice(&[code.asc, code.ascq]);
-        }
-    }
 }
 
 #[cfg(test)]
@@ -77,27 +69,14 @@ mod tests {
     }
 
     #[test]
-    fn the_additional_code_is_replaced_in_place() {
-        for format in FORMATS {
-            let sense =
-                |attention: UnitAttention| CheckCondition::new(attention.code()).sense(format).to_vec();
-            let mut bytes = sense(UnitAttention::PowerOn);
-            SenseData::set_additional_code(&mut bytes, UnitAttention::AsymmetricAccessStateChanged.code());
-            assert_eq!(bytes, sense(UnitAttention::AsymmetricAccessStateChanged));
-        }
-    }
-
-    #[test]
     fn truncated_or_unknown_sense_data_has_no_code() {
         assert!(SenseData::new(&[]).is_none() && SenseData::new(&[0x7f; 18]).is_none());
         let code = UnitAttention::PowerOn.code();
         for (format, needed) in FORMATS.into_iter().zip([14, 4]) {
             let whole = CheckCondition::new(code).sense(format);
             for len in 0..needed {
-                let mut bytes = whole[..len].to_vec();
+                let bytes = whole[..len].to_vec();
                 assert!(!SenseData::new(&bytes).is_some_and(|sense| sense.has_code(code)));
-                SenseData::set_additional_code(&mut bytes, Fault::Write.code());
-                assert_eq!(bytes, whole[..len]);
             }
         }
     }

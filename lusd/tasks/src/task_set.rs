@@ -11,8 +11,8 @@
 //! A command skips the states that it does not need. The gate admits I/O to an LU only while this daemon owns it.
 //!
 //! Each field of [`Tasks`] is a component with private state, in a module of its own. The methods of `Tasks` only
-//! coordinate the components: this file handles events, `local` executes commands, `remote` forwards them, and `tmf`
-//! executes task management functions.
+//! coordinate the components: this file handles events, `local` executes commands, `remote` forwards them, `silence`
+//! holds or refuses those of unknown age, and `tmf` executes task management functions.
 //!
 //! Invariant: each task is ended exactly once, by [`Transport::respond`] or [`Transport::abandon`]. The transport
 //! asserts this.
@@ -30,6 +30,7 @@ mod order;
 mod qos;
 mod remote;
 mod response_fence;
+mod silence;
 mod stats;
 mod table;
 mod task;
@@ -159,6 +160,9 @@ impl Tasks {
                 self.outcomes(cx)?;
             }
             Event::Command(command) => return Ok(self.command(&command, cx)),
+            Event::CommandAfterSilence(command) => return Ok(self.command_after_silence(&command, cx)),
+            Event::HostAnswered => self.release_held(cx),
+            Event::ExpireHeld { unconfirmed } => self.expire_held(unconfirmed, cx),
             Event::DataOut { tag, data } => self.data_out(tag, data, cx),
             Event::DataOutFailed { tag, condition } => self.data_out_failed(tag, &condition, cx.proto),
             Event::TaskManagement(request) => self.task_management(&request, cx),

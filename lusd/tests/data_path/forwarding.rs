@@ -1,6 +1,8 @@
 //! Disks that another daemon serves: three daemons in one process, and hosts that come to whichever.
 
+mod attentions;
 mod copies;
+mod equivalence;
 mod floating;
 mod preempted;
 
@@ -318,6 +320,7 @@ fn commands_wait_for_the_next_owner() {
     let stopped = cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby));
     let (read, write) = (host.submit(&Command::read(0, 8)), host.submit(&write(8, 2)));
     host.stays_quiet();
+    cluster.place(2);
     cluster.units[2].serve(cluster.next_epoch(), stopped.unwrap());
     let mut good = 0;
     for tag in [read, write] {

@@ -29,6 +29,7 @@ mod memory;
 mod messages;
 mod model;
 mod order;
+mod pause;
 mod read_only;
 mod relay;
 mod reservations;

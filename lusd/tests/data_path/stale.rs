@@ -17,7 +17,7 @@ use crate::initiator::{Command, Gone, Initiator, Pdu, pattern, tmf};
 use crate::relay::Relay;
 
 const KIB: usize = 1024;
-const BUSY: u8 = 0x08;
+pub(crate) const BUSY: u8 = 0x08;
 const LONG_SEGMENTS: &str = "MaxRecvDataSegmentLength=262144\0";
 /// By so much, more or less, an age may be overstated.
 const VAGUE: Duration = Duration::from_secs(1);
@@ -230,16 +230,16 @@ fn send_without_reading(host: &mut Initiator) {
 }
 
 /// Longer than what comes after it may be believed, shorter than what is borne.
-const SILENCE: Duration = Duration::from_secs(4);
+pub(crate) const SILENCE: Duration = Duration::from_secs(4);
 
 /// As in the field.
-fn pinging(nop_timeout: Duration) -> Limits {
+pub(crate) fn pinging(nop_timeout: Duration) -> Limits {
     let iscsi =
         limits_with(|iscsi| (iscsi.nop_interval, iscsi.nop_timeout) = (Duration::from_secs(1), nop_timeout));
     Limits { stall_bound: STALL_BOUND, ..iscsi }
 }
 
-fn session_over(relay: &Relay, keys: &str) -> Initiator {
+pub(crate) fn session_over(relay: &Relay, keys: &str) -> Initiator {
     let mut host = Initiator::connect(relay.address);
     host.login(HOST, TARGET, keys).expect("login");
     host.clear_attentions(0);
@@ -269,6 +269,7 @@ fn a_copy_at_another_daemon_ends_when_its_host_is_silent() {
 }
 
 /// A host that was cut off gives its writes up, and writes newer data by another path. Then its old TCP queue arrives.
+/// The relay acknowledges the pings, so the cut looks like a pause. The host answers no R2T for a write that it has given up.
 #[test]
 fn what_comes_after_a_silence_is_busy_until_a_later_ping_is_answered() {
     let (gateway, _) = Gateway::with_ram(pinging(Duration::from_secs(10)), 1);
@@ -285,19 +286,21 @@ fn what_comes_after_a_silence_is_busy_until_a_later_ping_is_answered() {
     pass(SILENCE);
     let mut other = gateway.session_of(OTHER_HOST, "");
     other.run(&Command::write(0, &pattern(3, 4096)).all_immediate()).good();
-    host.kept_pings = Some(Vec::new());
+    (host.kept_pings, host.answers_r2t) = (Some(Vec::new()), false);
     relay.mend();
     for write in old {
         is_busy(&mut host, write);
     }
     assert!(host.answer(read).good().data == pattern(3, 4096), "who only reads does no harm");
-    let pings = host.kept_pings.replace(Vec::new()).unwrap();
-    let [before @ .., probe] = &pings[..] else { panic!("no ping") };
-    assert!(!before.is_empty(), "it was asked in the silence, too");
+    let before = host.kept_pings.replace(Vec::new()).unwrap();
+    assert!(before.len() > 1, "it was asked in the silence, too");
+    pass(SILENCE);
     before.iter().for_each(|ping| host.answer_ping(ping));
     let write = Command::write(0, &pattern(4, 4096)).all_immediate();
-    assert_eq!(host.run(&write).status, BUSY, "what is asked in a silence is no sign that it is over");
-    host.answer_ping(probe);
+    let tag = host.submit(&write);
+    live(&mut host, SILENCE);
+    assert_eq!(host.answer(tag).status, BUSY, "what is asked in a silence is no sign that it is over");
+    host.kept_pings.take().unwrap().iter().for_each(|ping| host.answer_ping(ping));
     assert!(other.run(&Command::read(0, 8)).good().data == pattern(3, 4096));
     host.run(&write).good();
     assert!(other.run(&Command::read(0, 8)).good().data == pattern(4, 4096));
@@ -377,31 +380,6 @@ fn until_r2t(host: &mut Initiator) {
     while host.r2ts.is_empty() {
         host.ping();
     }
-}
-
-/// As iPXE and UEFI do.
-#[test]
-fn who_never_answers_a_ping_is_served_as_long_as_its_tcp_answers() {
-    let timeout = Duration::from_secs(2);
-    let (gateway, _) = Gateway::with_ram(pinging(timeout), 1);
-    let mut host = gateway.connect();
-    host.kept_pings = Some(Vec::new());
-    host.login(HOST, TARGET, "").expect("login");
-    host.clear_attentions(0);
-    let mut other = gateway.session_of(OTHER_HOST, "");
-    pass(timeout);
-    // Answers a ping on the way.
-    other.ping();
-    pass(2 * timeout + VAGUE);
-    until("who has answered before is gone", || gateway.service.tasks.sessions.connections() == 1);
-    assert!(!other.is_alive());
-    host.run(&Command::read(0, 8)).good();
-    // After a silence it is told once to come again: its TCP has acknowledged a ping by then.
-    pass(SILENCE);
-    let write = Command::write(0, &pattern(1, 4096)).all_immediate();
-    assert_eq!(host.run(&write).status, BUSY);
-    host.run(&write).good();
-    assert!(host.kept_pings.unwrap().len() > 2);
 }
 
 /// Others would wait for what the silent one is to bring.

@@ -5,6 +5,9 @@
 //!   here:    ──── gap, longer than the stall bound ────┤ old write │ ... │ reply to the probe  │ new write
 //!                                                      probe ─►  late: BUSY                     executed
 //! ```
+//!
+//! If the silence was a [pause](super::pause) of the host rather than an outage, a write is not refused. It is executed
+//! once the host has answered an R2T for it.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +17,9 @@ use lusd_tasks::task_set::{Event, Tasks};
 use tracing::debug;
 
 use super::end::End;
+use super::pause::WATCH_INTERVAL;
 use super::{Connection, TICK};
+use crate::rx_age::Silence;
 use crate::shard_state::ShardState;
 use crate::tcp_info;
 
@@ -25,6 +30,7 @@ const PING_REPLY_SLACK: Duration = Duration::from_millis(50);
 /// A NOP-In ping sent when input resumes after a silence longer than the stall bound (the maximum age of a write).
 /// Until the initiator answers, input is treated as possibly timed out by the initiator.
 pub(super) struct Probe {
+    sent: Instant,
     /// StatSN of the first status sent after this NOP-In. A PDU that acknowledges that status was sent after the
     /// silence on the connection ended, so it is not stale.
     stat_sn: Serial,
@@ -33,14 +39,28 @@ pub(super) struct Probe {
 }
 
 impl Connection {
-    /// Runs expired protocol timers. Initiators that never answer NOP-In pings (iPXE, UEFI) count as alive as long as
-    /// their TCP stack acknowledges the pings.
-    pub(super) fn poll_timers(&mut self) {
+    /// Runs expired timers.
+    pub(super) fn poll_timers(&mut self) -> Result<(), End> {
         let now = clock::now();
-        if self.proto.needs_liveness_check(now) && self.has_acknowledged_all() {
+        if self.via.is_none() {
+            self.watch_network(now);
+        } else if self.proto.needs_liveness_check(now) && self.has_acknowledged_all() {
             self.proto.confirm_alive();
         }
+        if self.has_held_tasks {
+            self.expire_held_tasks(now)?;
+        }
         self.proto.handle_timeout(now);
+        Ok(())
+    }
+
+    /// Refuses the commands that the host has not confirmed within the stall bound.
+    #[cold]
+    fn expire_held_tasks(&mut self, now: Instant) -> Result<(), End> {
+        let Some(since) = now.checked_sub(self.service.block().stall_bound) else { return Ok(()) };
+        self.dispatch(Event::ExpireHeld { unconfirmed: self.proto.unconfirmed(since) }, now)?;
+        self.has_held_tasks = self.probe.is_some() || !self.proto.unconfirmed(now).is_empty();
+        Ok(())
     }
 
     /// Returns when to poll the timers next, given the time of the last poll. A busy connection polls every `TICK`. An
@@ -48,12 +68,13 @@ impl Connection {
     pub(super) fn next_timer_poll(&self, last_poll: Instant) -> Instant {
         let soon = last_poll + TICK;
         match self.proto.next_timeout() {
-            Some(at) if self.is_idle() => soon.max(
-                self.shard
-                    .front_end::<ShardState>()
-                    .sockets
-                    .align_wakeup(at + self.keepalive_delay(last_poll)),
-            ),
+            Some(at) if self.is_idle() => {
+                let at = match self.watch {
+                    Some(_) => at.min(last_poll + WATCH_INTERVAL),
+                    None => at + self.keepalive_delay(last_poll),
+                };
+                soon.max(self.shard.front_end::<ShardState>().sockets.align_wakeup(at))
+            }
             _ => soon,
         }
     }
@@ -82,7 +103,7 @@ impl Connection {
         }
     }
 
-    fn has_acknowledged_all(&self) -> bool {
+    pub(super) fn has_acknowledged_all(&self) -> bool {
         !self.has_output() && tcp_info::has_acknowledged_all(&self.socket.stream).unwrap_or(false)
     }
 
@@ -93,32 +114,48 @@ impl Connection {
     /// # Errors
     /// Resets the connection if its session has other connections, because late commands would block the commands on
     /// those connections.
-    pub(super) fn begin_probe(&mut self) -> Result<(), End> {
+    #[cold]
+    pub(super) fn begin_probe(&mut self, silence: Silence) -> Result<(), End> {
+        let now = clock::now();
+        let is_pause = self.has_paused(now);
+        self.stop_watching();
         let Some(tasks) = &self.tasks else {
             // No SCSI commands are executed before login or in a discovery session, so no probe is needed.
-            self.socket.arrivals.borrow_mut().clear_gap();
+            self.socket.arrivals.borrow_mut().clear_gap(now);
             return Ok(());
         };
-        if tasks.membership().is_some_and(|membership| !membership.others(None).is_empty()) {
+        let has_others = tasks.membership().is_some_and(|membership| !membership.others(None).is_empty());
+        // After a short silence a probe only helps: a confirmed command has the whole stall bound ahead of it.
+        if silence == Silence::Short && (has_others || !is_pause) {
+            return Ok(());
+        }
+        if has_others {
             return Err(End::Reset(
                 "the initiator was unresponsive for too long and may have timed out the commands now arriving",
             ));
         }
-        self.dispatch(Event::ReceiveGap, clock::now())?;
+        if silence == Silence::Gap {
+            self.dispatch(Event::ReceiveGap, now)?;
+        }
         self.proto.probe();
-        self.probe = Some(Probe { stat_sn: self.proto.next_stat_sn(), acknowledged: None });
-        debug!("input resumed after a gap; writes sent before it get BUSY");
+        self.proto.require_confirmation(is_pause);
+        self.has_held_tasks |= is_pause;
+        self.probe = Some(Probe { sent: now, stat_sn: self.proto.next_stat_sn(), acknowledged: None });
+        debug!(is_pause, "input resumed after a silence; writes are held after a pause, else refused");
         Ok(())
     }
 
     /// Ends the outstanding probe (the NOP-In sent after a long silence) if the initiator has answered. Called before
     /// each protocol event, to decide whether the event's PDU was sent after the probe.
     #[cold]
-    pub(super) fn check_probe(&mut self, now: Instant) {
-        if !self.proto.is_probing() || self.is_answered_by_tcp(now) {
-            self.probe = None;
-            self.socket.arrivals.borrow_mut().clear_gap();
+    pub(super) fn check_probe(&mut self, now: Instant) -> Result<(), End> {
+        let is_answered = !self.proto.is_probing() || self.is_answered_by_tcp(now);
+        if let Some(probe) = self.probe.take_if(|_| is_answered) {
+            self.socket.arrivals.borrow_mut().clear_gap(probe.sent);
+            self.proto.require_confirmation(false);
+            self.dispatch(Event::HostAnswered, now)?;
         }
+        Ok(())
     }
 
     /// Returns true if the task management function would abort other hosts' tasks and may be stale, because it arrived
@@ -127,7 +164,7 @@ impl Connection {
         use TmfFunction::{ClearTaskSet, LogicalUnitReset, TargetColdReset, TargetWarmReset};
         let ends_others =
             matches!(request.function, ClearTaskSet | LogicalUnitReset | TargetWarmReset | TargetColdReset);
-        ends_others && self.probe.is_some()
+        ends_others && self.socket.arrivals.borrow().is_in_gap()
     }
 
     /// Decides from TCP ACKs whether the probe (NOP-In) counts as answered, for initiators that have never answered a
@@ -191,7 +228,7 @@ mod tests {
         };
         connection.tasks = Some(Tasks::new(&tasks, info));
         assert!(sleeps(&connection));
-        connection.probe = Some(Probe { stat_sn: Serial(0), acknowledged: None });
+        connection.probe = Some(Probe { sent: now, stat_sn: Serial(0), acknowledged: None });
         assert!(!sleeps(&connection), "an answer is awaited");
     }
 }

@@ -31,13 +31,12 @@ impl Connection {
     /// # Panics
     /// If the task has ended.
     pub fn accept_whole(&mut self, tag: TaskTag, len: u32) -> Option<&[u8]> {
-        let params = &self.params;
         let task = self.session.tasks.expect(tag);
         let is_whole = self.wait == Wait::Command(tag)
             && len == self.current_bhs.data_segment_length()
             && len == task.expected_data_transfer_length
             && (task.write && task.is_final)
-            && (params.immediate_data && len <= params.first_burst_length);
+            && len <= self.whole_bytes_max;
         if !is_whole {
             return None;
         }
@@ -61,6 +60,7 @@ impl Connection {
             unsolicited: (!task.is_final).then_some(Serial(0)),
             r2ts: SmallVec::new(),
             held,
+            confirms_probe: self.confirms_probe,
             r2t_offset: 0,
             failed: None,
             progress: self.now,
@@ -213,7 +213,7 @@ impl Connection {
     }
 
     /// Sends further R2Ts or, once no data is outstanding, reports the transfer as complete or failed.
-    fn advance(&mut self, tag: TaskTag) {
+    pub(super) fn advance(&mut self, tag: TaskTag) {
         loop {
             let transfer = transfer(&mut self.session, tag);
             if transfer.unsolicited.is_some() {
@@ -230,6 +230,9 @@ impl Connection {
             transfer.r2t_offset = transfer.r2t_offset.max(transfer.next_offset);
             if transfer.r2t_offset >= transfer.want {
                 if idle {
+                    if transfer.confirms_probe.is_some() {
+                        return self.confirm(tag);
+                    }
                     let data = std::mem::take(&mut transfer.buf);
                     debug_assert_eq!(data.len(), transfer.want as usize);
                     self.session.tasks.received(tag);
@@ -240,18 +243,19 @@ impl Connection {
             if transfer.held || transfer.r2ts.len() >= usize::from(self.params.max_outstanding_r2t) {
                 return;
             }
-            self.send_r2t(tag);
+            let buffer_offset = transfer.r2t_offset;
+            let length = (transfer.want - buffer_offset).min(self.params.max_burst_length);
+            transfer.r2t_offset += length;
+            self.send_r2t(tag, buffer_offset, length);
         }
     }
 
-    fn send_r2t(&mut self, tag: TaskTag) {
+    #[inline]
+    pub(super) fn send_r2t(&mut self, tag: TaskTag, buffer_offset: u32, length: u32) {
         let target_transfer_tag = self.next_target_transfer_tag();
         let sns = self.current_sns();
         let task = self.session.tasks.expect(tag);
         let TaskState::Receiving(transfer) = &mut task.state else { return };
-        let buffer_offset = transfer.r2t_offset;
-        let length = (transfer.want - buffer_offset).min(self.params.max_burst_length);
-        transfer.r2t_offset += length;
         transfer.r2ts.push(OutstandingR2t {
             target_transfer_tag,
             buffer_offset,

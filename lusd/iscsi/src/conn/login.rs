@@ -142,6 +142,7 @@ impl Connection {
                 negotiation.reset();
                 self.text.negotiation = Some(Box::new(negotiation));
                 self.phase = Phase::FullFeature;
+                self.require_confirmation(false);
                 self.timers.logged_in(self.now, &self.config, self.session_type);
                 self.events.push_back(Event::LoggedIn(info));
             }

@@ -21,6 +21,8 @@ const LOGOUT_GRACE: Duration = Duration::from_secs(1);
 struct Ping {
     target_transfer_tag: u32,
     sent: Instant,
+    /// Start of the timeout. Later than `sent` after [`Connection::extend_ping`].
+    timed_from: Instant,
 }
 
 #[derive(Debug)]
@@ -33,8 +35,8 @@ pub(super) struct Timers {
     idle: Option<Instant>,
     ping: Option<Ping>,
     /// Target transfer tag of the NOP-In ping sent by [`Connection::probe`], until the initiator replies.
-    probe: Option<u32>,
-    /// True once the initiator has answered a NOP-In ping. From then on it is expected to answer every ping.
+    pub probe: Option<u32>,
+    /// True once the initiator has answered a NOP-In ping. From then on it must answer while it has tasks.
     answers_pings: bool,
     data_out: Option<Instant>,
     logout: Option<Instant>,
@@ -131,7 +133,7 @@ impl Connection {
         let last = self.timers.last_received;
         let idle_at = last + idle_timeout(&self.config, self.session_type);
         if let Some(ping) = self.timers.ping {
-            let until = ping.sent + self.nop_timeout();
+            let until = ping.timed_from + self.nop_timeout();
             if last >= ping.sent {
                 // Any input proves that the connection is alive, even without a ping reply.
                 self.timers.ping = None;
@@ -198,6 +200,25 @@ impl Connection {
         self.timers.ping = None;
     }
 
+    /// Returns when the outstanding ping was sent, if no input has been processed since then.
+    #[must_use]
+    pub fn unanswered_ping(&self) -> Option<Instant> {
+        self.timers.ping.map(|ping| ping.sent).filter(|sent| self.timers.last_received < *sent)
+    }
+
+    /// Restarts the timeout of the outstanding ping, because the initiator's TCP is alive. No further ping is sent: an
+    /// initiator that does not read its socket would run out of buffer space. Does nothing if the initiator is hung
+    /// rather than idle, or if other connections of the session depend on this one.
+    pub fn extend_ping(&mut self, now: Instant) {
+        let is_hung = self.timers.answers_pings && self.tasks_len() > 0;
+        if let Some(ping) = &mut self.timers.ping
+            && !is_hung
+            && !self.session.window.has_others()
+        {
+            ping.timed_from = now;
+        }
+    }
+
     fn nop_timeout(&self) -> Duration {
         let timeout = self.config.nop_timeout;
         if self.session.window.has_others() { timeout.min(SHARED_NOP_TIMEOUT) } else { timeout }
@@ -205,7 +226,7 @@ impl Connection {
 
     fn send_ping(&mut self) -> u32 {
         let target_transfer_tag = self.next_target_transfer_tag();
-        self.timers.ping = Some(Ping { target_transfer_tag, sent: self.now });
+        self.timers.ping = Some(Ping { target_transfer_tag, sent: self.now, timed_from: self.now });
         self.timers.idle = Some(self.now + self.config.nop_interval.min(self.nop_timeout()));
         self.send_nop_in(target_transfer_tag);
         target_transfer_tag

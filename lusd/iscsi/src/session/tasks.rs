@@ -35,6 +35,8 @@ pub(crate) struct Transfer {
     pub r2ts: SmallVec<[OutstandingR2t; 2]>,
     /// If true, no R2T is sent until the daemon calls `Connection::solicit`.
     pub held: bool,
+    /// If set, the transfer completes only after an R2T, whose data also answers the probe with this transfer tag.
+    pub confirms_probe: Option<u32>,
     /// Buffer offset of the first byte that has not been requested by an R2T yet.
     pub r2t_offset: u32,
     /// The first failure of this transfer. Once set, outstanding data is still awaited but discarded (RFC 7143 7.8).

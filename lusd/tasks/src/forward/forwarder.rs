@@ -137,8 +137,6 @@ pub struct Forwarder {
     session: Uuid,
     sessions: RefCell<BTreeMap<InstanceKey, Rc<dyn PeerSession>>>,
     owners: RefCell<HashMap<LuId, Rc<OwnerCache>>>,
-    /// LUs for which the host has already received the power-on unit attention, which every new I_T nexus starts with.
-    power_on_reported: RefCell<BTreeSet<LuId>>,
     /// Number of reset unit attentions received, per LU.
     resets: RefCell<HashMap<LuId, u64>>,
     /// Every running EXTENDED COPY holds a clone of this `Rc`, so the reference count shows whether any copy is
@@ -167,7 +165,6 @@ impl Forwarder {
             session: Uuid::new_v4(),
             sessions: RefCell::default(),
             owners: RefCell::default(),
-            power_on_reported: RefCell::default(),
             resets: RefCell::default(),
             copies: Rc::default(),
         })
@@ -193,11 +190,6 @@ impl Forwarder {
             });
         }
         is_lost
-    }
-
-    /// Records that the host has received the power-on unit attention for `unit`. Returns true the first time.
-    pub fn mark_power_on_reported(&self, unit: &LuId) -> bool {
-        self.power_on_reported.borrow_mut().insert(*unit)
     }
 
     /// Returns the number of reset unit attentions received for `unit`.

@@ -15,6 +15,15 @@ pub enum Event {
     Woken,
     /// A command has arrived. If there is no memory for its data, it is kept and retried on a later wakeup.
     Command(ScsiCommand),
+    /// As [`Event::Command`], for a host's command that arrives after a silence and before [`Event::HostAnswered`].
+    CommandAfterSilence(ScsiCommand),
+    /// The host has answered a request that was sent after its silence.
+    HostAnswered,
+    /// A periodic check for commands that have waited too long for the host's confirmation.
+    ExpireHeld {
+        /// The tasks whose Data-Out the host has not confirmed in time.
+        unconfirmed: Vec<TaskTag>,
+    },
     /// All Data-Out of a task has arrived.
     DataOut {
         /// The task that the data belongs to.

@@ -17,7 +17,7 @@ use lusd_block::qos::{self, Admission};
 use lusd_sam::{
     Command, CommandResult, Residual, Response, ScsiCommand, TaskAttribute, TaskTag, TmfFunction, Transport,
 };
-use lusd_scsi::{InitiatorPort, Lun, MAX_TRANSFER_BYTES, SenseData, UnitAttention, opcode};
+use lusd_scsi::{InitiatorPort, Lun, MAX_TRANSFER_BYTES, opcode};
 
 use super::luns::LunTable;
 use super::management::Waits;
@@ -192,6 +192,8 @@ pub(super) struct ForwardedTask {
     missing: usize,
     /// True if the arrival of the last Data-Out proves that the initiator still waits for the task.
     data_proves_alive: bool,
+    /// True while the task waits for its host to answer a ping. See [`silence`](super::silence).
+    is_held: bool,
     stamp: TaskStamp,
     cancel: Rc<CancelToken>,
     /// Set if this is an EXTENDED COPY that was cancelled because its host stopped responding. The command then fails
@@ -242,6 +244,7 @@ impl ForwardedTask {
             charge: Some(charge),
             missing,
             data_proves_alive: true,
+            is_held: false,
             stamp,
             cancel: Rc::default(),
             host_timed_out: Cell::default(),
@@ -250,6 +253,23 @@ impl ForwardedTask {
 
     pub(super) fn unit(&self) -> &Arc<Unit> {
         &self.unit
+    }
+
+    pub(super) fn command(&self) -> &ScsiCommand {
+        &self.command
+    }
+
+    pub(super) fn is_held(&self) -> bool {
+        self.is_held
+    }
+
+    pub(super) fn set_held(&mut self, is_held: bool) {
+        self.is_held = is_held;
+    }
+
+    /// Prepares the task to be sent again. The token of an earlier attempt has finished, so nobody could wait for it.
+    pub(super) fn renew_cancel_token(&mut self) {
+        self.cancel = Rc::default();
     }
 
     /// Returns the bytes of memory that the task is still waiting for.
@@ -264,7 +284,7 @@ impl ForwardedTask {
 
     /// Returns true if the command may have reached the peer.
     pub(super) fn is_sent(&self) -> bool {
-        self.data.is_some() && self.missing == 0
+        self.data.is_some() && self.missing == 0 && !self.is_held
     }
 
     /// Returns true for TEST UNIT READY, which hosts use to check paths. It needs special handling: once the check
@@ -374,31 +394,15 @@ impl ForwardedTask {
     }
 
     /// Sends the owner's response to the host.
-    pub(super) fn relay_response(
-        &self,
-        tag: TaskTag,
-        answer: CommandResult,
-        forwarder: Option<&Forwarder>,
-        proto: &mut impl Transport,
-    ) {
+    pub(super) fn relay_response(&self, tag: TaskTag, answer: CommandResult, proto: &mut impl Transport) {
         let expected = u64::from(self.reads()).max(self.data.as_ref().map_or(0, |data| data.len() as u64));
         let transfer_length = match answer.residual {
             Residual::None => expected,
             Residual::Underflow(n) => expected.saturating_sub(n.into()),
             Residual::Overflow(n) => expected + u64::from(n),
         };
-        let mut sense = answer.sense.to_vec();
-        if let Some(forwarder) = forwarder
-            && SenseData::new(&sense)
-                .is_some_and(|sense| sense.has_additional_code(UnitAttention::PowerOn.code()))
-            && !forwarder.mark_power_on_reported(&self.unit.id)
-        {
-            // A new owner of the LU sees a new I_T nexus and reports a power-on unit attention. The host has already
-            // had one on this nexus, so report an ALUA state change instead.
-            SenseData::set_additional_code(&mut sense, UnitAttention::AsymmetricAccessStateChanged.code());
-        }
         let response =
-            Response { status: answer.status, sense: &sense, data_in: answer.data, transfer_length };
+            Response { status: answer.status, sense: &answer.sense, data_in: answer.data, transfer_length };
         proto.respond(tag, response);
     }
 

@@ -80,6 +80,13 @@ impl Tasks {
                         cx.proto.accept(tag, DataOut::None);
                         self.respond_fenced(tag, &unit, FencedStatus::Check(check), 0, cx.proto);
                     }
+                    // The LU may have left this daemon since the check above.
+                    Some(Slot { unit, .. }) if check.code.key == SenseKey::NotReady => {
+                        let unit = unit.clone();
+                        if self.forward(command, arrived, cx).is_none() {
+                            check_condition(cx.proto, tag, &check, Some(&unit), 0);
+                        }
+                    }
                     _ => check_condition(cx.proto, tag, &check, slot.map(|slot| &*slot.unit), 0),
                 }
                 return Flow::Taken;
@@ -175,7 +182,7 @@ impl Tasks {
         cx: &mut TaskContext<'_, impl Transport>,
     ) -> Flow {
         let tag = command.tag;
-        if cx.is_late(task.stamp.last_heard) {
+        if cx.is_late(task.stamp.last_heard) && !cx.proto.confirms_data_out() {
             // The command arrived after a long silence on the connection, so the host may have timed it out. Its
             // Data-Out is discarded on arrival.
             send_status(cx.proto, tag, Status::Busy, plan.transfer_out);

@@ -1,5 +1,8 @@
 //! Forwards commands for LUs that another daemon serves. A command is sent only after all of its Data-Out has arrived.
 //! The owner's response is delivered to the connection's inbox, like the outcome of a local operation.
+//!
+//! This daemon answers REPORT TARGET PORT GROUPS, so it alone reports that the ALUA states have changed. The owner reports
+//! the same move again, as 2A/06 or as the POWER ON of a nexus that is new there. The command is then sent once more.
 
 use std::time::Instant;
 
@@ -8,8 +11,11 @@ use lusd_block::buffer;
 use lusd_block::lu::Unit;
 use lusd_block::shard::inbox::Outcome;
 use lusd_block::work::Work;
-use lusd_sam::{DataOut, ScsiCommand, TaskTag, Transport};
-use lusd_scsi::{AccessState, Context, Fault, Lun, Status, Step, opcode};
+use lusd_sam::{CommandResult, DataOut, ScsiCommand, TaskAttribute, TaskTag, Transport};
+use lusd_scsi::{
+    AccessState, CheckCondition, Context, Fault, Lun, SenseData, SenseKey, Status, Step, UnitAttention,
+    opcode,
+};
 use tracing::debug;
 
 use super::Tasks;
@@ -49,18 +55,14 @@ impl Tasks {
         if opcode::is_discovery(&command.cdb) || forwarder.is_owner_lost(&slot.unit, command.lun) {
             return None;
         }
+        if slot.nexus.keep_path_attentions(&slot.unit.scsi) {
+            // The local device server reports the unit attention.
+            return None;
+        }
         if let Some(membership) = self.nexus.membership().filter(|_| opcode::is_read_or_write(&command.cdb)) {
             membership.handle().count_forwarded_io();
         }
         let (unit, tag) = (slot.unit.clone(), command.tag);
-        let attentions = slot.nexus.drain_attentions(&unit.scsi);
-        if !attentions.is_new {
-            forwarder.mark_power_on_reported(&unit.id);
-        }
-        if let Some(check) = attentions.luns {
-            check_condition(cx.proto, tag, &check, Some(&unit), 0);
-            return Some(Flow::Taken);
-        }
         let stamp = slot.stamp(arrived, cx.now);
         if let Some(lun) = lun {
             self.qos.record_use(lun);
@@ -169,10 +171,12 @@ impl Tasks {
             // its result is unknown.
             _ if forwarded.is_cancelled() => cx.proto.abandon(tag),
             Outcome::Revoked => return Err(Lost),
+            Outcome::Forwarded(answer) if self.is_duplicate_attention(&forwarded, &answer) => {
+                self.repeat_forwarded(tag, forwarded, cx);
+            }
             Outcome::Forwarded(answer) => {
                 let is_busy = [Status::TaskSetFull as u8, Status::Busy as u8].contains(&answer.status);
-                let forwarder = self.forwarding.forwarder(forwarded.unit(), &self.nexus, cx);
-                forwarded.relay_response(tag, *answer, forwarder.as_deref(), cx.proto);
+                forwarded.relay_response(tag, *answer, cx.proto);
                 if is_busy {
                     self.qos.shrink_window(forwarded.unit(), cx);
                 }
@@ -190,6 +194,65 @@ impl Tasks {
         }
         self.complete_management(cx.proto);
         Ok(())
+    }
+
+    fn slot_of(&self, forwarded: &ForwardedTask) -> Option<&Slot> {
+        self.luns.get_mapped(Lun::from_wire(forwarded.command().lun.to_be_bytes())?, forwarded.unit())
+    }
+
+    /// Returns true if the owner's response is a unit attention that the host gets, or has had, from elsewhere. Also
+    /// records when the host is past the POWER ON of its nexus.
+    fn is_duplicate_attention(&self, forwarded: &ForwardedTask, answer: &CommandResult) -> bool {
+        let Some(slot) = self.slot_of(forwarded) else { return false };
+        let is_good = answer.status == Status::Good as u8;
+        let is_in_data = is_good && opcode::is_request_sense(&forwarded.command().cdb);
+        let attention = SenseData::new(if is_in_data { &answer.data } else { &answer.sense })
+            .filter(|sense| sense.has_key(SenseKey::UnitAttention));
+        let is_first = (is_good || attention.is_some()) && slot.nexus.take_power_on(&slot.unit.scsi);
+        attention.is_some_and(|sense| {
+            sense.has_code(UnitAttention::AsymmetricAccessStateChanged.code())
+                || sense.has_code(UnitAttention::PowerOn.code()) && !is_first
+        })
+    }
+
+    /// Repeats a command that the owner has refused with a duplicate unit attention.
+    #[cold]
+    fn repeat_forwarded(
+        &mut self,
+        tag: TaskTag,
+        forwarded: Box<ForwardedTask>,
+        cx: &mut TaskContext<'_, impl Transport>,
+    ) {
+        let is_ordered = |task: &ForwardedTask| task.command().attribute == TaskAttribute::Ordered;
+        let overtakes = |(_, other): (TaskTag, &TaskState)| match other {
+            TaskState::Forwarded(other) => is_ordered(other) || is_ordered(&forwarded),
+            _ => false,
+        };
+        if self.table.iter().any(overtakes) {
+            // Later commands may already be at the owner, and only the host can restore the order.
+            let check = CheckCondition::new(UnitAttention::AsymmetricAccessStateChanged.code());
+            return check_condition(cx.proto, tag, &check, Some(forwarded.unit()), 0);
+        }
+        self.restart_forwarded(tag, forwarded, cx);
+    }
+
+    /// Starts a task that no daemon has started, unless this daemon now has a unit attention for it. The task keeps its
+    /// age, and is not charged to the host's QoS limits.
+    pub(super) fn restart_forwarded(
+        &mut self,
+        tag: TaskTag,
+        mut forwarded: Box<ForwardedTask>,
+        cx: &mut TaskContext<'_, impl Transport>,
+    ) {
+        let has_attention = |slot: &Slot| slot.nexus.keep_path_attentions(&slot.unit.scsi);
+        match self.forwarding.forwarder(forwarded.unit(), &self.nexus, cx) {
+            Some(forwarder) if !self.slot_of(&forwarded).is_none_or(has_attention) => {
+                forwarded.renew_cancel_token();
+                forwarded.send(tag, forwarder, None, cx);
+                self.table.set(tag, TaskState::Forwarded(forwarded));
+            }
+            _ => self.execute_locally(tag, *forwarded, cx),
+        }
     }
 
     /// Executes a command locally that was originally going to be forwarded.

@@ -148,14 +148,8 @@ fn the_same_writes_land_where_nobody_preempts() {
         let cluster = Cluster::start(&limits());
         let (mut paths, mut rival) = rivals(&cluster, 0);
         let host = &mut paths[FORWARDER];
-        let mut is_told = false;
         for (tag, i) in hold(&cluster, host, held, || {}).into_iter().zip(0..) {
-            let answer = host.answer(tag);
-            if held == Held::ForTheOwner && answer.status != 0 && !std::mem::replace(&mut is_told, true) {
-                assert_eq!(answer.code(), (6, 0x2a, 6), "the way to the owner is a new one");
-                continue;
-            }
-            answer.good();
+            host.answer(tag).good();
             assert!(rival.run(&Command::read(i * 8, 8)).good().data == pattern(i, 4096), "{held:?}");
         }
     }

@@ -1,0 +1,66 @@
+//! Tells a host that pauses from a host that is cut off.
+//!
+//! Firmware and programs on libiscsi's synchronous API read their socket only during a command. They leave pings
+//! unanswered, but their TCP acknowledges them. From the first such ping on, TCP keepalive watches the network.
+
+use std::time::{Duration, Instant};
+
+use socket2::{SockRef, TcpKeepalive};
+
+use super::Connection;
+use crate::{listener, tcp_info};
+
+/// Interval of TCP keepalive probes, and of the checks of their result, while a host ignores a ping.
+pub(super) const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// A ping counts as ignored after this time. A younger one may have crossed the host's next command.
+const PING_IGNORED_AFTER: Duration = Duration::from_millis(100);
+/// How long after an outage a segment from before it may still arrive: TCP's longest retransmission timeout.
+const RETRANSMISSION_MAX: Duration = Duration::from_secs(120);
+
+/// The state of the network while a host ignores a ping.
+pub(super) struct NetworkWatch {
+    /// The last time at which the host's TCP did not respond.
+    last_outage: Option<Instant>,
+}
+
+impl Connection {
+    /// Checks the TCP of a host that has not answered a ping, and keeps the connection open while it responds.
+    pub(super) fn watch_network(&mut self, now: Instant) {
+        let Some(pinged) = self.proto.unanswered_ping() else { return self.stop_watching() };
+        let is_alive = self.is_tcp_alive();
+        if is_alive {
+            self.proto.extend_ping(now);
+        }
+        if now.saturating_duration_since(pinged) < WATCH_INTERVAL {
+            return;
+        }
+        let keepalive = TcpKeepalive::new().with_time(WATCH_INTERVAL).with_interval(WATCH_INTERVAL);
+        let is_watched =
+            self.watch.is_some() || SockRef::from(&self.socket.stream).set_tcp_keepalive(&keepalive).is_ok();
+        let watch = self.watch.get_or_insert(NetworkWatch { last_outage: None });
+        if !is_alive || !is_watched {
+            watch.last_outage = Some(now);
+        }
+    }
+
+    /// Returns true if the silence that has just ended was a pause: the host ignored a ping on a working network.
+    pub(super) fn has_paused(&self, now: Instant) -> bool {
+        let is_older = |at: Instant, age| now.saturating_duration_since(at) >= age;
+        let last_outage = self.watch.as_ref().and_then(|watch| watch.last_outage);
+        self.via.is_none()
+            && self.proto.unanswered_ping().is_some_and(|at| is_older(at, PING_IGNORED_AFTER))
+            && last_outage.is_none_or(|at| is_older(at, RETRANSMISSION_MAX))
+            && self.is_tcp_alive()
+    }
+
+    pub(super) fn stop_watching(&mut self) {
+        if self.watch.take().is_some() {
+            // After a failure the probes merely stay more frequent.
+            let _ = listener::set_default_keepalive(&SockRef::from(&self.socket.stream));
+        }
+    }
+
+    fn is_tcp_alive(&self) -> bool {
+        self.has_acknowledged_all() && !tcp_info::has_missed_keepalive(&self.socket.stream).unwrap_or(true)
+    }
+}

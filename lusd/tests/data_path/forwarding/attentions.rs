@@ -1,0 +1,61 @@
+//! A move gives each path one unit attention, although two daemons may have one pending for it.
+
+use super::{Cluster, DAEMONS, news, write};
+use crate::gateway::{HOST, TARGET, limits};
+use crate::initiator::{Command, pattern};
+
+const STATE_CHANGED: (u8, u8, u8) = (6, 0x2a, 6);
+
+#[test]
+fn a_write_that_a_move_interrupts_is_refused_once() {
+    for at in 0..DAEMONS {
+        let cluster = Cluster::start(&limits());
+        let mut host = cluster.gateways[at].session();
+        host.answers_r2t = false;
+        for (from, to) in [(0, 1), (1, 0), (0, 1), (1, 2)] {
+            let tag = host.submit(&Command::write(0, &pattern(1, 1024)));
+            host.quiet();
+            cluster.moves(from, to);
+            let r2t = host.r2ts.pop().expect("an R2T");
+            host.answer_r2t(&r2t);
+            assert_eq!(host.answer(tag).code(), STATE_CHANGED, "at {at}, from {from} to {to}");
+            host.run(&write(0, 2)).good();
+        }
+    }
+}
+
+/// An earlier report would make the host read the old states from its daemon.
+#[test]
+fn a_move_is_reported_when_the_forwarder_knows_the_new_states() {
+    let cluster = Cluster::start(&limits());
+    let mut host = cluster.gateways[1].session();
+    let stopped =
+        cluster.gateways[0].runtime.block_on(cluster.units[0].stop(lusd_scsi::AccessState::Standby));
+    cluster.units[2].serve(cluster.next_epoch(), stopped.unwrap());
+    host.run(&write(0, 1)).good();
+    assert!(host.run(&Command::read(0, 8)).good().data == pattern(1, 4096));
+    cluster.place(2);
+    assert_eq!(news(&mut host), [STATE_CHANGED]);
+}
+
+#[test]
+fn request_sense_returns_a_move_once() {
+    let cluster = Cluster::start(&limits());
+    let mut host = cluster.gateways[1].session();
+    cluster.moves(0, 2);
+    for expected in [STATE_CHANGED, (0, 0, 0)] {
+        let sense = host.run(&Command { reads: 18, ..Command::new(&[0x03, 0, 0, 0, 18]) }).good().data;
+        assert_eq!((sense[2], sense[12], sense[13]), expected);
+    }
+}
+
+#[test]
+fn one_of_several_first_commands_gets_power_on() {
+    let cluster = Cluster::start(&limits());
+    let mut host = cluster.gateways[1].connect();
+    host.login(HOST, TARGET, "").expect("login");
+    let answers = [(); 4].map(|()| host.submit(&Command::test_unit_ready())).map(|tag| host.answer(tag));
+    let refused: Vec<_> =
+        answers.iter().filter(|answer| answer.status != 0).map(|answer| answer.code()).collect();
+    assert_eq!(refused, [(6, 0x29, 0)]);
+}

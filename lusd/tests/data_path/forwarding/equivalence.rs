@@ -1,0 +1,98 @@
+//! Every command of the table gets the same response through a forwarder as from the owner, also after a pause.
+
+use std::time::Duration;
+
+use lusd_block::lu::Unit;
+use lusd_scsi::Row;
+
+use super::Cluster;
+use crate::clock::pass;
+use crate::copy::copy;
+use crate::gateway::HOST;
+use crate::initiator::{Answer, Command, pattern};
+use crate::reservations::{REGISTRANTS_ONLY, out};
+use crate::stale::{BUSY, SILENCE, pinging};
+
+/// A valid command for a row of the table, with all of its data immediate.
+fn example(row: &Row, unit: &Unit) -> Command {
+    let with = |fields: &[(usize, u8)], reads: u32, data: Vec<u8>| {
+        let mut command = Command { reads, data, ..Command::new(&[row.opcode(), row.service_action_code()]) };
+        fields.iter().for_each(|(at, value)| command.cdb[*at] = *value);
+        command
+    };
+    // The last byte of the usual length field.
+    let length = match row.usage.len() {
+        6 => 4,
+        10 => 8,
+        12 => 9,
+        _ => 13,
+    };
+    let list = |data: Vec<u8>| with(&[(length, data.len() as u8)], 0, data);
+    let blocks = |count: u8, bytes| with(&[(length, count)], 0, pattern(row.opcode().into(), bytes));
+    let command = match (row.opcode(), row.service_action_code()) {
+        (0x48, 1) => list(vec![1, 0, 0, 1, 0]),
+        (0x00 | 0x04 | 0x16 | 0x17 | 0x1d | 0x1e | 0x48 | 0x56 | 0x57, _) => with(&[], 0, vec![]),
+        (0x1b | 0x2f | 0x34 | 0x35 | 0x8f | 0x90 | 0x91 | 0xaf, _) => blocks(1, 0),
+        (0x08 | 0x28 | 0x88 | 0xa8, _) => with(&[(length, 1)], 512, vec![]),
+        (0x0a | 0x2a | 0x2e | 0x41 | 0x8a | 0x8b | 0x8e | 0x93 | 0xaa | 0xae, _) => blocks(1, 512),
+        (0x9c, _) => blocks(32, 16 << 10),
+        (0x89, _) => with(&[(8, 1), (length, 1)], 0, vec![0; 1024]),
+        (0x15, _) => with(&[(1, 0x10), (length, 4)], 0, vec![0; 4]),
+        (0x55, _) => with(&[(1, 0x10), (length, 8)], 0, vec![0; 8]),
+        (0x1a | 0x5a, _) => with(&[(2, 0x3f), (length, 255)], 255, vec![]),
+        (0x1c, _) => with(&[(1, 1), (length, 255)], 255, vec![]),
+        (0x25, _) => with(&[], 8, vec![]),
+        (0x42, _) => list([&[0, 22, 0, 16][..], &[0; 15], &[8], &[0; 4]].concat()),
+        (0x5f, action) => out(action, REGISTRANTS_ONLY, 0, 0),
+        (0x83, _) => copy(&[unit], &[(1, 0, 8)]),
+        (0x03 | 0x12 | 0x37 | 0x4d | 0x5e | 0x84 | 0x9e | 0xa0 | 0xa3 | 0xb7, _) => {
+            with(&[(length, 255)], 255, vec![])
+        }
+        _ => panic!("add an example of {}", row.name),
+    };
+    command.all_immediate()
+}
+
+/// Sends each command to daemon `at`. Each has its own session, so that one `pause` precedes them all.
+fn responses(at: usize, pause: Duration) -> Vec<Answer> {
+    let cluster = Cluster::start(&pinging(Duration::from_secs(3600)));
+    let rows = lusd_scsi::commands();
+    let mut hosts: Vec<_> =
+        (0..rows.len()).map(|i| cluster.gateways[at].session_of(&format!("{HOST}{i}"), "")).collect();
+    pass(pause);
+    let mut answers = Vec::new();
+    for (row, host) in rows.iter().zip(&mut hosts) {
+        if pause.is_zero() {
+            host.stays_quiet();
+        }
+        let command = example(row, &cluster.units[at]);
+        let mut answer = host.run(&command);
+        // A host cannot confirm a command that erases the medium without Data-Out, so it has to repeat it.
+        if !pause.is_zero() && ["FORMAT UNIT", "SANITIZE, BLOCK ERASE"].contains(&row.name) {
+            assert_eq!(answer.status, BUSY, "{}", row.name);
+            answer = host.run(&command);
+        }
+        if row.name.starts_with("RESERVE") {
+            host.run(&Command::new(&[0x17])).good();
+        }
+        answers.push(answer);
+    }
+    answers
+}
+
+#[test]
+fn owner_and_forwarder_agree_on_the_whole_command_table() {
+    let expected = responses(0, Duration::ZERO);
+    for (row, answer) in lusd_scsi::commands().iter().zip(&expected) {
+        // These need an earlier command of the same session.
+        let may_fail =
+            ["PERSISTENT RESERVE OUT", "RECEIVE COPY"].iter().any(|name| row.name.starts_with(name));
+        assert!(answer.status == 0 || may_fail && answer.status != BUSY, "{}: {answer:?}", row.name);
+    }
+    for (at, pause) in [(1, Duration::ZERO), (0, SILENCE), (1, SILENCE)] {
+        for ((row, expected), answer) in lusd_scsi::commands().iter().zip(&expected).zip(responses(at, pause))
+        {
+            assert_eq!(&answer, expected, "{} at daemon {at} after {pause:?}", row.name);
+        }
+    }
+}

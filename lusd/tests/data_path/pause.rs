@@ -1,0 +1,172 @@
+//! Hosts that read their socket only during a command, such as firmware and programs on libiscsi's synchronous API. Their
+//! commands succeed after a pause, and the writes that they have abandoned never land.
+
+use std::time::Duration;
+
+use socket2::{SockFilter, SockRef};
+
+use crate::clock::pass;
+use crate::forwarding::Cluster;
+use crate::gateway::{Gateway, OTHER_HOST, until};
+use crate::initiator::{Command, Initiator, pattern, tmf};
+use crate::relay::Relay;
+use crate::reservations::conflicts;
+use crate::stale::{BUSY, SILENCE, pinging, session_over};
+
+const NOP_TIMEOUT: Duration = Duration::from_secs(10);
+const RESERVE_6: [u8; 1] = [0x16];
+
+/// Runs `test` with the disk's owner, and then with a forwarder.
+fn on_both_paths(nop_timeout: Duration, test: impl Fn(&Gateway)) {
+    for at in [0, 1] {
+        test(&Cluster::start(&pinging(nop_timeout)).gateways[at]);
+    }
+}
+
+/// A write of the first 4 KiB in each of the ways in which its data can travel.
+fn writes(seed: u32) -> [Command; 3] {
+    [0, 512, 4096]
+        .map(|immediate| Command::write(0, &pattern(seed + immediate as u32, 4096)).immediate(immediate))
+}
+
+fn stored(gateway: &Gateway) -> Vec<u8> {
+    let mut other = gateway.session_of(OTHER_HOST, "");
+    let data = other.run(&Command::read(0, 8)).good().data;
+    other.logout();
+    data
+}
+
+/// Makes the host's TCP drop every incoming segment.
+fn lose_segments(host: &Initiator) {
+    const BPF_RET_K: u16 = 0x06;
+    SockRef::from(&host.stream).attach_filter(&[SockFilter::new(BPF_RET_K, 0, 0, 0)]).unwrap();
+}
+
+#[test]
+fn writes_succeed_whether_pings_are_answered_late_or_never() {
+    on_both_paths(NOP_TIMEOUT, |gateway| {
+        for (seed, kept_pings) in [(1, None), (2, Some(Vec::new()))] {
+            let mut host = gateway.session_of(OTHER_HOST, "InitialR2T=No\0");
+            host.kept_pings = kept_pings;
+            let unsolicited =
+                Command { unsolicited: 3584, ..Command::write(0, &pattern(9, 4096)).immediate(512) };
+            for write in writes(seed).into_iter().chain([unsolicited]) {
+                pass(SILENCE);
+                host.run(&write).good();
+                assert!(host.run(&Command::read(0, 8)).good().data == write.data);
+            }
+        }
+    });
+}
+
+#[test]
+fn a_pause_just_below_the_stall_bound_leaves_time_to_wait() {
+    let (gateway, unit) = Gateway::with_ram(pinging(NOP_TIMEOUT), 1);
+    let mut host = gateway.session();
+    let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
+    pass(Duration::from_millis(2800));
+    let tags = [host.submit(&writes(1)[2]), host.submit(&Command::read(8, 8))];
+    host.quiet();
+    pass(Duration::from_secs(1));
+    drop(barrier);
+    for tag in tags {
+        host.answer(tag).good();
+    }
+}
+
+/// libiscsi times a command out without an abort, and goes on answering pings.
+#[test]
+fn the_reply_to_a_ping_does_not_revive_an_abandoned_write() {
+    on_both_paths(NOP_TIMEOUT, |gateway| {
+        let relay = Relay::before(gateway.address);
+        let mut host = session_over(&relay, "");
+        relay.cut();
+        let zero_without_data = Command::new(&[0x93, 0x01, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 8]);
+        let old: Vec<_> =
+            writes(1).iter().chain([&zero_without_data]).map(|write| host.submit(write)).collect();
+        pass(SILENCE);
+        host.answers_r2t = false;
+        let [.., newer] = writes(2);
+        gateway.session().run(&newer).good();
+        relay.mend();
+        for tag in old {
+            assert_eq!(host.answer(tag).status, BUSY);
+        }
+        assert_eq!(host.r2ts.len(), 3, "each write with data was held");
+        assert!(stored(gateway) == newer.data);
+        gateway.memory_is_back();
+    });
+}
+
+#[test]
+fn an_abort_ends_held_commands() {
+    on_both_paths(NOP_TIMEOUT, |gateway| {
+        let mut host = gateway.session();
+        pass(SILENCE);
+        let tags = [host.submit(&writes(1)[2]), host.submit(&Command::new(&RESERVE_6))];
+        // The host answers the R2T and the ping behind the aborts.
+        for abort in tags.map(|tag| host.submit_tmf(tmf::ABORT_TASK, 0, tag)) {
+            assert_eq!(host.tmf_answer(abort), 0);
+        }
+        host.stays_quiet();
+        assert!(stored(gateway) == [0; 4096]);
+    });
+}
+
+#[test]
+fn a_reservation_waits_for_the_reply_to_the_ping() {
+    on_both_paths(NOP_TIMEOUT, |gateway| {
+        let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
+        for (kept_pings, status) in [(Some(Vec::new()), BUSY), (None, 0)] {
+            host.kept_pings = kept_pings;
+            pass(SILENCE);
+            assert_eq!(host.run(&Command::new(&RESERVE_6)).status, status);
+            assert_eq!(conflicts(&other.run(&Command::read(0, 8))), status == 0);
+        }
+    });
+}
+
+/// The host answers R2Ts and pings, but may be about to time these writes out.
+#[test]
+fn writes_after_an_outage_get_busy() {
+    on_both_paths(Duration::from_secs(3600), |gateway| {
+        let mut host = gateway.session();
+        lose_segments(&host);
+        pass(SILENCE);
+        SockRef::from(&host.stream).detach_filter().unwrap();
+        // The retransmitted ping arrives first, so TCP looks healthy again when the writes are sent.
+        host.stream.peek(&mut [0]).unwrap();
+        let read = host.submit(&Command::read(0, 8));
+        for tag in writes(1).map(|write| host.submit(&write)) {
+            assert_eq!(host.answer(tag).status, BUSY);
+        }
+        host.answer(read).good();
+        assert!(stored(gateway) == [0; 4096]);
+    });
+}
+
+#[test]
+fn an_idle_connection_lasts_as_long_as_its_tcp_responds() {
+    let (gateway, _) = Gateway::with_ram(pinging(NOP_TIMEOUT), 1);
+    let mut host = gateway.session();
+    pass(SILENCE);
+    host.stays_quiet();
+    host.kept_pings = Some(Vec::new());
+    pass(3 * NOP_TIMEOUT);
+    host.run(&writes(1)[2]).good();
+    assert_eq!(host.kept_pings.take().unwrap().len(), 2, "pings do not pile up in the host's socket");
+    // Only TCP keepalive can notice this loss, because the ping has been acknowledged.
+    pass(SILENCE);
+    lose_segments(&host);
+    until("the connection is closed", || gateway.service.tasks.sessions.connections() == 0);
+}
+
+#[test]
+fn a_host_that_stops_answering_during_a_command_is_dropped() {
+    let (gateway, _) = Gateway::with_ram(pinging(NOP_TIMEOUT), 1);
+    let mut host = gateway.session();
+    pass(SILENCE);
+    host.stays_quiet();
+    host.submit(&writes(1)[0]);
+    until("the connection is closed", || gateway.service.tasks.sessions.connections() == 0);
+}
