@@ -11,6 +11,7 @@ import sys
 sys.path[:0] = [str(pathlib.Path(__file__).resolve().parents[1]), str(pathlib.Path(__file__).resolve().parents[3] / "tools" / "lib")]
 import build  # noqa: E402
 import packages  # noqa: E402
+import san_boot  # noqa: E402
 import ui  # noqa: E402
 from teuth import QA, TEUTH, runner, venv  # noqa: E402
 from ui import Failure  # noqa: E402
@@ -84,6 +85,8 @@ def _run(options):
         print("no job has what --filter asks for\n0 passed, 0 failed, 0 skipped")
         return EXIT_NOTHING_RAN
     packages.ensure(True, packages.CLUSTER, packages.BUILD, packages.CLIENTS, packages.CHECKS, packages.NETWORK, packages.VM)
+    if any("lus_boot" in task for job in jobs for task in job["config"].get("tasks", [])):
+        packages.ensure(True, san_boot.PACKAGES)
     options.profile = options.profile or build.default_profile("release")
     if not options.no_build:
         build.build(options.profile)
