@@ -13,6 +13,9 @@ use crate::initiator::{Answer, Command, pattern};
 use crate::reservations::{REGISTRANTS_ONLY, out};
 use crate::stale::{BUSY, SILENCE, pinging};
 
+/// Each forwarded session costs two threads, which slow the virtual clock down.
+const SESSIONS: usize = 12;
+
 /// A valid command for a row of the table, with all of its data immediate.
 fn example(row: &Row, unit: &Unit) -> Command {
     let with = |fields: &[(usize, u8)], reads: u32, data: Vec<u8>| {
@@ -53,18 +56,17 @@ fn example(row: &Row, unit: &Unit) -> Command {
     command.all_immediate()
 }
 
-/// Sends each command to daemon `at`. Each has its own session, so that one `pause` precedes them all.
+/// Sends each command to daemon `at`. They take turns on several sessions, which pause together.
 fn responses(at: usize, pause: Duration) -> Vec<Answer> {
     let cluster = Cluster::start(&pinging(Duration::from_secs(3600)));
-    let rows = lusd_scsi::commands();
     let mut hosts: Vec<_> =
-        (0..rows.len()).map(|i| cluster.gateways[at].session_of(&format!("{HOST}{i}"), "")).collect();
-    pass(pause);
+        (0..SESSIONS).map(|i| cluster.gateways[at].session_of(&format!("{HOST}{i}"), "")).collect();
     let mut answers = Vec::new();
-    for (row, host) in rows.iter().zip(&mut hosts) {
-        if pause.is_zero() {
-            host.stays_quiet();
+    for (row, turn) in lusd_scsi::commands().iter().zip((0..SESSIONS).cycle()) {
+        if turn == 0 {
+            pass(pause);
         }
+        let host = &mut hosts[turn];
         let command = example(row, &cluster.units[at]);
         let mut answer = host.run(&command);
         // A host cannot confirm a command that erases the medium without Data-Out, so it has to repeat it.
