@@ -42,6 +42,7 @@ UNTRIED_PARTS = {
     "doc/hosts/proxmox.md": "takes Proxmox VE",
     "doc/hosts/xcp-ng.md": "takes XCP-ng",
     "doc/hosts/ovirt.md": "takes oVirt",
+    "doc/hosts/boot.md": "takes a floating portal and a guest; the suite lus/boot has the same steps",
     "doc/hosts/qemu.md": "takes a floating portal and a guest; qa/checks/floating-portals runs the driver in qemu-io",
 }
 UNTRIED = {

@@ -10,9 +10,8 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import BinaryIO
 
-from vm import machine, tap
-
 import qa
+from vm import machine, tap
 
 # Guards only against a hang. An emulated Linux boots slowly on a busy machine.
 ANSWER_S = 600

@@ -4,10 +4,9 @@ import pathlib
 import shutil
 
 import clean_system
-from vm import loader
-
 import qa
 from san_boot import PACKAGES
+from vm import loader
 
 _SERIAL = "serial\nterminal_input serial\nterminal_output serial\nterminfo serial dumb\n"
 _MODULES = "part_msdos fat ext2 normal loadenv hashsum gcry_sha256 linux".split()
