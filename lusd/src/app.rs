@@ -311,7 +311,10 @@ async fn register(
         .await
         .with_context(|| format!("cannot connect to cluster '{}' as {}", config.cluster, config.name))?;
     *connected = Some(control.clone());
-    let config = options::with_central(config, &control, environment, health_checks).await?;
+    let mut config = options::with_central(config, &control, environment, health_checks).await?;
+    if config.differences().all(|(name, ..)| name != "lus_portal") {
+        portals::complete_default(&mut config.portals);
+    }
     let (store, map) = step("the LUS map", register::open_map(&control, &config.pool)).await?;
     register::check_enabled(&map)?;
     if let Some(earlier) = earlier {

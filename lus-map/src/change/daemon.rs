@@ -94,6 +94,7 @@ pub fn register(map: &LusMap, origin: &Origin, request: &Register) -> Result<Cha
         peer: request.peer,
         writer: WRITER,
         portal_subnets: Vec::new(),
+        settling_subnets: Vec::new(),
     };
     for older in map.instances(&request.id) {
         instance.to_fence.extend(older.unfenced().cloned());

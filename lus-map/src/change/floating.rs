@@ -153,12 +153,16 @@ pub fn move_to(map: &LusMap, origin: &Origin, ip: IpAddr, to: &DaemonId) -> Resu
     if portal.holder != Some(daemon.key()) {
         (portal.holder, portal.since, portal.moved) = (Some(daemon.key()), draft.epoch(), origin.when);
         message = format!("portal {} is moving to lus.{to}", portal.socket());
+        if portal.is_settling_on(daemon) {
+            message += ", whose link has only just come up and may not forward yet";
+        }
     }
     draft.put(&portal);
     draft.finish(format!("portal move {ip} lus.{to}"), message)
 }
 
-/// Records the subnets in which the daemon instance `me` can hold floating portals.
+/// Records the subnets in which the daemon instance `me` can hold floating portals. `settling` lists those whose link
+/// has only just come back.
 ///
 /// # Errors
 /// [`Refusal::Superseded`], [`Refusal::NotUp`], [`Refusal::TooMany`].
@@ -167,13 +171,15 @@ pub fn report_subnets(
     origin: &Origin,
     me: &InstanceKey,
     subnets: &[Network],
+    settling: &[Network],
 ) -> Result<Change, Refusal> {
-    if subnets.len() > FLOATING_PORTALS_MAX {
+    if subnets.len().max(settling.len()) > FLOATING_PORTALS_MAX {
         return Err(Refusal::TooMany { what: "subnets", limit: FLOATING_PORTALS_MAX });
     }
     let mut draft = Draft::new(map, origin);
     draft.put(&DaemonInstance {
         portal_subnets: subnets.to_vec(),
+        settling_subnets: settling.to_vec(),
         ..current_up(map, &me.id, me.up_from)?.clone()
     });
     // An activation may have failed only because the interface was going down, so forget such failures.
@@ -184,7 +190,8 @@ pub fn report_subnets(
             draft.put(&FloatingPortal { refused, ..portal.clone() });
         }
     }
-    let list: Vec<String> = subnets.iter().map(Network::to_string).collect();
+    let note = |subnet| if settling.contains(subnet) { " (link just up)" } else { "" };
+    let list: Vec<String> = subnets.iter().map(|subnet| format!("{subnet}{}", note(subnet))).collect();
     let list = if list.is_empty() { "no subnet".to_owned() } else { list.join(", ") };
     let message = format!("lus.{} can hold floating portals in {list}", me.id);
     draft.finish(message.clone(), message)
@@ -221,13 +228,15 @@ pub fn report_activation(
     draft.finish(message.clone(), message)
 }
 
-/// Moves the floating portals of the daemon `id` to other daemons, where that is possible.
-pub(super) fn evacuate(map: &LusMap, draft: &mut Draft<'_>, id: &DaemonId) {
+/// Moves the floating portals of the daemon `id` to other daemons, where that is possible. Unless the daemon
+/// `is_leaving`, a portal waits for a settling link, and the leader moves it later.
+pub(super) fn evacuate(map: &LusMap, draft: &mut Draft<'_>, id: &DaemonId, is_leaving: bool) {
     let mut plan = Plan::new(map);
     for portal in
         map.floating_portals().filter(|portal| portal.holder.as_ref().is_some_and(|at| at.id == *id))
     {
-        if let Some(to) = plan.best(portal, |daemon| daemon.id != *id && portal.can_move_to(daemon)) {
+        let to = plan.best(portal, |daemon| daemon.id != *id && portal.can_move_to(daemon));
+        if let Some(to) = to.filter(|to| is_leaving || !portal.is_settling_on(to)) {
             plan.assign(draft, portal, Some(to), PlacementReason::Drained);
         }
     }

@@ -33,6 +33,7 @@ pub fn assemble(map: &LusMap, seen: &Observations, now: Timestamp) -> Vec<Health
         not_served(seen),
         paths::no_portal(map),
         paths::no_holder(map, now),
+        paths::no_standby(map, now),
         paths::refused_portals(map),
         numbers::lun_high(map),
         images::foreign_holder(map, seen),

@@ -96,7 +96,7 @@ codes! {
     DaemonClock "LUS_DAEMON_CLOCK" Warn, "1 daemon has clock skew", "{} daemons have clock skew",
         "the daemons' clocks are not synchronized", "run chrony or another NTP client on all gateway machines";
     DaemonPortal "LUS_DAEMON_PORTAL" Warn, "1 portal has a missing or guessed address", "{} portals have a missing or guessed address",
-        "a daemon's portal address is not configured on its node, or the daemon had to guess which of its addresses hosts can reach", "set the option lus_portal or \
+        "a daemon's portal address is not configured on its node or has no carrier, or the daemon had to guess which of its addresses hosts can reach", "restore the link, or set the option lus_portal or \
          lus_portal_announce to the correct address";
     DaemonLink "LUS_DAEMON_LINK" Warn, "1 link between daemons is down or unstable", "{} links between daemons are down or unstable",
         "a daemon has no connections to other daemons, cannot reach one of them, or keeps losing the connection, \
@@ -189,9 +189,12 @@ codes! {
     PortalNoHolder "LUS_PORTAL_NO_HOLDER" Err, "1 floating portal is not served", "{} floating portals are not served",
         "no daemon that is up has an interface in a floating portal's subnet, or its holder has not configured the address", "start a daemon in that \
          subnet, fix the other problems that lus health detail lists, or remove the portal with lus portal rm ADDRESS";
+    PortalNoStandby "LUS_PORTAL_NO_STANDBY" Warn, "1 floating portal cannot fail over", "{} floating portals cannot fail over",
+        "other daemons are up, but none has a portal helper and a working interface in a floating portal's subnet", "restore the link or the \
+         address of a second daemon's node in that subnet, or start a daemon there";
     PortalConflict "LUS_PORTAL_CONFLICT" Err, "1 floating portal has an address conflict", "{} floating portals have address conflicts",
-        "another machine answers for the address of a floating portal", "remove the address from the machine with the MAC address that lus health \
-         detail names, or remove the portal with lus portal rm ADDRESS";
+        "another machine answers for the address of a floating portal, or a Ceph daemon has bound to it", "remove the address from the machine with the MAC address that lus health \
+         detail names, restart the Ceph daemon with public_addr and cluster_addr set, or remove the portal with lus portal rm ADDRESS";
     PortalDaemon "LUS_PORTAL_DAEMON" Warn, "1 problem keeps a daemon from holding floating portals", "{} problems keep daemons from holding floating portals",
         "a daemon's lusd-portal-helper is not running or lacks privileges, or the daemon cannot listen on a floating portal", "start the daemon as root, or \
          with CAP_NET_ADMIN and CAP_NET_RAW; stop any other process that uses the portal's port";

@@ -283,6 +283,7 @@ impl Entity for DaemonInstance {
             peer: self.peer.as_ref().map(SocketAddr::to_string).unwrap_or_default(),
             writer: self.writer,
             portal_subnets: texts(&self.portal_subnets),
+            settling_subnets: texts(&self.settling_subnets),
         }
         .encode_to_vec()
     }
@@ -297,7 +298,6 @@ impl Entity for DaemonInstance {
             (state, at) => return Err(format!("state {} ({state:?}) with down_at {at}", daemon.state)),
         };
         bounded("portals", daemon.portals.len().max(daemon.ceph_portals.len()), PORTALS_MAX)?;
-        bounded("portal subnets", daemon.portal_subnets.len(), crate::FLOATING_PORTALS_MAX)?;
         bounded("downs", daemon.downs_us.len(), DOWNS_MAX)?;
         bounded("fenced clients", daemon.fenced.len(), FENCED_MAX)?;
         bounded("client addresses", 1 + daemon.data_addrs.len() + daemon.to_fence.len(), ADDRESSES_MAX)?;
@@ -331,7 +331,8 @@ impl Entity for DaemonInstance {
             ceph_portals: daemon.ceph_portals.iter().map(|text| portal(text)).collect::<Result<_, _>>()?,
             peer: peer.map(portal).transpose()?,
             writer: daemon.writer,
-            portal_subnets: daemon.portal_subnets.iter().map(|text| name(text)).collect::<Result<_, _>>()?,
+            portal_subnets: networks(&daemon.portal_subnets, crate::FLOATING_PORTALS_MAX)?,
+            settling_subnets: networks(&daemon.settling_subnets, crate::FLOATING_PORTALS_MAX)?,
         })
     }
 }

@@ -157,6 +157,11 @@ impl FloatingPortal {
         daemon.portal_subnets.contains(&self.address.subnet())
     }
 
+    /// Whether the link of `daemon` to the portal's subnet has only just come back, and may not forward yet.
+    pub fn is_settling_on(&self, daemon: &DaemonInstance) -> bool {
+        daemon.settling_subnets.contains(&self.address.subnet())
+    }
+
     /// Whether the portal could be moved to `daemon`.
     pub fn can_move_to(&self, daemon: &DaemonInstance) -> bool {
         daemon.is_eligible() && self.is_reachable_from(daemon) && !self.refused.contains(&daemon.key())

@@ -8,8 +8,10 @@
 //! A portal's task runs only while the daemon is healthy. Without it nothing renews the address, which then disappears.
 //! doc/internals/decisions/0014-floating-portals.md has the design.
 
+mod ceph_listeners;
 pub mod helper;
 mod holder;
+mod settling;
 
 use lusd_peer::Peers;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,6 +31,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tracing::{info, warn};
 
 use self::helper::Helper;
+use self::settling::SettlingLinks;
 
 /// Interval between checks of the daemon's health and of the node's interfaces, while the map has floating portals.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -80,6 +83,7 @@ impl PortalAgent {
             () = agent.hold_portals(confirmed.subscribe()) => {}
             () = agent.confirm_placements(&confirmed) => {}
             () = agent.report_subnets() => {}
+            () = ceph_listeners::watch(&agent) => {}
         }
     }
 
@@ -165,16 +169,21 @@ impl PortalAgent {
 
     /// Keeps the map informed of the subnets in which this daemon can hold floating portals.
     async fn report_subnets(&self) {
-        let mut applied = self.applied.clone();
+        let (mut applied, mut links) = (self.applied.clone(), SettlingLinks::default());
         loop {
             let map = self.maps.borrow().clone();
             if let Some(me) = map.instance(&self.me.id, self.me.up_from).filter(|me| me.state.is_up())
-                && let Some(subnets) =
-                    self.usable_subnets(&map).filter(|subnets| *subnets != me.portal_subnets)
+                && let Some(subnets) = self.usable_subnets(&map)
+                && let settling = links.update(
+                    map.floating_portals().map(|portal| portal.address.subnet()),
+                    &subnets,
+                    Instant::now(),
+                )
+                && (&subnets, &settling) != (&me.portal_subnets, &me.settling_subnets)
             {
-                let report = self
-                    .store
-                    .update(|map, origin| floating::report_subnets(map, origin, &self.me, &subnets));
+                let report = self.store.update(|map, origin| {
+                    floating::report_subnets(map, origin, &self.me, &subnets, &settling)
+                });
                 let error = report.await.inspect(|done| info!("{}", done.message)).err();
                 error.iter().for_each(|error| warn!(%error, "cannot report this node's subnets"));
                 let failure = error.map(|error| format!("the daemon cannot report its subnets: {error}"));

@@ -8,6 +8,7 @@
 //!   network.
 //! - All other addresses are announced. If they span several interfaces, a warning is raised, because only the
 //!   administrator knows which of them hosts can reach.
+//! - A warning is also raised if a portal has lost its address or its carrier, or if only loopback was found.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -52,6 +53,19 @@ const VIRTUAL: &[&str] = &[
 struct Address {
     interface: String,
     ip: IpAddr,
+    has_carrier: bool,
+}
+
+impl Address {
+    /// Whether hosts on other machines may be able to connect to this address.
+    fn is_external(&self) -> bool {
+        let is_link_local = match self.ip {
+            IpAddr::V4(ip) => ip.is_link_local(),
+            IpAddr::V6(ip) => ip.is_unicast_link_local(),
+        };
+        let is_virtual = VIRTUAL.iter().any(|name| self.interface.starts_with(name));
+        !(is_link_local || is_virtual || self.ip.is_loopback() || self.ip.is_unspecified())
+    }
 }
 
 /// The portal addresses that this daemon announces to hosts.
@@ -92,9 +106,25 @@ fn addresses() -> Vec<Address> {
         let address = interface.address?;
         let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
         let ip = v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))?;
-        Some(Address { interface: interface.interface_name, ip })
+        Some(Address {
+            interface: interface.interface_name,
+            ip,
+            has_carrier: interface.flags.contains(InterfaceFlags::IFF_RUNNING),
+        })
     };
     up.filter_map(address).collect()
+}
+
+/// Adds the IPv6 wildcard to the default value of `lus_portal` if hosts can reach this node only by IPv6.
+pub fn complete_default(listens: &mut Vec<SocketAddr>) {
+    if is_ipv6_only(&addresses()) {
+        listens.extend(listens.first().map(|first| SocketAddr::from((Ipv6Addr::UNSPECIFIED, first.port()))));
+    }
+}
+
+fn is_ipv6_only(addresses: &[Address]) -> bool {
+    let mut external = addresses.iter().filter(|at| at.is_external()).peekable();
+    external.peek().is_some() && external.all(|at| at.ip.is_ipv6())
 }
 
 /// Returns the announced addresses that are not local to this node. They are assumed to be translated (NAT) to local
@@ -137,26 +167,55 @@ impl PortalFinder {
         announced.portals.retain(|address| seen.insert(*address));
         announced.portals.truncate(lus_map::PORTALS_MAX);
         announced.ceph_only.retain(|address| announced.portals.contains(address));
+        announced.warning = self.unreachable(&announced.portals, addresses).or(announced.warning);
         announced
+    }
+
+    /// Describes why hosts cannot reach some of the announced `portals`, if that is so.
+    fn unreachable(&self, portals: &[SocketAddr], addresses: &[Address]) -> Option<String> {
+        let is_guessed = self.configured.is_empty() && self.listens.iter().any(|at| at.ip().is_unspecified());
+        let is_networked =
+            addresses.iter().any(Address::is_external) || self.ceph.is_some_and(|ip| !ip.is_loopback());
+        if is_guessed && is_networked && portals.iter().all(|portal| portal.ip().is_loopback()) {
+            let text = "announcing only a loopback address, because no other address of this node matches lus_portal. \
+                        Set lus_portal to an address that hosts can reach, and restart the daemon";
+            return Some(text.to_owned());
+        }
+        let describe = |portal: &SocketAddr| {
+            match addresses.iter().filter(|at| at.ip == portal.ip()).max_by_key(|at| at.has_carrier) {
+                Some(at) if !at.has_carrier => Some(format!("{portal}: {} has no carrier", at.interface)),
+                // An address that is only announced may be translated. An empty list means that the scan has failed.
+                None if self.listens.contains(portal) && !addresses.is_empty() => {
+                    Some(format!("{portal}: no interface that is up has this address"))
+                }
+                _ => None,
+            }
+        };
+        let problems: Vec<_> =
+            portals.iter().filter(|at| !at.ip().is_loopback()).filter_map(describe).collect();
+        (!problems.is_empty()).then(|| format!("hosts cannot reach portal {}", problems.join("; ")))
     }
 
     /// Expands a wildcard `portal` into the local addresses that hosts can probably reach.
     fn find(&self, portal: SocketAddr, addresses: &[Address], announced: &mut Announced) {
-        let others_reach = |at: &&Address| match at.ip {
-            ip if ip.is_ipv4() != portal.is_ipv4() => false,
-            IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local() && !ip.is_unspecified(),
-            IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local() && !ip.is_unspecified(),
-        };
-        let is_virtual = |at: &&Address| VIRTUAL.iter().any(|name| at.interface.starts_with(name));
         let is_of_osds = |at: &&Address| self.cluster_networks.iter().any(|network| network.contains(at.ip));
         let reached: Vec<&Address> =
-            addresses.iter().filter(others_reach).filter(|at| !is_virtual(at)).collect();
+            addresses.iter().filter(|at| at.is_external() && at.ip.is_ipv4() == portal.is_ipv4()).collect();
         let mut advertised: Vec<&Address> = reached.iter().copied().filter(|at| !is_of_osds(at)).collect();
         if advertised.is_empty() {
             advertised = reached;
         }
         let at = |ip: IpAddr| SocketAddr::new(ip, portal.port());
         if advertised.is_empty() {
+            let has_wildcard = |at: &Address| {
+                self.listens
+                    .iter()
+                    .any(|other| other.ip().is_unspecified() && other.is_ipv4() == at.ip.is_ipv4())
+            };
+            if addresses.iter().any(|at| at.is_external() && has_wildcard(at)) {
+                // The wildcard of the other address family provides portals.
+                return;
+            }
             let loopback: IpAddr =
                 if portal.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
             return announced.portals.push(at(loopback));
@@ -240,6 +299,7 @@ mod tests {
         let address = |(interface, ip): &(&str, &str)| Address {
             interface: (*interface).to_owned(),
             ip: ip.parse().unwrap(),
+            has_carrier: true,
         };
         all.iter().map(address).collect()
     }
@@ -262,7 +322,7 @@ mod tests {
             ("virbr0", "192.168.122.1"),
         ]);
         let found = finder(&["0.0.0.0:3260", "10.0.0.9:3261", "[::]:3260"]).choose(&all);
-        assert_eq!(shown(&found.portals), ["10.0.0.1:3260", "10.0.0.2:3260", "10.0.0.9:3261", "[::1]:3260"]);
+        assert_eq!(shown(&found.portals), ["10.0.0.1:3260", "10.0.0.2:3260", "10.0.0.9:3261"]);
         assert_eq!((found.ceph_only, found.warning), (vec![], None));
         let alone = finder(&["0.0.0.0:1", "127.0.0.1:1"]).choose(&all[..1]);
         assert_eq!(shown(&alone.portals), ["127.0.0.1:1"]);
@@ -289,6 +349,32 @@ mod tests {
         finder.ceph = None;
         let doubt = finder.choose(&all).warning.unwrap();
         assert!(doubt.contains("10.0.0.1 (eth0), 10.1.0.1 (eth1). Set lus_portal_announce"), "{doubt}");
+    }
+
+    #[test]
+    fn a_node_without_ipv4_announces_ipv6_or_warns() {
+        let all = addresses(&[
+            ("lo", "127.0.0.1"),
+            ("docker0", "172.17.0.1"),
+            ("eth0", "fd00::1"),
+            ("eth0", "10.0.0.1"),
+        ]);
+        assert_eq!([2, 3, 4].map(|len| is_ipv6_only(&all[..len])), [false, true, false]);
+        let both = finder(&["0.0.0.0:3260", "[::]:3260"]).choose(&all[..3]);
+        assert_eq!((shown(&both.portals), both.warning), (vec!["[fd00::1]:3260".to_owned()], None));
+        assert!(finder(&["0.0.0.0:3260"]).choose(&all[..3]).warning.unwrap().contains("only a loopback"));
+        assert_eq!(finder(&["0.0.0.0:3260"]).choose(&all[..2]).warning, None, "a machine without a network");
+        assert_eq!(finder(&["127.0.0.2:3260"]).choose(&all).warning, None, "loopback on purpose");
+    }
+
+    #[test]
+    fn a_portal_without_its_address_or_carrier_is_reported() {
+        let mut all = addresses(&[("eth0", "10.0.0.1"), ("eth1", "fd00::1")]);
+        all[1].has_carrier = false;
+        let warning = |portal| finder(&[portal]).choose(&all).warning.unwrap_or_default();
+        assert_eq!(warning("0.0.0.0:3260"), "");
+        assert_eq!(warning("[::]:3260"), "hosts cannot reach portal [fd00::1]:3260: eth1 has no carrier");
+        assert!(warning("10.0.0.2:3260").contains("no interface that is up"));
     }
 
     #[test]

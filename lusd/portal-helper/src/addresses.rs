@@ -7,59 +7,38 @@ use std::time::Instant;
 
 use ipnet::IpNet;
 
-use crate::interfaces::{Interface, Interfaces};
-use crate::netlink;
-use crate::protocol::{LEASE, PROBE_VALIDITY};
+use crate::protocol::{LEASE, PROBE_VALIDITY, Reply};
 
 /// Maximum number of addresses, which is also the limit for floating portals in the LUS map.
 const ADDRESSES_MAX: usize = 64;
 
 /// The operations on the node's network configuration. Tests replace them.
 pub(crate) trait Network {
-    type Interface;
+    /// Where and how an address is configured.
+    type Binding;
 
-    /// Adds an address that no interface has yet, and returns its interface.
-    fn add(&mut self, address: IpNet) -> io::Result<Self::Interface>;
-    /// Restarts the address's lifetime in the kernel.
-    fn refresh(&mut self, interface: &Self::Interface, ip: IpAddr) -> io::Result<()>;
-    fn remove(&mut self, interface: &Self::Interface, ip: IpAddr) -> io::Result<()>;
+    /// Adds an address that no interface has yet.
+    fn add(&mut self, address: IpNet) -> io::Result<Self::Binding>;
+    /// Whether the address can stay as it is configured.
+    fn is_intact(&mut self, binding: &Self::Binding) -> bool;
+    /// Restarts the lifetime of an intact address in the kernel, and returns the reply to its renewal.
+    fn refresh(&mut self, binding: &mut Self::Binding) -> io::Result<Reply>;
+    fn remove(&mut self, binding: Self::Binding) -> io::Result<()>;
 }
 
-/// The real network configuration.
-pub(crate) struct Kernel;
-
-impl Network for Kernel {
-    type Interface = Interface;
-
-    fn add(&mut self, address: IpNet) -> io::Result<Interface> {
-        let interfaces = Interfaces::scan()?;
-        if interfaces.has_ip(address.addr()) {
-            return Err(io::Error::other(format!("this node already has the address {}", address.addr())));
-        }
-        let interface = interfaces.require(address)?;
-        netlink::set_address(interface.index, address.addr()).map(|()| interface)
-    }
-
-    fn refresh(&mut self, interface: &Interface, ip: IpAddr) -> io::Result<()> {
-        netlink::set_address(interface.index, ip)
-    }
-
-    fn remove(&mut self, interface: &Interface, ip: IpAddr) -> io::Result<()> {
-        netlink::remove_address(interface.index, ip)
-    }
-}
-
-/// The addresses that the helper has added, each with its interface and the end of its lease. Dropping this removes
+/// The addresses that the helper has added, each with its binding and the end of its lease. Dropping this removes
 /// them.
 pub(crate) struct Addresses<N: Network> {
-    network: N,
-    leases: HashMap<IpAddr, (N::Interface, Instant)>,
+    pub(crate) network: N,
+    leases: HashMap<IpAddr, (N::Binding, Instant)>,
     /// When each address was last probed, within `PROBE_VALIDITY`.
     probed: HashMap<IpAddr, Instant>,
 }
 
 fn not_held(ip: IpAddr) -> io::Error {
-    io::Error::other(format!("the address {ip} was not added, or its lease has expired"))
+    io::Error::other(format!(
+        "the address {ip} is not configured: its lease has expired, or its interface has changed"
+    ))
 }
 
 impl<N: Network> Addresses<N> {
@@ -71,9 +50,9 @@ impl<N: Network> Addresses<N> {
         self.leases.is_empty()
     }
 
-    /// Returns the interface of an address that the helper has added.
-    pub(crate) fn interface(&self, ip: IpAddr) -> io::Result<&N::Interface> {
-        self.leases.get(&ip).map(|(interface, _)| interface).ok_or_else(|| not_held(ip))
+    /// Returns the binding of an address that the helper has added.
+    pub(crate) fn binding(&self, ip: IpAddr) -> io::Result<&N::Binding> {
+        self.leases.get(&ip).map(|(binding, _)| binding).ok_or_else(|| not_held(ip))
     }
 
     /// Records that a probe for `ip` begins.
@@ -89,27 +68,36 @@ impl<N: Network> Addresses<N> {
 
     pub(crate) fn add(&mut self, address: IpNet, now: Instant) -> io::Result<()> {
         if self.leases.contains_key(&address.addr()) {
-            return self.renew(address.addr(), now);
+            return self.renew(address.addr(), now).map(drop);
         }
         if self.leases.len() >= ADDRESSES_MAX {
             return Err(io::Error::other(format!("too many addresses: the limit is {ADDRESSES_MAX}")));
         }
-        let interface = self.network.add(address)?;
-        self.leases.insert(address.addr(), (interface, now + LEASE));
+        let binding = self.network.add(address)?;
+        self.leases.insert(address.addr(), (binding, now + LEASE));
         Ok(())
     }
 
-    /// Extends a lease. An expired address is never added again here, because another node may have it by now.
-    pub(crate) fn renew(&mut self, ip: IpAddr, now: Instant) -> io::Result<()> {
+    /// Extends a lease, or ends it if the address cannot stay. An address is never added again or moved here, because
+    /// another node may have it by now.
+    pub(crate) fn renew(&mut self, ip: IpAddr, now: Instant) -> io::Result<Reply> {
         self.expire(now);
-        let (interface, until) = self.leases.get_mut(&ip).ok_or_else(|| not_held(ip))?;
-        self.network.refresh(interface, ip)?;
+        let (binding, until) = self.leases.get_mut(&ip).ok_or_else(|| not_held(ip))?;
         *until = now + LEASE;
-        Ok(())
+        self.network.refresh(binding).inspect_err(|_| drop(self.remove(ip)))
     }
 
     pub(crate) fn remove(&mut self, ip: IpAddr) -> io::Result<()> {
-        self.leases.remove(&ip).map_or(Ok(()), |(interface, _)| self.network.remove(&interface, ip))
+        self.leases.remove(&ip).map_or(Ok(()), |(binding, _)| self.network.remove(binding))
+    }
+
+    /// Removes the addresses that cannot stay, without waiting for their renewal.
+    pub(crate) fn remove_broken(&mut self) {
+        let broken: Vec<_> =
+            self.leases.extract_if(|_, (binding, _)| !self.network.is_intact(binding)).collect();
+        for (_, (binding, _)) in broken {
+            let _ = self.network.remove(binding);
+        }
     }
 
     pub(crate) fn expire(&mut self, now: Instant) {
@@ -121,9 +109,9 @@ impl<N: Network> Addresses<N> {
     }
 
     fn remove_if(&mut self, is_due: impl Fn(Instant) -> bool) {
-        for (ip, (interface, _)) in self.leases.extract_if(|_, (_, until)| is_due(*until)) {
+        for (_, (binding, _)) in self.leases.extract_if(|_, (_, until)| is_due(*until)) {
             // If this fails, the address still ends with its lifetime in the kernel.
-            let _ = self.network.remove(&interface, ip);
+            let _ = self.network.remove(binding);
         }
     }
 }
@@ -139,19 +127,23 @@ mod tests {
     use super::*;
 
     impl Network for &mut Vec<String> {
-        type Interface = ();
+        type Binding = IpAddr;
 
-        fn add(&mut self, address: IpNet) -> io::Result<()> {
+        fn add(&mut self, address: IpNet) -> io::Result<IpAddr> {
             self.push(format!("add {address}"));
-            Ok(())
+            Ok(address.addr())
         }
 
-        fn refresh(&mut self, (): &(), ip: IpAddr) -> io::Result<()> {
+        fn is_intact(&mut self, _: &IpAddr) -> bool {
+            true
+        }
+
+        fn refresh(&mut self, ip: &mut IpAddr) -> io::Result<Reply> {
             self.push(format!("refresh {ip}"));
-            Ok(())
+            Ok(Reply::Done)
         }
 
-        fn remove(&mut self, (): &(), ip: IpAddr) -> io::Result<()> {
+        fn remove(&mut self, ip: IpAddr) -> io::Result<()> {
             self.push(format!("remove {ip}"));
             Ok(())
         }
@@ -170,7 +162,7 @@ mod tests {
         addresses.add(address, start).unwrap();
         addresses.renew(address.addr(), start + LEASE / 2).unwrap();
         addresses.expire(start + LEASE);
-        assert!(addresses.interface(address.addr()).is_ok());
+        assert!(addresses.binding(address.addr()).is_ok());
         assert!(addresses.renew(address.addr(), start + LEASE * 2).is_err());
         drop(addresses);
         assert_eq!(log, ["add 192.0.2.10/24", "refresh 192.0.2.10", "remove 192.0.2.10"]);

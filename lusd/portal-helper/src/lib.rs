@@ -15,8 +15,10 @@
 #![forbid(unsafe_code)]
 
 mod addresses;
+mod claims;
 mod connections;
 pub mod interfaces;
+mod kernel;
 mod neighbours;
 mod netlink;
 pub mod packets;
@@ -32,16 +34,23 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{Gid, Uid};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::thread::{CapabilitySet, CapabilitySets};
 
-use self::addresses::{Addresses, Kernel};
+use self::addresses::Addresses;
+use self::kernel::Kernel;
 use self::neighbours::Announcer;
+use self::netlink::AddressEvents;
 use self::protocol::{Envelope, MESSAGE_BYTES_MAX, Reply, Request, STARTUP_ID};
 
 /// The capabilities that the helper needs.
 pub const CAPABILITIES: CapabilitySet = CapabilitySet::NET_ADMIN.union(CapabilitySet::NET_RAW);
 /// How often expired leases are looked for while the helper has addresses.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How often the helper looks for the next holder's announcement while connections wait for it.
+const HANDOVER_INTERVAL: Duration = Duration::from_millis(10);
+/// How long such connections may delay the helper's exit.
+const EXIT_WAIT: Duration = Duration::from_millis(500);
 /// Maximum number of probes that run at the same time, each on its own thread.
 const PROBES_MAX: usize = 128;
 
@@ -87,23 +96,43 @@ fn drop_privileges(user: Option<Uid>, group: Option<Gid>) -> io::Result<()> {
     Ok(rustix::thread::set_no_new_privs(true)?)
 }
 
-/// Answers requests until the socket is closed. Dropping `addresses` then removes all of them.
+/// Waits until one of `files` is ready, or until `timeout` has passed.
+fn wait(files: &mut [PollFd<'_>], timeout: Option<Duration>) {
+    let _ = poll(files, timeout.and_then(|timeout| Timespec::try_from(timeout).ok()).as_ref());
+}
+
+/// Answers requests until the socket is closed, and then removes all addresses.
 fn serve(socket: &Arc<UnixDatagram>) {
     // Declared first, so that it is dropped last: the hosts' connections must close only after their addresses are gone.
     let mut kept = KeptSockets::new();
-    let (mut addresses, mut buffer) = (Addresses::new(Kernel), vec![0; MESSAGE_BYTES_MAX]);
+    let (mut addresses, mut buffer) = (Addresses::new(Kernel::default()), vec![0; MESSAGE_BYTES_MAX]);
     let mut announcer = Announcer::default();
     // The lease must expire even if lusd has stopped reading replies.
     let _ = socket.set_write_timeout(Some(EXPIRY_INTERVAL));
+    // Without notifications, the next renewal finds the same problems.
+    let events = AddressEvents::subscribe().ok();
+    let mut files = vec![PollFd::new(&**socket, PollFlags::IN)];
+    files.extend(events.iter().map(|events| PollFd::new(&events.0, PollFlags::IN)));
     loop {
-        let _ = socket.set_read_timeout((!addresses.is_empty()).then_some(EXPIRY_INTERVAL));
+        let handovers = addresses.network.handovers();
+        let timeout = if kept.finish_closing(&handovers, Instant::now()) {
+            Some(HANDOVER_INTERVAL)
+        } else {
+            (!addresses.is_empty() || !handovers.is_empty()).then_some(EXPIRY_INTERVAL)
+        };
+        wait(&mut files, timeout);
+        // If the node's own address was removed, Linux may have promoted a portal, and uses it for new connections.
+        if events.as_ref().is_some_and(AddressEvents::take_removals) {
+            addresses.network.discard_scan();
+            addresses.remove_broken();
+        }
         let received = connections::receive(socket, &mut buffer);
         addresses.expire(Instant::now());
         match received {
-            Ok((0, _)) => return,
+            Ok((0, _)) => break,
             Ok((len, attached)) => match protocol::decode(&buffer[..len]) {
                 Some(Envelope { id, body: Request::KeepSocket }) => kept.keep(id, attached),
-                Some(Envelope { body: Request::CloseSocket(id), .. }) => kept.close(id),
+                Some(Envelope { body: Request::CloseSocket(id), .. }) => kept.close(id, Instant::now()),
                 Some(Envelope { body: Request::Reset, .. }) => {
                     addresses.clear();
                     kept.clear();
@@ -112,8 +141,14 @@ fn serve(socket: &Arc<UnixDatagram>) {
                 None => {}
             },
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
-            Err(_) => return,
+            Err(_) => break,
         }
+    }
+    addresses.clear();
+    kept.clear();
+    let until = Instant::now() + EXIT_WAIT;
+    while kept.finish_closing(&addresses.network.handovers(), Instant::now()) && Instant::now() < until {
+        wait(&mut [], Some(HANDOVER_INTERVAL));
     }
 }
 
@@ -131,22 +166,27 @@ fn handle(
             return reply(socket, id, Ok(Reply::ProbeAgain));
         }
         Request::Add(address) => addresses.add(address, Instant::now()),
-        Request::Renew(ip) => addresses.renew(ip, Instant::now()),
+        Request::Renew(ip) => return reply(socket, id, addresses.renew(ip, Instant::now())),
         Request::Remove(ip) => addresses.remove(ip),
-        Request::Announce(ip) => addresses.interface(ip).and_then(|link| announcer.announce(link, ip)),
+        Request::Announce(ip) => addresses.binding(ip).and_then(|binding| {
+            // Hosts on this node are about to reconnect, and the kernel may have added its own route only now.
+            let _ = binding.set_route();
+            announcer.announce(&binding.interface, ip)
+        }),
         Request::Tickle { portal, peers } => {
-            addresses.interface(portal.ip()).and_then(|_| neighbours::tickle(portal, &peers))
+            addresses.binding(portal.ip()).and_then(|_| neighbours::tickle(portal, &peers))
         }
         Request::Probe { .. } if Arc::strong_count(socket) > PROBES_MAX => {
             Err(io::Error::other("too many probes"))
         }
         Request::Probe { address, wait_ms } => {
             addresses.note_probe(address.addr(), Instant::now());
-            let (socket, is_held) = (socket.clone(), addresses.interface(address.addr()).is_ok());
+            let (socket, held) =
+                (socket.clone(), addresses.binding(address.addr()).ok().map(|it| it.interface));
             let probe = move || {
                 let mut opened = None;
                 let user =
-                    neighbours::probe(address, is_held, Duration::from_millis(wait_ms.into()), &mut opened);
+                    neighbours::probe(address, held, Duration::from_millis(wait_ms.into()), &mut opened);
                 reply(&socket, id, user.map(|user| user.map_or(Reply::Done, Reply::InUse)));
             };
             match std::thread::Builder::new().spawn(probe) {

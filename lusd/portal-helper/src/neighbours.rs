@@ -49,19 +49,24 @@ fn multicast(
     socket.send_to(&message, &SocketAddrV6::new(group, 0, 0, interface.index).into())
 }
 
-/// Asks the subnet who has `address`, and describes the machine that answers within `wait`. `is_held` is true if the
+/// Names the machine with the hardware address `mac` for the administrator.
+pub(crate) fn describe(mac: Mac) -> String {
+    format!("the machine with MAC address {}", mac.map(|byte| format!("{byte:02x}")).join(":"))
+}
+
+/// Asks the subnet who has `address`, and describes the machine that answers within `wait`. `held` is its interface if the
 /// helper has added the address itself. The socket is left in `opened`, for the caller to close.
 pub(crate) fn probe(
     address: IpNet,
-    is_held: bool,
+    held: Option<Interface>,
     wait: Duration,
     opened: &mut Option<Socket>,
 ) -> io::Result<Option<String>> {
     let (interfaces, ip) = (Interfaces::scan()?, address.addr());
-    if !is_held && interfaces.has_ip(ip) {
+    if held.is_none() && interfaces.has_ip(ip) {
         return Ok(Some("this node".to_owned()));
     }
-    let interface = interfaces.require(address)?;
+    let interface = held.map_or_else(|| interfaces.require(address), Ok)?;
     let socket = &*opened.insert(open(&interface, ip, true)?);
     for _ in 0..PROBE_REQUESTS {
         match ip {
@@ -70,10 +75,7 @@ pub(crate) fn probe(
         };
         // Linux answers ARP on every interface, so an answer may come from another interface of this node.
         if let Some(mac) = await_claim(socket, ip, wait / PROBE_REQUESTS, |mac| !interfaces.has_mac(mac))? {
-            return Ok(Some(format!(
-                "the machine with MAC address {}",
-                mac.map(|byte| format!("{byte:02x}")).join(":")
-            )));
+            return Ok(Some(describe(mac)));
         }
     }
     Ok(None)
@@ -91,12 +93,11 @@ fn await_claim(
         // A timeout of zero would mean no timeout. Read at least once, in case this thread was delayed.
         let left = until.saturating_duration_since(Instant::now());
         socket.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
-        let claim = match (socket.read(&mut buffer), ip) {
-            (Ok(len), IpAddr::V4(ip)) => packets::arp_claim(&buffer[..len], ip),
-            (Ok(len), IpAddr::V6(ip)) => packets::advertised_claim(&buffer[..len], ip),
-            (Err(error), _) if error.kind() == ErrorKind::WouldBlock => return Ok(None),
-            (Err(error), _) if error.kind() == ErrorKind::Interrupted => None,
-            (Err(error), _) => return Err(error),
+        let claim = match socket.read(&mut buffer) {
+            Ok(len) => packets::claim(&buffer[..len], ip),
+            Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(None),
+            Err(error) if error.kind() == ErrorKind::Interrupted => None,
+            Err(error) => return Err(error),
         };
         let claim = claim.filter(|mac| is_foreign(*mac));
         if claim.is_some() || left.is_zero() {

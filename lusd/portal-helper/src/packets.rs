@@ -15,7 +15,7 @@ pub const PACKET_BYTES_MAX: usize = 128;
 
 /// ICMPv6 types, options and flags of neighbour discovery (RFC 4861 4.3, 4.4 and 4.6.1).
 const SOLICITATION: u8 = 135;
-const ADVERTISEMENT: u8 = 136;
+pub(crate) const ADVERTISEMENT: u8 = 136;
 const SOURCE_LINK_ADDRESS: u8 = 1;
 const TARGET_LINK_ADDRESS: u8 = 2;
 const OVERRIDE: u8 = 0x20;
@@ -73,6 +73,14 @@ pub fn advertised_claim(message: &[u8], ip: Ipv6Addr) -> Option<Mac> {
             [_, units @ 1..=u8::MAX, ..] => options = options.get(usize::from(units) * 8..)?,
             _ => return None,
         }
+    }
+}
+
+/// Applies [`arp_claim`] or [`advertised_claim`], depending on the family of `ip`.
+pub(crate) fn claim(packet: &[u8], ip: IpAddr) -> Option<Mac> {
+    match ip {
+        IpAddr::V4(ip) => arp_claim(packet, ip),
+        IpAddr::V6(ip) => advertised_claim(packet, ip),
     }
 }
 

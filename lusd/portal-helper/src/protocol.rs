@@ -45,7 +45,8 @@ pub enum Request {
     },
     /// Add an address for the time of one [`LEASE`]. It must have been probed within [`PROBE_VALIDITY`].
     Add(IpNet),
-    /// Extend the lease of an address. Fails if the lease has expired.
+    /// Extend the lease of an address. Fails if the lease has expired. Also fails, and removes the address, if its
+    /// interface can no longer have it.
     Renew(IpAddr),
     /// Remove an address.
     Remove(IpAddr),
@@ -69,8 +70,11 @@ pub enum Request {
 pub enum Reply {
     /// The request succeeded. For a probe: nobody answered.
     Done,
-    /// A probe found that the address is in use. The text identifies the machine.
+    /// A probe found that the address is in use. For a renewal, which has succeeded: another machine has claimed the
+    /// address since the last one. The text identifies the machine.
     InUse(String),
+    /// The lease was renewed, and the interface has a new MAC address.
+    MacChanged,
     /// The address was not added, because its probe is too old.
     ProbeAgain,
     /// The request failed for this reason.

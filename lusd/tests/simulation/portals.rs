@@ -139,7 +139,7 @@ impl Drop for Lease<'_> {
 /// Records in the map that `daemon` is in the subnet of `portal`. All portals are in the same subnet.
 pub(crate) async fn report_subnet(daemon: Arc<Daemon>, portal: Arc<Portal>) {
     let subnets = [portal.address.subnet()];
-    let report = |map: &_, origin: &_| floating::report_subnets(map, origin, &daemon.me, &subnets);
+    let report = |map: &_, origin: &_| floating::report_subnets(map, origin, &daemon.me, &subnets, &[]);
     while daemon.store.update(report).await.is_err() {
         sleep(CHECK_INTERVAL).await;
     }

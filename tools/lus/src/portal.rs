@@ -192,7 +192,7 @@ async fn await_active(session: &Session, ip: IpAddr, changed: ChangeOutcome) -> 
 }
 
 /// Fails for a new IPv6 portal in one of Ceph's networks. Linux lists the newest IPv6 address of an interface first, and
-/// a Ceph daemon binds to the first one in its network. An IPv4 address is listed last.
+/// a Ceph daemon binds to the first one in its network. An IPv4 portal is a secondary address, and is listed last.
 pub(crate) async fn require_outside_ceph(session: &Session, ip: IpAddr) -> Result<()> {
     let contains = |option: &&str| {
         let networks = Network::parse_list(&session.cluster.conf_get(option).unwrap_or_default());

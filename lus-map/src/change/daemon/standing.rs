@@ -117,7 +117,7 @@ pub fn set_out(map: &LusMap, origin: &Origin, id: &DaemonId) -> Result<Change, R
 pub fn drain(map: &LusMap, origin: &Origin, id: &DaemonId) -> Result<Change, Refusal> {
     let mut draft = Draft::new(map, origin);
     set_out_flag(map, &mut draft, id, true)?;
-    floating::evacuate(map, &mut draft, id);
+    floating::evacuate(map, &mut draft, id, false);
     let moved = reassign_lus(map, &mut draft, id)?;
     draft.finish(format!("daemon drain lus.{id}"), drained(id, moved))
 }
@@ -133,7 +133,7 @@ pub fn leave(map: &LusMap, origin: &Origin, (id, up_from): (&DaemonId, Epoch)) -
     instance.leaving = true;
     let mut draft = Draft::new(map, origin);
     draft.put(&instance);
-    floating::evacuate(map, &mut draft, id);
+    floating::evacuate(map, &mut draft, id, true);
     let moved = match reassign_lus(map, &mut draft, id) {
         Err(Refusal::NoOtherDaemon { .. }) => 0,
         moved => moved?,

@@ -45,14 +45,19 @@ impl<'a> Plan<'a> {
         })
     }
 
-    /// Chooses among the daemons that pass `filter`: the portal's preferred daemon, or else the least loaded one.
+    /// Chooses among the daemons that pass `filter`: the portal's preferred daemon, or else the least loaded one. A
+    /// daemon whose link is settling comes last.
     pub(super) fn best(
         &self,
         portal: &FloatingPortal,
         filter: impl Fn(&DaemonInstance) -> bool,
     ) -> Option<&'a DaemonInstance> {
         let rank = |daemon: &&DaemonInstance| {
-            (portal.prefer.as_ref() != Some(&daemon.id), self.load(portal, daemon))
+            (
+                portal.is_settling_on(daemon),
+                portal.prefer.as_ref() != Some(&daemon.id),
+                self.load(portal, daemon),
+            )
         };
         self.map.daemons().filter(|daemon| filter(daemon)).min_by_key(rank)
     }
@@ -87,6 +92,8 @@ pub fn place(map: &LusMap, origin: &Origin) -> Result<Change, Refusal> {
         let waits_for = portal.holder.as_ref().filter(|_| holder.is_none() && map.is_set(Flag::NoFailover));
         let is_allowed = |daemon: &DaemonInstance| waits_for.is_none_or(|failed| failed.id == daemon.id);
         let mut to = plan.best(portal, |daemon| is_allowed(daemon) && portal.can_move_to(daemon));
+        let can_wait = reason == PlacementReason::Drained && holder.is_some_and(|holder| !holder.leaving);
+        to.take_if(|to| can_wait && portal.is_settling_on(to));
         if let (None, Some(holder)) = (to, holder)
             && (holder.leaving
                 || portal.refused.contains(&holder.key())
@@ -144,7 +151,7 @@ fn why_move(
 ///
 /// The limits are those for LUs: nothing moves while `nomove` is set, within [`REBALANCE_PAUSE`] of the previous step,
 /// or to a daemon that is flapping or has been up for less than [`FAILBACK_UP`]. A portal also stays if it has moved
-/// within [`FAILBACK_UP`], or was moved by an administrator.
+/// within [`FAILBACK_UP`], or was moved by an administrator. It never moves to a link that is settling.
 ///
 /// # Errors
 /// [`Refusal::NotLeader`].
@@ -161,8 +168,9 @@ pub fn rebalance(map: &LusMap, origin: &Origin) -> Result<Change, Refusal> {
     let mut plan = Plan::new(map);
     let better_holder = |portal: &FloatingPortal| {
         let holder = map.portal_holder(portal).filter(|holder| portal.prefer.as_ref() != Some(&holder.id))?;
-        let best =
-            plan.best(portal, |daemon| portal.can_move_to(daemon) && is_stable(map, daemon, origin))?;
+        let best = plan.best(portal, |daemon| {
+            portal.can_move_to(daemon) && !portal.is_settling_on(daemon) && is_stable(map, daemon, origin)
+        })?;
         let is_preferred = portal.prefer.as_ref() == Some(&best.id);
         (is_preferred || plan.load(portal, best) < plan.load(portal, holder)).then_some((!is_preferred, best))
     };

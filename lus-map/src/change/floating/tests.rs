@@ -21,7 +21,7 @@ fn request(last: u8, prefer: Option<&str>) -> AddPortal {
 
 fn in_subnet(map: &LusMap, name: &str) -> LusMap {
     let (me, subnets) = (start(map, name), ["192.0.2.0/24".parse().unwrap()]);
-    then(map, 0, |map, origin| report_subnets(map, origin, &me, &subnets))
+    then(map, 0, |map, origin| report_subnets(map, origin, &me, &subnets, &[]))
 }
 
 /// Daemons a (the leader), b and c in the subnet and d outside it, with placed portals 192.0.2.1, 192.0.2.2 and so on.
@@ -98,6 +98,45 @@ fn failback_waits_for_the_daemon_and_for_the_last_move() {
     assert!(is_idle(&then(&map, 0, |map, origin| move_to(map, origin, ip(1), &id("c"))), 600, rebalance));
 }
 
+fn unplugged(map: &LusMap, name: &str) -> LusMap {
+    then(map, 2, |map, origin| report_subnets(map, origin, &start(map, name), &[], &[]))
+}
+
+#[test]
+fn only_a_portal_without_an_alternative_moves_to_a_settling_link() {
+    let map = then(&unplugged(&cluster(&[Some("a")]), "a"), 2, place);
+    let (a, b, subnets) = (start(&map, "a"), start(&map, "b"), ["192.0.2.0/24".parse().unwrap()]);
+    let map = then(&map, 600, |map, origin| report_subnets(map, origin, &a, &subnets, &subnets));
+    assert!(holders(&map) == "b" && is_idle(&map, 600, rebalance));
+    assert_eq!(holders(&then(&in_subnet(&map, "a"), 600, rebalance)), "a");
+    assert_eq!(holders(&then(&without(&map, "b"), 600, place)), "c");
+
+    let map = unplugged(&map, "c");
+    let drained = then(&map, 600, |map, origin| daemon::drain(map, origin, &b.id));
+    assert!(holders(&drained) == "b" && is_idle(&drained, 600, place));
+    assert_eq!(holders(&then(&in_subnet(&drained, "a"), 600, place)), "a");
+    assert_eq!(holders(&then(&without(&map, "b"), 600, place)), "a");
+    assert_eq!(holders(&then(&unplugged(&map, "b"), 600, place)), "a");
+    assert_eq!(holders(&then(&map, 600, |map, origin| daemon::leave(map, origin, (&b.id, b.up_from)))), "a");
+}
+
+#[test]
+fn health_reports_a_portal_that_cannot_fail_over() {
+    let warns = |map: &LusMap, seconds: u64| {
+        let checks = health::health(map, [], Timestamp(START.0 + seconds * 1_000_000));
+        checks.iter().any(|check| check.code == "LUS_PORTAL_NO_STANDBY")
+    };
+    let map = unplugged(&cluster(&[None]), "c");
+    let since = map.floating_portal(ip(1)).unwrap().since;
+    let map = then(&map, 2, |map, origin| report_activation(map, origin, (ip(1), since), true));
+    assert!(!warns(&map, 60) && warns(&unplugged(&map, "b"), 60) && warns(&without(&map, "b"), 60));
+    assert!(!warns(&unplugged(&map, "b"), 5), "the daemons may not have reported yet");
+    let out = then(&map, 2, |map, origin| daemon::set_out(map, origin, &id("b")));
+    assert!(!warns(&out, 60), "a daemon that is out still takes a portal that nobody serves");
+    let alone = ["b", "c", "d"].iter().fold(map, |map, name| without(&map, name));
+    assert!(!warns(&alone, 60), "LUS_DAEMON_DOWN reports this");
+}
+
 #[test]
 fn rebalancing_ends_with_an_even_spread() {
     let mut map = cluster(&[None; 6]);
@@ -140,7 +179,7 @@ fn a_portal_that_fails_everywhere_moves_slowly() {
     assert_eq!(checks[0].lines(), ["portal 192.0.2.1:3260 is placed on lus.c, which has not activated it"]);
     assert_eq!((&*checks[1].code, checks[1].detail.len()), ("LUS_PORTAL_DAEMON", 2));
     let a = start(&map, "a");
-    let recovered = in_subnet(&then(&map, 4, |map, origin| report_subnets(map, origin, &a, &[])), "a");
+    let recovered = in_subnet(&then(&map, 4, |map, origin| report_subnets(map, origin, &a, &[], &[])), "a");
     assert_eq!(holders(&then(&recovered, 5, place)), "a", "an interface that comes back gets another try");
 }
 

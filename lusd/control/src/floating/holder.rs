@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   listen ─► probe until nobody answers ─► confirm in the newest map ─► add the address ─┬─ renew the lease
-//!                ▲                                                                        ├─ announce, tickle
-//!                └───────────────────────── the lease has expired ◄───────────────────────┴─ probe for conflicts
+//!                ▲                                                                        ├─ announce, tickle, defend
+//!                └────────── the lease has expired, or the interface has changed ◄────────┴─ probe for conflicts
 //! ```
 
 use std::collections::BTreeSet;
@@ -15,8 +15,11 @@ use std::time::Duration;
 use lus_map::change::floating;
 use lus_map::{Code, Epoch, FloatingPortal, HealthSubject};
 use lus_map_store::{LoginStore, StoreError};
+use lusd_portal_helper::interfaces::Interfaces;
 use lusd_portal_helper::protocol::{LEASE, PEERS_MAX, Reply, Request};
-use tokio::time::{Instant, sleep};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 
 use super::{PortalAgent, address_of};
@@ -35,15 +38,30 @@ const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const HANDOVER_MAX: Duration = Duration::from_secs(5);
 /// Interval between probes for an address conflict.
 const CONFLICT_INTERVAL: Duration = Duration::from_secs(5);
+/// Delay between attempts while the node has no interface for the portal.
+const INTERFACE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay before a failed step is tried again.
 const RETRY: Duration = Duration::from_secs(1);
 /// The pause after each announcement, in milliseconds. Announcements are repeated because packets get lost, and because
 /// the previous holder may record a last connection late.
 const ANNOUNCEMENT_PAUSES_MS: [u64; 9] = [100, 500, 600, 1000, 2000, 4000, 8000, 16_000, 30_000];
+/// Interval between announcements for as long as the portal is held. Boot firmware receives packets only during a disk
+/// call, and iPXE never asks for a MAC address again.
+const REANNOUNCE_INTERVAL: Duration = Duration::from_secs(10);
+/// Minimum interval between announcements that answer a foreign claim or a new MAC address.
+const DEFENCE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long health reports a foreign claim, although no probe finds the other machine any more.
+const CLAIM_REPORTED: Duration = Duration::from_secs(15);
 
 /// Holds `portal` until the task is aborted.
 pub(super) async fn hold(agent: Arc<PortalAgent>, portal: FloatingPortal) {
-    let mut holder = Holder { was_active: portal.activated != Epoch(0), agent, portal };
+    let mut holder = Holder {
+        was_active: portal.activated != Epoch(0),
+        agent,
+        portal,
+        must_announce: Notify::new(),
+        claimed: Mutex::default(),
+    };
     let _listener = loop {
         let error = match (holder.agent.listen)(holder.portal.socket()) {
             Ok(listener) => break listener,
@@ -52,19 +70,30 @@ pub(super) async fn hold(agent: Arc<PortalAgent>, portal: FloatingPortal) {
         holder.fail(&error).await;
     };
     loop {
+        let had_interface = holder.has_interface();
         if let Err(error) = holder.activate().await {
-            holder.fail(&error).await;
+            // Without an interface, the report of the node's subnets moves the portal. A brief outage is no failure.
+            if had_interface && holder.has_interface() {
+                holder.fail(&error).await;
+            } else {
+                sleep(INTERFACE_POLL_INTERVAL).await;
+            }
             continue;
         }
         holder.was_active = true;
         holder.agent.service.health_checks.clear(Code::PortalDaemon, &holder.subject());
         info!(portal = %holder.portal.socket(), epoch = holder.portal.since.0, "floating portal activated");
         let duties = async {
-            tokio::join!(holder.watch_for_conflicts(), holder.announce(), holder.record_activation())
+            tokio::join!(
+                holder.watch_for_conflicts(),
+                holder.keep_announcing(),
+                holder.announce(),
+                holder.record_activation()
+            )
         };
         tokio::select! {
             why = holder.renew() => warn!(portal = %holder.portal.socket(), why, "lost the address of a floating portal"),
-            (never, (), ()) = duties => match never {},
+            (never, ..) = duties => match never {},
         }
         holder.agent.helper.send(Request::Remove(holder.portal.ip()));
     }
@@ -76,6 +105,10 @@ struct Holder {
     portal: FloatingPortal,
     /// Whether any daemon has ever configured the address.
     was_active: bool,
+    /// Signals that hosts may have a wrong MAC address for the portal.
+    must_announce: Notify,
+    /// When another machine last claimed the active address.
+    claimed: Mutex<Option<Instant>>,
 }
 
 impl Drop for Holder {
@@ -91,6 +124,11 @@ impl Drop for Holder {
 impl Holder {
     fn subject(&self) -> HealthSubject {
         HealthSubject::Named(format!("portal {}", self.portal.ip()))
+    }
+
+    /// Returns false if the node is known to have no working interface in the portal's subnet.
+    fn has_interface(&self) -> bool {
+        Interfaces::scan().ok().is_none_or(|all| all.in_subnet_of(address_of(&self.portal)).is_some())
     }
 
     async fn report(&self, succeeded: bool) -> Result<(), StoreError> {
@@ -121,7 +159,9 @@ impl Holder {
     fn report_conflict(&self, user: Option<&str>) {
         let health_checks = &self.agent.service.health_checks;
         let Some(user) = user else {
-            health_checks.clear(Code::PortalConflict, &self.subject());
+            if self.claimed.lock().is_none_or(|claimed| claimed.elapsed() >= CLAIM_REPORTED) {
+                health_checks.clear(Code::PortalConflict, &self.subject());
+            }
             return;
         };
         let ip = self.portal.ip();
@@ -171,8 +211,38 @@ impl Holder {
     async fn renew(&self) -> String {
         loop {
             sleep(RENEW_INTERVAL).await;
-            if let Err(why) = self.agent.helper.call(Request::Renew(self.portal.ip())).await {
-                return why;
+            match self.agent.helper.call(Request::Renew(self.portal.ip())).await {
+                Ok(Reply::MacChanged) => {
+                    info!(portal = %self.portal.socket(), "the interface has a new MAC address")
+                }
+                Ok(Reply::InUse(user)) => {
+                    *self.claimed.lock() = Some(Instant::now());
+                    self.report_conflict(Some(&user));
+                }
+                Ok(_) => continue,
+                Err(why) => return why,
+            }
+            self.must_announce.notify_one();
+        }
+    }
+
+    /// Announces the address periodically, and twice after each signal of `must_announce`.
+    async fn keep_announcing(&self) -> Infallible {
+        loop {
+            let is_urgent = timeout(REANNOUNCE_INTERVAL, self.must_announce.notified()).await.is_ok();
+            for _ in 0..=u8::from(is_urgent) {
+                // The other machine may be the portal's new holder, whose connections this node would reset. If RADOS
+                // does not answer, the agent ends this task in time unless the other daemons confirm the placement.
+                let confirmed = async {
+                    while !self.is_still_placed_here().await {
+                        sleep(RETRY).await;
+                    }
+                };
+                let _ = timeout(HANDOVER_MAX, confirmed).await;
+                let _ = self.agent.helper.call(Request::Announce(self.portal.ip())).await;
+                if is_urgent {
+                    sleep(DEFENCE_INTERVAL).await;
+                }
             }
         }
     }
@@ -192,7 +262,7 @@ impl Holder {
                 self.report_conflict(user.as_deref());
                 // Hosts may have learned the other machine's hardware address.
                 if std::mem::replace(&mut had_conflict, user.is_some()) || had_conflict {
-                    let _ = self.agent.helper.call(Request::Announce(self.portal.ip())).await;
+                    self.must_announce.notify_one();
                 }
             }
         }
