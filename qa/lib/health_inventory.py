@@ -19,6 +19,7 @@ class Cause(NamedTuple):
 
 HEALTH, DAEMONS, DISKS = "qa/checks/health", "qa/checks/health-daemons", "qa/checks/health-disks"
 OPERATIONS, QUARANTINE = "qa/checks/operations", "qa/checks/quarantine"
+NETWORKS = "qa/checks/portal-networks"
 PORTALS, SNAPSHOTS = "qa/checks/floating-portals", "qa/checks/group-snapshots"
 
 CAUSES = (
@@ -49,6 +50,8 @@ CAUSES = (
     Cause("LUS_DAEMON_OPTION", "no right to read the configuration", DAEMONS, "badly_set_up"),
     Cause("LUS_DAEMON_CLOCK", "the clock is ahead", DAEMONS, "badly_set_up"),
     Cause("LUS_DAEMON_PORTAL", "the machine lacks the address", DAEMONS, "portal_address_missing"),
+    Cause("LUS_DAEMON_PORTAL", "the portal's interface has no carrier", NETWORKS, "standby_unplugged"),
+    Cause("LUS_DAEMON_PORTAL", "only a loopback address matches lus_portal", NETWORKS, "without_ipv4"),
     Cause("LUS_DAEMON_PORTAL", "the machine is on several networks", DAEMONS, "badly_set_up"),
     Cause("LUS_DAEMON_LINK", "the daemon has no links", HEALTH, "unlinked"),
     Cause("LUS_DAEMON_LINK", "the other daemon is unreachable", DAEMONS, "link_cut"),
@@ -105,6 +108,9 @@ CAUSES = (
     Cause("LUS_HOST_PORTALS", "the host's only daemon is down", DAEMONS, "portal_address_missing"),
     Cause("LUS_PORTAL_NO_HOLDER", "no daemon is in the portal's subnet", PORTALS, "unusable_addresses"),
     Cause("LUS_PORTAL_NO_HOLDER", "no daemon can activate the portal", PORTALS, "daemon_cannot_hold"),
+    Cause("LUS_PORTAL_NO_STANDBY", "the only other daemon has no carrier", NETWORKS, "standby_unplugged"),
+    Cause("LUS_PORTAL_CONFLICT", "another machine announces the address briefly", NETWORKS, "announcements"),
+    Cause("LUS_PORTAL_CONFLICT", "a Ceph daemon has bound to the address", NETWORKS, "ceph_daemon_bound"),
     Cause("LUS_PORTAL_CONFLICT", "another machine has the IPv4 or IPv6 address", PORTALS, "unusable_addresses"),
     Cause("LUS_PORTAL_DAEMON", "the helper lacks its capabilities", PORTALS, "daemon_cannot_hold"),
     Cause("LUS_PORTAL_DAEMON", "another process has the portal's port", PORTALS, "daemon_cannot_hold"),

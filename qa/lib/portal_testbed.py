@@ -1,9 +1,10 @@
-"""A private cluster whose daemons have network namespaces, for the checks `floating-portals`, `host-paths` and `upgrade`."""
+"""A private cluster whose daemons have network namespaces, for the checks `floating-portals`, `portal-networks`, `host-paths` and `upgrade`."""
 
 import contextlib
 import functools
 import json
 import os
+import pathlib
 import re
 import shutil
 import socket
@@ -160,6 +161,14 @@ class Testbed:
         for address in self.portals():
             self.cluster.lus("portal", "rm", address, SURE)
             eventually(f"nodes that have the removed {address}", functools.partial(self.nodes_with, address), [])
+
+
+def helper_pid(bed: Testbed, id_: str) -> int:
+    """The daemon's only child process, which must be the helper."""
+    children = [pid for path in pathlib.Path(f"/proc/{bed.daemons[id_].pid}/task").glob("*/children") for pid in path.read_text().split()]
+    programs = [pathlib.Path(os.readlink(f"/proc/{pid}/exe").removesuffix(" (deleted)")).name for pid in children]
+    equal(f"child processes of lus.{id_}", programs, ["lusd-portal-helper"])
+    return int(children[0])
 
 
 def log_in(portal: str, host: str) -> Session:
