@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from typing import Any
 
 import clusters
-import health_scenarios as health
 import qa
 import qemu
+from health_checks import health_scenarios as health
 
 TARGET = f"{qa.IQN}:admin"
 SURE = "--yes-i-really-mean-it"

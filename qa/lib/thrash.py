@@ -14,9 +14,8 @@ from dataclasses import dataclass
 from typing import Protocol
 
 import faults
-import floating
-import single_path
 from kill_rounds import Broken
+from portals import floating, single_path
 
 # Everything is well again within so many seconds of the end of the last trouble, and stays so for a moment. Each look takes seconds where other jobs run.
 HEALED_S = 120

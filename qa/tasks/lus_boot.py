@@ -20,9 +20,9 @@ from tasks import lusd
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "lib"))
 import faults  # noqa: E402
-import floating  # noqa: E402
 import qa  # noqa: E402
 import remote_client  # noqa: E402
+from portals import floating  # noqa: E402
 from san_boot import console, disks, firmware  # noqa: E402
 from vm import tap  # noqa: E402
 

@@ -12,10 +12,12 @@ from teuthology.exceptions import ConfigError
 from tasks import lusd
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "lib"))
-import floating  # noqa: E402
 import native  # noqa: E402
 import remote_client  # noqa: E402
-import stale_portal_rounds  # noqa: E402
+from portals import (
+    floating,  # noqa: E402
+    stale_portal_rounds,  # noqa: E402
+)
 
 log = logging.getLogger(__name__)
 

@@ -19,12 +19,14 @@ from teuthology.orchestra import run
 from tasks import ceph, lusd  # type: ignore[attr-defined]  # ceph is that of ceph.git, or of qa/lib/teuth/standins
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "lib"))
-import floating  # noqa: E402
 import native  # noqa: E402
 import path_rounds  # noqa: E402
 import remote_client  # noqa: E402
-import single_path  # noqa: E402
 import thrash  # noqa: E402
+from portals import (
+    floating,  # noqa: E402
+    single_path,  # noqa: E402
+)
 
 log = logging.getLogger(__name__)
 

@@ -12,9 +12,9 @@ import unittest
 from unittest import mock
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "lib"))
-import single_path  # noqa: E402
 import thrash  # noqa: E402
 from kill_rounds import Broken  # noqa: E402
+from portals import single_path  # noqa: E402
 
 
 class Lus:

@@ -1,4 +1,4 @@
-"""Every health code has a test on a real cluster (qa/lib/health_inventory.py)."""
+"""Every health code has a test on a real cluster (qa/lib/health_checks/health_inventory.py)."""
 
 import pathlib
 import re
@@ -6,14 +6,14 @@ import runpy
 import unittest
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-CAUSES = runpy.run_path(str(ROOT / "qa" / "lib" / "health_inventory.py"))["CAUSES"]
+CAUSES = runpy.run_path(str(ROOT / "qa" / "lib" / "health_checks" / "health_inventory.py"))["CAUSES"]
 
 
 class HealthInventory(unittest.TestCase):
     def test_the_inventory_has_exactly_the_codes_of_the_table(self):
         table = (ROOT / "lus-map" / "src" / "health" / "code.rs").read_text()
         codes = set(re.findall(r'^\s*\w+ "(LUS_[A-Z_]+)" ', table, re.MULTILINE))
-        self.assertEqual(codes, {cause.code for cause in CAUSES}, "each code needs a row in qa/lib/health_inventory.py")
+        self.assertEqual(codes, {cause.code for cause in CAUSES}, "each code needs a row in qa/lib/health_checks/health_inventory.py")
 
     def test_each_row_names_a_test_that_exists_and_mentions_the_code(self):
         for cause in CAUSES:

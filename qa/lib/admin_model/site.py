@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
 import qa
-import rest
 from admin_model.images import Images
+from rest_api import rest
 
 # These only guard against a hang.
 COMMAND_S, ADMIN_SOCKET_S = 300, 60

@@ -3,9 +3,9 @@
 import pathlib
 import shutil
 
-import clean_system
 import qa
 from san_boot import PACKAGES
+from systems import clean_system
 from vm import loader
 
 _SERIAL = "serial\nterminal_input serial\nterminal_output serial\nterminfo serial dumb\n"

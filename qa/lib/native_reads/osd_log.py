@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 
 import clusters
-import health_scenarios as health
+from health_checks import health_scenarios as health
 
 # A native connection names two addresses: that of its data client, and one of its shard. librados names only one.
 _ADDRESSES = r"\[(?P<client>[\d.]+:\d+/\d+),v2:(?P<shard>[\d.]+:\d+/\d+)\]"

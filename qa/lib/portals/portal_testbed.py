@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import clusters
-import health_scenarios as health
 import network  # In tools/lib, which `clusters` has added to the path.
 import qa
 from admin_model.initiator import GOOD, UNIT_ATTENTION, Session
+from health_checks import health_scenarios as health
 
 TARGET = f"{qa.IQN}:portals"
 DISK = "rbd/portals"

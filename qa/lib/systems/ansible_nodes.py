@@ -6,9 +6,8 @@ import re
 import shutil
 import tempfile
 
-import booted_system
-import clean_system
 import qa
+from systems import booted_system, clean_system
 
 # The packages of the nodes, which have no network access to install more.
 PACKAGES = {"ceph-common", "firewalld", "iproute2", "libtcmalloc-minimal4", "man-db", "openssh-server", "procps", "python3", "systemd"}

@@ -9,7 +9,7 @@ import subprocess
 from collections.abc import Iterator
 
 import qa
-from portal_testbed import Testbed
+from portals.portal_testbed import Testbed
 
 # Names the switch's namespace where a daemon's ID is expected.
 HOST = "host"

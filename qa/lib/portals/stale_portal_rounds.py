@@ -15,9 +15,8 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 import faults
-import floating
-import tcp_queues
 from kill_rounds import FINE, FOUND, LOSSES, Broken, report
+from portals import floating, tcp_queues
 
 # These two match qa/clients/reconnect.c. Each round has its own blocks, so that the final check covers every round.
 ROUND_BLOCKS = 16

@@ -4,8 +4,8 @@ import signal
 import subprocess
 
 import clusters
-import health_scenarios as health
 import qa
+from health_checks import health_scenarios as health
 
 # isort: split
 import cluster as vstart  # clusters has added tools/lib to the path

@@ -9,9 +9,9 @@ import subprocess
 import uuid
 from collections.abc import Iterable, Iterator
 
-import clean_system
 import qa
-from clean_system import START_S
+from systems import clean_system
+from systems.clean_system import START_S
 
 # systemd takes a mount point as it is. So it gets no device of this machine, and cannot write the kernel's settings.
 # Services get their credentials only where mounts are shared. By then nothing connects them with those of this machine.

@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterator
 
 import clusters
 import native
-import native_testbed as testbed
 import qa
 from admin_model.initiator import Initiator
 from native import NATIVE, Counts
-from native_testbed import BLOCK, KIB, POLL_S, SETTLED_S, Disk
+from native_reads import native_testbed as testbed
+from native_reads.native_testbed import BLOCK, KIB, POLL_S, SETTLED_S, Disk
 
 PAGE = 4 * KIB
 OBJECT_BYTES = 128 * KIB

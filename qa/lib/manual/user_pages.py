@@ -63,8 +63,8 @@ UNTRIED = {
 REWORDED = {
     "tools/vstart demo": ("qa/checks/vstart-demo", '"$vstart" demo --dir'),
     "tools/check": (".ci/run", "exec tools/check"),
-    "tools/package --install": ("qa/lib/clean_system.py", '"tools/package", "--no-build"'),
-    "podman build ": ("qa/lib/container_image.py", 'buildah("build",'),
+    "tools/package --install": ("qa/lib/systems/clean_system.py", '"tools/package", "--no-build"'),
+    "podman build ": ("qa/lib/systems/container_image.py", 'buildah("build",'),
     "apt-get install open-iscsi": ("qa/lib/vm/image.py", '"open-iscsi multipath-tools '),
     # The cluster of qa/checks/manual is on loopback, where no daemon can hold a floating portal.
     "lus portal add ": ("qa/checks/floating-portals", '"portal", "add"'),
@@ -142,14 +142,14 @@ def place_of(command: Command) -> Place:
     for place, starts in TYPED.items():
         if command.text.startswith(starts):
             return place
-    raise qa.Failed(f"{command.page}: no test runs this, and qa/lib/user_pages.py has no reason for that: {command.text}")
+    raise qa.Failed(f"{command.page}: no test runs this, and qa/lib/manual/user_pages.py has no reason for that: {command.text}")
 
 
 def check_tables() -> None:
     """The tables here have nothing that the pages, or the tests, have lost."""
     texts = [command.text for command in commands()]
     for start in (*UNTRIED, *REWORDED, *(start for starts in TYPED.values() for start in starts)):
-        qa.require(any(text.startswith(start) for text in texts), f"qa/lib/user_pages.py: no page has `{start}` any more")
+        qa.require(any(text.startswith(start) for text in texts), f"qa/lib/manual/user_pages.py: no page has `{start}` any more")
     for start, (test, words) in REWORDED.items():
         qa.require(words in (qa.ROOT / test).read_text(), f"{start}: {test} has no {words}")
 

@@ -9,7 +9,7 @@ import re
 import shutil
 
 import qa
-import rest
+from rest_api import rest
 
 PACKAGES = ("ceph-iscsi", *(f"python3-{name}" for name in ("configshell-fb", "distro", "netifaces", "pyparsing", "pyudev", "rtslib-fb", "six", "urwid")))
 # Runs the unmodified program with a configuration file outside /etc/ceph. `gwcli` sends some requests to the machine's own name; the API

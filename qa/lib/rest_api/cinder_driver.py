@@ -5,14 +5,13 @@ The driver runs in a process of its own: it changes how Python's threads and soc
 
 import json
 import os
-import pathlib
 import sys
 import types
 from typing import Any
 
 import pypi
 import qa
-import rest
+from rest_api import rest
 
 PACKAGES = ("cinder==29.0.0", "rbd-iscsi-client==0.1.8", "setuptools<81")
 TARGET = f"{qa.IQN}:cinder"
@@ -26,7 +25,7 @@ class Driver:
 
     def __init__(self, cluster: qa.Cluster, api: rest.Api) -> None:
         place = pypi.folder("cinder", *PACKAGES)
-        self._env = {**cluster.env, "PYTHONPATH": str(place), "PYTHONWARNINGS": "ignore"}
+        self._env = {**cluster.env, "PYTHONPATH": f"{qa.ROOT}/qa/lib:{place}", "PYTHONWARNINGS": "ignore"}
         self._api = api
 
     def __call__(self, method: str, host: str) -> dict[str, Any]:
@@ -61,5 +60,4 @@ def _drive(url: str, method: str, host: str) -> None:
 
 
 if __name__ == "__main__":
-    sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
     _drive(*sys.argv[1:])

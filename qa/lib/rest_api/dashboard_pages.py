@@ -2,8 +2,8 @@
 
 import pathlib
 
-import dashboard
-from browser import Browser
+from rest_api import dashboard
+from rest_api.browser import Browser
 
 # What a list offers that has just been opened.
 OFFERED = "//ngb-popover-window//*[normalize-space(text())='{}']"

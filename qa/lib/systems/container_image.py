@@ -5,7 +5,7 @@ import pathlib
 import shutil
 
 import qa
-from clean_system import LIMIT_S, System
+from systems.clean_system import LIMIT_S, System
 
 FILE = qa.ROOT / "tools/container/Containerfile"
 

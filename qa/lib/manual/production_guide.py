@@ -11,8 +11,8 @@ from collections.abc import Callable
 import clusters
 import guest
 import qa
-import user_pages
-from user_pages import Command, Place
+from manual import user_pages
+from manual.user_pages import Command, Place
 
 PAGE = "doc/production.md"
 TARGET, HOST = "iqn.2026-11.com.example:store", "iqn.1994-05.com.redhat:web1"

@@ -15,7 +15,7 @@ from typing import Any
 
 import clusters
 import qa
-import user_pages
+from manual import user_pages
 
 sys.path.insert(0, str(qa.ROOT / "tools" / "lib"))
 import packages  # noqa: E402

@@ -10,10 +10,10 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import admin
 import clusters
-import health_scenarios as health
 import native
 import qa
 from admin_model.initiator import Initiator
+from health_checks import health_scenarios as health
 from native import NATIVE, Counts, Meter, Status
 
 # isort: split

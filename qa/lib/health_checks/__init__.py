@@ -1,0 +1,1 @@
+"""The inventory of health checks, and helpers that produce their causes."""

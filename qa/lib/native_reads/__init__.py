@@ -1,0 +1,1 @@
+"""Test beds and loads for native reads."""

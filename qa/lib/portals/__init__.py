@@ -1,0 +1,1 @@
+"""Test beds and hosts for floating portals."""

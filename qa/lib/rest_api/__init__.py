@@ -1,0 +1,1 @@
+"""`lus api` under test, and the third-party clients that use it."""

@@ -1,0 +1,1 @@
+"""Clean operating systems on which the packages, the container image and the Ansible role are tested."""
