@@ -13,7 +13,7 @@ from teuth import BUILD, QA
 from ui import Failure, progress
 
 REQUIREMENTS = QA / "requirements.txt"
-_HOME = BUILD / "venv"
+_HOME = (BUILD / "venv").resolve()
 # Written last: an environment without it, or with another one, is made anew.
 _STAMP = _HOME / "made-from"
 _LOG = BUILD / "venv.log"
