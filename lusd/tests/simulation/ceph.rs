@@ -1,7 +1,7 @@
-//! What `lusd_control::owner` needs of Ceph, from the simulated RADOS: clients, fences, images. Each call that changes something, or on which
-//! much depends, is a step: a place to crash, or to be stopped, before it and after it.
+//! Implements the Ceph interfaces of `lusd_control::owner` (clients, fencing, images) on the simulated RADOS. Important
+//! calls have a named step before and after them, at which a fault can crash or stop the daemon.
 //!
-//! Rules about fences, locks and addresses are left out here: the simulated side does then what a daemon without the rule would bring about.
+//! The rules for fences, locks and addresses are disabled here, by imitating the effect of a daemon that lacks them.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -31,58 +31,58 @@ use crate::oracle::Oracle;
 use crate::process::Process;
 use crate::rados::{Client, Rados, Reply};
 use crate::rules::Rule;
-use crate::world::{Site, lu_index};
+use crate::world::{Node, lu_index};
 
-/// What a fence lasts when it is too short on purpose: what the monitors use by themselves.
+/// The blocklist expiry if [`Rule::LongExpiry`] is disabled. This is Ceph's default.
 const EXPIRE_SHORT: Duration = Duration::from_secs(3600);
 
 const GEOMETRY: Geometry =
     Geometry { size: 1 << 30, object_size: 4 << 20, data_pool: None, rate_limit: None };
 
-/// RADOS, as one process of a daemon has it.
+/// One daemon process's handle to the simulated RADOS.
 #[derive(Clone)]
 pub(crate) struct SimRados {
     pub(crate) rados: Arc<Rados>,
     pub(crate) oracle: Arc<Oracle>,
-    pub(crate) site: Arc<Site>,
+    pub(crate) node: Arc<Node>,
     pub(crate) process: Arc<Process>,
 }
 
 impl SimRados {
     pub(crate) fn client(&self, client: Client) -> DataClient {
         let addr = client.addr.parse().expect("an address");
-        Arc::new(SimClient { of: self.clone(), client, addr })
+        Arc::new(SimClient { env: self.clone(), client, addr })
     }
 
-    fn breaks(&self, rule: Rule) -> bool {
-        self.rados.sim.breaks(rule)
+    fn is_disabled(&self, rule: Rule) -> bool {
+        self.rados.sim.is_disabled(rule)
     }
 
-    async fn at(&self, step: &'static str) {
-        self.process.runs().await;
+    async fn reach_step(&self, step: &'static str) {
+        self.process.wait_until_running().await;
         self.rados.sim.note(|| format!("{}: {step}", self.process.name));
-        if self.site.reached(step) {
-            self.process.runs().await;
+        if self.node.reached(step) {
+            self.process.wait_until_running().await;
         }
     }
 
-    /// Does `op` between two steps.
+    /// Runs `op` with a fault injection step before and after it.
     async fn step<T>(
         &self,
         [before, after]: [&'static str; 2],
         op: impl Future<Output = Reply<T>>,
     ) -> Result<T, Error> {
-        self.at(before).await;
+        self.reach_step(before).await;
         let reply = op.await;
-        self.at(after).await;
+        self.reach_step(after).await;
         reply.map_err(|errno| error(before, "image", errno))
     }
 
-    /// Does `op`, which is none.
-    async fn ask<T>(&self, op: impl Future<Output = Reply<T>>) -> Result<T, Error> {
-        self.process.runs().await;
+    /// Runs `op` without fault injection steps.
+    async fn query<T>(&self, op: impl Future<Output = Reply<T>>) -> Result<T, Error> {
+        self.process.wait_until_running().await;
         let reply = op.await;
-        self.process.runs().await;
+        self.process.wait_until_running().await;
         reply.map_err(|errno| error("ask", "image", errno))
     }
 }
@@ -90,10 +90,10 @@ impl SimRados {
 impl lusd_control::rados::Rados for SimRados {
     fn connect(&self) -> Boxed<'_, Result<DataClient, ClientError>> {
         Box::pin(async {
-            self.at("connect").await;
-            let client = self.rados.client(&self.process, &self.site.ip);
+            self.reach_step("connect").await;
+            let client = self.rados.client(&self.process, &self.node.ip);
             sleep(self.rados.sim.ms(10..=40)).await;
-            self.at("connected").await;
+            self.reach_step("connected").await;
             Ok(self.client(client))
         })
     }
@@ -104,33 +104,34 @@ impl lusd_control::rados::Rados for SimRados {
 }
 
 struct SimClient {
-    of: SimRados,
+    env: SimRados,
     client: Client,
     addr: ClientAddr,
 }
 
 impl SimClient {
-    /// Fences `addr`, but for the rules that are left out; who is fenced then, if anybody.
-    fn fences(&self, addr: &str) -> Option<String> {
-        let of = &self.of;
-        if of.breaks(Rule::FenceFirst) {
-            let mut state = of.rados.state();
+    /// Returns the client to blocklist when the daemon fences `addr`. A disabled rule may select another client, or
+    /// none.
+    fn fence_target(&self, addr: &str) -> Option<String> {
+        let env = &self.env;
+        if env.is_disabled(Rule::FenceFirst) {
+            let mut state = env.rados.state();
             for (lu, locker) in state.locks_of(addr) {
-                of.oracle.lock_broken(&state, lu, &locker);
+                env.oracle.lock_broken(&state, lu, &locker);
                 state.images[lu].lock = None;
             }
         }
-        let own = || addr.starts_with(&format!("{}:", of.site.ip));
-        let named = of.oracle.held_by(addr);
-        let left_out = of.breaks(Rule::Fence)
-            || of.breaks(Rule::AddressesStay) && own()
-            || of.breaks(Rule::FenceThoughFree)
+        let own = || addr.starts_with(&format!("{}:", env.node.ip));
+        let named = env.oracle.held_by(addr);
+        let is_skipped = env.is_disabled(Rule::Fence)
+            || env.is_disabled(Rule::FenceBeforeRemoval) && own()
+            || env.is_disabled(Rule::FenceIfUnlocked)
                 && !named.is_empty()
-                && of.rados.state().locks_of(addr).is_empty();
-        let holder = named.into_iter().find_map(|lu| of.rados.state().images[lu].lock.clone());
+                && env.rados.state().locks_of(addr).is_empty();
+        let holder = named.into_iter().find_map(|lu| env.rados.state().images[lu].lock.clone());
         match holder {
-            _ if left_out => None,
-            Some(holder) if of.breaks(Rule::FenceTheRecorded) => Some(holder.addr),
+            _ if is_skipped => None,
+            Some(holder) if env.is_disabled(Rule::FenceRecordedHolder) => Some(holder.addr),
             _ => Some(addr.to_owned()),
         }
     }
@@ -149,8 +150,8 @@ impl RadosClient for SimClient {
     }
 
     fn wait_for_latest_osdmap(&self) -> Boxed<'_, Result<(), Error>> {
-        Box::pin(self.of.step(["osdmap", "osdmap seen"], async {
-            if !self.of.breaks(Rule::MapAwaited) {
+        Box::pin(self.env.step(["osdmap", "osdmap seen"], async {
+            if !self.env.is_disabled(Rule::MapAwaited) {
                 self.client.wait_for_latest_osdmap().await;
             }
             Ok(())
@@ -158,7 +159,7 @@ impl RadosClient for SimClient {
     }
 
     fn osdmap_epoch(&self) -> Boxed<'_, Result<u64, Error>> {
-        Box::pin(self.of.ask(async { Ok(self.client.osd_epoch().await) }))
+        Box::pin(self.env.query(async { Ok(self.client.osd_epoch().await) }))
     }
 
     fn blocklist_add<'a>(
@@ -166,9 +167,9 @@ impl RadosClient for SimClient {
         client: &'a lusd_ceph::ClientAddr,
         expire: Duration,
     ) -> Boxed<'a, Result<(), Error>> {
-        let expire = if self.of.breaks(Rule::LongExpiry) { EXPIRE_SHORT } else { expire };
-        Box::pin(self.of.step(["fence", "fenced"], async move {
-            if let Some(addr) = self.fences(&client.to_string()) {
+        let expire = if self.env.is_disabled(Rule::LongExpiry) { EXPIRE_SHORT } else { expire };
+        Box::pin(self.env.step(["fence", "fenced"], async move {
+            if let Some(addr) = self.fence_target(&client.to_string()) {
                 self.client.blocklist_add(&addr, expire).await;
             }
             Ok(())
@@ -177,32 +178,32 @@ impl RadosClient for SimClient {
 
     fn blocklist(&self) -> Boxed<'_, Result<HashMap<ClientAddr, BlocklistExpiry>, Error>> {
         Box::pin(async {
-            let mut listed = self.of.ask(async { Ok(self.client.blocklist().await) }).await?;
-            let mut seems = |addr: &str| {
+            let mut listed = self.env.query(async { Ok(self.client.blocklist().await) }).await?;
+            let mut fake_entry = |addr: &str| {
                 let addr = addr.parse().expect("an address");
                 listed.insert(addr, BlocklistExpiry { until: String::new(), for_good: true });
             };
-            if self.of.breaks(Rule::FenceTheLeaving) {
-                self.of.oracle.clients_of_those_up().iter().for_each(|addr| seems(addr.as_str()));
+            if self.env.is_disabled(Rule::FenceReleasingOwner) {
+                self.env.oracle.live_data_clients().iter().for_each(|addr| fake_entry(addr.as_str()));
             }
-            if self.of.breaks(Rule::ForeignLeftAlone) {
-                self.of.oracle.foreign().iter().for_each(|addr| seems(addr));
+            if self.env.is_disabled(Rule::ForeignLeftAlone) {
+                self.env.oracle.foreign().iter().for_each(|addr| fake_entry(addr));
             }
             Ok(listed)
         })
     }
 
     fn read_geometry(&self, lu: &Arc<Lu>) -> Boxed<'static, Result<Geometry, Error>> {
-        let (of, client, lu) = (self.of.clone(), self.client.clone(), lu_index(&lu.id));
-        Box::pin(async move { of.ask(client.submit(header(lu), |_| Ok(GEOMETRY))).await })
+        let (env, client, lu) = (self.env.clone(), self.client.clone(), lu_index(&lu.id));
+        Box::pin(async move { env.query(client.submit(header(lu), |_| Ok(GEOMETRY))).await })
     }
 
     fn open<'a>(&'a self, lu: &'a Lu) -> Boxed<'a, Result<Result<Opened, ImageUnavailable>, Error>> {
         Box::pin(async {
-            let open = Image::open(&self.client, &self.of.oracle, lu_index(&lu.id));
-            let image = self.of.step(["open", "opened"], open).await?;
+            let open = Image::open(&self.client, &self.env.oracle, lu_index(&lu.id));
+            let image = self.env.step(["open", "opened"], open).await?;
             let facts = ImageFacts { exclusive_lock: true, non_primary: false, same_image: true };
-            let image = Box::new(SimImage { of: self.of.clone(), image, closed: AtomicBool::new(false) });
+            let image = Box::new(SimImage { env: self.env.clone(), image, closed: AtomicBool::new(false) });
             Ok(Ok(Opened { image, facts }))
         })
     }
@@ -213,56 +214,56 @@ impl RadosClient for SimClient {
 }
 
 struct SimImage {
-    of: SimRados,
+    env: SimRados,
     image: Arc<Image>,
     closed: AtomicBool,
 }
 
 impl Drop for SimImage {
     fn drop(&mut self) {
-        // Whoever drops a handle has it closed by and by.
-        if !self.closed.load(SeqCst) && !self.of.process.is_dead() {
-            drop(self.of.process.run(Box::pin(self.image.clone().close())));
+        // A dropped image handle is closed in the background.
+        if !self.closed.load(SeqCst) && !self.env.process.is_dead() {
+            drop(self.env.process.run(Box::pin(self.image.clone().close())));
         }
     }
 }
 
 impl OpenImage for SimImage {
     fn header(&self) -> Arc<dyn Header> {
-        Arc::new(SimHeader { of: self.of.clone(), image: self.image.clone() })
+        Arc::new(SimHeader { env: self.env.clone(), image: self.image.clone() })
     }
 
     fn refresh(&self) -> Boxed<'_, Result<(), Error>> {
-        // An image has nothing here that could change.
+        // A simulated image has no metadata that could change.
         Box::pin(std::future::ready(Ok(())))
     }
 
     fn lock_acquire(&self) -> Boxed<'_, Result<(), Error>> {
-        Box::pin(self.of.step(["acquire", "acquired"], self.image.lock_acquire()))
+        Box::pin(self.env.step(["acquire", "acquired"], self.image.lock_acquire()))
     }
 
     fn is_lock_owner(&self) -> Boxed<'static, Result<bool, Error>> {
-        let (of, image) = (self.of.clone(), self.image.clone());
+        let (env, image) = (self.env.clone(), self.image.clone());
         Box::pin(async move {
-            let asks = !of.breaks(Rule::OwnershipAsked);
-            let owner = async { if asks { image.is_lock_owner().await } else { Ok(true) } };
-            of.step(["owner?", "owner"], owner).await
+            let verifies = !env.is_disabled(Rule::OwnershipChecked);
+            let owner = async { if verifies { image.is_lock_owner().await } else { Ok(true) } };
+            env.step(["owner?", "owner"], owner).await
         })
     }
 
     fn lock_release(&self) -> Boxed<'_, Result<(), Error>> {
-        Box::pin(self.of.step(["unlock", "unlocked"], self.image.lock_release()))
+        Box::pin(self.env.step(["unlock", "unlocked"], self.image.lock_release()))
     }
 
     fn close(self: Box<Self>) -> Boxed<'static, Result<(), Error>> {
         self.closed.store(true, SeqCst);
-        let (of, image) = (self.of.clone(), self.image.clone());
+        let (env, image) = (self.env.clone(), self.image.clone());
         Box::pin(async move {
             let close = async {
                 image.close().await;
                 Ok(())
             };
-            of.step(["close", "closed"], close).await
+            env.step(["close", "closed"], close).await
         })
     }
 
@@ -278,12 +279,12 @@ impl OpenImage for SimImage {
         Box::new(SimUpdates(self.image.updates.clone()))
     }
 
-    /// Hosts' commands go to the image itself, as long as the unit has this backend: see `target`.
+    /// Returns a placeholder. While the LU has this back end, `target` sends host I/O directly to the simulated image.
     fn backend(&self) -> Box<dyn Backend> {
-        if let Some(daemon) = self.of.site.daemon() {
-            daemon.offered[self.image.lu].put(self.image.clone());
+        if let Some(daemon) = self.env.node.daemon() {
+            daemon.served_images[self.image.lu].put(self.image.clone());
         }
-        self.of.oracle.serves_through(&self.image);
+        self.env.oracle.serves_through(&self.image);
         Box::new(Null)
     }
 }
@@ -300,7 +301,7 @@ impl Updates for SimUpdates {
 }
 
 struct SimHeader {
-    of: SimRados,
+    env: SimRados,
     image: Arc<Image>,
 }
 
@@ -312,16 +313,16 @@ impl Header for SimHeader {
                 cookie: locker.cookie,
                 addr: locker.addr.parse().ok(),
             };
-            Ok(self.of.ask(self.image.list_lockers()).await?.map(holder).into_iter().collect())
+            Ok(self.env.query(self.image.list_lockers()).await?.map(holder).into_iter().collect())
         })
     }
 
     fn watchers(&self) -> Boxed<'_, Result<Vec<String>, Error>> {
-        Box::pin(self.of.ask(self.image.list_watchers()))
+        Box::pin(self.env.query(self.image.list_watchers()))
     }
 
     fn break_lock<'a>(&'a self, locker: &'a LockHolder) -> Boxed<'a, Result<(), Error>> {
-        Box::pin(self.of.step(["break", "broken"], async {
+        Box::pin(self.env.step(["break", "broken"], async {
             let addr = locker.addr.as_ref().ok_or(Errno::ENOENT)?.to_string();
             let found = Locker { client: locker.client.clone(), cookie: locker.cookie.clone(), addr };
             self.image.break_lock(&found).await

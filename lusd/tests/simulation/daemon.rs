@@ -31,11 +31,11 @@ use crate::objects::SimObjects;
 use crate::oracle::Oracle;
 use crate::process::Process;
 use crate::rados::{Client, Rados};
-use crate::rules::{Rule, of_evidence, of_judge};
+use crate::rules::{Rule, heartbeat_rules, watch_detector_rules};
 use crate::sim::Sim;
-use crate::target::{Offered, Sessions, Shard};
-use crate::world::{FSID, Site, TARGET, World};
-use crate::{judge, peer_session, portals};
+use crate::target::{ServedImage, Sessions, Shard};
+use crate::world::{FSID, Node, TARGET, World};
+use crate::{detector, peer_session, portals};
 
 const SHARDS: usize = 2;
 const DATA_CLIENTS: usize = 2;
@@ -55,7 +55,7 @@ pub(crate) enum Ended {
     /// It shut down cleanly.
     Stopped,
     /// The process re-executes.
-    Again(RestartState),
+    Restart(RestartState),
     /// A newer instance exists.
     Superseded,
     /// It exited with an error, and its supervisor restarts it.
@@ -68,7 +68,7 @@ pub(crate) struct Daemon {
     pub(crate) rados: Arc<Rados>,
     pub(crate) oracle: Arc<Oracle>,
     pub(crate) world: Weak<World>,
-    pub(crate) site: Arc<Site>,
+    pub(crate) node: Arc<Node>,
     pub(crate) process: Arc<Process>,
     pub(crate) me: InstanceKey,
     pub(crate) store: MapStore,
@@ -76,7 +76,7 @@ pub(crate) struct Daemon {
     /// Holds the view and the peer router that the reconciler publishes.
     pub(crate) service: Arc<TaskService>,
     pub(crate) shards: Vec<Arc<Shard>>,
-    pub(crate) offered: Vec<Offered>,
+    pub(crate) served_images: Vec<ServedImage>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) listening: AtomicBool,
     pub(crate) links: Arc<Links>,
@@ -142,24 +142,24 @@ impl FrontEnd for SimFrontEnd {
     }
 }
 
-pub(crate) fn store_of(world: &World, client: &Client, site: Option<Arc<Site>>) -> MapStore {
-    let objects = SimObjects { client: client.clone(), oracle: world.oracle.clone(), site };
+pub(crate) fn store_of(world: &World, client: &Client, node: Option<Arc<Node>>) -> MapStore {
+    let objects = SimObjects { client: client.clone(), oracle: world.oracle.clone(), node };
     let sim = world.sim.clone();
     let stamps = Arc::new(move || (sim.uuid(), sim.timestamp()));
-    MapStore::simulated(Arc::new(objects), &*client.addr, FSID, stamps, world.sim.breaks(Rule::Term))
+    MapStore::simulated(Arc::new(objects), &*client.addr, FSID, stamps, world.sim.is_disabled(Rule::Term))
 }
 
 /// Runs one instance, from the start of its process to the end.
-pub(crate) async fn life(
+pub(crate) async fn run_instance(
     world: Arc<World>,
-    site: Arc<Site>,
+    node: Arc<Node>,
     process: Arc<Process>,
     earlier: Option<RestartState>,
 ) -> Ended {
     if let Some(earlier) = earlier {
         sleep(earlier.backoff()).await;
     }
-    run(&world, &site, &process, earlier).await.unwrap_or_else(|error| match error.downcast_ref() {
+    run(&world, &node, &process, earlier).await.unwrap_or_else(|error| match error.downcast_ref() {
         Some(EndReason::Superseded { .. }) => Ended::Superseded,
         _ => Ended::Failed(format!("{error:#}")),
     })
@@ -167,12 +167,12 @@ pub(crate) async fn life(
 
 async fn run(
     world: &Arc<World>,
-    site: &Arc<Site>,
+    node: &Arc<Node>,
     process: &Arc<Process>,
     earlier: Option<RestartState>,
 ) -> anyhow::Result<Ended> {
     let begun = Instant::now();
-    let (daemon, setup) = register(world, site, process, earlier).await?;
+    let (daemon, setup) = register(world, node, process, earlier).await?;
     let control = setup.control.clone();
     let mut plane = ControlPlane::start(setup, || Ok(SimFrontEnd::start(&daemon))).await?;
     daemon.leads.get_or_init(|| plane.leads());
@@ -183,8 +183,8 @@ async fn run(
         let applied = plane.reconciler().epoch.clone();
         plane.spawn(TaskKind::PortalAgent, portals::run_agent(daemon.clone(), portal.clone(), applied));
     }
-    if let Some(rules) = of_judge(world.sim.broken) {
-        process.spawn(judge::run(daemon.clone(), rules));
+    if let Some(rules) = watch_detector_rules(world.sim.disabled) {
+        process.spawn(detector::run(daemon.clone(), rules));
     }
     let reason = tokio::select! {
         biased;
@@ -202,40 +202,40 @@ async fn run(
     };
     let up_from = match plane.end(&reason).await {
         Ok(()) => daemon.me.up_from,
-        Err(EndReason::Superseded { newest, .. }) if world.sim.breaks(Rule::SupersededEnds) => newest,
+        Err(EndReason::Superseded { newest, .. }) if world.sim.is_disabled(Rule::SupersededEnds) => newest,
         Err(reason) => return Err(reason.into()),
     };
-    Ok(Ended::Again(RestartState::next(earlier, begun.elapsed(), up_from)))
+    Ok(Ended::Restart(RestartState::next(earlier, begun.elapsed(), up_from)))
 }
 
 /// Connects the RADOS clients, registers the instance in the map, and starts its peer links.
 async fn register(
     world: &Arc<World>,
-    site: &Arc<Site>,
+    node: &Arc<Node>,
     process: &Arc<Process>,
     earlier: Option<RestartState>,
 ) -> anyhow::Result<(Arc<Daemon>, Setup)> {
     let sim = &world.sim;
-    let raw = world.rados.client(process, &site.ip);
+    let raw = world.rados.client(process, &node.ip);
     sleep(sim.ms(10..=60)).await;
-    let store = store_of(world, &raw, Some(site.clone()));
+    let store = store_of(world, &raw, Some(node.clone()));
     let oracle = world.oracle.clone();
-    let rados = SimRados { rados: world.rados.clone(), oracle, site: site.clone(), process: process.clone() };
+    let rados = SimRados { rados: world.rados.clone(), oracle, node: node.clone(), process: process.clone() };
     let control = rados.client(raw);
     let map = store.latest_or_create().await?;
     if let Some(earlier) = earlier {
-        register::check_not_superseded(&map, &site.id, earlier.up_from)?;
+        register::check_not_superseded(&map, &node.id, earlier.up_from)?;
     }
-    let client = |_| rados.client(world.rados.client(process, &site.ip));
+    let client = |_| rados.client(world.rados.client(process, &node.ip));
     let clients: Vec<DataClient> = (0..DATA_CLIENTS).map(client).collect();
-    if sim.breaks(Rule::ToFenceInherited) {
-        let older: Vec<_> = map.instances(&site.id).flat_map(|older| older.unfenced()).cloned().collect();
+    if sim.is_disabled(Rule::InheritUnfenced) {
+        let older: Vec<_> = map.instances(&node.id).flat_map(|older| older.unfenced()).cloned().collect();
         store.update(|map, origin| change::fenced(map, origin, &older, 1)).await?;
     }
     let identity =
-        Identity { id: site.id.clone(), hostname: format!("host{}", site.index), pool: String::new() };
-    let recorded = if sim.breaks(Rule::AddressesAhead) { &[] } else { &clients[..] };
-    let peer = format!("{}:6800", site.ip).parse()?;
+        Identity { id: node.id.clone(), hostname: format!("host{}", node.index), pool: String::new() };
+    let recorded = if sim.is_disabled(Rule::RecordBeforeOpen) { &[] } else { &clients[..] };
+    let peer = format!("{}:6800", node.ip).parse()?;
     let registration = register::register(&store, &identity, vec![], Some(peer), &control, recorded).await?;
     let follower = MapFollower::start(&store, &registration.key, None).await?;
     let sessions = Arc::<Sessions>::default();
@@ -245,7 +245,7 @@ async fn register(
         rados: world.rados.clone(),
         oracle: world.oracle.clone(),
         world: Arc::downgrade(world),
-        site: site.clone(),
+        node: node.clone(),
         process: process.clone(),
         me: registration.key.clone(),
         store: store.clone(),
@@ -253,23 +253,23 @@ async fn register(
         // `target` simulates the sessions. It adds only those of floating portals to the task layer's registry.
         service: TaskService::new(block, Arc::default(), BufferLimits::default(), peer_session::open),
         shards: (0..SHARDS).map(|index| Shard::new(index, process)).collect(),
-        offered: (0..world.lus).map(|_| Offered::default()).collect(),
+        served_images: (0..world.lus).map(|_| ServedImage::default()).collect(),
         sessions,
         listening: AtomicBool::new(false),
         links: Links::new(),
         terminate: Notify::new(),
         leads: OnceLock::new(),
     });
-    site.set_daemon(&daemon);
+    node.set_daemon(&daemon);
     world.network.add(&daemon);
     process.spawn(links::run(world.clone(), daemon.clone()));
     let (group_tag, up_from) = (registration.group_tag, registration.key.up_from);
     let setup = Setup {
         identity,
         registration,
-        had_earlier_instance: map.daemon(&site.id).is_some(),
+        had_earlier_instance: map.daemon(&node.id).is_some(),
         local: LocalDaemon {
-            id: site.id.clone(),
+            id: node.id.clone(),
             up_from,
             group_tag,
             portals: vec![],
@@ -286,10 +286,13 @@ async fn register(
         service: daemon.service.clone(),
         on_drain_progress: |_| {},
         disabled_rules: DisabledRules {
-            await_holder: sim.breaks(Rule::HolderAwaited),
-            restore_fences: sim.breaks(Rule::FencesKept),
-            portal_map_read: sim.breaks(Rule::PortalMapRead),
-            detectors: Some((of_judge(sim.broken).unwrap_or(Rules::ALL), of_evidence(sim.broken))),
+            await_holder: sim.is_disabled(Rule::HolderAwaited),
+            restore_fences: sim.is_disabled(Rule::FencesKept),
+            portal_map_read: sim.is_disabled(Rule::PortalMapRead),
+            detectors: Some((
+                watch_detector_rules(sim.disabled).unwrap_or(Rules::ALL),
+                heartbeat_rules(sim.disabled),
+            )),
         },
     };
     Ok((daemon, setup))

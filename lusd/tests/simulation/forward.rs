@@ -1,5 +1,5 @@
 //! Passes a host's command to the production [`Forwarder`], and its outcome back to the host. The forwarder works on
-//! SCSI commands and results, so this module also converts between those and [`Ask`] and [`Answer`].
+//! SCSI commands and results, so this module also converts between those and [`Op`] and [`Answer`].
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -16,10 +16,10 @@ use lusd_tasks::forward::{ForwardedCommand, Forwarder, NOT_HERE};
 use tokio::time::Instant;
 
 use crate::daemon::Daemon;
-use crate::reservations::{Book, Who};
+use crate::reservations::{NexusId, PrState};
 use crate::rules::Rule;
 use crate::sim::Case;
-use crate::target::{Answer, Ask, Session};
+use crate::target::{Answer, Op, Session};
 use crate::world::TARGET;
 use crate::{peer_session, reserve};
 
@@ -42,23 +42,23 @@ impl Daemon {
         ))
     }
 
-    /// Forwards a command that arrived at `came`, and answers the host.
+    /// Forwards a command that arrived at `sent_at`, and answers the host.
     pub(crate) async fn forward(
         self: Arc<Self>,
         forwarder: Option<Rc<Forwarder>>,
         session: Arc<Session>,
-        (tag, lu, ask): (u64, usize, Ask),
-        came: Instant,
+        (tag, lu, op): (u64, usize, Op),
+        sent_at: Instant,
     ) {
         let (Some(forwarder), Some(unit)) = (forwarder, self.unit(lu)) else {
             return session.answer(tag, Answer::NotReady);
         };
-        let (command, cancel) = (encode_command(session.who, lu, ask), Rc::<CancelToken>::default());
+        let (command, cancel) = (encode_command(session.nexus_id, lu, op), Rc::<CancelToken>::default());
         let mut forwarding = pin!(forwarder.forward(ForwardedCommand {
             unit,
-            is_repeatable: lusd_scsi::is_repeatable(&command.cdb) || self.sim.breaks(Rule::ForwardOnce),
+            is_repeatable: lusd_scsi::is_repeatable(&command.cdb) || self.sim.is_disabled(Rule::ForwardOnce),
             command,
-            since: came.into_std(),
+            since: sent_at.into_std(),
             timeout: STALL_BOUND,
             admission: None,
             cancel: cancel.clone(),
@@ -73,37 +73,37 @@ impl Daemon {
             outcome = &mut forwarding => outcome,
         };
         session.forwarding.fetch_sub(1, SeqCst);
-        if !session.goes_on(&self.sim) {
+        if !session.check_alive(&self.sim) {
             return;
         }
         match outcome {
             Outcome::Forwarded(result) => {
                 let answer = decode_result(*result);
-                if let (Ask::Out(_), Answer::Good) = (ask, answer) {
+                if let (Op::Out(_), Answer::Good) = (op, answer) {
                     self.sim.count(Case::ChangeForwarded);
                 }
                 session.answer(tag, answer);
             }
-            Outcome::ExecuteLocally if self.serves(lu) && came.elapsed() <= STALL_BOUND => {
-                self.execute(&session, (tag, lu, ask), came, Answer::NotReady);
+            Outcome::ExecuteLocally if self.serves(lu) && sent_at.elapsed() <= STALL_BOUND => {
+                self.execute(&session, (tag, lu, op), sent_at, Answer::NotReady);
             }
             Outcome::ExecuteLocally | Outcome::Late => session.answer(tag, Answer::NotReady),
             Outcome::Revoked => session.end(),
-            _ => unreachable!("{ask:?} was neither cancelled nor throttled"),
+            _ => unreachable!("{op:?} was neither cancelled nor throttled"),
         }
     }
 }
 
-fn encode_command(who: Who, lu: usize, ask: Ask) -> Command {
+fn encode_command(nexus_id: NexusId, lu: usize, op: Op) -> Command {
     let one_block = |opcode, block: usize| [opcode, 0, 0, 0, 0, block as u8, 0, 0, 1, 0];
-    let (cdb, data) = match ask {
-        Ask::Read { block } => (one_block(READ_10, block), Vec::new()),
-        Ask::Write { block, number } => (one_block(WRITE_10, block), number.to_be_bytes().into()),
-        Ask::In | Ask::Out(_) => {
-            let (cdb, list) = reserve::encode(who, ask);
+    let (cdb, data) = match op {
+        Op::Read { block } => (one_block(READ_10, block), Vec::new()),
+        Op::Write { block, number } => (one_block(WRITE_10, block), number.to_be_bytes().into()),
+        Op::In | Op::Out(_) => {
+            let (cdb, list) = reserve::encode(nexus_id, op);
             (cdb, list.into())
         }
-        Ask::Access => unreachable!("every daemon reports its own access state"),
+        Op::Access => unreachable!("every daemon reports its own access state"),
     };
     Command {
         lun: lu as u64,
@@ -115,13 +115,13 @@ fn encode_command(who: Who, lu: usize, ask: Ask) -> Command {
     }
 }
 
-/// The reverse of [`encode_command`]. The forwarder's probe for the owner becomes [`Ask::Access`].
-pub(crate) fn decode_command(command: &Command) -> Ask {
+/// The reverse of [`encode_command`]. The forwarder's probe for the owner becomes [`Op::Access`].
+pub(crate) fn decode_command(command: &Command) -> Op {
     let block = command.cdb[5].into();
     match command.cdb[0] {
-        INQUIRY => Ask::Access,
-        READ_10 => Ask::Read { block },
-        WRITE_10 => Ask::Write { block, number: command.write_data.clone().get_u64() },
+        INQUIRY => Op::Access,
+        READ_10 => Op::Read { block },
+        WRITE_10 => Op::Write { block, number: command.write_data.clone().get_u64() },
         _ => reserve::decode_cdb(&command.cdb),
     }
 }
@@ -131,8 +131,8 @@ pub(crate) fn encode_result(answer: Answer) -> CommandResult {
     let (status, numbers) = match answer {
         Answer::Good | Answer::Access(_) => (Status::Good as u8, vec![]),
         Answer::Data(number) => (Status::Good as u8, vec![number]),
-        Answer::Book(Book { generation, registered: [first, second], holder }) => {
-            let holder = holder.into_iter().flat_map(|who| [who.host as u64, who.path as u64]);
+        Answer::PrState(PrState { generation, registered: [first, second], holder }) => {
+            let holder = holder.into_iter().flat_map(|nexus_id| [nexus_id.host as u64, nexus_id.path as u64]);
             (
                 Status::Good as u8,
                 [generation, first, second].map(u64::from).into_iter().chain(holder).collect(),
@@ -154,12 +154,12 @@ fn decode_result(result: CommandResult) -> Answer {
         _ if result.status == Status::Busy as u8 => Answer::NotReady,
         [] if result.status == Status::Good as u8 => Answer::Good,
         [number] => Answer::Data(number),
-        [generation, first, second, ref holder @ ..] => Answer::Book(Book {
+        [generation, first, second, ref holder @ ..] => Answer::PrState(PrState {
             generation: generation as u32,
             registered: [first as u32, second as u32],
             holder: holder
                 .first_chunk()
-                .map(|&[host, path]| Who { host: host as usize, path: path as usize }),
+                .map(|&[host, path]| NexusId { host: host as usize, path: path as usize }),
         }),
         _ => unreachable!("a host must never get {result:?}"),
     }

@@ -1,5 +1,5 @@
-//! A host: one write or read at a time on blocks of its own, each write a newer number, mostly on the path that says that it is optimized.
-//! Now and then it reads or changes the reservations. Where it is shut out it registers.
+//! A simulated host. It sends one command at a time, usually on the optimized path, and writes increasing numbers to
+//! its own blocks. It occasionally reads or changes the reservations, and usually registers after a conflict.
 
 mod single_path;
 
@@ -13,15 +13,15 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use self::single_path::SinglePath;
 use crate::pause;
 use crate::portals::Portal;
-use crate::reservations::{Out, Who};
-use crate::target::{Answer, Ask, Connection, Message};
-use crate::world::{Site, World};
+use crate::reservations::{NexusId, Out};
+use crate::target::{Answer, Connection, Message, Op};
+use crate::world::{Node, World};
 
-/// How long it waits for the answer to a login, or to a question about paths.
+/// Timeout for a login or an access state query.
 const PATH_TIMEOUT: Duration = Duration::from_secs(2);
-/// With so many changes of reservations that were never answered it sends only those that it needs: each makes the oracle slower.
-const UNKNOWN_MAX: usize = 4;
-/// The changes that it draws from.
+/// After this many unanswered reservation changes, the host sends no more random ones. Each slows the oracle down.
+const UNANSWERED_MAX: usize = 4;
+/// The reservation changes to choose from. Duplicates add weight.
 const CHANGES: [Out; 10] = [
     Out::Register,
     Out::Register,
@@ -45,9 +45,9 @@ struct Host {
     tag: u64,
     path: usize,
     /// The last command on this path was answered.
-    settled: bool,
-    /// Its last write met a reservation.
-    shut_out: bool,
+    path_works: bool,
+    /// True if the last write got RESERVATION CONFLICT.
+    had_conflict: bool,
     /// Set if the host uses a floating portal instead of `connections`.
     single_path: Option<SinglePath>,
     /// How many of a thousand writes follow a pause.
@@ -63,7 +63,7 @@ pub(crate) async fn run(
     portal: Option<Arc<Portal>>,
     pauses: u32,
 ) {
-    let (connections, settled, shut_out) = (BTreeMap::new(), false, false);
+    let (connections, path_works, had_conflict) = (BTreeMap::new(), false, false);
     let single_path = portal.map(|portal| SinglePath { portal, connection: None });
     let path = if single_path.is_some() { single_path::ISIDS.start } else { 0 };
     let mut host = Host {
@@ -75,42 +75,42 @@ pub(crate) async fn run(
         number: 0,
         tag: 0,
         path,
-        settled,
-        shut_out,
+        path_works,
+        had_conflict,
         single_path,
         pauses,
     };
     loop {
         sleep(host.world.sim.ms(10..=300)).await;
         match host.find_path().await {
-            Some(path) => host.does_io(path).await,
+            Some(path) => host.run_one_command(path).await,
             None => sleep(host.world.sim.ms(50..=300)).await,
         }
     }
 }
 
 impl Host {
-    /// A path whose daemon says that it serves the LU.
+    /// Selects a path, usually one whose daemon owns the LU.
     async fn find_path(&mut self) -> Option<usize> {
         if self.single_path.is_some() {
             return Some(self.connect_to_portal().await);
         }
-        if self.settled && self.connections.contains_key(&self.path) && !self.world.sim.chance(100) {
+        if self.path_works && self.connections.contains_key(&self.path) && !self.world.sim.chance(100) {
             return Some(self.path);
         }
-        let sites = self.world.sites();
-        for turn in 0..sites.len() {
-            let at = (self.path + turn) % sites.len();
+        let nodes = self.world.nodes();
+        for turn in 0..nodes.len() {
+            let at = (self.path + turn) % nodes.len();
             if !self.connections.contains_key(&at) {
-                match timeout(PATH_TIMEOUT, login(&sites[at], &self.world, self.index)).await {
+                match timeout(PATH_TIMEOUT, login(&nodes[at], &self.world, self.index)).await {
                     Ok(Some(connection)) => drop(self.connections.insert(at, connection)),
                     Ok(None) | Err(_) => continue,
                 }
             }
-            let answer = self.ask(at, Ask::Access, PATH_TIMEOUT).await;
-            // Every path serves.
-            let detours = answer.is_some() && self.world.sim.chance(200);
-            if detours || answer == Some(Answer::Access(AccessState::Serving)) {
+            let answer = self.send_command(at, Op::Access, PATH_TIMEOUT).await;
+            // Sometimes use a non-optimized path, to exercise forwarding.
+            let use_any_path = answer.is_some() && self.world.sim.chance(200);
+            if use_any_path || answer == Some(Answer::Access(AccessState::Serving)) {
                 self.path = at;
                 return Some(at);
             }
@@ -119,25 +119,25 @@ impl Host {
     }
 
     /// Sends a command and waits for its answer; without one the connection is closed.
-    async fn ask(&mut self, path: usize, ask: Ask, patience: Duration) -> Option<Answer> {
+    async fn send_command(&mut self, path: usize, op: Op, time_limit: Duration) -> Option<Answer> {
         self.tag += 1;
         let (tag, lu) = (self.tag, self.lu);
         if let Some(single_path) = &mut self.single_path {
-            return single_path.ask(tag, lu, ask, patience).await;
+            return single_path.send_command(tag, lu, op, time_limit).await;
         }
         let sim = &self.world.sim;
-        let pauses = matches!(ask, Ask::Write { .. }) && sim.chance(self.pauses);
+        let pauses = matches!(op, Op::Write { .. }) && sim.chance(self.pauses);
         if pauses {
             sleep(sim.ms(3000..=5000)).await;
         }
-        let end = Instant::now() + patience;
+        let end = Instant::now() + time_limit;
         sleep(Duration::from_millis(1)).await;
         let connection = self.connections.get_mut(&path)?;
         let sent = if pauses {
-            pause::send(sim, connection, (tag, lu, ask), patience);
+            pause::send(sim, connection, (tag, lu, op), time_limit);
             Ok(())
         } else {
-            connection.commands.try_send(Message::Command { tag, lu, ask })
+            connection.commands.try_send(Message::Command { tag, lu, op })
         };
         let mut answer = None;
         while sent.is_ok() {
@@ -155,69 +155,69 @@ impl Host {
             && let Some(connection) = self.connections.remove(&path)
             && !pauses
         {
-            // Behind all that was sent before.
+            // The close arrives after all commands that were already sent.
             let _ = connection.commands.try_send(Message::Close);
         }
         answer
     }
 
-    /// The same for a command whose answer depends on the reservations.
-    async fn ask_on_record(&mut self, path: usize, ask: Ask, patience: Duration) -> Option<Answer> {
-        let who = Who { host: self.index, path };
-        self.world.oracle.sent(self.lu, who, ask);
-        let answer = self.ask(path, ask, patience).await;
-        self.world.oracle.answered(self.lu, who, ask, answer);
+    /// Like [`Self::send_command`], but also records the command in the oracle's reservation history.
+    async fn send_recorded(&mut self, path: usize, op: Op, time_limit: Duration) -> Option<Answer> {
+        let nexus_id = NexusId { host: self.index, path };
+        self.world.oracle.sent(self.lu, nexus_id, op);
+        let answer = self.send_command(path, op, time_limit).await;
+        self.world.oracle.answered(self.lu, nexus_id, op, answer);
         answer
     }
 
-    /// A command about reservations, if it is time for one.
-    fn about_reservations(&mut self) -> Option<Ask> {
+    /// Randomly decides whether the next command is a reservation command, and returns it.
+    fn next_reservation_command(&mut self) -> Option<Op> {
         let World { sim, oracle, .. } = &*self.world;
-        if std::mem::take(&mut self.shut_out) && sim.chance(700) {
-            Some(Ask::Out(Out::Register))
-        } else if sim.chance(80) && oracle.unknown_changes(self.lu) < UNKNOWN_MAX {
-            Some(Ask::Out(CHANGES[sim.index(CHANGES.len())]))
+        if std::mem::take(&mut self.had_conflict) && sim.chance(700) {
+            Some(Op::Out(Out::Register))
+        } else if sim.chance(80) && oracle.unanswered_changes(self.lu) < UNANSWERED_MAX {
+            Some(Op::Out(CHANGES[sim.index(CHANGES.len())]))
         } else {
-            sim.chance(60).then_some(Ask::In)
+            sim.chance(60).then_some(Op::In)
         }
     }
 
-    async fn does_io(&mut self, path: usize) {
+    async fn run_one_command(&mut self, path: usize) {
         let sim = self.world.sim.clone();
         let block = self.blocks[sim.index(self.blocks.len())];
-        let patience = sim.ms(5000..=6000);
+        let time_limit = sim.ms(5000..=6000);
         let lu = self.lu;
-        if let Some(ask) = self.about_reservations() {
-            let answer = self.ask_on_record(path, ask, patience).await;
-            self.settled = answer.is_some_and(|answer| answer != Answer::NotReady);
+        if let Some(op) = self.next_reservation_command() {
+            let answer = self.send_recorded(path, op, time_limit).await;
+            self.path_works = answer.is_some_and(|answer| answer != Answer::NotReady);
             return;
         }
         if sim.chance(200) {
             let least = self.world.oracle.newest(lu, block);
-            let answer = self.ask(path, Ask::Read { block }, patience).await;
-            self.settled = matches!(answer, Some(Answer::Data(_)));
+            let answer = self.send_command(path, Op::Read { block }, time_limit).await;
+            self.path_works = matches!(answer, Some(Answer::Data(_)));
             if let Some(Answer::Data(number)) = answer {
-                self.world.oracle.was_read(lu, block, number, least);
+                self.world.oracle.check_read(lu, block, number, least);
             }
             return;
         }
         self.number += 1;
-        if self.write(path, block, patience).await.is_some() {
+        if self.write(path, block, time_limit).await.is_some() {
             return;
         }
         if self.single_path.is_some() {
-            self.repeat_write(block, patience).await;
+            self.repeat_write(block, time_limit).await;
         } else {
             self.path += 1;
         }
     }
 
     /// Writes the current number to `block`, and reports the result to the oracle.
-    async fn write(&mut self, path: usize, block: usize, patience: Duration) -> Option<Answer> {
+    async fn write(&mut self, path: usize, block: usize, time_limit: Duration) -> Option<Answer> {
         let (lu, number) = (self.lu, self.number);
-        let answer = self.ask_on_record(path, Ask::Write { block, number }, patience).await;
-        self.shut_out = answer == Some(Answer::Conflict);
-        self.settled = self.shut_out || answer == Some(Answer::Good);
+        let answer = self.send_recorded(path, Op::Write { block, number }, time_limit).await;
+        self.had_conflict = answer == Some(Answer::Conflict);
+        self.path_works = self.had_conflict || answer == Some(Answer::Good);
         match answer {
             Some(Answer::Good) => self.world.oracle.acked(&self.world.rados.state(), lu, block, number),
             Some(_) => {}
@@ -227,13 +227,13 @@ impl Host {
     }
 }
 
-/// A login is answered by a process that runs, after some messages.
-async fn login(site: &Arc<Site>, world: &World, host: usize) -> Option<Connection> {
-    let daemon = site.daemon()?;
+/// Logs in. This takes several round trips, and blocks while the daemon is stopped.
+async fn login(node: &Arc<Node>, world: &World, host: usize) -> Option<Connection> {
+    let daemon = node.daemon()?;
     for _ in 0..2 {
-        daemon.process.runs().await;
+        daemon.process.wait_until_running().await;
         sleep(world.sim.ms(1..=3)).await;
     }
-    daemon.process.runs().await;
-    daemon.login(Who { host, path: site.index }, None).await
+    daemon.process.wait_until_running().await;
+    daemon.login(NexusId { host, path: node.index }, None).await
 }

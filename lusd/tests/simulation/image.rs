@@ -1,4 +1,5 @@
-//! Images: a header with lock and watches, blocks that hold a number each; what librbd does with them, as measured.
+//! Simulated RBD images: a header with a lock and watches, and blocks that each hold a number. The operations follow
+//! librbd's measured behaviour.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
@@ -8,23 +9,23 @@ use lusd_ceph::Errno;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use crate::objects::{Tell, Watch};
+use crate::objects::{Watch, WatchSink};
 use crate::oracle::Oracle;
 use crate::rados::{Client, Reply, State};
 
 /// How long the header keeps the watch of a silent client.
 const HEADER_WATCH: Duration = Duration::from_secs(30);
 /// How often librbd asks again for a lock whose holder does not answer.
-const ASK_AGAIN: Duration = Duration::from_millis(500);
+const LOCK_RETRY: Duration = Duration::from_millis(500);
 /// How long the monitors keep a blocklist entry that librbd makes.
 const LIBRBD_EXPIRE: Duration = Duration::from_secs(3600);
-/// How long librbd drains before a release; it waits for as long as it takes.
+/// Poll interval while a lock release waits for in-flight writes. The wait has no timeout.
 const DRAIN_POLL: Duration = Duration::from_millis(2);
 
 /// Blocks of an image that hosts write to.
 pub(crate) const BLOCKS: usize = 3;
 
-/// Who holds a lock.
+/// The holder of an image's lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Locker {
     pub(crate) client: String,
@@ -56,9 +57,9 @@ pub(crate) struct Image {
     watch: u64,
     locked: AtomicBool,
     in_flight: AtomicU64,
-    /// Commands of hosts that have passed the gate on their way here, and are not ended.
-    pub(crate) inside: Arc<AtomicU64>,
-    /// Rung when something is to be looked at.
+    /// The number of host commands for this image that have entered the gate and not yet completed.
+    pub(crate) admitted: Arc<AtomicU64>,
+    /// Signals that the header may have changed.
     pub(crate) updates: Arc<Notify>,
 }
 
@@ -68,7 +69,7 @@ impl Image {
         let (hint, watcher, object, seen) = (updates.clone(), client.clone(), header(lu), oracle.clone());
         let opened = client.submit(header(lu), move |state| {
             seen.opened(&watcher, lu);
-            let (id, heard, tell) = (state.id(), Instant::now(), Tell::Hint(hint));
+            let (id, heard, sink) = (state.id(), Instant::now(), WatchSink::Hint(hint));
             let timeout = HEADER_WATCH;
             state.watches.push(Watch {
                 id,
@@ -77,7 +78,7 @@ impl Image {
                 timeout,
                 heard,
                 hidden_until: None,
-                tell,
+                sink,
             });
             Ok(id)
         });
@@ -90,7 +91,7 @@ impl Image {
             watch,
             locked: AtomicBool::new(false),
             in_flight: AtomicU64::new(0),
-            inside: Arc::default(),
+            admitted: Arc::default(),
             updates,
         }))
     }
@@ -104,7 +105,7 @@ impl Image {
         }
     }
 
-    /// Does something with the header's lock.
+    /// Runs `op` on the header object, passing this handle's locker identity.
     async fn with_lock<T: Send + 'static>(
         &self,
         op: impl FnOnce(&mut State, Locker) -> Reply<T> + Send + 'static,
@@ -123,7 +124,7 @@ impl Image {
         self.with_lock(move |state, _| Ok(state.watchers(&header))).await
     }
 
-    /// `cls_lock`'s break: fences nobody.
+    /// Breaks the lock as `cls_lock` does, without fencing the holder.
     pub(crate) async fn break_lock(&self, locker: &Locker) -> Reply<()> {
         let (lu, locker, oracle) = (self.lu, locker.clone(), self.oracle.clone());
         self.with_lock(move |state, _| {
@@ -137,7 +138,8 @@ impl Image {
         .await
     }
 
-    /// `rbd_lock_acquire`: -30 while a living client holds it; that of a dead one it breaks when its watch is gone.
+    /// Models `rbd_lock_acquire`. Fails with EROFS if the holder is alive. Breaks a dead holder's lock once its watch
+    /// has expired.
     pub(crate) async fn lock_acquire(&self) -> Reply<()> {
         loop {
             let (lu, header) = (self.lu, header(self.lu));
@@ -160,7 +162,7 @@ impl Image {
                 .await?;
             let Some((holder, watched)) = found else { break };
             if watched {
-                sleep(ASK_AGAIN).await;
+                sleep(LOCK_RETRY).await;
                 continue;
             }
             self.client.blocklist_add(&holder.addr, LIBRBD_EXPIRE).await;
@@ -180,7 +182,7 @@ impl Image {
         self.with_lock(move |state, me| Ok(state.images[lu].lock.as_ref() == Some(&me))).await
     }
 
-    /// Lets what is in flight end first.
+    /// Waits for in-flight writes, then releases the lock.
     pub(crate) async fn lock_release(&self) -> Reply<()> {
         self.locked.store(false, SeqCst);
         while self.in_flight.load(SeqCst) > 0 {
@@ -206,7 +208,7 @@ impl Image {
         let _ = unwatched.await;
     }
 
-    /// Whether a handle of ours says that it may write.
+    /// Fails with EROFS unless this handle believes that it holds the lock.
     fn may_write(&self) -> Reply<()> {
         if self.locked.load(SeqCst) { Ok(()) } else { Err(Errno::EROFS) }
     }

@@ -1,7 +1,9 @@
-//! The links between daemons: each hears the others four times a second, with whom they reach; as `lusd_peer`, and with its table.
+//! Models the links of `lusd_peer`, using its production table. Daemons exchange four heartbeats per second, each
+//! listing the peers that the sender reaches.
 //!
-//! A way is cut in one direction, as TCP meets it. Where packets are lost, no connection is made from either end; one that stands carries the other
-//! direction until its sender misses the acknowledgements. Where connections are kept out, those from the other end carry both directions.
+//! Cuts are directional and behave as they would for TCP. Packet loss prevents new connections from either end, while
+//! an established connection carries the reverse direction until its sender runs out of acknowledgements. If only new
+//! connections are blocked, a connection from the other end carries both directions.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
@@ -23,12 +25,12 @@ use crate::daemon::Daemon;
 use crate::sim::{Case, lock};
 use crate::world::World;
 
-/// A connection on which nothing comes for so long is closed.
+/// A connection that receives nothing for this long is closed.
 const QUIET_MAX: Duration = Duration::from_secs(1);
 /// How long a sender goes on without acknowledgements.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(1);
 
-/// What does not get from one machine to another.
+/// The kind of traffic that a cut blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Cut {
     Packets,
@@ -36,49 +38,49 @@ pub(crate) enum Cut {
     Connections,
 }
 
-/// From a machine to a machine, by their indexes.
-pub(crate) type Way = (usize, usize);
+/// The indexes of the source and destination machines.
+pub(crate) type Direction = (usize, usize);
 
-/// Which machines do not reach each other, and who runs where.
+/// The current network cuts, and all daemon instances.
 #[derive(Default)]
 pub(crate) struct Network {
-    /// Since when.
-    cuts: Mutex<BTreeMap<(Way, Cut), Instant>>,
-    starts: Mutex<BTreeMap<InstanceKey, Arc<Daemon>>>,
+    /// The start time of each cut.
+    cuts: Mutex<BTreeMap<(Direction, Cut), Instant>>,
+    instances: Mutex<BTreeMap<InstanceKey, Arc<Daemon>>>,
 }
 
 impl Network {
     pub(crate) fn add(&self, daemon: &Arc<Daemon>) {
-        lock(&self.starts).insert(daemon.me.clone(), daemon.clone());
+        lock(&self.instances).insert(daemon.me.clone(), daemon.clone());
     }
 
     /// Returns the instance with this key, whether or not it still runs.
     pub(crate) fn instance(&self, key: &InstanceKey) -> Option<Arc<Daemon>> {
-        lock(&self.starts).get(key).cloned()
+        lock(&self.instances).get(key).cloned()
     }
 
-    pub(crate) fn part(&self, way: Way, cut: Cut) {
-        lock(&self.cuts).entry((way, cut)).or_insert_with(Instant::now);
+    pub(crate) fn add_cut(&self, direction: Direction, cut: Cut) {
+        lock(&self.cuts).entry((direction, cut)).or_insert_with(Instant::now);
     }
 
-    pub(crate) fn join(&self, way: Way, cut: Cut) {
-        lock(&self.cuts).remove(&(way, cut));
+    pub(crate) fn remove_cut(&self, direction: Direction, cut: Cut) {
+        lock(&self.cuts).remove(&(direction, cut));
     }
 
-    /// Everybody reaches everybody.
+    /// Removes all cuts.
     pub(crate) fn heal(&self) {
         lock(&self.cuts).clear();
     }
 
-    /// Whether a new connection is made, or refused by the machine itself.
+    /// Returns true if a connection attempt gets a response, which may be a refusal.
     pub(crate) fn connects(&self, from: usize, to: usize) -> bool {
         let cuts = lock(&self.cuts);
-        let against =
+        let blocking =
             [((from, to), Cut::Connections), ((from, to), Cut::Packets), ((to, from), Cut::Packets)];
-        !against.iter().any(|cut| cuts.contains_key(cut))
+        !blocking.iter().any(|cut| cuts.contains_key(cut))
     }
 
-    /// Whether a connection that stands carries this direction.
+    /// Returns true if an established connection delivers data in this direction.
     pub(crate) fn carries(&self, from: usize, to: usize) -> bool {
         let cuts = lock(&self.cuts);
         !cuts.contains_key(&((from, to), Cut::Packets))
@@ -147,15 +149,15 @@ pub(crate) async fn run(world: Arc<World>, me: Arc<Daemon>) {
         for key in up.filter(|key| *key != me.me) {
             let Some(other) = world.network.instance(&key) else { continue };
             let link = links.entry(key.clone()).or_insert(Link { open: false, heard: at });
-            let (network, here, there) = (&world.network, me.site.index, other.site.index);
+            let (network, here, there) = (&world.network, me.node.index, other.node.index);
             let reached = network.connects(here, there);
-            let stands = reached || link.open || network.connects(there, here);
+            let is_connected = reached || link.open || network.connects(there, here);
             if other.process.is_dead() && reached {
                 if std::mem::take(&mut link.open) {
                     table.closed(&key);
                 }
                 table.refused(&key, now);
-            } else if stands && network.carries(there, here) && other.process.is_running() {
+            } else if is_connected && network.carries(there, here) && other.process.is_running() {
                 if !network.carries(here, there) {
                     me.sim.count(Case::HeardOneWay);
                 } else if !reached && network.connects(there, here) {
@@ -187,9 +189,11 @@ pub(crate) async fn run(world: Arc<World>, me: Arc<Daemon>) {
         }
         elector.tick();
         for envelope in elector.take_messages() {
-            let to =
-                lock(&world.network.starts).values().find(|start| start.me.up_from.0 == envelope.to).cloned();
-            if let Some(to) = to.filter(|to| world.network.carries(me.site.index, to.site.index)) {
+            let to = lock(&world.network.instances)
+                .values()
+                .find(|start| start.me.up_from.0 == envelope.to)
+                .cloned();
+            if let Some(to) = to.filter(|to| world.network.carries(me.node.index, to.node.index)) {
                 lock(&to.links.ballots).push((envelope.group, envelope.message));
             }
         }

@@ -12,9 +12,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::daemon::Daemon;
 use crate::image::Locker;
-use crate::reservations::Who;
+use crate::reservations::NexusId;
 use crate::sim::Sim;
-use crate::target::{Answer, Ask, Message};
+use crate::target::{Answer, Message, Op};
 use crate::world::{World, lu_id, lu_name};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -31,14 +31,14 @@ impl Handover {
     /// The locker is a `lus` command on record with `operation`, or a foreign client.
     async fn start(operation: Option<Operation>) -> Self {
         let world = World::new(Sim::new(1, &[], false), 2, 1, 0, true, false).await;
-        for site in world.sites() {
-            world.launch(&site, None);
+        for node in world.nodes() {
+            world.launch(&node, None);
             sleep(SECOND).await;
         }
         sleep(8 * SECOND).await;
-        let locker = world.outsider().addr.to_string();
+        let locker = world.external_client().addr.to_string();
         if let Some(operation) = operation {
-            let ask = Begin {
+            let request = Begin {
                 lu: lu_id(0),
                 operation,
                 command: format!("lus lu {operation}"),
@@ -46,11 +46,11 @@ impl Handover {
                 observed: Observed::default(),
                 replaces: Vec::new(),
             };
-            assert!(world.administer(|map, origin| begin(map, origin, &ask)).await);
+            assert!(world.administer(|map, origin| begin(map, origin, &request)).await);
         } else {
             world.oracle.add_foreign(&locker);
         }
-        let daemons = world.sites().into_iter().filter_map(|site| site.daemon());
+        let daemons = world.nodes().into_iter().filter_map(|node| node.daemon());
         let [owner] = &daemons.filter(|daemon| !daemon.serves(0)).collect::<Vec<_>>()[..] else {
             panic!("one of the two daemons serves the disk")
         };
@@ -68,8 +68,8 @@ impl Handover {
 
     /// The access state that the new owner reports to hosts.
     async fn access(&self) -> AccessState {
-        let mut connection = self.owner.login(Who { host: 0, path: 0 }, None).await.expect("a login");
-        assert!(connection.commands.try_send(Message::Command { tag: 1, lu: 0, ask: Ask::Access }).is_ok());
+        let mut connection = self.owner.login(NexusId { host: 0, path: 0 }, None).await.expect("a login");
+        assert!(connection.commands.try_send(Message::Command { tag: 1, lu: 0, op: Op::Access }).is_ok());
         match connection.answers.recv().await {
             Some((_, Answer::Access(state))) => state,
             other => panic!("{other:?}"),
@@ -86,14 +86,14 @@ impl Handover {
     }
 
     fn is_fenced(&self) -> bool {
-        self.world.rados.state().is_fenced_for_good(&self.locker, self.world.sim.now())
+        self.world.rados.state().is_fenced_permanently(&self.locker, self.world.sim.now())
     }
 
     /// Asserts that the new owner serves after `time`, and that no oracle objects.
-    async fn is_served_after(&self, time: Duration) {
+    async fn assert_served_after(&self, time: Duration) {
         sleep(time).await;
         assert_eq!(self.access().await, AccessState::Serving);
-        assert_eq!(self.world.sim.finding().map(|finding| finding.to_string()), None);
+        assert_eq!(self.world.sim.violation().map(|violation| violation.to_string()), None);
     }
 }
 
@@ -105,12 +105,12 @@ async fn hosts_wait_for_a_foreign_lock() {
         assert_eq!(handover.access().await, AccessState::Transitioning);
     }
     handover.unlock();
-    handover.is_served_after(SECOND / 2).await;
+    handover.assert_served_after(SECOND / 2).await;
     assert!(!handover.is_fenced());
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn a_foreign_lock_that_stays_ends_the_wait_and_is_not_broken() {
+async fn persistent_foreign_lock_ends_transitioning_and_is_not_broken() {
     let handover = Handover::start(None).await;
     sleep(OWNER_LOOKUP_TIMEOUT + 2 * SECOND).await;
     for _ in 0..60 {
@@ -119,29 +119,29 @@ async fn a_foreign_lock_that_stays_ends_the_wait_and_is_not_broken() {
         sleep(SECOND).await;
     }
     handover.unlock();
-    handover.is_served_after(60 * SECOND).await;
+    handover.assert_served_after(60 * SECOND).await;
     assert!(!handover.is_fenced());
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn a_long_command_is_fenced() {
+async fn handover_fences_a_flatten_that_holds_the_lock() {
     let handover = Handover::start(Some(Operation::Flatten)).await;
-    handover.is_served_after(3 * SECOND).await;
+    handover.assert_served_after(3 * SECOND).await;
     assert!(handover.is_fenced() && !handover.has_lock());
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn a_short_command_may_finish() {
+async fn handover_waits_for_a_snapshot_to_release_the_lock() {
     let handover = Handover::start(Some(Operation::Snapshot)).await;
     sleep(SECOND / 2).await;
     handover.unlock();
-    handover.is_served_after(SECOND / 2).await;
+    handover.assert_served_after(SECOND / 2).await;
     assert!(!handover.is_fenced());
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn a_short_command_that_keeps_the_lock_is_fenced() {
+async fn handover_fences_a_snapshot_that_keeps_the_lock() {
     let handover = Handover::start(Some(Operation::Snapshot)).await;
-    handover.is_served_after(5 * SECOND).await;
+    handover.assert_served_after(5 * SECOND).await;
     assert!(handover.is_fenced() && !handover.has_lock());
 }

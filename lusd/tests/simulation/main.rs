@@ -28,11 +28,11 @@
 
 mod ceph;
 mod daemon;
+mod detector;
 mod fault;
 mod forward;
 mod host;
 mod image;
-mod judge;
 mod links;
 mod locks;
 mod objects;

@@ -18,9 +18,9 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::oracle::Oracle;
 use crate::rados::{Client, Pending, Reply, State};
 use crate::rules::Rule;
-use crate::world::Site;
+use crate::world::Node;
 
-/// Events that a watch holds.
+/// The capacity of a watch's event queue.
 const EVENTS_MAX: usize = 64;
 
 /// One object.
@@ -36,28 +36,28 @@ pub(crate) enum Event {
     Broken,
 }
 
-/// What a watch tells its client of.
+/// The channel through which a watch notifies its client.
 #[derive(Clone)]
-pub(crate) enum Tell {
+pub(crate) enum WatchSink {
     Events(mpsc::Sender<Event>, Arc<AtomicBool>),
-    /// Of an image's header: that something is to be looked at.
+    /// For an image header: signals only that the header may have changed.
     Hint(Arc<Notify>),
 }
 
-/// A watch, as the OSD has it.
+/// The OSD's state of a watch.
 pub(crate) struct Watch {
     pub(crate) id: u64,
     pub(crate) object: String,
     pub(crate) client: Client,
     pub(crate) timeout: Duration,
     pub(crate) heard: Instant,
-    /// Not listed until then.
+    /// The watcher list omits this watch until this time.
     pub(crate) hidden_until: Option<Instant>,
-    pub(crate) tell: Tell,
+    pub(crate) sink: WatchSink,
 }
 
 impl Watch {
-    /// The OSD has dropped it; the client hears of it some time later.
+    /// Reports to the client, after a random delay, that the OSD has dropped the watch.
     pub(crate) fn broken(self) {
         let sim = self.client.rados.sim.clone();
         sim.note(|| format!("watch of {} on {} is gone", self.client.addr, self.object));
@@ -65,19 +65,19 @@ impl Watch {
         tokio::spawn(async move {
             sleep(late).await;
             self.client.process.machine.link.pass().await;
-            match self.tell {
-                Tell::Events(events, broken) => {
+            match self.sink {
+                WatchSink::Events(events, broken) => {
                     broken.store(true, SeqCst);
                     let _ = events.try_send(Event::Broken);
                 }
-                Tell::Hint(hint) => {
+                WatchSink::Hint(hint) => {
                     hint.notify_one();
                     let (client, object) = (self.client.clone(), self.object.clone());
                     // librbd watches again, while the image is open.
                     let again = client.submit(object, move |state| {
                         if Arc::strong_count(&hint) > 1 {
-                            let (heard, tell) = (Instant::now(), Tell::Hint(hint));
-                            state.watches.push(Watch { heard, tell, ..self });
+                            let (heard, sink) = (Instant::now(), WatchSink::Hint(hint));
+                            state.watches.push(Watch { heard, sink, ..self });
                         }
                         Ok(())
                     });
@@ -150,19 +150,19 @@ impl State {
     }
 }
 
-/// See the module's text.
+/// One client's access to the simulated objects.
 pub(crate) struct SimObjects {
     pub(crate) client: Client,
     pub(crate) oracle: Arc<Oracle>,
-    /// Where it runs, if it is a daemon's.
-    pub(crate) site: Option<Arc<Site>>,
+    /// The client's machine, if the client belongs to a daemon.
+    pub(crate) node: Option<Arc<Node>>,
 }
 
 pub(crate) fn error(op: &'static str, object: &str, errno: Errno) -> Error {
     Error::Os { op, object: object.to_owned(), errno }
 }
 
-/// What a write is, and what was done with it: places to crash, or to be stopped. Nothing, if it is a lease.
+/// Returns the names of the fault injection steps before and after a write. They are empty for a lease renewal.
 fn steps_of(oracle: &Oracle, object: &str, write: &Write) -> [&'static str; 2] {
     if object == MAP_OBJECT {
         return if write.set_omap.is_empty() { [""; 2] } else { ["map:write", "map:written"] };
@@ -186,7 +186,7 @@ fn record_in(object: &str, write: &Write) -> Option<LuRecord> {
     LuRecord::decode(&lu, write.data.as_ref()?).ok()
 }
 
-/// The LU epoch stays as it was.
+/// Modifies a record write so that it keeps the previous LU epoch.
 fn keep_epoch(object: &str, write: &mut Write) {
     let before = write.compare.iter().find(|(name, _)| *name == LU_EPOCH_XATTR).map(|(_, raw)| raw.clone());
     let (Some(before), Some(mut record)) = (before, record_in(object, write)) else { return };
@@ -196,7 +196,7 @@ fn keep_epoch(object: &str, write: &mut Write) {
     write.set_xattrs.push((LU_EPOCH_XATTR, before));
 }
 
-/// A release drops the reservations.
+/// Removes the reservations from a record write that releases the LU.
 fn drop_reservations(object: &str, write: &mut Write) {
     if let Some(record) = record_in(object, write).filter(|record| record.state == LuState::Released) {
         write.data = Some(LuRecord { reservations: Default::default(), ..record }.encode().into());
@@ -204,21 +204,21 @@ fn drop_reservations(object: &str, write: &mut Write) {
 }
 
 impl SimObjects {
-    async fn at(&self, step: &'static str) {
-        if !step.is_empty() && self.site.as_ref().is_some_and(|site| site.reached(step)) {
-            self.client.process.runs().await;
+    async fn reach_step(&self, step: &'static str) {
+        if !step.is_empty() && self.node.as_ref().is_some_and(|node| node.reached(step)) {
+            self.client.process.wait_until_running().await;
         }
     }
 
     /// Waits for the reply in a process that may be stopped.
-    async fn done<T: Send + 'static>(
+    async fn await_reply<T: Send + 'static>(
         &self,
         op: &'static str,
         object: &str,
         reply: Pending<T>,
     ) -> Result<T, Error> {
         let reply = reply.await;
-        self.client.process.runs().await;
+        self.client.process.wait_until_running().await;
         reply.map_err(|errno| error(op, object, errno))
     }
 
@@ -226,13 +226,13 @@ impl SimObjects {
         let (name, client, oracle) = (object.to_owned(), self.client.clone(), self.oracle.clone());
         let sim = &self.client.rados.sim;
         if name.starts_with(RECORD_PREFIX) {
-            if sim.breaks(Rule::EpochRaised) {
+            if sim.is_disabled(Rule::EpochRaised) {
                 keep_epoch(object, &mut write);
             }
-            if sim.breaks(Rule::ReservationsLeft) {
+            if sim.is_disabled(Rule::ReservationsKept) {
                 drop_reservations(object, &mut write);
             }
-            if sim.breaks(Rule::RecordCompared) {
+            if sim.is_disabled(Rule::RecordCompared) {
                 write.compare.clear();
             }
         }
@@ -253,27 +253,27 @@ impl SimObjects {
 impl Objects for SimObjects {
     fn read<'a>(&'a self, object: &'a str, read: Read) -> Boxed<'a, Result<ReadReply, Error>> {
         Box::pin(async move {
-            self.client.process.runs().await;
+            self.client.process.wait_until_running().await;
             let name = object.to_owned();
             let reply = self.client.submit(object, move |state| state.read_object(&name, read));
-            self.done("read", object, reply).await
+            self.await_reply("read", object, reply).await
         })
     }
 
-    /// No map gets lost here, so nobody has to find what is left of one.
+    /// Returns no names. Listing is only needed after the loss of a map, which is not simulated.
     fn list_names<'a>(&'a self, _: &'a str, _: usize) -> Boxed<'a, Result<Vec<String>, Error>> {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
 
     fn write<'a>(&'a self, object: &'a str, write: Write) -> Boxed<'a, Result<(), Error>> {
         Box::pin(async move {
-            self.client.process.runs().await;
+            self.client.process.wait_until_running().await;
             let [before, after] = steps_of(&self.oracle, object, &write);
-            self.at(before).await;
+            self.reach_step(before).await;
             let sim = self.client.rados.sim.clone();
-            if !sim.chance(sim.weather().unanswered) {
-                let written = self.done("write", object, self.change(object, write)).await;
-                self.at(after).await;
+            if !sim.chance(sim.fault_rates().unanswered) {
+                let written = self.await_reply("write", object, self.change(object, write)).await;
+                self.reach_step(after).await;
                 return written;
             }
             match sim.index(3) {
@@ -281,7 +281,7 @@ impl Objects for SimObjects {
                 1 => {}
                 _ => {
                     let (client, oracle) = (self.client.clone(), self.oracle.clone());
-                    let late = Self { client, oracle, site: None };
+                    let late = Self { client, oracle, node: None };
                     let name = object.to_owned();
                     tokio::spawn(async move {
                         sleep(late.client.rados.sim.ms(1..=8000)).await;
@@ -290,7 +290,7 @@ impl Objects for SimObjects {
                 }
             }
             sleep(sim.ms(1..=300)).await;
-            self.client.process.runs().await;
+            self.client.process.wait_until_running().await;
             Err(error("write", object, Errno::ETIMEDOUT))
         })
     }
@@ -301,10 +301,10 @@ impl Objects for SimObjects {
         timeout: Duration,
     ) -> Boxed<'a, Result<Box<dyn ObjectWatch>, Error>> {
         Box::pin(async move {
-            self.client.process.runs().await;
+            self.client.process.wait_until_running().await;
             let (sender, events) = mpsc::channel(EVENTS_MAX);
             let broken = Arc::new(AtomicBool::new(false));
-            let tell = Tell::Events(sender, broken.clone());
+            let sink = WatchSink::Events(sender, broken.clone());
             let (name, client) = (object.to_owned(), self.client.clone());
             let reply = self.client.submit(object, move |state| {
                 if !state.objects.contains_key(&name) {
@@ -318,11 +318,11 @@ impl Objects for SimObjects {
                     timeout,
                     heard,
                     hidden_until: None,
-                    tell,
+                    sink,
                 });
                 Ok(id)
             });
-            let id = self.done("watch", object, reply).await?;
+            let id = self.await_reply("watch", object, reply).await?;
             let (client, object) = (self.client.clone(), object.to_owned());
             Ok(Box::new(SimWatch { id, client, object, events, broken, event: None }) as Box<dyn ObjectWatch>)
         })
@@ -330,44 +330,44 @@ impl Objects for SimObjects {
 
     fn watchers<'a>(&'a self, object: &'a str) -> Boxed<'a, Result<Vec<String>, Error>> {
         Box::pin(async move {
-            self.client.process.runs().await;
+            self.client.process.wait_until_running().await;
             let name = object.to_owned();
             let reply = self.client.submit(object, move |state| Ok(state.watchers(&name)));
-            self.done("list_watchers", object, reply).await
+            self.await_reply("list_watchers", object, reply).await
         })
     }
 
     fn notify<'a>(
         &'a self,
         object: &'a str,
-        said: Bytes,
+        message: Bytes,
         time: Duration,
     ) -> Boxed<'a, Result<NotifyReply, Error>> {
         Box::pin(async move {
-            self.client.process.runs().await;
+            self.client.process.wait_until_running().await;
             let name = object.to_owned();
             let reply = self.client.submit(object, move |state| {
                 let of_object = state.watches.iter().filter(|watch| watch.object == name);
-                Ok(of_object.map(|watch| (watch.client.clone(), watch.tell.clone())).collect::<Vec<_>>())
+                Ok(of_object.map(|watch| (watch.client.clone(), watch.sink.clone())).collect::<Vec<_>>())
             });
-            let watches = self.done("notify", object, reply).await?;
+            let watches = self.await_reply("notify", object, reply).await?;
             let (mut reply, mut answers) = (NotifyReply::default(), Vec::new());
-            for (client, tell) in watches {
-                let Tell::Events(events, _) = tell else { continue };
+            for (client, sink) in watches {
+                let WatchSink::Events(events, _) = sink else { continue };
                 let (sender, answer) = oneshot::channel();
                 answers.push(answer);
                 let sim = client.rados.sim.clone();
-                // The OSD sends a notify again to a client that connects anew. What gets lost is what the client does with it; a roll is
-                // answered at once.
+                // An OSD resends a notify after a reconnect, so a loss here models a client that fails to act on it.
+                // Liveness probes are answered immediately and are never lost.
                 let loses_all = client.process.machine.loses_notifies.load(SeqCst);
-                if said != b"who"[..] && (loses_all || sim.chance(sim.weather().lost_notifies)) {
+                if message != b"who"[..] && (loses_all || sim.chance(sim.fault_rates().lost_notifies)) {
                     continue;
                 }
-                let said = said.clone();
+                let message = message.clone();
                 tokio::spawn(async move {
                     sleep(sim.latency()).await;
                     client.process.machine.link.pass().await;
-                    let _ = events.try_send(Event::Notify(said, sender));
+                    let _ = events.try_send(Event::Notify(message, sender));
                 });
             }
             for answer in answers {
@@ -376,7 +376,7 @@ impl Objects for SimObjects {
                     _ => reply.missing += 1,
                 }
             }
-            self.client.process.runs().await;
+            self.client.process.wait_until_running().await;
             Ok(reply)
         })
     }
@@ -388,7 +388,7 @@ struct SimWatch {
     object: String,
     events: mpsc::Receiver<Event>,
     broken: Arc<AtomicBool>,
-    /// Came, and waits for the process to run.
+    /// An event that has arrived but is not delivered until the process runs.
     event: Option<Event>,
 }
 
@@ -396,18 +396,18 @@ impl ObjectWatch for SimWatch {
     fn next(&mut self) -> Boxed<'_, ObjectEvent> {
         Box::pin(async {
             if self.event.is_none() {
-                // The sender is a part of the watch, which may be dropped before its end is told.
+                // The OSD's watch owns the sender, and may be dropped without an error event.
                 match self.events.recv().await {
                     Some(event) => self.event = Some(event),
                     None => std::future::pending().await,
                 }
             }
-            self.client.process.runs().await;
+            self.client.process.wait_until_running().await;
             match self.event.take() {
-                Some(Event::Notify(said, sender)) => {
+                Some(Event::Notify(message, sender)) => {
                     let acknowledge: Acknowledge =
                         Box::new(move |payload| drop(sender.send(Bytes::copy_from_slice(payload))));
-                    ObjectEvent::Notify(said, acknowledge)
+                    ObjectEvent::Notify(message, acknowledge)
                 }
                 Some(Event::Broken) | None => {
                     ObjectEvent::Broken(error("watch", &self.object, Errno::ENOTCONN))

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::rules::Rule;
 use crate::sim::{Case, Sim};
-use crate::target::{Ask, Connection, Message};
+use crate::target::{Connection, Message, Op};
 
 /// A host's answer to the ping and the R2T that follow a silence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,14 +33,14 @@ pub(crate) struct Silence {
 impl Silence {
     /// Holds a write until the host confirms it. Returns when the host was last known to wait, or `None` for BUSY.
     pub(crate) async fn confirm(self, sim: &Sim) -> Option<Instant> {
-        if !self.is_pause && !sim.breaks(Rule::OutageRefused) {
+        if !self.is_pause && !sim.is_disabled(Rule::OutageRefused) {
             return None;
         }
         let asked = Instant::now();
         self.challenge.send(()).ok()?;
         let is_confirmed = match timeout(STALL_BOUND, self.reply).await.ok()?.ok()? {
-            Reply::Nothing => sim.breaks(Rule::TcpAckIsNoProof),
-            Reply::Ping => sim.breaks(Rule::PingIsNoProof),
+            Reply::Nothing => sim.is_disabled(Rule::TcpAckIsNoProof),
+            Reply::Ping => sim.is_disabled(Rule::PingIsNoProof),
             Reply::DataOut => true,
         };
         sim.count(if is_confirmed { Case::WriteConfirmed } else { Case::WriteUnconfirmed });
@@ -48,19 +48,19 @@ impl Silence {
     }
 }
 
-/// Sends a write after a pause, over a network that the seed chooses. The host waits for the write for `patience`.
-pub(crate) fn send(sim: &Sim, connection: &Connection, command: (u64, usize, Ask), patience: Duration) {
+/// Sends a write after a pause, over a network that the seed chooses. The host waits for the write for `time_limit`.
+pub(crate) fn send(sim: &Sim, connection: &Connection, command: (u64, usize, Op), time_limit: Duration) {
     let (is_pause, delay, reply_delay) = match sim.index(4) {
         // An outage, after which the network is slow.
         0 => (false, sim.ms(3000..=7000), sim.ms(0..=2900)),
         // A path that loses only large segments, until the host has given up.
-        1 => (true, patience + sim.ms(0..=3000), sim.ms(0..=2)),
+        1 => (true, time_limit + sim.ms(0..=3000), sim.ms(0..=2)),
         // A healthy network, and a host that answers late or at once.
         2 => (true, Duration::ZERO, sim.ms(0..=8000)),
         _ => (true, Duration::ZERO, sim.ms(0..=2)),
     };
     let after_timeout = if sim.chance(500) { Reply::Ping } else { Reply::Nothing };
-    let (commands, end) = (connection.commands.clone(), Instant::now() + patience);
+    let (commands, end) = (connection.commands.clone(), Instant::now() + time_limit);
     let ((challenge, challenged), (replies, reply)) = (oneshot::channel(), oneshot::channel());
     tokio::spawn(async move {
         sleep(delay).await;

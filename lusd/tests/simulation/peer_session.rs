@@ -19,9 +19,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use crate::daemon::Daemon;
 use crate::forward::{decode_command, encode_result};
-use crate::reservations::Who;
+use crate::reservations::NexusId;
 use crate::rules::Rule;
-use crate::target::{Answer, Ask, Connection, Message, Session};
+use crate::target::{Answer, Connection, Message, Op, Session};
 use crate::world::World;
 
 /// How often each end checks that the other one is alive.
@@ -36,7 +36,7 @@ const IN_TRANSIT_MAX: usize = 64;
 struct Origin {
     daemon: Weak<Daemon>,
     shard: usize,
-    who: Who,
+    nexus_id: NexusId,
 }
 
 thread_local! {
@@ -47,21 +47,21 @@ thread_local! {
 
 /// Returns the initiator name under which [`open`] finds the daemon and the shard of a host's session.
 pub(crate) fn register_origin(daemon: &Arc<Daemon>, session: &Session) -> String {
-    let (shard, who) = (session.shard.index, session.who);
-    let name = format!("{who:?} on shard {shard} of {}", daemon.me);
-    let origin = Origin { daemon: Arc::downgrade(daemon), shard, who };
+    let (shard, nexus_id) = (session.shard.index, session.nexus_id);
+    let name = format!("{nexus_id:?} on shard {shard} of {}", daemon.me);
+    let origin = Origin { daemon: Arc::downgrade(daemon), shard, nexus_id };
     ORIGINS.with_borrow_mut(|origins| origins.insert(name.clone(), origin));
     name
 }
 
 /// Opens a session with the daemon `to`. A task on the shard of the host's session drives it.
 pub(crate) fn open(_: SharedRouter, to: InstanceKey, login: PeerLogin, _: IsNeeded) -> Rc<dyn PeerSession> {
-    let Origin { daemon, shard, who } = ORIGINS.with_borrow(|origins| origins[&login.initiator].clone());
+    let Origin { daemon, shard, nexus_id } = ORIGINS.with_borrow(|origins| origins[&login.initiator].clone());
     let daemon = daemon.upgrade().expect("the network keeps every instance");
     let session = Rc::<SimPeerSession>::default();
     let (driven, from) = (session.clone(), daemon.clone());
     daemon.process.spawn(daemon.shards[shard].thread.gate(async move {
-        let connect = Peer::connect(from, &to, who, login.floating);
+        let connect = Peer::connect(from, &to, nexus_id, login.floating);
         if let Ok(Some(peer)) = timeout(PEER_RELEASE_TIMEOUT / 4, connect).await {
             driven.run(peer).await;
         }
@@ -84,17 +84,18 @@ impl Peer {
     async fn connect(
         from: Arc<Daemon>,
         to: &InstanceKey,
-        who: Who,
+        nexus_id: NexusId,
         floating: Option<PortEpoch>,
     ) -> Option<Self> {
         let world = from.world.upgrade()?;
         sleep(world.sim.ms(1..=3)).await;
         let owner = world.network.instance(to)?;
-        let (here, there) = (from.site.index, owner.site.index);
+        let (here, there) = (from.node.index, owner.node.index);
         if !world.network.connects(here, there) {
             std::future::pending::<()>().await;
         }
-        let Connection { session, commands: received, answers: sent } = owner.login(who, floating).await?;
+        let Connection { session, commands: received, answers: sent } =
+            owner.login(nexus_id, floating).await?;
         owner.process.spawn(end_when_silent(world.clone(), session, from.clone(), there));
         let (commands, outgoing) = mpsc::channel(IN_TRANSIT_MAX);
         let (incoming, answers) = mpsc::channel(IN_TRANSIT_MAX);
@@ -107,7 +108,7 @@ impl Peer {
 
 /// Returns true if the pings of `daemon` reach the machine `at`.
 fn is_heard(world: &World, daemon: &Daemon, at: usize) -> bool {
-    daemon.process.is_running() && world.network.carries(daemon.site.index, at)
+    daemon.process.is_running() && world.network.carries(daemon.node.index, at)
 }
 
 /// Carries one direction of a connection, in order. Messages wait for as long as the network is cut.
@@ -131,11 +132,13 @@ async fn deliver<T>(
 /// Runs at the owner, on the machine `at`: ends the session once the forwarding daemon has gone silent.
 async fn end_when_silent(world: Arc<World>, session: Arc<Session>, from: Arc<Daemon>, at: usize) {
     let mut heard = Instant::now();
-    while session.goes_on(&world.sim) {
+    while session.check_alive(&world.sim) {
         sleep(TICK).await;
         if is_heard(&world, &from, at) {
             heard = Instant::now();
-        } else if heard.elapsed() > PEER_RELEASE_TIMEOUT / 2 && !world.sim.breaks(Rule::ForwardLetGo) {
+        } else if heard.elapsed() > PEER_RELEASE_TIMEOUT / 2
+            && !world.sim.is_disabled(Rule::SilentForwarderDropped)
+        {
             session.end();
         }
     }
@@ -180,7 +183,7 @@ impl SimPeerSession {
                 },
                 () = self.wake.notified() => {}
                 _ = tick.tick() => {
-                    if is_heard(&peer.world, &peer.owner, peer.from.site.index) {
+                    if is_heard(&peer.world, &peer.owner, peer.from.node.index) {
                         heard = Instant::now();
                     } else if heard.elapsed() > PEER_RELEASE_TIMEOUT {
                         return;
@@ -196,11 +199,11 @@ impl SimPeerSession {
             self.queued.take().into_iter().filter(|(_, (_, reply))| !reply.is_closed())
         {
             let header = ForwardHeader::from_note(command.note.as_deref().expect("a forward header"));
-            let ask = decode_command(&command);
-            if matches!(ask, Ask::Write { .. }) {
-                peer.from.site.reached("forward");
+            let op = decode_command(&command);
+            if matches!(op, Op::Write { .. }) {
+                peer.from.node.reached("forward");
             }
-            match peer.commands.try_send(Message::Forwarded { tag, header, ask }) {
+            match peer.commands.try_send(Message::Forwarded { tag, header, op }) {
                 Ok(()) => drop(self.sent.borrow_mut().insert(tag, reply)),
                 Err(_) => drop(reply.send(Reply::Unsent)),
             }

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::daemon::Daemon;
 use crate::fault;
 use crate::sim::lock;
-use crate::world::{Act, Site, Trigger, World, lu_id, lu_name};
+use crate::world::{Node, ProcessFault, Trigger, World, lu_id, lu_name};
 
 const PORT: NonZeroU16 = NonZeroU16::new(3260).expect("not 0");
 /// The helper removes an address that has not been renewed for this long.
@@ -87,7 +87,7 @@ impl Portal {
     }
 
     /// Returns what is wrong with the portal, if anything, after all faults have ended.
-    pub(crate) fn trouble(&self, map: &LusMap) -> Option<String> {
+    pub(crate) fn liveness_problem(&self, map: &LusMap) -> Option<String> {
         let portal = map.floating_portal(self.ip()).expect("no portal is removed");
         let problem = match map.portal_holder(portal) {
             None => "has no holder that is up",
@@ -206,42 +206,42 @@ async fn hold(daemon: &Arc<Daemon>, portal: &Portal, since: Epoch) {
     }
 }
 
-async fn move_to(world: &World, portal: &Portal, to: &Site) {
+async fn move_to(world: &World, portal: &Portal, to: &Node) {
     world.administer(|map, origin| floating::move_to(map, origin, portal.ip(), &to.id)).await;
 }
 
 /// Moves a random portal to a random daemon. If `with_fault` is set, the old holder may be stopped or cut off from its
 /// peers at that moment, so that a host's write is delayed in it.
 pub(crate) async fn random_move(world: &Arc<World>, with_fault: bool) {
-    let (sim, sites) = (&world.sim, world.sites());
+    let (sim, nodes) = (&world.sim, world.nodes());
     let portal = &world.portals[sim.index(world.portals.len())];
     if let Some(holder) = portal.answering().filter(|_| with_fault) {
         match sim.index(3) {
-            0 => world.does(&holder.site, Act::Stop { time: sim.ms(1500..=3500) }),
-            1 => fault::isolate(world, &holder.site, sim.ms(500..=3000)),
+            0 => world.inject(&holder.node, ProcessFault::Stop { time: sim.ms(1500..=3500) }),
+            1 => fault::isolate(world, &holder.node, sim.ms(500..=3000)),
             _ => {}
         }
         sleep(sim.ms(0..=400)).await;
     }
-    move_to(world, portal, &sites[sim.index(sites.len())]).await;
+    move_to(world, portal, &nodes[sim.index(nodes.len())]).await;
 }
 
-/// Moves the first portal to a daemon that does not own the first LU. Returns that daemon's site and the owner's.
-async fn move_to_forwarder(world: &World) -> Option<(Arc<Site>, Arc<Site>)> {
-    let (map, sites) = (world.map(), world.sites());
+/// Moves the first portal to a daemon that does not own the first LU. Returns that daemon's node and the owner's.
+async fn move_to_forwarder(world: &World) -> Option<(Arc<Node>, Arc<Node>)> {
+    let (map, nodes) = (world.map(), world.nodes());
     let owner = &map.placement(&lu_id(0))?.owner;
-    let at = sites.iter().position(|site| site.id == *owner)?;
-    let forwarder = sites[(at + 1) % sites.len()].clone();
+    let at = nodes.iter().position(|node| node.id == *owner)?;
+    let forwarder = nodes[(at + 1) % nodes.len()].clone();
     move_to(world, &world.portals[0], &forwarder).await;
     sleep(world.sim.ms(2000..=4000)).await;
-    Some((forwarder, sites[at].clone()))
+    Some((forwarder, nodes[at].clone()))
 }
 
 /// Moves a portal away from a forwarder that is stopped briefly. The forwarder then finds a write in its socket that
 /// the host has already repeated and overwritten.
 pub(crate) async fn move_from_stopped_forwarder(world: &Arc<World>) {
     let Some((forwarder, owner)) = move_to_forwarder(world).await else { return };
-    world.does(&forwarder, Act::Stop { time: BRIEF_STOP });
+    world.inject(&forwarder, ProcessFault::Stop { time: BRIEF_STOP });
     move_to(world, &world.portals[0], &owner).await;
 }
 
@@ -249,7 +249,7 @@ pub(crate) async fn move_from_stopped_forwarder(world: &Arc<World>) {
 /// for the portal's move. The old owner refuses the old write, which then waits until the forwarder serves the LU.
 pub(crate) async fn move_from_next_owner(world: &Arc<World>) {
     let Some((forwarder, owner)) = move_to_forwarder(world).await else { return };
-    forwarder.arm(Trigger::Step("open"), Act::Stop { time: BRIEF_STOP });
+    forwarder.arm(Trigger::Step("open"), ProcessFault::Stop { time: BRIEF_STOP });
     let name = lu_name(0);
     let move_lu = world.administer(|map, origin| lu::move_to(map, origin, &name, &forwarder.id));
     let move_portal = async {

@@ -1,4 +1,4 @@
-//! Processes and machines: what is stopped is not polled, what has crashed never again.
+//! Simulated processes and machines. The tasks of a stopped or crashed process are not polled.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -12,7 +12,7 @@ use tokio::task::{AbortHandle, JoinHandle};
 
 use crate::sim::lock;
 
-/// Lets those through that ask while it is open; the others wait.
+/// A barrier that blocks its callers while it is shut.
 #[derive(Default)]
 pub(crate) struct Valve {
     shut: Mutex<bool>,
@@ -33,7 +33,7 @@ impl Valve {
         self.opened.notify_waiters();
     }
 
-    /// Returns when it is open.
+    /// Waits until the valve is open.
     pub(crate) async fn pass(&self) {
         loop {
             let opened = self.opened.notified();
@@ -48,7 +48,7 @@ impl Valve {
 /// A machine's link to RADOS, for all processes that ever run there.
 #[derive(Default)]
 pub(crate) struct Machine {
-    /// Shut: nothing gets from there to RADOS or back, until it heals.
+    /// While shut, no traffic passes between this machine and RADOS.
     pub(crate) link: Valve,
     /// While set, the machine's clients miss every notify except the probes for live daemons.
     pub(crate) loses_notifies: AtomicBool,
@@ -56,7 +56,7 @@ pub(crate) struct Machine {
 
 #[derive(Default)]
 struct State {
-    /// How many have stopped it; it goes on when all of them let it.
+    /// The number of overlapping stops. The process runs when this is zero.
     stopped: u32,
     dead: bool,
     wakers: Vec<Waker>,
@@ -70,7 +70,7 @@ pub(crate) struct Process {
     pub(crate) name: String,
     pub(crate) machine: Arc<Machine>,
     state: Mutex<State>,
-    goes_on: Notify,
+    resumed: Notify,
     woken: Arc<WakeQueue>,
 }
 
@@ -80,7 +80,7 @@ impl Process {
             name,
             machine,
             state: Mutex::default(),
-            goes_on: Notify::new(),
+            resumed: Notify::new(),
             woken: Arc::default(),
         })
     }
@@ -100,17 +100,17 @@ impl Process {
             }
             std::mem::take(&mut state.wakers)
         };
-        self.goes_on.notify_waiters();
+        self.resumed.notify_waiters();
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// SIGCONT, whoever stopped it.
-    pub(crate) fn resume_for_good(&self) {
+    /// Resumes the process, cancelling all overlapping stops.
+    pub(crate) fn force_resume(&self) {
         lock(&self.state).stopped = 1;
         self.resume();
     }
 
-    /// SIGKILL: nothing of it runs again. What has left it is on its way.
+    /// SIGKILL. Operations that the process has already sent are still delivered.
     pub(crate) fn kill(&self) {
         let tasks = {
             let mut state = lock(&self.state);
@@ -124,21 +124,21 @@ impl Process {
         lock(&self.state).dead
     }
 
-    /// Whether it runs.
+    /// Returns true if the process is neither stopped nor dead.
     pub(crate) fn is_running(&self) -> bool {
         let state = lock(&self.state);
         !state.dead && state.stopped == 0
     }
 
-    /// Whether it runs, and RADOS could hear it.
+    /// Returns true if the process is running and connected to RADOS.
     pub(crate) fn is_heard(&self) -> bool {
         self.is_running() && !self.machine.link.is_shut()
     }
 
-    /// Returns when it runs; never, for a dead one.
-    pub(crate) async fn runs(&self) {
+    /// Waits until the process is running. Never returns if it is dead.
+    pub(crate) async fn wait_until_running(&self) {
         loop {
-            let goes_on = self.goes_on.notified();
+            let resumed = self.resumed.notified();
             let (stopped, dead) = {
                 let state = lock(&self.state);
                 (state.stopped > 0, state.dead)
@@ -149,7 +149,7 @@ impl Process {
             if !stopped {
                 return;
             }
-            goes_on.await;
+            resumed.await;
         }
     }
 
@@ -185,7 +185,7 @@ impl Process {
         task
     }
 
-    /// A future that is polled only while this, a thread, runs.
+    /// Wraps `future` so that it is polled only while this thread is running.
     pub(crate) fn gate(self: &Arc<Self>, future: impl Future<Output = ()> + 'static) -> Gated {
         Gated { process: self.clone(), future: Box::pin(future) }
     }
@@ -223,7 +223,7 @@ impl Wake for OrderedWaker {
     }
 }
 
-/// A future of a process.
+/// A future that is polled only while its process is running.
 pub(crate) struct Gated {
     process: Arc<Process>,
     future: Pin<Box<dyn Future<Output = ()>>>,

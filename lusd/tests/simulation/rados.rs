@@ -1,9 +1,8 @@
-//! RADOS: a monitor with a blocklist, OSDs that learn of it late, clients whose operations travel in order to each placement group.
+//! Simulated RADOS: a monitor with a blocklist, OSDs that learn of new maps late, and clients whose operations reach
+//! each placement group in order.
 //!
-//! ```text
-//!   client ─ leaves while its process runs, with the OSD epoch that the client has ─► network ─► placement group: takes the newer epoch of
-//!            the two, refuses whom that epoch has on the blocklist, else does it ─► network ─► process
-//! ```
+//! An operation is sent only while its process runs, and carries the client's OSD map epoch. The placement group adopts
+//! that epoch if it is newer. It then executes the operation, unless the client is blocklisted in its epoch.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::Future;
@@ -24,29 +23,29 @@ use crate::sim::{Sim, lock};
 
 /// An operation's result.
 pub(crate) type Reply<T> = Result<T, Errno>;
-/// One under way.
+/// An operation in flight.
 pub(crate) type Pending<T> = Pin<Box<dyn Future<Output = Reply<T>> + Send>>;
 
-/// The name of processes that are not of LUS.
-pub(crate) const OUTSIDER: &str = "outsider";
-/// How often a client that ends looks whether something is in flight.
-const END_POLL: Duration = Duration::from_millis(5);
-/// How often watches are looked at.
+/// The process name of non-LUS clients.
+pub(crate) const EXTERNAL_PROCESS: &str = "outsider";
+/// Poll interval while a client's shutdown waits for in-flight operations.
+const SHUTDOWN_POLL: Duration = Duration::from_millis(5);
+/// Interval between checks for expired watches.
 const TICK: Duration = Duration::from_millis(500);
 
 struct Entry {
     added: u64,
     removed: Option<u64>,
     expires: Duration,
-    /// By librbd of a client that is not of LUS, which does not last.
+    /// True if a non-LUS client's librbd added the entry. Such entries expire soon.
     foreign: bool,
 }
 
 #[derive(Default)]
 struct PlacementGroup {
     epoch: u64,
-    /// Epochs that it will hear of by itself.
-    rumours: Vec<(Instant, u64)>,
+    /// OSD map epochs that are still propagating to this placement group, with their arrival times.
+    pending_epochs: Vec<(Instant, u64)>,
 }
 
 #[derive(Default)]
@@ -57,35 +56,35 @@ struct ClientState {
     left: BTreeMap<String, Instant>,
     arrived: BTreeMap<String, Instant>,
     /// Operations that were submitted and have no reply yet.
-    flying: u32,
-    /// The end of the last operation that was submitted there.
+    in_flight: u32,
+    /// For each placement group, signals the completion of the last submitted operation.
     before: BTreeMap<String, oneshot::Receiver<()>>,
 }
 
-/// All that is in RADOS.
+/// The state of the simulated cluster.
 pub(crate) struct State {
     osd_epoch: u64,
     blocklist: BTreeMap<String, Vec<Entry>>,
-    /// What the monitors' clock is ahead.
-    ahead: Duration,
+    /// How far the monitors' clock is ahead of the simulation's.
+    clock_offset: Duration,
     groups: BTreeMap<String, PlacementGroup>,
     clients: BTreeMap<String, ClientState>,
-    /// Clients that ended in order, with nothing in flight.
+    /// Clients that shut down cleanly, with nothing in flight.
     pub(crate) ended: BTreeSet<String>,
     pub(crate) objects: BTreeMap<String, Object>,
     pub(crate) images: Vec<ImageState>,
     pub(crate) watches: Vec<Watch>,
     pub(crate) next_id: u64,
-    /// While the OSDs stand still: whether watches time out meanwhile.
+    /// True if watches time out during the current OSD stall.
     stall_drops_watches: bool,
     pub(crate) fences: Vec<String>,
 }
 
-/// See the module's text.
+/// The simulated cluster.
 pub(crate) struct Rados {
     pub(crate) sim: Arc<Sim>,
     state: Mutex<State>,
-    /// Shut while the OSDs stand still.
+    /// Shut while the OSDs are stalled.
     osds: Valve,
 }
 
@@ -109,22 +108,22 @@ impl State {
         self.blocklist.get(addr).is_some_and(|entries| entries.iter().any(listed))
     }
 
-    /// When the entry of `addr` that stands now ends, from now.
+    /// Returns the remaining lifetime of the blocklist entry for `addr`.
     fn fenced_for(&self, addr: &str, now: Duration) -> Option<Duration> {
         let entry = self.blocklist.get(addr)?.iter().find(|entry| entry.removed.is_none())?;
-        Some(entry.expires.saturating_sub(now + self.ahead))
+        Some(entry.expires.saturating_sub(now + self.clock_offset))
     }
 
-    /// Whether `addr` was fenced as it should be: for years, or by somebody else before anybody of LUS could. The first entry stands, for as
-    /// long as it says.
-    pub(crate) fn is_fenced_well(&self, addr: &str, now: Duration) -> bool {
+    /// Returns true if `addr` is fenced permanently, or if a non-LUS client fenced it first. An existing entry keeps
+    /// its expiry, so LUS cannot extend it.
+    pub(crate) fn is_safely_fenced(&self, addr: &str, now: Duration) -> bool {
         let foreign =
             self.blocklist.get(addr).is_some_and(|entries| entries.iter().any(|entry| entry.foreign));
-        foreign || self.is_fenced_for_good(addr, now)
+        foreign || self.is_fenced_permanently(addr, now)
     }
 
     /// Whether `addr` is on the blocklist, for years.
-    pub(crate) fn is_fenced_for_good(&self, addr: &str, now: Duration) -> bool {
+    pub(crate) fn is_fenced_permanently(&self, addr: &str, now: Duration) -> bool {
         self.fenced_for(addr, now).is_some_and(|left| left > PERMANENT_FENCE_MIN)
     }
 
@@ -134,15 +133,15 @@ impl State {
         locks.filter(|(_, locker)| locker.addr == addr).collect()
     }
 
-    fn learn(&mut self, pg: &str, stamp: u64) -> u64 {
+    fn update_pg_epoch(&mut self, pg: &str, stamp: u64) -> u64 {
         let newest = self.osd_epoch;
         let group = self
             .groups
             .entry(pg.to_owned())
             .or_insert_with(|| PlacementGroup { epoch: newest, ..Default::default() });
         let now = Instant::now();
-        let heard = group.rumours.iter().filter(|(at, _)| *at <= now).map(|(_, epoch)| *epoch).max();
-        group.rumours.retain(|(at, _)| *at > now);
+        let heard = group.pending_epochs.iter().filter(|(at, _)| *at <= now).map(|(_, epoch)| *epoch).max();
+        group.pending_epochs.retain(|(at, _)| *at > now);
         let before = group.epoch;
         group.epoch = group.epoch.max(stamp).max(heard.unwrap_or(0));
         let epoch = group.epoch;
@@ -166,7 +165,7 @@ impl State {
     }
 
     fn expire(&mut self, sim: &Sim) {
-        let now = sim.now() + self.ahead;
+        let now = sim.now() + self.clock_offset;
         let mut any = false;
         for entries in self.blocklist.values_mut() {
             for entry in entries.iter_mut().filter(|entry| entry.removed.is_none() && entry.expires <= now) {
@@ -175,14 +174,14 @@ impl State {
             }
         }
         if any {
-            self.raise(sim);
+            self.bump_osd_epoch(sim);
         }
     }
 
-    fn raise(&mut self, sim: &Sim) {
+    fn bump_osd_epoch(&mut self, sim: &Sim) {
         self.osd_epoch += 1;
         for group in self.groups.values_mut() {
-            group.rumours.push((Instant::now() + sim.ms(100..=15_000), self.osd_epoch));
+            group.pending_epochs.push((Instant::now() + sim.ms(100..=15_000), self.osd_epoch));
         }
     }
 }
@@ -192,7 +191,7 @@ impl Rados {
         let state = State {
             osd_epoch: 10,
             blocklist: BTreeMap::new(),
-            ahead: Duration::ZERO,
+            clock_offset: Duration::ZERO,
             groups: BTreeMap::new(),
             clients: BTreeMap::new(),
             ended: BTreeSet::new(),
@@ -204,7 +203,7 @@ impl Rados {
             fences: Vec::new(),
         };
         let rados = Arc::new(Self { sim, state: Mutex::new(state), osds: Valve::default() });
-        tokio::spawn(rados.clone().keep_watches());
+        tokio::spawn(rados.clone().expire_watches());
         rados
     }
 
@@ -222,20 +221,20 @@ impl Rados {
         Client { rados: self.clone(), process: process.clone(), addr }
     }
 
-    /// The OSDs stand still; operations on their way wait.
+    /// Stalls all OSDs. Operations in flight wait.
     pub(crate) fn stall(&self, drops_watches: bool) {
         self.state().stall_drops_watches = drops_watches;
         self.osds.shut();
     }
 
-    pub(crate) fn go_on(&self) {
+    pub(crate) fn resume_osds(&self) {
         self.osds.open();
     }
 
-    /// For the monitors, so much time has passed.
-    pub(crate) fn let_time_pass(&self, time: Duration) {
+    /// Advances the monitors' clock and expires blocklist entries.
+    pub(crate) fn advance_mon_clock(&self, time: Duration) {
         let mut state = self.state();
-        state.ahead += time;
+        state.clock_offset += time;
         state.expire(&self.sim);
     }
 
@@ -247,11 +246,11 @@ impl Rados {
         for entry in state.blocklist.values_mut().flatten().filter(|entry| entry.removed.is_none()) {
             entry.removed = Some(next);
         }
-        state.raise(&self.sim);
+        state.bump_osd_epoch(&self.sim);
     }
 
-    /// Some watches on the map are not listed for a moment.
-    pub(crate) fn blink(&self, time: Duration) {
+    /// Hides a random subset of the map's watches from the watcher list for `time`.
+    pub(crate) fn hide_watches(&self, time: Duration) {
         let mut state = self.state();
         let until = Instant::now() + time;
         for watch in state.watches.iter_mut().filter(|watch| watch.object == lus_map::MAP_OBJECT) {
@@ -261,8 +260,8 @@ impl Rados {
         }
     }
 
-    /// Forgets the watches of those that are silent for too long.
-    async fn keep_watches(self: Arc<Self>) {
+    /// Periodically expires the watches of silent clients.
+    async fn expire_watches(self: Arc<Self>) {
         loop {
             sleep(TICK).await;
             let stalled = self.osds.is_shut();
@@ -282,7 +281,7 @@ impl Rados {
             let groups: Vec<String> = state.groups.keys().cloned().collect();
             if !stalled {
                 for pg in &groups {
-                    state.learn(pg, 0);
+                    state.update_pg_epoch(pg, 0);
                 }
             }
             drop(state);
@@ -292,8 +291,8 @@ impl Rados {
 }
 
 impl Client {
-    /// Sends an operation to the placement group of `pg`. It leaves the process as soon as that runs, and goes on whatever becomes of the
-    /// process or of the returned future then.
+    /// Sends an operation to the placement group `pg` as soon as the process runs. Once sent, it executes even if the
+    /// process dies or the returned future is dropped.
     pub(crate) fn submit<T: Send + 'static>(
         &self,
         pg: impl Into<String>,
@@ -305,25 +304,25 @@ impl Client {
         let mut state = self.rados.state();
         let client = state.clients.entry(self.addr.to_string()).or_default();
         let before = client.before.insert(pg.clone(), next);
-        client.flying += 1;
+        client.in_flight += 1;
         drop(state);
         let client = self.clone();
         tokio::spawn(async move {
-            client.clone().travel(pg, op, sender, before, done).await;
+            client.clone().deliver(pg, op, sender, before, done).await;
             if let Some(client) = client.rados.state().clients.get_mut(&*client.addr) {
-                client.flying -= 1;
+                client.in_flight -= 1;
             }
         });
         Box::pin(async move {
             match receiver.await {
                 Ok(reply) => reply,
-                // It never left.
+                // The operation was never sent.
                 Err(_) => std::future::pending().await,
             }
         })
     }
 
-    async fn travel<T: Send + 'static>(
+    async fn deliver<T: Send + 'static>(
         self,
         pg: String,
         op: impl FnOnce(&mut State) -> Reply<T> + Send + 'static,
@@ -339,7 +338,7 @@ impl Client {
             in_order(&mut client.left, &pg, wanted)
         };
         sleep_until(leaves).await;
-        self.process.runs().await;
+        self.process.wait_until_running().await;
         let (stamp, arrives) = {
             let wanted = Instant::now() + rados.sim.latency();
             let mut state = rados.state();
@@ -349,14 +348,14 @@ impl Client {
         sleep_until(arrives).await;
         self.process.machine.link.pass().await;
         rados.osds.pass().await;
-        // In the order in which they were submitted, also where many have waited for the same.
+        // Preserve submission order, even if several operations were unblocked at once.
         if let Some(before) = before {
             let _ = before.await;
         }
         rados.osds.pass().await;
         let reply = {
             let mut state = rados.state();
-            let epoch = state.learn(&pg, stamp);
+            let epoch = state.update_pg_epoch(&pg, stamp);
             if state.blocklisted(&self.addr, epoch) { Err(Errno::ESHUTDOWN) } else { op(&mut state) }
         };
         drop(done);
@@ -365,17 +364,17 @@ impl Client {
         let _ = sender.send(reply);
     }
 
-    /// A command to the monitors: they do not look at the OSDs' blocklist.
-    async fn ask<T: Send + 'static>(
+    /// Runs a monitor command. Monitors ignore the OSD blocklist.
+    async fn mon_command<T: Send + 'static>(
         &self,
-        takes: Duration,
+        latency: Duration,
         op: impl FnOnce(&mut State) -> T + Send + 'static,
     ) -> T {
         let (sender, receiver) = oneshot::channel();
         let client = self.clone();
         tokio::spawn(async move {
-            client.process.runs().await;
-            sleep(takes).await;
+            client.process.wait_until_running().await;
+            sleep(latency).await;
             client.process.machine.link.pass().await;
             let reply = op(&mut client.rados.state());
             sleep(client.rados.sim.ms(0..=2)).await;
@@ -388,17 +387,18 @@ impl Client {
         }
     }
 
-    /// `osd blocklist add`: gives the OSD epoch of it, which this client has then. An entry that is there keeps its expiry.
+    /// Models `osd blocklist add`. Returns the OSD map epoch, which this client then has. An existing entry keeps its
+    /// expiry.
     pub(crate) async fn blocklist_add(&self, addr: &str, expire: Duration) -> u64 {
-        let takes = self.rados.sim.ms(50..=1000);
+        let latency = self.rados.sim.ms(50..=1000);
         let (sim, addr) = (self.rados.sim.clone(), addr.to_owned());
-        let (by, foreign) = (self.addr.clone(), &*self.process.name == OUTSIDER);
+        let (by, foreign) = (self.addr.clone(), &*self.process.name == EXTERNAL_PROCESS);
         let epoch = self
-            .ask(takes, move |state| {
-                let now = sim.now() + state.ahead;
+            .mon_command(latency, move |state| {
+                let now = sim.now() + state.clock_offset;
                 if state.fenced_for(&addr, sim.now()).is_none() {
                     sim.note(|| format!("mon: {addr} on the blocklist, by {by}"));
-                    state.raise(&sim);
+                    state.bump_osd_epoch(&sim);
                     let entry =
                         Entry { added: state.osd_epoch, removed: None, expires: now + expire, foreign };
                     state.blocklist.entry(addr.clone()).or_default().push(entry);
@@ -409,28 +409,28 @@ impl Client {
                 state.osd_epoch
             })
             .await;
-        self.has_map(epoch);
+        self.adopt_epoch(epoch);
         epoch
     }
 
     pub(crate) async fn wait_for_latest_osdmap(&self) {
-        let takes = self.rados.sim.ms(0..=3);
-        let epoch = self.ask(takes, |state| state.osd_epoch).await;
-        self.has_map(epoch);
+        let latency = self.rados.sim.ms(0..=3);
+        let epoch = self.mon_command(latency, |state| state.osd_epoch).await;
+        self.adopt_epoch(epoch);
     }
 
-    fn has_map(&self, epoch: u64) {
+    fn adopt_epoch(&self, epoch: u64) {
         if let Some(client) = self.rados.state().clients.get_mut(&*self.addr) {
             client.epoch = client.epoch.max(epoch);
         }
     }
 
-    /// By `osd stat`.
+    /// Models `osd stat`.
     pub(crate) async fn osd_epoch(&self) -> u64 {
-        self.ask(self.rados.sim.ms(0..=3), |state| state.osd_epoch).await
+        self.mon_command(self.rados.sim.ms(0..=3), |state| state.osd_epoch).await
     }
 
-    /// By `osd blocklist ls`.
+    /// Models `osd blocklist ls`.
     pub(crate) async fn blocklist(&self) -> HashMap<ClientAddr, BlocklistExpiry> {
         let sim = self.rados.sim.clone();
         let op = move |state: &mut State| {
@@ -444,19 +444,19 @@ impl Client {
             };
             state.blocklist.keys().filter_map(listed).collect()
         };
-        self.ask(self.rados.sim.ms(0..=3), op).await
+        self.mon_command(self.rados.sim.ms(0..=3), op).await
     }
 
-    /// It ends in order: once nothing is in flight.
+    /// Waits for in-flight operations, then marks the client as cleanly shut down.
     pub(crate) async fn shutdown(&self) {
-        while self.rados.state().clients.get(&*self.addr).is_some_and(|client| client.flying > 0) {
-            sleep(END_POLL).await;
+        while self.rados.state().clients.get(&*self.addr).is_some_and(|client| client.in_flight > 0) {
+            sleep(SHUTDOWN_POLL).await;
         }
         self.rados.state().ended.insert(self.addr.to_string());
     }
 }
 
-/// `wanted`, or later: behind all that went there before.
+/// Returns the earliest time from `wanted` on that is after all earlier operations for `pg`.
 fn in_order(times: &mut BTreeMap<String, Instant>, pg: &str, wanted: Instant) -> Instant {
     let at = times.get(pg).map_or(wanted, |last| wanted.max(*last + Duration::from_millis(1)));
     times.insert(pg.to_owned(), at);

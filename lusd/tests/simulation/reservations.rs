@@ -1,27 +1,28 @@
-//! Whether reservations are linearizable: what hosts were told of an LU is what a [`Book`] says that takes one command after the other, each at some
-//! time between its sending and its answer. A command without an answer takes effect once, at any later time, or never.
+//! Checks that reservations are linearizable. The responses must match a [`PrState`] that executes the commands one at
+//! a time, each between its submission and its response. An unanswered command takes effect at most once, at any later
+//! time.
 //!
-//! The book is written from SPC-4 5.13, and has nothing of the product. Each host has one key on all its paths, and the only type is Write Exclusive -
-//! Registrants Only: everybody may read, and who is not registered may not write.
+//! The model follows SPC-4 5.13 and shares no code with the product. Each host uses one key on all paths. The only type
+//! is Write Exclusive - Registrants Only: all hosts may read, but only registrants may write.
 
 use std::collections::HashSet;
 
-use crate::target::{Answer, Ask};
+use crate::target::{Answer, Op};
 
-/// Hosts of an LU.
+/// The number of hosts per LU.
 pub(crate) const HOSTS: usize = 2;
 
 /// An I_T nexus.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Who {
+pub(crate) struct NexusId {
     pub(crate) host: usize,
     /// The index of the daemon's machine. For a single-path host, a number that stands for its ISID.
     pub(crate) path: usize,
 }
 
-impl Who {
+impl NexusId {
     /// The other host.
-    pub(crate) fn rival(self) -> usize {
+    pub(crate) fn other_host(self) -> usize {
         (self.host + 1) % HOSTS
     }
 }
@@ -36,44 +37,46 @@ pub(crate) enum Out {
     Reserve,
     Release,
     Clear,
-    /// Of the rival's key.
+    /// PREEMPT of the other host's key.
     Preempt,
     PreemptAndAbort,
 }
 
 /// The reservations of an LU.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Book {
+pub(crate) struct PrState {
     pub(crate) generation: u32,
-    /// Of each host, a bit for each path.
+    /// For each host, a bitmap of its registered paths.
     pub(crate) registered: [u32; HOSTS],
-    pub(crate) holder: Option<Who>,
+    pub(crate) holder: Option<NexusId>,
 }
 
-impl Book {
-    fn does(&mut self, who: Who, ask: Ask) -> Answer {
-        let is_registered = self.registered[who.host] & (1 << who.path) != 0;
-        let out = match ask {
-            Ask::Out(out) if is_registered || out == Out::Register => out,
-            Ask::In => return Answer::Book(*self),
-            Ask::Write { .. } if is_registered || self.holder.is_none() => return Answer::Good,
+impl PrState {
+    fn apply(&mut self, nexus_id: NexusId, op: Op) -> Answer {
+        let is_registered = self.registered[nexus_id.host] & (1 << nexus_id.path) != 0;
+        let out = match op {
+            Op::Out(out) if is_registered || out == Out::Register => out,
+            Op::In => return Answer::PrState(*self),
+            Op::Write { .. } if is_registered || self.holder.is_none() => return Answer::Good,
             _ => return Answer::Conflict,
         };
         match out {
-            Out::Register => self.registered[who.host] |= 1 << who.path,
+            Out::Register => self.registered[nexus_id.host] |= 1 << nexus_id.path,
             Out::Unregister => {
-                self.registered[who.host] &= !(1 << who.path);
-                self.holder.take_if(|holder| *holder == who);
+                self.registered[nexus_id.host] &= !(1 << nexus_id.path);
+                self.holder.take_if(|holder| *holder == nexus_id);
             }
-            Out::Reserve if self.holder.is_some_and(|holder| holder != who) => return Answer::Conflict,
-            Out::Reserve => self.holder = Some(who),
-            Out::Release => self.holder = self.holder.filter(|holder| *holder != who),
+            Out::Reserve if self.holder.is_some_and(|holder| holder != nexus_id) => return Answer::Conflict,
+            Out::Reserve => self.holder = Some(nexus_id),
+            Out::Release => self.holder = self.holder.filter(|holder| *holder != nexus_id),
             Out::Clear => (self.registered, self.holder) = ([0; HOSTS], None),
             Out::Preempt | Out::PreemptAndAbort => {
-                if std::mem::take(&mut self.registered[who.rival()]) == 0 {
+                if std::mem::take(&mut self.registered[nexus_id.other_host()]) == 0 {
                     return Answer::Conflict;
                 }
-                self.holder = self.holder.map(|holder| if holder.host == who.rival() { who } else { holder });
+                self.holder = self
+                    .holder
+                    .map(|holder| if holder.host == nexus_id.other_host() { nexus_id } else { holder });
             }
         }
         self.generation += u32::from(!matches!(out, Out::Reserve | Out::Release));
@@ -81,80 +84,87 @@ impl Book {
     }
 }
 
-/// One way in which things may have gone.
+/// The state after one possible order of the commands.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
-struct Course {
-    book: Book,
-    /// Of the commands that are under way and have taken effect.
+struct Candidate {
+    pr_state: PrState,
+    /// The responses of in-flight commands that have already taken effect.
     answers: [Option<Answer>; HOSTS],
-    /// A bit for each of [`History::unknown`] that has taken effect.
-    spent: u64,
+    /// A bit for each of [`History::unanswered`] that has taken effect.
+    applied_unanswered: u64,
 }
 
-/// What the hosts of an LU have sent and were told. Each has one command under way at most.
+/// The commands and responses of an LU's hosts. Each host has at most one command in flight.
 #[derive(Clone)]
 pub(crate) struct History {
-    /// All that agree with it. A command takes effect in them as late as it can.
-    courses: Vec<Course>,
-    sent: [Option<(Who, Ask)>; HOSTS],
+    /// All orders that are consistent with the history. In each, commands take effect as late as possible.
+    candidates: Vec<Candidate>,
+    sent: [Option<(NexusId, Op)>; HOSTS],
     /// Changes that were never answered.
-    unknown: Vec<(Who, Ask)>,
+    unanswered: Vec<(NexusId, Op)>,
 }
 
 impl History {
     pub(crate) fn new() -> Self {
-        Self { courses: vec![Course::default()], sent: [None; HOSTS], unknown: Vec::new() }
+        Self { candidates: vec![Candidate::default()], sent: [None; HOSTS], unanswered: Vec::new() }
     }
 
-    /// How many changes were never answered. Each may double the courses.
-    pub(crate) fn unknown(&self) -> usize {
-        self.unknown.len()
+    /// Returns the number of unanswered changes. Each may double the number of candidates.
+    pub(crate) fn unanswered(&self) -> usize {
+        self.unanswered.len()
     }
 
-    pub(crate) fn sends(&mut self, who: Who, ask: Ask) {
-        self.sent[who.host] = Some((who, ask));
+    pub(crate) fn submit(&mut self, nexus_id: NexusId, op: Op) {
+        self.sent[nexus_id.host] = Some((nexus_id, op));
     }
 
-    /// The command of `host` is over. Err: no course agrees with that; with the book of one that did until now.
-    pub(crate) fn ends(&mut self, host: usize, answer: Option<Answer>) -> Result<(), Book> {
-        let before = self.courses.first().map(|course| course.book).unwrap_or_default();
+    /// Completes the command of `host`. If no order explains `answer`, fails with a state that was possible before.
+    pub(crate) fn complete(&mut self, host: usize, answer: Option<Answer>) -> Result<(), PrState> {
+        let before = self.candidates.first().map(|candidate| candidate.pr_state).unwrap_or_default();
         match (self.sent[host], answer) {
-            (Some(change @ (_, Ask::Out(_))), None) => {
-                for course in self.courses.iter_mut().filter(|course| course.answers[host].is_some()) {
-                    course.spent |= 1 << self.unknown.len();
+            (Some(change @ (_, Op::Out(_))), None) => {
+                for candidate in
+                    self.candidates.iter_mut().filter(|candidate| candidate.answers[host].is_some())
+                {
+                    candidate.applied_unanswered |= 1 << self.unanswered.len();
                 }
-                self.unknown.push(change);
+                self.unanswered.push(change);
             }
             (_, None) => {}
-            (_, Some(Answer::NotReady)) => self.courses.retain(|course| course.answers[host].is_none()),
-            (_, Some(answer)) => self.courses = self.leading_to(host, answer),
+            (_, Some(Answer::NotReady)) => {
+                self.candidates.retain(|candidate| candidate.answers[host].is_none())
+            }
+            (_, Some(answer)) => self.candidates = self.candidates_for(host, answer),
         }
         self.sent[host] = None;
-        self.courses.iter_mut().for_each(|course| course.answers[host] = None);
-        if self.courses.is_empty() { Err(before) } else { Ok(()) }
+        self.candidates.iter_mut().for_each(|candidate| candidate.answers[host] = None);
+        if self.candidates.is_empty() { Err(before) } else { Ok(()) }
     }
 
-    /// The courses in which `host` is told `answer`, after whatever else may come first.
-    fn leading_to(&self, host: usize, answer: Answer) -> Vec<Course> {
-        let (mut open, mut seen, mut found) = (self.courses.clone(), HashSet::new(), Vec::new());
-        while let Some(course) = open.pop() {
-            if !seen.insert(course) {
+    /// Returns the candidates in which `host` gets `answer`, possibly after other pending commands.
+    fn candidates_for(&self, host: usize, answer: Answer) -> Vec<Candidate> {
+        let (mut open, mut seen, mut found) = (self.candidates.clone(), HashSet::new(), Vec::new());
+        while let Some(candidate) = open.pop() {
+            if !seen.insert(candidate) {
                 continue;
             }
-            let Some(own) = self.after(course, host) else {
-                found.extend((course.answers[host] == Some(answer)).then_some(course));
+            let Some(own) = self.apply_pending(candidate, host) else {
+                found.extend((candidate.answers[host] == Some(answer)).then_some(candidate));
                 continue;
             };
             open.push(own);
-            // It changes nothing, so all else can as well come later.
-            if own.answers[host] == Some(answer) && own.book == course.book {
+            // The command changes no state, so all other commands can be ordered after it.
+            if own.answers[host] == Some(answer) && own.pr_state == candidate.pr_state {
                 continue;
             }
-            open.extend((0..HOSTS).filter_map(|other| self.after(course, other)));
-            for (at, (who, ask)) in self.unknown.iter().enumerate() {
-                let mut next = Course { spent: course.spent | (1 << at), ..course };
-                next.book.does(*who, *ask);
-                if next.spent != course.spent && next.book != course.book {
+            open.extend((0..HOSTS).filter_map(|other| self.apply_pending(candidate, other)));
+            for (at, (nexus_id, op)) in self.unanswered.iter().enumerate() {
+                let mut next =
+                    Candidate { applied_unanswered: candidate.applied_unanswered | (1 << at), ..candidate };
+                next.pr_state.apply(*nexus_id, *op);
+                if next.applied_unanswered != candidate.applied_unanswered
+                    && next.pr_state != candidate.pr_state
+                {
                     open.push(next);
                 }
             }
@@ -162,27 +172,27 @@ impl History {
         found
     }
 
-    /// The command of `host` takes effect, if there is one that has not.
-    fn after(&self, mut course: Course, host: usize) -> Option<Course> {
-        let (who, ask) = self.sent[host].filter(|_| course.answers[host].is_none())?;
-        course.answers[host] = Some(course.book.does(who, ask));
-        Some(course)
+    /// Applies the pending command of `host`. Returns `None` if there is none, or if it is already applied.
+    fn apply_pending(&self, mut candidate: Candidate, host: usize) -> Option<Candidate> {
+        let (nexus_id, op) = self.sent[host].filter(|_| candidate.answers[host].is_none())?;
+        candidate.answers[host] = Some(candidate.pr_state.apply(nexus_id, op));
+        Some(candidate)
     }
 }
 
 #[test]
-fn a_change_without_an_answer_takes_effect_once_or_never() {
-    let (one, other) = (Who { host: 0, path: 0 }, Who { host: 1, path: 0 });
-    let agrees = |generations: &[u32]| {
+fn unanswered_reservation_change_takes_effect_at_most_once() {
+    let (one, other) = (NexusId { host: 0, path: 0 }, NexusId { host: 1, path: 0 });
+    let is_linearizable = |generations: &[u32]| {
         let mut history = History::new();
-        history.sends(one, Ask::Out(Out::Register));
-        history.ends(one.host, None).unwrap();
+        history.submit(one, Op::Out(Out::Register));
+        history.complete(one.host, None).unwrap();
         generations.iter().all(|&generation| {
-            let book = Book { generation, registered: [generation.min(1), 0], holder: None };
-            history.sends(other, Ask::In);
-            history.ends(other.host, Some(Answer::Book(book))).is_ok()
+            let pr_state = PrState { generation, registered: [generation.min(1), 0], holder: None };
+            history.submit(other, Op::In);
+            history.complete(other.host, Some(Answer::PrState(pr_state))).is_ok()
         })
     };
-    assert!(agrees(&[0, 0]) && agrees(&[0, 1, 1]));
-    assert!(!agrees(&[1, 0]) && !agrees(&[1, 2]));
+    assert!(is_linearizable(&[0, 0]) && is_linearizable(&[0, 1, 1]));
+    assert!(!is_linearizable(&[1, 0]) && !is_linearizable(&[1, 2]));
 }

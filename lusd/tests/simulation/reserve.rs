@@ -1,5 +1,5 @@
-//! PERSISTENT RESERVE IN and OUT at the daemon that serves the LU, as `lusd_tasks::task_set`. From the CDB on all is real: the device server, the desk,
-//! the owner's task and the record.
+//! Models how `lusd_tasks::task_set` handles PERSISTENT RESERVE IN and OUT at the owner. The device server, the request
+//! queue, the owner's task and the record are production code.
 
 use std::sync::Arc;
 
@@ -14,9 +14,9 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::daemon::Daemon;
-use crate::reservations::{Book, Out, Who};
-use crate::sim::{found, lock};
-use crate::target::{Answer, Ask, Session};
+use crate::reservations::{NexusId, Out, PrState};
+use crate::sim::{lock, report};
+use crate::target::{Answer, Op, Session};
 
 const READ_FULL_STATUS: [u8; 10] = [0x5e, 0x03, 0, 0, 0, 0, 0, 0xff, 0xff, 0];
 const TYPE: u8 = ReservationType::WriteExclusiveRegistrantsOnly.code();
@@ -30,7 +30,7 @@ const ACTIONS: [Out; 7] = [
     Out::PreemptAndAbort,
     Out::Register,
 ];
-/// A parameter list, and a full status descriptor without its TransportID.
+/// The length of a parameter list, and of a full status descriptor without its TransportID.
 const BASIC_BYTES: usize = 24;
 
 /// Keys and target ports count from one.
@@ -39,13 +39,14 @@ fn number(index: usize) -> u16 {
 }
 
 /// CDB and parameter list (SPC-4 6.16).
-pub(crate) fn encode(who: Who, ask: Ask) -> ([u8; 10], [u8; BASIC_BYTES]) {
-    let (own, rival, mut list) = (number(who.host), number(who.rival()), [0; BASIC_BYTES]);
-    let Ask::Out(out) = ask else { return (READ_FULL_STATUS, list) };
+pub(crate) fn encode(nexus_id: NexusId, op: Op) -> ([u8; 10], [u8; BASIC_BYTES]) {
+    let (own, other_host, mut list) =
+        (number(nexus_id.host), number(nexus_id.other_host()), [0; BASIC_BYTES]);
+    let Op::Out(out) = op else { return (READ_FULL_STATUS, list) };
     let action = ACTIONS.iter().position(|action| *action == out).expect("every action is listed") as u8;
     let second = match out {
         Out::Unregister | Out::Reserve | Out::Release | Out::Clear => 0,
-        Out::Preempt | Out::PreemptAndAbort => rival,
+        Out::Preempt | Out::PreemptAndAbort => other_host,
         Out::Register => own,
     };
     list[6..8].copy_from_slice(&own.to_be_bytes());
@@ -54,26 +55,27 @@ pub(crate) fn encode(who: Who, ask: Ask) -> ([u8; 10], [u8; BASIC_BYTES]) {
 }
 
 /// Returns the command that [`encode`] made `cdb` from.
-pub(crate) fn decode_cdb(cdb: &[u8]) -> Ask {
-    if cdb.starts_with(&READ_FULL_STATUS) { Ask::In } else { Ask::Out(ACTIONS[usize::from(cdb[1])]) }
+pub(crate) fn decode_cdb(cdb: &[u8]) -> Op {
+    if cdb.starts_with(&READ_FULL_STATUS) { Op::In } else { Op::Out(ACTIONS[usize::from(cdb[1])]) }
 }
 
-/// The full status (SPC-4 6.15.5).
-fn decode(data: &[u8]) -> Book {
+/// Decodes READ FULL STATUS data (SPC-4 6.15.5).
+fn decode(data: &[u8]) -> PrState {
     let field = |bytes: &[u8]| bytes.iter().fold(0, |sum, byte| (sum << 8) | usize::from(*byte));
-    let (mut book, mut rest) = (Book { generation: field(&data[..4]) as u32, ..Book::default() }, &data[8..]);
+    let (mut pr_state, mut rest) =
+        (PrState { generation: field(&data[..4]) as u32, ..PrState::default() }, &data[8..]);
     while !rest.is_empty() {
-        let who = Who { host: field(&rest[..8]) - 1, path: field(&rest[18..20]) - 1 };
-        book.registered[who.host] |= 1 << who.path;
+        let nexus_id = NexusId { host: field(&rest[..8]) - 1, path: field(&rest[18..20]) - 1 };
+        pr_state.registered[nexus_id.host] |= 1 << nexus_id.path;
         if rest[12..14] == [1, TYPE] {
-            book.holder = Some(who);
+            pr_state.holder = Some(nexus_id);
         }
         rest = &rest[BASIC_BYTES + field(&rest[20..24])..];
     }
-    book
+    pr_state
 }
 
-/// Nobody asks for LUNs here.
+/// An empty view, since simulated hosts never send REPORT LUNS.
 struct NoLuns;
 
 impl SessionView for NoLuns {
@@ -81,22 +83,23 @@ impl SessionView for NoLuns {
 }
 
 impl Session {
-    /// Its nexus with `unit`, which lasts until it ends or comes to another unit.
+    /// Returns the session's nexus with `unit`. It is cached until the session ends or uses another unit.
     pub(crate) fn nexus(&self, unit: &Arc<Unit>) -> Arc<NexusLu> {
         let mut slot = lock(&self.slot);
         slot.take_if(|(known, _)| !Arc::ptr_eq(known, unit));
         let (_, nexus) = slot.get_or_insert_with(|| {
-            let initiator = InitiatorPort { name: format!("iqn.sim:host{}", self.who.host), isid: [0; 6] };
-            let nexus = Nexus { initiator, target_port: number(self.who.path) };
+            let initiator =
+                InitiatorPort { name: format!("iqn.sim:host{}", self.nexus_id.host), isid: [0; 6] };
+            let nexus = Nexus { initiator, target_port: number(self.nexus_id.path) };
             (unit.clone(), Arc::new(NexusLu::new(&unit.scsi, nexus, None)))
         });
         nexus.clone()
     }
 }
 
-/// What the device server makes of a command. One that meets a unit attention is sent again.
-fn plan(unit: lusd_scsi::Unit<'_>, who: Who, ask: Ask) -> Result<Step, CheckCondition> {
-    let (tag, (cdb, list)) = (number(who.path), encode(who, ask));
+/// Plans a command with the device server, retrying after a unit attention.
+fn plan(unit: lusd_scsi::Unit<'_>, nexus_id: NexusId, op: Op) -> Result<Step, CheckCondition> {
+    let (tag, (cdb, list)) = (number(nexus_id.path), encode(nexus_id, op));
     let port = TargetPort {
         target_name: "iqn.sim:target".to_owned(),
         portal_group_tag: tag,
@@ -106,35 +109,35 @@ fn plan(unit: lusd_scsi::Unit<'_>, who: Who, ask: Ask) -> Result<Step, CheckCond
     };
     let context = Context { lun: Some(Lun::ZERO), port: &port, session: &NoLuns };
     match lusd_scsi::plan(&cdb, &context, Some(unit)).map(|plan| plan.step) {
-        Err(check) if check.code.key == SenseKey::UnitAttention => plan(unit, who, ask),
+        Err(check) if check.code.key == SenseKey::UnitAttention => plan(unit, nexus_id, op),
         Ok(Step::Parameters(parameters)) => match parameters.finish(unit, &list)? {
             NextStep::Reserve(request) => Ok(Step::Reserve(request)),
-            other => unreachable!("{other:?} of {ask:?}"),
+            other => unreachable!("{other:?} of {op:?}"),
         },
         other => other,
     }
 }
 
 impl Daemon {
-    /// Carries out a command that its host sent at `came`.
-    pub(crate) fn reserve(&self, session: &Arc<Session>, tag: u64, lu: usize, ask: Ask, came: Instant) {
+    /// Executes a reservation command that its host sent at `sent_at`.
+    pub(crate) fn reserve(&self, session: &Arc<Session>, tag: u64, lu: usize, op: Op, sent_at: Instant) {
         let unit = self.unit(lu).expect("it is served");
         let nexus = session.nexus(&unit);
-        match plan(lusd_scsi::Unit { lu: &unit.scsi, nexus: &nexus }, session.who, ask) {
-            Ok(Step::Reserve(request)) => self.ask_desk(session, tag, &unit, request, came),
+        match plan(lusd_scsi::Unit { lu: &unit.scsi, nexus: &nexus }, session.nexus_id, op) {
+            Ok(Step::Reserve(request)) => self.queue_pr_request(session, tag, &unit, request, sent_at),
             Err(check) if check.code.key == SenseKey::NotReady => session.answer(tag, Answer::NotReady),
-            other => found!(self.sim, Reservations, "lu{lu}: {other:?} of {ask:?}"),
+            other => report!(self.sim, Reservations, "lu{lu}: {other:?} of {op:?}"),
         }
     }
 
-    /// Has the unit's owner answer a command.
-    pub(crate) fn ask_desk(
+    /// Queues a reservation request for the LU's owner task, and sends its reply to the host.
+    pub(crate) fn queue_pr_request(
         &self,
         session: &Arc<Session>,
         tag: u64,
         unit: &Arc<Unit>,
         request: ReserveRequest,
-        came: Instant,
+        sent_at: Instant,
     ) {
         let (nexus, name) = (session.nexus(unit), unit.name.clone());
         let (answer, answered) = oneshot::channel();
@@ -143,7 +146,7 @@ impl Daemon {
             nexus: nexus.handle(),
             reset_generation: unit.reset_generation(),
             aborts: nexus.aborts(),
-            deadline: (came + STALL_BOUND).into_std(),
+            deadline: (sent_at + STALL_BOUND).into_std(),
             answer,
         });
         let (sim, session, thread) = (self.sim.clone(), session.clone(), session.shard.thread.clone());
@@ -151,13 +154,13 @@ impl Daemon {
             let answer = match answered.await {
                 Ok(Reply::Answer(Ok(()))) => Answer::Good,
                 Ok(Reply::Answer(Err(Refusal::Conflict))) => Answer::Conflict,
-                Ok(Reply::Answer(other)) => return found!(sim, Reservations, "{name}: {other:?}"),
-                Ok(Reply::Report(data)) => Answer::Book(decode(&data)),
+                Ok(Reply::Answer(other)) => return report!(sim, Reservations, "{name}: {other:?}"),
+                Ok(Reply::Report(data)) => Answer::PrState(decode(&data)),
                 Ok(Reply::Busy | Reply::Displaced) => Answer::NotReady,
                 Ok(Reply::Aborted) => return,
                 Err(_) => return session.end(),
             };
-            if session.goes_on(&sim) {
+            if session.check_alive(&sim) {
                 session.answer(tag, answer);
             }
         }));

@@ -1,117 +1,117 @@
-//! The rules that can be broken on purpose, to see that an oracle notices.
+//! Safety rules that a run can disable, to prove that the oracle detects the resulting violation.
 
 use lus_map::liveness::heartbeats;
 use lus_map::liveness::watchers::Rules;
 
 macro_rules! rules {
     ($($(#[doc = $doc:literal])* $name:ident,)*) => {
-        /// A rule that a run leaves out.
+        /// A safety rule that a run can disable.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub(crate) enum Rule { $($(#[doc = $doc])* $name,)* }
     };
 }
 
 rules! {
-    /// 1: a client is on record before it opens an image.
-    AddressesAhead,
-    /// 1: it leaves the record fenced only.
-    AddressesStay,
-    /// 2: a new start inherits what the older one left unfenced.
-    ToFenceInherited,
-    /// 2: a start that is superseded ends.
+    /// A client's address is recorded in the map before the client opens an image.
+    RecordBeforeOpen,
+    /// A client that can still write is fenced before its address is removed from the map.
+    FenceBeforeRemoval,
+    /// A new instance inherits the unfenced addresses of the previous one.
+    InheritUnfenced,
+    /// A superseded instance exits.
     SupersededEnds,
-    /// 3: a takeover fences although the lock is free.
-    FenceThoughFree,
-    /// 3: one that released and still holds the lock is fenced before it is broken.
-    FenceTheLeaving,
-    /// 3: a holder that lives is given time to let go.
+    /// A takeover fences the previous holder even if the lock is free.
+    FenceIfUnlocked,
+    /// A daemon that released an LU but still holds its lock is fenced before the lock is broken.
+    FenceReleasingOwner,
+    /// A live holder is given time to release the LU.
     HolderAwaited,
-    /// 3: the recorded holder is fenced, not whoever holds the lock now.
-    FenceTheRecorded,
-    /// 3: the lock of a client that is not of LUS is left alone.
+    /// A takeover fences the recorded holder, not the current holder of the lock.
+    FenceRecordedHolder,
+    /// The lock of a non-LUS client is never broken.
     ForeignLeftAlone,
-    /// 4: a takeover fences.
+    /// A takeover fences the previous holder.
     Fence,
-    /// 4: for years.
+    /// A fence lasts for years.
     LongExpiry,
-    /// 4: a fence that is gone is put back.
+    /// A missing blocklist entry is restored.
     FencesKept,
-    /// 4: the OSD map is awaited in the client that does the I/O.
+    /// After a fence, the client that does the I/O waits for the latest OSD map.
     MapAwaited,
-    /// 4: the LU epoch is raised.
+    /// A takeover increments the LU epoch.
     EpochRaised,
-    /// 4: first the fence, then the lock is broken.
+    /// A holder is fenced before its lock is broken.
     FenceFirst,
-    /// 4: an owner asks whether it holds the lock.
-    OwnershipAsked,
-    /// A record is written only over the one that was read.
+    /// An owner periodically verifies that it holds the lock.
+    OwnershipChecked,
+    /// Records are written with compare-and-set.
     RecordCompared,
-    /// Nothing is inside when an LU is released.
+    /// No command is in flight when an LU is released.
     Drained,
-    /// Who stood still resets its sessions.
+    /// A shard that stalled for longer than the stall bound resets its sessions.
     StallBound,
     /// A write that arrives after a network outage gets BUSY, even if its host still answers an R2T.
     OutageRefused,
     /// A TCP acknowledgement does not confirm a write that arrived after a silence.
     TcpAckIsNoProof,
-    /// Neither does the reply to a ping.
+    /// A ping reply does not confirm a write that arrived after a silence.
     PingIsNoProof,
-    /// What another daemon sent is too old by the owner's clock.
+    /// An owner rejects a forwarded write that is too old by its own clock.
     ForwardAge,
-    /// An owner lets go of what a silent daemon sent.
-    ForwardLetGo,
-    /// A write whose end is not known is not sent again.
+    /// An owner ends the sessions of a silent forwarder.
+    SilentForwarderDropped,
+    /// A forwarded write with an unknown outcome is not resent.
     ForwardOnce,
     /// A daemon ends and refuses the sessions of a floating portal's older placements.
     PortalEpoch,
     /// An LU's new owner reads the newest map and ends those sessions before it serves the LU.
     PortalMapRead,
-    /// Who releases an LU leaves its reservations in the record.
-    ReservationsLeft,
-    /// A write is held against the reservations when it has passed the gate.
-    ReservationsAsked,
-    /// Nobody writes as the leader of a term that is over.
+    /// Releasing an LU preserves the reservations in its record.
+    ReservationsKept,
+    /// A write is checked against the reservations after it has entered the gate.
+    ReservationsChecked,
+    /// A leader cannot write the map after its term has ended.
     Term,
-    JudgeNotItself,
-    JudgeOwnWatch,
-    JudgeFailedLook,
-    JudgeSlowLook,
-    JudgeGap,
-    JudgePatience,
-    JudgeHeard,
-    JudgeNoFailover,
-    /// Who is silent for one daemon is asked for in RADOS.
-    LinkRoll,
-    /// Who is silent for one daemon, and not for most, lives.
+    DetectorSkipSelf,
+    DetectorOwnWatch,
+    DetectorFailedPoll,
+    DetectorSlowPoll,
+    DetectorGap,
+    DetectorGrace,
+    DetectorHeard,
+    DetectorNoFailover,
+    /// A daemon whose heartbeats are missing is probed through RADOS.
+    LinkProbe,
+    /// A daemon is not declared down while most of its peers receive its heartbeats.
     LinkMajority,
-    /// Who is behind a cut link may answer late, or stand still for a moment.
-    LinkPatience,
+    /// A daemon behind a cut link gets a grace period for late replies and brief stalls.
+    LinkGrace,
 }
 
-/// The judge's rules without those; none if none of them is the judge's.
-pub(crate) fn of_judge(broken: &[Rule]) -> Option<Rules> {
+/// Returns the watch detector's rules without the disabled ones, or `None` if none of its rules is disabled.
+pub(crate) fn watch_detector_rules(disabled: &[Rule]) -> Option<Rules> {
     let mut rules = Rules::ALL;
-    for rule in broken {
+    for rule in disabled {
         *match rule {
-            Rule::JudgeNotItself => &mut rules.skip_self,
-            Rule::JudgeOwnWatch => &mut rules.own_watch,
-            Rule::JudgeFailedLook => &mut rules.failed_poll,
-            Rule::JudgeSlowLook => &mut rules.slow_poll,
-            Rule::JudgeGap => &mut rules.gap,
-            Rule::JudgePatience => &mut rules.grace,
-            Rule::JudgeHeard => &mut rules.heard,
-            Rule::JudgeNoFailover => &mut rules.nofailover,
+            Rule::DetectorSkipSelf => &mut rules.skip_self,
+            Rule::DetectorOwnWatch => &mut rules.own_watch,
+            Rule::DetectorFailedPoll => &mut rules.failed_poll,
+            Rule::DetectorSlowPoll => &mut rules.slow_poll,
+            Rule::DetectorGap => &mut rules.gap,
+            Rule::DetectorGrace => &mut rules.grace,
+            Rule::DetectorHeard => &mut rules.heard,
+            Rule::DetectorNoFailover => &mut rules.nofailover,
             _ => continue,
         } = false;
     }
     (rules != Rules::ALL).then_some(rules)
 }
 
-/// The rules of evidence without those.
-pub(crate) fn of_evidence(broken: &[Rule]) -> heartbeats::Rules {
+/// Returns the heartbeat detector's rules without the disabled ones.
+pub(crate) fn heartbeat_rules(disabled: &[Rule]) -> heartbeats::Rules {
     heartbeats::Rules {
-        majority: !broken.contains(&Rule::LinkMajority),
-        probe: !broken.contains(&Rule::LinkRoll),
-        grace: !broken.contains(&Rule::LinkPatience),
+        majority: !disabled.contains(&Rule::LinkMajority),
+        probe: !disabled.contains(&Rule::LinkProbe),
+        grace: !disabled.contains(&Rule::LinkGrace),
     }
 }

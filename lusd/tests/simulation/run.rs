@@ -1,4 +1,4 @@
-//! One run: a world, its hosts, its faults, and what the oracles found.
+//! Runs one simulation: starts the cluster and the hosts, injects faults, and collects the result.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -11,10 +11,10 @@ use tokio::runtime::LocalOptions;
 use tokio::time::sleep;
 
 use crate::fault::{self, Profile};
-use crate::oracle::Finding;
+use crate::oracle::Violation;
 use crate::rules::Rule;
-use crate::sim::{Case, Sim, Weather};
-use crate::world::{Act, Trigger, World};
+use crate::sim::{Case, FaultRates, Sim};
+use crate::world::{ProcessFault, Trigger, World};
 use crate::{host, portals};
 
 /// Of the runs whose faults are drawn from the seed, those whose seed is a multiple of this have floating portals.
@@ -22,43 +22,43 @@ const PORTAL_SEEDS: u64 = 3;
 /// Likewise for a host that pauses before some of its writes.
 const PAUSE_SEEDS: u64 = 2;
 
-/// What happens in a run.
+/// The fault scenario of a run. Most scenarios repeat their fault six times.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) enum Scene {
-    /// Whatever the seed says.
+pub(crate) enum Scenario {
+    /// Random faults, drawn from the seed.
     #[default]
     BySeed,
-    /// Moves and crashes, and this when any daemon reaches this step.
-    Step(&'static str, Act),
-    /// A thread that serves stands still, again and again.
-    Shard(Duration),
-    /// The leader is interrupted while it writes a verdict, again and again.
+    /// Moves and crashes, plus the given fault when a daemon reaches the named step.
+    Step(&'static str, ProcessFault),
+    /// One shard of each daemon stalls.
+    ShardStall(Duration),
+    /// The leader is stopped while it declares a daemon down.
     Leader,
     /// The locks of all LUs are removed.
     Unlock,
-    /// A second process of one daemon comes, again and again.
-    Twin,
-    /// Somebody who is not of LUS takes a lock.
+    /// A second process starts with the same daemon id.
+    DuplicateDaemon,
+    /// A non-LUS client takes an image's lock.
     Foreign,
-    /// All machines stand still, again and again.
+    /// All daemons pause at once.
     Pause,
-    /// No OSD answers, again and again, for so long that watches time out.
+    /// All OSDs stall until watches time out.
     Stall,
-    /// Some watches on the map are not listed for a moment, often.
-    Blinks,
-    /// Two of three daemons do not reach each other, and one of them stands still for a moment, again and again.
-    Parted,
-    /// RADOS alone reaches a daemon, which stands still for a moment, again and again.
-    Alone,
-    /// Nobody is to be judged, and a daemon is stopped.
+    /// Some watches on the map briefly disappear from the watcher list.
+    HiddenWatches,
+    /// Two of three daemons cannot reach each other, and each daemon pauses briefly in turn.
+    Partitioned,
+    /// A daemon reaches RADOS but none of its peers, and pauses briefly.
+    Isolated,
+    /// A daemon is stopped while the `nofailover` flag is set.
     NoFailover,
-    /// One daemon after the other stands still for a while, with a write in flight.
+    /// Each daemon in turn is stopped with a write in flight.
     InFlight(Duration),
-    /// The blocklist is cleared while a daemon that was fenced stands still with writes in flight, again and again.
-    Cleared,
+    /// The blocklist is cleared while a fenced daemon is stopped with writes in flight.
+    BlocklistCleared,
     /// LUs move while many operations take long.
     Slow,
-    /// Many operations of the control clients are not answered, and some are made late, while LUs move.
+    /// LUs move while many writes of the control clients time out. Some of those take effect late.
     Unanswered,
     /// A floating portal repeatedly moves away from a forwarder that is stopped briefly.
     PortalLeavesForwarder,
@@ -68,29 +68,29 @@ pub(crate) enum Scene {
     HostPauses,
 }
 
-/// How a run is made.
+/// The parameters of a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Plan {
     pub(crate) seed: u64,
-    /// Rules to leave out.
-    pub(crate) broken: &'static [Rule],
-    /// What kind of run; by the seed, if none is said.
+    /// The rules to disable.
+    pub(crate) disabled: &'static [Rule],
+    /// The class of faults. `None` derives it from the seed.
     pub(crate) profile: Option<Profile>,
-    /// What happens.
-    pub(crate) scene: Scene,
-    /// Only what hosts and administrators can see counts.
-    pub(crate) outside_only: bool,
+    /// The fault scenario.
+    pub(crate) scenario: Scenario,
+    /// Report only violations that hosts or administrators can observe.
+    pub(crate) visible_only: bool,
     pub(crate) traced: bool,
 }
 
-/// What became of it.
+/// The result of a run.
 pub(crate) struct Outcome {
-    pub(crate) finding: Option<Finding>,
+    pub(crate) violation: Option<Violation>,
     pub(crate) trace: Vec<String>,
-    pub(crate) goods: u64,
+    pub(crate) acked_writes: u64,
     pub(crate) verdicts: u32,
     pub(crate) cases: BTreeMap<Case, u64>,
-    /// Of [`Scene::Step`]: whether the step was reached.
+    /// For [`Scenario::Step`]: true if the step was reached.
     pub(crate) reached: bool,
 }
 
@@ -100,28 +100,28 @@ pub(crate) fn run(plan: Plan) -> Outcome {
         .start_paused(true)
         .build_local(LocalOptions::default())
         .expect("a runtime");
-    let sim = runtime.block_on(async { Sim::new(plan.seed, plan.broken, plan.traced) });
+    let sim = runtime.block_on(async { Sim::new(plan.seed, plan.disabled, plan.traced) });
     let simulated = || runtime.block_on(simulate(plan, sim.clone()));
     if !plan.traced {
         return simulated();
     }
-    // With what the product says in its log. While there is one subscriber alone, tracing forgets lines that another thread, which has none,
-    // comes to first.
+    // Include the product's log in the trace. With only one subscriber, `tracing` disables any call site that is first
+    // reached by a thread without a subscriber, so register a second one.
     let _second = tracing::Dispatch::new(tracing_subscriber::registry());
     let lines = sim.clone();
     let log = tracing_subscriber::fmt()
         .without_time()
         .with_ansi(false)
         .with_target(false)
-        .with_writer(move || Lines(lines.clone()))
+        .with_writer(move || TraceWriter(lines.clone()))
         .finish();
     tracing::subscriber::with_default(log, simulated)
 }
 
-/// Log lines, as lines of the trace.
-struct Lines(Arc<Sim>);
+/// Appends log lines to the trace.
+struct TraceWriter(Arc<Sim>);
 
-impl Write for Lines {
+impl Write for TraceWriter {
     fn write(&mut self, line: &[u8]) -> std::io::Result<usize> {
         self.0.note(|| String::from_utf8_lossy(line).trim_end().to_owned());
         Ok(line.len())
@@ -135,24 +135,25 @@ impl Write for Lines {
 async fn simulate(plan: Plan, sim: Arc<Sim>) -> Outcome {
     let profile = plan.profile.unwrap_or_else(|| Profile::of(plan.seed));
     let (daemons, lus) = (sim.number(2..=3) as usize, sim.number(1..=3) as usize);
-    let has_portals = match plan.scene {
-        Scene::BySeed => plan.seed.is_multiple_of(PORTAL_SEEDS),
-        scene => matches!(scene, Scene::PortalLeavesForwarder | Scene::PortalLeavesNextOwner),
+    let has_portals = match plan.scenario {
+        Scenario::BySeed => plan.seed.is_multiple_of(PORTAL_SEEDS),
+        scenario => matches!(scenario, Scenario::PortalLeavesForwarder | Scenario::PortalLeavesNextOwner),
     };
     // Every portal has at least one host.
     let portals = if has_portals { 1 + sim.index(lus) } else { 0 };
-    let world = World::new(sim.clone(), daemons, lus, portals, profile.is_calm(), plan.outside_only).await;
+    let world =
+        World::new(sim.clone(), daemons, lus, portals, profile.forbids_verdicts(), plan.visible_only).await;
     sim.note(|| format!("seed {}: {profile:?}, {daemons} daemons, {lus} LUs, {portals} portals", plan.seed));
-    for site in world.sites() {
-        if let Scene::Step(step, act) = plan.scene {
-            site.arm(Trigger::Step(step), act);
+    for node in world.nodes() {
+        if let Scenario::Step(step, process_fault) = plan.scenario {
+            node.arm(Trigger::Step(step), process_fault);
         }
-        world.launch(&site, None);
+        world.launch(&node, None);
         sleep(sim.ms(0..=500)).await;
     }
-    let pauses = match plan.scene {
-        Scene::HostPauses => 200,
-        Scene::BySeed if plan.seed.is_multiple_of(PAUSE_SEEDS) => 30,
+    let pauses = match plan.scenario {
+        Scenario::HostPauses => 200,
+        Scenario::BySeed if plan.seed.is_multiple_of(PAUSE_SEEDS) => 30,
         _ => 0,
     };
     for lu in 0..lus {
@@ -161,139 +162,146 @@ async fn simulate(plan: Plan, sim: Arc<Sim>) -> Outcome {
         tokio::spawn(host::run(world.clone(), lu, 1, vec![1, 2], portal, 0));
     }
     let mut reached = false;
-    match plan.scene {
-        Scene::BySeed => {
-            sim.set_weather(profile.weather(&sim));
-            fault::inflict(&world, profile).await;
+    match plan.scenario {
+        Scenario::BySeed => {
+            sim.set_fault_rates(profile.fault_rates(&sim));
+            fault::inject_random_faults(&world, profile).await;
         }
-        Scene::Step(step, _) => reached = at_a_step(&world, step).await,
-        scene => again_and_again(&world, scene).await,
+        Scenario::Step(step, _) => reached = exercise_step(&world, step).await,
+        scenario => repeat_scenario(&world, scenario).await,
     }
-    if !world.is_over() {
+    if !world.has_violation() {
         sleep(sim.ms(0..=8000)).await;
         fault::heal(&world).await;
-        let goods = world.oracle.goods();
-        world.settles(goods).await;
-        world.oracle.settle(&world.rados.state(), profile == Profile::Quiet);
+        let acked_writes = world.oracle.acked_writes();
+        world.wait_for_recovery(acked_writes).await;
+        world.oracle.check_final_state(&world.rados.state(), profile == Profile::MovesOnly);
     }
-    let (goods, verdicts) = (world.oracle.goods(), world.oracle.verdicts());
-    Outcome { finding: sim.finding(), trace: sim.trace(), goods, verdicts, cases: sim.cases(), reached }
+    let (acked_writes, verdicts) = (world.oracle.acked_writes(), world.oracle.verdicts());
+    Outcome {
+        violation: sim.violation(),
+        trace: sim.trace(),
+        acked_writes,
+        verdicts,
+        cases: sim.cases(),
+        reached,
+    }
 }
 
-/// Steps that are made only where a lock or a client is lost.
-const LOSING: [&str; 4] = ["lose", "lost", "connect", "connected"];
+/// Steps that are reached only after the loss of a lock or a client.
+const LOSS_STEPS: [&str; 4] = ["lose", "lost", "connect", "connected"];
 
-/// Moves and a takeover, so that every step is made; something happens at one.
-async fn at_a_step(world: &Arc<World>, step: &'static str) -> bool {
+/// Causes moves and failovers so that daemons pass every step. Returns true if the fault at `step` was triggered.
+async fn exercise_step(world: &Arc<World>, step: &'static str) -> bool {
     sleep(Duration::from_secs(8)).await;
-    let armed = world.sites().len();
+    let armed = world.nodes().len();
     for round in 0..3 {
-        if LOSING.contains(&step) {
+        if LOSS_STEPS.contains(&step) {
             fault::drop_locks(world);
         }
         for _ in 0..4 {
-            fault::one_move(world).await;
+            fault::random_lu_move(world).await;
             sleep(world.sim.ms(100..=2500)).await;
         }
-        let sites = world.sites();
-        world.does(&sites[round % sites.len()], Act::Crash { restart: world.sim.ms(100..=9000) });
+        let nodes = world.nodes();
+        world.inject(&nodes[round % nodes.len()], ProcessFault::Crash { restart: world.sim.ms(100..=9000) });
         sleep(Duration::from_secs(12)).await;
     }
-    let left = world.sites().iter().filter(|site| site.disarm(step)).count();
+    let left = world.nodes().iter().filter(|node| node.disarm(step)).count();
     left < armed
 }
 
-/// One kind of trouble.
-async fn again_and_again(world: &Arc<World>, scene: Scene) {
+/// Injects the scenario's fault six times.
+async fn repeat_scenario(world: &Arc<World>, scenario: Scenario) {
     sleep(Duration::from_secs(8)).await;
     for _ in 0..6 {
-        match scene {
-            Scene::Shard(time) => {
-                for site in world.sites() {
-                    fault::stick(world, &site, time);
+        match scenario {
+            Scenario::ShardStall(time) => {
+                for node in world.nodes() {
+                    fault::stall_shard(world, &node, time);
                 }
             }
-            Scene::Leader => fault::interrupt_leader(world),
-            Scene::Unlock => fault::drop_locks(world),
-            Scene::Twin => {
-                let site = world.sites()[0].clone();
-                let twin = world.add_site(site.id.clone());
-                world.launch(&twin, None);
+            Scenario::Leader => fault::interrupt_leader(world),
+            Scenario::Unlock => fault::drop_locks(world),
+            Scenario::DuplicateDaemon => {
+                let node = world.nodes()[0].clone();
+                let duplicate = world.add_node(node.id.clone());
+                world.launch(&duplicate, None);
             }
-            Scene::Foreign => {
+            Scenario::Foreign => {
                 fault::foreign_holder(world, Duration::from_secs(40));
                 fault::drop_locks(world);
                 sleep(Duration::from_secs(5)).await;
-                let crash = Act::Crash { restart: Duration::from_secs(9) };
-                world.sites().iter().for_each(|site| world.does(site, crash));
+                let crash = ProcessFault::Crash { restart: Duration::from_secs(9) };
+                world.nodes().iter().for_each(|node| world.inject(node, crash));
             }
-            Scene::Pause => fault::pause_all(world, Duration::from_secs(6)),
-            Scene::Stall => {
+            Scenario::Pause => fault::pause_all(world, Duration::from_secs(6)),
+            Scenario::Stall => {
                 world.rados.stall(true);
                 sleep(world.sim.ms(7000..=9000)).await;
-                world.rados.go_on();
+                world.rados.resume_osds();
             }
-            Scene::Blinks => {
+            Scenario::HiddenWatches => {
                 for _ in 0..20 {
-                    world.rados.blink(world.sim.ms(50..=300));
+                    world.rados.hide_watches(world.sim.ms(50..=300));
                     sleep(world.sim.ms(500..=1500)).await;
                 }
             }
-            Scene::Parted => {
-                if world.sites().len() < 3 {
-                    let third = world.add_site("c".parse().expect("an id"));
+            Scenario::Partitioned => {
+                if world.nodes().len() < 3 {
+                    let third = world.add_node("c".parse().expect("an id"));
                     world.launch(&third, None);
                     sleep(Duration::from_secs(8)).await;
                 }
-                fault::part(world, Duration::from_secs(12));
-                // Before RADOS is asked whether it answers there.
+                fault::partition_pair(world, Duration::from_secs(12));
+                // Begin the pauses before the silent peer is probed through RADOS.
                 sleep(world.sim.ms(600..=900)).await;
-                for site in world.sites() {
-                    world.does(&site, Act::Stop { time: Duration::from_millis(1600) });
+                for node in world.nodes() {
+                    world.inject(&node, ProcessFault::Stop { time: Duration::from_millis(1600) });
                     sleep(Duration::from_secs(2)).await;
                 }
             }
-            Scene::Alone => {
-                let sites = world.sites();
-                let site = &sites[world.sim.index(sites.len())];
-                fault::isolate(world, site, Duration::from_secs(12));
+            Scenario::Isolated => {
+                let nodes = world.nodes();
+                let node = &nodes[world.sim.index(nodes.len())];
+                fault::isolate(world, node, Duration::from_secs(12));
                 sleep(world.sim.ms(0..=2000)).await;
-                world.does(site, Act::Stop { time: Duration::from_millis(1100) });
+                world.inject(node, ProcessFault::Stop { time: Duration::from_millis(1100) });
                 sleep(Duration::from_secs(5)).await;
-                world.does(site, Act::Stop { time: Duration::from_millis(1600) });
+                world.inject(node, ProcessFault::Stop { time: Duration::from_millis(1600) });
             }
-            Scene::NoFailover => {
+            Scenario::NoFailover => {
                 world.administer(|map, origin| flags::set(map, origin, Flag::NoFailover)).await;
-                world.does(&world.sites()[0], Act::Stop { time: Duration::from_secs(9) });
+                world.inject(&world.nodes()[0], ProcessFault::Stop { time: Duration::from_secs(9) });
             }
-            Scene::InFlight(time) => {
-                for site in world.sites() {
-                    site.arm(Trigger::Step("submit"), Act::Stop { time });
+            Scenario::InFlight(time) => {
+                for node in world.nodes() {
+                    node.arm(Trigger::Step("submit"), ProcessFault::Stop { time });
                     sleep(Duration::from_secs(12)).await;
-                    site.disarm("submit");
+                    node.disarm("submit");
                 }
             }
-            Scene::Cleared => {
-                let site = &world.sites()[0];
-                site.arm(Trigger::Step("submit"), Act::Stop { time: Duration::from_secs(30) });
+            Scenario::BlocklistCleared => {
+                let node = &world.nodes()[0];
+                node.arm(Trigger::Step("submit"), ProcessFault::Stop { time: Duration::from_secs(30) });
                 sleep(Duration::from_secs(22)).await;
                 world.rados.clear_blocklist();
                 sleep(Duration::from_secs(12)).await;
-                site.disarm("submit");
+                node.disarm("submit");
             }
-            Scene::Slow | Scene::Unanswered => {
-                world.sim.set_weather(match scene {
-                    Scene::Slow => Weather { slow: 300, ..Weather::default() },
-                    _ => Weather { unanswered: 250, ..Weather::default() },
+            Scenario::Slow | Scenario::Unanswered => {
+                world.sim.set_fault_rates(match scenario {
+                    Scenario::Slow => FaultRates { slow: 300, ..FaultRates::default() },
+                    _ => FaultRates { unanswered: 250, ..FaultRates::default() },
                 });
                 for _ in 0..6 {
-                    fault::one_move(world).await;
+                    fault::random_lu_move(world).await;
                     sleep(world.sim.ms(100..=3000)).await;
                 }
             }
-            Scene::PortalLeavesForwarder => portals::move_from_stopped_forwarder(world).await,
-            Scene::PortalLeavesNextOwner => portals::move_from_next_owner(world).await,
-            Scene::BySeed | Scene::Step(..) | Scene::HostPauses => {}
+            Scenario::PortalLeavesForwarder => portals::move_from_stopped_forwarder(world).await,
+            Scenario::PortalLeavesNextOwner => portals::move_from_next_owner(world).await,
+            Scenario::BySeed | Scenario::Step(..) | Scenario::HostPauses => {}
         }
         sleep(world.sim.ms(20_000..=30_000)).await;
     }

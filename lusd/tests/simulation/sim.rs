@@ -1,4 +1,4 @@
-//! What all parts of one run share: seeded random numbers, the trace, the rule that is broken on purpose, what the oracles found.
+//! The shared state of a run: the random number generator, the trace, the disabled rules and the first violation.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,39 +10,39 @@ use lus_map::Timestamp;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use crate::oracle::{Finding, Kind};
+use crate::oracle::{Kind, Violation};
 use crate::rules::Rule;
 
-/// When every simulation begins.
+/// The wall clock time at the start of every run.
 const START: Timestamp = Timestamp(1_795_230_000_000_000);
 
-/// How slow and how faulty RADOS is, out of a thousand operations.
+/// RADOS fault rates, per thousand operations.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Weather {
+pub(crate) struct FaultRates {
     /// Operations that take up to a second.
     pub(crate) slow: u32,
     /// Operations that take several seconds.
     pub(crate) very_slow: u32,
-    /// Notifies that reach somebody not at all.
+    /// Notifies that a watcher never receives.
     pub(crate) lost_notifies: u32,
-    /// Operations of the control client whose answer does not come: made, not made, or made late.
+    /// Writes of the control client that time out. They take effect immediately, late or never.
     pub(crate) unanswered: u32,
 }
 
-/// What is counted, since an oracle says nothing of what does not happen.
+/// Coverage counters. They prove that the runs reach the situations that the oracle checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Case {
-    /// Registrations came with an LU that was released, and its next holder changes them.
+    /// A new owner changes reservations that it inherited in a handover.
     ChangeAfterMove,
-    /// The same with one that was taken from its holder.
+    /// A new owner changes reservations that it inherited in a failover.
     ChangeAfterFailover,
-    /// A change of reservations is answered that came by another daemon.
+    /// A forwarded reservation change succeeds.
     ChangeForwarded,
-    /// One is never answered.
+    /// A reservation change gets no response.
     ChangeUnanswered,
-    /// A write meets a reservation.
+    /// A write gets RESERVATION CONFLICT.
     WriteRefused,
-    /// A daemon is heard by one that it does not hear.
+    /// Heartbeats between two daemons arrive in only one direction.
     HeardOneWay,
     /// A daemon cannot connect to one that can connect to it.
     ConnectsOneWay,
@@ -81,34 +81,34 @@ struct Trace {
     lines: Option<Vec<String>>,
 }
 
-/// See the module's text.
+/// The shared state of a run.
 pub(crate) struct Sim {
-    /// The rules that are left out in this run.
-    pub(crate) broken: &'static [Rule],
+    /// The rules that are disabled in this run.
+    pub(crate) disabled: &'static [Rule],
     rng: Mutex<fastrand::Rng>,
     begun: Instant,
     trace: Mutex<Trace>,
-    weather: Mutex<Weather>,
-    finding: Mutex<Option<Finding>>,
+    fault_rates: Mutex<FaultRates>,
+    violation: Mutex<Option<Violation>>,
     cases: Mutex<BTreeMap<Case, u64>>,
 }
 
 impl Sim {
-    pub(crate) fn new(seed: u64, broken: &'static [Rule], traced: bool) -> Arc<Self> {
+    pub(crate) fn new(seed: u64, disabled: &'static [Rule], traced: bool) -> Arc<Self> {
         let trace = Trace { lines: traced.then(Vec::new) };
         Arc::new(Self {
-            broken,
+            disabled,
             rng: Mutex::new(fastrand::Rng::with_seed(seed)),
             begun: Instant::now(),
             trace: Mutex::new(trace),
-            weather: Mutex::default(),
-            finding: Mutex::default(),
+            fault_rates: Mutex::default(),
+            violation: Mutex::default(),
             cases: Mutex::default(),
         })
     }
 
-    pub(crate) fn breaks(&self, rule: Rule) -> bool {
-        self.broken.contains(&rule)
+    pub(crate) fn is_disabled(&self, rule: Rule) -> bool {
+        self.disabled.contains(&rule)
     }
 
     pub(crate) fn number(&self, range: RangeInclusive<u64>) -> u64 {
@@ -128,20 +128,20 @@ impl Sim {
         per_mille > 0 && lock(&self.rng).u32(..1000) < per_mille
     }
 
-    pub(crate) fn weather(&self) -> Weather {
-        *lock(&self.weather)
+    pub(crate) fn fault_rates(&self) -> FaultRates {
+        *lock(&self.fault_rates)
     }
 
-    pub(crate) fn set_weather(&self, weather: Weather) {
-        *lock(&self.weather) = weather;
+    pub(crate) fn set_fault_rates(&self, fault_rates: FaultRates) {
+        *lock(&self.fault_rates) = fault_rates;
     }
 
-    /// How long an operation travels one way.
+    /// Returns a random one-way latency.
     pub(crate) fn latency(&self) -> Duration {
-        let weather = self.weather();
-        if self.chance(weather.very_slow) {
+        let fault_rates = self.fault_rates();
+        if self.chance(fault_rates.very_slow) {
             self.ms(1000..=6000)
-        } else if self.chance(weather.slow) {
+        } else if self.chance(fault_rates.slow) {
             self.ms(20..=900)
         } else {
             self.ms(0..=2)
@@ -161,7 +161,7 @@ impl Sim {
         Uuid::from_u128(lock(&self.rng).u128(..))
     }
 
-    /// A line of the trace, if there is one.
+    /// Appends a line to the trace, if tracing is enabled.
     pub(crate) fn note(&self, line: impl FnOnce() -> String) {
         if lock(&self.trace).lines.is_none() {
             return;
@@ -184,25 +184,25 @@ impl Sim {
         lock(&self.cases).clone()
     }
 
-    /// An oracle has found something; the first finding stands.
-    pub(crate) fn found(&self, kind: Kind, what: fmt::Arguments<'_>) {
-        let mut finding = lock(&self.finding);
-        if finding.is_none() {
-            let finding_now = Finding { kind, at: self.now(), what: what.to_string() };
-            self.note(|| format!("ORACLE {finding_now}"));
-            *finding = Some(finding_now);
+    /// Records a violation. Only the first one is kept.
+    pub(crate) fn report(&self, kind: Kind, detail: fmt::Arguments<'_>) {
+        let mut violation = lock(&self.violation);
+        if violation.is_none() {
+            let first = Violation { kind, at: self.now(), detail: detail.to_string() };
+            self.note(|| format!("ORACLE {first}"));
+            *violation = Some(first);
         }
     }
 
-    pub(crate) fn finding(&self) -> Option<Finding> {
-        lock(&self.finding).clone()
+    pub(crate) fn violation(&self) -> Option<Violation> {
+        lock(&self.violation).clone()
     }
 }
 
-/// Reports a finding.
-macro_rules! found {
+/// Reports an invariant violation.
+macro_rules! report {
     ($sim:expr, $kind:ident, $($text:tt)*) => {
-        $sim.found($crate::oracle::Kind::$kind, format_args!($($text)*))
+        $sim.report($crate::oracle::Kind::$kind, format_args!($($text)*))
     };
 }
-pub(crate) use found;
+pub(crate) use report;

@@ -1,4 +1,5 @@
-//! The path of a host's command through a daemon: shard, session, gate twice, image. Reduced to one block, and to the order of things.
+//! Models a command's path through a daemon: shard, session, gate entry, image and gate exit. Each command accesses one
+//! block, and only the order of events is modelled.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -23,28 +24,28 @@ use crate::daemon::Daemon;
 use crate::image::Image;
 use crate::pause::Silence;
 use crate::process::Process;
-use crate::reservations::{Book, Out, Who};
+use crate::reservations::{NexusId, Out, PrState};
 use crate::rules::Rule;
 use crate::sim::{Case, Sim, lock};
 use crate::world::lu_index;
 
-/// How often a shard runs at least.
+/// The interval of a shard's heartbeat.
 const SHARD_TICK: Duration = Duration::from_millis(500);
 /// How often a parked command is tried again.
 const PARKED_POLL: Duration = Duration::from_millis(20);
 /// How often a closing session checks whether its commands have been submitted or cancelled.
 const CLOSE_POLL: Duration = Duration::from_millis(5);
-/// What a connection holds.
+/// The capacity of a connection's queue in each direction.
 const INBOX: usize = 64;
 
 /// The image through which a daemon serves an LU.
 #[derive(Default)]
-pub(crate) struct Offered {
+pub(crate) struct ServedImage {
     image: Mutex<Option<Arc<Image>>>,
 }
 
-impl Offered {
-    /// What is behind the unit's backend, from now on.
+impl ServedImage {
+    /// Sets the image that receives the LU's I/O.
     pub(crate) fn put(&self, image: Arc<Image>) {
         *lock(&self.image) = Some(image);
     }
@@ -55,7 +56,7 @@ pub(crate) struct Shard {
     pub(crate) index: usize,
     pub(crate) thread: Arc<Process>,
     /// Commands that have passed the gate, and are not submitted.
-    pub(crate) between: AtomicU64,
+    pub(crate) unsubmitted: AtomicU64,
     ran: Mutex<Instant>,
     stalls: AtomicU64,
 }
@@ -66,17 +67,17 @@ impl Shard {
         Arc::new(Self {
             index,
             thread,
-            between: AtomicU64::new(0),
+            unsubmitted: AtomicU64::new(0),
             ran: Mutex::new(Instant::now()),
             stalls: AtomicU64::new(0),
         })
     }
 
-    /// As `lusd_block::shard::Shard::heartbeat`.
+    /// Models `lusd_block::shard::Shard::heartbeat`. Returns the number of stalls so far.
     fn note_running(&self, sim: &Sim) -> u64 {
         let now = Instant::now();
         let before = std::mem::replace(&mut *lock(&self.ran), now);
-        if now.duration_since(before) > STALL_BOUND && !sim.breaks(Rule::StallBound) {
+        if now.duration_since(before) > STALL_BOUND && !sim.is_disabled(Rule::StallBound) {
             self.stalls.fetch_add(1, SeqCst);
         }
         self.stalls.load(SeqCst)
@@ -101,9 +102,9 @@ impl Shard {
     }
 }
 
-/// What a host asks for.
+/// A host's SCSI command.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Ask {
+pub(crate) enum Op {
     /// REPORT TARGET PORT GROUPS.
     Access,
     Write {
@@ -123,12 +124,12 @@ pub(crate) enum Answer {
     Access(AccessState),
     Good,
     Data(u64),
-    Book(Book),
+    PrState(PrState),
     /// RESERVATION CONFLICT.
     Conflict,
-    /// CHECK CONDITION, not ready, or BUSY: nothing was done.
+    /// NOT READY or BUSY. The command was not executed.
     NotReady,
-    /// To another daemon: nothing was done, since the LU is not served here.
+    /// Response to a forwarder: the command was not executed, because this daemon does not own the LU.
     NotHere,
     /// The connection was reset.
     Reset,
@@ -138,20 +139,20 @@ pub(crate) enum Message {
     Command {
         tag: u64,
         lu: usize,
-        ask: Ask,
+        op: Op,
     },
     /// A write, with its tag and LU, that ends a silence of the connection.
-    AfterSilence((u64, usize, Ask), Silence),
+    AfterSilence((u64, usize, Op), Silence),
     /// A command that another daemon forwards for its host.
     Forwarded {
         tag: u64,
         header: ForwardHeader,
-        ask: Ask,
+        op: Op,
     },
     Close,
 }
 
-/// A connection's two ends, as the host has them.
+/// The host's end of a connection.
 pub(crate) struct Connection {
     pub(crate) session: Arc<Session>,
     pub(crate) commands: mpsc::Sender<Message>,
@@ -160,7 +161,7 @@ pub(crate) struct Connection {
 
 pub(crate) struct Session {
     id: u64,
-    pub(crate) who: Who,
+    pub(crate) nexus_id: NexusId,
     /// The floating portal that the host has connected to, if any. Also set for a forwarded session.
     pub(crate) floating: Option<PortEpoch>,
     /// The session's entry in the production registry. Only sessions of floating portals have one.
@@ -169,18 +170,18 @@ pub(crate) struct Session {
     pub(crate) forwarding: AtomicU64,
     pub(crate) slot: Mutex<Option<(Arc<Unit>, Arc<NexusLu>)>>,
     pub(crate) shard: Arc<Shard>,
-    /// Stalls of the shard before this session.
+    /// The shard's stall count when this session began.
     stalls: OnceLock<u64>,
-    over: AtomicBool,
+    has_ended: AtomicBool,
     on_end: Notify,
     answers: mpsc::Sender<(u64, Answer)>,
 }
 
 impl Session {
-    /// Its end, by whichever side: nothing of it is answered, nothing more of it is submitted.
+    /// Ends the session. No more of its commands are submitted or answered.
     pub(crate) fn end(&self) {
         lock(&self.slot).take();
-        if !self.over.swap(true, SeqCst) {
+        if !self.has_ended.swap(true, SeqCst) {
             let _ = self.answers.try_send((0, Answer::Reset));
             self.on_end.notify_waiters();
         }
@@ -188,7 +189,7 @@ impl Session {
 
     /// Waits until the session has ended.
     pub(crate) async fn ended(&self) {
-        if !self.over.load(SeqCst) {
+        if !self.has_ended.load(SeqCst) {
             self.on_end.notified().await;
         }
     }
@@ -198,14 +199,14 @@ impl Session {
         self.handle.get().is_some_and(|handle| handle.is_gone())
     }
 
-    /// Whether it may go on: what every round of a connection begins with.
-    pub(crate) fn goes_on(&self, sim: &Sim) -> bool {
+    /// Ends the session if its shard has stalled or it was reset. Returns true if it is still alive.
+    pub(crate) fn check_alive(&self, sim: &Sim) -> bool {
         let stalls = self.shard.note_running(sim);
         let is_reset = self.handle.get().is_some_and(|handle| handle.stop() == Stop::Reset);
         if stalls != *self.stalls.get_or_init(|| stalls) || is_reset {
             self.end();
         }
-        !self.over.load(SeqCst)
+        !self.has_ended.load(SeqCst)
     }
 
     pub(crate) fn answer(&self, tag: u64, answer: Answer) {
@@ -213,17 +214,17 @@ impl Session {
     }
 }
 
-/// A command inside the gate; its permit is given back when its task is dropped with its process.
-struct Inside {
+/// A command that has entered the gate. Its permit is also returned if its process is killed.
+struct InFlight {
     unit: Arc<Unit>,
     image: Arc<Image>,
     epoch: LuEpoch,
     permit: Option<Permit>,
 }
 
-impl Inside {
+impl InFlight {
     fn new(unit: Arc<Unit>, image: Arc<Image>, permit: Permit) -> Self {
-        image.inside.fetch_add(1, SeqCst);
+        image.admitted.fetch_add(1, SeqCst);
         Self { unit, image, epoch: permit.epoch(), permit: Some(permit) }
     }
 
@@ -233,7 +234,7 @@ impl Inside {
         }
     }
 
-    /// The end, and whether it may be answered.
+    /// Leaves the gate. The verdict says whether the command may be answered.
     fn leave(mut self) -> Verdict {
         match self.permit.take() {
             Some(permit) => self.unit.gate.leave(permit),
@@ -243,10 +244,10 @@ impl Inside {
     }
 }
 
-impl Drop for Inside {
+impl Drop for InFlight {
     fn drop(&mut self) {
         self.leave_gate();
-        self.image.inside.fetch_sub(1, SeqCst);
+        self.image.admitted.fetch_sub(1, SeqCst);
     }
 }
 
@@ -272,8 +273,12 @@ impl Connections for Sessions {
 }
 
 impl Daemon {
-    /// A login, in the process. `None`: refused.
-    pub(crate) async fn login(self: &Arc<Self>, who: Who, floating: Option<PortEpoch>) -> Option<Connection> {
+    /// Handles a login. Returns `None` if it is refused.
+    pub(crate) async fn login(
+        self: &Arc<Self>,
+        nexus_id: NexusId,
+        floating: Option<PortEpoch>,
+    ) -> Option<Connection> {
         if self.process.is_dead() || self.service.block.is_isolated() || !self.listening.load(SeqCst) {
             return None;
         }
@@ -281,17 +286,17 @@ impl Daemon {
         let (answers, received) = mpsc::channel(INBOX);
         let id = self.sessions.next.fetch_add(1, SeqCst);
         let shard = self.shards[self.sim.index(self.shards.len())].clone();
-        let (slot, stalls, over) = (Mutex::default(), OnceLock::new(), AtomicBool::new(false));
+        let (slot, stalls, has_ended) = (Mutex::default(), OnceLock::new(), AtomicBool::new(false));
         let session = Arc::new(Session {
             id,
-            who,
+            nexus_id,
             floating,
             handle: OnceLock::new(),
             forwarding: AtomicU64::new(0),
             slot,
             shard,
             stalls,
-            over,
+            has_ended,
             on_end: Notify::new(),
             answers,
         });
@@ -313,8 +318,8 @@ impl Daemon {
         mut inbox: mpsc::Receiver<Message>,
         granted: oneshot::Sender<()>,
     ) {
-        // Its shard answers the login.
-        session.goes_on(&self.sim);
+        // Record the shard's stall count at login.
+        session.check_alive(&self.sim);
         if !self.admit(&session).await {
             session.end();
             lock(&self.sessions.all).remove(&session.id);
@@ -322,32 +327,32 @@ impl Daemon {
         }
         let _ = granted.send(());
         let mut forwarder = None;
-        let mut start = |command: (u64, usize, Ask), came: Instant| {
+        let mut start = |command: (u64, usize, Op), sent_at: Instant| {
             if self.serves(command.1) {
-                return self.execute(&session, command, came, Answer::NotReady);
+                return self.execute(&session, command, sent_at, Answer::NotReady);
             }
             forwarder = forwarder.take().or_else(|| self.forwarder(&session));
-            let forward = self.clone().forward(forwarder.clone(), session.clone(), command, came);
+            let forward = self.clone().forward(forwarder.clone(), session.clone(), command, sent_at);
             self.process.spawn(session.shard.thread.gate(forward));
         };
         while let Some(message) = inbox.recv().await {
-            if !session.goes_on(&self.sim) {
+            if !session.check_alive(&self.sim) {
                 break;
             }
             match message {
                 Message::Close => break,
-                Message::Command { tag, lu, ask: Ask::Access } => {
+                Message::Command { tag, lu, op: Op::Access } => {
                     let unit = self.unit(lu);
                     let access = unit.map_or(AccessState::Standby, |unit| unit.scsi.access());
                     session.answer(tag, Answer::Access(access));
                 }
-                Message::Command { tag, lu, ask } => start((tag, lu, ask), Instant::now()),
+                Message::Command { tag, lu, op } => start((tag, lu, op), Instant::now()),
                 Message::AfterSilence(command, silence) => match silence.confirm(&self.sim).await {
-                    Some(_) if !session.goes_on(&self.sim) => break,
-                    Some(came) => start(command, came),
+                    Some(_) if !session.check_alive(&self.sim) => break,
+                    Some(sent_at) => start(command, sent_at),
                     None => session.answer(command.0, Answer::NotReady),
                 },
-                Message::Forwarded { tag, header, ask } => self.execute_forwarded(&session, tag, header, ask),
+                Message::Forwarded { tag, header, op } => self.execute_forwarded(&session, tag, header, op),
             }
         }
         session.end();
@@ -363,7 +368,7 @@ impl Daemon {
             session.handle.get_or_init(|| registry.register(Arc::default(), Ipv4Addr::LOCALHOST.into()));
         let close = self.clone().close_when_ended(session.clone(), handle.clone());
         self.process.spawn(session.shard.thread.gate(close));
-        if self.sim.breaks(Rule::PortalEpoch) {
+        if self.sim.is_disabled(Rule::PortalEpoch) {
             return true;
         }
         let Ok(closing) = registry.ports.admit(port, handle) else {
@@ -376,7 +381,7 @@ impl Daemon {
 
     /// Ends a registered session when the registry resets it, and unregisters the session once it has ended.
     async fn close_when_ended(self: Arc<Self>, session: Arc<Session>, handle: Arc<ConnectionHandle>) {
-        while session.goes_on(&self.sim) {
+        while session.check_alive(&self.sim) {
             tokio::select! {
                 biased;
                 () = session.ended() => {}
@@ -389,112 +394,108 @@ impl Daemon {
         }
         // A real shard submits a command before it does anything else, and a connection waits for its forwarded
         // commands before it closes. Submitted writes need no range locks here: the simulated RADOS keeps their order.
-        while session.shard.between.load(SeqCst) > 0 || session.forwarding.load(SeqCst) > 0 {
+        while session.shard.unsubmitted.load(SeqCst) > 0 || session.forwarding.load(SeqCst) > 0 {
             sleep(CLOSE_POLL).await;
         }
         self.service.sessions.socket_closed();
         self.service.sessions.unregister(&handle, None);
     }
 
-    fn execute_forwarded(
-        self: &Arc<Self>,
-        session: &Arc<Session>,
-        tag: u64,
-        header: ForwardHeader,
-        ask: Ask,
-    ) {
+    fn execute_forwarded(self: &Arc<Self>, session: &Arc<Session>, tag: u64, header: ForwardHeader, op: Op) {
         let lu = lu_index(&header.unit);
-        let came = Instant::from_std(header.arrival_time(self.links.now(), Instant::now().into_std()));
-        match ask {
+        let sent_at = Instant::from_std(header.arrival_time(self.links.now(), Instant::now().into_std()));
+        match op {
             _ if !self.serves(lu) => session.answer(tag, Answer::NotHere),
-            Ask::Access => session.answer(tag, Answer::Good),
-            Ask::Write { .. } if came.elapsed() > STALL_BOUND && !self.sim.breaks(Rule::ForwardAge) => {
+            Op::Access => session.answer(tag, Answer::Good),
+            Op::Write { .. }
+                if sent_at.elapsed() > STALL_BOUND && !self.sim.is_disabled(Rule::ForwardAge) =>
+            {
                 session.answer(tag, Answer::NotReady);
             }
-            _ => self.execute(session, (tag, lu, ask), came, Answer::NotHere),
+            _ => self.execute(session, (tag, lu, op), sent_at, Answer::NotHere),
         }
     }
 
-    /// Starts a command that its host sent at `came`, for an LU that is served here. `shut` is the answer if the gate
+    /// Starts a command that its host sent at `sent_at`, for an LU that is served here. `if_shut` is the answer if the gate
     /// has shut in the meantime.
     pub(crate) fn execute(
         self: &Arc<Self>,
         session: &Arc<Session>,
-        (tag, lu, ask): (u64, usize, Ask),
-        came: Instant,
-        shut: Answer,
+        (tag, lu, op): (u64, usize, Op),
+        sent_at: Instant,
+        if_shut: Answer,
     ) {
-        if let Ask::In | Ask::Out(_) = ask {
-            return self.reserve(session, tag, lu, ask, came);
+        if let Op::In | Op::Out(_) = op {
+            return self.reserve(session, tag, lu, op, sent_at);
         }
         // Enter the gate before the session reads its next command.
         let begun = self.begin(lu, session);
-        let command = self.clone().command(session.clone(), begun, (tag, lu, ask), came, shut);
+        let command = self.clone().command(session.clone(), begun, (tag, lu, op), sent_at, if_shut);
         self.process.spawn(session.shard.thread.gate(command));
     }
 
-    /// First passage of the gate.
-    fn begin(&self, lu: usize, session: &Session) -> Result<Inside, EnterError> {
+    /// Enters the LU's gate.
+    fn begin(&self, lu: usize, session: &Session) -> Result<InFlight, EnterError> {
         if self.service.block.is_isolated() {
             return Err(EnterError::Held);
         }
         let unit = self.unit(lu).ok_or(EnterError::Shut)?;
         let permit = unit.gate.enter(session.shard.index)?;
-        let image = lock(&self.offered[lu].image).clone().expect("an open gate has an image behind it");
-        let mut inside = Inside::new(unit, image, permit);
-        if self.sim.breaks(Rule::Drained) {
-            // Who drains the gate does not wait for it.
-            inside.leave_gate();
+        let image = lock(&self.served_images[lu].image).clone().expect("an open gate has an image behind it");
+        let mut admitted = InFlight::new(unit, image, permit);
+        if self.sim.is_disabled(Rule::Drained) {
+            // Leave early, so that a drain does not wait for this command.
+            admitted.leave_gate();
         }
-        session.shard.between.fetch_add(1, SeqCst);
-        Ok(inside)
+        session.shard.unsubmitted.fetch_add(1, SeqCst);
+        Ok(admitted)
     }
 
     async fn command(
         self: Arc<Self>,
         session: Arc<Session>,
-        mut begun: Result<Inside, EnterError>,
-        (tag, lu, ask): (u64, usize, Ask),
-        came: Instant,
-        shut: Answer,
+        mut begun: Result<InFlight, EnterError>,
+        (tag, lu, op): (u64, usize, Op),
+        sent_at: Instant,
+        if_shut: Answer,
     ) {
-        let inside = loop {
+        let admitted = loop {
             match begun {
-                Ok(inside) => break inside,
+                Ok(admitted) => break admitted,
                 Err(EnterError::Held) => {}
-                Err(EnterError::Shut) => return session.answer(tag, shut),
+                Err(EnterError::Shut) => return session.answer(tag, if_shut),
             }
-            // A write that was held off for long may be given up, and is never carried out.
-            let late = matches!(ask, Ask::Write { .. }) && came.elapsed() > STALL_BOUND / 3 * 2;
-            if late && !self.sim.breaks(Rule::StallBound) {
+            // Reject a write that has waited too long, because its host may have abandoned it.
+            let late = matches!(op, Op::Write { .. }) && sent_at.elapsed() > STALL_BOUND / 3 * 2;
+            if late && !self.sim.is_disabled(Rule::StallBound) {
                 return session.answer(tag, Answer::NotReady);
             }
             sleep(PARKED_POLL).await;
-            if !session.goes_on(&self.sim) {
+            if !session.check_alive(&self.sim) {
                 return;
             }
             begun = self.begin(lu, &session);
         };
-        let (unit, image, epoch) = (inside.unit.clone(), inside.image.clone(), inside.epoch);
-        let is_refused = matches!(ask, Ask::Write { .. })
+        let (unit, image, epoch) = (admitted.unit.clone(), admitted.image.clone(), admitted.epoch);
+        let is_refused = matches!(op, Op::Write { .. })
             && !session.nexus(&unit).handle().is_allowed(ReservationRule::Conflict);
-        if is_refused && !self.sim.breaks(Rule::ReservationsAsked) {
-            session.shard.between.fetch_sub(1, SeqCst);
-            return self.ask_desk(&session, tag, &unit, ReserveRequest::Refused, came);
+        if is_refused && !self.sim.is_disabled(Rule::ReservationsChecked) {
+            session.shard.unsubmitted.fetch_sub(1, SeqCst);
+            return self.queue_pr_request(&session, tag, &unit, ReserveRequest::Refused, sent_at);
         }
         // Between gate and submit: the process may be stopped here.
         sleep(self.sim.ms(0..=1)).await;
-        if self.site.reached("submit") {
+        if self.node.reached("submit") {
             tokio::task::yield_now().await;
         }
-        session.shard.between.fetch_sub(1, SeqCst);
-        let outcome = match ask {
+        session.shard.unsubmitted.fetch_sub(1, SeqCst);
+        let outcome = match op {
             _ if unit.backend().is_none() => Err(Errno::EROFS),
-            Ask::Write { block, number } => image.write(block, number, epoch.0).await.map(|()| Answer::Good),
-            Ask::Read { block } => image.read(block).await.map(Answer::Data),
-            Ask::Access | Ask::In | Ask::Out(_) => Err(Errno::EINVAL),
+            Op::Write { block, number } => image.write(block, number, epoch.0).await.map(|()| Answer::Good),
+            Op::Read { block } => image.read(block).await.map(Answer::Data),
+            Op::Access | Op::In | Op::Out(_) => Err(Errno::EINVAL),
         };
-        if shut == Answer::NotHere && self.site.reached("forwarded") {
+        if if_shut == Answer::NotHere && self.node.reached("forwarded") {
             tokio::task::yield_now().await;
         }
         if outcome.is_ok() {
@@ -502,10 +503,10 @@ impl Daemon {
         } else {
             unit.lost(epoch, false);
         }
-        let (Ok(answer), Verdict::Answer) = (outcome, inside.leave()) else { return session.end() };
-        if session.goes_on(&self.sim) && !self.service.block.is_isolated() {
+        let (Ok(answer), Verdict::Answer) = (outcome, admitted.leave()) else { return session.end() };
+        if session.check_alive(&self.sim) && !self.service.block.is_isolated() {
             let start = self.me.to_string();
-            self.oracle.good(&self.rados.state(), lu, epoch.0, &start, &image.client.addr);
+            self.oracle.check_ownership(&self.rados.state(), lu, epoch.0, &start, &image.client.addr);
             session.answer(tag, answer);
         }
     }

@@ -1,4 +1,4 @@
-//! Seeds, every step with something that happens there, and every rule left out.
+//! The tests: random seeds, a fault at every step, and each safety rule disabled in turn.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -9,26 +9,26 @@ use std::time::{Duration, Instant};
 use crate::fault::Profile;
 use crate::oracle::Kind;
 use crate::rules::Rule;
-use crate::run::{Outcome, Plan, Scene, run};
+use crate::run::{Outcome, Plan, Scenario, run};
 use crate::sim::{Case, lock};
-use crate::world::Act;
+use crate::world::ProcessFault;
 
 /// The default number of seeds. `tools/check --full` and `qa/simulate` run more.
 const SEEDS: u64 = 50;
 /// The frequency of each [`Case`] is checked from this many runs on.
 const RUNS_FOR_CASES: usize = 200;
-/// Each [`Case`] comes at least once in so many seeds.
+/// On average, each [`Case`] must occur at least once per this many seeds.
 const SEEDS_PER_CASE: u64 = 20;
-/// Seeds that are tried to show that a rule is left out.
+/// The maximum number of seeds tried to detect a disabled rule.
 const RULE_SEEDS: u64 = 40;
-/// Seeds that are tried to get to a step.
-const TRIES: u64 = 40;
-/// How often progress is told.
+/// The maximum number of seeds tried to reach a step.
+const STEP_SEEDS: u64 = 40;
+/// Interval between progress reports.
 const PROGRESS: Duration = Duration::from_secs(10);
-/// Lines of a trace that are shown of a failure.
+/// The number of trace lines shown for a failed run.
 const TRACE_LINES: usize = 60;
 
-/// Every call that changes something in RADOS, or on which much depends: before it, and after it.
+/// The fault injection steps. Most come in pairs, before and after a RADOS call.
 const STEPS: &[&str] = &[
     "create",
     "created",
@@ -67,60 +67,60 @@ const STEPS: &[&str] = &[
     "map:written",
 ];
 
-/// A number out of the environment.
-fn given(name: &str) -> Option<u64> {
+/// Reads a number from an environment variable.
+fn env_number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is no number")))
+    Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
 
-/// How many runs are made at the same time.
+/// The number of parallel runs.
 fn threads() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// To the terminal, also where the harness captures what tests print.
-fn tell(text: &str) {
+/// Prints to stderr, bypassing the test harness's output capture.
+fn print_uncaptured(text: &str) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }
 
-/// What many runs came to.
+/// The combined results of several runs.
 #[derive(Default)]
-struct Sum {
-    /// Those that an oracle objects to, with the end of their traces.
+struct Totals {
+    /// Descriptions of the failed runs, each with the end of its trace.
     failed: Vec<String>,
-    goods: u64,
+    acked_writes: u64,
     verdicts: u64,
     cases: BTreeMap<Case, u64>,
 }
 
 /// Runs all plans, on a few threads.
-fn sum_of(plans: &[Plan]) -> Sum {
+fn run_all(plans: &[Plan]) -> Totals {
     let (next, done) = (AtomicU64::new(0), AtomicU64::new(0));
-    let sum = Mutex::new(Sum::default());
+    let totals = Mutex::new(Totals::default());
     let begun = Instant::now();
-    let told = Mutex::new(begun);
+    let last_report = Mutex::new(begun);
     std::thread::scope(|scope| {
         for _ in 0..threads() {
             scope.spawn(|| {
                 while let Some(plan) = plans.get(next.fetch_add(1, SeqCst) as usize) {
                     let outcome = run(*plan);
-                    let failed = outcome.finding.is_some().then(|| describe(*plan));
+                    let failed = outcome.violation.is_some().then(|| describe(*plan));
                     let failed = {
-                        let mut sum = lock(&sum);
-                        sum.failed.extend(failed);
-                        sum.goods += outcome.goods;
-                        sum.verdicts += u64::from(outcome.verdicts);
+                        let mut totals = lock(&totals);
+                        totals.failed.extend(failed);
+                        totals.acked_writes += outcome.acked_writes;
+                        totals.verdicts += u64::from(outcome.verdicts);
                         for (case, count) in outcome.cases {
-                            *sum.cases.entry(case).or_default() += count;
+                            *totals.cases.entry(case).or_default() += count;
                         }
-                        sum.failed.len()
+                        totals.failed.len()
                     };
                     let done = done.fetch_add(1, SeqCst) + 1;
-                    let mut told = lock(&told);
-                    if told.elapsed() >= PROGRESS {
-                        *told = Instant::now();
+                    let mut last_report = lock(&last_report);
+                    if last_report.elapsed() >= PROGRESS {
+                        *last_report = Instant::now();
                         let all = plans.len();
-                        tell(&format!(
+                        print_uncaptured(&format!(
                             "{done} of {all} runs in {} s, {failed} failed",
                             begun.elapsed().as_secs()
                         ));
@@ -129,25 +129,28 @@ fn sum_of(plans: &[Plan]) -> Sum {
             });
         }
     });
-    sum.into_inner().unwrap_or_else(|poisoned| poisoned.into_inner())
+    totals.into_inner().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
-/// A failed run, run again with its trace.
+/// Repeats a failed run with tracing, and describes the failure.
 fn describe(plan: Plan) -> String {
     let again = run(Plan { traced: true, ..plan });
     let from = again.trace.len().saturating_sub(TRACE_LINES);
-    let found = again.finding.map(|finding| finding.to_string()).unwrap_or_default();
+    let found = again.violation.map(|violation| violation.to_string()).unwrap_or_default();
     format!("{plan:?}: {found}\n  {}", again.trace[from..].join("\n  "))
 }
 
-fn expect_none(plans: &[Plan]) {
-    let Sum { failed, goods, verdicts, cases } = sum_of(plans);
+fn assert_all_pass(plans: &[Plan]) {
+    let Totals { failed, acked_writes, verdicts, cases } = run_all(plans);
     let (runs, bad) = (plans.len(), failed.len());
-    tell(&format!(
-        "{runs} runs, {bad} failed; {goods} writes acknowledged, {verdicts} daemons declared down; {cases:?}"
+    print_uncaptured(&format!(
+        "{runs} runs, {bad} failed; {acked_writes} writes acknowledged, {verdicts} daemons declared down; {cases:?}"
     ));
     assert!(failed.is_empty(), "{bad} of {runs} runs:\n{}", failed.join("\n"));
-    assert!(goods > 0 && (verdicts > 0 || runs < 20), "nothing happens in these runs");
+    assert!(
+        acked_writes > 0 && (verdicts > 0 || runs < 20),
+        "the runs had no acknowledged write or no down verdict"
+    );
     for case in Case::ALL {
         let count = cases.get(&case).copied().unwrap_or(0);
         assert!(
@@ -157,196 +160,226 @@ fn expect_none(plans: &[Plan]) {
     }
 }
 
-/// `LUS_SIM_SEEDS` seeds from `LUS_SIM_SEED` on; one alone with its whole trace.
+/// Runs `LUS_SIM_SEEDS` seeds, starting at `LUS_SIM_SEED`. A single seed prints its whole trace.
 #[test]
 fn seeds() {
-    let (from, count) = (given("LUS_SIM_SEED").unwrap_or(0), given("LUS_SIM_SEEDS").unwrap_or(SEEDS));
+    let (from, count) =
+        (env_number("LUS_SIM_SEED").unwrap_or(0), env_number("LUS_SIM_SEEDS").unwrap_or(SEEDS));
     if count == 1 {
-        let Outcome { finding, trace, .. } = run(Plan { seed: from, traced: true, ..Plan::default() });
-        trace.iter().for_each(|line| tell(line));
-        assert!(finding.is_none(), "seed {from}: {}", finding.map(|f| f.to_string()).unwrap_or_default());
+        let Outcome { violation, trace, .. } = run(Plan { seed: from, traced: true, ..Plan::default() });
+        trace.iter().for_each(|line| print_uncaptured(line));
+        assert!(violation.is_none(), "seed {from}: {}", violation.map(|f| f.to_string()).unwrap_or_default());
         return;
     }
     let plans: Vec<Plan> = (from..from + count).map(|seed| Plan { seed, ..Plan::default() }).collect();
-    expect_none(&plans);
+    assert_all_pass(&plans);
 }
 
 #[test]
-fn a_seed_gives_the_same_run_each_time() {
+fn same_seed_produces_the_same_trace() {
     for seed in [2, 3, 4, 8, 9] {
         let trace = || run(Plan { seed, traced: true, ..Plan::default() }).trace;
         let (first, second) = (trace(), trace());
-        assert!(first.len() > 20, "seed {seed}: something happens, not only {first:?}");
+        assert!(first.len() > 20, "seed {seed}: the trace is too short: {first:?}");
         let differs = first.iter().zip(&second).position(|(a, b)| a != b);
         assert_eq!(differs.map(|at| (&first[at], &second[at])), None, "seed {seed}");
         assert_eq!(first.len(), second.len());
     }
 }
 
-/// Runs in which a daemon crashes, or is stopped, exactly there; by a seed with which it comes to that.
-fn at_every_step(act: Act) {
-    let wrong = each(STEPS, |step| at_step(step, act));
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+/// Injects `process_fault` at each step in a separate run, and asserts that no invariant is violated.
+fn at_every_step(process_fault: ProcessFault) {
+    let errors = check_in_parallel(STEPS, |step| at_step(step, process_fault));
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
 
-/// What is wrong with such a run.
-fn at_step(step: &'static str, act: Act) -> Option<String> {
-    for seed in 0..TRIES {
-        let scene = Scene::Step(step, act);
-        let plan = Plan { seed, profile: Some(Profile::Faults), scene, ..Plan::default() };
+/// Tries seeds until one reaches `step`. Returns an error message if a run fails or none reaches the step.
+fn at_step(step: &'static str, process_fault: ProcessFault) -> Option<String> {
+    for seed in 0..STEP_SEEDS {
+        let scenario = Scenario::Step(step, process_fault);
+        let plan = Plan { seed, profile: Some(Profile::Faults), scenario, ..Plan::default() };
         let outcome = run(plan);
-        if outcome.finding.is_some() {
+        if outcome.violation.is_some() {
             return Some(describe(plan));
         }
         if outcome.reached {
             return None;
         }
     }
-    Some(format!("no run gets to {step}"))
+    Some(format!("no run reaches the step {step}"))
 }
 
 #[test]
-fn a_crash_at_every_step() {
+fn invariants_hold_with_a_crash_at_every_step() {
     at_every_step(CRASH);
 }
 
 #[test]
-fn a_stop_at_every_step() {
+fn invariants_hold_with_a_stop_at_every_step() {
     at_every_step(STOP);
 }
 
-/// A crash at a step, and a start a moment later.
-const CRASH: Act = Act::Crash { restart: Duration::from_millis(300) };
-/// Long enough for others to take over.
-const STOP: Act = Act::Stop { time: Duration::from_secs(9) };
-const PART: Act = Act::Part { time: Duration::from_secs(12) };
-/// Long enough for a host to give up, and hardly longer.
+/// A crash with a quick restart.
+const CRASH: ProcessFault = ProcessFault::Crash { restart: Duration::from_millis(300) };
+/// A stop that is long enough to cause a failover.
+const STOP: ProcessFault = ProcessFault::Stop { time: Duration::from_secs(9) };
+const ISOLATE: ProcessFault = ProcessFault::Isolate { time: Duration::from_secs(12) };
+/// Slightly longer than a host's command timeout.
 const STUCK: Duration = Duration::from_millis(6300);
 
-/// A rule that is left out, or several that stand in for one another, and what shows it.
-struct Shown {
-    broken: &'static [Rule],
+/// A rule to disable, or several redundant ones, and a scenario that must then violate an invariant.
+struct RuleTest {
+    disabled: &'static [Rule],
     profile: Profile,
-    scene: Scene,
-    /// What is found then, by one of a few seeds.
+    scenario: Scenario,
+    /// The violations that are accepted as detection.
     kinds: &'static [Kind],
 }
 
-const fn fault(broken: &'static [Rule], scene: Scene, kinds: &'static [Kind]) -> Shown {
-    Shown { broken, profile: Profile::Faults, scene, kinds }
+const fn fault(disabled: &'static [Rule], scenario: Scenario, kinds: &'static [Kind]) -> RuleTest {
+    RuleTest { disabled, profile: Profile::Faults, scenario, kinds }
 }
 
-const fn calm(broken: &'static [Rule], scene: Scene) -> Shown {
-    Shown { broken, profile: Profile::Calm, scene, kinds: &[Kind::Judge, Kind::NeedlessVerdict] }
+const fn tolerable(disabled: &'static [Rule], scenario: Scenario) -> RuleTest {
+    RuleTest {
+        disabled,
+        profile: Profile::Tolerable,
+        scenario,
+        kinds: &[Kind::InvalidVerdict, Kind::NeedlessVerdict],
+    }
 }
 
-const IN_FLIGHT: Scene = Scene::Step("submit", STOP);
-/// It has let go of the LU, and not of its lock.
-const UNLOCKING: Scene = Scene::Step("released", STOP);
+const IN_FLIGHT: Scenario = Scenario::Step("submit", STOP);
+/// Stops an owner after it has released the LU's record, but before it releases the lock.
+const UNLOCKING: Scenario = Scenario::Step("released", STOP);
 
-/// Rules of section 3 of the design, and those of the judge. Five of the judge's have no run here, since what else there is stands in for
-/// them in every run that was tried: `not_the_last` (nobody judges itself), `only_while_up` (the driver acts only then), `not_the_new`
-/// (who is new has patience), `two_looks` and `looks_apart` (who is heard has time). The tests of `lus_map::liveness::watchers` show what each does.
-const SHOWN: &[Shown] = &[
-    fault(&[Rule::AddressesAhead], Scene::Twin, &[Kind::OffRecord]),
-    fault(&[Rule::AddressesStay], Scene::Unlock, &[Kind::LeftRecord]),
-    fault(&[Rule::ToFenceInherited], Scene::Twin, &[Kind::LeftRecord]),
-    fault(&[Rule::SupersededEnds], Scene::Twin, &[Kind::Liveness]),
-    fault(&[Rule::FenceThoughFree], Scene::Step("acquire", CRASH), &[Kind::LeftRecord, Kind::TakenUnfenced]),
-    fault(&[Rule::FenceTheLeaving], UNLOCKING, &[Kind::BrokenUnfenced]),
-    Shown {
-        broken: &[Rule::HolderAwaited],
-        profile: Profile::Quiet,
-        scene: Scene::Slow,
+/// One test for each safety rule. Five rules of the failure detector have none, because other rules masked them in
+/// every run tried: never declare the last daemon down, act only while up, spare new daemons, require two polls, and
+/// space those polls apart. The tests of `lus_map::liveness::watchers` cover them.
+const RULE_TESTS: &[RuleTest] = &[
+    fault(&[Rule::RecordBeforeOpen], Scenario::DuplicateDaemon, &[Kind::UnrecordedClient]),
+    fault(&[Rule::FenceBeforeRemoval], Scenario::Unlock, &[Kind::RemovedUnfenced]),
+    fault(&[Rule::InheritUnfenced], Scenario::DuplicateDaemon, &[Kind::RemovedUnfenced]),
+    fault(&[Rule::SupersededEnds], Scenario::DuplicateDaemon, &[Kind::Liveness]),
+    fault(
+        &[Rule::FenceIfUnlocked],
+        Scenario::Step("acquire", CRASH),
+        &[Kind::RemovedUnfenced, Kind::TakenUnfenced],
+    ),
+    fault(&[Rule::FenceReleasingOwner], UNLOCKING, &[Kind::BrokenUnfenced]),
+    RuleTest {
+        disabled: &[Rule::HolderAwaited],
+        profile: Profile::MovesOnly,
+        scenario: Scenario::Slow,
         kinds: &[Kind::NeedlessFence],
     },
-    fault(&[Rule::FenceTheRecorded], Scene::Foreign, &[Kind::LeftRecord, Kind::TakenUnfenced, Kind::Foreign]),
-    fault(&[Rule::ForeignLeftAlone], Scene::Foreign, &[Kind::Foreign]),
-    fault(&[Rule::Fence], IN_FLIGHT, &[Kind::LeftRecord, Kind::TakenUnfenced]),
-    fault(&[Rule::LongExpiry], IN_FLIGHT, &[Kind::LeftRecord, Kind::TakenUnfenced]),
-    fault(&[Rule::FencesKept], Scene::Cleared, &[Kind::Undone, Kind::EpochBack, Kind::StaleRead]),
-    // It goes on when hosts have just begun to write elsewhere, and not every OSD knows of the fence.
-    fault(&[Rule::MapAwaited], Scene::InFlight(STUCK), &[Kind::Undone, Kind::EpochBack, Kind::StaleRead]),
+    fault(
+        &[Rule::FenceRecordedHolder],
+        Scenario::Foreign,
+        &[Kind::RemovedUnfenced, Kind::TakenUnfenced, Kind::Foreign],
+    ),
+    fault(&[Rule::ForeignLeftAlone], Scenario::Foreign, &[Kind::Foreign]),
+    fault(&[Rule::Fence], IN_FLIGHT, &[Kind::RemovedUnfenced, Kind::TakenUnfenced]),
+    fault(&[Rule::LongExpiry], IN_FLIGHT, &[Kind::RemovedUnfenced, Kind::TakenUnfenced]),
+    fault(
+        &[Rule::FencesKept],
+        Scenario::BlocklistCleared,
+        &[Kind::LostWrite, Kind::EpochRegression, Kind::StaleRead],
+    ),
+    // The old owner resumes just after hosts have failed over, before every OSD knows of the fence.
+    fault(
+        &[Rule::MapAwaited],
+        Scenario::InFlight(STUCK),
+        &[Kind::LostWrite, Kind::EpochRegression, Kind::StaleRead],
+    ),
     fault(&[Rule::EpochRaised], IN_FLIGHT, &[Kind::Record]),
     fault(&[Rule::FenceFirst], IN_FLIGHT, &[Kind::BrokenUnfenced]),
-    fault(&[Rule::OwnershipAsked], Scene::Unlock, &[Kind::Unlocked]),
-    fault(&[Rule::RecordCompared], Scene::Unanswered, &[Kind::Record]),
-    fault(&[Rule::Drained], Scene::Slow, &[Kind::ReleasedInside]),
-    fault(&[Rule::StallBound], Scene::Shard(STUCK), &[Kind::Undone]),
-    fault(&[Rule::OutageRefused], Scene::HostPauses, &[Kind::Undone]),
-    fault(&[Rule::TcpAckIsNoProof], Scene::HostPauses, &[Kind::Undone]),
-    fault(&[Rule::PingIsNoProof], Scene::HostPauses, &[Kind::Undone]),
-    fault(&[Rule::ForwardOnce], Scene::Step("forwarded", CRASH), &[Kind::Twice]),
-    // Either stands in for the other.
-    fault(&[Rule::ForwardAge, Rule::ForwardLetGo], Scene::Step("forward", PART), &[Kind::Undone]),
-    fault(&[Rule::PortalEpoch], Scene::PortalLeavesForwarder, &[Kind::Undone]),
-    fault(&[Rule::PortalMapRead], Scene::PortalLeavesNextOwner, &[Kind::Undone]),
-    fault(&[Rule::ReservationsLeft], Scene::Slow, &[Kind::Reservations]),
-    fault(&[Rule::ReservationsAsked], IN_FLIGHT, &[Kind::Reservations]),
-    fault(&[Rule::Term], Scene::Leader, &[Kind::Term]),
-    calm(&[Rule::JudgeHeard], Scene::Blinks),
-    fault(&[Rule::JudgeNoFailover], Scene::NoFailover, &[Kind::Judge]),
-    calm(&[Rule::LinkMajority], Scene::Parted),
-    calm(&[Rule::LinkMajority, Rule::LinkRoll], Scene::Parted),
-    calm(&[Rule::LinkPatience], Scene::Alone),
-    // A look without one's own watch tells nothing: that stands in for others.
-    calm(&[Rule::JudgeOwnWatch, Rule::JudgeFailedLook], Scene::Stall),
-    calm(&[Rule::JudgeGap], Scene::Pause),
-    calm(&[Rule::JudgePatience], Scene::Pause),
-    calm(&[Rule::JudgeOwnWatch, Rule::JudgeGap, Rule::JudgeSlowLook], Scene::Stall),
-    fault(&[Rule::JudgeOwnWatch, Rule::JudgeNotItself], Scene::Shard(STUCK), &[Kind::Judge]),
+    fault(&[Rule::OwnershipChecked], Scenario::Unlock, &[Kind::Unlocked]),
+    fault(&[Rule::RecordCompared], Scenario::Unanswered, &[Kind::Record]),
+    fault(&[Rule::Drained], Scenario::Slow, &[Kind::ReleasedInFlight]),
+    fault(&[Rule::StallBound], Scenario::ShardStall(STUCK), &[Kind::LostWrite]),
+    fault(&[Rule::OutageRefused], Scenario::HostPauses, &[Kind::LostWrite]),
+    fault(&[Rule::TcpAckIsNoProof], Scenario::HostPauses, &[Kind::LostWrite]),
+    fault(&[Rule::PingIsNoProof], Scenario::HostPauses, &[Kind::LostWrite]),
+    fault(&[Rule::ForwardOnce], Scenario::Step("forwarded", CRASH), &[Kind::DuplicateWrite]),
+    // Either rule alone prevents the stale write.
+    fault(
+        &[Rule::ForwardAge, Rule::SilentForwarderDropped],
+        Scenario::Step("forward", ISOLATE),
+        &[Kind::LostWrite],
+    ),
+    fault(&[Rule::PortalEpoch], Scenario::PortalLeavesForwarder, &[Kind::LostWrite]),
+    fault(&[Rule::PortalMapRead], Scenario::PortalLeavesNextOwner, &[Kind::LostWrite]),
+    fault(&[Rule::ReservationsKept], Scenario::Slow, &[Kind::Reservations]),
+    fault(&[Rule::ReservationsChecked], IN_FLIGHT, &[Kind::Reservations]),
+    fault(&[Rule::Term], Scenario::Leader, &[Kind::Term]),
+    tolerable(&[Rule::DetectorHeard], Scenario::HiddenWatches),
+    fault(&[Rule::DetectorNoFailover], Scenario::NoFailover, &[Kind::InvalidVerdict]),
+    tolerable(&[Rule::LinkMajority], Scenario::Partitioned),
+    tolerable(&[Rule::LinkMajority, Rule::LinkProbe], Scenario::Partitioned),
+    tolerable(&[Rule::LinkGrace], Scenario::Isolated),
+    // Polls that lack the detector's own watch are ignored. That rule masks some others, so it is disabled with them.
+    tolerable(&[Rule::DetectorOwnWatch, Rule::DetectorFailedPoll], Scenario::Stall),
+    tolerable(&[Rule::DetectorGap], Scenario::Pause),
+    tolerable(&[Rule::DetectorGrace], Scenario::Pause),
+    tolerable(&[Rule::DetectorOwnWatch, Rule::DetectorGap, Rule::DetectorSlowPoll], Scenario::Stall),
+    fault(
+        &[Rule::DetectorOwnWatch, Rule::DetectorSkipSelf],
+        Scenario::ShardStall(STUCK),
+        &[Kind::InvalidVerdict],
+    ),
 ];
 
-impl Shown {
+impl RuleTest {
     fn plan(&self, seed: u64) -> Plan {
-        let Self { broken, profile, scene, .. } = *self;
-        Plan { seed, broken, profile: Some(profile), scene, ..Plan::default() }
+        let Self { disabled, profile, scenario, .. } = *self;
+        Plan { seed, disabled, profile: Some(profile), scenario, ..Plan::default() }
     }
 
-    /// What is wrong: nothing, if one of the seeds shows it.
-    fn is_not_found(&self, seeds: u64) -> Option<String> {
+    /// Returns an error message unless one of the seeds causes an expected violation.
+    fn check_detected(&self, seeds: u64) -> Option<String> {
         for seed in 0..seeds {
-            if let Some(finding) = run(self.plan(seed)).finding {
-                let said = format!("{:?}, seed {seed}: {finding}", self.broken);
-                tell(&said);
-                return (!self.kinds.contains(&finding.kind)).then_some(said);
+            if let Some(violation) = run(self.plan(seed)).violation {
+                let message = format!("{:?}, seed {seed}: {violation}", self.disabled);
+                print_uncaptured(&message);
+                return (!self.kinds.contains(&violation.kind)).then_some(message);
             }
         }
-        Some(format!("{:?}: nothing is found by {seeds} seeds", self.broken))
+        Some(format!("{:?}: no violation in {seeds} seeds", self.disabled))
     }
 }
 
-/// Does something with each, a few at the same time; gives what is wrong.
-fn each<T: Sync>(all: &[T], wrong_with: impl Fn(&T) -> Option<String> + Sync) -> Vec<String> {
+/// Checks all items in parallel, and returns the error messages.
+fn check_in_parallel<T: Sync>(all: &[T], check: impl Fn(&T) -> Option<String> + Sync) -> Vec<String> {
     let next = AtomicU64::new(0);
-    let wrong = Mutex::new(Vec::new());
+    let errors = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for _ in 0..threads() {
             scope.spawn(|| {
                 while let Some(one) = all.get(next.fetch_add(1, SeqCst) as usize) {
-                    let found = wrong_with(one);
-                    lock(&wrong).extend(found);
+                    let found = check(one);
+                    lock(&errors).extend(found);
                 }
             });
         }
     });
-    wrong.into_inner().unwrap_or_else(|poisoned| poisoned.into_inner())
+    errors.into_inner().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
-/// `LUS_SIM_SEARCH` seeds for each.
+/// Tries up to `LUS_SIM_SEARCH` seeds for each rule.
 #[test]
-fn every_rule_that_is_left_out_is_found() {
-    let seeds = given("LUS_SIM_SEARCH").unwrap_or(RULE_SEEDS);
-    let wrong = each(SHOWN, |shown| shown.is_not_found(seeds));
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+fn every_disabled_rule_is_detected() {
+    let seeds = env_number("LUS_SIM_SEARCH").unwrap_or(RULE_SEEDS);
+    let errors = check_in_parallel(RULE_TESTS, |rule_test| rule_test.check_detected(seeds));
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
 
-/// The scenes that show a rule left out show nothing where it holds.
+/// Control test: the same scenarios pass when no rule is disabled.
 #[test]
-fn scenes_are_well_with_every_rule() {
-    let wrong = each(SHOWN, |shown| {
-        let plan = Plan { broken: &[], ..shown.plan(0) };
-        run(plan).finding.map(|_| describe(plan))
+fn scenarios_pass_with_every_rule_enabled() {
+    let errors = check_in_parallel(RULE_TESTS, |rule_test| {
+        let plan = Plan { disabled: &[], ..rule_test.plan(0) };
+        run(plan).violation.map(|_| describe(plan))
     });
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
 }

@@ -1,4 +1,4 @@
-//! All of it: RADOS, machines with their daemons, hosts; started, disturbed and looked at by one seed.
+//! The simulated cluster: RADOS, the machines and their daemons, and the final liveness check.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -23,10 +23,11 @@ use crate::sim::{Sim, lock};
 pub(crate) const FSID: &str = "19870b3c-8b62-466d-9486-786ae60cd7f7";
 /// The one target. Each LU is mapped in it with its index as the LUN.
 pub(crate) const TARGET: &str = "iqn.2026-01.sim.lus:target";
-/// How long it may take after the last fault until all is well: a restart's longest pause, and the patience with a holder.
-const SETTLE_MAX: Duration = Duration::from_secs(240);
-/// After one daemon was cut off or stood still, until the next one is: the others have heard of it again.
-const BETWEEN: Duration = Duration::from_secs(1);
+/// The time allowed for recovery after the last fault. It covers the longest restart backoff and the wait for a lock
+/// holder.
+const RECOVERY_MAX: Duration = Duration::from_secs(240);
+/// The gap between two exclusive faults, in which heartbeats recover.
+const FAULT_GAP: Duration = Duration::from_secs(1);
 
 pub(crate) fn lu_id(lu: usize) -> LuId {
     LuId(Uuid::from_u128(lu as u128 + 1))
@@ -40,46 +41,46 @@ pub(crate) fn lu_name(lu: usize) -> lus_map::LuName {
     format!("rbd/img{lu}").parse().expect("a name")
 }
 
-/// What is to happen to a process.
+/// A fault that affects one process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Act {
-    /// SIGKILL, and a start after a while.
+pub(crate) enum ProcessFault {
+    /// SIGKILL, and a restart after a delay.
     Crash { restart: Duration },
     /// SIGSTOP for a while.
     Stop { time: Duration },
-    /// Other daemons do not reach it for a while.
-    Part { time: Duration },
+    /// A temporary partition from all other daemons.
+    Isolate { time: Duration },
 }
 
-/// When it is to happen.
+/// The point at which an armed fault is injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Trigger {
-    /// At so many steps from now.
+    /// After this many more steps.
     Steps(u64),
-    /// At this step.
+    /// At the named step.
     Step(&'static str),
 }
 
 #[derive(Default)]
-struct Life {
+struct SiteState {
     process: Option<Arc<Process>>,
     daemon: Option<Arc<Daemon>>,
-    /// How many there were.
+    /// The number of processes started on this machine.
     count: u64,
 }
 
 /// A machine on which a daemon is configured.
-pub(crate) struct Site {
+pub(crate) struct Node {
     pub(crate) id: DaemonId,
     pub(crate) index: usize,
     pub(crate) ip: String,
     pub(crate) machine: Arc<Machine>,
-    life: Mutex<Life>,
-    armed: Mutex<Vec<(Trigger, Act)>>,
+    current: Mutex<SiteState>,
+    armed: Mutex<Vec<(Trigger, ProcessFault)>>,
     world: std::sync::Weak<World>,
 }
 
-/// See the module's text.
+/// The simulated cluster.
 pub(crate) struct World {
     pub(crate) sim: Arc<Sim>,
     pub(crate) rados: Arc<Rados>,
@@ -88,29 +89,29 @@ pub(crate) struct World {
     /// The floating portals. Most runs have none.
     pub(crate) portals: Vec<Arc<Portal>>,
     pub(crate) network: Network,
-    sites: Mutex<Vec<Arc<Site>>>,
-    /// Until when one daemon stands still or is cut off: [`World::take_turn`].
-    apart: Mutex<Option<Instant>>,
+    nodes: Mutex<Vec<Arc<Node>>>,
+    /// The end of the window reserved by [`World::reserve_fault_window`].
+    fault_window_end: Mutex<Option<Instant>>,
 }
 
-impl Site {
+impl Node {
     pub(crate) fn set_daemon(&self, daemon: &Arc<Daemon>) {
-        lock(&self.life).daemon = Some(daemon.clone());
+        lock(&self.current).daemon = Some(daemon.clone());
     }
 
     pub(crate) fn daemon(&self) -> Option<Arc<Daemon>> {
-        lock(&self.life).daemon.clone().filter(|daemon| !daemon.process.is_dead())
+        lock(&self.current).daemon.clone().filter(|daemon| !daemon.process.is_dead())
     }
 
     pub(crate) fn process(&self) -> Option<Arc<Process>> {
-        lock(&self.life).process.clone().filter(|process| !process.is_dead())
+        lock(&self.current).process.clone().filter(|process| !process.is_dead())
     }
 
-    pub(crate) fn arm(&self, trigger: Trigger, act: Act) {
-        lock(&self.armed).push((trigger, act));
+    pub(crate) fn arm(&self, trigger: Trigger, process_fault: ProcessFault) {
+        lock(&self.armed).push((trigger, process_fault));
     }
 
-    /// Nothing happens here any more; whether something was left to happen at `step`.
+    /// Cancels all armed faults. Returns true if one was still armed for `step`.
     pub(crate) fn disarm(&self, step: &'static str) -> bool {
         let mut armed = lock(&self.armed);
         let any = armed.iter().any(|(trigger, _)| *trigger == Trigger::Step(step));
@@ -118,9 +119,9 @@ impl Site {
         any
     }
 
-    /// A step is reached; true if something happens to the process here.
+    /// Reports that the daemon has reached `step`. Returns true if that triggered a fault.
     pub(crate) fn reached(&self, step: &'static str) -> bool {
-        let act = {
+        let process_fault = {
             let mut armed = lock(&self.armed);
             let at = armed.iter_mut().position(|(trigger, _)| match trigger {
                 Trigger::Steps(0) => true,
@@ -132,8 +133,8 @@ impl Site {
             });
             at.map(|at| armed.remove(at).1)
         };
-        let (Some(act), Some(world)) = (act, self.world.upgrade()) else { return false };
-        world.does(self, act);
+        let (Some(process_fault), Some(world)) = (process_fault, self.world.upgrade()) else { return false };
+        world.inject(self, process_fault);
         true
     }
 }
@@ -144,10 +145,10 @@ impl World {
         daemons: usize,
         lus: usize,
         portals: usize,
-        calm: bool,
-        outside_only: bool,
+        forbids_verdicts: bool,
+        visible_only: bool,
     ) -> Arc<Self> {
-        let oracle = Oracle::new(sim.clone(), lus, calm, outside_only);
+        let oracle = Oracle::new(sim.clone(), lus, forbids_verdicts, visible_only);
         let rados = Rados::new(sim.clone(), lus);
         let world = Arc::new(Self {
             sim,
@@ -156,8 +157,8 @@ impl World {
             lus,
             portals: (0..portals).map(|index| Arc::new(Portal::new(index))).collect(),
             network: Network::default(),
-            sites: Mutex::default(),
-            apart: Mutex::default(),
+            nodes: Mutex::default(),
+            fault_window_end: Mutex::default(),
         });
         let admin = Process::new("admin".to_owned(), Arc::default());
         let client = world.rados.client(&admin, "10.1.0.1");
@@ -167,11 +168,15 @@ impl World {
         store.update(|map, origin| target::create(map, origin, &iqn, true)).await.expect("a target");
         for lu in 0..lus {
             let lus_map::LuName::Rbd(image) = lu_name(lu) else { unreachable!("it is an image") };
-            let ask = AddLu::new(lu_id(lu), Backend::Rbd { image, image_id: format!("id{lu}") });
-            store.update(|map, origin| lu::add(map, origin, &ask)).await.expect("an LU");
+            let request = AddLu::new(lu_id(lu), Backend::Rbd { image, image_id: format!("id{lu}") });
+            store.update(|map, origin| lu::add(map, origin, &request)).await.expect("an LU");
             let (target, lun) = (iqn.clone(), Lun::new(lu as u16));
-            let ask = MapLun { target, lu: lu_name(lu), lun, host: None, deleted: false, read_only: false };
-            store.update(|map, origin| lun::map(map, origin, &ask, &Logins::default())).await.expect("a LUN");
+            let request =
+                MapLun { target, lu: lu_name(lu), lun, host: None, deleted: false, read_only: false };
+            store
+                .update(|map, origin| lun::map(map, origin, &request, &Logins::default()))
+                .await
+                .expect("a LUN");
         }
         for portal in &world.portals {
             let request = portal.add_request();
@@ -179,118 +184,118 @@ impl World {
         }
         for index in 0..daemons {
             let name = ["a", "b", "c", "d"][index];
-            world.add_site(name.parse().expect("an id"));
+            world.add_node(name.parse().expect("an id"));
         }
         world
     }
 
-    /// One more machine for the daemon `id`.
-    pub(crate) fn add_site(self: &Arc<Self>, id: DaemonId) -> Arc<Site> {
-        let mut sites = lock(&self.sites);
-        let index = sites.len();
-        let site = Arc::new(Site {
+    /// Adds a machine for the daemon `id`.
+    pub(crate) fn add_node(self: &Arc<Self>, id: DaemonId) -> Arc<Node> {
+        let mut nodes = lock(&self.nodes);
+        let index = nodes.len();
+        let node = Arc::new(Node {
             id,
             index,
             ip: format!("10.0.0.{}", index + 1),
             machine: Arc::default(),
-            life: Mutex::default(),
+            current: Mutex::default(),
             armed: Mutex::default(),
             world: Arc::downgrade(self),
         });
-        sites.push(site.clone());
-        site
+        nodes.push(node.clone());
+        node
     }
 
-    pub(crate) fn sites(&self) -> Vec<Arc<Site>> {
-        lock(&self.sites).clone()
+    pub(crate) fn nodes(&self) -> Vec<Arc<Node>> {
+        lock(&self.nodes).clone()
     }
 
     pub(crate) fn map(&self) -> LusMap {
         self.oracle.map().expect("a map")
     }
 
-    /// A client of somebody who is no daemon, and always reaches RADOS.
-    pub(crate) fn outsider(&self) -> crate::rados::Client {
-        let process = Process::new(crate::rados::OUTSIDER.to_owned(), Arc::default());
+    /// Creates a client that belongs to no daemon and always reaches RADOS.
+    pub(crate) fn external_client(&self) -> crate::rados::Client {
+        let process = Process::new(crate::rados::EXTERNAL_PROCESS.to_owned(), Arc::default());
         self.rados.client(&process, "10.2.0.1")
     }
 
-    /// An administrator's change of the map; whether it was made.
+    /// Applies an administrator's change. Returns true if the map changed.
     pub(crate) async fn administer(
         &self,
         intent: impl FnMut(&LusMap, &lus_map::Origin) -> Result<lus_map::Change, lus_map::Refusal>,
     ) -> bool {
-        let store = daemon::store_of(self, &self.outsider(), None);
+        let store = daemon::store_of(self, &self.external_client(), None);
         store.update(intent).await.is_ok_and(|updated| updated.changed())
     }
 
     /// Starts a daemon's process.
-    pub(crate) fn launch(self: &Arc<Self>, site: &Arc<Site>, earlier: Option<RestartState>) {
+    pub(crate) fn launch(self: &Arc<Self>, node: &Arc<Node>, earlier: Option<RestartState>) {
         let process = {
-            let mut life = lock(&site.life);
-            if life.process.as_ref().is_some_and(|process| !process.is_dead()) {
+            let mut current = lock(&node.current);
+            if current.process.as_ref().is_some_and(|process| !process.is_dead()) {
                 return;
             }
-            life.count += 1;
-            let name = format!("{}@{}#{}", site.id, site.index, life.count);
-            let process = Process::new(name, site.machine.clone());
-            (life.process, life.daemon) = (Some(process.clone()), None);
+            current.count += 1;
+            let name = format!("{}@{}#{}", node.id, node.index, current.count);
+            let process = Process::new(name, node.machine.clone());
+            (current.process, current.daemon) = (Some(process.clone()), None);
             process
         };
         self.sim.note(|| format!("{} starts", process.name));
-        let (world, site) = (self.clone(), site.clone());
+        let (world, node) = (self.clone(), node.clone());
         let own = process.clone();
         process.spawn(async move {
-            let ended = daemon::life(world.clone(), site.clone(), own, earlier).await;
-            world.ended(&site, ended);
+            let ended = daemon::run_instance(world.clone(), node.clone(), own, earlier).await;
+            world.ended(&node, ended);
         });
     }
 
-    fn ended(self: &Arc<Self>, site: &Arc<Site>, ended: Ended) {
-        self.sim.note(|| format!("{}@{} ended: {ended:?}", site.id, site.index));
-        self.kill(site);
+    fn ended(self: &Arc<Self>, node: &Arc<Node>, ended: Ended) {
+        self.sim.note(|| format!("{}@{} ended: {ended:?}", node.id, node.index));
+        self.kill(node);
         let (after, earlier) = match ended {
             Ended::Stopped | Ended::Superseded => return,
-            Ended::Again(earlier) => (Duration::ZERO, Some(earlier)),
+            Ended::Restart(earlier) => (Duration::ZERO, Some(earlier)),
             Ended::Failed(_) => (self.sim.ms(1000..=3000), None),
         };
-        self.launch_after(site, after, earlier);
+        self.launch_after(node, after, earlier);
     }
 
-    fn launch_after(self: &Arc<Self>, site: &Arc<Site>, after: Duration, earlier: Option<RestartState>) {
-        let (world, site) = (self.clone(), site.clone());
+    fn launch_after(self: &Arc<Self>, node: &Arc<Node>, after: Duration, earlier: Option<RestartState>) {
+        let (world, node) = (self.clone(), node.clone());
         tokio::spawn(async move {
             sleep(after).await;
-            world.launch(&site, earlier);
+            world.launch(&node, earlier);
         });
     }
 
-    fn kill(&self, site: &Site) {
+    fn kill(&self, node: &Node) {
         let (process, daemon) = {
-            let life = lock(&site.life);
-            (life.process.clone(), life.daemon.clone())
+            let current = lock(&node.current);
+            (current.process.clone(), current.daemon.clone())
         };
         if let Some(process) = process {
             process.kill();
         }
-        // The kernel closes its connections.
+        // The kernel closes a dead process's connections.
         if let Some(daemon) = daemon {
             daemon.reset_sessions();
         }
     }
 
-    /// Does something to the process of a machine.
-    pub(crate) fn does(self: &Arc<Self>, site: &Site, act: Act) {
-        let Some(site) = self.sites().into_iter().find(|other| other.index == site.index) else { return };
-        let Some(process) = site.process() else { return };
-        self.sim.note(|| format!("{act:?} {}", process.name));
-        match act {
-            Act::Crash { restart } => {
-                self.kill(&site);
-                self.launch_after(&site, restart, None);
+    /// Injects a fault into the process on `node`.
+    pub(crate) fn inject(self: &Arc<Self>, node: &Node, process_fault: ProcessFault) {
+        let Some(node) = self.nodes().into_iter().find(|other| other.index == node.index) else { return };
+        let Some(process) = node.process() else { return };
+        self.sim.note(|| format!("{process_fault:?} {}", process.name));
+        match process_fault {
+            ProcessFault::Crash { restart } => {
+                self.kill(&node);
+                self.launch_after(&node, restart, None);
             }
-            Act::Part { time } => fault::isolate(self, &site, time),
-            Act::Stop { time } => {
+            ProcessFault::Isolate { time } => fault::isolate(self, &node, time),
+            ProcessFault::Stop { time } => {
                 process.stop();
                 tokio::spawn(async move {
                     sleep(time).await;
@@ -300,59 +305,59 @@ impl World {
         }
     }
 
-    /// Takes the next `time`, and some more, for a fault that hides a daemon from the others or from RADOS: one that neither sees is as good as dead.
-    /// False while another fault has it.
-    pub(crate) fn take_turn(&self, time: Duration) -> bool {
-        let (now, mut until) = (Instant::now(), lock(&self.apart));
+    /// Reserves `time`, plus a gap, for a fault that hides a daemon from its peers or from RADOS. Such faults must not
+    /// overlap, or the daemon would look dead. Returns false if another fault holds the window.
+    pub(crate) fn reserve_fault_window(&self, time: Duration) -> bool {
+        let (now, mut until) = (Instant::now(), lock(&self.fault_window_end));
         let free = until.is_none_or(|until| now >= until);
         if free {
-            *until = Some(now + time + BETWEEN);
+            *until = Some(now + time + FAULT_GAP);
         }
         free
     }
 
-    /// Whether something was found already.
-    pub(crate) fn is_over(&self) -> bool {
-        self.sim.finding().is_some()
+    /// Returns true if a violation has been detected.
+    pub(crate) fn has_violation(&self) -> bool {
+        self.sim.violation().is_some()
     }
 
-    /// Waits until all is well, as it has to be some time after the last fault.
-    pub(crate) async fn settles(&self, goods_before: u64) {
-        let end = Instant::now() + SETTLE_MAX;
-        let mut well = 0;
+    /// Waits until the cluster is healthy, and reports a liveness violation if that takes too long.
+    pub(crate) async fn wait_for_recovery(&self, acked_before: u64) {
+        let end = Instant::now() + RECOVERY_MAX;
+        let mut healthy_seconds = 0;
         loop {
             sleep(Duration::from_secs(1)).await;
-            let trouble = self.trouble(goods_before);
-            well = if trouble.is_none() { well + 1 } else { 0 };
-            // For a while, or it is a moment between two restarts.
-            if well >= 12 || self.is_over() {
+            let problem = self.liveness_problem(acked_before);
+            healthy_seconds = if problem.is_none() { healthy_seconds + 1 } else { 0 };
+            // Require 12 healthy seconds in a row, to rule out a restart loop.
+            if healthy_seconds >= 12 || self.has_violation() {
                 return;
             }
-            if let Some(trouble) = trouble
+            if let Some(problem) = problem
                 && Instant::now() >= end
             {
-                return self.oracle.not_alive(&trouble);
+                return self.oracle.report_liveness(&problem);
             }
             if Instant::now() >= end + Duration::from_secs(60) {
-                return self.oracle.not_alive("it does not come to rest");
+                return self.oracle.report_liveness("the cluster does not stay healthy");
             }
         }
     }
 
-    /// What is not well.
-    fn trouble(&self, goods_before: u64) -> Option<String> {
+    /// Returns the first reason why the cluster is not healthy, if any.
+    fn liveness_problem(&self, acked_before: u64) -> Option<String> {
         let map = self.map();
-        let daemons: Vec<Arc<Daemon>> = self.sites().iter().filter_map(|site| site.daemon()).collect();
+        let daemons: Vec<Arc<Daemon>> = self.nodes().iter().filter_map(|node| node.daemon()).collect();
         let up = |id: &DaemonId| map.daemon(id).is_some_and(|daemon| daemon.state.is_up());
-        for site in self.sites() {
-            let lives = daemons.iter().any(|daemon| daemon.me.id == site.id && daemon.is_up(&map));
-            if !up(&site.id) || !lives {
-                return Some(format!("lus.{} is not up", site.id));
+        for node in self.nodes() {
+            let is_running = daemons.iter().any(|daemon| daemon.me.id == node.id && daemon.is_up(&map));
+            if !up(&node.id) || !is_running {
+                return Some(format!("lus.{} is not up", node.id));
             }
             let of_id =
-                self.sites().iter().filter(|other| other.id == site.id && other.process().is_some()).count();
+                self.nodes().iter().filter(|other| other.id == node.id && other.process().is_some()).count();
             if of_id != 1 {
-                return Some(format!("{of_id} processes are lus.{}", site.id));
+                return Some(format!("{of_id} processes are lus.{}", node.id));
             }
         }
         for lu in 0..self.lus {
@@ -366,13 +371,13 @@ impl World {
                 }
             }
         }
-        if let Some(trouble) = self.portals.iter().find_map(|portal| portal.trouble(&map)) {
-            return Some(trouble);
+        if let Some(problem) = self.portals.iter().find_map(|portal| portal.liveness_problem(&map)) {
+            return Some(problem);
         }
         let leaders = daemons.iter().filter(|daemon| daemon.is_leader()).count();
         if leaders != 1 {
-            return Some(format!("{leaders} lead"));
+            return Some(format!("{leaders} daemons are leaders"));
         }
-        (self.oracle.goods() <= goods_before).then(|| "no host gets an answer".to_owned())
+        (self.oracle.acked_writes() <= acked_before).then(|| "no host gets an answer".to_owned())
     }
 }

@@ -12,11 +12,11 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{Host, PATH_TIMEOUT};
 use crate::daemon::Daemon;
 use crate::portals::Portal;
-use crate::reservations::Who;
+use crate::reservations::NexusId;
 use crate::sim::{Case, lock};
-use crate::target::{Answer, Ask, Connection, Message};
+use crate::target::{Answer, Connection, Message, Op};
 
-/// The values of [`Who::path`] that stand for the host's ISIDs. Each one is a separate I_T nexus with its own
+/// The values of [`NexusId::path`] that stand for the host's ISIDs. Each one is a separate I_T nexus with its own
 /// registration. Multipath hosts use the lower values.
 pub(super) const ISIDS: Range<usize> = 16..32;
 /// How long a daemon delays the TCP reset of a connection at a floating portal.
@@ -35,13 +35,19 @@ pub(super) struct SinglePath {
 
 impl SinglePath {
     /// Sends a command and waits for its answer. Without an answer the connection is dropped.
-    pub(super) async fn ask(&mut self, tag: u64, lu: usize, ask: Ask, patience: Duration) -> Option<Answer> {
+    pub(super) async fn send_command(
+        &mut self,
+        tag: u64,
+        lu: usize,
+        op: Op,
+        time_limit: Duration,
+    ) -> Option<Answer> {
         let (mut connection, daemon) = self.connection.take()?;
         let exchange = async {
             sleep(Duration::from_millis(1)).await;
             // TCP retransmits the command while no machine has the address.
             self.portal.wait_for(|at| Arc::ptr_eq(at, &daemon)).await;
-            let _ = connection.commands.try_send(Message::Command { tag, lu, ask });
+            let _ = connection.commands.try_send(Message::Command { tag, lu, op });
             match connection.answers.recv().await {
                 Some((_, Answer::Reset)) | None => {}
                 Some((_, answer)) => return Some(answer),
@@ -63,7 +69,7 @@ impl SinglePath {
                 });
                 return None;
             }
-            answer = timeout(patience, exchange) => answer.ok().flatten()?,
+            answer = timeout(time_limit, exchange) => answer.ok().flatten()?,
         };
         if answer != Answer::NotReady {
             *lock(&self.portal.last_used) = Instant::now();
@@ -84,9 +90,9 @@ impl Host {
             let daemon = single.portal.wait_for(|_| true).await;
             let login = async {
                 sleep(sim.ms(2..=6)).await;
-                daemon.process.runs().await;
+                daemon.process.wait_until_running().await;
                 let port = daemon.service.view().port_at(single.portal.socket())?;
-                daemon.login(Who { host: self.index, path: self.path }, Some(port)).await
+                daemon.login(NexusId { host: self.index, path: self.path }, Some(port)).await
             };
             let connection = tokio::select! {
                 biased;
@@ -102,16 +108,16 @@ impl Host {
     }
 
     /// Repeats the last write, which got no answer, until it gets one. Then writes newer data to the same block.
-    pub(super) async fn repeat_write(&mut self, block: usize, patience: Duration) {
+    pub(super) async fn repeat_write(&mut self, block: usize, time_limit: Duration) {
         loop {
             let path = self.connect_to_portal().await;
             let (world, lu, number) = (self.world.clone(), self.lu, self.number);
             world.sim.note(|| format!("host of lu{lu} repeats {number} on path {path}"));
             world.sim.count(Case::WriteRepeated);
             world.oracle.repeats(lu, block, number);
-            if self.write(path, block, patience).await.is_some() {
+            if self.write(path, block, time_limit).await.is_some() {
                 self.number += 1;
-                if self.write(path, block, patience).await.is_some() {
+                if self.write(path, block, time_limit).await.is_some() {
                     return;
                 }
             }
