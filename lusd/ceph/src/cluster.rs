@@ -194,9 +194,16 @@ impl Cluster {
     /// # Errors
     /// [`Error::MonCommand`] with the monitor's status text and errno (`EACCES` for insufficient caps).
     pub async fn mon_command(&self, command: impl Into<String>) -> Result<(Vec<u8>, String)> {
+        self.mon_command_with_input(command.into(), Vec::new()).await
+    }
+
+    /// Like [`mon_command`](Self::mon_command), with the input that `ceph -i FILE` would send.
+    ///
+    /// # Errors
+    /// As [`mon_command`](Self::mon_command).
+    pub async fn mon_command_with_input(&self, command: String, input: Vec<u8>) -> Result<(Vec<u8>, String)> {
         let inner = self.inner.clone();
-        let command = command.into();
-        blocking("rados_mon_command", move || mon_command(inner.handle, command)).await
+        blocking("rados_mon_command", move || mon_command(inner.handle, command, &input)).await
     }
 
     /// Blocklists a client and waits for the OSD map that contains the entry. Any OSD that accepts a later request from
@@ -470,19 +477,19 @@ fn fsid(handle: &Handle) -> Result<String> {
     text(&buf).ok_or(Error::Malformed { object: "fsid".into(), what: "UUID" })
 }
 
-fn mon_command(handle: sys::rados_t, command: String) -> Result<(Vec<u8>, String)> {
+fn mon_command(handle: sys::rados_t, command: String, input: &[u8]) -> Result<(Vec<u8>, String)> {
     let c_command = cstring("mon command", &command)?;
     let mut commands = [c_command.as_ptr()];
     let (mut out, mut out_len, mut status, mut status_len) = (ptr::null_mut(), 0, ptr::null_mut(), 0);
-    // SAFETY: the handle is live, the one command is NUL-terminated, there is no input, and the four out pointers are
-    // valid.
+    // SAFETY: the handle is live, the one command is NUL-terminated, the input has the given length, and the four out
+    // pointers are valid.
     let rc = unsafe {
         sys::rados_mon_command(
             handle,
             commands.as_mut_ptr(),
             commands.len(),
-            ptr::null(),
-            0,
+            input.as_ptr().cast(),
+            input.len(),
             &mut out,
             &mut out_len,
             &mut status,
