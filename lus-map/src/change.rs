@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn log_texts_are_cut_between_characters() {
+    fn log_text_is_truncated_at_a_character_boundary() {
         let mut text = format!("a{}", "\u{e9}".repeat(ORIGIN_TEXT_BYTES_MAX));
         truncate(&mut text);
         assert_eq!(text.len(), ORIGIN_TEXT_BYTES_MAX - 1);

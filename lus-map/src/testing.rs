@@ -14,19 +14,19 @@ use crate::model::Backend;
 use crate::value::id::{ClientAddr, DaemonId, Epoch, LuId};
 use crate::value::time::Timestamp;
 
-/// When the first map is made.
+/// The creation time of every test map.
 pub(crate) const START: Timestamp = Timestamp(1_795_230_000_000_000);
 
 pub(crate) fn id(name: &str) -> DaemonId {
     name.parse().unwrap()
 }
 
-/// The control client of the first start of a daemon; its first letter is its machine.
+/// The control client address of a daemon's first instance. The first letter of `name` determines the IP address.
 pub(crate) fn addr(name: &str) -> ClientAddr {
     format!("10.0.0.{}:0/1", name.as_bytes()[0]).parse().unwrap()
 }
 
-/// The first map, of no daemons.
+/// An empty map at epoch 1.
 pub(crate) fn first() -> LusMap {
     LusMap::create(&change::create(Uuid::from_u128(1), &origin(Epoch(1), START))).unwrap()
 }
@@ -35,15 +35,15 @@ pub(crate) fn origin(epoch: Epoch, when: Timestamp) -> Origin {
     Origin::new(Uuid::from_u128(epoch.0.into()), when, "client.test")
 }
 
-/// The map after a change at `START` and some seconds; whatever is a leader's, the map's leader does.
+/// Returns `map` with a change applied `seconds` after `START`. The change carries the current leader term.
 pub(crate) fn then(
     map: &LusMap,
     seconds: u64,
-    ask: impl FnOnce(&LusMap, &Origin) -> Result<Change, Refusal>,
+    request: impl FnOnce(&LusMap, &Origin) -> Result<Change, Refusal>,
 ) -> LusMap {
     let when = Timestamp(START.0 + Duration::from_secs(seconds).as_micros() as u64);
     let origin = origin(map.epoch().next(), when).with_leader_term(map.meta().leader_term);
-    match ask(map, &origin).unwrap() {
+    match request(map, &origin).unwrap() {
         Change::Make { increment, .. } => {
             let next = map.apply(&increment).unwrap();
             assert_eq!(next.check(), Ok(()));
@@ -54,7 +54,7 @@ pub(crate) fn then(
 }
 
 pub(crate) fn registered(map: &LusMap, name: &str, control: ClientAddr) -> LusMap {
-    let ask = Register {
+    let request = Register {
         id: id(name),
         portals: vec![],
         hostname: "host".to_owned(),
@@ -63,26 +63,26 @@ pub(crate) fn registered(map: &LusMap, name: &str, control: ClientAddr) -> LusMa
         data_addrs: vec![],
         peer: None,
     };
-    then(map, 0, |map, origin| daemon::register(map, origin, &ask))
+    then(map, 0, |map, origin| daemon::register(map, origin, &request))
 }
 
-/// A map of daemons that are up.
+/// A map in which the named daemons are up.
 pub(crate) fn map_of(names: &[&str]) -> LusMap {
     names.iter().fold(first(), |map, name| registered(&map, name, addr(name)))
 }
 
-/// The start of a daemon that is in the map.
+/// The key of the named daemon's current instance.
 pub(crate) fn start(map: &LusMap, name: &str) -> InstanceKey {
     map.daemon(&id(name)).unwrap().key()
 }
 
-/// The map in which a daemon has taken the leadership.
+/// Returns `map` with daemon `name` as the leader.
 pub(crate) fn led_by(map: &LusMap, name: &str) -> LusMap {
     let me = start(map, name);
     then(map, 0, |map, origin| change::leader::take(map, origin, &me))
 }
 
-/// The map in which a daemon was declared down.
+/// Returns `map` with daemon `name` declared down.
 pub(crate) fn without(map: &LusMap, name: &str) -> LusMap {
     let instance = map.daemon(&id(name)).unwrap().clone();
     let verdict = crate::liveness::watchers::Verdict {
@@ -93,12 +93,12 @@ pub(crate) fn without(map: &LusMap, name: &str) -> LusMap {
     then(map, 0, |map, origin| daemon::declare_down(map, origin, &[verdict]))
 }
 
-/// The map with units `null:u0` to `null:u<count - 1>`.
+/// Returns `map` with the LUs `null:u0` to `null:u<count - 1>` added.
 pub(crate) fn with_units(map: &LusMap, count: u128) -> LusMap {
     (0..count).fold(map.clone(), |map, n| {
         let backend = Backend::Null { name: format!("u{n}").parse().unwrap(), size_bytes: 4096 };
-        let ask = AddLu::new(LuId(Uuid::from_u128(n + 1)), backend);
-        then(&map, 0, |map, origin| change::lu::add(map, origin, &ask))
+        let request = AddLu::new(LuId(Uuid::from_u128(n + 1)), backend);
+        then(&map, 0, |map, origin| change::lu::add(map, origin, &request))
     })
 }
 

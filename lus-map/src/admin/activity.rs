@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_many_the_busiest_are_told_and_the_rest_as_a_sum() {
+    fn load_report_keeps_the_busiest_rows_and_sums_the_rest() {
         let row = |reads, read_us| Row { load: Load { reads, read_us, ..Load::default() }, ..Row::default() };
         let mut busy = LoadReport::default();
         busy.set_busiest(vec![row(9, 0), row(1, 700), row(8, 0), row(2, 0)], 2);
@@ -138,13 +138,13 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_of_another_version_is_read() {
+    fn load_report_with_unknown_fields_is_decoded() {
         let later =
             br#"{"daemon":"a","ms":7,"colour":"red","rows":[{"host":"h","lu":"l","load":{"reads":1}}]}"#;
         let busy = LoadReport::decode(later).unwrap();
         assert_eq!((busy.rows[0].load.reads, busy.more), (1, 0));
         assert_eq!(LoadReport::decode(&busy.encode()), Some(busy));
-        // What a program says that does not know the question.
+        // Replies of versions that do not support the request.
         assert_eq!([&b"17"[..], b"", b"a 17"].map(LoadReport::decode), [None, None, None]);
     }
 }

@@ -118,7 +118,7 @@ mod tests {
         #![proptest_config(Config { cases: 24, rng_seed: RngSeed::Fixed(65), ..Config::default() })]
 
         #[test]
-        fn bash_reads_each_word_back(words in prop::collection::vec("[ -~\u{1}\t\n\u{1b}\u{9b}é日]{0,12}", 40)) {
+        fn quoted_arguments_round_trip_through_bash(words in prop::collection::vec("[ -~\u{1}\t\n\u{1b}\u{9b}é日]{0,12}", 40)) {
             let quoted: Vec<String> = words.iter().map(|word| command!("{}", word)).collect();
             prop_assert!(!quoted.concat().chars().any(char::is_control));
             let script = format!(r"printf '%s\0' {}", quoted.join(" "));

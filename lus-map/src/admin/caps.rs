@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn what_reaches_a_pool() {
+    fn only_sufficient_osd_caps_allow_image_access() {
         for cap in [
             "profile rbd",
             "profile rbd pool=rbd",
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_user_gets_what_a_daemon_needs() {
+    fn new_user_gets_the_required_daemon_caps() {
         let places = [
             (PoolNamespace::new("rbd", ""), PoolAccess::Images),
             (PoolNamespace::new("rbd", "blue"), PoolAccess::Images),
@@ -285,26 +285,26 @@ mod tests {
     }
 
     #[test]
-    fn what_a_user_has_stays() {
-        let of = |mon: &str, osd: &str| -> Caps {
+    fn existing_caps_are_kept_and_missing_ones_appended() {
+        let caps_of = |mon: &str, osd: &str| -> Caps {
             [("mon", mon), ("mgr", "profile rbd"), ("osd", osd)]
                 .map(|(s, c)| (s.to_owned(), c.to_owned()))
                 .into()
         };
         let rbd = [(PoolNamespace::new("rbd", ""), PoolAccess::Images)];
         // The caps that vstart and the manual of earlier versions gave are enough.
-        for whole in [
-            of(
+        for sufficient in [
+            caps_of(
                 "allow profile rbd, allow r, allow command 'config-key get' with key prefix 'lus/'",
                 "profile rbd pool=rbd, allow rwx pool=.lus",
             ),
-            of("profile rbd, allow r", "profile rbd pool=rbd, allow rwx pool=.lus"),
-            of("allow *", "allow *"),
+            caps_of("profile rbd, allow r", "profile rbd pool=rbd, allow rwx pool=.lus"),
+            caps_of("allow *", "allow *"),
         ] {
-            assert_eq!(with_required_caps(&whole, ".lus", &rbd), whole);
+            assert_eq!(with_required_caps(&sufficient, ".lus", &rbd), sufficient);
         }
-        let poor = of("allow r", "allow rwx pool=.lus namespace=\"\"");
-        let caps = with_required_caps(&poor, ".lus", &rbd);
+        let insufficient = caps_of("allow r", "allow rwx pool=.lus namespace=\"\"");
+        let caps = with_required_caps(&insufficient, ".lus", &rbd);
         assert_eq!(caps["mon"], "allow r, profile rbd");
         assert_eq!(
             caps["osd"],
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn what_to_run() {
+    fn suggested_init_and_auth_commands_include_pool_options() {
         assert_eq!(init_command(".lus"), "lus init");
         assert_eq!(init_command("maps"), "lus --lus-pool maps init");
         assert_eq!(auth_command("client.lus.a", ".lus", &[]), "lus daemon auth a");
@@ -325,17 +325,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn mending_is_done_once(
+        fn adding_required_caps_is_idempotent(
             mon in "[a-z=,; *]{0,40}",
             osd in "(allow|profile|rwx|rbd|pool|namespace|[=,;*]| ){0,16}",
             pool in "[a-z .\"-]{1,8}",
             namespace in "[a-z]{0,3}",
         ) {
-            let had: Caps = [("mon".to_owned(), mon), ("osd".to_owned(), osd)].into();
+            let existing: Caps = [("mon".to_owned(), mon), ("osd".to_owned(), osd)].into();
             let places = [(PoolNamespace::new(pool, namespace), PoolAccess::Images)];
-            let once = with_required_caps(&had, ".lus", &places);
+            let once = with_required_caps(&existing, ".lus", &places);
             prop_assert!(osd_allows(&once["osd"], &places[0].0, PoolAccess::Images));
-            prop_assert!(once["osd"].starts_with(&had["osd"]) && once["mon"].starts_with(&had["mon"]));
+            prop_assert!(once["osd"].starts_with(&existing["osd"]) && once["mon"].starts_with(&existing["mon"]));
             prop_assert_eq!(with_required_caps(&once, ".lus", &places), once);
         }
     }

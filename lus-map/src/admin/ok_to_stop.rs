@@ -259,15 +259,15 @@ mod tests {
         Timestamp(START.0 + 3_600_000_000)
     }
 
-    fn why_not(map: &LusMap, ids: &[&str]) -> Vec<String> {
+    fn stop_obstacles(map: &LusMap, ids: &[&str]) -> Vec<String> {
         let ids: Vec<DaemonId> = ids.iter().map(|name| id(name)).collect();
         let found = obstacles(map, &ids, &UnresponsiveDaemons::default(), later());
         found.iter().map(ToString::to_string).collect()
     }
 
-    /// The map with a daemon that registers after some seconds.
+    /// Returns `map` with daemon `name` registered `seconds` after `START`.
     fn register(map: &LusMap, name: &str, seconds: u64, peer: Option<&str>) -> LusMap {
-        let ask = daemon::Register {
+        let request = daemon::Register {
             id: id(name),
             portals: vec![],
             hostname: "host".to_owned(),
@@ -276,24 +276,24 @@ mod tests {
             data_addrs: vec![],
             peer: peer.map(|peer| peer.parse().unwrap()),
         };
-        then(map, seconds, |map, origin| daemon::register(map, origin, &ask))
+        then(map, seconds, |map, origin| daemon::register(map, origin, &request))
     }
 
     #[test]
-    fn somebody_else_must_take_the_units() {
+    fn stopping_an_owner_requires_another_daemon_that_is_up_and_in() {
         let map = led_by(&with_units(&map_of(&["a", "b"]), 4), "a");
-        assert!(why_not(&map, &["a"]).is_empty() && why_not(&map, &["b"]).is_empty());
-        assert_eq!(why_not(&map, &["a", "b"]), ["no other daemon is up and in"]);
+        assert!(stop_obstacles(&map, &["a"]).is_empty() && stop_obstacles(&map, &["b"]).is_empty());
+        assert_eq!(stop_obstacles(&map, &["a", "b"]), ["no other daemon is up and in"]);
         let out = then(&map, 0, |map, origin| daemon::set_out(map, origin, &id("b")));
-        assert_eq!(why_not(&out, &["a"]), ["no other daemon is up and in"]);
-        assert!(why_not(&map_of(&["a"]), &["a"]).is_empty(), "there is nothing to serve");
+        assert_eq!(stop_obstacles(&out, &["a"]), ["no other daemon is up and in"]);
+        assert!(stop_obstacles(&map_of(&["a"]), &["a"]).is_empty(), "there is nothing to serve");
         let down = without(&map, "b");
-        assert_eq!(why_not(&down, &["a"]), ["no other daemon is up and in"]);
-        assert!(why_not(&down, &["b"]).is_empty(), "it is stopped already");
+        assert_eq!(stop_obstacles(&down, &["a"]), ["no other daemon is up and in"]);
+        assert!(stop_obstacles(&down, &["b"]).is_empty(), "b is already stopped");
     }
 
     #[test]
-    fn others_may_not_be_able_to() {
+    fn stop_is_refused_if_no_other_daemon_can_serve_an_lu() {
         let map = led_by(&with_units(&map_of(&["a", "b"]), 1), "a");
         let unit = LuId(Uuid::from_u128(1));
         let owner = map.placement(&unit).unwrap().owner.clone();
@@ -301,71 +301,71 @@ mod tests {
         let key = start(&map, owner.as_str());
         let map =
             then(&map, 0, |map, origin| placement::refuse(map, origin, &key, &[(unit, None)], "no rights"));
-        assert_eq!(why_not(&map, &[other]), ["no other daemon can serve null:u0"]);
-        assert!(why_not(&map, &[owner.as_str()]).is_empty());
-        // Where it is now it is not served either: nothing is lost.
+        assert_eq!(stop_obstacles(&map, &[other]), ["no other daemon can serve null:u0"]);
+        assert!(stop_obstacles(&map, &[owner.as_str()]).is_empty());
+        // If the current owner cannot serve the LU either, stopping that owner is harmless.
         let key = start(&map, other);
         let map =
             then(&map, 0, |map, origin| placement::refuse(map, origin, &key, &[(unit, None)], "no rights"));
         assert_eq!(map.placement(&unit).unwrap().owner, id(other));
-        assert!(why_not(&map, &[other]).is_empty());
+        assert!(stop_obstacles(&map, &[other]).is_empty());
     }
 
     #[test]
-    fn a_new_start_may_be_as_unable_as_the_last_one() {
+    fn restarted_daemon_that_refused_lus_must_own_one_before_it_counts_as_standby() {
         let map = led_by(&with_units(&map_of(&["a", "b"]), 8), "a");
-        let of = |map: &LusMap, name: &str| -> Vec<LuId> {
+        let lus_of = |map: &LusMap, name: &str| -> Vec<LuId> {
             map.placements().filter(|at| at.owner == id(name)).map(|at| at.lu).collect()
         };
-        let refused: Vec<_> = of(&map, "b").into_iter().map(|lu| (lu, None)).collect();
+        let refused: Vec<_> = lus_of(&map, "b").into_iter().map(|lu| (lu, None)).collect();
         assert!(refused.len() > 1, "{refused:?}");
         let key = start(&map, "b");
         let map = then(&map, 0, |map, origin| placement::refuse(map, origin, &key, &refused, "no rights"));
         let again = crate::testing::registered(&map, "b", "10.0.0.99:0/1".parse().unwrap());
-        let told = why_not(&again, &["a"]);
+        let reasons = stop_obstacles(&again, &["a"]);
         let name = map.lu(&refused[0].0).unwrap().name();
-        assert!(told[0].starts_with(&format!("lus.b could not serve {name}")), "{told:?}");
-        assert!(told[0].ends_with(&format!("lus lu move {name} b")) && told.len() == 1, "{told:?}");
-        // It was tried: that says something of the others, too.
+        assert!(reasons[0].starts_with(&format!("lus.b could not serve {name}")), "{reasons:?}");
+        assert!(reasons[0].ends_with(&format!("lus lu move {name} b")) && reasons.len() == 1, "{reasons:?}");
+        // Owning one of the refused LUs is taken as evidence that b can serve the others too.
         let moved = then(&again, 0, |map, origin| lu::move_to(map, origin, &name, &id("b")));
-        assert_eq!(why_not(&moved, &["a"]), [""; 0]);
+        assert_eq!(stop_obstacles(&moved, &["a"]), [""; 0]);
         let back = then(&moved, 0, |map, origin| lu::move_to(map, origin, &name, &id("a")));
-        let told = why_not(&back, &["a"]);
-        assert!(!told[0].contains(&name.to_string()), "it has had that one: {told:?}");
+        let reasons = stop_obstacles(&back, &["a"]);
+        assert!(!reasons[0].contains(&name.to_string()), "b has owned this LU: {reasons:?}");
     }
 
     #[test]
-    fn memory_is_lost_and_who_waits_goes_first() {
+    fn ram_disks_and_lus_without_a_live_owner_block_a_stop() {
         let backend = Backend::Ram { name: "scratch".parse().unwrap(), size_bytes: 4096 };
-        let ask = AddLu::new(LuId(Uuid::from_u128(1)), backend);
-        let map = then(&map_of(&["a", "b"]), 0, |map, origin| lu::add(map, origin, &ask));
-        let owner = map.placement(&ask.id).unwrap().owner.clone();
-        assert_eq!(why_not(&map, &[owner.as_str()]), ["the data of ram:scratch would be lost"]);
+        let request = AddLu::new(LuId(Uuid::from_u128(1)), backend);
+        let map = then(&map_of(&["a", "b"]), 0, |map, origin| lu::add(map, origin, &request));
+        let owner = map.placement(&request.id).unwrap().owner.clone();
+        assert_eq!(stop_obstacles(&map, &[owner.as_str()]), ["the data of ram:scratch would be lost"]);
         let key = start(&map, owner.as_str());
         let map =
             then(&map, 0, |map, origin| daemon::mark_down(map, origin, (&key.id, key.up_from), "a test"));
         let third = crate::testing::registered(&map, "c", "10.0.0.99:0/1".parse().unwrap());
-        assert_eq!(why_not(&third, &["c"]), ["no owner is up for ram:scratch"]);
+        assert_eq!(stop_obstacles(&third, &["c"]), ["no owner is up for ram:scratch"]);
     }
 
     #[test]
-    fn hosts_have_to_be_back() {
+    fn stop_waits_for_hosts_to_reconnect_to_a_recently_started_daemon() {
         let map = with_units(&map_of(&["a", "b"]), 1);
         let at = |after: Duration| Timestamp(START.0 + u64::try_from(after.as_micros()).unwrap());
         let found = |after| obstacles(&map, &[id("a")], &UnresponsiveDaemons::default(), at(after));
         assert_eq!(found(Duration::from_secs(29)), [Obstacle::RecentlyStarted(id("b"))]);
         assert_eq!(found(RECONNECT_GRACE), []);
-        // They do not come back to one that is about to end.
+        // A daemon that is shutting down does not count as a remaining path.
         let map = register(&map_of(&["a", "c"]), "b", 3590, None);
         let map = with_units(&map, 1);
-        assert_eq!(why_not(&map, &["a"]), [""; 0]);
+        assert_eq!(stop_obstacles(&map, &["a"]), [""; 0]);
         let c = start(&map, "c");
         let map = then(&map, 0, |map, origin| daemon::leave(map, origin, (&c.id, c.up_from)));
-        assert_eq!(why_not(&map, &["a"]), [Obstacle::RecentlyStarted(id("b")).to_string()]);
+        assert_eq!(stop_obstacles(&map, &["a"]), [Obstacle::RecentlyStarted(id("b")).to_string()]);
     }
 
     #[test]
-    fn who_does_not_answer_does_not_stay() {
+    fn unresponsive_daemon_blocks_stopping_another() {
         let map = with_units(&map_of(&["a", "b"]), 4);
         let silent = |map: &LusMap, present: &[&str], unidentified| {
             let present = present.iter().map(|name| start(map, name)).collect();
@@ -376,33 +376,33 @@ mod tests {
         };
         assert_eq!(found(&["a", "b"], 0), []);
         assert_eq!(found(&["a"], 0), [Obstacle::NoOtherDaemon, Obstacle::Unresponsive(id("b"))]);
-        assert_eq!(found(&["b"], 0), [], "who is to be stopped need not answer");
-        // Older programs do not say who they are.
+        assert_eq!(found(&["b"], 0), [], "the daemon being stopped need not respond");
+        // Older versions reply to the probe without identifying themselves.
         assert_eq!([found(&["a"], 1), found(&[], 2)], [[], []]);
         assert_eq!(found(&[], 1), [Obstacle::SomeUnresponsive(1)]);
-        // There is another one, but the units of the silent one wait.
+        // Daemon b could take over, but the LUs of the unresponsive daemon c are still unavailable.
         let three = with_units(&map_of(&["a", "b", "c"]), 30);
         let silent = silent(&three, &["a", "b"], 0);
         assert_eq!(obstacles(&three, &[id("a")], &silent, later()), [Obstacle::Unresponsive(id("c"))]);
     }
 
     #[test]
-    fn others_have_to_forward() {
+    fn stop_is_refused_if_the_remaining_daemons_cannot_forward() {
         let old = with_units(&map_of(&["b", "c"]), 1);
         let map = register(&old, "a", 0, Some("192.0.2.1:6800"));
         let unlinked = [Obstacle::Unlinked(id("b")), Obstacle::Unlinked(id("c"))];
-        assert_eq!(why_not(&map, &["a"]), unlinked.map(|obstacle| obstacle.to_string()));
-        assert_eq!(why_not(&map, &["a", "b"]), [""; 0], "the last one has them all");
-        // An upgrade from a version without links comes to its end.
+        assert_eq!(stop_obstacles(&map, &["a"]), unlinked.map(|obstacle| obstacle.to_string()));
+        assert_eq!(stop_obstacles(&map, &["a", "b"]), [""; 0], "the last daemon owns all LUs");
+        // Daemons without peer links can be stopped, so that an upgrade from such a version can finish.
         let old = with_units(&map_of(&["a", "b", "c"]), 1);
         for map in [&old, &map] {
-            assert_eq!([why_not(map, &["b"]), why_not(map, &["c"])], [[""; 0]; 2]);
+            assert_eq!([stop_obstacles(map, &["b"]), stop_obstacles(map, &["c"])], [[""; 0]; 2]);
         }
-        assert_eq!(why_not(&old, &["a"]), [""; 0]);
+        assert_eq!(stop_obstacles(&old, &["a"]), [""; 0]);
     }
 
     #[test]
-    fn hosts_with_no_other_path() {
+    fn hosts_that_would_lose_all_paths_are_listed() {
         let iqn: crate::value::id::Iqn = "iqn.2026-11.io.lus:t".parse().unwrap();
         let map = then(&map_of(&["a", "b"]), 0, |map, origin| target::create(map, origin, &iqn, true));
         let mut logins = Logins::default();
@@ -416,6 +416,6 @@ mod tests {
         assert_eq!(waiting("b", &UnresponsiveDaemons::default()), [""; 0]);
         let dead = |name| UnresponsiveDaemons { named: [id(name)].into(), unnamed: 0 };
         assert_eq!(waiting("a", &dead("b")), ["one", "two"]);
-        assert_eq!(waiting("b", &dead("a")), ["two"], "the other one waits already");
+        assert_eq!(waiting("b", &dead("a")), ["two"], "host `one` has already lost its path");
     }
 }

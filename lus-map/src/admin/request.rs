@@ -162,7 +162,7 @@ mod tests {
     use crate::Epoch;
 
     #[test]
-    fn the_wire_form_is_stable() {
+    fn request_encoding_is_stable() {
         let request = Request::ReopenClones { image_id: "12ab".into() };
         assert_eq!(encode(&request), br#"{"request":"reopen_clones","image_id":"12ab"}"#);
         assert_eq!(decode(&encode(&request)), Some(request));

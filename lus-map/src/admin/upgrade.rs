@@ -83,7 +83,7 @@ mod tests {
 
     fn map_of(versions: &[(&str, &str)]) -> LusMap {
         let map = versions.iter().fold(first(), |map, (name, version)| {
-            let ask = Register {
+            let request = Register {
                 id: id(name),
                 portals: vec![],
                 hostname: "host".to_owned(),
@@ -92,7 +92,7 @@ mod tests {
                 data_addrs: vec![],
                 peer: "192.0.2.1:6800".parse().ok(),
             };
-            then(&map, 0, |map, origin| register(map, origin, &ask))
+            then(&map, 0, |map, origin| register(map, origin, &request))
         });
         with_units(&map, 1)
     }
@@ -102,25 +102,25 @@ mod tests {
     }
 
     #[test]
-    fn versions_are_numbers() {
+    fn versions_are_compared_numerically() {
         assert!(is_older("0.9.2", "0.10.0") && is_older("0.1.0", "0.1.1") && is_older("0.1", "0.1.1"));
         assert!(!is_older("0.1.0", "0.1.0+git1") && !is_older("1.0", "0.9"));
     }
 
     #[test]
-    fn one_after_the_other_and_the_leader_last() {
+    fn upgrade_restarts_one_daemon_at_a_time_and_the_leader_last() {
         let map = led_by(&map_of(&[("a", "0.1.0"), ("b", "0.1.0"), ("c", "0.1.0")]), "a");
         assert_eq!(next(&map, "0.1.0"), Next::Nothing);
         assert_eq!(next(&then(&map, 0, crate::change::upgrade::start), "0.1.0"), Next::Finish);
         assert_eq!(next(&map, "0.2.0"), Next::Restart(id("b")));
         let map = led_by(&map_of(&[("a", "0.1.0"), ("b", "0.2.0"), ("c", "0.2.0")]), "a");
-        assert_eq!(next(&map, "0.1.0"), Next::Restart(id("a")), "a daemon is newer than who asks");
+        assert_eq!(next(&map, "0.1.0"), Next::Restart(id("a")), "a daemon is newer than the command");
         assert_eq!(Upgrade::new(&map, "0.1.0", &UnresponsiveDaemons::default(), later()).newest, "0.2.0");
-        assert_eq!(next(&without(&map, "b"), "0.1.0"), Next::Restart(id("a")), "who is down does not matter");
+        assert_eq!(next(&without(&map, "b"), "0.1.0"), Next::Restart(id("a")), "down daemons are ignored");
     }
 
     #[test]
-    fn nobody_is_restarted_while_that_would_be_felt() {
+    fn upgrade_waits_while_the_next_daemon_is_not_ok_to_stop() {
         let map = led_by(&map_of(&[("a", "0.1.0"), ("b", "0.1.0")]), "a");
         assert_eq!(next(&without(&map, "b"), "0.2.0"), Next::Wait(id("a"), vec![Obstacle::NoOtherDaemon]));
         let found = |silent: &UnresponsiveDaemons, now| Upgrade::new(&map, "0.2.0", silent, now).next;
@@ -129,6 +129,6 @@ mod tests {
             Next::Wait(id("b"), vec![Obstacle::RecentlyStarted(id("a"))])
         );
         let dead = UnresponsiveDaemons { named: [id("b")].into(), unnamed: 0 };
-        assert_eq!(found(&dead, later()), Next::Restart(id("b")), "who is dead can be restarted");
+        assert_eq!(found(&dead, later()), Next::Restart(id("b")), "an unresponsive daemon can be restarted");
     }
 }

@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_stored_and_not_shown() {
+    fn peer_key_round_trips_and_is_hidden_in_debug_output() {
         let key = PeerKey::new([7; PEER_KEY_BYTES]);
         assert_eq!(PeerKey::decode(&key.encode()), Ok(key));
         assert_eq!(format!("{key:?}"), "PeerKey(..)");

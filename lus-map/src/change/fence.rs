@@ -105,32 +105,32 @@ mod tests {
     use crate::testing::{START, addr, map_of, origin, start, then, without};
     use crate::value::id::Epoch;
 
-    fn made(map: &LusMap, change: Change) -> Option<(LusMap, Vec<(Subject, String)>)> {
+    fn apply_change(map: &LusMap, change: Change) -> Option<(LusMap, Vec<(Subject, String)>)> {
         let Change::Make { increment, .. } = change else { return None };
-        let told = events([&increment]).unwrap();
-        assert!(told.iter().all(|event| event.kind == EventKind::Fence), "{told:?}");
-        let told = told.into_iter().map(|event| (event.subject, event.reason)).collect();
-        Some((map.apply(&increment).unwrap(), told))
+        let logged = events([&increment]).unwrap();
+        assert!(logged.iter().all(|event| event.kind == EventKind::Fence), "{logged:?}");
+        let logged = logged.into_iter().map(|event| (event.subject, event.reason)).collect();
+        Some((map.apply(&increment).unwrap(), logged))
     }
 
     #[test]
-    fn a_fence_is_noted_once_whoever_had_the_client_on_record() {
+    fn fence_is_recorded_once_for_known_and_unknown_clients() {
         let map = map_of(&["a", "b"]);
         let origin = origin(Epoch(9), START);
         let me = start(&map, "a");
         for client in [addr("b"), "10.9.9.9:0/7".parse().unwrap()] {
             let fenced = Fenced { addr: client.clone(), osd_epoch: 5 };
-            let ask = |map: &LusMap| record(map, &origin, &fenced, &me, "does not let go").unwrap();
-            let (after, told) = made(&map, ask(&map)).unwrap();
-            assert_eq!(told, [(Subject::Client(client.clone()), "does not let go".to_owned())]);
+            let record_fence = |map: &LusMap| record(map, &origin, &fenced, &me, "does not let go").unwrap();
+            let (after, logged) = apply_change(&map, record_fence(&map)).unwrap();
+            assert_eq!(logged, [(Subject::Client(client.clone()), "does not let go".to_owned())]);
             assert_eq!(after.fenced_at(&client), Some(5));
             assert!(!after.daemons().any(|daemon| daemon.unfenced().any(|known| *known == client)));
-            assert!(made(&after, ask(&after)).is_none(), "however many ask");
+            assert!(apply_change(&after, record_fence(&after)).is_none(), "a repeated fence changes nothing");
         }
     }
 
     #[test]
-    fn fences_that_are_put_back_are_of_a_newer_osd_epoch() {
+    fn reinstated_fence_records_the_newer_osd_epoch() {
         let map = crate::testing::led_by(&map_of(&["a", "b"]), "a");
         let client = addr("b");
         let map = without(&map, "b");
@@ -138,10 +138,11 @@ mod tests {
             crate::change::daemon::fenced(map, origin, std::slice::from_ref(&client), 5)
         });
         let origin = origin(Epoch(99), START);
-        let back = |map: &LusMap| reinstate(map, &origin, std::slice::from_ref(&client), 8).unwrap();
-        let (after, told) = made(&map, back(&map)).unwrap();
+        let reinstate_fence =
+            |map: &LusMap| reinstate(map, &origin, std::slice::from_ref(&client), 8).unwrap();
+        let (after, logged) = apply_change(&map, reinstate_fence(&map)).unwrap();
         assert_eq!(after.fenced_at(&client), Some(8));
-        assert!(told[0].1.contains("restored"), "{told:?}");
-        assert!(made(&after, back(&after)).is_none());
+        assert!(logged[0].1.contains("restored"), "{logged:?}");
+        assert!(apply_change(&after, reinstate_fence(&after)).is_none());
     }
 }

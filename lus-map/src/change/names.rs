@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn the_feature_lasts_from_the_first_name_to_the_last() {
+    fn feature_is_required_while_any_extended_name_exists() {
         let map = with_store();
         assert!(!is_required(&map));
         let map = then(&map, 0, |map, origin| host::add(map, origin, &iqn(STORE), &iqn(AIX)));
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_of_a_kind_that_older_releases_skip() {
+    fn extended_names_use_keys_that_older_releases_skip() {
         let map = then(&with_store(), 0, |map, origin| host::add(map, origin, &iqn(STORE), &iqn(AIX)));
         let entries: Vec<_> = map.raw_entries().map(|(key, raw)| (key.to_string(), raw)).collect();
         assert!(entries.iter().any(|(key, _)| *key == format!("ext.host.{STORE}/{AIX}")));
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn older_daemons_and_unfinished_upgrades_refuse_the_first_name() {
+    fn older_daemons_and_unfinished_upgrades_block_extended_names() {
         let add =
             |map: &LusMap, name| host::add(map, &origin(map.epoch().next(), START), &iqn(STORE), &iqn(name));
         let mixed = with_writer_of_b(&with_store(), EXTENDED_NAMES_WRITER - 1);

@@ -264,7 +264,7 @@ mod tests {
         counts
     }
 
-    /// As the leader, at some milliseconds; the number of units that moved.
+    /// Runs one rebalance step as the leader, `ms` after `START`. Returns the number of LUs moved.
     fn balance(map: &mut LusMap, ms: u64) -> usize {
         let origin = origin(map.epoch().next(), Timestamp(START.0 + ms * 1000))
             .with_leader_term(map.meta().leader_term);
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn units_go_back_a_few_at_a_time() {
+    fn rebalance_moves_lus_in_limited_batches() {
         let mut map = with_units(&led_by(&map_of(&["a"]), "a"), 60);
         map = crate::testing::registered(&map, "b", crate::testing::addr("b"));
         assert_eq!(balance(&mut map, 59_999), 0, "not up for long enough");
@@ -295,53 +295,57 @@ mod tests {
         );
         assert!(steps.windows(2).all(|pair| pair[1].0 - pair[0].0 == 5_000), "{steps:?}");
         let wanted = |p: &Placement| *map.preferred_owner(p).unwrap() == p.owner;
-        assert!(map.placements().all(wanted), "each is where it belongs");
+        assert!(map.placements().all(wanted), "each LU is on its preferred owner");
         assert!((20..40).contains(&counts(&map)["b"]), "{:?}", counts(&map));
     }
 
     #[test]
-    fn who_cannot_serve_a_unit_does_not_get_it() {
+    fn lu_is_not_placed_on_a_daemon_that_refused_it() {
         let map = with_units(&led_by(&map_of(&["a", "b", "c"]), "a"), 30);
-        let of = |map: &LusMap, name| -> Vec<LuId> {
+        let lus_of = |map: &LusMap, name| -> Vec<LuId> {
             map.placements().filter(|at| at.owner == id(name)).map(|at| at.lu).collect()
         };
-        let (mine, b) = (of(&map, "b"), start(&map, "b"));
-        assert!(mine.len() > 3);
-        // The first has no holder, the others are held by a.
-        let units: Vec<_> = mine.iter().enumerate().map(|(n, lu)| (*lu, (n > 0).then(|| id("a")))).collect();
+        let (lus_of_b, b) = (lus_of(&map, "b"), start(&map, "b"));
+        assert!(lus_of_b.len() > 3);
+        // The first LU has no holder; daemon a holds the others.
+        let units: Vec<_> =
+            lus_of_b.iter().enumerate().map(|(n, lu)| (*lu, (n > 0).then(|| id("a")))).collect();
         let refuse_all = |map: &LusMap, origin: &Origin| refuse(map, origin, &b, &units, "no caps");
         let mut refused = then(&map, 0, refuse_all);
-        assert_eq!(of(&refused, "b"), []);
-        assert!(mine[1..].iter().all(|lu| refused.placement(lu).unwrap().owner == id("a")), "whose they are");
+        assert_eq!(lus_of(&refused, "b"), []);
+        assert!(
+            lus_of_b[1..].iter().all(|lu| refused.placement(lu).unwrap().owner == id("a")),
+            "the LUs return to their holder"
+        );
         for ms in (60_000..200_000).step_by(5000) {
             balance(&mut refused, ms);
         }
-        assert_eq!(of(&refused, "b"), [], "they do not come back");
-        // A failover leaves it out as well, as long as there is another one.
+        assert_eq!(lus_of(&refused, "b"), [], "refused LUs do not move back");
+        // Failover also skips b, as long as another daemon is available.
         let failed = without(&refused, "c");
-        assert!(!of(&failed, "b").iter().any(|lu| mine.contains(lu)));
-        // It can, or another start of it might.
-        let mut accepted = then(&refused, 0, |map, origin| accept(map, origin, &b, &mine));
+        assert!(!lus_of(&failed, "b").iter().any(|lu| lus_of_b.contains(lu)));
+        // The LUs return once b accepts them or restarts.
+        let mut accepted = then(&refused, 0, |map, origin| accept(map, origin, &b, &lus_of_b));
         let mut registered = crate::testing::registered(&refused, "b", "10.0.0.9:0/9".parse().unwrap());
         for map in [&mut accepted, &mut registered] {
             for ms in (60_000..200_000).step_by(5000) {
                 balance(map, ms);
             }
-            assert_eq!(of(map, "b"), mine);
+            assert_eq!(lus_of(map, "b"), lus_of_b);
         }
-        // Nobody else is there: it stays, and that is said once.
+        // With no other daemon available the LUs stay on b, and a repeated refusal changes nothing.
         let mut alone = without(&map, "c");
         alone = then(&alone, 0, |map, origin| daemon::drain(map, origin, &id("a")));
-        let left: Vec<_> = of(&alone, "b").into_iter().map(|lu| (lu, None)).collect();
+        let left: Vec<_> = lus_of(&alone, "b").into_iter().map(|lu| (lu, None)).collect();
         alone = then(&alone, 0, |map, origin| refuse(map, origin, &b, &left, "no caps"));
-        assert_eq!(of(&alone, "b").len(), 30);
+        assert_eq!(lus_of(&alone, "b").len(), 30);
         let again = refuse(&alone, &origin(alone.epoch().next(), START), &b, &left, "no caps").unwrap();
         assert!(matches!(again, Change::Already { .. }));
     }
 
     #[test]
-    fn a_failover_takes_as_many_steps_as_it_needs() {
-        // More units than go into one step, on the daemon that dies.
+    fn large_failover_is_split_into_several_steps() {
+        // The failing daemon owns more LUs than one step can move.
         let map = led_by(&map_of(&["a", "b", "c"]), "a");
         let mut raw: Vec<(String, Vec<u8>)> =
             map.raw_entries().map(|(key, raw)| (key.to_string(), raw.to_vec())).collect();
@@ -367,7 +371,7 @@ mod tests {
         let map = then(&map, 0, failover);
         assert_eq!(counts(&map).get("b"), None);
         assert!(counts(&map).values().all(|units| *units > count / 3), "{:?}", counts(&map));
-        // A drain as well.
+        // A drain is split into steps too.
         let mut map = map;
         let mut steps = 0;
         while counts(&map).contains_key("c") {
@@ -377,6 +381,6 @@ mod tests {
         assert_eq!(steps, 2);
         let start = start(&map, "a");
         let left = then(&map, 0, |map, origin| daemon::leave(map, origin, (&start.id, start.up_from)));
-        assert_eq!(counts(&left)["a"], count, "nobody else may have them");
+        assert_eq!(counts(&left)["a"], count, "no other daemon is eligible");
     }
 }

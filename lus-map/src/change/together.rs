@@ -54,7 +54,7 @@ mod tests {
     fn intents() -> [Intent; 3] {
         let iqn: Iqn = TARGET.parse().unwrap();
         let web: Iqn = "iqn.1994-05.com.redhat:web1".parse().unwrap();
-        let ask = lun::MapLun {
+        let request = lun::MapLun {
             target: iqn.clone(),
             lu: "null:u0".parse().unwrap(),
             lun: None,
@@ -66,12 +66,12 @@ mod tests {
         [
             Box::new(move |map, origin| target::create(map, origin, &of_target, false)),
             Box::new(move |map, origin| host::add(map, origin, &of_host, &web)),
-            Box::new(move |map, origin| lun::map(map, origin, &ask, &Logins::default())),
+            Box::new(move |map, origin| lun::map(map, origin, &request, &Logins::default())),
         ]
     }
 
     #[test]
-    fn one_epoch_for_all() {
+    fn combined_changes_are_committed_in_one_epoch() {
         let before = with_units(&map_of(&["a"]), 1);
         let after = then(&before, 0, |map, origin| together(map, origin, "import", "done", intents()));
         assert_eq!(after.epoch(), before.epoch().next());
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_refused_refuses_all() {
+    fn one_refused_change_fails_the_whole_batch() {
         let map = map_of(&["a"]);
         let origin = crate::testing::origin(map.epoch().next(), map.modified());
         let refused = together(&map, &origin, "import", "done", intents()).unwrap_err();

@@ -95,7 +95,7 @@ mod tests {
         "iqn.2026-11.com.example:store".parse().unwrap()
     }
 
-    /// Of daemons a and b; b is of an older version, with this writer level.
+    /// A map with daemons a and b, where b runs an older version with the given writer level.
     fn mixed(writer: u32) -> LusMap {
         let map = then(&map_of(&["a", "b"]), 0, |map, origin| target::create(map, origin, &store(), false));
         then(&map, 0, |map, origin| {
@@ -110,10 +110,10 @@ mod tests {
         registered(map, "b", "10.0.0.9:0/2".parse().unwrap())
     }
 
-    /// A change that asks for writer level 5.
+    /// A change that requires writer level 5.
     fn add_group(map: &LusMap, origin: &Origin) -> Result<Change, Refusal> {
-        let knowledge = group::QuarantineContext { logins: &crate::Logins::default(), deleted: false };
-        group::add(map, origin, &store(), &"esx".parse().unwrap(), &[], knowledge)
+        let quarantine = group::QuarantineContext { logins: &crate::Logins::default(), deleted: false };
+        group::add(map, origin, &store(), &"esx".parse().unwrap(), &[], quarantine)
     }
 
     fn now(map: &LusMap) -> Origin {
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn new_formats_wait_for_the_finish() {
+    fn new_formats_are_refused_until_the_upgrade_is_finished() {
         let started = upgraded(&then(&mixed(0), 0, start));
         assert_eq!(started.upgrade_writer_limit(), Some(FIRST_WRITER));
         assert!(matches!(start(&started, &now(&started)), Ok(Change::Already { .. })), "the level stays");
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_oldest_daemon_knows_is_written() {
+    fn upgrade_allows_formats_up_to_the_oldest_daemons_writer_level() {
         for (writer, allowed) in [(4, false), (5, true)] {
             let started = then(&mixed(writer), 0, start);
             assert_eq!(add_group(&started, &now(&started)).is_ok(), allowed, "{writer}");
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_a_new_format_can_be_changed() {
+    fn entity_already_in_a_new_format_can_be_changed_during_an_upgrade() {
         let started = then(&then(&mixed(0), 0, add_group), 0, start);
         let opened = then(&started, 0, |map, origin| {
             let mut draft = Draft::new(map, origin);
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_daemon_holds_up_the_finish_also_while_it_is_down() {
+    fn old_daemon_blocks_finishing_the_upgrade_even_while_down() {
         let started = led_by(&then(&mixed(0), 0, start), "a");
         for map in [without(&started, "b"), started] {
             assert_eq!(finish(&map, &now(&map), "1", false), Err(Refusal::NotUpgraded(vec![id("b")])));

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_replaces_inferred_lines_of_its_lu_whatever_their_wording() {
+    fn daemon_report_replaces_inferred_lines_of_its_lu_regardless_of_wording() {
         let mut checks = vec![
             inferred(Code::LuStarting, &[(1, "reworded")]),
             inferred(Code::LuSuspect, &[(1, "reworded")]),
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_lock_is_shown_once_whatever_its_wording() {
+    fn foreign_lock_is_shown_once_regardless_of_wording() {
         let mut checks = vec![inferred(Code::ForeignHolder, &[(1, "reworded")])];
         let reports = from_a([1, 2].map(|n| report(Code::ForeignHolder, n, "null:u1: locked")).into());
         merge_reports(&mut checks, &map(), &reports);
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn the_manager_is_told_which_lines_a_report_replaces() {
+    fn only_replaceable_lines_are_marked_as_superseded_by_reports() {
         let replaced = |code| {
             let check = inferred(code, &[(1, "reworded")]);
             superseded_by(&map(), &check, &check.detail[0])
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_found_by_its_field_whatever_the_wording() {
+    fn reports_are_matched_to_a_host_by_field_not_by_text() {
         let host = HealthSubject::Host { initiator: "iqn.a:web".into(), target: None, key: String::new() };
         let text = "reworded, and mentions iqn.a:db";
         let reports = from_a(vec![ReportedCheck::new(Code::HostRefused, &host, Timestamp(0), text)]);
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn silent_daemons_and_clock_skew() {
+    fn unresponsive_daemons_and_clock_skew_raise_warnings() {
         let daemons = DaemonReports {
             silent: vec!["a".parse().unwrap()],
             unnamed: 1,

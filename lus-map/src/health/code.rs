@@ -367,14 +367,14 @@ mod tests {
     use crate::testing::{map_of, with_units};
 
     #[test]
-    fn every_code_has_a_row_of_its_own() {
+    fn every_code_has_a_unique_name_a_cause_and_a_remedy() {
         for (index, code) in Code::ALL.iter().enumerate() {
             assert_eq!(Code::from_name(code.name()), Some(*code));
             assert!(code.name().starts_with("LUS_"), "{code}");
             assert!(!code.cause().is_empty() && !code.remedy().is_empty(), "{code}");
             assert!(
                 Code::ALL[..index].iter().all(|other| other.name() != code.name()),
-                "{code} stands twice"
+                "duplicate code {code}"
             );
         }
         assert_eq!(Code::DaemonDown.summary(1), "1 daemon is down");
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_outlives_its_reader() {
+    fn report_round_trips_and_tolerates_newer_versions() {
         let lu = LuId(uuid::Uuid::from_u128(7));
         let long = "é".repeat(TEXT_BYTES_MAX);
         let reported = ReportedCheck::new(Code::LuSilent, &HealthSubject::Lu(lu), Timestamp(5), &long);
@@ -392,7 +392,7 @@ mod tests {
         let report = Report { troubles: vec![reported], more: 2 };
         let json = serde_json::to_string(&report).unwrap();
         assert_eq!(serde_json::from_str::<Report>(&json).unwrap(), report);
-        // What a later version may say, and leave out.
+        // A newer version may add codes and fields, and omit optional fields.
         let later: Report =
             serde_json::from_str(r#"{"troubles":[{"code":"LUS_NEW","text":"x","colour":"red"}],"much":1}"#)
                 .unwrap();
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn units_get_their_names() {
+    fn with_names_adds_lu_names_and_drops_unknown_lus() {
         let map = with_units(&map_of(&["a"]), 1);
         let about = |n| HealthSubject::Lu(LuId(uuid::Uuid::from_u128(n)));
         let of = |about: &HealthSubject| ReportedCheck::new(Code::LuSilent, about, Timestamp(5), "hangs");

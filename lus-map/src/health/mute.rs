@@ -141,14 +141,14 @@ mod tests {
     }
 
     #[test]
-    fn a_sticky_one_ends_by_its_time_alone() {
+    fn sticky_mute_ends_only_when_it_expires() {
         let mute = Mute::sticky("LUS_DAEMON_DOWN", Some(Timestamp(101)));
         assert!(mute.is_active(&[], NOW) && mute.is_active(&[check(&[A])], NOW));
         assert!(!mute.is_active(&[check(&[A])], Timestamp(101)));
     }
 
     #[test]
-    fn stored() {
+    fn mute_round_trips_only_under_its_own_code() {
         for mute in [Mute::for_check(&check(&[A, B]), Some(NOW)), Mute::sticky("LUS_DAEMON_DOWN", None)] {
             assert_eq!(Mute::decode("LUS_OTHER", &mute.encode()), None);
             assert_eq!(Mute::decode("LUS_DAEMON_DOWN", &mute.encode()), Some(mute));

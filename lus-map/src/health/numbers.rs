@@ -48,13 +48,13 @@ mod tests {
     use crate::value::id::Lun;
 
     #[test]
-    fn a_target_that_nears_the_end_of_windows_is_named() {
+    fn warning_is_raised_when_lun_numbers_near_the_windows_limit() {
         let iqn: Iqn = "iqn.2026-11.io.lus:t".parse().unwrap();
         let mut now =
             then(&with_units(&first(), 241), 0, |map, origin| target::create(map, origin, &iqn, true));
         for n in 0..241 {
             assert_eq!(lun_high(&now).is_some(), n >= 239, "{n} are taken");
-            let ask = MapLun {
+            let request = MapLun {
                 target: iqn.clone(),
                 lu: format!("null:u{n}").parse().unwrap(),
                 host: None,
@@ -62,7 +62,7 @@ mod tests {
                 deleted: false,
                 read_only: false,
             };
-            now = then(&now, 0, |before, origin| map(before, origin, &ask, &Logins::default()));
+            now = then(&now, 0, |before, origin| map(before, origin, &request, &Logins::default()));
         }
         assert!(
             lun_high(&now).unwrap().lines()[0]

@@ -137,7 +137,7 @@ mod tests {
     use crate::value::time::Timestamp;
 
     #[test]
-    fn golden() {
+    fn overview_json_matches_the_expected_output() {
         let map = without(&led_by(&with_units(&map_of(&["a", "b"]), 2), "a"), "b");
         let found = health(&map, [], Timestamp(START.0 + 3_600_000_000));
         let json = serde_json::to_value(Overview::new(&map, ".lus", &found)).unwrap();
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_bounded() {
+    fn overview_limits_the_number_and_length_of_detail_lines() {
         let lines = vec![Detail::new(Subject::Cluster, "é".repeat(TEXT_BYTES_MAX)); LINES_MAX + 3];
         let check = HealthCheck::from_details(Code::LuNoOwner, lines).unwrap();
         let overview = Overview::new(&map_of(&["a"]), ".lus", &[check]);

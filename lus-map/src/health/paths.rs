@@ -146,7 +146,7 @@ mod tests {
     use crate::value::id::Epoch;
 
     #[test]
-    fn a_host_without_a_portal_is_named() {
+    fn host_without_a_usable_portal_is_reported() {
         let [iqn, host]: [crate::value::id::Iqn; 2] =
             ["t", "h"].map(|name| format!("iqn.2026-11.io.lus:{name}").parse().unwrap());
         let map = ["a", "b"].iter().zip(1..).fold(map_of(&["a", "b"]), |map, (name, n)| {
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_with_one_path_is_named_while_there_are_others() {
+    fn single_path_host_is_reported_if_other_daemons_are_up() {
         let map = led_by(&map_of(&["a", "b"]), "a");
         let iqn: crate::value::id::Iqn = "iqn.2026-11.io.lus:t".parse().unwrap();
         let map = then(&map, 0, |map, origin| target::create(map, origin, &iqn, true));
@@ -192,7 +192,7 @@ mod tests {
         let later = Timestamp(START.0 + 60_000_000);
         let found = one_path(&map, &logins, later).unwrap();
         assert_eq!(found.lines(), ["one has logged in to target iqn.2026-11.io.lus:t at lus.a only"]);
-        assert_eq!(one_path(&map, &logins, Timestamp(later.0 - 1)), None, "it may be about to");
+        assert_eq!(one_path(&map, &logins, Timestamp(later.0 - 1)), None, "the host may still be logging in");
         assert_eq!(one_path(&without(&map, "b"), &logins, later), None, "there is one daemon only");
     }
 }

@@ -8,7 +8,7 @@ use crate::record::Holder;
 use crate::testing::{START, id, led_by, map_of, registered, start, then, with_units, without};
 use crate::value::id::{ClientAddr, Epoch};
 
-/// Long after all that the maps of the tests say.
+/// One hour after `START`, when all grace periods have expired.
 fn later() -> Timestamp {
     Timestamp(START.0 + 3_600_000_000)
 }
@@ -17,63 +17,63 @@ fn codes(checks: &[HealthCheck]) -> Vec<&str> {
     checks.iter().map(|check| &*check.code).collect()
 }
 
-fn bare(map: &LusMap) -> Vec<HealthCheck> {
+fn map_checks(map: &LusMap) -> Vec<HealthCheck> {
     health(map, [], later())
 }
 
 #[test]
-fn nothing_wrong_says_nothing() {
+fn healthy_map_has_no_checks() {
     let map = led_by(&map_of(&["a", "b"]), "a");
-    assert_eq!(bare(&map), []);
+    assert_eq!(map_checks(&map), []);
     assert_eq!(status(&[]), "HEALTH_OK");
-    assert_eq!(bare(&crate::testing::first()), [], "a new map is well");
+    assert_eq!(map_checks(&crate::testing::first()), [], "a new map is healthy");
 }
 
 #[test]
-fn daemons_that_are_down() {
+fn down_daemons_are_a_warning_and_an_error_if_none_is_up() {
     let map = without(&led_by(&map_of(&["a", "b", "c"]), "a"), "b");
-    let checks = bare(&map);
+    let checks = map_checks(&map);
     assert_eq!(codes(&checks), ["LUS_DAEMON_DOWN"]);
     assert_eq!(
         checks[0].to_string(),
         "[WRN] LUS_DAEMON_DOWN: 1 daemon is down\n    lus.b is down since epoch 6; start it, or remove it permanently: lus daemon rm b"
     );
     let map = then(&map, 0, |map, origin| daemon::retire(map, origin, (&id("c"), start(map, "c").up_from)));
-    let checks = bare(&map);
+    let checks = map_checks(&map);
     assert_eq!(checks[0].summary, "2 daemons are down");
     assert_eq!(
         checks[0].lines()[1],
         "lus.c shut down cleanly in epoch 7; start it, or remove it permanently: lus daemon rm c"
     );
     let map = then(&map, 0, |map, origin| daemon::retire(map, origin, (&id("a"), start(map, "a").up_from)));
-    let checks = bare(&map);
+    let checks = map_checks(&map);
     assert_eq!((codes(&checks), checks[0].severity), (vec!["LUS_DAEMON_DOWN"], Severity::Err));
     assert_eq!(status(&checks), "HEALTH_ERR");
 }
 
 #[test]
-fn nobody_leads() {
+fn missing_leader_raises_a_warning() {
     let map = map_of(&["a", "b"]);
-    assert_eq!(codes(&bare(&map)), ["LUS_NO_LEADER"]);
+    assert_eq!(codes(&map_checks(&map)), ["LUS_NO_LEADER"]);
     let again = registered(&led_by(&map, "a"), "a", "10.0.0.97:0/2".parse().unwrap());
-    let checks = bare(&again);
+    let checks = map_checks(&again);
     assert_eq!(checks[0].lines(), ["the last leader, lus.a up_from 2, is not up"]);
     assert_eq!(status(&checks), "HEALTH_WARN");
 }
 
 #[test]
-fn flags_are_said_with_their_meaning() {
+fn set_flags_are_reported_with_an_explanation() {
     let map = led_by(&map_of(&["a"]), "a");
     let map = Flag::ALL.into_iter().fold(map, |map, flag| then(&map, 0, |m, o| flags::set(m, o, flag)));
-    let checks = bare(&map);
+    let checks = map_checks(&map);
     assert_eq!(codes(&checks), ["LUS_FLAG_SET"]);
     assert_eq!(checks[0].summary, "nofailover,nomove,noout flag(s) set");
     assert!(checks[0].lines()[2].starts_with("noout: logical units move back"), "{:?}", checks[0].detail);
 }
 
 #[test]
-fn flapping_is_said_for_its_time() {
-    // Three starts that never ended in order.
+fn flapping_warning_clears_after_ten_minutes() {
+    // Three restarts without a clean shutdown.
     let mut map = led_by(&map_of(&["a", "b"]), "a");
     for nonce in 2..5 {
         map = registered(&map, "b", format!("10.0.0.98:0/{nonce}").parse().unwrap());
@@ -93,9 +93,9 @@ fn flapping_is_said_for_its_time() {
 }
 
 #[test]
-fn units_without_an_owner_that_is_up() {
+fn lu_without_a_live_owner_is_an_error() {
     let map = with_units(&crate::testing::first(), 2);
-    let checks = bare(&map);
+    let checks = map_checks(&map);
     assert_eq!(codes(&checks), ["LUS_LU_NO_OWNER"]);
     assert_eq!(
         checks[0].to_string(),
@@ -104,11 +104,11 @@ fn units_without_an_owner_that_is_up() {
     );
     let map = registered(&map, "a", "10.0.0.97:0/1".parse().unwrap());
     let map = then(&map, 0, |map, origin| daemon::retire(map, origin, (&id("a"), start(map, "a").up_from)));
-    assert_eq!(bare(&map)[1].lines()[0], "null:u0 is placed on lus.a, which is not up");
+    assert_eq!(map_checks(&map)[1].lines()[0], "null:u0 is placed on lus.a, which is not up");
 }
 
 #[test]
-fn units_that_their_owner_does_not_serve() {
+fn lu_not_served_by_its_owner_is_an_error_after_the_grace_period() {
     let map = with_units(&led_by(&map_of(&["a"]), "a"), 1);
     let lu = LuId(Uuid::from_u128(1));
     let client: ClientAddr = "10.0.1.1:0/1".parse().unwrap();
@@ -116,9 +116,9 @@ fn units_that_their_owner_does_not_serve() {
         |name: &str, up_from| Holder { daemon: id(name), up_from: Epoch(up_from), addr: client.clone() };
     let new = LuRecord::new(lu);
     let serving = new.claim(&holder("a", 2)).unwrap();
-    let says = |record: Option<&LuRecord>, now| health(&map, [(lu, record.cloned())], now);
-    assert_eq!(says(Some(&serving), later()), []);
-    assert_eq!(says(Some(&serving.begin_move(&id("b")).unwrap()), later()), []);
+    let checks_for = |record: Option<&LuRecord>, now| health(&map, [(lu, record.cloned())], now);
+    assert_eq!(checks_for(Some(&serving), later()), []);
+    assert_eq!(checks_for(Some(&serving.begin_move(&id("b")).unwrap()), later()), []);
     let other = new.claim(&holder("b", 2)).unwrap();
     let older = new.claim(&holder("a", 1)).unwrap();
     let lost = serving.lose(&holder("a", 2)).unwrap();
@@ -133,7 +133,7 @@ fn units_that_their_owner_does_not_serve() {
         (Some(&lost), "lus.a up_from 2 (10.0.1.1:0/1) lost it"),
         (Some(&released), "no daemon has held it since it was released"),
     ] {
-        let checks = says(record, later());
+        let checks = checks_for(record, later());
         assert_eq!(
             checks[0].to_string(),
             format!(
@@ -142,21 +142,21 @@ fn units_that_their_owner_does_not_serve() {
             )
         );
         assert_eq!(checks.len(), 1);
-        // It takes a moment.
-        assert_eq!(says(record, Timestamp(START.0 + 34_000_000)), []);
-        assert_eq!(codes(&says(record, Timestamp(START.0 + 35_000_000))), ["LUS_LU_NOT_SERVED"]);
+        // The error is raised only after the grace period.
+        assert_eq!(checks_for(record, Timestamp(START.0 + 34_000_000)), []);
+        assert_eq!(codes(&checks_for(record, Timestamp(START.0 + 35_000_000))), ["LUS_LU_NOT_SERVED"]);
     }
-    // A record of a unit that is gone says nothing.
+    // The record of a removed LU is ignored.
     assert_eq!(health(&map, [(LuId(Uuid::from_u128(9)), Some(other))], later()), []);
 }
 
 #[test]
-fn what_was_let_go_of_is_no_fault_of_its_owner() {
+fn released_lu_is_reported_as_released_not_as_unserved() {
     let image = crate::ImageSpec::new("rbd", "", "web1").unwrap();
     let (lu_id, name) = (LuId(Uuid::from_u128(1)), crate::LuName::Rbd(image.clone()));
-    let ask = lu::AddLu::new(lu_id, crate::Backend::Rbd { image, image_id: "ac1".to_owned() });
+    let request = lu::AddLu::new(lu_id, crate::Backend::Rbd { image, image_id: "ac1".to_owned() });
     let map = led_by(&map_of(&["a", "b"]), "a");
-    let map = then(&map, 0, |map, origin| lu::add(map, origin, &ask));
+    let map = then(&map, 0, |map, origin| lu::add(map, origin, &request));
     let map = then(&map, 0, |map, origin| lu::release(map, origin, &name));
     let checks = health(&map, [(lu_id, None)], later());
     assert_eq!(codes(&checks), ["LUS_LU_RELEASED"]);

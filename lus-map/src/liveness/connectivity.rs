@@ -183,79 +183,83 @@ mod tests {
     use super::*;
     use crate::testing::{led_by, map_of, start, without};
 
-    /// How long it is as `a` sees it.
+    /// How long each of `a`'s links has been in its current state.
     const SINCE: Duration = Duration::from_millis(100);
     const FRESH: Duration = Duration::from_millis(50);
 
-    /// What `a` sees: `b` as given; of the others, that they stand, and what they say of `b` since when.
-    fn sight(map: &LusMap, b: Reach, others: &[(&str, Duration, Reach)]) -> Connectivity {
-        let mut sight = Connectivity::default();
-        sight.own.insert(start(map, "b"), PeerStatus { reach: b, since: SINCE, cut: None });
-        for (other, age, says) in others {
-            sight.own.insert(start(map, other), PeerStatus { reach: Stands, since: SINCE, cut: None });
-            let reach = BTreeMap::from([(start(map, "b"), *says)]);
-            sight.reports.insert(start(map, other), PeerReport { age: *age, reach });
+    /// Daemon `a`'s view: its link to `b` has the given state, and its links to `others` are up. Each entry of `others` has a
+    /// name, the age of that daemon's report, and the state of its link to `b`.
+    fn view_of_a(map: &LusMap, b: Reach, others: &[(&str, Duration, Reach)]) -> Connectivity {
+        let mut view_of_a = Connectivity::default();
+        view_of_a.own.insert(start(map, "b"), PeerStatus { reach: b, since: SINCE, cut: None });
+        for (other, age, reported) in others {
+            view_of_a.own.insert(start(map, other), PeerStatus { reach: Stands, since: SINCE, cut: None });
+            let reach = BTreeMap::from([(start(map, "b"), *reported)]);
+            view_of_a.reports.insert(start(map, other), PeerReport { age: *age, reach });
         }
-        sight
+        view_of_a
     }
 
     #[test]
-    fn who_is_heard_and_reaches_rados_lives() {
+    fn peer_counts_as_heard_only_with_recent_heartbeats_and_rados_access() {
         let map = map_of(&["a", "b"]);
         let heard = |reach, since, cut| {
-            let mut sight = sight(&map, reach, &[]);
-            sight.own.insert(start(&map, "b"), PeerStatus { reach, since, cut });
-            !sight.heard().is_empty()
+            let mut view_of_a = view_of_a(&map, reach, &[]);
+            view_of_a.own.insert(start(&map, "b"), PeerStatus { reach, since, cut });
+            !view_of_a.heard().is_empty()
         };
         assert!(heard(Stands, FRESH, None));
-        assert!(!heard(Stands, PROBE_AFTER, None), "long ago");
-        assert!(!heard(Stands, FRESH, Some(FRESH)), "it says that it is cut off");
+        assert!(!heard(Stands, PROBE_AFTER, None), "the last heartbeat is too old");
+        assert!(!heard(Stands, FRESH, Some(FRESH)), "the peer reports losing RADOS");
         assert!(![Unknown, Broken, Silent, Refused].into_iter().any(|reach| heard(reach, FRESH, None)));
     }
 
     #[test]
-    fn who_is_cut_off_from_one_daemon_alone_is_parted() {
+    fn peer_that_only_others_can_reach_is_partitioned() {
         let map = map_of(&["a", "b", "c"]);
         let (a, b) = (start(&map, "a"), start(&map, "b"));
-        let parted = |own, says| sight(&map, own, &[("c", FRESH, says)]).is_partitioned(&map, &a, &b);
-        assert!(parted(Silent, Stands) && parted(Broken, Stands) && parted(Unknown, Stands));
-        assert!(!parted(Stands, Stands) && !parted(Silent, Silent) && !parted(Silent, Unknown));
+        let partitioned =
+            |own, reported| view_of_a(&map, own, &[("c", FRESH, reported)]).is_partitioned(&map, &a, &b);
+        assert!(partitioned(Silent, Stands) && partitioned(Broken, Stands) && partitioned(Unknown, Stands));
+        assert!(
+            !partitioned(Stands, Stands) && !partitioned(Silent, Silent) && !partitioned(Silent, Unknown)
+        );
     }
 
     #[test]
-    fn a_process_that_ended_is_found_by_who_asks_there() {
+    fn peer_that_refuses_connections_from_several_daemons_is_gone() {
         let map = map_of(&["a", "b", "c", "d"]);
         let (a, b) = (start(&map, "a"), start(&map, "b"));
-        let gone = |sight: Connectivity| !sight.gone(&map, &a).is_empty();
-        let found = sight(&map, Refused, &[("c", FRESH, Refused), ("d", FRESH, Broken)]);
+        let gone = |view_of_a: Connectivity| !view_of_a.gone(&map, &a).is_empty();
+        let found = view_of_a(&map, Refused, &[("c", FRESH, Refused), ("d", FRESH, Broken)]);
         assert_eq!(found.gone(&map, &a), [b]);
-        // A link that is cut with a reset, or one who has not looked yet; nobody who could tell; one who told long ago.
-        assert!(!gone(sight(&map, Refused, &[("c", FRESH, Refused), ("d", FRESH, Stands)])));
-        assert!(!gone(sight(&map, Refused, &[])));
-        assert!(!gone(sight(&map, Refused, &[("c", FRESH, Broken)])));
-        assert!(!gone(sight(&map, Refused, &[("c", REPORT_AGE_MAX * 2, Refused)])));
+        // Not enough evidence: another daemon still reaches b, no report confirms the refusal, or the report is too old.
+        assert!(!gone(view_of_a(&map, Refused, &[("c", FRESH, Refused), ("d", FRESH, Stands)])));
+        assert!(!gone(view_of_a(&map, Refused, &[])));
+        assert!(!gone(view_of_a(&map, Refused, &[("c", FRESH, Broken)])));
+        assert!(!gone(view_of_a(&map, Refused, &[("c", REPORT_AGE_MAX * 2, Refused)])));
         for other in [Unknown, Stands, Broken, Silent] {
-            assert!(!gone(sight(&map, other, &[("c", FRESH, Refused)])), "{other:?}");
+            assert!(!gone(view_of_a(&map, other, &[("c", FRESH, Refused)])), "{other:?}");
         }
         let map = without(&led_by(&map, "a"), "b");
-        assert!(sight(&map, Refused, &[("c", FRESH, Refused)]).gone(&map, &a).is_empty());
+        assert!(view_of_a(&map, Refused, &[("c", FRESH, Refused)]).gone(&map, &a).is_empty());
     }
 
     #[test]
-    fn who_refuses_one_alone_is_asked_for() {
+    fn refused_connection_makes_a_peer_suspect_unless_another_daemon_reaches_it() {
         let map = map_of(&["a", "b", "c"]);
         let suspects =
-            |others: &[_]| sight(&map, Refused, others).suspects(&map, &start(&map, "a"), true).len();
+            |others: &[_]| view_of_a(&map, Refused, others).suspects(&map, &start(&map, "a"), true).len();
         assert_eq!(suspects(&[]), 1);
         assert_eq!(suspects(&[("c", FRESH, Broken)]), 1);
         assert_eq!(suspects(&[("c", FRESH, Stands)]), 0);
     }
 
     #[test]
-    fn who_says_that_it_is_cut_off_is_asked_for() {
+    fn peer_that_reports_losing_rados_is_suspect() {
         let map = map_of(&["a", "b", "c"]);
         let b = start(&map, "b");
-        let mut seen = sight(&map, Stands, &[("c", FRESH, Stands)]);
+        let mut seen = view_of_a(&map, Stands, &[("c", FRESH, Stands)]);
         assert!(seen.suspects(&map, &start(&map, "a"), true).is_empty());
         seen.own.insert(b.clone(), PeerStatus { reach: Stands, since: SINCE, cut: Some(FRESH) });
         assert!(seen.suspects(&map, &start(&map, "a"), true).contains(&b));
@@ -264,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn doubt_begins_before_the_silence() {
+    fn peer_is_doubted_before_the_heartbeat_grace_expires() {
         let map = map_of(&["a", "b"]);
         let b = start(&map, "b");
         let doubted = |reach, since| {
@@ -279,10 +283,10 @@ mod tests {
     }
 
     #[test]
-    fn silence_needs_a_majority() {
+    fn silent_peer_is_suspect_only_if_a_majority_agrees() {
         let suspects = |names: &[&str], reach, others: &[_]| {
             let map = map_of(names);
-            !sight(&map, reach, others).suspects(&map, &start(&map, "a"), true).is_empty()
+            !view_of_a(&map, reach, others).suspects(&map, &start(&map, "a"), true).is_empty()
         };
         assert!(suspects(&["a", "b"], Silent, &[]));
         assert!(!suspects(&["a", "b", "c"], Silent, &[]));
@@ -300,19 +304,20 @@ mod tests {
     }
 
     proptest! {
-        /// Whom one of those that I reach still reaches has not ended, whatever the others say; whom I never reached is no suspect.
+        /// A peer that another connected daemon still reaches is never declared gone. A peer that was never reached is not a
+        /// suspect.
         #[test]
-        fn a_cut_link_is_no_death(
+        fn single_cut_link_does_not_mark_a_peer_as_gone(
             mine in reach(),
-            says in proptest::collection::vec((0u64..3000, reach()), 3),
+            reported in proptest::collection::vec((0u64..3000, reach()), 3),
         ) {
             let map = map_of(&["a", "b", "c", "d", "e"]);
-            let report: Vec<_> = ["c", "d", "e"].into_iter().zip(&says)
+            let report: Vec<_> = ["c", "d", "e"].into_iter().zip(&reported)
                 .map(|(id, (age, reach))| (id, Duration::from_millis(*age), *reach)).collect();
-            let sight = sight(&map, mine, &report);
+            let view_of_a = view_of_a(&map, mine, &report);
             let a = start(&map, "a");
-            let (gone, suspects) = (!sight.gone(&map, &a).is_empty(), !sight.suspects(&map, &a, true).is_empty());
-            let reached = says.iter().filter(|(_, reach)| *reach == Stands).count();
+            let (gone, suspects) = (!view_of_a.gone(&map, &a).is_empty(), !view_of_a.suspects(&map, &a, true).is_empty());
+            let reached = reported.iter().filter(|(_, reach)| *reach == Stands).count();
             prop_assert!(!(gone && reached > 0));
             prop_assert!(!(suspects && (reached > 1 || mine == Refused && reached > 0)));
             prop_assert!(!(mine == Unknown || mine == Stands) || !(gone || suspects));

@@ -247,138 +247,155 @@ mod tests {
     const NOW: Duration = Duration::from_secs(100);
     const MOMENT: Duration = Duration::from_millis(20);
 
-    fn sight(map: &LusMap, b: Reach, c: Reach) -> Connectivity {
-        let mut sight = Connectivity::default();
+    fn view_of_a(map: &LusMap, b: Reach, c: Reach) -> Connectivity {
+        let mut view_of_a = Connectivity::default();
         let since = Duration::from_secs(1);
-        sight.own.insert(start(map, "b"), PeerStatus { reach: b, since, cut: None });
+        view_of_a.own.insert(start(map, "b"), PeerStatus { reach: b, since, cut: None });
         if map.daemons().count() > 2 {
-            sight.own.insert(start(map, "c"), PeerStatus { reach: Reach::Stands, since: MOMENT, cut: None });
+            view_of_a
+                .own
+                .insert(start(map, "c"), PeerStatus { reach: Reach::Stands, since: MOMENT, cut: None });
             let reach = [(start(map, "b"), c)].into();
-            sight.reports.insert(start(map, "c"), PeerReport { age: MOMENT, reach });
+            view_of_a.reports.insert(start(map, "c"), PeerReport { age: MOMENT, reach });
         }
-        sight
+        view_of_a
     }
 
-    fn roll(map: &LusMap, present: &[&str]) -> NotifyProbe {
+    fn probe_result(map: &LusMap, present: &[&str]) -> NotifyProbe {
         NotifyProbe { present: present.iter().map(|name| start(map, name)).collect(), unidentified: 0 }
     }
 
-    fn called(map: &LusMap, probe: Result<&NotifyProbe, ()>, took: Duration) -> HeartbeatDetector {
-        let mut evidence = HeartbeatDetector::new(start(map, "a"));
-        evidence.probe_completed(NOW, took, map, probe);
-        evidence.probe_started(NOW + took);
-        evidence
+    fn detector_after_probe(
+        map: &LusMap,
+        probe: Result<&NotifyProbe, ()>,
+        took: Duration,
+    ) -> HeartbeatDetector {
+        let mut detector = HeartbeatDetector::new(start(map, "a"));
+        detector.probe_completed(NOW, took, map, probe);
+        detector.probe_started(NOW + took);
+        detector
     }
 
     #[test]
-    fn a_process_that_ended_needs_no_roll() {
+    fn exited_process_is_declared_down_without_a_probe() {
         let map = map_of(&["a", "b", "c"]);
-        let evidence = HeartbeatDetector::new(start(&map, "a"));
-        let seen = sight(&map, Reach::Refused, Reach::Refused);
-        let [verdict] = &evidence.verdicts(NOW, &map, &seen)[..] else { panic!("one is dead") };
+        let detector = HeartbeatDetector::new(start(&map, "a"));
+        let seen = view_of_a(&map, Reach::Refused, Reach::Refused);
+        let [verdict] = &detector.verdicts(NOW, &map, &seen)[..] else { panic!("expected one verdict") };
         assert_eq!((verdict.daemon.as_str(), verdict.up_from), ("b", start(&map, "b").up_from));
-        assert!(evidence.verdicts(NOW, &without(&led_by(&map, "a"), "b"), &seen).is_empty(), "it is known");
+        assert!(
+            detector.verdicts(NOW, &without(&led_by(&map, "a"), "b"), &seen).is_empty(),
+            "b is already down in the map"
+        );
         let nofailover = then(&map, 0, |map, origin| flags::set(map, origin, Flag::NoFailover));
-        assert!(evidence.verdicts(NOW, &nofailover, &seen).is_empty());
-        assert!(!evidence.needs_probe(NOW, &nofailover, &seen));
+        assert!(detector.verdicts(NOW, &nofailover, &seen).is_empty());
+        assert!(!detector.needs_probe(NOW, &nofailover, &seen));
         let down = without(&led_by(&map, "b"), "a");
-        assert!(evidence.verdicts(NOW, &down, &seen).is_empty(), "who is down judges nobody");
+        assert!(detector.verdicts(NOW, &down, &seen).is_empty(), "a down daemon gives no verdicts");
     }
 
     #[test]
-    fn who_is_silent_is_dead_if_rados_does_not_hear_it_either() {
+    fn silent_peer_is_declared_down_only_if_it_also_misses_the_rados_probe() {
         let map = map_of(&["a", "b", "c"]);
-        let silent = sight(&map, Reach::Silent, Reach::Silent);
+        let silent = view_of_a(&map, Reach::Silent, Reach::Silent);
         let dead =
-            |evidence: &HeartbeatDetector, now, seen: &Connectivity| evidence.verdicts(now, &map, seen).len();
+            |detector: &HeartbeatDetector, now, seen: &Connectivity| detector.verdicts(now, &map, seen).len();
         assert_eq!(dead(&HeartbeatDetector::new(start(&map, "a")), NOW, &silent), 0);
-        let absent = called(&map, Ok(&roll(&map, &["a", "c"])), PROBE_TIMEOUT);
+        let absent = detector_after_probe(&map, Ok(&probe_result(&map, &["a", "c"])), PROBE_TIMEOUT);
         let then = NOW + PROBE_TIMEOUT + PROBE_DURATION_TYPICAL;
         assert_eq!(dead(&absent, then, &silent), 1);
         assert_eq!(
-            dead(&absent, then, &sight(&map, Reach::Silent, Reach::Stands)),
+            dead(&absent, then, &view_of_a(&map, Reach::Silent, Reach::Stands)),
             0,
-            "another one hears it"
+            "c still reaches b"
         );
-        assert_eq!(dead(&absent, then, &sight(&map, Reach::Stands, Reach::Silent)), 0);
-        assert_eq!(dead(&absent, then + PROBE_AGE_MAX, &silent), 0, "that was long ago");
-        let mut cut = sight(&map, Reach::Stands, Reach::Stands);
+        assert_eq!(dead(&absent, then, &view_of_a(&map, Reach::Stands, Reach::Silent)), 0);
+        assert_eq!(dead(&absent, then + PROBE_AGE_MAX, &silent), 0, "the probe is too old");
+        let mut cut = view_of_a(&map, Reach::Stands, Reach::Stands);
         cut.own.get_mut(&start(&map, "b")).unwrap().cut = Some(PROBE_TIMEOUT * 2);
-        assert_eq!(dead(&absent, then, &cut), 1, "it says itself that it does not reach RADOS");
+        assert_eq!(dead(&absent, then, &cut), 1, "b reports losing RADOS");
         let mut late = silent.clone();
         late.own.insert(start(&map, "b"), PeerStatus { reach: Reach::Refused, since: MOMENT, cut: None });
         late.reports.clear();
-        assert_eq!(dead(&absent, then, &late), 0, "it was heard after the roll was called");
-        let old = NotifyProbe { unidentified: 1, ..roll(&map, &["a", "c"]) };
+        assert_eq!(dead(&absent, then, &late), 0, "b was reachable after the probe started");
+        let old = NotifyProbe { unidentified: 1, ..probe_result(&map, &["a", "c"]) };
         for (probe, took) in [
-            (Ok(&roll(&map, &["a", "b", "c"])), MOMENT),
-            (Ok(&roll(&map, &["c"])), PROBE_TIMEOUT),
+            (Ok(&probe_result(&map, &["a", "b", "c"])), MOMENT),
+            (Ok(&probe_result(&map, &["c"])), PROBE_TIMEOUT),
             (Ok(&old), PROBE_TIMEOUT),
-            (Ok(&roll(&map, &["a", "c"])), PROBE_DURATION_MAX + MOMENT),
+            (Ok(&probe_result(&map, &["a", "c"])), PROBE_DURATION_MAX + MOMENT),
             (Err(()), PROBE_TIMEOUT),
         ] {
             let then = NOW + took + PROBE_DURATION_TYPICAL;
-            assert_eq!(dead(&called(&map, probe, took), then, &silent), 0, "{probe:?} after {took:?}");
+            assert_eq!(
+                dead(&detector_after_probe(&map, probe, took), then, &silent),
+                0,
+                "{probe:?} after {took:?}"
+            );
         }
     }
 
     #[test]
-    fn one_answer_may_be_late() {
+    fn one_late_probe_reply_is_tolerated() {
         let map = map_of(&["a", "b"]);
-        let alone = roll(&map, &["a"]);
-        let dead = |evidence: &HeartbeatDetector, now, reach| {
-            evidence.verdicts(now, &map, &sight(&map, reach, Reach::Unknown)).len()
+        let alone = probe_result(&map, &["a"]);
+        let dead = |detector: &HeartbeatDetector, now, reach| {
+            detector.verdicts(now, &map, &view_of_a(&map, reach, Reach::Unknown)).len()
         };
-        let mut evidence = called(&map, Ok(&alone), PROBE_TIMEOUT);
+        let mut detector = detector_after_probe(&map, Ok(&alone), PROBE_TIMEOUT);
         let next = NOW + PROBE_TIMEOUT;
-        assert_eq!(dead(&evidence, next, Reach::Silent), 0);
-        assert_eq!(dead(&evidence, next, Reach::Refused), 1, "nobody is there");
+        assert_eq!(dead(&detector, next, Reach::Silent), 0);
+        assert_eq!(dead(&detector, next, Reach::Refused), 1, "b also refuses connections");
         assert_eq!(
-            dead(&evidence, next + PROBE_DURATION_TYPICAL, Reach::Silent),
+            dead(&detector, next + PROBE_DURATION_TYPICAL, Reach::Silent),
             1,
-            "it lets the next roll wait"
+            "the next probe is overdue too"
         );
-        evidence.probe_completed(next, MOMENT, &map, Ok::<_, ()>(&alone));
-        assert_eq!(dead(&evidence, next + MOMENT, Reach::Silent), 1, "it is not there again");
-        evidence.probe_completed(next, MOMENT, &map, Ok::<_, ()>(&roll(&map, &["a", "b"])));
-        assert_eq!(dead(&evidence, next + PROBE_DURATION_TYPICAL, Reach::Silent), 0);
+        detector.probe_completed(next, MOMENT, &map, Ok::<_, ()>(&alone));
+        assert_eq!(dead(&detector, next + MOMENT, Reach::Silent), 1, "b missed a second probe");
+        detector.probe_completed(next, MOMENT, &map, Ok::<_, ()>(&probe_result(&map, &["a", "b"])));
+        assert_eq!(dead(&detector, next + PROBE_DURATION_TYPICAL, Reach::Silent), 0);
 
         let later = NOW + PROBE_AGE_MAX * 10;
-        let mut evidence = called(&map, Ok(&alone), MOMENT);
-        evidence.probe_completed(later, PROBE_TIMEOUT, &map, Ok::<_, ()>(&alone));
-        assert_eq!(dead(&evidence, later + PROBE_TIMEOUT, Reach::Silent), 0, "it was late before, long ago");
+        let mut detector = detector_after_probe(&map, Ok(&alone), MOMENT);
+        detector.probe_completed(later, PROBE_TIMEOUT, &map, Ok::<_, ()>(&alone));
+        assert_eq!(
+            dead(&detector, later + PROBE_TIMEOUT, Reach::Silent),
+            0,
+            "an old missed probe does not count"
+        );
 
-        let hasty = Rules { grace: false, ..Rules::ALL };
-        let mut evidence = HeartbeatDetector::with_rules(start(&map, "a"), hasty);
-        evidence.probe_completed(NOW, PROBE_TIMEOUT, &map, Ok::<_, ()>(&alone));
-        assert_eq!(dead(&evidence, next, Reach::Silent), 1);
+        let no_grace = Rules { grace: false, ..Rules::ALL };
+        let mut detector = HeartbeatDetector::with_rules(start(&map, "a"), no_grace);
+        detector.probe_completed(NOW, PROBE_TIMEOUT, &map, Ok::<_, ()>(&alone));
+        assert_eq!(dead(&detector, next, Reach::Silent), 1);
     }
 
     #[test]
-    fn behind_a_cut_link_a_start_may_stand_still_as_behind_any_other() {
+    fn peer_behind_a_cut_link_keeps_the_full_grace_period_for_pauses() {
         let map = map_of(&["a", "b"]);
-        let (all, alone) = (roll(&map, &["a", "b"]), roll(&map, &["a"]));
+        let (all, alone) = (probe_result(&map, &["a", "b"]), probe_result(&map, &["a"]));
         for reach in [Reach::Silent, Reach::Refused] {
-            let mut seen = sight(&map, reach, Reach::Unknown);
+            let mut seen = view_of_a(&map, reach, Reach::Unknown);
             seen.own.get_mut(&start(&map, "b")).unwrap().since = Duration::from_secs(30);
-            let mut evidence = HeartbeatDetector::new(start(&map, "a"));
+            let mut detector = HeartbeatDetector::new(start(&map, "a"));
             let mut dead = |asked: Duration, took: Duration, probe: &NotifyProbe| {
-                evidence.probe_started(asked);
-                evidence.probe_completed(asked, took, &map, Ok::<_, ()>(probe));
-                evidence.probe_started(asked + took);
-                let at = |then: Duration| evidence.verdicts(then, &map, &seen).len();
+                detector.probe_started(asked);
+                detector.probe_completed(asked, took, &map, Ok::<_, ()>(probe));
+                detector.probe_started(asked + took);
+                let at = |then: Duration| detector.verdicts(then, &map, &seen).len();
                 (at(asked + took), at(asked + took + PROBE_DURATION_TYPICAL))
             };
-            assert_eq!(dead(NOW, PROBE_DURATION_MAX + MOMENT, &all), (0, 0), "late, and it lives");
+            assert_eq!(
+                dead(NOW, PROBE_DURATION_MAX + MOMENT, &all),
+                (0, 0),
+                "a late reply shows that b is alive"
+            );
             let pause = NOW + HEARTBEAT_GRACE * 2;
             assert_eq!(dead(pause, PROBE_TIMEOUT, &alone), (0, 0));
-            assert_eq!(dead(pause + PROBE_TIMEOUT, MOMENT, &all), (0, 0), "it goes on");
+            assert_eq!(dead(pause + PROBE_TIMEOUT, MOMENT, &all), (0, 0), "b has resumed");
             let death = pause + HEARTBEAT_GRACE;
-            assert_eq!(
-                dead(death, PROBE_DURATION_MAX, &alone),
-                (0, 1),
-                "one roll is not enough, however long it took"
-            );
+            assert_eq!(dead(death, PROBE_DURATION_MAX, &alone), (0, 1), "one missed probe is not enough");
             assert_eq!(dead(death, MOMENT, &all), (0, 0));
             assert_eq!(dead(death, PROBE_TIMEOUT, &alone), (0, 0));
             assert_eq!(dead(death + PROBE_TIMEOUT, PROBE_TIMEOUT, &alone), (1, 1));
@@ -386,37 +403,41 @@ mod tests {
             assert_eq!(
                 dead(death + HEARTBEAT_GRACE * 2, PROBE_TIMEOUT, &alone),
                 (0, 0),
-                "what was before tells nothing"
+                "earlier probes are discarded"
             );
         }
-        // It answered for another one's sake, and died a moment later: its link was well.
-        let mut evidence = HeartbeatDetector::new(start(&map, "a"));
-        let silent = sight(&map, Reach::Silent, Reach::Unknown);
+        // b answered a probe for another peer and died just afterwards. Its link was healthy, so it gets no extra grace.
+        let mut detector = HeartbeatDetector::new(start(&map, "a"));
+        let silent = view_of_a(&map, Reach::Silent, Reach::Unknown);
         let heard = HEARTBEAT_GRACE + silent.own[&start(&map, "b")].since;
-        evidence.probe_completed(NOW - heard + HEARTBEAT_INTERVAL, MOMENT, &map, Ok::<_, ()>(&all));
-        evidence.probe_completed(NOW - PROBE_TIMEOUT, PROBE_TIMEOUT, &map, Ok::<_, ()>(&alone));
-        evidence.probe_started(NOW);
-        assert_eq!(evidence.verdicts(NOW + PROBE_DURATION_TYPICAL, &map, &silent).len(), 1);
+        detector.probe_completed(NOW - heard + HEARTBEAT_INTERVAL, MOMENT, &map, Ok::<_, ()>(&all));
+        detector.probe_completed(NOW - PROBE_TIMEOUT, PROBE_TIMEOUT, &map, Ok::<_, ()>(&alone));
+        detector.probe_started(NOW);
+        assert_eq!(detector.verdicts(NOW + PROBE_DURATION_TYPICAL, &map, &silent).len(), 1);
     }
 
     #[test]
-    fn rados_is_asked_of_whom_it_concerns() {
+    fn probes_are_sent_only_by_responsible_daemons_and_are_rate_limited() {
         let map = map_of(&["a", "b", "c"]);
         let wants = |map: &LusMap, seen: &Connectivity| {
             HeartbeatDetector::new(start(map, "a")).needs_probe(NOW, map, seen)
         };
-        let silent = sight(&map, Reach::Silent, Reach::Silent);
+        let silent = view_of_a(&map, Reach::Silent, Reach::Silent);
         assert!(wants(&map, &silent));
         assert!(wants(&led_by(&map, "a"), &silent) && wants(&led_by(&map, "b"), &silent));
-        assert!(!wants(&led_by(&map, "c"), &silent), "c does it");
-        let well = sight(&map, Reach::Unknown, Reach::Stands);
-        assert!(!wants(&map, &well));
+        assert!(!wants(&led_by(&map, "c"), &silent), "the leader c sends the probe");
+        let healthy = view_of_a(&map, Reach::Unknown, Reach::Stands);
+        assert!(!wants(&map, &healthy));
         let wants = |present: &[&str], then| {
-            called(&map, Ok(&roll(&map, present)), MOMENT).needs_probe(NOW + MOMENT + then, &map, &silent)
+            detector_after_probe(&map, Ok(&probe_result(&map, present)), MOMENT).needs_probe(
+                NOW + MOMENT + then,
+                &map,
+                &silent,
+            )
         };
         assert!(!wants(&["a", "b", "c"], PROBE_AGE_MAX / 4));
         assert!(wants(&["a", "b", "c"], PROBE_AGE_MAX / 2));
-        assert!(!wants(&["a", "c"], PROBE_DURATION_TYPICAL / 2), "not without a pause");
+        assert!(!wants(&["a", "c"], PROBE_DURATION_TYPICAL / 2), "probes are rate limited");
         assert!(wants(&["a", "c"], PROBE_DURATION_TYPICAL), "b may have been late");
     }
 }

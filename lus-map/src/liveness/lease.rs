@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leases_as_text() {
+    fn lease_text_round_trips_and_malformed_text_is_rejected() {
         let lease = Lease::first(7).next();
         assert_eq!(lease.to_string(), "7 1");
         assert_eq!("7 1".parse(), Ok(lease));

@@ -284,7 +284,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_come_back() {
+    fn keys_round_trip_and_malformed_keys_are_rejected() {
         for text in [
             "meta",
             "leader",
@@ -330,9 +330,9 @@ mod tests {
         assert!(increment_key(Epoch(9)) < increment_key(Epoch(10)));
     }
 
-    /// Older programs do not know the kind, and refuse an increment whose keys are out of their order.
+    /// Older versions sort group keys as plain strings, and refuse an increment whose keys are out of order.
     #[test]
-    fn groups_sort_as_their_texts_do() {
+    fn group_keys_sort_in_string_order() {
         let group = |target: &str, name: &str| GroupKey {
             target: format!("iqn.2026-11.io.lus{target}").parse().unwrap(),
             name: name.parse().unwrap(),
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_key_fits() {
+    fn longest_key_is_within_the_size_limit() {
         let name = |c: &str| format!("iqn.2026-11.io.lus:{}", c.repeat(204)).parse::<Iqn>().unwrap();
         let key = LunKey { target: name("a"), lun: Lun::new(16383).unwrap(), host: Some(name("b")) };
         assert!(Key::Lun(key).to_string().len() <= KEY_BYTES_MAX);

@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_costs_what_changed() {
+    fn insert_copies_only_the_affected_chunk() {
         let mut table: Table<u32, u32> = (0..10_000).map(|n| (n, Arc::new(n))).collect();
         let before = table.clone();
         table.insert(5_000, Arc::new(1));

@@ -242,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_record_comes_back() {
+    fn logins_logouts_and_watermarks_round_trip() {
         let login = |target: &str, initiator: &str, daemon: &str| Login {
             target: target.parse().unwrap(),
             initiator: initiator.to_owned(),
@@ -269,7 +269,7 @@ mod tests {
         assert!(logins.for_target(&a.parse().unwrap()).eq(&all[..3]));
         assert!(logins.for_target(&longer.parse().unwrap()).eq(&all[3..]));
         assert_eq!(logins.watermark(&daemon), Some(Epoch(9)));
-        assert_eq!(logins.watermark(&InstanceKey { up_from: Epoch(4), ..daemon }), None, "another start");
+        assert_eq!(logins.watermark(&InstanceKey { up_from: Epoch(4), ..daemon }), None, "another instance");
         assert!(logins.load_entry(&all[0].omap_key(), &all[1].encode()).is_err());
         assert!(logins.load_entry("host.x", b"\xff").is_err());
     }

@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn the_heir_is_who_gets_the_unit() {
+    fn failover_target_predicts_the_next_owner() {
         use crate::testing::{id, led_by, map_of, then, with_units, without};
         let map = led_by(&with_units(&map_of(&["a", "b", "c"]), 30), "a");
         let (after, dead) = (without(&map, "b"), [id("b")].into());
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn logarithms() {
+    fn fixed_point_logarithm_matches_floating_point() {
         let one = 1u64 << LOG_FRACTION_BITS;
         assert_eq!(minus_log2(1 << 63), one);
         assert_eq!(minus_log2(1), 64 * one);
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn shares_follow_weights() {
+    fn lus_are_distributed_in_proportion_to_daemon_weights() {
         let ids = ids(4);
         let weights = [1000, 1000, 2000, 0];
         let mut counts = BTreeMap::new();
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_moves_only_what_was_lost() {
+    fn losing_a_daemon_moves_only_its_lus() {
         let ids = ids(5);
         let all = || ids.iter().map(|id| (id, 1000));
         let mut moved_to = BTreeMap::new();
@@ -198,9 +198,9 @@ mod tests {
         assert!(moved_to.values().all(|count| (400..600).contains(count)), "{moved_to:?}");
     }
 
-    /// A stored map holds choices of older programs: another choice today would move units tomorrow.
+    /// Stored maps contain placements chosen by older versions. Changing the hash would move LUs after an upgrade.
     #[test]
-    fn the_choice_is_fixed_for_ever() {
+    fn placement_hash_is_stable_across_versions() {
         let ids = ids(3);
         let pick = |lu| choose(&lu, ids.iter().map(|id| (id, 1000))).unwrap().as_str();
         let picks: Vec<&str> = units().take(12).map(pick).collect();

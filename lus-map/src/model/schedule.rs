@@ -217,7 +217,7 @@ impl Entity for Schedule {
 mod tests {
     use super::*;
 
-    /// 2026-11-21T03:00:00Z and the given number of minutes.
+    /// 2026-11-21T03:00:00Z plus the given number of minutes.
     fn at(minutes: u64) -> Timestamp {
         Timestamp(crate::testing::START.0 + minutes * 60_000_000)
     }

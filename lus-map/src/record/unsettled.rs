@@ -132,21 +132,25 @@ mod tests {
     }
 
     #[test]
-    fn the_next_holder_finds_it_and_tells_it_once() {
+    fn pending_unit_attentions_are_passed_only_to_the_next_holder() {
         let (a, b) = (holder(1), holder(2));
         let record = LuRecord::new(LU).claim(&a).unwrap().set_handover_state(&a, Some(nexus(9)), 2).unwrap();
         assert_eq!(record.unsettled, unsettled(0));
-        assert_eq!(record.min_writer, 1, "older programs may write it, and forget");
+        assert_eq!(record.min_writer, 1, "older versions may rewrite the record and drop this state");
         let left = record.release_with_state(&a, unsettled(2)).unwrap();
         let claimed = LuRecord::decode(&LU, &left.encode()).unwrap().claim(&b).unwrap();
         assert_eq!((&left.state, &claimed.unsettled), (&LuState::Released, &unsettled(2)));
         let fenced = Fenced { addr: b.addr, osd_epoch: 9 };
-        assert_eq!(claimed.take_over(&a, &fenced).unwrap().unsettled, unsettled(0), "it was told since");
+        assert_eq!(
+            claimed.take_over(&a, &fenced).unwrap().unsettled,
+            unsettled(0),
+            "the previous holder has reported the unit attentions"
+        );
         assert!(record.release_with_state(&holder(2), unsettled(2)).is_err());
     }
 
     #[test]
-    fn a_record_stays_readable_however_much_is_left() {
+    fn pending_unit_attentions_are_capped_so_the_record_stays_decodable() {
         let name = "n".repeat(NAME_BYTES_MAX);
         let mut many = unsettled(PENDING_ATTENTIONS_MAX + 1);
         many.untold.iter_mut().for_each(|untold| untold.nexus.initiator.clone_from(&name));
@@ -156,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_can_have_written_is_refused() {
+    fn invalid_handover_state_is_rejected() {
         let encode = |change: &dyn Fn(&mut pb::lu_record::Nexus)| {
             let (mut reserved, untold) = unsettled(1).encode();
             change(reserved.as_mut().unwrap());

@@ -544,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn iscsi_names() {
+    fn iscsi_names_are_validated_and_lowercased() {
         for good in [
             "iqn.2026-11.io.lus:demo",
             "iqn.2001-04.com.example",
@@ -584,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_bend_the_rfc_are_extended() {
+    fn names_that_violate_the_rfc_are_accepted_as_extended() {
         for name in [
             "iqn.localhost.hostid.7f000001",
             "iqn.2022-00.com.example:node1",
@@ -618,7 +618,7 @@ mod tests {
     }
 
     #[test]
-    fn unit_names() {
+    fn lu_names_are_validated() {
         for good in ["rbd/a", "rbd/ns/a", "ram:x", "null:x-1", "p/with space"] {
             assert_eq!(text::<LuName>(good).as_deref(), Ok(good));
         }
@@ -630,7 +630,7 @@ mod tests {
     }
 
     #[test]
-    fn client_addresses() {
+    fn client_addresses_are_validated_and_normalized() {
         assert_eq!(text::<ClientAddr>("v1:127.0.0.1:0/123").as_deref(), Ok("127.0.0.1:0/123"));
         assert_eq!(text::<ClientAddr>("[::1]:0/4294967295").as_deref(), Ok("[::1]:0/4294967295"));
         for bad in [
@@ -648,7 +648,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_and_ids() {
+    fn luns_wwns_and_ids_are_validated() {
         assert_eq!(text::<Lun>("16383").as_deref(), Ok("16383"));
         assert!(text::<Lun>("16384").is_err());
         assert!(text::<Lun>("-1").is_err());
@@ -671,7 +671,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_name_is_shortened_at_a_character() {
+    fn invalid_name_in_an_error_is_truncated_at_a_character_boundary() {
         let error = "\u{e9}".repeat(1000).parse::<Iqn>().unwrap_err();
         assert_eq!(error.text.len(), 256);
     }

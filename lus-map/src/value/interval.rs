@@ -108,7 +108,7 @@ mod tests {
         #![proptest_config(crate::testing::seeded(512))]
 
         #[test]
-        fn every_interval_survives_printing(seconds in Interval::MIN.0..=Interval::MAX.0) {
+        fn every_interval_round_trips_through_text(seconds in Interval::MIN.0..=Interval::MAX.0) {
             assert_eq!(Interval(seconds).to_string().parse(), Ok(Interval(seconds)));
         }
 

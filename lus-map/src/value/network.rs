@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn networks_and_addresses() {
+    fn networks_are_parsed_normalized_and_matched_against_addresses() {
         for (network, inside, outside) in [
             ("192.0.2.0/24", "192.0.2.255", "192.0.3.0"),
             ("192.0.2.7", "::ffff:192.0.2.7", "192.0.2.6"),
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_of_ceph() {
+    fn ceph_network_list_is_parsed_skipping_invalid_entries() {
         let list = Network::parse_list("10.1.0.7/16,0.0.0.0/33, nonsense; 2001:db8::/32");
         assert_eq!(list.iter().map(Network::to_string).collect::<Vec<_>>(), ["10.1.0.0/16", "2001:db8::/32"]);
     }

@@ -56,7 +56,7 @@ mod tests {
     use super::Timestamp;
 
     #[test]
-    fn civil_dates() {
+    fn timestamps_are_formatted_as_utc_dates() {
         for (micros, text) in [
             (0, "1970-01-01T00:00:00.000000+0000"),
             (951_782_400_000_000, "2000-02-29T00:00:00.000000+0000"),

@@ -45,7 +45,7 @@ mod tests {
     use crate::memory::{Memory, WriteFault};
 
     #[tokio::test]
-    async fn whoever_comes_first_makes_the_key() {
+    async fn first_writer_sets_the_peer_key() {
         let memory = Memory::default();
         memory.fail_writes([WriteFault::DroppedTimeout, WriteFault::AppliedTimeout]);
         let objects: Arc<dyn Objects> = Arc::new(memory.clone());

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_say_who_they_are() {
+    fn probe_reply_identifies_the_daemon_instance() {
         let key = InstanceKey { id: "a.b".parse().unwrap(), up_from: Epoch(17) };
         assert_eq!(decode_reply(encode_reply(Some(&key)).as_bytes()), Some(key));
         assert_eq!(encode_reply(None), "");

@@ -215,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_is_read_from_data_of_any_step() {
+    fn records_are_padded_to_whole_units_and_still_decode() {
         let lu = LuId(uuid::Uuid::from_u128(7));
         let record = LuRecord::new(lu);
         let encoded = record.encode();

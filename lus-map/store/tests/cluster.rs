@@ -20,10 +20,10 @@ use lusd_ceph::{Cluster, ClusterOptions, Pool, WriteOp};
 use tokio::time::timeout;
 use uuid::Uuid;
 
-/// Only guards against a hang.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// A generous timeout that only guards against a hang.
+const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The pool; `LUS_TEST_POOL` names another one.
+/// The test pool: `.lus`, unless `LUS_TEST_POOL` is set.
 fn pool_name() -> String {
     std::env::var("LUS_TEST_POOL").unwrap_or_else(|_| ".lus".into())
 }
@@ -36,13 +36,13 @@ async fn connect() -> Cluster {
     Cluster::connect(ClusterOptions::from_env()).await.expect("connect to the cluster that CEPH_CONF names")
 }
 
-/// A map of one's own: a RADOS namespace that no other test and no daemon uses, which ends with it.
-struct Place {
+/// A private RADOS namespace for one test's map.
+struct TestNamespace {
     namespace: String,
     pool: Pool,
 }
 
-impl Place {
+impl TestNamespace {
     async fn new(test: &str) -> Self {
         let namespace = format!("lus-test-{test}-{}", Uuid::new_v4().simple());
         let pool = connect().await.pool(&pool_name(), Some(&namespace)).await.expect("open the pool");
@@ -53,8 +53,8 @@ impl Place {
         MapStore::open(&self.pool)
     }
 
-    /// Another client in the same place.
-    async fn elsewhere(&self) -> Self {
+    /// Connects another RADOS client to the same namespace.
+    async fn other_client(&self) -> Self {
         let pool = connect().await.pool(&pool_name(), Some(&self.namespace)).await.expect("open the pool");
         Self { namespace: self.namespace.clone(), pool }
     }
@@ -75,13 +75,13 @@ async fn add_target(store: &MapStore, name: impl std::fmt::Display) -> lus_map_s
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn create_change_and_look_back() {
-    let place = Place::new("change").await;
-    let store = place.store();
+async fn map_is_created_updated_and_read_at_past_epochs() {
+    let ns = TestNamespace::new("change").await;
+    let store = ns.store();
     assert!(matches!(store.latest().await, Err(StoreError::NoMap)));
     let first = store.create().await.unwrap();
     assert!(matches!(store.create().await, Err(StoreError::MapExists)));
-    assert_eq!(first.fsid().to_string(), place.pool.cluster().fsid());
+    assert_eq!(first.fsid().to_string(), ns.pool.cluster().fsid());
 
     let begun = Instant::now();
     let mut maps = vec![(*first).clone()];
@@ -89,7 +89,7 @@ async fn create_change_and_look_back() {
         maps.push((*add_target(&store, n).await.map).clone());
     }
     println!("a change of the map: {:.2} ms", begun.elapsed().as_secs_f64() * 20.0);
-    let other = place.elsewhere().await;
+    let other = ns.other_client().await;
     let whole = other.store().load().await.unwrap();
     assert_eq!(*whole, *maps.last().unwrap());
     for map in &maps {
@@ -97,7 +97,7 @@ async fn create_change_and_look_back() {
     }
     assert!(matches!(other.store().at_epoch(Epoch(99)).await, Err(StoreError::NoEpoch(Epoch(99)))));
 
-    // A lost race, against the real comparison.
+    // A commit that loses a race fails the OSD's epoch comparison.
     let map = other.store().load().await.unwrap();
     let Change::Make { increment, .. } =
         target::create(&map, &other.store().origin(), &iqn("x"), false).unwrap()
@@ -106,19 +106,19 @@ async fn create_change_and_look_back() {
     };
     add_target(&store, "faster").await;
     assert!(matches!(other.store().commit(&map, &increment).await.unwrap(), Commit::Lost));
-    place.clear().await;
+    ns.clear().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_writers_lose_nothing() {
-    let place = Place::new("writers").await;
-    place.store().create().await.unwrap();
+async fn concurrent_writers_lose_no_updates() {
+    let ns = TestNamespace::new("writers").await;
+    ns.store().create().await.unwrap();
     let mut writers = Vec::new();
     for writer in 0..4 {
-        let place = place.elsewhere().await;
+        let ns = ns.other_client().await;
         writers.push(tokio::spawn(async move {
             for n in 0..25 {
-                let updated = add_target(&place.store(), format!("w{writer}n{n}")).await;
+                let updated = add_target(&ns.store(), format!("w{writer}n{n}")).await;
                 assert!(updated.changed());
             }
         }));
@@ -126,27 +126,27 @@ async fn many_writers_lose_nothing() {
     for writer in writers {
         writer.await.unwrap();
     }
-    let map = place.store().load().await.unwrap();
+    let map = ns.store().load().await.unwrap();
     assert_eq!((map.epoch(), map.targets().count()), (Epoch(101), 100));
     assert_eq!(map.check(), Ok(()));
-    place.clear().await;
+    ns.clear().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_map_is_read_at_one_epoch_while_it_changes() {
-    let place = Place::new("large").await;
-    let store = place.store();
+    let ns = TestNamespace::new("large").await;
+    let store = ns.store();
     store.create().await.unwrap();
-    let ask = Register {
+    let request = Register {
         id: "a".parse().unwrap(),
         portals: vec![([127, 0, 0, 1], 3260).into()],
         hostname: "host".into(),
         version: "0.1.0".into(),
-        control_addr: place.pool.cluster().address().to_string().parse().unwrap(),
+        control_addr: ns.pool.cluster().address().to_string().parse().unwrap(),
         data_addrs: vec![],
         peer: None,
     };
-    // 2500 units, in increments of many keys, to be quick.
+    // Add 2500 LUs, in large increments for speed.
     let mut map = store.latest().await.unwrap();
     for _ in 0..5 {
         let mut increment = None;
@@ -166,23 +166,23 @@ async fn a_large_map_is_read_at_one_epoch_while_it_changes() {
         increment.changes.sort_by(|a, b| a.key.cmp(&b.key));
         match store.commit(&map, &increment).await.unwrap() {
             Commit::Committed(committed) => map = committed.map,
-            Commit::Lost => panic!("nobody else writes"),
+            Commit::Lost => panic!("there is no concurrent writer"),
         }
     }
-    store.update(|map, origin| daemon::register(map, origin, &ask)).await.unwrap();
-    // What one step does not place, the next one does.
+    store.update(|map, origin| daemon::register(map, origin, &request)).await.unwrap();
+    // A second step places the LUs that did not fit into the first.
     let placed = store.update(placement::place_unplaced).await.unwrap();
     assert_eq!((placed.map.placements().count(), placed.map.unplaced().count()), (2500, 0));
     let writer = {
-        let place = place.elsewhere().await;
+        let ns = ns.other_client().await;
         tokio::spawn(async move {
             for n in 0..100 {
-                add_target(&place.store(), n).await;
+                add_target(&ns.store(), n).await;
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         })
     };
-    let reader = place.elsewhere().await;
+    let reader = ns.other_client().await;
     let mut epochs = Vec::new();
     while !writer.is_finished() {
         let begun = Instant::now();
@@ -193,13 +193,13 @@ async fn a_large_map_is_read_at_one_epoch_while_it_changes() {
     }
     writer.await.unwrap();
     println!("epochs and times (ms) of reading {} entities: {epochs:?}", map.entities());
-    place.clear().await;
+    ns.clear().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn old_increments_go() {
-    let place = Place::new("trim").await;
-    let store = place.store();
+async fn old_increments_are_trimmed() {
+    let ns = TestNamespace::new("trim").await;
+    let store = ns.store();
     let first = store.create().await.unwrap();
     for n in 0..INCREMENTS_KEPT + 5 {
         store
@@ -210,34 +210,34 @@ async fn old_increments_go() {
             .await
             .unwrap();
     }
-    let omap = place.pool.snapshot(MAP_OBJECT, "inc.").await.unwrap().omap;
+    let omap = ns.pool.snapshot(MAP_OBJECT, "inc.").await.unwrap().omap;
     assert_eq!(omap.len() as u64, INCREMENTS_KEPT);
     assert!(!omap.contains_key(&increment_key(Epoch(6))));
     assert!(omap.contains_key(&increment_key(Epoch(7))));
-    let late = place.elsewhere().await.store();
+    let late = ns.other_client().await.store();
     let newest = late.refresh(&first).await.unwrap();
     assert_eq!(newest.epoch().0, INCREMENTS_KEPT + 6);
     assert_eq!(*late.at_epoch(Epoch(7)).await.unwrap(), *store.at_epoch(Epoch(7)).await.unwrap());
     assert!(matches!(late.at_epoch(Epoch(6)).await, Err(StoreError::NoEpoch(_))));
-    place.clear().await;
+    ns.clear().await;
 }
 
-async fn reaches(watch: &MapWatch, map: &LusMap) {
+async fn wait_for_map(watch: &MapWatch, map: &LusMap) {
     let mut maps = watch.maps();
-    let reached = timeout(PATIENCE, maps.wait_for(|seen| seen.epoch() >= map.epoch())).await;
-    reached.expect("it gets there").expect("it lives");
+    let reached = timeout(TEST_TIMEOUT, maps.wait_for(|seen| seen.epoch() >= map.epoch())).await;
+    reached.expect("the watch reaches the epoch").expect("the watch task is running");
     assert_eq!(*watch.map(), *map);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn followers_see_each_change_when_the_writer_has_waited() {
-    let place = Place::new("watch").await;
-    let store = place.store();
+async fn watchers_have_the_new_map_once_they_acknowledge() {
+    let ns = TestNamespace::new("watch").await;
+    let store = ns.store();
     store.create().await.unwrap();
     let mut watches = Vec::new();
     for _ in 0..3 {
         let options = WatchOptions { poll: Duration::from_secs(3600), ..WatchOptions::default() };
-        watches.push(MapWatch::start(place.elsewhere().await.store(), options).await.unwrap());
+        watches.push(MapWatch::start(ns.other_client().await.store(), options).await.unwrap());
     }
     let begun = Instant::now();
     // RADOS gives up on a watcher after a second, which a busy machine can exceed. Such rounds show nothing and are repeated.
@@ -260,7 +260,7 @@ async fn followers_see_each_change_when_the_writer_has_waited() {
 
     // A watcher that never applies the map is reported as missing, and the others acknowledge.
     let options = WatchOptions { ack: AckWhen::Applied, ..WatchOptions::default() };
-    let lazy = MapWatch::start(place.elsewhere().await.store(), options).await.unwrap();
+    let lazy = MapWatch::start(ns.other_client().await.store(), options).await.unwrap();
     let mut rounds = 0..20;
     let map = loop {
         let round = rounds.next().expect("a round in which the three others acknowledge");
@@ -272,16 +272,16 @@ async fn followers_see_each_change_when_the_writer_has_waited() {
             break map;
         }
     };
-    reaches(&lazy, &map).await;
-    place.clear().await;
+    wait_for_map(&lazy, &map).await;
+    ns.clear().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_without_notifies_polls_and_one_that_is_fenced_says_so() {
-    let place = Place::new("poll").await;
-    let store = place.store();
+async fn watcher_polls_without_notifies_and_reports_being_fenced() {
+    let ns = TestNamespace::new("poll").await;
+    let store = ns.store();
     let first = store.create().await.unwrap();
-    let throwaway = place.elsewhere().await;
+    let throwaway = ns.other_client().await;
     let options = WatchOptions {
         poll: Duration::from_secs(1),
         retry: Duration::from_millis(300),
@@ -289,7 +289,7 @@ async fn a_follower_without_notifies_polls_and_one_that_is_fenced_says_so() {
     };
     let watch = MapWatch::start(throwaway.store(), options).await.unwrap();
 
-    // Written past the store, so that nobody is notified.
+    // Write the object directly, so that no notify is sent.
     let Change::Make { increment, .. } =
         target::create(&first, &store.origin(), &iqn("quiet"), false).unwrap()
     else {
@@ -299,31 +299,31 @@ async fn a_follower_without_notifies_polls_and_one_that_is_fenced_says_so() {
     pairs
         .extend(increment.changes.iter().map(|change| (change.key.to_string(), change.new.clone().unwrap())));
     let op = WriteOp::new().cmpxattr_eq("epoch", "1").setxattr("epoch", "2").omap_set(pairs);
-    place.pool.write(MAP_OBJECT, op).await.unwrap();
-    let map = place.store().load().await.unwrap();
-    reaches(&watch, &map).await;
+    ns.pool.write(MAP_OBJECT, op).await.unwrap();
+    let map = ns.store().load().await.unwrap();
+    wait_for_map(&watch, &map).await;
 
-    // The other client is fenced: its watch breaks, and the follower says why.
+    // Fencing the watcher's client breaks its watch, and its health shows the cause.
     let mut health = watch.health();
     let addr = throwaway.pool.cluster().address();
-    place.pool.cluster().blocklist_add(&addr, Duration::from_secs(60)).await.unwrap();
+    ns.pool.cluster().blocklist_add(&addr, Duration::from_secs(60)).await.unwrap();
     let fenced = timeout(
-        PATIENCE,
+        TEST_TIMEOUT,
         health.wait_for(|health| health.error.as_ref().is_some_and(|error| error.is_fenced())),
     );
-    fenced.await.expect("it notices").expect("it lives");
+    fenced.await.expect("the watch detects the fence").expect("the watch task is running");
     let error =
         throwaway.store().update(|map, o| target::create(map, o, &iqn("no"), false)).await.unwrap_err();
     assert!(error.is_fenced(), "{error}");
     assert_eq!(*watch.map(), *map);
     drop(watch);
-    place.clear().await;
+    ns.clear().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn records() {
-    let place = Place::new("records").await;
-    let records = RecordStore::new(place.store().objects());
+async fn lu_record_writes_use_compare_and_set() {
+    let ns = TestNamespace::new("records").await;
+    let records = RecordStore::new(ns.store().objects());
     let lu = LuId(Uuid::new_v4());
     assert_eq!(records.read(&lu).await.unwrap(), None);
     let new = records.read_or_create(&lu).await.unwrap();
@@ -335,7 +335,7 @@ async fn records() {
     let begun = Instant::now();
     let serving = records.transition(&lu, |record| record.claim(&holder("a", 1))).await.unwrap();
     println!("a claim: {:.2} ms", begun.elapsed().as_secs_f64() * 1e3);
-    let other = RecordStore::new(place.elsewhere().await.store().objects());
+    let other = RecordStore::new(ns.other_client().await.store().objects());
     assert_eq!(other.read(&lu).await.unwrap(), Some(serving.clone()));
     let claim = new.claim(&holder("b", 2)).unwrap();
     assert_eq!(other.write(&new, &claim).await.unwrap(), RecordWrite::Lost(Some(serving.clone())));
@@ -345,21 +345,21 @@ async fn records() {
     let stale = serving.release(&holder("a", 1)).unwrap();
     assert_eq!(records.write(&serving, &stale).await.unwrap(), RecordWrite::Lost(Some(taken.clone())));
     assert_eq!(records.remove(&taken).await.unwrap(), RecordWrite::Written);
-    assert!(!place.pool.list_objects(10).await.unwrap().contains(&record_object(&lu)));
+    assert!(!ns.pool.list_objects(10).await.unwrap().contains(&record_object(&lu)));
     assert_eq!(records.remove(&taken).await.unwrap(), RecordWrite::Written);
-    place.clear().await;
+    ns.clear().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_is_taken_renewed_and_decided_by_the_lease() {
-    let place = Place::new("lease").await;
-    let (store, elsewhere) = (place.store(), place.elsewhere().await);
-    let rival = elsewhere.store();
+    let ns = TestNamespace::new("lease").await;
+    let (store, other_client) = (ns.store(), ns.other_client().await);
+    let rival = other_client.store();
     store.create().await.unwrap();
-    let mut starts = Vec::new();
-    for (name, place) in [("a", &place), ("b", &elsewhere)] {
-        let control_addr = place.pool.cluster().address().to_string().parse().unwrap();
-        let ask = Register {
+    let mut instances = Vec::new();
+    for (name, ns) in [("a", &ns), ("b", &other_client)] {
+        let control_addr = ns.pool.cluster().address().to_string().parse().unwrap();
+        let request = Register {
             id: name.parse().unwrap(),
             portals: vec![],
             hostname: "host".into(),
@@ -368,11 +368,11 @@ async fn leadership_is_taken_renewed_and_decided_by_the_lease() {
             data_addrs: vec![],
             peer: None,
         };
-        let map = store.update(|map, origin| daemon::register(map, origin, &ask)).await.unwrap().map;
-        starts.push(map.daemon(&ask.id).unwrap().clone());
+        let map = store.update(|map, origin| daemon::register(map, origin, &request)).await.unwrap().map;
+        instances.push(map.daemon(&request.id).unwrap().clone());
     }
     assert_eq!(store.read_lease().await.unwrap(), None);
-    let first = store.acquire_leadership(&starts[0].key(), 0, None).await.unwrap();
+    let first = store.acquire_leadership(&instances[0].key(), 0, None).await.unwrap();
     let Acquisition::Acquired { lease: mut held, .. } = first else { panic!("{first:?}") };
     let epoch = store.latest().await.unwrap().epoch();
     let begun = Instant::now();
@@ -382,25 +382,25 @@ async fn leadership_is_taken_renewed_and_decided_by_the_lease() {
     }
     println!("a renewal: {:.2} ms", begun.elapsed().as_secs_f64() * 20.0);
     assert_eq!(rival.latest().await.unwrap().epoch(), epoch);
-    // Seen before the last renewal; seen after it.
+    // A takeover fails with the lease value from before the last renewal, and succeeds with the current one.
     let before = Lease { count: held.count - 1, ..held };
     assert!(matches!(
-        rival.acquire_leadership(&starts[1].key(), 1, Some(before)).await.unwrap(),
+        rival.acquire_leadership(&instances[1].key(), 1, Some(before)).await.unwrap(),
         Acquisition::Lost
     ));
     let begun = Instant::now();
-    let taken = rival.acquire_leadership(&starts[1].key(), 1, Some(held)).await.unwrap();
+    let taken = rival.acquire_leadership(&instances[1].key(), 1, Some(held)).await.unwrap();
     println!("taking the leadership: {:.2} ms", begun.elapsed().as_secs_f64() * 1e3);
     assert!(matches!(taken, Acquisition::Acquired { lease: Lease { term: 2, count: 0 }, .. }), "{taken:?}");
     assert_eq!(store.renew(held).await.unwrap(), Renewal::Lost(Some(Lease { term: 2, count: 0 })));
     assert!(matches!(
-        store.acquire_leadership(&starts[0].key(), 1, Some(held)).await.unwrap(),
+        store.acquire_leadership(&instances[0].key(), 1, Some(held)).await.unwrap(),
         Acquisition::Lost
     ));
 
-    // Each watches; who gives it up is not listed, and who is fenced is not either, at once.
-    // The watches outlast the test, so they cannot disappear by expiry.
-    let options = WatchOptions { timeout: 10 * PATIENCE, ..WatchOptions::default() };
+    // Both daemons watch the map. A disabled or fenced watch disappears from the list. The watch timeout is longer than the test,
+    // so expiry cannot be the cause.
+    let options = WatchOptions { timeout: 10 * TEST_TIMEOUT, ..WatchOptions::default() };
     let mine = MapWatch::start(store.clone(), options.clone()).await.unwrap();
     let theirs = MapWatch::start(rival.clone(), options).await.unwrap();
     let listed = async |start: &DaemonInstance| {
@@ -408,26 +408,26 @@ async fn leadership_is_taken_renewed_and_decided_by_the_lease() {
         watchers.contains(start.control_addr.as_ref().unwrap())
     };
     let begun = Instant::now();
-    assert!(listed(&starts[0]).await && listed(&starts[1]).await);
-    println!("a look around: {:.2} ms", begun.elapsed().as_secs_f64() * 500.0);
+    assert!(listed(&instances[0]).await && listed(&instances[1]).await);
+    println!("a lease snapshot: {:.2} ms", begun.elapsed().as_secs_f64() * 500.0);
     mine.set_watch_enabled(false);
-    timeout(PATIENCE, mine.health().wait_for(|health| !health.watching)).await.unwrap().unwrap();
+    timeout(TEST_TIMEOUT, mine.health().wait_for(|health| !health.watching)).await.unwrap().unwrap();
     let gone = async {
-        while listed(&starts[0]).await {
+        while listed(&instances[0]).await {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(PATIENCE, gone).await.expect("it is no watcher any more");
-    let addr = elsewhere.pool.cluster().address();
-    place.pool.cluster().blocklist_add(&addr, Duration::from_secs(60)).await.unwrap();
+    timeout(TEST_TIMEOUT, gone).await.expect("the disabled watch is unlisted");
+    let addr = other_client.pool.cluster().address();
+    ns.pool.cluster().blocklist_add(&addr, Duration::from_secs(60)).await.unwrap();
     let begun = Instant::now();
-    while listed(&starts[1]).await {
-        assert!(begun.elapsed() < PATIENCE, "a fenced one is no watcher");
+    while listed(&instances[1]).await {
+        assert!(begun.elapsed() < TEST_TIMEOUT, "the fenced client is still listed");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     mine.set_watch_enabled(true);
-    timeout(PATIENCE, mine.health().wait_for(|health| health.watching)).await.unwrap().unwrap();
-    assert!(listed(&starts[0]).await);
+    timeout(TEST_TIMEOUT, mine.health().wait_for(|health| health.watching)).await.unwrap().unwrap();
+    assert!(listed(&instances[0]).await);
     drop((mine, theirs));
-    place.clear().await;
+    ns.clear().await;
 }

@@ -1,4 +1,4 @@
-//! Backups of the map: what goes in comes out, and nothing else does.
+//! Tests of map backup and restore.
 
 use lus_map::backup::{Backup, BackupError, RestoreDestination};
 use lus_map::change::daemon::{self, Register};
@@ -12,8 +12,8 @@ use lus_map::{
 use proptest::prelude::*;
 use uuid::Uuid;
 
-const HERE: Uuid = Uuid::from_u128(0xa);
-const ELSEWHERE: Uuid = Uuid::from_u128(0xb);
+const LOCAL_FSID: Uuid = Uuid::from_u128(0xa);
+const OTHER_FSID: Uuid = Uuid::from_u128(0xb);
 
 fn origin(seconds: u64) -> Origin {
     Origin::new(
@@ -23,8 +23,8 @@ fn origin(seconds: u64) -> Origin {
     )
 }
 
-fn then(map: &LusMap, ask: impl FnOnce(&LusMap, &Origin) -> Result<Change, Refusal>) -> LusMap {
-    match ask(map, &origin(map.epoch().0)).unwrap() {
+fn then(map: &LusMap, request: impl FnOnce(&LusMap, &Origin) -> Result<Change, Refusal>) -> LusMap {
+    match request(map, &origin(map.epoch().0)).unwrap() {
         Change::Make { increment, .. } => map.apply(&increment).unwrap(),
         Change::Already { .. } => map.clone(),
     }
@@ -34,13 +34,13 @@ fn id(n: u8) -> LuId {
     LuId(Uuid::from_u128(n.into()))
 }
 
-/// A target, and so many units and daemons.
+/// A map with one target and the given numbers of LUs and daemons.
 fn map(fsid: Uuid, units: u8, daemons: u8) -> LusMap {
     let target = "iqn.2026-11.io.lus:t".parse().unwrap();
     let map = LusMap::create(&change::create(fsid, &origin(1))).unwrap();
     let mut map = then(&map, |map, origin| change::target::create(map, origin, &target, true));
     for n in 0..daemons {
-        let ask = Register {
+        let request = Register {
             id: format!("d{n}").parse().unwrap(),
             portals: vec![],
             hostname: "host".to_owned(),
@@ -49,15 +49,15 @@ fn map(fsid: Uuid, units: u8, daemons: u8) -> LusMap {
             data_addrs: vec![],
             peer: None,
         };
-        map = then(&map, |map, origin| daemon::register(map, origin, &ask));
+        map = then(&map, |map, origin| daemon::register(map, origin, &request));
     }
     for n in 0..units {
         let image = ImageSpec::new("rbd", "", &format!("x{n}")).unwrap();
-        let mut ask = AddLu::new(id(n), Backend::Rbd { image, image_id: format!("a{n}") });
-        ask.pool_id = Some(2);
-        map = then(&map, |map, origin| change::lu::add(map, origin, &ask));
+        let mut request = AddLu::new(id(n), Backend::Rbd { image, image_id: format!("a{n}") });
+        request.pool_id = Some(2);
+        map = then(&map, |map, origin| change::lu::add(map, origin, &request));
         let name = map.lu(&id(n)).unwrap().name();
-        let ask = MapLun {
+        let request = MapLun {
             target: target.clone(),
             lu: name,
             lun: None,
@@ -65,7 +65,7 @@ fn map(fsid: Uuid, units: u8, daemons: u8) -> LusMap {
             deleted: false,
             read_only: false,
         };
-        map = then(&map, |map, origin| change::lun::map(map, origin, &ask, &lus_map::Logins::default()));
+        map = then(&map, |map, origin| change::lun::map(map, origin, &request, &lus_map::Logins::default()));
     }
     map
 }
@@ -80,48 +80,48 @@ fn secrets() -> Secrets {
     Secrets::new([7; 32]).set(&Subject::Discovery, chap("correct horse battery", 5)).unwrap()
 }
 
-fn there(fsid: Uuid, map: Option<&LusMap>) -> RestoreDestination<'_> {
+fn destination(fsid: Uuid, map: Option<&LusMap>) -> RestoreDestination<'_> {
     RestoreDestination { fsid, map, epoch: Epoch(0) }
 }
 
-/// All keys but those that say where the map is.
+/// The raw entries of all targets, hosts, LUNs and LUs.
 fn configured(map: &LusMap) -> Vec<(Key, Vec<u8>)> {
     let kept = |key: &Key| matches!(key, Key::Target(_) | Key::Host(_) | Key::Lun(_) | Key::Lu(_));
     map.raw_entries().filter(|(key, _)| kept(key)).map(|(key, raw)| (key, raw.to_vec())).collect()
 }
 
 #[test]
-fn on_the_same_cluster_everything_stays() {
-    let old = map(HERE, 3, 2);
+fn restore_on_the_same_cluster_keeps_configuration_and_placements() {
+    let old = map(LOCAL_FSID, 3, 2);
     let backup = Backup::from_bytes(Backup::new(old.clone(), 0).to_text().as_bytes()).unwrap();
-    let (new, increment) = backup.restored(&there(HERE, None), &origin(99)).unwrap();
+    let (new, increment) = backup.restored(&destination(LOCAL_FSID, None), &origin(99)).unwrap();
     assert_eq!(configured(&new), configured(&old));
     assert!(new.daemons().eq(old.daemons()) && new.placements().eq(old.placements()));
     assert!(new.meta().is_enabled() && new.leader().is_none() && new.check().is_ok());
     assert!(new.epoch().0 > old.epoch().0 + 500_000 && increment.epoch == new.epoch());
     assert!(new.meta().leader_term > old.meta().leader_term);
-    // Years later more epochs may have been.
-    let (late, _) = backup.restored(&there(HERE, None), &origin(100_000_000)).unwrap();
+    // The restored epoch grows with the backup's age, because more epochs may have been used since.
+    let (late, _) = backup.restored(&destination(LOCAL_FSID, None), &origin(100_000_000)).unwrap();
     assert!(late.epoch().0 > 100_000_000, "{}", late.epoch());
-    // What is there knows its daemons better.
-    let newer = map(HERE, 1, 3);
-    let (over, _) = backup.restored(&there(HERE, Some(&newer)), &origin(99)).unwrap();
+    // Daemons are taken from the existing map, not from the backup.
+    let newer = map(LOCAL_FSID, 1, 3);
+    let (over, _) = backup.restored(&destination(LOCAL_FSID, Some(&newer)), &origin(99)).unwrap();
     assert_eq!((over.daemons().count(), configured(&over)), (3, configured(&old)));
 }
 
 #[test]
-fn on_another_cluster_nothing_is_served_before_it_is_enabled() {
-    let old = map(HERE, 3, 2);
+fn restore_on_another_cluster_leaves_the_map_disabled() {
+    let old = map(LOCAL_FSID, 3, 2);
     let backup = Backup::new(old.clone(), 0);
-    let running = map(ELSEWHERE, 0, 1);
-    let (new, _) = backup.restored(&there(ELSEWHERE, Some(&running)), &origin(99)).unwrap();
-    assert_eq!((new.fsid(), new.meta().is_enabled(), new.placements().count()), (ELSEWHERE, false, 0));
+    let running = map(OTHER_FSID, 0, 1);
+    let (new, _) = backup.restored(&destination(OTHER_FSID, Some(&running)), &origin(99)).unwrap();
+    assert_eq!((new.fsid(), new.meta().is_enabled(), new.placements().count()), (OTHER_FSID, false, 0));
     assert!(new.daemons().eq(running.daemons()));
     assert!(new.targets().eq(old.targets()) && new.all_luns().eq(old.all_luns()));
     let units = |map: &LusMap| map.lus().map(|lu| Lu { pool_id: None, ..lu.clone() }).collect::<Vec<_>>();
     assert_eq!(units(&new), units(&old));
     let pools = |map: &LusMap| [0, 1, 2].map(|n| map.lu(&id(n)).unwrap().pool_id);
-    assert_eq!(pools(&new), [None; 3], "a number means another pool there");
+    assert_eq!(pools(&new), [None; 3], "pool IDs are not valid on another cluster");
     let found = [(0, "a0"), (1, "b1"), (9, "b9")].map(|(n, image_id)| FoundImage {
         lu: id(n),
         image_id: image_id.to_owned(),
@@ -142,8 +142,8 @@ fn on_another_cluster_nothing_is_served_before_it_is_enabled() {
 }
 
 #[test]
-fn what_is_wrong_is_named() {
-    let backup = Backup::new(map(HERE, 1, 1), 1);
+fn invalid_backup_files_give_specific_errors() {
+    let backup = Backup::new(map(LOCAL_FSID, 1, 1), 1);
     let text = backup.to_text();
     let bad = |text: &str| Backup::from_bytes(text.as_bytes()).unwrap_err();
     assert_eq!(bad(" \n"), BackupError::Empty);
@@ -156,15 +156,15 @@ fn what_is_wrong_is_named() {
     let secret_text = backup.secrets_to_text(&secrets());
     assert!(matches!(bad(&secret_text), BackupError::WrongFormat { .. }));
     assert_eq!(backup.secrets_from_bytes(secret_text.as_bytes()), Ok(secrets()));
-    let other = Backup::new(map(HERE, 2, 1), 1);
+    let other = Backup::new(map(LOCAL_FSID, 2, 1), 1);
     assert_eq!(other.secrets_from_bytes(secret_text.as_bytes()), Err(BackupError::OtherBackup));
-    // As an editor on another system saves it.
+    // A BOM and CRLF line endings, as added by a Windows editor, are accepted.
     let saved = format!("\u{feff}{}", text.replace('\n', "\r\n"));
     assert_eq!(Backup::from_bytes(saved.as_bytes()), Ok(backup));
 }
 
 #[test]
-fn secrets_that_were_set_last_count() {
+fn merging_secrets_keeps_the_most_recently_changed() {
     let old = secrets();
     assert_eq!(old.merged(&old), Ok(None));
     let back = Secrets::new([1; 32]).merged(&old).unwrap().unwrap();
@@ -178,10 +178,10 @@ fn secrets_that_were_set_last_count() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// A backup that somebody cut or changed is refused, or says the same.
+    /// A truncated or edited backup is either refused or decodes to the original.
     #[test]
-    fn a_damaged_backup_is_never_another_map(units in 0u8..4, daemons in 0u8..3, at in any::<prop::sample::Index>(), byte in 0x20u8..0x7f) {
-        let backup = Backup::new(map(HERE, units, daemons), 0);
+    fn damaged_backup_never_decodes_to_a_different_map(units in 0u8..4, daemons in 0u8..3, at in any::<prop::sample::Index>(), byte in 0x20u8..0x7f) {
+        let backup = Backup::new(map(LOCAL_FSID, units, daemons), 0);
         let text = backup.to_text().into_bytes();
         prop_assert_eq!(Backup::from_bytes(&text), Ok(backup.clone()));
         let at = at.index(text.len() - 1);

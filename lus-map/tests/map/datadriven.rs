@@ -1,7 +1,7 @@
-//! Scripts of what administrators and daemons do, and what comes of it: `tests/data/*.txt`.
+//! Runs the scripts in `tests/data/*.txt`, which list map changes and their expected output.
 //!
-//! A script is blocks of a few lines of input, a line `----`, and the output up to an empty line. After each change
-//! the map is checked, taken back, and replayed. `LUS_REWRITE=1` writes the output that came instead of comparing it.
+//! Each block of a script has input lines, a line `----`, and the output up to an empty line. Every change is checked against the
+//! invariants, reverted and replayed. `LUS_REWRITE=1` updates the expected output instead of comparing it.
 
 use std::fmt::Write as _;
 use std::str::FromStr;
@@ -24,7 +24,7 @@ use uuid::Uuid;
 struct World {
     map: LusMap,
     increments: Vec<Increment>,
-    /// Seconds that have gone by beside the minute that each change takes.
+    /// Seconds added by `wait` commands. Each change also advances the clock by a minute.
     waited: i64,
     logins: Logins,
 }
@@ -40,7 +40,9 @@ impl World {
         let mut map = self.map.clone();
         while map.epoch() > Epoch(epoch) {
             let at = usize::try_from(map.epoch().0).unwrap() - 1;
-            map = map.revert(&self.increments[at], self.increments[at - 1].origin.when).expect("a way back");
+            map = map
+                .revert(&self.increments[at], self.increments[at - 1].origin.when)
+                .expect("the increment can be reverted");
         }
         map
     }
@@ -50,11 +52,13 @@ impl World {
             Err(refusal) => format!("Error {}: {refusal}\n", refusal.errno_name()),
             Ok(Change::Already { message }) => format!("{message} (nothing to do)\n"),
             Ok(Change::Make { increment, message }) => {
-                let next = self.map.apply(&increment).expect("it was made for this map");
+                let next = self.map.apply(&increment).expect("the increment applies");
                 next.check().expect("every change keeps the invariants");
-                let stored = Increment::decode(increment.epoch, &increment.encode()).expect("its own form");
+                let stored =
+                    Increment::decode(increment.epoch, &increment.encode()).expect("the increment decodes");
                 assert_eq!(stored, increment);
-                let back = next.revert(&increment, self.map.modified()).expect("a way back");
+                let back =
+                    next.revert(&increment, self.map.modified()).expect("the increment can be reverted");
                 assert_eq!(back, self.map);
                 self.map = next;
                 self.increments.push(increment);
@@ -74,8 +78,8 @@ impl World {
             ["host", "limit"] => host::limit(map, o, &args.at(2), &args.at(3), &args.limits()),
             ["host", "rm"] => host::remove(map, o, &args.at(2), &args.at(3), args.has("--force")),
             ["group", "add"] => {
-                let (hosts, knowledge) = (args.list("hosts"), self.knowledge(&args));
-                group::add(map, o, &args.at(2), &args.at(3), &hosts, knowledge)
+                let (hosts, quarantine) = (args.list("hosts"), self.quarantine(&args));
+                group::add(map, o, &args.at(2), &args.at(3), &hosts, quarantine)
             }
             ["group", "leave"] => {
                 group::leave(map, o, (&args.at(2), &args.at(3)), &args.list("hosts"), args.luns())
@@ -86,8 +90,8 @@ impl World {
             ["lun", "map"] if args.text("group").is_some() => {
                 let (lun, group) = (args.option("lun"), args.option("group").unwrap());
                 let read_only = args.has("--read-only");
-                let ask = MapGroupLun { target: args.at(2), group, lu: args.at(3), lun, read_only };
-                group::map_lun(map, o, &ask, self.knowledge(&args))
+                let request = MapGroupLun { target: args.at(2), group, lu: args.at(3), lun, read_only };
+                group::map_lun(map, o, &request, self.quarantine(&args))
             }
             ["lun", "unmap"] if args.text("group").is_some() => {
                 let group = args.option("group").unwrap();
@@ -107,8 +111,8 @@ impl World {
             ["lun", "map"] => {
                 let (lun, host) = (args.option("lun"), args.option("host"));
                 let (deleted, read_only) = (args.has("--deleted"), args.has("--read-only"));
-                let ask = MapLun { target: args.at(2), lu: args.at(3), lun, host, deleted, read_only };
-                lun::map(map, o, &ask, &self.logins)
+                let request = MapLun { target: args.at(2), lu: args.at(3), lun, host, deleted, read_only };
+                lun::map(map, o, &request, &self.logins)
             }
             ["lun", "unmap"] => {
                 let (lun, host) = (args.option("lun"), args.option("host"));
@@ -127,16 +131,16 @@ impl World {
             ["daemon", "out"] => daemon::set_out(map, o, &args.at(2)),
             ["daemon", "drain"] => daemon::drain(map, o, &args.at(2)),
             ["daemon", "leave"] => {
-                let start = &args.starts(map, 2)[0];
+                let start = &args.instances(map, 2)[0];
                 daemon::leave(map, o, (&start.id, start.up_from))
             }
             ["daemon", "ends"] => {
-                let start = &args.starts(map, 2)[0];
+                let start = &args.instances(map, 2)[0];
                 daemon::retire(map, o, (&start.id, start.up_from))
             }
             ["daemon", "rm"] => daemon::rm(map, o, &args.at(2), args.has("--force")),
-            ["leader", "take"] => leader::take(map, o, &args.starts(map, 2)[0]),
-            ["leader", "resign"] => leader::resign(map, o, &args.starts(map, 2)[0]),
+            ["leader", "take"] => leader::take(map, o, &args.instances(map, 2)[0]),
+            ["leader", "resign"] => leader::resign(map, o, &args.instances(map, 2)[0]),
             ["verdict", _] => daemon::declare_down(map, o, &args.verdicts(map)),
             ["failover"] | ["failover", _] => placement::failover(map, o),
             ["rebalance"] | ["rebalance", _] => placement::rebalance(map, o),
@@ -208,23 +212,23 @@ impl World {
             }
             ["listed", _] => {
                 let epoch = map.epoch();
-                args.starts(map, 1)
+                args.instances(map, 1)
                     .into_iter()
                     .for_each(|daemon| self.logins.set_watermark(LoginWatermark { daemon, epoch }));
                 return String::new();
             }
             ["release"] => known::release(map, o, &self.logins),
             ["place"] => placement::place_unplaced(map, o),
-            _ => return self.look(&args),
+            _ => return self.query(&args),
         };
         self.make(change)
     }
 
-    fn knowledge(&self, args: &Args<'_>) -> QuarantineContext<'_> {
+    fn quarantine(&self, args: &Args<'_>) -> QuarantineContext<'_> {
         QuarantineContext { logins: &self.logins, deleted: args.has("--deleted") }
     }
 
-    /// That of the next change; with `term=` that of a leader.
+    /// The origin of the next change. `term=` gives it a leader term.
     fn origin(&self, args: &Args<'_>) -> Origin {
         let origin = origin(self.map.epoch().0 + 1, self.waited);
         let term = match args.text("term") {
@@ -234,7 +238,7 @@ impl World {
         Origin { leader_term: term, ..origin }
     }
 
-    fn look(&self, args: &Args<'_>) -> String {
+    fn query(&self, args: &Args<'_>) -> String {
         match args.0 {
             ["dump"] => self.map.to_string(),
             ["dump", epoch] => self.past(epoch.parse().unwrap()).to_string(),
@@ -296,7 +300,7 @@ impl World {
     }
 }
 
-/// An origin for the change that makes `epoch`: a minute for each, and what was waited.
+/// The origin of the change that creates `epoch`. Its time is one minute per epoch plus `waited` seconds.
 fn origin(epoch: u64, waited: i64) -> Origin {
     let minute = (1_795_230_000_000_000 + epoch * 60_000_000).strict_add_signed(waited * 1_000_000);
     Origin::new(Uuid::from_u128(epoch.into()), Timestamp(minute), "client.admin")
@@ -326,8 +330,8 @@ impl Args<'_> {
         texts.map(|text| text.parse().unwrap()).collect()
     }
 
-    /// Starts of daemons, `a.4,b`: that of epoch 4, the latest.
-    fn starts(&self, map: &LusMap, index: usize) -> Vec<InstanceKey> {
+    /// Parses a list of daemon instances. `a.4,b` means the instance of a from epoch 4 and the latest instance of b.
+    fn instances(&self, map: &LusMap, index: usize) -> Vec<InstanceKey> {
         let one = |text: &str| match text.split_once('.') {
             Some((id, up_from)) => {
                 InstanceKey { id: id.parse().unwrap(), up_from: Epoch(up_from.parse().unwrap()) }
@@ -342,14 +346,14 @@ impl Args<'_> {
             let reason = format!("no watch of {}", key.id);
             Verdict { daemon: key.id, up_from: key.up_from, reason }
         };
-        self.starts(map, 1).into_iter().map(one).collect()
+        self.instances(map, 1).into_iter().map(one).collect()
     }
 
     fn luns(&self) -> LunsOnLeave {
         if self.has("--keep-luns") { LunsOnLeave::Keep } else { LunsOnLeave::Unmap }
     }
 
-    /// `iops=1000 bandwidth=none burst=10`, or `off`.
+    /// Parses limits such as `iops=1000 bandwidth=none burst=10`, or `off`.
     fn limits(&self) -> LimitsUpdate {
         let limit = |name| {
             self.text(name).map(|text| (text != "none").then(|| text.parse::<u64>().expect("a number")))
@@ -369,19 +373,19 @@ impl Args<'_> {
             LuName::Ram(name) => Backend::Ram { name, size_bytes },
             LuName::Null(name) => Backend::Null { name, size_bytes },
         };
-        let mut ask = AddLu::new(LuId(Uuid::from_u128(self.option("id").expect("id=..."))), backend);
-        ask.block_size = BlockSize::new(self.option("block").unwrap_or(512)).unwrap();
-        ask.physical_block_size =
+        let mut request = AddLu::new(LuId(Uuid::from_u128(self.option("id").expect("id=..."))), backend);
+        request.block_size = BlockSize::new(self.option("block").unwrap_or(512)).unwrap();
+        request.physical_block_size =
             self.option("physical").map(|bytes| PhysicalBlockSize::new(bytes).expect("physical=..."));
-        (ask.wwn, ask.serial) = (self.option("wwn"), self.option("serial"));
-        (ask.vendor, ask.product) = (self.option("vendor"), self.option("product"));
-        ask.read_only = self.has("ro");
-        ask
+        (request.wwn, request.serial) = (self.option("wwn"), self.option("serial"));
+        (request.vendor, request.product) = (self.option("vendor"), self.option("product"));
+        request.read_only = self.has("ro");
+        request
     }
 
-    /// Of `unit`, to the image that is named third.
+    /// A migration of `unit` to the image in argument 3.
     fn migration(&self, unit: &Lu) -> Migration {
-        let LuName::Rbd(to) = self.at(3) else { panic!("an image is wanted") };
+        let LuName::Rbd(to) = self.at(3) else { panic!("expected an image name") };
         let (from, from_id) = match (&unit.migration, &unit.backend) {
             (Some(migration), _) => (migration.from.clone(), migration.from_id.clone()),
             (None, Backend::Rbd { image, image_id }) => (image.clone(), image_id.clone()),
@@ -391,13 +395,13 @@ impl Args<'_> {
         Migration { to, data_pool, held: None, from, from_id, from_pool_id: unit.pool_id, by, abort: None }
     }
 
-    /// `id=IMAGE_ID=POOL/IMAGE` of each, in pool 7.
+    /// Parses `images=`, a list of `LU=IMAGE_ID=POOL/IMAGE`. All images get pool ID 7.
     fn found(&self, map: &LusMap) -> Vec<lu::FoundImage> {
         let one = |text: &str| {
             let mut parts = text.split('=');
             let mut next = || parts.next().expect("UNIT=IMAGE_ID=POOL/IMAGE");
             let (unit, image_id) = (LuId(Uuid::from_u128(next().parse().unwrap())), next().to_owned());
-            let LuName::Rbd(image) = next().parse().unwrap() else { panic!("an image is wanted") };
+            let LuName::Rbd(image) = next().parse().unwrap() else { panic!("expected an image name") };
             assert!(map.lu(&unit).is_some() || unit.0.as_u128() > 90, "no such unit");
             lu::FoundImage { lu: unit, image_id, image, pool_id: 7 }
         };
@@ -446,7 +450,7 @@ fn run_script(path: &std::path::Path) -> Result<(), String> {
     Ok(())
 }
 
-/// Replaying every increment gives the map, and so does reading it whole.
+/// Asserts that replaying all increments and decoding all entries both reproduce the map.
 fn replay(world: &World) {
     let mut map = LusMap::create(&world.increments[0]).unwrap();
     for increment in &world.increments[1..] {
@@ -459,7 +463,7 @@ fn replay(world: &World) {
 }
 
 #[test]
-fn scripts() {
+fn scripts_produce_their_expected_output() {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data");
     let mut paths: Vec<_> = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.sort();

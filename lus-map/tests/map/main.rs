@@ -3,8 +3,8 @@
 mod backup;
 mod datadriven;
 mod designators;
+mod failure_detection;
+mod lun_reuse;
 mod model;
-mod numbers;
 mod scale;
-mod verdicts;
 mod wire;

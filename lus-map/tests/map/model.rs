@@ -1,4 +1,4 @@
-//! Random histories: every change keeps the invariants; replay gives the map; the way back gives the past.
+//! Property test over random histories: changes keep the invariants, replay reproduces the map, and revert reproduces past maps.
 
 use std::sync::{Arc, LazyLock};
 
@@ -18,7 +18,7 @@ use lus_map::{
 use proptest::prelude::*;
 use uuid::Uuid;
 
-/// What somebody wants; few names, so that they meet.
+/// A requested change. Names come from small sets, so that requests often affect the same objects.
 #[derive(Debug, Clone)]
 enum Intent {
     CreateTarget(u8, bool),
@@ -34,7 +34,7 @@ enum Intent {
     RemoveLu(u8, bool),
     Resize(u8, u16),
     Access(u8, bool),
-    /// Of a unit; of a host.
+    /// Sets the limits of an LU.
     Limit(u8, LimitsUpdate),
     LimitHost(u8, u8, LimitsUpdate),
     Map {
@@ -48,9 +48,9 @@ enum Intent {
         lu: u8,
         host: Option<u8>,
     },
-    /// Hosts whose bits are set join a group, or leave it.
+    /// Adds the hosts in a bit mask to a group.
     Join(u8, u8, u8),
-    /// A host, or a group, may use some portals only, or all.
+    /// Sets or clears a host's portal restriction.
     BindHost(u8, u8, bool),
     BindGroup(u8, u8, bool),
     Quit(u8, u8, u8, bool),
@@ -84,9 +84,9 @@ enum Intent {
     Retire(u8, u8),
     Take(u8, u8),
     Resign(u8),
-    /// Of the daemons whose bits are set, by the leader of the term, or of one some terms ago.
+    /// Declares the daemons in a bit mask down, as the leader of `stale` terms ago.
     Verdicts {
-        who: u8,
+        mask: u8,
         stale: u8,
     },
     Failover {
@@ -162,7 +162,7 @@ fn intent() -> impl Strategy<Value = Intent> {
         3 => (tiny.clone(), 0u8..2).prop_map(|(id, back)| Retire(id, back)),
         4 => (tiny.clone(), 0u8..2).prop_map(|(id, back)| Take(id, back)),
         1 => tiny.clone().prop_map(Resign),
-        8 => (1u8..8, stale.clone()).prop_map(|(who, stale)| Verdicts { who, stale }),
+        8 => (1u8..8, stale.clone()).prop_map(|(mask, stale)| Verdicts { mask, stale }),
         8 => stale.clone().prop_map(|stale| Failover { stale }),
         6 => stale.prop_map(|stale| Rebalance { stale }),
         2 => tiny.clone().prop_map(In),
@@ -191,7 +191,7 @@ fn group_name(n: u8) -> GroupName {
     format!("g{n}").parse().unwrap()
 }
 
-/// Those of every daemon here; or none, which is no bound.
+/// A network that contains every test portal, or an empty list (no restriction).
 fn networks(some: bool) -> &'static [Network] {
     static LOOPBACK: LazyLock<[Network; 1]> = LazyLock::new(|| ["127.0.0.0/8".parse().unwrap()]);
     if some { &*LOOPBACK } else { &[] }
@@ -201,12 +201,12 @@ fn luns(keep: bool) -> LunsOnLeave {
     if keep { LunsOnLeave::Keep } else { LunsOnLeave::Unmap }
 }
 
-/// Those that are there are few, and one that is not has all refused.
+/// The first two hosts in a bit mask. A longer list would usually contain an unknown host and be refused.
 fn hosts_of(bits: u8) -> Vec<Iqn> {
     (0..6).filter(|n| bits & 1 << n != 0).take(2).map(host_name).collect()
 }
 
-/// The first eight are images, the others volatile.
+/// LUs 0 to 7 are RBD images, and the others are RAM disks.
 fn lu_name(n: u8) -> LuName {
     let text = if n < 8 { format!("rbd/image{n}") } else { format!("ram:r{n}") };
     text.parse().unwrap()
@@ -224,7 +224,7 @@ fn origin(epoch: Epoch) -> Origin {
     Origin::new(Uuid::from_u128(epoch.0.into()), Timestamp(20_000_000 * epoch.0), "client.test")
 }
 
-/// The start of a daemon, or one that has not been or is over.
+/// The daemon's `up_from` epoch minus `back`. A nonzero `back` gives a stale or nonexistent instance.
 fn start(map: &LusMap, id: &DaemonId, back: u8) -> Epoch {
     map.daemon(id).map_or(Epoch(1), |daemon| Epoch(daemon.up_from.0.saturating_sub(back.into())))
 }
@@ -234,14 +234,14 @@ fn instance(map: &LusMap, id: u8, back: u8) -> InstanceKey {
     InstanceKey { up_from: start(map, &id, back), id }
 }
 
-/// The origin of the leader of the map's term, or of one some terms ago.
+/// Returns `origin` with the leader term of `stale` terms ago.
 fn led(map: &LusMap, origin: &Origin, stale: u8) -> Origin {
     origin.clone().with_leader_term(map.meta().leader_term.saturating_sub(stale.into()))
 }
 
-fn ask(map: &LusMap, intent: &Intent) -> Result<Change, Refusal> {
+fn compute_change(map: &LusMap, intent: &Intent) -> Result<Change, Refusal> {
     let o = &origin(map.epoch().next());
-    let knowledge = QuarantineContext { logins: &Logins::default(), deleted: false };
+    let quarantine = QuarantineContext { logins: &Logins::default(), deleted: false };
     match *intent {
         Intent::CreateTarget(t, open) => target::create(map, o, &target_name(t), open),
         Intent::RemoveTarget(t, force) => target::remove(map, o, &target_name(t), force),
@@ -253,10 +253,10 @@ fn ask(map: &LusMap, intent: &Intent) -> Result<Change, Refusal> {
                 LuName::Ram(name) => Backend::Ram { name, size_bytes: 4096 * (u64::from(image) + 1) },
                 LuName::Null(name) => Backend::Null { name, size_bytes: 4096 },
             };
-            let mut ask = AddLu::new(LuId(Uuid::from_u128(u128::from(o.when.0))), backend);
-            ask.wwn = wwn.then(|| "5000000000000001".parse().unwrap());
-            ask.block_size = if block { BlockSize::B4096 } else { BlockSize::B512 };
-            lu::add(map, o, &ask)
+            let mut request = AddLu::new(LuId(Uuid::from_u128(u128::from(o.when.0))), backend);
+            request.wwn = wwn.then(|| "5000000000000001".parse().unwrap());
+            request.block_size = if block { BlockSize::B4096 } else { BlockSize::B512 };
+            lu::add(map, o, &request)
         }
         Intent::RemoveLu(name, force) => lu::remove(map, o, &lu_name(name), force),
         Intent::Resize(name, size) => lu::resize_volatile(map, o, &lu_name(name), u64::from(size) * 512),
@@ -266,7 +266,7 @@ fn ask(map: &LusMap, intent: &Intent) -> Result<Change, Refusal> {
         Intent::Map { target, lu, lun, host } => {
             let lun = lun.and_then(|lun| Lun::new(lun.into()));
             let host = host.map(host_name);
-            let ask = MapLun {
+            let request = MapLun {
                 target: target_name(target),
                 lu: lu_name(lu),
                 lun,
@@ -274,14 +274,14 @@ fn ask(map: &LusMap, intent: &Intent) -> Result<Change, Refusal> {
                 deleted: false,
                 read_only: false,
             };
-            lun::map(map, o, &ask, &Logins::default())
+            lun::map(map, o, &request, &Logins::default())
         }
         Intent::Unmap { target, lu, host } => {
             let host = host.map(host_name);
             lun::unmap(map, o, &UnmapLun { target: target_name(target), lu: lu_name(lu), lun: None, host })
         }
         Intent::Join(t, g, hosts) => {
-            group::add(map, o, &target_name(t), &group_name(g), &hosts_of(hosts), knowledge)
+            group::add(map, o, &target_name(t), &group_name(g), &hosts_of(hosts), quarantine)
         }
         Intent::BindHost(t, h, some) => {
             portals::bind(map, o, &target_name(t), &RestrictionScope::Host(host_name(h)), networks(some))
@@ -298,13 +298,13 @@ fn ask(map: &LusMap, intent: &Intent) -> Result<Change, Refusal> {
         Intent::MapGroup { target, group, lu, lun, read_only } => {
             let (target, group, lu) = (target_name(target), group_name(group), lu_name(lu));
             let lun = lun.and_then(|lun| Lun::new(lun.into()));
-            group::map_lun(map, o, &MapGroupLun { target, group, lu, lun, read_only }, knowledge)
+            group::map_lun(map, o, &MapGroupLun { target, group, lu, lun, read_only }, quarantine)
         }
         Intent::UnmapGroup { target, group, lu } => {
             group::unmap_lun(map, o, (&target_name(target), &group_name(group)), &lu_name(lu), None)
         }
         Intent::Register { id, nonce, data } => {
-            let ask = Register {
+            let request = Register {
                 id: daemon_id(id),
                 portals: vec![([127, 0, 0, 1], 3260 + u16::from(id)).into()],
                 hostname: "host".to_owned(),
@@ -313,7 +313,7 @@ fn ask(map: &LusMap, intent: &Intent) -> Result<Change, Refusal> {
                 data_addrs: (1..=data).map(|n| addr(nonce.wrapping_add(n.into()))).collect(),
                 peer: None,
             };
-            daemon::register(map, o, &ask)
+            daemon::register(map, o, &request)
         }
         Intent::Opens { id, back, nonce } => {
             let id = daemon_id(id);
@@ -331,8 +331,8 @@ fn ask(map: &LusMap, intent: &Intent) -> Result<Change, Refusal> {
         }
         Intent::Take(id, back) => leader::take(map, o, &instance(map, id, back)),
         Intent::Resign(id) => leader::resign(map, o, &instance(map, id, 0)),
-        Intent::Verdicts { who, stale } => {
-            let verdicts = (0..3).filter(|n| who & 1 << n != 0).map(|n| {
+        Intent::Verdicts { mask, stale } => {
+            let verdicts = (0..3).filter(|n| mask & 1 << n != 0).map(|n| {
                 let InstanceKey { id, up_from } = instance(map, n, 0);
                 Verdict { daemon: id, up_from, reason: "test".to_owned() }
             });
@@ -370,8 +370,8 @@ fn first() -> (LusMap, Increment) {
     (LusMap::create(&increment).unwrap(), increment)
 }
 
-/// Every client that was ever on record is on record still, fenced, or gone by a clean end of its own.
-fn nothing_is_forgotten(old: &LusMap, new: &LusMap, intent: &Intent) -> Result<(), TestCaseError> {
+/// Checks that a recorded RADOS client is dropped only by fencing, a clean close or a forced removal.
+fn check_clients_stay_recorded(old: &LusMap, new: &LusMap, intent: &Intent) -> Result<(), TestCaseError> {
     let unfenced =
         |map: &LusMap| -> Vec<ClientAddr> { map.daemons().flat_map(|d| d.unfenced().cloned()).collect() };
     let kept = unfenced(new);
@@ -383,8 +383,8 @@ fn nothing_is_forgotten(old: &LusMap, new: &LusMap, intent: &Intent) -> Result<(
     Ok(())
 }
 
-/// Terms rise with each leader and never fall; what is the leader's only he does, and not one of an older term.
-fn only_leaders_lead(old: &LusMap, new: &LusMap, increment: &Increment) -> Result<(), TestCaseError> {
+/// Checks that each new leader increments the term, and that leader-only changes require the current term.
+fn check_leader_terms(old: &LusMap, new: &LusMap, increment: &Increment) -> Result<(), TestCaseError> {
     let (before, after) = (old.meta().leader_term, new.meta().leader_term);
     let another = new.leader().is_some_and(|leader| old.leader() != Some(leader));
     prop_assert_eq!(another, after == before + 1);
@@ -398,23 +398,24 @@ fn only_leaders_lead(old: &LusMap, new: &LusMap, increment: &Increment) -> Resul
             prop_assert!(refused, "{:?}", late);
         }
     }
-    let mut anybody = increment.clone();
-    anybody.origin.leader_term = None;
+    let mut without_term = increment.clone();
+    without_term.origin.leader_term = None;
     let down = new.daemons().any(|daemon| {
         let was_up = old.instance(&daemon.id, daemon.up_from).is_some_and(|daemon| daemon.state.is_up());
         was_up && matches!(daemon.state, lus_map::InstanceState::Down { .. })
     });
-    let by_itself = new.placements().any(|placement| {
+    let automatic_move = new.placements().any(|placement| {
         let moved = old.placement(&placement.lu).is_some_and(|old| old.owner != placement.owner);
         moved && matches!(placement.reason, PlacementReason::Failover | PlacementReason::Rebalanced)
     });
-    let refused = matches!(old.apply(&anybody), Err(ApplyError::LeaderOnly { .. }));
-    prop_assert_eq!(refused, down || by_itself);
+    let refused = matches!(old.apply(&without_term), Err(ApplyError::LeaderOnly { .. }));
+    prop_assert_eq!(refused, down || automatic_move);
     Ok(())
 }
 
-/// A unit has one owner, and another one only by what moves units; that one may have units, and is the pin if that may.
-fn moved_for_a_reason(old: &LusMap, new: &LusMap, intent: &Intent) -> Result<(), TestCaseError> {
+/// Checks that an LU has one owner, which changes only on a request that moves LUs. The new owner must be eligible, and must be
+/// the pinned daemon if that is eligible.
+fn check_owner_changes(old: &LusMap, new: &LusMap, intent: &Intent) -> Result<(), TestCaseError> {
     let keys: Vec<Key> = new.raw_entries().map(|(key, _)| key).collect();
     let placed = keys.iter().filter(|key| matches!(key, Key::Placement(_))).count();
     prop_assert_eq!(placed, new.placements().count());
@@ -441,7 +442,7 @@ fn moved_for_a_reason(old: &LusMap, new: &LusMap, intent: &Intent) -> Result<(),
             other => prop_assert!(false, "{other:?} moved a unit"),
         }
     }
-    // Whoever is down has none left, if anybody could have them.
+    // After a failover, a down daemon owns no LUs unless no daemon is eligible.
     if matches!(intent, Intent::Verdicts { .. } | Intent::Failover { .. }) {
         let left = new.placements().filter(|p| new.daemon(&p.owner).is_some_and(|d| !d.state.is_up()));
         let judged = |owner: &DaemonId| old.daemon(owner).is_some_and(|daemon| daemon.state.is_up());
@@ -449,7 +450,10 @@ fn moved_for_a_reason(old: &LusMap, new: &LusMap, intent: &Intent) -> Result<(),
         prop_assert!(left == 0 || !new.daemons().any(|daemon| daemon.is_eligible()));
     }
     let ups = |map: &LusMap| map.daemons().filter(|daemon| daemon.state.is_up()).count();
-    prop_assert!(ups(new) > 0 || !matches!(intent, Intent::Verdicts { .. }), "the last one was judged");
+    prop_assert!(
+        ups(new) > 0 || !matches!(intent, Intent::Verdicts { .. }),
+        "the last daemon was declared down"
+    );
     Ok(())
 }
 
@@ -457,29 +461,29 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn random_histories(intents in proptest::collection::vec(intent(), 1..160)) {
+    fn random_histories_keep_invariants_and_can_be_replayed_and_reverted(intents in proptest::collection::vec(intent(), 1..160)) {
         let (mut map, created) = first();
         let mut increments = vec![created];
         let mut maps = vec![map.clone()];
         for intent in &intents {
-            let change = ask(&map, intent);
-            // Pure: the same question has the same answer.
-            prop_assert_eq!(&change, &ask(&map, intent));
+            let change = compute_change(&map, intent);
+            // Change functions are deterministic.
+            prop_assert_eq!(&change, &compute_change(&map, intent));
             let Ok(Change::Make { increment, .. }) = change else { continue };
             let next = map.apply(&increment).unwrap();
             prop_assert_eq!(next.check(), Ok(()));
-            nothing_is_forgotten(&map, &next, intent)?;
-            only_leaders_lead(&map, &next, &increment)?;
-            moved_for_a_reason(&map, &next, intent)?;
-            // What is done is done: the same intent has nothing more to do, or is refused.
-            let again = ask(&next, intent);
+            check_clients_stay_recorded(&map, &next, intent)?;
+            check_leader_terms(&map, &next, &increment)?;
+            check_owner_changes(&map, &next, intent)?;
+            // Repeating a request is a no-op or is refused.
+            let again = compute_change(&next, intent);
             if let Ok(Change::Make { increment, .. }) = &again {
                 use Intent::{Closed, Fenced, Rebalance, Take};
-                // The time of the next epoch lets more be moved.
+                // These requests can make further progress. For example, a later rebalance may move more LUs.
                 let more = matches!(intent, Fenced { .. } | Closed { .. } | Take(..) | Rebalance { .. });
                 prop_assert!(more, "{increment:?}");
             }
-            // Twice, on a wrong map, or with other bytes it does not apply.
+            // An increment cannot be applied twice.
             prop_assert!(next.apply(&increment).is_err());
             let tables = (map.diff(&next), next.diff(&map));
             prop_assert_eq!(tables.0.lus.added.len(), tables.1.lus.removed.len());
@@ -489,7 +493,7 @@ proptest! {
             map = next;
         }
 
-        // Replay, over the stored form.
+        // Replaying the encoded increments reproduces the map.
         let stored: Vec<Vec<u8>> = increments.iter().map(Increment::encode).collect();
         let mut replayed: Option<LusMap> = None;
         for (n, raw) in stored.iter().enumerate() {
@@ -502,28 +506,28 @@ proptest! {
         }
         prop_assert_eq!(replayed.as_ref(), Some(&map));
 
-        // What happened is told, and how it is.
-        let told = events(&increments).unwrap();
-        prop_assert!(told.is_sorted_by_key(|event| event.epoch));
-        let leaders = told.iter().filter(|event| event.reason.starts_with("became leader, ")).count();
+        // Events are ordered and include every leader change, and the health checks do not panic.
+        let logged = events(&increments).unwrap();
+        prop_assert!(logged.is_sorted_by_key(|event| event.epoch));
+        let leaders = logged.iter().filter(|event| event.reason.starts_with("became leader, ")).count();
         prop_assert_eq!(leaders as u64, map.meta().leader_term);
         health(&map, map.lus().map(|lu| (lu.id, None)), map.modified());
 
-        // Read whole.
+        // Decoding all entries reproduces the map.
         let entries: Vec<(String, &[u8])> = map.raw_entries().map(|(key, raw)| (key.to_string(), raw)).collect();
         let whole = LusMap::decode(map.epoch(), map.modified(), entries.iter().map(|(k, raw)| (k.as_str(), *raw)));
         let whole = whole.unwrap();
         prop_assert_eq!(&whole, &map);
         prop_assert!(whole.diff(&map).is_empty());
 
-        // The way back.
+        // Reverting the increments reproduces each past map.
         let mut past = map.clone();
         for n in (1..increments.len()).rev() {
             past = past.revert(&increments[n], increments[n - 1].origin.when).unwrap();
             prop_assert_eq!(&past, &maps[n - 1]);
         }
 
-        // The difference over any distance patches the old units into the new ones.
+        // A diff across many epochs turns the old set of LUs into the new one.
         let (old, new) = (Arc::new(maps[maps.len() / 2].clone()), &map);
         let diff = old.diff(new);
         let mut ids: Vec<LuId> = old.lus().map(|lu| lu.id).collect();
@@ -535,7 +539,7 @@ proptest! {
 }
 
 #[test]
-fn images_of_other_namespaces_are_other_images() {
+fn same_image_name_in_another_namespace_is_a_different_image() {
     let (map, _) = first();
     let spec = |namespace| ImageSpec::new("rbd", namespace, "a").unwrap();
     let add = |map: &LusMap, n: u128, namespace| {

@@ -1,4 +1,4 @@
-//! 10,000 units, 10,000 hosts and 64 daemons. Prints what it takes (`--nocapture`); fails on amounts, not on times.
+//! Scale test with 10,000 LUs, 10,000 hosts and 64 daemons. It asserts counts and sizes, and only prints timings (`--nocapture`).
 
 #![expect(clippy::print_stdout, reason = "the times are the point of it")]
 
@@ -17,8 +17,11 @@ fn origin(epoch: Epoch) -> Origin {
     Origin::new(Uuid::from_u128(epoch.0.into()), Timestamp(epoch.0), "client.test")
 }
 
-fn make(map: &mut LusMap, ask: impl Fn(&LusMap, &Origin) -> Result<Change, change::Refusal>) -> Increment {
-    match ask(map, &origin(map.epoch().next())) {
+fn make(
+    map: &mut LusMap,
+    request: impl Fn(&LusMap, &Origin) -> Result<Change, change::Refusal>,
+) -> Increment {
+    match request(map, &origin(map.epoch().next())) {
         Ok(Change::Make { increment, .. }) => {
             *map = map.apply(&increment).unwrap();
             increment
@@ -34,11 +37,11 @@ fn timed<T>(what: &str, act: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Builds the map from the stored form of one entity of each kind, many times over.
+/// Builds the large map by decoding hand-encoded LUs, LUNs and hosts.
 fn large() -> LusMap {
     let mut map = LusMap::create(&change::create(Uuid::from_u128(1), &origin(Epoch(1)))).unwrap();
     for n in 0..DAEMONS {
-        let ask = Register {
+        let request = Register {
             id: format!("d{n}").parse().unwrap(),
             portals: vec![([10, 0, 0, n as u8], 3260).into()],
             hostname: format!("host{n}"),
@@ -47,7 +50,7 @@ fn large() -> LusMap {
             data_addrs: vec![format!("10.0.0.{n}:0/2").parse().unwrap()],
             peer: None,
         };
-        make(&mut map, |map, o| daemon::register(map, o, &ask));
+        make(&mut map, |map, o| daemon::register(map, o, &request));
     }
     let target: Iqn = "iqn.2026-11.io.lus:big".parse().unwrap();
     make(&mut map, |map, o| change::target::create(map, o, &target, false));
@@ -88,8 +91,8 @@ fn large() -> LusMap {
     })
 }
 
-/// A verdict on one of 64 with its failover, and what the leader asks again and again while nothing is to do.
-fn a_daemon_dies(map: &LusMap) {
+/// Times the failover of one of the 64 daemons, and the checks that an idle leader runs periodically.
+fn time_failover(map: &LusMap) {
     let mut map = map.clone();
     let leader = map.daemons().next().unwrap().key();
     make(&mut map, |map, o| change::leader::take(map, o, &leader));
@@ -99,22 +102,22 @@ fn a_daemon_dies(map: &LusMap) {
     let increment = timed("verdict and failover", || {
         make(&mut map, |map, o| daemon::declare_down(map, &o.clone().with_leader_term(1), &verdicts))
     });
-    assert_eq!(increment.changes.len(), units + 1, "what is placed elsewhere stays there");
+    assert_eq!(increment.changes.len(), units + 1, "only the dead daemon's LUs move");
     let leading = origin(map.epoch().next()).with_leader_term(1);
     let nothing = |change| assert!(matches!(change, Ok(Change::Already { .. })), "{change:?}");
     timed("nothing to fail over", || nothing(placement::failover(&map, &leading)));
     timed("nothing to rebalance", || nothing(placement::rebalance(&map, &leading)));
     let watchers: Vec<_> = map.daemons().filter_map(|daemon| daemon.control_addr.clone()).collect();
-    let mut judge = WatchDetector::new(leader);
-    let verdicts = timed("a look at 64 watchers", || {
-        judge.record_poll(Duration::ZERO, Duration::ZERO, &map, Ok::<_, ()>(&watchers[..]))
+    let mut detector = WatchDetector::new(leader);
+    let verdicts = timed("poll of 64 watchers", || {
+        detector.record_poll(Duration::ZERO, Duration::ZERO, &map, Ok::<_, ()>(&watchers[..]))
     });
     assert_eq!(verdicts, []);
     timed("health", || lus_map::health::health(&map, map.lus().map(|lu| (lu.id, None)), Timestamp(0)));
 }
 
 #[test]
-fn ten_thousand() {
+fn changes_stay_small_in_a_map_with_ten_thousand_lus() {
     let mut map = large();
     assert_eq!((map.lus().count(), map.all_hosts().count()), (UNITS as usize, HOSTS as usize));
     let steps = timed("place all units", || {
@@ -127,7 +130,7 @@ fn ten_thousand() {
     });
     assert_eq!(steps, 5);
     timed("check", || map.check().unwrap());
-    a_daemon_dies(&map);
+    time_failover(&map);
     let before = map.clone();
     let target: Iqn = "iqn.2026-11.io.lus:big".parse().unwrap();
     let mut increments = Vec::new();
@@ -137,8 +140,8 @@ fn ten_thousand() {
             increments.push(make(&mut map, |map, o| host::add(map, o, &target, &initiator)));
         }
     });
-    assert!(increments.iter().all(|increment| increment.encode().len() < 512), "a change costs what changed");
-    let diff = timed("diff of what shares", || before.diff(&map));
+    assert!(increments.iter().all(|increment| increment.encode().len() < 512), "increments stay small");
+    let diff = timed("diff of maps with shared chunks", || before.diff(&map));
     assert_eq!((diff.hosts.added.len(), diff.lus.keys().count()), (1000, 0));
     let apart = {
         let stored: Vec<(String, &[u8])> =
@@ -146,14 +149,14 @@ fn ten_thousand() {
         LusMap::decode(map.epoch(), map.modified(), stored.iter().map(|(key, raw)| (key.as_str(), *raw)))
             .unwrap()
     };
-    assert!(timed("diff of what was loaded apart", || apart.diff(&map)).is_empty());
-    timed("1000 changes, taken back", || {
+    assert!(timed("diff of separately loaded maps", || apart.diff(&map)).is_empty());
+    timed("1000 changes, reverted", || {
         for n in (0..1000).rev() {
             let when = if n > 0 { increments[n - 1].origin.when } else { before.modified() };
             map = map.revert(&increments[n], when).unwrap();
         }
     });
     assert_eq!(map, before);
-    timed("first look of a daemon", || map.diff_from_empty());
+    timed("diff from an empty map", || map.diff_from_empty());
     timed("json", || serde_json::to_string(&map).unwrap().len());
 }

@@ -1,4 +1,4 @@
-//! What is stored: old and new forms side by side, and what is no map at all.
+//! Tests of the stored encoding: compatibility with older and newer versions, and corrupt input.
 
 use std::collections::BTreeMap;
 
@@ -49,7 +49,7 @@ fn meta(min_writer: u32, features: &[&str]) -> Vec<u8> {
     raw
 }
 
-/// A map of a program of the first version: a target, a host of it, and a unit of each backend.
+/// A map as the first version stored it: a target, a host, and one LU of each back end.
 fn entries() -> Entries {
     let target = iqn("a");
     let target = target.as_str().as_bytes();
@@ -87,7 +87,7 @@ fn make(change: Result<Change, Refusal>) -> Increment {
 }
 
 #[test]
-fn the_first_form_still_loads() {
+fn map_of_the_first_version_still_loads() {
     let map = load(&entries()).unwrap();
     assert_eq!(map.check(), Ok(()));
     assert_eq!(map.fsid(), Uuid::from_bytes([7; 16]));
@@ -95,14 +95,14 @@ fn the_first_form_still_loads() {
     assert!(map.host(&iqn("a"), &iqn("h")).is_some());
     let names: Vec<String> = map.lus().map(|lu| lu.name().to_string()).collect();
     assert_eq!(names, ["rbd/image", "ram:r", "null:r"]);
-    // Every byte is as it was.
+    // The stored bytes are preserved exactly.
     let stored: Entries = map.raw_entries().map(|(key, raw)| (key.to_string(), raw.to_vec())).collect();
     assert_eq!(stored, entries());
 }
 
-/// A program of writer level 2 reads fields 1 to 6: it serves nothing there, gives the number to nobody, and does not touch it.
+/// Writer level 2 reads only fields 1 to 6 of a quarantined LUN. It must not serve, reuse or modify that LUN.
 #[test]
-fn an_older_program_does_no_harm_to_a_known_number() {
+fn older_version_neither_serves_nor_reuses_a_quarantined_lun() {
     let old = load(&entries()).unwrap();
     let nonce = "127.0.0.1:0/1".parse().unwrap();
     let daemon = change::daemon::Register {
@@ -116,7 +116,7 @@ fn an_older_program_does_no_harm_to_a_known_number() {
     };
     let map = old.apply(&make(change::daemon::register(&old, &origin(10), &daemon))).unwrap();
     let lu: LuName = "ram:r".parse().unwrap();
-    let ask = MapLun {
+    let request = MapLun {
         target: iqn("a"),
         lu: lu.clone(),
         lun: Lun::new(0),
@@ -124,15 +124,17 @@ fn an_older_program_does_no_harm_to_a_known_number() {
         deleted: false,
         read_only: false,
     };
-    let map = map.apply(&make(lun::map(&map, &origin(11), &ask, &Logins::default()))).unwrap();
-    let ask = UnmapLun { target: iqn("a"), lu: lu.clone(), lun: None, host: None };
-    let map = map.apply(&make(lun::unmap(&map, &origin(12), &ask))).unwrap();
+    let map = map.apply(&make(lun::map(&map, &origin(11), &request, &Logins::default()))).unwrap();
+    let request = UnmapLun { target: iqn("a"), lu: lu.clone(), lun: None, host: None };
+    let map = map.apply(&make(lun::unmap(&map, &origin(12), &request))).unwrap();
     let (key, raw) = map.raw_entries().find(|(key, _)| matches!(key, Key::Lun(_))).unwrap();
     assert_eq!(map.min_writer(&key), 3);
-    // LUN 0 is not written, as a field of 0 never is.
-    let nobody = raw[raw.len() - raw_gone(raw).len() - 18 - varint(6, 11).len()..][..18].to_vec();
-    let known = [varint(1, 3), bytes(2, iqn("a").as_str().as_bytes()), nobody, varint(6, 11)].concat();
-    assert_eq!([known.clone(), raw_gone(raw)].concat(), raw);
+    // The LUN number is absent, because protobuf omits fields that are 0.
+    let placeholder_lu =
+        raw[raw.len() - quarantine_field(raw).len() - 18 - varint(6, 11).len()..][..18].to_vec();
+    let known =
+        [varint(1, 3), bytes(2, iqn("a").as_str().as_bytes()), placeholder_lu, varint(6, 11)].concat();
+    assert_eq!([known.clone(), quarantine_field(raw)].concat(), raw);
     let mut stored: Entries = map.raw_entries().map(|(key, raw)| (key.to_string(), raw.to_vec())).collect();
     stored.insert(key.to_string(), known);
     let stored = stored.iter().map(|(key, raw)| (key.as_str(), &raw[..]));
@@ -140,19 +142,19 @@ fn an_older_program_does_no_harm_to_a_known_number() {
     let violations = map.check().unwrap_err();
     assert!(matches!(&violations[..], [only] if only.invariant == Invariant::LunHasLu), "{violations:?}");
     assert_eq!(map.view(&iqn("a"), &iqn("h")).count(), 0);
-    let ask = MapLun { target: iqn("a"), lu, lun: None, host: None, deleted: false, read_only: false };
-    let map = map.apply(&make(lun::map(&map, &origin(13), &ask, &Logins::default()))).unwrap();
+    let request = MapLun { target: iqn("a"), lu, lun: None, host: None, deleted: false, read_only: false };
+    let map = map.apply(&make(lun::map(&map, &origin(13), &request, &Logins::default()))).unwrap();
     assert_eq!(map.view(&iqn("a"), &iqn("h")).next().map(|(lun, _)| lun.number()), Some(1));
-    assert_eq!(map.check().unwrap_err(), violations, "nothing new is wrong, so that it is written");
+    assert_eq!(map.check().unwrap_err(), violations, "the change adds no violation, so it can be committed");
 }
 
-/// A program of writer level 3 would let a host write that may only read: it finds no unit there.
+/// Writer level 3 would allow writes to a read-only LUN, so the encoding hides the LU from it.
 #[test]
-fn an_older_program_does_not_serve_what_may_only_be_read() {
+fn older_version_does_not_serve_a_read_only_lun() {
     let map = load(&entries()).unwrap();
     let (lu, host) = ("ram:r".parse().unwrap(), Some(iqn("h")));
-    let ask = MapLun { target: iqn("a"), lu, lun: Lun::new(1), host, deleted: false, read_only: true };
-    let map = map.apply(&make(lun::map(&map, &origin(10), &ask, &Logins::default()))).unwrap();
+    let request = MapLun { target: iqn("a"), lu, lun: Lun::new(1), host, deleted: false, read_only: true };
+    let map = map.apply(&make(lun::map(&map, &origin(10), &request, &Logins::default()))).unwrap();
     let unit = map.view(&iqn("a"), &iqn("h")).next().unwrap().1.id;
     let (key, raw) = map.raw_entries().find(|(key, _)| matches!(key, Key::Lun(_))).unwrap();
     assert_eq!(map.min_writer(&key), 4);
@@ -163,12 +165,12 @@ fn an_older_program_does_not_serve_what_may_only_be_read() {
     assert_eq!(load(&stored).unwrap().view(&iqn("a"), &iqn("h")).count(), 0);
 }
 
-/// It would remove that unit, which no LUN seems to have, and leave the LUN: a map that no backup brings back.
+/// An older version would see the LU as unmapped and remove it. The dangling LUN would make backups of the map unrestorable.
 #[test]
-fn an_older_program_does_not_remove_what_may_only_be_read() {
-    type Ask<'a> = &'a dyn Fn(&LusMap, &Origin) -> Result<Change, Refusal>;
-    let step = |map: &LusMap, ask: Ask<'_>| {
-        let next = map.apply(&make(ask(map, &origin(map.epoch().0 + 1)))).unwrap();
+fn older_version_cannot_remove_an_lu_with_a_read_only_lun() {
+    type ChangeFn<'a> = &'a dyn Fn(&LusMap, &Origin) -> Result<Change, Refusal>;
+    let step = |map: &LusMap, request: ChangeFn<'_>| {
+        let next = map.apply(&make(request(map, &origin(map.epoch().0 + 1)))).unwrap();
         assert_eq!(next.check(), Ok(()));
         next
     };
@@ -189,42 +191,42 @@ fn an_older_program_does_not_remove_what_may_only_be_read() {
     let mut map = step(&before, &|map, o| lun::map(map, o, &for_host(true), &Logins::default()));
     assert_eq!(level(&map), 4);
     let limits = LimitsUpdate { iops: Some(Some(1000)), bandwidth: None, burst_s: None };
-    let meanwhile: [Ask<'_>; 4] = [
+    let meanwhile: [ChangeFn<'_>; 4] = [
         &|map, o| lu::limit(map, o, &name, &limits),
         &|map, o| lu::limit(map, o, &name, &LimitsUpdate::NONE),
         &|map, o| lu::release(map, o, &name),
         &|map, o| lu::reacquire(map, o, &name, None),
     ];
-    for ask in meanwhile {
-        map = step(&map, ask);
+    for request in meanwhile {
+        map = step(&map, request);
         assert_eq!(level(&map), 4);
     }
-    // Whichever way the LUN goes, the unit is as before.
+    // Each way of removing the LUN restores the LU's original encoding.
     let unmap = UnmapLun { target: target.clone(), lu: name.clone(), lun: None, host: Some(host.clone()) };
-    let ways: [Ask<'_>; 3] = [
+    let ways: [ChangeFn<'_>; 3] = [
         &|map, o| lun::unmap(map, o, &unmap),
         &|map, o| host::remove(map, o, &target, &host, true),
         &|map, o| target::remove(map, o, &target, true),
     ];
-    for ask in ways {
-        assert_eq!(step(&map, ask).raw(&key.parse().unwrap()), Some(&entries()[key][..]));
+    for request in ways {
+        assert_eq!(step(&map, request).raw(&key.parse().unwrap()), Some(&entries()[key][..]));
     }
     let trashed = step(&map, &|map, o| lu::trash(map, o, &name, true));
-    assert_eq!(level(&trashed), 3, "what its own values ask for");
+    assert_eq!(level(&trashed), 3, "the level that a trashed LU requires");
 }
 
-/// A program of writer level 4 knows neither groups nor who is in one. It serves the hosts what they have, and changes no part of it.
+/// Writer level 4 does not know host groups. It still serves the members' LUNs, but may not modify them.
 #[test]
-fn an_older_program_serves_what_a_group_gives() {
+fn older_version_serves_the_luns_of_a_host_group() {
     let step = |map: &LusMap, change| map.apply(&make(change)).unwrap();
     let (target, host, name) = (iqn("a"), iqn("h"), "esx".parse().unwrap());
-    let knowledge = QuarantineContext { logins: &Logins::default(), deleted: false };
+    let quarantine = QuarantineContext { logins: &Logins::default(), deleted: false };
     let map = load(&entries()).unwrap();
     let map =
-        step(&map, group::add(&map, &origin(10), &target, &name, std::slice::from_ref(&host), knowledge));
+        step(&map, group::add(&map, &origin(10), &target, &name, std::slice::from_ref(&host), quarantine));
     let lu = "ram:r".parse().unwrap();
-    let ask = MapGroupLun { target: target.clone(), group: name, lu, lun: None, read_only: false };
-    let map = step(&map, group::map_lun(&map, &origin(11), &ask, knowledge));
+    let request = MapGroupLun { target: target.clone(), group: name, lu, lun: None, read_only: false };
+    let map = step(&map, group::map_lun(&map, &origin(11), &request, quarantine));
     assert_eq!(map.check(), Ok(()));
     let mut stored = Entries::new();
     for (key, raw) in map.raw_entries() {
@@ -249,8 +251,8 @@ fn an_older_program_serves_what_a_group_gives() {
     assert_eq!(map.raw(&Key::Target(target.clone())), Some(&entries()["target.iqn.2026-11.io.lus:a"][..]));
 }
 
-/// Field 7, the last one.
-fn raw_gone(raw: &[u8]) -> Vec<u8> {
+/// Returns the last field of an encoded LUN, field 7, which marks it as quarantined.
+fn quarantine_field(raw: &[u8]) -> Vec<u8> {
     let from = raw
         .windows(2)
         .rposition(|pair| pair[0] == 7 << 3 | 2 && usize::from(pair[1]) + 2 <= raw.len())
@@ -258,9 +260,9 @@ fn raw_gone(raw: &[u8]) -> Vec<u8> {
     raw[from..].to_vec()
 }
 
-/// A program of writer level 3 reads fields 1 to 16 of a unit. It must not write one anew whose limits it would lose.
+/// Writer level 3 reads only fields 1 to 16 of an LU. It must not rewrite an LU with limits, because it would drop them.
 #[test]
-fn only_a_unit_with_limits_asks_for_a_newer_program() {
+fn lu_requires_writer_level_4_only_while_it_has_limits() {
     let map = load(&entries()).unwrap();
     let (name, key) = ("ram:r".parse().unwrap(), "lu.00000000-0000-0000-0000-000000000002");
     let stored = |map: &LusMap| map.raw(&key.parse().unwrap()).unwrap().to_vec();
@@ -270,8 +272,8 @@ fn only_a_unit_with_limits_asks_for_a_newer_program() {
     assert_eq!(stored(&limited), [varint(1, 4), entries()[key][2..].to_vec(), field].concat());
     assert_eq!(limited.min_writer(&key.parse().unwrap()), 4);
     let free = limited.apply(&make(lu::limit(&limited, &origin(11), &name, &LimitsUpdate::NONE))).unwrap();
-    assert_eq!(stored(&free), entries()[key], "it is as a program of the first version had it");
-    // A host is written once: nobody loses what is added to it.
+    assert_eq!(stored(&free), entries()[key], "the original encoding is restored");
+    // Older versions never rewrite a host entry, so host limits need no higher writer level.
     let limited = map.apply(&make(host::limit(&map, &origin(10), &iqn("a"), &iqn("h"), &limits))).unwrap();
     assert_eq!(limited.min_writer(&"host.iqn.2026-11.io.lus:a/iqn.2026-11.io.lus:h".parse().unwrap()), 1);
 }
@@ -295,7 +297,7 @@ fn fields_of_a_newer_program_survive_a_change_of_another_entity() {
 }
 
 #[test]
-fn what_a_newer_program_keeps_to_itself_is_read_only() {
+fn entity_with_a_newer_writer_level_is_read_only() {
     let mut entries = entries();
     let newer = |raw: &mut Vec<u8>| raw.splice(..2, varint(1, u64::from(WRITER) + 1)).for_each(drop);
     newer(entries.get_mut("target.iqn.2026-11.io.lus:a").unwrap());
@@ -305,7 +307,7 @@ fn what_a_newer_program_keeps_to_itself_is_read_only() {
     assert_eq!(refusal, Refusal::TooOld { key: Key::Target(iqn("a")), min_writer: WRITER + 1 });
     assert_eq!(refusal.errno_name(), "EPERM");
     assert!(refusal.to_string().contains("'target.iqn.2026-11.io.lus:a'"), "{refusal}");
-    // Its neighbours are not.
+    // Other entities remain writable.
     make(host::remove(&map, &origin(10), &iqn("a"), &iqn("h"), false));
 
     newer(entries.get_mut("meta").unwrap());
@@ -313,24 +315,24 @@ fn what_a_newer_program_keeps_to_itself_is_read_only() {
     let refusal = target::create(&map, &origin(10), &iqn("b"), false).unwrap_err();
     assert_eq!(refusal, Refusal::TooOld { key: Key::Meta, min_writer: WRITER + 1 });
 
-    // A kind that is not known is nobody's to change either.
+    // Keys of an unknown kind are read-only too.
     let map = load(&self::entries()).unwrap();
     let key: Key = "group.newer".parse().unwrap();
     let changes = vec![KeyChange { key: key.clone(), old: None, new: Some(vec![1]) }];
     let increment = Increment { epoch: Epoch(10), why: String::new(), origin: origin(10), changes };
     assert_eq!(change::writable(&map, &increment), Err(Refusal::TooOld { key, min_writer: WRITER + 1 }));
-    // But what a newer program did is followed.
+    // The same increment is applied if a newer version has committed it.
     assert!(map.apply(&increment).is_ok());
 }
 
 #[test]
-fn required_features_are_refused_by_name() {
+fn unknown_required_features_are_named_in_the_load_error() {
     let mut entries = entries();
     entries.insert("meta".to_owned(), meta(1, &["warp", "weft"]));
     let unknown = LoadError::UnknownFeatures(vec!["warp".to_owned(), "weft".to_owned()]);
     assert_eq!(load(&entries), Err(unknown.clone()));
     assert!(unknown.to_string().contains("warp, weft"));
-    // The increment that brings one stops an old program too.
+    // An increment that adds an unknown feature is refused too.
     let map = load(&self::entries()).unwrap();
     let (old, new) = (map.raw(&Key::Meta).map(<[u8]>::to_vec), Some(meta(1, &["warp", "weft"])));
     let changes = vec![KeyChange { key: Key::Meta, old, new }];
@@ -348,7 +350,7 @@ fn corrupt(change: impl FnOnce(&mut Entries)) -> String {
 }
 
 #[test]
-fn corrupt_keys_are_named() {
+fn corruption_errors_name_the_key() {
     let target = "target.iqn.2026-11.io.lus:a";
     assert_eq!(corrupt(|e| drop(e.remove("meta"))), "object 'lus_map' is corrupt: key 'meta' is missing");
     for (what, error) in [
@@ -384,8 +386,8 @@ fn corrupt_keys_are_named() {
 }
 
 #[test]
-fn any_bytes_are_decoded_or_refused() {
-    // Every entity with each byte changed and at each length: never a panic.
+fn decoding_corrupt_entities_does_not_panic() {
+    // Corrupt each byte of each entity, and truncate it at each length.
     for (key, raw) in entries() {
         for at in 0..raw.len() {
             for value in [0, 1, 0x7f, 0x80, 0xff] {
@@ -401,7 +403,7 @@ fn any_bytes_are_decoded_or_refused() {
 }
 
 #[test]
-fn increments_are_checked() {
+fn malformed_or_mismatched_increments_are_rejected() {
     let map = load(&entries()).unwrap();
     let increment = make(target::create(&map, &origin(10), &iqn("b"), false));
     let raw = increment.encode();
@@ -412,19 +414,22 @@ fn increments_are_checked() {
             assert_ne!(shorter, increment);
         }
     }
-    // Keys twice or out of order.
+    // A duplicate key is rejected.
     let mut twice = increment.clone();
     twice.changes.push(twice.changes[0].clone());
     assert!(matches!(Increment::decode(Epoch(10), &twice.encode()), Err(Corrupt::Undecodable { .. })));
 
-    // Another epoch, other bytes, another leader.
+    // A wrong epoch or a wrong previous value is rejected.
     let wrong = Increment { epoch: Epoch(11), ..increment.clone() };
     assert!(matches!(map.apply(&wrong), Err(ApplyError::WrongEpoch { .. })));
     let mut wrong = increment.clone();
     wrong.changes[0].old = Some(vec![1]);
     assert!(matches!(map.apply(&wrong), Err(ApplyError::ValueMismatch { .. })));
     let next = map.apply(&increment).unwrap();
-    assert!(matches!(next.revert(&wrong, Timestamp(9)), Err(ApplyError::Load(_))), "that was no target");
+    assert!(
+        matches!(next.revert(&wrong, Timestamp(9)), Err(ApplyError::Load(_))),
+        "the old value is not a valid target"
+    );
     wrong.changes[0].new = Some(vec![1]);
     assert!(matches!(next.revert(&wrong, Timestamp(9)), Err(ApplyError::ValueMismatch { .. })));
     assert!(matches!(map.revert(&increment, Timestamp(9)), Err(ApplyError::WrongEpoch { .. })));
@@ -440,7 +445,7 @@ fn leaders_of_lower_terms_and_other_incarnations_are_refused() {
         (increment.origin.leader_term, increment.origin.raft_incarnation) = (term, incarnation);
         map.apply(&increment).map(|map| map.epoch())
     };
-    assert_eq!(result(None, None), Ok(Epoch(10)), "everybody who is no leader");
+    assert_eq!(result(None, None), Ok(Epoch(10)), "changes without a term are accepted");
     assert_eq!(result(Some(7), Some(2)), Ok(Epoch(10)));
     assert_eq!(result(Some(8), Some(2)), Ok(Epoch(10)));
     assert_eq!(
@@ -451,7 +456,7 @@ fn leaders_of_lower_terms_and_other_incarnations_are_refused() {
     assert_eq!(result(Some(9), Some(1)), Err(other));
 }
 
-/// Two daemons, one unit on the first, whose placement the first version wrote; and the leader of `term`, the second.
+/// A map with daemons d and e, and one LU placed on d in the first version's encoding. Daemon e leads `term` unless that is 0.
 fn led(term: u64) -> Entries {
     let mut entries = entries();
     for (n, id) in [(1u8, "d"), (2, "e")] {
@@ -477,7 +482,7 @@ fn led(term: u64) -> Entries {
 }
 
 #[test]
-fn what_the_first_version_wrote_has_defaults() {
+fn fields_missing_in_the_first_version_get_defaults() {
     let map = load(&led(0)).unwrap();
     assert_eq!(map.check(), Ok(()));
     assert_eq!((map.leader(), map.meta().leader_term), (None, 0));
@@ -486,18 +491,18 @@ fn what_the_first_version_wrote_has_defaults() {
     let daemon = map.daemons().next().unwrap();
     assert_eq!((daemon.leaving, daemon.downs.len()), (false, 0));
     assert!(daemon.is_eligible());
-    // It could say that there is a pin, and not where to.
+    // The first version stored only a pinned flag, which means pinned to the current owner.
     let mut entries = led(0);
     entries.get_mut("place.00000000-0000-0000-0000-000000000001").unwrap().extend(varint(6, 1));
     let placement = load(&entries).unwrap().placements().next().unwrap().clone();
     assert_eq!((placement.pinned, placement.pin), (true, "d".parse().ok()));
-    // Its key is of no kind that the first version knew: those came last, and so does it.
+    // The first version sorts unknown keys last, so the leader key must sort after all keys that it knew.
     let leader = Key::Leader;
     assert!(Key::Placement(LuId(Uuid::max())) < leader && leader < Key::Other("a".into()));
 }
 
 #[test]
-fn new_entities_come_back_and_never_panic() {
+fn leader_daemon_and_pin_fields_decode_and_corruption_does_not_panic() {
     let mut entries = led(4);
     let daemon = entries.get_mut("daemon.d.00000000000000000003").unwrap();
     daemon.extend([bytes(20, &[1, 2, 3]), varint(21, 1)].concat());
@@ -532,7 +537,7 @@ fn new_entities_come_back_and_never_panic() {
 }
 
 #[test]
-fn what_only_a_leader_may_do_needs_its_term() {
+fn leader_only_changes_require_the_current_term() {
     let step = |map: &LusMap, key: Key, new: Option<Vec<u8>>, term: Option<u64>| {
         let changes = vec![KeyChange { old: map.raw(&key).map(<[u8]>::to_vec), new, key }];
         let origin = Origin { leader_term: term, ..origin(10) };
@@ -554,14 +559,18 @@ fn what_only_a_leader_may_do_needs_its_term() {
     };
     let (map, old) = (load(&led(4)).unwrap(), load(&led(0)).unwrap());
     let only = |key: &Key| Err(ApplyError::LeaderOnly { epoch: Epoch(10), key: key.clone() });
-    // Verdicts.
+    // Only the current leader may declare a daemon down.
     assert_eq!(step(&map, daemon.clone(), other_state(down), None), only(&daemon));
     assert_eq!(step(&map, daemon.clone(), other_state(down), Some(4)), Ok(()));
     let late = Err(ApplyError::StaleTerm { epoch: Epoch(10), term: 3, current: 4 });
     assert_eq!(step(&map, daemon.clone(), other_state(down), Some(3)), late);
-    assert_eq!(step(&map, daemon.clone(), other_state(retired), None), Ok(()), "it ends by itself");
-    assert_eq!(step(&old, daemon.clone(), other_state(down), None), Ok(()), "nobody ever led");
-    // Placements, by their reasons: created, registered, moved, pinned, drained, failover, rebalanced, a newer one.
+    assert_eq!(
+        step(&map, daemon.clone(), other_state(retired), None),
+        Ok(()),
+        "a clean shutdown needs no leader"
+    );
+    assert_eq!(step(&old, daemon.clone(), other_state(down), None), Ok(()), "the map has never had a leader");
+    // The placement reasons are: created, registered, moved, pinned, drained, failover, rebalanced, and an unknown one.
     for (reason, leaders) in
         [(1, true), (2, true), (3, false), (4, false), (5, false), (6, true), (7, true), (99, false)]
     {
@@ -569,10 +578,10 @@ fn what_only_a_leader_may_do_needs_its_term() {
         assert_eq!(step(&map, place.clone(), placed("e", reason), None), expected, "{reason}");
         assert_eq!(step(&map, place.clone(), placed("e", reason), Some(4)), Ok(()));
         assert_eq!(step(&old, place.clone(), placed("e", reason), None), Ok(()));
-        assert_eq!(step(&map, place.clone(), placed("d", reason), None), Ok(()), "it stays");
+        assert_eq!(step(&map, place.clone(), placed("d", reason), None), Ok(()), "the owner is unchanged");
     }
     assert_eq!(step(&map, place.clone(), None, None), Ok(()), "its unit is removed");
-    // Leaders: of the next term, and never again of an older one.
+    // The term never decreases, and a new leader needs a new term.
     let meta = |term| Some([meta(1, &[]), varint(5, term)].concat());
     let leader = |id: &str, term| {
         Some([varint(1, 1), bytes(2, id.as_bytes()), varint(3, 3), varint(4, term), varint(5, 8)].concat())
@@ -581,12 +590,16 @@ fn what_only_a_leader_may_do_needs_its_term() {
     assert_eq!(step(&map, Key::Meta, meta(3), None), lower(3));
     assert_eq!(step(&map, Key::Meta, meta(5), None), Ok(()));
     assert_eq!(step(&map, Key::Leader, leader("d", 4), Some(4)), lower(4), "a term has one leader");
-    assert_eq!(step(&map, Key::Leader, leader("e", 4), Some(4)), lower(4), "nor does it take it twice");
+    assert_eq!(
+        step(&map, Key::Leader, leader("e", 4), Some(4)),
+        lower(4),
+        "a leader cannot take the same term twice"
+    );
     assert_eq!(step(&map, Key::Leader, None, None), Ok(()), "it resigns");
 }
 
 #[test]
-fn check_names_what_is_broken_about_leaders_and_pins() {
+fn check_reports_violated_leader_and_pin_invariants() {
     let found = |entries: &Entries| {
         let violations = load(entries).unwrap().check().unwrap_err();
         violations.into_iter().map(|violation| violation.invariant.name()).collect::<Vec<_>>()
@@ -604,7 +617,7 @@ fn check_names_what_is_broken_about_leaders_and_pins() {
 }
 
 #[test]
-fn check_names_what_is_broken() {
+fn check_reports_the_violated_invariants() {
     let broken = |key: &str, raw: Vec<u8>| {
         let mut entries = entries();
         entries.insert(key.to_owned(), raw);
@@ -630,7 +643,7 @@ fn check_names_what_is_broken() {
     assert_eq!(broken(key, placement("x", 9)), [Invariant::PlacementHasOwner]);
     let both = [Invariant::PlacementHasOwner, Invariant::NothingFromTheFuture];
     assert_eq!(broken(key, placement("x", 10)), both);
-    // A reason that a newer program gives is kept, not refused.
+    // An unknown placement reason from a newer version is preserved.
     let mut entries_with = entries();
     entries_with.insert(key.to_owned(), [placement("x", 9), varint(5, 77)].concat());
     let map = load(&entries_with).unwrap();
@@ -673,7 +686,7 @@ fn fenced(nonce: u32) -> Fenced {
 }
 
 #[test]
-fn records_go_their_ways_only() {
+fn lu_record_allows_only_valid_state_transitions() {
     let (a, b) = (holder("a", 1), holder("b", 2));
     let b_id: DaemonId = "b".parse().unwrap();
     let new = LuRecord::new(LuId(Uuid::from_u128(1)));
@@ -691,7 +704,8 @@ fn records_go_their_ways_only() {
     for held in [&serving, &moving, &lost] {
         let taken = held.take_over(&b, &fenced(1)).unwrap();
         assert_eq!((taken.lu_epoch, &taken.state), (Epoch(2), &LuState::Serving { holder: b.clone() }));
-        // Its own daemon may have it back, but not through the client that was fenced, nor without the right fence.
+        // The same daemon may retake the LU with a new client. A takeover fails if it uses the fenced client, or if the wrong
+        // client was fenced.
         assert!(held.take_over(&holder("a", 3), &fenced(1)).is_ok());
         assert!(matches!(held.take_over(&a, &fenced(1)), Err(RecordError::FencedClient { .. })));
         assert!(matches!(held.take_over(&b, &fenced(9)), Err(RecordError::OtherClientFenced { .. })));

@@ -213,12 +213,12 @@ mod tests {
     use super::{command, daemon_id};
 
     #[test]
-    fn tree_is_sound() {
+    fn clap_command_definition_is_valid() {
         command().debug_assert();
     }
 
     #[test]
-    fn daemons_by_id_or_as_shown() {
+    fn daemon_id_is_accepted_with_or_without_a_prefix() {
         assert_eq!(daemon_id("a").unwrap(), daemon_id("lus.a").unwrap());
         assert_eq!(daemon_id("a").unwrap(), daemon_id("client.lus.a").unwrap());
         assert_eq!(daemon_id("lus.lus.a").unwrap().as_str(), "lus.a");

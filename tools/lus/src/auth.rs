@@ -391,7 +391,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_of_files() {
+    fn secret_files_are_parsed_and_validated() {
         let of = |text: &str, mutual| {
             let secrets = parse_secrets(text.as_bytes(), mutual)?;
             Ok::<_, Failure>(secrets.iter().map(|secret| secret.expose().to_vec()).collect::<Vec<_>>())
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn made_secrets_differ_and_fit_every_host() {
+    fn generated_secrets_are_unique_and_12_to_16_characters_long() {
         let (one, other) = (generate_secret().unwrap(), generate_secret().unwrap());
         assert_ne!(one, other);
         assert!((12..=16).contains(&one.expose().len()));
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_made_is_shown() {
+    fn show_prints_both_chap_names_and_secrets() {
         let secret = |text: &[u8]| Secret::new(text).unwrap();
         let target = Some(Credentials::new("disk", secret(b"secret-of-disk")).unwrap());
         let initiator = Credentials::new("web1", secret(b"secret-of-host")).unwrap();

@@ -162,7 +162,7 @@ mod tests {
     fn clock_skew_is_detected() {
         let at =
             |clock: &str| json!({"status_stamp": "2026-12-18T16:28:45.5+0000", "status": {"clock": clock}});
-        // 1797611325.5 s is that time.
+        // The status stamp above is Unix time 1797611325.5.
         let status = json!({"lus": {"a": at("1797611325000000"), "b": at("1797611318000000"), "c": at("1797611330000000"),
             "d": at("1797611025000000"), "e": at("?"), "f": {"status": {}}}});
         assert_eq!(clocks_of(&status), [("c".to_owned(), 4), ("d".to_owned(), -300)].into());

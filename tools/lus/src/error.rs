@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ceph_form() {
+    fn errors_use_cephs_format_and_the_errno_as_exit_code() {
         let failure = Failure::not_found("unrecognized pool 'nosuch'");
         assert_eq!(failure.to_string(), "Error ENOENT: unrecognized pool 'nosuch'");
         assert_eq!(failure.exit_code(), 2);

@@ -182,7 +182,7 @@ mod tests {
     use crate::testing::{empty, increment, lu_id, then, with_daemon, with_lu};
 
     #[test]
-    fn golden() {
+    fn events_match_the_expected_text_and_json() {
         let map = with_daemon(&with_lu(&with_daemon(&empty(), "a", 1), 1), "b", 2);
         let name = map.lu(&lu_id(1)).unwrap().name();
         let to = "b".parse().unwrap();
@@ -191,9 +191,9 @@ mod tests {
         let target: lus_map::Iqn = "iqn.2026-11.io.lus:t".parse().unwrap();
         let targets = then(&map, |map, origin| change::target::create(map, origin, &target, false));
         let grouped = increment(&targets, |map, origin| {
-            let knowledge =
+            let quarantine =
                 change::group::QuarantineContext { logins: &lus_map::Logins::default(), deleted: false };
-            change::group::add(map, origin, &target, &"esx".parse().unwrap(), &[], knowledge)
+            change::group::add(map, origin, &target, &"esx".parse().unwrap(), &[], quarantine)
         });
         let found = events([&moved, &flagged, &grouped]).unwrap();
         let shown = EventLine::all(Some(&map), &found);
@@ -212,7 +212,7 @@ mod tests {
             ) + r#""reason":"from lus.a to lus.b: moved","who":"client.admin"}"#
         );
         assert_eq!(shown[1].json()["lu_id"], Value::Null);
-        // A unit that is gone is told of by its id.
+        // A removed LU is shown by its ID.
         assert!(EventLine::of(Some(&empty()), &found[0]).plain.contains(&format!("move     {}: ", lu_id(1))));
     }
 }

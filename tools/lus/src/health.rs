@@ -191,7 +191,7 @@ mod tests {
         }
     }
 
-    /// Facts of a unit that daemon `a` serves.
+    /// The facts of an LU that daemon `a` serves.
     fn served(map: &LusMap, n: u128) -> Facts {
         let daemon: DaemonId = "a".parse().unwrap();
         let up_from = map.daemon(&daemon).unwrap().up_from;
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn well() {
+    fn healthy_cluster_prints_health_ok() {
         let map = with_lu(&led(&with_daemon(&empty(), "a", 1), "a"), 1);
         let found = checks(&map, &[served(&map, 1)], Observations::default(), later());
         assert_eq!(found, []);
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn golden_unwell() {
+    fn unhealthy_cluster_matches_the_expected_text_and_json() {
         let mut map = led(&with_daemon(&empty(), "a", 1), "a");
         map = then(&map, |map, origin| change::flags::set(map, origin, Flag::NoMove));
         for n in 1..=4 {
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_told_to_fence_who_mirrors_a_copy() {
+    fn lock_on_a_mirror_copy_suggests_promotion_not_takeover() {
         let map = with_lu(&led(&with_daemon(&empty(), "a", 1), "a"), 1);
         let mirror = Lock {
             client: "client.9".into(),
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_gets_its_time() {
+    fn unserved_lu_counts_as_starting_during_the_grace_period() {
         let map = with_lu(&led(&with_daemon(&empty(), "a", 1), "a"), 1);
         let at = |after: Duration| Timestamp(origin().when.0 + u64::try_from(after.as_micros()).unwrap());
         for state in [State::New, State::Released, State::Lost, State::Takeover] {
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_that_does_not_answer_is_no_missing_image() {
+    fn unresponsive_pool_is_not_reported_as_a_missing_image() {
         let map = with_lu(&led(&with_daemon(&empty(), "a", 1), "a"), 1);
         let stalled = Facts {
             size: None,
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn no_image_is_missed_before_the_map_is_enabled() {
+    fn missing_images_are_not_reported_while_the_map_is_disabled() {
         let map = with_lu(&empty(), 1);
         let there = |fsid| RestoreDestination { fsid, map: None, epoch: map.epoch() };
         let restored =

@@ -302,7 +302,7 @@ mod tests {
     use crate::testing::{empty, then, with_daemon};
 
     #[test]
-    fn a_host_has_a_group_and_portals_only_where_they_are_set() {
+    fn host_json_includes_group_and_portals_only_if_set() {
         let [target, web, esx]: [Iqn; 3] =
             ["store", "web", "esx"].map(|name| format!("iqn.2026-11.com.example:{name}").parse().unwrap());
         let name: GroupName = "esx".parse().unwrap();
@@ -311,9 +311,9 @@ mod tests {
         let map = then(&map, |map, origin| change::host::add(map, origin, &target, &web));
         let map = then(&map, |map, origin| change::host::add(map, origin, &target, &esx));
         let logins = Logins::default();
-        let knowledge = QuarantineContext { logins: &logins, deleted: false };
+        let quarantine = QuarantineContext { logins: &logins, deleted: false };
         let hosts = std::slice::from_ref(&esx);
-        let map = then(&map, |map, origin| group::add(map, origin, &target, &name, hosts, knowledge));
+        let map = then(&map, |map, origin| group::add(map, origin, &target, &name, hosts, quarantine));
         let (who, networks) = (RestrictionScope::Group(name), ["192.0.2.0/24".parse().unwrap()]);
         let map = then(&map, |map, origin| bind(map, origin, &target, &who, &networks));
         let reply = list(Some(&map), &target).unwrap();

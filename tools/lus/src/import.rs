@@ -531,7 +531,7 @@ mod tests {
         (Kind::Lio, include_str!("import/samples/lio.json")),
     ];
 
-    /// The map with all that a plan says, its images given.
+    /// Imports `plan` into an empty map, with made-up image IDs.
     pub(super) fn made(plan: &Plan) -> LusMap {
         imported(plan, empty()).unwrap()
     }
@@ -564,7 +564,7 @@ mod tests {
             Vec::from_iter((0..count).map(|n| format!(r#""{prefix}{n}": {{"lun_id": 0}}"#))).join(",")
         };
         let name = format!("iqn.2026-11.com.example:{}", "x".repeat(190));
-        for (rest, says) in [
+        for (rest, expected) in [
             (format!(r#""x": [{}0]"#, "0,".repeat(2_000_000)), "2000000 values"),
             (format!(r#""x": [{}0]"#, "{},".repeat(400_000)), "400000 objects"),
             (format!(r#""x": "{}""#, r#"\""#.repeat(2049)), "longer than 4096"),
@@ -577,12 +577,12 @@ mod tests {
                 "differences",
             ),
         ] {
-            assert!(with(rest).unwrap_err().contains(says), "{says}");
+            assert!(with(rest).unwrap_err().contains(expected), "{expected}");
         }
     }
 
     #[test]
-    fn the_map_takes_it_in_one_epoch() {
+    fn import_is_committed_in_one_epoch() {
         for (kind, text) in SAMPLES {
             let plan = plan(kind, text.as_bytes()).unwrap();
             let map = made(&plan);
@@ -592,7 +592,7 @@ mod tests {
     }
 
     #[test]
-    fn as_editors_save_it() {
+    fn bom_crlf_and_utf16_are_accepted_but_truncation_is_not() {
         for (kind, text) in SAMPLES {
             let wanted = rows(&plan(kind, text.as_bytes()).unwrap());
             let windows = text.replace('\n', "\r\n");
@@ -610,7 +610,7 @@ mod tests {
     }
 
     #[test]
-    fn as_a_terminal_shows_it() {
+    fn prompts_and_warnings_around_the_json_are_ignored() {
         const WARNING: &str =
             "\x1b[0;1;31mWarning: Could not load preferences file /root/.gwcli/prefs.bin.\n\x1b[0m";
         for (kind, text) in SAMPLES {
@@ -637,7 +637,7 @@ mod tests {
         }
     }
 
-    /// A configuration of ceph-iscsi with few names, so that they meet.
+    /// Generates a ceph-iscsi configuration from few names, so that they often collide.
     fn config() -> impl Strategy<Value = Value> {
         let disk = || prop_oneof![Just("rbd/a"), Just("rbd/b"), Just("ssd/a"), Just("rbd/no@image")];
         let number = prop_oneof![0u64..3, Just(16_384)];
@@ -677,7 +677,7 @@ mod tests {
         })]
 
         #[test]
-        fn the_map_takes_whatever_a_plan_says(config in config()) {
+        fn every_plan_imports_into_a_valid_map(config in config()) {
             let plan = plan(Kind::CephIscsi, config.to_string().as_bytes()).unwrap();
             let map = made(&plan);
             prop_assert_eq!(map.check(), Ok(()));
@@ -685,7 +685,7 @@ mod tests {
         }
 
         #[test]
-        fn other_bytes_are_a_plan_or_an_error(
+        fn corrupt_input_gives_an_error_or_an_importable_plan(
             sample in 0..SAMPLES.len(), at in any::<prop::sample::Index>(), byte in any::<u8>(),
         ) {
             let (kind, text) = SAMPLES[sample];

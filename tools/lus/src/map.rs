@@ -456,7 +456,7 @@ mod tests {
     use crate::testing::{empty, then, with_lu};
 
     #[test]
-    fn what_a_backup_lacks_is_named_before_it_is_lost() {
+    fn restore_warning_lists_objects_missing_from_the_backup() {
         let backup = with_lu(&empty(), 1);
         assert!(
             overwrite_error(&backup, &backup).message.contains("since the backup would be lost; pass --yes")
@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_the_trash_has_no_image_by_its_name() {
+    fn trashed_lus_are_not_looked_up_by_image_name() {
         let map = with_lu(&with_lu(&empty(), 1), 2);
         let one = "rbd/1".parse().unwrap();
         let map = then(&map, |map, origin| change::lu::trash(map, origin, &one, false));

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn golden() {
+    fn service_spec_and_commands_contain_the_expected_lines() {
         let hosts = hosts(&["gw1.example.com", "gw2"]);
         let text = yaml(&spec(&hosts, "x/lusd:1", &FSID.to_string()), 0);
         for line in [
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn each_host_gets_a_daemon() {
+    fn hostnames_must_give_unique_and_valid_daemon_ids() {
         assert!(ids(&hosts(&["gw1.a", "gw1.b"])).unwrap_err().message.contains("two hosts are called 'gw1'"));
         assert!(ids(&hosts(&["-x"])).is_err());
     }

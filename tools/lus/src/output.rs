@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn formats() {
+    fn reply_is_printed_as_plain_text_json_or_pretty_json() {
         let reply = Reply::data("a line\n", json!([{"lun": 0}])).note("listed 1 entry");
         assert_eq!(reply.stdout(Format::Plain), "a line\n");
         assert_eq!(reply.stdout(Format::Json), "[{\"lun\":0}]\n");
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn counts() {
+    fn count_pluralizes_the_noun() {
         assert_eq!([count(0, "lu"), count(1, "lu"), count(2, "lu")], ["0 lus", "1 lu", "2 lus"]);
     }
 }

@@ -145,7 +145,7 @@ mod tests {
     use super::*;
     use crate::testing::{empty, led, with_daemon};
 
-    fn said(elected: u64, reach: &[(&str, Reach)]) -> Links {
+    fn links_report(elected: u64, reach: &[(&str, Reach)]) -> Links {
         Links {
             elected: Some(elected),
             reach: reach.iter().map(|(id, reach)| ((*id).to_owned(), *reach)).collect(),
@@ -153,13 +153,13 @@ mod tests {
     }
 
     #[test]
-    fn who_leads_and_who_reaches_whom() {
+    fn quorum_output_shows_the_leader_and_peer_links() {
         let map = ["a", "b", "c"].iter().zip(1..).fold(empty(), |map, (id, n)| with_daemon(&map, id, n));
         let map = led(&map, "b");
         let b = map.daemon(&"b".parse().unwrap()).unwrap().up_from.0;
         let mut links = BTreeMap::from([
-            ("a".to_owned(), said(b, &[("b", Reach::Stands), ("c", Reach::Silent)])),
-            ("b".to_owned(), said(b, &[("a", Reach::Stands), ("c", Reach::Silent)])),
+            ("a".to_owned(), links_report(b, &[("b", Reach::Stands), ("c", Reach::Silent)])),
+            ("b".to_owned(), links_report(b, &[("a", Reach::Stands), ("c", Reach::Silent)])),
         ]);
         let shown = reply(Some(&map), Some(Lease { term: 1, count: 7 }), &links);
         assert_eq!(

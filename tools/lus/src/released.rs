@@ -118,7 +118,7 @@ fn required(form: &str) -> String {
 }
 
 #[test]
-fn each_form_is_taken_as_before() {
+fn released_command_lines_still_parse() {
     for (commit, reference) in references() {
         let forms =
             between(&between(&reference, "## Commands", "## Global options").join("\n"), "```", "```")
@@ -159,7 +159,7 @@ fn has(command: &Command, name: &str, takes_value: bool) -> bool {
 }
 
 #[test]
-fn each_option_has_its_names() {
+fn released_options_still_exist() {
     for (commit, reference) in references() {
         let mut root = command();
         root.build();
@@ -182,7 +182,7 @@ fn each_option_has_its_names() {
 }
 
 #[test]
-fn each_exit_code_has_its_name() {
+fn released_exit_codes_are_unchanged() {
     let today = crate::reference::conventions();
     for (commit, reference) in references() {
         let codes: Vec<&str> = between(&reference, "| code | name | when |", "")

@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_rbd_reads_them() {
+    fn sizes_are_parsed_like_rbd() {
         for (text, bytes) in [
             ("512M", 512 << 20),
             ("10G", 10 << 30),
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn refused() {
+    fn invalid_sizes_are_refused_with_a_reason() {
         for (text, why) in [
             ("", "a whole number and a unit"),
             ("G", "a whole number and a unit"),
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn as_ceph_shows_them() {
+    fn sizes_are_displayed_like_ceph() {
         for (bytes, text) in [
             (0, "0 B"),
             (1023, "1023 B"),
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_blocks() {
+    fn size_must_be_a_multiple_of_the_block_size() {
         assert_eq!(Size(8192).in_blocks(BlockSize::B4096), Ok(8192));
         assert_eq!(
             Size(4608).in_blocks(BlockSize::B4096),

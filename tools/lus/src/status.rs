@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn golden_well() {
+    fn healthy_status_matches_the_expected_text_and_json() {
         let map = with_lu(&with_lu(&with_daemon(&with_daemon(&empty(), "a", 1), "b", 2), 1), 2);
         let target = "iqn.2026-11.x:y".parse().unwrap();
         let map = then(&map, |map, origin| change::target::create(map, origin, &target, true));
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn golden_unwell() {
+    fn unhealthy_status_matches_the_expected_text_and_json() {
         let mut map = led(&with_daemon(&empty(), "a", 1), "a");
         for n in 1..=3 {
             map = with_lu(&map, n);
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn before_the_map() {
+    fn status_is_healthy_before_a_map_exists() {
         let status = Status::of(FSID.to_string(), None, &[], Vec::new());
         assert!(status.plain().contains("map:    none yet"));
         assert_eq!(

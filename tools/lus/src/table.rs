@@ -41,7 +41,7 @@ mod tests {
     use super::{Align, table};
 
     #[test]
-    fn golden() {
+    fn columns_are_padded_and_aligned() {
         let rows = [
             vec!["rbd/demo".to_owned(), "1 GiB".to_owned(), "lus.a".to_owned()],
             vec!["rbd/a-longer-name".to_owned(), "512 MiB".to_owned(), "-".to_owned()],
@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn headings_alone() {
+    fn empty_table_prints_only_the_headings() {
         assert_eq!(table(&[("LUN", Align::Right), ("LU", Align::Left)], []), "LUN  LU\n");
     }
 }

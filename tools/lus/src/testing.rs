@@ -39,7 +39,7 @@ pub(crate) fn increment(
 
 /// Returns `map` with daemon `id` registered. `nonce` goes into the address of the daemon's RADOS client.
 pub(crate) fn with_daemon(map: &LusMap, id: &str, nonce: u32) -> LusMap {
-    let ask = Register {
+    let request = Register {
         id: id.parse().unwrap(),
         portals: vec!["192.0.2.1:3260".parse().unwrap()],
         hostname: "gw1".into(),
@@ -48,7 +48,7 @@ pub(crate) fn with_daemon(map: &LusMap, id: &str, nonce: u32) -> LusMap {
         data_addrs: Vec::new(),
         peer: None,
     };
-    then(map, |map, origin| change::daemon::register(map, origin, &ask))
+    then(map, |map, origin| change::daemon::register(map, origin, &request))
 }
 
 /// Returns `map` with daemon `id` as the leader.
@@ -65,6 +65,6 @@ pub(crate) fn lu_id(n: u128) -> LuId {
 /// Returns `map` with test LU number `n` added, backed by image `rbd/n`.
 pub(crate) fn with_lu(map: &LusMap, n: u128) -> LusMap {
     let image = ImageSpec::new("rbd", "", &n.to_string()).unwrap();
-    let ask = AddLu::new(lu_id(n), Backend::Rbd { image, image_id: format!("1{n}") });
-    then(map, |map, origin| change::lu::add(map, origin, &ask))
+    let request = AddLu::new(lu_id(n), Backend::Rbd { image, image_id: format!("1{n}") });
+    then(map, |map, origin| change::lu::add(map, origin, &request))
 }

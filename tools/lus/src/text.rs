@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn as_they_are_saved() {
+    fn lines_are_decoded_from_utf8_and_utf16_with_any_line_ending() {
         const WANTED: [&[u8]; 2] = [b"first line", b"second"];
         let text = "first line\r\nsecond\r\n";
         let little = utf16(text, u16::to_le_bytes);
@@ -117,10 +117,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_other_form_stays() {
-        assert_eq!(lines(b"p\xe4ssword"), [b"p\xe4ssword"], "a code page: the host knows which");
-        assert_eq!(lines(b"a\n\nb"), [&b"a"[..], b"", b"b"], "an empty line inside is one");
-        assert_eq!(lines(b"x\0y"), [b"x\0y"], "half a letter");
+    fn bytes_in_an_unrecognized_encoding_are_unchanged() {
+        assert_eq!(lines(b"p\xe4ssword"), [b"p\xe4ssword"], "legacy code pages are passed through");
+        assert_eq!(lines(b"a\n\nb"), [&b"a"[..], b"", b"b"], "inner empty lines are kept");
+        assert_eq!(lines(b"x\0y"), [b"x\0y"], "an odd length is not UTF-16");
         assert!(lines(b"").is_empty() && lines(b"\r\n\r\n").is_empty() && lines(UTF8_BOM).is_empty());
     }
 

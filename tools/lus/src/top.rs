@@ -435,7 +435,7 @@ mod tests {
         Row { host: host.to_owned(), lu: lu.to_owned(), load, ..Row::default() }
     }
 
-    fn told() -> ActivityReplies {
+    fn sample_replies() -> ActivityReplies {
         let a = vec![row("iqn.x:web", "rbd/a", 200, 400_000), row("iqn.x:db", "rbd/b", 2000, 200_000)];
         let rest = Load { writes: 4, ..Load::default() };
         let a = LoadReport { daemon: "a".into(), ms: 2000, rows: a, more: 7, rest };
@@ -450,9 +450,9 @@ mod tests {
     }
 
     #[test]
-    fn golden() {
+    fn top_table_matches_the_expected_text() {
         assert_eq!(
-            args(By::Pair, Sort::Time).show(&told()).plain(),
+            args(By::Pair, Sort::Time).show(&sample_replies()).plain(),
             "2 daemons: 1103 commands/s, 4.3 MiB/s read, 0/s written, 0.30 in flight; 1 did not answer\n\n\
              HOST       LU     DAEMON    QD  READ/S  WRITE/S     READ  WRITTEN  R MS  W MS  RADOS\n\
              iqn.x:web  rbd/a  a       0.20     100        0  400 KiB        0   2.0     -    50%\n\
@@ -462,9 +462,9 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_summed_and_sorted_as_wanted() {
+    fn rows_are_grouped_and_sorted_as_requested() {
         let names = |by, sort| {
-            let json = args(by, sort).show(&told()).json();
+            let json = args(by, sort).show(&sample_replies()).json();
             let rows = json["rows"].as_array().unwrap().clone();
             rows.iter()
                 .map(|row| row.as_object().unwrap().values().next().unwrap().clone())
@@ -474,15 +474,15 @@ mod tests {
         assert_eq!(names(By::Host, Sort::Iops), ["iqn.x:db", "iqn.x:web", OTHERS]);
         assert_eq!(names(By::Lu, Sort::Bytes)[..2], ["rbd/b", "rbd/a"]);
         assert_eq!(names(By::Daemon, Sort::Latency), ["a", "b"]);
-        let json = args(By::Host, Sort::Iops).show(&told()).json();
+        let json = args(By::Host, Sort::Iops).show(&sample_replies()).json();
         assert_eq!((&json["rows"][0]["reads_per_s"], &json["num_silent"]), (&json!(1001.0), &json!(1)));
         assert_eq!(json["rows"][1]["read_ms"], json!(2.0));
     }
 
     #[test]
-    fn a_disk_has_the_name_of_now() {
+    fn rows_show_the_current_lu_name() {
         let map = with_lu(&empty(), 1);
-        let mut all = told();
+        let mut all = sample_replies();
         all.daemons[0].rows[0].id = lu_id(1).to_string();
         update_lu_names(&mut all, &map);
         let names: Vec<&str> = all.daemons[0].rows.iter().map(|row| row.lu.as_str()).collect();
@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_are_long_keep_their_end() {
+    fn long_names_are_truncated_at_the_start() {
         let name = format!("iqn.1994-05.com.redhat:{}", "x".repeat(40));
         assert_eq!(truncate_start(&name).len(), NAME_CHARS);
         assert_eq!(truncate_start("iqn.x:web"), "iqn.x:web");

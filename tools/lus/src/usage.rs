@@ -259,7 +259,7 @@ mod tests {
     use super::*;
     use crate::args::{Cli, command};
 
-    fn said(line: &str) -> UsageOutput {
+    fn usage_output(line: &str) -> UsageOutput {
         let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
         let root = command();
         let matches =
@@ -271,9 +271,9 @@ mod tests {
     }
 
     fn invalid(line: &str) -> String {
-        match said(line) {
+        match usage_output(line) {
             UsageOutput::Invalid(text) => text,
-            UsageOutput::Help(text) => panic!("not asked for: {text}"),
+            UsageOutput::Help(text) => panic!("unexpected help output: {text}"),
         }
     }
 
@@ -281,7 +281,7 @@ mod tests {
         "target create <target> [--open] :  create a target\nError EINVAL: invalid command\n";
 
     #[test]
-    fn golden_problems() {
+    fn syntax_errors_show_the_problem_and_the_usage() {
         for (line, problem) in [
             ("target create", "missing required parameter target(IQN)"),
             ("target create foo", "invalid iSCSI name 'foo': it must begin with iqn., eui. or naa."),
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn golden_matches() {
+    fn unknown_command_lists_the_closest_matches() {
         let targets = "no valid command found; 8 closest matches:\n\
                        target create <target> [--open]\n\
                        target ls\n\
@@ -339,9 +339,9 @@ mod tests {
     }
 
     #[test]
-    fn help_is_no_error() {
+    fn help_requests_are_not_errors() {
         for line in ["--help", "-h", "lu --help", "lu create --help", "help", "help lu create"] {
-            assert!(matches!(said(line), UsageOutput::Help(_)), "{line}");
+            assert!(matches!(usage_output(line), UsageOutput::Help(_)), "{line}");
         }
     }
 
@@ -351,7 +351,7 @@ mod tests {
         root.build();
         for (path, command) in leaves(&root) {
             let line = format!("{} --help", path.rsplit_once(' ').map_or("", |(above, _)| above));
-            let UsageOutput::Help(help) = said(&line) else { panic!("{line}") };
+            let UsageOutput::Help(help) = usage_output(&line) else { panic!("{line}") };
             assert!(help.contains(command.get_name()), "{path}");
             assert!(command.get_about().is_some(), "{path}");
             for arg in command.get_arguments() {
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn distances() {
+    fn edits_computes_the_edit_distance() {
         assert_eq!(
             [edits("", ""), edits("ls", "lss"), edits("tagret", "target"), edits("abc", "")],
             [0, 1, 2, 3]

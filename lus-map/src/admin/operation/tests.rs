@@ -26,12 +26,12 @@ fn client(number: u32) -> ClientAddr {
 fn disks() -> LusMap {
     (GOLD..=OTHER).fold(map_of(&["a"]), |map, number| {
         let image = crate::ImageSpec::new("rbd", "", &format!("d{number}")).unwrap();
-        let ask = AddLu::new(id(number), Backend::Rbd { image, image_id: format!("i{number}") });
-        then(&map, 0, |map, origin| lu::add(map, origin, &ask))
+        let begin_request = AddLu::new(id(number), Backend::Rbd { image, image_id: format!("i{number}") });
+        then(&map, 0, |map, origin| lu::add(map, origin, &begin_request))
     })
 }
 
-fn ask(disk: u128, operation: Operation, by: u32) -> Begin {
+fn begin_request(disk: u128, operation: Operation, by: u32) -> Begin {
     let ancestors = (GOLD..disk).filter(|_| disk != OTHER).map(id).collect();
     let observed = Observed { ancestors, ..Observed::default() };
     Begin {
@@ -45,15 +45,15 @@ fn ask(disk: u128, operation: Operation, by: u32) -> Begin {
 }
 
 fn started(map: &LusMap, disk: u128, operation: Operation) -> LusMap {
-    then(map, 0, |map, origin| begin(map, origin, &ask(disk, operation, 1)))
+    then(map, 0, |map, origin| begin(map, origin, &begin_request(disk, operation, 1)))
 }
 
-fn refusal(map: &LusMap, ask: &Begin) -> Option<Refusal> {
-    begin(map, &origin(map.epoch().next(), START), ask).err()
+fn refusal(map: &LusMap, begin_request: &Begin) -> Option<Refusal> {
+    begin(map, &origin(map.epoch().next(), START), begin_request).err()
 }
 
 fn allows(map: &LusMap, disk: u128, operation: Operation) -> bool {
-    refusal(map, &ask(disk, operation, 2)).is_none()
+    refusal(map, &begin_request(disk, operation, 2)).is_none()
 }
 
 fn migration() -> Migration {
@@ -104,7 +104,7 @@ fn restored(backup: &LusMap, over: &LusMap) -> Result<LusMap, RestoreError> {
 }
 
 #[test]
-fn operations_that_lost_data_together_exclude_each_other_in_both_orders() {
+fn conflicting_operations_exclude_each_other_in_both_orders() {
     use Operation::{Clone, Flatten, Migrate, RemoveSnapshot, Rollback, Shrink};
     let pairs = [
         ((TEMPLATE, Migrate), (TEMPLATE, Clone)),
@@ -132,7 +132,7 @@ fn clones_and_snapshots_can_be_made_in_parallel() {
 }
 
 #[test]
-fn an_unfinished_migration_counts_without_a_running_command() {
+fn unfinished_migration_blocks_operations_even_without_a_running_command() {
     let map = migrating(&disks(), TEMPLATE, false);
     let allowed: Vec<&str> = Operation::ALL
         .iter()
@@ -145,28 +145,31 @@ fn an_unfinished_migration_counts_without_a_running_command() {
         "hosts are waiting"
     );
     assert_eq!(
-        refusal(&map, &ask(VM, Operation::Flatten, 2)).unwrap().to_string(),
+        refusal(&map, &begin_request(VM, Operation::Flatten, 2)).unwrap().to_string(),
         "'flatten' is not possible now: rbd/d3 reads from rbd/d2, which is migrating; first: lus lu migrate rbd/d2 ssd/new"
     );
 }
 
 #[test]
-fn states_that_only_the_images_show_count_too() {
-    let mut flatten = ask(TEMPLATE, Operation::Flatten, 2);
+fn observed_image_states_block_conflicting_operations() {
+    let mut flatten = begin_request(TEMPLATE, Operation::Flatten, 2);
     flatten.observed.states.push((Relation::Descendant, "rbd/a b".to_owned(), State::RbdMigration));
-    let said = refusal(&disks(), &flatten).unwrap().to_string();
-    assert!(said.ends_with("rbd migration execute 'rbd/a b' && rbd migration commit 'rbd/a b'"), "{said}");
-    let mut clone = ask(TEMPLATE, Operation::Clone, 2);
+    let message = refusal(&disks(), &flatten).unwrap().to_string();
+    assert!(
+        message.ends_with("rbd migration execute 'rbd/a b' && rbd migration commit 'rbd/a b'"),
+        "{message}"
+    );
+    let mut clone = begin_request(TEMPLATE, Operation::Clone, 2);
     clone.observed.states.push((Relation::Itself, "rbd/d2".to_owned(), State::Busy(Operation::Flatten)));
     assert!(refusal(&disks(), &clone).is_some());
 }
 
 #[test]
-fn a_record_is_replaced_and_removed_without_a_trace() {
+fn operation_record_can_be_replaced_and_ending_it_restores_the_lu() {
     let before = disks();
     let map = started(&before, VM, Operation::Rollback);
     assert_eq!(map.lu(&id(VM)).unwrap().min_writer, OPERATION_WRITER);
-    let again = Begin { replaces: vec![client(1)], ..ask(VM, Operation::Rollback, 2) };
+    let again = Begin { replaces: vec![client(1)], ..begin_request(VM, Operation::Rollback, 2) };
     let map = then(&map, 0, |map, origin| begin(map, origin, &again));
     assert_eq!(map.lu(&id(VM)).unwrap().operations.iter().map(|it| &it.by).collect::<Vec<_>>(), [&client(2)]);
     let map = then(&map, 0, |map, origin| end(map, origin, &id(VM), &client(2), "done"));
@@ -178,7 +181,8 @@ fn a_record_is_replaced_and_removed_without_a_trace() {
 fn nothing_is_recorded_during_an_upgrade_from_an_older_version() {
     let map = with_old_daemon();
     for map in [then(&map, 0, upgrade::start), map] {
-        let change = begin(&map, &origin(map.epoch().next(), START), &ask(VM, Operation::Flatten, 1));
+        let change =
+            begin(&map, &origin(map.epoch().next(), START), &begin_request(VM, Operation::Flatten, 1));
         assert!(matches!(change, Ok(crate::Change::Already { .. })), "{change:?}");
         assert!(!allows(&migrating(&map, VM, false), VM, Operation::Flatten), "the table still applies");
     }
@@ -193,12 +197,12 @@ fn new_formats_are_refused_until_the_upgrade_is_finished() {
         (Some(OPERATION_WRITER - 1), true)
     );
     let now = origin(map.epoch().next(), START);
-    let change = begin(&map, &now, &ask(VM, Operation::Flatten, 1));
+    let change = begin(&map, &now, &begin_request(VM, Operation::Flatten, 1));
     assert!(matches!(change, Ok(crate::Change::Already { .. })), "{change:?}");
     let abort =
         |map: &LusMap, origin: &_| lu::migrate(map, origin, map.lu(&id(VM)).unwrap(), &aborting(), true);
     assert_eq!(abort(&map, &now), Err(Refusal::Upgrading));
-    // Quarantine has to work during an upgrade, so the mark needs no new level.
+    // Quarantine has to work during an upgrade, so the `suspect` flag needs no new writer level.
     let marked = then(&map, 0, |map, origin| suspect(map, origin, &[id(VM)], true));
     assert_eq!(marked.lu(&id(VM)).map(|lu| (lu.suspect, lu.min_writer)), Some((true, BASE_WRITER)));
 
@@ -209,7 +213,7 @@ fn new_formats_are_refused_until_the_upgrade_is_finished() {
 }
 
 #[test]
-fn records_marks_and_aborts_survive_the_wire() {
+fn operations_suspect_flag_and_abort_round_trip_and_are_validated() {
     let map = started(&disks(), VM, Operation::Flatten);
     let lu = map.lu(&id(VM)).unwrap().edited(|lu| {
         let newer =

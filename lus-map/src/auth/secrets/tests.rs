@@ -37,7 +37,7 @@ fn all() -> Secrets {
 }
 
 #[test]
-fn a_hosts_own_beat_the_targets() {
+fn host_secret_takes_precedence_over_target_secret() {
     let (secrets, t, h, o) = (all(), iqn(TARGET), iqn(HOST), iqn(OTHER));
     let secret = |chap: Option<&Chap>| chap.map(|chap| chap.initiator.secret().expose().to_vec());
     assert_eq!(secret(secrets.at_login(Some(&t), Some(&h))).unwrap(), b"secret-of-web1");
@@ -51,7 +51,7 @@ fn a_hosts_own_beat_the_targets() {
 }
 
 #[test]
-fn what_is_refused() {
+fn invalid_credentials_and_changes_are_refused() {
     for (len, good) in [(0, false), (11, false), (12, true), (255, true), (256, false)] {
         assert_eq!(Secret::new(&vec![b'a'; len]).is_ok(), good, "{len}");
     }
@@ -67,13 +67,13 @@ fn what_is_refused() {
         other => panic!("{other:?}"),
     };
     let secrets = all();
-    // One's own two, an initiator's that is some target's, a target's that is some initiator's.
+    // No secret may be used in both directions, whether within one entry or across entries.
     let same = chap("the-same-on-both", Some("the-same-on-both"));
     assert_eq!(both(&secrets, &target(), same), target());
     assert_eq!(both(&secrets, &target(), chap("secret-of-disk", None)), host());
     let reversed = chap("something-new-1", Some("secret-of-everyone"));
     assert_eq!(both(&secrets, &target(), reversed), Subject::Discovery);
-    // Two initiators may share one, and what is replaced does not count.
+    // Two initiators may share a secret, and the entry being replaced causes no conflict.
     assert!(secrets.set(&target(), chap("secret-of-web1", None)).is_ok());
     assert!(secrets.set(&host(), chap("secret-of-disk", Some("something-new-2"))).is_ok());
     assert_eq!(Secrets::new([0; 32]).remove(&host()), Err(SecretsChangeError::NotSet(host())));
@@ -82,14 +82,14 @@ fn what_is_refused() {
 }
 
 #[test]
-fn a_target_goes_with_its_hosts() {
+fn removing_a_target_removes_its_host_secrets() {
     let left = all().remove_target(&iqn(TARGET)).unwrap().unwrap();
     assert_eq!(left.iter().map(|(subject, _)| subject).collect::<Vec<_>>(), [&Subject::Discovery]);
     assert_eq!(left.remove_target(&iqn(TARGET)).unwrap(), None);
 }
 
 #[test]
-fn nothing_shows_a_secret() {
+fn debug_and_display_output_contain_no_secrets() {
     let secrets = all();
     let mut shown = format!("{secrets:?}");
     for (subject, chap) in secrets.iter() {
@@ -100,7 +100,7 @@ fn nothing_shows_a_secret() {
 }
 
 #[test]
-fn stored_and_read_again() {
+fn secrets_round_trip_through_encoding() {
     let secrets = all();
     let raw = secrets.encode();
     assert_eq!(Secrets::decode(&raw).unwrap(), secrets);
@@ -112,7 +112,7 @@ fn stored_and_read_again() {
 }
 
 #[test]
-fn what_is_stored_wrongly_is_named_without_the_secret() {
+fn decode_errors_name_the_object_but_not_the_secret() {
     let good = || pb::Secret {
         target: TARGET.to_owned(),
         name: "web1".to_owned(),
@@ -147,12 +147,12 @@ fn what_is_stored_wrongly_is_named_without_the_secret() {
 
 proptest! {
     #[test]
-    fn any_bytes_are_secrets_or_an_error(raw in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn decoding_arbitrary_bytes_does_not_panic(raw in proptest::collection::vec(any::<u8>(), 0..200)) {
         let _ = Secrets::decode(&raw);
     }
 
     #[test]
-    fn what_is_set_is_read(
+    fn arbitrary_secrets_round_trip(
         list in proptest::collection::vec(("[a-z]{1,8}", "[ -~]{12,40}", proptest::option::of("[!-~]{12,40}")), 0..8),
     ) {
         let mut secrets = Secrets::new([9; 32]);

@@ -62,7 +62,7 @@ mod tests {
     use crate::testing::{id, map_of, start, then};
 
     #[test]
-    fn portals_follow_the_daemon() {
+    fn announced_portals_are_validated_and_recorded() {
         let map = map_of(&["a", "b"]);
         let a = start(&map, "a");
         let [near, far]: [SocketAddr; 2] =
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_daemon_says_again_what_it_can_do() {
+    fn daemon_restores_its_dropped_writer_level() {
         let map = map_of(&["a"]);
         let a = start(&map, "a");
         let dropped = DaemonInstance { writer: 0, ..map.daemon(&id("a")).unwrap().clone() };

@@ -64,7 +64,7 @@ fn a_member_must_leave_its_group_before_it_is_removed() {
 }
 
 #[test]
-fn schedules_and_features_go_with_their_disk_or_group() {
+fn schedules_and_features_are_removed_with_their_disk_or_group() {
     let scopes = [SnapshotScope::Group(db()), SnapshotScope::Lu(disk_id(2))];
     let map = scopes.iter().fold(grouped(), |map, scope| {
         then(&map, 0, |map, origin| schedule::add(map, origin, scope, "1h".parse().unwrap(), 24))

@@ -60,7 +60,7 @@ fn a_new_portal_waits_a_moment_for_all_daemons_to_report() {
 }
 
 #[test]
-fn every_placement_has_a_new_epoch_and_the_tag_stays() {
+fn new_placement_gets_a_new_epoch_and_keeps_the_portal_group_tag() {
     let before = cluster(&[Some("b")]);
     let restarted = in_subnet(&registered(&before, "b", addr("z")), "b");
     let after = then(&restarted, 2, place);
@@ -132,7 +132,7 @@ fn health_reports_a_portal_that_cannot_fail_over() {
     assert!(!warns(&map, 60) && warns(&unplugged(&map, "b"), 60) && warns(&without(&map, "b"), 60));
     assert!(!warns(&unplugged(&map, "b"), 5), "the daemons may not have reported yet");
     let out = then(&map, 2, |map, origin| daemon::set_out(map, origin, &id("b")));
-    assert!(!warns(&out, 60), "a daemon that is out still takes a portal that nobody serves");
+    assert!(!warns(&out, 60), "a daemon that is out still takes an unserved portal");
     let alone = ["b", "c", "d"].iter().fold(map, |map, name| without(&map, name));
     assert!(!warns(&alone, 60), "LUS_DAEMON_DOWN reports this");
 }
@@ -163,7 +163,7 @@ fn with_nofailover_a_portal_waits_for_its_daemon() {
 }
 
 #[test]
-fn a_portal_that_fails_everywhere_moves_slowly() {
+fn portal_that_fails_on_all_daemons_is_retried_with_backoff() {
     let mut map = cluster(&[None]);
     for expected in ["a", "b", "c"] {
         assert_eq!(holders(&map), expected);
@@ -207,7 +207,7 @@ fn bad_requests_are_refused() {
 }
 
 #[test]
-fn older_daemons_never_see_a_portal() {
+fn adding_a_portal_requires_a_finished_upgrade() {
     let map = map_of(&["a"]);
     let old = then(&map, 0, |map, origin| {
         let mut draft = Draft::new(map, origin);

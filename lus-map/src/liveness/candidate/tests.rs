@@ -1,38 +1,38 @@
-//! When leadership is taken, kept and given up.
+//! Tests of when a daemon acquires, renews and resigns the leadership.
 
 use super::*;
 use crate::testing::{addr, id, led_by, map_of, registered, start, then, without};
 
-struct One {
+struct TestDaemon {
     candidate: Candidate,
-    judge: WatchDetector,
+    detector: WatchDetector,
 }
 
-impl One {
+impl TestDaemon {
     fn of(map: &LusMap, name: &str) -> Self {
         let me = start(map, name);
-        Self { candidate: Candidate::new(me.clone()), judge: WatchDetector::new(me) }
+        Self { candidate: Candidate::new(me.clone()), detector: WatchDetector::new(me) }
     }
 
-    /// A look, as a daemon takes it, and what comes of it; `who` watches.
-    fn look(&mut self, ms: u64, map: &LusMap, lease: Option<Lease>, who: &str) -> Step {
+    /// Records a successful poll at `ms` and returns the next step. `watching` has one letter for each daemon with a watch.
+    fn poll(&mut self, ms: u64, map: &LusMap, lease: Option<Lease>, watching: &str) -> Step {
         let now = Duration::from_millis(ms);
-        let watchers: Vec<ClientAddr> = who.chars().map(|name| addr(&name.to_string())).collect();
-        self.judge.record_poll(now, Duration::ZERO, map, Ok::<_, ()>(&watchers[..]));
+        let watchers: Vec<ClientAddr> = watching.chars().map(|name| addr(&name.to_string())).collect();
+        self.detector.record_poll(now, Duration::ZERO, map, Ok::<_, ()>(&watchers[..]));
         self.candidate.record_poll(now, Duration::ZERO, map, Ok::<_, ()>((lease, &watchers[..])));
-        self.candidate.step(now, map, &self.judge)
+        self.candidate.step(now, map, &self.detector)
     }
 
-    fn fail(&mut self, ms: u64, map: &LusMap) -> Step {
+    fn failed_poll(&mut self, ms: u64, map: &LusMap) -> Step {
         let now = Duration::from_millis(ms);
-        self.judge.record_poll(now, Duration::ZERO, map, Err(()));
+        self.detector.record_poll(now, Duration::ZERO, map, Err(()));
         self.candidate.record_poll(now, Duration::ZERO, map, Err(()));
-        self.candidate.step(now, map, &self.judge)
+        self.candidate.step(now, map, &self.detector)
     }
 
-    /// Asks again without a look.
+    /// Returns the next step without a new poll.
     fn step(&mut self, now: Duration, map: &LusMap) -> Step {
-        self.candidate.step(now, map, &self.judge)
+        self.candidate.step(now, map, &self.detector)
     }
 }
 
@@ -41,21 +41,21 @@ fn lease(term: u64, count: u64) -> Option<Lease> {
 }
 
 #[test]
-fn the_first_one_takes_what_nobody_has() {
+fn first_daemon_takes_the_vacant_leadership_once_its_watch_is_listed() {
     let map = map_of(&["a"]);
-    let mut a = One::of(&map, "a");
-    assert_eq!(a.step(Duration::ZERO, &map), Step::Stay, "it has not looked yet");
-    assert_eq!(a.look(0, &map, None, ""), Step::Stay, "its own watch does not stand yet");
-    assert_eq!(a.look(1000, &map, None, "a"), Step::Take { term: 0, stale: None });
+    let mut a = TestDaemon::of(&map, "a");
+    assert_eq!(a.step(Duration::ZERO, &map), Step::Stay, "no poll yet");
+    assert_eq!(a.poll(0, &map, None, ""), Step::Stay, "its own watch is not listed yet");
+    assert_eq!(a.poll(1000, &map, None, "a"), Step::Take { term: 0, stale: None });
 }
 
 #[test]
-fn candidates_come_one_after_the_other() {
+fn candidates_are_staggered_by_rank() {
     let map = map_of(&["a", "b", "c"]);
     let mut delays = Vec::new();
     for name in ["a", "b", "c"] {
-        let mut one = One::of(&map, name);
-        let step = one.look(0, &map, None, "abc");
+        let mut one = TestDaemon::of(&map, name);
+        let step = one.poll(0, &map, None, "abc");
         let due = one.candidate.due(&map).unwrap();
         assert_eq!(step == Step::Stay, due > Duration::ZERO);
         if due > Duration::ZERO {
@@ -66,166 +66,166 @@ fn candidates_come_one_after_the_other() {
     }
     delays.sort();
     assert_eq!(delays, [Duration::ZERO, RANK_DELAY, RANK_DELAY * 2]);
-    // Nobody has to wait for the leader whose place is free.
+    // After the leader has shut down, its successor takes over without delay.
     let led = led_by(&map, "a");
     let gone = map_of(&["a", "b"]);
     let gone = then(&led_by(&gone, "a"), 0, |map, origin| {
         crate::change::daemon::retire(map, origin, (&id("a"), start(map, "a").up_from))
     });
     assert_eq!(
-        One::of(&gone, "b").look(0, &gone, lease(1, 7), "b"),
+        TestDaemon::of(&gone, "b").poll(0, &gone, lease(1, 7), "b"),
         Step::Take { term: 1, stale: lease(1, 7) }
     );
-    assert_eq!(One::of(&led, "b").look(0, &led, lease(1, 7), "abc"), Step::Stay);
+    assert_eq!(TestDaemon::of(&led, "b").poll(0, &led, lease(1, 7), "abc"), Step::Stay);
 }
 
 #[test]
-fn a_leader_renews() {
+fn leader_renews_its_lease_until_another_daemon_takes_it() {
     let map = led_by(&map_of(&["a", "b"]), "a");
-    let mut a = One::of(&map, "a");
+    let mut a = TestDaemon::of(&map, "a");
     a.candidate.record_write(Duration::ZERO, Lease::first(1));
-    assert_eq!(a.look(0, &map, lease(1, 0), "ab"), Step::Renew(Lease::first(1)));
+    assert_eq!(a.poll(0, &map, lease(1, 0), "ab"), Step::Renew(Lease::first(1)));
     a.candidate.record_write(Duration::from_millis(1), Lease::first(1).next());
-    assert_eq!(a.look(1000, &map, lease(1, 1), "ab"), Step::Renew(Lease { term: 1, count: 1 }));
-    // Whatever it stood still for: if nobody took its place it goes on.
-    assert_eq!(a.look(60_000, &map, lease(1, 1), "ab"), Step::Renew(Lease { term: 1, count: 1 }));
-    assert_eq!(a.fail(61_000, &map), Step::Stay, "RADOS does not answer");
-    // Somebody took it, and the map that says so is on its way.
-    assert_eq!(a.look(62_000, &map, lease(2, 0), "ab"), Step::Stay);
+    assert_eq!(a.poll(1000, &map, lease(1, 1), "ab"), Step::Renew(Lease { term: 1, count: 1 }));
+    // After a long pause, the leader continues if it has not been replaced.
+    assert_eq!(a.poll(60_000, &map, lease(1, 1), "ab"), Step::Renew(Lease { term: 1, count: 1 }));
+    assert_eq!(a.failed_poll(61_000, &map), Step::Stay, "RADOS does not answer");
+    // Another daemon has taken the lease, but the new map has not arrived yet.
+    assert_eq!(a.poll(62_000, &map, lease(2, 0), "ab"), Step::Stay);
     let taken = led_by(&map, "b");
-    assert_eq!(a.look(63_000, &taken, lease(2, 1), "ab"), Step::Stay);
+    assert_eq!(a.poll(63_000, &taken, lease(2, 1), "ab"), Step::Stay);
 }
 
 #[test]
-fn a_leader_whose_start_is_over_resigns() {
+fn leader_resigns_when_only_its_own_watch_is_missing() {
     let map = led_by(&map_of(&["a", "b"]), "a");
-    let mut a = One::of(&map, "a");
+    let mut a = TestDaemon::of(&map, "a");
     let down = without(&led_by(&map, "b"), "a");
-    assert_eq!(a.look(0, &down, lease(2, 0), "ab"), Step::Stay, "it does not lead any more");
-    // Fenced by hand, say: its entry is there still, its watch is not, and another one's is.
-    assert_eq!(a.look(1000, &map, lease(1, 3), "b"), Step::Resign, "twice unseen");
-    let mut a = One::of(&map, "a");
-    assert!(matches!(a.look(0, &map, lease(1, 3), "b"), Step::Renew(_)));
-    assert_eq!(a.look(1000, &map, lease(1, 4), "b"), Step::Resign);
-    // Where nobody else is seen either, RADOS is at fault.
-    let mut a = One::of(&map, "a");
+    assert_eq!(a.poll(0, &down, lease(2, 0), "ab"), Step::Stay, "it does not lead any more");
+    // For example after manual fencing: a is still up in the map, but only b's watch is listed.
+    assert_eq!(a.poll(1000, &map, lease(1, 3), "b"), Step::Resign, "its watch was missing in two polls");
+    let mut a = TestDaemon::of(&map, "a");
+    assert!(matches!(a.poll(0, &map, lease(1, 3), "b"), Step::Renew(_)));
+    assert_eq!(a.poll(1000, &map, lease(1, 4), "b"), Step::Resign);
+    // If all watches are missing, RADOS is at fault and the leader stays.
+    let mut a = TestDaemon::of(&map, "a");
     for second in 0..10 {
-        assert!(matches!(a.look(second * 1000, &map, lease(1, second), ""), Step::Renew(_)));
+        assert!(matches!(a.poll(second * 1000, &map, lease(1, second), ""), Step::Renew(_)));
     }
-    // And it does not take again what it gave up while nobody sees it.
+    // After resigning, a does not retake the leadership while its watch is missing.
     let resigned = then(&map, 0, |map, origin| crate::change::leader::resign(map, origin, &start(map, "a")));
-    assert_eq!(a.look(11_000, &resigned, lease(1, 9), "b"), Step::Stay);
+    assert_eq!(a.poll(11_000, &resigned, lease(1, 9), "b"), Step::Stay);
 }
 
 #[test]
-fn a_lease_that_stands_still_is_taken_after_its_time() {
+fn unrenewed_lease_is_taken_after_it_expires() {
     let map = led_by(&map_of(&["a", "b"]), "a");
-    let mut b = One::of(&map, "b");
+    let mut b = TestDaemon::of(&map, "b");
     for second in 0..20 {
-        assert_eq!(b.look(second * 1000, &map, lease(1, second), "ab"), Step::Stay, "it is renewed");
+        assert_eq!(b.poll(second * 1000, &map, lease(1, second), "ab"), Step::Stay, "it is renewed");
     }
     // The last renewal was seen at 19 s.
     for second in 20..24 {
-        assert_eq!(b.look(second * 1000, &map, lease(1, 19), "ab"), Step::Stay);
+        assert_eq!(b.poll(second * 1000, &map, lease(1, 19), "ab"), Step::Stay);
     }
-    assert_eq!(b.look(24_000, &map, lease(1, 19), "ab"), Step::Take { term: 1, stale: lease(1, 19) });
-    // A renewal at the last moment keeps it.
-    assert_eq!(b.look(25_000, &map, lease(1, 20), "ab"), Step::Stay);
+    assert_eq!(b.poll(24_000, &map, lease(1, 19), "ab"), Step::Take { term: 1, stale: lease(1, 19) });
+    // A last-moment renewal cancels the takeover.
+    assert_eq!(b.poll(25_000, &map, lease(1, 20), "ab"), Step::Stay);
     assert_eq!(b.candidate.due(&map), None);
 }
 
 #[test]
-fn time_without_answers_does_not_count() {
+fn failed_missed_or_slow_polls_restart_the_lease_timer() {
     let map = led_by(&map_of(&["a", "b"]), "a");
-    let run = |trouble: &dyn Fn(&mut One)| {
-        let mut b = One::of(&map, "b");
+    let run = |fault: &dyn Fn(&mut TestDaemon)| {
+        let mut b = TestDaemon::of(&map, "b");
         for second in 0..4 {
-            b.look(second * 1000, &map, lease(1, 1), "ab");
+            b.poll(second * 1000, &map, lease(1, 1), "ab");
         }
-        trouble(&mut b);
-        let taken = (8..20).find(|second| b.look(second * 1000, &map, lease(1, 1), "ab") != Step::Stay);
+        fault(&mut b);
+        let taken = (8..20).find(|second| b.poll(second * 1000, &map, lease(1, 1), "ab") != Step::Stay);
         taken.unwrap()
     };
-    // Without trouble, from 0 on.
-    let none = |b: &mut One| {
+    // Without a fault, the timer runs from second 0.
+    let none = |b: &mut TestDaemon| {
         for second in 4..8 {
-            assert!((second < 5) == (b.look(second * 1000, &map, lease(1, 1), "ab") == Step::Stay));
+            assert!((second < 5) == (b.poll(second * 1000, &map, lease(1, 1), "ab") == Step::Stay));
         }
     };
     assert_eq!(run(&none), 8);
-    // RADOS gave no answer, this daemon stood still, an answer took too long: from the next good look on.
-    let failed = |b: &mut One| {
+    // After failed, missed or slow polls, the timer restarts at the next good poll.
+    let failed = |b: &mut TestDaemon| {
         for second in 4..8 {
-            assert_eq!(b.fail(second * 1000, &map), Step::Stay);
+            assert_eq!(b.failed_poll(second * 1000, &map), Step::Stay);
         }
     };
     assert_eq!(run(&failed), 13);
     assert_eq!(run(&|_| ()), 13);
-    let slow = |b: &mut One| {
+    let slow = |b: &mut TestDaemon| {
         for second in 4..8 {
             let (now, took) = (Duration::from_secs(second), Duration::from_millis(1001));
             let watchers = [addr("a"), addr("b")];
-            b.judge.record_poll(now, took, &map, Ok::<_, ()>(&watchers[..]));
+            b.detector.record_poll(now, took, &map, Ok::<_, ()>(&watchers[..]));
             b.candidate.record_poll(now, took, &map, Ok::<_, ()>((lease(1, 1), &watchers[..])));
         }
     };
-    // The answer of the look at 7 s, seen at 8.001 s.
+    // The result of the poll at 7 s arrives at 8.001 s.
     assert_eq!(run(&slow), 14);
 }
 
 #[test]
 fn a_leader_whose_watch_is_gone_is_replaced() {
     let map = led_by(&map_of(&["a", "b"]), "a");
-    let mut b = One::of(&map, "b");
+    let mut b = TestDaemon::of(&map, "b");
     for second in 0..10 {
-        assert_eq!(b.look(second * 1000, &map, lease(1, second), "ab"), Step::Stay);
+        assert_eq!(b.poll(second * 1000, &map, lease(1, second), "ab"), Step::Stay);
     }
-    assert_eq!(b.look(10_000, &map, lease(1, 10), "b"), Step::Stay, "one look");
-    assert_eq!(b.look(11_000, &map, lease(1, 10), "b"), Step::Take { term: 1, stale: lease(1, 10) });
-    // A daemon whose own watch is gone is no judge of that.
-    let mut b = One::of(&map, "b");
+    assert_eq!(b.poll(10_000, &map, lease(1, 10), "b"), Step::Stay, "one poll is not enough");
+    assert_eq!(b.poll(11_000, &map, lease(1, 10), "b"), Step::Take { term: 1, stale: lease(1, 10) });
+    // A daemon whose own watch is missing does not replace the leader.
+    let mut b = TestDaemon::of(&map, "b");
     for second in 0..30 {
-        assert_eq!(b.look(second * 1000, &map, lease(1, 0), ""), Step::Stay);
+        assert_eq!(b.poll(second * 1000, &map, lease(1, 0), ""), Step::Stay);
     }
 }
 
 #[test]
-fn who_is_not_up_takes_nothing() {
+fn daemon_that_is_down_does_not_take_the_leadership() {
     let map = map_of(&["a", "b"]);
     let down = without(&led_by(&map, "a"), "b");
-    let mut b = One::of(&map, "b");
+    let mut b = TestDaemon::of(&map, "b");
     for second in 0..20 {
-        assert_eq!(b.look(second * 1000, &down, lease(1, 0), "b"), Step::Stay);
+        assert_eq!(b.poll(second * 1000, &down, lease(1, 0), "b"), Step::Stay);
     }
-    // Nor does a start that another one took the place of.
+    // The same holds for an instance that a restart has superseded.
     let again = registered(&map, "b", "10.0.0.98:0/2".parse().unwrap());
-    let mut b = One::of(&map, "b");
-    assert_eq!(b.look(0, &again, None, "b"), Step::Stay);
+    let mut b = TestDaemon::of(&map, "b");
+    assert_eq!(b.poll(0, &again, None, "b"), Step::Stay);
 }
 
 #[test]
-fn a_map_that_is_behind_is_not_acted_on() {
+fn candidate_with_an_outdated_map_does_not_act() {
     let map = led_by(&map_of(&["a", "b"]), "a");
-    let mut b = One::of(&map, "b");
-    // Another one took term 2 already, says the lease.
+    let mut b = TestDaemon::of(&map, "b");
+    // The lease shows that another daemon has already started term 2.
     for second in 0..20 {
-        assert_eq!(b.look(second * 1000, &map, lease(2, 0), "b"), Step::Stay);
+        assert_eq!(b.poll(second * 1000, &map, lease(2, 0), "b"), Step::Stay);
     }
 }
 
-/// Found by the simulation: right after it went on, and before it looked again, it took the leadership of a leader that lives.
+/// Regression found by the simulation: a daemon that resumed from a pause deposed a live leader before polling again.
 #[test]
-fn who_stood_still_looks_again_before_it_takes_a_leaders_place() {
+fn paused_candidate_polls_again_before_replacing_the_leader() {
     let map = led_by(&map_of(&["a", "b"]), "a");
-    let mut b = One::of(&map, "b");
+    let mut b = TestDaemon::of(&map, "b");
     for second in 0..4 {
-        assert_eq!(b.look(second * 1000, &map, lease(1, second), "ab"), Step::Stay);
+        assert_eq!(b.poll(second * 1000, &map, lease(1, second), "ab"), Step::Stay);
     }
     let later = Duration::from_secs(12);
-    assert_eq!(b.step(later, &map), Step::Stay, "the lease did not stand still, b did");
-    assert_eq!(b.look(12_100, &map, lease(1, 12), "ab"), Step::Stay);
-    // The same with a watch that was missing right before.
-    assert_eq!(b.look(13_100, &map, lease(1, 13), "b"), Step::Stay);
-    b.look(14_100, &map, lease(1, 14), "b");
+    assert_eq!(b.step(later, &map), Step::Stay, "b was paused, so its view of the lease is stale");
+    assert_eq!(b.poll(12_100, &map, lease(1, 12), "ab"), Step::Stay);
+    // The same holds if the leader's watch was missing just before the pause.
+    assert_eq!(b.poll(13_100, &map, lease(1, 13), "b"), Step::Stay);
+    b.poll(14_100, &map, lease(1, 14), "b");
     assert_eq!(b.step(later * 2, &map), Step::Stay, "the leader may be back by now");
 }

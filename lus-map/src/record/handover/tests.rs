@@ -1,4 +1,4 @@
-//! Who waits for whom.
+//! Tests of whether a new owner claims an LU, waits for its holder, or fences the holder.
 
 use uuid::Uuid;
 
@@ -13,7 +13,7 @@ fn holder(map: &LusMap, name: &str, client: u32) -> Holder {
 }
 
 #[test]
-fn every_holder_in_every_state() {
+fn handover_action_depends_on_record_state_and_holder_liveness() {
     let map = map_of(&["a", "b"]);
     let (a, b) = (holder(&map, "a", 1), holder(&map, "b", 1));
     let new = LuRecord::new(LuId(Uuid::from_u128(1)));
@@ -30,15 +30,15 @@ fn every_holder_in_every_state() {
     for held in [&serving, &moving] {
         assert_eq!(handover(held, &map, &b, short), wait);
         assert_eq!(handover(held, &map, &b, HANDOVER_TIMEOUT), fence);
-        // It is mine already, however long I think about it; through another client I am another holder.
+        // The holder keeps its own LU even after the timeout. The same daemon with another RADOS client is a different holder.
         assert_eq!(handover(held, &map, &a, HANDOVER_TIMEOUT), Handover::Ours);
         assert_eq!(handover(held, &map, &holder(&map, "a", 2), Duration::ZERO), fence);
     }
-    // Who lost it says so, and has nothing to release: also I, who must come with another client then.
+    // A holder that has lost the LU cannot release it, so it is fenced at once, even by its own daemon.
     assert_eq!(handover(&lost, &map, &b, Duration::ZERO), fence);
     assert_eq!(handover(&lost, &map, &a, Duration::ZERO), fence);
 
-    // Down, ended, superseded, gone.
+    // A holder that is down, shut down, superseded or removed is fenced at once.
     let led = led_by(&map, "b");
     let down = without(&led, "a");
     let ended =
@@ -51,12 +51,12 @@ fn every_holder_in_every_state() {
         }
         assert_eq!(handover(&released, map, &b, Duration::ZERO), Handover::Claim);
     }
-    // The next start of the daemon does not wait for the one before.
+    // A restarted daemon does not wait for its previous instance.
     assert_eq!(handover(&serving, &superseded, &holder(&superseded, "a", 2), Duration::ZERO), fence);
 }
 
 #[test]
-fn what_the_rule_says_the_record_allows() {
+fn every_handover_action_is_a_valid_record_transition() {
     let map = map_of(&["a", "b"]);
     let (a, b) = (holder(&map, "a", 1), holder(&map, "b", 1));
     let new = LuRecord::new(LuId(Uuid::from_u128(1)));
@@ -79,5 +79,5 @@ fn what_the_rule_says_the_record_allows() {
     }
     assert_eq!(handover(&moving, &map, &a, Duration::ZERO), Handover::Ours);
     assert_eq!(moving.cancel_move().unwrap().state, serving.state);
-    assert_ne!(addr("a"), a.addr, "a client for images is not the one for the map");
+    assert_ne!(addr("a"), a.addr, "the data client differs from the control client");
 }

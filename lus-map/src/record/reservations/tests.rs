@@ -29,7 +29,7 @@ fn reserved() -> Reservations {
 }
 
 #[test]
-fn they_go_from_holder_to_holder() {
+fn reservations_survive_takeover_and_handover() {
     let (a, b) = (holder(1), holder(2));
     let record = LuRecord::new(LU).claim(&a).unwrap();
     assert_eq!(
@@ -41,14 +41,21 @@ fn they_go_from_holder_to_holder() {
         (with.version, with.lu_epoch, &with.state),
         (record.version + 1, record.lu_epoch, &record.state)
     );
-    assert_eq!(with.min_writer, RESERVATIONS_WRITER, "who does not know them must not write");
+    assert_eq!(
+        with.min_writer, RESERVATIONS_WRITER,
+        "versions without reservations must not write the record"
+    );
     assert_eq!(LuRecord::decode(&LU, &with.encode()), Ok(with.clone()));
     assert!(matches!(with.reserve(&b, reserved()), Err(RecordError::NotHolder { .. })));
 
     let fenced = Fenced { addr: a.addr.clone(), osd_epoch: 9 };
     let taken = with.take_over(&b, &fenced).unwrap();
     let moving = taken.begin_move(&"c".parse().unwrap()).unwrap();
-    assert_eq!(moving.reserve(&b, reserved()).unwrap().state, moving.state, "it serves on while it moves");
+    assert_eq!(
+        moving.reserve(&b, reserved()).unwrap().state,
+        moving.state,
+        "reservations can change during a move"
+    );
     let claimed = moving.release(&b).unwrap().claim(&a).unwrap();
     assert_eq!((&claimed.reservations, claimed.min_writer), (&reserved(), RESERVATIONS_WRITER));
     assert!(matches!(
@@ -63,12 +70,12 @@ fn they_go_from_holder_to_holder() {
 }
 
 #[test]
-fn what_cannot_be_is_corrupt() {
+fn invalid_reservations_are_rejected_on_write_and_decode() {
     let record = LuRecord::new(LU).claim(&holder(1)).unwrap();
     let flawed = |change: fn(&mut Reservations)| {
         let mut reservations = reserved();
         change(&mut reservations);
-        // Nor is it written.
+        // The invalid state is also refused when it is written.
         match record.reserve(&holder(1), reservations.clone()).unwrap_err() {
             RecordError::InvalidReservations { .. } => {}
             other => panic!("{other}"),
@@ -93,7 +100,7 @@ fn what_cannot_be_is_corrupt() {
 }
 
 #[test]
-fn the_largest_fits() {
+fn record_with_the_maximum_registrations_fits_and_round_trips() {
     let registrations = (0..REGISTRATIONS_MAX)
         .map(|at| Registration {
             initiator: "i".repeat(NAME_BYTES_MAX),
@@ -112,7 +119,7 @@ fn the_largest_fits() {
 }
 
 #[test]
-fn people_and_scripts_read_them() {
+fn reservations_have_readable_json_and_text_forms() {
     let json = serde_json::to_value(reserved()).unwrap();
     assert_eq!(json["kind"], "write-exclusive-registrants-only");
     assert_eq!(json["registrations"][0]["key"], "0xabc");
@@ -125,7 +132,7 @@ fn people_and_scripts_read_them() {
 
 proptest! {
     #[test]
-    fn noise_does_no_harm(mut raw in proptest::collection::vec(any::<u8>(), 0..200), at: proptest::sample::Index) {
+    fn decoding_corrupt_records_does_not_panic(mut raw in proptest::collection::vec(any::<u8>(), 0..200), at: proptest::sample::Index) {
         let _ = LuRecord::decode(&LU, &raw);
         let record = LuRecord::new(LU).claim(&holder(1)).unwrap().reserve(&holder(1), reserved()).unwrap();
         let mut good = record.encode();

@@ -28,7 +28,7 @@ fn scope() -> SnapshotScope {
 }
 
 impl Site {
-    /// The group `db` of two disks, and a daemon that answers as `owner` says.
+    /// Creates the group `db` of two disks, and a fake daemon whose replies come from `owner`.
     async fn start(owner: Owner) -> Self {
         let memory = Memory::default();
         let store =
@@ -84,11 +84,11 @@ impl Site {
     }
 }
 
-const WILLING: Owner = |_, _| Some((1, MemberOutcome::Done));
+const ALWAYS_SUCCEEDS: Owner = |_, _| Some((1, MemberOutcome::Done));
 
 #[tokio::test(start_paused = true)]
 async fn sets_are_listed_in_the_order_in_which_they_were_taken() {
-    let site = Site::start(WILLING).await;
+    let site = Site::start(ALWAYS_SUCCEEDS).await;
     site.memory.limit_page_size(2);
     for name in ["c", "a", "b"] {
         site.take(name).await.unwrap();
@@ -137,7 +137,7 @@ async fn a_failed_attempt_stays_pending_until_its_removal_is_confirmed() {
 
 #[tokio::test(start_paused = true)]
 async fn a_commit_with_an_unknown_outcome_is_not_undone() {
-    let site = Site::start(WILLING).await;
+    let site = Site::start(ALWAYS_SUCCEEDS).await;
     let set = site.take("s").await.unwrap().set;
     let again = SnapshotSet { name: "t".to_owned(), id: 7, state: SetState::Creating, ..set };
     site.store.snapshots().begin(&again).await.unwrap();
@@ -173,7 +173,7 @@ fn hold_on(set: &SnapshotSet) -> [SnapshotHold; 1] {
 
 #[tokio::test(start_paused = true)]
 async fn a_hold_and_a_removal_exclude_each_other() {
-    let site = Site::start(WILLING).await;
+    let site = Site::start(ALWAYS_SUCCEEDS).await;
     let (set, catalog) = (site.take("s").await.unwrap().set, site.store.snapshots());
     assert_eq!(catalog.hold(&hold_on(&set)).await.unwrap(), None);
     assert!(matches!(catalog.retire(&site.map, &set).await, Err(SnapshotError::Held(_))));
@@ -203,7 +203,7 @@ async fn an_interrupted_expiry_waits_for_a_reader() {
 
 #[tokio::test(start_paused = true)]
 async fn io_is_not_held_until_a_slow_watcher_is_gone() {
-    let site = Site::start(WILLING).await;
+    let site = Site::start(ALWAYS_SUCCEEDS).await;
     let silent = site.store.objects().watch(lus_map::MAP_OBJECT, Duration::from_secs(30)).await.unwrap();
     assert!(matches!(site.take("s").await, Err(SnapshotError::SlowWatcher)));
     let (taken, ()) = tokio::join!(site.take("s"), async {
@@ -216,7 +216,7 @@ async fn io_is_not_held_until_a_slow_watcher_is_gone() {
 
 #[tokio::test(start_paused = true)]
 async fn a_later_group_of_the_same_name_starts_without_snapshots() {
-    let mut site = Site::start(WILLING).await;
+    let mut site = Site::start(ALWAYS_SUCCEEDS).await;
     let (old, catalog) = (site.take("s").await.unwrap().set, site.store.snapshots());
     let of_0_3 = SnapshotSet { name: "t".to_owned(), id: 7, group_created: None, ..old };
     catalog.begin(&of_0_3).await.unwrap();
@@ -232,7 +232,7 @@ async fn a_later_group_of_the_same_name_starts_without_snapshots() {
 
 #[tokio::test(start_paused = true)]
 async fn the_snapshots_that_a_map_change_deletes_are_counted() {
-    let (site, every) = (Site::start(WILLING).await, "1h".parse().unwrap());
+    let (site, every) = (Site::start(ALWAYS_SUCCEEDS).await, "1h".parse().unwrap());
     let keeping = async |keep| {
         site.store.update(|map, origin| schedule::add(map, origin, &scope(), every, keep)).await.unwrap().map
     };

@@ -1,4 +1,4 @@
-//! Leadership in memory: the lease, who takes it, and what becomes of the units of a daemon that is gone.
+//! Tests of the leader's lease and of failover, on in-memory objects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ fn address(name: &str) -> ClientAddr {
 }
 
 async fn register(store: &MapStore, name: &str) -> InstanceKey {
-    let ask = Register {
+    let request = Register {
         id: id(name),
         portals: vec![],
         hostname: "host".to_owned(),
@@ -39,12 +39,12 @@ async fn register(store: &MapStore, name: &str) -> InstanceKey {
         data_addrs: vec![],
         peer: None,
     };
-    let updated = store.update(|map, origin| daemon::register(map, origin, &ask)).await.unwrap();
-    updated.map.daemon(&ask.id).unwrap().key()
+    let updated = store.update(|map, origin| daemon::register(map, origin, &request)).await.unwrap();
+    updated.map.daemon(&request.id).unwrap().key()
 }
 
-/// A map of two daemons, seen through one store.
-async fn two() -> (Memory, MapStore, InstanceKey, InstanceKey) {
+/// Creates a store whose map has the daemons a and b.
+async fn two_daemons() -> (Memory, MapStore, InstanceKey, InstanceKey) {
     let memory = Memory::default();
     let store = store(&memory);
     store.create().await.unwrap();
@@ -61,7 +61,7 @@ async fn taken(store: &MapStore, me: &InstanceKey, term: u64, stale: Option<Leas
             );
             lease
         }
-        Acquisition::Lost => panic!("somebody else took it"),
+        Acquisition::Lost => panic!("another daemon took the leadership"),
     }
 }
 
@@ -70,8 +70,8 @@ fn lease(term: u64, count: u64) -> Lease {
 }
 
 #[tokio::test]
-async fn taken_renewed_and_taken_by_another() {
-    let (memory, store, a, b) = two().await;
+async fn lease_is_acquired_renewed_and_taken_over() {
+    let (memory, store, a, b) = two_daemons().await;
     let other = self::store(&memory);
     assert_eq!(store.read_lease().await.unwrap(), None);
     let first = taken(&store, &a, 0, None).await;
@@ -90,7 +90,7 @@ async fn taken_renewed_and_taken_by_another() {
     assert!(matches!(other.acquire_leadership(&b, 1, Some(lease(1, 2))).await.unwrap(), Acquisition::Lost));
     assert_eq!(other.latest().await.unwrap().epoch(), epoch);
     assert_eq!(taken(&other, &b, 1, Some(held)).await, lease(2, 0));
-    // The old leader learns it at its next renewal, and by whatever else it tries.
+    // The old leader's renewal, reacquisition and map updates all fail.
     assert_eq!(store.renew(held).await.unwrap(), Renewal::Lost(Some(lease(2, 0))));
     assert!(matches!(store.acquire_leadership(&a, 1, Some(held)).await.unwrap(), Acquisition::Lost));
     let refused = store.update_as_leader(1, placement::failover).await.unwrap_err();
@@ -101,8 +101,8 @@ async fn taken_renewed_and_taken_by_another() {
 }
 
 #[tokio::test]
-async fn of_two_that_take_one_does() {
-    let (memory, store, a, b) = two().await;
+async fn exactly_one_of_two_concurrent_candidates_wins() {
+    let (memory, store, a, b) = two_daemons().await;
     let other = self::store(&memory);
     let (first, second) =
         tokio::join!(store.acquire_leadership(&a, 0, None), other.acquire_leadership(&b, 0, None));
@@ -117,8 +117,8 @@ async fn of_two_that_take_one_does() {
 }
 
 #[tokio::test]
-async fn a_change_of_somebody_else_is_no_reason_to_give_up() {
-    let (memory, store, a, _) = two().await;
+async fn acquisition_is_retried_after_an_unrelated_map_change() {
+    let (memory, store, a, _) = two_daemons().await;
     store.latest().await.unwrap();
     let between = memory.clone();
     memory.before_read(1, move |_| {
@@ -131,16 +131,16 @@ async fn a_change_of_somebody_else_is_no_reason_to_give_up() {
         .unwrap()
         .unwrap();
     });
-    // The first read is of the map, the second one looks what became of the change.
+    // The first read loads the map. The second checks the outcome of the timed-out write.
     memory.fail_writes([WriteFault::DroppedTimeout]);
     assert_eq!(taken(&store, &a, 0, None).await, lease(1, 0));
     assert!(store.latest().await.unwrap().is_set(Flag::NoMove));
 }
 
 #[tokio::test]
-async fn unknown_results_are_looked_at() {
+async fn timed_out_lease_writes_are_resolved_by_rereading() {
     for fault in [WriteFault::AppliedTimeout, WriteFault::DroppedTimeout, WriteFault::Late] {
-        let (memory, store, a, b) = two().await;
+        let (memory, store, a, b) = two_daemons().await;
         memory.fail_writes([fault]);
         let first = taken(&store, &a, 0, None).await;
         memory.fail_writes([fault]);
@@ -148,12 +148,12 @@ async fn unknown_results_are_looked_at() {
         memory.fail_writes([fault]);
         assert_eq!(taken(&store, &b, 1, Some(lease(1, 1))).await, lease(2, 0), "{fault:?}");
         assert_eq!(store.latest().await.unwrap().meta().leader_term, 2);
-        // A renewal that was held back and arrives after the leadership was taken does nothing.
+        // A delayed renewal that arrives after a takeover has no effect.
         memory.fail_writes([WriteFault::Late]);
         let renewal = store.renew(lease(1, 1)).await.unwrap();
         assert_eq!(renewal, Renewal::Lost(Some(lease(2, 0))));
     }
-    let (memory, store, a, _) = two().await;
+    let (memory, store, a, _) = two_daemons().await;
     let first = taken(&store, &a, 0, None).await;
     memory.fail_writes([WriteFault::DroppedTimeout; 3]);
     assert!(matches!(store.renew(first).await, Err(StoreError::Unknown { .. })));
@@ -162,14 +162,14 @@ async fn unknown_results_are_looked_at() {
 }
 
 #[tokio::test]
-async fn what_is_no_lease_is_said() {
-    let (memory, store, a, _) = two().await;
+async fn corrupt_lease_unknown_instance_and_missing_map_are_errors() {
+    let (memory, store, a, _) = two_daemons().await;
     memory.edit(MAP_OBJECT, |object| drop(object.xattrs.insert(LEASE_XATTR.to_owned(), "1 -1".into())));
     let error = store.read_lease().await.unwrap_err();
     let undecodable = matches!(&error, StoreError::Load(LoadError::Corrupt(Corrupt::Undecodable { .. })));
     assert!(undecodable && error.to_string().contains("xattr leader"), "{error}");
-    let nobody = InstanceKey { up_from: Epoch(99), ..a };
-    let error = store.acquire_leadership(&nobody, 0, None).await.unwrap_err();
+    let unknown_instance = InstanceKey { up_from: Epoch(99), ..a };
+    let error = store.acquire_leadership(&unknown_instance, 0, None).await.unwrap_err();
     assert!(matches!(error, StoreError::Refused(Refusal::Superseded { .. })), "{error}");
     let none = self::store(&Memory::default());
     assert!(matches!(none.read_lease().await, Err(StoreError::NoMap)));
@@ -177,14 +177,14 @@ async fn what_is_no_lease_is_said() {
     assert!(matches!(none.renew(lease(1, 1)).await, Err(StoreError::NoMap)));
 }
 
-/// A daemon in its loop: it looks, judges, and leads if it is its turn.
+/// A simulated daemon that polls, detects failures and competes for the leadership.
 struct Daemon {
     name: &'static str,
     store: MapStore,
-    judge: WatchDetector,
+    detector: WatchDetector,
     candidate: Candidate,
     watch: Box<dyn ObjectWatch>,
-    lives: bool,
+    is_alive: bool,
 }
 
 impl Daemon {
@@ -193,30 +193,30 @@ impl Daemon {
         let store = store(&mine);
         let me = register(&store, name).await;
         let watch = mine.watch(MAP_OBJECT, Duration::from_secs(5)).await.unwrap();
-        let (judge, candidate) = (WatchDetector::new(me.clone()), Candidate::new(me));
-        Self { name, store, judge, candidate, watch, lives: true }
+        let (detector, candidate) = (WatchDetector::new(me.clone()), Candidate::new(me));
+        Self { name, store, detector, candidate, watch, is_alive: true }
     }
 
     fn me(&self, map: &lus_map::LusMap) -> InstanceKey {
         map.daemon(&id(self.name)).unwrap().key()
     }
 
-    /// What a daemon does at `now`; whether it leads.
-    async fn turn(&mut self, now: Duration) -> bool {
+    /// Runs one iteration of the daemon's loop at `now`. Returns true if the daemon is the leader.
+    async fn tick(&mut self, now: Duration) -> bool {
         assert!(self.watch.check().is_ok());
         let map = self.store.latest().await.unwrap();
         let LeaseSnapshot { lease, watchers } = self.store.lease_snapshot().await.unwrap();
-        let verdicts = self.judge.record_poll(now, Duration::ZERO, &map, Ok::<_, ()>(&watchers[..]));
+        let verdicts = self.detector.record_poll(now, Duration::ZERO, &map, Ok::<_, ()>(&watchers[..]));
         self.candidate.record_poll(now, Duration::ZERO, &map, Ok::<_, ()>((lease, &watchers[..])));
         let mut term = map.meta().leader_term;
-        match self.candidate.step(now, &map, &self.judge) {
+        match self.candidate.step(now, &map, &self.detector) {
             Step::Stay | Step::Resign => return false,
             Step::Renew(held) => match self.store.renew(held).await.unwrap() {
                 Renewal::Renewed(held) => self.candidate.record_write(now, held),
                 Renewal::Lost(_) => return false,
             },
-            Step::Take { term: judged, stale } => {
-                match self.store.acquire_leadership(&self.me(&map), judged, stale).await.unwrap() {
+            Step::Take { term: seen_term, stale } => {
+                match self.store.acquire_leadership(&self.me(&map), seen_term, stale).await.unwrap() {
                     Acquisition::Acquired { lease, .. } => {
                         self.candidate.record_write(now, lease);
                         term = lease.term;
@@ -235,7 +235,7 @@ impl Daemon {
 }
 
 #[tokio::test]
-async fn a_leader_dies_and_its_units_live_on() {
+async fn lus_fail_over_when_the_leader_dies() {
     let memory = Memory::default();
     store(&memory).create().await.unwrap();
     let mut daemons = Vec::new();
@@ -244,20 +244,19 @@ async fn a_leader_dies_and_its_units_live_on() {
     }
     for n in 0..30u128 {
         let backend = Backend::Ram { name: format!("u{n}").parse().unwrap(), size_bytes: 4096 };
-        let ask = AddLu::new(LuId(Uuid::from_u128(n)), backend);
-        daemons[0].store.update(|map, origin| lu::add(map, origin, &ask)).await.unwrap();
+        let request = AddLu::new(LuId(Uuid::from_u128(n)), backend);
+        daemons[0].store.update(|map, origin| lu::add(map, origin, &request)).await.unwrap();
     }
     let mut killed: Option<(Duration, String)> = None;
     let mut down_after = Vec::new();
-    // In steps of 100 ms each looks once a second, one after the other; those that died are silent, and RADOS forgets
-    // their watch after 5 s.
+    // Time advances in steps of 100 ms. Live daemons poll once a second, staggered. RADOS drops a dead daemon's watch after 5 s.
     for step in 0..450u64 {
         let now = Duration::from_millis(step * 100);
         if step == 150 || step == 300 {
             let map = daemons[0].store.latest().await.unwrap();
             let leader = map.leader().unwrap().daemon.clone();
             let dead = daemons.iter_mut().find(|daemon| id(daemon.name) == leader).unwrap();
-            dead.lives = false;
+            dead.is_alive = false;
             killed = Some((now, dead.name.to_owned()));
         }
         if let Some((at, name)) = &killed
@@ -266,8 +265,8 @@ async fn a_leader_dies_and_its_units_live_on() {
             memory.hide_watcher(address(name).as_str(), true);
         }
         let n = step as usize % 10;
-        if n < 9 && n.is_multiple_of(3) && daemons[n / 3].lives {
-            daemons[n / 3].turn(now).await;
+        if n < 9 && n.is_multiple_of(3) && daemons[n / 3].is_alive {
+            daemons[n / 3].tick(now).await;
         }
         let map = daemons[0].store.latest().await.unwrap();
         assert_eq!(map.check(), Ok(()));
@@ -275,16 +274,19 @@ async fn a_leader_dies_and_its_units_live_on() {
             && !map.daemon(&id(name)).unwrap().state.is_up()
         {
             down_after.push(now - *at);
-            assert!(map.placements().all(|placement| placement.owner != id(name)), "nothing is left with it");
+            assert!(
+                map.placements().all(|placement| placement.owner != id(name)),
+                "the dead daemon owns no LUs"
+            );
             killed = None;
         }
     }
-    // 5 s until RADOS forgets the watch, and two looks.
+    // Detection takes the 5 s watch timeout plus two polls.
     assert_eq!(down_after.len(), 2, "{down_after:?}");
     let expected = Duration::from_millis(5_800)..=Duration::from_millis(7_100);
     assert!(down_after.iter().all(|after| expected.contains(after)), "{down_after:?}");
     let map = daemons[0].store.latest().await.unwrap();
-    let survivor = daemons.iter().find(|daemon| daemon.lives).unwrap();
+    let survivor = daemons.iter().find(|daemon| daemon.is_alive).unwrap();
     assert!(map.placements().all(|placement| placement.owner == id(survivor.name)));
     assert_eq!((map.placements().count(), map.meta().leader_term), (30, 3));
     assert!(map.epoch() < Epoch(50), "renewals make no epochs: {}", map.epoch());

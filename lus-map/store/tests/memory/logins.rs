@@ -1,4 +1,4 @@
-//! The record of hosts in memory: what is written once, what is read of it.
+//! Tests of the login store, on in-memory objects.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ fn login(target_name: &str, host: usize, daemon: &str, since: u64) -> Login {
 }
 
 #[tokio::test]
-async fn hosts_come_and_go() {
+async fn logins_and_logouts_are_added_read_and_removed() {
     let memory = Memory::default();
     memory.limit_page_size(3);
     let store = LoginStore::new(Arc::new(memory.clone()));
@@ -34,7 +34,7 @@ async fn hosts_come_and_go() {
 
     let logins = store.read(&[target("a")]).await.unwrap();
     assert_eq!(logins.watermark(&daemon), Some(Epoch(6)));
-    assert_eq!(logins.for_target(&target("b")).count(), 0, "nobody asked for it");
+    assert_eq!(logins.for_target(&target("b")).count(), 0, "only requested entries are read");
     let of_seven: Vec<Login> =
         logins.for_target(&target("a")).filter(|login| login.initiator.ends_with("h0007")).cloned().collect();
     assert_eq!(of_seven, [login("a", 7, "x", 5), login("a", 7, "y", 9)], "the first login counts");
@@ -47,13 +47,17 @@ async fn hosts_come_and_go() {
 
     let left = Login { when: Timestamp(9), ..login("a", 8, "x", 5) };
     store.record_logout(&left, [&left.daemon]).await.unwrap();
-    let told = |logins: &Logins| {
+    let summary = |logins: &Logins| {
         (logins.for_target(&left.target).count(), logins.last_logout(&left.target, &left.initiator))
     };
-    assert_eq!(told(&store.read(&[target("a")]).await.unwrap()), (1099, None), "nobody asked for it");
-    assert_eq!(told(&store.read_with_logouts(&[target("a")]).await.unwrap()), (1099, Some(Timestamp(9))));
+    assert_eq!(
+        summary(&store.read(&[target("a")]).await.unwrap()),
+        (1099, None),
+        "only requested entries are read"
+    );
+    assert_eq!(summary(&store.read_with_logouts(&[target("a")]).await.unwrap()), (1099, Some(Timestamp(9))));
     store.remove_logouts([(&left.target, left.initiator.as_str())].into_iter()).await.unwrap();
-    assert_eq!(told(&store.read_with_logouts(&[target("a")]).await.unwrap()), (1099, None));
+    assert_eq!(summary(&store.read_with_logouts(&[target("a")]).await.unwrap()), (1099, None));
 
     memory.edit("lus_logins", |object| drop(object.omap.insert(seven.omap_key(), b"\xff".as_slice().into())));
     assert!(store.read(&[target("a")]).await.unwrap_err().to_string().contains("lus_logins"));

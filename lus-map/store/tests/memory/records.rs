@@ -1,4 +1,4 @@
-//! The records of logical units, in memory.
+//! Tests of the LU record store, on in-memory objects.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ fn holder(daemon: &str, nonce: u32) -> Holder {
 }
 
 #[tokio::test]
-async fn each_step_is_compared() {
+async fn write_based_on_a_stale_record_fails() {
     let (memory, records) = store();
     assert_eq!(records.read(&LU).await.unwrap(), None);
     let new = records.read_or_create(&LU).await.unwrap();
@@ -34,13 +34,13 @@ async fn each_step_is_compared() {
     let (a, b) = (holder("a", 1), holder("b", 2));
     let (of_a, of_b) = (new.claim(&a).unwrap(), new.claim(&b).unwrap());
     assert_eq!(records.write(&new, &of_a).await.unwrap(), RecordWrite::Written);
-    // Of two that claim it, one wins, and the other learns who.
+    // Of two competing claims one wins, and the loser gets the winner's record.
     assert_eq!(records.write(&new, &of_b).await.unwrap(), RecordWrite::Lost(Some(of_a.clone())));
     assert_eq!(records.read(&LU).await.unwrap(), Some(of_a.clone()));
     let object = memory.object(&record_object(&LU)).unwrap();
     assert_eq!((&object.xattrs["lu_epoch"][..], &object.xattrs["version"][..]), (&b"1"[..], &b"2"[..]));
 
-    // A holder that lost it cannot write any more, whatever it writes.
+    // After a takeover, all writes of the previous holder fail.
     let fenced = Fenced { addr: a.addr.clone(), osd_epoch: 9 };
     let taken = records.transition(&LU, |record| record.take_over(&b, &fenced)).await.unwrap();
     assert_eq!(taken.lu_epoch, Epoch(2));
@@ -52,13 +52,13 @@ async fn each_step_is_compared() {
     assert_eq!(records.remove(&of_a).await.unwrap(), RecordWrite::Lost(Some(taken.clone())));
     assert_eq!(records.remove(&taken).await.unwrap(), RecordWrite::Written);
     assert_eq!(records.read(&LU).await.unwrap(), None);
-    // Gone is gone: whoever wanted it gone has what it wanted, whoever wanted more is told.
+    // Once the record is removed, another removal succeeds and an update fails.
     assert_eq!(records.remove(&taken).await.unwrap(), RecordWrite::Written);
     assert_eq!(records.write(&taken, &taken.release(&b).unwrap()).await.unwrap(), RecordWrite::Lost(None));
 }
 
 #[tokio::test]
-async fn an_answer_that_is_lost_is_found_out() {
+async fn timed_out_record_write_is_resolved_by_rereading() {
     use WriteFault::{AppliedTimeout, DroppedTimeout, Fails, Late};
     for faults in [vec![AppliedTimeout], vec![DroppedTimeout], vec![Late], vec![Late, Late, DroppedTimeout]] {
         let (memory, records) = store();
@@ -83,7 +83,7 @@ async fn an_answer_that_is_lost_is_found_out() {
 }
 
 #[tokio::test]
-async fn corrupt_records_are_named() {
+async fn corrupt_record_error_names_the_object() {
     let (memory, records) = store();
     let object = record_object(&LU);
     records.read_or_create(&LU).await.unwrap();
@@ -98,9 +98,9 @@ async fn corrupt_records_are_named() {
     assert!(matches!(records.read_or_create(&LU).await, Err(StoreError::Record { .. })));
 }
 
-/// Two daemons take a unit from each other for a while: every epoch has one holder.
+/// Two daemons repeatedly take an LU over from each other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_holder_for_each_epoch() {
+async fn concurrent_takeovers_give_each_lu_epoch_one_holder() {
     let (memory, records) = store();
     let daemon = |name: &'static str, first: u32| {
         let records = records.clone();

@@ -1,4 +1,4 @@
-//! A map that is lost, and a backup in its place, in memory.
+//! Tests of detecting a lost map and replacing it with a backup, on in-memory objects.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ async fn create(store: &MapStore, name: &str) {
     store.update(|map, origin| target::create(map, origin, &iqn, false)).await.unwrap();
 }
 
-async fn lose(memory: &Memory) {
+async fn remove_map(memory: &Memory) {
     memory.write(MAP_OBJECT, Write { remove: true, ..Write::default() }).await.unwrap();
 }
 
@@ -30,7 +30,7 @@ fn restored(backup: &LusMap, there: Option<&LusMap>, store: &MapStore) -> (LusMa
 }
 
 #[tokio::test]
-async fn nobody_makes_an_empty_map_beside_records() {
+async fn empty_map_is_not_created_if_the_previous_one_was_lost() {
     let memory = Memory::default();
     let records = RecordStore::new(Arc::new(memory.clone()));
     assert!(store(&memory).detect_loss().await.unwrap().is_none(), "an empty pool gets its map");
@@ -42,15 +42,15 @@ async fn nobody_makes_an_empty_map_beside_records() {
     records.remove(&record).await.unwrap();
     let store = store(&memory);
     store.latest_or_create().await.unwrap();
-    lose(&memory).await;
+    remove_map(&memory).await;
     assert!(
         matches!(store.latest_or_create().await, Err(StoreError::Lost { records: 0 })),
-        "it knows better"
+        "this store has seen a map before"
     );
 }
 
 #[tokio::test]
-async fn a_map_takes_the_place_of_whatever_is_there() {
+async fn restored_map_replaces_an_existing_or_missing_map() {
     for faults in [vec![], vec![WriteFault::AppliedTimeout], vec![WriteFault::DroppedTimeout]] {
         let memory = Memory::default();
         let follower = store(&memory);
@@ -63,15 +63,15 @@ async fn a_map_takes_the_place_of_whatever_is_there() {
         let admin = store(&memory);
         let (map, increment) = restored(&backup, Some(&there), &admin);
         let stale = admin.replace(Some(backup.epoch()), map.clone(), &increment).await;
-        assert!(matches!(stale, Err(StoreError::Contended(_))), "it was made for another map");
+        assert!(matches!(stale, Err(StoreError::Contended(_))), "the expected epoch is stale");
         memory.fail_writes(faults.clone());
         admin.replace(Some(there.epoch()), map.clone(), &increment).await.unwrap();
         assert_eq!(*store(&memory).load().await.unwrap(), map);
         assert_eq!(*admin.latest().await.unwrap(), map);
         let error = follower.latest().await.unwrap_err();
-        assert!(error.is_superseded(), "who followed the old map begins anew: {error}");
+        assert!(error.is_superseded(), "a reader of the old map must restart: {error}");
 
-        lose(&memory).await;
+        remove_map(&memory).await;
         memory.fail_writes(faults);
         let (map, increment) = restored(&backup, None, &admin);
         admin.replace(None, map.clone(), &increment).await.unwrap();

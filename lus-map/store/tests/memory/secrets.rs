@@ -1,4 +1,4 @@
-//! The CHAP secrets, in memory.
+//! Tests of the CHAP secret store, on in-memory objects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,14 +34,14 @@ async fn set(store: &SecretStore, name: &str, secret: &str) -> usize {
 }
 
 #[tokio::test]
-async fn made_once_and_changed_by_comparison() {
+async fn secrets_are_created_once_and_updated_by_compare_and_set() {
     let (memory, store) = store();
     assert_eq!(store.read().await.unwrap(), None);
     let first = store.read_or_create(KEY).await.unwrap();
     assert_eq!((first.version(), first.challenge_key()), (1, &KEY));
     assert_eq!(store.read_or_create(OTHER_KEY).await.unwrap(), first, "the key stays");
     set(&store, "a", "a-secret-of-a").await;
-    // Another one comes between the look and the write: both count.
+    // Another client writes between the read and the write. Both updates must survive.
     memory.before_read(1, move |memory| {
         let secrets = Secrets::decode(&memory.object(SECRETS_OBJECT).unwrap().data).unwrap();
         let secrets = secrets.set(&target("c"), chap("a-secret-of-c")).unwrap();
@@ -59,11 +59,11 @@ async fn made_once_and_changed_by_comparison() {
 }
 
 #[tokio::test]
-async fn an_unknown_result_is_looked_at() {
+async fn timed_out_secret_update_is_applied_exactly_once() {
     let (memory, store) = store();
     memory.fail_writes([WriteFault::AppliedTimeout, WriteFault::AppliedTimeout]);
     set(&store, "a", "a-secret-of-a").await;
-    assert_eq!(store.read().await.unwrap().unwrap().version(), 2, "made once");
+    assert_eq!(store.read().await.unwrap().unwrap().version(), 2, "applied once");
     memory.fail_writes([WriteFault::Late]);
     set(&store, "b", "a-secret-of-b").await;
     assert_eq!(store.read().await.unwrap().unwrap().version(), 3);
@@ -74,7 +74,7 @@ async fn an_unknown_result_is_looked_at() {
 }
 
 #[tokio::test]
-async fn what_is_refused_is_not_written() {
+async fn refused_change_is_not_written_and_corruption_is_reported() {
     let (memory, store) = store();
     let step = |secrets: &Secrets| secrets.remove(&target("a")).map(Some);
     let error = store.update(KEY, step).await.unwrap_err();
@@ -92,15 +92,15 @@ async fn what_is_refused_is_not_written() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn daemons_follow() {
+async fn secret_watch_delivers_each_update() {
     let (memory, store) = store();
     let (sender, mut applied) = mpsc::channel(16);
     let apply = move |secrets: Secrets| sender.try_send(secrets.version()).unwrap();
     let watch = SecretWatch::start(store.clone(), KEY, apply).await.unwrap();
-    assert_eq!(applied.try_recv(), Ok(1), "before it returns");
+    assert_eq!(applied.try_recv(), Ok(1), "applied before `start` returns");
     assert_eq!(set(&store, "a", "a-secret-of-a").await, 1, "acknowledged");
-    assert_eq!(applied.try_recv(), Ok(2), "before whoever changed them is answered");
-    // A notify that is lost costs the time to the next poll; so does a watch that breaks.
+    assert_eq!(applied.try_recv(), Ok(2), "applied before the update returns");
+    // After a lost notify or a broken watch, the update arrives with the next poll.
     memory.lose_notifies(true);
     assert_eq!(set(&store, "b", "a-secret-of-b").await, 0);
     assert_eq!(applied.recv().await, Some(3));

@@ -1,4 +1,4 @@
-//! The map's object with everything that can go wrong, in memory.
+//! Tests of the map store with injected faults, on in-memory objects.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ fn creates(name: impl std::fmt::Display) -> impl Fn(&LusMap, &Origin) -> Result<
     move |map, origin| target::create(map, origin, &iqn, false)
 }
 
-/// A map of some targets, and a store that has seen nothing of it.
+/// Creates a map with `count` targets, and a store that has not loaded it yet.
 async fn with_targets(count: usize) -> (Memory, MapStore) {
     let memory = Memory::default();
     let writer = store(&memory);
@@ -37,7 +37,7 @@ async fn with_targets(count: usize) -> (Memory, MapStore) {
     (memory.clone(), store(&memory))
 }
 
-/// A change through a store of its own, from inside a synchronous hook.
+/// Creates a target through a separate store. Can be called from a synchronous hook.
 fn change_now(memory: &Memory, name: impl std::fmt::Display + Send + 'static) {
     let memory = memory.clone();
     std::thread::spawn(move || {
@@ -49,7 +49,7 @@ fn change_now(memory: &Memory, name: impl std::fmt::Display + Send + 'static) {
 }
 
 #[tokio::test]
-async fn create_once() {
+async fn map_can_be_created_only_once() {
     let memory = Memory::default();
     let store = store(&memory);
     assert!(matches!(store.latest().await, Err(StoreError::NoMap)));
@@ -64,7 +64,7 @@ async fn create_once() {
 }
 
 #[tokio::test]
-async fn create_without_an_answer() {
+async fn map_creation_survives_write_timeouts() {
     for faults in [
         vec![WriteFault::AppliedTimeout],
         vec![WriteFault::DroppedTimeout, WriteFault::DroppedTimeout],
@@ -78,7 +78,7 @@ async fn create_without_an_answer() {
 }
 
 #[tokio::test]
-async fn a_change_is_one_epoch() {
+async fn each_change_creates_one_epoch() {
     let (memory, store) = with_targets(0).await;
     let made = store.update(creates("a")).await.unwrap();
     assert!(made.changed());
@@ -95,13 +95,13 @@ async fn a_change_is_one_epoch() {
     let keys: Vec<&str> = object.omap.keys().map(String::as_str).collect();
     let (first, second) = (increment_key(Epoch(1)), increment_key(Epoch(2)));
     assert_eq!(keys, [&first, &second, "meta", "target.iqn.2026-11.io.lus:a"]);
-    // Removing removes.
+    // Removing the target deletes its omap key.
     store.update(|map, o| target::remove(map, o, &iqn("a"), false)).await.unwrap();
     assert!(!memory.object(MAP_OBJECT).unwrap().omap.contains_key("target.iqn.2026-11.io.lus:a"));
 }
 
-/// `count` changes on top of the map: targets and hosts made and removed, so that keys lie before and behind the
-/// increments, and all over the alphabet.
+/// Builds `count` increments on top of `map` that add and remove targets and hosts. Their keys are spread over the omap, before
+/// and after the increment keys.
 fn changes_ahead(map: &LusMap, count: usize) -> Vec<Increment> {
     let mut map = map.clone();
     let mut increments = Vec::new();
@@ -122,8 +122,8 @@ fn changes_ahead(map: &LusMap, count: usize) -> Vec<Increment> {
     increments
 }
 
-/// Makes a change as another client would, in one moment.
-fn make_now(memory: &Memory, increment: &Increment) {
+/// Writes `increment` atomically to the object, as another client would.
+fn write_increment(memory: &Memory, increment: &Increment) {
     memory.edit(MAP_OBJECT, |object| {
         for change in &increment.changes {
             match &change.new {
@@ -136,20 +136,20 @@ fn make_now(memory: &Memory, increment: &Increment) {
     });
 }
 
-/// Lets each of the changes come right before a read, with `skip` undisturbed reads before each.
-fn make_before_reads(memory: &Memory, increments: Vec<Increment>, skip: usize) {
+/// Schedules each increment to be written just before a read, after `skip` undisturbed reads.
+fn write_before_reads(memory: &Memory, increments: Vec<Increment>, skip: usize) {
     for increment in increments {
-        memory.before_read(skip, move |memory| make_now(memory, &increment));
+        memory.before_read(skip, move |memory| write_increment(memory, &increment));
     }
 }
 
 #[tokio::test]
-async fn a_map_of_many_pages_is_of_one_epoch() {
-    // Changes come after every so many reads, so that they fall behind, on and before what was read.
+async fn paged_load_is_consistent_under_concurrent_changes() {
+    // Vary the interval, so that changes hit keys before, within and after the page being read.
     for skip in 1..12 {
         let (memory, reader) = with_targets(40).await;
         let first = self::store(&memory).load().await.unwrap();
-        changes_ahead(&first, 70).iter().for_each(|increment| make_now(&memory, increment));
+        changes_ahead(&first, 70).iter().for_each(|increment| write_increment(&memory, increment));
         memory.limit_page_size(3);
         let before = self::store(&memory).load().await.unwrap();
         assert_eq!(before.epoch().0, first.epoch().0 + 70);
@@ -160,7 +160,7 @@ async fn a_map_of_many_pages_is_of_one_epoch() {
         );
         assert!(before.all_hosts().count() > 10 && before.targets().count() > 10);
         let ahead = changes_ahead(&before, 60);
-        make_before_reads(&memory, ahead.clone(), skip);
+        write_before_reads(&memory, ahead.clone(), skip);
         let map = reader.load().await.unwrap();
         assert!(map.epoch() > before.epoch(), "it changed meanwhile");
         let made = ahead.iter().take_while(|increment| increment.epoch <= map.epoch());
@@ -170,12 +170,12 @@ async fn a_map_of_many_pages_is_of_one_epoch() {
 }
 
 #[tokio::test]
-async fn a_map_that_never_stands_still_is_given_up() {
+async fn load_fails_as_unstable_if_the_map_keeps_changing() {
     let (memory, reader) = with_targets(2).await;
     let map = reader.load().await.unwrap();
     let reader = store(&memory);
-    // The attribute, then for each attempt at the page: the page that comes too late, and the catching up.
-    make_before_reads(&memory, changes_ahead(&map, 80), 1);
+    // The load reads the epoch, then alternates between reading a page and catching up. Change the map before each page read.
+    write_before_reads(&memory, changes_ahead(&map, 80), 1);
     let error = reader.load().await.unwrap_err();
     assert!(matches!(error, StoreError::Unstable { .. }), "{error}");
     assert!(error.is_transient());
@@ -183,13 +183,13 @@ async fn a_map_that_never_stands_still_is_given_up() {
 }
 
 #[tokio::test]
-async fn reading_what_is_new() {
+async fn refresh_reads_only_new_increments() {
     let (memory, reader) = with_targets(3).await;
     let known = reader.load().await.unwrap();
     let reads = memory.reads();
     let same = reader.refresh(&known).await.unwrap();
     assert!(Arc::ptr_eq(&same, &known));
-    assert_eq!(memory.reads() - reads, 1, "one operation says that nothing is new");
+    assert_eq!(memory.reads() - reads, 1, "an unchanged map costs one read");
 
     let writer = store(&memory);
     for n in 0..200 {
@@ -204,7 +204,7 @@ async fn reading_what_is_new() {
 }
 
 #[tokio::test]
-async fn far_behind_reads_whole() {
+async fn refresh_reloads_the_map_if_increments_were_trimmed() {
     let (memory, reader) = with_targets(1).await;
     let known = reader.load().await.unwrap();
     let writer = store(&memory);
@@ -222,7 +222,7 @@ async fn far_behind_reads_whole() {
     assert_eq!(newest.epoch().0, known.epoch().0 + INCREMENTS_KEPT + 30);
     assert_eq!(*newest, *store(&memory).load().await.unwrap());
 
-    // So many increments are kept, and so far does the past reach, byte for byte.
+    // Exactly `INCREMENTS_KEPT` increments remain, and they reproduce the past maps.
     let object = memory.object(MAP_OBJECT).unwrap();
     let kept = object.omap.keys().filter(|key| key.starts_with("inc.")).count();
     assert_eq!(kept as u64, INCREMENTS_KEPT);
@@ -243,7 +243,7 @@ async fn far_behind_reads_whole() {
 }
 
 #[tokio::test]
-async fn another_map_under_the_same_name_is_noticed() {
+async fn replaced_map_object_is_detected() {
     let (memory, reader) = with_targets(3).await;
     let known = reader.load().await.unwrap();
     let (other, _) = with_targets(3).await;
@@ -251,23 +251,23 @@ async fn another_map_under_the_same_name_is_noticed() {
         let object = from.object(MAP_OBJECT).unwrap();
         memory.edit(MAP_OBJECT, |old| *old = object);
     };
-    // The same epoch, another history.
+    // A map with the same epoch but a different history.
     replace(&other);
     let error = reader.refresh(&known).await.unwrap_err();
     assert!(matches!(error, StoreError::Replaced { had: Epoch(4), found: Epoch(4) }), "{error}");
-    // A lower epoch.
+    // A map with a lower epoch.
     replace(&with_targets(1).await.0);
     let error = reader.refresh(&known).await.unwrap_err();
     assert!(matches!(error, StoreError::Replaced { had: Epoch(4), found: Epoch(2) }), "{error}");
     assert!(!error.is_transient());
-    // Another cluster's.
+    // A map of another cluster.
     let foreign =
         MapStore::with_objects(Arc::new(memory.clone()), "x", "00000000-0000-0000-0000-000000000001");
     assert!(matches!(foreign.load().await, Err(StoreError::OtherCluster { .. })));
 }
 
 #[tokio::test]
-async fn corruption_is_named() {
+async fn corrupt_map_errors_identify_the_damage() {
     let (memory, reader) = with_targets(5).await;
     let known = reader.load().await.unwrap();
     let good = memory.object(MAP_OBJECT).unwrap();
@@ -286,13 +286,13 @@ async fn corruption_is_named() {
         assert_eq!(corrupt(reader.load().await.unwrap_err()), Corrupt::BadEpoch(text.to_owned()));
     }
 
-    // The epoch says more than the increments do.
+    // The epoch attribute is ahead of the newest increment.
     memory.edit(MAP_OBJECT, |object| drop(object.xattrs.insert(EPOCH_XATTR.into(), "7".into())));
     let gap = Corrupt::IncrementGap { key: increment_key(Epoch(7)), epoch: Epoch(7) };
     assert_eq!(corrupt(reader.load().await.unwrap_err()), gap);
     assert_eq!(corrupt(reader.refresh(&known).await.unwrap_err()), gap);
 
-    // A hole in the middle.
+    // An increment is missing in the middle of the history.
     restore();
     memory.edit(MAP_OBJECT, |object| drop(object.omap.remove(&increment_key(Epoch(4)))));
     let first = store(&memory);
@@ -318,34 +318,34 @@ async fn corruption_is_named() {
         text.starts_with("object 'lus_map' is corrupt: key 'target.iqn.2026-11.io.lus:0' cannot be"),
         "{text}"
     );
-    // Nobody writes on what he cannot read.
+    // A corrupt map cannot be updated.
     assert!(store(&memory).update(creates("new")).await.is_err());
 }
 
 #[tokio::test]
-async fn a_lost_race_is_told_and_run_again() {
+async fn commit_reports_a_lost_race_and_update_retries() {
     let (memory, one) = with_targets(1).await;
     let map = one.latest().await.unwrap();
     let Change::Make { increment, .. } = creates("mine")(&map, &one.origin()).unwrap() else { panic!() };
     change_now(&memory, "theirs");
     assert!(matches!(one.commit(&map, &increment).await.unwrap(), Commit::Lost));
-    let mut asked = 0;
+    let mut attempts = 0;
     let updated = one
         .update(|map, origin| {
-            asked += 1;
-            if asked <= 3 {
-                change_now(&memory, format!("other{asked}"));
+            attempts += 1;
+            if attempts <= 3 {
+                change_now(&memory, format!("other{attempts}"));
             }
             creates("mine")(map, origin)
         })
         .await
         .unwrap();
-    assert_eq!((asked, updated.map.epoch()), (4, Epoch(7)));
+    assert_eq!((attempts, updated.map.epoch()), (4, Epoch(7)));
     assert!(updated.map.target(&iqn("theirs")).is_some() && updated.map.target(&iqn("mine")).is_some());
 }
 
 #[tokio::test]
-async fn an_answer_that_is_lost_is_found_out() {
+async fn timed_out_map_write_is_resolved_by_rereading() {
     use WriteFault::{AppliedTimeout, DroppedTimeout, Fails, Late};
     for faults in [
         vec![AppliedTimeout],
@@ -359,7 +359,7 @@ async fn an_answer_that_is_lost_is_found_out() {
         memory.fail_writes(faults.clone());
         let made = store.update(creates("mine")).await.unwrap();
         assert_eq!(made.map.epoch(), Epoch(3), "{faults:?}");
-        // Whatever was still under way comes to nothing.
+        // Delayed writes that are still in flight have no effect.
         let next = store.update(creates("next")).await.unwrap();
         assert_eq!(next.map.epoch(), Epoch(4), "{faults:?}");
         assert_eq!(*self::store(&memory).load().await.unwrap(), *next.map, "{faults:?}");
@@ -376,9 +376,9 @@ async fn an_answer_that_is_lost_is_found_out() {
     }
 }
 
-/// The answer is lost, the change is not made, and somebody else makes that epoch: the change is made on top.
+/// The write times out without being applied, and another client then commits that epoch.
 #[tokio::test]
-async fn a_lost_answer_and_another_change() {
+async fn timed_out_commit_loses_to_a_concurrent_change() {
     let (memory, store) = with_targets(1).await;
     let map = store.latest().await.unwrap();
     let Change::Make { increment, .. } = creates("mine")(&map, &store.origin()).unwrap() else { panic!() };
@@ -389,11 +389,11 @@ async fn a_lost_answer_and_another_change() {
 }
 
 #[tokio::test]
-async fn what_would_break_the_map_is_not_written() {
+async fn increment_that_violates_an_invariant_is_not_written() {
     let (_, store) = with_targets(1).await;
     let map = store.latest().await.unwrap();
     let Change::Make { mut increment, .. } = creates("x")(&map, &store.origin()).unwrap() else { panic!() };
-    // A host of a target that is not there, as no builder makes it.
+    // Encode a host of a nonexistent target by hand, because no change function would produce one.
     let mut raw = vec![0x12, 21];
     raw.extend(b"iqn.2026-11.io.lus:no");
     raw.extend([0x1a, 21]);
@@ -406,9 +406,9 @@ async fn what_would_break_the_map_is_not_written() {
     assert_eq!(store.latest().await.unwrap().epoch(), map.epoch());
 }
 
-/// Several writers with faults of every kind: what was said to be made is made once, and nothing else is.
+/// With concurrent writers and random write faults, each change reported as successful is committed exactly once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_writers_and_faults() {
+async fn concurrent_changes_are_committed_exactly_once_despite_faults() {
     for seed in 0..20u64 {
         let (memory, reader) = with_targets(0).await;
         let mut random = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
@@ -427,7 +427,7 @@ async fn many_writers_and_faults() {
                         let name = format!("w{writer}n{n}");
                         match store.update(creates(&name)).await {
                             Ok(updated) if updated.changed() => made.push(name),
-                            Ok(_) => panic!("nobody else makes it"),
+                            Ok(_) => panic!("no other writer creates this target"),
                             Err(StoreError::Unknown { .. }) => {}
                             Err(error) => panic!("{error}"),
                         }

@@ -1,4 +1,4 @@
-//! Following the map, on a clock that does not run by itself.
+//! Tests of `MapWatch`, with a paused clock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,21 +44,21 @@ async fn start(options: WatchOptions) -> (Memory, MapStore, MapWatch) {
     (memory, writer, watch)
 }
 
-/// Waits until the follower has `epoch`; how long that took.
-async fn reaches(watch: &MapWatch, epoch: Epoch) -> Duration {
+/// Waits until `watch` has reached `epoch`, and returns the elapsed time.
+async fn wait_for_epoch(watch: &MapWatch, epoch: Epoch) -> Duration {
     let begun = Instant::now();
     let mut maps = watch.maps();
     let reached = timeout(Duration::from_secs(60), maps.wait_for(|map| map.epoch() >= epoch)).await;
-    reached.expect("it gets there").expect("it lives");
+    reached.expect("the watch reaches the epoch").expect("the watch task is running");
     begun.elapsed()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_notify_brings_the_map_at_once() {
+async fn notify_delivers_the_new_map_immediately() {
     let (_, writer, watch) = start(WatchOptions::default()).await;
     for n in 0..20 {
         let (map, outcome) = change(&writer, n).await;
-        // The writer that waits knows that every watcher has it.
+        // After `wait_for_watchers`, every watcher has the new map.
         assert_eq!(outcome, NotifyOutcome { acked: vec![map.epoch()], ..NotifyOutcome::default() });
         assert_eq!(*watch.map(), *map);
     }
@@ -67,18 +67,18 @@ async fn a_notify_brings_the_map_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_notify_costs_the_poll() {
+async fn map_arrives_by_polling_after_a_lost_notify() {
     let (memory, writer, watch) = start(WatchOptions::default()).await;
     memory.lose_notifies(true);
     let (map, _) = change(&writer, 1).await;
     assert_eq!(watch.map().epoch(), Epoch(1));
-    let waited = reaches(&watch, map.epoch()).await;
+    let waited = wait_for_epoch(&watch, map.epoch()).await;
     assert!(waited <= Duration::from_secs(11), "{waited:?}");
     assert_eq!(*watch.map(), *map);
 }
 
 #[tokio::test(start_paused = true)]
-async fn behind_by_more_than_is_kept() {
+async fn watcher_catches_up_after_increments_were_trimmed() {
     let (memory, writer, watch) =
         start(WatchOptions { poll: Duration::from_secs(3600), ..Default::default() }).await;
     memory.lose_notifies(true);
@@ -88,18 +88,18 @@ async fn behind_by_more_than_is_kept() {
     assert_eq!(watch.map().epoch(), Epoch(1));
     memory.lose_notifies(false);
     let (map, _) = change(&writer, 9).await;
-    reaches(&watch, map.epoch()).await;
+    wait_for_epoch(&watch, map.epoch()).await;
     assert_eq!(*watch.map(), *map);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_broken_watch_is_made_again() {
+async fn broken_watch_is_reestablished() {
     let (memory, writer, watch) = start(WatchOptions::default()).await;
     for n in 0..5 {
         memory.break_watches();
-        // What happened while there was no watch is not missed for longer than it takes to watch again.
+        // A change made while the watch is broken arrives as soon as the watch is re-established.
         let (map, _) = change(&writer, n).await;
-        let waited = reaches(&watch, map.epoch()).await;
+        let waited = wait_for_epoch(&watch, map.epoch()).await;
         assert!(waited <= Duration::from_secs(2), "{waited:?}");
         let (map, outcome) = change(&writer, n + 100).await;
         assert_eq!(outcome.acked, [map.epoch()], "it is watched again");
@@ -107,7 +107,7 @@ async fn a_broken_watch_is_made_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_object_that_is_gone_is_reported_and_comes_back() {
+async fn watcher_reports_a_corrupt_map_and_recovers_after_repair() {
     let (memory, writer, watch) = start(WatchOptions::default()).await;
     let (map, _) = change(&writer, 1).await;
     let object = memory.object(MAP_OBJECT).unwrap();
@@ -128,11 +128,11 @@ async fn an_object_that_is_gone_is_reported_and_comes_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn acknowledged_when_applied() {
+async fn acknowledgement_can_be_deferred_until_the_map_is_applied() {
     let (_, writer, watch) = start(WatchOptions { ack: AckWhen::Applied, ..WatchOptions::default() }).await;
     let mut maps = watch.maps();
     let (_, outcome) = change(&writer, 1).await;
-    assert_eq!(outcome, NotifyOutcome { missing: 1, ..NotifyOutcome::default() }, "nobody applied it");
+    assert_eq!(outcome, NotifyOutcome { missing: 1, ..NotifyOutcome::default() }, "the map was not applied");
     let applier = tokio::spawn(async move {
         while maps.changed().await.is_ok() {
             let epoch = maps.borrow_and_update().epoch();
@@ -149,18 +149,18 @@ async fn acknowledged_when_applied() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_follower_ends_with_its_handle() {
+async fn dropping_the_handle_ends_the_watch() {
     let (_, writer, watch) = start(WatchOptions::default()).await;
     let maps = watch.maps();
     drop(watch);
     tokio::time::sleep(Duration::from_millis(1)).await;
     assert!(maps.has_changed().is_err());
     let (_, outcome) = change(&writer, 1).await;
-    assert_eq!(outcome, NotifyOutcome::default(), "nobody watches");
+    assert_eq!(outcome, NotifyOutcome::default(), "no watcher is left");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_that_is_given_up_is_not_listed_and_comes_back() {
+async fn disabled_watch_is_unlisted_and_can_be_enabled_again() {
     let (memory, writer, watch) = start(WatchOptions::default()).await;
     let listed = || async { writer.watchers().await.unwrap().len() };
     assert_eq!(listed().await, 1);
@@ -168,37 +168,37 @@ async fn a_watch_that_is_given_up_is_not_listed_and_comes_back() {
     let mut health = watch.health();
     health.wait_for(|health| !health.watching).await.unwrap();
     assert_eq!(listed().await, 0);
-    // It still follows, by looking.
+    // Updates still arrive by polling.
     let (map, outcome) = change(&writer, 1).await;
     assert_eq!(outcome, NotifyOutcome::default());
-    assert!(reaches(&watch, map.epoch()).await <= Duration::from_secs(2));
+    assert!(wait_for_epoch(&watch, map.epoch()).await <= Duration::from_secs(2));
     assert!(health.borrow().error.is_none() && !health.borrow().watching);
     watch.set_watch_enabled(true);
     health.wait_for(|health| health.watching).await.unwrap();
     assert_eq!(listed().await, 1);
     let (map, outcome) = change(&writer, 2).await;
     assert_eq!(outcome.acked, [map.epoch()]);
-    // Giving up one that is broken, and taking it back at once.
+    // Disable the watch, break it, and enable it again immediately.
     watch.set_watch_enabled(false);
     memory.break_watches();
     watch.set_watch_enabled(true);
     let (map, _) = change(&writer, 3).await;
-    assert!(reaches(&watch, map.epoch()).await <= Duration::from_secs(11));
+    assert!(wait_for_epoch(&watch, map.epoch()).await <= Duration::from_secs(11));
     assert_eq!(listed().await, 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn daemons_say_what_their_hosts_do() {
+async fn activity_query_collects_the_daemons_load_reports() {
     let busy = |id: &str| LoadReport { daemon: id.to_owned(), ms: 7, ..LoadReport::default() };
-    let tells = |id: &str| {
-        let said = busy(id);
+    let reporting = |id: &str| {
+        let report = busy(id);
         WatchOptions {
-            activity: Some(ActivityReporter(Arc::new(move || said.clone()))),
+            activity: Some(ActivityReporter(Arc::new(move || report.clone()))),
             ..WatchOptions::default()
         }
     };
-    let (memory, writer, _b) = start(tells("b")).await;
-    let _a = MapWatch::start(store(&memory), tells("a")).await.unwrap();
+    let (memory, writer, _b) = start(reporting("b")).await;
+    let _a = MapWatch::start(store(&memory), reporting("a")).await.unwrap();
     let _silent = MapWatch::start(store(&memory), WatchOptions::default()).await.unwrap();
     let all = ActivityReplies { daemons: vec![busy("a"), busy("b")], ..ActivityReplies::default() };
     assert_eq!(writer.query_activity().await.unwrap(), all);

@@ -136,7 +136,7 @@ fn scalars_keep_their_spelling() {
 }
 
 #[test]
-fn files_are_read_as_people_write_them() {
+fn common_yaml_and_json_styles_are_accepted() {
     for text in [
         "disks:\n- {name: a/a, size: 1G}\n- {name: a/b, size: 2G}",
         "\u{feff}# disks\r\ndisks:\r\n- name: a/a # first\r\n  size: 1 GiB\r\n- {name: a/b, size: 2048M}\r\n",
@@ -237,7 +237,7 @@ fn an_identity_is_unique_and_never_changes() {
 }
 
 #[test]
-fn a_large_spec_is_cut_into_commits() {
+fn large_spec_is_split_into_several_commits() {
     let disks: Vec<String> = (0..1500).map(|n| format!("a/{n}")).collect();
     let text = format!("disks: [{0}]\ntargets: {{name: {STORE}, luns: [{0}]}}", disks.join(", "));
     let (map, logins) = (empty(), Logins::default());
@@ -319,7 +319,7 @@ fn the_designators_of_a_disk_from_tgt_survive_an_export() {
 }
 
 #[test]
-fn a_protection_without_a_value_is_an_error() {
+fn access_control_key_without_a_value_is_an_error() {
     for key in ["chap", "allow", "portals"] {
         let text = format!("targets:\n- name: {STORE}\n  hosts:\n  - name: {STORE}-host\n    {key}:\n");
         assert_error(&text, &format!("line 5: '{key}' has no value"));

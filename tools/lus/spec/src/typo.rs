@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn slips_are_found() {
+    fn common_typos_are_detected() {
         for new in [
             "db-dta",
             "db-daat",
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn series_are_not_typos() {
+    fn names_in_a_series_are_not_typos() {
         for pair in [
             "vm1|vm2",
             "vm1|vm10",

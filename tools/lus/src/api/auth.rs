@@ -93,13 +93,13 @@ fn chap(fields: &Fields, now: Timestamp) -> Result<Option<Chap>> {
 mod tests {
     use super::*;
 
-    fn of(form: &str) -> Result<Option<Chap>> {
+    fn parse_form(form: &str) -> Result<Option<Chap>> {
         chap(&Fields::new("", form.as_bytes()), Timestamp(7))
     }
 
     #[test]
-    fn names_and_secrets() {
-        let both = of(
+    fn chap_credentials_are_parsed_from_form_fields() {
+        let both = parse_form(
             "username=web-host-1&password=secret-of-web1&mutual_username=the-target&mutual_password=secret-of-disk",
         );
         let both = both.unwrap().unwrap();
@@ -109,25 +109,25 @@ mod tests {
         );
         assert_eq!(both.target.unwrap().name(), "the-target");
         assert_eq!(
-            of("username=web-host-1&password=secret-of-web1&mutual_username=&mutual_password=")
+            parse_form("username=web-host-1&password=secret-of-web1&mutual_username=&mutual_password=")
                 .unwrap()
                 .unwrap()
                 .target,
             None
         );
-        assert_eq!(of("username=&password=&mutual_username=&mutual_password=").unwrap(), None);
-        assert_eq!(of("").unwrap(), None);
+        assert_eq!(parse_form("username=&password=&mutual_username=&mutual_password=").unwrap(), None);
+        assert_eq!(parse_form("").unwrap(), None);
     }
 
     #[test]
-    fn halves_are_refused() {
+    fn incomplete_chap_credentials_are_refused() {
         for form in [
             "username=web-host-1",
             "password=secret-of-web1",
             "username=web-host-1&password=short",
             "mutual_username=a&mutual_password=secret-of-disk",
         ] {
-            assert!(of(form).is_err(), "{form}");
+            assert!(parse_form(form).is_err(), "{form}");
         }
     }
 }

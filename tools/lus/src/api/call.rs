@@ -222,19 +222,22 @@ mod tests {
     use super::super::request::parts;
     use super::*;
 
-    fn asked(method: hyper::Method, path: &str) -> std::result::Result<(Call, String), u16> {
+    fn route_of(method: hyper::Method, path: &str) -> std::result::Result<(Call, String), u16> {
         let found = find(&method, &parts(path).unwrap()).map_err(|answer| answer.status.as_u16())?;
         Ok((found.call, found.names.join(" ")))
     }
 
     #[test]
-    fn paths_find_their_calls() {
+    fn requests_are_routed_by_path_and_method() {
         let (get, put) = (hyper::Method::GET, hyper::Method::PUT);
-        assert_eq!(asked(get.clone(), "/api"), Ok((Call::Calls, String::new())));
-        assert_eq!(asked(get.clone(), "/api/disk/rbd/web1"), Ok((Call::Disk, "rbd web1".into())));
-        assert_eq!(asked(put.clone(), "/api/disk/rbd/team/web1"), Ok((Call::Disk, "rbd team/web1".into())));
+        assert_eq!(route_of(get.clone(), "/api"), Ok((Call::Calls, String::new())));
+        assert_eq!(route_of(get.clone(), "/api/disk/rbd/web1"), Ok((Call::Disk, "rbd web1".into())));
         assert_eq!(
-            asked(put.clone(), "/api/clientlun/iqn.t/iqn.c"),
+            route_of(put.clone(), "/api/disk/rbd/team/web1"),
+            Ok((Call::Disk, "rbd team/web1".into()))
+        );
+        assert_eq!(
+            route_of(put.clone(), "/api/clientlun/iqn.t/iqn.c"),
             Ok((Call::ClientLun, "iqn.t iqn.c".into()))
         );
         for path in [
@@ -248,14 +251,14 @@ mod tests {
             "/api/_target/x",
         ] {
             let expected = if path == "/api/" { Err(405) } else { Err(404) };
-            assert_eq!(asked(put.clone(), path), expected, "{path}");
+            assert_eq!(route_of(put.clone(), path), expected, "{path}");
         }
-        assert_eq!(asked(put, "/api/config"), Err(405));
-        assert_eq!(asked(hyper::Method::POST, "/api/target/a"), Err(405));
+        assert_eq!(route_of(put, "/api/config"), Err(405));
+        assert_eq!(route_of(hyper::Method::POST, "/api/target/a"), Err(405));
     }
 
     #[test]
-    fn only_changes_of_disks_wait_for_their_pool() {
+    fn only_disk_changes_depend_on_the_image_pool() {
         let needs = |method, path: &str, needs: Dependency<'_>| {
             assert_eq!(find(&method, &parts(path).unwrap()).unwrap().dependency(), needs, "{path}");
         };
@@ -272,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn each_row_finds_itself() {
+    fn each_route_resolves_to_its_own_call() {
         for (path, methods, call, _) in ROUTES {
             let method = hyper::Method::from_bytes(methods[0].as_str().as_bytes()).unwrap();
             let parts = parts(path).unwrap();

@@ -169,7 +169,7 @@ mod tests {
         let map = with_lu(&with_lu(&with_daemon(&empty(), "a", 1), 1), 2);
         let map = then(&map, |map, origin| change::target::create(map, origin, &target, false));
         let map = then(&map, |map, origin| change::host::add(map, origin, &target, &web));
-        let ask = MapLun {
+        let request = MapLun {
             target: target.clone(),
             lu: "rbd/1".parse().unwrap(),
             lun: Lun::new(5),
@@ -177,7 +177,7 @@ mod tests {
             deleted: false,
             read_only: false,
         };
-        let map = then(&map, |map, origin| change::lun::map(map, origin, &ask, &Logins::default()));
+        let map = then(&map, |map, origin| change::lun::map(map, origin, &request, &Logins::default()));
         let other = "rbd/2".parse().unwrap();
         then(&map, |map, origin| {
             mappings::add_to_target(map, origin, &target, &other, Lun::new(7), &Logins::default())
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_programs_read() {
+    fn config_has_the_fields_that_api_clients_read() {
         let secret = |text: &[u8]| Secret::new(text).unwrap();
         let chap = Chap {
             initiator: Credentials::new("web-host-1", secret(b"secret-of-web1")).unwrap(),
@@ -209,7 +209,7 @@ mod tests {
         assert_eq!(
             target["clients"].as_object().unwrap().keys().collect::<Vec<_>>(),
             [WEB],
-            "nobody is no host"
+            "the placeholder host is hidden"
         );
         let client = &target["clients"][WEB];
         assert_eq!(client["luns"], json!({"rbd/1": {"lun_id": 5, "owner": GATEWAY}}));
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_has_its_hosts_and_disks() {
+    fn config_lists_the_members_and_disks_of_a_group() {
         let (target, web): (Iqn, Iqn) = (TARGET.parse().unwrap(), WEB.parse().unwrap());
         let (name, units) = ("esx".parse().unwrap(), ["rbd/1".parse().unwrap(), "rbd/2".parse().unwrap()]);
         let map = then(&sample(), |map, origin| {
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_yet() {
+    fn config_of_an_empty_map_has_only_the_gateway() {
         let config = config(&empty(), None);
         assert_eq!((&config["disks"], &config["targets"]), (&json!({}), &json!({})));
         assert!(config["gateways"][GATEWAY].is_object());

@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_disk_again() {
+    fn wwn_field_accepts_an_lu_id_or_a_wwn() {
         let shown = |text: &str| format!("{:?}", identity(text).unwrap());
         let of_id = shown("00000000-0000-0000-0000-000000000001");
         assert!(

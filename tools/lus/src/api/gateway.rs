@@ -37,7 +37,7 @@ mod tests {
     use crate::testing::{empty, with_daemon};
 
     #[test]
-    fn each_address_once() {
+    fn gateway_addresses_are_deduplicated() {
         let map = with_daemon(&with_daemon(&empty(), "a", 1), "b", 2);
         assert_eq!(addresses(&map), ["192.0.2.1".parse::<IpAddr>().unwrap()]);
         assert!(addresses(&empty()).is_empty());

@@ -138,10 +138,10 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_right_user_and_password() {
+    fn basic_auth_accepts_only_the_exact_user_and_password() {
         let guard = guard();
-        let ask = |text: &str| guard.authenticate(Some(&header(text)));
-        assert_eq!(ask("dashboard:correct-horse"), Ok(()));
+        let log_in = |text: &str| guard.authenticate(Some(&header(text)));
+        assert_eq!(log_in("dashboard:correct-horse"), Ok(()));
         assert_eq!(guard.authenticate(Some(b"basic ZGFzaGJvYXJkOmNvcnJlY3QtaG9yc2U=")), Ok(()));
         for wrong in [
             "",
@@ -152,9 +152,9 @@ pub(super) mod tests {
             "dashboard:correct-horse\0",
             "Dashboard:correct-horse",
         ] {
-            assert_eq!(ask(wrong), Err(AuthError::Wrong), "{wrong}");
+            assert_eq!(log_in(wrong), Err(AuthError::Wrong), "{wrong}");
         }
-        assert_eq!(ask(&"x".repeat(300)), Err(AuthError::Wrong));
+        assert_eq!(log_in(&"x".repeat(300)), Err(AuthError::Wrong));
         assert_eq!(guard.authenticate(None), Err(AuthError::Missing));
         assert_eq!(guard.authenticate(Some(b"Bearer abc")), Err(AuthError::Missing));
         assert_eq!(guard.authenticate(Some(b"Basic ***")), Err(AuthError::Wrong));
@@ -162,7 +162,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn addresses() {
+    fn only_loopback_and_configured_networks_are_trusted() {
         let guard = guard();
         let trusts = |address: &str| guard.trusts(address.parse().unwrap());
         assert!(trusts("127.0.0.1") && trusts("::1") && trusts("::ffff:127.0.0.1") && trusts("192.0.2.9"));
@@ -170,7 +170,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn there_is_no_default() {
+    fn empty_weak_or_malformed_credentials_are_refused() {
         for (user, password) in [
             ("", PASSWORD),
             ("a:b", PASSWORD),
@@ -183,7 +183,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn from_a_file() {
+    fn credentials_file_needs_exactly_a_user_and_a_password() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("credentials");
         let read = |text: &str| {

@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn the_configuration_has_nothing_that_stops_gwcli() {
+    fn config_is_adapted_for_gwcli() {
         let config = |disks: Value, gateway: &str| {
             let target = json!({
                 "disks": disks, "clients": {"c": {"luns": disks}}, "groups": {"g": {"disks": disks}}, "portals": {gateway: {}},

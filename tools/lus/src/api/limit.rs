@@ -93,7 +93,7 @@ mod tests {
 
     use super::*;
 
-    /// Nobody waits so long here.
+    /// A timeout that never expires in these tests.
     const LONG: Duration = Duration::from_secs(600);
     const SHORT: Duration = Duration::from_millis(20);
 
@@ -102,13 +102,13 @@ mod tests {
     }
 
     fn refusal(permit: Result<Permits, ApiResponse>) -> String {
-        let answer = permit.map(|_| "it has a turn").unwrap_err();
+        let answer = permit.map(|_| "a permit was granted").unwrap_err();
         assert_eq!(answer.status, StatusCode::TOO_MANY_REQUESTS);
         answer.message().to_owned()
     }
 
     #[test]
-    fn a_pool_that_hangs_leaves_places_for_others() {
+    fn hung_pool_does_not_block_requests_for_other_pools() {
         run(async {
             let semaphore = Arc::new(RequestLimiter::new());
             let mut hung = Vec::new();
@@ -131,7 +131,7 @@ mod tests {
                 assert!(semaphore.acquire(needs, SHORT).await.is_ok(), "{needs:?}");
             }
             hung.pop();
-            assert!(waiting.join_all().await.iter().all(Result::is_ok), "one after the other has its turn");
+            assert!(waiting.join_all().await.iter().all(Result::is_ok), "each queued request gets a permit");
             drop(hung);
             assert!(semaphore.acquire(Dependency::Pool("rbd"), SHORT).await.is_ok());
             assert_eq!(semaphore.pools.pools(), 1, "a pool without calls is forgotten");
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_hangs_leaves_places_for_what_does_not_need_it() {
+    fn hung_cluster_does_not_block_requests_that_need_no_rados() {
         run(async {
             let semaphore = RequestLimiter::new();
             let mut hung = Vec::new();

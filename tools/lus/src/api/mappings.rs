@@ -371,7 +371,7 @@ mod tests {
         format!("rbd/{n}").parse().unwrap()
     }
 
-    /// A target with two hosts, and three units.
+    /// A map with a target, two hosts and three LUs.
     fn sample() -> LusMap {
         let map = (1..=3).fold(with_daemon(&empty(), "a", 1), |map, n| with_lu(&map, n));
         let map = then(&map, |map, origin| change::target::create(map, origin, &store(), false));
@@ -384,17 +384,17 @@ mod tests {
         Logins::default()
     }
 
-    fn kept(map: &LusMap, n: u32, lun: Option<u16>) -> LusMap {
+    fn with_target_lun(map: &LusMap, n: u32, lun: Option<u16>) -> LusMap {
         then(map, |map, origin| {
             add_to_target(map, origin, &store(), &unit(n), lun.and_then(Lun::new), &none())
         })
     }
 
-    fn given(map: &LusMap, host: &str, n: u32) -> LusMap {
+    fn with_host_lun(map: &LusMap, host: &str, n: u32) -> LusMap {
         then(map, |map, origin| map_to_host(map, origin, &store(), &iqn(host), &unit(n), &none()))
     }
 
-    /// `HOST LUN UNIT` of each mapping.
+    /// Formats each mapping as `HOST LUN LU`.
     fn luns(map: &LusMap) -> Vec<String> {
         let host = |mapping: &LunMapping| {
             mapping.host.as_ref().map_or("*", |host| host.as_str().rsplit(':').next().unwrap()).to_owned()
@@ -410,43 +410,43 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_keeps_its_number_from_the_target_to_the_hosts() {
-        let map = kept(&kept(&sample(), 1, Some(3)), 2, None);
+    fn hosts_get_a_disk_at_the_lun_reserved_on_the_target() {
+        let map = with_target_lun(&with_target_lun(&sample(), 1, Some(3)), 2, None);
         assert_eq!(luns(&map), ["nobody 0 rbd/2", "nobody 3 rbd/1"]);
         assert_eq!(map.view(&store(), &iqn(WEB)).count(), 0, "no host sees it");
-        let map = given(&given(&map, WEB, 1), MAIL, 1);
+        let map = with_host_lun(&with_host_lun(&map, WEB, 1), MAIL, 1);
         assert_eq!(luns(&map), ["mail1 3 rbd/1", "nobody 0 rbd/2", "nobody 3 rbd/1", "web1 3 rbd/1"]);
         let map = then(&map, |map, origin| unmap_from_host(map, origin, &store(), &iqn(WEB), &unit(1)));
         let map = then(&map, |map, origin| remove_from_target(map, origin, &store(), &unit(1)));
-        assert_eq!(luns(&map), ["mail1 3 rbd/1", "nobody 0 rbd/2"], "who has it keeps it");
+        assert_eq!(luns(&map), ["mail1 3 rbd/1", "nobody 0 rbd/2"], "existing host mappings remain");
         assert!(map.host(&store(), &placeholder()).is_some());
         let map = then(&map, |map, origin| remove_from_target(map, origin, &store(), &unit(2)));
-        assert!(map.host(&store(), &placeholder()).is_none(), "there is nothing left to keep");
+        assert!(map.host(&store(), &placeholder()).is_none(), "the placeholder is removed with its last LUN");
     }
 
     #[test]
-    fn doing_it_again_changes_nothing() {
-        let map = given(&kept(&sample(), 1, None), WEB, 1);
-        assert_eq!(luns(&kept(&map, 1, None)), luns(&map));
-        assert_eq!(luns(&given(&map, WEB, 1)), luns(&map));
+    fn mapping_calls_are_idempotent() {
+        let map = with_host_lun(&with_target_lun(&sample(), 1, None), WEB, 1);
+        assert_eq!(luns(&with_target_lun(&map, 1, None)), luns(&map));
+        assert_eq!(luns(&with_host_lun(&map, WEB, 1)), luns(&map));
         let again = remove_from_target(&sample(), &origin(), &store(), &unit(1)).unwrap();
         assert!(matches!(again, Change::Already { .. }), "{again:?}");
     }
 
     #[test]
-    fn a_number_suits_every_host() {
-        let map = given(&kept(&sample(), 1, Some(0)), WEB, 1);
+    fn target_lun_must_not_conflict_with_any_host_lun() {
+        let map = with_host_lun(&with_target_lun(&sample(), 1, Some(0)), WEB, 1);
         let map = then(&map, |map, origin| remove_from_target(map, origin, &store(), &unit(1)));
         let taken = add_to_target(&map, &origin(), &store(), &unit(2), Lun::new(0), &none()).unwrap_err();
         assert!(matches!(taken, Refusal::LunTaken { .. }), "{taken}");
-        assert_eq!(luns(&kept(&map, 2, None)), ["nobody 1 rbd/2", "web1 0 rbd/1"]);
+        assert_eq!(luns(&with_target_lun(&map, 2, None)), ["nobody 1 rbd/2", "web1 0 rbd/1"]);
         let moved = add_to_target(&map, &origin(), &store(), &unit(1), Lun::new(4), &none()).unwrap_err();
         assert!(matches!(moved, Refusal::AlreadyMapped { .. }), "{moved}");
     }
 
     #[test]
-    fn a_number_that_a_host_knows_is_refused() {
-        let map = given(&kept(&sample(), 1, Some(0)), WEB, 1);
+    fn quarantined_lun_is_not_reused() {
+        let map = with_host_lun(&with_target_lun(&sample(), 1, Some(0)), WEB, 1);
         let mut logins = none();
         let daemon = "a".parse().unwrap();
         logins.insert(Login {
@@ -468,14 +468,14 @@ mod tests {
     }
 
     #[test]
-    fn a_group_gives_its_disks_to_its_hosts() {
+    fn group_disks_are_mapped_to_all_members() {
         let (hosts, units) = ([iqn(WEB), iqn(MAIL)], [unit(1), unit(2)]);
         let (target, name) = (store(), "esx".parse().unwrap());
         let group = (&target, &name);
-        let map = kept(&sample(), 1, Some(6));
+        let map = with_target_lun(&sample(), 1, Some(6));
         let map = then(&map, |map, origin| add_to_group(map, origin, group, &hosts[..1], &units, &none()));
         assert_eq!(luns(&map), ["nobody 6 rbd/1", "web1 0 rbd/2", "web1 6 rbd/1"]);
-        // As the Dashboard does it: the whole group again, then what is not in it any more.
+        // Like the Ceph Dashboard: send the whole group again, then remove the dropped members and disks.
         let map = then(&map, |map, origin| add_to_group(map, origin, group, &hosts, &units, &none()));
         let all = ["mail1 0 rbd/2", "mail1 6 rbd/1", "nobody 6 rbd/1", "web1 0 rbd/2", "web1 6 rbd/1"];
         assert_eq!(luns(&map), all);
@@ -493,13 +493,13 @@ mod tests {
     }
 
     #[test]
-    fn a_host_takes_no_disk_from_one_group_to_another() {
+    fn host_cannot_join_a_group_while_it_has_other_disks() {
         let (hosts, target) = ([iqn(WEB)], store());
         let [a, b]: [GroupName; 2] = ["a", "b"].map(|name| name.parse().unwrap());
         let (a, b) = ((&target, &a), (&target, &b));
         let map =
             then(&sample(), |map, origin| add_to_group(map, origin, a, &hosts, &[unit(1), unit(2)], &none()));
-        // As the Dashboard moves it: out of the one, into the other.
+        // Like the Ceph Dashboard: remove the host from one group, then add it to the other.
         let map = then(&map, |map, origin| remove_from_group(map, origin, a, &hosts, &[]));
         let moved = |units: &[LuName]| add_to_group(&map, &origin(), b, &hosts, units, &none());
         let refused = moved(&[unit(1), unit(3)]).unwrap_err();
@@ -512,8 +512,8 @@ mod tests {
         let map = then(&map, |map, origin| unmap_from_host(map, origin, &target, &iqn(WEB), &unit(2)));
         let map =
             then(&map, |map, origin| add_to_group(map, origin, b, &hosts, &[unit(1), unit(3)], &none()));
-        // A disk of its own that a member gets later is no news to the group.
-        let map = given(&map, WEB, 2);
+        // A disk that is mapped to an existing member later does not block updates of the group.
+        let map = with_host_lun(&map, WEB, 2);
         assert!(add_to_group(&map, &origin(), b, &hosts, &[unit(1), unit(3)], &none()).is_ok());
     }
 
@@ -544,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_that_no_change_holds_is_refused_at_once() {
+    fn group_too_large_for_one_change_is_refused_early() {
         let hosts: Vec<Iqn> = (0..65).map(|n| iqn(&format!("iqn.1994-05.com.redhat:h{n}"))).collect();
         let units: Vec<LuName> = (0..64).map(unit).collect();
         let (target, name) = (store(), "esx".parse().unwrap());
@@ -556,26 +556,26 @@ mod tests {
     }
 
     #[test]
-    fn an_open_target_has_its_disks_for_all() {
+    fn open_target_maps_its_disks_to_all_hosts() {
         let empty =
             then(&with_lu(&empty(), 1), |map, origin| change::target::create(map, origin, &store(), false));
         let map = then(&empty, |map, origin| set_access(map, origin, &store(), true));
         assert!(map.target(&store()).unwrap().open);
-        assert_eq!(luns(&kept(&map, 1, None)), ["* 0 rbd/1"]);
+        assert_eq!(luns(&with_target_lun(&map, 1, None)), ["* 0 rbd/1"]);
         let refused = set_access(&sample(), &origin(), &store(), true).unwrap_err();
         assert!(matches!(refused, Refusal::TargetDiffers { open: false, .. }), "{refused}");
         assert!(set_access(&sample(), &origin(), &store(), false).is_ok());
     }
 
     #[test]
-    fn a_target_is_free_when_only_nobody_is_left() {
+    fn target_with_only_the_placeholder_host_counts_as_unused() {
         let map =
             then(&with_lu(&empty(), 1), |map, origin| change::target::create(map, origin, &store(), false));
-        let kept = kept(&map, 1, None);
-        let used = remove(&kept, &origin(), &store()).unwrap_err();
+        let with_target_lun = with_target_lun(&map, 1, None);
+        let used = remove(&with_target_lun, &origin(), &store()).unwrap_err();
         assert!(matches!(used, Refusal::TargetInUse { hosts: 0, luns: 1, .. }), "{used}");
-        // As `lus lu rm` does it, which knows of no nobody.
-        let left = then(&kept, |map, origin| change::lu::remove(map, origin, &unit(1), true));
+        // Like `lus lu rm`, which leaves the placeholder host behind.
+        let left = then(&with_target_lun, |map, origin| change::lu::remove(map, origin, &unit(1), true));
         assert!(left.host(&store(), &placeholder()).is_some());
         let open = then(&left, |map, origin| set_access(map, origin, &store(), true));
         assert!(open.target(&store()).unwrap().open && open.all_hosts().next().is_none());
@@ -589,7 +589,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_that_are_not_there() {
+    fn unknown_portal_address_is_reported() {
         let known: Vec<IpAddr> = vec!["192.0.2.1".parse().unwrap()];
         assert_eq!(unknown_address(&known, &known), None);
         assert!(unknown_address(&known, &["192.0.2.9".parse().unwrap()]).unwrap().contains("192.0.2.9"));

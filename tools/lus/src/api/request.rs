@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths() {
+    fn paths_are_split_and_percent_decoded() {
         let of = |path| parts(path).unwrap();
         assert_eq!(
             of("/api/target/iqn.2026-11.com.example:store"),
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn fields() {
+    fn query_and_form_fields_are_parsed_and_validated() {
         let fields = Fields::new(
             "decrypt_passwords=True",
             b"disk=rbd%2Fweb1&lun_id=3&empty=&hosts=iqn.2026-11.a:c,iqn.2026-11.a:b,IQN.2026-11.a:c&bad=x",
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_are_not_there() {
+    fn nonempty_controls_are_rejected() {
         let controls = |text: &str| Fields(vec![("controls".into(), text.into())]).reject_controls();
         assert!(
             controls("").is_ok() && controls("{}").is_ok() && Fields::default().reject_controls().is_ok()

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn statuses() {
+    fn errnos_map_to_http_status_codes() {
         let status = |method, errno| ApiResponse::failed(method, &Failure::new(errno, "why")).status.as_u16();
         assert_eq!(status(Method::Get, Errno::ENOENT), 404);
         assert_eq!(status(Method::Put, Errno::ENOENT), 400);

@@ -322,7 +322,7 @@ mod tests {
 
     use super::*;
 
-    /// The status for a request with so long a body that its sender waits until somebody reads it.
+    /// Returns the HTTP status for a request whose body is so large that the client blocks until the server reads it.
     async fn status(peer: &str, call: &str, headers: &str) -> String {
         let (mut host, own) = UnixStream::pair().unwrap();
         let length = DISCARD_BYTES_MAX - 1;
@@ -342,12 +342,12 @@ mod tests {
             Ok::<_, Infallible>(to_http(&refused))
         });
         let _ = http1::Builder::new().keep_alive(false).serve_connection(own, service).await;
-        let answer = asking.join().unwrap().expect("it is read to its end");
+        let answer = asking.join().unwrap().expect("the server reads the whole body");
         answer.split(' ').nth(1).unwrap_or_default().to_owned()
     }
 
     #[tokio::test]
-    async fn who_is_refused_hears_why() {
+    async fn refused_request_with_a_large_body_still_gets_its_status() {
         const USER: &str = "Authorization: Basic ZGFzaGJvYXJkOmNvcnJlY3QtaG9yc2U=\r\n";
         let json = format!("{USER}Content-Type: application/json\r\n");
         for (peer, call, headers, wanted) in [
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_one_line_of_the_log() {
+    fn log_line_escapes_newlines() {
         let parts = parts("/api/client/iqn.t/x%0A192.0.2.7:%20DELETE").unwrap();
         let routed = call::find(&hyper::Method::PUT, &parts).unwrap();
         let answer = ApiResponse::error(StatusCode::BAD_REQUEST, "no such\nhost");

@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_backstore_has_its_entries() {
+    fn settings_tables_cover_the_default_backstore() {
         let settings = settings();
         let backstore = settings["default_backstore"].as_str().unwrap();
         for table in [

@@ -275,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_by_name() {
+    fn pool_is_parsed_with_an_optional_namespace() {
         assert_eq!(parse_pool("ssd"), Ok(PoolNamespace::new("ssd", "")));
         assert_eq!(parse_pool("ssd/blue"), Ok(PoolNamespace::new("ssd", "blue")));
         for bad in ["", "/", "/x", "ssd/", "a/b/c"] {
@@ -284,13 +284,13 @@ mod tests {
     }
 
     #[test]
-    fn keyrings() {
+    fn keyring_is_private_and_never_overwrites_unrelated_files() {
         let folder = std::env::temp_dir().join(format!("lus-keyring-{}", std::process::id()));
         let path = folder.join("ceph-a/keyring");
         let text = "[client.lus.a]\n\tkey = abc\n";
         assert_eq!([(); 2].map(|()| write(&path, text, "client.lus.a", None).unwrap()), [true, false]);
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        // A new key takes the place of the old one, and nothing else is left behind.
+        // A new key replaces the old one and leaves no temporary file.
         write(&path, "[client.lus.a]\n\tkey = def\n", "client.lus.a", owner_above(&path)).unwrap();
         assert!(fs::read_to_string(&path).unwrap().contains("def"));
         assert_eq!(fs::read_dir(folder.join("ceph-a")).unwrap().count(), 1);
@@ -299,11 +299,11 @@ mod tests {
         assert!(fs::read_to_string(&path).unwrap().contains("client.admin"));
         let below_a_file = path.join("keyring");
         assert!(write(&below_a_file, text, "client.lus.a", None).unwrap_err().message.contains("-o FILE"));
-        // As a device would.
+        // Special files are not replaced. A socket stands in for a device node.
         let socket = folder.join("socket");
         let _listener = UnixListener::bind(&socket).unwrap();
         assert_eq!(write(&socket, text, "client.lus.a", None).unwrap_err().errno, Errno::EINVAL);
-        assert!(fs::metadata(&socket).unwrap().file_type().is_socket(), "it is there no more");
+        assert!(fs::metadata(&socket).unwrap().file_type().is_socket(), "the socket was replaced");
         fs::remove_dir_all(&folder).unwrap();
     }
 }

@@ -73,7 +73,7 @@ mod tests {
     use crate::testing::{empty, led, origin, with_daemon, with_lu};
 
     #[test]
-    fn the_exit_code_answers() {
+    fn ok_to_stop_fails_with_ebusy_and_lists_the_reasons() {
         let later = Timestamp(origin().when.0 + 3_600_000_000);
         let reply =
             |map: &LusMap, ids: &[DaemonId], silent: &UnresponsiveDaemons, waiting: &[String], now| {
@@ -81,8 +81,9 @@ mod tests {
             };
         let map = with_lu(&led(&with_daemon(&empty(), "a", 1), "a"), 1);
         let a: DaemonId = "a".parse().unwrap();
-        let everybody = UnresponsiveDaemons::default();
-        let answer = reply(&map, std::slice::from_ref(&a), &everybody, &["iqn.x:host".to_owned()], later);
+        let all_responsive = UnresponsiveDaemons::default();
+        let answer =
+            reply(&map, std::slice::from_ref(&a), &all_responsive, &["iqn.x:host".to_owned()], later);
         assert_eq!(answer.plain(), "");
         assert_eq!(
             *answer.json(),
@@ -93,7 +94,7 @@ mod tests {
         assert_eq!(failure.to_string(), "Error EBUSY: not ok to stop lus.a: no other daemon is up and in");
         assert_eq!(failure.exit_code(), 16);
         let map = with_daemon(&map, "b", 2);
-        let answer = reply(&map, std::slice::from_ref(&a), &everybody, &[], later);
+        let answer = reply(&map, std::slice::from_ref(&a), &all_responsive, &[], later);
         assert_eq!(answer.json()["ok_to_stop"], true);
         assert_eq!(answer.into_result(), Ok(()));
         let dead = UnresponsiveDaemons { named: ["b".parse().unwrap()].into(), unnamed: 0 };

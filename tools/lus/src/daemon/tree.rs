@@ -81,7 +81,7 @@ mod tests {
     use crate::testing::{empty, led, with_daemon};
 
     #[test]
-    fn daemons_stand_below_their_hosts() {
+    fn tree_groups_daemons_by_hostname() {
         let map = led(&with_daemon(&with_daemon(&empty(), "a", 1), "b", 2), "b");
         let reach = [("a".to_owned(), Reach::Stands)].into();
         let links = BTreeMap::from([("b".to_owned(), Links { elected: None, reach })]);

@@ -217,7 +217,7 @@ mod tests {
     use crate::health::{json, plain};
 
     #[test]
-    fn durations() {
+    fn ttl_accepts_common_duration_formats() {
         for (text, seconds) in
             [("90", 90), ("30m", 1800), ("1h30m", 5400), ("2 days", 172_800), ("1w", 604_800)]
         {
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn golden() {
+    fn muted_checks_match_the_expected_text_and_json() {
         let checks = [HealthCheck::from_details(
             Code::DaemonDown,
             vec![Detail::new(Subject::Daemon("a".into()), "lus.a is down")],

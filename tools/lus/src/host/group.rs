@@ -202,22 +202,22 @@ mod tests {
     use crate::testing::{empty, then, with_daemon, with_lu};
 
     #[test]
-    fn groups_with_their_hosts_and_luns() {
+    fn group_listing_shows_hosts_and_luns() {
         let iqn: Iqn = "iqn.2026-11.com.example:store".parse().unwrap();
         let web: Iqn = "iqn.1994-05.com.redhat:web1".parse().unwrap();
         let (esx, other): (GroupName, GroupName) = ("esx".parse().unwrap(), "other".parse().unwrap());
         let logins = Logins::default();
-        let knowledge = QuarantineContext { logins: &logins, deleted: false };
+        let quarantine = QuarantineContext { logins: &logins, deleted: false };
         let map = with_lu(&with_daemon(&empty(), "a", 1), 1);
         let map = then(&map, |map, origin| target::create(map, origin, &iqn, false));
         let map = then(&map, |map, origin| host::add(map, origin, &iqn, &web));
         let map = then(&map, |map, origin| {
-            group::add(map, origin, &iqn, &esx, std::slice::from_ref(&web), knowledge)
+            group::add(map, origin, &iqn, &esx, std::slice::from_ref(&web), quarantine)
         });
-        let map = then(&map, |map, origin| group::add(map, origin, &iqn, &other, &[], knowledge));
+        let map = then(&map, |map, origin| group::add(map, origin, &iqn, &other, &[], quarantine));
         let (target, group, lu) = (iqn.clone(), esx, "rbd/1".parse().unwrap());
-        let ask = MapGroupLun { target, group, lu, lun: None, read_only: true };
-        let map = then(&map, |map, origin| group::map_lun(map, origin, &ask, knowledge));
+        let request = MapGroupLun { target, group, lu, lun: None, read_only: true };
+        let map = then(&map, |map, origin| group::map_lun(map, origin, &request, quarantine));
         let reply = list(&map, &iqn);
         let text = reply.plain();
         assert!(text.contains("GROUP") && text.contains("esx") && text.contains(web.as_str()), "{text}");

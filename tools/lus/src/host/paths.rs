@@ -152,7 +152,7 @@ mod tests {
     use crate::testing::{empty, then, with_daemon, with_lu};
 
     #[test]
-    fn what_is_wrong_with_paths() {
+    fn path_problems_are_reported_for_each_host() {
         let target: Iqn = "iqn.2026-11.io.lus:t".parse().unwrap();
         let [web, mail]: [Iqn; 2] =
             ["web", "mail"].map(|name| format!("iqn.2026-11.io.lus:{name}").parse().unwrap());
@@ -161,7 +161,7 @@ mod tests {
         let map = [&web, &mail]
             .into_iter()
             .fold(map, |map, host| then(&map, |map, origin| change::host::add(map, origin, &target, host)));
-        let ask = MapLun {
+        let request = MapLun {
             target: target.clone(),
             lu: "rbd/1".parse().unwrap(),
             lun: None,
@@ -169,7 +169,7 @@ mod tests {
             deleted: false,
             read_only: false,
         };
-        let map = then(&map, |map, origin| change::lun::map(map, origin, &ask, &Logins::default()));
+        let map = then(&map, |map, origin| change::lun::map(map, origin, &request, &Logins::default()));
         let mut logins = Logins::default();
         let login = |initiator: &str, daemon: &str, when| Login {
             target: target.clone(),
@@ -195,7 +195,7 @@ mod tests {
             let left = login(host.as_str(), "a", when);
             logins.load_entry(&left.left_key(), &left.encode()).unwrap();
         }
-        assert_eq!(problems(&logins)[1].2, "lus.c is not up", "it came back");
+        assert_eq!(problems(&logins)[1].2, "lus.c is not up", "the host logged in again");
         let out = "it logged out on 1970-01-01T00:00:00.000000+0000; it sees no disk";
         assert_eq!(problems(&logins)[0].2, out);
     }
@@ -206,9 +206,9 @@ mod tests {
         let map =
             then(&with_lu(&empty(), 1), |map, origin| change::target::create(map, origin, &target, true));
         let lu = "rbd/1".parse().unwrap();
-        let ask =
+        let request =
             MapLun { target: target.clone(), lu, lun: None, host: None, deleted: false, read_only: false };
-        let map = then(&map, |map, origin| change::lun::map(map, origin, &ask, &Logins::default()));
+        let map = then(&map, |map, origin| change::lun::map(map, origin, &request, &Logins::default()));
         for host in ["iqn.localhost.hostid.7f000001", "my host"] {
             assert_eq!(visible_luns(&map, &target, host), 1, "{host}");
         }

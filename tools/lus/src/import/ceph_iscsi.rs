@@ -419,7 +419,7 @@ mod tests {
     const NEWEST: &str = include_str!("samples/ceph-iscsi-11.json");
     const OLD: &str = include_str!("samples/ceph-iscsi-3.json");
 
-    /// Host, number and image of each LUN.
+    /// The host, number and image of each LUN.
     fn luns(plan: &Plan) -> Vec<String> {
         let luns = plan.luns.iter().map(|((_, host, lun), image)| {
             let host = host.as_ref().map_or("*", |host| host.as_str().rsplit(':').next().unwrap());
@@ -428,7 +428,7 @@ mod tests {
         luns.collect()
     }
 
-    /// Names and secrets that hosts have to show.
+    /// The CHAP names and secrets that hosts must present.
     fn initiators(plan: &Plan) -> Vec<(&str, &[u8])> {
         plan.chap
             .values()
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_version() {
+    fn version_11_config_is_imported_completely() {
         let plan = plan(NEWEST).unwrap();
         assert_eq!(luns(&plan), ["mail1 0 rbd/mail", "mail1 5 rbd/files", "esx1-4f2a 1 rbd/files"]);
         let disk = &plan.disks[&image("rbd/mail").unwrap()];
@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_of_suse_is_named() {
+    fn disk_with_the_suse_backstore_is_skipped_with_a_note() {
         let plan = plan(&NEWEST.replacen("\"user:rbd\"", "\"rbd\"", 1)).unwrap();
         assert!(matches!(&plan.skipped[..], [left] if left.why == SUSE_BACKSTORE_NOTE), "{:?}", plan.skipped);
     }
@@ -466,7 +466,7 @@ mod tests {
     fn a_group_without_hosts_keeps_its_disks() {
         let members = "\"members\": [\"iqn.1998-01.com.vmware:esx1-4f2a\"]";
         let text = NEWEST.replace(members, "\"members\": []");
-        // Older versions have the number in the target only.
+        // Older versions store the LUN number only in the target.
         let older =
             text.replace("{\"disks\": {\"rbd/files\": {\"lun_id\": 1}}", "{\"disks\": [\"rbd/files\"]");
         assert!(text != NEWEST && older != text);
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn one_target_and_names_with_dots() {
+    fn version_3_config_with_dotted_image_names_is_imported() {
         let plan = plan(OLD).unwrap();
         assert_eq!(luns(&plan), ["mail1 3 rbd/mail.2018"]);
         assert_eq!(initiators(&plan), [("mailhost1", &b"from-mail/host1"[..])]);
@@ -488,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn each_version() {
+    fn config_versions_1_to_11_are_accepted() {
         for version in 1..=11 {
             for text in [NEWEST, OLD] {
                 let number = if text == OLD { 3 } else { 11 };
@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn encrypted_secrets() {
+    fn encrypted_secret_is_skipped_and_not_printed() {
         let text = NEWEST.replacen(
             "\"password_encryption_enabled\": false",
             "\"password_encryption_enabled\": true",
@@ -511,21 +511,25 @@ mod tests {
         );
         assert_eq!(initiators(&plan(&text).unwrap()).len(), 2, "exported with decrypted secrets");
         let cipher = "Zm9v".repeat(86);
-        let shut = plan(&text.replace("from-esx-host-1", &cipher)).unwrap();
-        assert_eq!(initiators(&shut).len(), 1);
-        assert!(shut.skipped.iter().any(|left| left.why.contains("lus host auth set")), "{:?}", shut.skipped);
-        assert!(!format!("{:?}", shut.skipped).contains(&cipher));
+        let locked_out = plan(&text.replace("from-esx-host-1", &cipher)).unwrap();
+        assert_eq!(initiators(&locked_out).len(), 1);
+        assert!(
+            locked_out.skipped.iter().any(|left| left.why.contains("lus host auth set")),
+            "{:?}",
+            locked_out.skipped
+        );
+        assert!(!format!("{:?}", locked_out.skipped).contains(&cipher));
     }
 
     #[test]
-    fn hosts_without_a_secret_beside_others() {
+    fn host_without_a_secret_is_locked_out_if_others_have_one() {
         let text = NEWEST.replace("\"esxhost1\"", "\"\"").replace("from-esx-host-1", "");
         let plan = plan(&text).unwrap();
         assert_eq!(plan.chap.values().filter(|login| **login == ChapSetting::LockedOut).count(), 1);
     }
 
     #[test]
-    fn any_initiator() {
+    fn target_with_acls_disabled_is_open_only_if_it_has_no_clients() {
         let text = NEWEST.replace("\"acl_enabled\": true", "\"acl_enabled\": false");
         let with_clients = plan(&text).unwrap();
         assert!(with_clients.targets.values().all(|open| !open) && with_clients.skipped.len() == 1);
@@ -567,8 +571,8 @@ mod tests {
     }
 
     #[test]
-    fn other_files() {
-        for (text, says) in [
+    fn invalid_files_give_specific_errors() {
+        for (text, expected) in [
             ("", "empty"),
             ("\n", "empty"),
             ("{", "truncated"),
@@ -585,7 +589,7 @@ mod tests {
             (&NEWEST.replace("\"rbd/files\": {", "\"rbd/mail\": {"), "duplicate key 'rbd/mail'"),
         ] {
             let why = plan(text).unwrap_err();
-            assert!(why.contains(says), "{says}: {why}");
+            assert!(why.contains(expected), "{expected}: {why}");
         }
     }
 

@@ -336,14 +336,18 @@ mod tests {
     const SAMPLE: &str = include_str!("samples/lio.json");
 
     #[test]
-    fn what_targetcli_saved() {
+    fn targetcli_saveconfig_is_imported() {
         let plan = plan(SAMPLE).unwrap();
         let [backup, golden] = ["rbd/backup", "rbd/golden"].map(|name| image(name).unwrap());
         let disk = &plan.disks[&backup];
         assert_eq!(disk.wwn.as_str(), "60014059c41f7d055b24e639a0c1f2e3");
         assert_eq!((disk.product.as_str(), disk.read_only), ("backup-of-the-o", false));
         let disk = &plan.disks[&golden];
-        assert_eq!((disk.product.as_str(), disk.read_only), ("TCMU device", true), "nobody may write it");
+        assert_eq!(
+            (disk.product.as_str(), disk.read_only),
+            ("TCMU device", true),
+            "no host has write access"
+        );
         let luns: Vec<(u16, &ImageSpec)> =
             plan.luns.iter().map(|((_, _, lun), image)| (lun.number(), image)).collect();
         assert_eq!(luns, [(0, &backup), (7, &golden), (0, &backup)]);
@@ -367,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn any_initiator() {
+    fn demo_mode_gives_an_open_target_that_keeps_its_restrictions() {
         let of = |from: &str, to: &str| {
             let text = SAMPLE.replace("\"generate_node_acls\": 0", "\"generate_node_acls\": \"1\"");
             assert!(text.contains(from));
@@ -381,14 +385,14 @@ mod tests {
             "an ACL restricts each"
         );
         let target = Subject::Target(open.targets.keys().next().unwrap().clone());
-        assert_eq!(open.chap[&target], ChapSetting::LockedOut, "it asks for a secret that it does not have");
-        let unasked = of("\"authentication\": 1", "\"authentication\": 0");
-        assert!(!unasked.chap.contains_key(&target));
+        assert_eq!(open.chap[&target], ChapSetting::LockedOut, "CHAP is required, but no secret is set");
+        let without_auth = of("\"authentication\": 1", "\"authentication\": 0");
+        assert!(!without_auth.chap.contains_key(&target));
     }
 
     #[test]
-    fn other_disks() {
-        for (from, to, says) in [
+    fn unsupported_disks_are_skipped_with_a_reason() {
+        for (from, to, expected) in [
             ("/dev/rbd/rbd/backup", "/dev/rbd0", "rbd device list"),
             ("/dev/rbd/rbd/backup", "/dev/rbd/rbd/backup@monday", "snapshot"),
             ("/dev/rbd/rbd/backup", "/dev/sdb", "not an RBD image"),
@@ -401,12 +405,12 @@ mod tests {
             assert!(SAMPLE.contains(from), "{from}");
             let plan = plan(&SAMPLE.replace(from, to)).unwrap();
             assert_eq!(plan.disks.len(), 1, "{to}");
-            assert!(plan.skipped.iter().any(|left| left.why.contains(says)), "{to}: {:?}", plan.skipped);
+            assert!(plan.skipped.iter().any(|left| left.why.contains(expected)), "{to}: {:?}", plan.skipped);
         }
     }
 
     #[test]
-    fn other_fabrics_and_switched_off() {
+    fn non_iscsi_and_disabled_targets_are_skipped() {
         let fc = plan(&SAMPLE.replace("\"fabric\": \"iscsi\"", "\"fabric\": \"tcm_fc\"")).unwrap();
         let off = plan(&SAMPLE.replace("\"enable\": true", "\"enable\": false")).unwrap();
         assert!(fc.targets.is_empty() && off.targets.is_empty());

@@ -603,8 +603,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_know_the_disk_again() {
-        // As LIO and tcmu-runner report these serials (VPD 83h).
+    fn imported_disk_keeps_its_lio_wwn_and_serial() {
+        // The WWNs that LIO and tcmu-runner derive from these serials (VPD page 83h).
         for (serial, wwn) in [
             ("0b7c2a55-91f3-4f0e-a6d4-3d1c5b7e9f20", "60014050b7c2a5591f34f0ea6d43d1c5"),
             ("disk", "6001405d000000000000000000000000"),
@@ -620,7 +620,7 @@ mod tests {
     }
 
     #[test]
-    fn no_host_sees_two_disks_under_a_number() {
+    fn conflicting_or_out_of_range_luns_are_skipped() {
         let mut plan = Plan::default();
         let target = plan.target("iqn.2026-11.com.example:Store", false).unwrap();
         let host = plan.host(&target, "iqn.1994-05.com.redhat:web1").unwrap();
@@ -641,7 +641,7 @@ mod tests {
     }
 
     #[test]
-    fn who_needed_a_secret_needs_one() {
+    fn host_with_an_unusable_secret_is_locked_out() {
         let host = |n: u32| {
             let [target, host] =
                 [format!("iqn.2026-11.com.example:{n}"), format!("iqn.1994-05.com.redhat:{n}")];
@@ -671,7 +671,7 @@ mod tests {
         let plan = plan.finish();
         assert!(
             matches!(plan.chap[&host(4)], ChapSetting::Kept { target: None, .. }),
-            "it could be shown back"
+            "the mutual secret would allow a reflection attack"
         );
         assert!(matches!(plan.chap[&host(1)], ChapSetting::Kept { target: Some(_), .. }));
         assert_eq!(plan.skipped.len(), 3);

@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_line_to_run() {
+    fn missing_caps_error_suggests_a_command_for_each_daemon() {
         let ids = ["a", "b"].map(|id| (id.parse().unwrap(), PoolNamespace::new("ssd", "")));
         let places = [
             (PoolNamespace::new("ssd", ""), PoolAccess::Images),
@@ -211,7 +211,7 @@ mod tests {
             body.extend((text.len() as u32).to_le_bytes());
             body.extend(text.as_bytes());
         }
-        // The snapshot, and what overlaps.
+        // The snapshot ID and the parent overlap.
         body.extend([0; 17]);
         let mut raw = vec![version, 1];
         raw.extend((body.len() as u32).to_le_bytes());
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn parents() {
+    fn parent_is_decoded_from_both_encoding_versions() {
         let parent =
             |namespace: &str| Parent { pool: 3, namespace: namespace.into(), image_id: "12ab".into() };
         assert_eq!(Parent::decode(&encoded(1, 3, &["12ab"])), Some(parent("")));
@@ -231,7 +231,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_a_parent_or_none(raw in proptest::collection::vec(any::<u8>(), 0..64)) {
+        fn decoding_arbitrary_bytes_does_not_panic(raw in proptest::collection::vec(any::<u8>(), 0..64)) {
             let _ = Parent::decode(&raw);
         }
     }

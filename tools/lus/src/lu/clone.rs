@@ -264,7 +264,7 @@ mod tests {
     use super::source;
 
     #[test]
-    fn sources() {
+    fn clone_source_is_an_lu_with_an_optional_snapshot() {
         let read = |text| source(text).map(|source| (source.lu.to_string(), source.snapshot));
         assert_eq!(read("rbd/web1"), Ok(("rbd/web1".into(), None)));
         assert_eq!(read("rbd/a/web1@monday"), Ok(("rbd/a/web1".into(), Some("monday".into()))));

@@ -237,7 +237,7 @@ mod tests {
         )
     }
 
-    fn again(identity: &Identity, former: Option<&Former>) -> (Identity, String) {
+    fn add_again(identity: &Identity, former: Option<&Former>) -> (Identity, String) {
         let (identity, notes) = identity.with_former(former, &"rbd/1".parse().unwrap(), "12ab");
         (identity, notes.join("; "))
     }
@@ -251,9 +251,9 @@ mod tests {
     }
 
     #[test]
-    fn the_same_wwn_makes_the_same_disk() {
+    fn adding_with_the_former_wwn_restores_identity_and_settings() {
         let (identity, notes) =
-            again(&Identity::known(former().wwn().parse().unwrap(), None), Some(&former()));
+            add_again(&Identity::known(former().wwn().parse().unwrap(), None), Some(&former()));
         assert_eq!(
             (identity.id, identity.block_size, identity.read_only),
             (Some(lu_id(1)), Some(BlockSize::B4096), true)
@@ -263,14 +263,15 @@ mod tests {
     }
 
     #[test]
-    fn the_designators_return_only_with_the_wwn() {
+    fn designators_are_restored_only_with_the_former_wwn() {
         let designators = Designators::new("IET     00010001", "3000000100000001".parse().ok()).ok();
         let lu =
             Lu { designators: designators.clone(), ..with_lu(&empty(), 1).lu(&lu_id(1)).unwrap().clone() };
         let json = serde_json::to_string(&Former::of(&lu, "12ab")).unwrap();
         let stored: Former = serde_json::from_str(&json).unwrap();
-        assert_eq!(again(&Identity::default(), Some(&stored)).0.designators, None);
-        let (mut identity, _) = again(&Identity::known(stored.wwn().parse().unwrap(), None), Some(&stored));
+        assert_eq!(add_again(&Identity::default(), Some(&stored)).0.designators, None);
+        let (mut identity, _) =
+            add_again(&Identity::known(stored.wwn().parse().unwrap(), None), Some(&stored));
         let request = identity.add_request(lu.backend.clone());
         assert!(designators.is_some() && request.designators == designators);
 
@@ -283,8 +284,8 @@ mod tests {
     }
 
     #[test]
-    fn without_the_wwn_only_the_block_size_stays() {
-        let (identity, notes) = again(&Identity::default(), Some(&former()));
+    fn adding_without_the_former_wwn_keeps_only_the_block_size() {
+        let (identity, notes) = add_again(&Identity::default(), Some(&former()));
         assert_eq!(
             (identity.id, identity.block_size, identity.read_only),
             (None, Some(BlockSize::B4096), false)
@@ -293,9 +294,9 @@ mod tests {
     }
 
     #[test]
-    fn default_names_give_the_id_back_without_a_stored_form() {
+    fn lu_id_is_recovered_from_the_default_wwn_and_serial() {
         let known = |serial: &str| Identity::known(former().wwn().parse().unwrap(), Some(serial.to_owned()));
-        assert_eq!(again(&known(&former().serial), None).0.id, Some(lu_id(1)));
-        assert_eq!(again(&known(&"2".repeat(32)), None).0.id, None);
+        assert_eq!(add_again(&known(&former().serial), None).0.id, Some(lu_id(1)));
+        assert_eq!(add_again(&known(&"2".repeat(32)), None).0.id, None);
     }
 }

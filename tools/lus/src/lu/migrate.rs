@@ -692,7 +692,7 @@ mod tests {
     use crate::testing::{empty, with_daemon};
 
     #[test]
-    fn destinations() {
+    fn destination_is_a_pool_or_a_full_image_name() {
         let from = ImageSpec::new("rbd", "team", "web1").unwrap();
         let of = |text: &str| text.parse::<Destination>().map(|to| to.of(&from).unwrap().to_string());
         assert_eq!(of("ssd").unwrap(), "ssd/team/web1");
@@ -704,21 +704,24 @@ mod tests {
     }
 
     #[test]
-    fn older_daemons_are_named() {
+    fn migration_is_refused_if_a_running_daemon_cannot_pause_io() {
         let map = with_daemon(&empty(), "a", 1);
-        let lonely = map.daemon(&"a".parse().unwrap()).unwrap();
+        let unlinked = map.daemon(&"a".parse().unwrap()).unwrap();
         assert!(
-            require_pause_support([lonely].into_iter())
+            require_pause_support([unlinked].into_iter())
                 .unwrap_err()
                 .message
                 .ends_with("see lus_peer_address")
         );
-        let new = &DaemonInstance { peer: Some("192.0.2.1:4000".parse().unwrap()), ..lonely.clone() };
+        let new = &DaemonInstance { peer: Some("192.0.2.1:4000".parse().unwrap()), ..unlinked.clone() };
         let old = DaemonInstance { id: "b".parse().unwrap(), writer: 0, ..new.clone() };
         assert_eq!(require_pause_support([new].into_iter()), Ok(()));
-        let told = require_pause_support([new, &old].into_iter()).unwrap_err().message;
-        assert!(told.starts_with("lus.b would") && told.ends_with("an older version: upgrade it"), "{told}");
+        let error = require_pause_support([new, &old].into_iter()).unwrap_err().message;
+        assert!(
+            error.starts_with("lus.b would") && error.ends_with("an older version: upgrade it"),
+            "{error}"
+        );
         let down = DaemonInstance { state: InstanceState::Down { down_at: Epoch(9) }, ..old };
-        assert_eq!(require_pause_support([new, &down].into_iter()), Ok(()), "it tells nobody anything");
+        assert_eq!(require_pause_support([new, &down].into_iter()), Ok(()), "down daemons are ignored");
     }
 }

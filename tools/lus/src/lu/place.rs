@@ -106,7 +106,7 @@ mod tests {
     use crate::testing::{empty, lu_id, then, with_daemon};
 
     #[test]
-    fn memory_goes_only_on_purpose() {
+    fn moving_a_ram_disk_requires_confirmation() {
         let (ram, null): (LuName, LuName) = ("ram:m".parse().unwrap(), "null:n".parse().unwrap());
         let (a, b): (DaemonId, DaemonId) = ("a".parse().unwrap(), "b".parse().unwrap());
         let map = with_daemon(&empty(), "a", 1);
@@ -115,11 +115,11 @@ mod tests {
             Backend::Null { name: "n".parse().unwrap(), size_bytes: 4096 },
         ];
         let map = backends.into_iter().zip(1..).fold(map, |map, (backend, n)| {
-            let ask = AddLu::new(lu_id(n), backend);
-            then(&map, |map, origin| change::lu::add(map, origin, &ask))
+            let request = AddLu::new(lu_id(n), backend);
+            then(&map, |map, origin| change::lu::add(map, origin, &request))
         });
         let alone = confirm_data_loss(&map, &ram, &b, false);
-        assert!(alone.is_ok(), "nobody is there to take it: the map refuses, and says why");
+        assert!(alone.is_ok(), "the map change itself refuses an unknown daemon");
         let map = with_daemon(&map, "b", 2);
         let refused = confirm_data_loss(&map, &ram, &b, false).unwrap_err().to_string();
         assert!(
@@ -129,10 +129,10 @@ mod tests {
             "{refused}"
         );
         assert!(confirm_data_loss(&map, &ram, &b, true).is_ok());
-        assert!(confirm_data_loss(&map, &ram, &a, false).is_ok(), "it is there");
+        assert!(confirm_data_loss(&map, &ram, &a, false).is_ok(), "the LU is already on a");
         assert!(confirm_data_loss(&map, &null, &b, false).is_ok(), "it has no data");
         let key = map.daemon(&a).unwrap().key();
         let ended = then(&map, |map, origin| change::daemon::retire(map, origin, (&key.id, key.up_from)));
-        assert!(confirm_data_loss(&ended, &ram, &b, false).is_ok(), "it is lost already");
+        assert!(confirm_data_loss(&ended, &ram, &b, false).is_ok(), "the data is already lost");
     }
 }

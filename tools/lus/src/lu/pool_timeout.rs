@@ -60,28 +60,29 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_that_hangs_costs_seconds_however_many_its_images_are() {
+    fn total_wait_for_a_hung_pool_is_bounded() {
         run(async {
-            let (patience, begun) = (Arc::new(PoolTimeout::default()), Instant::now());
+            let (pool_timeout, begun) = (Arc::new(PoolTimeout::default()), Instant::now());
             for _ in 0..100 {
-                let looks = (0..CONSECUTIVE_MAX).map(|_| patience.clone()).map(|patience| async move {
-                    assert_eq!(patience.wait(pending::<()>()).await, None);
-                });
-                looks.collect::<JoinSet<_>>().join_all().await;
+                let lookups =
+                    (0..CONSECUTIVE_MAX).map(|_| pool_timeout.clone()).map(|pool_timeout| async move {
+                        assert_eq!(pool_timeout.wait(pending::<()>()).await, None);
+                    });
+                lookups.collect::<JoinSet<_>>().join_all().await;
             }
             assert!(begun.elapsed() < 2 * INITIAL_TIMEOUT, "{:?}", begun.elapsed());
         });
     }
 
     #[test]
-    fn beside_an_image_that_hangs_others_are_seen() {
+    fn one_hung_image_does_not_hide_the_others() {
         run(async {
-            let patience = PoolTimeout::default();
+            let pool_timeout = PoolTimeout::default();
             for n in 0..2 * CONSECUTIVE_MAX {
                 if n % CONSECUTIVE_MAX == 0 {
-                    assert_eq!(patience.wait(pending::<usize>()).await, None);
+                    assert_eq!(pool_timeout.wait(pending::<usize>()).await, None);
                 }
-                assert_eq!(patience.wait(ready(n)).await, Some(n));
+                assert_eq!(pool_timeout.wait(ready(n)).await, Some(n));
             }
         });
     }

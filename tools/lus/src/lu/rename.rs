@@ -81,18 +81,20 @@ mod tests {
     use crate::testing::{empty, lu_id, then, with_lu};
 
     #[test]
-    fn names_of_other_units_are_taken() {
+    fn rename_refuses_the_name_of_an_existing_or_trashed_lu() {
         let map = with_lu(&with_lu(&empty(), 1), 2);
         let [one, two, new] = ["rbd/1", "rbd/2", "rbd/new"].map(|name| name.parse::<LuName>().unwrap());
         let map = then(&map, |map, origin| change::lu::trash(map, origin, &one, false));
-        let ask = |map: &LusMap, name: &LuName| {
+        let check = |map: &LusMap, name: &LuName| {
             check_name_unused(map, map.lu(&lu_id(2)).unwrap(), name).map_err(|failure| failure.to_string())
         };
-        assert_eq!([ask(&map, &two), ask(&map, &new)], [Ok(()), Ok(())]);
-        let way_out = "to restore it: lus lu restore rbd/1; to remove it permanently: lus lu rm rbd/1";
-        let in_trash = format!("Error EEXIST: logical unit rbd/1 is in the trash; {way_out}");
-        assert_eq!(ask(&map, &one), Err(in_trash));
+        assert_eq!([check(&map, &two), check(&map, &new)], [Ok(()), Ok(())]);
+        let advice = "to restore it: lus lu restore rbd/1; to remove it permanently: lus lu rm rbd/1";
+        let in_trash = format!("Error EEXIST: logical unit rbd/1 is in the trash; {advice}");
+        assert_eq!(check(&map, &one), Err(in_trash));
         let back = then(&map, |map, origin| change::lu::reacquire(map, origin, &one, None));
-        assert!(ask(&back, &one).unwrap_err().starts_with("Error EEXIST: logical unit rbd/1 already exists"));
+        assert!(
+            check(&back, &one).unwrap_err().starts_with("Error EEXIST: logical unit rbd/1 already exists")
+        );
     }
 }

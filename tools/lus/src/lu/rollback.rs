@@ -323,7 +323,7 @@ mod tests {
 
     const HOST: &str = "iqn.1994-05.com.redhat:web";
 
-    /// Unit 1 is mapped for one host, unit 2 for all.
+    /// A map in which LU 1 is mapped to one host and LU 2 to all hosts.
     fn map() -> LusMap {
         let target: Iqn = "iqn.2026-11.x:t".parse().unwrap();
         let host = format!("{HOST}1").parse().unwrap();
@@ -331,7 +331,7 @@ mod tests {
         let map = then(&map, |map, origin| change::target::create(map, origin, &target, false));
         let map = then(&map, |map, origin| change::host::add(map, origin, &target, &host));
         let lun = |map: &LusMap, lu: &str, host| {
-            let ask = MapLun {
+            let request = MapLun {
                 target: target.clone(),
                 lu: lu.parse().unwrap(),
                 lun: None,
@@ -339,13 +339,13 @@ mod tests {
                 deleted: false,
                 read_only: false,
             };
-            then(map, |map, origin| change::lun::map(map, origin, &ask, &Logins::default()))
+            then(map, |map, origin| change::lun::map(map, origin, &request, &Logins::default()))
         };
         lun(&lun(&map, "rbd/1", Some(host.clone())), "rbd/2", None)
     }
 
     #[test]
-    fn who_knows_a_disk() {
+    fn only_logged_in_hosts_that_see_the_disk_are_listed() {
         let (map, mut logins) = (map(), Logins::default());
         let login = |target: &str, initiator: String| Login {
             target: target.parse().unwrap(),

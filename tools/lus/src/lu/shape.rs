@@ -110,7 +110,7 @@ mod tests {
     use super::object_size;
 
     #[test]
-    fn object_sizes() {
+    fn object_size_is_a_power_of_two_from_4k_to_32m() {
         let read = |text| object_size(text).ok().map(|size| size.0);
         assert_eq!([read("4K"), read("4M"), read("32M")], [Some(4096), Some(4 << 20), Some(32 << 20)]);
         assert_eq!([read("2K"), read("3M"), read("64M"), read("")], [None; 4]);

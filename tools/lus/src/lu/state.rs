@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_on_record_serves_only_with_the_lock() {
+    fn lu_is_serving_only_if_its_holder_has_the_lock() {
         let map = with_daemon(&with_lu(&empty(), 1), "a", 1);
         let held = holder(&map, 2);
         let record = LuRecord::new(lu_id(1)).claim(&held).unwrap();
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn whose_owner_is_silent_is_not_served() {
+    fn daemon_reports_turn_serving_into_silent_or_stalled() {
         let map = with_daemon(&with_lu(&empty(), 1), "a", 1);
         let lu = map.lu(&lu_id(1)).unwrap();
         let reports = DaemonReports { silent: vec!["a".parse().unwrap()], ..DaemonReports::default() };
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn of_map_and_record() {
+    fn state_is_derived_from_the_map_and_the_record() {
         let alone = with_lu(&empty(), 1);
         assert_eq!(state(&alone, None), State::Unplaced);
 
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_unit_that_is_to_have_another_owner() {
+    fn state_shows_move_or_takeover_when_the_owner_changes() {
         let map = with_daemon(&with_daemon(&with_lu(&empty(), 1), "a", 1), "b", 9);
         let held = holder(&map, 2);
         let (name, b) = (map.lu(&lu_id(1)).unwrap().name(), "b".parse().unwrap());
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn lockers_are_known_by_address() {
+    fn lock_holders_are_identified_by_client_address() {
         let map = with_daemon(&with_lu(&empty(), 1), "a", 1);
         let locker = |addr: &str| Locker {
             client: "client.4711".into(),

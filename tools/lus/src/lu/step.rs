@@ -110,7 +110,7 @@ mod tests {
     use super::*;
     use crate::testing::{empty, lu_id, then, with_daemon, with_lu};
 
-    /// A unit on `a`, whose client is 192.0.2.1:0/1; `b` is there too.
+    /// A map with daemons `a` and `b`, and one LU on `a`, whose client is 192.0.2.1:0/1.
     fn map() -> LusMap {
         with_daemon(&with_daemon(&with_lu(&empty(), 1), "a", 1), "b", 2)
     }
@@ -141,30 +141,30 @@ mod tests {
         }
     }
 
-    fn words(map: &LusMap, record: Option<&LuRecord>, locks: &[Lock]) -> String {
+    fn step_text(map: &LusMap, record: Option<&LuRecord>, locks: &[Lock]) -> String {
         let lu = map.lu(&lu_id(1)).unwrap();
         step(map, lu, record, Some(locks), false).unwrap_or_else(|| "-".to_owned())
     }
 
     #[test]
-    fn while_it_stays() {
+    fn next_step_is_described_for_an_unchanged_owner() {
         let map = map();
         let a = holder(&map, "a", 1);
         let serving = LuRecord::new(lu_id(1)).claim(&a).unwrap();
-        assert_eq!(words(&map, None, &[]), "nobody holds it: lus.a is to open it");
-        assert_eq!(words(&map, Some(&serving), &[]), "lus.a opens the image and takes its lock");
-        assert_eq!(words(&map, Some(&serving), &[lock(1, Some("a"))]), "-");
+        assert_eq!(step_text(&map, None, &[]), "nobody holds it: lus.a is to open it");
+        assert_eq!(step_text(&map, Some(&serving), &[]), "lus.a opens the image and takes its lock");
+        assert_eq!(step_text(&map, Some(&serving), &[lock(1, Some("a"))]), "-");
         let lu = map.lu(&lu_id(1)).unwrap();
         assert_eq!(step(&map, lu, Some(&serving), None, false), None, "a unit without an image has no lock");
         let lost = serving.lose(&a).unwrap();
         assert_eq!(
-            words(&map, Some(&lost), &[]),
+            step_text(&map, Some(&lost), &[]),
             "lus.a fences lus.a up_from 3 (192.0.2.1:0/1), then takes it over"
         );
     }
 
     #[test]
-    fn during_a_move() {
+    fn next_step_is_described_during_a_move() {
         let before = map();
         let map = moved(&before, "b");
         let a = holder(&map, "a", 1);
@@ -172,54 +172,57 @@ mod tests {
         let moving = serving.begin_move(&"b".parse().unwrap()).unwrap();
         let released = moving.release(&a).unwrap();
         let held = [lock(1, Some("a"))];
-        assert_eq!(words(&map, Some(&serving), &held), "lus.a is to hand it over to lus.b");
+        assert_eq!(step_text(&map, Some(&serving), &held), "lus.a is to hand it over to lus.b");
         assert_eq!(
-            words(&map, Some(&moving), &held),
+            step_text(&map, Some(&moving), &held),
             "lus.a drains in-flight I/O and releases it; then lus.b acquires it"
         );
-        assert_eq!(words(&map, Some(&released), &[]), "nobody holds it: lus.b is to open it");
-        assert_eq!(words(&before, Some(&moving), &held), "lus.a keeps it: it was on its way to lus.b");
+        assert_eq!(step_text(&map, Some(&released), &[]), "nobody holds it: lus.b is to open it");
+        assert_eq!(step_text(&before, Some(&moving), &held), "lus.a keeps it: it was on its way to lus.b");
         let by_b = released.claim(&holder(&map, "b", 2)).unwrap();
-        assert_eq!(words(&map, Some(&by_b), &held), "lus.b opens the image and takes its lock");
-        assert_eq!(words(&map, Some(&by_b), &[lock(2, Some("b"))]), "-");
+        assert_eq!(step_text(&map, Some(&by_b), &held), "lus.b opens the image and takes its lock");
+        assert_eq!(step_text(&map, Some(&by_b), &[lock(2, Some("b"))]), "-");
     }
 
     #[test]
-    fn during_a_takeover() {
+    fn next_step_is_described_during_a_takeover() {
         let map = down(&moved(&map(), "b"), "a");
         let serving = LuRecord::new(lu_id(1)).claim(&holder(&map, "a", 1)).unwrap();
         let held = [lock(1, Some("a"))];
         assert_eq!(
-            words(&map, Some(&serving), &held),
+            step_text(&map, Some(&serving), &held),
             "lus.b fences lus.a up_from 3 (192.0.2.1:0/1), then takes it over"
         );
         let gone = ["192.0.2.1:0/1".parse().unwrap()];
         let fenced = then(&map, |map, origin| change::daemon::fenced(map, origin, &gone, 77));
         assert_eq!(
-            words(&fenced, Some(&serving), &held),
+            step_text(&fenced, Some(&serving), &held),
             "lus.b takes it over from lus.a up_from 3 (192.0.2.1:0/1), which is fenced since OSD epoch 77"
         );
     }
 
     #[test]
-    fn without_an_owner() {
+    fn next_step_is_described_without_a_live_owner() {
         assert_eq!(
-            words(&with_lu(&empty(), 1), None, &[]),
+            step_text(&with_lu(&empty(), 1), None, &[]),
             "no daemon is available: the first one that is up and in will own it"
         );
         let map = down(&map(), "a");
-        assert_eq!(words(&map, None, &[]), "the leader is to give it another owner");
-        assert_eq!(words(&down(&map, "b"), None, &[]), "it waits for a daemon that is up and in");
+        assert_eq!(step_text(&map, None, &[]), "the leader is to give it another owner");
+        assert_eq!(step_text(&down(&map, "b"), None, &[]), "it waits for a daemon that is up and in");
         let map = then(&map, |map, origin| change::flags::set(map, origin, Flag::NoFailover));
-        assert_eq!(words(&map, None, &[]), "flag nofailover is set: it waits for the next start of lus.a");
+        assert_eq!(
+            step_text(&map, None, &[]),
+            "flag nofailover is set: it waits for the next start of lus.a"
+        );
     }
 
     #[test]
-    fn behind_a_foreign_client() {
+    fn next_step_is_described_for_a_foreign_lock() {
         let map = map();
         let foreign = [lock(9, None)];
         assert_eq!(
-            words(&map, None, &foreign),
+            step_text(&map, None, &foreign),
             "waits for FOREIGN client client.5 (192.0.2.1:0/9) to let go; to take it over: lus lu takeover rbd/1"
         );
         let lu = map.lu(&lu_id(1)).unwrap();

@@ -194,7 +194,7 @@ mod tests {
     use crate::testing::{empty, with_daemon, with_lu};
 
     #[test]
-    fn what_is_said() {
+    fn messages_name_the_foreign_lock_holder() {
         let name: LuName = "rbd/1".parse().unwrap();
         let foreign = Lock {
             client: "client.9".into(),

@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_backups_stay() {
+    fn rotation_keeps_the_most_recent_backups() {
         let dir = tempfile::tempdir().unwrap();
         let folder = dir.path().join("backups");
         let day = |day: u64| Timestamp(1_800_000_000_000_000 + day * 86_400_000_000);
@@ -160,7 +160,7 @@ mod tests {
                 "lus-map-mine.json"
             ]
         );
-        // The clock was set back by two days, and goes on from there.
+        // The clock is set back by two days and continues from there.
         remove_old(&folder, &write_at(1), 2).unwrap();
         let maps = || names().into_iter().filter(|name| name.ends_with("0000.json")).collect::<Vec<_>>();
         assert_eq!(maps(), ["lus-map-20270116080000.json", "lus-map-20270118080000.json"]);
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_whole_or_as_it_was() {
+    fn write_replaces_the_file_and_leaves_no_temporary_files() {
         let dir = std::env::temp_dir().join(format!("lus-map-file-{}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();
         let path = dir.join("map.json");

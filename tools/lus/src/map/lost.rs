@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_map_that_went_back() {
+    fn stale_map_is_detected_from_newer_epochs_and_unknown_records() {
         let record = |up_from| {
             let holder = Holder {
                 daemon: "a".parse().unwrap(),
@@ -142,15 +142,15 @@ mod tests {
         let bare = with_daemon(&empty(), "a", 1);
         let map = with_lu(&bare, 1);
         assert_eq!(stale_map(&map, Some(map.epoch()), &[]), None);
-        assert_eq!(stale_map(&map, None, &[record(2)]), None, "its removal may be under way");
-        let told = |check: Option<HealthCheck>| check.unwrap().to_string();
+        assert_eq!(stale_map(&map, None, &[record(2)]), None, "the LU's removal may be in progress");
+        let text_of = |check: Option<HealthCheck>| check.unwrap().to_string();
         assert!(
-            told(stale_map(&map, Some(Epoch(90)), &[]))
+            text_of(stale_map(&map, Some(Epoch(90)), &[]))
                 .contains("a daemon has seen epoch 90, but the map is at epoch 3")
         );
-        assert!(told(stale_map(&map, None, &[record(90)])).contains("lus map restore"));
+        assert!(text_of(stale_map(&map, None, &[record(90)])).contains("lus map restore"));
         assert!(
-            told(stale_map(&bare, None, &[record(2)])).contains("is not in the map"),
+            text_of(stale_map(&bare, None, &[record(2)])).contains("is not in the map"),
             "an empty map beside a unit that was served"
         );
         let there = RestoreDestination { fsid: bare.fsid(), map: Some(&map), epoch: map.epoch() };

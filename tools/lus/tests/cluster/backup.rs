@@ -1,4 +1,4 @@
-//! `lus map` against a real cluster: what is lost, and what comes back.
+//! Tests of `lus map backup` and `lus map restore` against a real cluster.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -8,27 +8,27 @@ use lus_map::{Backend, Change, LuId, LuName, LusMap, MAP_OBJECT, Origin, Refusal
 use lusd_ceph::WriteOp;
 use uuid::Uuid;
 
-use crate::support::{Fixture, IMAGES, Said, rbd, unique};
+use crate::support::{CommandOutput, Fixture, IMAGES, rbd, unique};
 
 const TARGET: &str = "iqn.2026-11.io.lus:kept";
 
 /// Removes an object of the map's pool.
-fn lose(f: &Fixture, object: &str) {
+fn remove_object(f: &Fixture, object: &str) {
     let pool = f.runtime.block_on(f.cluster().pool(&f.map_pool, None)).unwrap();
     f.runtime.block_on(pool.write(object, WriteOp::new().remove())).unwrap();
 }
 
-fn first_line(said: &Said) -> &str {
-    said.data().lines().next().unwrap_or_default()
+fn first_line(output: &CommandOutput) -> &str {
+    output.data().lines().next().unwrap_or_default()
 }
 
 #[test]
-fn a_map_that_is_lost_comes_back() {
+fn lost_map_is_detected_and_restored_from_a_backup() {
     let f = Fixture::new();
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("map.json");
     let (file, secrets) = (file.display().to_string(), format!("{}.secrets", file.display()));
-    f.lus(&format!("target create {TARGET}")).sentence();
+    f.lus(&format!("target create {TARGET}")).message();
     f.lus("lu create ram:one 64M").data();
     f.lus("lu create ram:two 64M").data();
     f.lus(&format!("lun map {TARGET} ram:two --lun 7")).data();
@@ -41,10 +41,10 @@ fn a_map_that_is_lost_comes_back() {
     assert!(!std::fs::read_to_string(&file).unwrap().contains("horse"));
     let before = [f.lus("lu ls -f json").json(), f.lus(&format!("lun ls {TARGET} -f json")).json()];
 
-    // As if a daemon had served them.
+    // Create an LU record, as a daemon that served the LU would.
     let lus: Vec<LuId> = f.runtime.block_on(f.store().load()).unwrap().lus().map(|lu| lu.id).collect();
     f.runtime.block_on(f.records().read_or_create(&lus[0])).unwrap();
-    lose(&f, MAP_OBJECT);
+    remove_object(&f, MAP_OBJECT);
     assert_eq!(first_line(&f.lus("health")), "HEALTH_ERR the LUS map is lost");
     assert!(f.lus("-s").data().contains("the LUS map is lost"));
     for line in ["lu ls", "target create iqn.2026-11.io.lus:other", "lu create ram:three 64M", "init"] {
@@ -55,18 +55,18 @@ fn a_map_that_is_lost_comes_back() {
     let cut = dir.path().join("cut.json");
     std::fs::write(&cut, &text[..text.len() - 9]).unwrap();
     assert!(f.lus(&format!("map restore {}", cut.display())).failure(22).contains("is truncated"));
-    let said = f.lus(&format!("map restore {file}"));
-    assert!(said.sentence().contains("2 logical units, 1 target"), "{said:?}");
+    let output = f.lus(&format!("map restore {file}"));
+    assert!(output.message().contains("2 logical units, 1 target"), "{output:?}");
     assert_eq!([f.lus("lu ls -f json").json(), f.lus(&format!("lun ls {TARGET} -f json")).json()], before);
     assert!(f.runtime.block_on(f.store().load()).unwrap().epoch().0 > 1_000_000);
     assert!(!f.lus("health detail").data().contains("LUS_MAP"));
 
-    // What is there now would be lost.
+    // Overwriting an existing map requires confirmation.
     f.lus("lu create ram:three 64M").data();
     assert!(f.lus(&format!("map restore {file}")).failure(1).contains("--yes-i-really-mean-it"));
-    f.lus(&format!("map restore {file} --yes-i-really-mean-it")).sentence();
+    f.lus(&format!("map restore {file} --yes-i-really-mean-it")).message();
     assert_eq!(f.lus("lu ls -f json").json(), before[0]);
-    assert_eq!(f.lus("map enable").sentence(), "the map is enabled");
+    assert_eq!(f.lus("map enable").message(), "the map is enabled");
 }
 
 #[test]
@@ -74,11 +74,11 @@ fn a_second_restore_of_a_lost_map_is_newer_than_the_daemons_map() {
     let f = Fixture::new();
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("map.json").display().to_string();
-    f.lus("lu create ram:one 64M").sentence();
-    f.lus(&format!("map backup {file}")).sentence();
+    f.lus("lu create ram:one 64M").message();
+    f.lus(&format!("map backup {file}")).message();
     let restore = || {
-        lose(&f, MAP_OBJECT);
-        f.lus(&format!("map restore {file}")).sentence();
+        remove_object(&f, MAP_OBJECT);
+        f.lus(&format!("map restore {file}")).message();
         f.runtime.block_on(f.store().load()).unwrap()
     };
     let lu = restore().lus().next().unwrap().id;
@@ -93,11 +93,11 @@ fn a_second_restore_of_a_lost_map_is_newer_than_the_daemons_map() {
 }
 
 #[test]
-fn on_another_cluster_a_disk_in_the_trash_gets_no_image() {
+fn restore_on_another_cluster_does_not_bind_a_trashed_disk_to_an_image() {
     let f = Fixture::new();
     let names = ["kept", "trashed"].map(|kind| format!("{IMAGES}/{}", unique(kind)));
     let store = f.store();
-    let then = |map: &LusMap, ask: &dyn Fn(&LusMap, &Origin) -> Result<Change, Refusal>| match ask(
+    let then = |map: &LusMap, request: &dyn Fn(&LusMap, &Origin) -> Result<Change, Refusal>| match request(
         map,
         &store.origin(),
     )
@@ -109,8 +109,8 @@ fn on_another_cluster_a_disk_in_the_trash_gets_no_image() {
     let mut map = LusMap::create(&change::create(Uuid::from_u128(7), &store.origin())).unwrap();
     for (n, name) in (1..).zip(&names) {
         let LuName::Rbd(image) = name.parse().unwrap() else { panic!("{name} is an image") };
-        let ask = AddLu::new(LuId(Uuid::from_u128(n)), Backend::Rbd { image, image_id: format!("a{n}") });
-        map = then(&map, &|map, origin| change::lu::add(map, origin, &ask));
+        let request = AddLu::new(LuId(Uuid::from_u128(n)), Backend::Rbd { image, image_id: format!("a{n}") });
+        map = then(&map, &|map, origin| change::lu::add(map, origin, &request));
     }
     let [kept, trashed] = &names;
     map = then(&map, &|map, origin| change::lu::trash(map, origin, &trashed.parse().unwrap(), false));
@@ -119,15 +119,15 @@ fn on_another_cluster_a_disk_in_the_trash_gets_no_image() {
     std::fs::write(&file, Backup::new(map, 0).to_text()).unwrap();
 
     rbd(&format!("create {kept} --size 64M"));
-    assert!(!f.lus(&format!("map restore {}", file.display())).sentence().contains("there is no image"));
-    // Somebody else's, of that name.
+    assert!(!f.lus(&format!("map restore {}", file.display())).message().contains("there is no image"));
+    // An unrelated image with the same name.
     rbd(&format!("create {trashed} --size 64M"));
-    f.lus("map enable").sentence();
+    f.lus("map enable").message();
     let image_id = |name| f.lus(&format!("lu info {name} -f json")).json()["backend"]["image_id"].clone();
     assert_ne!(image_id(kept), "a1");
     assert_eq!(image_id(trashed), "a2");
-    f.lus(&format!("lu rm {trashed} --yes-i-really-mean-it")).sentence();
+    f.lus(&format!("lu rm {trashed} --yes-i-really-mean-it")).message();
     rbd(&format!("info {trashed}"));
     rbd(&format!("rm {trashed} --no-progress"));
-    f.lus(&format!("lu rm {kept} --yes-i-really-mean-it")).sentence();
+    f.lus(&format!("lu rm {kept} --yes-i-really-mean-it")).message();
 }

@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
 
-use crate::support::{Fixture, IMAGES, end, play, rbd, run, unique};
+use crate::support::{Fixture, IMAGES, close_holder, lock_image, rbd, run, unique};
 
 const EBUSY: i32 = 16;
 
@@ -22,25 +22,25 @@ fn has_parent(image: &str) -> bool {
 
 fn remove(f: &Fixture, lu: &str) {
     rbd(&format!("snap purge {lu} --no-progress"));
-    f.lus(&format!("lu rm {lu} --yes-i-really-mean-it")).sentence();
+    f.lus(&format!("lu rm {lu} --yes-i-really-mean-it")).message();
 }
 
 #[test]
 fn a_disk_is_flattened_only_if_its_open_clones_can_be_reopened() {
     let f = Fixture::new();
     let [gold, template, vm] = names(["gold", "template", "vm"]);
-    f.lus(&format!("lu create {gold} 16M")).sentence();
-    f.lus(&format!("lu clone {gold} {template}")).sentence();
-    f.lus(&format!("lu clone {template} {vm}")).sentence();
-    assert!(f.lus(&format!("lu flatten {gold}")).sentence().contains("nothing to flatten"));
+    f.lus(&format!("lu create {gold} 16M")).message();
+    f.lus(&format!("lu clone {gold} {template}")).message();
+    f.lus(&format!("lu clone {template} {vm}")).message();
+    assert!(f.lus(&format!("lu flatten {gold}")).message().contains("nothing to flatten"));
 
-    let foreign = play(&f, &vm);
-    let said = f.lus(&format!("lu flatten {template}"));
-    end(&f, foreign);
-    assert!(said.failure(EBUSY).ends_with(&format!("lus lu flatten {vm}")), "{said:?}");
+    let foreign = lock_image(&f, &vm);
+    let output = f.lus(&format!("lu flatten {template}"));
+    close_holder(&f, foreign);
+    assert!(output.failure(EBUSY).ends_with(&format!("lus lu flatten {vm}")), "{output:?}");
     assert!(has_parent(&template));
 
-    f.lus(&format!("lu flatten {template}")).sentence();
+    f.lus(&format!("lu flatten {template}")).message();
     assert!(!has_parent(&template) && has_parent(&vm));
     [vm, template, gold].iter().for_each(|lu| remove(&f, lu));
 }
@@ -49,24 +49,24 @@ fn a_disk_is_flattened_only_if_its_open_clones_can_be_reopened() {
 fn a_purge_removes_all_snapshots_or_none() {
     let f = Fixture::new();
     let [gold, vm] = names(["gold", "vm"]);
-    f.lus(&format!("lu create {gold} 16M")).sentence();
+    f.lus(&format!("lu create {gold} 16M")).message();
     for snapshot in ["first", "cloned", "protected"] {
-        f.lus(&format!("lu snap create {gold} {snapshot}")).sentence();
+        f.lus(&format!("lu snap create {gold} {snapshot}")).message();
     }
-    f.lus(&format!("lu clone {gold}@cloned {vm}")).sentence();
+    f.lus(&format!("lu clone {gold}@cloned {vm}")).message();
     rbd(&format!("snap protect {gold}@protected"));
     let purge = || f.lus(&format!("lu snap purge {gold}"));
     let count = || f.lus(&format!("lu snap ls {gold} -f json")).json().as_array().unwrap().len();
 
     assert!(purge().failure(EBUSY).ends_with(&format!("lus lu flatten {vm}")));
-    f.lus(&format!("lu flatten {vm}")).sentence();
+    f.lus(&format!("lu flatten {vm}")).message();
     assert!(purge().failure(EBUSY).ends_with(&format!("rbd snap unprotect {gold}@protected")));
     assert_eq!(count(), 3);
 
     rbd(&format!("snap unprotect {gold}@protected"));
-    assert_eq!(purge().sentence(), format!("3 snapshots of '{gold}' removed"));
+    assert_eq!(purge().message(), format!("3 snapshots of '{gold}' removed"));
     assert_eq!(count(), 0);
-    purge().sentence();
+    purge().message();
     [vm, gold].iter().for_each(|lu| remove(&f, lu));
 }
 
@@ -74,23 +74,23 @@ fn a_purge_removes_all_snapshots_or_none() {
 fn a_migrating_disk_is_neither_cloned_nor_flattened() {
     let f = Fixture::new();
     let [parent, disk, moved, clone] = names(["parent", "disk", "moved", "clone"]);
-    f.lus(&format!("lu create {parent} 16M")).sentence();
-    f.lus(&format!("lu clone {parent} {disk}")).sentence();
-    f.lus(&format!("lu release {disk}")).sentence();
+    f.lus(&format!("lu create {parent} 16M")).message();
+    f.lus(&format!("lu clone {parent} {disk}")).message();
+    f.lus(&format!("lu release {disk}")).message();
     rbd(&format!("migration prepare --rbd-default-clone-format 2 {disk} {moved}"));
-    f.lus(&format!("lu reacquire {disk} --image {moved}")).sentence();
+    f.lus(&format!("lu reacquire {disk} --image {moved}")).message();
 
     for line in [format!("lu clone {moved} {clone}"), format!("lu flatten {moved}")] {
-        let said = f.lus(&line);
-        assert!(said.failure(EBUSY).contains("being migrated"), "{said:?}");
+        let output = f.lus(&line);
+        assert!(output.failure(EBUSY).contains("being migrated"), "{output:?}");
     }
     assert_eq!(rbd(&format!("snap ls {moved}")), "", "the refused clone left a snapshot");
 
     rbd(&format!("migration execute {moved} --no-progress"));
     rbd(&format!("migration commit {moved} --no-progress"));
     assert!(has_parent(&moved));
-    f.lus(&format!("lu flatten {moved}")).sentence();
-    f.lus(&format!("lu clone {moved} {clone}")).sentence();
+    f.lus(&format!("lu flatten {moved}")).message();
+    f.lus(&format!("lu clone {moved} {clone}")).message();
     [clone, moved, parent].iter().for_each(|lu| remove(&f, lu));
 }
 
@@ -126,11 +126,11 @@ fn a_disk_is_not_cloned_until_its_flatten_has_ended() {
         "create {gold} --size 2M --object-size 4K --image-feature layering,exclusive-lock,deep-flatten"
     ));
     rbd(&format!("config image set {gold} rbd_concurrent_management_ops 1"));
-    f.lus(&format!("lu add {gold}")).sentence();
+    f.lus(&format!("lu add {gold}")).message();
     let attempt = |_| {
         let [template] = names(["template"]);
-        f.lus(&format!("lu clone {gold} {template}")).sentence();
-        f.lus(&format!("lu snap create {template} base")).sentence();
+        f.lus(&format!("lu clone {gold} {template}")).message();
+        f.lus(&format!("lu snap create {template} base")).message();
         let flatten = stopped_flatten(&f, &template);
         if flatten.is_none() {
             remove(&f, &template);
@@ -139,7 +139,7 @@ fn a_disk_is_not_cloned_until_its_flatten_has_ended() {
     };
     let (mut flatten, template) = (0..5).find_map(attempt).expect("a flatten that is recorded in the map");
 
-    let said = f.lus(&format!("lu clone {template}@base {vm}"));
+    let output = f.lus(&format!("lu clone {template}@base {vm}"));
     let listed = f.lus("lu op ls -f json");
     signal(&flatten, "CONT");
     let listed = listed.json();
@@ -147,9 +147,9 @@ fn a_disk_is_not_cloned_until_its_flatten_has_ended() {
         [&listed[0]["lu"], &listed[0]["operation"], &listed[0]["state"]],
         [&template[..], "flatten", "interrupted"]
     );
-    assert!(said.failure(EBUSY).ends_with(&format!("lus lu flatten {template}")), "{said:?}");
+    assert!(output.failure(EBUSY).ends_with(&format!("lus lu flatten {template}")), "{output:?}");
     assert!(flatten.wait().unwrap().success());
     assert_eq!(f.lus("lu op ls -f json").data().trim(), "[]");
-    f.lus(&format!("lu clone {template}@base {vm}")).sentence();
+    f.lus(&format!("lu clone {template}@base {vm}")).message();
     [vm, template, gold].iter().for_each(|lu| remove(&f, lu));
 }

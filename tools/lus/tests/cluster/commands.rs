@@ -1,4 +1,4 @@
-//! The whole program against a real cluster, without any daemon.
+//! Tests of `lus` commands against a real cluster, without any daemon.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use lus_map_store::{MapWatch, WatchOptions};
 use lusd_ceph::{CreateOptions, Features};
 use serde_json::json;
 
-use crate::support::{Fixture, IMAGES, Player, play, rbd, run, unique};
+use crate::support::{Fixture, IMAGES, LockHolder, lock_image, rbd, run, unique};
 
 const TARGET: &str = "iqn.2026-11.io.lus:test";
 const HOST: &str = "iqn.1994-05.com.redhat:web1";
@@ -16,7 +16,7 @@ const OTHER: &str = "iqn.1994-05.com.redhat:web2";
 const NO_DAEMON: &str = "no daemon is up: the first one that starts will own it";
 
 #[test]
-fn missing_pool_says_what_to_do() {
+fn missing_pool_error_suggests_lus_init() {
     let f = Fixture::without_pool();
     let pool = &f.map_pool;
     for line in ["status", "dump", "target ls", "target create iqn.2026-11.io.lus:x", "lu create ram:x 1G"] {
@@ -30,7 +30,7 @@ fn missing_pool_says_what_to_do() {
 }
 
 #[test]
-fn nothing_yet() {
+fn without_a_map_listings_are_empty_and_lookups_fail() {
     let f = Fixture::new();
     assert!(f.lus("-s").data().contains("map:    none yet"));
     let status = f.lus("status -f json").json();
@@ -54,20 +54,20 @@ fn nothing_yet() {
 }
 
 #[test]
-fn targets_and_hosts() {
+fn targets_and_hosts_are_created_listed_and_removed() {
     let f = Fixture::new();
-    assert_eq!(f.lus(&format!("target create {TARGET}")).sentence(), format!("target '{TARGET}' created"));
+    assert_eq!(f.lus(&format!("target create {TARGET}")).message(), format!("target '{TARGET}' created"));
     assert_eq!(
-        f.lus(&format!("target create {TARGET}")).sentence(),
+        f.lus(&format!("target create {TARGET}")).message(),
         format!("target '{TARGET}' already exists")
     );
     assert!(f.lus(&format!("target create {TARGET} --open")).failure(17).starts_with("Error EEXIST: "));
     let upper = TARGET.to_uppercase();
     assert_eq!(
-        f.lus(&format!("target create {upper}")).sentence(),
+        f.lus(&format!("target create {upper}")).message(),
         format!("target '{TARGET}' already exists")
     );
-    f.lus("target create iqn.2026-11.io.lus:open --open").sentence();
+    f.lus("target create iqn.2026-11.io.lus:open --open").message();
     assert_eq!(
         f.lus("target ls").data(),
         "TARGET                   ACCESS  HOSTS  LUNS\n\
@@ -76,9 +76,9 @@ fn targets_and_hosts() {
     );
 
     let added = f.lus(&format!("host add {TARGET} {HOST}"));
-    assert_eq!(added.sentence(), format!("host '{HOST}' added to target '{TARGET}'"));
+    assert_eq!(added.message(), format!("host '{HOST}' added to target '{TARGET}'"));
     let again = f.lus(&format!("host add {TARGET} {HOST}"));
-    assert_eq!(again.sentence(), format!("host '{HOST}' already exists in target '{TARGET}'"));
+    assert_eq!(again.message(), format!("host '{HOST}' already exists in target '{TARGET}'"));
     assert!(f.lus(&format!("host add iqn.2026-11.io.lus:none {HOST}")).failure(2).contains("no such target"));
     let hosts = f.lus(&format!("host ls {TARGET} -f json")).json();
     assert_eq!((hosts[0]["host"].as_str(), hosts[0]["luns"].as_u64()), (Some(HOST), Some(0)));
@@ -90,16 +90,16 @@ fn targets_and_hosts() {
     let busy = f.lus(&format!("target rm {TARGET}"));
     assert!(busy.failure(16).ends_with("pass --yes-i-really-mean-it to remove them as well"), "{busy:?}");
     let removed = f.lus(&format!("host rm {TARGET} {HOST}"));
-    assert_eq!(removed.sentence(), format!("host '{HOST}' removed from target '{TARGET}'"));
+    assert_eq!(removed.message(), format!("host '{HOST}' removed from target '{TARGET}'"));
     assert!(f.lus(&format!("host rm {TARGET} {HOST}")).failure(2).contains("no such host"));
-    assert_eq!(f.lus(&format!("target rm {TARGET}")).sentence(), format!("target '{TARGET}' removed"));
+    assert_eq!(f.lus(&format!("target rm {TARGET}")).message(), format!("target '{TARGET}' removed"));
     assert!(f.lus(&format!("target rm {TARGET}")).failure(2).contains("no such target"));
 }
 
 #[test]
 fn a_target_of_many_hosts_is_removed() {
     let f = Fixture::new();
-    f.lus(&format!("target create {TARGET}")).sentence();
+    f.lus(&format!("target create {TARGET}")).message();
     let (store, target) = (f.store(), TARGET.parse().unwrap());
     for step in [0..2100, 2100..4200] {
         let hosts = step.map(|n| format!("iqn.1994-05.com.redhat:h{n}").parse().unwrap());
@@ -113,28 +113,28 @@ fn a_target_of_many_hosts_is_removed() {
         f.runtime.block_on(store.update(add)).unwrap();
     }
     f.lus(&format!("target rm {TARGET}")).failure(16);
-    assert!(f.lus(&format!("target rm {TARGET} --yes-i-really-mean-it")).sentence().ends_with("removed"));
+    assert!(f.lus(&format!("target rm {TARGET} --yes-i-really-mean-it")).message().ends_with("removed"));
 }
 
 #[test]
-fn luns() {
+fn luns_are_mapped_listed_and_unmapped() {
     let f = Fixture::new();
-    f.lus(&format!("target create {TARGET}")).sentence();
-    f.lus(&format!("host add {TARGET} {HOST}")).sentence();
+    f.lus(&format!("target create {TARGET}")).message();
+    f.lus(&format!("host add {TARGET} {HOST}")).message();
     for name in ["ram:a", "null:b", "ram:c"] {
-        let said = f.lus(&format!("lu create {name} 64M"));
-        assert_eq!(said.sentence(), format!("logical unit '{name}' created\n{NO_DAEMON}"));
+        let output = f.lus(&format!("lu create {name} 64M"));
+        assert_eq!(output.message(), format!("logical unit '{name}' created\n{NO_DAEMON}"));
     }
     let map = |rest: &str| f.lus(&format!("lun map {TARGET} {rest}"));
     let unmap = |rest: &str| f.lus(&format!("lun unmap {TARGET} {rest}"));
     let mapped = format!("logical unit 'ram:a' mapped as LUN 0 of target '{TARGET}'");
-    assert_eq!(map("ram:a").sentence(), mapped);
-    assert_eq!(map("ram:a").sentence(), "logical unit 'ram:a' already mapped as LUN 0");
+    assert_eq!(map("ram:a").message(), mapped);
+    assert_eq!(map("ram:a").message(), "logical unit 'ram:a' already mapped as LUN 0");
     assert!(map("ram:a --lun 5").failure(17).contains("LUN 0"));
-    map("null:b --lun 7").sentence();
+    map("null:b --lun 7").message();
     assert!(map("ram:c --lun 7").failure(17).contains("is taken by logical unit null:b"));
     assert!(map(&format!("ram:c --host {OTHER}")).failure(2).contains("no such host"));
-    map(&format!("ram:c --host {HOST}")).sentence();
+    map(&format!("ram:c --host {HOST}")).message();
     assert!(map("ram:nosuch").failure(2).contains("no such logical unit ram:nosuch"));
     assert_eq!(
         f.lus(&format!("lun ls {TARGET} -f json")).data(),
@@ -159,24 +159,24 @@ fn luns() {
     assert!(f.lus("lu rm null:b").failure(16).starts_with("Error EBUSY: "));
     assert!(f.lus(&format!("host rm {TARGET} {HOST}")).failure(16).starts_with("Error EBUSY: "));
     assert_eq!(
-        unmap("ram:a").sentence(),
+        unmap("ram:a").message(),
         format!("logical unit 'ram:a' unmapped from LUN 0 of target '{TARGET}'")
     );
     assert_eq!(unmap("ram:a").code, 2);
     assert!(f.lus("lu rm ram:a").failure(1).contains("*PERMANENTLY DESTROY*"));
-    assert_eq!(f.lus("lu rm ram:a --yes-i-really-mean-it").sentence(), "logical unit 'ram:a' removed");
-    unmap("null:b --lun 7").sentence();
-    assert_eq!(f.lus("lu rm null:b").sentence(), "logical unit 'null:b' removed");
-    f.lus(&format!("target rm {TARGET} --yes-i-really-mean-it")).sentence();
+    assert_eq!(f.lus("lu rm ram:a --yes-i-really-mean-it").message(), "logical unit 'ram:a' removed");
+    unmap("null:b --lun 7").message();
+    assert_eq!(f.lus("lu rm null:b").message(), "logical unit 'null:b' removed");
+    f.lus(&format!("target rm {TARGET} --yes-i-really-mean-it")).message();
     assert_eq!(f.lus("status -f json").json()["lusmap"]["num_luns"], 0);
     assert_eq!(f.lus("lu ls -f json").json().as_array().unwrap().len(), 1);
 }
 
 #[test]
-fn history() {
+fn dump_shows_current_and_past_epochs() {
     let f = Fixture::new();
-    f.lus(&format!("target create {TARGET}")).sentence();
-    f.lus("lu create null:x 1G").sentence();
+    f.lus(&format!("target create {TARGET}")).message();
+    f.lus("lu create null:x 1G").message();
     let now = f.lus("dump");
     assert_eq!(now.stderr, "dumped lus map epoch 3\n");
     for part in
@@ -189,8 +189,8 @@ fn history() {
     assert_eq!(past["lus"], json!([]));
     assert_eq!(f.lus("dump 3").stdout, now.stdout);
     for epoch in ["0", "4", "99999"] {
-        let said = f.lus(&format!("dump {epoch}"));
-        assert_eq!(said.failure(2), format!("Error ENOENT: there is no map for epoch {epoch}"));
+        let output = f.lus(&format!("dump {epoch}"));
+        assert_eq!(output.failure(2), format!("Error ENOENT: there is no map for epoch {epoch}"));
     }
     let pretty = f.lus("dump -f json-pretty");
     assert!(pretty.data().starts_with("{\n    \"epoch\": 3,\n    \"fsid\": "), "{pretty:?}");
@@ -200,12 +200,12 @@ fn history() {
 fn images_are_created_and_removed() {
     let f = Fixture::new();
     let image = format!("{IMAGES}/{}", unique("image"));
-    let said =
+    let output =
         f.lus(&format!("lu create {image} 64M --block-size 4096 --serial abc --vendor ACME --product Disk"));
-    assert_eq!(said.sentence(), format!("logical unit '{image}' created\n{NO_DAEMON}"));
+    assert_eq!(output.message(), format!("logical unit '{image}' created\n{NO_DAEMON}"));
     assert!(rbd(&format!("info {image}")).contains("exclusive-lock"));
     let again = f.lus(&format!("lu create {image} 64M --block-size 4096"));
-    assert_eq!(again.sentence(), format!("logical unit '{image}' already exists\n{NO_DAEMON}"));
+    assert_eq!(again.message(), format!("logical unit '{image}' already exists\n{NO_DAEMON}"));
     assert!(f.lus(&format!("lu create {image} 64M")).failure(17).contains("another block size"));
     assert!(
         f.lus(&format!("lu create {image} 65M --block-size 4096")).failure(17).contains("a size of 64 MiB")
@@ -238,9 +238,9 @@ fn images_are_created_and_removed() {
     assert!(status.contains("HEALTH_ERR\n            1 logical unit has no owner that is up\n"), "{status}");
 
     let resized = f.lus(&format!("lu resize {image} 128M"));
-    assert_eq!(resized.sentence(), format!("logical unit '{image}' resized from 64 MiB to 128 MiB"));
+    assert_eq!(resized.message(), format!("logical unit '{image}' resized from 64 MiB to 128 MiB"));
     let same = f.lus(&format!("lu resize {image} 128M"));
-    assert_eq!(same.sentence(), format!("logical unit '{image}' already has a size of 128 MiB"));
+    assert_eq!(same.message(), format!("logical unit '{image}' already has a size of 128 MiB"));
     let shrunk = f.lus(&format!("lu resize {image} 32M"));
     assert!(shrunk.failure(1).contains("*PERMANENTLY DESTROY*"), "{shrunk:?}");
     assert!(
@@ -248,12 +248,12 @@ fn images_are_created_and_removed() {
             .failure(22)
             .contains("not a multiple of the block size 4096")
     );
-    f.lus(&format!("lu resize {image} 32M --yes-i-really-mean-it")).sentence();
+    f.lus(&format!("lu resize {image} 32M --yes-i-really-mean-it")).message();
     assert!(rbd(&format!("info {image}")).contains("size 32 MiB"));
 
     assert!(f.lus(&format!("lu rm {image}")).failure(1).starts_with("Error EPERM: WARNING: "));
     assert_eq!(
-        f.lus(&format!("lu rm {image} --keep-image")).sentence(),
+        f.lus(&format!("lu rm {image} --keep-image")).message(),
         format!("logical unit '{image}' removed")
     );
     assert!(rbd(&format!("info {image}")).contains("size 32 MiB"));
@@ -265,34 +265,34 @@ fn images_are_created_and_removed() {
     let added = f.lus(&format!("lu add {image}"));
     let start =
         format!("logical unit '{image}' added\n{NO_DAEMON}\nhosts see a new disk: before, it had the WWN ");
-    assert!(added.sentence().starts_with(&start), "{added:?}");
+    assert!(added.message().starts_with(&start), "{added:?}");
     let again = f.lus(&format!("lu add {image}"));
-    assert_eq!(again.sentence(), format!("logical unit '{image}' already exists\n{NO_DAEMON}"));
+    assert_eq!(again.message(), format!("logical unit '{image}' already exists\n{NO_DAEMON}"));
     let removed = f.lus(&format!("lu rm {image} --yes-i-really-mean-it"));
-    assert_eq!(removed.sentence(), format!("logical unit '{image}' removed"));
+    assert_eq!(removed.message(), format!("logical unit '{image}' removed"));
     assert_eq!(run(Command::new("rbd").args(["info", &image])).code, 2);
     assert_eq!(f.lus("lu ls -f json").data(), "[]\n");
 }
 
 #[test]
-fn volatile_units() {
+fn ram_disks_are_created_resized_and_removed() {
     let f = Fixture::new();
-    f.lus("lu create ram:x 64M").sentence();
-    assert!(f.lus("lu create ram:x 64M").sentence().starts_with("logical unit 'ram:x' already exists"));
+    f.lus("lu create ram:x 64M").message();
+    assert!(f.lus("lu create ram:x 64M").message().starts_with("logical unit 'ram:x' already exists"));
     assert!(f.lus("lu create ram:x 65M").failure(17).contains("another size"));
     assert!(f.lus("lu add ram:y").failure(22).contains("lus lu create ram:y SIZE"));
     assert!(f.lus("lu create ram:y 513B").failure(22).contains("not a multiple of the block size 512"));
-    f.lus("lu resize ram:x 128M").sentence();
+    f.lus("lu resize ram:x 128M").message();
     assert!(f.lus("lu resize ram:x 64M").failure(1).contains("it has 128 MiB"));
     let info = f.lus("lu info ram:x -f json").json();
     assert_eq!((&info["size_bytes"], &info["image"]), (&json!(128 << 20), &json!(null)));
-    f.lus("lu rm ram:x --yes-i-really-mean-it").sentence();
+    f.lus("lu rm ram:x --yes-i-really-mean-it").message();
 }
 
 #[test]
-fn identities_are_one_units_own() {
+fn duplicate_or_invalid_disk_identities_are_refused() {
     let f = Fixture::new();
-    f.lus("lu create null:a 1G --wwn 600144F0A1B2C3D4E5F60718293A4B5C --serial 1").sentence();
+    f.lus("lu create null:a 1G --wwn 600144F0A1B2C3D4E5F60718293A4B5C --serial 1").message();
     let info = f.lus("lu info null:a -f json").json();
     assert_eq!(info["wwn"], "600144f0a1b2c3d4e5f60718293a4b5c");
     assert!(
@@ -321,8 +321,8 @@ fn images_that_cannot_be_served_are_refused() {
         )
     );
     rbd(&format!("feature enable {image} exclusive-lock"));
-    assert!(f.lus(&format!("lu add {image} --block-size 4096")).sentence().contains("added"));
-    f.lus(&format!("lu rm {image} --keep-image")).sentence();
+    assert!(f.lus(&format!("lu add {image} --block-size 4096")).message().contains("added"));
+    f.lus(&format!("lu rm {image} --keep-image")).message();
     rbd(&format!("resize --size 33554944B --allow-shrink {image}"));
     assert!(f.lus(&format!("lu add {image} --block-size 4096")).failure(22).contains("not a multiple"));
     rbd(&format!("rm {image} --no-progress"));
@@ -331,9 +331,9 @@ fn images_that_cannot_be_served_are_refused() {
     let unknown = "Error ENOENT: unrecognized pool 'nosuchpool'; create it with: ceph osd pool create nosuchpool && rbd pool init nosuchpool";
     assert_eq!(f.lus("lu add nosuchpool/x").failure(2), unknown);
     assert_eq!(f.lus("lu create nosuchpool/x 1G").failure(2), unknown);
-    let said = f.lus(&format!("lu create {IMAGES}/nosuchns/x 64M"));
+    let output = f.lus(&format!("lu create {IMAGES}/nosuchns/x 64M"));
     assert_eq!(
-        said.failure(2),
+        output.failure(2),
         format!(
             "Error ENOENT: no namespace 'nosuchns' in pool '{IMAGES}'; create it with: rbd namespace create {IMAGES}/nosuchns"
         )
@@ -341,13 +341,13 @@ fn images_that_cannot_be_served_are_refused() {
 }
 
 #[test]
-fn namespaces() {
+fn lu_can_be_created_and_removed_in_an_rbd_namespace() {
     let f = Fixture::new();
     let namespace = format!("{IMAGES}/{}", unique("ns"));
     rbd(&format!("namespace create {namespace}"));
-    f.lus(&format!("lu create {namespace}/x 64M")).sentence();
+    f.lus(&format!("lu create {namespace}/x 64M")).message();
     assert_eq!(f.lus("lu ls -f json").json()[0]["size_bytes"], 64 << 20);
-    f.lus(&format!("lu rm {namespace}/x --yes-i-really-mean-it")).sentence();
+    f.lus(&format!("lu rm {namespace}/x --yes-i-really-mean-it")).message();
     rbd(&format!("namespace remove {namespace}"));
 }
 
@@ -361,10 +361,10 @@ fn mirror_copies_are_refused() {
     rbd(&format!("create --size 64M {pool}/x"));
     rbd(&format!("mirror image enable {pool}/x snapshot"));
     rbd(&format!("mirror image demote {pool}/x"));
-    let said = f.lus(&format!("lu add {pool}/x"));
-    assert!(said.failure(30).ends_with(&format!("rbd mirror image promote {pool}/x")), "{said:?}");
+    let output = f.lus(&format!("lu add {pool}/x"));
+    assert!(output.failure(30).ends_with(&format!("rbd mirror image promote {pool}/x")), "{output:?}");
     rbd(&format!("mirror image promote {pool}/x"));
-    f.lus(&format!("lu add {pool}/x")).sentence();
+    f.lus(&format!("lu add {pool}/x")).message();
     assert_eq!(f.lus(&format!("lu info {pool}/x -f json")).json()["image"]["mirroring"], "primary");
     rbd(&format!("rm {pool}/x --no-progress"));
     let delete = json!({"prefix": "osd pool delete", "pool": pool, "pool2": pool, "yes_i_really_really_mean_it": true});
@@ -375,36 +375,36 @@ fn mirror_copies_are_refused() {
 }
 
 #[test]
-fn snapshots_keep_an_image() {
+fn image_with_snapshots_is_not_removed() {
     let f = Fixture::new();
     let image = format!("{IMAGES}/{}", unique("snap"));
-    f.lus(&format!("lu create {image} 64M")).sentence();
+    f.lus(&format!("lu create {image} 64M")).message();
     rbd(&format!("snap create {image}@one --no-progress"));
-    let said = f.lus(&format!("lu rm {image} --yes-i-really-mean-it"));
-    assert!(said.failure(39).contains(&format!("lus lu snap purge {image}")), "{said:?}");
+    let output = f.lus(&format!("lu rm {image} --yes-i-really-mean-it"));
+    assert!(output.failure(39).contains(&format!("lus lu snap purge {image}")), "{output:?}");
     let info = f.lus(&format!("lu info {image} -f json")).json();
-    assert_ne!(info["state"], "released", "nothing was begun");
-    f.lus(&format!("lu snap purge {image}")).sentence();
-    f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).sentence();
+    assert_ne!(info["state"], "released", "the removal did not start");
+    f.lus(&format!("lu snap purge {image}")).message();
+    f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).message();
     assert_eq!(run(Command::new("rbd").args(["info", &image])).code, 2);
 }
 
 #[test]
-fn a_released_image_is_free_and_comes_back() {
+fn released_lu_is_reacquired_from_a_copy_with_the_same_identity() {
     let f = Fixture::new();
-    // A name is told as it is, whatever words are in it.
+    // The image name contains "added", to check that messages print names verbatim.
     let (image, new, other) = (
         format!("{IMAGES}/{}", unique("added")),
         format!("{IMAGES}/{}", unique("copy")),
         format!("{IMAGES}/{}", unique("other")),
     );
     let created = f.lus(&format!("lu create {image} 64M"));
-    assert_eq!(created.sentence(), format!("logical unit '{image}' created\n{NO_DAEMON}"));
+    assert_eq!(created.message(), format!("logical unit '{image}' created\n{NO_DAEMON}"));
     let info = |name: &str| f.lus(&format!("lu info {name} -f json")).json();
     let before = info(&image);
 
     assert_eq!(
-        f.lus(&format!("lu release {image}")).sentence(),
+        f.lus(&format!("lu release {image}")).message(),
         format!("logical unit '{image}' is released")
     );
     assert_eq!(info(&image)["state"], "released");
@@ -419,61 +419,61 @@ fn a_released_image_is_free_and_comes_back() {
     assert!(refused.failure(1).contains("looks like another disk"), "{refused:?}");
     assert_eq!(info(&image)["state"], "released", "nothing was changed");
     let back = f.lus(&format!("lu reacquire {image} --image {new}"));
-    assert_eq!(back.sentence(), format!("logical unit '{new}' is served again"));
+    assert_eq!(back.message(), format!("logical unit '{new}' is served again"));
     let after = info(&new);
     for key in ["id", "wwn", "serial", "size_bytes"] {
         assert_eq!(after[key], before[key], "{key}");
     }
     assert_eq!(after["state"], "unplaced");
-    assert_eq!(info(&image)["id"], before["id"], "the old name does, while nothing else has it");
+    assert_eq!(info(&image)["id"], before["id"], "the old name resolves until it is reused");
 
     let by_old_name = f.lus(&format!("lu rm {image} --yes-i-really-mean-it"));
     assert!(by_old_name.failure(2).contains(&format!("lus lu rm {new}")), "{by_old_name:?}");
-    f.lus(&format!("lu rm {new} --yes-i-really-mean-it")).sentence();
+    f.lus(&format!("lu rm {new} --yes-i-really-mean-it")).message();
     rbd(&format!("rm {other} --no-progress"));
     assert!(f.lus("lu release ram:x").failure(2).contains("no such logical unit"));
 }
 
 #[test]
-fn who_does_not_answer_does_not_keep_disks() {
+fn ok_to_stop_does_not_count_an_unresponsive_daemon() {
     let f = Fixture::new();
-    f.lus("lu create null:x 1G").sentence();
+    f.lus("lu create null:x 1G").message();
     f.register("a", "192.0.2.1:0/1", &[]);
     let (id, up_from) = f.register("b", "192.0.2.1:0/2", &[]);
-    f.lus("set nofailover").sentence();
-    let ask = || {
-        let said = f.lus("daemon ok-to-stop a -f json");
-        assert_eq!(said.code, 16, "{said:?}");
-        serde_json::from_str::<serde_json::Value>(&said.stdout).unwrap()["reasons"].clone()
+    f.lus("set nofailover").message();
+    let stop_reasons = || {
+        let output = f.lus("daemon ok-to-stop a -f json");
+        assert_eq!(output.code, 16, "{output:?}");
+        serde_json::from_str::<serde_json::Value>(&output.stdout).unwrap()["reasons"].clone()
     };
-    assert_eq!(ask(), json!(["no other daemon is up and in", "lus.b does not answer"]));
+    assert_eq!(stop_reasons(), json!(["no other daemon is up and in", "lus.b does not answer"]));
     let options = WatchOptions { name: Some(InstanceKey { id, up_from }), ..WatchOptions::default() };
     let _watch = f.runtime.block_on(MapWatch::start(f.store(), options)).unwrap();
-    // It is only new, as every daemon of this test.
+    // b now responds. The only remaining obstacle is its recent start.
     assert_eq!(
-        ask(),
+        stop_reasons(),
         json!(["lus.b has been up for less than 30 s, and hosts may not have reconnected to it; wait"])
     );
 }
 
 #[test]
-fn a_removal_goes_on_where_it_was_left() {
+fn interrupted_removal_can_be_repeated() {
     let f = Fixture::new();
     let image = format!("{IMAGES}/{}", unique("half"));
-    f.lus(&format!("lu create {image} 64M")).sentence();
-    // As far as an interrupted removal may have come: the image is in the trash, or gone.
-    f.lus(&format!("lu release {image}")).sentence();
+    f.lus(&format!("lu create {image} 64M")).message();
+    // An interrupted removal leaves the image either in the trash or deleted.
+    f.lus(&format!("lu release {image}")).message();
     rbd(&format!("trash mv {image}"));
-    f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).sentence();
+    f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).message();
     assert!(!rbd(&format!("trash ls --all {IMAGES}")).contains("half"));
-    f.lus(&format!("lu create {image} 64M")).sentence();
+    f.lus(&format!("lu create {image} 64M")).message();
     rbd(&format!("rm {image} --no-progress"));
-    f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).sentence();
+    f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).message();
     assert_eq!(f.lus("lu ls -f json").data(), "[]\n");
 }
 
 #[test]
-fn caps_of_the_daemons_are_looked_at() {
+fn lu_create_is_refused_until_daemons_have_caps_for_the_pool() {
     let f = Fixture::new();
     let id = unique("caps");
     let entity = format!("client.lus.{id}");
@@ -483,9 +483,9 @@ fn caps_of_the_daemons_are_looked_at() {
     );
     f.register(&id, "192.0.2.1:0/1", &[]);
     let image = format!("{IMAGES}/{}", unique("caps"));
-    let said = f.lus(&format!("lu create {image} 64M"));
+    let output = f.lus(&format!("lu create {image} 64M"));
     assert_eq!(
-        said.failure(13),
+        output.failure(13),
         format!(
             "Error EACCES: the capabilities of {entity} do not reach pool '{IMAGES}'; allow it with:\n    \
              lus --lus-pool {} daemon auth {id} --pool {IMAGES}\n\
@@ -494,31 +494,28 @@ fn caps_of_the_daemons_are_looked_at() {
         )
     );
     assert_eq!(run(Command::new("rbd").args(["info", &image])).code, 2, "no image was created");
-    let said = f.lus(&format!("daemon auth {id} --pool {IMAGES} -o -"));
-    assert!(said.data().starts_with(&format!("[{entity}]\n\tkey = ")), "{said:?}");
-    assert_eq!(
-        f.lus(&format!("lu create {image} 64M")).sentence(),
-        format!("logical unit '{image}' created")
-    );
-    f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).sentence();
+    let output = f.lus(&format!("daemon auth {id} --pool {IMAGES} -o -"));
+    assert!(output.data().starts_with(&format!("[{entity}]\n\tkey = ")), "{output:?}");
+    assert_eq!(f.lus(&format!("lu create {image} 64M")).message(), format!("logical unit '{image}' created"));
+    f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).message();
     f.mon(json!({"prefix": "auth rm", "entity": entity}));
 }
 
 #[test]
-fn init_makes_all_that_a_map_needs_once() {
+fn init_creates_the_pool_and_the_map_idempotently() {
     let f = Fixture::without_pool();
-    // A name with a dot in front: the monitors refuse such ones in silence where nobody means it.
+    // The monitors silently refuse a pool name with a leading dot unless the request confirms it.
     let pool = format!(".{}", f.map_pool);
     let lus = |line: &str| {
         run(Command::new(env!("CARGO_BIN_EXE_lus")).args(["--lus-pool", &pool]).args(line.split_whitespace()))
     };
-    let said = lus("init");
-    assert!(said.sentence().starts_with(&format!("pool '{pool}' created\nLUS map created\n")), "{said:?}");
+    let output = lus("init");
+    assert!(output.message().starts_with(&format!("pool '{pool}' created\nLUS map created\n")), "{output:?}");
     assert_eq!(lus("target ls -f json").data(), "[]\n");
-    lus(&format!("target create {TARGET}")).sentence();
+    lus(&format!("target create {TARGET}")).message();
     let again = lus("init");
     assert!(
-        again.sentence().starts_with(&format!("pool '{pool}' already exists\nthe LUS map already exists")),
+        again.message().starts_with(&format!("pool '{pool}' already exists\nthe LUS map already exists")),
         "{again:?}"
     );
     assert_eq!(lus("target ls -f json").json().as_array().unwrap().len(), 1);
@@ -528,7 +525,7 @@ fn init_makes_all_that_a_map_needs_once() {
 }
 
 #[test]
-fn a_daemon_gets_a_user_that_reaches_all_units() {
+fn daemon_auth_grants_access_to_image_data_and_parent_pools() {
     let f = Fixture::new();
     let (id, name) = (unique("auth"), unique("clone"));
     let keyring = std::env::temp_dir().join(format!("lus-{id}")).join("keyring");
@@ -552,7 +549,7 @@ fn a_daemon_gets_a_user_that_reaches_all_units() {
     rbd(&format!(
         "clone --rbd-default-clone-format 2 --data-pool {data} {parents}/{name}@one {clones}/{name}"
     ));
-    f.lus(&format!("lu add {clones}/{name}")).sentence();
+    f.lus(&format!("lu add {clones}/{name}")).message();
     let wider = auth("")["caps"].clone();
     let osd = wider["osd"].as_str().unwrap();
     assert!(osd.starts_with(caps["osd"].as_str().unwrap()), "nothing is taken away: {wider}");
@@ -561,14 +558,14 @@ fn a_daemon_gets_a_user_that_reaches_all_units() {
     {
         assert!(osd.contains(&format!("profile {grant}")), "{grant}: {wider}");
     }
-    assert_eq!(auth("")["caps"], wider, "done once");
+    assert_eq!(auth("")["caps"], wider, "a repeat changes nothing");
     assert_eq!(std::fs::read_to_string(&keyring).unwrap(), text, "the key stays");
     // With that user the clone can be read and written.
     let user = ["--id", &format!("lus.{id}"), "--keyring", keyring.to_str().unwrap()].map(str::to_owned);
     let bench =
         ["bench", "--io-type", "rw", "--io-total", "1M", &format!("{clones}/{name}")].map(str::to_owned);
-    let said = run(Command::new("rbd").args(user).args(bench));
-    assert_eq!(said.code, 0, "{said:?}");
+    let output = run(Command::new("rbd").args(user).args(bench));
+    assert_eq!(output.code, 0, "{output:?}");
 
     assert!(
         f.lus(&format!("daemon auth {id} --pool nosuch")).failure(2).contains("unrecognized pool 'nosuch'")
@@ -581,16 +578,16 @@ fn a_daemon_gets_a_user_that_reaches_all_units() {
 }
 
 #[test]
-fn states_and_holders() {
+fn lu_info_shows_state_and_lock_holder_as_they_change() {
     let f = Fixture::new();
     let image = format!("{IMAGES}/{}", unique("held"));
-    f.lus(&format!("lu create {image} 64M")).sentence();
+    f.lus(&format!("lu create {image} 64M")).message();
     let info = || f.lus(&format!("lu info {image} -f json")).json();
     let id: LuId = info()["id"].as_str().unwrap().parse().unwrap();
     assert_eq!(info()["state"], "unplaced");
 
-    let player = play(&f, &image);
-    let addr = player.addr.clone();
+    let lock_holder = lock_image(&f, &image);
+    let addr = lock_holder.addr.clone();
     let held = info();
     assert_eq!(
         (&held["lockers"][0]["addr"], &held["lockers"][0]["daemon"]),
@@ -601,9 +598,9 @@ fn states_and_holders() {
     let busy = f.lus(&format!("lu rm {image} --yes-i-really-mean-it"));
     assert!(busy.failure(16).contains("is in use by FOREIGN client"), "{busy:?}");
     assert_eq!(f.lus("lu ls -f json").json().as_array().unwrap().len(), 1, "it is still in the map");
-    f.lus(&format!("lu rm {image} --keep-image")).sentence();
+    f.lus(&format!("lu rm {image} --keep-image")).message();
     let added = f.lus(&format!("lu add {image}"));
-    assert!(added.sentence().contains(&format!("image {image} is in use by FOREIGN client")), "{added:?}");
+    assert!(added.message().contains(&format!("image {image} is in use by FOREIGN client")), "{added:?}");
     let id_before = id;
     let id: LuId = info()["id"].as_str().unwrap().parse().unwrap();
     assert_ne!(id, id_before);
@@ -624,7 +621,7 @@ fn states_and_holders() {
     assert_eq!(
         (&held["state"], &held["record"]["lu_epoch"]),
         (&json!("silent"), &json!(1)),
-        "nobody answers"
+        "no daemon responds"
     );
     assert!(f.lus("lu ls").data().contains("lus.z  silent"));
     f.lead(&(daemon.clone(), up_from));
@@ -633,7 +630,7 @@ fn states_and_holders() {
     let silent = "HEALTH_WARN\n            1 daemon does not answer\n    map:";
     assert!(status.data().contains(silent), "{status:?}");
     let resized = f.lus(&format!("lu resize {image} 96M"));
-    assert_eq!(resized.sentence(), format!("logical unit '{image}' resized from 64 MiB to 96 MiB"));
+    assert_eq!(resized.message(), format!("logical unit '{image}' resized from 64 MiB to 96 MiB"));
 
     f.register("z", "192.0.2.1:0/2", &[]);
     assert_eq!(info()["state"], "lost");
@@ -642,12 +639,12 @@ fn states_and_holders() {
     f.runtime.block_on(f.records().transition(&id, |record| record.take_over(&next, &fenced))).unwrap();
     assert_eq!(info()["record"]["lu_epoch"], 2);
 
-    let Player { cluster, image: handle, .. } = player;
+    let LockHolder { cluster, image: handle, .. } = lock_holder;
     f.runtime.block_on(async {
         handle.close().await.unwrap();
         cluster.shutdown().await;
     });
-    f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).sentence();
+    f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).message();
     assert!(f.runtime.block_on(f.records().read(&id)).unwrap().is_none(), "the record is gone with the unit");
 }
 
@@ -655,66 +652,66 @@ fn states_and_holders() {
 fn removal_waits_for_the_daemon() {
     let f = Fixture::new();
     let image = format!("{IMAGES}/{}", unique("wait"));
-    f.lus(&format!("lu create {image} 64M")).sentence();
+    f.lus(&format!("lu create {image} 64M")).message();
     let id: LuId = f.lus(&format!("lu info {image} -f json")).json()["id"].as_str().unwrap().parse().unwrap();
-    let Player { cluster, image: handle, addr } = play(&f, &image);
+    let LockHolder { cluster, image: handle, addr } = lock_image(&f, &image);
     let (daemon, up_from) = f.register("z", "192.0.2.1:0/1", std::slice::from_ref(&addr));
     let holder = Holder { daemon, up_from, addr };
     f.runtime.block_on(f.records().transition(&id, |record| record.claim(&holder))).unwrap();
 
     f.lead(&(holder.daemon.clone(), up_from));
-    const HOLDS_ON: Duration = Duration::from_secs(2);
+    const RELEASE_DELAY: Duration = Duration::from_secs(2);
     let (store, records) = (f.store(), f.records());
     let watch = f.runtime.block_on(MapWatch::start(store, WatchOptions::default())).unwrap();
     assert!(f.lus("-s").data().contains("HEALTH_OK"));
-    let letting_go = f.runtime.spawn(async move {
+    let releasing = f.runtime.spawn(async move {
         let mut maps = watch.maps();
         maps.wait_for(|map| map.lu(&id).is_none_or(|lu| lu.released)).await.unwrap();
-        tokio::time::sleep(HOLDS_ON).await;
+        tokio::time::sleep(RELEASE_DELAY).await;
         records.transition(&id, |record| record.release(&holder)).await.unwrap();
         handle.close().await.unwrap();
         cluster.shutdown().await;
     });
     let began = Instant::now();
-    let said = f.lus(&format!("lu rm {image} --yes-i-really-mean-it"));
-    assert_eq!(said.sentence(), format!("logical unit '{image}' removed"));
-    assert!(began.elapsed() >= HOLDS_ON, "it waited");
-    f.runtime.block_on(letting_go).unwrap();
+    let output = f.lus(&format!("lu rm {image} --yes-i-really-mean-it"));
+    assert_eq!(output.message(), format!("logical unit '{image}' removed"));
+    assert!(began.elapsed() >= RELEASE_DELAY, "it waited");
+    f.runtime.block_on(releasing).unwrap();
     assert_eq!(run(Command::new("rbd").args(["info", &image])).code, 2);
     assert!(f.runtime.block_on(f.records().read(&id)).unwrap().is_none());
 }
 
 #[test]
-fn removal_outlasts_a_holder_that_nobody_hears() {
+fn removal_waits_for_an_unresponsive_holder_to_close_the_image() {
     let f = Fixture::new();
     let image = format!("{IMAGES}/{}", unique("silent"));
-    f.lus(&format!("lu create {image} 64M")).sentence();
+    f.lus(&format!("lu create {image} 64M")).message();
     let id: LuId = f.lus(&format!("lu info {image} -f json")).json()["id"].as_str().unwrap().parse().unwrap();
-    let Player { cluster, image: handle, addr } = play(&f, &image);
+    let LockHolder { cluster, image: handle, addr } = lock_image(&f, &image);
     let (daemon, up_from) = f.register("z", "192.0.2.1:0/1", std::slice::from_ref(&addr));
     let holder = Holder { daemon, up_from, addr };
     f.runtime.block_on(f.records().transition(&id, |record| record.claim(&holder))).unwrap();
-    // It holds on for a while, as the image's watch of a dead client does.
-    let letting_go = f.runtime.spawn(async move {
+    // Keep the image open for a while, like the lingering watch of a dead client.
+    let releasing = f.runtime.spawn(async move {
         tokio::time::sleep(Duration::from_secs(3)).await;
         handle.close().await.unwrap();
         cluster.shutdown().await;
     });
-    f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).sentence();
-    f.runtime.block_on(letting_go).unwrap();
+    f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).message();
+    f.runtime.block_on(releasing).unwrap();
     assert_eq!(run(Command::new("rbd").args(["info", &image])).code, 2);
 }
 
 #[test]
 fn many_commands_at_once_all_succeed() {
     let f = Fixture::new();
-    f.lus(&format!("target create {TARGET}")).sentence();
+    f.lus(&format!("target create {TARGET}")).message();
     std::thread::scope(|scope| {
         for n in 0..8 {
             let f = &f;
             scope.spawn(move || {
-                f.lus(&format!("lu create null:{n} 1G")).sentence();
-                f.lus(&format!("lun map {TARGET} null:{n}")).sentence();
+                f.lus(&format!("lu create null:{n} 1G")).message();
+                f.lus(&format!("lun map {TARGET} null:{n}")).message();
             });
         }
     });
@@ -724,7 +721,7 @@ fn many_commands_at_once_all_succeed() {
 }
 
 #[test]
-fn ways_to_connect() {
+fn connection_options_work_and_connection_errors_are_reported() {
     let f = Fixture::new();
     let exe = env!("CARGO_BIN_EXE_lus");
     let conf = std::env::var("CEPH_CONF").unwrap();
@@ -751,11 +748,13 @@ fn ways_to_connect() {
     let stranger = run(bare().args(["-c", &conf, "-k", &keyring, "--id", "nosuch", "target", "ls"]));
     assert!(stranger.code != 0 && stranger.stderr.starts_with("Error E"), "{stranger:?}");
     let began = Instant::now();
-    let nobody = tempfile_conf("mon_host = 127.0.0.1:1\nfsid = 00000000-0000-0000-0000-000000000001\n");
-    let lost = run(bare().args(["-c", &nobody, "-k", &keyring, "--connect-timeout", "2", "target", "ls"]));
+    let unreachable_conf =
+        tempfile_conf("mon_host = 127.0.0.1:1\nfsid = 00000000-0000-0000-0000-000000000001\n");
+    let lost =
+        run(bare().args(["-c", &unreachable_conf, "-k", &keyring, "--connect-timeout", "2", "target", "ls"]));
     assert!(lost.failure(110).contains("no monitor answered"), "{lost:?}");
     assert!(began.elapsed() < Duration::from_secs(120), "librados alone would try for 300 s");
-    let _ = std::fs::remove_file(nobody);
+    let _ = std::fs::remove_file(unreachable_conf);
 }
 
 fn tempfile_conf(global: &str) -> String {

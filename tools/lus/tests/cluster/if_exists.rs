@@ -9,7 +9,7 @@ const TARGET: &str = "iqn.2026-11.com.example:store";
 const HOST: &str = "iqn.2026-11.com.example:web";
 
 #[test]
-fn only_a_missing_object_is_forgiven() {
+fn if_exists_ignores_only_a_missing_object() {
     let f = Fixture::new();
     let disk = format!("{IMAGES}/{}", unique("disk"));
     for line in [
@@ -20,16 +20,16 @@ fn only_a_missing_object_is_forgiven() {
         format!("lu snap create {disk} monday"),
         format!("lun map {TARGET} {disk}"),
     ] {
-        f.lus(&line).sentence();
+        f.lus(&line).message();
     }
     f.lus(&format!("target rm {TARGET} --if-exists")).failure(EBUSY);
 
     let removes = |line: String| {
         let first = f.lus(&format!("{line} --if-exists"));
-        assert!(!first.sentence().contains("nothing to do"), "{line}: {first:?}");
+        assert!(!first.message().contains("nothing to do"), "{line}: {first:?}");
         f.lus(&line).failure(ENOENT);
         let again = f.lus(&format!("{line} --if-exists"));
-        assert!(again.sentence().ends_with("nothing to do"), "{line}: {again:?}");
+        assert!(again.message().ends_with("nothing to do"), "{line}: {again:?}");
     };
     removes(format!("lun unmap {TARGET} {disk}"));
     removes(format!("lu snap rm {disk} monday"));
@@ -47,7 +47,7 @@ fn only_a_missing_object_is_forgiven() {
         format!("lu snap rm {disk} monday"),
     ] {
         f.lus(&line).failure(ENOENT);
-        f.lus(&format!("{line} --if-exists")).sentence();
+        f.lus(&format!("{line} --if-exists")).message();
     }
 }
 

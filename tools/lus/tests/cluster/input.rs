@@ -1,4 +1,4 @@
-//! Names and files as users have them.
+//! Tests with oversized files and nonstandard names.
 
 use serde_json::json;
 
@@ -11,10 +11,10 @@ fn configuration_files_have_a_size_limit() {
     let sparse = std::env::temp_dir().join(unique("large"));
     std::fs::File::create(&sparse).unwrap().set_len((4 << 20) + 1).unwrap();
     let files = ["/dev/zero", sparse.to_str().unwrap()];
-    let said = ["-c", "-k"].map(|option| files.map(|file| f.lus(&format!("{option} {file} target ls"))));
+    let output = ["-c", "-k"].map(|option| files.map(|file| f.lus(&format!("{option} {file} target ls"))));
     std::fs::remove_file(&sparse).unwrap();
-    for said in said.iter().flatten() {
-        assert!(said.failure(EFBIG).contains("at most 4 MiB"), "{said:?}");
+    for output in output.iter().flatten() {
+        assert!(output.failure(EFBIG).contains("at most 4 MiB"), "{output:?}");
     }
 }
 
@@ -41,8 +41,8 @@ fn an_import_keeps_names_and_block_sizes_and_reports_a_new_size() {
     std::fs::write(&file, config.to_string()).unwrap();
     let [first, again] = [(); 2].map(|()| f.lus(&format!("import lio {}", file.display())));
     std::fs::remove_file(&file).unwrap();
-    assert!(first.sentence().contains(&format!("changes: size of disk {user}")), "{first:?}");
-    assert!(again.sentence().contains("already imported"), "{again:?}");
+    assert!(first.message().contains(&format!("changes: size of disk {user}")), "{first:?}");
+    assert!(again.message().contains("already imported"), "{again:?}");
     for (image, bytes) in [(&user, 4096), (&kernel, 512)] {
         let lu = f.lus(&format!("lu info {image} -f json")).json();
         assert_eq!(

@@ -10,19 +10,19 @@ use std::path::Path;
 use lusd_ceph::Image;
 use serde_json::{Value, json};
 
-use crate::support::{Fixture, IMAGES, Said, rbd, run, unique};
+use crate::support::{CommandOutput, Fixture, IMAGES, rbd, run, unique};
 
 const STORE: &str = "iqn.2026-11.com.example:store";
 const WEB: &str = "iqn.1994-05.com.redhat:web";
 
-fn apply(f: &Fixture, dir: &Path, spec: &str, options: &str) -> Said {
+fn apply(f: &Fixture, dir: &Path, spec: &str, options: &str) -> CommandOutput {
     let path = dir.join("spec.yaml");
     std::fs::write(&path, spec).unwrap();
     f.lus(&format!("apply -i {} -f json {options}", path.display()))
 }
 
-fn changed(said: &Said) -> bool {
-    said.json()["changed"].as_bool().unwrap()
+fn changed(output: &CommandOutput) -> bool {
+    output.json()["changed"].as_bool().unwrap()
 }
 
 fn names<const N: usize>(kinds: [&str; N]) -> [String; N] {
@@ -72,7 +72,7 @@ fn an_export_gives_the_same_disks_on_an_empty_map() {
         format!("target create {STORE}"),
         format!("lun map {STORE} {plain} --lun 7 --read-only"),
     ] {
-        f.lus(&line).sentence();
+        f.lus(&line).message();
     }
     let spec = f.lus("export").data().to_owned();
     assert!(!changed(&apply(&f, dir.path(), &spec, "--prune")));
@@ -85,7 +85,7 @@ fn an_export_gives_the_same_disks_on_an_empty_map() {
         assert_eq!(values(&other), values(&f), "{key}");
     }
     assert!(changed(&apply(&other, dir.path(), "version: 1", "--prune")));
-    other.lus(&format!("lu restore {trashed}")).sentence();
+    other.lus(&format!("lu restore {trashed}")).message();
     for image in [plain, released, trashed] {
         rbd(&format!("rm {image} --no-progress"));
     }
@@ -136,6 +136,6 @@ fn an_interrupted_creation_can_be_repeated() {
     assert!(changed(&apply(&f, dir.path(), &spec, "")));
     assert!(!changed(&apply(&f, dir.path(), &spec, "")));
     for image in [finished, begun] {
-        f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).sentence();
+        f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).message();
     }
 }

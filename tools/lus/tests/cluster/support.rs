@@ -1,4 +1,4 @@
-//! What the tests of the whole program share: a map pool of its own for each, the program, its answer.
+//! Shared test helpers: a private map pool for each test, and functions that run commands and check their output.
 #![allow(dead_code, unreachable_pub)]
 
 use std::process::{Command, Stdio};
@@ -12,50 +12,50 @@ use lus_map_store::{MapStore, RecordStore};
 use lusd_ceph::{Cluster, ClusterOptions, Image, OpenMode, Pool};
 use serde_json::{Value, json};
 
-/// The pool of the images.
+/// The pool for test images.
 pub const IMAGES: &str = "rbd";
 
-/// A test's client is waited for so long when it ends.
+/// Timeout for shutting down a test's RADOS client.
 const SHUTDOWN_WAIT: Duration = Duration::from_secs(10);
 
-/// What the program said.
+/// The exit code and output of a command.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Said {
+pub struct CommandOutput {
     pub code: i32,
     pub stdout: String,
     pub stderr: String,
 }
 
-impl Said {
-    /// Succeeded, and this is its data.
+impl CommandOutput {
+    /// Asserts success and returns stdout.
     #[track_caller]
     pub fn data(&self) -> &str {
         assert_eq!(self.code, 0, "{self:?}");
         &self.stdout
     }
 
-    /// Succeeded without data, and this is its sentence.
+    /// Asserts success with empty stdout, and returns the message on stderr.
     #[track_caller]
-    pub fn sentence(&self) -> &str {
+    pub fn message(&self) -> &str {
         assert_eq!((self.code, self.stdout.as_str()), (0, ""), "{self:?}");
         self.stderr.trim_end()
     }
 
-    /// Failed without data, with this exit code, and this is its sentence.
+    /// Asserts exit code `code` with empty stdout, and returns the error on stderr.
     #[track_caller]
     pub fn failure(&self, code: i32) -> &str {
         assert_eq!((self.code, self.stdout.as_str()), (code, ""), "{self:?}");
         self.stderr.trim_end()
     }
 
-    /// Succeeded, and this is its data as JSON.
+    /// Asserts success and parses stdout as JSON.
     #[track_caller]
     pub fn json(&self) -> Value {
         serde_json::from_str(self.data()).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 }
 
-/// A cluster with a map pool of the test's own.
+/// A cluster connection with a private map pool.
 pub struct Fixture {
     pub runtime: tokio::runtime::Runtime,
     cluster: Option<Cluster>,
@@ -71,7 +71,7 @@ impl Fixture {
         fixture
     }
 
-    /// Connects and leaves the pool out.
+    /// Connects without creating the pool.
     pub fn without_pool() -> Self {
         assert!(
             std::env::var_os("CEPH_CONF").is_some(),
@@ -87,42 +87,45 @@ impl Fixture {
 
     /// The test's own client.
     pub fn cluster(&self) -> &Cluster {
-        self.cluster.as_ref().expect("it is there until the end")
+        self.cluster.as_ref().expect("the client exists until drop")
     }
 
     /// Sends a command to the monitors.
     pub fn mon(&self, command: Value) -> Vec<u8> {
-        self.runtime.block_on(self.cluster().mon_command(command.to_string())).expect("the monitors obey").0
+        self.runtime
+            .block_on(self.cluster().mon_command(command.to_string()))
+            .expect("the monitor command succeeds")
+            .0
     }
 
-    /// Runs the program with the words of `line`.
-    pub fn lus(&self, line: &str) -> Said {
+    /// Runs `lus` with the whitespace-separated arguments in `line`.
+    pub fn lus(&self, line: &str) -> CommandOutput {
         run(Command::new(env!("CARGO_BIN_EXE_lus"))
             .args(["--lus-pool", &self.map_pool])
             .args(line.split_whitespace()))
     }
 
-    /// The map's store, as another client sees it.
+    /// Opens the map store with the test's own client.
     pub fn store(&self) -> MapStore {
         let pool =
             self.runtime.block_on(self.cluster().pool(&self.map_pool, None)).expect("open the map's pool");
         MapStore::open(&pool)
     }
 
-    /// The records, as another client sees them.
+    /// Opens the LU record store with the test's own client.
     pub fn records(&self) -> RecordStore {
         RecordStore::new(self.store().objects())
     }
 
-    /// The pool of the images.
+    /// Opens the pool for test images.
     pub fn images(&self) -> Pool {
         self.runtime.block_on(self.cluster().pool(IMAGES, None)).expect("open the pool of the images")
     }
 
-    /// Puts a daemon into the map that has the RADOS clients `control` and `data`; returns its start.
+    /// Registers a daemon with the RADOS clients `control` and `data`. Returns its ID and `up_from` epoch.
     pub fn register(&self, id: &str, control: &str, data: &[ClientAddr]) -> (DaemonId, Epoch) {
         let id: DaemonId = id.parse().unwrap();
-        let ask = Register {
+        let request = Register {
             id: id.clone(),
             portals: vec!["192.0.2.1:3260".parse().unwrap()],
             hostname: "test".into(),
@@ -134,46 +137,47 @@ impl Fixture {
         let store = self.store();
         self.runtime.block_on(async {
             store.latest_or_create().await.unwrap();
-            let updated = store.update(|map, origin| register(map, origin, &ask)).await.unwrap();
+            let updated = store.update(|map, origin| register(map, origin, &request)).await.unwrap();
             (id.clone(), updated.map.daemon(&id).unwrap().up_from)
         })
     }
 }
 
 impl Fixture {
-    /// Enters a start of a daemon as the leader.
+    /// Records a daemon instance as the leader.
     pub fn lead(&self, (id, up_from): &(DaemonId, Epoch)) {
         let me = InstanceKey { id: id.clone(), up_from: *up_from };
         let store = self.store();
         self.runtime
             .block_on(store.update(|map, origin| leader::take(map, origin, &me)))
-            .expect("one that is up may lead");
+            .expect("a daemon that is up can become leader");
     }
 }
 
 impl Drop for Fixture {
     fn drop(&mut self) {
-        // Only where pools may be deleted; else the pool goes with the test cluster.
+        // If pool deletion is disabled, the pool remains until the test cluster is destroyed.
         let pool = &self.map_pool;
         let delete = json!({"prefix": "osd pool delete", "pool": pool, "pool2": pool, "yes_i_really_really_mean_it": true});
         let Some(cluster) = self.cluster.take() else { return };
         self.runtime.block_on(async {
             let _ = cluster.mon_command(delete.to_string()).await;
-            // Awaited: the process must not end while librados's threads run. A test that fails may still hold something.
+            // The process must not exit while librados threads run. The wait is bounded because a failed test may still hold
+            // handles.
             let _ = tokio::time::timeout(SHUTDOWN_WAIT, cluster.shutdown()).await;
         });
     }
 }
 
-/// A daemon's data client and what it holds, played by the test.
-pub struct Player {
+/// A RADOS client that holds an image's lock, standing in for a daemon or a foreign client.
+pub struct LockHolder {
     pub cluster: Cluster,
     pub image: Image,
     pub addr: ClientAddr,
 }
 
 /// Opens an image through a client of its own and takes its lock.
-pub fn play(f: &Fixture, image: &str) -> Player {
+pub fn lock_image(f: &Fixture, image: &str) -> LockHolder {
     f.runtime.block_on(async {
         let cluster = Cluster::connect(ClusterOptions::from_env().for_images()).await.unwrap();
         let addr = cluster.address().to_string().parse().unwrap();
@@ -181,13 +185,13 @@ pub fn play(f: &Fixture, image: &str) -> Player {
         let name = image.rsplit('/').next().unwrap();
         let image = Image::open(&pool, name, OpenMode::ReadWrite).await.unwrap();
         image.lock_acquire().await.unwrap();
-        Player { cluster, image, addr }
+        LockHolder { cluster, image, addr }
     })
 }
 
-/// Ends what was played; the client may be fenced.
-pub fn end(f: &Fixture, player: Player) {
-    let Player { cluster, image, .. } = player;
+/// Closes the image and shuts down its client, which may have been fenced.
+pub fn close_holder(f: &Fixture, lock_holder: LockHolder) {
+    let LockHolder { cluster, image, .. } = lock_holder;
     f.runtime.block_on(async {
         let _ = image.close().await;
         cluster.shutdown().await;
@@ -200,10 +204,10 @@ pub fn unique(kind: &str) -> String {
     format!("lus-cli-{kind}-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// Runs a program to its end.
-pub fn run(command: &mut Command) -> Said {
+/// Runs a command to completion and captures its output.
+pub fn run(command: &mut Command) -> CommandOutput {
     let output = command.stdin(Stdio::null()).output().expect("the program starts");
-    Said {
+    CommandOutput {
         code: output.status.code().expect("the program is not killed"),
         stdout: String::from_utf8(output.stdout).unwrap(),
         stderr: String::from_utf8(output.stderr).unwrap(),
@@ -213,7 +217,7 @@ pub fn run(command: &mut Command) -> Said {
 /// Runs Ceph's own `rbd`.
 #[track_caller]
 pub fn rbd(line: &str) -> String {
-    let said = run(Command::new("rbd").args(line.split_whitespace()));
-    assert_eq!(said.code, 0, "rbd {line}: {said:?}");
-    said.stdout
+    let result = run(Command::new("rbd").args(line.split_whitespace()));
+    assert_eq!(result.code, 0, "rbd {line}: {result:?}");
+    result.stdout
 }

@@ -1,4 +1,4 @@
-//! Daemons in and out, moves, takeovers, flags, events: the whole program against a real cluster, without any daemon.
+//! Tests of daemon administration, moves, takeovers, flags and events against a real cluster, without any daemon.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -7,23 +7,23 @@ use std::time::{Duration, Instant};
 use lus_map::{LusMap, Origin, change};
 use serde_json::json;
 
-use crate::support::{Fixture, IMAGES, end, play, unique};
+use crate::support::{Fixture, IMAGES, close_holder, lock_image, unique};
 
 #[test]
-fn flags_and_health() {
+fn flags_appear_in_status_and_health() {
     let f = Fixture::new();
     assert_eq!(f.lus("health").data(), "HEALTH_OK\n");
     assert_eq!(f.lus("health detail -f json").data(), "{\"status\":\"HEALTH_OK\",\"checks\":{}}\n");
     for word in ["set", "set", "unset", "unset"] {
-        assert_eq!(f.lus(&format!("{word} nomove")).sentence(), format!("nomove is {word}"));
+        assert_eq!(f.lus(&format!("{word} nomove")).message(), format!("nomove is {word}"));
     }
     assert!(
         f.lus("set nosuch")
             .failure(22)
             .starts_with("Invalid command: nosuch not in noout|nomove|nofailover\n")
     );
-    f.lus("set nofailover").sentence();
-    f.lus("set noout").sentence();
+    f.lus("set nofailover").message();
+    f.lus("set noout").message();
     let status = f.lus("-s").data().to_owned();
     assert!(status.contains("lusd: 0 daemons: 0 up\n          flags nofailover,noout\n"), "{status}");
     assert_eq!(f.lus("-s -f json").json()["lusmap"]["flags"], json!(["nofailover", "noout"]));
@@ -43,14 +43,14 @@ fn flags_and_health() {
 }
 
 #[test]
-fn daemons_come_and_go() {
+fn daemons_are_marked_in_and_out_drained_and_removed() {
     let f = Fixture::new();
     for line in ["daemon in a", "daemon out a", "daemon drain a", "daemon rm a"] {
         assert_eq!(f.lus(line).failure(2), "Error ENOENT: no such daemon lus.a", "{line}");
     }
     f.register("a", "192.0.2.1:0/1", &[]);
     for n in 0..6 {
-        f.lus(&format!("lu create null:{n} 1G")).sentence();
+        f.lus(&format!("lu create null:{n} 1G")).message();
     }
     let units = |id: &str| {
         let all = f.lus("daemon ls -f json").json();
@@ -62,28 +62,28 @@ fn daemons_come_and_go() {
         f.lus("daemon drain a").failure(16),
         "Error EBUSY: lus.a has 6 logical units, and no other daemon is up and in"
     );
-    assert_eq!(f.lus("daemon ls -f json").json()[0]["in"], true, "nothing of it was done");
+    assert_eq!(f.lus("daemon ls -f json").json()[0]["in"], true, "the refused drain changed nothing");
 
     let (b, b_up_from) = f.register("b", "192.0.2.1:0/2", &[]);
-    assert_eq!(f.lus("daemon out lus.a").sentence(), "lus.a is out");
-    assert_eq!(f.lus("daemon out a").sentence(), "lus.a is already out");
+    assert_eq!(f.lus("daemon out lus.a").message(), "lus.a is out");
+    assert_eq!(f.lus("daemon out a").message(), "lus.a is already out");
     assert!(f.lus("daemon ls").data().contains("a   up     out    6"));
     assert_eq!(
-        f.lus("daemon drain a").sentence(),
+        f.lus("daemon drain a").message(),
         "lus.a is out; handing over 6 logical units\nfollow the progress with: lus lu ls; lus events"
     );
     assert_eq!((units("a"), units("b")), (0, 6));
-    assert_eq!(f.lus("daemon drain a").sentence(), "lus.a is out and has no logical units");
-    f.lus("set nomove").sentence();
+    assert_eq!(f.lus("daemon drain a").message(), "lus.a is out and has no logical units");
+    f.lus("set nomove").message();
     assert_eq!(
-        f.lus("daemon out b").sentence(),
+        f.lus("daemon out b").message(),
         "lus.b is out\nflag nomove is set: the daemon keeps its 6 logical units"
     );
     assert_eq!(
-        f.lus("daemon in a").sentence(),
+        f.lus("daemon in a").message(),
         "lus.a is in\nflag nomove is set: no logical units will move to this daemon automatically"
     );
-    assert_eq!(f.lus("daemon in a").sentence(), "lus.a is already in");
+    assert_eq!(f.lus("daemon in a").message(), "lus.a is already in");
 
     assert_eq!(f.lus("daemon rm b").failure(16), "Error EBUSY: lus.b is up: stop it first");
     let store = f.store();
@@ -96,17 +96,17 @@ fn daemons_come_and_go() {
         "{refused:?}"
     );
     assert!(refused.stderr.contains("--yes-i-really-mean-it"), "{refused:?}");
-    assert_eq!(f.lus("daemon rm b --yes-i-really-mean-it").sentence(), "lus.b removed");
+    assert_eq!(f.lus("daemon rm b --yes-i-really-mean-it").message(), "lus.b removed");
     assert_eq!((units("a"), f.lus("daemon rm b").code), (6, 2));
     assert!(f.lus("daemon in .x").failure(22).starts_with("Invalid command: invalid daemon id '.x'"));
 }
 
 #[test]
-fn moves_and_pins() {
+fn lus_are_moved_pinned_and_unpinned() {
     let f = Fixture::new();
     f.register("a", "192.0.2.1:0/1", &[]);
-    f.lus("lu create null:x 1G").sentence();
-    f.lus("lu create ram:y 64M").sentence();
+    f.lus("lu create null:x 1G").message();
+    f.lus("lu create ram:y 64M").message();
     let (b, b_up_from) = f.register("b", "192.0.2.1:0/2", &[]);
     let info = |name: &str| f.lus(&format!("lu info {name} -f json")).json();
     let watch = |name: &str| format!("follow the progress with: lus lu info {name}; lus events");
@@ -114,10 +114,10 @@ fn moves_and_pins() {
     assert_eq!(info("null:x")["step"], "nobody holds it: lus.a is to open it");
 
     assert_eq!(
-        f.lus("lu move null:x lus.b").sentence(),
+        f.lus("lu move null:x lus.b").message(),
         format!("logical unit 'null:x' is moving to lus.b\n{}", watch("null:x"))
     );
-    assert_eq!(f.lus("lu move null:x b").sentence(), "logical unit 'null:x' is already placed on lus.b");
+    assert_eq!(f.lus("lu move null:x b").message(), "logical unit 'null:x' is already placed on lus.b");
     let refused = f.lus("lu move ram:y b");
     assert!(
         refused.failure(1).starts_with("Error EPERM: WARNING: logical unit ram:y keeps its data in the ")
@@ -125,7 +125,7 @@ fn moves_and_pins() {
     assert_eq!(info("ram:y")["placement"]["owner"], "a");
     assert!(
         f.lus("lu move ram:y b --yes-i-really-mean-it")
-            .sentence()
+            .message()
             .ends_with("the data in its previous owner's memory is lost")
     );
     assert!(f.lus("lu info null:x").data().contains("owner:       lus.b (up), since epoch 6, moved\n"));
@@ -133,10 +133,10 @@ fn moves_and_pins() {
     assert_eq!(f.lus("lu move null:z a").failure(2), "Error ENOENT: no such logical unit null:z");
 
     assert_eq!(
-        f.lus("lu pin null:x a").sentence(),
+        f.lus("lu pin null:x a").message(),
         format!("logical unit 'null:x' is pinned to lus.a\n{}", watch("null:x"))
     );
-    assert_eq!(f.lus("lu pin null:x").sentence(), "logical unit 'null:x' is pinned to lus.a");
+    assert_eq!(f.lus("lu pin null:x").message(), "logical unit 'null:x' is pinned to lus.a");
     assert_eq!(info("null:x")["placement"]["pin"], "a");
     assert!(f.lus("lu info null:x").data().contains(", pinned\n    pin:         lus.a\n"));
     assert_eq!(
@@ -144,15 +144,15 @@ fn moves_and_pins() {
         "Error EBUSY: logical unit null:x is pinned to lus.a; unpin it with: lus lu unpin null:x"
     );
     for _ in 0..2 {
-        assert_eq!(f.lus("lu unpin null:x").sentence(), "logical unit 'null:x' is not pinned");
+        assert_eq!(f.lus("lu unpin null:x").message(), "logical unit 'null:x' is not pinned");
     }
-    f.lus("daemon out b").sentence();
+    f.lus("daemon out b").message();
     assert_eq!(
         f.lus("lu move null:x b").failure(112),
         "Error EHOSTDOWN: lus.b is out and cannot own logical units; mark it in with: lus daemon in b"
     );
     assert_eq!(
-        f.lus("lu pin null:x b").sentence(),
+        f.lus("lu pin null:x b").message(),
         "logical unit 'null:x' is pinned to lus.b\nit goes there when that daemon is up and in"
     );
     let store = f.store();
@@ -166,17 +166,17 @@ fn moves_and_pins() {
 }
 
 #[test]
-fn what_happened() {
+fn events_lists_and_follows_map_changes() {
     let f = Fixture::new();
     assert_eq!((f.lus("events").data(), f.lus("events -f json").data()), ("", "[]\n"));
     f.register("a", "192.0.2.1:0/1", &[]);
     let b = f.register("b", "192.0.2.1:0/2", &[]);
-    f.lus("lu create null:x 1G").sentence();
+    f.lus("lu create null:x 1G").message();
     let owner = f.lus("lu info null:x -f json").json()["placement"]["owner"].as_str().unwrap().to_owned();
     let other = if owner == "a" { "b" } else { "a" };
-    f.lus(&format!("lu move null:x {other}")).sentence();
+    f.lus(&format!("lu move null:x {other}")).message();
     f.lead(&b);
-    // All but what was configured.
+    // The kinds of all events except configuration changes.
     let kinds = || -> Vec<String> {
         let all = f.lus("events 500 -f json").json();
         let kinds = all.as_array().unwrap().iter().map(|event| event["kind"].as_str().unwrap().to_owned());
@@ -199,7 +199,7 @@ fn what_happened() {
         "{line}"
     );
 
-    // More epochs than are read together.
+    // Create more epochs than one read returns.
     for n in 0..70 {
         let target = format!("iqn.2026-11.io.lus:{n}").parse().unwrap();
         let store = f.store();
@@ -217,35 +217,35 @@ fn what_happened() {
     let mut lines = BufReader::new(follower.stdout.take().unwrap()).lines();
     let mut next = || serde_json::from_str::<serde_json::Value>(&lines.next().unwrap().unwrap()).unwrap();
     assert_eq!(next()["kind"], "config");
-    f.lus("set nomove").sentence();
+    f.lus("set nomove").message();
     let flag = next();
     assert_eq!(
         (&flag["kind"], &flag["subject"], &flag["reason"]),
         (&json!("flag"), &json!("nomove"), &json!("set"))
     );
     drop(lines);
-    // It ends when it has something to say and nobody reads it.
-    f.lus("unset nomove").sentence();
+    // The command exits on its next write to the closed pipe.
+    f.lus("unset nomove").message();
     assert_eq!(follower.wait().unwrap().code(), Some(0));
 }
 
 #[test]
-fn a_foreign_holder_is_fenced_when_told_to() {
+fn takeover_fences_a_foreign_holder_only_with_confirmation() {
     let f = Fixture::new();
     let image = format!("{IMAGES}/{}", unique("foreign"));
-    f.lus(&format!("lu create {image} 64M")).sentence();
-    f.lus("lu create null:x 64M").sentence();
+    f.lus(&format!("lu create {image} 64M")).message();
+    f.lus("lu create null:x 64M").message();
     let takeover = |flag: &str| f.lus(&format!("lu takeover {image}{flag}"));
     let really = || takeover(" --yes-i-really-mean-it");
     assert_eq!(f.lus("lu takeover rbd/nosuch").failure(2), "Error ENOENT: no such logical unit rbd/nosuch");
     assert!(f.lus("lu takeover null:x").failure(22).contains("has no image"));
     assert_eq!(
-        really().sentence(),
+        really().message(),
         format!("logical unit '{image}' is locked by nobody: nothing to take over")
     );
 
-    let player = play(&f, &image);
-    let addr = player.addr.as_str().to_owned();
+    let lock_holder = lock_image(&f, &image);
+    let addr = lock_holder.addr.as_str().to_owned();
     let blocklist = || f.mon(json!({"prefix": "osd blocklist ls", "format": "json"}));
     let listed = || String::from_utf8(blocklist()).unwrap().contains(&format!("\"{addr}\""));
     let warning = takeover("").failure(1).to_owned();
@@ -255,8 +255,8 @@ fn a_foreign_holder_is_fenced_when_told_to() {
         )) && warning.contains(&format!("({addr})")),
         "{warning}"
     );
-    assert!(!listed(), "nobody is fenced");
-    assert!(f.runtime.block_on(player.image.is_lock_owner()).unwrap());
+    assert!(!listed(), "the client is not fenced");
+    assert!(f.runtime.block_on(lock_holder.image.is_lock_owner()).unwrap());
     let step = || f.lus(&format!("lu info {image} -f json")).json()["step"].as_str().unwrap().to_owned();
     assert!(step().starts_with("no daemon is available"), "{}", step());
     let a = f.register("a", "192.0.2.1:0/1", &[]);
@@ -269,60 +269,60 @@ fn a_foreign_holder_is_fenced_when_told_to() {
         "{health}"
     );
 
-    let said = really().sentence().to_owned();
+    let output = really().message().to_owned();
     assert!(
-        said.contains(&format!("({addr}) is on the blocklist now\nlus.a takes logical unit '{image}'")),
-        "{said}"
+        output.contains(&format!("({addr}) is on the blocklist now\nlus.a takes logical unit '{image}'")),
+        "{output}"
     );
     assert!(listed());
-    let told = f.lus("events 1 -f json").json()[0].clone();
-    assert_eq!((&told["kind"], &told["subject"]), (&json!("fence"), &json!(addr)));
-    assert!(told["who"].as_str().unwrap().starts_with("client.admin "), "{told}");
-    let reason = told["reason"].as_str().unwrap();
+    let fence_event = f.lus("events 1 -f json").json()[0].clone();
+    assert_eq!((&fence_event["kind"], &fence_event["subject"]), (&json!("fence"), &json!(addr)));
+    assert!(fence_event["who"].as_str().unwrap().starts_with("client.admin "), "{fence_event}");
+    let reason = fence_event["reason"].as_str().unwrap();
     assert!(reason.ends_with(&format!(", not of LUS, had the lock of {image}: taken over")), "{reason}");
-    // The OSD refuses it from the moment on at which it has that OSD map itself.
+    // The OSD rejects the client only after it has received the new OSD map.
     let deadline = Instant::now() + Duration::from_secs(120);
     let failed = loop {
-        match f.runtime.block_on(player.image.is_lock_owner()) {
+        match f.runtime.block_on(lock_holder.image.is_lock_owner()) {
             Err(error) => break error,
-            Ok(_) => assert!(Instant::now() < deadline, "the fenced client goes on"),
+            Ok(_) => assert!(Instant::now() < deadline, "the fenced client still has access"),
         }
         f.runtime.block_on(async { tokio::time::sleep(Duration::from_millis(50)).await });
     };
     assert!(failed.is_fenced(), "{failed}");
     assert!(step().starts_with("lus.a is to break the lock of client."), "{}", step());
     for again in [takeover(""), really()] {
-        assert!(again.sentence().contains(&format!("({addr}) is already on the blocklist\n")), "{again:?}");
+        assert!(again.message().contains(&format!("({addr}) is already on the blocklist\n")), "{again:?}");
     }
-    end(&f, player);
+    close_holder(&f, lock_holder);
 }
 
 #[test]
-fn a_fence_of_somebody_else_is_not_for_good() {
+fn takeover_does_not_rely_on_a_temporary_blocklist_entry() {
     let f = Fixture::new();
     let image = format!("{IMAGES}/{}", unique("short"));
-    f.lus(&format!("lu create {image} 64M")).sentence();
-    let player = play(&f, &image);
-    f.mon(json!({"prefix": "osd blocklist", "blocklistop": "add", "addr": player.addr.as_str(), "expire": 600.0}));
-    let said = f.lus(&format!("lu takeover {image} --yes-i-really-mean-it"));
-    let way_out = format!("ceph osd blocklist rm {} && lus lu takeover {image} ", player.addr);
-    assert!(said.failure(16).contains("was put on the blocklist by somebody else, until 2"), "{said:?}");
-    assert!(said.stderr.contains(&way_out), "{said:?}");
-    f.mon(json!({"prefix": "osd blocklist", "blocklistop": "rm", "addr": player.addr.as_str()}));
-    let said = f.lus(&format!("lu takeover {image} --yes-i-really-mean-it"));
-    assert!(said.sentence().contains("the next daemon that owns logical unit"), "{said:?}");
-    end(&f, player);
+    f.lus(&format!("lu create {image} 64M")).message();
+    let lock_holder = lock_image(&f, &image);
+    f.mon(json!({"prefix": "osd blocklist", "blocklistop": "add", "addr": lock_holder.addr.as_str(), "expire": 600.0}));
+    let output = f.lus(&format!("lu takeover {image} --yes-i-really-mean-it"));
+    let advice = format!("ceph osd blocklist rm {} && lus lu takeover {image} ", lock_holder.addr);
+    assert!(output.failure(16).contains("was put on the blocklist by somebody else, until 2"), "{output:?}");
+    assert!(output.stderr.contains(&advice), "{output:?}");
+    f.mon(json!({"prefix": "osd blocklist", "blocklistop": "rm", "addr": lock_holder.addr.as_str()}));
+    let output = f.lus(&format!("lu takeover {image} --yes-i-really-mean-it"));
+    assert!(output.message().contains("the next daemon that owns logical unit"), "{output:?}");
+    close_holder(&f, lock_holder);
 }
 
 #[test]
 fn clients_of_lus_are_not_fenced() {
     let f = Fixture::new();
     let image = format!("{IMAGES}/{}", unique("own"));
-    f.lus(&format!("lu create {image} 64M")).sentence();
-    let player = play(&f, &image);
-    f.register("a", "192.0.2.1:0/1", std::slice::from_ref(&player.addr));
-    let said = f.lus(&format!("lu takeover {image} --yes-i-really-mean-it"));
-    assert!(said.sentence().contains("is locked by lus.a, client."), "{said:?}");
-    assert!(f.runtime.block_on(player.image.is_lock_owner()).unwrap());
-    end(&f, player);
+    f.lus(&format!("lu create {image} 64M")).message();
+    let lock_holder = lock_image(&f, &image);
+    f.register("a", "192.0.2.1:0/1", std::slice::from_ref(&lock_holder.addr));
+    let output = f.lus(&format!("lu takeover {image} --yes-i-really-mean-it"));
+    assert!(output.message().contains("is locked by lus.a, client."), "{output:?}");
+    assert!(f.runtime.block_on(lock_holder.image.is_lock_owner()).unwrap());
+    close_holder(&f, lock_holder);
 }

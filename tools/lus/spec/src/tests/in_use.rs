@@ -58,7 +58,7 @@ fn a_removal_needs_confirmation_only_if_a_host_loses_a_disk() {
 }
 
 #[test]
-fn no_truncation_of_an_old_export_takes_a_disk_unconfirmed() {
+fn truncated_old_export_cannot_remove_a_disk_in_use_without_confirmation() {
     for target in [OWN, GROUP, "open: true, luns: a/a"] {
         let before = apply(&empty(), &spec(target).replace("a/a", "[a/a, a/b]"), false).unwrap();
         let export = exported(&before);

@@ -9,7 +9,7 @@ use super::{STORE, apply, differences, empty, example};
 use crate::{export, parse, to_file};
 
 #[test]
-fn an_export_is_refused_wherever_it_is_cut() {
+fn export_truncated_at_any_offset_is_refused() {
     let spec = export(&apply(&empty(), example(), false).unwrap(), None, &HashMap::new());
     let yaml = to_file(&spec, &["a pool\ndoes not answer".to_owned()]);
     for text in [yaml.replace('\n', "\r\n"), yaml, spec.to_string(), format!("{spec:#}")] {

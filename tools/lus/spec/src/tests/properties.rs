@@ -50,7 +50,7 @@ fn spec() -> impl Strategy<Value = String> {
     })
 }
 
-/// Each possible access: host, source address, portal, disk, LUN, and whether it is a write. One host is a stranger.
+/// Each possible access: host, source address, portal, disk, LUN, and whether it is a write. One host is in no spec.
 fn access(map: &LusMap) -> BTreeSet<(usize, IpAddr, IpAddr, String, u16, bool)> {
     let (store, mut all) = (STORE.parse().unwrap(), BTreeSet::new());
     let addresses: [IpAddr; 2] = ["10.0.0.1", "10.0.1.1"].map(|it| it.parse().unwrap());
@@ -112,7 +112,7 @@ proptest! {
     }
 
     #[test]
-    fn a_host_never_loses_a_lun_that_it_keeps(old in spec(), new in spec()) {
+    fn lun_in_both_specs_stays_accessible_throughout_apply(old in spec(), new in spec()) {
         let before = apply(&empty(), &old, false).unwrap();
         prop_assume!(!super::plan_of(&before, &new, true).unwrap().reuses_luns);
         let maps = history(&before, &new, true, &Logins::default()).unwrap();
@@ -128,13 +128,13 @@ proptest! {
     }
 
     #[test]
-    fn any_text_survives_the_writer(text in "(?s).{0,12}|[-0-9a-fnoxy:._/ #~]{0,6}") {
+    fn any_string_round_trips_through_yaml(text in "(?s).{0,12}|[-0-9a-fnoxy:._/ #~]{0,6}") {
         let spec = parse(&to_yaml(&json!({"disks": [{"name": "a/a", "serial": text}]}))).unwrap();
         prop_assert_eq!(spec.disks[0].serial.as_ref(), Some(&text));
     }
 
     #[test]
-    fn a_damaged_spec_is_an_error_or_a_plan(text in spec(), at in any::<prop::sample::Index>(), noise in "[-\\[\\]{}&*!:,<\"\n\t a]{0,4}") {
+    fn damaged_spec_applies_or_fails_with_a_valid_line_number(text in spec(), at in any::<prop::sample::Index>(), noise in "[-\\[\\]{}&*!:,<\"\n\t a]{0,4}") {
         let at = at.index(text.len());
         let damaged = format!("{}{noise}{}", &text[..at], &text[at + 1..]);
         if let Err(error) = apply(&empty(), &damaged, true) {

@@ -279,10 +279,10 @@ mod tests {
 
     #[test]
     fn portals_are_reported_unless_lio_listened_everywhere() {
-        let said = |portals| notes(&plan_of(&[with(group(Some(false), None), "portals", portals)]));
-        assert!(said(json!([{"ip_address": "192.0.2.1"}])).contains("only at 192.0.2.1"));
-        assert!(said(json!([])).contains("no portal"));
-        assert_eq!(said(json!([{"ip_address": "[::0]"}])), "[] []");
+        let reported = |portals| notes(&plan_of(&[with(group(Some(false), None), "portals", portals)]));
+        assert!(reported(json!([{"ip_address": "192.0.2.1"}])).contains("only at 192.0.2.1"));
+        assert!(reported(json!([])).contains("no portal"));
+        assert_eq!(reported(json!([{"ip_address": "[::0]"}])), "[] []");
     }
 
     #[test]
@@ -301,12 +301,12 @@ mod tests {
             "portals",
             json!([{"ip_address": "0.0.0.0", "port": 3261, "iser": true}]),
         );
-        let said = notes(&plan_of(&[with(
+        let reported = notes(&plan_of(&[with(
             iser,
             "parameters",
             json!({"DataDigest": "CRC32C", "MaxConnections": "1"}),
         )]));
-        assert!(said.contains("instead of DataDigest=CRC32C, iser=true, port=3261"), "{said}");
+        assert!(reported.contains("instead of DataDigest=CRC32C, iser=true, port=3261"), "{reported}");
     }
 
     const SECRETS: [&str; 2] = ["the-first-secret", "the-second-secret"];
@@ -378,11 +378,11 @@ mod tests {
 
             // An initiator without an ACL may have reached only one of the portal groups.
             let limit = if is_named { most } else { least };
-            let said = notes(&plan);
-            prop_assert!(after <= limit, "{}", said);
+            let reported = notes(&plan);
+            prop_assert!(after <= limit, "{}", reported);
             let is_named_loss = [&format!("block/d{disk}"), "another secret", "without the secret", "without a secret", "had none"]
-                .iter().any(|words| said.contains(words));
-            prop_assert!(after == most || is_named_loss, "{}", said);
+                .iter().any(|words| reported.contains(words));
+            prop_assert!(after == most || is_named_loss, "{}", reported);
         }
     }
 }

@@ -83,7 +83,7 @@ fn errors_name_the_line() {
 }
 
 #[test]
-fn addresses_that_never_matched_admit_nobody() {
+fn addresses_that_tgt_never_matched_leave_the_target_closed() {
     for address in ["0.0.0.0/0", "192.0.2.7/24", "192.0.2.7/32", "::1/128", "10.0.0.0/010", "web1", "all", ""]
     {
         let plan = target(&format!("initiator-address {address}")).unwrap();
@@ -139,7 +139,7 @@ fn an_existing_target_must_not_admit_other_networks() {
 }
 
 #[test]
-fn a_repeat_names_the_hosts_that_it_adds() {
+fn repeated_import_reports_the_added_hosts() {
     let [one, two] = ["one", "two"].map(|host| format!("initiator-name iqn.2012-04.com.example:{host}\n"));
     let named = |map: &lus_map::LusMap| {
         let mut plan = target(&format!("initiator-address 127.0.0.1\n{one}{two}")).unwrap();
@@ -177,7 +177,7 @@ fn an_existing_target_is_not_shared_with_other_hosts_or_disks() {
 }
 
 #[test]
-fn a_target_that_needed_a_secret_still_needs_one() {
+fn target_with_an_unusable_secret_is_locked_out() {
     let subject = Subject::Target("iqn.2012-04.com.example:t".parse().unwrap());
     for secret in ["short", "PLEASE_CORRECT_THE_PASSWORD", "twelve$letters"] {
         assert_eq!(
@@ -193,7 +193,7 @@ fn a_target_that_needed_a_secret_still_needs_one() {
 }
 
 #[test]
-fn a_second_server_gives_up_duplicate_serials_and_second_wwns() {
+fn import_of_a_second_server_drops_duplicate_serials_and_second_wwns() {
     let map = made(&target("backing-store a").unwrap());
     let mut plan = target("backing-store b\nscsi_id 0b").unwrap();
     plan.resolve_duplicates(&map);
@@ -207,14 +207,14 @@ fn a_second_server_gives_up_duplicate_serials_and_second_wwns() {
 #[test]
 fn truncated_and_oversized_files_are_refused() {
     let stores = |count| String::from_iter((0..count).map(|n| format!("backing-store d{n}\n")));
-    for (result, says) in [
+    for (result, expected) in [
         (read(&format!("{SAMPLE}/* cut\n")), "truncated"),
         (read(&format!("{SAMPLE}incomingdiscoveryuser \\")), "truncated"),
         (target(&stores(16_384)), "16383 stores"),
         (target(&stores(100_000)), "100000 blocks"),
         (target(&format!("params x={}", "y".repeat(1024))), "1024 bytes"),
     ] {
-        assert!(result.unwrap_err().contains(says), "{says}");
+        assert!(result.unwrap_err().contains(expected), "{expected}");
     }
 }
 
@@ -243,7 +243,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_files_are_a_plan_or_an_error(at in 0..SAMPLE.len(), cut in 0..20usize, text in "[<>/*#\\\\\"= \n\u{e9}a0]{0,4}") {
+    fn damaged_file_gives_an_error_or_an_importable_plan(at in 0..SAMPLE.len(), cut in 0..20usize, text in "[<>/*#\\\\\"= \n\u{e9}a0]{0,4}") {
         if let Ok(mut plan) = read(&[&SAMPLE[..at], &text, SAMPLE.get(at + cut..).unwrap_or("")].concat()) {
             plan.resolve_duplicates(&empty());
             prop_assert_eq!(made(&plan).check(), Ok(()));

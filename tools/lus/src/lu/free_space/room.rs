@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn quotas_limit_the_sum() {
+    fn pool_quotas_apply_to_the_sum_of_all_requests() {
         assert!(fits(&[(3, 25, 5), (3, 25, 5)]));
         assert!(!fits(&[(3, 25, 5), (3, 26, 5)]));
         assert!(!fits(&[(3, 25, 5), (3, 25, 6)]));
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn only_pools_on_the_same_osds_share_room() {
+    fn only_pools_on_the_same_osds_share_free_space() {
         assert!(fits(&[(1, 50, 0), (2, 100, 0), (3, 50, 0)]));
         assert!(!fits(&[(1, 50, 0), (2, 101, 0)]));
     }

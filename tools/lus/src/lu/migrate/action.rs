@@ -94,7 +94,7 @@ mod tests {
 
     use super::*;
 
-    const ENDS: [ImageState; 7] = [
+    const IMAGE_STATES: [ImageState; 7] = [
         ImageState::Gone,
         ImageState::Standalone,
         ImageState::Migrating(Preparing),
@@ -105,7 +105,7 @@ mod tests {
     ];
 
     #[test]
-    fn what_hosts_may_have_written_to_is_never_made_anew() {
+    fn destination_that_hosts_may_have_written_is_never_recreated() {
         use NextAction::{Failed, Lost, Prepare, Switch};
         let expected = [
             (ImageState::Gone, [Lost; 7]),
@@ -117,31 +117,31 @@ mod tests {
             (ImageState::Migrating(Executed), [Lost, Switch, Failed, Switch, Switch, Switch, Failed]),
             (ImageState::Migrating(Other), [Prepare, Failed, Failed, Failed, Failed, Failed, Failed]),
         ];
-        for (old, ahead) in expected {
-            assert_eq!(ENDS.map(|new| from_old(old, new)), ahead, "{old:?}");
+        for (old, actions) in expected {
+            assert_eq!(IMAGE_STATES.map(|new| from_old(old, new)), actions, "{old:?}");
             if let ImageState::Migrating(state) = old {
-                for new in ENDS.into_iter().filter(|new| from_old(old, *new) == Prepare) {
-                    assert!(may_undo(state, new), "{old:?}, {new:?}: it could not be made");
+                for new in IMAGE_STATES.into_iter().filter(|new| from_old(old, *new) == Prepare) {
+                    assert!(may_undo(state, new), "{old:?}, {new:?}: cannot be prepared again");
                 }
             }
         }
     }
 
     #[test]
-    fn what_is_copied_stays() {
-        for new in ENDS {
+    fn migration_is_not_undone_once_copying_has_started() {
+        for new in IMAGE_STATES {
             assert!(!may_undo(Executing, new) && !may_undo(Executed, new), "{new:?}");
             assert_eq!(may_undo(Other, new), new == ImageState::Gone, "{new:?}");
         }
-        assert!(may_undo(Prepared, ImageState::Migrating(Prepared)), "made in this moment, and never served");
+        assert!(may_undo(Prepared, ImageState::Migrating(Prepared)), "just prepared, and never served");
         assert!(!may_undo(Prepared, ImageState::Migrating(Executing)));
     }
 
     #[test]
-    fn a_served_image_is_copied_by_one_daemon() {
+    fn served_destination_is_reopened_if_held_or_executing() {
         use NextAction::{Continue, Failed, Lost, Reopen};
-        let ahead = |held| ENDS.map(|new| from_new(new, held));
-        assert_eq!(ahead(false), [Lost, Continue, Failed, Continue, Reopen, Continue, Failed]);
-        assert_eq!(ahead(true), [Lost, Reopen, Failed, Reopen, Reopen, Reopen, Failed]);
+        let actions = |held| IMAGE_STATES.map(|new| from_new(new, held));
+        assert_eq!(actions(false), [Lost, Continue, Failed, Continue, Reopen, Continue, Failed]);
+        assert_eq!(actions(true), [Lost, Reopen, Failed, Reopen, Reopen, Reopen, Failed]);
     }
 }

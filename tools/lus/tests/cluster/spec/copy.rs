@@ -1,6 +1,6 @@
 //! An export that is applied to an empty cluster reproduces every property.
 //!
-//! The comparison uses `lus dump` and `rbd info`, not a second export, and includes every field that is not excused.
+//! The comparison uses `lus dump` and `rbd info`, not a second export, and covers every field that is not explicitly excluded.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! An old export gives an identity only to the content that had it.
+//! Tests that applying an old export never assigns a disk's identity to different data.
 
 use super::changed;
 use super::site::{REALLY, Site, without};
@@ -30,7 +30,7 @@ fn lose_map(site: &Site) {
 }
 
 #[test]
-fn a_renamed_or_trashed_image_is_named() {
+fn apply_error_points_to_the_renamed_or_trashed_image() {
     let (site, files) = exported();
     site.run("lu rename POOL/a POOL/b; lu release POOL/b");
     assert!(!changed(&site.apply(&files[0], "--prune")));
@@ -42,8 +42,8 @@ fn a_renamed_or_trashed_image_is_named() {
     site.run("rbd cp POOL/b POOL/a");
     all_refused(&site, &files, "its data in POOL/b");
     site.run("rbd rm POOL/a; rbd trash mv POOL/b");
-    let said = site.apply(&files[1], "");
-    site.run(said.failure(17).lines().next().unwrap().rsplit_once(": ").unwrap().1);
+    let output = site.apply(&files[1], "");
+    site.run(output.failure(17).lines().next().unwrap().rsplit_once(": ").unwrap().1);
     let renamed = files[0].replace("/a\n", "/b\n");
     site.apply(&renamed, "").data();
     assert_eq!(site.run("export"), renamed);
@@ -65,7 +65,7 @@ fn a_migrated_image_keeps_the_identity() {
 }
 
 #[test]
-fn a_deleted_disk_does_not_return_empty() {
+fn deleted_disk_is_not_recreated_empty_with_its_old_identity() {
     let (site, files) = exported();
     site.run(&format!("lu rm POOL/a {REALLY}"));
     all_refused(&site, &files, "a new, empty POOL/a");
@@ -74,8 +74,8 @@ fn a_deleted_disk_does_not_return_empty() {
     site.apply(&without(&files[1], &["id"]), "--dry-run").data();
     site.run("rbd create POOL/a --size 8M");
     all_refused(&site, &files, "the image POOL/a");
-    let said = site.apply(&files[1], "");
-    let advice = said.failure(17).rsplit('\'').nth(1).unwrap();
+    let output = site.apply(&files[1], "");
+    let advice = output.failure(17).rsplit('\'').nth(1).unwrap();
     assert!(changed(&site.apply(&format!("{}    {advice}\n", files[1]), "")));
 }
 
@@ -115,7 +115,7 @@ fn a_former_name_that_another_image_has_taken_is_ambiguous() {
 }
 
 #[test]
-fn an_identity_that_a_host_has_is_not_reused() {
+fn identity_known_to_a_logged_in_host_is_not_reused() {
     let site = Site::new();
     let disks = ["{name: POOL/a, size: 8M, wwn: '5001405000000001'}", "{name: 'ram:r', size: 8M, serial: r}"];
     let spec = format!(

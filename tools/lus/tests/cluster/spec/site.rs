@@ -4,7 +4,7 @@ use lus_map::{Epoch, Login, LoginWatermark};
 use lus_map_store::LoginStore;
 
 use super::{STORE, WEB, apply, changed};
-use crate::support::{Fixture, Said, rbd};
+use crate::support::{CommandOutput, Fixture, rbd};
 
 pub(super) const REALLY: &str = "--yes-i-really-mean-it";
 
@@ -36,7 +36,7 @@ impl Site {
         output
     }
 
-    pub(super) fn apply(&self, spec: &str, options: &str) -> Said {
+    pub(super) fn apply(&self, spec: &str, options: &str) -> CommandOutput {
         apply(&self.f, self.dir.path(), &self.expand(spec), options)
     }
 
@@ -45,8 +45,8 @@ impl Site {
     pub(super) fn refuses(&self, spec: &str, options: &str, code: i32, message: &str) {
         self.changes_nothing(|| {
             for mode in ["--dry-run", ""] {
-                let said = self.apply(spec, &format!("{options} {mode}"));
-                assert!(said.failure(code).contains(&self.expand(message)), "{message}: {said:?}");
+                let result = self.apply(spec, &format!("{options} {mode}"));
+                assert!(result.failure(code).contains(&self.expand(message)), "{message}: {result:?}");
             }
         });
     }
@@ -59,8 +59,8 @@ impl Site {
             let dry = self.apply(spec, &format!("{options} --dry-run"));
             assert!(changed(&dry) && dry.stderr.contains(&message) && dry.stderr.contains(REALLY), "{dry:?}");
             assert_eq!(dry.json()["needs_confirmation"].as_bool(), Some(true));
-            let said = self.apply(spec, options);
-            assert!(said.failure(code).contains(&message), "{message}: {said:?}");
+            let result = self.apply(spec, options);
+            assert!(result.failure(code).contains(&message), "{message}: {result:?}");
         });
     }
 
@@ -78,7 +78,7 @@ impl Site {
         assert_eq!((images(), epoch()), before);
     }
 
-    /// Plays a daemon that reports a login of `WEB`.
+    /// Simulates a daemon that reports a login of `WEB`.
     pub(super) fn log_in(&self) {
         let (id, up_from) = self.f.register("a", "127.0.0.1:0/1", &[]);
         let store = self.f.store();

@@ -1,5 +1,5 @@
-//! No host that knows a disk under a number ever finds another one there: random histories of administrators, daemons that follow the map
-//! late, and hosts that come, are cut off, and log out.
+//! Tests that a host never finds a different disk at a LUN that it already knows. Random histories combine admin commands,
+//! daemons that lag behind the map, and hosts that log in, disconnect and log out.
 
 mod restore;
 
@@ -31,7 +31,7 @@ enum Act {
         lu: u8,
         host: Option<u8>,
     },
-    /// A host joins a group, or leaves it.
+    /// A host joins a group.
     Join(u8, u8, bool),
     Leave(u8, u8),
     MapGroup {
@@ -41,15 +41,15 @@ enum Act {
         deleted: bool,
     },
     UnmapGroup(u8, u8),
-    /// Removed, with its LUNs, and made again under its name.
+    /// Removes an LU with its LUNs, and creates a new one with the same name.
     RemakeLu(u8),
     RemakeTarget(u8, bool),
     RemakeHost(u8, u8),
-    /// A daemon takes over the next epochs.
+    /// A daemon applies the given number of map epochs.
     Follow(u8, u8),
-    /// It says that its part of the record is complete.
+    /// A daemon reports that its login records are complete.
     List(u8),
-    /// It ends, with whatever is connected, and starts again.
+    /// A daemon restarts and drops its connections.
     Restart(u8),
     Login {
         host: u8,
@@ -111,19 +111,19 @@ fn lu_name(n: u8) -> LuName {
     format!("null:n{n}").parse().unwrap()
 }
 
-/// Where a host is, or was: target, host, daemon.
+/// A current or past session: target, host and daemon.
 type Session = (Iqn, Iqn, u8);
 
 struct Site {
     /// The map in every epoch, from 1 on.
     maps: Vec<LusMap>,
     logins: Logins,
-    /// The epoch that each daemon lives by.
-    lives_by: [usize; 2],
+    /// For each daemon, the index in `maps` of the map that it has applied.
+    applied_map: [usize; 2],
     connected: BTreeSet<Session>,
-    /// What hosts have under which numbers, until they log out by themselves.
+    /// The disk that each session has seen at each LUN. Only an explicit logout clears an entry.
     disks: BTreeMap<Session, BTreeMap<Lun, LuId>>,
-    /// Numbers of which somebody has said that the old disks are deleted, true or not.
+    /// LUNs for which the administrator has confirmed, rightly or not, that hosts deleted the old disk.
     deleted: BTreeSet<(Iqn, Lun)>,
 }
 
@@ -134,7 +134,7 @@ impl Site {
         let mut site = Self {
             maps: vec![LusMap::create(&created).unwrap()],
             logins: Logins::default(),
-            lives_by: [0; 2],
+            applied_map: [0; 2],
             connected: BTreeSet::new(),
             disks: BTreeMap::new(),
             deleted: BTreeSet::new(),
@@ -169,13 +169,13 @@ impl Site {
     fn add_lu(&mut self, n: u8) {
         let LuName::Null(name) = lu_name(n) else { unreachable!() };
         let id = LuId(Uuid::from_u128(self.map().epoch().0.into()));
-        let ask = AddLu::new(id, Backend::Null { name, size_bytes: 4096 });
-        self.change(|map, o| lu::add(map, o, &ask)).unwrap();
+        let request = AddLu::new(id, Backend::Null { name, size_bytes: 4096 });
+        self.change(|map, o| lu::add(map, o, &request)).unwrap();
     }
 
     fn register(&mut self, n: u8) {
         let nonce = self.map().epoch();
-        let ask = Register {
+        let request = Register {
             id: format!("d{n}").parse().unwrap(),
             portals: Vec::new(),
             hostname: "host".to_owned(),
@@ -184,26 +184,26 @@ impl Site {
             data_addrs: Vec::new(),
             peer: None,
         };
-        self.change(|map, o| daemon::register(map, o, &ask)).unwrap();
-        self.lives_by[usize::from(n)] = self.maps.len() - 1;
+        self.change(|map, o| daemon::register(map, o, &request)).unwrap();
+        self.applied_map[usize::from(n)] = self.maps.len() - 1;
     }
 
     fn daemon(&self, n: u8) -> InstanceKey {
         self.map().daemon(&format!("d{n}").parse().unwrap()).unwrap().key()
     }
 
-    /// A host looks at what a daemon shows it.
-    fn look(&mut self, session: &Session) -> Result<(), TestCaseError> {
+    /// Scans the session's LUNs, and fails if a known LUN has a different disk without confirmation.
+    fn scan_luns(&mut self, session: &Session) -> Result<(), TestCaseError> {
         let (target, host, daemon) = session;
-        let map = &self.maps[self.lives_by[usize::from(*daemon)]];
+        let map = &self.maps[self.applied_map[usize::from(*daemon)]];
         for (lun, lu) in map.view(target, host) {
             for daemon in 0..2 {
                 let known =
                     self.disks.get(&(target.clone(), host.clone(), daemon)).and_then(|disks| disks.get(&lun));
                 let new = known.is_some_and(|known| *known != lu.id);
-                let told = self.deleted.contains(&(target.clone(), lun));
+                let confirmed = self.deleted.contains(&(target.clone(), lun));
                 prop_assert!(
-                    !new || told,
+                    !new || confirmed,
                     "{host} knows LUN {lun} of {target} as {known:?}, and finds {}",
                     lu.id
                 );
@@ -217,7 +217,7 @@ impl Site {
         match *act {
             Act::Map { target, lu, lun, host, deleted } => {
                 let lun = lun.and_then(|lun| Lun::new(lun.into()));
-                let ask = MapLun {
+                let request = MapLun {
                     target: target_name(target),
                     lu: lu_name(lu),
                     lun,
@@ -226,23 +226,23 @@ impl Site {
                     read_only: false,
                 };
                 let logins = self.logins.clone();
-                if self.change(|map, o| lun::map(map, o, &ask, &logins)).is_ok()
+                if self.change(|map, o| lun::map(map, o, &request, &logins)).is_ok()
                     && deleted
                     && let Some(lun) = lun
                 {
-                    self.deleted.insert((ask.target, lun));
+                    self.deleted.insert((request.target, lun));
                 }
             }
             Act::Unmap { target, lu, host } => {
                 let (target, lu, host) = (target_name(target), lu_name(lu), host.map(host_name));
-                let ask = UnmapLun { target, lu, lun: None, host };
-                let _ = self.change(|map, o| lun::unmap(map, o, &ask));
+                let request = UnmapLun { target, lu, lun: None, host };
+                let _ = self.change(|map, o| lun::unmap(map, o, &request));
             }
             Act::Join(group, host, deleted) => {
                 let (target, logins) = (target_name(1), self.logins.clone());
                 let (name, hosts) = (group_name(group), [host_name(host)]);
-                let knowledge = QuarantineContext { logins: &logins, deleted };
-                let joined = self.change(|map, o| group::add(map, o, &target, &name, &hosts, knowledge));
+                let quarantine = QuarantineContext { logins: &logins, deleted };
+                let joined = self.change(|map, o| group::add(map, o, &target, &name, &hosts, quarantine));
                 if joined.is_ok() && deleted {
                     // The confirmation covers all of the group's LUNs, including automatically chosen numbers above 2.
                     let luns = self.map().group(&target, &name).unwrap().luns.clone();
@@ -259,11 +259,11 @@ impl Site {
                 let (target, logins) = (target_name(1), self.logins.clone());
                 let lun = lun.and_then(|lun| Lun::new(lun.into()));
                 let (group, lu) = (group_name(group), lu_name(lu));
-                let ask = MapGroupLun { target, group, lu, lun, read_only: false };
-                let knowledge = QuarantineContext { logins: &logins, deleted };
-                if self.change(|map, o| group::map_lun(map, o, &ask, knowledge)).is_ok() && deleted {
-                    // Without a number it takes the lowest one that nobody knows, or the one that its hosts have.
-                    self.deleted.extend(lun.map(|lun| (ask.target, lun)));
+                let request = MapGroupLun { target, group, lu, lun, read_only: false };
+                let quarantine = QuarantineContext { logins: &logins, deleted };
+                if self.change(|map, o| group::map_lun(map, o, &request, quarantine)).is_ok() && deleted {
+                    // An automatically chosen LUN is unused or already has this disk, so only an explicit one is exempted.
+                    self.deleted.extend(lun.map(|lun| (request.target, lun)));
                 }
             }
             Act::UnmapGroup(group, lu) => {
@@ -284,15 +284,15 @@ impl Site {
             }
             Act::Follow(daemon, epochs) => {
                 for _ in 0..epochs {
-                    let lives_by = &mut self.lives_by[usize::from(daemon)];
-                    *lives_by = (*lives_by + 1).min(self.maps.len() - 1);
+                    let applied_map = &mut self.applied_map[usize::from(daemon)];
+                    *applied_map = (*applied_map + 1).min(self.maps.len() - 1);
                     for session in self.connected.clone().iter().filter(|session| session.2 == daemon) {
-                        self.look(session)?;
+                        self.scan_luns(session)?;
                     }
                 }
             }
             Act::List(daemon) => {
-                let epoch = self.maps[self.lives_by[usize::from(daemon)]].epoch();
+                let epoch = self.maps[self.applied_map[usize::from(daemon)]].epoch();
                 self.logins.set_watermark(LoginWatermark { daemon: self.daemon(daemon), epoch });
             }
             Act::Restart(daemon) => {
@@ -301,7 +301,7 @@ impl Site {
             }
             Act::Login { host, target, daemon } => {
                 let (target, host) = (target_name(target), host_name(host));
-                let map = &self.maps[self.lives_by[usize::from(daemon)]];
+                let map = &self.maps[self.applied_map[usize::from(daemon)]];
                 if map.admits(&target, &host) {
                     self.logins.insert(Login {
                         target: target.clone(),
@@ -311,7 +311,7 @@ impl Site {
                         when: Timestamp(0),
                     });
                     self.connected.insert((target.clone(), host.clone(), daemon));
-                    self.look(&(target, host, daemon))?;
+                    self.scan_luns(&(target, host, daemon))?;
                 }
             }
             Act::Logout { host, target, daemon } => {
@@ -337,12 +337,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 160, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_number_that_a_host_knows_leads_to_no_other_disk(acts in proptest::collection::vec(act(), 1..120)) {
+    fn lun_known_to_a_host_never_maps_to_another_disk(acts in proptest::collection::vec(act(), 1..120)) {
         let mut site = Site::new();
         for act in &acts {
             site.act(act)?;
         }
-        // Once all have logged out and every daemon has said so, every number is free.
+        // Once all hosts have logged out and every daemon has reported it, no LUN stays quarantined.
         for act in [Act::Follow(0, 255), Act::Follow(1, 255), Act::List(0), Act::List(1)] {
             site.act(&act)?;
         }
@@ -372,9 +372,9 @@ fn joining_with_deleted_disks_reuses_an_automatically_chosen_number() {
 }
 
 #[test]
-fn who_may_know_a_number_is_named() {
+fn quarantine_status_lists_the_blocking_hosts_and_daemons() {
     let mut site = Site::new();
-    let ask = MapLun {
+    let request = MapLun {
         target: target_name(0),
         lu: lu_name(0),
         lun: None,
@@ -383,24 +383,32 @@ fn who_may_know_a_number_is_named() {
         read_only: false,
     };
     let logins = Logins::default();
-    site.change(|map, o| lun::map(map, o, &ask, &logins)).unwrap();
+    site.change(|map, o| lun::map(map, o, &request, &logins)).unwrap();
     site.act(&Act::Follow(0, 255)).unwrap();
     site.act(&Act::Login { host: 1, target: 0, daemon: 0 }).unwrap();
     site.act(&Act::Unmap { target: 0, lu: 0, host: None }).unwrap();
-    let knows = |site: &Site| {
+    let status = |site: &Site| {
         let known = site.map().all_quarantined_luns().next().unwrap();
         site.map().quarantine_status(known, &site.logins)
     };
-    assert_eq!(knows(&site), LunQuarantine::Hosts(vec![host_name(1).to_string()]));
+    assert_eq!(status(&site), LunQuarantine::Hosts(vec![host_name(1).to_string()]));
     site.act(&Act::Logout { host: 1, target: 0, daemon: 0 }).unwrap();
     let all = ["d0", "d1"].map(|id| id.parse().unwrap());
-    assert_eq!(knows(&site), LunQuarantine::Unreported(all.to_vec()), "they may show it still");
+    assert_eq!(
+        status(&site),
+        LunQuarantine::Unreported(all.to_vec()),
+        "the daemons may still expose the LUN"
+    );
     for daemon in 0..2 {
         site.act(&Act::Follow(daemon, 255)).unwrap();
         site.act(&Act::List(daemon)).unwrap();
     }
-    assert_eq!(knows(&site), LunQuarantine::Free);
-    assert_eq!(site.map().next_lun(&target_name(0)).map(Lun::number), Some(1), "until it is given back");
+    assert_eq!(status(&site), LunQuarantine::Free);
+    assert_eq!(
+        site.map().next_lun(&target_name(0)).map(Lun::number),
+        Some(1),
+        "LUN 0 stays quarantined until it is released"
+    );
     site.act(&Act::Release).unwrap();
     assert_eq!(site.map().next_lun(&target_name(0)).map(Lun::number), Some(0));
     assert!(site.map().epoch() > Epoch(1));

@@ -1,4 +1,4 @@
-//! The same invariant across restores of the map.
+//! Tests that restoring the map never puts a different disk at a LUN that a host knows.
 
 use lus_map::backup::{Backup, RestoreDestination};
 use lus_map::change::restore::{conflicts, protect_luns};
@@ -8,7 +8,7 @@ use proptest::test_runner::RngSeed;
 use super::*;
 
 impl Site {
-    /// Restores `backup`. If the map in place `is_lost`, a daemon protects the numbers; otherwise the command does.
+    /// Restores `backup`. If the current map `is_lost`, a daemon quarantines the known LUNs; otherwise the restore command does.
     fn restore(&mut self, backup: &LusMap, is_lost: bool) {
         let (before, logins) = (self.map().clone(), self.logins.clone());
         let epoch = before.epoch();
@@ -21,7 +21,7 @@ impl Site {
         } else {
             map.with_protected_luns(&before, &logins, &origin).unwrap()
         });
-        // Daemons do this in both cases.
+        // Daemons run `protect_luns` in both cases.
         for step in 0.. {
             let count = self.maps.len();
             self.change(|map, origin| protect_luns(map, origin, &before, &logins)).unwrap();
@@ -50,7 +50,7 @@ fn map(target: u8, lu: u8, lun: Option<u8>, host: Option<u8>) -> Act {
     Act::Map { target, lu, lun, host, deleted: false }
 }
 
-/// Frees the numbers that no host knows.
+/// Releases the quarantined LUNs that no host knows.
 const RELEASE: [Act; 5] =
     [Act::Follow(0, 255), Act::Follow(1, 255), Act::List(0), Act::List(1), Act::Release];
 
