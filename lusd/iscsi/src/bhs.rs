@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_sit_where_the_rfc_puts_them() {
+    fn field_offsets_match_rfc_7143() {
         let mut bhs = Bhs::new(Opcode::ScsiCommand, FINAL);
         bhs.0[field::OPCODE] |= IMMEDIATE;
         bhs.0[field::TOTAL_AHS_LENGTH] = 2;
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_that_is_too_short_is_none() {
+    fn truncated_header_is_not_parsed() {
         for n in 0..BHS_LEN {
             assert_eq!(Bhs::from_prefix(&[0; BHS_LEN][..n]), None);
         }
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn every_opcode_has_its_code_and_no_other() {
+    fn opcodes_round_trip() {
         let known = (0..=0x3f).filter_map(|c| Opcode::from_code(c).map(|o| (c, o)));
         assert_eq!(known.clone().count(), 18);
         for (code, opcode) in known {
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn padding() {
+    fn data_is_padded_to_four_bytes() {
         assert_eq!([0, 1, 2, 3, 4, 5].map(pad_len), [0, 3, 2, 1, 0, 3]);
     }
 }

@@ -194,7 +194,7 @@ mod tests {
 
     /// Made with Python's hashlib: `new(name, bytes([0x2a]) + b"correct horse battery" + bytes(range(16)))`.
     #[test]
-    fn responses_of_every_algorithm() {
+    fn responses_match_reference_values_for_each_algorithm() {
         let challenge: Vec<u8> = (0..16).collect();
         let secret = secret("correct horse battery");
         for (algorithm, expected) in [
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn the_initiators_order_counts() {
+    fn first_supported_algorithm_in_the_offer_is_chosen() {
         for (list, chosen) in [
             ("5", Some(Algorithm::Md5)),
             ("7,5", Some(Algorithm::Sha256)),
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_have_bounds_and_are_not_shown() {
+    fn secrets_are_length_checked_and_hidden_from_debug_output() {
         for (len, good) in [(0, false), (11, false), (12, true), (255, true), (256, false)] {
             assert_eq!(Secret::new(&vec![b'x'; len]).is_ok(), good, "{len}");
         }
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn own_challenges_are_known_again() {
+    fn key_recognizes_only_its_own_challenges() {
         let (ours, other) = (ChallengeKey::new([1; KEY_LEN]), ChallengeKey::new([2; KEY_LEN]));
         let challenge = ours.challenge(&[9; NONCE_LEN]);
         assert!(ours.is_own(&challenge) && !other.is_own(&challenge));

@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_is_valid_and_nonsense_is_named() {
+    fn validation_accepts_the_defaults_and_names_an_invalid_field() {
         let good = Config::default();
         assert_eq!(good.validate(), Ok(()));
         let bad = Config { max_burst_length: 512, ..good.clone() };

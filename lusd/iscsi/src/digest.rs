@@ -40,7 +40,7 @@ mod tests {
 
     /// The examples of RFC 7143 A.4 (bytes in the order in which they are sent).
     #[test]
-    fn the_examples_of_the_rfc() {
+    fn digests_match_the_rfc_7143_examples() {
         assert_eq!(of(&[0; 32]), [0xaa, 0x36, 0x91, 0x8a]);
         assert_eq!(of(&[0xff; 32]), [0x43, 0xab, 0xa8, 0x62]);
         let up: Vec<u8> = (0..32).collect();
@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_give_what_the_whole_gives() {
+    fn incremental_digest_equals_one_shot_digest() {
         let bytes: Vec<u8> = (0..=255).collect();
         for cut in 0..bytes.len() {
             let (a, b) = bytes.split_at(cut);

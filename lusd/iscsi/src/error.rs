@@ -251,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_login_status_is_found_by_its_code() {
+    fn login_status_codes_round_trip() {
         for status in LoginStatus::ALL {
             assert_eq!(LoginStatus::from_code(status.code()), Some(status));
         }

@@ -224,11 +224,11 @@ mod tests {
         bytes.len()
     }
 
-    /// Header, additional header, data, digest was right.
-    type Taken = (Bhs, Option<Box<[u8]>>, Vec<u8>, bool);
+    /// The BHS, the AHS, the data, and whether the data digest was valid.
+    type ParsedPdu = (Bhs, Option<Box<[u8]>>, Vec<u8>, bool);
 
     /// All PDUs of a stream that is fed in pieces of `step` bytes.
-    fn run(bytes: &[u8], step: usize, digests: (bool, bool)) -> Vec<Taken> {
+    fn parse_stream(bytes: &[u8], step: usize, digests: (bool, bool)) -> Vec<ParsedPdu> {
         let mut framer = Framer::new(STAGING_BYTES_MIN);
         framer.set_digests(digests.0, digests.1);
         let (mut out, mut fed) = (Vec::new(), 0);
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_cut_at_every_offset_gives_the_same_pdus() {
+    fn framing_does_not_depend_on_read_size() {
         let data: Vec<u8> = (0..203).map(|i| i as u8).collect();
         for digests in [(false, false), (true, false), (false, true), (true, true)] {
             let stream = [
@@ -274,7 +274,7 @@ mod tests {
             ]
             .concat();
             for step in 1..stream.len() {
-                let got = run(&stream, step, digests);
+                let got = parse_stream(&stream, step, digests);
                 let shape: Vec<_> = got
                     .iter()
                     .map(|(_, ahs, data, ok)| (ahs.as_ref().map(|a| a.len()), data.len(), *ok))
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn every_wrong_bit_of_a_digest_is_seen() {
+    fn digests_detect_corruption_of_any_byte() {
         let good = pdu(&[], b"data", true, true);
         for at in 0..good.len() {
             let mut bad = good.clone();
@@ -298,7 +298,7 @@ mod tests {
             framer.set_digests(true, true);
             feed(&mut framer, &bad);
             match framer.next_head() {
-                // The length of the additional header was hit: the digest is looked for further on.
+                // The corrupted AHS length makes the framer wait for more header bytes.
                 Ok(None) => assert_eq!(at, field::TOTAL_AHS_LENGTH),
                 Err(HeaderDigestError) => assert!(at < BHS_LEN + DIGEST_LEN),
                 Ok(Some(_)) => {
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rest_of_a_segment_may_go_past_the_staging_buffer() {
+    fn rest_of_a_large_segment_bypasses_the_staging_buffer() {
         let data = vec![7; 100_000];
         let stream = pdu(&[], &data, false, true);
         let mut framer = Framer::new(STAGING_BYTES_MIN);

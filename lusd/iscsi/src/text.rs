@@ -119,7 +119,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn pairs_of_a_login() {
+    fn login_text_is_split_into_key_value_pairs() {
         let text = b"InitiatorName=iqn.2026-11.io.lus:host\0SessionType=Normal\0X-com.example.a=\0\0\0";
         let expected = [
             ("InitiatorName", "iqn.2026-11.io.lus:host"),
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_truncated_at_every_offset_is_its_whole_pairs_or_an_error() {
+    fn text_truncated_inside_a_pair_is_an_error() {
         let text = b"Alpha=1\0Beta=2\0";
         for cut in 0..=text.len() {
             let got = pairs(&text[..cut]).map(|p| p.len());
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_pair() {
+    fn malformed_or_oversized_pairs_are_rejected() {
         assert_eq!(pairs(b"Alpha\0"), Err(TextError::NoEquals));
         assert_eq!(pairs(b"=1\0"), Err(TextError::KeyName));
         assert_eq!(pairs(b"Al pha=1\0"), Err(TextError::KeyName));
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_and_booleans() {
+    fn numbers_and_booleans_are_parsed_strictly() {
         assert_eq!(number("262144"), Some(262_144));
         assert_eq!(number("0x40000"), Some(262_144));
         assert_eq!(number("0XfF"), Some(255));
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn binary_values() {
+    fn binary_values_are_parsed_from_hex_and_base64() {
         let of = |value| binary(value, 4);
         for (value, bytes) in [
             ("0x00", &[0][..]),
@@ -218,20 +218,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn binary_values_are_read_as_written(bytes in proptest::collection::vec(any::<u8>(), 1..64)) {
+        fn binary_values_round_trip(bytes in proptest::collection::vec(any::<u8>(), 1..64)) {
             prop_assert_eq!(binary(&hex(&bytes), 64), Some(bytes.clone()));
             prop_assert_eq!(binary(&format!("0b{}", BASE64.encode(&bytes)), 64), Some(bytes));
         }
 
         #[test]
-        fn any_text_is_a_binary_value_or_none(value in "0[xXbB][0-9a-zA-Z+/= ]{0,40}|\\PC{0,20}") {
+        fn random_binary_values_respect_the_length_limit(value in "0[xXbB][0-9a-zA-Z+/= ]{0,40}|\\PC{0,20}") {
             if let Some(bytes) = binary(&value, 16) {
                 prop_assert!((1..=16).contains(&bytes.len()));
             }
         }
 
         #[test]
-        fn what_is_pushed_is_read(list in proptest::collection::vec(("[A-Za-z][A-Za-z0-9.@_-]{0,62}", "[ -~]{0,100}"), 0..8)) {
+        fn key_value_pairs_round_trip(list in proptest::collection::vec(("[A-Za-z][A-Za-z0-9.@_-]{0,62}", "[ -~]{0,100}"), 0..8)) {
             let mut text = Vec::new();
             for (key, value) in &list {
                 push(&mut text, key, value);
@@ -241,7 +241,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_pairs_or_an_error(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn random_text_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
             let _ = pairs(&bytes);
         }
     }

@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_request_after_its_completion_confirms_a_write() {
+    async fn write_is_confirmed_only_by_an_epoch_request_sent_after_it_completes() {
         let writes = Arc::new(RecentWrites::new());
         let ((monitor, mut requests), confirmer) = (mpsc::channel(1), writes.clone());
         let ask = move || {
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_of_any_length_covers_its_bytes_and_little_else() {
+    fn pending_write_blocks_overlapping_native_reads_and_few_others() {
         let start = (1 << 40) - 512;
         for len in [512, 1024, FINE_WRITE_MAX_BYTES, FINE_WRITE_MAX_BYTES + 512, 1 << 30] {
             let writes = RecentWrites::new();

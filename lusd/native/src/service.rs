@@ -326,7 +326,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_to_an_earlier_call_is_not_taken_for_the_newest_epoch() {
+    fn newest_epoch_ignores_the_reply_to_an_earlier_request() {
         let service = Service::new(true, 1, 100);
         let cx = &mut Context::from_waker(Waker::noop());
         let (mut first, mut second) = (pin!(service.newest_epoch()), pin!(service.newest_epoch()));
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn every_shard_names_the_data_client_first_and_has_a_vector_of_its_own() {
+    fn shard_address_vectors_are_unique_and_start_with_the_data_client() {
         let client = Client::new("10.0.0.1:0".parse().unwrap(), u32::MAX, None);
         let vectors: std::collections::HashSet<_> = (0..64).map(|shard| client.addresses(shard)).collect();
         assert_eq!(vectors.len(), 64);

@@ -115,7 +115,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_vector_round_trips(fields: Vec<(u32, u32, Option<SocketAddr>)>) {
+        fn address_vector_round_trips(fields: Vec<(u32, u32, Option<SocketAddr>)>) {
             let addresses: Vec<_> = fields
                 .into_iter()
                 .map(|(kind, nonce, socket)| EntityAddress { kind: AddressType(kind), nonce, socket })

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_lists_the_objects_that_it_touches_and_a_discard_drops_those_that_it_covers() {
+    fn write_adds_touched_objects_and_discard_removes_fully_covered_ones() {
         let objects = ListedObjects::new(100 * 4096, 4096);
         let listed = || (0..1000).filter(|object| objects.contains(*object)).collect::<Vec<_>>();
         objects.note_written(63 * 4096 - 1, 3 * 4096 + 1);

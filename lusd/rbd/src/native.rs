@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_feature_striping_an_unsafe_option_or_a_limit_is_an_obstacle() {
+    fn unsupported_features_striping_options_and_qos_disable_native_reads() {
         let of = |change: &dyn Fn(&mut ImageHeader)| {
             let mut header = ImageHeader {
                 version: 1,

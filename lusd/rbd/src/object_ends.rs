@@ -102,7 +102,7 @@ mod tests {
     const OBJECT: u64 = 4 << 20;
 
     #[test]
-    fn an_object_is_missing_from_the_reply_until_a_write_or_a_discard() {
+    fn not_found_object_stays_missing_until_a_write_or_discard() {
         let table = ObjectEnds::new(10_000 * OBJECT, OBJECT);
         let missing = || (0..10_000).filter(|object| table.is_missing(object * OBJECT)).collect::<Vec<_>>();
         [0, 31, 32, 4096, 9999].into_iter().for_each(|object| table.note_not_found(object * OBJECT + 512));
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_short_object_holds_until_a_write_extends_it() {
+    fn cached_object_end_is_valid_until_a_write_extends_it() {
         let (table, end) = (ObjectEnds::new(2 * OBJECT, OBJECT), OBJECT + (1 << 20));
         table.note_write(OBJECT, end - 1);
         table.note_end(end + 512);

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_number_survives_the_wire() {
+    fn every_lun_round_trips_through_the_wire_format() {
         for number in 0..=Lun::MAX {
             let lun = Lun::new(number).unwrap();
             assert_eq!(Lun::from_wire(lun.to_wire()), Some(lun));
@@ -81,19 +81,19 @@ mod tests {
     }
 
     #[test]
-    fn every_number_has_two_forms() {
+    fn peripheral_and_flat_addressing_are_both_accepted() {
         assert_eq!(Lun(255).to_wire(), [0, 255, 0, 0, 0, 0, 0, 0]);
         assert_eq!(Lun(256).to_wire(), [0x41, 0, 0, 0, 0, 0, 0, 0]);
         for number in 0..=Lun::MAX {
             let [high, low] = number.to_be_bytes();
-            // As libiscsi and QEMU write it, and as Linux and ESXi do above 255.
+            // libiscsi and QEMU send the first form. Linux and ESXi send the second for LUNs above 255.
             assert_eq!(Lun::from_wire([high, low, 0, 0, 0, 0, 0, 0]), Some(Lun(number)));
             assert_eq!(Lun::from_wire([0x40 | high, low, 0, 0, 0, 0, 0, 0]), Some(Lun(number)));
         }
     }
 
     #[test]
-    fn one_well_known_logical_unit_has_a_number() {
+    fn report_luns_well_known_lun_round_trips_and_cannot_be_mapped() {
         assert_eq!(Lun::REPORT_LUNS.to_wire(), [0xc1, 1, 0, 0, 0, 0, 0, 0]);
         assert_eq!(Lun::from_wire(Lun::REPORT_LUNS.to_wire()), Some(Lun::REPORT_LUNS));
         assert_eq!(Lun::new(Lun::REPORT_LUNS.number()), None, "nothing can be mapped there");
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn other_forms_name_no_logical_unit() {
+    fn unsupported_addressing_methods_are_rejected() {
         for wire in [
             [0xc1, 2, 0, 0, 0, 0, 0, 0], // ACCESS CONTROLS well-known logical unit
             [0xc1, 1, 0, 1, 0, 0, 0, 0],

@@ -1,10 +1,11 @@
-//! Parts of doc/internals/conformance.md that tests make from the tables that the code reads. Each crate's test includes this file.
+//! Helpers that generate and check sections of doc/internals/conformance.md. The iSCSI and SCSI tests both include this
+//! file.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-/// The repository, seen from the crate that is tested.
+/// Returns the repository root.
 fn root() -> PathBuf {
     let mut current = Path::new(env!("CARGO_MANIFEST_DIR"));
     while !current.join("doc/internals/conformance.md").is_file() {
@@ -13,11 +14,11 @@ fn root() -> PathBuf {
     current.to_owned()
 }
 
-/// Compares a part of the document with `text`; with LUS_UPDATE set writes it anew.
+/// Compares a generated section with `text`, or rewrites the section if `LUS_UPDATE` is set.
 pub(crate) fn check_part(part: &str, text: &str) {
-    // Tests run side by side, and each writes the whole document.
-    static TURN: Mutex<()> = Mutex::new(());
-    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+    // Tests run in parallel, and each may rewrite the whole document.
+    static DOCUMENT_LOCK: Mutex<()> = Mutex::new(());
+    let _guard = DOCUMENT_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let path = root().join("doc/internals/conformance.md");
     let (begin, end) = (format!("<!-- {part}: made by a test -->\n"), format!("<!-- {part}: end -->\n"));
     let document = fs::read_to_string(&path).expect("the document");
@@ -30,9 +31,9 @@ pub(crate) fn check_part(part: &str, text: &str) {
     assert_eq!(found, text, "doc/internals/conformance.md is stale: run this test with LUS_UPDATE=1");
 }
 
-/// Names of tests as the document shows them. Each must be there: `file::test` in this crate, `lusd: file::test` in the daemon,
-/// `file.txt`, `qa NAME`, `suite NAME`.
-pub(crate) fn shown(tests: &[&str]) -> String {
+/// Formats test references for the document, and panics if one does not exist. The forms are `file::test` (this crate),
+/// `lusd: file::test` (the daemon), `file.txt`, `qa NAME` and `suite NAME`.
+pub(crate) fn format_test_references(tests: &[&str]) -> String {
     let names: Vec<_> = tests
         .iter()
         .map(|test| {
@@ -62,16 +63,16 @@ fn exists(test: &str) -> bool {
     let is_file = test.split_once("::").is_some_and(|(folder, file)| {
         place.join("tests").join(folder).join(file).with_extension("rs").is_file()
     });
-    is_file || holds(&place, &file, function.as_deref())
+    is_file || contains_test(&place, &file, function.as_deref())
 }
 
-/// Whether a file of that name below `folder` has the function.
-fn holds(folder: &Path, file: &str, function: Option<&str>) -> bool {
+/// True if a file named `file` exists under `folder` and contains `function`, if one is given.
+fn contains_test(folder: &Path, file: &str, function: Option<&str>) -> bool {
     let Ok(entries) = fs::read_dir(folder) else { return false };
     entries.flatten().any(|entry| {
         let path = entry.path();
         if path.is_dir() {
-            return holds(&path, file, function);
+            return contains_test(&path, file, function);
         }
         let text = || fs::read_to_string(&path).unwrap_or_default();
         path.file_name().is_some_and(|name| name == file)
@@ -79,7 +80,8 @@ fn holds(folder: &Path, file: &str, function: Option<&str>) -> bool {
     })
 }
 
-/// Names of the form `file::item`, by hand or not, that nothing below `lusd` has: `file::*` is a file or folder, and so is `folder::file`.
+/// Returns the document's references that match nothing under `lusd`. The forms are `file::item`, `folder::file`, and
+/// `name::*` for a whole file or folder.
 #[allow(dead_code, reason = "one crate's test looks for all names")]
 pub(crate) fn missing_names() -> Vec<String> {
     let document = fs::read_to_string(root().join("doc/internals/conformance.md")).expect("the document");
@@ -89,10 +91,10 @@ pub(crate) fn missing_names() -> Vec<String> {
         name.contains("::") && name.chars().all(|c| c.is_ascii_alphanumeric() || "_:*".contains(c))
     };
     let names = document.split('`').skip(1).step_by(2).filter(is_name);
-    names.filter(|name| !is_there(name, &sources)).map(str::to_owned).collect()
+    names.filter(|name| !reference_exists(name, &sources)).map(str::to_owned).collect()
 }
 
-fn is_there(name: &str, sources: &[(PathBuf, String)]) -> bool {
+fn reference_exists(name: &str, sources: &[(PathBuf, String)]) -> bool {
     let mut parts = name.rsplit("::");
     let (Some(item), Some(file)) = (parts.next(), parts.next()) else { return false };
     sources.iter().any(|(path, text)| {

@@ -566,7 +566,7 @@ mod tests {
     }
 
     #[test]
-    fn capacities() {
+    fn capacity_is_parsed_and_validated() {
         let data = |last: u64, block: u32| [&last.to_be_bytes()[..], &block.to_be_bytes(), &[0; 20]].concat();
         assert_eq!(Capacity::parse(&data(2047, 512)).unwrap(), Capacity { block: 512, blocks: 2048 });
         for bad in [data(u64::MAX, 512), data(1, 0), data(1, 513), data(1 << 60, 4096), vec![0; 11], vec![]] {
@@ -575,7 +575,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_must_fit_the_unit() {
+    fn job_must_fit_the_capacity_and_block_size() {
         let capacity = Capacity { block: 4096, blocks: 256 };
         assert_eq!(job(&["--bs=64k"], capacity).unwrap().slots, 16);
         assert_eq!(job(&["--size=100k"], capacity).unwrap().slots, 25);

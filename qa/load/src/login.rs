@@ -146,7 +146,7 @@ mod tests {
     const NONE: Digests = Digests { header: false, data: false };
 
     #[test]
-    fn what_is_not_answered_is_the_rfcs() {
+    fn unanswered_keys_keep_their_rfc_defaults() {
         let mut agreed = Negotiated::default();
         agreed.apply_response(b"", NONE).unwrap();
         assert_eq!(agreed, Negotiated::default());
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn both_answers_to_initial_r2t() {
+    fn unsolicited_lengths_follow_initial_r2t_and_immediate_data() {
         let text = |r2t: &str| {
             format!(
                 "InitialR2T={r2t}\0FirstBurstLength=65536\0MaxBurstLength=0x40000\0MaxRecvDataSegmentLength=16384\0"
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_must_be_answered_as_it_was_asked_for() {
+    fn negotiated_digests_must_match_the_requested_ones() {
         let mut agreed = Negotiated::default();
         let both = Digests { header: true, data: true };
         agreed.apply_response(b"HeaderDigest=CRC32C\0DataDigest=CRC32C\0", both).unwrap();
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_that_make_no_sense() {
+    fn invalid_login_responses_are_rejected() {
         for bad in [
             "DataDigest=CRC32C\0",
             "AuthMethod=CHAP\0",

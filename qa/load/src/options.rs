@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn urls() {
+    fn urls_are_parsed_and_validated() {
         let url: Url = "iscsi://127.0.0.1:13210/iqn.2026-11.io.lus:a/7".parse().unwrap();
         let expected =
             Url { portal: "127.0.0.1:13210".into(), target: "iqn.2026-11.io.lus:a".into(), lun: 7 };
@@ -214,14 +214,14 @@ mod tests {
     }
 
     #[test]
-    fn luns_on_the_wire() {
+    fn luns_above_255_use_flat_addressing() {
         assert_eq!(wire_lun(0), 0);
         assert_eq!(wire_lun(255), 0x00ff_0000_0000_0000);
         assert_eq!(wire_lun(256), 0x4100_0000_0000_0000);
     }
 
     #[test]
-    fn sessions_share_luns_out() {
+    fn luns_are_distributed_round_robin_over_sessions() {
         let url = |lun| Url { portal: String::new(), target: String::new(), lun };
         let shares = |sessions: u16, luns| -> Vec<Vec<u64>> {
             let of = |session| url(3).session_luns(session, sessions, luns).unwrap();
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes() {
+    fn sizes_are_parsed_with_binary_suffixes() {
         for (text, bytes) in
             [("512", 512), ("4k", 4096), ("256K", 262_144), ("1m", 1 << 20), ("2G", 2 << 30), ("1t", 1 << 40)]
         {
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn fios_words() {
+    fn fio_style_options_are_parsed_and_validated() {
         let options = parse(&[
             "--rw=randwrite",
             "--bs=256k",

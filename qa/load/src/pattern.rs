@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_byte_counts_and_every_place_differs() {
+    fn pattern_detects_a_wrong_byte_seed_or_offset() {
         let (mut a, mut b) = ([0; 512], [0; 512]);
         fill(&mut a, 1, 4096);
         assert_eq!(first_mismatch(&a, 1, 4096), None);

@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fios_shape() {
+    fn json_report_follows_the_fio_format() {
         let mut read_ns = Histogram::new(3).unwrap();
         (1..=1000).for_each(|i| read_ns.record(i * 1000).unwrap());
         let mut report = Report {

@@ -256,8 +256,8 @@ mod tests {
         Digests { header: true, data: true },
     ];
 
-    /// Headers, and the data of each.
-    fn take(stream: &[u8], step: usize, digests: Digests) -> anyhow::Result<Vec<(Bhs, Vec<u8>)>> {
+    /// Parses `stream` in chunks of `step` bytes, and returns each PDU's header and data.
+    fn parse_stream(stream: &[u8], step: usize, digests: Digests) -> anyhow::Result<Vec<(Bhs, Vec<u8>)>> {
         let mut input = Input::default();
         input.set_digests(digests);
         let (mut taken, mut whole) = (Vec::<(Bhs, Vec<u8>)>::new(), 0);
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sent_in_any_pieces_is_taken_in_any_pieces() {
+    fn pdus_round_trip_with_any_write_and_read_size() {
         for digests in DIGESTS {
             let data: Vec<Bytes> =
                 [0, 1, 3, 4, 1024, 1025, 5000].map(|len| Bytes::from(vec![len as u8 | 1; len])).into();
@@ -306,24 +306,26 @@ mod tests {
                 .into();
             assert!(streams.iter().all(|stream| *stream == streams[0]));
             for step in [1, 5, 47, 48, 4096, 100_000] {
-                let taken = take(&streams[0], step, digests).unwrap();
+                let taken = parse_stream(&streams[0], step, digests).unwrap();
                 assert!(taken.iter().map(|(_, data)| data).eq(&data), "{step}");
             }
         }
     }
 
     #[test]
-    fn a_wrong_digest_is_seen() {
+    fn enabled_digests_detect_corruption() {
         for digests in DIGESTS {
             let mut output = Output::default();
             output.set_digests(digests);
             output.push(Bhs::new(Opcode::DataIn, FINAL), &Bytes::from_static(b"abcde"));
             let stream = sent(&mut output, 100);
             let header = BHS_LEN + if digests.header { DIGEST_LEN } else { 0 };
-            for (at, is_seen) in [(20, digests.header), (header, digests.data), (header + 7, digests.data)] {
+            for (at, is_detected) in
+                [(20, digests.header), (header, digests.data), (header + 7, digests.data)]
+            {
                 let mut stream = stream.clone();
                 stream[at] ^= 1;
-                assert_eq!(take(&stream, 100, digests).is_err(), is_seen, "{digests:?} {at}");
+                assert_eq!(parse_stream(&stream, 100, digests).is_err(), is_detected, "{digests:?} {at}");
             }
         }
     }

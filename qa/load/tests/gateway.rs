@@ -1,4 +1,4 @@
-//! The load against lusd's data path in this process: what is written with a pattern is read back, and what is wrong is told.
+//! Runs the load generator against an in-process lusd data path, to check data verification and error reporting.
 
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -76,36 +76,36 @@ fn load(address: SocketAddr, lun: u16, words: &str) -> anyhow::Result<Report> {
 
 #[track_caller]
 fn error(address: SocketAddr, lun: u16, words: &str) -> String {
-    format!("{:#}", load(address, lun, words).expect_err("it must not go well"))
+    format!("{:#}", load(address, lun, words).expect_err("the run must fail"))
 }
 
-/// The whole unit once, in order: as many I/Os as fit.
-fn once(rw: &str, bs: u64, more: &str) -> String {
+/// Returns the arguments for one sequential, verified pass over the whole LU.
+fn full_pass_args(rw: &str, bs: u64, more: &str) -> String {
     format!("--rw={rw} --bs={bs} --number-ios={} --verify --runtime=60 {more}", CAPACITY / bs)
 }
 
 #[test]
-fn what_was_written_is_read() {
+fn written_data_verifies_only_with_the_same_seed() {
     let address = gateway(lusd_iscsi::Config::default());
     for (seed, more) in
         [(1, "--iodepth=8"), (2, "--iodepth=32 --header-digest"), (3, "--iodepth=2 --data-digest")]
     {
         let more = format!("{more} --seed={seed}");
-        // More than the first burst, so that there are R2Ts.
-        let written = load(address, 0, &once("write", 1 << 20, &more)).unwrap();
+        // Each write exceeds the first burst, so it needs R2Ts.
+        let written = load(address, 0, &full_pass_args("write", 1 << 20, &more)).unwrap();
         assert_eq!((written.write_ns.len(), written.total_ios()), (CAPACITY >> 20, CAPACITY >> 20));
-        let read = load(address, 0, &once("read", 64 << 10, &more)).unwrap();
+        let read = load(address, 0, &full_pass_args("read", 64 << 10, &more)).unwrap();
         assert_eq!((read.read_ns.len(), read.total_ios()), (CAPACITY >> 16, CAPACITY >> 16));
         let some = format!("--number-ios=500 --verify --runtime=60 --sessions=3 {more}");
         load(address, 0, &format!("--rw=randread --bs=4k {some}")).unwrap();
         load(address, 0, &format!("--rw=randwrite --bs=512 {some}")).unwrap();
-        load(address, 0, &once("read", 1 << 20, &more)).unwrap();
+        load(address, 0, &full_pass_args("read", 1 << 20, &more)).unwrap();
     }
-    assert!(error(address, 0, &once("read", 4096, "--seed=9")).contains("is not what was written"));
+    assert!(error(address, 0, &full_pass_args("read", 4096, "--seed=9")).contains("is not what was written"));
 }
 
 #[test]
-fn every_way_that_data_may_go() {
+fn writes_verify_with_every_initial_r2t_and_immediate_data_setting() {
     let default = lusd_iscsi::Config::default;
     for (initial_r2t, immediate_data, segment, burst) in [
         (true, true, 8192, 65_536),
@@ -132,12 +132,12 @@ fn every_way_that_data_may_go() {
 }
 
 #[test]
-fn many_units_and_a_mix() {
+fn mixed_workload_on_several_luns_keeps_its_read_ratio() {
     let address = gateway(lusd_iscsi::Config::default());
     let all = format!("--luns=2 --bs=64k --number-ios={} --verify --runtime=60", 2 * (CAPACITY >> 16));
     load(address, 2, &format!("--rw=write {all}")).unwrap();
     for lun in [2, 3] {
-        load(address, lun, &once("read", 64 << 10, "")).unwrap();
+        load(address, lun, &full_pass_args("read", 64 << 10, "")).unwrap();
     }
     let mix =
         "--rw=randrw --rwmixread=70 --bs=4k --iodepth=8 --luns=2 --number-ios=4000 --verify --runtime=60";
@@ -162,7 +162,7 @@ fn idle_sessions_answer_pings() {
 }
 
 #[test]
-fn it_ends_in_time_and_counts() {
+fn run_stops_after_its_runtime_and_reports_statistics() {
     let address = gateway(lusd_iscsi::Config::default());
     let report = load(address, 1, "--iodepth=32 --sessions=2 --runtime=0.3").unwrap();
     assert!(
@@ -175,7 +175,7 @@ fn it_ends_in_time_and_counts() {
 }
 
 #[test]
-fn what_is_wrong_is_told() {
+fn errors_name_their_cause() {
     let address = gateway(lusd_iscsi::Config::default());
     assert!(error(address, 7, "").contains("logical unit is not ready"), "{}", error(address, 7, ""));
     assert!(error(address, 1, "--bs=512").contains("not a multiple of the logical block size (4096 bytes)"));
@@ -183,10 +183,10 @@ fn what_is_wrong_is_told() {
     let url = format!("iscsi://{address}/iqn.2026-11.io.lus:other/0");
     let text = format!("{:#}", run(&Options::try_parse_from(["lus-load", &url]).unwrap()).unwrap_err());
     assert!(text.contains("rejected by the target: NotFound"), "{text}");
-    // Nobody listens there any more.
+    // The listener is dropped at once, which leaves a closed port.
     let gone = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     assert!(error(gone, 0, "").contains("cannot connect"));
-    // Somebody who listens and says nothing.
+    // This listener never responds to the login.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let text = error(silent.local_addr().unwrap(), 0, "--patience=0.2");
     assert!(text.contains("cannot log in: no response"), "{text}");
@@ -197,7 +197,7 @@ fn what_is_wrong_is_told() {
 }
 
 #[test]
-fn the_program_ends_with_its_result() {
+fn exit_status_and_output_reflect_the_result() {
     let address = gateway(lusd_iscsi::Config::default());
     let run = |words: &[&str]| {
         std::process::Command::new(env!("CARGO_BIN_EXE_lus-load")).args(words).output().unwrap()

@@ -220,7 +220,7 @@ mod tests {
     use crate::bhs::{FINAL, Opcode};
     use proptest::prelude::*;
 
-    fn next(output: &Output, count: usize) -> Vec<u8> {
+    fn peek_bytes(output: &Output, count: usize) -> Vec<u8> {
         let mut slices = vec![IoSlice::new(&[]); count];
         let n = output.fill(&mut slices);
         slices[..n].iter().flat_map(|s| s.to_vec()).collect()
@@ -241,9 +241,9 @@ mod tests {
     }
 
     proptest! {
-        /// However the bytes go out, they are the same, and at the end nothing is held.
+        /// Also checks that the queue is empty once all bytes are sent.
         #[test]
-        fn any_way_of_sending_sends_the_same(
+        fn partial_sends_produce_the_same_byte_stream(
             lens in proptest::collection::vec((0..700usize, any::<bool>()), 1..40),
             steps in proptest::collection::vec(1..900usize, 1..20),
             digests in any::<(bool, bool)>(),
@@ -259,12 +259,12 @@ mod tests {
                 }
                 output
             };
-            let whole = next(&build(), 1000);
+            let whole = peek_bytes(&build(), 1000);
             let mut output = build();
             prop_assert_eq!(whole.len(), output.queued());
             let mut got = Vec::new();
             for step in steps.iter().cycle() {
-                let bytes = next(&output, count);
+                let bytes = peek_bytes(&output, count);
                 if bytes.is_empty() {
                     break;
                 }

@@ -278,11 +278,11 @@ mod tests {
 
     /// RFC 7143 section 13: "LO" and "SW" of every key that is negotiated, and the defaults.
     #[test]
-    fn the_list_says_what_the_rows_say() {
-        let of_the_session: Vec<_> =
+    fn key_listing_has_the_rfc_scopes_and_defaults() {
+        let session_keys: Vec<_> =
             keys().filter(|key| key.scope == "session").map(|key| (key.name, key.default)).collect();
         assert_eq!(
-            of_the_session,
+            session_keys,
             [
                 ("DataPDUInOrder", "Yes"),
                 ("DataSequenceInOrder", "Yes"),

@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn what_open_iscsi_offers() {
+    fn open_iscsi_offer_gets_the_expected_response() {
         let (reply, params) = answer(
             b"InitialR2T=No\0ImmediateData=Yes\0FirstBurstLength=262144\0MaxBurstLength=16776192\0\
               MaxRecvDataSegmentLength=262144\0IFMarker=No\0OFMarker=No\0DefaultTime2Wait=2\0DefaultTime2Retain=0\0\
@@ -285,7 +285,7 @@ mod tests {
         assert_eq!(params.max_send_data_segment_length, 262_144);
     }
 
-    /// For every negotiated key: values that are no value of it. The default stands.
+    /// A key whose value is rejected keeps its default.
     #[test]
     fn illegal_values_of_every_key_are_rejected() {
         let none: &[&str] = &[];
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn range_edges() {
+    fn boundary_values_and_special_keys_get_the_expected_response() {
         for (text, reply) in [
             (&b"FirstBurstLength=511\0"[..], "FirstBurstLength=Reject"),
             (b"FirstBurstLength=512\0", "FirstBurstLength=512"),
@@ -340,10 +340,10 @@ mod tests {
         }
     }
 
-    /// What is of the session is settled; what is of the connection starts anew.
+    /// Session-wide parameters are inherited. Per-connection parameters start from their defaults.
     #[test]
-    fn another_connection_of_a_session() {
-        let settled = Params {
+    fn additional_connection_cannot_renegotiate_session_keys() {
+        let session_params = Params {
             max_burst_length: 4096,
             header_digest: true,
             max_send_data_segment_length: 512,
@@ -351,7 +351,7 @@ mod tests {
             ..Params::default()
         };
         let config = Arc::new(Config::default());
-        let mut negotiation = Negotiation::new(config, SessionType::Normal, Some(settled.clone()));
+        let mut negotiation = Negotiation::new(config, SessionType::Normal, Some(session_params.clone()));
         for spec in keys::KEYS.iter().filter(|spec| spec.leading && !spec.is_declared()) {
             let text = format!("{}=1\0", spec.name);
             let mut reply = Vec::new();
@@ -364,13 +364,17 @@ mod tests {
         let pairs = text::pairs(text).unwrap();
         negotiation.answer(&pairs, NegotiationStage::Operational, &mut reply, |_| None).unwrap();
         assert_eq!(reply, b"DataDigest=CRC32C\0");
-        let wanted =
-            Params { header_digest: false, data_digest: true, max_send_data_segment_length: 1024, ..settled };
-        assert_eq!(negotiation.params, wanted);
+        let expected = Params {
+            header_digest: false,
+            data_digest: true,
+            max_send_data_segment_length: 1024,
+            ..session_params
+        };
+        assert_eq!(negotiation.params, expected);
     }
 
     #[test]
-    fn declarations_that_are_not_allowed_end_the_negotiation() {
+    fn invalid_declarations_fail_the_negotiation() {
         for bad in ["511", "16777216", "no", ""] {
             let text = format!("MaxRecvDataSegmentLength={bad}\0");
             let result = answer_at(NegotiationStage::Operational, SessionType::Normal, text.as_bytes());
@@ -381,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_comes_once() {
+    fn repeated_key_fails_the_negotiation() {
         for spec in keys::KEYS.iter().filter(|spec| spec.stages.includes(NegotiationStage::Operational)) {
             let text = format!("{0}=No\0Unknown=1\0{0}=Yes\0", spec.name);
             let result = answer_at(NegotiationStage::Operational, SessionType::Discovery, text.as_bytes());
@@ -390,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn discovery_and_wrong_places() {
+    fn keys_of_another_session_type_or_stage_are_not_applied() {
         let (reply, _) = answer_at(
             NegotiationStage::Operational,
             SessionType::Discovery,

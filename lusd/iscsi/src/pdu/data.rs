@@ -192,7 +192,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_collapsed_status_on_the_wire() {
+    fn data_in_with_status_matches_the_wire_format() {
         let data_in = DataIn {
             is_final: true,
             status: Some(DataInStatus { status: 0, residual: Residual::Underflow(219) }),
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn an_r2t_asks_for_something() {
+    fn zero_length_r2t_is_rejected() {
         assert_eq!(
             ReadyToTransfer::parse(&Bhs::new(Opcode::ReadyToTransfer, FINAL)),
             Err(WireError::DesiredLength)

@@ -197,7 +197,7 @@ mod tests {
 
     /// The header with which open-iscsi 2.1.8 starts a login without CHAP (CSG=1, NSG=3).
     #[test]
-    fn the_first_request_of_open_iscsi() {
+    fn open_iscsi_login_request_round_trips() {
         let mut bytes = [0; 48];
         bytes[0] = 0x43;
         bytes[1] = 0x87;
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn stages_that_do_not_exist() {
+    fn reserved_stages_and_conflicting_flags_are_rejected() {
         for flags in 0..=255_u8 {
             let csg = flags >> 2 & 3;
             let good = csg != 2 && (flags & FINAL == 0 || flags & 3 != 2 && flags & CONTINUE == 0);
@@ -234,7 +234,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn round_trips(
+        fn login_request_and_response_round_trip(
             (csg, nsg, c) in (stage(), proptest::option::of(stage()), any::<bool>()),
             (version_max, version_min, isid, tsih) in any::<(u8, u8, [u8; 6], u16)>(),
             (initiator_task_tag, cid, a, b) in any::<(u32, u16, u32, u32)>(),

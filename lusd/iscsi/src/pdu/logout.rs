@@ -137,7 +137,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn codes() {
+    fn only_defined_reason_and_response_codes_are_parsed() {
         for code in 0..=REASON {
             let parsed = LogoutRequest::parse(&Bhs::new(Opcode::LogoutRequest, FINAL | code));
             assert_eq!(parsed.map(|r| r.reason as u8).ok(), (code < 3).then_some(code));
@@ -154,7 +154,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn round_trips(
+        fn logout_request_and_response_round_trip(
             (immediate, which, initiator_task_tag, cid, a, b) in (any::<bool>(), 0..3usize, any::<u32>(), any::<u16>(), any::<u32>(), any::<u32>()),
         ) {
             use LogoutReason::{CloseConnection, CloseSession, RemoveConnectionForRecovery};

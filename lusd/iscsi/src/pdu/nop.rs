@@ -92,7 +92,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn round_trips((immediate, lun, initiator_task_tag, target_transfer_tag, a, b) in any::<(bool, u64, u32, u32, u32, u32)>()) {
+        fn nop_out_and_nop_in_round_trip((immediate, lun, initiator_task_tag, target_transfer_tag, a, b) in any::<(bool, u64, u32, u32, u32, u32)>()) {
             let out = NopOut { immediate, lun, initiator_task_tag, target_transfer_tag, cmd_sn: Serial(a), exp_stat_sn: Serial(b) };
             prop_assert_eq!(NopOut::parse(&out.to_bhs()), out);
             let sns = TargetSns { stat_sn: Serial(a), exp_cmd_sn: Serial(b), max_cmd_sn: Serial(a ^ b) };

@@ -306,7 +306,7 @@ mod tests {
     ];
 
     #[test]
-    fn a_read_on_the_wire() {
+    fn read_command_matches_the_wire_format() {
         let command = ScsiCommand::parse(&Bhs(READ_10)).unwrap();
         assert!(command.read && !command.write && command.is_final && !command.immediate);
         assert_eq!(command.lun, 1 << 48);
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn additional_headers_truncated_at_every_offset() {
+    fn truncated_additional_headers_are_rejected() {
         let ahs = Ahs {
             extended_cdb: Some(SmallVec::from_slice(&[7; 16])),
             bidi_read_length: Some(0x0102_0304),
@@ -336,18 +336,18 @@ mod tests {
         assert_eq!(bytes.len(), 20 + 8 + 28);
         assert_eq!(parse_ahs(&bytes).unwrap(), ahs);
         for words in 0..bytes.len() / 4 {
-            // A cut between two segments leaves a valid list; any other does not.
+            // Only truncation at a segment boundary leaves a valid list.
             assert_eq!(parse_ahs(&bytes[..words * 4]).is_ok(), [0, 5, 7].contains(&words), "{words}");
         }
     }
 
     #[test]
-    fn bad_additional_headers() {
+    fn malformed_additional_headers_are_rejected() {
         for bytes in [
-            &[0, 1, 1, 0][..],                                 // extended CDB of no bytes
+            &[0, 1, 1, 0][..],                                 // empty extended CDB
             &[0, 4, 2, 0, 0, 0, 0, 0],                         // short bidirectional length
-            &[0xff, 0xff, 1, 0],                               // past the end
-            &[0, 5, 2, 0, 0, 0, 0, 0, 0, 5, 2, 0, 0, 0, 0, 0], // twice
+            &[0xff, 0xff, 1, 0],                               // length exceeds the input
+            &[0, 5, 2, 0, 0, 0, 0, 0, 0, 5, 2, 0, 0, 0, 0, 0], // duplicate segment
         ] {
             assert_eq!(parse_ahs(bytes), Err(WireError::AdditionalHeader), "{bytes:x?}");
         }
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn residuals() {
+    fn residual_is_the_difference_from_the_expected_length() {
         assert_eq!(Residual::of(10, 10), Residual::None);
         assert_eq!(Residual::of(4, 10), Residual::Underflow(6));
         assert_eq!(Residual::of(10, 4), Residual::Overflow(6));
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn cdbs() {
+    fn cdbs_are_padded_to_16_bytes_and_limited_in_length() {
         assert_eq!(Cdb::new(&[1, 2]).unwrap().as_slice(), [1, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(Cdb::new(&[3; 32]).unwrap().as_slice(), [3; 32]);
         assert_eq!(Cdb::new(&[3; 261]), None);
@@ -420,7 +420,7 @@ mod tests {
         }
 
         #[test]
-        fn any_additional_header_is_taken_or_refused(words in proptest::collection::vec(any::<[u8; 4]>(), 0..64)) {
+        fn random_additional_headers_do_not_panic(words in proptest::collection::vec(any::<[u8; 4]>(), 0..64)) {
             let _ = parse_ahs(&words.concat());
         }
     }

@@ -150,7 +150,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn functions_and_responses_have_their_codes() {
+    fn function_and_response_codes_round_trip() {
         for code in 0..=FUNCTION {
             assert_eq!(function(code).map(|f| f as u8), (1..=12).contains(&code).then_some(code));
         }

@@ -122,7 +122,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn round_trips(
+        fn text_request_and_response_round_trip(
             (immediate, is_final, c) in any::<(bool, bool, bool)>(),
             (lun, initiator_task_tag, target_transfer_tag, a, b) in any::<(u64, u32, u32, u32, u32)>(),
         ) {

@@ -328,7 +328,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "has ended already")]
-    fn a_task_is_ended_once() {
+    fn removing_a_task_twice_panics() {
         let mut table = TaskTable::new(4);
         let tag = table.insert(task(1));
         table.remove(tag);
@@ -338,9 +338,9 @@ mod tests {
     }
 
     proptest! {
-        /// The index against a map, with tags from a small range so that they collide.
+        /// Task tags come from a small range to force collisions.
         #[test]
-        fn the_index_is_a_map(max in 1..40usize, steps in proptest::collection::vec((0..64u32, any::<u32>()), 0..400)) {
+        fn task_index_behaves_like_a_hash_map(max in 1..40usize, steps in proptest::collection::vec((0..64u32, any::<u32>()), 0..400)) {
             let mut table = TaskTable::new(max);
             let mut model = HashMap::new();
             for (small, salt) in steps {

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn in_order_across_the_wrap() {
+    fn commands_stay_in_order_when_cmd_sn_wraps() {
         let mut w = window(u32::MAX - 1, 4);
         assert_eq!(w.stamp(), (Serial(u32::MAX - 1), Serial(1)));
         for sn in [u32::MAX - 1, u32::MAX, 0, 1] {
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_outside_is_ignored_and_what_is_ahead_is_a_gap() {
+    fn cmd_sn_outside_the_window_is_ignored_and_a_skipped_one_is_a_gap() {
         let mut w = window(10, 4);
         assert_eq!(w.admit(Serial(9)), Admission::Ignore);
         assert_eq!(w.admit(Serial(14)), Admission::Ignore);
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_window_stands_still_and_never_goes_back() {
+    fn max_cmd_sn_is_constant_while_the_window_is_closed() {
         let mut w = window(0, 4);
         w.set_closed(true);
         for sn in 0..4 {
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn fewer_may_be_in_progress_once_the_others_have_ended() {
+    fn lowered_task_limit_takes_effect_as_tasks_complete() {
         let mut w = window(0, 4);
         w.allow(2);
         for sn in 0..4 {
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_given_up_count_as_received() {
+    fn cmd_sn_marked_as_received_is_skipped() {
         let mut w = window(5, 8);
         w.mark_received(Serial(7));
         assert_eq!(w.admit(Serial(7)), Admission::Ignore);
@@ -220,7 +220,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn never_back_and_never_more_than_the_window(start in any::<u32>(), size in 1..40u32, steps in proptest::collection::vec(0..5u8, 0..400)) {
+        fn max_cmd_sn_never_decreases_or_exceeds_the_window_size(start in any::<u32>(), size in 1..40u32, steps in proptest::collection::vec(0..5u8, 0..400)) {
             let mut w = window(start, size);
             let (mut running, mut last_max) = (0, w.stamp().1);
             for step in steps {

@@ -1,4 +1,4 @@
-//! No dialogue gets in without the secret.
+//! Property test: no sequence of login requests passes CHAP without the secret.
 
 use crate::common::{INITIATOR, Peer, TARGET};
 use lusd_iscsi::chap::{ChallengeKey, ChapGrant, Credentials, Secret};
@@ -22,9 +22,9 @@ fn grant() -> LoginGrant {
     LoginGrant { portal_group_tag: 1, tsih: 1, authentication, ..LoginGrant::default() }
 }
 
-/// A pair of a login: those of a good dialogue but for the response, and others.
+/// Generates a login key and value. It is never the correct CHAP response.
 fn pair() -> impl Strategy<Value = String> {
-    let said = [
+    let entries = [
         "AuthMethod=CHAP,None",
         "AuthMethod=None,CHAP",
         "AuthMethod=None",
@@ -43,13 +43,13 @@ fn pair() -> impl Strategy<Value = String> {
         "X-com.example.a=1",
     ];
     prop_oneof![
-        4 => proptest::sample::select(said.map(str::to_owned).to_vec()),
+        4 => proptest::sample::select(entries.map(str::to_owned).to_vec()),
         1 => (proptest::sample::select(vec![16_usize, 20, 32]), any::<u8>())
             .prop_map(|(len, byte)| format!("CHAP_R=0x{}", format!("{byte:02x}").repeat(len))),
     ]
 }
 
-/// Stages of a request, as often as not those of a good dialogue.
+/// Generates the current and next stage of a request, biased toward valid transitions.
 fn stages() -> impl Strategy<Value = (Stage, Option<Stage>)> {
     use Stage::{FullFeaturePhase, LoginOperationalNegotiation, SecurityNegotiation};
     prop_oneof![
@@ -67,16 +67,16 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn without_the_secret_nobody_gets_in(
-        offers in any::<bool>(),
-        asks in any::<bool>(),
+    fn login_never_succeeds_without_the_secret(
+        offers_chap in any::<bool>(),
+        sends_algorithm in any::<bool>(),
         requests in proptest::collection::vec((stages(), proptest::collection::vec(pair(), 0..5)), 1..8),
     ) {
         let mut peer = Peer::new(Config::default());
         let names = format!("InitiatorName={INITIATOR}\0TargetName={TARGET}\0");
-        // As often as not it begins well, so that what is random comes late.
-        let begin = [(offers, "AuthMethod=CHAP\0"), (offers && asks, "CHAP_A=7\0")];
-        let begin = begin.iter().filter(|(said, _)| *said).map(|(_, text)| (*text).to_owned());
+        // Often start with valid requests, so that the random ones reach the later CHAP steps.
+        let begin = [(offers_chap, "AuthMethod=CHAP\0"), (offers_chap && sends_algorithm, "CHAP_A=7\0")];
+        let begin = begin.iter().filter(|(entries, _)| *entries).map(|(_, text)| (*text).to_owned());
         let begin = begin.map(|text| ((Stage::SecurityNegotiation, None), text));
         let random = requests.into_iter().map(|(stages, pairs)| {
             (stages, pairs.iter().map(|pair| format!("{pair}\0")).collect::<String>())
@@ -93,8 +93,8 @@ proptest! {
                 }
             }
             for pdu in peer.pdus() {
-                let said = pdu.text();
-                prop_assert!(!said.iter().any(|(key, value)| key == "CHAP_N" && value == "disk"), "{said:?}");
+                let entries = pdu.text();
+                prop_assert!(!entries.iter().any(|(key, value)| key == "CHAP_N" && value == "disk"), "{entries:?}");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Commands, their order, their answers: two ends on a virtual clock.
+//! SCSI Command PDUs: sequencing, the command window, Data-In and responses.
 
 use bytes::Bytes;
 use lusd_iscsi::bhs::{Opcode, RESERVED_TAG};
@@ -18,7 +18,7 @@ fn reject(peer: &mut Peer) -> RejectReason {
 }
 
 #[test]
-fn a_command_is_what_was_sent() {
+fn command_event_carries_the_fields_of_the_pdu() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let mut command = ScsiCommand { attribute: TaskAttribute::HeadOfQueue, ..peer.read_command(4096) };
     command.lun = 0x4001_0000_0000_0000;
@@ -39,7 +39,7 @@ fn a_command_is_what_was_sent() {
 }
 
 #[test]
-fn long_cdbs_and_bidirectional_lengths() {
+fn extended_cdb_and_bidirectional_length_are_taken_from_the_ahs() {
     let mut peer = Peer::logged_in(Config::default(), "HeaderDigest=CRC32C\0");
     let command = ScsiCommand { read: true, ..peer.write_command(512) };
     let ahs = Ahs { extended_cdb: Some([7; 16][..].into()), bidi_read_length: Some(1024), note: None };
@@ -60,7 +60,7 @@ fn long_cdbs_and_bidirectional_lengths() {
     assert_eq!(response.residual, Residual::None);
     assert_eq!(response.bidi_read_residual, Residual::Underflow(424));
     assert_eq!(response.exp_data_sn, Serial(2), "one R2T, one Data-In");
-    // A broken additional header.
+    // A malformed AHS is rejected, and the connection stays usable.
     let command = peer.read_command(0);
     let bytes = common::encode(command.to_bhs(), &[0, 99, 1, 0], &[], peer.digests);
     peer.send_bytes(&bytes);
@@ -70,7 +70,7 @@ fn long_cdbs_and_bidirectional_lengths() {
 }
 
 #[test]
-fn a_read_with_its_status() {
+fn good_status_is_sent_in_the_last_data_in() {
     let mut peer = Peer::logged_in(Config::default(), "MaxRecvDataSegmentLength=262144\0");
     let command = peer.read_command(4096);
     let tag = peer.run(&command);
@@ -85,7 +85,7 @@ fn a_read_with_its_status() {
 }
 
 #[test]
-fn a_long_read_is_cut_to_segments_and_bursts() {
+fn long_read_is_split_into_segments_and_bursts() {
     for digests in ["", "HeaderDigest=CRC32C\0DataDigest=CRC32C\0"] {
         let text = format!("MaxRecvDataSegmentLength=1000\0MaxBurstLength=2500\0{digests}");
         let mut peer = Peer::logged_in(Config::default(), &text);
@@ -119,10 +119,10 @@ fn a_long_read_is_cut_to_segments_and_bursts() {
 }
 
 #[test]
-fn residuals_of_reads() {
+fn reads_report_underflow_and_overflow_residuals() {
     let mut peer = Peer::logged_in(Config::default(), "");
-    // (expected, data, would move) -> (sent, residual)
-    for (expected, data, moves, sent, residual) in [
+    // Columns: expected length, data length, CDB transfer length, bytes sent, residual.
+    for (expected, data, cdb_length, sent, residual) in [
         (512, 512, 512, 512, Residual::None),
         (1024, 512, 512, 512, Residual::Underflow(512)),
         (256, 512, 512, 256, Residual::Overflow(256)),
@@ -133,13 +133,13 @@ fn residuals_of_reads() {
         let command = peer.read_command(expected);
         let tag = peer.run(&command);
         let data_in = Bytes::from(pattern(data));
-        peer.conn.respond(tag, Response { data_in, transfer_length: moves, ..Response::default() });
+        peer.conn.respond(tag, Response { data_in, transfer_length: cdb_length, ..Response::default() });
         let pdu = peer.pdu();
         assert_eq!(pdu.data.len(), sent);
         let got = if sent > 0 { pdu.data_in().status.unwrap().residual } else { pdu.response().residual };
-        assert_eq!(got, residual, "{expected} {data} {moves}");
+        assert_eq!(got, residual, "{expected} {data} {cdb_length}");
     }
-    // Neither direction: whatever would move is too much.
+    // Without the R or W bit, all of the data counts as overflow.
     let command = peer.command();
     let tag = peer.run(&command);
     peer.conn.respond(
@@ -150,7 +150,7 @@ fn residuals_of_reads() {
 }
 
 #[test]
-fn a_status_that_is_not_good_has_its_own_pdu() {
+fn error_status_is_sent_in_a_separate_response_pdu() {
     let mut peer = Peer::logged_in(Config::default(), "DataDigest=CRC32C\0");
     let command = peer.read_command(512);
     let tag = peer.run(&command);
@@ -160,7 +160,7 @@ fn a_status_that_is_not_good_has_its_own_pdu() {
     let response = pdu.response();
     assert_eq!((response.status, response.residual), (2, Residual::Underflow(512)));
     assert_eq!(pdu.data, [&[0, 18][..], &sense].concat());
-    // With data before it.
+    // CHECK CONDITION that follows read data.
     let command = peer.read_command(512);
     let tag = peer.run(&command);
     let data_in = Bytes::from(pattern(512));
@@ -178,7 +178,7 @@ fn a_status_that_is_not_good_has_its_own_pdu() {
 }
 
 #[test]
-fn numbers_wrap() {
+fn cmd_sn_and_stat_sn_wrap_around() {
     let (mut peer, _) = Peer::logged_in_at(small_window(4), "", u32::MAX - 2, u32::MAX - 3);
     for _ in 0..10 {
         let command = peer.read_command(8);
@@ -190,7 +190,7 @@ fn numbers_wrap() {
 }
 
 #[test]
-fn the_window_counts_tasks_and_opens_with_their_ends() {
+fn command_window_advances_as_tasks_complete() {
     let mut peer = Peer::logged_in(small_window(3), "");
     assert_eq!(peer.max_cmd_sn(), Serial(2));
     let mut tags = Vec::new();
@@ -198,7 +198,7 @@ fn the_window_counts_tasks_and_opens_with_their_ends() {
         let command = peer.read_command(0);
         tags.push(peer.run(&command));
     }
-    // What comes beyond the window is ignored, whatever it is.
+    // A command beyond MaxCmdSN is ignored.
     let beyond = peer.read_command(0);
     peer.send(beyond.to_bhs(), &[]);
     peer.no_event();
@@ -207,14 +207,14 @@ fn the_window_counts_tasks_and_opens_with_their_ends() {
     let response = peer.pdu();
     assert_eq!(response.sns().exp_cmd_sn, Serial(3));
     assert_eq!(response.sns().max_cmd_sn, Serial(3));
-    // Now the same one is inside.
+    // The window has advanced, so the same command is now accepted.
     peer.send(beyond.to_bhs(), &[]);
     let tag = peer.command_event();
     peer.conn.accept(tag, DataOut::None);
-    // And a second time it is a duplicate.
+    // Sent again, the command is ignored as a duplicate.
     peer.send(beyond.to_bhs(), &[]);
     peer.no_event();
-    // An abandoned task opens the window too, and the initiator, which may send nothing, is told.
+    // Abandoning a task also opens the window. A NOP-In announces this to the blocked initiator.
     peer.conn.abandon(tags.remove(0));
     let nop_in = peer.pdu();
     assert_eq!((nop_in.opcode(), nop_in.bhs.initiator_task_tag()), (Opcode::NopIn, RESERVED_TAG));
@@ -224,7 +224,7 @@ fn the_window_counts_tasks_and_opens_with_their_ends() {
 }
 
 #[test]
-fn a_closed_window_stands_still() {
+fn closed_window_does_not_advance_until_reopened() {
     let mut peer = Peer::logged_in(small_window(2), "");
     peer.conn.set_window_closed(true);
     for _ in 0..2 {
@@ -236,7 +236,7 @@ fn a_closed_window_stands_still() {
     let command = peer.read_command(0);
     peer.send(command.to_bhs(), &[]);
     peer.no_event();
-    // Immediate requests still pass.
+    // Immediate requests are still accepted.
     let nop = peer.nop_out();
     peer.send(nop.to_bhs(), &[]);
     assert_eq!(peer.pdu().opcode(), Opcode::NopIn);
@@ -247,7 +247,7 @@ fn a_closed_window_stands_still() {
 }
 
 #[test]
-fn a_gap_in_the_numbers_ends_the_connection() {
+fn cmd_sn_gap_closes_the_connection() {
     let mut peer = Peer::logged_in(Config::default(), "");
     peer.number();
     let command = peer.read_command(0);
@@ -257,7 +257,7 @@ fn a_gap_in_the_numbers_ends_the_connection() {
 }
 
 #[test]
-fn immediate_commands_pass_the_window_and_have_their_own_bound() {
+fn immediate_commands_bypass_the_window_up_to_their_own_limit() {
     let config = Config { immediate_window: 2, command_window: 1, ..Config::default() };
     let mut peer = Peer::logged_in(config, "");
     let first = peer.read_command(0);
@@ -291,7 +291,7 @@ fn immediate_commands_pass_the_window_and_have_their_own_bound() {
 }
 
 #[test]
-fn task_tags_are_used_once_at_a_time_and_the_reserved_one_never() {
+fn duplicate_and_reserved_task_tags_are_rejected() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let first = peer.read_command(0);
     let tag = peer.run(&first);
@@ -301,7 +301,7 @@ fn task_tags_are_used_once_at_a_time_and_the_reserved_one_never() {
     let reserved = ScsiCommand { initiator_task_tag: RESERVED_TAG, ..peer.read_command(0) };
     peer.send(reserved.to_bhs(), &[]);
     assert_eq!(reject(&mut peer), RejectReason::InvalidPduField);
-    // Their numbers were used up all the same.
+    // The rejected commands still consumed their CmdSNs.
     peer.good(tag);
     assert_eq!(peer.pdu().sns().exp_cmd_sn, peer.cmd_sn);
     let again = ScsiCommand { cmd_sn: peer.number(), ..again };
@@ -310,7 +310,7 @@ fn task_tags_are_used_once_at_a_time_and_the_reserved_one_never() {
 }
 
 #[test]
-fn a_command_that_is_not_answered_stops_the_reading() {
+fn input_pauses_until_a_command_is_accepted() {
     let mut peer = Peer::logged_in(Config::default(), "InitialR2T=No\0");
     let size = Config::default().staging_bytes;
     let first = peer.read_command(0);
@@ -323,7 +323,7 @@ fn a_command_that_is_not_answered_stops_the_reading() {
     }
     peer.send_bytes(&rest);
     peer.no_event();
-    assert!(peer.is_blocked(), "no more than the staging buffer is taken in");
+    assert!(peer.is_blocked(), "input stops when the staging buffer is full");
     assert_eq!(peer.conn.read_target().limit, 0);
     assert!(rest.len() > size);
     peer.conn.accept(tag, DataOut::None);
@@ -337,9 +337,9 @@ fn a_command_that_is_not_answered_stops_the_reading() {
 }
 
 #[test]
-fn a_command_may_be_answered_without_being_accepted() {
+fn command_can_complete_without_being_accepted() {
     let mut peer = Peer::logged_in(Config::default(), "InitialR2T=No\0");
-    // With immediate data and unsolicited data behind it: both are dropped.
+    // Both the immediate data and the following unsolicited data are discarded.
     let command = ScsiCommand { is_final: false, ..peer.write_command(8192) };
     let tag = peer.start(&command, &pattern(4096));
     peer.conn.respond(tag, Response { status: 8, ..Response::default() });
@@ -354,9 +354,9 @@ fn a_command_may_be_answered_without_being_accepted() {
     assert_eq!(peer.pdu().response().initiator_task_tag, last.initiator_task_tag);
 }
 
-/// libiscsi forgets the rest of a PDU that is answered while it sends it: the stream would go on in the middle of nowhere.
+/// libiscsi stops sending a PDU once its response arrives, which would break the framing.
 #[test]
-fn no_command_is_answered_before_its_pdu_ends() {
+fn response_waits_for_the_end_of_the_command_pdu() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let command = peer.write_command(8192);
     let bytes = common::encode(command.to_bhs(), &[], &pattern(8192), peer.digests);
@@ -372,7 +372,7 @@ fn no_command_is_answered_before_its_pdu_ends() {
 
 #[test]
 #[should_panic(expected = "has ended already")]
-fn a_task_ends_once() {
+fn completing_a_task_twice_panics() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let command = peer.read_command(0);
     let tag = peer.run(&command);
@@ -384,7 +384,7 @@ fn a_task_ends_once() {
 
 #[test]
 #[should_panic(expected = "was accepted before")]
-fn a_task_is_accepted_once() {
+fn accepting_a_task_twice_panics() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let command = peer.read_command(0);
     let tag = peer.run(&command);
@@ -392,7 +392,7 @@ fn a_task_is_accepted_once() {
 }
 
 #[test]
-fn unsent_output_is_a_bound_on_input() {
+fn full_output_queue_pauses_input() {
     let config = Config { output_bytes_high: 4096, ..Config::default() };
     let mut peer = Peer::logged_in(config, "");
     for _ in 0..200 {
@@ -402,7 +402,7 @@ fn unsent_output_is_a_bound_on_input() {
     }
     assert!(peer.conn.is_output_full() && peer.is_blocked());
     assert!(peer.conn.output_len() < 4096 + 1100);
-    // Whoever reads what waits gets all of it.
+    // Once the initiator drains the output, every ping gets its response.
     let mut answers = 0;
     while peer.is_blocked() || peer.conn.output_len() > 0 {
         answers += peer.pdus().len();
@@ -411,9 +411,9 @@ fn unsent_output_is_a_bound_on_input() {
     assert_eq!(answers, 200);
 }
 
-/// Whatever the sizes of the pieces, the same commands give the same answers.
+/// Transfers the byte stream in chunks of various sizes, with digests enabled.
 #[test]
-fn commands_in_pieces() {
+fn reads_and_writes_survive_a_fragmented_stream() {
     let data = pattern(20_000);
     for chunk in [1, 7, 48, 100, 4096, 8191] {
         let mut peer =

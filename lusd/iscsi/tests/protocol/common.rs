@@ -1,5 +1,4 @@
-//! The other end: a scripted initiator on a virtual clock, which sends what it is told, keeps the numbers that initiators keep, and
-//! checks the numbers that targets send.
+//! A scripted initiator on a virtual clock. It tracks its own sequence numbers and checks those of the target.
 
 #![allow(dead_code, unreachable_pub, missing_docs, reason = "each test file uses its own part of this")]
 
@@ -63,7 +62,7 @@ impl Pdu {
         }
     }
 
-    /// True if the PDU has a StatSN of its own.
+    /// True if the PDU consumes a StatSN.
     fn has_stat_sn(&self) -> bool {
         match self.opcode() {
             Opcode::ReadyToTransfer => false,
@@ -74,7 +73,7 @@ impl Pdu {
     }
 }
 
-/// The bytes of a PDU.
+/// Encodes a PDU. `digests` enables the header digest and the data digest.
 pub fn encode(mut bhs: Bhs, ahs: &[u8], data: &[u8], digests: (bool, bool)) -> Vec<u8> {
     bhs.0[field::TOTAL_AHS_LENGTH] = (ahs.len() / 4) as u8;
     bhs.set_data_segment_length(data.len() as u32);
@@ -96,11 +95,11 @@ pub fn encode(mut bhs: Bhs, ahs: &[u8], data: &[u8], digests: (bool, bool)) -> V
 pub struct Peer {
     pub conn: Connection,
     pub now: Instant,
-    /// Bytes on their way to the target.
+    /// Bytes that the target has not read yet.
     wire: VecDeque<u8>,
-    /// At most so many bytes go into the target at once, and come out of it.
+    /// Maximum number of bytes per transfer, in either direction.
     pub chunk: usize,
-    /// At most so many slices are asked for at once.
+    /// Maximum number of I/O slices per vectored write of the target.
     pub slices: usize,
     events: VecDeque<Event>,
     received: Vec<u8>,
@@ -111,8 +110,8 @@ pub struct Peer {
     max_cmd_sn: Option<Serial>,
     pub next_tag: u32,
     pub read_directly: usize,
-    /// It sends CmdSNs that are not the next ones, so it cannot know which ones are expected of it.
-    pub is_liar: bool,
+    /// Set by tests that send out-of-order CmdSNs, which make the target's ExpCmdSN unpredictable.
+    pub skip_exp_cmd_sn_check: bool,
 }
 
 impl Peer {
@@ -120,7 +119,7 @@ impl Peer {
         Self::at(config, 0, 0)
     }
 
-    /// With the first CmdSN and the first StatSN.
+    /// Creates a peer with the given initial CmdSN and StatSN.
     pub fn at(config: Config, cmd_sn: u32, stat_sn: u32) -> Self {
         let now = Instant::now();
         Self {
@@ -138,11 +137,11 @@ impl Peer {
             max_cmd_sn: None,
             next_tag: 1,
             read_directly: 0,
-            is_liar: false,
+            skip_exp_cmd_sn_check: false,
         }
     }
 
-    /// A session that is up: `text` is added to what the only login request says.
+    /// Creates a logged-in session. `text` holds additional keys for the login request.
     pub fn logged_in(config: Config, text: &str) -> Self {
         Self::logged_in_at(config, text, 0, 0).0
     }
@@ -198,14 +197,14 @@ impl Peer {
         tag
     }
 
-    /// The next CmdSN.
+    /// Allocates the next CmdSN.
     pub fn number(&mut self) -> Serial {
         let number = self.cmd_sn;
         self.cmd_sn = number.next();
         number
     }
 
-    // ---- to the target
+    // ---- Sending to the target
 
     pub fn send_bytes(&mut self, bytes: &[u8]) {
         self.wire.extend(bytes);
@@ -217,7 +216,7 @@ impl Peer {
         self.send_bytes(&bytes);
     }
 
-    /// Moves bytes into the target as far as it takes them.
+    /// Feeds pending bytes to the target until it stops reading, and collects its events.
     pub fn pump(&mut self) {
         loop {
             while let Some(event) = self.conn.poll(self.now) {
@@ -239,14 +238,14 @@ impl Peer {
         }
     }
 
-    /// True if bytes wait that the target does not take.
+    /// True if the target has stopped reading while input is pending.
     pub fn is_blocked(&self) -> bool {
         !self.wire.is_empty()
     }
 
-    // ---- from the target
+    // ---- Receiving from the target
 
-    /// Reads what the target has to send, and checks its numbers.
+    /// Drains the target's output and checks its sequence numbers.
     pub fn collect(&mut self) {
         loop {
             let mut slices = vec![IoSlice::new(&[]); self.slices];
@@ -277,21 +276,21 @@ impl Peer {
         } else if pdu.opcode() != Opcode::DataIn {
             assert_eq!(Some(sns.stat_sn), self.exp_stat_sn, "next StatSN of {pdu:?}");
         }
-        assert!(self.is_liar || !sns.exp_cmd_sn.is_after(self.cmd_sn), "ExpCmdSN of {pdu:?}");
+        assert!(self.skip_exp_cmd_sn_check || !sns.exp_cmd_sn.is_after(self.cmd_sn), "ExpCmdSN of {pdu:?}");
         assert!(!sns.max_cmd_sn.next().is_before(sns.exp_cmd_sn), "MaxCmdSN of {pdu:?}");
         if let Some(last) = self.max_cmd_sn {
-            assert!(!sns.max_cmd_sn.is_before(last), "MaxCmdSN went back");
+            assert!(!sns.max_cmd_sn.is_before(last), "MaxCmdSN decreased");
         }
         self.max_cmd_sn = Some(sns.max_cmd_sn);
     }
 
-    /// The last MaxCmdSN that came.
+    /// Returns the most recently received MaxCmdSN.
     pub fn max_cmd_sn(&mut self) -> Serial {
         self.collect();
         self.max_cmd_sn.expect("a PDU has come")
     }
 
-    /// The next PDU; there must be one.
+    /// Returns the target's next PDU. Panics if there is none.
     pub fn pdu(&mut self) -> Pdu {
         self.collect();
         self.inbox.pop_front().expect("the target sent nothing")
@@ -307,9 +306,9 @@ impl Peer {
         self.inbox.drain(..).collect()
     }
 
-    /// The next event; there must be one.
+    /// Returns the target's next event. Panics if there is none.
     pub fn event(&mut self) -> Event {
-        self.try_event().expect("nothing happened")
+        self.try_event().expect("expected an event")
     }
 
     pub fn try_event(&mut self) -> Option<Event> {
@@ -322,9 +321,9 @@ impl Peer {
         assert!(event.is_none(), "{event:?}");
     }
 
-    // ---- time
+    // ---- Virtual time
 
-    pub fn pass(&mut self, time: Duration) {
+    pub fn advance_time(&mut self, time: Duration) {
         self.now += time;
         self.pump();
         if self.conn.next_timeout().is_some_and(|at| at <= self.now) {
@@ -333,7 +332,7 @@ impl Peer {
         self.pump();
     }
 
-    // ---- requests
+    // ---- Request builders
 
     pub fn command(&mut self) -> ScsiCommand {
         ScsiCommand {
@@ -408,7 +407,7 @@ impl Peer {
         }
     }
 
-    /// Sends a command and takes its event.
+    /// Sends a command and returns the tag of the resulting task.
     pub fn start(&mut self, command: &ScsiCommand, data: &[u8]) -> TaskTag {
         self.send(command.to_bhs(), data);
         self.command_event()
@@ -421,7 +420,7 @@ impl Peer {
         }
     }
 
-    /// A command that is in progress and wants no data.
+    /// Sends a command and accepts it without Data-Out, which leaves its task in progress.
     pub fn run(&mut self, command: &ScsiCommand) -> TaskTag {
         let tag = self.start(command, &[]);
         self.conn.accept(tag, DataOut::None);
@@ -446,7 +445,7 @@ impl Peer {
         self.pump();
     }
 
-    /// Data of a task that must be complete.
+    /// Returns a task's complete write data. Panics if the next event is not `DataOut`.
     pub fn data_out_event(&mut self) -> (TaskTag, BytesMut) {
         match self.event() {
             Event::DataOut { tag, data } => (tag, data),
@@ -490,7 +489,7 @@ pub fn unsolicited(command: &ScsiCommand, data_sn: u32, buffer_offset: u32, is_f
     }
 }
 
-/// The first PDU of some bytes and its length, if it is whole.
+/// Decodes the first PDU and returns it with its wire length, or `None` if it is incomplete.
 fn decode(bytes: &[u8], digests: (bool, bool)) -> Option<(Pdu, usize)> {
     let bhs = Bhs::from_prefix(bytes)?;
     assert_eq!(bhs.total_ahs_length(), 0, "targets send no additional headers");
@@ -515,7 +514,7 @@ fn decode(bytes: &[u8], digests: (bool, bool)) -> Option<(Pdu, usize)> {
     Some((Pdu { bhs, data }, at))
 }
 
-/// Bytes that differ from place to place.
+/// Returns test data whose bytes vary with the offset.
 pub fn pattern(len: usize) -> Vec<u8> {
     (0..len as u32).map(|i| (i.wrapping_mul(0x9e37_79b9) >> 24) as u8).collect()
 }

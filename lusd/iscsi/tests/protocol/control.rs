@@ -26,7 +26,7 @@ fn tmf_event(peer: &mut Peer) -> TmfRequest {
     }
 }
 
-fn tmf_answer(peer: &mut Peer) -> TmfResponse {
+fn next_tmf_response(peer: &mut Peer) -> TmfResponse {
     let pdu = peer.pdu();
     assert_eq!(pdu.opcode(), Opcode::TaskManagementResponse, "{pdu:?}");
     TaskManagementResponse::parse(&pdu.bhs).unwrap().response
@@ -37,7 +37,7 @@ fn secs(n: u64) -> Duration {
 }
 
 #[test]
-fn an_abort_finds_its_task() {
+fn abort_task_resolves_the_referenced_task() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let command = peer.read_command(4096);
     let tag = peer.run(&command);
@@ -50,7 +50,7 @@ fn an_abort_finds_its_task() {
     let request = tmf_event(&mut peer);
     assert_eq!((request.function, request.referenced), (TmfFunction::AbortTask, Referenced::Task(tag)));
     assert!(request.immediate);
-    // Until it is answered commands go on, and its tag is taken.
+    // While the abort is pending, commands are still accepted and its task tag stays in use.
     peer.no_pdu();
     let other = peer.read_command(0);
     peer.run(&other);
@@ -58,17 +58,17 @@ fn an_abort_finds_its_task() {
     assert_eq!(reject(&mut peer), RejectReason::TaskInProgress);
     peer.conn.abandon(tag);
     peer.conn.tmf_response(request.command_id, TmfResponse::FunctionComplete);
-    assert_eq!(tmf_answer(&mut peer), TmfResponse::FunctionComplete);
-    // Again: now there is no such task, and its number has been seen.
+    assert_eq!(next_tmf_response(&mut peer), TmfResponse::FunctionComplete);
+    // A repeated abort finds no task, although the referenced CmdSN was received.
     peer.send(abort.to_bhs(), &[]);
     let request = tmf_event(&mut peer);
     assert_eq!(request.referenced, Referenced::NotInTask);
     peer.conn.tmf_response(request.command_id, TmfResponse::TaskDoesNotExist);
-    assert_eq!(tmf_answer(&mut peer), TmfResponse::TaskDoesNotExist);
+    assert_eq!(next_tmf_response(&mut peer), TmfResponse::TaskDoesNotExist);
 }
 
 #[test]
-fn an_abort_of_a_command_that_never_came_lets_the_others_pass() {
+fn aborting_an_unreceived_command_fills_the_cmd_sn_gap() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let lost = peer.read_command(0);
     let abort = TaskManagementRequest {
@@ -81,7 +81,7 @@ fn an_abort_of_a_command_that_never_came_lets_the_others_pass() {
     assert_eq!(request.referenced, Referenced::NotReceived);
     peer.conn.tmf_response(request.command_id, TmfResponse::FunctionComplete);
     assert_eq!(peer.pdu().sns().exp_cmd_sn, peer.cmd_sn);
-    // Should it come after all, it is a duplicate.
+    // If the command arrives late, it is ignored as a duplicate.
     peer.send(lost.to_bhs(), &[]);
     peer.no_event();
     let next = peer.read_command(0);
@@ -89,7 +89,7 @@ fn an_abort_of_a_command_that_never_came_lets_the_others_pass() {
 }
 
 #[test]
-fn other_functions() {
+fn task_management_functions_are_dispatched_by_protocol_level() {
     let config = Config { protocol_level: 1, ..Config::default() };
     let mut peer = Peer::logged_in(config, "iSCSIProtocolLevel=2\0");
     for function in [
@@ -100,29 +100,29 @@ fn other_functions() {
         TmfFunction::TargetWarmReset,
         TmfFunction::TargetColdReset,
     ] {
-        // In order, for once.
+        // Send the request as non-immediate, so that it consumes a CmdSN.
         let request = peer.tmf(function);
         let request = TaskManagementRequest { immediate: false, cmd_sn: peer.number(), ..request };
         peer.send(request.to_bhs(), &[]);
         let event = tmf_event(&mut peer);
         assert_eq!((event.function, event.referenced), (function, Referenced::Nothing));
         peer.conn.tmf_response(event.command_id, TmfResponse::FunctionComplete);
-        assert_eq!(tmf_answer(&mut peer), TmfResponse::FunctionComplete);
+        assert_eq!(next_tmf_response(&mut peer), TmfResponse::FunctionComplete);
     }
     let reassign = peer.tmf(TmfFunction::TaskReassign);
     peer.send(reassign.to_bhs(), &[]);
-    assert_eq!(tmf_answer(&mut peer), TmfResponse::TaskAllegianceReassignmentNotSupported);
-    // RFC 7144's functions need its protocol level, which was not agreed on.
+    assert_eq!(next_tmf_response(&mut peer), TmfResponse::TaskAllegianceReassignmentNotSupported);
+    // The functions of RFC 7144 need protocol level 2, which was not negotiated.
     let query = peer.tmf(TmfFunction::QueryTask);
     peer.send(query.to_bhs(), &[]);
-    assert_eq!(tmf_answer(&mut peer), TmfResponse::FunctionNotSupported);
+    assert_eq!(next_tmf_response(&mut peer), TmfResponse::FunctionNotSupported);
     let reserved = TaskManagementRequest { function: None, ..query };
     peer.send(reserved.to_bhs(), &[]);
-    assert_eq!(tmf_answer(&mut peer), TmfResponse::FunctionNotSupported);
+    assert_eq!(next_tmf_response(&mut peer), TmfResponse::FunctionNotSupported);
     peer.no_event();
     let mut peer = Peer::logged_in(Config::default(), "");
     peer.send(query.to_bhs(), &[]);
-    assert_eq!(tmf_answer(&mut peer), TmfResponse::FunctionNotSupported);
+    assert_eq!(next_tmf_response(&mut peer), TmfResponse::FunctionNotSupported);
     let mut peer = Peer::logged_in(Config::default(), "iSCSIProtocolLevel=2\0");
     let query = peer.tmf(TmfFunction::QueryTask);
     peer.send(query.to_bhs(), &[]);
@@ -141,9 +141,9 @@ fn other_functions() {
     }
 }
 
-/// RFC 7143 4.2.3.3: what was asked for is waited for, and dropped.
+/// RFC 7143 4.2.3.3: the target waits for solicited data, then discards it.
 #[test]
-fn the_data_of_a_task_that_is_cut_off_is_waited_for() {
+fn cancelled_write_waits_for_solicited_data() {
     let mut peer = Peer::logged_in(Config::default(), "MaxOutstandingR2T=2\0MaxBurstLength=4096\0");
     let command = peer.write_command(16384);
     let tag = peer.start(&command, &[]);
@@ -151,7 +151,7 @@ fn the_data_of_a_task_that_is_cut_off_is_waited_for() {
     let r2ts: Vec<_> = peer.pdus().iter().map(Pdu::r2t).collect();
     assert_eq!(r2ts.len(), 2);
     let data = pattern(16384);
-    // In the middle of a PDU.
+    // Cancel the transfer in the middle of a Data-Out PDU.
     let first = lusd_iscsi::pdu::DataOut {
         is_final: true,
         lun: 0,
@@ -170,7 +170,7 @@ fn the_data_of_a_task_that_is_cut_off_is_waited_for() {
     assert!(matches!(peer.event(), Event::DataOutFailed { tag: failed, .. } if failed == tag));
     peer.no_pdu();
     peer.conn.abandon(tag);
-    // Nothing of it was promised.
+    // If no R2T was sent, there is no data to wait for.
     let command = peer.write_command(4096);
     let tag = peer.start(&command, &[]);
     let buf = bytes::BytesMut::with_capacity(4096);
@@ -181,9 +181,9 @@ fn the_data_of_a_task_that_is_cut_off_is_waited_for() {
     peer.run(&next);
 }
 
-/// RFC 7143 4.2.2.2: an acknowledgement of what was never sent, or that goes back, says nothing.
+/// RFC 7143 4.2.2.2: an ExpStatSN that decreases, or covers an unsent status, acknowledges nothing.
 #[test]
-fn acknowledgements_of_statuses_that_were_not_sent() {
+fn out_of_range_exp_stat_sn_is_ignored() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let ping = |peer: &mut Peer, exp_stat_sn: Serial| {
         let nop = NopOut { exp_stat_sn, ..peer.nop_out() };
@@ -192,16 +192,16 @@ fn acknowledgements_of_statuses_that_were_not_sent() {
         peer.conn.statuses_unacknowledged()
     };
     let now = peer.exp_stat_sn();
-    assert_eq!(ping(&mut peer, now), 1, "its own answer");
+    assert_eq!(ping(&mut peer, now), 1, "only the NOP-In is unacknowledged");
     assert_eq!(ping(&mut peer, now.add(1000)), 2);
     assert_eq!(ping(&mut peer, now.sub(1)), 3);
     assert_eq!(ping(&mut peer, now.add(2)), 2);
     assert_eq!(ping(&mut peer, now.add(1 << 31)), 3);
 }
 
-/// RFC 7143 11.5.1: no function aborts another one.
+/// RFC 7143 11.5.1: ABORT TASK cannot refer to another task management request.
 #[test]
-fn an_abort_of_a_function_is_rejected() {
+fn aborting_a_task_management_request_is_rejected() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let reset = peer.tmf(TmfFunction::LogicalUnitReset);
     peer.send(reset.to_bhs(), &[]);
@@ -209,14 +209,14 @@ fn an_abort_of_a_function_is_rejected() {
     let abort = peer.tmf(TmfFunction::AbortTask);
     let abort = TaskManagementRequest { referenced_task_tag: reset.initiator_task_tag, ..abort };
     peer.send(abort.to_bhs(), &[]);
-    assert_eq!(tmf_answer(&mut peer), TmfResponse::FunctionRejected);
+    assert_eq!(next_tmf_response(&mut peer), TmfResponse::FunctionRejected);
     peer.no_event();
     peer.conn.tmf_response(reset.initiator_task_tag, TmfResponse::FunctionComplete);
-    assert_eq!(tmf_answer(&mut peer), TmfResponse::FunctionComplete);
+    assert_eq!(next_tmf_response(&mut peer), TmfResponse::FunctionComplete);
 }
 
 #[test]
-fn functions_in_progress_are_bounded() {
+fn pending_task_management_requests_are_limited() {
     let config = Config { immediate_window: 2, ..Config::default() };
     let mut peer = Peer::logged_in(config, "");
     for _ in 0..2 {
@@ -231,7 +231,7 @@ fn functions_in_progress_are_bounded() {
 
 #[test]
 #[should_panic(expected = "was answered already")]
-fn a_function_is_answered_once() {
+fn responding_twice_to_task_management_panics() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let reset = peer.tmf(TmfFunction::LogicalUnitReset);
     peer.send(reset.to_bhs(), &[]);
@@ -252,11 +252,11 @@ fn pings_are_echoed() {
         assert_eq!(nop_in.target_transfer_tag, RESERVED_TAG);
         assert_eq!(pdu.data, pattern(len.min(1000)));
     }
-    // In order, too: then it has a number.
+    // A non-immediate ping consumes a CmdSN.
     let nop = NopOut { immediate: false, cmd_sn: peer.number(), ..peer.nop_out() };
     peer.send(nop.to_bhs(), &[]);
     assert_eq!(peer.pdu().sns().exp_cmd_sn, peer.cmd_sn);
-    // No answer is wanted.
+    // A NOP-Out with the reserved task tag gets no response, and must be immediate.
     let nop = NopOut { initiator_task_tag: RESERVED_TAG, ..peer.nop_out() };
     peer.send(nop.to_bhs(), &[]);
     peer.no_pdu();
@@ -266,96 +266,96 @@ fn pings_are_echoed() {
 }
 
 #[test]
-fn quiet_connections_are_pinged() {
+fn idle_connection_is_pinged_and_closed_without_a_reply() {
     let mut peer = Peer::logged_in(Config { nop_timeout: secs(3), ..Config::default() }, "");
-    // Traffic is sign enough.
+    // A connection with regular traffic is not pinged.
     for _ in 0..10 {
-        peer.pass(Duration::from_millis(900));
+        peer.advance_time(Duration::from_millis(900));
         let command = peer.read_command(0);
         let tag = peer.run(&command);
         peer.good(tag);
         assert_eq!(peer.pdu().opcode(), Opcode::ScsiResponse);
     }
     for _ in 0..5 {
-        peer.pass(secs(1));
+        peer.advance_time(secs(1));
         let ping = peer.pdu();
         assert_eq!((ping.opcode(), ping.bhs.initiator_task_tag()), (Opcode::NopIn, RESERVED_TAG));
         let target_transfer_tag = NopIn::parse(&ping.bhs).target_transfer_tag;
         assert_ne!(target_transfer_tag, RESERVED_TAG);
-        peer.pass(Duration::from_millis(2900));
+        peer.advance_time(Duration::from_millis(2900));
         peer.no_pdu();
         let nop = NopOut { initiator_task_tag: RESERVED_TAG, target_transfer_tag, ..peer.nop_out() };
         peer.send(nop.to_bhs(), &[]);
         peer.no_pdu();
-        peer.pass(Duration::from_millis(100));
+        peer.advance_time(Duration::from_millis(100));
         peer.no_pdu();
-        peer.pass(Duration::from_millis(100));
+        peer.advance_time(Duration::from_millis(100));
         let nop = NopOut { initiator_task_tag: RESERVED_TAG, ..nop };
         peer.send(nop.to_bhs(), &[]);
     }
-    // Anything but silence will do.
-    peer.pass(secs(1));
+    // Any PDU from the initiator cancels the ping timeout.
+    peer.advance_time(secs(1));
     peer.pdu();
-    peer.pass(secs(1));
+    peer.advance_time(secs(1));
     let command = peer.read_command(0);
     peer.run(&command);
-    peer.pass(secs(2));
+    peer.advance_time(secs(2));
     peer.no_event();
     peer.pdu();
-    peer.pass(Duration::from_millis(2999));
+    peer.advance_time(Duration::from_millis(2999));
     peer.no_event();
-    peer.pass(Duration::from_millis(1));
+    peer.advance_time(Duration::from_millis(1));
     assert!(matches!(peer.event(), Event::Closed(CloseReason::NopTimeout)));
     assert_eq!(peer.conn.next_timeout(), None);
 }
 
-/// An answered ping is followed by the next one in time, however long an answer may take.
+/// After a reply, the next ping follows the ping interval, even if the timeout is much longer.
 #[test]
-fn who_answers_is_asked_at_the_interval() {
+fn responsive_initiator_is_pinged_at_every_interval() {
     let mut peer = Peer::logged_in(Config { nop_timeout: secs(10), ..Config::default() }, "");
     for _ in 0..5 {
-        peer.pass(Duration::from_millis(1100));
+        peer.advance_time(Duration::from_millis(1100));
         let target_transfer_tag = NopIn::parse(&peer.pdu().bhs).target_transfer_tag;
         let nop = NopOut { initiator_task_tag: RESERVED_TAG, target_transfer_tag, ..peer.nop_out() };
         peer.send(nop.to_bhs(), &[]);
-        peer.pass(Duration::from_millis(900));
+        peer.advance_time(Duration::from_millis(900));
         peer.no_pdu();
     }
 }
 
 #[test]
-fn who_never_answered_a_ping_may_be_vouched_for() {
+fn liveness_check_extends_the_timeout_only_if_no_ping_was_ever_answered() {
     for answers in [false, true] {
         let mut peer = Peer::logged_in(Config { nop_timeout: secs(10), ..Config::default() }, "");
-        peer.pass(secs(1));
+        peer.advance_time(secs(1));
         let target_transfer_tag = NopIn::parse(&peer.pdu().bhs).target_transfer_tag;
         if answers {
             let nop = NopOut { initiator_task_tag: RESERVED_TAG, target_transfer_tag, ..peer.nop_out() };
             peer.send(nop.to_bhs(), &[]);
-            peer.pass(secs(1));
+            peer.advance_time(secs(1));
             peer.pdu();
         }
         for _ in 0..3 {
-            peer.pass(Duration::from_millis(9999));
+            peer.advance_time(Duration::from_millis(9999));
             assert!(!peer.conn.needs_liveness_check(peer.now));
             assert_eq!(peer.conn.needs_liveness_check(peer.now + Duration::from_millis(1)), !answers);
             if answers {
                 break;
             }
             peer.conn.confirm_alive();
-            peer.pass(Duration::from_millis(1));
-            assert_eq!(peer.pdu().opcode(), Opcode::NopIn, "asked again");
+            peer.advance_time(Duration::from_millis(1));
+            assert_eq!(peer.pdu().opcode(), Opcode::NopIn, "the ping is repeated");
         }
-        peer.pass(secs(10));
+        peer.advance_time(secs(10));
         assert!(matches!(peer.event(), Event::Closed(CloseReason::NopTimeout)));
     }
 }
 
-/// Only the answer to that very ping counts, and only what comes behind it.
+/// Only the NOP-Out with the probe's transfer tag ends the probe, at its position in the stream.
 #[test]
-fn a_probe_is_answered_by_its_own_answer() {
+fn probe_ends_only_with_the_matching_reply() {
     let mut peer = Peer::logged_in(Config::default(), "");
-    peer.pass(secs(1));
+    peer.advance_time(secs(1));
     let first = NopIn::parse(&peer.pdu().bhs).target_transfer_tag;
     peer.conn.probe();
     let probe = NopIn::parse(&peer.pdu().bhs).target_transfer_tag;
@@ -365,12 +365,12 @@ fn a_probe_is_answered_by_its_own_answer() {
         peer.send(nop.to_bhs(), &[]);
         assert_eq!(peer.conn.is_probing(), probing);
     }
-    // A command before it, and one behind it.
+    // Send one command before the reply and one after it, all in one read.
     peer.conn.probe();
     let target_transfer_tag = NopIn::parse(&peer.pdu().bhs).target_transfer_tag;
-    let (before, nop, behind) = (peer.read_command(0), peer.nop_out(), peer.read_command(0));
+    let (before, nop, after) = (peer.read_command(0), peer.nop_out(), peer.read_command(0));
     let nop = NopOut { initiator_task_tag: RESERVED_TAG, target_transfer_tag, ..nop };
-    let all = [before.to_bhs(), nop.to_bhs(), behind.to_bhs()];
+    let all = [before.to_bhs(), nop.to_bhs(), after.to_bhs()];
     peer.send_bytes(&all.map(|bhs| common::encode(bhs, &[], &[], (false, false))).concat());
     for probing in [true, false] {
         let tag = peer.command_event();
@@ -396,7 +396,7 @@ fn send_targets(peer: &mut Peer, value: &str) -> TextRequest {
 }
 
 #[test]
-fn discovery() {
+fn discovery_session_allows_only_text_and_logout() {
     let mut peer = Peer::discovery(Config::default());
     let request = send_targets(&mut peer, "All");
     let Event::SendTargets(asked) = peer.event() else { panic!() };
@@ -415,29 +415,29 @@ fn discovery() {
         ("TargetAddress", "[2001:db8::1]:3260,2"),
     ];
     assert_eq!(pdu.text(), expected.map(|(k, v)| (k.to_owned(), v.to_owned())));
-    // None is an answer too.
+    // An empty target list gives an empty response.
     send_targets(&mut peer, "All");
     assert!(matches!(peer.event(), Event::SendTargets(_)));
     peer.conn.send_targets(&[]);
     assert!(peer.pdu().data.is_empty());
-    // A single one.
+    // Request a single target by name.
     send_targets(&mut peer, TARGET);
     let Event::SendTargets(asked) = peer.event() else { panic!() };
     assert_eq!(asked, SendTargetsRequest::Named(TARGET.into()));
     peer.conn.send_targets(&targets(1));
     peer.pdu();
-    // There is no target of this session.
+    // An empty value means the session's own target, which a discovery session lacks.
     send_targets(&mut peer, "");
     assert_eq!(peer.pdu().text(), [("SendTargets".into(), "Reject".into())]);
-    // Nothing but text and logout.
+    // PDUs other than Text and Logout Requests are rejected.
     let command = peer.read_command(0);
     peer.send(command.to_bhs(), &[]);
     assert_eq!(reject(&mut peer), RejectReason::ProtocolError);
     let nop = peer.nop_out();
     peer.send(nop.to_bhs(), &[]);
     assert_eq!(reject(&mut peer), RejectReason::ProtocolError);
-    // No pings, but a limit to idleness.
-    peer.pass(secs(59));
+    // A discovery session is not pinged. Log out just before its idle timeout.
+    peer.advance_time(secs(59));
     peer.no_pdu();
     let logout = peer.logout(LogoutReason::CloseSession);
     peer.send(logout.to_bhs(), &[]);
@@ -448,7 +448,7 @@ fn discovery() {
 }
 
 #[test]
-fn a_long_answer_spans_responses() {
+fn long_send_targets_reply_spans_several_pdus() {
     let names = format!("InitiatorName={INITIATOR}\0SessionType=Discovery\0MaxRecvDataSegmentLength=512\0");
     for immediate in [true, false] {
         let mut peer = Peer::new(Config::default());
@@ -485,9 +485,9 @@ fn a_long_answer_spans_responses() {
 }
 
 #[test]
-fn text_in_a_normal_session() {
+fn normal_session_handles_text_requests() {
     let mut peer = Peer::logged_in(Config::default(), "");
-    // Its own target; all targets are for discovery.
+    // A normal session may query its own target, but not all targets.
     send_targets(&mut peer, "");
     let Event::SendTargets(asked) = peer.event() else { panic!() };
     assert_eq!(asked, SendTargetsRequest::This);
@@ -495,7 +495,7 @@ fn text_in_a_normal_session() {
     assert_eq!(peer.pdu().text().len(), 3);
     send_targets(&mut peer, "All");
     assert_eq!(peer.pdu().text(), [("SendTargets".into(), "Reject".into())]);
-    // What may be said again, what may not, what nobody knows.
+    // Send a renegotiable key, a login-only key and an unknown key.
     let request = peer.text_request();
     peer.send(request.to_bhs(), b"MaxRecvDataSegmentLength=600\0MaxBurstLength=512\0X-a.b=1\0");
     let expected = [("MaxBurstLength", "Reject"), ("X-a.b", "NotUnderstood")];
@@ -504,7 +504,7 @@ fn text_in_a_normal_session() {
     let tag = peer.run(&command);
     peer.read_good(tag, pattern(1000));
     assert_eq!(peer.pdus().iter().map(|pdu| pdu.data.len()).collect::<Vec<_>>(), [600, 400]);
-    // A text over several requests, with several answers.
+    // Text can span several requests, each of which gets a response.
     let mut request = TextRequest { is_final: false, continues: true, ..peer.text_request() };
     peer.send(request.to_bhs(), b"X-a=1\0X-");
     let response = TextResponse::parse(&peer.pdu().bhs).unwrap();
@@ -516,7 +516,7 @@ fn text_in_a_normal_session() {
     let response = TextResponse::parse(&pdu.bhs).unwrap();
     assert!(!response.is_final);
     assert_eq!(pdu.text().len(), 2);
-    // A tag that is not the last one.
+    // A stale Target Transfer Tag is rejected.
     peer.send(request.to_bhs(), b"");
     assert_eq!(reject(&mut peer), RejectReason::InvalidPduField);
     request.target_transfer_tag = response.target_transfer_tag;
@@ -525,9 +525,9 @@ fn text_in_a_normal_session() {
     assert!(TextResponse::parse(&peer.pdu().bhs).unwrap().is_final);
 }
 
-/// RFC 7143 6.4: what a negotiation has changed that is rejected is as it was before.
+/// RFC 7143 6.4: a failed negotiation leaves all parameters unchanged.
 #[test]
-fn text_that_is_rejected_changes_nothing() {
+fn rejected_text_request_changes_no_parameter() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let wrong = peer.text_request();
     peer.send(wrong.to_bhs(), b"MaxRecvDataSegmentLength=65536\0SendTargets=\0SendTargets=\0");
@@ -539,7 +539,7 @@ fn text_that_is_rejected_changes_nothing() {
 }
 
 #[test]
-fn text_that_is_wrong_or_too_long() {
+fn malformed_or_oversized_text_is_rejected() {
     let config = Config { text_bytes_max: 2048, ..Config::default() };
     let mut peer = Peer::logged_in(config, "");
     for bad in [&b"SendTargets"[..], b"SendTargets\0", b"X-a=1\0=2\0", b"SendTargets=\0SendTargets=\0"] {
@@ -558,20 +558,20 @@ fn text_that_is_wrong_or_too_long() {
     request.target_transfer_tag = TextResponse::parse(&peer.pdu().bhs).unwrap().target_transfer_tag;
     peer.send(request.to_bhs(), &[b'a'; 100]);
     assert_eq!(reject(&mut peer), RejectReason::LongOperationReject);
-    // After all that a good one works.
+    // A valid request still works after these errors.
     send_targets(&mut peer, "");
     assert!(matches!(peer.event(), Event::SendTargets(_)));
     peer.no_event();
 }
 
-fn logout_answer(peer: &mut Peer) -> LogoutResult {
+fn next_logout_result(peer: &mut Peer) -> LogoutResult {
     let pdu = peer.pdu();
     assert_eq!(pdu.opcode(), Opcode::LogoutResponse);
     LogoutResponse::parse(&pdu.bhs).unwrap().response
 }
 
 #[test]
-fn logouts() {
+fn logout_completes_after_pending_tasks_end() {
     for reason in [LogoutReason::CloseSession, LogoutReason::CloseConnection] {
         let mut peer = Peer::logged_in(Config::default(), "");
         let command = peer.write_command(8192);
@@ -582,14 +582,14 @@ fn logouts() {
         let request = lusd_iscsi::pdu::LogoutRequest { immediate: false, cmd_sn: peer.number(), ..request };
         peer.send(request.to_bhs(), &[]);
         assert!(matches!(peer.event(), Event::LogoutRequested { reason: r } if r == reason));
-        // What still comes is not looked at, and time does not matter any more.
+        // After the Logout Request, input is ignored and no timeout fires.
         peer.answer(&r2t, &pattern(8192), 4096);
-        peer.pass(secs(100));
+        peer.advance_time(secs(100));
         peer.no_event();
         peer.no_pdu();
         peer.conn.abandon(tag);
         peer.conn.logout_complete();
-        assert_eq!(logout_answer(&mut peer), LogoutResult::Closed);
+        assert_eq!(next_logout_result(&mut peer), LogoutResult::Closed);
         assert!(matches!(peer.event(), Event::Closed(CloseReason::Logout)));
         peer.conn.logout_complete();
         peer.conn.close();
@@ -598,15 +598,15 @@ fn logouts() {
 }
 
 #[test]
-fn logouts_that_are_refused_leave_the_session_as_it_is() {
+fn refused_logout_leaves_the_session_usable() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let mut request = peer.logout(LogoutReason::CloseConnection);
     request.cid = 7;
     peer.send(request.to_bhs(), &[]);
-    assert_eq!(logout_answer(&mut peer), LogoutResult::CidNotFound);
+    assert_eq!(next_logout_result(&mut peer), LogoutResult::CidNotFound);
     let request = peer.logout(LogoutReason::RemoveConnectionForRecovery);
     peer.send(request.to_bhs(), &[]);
-    assert_eq!(logout_answer(&mut peer), LogoutResult::RecoveryNotSupported);
+    assert_eq!(next_logout_result(&mut peer), LogoutResult::RecoveryNotSupported);
     let mut bhs = request.to_bhs();
     bhs.0[1] = FINAL | 9;
     peer.send(bhs, &[]);
@@ -616,7 +616,7 @@ fn logouts_that_are_refused_leave_the_session_as_it_is() {
 }
 
 #[test]
-fn pdus_that_do_not_belong_here() {
+fn unexpected_pdus_are_rejected() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let snack = SnackRequest {
         kind: SnackKind::Status,
@@ -631,7 +631,7 @@ fn pdus_that_do_not_belong_here() {
     assert_eq!(reject(&mut peer), RejectReason::SnackReject);
     peer.send(peer.login_request().to_bhs(), b"InitiatorName=x\0");
     assert_eq!(reject(&mut peer), RejectReason::ProtocolError);
-    // Opcodes of targets, vendors and nobody.
+    // Target opcodes, vendor-specific opcodes and reserved opcodes.
     for code in [0x07, 0x1c, 0x20, 0x25, 0x31, 0x3f] {
         let mut bhs = Bhs::new(Opcode::NopOut, FINAL);
         bhs.0[0] = code | IMMEDIATE;
@@ -654,7 +654,7 @@ fn async_message(peer: &mut Peer) -> AsyncMessage {
 }
 
 #[test]
-fn asynchronous_messages() {
+fn async_messages_are_sent_and_logout_requests_time_out() {
     let mut peer = Peer::logged_in(Config::default(), "DefaultTime2Wait=5\0");
     peer.conn.send_async(AsyncEvent::Scsi { lun: 1 << 48, sense: &[0x70; 18] });
     let pdu = peer.pdu();
@@ -674,24 +674,24 @@ fn asynchronous_messages() {
     let message = async_message(&mut peer);
     assert_eq!((message.event, message.parameters), (AsyncCode::LogoutRequest, [0, 0, 3]));
     for _ in 0..3 {
-        peer.pass(secs(1));
+        peer.advance_time(secs(1));
         let command = peer.read_command(0);
         peer.run(&command);
     }
     peer.no_event();
-    peer.pass(secs(1));
+    peer.advance_time(secs(1));
     assert!(matches!(peer.event(), Event::Closed(CloseReason::LogoutTimeout)));
-    // The connection is dropped, and said to be (RFC 7143 11.9.1, event 1).
+    // The target announces that it drops the connection (RFC 7143 11.9.1, event 1).
     let message = AsyncMessage::parse(&peer.pdus().pop().expect("a message").bhs).unwrap();
     assert_eq!((message.event, message.parameters), (AsyncCode::ConnectionDrop, [0, 5, 0]));
-    // Discovery sessions are told nothing.
+    // Discovery sessions get no asynchronous messages.
     let mut peer = Peer::discovery(Config::default());
     peer.conn.send_async(AsyncEvent::LogoutRequest { within_s: 0 });
     peer.no_pdu();
 }
 
 #[test]
-fn closed_by_the_daemon_with_tasks_in_progress() {
+fn tasks_complete_without_output_after_the_daemon_closes_the_connection() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let command = peer.write_command(1 << 20);
     let receiving = peer.start(&command, &[]);

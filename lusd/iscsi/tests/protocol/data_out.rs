@@ -1,4 +1,4 @@
-//! Data to the target: immediate, unsolicited, asked for; and what goes wrong with it.
+//! Write data: immediate, unsolicited and solicited transfers, and their errors.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use lusd_iscsi::{CloseReason, Config, DataOut, DataOutFailure, Event, Response, 
 
 use crate::common::{self, Peer, encode, pattern, unsolicited};
 
-const UNASKED: &str = "InitialR2T=No\0FirstBurstLength=8192\0MaxBurstLength=16384\0";
+const UNSOLICITED_KEYS: &str = "InitialR2T=No\0FirstBurstLength=8192\0MaxBurstLength=16384\0";
 const KIB: u32 = 1024;
 
 fn failure(peer: &mut Peer) -> (TaskTag, DataOutFailure) {
@@ -20,8 +20,8 @@ fn failure(peer: &mut Peer) -> (TaskTag, DataOutFailure) {
 }
 
 #[test]
-fn immediate_data() {
-    let mut peer = Peer::logged_in(Config::default(), UNASKED);
+fn write_with_only_immediate_data_needs_no_r2t() {
+    let mut peer = Peer::logged_in(Config::default(), UNSOLICITED_KEYS);
     let command = peer.write_command(4 * KIB);
     let tag = peer.start(&command, &pattern(4096));
     peer.accept(tag, 4 * KIB);
@@ -33,8 +33,8 @@ fn immediate_data() {
 }
 
 #[test]
-fn data_that_came_whole_with_its_command_is_taken_at_once() {
-    let mut peer = Peer::logged_in(Config::default(), UNASKED);
+fn accept_whole_returns_complete_immediate_data() {
+    let mut peer = Peer::logged_in(Config::default(), UNSOLICITED_KEYS);
     let whole = pattern(4095);
     for _ in 0..2 {
         let command = peer.write_command(4095);
@@ -46,30 +46,30 @@ fn data_that_came_whole_with_its_command_is_taken_at_once() {
     }
 }
 
-/// Everything else goes the long way, and is judged there.
+/// These cases fall back to `accept`, which validates the transfer.
 #[test]
-fn data_that_is_not_whole_is_not_taken_at_once() {
-    let digests = format!("{UNASKED}DataDigest=CRC32C\0");
+fn accept_whole_declines_incomplete_or_unchecked_data() {
+    let digests = format!("{UNSOLICITED_KEYS}DataDigest=CRC32C\0");
     let whole = pattern(4096);
     for (text, expected, sent, wanted, is_final) in [
         (&*digests, 4096, 4096, 4096, true),
         ("InitialR2T=No\0ImmediateData=No\0", 4096, 4096, 4096, true),
         ("FirstBurstLength=512\0", 4096, 4096, 4096, true),
-        (UNASKED, 4096, 4096, 4096, false),
-        (UNASKED, 4096, 4096, 512, true),
-        (UNASKED, 4096, 512, 4096, true),
-        (UNASKED, 4096, 512, 512, true),
-        (UNASKED, 512, 4096, 4096, true),
+        (UNSOLICITED_KEYS, 4096, 4096, 4096, false),
+        (UNSOLICITED_KEYS, 4096, 4096, 512, true),
+        (UNSOLICITED_KEYS, 4096, 512, 4096, true),
+        (UNSOLICITED_KEYS, 4096, 512, 512, true),
+        (UNSOLICITED_KEYS, 512, 4096, 4096, true),
     ] {
         let mut peer = Peer::logged_in(Config::default(), text);
         let command = ScsiCommand { is_final, ..peer.write_command(expected) };
         let tag = peer.start(&command, &whole[..sent]);
         assert_eq!(peer.conn.accept_whole(tag, wanted), None, "{text} {expected} {sent} {wanted} {is_final}");
-        // Nothing has changed: it can be accepted.
+        // The task is unchanged, so `accept` still works.
         peer.accept(tag, wanted);
     }
-    // Its last byte has yet to come.
-    let mut peer = Peer::logged_in(Config::default(), UNASKED);
+    // The last byte of the immediate data has not arrived yet.
+    let mut peer = Peer::logged_in(Config::default(), UNSOLICITED_KEYS);
     let bytes = encode(peer.write_command(4096).to_bhs(), &[], &whole, peer.digests);
     peer.send_bytes(&bytes[..bytes.len() - 1]);
     let tag = peer.command_event();
@@ -81,8 +81,8 @@ fn data_that_is_not_whole_is_not_taken_at_once() {
 }
 
 #[test]
-fn immediate_unsolicited_and_solicited_data_end_in_one_buffer() {
-    let mut peer = Peer::logged_in(Config::default(), UNASKED);
+fn immediate_unsolicited_and_solicited_data_fill_one_buffer() {
+    let mut peer = Peer::logged_in(Config::default(), UNSOLICITED_KEYS);
     let whole = pattern(50_000);
     let command = ScsiCommand { is_final: false, ..peer.write_command(50_000) };
     let tag = peer.start(&command, &whole[..3000]);
@@ -106,7 +106,7 @@ fn immediate_unsolicited_and_solicited_data_end_in_one_buffer() {
 }
 
 #[test]
-fn several_r2ts_at_once_up_to_what_was_agreed() {
+fn outstanding_r2ts_stay_within_the_negotiated_limit() {
     let text = "InitialR2T=Yes\0ImmediateData=No\0MaxBurstLength=4096\0MaxOutstandingR2T=3\0";
     let mut peer = Peer::logged_in(Config::default(), text);
     let whole = pattern(5 * 4096);
@@ -144,7 +144,7 @@ fn large_data_is_received_straight_into_its_buffer() {
 }
 
 #[test]
-fn of_large_writes_behind_each_other_little_is_copied() {
+fn consecutive_large_writes_mostly_bypass_the_staging_buffer() {
     const LEN: u32 = 256 * KIB;
     const COUNT: usize = 4;
     let mut peer = Peer::logged_in(Config::default(), "InitialR2T=No\0FirstBurstLength=262144\0");
@@ -181,10 +181,10 @@ fn of_large_writes_behind_each_other_little_is_copied() {
 }
 
 #[test]
-fn what_a_command_does_not_want_is_dropped() {
-    let mut peer = Peer::logged_in(Config::default(), UNASKED);
+fn excess_write_data_is_discarded() {
+    let mut peer = Peer::logged_in(Config::default(), UNSOLICITED_KEYS);
     let whole = pattern(8192);
-    // Wants less than comes: nothing is asked for, and the surplus goes nowhere.
+    // The command needs less than arrives: no R2T is sent, and the excess is discarded.
     let command = ScsiCommand { is_final: false, ..peer.write_command(100_000) };
     let tag = peer.start(&command, &whole[..4096]);
     peer.accept(tag, 5000);
@@ -192,17 +192,17 @@ fn what_a_command_does_not_want_is_dropped() {
     let (_, data) = peer.data_out_event();
     assert_eq!(data, whole[..5000]);
     peer.no_pdu();
-    // Wants more than the initiator has.
+    // The command needs more than the initiator's expected transfer length.
     let command = peer.write_command(4096);
     let tag = peer.start(&command, &whole[..4096]);
     peer.accept(tag, 8192);
     assert_eq!(peer.data_out_event().1, whole[..4096]);
-    // Wants nothing, of either sort.
+    // The command needs no data.
     let command = peer.write_command(4096);
     let tag = peer.start(&command, &whole[..4096]);
     peer.accept(tag, 0);
     assert!(peer.data_out_event().1.is_empty());
-    // A command without the "W" bit has no data whatever it expects.
+    // A command without the W bit has no write data, regardless of its expected length.
     let command = peer.read_command(4096);
     let tag = peer.start(&command, &[]);
     peer.accept(tag, 4096);
@@ -211,8 +211,8 @@ fn what_a_command_does_not_want_is_dropped() {
 }
 
 #[test]
-fn fewer_unsolicited_bytes_than_allowed_are_fine() {
-    let mut peer = Peer::logged_in(Config::default(), UNASKED);
+fn short_first_burst_is_completed_by_r2t() {
+    let mut peer = Peer::logged_in(Config::default(), UNSOLICITED_KEYS);
     let whole = pattern(12_000);
     let command = ScsiCommand { is_final: false, ..peer.write_command(12_000) };
     let tag = peer.start(&command, &[]);
@@ -224,9 +224,9 @@ fn fewer_unsolicited_bytes_than_allowed_are_fine() {
     assert_eq!(peer.data_out_event().1, whole);
 }
 
-/// Each way of being wrong fails the task, once all that was asked for has come, and hurts nothing else.
+/// The task fails once all solicited data has arrived. The connection stays usable.
 #[test]
-fn wrong_data_fails_its_task_only() {
+fn invalid_data_out_fails_only_its_task() {
     use DataOutFailure::{
         DataOffsetError, IncorrectAmountOfData, ProtocolServiceCrcError, UnexpectedUnsolicitedData,
     };
@@ -260,7 +260,7 @@ fn wrong_data_fails_its_task_only() {
         change(&mut pdu, &mut data);
         peer.data_out(&pdu, &data);
         if expected == UnexpectedUnsolicitedData {
-            // What was asked for is still outstanding.
+            // The solicited data is still outstanding.
             peer.no_event();
             peer.data_out(&good, &pattern(4096));
         }
@@ -277,7 +277,7 @@ fn wrong_data_fails_its_task_only() {
 }
 
 #[test]
-fn sequences_in_the_wrong_order() {
+fn out_of_order_data_sequences_fail_the_task() {
     let mut peer = Peer::logged_in(Config::default(), "MaxBurstLength=4096\0MaxOutstandingR2T=2\0");
     let command = peer.write_command(8192);
     let tag = peer.start(&command, &[]);
@@ -290,7 +290,7 @@ fn sequences_in_the_wrong_order() {
 }
 
 #[test]
-fn a_data_pdu_that_comes_twice_counts_once() {
+fn duplicate_data_out_pdu_is_ignored() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let command = peer.write_command(8192);
     let tag = peer.start(&command, &[]);
@@ -314,7 +314,7 @@ fn a_data_pdu_that_comes_twice_counts_once() {
 }
 
 #[test]
-fn data_that_the_negotiation_does_not_allow() {
+fn data_that_violates_negotiated_parameters_fails_the_task() {
     let text = "ImmediateData=No\0InitialR2T=Yes\0";
     let mut peer = Peer::logged_in(Config::default(), text);
     let command = peer.write_command(4096);
@@ -327,8 +327,8 @@ fn data_that_the_negotiation_does_not_allow() {
     peer.no_event();
     peer.data_out(&unsolicited(&command, 0, 0, true), &pattern(4096));
     assert_eq!(failure(&mut peer), (tag, DataOutFailure::UnexpectedUnsolicitedData));
-    // More at once than the first burst, or than the command has.
-    let mut peer = Peer::logged_in(Config::default(), UNASKED);
+    // Immediate data that exceeds FirstBurstLength or the expected transfer length.
+    let mut peer = Peer::logged_in(Config::default(), UNSOLICITED_KEYS);
     for (expected, sent) in [(16_384, 8193), (4096, 4097)] {
         let command = peer.write_command(expected);
         let tag = peer.start(&command, &pattern(sent));
@@ -338,11 +338,11 @@ fn data_that_the_negotiation_does_not_allow() {
 }
 
 #[test]
-fn data_for_nobody() {
-    let mut peer = Peer::logged_in(Config::default(), UNASKED);
+fn data_out_with_an_unknown_tag_is_discarded_or_rejected() {
+    let mut peer = Peer::logged_in(Config::default(), UNSOLICITED_KEYS);
     let mut command = peer.write_command(4096);
     command.initiator_task_tag = 0x1234;
-    // An unknown task: dropped, as data of an aborted task is.
+    // Data for an unknown task is discarded, because the task may have been aborted.
     peer.data_out(&unsolicited(&command, 0, 0, true), &pattern(4096));
     peer.no_pdu();
     // A known task, but an R2T that was never sent.
@@ -358,10 +358,10 @@ fn data_for_nobody() {
 }
 
 #[test]
-fn a_wrong_data_digest() {
-    let text = format!("{UNASKED}DataDigest=CRC32C\0HeaderDigest=CRC32C\0");
+fn bad_data_digest_fails_the_task_and_bad_header_digest_the_connection() {
+    let text = format!("{UNSOLICITED_KEYS}DataDigest=CRC32C\0HeaderDigest=CRC32C\0");
     let mut peer = Peer::logged_in(Config::default(), &text);
-    // Immediate data.
+    // Corrupt immediate data fails the task.
     let command = peer.write_command(4096);
     let mut bytes = common::encode(command.to_bhs(), &[], &pattern(4096), peer.digests);
     bytes[60] ^= 1;
@@ -376,7 +376,7 @@ fn a_wrong_data_digest() {
     assert_eq!(failure(&mut peer), (tag, DataOutFailure::ProtocolServiceCrcError));
     peer.good(tag);
     peer.pdu();
-    // Data that was asked for: the rest of the sequence is waited for.
+    // Corrupt solicited data fails the task after the rest of the sequence has arrived.
     let command = peer.write_command(8192);
     let tag = peer.start(&command, &[]);
     peer.accept(tag, 8192);
@@ -398,14 +398,14 @@ fn a_wrong_data_digest() {
     }
     assert_eq!(failure(&mut peer), (tag, DataOutFailure::ProtocolServiceCrcError));
     assert_eq!(peer.pdu().opcode(), Opcode::Reject);
-    // Pings and text whose data is wrong were not received.
+    // A ping with corrupt data is rejected and not echoed.
     let nop = peer.nop_out();
     let mut bytes = common::encode(nop.to_bhs(), &[], b"ping", peer.digests);
     *bytes.last_mut().unwrap() ^= 1;
     peer.send_bytes(&bytes);
     assert_eq!(peer.pdu().opcode(), Opcode::Reject);
     peer.no_pdu();
-    // A header digest error ends it all.
+    // A header digest error closes the connection.
     let command = peer.read_command(0);
     let mut bytes = common::encode(command.to_bhs(), &[], &[], peer.digests);
     bytes[20] ^= 1;
@@ -414,10 +414,10 @@ fn a_wrong_data_digest() {
 }
 
 #[test]
-fn abandoned_in_the_middle_of_its_data() {
+fn remaining_data_of_an_ended_write_is_discarded() {
     let mut peer = Peer::logged_in(Config::default(), "InitialR2T=No\0FirstBurstLength=262144\0");
     let whole = pattern(200_000);
-    // While a large segment is on its way straight into the buffer.
+    // Abandon the task while a large segment is being received directly into its buffer.
     let command = peer.write_command(200_000);
     let bytes = common::encode(command.to_bhs(), &[], &whole, (false, false));
     peer.send_bytes(&bytes[..80_000]);
@@ -425,7 +425,7 @@ fn abandoned_in_the_middle_of_its_data() {
     peer.accept(tag, 200_000);
     peer.conn.abandon(tag);
     peer.send_bytes(&bytes[80_000..]);
-    // While R2Ts are outstanding.
+    // Abandon the task while an R2T is outstanding.
     let command = peer.write_command(1 << 20);
     let tag = peer.start(&command, &[]);
     peer.accept(tag, 1 << 20);
@@ -433,7 +433,7 @@ fn abandoned_in_the_middle_of_its_data() {
     peer.conn.abandon(tag);
     peer.answer(&r2t, &pattern(1 << 20), 65_536);
     peer.no_event();
-    // Answered early.
+    // Send the response before the solicited data arrives.
     let command = peer.write_command(1 << 20);
     let tag = peer.start(&command, &[]);
     peer.accept(tag, 1 << 20);
@@ -447,7 +447,7 @@ fn abandoned_in_the_middle_of_its_data() {
 }
 
 #[test]
-fn a_write_without_progress_ends_the_connection() {
+fn stalled_write_closes_the_connection() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let command = peer.write_command(1 << 20);
     let tag = peer.start(&command, &[]);
@@ -462,10 +462,10 @@ fn a_write_without_progress_ends_the_connection() {
         data_sn: Serial(data_sn),
         buffer_offset: data_sn * 512,
     };
-    // Slow, but alive; pings are answered all the while.
+    // Data every 29 s avoids the Data-Out timeout. NOP-Outs avoid the ping timeout.
     for i in 0..4 {
         for _ in 0..29 {
-            peer.pass(Duration::from_secs(1));
+            peer.advance_time(Duration::from_secs(1));
             let nop = peer.nop_out();
             peer.send(nop.to_bhs(), &[]);
         }
@@ -474,12 +474,12 @@ fn a_write_without_progress_ends_the_connection() {
     peer.no_event();
     for _ in 0..30 {
         peer.no_event();
-        peer.pass(Duration::from_secs(1));
+        peer.advance_time(Duration::from_secs(1));
         let nop = peer.nop_out();
         peer.send(nop.to_bhs(), &[]);
     }
     assert!(matches!(peer.event(), Event::Closed(CloseReason::DataOutTimeout)));
-    // Of the connection's end the initiator hears. The task is the daemon's to end, and says nothing any more.
+    // The initiator is notified of the drop. The daemon still completes the task, but no response is sent.
     let last = peer.pdus().pop().map(|pdu| AsyncMessage::parse(&pdu.bhs).map(|message| message.event));
     assert_eq!(last, Some(Ok(AsyncCode::ConnectionDrop)));
     peer.good(tag);
@@ -488,7 +488,7 @@ fn a_write_without_progress_ends_the_connection() {
 }
 
 #[test]
-fn back_pressure_is_not_the_initiators_fault() {
+fn timeouts_do_not_fire_while_the_target_pauses_input() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let command = peer.write_command(8192);
     let writing = peer.start(&command, &[]);
@@ -498,7 +498,7 @@ fn back_pressure_is_not_the_initiators_fault() {
     let waiting = peer.start(&command, &[]);
     peer.answer(&r2t, &pattern(8192), 8192);
     for _ in 0..100 {
-        peer.pass(Duration::from_secs(1));
+        peer.advance_time(Duration::from_secs(1));
         peer.pdus();
     }
     peer.no_event();
@@ -508,7 +508,7 @@ fn back_pressure_is_not_the_initiators_fault() {
 }
 
 #[test]
-fn a_segment_longer_than_declared_ends_the_connection() {
+fn oversized_data_segment_closes_the_connection() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let mut bhs = peer.write_command(1 << 20).to_bhs();
     bhs.set_data_segment_length(262_145);
@@ -518,9 +518,9 @@ fn a_segment_longer_than_declared_ends_the_connection() {
 }
 
 #[test]
-fn held_data_is_asked_for_when_the_daemon_says_so() {
+fn held_write_sends_no_r2t_until_solicited() {
     let config = Config { data_out_timeout: Duration::from_secs(5), ..Config::default() };
-    let mut peer = Peer::logged_in(config, UNASKED);
+    let mut peer = Peer::logged_in(config, UNSOLICITED_KEYS);
     let whole = pattern(20_000);
     let command = ScsiCommand { is_final: false, ..peer.write_command(20_000) };
     peer.send(command.to_bhs(), &whole[..3000]);
@@ -530,8 +530,8 @@ fn held_data_is_asked_for_when_the_daemon_says_so() {
     peer.conn.accept(tag, DataOut::Hold { len: 20_000, buf: bytes::BytesMut::with_capacity(20_000) });
     peer.data_out(&unsolicited(&command, 0, 3000, true), &whole[3000..8192]);
     peer.no_pdu();
-    // Nothing was promised, so nothing is late.
-    peer.pass(Duration::from_secs(20));
+    // No R2T is outstanding, so the Data-Out timeout does not apply.
+    peer.advance_time(Duration::from_secs(20));
     peer.pdus();
     assert!(!peer.conn.is_closed());
     peer.conn.solicit(tag);
@@ -543,8 +543,8 @@ fn held_data_is_asked_for_when_the_daemon_says_so() {
 }
 
 #[test]
-fn held_data_that_has_come_unsolicited_needs_no_asking() {
-    let mut peer = Peer::logged_in(Config::default(), UNASKED);
+fn held_write_with_complete_immediate_data_needs_no_r2t() {
+    let mut peer = Peer::logged_in(Config::default(), UNSOLICITED_KEYS);
     let command = peer.write_command(4 * KIB);
     peer.send(command.to_bhs(), &pattern(4096));
     let Event::Command(event) = peer.event() else { panic!("no command") };

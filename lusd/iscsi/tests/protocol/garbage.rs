@@ -1,4 +1,5 @@
-//! Whatever comes in, in whatever state: no panic, no growth, and at most one end.
+//! Property tests: random input in any connection state causes no panic, leaks no task, and closes the connection only
+//! once.
 
 use std::time::Duration;
 
@@ -11,8 +12,8 @@ use proptest::prelude::*;
 
 use crate::common::{self, INITIATOR, Peer, TARGET, pattern};
 
-/// A daemon that answers everything in some way, by a stream of numbers.
-struct Daemon {
+/// A mock daemon that picks its reaction to each event from a list of random bytes.
+struct MockDaemon {
     peer: Peer,
     tags: Vec<TaskTag>,
     tmfs: Vec<u32>,
@@ -22,7 +23,7 @@ struct Daemon {
     offered: usize,
 }
 
-impl Daemon {
+impl MockDaemon {
     fn new(peer: Peer, choices: Vec<u8>) -> Self {
         Self {
             peer,
@@ -41,7 +42,7 @@ impl Daemon {
 
     fn serve(&mut self) {
         while let Some(event) = self.peer.try_event() {
-            assert_eq!(self.closed, 0, "{event:?} after the end");
+            assert_eq!(self.closed, 0, "{event:?} after the connection closed");
             self.handle(event);
         }
         let _ = self.peer.pdus();
@@ -133,10 +134,10 @@ impl Daemon {
         }
     }
 
-    /// Everything comes to an end, and every task did so once.
+    /// Closes the connection and checks that every task ended exactly once.
     fn finish(mut self) {
         for _ in 0..50 {
-            self.peer.pass(Duration::from_secs(20));
+            self.peer.advance_time(Duration::from_secs(20));
             self.serve();
         }
         self.peer.conn.close();
@@ -150,7 +151,7 @@ impl Daemon {
     }
 }
 
-fn small() -> Config {
+fn small_config() -> Config {
     Config {
         staging_bytes: 8192,
         output_bytes_high: 8192,
@@ -163,18 +164,18 @@ fn small() -> Config {
 const SESSION_TEXT: &str =
     "InitialR2T=No\0MaxBurstLength=4096\0MaxOutstandingR2T=3\0MaxRecvDataSegmentLength=1024\0";
 
-/// A connection in some state: nothing came, in the middle of a login, in the full feature phase, with digests, discovery, with a
-/// write in the middle of its data, logging out.
-fn state(which: u8, choices: Vec<u8>) -> Daemon {
+/// Creates a connection in state `which`: 0 new, 1 mid-login, 2 discovery, 3 logged in with digests, 4 logged in, 5
+/// receiving write data, 6 logging out.
+fn daemon_in_state(which: u8, choices: Vec<u8>) -> MockDaemon {
     let digests = format!("{SESSION_TEXT}HeaderDigest=CRC32C\0DataDigest=CRC32C\0");
     let peer = match which {
-        0 | 1 => Peer::new(small()),
-        2 => Peer::discovery(small()),
-        3 => Peer::logged_in(small(), &digests),
-        _ => Peer::logged_in(small(), SESSION_TEXT),
+        0 | 1 => Peer::new(small_config()),
+        2 => Peer::discovery(small_config()),
+        3 => Peer::logged_in(small_config(), &digests),
+        _ => Peer::logged_in(small_config(), SESSION_TEXT),
     };
-    let mut daemon = Daemon::new(peer, choices);
-    daemon.peer.is_liar = true;
+    let mut daemon = MockDaemon::new(peer, choices);
+    daemon.peer.skip_exp_cmd_sn_check = true;
     match which {
         1 => {
             let request = lusd_iscsi::pdu::LoginRequest { nsg: None, ..daemon.peer.login_request() };
@@ -195,9 +196,9 @@ fn state(which: u8, choices: Vec<u8>) -> Daemon {
     daemon
 }
 
-/// A PDU that makes some sense: a known opcode, numbers near the right ones, data of the length it says.
+/// A nearly valid PDU: a known opcode, a CmdSN near the expected one, and a correct data length.
 #[derive(Clone, Debug)]
-struct Plausible {
+struct PlausiblePdu {
     opcode: Opcode,
     flags: u8,
     immediate: bool,
@@ -208,7 +209,7 @@ struct Plausible {
     data: usize,
 }
 
-fn plausible() -> impl Strategy<Value = Plausible> {
+fn plausible() -> impl Strategy<Value = PlausiblePdu> {
     use Opcode::{
         DataOut, LoginRequest, LogoutRequest, NopOut, ScsiCommand, SnackRequest, TaskManagementRequest,
         TextRequest,
@@ -227,7 +228,7 @@ fn plausible() -> impl Strategy<Value = Plausible> {
     let number = prop_oneof![8 => Just(0), 1 => -3..4i8];
     let transfer_tag = prop_oneof![Just(u32::MAX), 0..8u32];
     (opcode, any::<u8>(), any::<bool>(), 0..12u32, transfer_tag, number, any::<[u8; 6]>(), data).prop_map(
-        |(opcode, flags, immediate, tag, transfer_tag, number, words, data)| Plausible {
+        |(opcode, flags, immediate, tag, transfer_tag, number, words, data)| PlausiblePdu {
             opcode,
             flags,
             immediate,
@@ -240,7 +241,7 @@ fn plausible() -> impl Strategy<Value = Plausible> {
     )
 }
 
-impl Plausible {
+impl PlausiblePdu {
     fn bytes(&self, peer: &mut Peer) -> Vec<u8> {
         let mut bhs = Bhs::new(self.opcode, self.flags);
         bhs.put_u32(16, self.tag);
@@ -274,13 +275,13 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn random_bytes(
+    fn random_bytes_cause_no_panic_or_task_leak(
         which in 0..7u8,
         chunk in 1..9000usize,
         bytes in proptest::collection::vec(any::<u8>(), 0..3000),
         choices in proptest::collection::vec(any::<u8>(), 60),
     ) {
-        let mut daemon = state(which, choices);
+        let mut daemon = daemon_in_state(which, choices);
         daemon.peer.chunk = chunk;
         for part in bytes.chunks(500) {
             daemon.peer.send_bytes(part);
@@ -290,14 +291,14 @@ proptest! {
     }
 
     #[test]
-    fn random_pdus(
+    fn random_pdus_cause_no_panic_or_task_leak(
         which in 0..7u8,
         chunk in 1..9000usize,
         pdus in proptest::collection::vec(plausible(), 0..60),
         choices in proptest::collection::vec(any::<u8>(), 400),
         flips in proptest::collection::vec((any::<u16>(), any::<u8>()), 0..2),
     ) {
-        let mut daemon = state(which, choices);
+        let mut daemon = daemon_in_state(which, choices);
         daemon.peer.chunk = chunk;
         for (i, pdu) in pdus.iter().enumerate() {
             let mut bytes = pdu.bytes(&mut daemon.peer);
@@ -313,16 +314,16 @@ proptest! {
         daemon.finish();
     }
 
-    /// Every command of a good initiator is answered once, whatever the daemon does in between, across the wrap of the numbers.
+    /// Varies write sizes, fragmentation and digests, and includes sequence numbers that wrap.
     #[test]
-    fn good_writes(
+    fn valid_writes_deliver_their_data_and_get_one_response(
         start in prop_oneof![Just(u32::MAX - 5), any::<u32>()],
         sizes in proptest::collection::vec((1..40_000u32, any::<bool>(), 1..9000usize), 1..20),
         chunk in 1..20_000usize,
         digests in any::<bool>(),
     ) {
         let text = format!("{SESSION_TEXT}{}", if digests { "HeaderDigest=CRC32C\0DataDigest=CRC32C\0" } else { "" });
-        let (mut peer, info) = Peer::logged_in_at(small(), &text, start, !start);
+        let (mut peer, info) = Peer::logged_in_at(small_config(), &text, start, !start);
         peer.chunk = chunk;
         let first_burst = info.params.first_burst_length;
         for (len, immediate, step) in sizes {

@@ -1,5 +1,5 @@
-//! Logins as dialogues: text files under `tests/login`. What an initiator and a daemon say is played; what the target says and reports is
-//! rendered in between; the whole must be what the file says. `UPDATE=1` writes the files anew.
+//! Login tests driven by the transcripts in `tests/login`. The initiator's and the daemon's lines are the input.
+//! The target's responses and events must match the other lines. `UPDATE=1` regenerates the files.
 //!
 //! ```text
 //! # a comment
@@ -53,7 +53,7 @@ fn configure(line: &str) -> Config {
     config
 }
 
-/// The header that a `>` line describes.
+/// Builds the request header that a `>` line describes.
 fn request(peer: &Peer, line: &str) -> Bhs {
     let mut pdu = LoginRequest { nsg: None, ..peer.login_request() };
     let (mut opcode, mut flags) = (None, None);
@@ -77,7 +77,7 @@ fn request(peer: &Peer, line: &str) -> Bhs {
     bhs
 }
 
-/// `{N}` becomes N letters.
+/// Replaces `{N}` with N letters.
 fn expand(line: &str) -> String {
     match line.split_once('{').and_then(|(a, rest)| rest.split_once('}').map(|(n, b)| (a, n, b))) {
         Some((a, n, b)) => format!("{a}{}{b}", "a".repeat(number(n) as usize)),
@@ -90,7 +90,7 @@ fn credentials(value: &str) -> Credentials {
     Credentials { name: name.to_owned(), secret: Secret::new(secret.as_bytes()).unwrap() }
 }
 
-/// The answer that a `grant` line describes.
+/// Parses a `grant` line.
 fn grant(line: &str) -> LoginGrant {
     let mut grant = LoginGrant { portal_group_tag: 1, ..LoginGrant::default() };
     for (name, value) in words(line) {
@@ -166,7 +166,7 @@ fn render_event(out: &mut String, event: &Event) {
     }
 }
 
-/// Plays the lines of a dialogue that are ours to say, and renders all of it.
+/// Runs the input lines of a dialogue, and returns the transcript with the target's responses and events.
 fn play(script: &str) -> String {
     let mut out = String::new();
     let mut lines = script.lines().peekable();
@@ -208,11 +208,11 @@ fn play(script: &str) -> String {
             }
             "redirect" => peer.conn.login_redirect(false, rest),
             "redirect-permanently" => peer.conn.login_redirect(true, rest),
-            "pass" => peer.pass(Duration::from_secs(number(rest).into())),
+            "pass" => peer.advance_time(Duration::from_secs(number(rest).into())),
             _ => panic!("{verb} is not a verb"),
         }
         let mut events = Vec::new();
-        // The last response must wait until its event was taken, and not longer.
+        // The final Login Response is queued only after its event has been polled.
         while let Some(event) = peer.try_event() {
             events.push(event);
         }
@@ -225,14 +225,14 @@ fn play(script: &str) -> String {
 }
 
 #[test]
-fn dialogues() {
+fn logins_match_the_stored_transcripts() {
     let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/login");
     let update = std::env::var_os("UPDATE").is_some();
     let mut played = 0;
     for entry in std::fs::read_dir(&folder).unwrap() {
         let path = entry.unwrap().path();
         let script = std::fs::read_to_string(&path).unwrap();
-        // Dialogues of one file are parted by a line of dashes.
+        // A line of dashes separates the dialogues in a file.
         let got: Vec<_> = script.split("----\n").map(play).collect();
         let got = got.join("----\n");
         if update {
@@ -245,12 +245,12 @@ fn dialogues() {
         }
         played += 1;
     }
-    assert!(played >= 7, "the dialogues are gone");
+    assert!(played >= 7, "dialogue files are missing");
 }
 
-/// However the bytes of a login are cut, it goes the same way.
+/// The negotiated session is the same wherever the request is split between two reads.
 #[test]
-fn a_login_cut_at_every_offset() {
+fn login_split_at_any_offset_succeeds() {
     let names =
         format!("InitiatorName={}\0TargetName={}\0InitialR2T=No\0", common::INITIATOR, common::TARGET);
     let reference = Peer::logged_in_at(Config::default(), "InitialR2T=No\0", 0, 0).1;
@@ -278,12 +278,12 @@ fn a_login_cut_at_every_offset() {
 }
 
 #[test]
-fn a_grant_after_the_end_is_too_late() {
+fn grant_after_the_login_timeout_is_ignored() {
     let mut peer = Peer::new(Config::default());
     let names = format!("InitiatorName={}\0TargetName={}\0", common::INITIATOR, common::TARGET);
     peer.send(peer.login_request().to_bhs(), names.as_bytes());
     assert!(matches!(peer.event(), Event::Login(_)));
-    peer.pass(Duration::from_secs(15));
+    peer.advance_time(Duration::from_secs(15));
     assert!(matches!(peer.event(), Event::Closed(CloseReason::LoginTimeout)));
     peer.conn.login_grant(LoginGrant { portal_group_tag: 1, tsih: 1, ..LoginGrant::default() });
     peer.conn.login_refuse(LoginStatus::NotFound);

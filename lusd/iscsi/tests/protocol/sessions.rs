@@ -1,4 +1,4 @@
-//! Sessions of several connections (RFC 7143 4.2.2.1, 4.2.5.1, 6.3.4, 11.14).
+//! Sessions with multiple connections (RFC 7143 4.2.2.1, 4.2.5.1, 6.3.4, 11.14).
 
 use crate::common::{INITIATOR, Peer, TARGET, pattern};
 use lusd_iscsi::bhs::Opcode;
@@ -15,19 +15,19 @@ fn config() -> Config {
 
 fn leading(config: Config) -> (Peer, SessionHandle) {
     let mut peer = Peer::logged_in(config, "MaxConnections=8\0MaxBurstLength=4096\0InitialR2T=No\0");
-    // The other connections count, too.
-    peer.is_liar = true;
+    // The other connections also advance ExpCmdSN.
+    peer.skip_exp_cmd_sn_check = true;
     let session = peer.conn.session().unwrap();
     assert_eq!((session.tsih(), session.params().max_connections), (1, 4));
     (peer, session)
 }
 
-/// Another connection of the session.
+/// Logs in an additional connection of the session.
 fn join(session: &SessionHandle, cid: u16, keys: &str) -> Peer {
     let mut peer = Peer::at(config(), 0, 0x4000);
     let names = format!("InitiatorName={INITIATOR}\0TargetName={TARGET}\0{keys}");
     let request = LoginRequest { tsih: 1, cid, ..peer.login_request() };
-    peer.is_liar = true;
+    peer.skip_exp_cmd_sn_check = true;
     peer.send(request.to_bhs(), names.as_bytes());
     let Event::Login(asked) = peer.event() else { panic!() };
     assert_eq!((asked.tsih, asked.cid), (1, cid));
@@ -46,11 +46,11 @@ fn at(peer: &mut Peer, cmd_sn: u32) {
 }
 
 #[test]
-fn commands_are_taken_in_the_order_of_their_numbers() {
+fn commands_are_delivered_in_cmd_sn_order_across_connections() {
     let (mut a, session) = leading(config());
     let mut b = join(&session, 1, "HeaderDigest=CRC32C\0");
-    assert_eq!(b.digests, (true, false), "each connection has its own");
-    // The second comes first: it waits, and what follows it on its connection.
+    assert_eq!(b.digests, (true, false), "digests are negotiated per connection");
+    // The second command arrives first. It waits, as do later PDUs on its connection.
     at(&mut b, 1);
     let second = b.write_command(3000);
     b.send(second.to_bhs(), &pattern(3000));
@@ -69,23 +69,23 @@ fn commands_are_taken_in_the_order_of_their_numbers() {
     assert_eq!(b.data_out_event().1, pattern(3000));
     let third = b.command_event();
     b.conn.accept(third, DataOut::None);
-    // Answers go where the command came by.
+    // Each response uses the connection of its command.
     b.good(third);
     b.good(tag);
     assert_eq!(b.pdus().len(), 2);
     a.no_pdu();
     a.read_good(first, pattern(512));
     assert_eq!(a.pdus().len(), 1);
-    // What was seen on one connection is seen: a copy is ignored.
+    // A CmdSN that another connection has received is ignored as a duplicate.
     at(&mut a, 2);
     let copy = a.read_command(0);
     a.send(copy.to_bhs(), &[]);
     a.no_event();
 }
 
-/// RFC 7143 11.5.1: a function is about all tasks with lower numbers, by whichever connection they come.
+/// RFC 7143 11.5.1: such a function covers all tasks with a lower CmdSN, on any connection.
 #[test]
-fn functions_about_many_tasks_wait_for_the_commands_before_them() {
+fn multi_task_aborts_wait_for_earlier_commands() {
     let (mut a, session) = leading(config());
     let mut b = join(&session, 1, "");
     let send_tmf = |peer: &mut Peer, function| {
@@ -96,7 +96,7 @@ fn functions_about_many_tasks_wait_for_the_commands_before_them() {
     let is_tmf = |event, tag| {
         assert!(matches!(event, Event::TaskManagement(request) if request.command_id == tag));
     };
-    // One that names its task waits for nothing.
+    // ABORT TASK refers to a single task, so it does not wait.
     at(&mut a, 2);
     let tag = send_tmf(&mut a, TmfFunction::AbortTask);
     is_tmf(a.event(), tag);
@@ -106,14 +106,14 @@ fn functions_about_many_tasks_wait_for_the_commands_before_them() {
     at(&mut b, 0);
     let command = b.read_command(0);
     b.run(&command);
-    assert!(!b.conn.wakes_others(), "one is missing yet");
+    assert!(!b.conn.wakes_others(), "one command is still missing");
     a.no_event();
     let command = b.read_command(0);
     b.run(&command);
     assert!(b.conn.wakes_others());
     is_tmf(a.event(), tag);
     assert!(!b.conn.wakes_others());
-    // What a lost connection was to bring is waited for no more. The window may be used up.
+    // The reset stops waiting for missing commands once the other connection closes.
     at(&mut a, 4);
     let tag = send_tmf(&mut a, TmfFunction::LogicalUnitReset);
     a.no_event();
@@ -123,7 +123,7 @@ fn functions_about_many_tasks_wait_for_the_commands_before_them() {
 }
 
 #[test]
-fn the_window_is_one() {
+fn connections_share_one_command_window() {
     let (mut a, session) = leading(Config { command_window: 4, ..config() });
     let mut b = join(&session, 1, "");
     let mut tags = Vec::new();
@@ -137,12 +137,12 @@ fn the_window_is_one() {
     let fifth = a.read_command(0);
     a.send(fifth.to_bhs(), &[]);
     a.no_event();
-    // The end of a command on one makes room for the other.
+    // Completing a command on one connection opens the window for the other.
     b.good(tags[1]);
     assert_eq!(b.pdu().sns().max_cmd_sn, Serial(4));
     a.send(fifth.to_bhs(), &[]);
     a.command_event();
-    // What a connection had in progress counts no more once it is dropped.
+    // Dropping a connection frees the window slots of its tasks.
     drop(a);
     at(&mut b, 5);
     for _ in 0..3 {
@@ -155,7 +155,7 @@ fn the_window_is_one() {
 }
 
 #[test]
-fn what_a_lost_connection_was_to_bring_is_waited_for_no_more() {
+fn cmd_sn_gap_left_by_a_lost_connection_closes_the_waiting_one() {
     let (mut a, session) = leading(config());
     let mut b = join(&session, 1, "");
     at(&mut b, 1);
@@ -172,7 +172,7 @@ fn what_a_lost_connection_was_to_bring_is_waited_for_no_more() {
 }
 
 #[test]
-fn a_connection_that_waits_is_closed_like_any_other() {
+fn connection_waiting_for_an_earlier_cmd_sn_can_be_closed() {
     let (mut a, session) = leading(config());
     let mut b = join(&session, 1, "");
     at(&mut b, 1);
@@ -181,7 +181,7 @@ fn a_connection_that_waits_is_closed_like_any_other() {
     b.no_event();
     b.conn.close();
     assert!(matches!(b.event(), Event::Closed(CloseReason::Daemon)));
-    // Alone again: a gap cannot be filled.
+    // With only one connection left, a CmdSN gap can never be filled.
     at(&mut a, 2);
     let third = a.read_command(0);
     a.send(third.to_bhs(), &[]);
@@ -189,7 +189,7 @@ fn a_connection_that_waits_is_closed_like_any_other() {
 }
 
 #[test]
-fn one_connection_logs_another_out() {
+fn connection_can_log_out_another_connection() {
     let (mut a, session) = leading(config());
     let b = join(&session, 1, "");
     let answer = |peer: &mut Peer| {
@@ -206,7 +206,7 @@ fn one_connection_logs_another_out() {
     let tag = asked(a.event());
     assert_eq!(tag, request.initiator_task_tag);
     a.no_pdu();
-    // It goes on meanwhile; the tag is in use.
+    // While the logout is pending, commands still run and its task tag stays in use.
     let command = a.read_command(0);
     let read = a.run(&command);
     a.good(read);
@@ -229,7 +229,7 @@ fn one_connection_logs_another_out() {
 }
 
 #[test]
-fn a_discovery_session_is_joined_by_nobody() {
+fn discovery_session_cannot_be_joined() {
     assert!(Peer::discovery(config()).conn.session().is_none());
     assert!(Peer::new(config()).conn.session().is_none());
 }

@@ -156,19 +156,20 @@ impl<R> InFlight<R> {
 mod tests {
     use super::*;
 
-    struct Scene {
+    struct Fixture {
         reads: InFlight<u64>,
         now: Instant,
         duplicates: Vec<(u64, Arc<AtomicBool>)>,
         lost: Vec<(u32, bool)>,
     }
 
-    impl Scene {
+    impl Fixture {
         fn with_reads(count: u64) -> Self {
             let now = Instant::now();
-            let mut scene = Self { reads: InFlight::new(now), now, duplicates: Vec::new(), lost: Vec::new() };
-            (0..count).for_each(|tid| scene.send(tid));
-            scene
+            let mut fixture =
+                Self { reads: InFlight::new(now), now, duplicates: Vec::new(), lost: Vec::new() };
+            (0..count).for_each(|tid| fixture.send(tid));
+            fixture
         }
 
         /// Two reads in a row share a PG.
@@ -192,67 +193,67 @@ mod tests {
     }
 
     #[test]
-    fn an_osd_that_hangs_gets_two_duplicates_and_completes_the_other_reads() {
-        let mut scene = Scene::with_reads(64);
-        scene.wait(3600);
-        assert_eq!(scene.duplicates.iter().map(|it| it.0).collect::<Vec<_>>(), [0, 2]);
-        scene.duplicates.iter().for_each(|it| it.1.store(true, Relaxed));
-        scene.wait(1);
-        assert_eq!((0..64).filter(|tid| scene.answer(*tid)).count(), 62);
-        scene.wait(60);
-        assert_eq!((scene.lost.len(), scene.reads.count()), (0, 0));
+    fn hung_osd_causes_only_two_duplicate_reads() {
+        let mut fixture = Fixture::with_reads(64);
+        fixture.wait(3600);
+        assert_eq!(fixture.duplicates.iter().map(|it| it.0).collect::<Vec<_>>(), [0, 2]);
+        fixture.duplicates.iter().for_each(|it| it.1.store(true, Relaxed));
+        fixture.wait(1);
+        assert_eq!((0..64).filter(|tid| fixture.answer(*tid)).count(), 62);
+        fixture.wait(60);
+        assert_eq!((fixture.lost.len(), fixture.reads.count()), (0, 0));
     }
 
     #[test]
-    fn a_long_queue_that_moves_gets_no_duplicate() {
-        let mut scene = Scene::with_reads(64);
+    fn long_queue_that_makes_progress_causes_no_duplicate_reads() {
+        let mut fixture = Fixture::with_reads(64);
         for tid in 0..500 {
-            scene.wait(1);
-            assert!(scene.answer(tid ^ 1));
-            scene.send(tid + 64);
+            fixture.wait(1);
+            assert!(fixture.answer(tid ^ 1));
+            fixture.send(tid + 64);
         }
-        assert!(scene.duplicates.is_empty());
+        assert!(fixture.duplicates.is_empty());
     }
 
     #[test]
-    fn an_osd_that_is_slow_for_every_read_gets_few_duplicates() {
-        let mut scene = Scene::with_reads(0);
+    fn uniformly_slow_osd_causes_few_duplicate_reads() {
+        let mut fixture = Fixture::with_reads(0);
         for tid in 0..200 {
-            scene.send(tid);
-            scene.wait(3);
-            scene.answer(tid);
+            fixture.send(tid);
+            fixture.wait(3);
+            fixture.answer(tid);
         }
-        assert!((1..=10).contains(&scene.duplicates.len()));
+        assert!((1..=10).contains(&fixture.duplicates.len()));
     }
 
     #[test]
-    fn a_dead_connection_is_found_beside_a_pg_that_hangs() {
-        let mut scene = Scene::with_reads(4);
-        scene.wait(6);
-        scene.duplicates[1].1.store(true, Relaxed);
-        scene.wait(2);
-        assert_eq!(scene.lost, [(1, true)]);
+    fn dead_connection_is_detected_despite_a_hung_pg() {
+        let mut fixture = Fixture::with_reads(4);
+        fixture.wait(6);
+        fixture.duplicates[1].1.store(true, Relaxed);
+        fixture.wait(2);
+        assert_eq!(fixture.lost, [(1, true)]);
     }
 
     #[test]
     fn a_pool_that_hangs_does_not_hide_a_lost_read_of_another_pool() {
-        let mut scene = Scene::with_reads(64);
-        scene.wait(600);
-        let read = PendingRead { tid: 64, pg: PgId { pool: 2, seed: 99 }, sent: scene.now, request: 64 };
-        scene.reads.push(read);
-        scene.wait(3);
-        assert_eq!(scene.duplicates.iter().map(|it| it.0).collect::<Vec<_>>(), [0, 2, 64]);
+        let mut fixture = Fixture::with_reads(64);
+        fixture.wait(600);
+        let read = PendingRead { tid: 64, pg: PgId { pool: 2, seed: 99 }, sent: fixture.now, request: 64 };
+        fixture.reads.push(read);
+        fixture.wait(3);
+        assert_eq!(fixture.duplicates.iter().map(|it| it.0).collect::<Vec<_>>(), [0, 2, 64]);
     }
 
     #[test]
-    fn a_dropped_read_is_found_on_a_busy_connection() {
-        let mut scene = Scene::with_reads(1);
+    fn dropped_read_is_detected_on_a_busy_connection() {
+        let mut fixture = Fixture::with_reads(1);
         for tid in 2..7 {
-            scene.send(tid);
-            scene.answer(tid);
-            scene.wait(1);
-            scene.duplicates.iter().for_each(|it| it.1.store(true, Relaxed));
+            fixture.send(tid);
+            fixture.answer(tid);
+            fixture.wait(1);
+            fixture.duplicates.iter().for_each(|it| it.1.store(true, Relaxed));
         }
-        assert_eq!(scene.lost, [(0, false)]);
+        assert_eq!(fixture.lost, [(0, false)]);
     }
 }

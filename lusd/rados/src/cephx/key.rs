@@ -237,7 +237,7 @@ mod tests {
 
     /// RFC 8009, appendix A, for aes256-cts-hmac-sha384-192 and the usage 2.
     #[test]
-    fn the_vectors_of_rfc_8009_hold() {
+    fn encryption_matches_the_rfc_8009_test_vectors() {
         let keys = Rfc8009::new(&hex("6d404d37faf79f9df0d33568d320669800eb4836472ea8a026d16b7182460c52"), 2);
         let encryption: [u8; 32] = hex("56ab22bee63d82d7bc5227f6773f8ea7a5eb1c825160c38312980c442e5c7e49");
         let integrity: [u8; 24] = hex("69b16514e3cd8e56b82010d5c73012b622c4d00ffc23ed1f");

@@ -58,7 +58,7 @@ fn logged_in(modern: bool) -> Login {
 }
 
 #[test]
-fn keys_are_parsed_as_people_paste_them() {
+fn key_parser_tolerates_whitespace_and_missing_padding() {
     for text in [format!(" {AES}\r\n"), AES.replace('=', "")] {
         assert_eq!(Key::from_base64(&text), Ok(key(false)));
     }
@@ -69,7 +69,7 @@ fn keys_are_parsed_as_people_paste_them() {
 }
 
 #[test]
-fn keyrings_are_parsed_as_people_write_them() {
+fn keyring_parser_handles_comments_quotes_and_continuation_lines() {
     let (start, end) = AES.split_at(20);
     for text in [
         format!("[client.a]\n\tkey = {AES}\n\tcaps mon = \"allow command \\\"osd blocklist\\\"; a=b\"\n"),

@@ -65,7 +65,7 @@ proptest! {
     }
 
     #[test]
-    fn written_frames_are_read_back_however_the_socket_takes_them(
+    fn frames_round_trip_with_partial_socket_writes(
         secure: bool,
         frames in vec((segment(), segment(), 0..300usize), 1..40),
     ) {
@@ -214,7 +214,7 @@ fn handshake(modes: &[Mode], script: &[(u8, Vec<u8>)]) -> (osd::Session, Result<
 }
 
 #[test]
-fn the_client_names_its_two_addresses_in_order() {
+fn client_ident_lists_both_addresses_in_order() {
     let (session, result) = handshake(&MODES, &script());
     assert_eq!((result, session.mode()), (Ok(()), Some(Mode::Crc)));
     let (tag, payload, _) = ends(Mode::Crc).0.frames(&session.output()[BANNER.len()..]).pop().unwrap();
@@ -261,7 +261,7 @@ fn secure_mode_without_cephx_does_not_fall_back_to_crc() {
 }
 
 #[test]
-fn other_banners_are_refused() {
+fn unsupported_banners_are_refused() {
     let banner = |supported: u64, required: u64| {
         [&BANNER[..10], &supported.to_le_bytes(), &required.to_le_bytes()].concat()
     };

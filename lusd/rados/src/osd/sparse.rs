@@ -81,7 +81,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_result_is_that_of_a_plain_read_and_damage_cannot_enlarge_it(
+        fn expanded_data_equals_a_plain_read_and_never_exceeds_the_requested_length(
             object in vec(0..3u8, 0..40),
             offset in 0..50usize,
             len in 1..50usize,

@@ -165,7 +165,7 @@ fn only_a_blocking_backoff_is_acknowledged() {
 }
 
 #[test]
-fn large_maps_and_unknown_messages_are_skipped_without_memory() {
+fn large_maps_and_unknown_messages_are_skipped_without_buffering() {
     for mode in MODES {
         let (mut session, mut daemon) = ready(mode);
         let wire = [
@@ -183,7 +183,7 @@ fn large_maps_and_unknown_messages_are_skipped_without_memory() {
 }
 
 #[test]
-fn a_small_map_message_tells_the_newest_epoch() {
+fn small_map_message_reports_the_newest_epoch() {
     let mut front = vec![0; 16];
     let (increments, epoch, len, full_maps, oldest, newest) = (1, 10, 0, 0, 3, 12);
     [increments, epoch, len, full_maps, oldest, newest].into_iter().for_each(|it| front.put_u32_le(it));
@@ -191,7 +191,7 @@ fn a_small_map_message_tells_the_newest_epoch() {
 }
 
 #[test]
-fn an_idle_session_is_small_after_a_burst() {
+fn session_releases_its_buffers_after_a_burst() {
     for mode in MODES {
         let (mut session, mut daemon) = ready(mode);
         assert!((0..1000).all(|_| session.send_read(&READ)));
@@ -226,7 +226,7 @@ fn requests_reuse_the_output_buffer() {
 }
 
 #[test]
-fn bad_reads_and_early_reads_are_not_sent() {
+fn invalid_reads_and_reads_before_the_handshake_are_not_sent() {
     let mut session = connecting(Mode::Crc);
     session.consume_output(session.output().len());
     assert!(!session.send_read(&READ) && session.output().is_empty());

@@ -16,7 +16,7 @@ const SET_CHOOSE_TRIES: i32 = 8;
 
 /// A map of straw2 buckets with one rule for 1 to 10 replicas.
 #[derive(Clone, Debug)]
-struct Sketch {
+struct MapSpec {
     /// The items of buckets -1, -2 and so on. Bucket -n has type n.
     buckets: Vec<Vec<i32>>,
     weight: u32,
@@ -28,14 +28,14 @@ struct Sketch {
     tail: usize,
 }
 
-impl Default for Sketch {
+impl Default for MapSpec {
     fn default() -> Self {
         let steps = vec![TAKE_FIRST, CHOOSE_OSDS, EMIT];
         Self { buckets: vec![vec![0]], weight: WEIGHT_ONE, steps, ruleset: 0, weight_set: None, tail: 0 }
     }
 }
 
-impl Sketch {
+impl MapSpec {
     fn encode(&self) -> Vec<u8> {
         let mut words = vec![0x1_0000, self.buckets.len() as u32, 1, 0];
         for (slot, items) in (0..).zip(&self.buckets) {
@@ -67,12 +67,12 @@ impl Sketch {
     }
 }
 
-fn with_buckets(buckets: Vec<Vec<i32>>) -> Sketch {
-    Sketch { buckets, ..Sketch::default() }
+fn with_buckets(buckets: Vec<Vec<i32>>) -> MapSpec {
+    MapSpec { buckets, ..MapSpec::default() }
 }
 
-fn with_steps(steps: Vec<[i32; 3]>) -> Sketch {
-    Sketch { steps, ..Sketch::default() }
+fn with_steps(steps: Vec<[i32; 3]>) -> MapSpec {
+    MapSpec { steps, ..MapSpec::default() }
 }
 
 #[test]
@@ -92,13 +92,13 @@ fn a_bad_bucket_matters_only_to_a_rule_that_reaches_it() {
 
 #[test]
 fn a_weight_that_overflows_in_ceph_is_unsupported() {
-    assert_eq!(Sketch { weight: (1 << 31) - 1, ..Sketch::default() }.place(1), Ok(vec![0]));
-    assert_eq!(Sketch { weight: 1 << 31, ..Sketch::default() }.place(1), Err(Unsupported::Bucket));
+    assert_eq!(MapSpec { weight: (1 << 31) - 1, ..MapSpec::default() }.place(1), Ok(vec![0]));
+    assert_eq!(MapSpec { weight: 1 << 31, ..MapSpec::default() }.place(1), Err(Unsupported::Bucket));
 }
 
 #[test]
 fn a_weight_set_must_match_its_bucket() {
-    let place = |weights| Sketch { weight_set: Some(weights), ..with_buckets(vec![vec![0, 1]]) }.place(1);
+    let place = |weights| MapSpec { weight_set: Some(weights), ..with_buckets(vec![vec![0, 1]]) }.place(1);
     assert_eq!([place(vec![1, 0]), place(vec![0, 1])], [Ok(vec![0]), Ok(vec![1])]);
     for weights in [vec![1], vec![1, 1, 1], vec![1, 1 << 31]] {
         assert_eq!(place(weights), Err(Unsupported::Bucket));
@@ -107,15 +107,15 @@ fn a_weight_set_must_match_its_bucket() {
 
 #[test]
 fn a_rule_that_ceph_16_and_later_releases_treat_differently_is_unsupported() {
-    assert_eq!(Sketch::default().place(10), Ok(vec![0]));
-    assert_eq!(Sketch::default().place(11), Err(Unsupported::Rule));
-    assert_eq!(Sketch { ruleset: 1, ..Sketch::default() }.place(1), Err(Unsupported::Rule));
+    assert_eq!(MapSpec::default().place(10), Ok(vec![0]));
+    assert_eq!(MapSpec::default().place(11), Err(Unsupported::Rule));
+    assert_eq!(MapSpec { ruleset: 1, ..MapSpec::default() }.place(1), Err(Unsupported::Rule));
 }
 
 #[test]
 fn unknown_steps_and_fields_are_unsupported() {
     assert_eq!(with_steps(vec![TAKE_FIRST, [17, 0, 0], CHOOSE_OSDS, EMIT]).place(1), Err(Unsupported::Rule));
-    let with_tail = |tail| Sketch { tail, ..Sketch::default() };
+    let with_tail = |tail| MapSpec { tail, ..MapSpec::default() };
     assert_eq!(with_tail(8).place(1), Ok(vec![0]));
     assert_eq!(with_tail(9).place(1), Err(Unsupported::Version));
 }
@@ -132,25 +132,25 @@ fn steps_and_tries_are_limited() {
 
 #[test]
 fn a_placement_that_would_take_hours_ends_at_the_work_limit() {
-    let endless = Sketch { buckets: vec![vec![]], ..with_steps(vec![TAKE_FIRST, [2, i32::MAX, 0], EMIT]) };
+    let endless = MapSpec { buckets: vec![vec![]], ..with_steps(vec![TAKE_FIRST, [2, i32::MAX, 0], EMIT]) };
     assert_eq!(endless.place(1), Err(Unsupported::Limit));
 }
 
 #[test]
 fn every_truncation_is_refused() {
-    let bytes = Sketch { weight_set: Some(vec![1]), ..Sketch::default() }.encode();
+    let bytes = MapSpec { weight_set: Some(vec![1]), ..MapSpec::default() }.encode();
     for len in 0..bytes.len() {
         assert_eq!(CrushMap::decode(&bytes[..len]), Err(DecodeError::Truncated), "{len} bytes");
     }
 }
 
 /// Small maps with arbitrary edges and steps.
-fn sketches() -> impl Strategy<Value = Sketch> {
+fn map_specs() -> impl Strategy<Value = MapSpec> {
     let item = prop_oneof![5 => 0..8, 1 => -4..0];
     let buckets = prop::collection::vec(prop::collection::vec(item, 0..4), 4);
     let step = (prop::sample::select(&[1, 2, 4, 6, 8, 9, 10, 11, 12, 13][..]), -4..4, 0..4)
         .prop_map(<[i32; 3]>::from);
-    (buckets, prop::collection::vec(step, 0..5)).prop_map(|(buckets, steps)| Sketch {
+    (buckets, prop::collection::vec(step, 0..5)).prop_map(|(buckets, steps)| MapSpec {
         buckets,
         ..with_steps([&[TAKE_FIRST], &steps[..], &[CHOOSE_OSDS, EMIT]].concat())
     })
@@ -161,12 +161,12 @@ proptest! {
 
     #[test]
     fn any_map_is_refused_or_usable(
-        sketch in sketches(),
+        spec in map_specs(),
         mutations in prop::option::weighted(0.3, mutations()),
         replicas in 1..5_u8,
         input: u32,
     ) {
-        if let Ok(crush) = CrushMap::decode(&mutate(&sketch.encode(), &mutations.unwrap_or_default())) {
+        if let Ok(crush) = CrushMap::decode(&mutate(&spec.encode(), &mutations.unwrap_or_default())) {
             run_rules(&crush, replicas, input);
         }
     }

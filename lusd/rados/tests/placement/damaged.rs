@@ -153,7 +153,7 @@ fn an_unknown_cluster_flag_makes_pools_unsupported_until_it_is_cleared() {
 }
 
 #[test]
-fn the_limits_on_osds_hold() {
+fn osd_counts_and_ids_are_range_checked() {
     let map = newest().1.last().unwrap();
     let error = |increment: Increment<'_>| increment.apply_to(map).err();
     let osd_count = |count: usize| error(Increment { osd_count: Some(count as i32), ..Increment::default() });

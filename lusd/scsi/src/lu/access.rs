@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn every_state_but_serving_has_a_sense_of_its_own() {
+    fn non_serving_states_have_distinct_sense_codes() {
         let codes: Vec<_> = AccessState::ALL.iter().filter_map(|state| state.code()).collect();
         assert_eq!(codes.len(), AccessState::ALL.len() - 1);
         for (i, code) in codes.iter().enumerate() {

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_round_trip() {
+    fn operation_encoding_round_trips() {
         for operation in [
             Operation::None,
             Operation::Sanitizing(0),
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn one_operation_at_a_time() {
+    fn second_operation_cannot_begin_while_one_is_running() {
         let cell = OperationCell::default();
         assert_eq!(cell.begin(Operation::Formatting(0)), Ok(()));
         cell.set(Operation::Formatting(7));

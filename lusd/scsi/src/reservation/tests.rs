@@ -1,4 +1,4 @@
-//! Whatever nexuses do: the invariants hold, and PRgeneration rises as it must.
+//! Property tests: any sequence of reservation actions preserves the invariants and increments PRgeneration correctly.
 
 use proptest::prelude::*;
 
@@ -27,7 +27,7 @@ fn specified() -> impl Strategy<Value = TransportId> {
     ]
 }
 
-/// Keys from so few that they often fit.
+/// Generates keys from a small range, so that they often match a registration.
 fn key() -> std::ops::Range<u64> {
     0..4
 }
@@ -64,7 +64,7 @@ fn action() -> impl Strategy<Value = Action> {
     ]
 }
 
-/// What the standard says of a nexus, told in another way than `access_of`.
+/// A reference model of SPC-4's access rules, written independently of `access_of`.
 fn model_access(state: &Reservations, nexus: &Nexus) -> Access {
     let own = state.registrations.iter().find(|own| own.is_of(nexus));
     match (state.kind.map(ReservationType::code), own) {
@@ -80,7 +80,7 @@ fn all_nexuses() -> impl Iterator<Item = Nexus> {
     (0..6).flat_map(|isid| PORTS.map(|target_port| Nexus { initiator: port(isid), target_port }))
 }
 
-fn counts(action: &Action) -> bool {
+fn increments_generation(action: &Action) -> bool {
     !matches!(action, Action::Reserve { .. } | Action::Release { .. })
 }
 
@@ -92,29 +92,37 @@ fn check(
 ) -> Result<(), TestCaseError> {
     let next = &change.next;
     prop_assert!(next.is_valid(), "{next:?}");
-    let rise = u32::from(counts(action));
-    prop_assert_eq!(next.generation, before.generation.wrapping_add(rise));
-    prop_assert!(next != before, "{action:?} is said to do something");
-    // Only the five that name it change APTPL.
+    let increment = u32::from(increments_generation(action));
+    prop_assert_eq!(next.generation, before.generation.wrapping_add(increment));
+    prop_assert!(next != before, "{action:?} returned an empty change");
+    // Only the register, move and clear actions may change APTPL.
     if !matches!(action, Action::Register { .. } | Action::Move { .. } | Action::Clear { .. }) {
         prop_assert_eq!(next.aptpl, before.aptpl);
     }
     for nexus in all_nexuses() {
         prop_assert_eq!(next.access_of(&nexus), model_access(next, &nexus));
         let narrower = next.access_of(&nexus) as u8 > before.access_of(&nexus) as u8;
-        prop_assert!(change.narrows || !narrower, "{action:?}: {nexus:?} may do less");
-        let told = |what| change.attentions.iter().any(|(who, told)| who.is_of(&nexus) && *told == what);
         prop_assert!(
-            nexus != *from || change.attentions.iter().all(|(who, _)| !who.is_of(&nexus)),
-            "told itself"
+            change.narrows || !narrower,
+            "{action:?}: {nexus:?} lost access, but `narrows` is false"
+        );
+        let raised = |attention| {
+            change
+                .attentions
+                .iter()
+                .any(|(recipient, raised)| recipient.is_of(&nexus) && *raised == attention)
+        };
+        prop_assert!(
+            nexus != *from || change.attentions.iter().all(|(recipient, _)| !recipient.is_of(&nexus)),
+            "the sender got a unit attention"
         );
         let lost = before.registration(&nexus).is_some() && next.registration(&nexus).is_none();
         let by_preempt = lost && nexus != *from && matches!(action, Action::Preempt { .. });
         let own = before.registration(from).is_some_and(|own| own.is_of(&nexus));
-        prop_assert_eq!(told(UnitAttention::RegistrationsPreempted), by_preempt && !own);
+        prop_assert_eq!(raised(UnitAttention::RegistrationsPreempted), by_preempt && !own);
         let by_clear = lost && !own && matches!(action, Action::Clear { .. });
-        prop_assert_eq!(told(UnitAttention::ReservationsPreempted), by_clear);
-        let aborted = change.abort.iter().any(|who| who.is_of(&nexus));
+        prop_assert_eq!(raised(UnitAttention::ReservationsPreempted), by_clear);
+        let aborted = change.abort.iter().any(|recipient| recipient.is_of(&nexus));
         prop_assert_eq!(aborted, by_preempt && !own && matches!(action, Action::Preempt { abort: true, .. }));
     }
     Ok(())
@@ -124,7 +132,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn invariants_hold(steps in proptest::collection::vec((nexus(), action()), 1..40)) {
+    fn random_actions_preserve_the_reservation_invariants(steps in proptest::collection::vec((nexus(), action()), 1..40)) {
         let initiators: Vec<_> = (0..4).map(port).collect();
         let known = KnownPorts { initiators: &initiators, target_ports: &PORTS };
         let mut state = Reservations::default();
@@ -137,7 +145,7 @@ proptest! {
     }
 
     #[test]
-    fn nobody_unregistered_changes_anything_but_by_registering(
+    fn unregistered_nexus_can_only_register(
         from in nexus(), action in action(), kind in kind(), key in 1u64..4,
     ) {
         let other = Nexus { initiator: port(9), target_port: 1 };

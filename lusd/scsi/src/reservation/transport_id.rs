@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_as_in_the_standard() {
+    fn port_transport_id_matches_the_spc_format() {
         let port = InitiatorPort { name: "iqn.a:b".into(), isid: [0x00, 0x02, 0x3d, 0, 0, 1] };
         let bytes = encode(&port);
         assert_eq!(&bytes[..4], [0x45, 0, 0, 28]);
@@ -93,13 +93,13 @@ mod tests {
     }
 
     #[test]
-    fn a_device_has_no_isid() {
+    fn device_transport_id_has_no_isid() {
         let bytes = [&[0x05, 0, 0, 20][..], b"IQN.a:b\0\0\0\0\0\0\0\0\0\0\0\0\0", b"next"].concat();
         assert_eq!(decode(&bytes), Some((TransportId::Device("iqn.a:b".into()), 24)));
     }
 
     #[test]
-    fn a_name_fits_in_lower_case_too() {
+    fn name_length_is_checked_after_lowercasing() {
         let device = |name: &str| {
             let mut bytes = vec![0x05, 0, 0, 228];
             bytes.extend_from_slice(name.as_bytes());
@@ -108,12 +108,12 @@ mod tests {
         };
         assert_eq!(device(&"A".repeat(223)), Some((TransportId::Device("a".repeat(223)), 232)));
         assert_eq!(device(&"a".repeat(224)), None);
-        // Two bytes, and three in lower case.
+        // U+0130 grows from two bytes to three when lowercased.
         assert_eq!(device(&"\u{130}".repeat(111)), None);
     }
 
     #[test]
-    fn what_is_malformed_is_none() {
+    fn malformed_transport_ids_are_rejected() {
         let good = encode(&InitiatorPort { name: "iqn.a:b".into(), isid: [1; 6] });
         for cut in 0..good.len() {
             assert_eq!(decode(&good[..cut]), None, "{cut} bytes");
@@ -132,14 +132,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ports_survive_the_wire(name in "[a-z0-9.:-]{1,223}", isid: [u8; 6]) {
+        fn port_transport_ids_round_trip(name in "[a-z0-9.:-]{1,223}", isid: [u8; 6]) {
             let port = InitiatorPort { name, isid };
             let bytes = encode(&port);
             prop_assert_eq!(decode(&bytes), Some((TransportId::Port(port), bytes.len())));
         }
 
         #[test]
-        fn noise_does_no_harm(noise in proptest::collection::vec(any::<u8>(), 0..64), head in 0usize..3) {
+        fn random_input_is_never_decoded_past_its_end(noise in proptest::collection::vec(any::<u8>(), 0..64), head in 0usize..3) {
             let mut bytes = noise;
             if bytes.len() > 3 {
                 bytes[0] = [0x05, 0x45, bytes[0]][head];

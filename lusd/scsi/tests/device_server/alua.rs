@@ -1,10 +1,10 @@
-//! Asymmetric access: REPORT TARGET PORT GROUPS read back by a parser of our own, who is told of changes, what becomes of commands
-//! that waited.
+//! ALUA: REPORT TARGET PORT GROUPS (checked with an independent parser), unit attentions for state changes, and
+//! commands that wait during a change.
 
 use lusd_scsi::*;
 use proptest::prelude::*;
 
-use crate::bed::*;
+use crate::fixture::*;
 
 const CHANGED: UnitAttention = UnitAttention::AsymmetricAccessStateChanged;
 
@@ -26,10 +26,10 @@ struct Descriptor {
     ports: Vec<u16>,
 }
 
-/// What a host can read of parameter data that may be cut anywhere: the descriptors that are whole.
+/// A parsed response, which may have been truncated. Holds only the complete descriptors.
 #[derive(Debug, PartialEq, Eq)]
 struct Parsed {
-    /// RETURN DATA LENGTH, of the data before it was cut.
+    /// RETURN DATA LENGTH, which truncation does not change.
     length: usize,
     transition_time: Option<u8>,
     descriptors: Vec<Descriptor>,
@@ -39,12 +39,12 @@ fn be16(bytes: &[u8]) -> u16 {
     u16::from_be_bytes([bytes[0], bytes[1]])
 }
 
-/// By the tables of SPC-4 6.37, as an initiator would; `None` where not even the header is there.
+/// Parses a response according to SPC-4 6.37. Returns `None` if the header is incomplete.
 fn parse(data: &[u8]) -> Option<Parsed> {
     let length = u32::from_be_bytes(data.get(..4)?.try_into().unwrap()) as usize;
     let mut rest = &data[4..data.len().min(length + 4)];
     let mut transition_time = None;
-    // A group descriptor has its state in the first byte, of which bits 6 to 4 are zero.
+    // 0x10 marks the extended header: bits 6 to 4 are zero in the first byte of a descriptor.
     if let [0x10, time, reserved @ ..] = rest {
         if reserved.len() >= 2 {
             assert_eq!(reserved[..2], [0, 0]);
@@ -80,7 +80,7 @@ fn parse(data: &[u8]) -> Option<Parsed> {
     Some(Parsed { length, transition_time, descriptors })
 }
 
-/// Whether SUPPORTED has the bit of a state (SPC-4: bit by state).
+/// True if the descriptor lists its current state among its supported states.
 fn is_supported(descriptor: &Descriptor) -> bool {
     let bit = match descriptor.state {
         state @ 0..=3 => 1 << state,
@@ -90,50 +90,50 @@ fn is_supported(descriptor: &Descriptor) -> bool {
     descriptor.supported & bit != 0
 }
 
-fn parsed(bed: &Bed) -> Parsed {
-    // A nexus of its own: the bed's may be told of something first.
-    let nexus = NexusLu::new(&bed.lu, nexus(), None);
-    let unit = Unit { lu: &bed.lu, nexus: &nexus };
-    let context = bed.context(Some(Lun::ZERO));
+fn parsed(fixture: &Fixture) -> Parsed {
+    // Use a new nexus, because the fixture's nexus may have a unit attention pending.
+    let nexus = NexusLu::new(&fixture.lu, nexus(), None);
+    let unit = Unit { lu: &fixture.lu, nexus: &nexus };
+    let context = fixture.context(Some(Lun::ZERO));
     parse(&data(plan(&report(0, u32::MAX), &context, Some(unit)).unwrap())).unwrap()
 }
 
-fn states(bed: &Bed) -> Vec<(u16, u8)> {
-    parsed(bed).descriptors.iter().map(|descriptor| (descriptor.group, descriptor.state)).collect()
+fn states(fixture: &Fixture) -> Vec<(u16, u8)> {
+    parsed(fixture).descriptors.iter().map(|descriptor| (descriptor.group, descriptor.state)).collect()
 }
 
-fn told(bed: &Bed, nexus: &NexusLu) -> Vec<SenseCode> {
+fn drain_unit_attentions(fixture: &Fixture, nexus: &NexusLu) -> Vec<SenseCode> {
     std::iter::from_fn(|| {
-        let unit = Unit { lu: &bed.lu, nexus };
-        let check = plan(&[0; 6], &bed.context(Some(Lun::ZERO)), Some(unit)).err()?;
+        let unit = Unit { lu: &fixture.lu, nexus };
+        let check = plan(&[0; 6], &fixture.context(Some(Lun::ZERO)), Some(unit)).err()?;
         (check.code.key == SenseKey::UnitAttention).then_some(check.code)
     })
     .collect()
 }
 
 #[test]
-fn both_formats_byte_by_byte() {
-    let bed = Bed::new();
+fn plain_and_extended_reports_match_the_expected_bytes() {
+    let fixture = Fixture::new();
     let mut list = vec![];
     for (tag, state) in TAGS.into_iter().zip([0, 2, 2]) {
         let [high, low] = tag.to_be_bytes();
         list.extend([state, 0x8f, high, low, 0, 2, 0, 1, 0, 0, high, low]);
     }
-    assert_eq!(bed.data(&report(0, 0xffff)), [&[0, 0, 0, 36][..], &list].concat());
-    let extended = bed.data(&report(1, 0xffff));
+    assert_eq!(fixture.data(&report(0, 0xffff)), [&[0, 0, 0, 36][..], &list].concat());
+    let extended = fixture.data(&report(1, 0xffff));
     assert_eq!(extended, [&[0, 0, 0, 40, 0x10, 60, 0, 0][..], &list].concat());
     for format in 2..8 {
         let bit = if format & 4 != 0 { 7 } else { 6 };
-        assert_eq!(bed.error(&report(format, 0xffff)), in_cdb(1, bit), "format {format}");
+        assert_eq!(fixture.error(&report(format, 0xffff)), invalid_cdb_field(1, bit), "format {format}");
     }
 }
 
-/// What INQUIRY and page 83h say of the port is what the list of groups has.
+/// The port and group in VPD page 83h must agree with REPORT TARGET PORT GROUPS.
 #[test]
-fn the_ports_own_designators_are_in_the_list() {
-    let bed = Bed::new();
-    assert_eq!(bed.data(&cdb_inquiry(0, 0, 0xff))[5] >> 4 & 3, 1, "TPGS: implicit only");
-    let page = bed.data(&vpd(0x83));
+fn port_designators_match_the_reported_groups() {
+    let fixture = Fixture::new();
+    assert_eq!(fixture.data(&cdb_inquiry(0, 0, 0xff))[5] >> 4 & 3, 1, "TPGS: implicit only");
+    let page = fixture.data(&vpd(0x83));
     let (mut group, mut port, mut at) = (None, None, 4);
     while at < page.len() {
         let designator = &page[at + 4..at + 4 + usize::from(page[at + 3])];
@@ -144,41 +144,42 @@ fn the_ports_own_designators_are_in_the_list() {
         }
         at += 4 + designator.len();
     }
-    let parsed = parsed(&bed);
+    let parsed = parsed(&fixture);
     let own = parsed.descriptors.iter().find(|descriptor| Some(descriptor.group) == group).unwrap();
     assert_eq!(own.ports, [port.unwrap()]);
 }
 
 #[test]
-fn explicit_changes_are_refused() {
-    let bed = Bed::new();
+fn set_target_port_groups_is_refused() {
+    let fixture = Fixture::new();
     let mut set = [0; 16];
     (set[0], set[1], set[9]) = (0xa4, 0x0a, 8);
-    assert_eq!(bed.error(&set), fault(Fault::InvalidOperationCode));
-    // A unit without groups does not know the other command either.
-    let bed = Bed::thick();
-    assert_eq!(bed.error(&report(0, 0xffff)), in_cdb(1, 4));
-    assert_eq!(bed.error(&report(1, 0xffff)), in_cdb(1, 4));
+    assert_eq!(fixture.error(&set), fault(Fault::InvalidOperationCode));
+    // An LU without port groups also refuses REPORT TARGET PORT GROUPS.
+    let fixture = Fixture::thick();
+    assert_eq!(fixture.error(&report(0, 0xffff)), invalid_cdb_field(1, 4));
+    assert_eq!(fixture.error(&report(1, 0xffff)), invalid_cdb_field(1, 4));
 }
 
-/// The states of three groups as the daemon behind `own` tells them; `None`: no placement.
+/// Checks the states of three groups as the daemon `own` reports them. An owner of `None` means that the LU is
+/// unassigned.
 #[test]
-fn states_while_a_unit_moves() {
+fn group_states_follow_each_step_of_a_handover() {
     use AccessState::*;
     let [a, b, c] = TAGS;
     let cases = [
-        // Where, the map's owner, this daemon's state; states of A, B, C.
+        // Columns: reporting daemon, owner in the map, local access state, expected states of A, B and C.
         (a, Some(a), Serving, [0, 2, 2]),
         (b, Some(a), Standby, [0, 2, 2]),
         (c, Some(a), Standby, [0, 2, 2]),
         (a, Some(a), Transitioning, [0xf, 2, 2]),
         (a, Some(a), BecomingReady, [0xf, 2, 2]),
-        // The map has spoken, its task has not begun yet.
+        // The map names A as the owner, but its takeover has not started.
         (a, Some(a), Standby, [0xf, 2, 2]),
-        // A flaw of the unit is not the port's.
+        // A fault of the LU does not change the port's state.
         (a, Some(a), ManualInterventionRequired, [0, 2, 2]),
         (a, Some(a), Unavailable, [3, 2, 2]),
-        // Placed on B: A serves until it lets go.
+        // The map names B as the owner. A serves until it releases the LU.
         (a, Some(b), Serving, [0, 2, 2]),
         (a, Some(b), Transitioning, [0xf, 0, 2]),
         (a, Some(b), Standby, [2, 0, 2]),
@@ -186,124 +187,132 @@ fn states_while_a_unit_moves() {
         (b, Some(b), Serving, [2, 0, 2]),
         (c, Some(b), Standby, [2, 0, 2]),
         (c, Some(b), ManualInterventionRequired, [2, 0, 2]),
-        // Nobody has been there to be chosen; or it is a daemon that ended.
+        // The LU has no owner, or its owner is no longer listed.
         (a, None, Standby, [2, 2, 2]),
         (a, Some(1), Standby, [2, 2, 2]),
     ];
     for (own, owner, access, expected) in cases {
-        let bed = Bed::new();
-        bed.lu.set_access(access);
-        bed.lu.set_port_groups(port_groups(own, owner));
+        let fixture = Fixture::new();
+        fixture.lu.set_access(access);
+        fixture.lu.set_port_groups(port_groups(own, owner));
         let expected: Vec<_> = TAGS.into_iter().zip(expected).collect();
-        assert_eq!(states(&bed), expected, "at {own:04x}, owner {owner:04x?}, {access:?}");
+        assert_eq!(states(&fixture), expected, "at {own:04x}, owner {owner:04x?}, {access:?}");
     }
 }
 
 #[test]
 fn a_daemon_that_is_down_is_unavailable() {
-    let bed = Bed::new();
+    let fixture = Fixture::new();
     let list = TAGS.map(|tag| PortGroup::of_daemon(tag, tag != TAGS[1]));
-    bed.lu.set_access(AccessState::Standby);
-    bed.lu.set_port_groups(PortGroups::new(list.into(), TAGS[0], Some(TAGS[1])));
-    assert_eq!(states(&bed), [(TAGS[0], 2), (TAGS[1], 3), (TAGS[2], 2)]);
-    // And so is this one, when it has been declared so.
-    bed.lu.set_access(AccessState::Serving);
-    bed.lu.set_port_groups(PortGroups::new(list.into(), TAGS[1], Some(TAGS[1])));
-    assert_eq!(states(&bed)[1], (TAGS[1], 3));
+    fixture.lu.set_access(AccessState::Standby);
+    fixture.lu.set_port_groups(PortGroups::new(list.into(), TAGS[0], Some(TAGS[1])));
+    assert_eq!(states(&fixture), [(TAGS[0], 2), (TAGS[1], 3), (TAGS[2], 2)]);
+    // A daemon that has been marked down reports its own group as unavailable too.
+    fixture.lu.set_access(AccessState::Serving);
+    fixture.lu.set_port_groups(PortGroups::new(list.into(), TAGS[1], Some(TAGS[1])));
+    assert_eq!(states(&fixture)[1], (TAGS[1], 3));
 }
 
 #[test]
-fn a_change_is_told_once_to_every_nexus() {
-    let bed = Bed::new();
-    let others = [NexusLu::new(&bed.lu, nexus(), None), NexusLu::new(&bed.lu, nexus(), None)];
-    let everybody = || others.iter().chain([&bed.nexus]);
-    // Nothing to see: the same groups again, and an owner to be while this one still serves.
-    bed.lu.set_port_groups(port_groups(TAGS[0], Some(TAGS[0])));
-    bed.lu.set_access(AccessState::Serving);
-    bed.lu.set_port_groups(port_groups(TAGS[0], Some(TAGS[1])));
-    for nexus in everybody() {
-        assert_eq!(told(&bed, nexus), []);
+fn state_change_raises_one_unit_attention_per_nexus() {
+    let fixture = Fixture::new();
+    let others = [NexusLu::new(&fixture.lu, nexus(), None), NexusLu::new(&fixture.lu, nexus(), None)];
+    let all_nexuses = || others.iter().chain([&fixture.nexus]);
+    // No reported state changes: the groups are the same, and this daemon still serves after the owner changes.
+    fixture.lu.set_port_groups(port_groups(TAGS[0], Some(TAGS[0])));
+    fixture.lu.set_access(AccessState::Serving);
+    fixture.lu.set_port_groups(port_groups(TAGS[0], Some(TAGS[1])));
+    for nexus in all_nexuses() {
+        assert_eq!(drain_unit_attentions(&fixture, nexus), []);
     }
-    // There and back, and a daemon less: one unit attention for all of it.
-    bed.lu.set_access(AccessState::Standby);
-    bed.lu.set_access(AccessState::Transitioning);
-    bed.lu.set_access(AccessState::Serving);
-    bed.lu.set_port_groups(PortGroups::new(
+    // Several changes of state and of the group list result in a single unit attention.
+    fixture.lu.set_access(AccessState::Standby);
+    fixture.lu.set_access(AccessState::Transitioning);
+    fixture.lu.set_access(AccessState::Serving);
+    fixture.lu.set_port_groups(PortGroups::new(
         [PortGroup::of_daemon(TAGS[0], true)].into(),
         TAGS[0],
         Some(TAGS[0]),
     ));
-    for nexus in everybody() {
-        assert_eq!(told(&bed, nexus), [CHANGED.code()]);
-        assert_eq!(told(&bed, nexus), []);
+    for nexus in all_nexuses() {
+        assert_eq!(drain_unit_attentions(&fixture, nexus), [CHANGED.code()]);
+        assert_eq!(drain_unit_attentions(&fixture, nexus), []);
     }
-    // A new nexus has been told of no state before, and hears of none that is gone.
-    let new = NexusLu::new(&bed.lu, nexus(), Some(UnitAttention::PowerOn));
-    bed.lu.set_access(AccessState::Transitioning);
-    bed.lu.set_access(AccessState::Serving);
-    assert_eq!(told(&bed, &new), [UnitAttention::PowerOn.code()]);
-    bed.lu.set_access(AccessState::Transitioning);
-    assert_eq!(told(&bed, &new), [CHANGED.code()]);
+    // A pending POWER ON unit attention supersedes state changes.
+    let new = NexusLu::new(&fixture.lu, nexus(), Some(UnitAttention::PowerOn));
+    fixture.lu.set_access(AccessState::Transitioning);
+    fixture.lu.set_access(AccessState::Serving);
+    assert_eq!(drain_unit_attentions(&fixture, &new), [UnitAttention::PowerOn.code()]);
+    fixture.lu.set_access(AccessState::Transitioning);
+    assert_eq!(drain_unit_attentions(&fixture, &new), [CHANGED.code()]);
 }
 
 #[test]
-fn a_unit_that_becomes_asymmetric_has_other_inquiry_data() {
-    let bed = Bed::thick();
-    bed.lu.set_access(AccessState::Standby);
-    assert_eq!(told(&bed, &bed.nexus), [], "no groups, no states");
-    bed.lu.set_port_groups(port_groups(TAGS[0], None));
-    assert_eq!(told(&bed, &bed.nexus), [UnitAttention::InquiryDataHasChanged.code(), CHANGED.code()]);
-    assert_eq!(bed.data(&cdb_inquiry(0, 0, 0xff))[5], 0x18);
+fn enabling_alua_changes_the_inquiry_data() {
+    let fixture = Fixture::thick();
+    fixture.lu.set_access(AccessState::Standby);
+    assert_eq!(drain_unit_attentions(&fixture, &fixture.nexus), [], "no groups, no states");
+    fixture.lu.set_port_groups(port_groups(TAGS[0], None));
+    assert_eq!(
+        drain_unit_attentions(&fixture, &fixture.nexus),
+        [UnitAttention::InquiryDataHasChanged.code(), CHANGED.code()]
+    );
+    assert_eq!(fixture.data(&cdb_inquiry(0, 0, 0xff))[5], 0x18);
 }
 
 #[test]
-fn commands_that_waited_are_sent_to_another_path() {
-    let moving = AccessState::Transitioning.code().unwrap();
+fn commands_waiting_during_a_handover_get_alua_sense_codes() {
+    let transitioning = AccessState::Transitioning.code().unwrap();
     for access in [AccessState::Standby, AccessState::Transitioning] {
-        let bed = Bed::new();
+        let fixture = Fixture::new();
         let mut unmap = [0; 16];
         (unmap[0], unmap[8]) = (0x42, 24);
-        let Step::Parameters(parameters) = bed.plan(&unmap).unwrap().step else { panic!("no parameters") };
-        bed.nexus.establish(UnitAttention::CapacityDataHasChanged);
-        // A change that no state shows, and that raises nothing, ends in the same way.
-        assert_eq!(bed.lu.not_serving_sense(Some(&bed.nexus)).code, moving);
-        bed.lu.set_port_groups(port_groups(TAGS[0], Some(TAGS[1])));
-        bed.lu.set_access(access);
-        // The first is told that the states changed, whatever else is pending; the others that it moves.
-        let first = parameters.finish(bed.unit(), &[0; 24]);
+        let Step::Parameters(parameters) = fixture.plan(&unmap).unwrap().step else {
+            panic!("no parameters")
+        };
+        fixture.nexus.establish(UnitAttention::CapacityDataHasChanged);
+        // Without a visible state change there is no unit attention, so the sense code is "transitioning".
+        assert_eq!(fixture.lu.not_serving_sense(Some(&fixture.nexus)).code, transitioning);
+        fixture.lu.set_port_groups(port_groups(TAGS[0], Some(TAGS[1])));
+        fixture.lu.set_access(access);
+        // The first command reports the state change ahead of other unit attentions. Later ones report "transitioning".
+        let first = parameters.finish(fixture.unit(), &[0; 24]);
         assert_eq!(first.unwrap_err().code, CHANGED.code());
-        assert_eq!(bed.lu.not_serving_sense(Some(&bed.nexus)).code, moving);
-        assert_eq!(bed.lu.not_serving_sense(None).code, moving);
-        assert_eq!(told(&bed, &bed.nexus), [UnitAttention::CapacityDataHasChanged.code()]);
+        assert_eq!(fixture.lu.not_serving_sense(Some(&fixture.nexus)).code, transitioning);
+        assert_eq!(fixture.lu.not_serving_sense(None).code, transitioning);
+        assert_eq!(
+            drain_unit_attentions(&fixture, &fixture.nexus),
+            [UnitAttention::CapacityDataHasChanged.code()]
+        );
     }
     for access in
         [AccessState::BecomingReady, AccessState::ManualInterventionRequired, AccessState::Unavailable]
     {
-        let bed = Bed::new();
-        bed.lu.set_access(access);
-        assert_eq!(Some(bed.lu.not_serving_sense(None).code), access.code());
+        let fixture = Fixture::new();
+        fixture.lu.set_access(access);
+        assert_eq!(Some(fixture.lu.not_serving_sense(None).code), access.code());
     }
 }
 
 #[test]
-fn a_change_from_another_thread_is_never_missed() {
+fn concurrent_state_changes_are_not_lost() {
     const ROUNDS: u64 = 2_000;
-    let bed = Bed::new();
+    let fixture = Fixture::new();
     std::thread::scope(|scope| {
         for states in [[AccessState::Standby, AccessState::Transitioning], [AccessState::Unavailable; 2]] {
-            let lu = &bed.lu;
+            let lu = &fixture.lu;
             scope.spawn(move || (0..ROUNDS).for_each(|round| lu.set_access(states[(round % 2) as usize])));
         }
         scope.spawn(|| {
             for round in 0..ROUNDS {
                 let owner = TAGS[(round % 3) as usize];
-                bed.lu.set_port_groups(port_groups(TAGS[0], Some(owner)));
+                fixture.lu.set_port_groups(port_groups(TAGS[0], Some(owner)));
             }
         });
     });
-    // What is reported is what commands meet, and whoever asks after the last attention sees the last states.
-    assert_eq!(told(&bed, &bed.nexus), [CHANGED.code()]);
-    let own = match bed.lu.access() {
+    // After the last unit attention, the report must match the final access state and owner.
+    assert_eq!(drain_unit_attentions(&fixture, &fixture.nexus), [CHANGED.code()]);
+    let own = match fixture.lu.access() {
         AccessState::Unavailable => 3,
         AccessState::Standby => 2,
         _ => 0xf,
@@ -314,10 +323,10 @@ fn a_change_from_another_thread_is_never_missed() {
         tag if tag == last => (tag, 0),
         tag => (tag, 2),
     });
-    assert_eq!(states(&bed), expected);
+    assert_eq!(states(&fixture), expected);
 }
 
-/// Random lists: up to 40 daemons, tags without order.
+/// Generates the port groups of fewer than 40 daemons, in random tag order.
 fn groups() -> impl Strategy<Value = Vec<PortGroup>> {
     proptest::collection::btree_map(1u16.., any::<bool>(), 1..40)
         .prop_map(|tags| tags.into_iter().map(|(tag, up)| PortGroup::of_daemon(tag, up)).collect::<Vec<_>>())
@@ -335,7 +344,7 @@ const ACCESS: [AccessState; 6] = [
 
 proptest! {
     #[test]
-    fn what_is_built_is_what_is_parsed(
+    fn report_round_trips_at_any_allocation_length(
         list in groups(),
         own: proptest::sample::Index,
         owner in proptest::option::of(any::<proptest::sample::Index>()),
@@ -344,12 +353,12 @@ proptest! {
     ) {
         let owner = owner.map(|owner| list[owner.index(list.len())].tag);
         let groups = PortGroups::new(list.clone().into(), list[own.index(list.len())].tag, owner);
-        let bed = Bed::thick();
-        bed.lu.set_access(ACCESS[access]);
-        bed.lu.set_port_groups(groups.clone());
-        let nexus = NexusLu::new(&bed.lu, nexus(), None);
+        let fixture = Fixture::thick();
+        fixture.lu.set_access(ACCESS[access]);
+        fixture.lu.set_port_groups(groups.clone());
+        let nexus = NexusLu::new(&fixture.lu, nexus(), None);
         let ask = |cdb: [u8; 16]| {
-            data(plan(&cdb, &bed.context(Some(Lun::ZERO)), Some(Unit { lu: &bed.lu, nexus: &nexus })).unwrap())
+            data(plan(&cdb, &fixture.context(Some(Lun::ZERO)), Some(Unit { lu: &fixture.lu, nexus: &nexus })).unwrap())
         };
         let plain = parse(&ask(report(0, u32::MAX))).unwrap();
         let extended = parse(&ask(report(1, u32::MAX))).unwrap();
@@ -357,8 +366,8 @@ proptest! {
         prop_assert_eq!((plain.transition_time, extended.transition_time), (None, Some(60)));
         prop_assert_eq!(&plain.descriptors, &extended.descriptors);
         let states: Vec<_> = groups.states(ACCESS[access]).map(|(tag, state)| (tag, state as u8)).collect();
-        let shown: Vec<_> = plain.descriptors.iter().map(|found| (found.group, found.state)).collect();
-        prop_assert_eq!(&shown, &states);
+        let reported: Vec<_> = plain.descriptors.iter().map(|found| (found.group, found.state)).collect();
+        prop_assert_eq!(&reported, &states);
         prop_assert!(plain.descriptors.iter().all(|found| is_supported(found) && !found.preferred));
         prop_assert!(plain.descriptors.iter().all(|found| found.status == 2 && found.ports == [found.group]));
         prop_assert!(states.iter().filter(|(_, state)| *state == 0).count() <= 1, "one active group at most");
@@ -366,7 +375,7 @@ proptest! {
             prop_assert_eq!(group.tag, *tag);
             prop_assert_eq!(!group.up, *state == 3 && !(group.up && ACCESS[access] == AccessState::Unavailable));
         }
-        // Cut anywhere: what is whole is the same, and the length is that of all.
+        // A truncated report is a prefix of the full one, and still states the full length.
         for (format, full) in [(0, &plain), (1, &extended)] {
             let data = ask(report(format, cut));
             prop_assert_eq!(data.len(), (full.length + 4).min(cut as usize));
@@ -380,45 +389,44 @@ proptest! {
         }
     }
 
-    /// The owner serves, the others stand by: one answer, through whichever daemon.
+    /// In the steady state, the owner serves and all other daemons are in standby.
     #[test]
-    fn every_daemon_says_the_same(list in groups(), owner: proptest::sample::Index) {
+    fn all_daemons_report_the_same_states(list in groups(), owner: proptest::sample::Index) {
         let owner = list[owner.index(list.len())].tag;
         let answers: Vec<_> = list
             .iter()
             .map(|group| {
-                let bed = Bed::thick();
-                bed.lu.set_access(if group.tag == owner { AccessState::Serving } else { AccessState::Standby });
-                bed.lu.set_port_groups(PortGroups::new(list.clone().into(), group.tag, Some(owner)));
-                states(&bed)
+                let fixture = Fixture::thick();
+                fixture.lu.set_access(if group.tag == owner { AccessState::Serving } else { AccessState::Standby });
+                fixture.lu.set_port_groups(PortGroups::new(list.clone().into(), group.tag, Some(owner)));
+                states(&fixture)
             })
             .collect();
         prop_assert!(answers.iter().all(|answer| *answer == answers[0]));
     }
 
-    /// Whatever happens: a nexus has the attention pending exactly when what it would be told differs from, or has differed since, what
-    /// it was told last.
+    /// A change counts even if it was reverted before the nexus sent its next command.
     #[test]
-    fn told_if_and_only_if_something_changed(
+    fn unit_attention_is_raised_exactly_when_reported_states_change(
         steps in proptest::collection::vec((0..ACCESS.len(), 0..TAGS.len(), any::<[bool; 3]>(), any::<bool>()), 1..30),
     ) {
-        let bed = Bed::new();
-        let mut last = states(&bed);
+        let fixture = Fixture::new();
+        let mut last = states(&fixture);
         let mut changed = false;
         for (access, owner, up, ask) in steps {
-            bed.lu.set_access(ACCESS[access]);
-            let now = states(&bed);
+            fixture.lu.set_access(ACCESS[access]);
+            let now = states(&fixture);
             changed |= now != last;
             last = now;
             let mut up = up.into_iter();
             let list = TAGS.map(|tag| PortGroup::of_daemon(tag, up.next().unwrap_or_default()));
-            bed.lu.set_port_groups(PortGroups::new(list.into(), TAGS[0], Some(TAGS[owner])));
-            let now = states(&bed);
+            fixture.lu.set_port_groups(PortGroups::new(list.into(), TAGS[0], Some(TAGS[owner])));
+            let now = states(&fixture);
             changed |= now != last;
             last = now;
             if ask {
                 let expected = if changed { vec![CHANGED.code()] } else { vec![] };
-                prop_assert_eq!(told(&bed, &bed.nexus), expected);
+                prop_assert_eq!(drain_unit_attentions(&fixture, &fixture.nexus), expected);
                 changed = false;
             }
         }

@@ -1,13 +1,13 @@
-//! Commands that must be alone on their blocks.
+//! Commands that need exclusive access to their blocks: COMPARE AND WRITE, ORWRITE and WRITE ATOMIC.
 
 use lusd_scsi::*;
 
-use crate::bed::*;
+use crate::fixture::*;
 
 const LAST: u64 = BLOCKS - 1;
-/// Blocks of an object.
+/// Blocks per RADOS object.
 const OBJECT: u64 = (4 << 20) / 512;
-/// Blocks of the announced atomic unit.
+/// The advertised atomic write granularity, in blocks.
 const UNIT: u64 = (16 << 10) / 512;
 
 fn range(lba: u64, blocks: u64) -> Range {
@@ -23,26 +23,29 @@ fn write_atomic(lba: u64, blocks: u16) -> [u8; 16] {
 }
 
 #[test]
-fn compare_and_write_takes_twice_its_blocks() {
-    let bed = Bed::new();
+fn compare_and_write_transfers_twice_its_block_count() {
+    let fixture = Fixture::new();
     for (lba, blocks) in [(0, 1), (7, 255), (LAST, 1), (BLOCKS - 255, 255)] {
         let op = BlockOp::CompareAndWrite(range(lba, blocks));
         assert!(op.modifies());
         assert_eq!(op.exclusive_range(), Some(range(lba, blocks)));
         for flags in [0, 0x08, 0x10, 0x18] {
             let cdb = compare_and_write(flags, lba, blocks as u8);
-            assert_eq!(bed.op(&cdb), (op.clone(), 2 * blocks * 512, 0), "DPO and FUA are taken");
+            assert_eq!(fixture.op(&cdb), (op.clone(), 2 * blocks * 512, 0), "DPO and FUA are accepted");
         }
     }
-    assert_eq!(bed.error(&compare_and_write(0, LAST, 2)), CheckCondition::lba_out_of_range(BLOCKS));
-    assert_eq!(bed.error(&compare_and_write(0, u64::MAX, 1)), CheckCondition::lba_out_of_range(u64::MAX));
-    assert_eq!(bed.error(&compare_and_write(0, BLOCKS + 1, 0)), CheckCondition::lba_out_of_range(BLOCKS + 1));
-    assert_eq!(bed.data(&compare_and_write(0, BLOCKS, 0)), [], "no blocks");
+    assert_eq!(fixture.error(&compare_and_write(0, LAST, 2)), CheckCondition::lba_out_of_range(BLOCKS));
+    assert_eq!(fixture.error(&compare_and_write(0, u64::MAX, 1)), CheckCondition::lba_out_of_range(u64::MAX));
+    assert_eq!(
+        fixture.error(&compare_and_write(0, BLOCKS + 1, 0)),
+        CheckCondition::lba_out_of_range(BLOCKS + 1)
+    );
+    assert_eq!(fixture.data(&compare_and_write(0, BLOCKS, 0)), [], "no blocks");
 }
 
 #[test]
-fn data_of_another_length_is_refused_whole() {
-    let bed = Bed::new();
+fn mismatched_data_out_length_is_refused() {
+    let fixture = Fixture::new();
     let cases = [
         (compare_and_write(0, 0, 2), 13, 2048),
         (compare_and_write(0, 0, 0), 13, 0),
@@ -51,89 +54,105 @@ fn data_of_another_length_is_refused_whole() {
     ];
     for (cdb, at, len) in cases {
         for available in [0, 512, 1024, 2047, 2048, 2049, 4096, UNIT * 512, UNIT * 512 + 1] {
-            let mut plan = bed.plan(&cdb).unwrap();
-            let expected = if available == len { Ok(len) } else { Err(in_cdb(at, None)) };
-            assert_eq!(plan.limit_data_out(&bed.lu, available), expected, "{cdb:02x?} {available}");
+            let mut plan = fixture.plan(&cdb).unwrap();
+            let expected = if available == len { Ok(len) } else { Err(invalid_cdb_field(at, None)) };
+            assert_eq!(plan.limit_data_out(&fixture.lu, available), expected, "{cdb:02x?} {available}");
         }
     }
 }
 
 #[test]
-fn compare_and_write_is_bounded_as_announced() {
+fn compare_and_write_enforces_the_advertised_maximum() {
     let small = Limits { object_bytes: 64 << 10, ..Limits::default() };
     for (config, max) in [
         (config(), 255),
         (LogicalUnitConfig { limits: small, ..config() }, 128),
         (LogicalUnitConfig { block_size: BlockSize::B4096, physical_block_exponent: 0, ..config() }, 255),
     ] {
-        let bed = Bed::with(config);
-        assert_eq!(bed.data(&vpd(0xb0))[5], max);
-        assert!(bed.plan(&compare_and_write(0, 0, max)).is_ok());
+        let fixture = Fixture::with(config);
+        assert_eq!(fixture.data(&vpd(0xb0))[5], max);
+        assert!(fixture.plan(&compare_and_write(0, 0, max)).is_ok());
         if max < u8::MAX {
-            assert_eq!(bed.error(&compare_and_write(0, 0, max + 1)), in_cdb(13, None));
+            assert_eq!(fixture.error(&compare_and_write(0, 0, max + 1)), invalid_cdb_field(13, None));
         }
     }
 }
 
 #[test]
-fn orwrite_moves_what_a_write_moves() {
-    let bed = Bed::new();
+fn orwrite_has_the_same_length_limits_as_write() {
+    let fixture = Fixture::new();
     let op = BlockOp::OrWrite(range(5, 9));
     assert_eq!((op.modifies(), op.exclusive_range()), (true, Some(range(5, 9))));
-    assert_eq!(bed.op(&cdb16(0x8b, 0x18, 5, 9)), (op, 9 * 512, 0));
-    assert_eq!(bed.data(&cdb16(0x8b, 0, BLOCKS, 0)), []);
+    assert_eq!(fixture.op(&cdb16(0x8b, 0x18, 5, 9)), (op, 9 * 512, 0));
+    assert_eq!(fixture.data(&cdb16(0x8b, 0, BLOCKS, 0)), []);
     let max = (MAX_TRANSFER_BYTES / 512) as u32;
-    assert!(bed.plan(&cdb16(0x8b, 0, 0, max)).is_ok());
-    assert_eq!(bed.error(&cdb16(0x8b, 0, 0, max + 1)), in_cdb(10, None));
-    assert_eq!(bed.error(&cdb16(0x8b, 0, LAST, 2)), CheckCondition::lba_out_of_range(BLOCKS));
+    assert!(fixture.plan(&cdb16(0x8b, 0, 0, max)).is_ok());
+    assert_eq!(fixture.error(&cdb16(0x8b, 0, 0, max + 1)), invalid_cdb_field(10, None));
+    assert_eq!(fixture.error(&cdb16(0x8b, 0, LAST, 2)), CheckCondition::lba_out_of_range(BLOCKS));
 }
 
 #[test]
-fn an_atomic_write_lies_in_one_object() {
-    let bed = Bed::new();
+fn atomic_write_must_fit_in_one_object() {
+    let fixture = Fixture::new();
     for (lba, blocks) in
         [(0, UNIT), (0, OBJECT), (OBJECT - UNIT, UNIT), (OBJECT, OBJECT), (BLOCKS - UNIT, UNIT)]
     {
         let op = BlockOp::WriteAtomic(range(lba, blocks));
         assert_eq!((op.modifies(), op.exclusive_range()), (true, Some(range(lba, blocks))));
-        assert_eq!(bed.op(&write_atomic(lba, blocks as u16)), (op, blocks * 512, 0));
+        assert_eq!(fixture.op(&write_atomic(lba, blocks as u16)), (op, blocks * 512, 0));
     }
-    assert_eq!(bed.error(&write_atomic(OBJECT - UNIT, 2 * UNIT as u16)), in_cdb(2, None), "two objects");
-    assert_eq!(bed.error(&write_atomic(UNIT, OBJECT as u16)), in_cdb(2, None), "two objects");
-    assert_eq!(bed.error(&write_atomic(0, OBJECT as u16 + 1)), in_cdb(12, None), "more than announced");
-    assert_eq!(bed.error(&write_atomic(LAST, 2)), CheckCondition::lba_out_of_range(BLOCKS));
-    assert_eq!(bed.data(&write_atomic(3, 0)), []);
+    assert_eq!(
+        fixture.error(&write_atomic(OBJECT - UNIT, 2 * UNIT as u16)),
+        invalid_cdb_field(2, None),
+        "two objects"
+    );
+    assert_eq!(fixture.error(&write_atomic(UNIT, OBJECT as u16)), invalid_cdb_field(2, None), "two objects");
+    assert_eq!(
+        fixture.error(&write_atomic(0, OBJECT as u16 + 1)),
+        invalid_cdb_field(12, None),
+        "more than announced"
+    );
+    assert_eq!(fixture.error(&write_atomic(LAST, 2)), CheckCondition::lba_out_of_range(BLOCKS));
+    assert_eq!(fixture.data(&write_atomic(3, 0)), []);
     let mut boundary = write_atomic(0, 8);
     boundary[11] = 8;
-    assert_eq!(bed.error(&boundary), in_cdb(11, 3), "ATOMIC BOUNDARY");
+    assert_eq!(fixture.error(&boundary), invalid_cdb_field(11, 3), "ATOMIC BOUNDARY");
 }
 
 #[test]
-fn an_atomic_write_keeps_to_the_announced_alignment_and_granularity() {
+fn atomic_write_enforces_the_advertised_alignment_and_granularity() {
     for block_size in [BlockSize::B512, BlockSize::B4096] {
-        let bed = Bed::with(LogicalUnitConfig { block_size, physical_block_exponent: 0, ..config() });
-        let page = bed.data(&vpd(0xb0));
+        let fixture = Fixture::with(LogicalUnitConfig { block_size, physical_block_exponent: 0, ..config() });
+        let page = fixture.data(&vpd(0xb0));
         let field = |at: usize| u32::from_be_bytes(page[at..at + 4].try_into().unwrap()) as u16;
         let (alignment, granularity) = (u64::from(field(48)), field(52));
         assert!(alignment > 1 && granularity > 1);
-        assert!(bed.plan(&write_atomic(alignment, granularity)).is_ok());
+        assert!(fixture.plan(&write_atomic(alignment, granularity)).is_ok());
         for lba in [1, alignment - 1, alignment + 1] {
-            assert_eq!(bed.error(&write_atomic(lba, granularity)), in_cdb(2, None), "LBA {lba}");
+            assert_eq!(
+                fixture.error(&write_atomic(lba, granularity)),
+                invalid_cdb_field(2, None),
+                "LBA {lba}"
+            );
         }
         for blocks in [1, granularity - 1, granularity + 1] {
-            assert_eq!(bed.error(&write_atomic(0, blocks)), in_cdb(12, None), "{blocks} blocks");
+            assert_eq!(
+                fixture.error(&write_atomic(0, blocks)),
+                invalid_cdb_field(12, None),
+                "{blocks} blocks"
+            );
         }
     }
 }
 
-/// As Linux does it (drivers/scsi/sd.c, block/blk-merge.c): writes of a power of two between granularity and maximum, aligned to their
-/// length; neighbours are merged up to the maximum.
+/// Models Linux (drivers/scsi/sd.c, block/blk-merge.c): each write is naturally aligned, its length is a power of two
+/// between the granularity and the maximum, and adjacent writes are merged up to the maximum.
 #[test]
-fn no_atomic_writes_merge_over_the_end_of_an_object() {
+fn merged_atomic_writes_never_cross_an_object_boundary() {
     for object_kib in [4, 8, 16, 64, 96, 4096] {
         let limits = Limits { object_bytes: object_kib << 10, ..Limits::default() };
-        let bed = Bed::with(LogicalUnitConfig { limits, ..config() });
-        let page = bed.data(&vpd(0xb0));
+        let fixture = Fixture::with(LogicalUnitConfig { limits, ..config() });
+        let page = fixture.data(&vpd(0xb0));
         let blocks = |at: usize| u64::from(u32::from_be_bytes(page[at..at + 4].try_into().unwrap()));
         let (max, alignment, granularity) = (blocks(44), blocks(48), blocks(52));
         assert!(max.is_power_of_two() && max % alignment == 0 && max % granularity == 0, "{object_kib} KiB");
@@ -141,11 +160,11 @@ fn no_atomic_writes_merge_over_the_end_of_an_object() {
         for end in [object, 2 * object] {
             let (mut write, mut tried) = (granularity, 0);
             while write <= max {
-                // All merged requests that begin before the end of the object and reach over it.
+                // Try every merged request that starts before the object boundary and reaches it.
                 for merged in (write..=max).step_by(write as usize) {
                     let first = (end - merged).next_multiple_of(write);
                     for lba in (first..end).step_by(write as usize) {
-                        assert!(bed.plan(&write_atomic(lba, merged as u16)).is_ok(), "{lba} {merged}");
+                        assert!(fixture.plan(&write_atomic(lba, merged as u16)).is_ok(), "{lba} {merged}");
                         tried += 1;
                     }
                 }

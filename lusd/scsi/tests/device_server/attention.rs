@@ -1,23 +1,23 @@
-//! Unit attentions: whom they reach, in which order, what clears them.
+//! Unit attentions: delivery to each nexus, priority order and clearing.
 
 use lusd_scsi::*;
 use proptest::prelude::*;
 
-use crate::bed::*;
+use crate::fixture::*;
 
 const TUR: [u8; 6] = [0; 6];
 
-fn told(bed: &Bed, nexus: &NexusLu) -> Option<SenseCode> {
-    let unit = Unit { lu: &bed.lu, nexus };
-    plan(&TUR, &bed.context(Some(Lun::ZERO)), Some(unit)).err().map(|check| check.code)
+fn next_unit_attention(fixture: &Fixture, nexus: &NexusLu) -> Option<SenseCode> {
+    let unit = Unit { lu: &fixture.lu, nexus };
+    plan(&TUR, &fixture.context(Some(Lun::ZERO)), Some(unit)).err().map(|check| check.code)
 }
 
-fn all_told(bed: &Bed, nexus: &NexusLu) -> Vec<SenseCode> {
-    std::iter::from_fn(|| told(bed, nexus)).collect()
+fn drain_unit_attentions(fixture: &Fixture, nexus: &NexusLu) -> Vec<SenseCode> {
+    std::iter::from_fn(|| next_unit_attention(fixture, nexus)).collect()
 }
 
 #[test]
-fn codes() {
+fn unit_attentions_have_the_standard_sense_codes() {
     let codes: Vec<_> = UnitAttention::ORDER.iter().map(|attention| attention.code()).collect();
     assert!(codes.iter().all(|code| code.key == SenseKey::UnitAttention));
     let pairs: Vec<_> = codes.iter().map(|code| (code.asc, code.ascq)).collect();
@@ -40,21 +40,21 @@ fn codes() {
 }
 
 #[test]
-fn a_new_nexus_hears_of_power_on_and_of_nothing_before() {
-    let bed = Bed::new();
-    bed.lu.set_capacity_bytes(512);
-    let nexus = NexusLu::new(&bed.lu, nexus(), Some(UnitAttention::PowerOn));
-    assert_eq!(all_told(&bed, &nexus), [UnitAttention::PowerOn.code()]);
-    let nexus = NexusLu::new(&bed.lu, crate::bed::nexus(), Some(UnitAttention::NexusLoss));
-    assert_eq!(all_told(&bed, &nexus), [UnitAttention::NexusLoss.code()]);
+fn new_nexus_gets_only_its_initial_unit_attention() {
+    let fixture = Fixture::new();
+    fixture.lu.set_capacity_bytes(512);
+    let nexus = NexusLu::new(&fixture.lu, nexus(), Some(UnitAttention::PowerOn));
+    assert_eq!(drain_unit_attentions(&fixture, &nexus), [UnitAttention::PowerOn.code()]);
+    let nexus = NexusLu::new(&fixture.lu, crate::fixture::nexus(), Some(UnitAttention::NexusLoss));
+    assert_eq!(drain_unit_attentions(&fixture, &nexus), [UnitAttention::NexusLoss.code()]);
 }
 
 #[test]
-fn three_commands_pass_by_all_others_are_interrupted() {
+fn only_inquiry_report_luns_and_request_sense_bypass_unit_attentions() {
     for row in commands() {
-        let bed = Bed::new();
-        bed.nexus.establish(UnitAttention::CapacityDataHasChanged);
-        let result = bed.plan(&crate::table::accepted(row));
+        let fixture = Fixture::new();
+        fixture.nexus.establish(UnitAttention::CapacityDataHasChanged);
+        let result = fixture.plan(&crate::table::minimal_cdb(row));
         if ["INQUIRY", "REPORT LUNS", "REQUEST SENSE"].contains(&row.name) {
             assert!(result.is_ok(), "{}", row.name);
         } else {
@@ -64,96 +64,99 @@ fn three_commands_pass_by_all_others_are_interrupted() {
                 "{}",
                 row.name
             );
-            assert_eq!(told(&bed, &bed.nexus), None, "told once");
+            assert_eq!(next_unit_attention(&fixture, &fixture.nexus), None, "reported only once");
         }
     }
 }
 
 #[test]
-fn request_sense_returns_and_clears() {
-    let bed = Bed::new();
-    bed.nexus.establish(UnitAttention::CapacityDataHasChanged);
-    bed.nexus.establish(UnitAttention::PowerOn);
-    let sense = |desc| bed.data(&[0x03, desc, 0, 0, 18, 0]);
+fn request_sense_returns_and_clears_the_unit_attention() {
+    let fixture = Fixture::new();
+    fixture.nexus.establish(UnitAttention::CapacityDataHasChanged);
+    fixture.nexus.establish(UnitAttention::PowerOn);
+    let sense = |desc| fixture.data(&[0x03, desc, 0, 0, 18, 0]);
     assert_eq!(sense(0), [0x70, 0, 6, 0, 0, 0, 0, 10, 0, 0, 0, 0, 0x29, 0, 0, 0, 0, 0]);
     assert_eq!(sense(1), [0x72, 6, 0x2a, 0x09, 0, 0, 0, 0]);
     assert_eq!(sense(1), [0x72, 0, 0, 0, 0, 0, 0, 0]);
-    assert_eq!(told(&bed, &bed.nexus), None);
-    // Also while the unit is not served: the attention first, then why.
-    bed.lu.set_access(AccessState::Transitioning);
-    bed.nexus.establish(UnitAttention::DeviceReset);
+    assert_eq!(next_unit_attention(&fixture, &fixture.nexus), None);
+    // An LU that is not served reports its unit attentions first, then NOT READY.
+    fixture.lu.set_access(AccessState::Transitioning);
+    fixture.nexus.establish(UnitAttention::DeviceReset);
     assert_eq!(sense(1)[..4], [0x72, 6, 0x29, 0x03]);
     assert_eq!(sense(1)[..4], [0x72, 6, 0x2a, 0x06]);
     assert_eq!(sense(1)[..4], [0x72, 2, 0x04, 0x0a]);
 }
 
 #[test]
-fn report_luns_clears_what_it_reports() {
-    let bed = Bed::new();
-    bed.nexus.establish(UnitAttention::ReportedLunsDataHasChanged);
-    bed.nexus.establish(UnitAttention::CapacityDataHasChanged);
+fn report_luns_clears_only_the_lun_change_unit_attention() {
+    let fixture = Fixture::new();
+    fixture.nexus.establish(UnitAttention::ReportedLunsDataHasChanged);
+    fixture.nexus.establish(UnitAttention::CapacityDataHasChanged);
     let mut report_luns = [0; 12];
     (report_luns[0], report_luns[9]) = (0xa0, 255);
-    bed.data(&report_luns);
-    assert_eq!(all_told(&bed, &bed.nexus), [UnitAttention::CapacityDataHasChanged.code()]);
+    fixture.data(&report_luns);
+    assert_eq!(
+        drain_unit_attentions(&fixture, &fixture.nexus),
+        [UnitAttention::CapacityDataHasChanged.code()]
+    );
 }
 
 #[test]
-fn the_attention_comes_before_the_state_and_after_the_cdb() {
-    let bed = Bed::new();
-    bed.nexus.establish(UnitAttention::PowerOn);
-    bed.lu.set_access(AccessState::Transitioning);
-    assert_eq!(bed.error(&[0xff]), fault(Fault::InvalidOperationCode));
-    assert_eq!(bed.error(&[0, 1, 0, 0, 0, 0]), in_cdb(1, 0));
-    assert_eq!(bed.error(&TUR).code, UnitAttention::PowerOn.code());
-    assert_eq!(bed.error(&TUR).code, AccessState::Transitioning.code().unwrap());
+fn unit_attention_is_checked_after_the_cdb_and_before_the_access_state() {
+    let fixture = Fixture::new();
+    fixture.nexus.establish(UnitAttention::PowerOn);
+    fixture.lu.set_access(AccessState::Transitioning);
+    assert_eq!(fixture.error(&[0xff]), fault(Fault::InvalidOperationCode));
+    assert_eq!(fixture.error(&[0, 1, 0, 0, 0, 0]), invalid_cdb_field(1, 0));
+    assert_eq!(fixture.error(&TUR).code, UnitAttention::PowerOn.code());
+    assert_eq!(fixture.error(&TUR).code, AccessState::Transitioning.code().unwrap());
 }
 
 #[test]
-fn changes_reach_every_nexus_once() {
-    let bed = Bed::new();
-    let others = [NexusLu::new(&bed.lu, nexus(), None), NexusLu::new(&bed.lu, nexus(), None)];
-    bed.lu.set_capacity_bytes(BLOCKS * 1024);
-    bed.lu.set_capacity_bytes(BLOCKS * 1024 + 511);
-    bed.lu.set_identity(Identity::new(ID));
-    for nexus in others.iter().chain([&bed.nexus]) {
-        assert_eq!(all_told(&bed, nexus), [UnitAttention::CapacityDataHasChanged.code()]);
+fn lu_changes_are_reported_once_to_every_nexus() {
+    let fixture = Fixture::new();
+    let others = [NexusLu::new(&fixture.lu, nexus(), None), NexusLu::new(&fixture.lu, nexus(), None)];
+    fixture.lu.set_capacity_bytes(BLOCKS * 1024);
+    fixture.lu.set_capacity_bytes(BLOCKS * 1024 + 511);
+    fixture.lu.set_identity(Identity::new(ID));
+    for nexus in others.iter().chain([&fixture.nexus]) {
+        assert_eq!(drain_unit_attentions(&fixture, nexus), [UnitAttention::CapacityDataHasChanged.code()]);
     }
-    assert_eq!(bed.lu.blocks(), 2 * BLOCKS);
-    assert_eq!(bed.data(&cdb10(0x25, 0, 0, 0))[..4], (2 * BLOCKS as u32 - 1).to_be_bytes());
-    bed.lu.set_identity(Identity::new(ID).with_product("other").unwrap());
-    for nexus in others.iter().chain([&bed.nexus]) {
-        assert_eq!(all_told(&bed, nexus), [UnitAttention::InquiryDataHasChanged.code()]);
+    assert_eq!(fixture.lu.blocks(), 2 * BLOCKS);
+    assert_eq!(fixture.data(&cdb10(0x25, 0, 0, 0))[..4], (2 * BLOCKS as u32 - 1).to_be_bytes());
+    fixture.lu.set_identity(Identity::new(ID).with_product("other").unwrap());
+    for nexus in others.iter().chain([&fixture.nexus]) {
+        assert_eq!(drain_unit_attentions(&fixture, nexus), [UnitAttention::InquiryDataHasChanged.code()]);
     }
-    bed.lu.raise(UnitAttention::ReservationsReleased, Some(&bed.nexus));
-    assert_eq!(told(&bed, &bed.nexus), None);
-    assert_eq!(all_told(&bed, &others[0]), [UnitAttention::ReservationsReleased.code()]);
+    fixture.lu.raise(UnitAttention::ReservationsReleased, Some(&fixture.nexus));
+    assert_eq!(next_unit_attention(&fixture, &fixture.nexus), None);
+    assert_eq!(drain_unit_attentions(&fixture, &others[0]), [UnitAttention::ReservationsReleased.code()]);
 }
 
 #[test]
-fn an_event_from_another_thread_is_never_missed() {
-    let bed = Bed::new();
+fn unit_attention_from_another_thread_is_not_lost() {
+    let fixture = Fixture::new();
     let rounds = 2_000u64;
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for round in 0..rounds {
-                bed.lu.set_capacity_bytes((round + 1) * 512);
+                fixture.lu.set_capacity_bytes((round + 1) * 512);
             }
         });
-        // Whoever reads the last capacity after having been told for the last time has seen the last change.
+        // Read the capacity only after a unit attention. The loop never ends if the last one is lost.
         let mut seen = 0;
         while seen != rounds {
-            if told(&bed, &bed.nexus).is_some() {
-                seen = bed.lu.blocks();
+            if next_unit_attention(&fixture, &fixture.nexus).is_some() {
+                seen = fixture.lu.blocks();
             }
         }
     });
-    all_told(&bed, &bed.nexus);
-    assert_eq!(told(&bed, &bed.nexus), None);
+    drain_unit_attentions(&fixture, &fixture.nexus);
+    assert_eq!(next_unit_attention(&fixture, &fixture.nexus), None);
 }
 
 #[derive(Clone, Debug)]
-enum Act {
+enum QueueOp {
     Raise(usize, Option<usize>),
     Establish(usize, usize),
     ClearReportedLuns(usize),
@@ -165,19 +168,20 @@ const POWER_ON: usize = 0;
 const REPORTED_LUNS: usize = UnitAttention::ReportedLunsDataHasChanged as usize;
 const ACCESS_STATE: usize = UnitAttention::AsymmetricAccessStateChanged as usize;
 
-fn act() -> impl Strategy<Value = Act> {
+fn queue_op() -> impl Strategy<Value = QueueOp> {
     let kind = 0..UnitAttention::ORDER.len();
-    let shared = kind.clone().prop_filter("a session's own", |kind| *kind != REPORTED_LUNS);
+    let shared =
+        kind.clone().prop_filter("LUN changes are raised per session", |kind| *kind != REPORTED_LUNS);
     prop_oneof![
-        (shared, proptest::option::of(0..NEXUSES)).prop_map(|(kind, except)| Act::Raise(kind, except)),
-        (0..NEXUSES, kind).prop_map(|(nexus, kind)| Act::Establish(nexus, kind)),
-        (0..NEXUSES).prop_map(Act::ClearReportedLuns),
-        (0..NEXUSES).prop_map(Act::Take),
+        (shared, proptest::option::of(0..NEXUSES)).prop_map(|(kind, except)| QueueOp::Raise(kind, except)),
+        (0..NEXUSES, kind).prop_map(|(nexus, kind)| QueueOp::Establish(nexus, kind)),
+        (0..NEXUSES).prop_map(QueueOp::ClearReportedLuns),
+        (0..NEXUSES).prop_map(QueueOp::Take),
     ]
 }
 
-/// The naive form: one sorted list a nexus; of the resets (the first four) only the highest stays, and power on swallows a change of
-/// access states.
+/// Reference model with one sorted list per nexus. Only the highest-priority reset (the first four kinds) is kept, and
+/// POWER ON supersedes an access state change.
 #[derive(Default)]
 struct Model([Vec<usize>; NEXUSES]);
 
@@ -198,34 +202,34 @@ impl Model {
 
 proptest! {
     #[test]
-    fn queues_behave_as_the_naive_ones(acts in proptest::collection::vec(act(), 1..60)) {
-        let bed = Bed::new();
-        let nexuses: [NexusLu; NEXUSES] = std::array::from_fn(|_| NexusLu::new(&bed.lu, nexus(), None));
+    fn unit_attention_queues_match_the_reference_model(queue_ops in proptest::collection::vec(queue_op(), 1..60)) {
+        let fixture = Fixture::new();
+        let nexuses: [NexusLu; NEXUSES] = std::array::from_fn(|_| NexusLu::new(&fixture.lu, nexus(), None));
         let mut model = Model::default();
-        for act in acts {
-            match act {
-                Act::Raise(kind, except) => {
-                    bed.lu.raise(UnitAttention::ORDER[kind], except.map(|nexus| &nexuses[nexus]));
+        for queue_op in queue_ops {
+            match queue_op {
+                QueueOp::Raise(kind, except) => {
+                    fixture.lu.raise(UnitAttention::ORDER[kind], except.map(|nexus| &nexuses[nexus]));
                     (0..NEXUSES).filter(|nexus| Some(*nexus) != except).for_each(|nexus| model.add(nexus, kind));
                 }
-                Act::Establish(nexus, kind) => {
+                QueueOp::Establish(nexus, kind) => {
                     nexuses[nexus].establish(UnitAttention::ORDER[kind]);
                     model.add(nexus, kind);
                 }
-                Act::ClearReportedLuns(nexus) => {
+                QueueOp::ClearReportedLuns(nexus) => {
                     nexuses[nexus].clear_reported_luns();
                     model.0[nexus].retain(|pending| *pending != REPORTED_LUNS);
                 }
-                Act::Take(nexus) => {
+                QueueOp::Take(nexus) => {
                     let expected = (!model.0[nexus].is_empty()).then(|| model.0[nexus].remove(0));
                     let expected = expected.map(|kind| UnitAttention::ORDER[kind].code());
-                    prop_assert_eq!(told(&bed, &nexuses[nexus]), expected);
+                    prop_assert_eq!(next_unit_attention(&fixture, &nexuses[nexus]), expected);
                 }
             }
         }
         for (nexus, pending) in nexuses.iter().zip(&model.0) {
             let expected: Vec<_> = pending.iter().map(|kind| UnitAttention::ORDER[*kind].code()).collect();
-            prop_assert_eq!(all_told(&bed, nexus), expected);
+            prop_assert_eq!(drain_unit_attentions(&fixture, nexus), expected);
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The SCSI part of doc/internals/conformance.md, from the tables that the device server reads. What is said of a command or page here is only what
-//! the tables do not say, and which tests show it.
+//! Generates the SCSI part of doc/internals/conformance.md from the device server's tables. This file adds a note and
+//! the covering tests to each command and page.
 
 #[path = "../../../tests/conformance/mod.rs"]
 mod document;
@@ -8,95 +8,102 @@ use std::fmt::Write as _;
 
 use lusd_scsi::*;
 
-use self::document::{check_part, missing_names, shown};
-use crate::bed::*;
+use self::document::{check_part, format_test_references, missing_names};
+use crate::fixture::*;
 
-/// Of a command, or all whose names begin so: what else is to be said, and its own tests.
-type About = (&'static str, &'static str, &'static [&'static str]);
+/// A command name or name prefix, a note, and the covering tests.
+type CommandNotes = (&'static str, &'static str, &'static [&'static str]);
 
-const MOVES: &[&str] = &[
+const READ_WRITE_TESTS: &[&str] = &[
     "block::ranges_are_checked_against_the_capacity",
-    "block::no_blocks_is_good_up_to_the_end_and_an_error_beyond",
-    "block::lbas_use_all_their_bits",
+    "block::zero_length_transfer_fails_only_beyond_the_capacity",
+    "block::largest_lba_of_each_cdb_size_is_decoded",
     "block::transfers_beyond_the_announced_maximum_are_refused",
-    "block::fua_and_dpo_are_known_protection_is_not",
-    "block::blocks_of_4096_bytes",
+    "block::fua_and_dpo_are_accepted_and_protection_bits_are_refused",
+    "block::ranges_scale_with_a_4096_byte_block_size",
     "lusd: data::blocks_of_4096_bytes",
     "suite clients",
 ];
-const SELECTS: &[&str] = &[
-    "mode::every_bit_that_cannot_be_changed_is_refused_with_its_place",
-    "mode::a_list_is_taken_whole_or_not_at_all",
+const MODE_SELECT_TESTS: &[&str] = &[
+    "mode::changing_a_fixed_bit_is_refused_with_a_field_pointer",
+    "mode::mode_select_applies_all_pages_or_none",
     "mode::malformed_lists_are_refused",
-    "mode::page_format_and_saving",
-    "mode::a_change_is_told_to_the_others_only",
+    "mode::mode_select_requires_pf_and_refuses_sp",
+    "mode::mode_change_raises_a_unit_attention_only_for_other_nexuses",
 ];
-const SENSES: &[&str] =
-    &["mode::each_page_alone_and_all_together", "mode::page_controls", "mode::headers_and_block_descriptors"];
-const MEDIUM: &[&str] = &["block::caches_and_the_medium_as_a_whole"];
-const VERIFIES: &[&str] = &["block::verify_compares_what_bytchk_says", "block::lbas_use_all_their_bits"];
-const SAMES: &[&str] = &["block::write_same_writes_zeroes_where_it_can", "block::write_same_has_edges"];
-const RESERVES: &[&str] = &[
-    "reservation::reserve_and_release_without_registrations",
-    "reservation::what_ends_a_reservation_by_reserve",
-    "reservation::reserve_of_registered_nexuses_is_compatible",
+const MODE_SENSE_TESTS: &[&str] = &[
+    "mode::mode_sense_returns_single_pages_and_all_pages",
+    "mode::page_control_selects_current_changeable_or_default_values",
+    "mode::mode_headers_and_block_descriptors_match_the_expected_bytes",
+];
+const FLUSH_TESTS: &[&str] = &["block::synchronize_cache_and_stop_flush_but_prefetch_and_start_do_not"];
+const VERIFY_TESTS: &[&str] =
+    &["block::bytchk_selects_the_verify_comparison", "block::largest_lba_of_each_cdb_size_is_decoded"];
+const WRITE_SAME_TESTS: &[&str] = &[
+    "block::write_same_of_a_zero_block_becomes_write_zeroes",
+    "block::write_same_checks_its_length_and_range",
+];
+const SPC2_RESERVE_TESTS: &[&str] = &[
+    "reservation::spc2_reservation_excludes_other_nexuses_until_released",
+    "reservation::spc2_reservation_ends_on_reset_or_nexus_loss",
+    "reservation::spc2_reserve_and_release_do_not_affect_a_persistent_reservation",
     "lusd: reservations::reserve_ends_with_the_nexus_and_with_resets",
 ];
-const PERSISTS: &[&str] = &[
-    "reservation::a_reservation_is_made_and_released_by_its_holder",
-    "reservation::what_is_left_to_others",
-    "reservation::who_is_not_registered_or_has_another_key_conflicts",
-    "reservation::parameter_lists_have_their_length",
+const PERSISTENT_RESERVE_TESTS: &[&str] = &[
+    "reservation::reservation_is_released_only_by_its_holder",
+    "reservation::reservation_type_determines_the_access_of_other_nexuses",
+    "reservation::unregistered_nexus_or_wrong_key_gets_a_conflict",
+    "reservation::wrong_parameter_list_length_is_refused",
 ];
 
 #[rustfmt::skip]
-const COMMANDS: &[About] = &[
-    ("TEST UNIT READY", "", &["primary::a_unit_without_blocks_has_no_medium", "primary::what_is_answered_in_each_access_state"]),
-    ("REQUEST SENSE", "fixed and descriptor format; a pending unit attention first", &["attention::request_sense_returns_and_clears"]),
-    ("READ (", "at most 8 MiB; no protection information", MOVES),
-    ("WRITE (", "at most 8 MiB; no protection information; FUA costs nothing", MOVES),
-    ("INQUIRY", "SPC-4, SBC-3, SAM-5, iSCSI; TPGS=01b, 3PC", &["identity::standard_inquiry_data", "primary::an_absent_unit_answers_what_it_must"]),
-    ("MODE SELECT", "PF only; nothing is saved (SP refused)", SELECTS),
-    ("MODE SENSE", "LLBAA; saved values: SAVING PARAMETERS NOT SUPPORTED", SENSES),
-    ("START STOP UNIT", "START=0 flushes; no power conditions, no LOEJ", MEDIUM),
-    ("RECEIVE DIAGNOSTIC RESULTS", "page 00", &["logs::the_list_of_diagnostic_pages_is_the_only_one"]),
-    ("SEND DIAGNOSTIC", "default self-test; page 00", &["logs::the_default_self_test_and_nothing_else", "logs::the_list_of_diagnostic_pages_is_the_only_one"]),
-    ("PREVENT ALLOW MEDIUM REMOVAL", "GOOD: the medium is fixed", &["primary::medium_removal_is_a_matter_of_indifference"]),
-    ("READ CAPACITY", "", &["primary::read_capacity", "primary::large_units_need_read_capacity_16", "lusd: capacity::a_size_that_another_daemon_serves_is_looked_at"]),
-    ("WRITE AND VERIFY", "BYTCHK 0, 1", VERIFIES),
-    ("VERIFY", "BYTCHK 0, 1, 3", VERIFIES),
-    ("PRE-FETCH", "GOOD: nothing is fetched", MEDIUM),
-    ("SYNCHRONIZE CACHE", "IMMED is answered after the flush all the same", MEDIUM),
-    ("WRITE SAME", "at most 16 MiB; UNMAP, NDOB where thin; ANCHOR refused", SAMES),
-    ("UNMAP", "256 descriptors; ANCHOR refused", &["block::unmap_takes_its_descriptors_all_or_none", "block::unmap_is_bounded_in_blocks", "block::unmap_lists_that_do_not_add_up_are_refused", "block::a_thick_unit_has_no_unmap"]),
-    ("RESERVE (", "the whole unit; GOOD without effect for registrants (CRH)", RESERVES),
-    ("RELEASE (", "", RESERVES),
-    ("PERSISTENT RESERVE IN", "", &["reservation::reports_count_what_they_do_not_return", "reservation::all_target_ports"]),
-    ("PERSISTENT RESERVE OUT", "all six types; APTPL; 512 registrations", PERSISTS),
-    ("PERSISTENT RESERVE OUT, REGISTER", "SPEC_I_PT, ALL_TG_PT, APTPL; 512 registrations", &["suite reservations", "reservation::registering_goes_by_tables_67_and_68", "reservation::spec_i_pt_registers_others_too", "reservation::all_target_ports", "reservation::unregistering_the_holder_ends_the_reservation", "reservation::the_holders_new_key_is_the_reservations", "reservation::registrations_are_bounded"]),
-    ("PERSISTENT RESERVE OUT, REGISTER AND MOVE", "", &["reservation::register_and_move"]),
-    ("PERSISTENT RESERVE OUT, CLEAR", "", &["reservation::clear_takes_everything_and_tells_all_that_were_registered"]),
-    ("PERSISTENT RESERVE OUT, PREEMPT", "", &["reservation::preempting_the_holder_takes_its_reservation", "reservation::a_holder_may_preempt_itself", "reservation::preempting_another_key_removes_registrations_only", "reservation::preempting_all_registrants", "reservation::preempt_and_abort_ends_the_tasks_of_whom_it_removes", "lusd: reservations::preempt_and_abort_ends_what_the_other_one_has_under_way"]),
-    ("GET LBA STATUS", "by whole objects, 256 at a time; all is mapped where thick", &["block::a_thin_unit_asks_what_is_mapped", "block::what_is_mapped_is_told_in_order_and_without_gaps", "block::everything_is_mapped_on_a_thick_unit", "lusd: data::what_was_written_is_mapped_and_what_was_unmapped_is_not"]),
-    ("FORMAT UNIT", "no defect lists, no protection information, no pattern; IMMED", &["erase::block_erase_and_format_give_space_back", "erase::while_it_goes_on_only_those_that_ask_are_answered", "erase::what_has_failed_is_to_be_put_right", "lusd: erase::the_whole_medium_is_overwritten_or_erased"]),
-    ("READ DEFECT DATA", "both lists are empty", &["erase::there_are_no_defects"]),
-    ("SANITIZE, OVERWRITE", "INVERT, IMMED, AUSE", &["erase::a_pattern_is_repeated_to_a_block", "erase::overwrites_that_make_no_sense_are_refused", "erase::while_it_goes_on_only_those_that_ask_are_answered", "lusd: erase::it_goes_on_whatever_becomes_of_the_session", "lusd: erase::a_reset_does_not_end_it"]),
-    ("SANITIZE, BLOCK ERASE", "IMMED, AUSE", &["erase::block_erase_and_format_give_space_back", "lusd: erase::the_whole_medium_is_overwritten_or_erased"]),
-    ("SANITIZE, EXIT FAILURE MODE", "", &["erase::what_has_failed_is_to_be_put_right", "lusd: erase::what_is_half_erased_does_not_look_erased"]),
-    ("LOG SENSE", "nothing is saved (SP refused)", &["logs::the_lists_name_what_is_served", "logs::parameter_pointers_are_bounded_and_nothing_is_saved"]),
-    ("COMPARE AND WRITE", "at most 255 blocks", &["atomic::compare_and_write_takes_twice_its_blocks", "atomic::compare_and_write_is_bounded_as_announced", "atomic::data_of_another_length_is_refused_whole"]),
-    ("EXTENDED COPY (LID1)", "between block devices; 8 targets, 16 segments", &["copy::a_segment_names_bytes_of_its_units", "copy::a_unit_is_named_by_any_of_its_designators", "copy::segments_that_cannot_be_copied_abort", "copy::lists_that_do_not_add_up_are_refused"]),
-    ("RECEIVE COPY", "", &["copy::results_are_kept_by_list_identifier", "copy::what_is_announced_is_what_is_taken"]),
-    ("ORWRITE", "", &["atomic::orwrite_moves_what_a_write_moves"]),
-    ("WRITE ATOMIC", "within one RADOS object, in aligned units of 16 KiB", &["atomic::an_atomic_write_lies_in_one_object", "atomic::an_atomic_write_keeps_to_the_announced_alignment_and_granularity", "atomic::no_atomic_writes_merge_over_the_end_of_an_object"]),
-    ("REPORT LUNS", "select reports 00, 01, 02, 10, 11, 12", &["primary::report_luns_lists_what_the_session_sees", "attention::report_luns_clears_what_it_reports", "well_known::it_is_ready_and_lists_the_inventory"]),
-    ("REPORT TARGET PORT GROUPS", "both formats; implicit access only", &["alua::both_formats_byte_by_byte", "alua::states_while_a_unit_moves", "alua::every_daemon_says_the_same"]),
-    ("REPORT SUPPORTED OPERATION CODES", "all, one, one with service action; timeouts", &["table::the_list_of_all_commands_is_what_plan_knows", "table::one_command_reports_its_usage", "table::all_commands_with_timeouts_have_20_byte_descriptors"]),
-    ("REPORT SUPPORTED TASK MANAGEMENT FUNCTIONS", "4 and 16 bytes", &["primary::task_management_functions_are_the_ports"]),
+const COMMANDS: &[CommandNotes] = &[
+    ("TEST UNIT READY", "", &["primary::zero_capacity_lu_reports_no_medium", "primary::each_access_state_allows_only_its_permitted_commands"]),
+    ("REQUEST SENSE", "fixed and descriptor format; a pending unit attention first", &["attention::request_sense_returns_and_clears_the_unit_attention"]),
+    ("READ (", "at most 8 MiB; no protection information", READ_WRITE_TESTS),
+    ("WRITE (", "at most 8 MiB; no protection information; FUA costs nothing", READ_WRITE_TESTS),
+    ("INQUIRY", "SPC-4, SBC-3, SAM-5, iSCSI; TPGS=01b, 3PC", &["identity::standard_inquiry_data_matches_the_expected_bytes", "primary::unmapped_lun_accepts_only_the_mandatory_commands"]),
+    ("MODE SELECT", "PF only; nothing is saved (SP refused)", MODE_SELECT_TESTS),
+    ("MODE SENSE", "LLBAA; saved values: SAVING PARAMETERS NOT SUPPORTED", MODE_SENSE_TESTS),
+    ("START STOP UNIT", "START=0 flushes; no power conditions, no LOEJ", FLUSH_TESTS),
+    ("RECEIVE DIAGNOSTIC RESULTS", "page 00", &["logs::only_diagnostic_page_zero_is_supported"]),
+    ("SEND DIAGNOSTIC", "default self-test; page 00", &["logs::only_the_default_self_test_is_supported", "logs::only_diagnostic_page_zero_is_supported"]),
+    ("PREVENT ALLOW MEDIUM REMOVAL", "GOOD: the medium is fixed", &["primary::prevent_allow_medium_removal_is_a_no_op"]),
+    ("READ CAPACITY", "", &["primary::read_capacity_reports_the_last_lba_and_block_size", "primary::large_units_need_read_capacity_16", "lusd: capacity::a_size_that_another_daemon_serves_is_looked_at"]),
+    ("WRITE AND VERIFY", "BYTCHK 0, 1", VERIFY_TESTS),
+    ("VERIFY", "BYTCHK 0, 1, 3", VERIFY_TESTS),
+    ("PRE-FETCH", "GOOD: nothing is fetched", FLUSH_TESTS),
+    ("SYNCHRONIZE CACHE", "completes after the flush, even with IMMED", FLUSH_TESTS),
+    ("WRITE SAME", "at most 16 MiB; UNMAP, NDOB on thin LUs; ANCHOR refused", WRITE_SAME_TESTS),
+    ("UNMAP", "256 descriptors; ANCHOR refused", &["block::one_invalid_descriptor_fails_the_whole_unmap", "block::unmap_limits_the_total_block_count", "block::unmap_lists_with_inconsistent_lengths_are_refused", "block::thick_lu_refuses_unmap"]),
+    ("RESERVE (", "the whole unit; GOOD without effect for registrants (CRH)", SPC2_RESERVE_TESTS),
+    ("RELEASE (", "", SPC2_RESERVE_TESTS),
+    ("PERSISTENT RESERVE IN", "", &["reservation::persistent_reserve_in_reports_the_state_and_its_untruncated_length", "reservation::all_tg_pt_registers_on_every_target_port"]),
+    ("PERSISTENT RESERVE OUT", "all six types; APTPL; 512 registrations", PERSISTENT_RESERVE_TESTS),
+    ("PERSISTENT RESERVE OUT, REGISTER", "SPEC_I_PT, ALL_TG_PT, APTPL; 512 registrations", &["suite reservations", "reservation::register_adds_replaces_and_removes_keys_as_in_spc_tables_67_and_68", "reservation::spec_i_pt_registers_the_listed_initiator_ports", "reservation::all_tg_pt_registers_on_every_target_port", "reservation::unregistering_the_holder_ends_the_reservation", "reservation::reservation_key_follows_a_key_change_of_the_holder", "reservation::registrations_are_bounded"]),
+    ("PERSISTENT RESERVE OUT, REGISTER AND MOVE", "", &["reservation::register_and_move_transfers_the_reservation"]),
+    ("PERSISTENT RESERVE OUT, CLEAR", "", &["reservation::clear_removes_all_state_and_notifies_the_other_registrants"]),
+    ("PERSISTENT RESERVE OUT, PREEMPT", "", &["reservation::preempting_the_holder_takes_its_reservation", "reservation::a_holder_may_preempt_itself", "reservation::preempting_another_key_removes_registrations_only", "reservation::all_registrants_reservation_is_preempted_with_key_zero", "reservation::preempt_and_abort_aborts_the_tasks_of_preempted_nexuses", "lusd: reservations::preempt_and_abort_ends_what_the_other_one_has_under_way"]),
+    ("GET LBA STATUS", "object granularity, 256 objects per command; a thick LU is fully mapped", &["block::get_lba_status_of_a_thin_lu_queries_the_backend", "block::lba_status_descriptors_are_ordered_and_contiguous", "block::get_lba_status_reports_a_thick_lu_as_fully_mapped", "lusd: data::what_was_written_is_mapped_and_what_was_unmapped_is_not"]),
+    ("FORMAT UNIT", "no defect lists, no protection information, no pattern; IMMED", &["erase::block_erase_and_format_unit_plan_an_erase_without_a_pattern", "erase::only_informational_commands_run_during_an_erase", "erase::failed_erase_blocks_io_but_allows_recovery_commands", "lusd: erase::the_whole_medium_is_overwritten_or_erased"]),
+    ("READ DEFECT DATA", "both lists are empty", &["erase::defect_lists_are_empty"]),
+    ("SANITIZE, OVERWRITE", "INVERT, IMMED, AUSE", &["erase::overwrite_pattern_is_repeated_to_fill_a_block", "erase::invalid_sanitize_parameters_are_refused", "erase::only_informational_commands_run_during_an_erase", "lusd: erase::it_goes_on_whatever_becomes_of_the_session", "lusd: erase::a_reset_does_not_end_it"]),
+    ("SANITIZE, BLOCK ERASE", "IMMED, AUSE", &["erase::block_erase_and_format_unit_plan_an_erase_without_a_pattern", "lusd: erase::the_whole_medium_is_overwritten_or_erased"]),
+    ("SANITIZE, EXIT FAILURE MODE", "", &["erase::failed_erase_blocks_io_but_allows_recovery_commands", "lusd: erase::what_is_half_erased_does_not_look_erased"]),
+    ("LOG SENSE", "nothing is saved (SP refused)", &["logs::exactly_the_listed_log_pages_are_supported", "logs::invalid_parameter_pointers_and_saving_are_refused"]),
+    ("COMPARE AND WRITE", "at most 255 blocks", &["atomic::compare_and_write_transfers_twice_its_block_count", "atomic::compare_and_write_enforces_the_advertised_maximum", "atomic::mismatched_data_out_length_is_refused"]),
+    ("EXTENDED COPY (LID1)", "between block devices; 8 targets, 16 segments", &["copy::segment_resolves_to_source_and_destination_byte_ranges", "copy::copy_target_matches_only_lu_designators", "copy::segments_that_cannot_be_copied_abort", "copy::malformed_copy_parameter_lists_are_refused"]),
+    ("RECEIVE COPY", "", &["copy::results_are_kept_by_list_identifier", "copy::advertised_copy_limits_match_the_enforced_ones"]),
+    ("ORWRITE", "", &["atomic::orwrite_has_the_same_length_limits_as_write"]),
+    ("WRITE ATOMIC", "within one RADOS object, in aligned units of 16 KiB", &["atomic::atomic_write_must_fit_in_one_object", "atomic::atomic_write_enforces_the_advertised_alignment_and_granularity", "atomic::merged_atomic_writes_never_cross_an_object_boundary"]),
+    ("REPORT LUNS", "select reports 00, 01, 02, 10, 11, 12", &["primary::report_luns_lists_the_luns_of_the_session", "attention::report_luns_clears_only_the_lun_change_unit_attention", "well_known::well_known_lu_is_ready_and_reports_luns"]),
+    ("REPORT TARGET PORT GROUPS", "both formats; implicit access only", &["alua::plain_and_extended_reports_match_the_expected_bytes", "alua::group_states_follow_each_step_of_a_handover", "alua::all_daemons_report_the_same_states"]),
+    ("REPORT SUPPORTED OPERATION CODES", "all, one, one with service action; timeouts", &["table::exactly_the_reported_operation_codes_are_supported", "table::single_command_report_has_the_cdb_usage_data", "table::all_commands_with_timeouts_have_20_byte_descriptors"]),
+    ("REPORT SUPPORTED TASK MANAGEMENT FUNCTIONS", "4 and 16 bytes", &["primary::reported_task_management_functions_come_from_the_target_port"]),
 ];
 
-/// Commands of SPC-4, SBC-3 and SPC-5 that hosts may try: name, operation code, service action. Those of them that the table has by
-/// now are not listed.
+/// Other commands of SPC-4, SBC-3 and SPC-5 that hosts may send: name, operation code, service action. The document
+/// lists those that the command table lacks.
 const OTHERS: &[(&str, u8, Option<u8>)] = &[
     ("REASSIGN BLOCKS", 0x07, None),
     ("WRITE BUFFER", 0x3b, None),
@@ -126,39 +133,39 @@ const OTHERS: &[(&str, u8, Option<u8>)] = &[
     ("SECURITY PROTOCOL OUT", 0xb5, None),
 ];
 
-/// What is told of a page: its codes, name, what else is to be said, its own tests.
+/// A page's code, subpage code, name, note and covering tests.
 type Page = (u8, u8, &'static str, &'static str, &'static [&'static str]);
 
 #[rustfmt::skip]
 const VPD: &[Page] = &[
-    (0x00, 0, "Supported VPD Pages", "", &["identity::announced_pages_are_the_served_pages"]),
-    (0x80, 0, "Unit Serial Number", "", &["identity::serial_number", "suite clients", "qa two-daemons"]),
-    (0x83, 0, "Device Identification", "NAA (type 3, or the one given), T10 vendor, UUID; relative port, port group, port and device name", &["identity::designators_name_unit_port_and_device", "identity::a_given_wwn_and_long_names_fit", "alua::the_ports_own_designators_are_in_the_list", "qa two-daemons"]),
-    (0x86, 0, "Extended INQUIRY Data", "", &["identity::provisioning_and_characteristics"]),
-    (0x87, 0, "Mode Page Policy", "all pages are shared", &["identity::provisioning_and_characteristics"]),
-    (0x88, 0, "SCSI Ports", "those of all daemons", &["identity::scsi_ports_are_those_of_all_daemons"]),
-    (0x8f, 0, "Third-party Copy", "EXTENDED COPY (LID1) and what it takes", &["copy::what_is_announced_is_what_is_taken"]),
-    (0xb0, 0, "Block Limits", "unmap granularity is the image's object size", &["identity::block_limits_announce_the_limits", "suite clients"]),
-    (0xb1, 0, "Block Device Characteristics", "does not rotate", &["identity::provisioning_and_characteristics", "suite clients"]),
-    (0xb2, 0, "Logical Block Provisioning", "a soft threshold where there is a pool", &["identity::provisioning_and_characteristics", "thresholds::a_unit_whose_room_is_not_known_has_no_thresholds", "suite clients"]),
+    (0x00, 0, "Supported VPD Pages", "", &["identity::exactly_the_listed_vpd_pages_are_supported"]),
+    (0x80, 0, "Unit Serial Number", "", &["identity::default_serial_number_is_the_lu_id_in_hex", "suite clients", "qa two-daemons"]),
+    (0x83, 0, "Device Identification", "NAA (type 3, or the configured WWN), T10 vendor, UUID; relative port, port group, port and device name", &["identity::designators_identify_the_lu_port_and_target_device", "identity::custom_wwn_and_longest_names_give_valid_designators", "alua::port_designators_match_the_reported_groups", "qa two-daemons"]),
+    (0x86, 0, "Extended INQUIRY Data", "", &["identity::provisioning_and_capability_pages_match_the_configuration"]),
+    (0x87, 0, "Mode Page Policy", "all pages are shared", &["identity::provisioning_and_capability_pages_match_the_configuration"]),
+    (0x88, 0, "SCSI Ports", "the ports of all daemons", &["identity::scsi_ports_page_lists_all_daemons"]),
+    (0x8f, 0, "Third-party Copy", "EXTENDED COPY (LID1) and its limits", &["copy::advertised_copy_limits_match_the_enforced_ones"]),
+    (0xb0, 0, "Block Limits", "unmap granularity is the image's object size", &["identity::block_limits_page_reports_the_configured_limits", "suite clients"]),
+    (0xb1, 0, "Block Device Characteristics", "non-rotating medium", &["identity::provisioning_and_capability_pages_match_the_configuration", "suite clients"]),
+    (0xb2, 0, "Logical Block Provisioning", "a soft threshold for RBD images", &["identity::provisioning_and_capability_pages_match_the_configuration", "thresholds::lu_without_space_reporting_has_no_thresholds", "suite clients"]),
     (0xb7, 0, "Block Limits Extension", "", &[]),
 ];
 
 #[rustfmt::skip]
 const MODE: &[Page] = &[
-    (0x01, 0, "Read-Write Error Recovery", "AWRE, ARRE", SENSES),
-    (0x08, 0, "Caching", "WCE=0", SENSES),
-    (0x0a, 0, "Control", "D_SENSE, SWP and TAS can be changed; a task set for each nexus (TST=001b), GLTSD, unrestricted reordering", &["mode::d_sense_changes_the_sense_format", "mode::swp_protects_the_unit", "mode::tas_has_ended_tasks_answered", "lusd: management::with_tas_the_tasks_of_others_are_answered"]),
-    (0x0a, 1, "Control Extension", "IALUAE where there are target port groups", SENSES),
-    (0x1c, 0, "Informational Exceptions Control", "DEXCPT", SENSES),
-    (0x1c, 2, "Logical Block Provisioning", "images only; one soft threshold, a percentage, set by `lus_thin_threshold`", &["thresholds::the_threshold_is_the_administrators_to_set", "thresholds::a_threshold_is_told_once_until_there_was_more_room"]),
+    (0x01, 0, "Read-Write Error Recovery", "AWRE, ARRE", MODE_SENSE_TESTS),
+    (0x08, 0, "Caching", "WCE=0", MODE_SENSE_TESTS),
+    (0x0a, 0, "Control", "D_SENSE, SWP and TAS can be changed; a task set for each nexus (TST=001b), GLTSD, unrestricted reordering", &["mode::d_sense_changes_the_sense_format", "mode::swp_bit_write_protects_the_lu", "mode::tas_bit_enables_task_aborted_status_until_a_reset", "lusd: management::with_tas_the_tasks_of_others_are_answered"]),
+    (0x0a, 1, "Control Extension", "IALUAE where there are target port groups", MODE_SENSE_TESTS),
+    (0x1c, 0, "Informational Exceptions Control", "DEXCPT", MODE_SENSE_TESTS),
+    (0x1c, 2, "Logical Block Provisioning", "images only; one soft threshold, a percentage, set by `lus_thin_threshold`", &["thresholds::threshold_comes_from_the_configuration_and_is_not_changeable", "thresholds::threshold_is_reported_once_until_free_space_recovers"]),
 ];
 
 #[rustfmt::skip]
 const LOG: &[Page] = &[
-    (0x00, 0x00, "Supported Log Pages", "", &["logs::the_lists_name_what_is_served"]),
-    (0x00, 0xff, "Supported Log Pages and Subpages", "", &["logs::the_lists_name_what_is_served"]),
-    (0x0c, 0, "Logical Block Provisioning", "images only; what the pool has available and in use, counted in MiB, and the percentage", &["thresholds::the_log_page_counts_what_there_is"]),
+    (0x00, 0x00, "Supported Log Pages", "", &["logs::exactly_the_listed_log_pages_are_supported"]),
+    (0x00, 0xff, "Supported Log Pages and Subpages", "", &["logs::exactly_the_listed_log_pages_are_supported"]),
+    (0x0c, 0, "Logical Block Provisioning", "images only; the pool's available and used space in MiB, and the available percentage", &["thresholds::log_page_reports_available_and_used_space"]),
     (0x2f, 0, "Informational Exceptions", "none, and no temperature", &["logs::informational_exceptions_has_nothing_to_report"]),
 ];
 
@@ -169,22 +176,23 @@ fn code_of(opcode: u8, service_action: Option<u8>) -> String {
     }
 }
 
-fn commands_there(text: &mut String) {
+fn commands_supported(text: &mut String) {
     text.push_str("| command | code | | test |\n|---|---|---|---|\n");
     for row in commands() {
         let about = COMMANDS.iter().filter(|about| row.name.starts_with(about.0));
         let about = about.max_by_key(|about| about.0.len());
-        let (what, tests) = about.map_or(("", &[][..]), |about| (about.1, about.2));
-        let tests = if tests.is_empty() { "as for every command".to_owned() } else { shown(tests) };
+        let (note, tests) = about.map_or(("", &[][..]), |about| (about.1, about.2));
+        let tests =
+            if tests.is_empty() { "as for every command".to_owned() } else { format_test_references(tests) };
         let code = code_of(row.opcode(), row.has_service_action.then(|| row.service_action_code()));
-        let what = if what.is_empty() { "yes".to_owned() } else { format!("yes; {what}") };
-        writeln!(text, "| {} | {code} | {what} | {tests} |", row.name).unwrap();
+        let note = if note.is_empty() { "yes".to_owned() } else { format!("yes; {note}") };
+        writeln!(text, "| {} | {code} | {note} | {tests} |", row.name).unwrap();
     }
 }
 
-/// Each is tried: what is written is what it answers.
+/// Sends each unsupported command and documents the error that it returns.
 fn commands_refused(text: &mut String) {
-    let bed = Bed::new();
+    let fixture = Fixture::new();
     text.push_str("| command | code | refused with |\n|---|---|---|\n");
     for (name, opcode, action) in OTHERS {
         let known = |row: &Row| {
@@ -195,7 +203,7 @@ fn commands_refused(text: &mut String) {
         }
         let mut cdb = [0; 16];
         (cdb[0], cdb[1]) = (*opcode, action.unwrap_or(0));
-        let code = bed.error(&cdb).code;
+        let code = fixture.error(&cdb).code;
         let answer = match (code.asc, code.ascq) {
             (0x20, 0x00) => "INVALID COMMAND OPERATION CODE",
             (0x24, 0x00) => "INVALID FIELD IN CDB",
@@ -205,15 +213,16 @@ fn commands_refused(text: &mut String) {
     }
 }
 
-/// Every page that is served has its line, and none else.
+/// Writes one table row for each supported page.
 fn pages(text: &mut String, served: &[(u8, u8)], about: &[Page]) {
     text.push_str("| page | | | test |\n|---|---|---|---|\n");
     for (code, subcode) in served {
         let page = about.iter().find(|page| (page.0, page.1) == (*code, *subcode));
-        let (name, what, tests) = page.map_or(("?", "", &[][..]), |page| (page.2, page.3, page.4));
+        let (name, note, tests) = page.map_or(("?", "", &[][..]), |page| (page.2, page.3, page.4));
         let code = code_of(*code, (*subcode != 0).then_some(*subcode));
-        let tests = if tests.is_empty() { "as for every page".to_owned() } else { shown(tests) };
-        writeln!(text, "| {code} | {name} | {what} | {tests} |").unwrap();
+        let tests =
+            if tests.is_empty() { "as for every page".to_owned() } else { format_test_references(tests) };
+        writeln!(text, "| {code} | {name} | {note} | {tests} |").unwrap();
     }
 }
 
@@ -233,7 +242,7 @@ fn attentions(text: &mut String) {
 }
 
 #[test]
-fn every_line_is_about_something_that_is_there() {
+fn annotated_commands_exist_and_every_page_is_annotated() {
     for (name, _, tests) in COMMANDS {
         assert!(commands().iter().any(|row| row.name.starts_with(name)), "no command {name}");
         assert!(!tests.is_empty(), "{name}");
@@ -247,43 +256,43 @@ fn every_line_is_about_something_that_is_there() {
 }
 
 #[test]
-fn the_document_says_what_the_tables_say() {
+fn document_matches_the_command_and_page_tables() {
     let mut text = String::from(
         "## SCSI commands\n\n\
-         [lusd/scsi/COMMANDS.md](../../lusd/scsi/COMMANDS.md) has their CDB usage, timeouts and flags. For every command, in these tests too:\n\
-         `table::every_command_is_accepted`, `table::each_reserved_bit_is_refused_with_its_place`, `table::what_is_ignored_changes_nothing`, `table::one_command_reports_its_usage`,\n\
-         `attention::three_commands_pass_by_all_others_are_interrupted`, `primary::what_is_answered_in_each_access_state`.\n\n",
+         [lusd/scsi/COMMANDS.md](../../lusd/scsi/COMMANDS.md) has their CDB usage, timeouts and flags. These tests also cover every command:\n\
+         `table::every_command_is_accepted`, `table::each_reserved_bit_is_refused_with_a_field_pointer`, `table::ignored_cdb_bits_do_not_change_the_plan`, `table::single_command_report_has_the_cdb_usage_data`,\n\
+         `attention::only_inquiry_report_luns_and_request_sense_bypass_unit_attentions`, `primary::each_access_state_allows_only_its_permitted_commands`.\n\n",
     );
-    commands_there(&mut text);
+    commands_supported(&mut text);
     text.push_str(
-        "\nThese are not there, and reported as not supported (`table::unknown_commands_are_reported_as_such`, `logs::*`); each was tried\n\
-         when this list was made:\n\n",
+        "\nThe following commands are not implemented, and are reported as unsupported (`table::unknown_commands_are_reported_as_unsupported`, `logs::*`). The table shows the error that each returned\n\
+         when this list was generated:\n\n",
     );
     commands_refused(&mut text);
     text.push_str(
         "\nThe REPORT LUNS well-known logical unit (C101h) has INQUIRY with VPD pages 00 and 83, REPORT LUNS, REQUEST SENSE and TEST UNIT READY:\n\
-         `well_known::it_is_a_unit_of_its_own_type_with_the_targets_name`, `well_known::it_has_four_commands`.\n\n\
+         `well_known::inquiry_reports_the_well_known_lu_type_and_target_name`, `well_known::well_known_lu_refuses_all_but_its_four_commands`.\n\n\
          ## VPD pages\n\n\
-         Exactly these, each with the right length: `identity::announced_pages_are_the_served_pages`, suite clients.\n\n",
+         Only these pages are supported. Tests of the list and of the page lengths: `identity::exactly_the_listed_vpd_pages_are_supported`, suite clients.\n\n",
     );
     pages(&mut text, &vpd_pages().map(|code| (code, 0)).collect::<Vec<_>>(), VPD);
     text.push_str(
         "\n## Mode pages\n\nNo page can be saved; all are shared by all nexuses: `mode::pages_that_do_not_exist_are_refused`,\n\
-         `mode::every_bit_that_cannot_be_changed_is_refused_with_its_place`, `mode::a_change_is_told_to_the_others_only`, `mode::a_reset_restores_the_defaults`.\n\n",
+         `mode::changing_a_fixed_bit_is_refused_with_a_field_pointer`, `mode::mode_change_raises_a_unit_attention_only_for_other_nexuses`, `mode::a_reset_restores_the_defaults`.\n\n",
     );
     pages(&mut text, &mode_pages().collect::<Vec<_>>(), MODE);
     text.push_str("\n## Log pages\n\n");
     pages(&mut text, &log_pages().collect::<Vec<_>>(), LOG);
     text.push_str(
-        "\n## Unit attentions\n\nFor each I_T nexus and logical unit, in this order; of the resets (the first four) the highest only. INQUIRY, REPORT LUNS and\n\
-         REQUEST SENSE pass by; the last two tell, or clear, what they are about: `attention::queues_behave_as_the_naive_ones`,\n\
-         `attention::three_commands_pass_by_all_others_are_interrupted`, `attention::an_event_from_another_thread_is_never_missed`.\n\n",
+        "\n## Unit attentions\n\nEach I_T nexus and logical unit reports them in this order. Only the highest-priority reset (the first four rows) is kept. INQUIRY, REPORT LUNS and\n\
+         REQUEST SENSE run despite a unit attention. REPORT LUNS clears a LUN change, and REQUEST SENSE returns and clears the first one: `attention::unit_attention_queues_match_the_reference_model`,\n\
+         `attention::only_inquiry_report_luns_and_request_sense_bypass_unit_attentions`, `attention::unit_attention_from_another_thread_is_not_lost`.\n\n",
     );
     attentions(&mut text);
     check_part("scsi", &text);
 }
 
 #[test]
-fn every_test_that_the_document_names_is_there() {
+fn every_test_cited_in_the_document_exists() {
     assert_eq!(missing_names(), Vec::<String>::new());
 }

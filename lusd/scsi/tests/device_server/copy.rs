@@ -2,15 +2,15 @@
 
 use lusd_scsi::*;
 
-use crate::bed::*;
+use crate::fixture::*;
 
 const TARGETS_MAX: usize = 8;
 const SEGMENTS_MAX: usize = 16;
 
-/// An identification descriptor with the NAA designator of the unit on the bench.
-fn target(bed: &Bed) -> [u8; 32] {
+/// Builds an identification descriptor with the NAA designator of the fixture's LU.
+fn target(fixture: &Fixture) -> [u8; 32] {
     let mut descriptor = [0; 32];
-    let naa = bed.lu.identity().naa();
+    let naa = fixture.lu.identity().naa();
     let naa = naa.as_bytes();
     (descriptor[0], descriptor[4], descriptor[5], descriptor[7]) = (0xe4, 1, 3, naa.len() as u8);
     descriptor[8..8 + naa.len()].copy_from_slice(naa);
@@ -45,57 +45,61 @@ fn cdb(service_action: u8, opcode: u8, list: u8, length: u32) -> [u8; 16] {
     cdb
 }
 
-fn send(bed: &Bed, list: &[u8]) -> Result<ExtendedCopy, CheckCondition> {
-    match bed.finish(&cdb(0, 0x83, 0, list.len() as u32), list)? {
+fn send(fixture: &Fixture, list: &[u8]) -> Result<ExtendedCopy, CheckCondition> {
+    match fixture.finish(&cdb(0, 0x83, 0, list.len() as u32), list)? {
         NextStep::Copy(copy) => Ok(*copy),
-        other => panic!("{other:?} is no copy"),
+        other => panic!("expected a copy, got {other:?}"),
     }
 }
 
-/// Without a list identifier: it can be sent again while the first is under way.
+/// Builds a parameter list without a list identifier, so that several copies can be in progress.
 fn anonymous(targets: &[[u8; 32]], segments: &[[u8; 28]]) -> Vec<u8> {
     let mut list = list(0, targets, segments);
     list[1] = 0x18;
     list
 }
 
-fn one(bed: &Bed, segment: [u8; 28]) -> ExtendedCopy {
-    send(bed, &anonymous(&[target(bed)], &[segment])).unwrap()
+fn single_segment_copy(fixture: &Fixture, segment: [u8; 28]) -> ExtendedCopy {
+    send(fixture, &anonymous(&[target(fixture)], &[segment])).unwrap()
 }
 
 #[test]
-fn a_segment_names_bytes_of_its_units() {
-    let bed = Bed::new();
-    let copy = one(&bed, segment(0, 0, 8, 10, 1000));
-    assert!(copy.targets[0].matches(&bed.lu, &bed.port));
-    let other = Bed::with(LogicalUnitConfig::new(Identity::new([9; 16]), 1 << 20));
-    assert!(!copy.targets[0].matches(&other.lu, &bed.port), "another unit");
+fn segment_resolves_to_source_and_destination_byte_ranges() {
+    let fixture = Fixture::new();
+    let copy = single_segment_copy(&fixture, segment(0, 0, 8, 10, 1000));
+    assert!(copy.targets[0].matches(&fixture.lu, &fixture.port));
+    let other = Fixture::with(LogicalUnitConfig::new(Identity::new([9; 16]), 1 << 20));
+    assert!(!copy.targets[0].matches(&other.lu, &fixture.port), "another unit");
     let bytes = |lba: u64| Range { offset: lba * 512, len: 8 * 512 };
     let step = CopyStep { source: 0, from: bytes(10), destination: 0, to: bytes(1000) };
-    assert_eq!(copy.segment(0, &[Some(&bed.lu)]), Ok(Some(step)));
+    assert_eq!(copy.segment(0, &[Some(&fixture.lu)]), Ok(Some(step)));
     assert_eq!(copy.segments(), 1);
-    assert_eq!(one(&bed, segment(0, 0, 0, 10, 1000)).segment(0, &[Some(&bed.lu)]), Ok(None));
+    assert_eq!(
+        single_segment_copy(&fixture, segment(0, 0, 0, 10, 1000)).segment(0, &[Some(&fixture.lu)]),
+        Ok(None)
+    );
 }
 
 #[test]
-fn a_unit_is_named_by_any_of_its_designators() {
-    let bed = Bed::new();
-    let mut uuid = target(&bed);
+fn copy_target_matches_only_lu_designators() {
+    let fixture = Fixture::new();
+    let mut uuid = target(&fixture);
     (uuid[5], uuid[7], uuid[8], uuid[9]) = (0x0a, 18, 0x10, 0);
     uuid[10..26].copy_from_slice(&ID);
-    let mut port = target(&bed);
+    let mut port = target(&fixture);
     (port[5], port[7]) = (0x14, 4);
     port[8..12].copy_from_slice(&[0, 0, 0, TAGS[0] as u8]);
-    let mut text = target(&bed);
+    let mut text = target(&fixture);
     text[4] = 2;
-    let copy = send(&bed, &list(1, &[uuid, port, text], &[])).unwrap();
-    let named: Vec<_> = copy.targets.iter().map(|target| target.matches(&bed.lu, &bed.port)).collect();
+    let copy = send(&fixture, &list(1, &[uuid, port, text], &[])).unwrap();
+    let named: Vec<_> =
+        copy.targets.iter().map(|target| target.matches(&fixture.lu, &fixture.port)).collect();
     assert_eq!(named, [true, false, false], "a port is no logical unit");
 }
 
 #[test]
-fn different_blocks_are_counted_by_one_side() {
-    let (small, large) = (Bed::new(), Bed::b4096());
+fn dc_bit_selects_the_block_size_of_the_segment_length() {
+    let (small, large) = (Fixture::new(), Fixture::with_4k_blocks());
     let mut second = target(&small);
     second[8] ^= 1;
     second[29..32].copy_from_slice(&[0, 0x10, 0]);
@@ -112,8 +116,8 @@ fn different_blocks_are_counted_by_one_side() {
 
 #[test]
 fn segments_that_cannot_be_copied_abort() {
-    let bed = Bed::new();
-    let unit = [Some(&bed.lu)];
+    let fixture = Fixture::new();
+    let unit = [Some(&fixture.lu)];
     for (segment, expected) in [
         (segment(0, 1, 1, 0, 0), Fault::UnreachableCopyTarget),
         (segment(0xffff, 0, 1, 0, 0), Fault::UnreachableCopyTarget),
@@ -121,41 +125,45 @@ fn segments_that_cannot_be_copied_abort() {
         (segment(0, 0, 2, 0, BLOCKS - 1), Fault::CopyAborted),
         (segment(0, 0, 1, u64::MAX, 0), Fault::CopyAborted),
     ] {
-        assert_eq!(one(&bed, segment).segment(0, &unit), Err(fault(expected)));
+        assert_eq!(single_segment_copy(&fixture, segment).segment(0, &unit), Err(fault(expected)));
     }
     let good = segment(0, 0, 1, 0, 0);
-    assert_eq!(one(&bed, good).segment(0, &[None]), Err(fault(Fault::CopyTargetNotReachable)));
+    assert_eq!(
+        single_segment_copy(&fixture, good).segment(0, &[None]),
+        Err(fault(Fault::CopyTargetNotReachable))
+    );
     let with = |at: usize, value: u8| {
-        let mut target = target(&bed);
+        let mut target = target(&fixture);
         target[at] = value;
-        send(&bed, &anonymous(&[target], &[good])).unwrap().segment(0, &unit)
+        send(&fixture, &anonymous(&[target], &[good])).unwrap().segment(0, &unit)
     };
     assert_eq!(with(1, 0x20), Err(fault(Fault::CopyTargetNotReachable)), "NUL");
     assert_eq!(with(1, 0x01), Err(fault(Fault::IncorrectCopyTarget)), "a tape");
     assert_eq!(with(30, 0x10), Err(fault(Fault::IncorrectCopyTarget)), "blocks of 4096 bytes");
-    let copy = one(&bed, good);
-    let grown = [(BLOCKS, 0), (0, BLOCKS)].map(|(from, to)| one(&bed, segment(0, 0, 1, from, to)));
-    let absurd = one(&bed, segment(0, 0, 1, u64::MAX, 0));
-    bed.lu.set_read_only(true);
+    let copy = single_segment_copy(&fixture, good);
+    let grown = [(BLOCKS, 0), (0, BLOCKS)]
+        .map(|(from, to)| single_segment_copy(&fixture, segment(0, 0, 1, from, to)));
+    let overflowing = single_segment_copy(&fixture, segment(0, 0, 1, u64::MAX, 0));
+    fixture.lu.set_read_only(true);
     assert_eq!(copy.segment(0, &unit), Err(fault(Fault::ThirdPartyDeviceFailure)));
-    bed.lu.set_access(AccessState::Unavailable);
+    fixture.lu.set_access(AccessState::Unavailable);
     assert_eq!(copy.segment(0, &unit), Err(fault(Fault::CopyTargetNotReachable)));
-    bed.lu.set_access(AccessState::Standby);
-    assert!(copy.segment(0, &unit).is_ok(), "its owner knows whether it may be written");
-    assert!(grown.iter().all(|copy| copy.segment(0, &unit).is_ok()), "and whether it has grown");
-    assert_eq!(absurd.segment(0, &unit), Err(fault(Fault::CopyAborted)), "no disk is so large");
-    let served = Bed::new();
-    let units = [Some(&bed.lu), Some(&served.lu)];
+    fixture.lu.set_access(AccessState::Standby);
+    assert!(copy.segment(0, &unit).is_ok(), "the owner checks write protection");
+    assert!(grown.iter().all(|copy| copy.segment(0, &unit).is_ok()), "the owner checks the capacity");
+    assert_eq!(overflowing.segment(0, &unit), Err(fault(Fault::CopyAborted)), "the byte offset overflows");
+    let served = Fixture::new();
+    let units = [Some(&fixture.lu), Some(&served.lu)];
     let between = |source, destination| {
-        let targets = [target(&bed), target(&served)];
+        let targets = [target(&fixture), target(&served)];
         send(&served, &anonymous(&targets, &[segment(source, destination, 1, 0, 0)]))
             .unwrap()
             .segment(0, &units)
     };
-    assert!(between(1, 0).is_ok(), "written elsewhere");
-    assert!(between(0, 1).is_ok(), "read elsewhere");
-    // More than a segment may move: 65535 blocks of 4096 bytes.
-    let large = Bed::with(LogicalUnitConfig {
+    assert!(between(1, 0).is_ok(), "another daemon owns the destination");
+    assert!(between(0, 1).is_ok(), "another daemon owns the source");
+    // 65535 blocks of 4096 bytes exceed the maximum segment length.
+    let large = Fixture::with(LogicalUnitConfig {
         block_size: BlockSize::B4096,
         physical_block_exponent: 0,
         capacity_bytes: 1 << 40,
@@ -168,23 +176,24 @@ fn segments_that_cannot_be_copied_abort() {
 }
 
 #[test]
-fn lists_that_do_not_add_up_are_refused() {
-    let bed = Bed::new();
-    let refused = |list: &[u8], expected: CheckCondition| assert_eq!(send(&bed, list).unwrap_err(), expected);
-    let (target, segment) = (target(&bed), segment(0, 0, 1, 0, 0));
+fn malformed_copy_parameter_lists_are_refused() {
+    let fixture = Fixture::new();
+    let refused =
+        |list: &[u8], expected: CheckCondition| assert_eq!(send(&fixture, list).unwrap_err(), expected);
+    let (target, segment) = (target(&fixture), segment(0, 0, 1, 0, 0));
     let whole = list(1, &[target], &[segment]);
     for len in 1..whole.len() {
         refused(&whole[..len], fault(Fault::ParameterListLength));
     }
-    assert_eq!(bed.data(&cdb(0, 0x83, 0, 0)), [], "no list");
+    assert_eq!(fixture.data(&cdb(0, 0x83, 0, 0)), [], "no list");
     let too_many = [target; TARGETS_MAX + 1];
     refused(&list(1, &too_many, &[segment]), fault(Fault::TooManyTargetDescriptors));
     let too_many = [segment; SEGMENTS_MAX + 1];
     refused(&list(1, &[target], &too_many), fault(Fault::TooManySegmentDescriptors));
     let most = list(1, &[target; TARGETS_MAX], &[segment; SEGMENTS_MAX]);
-    assert_eq!(send(&bed, &most).unwrap().segments(), SEGMENTS_MAX);
+    assert_eq!(send(&fixture, &most).unwrap().segments(), SEGMENTS_MAX);
     let longer = cdb(0, 0x83, 0, most.len() as u32 + 1);
-    assert_eq!(bed.error(&longer), fault(Fault::ParameterListLength));
+    assert_eq!(fixture.error(&longer), fault(Fault::ParameterListLength));
     let with = |at: usize, value: u8| {
         let mut list = list(9, &[target], &[segment]);
         list[at] = value;
@@ -192,33 +201,33 @@ fn lists_that_do_not_add_up_are_refused() {
     };
     refused(&with(15, 1), fault(Fault::InlineDataLengthExceeded));
     refused(&with(16, 0xe0), fault(Fault::UnsupportedTargetDescriptor));
-    assert!(send(&bed, &with(17, 0xc0)).is_ok(), "LU ID TYPE");
-    refused(&with(23, 21), in_list(23, None));
+    assert!(send(&fixture, &with(17, 0xc0)).is_ok(), "LU ID TYPE");
+    refused(&with(23, 21), invalid_list_field(23, None));
     refused(&with(48, 0x03), fault(Fault::UnsupportedSegmentDescriptor));
     refused(&with(51, 23), fault(Fault::ParameterListLength));
-    refused(&with(1, 0x08), in_list(1, 4));
-    refused(&with(1, 0x18), in_list(0, None));
+    refused(&with(1, 0x08), invalid_list_field(1, 4));
+    refused(&with(1, 0x18), invalid_list_field(0, None));
     let nameless = anonymous(&[target], &[segment]);
-    assert!(send(&bed, &nameless).is_ok() && send(&bed, &nameless).is_ok());
+    assert!(send(&fixture, &nameless).is_ok() && send(&fixture, &nameless).is_ok());
 }
 
 #[test]
 fn results_are_kept_by_list_identifier() {
-    let bed = Bed::new();
-    let status = |list| bed.plan(&cdb(0, 0x84, list, 0xffff)).map(data);
-    assert_eq!(status(7), Err(in_cdb(2, None)), "never heard of");
-    let copy = send(&bed, &list(7, &[target(&bed)], &[segment(0, 0, 8, 0, 100)])).unwrap();
+    let fixture = Fixture::new();
+    let status = |list| fixture.plan(&cdb(0, 0x84, list, 0xffff)).map(data);
+    assert_eq!(status(7), Err(invalid_cdb_field(2, None)), "unknown list identifier");
+    let copy = send(&fixture, &list(7, &[target(&fixture)], &[segment(0, 0, 8, 0, 100)])).unwrap();
     assert_eq!(status(7), Ok(vec![0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0, 0]), "in progress");
-    let again = list(7, &[target(&bed)], &[]);
-    assert_eq!(send(&bed, &again).unwrap_err(), fault(Fault::OperationInProgress));
+    let again = list(7, &[target(&fixture)], &[]);
+    assert_eq!(send(&fixture, &again).unwrap_err(), fault(Fault::OperationInProgress));
     copy.record.add_bytes(4096);
     copy.record.segment_done();
     copy.record.end(Ok(()));
     assert_eq!(status(7), Ok(vec![0, 0, 0, 8, 1, 0, 1, 0, 0, 0, 0x10, 0]));
-    let details = |list| bed.data(&cdb(4, 0x84, list, 0xffff));
+    let details = |list| fixture.data(&cdb(4, 0x84, list, 0xffff));
     assert_eq!(details(7), [0; 4], "nothing failed");
-    // The identifier can be used again; a failure tells its sense.
-    let copy = send(&bed, &again).unwrap();
+    // The list identifier can be reused. A failed copy reports its sense data.
+    let copy = send(&fixture, &again).unwrap();
     copy.record.add_bytes(5 << 30);
     copy.record.end(Err(fault(Fault::CopyTargetNotReachable)));
     assert_eq!(status(7), Ok(vec![0, 0, 0, 8, 2, 0, 0, 1, 0, 0x50, 0, 0]), "in KiB");
@@ -226,25 +235,25 @@ fn results_are_kept_by_list_identifier() {
     assert_eq!(details[..4], (details.len() as u32 - 4).to_be_bytes());
     assert_eq!(details[56..60], [2, 0, 0, 18]);
     assert_eq!((details[62], details[72], details[73]), (0x0a, 0x0d, 0x02));
-    // What is kept is bounded.
+    // The number of stored results is limited, so old ones are evicted.
     for identifier in 100..140 {
-        send(&bed, &list(identifier, &[], &[])).unwrap().record.end(Ok(()));
+        send(&fixture, &list(identifier, &[], &[])).unwrap().record.end(Ok(()));
     }
-    assert_eq!(status(7), Err(in_cdb(2, None)), "forgotten");
+    assert_eq!(status(7), Err(invalid_cdb_field(2, None)), "evicted");
     assert!(status(139).is_ok());
 }
 
 #[test]
-fn what_is_announced_is_what_is_taken() {
-    let bed = Bed::new();
-    let parameters = bed.data(&cdb(3, 0x84, 0, 0xffff));
+fn advertised_copy_limits_match_the_enforced_ones() {
+    let fixture = Fixture::new();
+    let parameters = fixture.data(&cdb(3, 0x84, 0, 0xffff));
     assert_eq!(parameters[..4], (parameters.len() as u32 - 4).to_be_bytes());
     assert_eq!(parameters[8..12], [0, TARGETS_MAX as u8, 0, SEGMENTS_MAX as u8]);
     let bytes = (TARGETS_MAX * 32 + SEGMENTS_MAX * 28) as u32;
     assert_eq!(parameters[12..16], bytes.to_be_bytes());
     assert_eq!(parameters[16..20], (64u32 << 20).to_be_bytes());
     assert_eq!((parameters[37], &parameters[43..]), (9, &[2, 0x02, 0xe4][..]));
-    let page = bed.data(&vpd(0x8f));
+    let page = fixture.data(&vpd(0x8f));
     let mut rest = &page[4..];
     let mut kinds = Vec::new();
     while let [high, low, 0, len, after @ ..] = rest {
@@ -257,5 +266,5 @@ fn what_is_announced_is_what_is_taken() {
     for row in commands().iter().filter(|row| matches!(row.opcode(), 0x83 | 0x84)) {
         assert!(page[9..17].contains(&row.service_action_code()), "{}", row.name);
     }
-    assert_eq!(bed.data(&cdb_inquiry(0, 0, 96))[5] & 0x08, 0x08, "3PC");
+    assert_eq!(fixture.data(&cdb_inquiry(0, 0, 96))[5] & 0x08, 0x08, "3PC");
 }

@@ -1,13 +1,13 @@
-//! The device server as the daemon sees it: a CDB in; a plan, data or sense out.
+//! Tests of the device server's public API, which turns a CDB into a plan, data or sense data.
 
 mod alua;
 mod atomic;
 mod attention;
-mod bed;
 mod block;
 mod conformance;
 mod copy;
 mod erase;
+mod fixture;
 mod identity;
 mod logs;
 mod mode;

@@ -1,16 +1,16 @@
-//! Whatever a peer sends: no panic, and what comes out keeps its promises.
+//! Property tests: random CDBs and parameter lists cause no panic and produce only valid plans.
 
 use lusd_scsi::*;
 use proptest::prelude::*;
 
-use crate::bed::*;
+use crate::fixture::*;
 
-/// Bytes that look like a CDB more often than not: a known operation code, few bits set.
+/// Generates mostly valid CDBs with random field values, and sometimes arbitrary bytes.
 fn cdb() -> impl Strategy<Value = Vec<u8>> {
     let known = (0..commands().len(), proptest::collection::vec(any::<u8>(), 16), 0..=16usize).prop_map(
         |(row, noise, from)| {
             let row = &commands()[row];
-            let mut cdb = crate::table::accepted(row);
+            let mut cdb = crate::table::minimal_cdb(row);
             for (byte, usage) in row.usage.iter().enumerate().skip(from.max(1)) {
                 cdb[byte] |= noise[byte] & usage;
             }
@@ -20,7 +20,7 @@ fn cdb() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![4 => known, 1 => proptest::collection::vec(any::<u8>(), 0..40)]
 }
 
-/// A list that begins as UNMAP's or a mode parameter list, or noise.
+/// Generates a parameter list from random bytes, or from bytes that are common in mode pages.
 fn list() -> impl Strategy<Value = Vec<u8>> {
     let noise = proptest::collection::vec(any::<u8>(), 0..300);
     let pages = proptest::collection::vec(
@@ -30,11 +30,11 @@ fn list() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![noise, pages]
 }
 
-fn keeps_its_promises(bed: &Bed, plan: &Plan) -> Result<(), TestCaseError> {
+fn check_plan(fixture: &Fixture, plan: &Plan) -> Result<(), TestCaseError> {
     prop_assert!(plan.transfer_out == 0 || plan.transfer_in == 0);
     prop_assert!(plan.transfer_out <= MAX_TRANSFER_BYTES);
     match &plan.step {
-        Step::Block(op) => op_keeps_its_promises(bed, op),
+        Step::Block(op) => check_block_op(fixture, op),
         Step::Reply(data) => {
             prop_assert_eq!(data.len() as u64, plan.transfer_in);
             Ok(())
@@ -48,13 +48,13 @@ fn keeps_its_promises(bed: &Bed, plan: &Plan) -> Result<(), TestCaseError> {
     }
 }
 
-fn op_keeps_its_promises(bed: &Bed, op: &BlockOp) -> Result<(), TestCaseError> {
+fn check_block_op(fixture: &Fixture, op: &BlockOp) -> Result<(), TestCaseError> {
     for range in op.ranges() {
         prop_assert!(range.len > 0);
         prop_assert!(range.offset % 512 == 0 && range.len % 512 == 0);
-        prop_assert!(range.end() <= bed.lu.capacity_bytes());
+        prop_assert!(range.end() <= fixture.lu.capacity_bytes());
     }
-    prop_assert_eq!(bed.lu.admit(op), Ok(()));
+    prop_assert_eq!(fixture.lu.admit(op), Ok(()));
     Ok(())
 }
 
@@ -62,35 +62,35 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(4096))]
 
     #[test]
-    fn no_cdb_and_no_list_does_harm(cdb in cdb(), list in list(), thin: bool, available in 0u64..20_000) {
-        let bed = if thin { Bed::new() } else { Bed::thick() };
-        if let Ok(plan) = bed.plan(&cdb) {
-            keeps_its_promises(&bed, &plan)?;
+    fn random_cdbs_and_parameter_lists_produce_only_valid_plans(cdb in cdb(), list in list(), thin: bool, available in 0u64..20_000) {
+        let fixture = if thin { Fixture::new() } else { Fixture::thick() };
+        if let Ok(plan) = fixture.plan(&cdb) {
+            check_plan(&fixture, &plan)?;
             if let Step::Parameters(parameters) = plan.step {
                 let len = list.len().min(plan.transfer_out as usize);
-                if let Ok(NextStep::Block(op)) = parameters.finish(bed.unit(), &list[..len]) {
-                    op_keeps_its_promises(&bed, &op)?;
+                if let Ok(NextStep::Block(op)) = parameters.finish(fixture.unit(), &list[..len]) {
+                    check_block_op(&fixture, &op)?;
                 }
             }
         }
-        if let Ok(mut plan) = bed.plan(&cdb) {
+        if let Ok(mut plan) = fixture.plan(&cdb) {
             let (out, back) = (plan.transfer_out, plan.transfer_in);
-            plan.limit_data_in(&bed.lu, available);
-            if let Ok(wanted) = plan.limit_data_out(&bed.lu, available) {
+            plan.limit_data_in(&fixture.lu, available);
+            if let Ok(wanted) = plan.limit_data_out(&fixture.lu, available) {
                 prop_assert!(wanted <= out.min(available));
                 prop_assert_eq!((plan.transfer_out, plan.transfer_in), (out, back));
                 prop_assert!(plan.exact_at.is_none() || available == out);
                 if let Step::Block(op) = &plan.step {
-                    op_keeps_its_promises(&bed, op)?;
+                    check_block_op(&fixture, op)?;
                     if let BlockOp::Write { range, .. } = op {
                         prop_assert_eq!(range.len, wanted);
-                        prop_assert!(out.min(available) - wanted < bed.lu.block_size().bytes());
+                        prop_assert!(out.min(available) - wanted < fixture.lu.block_size().bytes());
                     }
                 }
             }
         }
         for lun in [Some(Lun::ZERO), None] {
-            if let Ok(plan) = bed.plan_absent(lun, &cdb) {
+            if let Ok(plan) = fixture.plan_absent(lun, &cdb) {
                 prop_assert!(matches!(plan.step, Step::Reply(_)));
             }
         }
@@ -98,8 +98,8 @@ proptest! {
 
     #[test]
     fn sense_is_well_formed(cdb in cdb()) {
-        let bed = Bed::new();
-        if let Err(check) = bed.plan(&cdb) {
+        let fixture = Fixture::new();
+        if let Err(check) = fixture.plan(&cdb) {
             let fixed = check.sense(SenseFormat::Fixed);
             prop_assert_eq!((fixed.len(), fixed[0] & 0x7f, fixed[7]), (18, 0x70, 10));
             let descriptor = check.sense(SenseFormat::Descriptor);
@@ -109,7 +109,7 @@ proptest! {
     }
 
     #[test]
-    fn wwns_print_as_they_parse(text in "[0-9a-fA-Fx.]{0,36}") {
+    fn wwns_round_trip_through_text(text in "[0-9a-fA-Fx.]{0,36}") {
         if let Ok(naa) = Naa::parse(&text) {
             prop_assert_eq!(Naa::parse(&naa.to_string()), Ok(naa));
         }

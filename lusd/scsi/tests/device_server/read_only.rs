@@ -2,42 +2,42 @@
 
 use lusd_scsi::*;
 
-use crate::bed::*;
-use crate::table::accepted;
+use crate::fixture::*;
+use crate::table::minimal_cdb;
 
 /// Commands whose parameter list decides what they do. Each has its own test, here or in `lusd/tests/data_path`.
 const DECIDED_BY_PARAMETERS: [&str; 3] = ["MODE SELECT", "PERSISTENT RESERVE OUT", "EXTENDED COPY"];
 
-fn read_only_bed() -> Bed {
-    let bed = Bed::new();
-    Bed { nexus: NexusLu::new(&bed.lu, nexus(), None).with_read_only(true), ..bed }
+fn read_only_fixture() -> Fixture {
+    let fixture = Fixture::new();
+    Fixture { nexus: NexusLu::new(&fixture.lu, nexus(), None).with_read_only(true), ..fixture }
 }
 
-fn decide(bed: &Bed, action: Action) -> Decision {
-    bed.lu.decide(&bed.nexus.handle(), &ReserveRequest::Persistent(action))
+fn decide(fixture: &Fixture, action: Action) -> Decision {
+    fixture.lu.decide(&fixture.nexus.handle(), &ReserveRequest::Persistent(action))
 }
 
 fn register(key: u64, new_key: u64, aptpl: bool) -> Action {
     Action::Register { key: Some(key), new_key, also: None, all_target_ports: false, aptpl }
 }
 
-fn apply(bed: &Bed, action: Action) {
-    let Decision::Persist(change) = decide(bed, action) else { panic!("no change") };
-    bed.lu.publish(change);
+fn apply(fixture: &Fixture, action: Action) {
+    let Decision::Persist(change) = decide(fixture, action) else { panic!("no change") };
+    fixture.lu.publish(change);
 }
 
 /// Covers commands that are added to the table later, too.
 #[test]
 fn no_command_of_the_table_changes_shared_state() {
-    let bed = read_only_bed();
+    let fixture = read_only_fixture();
     for row in commands() {
-        let Ok(plan) = bed.plan(&accepted(row)) else { continue };
+        let Ok(plan) = fixture.plan(&minimal_cdb(row)) else { continue };
         let is_harmless = match &plan.step {
             Step::Reply(_) => true,
             Step::Block(op) => !op.modifies(),
             Step::Reserve(request) => {
                 matches!(
-                    bed.lu.decide(&bed.nexus.handle(), request),
+                    fixture.lu.decide(&fixture.nexus.handle(), request),
                     Decision::Answer(_) | Decision::Report(_)
                 )
             }
@@ -49,25 +49,25 @@ fn no_command_of_the_table_changes_shared_state() {
 
 #[test]
 fn mode_select_succeeds_only_if_it_changes_nothing() {
-    let bed = read_only_bed();
+    let fixture = read_only_fixture();
     let select = |control: [u8; 4]| {
         let list = [&[0, 0, 0, 0, 0x0a, 10][..], &control, &[0; 6]].concat();
-        bed.finish(&[0x15, 0x10, 0, 0, 16, 0], &list)
+        fixture.finish(&[0x15, 0x10, 0, 0, 16, 0], &list)
     };
     assert_eq!(select([0x22, 0x10, 0, 0]), Ok(NextStep::Done));
     // D_SENSE, SWP, TAS.
     for control in [[0x26, 0x10, 0, 0], [0x22, 0x10, 0x08, 0], [0x22, 0x10, 0, 0x40]] {
         assert_eq!(select(control), Err(fault(Fault::WriteProtected)));
-        assert_eq!(bed.lu.mode(), 0);
+        assert_eq!(fixture.lu.mode(), 0);
     }
 }
 
 #[test]
 fn a_nexus_that_became_read_only_can_only_give_up_its_reservation_and_key() {
-    let (bed, kind) = (Bed::new(), Some(ReservationType::WriteExclusive));
-    apply(&bed, register(0, 7, true));
-    apply(&bed, Action::Reserve { key: 7, kind });
-    bed.nexus.set_read_only(true);
+    let (fixture, kind) = (Fixture::new(), Some(ReservationType::WriteExclusive));
+    apply(&fixture, register(0, 7, true));
+    apply(&fixture, Action::Reserve { key: 7, kind });
+    fixture.nexus.set_read_only(true);
     let to = TransportId::Port(initiator(1));
     let refused = [
         register(7, 8, true),
@@ -77,21 +77,21 @@ fn a_nexus_that_became_read_only_can_only_give_up_its_reservation_and_key() {
         Action::Move { key: 7, new_key: 8, to, target_port: TAGS[0], unregister: false, aptpl: true },
     ];
     for action in refused {
-        assert_eq!(decide(&bed, action), Decision::Answer(Err(fault(Fault::WriteProtected).into())));
+        assert_eq!(decide(&fixture, action), Decision::Answer(Err(fault(Fault::WriteProtected).into())));
     }
-    apply(&bed, Action::Release { key: 7, kind });
-    apply(&bed, register(7, 0, false));
-    let left = bed.lu.reservations();
+    apply(&fixture, Action::Release { key: 7, kind });
+    apply(&fixture, register(7, 0, false));
+    let left = fixture.lu.reservations();
     assert!(left.kind.is_none() && left.registrations.is_empty());
     assert!(left.aptpl, "APTPL is shared");
 }
 
 #[test]
 fn read_access_without_a_registration_follows_the_mapping() {
-    let bed = Bed::new();
-    apply(&bed, register(0, 7, false));
-    apply(&bed, Action::Reserve { key: 7, kind: Some(ReservationType::ExclusiveAccessRegistrantsOnly) });
-    let other = NexusLu::new(&bed.lu, nexus(), None);
+    let fixture = Fixture::new();
+    apply(&fixture, register(0, 7, false));
+    apply(&fixture, Action::Reserve { key: 7, kind: Some(ReservationType::ExclusiveAccessRegistrantsOnly) });
+    let other = NexusLu::new(&fixture.lu, nexus(), None);
     for (read_only, access) in [(true, Access::WriteExclusive), (false, Access::ExclusiveAccess)] {
         other.set_read_only(read_only);
         assert_eq!(other.access(), access);

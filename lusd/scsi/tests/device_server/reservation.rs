@@ -1,8 +1,8 @@
-//! Reservations seen from outside: CDBs and parameter lists of several nexuses, carried out as the daemon does.
+//! Reservation commands from several nexuses, sent as CDBs and parameter lists and executed as in the daemon.
 
 use lusd_scsi::*;
 
-use crate::bed::*;
+use crate::fixture::*;
 
 const REGISTER: u8 = 0;
 const RESERVE: u8 = 1;
@@ -15,9 +15,9 @@ const REGISTER_AND_MOVE: u8 = 7;
 
 const CONFLICT: Result<(), Refusal> = Err(Refusal::Conflict);
 
-/// A logical unit with nexuses 0, 1, 2 of three initiator ports.
-struct Shared {
-    bed: Bed,
+/// An LU shared by nexuses 0, 1 and 2, each from a different initiator port.
+struct SharedLu {
+    fixture: Fixture,
     nexuses: Vec<NexusLu>,
 }
 
@@ -51,31 +51,31 @@ fn transport_id(isid: u8) -> Vec<u8> {
     id
 }
 
-impl Shared {
-    fn new() -> Shared {
-        Shared::with(Bed::new())
+impl SharedLu {
+    fn new() -> SharedLu {
+        SharedLu::with(Fixture::new())
     }
 
-    fn with(bed: Bed) -> Shared {
+    fn with(fixture: Fixture) -> SharedLu {
         let nexuses = (100..103)
             .map(|isid| {
-                NexusLu::new(&bed.lu, Nexus { initiator: initiator(isid), target_port: TAGS[0] }, None)
+                NexusLu::new(&fixture.lu, Nexus { initiator: initiator(isid), target_port: TAGS[0] }, None)
             })
             .collect();
-        Shared { bed, nexuses }
+        SharedLu { fixture, nexuses }
     }
 
-    fn unit(&self, who: usize) -> Unit<'_> {
-        Unit { lu: &self.bed.lu, nexus: &self.nexuses[who] }
+    fn unit(&self, sender: usize) -> Unit<'_> {
+        Unit { lu: &self.fixture.lu, nexus: &self.nexuses[sender] }
     }
 
-    fn plan(&self, who: usize, cdb: &[u8]) -> Result<Plan, CheckCondition> {
-        plan(cdb, &self.bed.context(Some(Lun::ZERO)), Some(self.unit(who)))
+    fn plan(&self, sender: usize, cdb: &[u8]) -> Result<Plan, CheckCondition> {
+        plan(cdb, &self.fixture.context(Some(Lun::ZERO)), Some(self.unit(sender)))
     }
 
-    /// Carries a request out as the daemon does.
-    fn request(&self, who: usize, request: &ReserveRequest) -> Result<(), Refusal> {
-        let (lu, nexus) = (&self.bed.lu, self.nexuses[who].handle());
+    /// Executes a reservation request as the daemon does.
+    fn request(&self, sender: usize, request: &ReserveRequest) -> Result<(), Refusal> {
+        let (lu, nexus) = (&self.fixture.lu, self.nexuses[sender].handle());
         match lu.decide(&nexus, request) {
             Decision::Answer(answer) => return answer,
             Decision::Report(_) => {}
@@ -89,85 +89,85 @@ impl Shared {
         Ok(())
     }
 
-    fn run(&self, who: usize, cdb: &[u8], data_out: &[u8]) -> Result<(), Refusal> {
-        let plan = self.plan(who, cdb)?;
+    fn run(&self, sender: usize, cdb: &[u8], data_out: &[u8]) -> Result<(), Refusal> {
+        let plan = self.plan(sender, cdb)?;
         let request = match plan.step {
             Step::Reserve(request) => request,
             Step::Reply(_) | Step::Block(_) => return Ok(()),
-            Step::Parameters(parameters) => match parameters.finish(self.unit(who), data_out)? {
+            Step::Parameters(parameters) => match parameters.finish(self.unit(sender), data_out)? {
                 NextStep::Reserve(request) => request,
                 NextStep::Status(Status::ReservationConflict) => return CONFLICT,
                 other => panic!("{other:?}"),
             },
         };
-        self.request(who, &request)
+        self.request(sender, &request)
     }
 
     /// PERSISTENT RESERVE OUT without TransportIDs.
-    fn out(&self, who: usize, service: u8, kind: u8, key: u64, new_key: u64) -> Result<(), Refusal> {
-        self.run(who, &cdb_out(service, kind, 24), &list(key, new_key, 0))
+    fn out(&self, sender: usize, service: u8, kind: u8, key: u64, new_key: u64) -> Result<(), Refusal> {
+        self.run(sender, &cdb_out(service, kind, 24), &list(key, new_key, 0))
     }
 
     /// Registers nexus n with key n + 1.
     fn registered(&self, nexuses: impl IntoIterator<Item = usize>) {
-        for who in nexuses {
-            self.out(who, REGISTER, 0, 0, who as u64 + 1).unwrap();
+        for sender in nexuses {
+            self.out(sender, REGISTER, 0, 0, sender as u64 + 1).unwrap();
         }
     }
 
-    fn read(&self, who: usize, service: u8) -> Vec<u8> {
-        self.report(self.unit(who), &cdb_in(service, 0xffff))
+    fn read(&self, sender: usize, service: u8) -> Vec<u8> {
+        self.report(self.unit(sender), &cdb_in(service, 0xffff))
     }
 
     fn report(&self, unit: Unit<'_>, cdb: &[u8]) -> Vec<u8> {
-        let step = plan(cdb, &self.bed.context(Some(Lun::ZERO)), Some(unit)).unwrap().step;
+        let step = plan(cdb, &self.fixture.context(Some(Lun::ZERO)), Some(unit)).unwrap().step;
         let Step::Reserve(request) = step else { panic!("{step:?}") };
-        match self.bed.lu.decide(&unit.nexus.handle(), &request) {
+        match self.fixture.lu.decide(&unit.nexus.handle(), &request) {
             Decision::Report(data) => data.into(),
             other => panic!("{other:?}"),
         }
     }
 
     fn generation(&self) -> u32 {
-        self.bed.lu.reservations().generation
+        self.fixture.lu.reservations().generation
     }
 
     fn keys(&self) -> Vec<u64> {
-        self.bed.lu.reservations().registrations.iter().map(|own| own.key).collect()
+        self.fixture.lu.reservations().registrations.iter().map(|own| own.key).collect()
     }
 
-    /// Type and key of READ RESERVATION.
+    /// Returns the type and key that READ RESERVATION reports.
     fn reservation(&self) -> Option<(u8, u64)> {
-        let data = self.report(self.bed.unit(), &cdb_in(1, 0xffff));
+        let data = self.report(self.fixture.unit(), &cdb_in(1, 0xffff));
         assert_eq!(data[4..8], ((data.len() - 8) as u32).to_be_bytes());
         (data.len() > 8).then(|| (data[21], u64::from_be_bytes(data[8..16].try_into().unwrap())))
     }
 
-    /// The unit attentions of a nexus, read away.
-    fn attentions(&self, who: usize) -> Vec<(u8, u8)> {
+    /// Drains the unit attentions of a nexus, and returns the ASC and ASCQ of each.
+    fn attentions(&self, sender: usize) -> Vec<(u8, u8)> {
         let mut found = Vec::new();
-        while let Err(check) = self.plan(who, &[0, 0, 0, 0, 0, 0]) {
+        while let Err(check) = self.plan(sender, &[0, 0, 0, 0, 0, 0]) {
             assert_eq!(check.code.key, SenseKey::UnitAttention);
             found.push((check.code.asc, check.code.ascq));
         }
         found
     }
 
-    fn is_allowed(&self, who: usize, cdb: &[u8]) -> bool {
-        match self.plan(who, cdb).unwrap().step {
+    fn is_allowed(&self, sender: usize, cdb: &[u8]) -> bool {
+        match self.plan(sender, cdb).unwrap().step {
             Step::Reserve(request @ (ReserveRequest::Refused | ReserveRequest::Report(_))) => {
-                self.request(who, &request) != CONFLICT
+                self.request(sender, &request) != CONFLICT
             }
             _ => true,
         }
     }
 
-    fn may_read(&self, who: usize) -> bool {
-        self.is_allowed(who, &cdb10(0x28, 0, 0, 1))
+    fn may_read(&self, sender: usize) -> bool {
+        self.is_allowed(sender, &cdb10(0x28, 0, 0, 1))
     }
 
-    fn may_write(&self, who: usize) -> bool {
-        self.is_allowed(who, &cdb10(0x2a, 0, 0, 1))
+    fn may_write(&self, sender: usize) -> bool {
+        self.is_allowed(sender, &cdb10(0x2a, 0, 0, 1))
     }
 }
 
@@ -176,10 +176,10 @@ const RELEASED: (u8, u8) = (0x2a, 0x04);
 const UNREGISTERED: (u8, u8) = (0x2a, 0x05);
 
 #[test]
-fn registering_goes_by_tables_67_and_68() {
-    let lu = Shared::new();
+fn register_adds_replaces_and_removes_keys_as_in_spc_tables_67_and_68() {
+    let lu = SharedLu::new();
     assert_eq!(lu.out(0, REGISTER, 0, 0, 0), Ok(()), "does nothing");
-    assert_eq!(lu.out(0, REGISTER, 0, 5, 1), CONFLICT, "not registered, and a key");
+    assert_eq!(lu.out(0, REGISTER, 0, 5, 1), CONFLICT, "nonzero key from an unregistered nexus");
     assert_eq!((lu.generation(), lu.keys()), (0, vec![]));
     assert_eq!(lu.out(0, REGISTER, 0xff, 0, 0xabc), Ok(()), "SCOPE and TYPE are ignored");
     assert_eq!((lu.generation(), lu.keys()), (1, vec![0xabc]));
@@ -198,8 +198,8 @@ fn registering_goes_by_tables_67_and_68() {
 }
 
 #[test]
-fn who_is_not_registered_or_has_another_key_conflicts() {
-    let lu = Shared::new();
+fn unregistered_nexus_or_wrong_key_gets_a_conflict() {
+    let lu = SharedLu::new();
     lu.registered([0]);
     for service in [RESERVE, RELEASE, CLEAR, PREEMPT, PREEMPT_AND_ABORT] {
         assert_eq!(lu.out(1, service, 1, 0, 0), CONFLICT);
@@ -209,13 +209,13 @@ fn who_is_not_registered_or_has_another_key_conflicts() {
 }
 
 #[test]
-fn a_reservation_is_made_and_released_by_its_holder() {
+fn reservation_is_released_only_by_its_holder() {
     for kind in ReservationType::ALL {
-        let lu = Shared::new();
+        let lu = SharedLu::new();
         lu.registered([0, 1]);
         let code = kind.code();
         assert_eq!(lu.out(0, RESERVE, code, 1, 0), Ok(()));
-        assert_eq!(lu.out(0, RESERVE, code, 1, 0), Ok(()), "once more the same");
+        assert_eq!(lu.out(0, RESERVE, code, 1, 0), Ok(()), "RESERVE is idempotent");
         let key = if kind.is_all_registrants() { 0 } else { 1 };
         assert_eq!(lu.reservation(), Some((code, key)));
         let other = if code == 1 { 3 } else { 1 };
@@ -232,28 +232,35 @@ fn a_reservation_is_made_and_released_by_its_holder() {
         assert_eq!(lu.reservation(), Some((code, key)));
         assert_eq!(lu.out(0, RELEASE, code, 1, 0), Ok(()));
         assert_eq!((lu.reservation(), lu.keys()), (None, vec![1, 2]));
-        let told = if kind.admits_registrants() { vec![RELEASED] } else { vec![] };
-        assert_eq!((lu.attentions(0), lu.attentions(1), lu.attentions(2)), (vec![], told, vec![]));
-        assert_eq!(lu.out(0, RELEASE, code, 1, 0), Ok(()), "there is none");
-        assert_eq!(lu.generation(), 2, "RESERVE and RELEASE do not count");
+        let expected_attentions = if kind.admits_registrants() { vec![RELEASED] } else { vec![] };
+        assert_eq!(
+            (lu.attentions(0), lu.attentions(1), lu.attentions(2)),
+            (vec![], expected_attentions, vec![])
+        );
+        assert_eq!(lu.out(0, RELEASE, code, 1, 0), Ok(()), "no reservation to release");
+        assert_eq!(lu.generation(), 2, "RESERVE and RELEASE do not increment the generation");
     }
 }
 
 #[test]
-fn a_scope_or_type_that_is_not_there_is_refused() {
-    let lu = Shared::new();
+fn invalid_scope_or_type_is_refused() {
+    let lu = SharedLu::new();
     lu.registered([0]);
     for kind in [0, 2, 4, 9, 15, 0x11, 0x21] {
-        assert_eq!(lu.out(0, RESERVE, kind, 1, 0), Err(Refusal::Check(in_cdb(2, None))), "{kind:02x}");
+        assert_eq!(
+            lu.out(0, RESERVE, kind, 1, 0),
+            Err(Refusal::Check(invalid_cdb_field(2, None))),
+            "{kind:02x}"
+        );
     }
     assert_eq!(lu.out(0, RESERVE, 1, 1, 0), Ok(()));
-    assert_eq!(lu.out(0, PREEMPT, 0, 1, 1), Err(Refusal::Check(in_cdb(2, None))));
+    assert_eq!(lu.out(0, PREEMPT, 0, 1, 1), Err(Refusal::Check(invalid_cdb_field(2, None))));
     assert_eq!(lu.reservation(), Some((1, 1)));
 }
 
 #[test]
-fn what_is_left_to_others() {
-    // Type, what a registered and a not registered nexus may: read, write.
+fn reservation_type_determines_the_access_of_other_nexuses() {
+    // Columns: type, (read, write) access of a registered nexus, and that of an unregistered one.
     for (code, registered, other) in [
         (1, (true, false), (true, false)),
         (3, (false, false), (false, false)),
@@ -262,14 +269,14 @@ fn what_is_left_to_others() {
         (7, (true, true), (true, false)),
         (8, (true, true), (false, false)),
     ] {
-        let lu = Shared::new();
+        let lu = SharedLu::new();
         lu.registered([0, 1]);
         lu.out(0, RESERVE, code, 1, 0).unwrap();
         assert!(lu.may_read(0) && lu.may_write(0), "type {code}: the holder");
         assert_eq!((lu.may_read(1), lu.may_write(1)), registered, "type {code}");
         assert_eq!((lu.may_read(2), lu.may_write(2)), other, "type {code}");
-        // A nexus that comes later finds the same.
-        let new = NexusLu::new(&lu.bed.lu, nexus(), None);
+        // A nexus created after the reservation has the same restrictions.
+        let new = NexusLu::new(&lu.fixture.lu, nexus(), None);
         assert_eq!(new.access(), lu.nexuses[2].access());
         let always: &[&[u8]] = &[
             &[0, 0, 0, 0, 0, 0],
@@ -307,7 +314,7 @@ fn what_is_left_to_others() {
 #[test]
 fn unregistering_the_holder_ends_the_reservation() {
     for kind in ReservationType::ALL {
-        let lu = Shared::new();
+        let lu = SharedLu::new();
         lu.registered([0, 1]);
         lu.out(0, RESERVE, kind.code(), 1, 0).unwrap();
         lu.out(0, REGISTER, 0, 1, 0).unwrap();
@@ -318,8 +325,8 @@ fn unregistering_the_holder_ends_the_reservation() {
             assert_eq!((lu.reservation(), lu.attentions(1)), (None, vec![]));
         } else {
             assert_eq!(lu.reservation(), None);
-            let told = if kind.admits_registrants() { vec![RELEASED] } else { vec![] };
-            assert_eq!(lu.attentions(1), told, "{kind:?}");
+            let expected_attentions = if kind.admits_registrants() { vec![RELEASED] } else { vec![] };
+            assert_eq!(lu.attentions(1), expected_attentions, "{kind:?}");
         }
         assert_eq!(lu.attentions(2), vec![]);
         assert!(lu.may_write(2));
@@ -327,8 +334,8 @@ fn unregistering_the_holder_ends_the_reservation() {
 }
 
 #[test]
-fn the_holders_new_key_is_the_reservations() {
-    let lu = Shared::new();
+fn reservation_key_follows_a_key_change_of_the_holder() {
+    let lu = SharedLu::new();
     lu.registered([0]);
     lu.out(0, RESERVE, 1, 1, 0).unwrap();
     lu.out(0, REGISTER, 0, 1, 0xb0b).unwrap();
@@ -340,8 +347,8 @@ fn the_holders_new_key_is_the_reservations() {
 }
 
 #[test]
-fn clear_takes_everything_and_tells_all_that_were_registered() {
-    let lu = Shared::new();
+fn clear_removes_all_state_and_notifies_the_other_registrants() {
+    let lu = SharedLu::new();
     lu.registered([0, 1]);
     lu.out(0, RESERVE, 3, 1, 0).unwrap();
     assert_eq!(lu.out(1, CLEAR, 0xff, 2, 0), Ok(()), "by any registrant; SCOPE and TYPE are ignored");
@@ -353,7 +360,7 @@ fn clear_takes_everything_and_tells_all_that_were_registered() {
 #[test]
 fn preempting_the_holder_takes_its_reservation() {
     for (old, new) in [(1, 1), (1, 3), (5, 5), (5, 6), (6, 7)] {
-        let lu = Shared::new();
+        let lu = SharedLu::new();
         lu.registered([0, 1, 2]);
         lu.out(0, RESERVE, old, 1, 0).unwrap();
         assert_eq!(lu.out(1, PREEMPT, new, 2, 1), Ok(()));
@@ -369,29 +376,29 @@ fn preempting_the_holder_takes_its_reservation() {
 
 #[test]
 fn a_holder_may_preempt_itself() {
-    let lu = Shared::new();
+    let lu = SharedLu::new();
     lu.registered([0]);
     lu.out(1, REGISTER, 0, 0, 1).unwrap();
     lu.out(0, RESERVE, 1, 1, 0).unwrap();
     assert_eq!(lu.out(0, PREEMPT, 3, 1, 1), Ok(()));
-    assert_eq!((lu.reservation(), lu.keys()), (Some((3, 1)), vec![1]), "others of its key go, it stays");
+    assert_eq!((lu.reservation(), lu.keys()), (Some((3, 1)), vec![1]), "only the sender keeps the key");
     assert_eq!((lu.attentions(0), lu.attentions(1)), (vec![], vec![UNREGISTERED]));
 }
 
 #[test]
 fn preempting_another_key_removes_registrations_only() {
-    let lu = Shared::new();
+    let lu = SharedLu::new();
     lu.registered([0, 1, 2]);
     lu.out(0, RESERVE, 5, 1, 0).unwrap();
     assert_eq!(lu.out(0, PREEMPT, 0, 1, 2), Ok(()), "TYPE is ignored");
     assert_eq!((lu.reservation(), lu.keys()), (Some((5, 1)), vec![1, 3]));
     assert_eq!((lu.attentions(1), lu.attentions(2)), (vec![UNREGISTERED], vec![]));
-    assert_eq!(lu.out(0, PREEMPT, 5, 1, 99), CONFLICT, "nobody's key");
-    let zero = Err(Refusal::Check(in_list(8, None)));
+    assert_eq!(lu.out(0, PREEMPT, 5, 1, 99), CONFLICT, "unregistered key");
+    let zero = Err(Refusal::Check(invalid_list_field(8, None)));
     assert_eq!(lu.out(0, PREEMPT, 5, 1, 0), zero);
     assert_eq!(lu.out(2, PREEMPT, 5, 3, 3), Ok(()), "its own key, and it does not hold the reservation");
     assert_eq!((lu.keys(), lu.attentions(2)), (vec![1], vec![]));
-    // Without a reservation.
+    // Without a reservation, PREEMPT also removes only registrations.
     lu.out(0, RELEASE, 5, 1, 0).unwrap();
     lu.registered([1]);
     assert_eq!(lu.out(1, PREEMPT, 1, 2, 1), Ok(()));
@@ -400,9 +407,9 @@ fn preempting_another_key_removes_registrations_only() {
 }
 
 #[test]
-fn preempting_all_registrants() {
+fn all_registrants_reservation_is_preempted_with_key_zero() {
     for old in [7, 8] {
-        let lu = Shared::new();
+        let lu = SharedLu::new();
         lu.registered([0, 1, 2]);
         lu.out(0, RESERVE, old, 1, 0).unwrap();
         assert_eq!(lu.out(1, PREEMPT, 1, 2, 3), Ok(()), "a key removes registrations");
@@ -412,8 +419,8 @@ fn preempting_all_registrants() {
         assert_eq!((lu.reservation(), lu.keys()), (Some((1, 2)), vec![2]));
         assert_eq!((lu.attentions(0), lu.attentions(1)), (vec![UNREGISTERED], vec![]));
     }
-    // The last registrant removes itself: nobody holds it any more.
-    let lu = Shared::new();
+    // The reservation ends when the last registrant preempts itself.
+    let lu = SharedLu::new();
     lu.registered([0]);
     lu.out(0, RESERVE, 8, 1, 0).unwrap();
     assert_eq!(lu.out(0, PREEMPT, 8, 1, 1), Ok(()));
@@ -421,8 +428,8 @@ fn preempting_all_registrants() {
 }
 
 #[test]
-fn preempt_and_abort_ends_the_tasks_of_whom_it_removes() {
-    let lu = Shared::new();
+fn preempt_and_abort_aborts_the_tasks_of_preempted_nexuses() {
+    let lu = SharedLu::new();
     lu.registered([0, 1, 2]);
     let aborts = || lu.nexuses.iter().map(NexusLu::aborts).collect::<Vec<_>>();
     lu.out(0, PREEMPT, 1, 1, 2).unwrap();
@@ -432,12 +439,12 @@ fn preempt_and_abort_ends_the_tasks_of_whom_it_removes() {
     assert_eq!(aborts(), [1, 0, 0]);
     assert_eq!((lu.reservation(), lu.attentions(0)), (Some((1, 3)), vec![UNREGISTERED]));
     lu.out(2, PREEMPT_AND_ABORT, 1, 3, 3).unwrap();
-    assert_eq!(aborts(), [1, 0, 0], "not its own");
+    assert_eq!(aborts(), [1, 0, 0], "the sender's tasks are not aborted");
 }
 
 #[test]
-fn spec_i_pt_registers_others_too() {
-    let lu = Shared::new();
+fn spec_i_pt_registers_the_listed_initiator_ports() {
+    let lu = SharedLu::new();
     let with = |key, new_key, ids: &[u8]| {
         let list = [&list(key, new_key, 0x08)[..], &(ids.len() as u32).to_be_bytes(), ids].concat();
         (cdb_out(REGISTER, 0, list.len() as u32), list)
@@ -445,63 +452,73 @@ fn spec_i_pt_registers_others_too() {
     let others = [transport_id(101), transport_id(200)].concat();
     let (cdb, ids) = with(0, 7, &others);
     assert_eq!(lu.run(0, &cdb, &ids), Ok(()));
-    let ports: Vec<_> =
-        lu.bed.lu.reservations().registrations.iter().map(|own| (own.initiator.isid[5], own.key)).collect();
+    let ports: Vec<_> = lu
+        .fixture
+        .lu
+        .reservations()
+        .registrations
+        .iter()
+        .map(|own| (own.initiator.isid[5], own.key))
+        .collect();
     assert_eq!((ports, lu.generation()), (vec![(100, 7), (101, 7), (200, 7)], 1));
     assert_eq!(lu.run(0, &cdb, &ids), CONFLICT);
     let (cdb, ids) = with(7, 8, &others);
-    assert_eq!(lu.run(0, &cdb, &ids), Err(Refusal::Check(in_list(20, 3))), "registered already");
+    assert_eq!(lu.run(0, &cdb, &ids), Err(Refusal::Check(invalid_list_field(20, 3))), "registered already");
     let (cdb, ids) = with(0, 8, &others);
-    assert_eq!(lu.run(2, &cdb, &ids), Err(Refusal::Check(in_list(28, None))), "one of them is registered");
-    assert_eq!(lu.keys(), vec![7, 7, 7], "none is made");
-    // All ports of a name: those that are logged in, and those that are registered.
+    assert_eq!(
+        lu.run(2, &cdb, &ids),
+        Err(Refusal::Check(invalid_list_field(28, None))),
+        "one of them is registered"
+    );
+    assert_eq!(lu.keys(), vec![7, 7, 7], "no registration was added");
+    // A name without an ISID selects all logged-in or registered ports of that initiator.
     let mut name = [&[0x05, 0, 0, 28][..], b"iqn.2026-11.example:host"].concat();
     name.resize(32, 0);
-    let lu = Shared::new();
+    let lu = SharedLu::new();
     let (cdb, ids) = with(0, 9, &name);
     assert_eq!(lu.run(0, &cdb, &ids), Ok(()));
-    // The bed has a nexus of its own.
+    // The fourth key belongs to the base fixture's nexus.
     assert_eq!(lu.keys(), vec![9; 4]);
-    let nobody = [&[0x05, 0, 0, 20][..], b"iqn.a:nobody\0\0\0\0\0\0\0\0"].concat();
-    let lu = Shared::new();
-    let (cdb, ids) = with(0, 9, &nobody);
-    assert_eq!(lu.run(0, &cdb, &ids), Err(Refusal::Check(in_list(28, None))));
-    // Cut off, beyond the list, of another protocol.
+    let unknown_initiator = [&[0x05, 0, 0, 20][..], b"iqn.a:nobody\0\0\0\0\0\0\0\0"].concat();
+    let lu = SharedLu::new();
+    let (cdb, ids) = with(0, 9, &unknown_initiator);
+    assert_eq!(lu.run(0, &cdb, &ids), Err(Refusal::Check(invalid_list_field(28, None))));
+    // TransportIDs that are missing, exceed the list, are truncated or use another protocol are refused.
     let error = Fault::ParameterListLength.into();
     assert_eq!(lu.run(0, &cdb_out(REGISTER, 0, 24), &list(0, 1, 0x08)), Err(Refusal::Check(error)));
     let (mut cdb, mut ids) = with(0, 9, &others);
     ids[27] += 1;
     assert_eq!(lu.run(0, &cdb, &ids), Err(Refusal::Check(error)));
     ids[27] -= 5;
-    assert_eq!(lu.run(0, &cdb, &ids), Err(Refusal::Check(in_list(28 + 48, None))));
+    assert_eq!(lu.run(0, &cdb, &ids), Err(Refusal::Check(invalid_list_field(28 + 48, None))));
     ids[27] += 4;
     ids[28] = 0x46;
-    assert_eq!(lu.run(0, &cdb, &ids), Err(Refusal::Check(in_list(28, None))));
+    assert_eq!(lu.run(0, &cdb, &ids), Err(Refusal::Check(invalid_list_field(28, None))));
     for service in [RESERVE, CLEAR, PREEMPT, REGISTER_AND_IGNORE] {
         cdb = cdb_out(service, 1, 24);
-        assert_eq!(lu.run(0, &cdb, &list(0, 1, 0x08)), Err(Refusal::Check(in_list(20, 3))));
+        assert_eq!(lu.run(0, &cdb, &list(0, 1, 0x08)), Err(Refusal::Check(invalid_list_field(20, 3))));
     }
     assert_eq!(lu.keys(), vec![]);
 }
 
 #[test]
-fn all_target_ports() {
-    let lu = Shared::new();
+fn all_tg_pt_registers_on_every_target_port() {
+    let lu = SharedLu::new();
     assert_eq!(lu.run(0, &cdb_out(REGISTER, 0, 24), &list(0, 7, 0x04)), Ok(()));
     let elsewhere = Nexus { initiator: initiator(100), target_port: TAGS[1] };
-    let there = NexusLu::new(&lu.bed.lu, elsewhere.clone(), None);
+    let there = NexusLu::new(&lu.fixture.lu, elsewhere.clone(), None);
     lu.out(0, RESERVE, 1, 7, 0).unwrap();
     assert_eq!((there.access(), lu.nexuses[1].access()), (Access::Free, Access::WriteExclusive));
     let data = lu.read(0, 3);
     assert_eq!((data[20], data[21], &data[26..28]), (0x03, 1, &[0, 0][..]), "ALL_TG_PT, R_HOLDER");
-    // One that registers with all ports after it did with one.
+    // A registration on one port can later be extended to all ports.
     lu.registered([1]);
     assert_eq!(lu.run(1, &cdb_out(REGISTER, 0, 24), &list(2, 3, 0x04)), Ok(()));
     let of_1 = Nexus { initiator: initiator(101), target_port: TAGS[2] };
-    assert_eq!(lu.bed.lu.reservations().registration(&of_1).map(|own| own.key), Some(3));
+    assert_eq!(lu.fixture.lu.reservations().registration(&of_1).map(|own| own.key), Some(3));
     assert_eq!(lu.keys(), vec![7, 3]);
     lu.out(0, REGISTER, 0, 7, 0).unwrap();
-    assert_eq!(lu.bed.lu.reservations().registration(&elsewhere), None, "it goes on all ports");
+    assert_eq!(lu.fixture.lu.reservations().registration(&elsewhere), None, "unregistered on all ports");
 }
 
 fn move_list(key: u64, new_key: u64, flags: u8, port: u16, id: &[u8]) -> Vec<u8> {
@@ -514,13 +531,13 @@ fn move_list(key: u64, new_key: u64, flags: u8, port: u16, id: &[u8]) -> Vec<u8>
 }
 
 #[test]
-fn register_and_move() {
-    let lu = Shared::new();
-    let run = |who, list: &[u8]| lu.run(who, &cdb_out(REGISTER_AND_MOVE, 0, list.len() as u32), list);
+fn register_and_move_transfers_the_reservation() {
+    let lu = SharedLu::new();
+    let run = |sender, list: &[u8]| lu.run(sender, &cdb_out(REGISTER_AND_MOVE, 0, list.len() as u32), list);
     let to_1 = |flags| move_list(1, 9, flags, TAGS[0], &transport_id(101));
     assert_eq!(run(0, &to_1(0)), CONFLICT, "not registered");
     lu.registered([0, 2]);
-    assert_eq!(run(0, &to_1(0)), Err(Refusal::Check(in_cdb(1, 4))), "no reservation");
+    assert_eq!(run(0, &to_1(0)), Err(Refusal::Check(invalid_cdb_field(1, 4))), "no reservation");
     lu.out(2, RESERVE, 8, 3, 0).unwrap();
     assert_eq!(run(0, &to_1(0)), CONFLICT, "all registrants");
     lu.out(2, RELEASE, 8, 3, 0).unwrap();
@@ -531,15 +548,18 @@ fn register_and_move() {
     lu.attentions(0);
     lu.out(0, RESERVE, 3, 1, 0).unwrap();
     for (list, check) in [
-        (move_list(1, 0, 0, TAGS[0], &transport_id(101)), in_list(8, None)),
-        (move_list(1, 9, 0, 4711, &transport_id(101)), in_list(18, None)),
-        (move_list(1, 9, 0, TAGS[0], &transport_id(100)), in_list(24, None)),
+        (move_list(1, 0, 0, TAGS[0], &transport_id(101)), invalid_list_field(8, None)),
+        (move_list(1, 9, 0, 4711, &transport_id(101)), invalid_list_field(18, None)),
+        (move_list(1, 9, 0, TAGS[0], &transport_id(100)), invalid_list_field(24, None)),
         (
             move_list(1, 9, 0, TAGS[0], &[&[0x05, 0, 0, 20][..], b"iqn.a:somebody\0\0\0\0\0\0"].concat()),
-            in_list(24, None),
+            invalid_list_field(24, None),
         ),
-        (move_list(1, 9, 0, TAGS[0], &transport_id(101)[..12]), in_list(24, None)),
-        (move_list(1, 9, 0, TAGS[0], &[transport_id(101), vec![0; 4]].concat()), in_list(24, None)),
+        (move_list(1, 9, 0, TAGS[0], &transport_id(101)[..12]), invalid_list_field(24, None)),
+        (
+            move_list(1, 9, 0, TAGS[0], &[transport_id(101), vec![0; 4]].concat()),
+            invalid_list_field(24, None),
+        ),
     ] {
         assert_eq!(run(0, &list), Err(Refusal::Check(check)));
     }
@@ -547,18 +567,18 @@ fn register_and_move() {
     let generation = lu.generation();
     assert_eq!(run(0, &to_1(0x01)), Ok(()));
     assert_eq!((lu.reservation(), lu.keys()), (Some((3, 9)), vec![1, 3, 9]));
-    assert_eq!((lu.generation(), lu.bed.lu.reservations().aptpl), (generation + 1, true));
+    assert_eq!((lu.generation(), lu.fixture.lu.reservations().aptpl), (generation + 1, true));
     assert!(lu.may_write(1) && !lu.may_read(0) && !lu.may_read(2));
-    // Back, to one that is registered, which changes its key; who moves it unregisters.
+    // Move the reservation back with UNREG: the destination's key is replaced, and the sender is unregistered.
     let back = move_list(9, 5, 0x02, TAGS[0], &transport_id(100));
     assert_eq!(run(1, &back), Ok(()));
     assert_eq!((lu.reservation(), lu.keys()), (Some((3, 5)), vec![5, 3]));
-    assert!((0..3).all(|who| lu.attentions(who).is_empty()));
+    assert!((0..3).all(|sender| lu.attentions(sender).is_empty()));
 }
 
 #[test]
-fn parameter_lists_have_their_length() {
-    let lu = Shared::new();
+fn wrong_parameter_list_length_is_refused() {
+    let lu = SharedLu::new();
     let error = Refusal::Check(Fault::ParameterListLength.into());
     for service in 0..8 {
         for length in [0, 23, 25, 1 << 20] {
@@ -573,8 +593,8 @@ fn parameter_lists_have_their_length() {
 }
 
 #[test]
-fn reports_count_what_they_do_not_return() {
-    let lu = Shared::new();
+fn persistent_reserve_in_reports_the_state_and_its_untruncated_length() {
+    let lu = SharedLu::new();
     lu.registered([0, 1]);
     lu.run(0, &cdb_out(REGISTER, 0, 24), &list(1, 1, 0x01)).unwrap();
     lu.out(1, RESERVE, 6, 2, 0).unwrap();
@@ -584,7 +604,7 @@ fn reports_count_what_they_do_not_return() {
         assert_eq!(
             lu.report(lu.unit(2), &cdb_in(0, length)),
             keys[..usize::from(length)],
-            "truncated, the length is not"
+            "truncation keeps the length field"
         );
     }
     let mut reservation = vec![0, 0, 0, 3, 0, 0, 0, 16, 0, 0, 0, 0, 0, 0, 0, 2];
@@ -603,15 +623,15 @@ fn reports_count_what_they_do_not_return() {
     );
     assert_eq!(second[24..], transport_id(101));
     assert_eq!((full[20], full[21]), (0, 0), "the first holds nothing");
-    assert_eq!(lu.bed.error(&cdb_in(4, 8)), in_cdb(1, 4));
+    assert_eq!(lu.fixture.error(&cdb_in(4, 8)), invalid_cdb_field(1, 4));
 }
 
 #[test]
-fn reserve_and_release_without_registrations() {
+fn spc2_reservation_excludes_other_nexuses_until_released() {
     let reserve = [[0x16, 0, 0, 0, 0, 0, 0, 0, 0, 0], [0x56, 0, 0, 0, 0, 0, 0, 0, 0, 0]];
     let release = [[0x17, 0, 0, 0, 0, 0, 0, 0, 0, 0], [0x57, 0, 0, 0, 0, 0, 0, 0, 0, 0]];
     for form in 0..2 {
-        let lu = Shared::new();
+        let lu = SharedLu::new();
         assert_eq!(lu.run(1, &release[form], &[]), Ok(()), "nothing to release");
         for _ in 0..2 {
             assert_eq!(lu.run(0, &reserve[form], &[]), Ok(()));
@@ -634,103 +654,110 @@ fn reserve_and_release_without_registrations() {
 }
 
 #[test]
-fn what_ends_a_reservation_by_reserve() {
-    let mut lu = Shared::new();
+fn spc2_reservation_ends_on_reset_or_nexus_loss() {
+    let mut lu = SharedLu::new();
     let reserve = [0x16, 0, 0, 0, 0, 0];
-    // A reset.
+    // An LU reset releases the reservation.
     lu.run(0, &reserve, &[]).unwrap();
-    lu.bed.lu.reset(UnitAttention::DeviceReset, None);
-    assert_eq!((0..3).map(|who| lu.attentions(who)).collect::<Vec<_>>(), vec![vec![(0x29, 0x03)]; 3]);
+    lu.fixture.lu.reset(UnitAttention::DeviceReset, None);
+    assert_eq!((0..3).map(|sender| lu.attentions(sender)).collect::<Vec<_>>(), vec![vec![(0x29, 0x03)]; 3]);
     assert!(lu.may_write(1));
-    // The loss of the nexus; and a handle of it reserves nothing any more.
+    // Nexus loss releases the reservation, and a stale handle cannot reserve again.
     lu.run(2, &reserve, &[]).unwrap();
     let gone = lu.nexuses[2].handle();
     lu.nexuses.truncate(2);
     assert!(lu.may_write(1) && gone.has_left());
-    assert!(!lu.bed.lu.reserve_spc2(&gone, gone.aborts()));
+    assert!(!lu.fixture.lu.reserve_spc2(&gone, gone.aborts()));
     assert!(lu.may_write(1));
 }
 
-/// The next target goes on where this one ended: by the holder, when it comes, and by what others have not been told.
+/// The next owner inherits the holder, even before it connects, and all pending unit attentions.
 #[test]
-fn a_reservation_by_reserve_goes_with_the_logical_unit() {
+fn spc2_reservation_survives_a_handover() {
     let reserve = [0x16, 0, 0, 0, 0, 0];
-    let (here, mut there) = (Shared::new(), Shared::new());
+    let (here, mut there) = (SharedLu::new(), SharedLu::new());
     there.nexuses.truncate(2);
     here.run(2, &reserve, &[]).unwrap();
-    here.bed.lu.raise(UnitAttention::CapacityDataHasChanged, Some(&here.nexuses[0]));
-    let left = here.bed.lu.take_handover_state();
+    here.fixture.lu.raise(UnitAttention::CapacityDataHasChanged, Some(&here.nexuses[0]));
+    let handover = here.fixture.lu.take_handover_state();
     here.attentions(1);
-    assert!(here.may_write(1), "whoever serves it says who may");
+    assert!(here.may_write(1), "the old owner no longer enforces the reservation");
     let holder = here.nexuses[2].handle().nexus().clone();
-    assert_eq!(left.reserved.as_ref(), Some(&holder));
-    there.bed.lu.restore_handover_state(left.clone());
+    assert_eq!(handover.reserved.as_ref(), Some(&holder));
+    there.fixture.lu.restore_handover_state(handover.clone());
     assert_eq!((there.attentions(0), there.attentions(1)), (vec![], vec![(0x2a, 0x09)]));
-    assert!(!there.may_write(0) && there.bed.lu.spc2_holder() == Some(holder.clone()));
-    // Not yet told, it goes on to a third one; a reset ends it.
-    let still = there.bed.lu.take_handover_state().pending_unit_attentions;
-    assert!(still.contains(&(holder.clone(), vec![UnitAttention::CapacityDataHasChanged])), "{still:?}");
-    assert!(still.iter().all(|(nexus, _)| nexus.initiator != initiator(101)), "it was told");
-    there.bed.lu.restore_handover_state(left.clone());
-    there.nexuses.push(NexusLu::new(&there.bed.lu, holder.clone(), None));
+    assert!(!there.may_write(0) && there.fixture.lu.spc2_holder() == Some(holder.clone()));
+    // Unit attentions that are still unreported are passed on in the next handover.
+    let still_pending = there.fixture.lu.take_handover_state().pending_unit_attentions;
+    assert!(
+        still_pending.contains(&(holder.clone(), vec![UnitAttention::CapacityDataHasChanged])),
+        "{still_pending:?}"
+    );
+    assert!(still_pending.iter().all(|(nexus, _)| nexus.initiator != initiator(101)), "already reported");
+    there.fixture.lu.restore_handover_state(handover.clone());
+    there.nexuses.push(NexusLu::new(&there.fixture.lu, holder.clone(), None));
     assert_eq!((there.attentions(1), there.attentions(2)), (vec![(0x2a, 0x09)], vec![(0x2a, 0x09)]));
-    assert!(there.may_write(2) && !there.may_write(1) && !there.bed.lu.release_absent_holder());
+    assert!(there.may_write(2) && !there.may_write(1) && !there.fixture.lu.release_absent_holder());
     there.nexuses.truncate(2);
-    assert!(there.may_write(1), "it has left");
-    // Others have registered since: its holder had left.
+    assert!(there.may_write(1), "the holder has logged out");
+    // A newer persistent registration shows that the SPC-2 reservation has ended, so it is not restored.
     let initiator = holder.initiator.clone();
     let registration = Registration { initiator, target_port: None, key: 1, holder: false };
-    there.bed.lu.adopt(Reservations { registrations: vec![registration], ..Reservations::default() });
-    there.bed.lu.restore_handover_state(left.clone());
-    assert_eq!(there.bed.lu.spc2_holder(), None);
-    there.bed.lu.adopt(Reservations::default());
-    // One that does not come is given up, and told.
-    there.bed.lu.restore_handover_state(left);
+    there.fixture.lu.adopt(Reservations { registrations: vec![registration], ..Reservations::default() });
+    there.fixture.lu.restore_handover_state(handover.clone());
+    assert_eq!(there.fixture.lu.spc2_holder(), None);
+    there.fixture.lu.adopt(Reservations::default());
+    // A holder that does not reconnect loses the reservation, and later gets a unit attention.
+    there.fixture.lu.restore_handover_state(handover);
     there.attentions(1);
-    assert!(!there.may_write(0) && there.bed.lu.release_absent_holder() && there.may_write(0));
-    there.nexuses.push(NexusLu::new(&there.bed.lu, holder, None));
+    assert!(!there.may_write(0) && there.fixture.lu.release_absent_holder() && there.may_write(0));
+    there.nexuses.push(NexusLu::new(&there.fixture.lu, holder, None));
     assert_eq!(there.attentions(2), [RELEASED, (0x2a, 0x09)]);
     assert!(there.may_write(1));
 }
 
-/// The way to a session breaks, and the session goes on.
+/// The link to the forwarding daemon fails, but the initiator's session continues.
 #[test]
-fn a_nexus_that_is_cut_off_keeps_what_it_reserved() {
-    let mut lu = Shared::new();
+fn detached_nexus_keeps_its_spc2_reservation_within_the_same_session() {
+    let mut lu = SharedLu::new();
     let nexus = lu.nexuses[2].handle().nexus().clone();
-    let come = |lu: &mut Shared, session| {
+    let reconnect = |lu: &mut SharedLu, session| {
         lu.nexuses.truncate(2);
-        lu.nexuses.push(NexusLu::with_session(&lu.bed.lu, nexus.clone(), None, session));
+        lu.nexuses.push(NexusLu::with_session(&lu.fixture.lu, nexus.clone(), None, session));
     };
     let reserve = [0x16, 0, 0, 0, 0, 0];
     for (session, back, keeps) in [(Some(7), Some(7), true), (Some(7), Some(8), false), (None, None, false)] {
-        come(&mut lu, session);
+        reconnect(&mut lu, session);
         lu.run(2, &reserve, &[]).unwrap();
-        lu.bed.lu.raise(UnitAttention::CapacityDataHasChanged, Some(&lu.nexuses[0]));
-        lu.nexuses[2].detach(&lu.bed.lu);
+        lu.fixture.lu.raise(UnitAttention::CapacityDataHasChanged, Some(&lu.nexuses[0]));
+        lu.nexuses[2].detach(&lu.fixture.lu);
         let absent = session.map(|_| nexus.clone());
-        assert_eq!((lu.bed.lu.absent_holder(), lu.may_write(0)), (absent, false));
-        come(&mut lu, back);
-        assert_eq!((lu.may_write(0), lu.bed.lu.absent_holder()), (!keeps, None), "{session:?} and {back:?}");
-        let untold = if session.is_some() { vec![(0x2a, 0x09)] } else { vec![] };
-        assert_eq!(lu.attentions(2), untold);
+        assert_eq!((lu.fixture.lu.absent_holder(), lu.may_write(0)), (absent, false));
+        reconnect(&mut lu, back);
+        assert_eq!(
+            (lu.may_write(0), lu.fixture.lu.absent_holder()),
+            (!keeps, None),
+            "{session:?} and {back:?}"
+        );
+        let unreported = if session.is_some() { vec![(0x2a, 0x09)] } else { vec![] };
+        assert_eq!(lu.attentions(2), unreported);
         assert!(lu.may_write(2));
     }
-    // One that does not come back.
-    come(&mut lu, Some(7));
+    // The reservation can be released if its holder does not return.
+    reconnect(&mut lu, Some(7));
     lu.run(2, &reserve, &[]).unwrap();
-    lu.nexuses[2].detach(&lu.bed.lu);
+    lu.nexuses[2].detach(&lu.fixture.lu);
     lu.nexuses.truncate(2);
-    assert!(!lu.may_write(0) && lu.bed.lu.release_absent_holder() && lu.may_write(0));
+    assert!(!lu.may_write(0) && lu.fixture.lu.release_absent_holder() && lu.may_write(0));
 }
 
 #[test]
-fn reserve_of_registered_nexuses_is_compatible() {
-    // SPC-4 5.13.3: GOOD, and nothing happens, for whom a persistent reservation does not restrict by its type.
-    let lu = Shared::new();
+fn spc2_reserve_and_release_do_not_affect_a_persistent_reservation() {
+    // SPC-4 5.13.3: both return GOOD without effect for a nexus that the persistent reservation does not restrict.
+    let lu = SharedLu::new();
     lu.registered([0, 1]);
-    let both = |who| {
-        let answers = [[0x16, 0, 0, 0, 0, 0], [0x17, 0, 0, 0, 0, 0]].map(|cdb| lu.run(who, &cdb, &[]));
+    let both = |sender| {
+        let answers = [[0x16, 0, 0, 0, 0, 0], [0x17, 0, 0, 0, 0, 0]].map(|cdb| lu.run(sender, &cdb, &[]));
         assert_eq!(answers[0], answers[1]);
         answers[0]
     };
@@ -747,8 +774,8 @@ fn reserve_of_registered_nexuses_is_compatible() {
 }
 
 #[test]
-fn late_parameters_meet_the_reservation() {
-    let lu = Shared::new();
+fn reservation_is_rechecked_when_the_parameter_list_arrives() {
+    let lu = SharedLu::new();
     lu.registered([0]);
     let mut unmap = cdb10(0x42, 0, 0, 24);
     unmap[8] = 24;
@@ -766,13 +793,13 @@ fn late_parameters_meet_the_reservation() {
 
 #[test]
 fn registrations_are_bounded() {
-    let bed = Bed::new();
+    let fixture = Fixture::new();
     let name = |at: usize| InitiatorPort { name: format!("iqn.a:{at}"), isid: [0; 6] };
     let registrations = (0..REGISTRATIONS_MAX)
         .map(|at| Registration { initiator: name(at), target_port: None, key: 1, holder: false })
         .collect();
-    bed.lu.adopt(Reservations { registrations, ..Reservations::default() });
-    let lu = Shared::with(bed);
+    fixture.lu.adopt(Reservations { registrations, ..Reservations::default() });
+    let lu = SharedLu::with(fixture);
     let full = Fault::InsufficientRegistrationResources.into();
     assert_eq!(lu.out(0, REGISTER, 0, 0, 1), Err(Refusal::Check(full)));
     assert_eq!(lu.keys().len(), REGISTRATIONS_MAX);
@@ -780,14 +807,14 @@ fn registrations_are_bounded() {
 }
 
 #[test]
-fn what_others_changed_is_told_when_it_is_found() {
-    let lu = Shared::new();
+fn adopting_changed_reservations_raises_unit_attentions() {
+    let lu = SharedLu::new();
     lu.registered([0, 1]);
     lu.out(0, RESERVE, 5, 1, 0).unwrap();
-    let mut elsewhere = (*lu.bed.lu.reservations()).clone();
+    let mut elsewhere = (*lu.fixture.lu.reservations()).clone();
     elsewhere.registrations.remove(0);
     elsewhere.kind = None;
-    lu.bed.lu.adopt(elsewhere);
+    lu.fixture.lu.adopt(elsewhere);
     assert_eq!(
         (lu.attentions(0), lu.attentions(1), lu.attentions(2)),
         (vec![UNREGISTERED], vec![RELEASED], vec![])

@@ -1,13 +1,13 @@
-//! One table: reserved bits, the opcode report and the dispatcher agree; COMMANDS.md is made from it.
+//! Checks that CDB validation, REPORT SUPPORTED OPERATION CODES, dispatch and COMMANDS.md agree with the command table.
 
 use std::fmt::Write as _;
 
 use lusd_scsi::*;
 
-use crate::bed::*;
+use crate::fixture::*;
 
-/// A CDB of the row that is accepted, with as little set as possible.
-pub(crate) fn accepted(row: &Row) -> [u8; 16] {
+/// Returns a minimal valid CDB for the row's command.
+pub(crate) fn minimal_cdb(row: &Row) -> [u8; 16] {
     let mut cdb = [0; 16];
     cdb[0] = row.opcode();
     cdb[1] = row.service_action_code();
@@ -24,8 +24,8 @@ pub(crate) fn accepted(row: &Row) -> [u8; 16] {
     cdb
 }
 
-fn rows(bed: &Bed) -> impl Iterator<Item = &'static Row> {
-    commands().iter().filter(|row| row.is_offered(&bed.lu))
+fn rows(fixture: &Fixture) -> impl Iterator<Item = &'static Row> {
+    commands().iter().filter(|row| row.is_offered(&fixture.lu))
 }
 
 fn usage(row: &Row, thin: bool) -> Vec<u8> {
@@ -37,7 +37,7 @@ fn usage(row: &Row, thin: bool) -> Vec<u8> {
 }
 
 #[test]
-fn rows_are_sorted_unique_and_as_long_as_their_group_says() {
+fn rows_are_sorted_unique_and_have_the_cdb_length_of_their_group() {
     let keys: Vec<_> = commands().iter().map(|row| (row.opcode(), row.service_action_code())).collect();
     assert!(keys.is_sorted_by(|a, b| a < b));
     for row in commands() {
@@ -56,27 +56,29 @@ fn rows_are_sorted_unique_and_as_long_as_their_group_says() {
 
 #[test]
 fn every_command_is_accepted() {
-    for bed in [Bed::new(), Bed::thick(), Bed::b4096()] {
-        for row in rows(&bed) {
-            let plan = bed.plan(&accepted(row));
+    for fixture in [Fixture::new(), Fixture::thick(), Fixture::with_4k_blocks()] {
+        for row in rows(&fixture) {
+            let plan = fixture.plan(&minimal_cdb(row));
             assert!(plan.is_ok(), "{}: {plan:?}", row.name);
         }
     }
 }
 
 #[test]
-fn each_reserved_bit_is_refused_with_its_place() {
-    for (bed, thin) in [(Bed::new(), true), (Bed::thick(), false), (Bed::b4096(), true)] {
-        for row in rows(&bed) {
+fn each_reserved_bit_is_refused_with_a_field_pointer() {
+    for (fixture, thin) in
+        [(Fixture::new(), true), (Fixture::thick(), false), (Fixture::with_4k_blocks(), true)]
+    {
+        for row in rows(&fixture) {
             for (byte, usage) in usage(row, thin).into_iter().enumerate().skip(1) {
                 let service_action = if byte == 1 && row.has_service_action { 0x1f } else { 0 };
-                let looked_at = usage | service_action | row.ignored(byte);
-                for bit in (0..8).filter(|bit| looked_at & 1 << bit == 0) {
-                    let mut cdb = accepted(row);
+                let allowed_bits = usage | service_action | row.ignored(byte);
+                for bit in (0..8).filter(|bit| allowed_bits & 1 << bit == 0) {
+                    let mut cdb = minimal_cdb(row);
                     cdb[byte] |= 1 << bit;
                     assert_eq!(
-                        bed.plan(&cdb),
-                        Err(in_cdb(byte as u16, bit)),
+                        fixture.plan(&cdb),
+                        Err(invalid_cdb_field(byte as u16, bit)),
                         "{} thin={thin} byte {byte} bit {bit}",
                         row.name
                     );
@@ -87,34 +89,38 @@ fn each_reserved_bit_is_refused_with_its_place() {
 }
 
 #[test]
-fn what_is_ignored_changes_nothing() {
-    for bed in [Bed::new(), Bed::thick()] {
-        for row in rows(&bed) {
+fn ignored_cdb_bits_do_not_change_the_plan() {
+    for fixture in [Fixture::new(), Fixture::thick()] {
+        for row in rows(&fixture) {
             for byte in 1..row.usage.len() {
-                let mut cdb = accepted(row);
-                let plan = bed.plan(&cdb);
+                let mut cdb = minimal_cdb(row);
+                let plan = fixture.plan(&cdb);
                 cdb[byte] |= row.ignored(byte);
-                assert_eq!(bed.plan(&cdb), plan, "{} byte {byte}", row.name);
+                assert_eq!(fixture.plan(&cdb), plan, "{} byte {byte}", row.name);
             }
         }
     }
 }
 
-/// SCSI-2 had the LUN there, and Linux writes it until it knows better: into the first INQUIRY of a scan for one LUN.
+/// SCSI-2 put the LUN in byte 1. Linux still does so in the first INQUIRY when it scans a single LUN.
 #[test]
-fn a_lun_in_byte_1_is_taken_where_nothing_else_is_meant() {
-    let bed = Bed::new();
+fn scsi_2_lun_bits_are_ignored_unless_the_command_redefines_them() {
+    let fixture = Fixture::new();
     for lun in 0..8 {
         let inquiry = [0x12, lun << 5, 0, 0, 36, 0];
-        assert_eq!(bed.data(&inquiry), bed.data(&[0x12, 0, 0, 0, 36, 0]), "LUN {lun}");
-        assert_eq!(bed.data(&[0x12, lun << 5 | 1, 0x83, 0, 255, 0]), bed.data(&vpd(0x83)), "LUN {lun}");
-        assert!(bed.plan(&[0, lun << 5, 0, 0, 0, 0]).is_ok(), "TEST UNIT READY");
-        assert_eq!(bed.plan(&[8, lun << 5, 0, 1, 1, 0]), bed.plan(&[8, 0, 0, 1, 1, 0]), "READ (6)");
+        assert_eq!(fixture.data(&inquiry), fixture.data(&[0x12, 0, 0, 0, 36, 0]), "LUN {lun}");
+        assert_eq!(
+            fixture.data(&[0x12, lun << 5 | 1, 0x83, 0, 255, 0]),
+            fixture.data(&vpd(0x83)),
+            "LUN {lun}"
+        );
+        assert!(fixture.plan(&[0, lun << 5, 0, 0, 0, 0]).is_ok(), "TEST UNIT READY");
+        assert_eq!(fixture.plan(&[8, lun << 5, 0, 1, 1, 0]), fixture.plan(&[8, 0, 0, 1, 1, 0]), "READ (6)");
     }
-    let means_something: Vec<_> =
+    let redefined_by: Vec<_> =
         commands().iter().filter(|row| row.ignored(1) & 0xe0 != 0xe0).map(|row| row.name).collect();
     assert_eq!(
-        means_something,
+        redefined_by,
         [
             "FORMAT UNIT",
             "SEND DIAGNOSTIC",
@@ -143,23 +149,28 @@ fn a_lun_in_byte_1_is_taken_where_nothing_else_is_meant() {
 }
 
 #[test]
-fn padding_behind_a_cdb_is_not_looked_at_and_a_short_cdb_is_refused() {
-    let bed = Bed::new();
+fn cdb_padding_is_ignored_and_a_short_cdb_is_refused() {
+    let fixture = Fixture::new();
     for row in commands() {
-        let mut cdb = accepted(row);
+        let mut cdb = minimal_cdb(row);
         let len = row.usage.len();
-        assert_eq!(bed.plan(&cdb[..len]), bed.plan(&cdb), "{}", row.name);
+        assert_eq!(fixture.plan(&cdb[..len]), fixture.plan(&cdb), "{}", row.name);
         cdb[len..].fill(0xff);
-        assert!(bed.plan(&cdb).is_ok(), "{}", row.name);
+        assert!(fixture.plan(&cdb).is_ok(), "{}", row.name);
         for short in 2..len {
-            assert_eq!(bed.plan(&cdb[..short]), Err(in_cdb(short as u16, None)), "{}", row.name);
+            assert_eq!(
+                fixture.plan(&cdb[..short]),
+                Err(invalid_cdb_field(short as u16, None)),
+                "{}",
+                row.name
+            );
         }
-        assert!(bed.plan(&cdb[..1]).is_err());
+        assert!(fixture.plan(&cdb[..1]).is_err());
     }
-    assert_eq!(bed.error(&[]), fault(Fault::InvalidOperationCode));
+    assert_eq!(fixture.error(&[]), fault(Fault::InvalidOperationCode));
     let mut long = [0; 32];
     long[0] = 0x28;
-    assert!(bed.plan(&long).is_ok());
+    assert!(fixture.plan(&long).is_ok());
 }
 
 fn report(options: u8, opcode: u8, service_action: u16, allocation_length: u32) -> [u8; 16] {
@@ -171,9 +182,9 @@ fn report(options: u8, opcode: u8, service_action: u16, allocation_length: u32) 
 }
 
 #[test]
-fn the_list_of_all_commands_is_what_plan_knows() {
-    for bed in [Bed::new(), Bed::thick(), Bed::b4096()] {
-        let data = bed.data(&report(0, 0, 0, 0xffff));
+fn exactly_the_reported_operation_codes_are_supported() {
+    for fixture in [Fixture::new(), Fixture::thick(), Fixture::with_4k_blocks()] {
+        let data = fixture.data(&report(0, 0, 0, 0xffff));
         assert_eq!(data[..4], ((data.len() - 4) as u32).to_be_bytes());
         let listed: Vec<_> = data[4..]
             .chunks(8)
@@ -182,24 +193,24 @@ fn the_list_of_all_commands_is_what_plan_knows() {
                 (entry[0], entry[3], entry[5], u16::from_be_bytes([entry[6], entry[7]]))
             })
             .collect();
-        let expected: Vec<_> = rows(&bed)
+        let expected: Vec<_> = rows(&fixture)
             .map(|row| {
                 let flags = u8::from(row.has_service_action);
                 (row.opcode(), row.service_action_code(), flags, row.usage.len() as u16)
             })
             .collect();
         assert_eq!(listed, expected);
-        // And nothing else is known: every other operation code and service action.
+        // Every unlisted operation code and service action is refused.
         for opcode in 0..=0xff {
             let known: Vec<_> = listed.iter().filter(|entry| entry.0 == opcode).collect();
             let mut cdb = [0; 16];
             cdb[0] = opcode;
             if known.is_empty() {
-                assert_eq!(bed.error(&cdb), fault(Fault::InvalidOperationCode), "{opcode:02x}");
+                assert_eq!(fixture.error(&cdb), fault(Fault::InvalidOperationCode), "{opcode:02x}");
             } else if known[0].2 != 0 {
                 for action in (0..0x20).filter(|action| known.iter().all(|entry| entry.1 != *action)) {
                     cdb[1] = action;
-                    assert_eq!(bed.error(&cdb), in_cdb(1, 4), "{opcode:02x}/{action:02x}");
+                    assert_eq!(fixture.error(&cdb), invalid_cdb_field(1, 4), "{opcode:02x}/{action:02x}");
                 }
             }
         }
@@ -207,59 +218,61 @@ fn the_list_of_all_commands_is_what_plan_knows() {
 }
 
 #[test]
-fn one_command_reports_its_usage() {
-    for (bed, thin) in [(Bed::new(), true), (Bed::thick(), false), (Bed::b4096(), true)] {
-        for row in rows(&bed) {
+fn single_command_report_has_the_cdb_usage_data() {
+    for (fixture, thin) in
+        [(Fixture::new(), true), (Fixture::thick(), false), (Fixture::with_4k_blocks(), true)]
+    {
+        for row in rows(&fixture) {
             let (opcode, action) = (row.opcode(), u16::from(row.service_action_code()));
             let mut expected = vec![0, 3, 0, row.usage.len() as u8];
             expected.extend(usage(row, thin));
             let (right, wrong) = if row.has_service_action { (2, 1) } else { (1, 2) };
-            assert_eq!(bed.data(&report(right, opcode, action, 0xffff)), expected, "{}", row.name);
-            assert_eq!(bed.data(&report(3, opcode, action, 0xffff)), expected, "{}", row.name);
+            assert_eq!(fixture.data(&report(right, opcode, action, 0xffff)), expected, "{}", row.name);
+            assert_eq!(fixture.data(&report(3, opcode, action, 0xffff)), expected, "{}", row.name);
             let field = if row.has_service_action { 3 } else { 4 };
             assert_eq!(
-                bed.error(&report(wrong, opcode, action, 0xffff)),
-                in_cdb(field, None),
+                fixture.error(&report(wrong, opcode, action, 0xffff)),
+                invalid_cdb_field(field, None),
                 "{}",
                 row.name
             );
-            // With timeouts: CTDP, and the descriptor behind the usage data.
+            // With RCTD, the report sets CTDP and appends the timeouts descriptor.
             expected[1] = 0x83;
             expected.extend([0, 10, 0, 0, 0, 0, 0, 0]);
             expected.extend(row.timeout_s.to_be_bytes());
-            assert_eq!(bed.data(&report(0x80 | right, opcode, action, 0xffff)), expected, "{}", row.name);
+            assert_eq!(fixture.data(&report(0x80 | right, opcode, action, 0xffff)), expected, "{}", row.name);
         }
     }
 }
 
 #[test]
-fn unknown_commands_are_reported_as_such() {
-    let bed = Bed::new();
+fn unknown_commands_are_reported_as_unsupported() {
+    let fixture = Fixture::new();
     let not_supported = [0, 1, 0, 0];
-    // SET TARGET PORT GROUPS.
+    // 0xa4 is SET TARGET PORT GROUPS.
     for opcode in [0xa4, 0xff] {
         for options in 1..=3 {
-            assert_eq!(bed.data(&report(options, opcode, 0, 0xffff)), not_supported, "{opcode:02x}");
+            assert_eq!(fixture.data(&report(options, opcode, 0, 0xffff)), not_supported, "{opcode:02x}");
         }
     }
-    assert_eq!(bed.data(&report(2, 0x9e, 0x11, 0xffff)), not_supported, "READ LONG (16)");
-    assert_eq!(bed.data(&report(2, 0xa3, 0x010c, 0xffff)), not_supported, "16 bit service action");
-    assert_eq!(bed.data(&report(3, 0x28, 1, 0xffff)), not_supported, "READ (10) has no service action");
-    assert_eq!(Bed::thick().data(&report(1, 0x42, 0, 0xffff)), not_supported, "UNMAP of a thick unit");
+    assert_eq!(fixture.data(&report(2, 0x9e, 0x11, 0xffff)), not_supported, "READ LONG (16)");
+    assert_eq!(fixture.data(&report(2, 0xa3, 0x010c, 0xffff)), not_supported, "16 bit service action");
+    assert_eq!(fixture.data(&report(3, 0x28, 1, 0xffff)), not_supported, "READ (10) has no service action");
+    assert_eq!(Fixture::thick().data(&report(1, 0x42, 0, 0xffff)), not_supported, "UNMAP of a thick unit");
     assert_eq!(
-        Bed::thick().data(&report(2, 0xa3, 0x0a, 0xffff)),
+        Fixture::thick().data(&report(2, 0xa3, 0x0a, 0xffff)),
         not_supported,
         "without target port groups"
     );
     for options in 4..8 {
-        assert_eq!(bed.error(&report(options, 0x28, 0, 0xffff)), in_cdb(2, 2));
+        assert_eq!(fixture.error(&report(options, 0x28, 0, 0xffff)), invalid_cdb_field(2, 2));
     }
 }
 
 #[test]
 fn all_commands_with_timeouts_have_20_byte_descriptors() {
-    let bed = Bed::new();
-    let data = bed.data(&report(0x80, 0, 0, 0xffff));
+    let fixture = Fixture::new();
+    let data = fixture.data(&report(0x80, 0, 0, 0xffff));
     assert_eq!((data.len() - 4) % 20, 0);
     for (entry, row) in data[4..].chunks(20).zip(commands()) {
         assert_eq!(entry[0], row.opcode());
@@ -269,20 +282,20 @@ fn all_commands_with_timeouts_have_20_byte_descriptors() {
     }
 }
 
-/// COMMANDS.md is the table for people; `LUS_UPDATE=1 cargo test -p lusd-scsi` writes it anew.
+/// COMMANDS.md documents the command table. `LUS_UPDATE=1 cargo test -p lusd-scsi` regenerates it.
 #[test]
 fn commands_md_is_up_to_date() {
     let mut text = String::from(
         "# SCSI commands\n\n\
-         Made from the table in src/table.rs by the test `commands_md_is_up_to_date` (`LUS_UPDATE=1 cargo test -p lusd-scsi`).\n\n\
-         CDB usage: a bit is one if it is looked at; byte 0 is the operation code, a service action stands in its place. Ignored: bits that\n\
+         Generated from the table in src/table.rs by the test `commands_md_is_up_to_date` (`LUS_UPDATE=1 cargo test -p lusd-scsi`).\n\n\
+         CDB usage: a bit is one if it is evaluated; the operation code and the service action appear as their values. Ignored: bits that\n\
          may have any value, such as the LUN that SCSI-2 had in byte 1. Any other bit must be zero (INVALID FIELD IN CDB). Flags: *without unit*: answered where the LUN has no logical unit; *not\n\
          serving*: answered in every access state; *standby*: answered in standby too; *during attention*: not interrupted by a\n\
          unit attention; *reads*, *writes*: the medium; *thin*: offered by thin provisioned logical units only; *asymmetric*:\n\
          offered by logical units with target port groups only.\n\n\
-         Reserved: what it meets under reservations of other nexuses. *always* is allowed, or decides itself; *persistent* is allowed under\n\
-         persistent reservations, and not under RESERVE; *write exclusive* is allowed under persistent reservations that leave reading;\n\
-         *conflict* never is.\n\n\
+         Reserved: the effect of another nexus's reservation. *always* is allowed, or has its own rules; *persistent* is allowed under\n\
+         persistent reservations, and not under RESERVE; *write exclusive* is allowed under persistent reservations that permit reads;\n\
+         *conflict* is never allowed.\n\n\
          | command | CDB usage | ignored | timeout, s | flags | reserved |\n|---|---|---|---|---|---|\n",
     );
     for row in commands() {

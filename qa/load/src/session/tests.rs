@@ -1,4 +1,4 @@
-//! A session against a target that is a list of PDUs.
+//! Tests of a session against scripted target PDUs.
 
 use std::time::Instant;
 
@@ -13,7 +13,7 @@ use lusd_iscsi::pdu::{
 use super::*;
 
 const LEN: u32 = 4096;
-/// CmdSN of the first command, and how many the window takes at first.
+/// The first CmdSN and the initial size of the command window.
 const CMD_SN: u32 = 5;
 const WINDOW: u32 = 4;
 
@@ -38,7 +38,7 @@ fn write(len: u32) -> Command {
     Command { write_data: data.into(), ..Command::transfer(op::WRITE_16, 8, len / 512) }
 }
 
-/// Everything that waits to be sent, as headers and data.
+/// Drains the session's output, and returns each PDU's header and data.
 fn sent(session: &mut Session) -> Vec<(Bhs, Vec<u8>)> {
     let (mut input, mut pdus) = (Input::default(), Vec::<(Bhs, Vec<u8>)>::new());
     while !session.output.is_empty() {
@@ -71,8 +71,8 @@ fn submit(session: &mut Session, command: Command) -> u32 {
     sent(session)[0].0.initiator_task_tag()
 }
 
-/// The session takes what a target says.
-fn hear(session: &mut Session, pdus: &[(Bhs, &[u8])]) -> anyhow::Result<()> {
+/// Delivers PDUs from the target to the session.
+fn deliver(session: &mut Session, pdus: &[(Bhs, &[u8])]) -> anyhow::Result<()> {
     let mut input = Input::default();
     for (bhs, data) in pdus {
         let mut output = Output::default();
@@ -126,11 +126,11 @@ fn r2t(tag: u32, r2t_sn: u32, offset: u32, len: u32) -> ReadyToTransfer {
 }
 
 #[test]
-fn a_read_in_parts_with_its_status_in_the_last() {
+fn read_completes_with_status_in_the_last_data_in() {
     let mut session = session(Negotiated::default());
     let tag = submit(&mut session, read());
     let half = (LEN / 2) as usize;
-    hear(
+    deliver(
         &mut session,
         &[
             (data_in(tag, 0, 0, None).to_bhs(), &vec![1; half]),
@@ -145,11 +145,11 @@ fn a_read_in_parts_with_its_status_in_the_last() {
 }
 
 #[test]
-fn a_read_whose_status_comes_after_its_data() {
+fn read_completes_with_a_separate_response() {
     let mut session = session(Negotiated::default());
     let tag = submit(&mut session, read());
     let data = vec![3; LEN as usize];
-    hear(
+    deliver(
         &mut session,
         &[(data_in(tag, 0, 0, None).to_bhs(), &data), (response(tag, 101, GOOD).to_bhs(), &[])],
     )
@@ -158,13 +158,13 @@ fn a_read_whose_status_comes_after_its_data() {
 }
 
 #[test]
-fn what_is_wrong_with_a_read_ends_the_session() {
+fn invalid_data_in_fails_the_session() {
     let data = vec![0; LEN as usize];
     let wrong = |change: &dyn Fn(&mut DataIn), data: &[u8]| {
         let mut session = session(Negotiated::default());
         let mut pdu = data_in(submit(&mut session, read()), 0, 0, Some(101));
         change(&mut pdu);
-        hear(&mut session, &[(pdu.to_bhs(), data)]).is_err()
+        deliver(&mut session, &[(pdu.to_bhs(), data)]).is_err()
     };
     assert!(!wrong(&|_| {}, &data));
     assert!(wrong(&|_| {}, &data[..512]), "too short");
@@ -179,48 +179,49 @@ fn what_is_wrong_with_a_read_ends_the_session() {
 }
 
 #[test]
-fn sense_data_is_told() {
+fn sense_data_is_decoded_in_both_formats() {
     let mut session = session(Negotiated::default());
     let tag = submit(&mut session, read());
     let fixed = [&[0, 18, 0x70, 0, 5, 0, 0, 0, 0, 10, 0, 0, 0, 0, 0x24, 1][..], &[0; 4]].concat();
-    hear(&mut session, &[(response(tag, 101, 2).to_bhs(), &fixed)]).unwrap();
+    deliver(&mut session, &[(response(tag, 101, 2).to_bhs(), &fixed)]).unwrap();
     let answer = session.completions.pop().unwrap();
     assert_eq!(answer.sense_code(), Some((5, 0x24, 1)));
     let text = answer.ensure_good().unwrap_err().to_string();
     assert!(text.contains("status 02h, sense 5/24/01"), "{text}");
     let tag = submit(&mut session, read());
-    hear(&mut session, &[(response(tag, 102, 2).to_bhs(), &[0, 8, 0x72, 6, 0x29, 0, 0, 0, 0, 0])]).unwrap();
+    deliver(&mut session, &[(response(tag, 102, 2).to_bhs(), &[0, 8, 0x72, 6, 0x29, 0, 0, 0, 0, 0])])
+        .unwrap();
     assert_eq!(session.completions.pop().unwrap().sense_code(), Some((6, 0x29, 0)));
 }
 
 #[test]
-fn the_window_is_kept_and_grows() {
+fn submission_waits_for_max_cmd_sn_to_advance() {
     let mut session = session(Negotiated::default());
     let tags: Vec<u32> = (0..WINDOW).map(|_| submit(&mut session, read())).collect();
     assert!(!session.can_submit());
     let mut pdu = data_in(tags[0], 0, 0, Some(101));
-    hear(&mut session, &[(pdu.to_bhs(), &[0; LEN as usize])]).unwrap();
+    deliver(&mut session, &[(pdu.to_bhs(), &[0; LEN as usize])]).unwrap();
     assert!(!session.can_submit(), "an answer alone does not open the window");
     pdu = data_in(tags[1], 0, 0, Some(102));
     pdu.sns.max_cmd_sn = Serial(CMD_SN + WINDOW);
-    hear(&mut session, &[(pdu.to_bhs(), &[0; LEN as usize])]).unwrap();
+    deliver(&mut session, &[(pdu.to_bhs(), &[0; LEN as usize])]).unwrap();
     assert!(session.can_submit());
     submit(&mut session, read());
     assert!(!session.can_submit());
 }
 
 #[test]
-fn a_write_goes_with_its_command_as_far_as_agreed() {
+fn write_sends_unsolicited_data_up_to_the_negotiated_limits() {
     let agreed =
         Negotiated { first_burst_length: 6144, max_send_data_segment_length: 4096, ..Negotiated::default() };
-    let mut asking = session(agreed.clone());
-    asking.submit(write(16384), Instant::now());
-    let pdus = sent(&mut asking);
+    let mut with_r2t = session(agreed.clone());
+    with_r2t.submit(write(16384), Instant::now());
+    let pdus = sent(&mut with_r2t);
     let command = ScsiCommand::parse(&pdus[0].0).unwrap();
     assert_eq!((pdus.len(), pdus[0].1.len(), command.is_final), (1, 4096, true));
-    let mut freely = session(Negotiated { initial_r2t: false, ..agreed });
-    freely.submit(write(16384), Instant::now());
-    let pdus = sent(&mut freely);
+    let mut without_r2t = session(Negotiated { initial_r2t: false, ..agreed });
+    without_r2t.submit(write(16384), Instant::now());
+    let pdus = sent(&mut without_r2t);
     assert!(!ScsiCommand::parse(&pdus[0].0).unwrap().is_final);
     let data_out = DataOut::parse(&pdus[1].0);
     assert_eq!((pdus.len(), pdus[1].1.len(), data_out.is_final), (2, 2048, true));
@@ -231,12 +232,12 @@ fn a_write_goes_with_its_command_as_far_as_agreed() {
 }
 
 #[test]
-fn r2ts_get_what_they_ask_for() {
+fn r2t_is_answered_with_the_requested_range() {
     let agreed =
         Negotiated { immediate_data: false, max_send_data_segment_length: 4096, ..Negotiated::default() };
     let mut session = session(agreed);
     let tag = submit(&mut session, write(16384));
-    hear(&mut session, &[(r2t(tag, 0, 0, 10_240).to_bhs(), &[])]).unwrap();
+    deliver(&mut session, &[(r2t(tag, 0, 0, 10_240).to_bhs(), &[])]).unwrap();
     let pdus = sent(&mut session);
     let shape: Vec<_> = pdus
         .iter()
@@ -248,36 +249,36 @@ fn r2ts_get_what_they_ask_for() {
         })
         .collect();
     assert_eq!(shape, [(0, 4096, 0, false), (4096, 4096, 1, false), (8192, 2048, 2, true)]);
-    hear(&mut session, &[(r2t(tag, 1, 10_240, 6144).to_bhs(), &[])]).unwrap();
+    deliver(&mut session, &[(r2t(tag, 1, 10_240, 6144).to_bhs(), &[])]).unwrap();
     assert_eq!(sent(&mut session).len(), 2);
-    hear(&mut session, &[(response(tag, 101, GOOD).to_bhs(), &[])]).unwrap();
+    deliver(&mut session, &[(response(tag, 101, GOOD).to_bhs(), &[])]).unwrap();
     session.completions.pop().unwrap().ensure_good().unwrap();
 }
 
 #[test]
-fn r2ts_beyond_what_there_is_end_the_session() {
+fn invalid_r2t_fails_the_session() {
     for (r2t_sn, offset, len) in [(1, 0, 4096), (0, 8192, 16384), (0, 0, 1 << 20), (0, u32::MAX, 4096)] {
         let mut session = session(Negotiated::default());
         let tag = submit(&mut session, write(16384));
         assert!(
-            hear(&mut session, &[(r2t(tag, r2t_sn, offset, len).to_bhs(), &[])]).is_err(),
+            deliver(&mut session, &[(r2t(tag, r2t_sn, offset, len).to_bhs(), &[])]).is_err(),
             "{offset} {len}"
         );
     }
 }
 
 #[test]
-fn pings_are_answered_and_ends_are_noticed() {
+fn pings_are_answered_and_unexpected_pdus_fail_the_session() {
     let mut session = session(Negotiated::default());
     let ping = NopIn { lun: 9, initiator_task_tag: RESERVED_TAG, target_transfer_tag: 3, sns: sns(101) };
-    hear(&mut session, &[(ping.to_bhs(), &[])]).unwrap();
+    deliver(&mut session, &[(ping.to_bhs(), &[])]).unwrap();
     let pdus = sent(&mut session);
     let answer = NopOut::parse(&pdus[0].0);
     assert_eq!((answer.target_transfer_tag, answer.lun, answer.immediate), (3, 9, true));
     let quiet = NopIn { target_transfer_tag: RESERVED_TAG, ..ping };
-    hear(&mut session, &[(quiet.to_bhs(), &[])]).unwrap();
+    deliver(&mut session, &[(quiet.to_bhs(), &[])]).unwrap();
     assert!(session.output.is_empty());
     for opcode in [Opcode::AsyncMessage, Opcode::Reject, Opcode::TextResponse, Opcode::LoginResponse] {
-        assert!(hear(&mut session, &[(Bhs::new(opcode, 0x80), &[])]).is_err(), "{opcode:?}");
+        assert!(deliver(&mut session, &[(Bhs::new(opcode, 0x80), &[])]).is_err(), "{opcode:?}");
     }
 }

@@ -1,23 +1,23 @@
-//! A logical unit, a nexus and a port to test with, and short ways to say what is expected.
+//! The test fixture (an LU, a nexus and a target port), and builders for CDBs and expected errors.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use lusd_scsi::*;
 
-/// Blocks of the logical unit on the bench: not a whole number of objects.
+/// Capacity of the test LU in blocks. It is not a multiple of the object size.
 pub(crate) const BLOCKS: u64 = 100_000;
 
 pub(crate) const ID: [u8; 16] =
     [0x6b, 0xa7, 0xb8, 0x10, 0x9d, 0xad, 0x41, 0xd1, 0x80, 0xb4, 0x00, 0xc0, 0x4f, 0xd4, 0x30, 0xc8];
 
-pub(crate) struct Bed {
+pub(crate) struct Fixture {
     pub(crate) lu: LogicalUnit,
     pub(crate) nexus: NexusLu,
     pub(crate) port: TargetPort,
 }
 
-/// The session sees LUNs 0, 3 and 300; the nexus is the one of all of them.
-impl SessionView for Bed {
+/// The session sees LUNs 0, 3 and 300, which all use the fixture's nexus.
+impl SessionView for Fixture {
     fn visit(&self, each: &mut dyn FnMut(Lun, Option<&NexusLu>)) {
         for number in [0, 3, 300] {
             each(Lun::new(number).unwrap(), Some(&self.nexus));
@@ -42,7 +42,7 @@ pub(crate) fn port() -> TargetPort {
     }
 }
 
-/// A nexus of its own: the same initiator with another ISID each time, and none of [`initiator`].
+/// Returns a new nexus. Its ISID changes with each call, and differs from those of [`initiator`].
 pub(crate) fn nexus() -> Nexus {
     static NEXT: AtomicU8 = AtomicU8::new(0);
     let mut initiator = initiator(NEXT.fetch_add(1, Ordering::Relaxed));
@@ -54,48 +54,52 @@ pub(crate) fn initiator(isid: u8) -> InitiatorPort {
     InitiatorPort { name: "iqn.2026-11.example:host".into(), isid: [0, 2, 0x3d, 0, 0, isid] }
 }
 
-/// The tags of three daemons, in the order in which they are reported.
+/// The port group tags of three daemons, in reporting order.
 pub(crate) const TAGS: [u16; 3] = [9, 0x0102, 0xffff];
 
-/// All of them up.
+/// Returns the port groups of the three daemons, all of which are up.
 pub(crate) fn port_groups(own: u16, owner: Option<u16>) -> PortGroups {
     PortGroups::new(TAGS.map(|tag| PortGroup::of_daemon(tag, true)).into(), own, owner)
 }
 
-impl Bed {
-    /// Served, three target port groups, nothing pending.
-    pub(crate) fn new() -> Bed {
-        Bed::with(config())
+impl Fixture {
+    /// Creates a serving LU with three target port groups and no pending unit attention.
+    pub(crate) fn new() -> Fixture {
+        Fixture::with(config())
     }
 
-    pub(crate) fn with(config: LogicalUnitConfig) -> Bed {
+    pub(crate) fn with(config: LogicalUnitConfig) -> Fixture {
         let lu = LogicalUnit::new(config, AccessState::Serving).unwrap();
         if lu.is_thin() {
             lu.set_port_groups(port_groups(TAGS[0], Some(TAGS[0])));
         }
         let nexus = NexusLu::new(&lu, nexus(), None);
-        let bed = Bed { lu, nexus, port: port() };
-        bed.copy_nothing();
-        bed
+        let fixture = Fixture { lu, nexus, port: port() };
+        fixture.record_empty_copy();
+        fixture
     }
 
-    /// A copy with the list identifier 0 that has ended, for RECEIVE COPY RESULTS to tell of.
-    fn copy_nothing(&self) {
+    /// Completes an empty copy with list identifier 0, so that RECEIVE COPY RESULTS has a result to report.
+    fn record_empty_copy(&self) {
         let mut cdb = [0; 16];
         (cdb[0], cdb[13]) = (0x83, 16);
         match self.finish(&cdb, &[0; 16]) {
             Ok(NextStep::Copy(copy)) => copy.record.end(Ok(())),
-            other => panic!("{other:?} is no copy"),
+            other => panic!("expected a copy, got {other:?}"),
         }
     }
 
-    /// Neither thin provisioned nor asymmetric.
-    pub(crate) fn thick() -> Bed {
-        Bed::with(LogicalUnitConfig { thin: false, ..config() })
+    /// Creates an LU without thin provisioning or ALUA.
+    pub(crate) fn thick() -> Fixture {
+        Fixture::with(LogicalUnitConfig { thin: false, ..config() })
     }
 
-    pub(crate) fn b4096() -> Bed {
-        Bed::with(LogicalUnitConfig { block_size: BlockSize::B4096, physical_block_exponent: 0, ..config() })
+    pub(crate) fn with_4k_blocks() -> Fixture {
+        Fixture::with(LogicalUnitConfig {
+            block_size: BlockSize::B4096,
+            physical_block_exponent: 0,
+            ..config()
+        })
     }
 
     pub(crate) fn unit(&self) -> Unit<'_> {
@@ -110,26 +114,26 @@ impl Bed {
         plan(cdb, &self.context(Some(Lun::ZERO)), Some(self.unit()))
     }
 
-    /// To a LUN without a logical unit.
+    /// Plans a command for a LUN that has no LU.
     pub(crate) fn plan_absent(&self, lun: Option<Lun>, cdb: &[u8]) -> Result<Plan, CheckCondition> {
         plan(cdb, &self.context(lun), None)
     }
 
-    /// Data-in of a command that must end with GOOD.
+    /// Returns the Data-In of a command that must complete with GOOD.
     pub(crate) fn data(&self, cdb: &[u8]) -> Vec<u8> {
         data(self.plan(cdb).unwrap())
     }
 
-    /// The operation of a command that must ask the backend; with the bytes it moves out and in.
+    /// Returns a command's block operation, its Data-Out length and its Data-In length.
     pub(crate) fn op(&self, cdb: &[u8]) -> (BlockOp, u64, u64) {
         let Plan { transfer_out, transfer_in, step, .. } = self.plan(cdb).unwrap();
         match step {
             Step::Block(op) => (op, transfer_out, transfer_in),
-            other => panic!("{other:?} is no block operation"),
+            other => panic!("expected a block operation, got {other:?}"),
         }
     }
 
-    /// Plans, and finishes with `data_out`, which must be what the plan wants.
+    /// Plans a command and supplies its parameter list, which must have the planned length.
     pub(crate) fn finish(&self, cdb: &[u8], data_out: &[u8]) -> Result<NextStep, CheckCondition> {
         let plan = self.plan(cdb)?;
         assert_eq!(plan.transfer_out, data_out.len() as u64);
@@ -151,15 +155,15 @@ pub(crate) fn data(plan: Plan) -> Vec<u8> {
             assert_eq!((plan.transfer_out, plan.transfer_in), (0, data.len() as u64));
             data.to_vec()
         }
-        other => panic!("{other:?} is no reply"),
+        other => panic!("expected a reply, got {other:?}"),
     }
 }
 
-pub(crate) fn in_cdb(byte: u16, bit: impl Into<Option<u8>>) -> CheckCondition {
+pub(crate) fn invalid_cdb_field(byte: u16, bit: impl Into<Option<u8>>) -> CheckCondition {
     CheckCondition::invalid_field(byte, bit.into())
 }
 
-pub(crate) fn in_list(byte: u16, bit: impl Into<Option<u8>>) -> CheckCondition {
+pub(crate) fn invalid_list_field(byte: u16, bit: impl Into<Option<u8>>) -> CheckCondition {
     CheckCondition::invalid_parameter(byte, bit.into())
 }
 
