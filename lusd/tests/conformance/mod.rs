@@ -14,7 +14,7 @@ fn root() -> PathBuf {
     current.to_owned()
 }
 
-/// Compares a generated section with `text`, or rewrites the section if `LUS_UPDATE` is set.
+/// Compares a generated section with `text`, or rewrites the section if `LUS_BLESS` is set.
 pub(crate) fn check_part(part: &str, text: &str) {
     // Tests run in parallel, and each may rewrite the whole document.
     static DOCUMENT_LOCK: Mutex<()> = Mutex::new(());
@@ -24,11 +24,11 @@ pub(crate) fn check_part(part: &str, text: &str) {
     let document = fs::read_to_string(&path).expect("the document");
     let (head, rest) = document.split_once(&begin).expect("the part begins");
     let (found, tail) = rest.split_once(&end).expect("the part ends");
-    if std::env::var_os("LUS_UPDATE").is_some() && found != text {
+    if std::env::var_os("LUS_BLESS").is_some() && found != text {
         fs::write(&path, [head, &begin, text, &end, tail].concat()).expect("writable");
         return;
     }
-    assert_eq!(found, text, "doc/internals/conformance.md is stale: run this test with LUS_UPDATE=1");
+    assert_eq!(found, text, "doc/internals/conformance.md is stale: run this test with LUS_BLESS=1");
 }
 
 /// Formats test references for the document, and panics if one does not exist. The forms are `file::test` (this crate),

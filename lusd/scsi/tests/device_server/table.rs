@@ -282,12 +282,12 @@ fn all_commands_with_timeouts_have_20_byte_descriptors() {
     }
 }
 
-/// COMMANDS.md documents the command table. `LUS_UPDATE=1 cargo test -p lusd-scsi` regenerates it.
+/// COMMANDS.md documents the command table. `LUS_BLESS=1 cargo test -p lusd-scsi` regenerates it.
 #[test]
 fn commands_md_is_up_to_date() {
     let mut text = String::from(
         "# SCSI commands\n\n\
-         Generated from the table in src/table.rs by the test `commands_md_is_up_to_date` (`LUS_UPDATE=1 cargo test -p lusd-scsi`).\n\n\
+         Generated from the table in src/table.rs by the test `commands_md_is_up_to_date` (`LUS_BLESS=1 cargo test -p lusd-scsi`).\n\n\
          CDB usage: a bit is one if it is evaluated; the operation code and the service action appear as their values. Ignored: bits that\n\
          may have any value, such as the LUN that SCSI-2 had in byte 1. Any other bit must be zero (INVALID FIELD IN CDB). Flags: *without unit*: answered where the LUN has no logical unit; *not\n\
          serving*: answered in every access state; *standby*: answered in standby too; *during attention*: not interrupted by a\n\
@@ -310,8 +310,8 @@ fn commands_md_is_up_to_date() {
         writeln!(text, "| {name} | `{usage}` | `{ignored}` | {timeout} | {flags} | {reserved} |").unwrap();
     }
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/COMMANDS.md");
-    if std::env::var_os("LUS_UPDATE").is_some() {
+    if std::env::var_os("LUS_BLESS").is_some() {
         std::fs::write(path, &text).unwrap();
     }
-    assert_eq!(std::fs::read_to_string(path).unwrap(), text, "run with LUS_UPDATE=1");
+    assert_eq!(std::fs::read_to_string(path).unwrap(), text, "run with LUS_BLESS=1");
 }
