@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_data_begins_with_a_cache_line() {
+    fn large_buffers_are_cache_line_aligned() {
         let buffers: Vec<_> =
             (0..16).map(|n| (with_capacity(ALIGN_MIN_BYTES + 16 * n), ALIGN_MIN_BYTES + 16 * n)).collect();
         for (buffer, len) in &buffers {

@@ -306,7 +306,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_cover_everything_in_either_direction() {
+    fn chunk_offsets_cover_the_range_in_both_directions() {
         const PIECE: u64 = CHUNK_BYTES as u64;
         for (len, expected) in [
             (1, vec![0]),

@@ -265,7 +265,7 @@ mod tests {
     const SANITIZE: EraseKind = EraseKind::Sanitize { may_exit: false };
 
     #[test]
-    fn what_was_not_begun_changes_nothing() {
+    fn failed_erase_changes_the_state_only_if_it_had_started() {
         let full = || Err(Failure::Backend(BackendError::NoSpace));
         let failed = Operation::SanitizeFailed { may_exit: true };
         for before in [Operation::None, failed, Operation::FormatFailed] {

@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_until_opened() {
+    fn gate_refuses_entry_until_opened() {
         let gate = Gate::new(1);
         assert_eq!(gate.enter(0).unwrap_err(), EnterError::Shut);
         gate.open(LuEpoch(3));
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operation_inside_a_clean_shut_is_answered() {
+    fn in_flight_operation_is_answered_after_a_clean_shut() {
         let gate = opened(1);
         let permit = gate.enter(1).unwrap();
         gate.shut();
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operation_inside_a_lost_epoch_is_not_answered() {
+    fn in_flight_operation_of_a_revoked_epoch_is_not_answered() {
         let gate = opened(1);
         let permit = gate.enter(0).unwrap();
         gate.revoke();
@@ -451,7 +451,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "never goes back")]
-    fn an_epoch_never_goes_back() {
+    fn reopening_with_the_same_epoch_panics() {
         let gate = opened(5);
         gate.shut();
         gate.open(LuEpoch(5));
@@ -459,7 +459,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "without leaving")]
-    fn a_permit_is_an_obligation() {
+    fn dropping_a_permit_without_leaving_panics() {
         let gate = opened(1);
         drop(gate.enter(0).unwrap());
     }
@@ -469,7 +469,7 @@ mod tests {
         let gate = opened(1);
         let (a, b) = (gate.enter(0).unwrap(), gate.enter(1).unwrap());
         gate.shut();
-        let mut drained = tokio_test_poll(gate.drained());
+        let mut drained = poll_manually(gate.drained());
         assert!(!drained.ready());
         gate.leave(a);
         assert!(!drained.ready());
@@ -478,14 +478,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_barrier_holds_entrants_and_lets_go() {
+    async fn barrier_blocks_new_operations_until_dropped() {
         let gate = opened(1);
         let inside = gate.enter(0).unwrap();
-        let mut waiting = tokio_test_poll(gate.barrier());
+        let mut waiting = poll_manually(gate.barrier());
         assert!(!waiting.ready());
         assert_eq!(gate.enter(0).unwrap_err(), EnterError::Held);
         assert_eq!(gate.leave(inside), Verdict::Answer);
-        let barrier = waiting.take().expect("the barrier stands when the last one left").expect("still open");
+        let barrier =
+            waiting.take().expect("the barrier is ready after the last operation").expect("still open");
         assert_eq!(gate.enter(1).unwrap_err(), EnterError::Held);
         drop(barrier);
         let permit = gate.enter(1).unwrap();
@@ -493,10 +494,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_barrier_that_is_given_up_opens_the_gate() {
+    async fn cancelled_barrier_reopens_the_gate() {
         let gate = opened(1);
         let inside = gate.enter(0).unwrap();
-        let mut waiting = tokio_test_poll(gate.barrier());
+        let mut waiting = poll_manually(gate.barrier());
         assert!(!waiting.ready());
         drop(waiting);
         let again = gate.enter(0).unwrap();
@@ -504,12 +505,12 @@ mod tests {
         gate.leave(inside);
     }
 
-    /// The LU was lost, and is served again before the one that waits has looked.
+    /// The LU is lost and served again before the waiting barrier is polled.
     #[tokio::test]
-    async fn a_barrier_that_missed_an_epoch_ends() {
+    async fn pending_barrier_fails_when_the_epoch_changes() {
         let gate = opened(1);
         let inside = gate.enter(0).unwrap();
-        let mut waiting = tokio_test_poll(gate.barrier());
+        let mut waiting = poll_manually(gate.barrier());
         assert!(!waiting.ready());
         gate.revoke();
         gate.open(LuEpoch(2));
@@ -518,14 +519,14 @@ mod tests {
         drop(waiting);
         gate.leave(inside);
         gate.leave(busy);
-        assert!(tokio_test_poll(gate.barrier()).take().expect("nothing is inside").is_some());
+        assert!(poll_manually(gate.barrier()).take().expect("nothing is in flight").is_some());
     }
 
     #[tokio::test]
-    async fn a_barrier_on_a_gate_that_shuts_is_none() {
+    async fn pending_barrier_fails_when_the_gate_is_revoked() {
         let gate = opened(1);
         let inside = gate.enter(0).unwrap();
-        let mut waiting = tokio_test_poll(gate.barrier());
+        let mut waiting = poll_manually(gate.barrier());
         assert!(!waiting.ready());
         gate.revoke();
         gate.leave(inside);
@@ -533,12 +534,12 @@ mod tests {
         assert_eq!(gate.enter(0).unwrap_err(), EnterError::Shut);
     }
 
-    /// Every interleaving of one entrant (count up, read the state, count down when refused) with one closer (change the state, read
-    /// the count): never both "entered" and "drained".
+    /// Models every interleaving of an entering thread (increment the count, read the state) with a closing thread
+    /// (change the state, read the count). The first must never enter while the second sees a drained gate.
     #[test]
-    fn every_interleaving_of_enter_and_drain() {
+    fn no_interleaving_enters_a_drained_gate() {
         for order in 0u32..16 {
-            // Two steps each; a set bit lets the entrant step next.
+            // Each thread has two steps. A set bit runs the entering thread next.
             let (mut count, mut open) = (0i32, true);
             let (mut entrant, mut closer) = (0, 0);
             let (mut entered, mut saw_empty) = (false, false);
@@ -563,7 +564,7 @@ mod tests {
     }
 
     #[test]
-    fn threads_never_are_inside_a_drained_gate() {
+    fn barrier_and_drain_complete_under_concurrent_entry() {
         use std::sync::Arc;
         use std::sync::atomic::AtomicBool;
         let gate = Arc::new(opened(1));
@@ -585,14 +586,14 @@ mod tests {
             .collect();
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         for epoch in 2..200 {
-            // The epoch is one in which somebody was inside.
+            // Wait until an operation has passed the gate in this epoch.
             let before = done.load(SeqCst);
             while done.load(SeqCst) == before {
                 std::thread::yield_now();
             }
             runtime.block_on(async {
                 let barrier = gate.barrier().await.unwrap();
-                // An entrant may have counted up and be about to be refused; nobody may be let in.
+                // The count may briefly include a thread that is about to be refused, so check admission instead.
                 assert!(gate.enter(0).is_err());
                 drop(barrier);
                 gate.shut();
@@ -609,7 +610,7 @@ mod tests {
     /// A future that is polled by hand.
     struct Polled<F: Future>(Option<std::pin::Pin<Box<F>>>, Option<F::Output>);
 
-    fn tokio_test_poll<F: Future>(future: F) -> Polled<F> {
+    fn poll_manually<F: Future>(future: F) -> Polled<F> {
         Polled(Some(Box::pin(future)), None)
     }
 

@@ -348,7 +348,7 @@ mod tests {
     const AT: Range = Range { offset: 0, len: 4 };
 
     #[test]
-    fn what_differs_is_not_written() {
+    fn compare_and_write_writes_nothing_on_miscompare() {
         let unit = unit();
         let caw = || BlockOp::CompareAndWrite(AT);
         assert_eq!(run(&unit, now(), caw(), b"\0\0\0\0abcd"), Ok(Bytes::new()));
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn bits_are_set_and_none_is_cleared() {
+    fn orwrite_sets_bits_and_clears_none() {
         let unit = unit();
         assert_eq!(run(&unit, now(), BlockOp::WriteAtomic(AT), &[1, 2, 4, 8]), Ok(Bytes::new()));
         assert_eq!(run(&unit, now(), BlockOp::OrWrite(AT), &[0x10, 2, 0, 7]), Ok(Bytes::new()));
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn what_came_too_long_ago_or_was_ended_changes_nothing() {
+    fn late_or_aborted_job_writes_nothing() {
         let unit = unit();
         let late = TaskStamp { last_heard: Instant::now() - Duration::from_secs(4), ..now() };
         let ended = TaskStamp { reset_generation: 1, ..now() };
@@ -382,21 +382,21 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_no_error_of_writing() {
+    fn failed_read_step_is_reported_as_a_read_error() {
         match read_failure(BackendError::Medium, 7) {
             Failure::Check(check) => {
                 assert_eq!((check.code, check.information), (Fault::UnrecoveredRead.code(), Some(7)));
             }
             other => panic!("{other:?}"),
         }
-        // What says that the unit is lost must stay visible to the gate.
+        // These errors must pass through unchanged, so that the gate sees a lost LU.
         for error in [BackendError::Lost, BackendError::Unknown, BackendError::Busy] {
             assert_eq!(read_failure(error, 7), Failure::Backend(error));
         }
     }
 
     #[test]
-    fn a_unit_that_is_gone_is_lost() {
+    fn job_fails_as_lost_without_a_backend() {
         let unit = unit();
         drop(unit.retire_backend());
         let lost = Err(Failure::Backend(BackendError::Lost));

@@ -388,14 +388,14 @@ mod tests {
     }
 
     #[test]
-    fn every_bound_holds_and_everything_comes_back() {
+    fn memory_limits_are_enforced_and_charges_released() {
         let daemon = DataMemory::new(160);
         let (a, b) = (share(&daemon, 100, POOL), share(&daemon, 100, POOL));
         let first = a.try_charge(90).unwrap();
         assert!(a.try_charge(11).is_none(), "the connection's bound");
         assert!(b.try_charge(61).is_none(), "the daemon's bound");
         assert!(a.try_charge(usize::MAX).is_none(), "no overflow");
-        assert!(b.try_charge_deferrable(31).is_none(), "what can wait leaves a quarter");
+        assert!(b.try_charge_deferrable(31).is_none(), "deferrable charges leave a quarter free");
         let second = b.try_charge(50).unwrap();
         assert!(a.is_tight() && a.is_scarce());
         let data = first.attach(Bytes::from_static(b"abc"));
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reserve_is_for_one_at_a_time_of_a_pool() {
+    fn memory_reserve_has_one_user_per_pool() {
         let daemon = DataMemory::new(200);
         let (a, b) = (share(&daemon, 100, POOL), share(&daemon, 100, POOL));
         let (held, _b) = (a.try_charge(75).unwrap(), b.try_charge(75).unwrap());
@@ -422,9 +422,9 @@ mod tests {
         assert_eq!(daemon.used(), 75);
     }
 
-    /// Each takes all it gets, and gives nothing back.
+    /// Each hung pool takes as much memory as it can, and never frees it.
     #[test]
-    fn pools_that_hang_leave_something_for_the_next_one() {
+    fn hung_pools_leave_memory_for_other_pools() {
         const LIMIT: usize = 1 << 30;
         const PIECE: usize = 4096;
         let daemon = DataMemory::new(LIMIT);
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn what_hangs_takes_nothing_from_the_other_disks_of_its_host() {
+    fn hung_pool_does_not_starve_other_pools_of_the_connection() {
         let daemon = DataMemory::new(1000);
         let host = ConnectionMemory::new(daemon, 100);
         assert!(!host.is_tight() && !host.uses_several_pools());
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_answered_is_set_aside_once() {
+    fn memory_set_aside_for_hung_io_is_bounded() {
         let daemon = DataMemory::new(1000);
         let share = share(&daemon, 100, POOL);
         let mut first = share.try_reserve(100).unwrap();
@@ -462,7 +462,7 @@ mod tests {
         assert!(share.try_charge_unresponsive(26).is_none(), "a quarter");
         let mut second = share.try_charge_unresponsive(25).unwrap();
         second.set_aside();
-        assert!(share.try_charge(76).is_none(), "no more than the share once more");
+        assert!(share.try_charge(76).is_none(), "at most one extra share is set aside");
         drop(share.try_reserve(1).expect("the reserve is back"));
         let many = (0..5).map(|_| self::share(&daemon, 100, POOL).try_charge(75).unwrap());
         let many: Vec<_> = many.collect();
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_is_woken() {
+    async fn freeing_memory_wakes_a_waiter() {
         let daemon = DataMemory::new(20);
         let host = ConnectionMemory::new(daemon.clone(), 10);
         let held = host.of(POOL).try_charge(10).unwrap();

@@ -213,28 +213,28 @@ mod tests {
     const S: u64 = 1000 * MS;
 
     #[test]
-    fn one_after_the_other_at_the_rate() {
+    fn commands_are_spaced_at_the_configured_rate() {
         let bucket = Bucket::new(100, Duration::ZERO);
-        let turns: Vec<_> = (0..4).map(|_| bucket.charge(1, 5 * S, S).unwrap() - 5 * S).collect();
-        assert_eq!(turns, [0, 10 * MS, 20 * MS, 30 * MS]);
-        // Nothing is saved up while nothing comes.
-        let turns: Vec<_> = (0..3).map(|_| bucket.charge(1, 60 * S, S).unwrap() - 60 * S).collect();
-        assert_eq!(turns, [0, 10 * MS, 20 * MS]);
+        let delays: Vec<_> = (0..4).map(|_| bucket.charge(1, 5 * S, S).unwrap() - 5 * S).collect();
+        assert_eq!(delays, [0, 10 * MS, 20 * MS, 30 * MS]);
+        // Without a burst allowance, idle time earns no credit.
+        let delays: Vec<_> = (0..3).map(|_| bucket.charge(1, 60 * S, S).unwrap() - 60 * S).collect();
+        assert_eq!(delays, [0, 10 * MS, 20 * MS]);
     }
 
     #[test]
-    fn who_would_be_held_for_too_long_pays_nothing() {
+    fn command_over_the_maximum_delay_is_not_charged() {
         let bucket = Bucket::new(10, Duration::ZERO);
         assert_eq!((0..100).filter(|_| bucket.charge(1, 0, S).is_some()).count(), 11, "now, and each 100 ms");
         assert_eq!(bucket.charge(1, 100 * MS, S), Some(1100 * MS));
-        // Somebody goes without having begun.
+        // A command that is cancelled before it starts gets a refund.
         assert_eq!(bucket.charge(1, 100 * MS, S), None);
         bucket.refund(1);
         assert_eq!(bucket.charge(1, 100 * MS, S), Some(1100 * MS));
     }
 
     #[test]
-    fn a_large_one_begins_and_the_next_ones_pay_for_it() {
+    fn large_command_starts_at_once_and_delays_later_ones() {
         let bucket = Bucket::new(100, Duration::ZERO);
         assert_eq!(bucket.charge(250, 0, S), Some(0));
         assert_eq!(bucket.charge(1, 0, S), None);
@@ -242,18 +242,18 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_is_what_was_left_before() {
+    fn idle_time_earns_burst_credit_up_to_the_limit() {
         let bucket = Bucket::new(100, Duration::from_secs(3));
         let at_once =
             |now| (0..).take_while(|_| bucket.charge(1, now, S).unwrap() == now).take(100_000).count();
         assert_eq!(at_once(10 * S), 301);
-        // The one that was told to wait has paid.
+        // The first delayed command of the previous burst was charged too.
         assert_eq!(at_once(11 * S), 99);
         assert_eq!(at_once(100 * S), 301);
     }
 
     #[test]
-    fn all_limits_hold_and_none_is_paid_in_vain() {
+    fn command_rejected_by_one_limit_is_not_charged_to_others() {
         let limits = |iops, bandwidth| Limits {
             iops: NonZeroU64::new(iops),
             bandwidth: NonZeroU64::new(bandwidth),
@@ -266,13 +266,15 @@ mod tests {
             (0..50).filter(|_| matches!(admit(both(), 4096, now, DELAY_MAX), Admission::Begins(_))).count();
         assert_eq!(begun, 11, "the slack is less than one operation");
         assert_eq!(admit(both(), 4096, now, DELAY_MAX), Admission::Full(now + DELAY_MAX));
-        // 11 times 4 KiB are paid for, not 50 times: within the slack, and so others begin at once.
+        // Only the 11 admitted commands were charged to the LU. That is within the slack, so the next one starts at
+        // once.
         assert_eq!(admit(&unit, 1, now, DELAY_MAX), Admission::Begins(now));
         assert!(Throttle::new(limits(0, 0)).is_none());
     }
 
-    /// Hosts with `depth` commands under way, each of 0.1 ms, for 20 s; whoever waits is woken late.
-    fn begun_in_20_s(rate: u64, depth: usize, late: u64) -> u64 {
+    /// Returns how many commands of 0.1 ms start in 20 s at queue depth `depth`, if timers fire `late` nanoseconds
+    /// late.
+    fn commands_started_in_20_s(rate: u64, depth: usize, late: u64) -> u64 {
         let bucket = Bucket::new(rate, SLACK);
         let (mut free, mut begun) = (vec![S; depth], 0);
         loop {
@@ -292,12 +294,12 @@ mod tests {
     }
 
     #[test]
-    fn late_timers_cost_nothing() {
+    fn late_timers_do_not_reduce_throughput() {
         for (rate, depth) in
             [(10, 32), (100, 1), (1000, 1), (1000, 32), (5000, 1), (20_000, 32), (100_000, 32)]
         {
             for late in [0, MS, 20 * MS] {
-                let (begun, wanted) = (begun_in_20_s(rate, depth, late), 20 * rate);
+                let (begun, wanted) = (commands_started_in_20_s(rate, depth, late), 20 * rate);
                 assert!(
                     begun.abs_diff(wanted) <= wanted / 50 + 1,
                     "{begun} of {wanted}: {depth} deep, {late} ns late"
@@ -307,10 +309,10 @@ mod tests {
     }
 
     proptest! {
-        /// Whoever comes when, and whatever it takes: in no time more begins than the rate and the burst allow, beside one that is larger;
-        /// and turns come in the order of their commands.
+        /// For any arrival times and sizes, no interval admits more than the rate and burst allow, except for its last
+        /// command. Commands start in arrival order.
         #[test]
-        fn the_rate_holds(
+        fn rate_and_burst_are_never_exceeded(
             rate in 10u64..5000,
             burst_ms in 0u64..3000,
             commands in proptest::collection::vec((0u64..50 * MS, 1u64..100), 1..300),
@@ -328,7 +330,7 @@ mod tests {
             for from in 0..begun.len() {
                 let mut sum = 0;
                 for (at, amount) in &begun[from..] {
-                    // The last one does not count: it is paid for afterwards.
+                    // Exclude the last command, whose cost delays only later ones.
                     let allowed = u128::from(rate) * u128::from(at - begun[from].0 + burst_ms * MS) / SECOND;
                     prop_assert!(sum <= allowed + 1, "{sum} of {allowed}");
                     sum += u128::from(*amount);

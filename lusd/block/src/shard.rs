@@ -348,7 +348,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shard_that_stood_still_is_found_by_whoever_runs_first() {
+    fn heartbeat_counts_gaps_longer_than_the_stall_bound() {
         let service = BlockService::without_front_end(1);
         let shard = Shard::new(0, service, CompletionQueue::new().unwrap());
         let begun = Instant::now();

@@ -93,30 +93,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_of_all_shards_counts_until_each_has_its_answers() {
-        let answers = SlowOpState::new(LuId(uuid::Uuid::from_u128(7)), "rbd/a".to_owned(), 2);
+    fn unresponsive_since_is_the_oldest_time_of_all_shards() {
+        let slow_ops = SlowOpState::new(LuId(uuid::Uuid::from_u128(7)), "rbd/a".to_owned(), 2);
         let begun = Instant::now();
         let later = begun + Duration::from_secs(1);
-        assert_eq!((answers.is_unresponsive(), answers.unresponsive_since()), (false, None));
-        assert_eq!(answers.record_scan(1, Some(later)), Some(later));
-        assert_eq!(answers.record_scan(0, Some(begun)), Some(begun));
-        assert!(answers.is_unresponsive());
-        assert_eq!(answers.record_scan(0, None), Some(later));
-        assert_eq!(answers.record_scan(1, None), None);
-        assert!(!answers.is_unresponsive());
+        assert_eq!((slow_ops.is_unresponsive(), slow_ops.unresponsive_since()), (false, None));
+        assert_eq!(slow_ops.record_scan(1, Some(later)), Some(later));
+        assert_eq!(slow_ops.record_scan(0, Some(begun)), Some(begun));
+        assert!(slow_ops.is_unresponsive());
+        assert_eq!(slow_ops.record_scan(0, None), Some(later));
+        assert_eq!(slow_ops.record_scan(1, None), None);
+        assert!(!slow_ops.is_unresponsive());
     }
 
     #[test]
-    fn a_busy_disk_is_not_silent_as_long_as_others_end_after_the_same_time() {
-        let answers = SlowOpState::new(LuId(uuid::Uuid::from_u128(7)), "rbd/a".to_owned(), 1);
+    fn operation_is_not_overdue_while_equally_slow_ones_complete() {
+        let slow_ops = SlowOpState::new(LuId(uuid::Uuid::from_u128(7)), "rbd/a".to_owned(), 1);
         let begun = Instant::now();
         let at = |seconds| begun + Duration::from_secs(seconds);
-        assert_eq!((answers.is_overdue(begun, at(2)), answers.is_overdue(begun, at(3))), (false, true));
-        answers.record_slow_completion(begun, at(4));
-        answers.record_slow_completion(at(3), at(5));
-        assert_eq!((answers.is_overdue(begun, at(7)), answers.is_overdue(at(1), at(7))), (false, false));
-        assert!(answers.is_overdue(begun, at(8)), "nothing has ended for so long");
-        answers.record_slow_completion(at(8), at(9));
-        assert_eq!((answers.is_overdue(at(7), at(9)), answers.is_overdue(at(6), at(9))), (false, true));
+        assert_eq!((slow_ops.is_overdue(begun, at(2)), slow_ops.is_overdue(begun, at(3))), (false, true));
+        slow_ops.record_slow_completion(begun, at(4));
+        slow_ops.record_slow_completion(at(3), at(5));
+        assert_eq!((slow_ops.is_overdue(begun, at(7)), slow_ops.is_overdue(at(1), at(7))), (false, false));
+        assert!(slow_ops.is_overdue(begun, at(8)), "no operation has completed recently");
+        slow_ops.record_slow_completion(at(8), at(9));
+        assert_eq!((slow_ops.is_overdue(at(7), at(9)), slow_ops.is_overdue(at(6), at(9))), (false, true));
     }
 }

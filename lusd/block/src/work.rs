@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_medium_verification_goes_step_by_step() {
+    fn medium_verification_reads_in_chunks() {
         let range = Range { offset: 4096, len: 2 * VERIFY_STEP + 512 };
         let (parts, difference) = steps(Work { op: BlockOp::VerifyMedium(range), data: Bytes::new() }, b"");
         assert_eq!((parts.len(), difference), (3, None));
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_there_is_given_back() {
+    fn unmap_deallocates_only_mapped_extents() {
         const MIB: u64 = 1 << 20;
         let range = |offset, len| Range { offset, len };
         let zeroes = |parts: &[Primitive]| -> Vec<(u64, u64)> {
@@ -264,15 +264,15 @@ mod tests {
             parts.iter().filter_map(zero).collect()
         };
         let unmap = |ranges: &[Range]| Work { op: BlockOp::Unmap(ranges.into()), data: Bytes::new() };
-        let there = Mapped::write([(0, 4 * MIB), (8 * MIB, 4 * MIB)]);
-        let (parts, _) = steps(unmap(&[range(MIB, 9 * MIB)]), &there);
+        let mapped = Mapped::write([(0, 4 * MIB), (8 * MIB, 4 * MIB)]);
+        let (parts, _) = steps(unmap(&[range(MIB, 9 * MIB)]), &mapped);
         assert_eq!(zeroes(&parts), [(MIB, 3 * MIB), (8 * MIB, 2 * MIB)], "{parts:?}");
-        let (parts, _) = steps(unmap(&[range(20 * MIB, MIB), range(512, 512), range(9 * MIB, MIB)]), &there);
+        let (parts, _) = steps(unmap(&[range(20 * MIB, MIB), range(512, 512), range(9 * MIB, MIB)]), &mapped);
         assert_eq!(zeroes(&parts), [(512, 512), (9 * MIB, MIB)], "{parts:?}");
         let op = BlockOp::WriteZeroes { range: range(4 * MIB, MIB), may_unmap: true };
-        let (parts, _) = steps(Work { op, data: Bytes::new() }, &there);
+        let (parts, _) = steps(Work { op, data: Bytes::new() }, &mapped);
         assert!(zeroes(&parts).is_empty() && parts.len() == 1, "{parts:?}");
-        assert!(steps(unmap(&[]), &there).0.is_empty());
+        assert!(steps(unmap(&[]), &mapped).0.is_empty());
     }
 
     #[test]
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn one_block_is_compared_with_each() {
+    fn single_block_comparand_is_compared_with_every_block() {
         let op = BlockOp::Compare { range: Range { offset: 0, len: 6 }, comparand: Comparand::OneBlock };
         let work = || Work { op: op.clone(), data: Bytes::from_static(b"ab") };
         assert_eq!(steps(work(), b"ababab").1, None);

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forms() {
+    fn valid_addresses_parse_and_round_trip() {
         for (text, shown) in [
             ("127.0.0.1:0/123", "127.0.0.1:0/123"),
             ("v1:127.0.0.1:0/1453112381", "127.0.0.1:0/1453112381"),
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense() {
+    fn malformed_addresses_are_rejected() {
         for text in [
             "",
             "-",

@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_of_the_monitors() {
+    fn blocklist_reply_is_parsed() {
         let json = br#"[{"addr":"127.0.0.1:0/1","until":"2026-11-21T03:07:10.079378+0000"},
             {"addr":"127.0.0.1:0/2","until":"2036-11-21T03:07:10.079378+0200"}][{"range":"10.0.0.0/8","until":""}]"#;
         let entry =
@@ -83,6 +83,6 @@ mod tests {
         for bad in [&b"{}"[..], b"x", br#"[{"addr":"a","until":"soon"}]"#, br#"[{"addr":"a"}]"#] {
             assert_eq!(parse_blocklist(bad), None);
         }
-        assert_eq!(parse_blocklist(&vec![b' '; REPLY_MAX_BYTES + 1]), None, "it is not read at all");
+        assert_eq!(parse_blocklist(&vec![b' '; REPLY_MAX_BYTES + 1]), None, "an oversized reply");
     }
 }

@@ -571,7 +571,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dictionaries() {
+    fn dictionaries_are_encoded_with_nul_separators() {
         assert_eq!(dict(&[]).unwrap(), b"\0\0");
         assert_eq!(dict(&[("a", "b"), ("c", "")]).unwrap(), b"a\0b\0c\0\0\0\0");
         for bad in [("", "x"), ("a\0", "x"), ("a", "x\0y")] {
@@ -580,7 +580,7 @@ mod tests {
     }
 
     #[test]
-    fn lists() {
+    fn nul_separated_lists_are_decoded() {
         assert_eq!(nul_separated(b"rbd\0.lus\0\0junk").collect::<Vec<_>>(), ["rbd", ".lus"]);
         assert_eq!(nul_separated(b"").count(), 0);
         assert_eq!(text(b"abc\0def"), Some("abc".into()));

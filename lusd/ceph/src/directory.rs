@@ -336,7 +336,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_of_every_length() {
+    fn trash_entry_is_decoded_unless_truncated() {
         let raw = b"\x02\x01\x1c\0\0\0\x03\x02\0\0\0a1rest";
         assert_eq!(
             decode_trash_entry(raw),

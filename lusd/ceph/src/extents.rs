@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn extents_are_data() {
+    fn extents_round_trip_through_their_encoding() {
         let extents = [(0, 4), (1 << 40, u64::MAX)];
         let data = Mapped::write(extents);
         assert_eq!(Mapped::read(&data).collect::<Vec<_>>(), extents);
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn looks_are_counted() {
+    fn concurrent_extent_queries_are_limited() {
         let queries = Arc::new(AtomicU32::new(QUERIES_MAX - 1));
         let last = QueryGuard::begin(&queries).unwrap();
         assert!(QueryGuard::begin(&queries).is_none());
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_are_one_and_holes_are_none() {
+    fn adjacent_extents_are_merged_and_holes_skipped() {
         let mut found = ExtentList::default();
         for (offset, len, exists) in [(0, 4, 1), (4, 4, 1), (8, 4, 0), (12, 4, 1), (20, 4, 1)] {
             assert_eq!(on_extent(offset, len, exists, (&raw mut found).cast()), 0);

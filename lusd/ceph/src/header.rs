@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn parent_links_of_both_versions() {
+    fn parent_links_of_both_versions_are_decoded() {
         let (pool, snapshot, overlap) = (7i64.to_le_bytes(), 4u64.to_le_bytes(), 4096u64.to_le_bytes());
         let link = |namespace: &str, used_by_head| ParentLink {
             pool_id: 7,
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_entries() {
+    fn snapshot_entry_is_decoded_unless_truncated() {
         let entry = |kind: u32, overlap: &[u8]| {
             let namespace = versioned(1, &[&kind.to_le_bytes(), b"more"]);
             versioned(8, &[&[0; 8], &sized(b"monday"), &[0; 17], &namespace, &[0; 12], overlap])

@@ -222,7 +222,7 @@ impl Pool {
 mod tests {
     use super::*;
 
-    /// Of an image with two snapshots, as Ceph 16.2 writes it.
+    /// The migration header of an image with two snapshots, as Ceph 16.2 writes it.
     fn encoded(kind: u8, state: u8) -> Vec<u8> {
         let mut body = vec![kind];
         body.extend(7i64.to_le_bytes());
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn both_ends_know_the_other_one() {
+    fn migration_header_is_decoded_for_source_and_destination() {
         for (kind, is_destination) in [(1, false), (2, true)] {
             let found = Migration::decode(&encoded(kind, 3)).unwrap();
             assert_eq!(

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn who_and_where() {
+    fn identity_and_config_arguments_are_consumed() {
         let (o, rest) = take(&[
             "-c",
             "/x/ceph.conf",
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left() {
+    fn incomplete_options_and_arguments_after_double_dash_are_kept() {
         assert_eq!(take(&["--id"]).1, ["--id"]);
         let (o, rest) = take(&["a=b", "--", "--id", "x"]);
         assert_eq!(rest, ["a=b", "--", "--id", "x"]);

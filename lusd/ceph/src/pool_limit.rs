@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn a_pool_that_hangs_leaves_threads_for_others() {
-        const HANGS: i64 = -7;
+        const HUNG_POOL: i64 = -7;
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .max_blocking_threads(CALLS_PER_POOL + 1)
@@ -88,19 +88,19 @@ mod tests {
         let calls: Vec<_> = (0..2 * CALLS_PER_POOL)
             .map(|_| {
                 let hung = hung.clone();
-                // Each waits until the sender is gone.
+                // Each call blocks until the sender is dropped.
                 let wait = move || {
                     let _ = hung.lock().recv();
                     Ok(())
                 };
-                runtime.spawn(blocking_in(HANGS, "hang", wait))
+                runtime.spawn(blocking_in(HUNG_POOL, "hang", wait))
             })
             .collect();
         runtime.block_on(async {
             tokio::time::sleep(Duration::from_millis(50)).await;
-            let other = blocking_in(HANGS - 1, "answer", || Ok(7));
+            let other = blocking_in(HUNG_POOL - 1, "answer", || Ok(7));
             let answer = tokio::time::timeout(Duration::from_secs(60), other).await;
-            assert_eq!(answer.expect("it has a thread").unwrap(), 7);
+            assert_eq!(answer.expect("a thread is free").unwrap(), 7);
             drop(release);
             for call in calls {
                 call.await.unwrap().unwrap();

@@ -65,12 +65,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_monitors_say_is_read() {
+    fn pool_usage_is_parsed_and_capped_by_quotas() {
         let json = br#"{"stats":{"num_osds":1},"pools":[
             {"name":"rbd","id":1,"stats":{"stored":41943112,"objects":15,"max_avail":15974595584,"quota_objects":0,"quota_bytes":104857600}},
             {"name":"over","id":7,"stats":{"stored":30,"max_avail":100,"quota_bytes":20}},
             {"name":"counted","id":8,"stats":{"stored":30,"max_avail":100,"objects":5,"quota_objects":5}},
-            {"name":"roomy","id":9,"stats":{"stored":30,"max_avail":100,"quota_bytes":1000}},
+            {"name":"unlimited","id":9,"stats":{"stored":30,"max_avail":100,"quota_bytes":1000}},
             {"name":".lus","id":2,"stats":{"stored":0,"max_avail":15974595584,"quota_bytes":0}}]}"#;
         let usage = parse(json).unwrap();
         let of = |pool| usage.get(&pool).map(|pool: &PoolUsage| (pool.stored_bytes, pool.available_bytes));

@@ -488,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn reply() {
+    fn notify_reply_is_decoded() {
         let reply = NotifyReply::decode(&encoded()).unwrap();
         assert_eq!(reply.acks.len(), 2);
         assert_eq!(reply.acks[0].watcher, WatcherId { client: 4711, cookie: 94 });
@@ -498,12 +498,12 @@ mod tests {
     }
 
     #[test]
-    fn truncated_reply() {
+    fn truncated_notify_reply_is_rejected() {
         let bytes = encoded();
         for len in 0..bytes.len() {
             assert_eq!(NotifyReply::decode(&bytes[..len]), None, "{len}");
         }
-        // A count that promises more than there is must not allocate for it.
+        // A count that exceeds the data must not cause an allocation of that size.
         assert_eq!(NotifyReply::decode(&u32::MAX.to_le_bytes()), None);
     }
 }

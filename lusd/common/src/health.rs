@@ -143,11 +143,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn troubles_last_until_they_are_settled() {
+    fn health_checks_stay_raised_until_cleared() {
         let health_checks = HealthChecks::default();
         let pool = HealthSubject::Named("slow".into());
         assert!(health_checks.raise(Code::DaemonLog, HealthSubject::Daemon, "its disk is full"));
-        assert!(!health_checks.raise(Code::DaemonLog, HealthSubject::Daemon, "its disk is full"), "no news");
+        assert!(
+            !health_checks.raise(Code::DaemonLog, HealthSubject::Daemon, "its disk is full"),
+            "unchanged"
+        );
         assert!(health_checks.raise(Code::LuSilent, pool.clone(), "since a while"));
         let since = health_checks.report().troubles[1].since;
         assert!(health_checks.raise(Code::DaemonLog, HealthSubject::Daemon, "its folder is gone"));
@@ -156,7 +159,7 @@ mod tests {
             report.troubles.iter().map(|one| one.text.as_str()).collect::<Vec<_>>(),
             ["since a while", "its folder is gone"]
         );
-        assert_eq!(report.troubles[1].since, since, "it is the same trouble");
+        assert_eq!(report.troubles[1].since, since, "a new text keeps the start time");
         assert!(
             health_checks.clear(Code::DaemonLog, &HealthSubject::Daemon)
                 && !health_checks.clear(Code::DaemonLog, &HealthSubject::Daemon)
@@ -173,20 +176,20 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_nobody_settles_is_over_after_its_time() {
+    async fn expiring_check_clears_unless_raised_again() {
         let health_checks = HealthChecks::default();
-        let told = || health_checks.report().troubles.len();
+        let reported = || health_checks.report().troubles.len();
         let full = || health_checks.raise_full("192.0.2.1:3260", "too many open files");
         full();
         tokio::time::advance(FULL_EXPIRY / 2).await;
         full();
         tokio::time::advance(FULL_EXPIRY - Duration::from_secs(1)).await;
-        assert_eq!(told(), 1, "it was said again");
+        assert_eq!(reported(), 1, "raising it again extends the expiry");
         tokio::time::advance(Duration::from_secs(1)).await;
-        assert_eq!(told(), 0);
+        assert_eq!(reported(), 0);
         health_checks.raise(Code::DaemonLog, HealthSubject::Daemon, "its disk is full");
         tokio::time::advance(FULL_EXPIRY * 2).await;
-        assert_eq!(told(), 1);
+        assert_eq!(reported(), 1);
     }
 
     #[tokio::test(start_paused = true)]

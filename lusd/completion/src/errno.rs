@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_signs() {
+    fn errno_accepts_either_sign_and_has_a_name() {
         assert_eq!(Errno::from_raw(-108), Errno::ESHUTDOWN);
         assert_eq!(Errno::from_raw(108), Errno::ESHUTDOWN);
         assert_eq!(Errno::from_raw(0), Errno::EIO);
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn results() {
+    fn negative_return_values_become_errors() {
         assert_eq!(checked(0), Ok(0));
         assert_eq!(checked(36), Ok(36));
         assert_eq!(checked(-2), Err(Errno::ENOENT));

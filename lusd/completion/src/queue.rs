@@ -334,7 +334,7 @@ pub(crate) mod tests {
 
     pub(crate) const THREADS: u64 = 4;
 
-    /// A queue, and operations without librbd behind them.
+    /// A completion queue with fake operations that do not use librbd.
     #[derive(Clone)]
     pub(crate) struct Fixture {
         pub(crate) queue: Arc<CompletionQueue>,
@@ -346,7 +346,7 @@ pub(crate) mod tests {
             Fixture { queue: CompletionQueue::new().unwrap(), image: Arc::new(()) }
         }
 
-        /// An operation that completes at once.
+        /// Creates an operation and completes it immediately.
         pub(crate) fn complete(&self, token: u64, result: isize) {
             // SAFETY: a fresh operation, finished once.
             unsafe { finish(op(&self.queue, &self.image, token), result) };
@@ -370,7 +370,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn oldest_first_and_results() {
+    fn completions_drain_in_order_with_their_results() {
         let (queue, image) = (CompletionQueue::new().unwrap(), Arc::new(()));
         for (token, result) in [(1, 0), (2, -108), (3, 7)] {
             // SAFETY: a fresh operation.
@@ -383,7 +383,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_librbd_has_no_part_in() {
+    fn operations_can_complete_without_librbd() {
         let queue = CompletionQueue::new().unwrap();
         queue.complete(1, Ok(()));
         queue.complete(2, Err(Errno::ESHUTDOWN));
@@ -391,7 +391,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn one_wake_for_many() {
+    fn several_completions_cause_one_wakeup() {
         let (queue, image) = (CompletionQueue::new().unwrap(), Arc::new(()));
         // SAFETY: fresh operations, here and below.
         unsafe { finish(op(&queue, &image, 1), 0) };
@@ -399,7 +399,7 @@ pub(crate) mod tests {
         assert!(!queue.prepare_sleep(), "not empty");
         assert_eq!(drained(&queue).len(), 1);
         assert!(queue.prepare_sleep());
-        assert!(queue.prepare_sleep(), "twice is the same");
+        assert!(queue.prepare_sleep(), "idempotent");
         assert!(!readable(&queue, 0));
         for token in 0..3 {
             // SAFETY: as above.
@@ -410,7 +410,7 @@ pub(crate) mod tests {
         rustix::io::read(queue.as_fd(), &mut count).unwrap();
         assert_eq!(u64::from_ne_bytes(count), 1, "one event for three");
         assert_eq!(drained(&queue).len(), 3);
-        queue.clear_wakeup(); // nothing to take back: must not block
+        queue.clear_wakeup(); // no wakeup is pending: must not block
         assert!(queue.prepare_sleep());
         assert_eq!(drained(&queue), []); // woken by something else: awake again
         // SAFETY: as above.
@@ -419,13 +419,13 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn read_lengths() {
+    fn read_result_sets_the_buffer_length() {
         let (queue, image) = (CompletionQueue::new().unwrap(), Arc::new(()));
         let results = [(5isize, Ok(5), 7), (0, Ok(0), 2), (-5, Err(Errno::EIO), 2), (9, Err(Errno::EIO), 2)];
         for (result, expected, len) in results {
             let mut buf = BytesMut::with_capacity(16);
             buf.extend_from_slice(b"ab");
-            // As librbd would, before it reports the bytes as read.
+            // Fill the buffer, as librbd does before it completes a read.
             buf.spare_capacity_mut()[..8].fill(std::mem::MaybeUninit::new(b'x'));
             let op = Box::into_raw(Op::new(&queue, 1, Some(image.clone()), OpBuffers::Read(buf), 8));
             // SAFETY: a fresh operation.
@@ -439,7 +439,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn undrained_operations_go_with_the_queue() {
+    fn undrained_operations_are_freed_with_the_queue() {
         let (queue, image) = (CompletionQueue::new().unwrap(), Arc::new(()));
         let first = op(&queue, &image, 1);
         let second = op(&queue, &image, 2);
@@ -454,7 +454,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn panic_in_drain_loses_no_memory() {
+    fn panic_in_drain_leaks_no_operations() {
         let (queue, image) = (CompletionQueue::new().unwrap(), Arc::new(()));
         for token in 0..3 {
             // SAFETY: fresh operations.
@@ -466,9 +466,10 @@ pub(crate) mod tests {
         assert_eq!(Arc::strong_count(&image), 1);
     }
 
-    /// Four threads push, one sleeps and drains, with a plain poll: every operation arrives exactly once, no wake is lost.
+    /// Four threads push while one sleeps in `poll` and drains. Every operation arrives exactly once, and no wakeup is
+    /// lost.
     #[test]
-    fn many_threads() {
+    fn concurrent_completions_arrive_once_and_in_order() {
         const EACH: u64 = 50_000;
         let (queue, image) = (CompletionQueue::new().unwrap(), Arc::new(()));
         let in_flight = Arc::new(AtomicUsize::new(0));

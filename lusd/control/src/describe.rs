@@ -151,7 +151,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_hosts_see() {
+    fn logical_unit_reflects_the_map_and_image_geometry() {
         let lu = lu();
         let unit = logical_unit(&lu, Geometry::of_map(&lu), 20, AccessState::Standby).unwrap();
         assert_eq!((unit.capacity_bytes(), unit.blocks(), unit.is_thin()), (10 << 20, 20480, false));
@@ -165,7 +165,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_limited_image_takes_less_at_once() {
+    fn rate_limited_image_has_lower_unmap_and_write_same_limits() {
         let of = |rate_limit| Geometry { rate_limit, ..UNKNOWN_GEOMETRY }.limits();
         let usual = Limits::default();
         assert_eq!(of(None), usual);
@@ -177,7 +177,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn physical_blocks_are_as_large_as_asked_for() {
+    fn physical_block_exponent_matches_the_configured_size() {
         for (block_size, bytes, exponent) in [
             (BlockSize::B512, 512, 0),
             (BlockSize::B512, 65536, 7),
@@ -192,7 +192,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused() {
+    fn overlong_vendor_is_rejected() {
         let lu = Lu { vendor: "LONGER THAN 8".to_owned(), ..lu() };
         assert!(matches!(identity(&lu), Err(IdentityError::TooLong { .. })));
     }

@@ -72,34 +72,34 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_unit_with_errors_is_told_of_until_they_end() {
+    async fn medium_errors_are_reported_until_they_stop() {
         let id = LuId(uuid::Uuid::from_u128(1));
         let config = LogicalUnitConfig::new(Identity::new([1; 16]), 1 << 30);
         let scsi = LogicalUnit::new(config, AccessState::Serving).unwrap();
         let units = HashMap::from([(id, Unit::new(id, "rbd/a".to_owned(), scsi, 1))]);
-        let (mut failing, health_checks) = (MediumErrorMonitor::default(), HealthChecks::default());
-        let mut told = || {
-            failing.scan(&units, &health_checks);
+        let (mut monitor, health_checks) = (MediumErrorMonitor::default(), HealthChecks::default());
+        let mut reported = || {
+            monitor.scan(&units, &health_checks);
             health_checks.report().troubles.into_iter().map(|trouble| trouble.text).collect::<String>()
         };
         units[&id].errors.record(SenseKey::IllegalRequest);
-        assert_eq!(told(), "", "that is the host's fault");
+        assert_eq!(reported(), "", "that is the host's fault");
         units[&id].errors.record(SenseKey::MediumError);
-        assert!(told().starts_with("RADOS cannot read"), "{}", told());
+        assert!(reported().starts_with("RADOS cannot read"), "{}", reported());
         tokio::time::advance(CLEAR_AFTER).await;
-        assert_eq!(told(), "");
+        assert_eq!(reported(), "");
         units[&id].scsi.set_operation(Operation::FormatFailed);
-        assert!(told().contains("sg_format"), "{}", told());
+        assert!(reported().contains("sg_format"), "{}", reported());
         tokio::time::advance(CLEAR_AFTER).await;
-        assert!(told().contains("sg_format"), "it lasts as long as that state: {}", told());
+        assert!(reported().contains("sg_format"), "it lasts as long as that state: {}", reported());
         units[&id].errors.record(SenseKey::MediumError);
         units[&id].scsi.set_operation(Operation::None);
-        assert_eq!(told(), "", "it was erased");
+        assert_eq!(reported(), "", "it was erased");
         units[&id].errors.record(SenseKey::MediumError);
-        assert!(told().starts_with("RADOS cannot read"), "{}", told());
+        assert!(reported().starts_with("RADOS cannot read"), "{}", reported());
         units[&id].scsi.set_operation(Operation::SanitizeFailed { may_exit: true });
-        assert!(told().contains("sg_sanitize"), "{}", told());
+        assert!(reported().contains("sg_sanitize"), "{}", reported());
         units[&id].scsi.set_access(AccessState::Standby);
-        assert_eq!(told(), "", "another daemon serves it");
+        assert_eq!(reported(), "", "another daemon serves it");
     }
 }

@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_portal_on_all_addresses_becomes_those_that_others_reach() {
+    fn wildcard_portal_expands_to_reachable_addresses() {
         let all = addresses(&[
             ("lo", "127.0.0.1"),
             ("eth0", "10.0.0.1"),
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_of_ceph_are_left_to_ceph_where_there_are_others() {
+    fn ceph_networks_are_avoided_if_the_node_has_others() {
         let all = addresses(&[("eth0", "10.0.0.1"), ("eth1", "10.1.0.1"), ("eth2", "10.2.0.1")]);
         let mut finder = finder(&["0.0.0.0:3260"]);
         finder.cluster_networks = Network::parse_list("10.2.0.0/16, 2001:db8::/32");
@@ -340,15 +340,15 @@ mod tests {
         let found = finder.choose(&all);
         assert_eq!(shown(&found.portals), ["10.0.0.1:3260", "10.1.0.1:3260"]);
         assert_eq!((shown(&found.ceph_only), found.warning), (vec!["10.1.0.1:3260".to_owned()], None));
-        // One network for everything.
+        // A node with a single network announces it, even if Ceph uses it.
         for only in 1..3 {
             let found = finder.choose(&all[only..=only]);
             assert_eq!((found.portals.len(), found.ceph_only, found.warning), (1, vec![], None));
         }
-        // Who is to know which of these hosts reach?
+        // If Ceph's address is unknown, the hosts' network is ambiguous, which causes a warning.
         finder.ceph = None;
-        let doubt = finder.choose(&all).warning.unwrap();
-        assert!(doubt.contains("10.0.0.1 (eth0), 10.1.0.1 (eth1). Set lus_portal_announce"), "{doubt}");
+        let message = finder.choose(&all).warning.unwrap();
+        assert!(message.contains("10.0.0.1 (eth0), 10.1.0.1 (eth1). Set lus_portal_announce"), "{message}");
     }
 
     #[test]
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_set_counts_alone() {
+    fn configured_portals_override_detection() {
         let mut finder = finder(&["0.0.0.0:3260"]);
         finder.configured = vec!["203.0.113.7:13260".parse().unwrap()];
         let found = finder.choose(&addresses(&[("eth0", "10.0.0.1"), ("eth1", "10.1.0.1")]));
@@ -386,14 +386,14 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_others_are_translated() {
+    fn non_local_advertised_addresses_are_treated_as_nat() {
         let advertised = ["0.0.0.0:3260", "127.0.0.1:3260", "203.0.113.7:3260"]
             .map(|advertised| advertised.parse().unwrap());
         assert_eq!(translated(&advertised), ["203.0.113.7".parse::<IpAddr>().unwrap()]);
     }
 
     #[test]
-    fn a_client_has_an_address() {
+    fn ip_is_extracted_from_a_rados_client_address() {
         assert_eq!(ip_of(&"v1:10.0.0.1:0/77".parse().unwrap()), "10.0.0.1".parse().ok());
         assert_eq!(ip_of(&"[2001:db8::1]:0/77".parse().unwrap()), "2001:db8::1".parse().ok());
     }

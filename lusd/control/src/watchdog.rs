@@ -371,35 +371,38 @@ mod tests {
         Component::Data("10.0.0.1:0/1".parse().unwrap())
     }
 
-    /// Pulses that are looked at four times a second; everybody is asked each second, and those that `answers` names answer at once.
-    fn after(seconds: u64, answers: impl Fn(&Component, u64) -> bool) -> Vec<Findings> {
+    /// Runs the watchdog for `seconds`, and returns its four checks per second. Each component is pinged every second,
+    /// and responds at once if `answers` returns true.
+    fn run_watchdog(seconds: u64, answers: impl Fn(&Component, u64) -> bool) -> Vec<Findings> {
         let begun = Instant::now();
-        let mut pulses = PingTracker::new(begun);
+        let mut tracker = PingTracker::new(begun);
         let all = [Component::Shard(0), data(), Component::Control, Component::Monitors];
         let mut found = Vec::new();
         for quarter in 0..=seconds * 4 {
             let now = begun + TICK * u32::try_from(quarter).unwrap();
             if quarter % 4 == 0 {
-                for who in &all {
-                    pulses.start_ping(who, now);
-                    if answers(who, quarter / 4) {
-                        pulses.answered(who, now + Duration::from_millis(1));
+                for component in &all {
+                    tracker.start_ping(component, now);
+                    if answers(component, quarter / 4) {
+                        tracker.answered(component, now + Duration::from_millis(1));
                     }
                 }
             }
-            found.push(pulses.check(now, 0));
+            found.push(tracker.check(now, 0));
         }
         found
     }
 
     #[test]
-    fn who_answers_is_well() {
-        assert!(after(60, |_, _| true).iter().all(|found| *found == Findings::default()));
+    fn responsive_components_cause_no_findings() {
+        assert!(run_watchdog(60, |_, _| true).iter().all(|found| *found == Findings::default()));
     }
 
     #[test]
-    fn a_shard_that_is_silent_is_found_after_three_seconds_and_comes_back() {
-        let found = after(12, |who, second| *who != Component::Shard(0) || !(2..8).contains(&second));
+    fn silent_shard_is_stuck_after_three_seconds_until_it_responds() {
+        let found = run_watchdog(12, |component, second| {
+            *component != Component::Shard(0) || !(2..8).contains(&second)
+        });
         let stuck = |second: usize| found[second * 4].stuck.clone();
         assert_eq!(
             (stuck(4), stuck(5), stuck(7)),
@@ -410,68 +413,71 @@ mod tests {
     }
 
     #[test]
-    fn a_client_for_images_is_stuck_only_if_the_other_one_answers() {
-        let alone = after(8, |who, second| *who != data() || second < 2);
+    fn data_client_is_stuck_only_if_the_control_client_responds() {
+        let alone = run_watchdog(8, |component, second| *component != data() || second < 2);
         assert_eq!(alone[5 * 4].stuck, Some(data()));
         // `ceph osd pause`: the monitors answer, and no OSD does.
-        let paused =
-            after(70, |who, second| *who == Component::Monitors || *who == Component::Shard(0) || second < 2);
+        let paused = run_watchdog(70, |component, second| {
+            *component == Component::Monitors || *component == Component::Shard(0) || second < 2
+        });
         assert!(paused.iter().all(|found| *found == Findings::default()));
-        // It begins between the two questions of one second.
-        let between = after(70, |who, second| {
-            *who == Component::Monitors
-                || *who == Component::Shard(0)
+        // The pause begins between the pings of the control client and the data client.
+        let between = run_watchdog(70, |component, second| {
+            *component == Component::Monitors
+                || *component == Component::Shard(0)
                 || second < 2
-                || second == 2 && *who == Component::Control
+                || second == 2 && *component == Component::Control
         });
         assert!(between.iter().all(|found| *found == Findings::default()));
-        // It ends, and the OSDs answer the client for images two seconds after the other one.
-        let ends = after(30, |who, second| match who {
+        // After the pause, the data client recovers two seconds later than the control client.
+        let ends = run_watchdog(30, |component, second| match component {
             Component::Monitors | Component::Shard(_) => true,
             Component::Control => !(2..20).contains(&second),
             Component::Data(_) => !(2..22).contains(&second),
         });
         assert!(ends.iter().all(|found| *found == Findings::default()));
-        // The OSDs are slow, and this one never answers.
+        // The control client responds slowly, and the data client never does.
         let begun = Instant::now();
-        let (mut pulses, mut found) = (PingTracker::new(begun), false);
+        let (mut tracker, mut found) = (PingTracker::new(begun), false);
         for second in (0..20).step_by(2) {
             let now = begun + Duration::from_secs(second);
             let all = [data(), Component::Control];
-            for who in &all {
-                pulses.start_ping(who, now);
+            for component in &all {
+                tracker.start_ping(component, now);
             }
-            pulses.check(now + PING_INTERVAL, 0);
-            pulses.answered(&Component::Control, now + CUT_THRESHOLD);
-            found |= pulses.check(now + CUT_THRESHOLD, 0).stuck == Some(data());
+            tracker.check(now + PING_INTERVAL, 0);
+            tracker.answered(&Component::Control, now + CUT_THRESHOLD);
+            found |= tracker.check(now + CUT_THRESHOLD, 0).stuck == Some(data());
         }
         assert!(found);
     }
 
     #[test]
-    fn nobody_of_rados_answers() {
-        let cut = after(10, |who, second| *who == Component::Shard(0) || !(2..7).contains(&second));
+    fn daemon_is_isolated_while_rados_does_not_respond() {
+        let cut = run_watchdog(10, |component, second| {
+            *component == Component::Shard(0) || !(2..7).contains(&second)
+        });
         assert!(!cut[3 * 4].isolated && cut[5 * 4].isolated && cut[6 * 4].isolated && !cut[8 * 4].isolated);
         assert!(cut.iter().all(|found| found.stuck.is_none()));
         let begun = Instant::now();
-        let mut pulses = PingTracker::new(begun);
+        let mut tracker = PingTracker::new(begun);
         for n in 0u32..40 {
-            assert!(!pulses.check(begun + TICK * n, n.into()).isolated, "operations of initiators end");
+            assert!(!tracker.check(begun + TICK * n, n.into()).isolated, "host I/O still completes");
         }
     }
 
     #[test]
-    fn who_stood_still_knows_nothing() {
+    fn watchdog_restarts_its_timeouts_after_its_own_stall() {
         let begun = Instant::now();
-        let mut pulses = PingTracker::new(begun);
-        pulses.start_ping(&Component::Shard(0), begun);
+        let mut tracker = PingTracker::new(begun);
+        tracker.start_ping(&Component::Shard(0), begun);
         let later = begun + Duration::from_secs(15);
-        assert_eq!(pulses.check(later, 0), Findings::default());
-        assert_eq!(pulses.check(later + TICK, 0), Findings::default());
+        assert_eq!(tracker.check(later, 0), Findings::default());
+        assert_eq!(tracker.check(later + TICK, 0), Findings::default());
         for n in 2..12u32 {
-            pulses.check(later + TICK * n, 0);
+            tracker.check(later + TICK * n, 0);
         }
-        let found = pulses.check(later + PING_TIMEOUT, 0);
+        let found = tracker.check(later + PING_TIMEOUT, 0);
         assert!(found.isolated && found.stuck == Some(Component::Shard(0)));
     }
 }

@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn few_brief_or_rare_losses_are_no_fault() {
+    fn few_brief_or_rare_disconnects_are_not_reported() {
         for (count, life_s, is_fault) in [(3, 10, false), (4, 10, true), (5, 1, false), (50, 20, false)] {
             let mut history = history();
             let now_s = lose(&mut history, count, life_s);

@@ -226,7 +226,7 @@ mod tests {
         Identity { me, key: PeerKey::new([key; 32]), secure }
     }
 
-    async fn meet(
+    async fn run_handshake(
         a: &Identity,
         b: &Identity,
         to: &InstanceKey,
@@ -246,10 +246,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn daemons_of_a_cluster_know_each_other() {
+    async fn handshake_succeeds_with_a_shared_key() {
         for (one, other) in [(false, false), (true, false), (false, true)] {
             let (a, b) = (identity("a", 1, one), identity("b", 1, other));
-            let (near, far) = meet(&a, &b, &b.me, None).await;
+            let (near, far) = run_handshake(&a, &b, &b.me, None).await;
             let (near, far) = (near.unwrap(), far.unwrap());
             assert_eq!((far.from, far.purpose), (a.me, Purpose::Stream));
             assert_eq!((near.is_some(), far.keys.is_some()), (one || other, one || other));
@@ -257,26 +257,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_does_not_know_the_key_gets_nowhere() {
+    async fn handshake_fails_with_a_wrong_key() {
         let (a, b) = (identity("a", 1, false), identity("b", 2, false));
-        let (near, far) = meet(&a, &b, &b.me, None).await;
+        let (near, far) = run_handshake(&a, &b, &b.me, None).await;
         assert!(matches!(far, Err(HandshakeError::Stranger(_))), "{far:?}");
         assert!(near.is_err());
     }
 
     #[tokio::test]
-    async fn another_start_and_reasons_are_told() {
+    async fn handshake_reports_a_wrong_instance_or_a_refusal() {
         let (a, b) = (identity("a", 1, false), identity("b", 1, false));
         let older = InstanceKey { up_from: Epoch(6), ..b.me.clone() };
-        let (near, _) = meet(&a, &b, &older, None).await;
+        let (near, _) = run_handshake(&a, &b, &older, None).await;
         assert!(matches!(near, Err(HandshakeError::Another(found)) if found == b.me));
-        let (near, _) = meet(&a, &b, &b.me, Some("no")).await;
+        let (near, _) = run_handshake(&a, &b, &b.me, Some("no")).await;
         assert!(matches!(near, Err(HandshakeError::Refused(reason)) if reason == "no"));
     }
 
-    /// Somebody who listened sends the first message again.
+    /// An eavesdropper replays the first handshake message.
     #[tokio::test(start_paused = true)]
-    async fn an_old_message_opens_nothing() {
+    async fn replayed_handshake_is_rejected() {
         let (a, b) = (identity("a", 1, false), identity("b", 1, false));
         let (mut near, mut far) = duplex(1 << 16);
         let (_, heard) = tokio::join!(
@@ -301,7 +301,7 @@ mod tests {
         near.write_all(&heard).await.unwrap();
         near.write_all(&[0, 16]).await.unwrap();
         near.write_all(&[0; 16]).await.unwrap();
-        let visitor = respond(&mut far, &b, |_, _| None).await;
-        assert!(matches!(visitor, Err(HandshakeError::Stranger(_))), "{visitor:?}");
+        let incoming = respond(&mut far, &b, |_, _| None).await;
+        assert!(matches!(incoming, Err(HandshakeError::Stranger(_))), "{incoming:?}");
     }
 }

@@ -203,13 +203,13 @@ mod tests {
 
     use super::*;
     use crate::handshake::{Identity, initiate};
-    use crate::tests::{Daemon, PATIENCE, daemons};
+    use crate::tests::{Daemon, HANG_TIMEOUT, daemons};
 
-    fn visitor() -> InstanceKey {
+    fn test_peer() -> InstanceKey {
         InstanceKey { id: "z".parse().unwrap(), up_from: Epoch(1) }
     }
 
-    /// A link to `daemon` on which the test speaks; `packet` is the most that TCP may put into one.
+    /// Opens a link to `daemon`, with the test as the peer. `packet` sets the TCP maximum segment size.
     async fn link(daemon: &Daemon, packet: Option<u32>) -> PeerStream {
         let address = daemon.peers.0.maps.borrow().daemon(&daemon.me.id).unwrap().peer.unwrap();
         let socket = TcpSocket::new_v4().unwrap();
@@ -217,19 +217,20 @@ mod tests {
             SockRef::from(&socket).set_tcp_mss(packet).unwrap();
         }
         let mut stream = socket.connect(address).await.unwrap();
-        let identity = Identity { me: visitor(), key: PeerKey::new([1; 32]), secure: false };
+        let identity = Identity { me: test_peer(), key: PeerKey::new([1; 32]), secure: false };
         let keys = initiate(&mut stream, &identity, &daemon.me, Purpose::Link).await.unwrap();
         PeerStream::new(stream, daemon.me.clone(), keys)
     }
 
-    /// The next heartbeat, and its bytes on the wire.
+    /// Reads the next heartbeat. Also returns its length on the wire.
     async fn next(link: &mut PeerStream) -> (Beat, usize) {
         let mut frame = vec![0; link.read_u32_le().await.unwrap() as usize];
         link.read_exact(&mut frame).await.unwrap();
         (serde_json::from_slice(&frame).unwrap(), HEAD_BYTES + LENGTH_BYTES + frame.len())
     }
 
-    /// Answers the next heartbeat with a clock that is so many seconds ahead of it; gives that clock, and the echo that came.
+    /// Answers the next heartbeat with a clock that is `ahead` seconds later. Returns that clock value and the received
+    /// echo.
     async fn answer(link: &mut PeerStream, ahead: u64) -> (u64, Option<u64>) {
         let (heard, _) = next(link).await;
         let clock = heard.clock + ahead * 1_000_000;
@@ -241,21 +242,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_heartbeat_fills_the_longest_packet_of_its_path() {
+    async fn heartbeat_is_padded_to_the_maximum_segment_size() {
         let (all, _maps) = daemons(1);
         for packet in [1460, 8960] {
             let mut link = link(&all[0], Some(packet)).await;
-            // Less what TCP's options take.
+            // TCP options reduce the effective segment size.
             let room = SockRef::from(link.get_ref()).tcp_mss().unwrap();
             assert!((packet - 40..=packet).contains(&room), "{room}");
             assert_eq!(next(&mut link).await.1, room as usize);
         }
-        // Those of the loopback are longer than any network's.
+        // Loopback segments exceed the maximum heartbeat size.
         assert_eq!(next(&mut link(&all[0], None).await).await.1, PACKET_BYTES_MAX);
     }
 
     #[tokio::test]
-    async fn a_daemon_that_was_paused_resets_its_hosts_before_it_takes_the_new_time() {
+    async fn paused_daemon_resets_sessions_before_accepting_peer_clocks() {
         const PAUSE_S: u64 = 3600;
         let (all, _maps) = daemons(1);
         let (peers, sessions) = (&all[0].peers, &*Box::leak(Box::<Sessions>::default()));
@@ -273,9 +274,9 @@ mod tests {
             &host,
             ConnectionId { session_id: 1, connection_id: 0, shard: 0 },
         );
-        let knows_the_new_time = || peers.clock(&visitor()).newest().unwrap().as_secs() >= PAUSE_S;
+        let knows_the_new_time = || peers.clock(&test_peer()).newest().unwrap().as_secs() >= PAUSE_S;
         let mut link = link(&all[0], None).await;
-        let all_of_it = async {
+        let scenario = async {
             let (first, _) = answer(&mut link, 1).await;
             while answer(&mut link, 1).await.1 < Some(first) {}
             assert_eq!(host.stop(), Stop::No);
@@ -285,7 +286,7 @@ mod tests {
             for _ in 0..3 {
                 answer(&mut link, PAUSE_S).await;
             }
-            assert!(!knows_the_new_time(), "what the host has sent would seem young");
+            assert!(!knows_the_new_time(), "the host's old commands would appear recent");
             sessions.unregister(&host, Some(&nexus));
             let again = sessions.register(Arc::default(), Ipv4Addr::LOCALHOST.into());
             while !knows_the_new_time() {
@@ -293,6 +294,6 @@ mod tests {
             }
             assert_eq!(again.stop(), Stop::No, "one pause, one reset");
         };
-        timeout(PATIENCE, all_of_it).await.unwrap();
+        timeout(HANG_TIMEOUT, scenario).await.unwrap();
     }
 }

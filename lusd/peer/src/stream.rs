@@ -281,9 +281,9 @@ mod tests {
         };
         let (a, b) = (identity("a"), identity("b"));
         let (mut near, mut far) = duplex(pipe);
-        let (keys, visitor) =
+        let (keys, incoming) =
             tokio::join!(initiate(&mut near, &a, &b.me, Purpose::Stream), respond(&mut far, &b, |_, _| None));
-        [PeerStream::new(near, b.me, keys.unwrap()), PeerStream::new(far, a.me, visitor.unwrap().keys)]
+        [PeerStream::new(near, b.me, keys.unwrap()), PeerStream::new(far, a.me, incoming.unwrap().keys)]
     }
 
     #[tokio::test]
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_changed_on_the_way_is_found() {
+    async fn corrupted_record_is_detected() {
         for secure in [false, true] {
             for at in [9, 12] {
                 let [mut near, far] = pair(secure, 1 << 16).await;
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn half_a_record_is_no_end() {
+    async fn truncated_record_is_an_unexpected_eof() {
         let [near, far] = pair(false, 1 << 16).await;
         let mut inner = near.inner;
         inner.write_all(&[9, 0, 0, 0, 1]).await.unwrap();

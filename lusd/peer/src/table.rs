@@ -250,31 +250,31 @@ mod tests {
         InstanceKey { id: "b".parse().unwrap(), up_from: Epoch(1) }
     }
 
-    fn hear(table: &mut Table, now: Duration) {
+    fn receive_heartbeat(table: &mut Table, now: Duration) {
         table.record_heartbeat(&key(), now, now, BTreeMap::new(), false);
     }
 
     #[test]
-    fn a_link_from_its_begin_to_its_end() {
+    fn reachability_follows_link_events() {
         let mut table = Table::default();
         let mut now = Duration::from_secs(9);
         let reach = |table: &mut Table, now| table.poll(now).reach(&key());
         table.refused(&key(), now);
-        assert_eq!(reach(&mut table, now), Reach::Unknown, "a link that never stood proves nothing");
+        assert_eq!(reach(&mut table, now), Reach::Unknown, "a link that was never up proves nothing");
         table.opened(&key(), true);
-        hear(&mut table, now);
+        receive_heartbeat(&mut table, now);
         assert_eq!(reach(&mut table, now), Reach::Stands);
         assert_eq!(table.clock(&key()).newest(), Some(now));
         table.closed(&key());
         assert_eq!(reach(&mut table, now), Reach::Broken);
         table.refused(&key(), now);
         assert_eq!(reach(&mut table, now), Reach::Refused);
-        // It came to us, so it lives.
+        // An incoming connection proves that the peer is alive.
         table.opened(&key(), false);
         table.refused(&key(), now);
         assert_eq!(reach(&mut table, now), Reach::Stands);
         table.closed(&key());
-        assert_eq!(reach(&mut table, now), Reach::Broken, "it was refused before that ended");
+        assert_eq!(reach(&mut table, now), Reach::Broken, "the refusal predates the close");
         table.opened(&key(), true);
         for _ in 0..7 {
             now += STEP;
@@ -284,18 +284,18 @@ mod tests {
     }
 
     #[test]
-    fn who_stood_still_does_not_call_others_silent() {
+    fn local_stall_does_not_mark_peers_silent() {
         let mut table = Table::default();
         let now = Duration::from_secs(9);
         table.poll(now);
         table.opened(&key(), true);
-        hear(&mut table, now);
+        receive_heartbeat(&mut table, now);
         let late = now + HEARTBEAT_GRACE * 3;
         assert_eq!(table.poll(late).reach(&key()), Reach::Stands);
         assert_eq!(table.poll(late + STEP).reach(&key()), Reach::Stands);
     }
 
-    /// A heartbeat of `id`, all in milliseconds; whether it shows a pause.
+    /// Records a heartbeat from `id`, with times in milliseconds. Returns true if it reveals a local pause.
     fn beat(table: &mut Table, id: &str, now: u64, clock: u64, echo: u64) -> bool {
         let key = InstanceKey { id: id.parse().unwrap(), up_from: Epoch(1) };
         let [now, clock, echo] = [now, clock, echo].map(Duration::from_millis);
@@ -305,16 +305,16 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_is_found_once_and_no_clock_is_news_until_it_is_settled() {
+    fn pause_is_detected_once_and_freezes_peer_clocks_until_acknowledged() {
         let mut table = Table::default();
         let newest = |table: &mut Table| table.clock(&key()).newest().unwrap().as_millis();
         assert!(!beat(&mut table, "b", 1000, 50_000, 900) && !beat(&mut table, "c", 1000, 7000, 900));
-        // Ten seconds pass, and none of them here. What was on its way comes first.
+        // The local clock misses ten seconds. A heartbeat that was sent before the pause arrives first.
         assert!(!beat(&mut table, "b", 1010, 50_250, 1000));
         assert!(beat(&mut table, "c", 1020, 17_020, 1000));
         assert!(!beat(&mut table, "b", 1030, 60_030, 1000) && !beat(&mut table, "c", 1270, 17_270, 1250));
         assert_eq!((table.pauses(), newest(&mut table)), (1, 50_250));
-        // Another one, before the first is settled.
+        // A second pause occurs before the first is acknowledged.
         assert!(beat(&mut table, "c", 1520, 19_520, 1500));
         table.acknowledge_pauses(1);
         assert!(!beat(&mut table, "b", 1530, 62_530, 1500));
@@ -325,23 +325,23 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_is_found_where_all_heartbeats_of_it_come() {
+    fn pause_is_detected_from_a_backlog_of_heartbeats() {
         let mut table = Table::default();
         let found = (0..8).position(|n| beat(&mut table, "b", 1000, 50_000 + n * 250, 900));
         assert_eq!(found, Some(5));
     }
 
     #[test]
-    fn what_is_no_pause() {
-        // Each is: now, its clock, its echo.
+    fn delays_and_reconnects_are_not_mistaken_for_a_pause() {
+        // Each heartbeat is the local time, the peer's clock and the peer's echo.
         let cases: [(&str, &[[u64; 3]]); 7] = [
             ("a late heartbeat", &[[1000, 1000, 900], [6000, 1250, 1150], [6001, 6000, 1400]]),
             ("a late first one", &[[6000, 1000, 900], [6001, 6000, 5900]]),
             ("two connections", &[[6000, 6000, 5900], [6001, 1000, 900], [6250, 6250, 6150]]),
             ("a link that comes back", &[[1000, 1000, 900], [3_601_000, 3_901_000, 900]]),
-            ("a standstill that the clock shows", &[[1000, 1000, 900], [61_000, 61_000, 900]]),
-            ("a pause of the other one", &[[1000, 1000, 900], [9000, 1250, 900], [9250, 1500, 9100]]),
-            ("an echo of what was never said", &[[1000, 1000, 90_000], [9000, 9000, 8900]]),
+            ("a stall that the local clock shows", &[[1000, 1000, 900], [61_000, 61_000, 900]]),
+            ("a pause of the peer", &[[1000, 1000, 900], [9000, 1250, 900], [9250, 1500, 9100]]),
+            ("an echo of a value never sent", &[[1000, 1000, 90_000], [9000, 9000, 8900]]),
         ];
         for (case, beats) in cases {
             let mut table = Table::default();
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_pause_may_hide_is_not_given_up_yet() {
+    fn undetected_pause_plus_stall_bound_is_below_the_initiator_timeout() {
         use lusd_block::service::{INITIATOR_TIMEOUT_MIN, STALL_BOUND};
         assert!(STALL_BOUND + MISSED_MAX + 2 * HEARTBEAT_INTERVAL < INITIATOR_TIMEOUT_MIN);
     }
@@ -362,7 +362,7 @@ mod tests {
         let mut table = Table::default();
         let now = Duration::from_secs(9);
         table.opened(&key(), false);
-        hear(&mut table, now);
+        receive_heartbeat(&mut table, now);
         table.closed(&key());
         table.refused(&key(), now);
         assert_eq!(table.poll(now).reach(&key()), Reach::Broken);

@@ -1,4 +1,4 @@
-//! Daemons on loopback that know each other by a map.
+//! Peer links between daemons that run on loopback and share a map.
 
 use std::net::Ipv4Addr;
 
@@ -9,13 +9,13 @@ use uuid::Uuid;
 
 use crate::*;
 
-/// For a machine that is busy with other things.
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+/// A generous timeout that only guards against a hang.
+pub(super) const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct Daemon {
     pub(super) me: InstanceKey,
     pub(super) peers: Peers,
-    heart: HeartbeatThread,
+    heartbeat_thread: HeartbeatThread,
     streams: mpsc::Receiver<Accepted>,
 }
 
@@ -27,7 +27,7 @@ pub(super) fn daemons(count: u8) -> (Vec<Daemon>, watch::Sender<Arc<LusMap>>) {
     let mut listeners = Vec::new();
     for n in 0..count {
         let listener = bind(Ipv4Addr::LOCALHOST.into(), Some(0), 0..=0).unwrap();
-        let ask = Register {
+        let request = Register {
             id: char::from(b'a' + n).to_string().parse().unwrap(),
             portals: vec![],
             hostname: String::new(),
@@ -36,25 +36,25 @@ pub(super) fn daemons(count: u8) -> (Vec<Daemon>, watch::Sender<Arc<LusMap>>) {
             data_addrs: vec![],
             peer: listener.local_addr().ok(),
         };
-        let Ok(Change::Make { increment, .. }) = register(&map, &origin(map.epoch().next()), &ask) else {
+        let Ok(Change::Make { increment, .. }) = register(&map, &origin(map.epoch().next()), &request) else {
             panic!()
         };
         map = map.apply(&increment).unwrap();
-        listeners.push((map.daemon(&ask.id).unwrap().key(), listener));
+        listeners.push((map.daemon(&request.id).unwrap().key(), listener));
     }
     let (sender, maps) = watch::channel(Arc::new(map));
     let start = |(me, listener): (InstanceKey, StdTcpListener)| {
-        let (peers, heart, streams) =
+        let (peers, heartbeat_thread, streams) =
             Peers::start(me.clone(), PeerKey::new([1; 32]), false, listener, maps.clone()).unwrap();
-        Daemon { me, peers, heart, streams }
+        Daemon { me, peers, heartbeat_thread, streams }
     };
     (listeners.into_iter().map(start).collect(), sender)
 }
 
-async fn until(peers: &Peers, of: &InstanceKey, reach: Reach) {
+async fn wait_for_reach(peers: &Peers, of: &InstanceKey, reach: Reach) {
     let mut connectivity = peers.connectivity();
-    let seen = connectivity.wait_for(|looked| looked.connectivity.reach(of) == reach);
-    let seen = timeout(PATIENCE, seen).await;
+    let seen = connectivity.wait_for(|snapshot| snapshot.connectivity.reach(of) == reach);
+    let seen = timeout(HANG_TIMEOUT, seen).await;
     assert!(matches!(seen, Ok(Ok(_))), "{of} never was {reach:?}");
 }
 
@@ -64,22 +64,23 @@ async fn daemons_reach_each_other_until_one_ends() {
     let keys: Vec<_> = all.iter().map(|daemon| daemon.me.clone()).collect();
     for (at, daemon) in all.iter().enumerate() {
         for key in keys.iter().filter(|key| **key != keys[at]) {
-            until(&daemon.peers, key, Reach::Stands).await;
+            wait_for_reach(&daemon.peers, key, Reach::Stands).await;
             assert!(daemon.peers.clock(key).newest().is_some());
         }
     }
     let ended = all.pop().unwrap();
-    tokio::task::spawn_blocking(move || drop(ended.heart)).await.unwrap();
+    tokio::task::spawn_blocking(move || drop(ended.heartbeat_thread)).await.unwrap();
     let (a, map) = (&all[0].peers, maps.borrow().clone());
     let mut connectivity = a.connectivity();
-    let gone = connectivity.wait_for(|looked| looked.connectivity.gone(&map, &keys[0]) == [keys[2].clone()]);
-    timeout(PATIENCE, gone).await.unwrap().unwrap();
+    let gone =
+        connectivity.wait_for(|snapshot| snapshot.connectivity.gone(&map, &keys[0]) == [keys[2].clone()]);
+    timeout(HANG_TIMEOUT, gone).await.unwrap().unwrap();
     assert_eq!(a.connectivity().borrow().connectivity.reach(&keys[1]), Reach::Stands);
 }
 
-/// As a plain connection, with and without encryption.
+/// A peer stream converts into a plain TCP connection, with and without encryption.
 #[tokio::test]
-async fn a_stream_carries_another_protocol() {
+async fn peer_stream_converts_into_a_tcp_stream() {
     for secure in [false, true] {
         let identity = |id: &str| Identity {
             me: InstanceKey { id: id.parse().unwrap(), up_from: Epoch(1) },
@@ -91,8 +92,8 @@ async fn a_stream_carries_another_protocol() {
         let address = listener.local_addr().unwrap();
         let far = async {
             let (mut stream, _) = listener.accept().await.unwrap();
-            let visitor = handshake::respond(&mut stream, &b, |_, _| None).await.unwrap();
-            PeerStream::new(stream, visitor.from, visitor.keys).into_tcp().await.unwrap()
+            let incoming = handshake::respond(&mut stream, &b, |_, _| None).await.unwrap();
+            PeerStream::new(stream, incoming.from, incoming.keys).into_tcp().await.unwrap()
         };
         let near =
             async { dial(&a, &b.me, address, Purpose::Stream).await.unwrap().into_tcp().await.unwrap() };
@@ -101,12 +102,12 @@ async fn a_stream_carries_another_protocol() {
         near.write_all(b"ping").await.unwrap();
         far.read_exact(&mut [0; 4]).await.unwrap();
         drop(far);
-        assert_eq!(near.read(&mut [0; 4]).await.unwrap(), 0, "its end is seen");
+        assert_eq!(near.read(&mut [0; 4]).await.unwrap(), 0, "the close propagates");
     }
 }
 
 #[tokio::test]
-async fn a_stream_goes_to_whoever_takes_streams() {
+async fn stream_is_accepted_only_while_a_receiver_exists() {
     let (mut all, _maps) = daemons(2);
     let b = all.pop().unwrap();
     let a = all.pop().unwrap();
@@ -127,6 +128,6 @@ async fn a_stream_goes_to_whoever_takes_streams() {
     assert_eq!(serve.await.unwrap(), (a.me, b"a command".to_vec()));
     let refused = a.peers.connect(&b.me).await;
     assert!(matches!(refused, Err(ConnectError::Handshake(HandshakeError::Refused(_)))), "{refused:?}");
-    let nobody = a.peers.connect(&InstanceKey { id: "z".parse().unwrap(), up_from: Epoch(1) }).await;
-    assert!(matches!(nobody, Err(ConnectError::NotUp(_))));
+    let unknown_peer = a.peers.connect(&InstanceKey { id: "z".parse().unwrap(), up_from: Epoch(1) }).await;
+    assert!(matches!(unknown_peer, Err(ConnectError::NotUp(_))));
 }

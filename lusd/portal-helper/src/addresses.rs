@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn only_own_addresses_are_touched_and_all_go_at_the_end() {
+    fn foreign_addresses_are_untouched_and_own_ones_removed_on_drop() {
         let (mut log, now, foreign) = (Vec::new(), Instant::now(), "192.0.2.1".parse().unwrap());
         let mut addresses = Addresses::new(&mut log);
         addresses.add("192.0.2.10/24".parse().unwrap(), now).unwrap();

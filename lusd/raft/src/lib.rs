@@ -223,13 +223,13 @@ fn without_log(message: Message) -> Option<Message> {
 mod tests {
     use super::*;
 
-    /// Voters whose messages arrive at once, but for those that are cut off.
-    struct Room {
+    /// A group of voters with instant message delivery, except to and from those in `cut`.
+    struct Cluster {
         electors: Vec<Elector>,
         cut: BTreeSet<u64>,
     }
 
-    impl Room {
+    impl Cluster {
         fn new(voters: &[u64]) -> Self {
             let elector = |me: &u64| {
                 let mut elector = Elector::new(*me);
@@ -261,64 +261,64 @@ mod tests {
             }
         }
 
-        /// Whom those that are not cut off have elected: one, or nobody.
+        /// Returns the leader, if any, and asserts that all connected voters agree.
         fn elected(&self) -> Option<u64> {
-            let heard = self.electors.iter().filter(|elector| !self.cut.contains(&elector.me));
-            let leaders: BTreeSet<Option<u64>> = heard.map(Elector::leader).collect();
-            assert_eq!(leaders.len(), 1, "they agree: {leaders:?}");
+            let connected = self.electors.iter().filter(|elector| !self.cut.contains(&elector.me));
+            let leaders: BTreeSet<Option<u64>> = connected.map(Elector::leader).collect();
+            assert_eq!(leaders.len(), 1, "the voters disagree: {leaders:?}");
             leaders.into_iter().next().flatten()
         }
     }
 
     #[test]
-    fn most_elect_one_and_another_when_it_is_gone() {
-        let mut room = Room::new(&[3, 5, 9]);
-        room.ticks(ELECTION_TICKS * 4);
-        let first = room.elected().expect("one is elected");
-        room.ticks(ELECTION_TICKS * 10);
-        assert_eq!(room.elected(), Some(first), "it stays");
-        room.cut.insert(first);
-        room.ticks(ELECTION_TICKS * 4);
-        let second = room.elected().expect("another one is elected");
+    fn majority_elects_a_leader_and_replaces_a_lost_one() {
+        let mut cluster = Cluster::new(&[3, 5, 9]);
+        cluster.ticks(ELECTION_TICKS * 4);
+        let first = cluster.elected().expect("a leader is elected");
+        cluster.ticks(ELECTION_TICKS * 10);
+        assert_eq!(cluster.elected(), Some(first), "the leader is stable");
+        cluster.cut.insert(first);
+        cluster.ticks(ELECTION_TICKS * 4);
+        let second = cluster.elected().expect("another one is elected");
         assert_ne!(second, first);
-        // The first one comes back, and disturbs nobody.
-        room.cut.clear();
-        room.ticks(ELECTION_TICKS * 4);
-        assert_eq!(room.elected(), Some(second));
+        // The first leader reconnects without causing a new election.
+        cluster.cut.clear();
+        cluster.ticks(ELECTION_TICKS * 4);
+        assert_eq!(cluster.elected(), Some(second));
         let last = [3, 5, 9].into_iter().find(|voter| ![first, second].contains(voter)).unwrap();
-        room.cut.extend([first, second]);
-        room.ticks(ELECTION_TICKS * 8);
-        assert_eq!(room.elected(), None, "one of three is no majority");
-        room.cut.remove(&first);
-        room.ticks(ELECTION_TICKS * 8);
-        assert!([Some(first), Some(last)].contains(&room.elected()));
+        cluster.cut.extend([first, second]);
+        cluster.ticks(ELECTION_TICKS * 8);
+        assert_eq!(cluster.elected(), None, "one of three is no majority");
+        cluster.cut.remove(&first);
+        cluster.ticks(ELECTION_TICKS * 8);
+        assert!([Some(first), Some(last)].contains(&cluster.elected()));
     }
 
     #[test]
-    fn who_cannot_lead_steps_down_and_is_not_elected() {
-        let mut room = Room::new(&[1, 2, 3]);
-        room.ticks(ELECTION_TICKS * 4);
-        let first = room.elected().unwrap();
-        let at = room.electors.iter().position(|elector| elector.me == first).unwrap();
-        room.electors[at].abstain(true);
-        room.ticks(ELECTION_TICKS * 6);
-        let second = room.elected().expect("another one is elected");
+    fn abstaining_leader_steps_down_but_still_votes() {
+        let mut cluster = Cluster::new(&[1, 2, 3]);
+        cluster.ticks(ELECTION_TICKS * 4);
+        let first = cluster.elected().unwrap();
+        let at = cluster.electors.iter().position(|elector| elector.me == first).unwrap();
+        cluster.electors[at].abstain(true);
+        cluster.ticks(ELECTION_TICKS * 6);
+        let second = cluster.elected().expect("another one is elected");
         assert_ne!(second, first);
-        // It votes: without it the last one would have no majority.
-        room.cut.insert(second);
-        room.ticks(ELECTION_TICKS * 8);
-        let third = room.elected().expect("the last one is elected");
+        // The abstaining daemon still votes. The remaining candidate needs that vote for a majority.
+        cluster.cut.insert(second);
+        cluster.ticks(ELECTION_TICKS * 8);
+        let third = cluster.elected().expect("the last one is elected");
         assert!(third != first && third != second);
     }
 
     #[test]
-    fn other_voters_are_another_group() {
-        let mut room = Room::new(&[1, 2, 3]);
-        room.ticks(ELECTION_TICKS * 4);
+    fn messages_from_a_different_voter_set_are_ignored() {
+        let mut cluster = Cluster::new(&[1, 2, 3]);
+        cluster.ticks(ELECTION_TICKS * 4);
         let mut other = Elector::new(2);
         other.follow([1, 2].into());
-        room.electors[0].tick();
-        for envelope in room.electors.iter_mut().flat_map(Elector::take_messages) {
+        cluster.electors[0].tick();
+        for envelope in cluster.electors.iter_mut().flat_map(Elector::take_messages) {
             other.step(envelope.group, &envelope.message);
         }
         assert_eq!(other.leader(), None);
@@ -328,15 +328,15 @@ mod tests {
         assert_eq!(alone.leader(), Some(7));
         alone.follow([8, 9].into());
         alone.tick();
-        assert_eq!(alone.leader(), None, "who is not up does not vote");
+        assert_eq!(alone.leader(), None, "a non-member has no leader");
     }
 
-    /// Whatever a peer sends is a message or nothing.
+    /// Random or oversized messages must not cause a panic or prevent an election.
     #[test]
-    fn bad_messages_are_none() {
-        let mut room = Room::new(&[1, 2, 3]);
-        room.electors[0].tick();
-        let group = room.electors[0].group;
+    fn malformed_messages_are_ignored() {
+        let mut cluster = Cluster::new(&[1, 2, 3]);
+        cluster.electors[0].tick();
+        let group = cluster.electors[0].group;
         let mut noise = 0x9e37_79b9_u64;
         for len in 0..400 {
             let message: Vec<u8> = (0..len % 40)
@@ -345,10 +345,10 @@ mod tests {
                     (noise >> 56) as u8
                 })
                 .collect();
-            room.electors[0].step(group, &message);
+            cluster.electors[0].step(group, &message);
         }
-        room.electors[0].step(group, &vec![0; MESSAGE_BYTES_MAX + 1]);
-        room.ticks(ELECTION_TICKS * 4);
-        assert!(room.elected().is_some());
+        cluster.electors[0].step(group, &vec![0; MESSAGE_BYTES_MAX + 1]);
+        cluster.ticks(ELECTION_TICKS * 4);
+        assert!(cluster.elected().is_some());
     }
 }

@@ -60,16 +60,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_number_has_one_row() {
+    fn each_errno_has_exactly_one_row() {
         for (at, row) in ROWS.iter().enumerate() {
             assert!(ROWS[..at].iter().all(|other| other.errno != row.errno), "{:?}", row.errno);
             assert_eq!(classify(row.errno), row.meaning, "{}", row.when);
         }
     }
 
-    /// Whatever is not in the table failed: an outcome that may not be told must have a row.
+    /// An unlisted errno is reported as a failure, so every errno that means an unknown outcome or a lost lock needs a
+    /// row.
     #[test]
-    fn what_must_not_be_told_as_failed_has_a_row() {
+    fn unknown_outcome_and_lost_lock_errnos_are_classified() {
         for raw in 1..134 {
             let errno = Errno::from_raw(raw);
             assert_eq!(errno.is_unknown_outcome() || raw == 125, classify(errno) == Unknown, "{errno:?}");

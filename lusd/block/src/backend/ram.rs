@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_read_is_no_copy_and_sees_no_later_write() {
+    fn large_read_is_zero_copy_and_unaffected_by_later_writes() {
         let (store, at) = (RamStore::new(2 * CHUNK), CHUNK + (PART + 512) as u64);
         let data: Vec<u8> = (0..ZERO_COPY_MIN).map(|i| (i % 251) as u8 + 1).collect();
         store.write(at, &data);
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_what_was_written_across_chunks() {
+    fn write_and_zero_span_chunk_boundaries() {
         let store = RamStore::new(3 * CHUNK);
         let data: Vec<u8> = (0..CHUNK + 1000).map(|i| (i % 251) as u8 + 1).collect();
         store.write(CHUNK - 500, &data);
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_takes_memory() {
+    fn extents_list_only_allocated_chunks() {
         let store = RamStore::new(5 * CHUNK);
         assert_eq!(store.extents(0, 5 * CHUNK), []);
         store.write(CHUNK - 1, b"ab");

@@ -142,27 +142,27 @@ mod tests {
     }
 
     #[test]
-    fn whoever_ends_a_copy_waits_for_what_changes_data() {
-        let halt = CopyAbort::new(unit(), &Inbox::new(Arc::default()), || false);
-        let read = halt.begin(false).unwrap();
-        assert!(halt.cancel_remote_step().is_none() && read.cancel.is_cancelled());
+    fn copy_abort_waits_for_writes_but_not_for_reads() {
+        let abort = CopyAbort::new(unit(), &Inbox::new(Arc::default()), || false);
+        let read = abort.begin(false).unwrap();
+        assert!(abort.cancel_remote_step().is_none() && read.cancel.is_cancelled());
         drop(read);
-        let write = halt.begin(true).unwrap();
-        let recalled = halt.request().expect("it may land");
-        assert!(Rc::ptr_eq(&recalled, &write.cancel) && recalled.is_cancelled());
+        let write = abort.begin(true).unwrap();
+        let cancelled = abort.request().expect("the write may still take effect");
+        assert!(Rc::ptr_eq(&cancelled, &write.cancel) && cancelled.is_cancelled());
         drop(write);
-        assert!(halt.request().is_none() && halt.begin(true).is_none(), "nothing more is begun");
+        assert!(abort.request().is_none() && abort.begin(true).is_none(), "no step starts after an abort");
     }
 
     #[test]
-    fn a_reset_concerns_copies_that_were_sent_to_its_unit() {
+    fn reset_aborts_only_copies_sent_to_that_lu() {
         let (unit, is_reset) = (unit(), Rc::new(Cell::new(false)));
         let reset = is_reset.clone();
-        let halt = CopyAbort::new(unit.clone(), &Inbox::new(Arc::default()), move || reset.get());
+        let abort = CopyAbort::new(unit.clone(), &Inbox::new(Arc::default()), move || reset.get());
         let (units, others) = ([unit], [self::unit()]);
-        assert!(!halt.is_aborted_on(&units));
+        assert!(!abort.is_aborted_on(&units));
         is_reset.set(true);
-        assert!(halt.is_aborted_on(&units) && !halt.is_aborted_on(&others));
-        assert!(halt.begin(false).is_none());
+        assert!(abort.is_aborted_on(&units) && !abort.is_aborted_on(&others));
+        assert!(abort.begin(false).is_none());
     }
 }

@@ -38,22 +38,22 @@ fn is_ready(future: &mut std::pin::Pin<Box<impl Future<Output = ()>>>) -> bool {
 fn overlapping_io_is_blocked_and_woken() {
     let gate = opened();
     let (first, second) = (waker(), waker());
-    let alone = gate.enter_exclusive(0, range(10, 10), &first, &no_stalls()).unwrap();
+    let exclusive = gate.enter_exclusive(0, range(10, 10), &first, &no_stalls()).unwrap();
     assert_eq!(
         gate.enter_on(1, &[range(0, 5), range(19, 1)], &second, &no_stalls()).unwrap_err(),
         EnterError::Held
     );
     assert_eq!(gate.enter_on(1, &[range(19, 1)], &second, &no_stalls()).unwrap_err(), EnterError::Held);
     assert_eq!(gate.enter_exclusive(1, range(5, 6), &second, &no_stalls()).unwrap_err(), EnterError::Held);
-    let beside = gate.enter_on(1, &[range(0, 10), range(20, 1)], &second, &no_stalls()).unwrap();
+    let disjoint = gate.enter_on(1, &[range(0, 10), range(20, 1)], &second, &no_stalls()).unwrap();
     let flush = gate.enter_on(1, &[], &second, &no_stalls()).unwrap();
     let other = gate.enter_exclusive(1, range(20, 5), &second, &no_stalls()).unwrap();
     assert!(!woken(&second));
-    assert_eq!(gate.leave(alone), Verdict::Answer);
+    assert_eq!(gate.leave(exclusive), Verdict::Answer);
     assert!(woken(&second) && !woken(&second), "once");
     assert!(!woken(&first));
     let again = gate.enter_on(1, &[range(19, 1)], &second, &no_stalls()).unwrap();
-    for permit in [beside, flush, other, again] {
+    for permit in [disjoint, flush, other, again] {
         gate.leave(permit);
     }
     assert_eq!(gate.in_flight(), 0);
@@ -67,15 +67,15 @@ fn exclusive_waits_only_for_earlier_io() {
         let before =
             [0, 1].map(|shard| gate.enter_on(shard, &[range(0, 1)], &waker(), &no_stalls()).unwrap());
         let permit = gate.enter_exclusive(0, range(100, 1), &waker(), &no_stalls()).unwrap();
-        let mut alone = Box::pin(gate.wait_exclusive(&permit));
-        assert!(!is_ready(&mut alone));
+        let mut exclusive = Box::pin(gate.wait_exclusive(&permit));
+        assert!(!is_ready(&mut exclusive));
         let after = gate.enter_on(0, &[range(0, 1)], &waker(), &no_stalls()).unwrap();
         let [a, b] = before;
         gate.leave(a);
-        assert!(!is_ready(&mut alone));
+        assert!(!is_ready(&mut exclusive));
         gate.leave(b);
-        assert!(is_ready(&mut alone), "what came later is not waited for");
-        drop(alone);
+        assert!(is_ready(&mut exclusive), "later I/O is not awaited");
+        drop(exclusive);
         gate.leave(permit);
         gate.leave(after);
     }
@@ -138,8 +138,8 @@ fn range_lock_blocks_only_overlapping_io() {
     let mut read = gate.enter_on(1, &[range(0, 100)], &waker(), &no_stalls()).unwrap();
     // An overlapping exclusive operation arrives before the ranges are locked, and a non-overlapping one afterwards.
     let (first, second) = (waker(), waker());
-    let over = gate.enter_exclusive(0, range(15, 10), &first, &no_stalls()).unwrap();
-    let mut waits = Box::pin(gate.wait_exclusive(&over));
+    let overlapping = gate.enter_exclusive(0, range(15, 10), &first, &no_stalls()).unwrap();
+    let mut waits = Box::pin(gate.wait_exclusive(&overlapping));
     assert!(!is_ready(&mut waits));
     gate.lock_ranges(&mut write, &[range(10, 10), range(50, 1)]);
     gate.lock_ranges(&mut write, &[range(10, 10)]);
@@ -150,17 +150,14 @@ fn range_lock_blocks_only_overlapping_io() {
         assert_eq!(gate.enter_on(1, &[held], &second, &no_stalls()).unwrap_err(), EnterError::Held);
         assert_eq!(gate.enter_exclusive(1, held, &second, &no_stalls()).unwrap_err(), EnterError::Held);
     }
-    let beside = gate.enter_exclusive(1, range(30, 1), &second, &no_stalls()).unwrap();
-    assert!(
-        is_ready(&mut Box::pin(gate.wait_exclusive(&beside))),
-        "what it does not touch is not waited for"
-    );
-    gate.leave(beside);
+    let disjoint = gate.enter_exclusive(1, range(30, 1), &second, &no_stalls()).unwrap();
+    assert!(is_ready(&mut Box::pin(gate.wait_exclusive(&disjoint))), "locks on other ranges are not awaited");
+    gate.leave(disjoint);
     assert_eq!(gate.leave(write), Verdict::Answer);
     assert!(woken(&second) && is_ready(&mut waits));
     drop(waits);
-    gate.leave(over);
-    assert_eq!(gate.in_flight(), 1, "it counts for who waits until all has ended");
+    gate.leave(overlapping);
+    assert_eq!(gate.in_flight(), 1, "a drain must still wait for the read");
     gate.leave(read);
 }
 
@@ -188,32 +185,32 @@ fn stalled_shard_blocks_others_or_is_blocked() {
     let later = begun + 2 * stall::HEARTBEAT_TIMEOUT;
     let write = [range(0, 1)];
     for inside in [false, true] {
-        let (gate, still) = (opened(), StallDetector::new(2));
-        still.heartbeat(0, begun);
-        still.heartbeat(1, begun);
-        still.scan(0, begun + stall::HEARTBEAT_TIMEOUT / 2);
-        let before = inside.then(|| gate.enter_on(1, &write, &waker(), &still).unwrap());
-        still.heartbeat(0, later);
-        still.scan(0, later);
-        assert!(still.is_stalled(1) && !still.is_stalled(0));
-        let newer = gate.enter_on(0, &write, &waker(), &still);
-        assert_eq!(newer.is_err(), inside, "only where it has something inside");
+        let (gate, stalls) = (opened(), StallDetector::new(2));
+        stalls.heartbeat(0, begun);
+        stalls.heartbeat(1, begun);
+        stalls.scan(0, begun + stall::HEARTBEAT_TIMEOUT / 2);
+        let before = inside.then(|| gate.enter_on(1, &write, &waker(), &stalls).unwrap());
+        stalls.heartbeat(0, later);
+        stalls.scan(0, later);
+        assert!(stalls.is_stalled(1) && !stalls.is_stalled(0));
+        let newer = gate.enter_on(0, &write, &waker(), &stalls);
+        assert_eq!(newer.is_err(), inside, "blocked only if the stalled shard has I/O in flight");
         newer.map(|permit| gate.leave(permit)).ok();
         assert_eq!(
-            gate.enter_exclusive(0, write[0], &waker(), &still).map(|p| gate.leave(p)).is_err(),
+            gate.enter_exclusive(0, write[0], &waker(), &stalls).map(|p| gate.leave(p)).is_err(),
             inside
         );
         // Shard 1 resumes but has not cleared its stall flag yet, so it cannot enter.
-        assert_eq!(gate.enter_on(1, &write, &waker(), &still).unwrap_err(), EnterError::Held);
-        assert!(still.has_stalled(1, later, later), "though it did not notice");
+        assert_eq!(gate.enter_on(1, &write, &waker(), &stalls).unwrap_err(), EnterError::Held);
+        assert!(stalls.has_stalled(1, later, later), "the flag counts even without a heartbeat gap");
         let before = before.map(|mut permit| {
             gate.lock_ranges(&mut permit, &write);
             permit
         });
-        still.resume(1, later);
-        assert_eq!(gate.enter_on(0, &write, &waker(), &still).map(|p| gate.leave(p)).is_err(), inside);
+        stalls.resume(1, later);
+        assert_eq!(gate.enter_on(0, &write, &waker(), &stalls).map(|p| gate.leave(p)).is_err(), inside);
         before.map(|permit| gate.leave(permit));
-        gate.enter_on(0, &write, &waker(), &still).map(|permit| gate.leave(permit)).unwrap();
+        gate.enter_on(0, &write, &waker(), &stalls).map(|permit| gate.leave(permit)).unwrap();
     }
 }
 
@@ -221,7 +218,7 @@ fn stalled_shard_blocks_others_or_is_blocked() {
 /// reads its flag, submits, then locks its ranges and clears the flag. The other shard sets the flag, reads it, then
 /// checks the counters or the range locks.
 #[test]
-fn every_interleaving_of_a_stalled_entrant_and_a_newer_one() {
+fn no_interleaving_admits_both_a_stalled_and_a_newer_write() {
     const STEPS: [u32; 2] = [4, 3];
     let mut outcomes = std::collections::BTreeSet::new();
     for order in (0u32..1 << 7).filter(|order| order.count_ones() == STEPS[0]) {
@@ -248,7 +245,7 @@ fn every_interleaving_of_a_stalled_entrant_and_a_newer_one() {
         assert!(!(submitted && enters == Some(true)), "order {order:07b}");
         outcomes.insert((submitted, enters));
     }
-    assert!(outcomes.len() > 2, "either may come through: {outcomes:?}");
+    assert!(outcomes.len() > 2, "either write can win: {outcomes:?}");
 }
 
 /// Two threads do ordinary I/O on a few blocks while two others take them exclusively. An exclusive operation must
@@ -257,7 +254,7 @@ fn every_interleaving_of_a_stalled_entrant_and_a_newer_one() {
 fn exclusive_io_never_overlaps_across_threads() {
     const BLOCKS: u64 = 4;
     /// Added to a block's counter while an exclusive operation holds the block.
-    const ALONE: u64 = 1 << 32;
+    const EXCLUSIVE: u64 = 1 << 32;
     const ROUNDS: u64 = 2000;
     let (gate, stop) = (Gate::new(4), AtomicBool::new(false));
     gate.open(LuEpoch(1));
@@ -272,14 +269,17 @@ fn exclusive_io_never_overlaps_across_threads() {
                     let Ok(permit) = gate.enter_on(shard, &[range(at, 1)], &waker(), &no_stalls()) else {
                         continue;
                     };
-                    assert!(blocks[at as usize].fetch_add(1, SeqCst) < ALONE, "beside one that is alone");
+                    assert!(
+                        blocks[at as usize].fetch_add(1, SeqCst) < EXCLUSIVE,
+                        "overlaps an exclusive operation"
+                    );
                     std::thread::yield_now();
                     blocks[at as usize].fetch_sub(1, SeqCst);
                     gate.leave(permit);
                 }
             });
         }
-        let alone = [2, 3].map(|shard| {
+        let exclusive = [2, 3].map(|shard| {
             scope.spawn(move || {
                 let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
                 let (mut done, mut at) = (0, shard as u64);
@@ -289,15 +289,23 @@ fn exclusive_io_never_overlaps_across_threads() {
                         continue;
                     };
                     runtime.block_on(gate.wait_exclusive(&permit));
-                    assert_eq!(blocks[at as usize].fetch_add(ALONE, SeqCst), 0, "not alone");
+                    assert_eq!(
+                        blocks[at as usize].fetch_add(EXCLUSIVE, SeqCst),
+                        0,
+                        "access is not exclusive"
+                    );
                     std::thread::yield_now();
-                    assert_eq!(blocks[at as usize].fetch_sub(ALONE, SeqCst), ALONE, "not alone");
+                    assert_eq!(
+                        blocks[at as usize].fetch_sub(EXCLUSIVE, SeqCst),
+                        EXCLUSIVE,
+                        "access is not exclusive"
+                    );
                     gate.leave(permit);
                     done += 1;
                 }
             })
         });
-        for thread in alone {
+        for thread in exclusive {
             thread.join().unwrap();
         }
         stop.store(true, SeqCst);

@@ -10,16 +10,16 @@ use crate::backend;
 use crate::backend::null::Null;
 use crate::gate::{EnterError, LuEpoch};
 
-struct Bench {
+struct Fixture {
     unit: Arc<Unit>,
     service: Arc<BlockService>,
     nexuses: [NexusLu; 2],
 }
 
-/// Answers as it is told, one after the other.
-struct Scripted(Vec<StoreOutcome>);
+/// A store that returns the given outcomes in order.
+struct ScriptedStore(Vec<StoreOutcome>);
 
-impl ReservationStore for Scripted {
+impl ReservationStore for ScriptedStore {
     fn confirm(&mut self) -> Boxed<'_, StoreOutcome> {
         Box::pin(std::future::ready(self.0.remove(0)))
     }
@@ -37,7 +37,7 @@ impl ReservationStore for Scripted {
     }
 }
 
-impl Bench {
+impl Fixture {
     fn new() -> Self {
         let config = LogicalUnitConfig::new(Identity::new([7; 16]), 1 << 20);
         let scsi = LogicalUnit::new(config, AccessState::Transitioning).unwrap();
@@ -51,13 +51,13 @@ impl Bench {
         Self { unit, service: BlockService::without_front_end(1), nexuses }
     }
 
-    fn ask(
+    fn new_request(
         &self,
-        who: usize,
+        host: usize,
         request: impl Into<Option<ReserveRequest>>,
     ) -> (PrRequest, oneshot::Receiver<Reply>) {
         let (answer, answered) = oneshot::channel();
-        let (nexus, reset_generation) = (self.nexuses[who].handle(), self.unit.reset_generation());
+        let (nexus, reset_generation) = (self.nexuses[host].handle(), self.unit.reset_generation());
         let (aborts, deadline) = (nexus.aborts(), Instant::now() + Duration::from_secs(60));
         let request = request.into();
         (PrRequest { request, nexus, reset_generation, aborts, deadline, answer }, answered)
@@ -65,12 +65,12 @@ impl Bench {
 
     async fn run(
         &self,
-        who: usize,
+        host: usize,
         request: impl Into<Option<ReserveRequest>>,
-        keeper: &mut dyn ReservationStore,
+        store: &mut dyn ReservationStore,
     ) -> Option<Reply> {
-        let (ask, answered) = self.ask(who, request);
-        execute(&self.unit, &self.service, ask, keeper).await;
+        let (pr_request, answered) = self.new_request(host, request);
+        execute(&self.unit, &self.service, pr_request, store).await;
         answered.await.ok()
     }
 
@@ -101,92 +101,105 @@ fn reserve(key: u64) -> ReserveRequest {
 const GOOD: Option<Reply> = Some(Reply::Answer(Ok(())));
 
 #[tokio::test]
-async fn what_is_not_written_does_not_count() {
-    let bench = Bench::new();
-    let reply = bench.run(0, register(1), &mut Scripted(vec![StoreOutcome::NotDone])).await;
-    assert_eq!((reply, bench.unit.scsi.reservations().generation), (Some(Reply::Busy), 0));
-    assert_eq!(bench.run(0, register(1), &mut Volatile).await, GOOD);
-    let reply = bench.run(0, reserve(1), &mut Scripted(vec![StoreOutcome::NotDone])).await;
-    assert_eq!((reply, bench.unit.scsi.reservations().kind), (Some(Reply::Busy), None));
-    assert!(bench.is_open());
+async fn unsaved_reservation_change_gets_busy_and_has_no_effect() {
+    let fixture = Fixture::new();
+    let reply = fixture.run(0, register(1), &mut ScriptedStore(vec![StoreOutcome::NotDone])).await;
+    assert_eq!((reply, fixture.unit.scsi.reservations().generation), (Some(Reply::Busy), 0));
+    assert_eq!(fixture.run(0, register(1), &mut Volatile).await, GOOD);
+    let reply = fixture.run(0, reserve(1), &mut ScriptedStore(vec![StoreOutcome::NotDone])).await;
+    assert_eq!((reply, fixture.unit.scsi.reservations().kind), (Some(Reply::Busy), None));
+    assert!(fixture.is_open());
 }
 
 #[tokio::test]
-async fn what_somebody_else_wrote_is_taken_over_before_it_is_decided_again() {
-    let bench = Bench::new();
-    assert_eq!(bench.run(0, register(1), &mut Volatile).await, GOOD);
+async fn request_is_reevaluated_after_an_external_change() {
+    let fixture = Fixture::new();
+    assert_eq!(fixture.run(0, register(1), &mut Volatile).await, GOOD);
     let cleared = Reservations { generation: 9, ..Reservations::default() };
-    let reply = bench
-        .run(0, reserve(1), &mut Scripted(vec![StoreOutcome::Other(cleared.clone()), StoreOutcome::Done]))
+    let reply = fixture
+        .run(
+            0,
+            reserve(1),
+            &mut ScriptedStore(vec![StoreOutcome::Other(cleared.clone()), StoreOutcome::Done]),
+        )
         .await;
     assert_eq!(reply, Some(Reply::Answer(Err(Refusal::Conflict))), "it is not registered any more");
-    assert_eq!(*bench.unit.scsi.reservations(), cleared);
+    assert_eq!(*fixture.unit.scsi.reservations(), cleared);
     let other = StoreOutcome::Other(Reservations { generation: 20, ..Reservations::default() });
-    assert_eq!(bench.run(1, register(2), &mut Scripted(vec![other, StoreOutcome::Done])).await, GOOD);
-    assert_eq!(bench.unit.scsi.reservations().generation, 21);
-    assert!(bench.is_open());
+    assert_eq!(fixture.run(1, register(2), &mut ScriptedStore(vec![other, StoreOutcome::Done])).await, GOOD);
+    assert_eq!(fixture.unit.scsi.reservations().generation, 21);
+    assert!(fixture.is_open());
 }
 
 #[tokio::test]
-async fn reserve_counts_once_it_is_written() {
-    let bench = Bench::new();
-    let reply = bench.run(0, ReserveRequest::Reserve, &mut Scripted(vec![StoreOutcome::NotDone])).await;
-    assert_eq!((reply, bench.nexuses[1].access()), (Some(Reply::Busy), Access::Free));
-    assert_eq!(bench.run(0, ReserveRequest::Reserve, &mut Scripted(vec![StoreOutcome::Done])).await, GOOD);
-    assert_eq!(bench.nexuses[1].access(), Access::ReservedBySpc2);
-    let reply = bench.run(0, ReserveRequest::Release, &mut Scripted(vec![StoreOutcome::NotDone])).await;
-    assert_eq!((reply, bench.nexuses[1].access()), (Some(Reply::Busy), Access::ReservedBySpc2));
-    assert_eq!(bench.run(0, ReserveRequest::Release, &mut Scripted(vec![StoreOutcome::Done])).await, GOOD);
-    assert_eq!(bench.nexuses[1].access(), Access::Free);
+async fn spc2_reserve_and_release_take_effect_only_when_saved() {
+    let fixture = Fixture::new();
+    let reply =
+        fixture.run(0, ReserveRequest::Reserve, &mut ScriptedStore(vec![StoreOutcome::NotDone])).await;
+    assert_eq!((reply, fixture.nexuses[1].access()), (Some(Reply::Busy), Access::Free));
+    assert_eq!(
+        fixture.run(0, ReserveRequest::Reserve, &mut ScriptedStore(vec![StoreOutcome::Done])).await,
+        GOOD
+    );
+    assert_eq!(fixture.nexuses[1].access(), Access::ReservedBySpc2);
+    let reply =
+        fixture.run(0, ReserveRequest::Release, &mut ScriptedStore(vec![StoreOutcome::NotDone])).await;
+    assert_eq!((reply, fixture.nexuses[1].access()), (Some(Reply::Busy), Access::ReservedBySpc2));
+    assert_eq!(
+        fixture.run(0, ReserveRequest::Release, &mut ScriptedStore(vec![StoreOutcome::Done])).await,
+        GOOD
+    );
+    assert_eq!(fixture.nexuses[1].access(), Access::Free);
 }
 
 #[tokio::test]
 async fn mode_select_is_answered_once_it_is_written() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     for (written, reply) in
         [(StoreOutcome::NotDone, Some(Reply::Busy)), (StoreOutcome::Done, GOOD), (StoreOutcome::Lost, None)]
     {
-        assert_eq!(bench.run(0, None::<ReserveRequest>, &mut Scripted(vec![written])).await, reply);
+        assert_eq!(fixture.run(0, None::<ReserveRequest>, &mut ScriptedStore(vec![written])).await, reply);
     }
 }
 
 #[tokio::test]
-async fn when_the_lu_is_lost_nothing_is_answered_and_nothing_enters() {
-    let bench = Bench::new();
-    assert_eq!(bench.run(0, register(1), &mut Volatile).await, GOOD);
-    let reply = bench.run(0, reserve(1), &mut Scripted(vec![StoreOutcome::Lost])).await;
-    assert_eq!((reply, bench.is_open()), (None, false));
-    assert!(bench.unit.was_lost(LuEpoch(1)));
+async fn losing_the_lu_drops_the_request_and_shuts_the_gate() {
+    let fixture = Fixture::new();
+    assert_eq!(fixture.run(0, register(1), &mut Volatile).await, GOOD);
+    let reply = fixture.run(0, reserve(1), &mut ScriptedStore(vec![StoreOutcome::Lost])).await;
+    assert_eq!((reply, fixture.is_open()), (None, false));
+    assert!(fixture.unit.was_lost(LuEpoch(1)));
 }
 
-/// The next holder may have let another host preempt this one.
+/// The new owner may already have let another host preempt this host.
 #[tokio::test]
-async fn what_changes_nothing_is_not_answered_by_a_holder_that_was_replaced() {
-    let bench = Bench::new();
-    assert_eq!(bench.run(0, register(1), &mut Volatile).await, GOOD);
-    assert_eq!(bench.run(0, reserve(1), &mut Volatile).await, GOOD);
+async fn replaced_owner_does_not_answer_a_no_op_request() {
+    let fixture = Fixture::new();
+    assert_eq!(fixture.run(0, register(1), &mut Volatile).await, GOOD);
+    assert_eq!(fixture.run(0, reserve(1), &mut Volatile).await, GOOD);
     for (written, reply) in
         [(StoreOutcome::Done, GOOD), (StoreOutcome::NotDone, Some(Reply::Busy)), (StoreOutcome::Lost, None)]
     {
-        assert_eq!(bench.run(0, reserve(1), &mut Scripted(vec![written])).await, reply);
+        assert_eq!(fixture.run(0, reserve(1), &mut ScriptedStore(vec![written])).await, reply);
     }
 }
 
-/// A host that was shut out may send very many. Those that come while the keeper looks need a look of their own.
+/// A preempted host may send many conflicting commands. Those that arrive after an ownership check began need a new
+/// check.
 #[tokio::test]
-async fn one_confirmation_serves_the_asks_that_waited_when_it_began() {
-    let bench = Bench::new();
-    let put = || {
-        let (ask, answered) = bench.ask(0, ReserveRequest::Refused);
-        bench.unit.pr_requests.push(ask);
+async fn one_ownership_check_covers_all_requests_already_queued() {
+    let fixture = Fixture::new();
+    let enqueue = || {
+        let (pr_request, answered) = fixture.new_request(0, ReserveRequest::Refused);
+        fixture.unit.pr_requests.push(pr_request);
         answered
     };
-    let mut answers = vec![put(), put(), put(), put()];
-    let mut keeper = Scripted(vec![StoreOutcome::NotDone, StoreOutcome::Done, StoreOutcome::Lost]);
+    let mut answers = vec![enqueue(), enqueue(), enqueue(), enqueue()];
+    let mut store = ScriptedStore(vec![StoreOutcome::NotDone, StoreOutcome::Done, StoreOutcome::Lost]);
     for turn in 0..5 {
-        execute(&bench.unit, &bench.service, bench.unit.pr_requests.next().await, &mut keeper).await;
+        execute(&fixture.unit, &fixture.service, fixture.unit.pr_requests.next().await, &mut store).await;
         if turn == 1 {
-            answers.push(put());
+            answers.push(enqueue());
         }
     }
     let answers: Vec<_> = answers.iter_mut().map(|answered| answered.try_recv().ok()).collect();
@@ -194,11 +207,11 @@ async fn one_confirmation_serves_the_asks_that_waited_when_it_began() {
     assert_eq!(answers, [Some(Reply::Busy), conflict(), conflict(), conflict(), None]);
 }
 
-/// Its first question ends after a minute, and the others at once. It counts them.
-struct Slow(usize);
+/// A store whose first call takes a minute, while later calls return at once. The field counts the calls.
+struct SlowStore(usize);
 
-impl Slow {
-    fn ask(&mut self) -> Boxed<'_, StoreOutcome> {
+impl SlowStore {
+    fn respond(&mut self) -> Boxed<'_, StoreOutcome> {
         self.0 += 1;
         let takes = Duration::from_secs(if self.0 == 1 { 60 } else { 0 });
         Box::pin(async move {
@@ -208,155 +221,160 @@ impl Slow {
     }
 }
 
-impl ReservationStore for Slow {
+impl ReservationStore for SlowStore {
     fn confirm(&mut self) -> Boxed<'_, StoreOutcome> {
-        self.ask()
+        self.respond()
     }
 
     fn write<'a>(&'a mut self, _: &'a Reservations) -> Boxed<'a, StoreOutcome> {
-        self.ask()
+        self.respond()
     }
 
     fn write_holder<'a>(&'a mut self, _: Option<&'a Nexus>) -> Boxed<'a, StoreOutcome> {
-        self.ask()
+        self.respond()
     }
 
     fn sync<'a>(&'a mut self, _: &'a Unit) -> Boxed<'a, StoreOutcome> {
-        self.ask()
+        self.respond()
     }
 }
 
-/// A host that hears nothing aborts, and may stop its whole session. BUSY for a change that is being written would be a lie.
+/// A host that gets no response aborts, and may stall its whole session. But BUSY would be wrong for a change that is
+/// already being written.
 #[tokio::test(start_paused = true)]
-async fn while_the_keeper_hangs_only_a_change_that_it_has_begun_waits() {
+async fn slow_store_expires_all_requests_except_a_started_write() {
     for (first, expected) in [(ReserveRequest::Refused, (Some(Reply::Busy), 3)), (register(1), (GOOD, 60))] {
-        let (bench, begun, mut keeper) = (Bench::new(), tokio::time::Instant::now(), Slow(0));
-        let Bench { unit, service, .. } = &bench;
-        let put = |request, patience_s| {
-            let (ask, answered) = bench.ask(0, request);
-            unit.pr_requests
-                .push(PrRequest { deadline: begun.into_std() + Duration::from_secs(patience_s), ..ask });
+        let (fixture, begun, mut store) = (Fixture::new(), tokio::time::Instant::now(), SlowStore(0));
+        let Fixture { unit, service, .. } = &fixture;
+        let enqueue = |request, timeout_s| {
+            let (pr_request, answered) = fixture.new_request(0, request);
+            unit.pr_requests.push(PrRequest {
+                deadline: begun.into_std() + Duration::from_secs(timeout_s),
+                ..pr_request
+            });
             async move { (answered.await.ok(), begun.elapsed().as_secs()) }
         };
-        let (first, patient, hasty) = (put(first, 1), put(ReserveRequest::Refused, 100), put(register(2), 2));
+        let (first, long_timeout, short_timeout) =
+            (enqueue(first, 1), enqueue(ReserveRequest::Refused, 100), enqueue(register(2), 2));
         let serve = async {
             for _ in 0..2 {
                 unit.pr_requests
-                    .run_with_expiry(unit, execute(unit, service, unit.pr_requests.next().await, &mut keeper))
+                    .run_with_expiry(unit, execute(unit, service, unit.pr_requests.next().await, &mut store))
                     .await;
             }
         };
-        let all = async { tokio::join!(first, patient, hasty, serve) };
-        let (first, patient, hasty, ()) = tokio::time::timeout(Duration::from_secs(90), all).await.unwrap();
+        let all = async { tokio::join!(first, long_timeout, short_timeout, serve) };
+        let (first, long_timeout, short_timeout, ()) =
+            tokio::time::timeout(Duration::from_secs(90), all).await.unwrap();
         assert_eq!(first, expected);
-        assert_eq!(hasty, (Some(Reply::Busy), 2));
-        assert_eq!(patient, (Some(Reply::Answer(Err(Refusal::Conflict))), 60));
+        assert_eq!(short_timeout, (Some(Reply::Busy), 2));
+        assert_eq!(long_timeout, (Some(Reply::Answer(Err(Refusal::Conflict))), 60));
     }
 }
 
-/// The record may take long to be written, and what is inside may never end: nobody is held off for that.
+/// Writing the record may be slow, and in-flight I/O may hang. Neither may block other commands.
 #[tokio::test]
-async fn others_go_on_while_a_change_is_written() {
-    let bench = Bench::new();
-    struct Looking<'a>(&'a Unit, usize);
-    impl ReservationStore for Looking<'_> {
+async fn io_continues_while_a_reservation_change_is_saved() {
+    let fixture = Fixture::new();
+    struct GateCheckingStore<'a>(&'a Unit, usize);
+    impl ReservationStore for GateCheckingStore<'_> {
         fn confirm(&mut self) -> Boxed<'_, StoreOutcome> {
-            unreachable!("each ask changes something")
+            unreachable!("every request is a change")
         }
 
         fn write<'a>(&'a mut self, _: &'a Reservations) -> Boxed<'a, StoreOutcome> {
-            let permit = self.0.gate.enter(0).expect("nobody holds the gate");
+            let permit = self.0.gate.enter(0).expect("the gate is open");
             let _ = self.0.gate.leave(permit);
             self.1 += 1;
             Box::pin(std::future::ready(StoreOutcome::Done))
         }
 
         fn write_holder<'a>(&'a mut self, _: Option<&'a Nexus>) -> Boxed<'a, StoreOutcome> {
-            unreachable!("nobody sends RESERVE")
+            unreachable!("the test sends no RESERVE")
         }
 
         fn sync<'a>(&'a mut self, _: &'a Unit) -> Boxed<'a, StoreOutcome> {
-            unreachable!("nobody sends MODE SELECT")
+            unreachable!("the test sends no MODE SELECT")
         }
     }
-    let hangs = bench.unit.gate.enter(0).unwrap();
-    let mut keeper = Looking(&bench.unit, 0);
-    for (who, request) in [(0, register(1)), (1, register(2)), (0, reserve(1)), (1, register(3))] {
-        assert_eq!(bench.run(who, request, &mut keeper).await, GOOD);
+    let hung_io = fixture.unit.gate.enter(0).unwrap();
+    let mut store = GateCheckingStore(&fixture.unit, 0);
+    for (host, request) in [(0, register(1)), (1, register(2)), (0, reserve(1)), (1, register(3))] {
+        assert_eq!(fixture.run(host, request, &mut store).await, GOOD);
     }
-    assert_eq!((keeper.1, bench.nexuses[1].access()), (4, Access::WriteExclusive));
-    let _ = bench.unit.gate.leave(hangs);
+    assert_eq!((store.1, fixture.nexuses[1].access()), (4, Access::WriteExclusive));
+    let _ = fixture.unit.gate.leave(hung_io);
 }
 
 #[tokio::test]
-async fn asks_that_are_over_are_not_begun() {
-    let bench = Bench::new();
-    let (ask, answered) = bench.ask(0, register(1));
-    bench.unit.raise_reset_generation();
-    execute(&bench.unit, &bench.service, ask, &mut Volatile).await;
-    assert_eq!(answered.await, Ok(Reply::Aborted), "a reset came between");
-    let (ask, answered) = bench.ask(0, register(1));
-    let late = PrRequest { deadline: Instant::now() - Duration::from_millis(1), ..ask };
-    execute(&bench.unit, &bench.service, late, &mut Volatile).await;
+async fn aborted_or_expired_requests_are_not_executed() {
+    let fixture = Fixture::new();
+    let (pr_request, answered) = fixture.new_request(0, register(1));
+    fixture.unit.raise_reset_generation();
+    execute(&fixture.unit, &fixture.service, pr_request, &mut Volatile).await;
+    assert_eq!(answered.await, Ok(Reply::Aborted), "the LU was reset meanwhile");
+    let (pr_request, answered) = fixture.new_request(0, register(1));
+    let late = PrRequest { deadline: Instant::now() - Duration::from_millis(1), ..pr_request };
+    execute(&fixture.unit, &fixture.service, late, &mut Volatile).await;
     assert_eq!(answered.await, Ok(Reply::Busy), "its initiator may have given it up");
-    let (ask, answered) = bench.ask(1, register(1));
-    let Bench { unit, service, nexuses } = bench;
+    let (pr_request, answered) = fixture.new_request(1, register(1));
+    let Fixture { unit, service, nexuses } = fixture;
     drop(nexuses);
-    execute(&unit, &service, ask, &mut Volatile).await;
+    execute(&unit, &service, pr_request, &mut Volatile).await;
     assert_eq!(answered.await, Ok(Reply::Aborted), "its session has ended");
     assert_eq!(unit.scsi.reservations().generation, 0);
 }
 
-/// A host that was shut out does not come back by what it had sent before.
+/// A preempted host must not register again through a request that it had already queued.
 #[tokio::test]
-async fn preempt_and_abort_ends_asks_that_wait() {
-    let bench = Bench::new();
-    assert_eq!(bench.run(0, register(1), &mut Volatile).await, GOOD);
-    assert_eq!(bench.run(1, register(2), &mut Volatile).await, GOOD);
-    let (ask, answered) = bench.ask(1, register(3));
+async fn preempt_and_abort_cancels_the_victims_queued_requests() {
+    let fixture = Fixture::new();
+    assert_eq!(fixture.run(0, register(1), &mut Volatile).await, GOOD);
+    assert_eq!(fixture.run(1, register(2), &mut Volatile).await, GOOD);
+    let (pr_request, answered) = fixture.new_request(1, register(3));
     let preempt = Action::Preempt { key: 1, victim: 2, kind: None, abort: true };
-    assert_eq!(bench.run(0, ReserveRequest::Persistent(preempt), &mut Volatile).await, GOOD);
-    execute(&bench.unit, &bench.service, ask, &mut Volatile).await;
+    assert_eq!(fixture.run(0, ReserveRequest::Persistent(preempt), &mut Volatile).await, GOOD);
+    execute(&fixture.unit, &fixture.service, pr_request, &mut Volatile).await;
     assert_eq!(answered.await, Ok(Reply::Aborted));
-    let state = bench.unit.scsi.reservations();
+    let state = fixture.unit.scsi.reservations();
     assert_eq!(state.registrations.iter().map(|own| own.key).collect::<Vec<_>>(), [1]);
-    assert_eq!(bench.run(1, register(3), &mut Volatile).await, GOOD, "what it sends afterwards counts");
+    assert_eq!(fixture.run(1, register(3), &mut Volatile).await, GOOD, "later requests are executed");
 }
 
-/// ABORT TASK, or the end of the session, while it waits for its turn.
+/// Models ABORT TASK, or the end of the session, while the request is queued.
 #[tokio::test]
-async fn asks_that_nobody_waits_for_are_not_carried_out() {
+async fn abandoned_requests_are_not_executed() {
     for request in [reserve(1), ReserveRequest::Reserve] {
-        let bench = Bench::new();
+        let fixture = Fixture::new();
         if let ReserveRequest::Persistent(_) = request {
-            assert_eq!(bench.run(0, register(1), &mut Volatile).await, GOOD);
+            assert_eq!(fixture.run(0, register(1), &mut Volatile).await, GOOD);
         }
-        let (ask, answered) = bench.ask(0, request);
+        let (pr_request, answered) = fixture.new_request(0, request);
         drop(answered);
-        execute(&bench.unit, &bench.service, ask, &mut Volatile).await;
-        assert_eq!(bench.nexuses[1].access(), Access::Free);
+        execute(&fixture.unit, &fixture.service, pr_request, &mut Volatile).await;
+        assert_eq!(fixture.nexuses[1].access(), Access::Free);
     }
 }
 
 #[tokio::test]
-async fn a_desk_is_bounded_and_answers_all_when_it_shuts() {
-    let bench = Bench::new();
+async fn request_queue_is_bounded_and_drained_when_the_lu_stops() {
+    let fixture = Fixture::new();
     let mut waiting = Vec::new();
     for _ in 0..WAITING_MAX {
-        let (ask, answered) = bench.ask(0, register(1));
-        bench.unit.pr_requests.push(ask);
+        let (pr_request, answered) = fixture.new_request(0, register(1));
+        fixture.unit.pr_requests.push(pr_request);
         waiting.push(answered);
     }
-    let (ask, answered) = bench.ask(0, register(1));
-    bench.unit.pr_requests.push(ask);
+    let (pr_request, answered) = fixture.new_request(0, register(1));
+    fixture.unit.pr_requests.push(pr_request);
     assert_eq!(answered.await, Ok(Reply::Busy));
-    drop(bench.unit.pr_requests.next().await);
+    drop(fixture.unit.pr_requests.next().await);
     assert!(waiting.remove(0).await.is_err(), "dropped without an answer");
-    bench.unit.stop(AccessState::Standby).await;
+    fixture.unit.stop(AccessState::Standby).await;
     for answered in waiting {
         assert_eq!(answered.await, Ok(Reply::Displaced));
     }
-    let (ask, answered) = bench.ask(0, register(1));
-    bench.unit.pr_requests.push(ask);
+    let (pr_request, answered) = fixture.new_request(0, register(1));
+    fixture.unit.pr_requests.push(pr_request);
     assert_eq!(answered.await, Ok(Reply::Displaced));
 }

@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_shard_that_does_not_tell_is_named() {
+    async fn in_flight_query_reports_unresponsive_shards() {
         let scsi = LogicalUnitConfig::new(Identity::new([7; 16]), 1 << 20);
         let scsi = LogicalUnit::new(scsi, AccessState::BecomingReady).unwrap();
         let unit = Unit::new(lus_map::LuId(uuid::Uuid::from_u128(7)), "ram:x".to_owned(), scsi, 1);
@@ -214,19 +214,19 @@ mod tests {
                 given_up: false,
             }]
         };
-        // The first one runs, the second one hangs, the third one has not begun.
-        let errands = ShardBroadcast::new(3);
-        errands.0[1].requests().is_open = true;
+        // Shard 0 responds, shard 1 hangs, and shard 2 has not started.
+        let broadcast = ShardBroadcast::new(3);
+        broadcast.0[1].requests().is_open = true;
         for _ in 0..3 {
             let (operations, unresponsive) = tokio::select! {
                 biased;
-                () = errands.serve(0, |_| None::<std::future::Ready<()>>, list) => unreachable!("it goes on"),
-                operations = errands.in_flight(Duration::from_secs(2)) => operations,
+                () = broadcast.serve(0, |_| None::<std::future::Ready<()>>, list) => unreachable!("serve never returns"),
+                operations = broadcast.in_flight(Duration::from_secs(2)) => operations,
             };
             assert_eq!((operations.len(), unresponsive), (1, vec![1]));
         }
-        assert_eq!(errands.0[1].requests().queries.len(), 1, "who does not wait any more is forgotten");
-        errands.close(1);
-        assert!(errands.in_flight(Duration::ZERO).await.1.iter().all(|shard| *shard != 1));
+        assert_eq!(broadcast.0[1].requests().queries.len(), 1, "abandoned queries are removed");
+        broadcast.close(1);
+        assert!(broadcast.in_flight(Duration::ZERO).await.1.iter().all(|shard| *shard != 1));
     }
 }

@@ -435,9 +435,10 @@ mod tests {
     use crate::service::BlockService;
     use crate::work::Work;
 
-    /// A write was admitted; before it enters the gate somebody begins to erase, finds nothing inside, and goes on.
+    /// An erase starts between a write's admission and its entry into the gate, so the erase does not wait for the
+    /// write.
     #[test]
-    fn what_enters_after_an_erasure_has_begun_does_not_begin() {
+    fn admitted_write_is_refused_if_an_erase_has_started() {
         const CAPACITY: u64 = 1 << 20;
         let config = LogicalUnitConfig::new(Identity::new([7; 16]), CAPACITY);
         let scsi = LogicalUnit::new(config, AccessState::BecomingReady).unwrap();
@@ -457,12 +458,12 @@ mod tests {
             Err(Started::Done(Outcome::Check(check))) => {
                 assert_eq!((check.code.asc, check.code.ascq), (4, 0x1b));
             }
-            Err(_) => panic!("refused for something else"),
-            Ok(permit) => panic!("let into what is being erased: {permit:?}"),
+            Err(_) => panic!("refused for the wrong reason"),
+            Ok(permit) => panic!("entered during an erase: {permit:?}"),
         }
         assert_eq!(unit.gate.in_flight(), 0);
         unit.scsi.set_operation(Operation::None);
-        let permit = enter().unwrap_or_else(|_| panic!("nothing is in its way"));
+        let permit = enter().unwrap_or_else(|_| panic!("refused although the erase has ended"));
         let _ = unit.gate.leave(permit);
     }
 }

@@ -87,28 +87,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_unit_is_silent_from_its_oldest_operation_to_the_last_late_one() {
-        let answers = Arc::new(SlowOpState::new(LuId(uuid::Uuid::from_u128(7)), "rbd/a".to_owned(), 1));
+    fn lu_is_unresponsive_while_any_operation_is_overdue() {
+        let slow_ops = Arc::new(SlowOpState::new(LuId(uuid::Uuid::from_u128(7)), "rbd/a".to_owned(), 1));
         let (begun, mut unresponsive, health) =
             (Instant::now(), UnresponsiveLus::default(), HealthChecks::default());
-        let mut look = |second: u64, under_way: &mut [Option<Instant>]| {
+        let mut scan = |second: u64, in_flight: &mut [Option<Instant>]| {
             let mut late = SlowOpScan::default();
             let now = begun + Duration::from_secs(second);
-            for seen in under_way {
-                late.check(&answers, seen, now);
+            for seen in in_flight {
+                late.check(&slow_ops, seen, now);
             }
             unresponsive.update(0, late, now, &health);
-            answers.unresponsive_since().map(|since| (since - begun).as_secs())
+            slow_ops.unresponsive_since().map(|since| (since - begun).as_secs())
         };
         let mut ops = [None, None];
-        assert_eq!((look(0, &mut ops[..1]), look(1, &mut ops[..1])), (None, None));
-        assert_eq!((look(2, &mut ops), look(3, &mut ops), look(4, &mut ops)), (None, Some(0), Some(0)));
-        assert_eq!(look(5, &mut ops[1..]), Some(2), "the second one is late, too");
-        assert_eq!(look(11, &mut ops[1..]), Some(2));
+        assert_eq!((scan(0, &mut ops[..1]), scan(1, &mut ops[..1])), (None, None));
+        assert_eq!((scan(2, &mut ops), scan(3, &mut ops), scan(4, &mut ops)), (None, Some(0), Some(0)));
+        assert_eq!(scan(5, &mut ops[1..]), Some(2), "the second one is late, too");
+        assert_eq!(scan(11, &mut ops[1..]), Some(2));
         assert!(health.report().troubles.is_empty());
-        assert_eq!(look(12, &mut ops[1..]), Some(2));
-        assert_eq!(health.report().troubles[0].lu(), Some(answers.lu));
-        assert_eq!(look(13, &mut [None]), None, "what has just begun is not");
+        assert_eq!(scan(12, &mut ops[1..]), Some(2));
+        assert_eq!(health.report().troubles[0].lu(), Some(slow_ops.lu));
+        assert_eq!(scan(13, &mut [None]), None, "a new operation is not overdue");
         assert!(health.report().troubles.is_empty());
     }
 }

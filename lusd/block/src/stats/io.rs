@@ -227,8 +227,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_ended_is_counted_by_kind_and_time() {
-        let tally = IoStats::default();
+    fn completions_are_counted_by_kind_and_latency() {
+        let stats = IoStats::default();
         let begun = Instant::now();
         let times = |submitted, ended| Times {
             begun,
@@ -236,12 +236,12 @@ mod tests {
             submitted: begun + Duration::from_micros(submitted),
             ended: begun + Duration::from_micros(ended),
         };
-        tally.record_immediate(Kind::Read, 4096);
-        tally.record_success(Kind::Read, 4096, times(100, 500));
-        tally.record_success(Kind::Read, 512, times(0, 501));
-        tally.record_success(Kind::Write, 7, times(0, 2_000_000));
-        tally.record_failure();
-        let sums = tally.sums();
+        stats.record_immediate(Kind::Read, 4096);
+        stats.record_success(Kind::Read, 4096, times(100, 500));
+        stats.record_success(Kind::Read, 512, times(0, 501));
+        stats.record_success(Kind::Write, 7, times(0, 2_000_000));
+        stats.record_failure();
+        let sums = stats.sums();
         let reads = sums.of(Kind::Read);
         assert_eq!((reads.count(), reads.bytes, reads.took[0], reads.took[1]), (3, 8704, 2, 1));
         assert_eq!((reads.nanos, reads.rados_nanos), (1_001_000, 901_000));
@@ -250,11 +250,11 @@ mod tests {
         let mut twice = sums;
         twice += &sums;
         assert_eq!(twice - &sums, sums);
-        assert_eq!((sums - &twice).of(Kind::Read).count(), 0, "a new count is no negative one");
+        assert_eq!((sums - &twice).of(Kind::Read).count(), 0, "subtraction saturates at zero");
     }
 
     #[test]
-    fn discards_are_no_written_bytes() {
+    fn discards_are_not_counted_as_writes() {
         let range = lusd_scsi::Range { offset: 0, len: 512 };
         assert_eq!(Kind::of(&BlockOp::Read(range)), Kind::Read);
         assert_eq!(Kind::of(&BlockOp::Write { range, fua: false }), Kind::Write);

@@ -175,7 +175,7 @@ impl OpTracker {
 mod tests {
     use super::*;
 
-    /// A read at the offset `ms` that takes so long.
+    /// Records a read that takes `ms` milliseconds. Its offset is also `ms`, to identify it.
     fn read(history: &OpTracker, begun: Instant, ms: u64) {
         let ended = begun + Duration::from_millis(ms);
         let times = Times { begun, for_data: Duration::ZERO, submitted: begun, ended };
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn the_slowest_are_kept_for_a_while() {
+    fn slowest_operations_are_kept_until_they_expire() {
         let (history, begun) = (OpTracker::default(), Instant::now());
         let note = |ms: u64, at: Duration| read(&history, begun + at, ms);
         let kept = || history.slowest().iter().map(|ended| ended.what.offset).collect::<Vec<_>>();
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn every_slow_one_is_among_the_last() {
+    fn slow_history_keeps_the_most_recent_slow_operations() {
         let (history, begun) = (OpTracker::default(), Instant::now());
         for ms in (1001..1001 + 3 * HISTORY_SIZE as u64).rev() {
             read(&history, begun, ms);
@@ -211,7 +211,7 @@ mod tests {
         assert_eq!(
             (slow.len(), slow.last()),
             (HISTORY_SIZE, Some(&1001)),
-            "though all before it were slower"
+            "the newest is kept although it is the fastest"
         );
     }
 }

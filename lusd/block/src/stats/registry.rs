@@ -403,10 +403,10 @@ mod tests {
         Unit::new(lus_map::LuId(uuid::Uuid::from_u128(n)), format!("ram:{n}"), scsi, 1)
     }
 
-    fn read(tally: &IoStats, bytes: u64) {
+    fn read(stats: &IoStats, bytes: u64) {
         let now = Instant::now();
         let times = Times { begun: now, for_data: Duration::ZERO, submitted: now, ended: now };
-        tally.record_success(Kind::Read, bytes, times);
+        stats.record_success(Kind::Read, bytes, times);
     }
 
     fn reads(sums: &Sums) -> (u64, u64) {
@@ -415,138 +415,144 @@ mod tests {
 
     #[test]
     fn counts_outlive_their_connections() {
-        let (ledger, unit) = (StatsRegistry::new(1), unit(1));
-        let [one, two] = ["iqn.a:x", "iqn.a:y"].map(|host| ledger.open(&unit, host));
+        let (registry, unit) = (StatsRegistry::new(1), unit(1));
+        let [one, two] = ["iqn.a:x", "iqn.a:y"].map(|host| registry.open(&unit, host));
         read(&one, 1);
         read(&two, 2);
-        let again = ledger.open(&unit, "iqn.a:x");
+        let again = registry.open(&unit, "iqn.a:x");
         read(&again, 4);
-        let before = ledger.read(&[]);
+        let before = registry.read(&[]);
         drop((one, two));
-        let after = ledger.read(&[]);
-        assert_eq!(ledger.state().open.len(), 2, "one connection, and the errors of the unit");
-        for reading in [before, after] {
-            assert_eq!(reading.units.named.values().map(reads).collect::<Vec<_>>(), [(3, 7)]);
+        let after = registry.read(&[]);
+        assert_eq!(registry.state().open.len(), 2, "one connection, and the errors of the unit");
+        for snapshot in [before, after] {
+            assert_eq!(snapshot.units.named.values().map(reads).collect::<Vec<_>>(), [(3, 7)]);
             let hosts: Vec<_> =
-                reading.hosts.named.iter().map(|(name, sums)| (&**name, reads(sums))).collect();
+                snapshot.hosts.named.iter().map(|(name, sums)| (&**name, reads(sums))).collect();
             assert_eq!(hosts, [("iqn.a:x", (2, 5)), ("iqn.a:y", (1, 2))]);
             assert_eq!(
-                (reads(&reading.all), reading.units.others(), reading.hosts.others()),
+                (reads(&snapshot.all), snapshot.units.others(), snapshot.hosts.others()),
                 ((3, 7), None, None)
             );
         }
     }
 
     #[test]
-    fn a_unit_in_the_place_of_another_goes_on_with_its_counts() {
-        let ledger = StatsRegistry::new(1);
-        let [hangs, serves] = [unit(1), unit(1)];
-        let before = ledger.open(&hangs, "iqn.a:x");
+    fn recreated_lu_keeps_its_counters() {
+        let registry = StatsRegistry::new(1);
+        let [old_lu, new_lu] = [unit(1), unit(1)];
+        let before = registry.open(&old_lu, "iqn.a:x");
         read(&before, 1);
-        hangs.errors.record(SenseKey::MediumError);
-        let told = |reading: StatsSnapshot| {
-            let [(id, sums)] = reading.units.named.iter().collect::<Vec<_>>()[..] else {
-                panic!("{reading:?}")
+        old_lu.errors.record(SenseKey::MediumError);
+        let counters = |snapshot: StatsSnapshot| {
+            let [(id, sums)] = snapshot.units.named.iter().collect::<Vec<_>>()[..] else {
+                panic!("{snapshot:?}")
             };
-            assert_eq!(*id, serves.id);
+            assert_eq!(*id, new_lu.id);
             (reads(sums), sums.errors[SenseKey::MediumError as usize])
         };
-        assert_eq!(told(ledger.read(std::slice::from_ref(&serves))), ((1, 1), 1));
-        read(&ledger.open(&serves, "iqn.a:x"), 2);
-        serves.errors.record(SenseKey::MediumError);
-        assert_eq!(told(ledger.read(std::slice::from_ref(&serves))), ((2, 3), 2));
-        drop((hangs, before));
-        assert_eq!(told(ledger.read(&[])), ((2, 3), 2), "the first one is gone, what it counted is not");
+        assert_eq!(counters(registry.read(std::slice::from_ref(&new_lu))), ((1, 1), 1));
+        read(&registry.open(&new_lu, "iqn.a:x"), 2);
+        new_lu.errors.record(SenseKey::MediumError);
+        assert_eq!(counters(registry.read(std::slice::from_ref(&new_lu))), ((2, 3), 2));
+        drop((old_lu, before));
+        assert_eq!(counters(registry.read(&[])), ((2, 3), 2), "the old LU's counts are kept");
     }
 
     #[test]
-    fn names_are_bounded_and_nothing_is_lost() {
-        let (ledger, unit) = (StatsRegistry::new(1), unit(1));
-        let staying = ledger.open(&unit, "iqn.a:staying");
+    fn hosts_beyond_the_name_limit_are_counted_as_others() {
+        let (registry, unit) = (StatsRegistry::new(1), unit(1));
+        let staying = registry.open(&unit, "iqn.a:staying");
         read(&staying, 1);
         for n in 0..2 * NAMED_MAX {
-            read(&ledger.open(&unit, &format!("iqn.a:{n}")), 1);
+            read(&registry.open(&unit, &format!("iqn.a:{n}")), 1);
         }
-        let reading = ledger.read(&[]);
-        assert!(reading.hosts.named.len() <= NAMED_MAX && reading.hosts.named.contains_key("iqn.a:staying"));
-        let mut all = *reading.hosts.others().unwrap();
-        reading.hosts.named.values().for_each(|sums| all += sums);
+        let snapshot = registry.read(&[]);
+        assert!(
+            snapshot.hosts.named.len() <= NAMED_MAX && snapshot.hosts.named.contains_key("iqn.a:staying")
+        );
+        let mut all = *snapshot.hosts.others().unwrap();
+        snapshot.hosts.named.values().for_each(|sums| all += sums);
         assert_eq!(
-            (reads(&all).0, reads(&reading.all).0),
+            (reads(&all).0, reads(&snapshot.all).0),
             (2 * NAMED_MAX as u64 + 1, 2 * NAMED_MAX as u64 + 1)
         );
-        assert!(ledger.state().open.len() < 2 * PRUNE_THRESHOLD_MIN, "{}", ledger.state().open.len());
+        assert!(registry.state().open.len() < 2 * PRUNE_THRESHOLD_MIN, "{}", registry.state().open.len());
         let units: Vec<_> = (0..NAMED_MAX as u128 + 9).map(self::unit).collect();
-        assert_eq!(ledger.read(&units).units.named.len(), NAMED_MAX);
+        assert_eq!(registry.read(&units).units.named.len(), NAMED_MAX);
     }
 
     #[test]
-    fn no_sum_falls_when_names_change_hands() {
-        let ledger = StatsRegistry::new(1);
-        let mut here: Vec<_> = (0..NAMED_MAX as u128 + 2)
+    fn counters_never_decrease_when_a_named_slot_is_reused() {
+        let registry = StatsRegistry::new(1);
+        let mut live: Vec<_> = (0..NAMED_MAX as u128 + 2)
             .map(|n| {
                 let unit = unit(n);
-                let tally = ledger.open(&unit, &format!("iqn.a:{n}"));
-                read(&tally, 1);
+                let stats = registry.open(&unit, &format!("iqn.a:{n}"));
+                read(&stats, 1);
                 unit.errors.record(SenseKey::HardwareError);
-                (unit, tally)
+                (unit, stats)
             })
             .collect();
-        let others = |reading: &StatsSnapshot| {
-            let (units, hosts) = (reading.units.others().unwrap(), reading.hosts.others().unwrap());
+        let others = |snapshot: &StatsSnapshot| {
+            let (units, hosts) = (snapshot.units.others().unwrap(), snapshot.hosts.others().unwrap());
             assert_eq!(reads(units), reads(hosts));
-            (reads(units).0, units.errors[SenseKey::HardwareError as usize], reads(&reading.all).0)
+            (reads(units).0, units.errors[SenseKey::HardwareError as usize], reads(&snapshot.all).0)
         };
-        assert_eq!(others(&ledger.read(&[])), (2, 2, 502));
-        // One of the others gets the name of the first one.
-        here.remove(0);
-        let (unit, tally) = &here[NAMED_MAX - 1];
+        assert_eq!(others(&registry.read(&[])), (2, 2, 502));
+        // Free one named slot. An entry that was counted under "others" takes it.
+        live.remove(0);
+        let (unit, stats) = &live[NAMED_MAX - 1];
         let host = format!("iqn.a:{NAMED_MAX}");
-        let named = |reading: &StatsSnapshot| {
-            let (of_unit, of_host) = (&reading.units.named[&unit.id], &reading.hosts.named[host.as_str()]);
+        let named = |snapshot: &StatsSnapshot| {
+            let (of_unit, of_host) = (&snapshot.units.named[&unit.id], &snapshot.hosts.named[host.as_str()]);
             assert_eq!(reads(of_unit), reads(of_host));
             (reads(of_unit).0, of_unit.errors[SenseKey::HardwareError as usize])
         };
-        let reading = ledger.read(&[]);
-        assert_eq!((named(&reading), others(&reading)), ((0, 0), (2, 2, 502)), "it begins anew there");
-        read(tally, 1);
-        unit.errors.record(SenseKey::HardwareError);
-        let reading = ledger.read(&[]);
-        assert_eq!((named(&reading), others(&reading)), ((1, 1), (2, 2, 503)));
-        here.clear();
-        let reading = ledger.read(&[]);
+        let snapshot = registry.read(&[]);
         assert_eq!(
-            (reading.units.named.len(), others(&reading)),
+            (named(&snapshot), others(&snapshot)),
+            ((0, 0), (2, 2, 502)),
+            "the named counters start at zero"
+        );
+        read(stats, 1);
+        unit.errors.record(SenseKey::HardwareError);
+        let snapshot = registry.read(&[]);
+        assert_eq!((named(&snapshot), others(&snapshot)), ((1, 1), (2, 2, 503)));
+        live.clear();
+        let snapshot = registry.read(&[]);
+        assert_eq!(
+            (snapshot.units.named.len(), others(&snapshot)),
             (NAMED_MAX, (2, 2, 503)),
-            "nobody needs a name"
+            "slots are kept until they are needed"
         );
     }
 
     #[test]
-    fn a_host_without_a_name_has_nobody_look_through_all_the_others() {
-        let (ledger, unit) = (StatsRegistry::new(1), unit(1));
-        let _staying: Vec<_> = (0..NAMED_MAX).map(|n| ledger.open(&unit, &format!("iqn.a:{n}"))).collect();
-        let before = ledger.state().open.len();
+    fn host_beyond_the_name_limit_does_not_trigger_a_prune() {
+        let (registry, unit) = (StatsRegistry::new(1), unit(1));
+        let _staying: Vec<_> = (0..NAMED_MAX).map(|n| registry.open(&unit, &format!("iqn.a:{n}"))).collect();
+        let before = registry.state().open.len();
         for n in 0..5 {
-            ledger.open(&unit, &format!("iqn.b:{n}"));
+            registry.open(&unit, &format!("iqn.b:{n}"));
         }
-        assert_eq!(ledger.state().open.len(), before + 5, "they are done, and nobody has looked");
+        assert_eq!(registry.state().open.len(), before + 5, "closed entries are not pruned yet");
     }
 
     #[test]
-    fn top_is_told_what_came_since_it_asked_last() {
-        let (ledger, unit, begun) = (StatsRegistry::new(1), unit(1), Instant::now());
-        let tally = ledger.open(&unit, "iqn.a:x");
-        read(&tally, 100);
-        let at = |ms| ledger.sample_load("a", begun + Duration::from_millis(ms));
+    fn load_sample_covers_the_time_since_the_previous_sample() {
+        let (registry, unit, begun) = (StatsRegistry::new(1), unit(1), Instant::now());
+        let stats = registry.open(&unit, "iqn.a:x");
+        read(&stats, 100);
+        let at = |ms| registry.sample_load("a", begun + Duration::from_millis(ms));
         assert_eq!((at(0).ms, at(0).rows.len()), (0, 0), "nothing to compare with");
-        read(&tally, 7);
-        let other = ledger.open(&unit, "iqn.a:x");
+        read(&stats, 7);
+        let other = registry.open(&unit, "iqn.a:x");
         read(&other, 2);
         let busy = at(2000);
         assert_eq!((busy.ms, busy.rows.len()), (2000, 1));
         assert_eq!((busy.rows[0].load.reads, busy.rows[0].load.read_bytes), (2, 9));
-        assert_eq!(at(2100), busy, "two who ask see the same");
+        assert_eq!(at(2100), busy, "closely spaced callers share a sample");
         assert_eq!(at(4000).rows, []);
         assert_eq!(at(600_000).ms, 0);
     }

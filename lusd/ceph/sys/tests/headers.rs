@@ -1,7 +1,7 @@
-//! Has the C compiler compare our declarations with the installed headers.
+//! Uses the C compiler to compare our declarations with the installed headers.
 //!
-//! Both sources of declarations are read as Rust: `src/lib.rs` of this crate and `src/rados.rs` of the crate `ceph`. What is listed in the first (its own functions,
-//! structs and constants, and what it re-exports) is written again as C behind the real headers:
+//! Both sources of declarations are read as Rust: `src/lib.rs` of this crate and `src/rados.rs` of the crate `ceph`. Each item of the first (its own functions,
+//! structs and constants, and its re-exports) is translated into C and placed after the real headers:
 //!
 //! * a function as a second declaration, which must not conflict with the header's;
 //! * a struct as one of our own, whose size, offsets and types of fields must be those of the header's;
@@ -73,7 +73,7 @@ fn names(tree: &UseTree, out: &mut BTreeSet<String>) {
     }
 }
 
-/// Writes C for Rust types. `aliases` are those of both sources.
+/// Translates Rust types into C, resolving the type aliases of both sources.
 struct C<'a> {
     ours: &'a Declarations,
     ceph: &'a Declarations,
@@ -84,7 +84,8 @@ impl C<'_> {
     fn declare(&self, ty: &Type, name: &str) -> String {
         match ty {
             Type::Ptr(pointer) => {
-                // `*const T` is a pointer to a const T. If T is a pointer itself, its const stands behind its own star: `char *const *p`.
+                // `*const T` is a pointer to a const T. If T is itself a pointer, `const` follows its star: `char
+                // *const *p`.
                 let inner = &*pointer.elem;
                 let to_const = pointer.const_token.is_some();
                 match self.resolved(inner) {
@@ -131,10 +132,10 @@ impl C<'_> {
             "Option" => {
                 let Some(segment) = path.segments.last() else { panic!("an empty path") };
                 let PathArguments::AngleBracketed(arguments) = &segment.arguments else {
-                    panic!("Option of what?")
+                    panic!("Option has no type argument")
                 };
                 let Some(GenericArgument::Type(inner)) = arguments.args.first() else {
-                    panic!("Option of what?")
+                    panic!("Option has no type argument")
                 };
                 return self.declare(inner, name);
             }
@@ -160,7 +161,8 @@ impl C<'_> {
         }
     }
 
-    /// C enums are unsigned ints to Rust. C takes the two for compatible, yet newer compilers warn when a declaration mixes them: so they keep their names.
+    /// The bindings declare C enums as `c_uint`. The types are compatible, but newer compilers warn if declarations mix
+    /// them, so the generated C uses the enum's name.
     fn is_enum(&self, alias: &Type) -> bool {
         matches!(self.resolved(alias), Type::Path(path) if last(&path.path) == "c_uint")
     }
@@ -212,7 +214,7 @@ fn last(path: &syn::Path) -> String {
     path.segments.last().expect("a path").ident.to_string()
 }
 
-/// All that is listed in our source, as C.
+/// Generates C for everything that this crate declares or re-exports.
 fn generate(ours: &str, ceph: &str) -> String {
     let (ours, ceph) = (Declarations::parse(ours), Declarations::parse(ceph));
     let c = C { ours: &ours, ceph: &ceph };
@@ -235,7 +237,7 @@ fn generate(ours: &str, ceph: &str) -> String {
             out += &c.function(signature);
         } else {
             let alias = ceph.aliases.get(name).unwrap_or_else(|| panic!("the crate ceph has no {name}"));
-            // A typedef twice is allowed if it is the same.
+            // C allows a repeated typedef only if the types are identical.
             writeln!(out, "typedef {};", c.declare(alias, name)).expect("a string");
         }
     }
@@ -253,7 +255,7 @@ fn generate(ours: &str, ceph: &str) -> String {
     out
 }
 
-/// Compiles; the error is the compiler's output.
+/// Compiles the C source. On failure, returns the compiler's output.
 fn compile(c: &str) -> Result<(), String> {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let file = dir.path().join("headers.c");
@@ -273,10 +275,10 @@ fn our_source() -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("src/lib.rs")).expect("our source")
 }
 
-/// The source of the very `ceph` that is linked, wherever cargo has put it.
+/// Reads the source of the linked version of the `ceph` crate.
 fn ceph_source() -> String {
     let output = Command::new(env!("CARGO"))
-        // What other platforms need was never downloaded.
+        // The dependencies of other platforms are not available offline.
         .args(["metadata", "--format-version", "1", "--offline", "--filter-platform", "host-tuple"])
         .arg("--manifest-path")
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.toml"))
@@ -300,16 +302,16 @@ fn declarations_match_the_headers() {
     }
 }
 
-/// The check is worth something only if it fails: each of these is one wrong thing, in each source and of each kind.
+/// Proves that the header check can fail, by injecting one mistake of each kind into each source.
 #[test]
-fn planted_mistakes_are_found() {
+fn injected_declaration_errors_are_detected() {
     let (ours, ceph) = (our_source(), ceph_source());
     let plant = |source: &str, right: &str, wrong: &str| {
-        assert!(source.contains(right), "nothing to plant in: {right}");
+        assert!(source.contains(right), "the source does not contain: {right}");
         source.replacen(right, wrong, 1)
     };
     let in_ours = [
-        // an argument's type, and that of a re-declared function of librados
+        // Wrong argument types, in librbd and in librados.
         (
             "pub fn rbd_aio_discard(image: rbd_image_t, off: u64, len: u64",
             "pub fn rbd_aio_discard(image: rbd_image_t, off: u64, len: u32",
@@ -318,7 +320,7 @@ fn planted_mistakes_are_found() {
             "client_address: *mut c_char, expire_seconds: u32",
             "client_address: *mut c_char, expire_seconds: u64",
         ),
-        // constness, indirection, an argument too few, a return type
+        // Wrong constness, wrong indirection, a missing argument, and a wrong return type.
         (
             "pub fn rados_getaddrs(cluster: rados_t, addrs: *mut *mut c_char)",
             "pub fn rados_getaddrs(cluster: rados_t, addrs: *mut *const c_char)",
@@ -332,20 +334,20 @@ fn planted_mistakes_are_found() {
             "pub fn rbd_aio_get_return_value(c: rbd_completion_t) -> ssize_t",
             "pub fn rbd_aio_get_return_value(c: rbd_completion_t) -> c_int",
         ),
-        // a callback's argument, a constant
+        // A wrong callback argument, and a wrong constant.
         (
             "extern \"C\" fn(offset: u64, total: u64, ptr: *mut c_void)",
             "extern \"C\" fn(offset: u64, total: u32, ptr: *mut c_void)",
         ),
         ("pub const RBD_IMAGE_OPTION_ORDER: c_int = 2;", "pub const RBD_IMAGE_OPTION_ORDER: c_int = 3;"),
-        // a struct's field: its type, its place, its absence
+        // Struct fields: a wrong type, a wrong order, and a missing field.
         ("pub num_objs: u64,", "pub num_objs: i64,"),
         ("pub size: u64,\n    pub obj_size: u64,", "pub obj_size: u64,\n    pub size: u64,"),
         ("pub state: rbd_mirror_image_state_t,\n", ""),
     ];
     for (right, wrong) in in_ours {
         let c = generate(&plant(&ours, right, wrong), &ceph);
-        // Two fields of the same type that change places keep all types: their names and offsets tell.
+        // Swapped fields of the same type are detected by their offsets.
         assert!(compile(&c).is_err(), "not found: {wrong}");
     }
     let in_ceph = [
@@ -363,9 +365,9 @@ fn planted_mistakes_are_found() {
     assert!(compile(&generate(&ours, &ceph)).is_ok());
 }
 
-/// Whatever the safe crate calls is in the list that is checked, and whatever is listed is called.
+/// The functions that `lusd-ceph` calls are exactly those that the header check covers.
 #[test]
-fn every_call_is_covered() {
+fn every_called_function_is_checked_against_the_headers() {
     let ours = Declarations::parse(&our_source());
     let ceph = Declarations::parse(&ceph_source());
     let listed: BTreeSet<String> = ours
@@ -381,12 +383,12 @@ fn every_call_is_covered() {
         let path = entry.expect("an entry").path();
         assert!(path.is_file(), "{}: look into subfolders, too", path.display());
         let source = fs::read_to_string(&path).expect("a source");
-        assert!(!source.contains("ceph::rados"), "{}: uses the crate ceph past the list", path.display());
-        assert!(!source.contains("extern \"C\" {"), "{}: declares past the list", path.display());
+        assert!(!source.contains("ceph::rados"), "{}: uses the crate ceph directly", path.display());
+        assert!(!source.contains("extern \"C\" {"), "{}: has unchecked declarations", path.display());
         for (at, _) in source.match_indices("sys::") {
             let name: String =
                 source[at + 5..].chars().take_while(|c| c.is_ascii_alphanumeric() || *c == '_').collect();
-            // Called, or taken by name to be called.
+            // Count both direct calls and uses as a function pointer.
             if source[at + 5 + name.len()..].starts_with('(') || listed.contains(&name) {
                 used.insert(name);
             }

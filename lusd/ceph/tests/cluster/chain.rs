@@ -36,7 +36,7 @@ async fn remove_all(pool: &Pool, images: impl IntoIterator<Item = Image>) {
 }
 
 #[tokio::test]
-async fn a_header_says_what_librbd_says() {
+async fn decoded_header_matches_librbd() {
     let (pool, name) = (pool().await, unique("header"));
     let options = CreateOptions {
         object_size: Some(MIB),
@@ -113,7 +113,7 @@ async fn without_deep_flatten_snapshots_keep_their_parent() {
 }
 
 #[tokio::test]
-async fn a_chain_leads_through_the_source_of_a_migration() {
+async fn chain_includes_the_migration_source() {
     let (pool, to) = (pool().await, unique("to"));
     let old = image(&pool, "from", MIB).await;
     let (name, id) = (old.name().to_owned(), old.id().to_owned());
@@ -121,7 +121,7 @@ async fn a_chain_leads_through_the_source_of_a_migration() {
     pool.prepare_migration(&name, &pool, &to, None).await.unwrap();
     let new = pool.image_id(&to).await.unwrap().unwrap();
     let found = pool.image_chain(&new, &[]).await.unwrap();
-    let migration = found.header.migration.expect("it migrates");
+    let migration = found.header.migration.expect("a migration header");
     assert_eq!((&migration.id, migration.state), (&id, MigrationState::Prepared));
     assert_eq!((found.ancestors, found.missing), (vec![], None));
 
@@ -138,7 +138,7 @@ async fn a_chain_leads_through_the_source_of_a_migration() {
 }
 
 #[tokio::test]
-async fn missing_pools_and_snapshots_are_named() {
+async fn chain_reports_missing_pools_and_snapshots() {
     const NO_POOL: i64 = 1 << 30;
     let pool = pool().await;
     let gold = image(&pool, "gold", MIB).await;

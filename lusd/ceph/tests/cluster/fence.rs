@@ -1,4 +1,4 @@
-//! Fencing against a real cluster: what a blocklisted client sees, and that its writes do not land.
+//! Fencing on a real cluster: a blocklisted client gets errors, and its writes take no effect.
 
 use std::time::{Duration, Instant};
 
@@ -6,13 +6,13 @@ use bytes::{Bytes, BytesMut};
 use lusd_ceph::{Errno, Image, OpenMode, ReadOp, WatchEvent, WriteOp};
 use smallvec::smallvec;
 
-use crate::support::{self, PATIENCE, Waiter, connect, data, pool, pool_name, remove, unique};
+use crate::support::{self, HANG_TIMEOUT, Waiter, connect, data, pool, pool_name, remove, unique};
 
-/// Long enough for the test, short enough to leave no rubbish in a cluster that lives on.
+/// The blocklist expiry. It outlasts the test, but leaves no entries behind on a long-lived cluster.
 const EXPIRE: Duration = Duration::from_secs(600);
 
 #[tokio::test]
-async fn blocklisted_client() {
+async fn blocklisted_client_cannot_read_write_or_watch() {
     let us = pool().await;
     let victim = connect().await;
     let their_pool = victim.pool(&pool_name(), None).await.unwrap();
@@ -23,28 +23,29 @@ async fn blocklisted_client() {
     let before = us.cluster().osdmap_epoch().await.unwrap();
     us.cluster().blocklist_add(&victim.address(), EXPIRE).await.unwrap();
     assert!(us.cluster().osdmap_epoch().await.unwrap() > before);
-    us.cluster().blocklist_add(&victim.address(), EXPIRE).await.expect("again is no error");
+    us.cluster().blocklist_add(&victim.address(), EXPIRE).await.expect("blocklisting is idempotent");
 
     let error = their_pool.write(&oid, WriteOp::new().write_full("late")).await.unwrap_err();
     assert_eq!(error.errno(), Errno::ESHUTDOWN);
     assert!(error.is_fenced());
     assert!(their_pool.read(&oid, ReadOp::new().stat()).await.unwrap_err().is_fenced());
-    let event = tokio::time::timeout(PATIENCE, watch.next()).await.expect("the watch says so");
+    let event = tokio::time::timeout(HANG_TIMEOUT, watch.next()).await.expect("the watch reports an error");
     assert!(matches!(event, WatchEvent::Error(_)), "{event:?}");
     assert_eq!(watch.check().unwrap_err().errno(), Errno::ENOTCONN);
     let found = us.read(&oid, ReadOp::new().read(0, 100)).await.unwrap();
     assert_eq!(&found.data[..], b"theirs");
 
-    // All of it can be closed.
+    // A fenced client can still close its handles and shut down.
     let _ = watch.close().await;
     drop(their_pool);
-    tokio::time::timeout(PATIENCE, victim.shutdown()).await.expect("shuts down");
+    tokio::time::timeout(HANG_TIMEOUT, victim.shutdown()).await.expect("shuts down");
     us.write(&oid, WriteOp::new().remove()).await.unwrap();
 }
 
-/// The takeover of the design: blocklist the recorded address, break the lock, open, acquire, write. The old owner, alive and writing, is out.
+/// Performs a takeover: blocklist the recorded address, break the lock, open, acquire and write. The old owner is still
+/// running, but can no longer write.
 #[tokio::test]
-async fn takeover_from_a_live_owner() {
+async fn takeover_stops_the_writes_of_a_live_owner() {
     let us = pool().await;
     let victim = connect().await;
     let their_pool = victim.pool(&pool_name(), None).await.unwrap();
@@ -72,7 +73,7 @@ async fn takeover_from_a_live_owner() {
     ours.write(&w.queue, 2, 0, smallvec![Bytes::from(vec![2; 4096])]).unwrap();
     assert_eq!(w.one().await.result, Ok(0));
 
-    // The old owner: everything says ESHUTDOWN, at once, and nothing of it lands.
+    // Every operation of the old owner fails with ESHUTDOWN and changes no data.
     for token in 10..20 {
         theirs.write(&w.queue, token, 0, smallvec![Bytes::from(vec![3; 4096])]).unwrap();
     }
@@ -85,8 +86,8 @@ async fn takeover_from_a_live_owner() {
     assert!(data(&done).is_empty(), "no data with an error");
     theirs.flush(&w.queue, 21).unwrap();
     assert_eq!(w.one().await.result, Err(Errno::ESHUTDOWN));
-    let told = tokio::time::timeout(PATIENCE, updates.next()).await;
-    assert!(told.is_ok(), "a broken lock is told as a change");
+    let update = tokio::time::timeout(HANG_TIMEOUT, updates.next()).await;
+    assert!(update.is_ok(), "a broken lock triggers an update");
     assert_ne!(theirs.is_lock_owner().await.ok(), Some(true));
     assert!(theirs.lock_acquire().await.is_err());
     assert!(Image::open(&their_pool, &name, OpenMode::ReadWrite).await.unwrap_err().is_fenced());
@@ -94,10 +95,10 @@ async fn takeover_from_a_live_owner() {
     ours.read(&w.queue, 3, 0, BytesMut::with_capacity(4096), 4096).unwrap();
     assert!(data(&w.one().await).iter().all(|&b| b == 2));
 
-    // It closes what it has and comes back as a new client, without the lock.
+    // The old owner reconnects as a new client, which does not have the lock.
     let _ = theirs.close().await;
     drop(their_pool);
-    tokio::time::timeout(PATIENCE, victim.shutdown()).await.expect("shuts down");
+    tokio::time::timeout(HANG_TIMEOUT, victim.shutdown()).await.expect("shuts down");
     let back = pool().await;
     assert_ne!(back.cluster().address(), recorded);
     let theirs = Image::open(&back, &name, OpenMode::ReadWrite).await.unwrap();
@@ -107,9 +108,9 @@ async fn takeover_from_a_live_owner() {
     remove(&us, ours).await;
 }
 
-/// Operations in flight when the fence falls complete exactly once.
+/// Operations that are in flight when their client is fenced complete exactly once.
 #[tokio::test]
-async fn fenced_in_flight() {
+async fn in_flight_writes_complete_once_when_fenced() {
     let us = pool().await;
     let victim = connect().await;
     let their_pool = victim.pool(&pool_name(), None).await.unwrap();
@@ -146,12 +147,12 @@ async fn fenced_in_flight() {
     let _ = theirs.close().await;
     drop(their_pool);
     victim.shutdown().await;
-    // The blocklist took the watch away, so the image can be removed at once.
+    // Blocklisting drops the client's watch, so the image soon becomes removable.
     let removed = async {
         while let Err(error) = us.remove_image(&name, |_, _| {}).await {
             assert!(matches!(error.errno(), Errno::EBUSY | Errno::EROFS), "{error}");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, removed).await.expect("removable");
+    tokio::time::timeout(HANG_TIMEOUT, removed).await.expect("removable");
 }

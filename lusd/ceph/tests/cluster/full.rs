@@ -1,4 +1,4 @@
-//! A pool that is full: what needs space fails and says so, what needs none goes on, and other pools do not notice.
+//! In a full pool, operations that need space fail with EDQUOT. Other operations and other pools are unaffected.
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use lusd_ceph::{Cluster, CreateOptions, Errno, Image, OpenMode, Pool};
 use smallvec::smallvec;
 
-use crate::support::{PATIENCE, Waiter, connect, image, owned_image, pool_name, remove, unique};
+use crate::support::{HANG_TIMEOUT, Waiter, connect, image, owned_image, pool_name, remove, unique};
 
 const OBJECT: u64 = 4 << 20;
 
@@ -21,7 +21,7 @@ async fn write(w: &Waiter, image: &Image, offset: u64) -> Result<u64, Errno> {
     w.one().await.result
 }
 
-/// An image whose data is in another pool says so.
+/// Checks that an image with a separate data pool reports that pool's id.
 async fn check_data_pool(pool: &Pool, data_pool: &str, id: Option<i64>) {
     let name = unique("data-pool");
     let options = CreateOptions { data_pool: Some(data_pool.to_owned()), ..CreateOptions::default() };
@@ -31,13 +31,13 @@ async fn check_data_pool(pool: &Pool, data_pool: &str, id: Option<i64>) {
     remove(pool, image).await;
 }
 
-/// A quota is room that the pool does not have; without it the pool has what its OSDs have.
+/// Checks that a quota limits the pool's available space, which otherwise is that of its OSDs.
 async fn check_usage(cluster: &Cluster, name: &str, id: i64) {
     const QUOTA: u64 = 64 << 20;
-    let roomy = cluster.pool_usage().await.unwrap()[&id].available_bytes;
-    assert!(roomy > 2 * QUOTA, "{roomy}");
+    let unlimited = cluster.pool_usage().await.unwrap()[&id].available_bytes;
+    assert!(unlimited > 2 * QUOTA, "{unlimited}");
     ceph(&["osd", "pool", "set-quota", name, "max_bytes", &QUOTA.to_string()]);
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + HANG_TIMEOUT;
     loop {
         let usage = cluster.pool_usage().await.unwrap()[&id];
         if usage.stored_bytes > 0 && usage.available_bytes + usage.stored_bytes == QUOTA {
@@ -56,17 +56,17 @@ async fn writes_to_a_full_pool_fail_and_disturb_nothing_else() {
     ceph(&["osd", "pool", "application", "enable", &name, "rbd"]);
     let cluster = connect().await;
     let full = cluster.pool(&name, None).await.unwrap();
-    let roomy = cluster.pool(&pool_name(), None).await.unwrap();
+    let unlimited = cluster.pool(&pool_name(), None).await.unwrap();
     let (victim, other) =
-        (owned_image(&full, "full", 256 * OBJECT).await, image(&roomy, "roomy", OBJECT).await);
+        (owned_image(&full, "full", 256 * OBJECT).await, image(&unlimited, "roomy", OBJECT).await);
     other.lock_acquire().await.unwrap();
-    check_data_pool(&roomy, &name, victim.data_pool_id()).await;
+    check_data_pool(&unlimited, &name, victim.data_pool_id()).await;
     let second = image(&full, "full", OBJECT).await;
     let w = Waiter::new();
     assert_eq!(write(&w, &victim, 0).await, Ok(0));
     check_usage(&cluster, &name, victim.data_pool_id().expect("the pool")).await;
     ceph(&["osd", "pool", "set-quota", &name, "max_objects", "1"]);
-    let (end, mut objects) = (Instant::now() + PATIENCE, 1);
+    let (end, mut objects) = (Instant::now() + HANG_TIMEOUT, 1);
     let error = loop {
         assert!(Instant::now() < end, "the quota is never applied");
         match write(&w, &victim, objects % 256 * OBJECT).await {
@@ -76,7 +76,7 @@ async fn writes_to_a_full_pool_fail_and_disturb_nothing_else() {
         objects += 1;
     };
     assert_eq!(error, Errno::EDQUOT);
-    // A lock needs no space, nor does a read, nor what gives space back.
+    // Locking, reading and deallocating still work in a full pool.
     second.lock_acquire().await.unwrap();
     victim.read(&w.queue, 2, 0, BytesMut::with_capacity(4096), 4096).unwrap();
     assert_eq!(w.one().await.result, Ok(4096));
@@ -84,7 +84,7 @@ async fn writes_to_a_full_pool_fail_and_disturb_nothing_else() {
     assert_eq!(w.one().await.result, Ok(0));
     assert_eq!(write(&w, &other, 0).await, Ok(0), "another pool of the same client");
     ceph(&["osd", "pool", "set-quota", &name, "max_objects", "0"]);
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + HANG_TIMEOUT;
     while let Err(errno) = write(&w, &victim, 0).await {
         assert_eq!(errno, Errno::EDQUOT);
         assert!(Instant::now() < end, "the quota is never lifted");
@@ -93,6 +93,6 @@ async fn writes_to_a_full_pool_fail_and_disturb_nothing_else() {
     for image in [victim, second] {
         remove(&full, image).await;
     }
-    remove(&roomy, other).await;
+    remove(&unlimited, other).await;
     ceph(&["osd", "pool", "rm", &name, &name, "--yes-i-really-really-mean-it"]);
 }

@@ -1,4 +1,4 @@
-//! An image goes to another one while somebody writes, on a real cluster.
+//! Live migration of an image, on a real cluster.
 
 use bytes::{Bytes, BytesMut};
 use lusd_ceph::{Image, ImageLocation, MigrationState, OpenMode, TrashSource};
@@ -14,7 +14,7 @@ async fn write(w: &Waiter, image: &Image, offset: u64, byte: u8) {
     w.one().await.result.unwrap();
 }
 
-async fn reads(w: &Waiter, image: &Image, offset: u64, byte: u8) {
+async fn assert_data(w: &Waiter, image: &Image, offset: u64, byte: u8) {
     image.read(&w.queue, 2, offset, BytesMut::with_capacity(LEN), LEN).unwrap();
     let done = w.one().await;
     assert!(data(&done) == [byte; LEN], "at {offset}");
@@ -22,7 +22,7 @@ async fn reads(w: &Waiter, image: &Image, offset: u64, byte: u8) {
 
 #[tokio::test]
 async fn an_image_migrates_while_it_is_written() {
-    // Whoever migrates is another client than who writes.
+    // One client runs the migration, and another one writes.
     let (pool, daemons, w) = (pool().await, pool().await, Waiter::new());
     let old = owned_image(&pool, "from", 16 * MIB).await;
     let (name, id, to) = (old.name().to_owned(), old.id().to_owned(), unique("to"));
@@ -38,7 +38,7 @@ async fn an_image_migrates_while_it_is_written() {
     let new = Image::open(&daemons, &to, OpenMode::ReadWrite).await.unwrap();
     new.lock_acquire().await.unwrap();
     assert_eq!(new.metadata("lus_unit").await.unwrap().as_deref(), Some("7"));
-    let state = async |id: &str| pool.migration(id).await.unwrap().expect("it migrates");
+    let state = async |id: &str| pool.migration(id).await.unwrap().expect("a migration header");
     let (from, at) = (state(&id).await, state(new.id()).await);
     assert_eq!([from.is_destination, at.is_destination], [false, true]);
     assert_eq!([&from.id, &from.name, &at.id], [new.id(), &to[..], &id]);
@@ -53,13 +53,13 @@ async fn an_image_migrates_while_it_is_written() {
     assert_eq!(pool.find_images(std::slice::from_ref(&id)).await.unwrap(), [ImageLocation::Gone]);
     assert_eq!(pool.migration(new.id()).await.unwrap(), None);
     for (offset, byte) in [(0, 3), (4 * MIB, 0), (8 * MIB, 2)] {
-        reads(&w, &new, offset, byte).await;
+        assert_data(&w, &new, offset, byte).await;
     }
     remove(&daemons, new).await;
 }
 
 #[tokio::test]
-async fn an_image_comes_back_from_a_migration_that_has_not_begun() {
+async fn source_image_is_restored_from_a_prepared_migration() {
     let (pool, to) = (pool().await, unique("to"));
     let old = owned_image(&pool, "stays", 16 * MIB).await;
     let (name, id) = (old.name().to_owned(), old.id().to_owned());
@@ -71,7 +71,7 @@ async fn an_image_comes_back_from_a_migration_that_has_not_begun() {
     );
 
     pool.prepare_migration(&name, &pool, &to, None).await.unwrap();
-    let new = pool.migration(&id).await.unwrap().expect("it migrates").id;
+    let new = pool.migration(&id).await.unwrap().expect("a migration header").id;
     for image in [&new, &id] {
         pool.clear_migration(image).await.unwrap();
         assert_eq!(pool.migration(image).await.unwrap(), None);

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use lusd_ceph::{Cluster, Errno, Error, ReadOp, WatchEvent, WriteOp};
 
-use crate::support::{PATIENCE, checks_timing, connect, options, pool, pool_name, unique};
+use crate::support::{HANG_TIMEOUT, checks_timing, connect, options, pool, pool_name, unique};
 
 #[tokio::test]
-async fn connect_and_say_who() {
+async fn client_connects_and_reports_its_identity() {
     let cluster = connect().await;
     assert_eq!(cluster.fsid().len(), 36);
     assert!(cluster.instance_id() > 0);
@@ -37,7 +37,7 @@ async fn connect_and_say_who() {
 }
 
 #[tokio::test]
-async fn the_messenger_reads_ahead_unless_it_is_told_how_far() {
+async fn tcp_prefetch_size_is_raised_unless_configured() {
     const OPTION: &str = "ms_tcp_prefetch_max_size";
     let bytes = async |options| {
         let cluster = Cluster::connect(options).await.unwrap();
@@ -50,19 +50,19 @@ async fn the_messenger_reads_ahead_unless_it_is_told_how_far() {
 }
 
 #[tokio::test]
-async fn a_key_of_a_type_to_come_is_named() {
+async fn unknown_key_type_gives_a_clear_error() {
     let keyring = std::env::temp_dir().join(format!("lus-key-{}", std::process::id()));
     std::fs::write(&keyring, "[client.admin]\n\tkey = YwAAAAAAAAAAABAAAAAAAAAAAAAAAAAAAAAAAA==\n").unwrap();
-    let mut from_the_future = options();
-    from_the_future.keyring = Some(keyring.clone());
-    let refused = Cluster::connect(from_the_future).await.unwrap_err();
+    let mut unknown_key_type = options();
+    unknown_key_type.keyring = Some(keyring.clone());
+    let refused = Cluster::connect(unknown_key_type).await.unwrap_err();
     std::fs::remove_file(keyring).unwrap();
     assert_eq!(refused.errno(), Errno::EIO);
     assert!(refused.to_string().contains("cannot read its key"), "{refused}");
 }
 
 #[tokio::test]
-async fn options_are_checked() {
+async fn invalid_client_options_are_rejected() {
     let unknown = Cluster::connect(options().option("lus_no_such_option", "1")).await.unwrap_err();
     assert_eq!(unknown.errno(), Errno::ENOENT);
     let bad = Cluster::connect(options().option("rados_osd_op_timeout", "soon")).await.unwrap_err();
@@ -81,12 +81,12 @@ async fn options_are_checked() {
         other => panic!("{other}"),
     }
 
-    let mut nowhere = options();
-    nowhere.conf = Some("/nonexistent/ceph.conf".into());
-    assert!(Cluster::connect(nowhere).await.unwrap_err().is_not_found());
-    let mut nobody = options();
-    nobody.keyring = Some("/nonexistent/keyring".into());
-    assert!(Cluster::connect(nobody).await.is_err());
+    let mut missing_conf = options();
+    missing_conf.conf = Some("/nonexistent/ceph.conf".into());
+    assert!(Cluster::connect(missing_conf).await.unwrap_err().is_not_found());
+    let mut missing_keyring = options();
+    missing_keyring.keyring = Some("/nonexistent/keyring".into());
+    assert!(Cluster::connect(missing_keyring).await.is_err());
 }
 
 #[tokio::test]
@@ -153,12 +153,12 @@ async fn object_data_and_attributes() {
     assert_eq!(pool.list_objects(1).await.unwrap().len(), 1);
     pool.write(&oid, WriteOp::new().remove()).await.unwrap();
     assert!(pool.write(&oid, WriteOp::new().remove()).await.unwrap_err().is_not_found());
-    let ghost = pool.write(&oid, WriteOp::new().assert_exists().write_full("")).await.unwrap_err();
-    assert!(ghost.is_not_found());
+    let on_removed = pool.write(&oid, WriteOp::new().assert_exists().write_full("")).await.unwrap_err();
+    assert!(on_removed.is_not_found());
 }
 
 #[tokio::test]
-async fn namespaces_are_apart() {
+async fn namespaces_are_isolated() {
     let cluster = connect().await;
     let oid = unique("object");
     let default = cluster.pool(&pool_name(), None).await.unwrap();
@@ -169,7 +169,7 @@ async fn namespaces_are_apart() {
     secrets.write(&oid, WriteOp::new().remove()).await.unwrap();
 }
 
-/// Sixteen writers count an epoch up by compare-and-set: each increment happens exactly once.
+/// Sixteen writers increment an epoch by compare-and-set. Each increment happens exactly once.
 #[tokio::test]
 async fn compare_and_set_by_epoch() {
     const WRITERS: usize = 16;
@@ -205,7 +205,7 @@ async fn compare_and_set_by_epoch() {
     while let Some(task) = tasks.join_next().await {
         lost += task.unwrap();
     }
-    assert!(lost > 0, "somebody must have lost a race");
+    assert!(lost > 0, "a writer must have lost a race");
     let all = pool.snapshot(&oid, "").await.unwrap();
     assert_eq!(&all.xattrs["epoch"][..], (WRITERS * EACH).to_string().as_bytes());
     assert_eq!(all.omap.len(), WRITERS * EACH);
@@ -217,7 +217,7 @@ async fn compare_and_set_by_epoch() {
 }
 
 #[tokio::test]
-async fn omap_of_3000_keys() {
+async fn large_omap_is_read_in_pages() {
     let pool = pool().await;
     let oid = unique("omap");
     let value = |i: usize| Bytes::from(vec![i as u8; 1000 + i % 7]);
@@ -261,13 +261,13 @@ async fn omap_of_3000_keys() {
     pool.write(&oid, WriteOp::new().omap_clear()).await.unwrap();
     assert_eq!(pool.snapshot(&oid, "").await.unwrap().omap.len(), 0);
 
-    // A key that is not text: an answer, not a panic.
+    // Clean up.
     pool.write(&oid, WriteOp::new().remove()).await.unwrap();
 }
 
-/// Pages of one snapshot are of one version although somebody writes all the time.
+/// All pages of an omap snapshot come from one object version, despite concurrent writes.
 #[tokio::test]
-async fn snapshot_under_changes() {
+async fn omap_snapshot_is_consistent_under_concurrent_writes() {
     let pool = pool().await;
     let oid = unique("changing");
     let write = |n: u32| {
@@ -302,7 +302,7 @@ async fn snapshot_under_changes() {
 }
 
 #[tokio::test]
-async fn dropped_futures_leave_nothing_behind() {
+async fn client_shuts_down_after_cancelled_operations() {
     let pool = pool().await;
     let oid = unique("dropped");
     for i in 0..200u32 {
@@ -316,7 +316,7 @@ async fn dropped_futures_leave_nothing_behind() {
     pool.write(&oid, WriteOp::new().remove()).await.unwrap();
     let cluster = pool.cluster().clone();
     drop(pool);
-    cluster.shutdown().await; // ends only when all of that has ended
+    cluster.shutdown().await; // waits for the cancelled operations
 }
 
 #[tokio::test]
@@ -328,9 +328,9 @@ async fn watch_notify_ack() {
     let none = notifier.notify(&oid, "x", Duration::from_secs(1)).await.unwrap();
     assert!(none.acks.is_empty() && !none.timed_out);
 
-    let mut first = watcher.watch(&oid, PATIENCE).await.unwrap();
-    let mut second = watcher.watch(&oid, PATIENCE).await.unwrap();
-    assert!(first.check().unwrap() < PATIENCE);
+    let mut first = watcher.watch(&oid, HANG_TIMEOUT).await.unwrap();
+    let mut second = watcher.watch(&oid, HANG_TIMEOUT).await.unwrap();
+    assert!(first.check().unwrap() < HANG_TIMEOUT);
     let serve = async {
         let WatchEvent::Notify(notify) = first.next().await else { panic!("a notify") };
         assert_eq!(&notify.payload()[..], b"epoch 7");
@@ -340,7 +340,7 @@ async fn watch_notify_ack() {
         assert!(notify.notify_id() > 0);
         drop(notify); // acknowledges, too
     };
-    let notified = tokio::time::timeout(PATIENCE, notifier.notify(&oid, "epoch 7", 10 * PATIENCE));
+    let notified = tokio::time::timeout(HANG_TIMEOUT, notifier.notify(&oid, "epoch 7", 10 * HANG_TIMEOUT));
     let (reply, ()) = tokio::join!(notified, serve);
     let reply = reply.expect("waits for acknowledgements, not for the timeout");
     let reply = reply.unwrap();
@@ -352,7 +352,7 @@ async fn watch_notify_ack() {
 
     second.close().await.unwrap();
     let serve = async { drop(first.next().await) };
-    let (reply, ()) = tokio::join!(notifier.notify(&oid, "", PATIENCE), serve);
+    let (reply, ()) = tokio::join!(notifier.notify(&oid, "", HANG_TIMEOUT), serve);
     assert_eq!(reply.unwrap().acks.len(), 1, "the closed watch is gone");
     drop(first); // ends in the background
     let cluster = watcher.cluster().clone();
@@ -362,7 +362,7 @@ async fn watch_notify_ack() {
 }
 
 #[tokio::test]
-async fn hung_watcher() {
+async fn notify_times_out_on_a_hung_watcher() {
     let (watcher, notifier) = (pool().await, pool().await);
     let oid = unique("hung");
     watcher.write(&oid, WriteOp::new().create(true)).await.unwrap();
@@ -379,15 +379,15 @@ async fn hung_watcher() {
     let took = start.elapsed();
     assert_eq!(reply.acks.len() + reply.timeouts.len(), 2);
     assert!(reply.acks.iter().all(|ack| &ack.payload[..] == b"here"));
-    assert!(took >= Duration::from_millis(1900), "whole seconds, upwards: {took:?}");
+    assert!(took >= Duration::from_millis(1900), "rounded up to whole seconds: {took:?}");
     if checks_timing() {
         // On a busy machine the live watcher can miss the timeout too.
         assert_eq!(reply.acks.len(), 1);
         assert!(took < Duration::from_secs(8), "{took:?}");
     }
-    assert!(matches!(hung.next().await, WatchEvent::Notify(_)), "it was there, unread");
+    assert!(matches!(hung.next().await, WatchEvent::Notify(_)), "the notify is still queued");
 
-    // One that never reads: what does not fit is acknowledged and counted.
+    // If a watcher never reads, notifies that overflow its queue are acknowledged and counted as lost.
     for _ in 0..70 {
         let notified = notifier.notify(&oid, "", Duration::from_secs(1));
         let _ = tokio::time::timeout(Duration::from_millis(2), notified).await;
@@ -401,7 +401,7 @@ async fn hung_watcher() {
             }
         }
     };
-    assert!(tokio::time::timeout(PATIENCE, lost).await.expect("a count of lost notifies") > 0);
+    assert!(tokio::time::timeout(HANG_TIMEOUT, lost).await.expect("a count of lost notifies") > 0);
     drop((hung, live));
     notifier.write(&oid, WriteOp::new().remove()).await.unwrap();
 }
@@ -413,7 +413,7 @@ async fn removed_object_breaks_the_watch() {
     pool.write(&oid, WriteOp::new().create(true)).await.unwrap();
     let mut watch = pool.watch(&oid, Duration::from_secs(5)).await.unwrap();
     pool.write(&oid, WriteOp::new().remove()).await.unwrap();
-    let event = tokio::time::timeout(PATIENCE, watch.next()).await.expect("an error event");
+    let event = tokio::time::timeout(HANG_TIMEOUT, watch.next()).await.expect("an error event");
     assert!(matches!(event, WatchEvent::Error(_)), "{event:?}");
     assert_eq!(watch.check().unwrap_err().errno(), Errno::ENOTCONN);
     let _ = watch.close().await;

@@ -1,4 +1,4 @@
-//! librbd against a real cluster: images, and every trap that the layer closes.
+//! The librbd wrapper on a real cluster, including its guards against librbd's pitfalls.
 
 use std::{
     sync::{
@@ -16,7 +16,7 @@ use lusd_ceph::{
 use smallvec::smallvec;
 
 use crate::support::{
-    PATIENCE, Waiter, connect, data, image, options, owned_image, pool, pool_name, remove, unique,
+    HANG_TIMEOUT, Waiter, connect, data, image, options, owned_image, pool, pool_name, remove, unique,
 };
 
 const MIB: u64 = 1 << 20;
@@ -162,7 +162,7 @@ async fn create_list_resize_remove() {
     assert_eq!(image.resize(4 * MIB, false).await.unwrap_err().errno(), Errno::EINVAL);
     image.resize(4 * MIB, true).await.unwrap();
     assert_eq!(image.size(), 4 * MIB);
-    assert_eq!(reader.size(), 8 * MIB, "no watch, no news");
+    assert_eq!(reader.size(), 8 * MIB, "a read-only handle gets no updates");
     reader.close().await.unwrap();
 
     let busy = pool.remove_image(&name, |_, _| {}).await.unwrap_err();
@@ -188,7 +188,7 @@ async fn unsafe_options_are_refused() {
     let image = owned_image(&pool, "options", 4 * MIB).await;
     let name = image.name().to_owned();
 
-    // A client without the options may look, not write.
+    // A client without the safe options may open images only for reading.
     let plain = Cluster::connect(ClusterOptions::from_env()).await.unwrap();
     let plain_pool = plain.pool(&pool_name(), None).await.unwrap();
     match Image::open(&plain_pool, &name, OpenMode::ReadWrite).await.unwrap_err() {
@@ -201,17 +201,17 @@ async fn unsafe_options_are_refused() {
     reader.write(&w.queue, 1, 0, smallvec![Bytes::from_static(b"x")]).unwrap();
     assert_eq!(w.one().await.result, Err(Errno::EROFS));
     reader.close().await.unwrap();
-    // Setting one of them the other way does not help: the safe value is set last.
+    // An unsafe value cannot override the safe one, which is set last.
     let forced = Cluster::connect(options().option("rbd_cache", "true")).await.unwrap();
     assert_eq!(forced.conf_get("rbd_cache").unwrap(), "false");
-    // Older releases do not have this one.
+    // Older Ceph releases lack this option.
     if forced.conf_get("rados_replica_read_policy").is_ok() {
         let forced =
             Cluster::connect(options().option("rados_replica_read_policy", "balance")).await.unwrap();
         assert_eq!(forced.conf_get("rados_replica_read_policy").unwrap(), "default");
     }
 
-    // An image that overrides them is refused.
+    // An image whose metadata overrides a safe option is refused.
     image.close().await.unwrap();
     let header = {
         let image = Image::open(&pool, &name, OpenMode::ReadOnly).await.unwrap();
@@ -222,7 +222,7 @@ async fn unsafe_options_are_refused() {
     for (key, value) in
         [("metadata_conf_rbd_cache", "true"), ("metadata_conf_rbd_persistent_cache_mode", "ssd")]
     {
-        // What `rbd config image set NAME rbd_cache true` stores.
+        // Store the override as `rbd config image set` would.
         pool.write(&header, lusd_ceph::WriteOp::new().omap_set([(key, value)])).await.unwrap();
         match Image::open(&pool, &name, OpenMode::ReadWrite).await.unwrap_err() {
             Error::UnsafeOption { option, level, found, .. } => {
@@ -252,7 +252,7 @@ async fn write_read_flush() {
     assert!(found[4096..12288].iter().all(|&b| b == 0xA5));
     assert!(found[12288..].iter().all(|&b| b == 0));
 
-    // Vectored, with an empty part in between, over the border of an object.
+    // A vectored write that includes an empty buffer and crosses an object boundary.
     let parts: Vec<Bytes> = (0..5u8).map(|i| Bytes::from(vec![i; 1000 * usize::from(i)])).collect();
     let offset = 4 * MIB - 1500;
     image.write(&w.queue, 9, offset, parts.iter().cloned().collect()).unwrap();
@@ -261,7 +261,7 @@ async fn write_read_flush() {
     assert!(matches!(done.buffers, OpBuffers::Write(back) if back[..] == parts[..]));
     assert_eq!(read(&w, &image, offset, 10_000).await.unwrap(), parts.concat());
 
-    // A read goes behind what is in the buffer.
+    // A read appends to the buffer's contents.
     let mut buf = BytesMut::from(&b"header"[..]);
     buf.reserve(4096);
     image.read(&w.queue, 10, 4096, buf, 4096).unwrap();
@@ -273,7 +273,7 @@ async fn write_read_flush() {
     image.flush(&w.queue, 11).unwrap();
     let done = w.one().await;
     assert_eq!((done.token, done.result), (11, Ok(0)));
-    // The largest there is.
+    // I/O of the maximum size.
     image.resize(2 * IO_MAX_BYTES as u64, false).await.unwrap();
     assert_eq!(write(&w, &image, 0, vec![1; IO_MAX_BYTES]).await, Ok(0));
     assert!(read(&w, &image, 0, IO_MAX_BYTES).await.unwrap().iter().all(|&b| b == 1));
@@ -281,7 +281,7 @@ async fn write_read_flush() {
 }
 
 #[tokio::test]
-async fn ranges_are_checked() {
+async fn invalid_io_ranges_are_rejected_before_submission() {
     let w = Waiter::new();
     let pool = pool().await;
     let size = 4 * MIB;
@@ -315,7 +315,7 @@ async fn ranges_are_checked() {
     assert_eq!(image.write(q, 1, 0, many).unwrap_err().errno, Errno::EINVAL);
     assert_eq!(image.discard(q, 1, 0, RANGE_MAX_BYTES + 1).unwrap_err().errno, Errno::EINVAL);
 
-    // librbd would never complete these: -22 on submit.
+    // librbd would return EINVAL on submission, and never complete these requests.
     for (len, pattern) in [(4096, 100), (512, 4096), (4096, 0)] {
         let error = image.write_same(q, 1, 0, len, part.slice(..pattern)).unwrap_err();
         assert_eq!(error.errno, Errno::EINVAL);
@@ -324,7 +324,7 @@ async fn ranges_are_checked() {
     assert_eq!(q.drain(|c| panic!("nothing was submitted, but {c:?}")), 0);
     assert!(read(&w, &image, size - 4096, 4096).await.unwrap().iter().all(|&b| b == 0), "no clipped write");
 
-    // Exactly to the end is fine, with as many parts as may be.
+    // A write with the maximum number of buffers may end exactly at the end of the image.
     let parts = std::iter::repeat_n(part.slice(..4), WRITE_MAX_BUFFERS).collect();
     image.write(q, 1, size - 4096, parts).unwrap();
     assert_eq!(w.one().await.result, Ok(0));
@@ -333,18 +333,18 @@ async fn ranges_are_checked() {
 }
 
 #[tokio::test]
-async fn discard_zeroes_and_same() {
+async fn discard_write_zeroes_and_write_same_change_only_their_range() {
     let w = Waiter::new();
     let pool = pool().await;
     let image = owned_image(&pool, "zeroes", 16 * MIB).await;
     let all = |bytes: &[u8], value: u8| bytes.iter().all(|&b| b == value);
     write(&w, &image, 0, vec![0xFF; 12 << 20]).await.unwrap();
 
-    // A discard below the granularity reports success and does nothing: that is librbd.
+    // librbd reports success for a discard below its granularity, but does nothing.
     image.discard(&w.queue, 1, 4096, 4096).unwrap();
     assert_eq!(w.one().await.result, Ok(0));
     assert!(all(&read(&w, &image, 4096, 4096).await.unwrap(), 0xFF), "tiny discards do nothing");
-    // write_zeroes does, whatever the length, thin or thick.
+    // `write_zeroes` zeroes ranges of any length, both thin and thick.
     for (offset, len, thick) in
         [(4096, 4096, false), (8192 + 512, 512, false), (16384, 4096, true), (70_001, 65_536, true)]
     {
@@ -354,13 +354,13 @@ async fn discard_zeroes_and_same() {
         assert_eq!(read(&w, &image, offset - 1, 1).await.unwrap()[0], 0xFF);
         assert_eq!(read(&w, &image, offset + len, 1).await.unwrap()[0], 0xFF);
     }
-    // Whole objects go.
+    // Discarding a whole object removes its data.
     image.discard(&w.queue, 3, 4 * MIB, 4 * MIB).unwrap();
     assert_eq!(w.one().await.result, Ok(0));
     assert!(all(&read(&w, &image, 4 * MIB, 4 << 20).await.unwrap(), 0));
     assert_eq!(read(&w, &image, 8 * MIB, 1).await.unwrap()[0], 0xFF);
 
-    // Over the border of an object, in every position.
+    // WRITE SAME repeats the pattern correctly across an object boundary.
     let pattern: Vec<u8> = (0..512u32).map(|i| i as u8 ^ (i >> 8) as u8).collect();
     let (offset, len) = (8 * MIB - 256 * 1024, 512 * 1024);
     image.write_same(&w.queue, 4, offset, len, pattern.clone().into()).unwrap();
@@ -371,7 +371,7 @@ async fn discard_zeroes_and_same() {
     assert!(found.chunks(512).all(|chunk| chunk == pattern));
     assert!(all(&read(&w, &image, offset - 512, 512).await.unwrap(), 0));
     assert!(all(&read(&w, &image, offset + len, 512).await.unwrap(), 0xFF));
-    // A pattern of zeroes too.
+    // WRITE SAME also works with an all-zero pattern.
     image.write_same(&w.queue, 5, offset, len, vec![0; 512].into()).unwrap();
     assert_eq!(w.one().await.result, Ok(0));
     assert!(all(&read(&w, &image, offset, len as usize).await.unwrap(), 0));
@@ -384,7 +384,7 @@ async fn only_the_owner_writes() {
     let pool = pool().await;
     let image = image(&pool, "owner", 4 * MIB).await;
     let name = image.name().to_owned();
-    // Without the lock nothing is written, and the lock is not fetched silently.
+    // Without the lock, writes fail, and librbd does not acquire it implicitly.
     assert_eq!(write(&w, &image, 0, vec![1; 4096]).await, Err(Errno::EROFS));
     assert!(Errno::EROFS.is_not_lock_owner());
     image.flush(&w.queue, 1).unwrap();
@@ -400,24 +400,24 @@ async fn only_the_owner_writes() {
     let lockers = pool.list_lockers(&image.header_object(), "rbd_lock").await.unwrap();
     assert_eq!(lockers.len(), 1);
     assert_eq!(lockers[0].client, format!("client.{}", pool.cluster().instance_id()));
-    assert_eq!(lockers[0].addr, Some(pool.cluster().address()), "what a fence would name");
+    assert_eq!(lockers[0].addr, Some(pool.cluster().address()), "the address to fence");
     assert_eq!(write(&w, &image, 0, vec![1; 4096]).await, Ok(0));
 
     // A second handle of the same client cannot write.
     let second = Image::open(&pool, &name, OpenMode::ReadWrite).await.unwrap();
     assert_eq!(write(&w, &second, 0, vec![2; 4096]).await, Err(Errno::EROFS));
     second.close().await.unwrap();
-    // Nor one of another client, which cannot get the lock either.
+    // Another client can neither write nor acquire the lock.
     let other = connect().await.pool(&pool_name(), None).await.unwrap();
     let third = Image::open(&other, &name, OpenMode::ReadWrite).await.unwrap();
     assert_eq!(third.lock_acquire().await.unwrap_err().errno(), Errno::EROFS);
     assert_eq!(write(&w, &third, 0, vec![3; 4096]).await, Err(Errno::EROFS));
     assert_eq!(read(&w, &image, 0, 1).await.unwrap()[0], 1);
-    // It asks the owner to resize.
+    // That client can resize the image, because librbd forwards the request to the owner.
     third.resize(8 * MIB, false).await.unwrap();
     assert_eq!(third.size(), 8 * MIB);
 
-    // A clean hand-over, and what the old owner sees.
+    // After a clean handover, the old owner's writes fail.
     image.lock_release().await.unwrap();
     assert_eq!(write(&w, &image, 0, vec![4; 4096]).await, Err(Errno::EROFS));
     third.lock_acquire().await.unwrap();
@@ -431,36 +431,37 @@ async fn only_the_owner_writes() {
 }
 
 #[tokio::test]
-async fn resize_is_told() {
+async fn owner_is_notified_of_a_resize() {
     let w = Waiter::new();
     let pool = pool().await;
     let image = owned_image(&pool, "update", 4 * MIB).await;
     let mut updates = image.watch_update();
-    // From another client, as an administrator would.
+    // Resize from another client, as an administrator would.
     let other = connect().await.pool(&pool_name(), None).await.unwrap();
     let admin = Image::open(&other, image.name(), OpenMode::ReadWrite).await.unwrap();
     admin.resize(32 * MIB, false).await.unwrap();
-    told(&mut updates, 32 * MIB).await;
+    wait_for_size(&mut updates, 32 * MIB).await;
     assert_eq!(image.size(), 32 * MIB);
     write(&w, &image, 20 * MIB, vec![9; 4096]).await.unwrap();
     admin.resize(4 * MIB, true).await.unwrap();
-    told(&mut updates, 4 * MIB).await;
+    wait_for_size(&mut updates, 4 * MIB).await;
     let gone = image.read(&w.queue, 1, 20 * MIB, BytesMut::with_capacity(1), 1).unwrap_err();
     assert_eq!(gone.errno, Errno::ERANGE);
     admin.close().await.unwrap();
     remove(&pool, image).await;
     let ended = async { while updates.next().await.is_some() {} };
-    tokio::time::timeout(PATIENCE, ended).await.expect("ends with the image");
+    tokio::time::timeout(HANG_TIMEOUT, ended).await.expect("ends with the image");
 }
 
-async fn told(updates: &mut ImageUpdates, size: u64) {
+async fn wait_for_size(updates: &mut ImageUpdates, size: u64) {
     let wait = async { while updates.next().await.expect("the image is open") != size {} };
-    tokio::time::timeout(PATIENCE, wait).await.expect("told in time");
+    tokio::time::timeout(HANG_TIMEOUT, wait).await.expect("a size update");
 }
 
-/// Everything is dropped while operations are in flight: the image closes after them, nothing hangs, nothing crashes.
+/// Drops queues and handles while operations are in flight. The image must close after they complete, without a hang or
+/// crash.
 #[tokio::test]
-async fn dropped_in_flight() {
+async fn handles_can_be_dropped_with_io_in_flight() {
     let pool = pool().await;
     let image = owned_image(&pool, "dropped", 16 * MIB).await;
     let name = image.name().to_owned();
@@ -481,14 +482,14 @@ async fn dropped_in_flight() {
     }
     let close = tokio::spawn(image.close());
     tokio::time::sleep(Duration::from_millis(300)).await;
-    assert!(!close.is_finished(), "operations that nobody drained keep the image open");
+    assert!(!close.is_finished(), "undrained completions keep the image open");
     for done in w.wait(32).await {
         let round = (done.token * 20 / 32) as u8;
         assert!(data(&done).iter().all(|&b| b == round), "a write was lost");
     }
-    tokio::time::timeout(PATIENCE, close).await.expect("closes").unwrap().unwrap();
+    tokio::time::timeout(HANG_TIMEOUT, close).await.expect("closes").unwrap().unwrap();
 
-    // The last references of all go on librbd's threads: image, pool and client close by themselves.
+    // The last references are dropped on librbd's threads. The image, pool and client must still close.
     let cluster = connect().await;
     let mine = cluster.pool(&pool_name(), None).await.unwrap();
     let image = Image::open(&mine, &name, OpenMode::ReadWrite).await.unwrap();
@@ -497,8 +498,8 @@ async fn dropped_in_flight() {
         image.read(&w.queue, i, i * 4096, BytesMut::with_capacity(4096), 4096).unwrap();
     }
     drop((w, image, mine));
-    tokio::time::timeout(PATIENCE, cluster.shutdown()).await.expect("ends when the reads have");
-    // Once more, without anybody who waits.
+    tokio::time::timeout(HANG_TIMEOUT, cluster.shutdown()).await.expect("shuts down after the reads");
+    // Repeat without waiting for the shutdown.
     let cluster = connect().await;
     let mine = cluster.pool(&pool_name(), None).await.unwrap();
     let image = Image::open(&mine, &name, OpenMode::ReadWrite).await.unwrap();
@@ -512,10 +513,11 @@ async fn dropped_in_flight() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, removed).await.expect("the handle closed by itself");
+    tokio::time::timeout(HANG_TIMEOUT, removed).await.expect("the handle closed by itself");
 }
 
-/// Two shards, 32 operations deep each, random reads and writes of one image; every read must find what its shard wrote there last.
+/// Two shards do random I/O on one image at queue depth 32. Every read must return its shard's last write to that
+/// block.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_io_from_two_threads() {
     const BLOCK: u64 = 4096;
@@ -572,7 +574,7 @@ async fn shard_io(image: Image, shard: u64, block_len: u64, blocks: u64, operati
                 versions[block as usize] += 1;
                 let bytes = filled(block, versions[block as usize], block_len);
                 let middle = (next() % (block_len - 1)) as usize + 1;
-                // In one part or two.
+                // Randomly write from one buffer or two.
                 let parts = if next() % 2 == 0 {
                     smallvec![bytes]
                 } else {
@@ -607,7 +609,7 @@ async fn shard_io(image: Image, shard: u64, block_len: u64, blocks: u64, operati
 }
 
 #[tokio::test]
-async fn metadata_is_there_for_who_opens_the_image_next() {
+async fn metadata_is_visible_to_other_handles() {
     let pool = pool().await;
     let image = owned_image(&pool, "metadata", 8 << 20).await;
     let name = image.name().to_owned();
@@ -624,7 +626,7 @@ async fn metadata_is_there_for_who_opens_the_image_next() {
 }
 
 #[tokio::test]
-async fn extents_are_where_something_was_written() {
+async fn extents_list_only_written_objects() {
     const OBJECT: u64 = 4 << 20;
     let pool = pool().await;
     let image = owned_image(&pool, "extents", 5 * OBJECT + 4096).await;

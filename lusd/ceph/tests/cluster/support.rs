@@ -1,4 +1,4 @@
-//! What the cluster tests share: a client from the environment, pools, images that go when the test ends.
+//! Shared helpers of the cluster tests: clients, pools, temporary images and completion queues.
 #![allow(dead_code, unreachable_pub)]
 
 use std::{
@@ -14,8 +14,8 @@ use lusd_ceph::{
     QueueWaiter,
 };
 
-/// Only guards against a hang.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+/// A generous timeout that only guards against a hang.
+pub const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Whether limits on real time are asserted. `tools/check --full` sets the variable while nothing else runs.
 pub fn checks_timing() -> bool {
@@ -27,7 +27,7 @@ pub fn pool_name() -> String {
     std::env::var("LUS_TEST_POOL").unwrap_or_else(|_| "rbd".into())
 }
 
-/// The environment's client, able to open images, tuned as the daemon's.
+/// Client options from the environment, with the daemon's image options and tuning.
 pub fn options() -> ClusterOptions {
     assert!(
         std::env::var_os("CEPH_CONF").is_some(),
@@ -64,7 +64,7 @@ pub async fn owned_image(pool: &Pool, kind: &str, size: u64) -> Image {
     image
 }
 
-/// Closes and removes it.
+/// Closes and removes the image.
 pub async fn remove(pool: &Pool, image: Image) {
     let name = image.name().to_owned();
     image.close().await.expect("close the image");
@@ -83,7 +83,7 @@ impl Waiter {
         Waiter { waiter: QueueWaiter::new(queue.clone()).expect("its event in epoll"), queue }
     }
 
-    /// The next `count` completions or more. Panics after [`PATIENCE`].
+    /// Waits for at least `count` completions. Panics after [`HANG_TIMEOUT`].
     pub async fn wait(&self, count: usize) -> Vec<Completed> {
         let mut done = Vec::new();
         let all = async {
@@ -95,11 +95,11 @@ impl Waiter {
                 self.waiter.wait().await.expect("epoll");
             }
         };
-        tokio::time::timeout(PATIENCE, all).await.expect("completions in time");
+        tokio::time::timeout(HANG_TIMEOUT, all).await.expect("completions in time");
         done
     }
 
-    /// The one completion that is in flight.
+    /// Waits for the only operation in flight.
     pub async fn one(&self) -> Completed {
         let mut done = self.wait(1).await;
         assert_eq!(done.len(), 1);
@@ -107,7 +107,7 @@ impl Waiter {
     }
 }
 
-/// What a read brought.
+/// Returns the data of a completed read.
 pub fn data(completed: &Completed) -> &[u8] {
     match &completed.buffers {
         OpBuffers::Read(buf) => buf,

@@ -188,22 +188,22 @@ mod tests {
     use super::*;
     use crate::map::rolling_restart::tests::{register, store};
 
-    /// A keyring, and a monitor that knows one key.
-    struct Site {
+    /// A keyring file, and a fake monitor that accepts one key.
+    struct Fixture {
         folder: tempfile::TempDir,
         monitors: Cell<&'static str>,
         health_checks: Arc<HealthChecks>,
     }
 
-    impl Site {
+    impl Fixture {
         fn new() -> Self {
-            let site = Self {
+            let fixture = Self {
                 folder: tempfile::tempdir().unwrap(),
                 monitors: Cell::new("old"),
                 health_checks: Arc::default(),
             };
-            site.write("old");
-            site
+            fixture.write("old");
+            fixture
         }
 
         fn file(&self) -> PathBuf {
@@ -218,7 +218,7 @@ mod tests {
             Keyring(vec![self.folder.path().join("elsewhere"), self.file()])
         }
 
-        async fn trial(&self) -> lusd_ceph::Result<()> {
+        async fn try_connect(&self) -> lusd_ceph::Result<()> {
             let text = std::fs::read_to_string(self.file()).unwrap_or_default();
             if text.contains(self.monitors.get()) {
                 return Ok(());
@@ -231,7 +231,7 @@ mod tests {
             let keyring = self.keyring();
             let mut first = keyring.keys().await;
             let remedy = "lus daemon auth a";
-            until_changed(&keyring, &mut first, &self.health_checks, remedy, || self.trial()).await;
+            until_changed(&keyring, &mut first, &self.health_checks, remedy, || self.try_connect()).await;
         }
 
         /// Whether the watch ends within `time`.
@@ -243,81 +243,86 @@ mod tests {
             tokio::time::timeout(time, watch).await.is_ok()
         }
 
-        fn told(&self) -> Option<String> {
+        fn reported(&self) -> Option<String> {
             let report = self.health_checks.report();
             report.troubles.into_iter().find(|one| one.code == "LUS_DAEMON_KEY").map(|one| one.text)
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn two_steps_in_either_order_are_no_trouble() {
+    async fn key_rotation_in_either_order_raises_no_warning() {
         for keyring_first in [true, false] {
-            let site = Site::new();
-            let mut watch = std::pin::pin!(site.watch());
-            assert!(!site.ends_within(&mut watch, Duration::from_secs(3600)).await);
+            let fixture = Fixture::new();
+            let mut watch = std::pin::pin!(fixture.watch());
+            assert!(!fixture.ends_within(&mut watch, Duration::from_secs(3600)).await);
             if keyring_first {
-                site.write("new")
+                fixture.write("new")
             } else {
-                site.monitors.set("new")
+                fixture.monitors.set("new")
             }
-            assert!(!site.ends_within(&mut watch, REFUSED_MAX - KEY_INTERVAL).await);
-            assert_eq!(site.told(), None);
+            assert!(!fixture.ends_within(&mut watch, REFUSED_MAX - KEY_INTERVAL).await);
+            assert_eq!(fixture.reported(), None);
             if keyring_first {
-                site.monitors.set("new")
+                fixture.monitors.set("new")
             } else {
-                site.write("new")
+                fixture.write("new")
             }
-            assert!(site.ends_within(&mut watch, 2 * KEY_INTERVAL).await);
-            assert_eq!(site.told(), None);
+            assert!(fixture.ends_within(&mut watch, 2 * KEY_INTERVAL).await);
+            assert_eq!(fixture.reported(), None);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn health_tells_of_a_key_that_stays_refused() {
-        let site = Site::new();
-        let mut watch = std::pin::pin!(site.watch());
-        site.monitors.set("new");
-        assert!(!site.ends_within(&mut watch, REFUSED_MAX + TRIAL_INTERVAL + 2 * KEY_INTERVAL).await);
-        let text = site.told().unwrap();
+    async fn persistently_rejected_key_raises_a_health_check() {
+        let fixture = Fixture::new();
+        let mut watch = std::pin::pin!(fixture.watch());
+        fixture.monitors.set("new");
+        assert!(!fixture.ends_within(&mut watch, REFUSED_MAX + TRIAL_INTERVAL + 2 * KEY_INTERVAL).await);
+        let text = fixture.reported().unwrap();
         assert!(text.contains("/keyring, ") && text.contains(": lus daemon auth a -o - ("), "{text}");
-        // As it was: nothing is to be done.
-        site.monitors.set("old");
-        assert!(!site.ends_within(&mut watch, 2 * KEY_INTERVAL).await);
-        assert_eq!(site.told(), None);
-        // The next start would not get in.
-        std::fs::remove_file(site.file()).unwrap();
-        assert!(!site.ends_within(&mut watch, REFUSED_MAX + 2 * KEY_INTERVAL).await);
-        assert!(site.told().is_some());
-        site.write("new");
-        site.monitors.set("new");
-        assert!(site.ends_within(&mut watch, 2 * KEY_INTERVAL).await);
-        assert_eq!(site.told(), None);
+        // The monitor accepts the old key again, so the warning clears without a restart.
+        fixture.monitors.set("old");
+        assert!(!fixture.ends_within(&mut watch, 2 * KEY_INTERVAL).await);
+        assert_eq!(fixture.reported(), None);
+        // Without a keyring, the next start could not authenticate.
+        std::fs::remove_file(fixture.file()).unwrap();
+        assert!(!fixture.ends_within(&mut watch, REFUSED_MAX + 2 * KEY_INTERVAL).await);
+        assert!(fixture.reported().is_some());
+        fixture.write("new");
+        fixture.monitors.set("new");
+        assert!(fixture.ends_within(&mut watch, 2 * KEY_INTERVAL).await);
+        assert_eq!(fixture.reported(), None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_key_that_changes_again_before_the_turn_is_waited_for() {
-        let (site, store) = (Site::new(), store().await);
+    async fn restart_waits_if_the_key_changes_again() {
+        let (fixture, store) = (Fixture::new(), store().await);
         let (a, b) = (register(&store, "a", 1).await, register(&store, "b", 2).await);
         let leave = |map: &lus_map::LusMap, origin: &_| daemon::leave(map, origin, (&b.id, b.up_from));
         store.update(leave).await.unwrap();
-        let turn =
-            RollingRestart { store: store.clone(), me: a.clone(), health_checks: site.health_checks.clone() };
-        let keyring = site.keyring();
+        let restart = RollingRestart {
+            store: store.clone(),
+            me: a.clone(),
+            health_checks: fixture.health_checks.clone(),
+        };
+        let keyring = fixture.keyring();
         let mut watch =
-            std::pin::pin!(wait_for_restart_slot(&keyring, &turn, "lus daemon auth a", || site.trial()));
+            std::pin::pin!(
+                wait_for_restart_slot(&keyring, &restart, "lus daemon auth a", || fixture.try_connect())
+            );
         let leaving = async || store.latest().await.unwrap().daemon(&a.id).unwrap().leaving;
-        assert!(!site.ends_within(&mut watch, KEY_INTERVAL).await);
-        // It is good, and the other daemon has the turn.
-        site.write("new");
-        site.monitors.set("new");
-        assert!(!site.ends_within(&mut watch, Duration::from_secs(60)).await);
-        site.monitors.set("newer");
+        assert!(!fixture.ends_within(&mut watch, KEY_INTERVAL).await);
+        // The new key is valid, but the other daemon holds the restart slot.
+        fixture.write("new");
+        fixture.monitors.set("new");
+        assert!(!fixture.ends_within(&mut watch, Duration::from_secs(60)).await);
+        fixture.monitors.set("newer");
         let retire = |map: &lus_map::LusMap, origin: &_| daemon::retire(map, origin, (&b.id, b.up_from));
         store.update(retire).await.unwrap();
-        assert!(!site.ends_within(&mut watch, REFUSED_MAX + 4 * KEY_INTERVAL).await);
-        assert!(!leaving().await && site.told().is_some(), "it would start into a key that is refused");
-        site.write("newer");
-        assert!(site.ends_within(&mut watch, 3 * KEY_INTERVAL).await);
-        assert!(leaving().await && site.told().is_none());
+        assert!(!fixture.ends_within(&mut watch, REFUSED_MAX + 4 * KEY_INTERVAL).await);
+        assert!(!leaving().await && fixture.reported().is_some(), "no restart with a rejected key");
+        fixture.write("newer");
+        assert!(fixture.ends_within(&mut watch, 3 * KEY_INTERVAL).await);
+        assert!(leaving().await && fixture.reported().is_none());
     }
 }

@@ -146,11 +146,11 @@ pub(super) mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const SLOT_TIMEOUT: Duration = Duration::from_secs(60);
 
     pub(in crate::map) async fn register(store: &MapStore, name: &str, port: u16) -> InstanceKey {
         let id: DaemonId = name.parse().unwrap();
-        let ask = Register {
+        let request = Register {
             id: id.clone(),
             portals: vec![],
             hostname: "host".to_owned(),
@@ -159,11 +159,11 @@ pub(super) mod tests {
             data_addrs: vec![],
             peer: None,
         };
-        let updated = store.update(|map, origin| daemon::register(map, origin, &ask)).await.unwrap();
+        let updated = store.update(|map, origin| daemon::register(map, origin, &request)).await.unwrap();
         updated.map.daemon(&id).unwrap().key()
     }
 
-    fn turn(store: &MapStore, me: &InstanceKey) -> RollingRestart {
+    fn restart_of(store: &MapStore, me: &InstanceKey) -> RollingRestart {
         RollingRestart { store: store.clone(), me: me.clone(), health_checks: Arc::default() }
     }
 
@@ -176,7 +176,7 @@ pub(super) mod tests {
         Timestamp(map.daemon(&key.id).unwrap().registered.0 + seconds * 1_000_000)
     }
 
-    /// A map whose time is tokio's.
+    /// Creates a map store whose timestamps follow tokio's clock.
     pub(in crate::map) async fn store() -> MapStore {
         let (begun, count) = (Instant::now(), AtomicU64::new(1));
         let stamps = move || {
@@ -192,53 +192,54 @@ pub(super) mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_is_alone_has_its_turn_at_once() {
+    async fn single_daemon_restarts_immediately() {
         let store = store().await;
         let a = register(&store, "a", 1).await;
         let begun = Instant::now();
-        assert!(turn(&store, &a).acquire(PATIENCE, "a test", || async { true }).await);
+        assert!(restart_of(&store, &a).acquire(SLOT_TIMEOUT, "a test", || async { true }).await);
         assert_eq!(begun.elapsed(), Duration::ZERO);
         assert!(store.latest().await.unwrap().daemon(&a.id).unwrap().leaving);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_after_the_other() {
+    async fn daemons_restart_one_at_a_time() {
         let store = store().await;
         let keys =
             [register(&store, "a", 1).await, register(&store, "b", 2).await, register(&store, "c", 3).await];
         let order = Arc::<Mutex<Vec<InstanceKey>>>::default();
-        let mut turns = tokio::task::JoinSet::new();
+        let mut restarts = tokio::task::JoinSet::new();
         for key in keys.clone() {
             let (store, order) = (store.clone(), order.clone());
-            turns.spawn(async move {
-                turn(&store, &key).acquire(PATIENCE, "a test", || async { true }).await;
+            restarts.spawn(async move {
+                restart_of(&store, &key).acquire(SLOT_TIMEOUT, "a test", || async { true }).await;
                 order.lock().unwrap().push(key);
             });
         }
         for (n, port) in (1..=keys.len()).zip(10..) {
-            // However long it takes: nobody else begins.
-            tokio::time::sleep(20 * PATIENCE).await;
+            // No other daemon begins its restart, however long this one takes.
+            tokio::time::sleep(20 * SLOT_TIMEOUT).await;
             let leaving = store.latest().await.unwrap().daemons().filter(|daemon| daemon.leaving).count();
-            let who = order.lock().unwrap().clone();
-            assert_eq!((who.len(), leaving), (n, 1), "{who:?}");
-            register(&store, who[n - 1].id.as_str(), port).await;
+            let restarted = order.lock().unwrap().clone();
+            assert_eq!((restarted.len(), leaving), (n, 1), "{restarted:?}");
+            register(&store, restarted[n - 1].id.as_str(), port).await;
         }
-        assert_eq!(turns.join_all().await.len(), keys.len());
+        assert_eq!(restarts.join_all().await.len(), keys.len());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn hosts_are_a_reason_to_wait_for_a_while() {
+    async fn restart_waits_for_a_recently_started_peer() {
         let store = store().await;
         let (a, b) = (register(&store, "a", 1).await, register(&store, "b", 2).await);
-        let ask = lus_map::change::lu::AddLu::new(
+        let request = lus_map::change::lu::AddLu::new(
             lus_map::LuId(uuid::Uuid::from_u128(1)),
             lus_map::Backend::Null { name: "n".parse().unwrap(), size_bytes: 4096 },
         );
-        let map = store.update(|map, origin| lus_map::change::lu::add(map, origin, &ask)).await.unwrap().map;
+        let map =
+            store.update(|map, origin| lus_map::change::lu::add(map, origin, &request)).await.unwrap().map;
         let now = map.daemon(&a.id).unwrap().registered;
         let why = restart_blocker(&map, &a, true, now).unwrap();
         assert!(why.starts_with("lus.b has been up for less than 30 s"), "{why}");
-        // Rights that come back to all of them end the patience of all at once.
+        // This blocker outlasts the timeout, because restored caps make all daemons' timeouts end at once.
         assert_eq!(restart_blocker(&map, &a, false, now), Some(why));
         assert_eq!(restart_blocker(&map, &a, false, later(&map, &b, 40)), None);
         assert_eq!(restart_blocker(&map, &b, true, later(&map, &a, 60)), None);
@@ -246,7 +247,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_that_is_declared_down_while_it_starts_again_has_the_turn() {
+    async fn daemon_declared_down_during_its_restart_keeps_the_slot() {
         let store = store().await;
         let (a, b) = (register(&store, "a", 1).await, register(&store, "b", 2).await);
         leave(&store, &a).await;
@@ -254,13 +255,16 @@ pub(super) mod tests {
         let map = store.update(down).await.unwrap().map;
         let now = later(&map, &a, 60);
         assert!(restart_blocker(&map, &b, true, now).unwrap().starts_with("lus.a is about to"));
-        assert_eq!(restart_blocker(&map, &b, false, now), None, "it may be gone for good");
+        assert_eq!(restart_blocker(&map, &b, false, now), None, "it may never return");
         let why = restart_blocker(&map, &b, false, later(&map, &a, 31));
-        assert!(why.is_some_and(|why| why.starts_with("lus.a is about to")), "its pause may be that long");
+        assert!(
+            why.is_some_and(|why| why.starts_with("lus.a is about to")),
+            "it may still be in its backoff"
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_that_flaps_is_waited_for_with_patience_only() {
+    async fn flapping_peer_blocks_a_restart_only_until_the_timeout() {
         let store = store().await;
         let b = register(&store, "b", 1).await;
         let mut a = register(&store, "a", 2).await;
@@ -273,18 +277,20 @@ pub(super) mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn health_tells_of_a_wait_without_end() {
+    async fn long_wait_for_the_restart_slot_raises_a_health_check() {
         let store = store().await;
         let (a, b) = (register(&store, "a", 1).await, register(&store, "b", 2).await);
         store.update(|map, origin| flags::set(map, origin, Flag::NoFailover)).await.unwrap();
         leave(&store, &a).await;
-        let turn = turn(&store, &b);
-        let told = || turn.health_checks.report().troubles.into_iter().map(|one| (one.code, one.text)).next();
-        let mut taken = std::pin::pin!(turn.acquire(PATIENCE, "its key was changed", || async { true }));
+        let restart = restart_of(&store, &b);
+        let reported =
+            || restart.health_checks.report().troubles.into_iter().map(|one| (one.code, one.text)).next();
+        let mut taken =
+            std::pin::pin!(restart.acquire(SLOT_TIMEOUT, "its key was changed", || async { true }));
         assert!(tokio::time::timeout(WAIT_MAX - POLL_INTERVAL, taken.as_mut()).await.is_err());
-        assert_eq!(told(), None);
+        assert_eq!(reported(), None);
         assert!(tokio::time::timeout(3 * POLL_INTERVAL, taken.as_mut()).await.is_err());
-        let (code, text) = told().unwrap();
+        let (code, text) = reported().unwrap();
         assert_eq!(code, "LUS_DAEMON_TURN");
         assert!(
             text.starts_with("its key was changed, ") && text.ends_with(": lus unset nofailover"),
@@ -293,6 +299,6 @@ pub(super) mod tests {
         let retired = store.update(|map, origin| daemon::retire(map, origin, (&a.id, a.up_from)));
         retired.await.unwrap();
         assert!(taken.await);
-        assert_eq!(told(), None);
+        assert_eq!(reported(), None);
     }
 }

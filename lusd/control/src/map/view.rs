@@ -228,7 +228,7 @@ mod tests {
     }
 
     fn register(map: &LusMap, id: &str, portal: &str, n: u32) -> LusMap {
-        let ask = change::daemon::Register {
+        let request = change::daemon::Register {
             id: id.parse().unwrap(),
             portals: vec![portal.parse().unwrap()],
             hostname: "h".to_owned(),
@@ -237,7 +237,7 @@ mod tests {
             data_addrs: vec![],
             peer: None,
         };
-        step(map, change::daemon::register(map, &origin(), &ask).unwrap())
+        step(map, change::daemon::register(map, &origin(), &request).unwrap())
     }
 
     fn create_target(map: &LusMap, iqn: &Iqn, open: bool) -> LusMap {
@@ -268,7 +268,7 @@ mod tests {
             |map: &LusMap| portals(map, &own).iter().map(|portal| portal.group_tag).collect::<Vec<_>>();
         assert_eq!(tags(&register(&down, "c", "10.0.0.3:3260", 3)), [2, 2, 3, 1]);
         assert_eq!(tags(&register(&down, "c", "10.0.0.1:3260", 3)), [2, 2, 3], "c has replaced a");
-        // One address on two machines leads nowhere for certain.
+        // An address that two running daemons claim is ambiguous, and is not advertised.
         let map = register(&map, "c", "10.0.0.1:3260", 3);
         assert_eq!(portals(&map, &own).len(), 2);
     }
@@ -284,8 +284,8 @@ mod tests {
         let tag = |id: &str| map.daemon(&id.parse().unwrap()).unwrap().portal_group_tag.get();
         let id = LuId(Uuid::from_u128(3));
         let backend = lus_map::Backend::Null { name: "n".parse().unwrap(), size_bytes: 1 << 20 };
-        let ask = change::lu::AddLu::new(id, backend);
-        let map = step(&map, change::lu::add(&map, &origin(), &ask).unwrap());
+        let request = change::lu::AddLu::new(id, backend);
+        let map = step(&map, change::lu::add(&map, &origin(), &request).unwrap());
         let owner = map.placement(&id).unwrap().owner.clone();
         let states = |map: &LusMap, at: &str| -> Vec<_> {
             let own = LocalDaemon {
@@ -305,7 +305,7 @@ mod tests {
         for at in ["a", "b", "c"] {
             assert_eq!(states(&map, at), expected, "at {at}");
         }
-        // The owner is declared down; another one ended in order.
+        // The owner is declared down, and another daemon shuts down cleanly.
         let up_from = map.daemon(&owner).unwrap().up_from;
         let down = change::daemon::mark_down(&map, &origin(), (&owner, up_from), "test").unwrap();
         let map = step(&map, down);
@@ -321,16 +321,16 @@ mod tests {
     }
 
     #[test]
-    fn only_named_targets_are_made_anew() {
+    fn refresh_rebuilds_only_the_given_target() {
         let iqn: Iqn = "iqn.2026-11.io.lus:a".parse().unwrap();
         let other: Iqn = "iqn.2026-11.io.lus:b".parse().unwrap();
         let host: Iqn = "iqn.2026-11.io.host:x".parse().unwrap();
         let map = LusMap::create(&change::create(Uuid::from_u128(9), &origin())).unwrap();
         let map = create_target(&map, &iqn, false);
         let map = step(&map, change::host::add(&map, &origin(), &iqn, &host).unwrap());
-        let mut viewer = ViewBuilder::default();
+        let mut builder = ViewBuilder::default();
         let units = Units::new();
-        viewer.refresh(&map, &iqn, &units);
+        builder.refresh(&map, &iqn, &units);
         let map = create_target(&map, &other, true);
         let own = LocalDaemon {
             up_from: Epoch(1),
@@ -340,17 +340,17 @@ mod tests {
             announced: vec![],
             ceph: None,
         };
-        let view = viewer.view(&map, &own);
+        let view = builder.view(&map, &own);
         assert_eq!(view.targets.keys().collect::<Vec<_>>(), [iqn.as_str()]);
         assert!(
             view.targets[iqn.as_str()].admits(host.as_str()) && !view.targets[iqn.as_str()].admits("iqn.x")
         );
-        viewer.refresh(&map, &other, &units);
-        assert!(viewer.view(&map, &own).targets[other.as_str()].open);
+        builder.refresh(&map, &other, &units);
+        assert!(builder.view(&map, &own).targets[other.as_str()].open);
         let map = step(&map, change::host::remove(&map, &origin(), &iqn, &host, true).unwrap());
         let map = step(&map, change::target::remove(&map, &origin(), &iqn, true).unwrap());
-        viewer.refresh(&map, &iqn, &units);
-        assert_eq!(viewer.view(&map, &own).targets.keys().collect::<Vec<_>>(), [other.as_str()]);
+        builder.refresh(&map, &iqn, &units);
+        assert_eq!(builder.view(&map, &own).targets.keys().collect::<Vec<_>>(), [other.as_str()]);
     }
 
     #[test]
@@ -364,23 +364,23 @@ mod tests {
             let new = LimitsUpdate { iops: Some(iops), ..LimitsUpdate::default() };
             step(map, change::host::limit(map, &origin(), &iqn, &host, &new).unwrap())
         };
-        let (mut viewer, units) = (ViewBuilder::default(), Units::new());
+        let (mut builder, units) = (ViewBuilder::default(), Units::new());
         let mut throttle = |map: &LusMap| {
-            viewer.refresh(map, &iqn, &units);
-            viewer.targets[iqn.as_str()].throttles.get(host.as_str()).cloned()
+            builder.refresh(map, &iqn, &units);
+            builder.targets[iqn.as_str()].throttles.get(host.as_str()).cloned()
         };
         assert!(throttle(&map).is_none());
         let map = limit(&map, Some(100));
         let first = throttle(&map).unwrap();
         let map = step(&map, change::host::add(&map, &origin(), &iqn, &other).unwrap());
-        assert!(Arc::ptr_eq(&first, &throttle(&map).unwrap()), "another host is no news to it");
+        assert!(Arc::ptr_eq(&first, &throttle(&map).unwrap()), "adding a host keeps the throttle");
         let map = limit(&map, Some(200));
         assert!(!Arc::ptr_eq(&first, &throttle(&map).unwrap()));
         assert!(throttle(&limit(&map, None)).is_none());
     }
 
     #[test]
-    fn luns_of_all_and_of_one_host() {
+    fn lun_mapping_resolves_only_to_a_known_lu() {
         let mapping = |lun: u16, host: Option<&str>, lu: LuId| LunMapping {
             min_writer: 1,
             target: "iqn.2026-11.io.lus:a".parse().unwrap(),
@@ -396,6 +396,9 @@ mod tests {
         let units = Units::from([(id, unit(id, "null:x"))]);
         let (lun, found) = entry(&mapping(7, None, id), &units).unwrap();
         assert_eq!((lun, found.name.as_str()), (Lun::new(7).unwrap(), "null:x"));
-        assert!(entry(&mapping(7, None, LuId(Uuid::from_u128(6))), &units).is_none(), "not looked at yet");
+        assert!(
+            entry(&mapping(7, None, LuId(Uuid::from_u128(6))), &units).is_none(),
+            "the LU is not known yet"
+        );
     }
 }

@@ -85,12 +85,12 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn many_look_less_often_and_patience_counts_from_the_last_progress() {
+    async fn poll_interval_scales_with_waiters_and_progress_resets_idle_time() {
         let (queue, begun) = (HandoverWaiters::default(), Instant::now());
-        let places: Vec<Waiter<'_>> = (0..500).map(|_| queue.join()).collect();
-        places[0].pause(Duration::from_millis(20)).await;
+        let waiters: Vec<Waiter<'_>> = (0..500).map(|_| queue.join()).collect();
+        waiters[0].pause(Duration::from_millis(20)).await;
         assert_eq!(begun.elapsed().as_millis(), 500);
-        drop(places);
+        drop(waiters);
         let begun = Instant::now();
         queue.join().pause(Duration::from_millis(20)).await;
         assert_eq!(begun.elapsed().as_millis(), 20);
@@ -104,6 +104,6 @@ mod tests {
         queue.note_progress(&holder(1));
         tokio::time::sleep(Duration::from_secs(2)).await;
         assert_eq!(queue.idle(&holder(1), begun).as_secs(), 2);
-        assert_eq!(queue.idle(&holder(2), begun).as_secs(), 31, "another start");
+        assert_eq!(queue.idle(&holder(2), begun).as_secs(), 31, "another instance");
     }
 }

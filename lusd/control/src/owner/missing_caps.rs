@@ -79,21 +79,21 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_is_told_of_until_its_last_unit_is_well() {
+    fn missing_caps_are_reported_until_the_pools_last_lu_recovers() {
         let health_checks = Arc::<HealthChecks>::default();
         let denied = MissingCaps::new(health_checks.clone());
         let (one, two, other) = (lu(1, "slow"), lu(2, "slow"), lu(3, "fast"));
         for unit in [&one, &two, &other] {
             denied.insert(unit, "no");
         }
-        let told = || health_checks.report().troubles.len();
-        assert_eq!((denied.one_per_pool().len(), told()), (2, 2));
+        let reported = || health_checks.report().troubles.len();
+        assert_eq!((denied.one_per_pool().len(), reported()), (2, 2));
         denied.remove(&one.id);
         denied.remove(&one.id);
-        assert_eq!((denied.one_per_pool().len(), told()), (2, 2));
+        assert_eq!((denied.one_per_pool().len(), reported()), (2, 2));
         denied.remove(&two.id);
         assert!(matches!(&denied.one_per_pool()[..], [left] if left.id == other.id));
         denied.remove(&other.id);
-        assert_eq!((denied.one_per_pool().len(), told()), (0, 0));
+        assert_eq!((denied.one_per_pool().len(), reported()), (0, 0));
     }
 }

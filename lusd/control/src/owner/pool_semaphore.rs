@@ -44,13 +44,13 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn turns_of_a_pool_are_waited_for_and_not_for_long() {
-        for (pool, turn_ms, expected_ms) in [("rbd", 295, 300), ("rbd", 60_000, 1000), ("other", 295, 0)] {
+    async fn wait_idle_waits_for_the_pools_permits_until_the_deadline() {
+        for (pool, held_ms, expected_ms) in [("rbd", 295, 300), ("rbd", 60_000, 1000), ("other", 295, 0)] {
             let (semaphore, begun) = (PerPoolSemaphore::new(4), Instant::now());
-            let turn = semaphore.semaphore("rbd").acquire_owned().await;
+            let permit = semaphore.semaphore("rbd").acquire_owned().await;
             tokio::spawn(async move {
-                tokio::time::sleep(Duration::from_millis(turn_ms)).await;
-                drop(turn);
+                tokio::time::sleep(Duration::from_millis(held_ms)).await;
+                drop(permit);
             });
             semaphore.wait_idle(pool, begun + Duration::from_secs(1)).await;
             assert_eq!(begun.elapsed().as_millis(), expected_ms);

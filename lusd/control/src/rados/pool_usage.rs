@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_unit_is_told_of_its_own_pool() {
+    async fn each_lu_gets_the_usage_of_its_own_pool() {
         let units: HashMap<_, _> = [(1, Some(5)), (2, Some(5)), (3, Some(6)), (4, None), (5, Some(7))]
             .map(|(id, pool)| unit(id, pool))
             .into();
@@ -137,8 +137,8 @@ mod tests {
         };
         let (sender, usage) = watch::channel(Usage::new());
         let health_checks = HealthChecks::default();
-        let mut rooms = PoolUsageMonitor { usage, task: tokio::spawn(std::future::pending()) };
-        rooms.update_units(&units, &health_checks);
+        let mut monitor = PoolUsageMonitor { usage, task: tokio::spawn(std::future::pending()) };
+        monitor.update_units(&units, &health_checks);
         assert_eq!([1, 2, 3, 4, 5].map(of), [None; 5]);
         let usage = |available_bytes, stored_bytes| PoolUsage {
             stored_bytes,
@@ -146,17 +146,17 @@ mod tests {
             ..PoolUsage::default()
         };
         sender.send_replace(Usage::from([(5, usage(10, 90)), (6, usage(70, 30)), (8, usage(1, 99))]));
-        rooms.changed().await;
-        rooms.update_units(&units, &health_checks);
+        monitor.changed().await;
+        monitor.update_units(&units, &health_checks);
         assert_eq!([1, 2, 3, 4, 5].map(of), [Some(10), Some(10), Some(70), None, None]);
         let low: Vec<String> =
             health_checks.report().troubles.into_iter().map(|trouble| trouble.text).collect();
         assert_eq!(low.len(), 1);
         assert!(low[0].starts_with("10 % free space left in the pool of rbd/"), "{low:?}");
-        // A pool that is not told of any more: its last figures stay.
+        // A pool that is missing from the report keeps its last figures.
         sender.send_replace(Usage::from([(5, usage(50, 50))]));
-        rooms.changed().await;
-        rooms.update_units(&units, &health_checks);
+        monitor.changed().await;
+        monitor.update_units(&units, &health_checks);
         assert_eq!([1, 2, 3, 4, 5].map(of), [Some(50), Some(50), Some(70), None, None]);
         assert!(health_checks.report().troubles.is_empty());
     }

@@ -53,18 +53,24 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn those_who_come_during_a_question_share_the_next_one() {
-        let fresh = SingleFlight::default();
-        let ask = |result| fresh.get(slowly(Ok(result)));
-        assert_eq!(tokio::join!(ask(1), ask(2), ask(3), ask(4)), (Ok(1), Ok(2), Ok(2), Ok(2)));
-        assert_eq!(ask(5).await, Ok(5));
+    async fn callers_during_a_request_share_the_next_request() {
+        let single_flight = SingleFlight::default();
+        let request = |result| single_flight.get(slowly(Ok(result)));
+        assert_eq!(
+            tokio::join!(request(1), request(2), request(3), request(4)),
+            (Ok(1), Ok(2), Ok(2), Ok(2))
+        );
+        assert_eq!(request(5).await, Ok(5));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_question_that_fails_or_is_given_up_answers_nobody_else() {
-        let fresh = SingleFlight::default();
-        let ask = |result| fresh.get(slowly(result));
-        let given_up = async { tokio::time::timeout(Duration::from_millis(2500), ask(Ok(3))).await.ok() };
-        assert_eq!(tokio::join!(ask(Ok(1)), ask(Err(2)), given_up, ask(Ok(4))), (Ok(1), Err(2), None, Ok(4)));
+    async fn failed_or_cancelled_request_is_not_shared() {
+        let single_flight = SingleFlight::default();
+        let request = |result| single_flight.get(slowly(result));
+        let given_up = async { tokio::time::timeout(Duration::from_millis(2500), request(Ok(3))).await.ok() };
+        assert_eq!(
+            tokio::join!(request(Ok(1)), request(Err(2)), given_up, request(Ok(4))),
+            (Ok(1), Err(2), None, Ok(4))
+        );
     }
 }

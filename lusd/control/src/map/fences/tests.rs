@@ -9,13 +9,13 @@ use super::*;
 
 const FSID: &str = "00000000-0000-0000-0000-000000000007";
 
-/// A blocklist that can be cleared, and that refuses.
+/// A fake monitor whose blocklist can be cleared, and which can refuse to add entries.
 #[derive(Default)]
 struct Mon {
     epoch: u64,
     listed: BTreeSet<ClientAddr>,
     refuses: bool,
-    looks: u32,
+    list_calls: u32,
 }
 
 #[derive(Clone, Default)]
@@ -29,7 +29,7 @@ impl Blocklist for Mons {
 
     fn check_fences(&self, addrs: BTreeSet<ClientAddr>) -> Boxed<Result<FenceStatus, FenceError>> {
         let mut mon = self.0.lock().unwrap();
-        mon.looks += 1;
+        mon.list_calls += 1;
         let missing = addrs.into_iter().filter(|addr| !mon.listed.contains(addr)).collect();
         Box::pin(async move { Ok(FenceStatus { missing, short: Vec::new() }) })
     }
@@ -54,11 +54,11 @@ fn addr(text: &str) -> ClientAddr {
     text.parse().unwrap()
 }
 
-/// A daemon that leads, of whose clients `10.0.0.1:0/99` is not in use.
+/// Starts a leader's fence monitor. The daemon's client `10.0.0.1:0/99` is registered but no longer in use.
 async fn start(mons: &Mons) -> (MapStore, Arc<HealthChecks>) {
     let store = MapStore::with_objects(Arc::new(Memory::default()), "client.test", FSID);
     store.create().await.unwrap();
-    let ask = Register {
+    let request = Register {
         id: "a".parse().unwrap(),
         portals: vec![],
         hostname: "h".to_owned(),
@@ -67,41 +67,50 @@ async fn start(mons: &Mons) -> (MapStore, Arc<HealthChecks>) {
         data_addrs: vec![addr("10.0.0.1:0/2"), addr("10.0.0.1:0/99")],
         peer: None,
     };
-    let updated = store.update(|map, origin| daemon::register(map, origin, &ask)).await.unwrap();
+    let updated = store.update(|map, origin| daemon::register(map, origin, &request)).await.unwrap();
     let follow = MapWatch::start(store.clone(), WatchOptions::default()).await.unwrap();
-    let keeper = FenceMonitor {
-        me: updated.map.daemon(&ask.id).unwrap().key(),
+    let monitor = FenceMonitor {
+        me: updated.map.daemon(&request.id).unwrap().key(),
         store: store.clone(),
         maps: follow.maps(),
         leads: watch::channel(Some(1)).1,
         blocklist: Arc::new(mons.clone()),
         health_checks: Arc::default(),
     };
-    let health_checks = keeper.health_checks.clone();
+    let health_checks = monitor.health_checks.clone();
     tokio::spawn(async move {
         let _follow = follow;
-        keeper.run().await;
+        monitor.run().await;
     });
     (store, health_checks)
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_fence_that_failed_is_made_later_and_one_that_is_gone_is_put_back() {
+async fn failed_fence_is_retried_and_missing_fence_is_restored() {
     let mons = Mons::default();
     mons.0.lock().unwrap().refuses = true;
     let (store, health_checks) = start(&mons).await;
-    let left = addr("10.0.0.1:0/99");
-    let told = || health_checks.report().troubles.into_iter().map(|trouble| trouble.text).collect::<String>();
+    let unused = addr("10.0.0.1:0/99");
+    let reported =
+        || health_checks.report().troubles.into_iter().map(|trouble| trouble.text).collect::<String>();
     tokio::time::sleep(Duration::from_secs(7)).await;
-    assert_eq!(store.latest().await.unwrap().fenced_at(&left), None);
-    assert!(told().starts_with("clients that this daemon no longer uses cannot be fenced"), "{}", told());
+    assert_eq!(store.latest().await.unwrap().fenced_at(&unused), None);
+    assert!(
+        reported().starts_with("clients that this daemon no longer uses cannot be fenced"),
+        "{}",
+        reported()
+    );
 
     mons.0.lock().unwrap().refuses = false;
     tokio::time::sleep(Duration::from_secs(5)).await;
     let map = store.latest().await.unwrap();
-    assert_eq!(map.fenced_at(&left), Some(1));
-    assert_eq!(mons.0.lock().unwrap().listed.iter().collect::<Vec<_>>(), [&left], "and no client in use");
-    assert_eq!(told(), "", "it is fenced");
+    assert_eq!(map.fenced_at(&unused), Some(1));
+    assert_eq!(
+        mons.0.lock().unwrap().listed.iter().collect::<Vec<_>>(),
+        [&unused],
+        "clients in use are not fenced"
+    );
+    assert_eq!(reported(), "", "it is fenced");
 
     let clear = |mons: &Mons| {
         let mut mon = mons.0.lock().unwrap();
@@ -110,21 +119,21 @@ async fn a_fence_that_failed_is_made_later_and_one_that_is_gone_is_put_back() {
     };
     clear(&mons);
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert!(mons.0.lock().unwrap().listed.contains(&left));
+    assert!(mons.0.lock().unwrap().listed.contains(&unused));
     let again = store.latest().await.unwrap();
-    assert_eq!(again.fenced_at(&left), Some(51));
+    assert_eq!(again.fenced_at(&unused), Some(51));
     assert_eq!(newest_fence(&again), 51);
     assert!(
-        told().contains("1 clients were no longer on the blocklist, such as 10.0.0.1:0/99"),
+        reported().contains("1 clients were no longer on the blocklist, such as 10.0.0.1:0/99"),
         "{}",
-        told()
+        reported()
     );
-    assert_eq!(again.epoch().0, map.epoch().0 + 1, "one change for all");
+    assert_eq!(again.epoch().0, map.epoch().0 + 1, "a single map change");
 
-    let looks = mons.0.lock().unwrap().looks;
+    let list_calls = mons.0.lock().unwrap().list_calls;
     tokio::time::sleep(Duration::from_secs(60)).await;
-    let more = mons.0.lock().unwrap().looks - looks;
-    assert!(more <= 1, "the list is asked for where something has changed only: {more}");
+    let more = mons.0.lock().unwrap().list_calls - list_calls;
+    assert!(more <= 1, "the blocklist is read only after a change: {more}");
     tokio::time::sleep(MISSING_REPORT_DURATION).await;
-    assert_eq!(told(), "");
+    assert_eq!(reported(), "");
 }

@@ -1,4 +1,4 @@
-//! Daemons in memory, on a clock that runs when nothing else does.
+//! Leader election and failure detection, with an in-memory store and a paused clock.
 
 use std::sync::Mutex;
 
@@ -18,10 +18,10 @@ use super::*;
 
 const FSID: &str = "19870b3c-8b62-466d-9486-786ae60cd7f7";
 const UNITS: u128 = 12;
-/// For how long a link is cut.
-const LONG: Duration = Duration::from_secs(30);
+/// The duration of a long link outage.
+const LONG_OUTAGE: Duration = Duration::from_secs(30);
 
-/// What a daemon is made of, as far as leading goes.
+/// The parts of a daemon that take part in leader election.
 struct Node {
     key: InstanceKey,
     address: String,
@@ -31,7 +31,7 @@ struct Node {
     links: watch::Sender<Links>,
 }
 
-struct Bench {
+struct Fixture {
     memory: Memory,
     store: MapStore,
     nodes: Vec<Node>,
@@ -42,27 +42,27 @@ fn store(memory: &Memory) -> MapStore {
     MapStore::with_objects(Arc::new(memory.clone()), "client.test", FSID)
 }
 
-impl Bench {
+impl Fixture {
     async fn new(names: &[&str]) -> Self {
         let memory = Memory::default();
         let store = store(&memory);
         store.create().await.unwrap();
-        let mut bench = Self { memory, store, nodes: Vec::new(), fenced: Arc::default() };
+        let mut fixture = Self { memory, store, nodes: Vec::new(), fenced: Arc::default() };
         for (n, name) in names.iter().enumerate() {
-            bench.start(name, n + 1).await;
+            fixture.start(name, n + 1).await;
         }
         for n in 0..UNITS {
             let backend = Backend::Null { name: format!("u{n}").parse().unwrap(), size_bytes: 4096 };
-            let ask = AddLu::new(LuId(Uuid::from_u128(n + 1)), backend);
-            bench.store.update(|map, origin| lu::add(map, origin, &ask)).await.unwrap();
+            let request = AddLu::new(LuId(Uuid::from_u128(n + 1)), backend);
+            fixture.store.update(|map, origin| lu::add(map, origin, &request)).await.unwrap();
         }
-        bench
+        fixture
     }
 
     async fn start(&mut self, name: &str, n: usize) {
         let address = format!("10.0.0.{n}:0/1");
         let store = store(&self.memory.client(&*address));
-        let ask = Register {
+        let request = Register {
             id: name.parse().unwrap(),
             portals: vec![],
             hostname: "h".to_owned(),
@@ -71,8 +71,8 @@ impl Bench {
             data_addrs: vec![format!("10.0.0.{n}:0/2").parse().unwrap()],
             peer: None,
         };
-        let updated = store.update(|map, origin| daemon::register(map, origin, &ask)).await.unwrap();
-        let key = updated.map.daemon(&ask.id).unwrap().key();
+        let updated = store.update(|map, origin| daemon::register(map, origin, &request)).await.unwrap();
+        let key = updated.map.daemon(&request.id).unwrap().key();
         let options = WatchOptions { name: Some(key.clone()), ..WatchOptions::default() };
         let follow = MapWatch::start(store.clone(), options).await.unwrap();
         let (leads_sender, leads) = watch::channel(None);
@@ -92,19 +92,19 @@ impl Bench {
         self.store.latest().await.unwrap()
     }
 
-    /// Which of the daemons lead, by their own word.
+    /// Returns the daemons that consider themselves the leader.
     fn leaders(&self) -> Vec<usize> {
         let leads = |node: &Node| !node.driver.is_finished() && node.leads.borrow().is_some();
         (0..self.nodes.len()).filter(|n| leads(&self.nodes[*n])).collect()
     }
 
-    /// The daemon is no more: its watch is still there until it is hidden.
+    /// Kills daemon `n`. Its watch stays listed until [`Self::expire_watch`] is called.
     fn kill(&self, n: usize) {
         self.nodes[n].driver.abort();
     }
 
-    /// What the others find at the end of their links to `n` for `since`, and tell each other.
-    fn see(&self, n: usize, reach: Reach, since: Duration) {
+    /// Makes all other daemons observe and report that their links to `n` have been in state `reach` for `since`.
+    fn set_reach(&self, n: usize, reach: Reach, since: Duration) {
         let dead = &self.nodes[n].key;
         for node in self.nodes.iter().filter(|node| node.key != *dead) {
             let mut connectivity = Connectivity::default();
@@ -124,28 +124,29 @@ impl Bench {
         }
     }
 
-    /// The others have not heard `n` for `quiet`.
-    fn see_quiet(&self, n: usize, quiet: Duration) {
+    /// Makes the other daemons report no heartbeat from `n` for `quiet`.
+    fn set_silent(&self, n: usize, quiet: Duration) {
         match quiet.checked_sub(HEARTBEAT_GRACE) {
-            Some(since) => self.see(n, Reach::Silent, since),
-            None => self.see(n, Reach::Stands, quiet),
+            Some(since) => self.set_reach(n, Reach::Silent, since),
+            None => self.set_reach(n, Reach::Stands, quiet),
         }
     }
 
-    /// `n` dies, `quiet` after its last heartbeat came: how many more would have come until it is declared down.
+    /// Stops `n` from answering probes, `quiet` after its last heartbeat. Returns the number of heartbeat intervals
+    /// until it is declared down.
     async fn beats_until_down(&self, n: usize, quiet: Duration) -> u32 {
         self.memory.block_notifies(&self.nodes[n].address);
         for beats in 0..40 {
             if !self.map().await.daemon(&self.nodes[n].key.id).unwrap().state.is_up() {
                 return beats;
             }
-            self.see_quiet(n, quiet + HEARTBEAT_INTERVAL * beats);
+            self.set_silent(n, quiet + HEARTBEAT_INTERVAL * beats);
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         }
-        panic!("it is up");
+        panic!("the daemon was never declared down");
     }
 
-    fn hide(&self, n: usize) {
+    fn expire_watch(&self, n: usize) {
         self.memory.hide_watcher(&self.nodes[n].address, true);
     }
 }
@@ -155,116 +156,116 @@ async fn seconds(n: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_leads_and_its_successor_declares_it_down() {
-    let bench = Bench::new(&["a", "b", "c"]).await;
+async fn new_leader_declares_the_dead_leader_down_and_fences_it() {
+    let fixture = Fixture::new(&["a", "b", "c"]).await;
     seconds(8).await;
-    let [first] = bench.leaders()[..] else { panic!("one leads: {:?}", bench.leaders()) };
-    let map = bench.map().await;
-    assert_eq!(map.leader().unwrap().instance(), bench.nodes[first].key);
+    let [first] = fixture.leaders()[..] else { panic!("expected one leader: {:?}", fixture.leaders()) };
+    let map = fixture.map().await;
+    assert_eq!(map.leader().unwrap().instance(), fixture.nodes[first].key);
     let term = map.leader().unwrap().term;
     seconds(30).await;
     assert_eq!(
-        bench.map().await.epoch(),
+        fixture.map().await.epoch(),
         map.epoch(),
-        "a lease is renewed without an epoch, and nobody is judged"
+        "a lease is renewed without an epoch, and no daemon is declared down"
     );
-    assert!(map.placements().any(|p| p.owner == bench.nodes[first].key.id), "it has units");
+    assert!(map.placements().any(|p| p.owner == fixture.nodes[first].key.id), "it has units");
 
-    bench.kill(first);
-    bench.hide(first);
+    fixture.kill(first);
+    fixture.expire_watch(first);
     seconds(5).await;
-    let map = bench.map().await;
+    let map = fixture.map().await;
     let next = map.leader().unwrap();
-    assert_ne!(next.instance(), bench.nodes[first].key);
+    assert_ne!(next.instance(), fixture.nodes[first].key);
     assert_eq!(next.term, term + 1);
-    let dead = map.daemon(&bench.nodes[first].key.id).unwrap();
+    let dead = map.daemon(&fixture.nodes[first].key.id).unwrap();
     assert!(matches!(dead.state, InstanceState::Down { .. }));
     assert!(map.placements().all(|p| p.owner != dead.id), "its units have other owners");
-    let fenced = bench.fenced.lock().unwrap().clone();
+    let fenced = fixture.fenced.lock().unwrap().clone();
     assert_eq!(
         fenced.iter().map(|addr| addr.as_str().to_owned()).collect::<Vec<_>>(),
         [format!("10.0.0.{}:0/1", first + 1), format!("10.0.0.{}:0/2", first + 1)]
     );
-    assert_eq!(dead.unfenced().count(), 0, "and that is on record");
+    assert_eq!(dead.unfenced().count(), 0, "the fences are recorded");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_links_say_is_written_at_once() {
-    let bench = Bench::new(&["a", "b", "c"]).await;
+async fn link_failures_mark_a_daemon_down_before_its_watch_expires() {
+    let fixture = Fixture::new(&["a", "b", "c"]).await;
     seconds(8).await;
-    let [leader] = bench.leaders()[..] else { panic!("one leads") };
-    let is_up = async |n: usize| bench.map().await.daemon(&bench.nodes[n].key.id).unwrap().state.is_up();
-    // Its watch stands, as those of dead clients do.
-    bench.kill(leader);
-    bench.see(leader, Reach::Refused, HEARTBEAT_INTERVAL);
+    let [leader] = fixture.leaders()[..] else { panic!("expected one leader") };
+    let is_up = async |n: usize| fixture.map().await.daemon(&fixture.nodes[n].key.id).unwrap().state.is_up();
+    // The dead leader's watch has not timed out yet.
+    fixture.kill(leader);
+    fixture.set_reach(leader, Reach::Refused, HEARTBEAT_INTERVAL);
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert!(!is_up(leader).await);
-    let [next] = bench.leaders()[..] else { panic!("one leads") };
+    let [next] = fixture.leaders()[..] else { panic!("expected one leader") };
     let last = 3 - leader - next;
-    // It is silent, and answers in RADOS.
+    // The third daemon sends no heartbeats, but still answers probes through RADOS.
     for _ in 0..12 {
-        bench.see_quiet(last, LONG);
+        fixture.set_silent(last, LONG_OUTAGE);
         tokio::time::sleep(HEARTBEAT_INTERVAL).await;
     }
     assert!(is_up(last).await);
-    let beats = bench.beats_until_down(last, LONG).await;
-    assert!((8..=13).contains(&beats), "it has 2 s, and the next roll has to be called: {beats}");
+    let beats = fixture.beats_until_down(last, LONG_OUTAGE).await;
+    assert!((8..=13).contains(&beats), "2 s of grace plus the wait for a probe: {beats}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_falls_silent_is_down_when_its_time_is_over() {
-    let bench = Bench::new(&["a", "b"]).await;
+async fn silent_daemon_is_declared_down_after_the_grace_period() {
+    let fixture = Fixture::new(&["a", "b"]).await;
     seconds(8).await;
-    let [leader] = bench.leaders()[..] else { panic!("one leads") };
-    let beats = bench.beats_until_down(1 - leader, Duration::ZERO).await;
+    let [leader] = fixture.leaders()[..] else { panic!("expected one leader") };
+    let beats = fixture.beats_until_down(1 - leader, Duration::ZERO).await;
     assert!((9..=10).contains(&beats), "{beats}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_follower_that_is_gone_is_declared_down_unless_nofailover_is_set() {
-    let bench = Bench::new(&["a", "b", "c"]).await;
+    let fixture = Fixture::new(&["a", "b", "c"]).await;
     seconds(8).await;
-    let [leader] = bench.leaders()[..] else { panic!("one leads") };
+    let [leader] = fixture.leaders()[..] else { panic!("expected one leader") };
     let other = (leader + 1) % 3;
-    bench.store.update(|map, origin| flags::set(map, origin, Flag::NoFailover)).await.unwrap();
-    bench.kill(other);
-    bench.hide(other);
+    fixture.store.update(|map, origin| flags::set(map, origin, Flag::NoFailover)).await.unwrap();
+    fixture.kill(other);
+    fixture.expire_watch(other);
     seconds(60).await;
-    let state = |map: &LusMap| map.daemon(&bench.nodes[other].key.id).unwrap().state;
-    assert!(state(&*bench.map().await).is_up());
-    bench.store.update(|map, origin| flags::unset(map, origin, Flag::NoFailover)).await.unwrap();
+    let state = |map: &LusMap| map.daemon(&fixture.nodes[other].key.id).unwrap().state;
+    assert!(state(&*fixture.map().await).is_up());
+    fixture.store.update(|map, origin| flags::unset(map, origin, Flag::NoFailover)).await.unwrap();
     seconds(3).await;
-    assert!(!state(&*bench.map().await).is_up());
-    assert_eq!(bench.leaders(), [leader]);
+    assert!(!state(&*fixture.map().await).is_up());
+    assert_eq!(fixture.leaders(), [leader]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_gives_its_watch_up_resigns_and_the_last_one_is_not_judged() {
-    let bench = Bench::new(&["a", "b"]).await;
+async fn leader_without_a_watch_resigns_but_the_last_daemon_stays_up() {
+    let fixture = Fixture::new(&["a", "b"]).await;
     seconds(8).await;
-    let [leader] = bench.leaders()[..] else { panic!("one leads") };
-    bench.nodes[leader].follow.set_watch_enabled(false);
+    let [leader] = fixture.leaders()[..] else { panic!("expected one leader") };
+    fixture.nodes[leader].follow.set_watch_enabled(false);
     seconds(12).await;
     let other = 1 - leader;
-    assert_eq!(bench.leaders(), [other]);
-    let map = bench.map().await;
-    assert!(!map.daemon(&bench.nodes[leader].key.id).unwrap().state.is_up());
-    bench.nodes[other].follow.set_watch_enabled(false);
+    assert_eq!(fixture.leaders(), [other]);
+    let map = fixture.map().await;
+    assert!(!map.daemon(&fixture.nodes[leader].key.id).unwrap().state.is_up());
+    fixture.nodes[other].follow.set_watch_enabled(false);
     seconds(60).await;
-    assert!(bench.map().await.daemon(&bench.nodes[other].key.id).unwrap().state.is_up());
+    assert!(fixture.map().await.daemon(&fixture.nodes[other].key.id).unwrap().state.is_up());
 }
 
 #[tokio::test(start_paused = true)]
-async fn units_come_to_a_new_daemon_by_and_by() {
-    let mut bench = Bench::new(&["a"]).await;
+async fn rebalance_waits_until_a_new_daemon_is_stable() {
+    let mut fixture = Fixture::new(&["a"]).await;
     seconds(8).await;
-    bench.start("b", 2).await;
+    fixture.start("b", 2).await;
     seconds(30).await;
     let at = |map: &LusMap, id: &str| map.placements().filter(|p| p.owner.as_str() == id).count();
-    assert_eq!(at(&*bench.map().await, "b"), 0, "not before it has been up for a while");
-    // Placements carry the time of the machine, which the paused clock does not move: a map of the past stands in for it.
-    let map = bench.map().await;
-    let mut origin = bench.store.origin().with_leader_term(map.leader().unwrap().term);
+    assert_eq!(at(&*fixture.map().await, "b"), 0, "not before it has been up for a while");
+    // Placements use the wall clock, which tokio's paused clock does not advance. Pass a later timestamp instead.
+    let map = fixture.map().await;
+    let mut origin = fixture.store.origin().with_leader_term(map.leader().unwrap().term);
     origin.when.0 += 120 * 1_000_000;
     assert_eq!(next_work(&map, &origin, &[], true), Some(Work::Rebalance));
     assert_eq!(next_work(&map, &origin, &[], false), None);

@@ -1,4 +1,4 @@
-//! One daemon's part of the record, in memory, on a clock that runs when nothing else does.
+//! One daemon's login recording and LUN quarantine, with an in-memory store and a paused clock.
 
 use lus_map::change::daemon::Register;
 use lus_map::change::lu::{self, AddLu};
@@ -16,24 +16,24 @@ use super::*;
 const TARGET: &str = "iqn.2026-11.io.lus:t";
 const HOST: &str = "iqn.1993-08.org.debian:01:h";
 
-struct Bench {
+struct Fixture {
     memory: Memory,
     store: MapStore,
     follow: MapWatch,
     epoch: watch::Sender<Epoch>,
-    visits: Arc<LoginTracker>,
-    keeper: JoinHandle<()>,
+    tracker: Arc<LoginTracker>,
+    recorder: JoinHandle<()>,
     _leads: watch::Sender<Option<u64>>,
 }
 
-impl Bench {
-    /// With `null:a` as LUN 0 of an open target, and `null:b`.
-    async fn new(was_here: bool) -> Self {
+impl Fixture {
+    /// Creates an open target with `null:a` as LUN 0, and an unmapped `null:b`.
+    async fn new(had_earlier_instance: bool) -> Self {
         let memory = Memory::default();
         let fsid = "19870b3c-8b62-466d-9486-786ae60cd7f7";
         let store = MapStore::with_objects(Arc::new(memory.clone()), "client.test", fsid);
         store.create().await.unwrap();
-        let ask = Register {
+        let request = Register {
             id: "x".parse().unwrap(),
             portals: Vec::new(),
             hostname: String::new(),
@@ -42,31 +42,33 @@ impl Bench {
             data_addrs: Vec::new(),
             peer: None,
         };
-        let me =
-            store.update(|map, origin| lus_map::change::daemon::register(map, origin, &ask)).await.unwrap();
-        let me = me.map.daemon(&ask.id).unwrap().key();
+        let me = store
+            .update(|map, origin| lus_map::change::daemon::register(map, origin, &request))
+            .await
+            .unwrap();
+        let me = me.map.daemon(&request.id).unwrap().key();
         store
             .update(|map, origin| target::create(map, origin, &TARGET.parse().unwrap(), true))
             .await
             .unwrap();
         for (n, name) in ["a", "b"].into_iter().enumerate() {
             let backend = Backend::Null { name: name.parse().unwrap(), size_bytes: 4096 };
-            let ask = AddLu::new(LuId(Uuid::from_u128(n as u128 + 1)), backend);
-            store.update(|map, origin| lu::add(map, origin, &ask)).await.unwrap();
+            let request = AddLu::new(LuId(Uuid::from_u128(n as u128 + 1)), backend);
+            store.update(|map, origin| lu::add(map, origin, &request)).await.unwrap();
         }
         let follow = MapWatch::start(store.clone(), WatchOptions::default()).await.unwrap();
         let epoch = watch::Sender::new(follow.maps().borrow().epoch());
         let (leads_sender, leads) = watch::channel(Some(1));
-        let visits = Arc::new(LoginTracker::default());
-        let keeper =
-            LoginRecorder::new(me, visits.clone(), store.clone(), follow.maps(), epoch.subscribe(), leads);
-        let keeper = tokio::spawn(keeper.run(was_here));
-        let bench = Self { memory, store, follow, epoch, visits, keeper, _leads: leads_sender };
-        assert_eq!(bench.map("null:a").await, Ok(0));
-        bench
+        let tracker = Arc::new(LoginTracker::default());
+        let recorder =
+            LoginRecorder::new(me, tracker.clone(), store.clone(), follow.maps(), epoch.subscribe(), leads);
+        let recorder = tokio::spawn(recorder.run(had_earlier_instance));
+        let fixture = Self { memory, store, follow, epoch, tracker, recorder, _leads: leads_sender };
+        assert_eq!(fixture.map("null:a").await, Ok(0));
+        fixture
     }
 
-    /// The daemon does what the newest map says.
+    /// Waits for the newest map, and marks it as applied.
     async fn follow(&self) {
         let newest = self.store.latest().await.unwrap().epoch();
         self.follow.maps().wait_for(|map| map.epoch() >= newest).await.unwrap();
@@ -74,7 +76,7 @@ impl Bench {
     }
 
     async fn map(&self, lu: &str) -> Result<u16, String> {
-        let ask = MapLun {
+        let request = MapLun {
             target: TARGET.parse().unwrap(),
             lu: lu.parse().unwrap(),
             lun: None,
@@ -83,29 +85,29 @@ impl Bench {
             read_only: false,
         };
         let logins =
-            LoginStore::new(self.store.objects()).read(std::slice::from_ref(&ask.target)).await.unwrap();
-        let mapped = self.store.update(|map, origin| lun::map(map, origin, &ask, &logins)).await;
+            LoginStore::new(self.store.objects()).read(std::slice::from_ref(&request.target)).await.unwrap();
+        let mapped = self.store.update(|map, origin| lun::map(map, origin, &request, &logins)).await;
         let mapped = mapped.map_err(|error| error.to_string())?;
         self.follow().await;
-        let id = mapped.map.lu_named(&ask.lu).unwrap().id;
-        Ok(mapped.map.luns(&ask.target).find(|mapping| mapping.lu == id).unwrap().lun.number())
+        let id = mapped.map.lu_named(&request.lu).unwrap().id;
+        Ok(mapped.map.luns(&request.target).find(|mapping| mapping.lu == id).unwrap().lun.number())
     }
 
     async fn unmap(&self, lu: &str) {
-        let ask =
+        let request =
             UnmapLun { target: TARGET.parse().unwrap(), lu: lu.parse().unwrap(), lun: None, host: None };
-        self.store.update(|map, origin| lun::unmap(map, origin, &ask)).await.unwrap();
+        self.store.update(|map, origin| lun::unmap(map, origin, &request)).await.unwrap();
         self.follow().await;
     }
 
-    async fn known(&self) -> usize {
+    async fn quarantined(&self) -> usize {
         self.store.latest().await.unwrap().all_quarantined_luns().count()
     }
 }
 
-impl Drop for Bench {
+impl Drop for Fixture {
     fn drop(&mut self) {
-        self.keeper.abort();
+        self.recorder.abort();
     }
 }
 
@@ -114,108 +116,108 @@ async fn seconds(seconds: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_number_comes_back_when_its_host_has_logged_out() {
-    let bench = Bench::new(false).await;
-    let visit = bench.visits.enter(TARGET, HOST, [1; 6]);
-    assert!(visit.wait_recorded().await);
-    // The connection is lost: the host keeps its disk.
-    drop(visit);
-    bench.unmap("null:a").await;
+async fn unmapped_lun_is_reusable_after_its_host_logs_out() {
+    let fixture = Fixture::new(false).await;
+    let login = fixture.tracker.enter(TARGET, HOST, [1; 6]);
+    assert!(login.wait_recorded().await);
+    // The connection drops without a logout, so the host still has its device.
+    drop(login);
+    fixture.unmap("null:a").await;
     seconds(60).await;
-    assert_eq!(bench.known().await, 1);
-    assert_eq!(bench.map("null:b").await, Ok(1));
-    bench.visits.enter(TARGET, HOST, [1; 6]).log_out();
+    assert_eq!(fixture.quarantined().await, 1);
+    assert_eq!(fixture.map("null:b").await, Ok(1));
+    fixture.tracker.enter(TARGET, HOST, [1; 6]).log_out();
     seconds(2).await;
-    assert_eq!(bench.known().await, 0);
-    // With nobody there, at once.
-    bench.unmap("null:b").await;
+    assert_eq!(fixture.quarantined().await, 0);
+    // With no host logged in, the LUN can be reused immediately.
+    fixture.unmap("null:b").await;
     seconds(1).await;
-    assert_eq!(bench.map("null:a").await, Ok(0));
+    assert_eq!(fixture.map("null:a").await, Ok(0));
 }
 
 #[tokio::test(start_paused = true)]
-async fn when_a_host_logged_out_is_remembered_as_long_as_the_host_is_let_in() {
-    let bench = Bench::new(false).await;
+async fn logout_time_is_kept_only_for_configured_hosts() {
+    let fixture = Fixture::new(false).await;
     let (target, host): (Iqn, Iqn) = (TARGET.parse().unwrap(), HOST.parse().unwrap());
-    bench.store.update(|map, origin| host::add(map, origin, &target, &host)).await.unwrap();
-    bench.follow().await;
+    fixture.store.update(|map, origin| host::add(map, origin, &target, &host)).await.unwrap();
+    fixture.follow().await;
     for name in [HOST, "a stranger"] {
-        let visit = bench.visits.enter(TARGET, name, [1; 6]);
-        assert!(visit.wait_recorded().await);
-        visit.log_out();
+        let login = fixture.tracker.enter(TARGET, name, [1; 6]);
+        assert!(login.wait_recorded().await);
+        login.log_out();
     }
     seconds(1).await;
-    let logins = LoginStore::new(bench.store.objects());
-    let left = async || {
+    let logins = LoginStore::new(fixture.store.objects());
+    let has_logout = async || {
         let logins = logins.read_with_logouts(std::slice::from_ref(&target)).await.unwrap();
         assert_eq!(logins.for_target(&target).count(), 0);
         [HOST, "a stranger"].map(|name| logins.last_logout(&target, name).is_some())
     };
-    assert_eq!(left().await, [true, false]);
-    bench.store.update(|map, origin| host::remove(map, origin, &target, &host, false)).await.unwrap();
-    bench.follow().await;
+    assert_eq!(has_logout().await, [true, false]);
+    fixture.store.update(|map, origin| host::remove(map, origin, &target, &host, false)).await.unwrap();
+    fixture.follow().await;
     seconds(1).await;
-    assert_eq!(left().await, [false, false]);
+    assert_eq!(has_logout().await, [false, false]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_given_back_while_the_record_cannot_be_written() {
-    let bench = Bench::new(false).await;
+async fn lun_is_not_reused_after_failed_login_record_writes() {
+    let fixture = Fixture::new(false).await;
     seconds(1).await;
-    bench.memory.fail_writes([WriteFault::Fails(Errno::EIO); 3]);
-    let visit = bench.visits.enter(TARGET, HOST, [1; 6]);
-    assert!(!visit.wait_recorded().await, "the login goes on");
-    assert!(visit.wait_recorded().await || visit.wait_recorded().await || visit.wait_recorded().await);
-    bench.unmap("null:a").await;
-    assert_eq!(bench.map("null:b").await, Ok(1));
+    fixture.memory.fail_writes([WriteFault::Fails(Errno::EIO); 3]);
+    let login = fixture.tracker.enter(TARGET, HOST, [1; 6]);
+    assert!(!login.wait_recorded().await, "the login goes on");
+    assert!(login.wait_recorded().await || login.wait_recorded().await || login.wait_recorded().await);
+    fixture.unmap("null:a").await;
+    assert_eq!(fixture.map("null:b").await, Ok(1));
 }
 
 #[tokio::test(start_paused = true)]
-async fn hosts_of_an_older_version_have_time_to_come_back() {
-    let bench = Bench::new(true).await;
-    bench.unmap("null:a").await;
+async fn lun_quarantine_waits_for_hosts_to_reconnect_after_an_upgrade() {
+    let fixture = Fixture::new(true).await;
+    fixture.unmap("null:a").await;
     seconds(50).await;
-    assert_eq!(bench.known().await, 1);
+    assert_eq!(fixture.quarantined().await, 1);
     seconds(20).await;
-    assert_eq!(bench.known().await, 0);
+    assert_eq!(fixture.quarantined().await, 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_an_older_program_takes_away_leaves_its_number() {
-    let bench = Bench::new(false).await;
-    let visit = bench.visits.enter(TARGET, HOST, [1; 6]);
-    assert!(visit.wait_recorded().await);
-    let map = bench.store.latest().await.unwrap();
+async fn lun_unmapped_by_an_older_version_is_not_reused() {
+    let fixture = Fixture::new(false).await;
+    let login = fixture.tracker.enter(TARGET, HOST, [1; 6]);
+    assert!(login.wait_recorded().await);
+    let map = fixture.store.latest().await.unwrap();
     let (key, old) = map.raw_entries().find(|(key, _)| matches!(key, lus_map::Key::Lun(_))).unwrap();
     let change = KeyChange { key, old: Some(old.to_vec()), new: None };
     let increment = Increment {
         epoch: map.epoch().next(),
         why: "lun unmap".into(),
-        origin: bench.store.origin(),
+        origin: fixture.store.origin(),
         changes: vec![change],
     };
-    bench.store.commit(&map, &increment).await.unwrap();
-    bench.follow().await;
+    fixture.store.commit(&map, &increment).await.unwrap();
+    fixture.follow().await;
     seconds(1).await;
-    assert_eq!(bench.known().await, 1);
-    assert_eq!(bench.map("null:b").await, Ok(1));
-    assert_eq!(bench.store.latest().await.unwrap().next_lun(&TARGET.parse().unwrap()), Lun::new(2));
+    assert_eq!(fixture.quarantined().await, 1);
+    assert_eq!(fixture.map("null:b").await, Ok(1));
+    assert_eq!(fixture.store.latest().await.unwrap().next_lun(&TARGET.parse().unwrap()), Lun::new(2));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_logout_at_a_later_holder_of_a_floating_portal_frees_the_number() {
-    let bench = Bench::new(false).await;
+async fn logout_at_a_floating_portals_new_holder_frees_the_lun() {
+    let fixture = Fixture::new(false).await;
     let portal = "2001:db8::10".parse().unwrap();
-    let visit = bench.visits.enter_at((TARGET.to_owned(), HOST.to_owned(), Some(portal)), [1; 6]);
-    assert!(visit.wait_recorded().await);
-    bench.visits.hand_over_portal(portal);
-    drop(visit);
-    bench.unmap("null:a").await;
+    let login = fixture.tracker.enter_at((TARGET.to_owned(), HOST.to_owned(), Some(portal)), [1; 6]);
+    assert!(login.wait_recorded().await);
+    fixture.tracker.hand_over_portal(portal);
+    drop(login);
+    fixture.unmap("null:a").await;
     seconds(20).await;
-    assert_eq!(bench.known().await, 1, "the host is still logged in");
+    assert_eq!(fixture.quarantined().await, 1, "the host is still logged in");
     // The new holder records the logout.
-    let (store, target) = (LoginStore::new(bench.store.objects()), TARGET.parse().unwrap());
+    let (store, target) = (LoginStore::new(fixture.store.objects()), TARGET.parse().unwrap());
     store.remove_login(&target, HOST, [&portal_id(portal)]).await.unwrap();
     seconds(20).await;
-    assert_eq!(bench.known().await, 0);
+    assert_eq!(fixture.quarantined().await, 0);
 }

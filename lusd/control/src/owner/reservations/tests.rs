@@ -25,7 +25,7 @@ fn state(generation: u32) -> Reservations {
     Reservations { generation, aptpl: true, kind, registrations }
 }
 
-async fn keeper() -> (Memory, RecordReservationStore) {
+async fn new_store() -> (Memory, RecordReservationStore) {
     let memory = Memory::default();
     let records = RecordStore::new(Arc::new(memory.clone()));
     let holder = holder("a");
@@ -35,7 +35,7 @@ async fn keeper() -> (Memory, RecordReservationStore) {
 }
 
 #[test]
-fn every_state_survives_the_record() {
+fn reservations_round_trip_through_the_record() {
     for kind in ReservationType::ALL {
         let mut state = state(5);
         state.kind = Some(kind);
@@ -47,26 +47,23 @@ fn every_state_survives_the_record() {
 }
 
 #[tokio::test]
-async fn what_is_written_is_there_for_the_next_one() {
-    let (_, mut keeper) = keeper().await;
-    assert_eq!(keeper.write(&state(1)).await, StoreOutcome::Done);
-    let kept = keeper.records.read(&LU).await.unwrap().unwrap();
-    assert_eq!((from_stored(&kept.reservations), &kept), (state(1), &keeper.record));
-    assert_eq!(keeper.poll_external_change().await, None, "nobody changed it");
+async fn persistent_reservations_are_saved_in_the_record() {
+    let (_, mut store) = new_store().await;
+    assert_eq!(store.write(&state(1)).await, StoreOutcome::Done);
+    let kept = store.records.read(&LU).await.unwrap().unwrap();
+    assert_eq!((from_stored(&kept.reservations), &kept), (state(1), &store.record));
+    assert_eq!(store.poll_external_change().await, None, "no external change");
 }
 
 #[tokio::test]
-async fn who_holds_it_by_reserve_is_there_for_the_next_one() {
-    let (_, mut keeper) = keeper().await;
+async fn spc2_reservation_is_saved_in_the_record() {
+    let (_, mut store) = new_store().await;
     let initiator = InitiatorPort { name: "iqn.a:b".to_owned(), isid: [7; 6] };
     let nexus = Nexus { initiator, target_port: 3 };
     for holder in [Some(&nexus), None] {
-        assert_eq!(keeper.write_holder(holder).await, StoreOutcome::Done);
-        let kept = keeper.records.read(&LU).await.unwrap().unwrap();
-        assert_eq!(
-            (handover_from_stored(&kept.unsettled).reserved.as_ref(), &kept),
-            (holder, &keeper.record)
-        );
+        assert_eq!(store.write_holder(holder).await, StoreOutcome::Done);
+        let kept = store.records.read(&LU).await.unwrap().unwrap();
+        assert_eq!((handover_from_stored(&kept.unsettled).reserved.as_ref(), &kept), (holder, &store.record));
     }
     let all = UnitAttention::ORDER.to_vec();
     let unsettled =
@@ -75,72 +72,72 @@ async fn who_holds_it_by_reserve_is_there_for_the_next_one() {
 }
 
 #[tokio::test]
-async fn mode_parameters_are_there_for_the_next_one() {
-    let (_, mut keeper) = keeper().await;
+async fn mode_parameters_are_saved_in_the_record() {
+    let (_, mut store) = new_store().await;
     let config = LogicalUnitConfig::new(Identity::new([7; 16]), 1 << 20);
     let scsi = LogicalUnit::new(config, AccessState::Serving).unwrap();
     let unit = Unit::new(LU, "null:test".to_owned(), scsi, 1);
     for mode in [5, 0] {
         unit.scsi.restore_handover_state(HandoverState { mode, ..HandoverState::default() });
-        assert_eq!(keeper.sync(&unit).await, StoreOutcome::Done);
-        let kept = keeper.records.read(&LU).await.unwrap().unwrap();
-        assert_eq!((kept.unsettled.mode, &kept), (mode, &keeper.record));
+        assert_eq!(store.sync(&unit).await, StoreOutcome::Done);
+        let kept = store.records.read(&LU).await.unwrap().unwrap();
+        assert_eq!((kept.unsettled.mode, &kept), (mode, &store.record));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unknown_outcome_is_found_out() {
-    let (memory, mut keeper) = keeper().await;
+async fn timed_out_record_write_is_resolved() {
+    let (memory, mut store) = new_store().await;
     for (at, fault) in
         [WriteFault::AppliedTimeout, WriteFault::DroppedTimeout, WriteFault::Late].into_iter().enumerate()
     {
         memory.fail_writes([fault]);
         let next = state(at as u32 + 1);
-        assert_eq!(keeper.write(&next).await, StoreOutcome::Done);
-        let kept = keeper.records.read(&LU).await.unwrap().unwrap();
-        assert_eq!((from_stored(&kept.reservations), &kept), (next, &keeper.record));
+        assert_eq!(store.write(&next).await, StoreOutcome::Done);
+        let kept = store.records.read(&LU).await.unwrap().unwrap();
+        assert_eq!((from_stored(&kept.reservations), &kept), (next, &store.record));
     }
     memory.fail_writes([WriteFault::Fails(Errno::EACCES)]);
-    assert_eq!(keeper.write(&state(9)).await, StoreOutcome::NotDone);
-    assert_eq!(keeper.write(&state(9)).await, StoreOutcome::Done);
+    assert_eq!(store.write(&state(9)).await, StoreOutcome::NotDone);
+    assert_eq!(store.write(&state(9)).await, StoreOutcome::Done);
 }
 
 #[tokio::test]
-async fn who_is_fenced_does_not_say_that_nothing_was_written() {
-    let (memory, mut keeper) = keeper().await;
+async fn fence_after_a_timed_out_write_reports_the_lu_as_lost() {
+    let (memory, mut store) = new_store().await;
     memory.fail_writes([WriteFault::DroppedTimeout, WriteFault::Fails(Errno::ESHUTDOWN)]);
-    assert_eq!(keeper.write(&state(1)).await, StoreOutcome::Lost);
+    assert_eq!(store.write(&state(1)).await, StoreOutcome::Lost);
 }
 
 #[tokio::test]
-async fn who_else_writes_the_record_is_seen() {
-    let (_, mut keeper) = keeper().await;
-    assert_eq!(keeper.write(&state(1)).await, StoreOutcome::Done);
-    // An announcement of a move changes nothing of this.
+async fn external_changes_to_the_record_are_detected() {
+    let (_, mut store) = new_store().await;
+    assert_eq!(store.write(&state(1)).await, StoreOutcome::Done);
+    // Announcing a move does not conflict with a reservation write.
     let to = "b".parse().unwrap();
-    keeper.records.transition(&LU, |record| record.begin_move(&to)).await.unwrap();
-    assert_eq!(keeper.write(&state(2)).await, StoreOutcome::Done);
-    // An administrator clears them.
+    store.records.transition(&LU, |record| record.begin_move(&to)).await.unwrap();
+    assert_eq!(store.write(&state(2)).await, StoreOutcome::Done);
+    // An administrator clears the reservations.
     let cleared = Reservations { generation: 3, ..Reservations::default() };
-    keeper.records.transition(&LU, LuRecord::clear_reservations).await.unwrap();
-    assert_eq!(keeper.write(&state(3)).await, StoreOutcome::Other(cleared.clone()));
-    assert_eq!(keeper.write(&state(4)).await, StoreOutcome::Done);
-    keeper.records.transition(&LU, LuRecord::clear_reservations).await.unwrap();
-    assert_eq!(keeper.poll_external_change().await, Some(Reservations { generation: 5, ..cleared }));
-    assert_eq!(keeper.poll_external_change().await, None);
-    // A record that was read anew for another reason, such as a move that was taken back, hides nothing.
-    assert_eq!(keeper.write(&state(6)).await, StoreOutcome::Done);
-    keeper.record = keeper.records.transition(&LU, LuRecord::clear_reservations).await.unwrap();
+    store.records.transition(&LU, LuRecord::clear_reservations).await.unwrap();
+    assert_eq!(store.write(&state(3)).await, StoreOutcome::Other(cleared.clone()));
+    assert_eq!(store.write(&state(4)).await, StoreOutcome::Done);
+    store.records.transition(&LU, LuRecord::clear_reservations).await.unwrap();
+    assert_eq!(store.poll_external_change().await, Some(Reservations { generation: 5, ..cleared }));
+    assert_eq!(store.poll_external_change().await, None);
+    // The external change is detected even if the record was already reloaded, as after a cancelled move.
+    assert_eq!(store.write(&state(6)).await, StoreOutcome::Done);
+    store.record = store.records.transition(&LU, LuRecord::clear_reservations).await.unwrap();
     let cleared = Reservations { generation: 7, ..Reservations::default() };
-    assert_eq!(keeper.write(&state(7)).await, StoreOutcome::Other(cleared));
-    assert_eq!(keeper.confirm().await, StoreOutcome::Done);
-    // Another daemon holds it.
-    let me = keeper.holder.clone();
-    keeper.records.transition(&LU, |record| record.release(&me)).await.unwrap();
-    keeper.records.transition(&LU, |record| record.claim(&holder("b"))).await.unwrap();
-    assert_eq!(keeper.confirm().await, StoreOutcome::Lost);
+    assert_eq!(store.write(&state(7)).await, StoreOutcome::Other(cleared));
+    assert_eq!(store.confirm().await, StoreOutcome::Done);
+    // Another daemon takes over the LU.
+    let me = store.holder.clone();
+    store.records.transition(&LU, |record| record.release(&me)).await.unwrap();
+    store.records.transition(&LU, |record| record.claim(&holder("b"))).await.unwrap();
+    assert_eq!(store.confirm().await, StoreOutcome::Lost);
     assert_eq!(
-        (keeper.poll_external_change().await, keeper.write(&state(6)).await),
+        (store.poll_external_change().await, store.write(&state(6)).await),
         (None, StoreOutcome::Lost)
     );
 }

@@ -133,7 +133,7 @@ async fn a_late_snapshot_fails_and_its_removal_waits_for_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_former_owner_confirms_nothing() {
+async fn snapshot_steps_fail_after_the_lock_is_lost() {
     let (owner, _worker) = Owner::start(0);
     assert!(is_done(owner.send(Hold, "s")).await);
     owner.image.has_lost_lock.store(true, SeqCst);

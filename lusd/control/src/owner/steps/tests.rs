@@ -23,7 +23,7 @@ fn record(state: LuState) -> LuRecord {
     LuRecord { lu_epoch: Epoch(4), version: 9, state, ..LuRecord::new(LuId(uuid::Uuid::from_u128(7))) }
 }
 
-/// Facts of client 2 with `state` on record.
+/// The takeover facts of client 2, for a record in `state`.
 fn facts(state: LuState) -> Facts {
     Facts { record: Some(Some(record(state))), ..Facts::new(holder("a", 2), true, Epoch(0)) }
 }
@@ -37,7 +37,7 @@ fn fenced(n: u32) -> Fenced {
 }
 
 #[test]
-fn the_record_comes_first() {
+fn takeover_starts_by_reading_and_claiming_the_record() {
     let mut f = Facts::new(holder("a", 2), true, Epoch(0));
     assert_eq!(f.next(), Step::ReadRecord);
     f.record = Some(None);
@@ -49,7 +49,7 @@ fn the_record_comes_first() {
 }
 
 #[test]
-fn every_recorded_holder_is_fenced_and_the_map_seen_before_the_record_changes() {
+fn previous_holder_is_fenced_before_the_record_is_claimed() {
     let old = holder("a", 1);
     let states = [
         LuState::Serving { holder: old.clone() },
@@ -74,37 +74,37 @@ fn every_recorded_holder_is_fenced_and_the_map_seen_before_the_record_changes() 
         let Step::Write(next) = f.next() else { panic!("{:?}", f.next()) };
         assert_eq!((next.lu_epoch, next.version), (Epoch(5), 10));
         f.note_record(Some(next));
-        assert_eq!(f.next(), Step::Refresh, "what was fenced may have changed the image last");
+        assert_eq!(f.next(), Step::Refresh, "the fenced client may have changed the image");
         f.stale = false;
         assert_eq!(f.next(), Step::Break(locker(1)));
     }
 }
 
 #[test]
-fn a_holder_that_lives_is_waited_for_with_the_image_open() {
+fn takeover_opens_the_image_and_waits_for_a_live_holder() {
     let old = LuState::Moving { from: holder("b", 1), to: "a".parse().unwrap() };
     let mut f = facts(old.clone());
     f.holder_lives = Some(true);
     assert_eq!(f.next(), Step::Open);
     f.image = Some(ImageFacts { exclusive_lock: false, ..GOOD });
-    assert_eq!(f.next(), Step::Wait(Obstacle::NoExclusiveLock), "better said now than after the release");
+    assert_eq!(f.next(), Step::Wait(Obstacle::NoExclusiveLock), "reported before the release");
     f.image = Some(GOOD);
     assert_eq!(f.next(), Step::AwaitRelease);
     f.note_record(Some(record(LuState::Released)));
     assert!(matches!(f.next(), Step::Write(_)));
     f.note_record(Some(record(old)));
-    assert_eq!(f.next(), Step::AskMap, "what was known of the holder is asked again");
+    assert_eq!(f.next(), Step::AskMap, "the holder's liveness is checked again");
     let volatile = Facts { has_image: false, holder_lives: Some(true), ..f };
     assert_eq!(volatile.next(), Step::AwaitRelease);
 }
 
-/// The pool of the records was rolled back.
+/// Models a rollback of the pool that stores the records.
 #[test]
-fn a_record_that_went_back_gives_no_epoch_a_second_time() {
+fn rolled_back_record_does_not_reuse_an_epoch() {
     let behind = |state| Facts { served: Epoch(9), ..facts(state) };
     let Step::Write(next) = behind(LuState::Released).next() else { panic!() };
     assert_eq!((next.lu_epoch, next.version), (Epoch(10), 10));
-    // What it says of us is over, so the client is given up like any that is lost.
+    // An outdated record that names this client is treated as a loss of the LU, so the client must be replaced.
     let lost = lus_map::RecordError::FencedClient { lu: next.lu, addr: addr(2) };
     let named = behind(LuState::Serving { holder: holder("a", 2) }).next();
     assert_eq!(named, Step::Wait(Obstacle::Record(lost)));
@@ -122,7 +122,7 @@ fn own_client_is_never_fenced() {
 }
 
 #[test]
-fn images_that_must_not_be_served() {
+fn unsuitable_images_are_not_served() {
     for (image, obstacle) in [
         (ImageFacts { exclusive_lock: false, ..GOOD }, Obstacle::NoExclusiveLock),
         (ImageFacts { non_primary: true, ..GOOD }, Obstacle::NonPrimary),
@@ -135,7 +135,7 @@ fn images_that_must_not_be_served() {
 }
 
 #[test]
-fn lockers() {
+fn next_step_depends_on_the_lock_holders_status() {
     let f = Facts { image: Some(GOOD), ..ours() };
     assert_eq!(f.next(), Step::ListLockers);
     let with = |lockers: Vec<LockHolder>| Facts { lockers: Some(lockers), ..f.clone() };
@@ -154,7 +154,7 @@ fn lockers() {
     f.osdmap_seen = true;
     assert_eq!(f.next(), Step::Break(locker(1)));
     f.note_unlocked();
-    assert_eq!(f.next(), Step::ListLockers, "another one has it");
+    assert_eq!(f.next(), Step::ListLockers, "the lock has changed hands");
     f.note_broken();
     assert_eq!(f.next(), Step::Acquire);
     let mut f = with(vec![locker(3)]);
@@ -194,7 +194,7 @@ fn a_foreign_lock_is_awaited_and_never_broken() {
 }
 
 #[test]
-fn nothing_is_served_unconfirmed() {
+fn lock_ownership_is_confirmed_before_serving() {
     let mut f = Facts { image: Some(GOOD), lockers: Some(vec![]), acquired: true, ..ours() };
     assert_eq!(f.next(), Step::Confirm);
     f.confirmed = true;
@@ -203,7 +203,7 @@ fn nothing_is_served_unconfirmed() {
     assert_eq!(volatile.next(), Step::Serve, "ram: and null: have no lock, but a record");
 }
 
-/// The cluster, as far as it matters here.
+/// A minimal model of the cluster.
 #[derive(Clone, Debug, Default)]
 struct World {
     record: Option<LuRecord>,
@@ -211,7 +211,7 @@ struct World {
     blocklist: BTreeSet<u32>,
     /// Version of the OSD map.
     osdmap: u32,
-    /// Who holds the lock.
+    /// The client that holds the image's lock.
     lock: Option<u32>,
     /// Clients of daemons that ever ran.
     known: BTreeSet<u32>,
@@ -219,54 +219,60 @@ struct World {
     up: BTreeSet<u32>,
     /// Clients whose gate is open.
     open: BTreeSet<u32>,
-    /// A holder that lives has had its time.
-    patience_over: bool,
+    /// True once the timeout for a live holder's release has expired.
+    release_timed_out: bool,
 }
 
 fn number(addr: &ClientAddr) -> u32 {
     addr.as_str().rsplit('/').next().unwrap().parse().unwrap()
 }
 
-/// A daemon in an attempt, and in a move.
-struct Party {
+/// A daemon that takes over or hands over the LU.
+struct ModelDaemon {
     me: u32,
     facts: Facts,
-    /// The OSD map that its client has, and the one at which it read the image's header.
-    seen: u32,
-    read: u32,
+    /// The OSD map epoch of the daemon's client. The next field is the epoch at which it read the image's header.
+    osdmap_epoch: u32,
+    header_epoch: u32,
     foreign: Option<u32>,
 }
 
-/// How far a party got.
+/// The result of running a daemon's takeover steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Got {
+enum Progress {
     Serves,
-    /// It waits for another one.
+    /// The daemon waits for another client.
     Waits,
-    /// The steps were used up.
+    /// The step limit was reached.
     Stopped,
 }
 
-impl Party {
+impl ModelDaemon {
     fn new(world: &mut World, daemon: &str, me: u32, foreign: Option<u32>) -> Self {
         world.known.insert(me);
         world.up.insert(me);
-        Self { me, facts: Facts::new(holder(daemon, me), true, Epoch(0)), seen: 0, read: 0, foreign }
+        Self {
+            me,
+            facts: Facts::new(holder(daemon, me), true, Epoch(0)),
+            osdmap_epoch: 0,
+            header_epoch: 0,
+            foreign,
+        }
     }
 
-    /// Goes on for at most `steps` steps.
-    fn go(&mut self, world: &mut World, steps: usize) -> Got {
+    /// Runs at most `steps` takeover steps.
+    fn advance(&mut self, world: &mut World, steps: usize) -> Progress {
         for _ in 0..steps {
             let step = self.facts.next();
-            assert!(!world.blocklist.contains(&self.me), "somebody fenced the live one: {step:?}");
-            if let Some(got) = self.take(world, step) {
-                return got;
+            assert!(!world.blocklist.contains(&self.me), "the running daemon was fenced: {step:?}");
+            if let Some(progress) = self.take(world, step) {
+                return progress;
             }
         }
-        Got::Stopped
+        Progress::Stopped
     }
 
-    fn take(&mut self, world: &mut World, step: Step) -> Option<Got> {
+    fn take(&mut self, world: &mut World, step: Step) -> Option<Progress> {
         let (me, f) = (self.me, &mut self.facts);
         match step {
             Step::ReadRecord => f.note_record(world.record.clone()),
@@ -277,7 +283,7 @@ impl Party {
             }
             Step::AskMap => {
                 let holder = f.record.as_ref().unwrap().as_ref().unwrap().state.holder().unwrap();
-                let lives = world.up.contains(&number(&holder.addr)) && !world.patience_over;
+                let lives = world.up.contains(&number(&holder.addr)) && !world.release_timed_out;
                 if !lives && world.record != *f.record.as_ref().unwrap() {
                     f.note_record(world.record.clone());
                     return None;
@@ -286,17 +292,17 @@ impl Party {
             }
             Step::AwaitRelease => {
                 let holder = f.record.as_ref().unwrap().as_ref().unwrap().state.holder().unwrap();
-                let lives = world.up.contains(&number(&holder.addr)) && !world.patience_over;
+                let lives = world.up.contains(&number(&holder.addr)) && !world.release_timed_out;
                 if world.record == *f.record.as_ref().unwrap() && lives {
-                    return Some(Got::Waits);
+                    return Some(Progress::Waits);
                 }
                 f.note_record(world.record.clone());
             }
             Step::AwaitUnlock(locker) => {
                 let n = number(locker.addr.as_ref().unwrap());
                 if world.lock == Some(n) && world.up.contains(&n) {
-                    if !world.patience_over {
-                        return Some(Got::Waits);
+                    if !world.release_timed_out {
+                        return Some(Progress::Waits);
                     }
                     f.unlock_overdue = true;
                 } else {
@@ -306,19 +312,19 @@ impl Party {
             Step::Fence(addr) => {
                 let n = number(&addr);
                 assert_ne!(n, me);
-                assert_ne!(Some(n), self.foreign, "who is not of LUS is left alone");
-                assert!(!world.up.contains(&n) || world.patience_over, "one that lives was fenced");
+                assert_ne!(Some(n), self.foreign, "a foreign client was fenced");
+                assert!(!world.up.contains(&n) || world.release_timed_out, "a live daemon was fenced");
                 world.blocklist.insert(n);
                 world.up.remove(&n);
                 world.osdmap += 1;
                 f.note_fenced(Fenced { addr, osd_epoch: u64::from(world.osdmap) });
             }
             Step::SeeOsdMap => {
-                self.seen = world.osdmap;
+                self.osdmap_epoch = world.osdmap;
                 f.osdmap_seen = true;
             }
             Step::Write(next) => {
-                // By compare-and-set: it may be another one by now.
+                // The compare-and-set fails if the record has changed.
                 if world.record != *f.record.as_ref().unwrap() {
                     f.note_record(world.record.clone());
                     return None;
@@ -327,18 +333,18 @@ impl Party {
                 assert!(next.version == before.version + 1 && next.lu_epoch > before.lu_epoch);
                 if let Some(holder) = before.state.holder() {
                     assert!(world.blocklist.contains(&number(&holder.addr)), "taken over without a fence");
-                    assert_eq!(self.seen, world.osdmap, "our client has not seen the fence");
+                    assert_eq!(self.osdmap_epoch, world.osdmap, "our client has not seen the fence");
                 }
                 world.record = Some(next.clone());
                 f.note_record(Some(next));
             }
             Step::Open => {
                 f.image = Some(GOOD);
-                self.read = world.osdmap;
+                self.header_epoch = world.osdmap;
             }
             Step::Refresh => {
                 f.stale = false;
-                self.read = world.osdmap;
+                self.header_epoch = world.osdmap;
             }
             Step::ListLockers => f.lockers = Some(world.lock.map(locker).into_iter().collect()),
             Step::LookUp(addr) => f.note_standing(match number(&addr) {
@@ -350,11 +356,11 @@ impl Party {
             Step::Break(locker) => {
                 let n = number(locker.addr.as_ref().unwrap());
                 assert!(
-                    world.blocklist.contains(&n) && self.seen == world.osdmap,
+                    world.blocklist.contains(&n) && self.osdmap_epoch == world.osdmap,
                     "a lock broken without a fence"
                 );
                 assert_eq!(world.record.as_ref().unwrap().state.holder().map(|h| number(&h.addr)), Some(me));
-                // By its cookie: another one's is left alone.
+                // A break names the lock's cookie, so it cannot remove another client's lock.
                 if world.lock == Some(n) {
                     world.lock = None;
                     f.note_broken();
@@ -364,7 +370,7 @@ impl Party {
             }
             Step::Acquire => {
                 assert!(world.lock.is_none_or(|n| n == me));
-                assert_eq!(self.read, world.osdmap, "the image may have been changed since");
+                assert_eq!(self.header_epoch, world.osdmap, "the image may have been changed since");
                 world.lock = Some(me);
                 f.acquired = true;
             }
@@ -374,21 +380,20 @@ impl Party {
                 assert_eq!(record.state.holder().map(|h| number(&h.addr)), Some(me));
                 assert_eq!(world.lock, Some(me));
                 let others = world.open.iter().filter(|n| !world.blocklist.contains(n) && **n != me);
-                assert_eq!(others.count(), 0, "another one serves");
+                assert_eq!(others.count(), 0, "another daemon still serves");
                 world.open.insert(me);
-                return Some(Got::Serves);
+                return Some(Progress::Serves);
             }
-            Step::AwaitForeign(_) => return Some(Got::Waits),
+            Step::AwaitForeign(_) => return Some(Progress::Waits),
             Step::Wait(obstacle) => {
                 assert!(self.foreign.is_some(), "{obstacle}");
-                return Some(Got::Waits);
+                return Some(Progress::Waits);
             }
         }
         None
     }
 
-    /// Steps of a handover in which this party releases the LU, from `from` up to `to`, in the order of
-    /// `owner::handover`.
+    /// Runs the given steps of the old owner's side of a handover, in the order of `owner::handover`.
     fn move_away(&self, world: &mut World, to: &str, steps: std::ops::Range<usize>) {
         for step in steps {
             let record = world.record.clone().unwrap();
@@ -406,8 +411,8 @@ impl Party {
         }
     }
 
-    /// Gives up what an attempt has claimed, as the owner's task does when the map wants something else.
-    fn give_back(&mut self, world: &mut World) {
+    /// Releases the claim of a takeover, as the owner's task does when the placement changes.
+    fn release_claim(&mut self, world: &mut World) {
         if world.open.contains(&self.me) {
             self.move_away(world, "a", 0..MOVE_STEPS);
         } else if self.facts.has_claim() {
@@ -416,28 +421,28 @@ impl Party {
         }
     }
 
-    /// Its process is gone, and the leader has said so.
+    /// Kills the daemon and marks it down.
     fn crash(&self, world: &mut World) {
         world.up.remove(&self.me);
         world.open.remove(&self.me);
     }
 }
 
-/// Runs client `me` for at most `steps` steps: a crash after the last one. Returns whether it serves.
+/// Runs client `me` for at most `steps` steps, then crashes it. Returns true if it reached the serving state.
 fn run(world: &mut World, daemon: &str, me: u32, steps: usize, foreign: Option<u32>) -> bool {
-    let mut party = Party::new(world, daemon, me, foreign);
-    let got = party.go(world, steps);
-    party.crash(world);
-    got == Got::Serves
+    let mut model = ModelDaemon::new(world, daemon, me, foreign);
+    let progress = model.advance(world, steps);
+    model.crash(world);
+    progress == Progress::Serves
 }
 
-/// The longest way that one attempt takes.
+/// An upper bound for the steps of one takeover.
 const STEPS_MAX: usize = 24;
-/// Steps of a move on the side that lets go.
+/// The number of steps on the old owner's side of a handover.
 const MOVE_STEPS: usize = 4;
 
 #[test]
-fn a_crash_after_any_step_is_recovered_from() {
+fn takeover_recovers_from_a_crash_after_any_step() {
     for first in 0..STEPS_MAX {
         for second in 0..STEPS_MAX {
             for third in 0..STEPS_MAX {
@@ -451,62 +456,61 @@ fn a_crash_after_any_step_is_recovered_from() {
     }
 }
 
-/// Everything that can have happened when somebody crashes in a move: how far the one that lets go has got, how far the other one,
-/// and who began.
-fn each_moment(mut check: impl FnMut(World, Party, Party, usize)) {
-    for gave in 0..=MOVE_STEPS {
-        for took in 0..STEPS_MAX {
-            for before in 0..=took {
+/// Calls `check` for every intermediate state of a handover: each amount of progress of both daemons, in either order.
+fn for_each_handover_state(mut check: impl FnMut(World, ModelDaemon, ModelDaemon, usize)) {
+    for old_steps in 0..=MOVE_STEPS {
+        for new_steps in 0..STEPS_MAX {
+            for before in 0..=new_steps {
                 let mut world = World::default();
-                let mut a = Party::new(&mut world, "a", 1, None);
-                assert_eq!(a.go(&mut world, STEPS_MAX), Got::Serves);
-                let mut b = Party::new(&mut world, "b", 2, None);
-                b.go(&mut world, before);
-                a.move_away(&mut world, "b", 0..gave);
-                b.go(&mut world, took - before);
-                check(world, a, b, gave);
+                let mut a = ModelDaemon::new(&mut world, "a", 1, None);
+                assert_eq!(a.advance(&mut world, STEPS_MAX), Progress::Serves);
+                let mut b = ModelDaemon::new(&mut world, "b", 2, None);
+                b.advance(&mut world, before);
+                a.move_away(&mut world, "b", 0..old_steps);
+                b.advance(&mut world, new_steps - before);
+                check(world, a, b, old_steps);
             }
         }
     }
 }
 
 #[test]
-fn a_move_ends_and_nobody_is_fenced() {
-    each_moment(|mut world, a, mut b, gave| {
-        a.move_away(&mut world, "b", gave..MOVE_STEPS);
-        assert_eq!(b.go(&mut world, STEPS_MAX), Got::Serves, "{world:?}");
+fn handover_completes_without_fencing() {
+    for_each_handover_state(|mut world, a, mut b, old_steps| {
+        a.move_away(&mut world, "b", old_steps..MOVE_STEPS);
+        assert_eq!(b.advance(&mut world, STEPS_MAX), Progress::Serves, "{world:?}");
         assert!(world.blocklist.is_empty() && world.record.unwrap().lu_epoch == Epoch(2));
     });
 }
 
 #[test]
-fn a_crash_of_the_old_owner_at_any_moment_of_a_move_is_recovered_from() {
-    each_moment(|mut world, a, mut b, gave| {
+fn handover_survives_a_crash_of_the_old_owner_at_any_step() {
+    for_each_handover_state(|mut world, a, mut b, old_steps| {
         a.crash(&mut world);
-        assert_eq!(b.go(&mut world, STEPS_MAX), Got::Serves, "{world:?}");
-        let clean = gave == MOVE_STEPS;
+        assert_eq!(b.advance(&mut world, STEPS_MAX), Progress::Serves, "{world:?}");
+        let clean = old_steps == MOVE_STEPS;
         assert_eq!(
             world.blocklist.contains(&1),
             !clean,
-            "only one that had let go of all is not fenced: {gave}"
+            "fenced unless the release was complete: {old_steps}"
         );
     });
 }
 
 #[test]
-fn a_crash_of_the_new_owner_at_any_moment_of_a_move_is_recovered_from() {
-    each_moment(|mut world, a, b, gave| {
+fn handover_survives_a_crash_of_the_new_owner_at_any_step() {
+    for_each_handover_state(|mut world, a, b, old_steps| {
         b.crash(&mut world);
-        a.move_away(&mut world, "b", gave..MOVE_STEPS);
-        let mut c = Party::new(&mut world, "c", 3, None);
-        assert_eq!(c.go(&mut world, STEPS_MAX), Got::Serves, "{world:?}");
-        assert!(!world.blocklist.contains(&1), "the old owner let go in order");
+        a.move_away(&mut world, "b", old_steps..MOVE_STEPS);
+        let mut c = ModelDaemon::new(&mut world, "c", 3, None);
+        assert_eq!(c.advance(&mut world, STEPS_MAX), Progress::Serves, "{world:?}");
+        assert!(!world.blocklist.contains(&1), "the old owner released cleanly");
     });
 }
 
 #[test]
-fn both_may_crash_at_any_moment_of_a_move() {
-    each_moment(|mut world, a, b, _| {
+fn handover_survives_a_crash_of_both_owners_at_any_step() {
+    for_each_handover_state(|mut world, a, b, _| {
         a.crash(&mut world);
         b.crash(&mut world);
         assert!(run(&mut world, "c", 3, STEPS_MAX, None), "{world:?}");
@@ -514,36 +518,36 @@ fn both_may_crash_at_any_moment_of_a_move() {
 }
 
 #[test]
-fn a_move_may_be_cancelled_until_the_release_and_taken_back_after_it() {
-    each_moment(|mut world, mut a, mut b, gave| {
-        b.give_back(&mut world);
-        if gave <= 2 {
-            if gave > 0 {
+fn handover_can_be_cancelled_or_reversed_without_fencing() {
+    for_each_handover_state(|mut world, mut a, mut b, old_steps| {
+        b.release_claim(&mut world);
+        if old_steps <= 2 {
+            if old_steps > 0 {
                 world.record = Some(world.record.as_ref().unwrap().cancel_move().unwrap());
             }
             world.open.insert(a.me);
             assert_eq!(world.record.as_ref().unwrap().lu_epoch, Epoch(1));
         } else {
-            a.move_away(&mut world, "b", gave..MOVE_STEPS);
+            a.move_away(&mut world, "b", old_steps..MOVE_STEPS);
             a.facts = Facts::new(a.facts.me.clone(), true, Epoch(0));
-            assert_eq!(a.go(&mut world, STEPS_MAX), Got::Serves);
+            assert_eq!(a.advance(&mut world, STEPS_MAX), Progress::Serves);
         }
         assert!(world.blocklist.is_empty() && world.lock == Some(a.me), "{world:?}");
     });
 }
 
 #[test]
-fn a_holder_that_does_not_let_go_is_fenced_when_its_time_is_over() {
-    each_moment(|mut world, _, mut b, gave| {
-        world.patience_over = true;
-        assert_eq!(b.go(&mut world, STEPS_MAX), Got::Serves, "{world:?}");
-        assert_eq!(world.blocklist.contains(&1), gave < MOVE_STEPS);
+fn holder_that_does_not_release_is_fenced_after_the_timeout() {
+    for_each_handover_state(|mut world, _, mut b, old_steps| {
+        world.release_timed_out = true;
+        assert_eq!(b.advance(&mut world, STEPS_MAX), Progress::Serves, "{world:?}");
+        assert_eq!(world.blocklist.contains(&1), old_steps < MOVE_STEPS);
     });
 }
 
 proptest! {
     #[test]
-    fn a_foreign_holder_is_never_broken(crashes in proptest::collection::vec(0..STEPS_MAX, 0..5), at in 0usize..5) {
+    fn foreign_lock_survives_any_sequence_of_crashes(crashes in proptest::collection::vec(0..STEPS_MAX, 0..5), at in 0usize..5) {
         let mut world = World::default();
         let mut me = 1;
         for (n, steps) in crashes.iter().enumerate() {
