@@ -462,14 +462,14 @@ mod tests {
     use crate::config::Environment;
     use crate::config::cli::Cli;
 
-    /// A daemon that starts: what its admin socket answers.
+    /// Passes a request to the admin socket's handler. Returns the JSON response or the error text.
     async fn ask(admin: &Admin, request: Value) -> Result<Value, String> {
         let text = handle_request(admin.shared.clone(), Ok(request.to_string().into_bytes())).await;
         serde_json::from_str(&text).map_err(|_| text)
     }
 
     #[tokio::test]
-    async fn before_it_serves() {
+    async fn admin_socket_answers_status_and_config_during_startup() {
         let dir = tempfile::tempdir().unwrap();
         let conf = dir.path().join("ceph.conf");
         std::fs::write(&conf, format!("[global]\nrun dir = {}\n", dir.path().display())).unwrap();
@@ -483,7 +483,7 @@ mod tests {
         let second = Admin::start(config.clone(), log, health_checks.clone());
         assert_eq!(health_checks.report().troubles[0].code, Code::DaemonSocket.name());
         drop(second);
-        assert!(path.exists(), "the socket of one that lives is left alone");
+        assert!(path.exists(), "a running daemon's socket is not removed");
 
         let status = ask(&admin, json!({"prefix": "status"})).await.unwrap();
         assert_eq!((&status["id"], &status["state"]), (&json!("a"), &json!("starting")));
@@ -497,7 +497,7 @@ mod tests {
         }
         assert!(set("lus_shards", "4").await.unwrap_err().contains("restart"));
         assert!(set("debug_ms", "1").await.unwrap_err().starts_with("ERROR: (2) "));
-        // The monitors know another value, which came too late.
+        // A later value from the monitors does not replace the runtime override.
         let central = br#"{"lus_log":{"value":"debug"},"lus_pool":{"value":"p"}}"#;
         let config = config.with_central(central, 1).unwrap().with_log_of(&lock(&admin.shared.config));
         *lock(&admin.shared.config) = config;

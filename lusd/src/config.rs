@@ -721,7 +721,7 @@ mod tests {
     }
 
     #[test]
-    fn precedence() {
+    fn command_line_overrides_monitors_which_override_the_file() {
         let file = "[client]\nlus data clients = 2\nlus_shards = 3\nlus_pool = p1\n[client.lus.a]\nlus-command-window = 5";
         let config = config("-i a --lus-shards 5", file).unwrap();
         assert_eq!((config.shards, config.data_clients, config.pool.as_str()), (5, 2, "p1"));
@@ -743,7 +743,7 @@ mod tests {
     }
 
     #[test]
-    fn who_and_where() {
+    fn name_and_paths_are_derived_from_the_daemon_id() {
         let config = config("-i a", "[global]\nlog file = /var/log/$cluster/${name}-$host.$x.log\n").unwrap();
         assert_eq!((config.id.as_str(), config.name.as_str(), config.shards), ("a", "client.lus.a", 4));
         assert_eq!(config.run.log_file, Some("/var/log/ceph/client.lus.a-gw1.$x.log".into()));
@@ -754,9 +754,9 @@ mod tests {
         assert!(options.options.contains(&("admin_socket".to_owned(), String::new())));
     }
 
-    /// Where `ceph-conf -n client.lus.a --show-config-value admin_socket` says.
+    /// The path must match `ceph-conf -n client.lus.a --show-config-value admin_socket`.
     #[test]
-    fn the_admin_socket_is_where_ceph_looks() {
+    fn admin_socket_path_follows_ceph_conf() {
         let socket = |file: &str| config("-i a", file).unwrap().run.admin_socket;
         let file = "[global]\nrun dir = /x/$cluster\n[client]\nadmin socket = $run_dir/$type.$id.asok\n";
         assert_eq!(socket(file), Some("/x/ceph/client.lus.a.asok".into()));
@@ -764,7 +764,7 @@ mod tests {
     }
 
     #[test]
-    fn where_logins_are_sent() {
+    fn login_redirect_is_parsed_and_validated() {
         let redirect = |value: &str| config("-i a", &format!("[client]\nlus_login_redirect = {value}\n"));
         let to = |value: &str| redirect(value).unwrap().limits.iscsi.redirect;
         assert_eq!(to(""), None);
@@ -777,7 +777,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_sets_the_time_between_pings_means_it() {
+    fn explicit_nop_options_disable_the_idle_ping_delay() {
         let rest = |file: &str| config("-i a", file).unwrap().limits.iscsi.idle_ping_delay;
         assert_eq!(rest(""), IDLE_PING_DELAY);
         assert_eq!(rest("[client]\nlus_nop_interval = 1\n"), Duration::ZERO);
@@ -785,7 +785,7 @@ mod tests {
     }
 
     #[test]
-    fn in_the_foreground() {
+    fn debug_flag_disables_the_log_file_but_foreground_flag_does_not() {
         let debug = config("-i a -d", "[global]\nlog file = /l\n").unwrap();
         assert_eq!((debug.run.foreground, debug.run.log_file.clone()), (true, None));
         assert_eq!(debug.with_central(b"{}", 1).unwrap().run.log_file, None);
@@ -795,7 +795,7 @@ mod tests {
     }
 
     #[test]
-    fn ceph_args_come_first_and_name_another_program() {
+    fn command_line_overrides_ceph_args_whose_name_is_ignored() {
         let mut environment = environment();
         environment.ceph_args = "--name client.admin --keyring /admin --debug-ms 1 --lus-shards 3".to_owned();
         let args = |text: &str| arguments(text.split_whitespace().map(str::to_owned), &environment).unwrap();
@@ -807,7 +807,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn config_errors_name_the_invalid_setting() {
         let error = |args: &str, file: &str| config(args, file).unwrap_err().to_string();
         assert_eq!(error("-n client.admin", ""), "name 'client.admin' is not of the form client.lus.ID");
         assert_eq!(

@@ -191,10 +191,10 @@ mod tests {
 
     use super::*;
 
-    /// Set for the process that panics: where its report goes.
+    /// Environment variable with the crash report directory of the child process.
     const FOLDER: &str = "LUSD_TEST_CRASH_DIR";
-    /// Set for the process that panics where nobody listens.
-    const UNHEARD: &str = "LUSD_TEST_CRASH_UNHEARD";
+    /// Environment variable that makes the child process panic while its stderr is blocked.
+    const BLOCKED_STDERR: &str = "LUSD_TEST_CRASH_UNHEARD";
 
     pub(crate) fn reporter(folder: &str) -> Reporter {
         let (entity, hostname) = ("client.lus.a".to_owned(), "gw1".to_owned());
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_as_ceph_writes_them() {
+    fn backtrace_frames_use_cephs_format() {
         let backtrace = "   0: std::backtrace::Backtrace::force_capture\n             at /rustc/lib.rs:1:2\n   \
                          1: core::panicking::panic_fmt\n   2: <lusd::A as lusd::B>::c\n             at ./lusd/src/a b.rs:7:9\n   \
                          3: main\n";
@@ -210,7 +210,7 @@ mod tests {
         assert!(frames("disabled backtrace").is_empty());
     }
 
-    /// Run by the next one, in a process of its own: the hook is everybody's.
+    /// The child process of the next test. It needs its own process because the panic hook is global.
     #[test]
     fn panics_with_a_reporter() {
         let Ok(folder) = std::env::var(FOLDER) else { return };
@@ -222,14 +222,14 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_leaves_reports() {
+    fn panics_write_a_bounded_number_of_crash_reports() {
         let folder = tempfile::tempdir().unwrap();
         let mut again = Command::new(std::env::current_exe().unwrap());
         again.args(["--exact", "crash::tests::panics_with_a_reporter"]);
         assert!(again.env(FOLDER, folder.path()).output().unwrap().status.success());
         let reports: Vec<PathBuf> =
             fs::read_dir(folder.path()).unwrap().map(|at| at.unwrap().path()).collect();
-        assert_eq!(reports.len(), REPORTS_MAX, "not more than that");
+        assert_eq!(reports.len(), REPORTS_MAX, "the number of reports is capped");
         for report in reports {
             assert!(report.join("done").exists());
             let meta: Value = serde_json::from_slice(&fs::read(report.join("meta")).unwrap()).unwrap();
@@ -241,25 +241,27 @@ mod tests {
         }
     }
 
-    /// Run by the next one.
+    /// The child process of the next test.
     #[test]
-    fn panics_unheard() {
-        if std::env::var_os(UNHEARD).is_some() {
+    fn panics_with_blocked_stderr() {
+        if std::env::var_os(BLOCKED_STDERR).is_some() {
             install_handlers(Log::open(None, false).unwrap(), None);
             panic!("{}", "more than a pipe takes".repeat(100_000));
         }
     }
 
     #[test]
-    fn a_panic_ends_the_process_though_its_telling_hangs() {
+    fn panic_aborts_even_if_stderr_is_blocked() {
         let mut again = Command::new(std::env::current_exe().unwrap());
-        again.args(["--exact", "crash::tests::panics_unheard", "--nocapture"]).env(UNHEARD, "1");
+        again
+            .args(["--exact", "crash::tests::panics_with_blocked_stderr", "--nocapture"])
+            .env(BLOCKED_STDERR, "1");
         let mut child = again.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-        // Nobody reads it. Without it the child would go on.
+        // Keep the pipe open and unread. Closing it would unblock the child.
         let pipe = child.stderr.take();
         let (ended, end) = sync_channel(1);
         std::thread::spawn(move || ended.send(child.wait()));
-        let status = end.recv_timeout(20 * REPORT_TIMEOUT).expect("it hangs").unwrap();
+        let status = end.recv_timeout(20 * REPORT_TIMEOUT).expect("the child exits").unwrap();
         assert_eq!(status.signal(), Some(rustix::process::Signal::ABORT.as_raw()), "{status}");
         drop(pipe);
     }

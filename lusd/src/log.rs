@@ -325,25 +325,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_logged_can_be_changed() {
+    fn log_filter_can_be_changed_at_runtime() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let log = Log::open(Some(path.clone()), false).unwrap();
         let lines = tracing_subscriber::fmt::layer().with_writer(log.clone()).with_ansi(false);
         let subscriber = tracing_subscriber::registry().with(lines).with(log.filter.clone());
         tracing::subscriber::with_default(subscriber, || {
-            for (filter, told) in [("warn", 0), ("info", 1), ("warn,lusd::observe=info", 2), ("error", 2)] {
+            for (filter, logged) in [("warn", 0), ("info", 1), ("warn,lusd::observe=info", 2), ("error", 2)] {
                 log.set_filter(filter).unwrap();
                 tracing::info!("a line");
                 log.flush_pending();
-                assert_eq!(std::fs::read_to_string(&path).unwrap().lines().count(), told, "{filter}");
+                assert_eq!(std::fs::read_to_string(&path).unwrap().lines().count(), logged, "{filter}");
             }
             assert!(log.set_filter("a=b=c").is_err());
         });
     }
 
     #[test]
-    fn a_log_that_cannot_be_opened_is_told() {
+    fn unopenable_log_file_is_fatal_only_if_set_explicitly() {
         let dir = tempfile::tempdir().unwrap();
         let usual = Run { log_file: Some(dir.path().join("no/such")), ..Run::default() };
         let trouble = open(&usual, false).unwrap().fault().unwrap();
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn cephs_form() {
+    fn log_lines_use_cephs_format() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let log = Log::open(Some(path.clone()), false).unwrap();
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_lines_is_cut_and_counted() {
+    fn repeated_lines_are_rate_limited_and_counted() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let log = Log::open(Some(path.clone()), false).unwrap();
@@ -406,14 +406,14 @@ mod tests {
             assert_eq!(lines("login refused").len(), LINES_MAX as usize);
             assert_eq!(lines("something else").len(), 1);
             (0..=LINES_MAX).for_each(|_| tracing::error!("trouble"));
-            assert_eq!(lines("trouble").len(), LINES_MAX as usize + 1, "errors are all there");
+            assert_eq!(lines("trouble").len(), LINES_MAX as usize + 1, "errors are never suppressed");
             log.report_suppressed();
-            let told = lines("left_out=7");
-            assert!(told.len() == 1 && told[0].contains("log.rs:"), "{told:?}");
+            let logged = lines("left_out=7");
+            assert!(logged.len() == 1 && logged[0].contains("log.rs:"), "{logged:?}");
             flood(3);
             log.report_suppressed();
             assert_eq!(lines("login refused").len(), LINES_MAX as usize + 3);
-            assert_eq!(lines("left_out=").len(), 1, "nothing more");
+            assert_eq!(lines("left_out=").len(), 1, "no further lines were suppressed");
         });
     }
 }

@@ -477,7 +477,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_alert_waits_for_begins_at_nothing() {
+    fn error_counters_used_by_alerts_are_exported_at_zero() {
         let listed: Vec<_> = errors(&Sums::default()).collect();
         assert!(listed.iter().all(|(_, count)| *count == 0));
         let names: Vec<_> = listed.into_iter().map(|(name, _)| name).collect();
@@ -485,12 +485,12 @@ mod tests {
         assert!(include_str!("../../tools/monitoring/lus-alerts.yml").contains(&rule), "no rule has {rule}");
         let mut counts = [0; 16];
         (counts[SenseKey::MediumError as usize], counts[SenseKey::Miscompare as usize]) = (2, 1);
-        let told = [("medium_error", 2), ("hardware_error", 0), ("data_protect", 0), ("miscompare", 1)];
-        assert_eq!(errors(&Sums::of_errors(counts)).collect::<Vec<_>>(), told);
+        let expected = [("medium_error", 2), ("hardware_error", 0), ("data_protect", 0), ("miscompare", 1)];
+        assert_eq!(errors(&Sums::of_errors(counts)).collect::<Vec<_>>(), expected);
     }
 
     #[test]
-    fn every_metric_has_a_value_and_a_name_of_its_own() {
+    fn metrics_have_values_and_unique_names() {
         assert_eq!(io(&Sums::default()).len(), IO.len());
         for (group, tables) in [
             ("lus", [DAEMON, HEALTH, IO].as_slice()),
@@ -500,7 +500,7 @@ mod tests {
         ] {
             let names: Vec<&str> = tables.iter().copied().flatten().map(|metric| metric.name).collect();
             for (at, name) in names.iter().enumerate() {
-                assert!(!names[..at].contains(name), "{group}_{name} stands twice");
+                assert!(!names[..at].contains(name), "{group}_{name} is defined twice");
             }
         }
         for metric in [GATEWAY, DAEMON, HEALTH, IO, BDEV_ERRORS, TARGET].iter().copied().flatten() {

@@ -349,7 +349,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pid_file_lives_as_long_as_its_daemon() {
+    fn pid_file_is_exclusive_and_removed_on_drop() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pid");
         std::fs::write(&path, "not a number").unwrap();
@@ -365,12 +365,12 @@ mod tests {
         );
         std::fs::write(&path, "1\n").unwrap();
         drop(file);
-        assert!(path.exists(), "it is another's now");
-        assert!(PidFile::write(&path).is_ok(), "nobody holds it");
+        assert!(path.exists(), "a file with another pid is not removed");
+        assert!(PidFile::write(&path).is_ok(), "an unlocked pid file can be replaced");
     }
 
     #[test]
-    fn restarts_that_follow_upon_one_another_wait_longer() {
+    fn consecutive_restarts_back_off_exponentially() {
         let mut restart = RestartState::next(None, Duration::from_secs(1), Epoch(7));
         let mut pauses = vec![restart.backoff().as_secs()];
         for _ in 0..6 {
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_same_process_has_an_earlier_life() {
+    fn restart_state_is_accepted_only_for_the_same_pid() {
         assert_eq!(RestartState::parse("17 2 40", 17), Some(RestartState { count: 2, up_from: Epoch(40) }));
         for (text, pid) in [("17 2 40", 18), ("17 2", 17), ("", 17), ("17 x 1", 17)] {
             assert_eq!(RestartState::parse(text, pid), None, "{text}");
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_never_sinks() {
+    fn open_file_limit_is_never_lowered() {
         let before = rustix::process::getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         assert!(raise_open_files().is_none_or(|now| now >= before.min(OPEN_FILES_WANTED)));
     }

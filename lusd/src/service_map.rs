@@ -167,10 +167,10 @@ mod tests {
     use crate::data_path::Limits;
 
     #[test]
-    fn health_tells_of_commands_that_wait_for_memory_again_and_again() {
+    fn sustained_memory_shortage_raises_a_health_check() {
         let service = DataPath::new(Limits::default().with(|limits| limits.buffers.total = 8 << 20), 1);
         let connection = ConnectionMemory::new(service.tasks.memory.clone(), 8 << 20);
-        let told = || {
+        let reported = || {
             service.block.health_checks.report().troubles.into_iter().map(|one| one.text).collect::<Vec<_>>()
         };
         let _held = connection.of(None).try_charge(4 << 20).unwrap();
@@ -184,11 +184,11 @@ mod tests {
             is_refused();
             update_health_checks(&service);
         }
-        assert_eq!(told(), [""; 0], "a burst");
+        assert_eq!(reported(), [""; 0], "a short burst is not reported");
         is_refused();
         update_health_checks(&service);
         assert_eq!(
-            told(),
+            reported(),
             [
                 "commands wait for data memory: lus_data_memory is 8M; raise it and restart the daemon, unless lus health shows an unresponsive pool"
             ]

@@ -1,4 +1,4 @@
-//! The daemon's control side against a real cluster: who owns an LU, and what is left when a daemon ends in any way.
+//! The daemon's control plane against a real cluster: LU ownership, and the state left by a shutdown, a crash or fencing.
 #![forbid(unsafe_code)]
 
 mod support;
@@ -9,103 +9,106 @@ use lus_map::change::lu::move_to;
 use lus_map::{DaemonId, Epoch, LuState};
 use lusd_ceph::{Image, OpenMode, WriteOp};
 use rustix::process::Signal;
-use support::{Bench, Daemon, ceph, served_by, until};
+use support::{Daemon, Fixture, ceph, served_by, until};
 
 const MON_CAPS: &str = "profile rbd, allow r";
-/// A daemon in the foreground has ended by then if the monitors refuse its key.
+/// Time within which a foreground daemon exits if the monitors refuse its key.
 const REFUSED_MAX: Duration = Duration::from_secs(90);
 
-/// The option for a portal of its own.
+/// A `--lus-portal` option with a free port.
 fn portal() -> String {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     format!("--lus-portal={}", listener.local_addr().unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn serves_and_lets_go_in_order() {
-    let bench = Bench::new().await;
-    bench.user("a", MON_CAPS);
-    let lu = bench.image("x").await;
-    let mut daemon = bench.start("a", &[]);
+async fn clean_shutdown_releases_the_lu_without_fencing() {
+    let fixture = Fixture::new().await;
+    fixture.user("a", MON_CAPS);
+    let lu = fixture.image("x").await;
+    let mut daemon = fixture.start("a", &[]);
     daemon.until_log("ready").await;
-    let id: DaemonId = bench.daemon("a").parse().unwrap();
-    let instance = bench.store.latest().await.unwrap().daemon(&id).unwrap().clone();
-    let record = bench.until(&lu, "served", |record| served_by(record).is_some()).await;
+    let id: DaemonId = fixture.daemon("a").parse().unwrap();
+    let instance = fixture.store.latest().await.unwrap().daemon(&id).unwrap().clone();
+    let record = fixture.until(&lu, "served", |record| served_by(record).is_some()).await;
     let client = served_by(&record).unwrap();
     assert_eq!(instance.data_addrs.iter().map(ToString::to_string).collect::<Vec<_>>(), [client.as_str()]);
-    bench.until_locked("x", Some(&client)).await;
+    fixture.until_locked("x", Some(&client)).await;
     daemon.until_log("serving").await;
-    // It follows the manager's reports, some seconds behind.
-    let listed = || ceph(&["service", "dump", "-f", "json"]).contains(&bench.daemon("a"));
-    until("it is in the service map", listed).await;
+    // The service map lags some seconds behind the reports to the manager.
+    let listed = || ceph(&["service", "dump", "-f", "json"]).contains(&fixture.daemon("a"));
+    until("the daemon is in the service map", listed).await;
 
     daemon.signal(Signal::TERM);
     let (status, log) = daemon.ended().await;
     assert_eq!(status.code(), Some(0), "{log}");
     assert!(!log.contains("timed out shutting down the RADOS control client"), "{log}");
-    assert_eq!(bench.record(&lu).await.unwrap().state, LuState::Released);
-    bench.until_locked("x", None).await;
-    let instance = bench.store.latest().await.unwrap().daemon(&id).unwrap().clone();
+    assert_eq!(fixture.record(&lu).await.unwrap().state, LuState::Released);
+    fixture.until_locked("x", None).await;
+    let instance = fixture.store.latest().await.unwrap().daemon(&id).unwrap().clone();
     assert!(!instance.state.is_up() && instance.unfenced().next().is_none(), "{instance:?}");
-    assert!(!ceph(&["osd", "blocklist", "ls"]).contains(&client), "nobody was fenced");
-    bench.remove(&["x"]).await;
+    assert!(
+        !ceph(&["osd", "blocklist", "ls"]).contains(&client),
+        "a clean shutdown must not blocklist the client"
+    );
+    fixture.remove(&["x"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_killed_one_left_is_fenced_before_it_is_served() {
-    let bench = Bench::new().await;
-    bench.user("a", MON_CAPS);
-    let lu = bench.image("x").await;
-    let mut daemon = bench.start("a", &[]);
+async fn restart_after_kill_fences_the_old_client_before_serving() {
+    let fixture = Fixture::new().await;
+    fixture.user("a", MON_CAPS);
+    let lu = fixture.image("x").await;
+    let mut daemon = fixture.start("a", &[]);
     daemon.until_log("serving").await;
-    let old = served_by(&bench.record(&lu).await.unwrap()).unwrap();
+    let old = served_by(&fixture.record(&lu).await.unwrap()).unwrap();
     daemon.signal(Signal::KILL);
     daemon.ended().await;
 
-    let mut daemon = bench.start("a", &[]);
+    let mut daemon = fixture.start("a", &[]);
     daemon.until_log("serving").await;
-    let record = bench.record(&lu).await.unwrap();
+    let record = fixture.record(&lu).await.unwrap();
     assert_eq!(record.lu_epoch, Epoch(2));
     let new = served_by(&record).unwrap();
     assert_ne!(new, old);
-    bench.until_locked("x", Some(&new)).await;
+    fixture.until_locked("x", Some(&new)).await;
     let listed = ceph(&["osd", "blocklist", "ls"]);
     let entry = listed.lines().find(|line| line.starts_with(&old)).expect("the old client is fenced");
     let year = |text: &str| text.split([' ', '-']).nth(1).and_then(|year| year.parse::<i32>().ok()).unwrap();
     assert!(year(entry) >= i32::from(jiff::Zoned::now().year()) + 9, "{entry}");
     daemon.stop().await;
-    bench.remove(&["x"]).await;
+    fixture.remove(&["x"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_that_is_fenced_comes_back_through_another_client() {
-    let bench = Bench::new().await;
-    bench.user("a", MON_CAPS);
-    let lu = bench.image("x").await;
-    let mut daemon = bench.start("a", &[]);
+async fn fenced_data_client_is_replaced() {
+    let fixture = Fixture::new().await;
+    fixture.user("a", MON_CAPS);
+    let lu = fixture.image("x").await;
+    let mut daemon = fixture.start("a", &[]);
     daemon.until_log("serving").await;
-    let old = served_by(&bench.record(&lu).await.unwrap()).unwrap();
+    let old = served_by(&fixture.record(&lu).await.unwrap()).unwrap();
     ceph(&["osd", "blocklist", "add", &old, "600"]);
     let again = |record: &lus_map::LuRecord| {
         record.lu_epoch > Epoch(1) && served_by(record).is_some_and(|new| new != old)
     };
-    let record = bench.until(&lu, "served again", again).await;
-    bench.until_locked("x", served_by(&record).as_deref()).await;
+    let record = fixture.until(&lu, "served again", again).await;
+    fixture.until_locked("x", served_by(&record).as_deref()).await;
     daemon.until_log("serving epoch=2").await;
     daemon.until_log("was already blocklisted with a short expiry").await;
     daemon.stop().await;
-    bench.remove(&["x"]).await;
+    fixture.remove(&["x"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_foreign_holder_is_left_alone() {
-    let bench = Bench::new().await;
-    bench.user("a", MON_CAPS);
-    bench.image("x").await;
-    let foreign = bench.open(&bench.image_name("x"), OpenMode::ReadWrite).await;
+async fn foreign_lock_is_not_broken() {
+    let fixture = Fixture::new().await;
+    fixture.user("a", MON_CAPS);
+    fixture.image("x").await;
+    let foreign = fixture.open(&fixture.image_name("x"), OpenMode::ReadWrite).await;
     foreign.lock_acquire().await.unwrap();
-    let address = bench.cluster.address().to_string();
-    let mut daemon = bench.start("a", &[]);
+    let address = fixture.cluster.address().to_string();
+    let mut daemon = fixture.start("a", &[]);
     daemon.until_log(&format!("foreign lock holder {address}")).await;
     assert!(foreign.is_lock_owner().await.unwrap());
     assert!(!daemon.log().contains("serving"));
@@ -113,54 +116,54 @@ async fn a_foreign_holder_is_left_alone() {
     foreign.close().await.unwrap();
     daemon.until_log("serving").await;
     daemon.stop().await;
-    bench.remove(&["x"]).await;
+    fixture.remove(&["x"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_that_may_not_fence_does_not_start() {
-    let bench = Bench::new().await;
-    bench.user("a", "allow r");
-    let (status, log) = bench.start("a", &[]).ended().await;
+async fn daemon_without_blocklist_caps_does_not_start() {
+    let fixture = Fixture::new().await;
+    fixture.user("a", "allow r");
+    let (status, log) = fixture.start("a", &[]).ended().await;
     assert_eq!(status.code(), Some(13), "{log}");
-    assert!(log.contains(&format!("lus --lus-pool {} daemon auth a", bench.pool)), "{log}");
-    let map = bench.store.latest().await.unwrap();
-    assert_eq!(map.daemons().count(), 0, "it has not registered");
-    bench.remove(&[]).await;
+    assert!(log.contains(&format!("lus --lus-pool {} daemon auth a", fixture.pool)), "{log}");
+    let map = fixture.store.latest().await.unwrap();
+    assert_eq!(map.daemons().count(), 0, "the daemon must not register");
+    fixture.remove(&[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_older_start_gives_way() {
-    let bench = Bench::new().await;
-    bench.user("a", MON_CAPS);
-    let lu = bench.image("x").await;
-    let mut older = bench.start("a", &[&portal()]);
+async fn newer_instance_supersedes_the_older_one() {
+    let fixture = Fixture::new().await;
+    fixture.user("a", MON_CAPS);
+    let lu = fixture.image("x").await;
+    let mut older = fixture.start("a", &[&portal()]);
     older.until_log("serving").await;
-    let mut newer = bench.start("a", &[]);
+    let mut newer = fixture.start("a", &[]);
     newer.until_log("serving").await;
     let (status, log) = older.ended().await;
     assert!(status.code() == Some(17) && log.contains("is superseded"), "{log}");
-    assert_eq!(bench.record(&lu).await.unwrap().lu_epoch, Epoch(2));
+    assert_eq!(fixture.record(&lu).await.unwrap().lu_epoch, Epoch(2));
     newer.stop().await;
-    bench.remove(&["x"]).await;
+    fixture.remove(&["x"]).await;
 }
 
-/// Two daemons that are ready, and their ids.
-async fn two_daemons(bench: &Bench) -> (Vec<DaemonId>, Vec<Daemon>) {
-    let ids: Vec<DaemonId> = ["a", "b"].map(|id| bench.daemon(id).parse().unwrap()).to_vec();
+/// Starts two daemons and waits until they are ready. Also returns their ids.
+async fn two_daemons(fixture: &Fixture) -> (Vec<DaemonId>, Vec<Daemon>) {
+    let ids: Vec<DaemonId> = ["a", "b"].map(|id| fixture.daemon(id).parse().unwrap()).to_vec();
     let mut daemons = Vec::new();
     for id in ["a", "b"] {
-        bench.user(id, MON_CAPS);
-        let mut daemon = bench.start(id, &[&portal()]);
+        fixture.user(id, MON_CAPS);
+        let mut daemon = fixture.start(id, &[&portal()]);
         daemon.until_log("ready").await;
         daemons.push(daemon);
     }
     (ids, daemons)
 }
 
-/// Waits until the map says that `id`, which is `daemon`, is up in a start later than `before`.
-async fn next_start(bench: &Bench, daemon: &Daemon, id: &DaemonId, before: Epoch) -> Epoch {
+/// Waits until the map shows an instance of daemon `id` that came up after epoch `before`.
+async fn next_instance(fixture: &Fixture, daemon: &Daemon, id: &DaemonId, before: Epoch) -> Epoch {
     let found = || async {
-        let map = bench.store.latest().await.unwrap();
+        let map = fixture.store.latest().await.unwrap();
         map.daemon(id)
             .filter(|daemon| daemon.state.is_up() && daemon.up_from > before)
             .map(|daemon| daemon.up_from)
@@ -175,25 +178,25 @@ async fn next_start(bench: &Bench, daemon: &Daemon, id: &DaemonId, before: Epoch
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stopped_owner_is_taken_from_and_comes_back_as_a_new_start_of_the_same_process() {
-    let bench = Bench::new().await;
-    let lu = bench.image("x").await;
-    let (ids, mut daemons) = two_daemons(&bench).await;
-    let record = bench.until(&lu, "served", |record| served_by(record).is_some()).await;
+async fn frozen_owner_is_failed_over_and_restarts_in_place() {
+    let fixture = Fixture::new().await;
+    let lu = fixture.image("x").await;
+    let (ids, mut daemons) = two_daemons(&fixture).await;
+    let record = fixture.until(&lu, "served", |record| served_by(record).is_some()).await;
     let old = record.state.holder().unwrap().clone();
     let owner = ids.iter().position(|id| *id == old.daemon).unwrap();
     daemons[owner].signal(Signal::STOP);
-    let taken = bench
+    let taken = fixture
         .until(&lu, "taken over", |record| {
             record.state.holder().is_some_and(|holder| holder.daemon != old.daemon)
         })
         .await;
     assert!(taken.lu_epoch > record.lu_epoch);
-    bench.until_locked("x", served_by(&taken).as_deref()).await;
+    fixture.until_locked("x", served_by(&taken).as_deref()).await;
     assert!(ceph(&["osd", "blocklist", "ls"]).contains(old.addr.as_str()), "fenced first");
     daemons[owner].signal(Signal::CONT);
     daemons[owner].until_log("restarting in place").await;
-    next_start(&bench, &daemons[owner], &ids[owner], old.up_from).await;
+    next_instance(&fixture, &daemons[owner], &ids[owner], old.up_from).await;
     daemons[owner].until_logs("lusd::app: ready", 2).await;
     for daemon in &daemons {
         daemon.signal(Signal::TERM);
@@ -202,83 +205,86 @@ async fn a_stopped_owner_is_taken_from_and_comes_back_as_a_new_start_of_the_same
         let (status, log) = daemon.ended().await;
         assert!(status.success(), "{log}");
     }
-    bench.remove(&["x"]).await;
+    fixture.remove(&["x"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_move_and_an_orderly_end_fence_nobody() {
-    let bench = Bench::new().await;
-    let lu = bench.image("x").await;
-    let (ids, mut daemons) = two_daemons(&bench).await;
+async fn move_and_clean_shutdown_hand_over_without_fencing() {
+    let fixture = Fixture::new().await;
+    let lu = fixture.image("x").await;
+    let (ids, mut daemons) = two_daemons(&fixture).await;
     let holder = |record: &lus_map::LuRecord| record.state.holder().map(|holder| holder.daemon.clone());
-    let record = bench.until(&lu, "served", |record| served_by(record).is_some()).await;
+    let record = fixture.until(&lu, "served", |record| served_by(record).is_some()).await;
     let from = ids.iter().position(|id| Some(id) == holder(&record).as_ref()).unwrap();
     let to = 1 - from;
-    bench
+    fixture
         .store
         .update(|map, origin| move_to(map, origin, &map.lu(&lu).unwrap().name(), &ids[to]))
         .await
         .unwrap();
-    let moved = bench.until(&lu, "moved", |record| holder(record).as_ref() == Some(&ids[to])).await;
+    let moved = fixture.until(&lu, "moved", |record| holder(record).as_ref() == Some(&ids[to])).await;
     assert_eq!(moved.lu_epoch.0, record.lu_epoch.0 + 1);
     daemons[from].until_log("moved to=").await;
-    bench.until_locked("x", served_by(&moved).as_deref()).await;
-    // The new owner ends: it hands the LU back.
+    fixture.until_locked("x", served_by(&moved).as_deref()).await;
+    // When the new owner shuts down, it hands the LU back.
     let ending = daemons.remove(to);
     ending.signal(Signal::TERM);
     let (status, log) = ending.ended().await;
     assert!(status.success() && log.contains("all logical units handed over"), "{log}");
-    let back = bench.until(&lu, "back", |record| holder(record).as_ref() == Some(&ids[from])).await;
-    bench.until_locked("x", served_by(&back).as_deref()).await;
+    let back = fixture.until(&lu, "back", |record| holder(record).as_ref() == Some(&ids[from])).await;
+    fixture.until_locked("x", served_by(&back).as_deref()).await;
     let clients = [&record, &moved, &back].map(|record| served_by(record).unwrap());
     let listed = ceph(&["osd", "blocklist", "ls"]);
     assert!(clients.iter().all(|client| !listed.contains(client.as_str())), "{listed}");
     let last = daemons.remove(0);
     last.stop().await;
-    bench.remove(&["x"]).await;
+    fixture.remove(&["x"]).await;
 }
 
-/// What the service manager has heard by now.
-fn heard(socket: &std::os::unix::net::UnixDatagram) -> String {
+/// Drains the notifications that the daemon has sent to the service manager.
+fn notifications(socket: &std::os::unix::net::UnixDatagram) -> String {
     let mut text = [0; 4096];
-    let said = std::iter::from_fn(|| socket.recv(&mut text).ok().map(|len| text[..len].to_vec()));
-    String::from_utf8(said.collect::<Vec<_>>().join(&b'\n')).unwrap()
+    let messages = std::iter::from_fn(|| socket.recv(&mut text).ok().map(|len| text[..len].to_vec()));
+    String::from_utf8(messages.collect::<Vec<_>>().join(&b'\n')).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_the_foreground_it_waits_for_the_monitors() {
-    let bench = Bench::new().await;
-    bench.user("a", MON_CAPS);
+async fn foreground_daemon_waits_for_the_monitors() {
+    let fixture = Fixture::new().await;
+    fixture.user("a", MON_CAPS);
     let right = std::fs::read_to_string(std::env::var("CEPH_CONF").unwrap()).unwrap();
-    // Somebody is there, and says nothing.
+    // A fake monitor that accepts connections and never responds.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let conf = bench.dir.path().join("ceph.conf");
+    let conf = fixture.dir.path().join("ceph.conf");
     std::fs::write(&conf, format!("[global]\nmon_host = {}\n", silent.local_addr().unwrap())).unwrap();
-    let socket = bench.dir.path().join("notify");
+    let socket = fixture.dir.path().join("notify");
     let manager = std::os::unix::net::UnixDatagram::bind(&socket).unwrap();
     manager.set_nonblocking(true).unwrap();
     let short = "--client_mount_timeout=1";
-    let (status, log) = bench.start_with("a", &[short], &[("CEPH_CONF", &conf)]).ended().await;
-    assert_eq!(status.code(), Some(110), "a script learns that it cannot start: {log}");
+    let (status, log) = fixture.start_with("a", &[short], &[("CEPH_CONF", &conf)]).ended().await;
+    assert_eq!(status.code(), Some(110), "without -f, the start must fail with ETIMEDOUT: {log}");
 
-    let mut waiting = bench.start_with("a", &["-f", short], &[("CEPH_CONF", &conf)]);
+    let mut waiting = fixture.start_with("a", &["-f", short], &[("CEPH_CONF", &conf)]);
     waiting.until_log("cannot start yet").await;
     waiting.signal(Signal::TERM);
-    assert!(waiting.ended().await.0.success(), "one that waits ends in order");
+    assert!(waiting.ended().await.0.success(), "a waiting daemon exits cleanly on SIGTERM");
 
     let mut daemon =
-        bench.start_with("a", &["-f", short], &[("CEPH_CONF", &conf), ("NOTIFY_SOCKET", &socket)]);
+        fixture.start_with("a", &["-f", short], &[("CEPH_CONF", &conf), ("NOTIFY_SOCKET", &socket)]);
     daemon.until_log("cannot start yet").await;
-    let said = heard(&manager);
-    assert!(said.contains("EXTEND_TIMEOUT_USEC=") && said.contains("STATUS=cannot start yet"), "{said}");
-    assert!(!said.contains("READY=1"), "{said}");
+    let messages = notifications(&manager);
+    assert!(
+        messages.contains("EXTEND_TIMEOUT_USEC=") && messages.contains("STATUS=cannot start yet"),
+        "{messages}"
+    );
+    assert!(!messages.contains("READY=1"), "{messages}");
     std::fs::write(&conf, right).unwrap();
     daemon.until_log("ready").await;
-    until("the service manager hears of it", || heard(&manager).contains("READY=1\nSTATUS=up")).await;
+    until("the service manager is notified", || notifications(&manager).contains("READY=1\nSTATUS=up")).await;
 
-    // A probe that opens and closes the port is no news; whoever says something is.
+    // A probe that only opens and closes the port is not logged. A connection that sends data is.
     for words in [&b""[..], b"GET / HTTP/1.1\r\n\r\n0123456789012345678901234567890123456789"] {
-        let mut probe = std::net::TcpStream::connect(bench.portal()).unwrap();
+        let mut probe = std::net::TcpStream::connect(fixture.portal()).unwrap();
         std::io::Write::write_all(&mut probe, words).unwrap();
         drop(probe);
     }
@@ -286,39 +292,42 @@ async fn in_the_foreground_it_waits_for_the_monitors() {
     assert_eq!(daemon.log().matches("connection ended").count(), 1, "{}", daemon.log());
     daemon.stop().await;
 
-    let key = bench.dir.path().join("wrong.keyring");
+    let key = fixture.dir.path().join("wrong.keyring");
     let wrong = "AQBrj0BpAAAAABAAxZLmoJ1dpvTSIXpIQuTWAw==";
-    std::fs::write(&key, format!("[client.lus.{}]\nkey = {wrong}\n", bench.daemon("a"))).unwrap();
+    std::fs::write(&key, format!("[client.lus.{}]\nkey = {wrong}\n", fixture.daemon("a"))).unwrap();
     let key = format!("--keyring={}", key.display());
-    let (status, log) = bench.start("a", &["-f", &key]).ended_within(REFUSED_MAX).await;
-    assert!(status.code().is_some_and(|code| code != 0), "no waiting mends a wrong key: {log}");
-    assert!(log.contains("cannot start yet"), "a monitor without a quorum refuses it, too: {log}");
-    bench.remove(&[]).await;
+    let (status, log) = fixture.start("a", &["-f", &key]).ended_within(REFUSED_MAX).await;
+    assert!(status.code().is_some_and(|code| code != 0), "a wrong key must eventually fail the start: {log}");
+    assert!(
+        log.contains("cannot start yet"),
+        "a refused key is retried first, since the monitors may lack a quorum: {log}"
+    );
+    fixture.remove(&[]).await;
 }
 
-/// An owner may die between a change of the header and its word to the others.
+/// An owner may die after changing the image header and before notifying the watchers.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_image_that_was_opened_before_a_fence_is_read_anew_only_if_it_has_changed() {
+async fn image_refresh_rereads_the_header_only_if_it_changed() {
     const GROWN: u64 = 1 << 30;
-    let bench = Bench::new().await;
-    let id = bench.image("x").await;
-    let map = bench.store.latest().await.unwrap();
-    let client = lusd_control::rados::librbd::client(bench.cluster.clone()).unwrap();
+    let fixture = Fixture::new().await;
+    let id = fixture.image("x").await;
+    let map = fixture.store.latest().await.unwrap();
+    let client = lusd_control::rados::librbd::client(fixture.cluster.clone()).unwrap();
     let image = client.open(map.lu(&id).unwrap()).await.unwrap().unwrap().image;
     let header =
-        Image::header_object_of(&bench.images.image_id(&bench.image_name("x")).await.unwrap().unwrap());
+        Image::header_object_of(&fixture.images.image_id(&fixture.image_name("x")).await.unwrap().unwrap());
 
-    let mut other = bench.images.watch(&header, Duration::from_secs(30)).await.unwrap();
+    let mut other = fixture.images.watch(&header, Duration::from_secs(30)).await.unwrap();
     image.refresh().await.unwrap();
-    let told = tokio::time::timeout(Duration::from_millis(200), other.next()).await;
-    assert!(told.is_err(), "librbd is made to read a header that it has");
+    let notification = tokio::time::timeout(Duration::from_millis(200), other.next()).await;
+    assert!(notification.is_err(), "an unchanged header must not cause a notification");
     other.close().await.unwrap();
 
     let grow = WriteOp::new().omap_set([("size", GROWN.to_le_bytes().to_vec())]);
-    bench.images.write(&header, grow).await.unwrap();
+    fixture.images.write(&header, grow).await.unwrap();
     assert_ne!(image.geometry().size, GROWN);
     image.refresh().await.unwrap();
-    until("it has the new size", || image.geometry().size == GROWN).await;
+    until("the image has the new size", || image.geometry().size == GROWN).await;
     image.close().await.unwrap();
-    bench.remove(&["x"]).await;
+    fixture.remove(&["x"]).await;
 }

@@ -1,4 +1,4 @@
-//! The table of options in doc/options.md is made from the one in the code. `LUS_BLESS=1` writes it instead of comparing it.
+//! The option table in doc/options.md is generated from the code. `LUS_BLESS=1` rewrites the table instead of comparing it.
 #![forbid(unsafe_code)]
 
 use std::fmt::Write as _;
@@ -12,7 +12,7 @@ const END: &str = "<!-- end of options -->\n";
 fn table() -> String {
     let mut table = String::from("| option | value | default | |\n|---|---|---|---|\n");
     for row in OPTIONS {
-        // A bar would begin another column.
+        // An unescaped `|` would start a new Markdown column.
         let range = row.range().replace('|', "\\|");
         let default = if row.default.is_empty() { String::new() } else { format!("`{}`", row.default) };
         writeln!(table, "| `{}` | {range} | {default} | {} |", row.name, row.doc).unwrap();
@@ -21,7 +21,7 @@ fn table() -> String {
 }
 
 #[test]
-fn the_documented_options_are_those_of_the_code() {
+fn documented_options_match_the_code() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../doc/options.md");
     let page = std::fs::read_to_string(&path).unwrap();
     let (before, rest) = page.split_once(BEGIN).expect("the mark before the table");
@@ -31,5 +31,5 @@ fn the_documented_options_are_those_of_the_code() {
         std::fs::write(&path, format!("{before}{BEGIN}{wanted}{END}{after}")).unwrap();
         return;
     }
-    assert_eq!(found, wanted, "doc/options.md: write it anew: LUS_BLESS=1 cargo test -p lusd --test options");
+    assert_eq!(found, wanted, "doc/options.md is stale: run LUS_BLESS=1 cargo test -p lusd --test options");
 }

@@ -1,4 +1,4 @@
-//! A process that runs itself again while its threads begin others: librados does so at any time, and aborts where it cannot.
+//! A process re-executes itself while its threads spawn more threads. librados spawns threads at any time, and aborts if that fails.
 
 use lusd::process::HelperSocket;
 use std::process::Command;
@@ -7,27 +7,27 @@ use std::time::Duration;
 use lus_map::Epoch;
 use lusd::process::{RestartState, reexec};
 
-const LIVES: u32 = 60;
-const LIVED: &str = "the last life has ended";
+const RESTARTS: u32 = 60;
+const DONE_MESSAGE: &str = "the last life has ended";
 
 #[test]
-fn threads_may_begin_while_the_process_runs_itself_again() {
+fn thread_creation_does_not_fail_during_reexec() {
     let mut command = Command::new(std::env::current_exe().unwrap());
     let child =
         command.args(["--exact", "child", "--nocapture"]).env("LUSD_TEST_RUN_AGAIN", "1").output().unwrap();
-    let said = String::from_utf8_lossy(&child.stdout) + String::from_utf8_lossy(&child.stderr);
-    assert!(child.status.success() && said.contains(LIVED), "{}: {said}", child.status);
+    let printed = String::from_utf8_lossy(&child.stdout) + String::from_utf8_lossy(&child.stderr);
+    assert!(child.status.success() && printed.contains(DONE_MESSAGE), "{}: {printed}", child.status);
 }
 
-/// What the test above runs; nothing by itself.
+/// The child process of the test above. Does nothing when run directly.
 #[test]
 fn child() {
     if std::env::var_os("LUSD_TEST_RUN_AGAIN").is_none() {
         return;
     }
     let count = RestartState::of_process().map_or(0, |earlier| earlier.count);
-    if count == LIVES {
-        return eprintln!("{LIVED}");
+    if count == RESTARTS {
+        return eprintln!("{DONE_MESSAGE}");
     }
     for _ in 0..4 {
         std::thread::spawn(|| {
@@ -39,7 +39,7 @@ fn child() {
             }
         });
     }
-    // The threads above are to be in the middle of their work.
+    // Give the threads time to start spawning.
     std::thread::park_timeout(Duration::from_millis(10));
     panic!(
         "{}",

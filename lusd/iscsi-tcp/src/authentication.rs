@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_secrets_has_to_show_them() {
+    fn chap_is_required_only_where_a_secret_is_set() {
         let authenticator = Authenticator::default();
         assert_eq!(authenticator.required(Some(TARGET), HOST), Ok(Authentication::None));
         let secret = lus_map::Secret::new(b"secret-of-host").unwrap();
@@ -230,12 +230,12 @@ mod tests {
         assert_ne!(first.nonce, second.nonce, "a challenge is never used again");
         assert_eq!(authenticator.required(None, HOST), Ok(Authentication::None));
         assert_eq!(authenticator.required(Some("iqn.2026-11.io.lus:x"), HOST), Ok(Authentication::None));
-        // A name that the map would not take gets no further by that.
+        // An invalid initiator name does not bypass CHAP.
         assert!(matches!(authenticator.required(Some(TARGET), "?"), Ok(Authentication::Chap(_))));
     }
 
     #[test]
-    fn who_fails_too_often_waits() {
+    fn repeated_chap_failures_are_rate_limited() {
         let authenticator = Authenticator::default();
         let (here, there, now) = (address("192.0.2.1"), address("192.0.2.2"), Instant::now());
         for n in 1..=BURST_INITIATOR {
@@ -246,7 +246,7 @@ mod tests {
         assert!(!authenticator.admits(address("::ffff:192.0.2.1"), HOST, now), "the same address");
         assert!(authenticator.admits(here, "iqn.x", now) && authenticator.admits(there, HOST, now));
         let later = now + DECAY_INITIATOR;
-        assert!(authenticator.admits(here, HOST, later), "one more");
+        assert!(authenticator.admits(here, HOST, later), "one more attempt is allowed");
         assert!(authenticator.record_failure(here, HOST, later));
         assert!(!authenticator.admits(here, HOST, later));
         authenticator.record_success(here, HOST);
@@ -256,11 +256,11 @@ mod tests {
     }
 
     #[test]
-    fn other_names_from_one_address_do_not_help() {
+    fn changing_the_initiator_name_does_not_evade_the_address_rate_limit() {
         let authenticator = Authenticator::default();
         let now = Instant::now();
         for n in 0..BURST_ADDRESS {
-            // The addresses of one network are one host's to choose from.
+            // A host can choose any address in its IPv6 /64, so they count as one.
             let address = address(&format!("2001:db8::{n:x}"));
             assert!(authenticator.admits(address, &format!("iqn.{n}"), now));
             authenticator.record_failure(address, &format!("iqn.{n}"), now);
@@ -271,10 +271,10 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded() {
+    fn failure_table_size_is_bounded() {
         let authenticator = Authenticator::default();
         let now = Instant::now();
-        // Two entries each.
+        // Each failure adds two entries: one for the address and one for the initiator.
         let last = u32::try_from(TRACKED_MAX).unwrap() / 2 + 128;
         for n in 0..last {
             let at = now + Duration::from_micros(n.into());

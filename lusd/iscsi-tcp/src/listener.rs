@@ -267,7 +267,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_taken_port_is_an_error_that_names_it() {
+    async fn bind_error_names_the_address_in_use() {
         let first = Bound::bind(&["127.0.0.1:0".parse().unwrap()]).unwrap().listen().unwrap();
         let address = first.addresses()[0];
         let error = Bound::bind(&[address]).err().expect("the port is taken");
@@ -280,13 +280,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn health_tells_of_hosts_that_are_turned_away() {
+    async fn rejected_connections_raise_a_health_check() {
         let health_checks = HealthChecks::default();
         let mut rejections =
             RejectionReporter { health: &health_checks, portal: "192.0.2.1:3260".to_owned(), logged: None };
         assert!(rejections.note("too many open files") && !rejections.note("too many open files"));
         tokio::time::advance(LOG_INTERVAL).await;
-        assert!(rejections.note("too many open files"), "a line now and then");
+        assert!(rejections.note("too many open files"), "the rejection is logged again after the interval");
         let report = health_checks.report();
         assert_eq!(report.troubles[0].text, "hosts cannot connect to 192.0.2.1:3260: too many open files");
     }

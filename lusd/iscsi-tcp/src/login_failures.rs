@@ -177,57 +177,61 @@ mod tests {
 
     const TARGET: Option<&str> = Some("iqn.a:disks");
 
-    fn knock(last: u8, initiator: &str) -> LoginAttempt<'_> {
+    fn login_from(last: u8, initiator: &str) -> LoginAttempt<'_> {
         LoginAttempt { address: [192, 0, 2, last].into(), initiator, target: TARGET }
     }
 
     #[test]
-    fn a_host_is_told_of_until_it_gets_in_or_gives_up() {
+    fn repeated_failures_are_reported_until_success_or_expiry() {
         let begun = Instant::now();
         let at = |seconds| begun + Duration::from_secs(seconds);
         let refused = LoginFailures::default();
         for n in 0..3 {
-            assert!(refused.recurring(at(n)).is_empty(), "{n} may be slips");
-            refused.record(knock(1, "iqn.a:web"), format!("reason {n}"), at(n));
-            refused.record(LoginAttempt { target: None, ..knock(1, "iqn.a:web") }, "x".to_owned(), at(n));
+            assert!(refused.recurring(at(n)).is_empty(), "{n} failures are below the threshold");
+            refused.record(login_from(1, "iqn.a:web"), format!("reason {n}"), at(n));
+            refused.record(
+                LoginAttempt { target: None, ..login_from(1, "iqn.a:web") },
+                "x".to_owned(),
+                at(n),
+            );
         }
-        let told = refused.recurring(at(3));
-        let RecurringFailure { attempt: who, cause: why, .. } = &told[0];
+        let reported = refused.recurring(at(3));
+        let RecurringFailure { attempt: description, cause: reason, .. } = &reported[0];
         assert_eq!(
-            (who.as_str(), why.as_str()),
+            (description.as_str(), reason.as_str()),
             ("iqn.a:web from 192.0.2.1 cannot log in to iqn.a:disks", "reason 2")
         );
-        assert_eq!(told[1].attempt, "iqn.a:web from 192.0.2.1 cannot discover targets");
-        refused.forget(knock(1, "iqn.a:web"), at(4));
+        assert_eq!(reported[1].attempt, "iqn.a:web from 192.0.2.1 cannot discover targets");
+        refused.forget(login_from(1, "iqn.a:web"), at(4));
         assert_eq!(refused.recurring(at(4)).len(), 1);
         assert_eq!(refused.recurring(at(301)).len(), 1);
         assert!(refused.recurring(at(302)).is_empty() && refused.0.lock().is_empty());
     }
 
     #[test]
-    fn whoever_knocks_with_many_names_hides_nobody() {
+    fn many_names_from_one_address_do_not_evict_other_hosts() {
         let now = Instant::now();
         let refused = LoginFailures::default();
         let note = |attempt: LoginAttempt<'_>| {
             (0..REPORT_THRESHOLD).for_each(|_| refused.record(attempt, "no".to_owned(), now))
         };
-        note(knock(1, "iqn.a:web"));
-        (0..1000).for_each(|n| note(knock(2, &format!("iqn.a:{n}"))));
+        note(login_from(1, "iqn.a:web"));
+        (0..1000).for_each(|n| note(login_from(2, &format!("iqn.a:{n}"))));
         let found = refused.recurring(now);
         assert_eq!(found.len(), 1 + PER_ADDRESS_MAX);
         assert!(found[0].attempt.starts_with("iqn.a:web "), "{found:?}");
-        (3..=255).for_each(|address| note(knock(address, "iqn.a:x")));
+        (3..=255).for_each(|address| note(login_from(address, "iqn.a:x")));
         assert_eq!(refused.recurring(now).len(), HOSTS_MAX);
     }
 
     #[test]
-    fn a_host_with_many_targets_is_told_of() {
+    fn host_failing_on_many_targets_is_still_reported() {
         let now = Instant::now();
         let refused = LoginFailures::default();
         let targets: Vec<String> = (0..PER_ADDRESS_MAX + 1).map(|n| format!("iqn.a:{n}")).collect();
         for _ in 0..REPORT_THRESHOLD {
             for target in &targets {
-                let attempt = LoginAttempt { target: Some(target), ..knock(1, "iqn.a:web") };
+                let attempt = LoginAttempt { target: Some(target), ..login_from(1, "iqn.a:web") };
                 refused.record(attempt, "no".to_owned(), now);
             }
         }
@@ -235,28 +239,29 @@ mod tests {
     }
 
     #[test]
-    fn an_ipv6_network_is_one_host() {
+    fn addresses_in_one_ipv6_network_count_as_one_host() {
         let now = Instant::now();
         let refused = LoginFailures::default();
         for n in 1..=100 {
             let address = format!("2001:db8::{n}").parse().unwrap();
-            refused.record(LoginAttempt { address, ..knock(1, "iqn.a:web") }, "no".to_owned(), now);
+            refused.record(LoginAttempt { address, ..login_from(1, "iqn.a:web") }, "no".to_owned(), now);
         }
         assert_eq!(refused.recurring(now).len(), 1);
         let address = "2001:db8::ffff".parse().unwrap();
-        refused.forget(LoginAttempt { address, ..knock(1, "iqn.a:web") }, now);
+        refused.forget(LoginAttempt { address, ..login_from(1, "iqn.a:web") }, now);
         assert!(refused.recurring(now).is_empty());
     }
 
     #[test]
-    fn slips_keep_nobody_out() {
+    fn isolated_failures_do_not_crowd_out_recurring_ones() {
         let begun = Instant::now();
         let refused = LoginFailures::default();
         for n in 0..=255 {
-            refused.record(knock(n, "iqn.a:x"), "a slip".to_owned(), begun);
+            refused.record(login_from(n, "iqn.a:x"), "a slip".to_owned(), begun);
         }
         let later = begun + Duration::from_secs(1);
-        (0..REPORT_THRESHOLD).for_each(|_| refused.record(knock(1, "iqn.a:web"), "no".to_owned(), later));
+        (0..REPORT_THRESHOLD)
+            .for_each(|_| refused.record(login_from(1, "iqn.a:web"), "no".to_owned(), later));
         assert_eq!(refused.recurring(later).len(), 1);
         assert_eq!(refused.0.lock().len(), HOSTS_MAX);
     }

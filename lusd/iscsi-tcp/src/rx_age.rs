@@ -221,20 +221,20 @@ mod tests {
 
     const BOUND: Duration = Duration::from_secs(3);
 
-    /// A connection on a clock that is set by hand.
-    struct Line {
+    /// A simulated connection with a manual clock.
+    struct FakeConnection {
         begun: Instant,
         arrivals: RxAgeTracker,
         socket: u64,
     }
 
-    impl Line {
+    impl FakeConnection {
         fn new() -> Self {
             let begun = Instant::now();
             Self { begun, arrivals: RxAgeTracker::new(begun, BOUND), socket: 0 }
         }
 
-        /// A round at some milliseconds that reads and looks at up to `bytes`; whether what is there is too old.
+        /// Runs one iteration of the I/O loop at time `ms`, which reads and parses up to `bytes`. Returns whether the input is stale.
         fn round(&mut self, ms: u64, bytes: u64) -> bool {
             let (now, socket) = (self.begun + Duration::from_millis(ms), self.socket);
             let queued = || Ok::<_, Infallible>(socket);
@@ -255,111 +255,111 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_as_it_comes_is_young() {
-        let mut line = Line::new();
+    fn promptly_read_input_is_never_stale() {
+        let mut connection = FakeConnection::new();
         for ms in (0..60_000).step_by(250) {
-            line.socket = 100;
-            assert!(!line.round(ms, u64::MAX));
+            connection.socket = 100;
+            assert!(!connection.round(ms, u64::MAX));
         }
-        assert!(line.arrivals.marks.len() <= 1);
-        assert!(line.since() >= 59_500, "{}", line.since());
+        assert!(connection.arrivals.marks.len() <= 1);
+        assert!(connection.since() >= 59_500, "{}", connection.since());
     }
 
     #[test]
-    fn silence_is_not_old() {
-        let mut line = Line::new();
+    fn empty_socket_is_never_stale() {
+        let mut connection = FakeConnection::new();
         for ms in (0..60_000).step_by(250) {
-            assert!(!line.round(ms, u64::MAX));
+            assert!(!connection.round(ms, u64::MAX));
         }
-        // Its task did not run for long, or was not asked: nothing came, so nothing is old. What comes is young.
-        assert!(!line.round(90_000, u64::MAX));
-        line.socket = 48;
-        assert!(!line.round(92_900, u64::MAX));
+        // The task did not run for 30 s, but the socket is empty, so nothing is stale. Later input is fresh.
+        assert!(!connection.round(90_000, u64::MAX));
+        connection.socket = 48;
+        assert!(!connection.round(92_900, u64::MAX));
     }
 
     #[test]
-    fn what_comes_after_a_silence_is_as_old_as_that() {
-        let mut line = Line::new();
-        let comes_at = |line: &mut Line, from: u64, ms: u64| {
-            (from..ms).step_by(250).for_each(|idle| assert!(!line.round(idle, u64::MAX)));
-            line.socket = 48;
-            assert!(!line.round(ms, u64::MAX), "what is read at once is not stale");
-            line.arrivals.take_silence() == Some(Silence::Gap)
+    fn input_after_a_silence_is_dated_from_its_start() {
+        let mut connection = FakeConnection::new();
+        let comes_at = |connection: &mut FakeConnection, from: u64, ms: u64| {
+            (from..ms).step_by(250).for_each(|idle| assert!(!connection.round(idle, u64::MAX)));
+            connection.socket = 48;
+            assert!(!connection.round(ms, u64::MAX), "what is read at once is not stale");
+            connection.arrivals.take_silence() == Some(Silence::Gap)
         };
-        assert!(!comes_at(&mut line, 0, 3_000));
-        // Of a pause that is none yet what comes after it has its age all the same.
-        line.socket = 48;
-        assert!(!line.round(5_900, 0));
-        assert_eq!(line.since(), 3_000);
-        assert!(!comes_at(&mut line, 6_000, 6_000));
-        assert!(comes_at(&mut line, 6_250, 9_001));
-        assert!(!comes_at(&mut line, 9_100, 9_250));
-        assert_eq!(line.since(), 5_900);
-        assert_eq!(line.arrivals.last_heard(), line.begun + Duration::from_millis(5_900));
-        // Each silence has an end of its own: who had answered by then may have been cut off again.
-        assert!(comes_at(&mut line, 9_500, 12_500));
-        assert_eq!(line.since(), 5_900);
-        line.arrivals.clear_gap(line.begun + Duration::from_millis(12_500));
-        assert!(line.since() >= 12_000);
-        assert_eq!(line.arrivals.last_heard(), line.begun + Duration::from_millis(12_500));
-        // An initiator that could not speak was not silent.
-        line.arrivals.restart_gap_detection(line.begun + Duration::from_secs(20));
-        assert!(!comes_at(&mut line, 12_750, 22_000));
-        // What a look finds in the socket has come, though it is read later.
-        line.socket = 48;
-        assert!(!line.round(23_000, 0) && !line.round(24_500, u64::MAX));
-        assert!(!comes_at(&mut line, 24_750, 25_500));
+        assert!(!comes_at(&mut connection, 0, 3_000));
+        // A pause below the bound is not a gap, but it still counts towards the age of the next input.
+        connection.socket = 48;
+        assert!(!connection.round(5_900, 0));
+        assert_eq!(connection.since(), 3_000);
+        assert!(!comes_at(&mut connection, 6_000, 6_000));
+        assert!(comes_at(&mut connection, 6_250, 9_001));
+        assert!(!comes_at(&mut connection, 9_100, 9_250));
+        assert_eq!(connection.since(), 5_900);
+        assert_eq!(connection.arrivals.last_heard(), connection.begun + Duration::from_millis(5_900));
+        // Each gap is reported separately, because the host may have been cut off again.
+        assert!(comes_at(&mut connection, 9_500, 12_500));
+        assert_eq!(connection.since(), 5_900);
+        connection.arrivals.clear_gap(connection.begun + Duration::from_millis(12_500));
+        assert!(connection.since() >= 12_000);
+        assert_eq!(connection.arrivals.last_heard(), connection.begun + Duration::from_millis(12_500));
+        // Time in which the initiator was unable to send does not count as silence.
+        connection.arrivals.restart_gap_detection(connection.begun + Duration::from_secs(20));
+        assert!(!comes_at(&mut connection, 12_750, 22_000));
+        // Input seen in the socket ends the silence, even if it is read later.
+        connection.socket = 48;
+        assert!(!connection.round(23_000, 0) && !connection.round(24_500, u64::MAX));
+        assert!(!comes_at(&mut connection, 24_750, 25_500));
     }
 
     #[test]
-    fn a_stream_that_moves_is_young_though_its_socket_is_never_empty() {
-        let mut line = Line::new();
+    fn constant_backlog_below_the_bound_is_not_stale() {
+        let mut connection = FakeConnection::new();
         for ms in (0..60_000).step_by(10) {
-            // Some 2 s of what is read lie in the socket.
-            line.socket = line.socket.max(1000) + 5;
-            assert!(!line.round(ms, 5), "at {ms} ms");
+            // The socket holds a backlog of about 2 s.
+            connection.socket = connection.socket.max(1000) + 5;
+            assert!(!connection.round(ms, 5), "at {ms} ms");
         }
-        assert!((57_500..58_100).contains(&line.since()), "{}", line.since());
-        assert!(line.arrivals.marks.len() < 20);
+        assert!((57_500..58_100).contains(&connection.since()), "{}", connection.since());
+        assert!(connection.arrivals.marks.len() < 20);
     }
 
     #[test]
-    fn what_is_not_read_for_too_long_is_old() {
-        let mut line = Line::new();
-        assert!(!line.round(10_000, u64::MAX));
-        line.socket = 48;
-        let old: Vec<u64> = (10_000..16_000).step_by(250).filter(|ms| line.round(*ms, 0)).collect();
+    fn input_unread_past_the_bound_is_stale() {
+        let mut connection = FakeConnection::new();
+        assert!(!connection.round(10_000, u64::MAX));
+        connection.socket = 48;
+        let old: Vec<u64> = (10_000..16_000).step_by(250).filter(|ms| connection.round(*ms, 0)).collect();
         assert_eq!(old.first(), Some(&13_250), "3 s are allowed");
-        // It stays so, whatever else comes.
-        line.socket += 48;
-        assert!(line.round(16_000, u64::MAX));
+        // Newer input does not make the backlog fresh again.
+        connection.socket += 48;
+        assert!(connection.round(16_000, u64::MAX));
     }
 
     #[test]
-    fn what_was_read_but_not_looked_at_is_old_too() {
-        let mut line = Line::new();
-        line.arrivals.received(line.begun, 48);
-        assert!(!line.round(2_900, 0));
-        assert!(line.round(3_100, 0));
-        line.arrivals.caught_up();
-        assert!(!line.round(3_200, 0));
+    fn input_read_but_not_parsed_also_goes_stale() {
+        let mut connection = FakeConnection::new();
+        connection.arrivals.received(connection.begun, 48);
+        assert!(!connection.round(2_900, 0));
+        assert!(connection.round(3_100, 0));
+        connection.arrivals.caught_up();
+        assert!(!connection.round(3_200, 0));
     }
 
     #[test]
-    fn a_task_that_did_not_run_does_not_know_when_something_came() {
-        let mut line = Line::new();
-        assert!(!line.round(250, u64::MAX));
-        line.socket = 48;
-        assert!(line.round(3_500, u64::MAX), "it may have come at once");
+    fn input_found_after_a_long_task_stall_is_stale() {
+        let mut connection = FakeConnection::new();
+        assert!(!connection.round(250, u64::MAX));
+        connection.socket = 48;
+        assert!(connection.round(3_500, u64::MAX), "the input may have arrived right after the last poll");
     }
 
     #[test]
-    fn too_slow_a_reader_is_found() {
-        let mut line = Line::new();
-        // Ever more lies in the socket: each byte waits longer than the one before it.
+    fn growing_backlog_becomes_stale() {
+        let mut connection = FakeConnection::new();
+        // The backlog grows, so each byte waits longer than the previous one.
         let old = (0..60_000).step_by(10).find(|ms| {
-            line.socket += 10;
-            line.round(*ms, 5)
+            connection.socket += 10;
+            connection.round(*ms, 5)
         });
         // A byte that came at T is read at 2 T.
         assert!(old.is_some_and(|ms| (5_500..6_100).contains(&ms)), "{old:?}");

@@ -104,28 +104,28 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_comes_to_a_connection_that_sleeps_is_as_young_as_the_last_look() {
+    async fn input_on_a_sleeping_connection_is_dated_from_the_last_socket_poll() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let mut host = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let (begun, lines) = (Instant::now(), SocketSet::default());
+        let (begun, socket_set) = (Instant::now(), SocketSet::default());
         let at = |seconds: u64| begun + Duration::from_secs(seconds);
         let socket = TimedSocket::new(listener.accept().await.unwrap().0, begun, Duration::from_secs(3));
-        lines.add(&socket);
-        (1..=10).for_each(|second| lines.mark_all(at(second)));
+        socket_set.add(&socket);
+        (1..=10).for_each(|second| socket_set.mark_all(at(second)));
         host.write_all(&[0; 48]).await.unwrap();
         socket.stream.readable().await.unwrap();
         assert!(!socket.is_stale(at(12)).unwrap());
-        assert!(socket.is_stale(at(14)).unwrap(), "it stands there unread");
+        assert!(socket.is_stale(at(14)).unwrap(), "the input is unread past the bound");
         drop(socket);
-        lines.mark_all(at(15));
-        assert!(lines.sockets.borrow().is_empty());
+        socket_set.mark_all(at(15));
+        assert!(socket_set.sockets.borrow().is_empty());
     }
 
     #[test]
-    fn connections_that_sleep_wake_together() {
-        let lines = SocketSet::default();
-        let at = |ms: u64| lines.align_wakeup(lines.created + Duration::from_millis(ms));
+    fn wakeups_of_idle_connections_are_aligned() {
+        let socket_set = SocketSet::default();
+        let at = |ms: u64| socket_set.align_wakeup(socket_set.created + Duration::from_millis(ms));
         assert_eq!(at(1001), at(1049));
-        assert!(at(1049) < at(1050) && at(1050) > lines.created + Duration::from_millis(1050));
+        assert!(at(1049) < at(1050) && at(1050) > socket_set.created + Duration::from_millis(1050));
     }
 }

@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_peer_has_no_room_for_is_not_acknowledged() {
+    fn data_beyond_the_peers_receive_window_is_unacknowledged() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut near = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (mut far, _) = listener.accept().unwrap();

@@ -236,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cdb_has_16_bytes_or_as_many_as_it_needs() {
+    fn short_cdb_is_padded_to_16_bytes_and_long_cdb_is_preserved() {
         let long: Vec<u8> = (0..40).collect();
         for (bytes, len) in [(&long[..6], 16), (&long[..16], 16), (&long, 40)] {
             let cdb = Cdb::new(bytes).unwrap();

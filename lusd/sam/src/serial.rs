@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wraps_and_compares_across_the_wrap() {
+    fn serial_numbers_compare_across_wraparound() {
         let last = Serial(u32::MAX);
         assert_eq!(last.next(), Serial(0));
         assert!(last.is_before(Serial(0)));
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_is_neither_before_nor_after_itself_or_its_antipode() {
+    fn serials_that_are_equal_or_half_the_range_apart_are_unordered() {
         let n = Serial(7);
         assert!(!n.is_before(n) && !n.is_after(n));
         let far = n.add(1 << 31);

@@ -274,7 +274,7 @@ mod tests {
         Request::parse(json.to_string().as_bytes())
     }
 
-    /// A request as `ceph daemon` makes it of a command's description.
+    /// Builds a request from a command's description, as `ceph daemon` does.
     fn request(description: &Value) -> Map<String, Value> {
         let mut words = Vec::new();
         let mut request = Map::new();
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_takes_what_its_description_says() {
+    fn each_command_accepts_the_arguments_in_its_description() {
         let mut seen = Vec::new();
         for description in descriptions().as_object().unwrap().values() {
             let request = request(description);
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_as_ceph_does() {
+    fn errors_use_cephs_format() {
         let error = |json: Value| parse(&json).unwrap_err().to_string();
         assert_eq!(
             error(json!({"prefix": "nope"})),
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn the_form_of_the_answer() {
+    fn only_format_json_selects_compact_output() {
         let compact = |format: &str| parse(&json!({"prefix": "help", "format": format})).unwrap().compact;
         assert!(compact("json") && !compact("json-pretty") && !compact("xml"));
     }
@@ -353,13 +353,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = Request::parse(&bytes);
         }
 
-        /// Whatever the arguments are: what is taken is what was sent.
+        /// If a request with arbitrary arguments parses, the parsed values equal those sent.
         #[test]
-        fn arguments_are_taken_as_they_are(row in 0..COMMANDS.len(), var in scalar(), val in scalar(), tsih in scalar()) {
+        fn parsed_arguments_equal_the_sent_values(row in 0..COMMANDS.len(), var in scalar(), val in scalar(), tsih in scalar()) {
             let sent = json!({"prefix": COMMANDS[row].prefix, "var": var, "val": val, "tsih": tsih});
             match parse(&sent) {
                 Ok(Request { command: Command::ConfigSet(name, value), .. }) => {

@@ -165,7 +165,7 @@ async fn read(stream: &mut UnixStream) -> io::Result<Option<Vec<u8>>> {
 mod tests {
     use super::*;
 
-    /// A socket whose answer is what it was asked.
+    /// Starts an admin socket that echoes each request.
     fn echo(path: &Path) -> SocketFile {
         let (listener, file) = listen(path).unwrap();
         tokio::spawn(serve(listener, |request| async {
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_says_nothing_gives_its_place_back() {
+    async fn silent_client_times_out_and_frees_its_slot() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.asok");
         let _file = echo(&path);
@@ -207,7 +207,7 @@ mod tests {
         }
         let begun = tokio::time::Instant::now();
         assert_eq!(ask(&path, b"abc\0").await, b"\0\0\0\x03abc");
-        assert!(begun.elapsed() >= REQUEST_TIMEOUT, "there were {CLIENTS_MAX} before it");
+        assert!(begun.elapsed() >= REQUEST_TIMEOUT, "{CLIENTS_MAX} clients held all slots");
     }
 
     #[tokio::test]
@@ -216,11 +216,11 @@ mod tests {
         let path = dir.path().join("x.asok");
         let in_use = |path: &Path| listen(path).unwrap_err().kind() == io::ErrorKind::AddrInUse;
         let first = StdListener::bind(&path).unwrap();
-        assert!(in_use(&path), "it lives");
+        assert!(in_use(&path), "the first listener is still open");
         drop(first);
         let (_listener, file) = listen(&path).unwrap();
         assert!(in_use(&path));
-        // Somebody else has put his there: it is not ours to remove.
+        // A socket that another process has since bound to the path must not be removed.
         fs::remove_file(&path).unwrap();
         let _other = StdListener::bind(&path).unwrap();
         drop(file);

@@ -67,13 +67,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_that_was_mended_while_the_daemon_waits_is_no_trouble() {
+    fn correcting_an_unknown_option_clears_its_health_check() {
         let health_checks = HealthChecks::default();
         health_checks.raise(Code::DaemonOption, HealthSubject::Named(CENTRAL.to_owned()), "not seen");
-        let told = || health_checks.report().troubles.into_iter().map(|one| one.text).collect::<Vec<_>>();
+        let reported = || health_checks.report().troubles.into_iter().map(|one| one.text).collect::<Vec<_>>();
         report_unknown(&["lus_dran_timeout".to_owned()], &health_checks);
-        assert_eq!(told(), ["there is no option lus_dran_timeout", "not seen"]);
+        assert_eq!(reported(), ["there is no option lus_dran_timeout", "not seen"]);
         report_unknown(&[], &health_checks);
-        assert_eq!(told(), ["not seen"]);
+        assert_eq!(reported(), ["not seen"]);
     }
 }

@@ -284,21 +284,24 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_for_what() {
+    fn startup_retry_depends_on_the_error_and_the_run_mode() {
         let earlier = RestartState { count: 1, up_from: Epoch(7) };
         let waits = |foreground, earlier, error: &anyhow::Error| {
             RetryPolicy::of(foreground, earlier).should_retry(error, PERSISTENT_RETRY_MAX)
         };
-        for passing in [Errno::ETIMEDOUT, Errno::ESHUTDOWN] {
-            assert!(waits(true, None, &ceph(passing)));
-            assert!(!waits(false, None, &ceph(passing)), "a script waits for its end");
-            assert!(waits(false, Some(earlier), &ceph(passing)));
+        for transient in [Errno::ETIMEDOUT, Errno::ESHUTDOWN] {
+            assert!(waits(true, None, &ceph(transient)));
+            assert!(!waits(false, None, &ceph(transient)), "a background start fails without retrying");
+            assert!(waits(false, Some(earlier), &ceph(transient)));
         }
-        for lasting in
+        for persistent in
             [ceph(Errno::EACCES), ceph(Errno::ENOENT), ceph(Errno::EINVAL), anyhow!("a bad option")]
         {
-            assert!(!waits(true, None, &lasting), "{lasting:#}");
-            assert!(waits(true, Some(earlier), &lasting), "it was right before: {lasting:#}");
+            assert!(!waits(true, None, &persistent), "{persistent:#}");
+            assert!(
+                waits(true, Some(earlier), &persistent),
+                "a restart retries persistent errors too: {persistent:#}"
+            );
         }
         let store = anyhow!(StoreError::Ceph(Error::Os {
             op: "read",
@@ -311,27 +314,27 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_comes_late_at_boot_is_waited_for() {
-        // Its host does not have it (RFC 5737).
+    async fn missing_address_and_quorum_at_boot_are_retried() {
+        // A documentation address (RFC 5737), which is not local.
         let error = Bound::bind(&["192.0.2.1:3260".parse().unwrap()]).err().unwrap();
         assert!(RetryPolicy::Transient.should_retry(&error, Duration::MAX), "{error:#}");
         assert!(!RetryPolicy::None.should_retry(&error, Duration::ZERO));
         assert!(format!("{error:#}").contains("192.0.2.1:3260"), "{error:#}");
         assert_eq!(code_of(&error, "client.lus.a", ".lus"), Code::DaemonPortal);
 
-        let mut lasting = PersistentFailure::default();
-        let mut goes_on =
-            |error: &anyhow::Error| RetryPolicy::Transient.should_retry(error, lasting.record(error));
-        assert!(goes_on(&ceph(Errno::ETIMEDOUT)));
+        let mut persistent = PersistentFailure::default();
+        let mut retries =
+            |error: &anyhow::Error| RetryPolicy::Transient.should_retry(error, persistent.record(error));
+        assert!(retries(&ceph(Errno::ETIMEDOUT)));
         tokio::time::advance(PERSISTENT_RETRY_MAX).await;
-        assert!(goes_on(&ceph(Errno::EACCES)), "a monitor without a quorum refuses clients");
+        assert!(retries(&ceph(Errno::EACCES)), "a monitor without a quorum refuses clients");
         tokio::time::advance(PERSISTENT_RETRY_MAX / 2).await;
-        assert!(goes_on(&ceph(Errno::EACCES)));
+        assert!(retries(&ceph(Errno::EACCES)));
         tokio::time::advance(PERSISTENT_RETRY_MAX / 2).await;
-        assert!(!goes_on(&ceph(Errno::EACCES)), "it is the key");
+        assert!(!retries(&ceph(Errno::EACCES)), "a persistent refusal means a wrong key");
         let caps = Error::MonCommand { command: String::new(), status: String::new(), errno: Errno::EACCES };
         let caps = caps.into();
-        assert!(!RetryPolicy::Transient.should_retry(&caps, Duration::ZERO), "no waiting mends capabilities");
+        assert!(!RetryPolicy::Transient.should_retry(&caps, Duration::ZERO), "missing caps are not retried");
         let managed = RetryPolicy::Transient.under_manager(true);
         assert!(
             managed.should_retry(&caps, Duration::ZERO) && !managed.should_retry(&caps, PERSISTENT_RETRY_MAX)
@@ -340,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn each_reason_has_its_code() {
+    fn startup_errors_map_to_health_codes() {
         let of = |error: anyhow::Error| code_of(&error, "client.lus.a", ".lus");
         assert_eq!(of(ceph(Errno::ESHUTDOWN)), Code::DaemonFenced);
         assert_eq!(of(ceph(Errno::EACCES)), Code::DaemonCaps);
@@ -351,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn attempts_become_rare() {
+    fn startup_backoff_doubles_up_to_five_seconds() {
         let pauses: Vec<u64> = StartupBackoff::default().take(6).map(|pause| pause.as_secs()).collect();
         assert_eq!(pauses, [1, 2, 4, 5, 5, 5]);
     }

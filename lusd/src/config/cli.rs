@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn ours_and_cephs() {
+    fn lusd_options_are_parsed_and_ceph_options_passed_through() {
         let cli = parse(
             "-f -i a -c /x/ceph.conf --keyring=/k --lus-portal 127.0.0.1:1 --lus_shards=2 --debug-ms 1 --rbd_cache=false \
              --log-file /l --setuser ceph --cluster blue -m 10.0.0.1 --debug_rados --pid-file=/p",
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_used() {
+    fn invalid_arguments_are_rejected() {
         for (args, wanted) in [
             ("-i", BadArgument::NoValue("-i".into())),
             ("--lus-shards", BadArgument::NoValue("--lus-shards".into())),
@@ -280,7 +280,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_arguments_panic(args in proptest::collection::vec("-{0,3}[a-z=_-]{0,8}", 0..6)) {
+        fn arbitrary_arguments_do_not_panic(args in proptest::collection::vec("-{0,3}[a-z=_-]{0,8}", 0..6)) {
             let _ = Cli::parse(args);
         }
     }

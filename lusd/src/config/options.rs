@@ -475,7 +475,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_default_is_a_value_and_every_name_is_canonical() {
+    fn defaults_parse_and_option_names_are_canonical() {
         for row in OPTIONS {
             assert!(row.parse(row.default).is_ok(), "{}: {}", row.name, row.default);
             assert_eq!(canonical(row.name), row.name);
@@ -487,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes() {
+    fn sizes_parse_with_binary_suffixes() {
         for (text, n) in [
             ("0", 0),
             ("17", 17),
@@ -522,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn times() {
+    fn durations_parse_with_units_and_fractions() {
         for (text, ms) in [
             ("2", 2000),
             ("0.5", 500),
@@ -543,7 +543,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses() {
+    fn portal_and_peer_addresses_are_parsed_and_validated() {
         let row = find("lus_portal").unwrap();
         let Ok(Value::Portals(found)) =
             row.parse("127.0.0.1:3261, 10.0.0.1 [::1]:3262,[2001:db8::1],127.0.0.1:3261")

@@ -163,26 +163,26 @@ mod tests {
 
     use super::*;
 
-    /// Set for the process that crashes: where its report goes, and its signal.
+    /// Environment variables for the child process: its crash report directory and the signal to raise.
     const FOLDER: &str = "LUSD_TEST_SIGNAL_DIR";
     const SIGNAL: &str = "LUSD_TEST_SIGNAL";
-    /// What a busy machine may take.
-    const PATIENCE: Duration = Duration::from_secs(60);
+    /// A timeout that is long enough for an overloaded machine.
+    const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-    /// Run by the others, in a process of its own.
+    /// The child process of the other tests in this module.
     #[test]
     fn crashes_by_a_signal() {
         let (Ok(folder), Ok(signal)) = (std::env::var(FOLDER), std::env::var(SIGNAL)) else { return };
         let (log, reports) = (Log::open(None, false).unwrap(), crate::crash::tests::reporter(&folder));
-        let report_timeout = if signal == "unheard" { REPORT_TIMEOUT } else { PATIENCE };
-        watch_for(report_timeout, PATIENCE, log, Some(Arc::new(reports))).unwrap();
+        let report_timeout = if signal == "unheard" { REPORT_TIMEOUT } else { TEST_TIMEOUT };
+        watch_for(report_timeout, TEST_TIMEOUT, log, Some(Arc::new(reports))).unwrap();
         if ["abort", "unheard"].contains(&signal.as_str()) {
             std::process::abort();
         }
         let signal = Signal::from_named_raw(signal.parse().unwrap()).unwrap();
         kill_process(rustix::process::getpid(), signal).unwrap();
-        // Another thread may have got it.
-        park_for(PATIENCE);
+        // The signal may be delivered to another thread.
+        park_for(TEST_TIMEOUT);
     }
 
     fn crash(folder: &Path, signal: &str, stderr: Stdio) -> ExitStatus {
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn each_leaves_a_report_and_ends_the_process() {
+    fn fatal_signals_write_a_report_and_kill_the_process() {
         let named = [
             (Signal::SEGV, "Segmentation fault"),
             (Signal::BUS, "Bus error"),
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn an_abort_says_where_it_was() {
+    fn abort_report_has_the_callers_backtrace() {
         let folder = tempfile::tempdir().unwrap();
         crash(folder.path(), "abort", Stdio::null());
         let frames = report(folder.path())["backtrace"].to_string();
@@ -227,9 +227,9 @@ mod tests {
     }
 
     #[test]
-    fn one_that_cannot_tell_ends_all_the_same() {
+    fn abort_kills_the_process_even_if_stderr_is_blocked() {
         let folder = tempfile::tempdir().unwrap();
-        // Nobody reads it, and it is full.
+        // The child's stderr is a full pipe that is not being read.
         let (mut reader, mut writer) = std::io::pipe().unwrap();
         rustix::fs::fcntl_setfl(&writer, rustix::fs::OFlags::NONBLOCK).unwrap();
         while writer.write(&[0; 4096]).is_ok() {}

@@ -242,11 +242,11 @@ mod tests {
 
     use super::*;
 
-    const SOON: Duration = Duration::from_secs(60);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
     #[expect(clippy::disallowed_methods, reason = "it is a test's own thread")]
     fn until(what: &str, mut done: impl FnMut() -> bool) {
-        let end = Instant::now() + SOON;
+        let end = Instant::now() + TEST_TIMEOUT;
         while !done() {
             assert!(Instant::now() < end, "{what}");
             std::thread::sleep(QUEUE_POLL_INTERVAL);
@@ -262,23 +262,25 @@ mod tests {
         let log = LogWriter::start(Some(path.clone()), false).unwrap();
         assert_eq!(log.fault(Instant::now()), None);
         (0..3).for_each(|_| log.write(b"lost\n"));
-        log.flush_pending(SOON);
+        log.flush_pending(TEST_TIMEOUT);
         assert!(log.fault(Instant::now()).unwrap().contains("No space left"));
         std::fs::remove_dir_all(path.parent().unwrap()).unwrap();
-        until("it is gone", || log.fault(Instant::now()).unwrap().contains("No such file"));
+        until("the missing directory is reported", || {
+            log.fault(Instant::now()).unwrap().contains("No such file")
+        });
         std::fs::create_dir(path.parent().unwrap()).unwrap();
-        until("it is there again", || log.fault(Instant::now()).is_none());
+        until("the log is reopened", || log.fault(Instant::now()).is_none());
         log.write(b"there\n");
-        log.flush_pending(SOON);
+        log.flush_pending(TEST_TIMEOUT);
         let text = std::fs::read_to_string(&path).unwrap();
         assert!(text.starts_with("3 lines are missing here: ") && text.ends_with("\nthere\n"), "{text}");
     }
 
     #[test]
-    fn a_disk_that_hangs_holds_up_nobody() {
+    fn blocked_log_file_does_not_block_callers() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
-        // A pipe that nobody reads takes some lines, and then blocks who writes.
+        // An unread FIFO accepts some lines and then blocks the writer.
         assert!(std::process::Command::new("mkfifo").arg(&path).status().unwrap().success());
         let reader = OpenOptions::new().read(true).write(true).open(&path).unwrap();
         let log = LogWriter::start(Some(path), false).unwrap();
@@ -299,26 +301,26 @@ mod tests {
             }
         }
         assert!(missing > 0);
-        until("all is well again", || log.fault(Instant::now() + HANG_THRESHOLD).is_none());
+        until("the fault is cleared", || log.fault(Instant::now() + HANG_THRESHOLD).is_none());
     }
 
     #[test]
-    fn a_renamed_file_is_opened_again() {
+    fn rotated_log_file_is_reopened() {
         let dir = tempfile::tempdir().unwrap();
         let (path, rotated) = (dir.path().join("log"), dir.path().join("log.1"));
         let log = LogWriter::start(Some(path.clone()), false).unwrap();
         log.write(b"1\n");
-        log.flush_pending(SOON);
+        log.flush_pending(TEST_TIMEOUT);
         std::fs::rename(&path, &rotated).unwrap();
-        until("a new file by itself", || path.exists());
+        until("a new log file is created", || path.exists());
         log.write(b"2\n");
-        log.flush_pending(SOON);
+        log.flush_pending(TEST_TIMEOUT);
         assert_eq!(std::fs::read(&path).unwrap(), b"2\n");
         assert_eq!(std::fs::read(&rotated).unwrap(), b"1\n");
         std::fs::remove_file(&path).unwrap();
         log.reopen();
         log.write(b"3\n");
-        log.flush_pending(SOON);
+        log.flush_pending(TEST_TIMEOUT);
         assert_eq!(std::fs::read(&path).unwrap(), b"3\n");
         assert!(LogWriter::start(Some(dir.path().join("no/such")), false).is_err());
         assert!(

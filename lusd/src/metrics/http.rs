@@ -196,7 +196,7 @@ mod tests {
     const GET: &str = "GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n";
 
     #[tokio::test(start_paused = true)]
-    async fn who_hangs_gives_its_place_back() {
+    async fn stalled_client_times_out_and_frees_its_slot() {
         let listener = listen(0).unwrap();
         let port = listener.local_addr().unwrap().port();
         let read = Arc::new(|| "up 1\n".to_owned());
@@ -210,7 +210,7 @@ mod tests {
         let begun = Instant::now();
         let answer = ask(port, GET).await;
         assert!(answer.starts_with("HTTP/1.1 200 ") && answer.ends_with("\r\n\r\nup 1\n"), "{answer}");
-        assert!(begun.elapsed() >= CONNECTION_TIMEOUT, "there were {CLIENTS_MAX} before it");
+        assert!(begun.elapsed() >= CONNECTION_TIMEOUT, "{CLIENTS_MAX} clients held all slots");
         assert!(ask(port, &GET.replace("metrics", "x")).await.starts_with("HTTP/1.1 404 "));
         assert!(ask(port, &GET.replace("GET", "DELETE")).await.starts_with("HTTP/1.1 405 "));
         assert!(
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_port_that_is_taken_is_a_trouble_until_it_is_free() {
+    async fn port_in_use_raises_a_health_check_until_it_is_free() {
         let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = taken.local_addr().unwrap().port();
         let health_checks = Arc::<HealthChecks>::default();

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn as_ceph_has_it() {
+    fn perf_dump_and_schema_use_cephs_format() {
         let groups = groups();
         let latency = json!({"avgcount": 2, "sum": 3.0, "avgtime": 1.5});
         let dump = perf(&groups[..2], Show::Values, None, None);
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn types_are_those_that_daemonperf_knows() {
+    fn schema_type_codes_match_daemonperf() {
         let schema = labelled(&groups(), Show::Schema, None, None);
         let of = |name: &str| schema["lus"][0]["counters"][name]["type"].clone();
         assert_eq!([of("reads_total"), of("open"), of("latency_seconds")], [10, 2, 5].map(Json::from));

@@ -89,7 +89,7 @@ mod tests {
     use crate::metrics::{Metric, row};
 
     #[test]
-    fn golden() {
+    fn output_matches_the_prometheus_text_format() {
         const METRICS: &[Metric] = &[
             row("reads_total", Kind::Counter, "rd", "Reads"),
             row("seconds_total", Kind::Counter, "", "Time"),
@@ -124,6 +124,6 @@ mod tests {
             "{text}"
         );
         assert!(text.contains(&format!("ceph_lus_bdev_latency_seconds_bucket{{{bdev},le=\"+Inf\"}} 3\n")));
-        assert!(!text.contains("lus_none"), "what has no rows is left out");
+        assert!(!text.contains("lus_none"), "a group without rows is omitted");
     }
 }

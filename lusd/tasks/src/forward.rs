@@ -125,12 +125,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_note_says_what_it_was_made_of() {
-        let beside =
+    fn forward_header_round_trips_and_gives_the_arrival_time() {
+        let header =
             ForwardHeader { unit: LuId(Uuid::from_u128(7 << 64 | 9)), clock: Duration::from_micros(12_345) };
-        assert_eq!(ForwardHeader::from_note(&beside.to_note()), beside);
+        assert_eq!(ForwardHeader::from_note(&header.to_note()), header);
         let now = Instant::now();
-        let came = |own| now - beside.arrival_time(Duration::from_micros(own), now);
-        assert_eq!([came(12_345), came(12_445), came(1)], [0, 100, 0].map(Duration::from_micros));
+        let age = |own| now - header.arrival_time(Duration::from_micros(own), now);
+        assert_eq!([age(12_345), age(12_445), age(1)], [0, 100, 0].map(Duration::from_micros));
     }
 }

@@ -317,21 +317,21 @@ mod tests {
     }
 
     #[test]
-    fn only_the_last_logout_takes_a_host_off_the_record() {
+    fn only_the_last_logout_removes_a_host_from_the_record() {
         let login_tracker = Arc::new(LoginTracker::default());
         login_tracker.set_applied_epoch(Epoch(7));
         let enter = |isid: u8| login_tracker.enter(TARGET, "a", [isid; 6]);
         let (first, second) = (enter(1), enter(2));
-        let came = RecordChanges { enter: vec![(names("a"), Epoch(7))], leave: Vec::new() };
-        assert_eq!(write(&login_tracker), came);
+        let added = RecordChanges { enter: vec![(names("a"), Epoch(7))], leave: Vec::new() };
+        assert_eq!(write(&login_tracker), added);
         login_tracker.set_applied_epoch(Epoch(9));
         first.log_out();
         drop(second);
         assert_eq!(write(&login_tracker), RecordChanges::default(), "the second session was lost");
-        // It comes back, by two connections, and for good it logs out.
+        // The lost session returns with two connections, and then logs out.
         let (second, third) = (enter(2), enter(2));
-        assert_eq!(write(&login_tracker), RecordChanges::default(), "it is on record");
-        assert_eq!(login_tracker.to_write(true), came, "since its first login");
+        assert_eq!(write(&login_tracker), RecordChanges::default(), "the host is already recorded");
+        assert_eq!(login_tracker.to_write(true), added, "the entry keeps the epoch of the first login");
         drop(third);
         second.log_out();
         assert_eq!(write(&login_tracker), RecordChanges { enter: Vec::new(), leave: vec![names("a")] });
@@ -340,14 +340,14 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_back_while_it_is_taken_off_is_put_on_again() {
+    fn login_during_removal_records_the_host_again() {
         let login_tracker = Arc::new(LoginTracker::default());
-        let visit = login_tracker.enter(TARGET, "a", [1; 6]);
+        let login = login_tracker.enter(TARGET, "a", [1; 6]);
         write(&login_tracker);
-        visit.log_out();
+        login.log_out();
         let leaving = login_tracker.to_write(false);
         login_tracker.set_applied_epoch(Epoch(5));
-        let _visit = login_tracker.enter(TARGET, "a", [1; 6]);
+        let _login = login_tracker.enter(TARGET, "a", [1; 6]);
         login_tracker.mark_written(&leaving);
         assert!(!login_tracker.is_recorded(&names("a")));
         assert_eq!(write(&login_tracker).enter, [(names("a"), Epoch(5))]);
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn more_hosts_than_are_listed_count_as_one_that_never_goes() {
+    fn hosts_beyond_the_limit_share_a_permanent_overflow_entry() {
         let login_tracker = Arc::new(LoginTracker::default());
         let all: Vec<TrackedLogin> =
             (0..=HOSTS_MAX).map(|n| login_tracker.enter(TARGET, &format!("h{n}"), [1; 6])).collect();
@@ -371,43 +371,43 @@ mod tests {
     fn hosts_that_have_logged_out_leave_room_for_others() {
         let login_tracker = Arc::new(LoginTracker::default());
         let enter = |name: &str| login_tracker.enter(TARGET, name, [1; 6]);
-        let came = |name: &str| vec![(names(name), Epoch(0))];
+        let added = |name: &str| vec![(names(name), Epoch(0))];
         (1..HOSTS_MAX).for_each(|n| drop(enter(&format!("lost{n}"))));
         write(&login_tracker);
         for n in 0..3 {
             let name = format!("h{n}");
-            let visit = enter(&name);
-            assert_eq!(write(&login_tracker).enter, came(&name));
-            visit.log_out();
-            // It is back before it was taken off, and has its place still.
-            let visit = enter(&name);
-            assert_eq!(write(&login_tracker).enter, came(&name));
-            visit.log_out();
-            // This one never had a place, and frees none.
+            let login = enter(&name);
+            assert_eq!(write(&login_tracker).enter, added(&name));
+            login.log_out();
+            // The host logs in again before its removal is written, and keeps its slot.
+            let login = enter(&name);
+            assert_eq!(write(&login_tracker).enter, added(&name));
+            login.log_out();
+            // This host was never recorded, so its logout frees no slot.
             enter("brief").log_out();
             assert_eq!(write(&login_tracker).leave.len(), 2);
         }
         let _last = enter("last");
-        assert_eq!(write(&login_tracker).enter, came("last"));
+        assert_eq!(write(&login_tracker).enter, added("last"));
         let _more = enter("one-more");
-        assert_eq!(write(&login_tracker).enter, came(""));
+        assert_eq!(write(&login_tracker).enter, added(""));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_login_waits_for_the_record_but_not_for_ever() {
+    async fn login_waits_for_the_record_with_a_timeout() {
         let login_tracker = Arc::new(LoginTracker::default());
-        let visit = login_tracker.enter(TARGET, "a", [1; 6]);
-        assert!(visit.wait_recorded().await, "nobody keeps a record");
+        let login = login_tracker.enter(TARGET, "a", [1; 6]);
+        assert!(login.wait_recorded().await, "recording is disabled");
         login_tracker.enable_recording();
         let begun = Instant::now();
-        assert!(!visit.wait_recorded().await);
+        assert!(!login.wait_recorded().await);
         assert_eq!(begun.elapsed(), RECORD_TIMEOUT);
         let writer = login_tracker.clone();
         tokio::spawn(async move {
             writer.due().await;
             write(&writer);
         });
-        assert!(visit.wait_recorded().await);
+        assert!(login.wait_recorded().await);
         assert_eq!(begun.elapsed(), RECORD_TIMEOUT);
     }
 }

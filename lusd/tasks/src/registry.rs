@@ -519,30 +519,34 @@ mod tests {
     }
 
     const PEER: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-    const SEAT: ConnectionId = ConnectionId { session_id: 1, connection_id: 0, shard: 0 };
+    const CONNECTION_ID: ConnectionId = ConnectionId { session_id: 1, connection_id: 0, shard: 0 };
 
     #[test]
     fn connections_join_the_session_that_they_name() {
         let sessions = Sessions::default();
         let [first, second, third] = [(); 3].map(|()| sessions.register(Arc::default(), PEER));
-        sessions.start_session(nexus(1), &first, ConnectionId { shard: 3, ..SEAT });
+        sessions.start_session(nexus(1), &first, ConnectionId { shard: 3, ..CONNECTION_ID });
         assert_eq!(sessions.find(&nexus(1), 1), Ok(3));
         assert_eq!(sessions.find(&nexus(1), 2), Err(JoinError::NoSuchSession));
         assert_eq!(sessions.find(&nexus(2), 1), Err(JoinError::OtherNexus));
-        assert!(sessions.join(&nexus(1), &second, ConnectionId { session_id: 2, ..SEAT }).is_none());
+        assert!(sessions.join(&nexus(1), &second, ConnectionId { session_id: 2, ..CONNECTION_ID }).is_none());
         assert!(
-            sessions.join(&nexus(1), &second, ConnectionId { connection_id: 1, ..SEAT }).unwrap().is_empty()
+            sessions
+                .join(&nexus(1), &second, ConnectionId { connection_id: 1, ..CONNECTION_ID })
+                .unwrap()
+                .is_empty()
         );
-        // The same connection again.
-        let before = sessions.join(&nexus(1), &third, ConnectionId { connection_id: 1, ..SEAT }).unwrap();
+        // A login with the same CID reinstates the connection.
+        let before =
+            sessions.join(&nexus(1), &third, ConnectionId { connection_id: 1, ..CONNECTION_ID }).unwrap();
         assert_eq!((before[0].id, second.stop(), first.stop()), (second.id, Stop::Reset, Stop::No));
         sessions.unregister(&second, Some(&nexus(1)));
         sessions.unregister(&first, Some(&nexus(1)));
-        assert_eq!(sessions.find(&nexus(1), 1), Ok(3), "one is left");
+        assert_eq!(sessions.find(&nexus(1), 1), Ok(3), "one connection is left");
         // A new session ends all connections of the old one.
         let new = sessions.register(Arc::default(), PEER);
         assert_eq!(
-            sessions.start_session(nexus(1), &new, ConnectionId { session_id: 5, ..SEAT })[0].id,
+            sessions.start_session(nexus(1), &new, ConnectionId { session_id: 5, ..CONNECTION_ID })[0].id,
             third.id
         );
         sessions.unregister(&third, Some(&nexus(1)));
@@ -552,26 +556,31 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_newer_login_waits_for_the_older_one() {
+    async fn reinstatement_resets_and_waits_for_the_old_session() {
         let sessions = Sessions::default();
         let old = sessions.register(Arc::default(), PEER);
         let new = sessions.register(Arc::default(), PEER);
-        assert!(sessions.start_session(nexus(1), &old, SEAT).is_empty());
-        assert!(sessions.start_session(nexus(2), &new, SEAT).is_empty(), "another ISID is another nexus");
-        let [before] = &sessions.start_session(nexus(1), &new, SEAT)[..] else { panic!("reinstatement") };
+        assert!(sessions.start_session(nexus(1), &old, CONNECTION_ID).is_empty());
+        assert!(
+            sessions.start_session(nexus(2), &new, CONNECTION_ID).is_empty(),
+            "another ISID is another nexus"
+        );
+        let [before] = &sessions.start_session(nexus(1), &new, CONNECTION_ID)[..] else {
+            panic!("reinstatement")
+        };
         assert_eq!((before.id, before.stop()), (old.id, Stop::Reset));
         sessions.unregister(&old, Some(&nexus(1)));
         before.gone().await;
         let third = sessions.register(Arc::default(), PEER);
         assert_eq!(
-            sessions.start_session(nexus(1), &third, SEAT)[0].id,
+            sessions.start_session(nexus(1), &third, CONNECTION_ID)[0].id,
             new.id,
-            "the newer one still holds it"
+            "the newer session is still registered"
         );
     }
 
     #[tokio::test]
-    async fn the_last_socket_that_is_closed_is_waited_for() {
+    async fn all_sockets_closed_waits_for_the_last_socket() {
         let sessions = Sessions::default();
         sessions.all_sockets_closed().await;
         let (_first, _second) =
@@ -592,7 +601,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_takes_all_places() {
+    fn one_address_cannot_use_all_connection_slots() {
         const MAX: usize = 8;
         let sessions = Sessions::default();
         let other = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 7));
@@ -602,29 +611,29 @@ mod tests {
         }
         assert_eq!(own.len(), 6);
         let others: Vec<_> = (0..2).map(|_| sessions.register(Arc::default(), other)).collect();
-        assert!(sessions.refuses(other, MAX), "there is no more");
+        assert!(sessions.refuses(other, MAX), "all slots are in use");
         sessions.unregister(&others[0], None);
         assert!(!sessions.refuses(other, MAX) && sessions.refuses(PEER, MAX));
         for handle in &own[3..] {
             sessions.unregister(handle, None);
         }
-        assert!(!sessions.refuses(PEER, MAX), "it has less than half");
+        assert!(!sessions.refuses(PEER, MAX), "the address has fewer than half of the slots");
     }
 
     #[test]
-    fn who_comes_while_the_daemon_stops_is_closed() {
+    fn connection_registered_during_shutdown_is_closed() {
         let sessions = Sessions::default();
         let first = sessions.register(Arc::default(), PEER);
         sessions.close_all();
         assert_eq!(first.stop(), Stop::Close);
         first.request_stop(Stop::Reset);
         first.request_stop(Stop::Close);
-        assert_eq!(first.stop(), Stop::Reset, "the stronger wish stands");
+        assert_eq!(first.stop(), Stop::Reset, "Reset takes precedence over Close");
         assert_eq!(sessions.register(Arc::default(), PEER).stop(), Stop::Close);
     }
 
     #[test]
-    fn resets_and_requests_to_log_out_concern_who_is_there() {
+    fn reset_and_logout_requests_affect_only_existing_connections() {
         let sessions = Sessions::default();
         let first = sessions.register(Arc::default(), PEER);
         sessions.ask_for_logout();
@@ -636,7 +645,7 @@ mod tests {
         assert_eq!(
             (sessions.sockets(), sessions.connections()),
             (1, 2),
-            "one may have commands under way still"
+            "a connection stays registered after its socket closes"
         );
     }
 }

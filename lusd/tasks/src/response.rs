@@ -173,9 +173,9 @@ mod tests {
 
     use super::*;
 
-    /// What a host gets for each row of the table of error numbers; `None`: its session is reset, nothing is told.
+    /// Checks the SCSI status for each row of the errno table. `None` means that the session is reset without a status.
     #[test]
-    fn each_error_number_has_its_answer() {
+    fn each_errno_maps_to_the_expected_scsi_status() {
         let check = |fault: Fault| (Status::CheckCondition, Some(fault.code()));
         for row in &errno::ROWS {
             for writes in [false, true] {

@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn portals_of_the_family_that_the_initiator_came_by() {
+    fn portals_are_filtered_by_the_initiators_address_family() {
         let portal = |address: &str| Portal { address: address.parse().unwrap(), group_tag: 1 };
         let portals = ["0.0.0.0:3260", "[::]:3260", "192.0.2.7:3261", "[2001:db8::7]:3260"].map(portal);
         let view = View { portals: portals.into(), ..Default::default() };
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_may_be_bound_to_portals() {
+    fn host_restricted_to_portals_cannot_use_others() {
         let at = |address: &str| address.parse::<IpAddr>().unwrap();
         let networks = ["192.0.2.0/24", "2001:db8::7"].map(|network| network.parse().unwrap());
         let target =
@@ -238,7 +238,7 @@ mod tests {
             !target.admits_at("iqn.a:x", at("198.51.100.7"))
                 && target.admits_at("iqn.a:y", at("198.51.100.7"))
         );
-        // By another daemon, which has looked: it may have more addresses than it tells.
+        // A forwarder has already checked the portal, and may have addresses that it does not publish.
         let daemon = lus_map::InstanceKey { id: "b".parse().unwrap(), up_from: lus_map::Epoch(1) };
         let via = ForwardingPeer { daemon, group_tag: 2, session: None };
         let comes = |via: Option<&ForwardingPeer>| {
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_behind_address_translation_may_use_what_it_is_told() {
+    fn portal_restriction_matches_translated_addresses() {
         let at = |address: &str| address.parse::<IpAddr>().unwrap();
         let network = "203.0.113.0/24".parse().unwrap();
         let target =

@@ -6,7 +6,7 @@ use lus_map::Network;
 use lusd_common::clock;
 use lusd_tasks::view::TargetView;
 
-use crate::discovery::named;
+use crate::discovery::target_for_hosts;
 use crate::forwarding::Cluster;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits, lun};
 use crate::initiator::{Command, Initiator};
@@ -58,7 +58,8 @@ fn an_open_target_admits_any_name_from_its_networks() {
 fn a_login_must_satisfy_the_rules_of_both_the_host_and_the_target() {
     let gateway = Gateway::start(limits(), 1);
     let host_allow = [(HOST.to_owned(), vec![INSIDE.parse().unwrap(), OUTSIDE.parse().unwrap()])].into();
-    let target = TargetView { allow: networks("127.0.1.0/24"), host_allow, ..named(&[HOST, OTHER_HOST]) };
+    let target =
+        TargetView { allow: networks("127.0.1.0/24"), host_allow, ..target_for_hosts(&[HOST, OTHER_HOST]) };
     gateway.publish([(TARGET.to_owned(), target)].into());
     assert!(login(&gateway, INSIDE, HOST).is_ok() && login(&gateway, "127.0.1.8", OTHER_HOST).is_ok());
     assert_eq!(login(&gateway, "127.0.1.8", HOST).err(), Some(AUTHORIZATION_FAILURE));
@@ -75,7 +76,7 @@ fn a_refusal_is_reported_only_while_a_rule_causes_it() {
     let gateway = Gateway::start(limits(), 1);
     let publish = |target: &str, host: &str| {
         let host_allow = [(HOST.to_owned(), networks(host))].into();
-        let target = TargetView { allow: networks(target), host_allow, ..named(&[HOST]) };
+        let target = TargetView { allow: networks(target), host_allow, ..target_for_hosts(&[HOST]) };
         gateway.publish([(TARGET.to_owned(), target)].into());
     };
     publish(INSIDE, INSIDE);
@@ -92,11 +93,13 @@ fn a_refusal_is_reported_only_while_a_rule_causes_it() {
 #[test]
 fn narrowing_a_rule_ends_only_the_sessions_that_no_longer_qualify() {
     let gateway = Gateway::start(limits(), 1);
-    gateway.publish([(TARGET.to_owned(), named(&[HOST]))].into());
+    gateway.publish([(TARGET.to_owned(), target_for_hosts(&[HOST]))].into());
     let [mut stays, mut ends] = [INSIDE, OUTSIDE].map(|source| login(&gateway, source, HOST).unwrap());
     assert!(stays.report_luns().is_empty() && ends.report_luns().is_empty());
-    gateway.publish([(TARGET.to_owned(), TargetView { allow: networks(INSIDE), ..named(&[HOST]) })].into());
-    ends.is_dropped();
+    gateway.publish(
+        [(TARGET.to_owned(), TargetView { allow: networks(INSIDE), ..target_for_hosts(&[HOST]) })].into(),
+    );
+    ends.expect_session_drop();
     assert!(stays.report_luns().is_empty());
 }
 
@@ -118,5 +121,5 @@ fn a_forwarded_path_follows_the_hosts_address_and_not_the_forwarders() {
     host.run(&Command::write(0, &[7; 512])).good();
     // The daemons connect to each other from this address.
     allow("127.0.0.1");
-    host.is_dropped();
+    host.expect_session_drop();
 }

@@ -1,4 +1,4 @@
-//! COMPARE AND WRITE, ORWRITE and WRITE ATOMIC among everything else that goes on.
+//! COMPARE AND WRITE, ORWRITE and WRITE ATOMIC, alone and with concurrent I/O.
 
 use lusd_block::lu::Unit;
 
@@ -9,7 +9,7 @@ use crate::initiator::{Command, Initiator, pattern, tmf};
 pub(crate) const MISCOMPARE: (u8, u8, u8) = (0x0e, 0x1d, 0x00);
 const INVALID_FIELD_IN_CDB: (u8, u8, u8) = (5, 0x24, 0x00);
 
-pub(crate) fn sixteen(opcode: u8, lba: u64, blocks: u32, data: Vec<u8>) -> Command {
+pub(crate) fn command_16(opcode: u8, lba: u64, blocks: u32, data: Vec<u8>) -> Command {
     let mut command = Command { data, ..Command::new(&[opcode]) };
     command.cdb[2..10].copy_from_slice(&lba.to_be_bytes());
     command.cdb[10..14].copy_from_slice(&blocks.to_be_bytes());
@@ -17,19 +17,19 @@ pub(crate) fn sixteen(opcode: u8, lba: u64, blocks: u32, data: Vec<u8>) -> Comma
 }
 
 pub(crate) fn compare_and_write(lba: u64, old: &[u8], new: &[u8]) -> Command {
-    sixteen(0x89, lba, (old.len() / 512) as u32, [old, new].concat())
+    command_16(0x89, lba, (old.len() / 512) as u32, [old, new].concat())
 }
 
 fn orwrite(lba: u64, data: &[u8]) -> Command {
-    sixteen(0x8b, lba, (data.len() / 512) as u32, data.to_vec())
+    command_16(0x8b, lba, (data.len() / 512) as u32, data.to_vec())
 }
 
 fn write_atomic(lba: u64, data: &[u8]) -> Command {
-    sixteen(0x9c, lba, (data.len() / 512) as u32, data.to_vec())
+    command_16(0x9c, lba, (data.len() / 512) as u32, data.to_vec())
 }
 
 #[test]
-fn compare_and_write_writes_where_nothing_differs() {
+fn compare_and_write_writes_only_if_the_data_matches() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     let (old, new) = (pattern(1, 2048), pattern(2, 2048));
@@ -37,7 +37,7 @@ fn compare_and_write_writes_where_nothing_differs() {
     let answer = host.run(&compare_and_write(10, &old, &new)).good();
     assert_eq!((answer.underflow, answer.overflow), (0, 0));
     assert!(host.run(&Command::read(9, 6)).good().data == [&[0; 512][..], &new, &[0; 512]].concat());
-    // What differs is told by its first byte, in INFORMATION, and nothing is written.
+    // A miscompare reports the offset of the first differing byte in INFORMATION, and writes nothing.
     let mut wrong = new.clone();
     wrong[1500] ^= 1;
     wrong[1700] ^= 1;
@@ -51,29 +51,33 @@ fn compare_and_write_writes_where_nothing_differs() {
         );
     }
     assert!(host.run(&Command::read(10, 4)).good().data == new);
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }
 
 #[test]
-fn data_must_be_twice_the_blocks() {
+fn compare_and_write_rejects_a_wrong_data_length() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     for len in [512, 1024, 1536, 2560, 4096] {
         for immediate in [0, len] {
-            let command = sixteen(0x89, 0, 2, vec![0; len]).immediate(immediate);
+            let command = command_16(0x89, 0, 2, vec![0; len]).immediate(immediate);
             assert_eq!(host.fails(&command), INVALID_FIELD_IN_CDB, "{len} bytes for two blocks");
         }
     }
-    assert_eq!(host.fails(&sixteen(0x89, 0, 0, vec![0; 1024])), INVALID_FIELD_IN_CDB, "data for no blocks");
-    assert_eq!(host.fails(&sixteen(0x89, 0, 2, vec![])), INVALID_FIELD_IN_CDB, "no data");
-    host.run(&sixteen(0x89, 0, 0, vec![])).good();
+    assert_eq!(
+        host.fails(&command_16(0x89, 0, 0, vec![0; 1024])),
+        INVALID_FIELD_IN_CDB,
+        "data for no blocks"
+    );
+    assert_eq!(host.fails(&command_16(0x89, 0, 2, vec![])), INVALID_FIELD_IN_CDB, "no data");
+    host.run(&command_16(0x89, 0, 0, vec![])).good();
     assert!(host.run(&Command::read(0, 8)).good().data == [0; 4096]);
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }
 
-/// A counter that hosts of two shards raise, each by what it has read last: no step is lost.
+/// Hosts on two shards increment a shared counter with read and COMPARE AND WRITE.
 #[test]
-fn hosts_that_race_lose_no_step() {
+fn concurrent_compare_and_write_loses_no_update() {
     const HOSTS: u64 = 4;
     const STEPS: u64 = 50;
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
@@ -109,9 +113,9 @@ fn hosts_that_race_lose_no_step() {
     assert_eq!(unit.gate.in_flight(), 0);
 }
 
-/// More than the backend does at once: a reader sees all of it or nothing.
+/// The write is larger than one back end operation. A reader must still see all of it or none.
 #[test]
-fn an_atomic_write_is_read_whole() {
+fn concurrent_read_never_sees_a_partial_atomic_write() {
     const BYTES: usize = 3 << 20;
     let (gateway, _) = Gateway::with_ram(limits(), 2);
     let (mut writer, mut reader) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
@@ -126,14 +130,18 @@ fn an_atomic_write_is_read_whole() {
         });
         while !writing.is_finished() {
             let found = reader.run(&Command::read(0, (BYTES / 512) as u16)).good().data;
-            assert!(values.contains(&found), "half of one, half of the other");
+            assert!(values.contains(&found), "torn read");
         }
     });
-    assert_eq!(reader.fails(&write_atomic(8192 - 32, &[0; 32 << 10])), INVALID_FIELD_IN_CDB, "two objects");
+    assert_eq!(
+        reader.fails(&write_atomic(8192 - 32, &[0; 32 << 10])),
+        INVALID_FIELD_IN_CDB,
+        "the write spans two objects"
+    );
 }
 
-/// Stands for an operation that librbd has not ended.
-fn busy(
+/// Submits `command` while holding a gate permit, which simulates an operation in flight in librbd.
+fn submit_blocked(
     gateway: &Gateway,
     unit: &Unit,
     host: &mut Initiator,
@@ -141,39 +149,40 @@ fn busy(
 ) -> (lusd_block::gate::Permit, u32) {
     let permit = unit.gate.enter(1).unwrap();
     let tag = host.submit(command);
-    until("it is inside", || unit.gate.in_flight() == 2);
+    until("the command has entered the gate", || unit.gate.in_flight() == 2);
     let _ = gateway;
     (permit, tag)
 }
 
 #[test]
-fn the_rest_of_the_unit_goes_on_meanwhile() {
+fn compare_and_write_delays_only_overlapping_commands() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
     let (zeroes, new) = (vec![0; 1024], pattern(3, 1024));
     let (permit, atomic) =
-        busy(&gateway, &unit, &mut host, &compare_and_write(8, &zeroes, &new).all_immediate());
-    // Beside it, everything goes on; what overlaps waits for it.
+        submit_blocked(&gateway, &unit, &mut host, &compare_and_write(8, &zeroes, &new).all_immediate());
+    // Writes to adjacent blocks proceed. Overlapping commands wait for the COMPARE AND WRITE.
     let beside = pattern(4, 512);
     other.run(&Command::write(7, &beside)).good();
     other.run(&Command::write(10, &beside)).good();
     let overlapping = other.submit(&Command::read(9, 2));
     let same = other.submit(&compare_and_write(8, &zeroes, &zeroes).all_immediate());
-    other.stays_quiet();
-    host.quiet();
+    other.assert_stays_quiet();
+    host.assert_quiet();
     unit.gate.leave(permit);
     host.answer(atomic).good();
     assert!(other.answer(overlapping).good().data == [&new[512..], &beside].concat());
-    assert_eq!(other.answer(same).code(), MISCOMPARE, "it came second");
-    until("nothing is inside", || unit.gate.in_flight() == 0);
+    assert_eq!(other.answer(same).code(), MISCOMPARE, "the later command sees the new data");
+    until("no operation is in flight", || unit.gate.in_flight() == 0);
 }
 
 #[test]
-fn a_reset_ends_it_before_it_writes() {
+fn lu_reset_aborts_a_waiting_compare_and_write() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let mut host = gateway.session();
     let (zeroes, new) = (vec![0; 512], pattern(3, 512));
-    let (permit, _) = busy(&gateway, &unit, &mut host, &compare_and_write(8, &zeroes, &new).all_immediate());
+    let (permit, _) =
+        submit_blocked(&gateway, &unit, &mut host, &compare_and_write(8, &zeroes, &new).all_immediate());
     let before = unit.reset_generation();
     let reset = host.submit_tmf(tmf::LOGICAL_UNIT_RESET, 0, 0xffff_ffff);
     until("the reset has begun", || unit.reset_generation() > before);
@@ -181,18 +190,19 @@ fn a_reset_ends_it_before_it_writes() {
     assert_eq!(host.tmf_answer(reset), 0);
     host.clear_attentions(0);
     assert!(host.run(&Command::read(8, 1)).good().data == zeroes);
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }
 
 #[test]
-fn it_does_not_write_once_its_connection_has_ended() {
+fn disconnect_aborts_a_waiting_compare_and_write() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let mut host = gateway.session();
     let (zeroes, new) = (vec![0; 512], pattern(3, 512));
-    let (permit, _) = busy(&gateway, &unit, &mut host, &compare_and_write(8, &zeroes, &new).all_immediate());
+    let (permit, _) =
+        submit_blocked(&gateway, &unit, &mut host, &compare_and_write(8, &zeroes, &new).all_immediate());
     drop(host);
-    until("it has given its blocks back", || unit.gate.in_flight() == 1);
+    until("the command has left the gate", || unit.gate.in_flight() == 1);
     unit.gate.leave(permit);
     assert!(gateway.session().run(&Command::read(8, 1)).good().data == zeroes);
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }

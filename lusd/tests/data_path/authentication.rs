@@ -1,4 +1,4 @@
-//! Logins by CHAP: who has to, with which secret, what becomes of those that fail.
+//! CHAP logins: when CHAP is required, which secret applies, and how failures are handled.
 
 use lus_map::{Chap, Credentials, Iqn, Secret, Secrets, Subject, Timestamp};
 use sha2::Digest;
@@ -7,11 +7,11 @@ use crate::clock;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits};
 use crate::initiator::{Command, Initiator};
 
-const OF_HOST: &str = "secret-of-the-host";
-const OF_TARGET: &str = "secret-of-the-target";
-const OF_ALL: &str = "secret-of-all-hosts";
+const HOST_SECRET: &str = "secret-of-the-host";
+const TARGET_SECRET: &str = "secret-of-the-target";
+const SHARED_SECRET: &str = "secret-of-all-hosts";
 
-/// Statuses (RFC 7143 11.13.5).
+/// Login status codes (RFC 7143 11.13.5).
 const AUTHENTICATION_FAILURE: (u8, u8) = (2, 1);
 const SERVICE_UNAVAILABLE: (u8, u8) = (3, 1);
 
@@ -37,12 +37,12 @@ fn secrets(list: &[(Subject, Chap)]) -> Secrets {
         .fold(Secrets::new([5; 32]), |secrets, (subject, chap)| secrets.set(subject, chap.clone()).unwrap())
 }
 
-/// A gateway with a unit, whose target wants CHAP of [`HOST`] with a secret of its own, and of all others.
+/// A gateway with one LU. Its target requires CHAP: [`HOST`] has its own secret, and all other hosts share one.
 fn gateway() -> Gateway {
     let (gateway, _) = Gateway::with_ram(limits(), 2);
     gateway.service.iscsi.authenticator.set(secrets(&[
-        (Subject::Host(iqn(TARGET), iqn(HOST)), chap(OF_HOST, Some(OF_TARGET))),
-        (Subject::Target(iqn(TARGET)), chap(OF_ALL, None)),
+        (Subject::Host(iqn(TARGET), iqn(HOST)), chap(HOST_SECRET, Some(TARGET_SECRET))),
+        (Subject::Target(iqn(TARGET)), chap(SHARED_SECRET, None)),
     ]));
     gateway
 }
@@ -69,8 +69,8 @@ fn value<'a>(pairs: &'a [String], key: &str) -> &'a str {
 
 type Answer = Result<Vec<String>, (u8, u8)>;
 
-/// The first two requests: who it is, and which algorithms. Gives the identifier and the challenge.
-fn challenged(initiator: &mut Initiator, host: &str, target: &str) -> (u8, Vec<u8>) {
+/// Sends the first two login requests (names, then algorithms). Returns the CHAP identifier and challenge.
+fn request_challenge(initiator: &mut Initiator, host: &str, target: &str) -> (u8, Vec<u8>) {
     let session = match target {
         "" => "SessionType=Discovery".to_owned(),
         _ => format!("TargetName={target}"),
@@ -84,7 +84,7 @@ fn challenged(initiator: &mut Initiator, host: &str, target: &str) -> (u8, Vec<u
 }
 
 fn login_with(initiator: &mut Initiator, host: &str, target: &str, secret: &str, keys: &str) -> Answer {
-    let (identifier, challenge) = challenged(initiator, host, target);
+    let (identifier, challenge) = request_challenge(initiator, host, target);
     let response = response(identifier, secret, &challenge);
     initiator.login_step(SECURITY_TO_FULL, &format!("CHAP_N=web1\0CHAP_R={response}\0{keys}"))
 }
@@ -94,23 +94,23 @@ fn login(gateway: &Gateway, host: &str, secret: &str) -> Answer {
 }
 
 #[test]
-fn who_knows_the_secret_gets_in() {
+fn login_succeeds_only_with_the_applicable_secret() {
     let gateway = gateway();
     let mut host = gateway.connect();
-    login_with(&mut host, HOST, TARGET, OF_HOST, "").unwrap();
+    login_with(&mut host, HOST, TARGET, HOST_SECRET, "").unwrap();
     host.clear_attentions(0);
     host.run(&Command::read(0, 1)).good();
-    // A host's own secret beats the target's.
-    assert_eq!(login(&gateway, HOST, OF_ALL), Err(AUTHENTICATION_FAILURE));
-    assert!(login(&gateway, OTHER_HOST, OF_ALL).is_ok());
-    assert_eq!(login(&gateway, OTHER_HOST, OF_HOST), Err(AUTHENTICATION_FAILURE));
-    // Names in another case are the same names.
-    assert!(login(&gateway, &HOST.to_uppercase().replace("IQN", "iqn"), OF_HOST).is_ok());
+    // A host's own secret overrides the target's.
+    assert_eq!(login(&gateway, HOST, SHARED_SECRET), Err(AUTHENTICATION_FAILURE));
+    assert!(login(&gateway, OTHER_HOST, SHARED_SECRET).is_ok());
+    assert_eq!(login(&gateway, OTHER_HOST, HOST_SECRET), Err(AUTHENTICATION_FAILURE));
+    // iSCSI names are case-insensitive.
+    assert!(login(&gateway, &HOST.to_uppercase().replace("IQN", "iqn"), HOST_SECRET).is_ok());
     assert_eq!(gateway.service.iscsi.authenticator.counters().failed, 2);
 }
 
 #[test]
-fn nobody_gets_around_it() {
+fn required_chap_cannot_be_skipped() {
     let gateway = gateway();
     assert_eq!(gateway.connect().login(HOST, TARGET, ""), Err(AUTHENTICATION_FAILURE), "no security stage");
     let names = format!("InitiatorName={HOST}\0TargetName={TARGET}\0");
@@ -119,44 +119,44 @@ fn nobody_gets_around_it() {
         assert_eq!(answer, Err(AUTHENTICATION_FAILURE), "{method}");
     }
     let mut host = gateway.connect();
-    challenged(&mut host, HOST, TARGET);
-    assert_eq!(host.login_step(SECURITY_TO_FULL, ""), Err((2, 7)), "nothing is shown");
+    request_challenge(&mut host, HOST, TARGET);
+    assert_eq!(host.login_step(SECURITY_TO_FULL, ""), Err((2, 7)), "the CHAP response is missing");
     assert_eq!(gateway.service.iscsi.authenticator.counters().failed, 3);
-    let told = gateway.service.iscsi.login_failures.recurring(clock::now());
-    assert!(told[0].cause.starts_with("missing or wrong CHAP name or secret: "), "{told:?}");
+    let failures = gateway.service.iscsi.login_failures.recurring(clock::now());
+    assert!(failures[0].cause.starts_with("missing or wrong CHAP name or secret: "), "{failures:?}");
 }
 
 #[test]
-fn the_target_shows_who_it_is() {
+fn mutual_chap_authenticates_the_target() {
     let gateway = gateway();
     let challenge = [0xc3; 40];
     let ask = format!("CHAP_I=17\0CHAP_C={}\0", to_hex(&challenge));
-    let shown = login_with(&mut gateway.connect(), HOST, TARGET, OF_HOST, &ask).unwrap();
+    let shown = login_with(&mut gateway.connect(), HOST, TARGET, HOST_SECRET, &ask).unwrap();
     assert_eq!(value(&shown, "CHAP_N"), "disk");
-    assert_eq!(value(&shown, "CHAP_R"), response(17, OF_TARGET, &challenge));
-    // Not before the initiator has; and where there is nothing to show it says so.
-    let answer = login_with(&mut gateway.connect(), HOST, TARGET, OF_ALL, &ask);
+    assert_eq!(value(&shown, "CHAP_R"), response(17, TARGET_SECRET, &challenge));
+    // Mutual CHAP fails if the initiator's secret is wrong, or if the target has no secret.
+    let answer = login_with(&mut gateway.connect(), HOST, TARGET, SHARED_SECRET, &ask);
     assert_eq!(answer, Err(AUTHENTICATION_FAILURE));
-    let answer = login_with(&mut gateway.connect(), OTHER_HOST, TARGET, OF_ALL, &ask);
+    let answer = login_with(&mut gateway.connect(), OTHER_HOST, TARGET, SHARED_SECRET, &ask);
     assert_eq!(answer, Err(AUTHENTICATION_FAILURE));
 }
 
 #[test]
-fn a_challenge_of_another_connection_is_not_answered() {
+fn challenge_reflected_from_another_connection_is_rejected() {
     let gateway = gateway();
-    let (_, theirs) = challenged(&mut gateway.connect(), HOST, TARGET);
+    let (_, theirs) = request_challenge(&mut gateway.connect(), HOST, TARGET);
     let ask = format!("CHAP_I=17\0CHAP_C={}\0", to_hex(&theirs));
-    let answer = login_with(&mut gateway.connect(), HOST, TARGET, OF_HOST, &ask);
+    let answer = login_with(&mut gateway.connect(), HOST, TARGET, HOST_SECRET, &ask);
     assert_eq!(answer, Err(AUTHENTICATION_FAILURE));
-    let (_, again) = challenged(&mut gateway.connect(), HOST, TARGET);
-    assert_ne!(theirs, again, "each is used once");
+    let (_, again) = request_challenge(&mut gateway.connect(), HOST, TARGET);
+    assert_ne!(theirs, again, "challenges are not reused");
 }
 
 #[test]
-fn discovery_has_a_secret_of_its_own() {
+fn discovery_uses_a_separate_secret() {
     let gateway = gateway();
     let names = format!("InitiatorName={HOST}\0SessionType=Discovery\0AuthMethod=CHAP,None\0");
-    // Hosts that always offer CHAP get None as long as none is set, whatever is set for targets.
+    // Without a discovery secret, a host that offers CHAP gets None, even if targets have secrets.
     let answer = gateway.connect().login_step(SECURITY_TO_FULL, &names).unwrap();
     assert_eq!(value(&answer, "AuthMethod"), "None");
     gateway
@@ -168,15 +168,15 @@ fn discovery_has_a_secret_of_its_own() {
     login_with(&mut host, HOST, "", "everyone's-secret", "").unwrap();
     assert_eq!(host.send_targets("All").len(), 2);
     assert_eq!(gateway.connect().login(HOST, "", ""), Err(AUTHENTICATION_FAILURE));
-    // And the other way round; what was changed counts for the next login.
+    // The discovery secret does not apply to targets, and the removal of their secrets affects the next login.
     assert!(gateway.connect().login(HOST, TARGET, "").is_ok());
 }
 
 #[test]
-fn a_login_that_fails_takes_nobodys_place() {
+fn failed_login_does_not_reinstate_an_existing_session() {
     let gateway = gateway();
     let mut host = gateway.connect();
-    login_with(&mut host, HOST, TARGET, OF_HOST, "").unwrap();
+    login_with(&mut host, HOST, TARGET, HOST_SECRET, "").unwrap();
     host.clear_attentions(0);
     let mut other = gateway.connect();
     other.isid = host.isid;
@@ -186,15 +186,15 @@ fn a_login_that_fails_takes_nobodys_place() {
 }
 
 #[test]
-fn who_fails_too_often_waits() {
+fn repeated_chap_failures_are_rate_limited() {
     let gateway = gateway();
     let wrong = |host| login(&gateway, host, "not-the-right-one");
     for n in 0..8 {
         assert_eq!(wrong(OTHER_HOST), Err(AUTHENTICATION_FAILURE), "{n}");
     }
-    // Not even the right one is looked at. Other hosts at this address go on.
+    // The next login is refused before authentication. Other hosts at the same address are not affected.
     assert_eq!(gateway.connect().login(OTHER_HOST, TARGET, ""), Err(SERVICE_UNAVAILABLE));
-    assert!(login(&gateway, HOST, OF_HOST).is_ok());
+    assert!(login(&gateway, HOST, HOST_SECRET).is_ok());
     let counters = gateway.service.iscsi.authenticator.counters();
     assert_eq!((counters.failed, counters.rejected), (8, 1));
 }
@@ -205,21 +205,27 @@ fn a_chap_name_that_is_an_iscsi_name_matches_in_any_case() {
     const OFFICE: &str = "iqn.1991-05.com.microsoft:B\u{dc}RO-PC";
     let gateway = gateway();
     let own_secret = |host: &str| {
-        let initiator = credentials(iqn(host).as_str(), OF_HOST);
+        let initiator = credentials(iqn(host).as_str(), HOST_SECRET);
         (Subject::Host(iqn(TARGET), iqn(host)), Chap { initiator, target: None, changed: Timestamp(0) })
     };
-    let of_all = (Subject::Target(iqn(TARGET)), chap(OF_ALL, None));
+    let of_all = (Subject::Target(iqn(TARGET)), chap(SHARED_SECRET, None));
     gateway.service.iscsi.authenticator.set(secrets(&[own_secret(WEB), own_secret(OFFICE), of_all]));
     let logs_in = |host: &str, chap_name: &str, secret: &str| {
         let mut initiator = gateway.connect();
-        let (identifier, challenge) = challenged(&mut initiator, host, TARGET);
+        let (identifier, challenge) = request_challenge(&mut initiator, host, TARGET);
         let response = response(identifier, secret, &challenge);
         initiator.login_step(SECURITY_TO_FULL, &format!("CHAP_N={chap_name}\0CHAP_R={response}\0")).is_ok()
     };
     for host in [WEB, OFFICE] {
-        assert!(logs_in(host, host, OF_HOST) && logs_in(host, &host.to_lowercase(), OF_HOST), "{host}");
-        assert!(!logs_in(host, host, OF_ALL), "{host} has a secret of its own");
+        assert!(
+            logs_in(host, host, HOST_SECRET) && logs_in(host, &host.to_lowercase(), HOST_SECRET),
+            "{host}"
+        );
+        assert!(!logs_in(host, host, SHARED_SECRET), "{host} has a secret of its own");
     }
-    assert!(!logs_in(WEB, "iqn.1994-05.com.redhat:Web2", OF_HOST));
-    assert!(logs_in(HOST, "web1", OF_ALL) && !logs_in(HOST, "Web1", OF_ALL), "other names match exactly");
+    assert!(!logs_in(WEB, "iqn.1994-05.com.redhat:Web2", HOST_SECRET));
+    assert!(
+        logs_in(HOST, "web1", SHARED_SECRET) && !logs_in(HOST, "Web1", SHARED_SECRET),
+        "other names match exactly"
+    );
 }

@@ -1,4 +1,4 @@
-//! READ CAPACITY through a daemon that does not serve the unit: what was seen of the image, looked at again when it is asked for.
+//! READ CAPACITY on a daemon that does not own the LU. The command triggers a refresh of the cached image size.
 
 use lusd_block::lu::Unit;
 use lusd_scsi::AccessState;
@@ -29,8 +29,8 @@ fn size(host: &mut Initiator, tag: u32) -> u64 {
     (last + 1) * u64::from(u32::from_be_bytes(block.try_into().unwrap()))
 }
 
-/// A look that somebody asked for, as the unit's owner does it.
-fn look(gateway: &Gateway, unit: &Unit, bytes: u64) {
+/// Waits for a size refresh request and completes it, as the control plane would.
+fn complete_size_refresh(gateway: &Gateway, unit: &Unit, bytes: u64) {
     gateway.runtime.block_on(unit.size_refresh_requested());
     unit.scsi.set_capacity_bytes(bytes);
     unit.record_size_refresh(clock::now(), true);
@@ -38,41 +38,45 @@ fn look(gateway: &Gateway, unit: &Unit, bytes: u64) {
 }
 
 #[test]
-fn a_size_that_another_daemon_serves_is_looked_at() {
+fn read_capacity_on_a_standby_lu_refreshes_the_size() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
-    // Served here there is nothing to look at.
+    // The owner needs no refresh.
     let ask = host.submit(&read_capacity_16());
     assert_eq!(size(&mut host, ask), 64 * MIB);
-    gateway.runtime.block_on(unit.stop(AccessState::Standby)).expect("it was served");
+    gateway.runtime.block_on(unit.stop(AccessState::Standby)).expect("the LU was being served");
 
     let ask = host.submit(&read_capacity_16());
-    host.quiet();
-    // What does not ask for it is not held up.
+    host.assert_quiet();
+    // Commands that do not need the size are not delayed.
     let inquiry = Command { reads: 36, ..Command::new(&[0x12, 0, 0, 0, 36]) };
     assert_eq!(host.run(&inquiry).good().data.len(), 36);
-    host.quiet();
-    look(&gateway, &unit, 128 * MIB);
-    // As where it is served: each nexus hears of it first.
+    host.assert_quiet();
+    complete_size_refresh(&gateway, &unit, 128 * MIB);
+    // As on the owner, each nexus first gets a unit attention for the new size.
     let changed = (6, 0x2a, 0x09);
     assert_eq!(host.answer(ask).code(), changed);
     let (ask, short) = (host.submit(&read_capacity_16()), host.submit(&read_capacity_10()));
-    assert_eq!((size(&mut host, ask), size(&mut host, short)), (128 * MIB, 128 * MIB), "seen just now");
+    assert_eq!(
+        (size(&mut host, ask), size(&mut host, short)),
+        (128 * MIB, 128 * MIB),
+        "a recent size needs no refresh"
+    );
     assert_eq!(other.fails(&read_capacity_16()), changed);
 }
 
 #[test]
-fn an_answer_waits_for_a_look_for_a_while_only() {
+fn read_capacity_returns_the_cached_size_if_the_refresh_times_out_or_fails() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
-    gateway.runtime.block_on(unit.stop(AccessState::Standby)).expect("it was served");
-    // Nobody looks.
+    gateway.runtime.block_on(unit.stop(AccessState::Standby)).expect("the LU was being served");
+    // The refresh request is never served.
     let ask = host.submit(&read_capacity_10());
     assert_eq!(size(&mut host, ask), 64 * MIB);
-    // A look in vain ends the wait as well, and is no reason not to look again.
+    // A failed refresh also ends the wait, and the next command requests another one.
     for ask in [read_capacity_10(), read_capacity_16()] {
         let ask = host.submit(&ask);
-        host.quiet();
+        host.assert_quiet();
         gateway.runtime.block_on(unit.size_refresh_requested());
         unit.record_size_refresh(clock::now(), false);
         gateway.service.tasks.sessions.wake_all();
@@ -81,15 +85,15 @@ fn an_answer_waits_for_a_look_for_a_while_only() {
 }
 
 #[test]
-fn who_waits_for_a_look_can_be_aborted() {
+fn read_capacity_waiting_for_a_refresh_can_be_aborted() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
-    gateway.runtime.block_on(unit.stop(AccessState::Standby)).expect("it was served");
+    gateway.runtime.block_on(unit.stop(AccessState::Standby)).expect("the LU was being served");
     let aborted = host.submit(&read_capacity_16());
     assert_eq!(host.abort(0, aborted), 0);
     let reset = host.submit(&read_capacity_16());
     assert_eq!(host.tmf(crate::initiator::tmf::ABORT_TASK_SET, 0), 0);
-    look(&gateway, &unit, 64 * MIB);
-    host.quiet();
+    complete_size_refresh(&gateway, &unit, 64 * MIB);
+    host.assert_quiet();
     assert_ne!(reset, aborted);
 }

@@ -131,7 +131,7 @@ fn current() -> Arc<Clock> {
     CURRENT.with(|current| current.get_or_init(create).clock.clone())
 }
 
-/// Passes the clock on to a new thread. The clock stands still while this value exists.
+/// Passes the clock on to a new thread. The clock is paused while this value exists.
 pub(crate) struct Handoff(Arc<Clock>);
 
 impl Handoff {
@@ -242,7 +242,7 @@ pub(crate) fn count_request() {
 }
 
 #[test]
-fn the_clock_stands_still_while_a_thread_is_busy() {
+fn clock_does_not_advance_while_a_thread_is_busy() {
     let (begun, real) = (now(), Instant::now());
     let busy = spawn(move || {
         while real.elapsed() < 50 * REAL_STEP {}

@@ -1,4 +1,4 @@
-//! Sessions of several connections, over real sockets and on two shards: half of the connections have to be handed over.
+//! Sessions with multiple connections (MC/S). There are two shards, so half of the connections must move to their session's shard.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -9,8 +9,8 @@ use lusd_scsi::UnitAttention;
 
 use crate::clock;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits_with, until};
-use crate::initiator::{Command, Gone, Initiator, Pdu, pattern, tmf};
-use crate::reservations::{PREEMPT_AND_ABORT, REGISTER, REGISTRANTS_ONLY, out};
+use crate::initiator::{Command, Disconnect, Initiator, Pdu, pattern, tmf};
+use crate::reservations::{PREEMPT_AND_ABORT, REGISTER, REGISTRANTS_ONLY, pr_out};
 
 const TOO_MANY: (u8, u8) = (2, 6);
 const CANNOT_INCLUDE: (u8, u8) = (2, 8);
@@ -25,7 +25,7 @@ fn leading(gateway: &Gateway) -> Initiator {
     gateway.session_of(HOST, "MaxConnections=16\0TaskReporting=FastAbort\0")
 }
 
-/// Another connection of the session that `of` is of.
+/// Adds a connection to the session of `of`.
 pub(crate) fn join(gateway: &Gateway, of: &Initiator, cid: u16) -> Result<Initiator, (u8, u8)> {
     let mut other = gateway.connect();
     (other.isid, other.tsih, other.cid, other.cmd_sn) = (of.isid, of.tsih, cid, of.cmd_sn);
@@ -34,7 +34,7 @@ pub(crate) fn join(gateway: &Gateway, of: &Initiator, cid: u16) -> Result<Initia
     Ok(other)
 }
 
-/// A command takes the next number of the session.
+/// Runs a command on connection `on` with the session's next CmdSN.
 fn run(session: &mut [&mut Initiator], on: usize, command: &Command) -> crate::initiator::Answer {
     let cmd_sn = session[on].cmd_sn;
     for connection in session.iter_mut() {
@@ -44,17 +44,18 @@ fn run(session: &mut [&mut Initiator], on: usize, command: &Command) -> crate::i
     session[on].run(command)
 }
 
-/// Runs `body` while `other` acknowledges whatever it gets, as an initiator does. Its CmdSN is ahead then: `body` may take as many as a window has.
+/// Runs `body` while `other` acknowledges every PDU that it receives. The CmdSN of `other` is advanced first, so that `body` can send up to
+/// 16 commands.
 pub(crate) fn while_acknowledging<T>(other: &mut Initiator, body: impl FnOnce() -> T) -> T {
     let over = AtomicBool::new(false);
     other.cmd_sn += 16;
     std::thread::scope(|scope| {
         clock::spawn_scoped(scope, || {
             while !over.load(SeqCst) {
-                other.quiet();
+                other.assert_quiet();
             }
         });
-        // Also when it panics: else the other thread would go on for ever.
+        // Stop the other thread even if `body` panics, or the scope would never end.
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(body));
         over.store(true, SeqCst);
         result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -62,9 +63,9 @@ pub(crate) fn while_acknowledging<T>(other: &mut Initiator, body: impl FnOnce() 
 }
 
 #[test]
-fn commands_by_three_connections() {
+fn session_serves_io_on_three_connections_and_refuses_a_fourth() {
     let (gateway, _) = start();
-    // Whichever shard the leading connection lives on.
+    // Run once with the leading connection on each shard.
     for _ in 0..2 {
         let mut a = leading(&gateway);
         let (mut b, mut c) = (join(&gateway, &a, 1).unwrap(), join(&gateway, &a, 2).unwrap());
@@ -72,17 +73,17 @@ fn commands_by_three_connections() {
         let mut session = [&mut a, &mut b, &mut c];
         for i in 0..30_u32 {
             let (write, read) = (i as usize % 3, (i as usize + 1) % 3);
-            // No unit attention: it is one nexus.
+            // The new connections get no unit attention, because they belong to the same nexus.
             run(&mut session, write, &Command::write(i * 8, &pattern(i, 4096))).good();
             assert!(run(&mut session, read, &Command::read(i * 8, 8)).good().data == pattern(i, 4096));
         }
         gateway.connect();
     }
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }
 
 #[test]
-fn a_command_waits_for_the_one_before_it_on_another_connection() {
+fn commands_execute_in_cmd_sn_order_across_connections() {
     let (gateway, _) = start();
     let mut a = leading(&gateway);
     let mut b = join(&gateway, &a, 1).unwrap();
@@ -92,7 +93,10 @@ fn a_command_waits_for_the_one_before_it_on_another_connection() {
     let third = b.submit(&Command::read(0, 8));
     let mut other = gateway.session_of(OTHER_HOST, "");
     for _ in 0..20 {
-        assert!(other.run(&Command::read(0, 8)).good().data == [0; 4096], "it is not carried out");
+        assert!(
+            other.run(&Command::read(0, 8)).good().data == [0; 4096],
+            "the write must wait for the missing CmdSN"
+        );
     }
     let first = a.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
     a.answer(first).good();
@@ -101,35 +105,35 @@ fn a_command_waits_for_the_one_before_it_on_another_connection() {
 }
 
 #[test]
-fn the_end_of_one_connection_ends_its_tasks_only() {
+fn lost_connection_aborts_only_its_own_tasks() {
     let (gateway, unit) = start();
     let mut a = leading(&gateway);
     let mut b = join(&gateway, &a, 1).unwrap();
     let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
     let stays = a.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
-    a.quiet();
+    a.assert_quiet();
     b.cmd_sn = a.cmd_sn;
     b.submit(&Command::write(8, &pattern(2, 4096)).all_immediate());
-    b.quiet();
+    b.assert_quiet();
     a.cmd_sn = b.cmd_sn;
     drop(b);
-    until("it is gone", || gateway.service.tasks.sessions.connections() == 1);
+    until("the connection is closed", || gateway.service.tasks.sessions.connections() == 1);
     drop(barrier);
     gateway.service.tasks.sessions.wake_all();
     a.answer(stays).good();
     assert!(a.run(&Command::read(0, 8)).good().data == pattern(1, 4096));
     assert!(a.run(&Command::read(8, 8)).good().data == [0; 4096]);
-    // The identifier is free again; so is that of the leading connection, once it has ended.
+    // The CID of a closed connection can be reused, including that of the leading connection.
     let mut b = join(&gateway, &a, 1).unwrap();
     drop(a);
-    until("it is gone", || gateway.service.tasks.sessions.connections() == 1);
+    until("the connection is closed", || gateway.service.tasks.sessions.connections() == 1);
     b.run(&Command::read(0, 8)).good();
     let mut a = join(&gateway, &b, 0).unwrap();
     a.run(&Command::test_unit_ready()).good();
 }
 
 #[test]
-fn logins_that_lead_nowhere() {
+fn invalid_attempts_to_join_a_session_are_refused() {
     let (gateway, _) = start();
     let mut a = leading(&gateway);
     let mut wrong = gateway.connect();
@@ -152,7 +156,7 @@ fn logins_that_lead_nowhere() {
 }
 
 #[test]
-fn the_same_connection_again_takes_its_place() {
+fn login_with_the_same_cid_reinstates_the_connection() {
     for connections in [1, 3] {
         let limits = limits_with(|iscsi| iscsi.max_connections = connections);
         let (gateway, _) = Gateway::with_ram(limits, 2);
@@ -161,22 +165,22 @@ fn the_same_connection_again_takes_its_place() {
         a.submit(&Command::write(0, &pattern(1, 4096)));
         a.ping();
         let mut again = join(&gateway, &a, 0).unwrap();
-        assert_eq!(a.end(), Gone::Reset);
+        assert_eq!(a.end(), Disconnect::Reset);
         assert_eq!(gateway.service.tasks.memory.used(), 0);
-        // The session goes on: no unit attention, and its numbers.
+        // The session continues with the same CmdSN and without a unit attention.
         assert!(again.run(&Command::read(0, 8)).good().data == [0; 4096]);
     }
 }
 
 #[test]
-fn a_new_session_ends_all_connections_of_the_old_one() {
+fn session_reinstatement_resets_all_old_connections() {
     let (gateway, _) = start();
     let mut a = leading(&gateway);
     let mut b = join(&gateway, &a, 1).unwrap();
     let mut new = gateway.connect();
     new.isid = a.isid;
     new.login(HOST, TARGET, "").unwrap();
-    assert_eq!((a.end(), b.end()), (Gone::Reset, Gone::Reset));
+    assert_eq!((a.end(), b.end()), (Disconnect::Reset, Disconnect::Reset));
     new.clear_attentions(0);
     assert_eq!(gateway.service.tasks.sessions.connections(), 1);
 }
@@ -193,7 +197,7 @@ pub(crate) fn send_logout(connection: &mut Initiator, reason: u8, cid: u16) -> u
 }
 
 pub(crate) fn logout_answer(connection: &mut Initiator, tag: u32) -> u8 {
-    let answer = connection.other(crate::initiator::op::LOGOUT_RESPONSE);
+    let answer = connection.expect_pdu(crate::initiator::op::LOGOUT_RESPONSE);
     assert_eq!(answer.tag(), tag);
     answer.bhs[2]
 }
@@ -204,52 +208,52 @@ fn logout(connection: &mut Initiator, reason: u8, cid: u16) -> u8 {
 }
 
 #[test]
-fn logouts_of_other_connections_and_of_all() {
+fn logout_closes_the_named_connection_or_the_whole_session() {
     let (gateway, _) = start();
     let mut a = leading(&gateway);
     let mut b = join(&gateway, &a, 1).unwrap();
-    assert_eq!(logout(&mut a, 1, 9), 1, "there is none of this identifier");
+    assert_eq!(logout(&mut a, 1, 9), 1, "CID not found");
     assert_eq!(logout(&mut a, 2, 1), 2, "no recovery at level 0");
     assert_eq!(logout(&mut a, 1, 1), 0);
-    assert_eq!(b.end(), Gone::Closed);
+    assert_eq!(b.end(), Disconnect::Closed);
     a.run(&Command::test_unit_ready()).good();
     let mut b = join(&gateway, &a, 1).unwrap();
     let mut c = join(&gateway, &a, 2).unwrap();
-    // Its own connection, then the session.
+    // A connection logs itself out. Then another one closes the session.
     assert_eq!(logout(&mut c, 1, 2), 0);
-    assert_eq!(c.end(), Gone::Closed);
+    assert_eq!(c.end(), Disconnect::Closed);
     assert_eq!(logout(&mut b, 0, 0), 0);
-    assert_eq!((a.end(), b.end()), (Gone::Closed, Gone::Closed));
-    until("all are gone", || gateway.service.tasks.sessions.connections() == 0);
+    assert_eq!((a.end(), b.end()), (Disconnect::Closed, Disconnect::Closed));
+    until("all connections are closed", || gateway.service.tasks.sessions.connections() == 0);
 }
 
-/// A function is about the tasks of all connections of its session.
+/// A task management function applies to the tasks on all connections of its session.
 #[test]
-fn an_abort_task_set_reaches_the_other_connections() {
+fn abort_task_set_aborts_tasks_on_other_connections() {
     for function in [tmf::ABORT_TASK_SET, tmf::LOGICAL_UNIT_RESET] {
         let (gateway, unit) = start();
         let mut a = leading(&gateway);
         let mut b = join(&gateway, &a, 1).unwrap();
         let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
         b.submit(&Command::write(8, &pattern(2, 4096)).all_immediate());
-        b.quiet();
+        b.assert_quiet();
         b.answers_r2t = false;
         b.submit(&Command::write(16, &pattern(3, 4096)));
         b.ping();
         a.cmd_sn = b.cmd_sn;
         let tag = a.submit_tmf(function, 0, u32::MAX);
-        // FastAbort: the other connection is told.
-        assert_eq!(b.other(crate::initiator::op::ASYNC_MESSAGE).bhs[36], 5);
+        // With FastAbort, the other connection gets an asynchronous message.
+        assert_eq!(b.expect_pdu(crate::initiator::op::ASYNC_MESSAGE).bhs[36], 5);
         drop(barrier);
         gateway.service.tasks.sessions.wake_all();
         // The message has to be acknowledged.
-        b.quiet();
+        b.assert_quiet();
         assert_eq!(a.tmf_answer(tag), COMPLETE);
-        gateway.memory_is_back();
-        b.quiet();
+        gateway.wait_memory_freed();
+        b.assert_quiet();
         if function == tmf::LOGICAL_UNIT_RESET {
-            let told = while_acknowledging(&mut b, || a.fails(&Command::test_unit_ready()));
-            assert_eq!(told, (6, 0x29, 0x03));
+            let sense_code = while_acknowledging(&mut b, || a.fails(&Command::test_unit_ready()));
+            assert_eq!(sense_code, (6, 0x29, 0x03));
         }
         for lba in [8, 16] {
             assert!(a.run(&Command::read(lba, 8)).good().data == [0; 4096]);
@@ -257,8 +261,8 @@ fn an_abort_task_set_reaches_the_other_connections() {
     }
 }
 
-/// A write whose data is asked for and not sent: it stands in the task set until the R2T is answered.
-fn standing(session: &mut [&mut Initiator], on: usize, command: &Command) -> Pdu {
+/// Submits a write and returns its R2T unanswered, so that the write stays in the task set.
+fn submit_until_r2t(session: &mut [&mut Initiator], on: usize, command: &Command) -> Pdu {
     let cmd_sn = session[on].cmd_sn;
     session.iter_mut().for_each(|connection| connection.cmd_sn = cmd_sn + 1);
     session[on].cmd_sn = cmd_sn;
@@ -269,7 +273,7 @@ fn standing(session: &mut [&mut Initiator], on: usize, command: &Command) -> Pdu
     session[on].r2ts.pop().expect("an R2T")
 }
 
-/// Sends a command with the session's next number.
+/// Submits a command on connection `on` with the session's next CmdSN.
 fn submit(session: &mut [&mut Initiator], on: usize, command: &Command) -> u32 {
     let cmd_sn = session[on].cmd_sn;
     session.iter_mut().for_each(|connection| connection.cmd_sn = cmd_sn + 1);
@@ -277,28 +281,28 @@ fn submit(session: &mut [&mut Initiator], on: usize, command: &Command) -> u32 {
     session[on].submit(command)
 }
 
-/// Task attributes hold over all connections of the session: it is one task set.
+/// Task attributes apply across connections, because the session has a single task set.
 #[test]
-fn an_ordered_task_waits_for_the_older_ones_of_all_connections() {
+fn ordered_task_waits_for_older_tasks_on_all_connections() {
     let (gateway, unit) = start();
     let bystander = gateway.ram();
-    gateway.show(&[(0, &unit), (1, &bystander)]);
+    gateway.publish_luns(&[(0, &unit), (1, &bystander)]);
     let mut a = leading(&gateway);
     let mut b = join(&gateway, &a, 1).unwrap();
     let (first, second) = (pattern(1, 4096), pattern(2, 4096));
     let session = &mut [&mut a, &mut b];
-    let old = standing(session, 1, &Command::write(0, &first));
+    let old = submit_until_r2t(session, 1, &Command::write(0, &first));
     let ordered = submit(session, 0, &Command::write(0, &second).all_immediate().ordered());
     let (here, there) = (submit(session, 0, &Command::read(0, 8)), submit(session, 1, &Command::read(0, 8)));
     for connection in session.iter_mut() {
-        connection.stays_quiet();
+        connection.assert_stays_quiet();
     }
-    // Another unit is not held; and who comes into the session meanwhile is.
+    // Another LU is not blocked, but a connection that joins the session now is.
     run(session, 1, &Command::read(0, 8).on(1)).good();
     let mut c = join(&gateway, session[1], 2).unwrap();
     let late = c.submit(&Command::read(0, 8));
     session.iter_mut().for_each(|connection| connection.cmd_sn = c.cmd_sn);
-    c.stays_quiet();
+    c.assert_stays_quiet();
     session[1].answer_r2t(&old);
     session[1].answer(old.tag()).good();
     session[0].answer(ordered).good();
@@ -308,54 +312,54 @@ fn an_ordered_task_waits_for_the_older_ones_of_all_connections() {
 }
 
 #[test]
-fn a_head_of_queue_task_holds_the_others_of_all_connections() {
+fn head_of_queue_task_blocks_simple_tasks_on_all_connections() {
     let (gateway, _) = start();
     let mut a = leading(&gateway);
     let mut b = join(&gateway, &a, 1).unwrap();
     let session = &mut [&mut a, &mut b];
-    let head = standing(session, 0, &Command::write(0, &pattern(1, 4096)).head_of_queue());
+    let head = submit_until_r2t(session, 0, &Command::write(0, &pattern(1, 4096)).head_of_queue());
     let simple = submit(session, 1, &Command::read(0, 8));
-    session[1].stays_quiet();
-    // It waits for nobody, and neither does another one.
+    session[1].assert_stays_quiet();
+    // A second HEAD OF QUEUE task does not wait.
     run(session, 1, &Command::read(0, 8).head_of_queue()).good();
     session[0].answer_r2t(&head);
     session[0].answer(head.tag()).good();
     assert!(session[1].answer(simple).good().data == pattern(1, 4096));
 }
 
-/// What a connection held that ends goes on.
+/// Tasks that were blocked by a lost connection's tasks must proceed.
 #[test]
-fn an_ordered_task_that_is_lost_with_its_connection_holds_nobody() {
+fn lost_connection_unblocks_tasks_ordered_behind_its_own() {
     let (gateway, _) = start();
     let mut a = leading(&gateway);
     let mut b = join(&gateway, &a, 1).unwrap();
     let session = &mut [&mut a, &mut b];
-    standing(session, 0, &Command::write(0, &pattern(1, 4096)).ordered());
+    submit_until_r2t(session, 0, &Command::write(0, &pattern(1, 4096)).ordered());
     let held = submit(session, 1, &Command::read(0, 8));
-    session[1].stays_quiet();
+    session[1].assert_stays_quiet();
     drop(a);
     assert!(b.answer(held).good().data == [0; 4096]);
-    // The other way round: an older one is lost.
+    // The reverse case: the ORDERED task waits for an older task, whose connection is lost.
     let mut a = join(&gateway, &b, 0).unwrap();
     let session = &mut [&mut a, &mut b];
-    standing(session, 0, &Command::write(0, &pattern(1, 4096)));
+    submit_until_r2t(session, 0, &Command::write(0, &pattern(1, 4096)));
     let ordered = submit(session, 1, &Command::read(0, 8).ordered());
-    session[1].stays_quiet();
+    session[1].assert_stays_quiet();
     drop(a);
     assert!(b.answer(ordered).good().data == [0; 4096]);
 }
 
 #[test]
-fn questions_are_about_the_tasks_of_all_connections() {
+fn query_task_finds_tasks_on_other_connections() {
     const SUCCEEDED: u8 = 7;
     let (gateway, unit) = start();
     let bystander = gateway.ram();
-    gateway.show(&[(0, &unit), (1, &bystander)]);
+    gateway.publish_luns(&[(0, &unit), (1, &bystander)]);
     let mut a = gateway.session_of(HOST, "MaxConnections=16\0iSCSIProtocolLevel=2\0");
     let mut b = join(&gateway, &a, 1).unwrap();
     assert_eq!(a.tmf(tmf::QUERY_TASK_SET, 0), COMPLETE);
     let session = &mut [&mut a, &mut b];
-    let there = standing(session, 1, &Command::write(0, &pattern(1, 4096)));
+    let there = submit_until_r2t(session, 1, &Command::write(0, &pattern(1, 4096)));
     assert_eq!(a.tmf(tmf::QUERY_TASK_SET, 0), SUCCEEDED);
     assert_eq!(a.tmf(tmf::QUERY_TASK_SET, 1), COMPLETE);
     for (task, answer) in [(there.tag(), SUCCEEDED), (0x4711, COMPLETE)] {
@@ -367,48 +371,49 @@ fn questions_are_about_the_tasks_of_all_connections() {
     assert_eq!(a.tmf(tmf::QUERY_TASK_SET, 0), COMPLETE);
 }
 
-/// RFC 7143 4.2.2.3.3: what was answered on another connection is acknowledged before the answer to a function that ends many tasks.
+/// RFC 7143 4.2.2.3.3: the response to a multi-task abort waits until earlier responses on other connections are acknowledged.
 #[test]
-fn a_function_waits_for_acknowledgements_on_other_connections() {
+fn tmf_response_waits_for_acknowledgements_on_other_connections() {
     let (gateway, _) = start();
     let mut a = leading(&gateway);
     let mut b = join(&gateway, &a, 1).unwrap();
     run(&mut [&mut a, &mut b], 1, &Command::read(0, 8)).good();
     b.answers_pings = false;
     let function = a.submit_tmf(tmf::ABORT_TASK_SET, 0, u32::MAX);
-    // The target asks for it.
-    let asked = b.other(crate::initiator::op::NOP_IN);
+    // The target solicits the acknowledgement with a NOP-In.
+    let asked = b.expect_pdu(crate::initiator::op::NOP_IN);
     assert_eq!(asked.tag(), u32::MAX);
-    a.stays_quiet();
+    a.assert_stays_quiet();
     b.answer_ping(&asked);
     assert_eq!(a.tmf_answer(function), COMPLETE);
-    // What is acknowledged already is not asked for.
+    // No NOP-In is sent if all responses are already acknowledged.
     assert_eq!(a.tmf(tmf::ABORT_TASK_SET, 0), COMPLETE);
-    b.quiet();
+    b.assert_quiet();
 }
 
-/// RFC 7143 4.2.2.3.4: so are a unit attention and the end of PREEMPT AND ABORT, which may be about tasks of other connections.
+/// RFC 7143 4.2.2.3.4: the response fence also applies to unit attentions and PREEMPT AND ABORT, which may affect tasks on other
+/// connections.
 #[test]
-fn what_tells_of_ended_tasks_waits_for_acknowledgements_on_other_connections() {
+fn unit_attention_and_preempt_and_abort_wait_for_acknowledgements_on_other_connections() {
     let (gateway, unit) = start();
     let mut a = leading(&gateway);
-    a.run(&out(REGISTER, 0, 0, 1)).good();
+    a.run(&pr_out(REGISTER, 0, 0, 1)).good();
     let mut b = join(&gateway, &a, 1).unwrap();
     for preempts in [false, true] {
         run(&mut [&mut a, &mut b], 1, &Command::read(0, 8)).good();
         b.answers_pings = false;
         let command = if preempts {
-            out(PREEMPT_AND_ABORT, REGISTRANTS_ONLY, 1, 1).all_immediate()
+            pr_out(PREEMPT_AND_ABORT, REGISTRANTS_ONLY, 1, 1).all_immediate()
         } else {
             unit.scsi.raise(UnitAttention::DeviceReset, None);
             Command::write(0, &pattern(1, 4096)).all_immediate()
         };
         let tag = submit(&mut [&mut a, &mut b], 0, &command);
-        let asked = b.other(crate::initiator::op::NOP_IN);
-        a.stays_quiet();
-        // An abort does not take the answer away: it comes first.
+        let asked = b.expect_pdu(crate::initiator::op::NOP_IN);
+        a.assert_stays_quiet();
+        // An abort does not discard the pending response, which is sent before the TMF response.
         let function = a.submit_tmf(tmf::ABORT_TASK_SET, 0, u32::MAX);
-        a.stays_quiet();
+        a.assert_stays_quiet();
         b.answer_ping(&asked);
         b.answers_pings = true;
         let answer = a.answer(tag);
@@ -417,21 +422,21 @@ fn what_tells_of_ended_tasks_waits_for_acknowledgements_on_other_connections() {
         } else {
             assert_eq!(answer.code(), (6, 0x29, 0x03));
         }
-        b.quiet();
+        b.assert_quiet();
         assert_eq!(a.tmf_answer(function), COMPLETE);
     }
-    // Where nothing is to be acknowledged nobody waits, and one that is gone is not waited for.
+    // The target does not wait for an acknowledgement from a closed connection.
     unit.scsi.raise(UnitAttention::DeviceReset, None);
     b.answers_pings = false;
     let tag = submit(&mut [&mut a, &mut b], 0, &Command::test_unit_ready());
     drop(b);
     assert_eq!(a.answer(tag).code(), (6, 0x29, 0x03));
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }
 
-/// RFC 7143 11.5.1: all commands with lower numbers are meant, by whichever connection they come.
+/// RFC 7143 11.5.1: the function affects all commands with a lower CmdSN, on any connection.
 #[test]
-fn a_function_waits_for_the_commands_before_it() {
+fn tmf_waits_for_commands_with_a_lower_cmd_sn() {
     let (gateway, unit) = start();
     let mut a = leading(&gateway);
     let mut b = join(&gateway, &a, 1).unwrap();
@@ -440,13 +445,17 @@ fn a_function_waits_for_the_commands_before_it() {
     a.cmd_sn += 1;
     let function = a.submit_tmf(tmf::ABORT_TASK_SET, 0, u32::MAX);
     let mut bystander = gateway.session_of(OTHER_HOST, "");
-    bystander.stays_quiet();
+    bystander.assert_stays_quiet();
     b.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
-    assert_eq!(b.other(crate::initiator::op::ASYNC_MESSAGE).bhs[36], 5, "FastAbort: it is ended");
+    assert_eq!(
+        b.expect_pdu(crate::initiator::op::ASYNC_MESSAGE).bhs[36],
+        5,
+        "FastAbort reports the task termination"
+    );
     drop(barrier);
     gateway.service.tasks.sessions.wake_all();
-    // Answers its pings, and with them acknowledges the message.
-    b.quiet();
+    // Answering the target's pings acknowledges the asynchronous message.
+    b.assert_quiet();
     assert_eq!(a.tmf_answer(function), COMPLETE);
     assert!(run(&mut [&mut a, &mut b], 0, &Command::read(0, 8)).good().data == [0; 4096]);
 }

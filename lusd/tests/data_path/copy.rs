@@ -17,7 +17,7 @@ fn target(unit: &Unit) -> Vec<u8> {
     descriptor
 }
 
-/// From the first of `units` to the last: `blocks` from block `from` to block `to`.
+/// An EXTENDED COPY from the first of `units` to the last. Each segment is (blocks, source LBA, destination LBA).
 pub(crate) fn copy(units: &[&Unit], segments: &[(u16, u64, u64)]) -> Command {
     let mut list = vec![0; 16];
     list[0] = 5;
@@ -37,7 +37,7 @@ pub(crate) fn copy(units: &[&Unit], segments: &[(u16, u64, u64)]) -> Command {
     command.all_immediate()
 }
 
-/// COPY MANAGER STATUS, segments and bytes.
+/// RECEIVE COPY RESULTS: the copy manager status, and the segments and bytes processed.
 pub(crate) fn status(host: &mut Initiator) -> (u8, u16, u32) {
     let command = Command { reads: 12, ..Command::new(&[0x84, 0, 5, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 12]) };
     let data = host.run(&command).good().data;
@@ -50,9 +50,9 @@ pub(crate) fn status(host: &mut Initiator) -> (u8, u16, u32) {
 fn blocks_are_copied_within_a_unit_and_between_units() {
     let gateway = Gateway::start(limits(), 2);
     let (first, second) = (gateway.ram(), gateway.ram());
-    gateway.show(&[(0, &first), (3, &second)]);
+    gateway.publish_luns(&[(0, &first), (3, &second)]);
     let mut host = gateway.session();
-    // More than two pieces, and no whole number of them.
+    // More than two copy chunks, with a partial last chunk.
     let blocks = 2 * 2048 + 77;
     let data = pattern(1, blocks * 512);
     host.run(&Command::write(1000, &data)).good();
@@ -60,7 +60,7 @@ fn blocks_are_copied_within_a_unit_and_between_units() {
     host.run(&within).good();
     assert!(host.run(&Command::read(20_001, blocks as u16)).good().data == data);
     assert_eq!(status(&mut host), (1, 1, (blocks * 512) as u32));
-    // The command goes to either unit, or to a third one.
+    // The command can be sent to the source or to the destination.
     for lun in [0, 3] {
         let to = u64::from(lun) * 10_000;
         let between = copy(&[&first, &second], &[(8, 1000, to), (blocks as u16 - 8, 1008, to + 8)]).on(lun);
@@ -68,13 +68,16 @@ fn blocks_are_copied_within_a_unit_and_between_units() {
         let found = host.run(&Command::read(to as u32, blocks as u16).on(3)).good().data;
         assert!(found == data);
     }
-    assert!(host.run(&Command::read(1000, blocks as u16)).good().data == data, "the source is as it was");
-    assert!(host.run(&Command::read(30_000, 8)).good().data == [0; 4096], "nothing went elsewhere");
-    gateway.memory_is_back();
+    assert!(host.run(&Command::read(1000, blocks as u16)).good().data == data, "the source is unchanged");
+    assert!(
+        host.run(&Command::read(30_000, 8)).good().data == [0; 4096],
+        "the destination LBA of the source LU is unchanged"
+    );
+    gateway.wait_memory_freed();
 }
 
 #[test]
-fn what_overlaps_is_read_before_it_is_written_over() {
+fn copy_between_overlapping_ranges_preserves_the_data() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     let blocks = 3 * 2048 + 5;
@@ -87,7 +90,7 @@ fn what_overlaps_is_read_before_it_is_written_over() {
 }
 
 #[test]
-fn zeroes_are_copied_too() {
+fn copied_zeroes_overwrite_the_destination() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     host.run(&Command::write(0, &pattern(1, 1 << 20))).good();
@@ -96,15 +99,15 @@ fn zeroes_are_copied_too() {
 }
 
 #[test]
-fn what_the_session_does_not_see_is_not_reached() {
+fn copy_fails_for_an_unmapped_lu_or_an_out_of_range_segment() {
     let gateway = Gateway::start(limits(), 1);
     let (shown, hidden) = (gateway.ram(), gateway.ram());
-    gateway.show(&[(0, &shown)]);
+    gateway.publish_luns(&[(0, &shown)]);
     let mut host = gateway.session();
     for units in [[&*shown, &*hidden], [&*hidden, &*shown]] {
         assert_eq!(host.fails(&copy(&units, &[(1, 0, 0)])), (COPY_ABORTED, 0x0d, 0x02));
     }
-    // What came before the segment that fails was copied, and is told.
+    // Segments before the failing one are copied, and the copy status counts them.
     host.run(&Command::write(0, &pattern(1, 512))).good();
     let last = shown.scsi.blocks() - 1;
     let beyond = copy(&[&shown], &[(1, 0, 9), (2, 0, last), (1, 0, 10)]);
@@ -112,62 +115,62 @@ fn what_the_session_does_not_see_is_not_reached() {
     assert_eq!(status(&mut host), (2, 1, 512));
     assert!(host.run(&Command::read(9, 1)).good().data == pattern(1, 512));
     assert!(host.run(&Command::read(10, 1)).good().data == [0; 512]);
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }
 
 #[test]
-fn a_copy_that_is_held_up_can_be_ended() {
+fn blocked_copy_is_aborted_by_tmf_or_disconnect() {
     let gateway = Gateway::start(limits(), 2);
     let (first, second) = (gateway.ram(), gateway.ram());
-    gateway.show(&[(0, &first), (1, &second)]);
+    gateway.publish_luns(&[(0, &first), (1, &second)]);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
     other.run(&Command::write(0, &pattern(1, 4096))).good();
     let between = copy(&[&first, &second], &[(8, 0, 0)]);
 
-    // By ABORT TASK, though the gate stays held.
+    // ABORT TASK aborts the copy while the barrier is still held.
     let barrier = gateway.runtime.block_on(second.gate.barrier()).unwrap();
     let tag = host.submit(&between);
-    host.stays_quiet();
+    host.assert_stays_quiet();
     assert_eq!(status(&mut host).0, 0, "in progress");
     assert_eq!(host.abort(0, tag), 0);
     assert_eq!(status(&mut host), (2, 0, 0));
 
-    // By a reset of the unit that it was sent to.
+    // A reset of the LU that received the command aborts the copy.
     host.submit(&between);
-    host.stays_quiet();
+    host.assert_stays_quiet();
     assert_eq!(host.tmf(tmf::LOGICAL_UNIT_RESET, 0), 0);
     host.clear_attentions(0);
 
-    // By the end of the connection.
+    // A disconnect aborts the copy.
     host.submit(&between);
-    host.stays_quiet();
+    host.assert_stays_quiet();
     drop(host);
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
     until("only one session is left", || gateway.service.tasks.sessions.connections() == 1);
     drop(barrier);
     other.clear_attentions(0);
     assert!(other.run(&Command::read(0, 8).on(1)).good().data == [0; 4096], "nothing was written");
 
-    // Or it goes on.
+    // Without an abort, the copy completes when the barrier is released.
     let mut host = gateway.session();
     let barrier = gateway.runtime.block_on(second.gate.barrier()).unwrap();
     let tag = host.submit(&between);
-    host.stays_quiet();
+    host.assert_stays_quiet();
     drop(barrier);
     host.answer(tag).good();
     assert!(other.run(&Command::read(0, 8).on(1)).good().data == pattern(1, 4096));
 }
 
 #[test]
-fn a_unit_that_is_protected_meanwhile_is_not_written() {
+fn copy_fails_if_the_destination_becomes_read_only() {
     let gateway = Gateway::start(limits(), 2);
     let (first, second) = (gateway.ram(), gateway.ram());
-    gateway.show(&[(0, &first), (1, &second)]);
+    gateway.publish_luns(&[(0, &first), (1, &second)]);
     let mut host = gateway.session();
     host.run(&Command::write(0, &pattern(1, 4096))).good();
     let barrier = gateway.runtime.block_on(second.gate.barrier()).unwrap();
     let tag = host.submit(&copy(&[&first, &second], &[(8, 0, 0)]));
-    host.stays_quiet();
+    host.assert_stays_quiet();
     second.scsi.set_read_only(true);
     drop(barrier);
     assert_eq!(host.answer(tag).code(), (COPY_ABORTED, 0x0d, 0x01));
@@ -176,26 +179,26 @@ fn a_unit_that_is_protected_meanwhile_is_not_written() {
 }
 
 #[test]
-fn a_unit_that_the_session_sees_no_more_is_left_alone() {
+fn copy_fails_if_the_destination_lun_is_unmapped() {
     let gateway = Gateway::start(limits(), 2);
     let (first, second) = (gateway.ram(), gateway.ram());
-    gateway.show(&[(0, &first), (1, &second)]);
+    gateway.publish_luns(&[(0, &first), (1, &second)]);
     let mut host = gateway.session();
     host.run(&Command::write(0, &pattern(1, 4096))).good();
     let barrier = gateway.runtime.block_on(second.gate.barrier()).unwrap();
     let tag = host.submit(&copy(&[&first, &second], &[(8, 0, 0)]));
-    host.stays_quiet();
-    gateway.show(&[(0, &first)]);
+    host.assert_stays_quiet();
+    gateway.publish_luns(&[(0, &first)]);
     host.ping();
     drop(barrier);
     assert_eq!(host.answer(tag).code(), (COPY_ABORTED, 0x0d, 0x02));
-    gateway.show(&[(1, &second)]);
+    gateway.publish_luns(&[(1, &second)]);
     let mut other = gateway.session_of(OTHER_HOST, "");
     assert!(other.run(&Command::read(0, 8).on(1)).good().data == [0; 4096]);
 }
 
 #[test]
-fn a_copy_waits_for_what_is_alone_on_its_blocks() {
+fn copy_waits_for_an_exclusive_operation_on_its_blocks() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let mut host = gateway.session();
     host.run(&Command::write(0, &pattern(1, 512))).good();
@@ -209,19 +212,19 @@ fn a_copy_waits_for_what_is_alone_on_its_blocks() {
         )
         .unwrap();
     let tag = host.submit(&copy(&[&unit], &[(1, 0, 1)]));
-    host.stays_quiet();
+    host.assert_stays_quiet();
     unit.gate.leave(alone);
     host.answer(tag).good();
     assert!(host.run(&Command::read(1, 1)).good().data == pattern(1, 512));
 }
 
 #[test]
-fn a_unit_that_is_served_no_more_ends_the_copy() {
+fn copy_fails_if_the_destination_is_in_standby() {
     let gateway = Gateway::start(limits(), 1);
     let (first, second) = (gateway.ram(), gateway.ram());
-    gateway.show(&[(0, &first), (1, &second)]);
+    gateway.publish_luns(&[(0, &first), (1, &second)]);
     let mut host = gateway.session();
-    gateway.runtime.block_on(second.stop(lusd_scsi::AccessState::Standby)).expect("it was served");
+    gateway.runtime.block_on(second.stop(lusd_scsi::AccessState::Standby)).expect("the LU was being served");
     assert_eq!(host.fails(&copy(&[&first, &second], &[(8, 0, 0)])), (COPY_ABORTED, 0x0d, 0x02));
     assert_eq!(first.gate.in_flight(), 0);
 }

@@ -1,4 +1,4 @@
-//! Reads and writes: every way that data takes, residual counts, errors.
+//! Reads and writes: immediate, unsolicited and solicited data, residual counts, errors.
 
 use lusd_block::backend::ram::RamStore;
 use lusd_scsi::BlockSize;
@@ -7,13 +7,13 @@ use crate::clock;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, limits};
 use crate::initiator::{Command, Initiator, pattern};
 
-const UNASKED: &str = "InitialR2T=No\0ImmediateData=Yes\0FirstBurstLength=65536\0MaxBurstLength=131072\0\
+const UNSOLICITED_KEYS: &str = "InitialR2T=No\0ImmediateData=Yes\0FirstBurstLength=65536\0MaxBurstLength=131072\0\
                        MaxOutstandingR2T=2\0MaxRecvDataSegmentLength=65536\0";
 
 #[test]
-fn what_was_written_in_any_way_is_read() {
+fn immediate_unsolicited_and_solicited_data_is_read_back() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
-    // Data with the command, after it unasked for, and in all.
+    // (immediate bytes, unsolicited bytes, total bytes)
     let ways = [
         (512, 0, 512),
         (0, 512, 512),
@@ -26,8 +26,10 @@ fn what_was_written_in_any_way_is_read() {
         (0, 0, 1_000_448),
         (1024, 64_512, 2_097_152),
     ];
-    for keys in [UNASKED, &format!("{UNASKED}MaxOutstandingR2T=1\0").replacen("MaxOutstandingR2T=2\0", "", 1)]
-    {
+    for keys in [
+        UNSOLICITED_KEYS,
+        &format!("{UNSOLICITED_KEYS}MaxOutstandingR2T=1\0").replacen("MaxOutstandingR2T=2\0", "", 1),
+    ] {
         let mut host = gateway.session_of(HOST, keys);
         let mut lba = 1;
         for (seed, (immediate, unsolicited, len)) in ways.into_iter().enumerate() {
@@ -45,13 +47,13 @@ fn what_was_written_in_any_way_is_read() {
         assert!(answer.data == whole, "no write has touched another");
         assert!(host.run(&Command::read(0, 1)).good().data == [0; 512]);
     }
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }
 
 #[test]
-fn many_commands_at_once_are_answered_each_with_its_own() {
+fn concurrent_commands_each_get_their_own_data() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
-    let mut host = gateway.session_of(HOST, UNASKED);
+    let mut host = gateway.session_of(HOST, UNSOLICITED_KEYS);
     let data = |i: u32| pattern(i, 16_384);
     let writes: Vec<_> = (0..32).map(|i| host.submit(&Command::write(i * 32, &data(i)))).collect();
     for tag in writes {
@@ -64,7 +66,7 @@ fn many_commands_at_once_are_answered_each_with_its_own() {
 }
 
 #[test]
-fn what_was_written_is_mapped_and_what_was_unmapped_is_not() {
+fn get_lba_status_follows_writes_and_deallocation() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     let mut status = |lba: u64, reads: u32| {
@@ -74,19 +76,19 @@ fn what_was_written_is_mapped_and_what_was_unmapped_is_not() {
         host.run(&command).good()
     };
     let all = unit.scsi.blocks() as u32;
-    let told = |answer: Vec<u8>| {
+    let extents = |answer: Vec<u8>| {
         let of = |entry: &[u8]| (u32::from_be_bytes(entry[4..8].try_into().unwrap()), entry[12]);
         answer[8..].chunks(16).map(of).collect::<Vec<_>>()
     };
-    assert_eq!(told(status(0, 4096).data), [(0, 1)]);
+    assert_eq!(extents(status(0, 4096).data), [(0, 1)]);
     host.run(&Command::write(5000, &pattern(1, 512))).good();
     let mut command =
         Command { reads: 4096, ..Command::new(&[0x9e, 0x12, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 16]) };
     let answer = host.run(&command).good();
     assert_eq!((answer.data.len(), answer.underflow), (8 + 3 * 16, 4096 - (8 + 3 * 16)));
-    assert_eq!(told(answer.data), [(7, 1), (4096, 0), (6144, 1)]);
+    assert_eq!(extents(answer.data), [(7, 1), (4096, 0), (6144, 1)]);
     assert_eq!(all, 131_072);
-    // As much as the host takes.
+    // The data is truncated to the allocation length.
     command.cdb[12..14].copy_from_slice(&[0, 24]);
     command.reads = 24;
     let answer = host.run(&command).good();
@@ -97,14 +99,14 @@ fn what_was_written_is_mapped_and_what_was_unmapped_is_not() {
     host.run(&Command::write_same(4096, 2048, &[0; 512])).good();
     command.reads = 4096;
     command.cdb[12..14].copy_from_slice(&[16, 0]);
-    assert_eq!(told(host.run(&command).good().data), [(7, 1)]);
+    assert_eq!(extents(host.run(&command).good().data), [(7, 1)]);
 }
 
 #[test]
-fn null_takes_everything_and_reads_zeros() {
+fn null_backend_discards_writes_and_reads_zeroes() {
     let gateway = Gateway::start(limits(), 1);
-    gateway.show(&[(0, &gateway.null())]);
-    let mut host = gateway.session_of(HOST, UNASKED);
+    gateway.publish_luns(&[(0, &gateway.null())]);
+    let mut host = gateway.session_of(HOST, UNSOLICITED_KEYS);
     host.run(&Command::write(7, &pattern(1, 300_032))).good();
     assert!(host.run(&Command::read(7, 2048)).good().data == vec![0; 1 << 20]);
 }
@@ -123,7 +125,7 @@ fn residuals_are_counted() {
     assert_eq!((answer.underflow, answer.overflow), (0, 3072));
     assert_eq!(answer.data, data[..1024]);
 
-    // The host has more, or less, than the CDB writes.
+    // The expected transfer length is larger or smaller than the CDB's.
     let eight = |lba, data: &[u8]| Command { cdb: Command::write_cdb(lba, 8), ..Command::write(lba, data) };
     for immediate in [0, 1024] {
         let fresh = pattern(4 + immediate as u32, 8192);
@@ -136,15 +138,15 @@ fn residuals_are_counted() {
         let read = host.run(&Command::read(200, 8)).good().data;
         assert_eq!((&read[..1024], &read[1024..]), (&fresh[..1024], &[0; 3072][..]));
     }
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }
 
-/// No blocks, no length, no direction, the wrong one: what the CDB would move beyond what is expected is overflow, what is expected beyond
-/// that is underflow, and nothing moves that both do not want.
+/// Bytes that the CDB specifies beyond the expected transfer length are overflow, and the reverse is underflow. Data moves only if both the
+/// CDB and the PDU ask for it.
 #[test]
-fn transfers_of_nothing_and_of_the_wrong_direction() {
+fn zero_length_and_wrong_direction_transfers_move_no_data() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
-    let mut host = gateway.session_of(HOST, UNASKED);
+    let mut host = gateway.session_of(HOST, UNSOLICITED_KEYS);
     let data = pattern(1, 4096);
     host.run(&Command::write(0, &data)).good();
     let residuals = |host: &mut Initiator, command: &Command| {
@@ -164,19 +166,19 @@ fn transfers_of_nothing_and_of_the_wrong_direction() {
     for (immediate, unsolicited) in [(0, 0), (1024, 0), (1024, 3072), (4096, 0)] {
         let nothing = Command { unsolicited, ..write(0, &other).immediate(immediate) };
         assert_eq!(residuals(&mut host, &nothing), (4096, 0));
-        // The other way round: a read that is marked as a write.
+        // A READ CDB in a PDU with the write flag.
         let wrong = Command { unsolicited, ..Command::write(0, &other).immediate(immediate) };
         let wrong = Command { cdb: Command::read(0, 8).cdb, ..wrong };
         host.run(&wrong).good();
     }
-    // A write that is marked as a read.
+    // A WRITE CDB in a PDU with the read flag.
     let wrong = Command { reads: 4096, ..write(8, &[]) };
     assert!(host.run(&wrong).good().data.is_empty());
     assert!(host.run(&read(8, 4096)).good().data == data, "nothing was written");
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }
 
-/// No command here moves data both ways (RFC 7143 11.3.1 leaves that to the CDB).
+/// No supported command is bidirectional (RFC 7143 11.3.1 leaves that to the CDB).
 #[test]
 fn bidirectional_commands_are_refused() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
@@ -186,16 +188,16 @@ fn bidirectional_commands_are_refused() {
         let both = Command { reads: 4096, ..Command::write(0, &data).immediate(immediate) };
         assert_eq!(host.fails(&both), (5, 0x0e, 0x03), "INVALID FIELD IN COMMAND INFORMATION UNIT");
     }
-    // XDWRITEREAD (10) would be one.
+    // XDWRITEREAD (10) is bidirectional, and its opcode is not supported.
     let xdwriteread =
         Command { cdb: Command::new(&[0x53, 0, 0, 0, 0, 0, 0, 0, 8, 0]).cdb, ..Command::write(0, &data) };
     assert_eq!(host.fails(&xdwriteread), (5, 0x20, 0x00));
     assert!(host.run(&Command::read(0, 8)).good().data == [0; 4096]);
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }
 
 #[test]
-fn errors_say_what_is_wrong_and_change_nothing() {
+fn invalid_commands_return_the_right_sense_code_and_write_nothing() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     let blocks = unit.scsi.blocks() as u32;
@@ -221,15 +223,15 @@ fn errors_say_what_is_wrong_and_change_nothing() {
     host.run(&verify).good();
     verify.data[700] ^= 1;
     assert_eq!(host.fails(&verify), (0x0e, 0x1d, 0x00));
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }
 
 #[test]
-fn blocks_of_4096_bytes() {
+fn lu_with_4096_byte_blocks_transfers_whole_blocks() {
     const CAPACITY: u64 = 16 << 20;
     let gateway = Gateway::start(limits(), 1);
     let unit = gateway.unit(CAPACITY, BlockSize::B4096, RamStore::new(CAPACITY));
-    gateway.show(&[(0, &unit)]);
+    gateway.publish_luns(&[(0, &unit)]);
     let mut host = gateway.session();
     let capacity = host.run(&Command { reads: 8, ..Command::new(&[0x25]) }).good().data;
     assert_eq!(capacity, [(CAPACITY as u32 / 4096 - 1).to_be_bytes(), 4096u32.to_be_bytes()].concat());
@@ -241,7 +243,7 @@ fn blocks_of_4096_bytes() {
     assert!(host.run(&read(2, 1)).good().data == [0; 4096]);
     assert!(host.run(&read(7, 1)).good().data == data[4 * 4096..]);
     assert_eq!(host.fails(&read(4092, 5)), (5, 0x21, 0x00));
-    // Half a block is never written: what comes behind the last whole one is dropped, and the overflow says so.
+    // A partial block is never written. Data after the last whole block is dropped, and an overflow is reported.
     for (len, immediate) in [(512, 512), (2048, 0), (2048, 2048), (6144, 0), (6144, 6144)] {
         host.run(&write).good();
         let fresh = pattern(9, len);
@@ -251,16 +253,17 @@ fn blocks_of_4096_bytes() {
         let whole = len / 4096 * 4096;
         assert!(host.run(&read(3, 5)).good().data == [&fresh[..whole], &data[whole..]].concat());
     }
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }
 
-/// Connections go to the shards in turn: these four are on two.
+/// Connections are assigned round-robin, so these four use both shards.
 #[test]
 fn two_shards_serve_one_unit() {
     const ROUNDS: u32 = 25;
     const BLOCKS: u32 = 24;
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
-    let mut hosts: Vec<_> = (0..4).map(|i| gateway.session_of([HOST, OTHER_HOST][i % 2], UNASKED)).collect();
+    let mut hosts: Vec<_> =
+        (0..4).map(|i| gateway.session_of([HOST, OTHER_HOST][i % 2], UNSOLICITED_KEYS)).collect();
     std::thread::scope(|scope| {
         for (i, host) in hosts.iter_mut().enumerate() {
             clock::spawn_scoped(scope, move || {
@@ -282,5 +285,5 @@ fn two_shards_serve_one_unit() {
         }
     }
     assert_eq!(unit.gate.in_flight(), 0);
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }

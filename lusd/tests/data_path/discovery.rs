@@ -1,15 +1,15 @@
-//! What initiators may see, and who gets in.
+//! Discovery, login authorization, redirection and session limits.
 
 use lusd_iscsi_tcp::service::Redirect;
 use lusd_tasks::view::{Portal, TargetView, View};
 
 use crate::clock;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits, until};
-use crate::initiator::{Command, Gone, Pdu};
+use crate::initiator::{Command, Disconnect, Pdu};
 
 const OPEN: &str = "iqn.2026-11.io.lus:open";
 
-pub(crate) fn named(hosts: &[&str]) -> TargetView {
+pub(crate) fn target_for_hosts(hosts: &[&str]) -> TargetView {
     TargetView { hosts: hosts.iter().map(|host| (*host).to_owned()).collect(), ..Default::default() }
 }
 
@@ -17,48 +17,49 @@ fn names(records: &[String]) -> Vec<&str> {
     records.iter().filter_map(|pair| pair.strip_prefix("TargetName=")).collect()
 }
 
-fn troubles(gateway: &Gateway) -> String {
+fn health_text(gateway: &Gateway) -> String {
     gateway.service.block.health_checks.report().troubles.into_iter().map(|trouble| trouble.text).collect()
 }
 
-/// Until it gets in, or gives up.
+/// A failure is reported until the host logs in successfully or stops trying.
 #[test]
-fn who_does_not_get_in_is_noted_with_what_helps() {
+fn repeated_login_refusals_are_reported_with_a_remedy() {
     let gateway = Gateway::start(limits(), 1);
-    let told = || {
+    let reported = || {
         let found = gateway.service.iscsi.login_failures.recurring(clock::now());
         found.into_iter().map(|failure| failure.cause).collect::<Vec<_>>()
     };
-    let knock = |target| (0..3).for_each(|_| assert!(gateway.connect().login(HOST, target, "").is_err()));
-    knock(OPEN);
-    gateway.publish([(TARGET.to_owned(), named(&[OTHER_HOST]))].into());
-    knock(TARGET);
+    let fail_logins =
+        |target| (0..3).for_each(|_| assert!(gateway.connect().login(HOST, target, "").is_err()));
+    fail_logins(OPEN);
+    gateway.publish([(TARGET.to_owned(), target_for_hosts(&[OTHER_HOST]))].into());
+    fail_logins(TARGET);
     let no_target = "no such target: lus target ls";
-    assert_eq!(told(), [no_target, "the host is not allowed to access the target: lus host add"]);
+    assert_eq!(reported(), [no_target, "the host is not allowed to access the target: lus host add"]);
     let portals = [(HOST.to_owned(), vec!["192.0.2.0/24".parse().unwrap()])].into();
-    gateway.publish([(TARGET.to_owned(), TargetView { portals, ..named(&[HOST]) })].into());
-    knock(TARGET);
+    gateway.publish([(TARGET.to_owned(), TargetView { portals, ..target_for_hosts(&[HOST]) })].into());
+    fail_logins(TARGET);
     assert_eq!(
-        told()[1],
+        reported()[1],
         format!("the host is not allowed to use portal {}: lus host portals", gateway.address)
     );
-    gateway.publish([(TARGET.to_owned(), named(&[HOST]))].into());
+    gateway.publish([(TARGET.to_owned(), target_for_hosts(&[HOST]))].into());
     gateway.connect().login(HOST, TARGET, "").unwrap();
-    assert_eq!(told(), [no_target]);
+    assert_eq!(reported(), [no_target]);
 }
 
 #[test]
-fn health_tells_of_too_many_logins() {
+fn exceeding_the_login_limit_raises_a_health_check() {
     let (gateway, _) = Gateway::with_ram(limits().with(|limits| limits.iscsi.logins = 2), 1);
     let _idle = [(); 3].map(|()| gateway.connect());
-    until("the first one goes", || troubles(&gateway).ends_with(": lus_logins_max is 2"));
+    until("the health check is raised", || health_text(&gateway).ends_with(": lus_logins_max is 2"));
 }
 
 #[test]
 fn an_initiator_sees_the_targets_that_admit_it() {
     let gateway = Gateway::start(limits(), 1);
     let open = TargetView { open: true, ..Default::default() };
-    gateway.publish([(TARGET.to_owned(), named(&[HOST])), (OPEN.to_owned(), open)].into());
+    gateway.publish([(TARGET.to_owned(), target_for_hosts(&[HOST])), (OPEN.to_owned(), open)].into());
     let address = format!("TargetAddress={},1", gateway.address);
 
     let mut host = gateway.connect();
@@ -71,14 +72,14 @@ fn an_initiator_sees_the_targets_that_admit_it() {
     }
     assert!(host.send_targets("iqn.2026-11.io.lus:nothing").is_empty());
     host.logout();
-    assert_eq!(host.end(), Gone::Closed);
+    assert_eq!(host.end(), Disconnect::Closed);
 
     let mut other = gateway.connect();
     other.login(OTHER_HOST, "", "").unwrap();
     assert_eq!(names(&other.send_targets("All")), [OPEN]);
-    assert!(other.send_targets(TARGET).is_empty(), "not even by its name");
-    // The view of now counts, not that of the login.
-    gateway.publish([(TARGET.to_owned(), named(&[OTHER_HOST]))].into());
+    assert!(other.send_targets(TARGET).is_empty(), "the target is also hidden when requested by name");
+    // SendTargets uses the current view, not the view at login.
+    gateway.publish([(TARGET.to_owned(), target_for_hosts(&[OTHER_HOST]))].into());
     assert_eq!(names(&other.send_targets("All")), [TARGET]);
 
     let mut session = gateway.connect();
@@ -87,7 +88,7 @@ fn an_initiator_sees_the_targets_that_admit_it() {
 }
 
 #[test]
-fn portals_are_named_with_addresses_that_can_be_reached() {
+fn send_targets_returns_only_reachable_portal_addresses() {
     let gateway = Gateway::start(limits(), 1);
     let portal = |address: &str, group_tag| Portal { address: address.parse().unwrap(), group_tag };
     gateway.service.tasks.publish(View {
@@ -106,21 +107,23 @@ fn portals_are_named_with_addresses_that_can_be_reached() {
     });
     let mut host = gateway.connect();
     host.login(HOST, "", "").unwrap();
-    // It came by IPv4.
+    // The host connected over IPv4, so IPv6 portals are omitted.
     let expected = ["127.0.0.1:3260,1", "192.0.2.7:3260,2"];
     let records = host.send_targets("All");
     assert_eq!(records[1..], expected.map(|portal| format!("TargetAddress={portal}")));
 }
 
-/// It is told of its portals only, and gets in by no other; a session that is there ends.
+/// The host discovers and logs in to its allowed portals only. An existing session on another portal is dropped.
 #[test]
-fn a_host_may_be_bound_to_portals() {
+fn host_restricted_to_portals_cannot_use_others() {
     const AUTHORIZATION_FAILURE: (u8, u8) = (2, 2);
     let gateway = Gateway::start(limits(), 1);
     let publish = |network: &str| {
         let networks = vec![network.parse().unwrap()];
-        let bound =
-            TargetView { portals: [(HOST.to_owned(), networks)].into(), ..named(&[HOST, OTHER_HOST]) };
+        let bound = TargetView {
+            portals: [(HOST.to_owned(), networks)].into(),
+            ..target_for_hosts(&[HOST, OTHER_HOST])
+        };
         let portal = |address: &str, group_tag| Portal { address: address.parse().unwrap(), group_tag };
         gateway.service.tasks.publish(View {
             group_tag: 1,
@@ -129,30 +132,33 @@ fn a_host_may_be_bound_to_portals() {
             ..View::default()
         });
     };
-    let told = |host: &str| {
+    let reported = |host: &str| {
         let mut discovery = gateway.connect();
         discovery.login(host, "", "").unwrap();
         discovery.send_targets("All")[1..].to_vec()
     };
     publish("127.0.0.0/8");
-    assert_eq!(told(HOST), ["TargetAddress=127.0.0.1:3260,1"]);
-    assert_eq!(told(OTHER_HOST).len(), 2);
+    assert_eq!(reported(HOST), ["TargetAddress=127.0.0.1:3260,1"]);
+    assert_eq!(reported(OTHER_HOST).len(), 2);
     let mut session = gateway.session();
     publish("192.0.2.0/24");
-    assert_eq!(told(HOST), ["TargetAddress=192.0.2.7:3260,2"]);
-    session.is_dropped();
+    assert_eq!(reported(HOST), ["TargetAddress=192.0.2.7:3260,2"]);
+    session.expect_session_drop();
     let mut late = gateway.connect();
     assert_eq!(late.login(HOST, TARGET, "").map(|_| ()), Err(AUTHORIZATION_FAILURE));
     gateway.connect().login(OTHER_HOST, TARGET, "").unwrap();
     publish("203.0.113.0/24");
     let mut discovery = gateway.connect();
     discovery.login(HOST, "", "").unwrap();
-    assert!(discovery.send_targets("All").is_empty(), "a target without an address would be at this portal");
+    assert!(
+        discovery.send_targets("All").is_empty(),
+        "a target listed without an address would imply this portal"
+    );
 }
 
-/// Target moved temporarily, or permanently (RFC 7143 11.13.5); discovery stays, and so does who comes to where it was sent.
+/// The status is "target moved", temporarily or permanently (RFC 7143 11.13.5). Discovery sessions are not redirected.
 #[test]
-fn logins_are_sent_elsewhere() {
+fn normal_logins_are_redirected_to_the_configured_address() {
     for permanently in [false, true] {
         let elsewhere = Redirect { address: "192.0.2.9:3260".parse().unwrap(), permanently };
         let (gateway, _) =
@@ -162,52 +168,54 @@ fn logins_are_sent_elsewhere() {
         let answer = host.receive().unwrap();
         assert_eq!((answer.bhs[36], answer.bhs[37]), (1, if permanently { 2 } else { 1 }));
         assert_eq!(answer.text(), ["TargetAddress=192.0.2.9:3260"]);
-        assert_eq!(host.end(), Gone::Closed);
+        assert_eq!(host.end(), Disconnect::Closed);
         let mut host = gateway.connect();
         let stranger = host.login(HOST, "iqn.2026-11.io.lus:nothing", "").map(|_| ());
-        assert_eq!(stranger, Err((2, 3)), "not for strangers");
+        assert_eq!(stranger, Err((2, 3)), "a login to an unknown target is not redirected");
         let mut host = gateway.connect();
         host.login(HOST, "", "").unwrap();
         assert_eq!(host.send_targets("All").len(), 2);
     }
 }
 
-/// It would be refused there for good.
+/// The redirected login would be refused permanently.
 #[test]
-fn nobody_is_sent_where_it_may_not_go() {
+fn host_is_not_redirected_to_a_forbidden_portal() {
     let redirect = Redirect { address: "192.0.2.9:3260".parse().unwrap(), permanently: false };
     let gateway = Gateway::start(limits().with(|limits| limits.iscsi.redirect = Some(redirect)), 1);
     let portals = [(HOST.to_owned(), vec!["127.0.0.0/8".parse().unwrap()])].into();
-    gateway.publish([(TARGET.to_owned(), TargetView { portals, ..named(&[HOST, OTHER_HOST]) })].into());
+    gateway.publish(
+        [(TARGET.to_owned(), TargetView { portals, ..target_for_hosts(&[HOST, OTHER_HOST]) })].into(),
+    );
     gateway.connect().login(HOST, TARGET, "").unwrap();
     assert_eq!(gateway.connect().login(OTHER_HOST, TARGET, "").map(|_| ()), Err((1, 1)));
 }
 
-/// Out of resources: a status after which initiators try again. Who is in stays in, and may take its own place.
+/// Initiators retry after the status "out of resources". Existing sessions continue and can be reinstated.
 #[test]
-fn sessions_are_bounded() {
+fn login_beyond_the_session_limit_gets_out_of_resources() {
     const OUT_OF_RESOURCES: (u8, u8) = (3, 2);
     let (gateway, _) = Gateway::with_ram(limits().with(|limits| limits.iscsi.sessions = 2), 2);
     let (mut first, mut second) = (gateway.session(), gateway.session());
     let mut third = gateway.connect();
     assert_eq!(third.login(HOST, TARGET, "").map(|_| ()), Err(OUT_OF_RESOURCES));
-    assert_eq!(third.end(), Gone::Closed);
-    assert!(troubles(&gateway).ends_with(": lus_sessions_max is 2"), "{}", troubles(&gateway));
-    // Discovery is none of them.
+    assert_eq!(third.end(), Disconnect::Closed);
+    assert!(health_text(&gateway).ends_with(": lus_sessions_max is 2"), "{}", health_text(&gateway));
+    // Discovery sessions do not count towards the limit.
     let mut discovery = gateway.connect();
     discovery.login(HOST, "", "").unwrap();
     assert_eq!(discovery.send_targets("All").len(), 2);
     let mut again = gateway.connect();
     again.isid = second.isid;
     again.login(HOST, TARGET, "").unwrap();
-    assert_eq!(second.end(), Gone::Reset);
+    assert_eq!(second.end(), Disconnect::Reset);
     first.logout();
-    assert_eq!(first.end(), Gone::Closed);
-    until("it is gone", || gateway.service.tasks.sessions.connections() == 2);
+    assert_eq!(first.end(), Disconnect::Closed);
+    until("the connection is closed", || gateway.service.tasks.sessions.connections() == 2);
     gateway.session().run(&Command::read(0, 8)).good();
 }
 
-/// RFC 7143 6.3.1 lets a discovery session name a target; it means nothing.
+/// RFC 7143 6.3.1 allows TargetName in a discovery session. The target ignores it.
 #[test]
 fn a_discovery_session_may_name_a_target() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
@@ -222,7 +230,7 @@ fn a_discovery_session_may_name_a_target() {
 }
 
 #[test]
-fn a_discovery_session_takes_no_commands() {
+fn discovery_session_rejects_scsi_commands() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.connect();
     host.login(HOST, "", "").unwrap();
@@ -233,7 +241,7 @@ fn a_discovery_session_takes_no_commands() {
 }
 
 #[test]
-fn who_is_not_named_is_refused_until_the_view_says_otherwise() {
+fn login_is_refused_unless_the_current_view_lists_the_host() {
     const NOT_FOUND: (u8, u8) = (2, 3);
     const AUTHORIZATION_FAILURE: (u8, u8) = (2, 2);
     let gateway = Gateway::start(limits(), 1);
@@ -241,17 +249,17 @@ fn who_is_not_named_is_refused_until_the_view_says_otherwise() {
         let mut initiator = gateway.connect();
         let answer = initiator.login(host, target, "").map(|_| ());
         if answer.is_err() {
-            assert_eq!(initiator.end(), Gone::Closed, "a refused login ends the connection");
+            assert_eq!(initiator.end(), Disconnect::Closed, "a refused login ends the connection");
         }
         answer
     };
     assert_eq!(login(HOST, TARGET), Err(NOT_FOUND), "before anything is published");
-    gateway.publish([(TARGET.to_owned(), named(&[HOST]))].into());
+    gateway.publish([(TARGET.to_owned(), target_for_hosts(&[HOST]))].into());
     assert_eq!(login(HOST, TARGET), Ok(()));
     assert_eq!(login(OTHER_HOST, TARGET), Err(AUTHORIZATION_FAILURE));
     assert_eq!(login(HOST, "iqn.2026-11.io.lus:nothing"), Err(NOT_FOUND));
-    gateway.publish([(TARGET.to_owned(), named(&[HOST, OTHER_HOST]))].into());
+    gateway.publish([(TARGET.to_owned(), target_for_hosts(&[HOST, OTHER_HOST]))].into());
     assert_eq!(login(OTHER_HOST, TARGET), Ok(()));
-    gateway.publish([(TARGET.to_owned(), named(&[OTHER_HOST]))].into());
+    gateway.publish([(TARGET.to_owned(), target_for_hosts(&[OTHER_HOST]))].into());
     assert_eq!(login(HOST, TARGET), Err(AUTHORIZATION_FAILURE));
 }

@@ -25,23 +25,23 @@ fn names_found_after_logins(before_next: impl Fn(&mut Initiator)) -> Vec<String>
 }
 
 #[test]
-fn hosts_that_displace_each_others_live_sessions_are_found() {
+fn hosts_that_displace_each_others_sessions_are_reported_as_duplicates() {
     let _paused = clock::pause();
     assert_eq!(names_found_after_logins(Initiator::ping), [HOST]);
 }
 
 #[test]
-fn a_host_that_closes_its_connection_and_reconnects_is_one_host() {
+fn reconnect_after_close_is_not_a_duplicate_name() {
     assert!(names_found_after_logins(|old| old.stream.shutdown(Shutdown::Write).unwrap()).is_empty());
 }
 
 #[test]
-fn a_host_that_times_out_and_reconnects_is_one_host() {
+fn reconnect_after_timeout_is_not_a_duplicate_name() {
     assert!(names_found_after_logins(|_| clock::pass(INITIATOR_TIMEOUT_MIN)).is_empty());
 }
 
 #[test]
-fn a_host_with_several_sessions_is_one_host() {
+fn several_sessions_of_one_host_are_not_a_duplicate_name() {
     let (gateway, _) = Gateway::with_ram(limits(), 2);
     let mut sessions: Vec<_> = (0..LOGINS).map(|_| gateway.session()).collect();
     gateway.service.tasks.sessions.reset_all();

@@ -6,7 +6,7 @@ use lusd_scsi::{AccessState, Operation};
 use crate::gateway::{Gateway, OTHER_HOST, limits, until};
 use crate::initiator::{Command, Initiator, pattern, tmf};
 use crate::reservations::{
-    PREEMPT_AND_ABORT, REGISTER, REGISTRANTS_ONLY, RESERVE, conflicts, held_back, out,
+    PREEMPT_AND_ABORT, REGISTER, REGISTRANTS_ONLY, RESERVE, conflicts, pr_out, submit_until_r2t,
 };
 
 const IN_PROGRESS: (u8, u8, u8) = (2, 0x04, 0x1b);
@@ -24,8 +24,8 @@ fn block_erase(flags: u8) -> Command {
     Command::new(&[0x48, 0x02 | flags])
 }
 
-/// Every piece of the medium: its first block, its last, and what is between.
-fn reads_as(host: &mut Initiator, block: &[u8]) {
+/// Asserts that sample blocks from the start, middle and end of the medium equal `block`.
+fn assert_filled_with(host: &mut Initiator, block: &[u8]) {
     for lba in [0, 1, 32_767, 32_768, 70_000, 131_071] {
         assert!(host.run(&Command::read(lba, 1)).good().data == block, "block {lba}");
     }
@@ -38,86 +38,94 @@ fn the_whole_medium_is_overwritten_or_erased() {
     host.run(&Command::write(131_064, &pattern(1, 4096))).good();
     host.run(&overwrite(0, 1, b"xyz")).good();
     let block: Vec<u8> = b"xyz".iter().copied().cycle().take(512).collect();
-    reads_as(&mut host, &block);
+    assert_filled_with(&mut host, &block);
     // Two passes: the second is inverted.
     host.run(&overwrite(0, 0x82, &[0x0f])).good();
-    reads_as(&mut host, &[0xf0; 512]);
+    assert_filled_with(&mut host, &[0xf0; 512]);
     host.run(&block_erase(0)).good();
-    reads_as(&mut host, &[0; 512]);
+    assert_filled_with(&mut host, &[0; 512]);
     host.run(&Command::write(131_064, &pattern(1, 4096))).good();
     host.run(&Command::new(&[0x04, 0, 0, 0, 0, 0])).good();
-    reads_as(&mut host, &[0; 512]);
+    assert_filled_with(&mut host, &[0; 512]);
     host.run(&Command { data: vec![0, 0, 0, 0], ..Command::new(&[0x04, 0x10, 0, 0, 0, 0]) }).good();
     assert_eq!((unit.scsi.operation(), unit.gate.in_flight()), (Operation::None, 0));
 }
 
 #[test]
-fn it_goes_on_whatever_becomes_of_the_session() {
+fn sanitize_continues_after_abort_and_disconnect() {
     let (gateway, hanging) = Gateway::with_hanging(limits(), 2);
     let unit = &hanging.unit;
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
-    // What is to be erased must not be written over by it.
+    // A write in flight must complete before the erase, so that it cannot overwrite erased blocks.
     hanging.begin(0);
     other.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
-    hanging.holds(1);
+    hanging.wait_hung(1);
     let task = host.submit(&overwrite(0, 1, &[0xaa]));
-    until("it has begun", || unit.scsi.operation().is_in_progress());
+    until("the sanitize has started", || unit.scsi.operation().is_in_progress());
     for command in
         [Command::read(0, 1), Command::write(0, &[0; 512]).all_immediate(), Command::new(&TEST_UNIT_READY)]
     {
         assert_eq!(other.fails(&command), IN_PROGRESS);
     }
-    assert_eq!(other.fails(&block_erase(0)), IN_PROGRESS, "one at a time");
+    assert_eq!(other.fails(&block_erase(0)), IN_PROGRESS, "a second sanitize is refused");
     let inquiry = Command { reads: 36, ..Command::new(&[0x12, 0, 0, 0, 36]) };
     assert_eq!(other.run(&inquiry).good().data.len(), 36);
     let sense = other.run(&Command { reads: 18, ..Command::new(&[3, 0, 0, 0, 18]) }).good().data;
     assert_eq!((sense[2], sense[12], sense[13], sense[15]), (2, 0x04, 0x1b, 0x80));
-    // The task is ended, and what it began is not.
+    // Aborting the task does not stop the sanitize operation.
     assert_eq!(host.abort(0, task), 0);
     drop(host);
     assert_eq!(other.fails(&Command::new(&TEST_UNIT_READY)), IN_PROGRESS);
     hanging.end();
-    until("it has ended", || unit.scsi.operation() == Operation::None);
-    reads_as(&mut other, &[0xaa; 512]);
-    gateway.memory_is_back();
+    until("the sanitize has finished", || unit.scsi.operation() == Operation::None);
+    assert_filled_with(&mut other, &[0xaa; 512]);
+    gateway.wait_memory_freed();
 }
 
 #[test]
-fn a_reset_does_not_end_it() {
+fn sanitize_continues_after_lu_reset() {
     let (gateway, hanging) = Gateway::with_hanging(limits(), 2);
     let (unit, mut host) = (&hanging.unit, gateway.session());
     hanging.begin(0);
     host.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
-    hanging.holds(1);
+    hanging.wait_hung(1);
     host.submit(&block_erase(0));
-    until("it has begun", || unit.scsi.operation().is_in_progress());
+    until("the sanitize has started", || unit.scsi.operation().is_in_progress());
     assert_eq!(host.tmf(tmf::LOGICAL_UNIT_RESET, 0), 0);
     hanging.end();
-    until("it has ended", || unit.scsi.operation() == Operation::None);
+    until("the sanitize has finished", || unit.scsi.operation() == Operation::None);
     host.clear_attentions(0);
-    reads_as(&mut host, &[0; 512]);
+    assert_filled_with(&mut host, &[0; 512]);
 }
 
 #[test]
-fn immediate_status_comes_once_it_goes_on() {
+fn sanitize_with_immed_responds_before_it_completes() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let mut host = gateway.session();
     host.run(&Command::write(0, &pattern(1, 4096))).good();
     host.run(&overwrite(0x80, 1, &[0x11])).good();
-    assert_eq!(host.fails(&Command::new(&TEST_UNIT_READY)), IN_PROGRESS, "half a second's work");
-    until("it has ended", || unit.scsi.operation() == Operation::None);
-    reads_as(&mut host, &[0x11; 512]);
+    assert_eq!(
+        host.fails(&Command::new(&TEST_UNIT_READY)),
+        IN_PROGRESS,
+        "the operation takes about half a second"
+    );
+    until("the sanitize has finished", || unit.scsi.operation() == Operation::None);
+    assert_filled_with(&mut host, &[0x11; 512]);
 }
 
-/// The unit is let go in the middle; whoever serves it next says what the mark on the image has told.
+/// The LU is released during the sanitize. The next owner reports the failure, which it learns from a marker on the image.
 #[test]
-fn what_is_half_erased_does_not_look_erased() {
+fn interrupted_sanitize_is_reported_as_failed() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let mut host = gateway.session();
     let task = host.submit(&overwrite(0, 31, &[0x11]));
-    until("it goes on", || matches!(unit.scsi.operation(), Operation::Sanitizing(done) if done > 0));
-    let backend = gateway.runtime.block_on(unit.stop(AccessState::Transitioning)).expect("it was served");
-    assert_eq!(host.answer(task).code(), (2, 0x04, 0x0a), "it moves");
+    until(
+        "the sanitize has made progress",
+        || matches!(unit.scsi.operation(), Operation::Sanitizing(done) if done > 0),
+    );
+    let backend =
+        gateway.runtime.block_on(unit.stop(AccessState::Transitioning)).expect("the LU was being served");
+    assert_eq!(host.answer(task).code(), (2, 0x04, 0x0a), "the LU is transitioning");
     unit.scsi.set_operation(Operation::SanitizeFailed { may_exit: true });
     unit.serve(LuEpoch(2), backend);
     assert_eq!(host.fails(&Command::read(0, 1)), FAILED);
@@ -127,13 +135,14 @@ fn what_is_half_erased_does_not_look_erased() {
     unit.scsi.set_operation(Operation::SanitizeFailed { may_exit: false });
     assert_eq!(host.fails(&Command::new(&[0x48, 0x1f])), (5, 0x24, 0));
     host.run(&block_erase(0)).good();
-    reads_as(&mut host, &[0; 512]);
+    assert_filled_with(&mut host, &[0; 512]);
     assert_eq!(unit.gate.in_flight(), 0);
 }
 
-/// Both are planned while the failure stands. Whoever leaves it behind must not take another's mark off, nor call the medium erased.
+/// Both commands are planned in the failed state. EXIT FAILURE MODE must neither clear the new sanitize's marker nor report the medium as
+/// erased.
 #[test]
-fn one_leaves_the_failure_behind_or_another_erases() {
+fn exit_failure_mode_and_sanitize_are_mutually_exclusive() {
     for exit_first in [true, false] {
         let (gateway, unit) = Gateway::with_ram(limits(), 2);
         let mut host = gateway.session();
@@ -142,44 +151,44 @@ fn one_leaves_the_failure_behind_or_another_erases() {
         let (exit, erase) = (Command::new(&[0x48, 0x1f]), overwrite(0, 1, &[0x55]));
         let order = if exit_first { [exit, erase] } else { [erase, exit] };
         let tags = order.map(|command| host.submit(&command));
-        host.stays_quiet();
+        host.assert_stays_quiet();
         drop(barrier);
         gateway.service.tasks.sessions.wake_all();
         assert_eq!(host.answer(tags[1]).code(), IN_PROGRESS);
         host.answer(tags[0]).good();
         assert_eq!(unit.scsi.operation(), Operation::None);
-        reads_as(&mut host, &[if exit_first { 0 } else { 0x55 }; 512]);
+        assert_filled_with(&mut host, &[if exit_first { 0 } else { 0x55 }; 512]);
     }
 }
 
-/// What waited for its turn looks at the reservation that was made meanwhile, as any other command does.
+/// A queued erase command is checked against a reservation that was made while it waited.
 #[test]
-fn a_reservation_keeps_others_from_erasing() {
+fn reservation_blocks_queued_erase_commands_of_other_hosts() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
     host.run(&Command::write(0, &pattern(1, 4096))).good();
     for initiator in [&mut host, &mut other] {
-        initiator.run(&out(REGISTER, 0, 0, 1)).good();
+        initiator.run(&pr_out(REGISTER, 0, 0, 1)).good();
     }
     let erasures = [block_erase(0), overwrite(0, 1, &[0xaa]), Command::new(&[0x04])];
     for erasure in &erasures {
-        let r2t = held_back(&mut other, &Command::write(64, &pattern(2, 4096)));
+        let r2t = submit_until_r2t(&mut other, &Command::write(64, &pattern(2, 4096)));
         let task = other.submit(&erasure.clone().ordered());
-        other.stays_quiet();
-        host.run(&out(RESERVE, 1, 1, 0)).good();
+        other.assert_stays_quiet();
+        host.run(&pr_out(RESERVE, 1, 1, 0)).good();
         other.answer_r2t(&r2t);
         assert!(conflicts(&other.answer(r2t.tag())));
         assert!(conflicts(&other.answer(task)), "{erasure:?}");
-        host.run(&out(crate::reservations::RELEASE, 1, 1, 0)).good();
+        host.run(&pr_out(crate::reservations::RELEASE, 1, 1, 0)).good();
     }
-    // A host that was shut out does not erase by what it had sent before.
-    let r2t = held_back(&mut other, &Command::write(64, &pattern(2, 4096)));
+    // PREEMPT AND ABORT discards the preempted host's queued erase command.
+    let r2t = submit_until_r2t(&mut other, &Command::write(64, &pattern(2, 4096)));
     other.submit(&block_erase(0).ordered());
-    other.stays_quiet();
-    host.run(&out(REGISTER, 0, 1, 3)).good();
-    host.run(&out(PREEMPT_AND_ABORT, REGISTRANTS_ONLY, 3, 1)).good();
+    other.assert_stays_quiet();
+    host.run(&pr_out(REGISTER, 0, 1, 3)).good();
+    host.run(&pr_out(PREEMPT_AND_ABORT, REGISTRANTS_ONLY, 3, 1)).good();
     other.answer_r2t(&r2t);
-    other.stays_quiet();
+    other.assert_stays_quiet();
     assert_eq!((unit.scsi.operation(), unit.gate.in_flight()), (Operation::None, 0));
     assert!(host.run(&Command::read(0, 8)).good().data == pattern(1, 4096));
 }

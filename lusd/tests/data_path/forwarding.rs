@@ -1,4 +1,4 @@
-//! Disks that another daemon serves: three daemons in one process, and hosts that come to whichever.
+//! Forwarding to a disk's owner. Three daemons run in one process, and hosts log in to any of them.
 
 mod attentions;
 mod copies;
@@ -27,35 +27,35 @@ use lusd_tasks::view::TargetView;
 
 use crate::clock;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits, lun, until};
-use crate::initiator::{Command, Gone, Initiator, pattern, tmf};
+use crate::initiator::{Command, Disconnect, Initiator, pattern, tmf};
 use crate::reservations::{
-    PREEMPT, REGISTER, REGISTRANTS_ONLY, RESERVE, conflicts, keep_busy, keys, out, read_keys,
+    PREEMPT, REGISTER, REGISTRANTS_ONLY, RESERVE, block_reservation_task, conflicts, keys, pr_out, read_keys,
 };
 use crate::stale;
-use crate::throttle::{iops, reads_beside_a_flood};
+use crate::throttle::{iops, reads_during_flood};
 
 const CAPACITY: u64 = 64 << 20;
 const DAEMONS: usize = 3;
 
-/// What all of them know of each other.
+/// The simulated network between the daemons, with its injected faults.
 #[derive(Default)]
-struct Ring {
+struct PeerNetwork {
     services: Vec<DataPath>,
     down: [AtomicBool; DAEMONS],
-    /// Nothing passes between daemons, and nobody is told.
+    /// Silently drops all traffic between daemons.
     cut: AtomicBool,
-    /// What this daemon sends for its hosts is kept, and comes later.
-    keeps: [AtomicBool; DAEMONS],
-    /// Something is being kept.
-    has_kept: AtomicBool,
-    /// The owner lives, and only who asks does not reach it.
-    parted: AtomicBool,
-    /// By so much what is known of clocks is too old, ms.
+    /// For each daemon, whether its forwarded commands are delayed on the link.
+    delayed: [AtomicBool; DAEMONS],
+    /// Set once a link has delayed some data.
+    has_delayed: AtomicBool,
+    /// The owner is alive, but the forwarder cannot reach it.
+    partitioned: AtomicBool,
+    /// Makes forwarded commands appear older to the owner by this many milliseconds.
     late_ms: AtomicU64,
 }
 
-struct Road {
-    ring: Arc<Ring>,
+struct TestRouter {
+    network: Arc<PeerNetwork>,
     own: usize,
     begun: Instant,
 }
@@ -68,23 +68,23 @@ fn index(key: &InstanceKey) -> usize {
     (0..DAEMONS).find(|index| self::key(*index) == *key).unwrap()
 }
 
-impl PeerRouter for Road {
+impl PeerRouter for TestRouter {
     fn candidates(&self, _: &LuId) -> Vec<InstanceKey> {
         (0..DAEMONS).filter(|index| *index != self.own).map(key).filter(|key| self.is_up(key)).collect()
     }
 
     fn is_up(&self, daemon: &InstanceKey) -> bool {
-        !self.ring.down[index(daemon)].load(SeqCst)
+        !self.network.down[index(daemon)].load(SeqCst)
     }
 
     fn is_partitioned(&self, _: &LuId) -> bool {
-        self.ring.parted.load(SeqCst)
+        self.network.partitioned.load(SeqCst)
     }
 
     fn connect(&self, to: &InstanceKey) -> Connecting {
-        let service = self.ring.services[index(to)].clone();
+        let service = self.network.services[index(to)].clone();
         let via = ForwardingPeer { daemon: key(self.own), group_tag: self.own as u16 + 1, session: None };
-        let (is_up, ring, own) = (self.is_up(to), self.ring.clone(), self.own);
+        let (is_up, network, own) = (self.is_up(to), self.network.clone(), self.own);
         Box::pin(async move {
             if !is_up {
                 return Err(io::ErrorKind::ConnectionRefused.into());
@@ -100,8 +100,8 @@ impl PeerRouter for Road {
             };
             let ((near, a), (b, stream)) = (pair()?, pair()?);
             for (from, to, sender) in [(a.try_clone()?, b.try_clone()?, Some(own)), (b, a, None)] {
-                let ring = ring.clone();
-                clock::spawn(move || pass(&ring, from, to, sender));
+                let network = network.clone();
+                clock::spawn(move || relay_link(&network, from, to, sender));
             }
             service.block.send_to_shard(
                 0,
@@ -112,7 +112,7 @@ impl PeerRouter for Road {
     }
 
     fn clock(&self, _: &InstanceKey) -> Option<Duration> {
-        Some(self.now().saturating_sub(Duration::from_millis(self.ring.late_ms.load(SeqCst))))
+        Some(self.now().saturating_sub(Duration::from_millis(self.network.late_ms.load(SeqCst))))
     }
 
     fn now(&self) -> Duration {
@@ -120,29 +120,32 @@ impl PeerRouter for Road {
     }
 }
 
-/// Copies what comes, and the end; nothing at all while the line is cut. `sender`: the daemon whose commands these are.
-fn pass(ring: &Ring, mut from: TcpStream, mut to: TcpStream, sender: Option<usize>) {
+/// Relays data and the close from `from` to `to`, unless the link is cut. `sender` is the forwarder, if this direction carries its
+/// commands.
+fn relay_link(network: &PeerNetwork, mut from: TcpStream, mut to: TcpStream, sender: Option<usize>) {
     let mut bytes = vec![0; 64 << 10];
     while let Ok(n @ 1..) = from.read(&mut bytes) {
-        if let Some(keeps) = sender.map(|sender| &ring.keeps[sender]).filter(|keeps| keeps.load(SeqCst)) {
-            ring.has_kept.store(true, SeqCst);
-            until("it may go on", || !keeps.load(SeqCst));
+        if let Some(delayed) =
+            sender.map(|sender| &network.delayed[sender]).filter(|delayed| delayed.load(SeqCst))
+        {
+            network.has_delayed.store(true, SeqCst);
+            until("the link delay ends", || !delayed.load(SeqCst));
         }
-        if !ring.cut.load(SeqCst) && to.write_all(&bytes[..n]).is_err() {
+        if !network.cut.load(SeqCst) && to.write_all(&bytes[..n]).is_err() {
             break;
         }
     }
-    if !ring.cut.load(SeqCst) {
+    if !network.cut.load(SeqCst) {
         let _ = to.shutdown(Shutdown::Both);
     }
 }
 
-/// Three daemons and one disk, which the first one serves; others may come.
+/// Three daemons and a disk that daemon 0 owns. More disks can be added.
 pub(crate) struct Cluster {
     pub(crate) gateways: Vec<Gateway>,
     pub(crate) units: Vec<Arc<Unit>>,
     others: Vec<Vec<Arc<Unit>>>,
-    ring: Arc<Ring>,
+    network: Arc<PeerNetwork>,
     pub(crate) hang: Arc<Hang>,
     epoch: AtomicU64,
 }
@@ -151,7 +154,7 @@ impl Cluster {
     pub(crate) fn start(limits: &Limits) -> Self {
         let gateways: Vec<_> = (0..DAEMONS).map(|_| Gateway::start(limits.clone(), 2)).collect();
         let services = gateways.iter().map(|gateway| gateway.service.clone()).collect();
-        let ring = Arc::new(Ring { services, ..Ring::default() });
+        let network = Arc::new(PeerNetwork { services, ..PeerNetwork::default() });
         let (id, begun) = (LuId(uuid::Uuid::new_v4()), clock::now());
         let mut units = Vec::new();
         for (own, gateway) in gateways.iter().enumerate() {
@@ -159,24 +162,28 @@ impl Cluster {
             let luns = [(lun(0), unit.clone())].into();
             let view = TargetView { open: true, luns, ..TargetView::default() };
             gateway.publish_as(own as u16 + 1, [(TARGET.to_owned(), view)].into());
-            gateway.service.tasks.set_peer_router(Some(Arc::new(Road { ring: ring.clone(), own, begun })));
+            gateway.service.tasks.set_peer_router(Some(Arc::new(TestRouter {
+                network: network.clone(),
+                own,
+                begun,
+            })));
             units.push(unit);
         }
         let hang = Arc::<Hang>::default();
         let store = RamStore::hanging(CAPACITY, &hang);
         units[0].serve(LuEpoch(1), backend::shared(store));
-        let cluster = Self { gateways, units, others: Vec::new(), ring, hang, epoch: AtomicU64::new(1) };
+        let cluster = Self { gateways, units, others: Vec::new(), network, hang, epoch: AtomicU64::new(1) };
         cluster.place(0);
         cluster
     }
 
-    /// The map names an owner.
+    /// Sets the ALUA states as if the map had assigned the disk to `owner`.
     fn place(&self, owner: usize) {
         place(&self.units, owner);
     }
 
-    /// Another disk, which is the next LUN, and which this daemon serves.
-    fn another_disk(&mut self, owner: usize) -> Vec<Arc<Unit>> {
+    /// Adds a disk as the next LUN, owned by daemon `owner`.
+    fn add_disk(&mut self, owner: usize) -> Vec<Arc<Unit>> {
         let id = LuId(uuid::Uuid::new_v4());
         let unit_of =
             |gateway: &Gateway| gateway.unit_of(id, CAPACITY, BlockSize::B512, AccessState::Standby);
@@ -193,8 +200,8 @@ impl Cluster {
         units
     }
 
-    /// The disk moves in order.
-    fn moves(&self, from: usize, to: usize) {
+    /// Performs a planned handover of the disk.
+    fn hand_over(&self, from: usize, to: usize) {
         self.place(to);
         let stopped = self.gateways[from].runtime.block_on(self.units[from].stop(AccessState::Standby));
         self.units[to].serve(self.next_epoch(), stopped.unwrap());
@@ -207,11 +214,11 @@ impl Cluster {
         LuEpoch(self.epoch.fetch_add(1, SeqCst) + 1)
     }
 
-    /// What hangs lands and ends.
+    /// Applies and completes the hung writes on daemon `at`.
     pub(crate) fn end_hang(&self, at: usize) {
         let backend = self.units[at].backend();
         let Some(store) = backend.as_deref().and_then(|backend| RamStore::of(&**backend)) else {
-            panic!("a unit that is served")
+            panic!("the LU is not served from RAM")
         };
         self.hang.end(store);
     }
@@ -227,7 +234,7 @@ fn place(units: &[Arc<Unit>], owner: usize) {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // Each of them holds the others.
+        // Break the reference cycle between the daemons and their routers.
         self.gateways.iter().for_each(|gateway| gateway.service.tasks.set_peer_router(None));
     }
 }
@@ -236,20 +243,20 @@ fn write(lba: u32, seed: u32) -> Command {
     Command::write(lba, &pattern(seed, 4096)).all_immediate()
 }
 
-/// What a host hears first, up to the first GOOD.
-fn news(host: &mut Initiator) -> Vec<(u8, u8, u8)> {
-    let mut heard = Vec::new();
+/// Repeats TEST UNIT READY until it returns GOOD, and returns the sense codes seen.
+fn drain_sense_codes(host: &mut Initiator) -> Vec<(u8, u8, u8)> {
+    let mut codes = Vec::new();
     loop {
         let answer = host.run(&Command::test_unit_ready());
         if answer.status == 0 {
-            return heard;
+            return codes;
         }
-        heard.push(answer.code());
+        codes.push(answer.code());
     }
 }
 
 #[test]
-fn every_path_serves() {
+fn reads_and_writes_succeed_through_each_forwarder() {
     let cluster = Cluster::start(&limits());
     let mut owner = cluster.gateways[0].session();
     for at in [1, 2] {
@@ -268,7 +275,7 @@ fn every_path_serves() {
 }
 
 #[test]
-fn the_owner_knows_who_may_only_read() {
+fn read_only_mapping_is_enforced_on_all_paths() {
     let cluster = Cluster::start(&limits());
     for (own, gateway) in cluster.gateways.iter().enumerate() {
         let luns = [(lun(0), cluster.units[own].clone())].into();
@@ -286,30 +293,30 @@ fn the_owner_knows_who_may_only_read() {
 }
 
 #[test]
-fn a_host_hears_once_that_its_nexus_has_begun_and_then_of_moves() {
+fn login_and_each_move_raise_one_unit_attention() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].connect();
     host.login(HOST, TARGET, "").expect("login");
     assert_eq!(host.report_luns(), [0]);
-    assert_eq!(news(&mut host), [(6, 0x29, 0)]);
-    cluster.moves(0, 2);
-    assert_eq!(news(&mut host), [(6, 0x2a, 6)], "by another daemon");
-    cluster.moves(2, 1);
-    assert_eq!(news(&mut host), [(6, 0x2a, 6)], "by the one that it is logged in to");
-    cluster.moves(1, 0);
-    assert_eq!(news(&mut host), [(6, 0x2a, 6)]);
+    assert_eq!(drain_sense_codes(&mut host), [(6, 0x29, 0)]);
+    cluster.hand_over(0, 2);
+    assert_eq!(drain_sense_codes(&mut host), [(6, 0x2a, 6)], "moved to a third daemon");
+    cluster.hand_over(2, 1);
+    assert_eq!(drain_sense_codes(&mut host), [(6, 0x2a, 6)], "moved to the host's daemon");
+    cluster.hand_over(1, 0);
+    assert_eq!(drain_sense_codes(&mut host), [(6, 0x2a, 6)]);
 }
 
 #[test]
-fn what_waits_for_the_keeper_of_reservations_follows_its_disk() {
+fn queued_read_keys_is_redirected_to_the_new_owner() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
-    let go_on = keep_busy(&cluster.gateways[0]);
+    let resume = block_reservation_task(&cluster.gateways[0]);
     let report = host.submit(&read_keys());
-    host.stays_quiet();
-    cluster.moves(0, 2);
+    host.assert_stays_quiet();
+    cluster.hand_over(0, 2);
     assert_eq!(host.answer(report).code(), (6, 0x2a, 6), "the next owner answers");
-    go_on.send(()).unwrap();
+    resume.send(()).unwrap();
 }
 
 #[test]
@@ -319,7 +326,7 @@ fn commands_wait_for_the_next_owner() {
     host.run(&write(0, 1)).good();
     let stopped = cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby));
     let (read, write) = (host.submit(&Command::read(0, 8)), host.submit(&write(8, 2)));
-    host.stays_quiet();
+    host.assert_stays_quiet();
     cluster.place(2);
     cluster.units[2].serve(cluster.next_epoch(), stopped.unwrap());
     let mut good = 0;
@@ -327,13 +334,13 @@ fn commands_wait_for_the_next_owner() {
         let answer = host.answer(tag);
         if answer.status == 0 { good += 1 } else { assert_eq!(answer.code(), (6, 0x2a, 6)) }
     }
-    assert_eq!(good, 1, "one of them was told of the move");
+    assert_eq!(good, 1, "exactly one command gets the unit attention");
     assert!(host.run(&Command::read(0, 8)).good().data == pattern(1, 4096));
 }
 
-/// Nobody serves it, or its owner is not to be reached from here: the host is sent to its other paths, and comes back.
+/// If no owner can be found, the path reports standby so that the host tries its other paths. It recovers when an owner appears.
 #[test]
-fn a_disk_that_nobody_is_found_for_is_in_standby() {
+fn path_reports_standby_after_the_owner_lookup_times_out() {
     let cluster = Cluster::start(&Limits { stall_bound: Duration::from_secs(1), ..limits() });
     let mut host = cluster.gateways[1].session();
     let stopped = cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby));
@@ -345,13 +352,13 @@ fn a_disk_that_nobody_is_found_for_is_in_standby() {
     }
     assert!(clock::since(begun) > OWNER_LOOKUP_TIMEOUT);
     cluster.units[0].serve(cluster.next_epoch(), stopped.unwrap());
-    news(&mut host);
+    drain_sense_codes(&mut host);
     host.run(&write(0, 1)).good();
 }
 
-/// Its host gave up before the next owner came, and says nothing until that is gone, too.
+/// The host sends no command between two outages, so the forwarder never sees the owner in between.
 #[test]
-fn each_outage_is_waited_for_anew() {
+fn owner_lookup_timeout_restarts_for_each_outage() {
     let cluster = Cluster::start(&Limits { stall_bound: Duration::from_secs(1), ..limits() });
     let mut host = cluster.gateways[1].session();
     let stop =
@@ -359,21 +366,21 @@ fn each_outage_is_waited_for_anew() {
     let stopped = stop(0);
     assert_eq!(host.run(&Command::read(0, 8)).status, 0x08, "BUSY");
     cluster.units[2].serve(cluster.next_epoch(), stopped.unwrap());
-    stale::live(&mut host, OWNER_LOOKUP_TIMEOUT);
+    stale::idle_with_pings(&mut host, OWNER_LOOKUP_TIMEOUT);
     let stopped = stop(2);
     let read = host.submit(&Command::read(0, 8));
-    host.stays_quiet();
+    host.assert_stays_quiet();
     cluster.units[0].serve(cluster.next_epoch(), stopped.unwrap());
     host.answer(read).good();
 }
 
-/// No next owner is to come: its host is sent to its other paths earlier.
+/// The owner is alive, so there is no failover to wait for, and the host should switch paths early.
 #[test]
-fn a_disk_whose_owner_lives_elsewhere_is_in_standby_soon() {
+fn partitioned_forwarder_reports_standby_early() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     drop(cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby)));
-    cluster.ring.parted.store(true, SeqCst);
+    cluster.network.partitioned.store(true, SeqCst);
     let begun = clock::now();
     for _ in 0..2 {
         assert_eq!(host.run(&Command::test_unit_ready()).code(), (2, 4, 0x0b));
@@ -386,13 +393,13 @@ fn a_disk_whose_owner_lives_elsewhere_is_in_standby_soon() {
 }
 
 #[test]
-fn those_that_wait_for_one_owner_leave_most_of_the_window_to_others() {
+fn commands_waiting_for_an_owner_cannot_fill_the_command_window() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     let stopped = cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby));
-    // Whoever comes now finds out that nobody serves it.
+    // The first command makes the forwarder notice that the disk has no owner.
     let first = host.submit(&Command::read(0, 8));
-    host.stays_quiet();
+    host.assert_stays_quiet();
     for _ in 0..100 {
         host.submit(&Command::read(0, 8));
         host.ping();
@@ -404,60 +411,63 @@ fn those_that_wait_for_one_owner_leave_most_of_the_window_to_others() {
 }
 
 #[test]
-fn what_is_aborted_keeps_its_blocks() {
+fn aborted_forwarded_write_keeps_its_range_locked() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     cluster.hang.begin(0..8 * 512);
     let old = host.submit(&write(0, 1));
-    until("it hangs", || cluster.hang.count() == 1);
+    until("the write hangs", || cluster.hang.count() == 1);
     assert_eq!(host.abort(0, old), 0);
     let newer = host.submit(&write(0, 2));
-    host.stays_quiet();
+    host.assert_stays_quiet();
     host.run(&write(8, 3)).good();
     cluster.end_hang(0);
     host.answer(newer).good();
-    assert!(host.run(&Command::read(0, 8)).good().data == pattern(2, 4096), "what was given up has landed");
+    assert!(
+        host.run(&Command::read(0, 8)).good().data == pattern(2, 4096),
+        "the aborted write overwrote newer data"
+    );
 }
 
 #[test]
-fn a_reset_reaches_what_others_have_under_way() {
+fn forwarded_lu_reset_aborts_other_hosts_commands() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     let mut other = cluster.gateways[2].session_of(OTHER_HOST, "");
     cluster.hang.begin(0..8 * 512);
     other.submit(&write(0, 1));
-    until("it hangs", || cluster.hang.count() == 1);
+    until("the write hangs", || cluster.hang.count() == 1);
     assert_eq!(host.tmf(tmf::LOGICAL_UNIT_RESET, 0), 0);
-    assert_eq!(news(&mut other), [(6, 0x29, 3)], "BUS DEVICE RESET FUNCTION OCCURRED");
+    assert_eq!(drain_sense_codes(&mut other), [(6, 0x29, 3)], "BUS DEVICE RESET FUNCTION OCCURRED");
     cluster.end_hang(0);
 }
 
 #[test]
-fn a_reset_that_no_owner_carries_out_is_refused() {
+fn lu_reset_is_rejected_while_there_is_no_owner() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     let stopped = cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby));
     assert_eq!(host.tmf(tmf::LOGICAL_UNIT_RESET, 0), 255);
     cluster.units[2].serve(cluster.next_epoch(), stopped.unwrap());
-    assert_eq!(host.tmf(tmf::LOGICAL_UNIT_RESET, 0), 0, "the next owner does it");
+    assert_eq!(host.tmf(tmf::LOGICAL_UNIT_RESET, 0), 0, "the next owner executes the reset");
 }
 
 #[test]
-fn each_path_is_a_nexus_of_its_own() {
+fn each_path_is_a_separate_nexus_for_reservations() {
     let cluster = Cluster::start(&limits());
     let mut paths: Vec<_> = cluster.gateways.iter().map(Gateway::session).collect();
     for (path, key) in paths.iter_mut().zip(1..) {
-        path.run(&out(REGISTER, 0, 0, key)).good();
+        path.run(&pr_out(REGISTER, 0, 0, key)).good();
     }
     assert_eq!(keys(&mut paths[2]), (3, vec![1, 2, 3]));
-    paths[1].run(&out(RESERVE, REGISTRANTS_ONLY, 2, 0)).good();
+    paths[1].run(&pr_out(RESERVE, REGISTRANTS_ONLY, 2, 0)).good();
     let mut other = cluster.gateways[2].session_of(OTHER_HOST, "");
     assert!(conflicts(&other.run(&write(0, 1))));
     paths[2].run(&write(0, 1)).good();
-    // Who is shut out is so on every path.
-    other.run(&out(REGISTER, 0, 0, 9)).good();
+    // The preempted host gets a conflict on every path.
+    other.run(&pr_out(REGISTER, 0, 0, 9)).good();
     for key in 1..=3 {
-        other.run(&out(PREEMPT, REGISTRANTS_ONLY, 9, key)).good();
+        other.run(&pr_out(PREEMPT, REGISTRANTS_ONLY, 9, key)).good();
     }
     for path in &mut paths {
         let answer = path.run(&write(0, 2));
@@ -465,10 +475,10 @@ fn each_path_is_a_nexus_of_its_own() {
     }
 }
 
-/// A cluster whose first daemon is dead, and what `under_way` had made of it before; the third one serves a disk with a known first block.
-fn without_the_owner<T>(cluster: &Cluster, under_way: impl FnOnce() -> T) -> T {
-    let left = under_way();
-    cluster.ring.down[0].store(true, SeqCst);
+/// Runs `start_io`, then marks daemon 0 down and fails over to daemon 2. The new owner's disk starts with `pattern(7, 4096)`.
+fn fail_over_after<T>(cluster: &Cluster, start_io: impl FnOnce() -> T) -> T {
+    let left = start_io();
+    cluster.network.down[0].store(true, SeqCst);
     let store = RamStore::new(CAPACITY);
     store.write(0, &pattern(7, 4096));
     cluster.place(2);
@@ -477,13 +487,13 @@ fn without_the_owner<T>(cluster: &Cluster, under_way: impl FnOnce() -> T) -> T {
 }
 
 #[test]
-fn a_read_outlives_its_owner() {
+fn read_in_flight_is_resent_after_failover() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
-    let (barrier, read) = without_the_owner(&cluster, || {
+    let (barrier, read) = fail_over_after(&cluster, || {
         let barrier = cluster.gateways[0].runtime.block_on(cluster.units[0].gate.barrier());
         let read = host.submit(&Command::read(0, 8));
-        host.stays_quiet();
+        host.assert_stays_quiet();
         (barrier, read)
     });
     let answer = host.answer(read);
@@ -496,58 +506,58 @@ fn a_read_outlives_its_owner() {
 fn a_write_whose_owner_died_resets_the_session() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
-    without_the_owner(&cluster, || {
+    fail_over_after(&cluster, || {
         cluster.hang.begin(0..u64::MAX);
         host.submit(&write(0, 1));
-        until("it hangs", || cluster.hang.count() == 1);
+        until("the write hangs", || cluster.hang.count() == 1);
     });
-    assert!(matches!(host.end(), Gone::Reset), "it is not known what became of the write");
+    assert!(matches!(host.end(), Disconnect::Reset), "the outcome of the write is unknown");
     assert!(cluster.gateways[1].session().run(&Command::read(0, 8)).good().data == pattern(7, 4096));
     cluster.end_hang(0);
 }
 
 #[test]
-fn an_owner_that_is_cut_off_holds_up_nobody() {
+fn link_loss_with_a_write_in_flight_resets_the_session() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     cluster.hang.begin(0..u64::MAX);
     host.submit(&write(0, 1));
-    until("it hangs", || cluster.hang.count() == 1);
-    cluster.ring.cut.store(true, SeqCst);
-    assert!(matches!(host.end(), Gone::Reset), "it is not known what became of the write");
-    cluster.ring.cut.store(false, SeqCst);
+    until("the write hangs", || cluster.hang.count() == 1);
+    cluster.network.cut.store(true, SeqCst);
+    assert!(matches!(host.end(), Disconnect::Reset), "the outcome of the write is unknown");
+    cluster.network.cut.store(false, SeqCst);
     cluster.end_hang(0);
     cluster.gateways[1].session().run(&Command::read(0, 8)).good();
 }
 
 #[test]
-fn what_was_too_long_on_its_way_is_not_carried_out() {
+fn forwarded_write_older_than_the_stall_bound_gets_busy() {
     let cluster = Cluster::start(&Limits { stall_bound: Duration::from_secs(3), ..limits() });
     let mut host = cluster.gateways[1].session();
     host.run(&write(0, 1)).good();
-    cluster.ring.late_ms.store(4000, SeqCst);
+    cluster.network.late_ms.store(4000, SeqCst);
     assert_eq!(host.run(&write(0, 2)).status, 0x08, "BUSY");
-    cluster.ring.late_ms.store(0, SeqCst);
+    cluster.network.late_ms.store(0, SeqCst);
     assert!(host.run(&Command::read(0, 8)).good().data == pattern(1, 4096));
     host.run(&write(0, 2)).good();
 }
 
 #[test]
-fn a_slow_disk_at_another_daemon_leaves_half_of_the_window_to_others() {
+fn throttled_remote_disk_does_not_starve_other_luns() {
     let mut cluster = Cluster::start(&limits());
-    cluster.another_disk(1);
+    cluster.add_disk(1);
     cluster.units.iter().for_each(|unit| unit.set_limits(iops(10)));
-    let done = reads_beside_a_flood(&mut cluster.gateways[1].session());
+    let done = reads_during_flood(&mut cluster.gateways[1].session());
     assert!(done > 200, "{done} reads of the disk without a limit");
 }
 
-/// Longer than between two looks at what a host has sent.
-const LOOK: Duration = Duration::from_millis(300);
+/// Longer than the interval at which the target checks a socket for input.
+const POLL_DELAY: Duration = Duration::from_millis(300);
 
 /// A connection has memory for three commands of this size at once.
 const LARGE: usize = 128 << 10;
 
-fn for_three_at_once() -> Limits {
+fn limits_for_three_commands() -> Limits {
     limits().with(|limits| {
         limits.stall_bound = Duration::from_secs(3);
         limits.buffers.connection = 4 * LARGE;
@@ -556,7 +566,7 @@ fn for_three_at_once() -> Limits {
 
 #[test]
 fn large_commands_wait_for_their_memory() {
-    let cluster = Cluster::start(&for_three_at_once());
+    let cluster = Cluster::start(&limits_for_three_commands());
     let mut host = cluster.gateways[1].session();
     let at = |i: u32| i * (LARGE / 512) as u32;
     let writes: Vec<_> = (0..32).map(|i| host.submit(&Command::write(at(i), &pattern(i, LARGE)))).collect();
@@ -567,14 +577,14 @@ fn large_commands_wait_for_their_memory() {
     for (read, i) in reads.into_iter().zip(0..) {
         assert!(host.answer(read).good().data == pattern(i, LARGE));
     }
-    cluster.gateways[1].memory_is_back();
+    cluster.gateways[1].wait_memory_freed();
 }
 
-/// What they hold while they wait is a part of what they wait for.
+/// Waiting writes hold immediate data from the pool that they are waiting for, which could deadlock.
 #[test]
-fn writes_that_wait_leave_memory_to_others() {
+fn forwarded_writes_waiting_for_memory_do_not_deadlock() {
     const STALL: Duration = Duration::from_secs(20);
-    let cluster = Cluster::start(&Limits { stall_bound: STALL, ..for_three_at_once() });
+    let cluster = Cluster::start(&Limits { stall_bound: STALL, ..limits_for_three_commands() });
     let mut host = cluster.gateways[1].session();
     let write = |i: u32| Command::write(i % 256 * 256, &pattern(1, LARGE)).immediate(LARGE / 4);
     let begun = clock::now();
@@ -584,21 +594,21 @@ fn writes_that_wait_leave_memory_to_others() {
     }
     while done < 40 {
         let (_, answer) = host.any_answer();
-        assert!(clock::since(begun) < STALL, "all of them waited");
+        assert!(clock::since(begun) < STALL, "the writes are deadlocked");
         done += u32::from(answer.status == 0);
         host.submit(&write(done));
     }
 }
 
-/// Which pool holds a disk is not known while RADOS is slow.
+/// A disk's data pool may be learned late if RADOS is slow.
 #[test]
-fn a_pool_may_become_known_while_commands_for_another_daemon_wait() {
-    let cluster = Cluster::start(&for_three_at_once());
+fn data_pool_can_be_set_while_forwarded_commands_wait_for_memory() {
+    let cluster = Cluster::start(&limits_for_three_commands());
     let mut host = cluster.gateways[1].session();
     cluster.hang.begin(0..u64::MAX);
     let writes = (0..4).map(|i| host.submit(&Command::write(i * 1024, &pattern(i, LARGE))));
     let writes: Vec<_> = writes.collect();
-    host.quiet();
+    host.assert_quiet();
     cluster.units[1].set_data_pool(Some(7));
     cluster.end_hang(0);
     for write in writes {
@@ -607,8 +617,8 @@ fn a_pool_may_become_known_while_commands_for_another_daemon_wait() {
 }
 
 #[test]
-fn nothing_waits_long_for_the_memory_of_what_does_not_end() {
-    let cluster = Cluster::start(&for_three_at_once());
+fn commands_get_busy_if_hung_writes_hold_the_memory() {
+    let cluster = Cluster::start(&limits_for_three_commands());
     let mut host = cluster.gateways[1].session();
     cluster.hang.begin(0..u64::MAX);
     let begun = clock::now();
@@ -623,37 +633,37 @@ fn nothing_waits_long_for_the_memory_of_what_does_not_end() {
             clock::since(begun)
         );
     }
-    // What waits can be aborted.
+    // A command that waits for memory can be aborted.
     for command in [Command::read(0, 256), Command::write(0, &pattern(1, LARGE))] {
-        // What comes after a pause is as old as that, until the daemon has looked once more.
+        // Input after a pause counts as old until the target has checked the socket again.
         for _ in 0..2 {
             host.ping();
-            clock::pass(LOOK);
+            clock::pass(POLL_DELAY);
         }
         let waits = host.submit(&command);
-        host.quiet();
+        host.assert_quiet();
         assert_eq!(host.abort(0, waits), 0);
     }
     cluster.end_hang(0);
 }
 
-/// Its host gives it up by its own clock.
+/// The host's timeout runs from when it sent the write, so time spent in forwarding counts towards the stall bound.
 #[test]
-fn a_write_is_as_old_at_its_owner_as_where_it_came() {
+fn forwarded_write_keeps_its_age_at_the_owner() {
     let cluster = Cluster::start(&Limits { stall_bound: Duration::from_secs(3), ..limits() });
     let mut host = cluster.gateways[1].session();
     host.run(&write(0, 1)).good();
     let barrier = cluster.gateways[0].runtime.block_on(cluster.units[0].gate.barrier()).unwrap();
-    cluster.ring.late_ms.store(2000, SeqCst);
+    cluster.network.late_ms.store(2000, SeqCst);
     let begun = clock::now();
     assert_eq!(host.run(&write(0, 2)).status, 0x08, "BUSY");
     assert!(clock::since(begun) < Duration::from_millis(2500), "{:?}", clock::since(begun));
     drop(barrier);
 }
 
-/// It would have its turn when it is too late, and somebody else would not have that turn.
+/// A write delayed past the stall bound would use up quota and still fail.
 #[test]
-fn a_limit_holds_no_write_until_it_is_too_old() {
+fn throttle_refuses_a_write_that_would_exceed_the_stall_bound() {
     let cluster = Cluster::start(&Limits { stall_bound: Duration::from_secs(3), ..limits() });
     let mut host = cluster.gateways[1].session();
     let mut owner = cluster.gateways[0].session_of(OTHER_HOST, "");
@@ -661,47 +671,47 @@ fn a_limit_holds_no_write_until_it_is_too_old() {
     cluster.units[0].set_limits(iops(10));
     let reads: Vec<u32> = (0..9).map(|_| owner.submit(&Command::read(0, 8))).collect();
     owner.ping();
-    cluster.ring.late_ms.store(2600, SeqCst);
+    cluster.network.late_ms.store(2600, SeqCst);
     assert_eq!(host.run(&write(0, 2)).status, 0x28, "TASK SET FULL");
     for read in reads {
         owner.answer(read).good();
     }
 }
 
-/// Both daemons live, and lose each other for a while: the host has heard nothing of it, and holds the disk.
+/// Both daemons stay up while their link is down. The host notices nothing, so it must keep its RESERVE (6).
 #[test]
-fn a_reservation_outlives_the_way_to_the_owner() {
+fn reserve_6_survives_loss_of_the_link_to_the_owner() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     let mut other = cluster.gateways[2].session_of(OTHER_HOST, "");
-    // The connections between them end by that; the owner hears of it when the next one comes.
-    let lose_each_other = || {
-        cluster.ring.cut.store(true, SeqCst);
+    // The outage ends the peer connections. The owner notices when the forwarder reconnects.
+    let interrupt_links = || {
+        cluster.network.cut.store(true, SeqCst);
         clock::pass(PEER_RELEASE_TIMEOUT + Duration::from_secs(1));
-        cluster.ring.cut.store(false, SeqCst);
+        cluster.network.cut.store(false, SeqCst);
     };
     host.run(&Command::new(&[0x16])).good();
     cluster.units[0].scsi.raise(UnitAttention::ModeParametersChanged, None);
-    lose_each_other();
-    // It hears of its own path first.
+    interrupt_links();
+    // Skip the unit attentions of the other host's own path.
     let mut answers = || (0..4).map(|_| other.run(&write(0, 1))).find(|answer| answer.status != 2).unwrap();
     assert!(conflicts(&answers()));
-    assert!(news(&mut host).contains(&(6, 0x2a, 1)), "what it was not told before");
+    assert!(drain_sense_codes(&mut host).contains(&(6, 0x2a, 1)), "the pending unit attention is preserved");
     host.run(&write(0, 2)).good();
-    assert!(conflicts(&answers()), "the host goes on to hold it");
-    // Another session of the host is another nexus.
-    lose_each_other();
+    assert!(conflicts(&answers()), "the host still holds the reservation");
+    // A new login of the host is a new nexus, which releases the reservation.
+    interrupt_links();
     let mut again = cluster.gateways[1].connect();
     again.isid = host.isid;
     drop(host);
     again.login(HOST, TARGET, "").expect("login");
-    news(&mut again);
+    drain_sense_codes(&mut again);
     answers().good();
 }
 
-/// Its image goes to another pool, say: the map lets go of it, and places it here again.
+/// For example, during a migration to another pool, the LU is released and then assigned to the same daemon.
 #[test]
-fn commands_wait_for_a_unit_that_comes_back_here() {
+fn commands_wait_while_the_owner_reopens_the_lu() {
     let cluster = Cluster::start(&limits());
     let mut hosts = [0, 1].map(|at| cluster.gateways[at].session_of(&format!("{HOST}{at}"), ""));
     let owner = &mut hosts[0];
@@ -713,11 +723,11 @@ fn commands_wait_for_a_unit_that_comes_back_here() {
 
     let stopped = cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby));
     owner.answer_r2t(&r2t);
-    assert_eq!(owner.answer(late).status, 0x08, "BUSY: nothing of it was begun");
+    assert_eq!(owner.answer(late).status, 0x08, "BUSY, because the write had not started");
     owner.answers_r2t = true;
     let waiting =
         hosts.each_mut().map(|host| [host.submit(&Command::read(0, 8)), host.submit(&write(16, 3))]);
-    hosts.iter_mut().for_each(Initiator::stays_quiet);
+    hosts.iter_mut().for_each(Initiator::assert_stays_quiet);
 
     cluster.units[0].serve(cluster.next_epoch(), stopped.unwrap());
     for (host, tags) in hosts.iter_mut().zip(waiting) {
@@ -725,7 +735,7 @@ fn commands_wait_for_a_unit_that_comes_back_here() {
             host.answer(tag).good();
         }
         assert!(host.run(&Command::read(0, 8)).good().data == pattern(1, 4096));
-        assert!(host.run(&Command::read(8, 8)).good().data == [0; 4096], "what was refused");
+        assert!(host.run(&Command::read(8, 8)).good().data == [0; 4096], "the refused write has no effect");
         assert!(host.run(&Command::read(16, 8)).good().data == pattern(3, 4096));
     }
 }

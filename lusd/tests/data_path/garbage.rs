@@ -1,10 +1,10 @@
-//! Bytes that make no sense, after a login: connections end, the daemon does not.
+//! Random and malformed input may close a connection, but must not crash the daemon.
 
 use crate::clock;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits, until};
 use crate::initiator::{Command, Initiator, Pdu, pattern};
 
-/// Set this to run other bytes, or those of a failure again.
+/// Set this variable to use another seed, or to reproduce a failure.
 const SEED_VARIABLE: &str = "LUS_TEST_SEED";
 const SEED: u64 = 0x1057_9a7a_0bad_cafe;
 
@@ -39,10 +39,10 @@ fn seed() -> u64 {
     seed
 }
 
-/// Task tags in use: few, so that they meet again.
+/// The number of task tags is small, so that tags collide.
 const TAGS: u64 = 24;
 
-/// A SCSI command, most of which make sense.
+/// A random SCSI command, usually a valid one.
 fn command(random: &mut Random, noise: &[u8]) -> Pdu {
     const READS: [u8; 10] = [0x03, 0x12, 0x1a, 0x25, 0x28, 0x5a, 0x88, 0x9e, 0xa0, 0xa3];
     const WRITES: [u8; 9] = [0x15, 0x2a, 0x2e, 0x2f, 0x41, 0x42, 0x55, 0x8a, 0x93];
@@ -62,7 +62,7 @@ fn command(random: &mut Random, noise: &[u8]) -> Pdu {
     if random.below(8) == 0 {
         flags ^= noise[1] & 0xe0;
     }
-    // Ten bytes with a small address and length; of sixteen bytes it is the address, and the length follows.
+    // A small LBA and length at the offsets of a 10-byte CDB. The length is repeated at the offset of a 16-byte CDB.
     let mut cdb = [opcode, 0, 0, 0, noise[3] & 1, noise[4], 0, 0, blocks, 0, 0, 0, 0, blocks, 0, 0];
     if random.below(6) == 0 {
         cdb[random.below(16) as usize] = noise[5];
@@ -76,10 +76,10 @@ fn command(random: &mut Random, noise: &[u8]) -> Pdu {
         .with(&random.bytes(immediate))
 }
 
-/// Task management functions, and what is none. TARGET COLD RESET ends the sessions of those who look on, too.
+/// Valid and invalid TMF codes. TARGET COLD RESET is omitted, because it would also close the other sessions.
 const TMFS: [u8; 10] = [0, 1, 2, 3, 4, 5, 6, 8, 9, 0x7f];
 
-/// A PDU that is right in parts: most of its fields hold what they may hold.
+/// A random PDU in which most fields are valid.
 fn pdu(random: &mut Random, cmd_sn: &mut u32) -> Vec<u8> {
     let noise = random.bytes(48);
     let tag = random.below(TAGS) as u32;
@@ -124,7 +124,7 @@ fn pdu(random: &mut Random, cmd_sn: &mut u32) -> Vec<u8> {
     }
     let mut bytes = pdu.encode();
     match random.below(100) {
-        // Additional headers that are only said to be there.
+        // Declare additional header segments without sending them.
         0 => bytes[4] = random.below(3) as u8,
         1 | 2 => {
             let at = random.below(bytes.len().min(64) as u64) as usize;
@@ -135,23 +135,23 @@ fn pdu(random: &mut Random, cmd_sn: &mut u32) -> Vec<u8> {
     bytes
 }
 
-/// Reads away what there is, so that the target can go on sending.
+/// Discards the target's output in a thread, so that the target never blocks on sending.
 fn drain(initiator: Initiator) -> std::thread::JoinHandle<()> {
     clock::spawn(move || initiator.discard_to_the_end())
 }
 
 #[test]
-fn the_daemon_outlives_whatever_is_sent_to_it() {
+fn daemon_survives_random_pdus_after_login() {
     const CONNECTIONS: u64 = 300;
     let gateway = Gateway::start(limits(), 2);
     let (ram, null) = (gateway.ram(), gateway.null());
-    gateway.show(&[(0, &ram), (1, &null)]);
+    gateway.publish_luns(&[(0, &ram), (1, &null)]);
     let mut random = Random(seed());
     let mut drains = Vec::new();
     for i in 0..CONNECTIONS {
         let mut initiator = gateway.connect();
         if i % 3 == 0 {
-            // The same place again and again: some are reinstated in the middle of it all.
+            // Reuse one ISID, so that some sessions are reinstated while they are busy.
             initiator.isid = [0x80, 0, 0, 0, 0, 1];
         }
         let keys = random.one_of(&[
@@ -175,7 +175,7 @@ fn the_daemon_outlives_whatever_is_sent_to_it() {
             let len = random.below(2000) as usize;
             bytes.extend(random.bytes(len));
         }
-        // Cut where it happens to be.
+        // Split the stream without regard to PDU boundaries.
         let step = random.one_of(&[1 << 20, 4096, 1000, 47]);
         let mut handle = initiator.try_clone();
         drains.push(drain(initiator));
@@ -191,7 +191,7 @@ fn the_daemon_outlives_whatever_is_sent_to_it() {
         drain.join().unwrap();
     }
     until("every connection has ended", || gateway.service.tasks.sessions.connections() == 0);
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
     for _ in 0..2 {
         let mut host = gateway.session();
         let data = pattern(7, 4096);
@@ -202,7 +202,7 @@ fn the_daemon_outlives_whatever_is_sent_to_it() {
 }
 
 #[test]
-fn the_daemon_outlives_whatever_is_sent_instead_of_a_login() {
+fn daemon_survives_random_bytes_instead_of_a_login() {
     let gateway = Gateway::start(limits(), 2);
     let mut random = Random(seed());
     let mut drains = Vec::new();

@@ -1,13 +1,13 @@
-//! Commands meet the gate of their unit: held, shut, lost.
+//! Commands at an LU's gate during a barrier, a release and a loss of ownership.
 
 use lusd_block::gate::LuEpoch;
 use lusd_scsi::{AccessState, PortGroup, PortGroups};
 
 use crate::gateway::{Gateway, OTHER_HOST, limits};
-use crate::initiator::{Command, Gone, op, pattern};
+use crate::initiator::{Command, Disconnect, op, pattern};
 
 #[test]
-fn a_barrier_holds_commands_off_and_lets_them_go_on() {
+fn barrier_blocks_io_until_it_is_released() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
     let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
@@ -15,9 +15,9 @@ fn a_barrier_holds_commands_off_and_lets_them_go_on() {
     let write = host.submit(&Command::write(0, &data).immediate(512));
     let read = host.submit(&Command::read(8, 1));
     let theirs = other.submit(&Command::read(8, 1));
-    host.quiet();
-    other.quiet();
-    // What touches no block is not held off.
+    host.assert_quiet();
+    other.assert_quiet();
+    // Commands that do not access the medium are not blocked.
     let inquiry = Command { reads: 36, ..Command::new(&[0x12, 0, 0, 0, 36]) };
     assert_eq!(host.run(&inquiry).good().data.len(), 36);
     drop(barrier);
@@ -30,30 +30,30 @@ fn a_barrier_holds_commands_off_and_lets_them_go_on() {
 }
 
 #[test]
-fn nobody_has_to_wake_those_that_a_barrier_held_off() {
+fn blocked_commands_resume_without_an_explicit_wakeup() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
     let read = host.submit(&Command::read(8, 1));
-    host.quiet();
+    host.assert_quiet();
     drop(barrier);
     host.answer(read).good();
 }
 
 #[test]
-fn a_barrier_waits_for_what_is_inside() {
+fn barrier_waits_for_operations_in_flight() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let mut host = gateway.session();
-    // Stands for an operation that librbd has not ended.
+    // The permit simulates an operation in flight in librbd.
     let permit = unit.gate.enter(1).unwrap();
     let other = unit.clone();
     let taken = gateway.runtime.spawn(async move { other.gate.barrier().await.is_some() });
-    crate::gateway::until("the barrier holds entrants off", || {
+    crate::gateway::until("the barrier blocks new operations", || {
         let entered = unit.gate.enter(0);
         entered.map(|permit| unit.gate.leave(permit)).is_err()
     });
     let read = host.submit(&Command::read(8, 1));
-    host.quiet();
+    host.assert_quiet();
     assert!(!taken.is_finished());
     unit.gate.leave(permit);
     assert!(gateway.runtime.block_on(taken).unwrap());
@@ -61,7 +61,7 @@ fn a_barrier_waits_for_what_is_inside() {
 }
 
 #[test]
-fn a_unit_that_is_released_says_so_and_comes_back() {
+fn released_lu_reports_transitioning_until_it_is_served_again() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     let data = pattern(1, 4096);
@@ -71,11 +71,12 @@ fn a_unit_that_is_released_says_so_and_comes_back() {
     host.ping();
     let r2t = host.r2ts.pop().expect("an R2T");
 
-    // A command that is held off when the unit is released was never begun: it is told the same.
+    // A command that waits at the gate during the release was never submitted, so it also gets NOT READY.
     let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
     let parked = host.submit(&Command::write(16, &data).all_immediate());
-    host.quiet();
-    let backend = gateway.runtime.block_on(unit.stop(AccessState::Transitioning)).expect("it was served");
+    host.assert_quiet();
+    let backend =
+        gateway.runtime.block_on(unit.stop(AccessState::Transitioning)).expect("the LU was being served");
     drop(barrier);
     gateway.service.tasks.sessions.wake_all();
     let transition = (2, 0x04, 0x0a);
@@ -93,9 +94,9 @@ fn a_unit_that_is_released_says_so_and_comes_back() {
     assert!(host.run(&Command::read(8, 16)).good().data == [0; 8192], "nothing that failed was written");
 }
 
-/// As a planned move ends: the map has another owner, and this daemon serves until it lets go.
+/// The last step of a handover: the map names the new owner, and this daemon serves until it releases the LU.
 #[test]
-fn commands_that_wait_when_a_unit_moves_hear_of_it_once() {
+fn handover_gives_waiting_commands_one_unit_attention_per_nexus() {
     const GROUP: u16 = 1;
     const OTHER_GROUP: u16 = 2;
     let placed = |owner| {
@@ -105,7 +106,7 @@ fn commands_that_wait_when_a_unit_moves_hear_of_it_once() {
     let gateway = Gateway::start(limits(), 2);
     let unit = gateway.ram();
     unit.scsi.set_port_groups(placed(GROUP));
-    gateway.show(&[(0, &unit)]);
+    gateway.publish_luns(&[(0, &unit)]);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
     let data = pattern(1, 4096);
 
@@ -113,22 +114,22 @@ fn commands_that_wait_when_a_unit_moves_hear_of_it_once() {
     let waiting: Vec<_> =
         (0..4).map(|i| host.submit(&Command::write(i * 8, &data).all_immediate())).collect();
     let theirs = other.submit(&Command::read(0, 8));
-    host.quiet();
+    host.assert_quiet();
     unit.scsi.set_port_groups(placed(OTHER_GROUP));
     let report = Command { reads: 255, ..Command::new(&[0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 0, 255, 0, 0]) };
-    assert_eq!(host.run(&report).good().data, groups(0, 2), "it still serves");
-    host.quiet();
-    gateway.runtime.block_on(unit.stop(AccessState::Standby)).expect("it was served");
+    assert_eq!(host.run(&report).good().data, groups(0, 2), "the old owner is still active");
+    host.assert_quiet();
+    gateway.runtime.block_on(unit.stop(AccessState::Standby)).expect("the LU was being served");
     drop(barrier);
     gateway.service.tasks.sessions.wake_all();
 
     let (changed, moving, standby) = ((6, 0x2a, 0x06), (2, 0x04, 0x0a), (2, 0x04, 0x0b));
-    let mut told: Vec<_> = waiting.into_iter().map(|tag| host.answer(tag).code()).collect();
-    told.sort_unstable();
-    assert_eq!(told, [moving, moving, moving, changed]);
-    assert_eq!(other.answer(theirs).code(), changed, "each nexus hears of it");
+    let mut codes: Vec<_> = waiting.into_iter().map(|tag| host.answer(tag).code()).collect();
+    codes.sort_unstable();
+    assert_eq!(codes, [moving, moving, moving, changed]);
+    assert_eq!(other.answer(theirs).code(), changed, "each nexus gets the unit attention");
     assert_eq!(host.run(&report).good().data, groups(2, 0));
-    // What comes only now is not held off: it does not belong here.
+    // New commands fail immediately with the standby state.
     assert_eq!(host.fails(&Command::read(0, 8)), standby);
     assert_eq!(other.fails(&Command::write(0, &data).all_immediate()), standby);
     assert_eq!(unit.gate.in_flight(), 0);
@@ -140,17 +141,17 @@ fn commands_that_wait_when_a_unit_moves_hear_of_it_once() {
     }
 }
 
-/// An operation is inside the gate, in the shard's thread, while another thread finds that the unit is lost.
+/// An operation is in flight on the shard's thread when another thread marks the LU as lost.
 #[test]
-fn what_was_in_flight_when_its_unit_was_lost_is_not_answered() {
-    /// WRITE SAME of 16 MiB, a block of 512 bytes at a time, takes its time; many of them take no pause.
+fn losing_an_lu_with_a_command_in_flight_resets_the_session() {
+    /// A WRITE SAME of 16 MiB in 512-byte blocks is slow, and this many keep the shard continuously busy.
     const COMMANDS: usize = 16;
-    /// The unit may be lost just between two of them; then the rest is refused, which is right too.
+    /// The LU may be lost between two commands, in which case the rest are correctly refused. The test then retries.
     const TRIES: u64 = 50;
     let gateway = Gateway::start(limits(), 2);
     for _ in 0..TRIES {
         let unit = gateway.ram();
-        gateway.show(&[(0, &unit)]);
+        gateway.publish_luns(&[(0, &unit)]);
         let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
         for i in 0..COMMANDS {
             host.submit(&Command::write_same(i as u32, 32_768, &pattern(i as u32, 512)));
@@ -172,11 +173,11 @@ fn what_was_in_flight_when_its_unit_was_lost_is_not_answered() {
                 Err(gone) => break Some(gone),
             }
         };
-        // A session without commands in flight stays.
+        // A session without commands in flight is not reset.
         assert_eq!(other.fails(&Command::read(0, 1)), (2, 0x04, 0x0a));
         assert!(unit.was_lost(LuEpoch(1)));
         if let Some(gone) = gone {
-            assert_eq!(gone, Gone::Reset);
+            assert_eq!(gone, Disconnect::Reset);
             let mut again = gateway.session();
             assert_eq!(again.fails(&Command::read(0, 1)), (2, 0x04, 0x0a));
             return;

@@ -29,7 +29,7 @@ pub(crate) const HOST: &str = "iqn.2026-11.io.lus:host";
 pub(crate) const OTHER_HOST: &str = "iqn.2026-11.io.lus:other";
 
 /// A limit in real time that only guards against a hang.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Waits for a condition.
 #[expect(clippy::disallowed_methods, reason = "blocks a test's own thread, not a shard")]
@@ -37,12 +37,12 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 pub(crate) fn until(what: &str, condition: impl Fn() -> bool) {
     let start = Instant::now();
     while !condition() {
-        assert!(start.elapsed() < PATIENCE, "waited in vain: {what}");
+        assert!(start.elapsed() < TEST_TIMEOUT, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
 
-/// Limits under which nothing happens by the clock alone.
+/// Limits with timeouts so long that none expires during a test.
 pub(crate) fn limits() -> Limits {
     limits_with(|_| {})
 }
@@ -53,7 +53,7 @@ pub(crate) fn limits_with(change: impl FnOnce(&mut lusd_iscsi::Config)) -> Limit
         nop_interval: hour,
         nop_timeout: hour,
         data_out_timeout: hour,
-        login_timeout: PATIENCE,
+        login_timeout: TEST_TIMEOUT,
         ..Default::default()
     };
     change(&mut iscsi);
@@ -71,7 +71,7 @@ pub(crate) fn lun(number: u16) -> Lun {
 /// A panic on a shard ends its thread and is otherwise only logged.
 static SHARD_PANICKED: AtomicBool = AtomicBool::new(false);
 
-fn note_panics() {
+fn record_shard_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         let before = std::panic::take_hook();
@@ -84,67 +84,65 @@ fn note_panics() {
     });
 }
 
-/// A `ram:` unit on which writes can be made to hang, as RADOS does it.
+/// A `ram:` unit whose writes can be made to hang, as they can in RADOS.
 pub(crate) struct Hanging {
     pub unit: Arc<Unit>,
     hang: Arc<Hang>,
 }
 
 impl Hanging {
-    /// Whatever changes the 8 blocks from `lba` on does not end from now on.
+    /// From now on, writes to the 8 blocks at `lba` hang.
     pub(crate) fn begin(&self, lba: u64) {
         self.hang.begin(lba * 512..(lba + 8) * 512);
     }
 
-    /// Whatever changes anything does not end from now on.
+    /// From now on, all writes hang.
     pub(crate) fn begin_everywhere(&self) {
         self.hang.begin(0..u64::MAX);
     }
 
-    /// The thread of whoever changes them stalls.
+    /// From now on, a write to the 8 blocks at `lba` blocks the submitting thread.
     pub(crate) fn stall(&self, lba: u64) {
         self.hang.stall(lba * 512..(lba + 8) * 512);
     }
 
-    /// Waits until so many operations hang.
+    /// Waits until `count` operations hang.
     #[track_caller]
-    pub(crate) fn holds(&self, count: usize) {
-        until("it hangs", || self.hang.count() == count);
+    pub(crate) fn wait_hung(&self, count: usize) {
+        until("the write hangs", || self.hang.count() == count);
     }
 
-    /// A write of 8 blocks by `host` that does not end.
+    /// Submits a write of 8 blocks that hangs, and returns its task tag.
     #[track_caller]
     pub(crate) fn write(&self, host: &mut Initiator, lba: u32) -> u32 {
         self.begin(lba.into());
         let tag = host.submit(&Command::write(lba, &pattern(lba, 4096)).all_immediate());
-        host.quiet();
-        self.holds(1);
+        host.assert_quiet();
+        self.wait_hung(1);
         tag
     }
 
-    /// What was left under way at `lba` keeps its 8 blocks, and no others; `host` has newer data for them, and that stands.
+    /// Asserts that the hung write at `lba` locks only its own 8 blocks. Then completes it, and asserts that a newer write from `host`
+    /// wins.
     #[track_caller]
-    pub(crate) fn keeps_its_blocks(&self, host: &mut Initiator, lba: u32) {
+    pub(crate) fn assert_range_locked(&self, host: &mut Initiator, lba: u32) {
         let newer = pattern(lba + 1, 4096);
         let write = host.submit(&Command::write(lba, &newer).all_immediate());
-        host.stays_quiet();
+        host.assert_stays_quiet();
         let read = host.submit(&Command::read(lba + 7, 1));
-        host.stays_quiet();
+        host.assert_stays_quiet();
         host.run(&Command::write(lba + 8, &newer).all_immediate()).good();
         self.end();
         host.answer(write).good();
         host.answer(read).good();
-        assert!(
-            host.run(&Command::read(lba, 8)).good().data == newer,
-            "what was given up has landed on newer data"
-        );
+        assert!(host.run(&Command::read(lba, 8)).good().data == newer, "the orphan overwrote newer data");
     }
 
-    /// What hangs lands and ends.
+    /// Applies and completes the hung writes.
     pub(crate) fn end(&self) {
         let backend = self.unit.backend();
         let Some(store) = backend.as_deref().and_then(|backend| RamStore::of(&**backend)) else {
-            panic!("a unit that is served")
+            panic!("the LU is not served from RAM")
         };
         self.hang.end(store);
     }
@@ -175,9 +173,9 @@ fn control_runtime() -> (Handle, oneshot::Sender<()>) {
 }
 
 impl Gateway {
-    /// Listens on an address of its own, with nothing to see.
+    /// Starts a gateway on a free port, without any targets.
     pub(crate) fn start(limits: Limits, shards: usize) -> Self {
-        note_panics();
+        record_shard_panics();
         let (runtime, running) = control_runtime();
         let service = DataPath::new(limits, shards);
         let start = |index| {
@@ -207,7 +205,7 @@ impl Gateway {
     pub(crate) fn with_ram(limits: Limits, shards: usize) -> (Self, Arc<Unit>) {
         let gateway = Self::start(limits, shards);
         let unit = gateway.ram();
-        gateway.show(&[(0, &unit)]);
+        gateway.publish_luns(&[(0, &unit)]);
         (gateway, unit)
     }
 
@@ -222,7 +220,7 @@ impl Gateway {
         let (gateway, hang) = (Self::start(limits, shards), Arc::<Hang>::default());
         let store = RamStore::hanging(CAPACITY, &hang);
         let unit = gateway.unit(CAPACITY, BlockSize::B512, store);
-        gateway.show(&[(0, &unit)]);
+        gateway.publish_luns(&[(0, &unit)]);
         (gateway, Hanging { unit, hang })
     }
 
@@ -237,7 +235,7 @@ impl Gateway {
         unit
     }
 
-    /// A unit as a daemon has it that does not serve it.
+    /// Creates a unit that this daemon does not serve yet.
     pub(crate) fn unit_of(
         &self,
         id: lus_map::LuId,
@@ -257,7 +255,7 @@ impl Gateway {
     }
 
     /// Publishes [`TARGET`] with these LUNs, open to everyone.
-    pub(crate) fn show(&self, luns: &[(u16, &Arc<Unit>)]) {
+    pub(crate) fn publish_luns(&self, luns: &[(u16, &Arc<Unit>)]) {
         let luns: LunTable = luns.iter().map(|(number, unit)| (lun(*number), Arc::clone(unit))).collect();
         self.publish([(TARGET.to_owned(), TargetView { open: true, luns, ..Default::default() })].into());
     }
@@ -266,18 +264,18 @@ impl Gateway {
         self.publish_as(1, targets);
     }
 
-    /// The same, of a daemon with this target portal group tag.
+    /// Publishes `targets` with the given target portal group tag.
     pub(crate) fn publish_as(&self, group_tag: u16, targets: BTreeMap<String, TargetView>) {
         let portals = vec![Portal { address: self.address, group_tag }];
         self.service.tasks.publish(View { group_tag, targets, portals, ..View::default() });
     }
 
-    /// A connection that has said nothing yet. They go to the shards in turn.
+    /// Opens a connection without logging in. Connections are assigned to shards round-robin.
     pub(crate) fn connect(&self) -> Initiator {
         Initiator::connect(self.address)
     }
 
-    /// A normal session of [`HOST`] with [`TARGET`]; the unit attentions of the login are read away.
+    /// A normal session of [`HOST`] with [`TARGET`], with the initial unit attentions cleared.
     pub(crate) fn session(&self) -> Initiator {
         self.session_of(HOST, "")
     }
@@ -291,15 +289,15 @@ impl Gateway {
         initiator
     }
 
-    /// Waits until all data memory was given back.
+    /// Waits until all data buffers are freed.
     #[track_caller]
-    pub(crate) fn memory_is_back(&self) {
-        until("all data memory is given back", || self.service.tasks.memory.used() == 0);
+    pub(crate) fn wait_memory_freed(&self) {
+        until("all data buffers are freed", || self.service.tasks.memory.used() == 0);
     }
 }
 
 impl Drop for Gateway {
-    /// Ends it as the daemon does: nothing may be left.
+    /// Shuts down as the daemon does, and checks for leaked connections and memory.
     fn drop(&mut self) {
         if std::thread::panicking() {
             return;
@@ -311,7 +309,7 @@ impl Drop for Gateway {
         shards.into_iter().for_each(ShardHandle::join);
         assert!(!SHARD_PANICKED.load(SeqCst), "a shard panicked");
         assert_eq!(self.service.tasks.sessions.connections(), 0);
-        assert_eq!(self.service.tasks.memory.used(), 0, "data memory is left over");
-        assert_eq!(self.service.tasks.peer_memory.used(), 0, "data memory of other daemons is left over");
+        assert_eq!(self.service.tasks.memory.used(), 0, "data buffers leaked");
+        assert_eq!(self.service.tasks.peer_memory.used(), 0, "peer data buffers leaked");
     }
 }

@@ -1,13 +1,13 @@
-//! Peers that mean harm: what they can take is bounded, and others are served meanwhile.
+//! Hostile peers can use only bounded resources, and other hosts are still served.
 
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use crate::clock;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits, limits_with, until};
-use crate::initiator::{Command, Gone, Initiator, Pdu, pattern};
+use crate::initiator::{Command, Disconnect, Initiator, Pdu, pattern};
 
-/// A connection from another address than that of the others here.
+/// Connects from the source address `peer`.
 pub(crate) fn connect_from(peer: &str, to: SocketAddr) -> TcpStream {
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
     let from: SocketAddr = format!("{peer}:0").parse().unwrap();
@@ -16,9 +16,9 @@ pub(crate) fn connect_from(peer: &str, to: SocketAddr) -> TcpStream {
     socket.into()
 }
 
-/// Connections that say nothing, one after the other, all left open: they do not keep others out.
+/// Opens 10,000 connections that never complete a login, and keeps them open.
 #[test]
-fn ten_thousand_half_open_logins() {
+fn flood_of_half_open_logins_does_not_lock_out_other_hosts() {
     const FLOOD: usize = 10_000;
     const LOGINS: usize = 64;
     lusd::process::raise_open_files();
@@ -34,23 +34,28 @@ fn ten_thousand_half_open_logins() {
         }
         flood.push(stream);
         if i % 1000 == 999 {
-            // Who is in stays in, and who comes gets in.
+            // The existing session still works, and a new host can log in.
             host.run(&Command::test_unit_ready()).good();
             let mut other = gateway.session_of(OTHER_HOST, "");
             other.run(&Command::read(0, 8)).good();
             other.logout();
             let held = gateway.service.tasks.sessions.connections();
-            assert!(held < LOGINS + 600, "{held} connections: what is accepted and let go, and no more");
+            assert!(
+                held < LOGINS + 600,
+                "{held} connections are more than the login limit and the pending evictions explain"
+            );
         }
     }
-    until("the rest is let go", || gateway.service.tasks.sessions.connections() <= LOGINS + 2);
+    until("the excess connections are evicted", || {
+        gateway.service.tasks.sessions.connections() <= LOGINS + 2
+    });
     assert!(gateway.service.tasks.sessions.logins() <= LOGINS);
     drop(flood);
 }
 
-/// Discovery sessions last no longer than a login, so they are bounded with these: who keeps them open takes nobody's place.
+/// Discovery sessions are normally as short as logins, so they share the login limit and cannot crowd out other hosts.
 #[test]
-fn discovery_sessions_that_stay() {
+fn lingering_discovery_sessions_are_evicted() {
     const LOGINS: usize = 8;
     let (gateway, _) = Gateway::with_ram(limits().with(|limits| limits.iscsi.logins = LOGINS), 2);
     let mut host = gateway.session();
@@ -61,16 +66,16 @@ fn discovery_sessions_that_stay() {
             discovery
         })
         .collect();
-    until("the older ones are let go", || gateway.service.tasks.sessions.connections() <= LOGINS + 1);
-    assert_eq!(held[0].end(), Gone::Reset);
+    until("the older sessions are evicted", || gateway.service.tasks.sessions.connections() <= LOGINS + 1);
+    assert_eq!(held[0].end(), Disconnect::Reset);
     assert_eq!(held.last_mut().unwrap().send_targets("All").len(), 2);
     host.run(&Command::read(0, 8)).good();
     gateway.session_of(OTHER_HOST, "").run(&Command::read(0, 8)).good();
 }
 
-/// One peer under as many names and ISIDs as it likes does not get the last quarter of the connections.
+/// One address cannot take the last quarter of the connections, however many names and ISIDs it uses.
 #[test]
-fn one_peer_leaves_places_for_others() {
+fn one_address_cannot_use_all_connection_slots() {
     const CONNECTIONS: usize = 16;
     let (gateway, _) = Gateway::with_ram(limits().with(|limits| limits.iscsi.connections = CONNECTIONS), 2);
     let mut greedy = Vec::new();
@@ -81,25 +86,25 @@ fn one_peer_leaves_places_for_others() {
             break;
         }
         greedy.push(initiator);
-        assert!(greedy.len() < CONNECTIONS, "it was never refused");
+        assert!(greedy.len() < CONNECTIONS, "the peer was never refused");
     }
     assert_eq!(greedy.len(), CONNECTIONS / 4 * 3);
     let mut others: Vec<_> = (0..CONNECTIONS / 4).map(|_| gateway.session_of(OTHER_HOST, "")).collect();
     others.iter_mut().for_each(|other| drop(other.run(&Command::read(0, 8)).good()));
-    // One goes, one comes, whoever it is.
+    // A logout frees a slot for a new connection.
     others.pop().unwrap().logout();
-    until("it is gone", || gateway.service.tasks.sessions.connections() == CONNECTIONS - 1);
+    until("the connection is closed", || gateway.service.tasks.sessions.connections() == CONNECTIONS - 1);
     gateway.session_of(OTHER_HOST, "").run(&Command::read(0, 8)).good();
 }
 
-/// A byte now and then: a login has its time, however busy it looks.
+/// Sending one byte at a time does not extend the login timeout.
 #[test]
-fn a_login_that_drips() {
+fn slow_login_times_out() {
     const TIMEOUT: Duration = Duration::from_secs(2);
     let (gateway, _) = Gateway::with_ram(limits_with(|iscsi| iscsi.login_timeout = TIMEOUT), 1);
     let begun = clock::now();
     let mut drip = gateway.connect();
-    until("it is there", || gateway.service.tasks.sessions.connections() == 1);
+    until("the connection is accepted", || gateway.service.tasks.sessions.connections() == 1);
     let text = format!("InitiatorName={HOST}\0TargetName={TARGET}\0");
     let bytes = Pdu::new(0x43, 0x87).with(text.as_bytes()).encode();
     for byte in bytes {
@@ -108,16 +113,16 @@ fn a_login_that_drips() {
         }
         clock::pass(Duration::from_millis(100));
     }
-    until("it is let go", || gateway.service.tasks.sessions.connections() == 0);
+    until("the connection is closed", || gateway.service.tasks.sessions.connections() == 0);
     assert!(clock::since(begun) >= TIMEOUT);
 }
 
-/// The longest additional headers, the longest data segment, and one byte more.
+/// Covers the longest additional header segment (AHS), the longest data segment, and lengths beyond them.
 #[test]
-fn lengths_at_their_limits() {
+fn maximum_pdu_lengths_are_accepted_and_invalid_ones_rejected() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
-    // 255 words of an additional header of a type that nobody knows, before a data segment as long as was declared.
+    // A 255-word AHS of an unknown type, followed by a data segment of the declared maximum length.
     let mut ping = Pdu::new(0x40, 0x80).put_u32(16, 0x4711).put_u32(20, u32::MAX).put_u32(24, host.cmd_sn);
     ping.bhs[4] = 255;
     let mut bytes = ping.bhs.to_vec();
@@ -127,7 +132,7 @@ fn lengths_at_their_limits() {
     host.send_bytes(&bytes).unwrap();
     let answer = host.receive().unwrap();
     assert_eq!((answer.opcode(), answer.tag(), answer.data.len()), (0x20, 0x4711, 8192));
-    // Additional headers of a command that say that they are longer than they are.
+    // A command whose AHS claims to be longer than TotalAHSLength.
     let mut command = Pdu::new(0x01, 0x81).put_u32(16, 9).put_u32(24, host.cmd_sn);
     command.bhs[4] = 1;
     let mut bytes = command.bhs.to_vec();
@@ -137,19 +142,19 @@ fn lengths_at_their_limits() {
     let reject = host.receive().unwrap();
     assert_eq!((reject.opcode(), reject.bhs[2]), (0x3f, 0x09), "Reject: invalid PDU field");
     host.run(&Command::test_unit_ready()).good();
-    // A data segment longer than declared ends the connection before any of it is taken.
+    // A data segment above the declared maximum closes the connection before any of it is read.
     let mut bytes = ping.bhs.to_vec();
     bytes[4] = 0;
     bytes[5..8].copy_from_slice(&0x00ff_ffff_u32.to_be_bytes()[1..]);
     host.send_bytes(&bytes).unwrap();
     assert_eq!(host.receive().unwrap().opcode(), 0x3f);
-    assert_eq!(host.end(), Gone::Closed);
-    gateway.memory_is_back();
+    assert_eq!(host.end(), Disconnect::Closed);
+    gateway.wait_memory_freed();
 }
 
-/// More commands than the window takes, and numbers that are none: what is outside is not looked at.
+/// Sends 10,000 commands into a command window of 8.
 #[test]
-fn a_flood_of_command_numbers() {
+fn commands_outside_the_cmd_sn_window_are_ignored() {
     let (gateway, unit) = Gateway::with_ram(limits_with(|iscsi| iscsi.command_window = 8), 1);
     let mut host = gateway.session();
     let mut other = gateway.session_of(OTHER_HOST, "");
@@ -167,20 +172,20 @@ fn a_flood_of_command_numbers() {
     host.send_bytes(&bytes).unwrap();
     other.run(&Command::test_unit_ready()).good();
     host.cmd_sn = start + 8;
-    host.quiet();
+    host.assert_quiet();
     drop(barrier);
     gateway.service.tasks.sessions.wake_all();
     for i in 0..8 {
         host.answer(0x1_0000 + i).good();
     }
-    host.quiet();
+    host.assert_quiet();
     host.run(&Command::read(0, 8)).good();
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }
 
-/// Who asks for much and takes nothing is reset, and holds no more than its share until then.
+/// A host that requests much data and reads none uses at most its share of memory until it is reset.
 #[test]
-fn a_socket_that_is_not_read() {
+fn host_that_never_reads_is_reset_within_its_memory_limit() {
     let limits = limits().with(|limits| limits.iscsi.send_timeout = Duration::from_millis(500));
     let (gateway, _) = Gateway::with_ram(limits, 1);
     let mut other = gateway.session_of(OTHER_HOST, "");
@@ -189,18 +194,18 @@ fn a_socket_that_is_not_read() {
         mute.submit(&Command::read(i * 2048, 2048));
     }
     let share = gateway.service.tasks.buffers.connection + lusd_block::memory::RESERVE_BYTES;
-    until("it is reset", || {
+    until("the connection is reset", || {
         assert!(gateway.service.tasks.memory.used() <= share);
         gateway.service.tasks.sessions.sockets() == 1
     });
     other.run(&Command::write(0, &pattern(1, 4096))).good();
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }
 
-/// Pings that want no answer, from a host that sends them faster than they are looked at: its socket is never empty. Others on its shard,
-/// and its own timers, have their turn all the same.
+/// A host floods the target with NOP-Outs that need no reply, so its socket is never empty. Other connections on the shard, and its own
+/// timers, must still run.
 #[test]
-fn a_socket_that_is_never_empty() {
+fn input_flood_does_not_starve_other_connections_or_timers() {
     const ROUNDS: u32 = 20;
     const DATA_OUT_TIMEOUT: Duration = Duration::from_millis(500);
     let _paused = clock::pause();

@@ -1,5 +1,5 @@
-//! The connection of an idle host sleeps until the host is to be asked for a sign of life: for an hour here. Whoever changes what it sees or may
-//! do wakes it.
+//! An idle connection sleeps until its next ping is due, which is an hour in most of these tests. Any event that affects the connection
+//! must wake it.
 
 use std::time::Duration;
 
@@ -10,45 +10,45 @@ use lusd_tasks::registry::Stop;
 
 use crate::clock::{self, pass};
 use crate::gateway::{Gateway, HOST, OTHER_HOST, limits, limits_with};
-use crate::initiator::{Command, Gone, pattern};
+use crate::initiator::{Command, Disconnect, pattern};
 use crate::throttle::iops;
 
 const NOP_IN: u8 = 0x20;
 const ASYNC_MESSAGE: u8 = 0x32;
 
 #[test]
-fn a_session_that_an_administrator_ends() {
+fn admin_close_drops_an_idle_session() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     for (_, connection) in &gateway.service.tasks.sessions.list()[0].members {
         connection.request_stop(Stop::Close);
     }
-    host.is_dropped();
+    host.expect_session_drop();
 }
 
 #[test]
-fn a_lun_that_comes() {
+fn new_lun_sends_an_async_message() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     let added = gateway.ram();
-    gateway.show(&[(0, &unit), (1, &added)]);
+    gateway.publish_luns(&[(0, &unit), (1, &added)]);
     assert_eq!(host.receive().unwrap().opcode(), ASYNC_MESSAGE);
 }
 
-/// Its time is over before the next ping.
+/// The logout deadline expires before the next ping is due.
 #[test]
-fn a_host_that_does_not_log_out_when_it_is_asked() {
+fn host_that_ignores_a_logout_request_is_dropped() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     gateway.service.tasks.sessions.ask_for_logout();
-    host.other(ASYNC_MESSAGE);
-    // It is told that the connection is dropped.
-    host.other(ASYNC_MESSAGE);
-    assert_eq!(host.end(), Gone::Closed);
+    host.expect_pdu(ASYNC_MESSAGE);
+    // The second message announces that the connection is dropped.
+    host.expect_pdu(ASYNC_MESSAGE);
+    assert_eq!(host.end(), Disconnect::Closed);
 }
 
 #[test]
-fn a_window_that_opens_when_there_is_memory_again() {
+fn command_window_reopens_when_memory_is_freed() {
     const MEMORY: usize = 128 << 10;
     const WINDOW: u32 = 4;
     let limits = limits_with(|iscsi| iscsi.command_window = WINDOW);
@@ -58,11 +58,11 @@ fn a_window_that_opens_when_there_is_memory_again() {
     });
     let (gateway, _) = Gateway::with_ram(limits, 1);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
-    // Whoever has used no memory of the pool has an open window.
+    // The window closes only for a connection that has used the buffer pool.
     host.run(&Command::write(0, &pattern(1, 512))).good();
     other.answers_r2t = false;
     let held = other.submit(&Command::write(0, &pattern(2, MEMORY)));
-    other.stays_quiet();
+    other.assert_stays_quiet();
     let before = host.max_cmd_sn();
     while host.cmd_sn <= host.max_cmd_sn() {
         host.run(&Command::test_unit_ready()).good();
@@ -71,13 +71,13 @@ fn a_window_that_opens_when_there_is_memory_again() {
     let r2t = other.r2ts.pop().expect("an R2T");
     other.answer_r2t(&r2t);
     other.answer(held).good();
-    host.other(NOP_IN);
+    host.expect_pdu(NOP_IN);
     assert_eq!(host.max_cmd_sn(), host.cmd_sn + WINDOW - 1);
 }
 
-/// A limit has made it small. It grows again, a few commands each second.
+/// Throttling shrinks the command window. Afterwards it grows by a few commands each second.
 #[test]
-fn a_window_that_grows_when_a_limit_holds_nothing_up() {
+fn command_window_grows_back_after_throttling() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     unit.set_limits(iops(50));
     let mut host = gateway.session();
@@ -88,15 +88,15 @@ fn a_window_that_grows_when_a_limit_holds_nothing_up() {
     }
     (first..host.cmd_sn).for_each(|_| drop(host.any_answer()));
     host.run(&read).good();
-    assert!(host.max_cmd_sn() < host.cmd_sn + 100, "it is small");
+    assert!(host.max_cmd_sn() < host.cmd_sn + 100, "the window has shrunk");
     pass(Duration::from_secs(10));
     host.run(&read).good();
     assert!(host.max_cmd_sn() > host.cmd_sn + 120);
 }
 
-/// Else the first write after a pause would be BUSY.
+/// Without the pings, the first write after a pause would get BUSY.
 #[test]
-fn a_host_that_is_idle_is_asked_before_it_seems_silent() {
+fn idle_host_is_pinged_within_the_stall_bound() {
     let (gateway, _) =
         Gateway::with_ram(Limits::default().with(|limits| limits.iscsi.idle_ping_delay = IDLE_PING_DELAY), 1);
     let mut host = gateway.session_of(HOST, "");

@@ -1,4 +1,4 @@
-//! A scripted initiator: it sends what it is told, keeps the numbers that initiators keep, and checks those that targets send.
+//! A scripted iSCSI initiator. It maintains its own sequence numbers and validates those of the target.
 
 use std::collections::HashMap;
 use std::io::{self, Read, Write};
@@ -7,9 +7,9 @@ use std::net::{SocketAddr, TcpStream};
 pub(crate) use command::Command;
 pub(crate) use pdu::{Pdu, op, tmf};
 
-use crate::gateway::PATIENCE;
+use crate::gateway::TEST_TIMEOUT;
 
-// Each with its path: another test takes this file from elsewhere.
+// The paths are explicit because the `hostile` test includes this file from another folder.
 #[path = "initiator/command.rs"]
 mod command;
 #[path = "initiator/pdu.rs"]
@@ -19,14 +19,14 @@ const RESERVED: u32 = 0xffff_ffff;
 
 /// How a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Gone {
+pub(crate) enum Disconnect {
     /// A FIN.
     Closed,
     /// A RST.
     Reset,
 }
 
-/// The answer to a SCSI command.
+/// The response to a SCSI command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Answer {
     pub status: u8,
@@ -54,28 +54,28 @@ pub(crate) struct Initiator {
     pub stream: TcpStream,
     pub received: Vec<u8>,
     pub isid: [u8; 6],
-    /// 0: a new session.
+    /// The session handle, or 0 for a new session.
     pub tsih: u16,
     pub cid: u16,
     pub cmd_sn: u32,
     exp_stat_sn: Option<u32>,
     max_cmd_sn: u32,
     next_tag: u32,
-    /// MaxBurstLength as agreed.
+    /// The negotiated MaxBurstLength.
     pub max_burst: u32,
     /// Data of writes in progress, by task tag.
     writes: HashMap<u32, (u16, Vec<u8>)>,
     /// Data-In so far, by task tag.
     reads: HashMap<u32, Vec<u8>>,
     answers: HashMap<u32, Answer>,
-    /// R2Ts are answered as they come; otherwise they are kept here.
+    /// Whether R2Ts are answered automatically. If not, they are collected in `r2ts`.
     pub answers_r2t: bool,
     pub r2ts: Vec<Pdu>,
-    /// Pings of the target are answered as they come.
+    /// Whether the target's pings are answered automatically.
     pub answers_pings: bool,
-    /// If there is a list, they are kept there instead.
+    /// If set, the target's pings are collected here and not answered.
     pub kept_pings: Option<Vec<Pdu>>,
-    /// Asynchronous messages with SCSI events, as they came.
+    /// Asynchronous messages with SCSI events, in order of arrival.
     pub scsi_events: Vec<Pdu>,
 }
 
@@ -87,9 +87,9 @@ impl Initiator {
     }
 
     pub(crate) fn over(stream: TcpStream) -> Self {
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
-        stream.set_write_timeout(Some(PATIENCE)).unwrap();
-        // A port of the machine's own choice is a good enough ISID.
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+        stream.set_write_timeout(Some(TEST_TIMEOUT)).unwrap();
+        // The ephemeral TCP port is unique enough to serve as the ISID.
         let [high, low] = stream.local_addr().unwrap().port().to_be_bytes();
         Self {
             stream,
@@ -113,8 +113,8 @@ impl Initiator {
         }
     }
 
-    /// At most so many bytes wait in the receive buffer of the socket, more or less.
-    pub(crate) fn receive_little(&self) {
+    /// Shrinks the socket's receive buffer to about 4 KiB.
+    pub(crate) fn shrink_receive_buffer(&self) {
         socket2::SockRef::from(&self.stream).set_recv_buffer_size(4096).unwrap();
     }
 
@@ -135,7 +135,7 @@ impl Initiator {
     }
 
     /// The next PDU, or how the connection ended.
-    pub(crate) fn receive(&mut self) -> Result<Pdu, Gone> {
+    pub(crate) fn receive(&mut self) -> Result<Pdu, Disconnect> {
         self.fill(48)?;
         let bhs: [u8; 48] = self.received[..48].try_into().unwrap();
         assert_eq!(bhs[4], 0, "targets send no additional headers");
@@ -149,26 +149,26 @@ impl Initiator {
         Ok(pdu)
     }
 
-    fn fill(&mut self, len: usize) -> Result<(), Gone> {
+    fn fill(&mut self, len: usize) -> Result<(), Disconnect> {
         let mut chunk = vec![0; 64 << 10];
         while self.received.len() < len {
             match self.stream.read(&mut chunk) {
                 Ok(0) => {
                     assert!(self.received.is_empty(), "closed in the middle of a PDU");
-                    return Err(Gone::Closed);
+                    return Err(Disconnect::Closed);
                 }
                 Ok(n) => self.received.extend_from_slice(&chunk[..n]),
-                Err(err) if err.kind() == io::ErrorKind::ConnectionReset => return Err(Gone::Reset),
-                // The reset was told to an earlier write.
-                Err(err) if err.kind() == io::ErrorKind::BrokenPipe => return Err(Gone::Reset),
+                Err(err) if err.kind() == io::ErrorKind::ConnectionReset => return Err(Disconnect::Reset),
+                // An earlier write has already consumed the ECONNRESET.
+                Err(err) if err.kind() == io::ErrorKind::BrokenPipe => return Err(Disconnect::Reset),
                 Err(err) if err.kind() == io::ErrorKind::Interrupted => {}
-                Err(err) => panic!("waited in vain for the target: {err}"),
+                Err(err) => panic!("cannot read from the target: {err}"),
             }
         }
         Ok(())
     }
 
-    /// StatSN counts what has a status (RFC 7143 4.2.2.2); the command window does not go back.
+    /// Checks that each PDU with a status increments StatSN (RFC 7143 4.2.2.2), and that MaxCmdSN never decreases.
     fn check_numbers(&mut self, pdu: &Pdu) {
         let stat_sn = pdu.u32_at(24);
         let numbered = match pdu.opcode() {
@@ -200,34 +200,34 @@ impl Initiator {
 
     /// Reads to the end of the connection; there must be no PDU before it.
     #[track_caller]
-    pub(crate) fn end(&mut self) -> Gone {
+    pub(crate) fn end(&mut self) -> Disconnect {
         match self.receive() {
             Ok(pdu) => panic!("{pdu:?} instead of the end"),
             Err(gone) => gone,
         }
     }
 
-    /// Reads to the end of a connection that is dropped in order, which is said before it (RFC 7143 11.9.1).
+    /// Expects the asynchronous message that drops the session (RFC 7143 11.9.1), followed by a FIN.
     #[track_caller]
-    pub(crate) fn is_dropped(&mut self) {
+    pub(crate) fn expect_session_drop(&mut self) {
         const ALL_CONNECTIONS_OF_THE_SESSION: u8 = 3;
-        let told = self.other(op::ASYNC_MESSAGE);
-        assert_eq!(told.bhs[36], ALL_CONNECTIONS_OF_THE_SESSION, "{told:?}");
-        assert_eq!(self.end(), Gone::Closed);
+        let message = self.expect_pdu(op::ASYNC_MESSAGE);
+        assert_eq!(message.bhs[36], ALL_CONNECTIONS_OF_THE_SESSION, "{message:?}");
+        assert_eq!(self.end(), Disconnect::Closed);
     }
 
-    /// Reads and forgets, without a look at what it is.
-    pub(crate) fn receive_to_the_end(&mut self) -> Result<(), Gone> {
+    /// Discards the buffered input and reads more, without parsing it.
+    pub(crate) fn discard_input(&mut self) -> Result<(), Disconnect> {
         self.received.clear();
         self.fill(1)
     }
 
-    /// As [`Initiator::receive_to_the_end`], over and over, to whatever end.
+    /// Discards all input until the connection is closed or reset.
     pub(crate) fn discard_to_the_end(mut self) {
-        while self.receive_to_the_end().is_ok() {}
+        while self.discard_input().is_ok() {}
     }
 
-    /// Another end of the same socket.
+    /// A second handle to the same socket.
     pub(crate) fn try_clone(&self) -> Self {
         Self { cmd_sn: self.cmd_sn, ..Self::over(self.stream.try_clone().unwrap()) }
     }
@@ -240,7 +240,7 @@ impl Initiator {
 
     // ---- login, text, logout
 
-    /// Status class and detail of the last response.
+    /// Logs in with one request. Returns the response's keys, or its status class and detail on failure.
     pub(crate) fn login(&mut self, host: &str, target: &str, keys: &str) -> Result<Vec<String>, (u8, u8)> {
         let session = if target.is_empty() {
             "SessionType=Discovery".to_owned()
@@ -251,14 +251,14 @@ impl Initiator {
         self.login_answer()
     }
 
-    /// One request of a login in several: its flags and text; gives the answer's text, or its status.
+    /// Sends one request of a multi-step login. Returns the response's keys, or its status on failure.
     pub(crate) fn login_step(&mut self, flags: u8, text: &str) -> Result<Vec<String>, (u8, u8)> {
         self.send_login_with(flags, text);
         let answer = self.receive().expect("an answer to the login");
         assert_eq!(answer.opcode(), op::LOGIN_RESPONSE);
         match (answer.bhs[36], answer.bhs[37]) {
             (0, 0) => {
-                assert_eq!(answer.bhs[1], flags, "the stage is what was asked for");
+                assert_eq!(answer.bhs[1], flags, "the target accepts the requested stage");
                 Ok(answer.text())
             }
             status => Err(status),
@@ -290,13 +290,13 @@ impl Initiator {
         self.tsih = u16::from_be_bytes([answer.bhs[14], answer.bhs[15]]);
         let text = answer.text();
         if let Some(value) = text.iter().find_map(|pair| pair.strip_prefix("MaxBurstLength=")) {
-            // In a discovery session it is Irrelevant.
+            // In a discovery session the value is "Irrelevant".
             self.max_burst = value.parse().unwrap_or(self.max_burst);
         }
         Ok(text)
     }
 
-    /// What SendTargets says of `value`.
+    /// Sends `SendTargets=value` and returns the response's keys.
     pub(crate) fn send_targets(&mut self, value: &str) -> Vec<String> {
         let tag = self.tag();
         let pdu = Pdu::new(0x04, 0x80)
@@ -332,7 +332,7 @@ impl Initiator {
 
     // ---- commands
 
-    /// Sends a command with its unasked data; returns its task tag.
+    /// Sends a command with its immediate and unsolicited data; returns its task tag.
     pub(crate) fn submit(&mut self, command: &Command) -> u32 {
         crate::clock::count_request();
         let tag = self.submit_without_unsolicited(command);
@@ -342,7 +342,7 @@ impl Initiator {
         tag
     }
 
-    /// What [`Initiator::submit_without_unsolicited`] has left.
+    /// Sends the unsolicited data that [`Initiator::submit_without_unsolicited`] omitted.
     pub(crate) fn send_unsolicited(&mut self, tag: u32, command: &Command) {
         self.send_data(tag, RESERVED, command.immediate, command.unsolicited);
     }
@@ -374,7 +374,7 @@ impl Initiator {
 
     /// One sequence of Data-Out PDUs.
     fn send_data(&mut self, tag: u32, target_transfer_tag: u32, offset: usize, len: usize) {
-        /// Odd in every way that is allowed.
+        /// A legal PDU size that is deliberately not a multiple of the block size.
         const STEP: usize = 20_004;
         let (lun, data) = self.writes.get(&tag).cloned().unwrap_or_else(|| panic!("no write {tag}"));
         for (i, part) in data[offset..offset + len].chunks(STEP).enumerate() {
@@ -397,7 +397,7 @@ impl Initiator {
         self.send_data(r2t.tag(), r2t.u32_at(20), offset as usize, len as usize);
     }
 
-    /// Says to the target that the connection lives, and what has come.
+    /// Replies to a NOP-In, which also acknowledges the responses received so far.
     pub(crate) fn answer_ping(&mut self, ping: &Pdu) {
         let answer = Pdu::new(0x40, 0x80)
             .put_u32(16, RESERVED)
@@ -407,7 +407,7 @@ impl Initiator {
         self.send(&answer);
     }
 
-    /// Takes a PDU that belongs to a SCSI command, or brings a SCSI event, and pings; gives back any other.
+    /// Handles the PDUs of SCSI commands, SCSI events and pings. Returns any other PDU.
     fn take(&mut self, pdu: Pdu) -> Option<Pdu> {
         let tag = pdu.tag();
         let residual = |pdu: &Pdu| {
@@ -470,7 +470,7 @@ impl Initiator {
         }
     }
 
-    /// Reads until any command is answered: its tag and its answer.
+    /// Reads until any command completes, and returns its tag and response.
     pub(crate) fn any_answer(&mut self) -> (u32, Answer) {
         loop {
             if let Some(tag) = self.answers.keys().next().copied() {
@@ -478,7 +478,7 @@ impl Initiator {
             }
             let pdu = self.receive().expect("an answer");
             match self.take(pdu) {
-                // It says that the window is open again.
+                // This NOP-In only reopens the command window.
                 Some(pdu) if pdu.opcode() == op::NOP_IN && pdu.u32_at(20) == RESERVED => {}
                 Some(other) => panic!("{other:?} instead of an answer"),
                 None => {}
@@ -492,19 +492,18 @@ impl Initiator {
         self.answer(tag)
     }
 
-    /// Pings the target and reads up to its answer: what was sent before was looked at by then. No command may have been answered
-    /// meanwhile.
+    /// Pings the target, so that it has processed all earlier PDUs, and asserts that no command has completed.
     #[track_caller]
-    pub(crate) fn quiet(&mut self) {
+    pub(crate) fn assert_quiet(&mut self) {
         self.ping();
         assert!(self.answers.is_empty(), "answered: {:?}", self.answers);
     }
 
-    /// As [`Initiator::quiet`], for long enough that what another task of the shard had to do is done.
+    /// Repeats [`Initiator::assert_quiet`], so that the shard's other tasks also get to run.
     #[track_caller]
-    pub(crate) fn stays_quiet(&mut self) {
+    pub(crate) fn assert_stays_quiet(&mut self) {
         for _ in 0..4 {
-            self.quiet();
+            self.assert_quiet();
         }
     }
 
@@ -513,7 +512,7 @@ impl Initiator {
         crate::clock::count_request();
         let (tag, pdu) = self.nop_out();
         self.send(&pdu);
-        let answer = self.other(op::NOP_IN);
+        let answer = self.expect_pdu(op::NOP_IN);
         assert_eq!(answer.tag(), tag);
     }
 
@@ -527,7 +526,7 @@ impl Initiator {
         (tag, pdu)
     }
 
-    /// Whether the target still answers; what waits to be read is read first.
+    /// Whether the target still answers a ping. Discards any other pending PDUs.
     pub(crate) fn is_alive(&mut self) -> bool {
         let (tag, pdu) = self.nop_out();
         // A failure to send shows when the answer is read.
@@ -541,9 +540,9 @@ impl Initiator {
         }
     }
 
-    /// Reads up to the next PDU that is not of a SCSI command.
+    /// Returns the next PDU that does not belong to a SCSI command, and asserts its opcode.
     #[track_caller]
-    pub(crate) fn other(&mut self, opcode: u8) -> Pdu {
+    pub(crate) fn expect_pdu(&mut self, opcode: u8) -> Pdu {
         loop {
             let pdu = self.receive().expect("a PDU");
             if let Some(pdu) = self.take(pdu) {
@@ -560,7 +559,7 @@ impl Initiator {
         answer.data[8..8 + len].chunks(8).map(|lun| u16::from_be_bytes([lun[0], lun[1]])).collect()
     }
 
-    /// Reads unit attentions away.
+    /// Clears the pending unit attentions with TEST UNIT READY.
     pub(crate) fn clear_attentions(&mut self, lun: u16) {
         const UNIT_ATTENTION: u8 = 6;
         loop {
@@ -571,7 +570,7 @@ impl Initiator {
         }
     }
 
-    /// Sense of a command that must fail.
+    /// Runs a command that must fail, and returns its sense key, ASC and ASCQ.
     #[track_caller]
     pub(crate) fn fails(&mut self, command: &Command) -> (u8, u8, u8) {
         self.run(command).code()
@@ -579,13 +578,13 @@ impl Initiator {
 
     // ---- task management
 
-    /// Sends a function, immediate; returns its task tag.
+    /// Sends an immediate task management function (TMF); returns its task tag.
     pub(crate) fn submit_tmf(&mut self, function: u8, lun: u16, referenced: u32) -> u32 {
         let cmd_sn = self.cmd_sn;
         self.submit_tmf_for(function, lun, referenced, cmd_sn)
     }
 
-    /// With a RefCmdSN.
+    /// Like [`Initiator::submit_tmf`], with an explicit RefCmdSN.
     pub(crate) fn submit_tmf_for(&mut self, function: u8, lun: u16, referenced: u32, ref_cmd_sn: u32) -> u32 {
         let tag = self.tag();
         let pdu = Pdu::new(0x42, 0x80 | function)
@@ -599,7 +598,7 @@ impl Initiator {
         tag
     }
 
-    /// Waits for a function's response. No command may have been answered before it.
+    /// Waits for a TMF response, and asserts that no command completed before it.
     #[track_caller]
     pub(crate) fn tmf_answer(&mut self, tag: u32) -> u8 {
         self.tmf_answer_with(tag).0
@@ -608,7 +607,7 @@ impl Initiator {
     /// As [`Initiator::tmf_answer`], with the additional response information (RFC 7144 5.3).
     #[track_caller]
     pub(crate) fn tmf_answer_with(&mut self, tag: u32) -> (u8, [u8; 3]) {
-        let pdu = self.other(op::TASK_MANAGEMENT_RESPONSE);
+        let pdu = self.expect_pdu(op::TASK_MANAGEMENT_RESPONSE);
         assert_eq!(pdu.tag(), tag);
         assert!(self.answers.is_empty(), "answered: {:?}", self.answers);
         (pdu.bhs[2], [pdu.bhs[8], pdu.bhs[9], pdu.bhs[10]])
@@ -627,7 +626,7 @@ impl Initiator {
     }
 }
 
-/// Bytes that differ from place to place, and from seed to seed.
+/// Deterministic test data that varies with the offset and the seed.
 pub(crate) fn pattern(seed: u32, len: usize) -> Vec<u8> {
     (0..len as u32).map(|i| ((i ^ seed.rotate_left(13)).wrapping_mul(0x9e37_79b9) >> 24) as u8).collect()
 }

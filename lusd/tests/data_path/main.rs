@@ -1,6 +1,6 @@
-//! The daemon's data path in one process: shards, connections, sessions and units as the daemon puts them together, on `ram:` and
-//! `null:`, with a scripted initiator on the other end of a real TCP connection. What it sends and reads is encoded here, byte for byte
-//! from RFC 7143, and shares nothing with the target's codec. Time is virtual: see [`clock`].
+//! In-process tests of the daemon's data path. Shards, connections, sessions and units are wired as in the daemon, on the `ram:` and
+//! `null:` back ends. A scripted initiator connects over real TCP. It encodes its PDUs directly from RFC 7143 and shares no code with the
+//! target. Time is virtual: see [`clock`].
 #![forbid(unsafe_code)]
 
 mod address_rules;
@@ -10,20 +10,20 @@ mod capacity;
 mod clock;
 mod connections;
 mod copy;
-mod counted;
 mod data;
+mod disconnects;
 mod discovery;
 mod duplicate_names;
-mod ending;
 mod erase;
 mod forwarding;
 mod garbage;
 mod gate;
 mod gateway;
-mod habits;
 mod hostile;
 mod idle;
 mod initiator;
+mod initiators;
+mod login_tracking;
 mod management;
 mod memory;
 mod messages;
@@ -35,6 +35,6 @@ mod relay;
 mod reservations;
 mod sessions;
 mod stale;
+mod stats;
 mod throttle;
 mod views;
-mod visits;

@@ -1,5 +1,5 @@
-//! Task management: what is ended is not answered and does nothing that anybody could tell from having been done before; a function is
-//! answered at once.
+//! Task management functions (TMFs). An aborted task gets no response and has no visible effect after the abort. The TMF response does not
+//! wait for RADOS.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use lusd_block::lu::Unit;
 use crate::clock;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits, until};
 use crate::initiator::{Command, Initiator, Pdu, op, pattern, tmf};
-use crate::reservations::{PREEMPT_AND_ABORT, REGISTER, out};
+use crate::reservations::{PREEMPT_AND_ABORT, REGISTER, pr_out};
 
 const COMPLETE: u8 = 0;
 const TASK_DOES_NOT_EXIST: u8 = 1;
@@ -28,8 +28,8 @@ fn release(gateway: &Gateway, barrier: Barrier<'_>) {
     gateway.service.tasks.sessions.wake_all();
 }
 
-/// Data of a write that is asked for and not sent.
-fn half_written(host: &mut Initiator, lun: u16, lba: u32) -> Pdu {
+/// Submits a write and returns its R2T unanswered.
+fn write_until_r2t(host: &mut Initiator, lun: u16, lba: u32) -> Pdu {
     host.answers_r2t = false;
     host.submit(&Command::write(lba, &pattern(lba, 4096)).on(lun));
     host.ping();
@@ -38,46 +38,46 @@ fn half_written(host: &mut Initiator, lun: u16, lba: u32) -> Pdu {
 }
 
 #[track_caller]
-fn untouched(host: &mut Initiator, lba: u32) {
+fn assert_unwritten(host: &mut Initiator, lba: u32) {
     assert!(host.run(&Command::read(lba, 8)).good().data == [0; 4096], "block {lba} was written");
 }
 
 #[test]
-fn abort_of_a_task_that_waits_for_data() {
+fn abort_task_discards_a_write_waiting_for_data() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
-    let r2t = half_written(&mut host, 0, 0);
+    let r2t = write_until_r2t(&mut host, 0, 0);
     assert_eq!(gateway.service.tasks.memory.used(), 4096);
     assert_eq!(host.abort(0, r2t.tag()), COMPLETE);
     assert_eq!(gateway.service.tasks.memory.used(), 0);
-    // Its data may be on the way already; it goes nowhere.
+    // Data-Out that arrives after the abort is discarded.
     host.answer_r2t(&r2t);
-    host.quiet();
-    untouched(&mut host, 0);
-    assert_eq!(host.abort(0, r2t.tag()), TASK_DOES_NOT_EXIST, "it is over");
+    host.assert_quiet();
+    assert_unwritten(&mut host, 0);
+    assert_eq!(host.abort(0, r2t.tag()), TASK_DOES_NOT_EXIST, "the task is already aborted");
 }
 
 #[test]
-fn abort_of_a_task_that_is_held_off() {
+fn abort_task_discards_a_write_waiting_at_the_gate() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     let barrier = hold(&gateway, &unit);
     let aborted = host.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
     let stays = host.submit(&Command::write(8, &pattern(2, 4096)).all_immediate());
-    // It was never begun, so nothing has to be waited for.
+    // The write was never submitted, so the abort completes immediately.
     assert_eq!(host.abort(0, aborted), COMPLETE);
-    host.quiet();
+    host.assert_quiet();
     assert_eq!(gateway.service.tasks.memory.used(), 4096);
     release(&gateway, barrier);
     host.answer(stays).good();
-    host.quiet();
-    untouched(&mut host, 0);
+    host.assert_quiet();
+    assert_unwritten(&mut host, 0);
     assert!(host.run(&Command::read(8, 8)).good().data == pattern(2, 4096));
 }
 
-/// Whoever ends it, and however.
+/// Covers TMFs from the same host and from another, PREEMPT AND ABORT, and session reinstatement.
 #[test]
-fn what_rados_holds_is_ended_at_once_and_keeps_its_blocks() {
+fn hung_write_is_aborted_immediately_and_keeps_its_range_locked() {
     type End = fn(&Gateway, &mut Initiator, &mut Initiator, u32);
     let ends: [End; 8] = [
         |_, host, _, task| assert_eq!(host.abort(0, task), COMPLETE),
@@ -87,8 +87,8 @@ fn what_rados_holds_is_ended_at_once_and_keeps_its_blocks() {
         |_, host, _, _| assert_eq!(host.tmf(tmf::I_T_NEXUS_RESET, 0), COMPLETE),
         |_, _, other, _| assert_eq!(other.tmf(tmf::LOGICAL_UNIT_RESET, 0), COMPLETE),
         |_, _, other, _| {
-            other.run(&out(REGISTER, 0, 0, 2)).good();
-            other.run(&out(PREEMPT_AND_ABORT, 0, 2, 1)).good();
+            other.run(&pr_out(REGISTER, 0, 0, 2)).good();
+            other.run(&pr_out(PREEMPT_AND_ABORT, 0, 2, 1)).good();
         },
         |gateway, host, _, _| {
             let mut newer = gateway.connect();
@@ -101,46 +101,46 @@ fn what_rados_holds_is_ended_at_once_and_keeps_its_blocks() {
     for (case, end) in ends.into_iter().enumerate() {
         let (gateway, hanging) = Gateway::with_hanging(limits(), 2);
         let (mut host, mut other) = (gateway.session_of(HOST, RFC_7144), gateway.session_of(OTHER_HOST, ""));
-        host.run(&out(REGISTER, 0, 0, 1)).good();
+        host.run(&pr_out(REGISTER, 0, 0, 1)).good();
         let task = hanging.write(&mut host, 8);
         end(&gateway, &mut host, &mut other, task);
         let mut third = gateway.session();
-        hanging.keeps_its_blocks(&mut third, 8);
-        // Its tag is free, and nothing more is heard of it.
-        host.stays_quiet();
-        other.stays_quiet();
+        hanging.assert_range_locked(&mut third, 8);
+        // The aborted task gets no response, and its tag is free.
+        host.assert_stays_quiet();
+        other.assert_stays_quiet();
         assert_eq!(host.abort(0, task), TASK_DOES_NOT_EXIST, "case {case}");
-        until("nothing is inside", || hanging.unit.gate.in_flight() == 0);
-        gateway.memory_is_back();
+        until("no operation is in flight", || hanging.unit.gate.in_flight() == 0);
+        gateway.wait_memory_freed();
     }
 }
 
 #[test]
-fn abort_of_a_task_that_is_not_there() {
+fn abort_of_an_unknown_task_fails_unless_its_cmd_sn_is_missing() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     assert_eq!(host.abort(0, 0x4711), TASK_DOES_NOT_EXIST);
     let done = host.submit(&Command::read(0, 1));
     host.answer(done).good();
     assert_eq!(host.abort(0, done), TASK_DOES_NOT_EXIST);
-    // A command that was lost on its way counts as received from then on (RFC 7143 11.5.5).
+    // Aborting a command that never arrived marks its CmdSN as received (RFC 7143 11.5.5).
     let lost = host.cmd_sn;
     host.cmd_sn += 1;
     let tag = host.submit_tmf_for(tmf::ABORT_TASK, 0, 0x4712, lost);
     assert_eq!(host.tmf_answer(tag), COMPLETE);
     host.run(&Command::test_unit_ready()).good();
-    host.quiet();
+    host.assert_quiet();
 }
 
 #[test]
-fn functions_that_do_not_fit() {
+fn unsupported_tmfs_and_unknown_luns_are_refused() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     for function in [tmf::ABORT_TASK_SET, tmf::CLEAR_TASK_SET, tmf::LOGICAL_UNIT_RESET] {
         assert_eq!(host.tmf(function, 9), LUN_DOES_NOT_EXIST);
     }
     assert_eq!(host.tmf(tmf::TASK_REASSIGN, 0), REASSIGN_NOT_SUPPORTED);
-    // CLEAR ACA, two that nobody knows, and one of RFC 7144, on which the login has not agreed.
+    // CLEAR ACA, two undefined codes, and an RFC 7144 function that the login did not negotiate.
     for function in [3, 0, 0x7f, tmf::QUERY_TASK] {
         assert_eq!(host.tmf(function, 0), NOT_SUPPORTED);
     }
@@ -151,19 +151,19 @@ fn functions_that_do_not_fit() {
 fn a_logical_unit_reset_ends_the_tasks_of_all_sessions() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let bystander = gateway.ram();
-    gateway.show(&[(0, &unit), (1, &bystander)]);
+    gateway.publish_luns(&[(0, &unit), (1, &bystander)]);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
-    let (ours, theirs) = (half_written(&mut host, 0, 100), half_written(&mut other, 0, 108));
-    let elsewhere = half_written(&mut other, 1, 0);
+    let (ours, theirs) = (write_until_r2t(&mut host, 0, 100), write_until_r2t(&mut other, 0, 108));
+    let elsewhere = write_until_r2t(&mut other, 1, 0);
     let barrier = hold(&gateway, &unit);
     for (initiator, lba) in [(&mut host, 0), (&mut other, 8)] {
         initiator.submit(&Command::write(lba, &pattern(lba, 4096)).all_immediate());
         initiator.submit(&Command::read(lba, 8));
-        initiator.quiet();
+        initiator.assert_quiet();
     }
     let function = host.submit_tmf(tmf::LOGICAL_UNIT_RESET, 0, u32::MAX);
-    // It waits for the data that was asked for, which does not come.
-    host.stays_quiet();
+    // The reset waits for the outstanding R2T's data until a timeout.
+    host.assert_stays_quiet();
     assert_eq!(host.tmf_answer(function), COMPLETE);
     release(&gateway, barrier);
 
@@ -172,21 +172,21 @@ fn a_logical_unit_reset_ends_the_tasks_of_all_sessions() {
     assert_eq!(host.fails(&Command::test_unit_ready()), device_reset);
     host.answer_r2t(&ours);
     other.answer_r2t(&theirs);
-    other.quiet();
-    host.quiet();
+    other.assert_quiet();
+    host.assert_quiet();
     for lba in [0, 8, 100, 108] {
-        untouched(&mut host, lba);
-        untouched(&mut other, lba);
+        assert_unwritten(&mut host, lba);
+        assert_unwritten(&mut other, lba);
     }
-    // The other unit was not concerned.
+    // The other LU is not affected.
     other.answer_r2t(&elsewhere);
     other.answer(elsewhere.tag()).good();
     host.run(&Command::test_unit_ready().on(1)).good();
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }
 
 #[test]
-fn a_reset_waits_for_no_gate() {
+fn lu_reset_completes_while_the_gate_is_blocked_or_closed() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let mut host = gateway.session();
     let barrier = hold(&gateway, &unit);
@@ -198,7 +198,7 @@ fn a_reset_waits_for_no_gate() {
 
 /// TST=001b: each nexus has a task set of its own.
 #[test]
-fn clear_task_set_is_for_its_own_nexus() {
+fn clear_task_set_affects_only_its_own_nexus() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
     let page = host.run(&Command { reads: 16, ..Command::new(&[0x1a, 0x08, 0x0a, 0, 16, 0]) }).good().data;
@@ -206,17 +206,17 @@ fn clear_task_set_is_for_its_own_nexus() {
     let barrier = hold(&gateway, &unit);
     host.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
     let theirs = other.submit(&Command::write(8, &pattern(2, 4096)).all_immediate());
-    host.quiet();
-    other.quiet();
+    host.assert_quiet();
+    other.assert_quiet();
     assert_eq!(host.tmf(tmf::CLEAR_TASK_SET, 0), COMPLETE);
     release(&gateway, barrier);
     other.answer(theirs).good();
     for session in [&mut host, &mut other] {
         session.run(&Command::test_unit_ready()).good();
-        session.quiet();
+        session.assert_quiet();
     }
-    untouched(&mut host, 0);
-    gateway.memory_is_back();
+    assert_unwritten(&mut host, 0);
+    gateway.wait_memory_freed();
 }
 
 /// MODE SELECT (6) that sets TAS.
@@ -226,7 +226,7 @@ pub(crate) fn select_tas() -> Command {
     Command { data: list.to_vec(), ..Command::new(&[0x15, 0x10, 0, 0, 16, 0]) }.all_immediate()
 }
 
-/// MODE SELECT (6) of the Control page with TAS, by a host that hears nothing of it; the others are told.
+/// Sets TAS in the Control mode page from `host`, and consumes the unit attention that each of `others` gets.
 pub(crate) fn set_tas(host: &mut Initiator, others: &mut [&mut Initiator]) {
     host.run(&select_tas()).good();
     for other in others {
@@ -237,18 +237,18 @@ pub(crate) fn set_tas(host: &mut Initiator, others: &mut [&mut Initiator]) {
 pub(crate) const TASK_ABORTED: u8 = 0x40;
 
 #[test]
-fn with_tas_the_tasks_of_others_are_answered() {
+fn with_tas_a_reset_gives_other_hosts_task_aborted_status() {
     for function in [tmf::LOGICAL_UNIT_RESET, tmf::TARGET_WARM_RESET] {
         let (gateway, unit) = Gateway::with_ram(limits(), 2);
         let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
         set_tas(&mut host, &mut [&mut other]);
-        let theirs = half_written(&mut other, 0, 100);
+        let theirs = write_until_r2t(&mut other, 0, 100);
         let barrier = hold(&gateway, &unit);
         host.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
         let parked = other.submit(&Command::write(8, &pattern(2, 4096)).all_immediate());
         let reading = other.submit(&Command::read(0, 8));
-        host.quiet();
-        other.quiet();
+        host.assert_quiet();
+        other.assert_quiet();
         assert_eq!(host.tmf(function, 0), COMPLETE);
         release(&gateway, barrier);
         for task in [parked, reading] {
@@ -258,59 +258,59 @@ fn with_tas_the_tasks_of_others_are_answered() {
                 (TASK_ABORTED, &[][..], &[][..])
             );
         }
-        // Its data is asked for already; of another session it is not waited for (RFC 7143 4.2.3.3 a).
+        // The reset does not wait for the outstanding R2T of another session (RFC 7143 4.2.3.3 a).
         assert_eq!(other.answer(theirs.tag()).status, TASK_ABORTED);
-        host.quiet();
-        // What a reset is told by is told all the same.
+        host.assert_quiet();
+        // The reset's unit attention is still reported.
         let reset = (6, 0x29, if function == tmf::LOGICAL_UNIT_RESET { 0x03 } else { 0x02 });
         for session in [&mut other, &mut host] {
             assert_eq!(session.fails(&Command::test_unit_ready()), reset);
         }
         for lba in [0, 8, 100] {
-            untouched(&mut host, lba);
+            assert_unwritten(&mut host, lba);
         }
-        gateway.memory_is_back();
+        gateway.wait_memory_freed();
     }
 }
 
 #[test]
-fn abort_task_set_ends_the_tasks_of_its_own_session_on_its_unit() {
+fn abort_task_set_affects_only_its_session_and_lu() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let bystander = gateway.ram();
-    gateway.show(&[(0, &unit), (1, &bystander)]);
+    gateway.publish_luns(&[(0, &unit), (1, &bystander)]);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
-    let r2t = half_written(&mut host, 0, 100);
-    let elsewhere = half_written(&mut host, 1, 0);
+    let r2t = write_until_r2t(&mut host, 0, 100);
+    let elsewhere = write_until_r2t(&mut host, 1, 0);
     let barrier = hold(&gateway, &unit);
     host.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
     let theirs = other.submit(&Command::write(8, &pattern(2, 4096)).all_immediate());
-    host.quiet();
-    other.quiet();
+    host.assert_quiet();
+    other.assert_quiet();
     assert_eq!(host.tmf(tmf::ABORT_TASK_SET, 0), COMPLETE);
     release(&gateway, barrier);
     other.answer(theirs).good();
     host.answer_r2t(&r2t);
-    host.quiet();
+    host.assert_quiet();
     host.answer_r2t(&elsewhere);
     host.answer(elsewhere.tag()).good();
-    untouched(&mut host, 0);
-    untouched(&mut host, 100);
+    assert_unwritten(&mut host, 0);
+    assert_unwritten(&mut host, 100);
     assert!(host.run(&Command::read(8, 8)).good().data == pattern(2, 4096));
     other.run(&Command::test_unit_ready()).good();
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }
 
 #[test]
-fn a_warm_reset_is_for_every_unit_that_the_session_sees() {
+fn warm_reset_resets_all_lus_of_the_session() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let second = gateway.ram();
-    gateway.show(&[(0, &unit), (1, &second)]);
+    gateway.publish_luns(&[(0, &unit), (1, &second)]);
     let (mut host, mut other) = (gateway.session_of(HOST, ""), gateway.session_of(OTHER_HOST, ""));
     let barriers = (hold(&gateway, &unit), hold(&gateway, &second));
     host.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
     other.submit(&Command::write(0, &pattern(2, 4096)).all_immediate().on(1));
-    host.quiet();
-    other.quiet();
+    host.assert_quiet();
+    other.assert_quiet();
     assert_eq!(host.tmf(tmf::TARGET_WARM_RESET, 0), COMPLETE);
     release(&gateway, barriers.0);
     release(&gateway, barriers.1);
@@ -321,17 +321,17 @@ fn a_warm_reset_is_for_every_unit_that_the_session_sees() {
             assert!(initiator.run(&Command::read(0, 8).on(lun)).good().data == [0; 4096]);
         }
     }
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }
 
 #[test]
-fn questions_about_tasks_and_attentions() {
+fn query_tmfs_report_pending_tasks_and_unit_attentions() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let bystander = gateway.ram();
-    gateway.show(&[(0, &unit), (1, &bystander)]);
+    gateway.publish_luns(&[(0, &unit), (1, &bystander)]);
     let mut host = gateway.session_of(HOST, RFC_7144);
-    assert_eq!(host.tmf(tmf::QUERY_TASK_SET, 0), COMPLETE, "there is none");
-    let r2t = half_written(&mut host, 0, 0);
+    assert_eq!(host.tmf(tmf::QUERY_TASK_SET, 0), COMPLETE, "the task set is empty");
+    let r2t = write_until_r2t(&mut host, 0, 0);
     let ask = |host: &mut Initiator, lun, task| {
         let tag = host.submit_tmf(tmf::QUERY_TASK, lun, task);
         host.tmf_answer(tag)
@@ -342,7 +342,7 @@ fn questions_about_tasks_and_attentions() {
     assert_eq!(ask(&mut host, 9, r2t.tag()), LUN_DOES_NOT_EXIST);
     assert_eq!(host.tmf(tmf::QUERY_TASK_SET, 0), SUCCEEDED);
     assert_eq!(host.tmf(tmf::QUERY_TASK_SET, 1), COMPLETE);
-    // To ask changes nothing.
+    // The queries do not affect the task.
     host.answer_r2t(&r2t);
     host.answer(r2t.tag()).good();
 
@@ -352,7 +352,11 @@ fn questions_about_tasks_and_attentions() {
         let tag = host.submit_tmf(tmf::QUERY_ASYNCHRONOUS_EVENT, 0, u32::MAX);
         assert_eq!(host.tmf_answer_with(tag), (SUCCEEDED, [0x16, 0x29, 0x03]));
     }
-    assert_eq!(host.fails(&Command::test_unit_ready()), (6, 0x29, 0x03), "it is still to be told");
+    assert_eq!(
+        host.fails(&Command::test_unit_ready()),
+        (6, 0x29, 0x03),
+        "the unit attention is still pending"
+    );
     assert_eq!(host.tmf(tmf::QUERY_ASYNCHRONOUS_EVENT, 0), COMPLETE);
 }
 
@@ -364,15 +368,15 @@ fn a_nexus_reset_ends_the_tasks_of_its_own_session() {
     let barrier = hold(&gateway, &unit);
     host.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
     let theirs = other.submit(&Command::write(8, &pattern(2, 4096)).all_immediate());
-    host.quiet();
-    other.quiet();
+    host.assert_quiet();
+    other.assert_quiet();
     assert_eq!(host.tmf(tmf::I_T_NEXUS_RESET, 0), COMPLETE);
     release(&gateway, barrier);
     other.answer(theirs).good();
     assert_eq!(host.fails(&Command::test_unit_ready()), (6, 0x29, 0x07), "I_T nexus loss");
     other.run(&Command::test_unit_ready()).good();
-    untouched(&mut host, 0);
-    gateway.memory_is_back();
+    assert_unwritten(&mut host, 0);
+    gateway.wait_memory_freed();
 }
 
 #[test]
@@ -381,55 +385,55 @@ fn a_cold_reset_ends_the_sessions_of_the_target() {
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
     let barrier = hold(&gateway, &unit);
     other.submit(&Command::write(0, &pattern(2, 4096)).all_immediate());
-    other.quiet();
+    other.assert_quiet();
     assert_eq!(host.tmf(tmf::TARGET_COLD_RESET, 0), COMPLETE);
     release(&gateway, barrier);
-    host.is_dropped();
-    other.is_dropped();
+    host.expect_session_drop();
+    other.expect_session_drop();
     let mut again = gateway.session();
-    untouched(&mut again, 0);
-    gateway.memory_is_back();
+    assert_unwritten(&mut again, 0);
+    gateway.wait_memory_freed();
 }
 
-/// RFC 7143 4.2.3.3: what was asked for is waited for; but not for ever.
+/// RFC 7143 4.2.3.3: the TMF waits for the data of outstanding R2Ts, with a timeout.
 #[test]
-fn a_reset_waits_for_data_that_was_asked_for() {
+fn lu_reset_waits_for_outstanding_r2t_data() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
-    let r2t = half_written(&mut host, 0, 0);
+    let r2t = write_until_r2t(&mut host, 0, 0);
     let function = host.submit_tmf(tmf::LOGICAL_UNIT_RESET, 0, u32::MAX);
-    host.stays_quiet();
-    assert_eq!(gateway.service.tasks.memory.used(), 0, "it is dropped, so nothing is held for it");
+    host.assert_stays_quiet();
+    assert_eq!(gateway.service.tasks.memory.used(), 0, "the aborted write holds no buffer");
     host.answer_r2t(&r2t);
     assert_eq!(host.tmf_answer(function), COMPLETE);
     host.clear_attentions(0);
-    untouched(&mut host, 0);
-    half_written(&mut host, 0, 0);
+    assert_unwritten(&mut host, 0);
+    write_until_r2t(&mut host, 0, 0);
     assert_eq!(host.tmf(tmf::ABORT_TASK_SET, 0), COMPLETE);
 }
 
 /// RFC 7143 4.2.3.4.
 #[test]
-fn fast_aborts_wait_for_no_data_and_tell_the_others() {
+fn fast_abort_skips_r2t_data_and_notifies_affected_sessions() {
     const TASK_TERMINATION: u8 = 5;
     let fast = "TaskReporting=FastAbort,RFC3720\0";
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let mut host = gateway.session_of(HOST, fast);
     let (mut other, mut old) = (gateway.session_of(OTHER_HOST, fast), gateway.session_of(OTHER_HOST, ""));
     let mut idle = gateway.session_of(OTHER_HOST, fast);
-    half_written(&mut host, 0, 0);
-    half_written(&mut other, 0, 8);
-    half_written(&mut old, 0, 16);
+    write_until_r2t(&mut host, 0, 0);
+    write_until_r2t(&mut other, 0, 8);
+    write_until_r2t(&mut old, 0, 16);
     let begun = clock::now();
     assert_eq!(host.tmf(tmf::LOGICAL_UNIT_RESET, 0), COMPLETE);
-    let told = other.other(op::ASYNC_MESSAGE);
-    assert_eq!((told.bhs[36], told.bhs[9]), (TASK_TERMINATION, 0));
+    let message = other.expect_pdu(op::ASYNC_MESSAGE);
+    assert_eq!((message.bhs[36], message.bhs[9]), (TASK_TERMINATION, 0));
     assert!(clock::since(begun) < std::time::Duration::from_secs(60));
-    // It would fail on a message.
+    // These sessions must not get an asynchronous message.
     for session in [&mut host, &mut old, &mut idle] {
-        session.quiet();
+        session.assert_quiet();
     }
-    // All of them were ended at once, whether their data comes or not.
-    gateway.memory_is_back();
+    // All writes were aborted without waiting for their data.
+    gateway.wait_memory_freed();
     assert_eq!(unit.gate.in_flight(), 0);
 }

@@ -1,4 +1,4 @@
-//! Data memory: bounded, given back, and never a reason to stand still.
+//! Data buffer memory is bounded, is always freed, and never causes a deadlock.
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
@@ -11,22 +11,22 @@ use lusd_block::service::STALL_BOUND;
 
 use crate::clock;
 use crate::gateway::{Gateway, HOST, limits, limits_with, until};
-use crate::initiator::{Command, Gone, Initiator, pattern};
+use crate::initiator::{Command, Disconnect, Initiator, pattern};
 
 const KIB: usize = 1024;
 const BUSY: u8 = 0x08;
 const TASK_SET_FULL: u8 = 0x28;
 
-fn tight(data_memory: usize, connection_memory: usize) -> Limits {
+fn memory_limits(data_memory: usize, connection_memory: usize) -> Limits {
     limits().with(|limits| {
         limits.buffers.total = data_memory;
         limits.buffers.connection = connection_memory;
     })
 }
 
-/// Writes, and reads back, `count` pieces of `len` bytes from block `lba` on, up to `depth` at once, as hosts do: a command that found
-/// the task set full is sent again when another one has ended.
-fn work(host: &mut Initiator, lba: u32, count: u32, len: usize, depth: usize) {
+/// Writes and reads back `count` chunks of `len` bytes from `lba`, at queue depth `depth`. Like a real host, it retries after TASK SET FULL
+/// when another command completes.
+fn write_and_verify(host: &mut Initiator, lba: u32, count: u32, len: usize, depth: usize) {
     let blocks = (len / 512) as u32;
     for writes in [true, false] {
         let mut todo: Vec<u32> = (0..count).collect();
@@ -45,9 +45,9 @@ fn work(host: &mut Initiator, lba: u32, count: u32, len: usize, depth: usize) {
                 tags.insert(host.submit(&command), i);
             }
             let (tag, answer) = host.any_answer();
-            let i = tags.remove(&tag).expect("a command of ours");
+            let i = tags.remove(&tag).expect("a known task tag");
             if answer.status == TASK_SET_FULL {
-                assert!(!tags.is_empty(), "who has nothing under way is not told to wait for it");
+                assert!(!tags.is_empty(), "TASK SET FULL without another command in flight");
                 todo.push(i);
                 depth = tags.len();
                 continue;
@@ -58,20 +58,20 @@ fn work(host: &mut Initiator, lba: u32, count: u32, len: usize, depth: usize) {
     }
 }
 
-/// VERIFY with BYTCHK 11b brings one block, and reads many to compare it with.
+/// VERIFY with BYTCHK 11b transfers one block, but reads many to compare with it.
 #[test]
-fn what_is_read_to_be_compared_waits_for_its_memory() {
+fn verify_waits_for_its_read_buffer() {
     compares_when_there_is_memory(|_| {});
 }
 
-/// Which pool holds a disk is not known while RADOS is slow.
+/// A disk's data pool may be learned late if RADOS is slow.
 #[test]
-fn a_pool_may_become_known_while_a_command_waits_for_memory() {
+fn data_pool_can_be_set_while_a_command_waits_for_memory() {
     compares_when_there_is_memory(|unit| unit.set_data_pool(Some(7)));
 }
 
 fn compares_when_there_is_memory(meanwhile: impl FnOnce(&Unit)) {
-    let (gateway, unit) = Gateway::with_ram(tight(128 * KIB, 128 * KIB), 1);
+    let (gateway, unit) = Gateway::with_ram(memory_limits(128 * KIB, 128 * KIB), 1);
     let mut hosts = [(); 3].map(|()| gateway.session());
     let r2ts: Vec<_> = [104 * KIB, 512]
         .into_iter()
@@ -79,29 +79,29 @@ fn compares_when_there_is_memory(meanwhile: impl FnOnce(&Unit)) {
         .map(|(len, host)| {
             host.answers_r2t = false;
             host.submit(&Command::write(1024, &pattern(1, len)));
-            host.stays_quiet();
+            host.assert_stays_quiet();
             host.r2ts.pop().expect("an R2T")
         })
         .collect();
     let [large, small, verifies] = &mut hosts;
-    // Next to nothing is left, and the reserve is taken.
+    // The buffer pool is almost exhausted, and its reserve is in use.
     let verify = Command { data: vec![0; 512], ..Command::new(&[0x2f, 0x06, 0, 0, 0, 0, 0, 0, 128]) };
     let tag = verifies.submit(&verify.all_immediate());
-    verifies.stays_quiet();
+    verifies.assert_stays_quiet();
     meanwhile(&unit);
     small.answer_r2t(&r2ts[1]);
     small.answer(r2ts[1].tag()).good();
     verifies.answer(tag).good();
     large.answer_r2t(&r2ts[0]);
     large.answer(r2ts[0].tag()).good();
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }
 
 #[test]
-fn many_writers_share_little_memory() {
+fn concurrent_hosts_stay_within_the_memory_limit() {
     const LIMIT: usize = 320 * KIB;
     const LEN: usize = 64 * KIB;
-    let (gateway, _) = Gateway::with_ram(tight(LIMIT, 192 * KIB), 2);
+    let (gateway, _) = Gateway::with_ram(memory_limits(LIMIT, 192 * KIB), 2);
     let done = AtomicBool::new(false);
     let memory = &gateway.service.tasks.memory;
     let mut hosts: Vec<_> =
@@ -118,28 +118,30 @@ fn many_writers_share_little_memory() {
         let workers: Vec<_> = hosts
             .iter_mut()
             .enumerate()
-            .map(|(i, host)| clock::spawn_scoped(scope, move || work(host, i as u32 * 16_384, 48, LEN, 16)))
+            .map(|(i, host)| {
+                clock::spawn_scoped(scope, move || write_and_verify(host, i as u32 * 16_384, 48, LEN, 16))
+            })
             .collect();
         let results: Vec<_> = workers.into_iter().map(|worker| worker.join()).collect();
         done.store(true, SeqCst);
         let most = sampler.join().unwrap();
         assert!(results.iter().all(Result::is_ok));
-        // The reserve is for one command at a time.
+        // The reserve lets one command at a time exceed the limit.
         assert!(most <= LIMIT + LEN, "{most} bytes were used");
     });
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }
 
-/// Data of a write comes behind the next commands on the same connection: they must not stop it.
+/// A write's Data-Out follows later commands on the same connection, so the target must keep reading.
 #[test]
-fn a_command_without_memory_does_not_hold_up_the_data_of_another() {
-    let (gateway, _) = Gateway::with_ram(tight(256 * KIB, 128 * KIB), 1);
+fn command_waiting_for_memory_does_not_block_data_out_of_others() {
+    let (gateway, _) = Gateway::with_ram(memory_limits(256 * KIB, 128 * KIB), 1);
     let mut host = gateway.session();
     host.answers_r2t = false;
     let writes: Vec<_> =
         (0..6).map(|i| host.submit(&Command::write(i * 128, &pattern(i, 64 * KIB)))).collect();
     let read = host.submit(&Command::read(0, 128));
-    // All of it was looked at, and reading goes on.
+    // The reply proves that the target has parsed all commands and is still reading.
     host.ping();
     assert!(!host.r2ts.is_empty() && host.r2ts.len() < writes.len(), "{:?}", host.r2ts);
     for r2t in std::mem::take(&mut host.r2ts) {
@@ -153,13 +155,13 @@ fn a_command_without_memory_does_not_hold_up_the_data_of_another() {
     for i in 0..6 {
         assert!(host.run(&Command::read(i * 128, 128)).good().data == pattern(i, 64 * KIB));
     }
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }
 
-/// Data that comes unasked for has to go somewhere: who sends it is told before it is too much.
+/// Unsolicited data needs a buffer immediately, so such a write cannot wait for memory.
 #[test]
-fn unsolicited_data_without_memory_finds_the_task_set_full() {
-    let (gateway, _) = Gateway::with_ram(tight(256 * KIB, 128 * KIB), 1);
+fn unsolicited_write_without_memory_gets_task_set_full() {
+    let (gateway, _) = Gateway::with_ram(memory_limits(256 * KIB, 128 * KIB), 1);
     let mut host = gateway.session_of(HOST, "InitialR2T=No\0FirstBurstLength=65536\0");
     let write = |i: u32| Command {
         immediate: 512,
@@ -179,31 +181,34 @@ fn unsolicited_data_without_memory_finds_the_task_set_full() {
     for i in 0..3 {
         assert!(host.run(&Command::read(i * 128, 128)).good().data == pattern(i, 64 * KIB));
     }
-    assert!(host.run(&Command::read(3 * 128, 128)).good().data == vec![0; 64 * KIB], "it was refused");
-    gateway.memory_is_back();
+    assert!(
+        host.run(&Command::read(3 * 128, 128)).good().data == vec![0; 64 * KIB],
+        "the refused write has no effect"
+    );
+    gateway.wait_memory_freed();
 }
 
 #[test]
-fn who_never_sends_its_data_does_not_stop_others() {
-    let (gateway, _) = Gateway::with_ram(tight(256 * KIB, 128 * KIB), 2);
+fn host_that_withholds_data_does_not_block_others() {
+    let (gateway, _) = Gateway::with_ram(memory_limits(256 * KIB, 128 * KIB), 2);
     let mut idle = gateway.session();
     idle.answers_r2t = false;
     idle.submit(&Command::write(0, &pattern(0, 128 * KIB)));
     idle.ping();
     assert_eq!(gateway.service.tasks.memory.used(), 128 * KIB);
     let mut host = gateway.session();
-    work(&mut host, 1024, 40, 32 * KIB, 8);
+    write_and_verify(&mut host, 1024, 40, 32 * KIB, 8);
     drop(idle);
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }
 
 #[test]
-fn who_waits_for_memory_goes_on_when_there_is_some() {
-    let (gateway, _) = Gateway::with_ram(tight(128 * KIB, 128 * KIB), 2);
+fn waiting_commands_resume_when_memory_is_freed() {
+    let (gateway, _) = Gateway::with_ram(memory_limits(128 * KIB, 128 * KIB), 2);
     let mut first = gateway.session();
     first.answers_r2t = false;
     let held = first.submit(&Command::write(0, &pattern(0, 128 * KIB)));
-    first.stays_quiet();
+    first.assert_stays_quiet();
     let r2t = first.r2ts.pop().expect("an R2T");
     let mut waiting: Vec<_> = (0..3)
         .map(|i| {
@@ -214,72 +219,68 @@ fn who_waits_for_memory_goes_on_when_there_is_some() {
         .collect();
     first.answer_r2t(&r2t);
     first.answer(held).good();
-    // In whatever order: each has to send its data when it is asked.
+    // The R2Ts can come in any order, so each host needs its own thread.
     std::thread::scope(|scope| {
         for (host, tag) in &mut waiting {
             clock::spawn_scoped(scope, || host.answer(*tag).good());
         }
     });
-    // One whose peer goes away while it waits is no hindrance either.
+    // A host that disconnects while it waits for memory blocks nothing and leaks nothing.
     let held = first.submit(&Command::write(0, &pattern(0, 128 * KIB)));
-    first.stays_quiet();
+    first.assert_stays_quiet();
     let r2t = first.r2ts.pop().expect("an R2T");
     let (mut gone, _) = waiting.pop().unwrap();
     gone.submit(&Command::read(0, 8));
     drop(gone);
     first.answer_r2t(&r2t);
     first.answer(held).good();
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }
 
 #[test]
-fn a_write_whose_data_does_not_come_ends_its_connection() {
+fn data_out_timeout_drops_the_connection() {
     let limits = limits_with(|iscsi| iscsi.data_out_timeout = Duration::from_millis(100));
     let (gateway, _) = Gateway::with_ram(limits, 1);
     let mut host = gateway.session();
     host.answers_r2t = false;
     host.submit(&Command::write(0, &pattern(0, 4096)));
     assert!(matches!(host.receive(), Ok(pdu) if pdu.opcode() == crate::initiator::op::R2T));
-    let told = host.other(crate::initiator::op::ASYNC_MESSAGE);
-    assert_eq!(
-        told.bhs[36..44],
-        [2, 0, 0, 0, 0, 2, 0, 0],
-        "this connection is dropped; come again after 2 s"
-    );
-    assert_eq!(host.end(), Gone::Closed);
-    gateway.memory_is_back();
+    let message = host.expect_pdu(crate::initiator::op::ASYNC_MESSAGE);
+    assert_eq!(message.bhs[36..44], [2, 0, 0, 0, 0, 2, 0, 0], "connection dropped, with a Time2Wait of 2 s");
+    assert_eq!(host.end(), Disconnect::Closed);
+    gateway.wait_memory_freed();
 }
 
 #[test]
-fn who_does_not_read_is_reset_and_gives_its_memory_back() {
+fn send_timeout_resets_the_connection_and_frees_its_memory() {
     let limits = limits().with(|limits| limits.iscsi.send_timeout = Duration::from_millis(100));
     let (gateway, _) = Gateway::with_ram(limits, 1);
     let mut host = gateway.session_of(HOST, "MaxRecvDataSegmentLength=262144\0");
-    host.receive_little();
+    host.shrink_receive_buffer();
     for i in 0..4 {
         host.submit(&Command::read(i * 16_384, 16_384));
     }
-    until("it is gone", || gateway.service.tasks.sessions.connections() == 0);
-    gateway.memory_is_back();
+    until("the connection is closed", || gateway.service.tasks.sessions.connections() == 0);
+    gateway.wait_memory_freed();
     let gone = loop {
-        if let Err(gone) = host.receive_to_the_end() {
+        if let Err(gone) = host.discard_input() {
             break gone;
         }
     };
-    assert_eq!(gone, Gone::Reset);
+    assert_eq!(gone, Disconnect::Reset);
     gateway.session().run(&Command::test_unit_ready()).good();
 }
 
-/// One pool hangs, with all the memory that it can get. Disks in another one do not notice, in the same session neither.
+/// Writes to a hung RADOS pool take all the memory that they can. Disks in another pool are not affected, even in the same session.
 #[test]
-fn a_pool_that_hangs_leaves_the_others_their_memory() {
+fn hung_pool_does_not_starve_other_pools_of_memory() {
     const LEN: usize = 64 * KIB;
-    let limits = Limits { stall_bound: STALL_BOUND, ..tight(2048 * KIB, 512 * KIB) };
+    let limits = Limits { stall_bound: STALL_BOUND, ..memory_limits(2048 * KIB, 512 * KIB) };
     let (gateway, hanging) = Gateway::with_hanging(limits, 2);
     let healthy = gateway.ram();
     hanging.unit.set_data_pool(Some(1));
     healthy.set_data_pool(Some(2));
-    gateway.show(&[(0, &hanging.unit), (1, &healthy)]);
+    gateway.publish_luns(&[(0, &hanging.unit), (1, &healthy)]);
     let keys = "InitialR2T=No\0FirstBurstLength=65536\0";
     let mut hosts: Vec<_> = (0..8).map(|_| gateway.session_of(HOST, keys)).collect();
     hanging.begin_everywhere();
@@ -299,11 +300,11 @@ fn a_pool_that_hangs_leaves_the_others_their_memory() {
             assert!(host.run(&Command::read(at, 8).on(1)).good().data == pattern(at, 4096));
         }
     }
-    assert!(clock::since(begun) < STALL_BOUND, "they have waited");
-    until("it is known to hang", || hanging.unit.slow_ops.is_unresponsive());
+    assert!(clock::since(begun) < STALL_BOUND, "I/O to the healthy pool was delayed");
+    until("the LU is marked unresponsive", || hanging.unit.slow_ops.is_unresponsive());
     assert!(!healthy.slow_ops.is_unresponsive());
     for host in &mut hosts {
-        // There is nothing for it now, and what comes behind is read all the same.
+        // The hung pool gets no more memory, and the target still reads the next command.
         let more = host.submit(&Command::write(0, &pattern(0, LEN)).all_immediate());
         host.run(&Command::read(0, 8).on(1)).good();
         assert!([BUSY, TASK_SET_FULL].contains(&host.answer(more).status));
@@ -315,8 +316,8 @@ fn a_pool_that_hangs_leaves_the_others_their_memory() {
         assert!([0, BUSY, TASK_SET_FULL].contains(&answer.status));
         done += usize::from(answer.status == 0);
     }
-    assert!(done * LEN >= 1024 * KIB, "{done} had memory");
-    gateway.memory_is_back();
-    until("it answers again", || !hanging.unit.slow_ops.is_unresponsive());
+    assert!(done * LEN >= 1024 * KIB, "only {done} writes got a buffer");
+    gateway.wait_memory_freed();
+    until("the LU is responsive again", || !hanging.unit.slow_ops.is_unresponsive());
     hosts[0].run(&Command::write(0, &pattern(0, LEN)).all_immediate()).good();
 }

@@ -1,4 +1,4 @@
-//! Commands drawn from a seed, on two units, beside a model of what is on them: every answer and every block is the model's.
+//! Seeded random commands on two LUs. Every response and every block must match an in-memory model.
 
 use std::sync::Arc;
 
@@ -6,12 +6,12 @@ use lusd_block::backend::ram::RamStore;
 use lusd_block::lu::Unit;
 use lusd_scsi::BlockSize;
 
-use crate::atomic::{MISCOMPARE, sixteen};
+use crate::atomic::{MISCOMPARE, command_16};
 use crate::copy::copy;
 use crate::gateway::{Gateway, limits};
 use crate::initiator::{Answer, Command, Initiator, pattern};
 
-/// Where the commands go: three pieces of a copy, and of the memory below.
+/// The byte range that the commands address. It spans three copy chunks and three chunks of the `ram:` store.
 const WINDOW: usize = 3 << 20;
 const CAPACITY: u64 = 8 << 20;
 const STEPS: usize = 400;
@@ -19,10 +19,10 @@ const STEPS: usize = 400;
 /// The alignment and granularity of WRITE ATOMIC, in bytes.
 const ATOMIC_UNIT: usize = 16 << 10;
 
-/// Of the kind that everybody's `rand` was; the same numbers each time.
-struct Dice(u64);
+/// A deterministic linear congruential generator.
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn below(&mut self, n: usize) -> usize {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as usize % n
@@ -32,7 +32,7 @@ impl Dice {
         self.below(n) == 0
     }
 
-    /// So many bytes; in one of four cases all zeroes.
+    /// `len` bytes of test data, which are all zero in one of four cases.
     fn bytes(&mut self, len: usize) -> Vec<u8> {
         let (first, zeroes) = (self.below(255) + 1, self.one_in(4));
         (0..len).map(|i| if zeroes { 0 } else { (first + i / 3) as u8 }).collect()
@@ -44,23 +44,23 @@ struct World {
     units: [Arc<Unit>; 2],
     disks: [Vec<u8>; 2],
     block: usize,
-    dice: Dice,
+    rng: Rng,
 }
 
 impl World {
-    /// A unit, where in it, and how much, in bytes.
-    fn place(&mut self) -> (usize, usize, usize) {
-        let (unit, blocks) = (self.dice.below(2), WINDOW / self.block);
-        let most = if self.dice.one_in(8) { blocks / 2 } else { 24 };
-        let len = 1 + self.dice.below(most.min(200));
-        (unit, self.dice.below(blocks - len) * self.block, len * self.block)
+    /// Picks a random unit, byte offset and byte length.
+    fn random_range(&mut self) -> (usize, usize, usize) {
+        let (unit, blocks) = (self.rng.below(2), WINDOW / self.block);
+        let most = if self.rng.one_in(8) { blocks / 2 } else { 24 };
+        let len = 1 + self.rng.below(most.min(200));
+        (unit, self.rng.below(blocks - len) * self.block, len * self.block)
     }
 
     fn command(&self, opcode: u8, flags: u8, at: usize, len: usize, data: Vec<u8>) -> Command {
-        let mut command = sixteen(opcode, (at / self.block) as u64, (len / self.block) as u32, data);
+        let mut command = command_16(opcode, (at / self.block) as u64, (len / self.block) as u32, data);
         command.cdb[1] |= flags;
         if opcode == 0x9c {
-            // TRANSFER LENGTH of WRITE ATOMIC stands two bytes on, in front of GROUP NUMBER: the low half of these four.
+            // WRITE ATOMIC has a two-byte TRANSFER LENGTH, so the upper half of the usual four bytes must be zero.
             assert_eq!(command.cdb[10..12], [0, 0]);
         }
         let immediate = command.data.len().min(4096);
@@ -72,8 +72,8 @@ impl World {
     }
 
     fn step(&mut self) {
-        let (unit, at, len) = self.place();
-        match self.dice.below(11) {
+        let (unit, at, len) = self.random_range();
+        match self.rng.below(11) {
             0 => self.write(unit, at, len, 0x8a),
             1 => self.write(unit, at, len, 0x8e),
             2 => self.read(unit, at, len),
@@ -81,13 +81,13 @@ impl World {
             4 => self.unmap(unit),
             5 => self.compare_and_write(unit, at, len.min(24 * self.block)),
             6 => {
-                let data = self.dice.bytes(len);
+                let data = self.rng.bytes(len);
                 self.run(unit, &self.command(0x8b, 0x08, at, len, data.clone())).good();
                 self.disks[unit][at..at + len].iter_mut().zip(data).for_each(|(old, new)| *old |= new);
             }
             7 => {
                 let (at, len) = (at.min(WINDOW - ATOMIC_UNIT) / ATOMIC_UNIT * ATOMIC_UNIT, ATOMIC_UNIT);
-                let data = self.dice.bytes(len);
+                let data = self.rng.bytes(len);
                 self.run(unit, &self.command(0x9c, 0, at, len, data.clone())).good();
                 self.disks[unit][at..at + len].copy_from_slice(&data);
             }
@@ -96,14 +96,14 @@ impl World {
         }
     }
 
-    /// WRITE, or WRITE AND VERIFY, for which the host may have less, or more, than the CDB says.
+    /// WRITE or WRITE AND VERIFY. The data may be shorter or longer than the CDB specifies.
     fn write(&mut self, unit: usize, at: usize, len: usize, opcode: u8) {
-        let has = match self.dice.below(4) {
-            0 => self.dice.below(len + 1),
-            1 => len + self.dice.below(1024),
+        let has = match self.rng.below(4) {
+            0 => self.rng.below(len + 1),
+            1 => len + self.rng.below(1024),
             _ => len,
         };
-        let data = self.dice.bytes(has);
+        let data = self.rng.bytes(has);
         let flags = if opcode == 0x8e { 0x02 } else { 0x08 };
         let answer = self.run(unit, &self.command(opcode, flags, at, len, data.clone())).good();
         let written = has.min(len) / self.block * self.block;
@@ -113,7 +113,7 @@ impl World {
     }
 
     fn read(&mut self, unit: usize, at: usize, len: usize) {
-        let takes = if self.dice.one_in(3) { self.dice.below(2 * len) + 1 } else { len };
+        let takes = if self.rng.one_in(3) { self.rng.below(2 * len) + 1 } else { len };
         let command = Command { reads: takes as u32, ..self.command(0x88, 0x08, at, len, vec![]) };
         let answer = self.run(unit, &command).good();
         assert!(answer.data == self.disks[unit][at..at + len.min(takes)], "{len} bytes at {at}");
@@ -122,8 +122,8 @@ impl World {
     }
 
     fn write_same(&mut self, unit: usize, at: usize, len: usize) {
-        let (block, flags) = (self.dice.bytes(self.block), [0, 0x08][self.dice.below(2)]);
-        let no_data = self.dice.one_in(4);
+        let (block, flags) = (self.rng.bytes(self.block), [0, 0x08][self.rng.below(2)]);
+        let no_data = self.rng.one_in(4);
         let command = if no_data {
             self.command(0x93, flags | 0x01, at, len, vec![])
         } else {
@@ -135,10 +135,10 @@ impl World {
     }
 
     fn unmap(&mut self, unit: usize) {
-        let count = self.dice.below(4);
+        let count = self.rng.below(4);
         let mut list = vec![0; 8];
         for _ in 0..count {
-            let (_, at, len) = self.place();
+            let (_, at, len) = self.random_range();
             list.extend(((at / self.block) as u64).to_be_bytes());
             list.extend(((len / self.block) as u32).to_be_bytes());
             list.extend([0; 4]);
@@ -151,8 +151,8 @@ impl World {
     }
 
     fn compare_and_write(&mut self, unit: usize, at: usize, len: usize) {
-        let (mut data, fresh) = (self.disks[unit][at..at + len].to_vec(), self.dice.bytes(len));
-        let differs = self.dice.one_in(2).then(|| self.dice.below(len));
+        let (mut data, fresh) = (self.disks[unit][at..at + len].to_vec(), self.rng.bytes(len));
+        let differs = self.rng.one_in(2).then(|| self.rng.below(len));
         if let Some(byte) = differs {
             data[byte] ^= 0x10;
         }
@@ -174,7 +174,7 @@ impl World {
 
     fn verify(&mut self, unit: usize, at: usize, len: usize) {
         let mut data = self.disks[unit][at..at + len].to_vec();
-        let differs = self.dice.one_in(2).then(|| self.dice.below(len));
+        let differs = self.rng.one_in(2).then(|| self.rng.below(len));
         if let Some(byte) = differs {
             data[byte] ^= 0x10;
         }
@@ -188,16 +188,16 @@ impl World {
         }
     }
 
-    /// Often onto itself.
+    /// EXTENDED COPY, often with overlapping source and destination.
     fn copy(&mut self, from: usize, at: usize, len: usize) {
-        let len = if self.dice.one_in(3) { WINDOW / 3 + len } else { len };
+        let len = if self.rng.one_in(3) { WINDOW / 3 + len } else { len };
         let at = at.min(WINDOW - len);
-        let (to, near) = (self.dice.below(2), self.dice.one_in(2));
+        let (to, near) = (self.rng.below(2), self.rng.one_in(2));
         let offset = if near {
-            let by = self.dice.below(64) * self.block;
-            if self.dice.one_in(2) { at.saturating_sub(by) } else { (at + by).min(WINDOW - len) }
+            let by = self.rng.below(64) * self.block;
+            if self.rng.one_in(2) { at.saturating_sub(by) } else { (at + by).min(WINDOW - len) }
         } else {
-            self.dice.below((WINDOW - len) / self.block) * self.block
+            self.rng.below((WINDOW - len) / self.block) * self.block
         };
         let block = self.block as u64;
         let segment = ((len / self.block) as u16, at as u64 / block, offset as u64 / block);
@@ -210,7 +210,7 @@ impl World {
         self.disks[to][offset..offset + len].copy_from_slice(&moved);
     }
 
-    fn is_the_models(&mut self) {
+    fn assert_matches_model(&mut self) {
         for unit in 0..2 {
             let command = Command { reads: WINDOW as u32, ..self.command(0x88, 0, 0, WINDOW, vec![]) };
             let found = self.run(unit, &command).good().data;
@@ -221,17 +221,17 @@ impl World {
 }
 
 #[test]
-fn whatever_is_sent_the_blocks_are_what_the_standards_say() {
+fn random_commands_match_the_model() {
     for (block_size, seed) in [(BlockSize::B512, 1), (BlockSize::B512, 2), (BlockSize::B4096, 3)] {
         let gateway = Gateway::start(limits(), 2);
         let unit = || gateway.unit(CAPACITY, block_size, RamStore::new(CAPACITY));
         let units = [unit(), unit()];
-        gateway.show(&[(0, &units[0]), (1, &units[1])]);
+        gateway.publish_luns(&[(0, &units[0]), (1, &units[1])]);
         let disks = [vec![0; WINDOW], vec![0; WINDOW]];
         let block = block_size.bytes() as usize;
-        let mut world = World { host: gateway.session(), units, disks, block, dice: Dice(seed) };
+        let mut world = World { host: gateway.session(), units, disks, block, rng: Rng(seed) };
         for unit in 0..2 {
-            // Something everywhere, so that nothing goes wrong unseen.
+            // Fill the range with a pattern, so that stray zeroing is detected.
             let data = pattern(unit as u32, WINDOW);
             let fill = world.command(0x8a, 0, 0, WINDOW, data.clone());
             world.run(unit, &fill).good();
@@ -240,9 +240,9 @@ fn whatever_is_sent_the_blocks_are_what_the_standards_say() {
         for step in 0..STEPS {
             world.step();
             if step % 100 == 99 {
-                world.is_the_models();
+                world.assert_matches_model();
             }
         }
-        gateway.memory_is_back();
+        gateway.wait_memory_freed();
     }
 }

@@ -11,7 +11,7 @@ use crate::gateway::{Gateway, OTHER_HOST, until};
 use crate::initiator::{Command, Initiator, pattern, tmf};
 use crate::relay::Relay;
 use crate::reservations::conflicts;
-use crate::stale::{BUSY, SILENCE, pinging, session_over};
+use crate::stale::{BUSY, SILENCE, limits_with_pings, session_over};
 
 const NOP_TIMEOUT: Duration = Duration::from_secs(10);
 const RESERVE_6: [u8; 1] = [0x16];
@@ -19,7 +19,7 @@ const RESERVE_6: [u8; 1] = [0x16];
 /// Runs `test` with the disk's owner, and then with a forwarder.
 fn on_both_paths(nop_timeout: Duration, test: impl Fn(&Gateway)) {
     for at in [0, 1] {
-        test(&Cluster::start(&pinging(nop_timeout)).gateways[at]);
+        test(&Cluster::start(&limits_with_pings(nop_timeout)).gateways[at]);
     }
 }
 
@@ -61,12 +61,12 @@ fn writes_succeed_whether_pings_are_answered_late_or_never() {
 
 #[test]
 fn a_pause_just_below_the_stall_bound_leaves_time_to_wait() {
-    let (gateway, unit) = Gateway::with_ram(pinging(NOP_TIMEOUT), 1);
+    let (gateway, unit) = Gateway::with_ram(limits_with_pings(NOP_TIMEOUT), 1);
     let mut host = gateway.session();
     let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
     pass(Duration::from_millis(2800));
     let tags = [host.submit(&writes(1)[2]), host.submit(&Command::read(8, 8))];
-    host.quiet();
+    host.assert_quiet();
     pass(Duration::from_secs(1));
     drop(barrier);
     for tag in tags {
@@ -74,7 +74,7 @@ fn a_pause_just_below_the_stall_bound_leaves_time_to_wait() {
     }
 }
 
-/// libiscsi times a command out without an abort, and goes on answering pings.
+/// libiscsi times a command out without an abort, and keeps answering pings.
 #[test]
 fn the_reply_to_a_ping_does_not_revive_an_abandoned_write() {
     on_both_paths(NOP_TIMEOUT, |gateway| {
@@ -88,27 +88,27 @@ fn the_reply_to_a_ping_does_not_revive_an_abandoned_write() {
         host.answers_r2t = false;
         let [.., newer] = writes(2);
         gateway.session().run(&newer).good();
-        relay.mend();
+        relay.restore();
         for tag in old {
             assert_eq!(host.answer(tag).status, BUSY);
         }
         assert_eq!(host.r2ts.len(), 3, "each write with data was held");
         assert!(stored(gateway) == newer.data);
-        gateway.memory_is_back();
+        gateway.wait_memory_freed();
     });
 }
 
 #[test]
-fn an_abort_ends_held_commands() {
+fn abort_discards_commands_held_after_a_pause() {
     on_both_paths(NOP_TIMEOUT, |gateway| {
         let mut host = gateway.session();
         pass(SILENCE);
         let tags = [host.submit(&writes(1)[2]), host.submit(&Command::new(&RESERVE_6))];
-        // The host answers the R2T and the ping behind the aborts.
+        // The host's replies to the R2T and the ping arrive after the aborts.
         for abort in tags.map(|tag| host.submit_tmf(tmf::ABORT_TASK, 0, tag)) {
             assert_eq!(host.tmf_answer(abort), 0);
         }
-        host.stays_quiet();
+        host.assert_stays_quiet();
         assert!(stored(gateway) == [0; 4096]);
     });
 }
@@ -147,10 +147,10 @@ fn writes_after_an_outage_get_busy() {
 
 #[test]
 fn an_idle_connection_lasts_as_long_as_its_tcp_responds() {
-    let (gateway, _) = Gateway::with_ram(pinging(NOP_TIMEOUT), 1);
+    let (gateway, _) = Gateway::with_ram(limits_with_pings(NOP_TIMEOUT), 1);
     let mut host = gateway.session();
     pass(SILENCE);
-    host.stays_quiet();
+    host.assert_stays_quiet();
     host.kept_pings = Some(Vec::new());
     pass(3 * NOP_TIMEOUT);
     host.run(&writes(1)[2]).good();
@@ -163,10 +163,10 @@ fn an_idle_connection_lasts_as_long_as_its_tcp_responds() {
 
 #[test]
 fn a_host_that_stops_answering_during_a_command_is_dropped() {
-    let (gateway, _) = Gateway::with_ram(pinging(NOP_TIMEOUT), 1);
+    let (gateway, _) = Gateway::with_ram(limits_with_pings(NOP_TIMEOUT), 1);
     let mut host = gateway.session();
     pass(SILENCE);
-    host.stays_quiet();
+    host.assert_stays_quiet();
     host.submit(&writes(1)[0]);
     until("the connection is closed", || gateway.service.tasks.sessions.connections() == 0);
 }

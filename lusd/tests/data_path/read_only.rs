@@ -7,7 +7,7 @@ use crate::gateway::{HOST, OTHER_HOST, TARGET, limits, lun};
 use crate::initiator::{Command, Initiator, pattern, tmf};
 use crate::management::select_tas;
 use crate::reservations::{
-    CLEAR, PREEMPT, PREEMPT_AND_ABORT, REGISTER, RESERVE, conflicts, held_back, keys, out,
+    CLEAR, PREEMPT, PREEMPT_AND_ABORT, REGISTER, RESERVE, conflicts, keys, pr_out, submit_until_r2t,
 };
 
 const WRITE_PROTECTED: (u8, u8, u8) = (7, 0x27, 0);
@@ -48,7 +48,7 @@ fn select_swp() -> Command {
 #[test]
 fn a_reader_changes_no_mode_page_and_takes_no_reservation() {
     on_both_paths(|_, writer, reader| {
-        let reserves = [Command::new(&[RESERVE_6]), Command::new(&[0x56]), out(REGISTER, 0, 0, 7)];
+        let reserves = [Command::new(&[RESERVE_6]), Command::new(&[0x56]), pr_out(REGISTER, 0, 0, 7)];
         for command in [select_swp(), select_tas()].into_iter().chain(reserves) {
             assert_eq!(reader.fails(&command), WRITE_PROTECTED, "{:02x}", command.cdb[0]);
             writer.run(&write()).good();
@@ -63,10 +63,10 @@ fn a_reader_reads_under_the_writers_reservation_and_cannot_remove_it() {
     // All types but Exclusive Access (3), which admits the holder alone.
     for (kind, reads) in [(1, true), (3, false), (5, true), (6, true), (7, true), (8, true)] {
         on_both_paths(|_, writer, reader| {
-            writer.run(&out(REGISTER, 0, 0, 1)).good();
-            writer.run(&out(RESERVE, kind, 1, 0)).good();
+            writer.run(&pr_out(REGISTER, 0, 0, 1)).good();
+            writer.run(&pr_out(RESERVE, kind, 1, 0)).good();
             for service in [CLEAR, PREEMPT, PREEMPT_AND_ABORT] {
-                assert_eq!(reader.fails(&out(service, kind, 1, 1)), WRITE_PROTECTED);
+                assert_eq!(reader.fails(&pr_out(service, kind, 1, 1)), WRITE_PROTECTED);
             }
             assert_eq!(keys(reader), (1, vec![1]));
             assert_eq!(reader.run(&Command::read(0, 8)).status == 0, reads, "type {kind}");
@@ -84,7 +84,7 @@ fn a_readers_reset_affects_the_reader_alone() {
             writer.run(&Command::new(&[RESERVE_6])).good();
             reader.clear_attentions(0);
             reader.run(&Command::new(&[RELEASE_6])).good();
-            let r2t = held_back(writer, &write());
+            let r2t = submit_until_r2t(writer, &write());
             assert_eq!(reader.tmf(function, 0), FUNCTION_COMPLETE);
             writer.answer_r2t(&r2t);
             writer.any_answer().1.good();
@@ -92,7 +92,7 @@ fn a_readers_reset_affects_the_reader_alone() {
             assert!(cluster.units[0].scsi.task_aborted_status(), "the mode page was reset");
             if function != tmf::CLEAR_TASK_SET {
                 let (key, asc, _) = reader.fails(&Command::test_unit_ready());
-                assert_eq!((key, asc), (6, 0x29), "the reader is told of its reset");
+                assert_eq!((key, asc), (6, 0x29), "the reader gets a unit attention for its reset");
             }
             assert!(conflicts(&reader.run(&Command::read(0, 8))), "the reservation was released");
         });

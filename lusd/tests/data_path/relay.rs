@@ -1,4 +1,4 @@
-//! A network between an initiator and the target that can fall silent: what the initiator sends is kept, and comes later.
+//! A TCP relay that simulates a network outage by delaying the initiator's data.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -6,21 +6,21 @@ use std::sync::{Arc, Condvar, Mutex};
 
 use crate::clock;
 
-/// Whether what the initiator sends is kept.
+/// Whether the initiator's data is being delayed.
 #[derive(Default)]
 struct Cut {
     is_cut: Mutex<bool>,
-    mended: Condvar,
+    restored: Condvar,
 }
 
-/// See the module's text.
+/// A TCP relay between initiators and one portal.
 pub(crate) struct Relay {
     pub address: SocketAddr,
     cut: Arc<Cut>,
 }
 
 impl Relay {
-    /// Before the portal at this address.
+    /// Starts a relay in front of `portal`.
     pub(crate) fn before(portal: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let (address, cut) = (listener.local_addr().unwrap(), Arc::<Cut>::default());
@@ -37,15 +37,15 @@ impl Relay {
         Self { address, cut }
     }
 
-    /// Keeps what comes from initiators from now on.
+    /// Starts delaying data from initiators.
     pub(crate) fn cut(&self) {
         *self.cut.is_cut.lock().unwrap() = true;
     }
 
-    /// Lets it go, in order.
-    pub(crate) fn mend(&self) {
+    /// Delivers the delayed data in order and resumes relaying.
+    pub(crate) fn restore(&self) {
         *self.cut.is_cut.lock().unwrap() = false;
-        self.cut.mended.notify_all();
+        self.cut.restored.notify_all();
     }
 }
 
@@ -53,7 +53,7 @@ fn pump(mut from: TcpStream, mut to: TcpStream, cut: Option<&Cut>) {
     let mut chunk = vec![0; 64 << 10];
     while let Ok(n @ 1..) = from.read(&mut chunk) {
         if let Some(cut) = cut {
-            drop(cut.mended.wait_while(cut.is_cut.lock().unwrap(), |is_cut| *is_cut).unwrap());
+            drop(cut.restored.wait_while(cut.is_cut.lock().unwrap(), |is_cut| *is_cut).unwrap());
         }
         if to.write_all(&chunk[..n]).is_err() {
             break;

@@ -1,27 +1,27 @@
-//! Sessions that end: a newer login takes their place, the initiator logs out, the daemon stops.
+//! Session termination by reinstatement, logout and daemon shutdown.
 
 use lusd_tasks::view::TargetView;
 
 use crate::clock;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits, lun, until};
-use crate::initiator::{Command, Gone, Initiator, pattern};
+use crate::initiator::{Command, Disconnect, Initiator, pattern};
 
 const LONG_SEGMENTS: &str = "MaxRecvDataSegmentLength=262144\0";
 
 #[test]
-fn a_newer_login_takes_the_place_of_the_older_one() {
+fn login_with_the_same_isid_reinstates_the_session() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let mut old = gateway.session();
     let mut bystander = gateway.session();
     let mut stranger = gateway.connect();
     stranger.isid = old.isid;
     stranger.login(OTHER_HOST, TARGET, "").unwrap();
-    // It leaves a write half done and another one held off.
+    // The old session has one write waiting for data and another waiting at the gate.
     old.answers_r2t = false;
     old.submit(&Command::write(0, &pattern(1, 4096)));
     let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
     old.submit(&Command::write(8, &pattern(2, 4096)).all_immediate());
-    old.quiet();
+    old.assert_quiet();
     assert_eq!(gateway.service.tasks.memory.used(), 8192);
 
     let mut new = gateway.connect();
@@ -30,15 +30,15 @@ fn a_newer_login_takes_the_place_of_the_older_one() {
     assert_eq!(
         gateway.service.tasks.memory.used(),
         0,
-        "nothing of the older session is left when the login is answered"
+        "the old session's buffers are freed before the login response"
     );
     assert_eq!(gateway.service.tasks.sessions.connections(), 3);
-    assert_eq!(old.end(), Gone::Reset);
+    assert_eq!(old.end(), Disconnect::Reset);
     drop(barrier);
     gateway.service.tasks.sessions.wake_all();
     new.clear_attentions(0);
     assert!(new.run(&Command::read(0, 16)).good().data == [0; 8192]);
-    // Another ISID, and another host with the same one, are other sessions.
+    // Sessions with another ISID, or with another initiator name, are not affected.
     bystander.run(&Command::test_unit_ready()).good();
     stranger.clear_attentions(0);
 }
@@ -60,23 +60,23 @@ fn the_same_initiator_port_at_another_target_is_another_session() {
     assert_eq!(discovery.send_targets("All").len(), 4);
 }
 
-/// Whatever their order, one is left.
+/// Exactly one session survives, regardless of the order of the logins.
 #[test]
-fn many_logins_for_one_place() {
+fn concurrent_logins_with_one_isid_leave_one_session() {
     let (gateway, _) = Gateway::with_ram(limits(), 2);
     let gateway = &gateway;
     let mut left: Vec<_> = std::thread::scope(|scope| {
         let login = |mut initiator: Initiator| {
             initiator.isid = [0x80, 0, 0, 0, 0, 1];
             initiator.send_login(&format!("InitiatorName={HOST}\0TargetName={TARGET}\0"));
-            // Each is logged in, or is reset before it is.
+            // Each login either succeeds or is reset by a later one.
             initiator.receive().is_ok().then_some(initiator)
         };
         let logins: Vec<_> =
             (0..12).map(|_| clock::spawn_scoped(scope, move || login(gateway.connect()))).collect();
         logins.into_iter().filter_map(|login| login.join().unwrap()).collect()
     });
-    until("one is left", || gateway.service.tasks.sessions.connections() == 1);
+    until("one connection is left", || gateway.service.tasks.sessions.connections() == 1);
     left.retain_mut(Initiator::is_alive);
     assert_eq!(left.len(), 1);
     left[0].clear_attentions(0);
@@ -93,17 +93,17 @@ fn a_logout_ends_the_tasks_of_its_session() {
     let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
     host.submit(&Command::write(8, &pattern(2, 4096)).all_immediate());
     host.submit(&Command::read(8, 8));
-    host.quiet();
+    host.assert_quiet();
     host.logout();
-    assert_eq!(host.end(), Gone::Closed);
+    assert_eq!(host.end(), Disconnect::Closed);
     drop(barrier);
     gateway.service.tasks.sessions.wake_all();
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
     assert!(gateway.session().run(&Command::read(0, 16)).good().data == [0; 8192]);
 }
 
 #[test]
-fn a_daemon_that_stops_sends_what_is_answered_and_closes() {
+fn shutdown_flushes_pending_responses_before_closing() {
     const READS: u32 = 24;
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let mut host = gateway.session_of(HOST, LONG_SEGMENTS);
@@ -112,30 +112,30 @@ fn a_daemon_that_stops_sends_what_is_answered_and_closes() {
     for i in 0..READS {
         host.run(&Command::write(i * 2048, &pattern(i, 1 << 20))).good();
     }
-    // More than the sockets hold, of which the initiator reads nothing yet.
+    // Request more data than the socket buffers hold, without reading any yet.
     let reads: Vec<_> = (0..READS).map(|i| host.submit(&Command::read(i * 2048, 2048))).collect();
     let charged = || gateway.service.tasks.memory.used() > 0;
     until("the target has begun to answer", charged);
     let begun = host.answer(reads[0]).good();
     assert!(begun.data == pattern(0, 1 << 20));
     host.ping();
-    // It never got through the gate, so it is not answered.
+    // This write never passes the gate, so it gets no response.
     let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
     host.submit(&Command::write(0, &pattern(99, 512)).all_immediate());
     host.ping();
     gateway.service.tasks.sessions.close_all();
-    idle.is_dropped();
-    assert_eq!(unknown.end(), Gone::Closed);
+    idle.expect_session_drop();
+    assert_eq!(unknown.end(), Disconnect::Closed);
     for (i, tag) in reads.into_iter().enumerate().skip(1) {
         assert!(host.answer(tag).good().data == pattern(i as u32, 1 << 20), "read {i}");
     }
-    host.is_dropped();
+    host.expect_session_drop();
     drop(barrier);
-    assert_eq!(gateway.connect().end(), Gone::Closed, "who still comes is closed too");
+    assert_eq!(gateway.connect().end(), Disconnect::Closed, "new connections are closed too");
 }
 
 #[test]
-fn an_isolated_daemon_resets_its_sessions_and_lets_nobody_in() {
+fn isolated_daemon_resets_sessions_and_refuses_logins() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let (mut host, mut idle) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
     let mut discovery = gateway.connect();
@@ -143,11 +143,11 @@ fn an_isolated_daemon_resets_its_sessions_and_lets_nobody_in() {
     host.run(&Command::write(0, &pattern(1, 4096))).good();
     let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
     host.submit(&Command::write(0, &pattern(2, 4096)).all_immediate());
-    host.quiet();
+    host.assert_quiet();
     gateway.service.block.set_isolated(true);
     drop(barrier);
     for session in [&mut host, &mut idle, &mut discovery] {
-        assert_eq!(session.end(), Gone::Reset);
+        assert_eq!(session.end(), Disconnect::Reset);
     }
     until("every socket is closed", || gateway.service.tasks.sessions.sockets() == 0);
     for target in [TARGET, ""] {
@@ -157,12 +157,12 @@ fn an_isolated_daemon_resets_its_sessions_and_lets_nobody_in() {
     let mut host = gateway.session();
     assert!(
         host.run(&Command::read(0, 8)).good().data == pattern(1, 4096),
-        "what waited was not carried out"
+        "the waiting write was not executed"
     );
 }
 
 #[test]
-fn a_host_is_asked_to_log_out_once_and_may_finish_first() {
+fn logout_request_is_sent_once_and_io_continues_until_logout() {
     const ASYNC_MESSAGE: u8 = 0x32;
     const LOGOUT_REQUEST: u8 = 1;
     let (gateway, _unit) = Gateway::with_ram(limits(), 1);
@@ -174,6 +174,6 @@ fn a_host_is_asked_to_log_out_once_and_may_finish_first() {
     host.run(&Command::read(0, 8)).good();
     gateway.service.tasks.sessions.ask_for_logout();
     host.logout();
-    assert_eq!(host.end(), Gone::Closed);
+    assert_eq!(host.end(), Disconnect::Closed);
     gateway.session().run(&Command::read(0, 8)).good();
 }

@@ -1,5 +1,5 @@
-//! What is held off for too long, in the socket or behind it, is not carried out late: its initiator may have given it up, and written
-//! something newer elsewhere.
+//! A command that was delayed too long, in the socket or in the daemon, must not be executed. Its initiator may have timed it out and
+//! written newer data through another path.
 
 use std::time::Duration;
 
@@ -13,50 +13,51 @@ use crate::connections::join;
 use crate::copy::copy;
 use crate::forwarding::Cluster;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits_with, until};
-use crate::initiator::{Command, Gone, Initiator, Pdu, pattern, tmf};
+use crate::initiator::{Command, Disconnect, Initiator, Pdu, pattern, tmf};
 use crate::relay::Relay;
 
 const KIB: usize = 1024;
 pub(crate) const BUSY: u8 = 0x08;
 const LONG_SEGMENTS: &str = "MaxRecvDataSegmentLength=262144\0";
-/// By so much, more or less, an age may be overstated.
-const VAGUE: Duration = Duration::from_secs(1);
+/// Tolerance for a command's measured age.
+const AGE_TOLERANCE: Duration = Duration::from_secs(1);
 
 fn bounded() -> Limits {
-    pinging(Duration::from_secs(3600))
+    limits_with_pings(Duration::from_secs(3600))
 }
 
 #[track_caller]
-fn is_busy(host: &mut Initiator, tag: u32) {
+fn assert_busy(host: &mut Initiator, tag: u32) {
     assert_eq!(host.answer(tag).status, BUSY);
 }
 
 /// Lets time pass for a host that answers its pings.
-pub(crate) fn live(host: &mut Initiator, time: Duration) {
+pub(crate) fn idle_with_pings(host: &mut Initiator, time: Duration) {
     let begun = clock::now();
     while clock::since(begun) < time {
-        pass(VAGUE / 2);
+        pass(AGE_TOLERANCE / 2);
         host.ping();
     }
 }
 
-/// The table of times that have to fit together.
+/// Checks the relations between the stall bound, the ping timers and the initiators' timeouts.
 #[test]
-fn the_times_fit_together() {
+fn default_timeouts_are_consistent() {
     let limits = Limits::default();
     assert_eq!(
         (limits.stall_bound, limits.iscsi.protocol.nop_interval),
         (STALL_BOUND, Duration::from_secs(1))
     );
-    assert!(STALL_BOUND + VAGUE < INITIATOR_TIMEOUT_MIN);
-    // An idle initiator that answers is never silent, and one that does not is borne for as long as Linux bears a target: 5 + 5 s.
-    assert!(limits.iscsi.protocol.nop_interval + VAGUE < STALL_BOUND);
-    assert!(limits.iscsi.protocol.nop_interval + IDLE_PING_DELAY + VAGUE / 4 < STALL_BOUND);
+    assert!(STALL_BOUND + AGE_TOLERANCE < INITIATOR_TIMEOUT_MIN);
+    // An idle initiator that answers pings never exceeds the stall bound. An unresponsive one gets as long as Linux gives a target: 5 + 5
+    // s.
+    assert!(limits.iscsi.protocol.nop_interval + AGE_TOLERANCE < STALL_BOUND);
+    assert!(limits.iscsi.protocol.nop_interval + IDLE_PING_DELAY + AGE_TOLERANCE / 4 < STALL_BOUND);
     assert!(limits.iscsi.protocol.nop_interval + limits.iscsi.protocol.nop_timeout > Duration::from_secs(10));
 }
 
 #[test]
-fn a_write_that_a_gate_holds_off_for_too_long_is_busy() {
+fn commands_blocked_at_the_gate_past_the_stall_bound_get_busy() {
     let (gateway, unit) = Gateway::with_ram(bounded(), 1);
     let mut host = gateway.session();
     let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
@@ -65,12 +66,12 @@ fn a_write_that_a_gate_holds_off_for_too_long_is_busy() {
     let same = host.submit(&Command::write_same(8, 8, &pattern(2, 512)));
     let read = host.submit(&Command::read(0, 16));
     for tag in [write, same, read] {
-        is_busy(&mut host, tag);
+        assert_busy(&mut host, tag);
     }
-    assert!(clock::since(begun) > STALL_BOUND - VAGUE);
-    // One that has come since then goes on when it may.
+    assert!(clock::since(begun) > STALL_BOUND - AGE_TOLERANCE);
+    // A newer write is still within the stall bound, and proceeds when the barrier is released.
     let young = host.submit(&Command::write(16, &pattern(3, 4096)).all_immediate());
-    host.quiet();
+    host.assert_quiet();
     drop(barrier);
     gateway.service.tasks.sessions.wake_all();
     host.answer(young).good();
@@ -79,70 +80,70 @@ fn a_write_that_a_gate_holds_off_for_too_long_is_busy() {
     host.run(&Command::write(0, &pattern(1, 4096)).all_immediate()).good();
 }
 
-/// A host may give a write up without a word, and write something newer by another path: its network is cut, and nobody here knows yet.
+/// A host whose network is cut may abandon a write without an abort, and write newer data through another path.
 #[test]
-fn what_rados_does_not_answer_for_long_keeps_its_blocks() {
+fn write_hung_past_the_initiator_timeout_locks_its_range() {
     let (gateway, hanging) = Gateway::with_hanging(bounded(), 2);
     let (mut first, mut second) = (gateway.session(), gateway.session());
     let old = hanging.write(&mut first, 8);
-    // Beside it, what has to be alone goes on, though it waits for all that came before it.
+    // An exclusive operation on other blocks completes, although it normally waits for all earlier operations.
     second.run(&compare_and_write(64, &[0; 512], &[7; 512]).all_immediate()).good();
-    live(&mut second, INITIATOR_TIMEOUT_MIN);
-    hanging.keeps_its_blocks(&mut second, 8);
+    idle_with_pings(&mut second, INITIATOR_TIMEOUT_MIN);
+    hanging.assert_range_locked(&mut second, 8);
     first.answer(old).good();
 }
 
-/// A thread stalls with a write on its way to RADOS; its host gives up, and writes something newer by another shard.
+/// A shard's thread stalls while submitting a write. The host times out and writes newer data through another shard.
 #[test]
-fn a_shard_that_stands_still_holds_others_off() {
+fn stalled_shard_blocks_writes_to_its_lu_from_other_shards() {
     let (gateway, hanging) = Gateway::with_hanging(bounded(), 2);
     let other = gateway.ram();
-    gateway.show(&[(0, &hanging.unit), (1, &other)]);
-    // They go to the shards in turn.
+    gateway.publish_luns(&[(0, &hanging.unit), (1, &other)]);
+    // Round-robin assignment puts the two sessions on different shards.
     let (mut first, mut second) = (gateway.session(), gateway.session());
     hanging.stall(8);
     let old = first.submit(&Command::write(8, &pattern(8, 4096)).all_immediate());
-    hanging.holds(1);
-    live(&mut second, INITIATOR_TIMEOUT_MIN);
+    hanging.wait_hung(1);
+    idle_with_pings(&mut second, INITIATOR_TIMEOUT_MIN);
     let newer = Command::write(8, &pattern(9, 4096)).all_immediate();
     let tag = second.submit(&newer);
     second.run(&Command::write(8, &pattern(9, 4096)).all_immediate().on(1)).good();
-    is_busy(&mut second, tag);
+    assert_busy(&mut second, tag);
     hanging.end();
     first.answer(old).good();
-    assert_eq!(first.end(), Gone::Reset);
+    assert_eq!(first.end(), Disconnect::Reset);
     second.run(&newer).good();
     assert!(second.run(&Command::read(8, 8)).good().data == pattern(9, 4096));
     assert!(gateway.session().run(&Command::read(8, 8)).good().data == pattern(9, 4096));
 }
 
-/// Who sends data that it was asked for, and was not silent meanwhile, has not given its command up.
+/// A host that keeps answering pings and then answers the R2T has not abandoned its command.
 #[test]
-fn who_takes_its_time_to_send_its_data_is_served() {
+fn late_data_out_from_a_responsive_host_is_accepted() {
     let (gateway, unit) = Gateway::with_ram(bounded(), 1);
     let mut host = gateway.session();
     host.answers_r2t = false;
     let write = host.submit(&Command::write(0, &pattern(1, 4096)));
     host.ping();
     let r2t = host.r2ts.pop().expect("an R2T");
-    live(&mut host, STALL_BOUND + VAGUE);
+    idle_with_pings(&mut host, STALL_BOUND + AGE_TOLERANCE);
     host.answer_r2t(&r2t);
     host.answer(write).good();
-    // From then on its time runs.
+    // The stall bound is measured from the arrival of the data.
     let write = host.submit(&Command::write(0, &pattern(2, 4096)));
     host.ping();
     let r2t = host.r2ts.pop().expect("an R2T");
     let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
     let asked = clock::now();
     host.answer_r2t(&r2t);
-    is_busy(&mut host, write);
-    assert!(clock::since(asked) > STALL_BOUND - VAGUE);
+    assert_busy(&mut host, write);
+    assert!(clock::since(asked) > STALL_BOUND - AGE_TOLERANCE);
     drop(barrier);
     assert!(host.run(&Command::read(0, 8)).good().data == pattern(1, 4096));
 }
 
 #[test]
-fn who_waits_for_memory_is_busy_before_what_is_behind_it_is_old() {
+fn writes_waiting_for_memory_get_busy_before_later_input_goes_stale() {
     let limits = bounded().with(|limits| {
         limits.buffers.total = 128 * KIB;
         limits.buffers.connection = 128 * KIB;
@@ -151,7 +152,7 @@ fn who_waits_for_memory_is_busy_before_what_is_behind_it_is_old() {
     let mut first = gateway.session();
     first.answers_r2t = false;
     let held = first.submit(&Command::write(0, &pattern(1, 128 * KIB)));
-    first.stays_quiet();
+    first.assert_stays_quiet();
     let r2t = first.r2ts.pop().expect("an R2T");
     let mut host = gateway.session_of(OTHER_HOST, "");
     let begun = clock::now();
@@ -162,61 +163,61 @@ fn who_waits_for_memory_is_busy_before_what_is_behind_it_is_old() {
         .collect();
     let behind = host.submit(&Command::test_unit_ready());
     for write in writes {
-        is_busy(&mut host, write);
+        assert_busy(&mut host, write);
         first.ping();
     }
     host.answer(behind).good();
-    assert!(clock::since(begun) > STALL_BOUND / 3 * 2 - VAGUE);
+    assert!(clock::since(begun) > STALL_BOUND / 3 * 2 - AGE_TOLERANCE);
     first.answer_r2t(&r2t);
     first.answer(held).good();
     assert!(host.run(&Command::read(512, 32)).good().data == [0; 16 * KIB]);
     host.run(&Command::write(512, &pattern(0, 4096)).immediate(512)).good();
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }
 
-/// Its connection sleeps all the while: what comes then has just come.
+/// The time that an idle connection sleeps does not count towards the age of its next command.
 #[test]
-fn who_was_idle_for_long_is_served_at_once() {
+fn read_after_a_long_idle_period_succeeds() {
     let (gateway, _) = Gateway::with_ram(Limits { stall_bound: STALL_BOUND, ..limits_with(|_| {}) }, 1);
     let mut host = gateway.session();
-    pass(STALL_BOUND + VAGUE);
+    pass(STALL_BOUND + AGE_TOLERANCE);
     assert!(host.run(&Command::read(0, 8)).good().data == [0; 4096]);
 }
 
-/// A host that reads none of its answers keeps the target from looking at what it sends.
+/// The target stops reading from a host that does not read its responses.
 #[test]
-fn what_stood_unread_for_too_long_resets_its_connection() {
+fn input_unread_past_the_stall_bound_resets_the_connection() {
     let (gateway, _) = Gateway::with_ram(bounded(), 1);
     let (mut idle, mut host) = (gateway.session_of(OTHER_HOST, ""), gateway.session_of(HOST, LONG_SEGMENTS));
-    host.receive_little();
+    host.shrink_receive_buffer();
     let begun = clock::now();
     send_without_reading(&mut host);
-    until("it is reset", || gateway.service.tasks.sessions.connections() == 1);
-    assert!(clock::since(begun) > STALL_BOUND - VAGUE);
-    gateway.memory_is_back();
+    until("the connection is reset", || gateway.service.tasks.sessions.connections() == 1);
+    assert!(clock::since(begun) > STALL_BOUND - AGE_TOLERANCE);
+    gateway.wait_memory_freed();
     let gone = loop {
-        if let Err(gone) = host.receive_to_the_end() {
+        if let Err(gone) = host.discard_input() {
             break gone;
         }
     };
-    assert_eq!(gone, Gone::Reset);
-    // Who sent nothing meanwhile is as well as before, and nothing was written.
+    assert_eq!(gone, Disconnect::Reset);
+    // The idle session is not affected, and the write was not executed.
     assert!(idle.run(&Command::read(0, 8)).good().data == [0; 4096]);
 }
 
-/// The same, but it reads again in time.
+/// The host stops reading its responses, but resumes within the stall bound.
 #[test]
-fn what_stood_unread_for_a_while_is_carried_out() {
+fn input_read_within_the_stall_bound_is_executed() {
     let (gateway, _) = Gateway::with_ram(bounded(), 1);
     let mut host = gateway.session_of(HOST, LONG_SEGMENTS);
-    // The sockets between do not hold the answers.
+    // The responses do not fit in the socket buffers.
     send_without_reading(&mut host);
     pass(STALL_BOUND / 3);
     assert!(host.is_alive());
     assert!(gateway.session().run(&Command::read(0, 8)).good().data == pattern(1, 4096));
 }
 
-/// Reads of 32 MiB in all, so many pings that no more answers are queued behind theirs, and a write of the first 4 KiB.
+/// Sends 32 MiB of reads, enough pings to fill the target's output queue, and then a write of the first 4 KiB.
 fn send_without_reading(host: &mut Initiator) {
     for i in 0..4 {
         host.submit(&Command::read(i * 16_384, 16_384));
@@ -229,11 +230,11 @@ fn send_without_reading(host: &mut Initiator) {
     host.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
 }
 
-/// Longer than what comes after it may be believed, shorter than what is borne.
+/// A pause that is longer than the stall bound and shorter than the ping timeout.
 pub(crate) const SILENCE: Duration = Duration::from_secs(4);
 
-/// As in the field.
-pub(crate) fn pinging(nop_timeout: Duration) -> Limits {
+/// Limits with the production stall bound and ping interval.
+pub(crate) fn limits_with_pings(nop_timeout: Duration) -> Limits {
     let iscsi =
         limits_with(|iscsi| (iscsi.nop_interval, iscsi.nop_timeout) = (Duration::from_secs(1), nop_timeout));
     Limits { stall_bound: STALL_BOUND, ..iscsi }
@@ -246,9 +247,9 @@ pub(crate) fn session_over(relay: &Relay, keys: &str) -> Initiator {
     host
 }
 
-/// The same where another daemon carries it out, which hears only the one between them.
+/// The owner executes the copy and sees only the forwarder, not the silent host.
 #[test]
-fn a_copy_at_another_daemon_ends_when_its_host_is_silent() {
+fn forwarded_copy_is_aborted_when_its_host_is_silent() {
     const PIECE: u32 = 2048;
     let cluster = Cluster::start(&Limits { stall_bound: STALL_BOUND, ..crate::gateway::limits() });
     let relay = Relay::before(cluster.gateways[1].address);
@@ -257,22 +258,25 @@ fn a_copy_at_another_daemon_ends_when_its_host_is_silent() {
     host.run(&Command::write(4 * PIECE, &data)).good();
     cluster.hang.begin(0..8 * 512);
     let copied = host.submit(&copy(&[&cluster.units[1]], &[(2 * PIECE as u16, 4 * u64::from(PIECE), 0)]));
-    until("a piece hangs", || cluster.hang.count() == 1);
+    until("the first chunk hangs", || cluster.hang.count() == 1);
     relay.cut();
     pass(SILENCE);
     cluster.end_hang(0);
-    pass(VAGUE);
+    pass(AGE_TOLERANCE);
     let mut other = cluster.gateways[0].session_of(OTHER_HOST, "");
-    assert!(other.run(&Command::read(PIECE, 8)).good().data == [0; 4096], "the next one was begun");
-    relay.mend();
+    assert!(
+        other.run(&Command::read(PIECE, 8)).good().data == [0; 4096],
+        "the second chunk must not be written"
+    );
+    relay.restore();
     assert_eq!(host.answer(copied).code(), (0x0a, 0, 0), "COPY ABORTED");
 }
 
 /// A host that was cut off gives its writes up, and writes newer data by another path. Then its old TCP queue arrives.
 /// The relay acknowledges the pings, so the cut looks like a pause. The host answers no R2T for a write that it has given up.
 #[test]
-fn what_comes_after_a_silence_is_busy_until_a_later_ping_is_answered() {
-    let (gateway, _) = Gateway::with_ram(pinging(Duration::from_secs(10)), 1);
+fn writes_after_a_silence_get_busy_until_a_later_ping_is_answered() {
+    let (gateway, _) = Gateway::with_ram(limits_with_pings(Duration::from_secs(10)), 1);
     let relay = Relay::before(gateway.address);
     let mut host = session_over(&relay, "");
     host.run(&Command::write(0, &pattern(1, 4096)).all_immediate()).good();
@@ -287,30 +291,30 @@ fn what_comes_after_a_silence_is_busy_until_a_later_ping_is_answered() {
     let mut other = gateway.session_of(OTHER_HOST, "");
     other.run(&Command::write(0, &pattern(3, 4096)).all_immediate()).good();
     (host.kept_pings, host.answers_r2t) = (Some(Vec::new()), false);
-    relay.mend();
+    relay.restore();
     for write in old {
-        is_busy(&mut host, write);
+        assert_busy(&mut host, write);
     }
-    assert!(host.answer(read).good().data == pattern(3, 4096), "who only reads does no harm");
+    assert!(host.answer(read).good().data == pattern(3, 4096), "a late read is harmless and succeeds");
     let before = host.kept_pings.replace(Vec::new()).unwrap();
-    assert!(before.len() > 1, "it was asked in the silence, too");
+    assert!(before.len() > 1, "the target also pings during the silence");
     pass(SILENCE);
     before.iter().for_each(|ping| host.answer_ping(ping));
     let write = Command::write(0, &pattern(4, 4096)).all_immediate();
     let tag = host.submit(&write);
-    live(&mut host, SILENCE);
-    assert_eq!(host.answer(tag).status, BUSY, "what is asked in a silence is no sign that it is over");
+    idle_with_pings(&mut host, SILENCE);
+    assert_eq!(host.answer(tag).status, BUSY, "a reply to a ping from the silence does not end the silence");
     host.kept_pings.take().unwrap().iter().for_each(|ping| host.answer_ping(ping));
     assert!(other.run(&Command::read(0, 8)).good().data == pattern(3, 4096));
     host.run(&write).good();
     assert!(other.run(&Command::read(0, 8)).good().data == pattern(4, 4096));
 }
 
-/// A copy goes on for long after its command. Its host may give it up meanwhile, and write newer data by another path.
+/// A copy keeps writing long after its command arrived. The host may abandon it meanwhile, and write newer data through another path.
 #[test]
 fn a_copy_waits_while_its_host_is_silent() {
     const PIECE: u32 = 2048;
-    // Nobody pings a quiet host but for the copy.
+    // Periodic pings are off, so only the copy causes pings.
     let limits = Limits { stall_bound: STALL_BOUND, ..crate::gateway::limits() };
     let (gateway, hanging) = Gateway::with_hanging(limits, 1);
     let relay = Relay::before(gateway.address);
@@ -319,39 +323,48 @@ fn a_copy_waits_while_its_host_is_silent() {
     host.run(&Command::write(4 * PIECE, &data)).good();
     hanging.begin(0);
     let copied = host.submit(&copy(&[&hanging.unit], &[(2 * PIECE as u16, 4 * u64::from(PIECE), 0)]));
-    hanging.holds(1);
+    hanging.wait_hung(1);
     relay.cut();
     pass(SILENCE);
     hanging.end();
-    pass(VAGUE);
+    pass(AGE_TOLERANCE);
     let mut other = gateway.session_of(OTHER_HOST, "");
-    assert!(other.run(&Command::read(0, 8)).good().data == data[..4096], "the first piece was under way");
-    assert!(other.run(&Command::read(PIECE, 8)).good().data == [0; 4096], "the next one was begun");
-    relay.mend();
+    assert!(
+        other.run(&Command::read(0, 8)).good().data == data[..4096],
+        "the first chunk was already in flight"
+    );
+    assert!(
+        other.run(&Command::read(PIECE, 8)).good().data == [0; 4096],
+        "the second chunk must not be written"
+    );
+    relay.restore();
     host.answer(copied).good();
-    assert!(other.run(&Command::read(0, 2 * PIECE as u16)).good().data == data, "its host waits for it");
+    assert!(
+        other.run(&Command::read(0, 2 * PIECE as u16)).good().data == data,
+        "the copy completes when the host responds again"
+    );
 }
 
-/// Others have nothing to do with it any more.
+/// A reset that its sender may have abandoned must not disturb other hosts.
 #[test]
-fn a_reset_from_before_a_silence_is_rejected() {
+fn lu_reset_delayed_by_an_outage_is_rejected() {
     const FUNCTION_REJECTED: u8 = 255;
-    let (gateway, _) = Gateway::with_ram(pinging(Duration::from_secs(10)), 1);
+    let (gateway, _) = Gateway::with_ram(limits_with_pings(Duration::from_secs(10)), 1);
     let relay = Relay::before(gateway.address);
     let mut host = session_over(&relay, "");
     relay.cut();
     let reset = host.submit_tmf(tmf::LOGICAL_UNIT_RESET, 0, u32::MAX);
     pass(SILENCE);
-    relay.mend();
+    relay.restore();
     assert_eq!(host.tmf_answer(reset), FUNCTION_REJECTED);
-    host.quiet();
-    host.quiet();
+    host.assert_quiet();
+    host.assert_quiet();
     assert_eq!(host.tmf(tmf::LOGICAL_UNIT_RESET, 0), 0);
 }
 
 #[test]
-fn a_write_is_late_if_any_of_its_data_is() {
-    let (gateway, _) = Gateway::with_ram(pinging(Duration::from_secs(10)), 1);
+fn write_gets_busy_if_any_data_out_was_delayed_by_an_outage() {
+    let (gateway, _) = Gateway::with_ram(limits_with_pings(Duration::from_secs(10)), 1);
     let relay = Relay::before(gateway.address);
     let mut host = session_over(&relay, "MaxBurstLength=4096\0FirstBurstLength=4096\0");
     host.answers_r2t = false;
@@ -361,16 +374,16 @@ fn a_write_is_late_if_any_of_its_data_is() {
     relay.cut();
     host.answer_r2t(&first);
     pass(SILENCE);
-    relay.mend();
+    relay.restore();
     for _ in 0..2 {
         until_r2t(&mut host);
         // By now the silence is over.
-        host.quiet();
-        host.quiet();
+        host.assert_quiet();
+        host.assert_quiet();
         let r2t = host.r2ts.pop().unwrap();
         host.answer_r2t(&r2t);
     }
-    is_busy(&mut host, write);
+    assert_busy(&mut host, write);
     host.answers_r2t = true;
     assert!(host.run(&Command::read(0, 24)).good().data == [0; 12_288]);
     host.run(&Command::write(0, &pattern(1, 12_288))).good();
@@ -382,10 +395,10 @@ fn until_r2t(host: &mut Initiator) {
     }
 }
 
-/// Others would wait for what the silent one is to bring.
+/// The session's other connections could be waiting for a CmdSN that was sent on the silent one.
 #[test]
-fn a_silent_connection_of_several_is_reset_early() {
-    let mut limits = pinging(Duration::from_secs(60));
+fn silent_connection_of_a_multi_connection_session_is_reset_early() {
+    let mut limits = limits_with_pings(Duration::from_secs(60));
     std::sync::Arc::make_mut(&mut limits.iscsi.protocol).max_connections = 2;
     let (gateway, _) = Gateway::with_ram(limits, 1);
     let mut leading = gateway.session_of(HOST, "MaxConnections=2\0");
@@ -393,7 +406,7 @@ fn a_silent_connection_of_several_is_reset_early() {
     let begun = clock::now();
     while gateway.service.tasks.sessions.connections() == 2 {
         leading.ping();
-        pass(VAGUE / 4);
+        pass(AGE_TOLERANCE / 4);
         assert!(clock::since(begun) < Duration::from_secs(30));
     }
     assert!(clock::since(begun) > STALL_BOUND);

@@ -1,4 +1,4 @@
-//! Limits of logical units and of hosts: the rate is what was set, whoever is not limited goes on, and what waits can be ended.
+//! QoS limits of LUs and hosts: the configured rate is met, unlimited I/O is not affected, and throttled commands can be aborted.
 
 use std::collections::{HashMap, VecDeque};
 use std::num::NonZeroU64;
@@ -17,7 +17,7 @@ use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits, lun};
 use crate::initiator::{Command, Initiator, pattern, tmf};
 
 const TASK_SET_FULL: u8 = 0x28;
-/// A command is not held for longer.
+/// The longest time that the throttle delays a command.
 const HELD_MAX: Duration = Duration::from_secs(1);
 
 pub(crate) fn iops(iops: u64) -> Limits {
@@ -35,7 +35,7 @@ fn host_limited(units: &[(u16, &Arc<Unit>)], limits: Limits) -> TargetView {
     TargetView { open: true, luns, throttles: throttles.into_iter().collect(), ..TargetView::default() }
 }
 
-/// Carries out `count` of a command, `depth` at a time.
+/// Runs `command` `count` times at queue depth `depth`, and returns the elapsed time.
 fn run(host: &mut Initiator, command: &Command, depth: usize, count: usize) -> Duration {
     let begun = clock::now();
     for _ in 0..depth.min(count) {
@@ -52,19 +52,19 @@ fn run(host: &mut Initiator, command: &Command, depth: usize, count: usize) -> D
 
 /// Asserts that `amount` was transferred at `rate`. The limiter allows a burst of 50 ms, and charges the `last` command after it starts.
 #[track_caller]
-fn is_rate(took: Duration, amount: u64, last: u64, rate: u64) {
+fn assert_rate(took: Duration, amount: u64, last: u64, rate: u64) {
     let wanted = (amount - last) as f64 / rate as f64 - 0.05;
     let took = took.as_secs_f64();
-    assert!(took > wanted - 0.02, "took {took} s, {wanted} s are the least");
-    assert!(took < wanted + 0.1, "took {took} s, {wanted} s were wanted");
+    assert!(took > wanted - 0.02, "took {took} s, expected at least {wanted} s");
+    assert!(took < wanted + 0.1, "took {took} s, expected about {wanted} s");
 }
 
 #[test]
-fn a_limited_disk_has_its_rate_and_another_one_all_there_is() {
+fn disk_limit_is_enforced_without_slowing_other_disks() {
     let gateway = Gateway::start(limits(), 2);
     let (limited, free) = (gateway.ram(), gateway.ram());
     limited.set_limits(iops(200));
-    gateway.show(&[(0, &limited), (1, &free)]);
+    gateway.publish_luns(&[(0, &limited), (1, &free)]);
     let mut host = gateway.session();
     let (slow, fast) = (Command::read(0, 8), Command::read(0, 8).on(1));
     let begun = clock::now();
@@ -75,7 +75,7 @@ fn a_limited_disk_has_its_rate_and_another_one_all_there_is() {
         let (tag, answer) = host.any_answer();
         answer.good();
         if let Some(at) = waits.iter().position(|held| *held == tag) {
-            assert_eq!(at, 0, "they begin in the order in which they came");
+            assert_eq!(at, 0, "throttled commands start in arrival order");
             waits.remove(at);
             waits.push(host.submit(&slow));
             slow_done += 1;
@@ -87,7 +87,7 @@ fn a_limited_disk_has_its_rate_and_another_one_all_there_is() {
             }
         }
     }
-    is_rate(clock::since(begun), 200, 1, 200);
+    assert_rate(clock::since(begun), 200, 1, 200);
     assert!(fast_done > slow_done, "{fast_done} reads of the disk without a limit");
 }
 
@@ -102,23 +102,23 @@ fn all_hosts_and_shards_share_a_disks_limit() {
             clock::spawn_scoped(scope, || run(host, &Command::read(0, 8), 8, 120));
         }
     });
-    is_rate(clock::since(begun), 240, 1, 300);
+    assert_rate(clock::since(begun), 240, 1, 300);
 }
 
 #[test]
-fn bytes_count_and_what_is_discarded_or_zeroed_does_not() {
+fn bandwidth_limit_counts_reads_writes_and_copies_but_not_zeroing() {
     const MIB: u64 = 1 << 20;
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     unit.set_limits(bandwidth(8 * MIB));
     let mut host = gateway.session();
     let write = Command::write(0, &pattern(1, 1 << 20));
-    is_rate(run(&mut host, &write, 2, 6), 6 * MIB, MIB, 8 * MIB);
-    is_rate(run(&mut host, &Command::read(0, 2048), 2, 6), 7 * MIB, MIB, 8 * MIB);
+    assert_rate(run(&mut host, &write, 2, 6), 6 * MIB, MIB, 8 * MIB);
+    assert_rate(run(&mut host, &Command::read(0, 2048), 2, 6), 7 * MIB, MIB, 8 * MIB);
     // WRITE SAME (16) of 8 MiB of zeroes, with NDOB.
     let mut zeroes = Command::new(&[0x93, 0x01]);
     zeroes.cdb[10..14].copy_from_slice(&16384u32.to_be_bytes());
     assert!(run(&mut host, &zeroes, 1, 20) < Duration::from_secs(5), "160 MiB would take 20 s");
-    // A copy is made of reads and writes.
+    // A copy is charged for its reads and writes.
     let begun = clock::now();
     host.run(&copy(&[&unit], &[(2048, 0, 50_000)])).good();
     host.run(&Command::write(0, &pattern(1, 1 << 20))).good();
@@ -127,12 +127,12 @@ fn bytes_count_and_what_is_discarded_or_zeroed_does_not() {
 }
 
 #[test]
-fn copies_and_commands_of_hosts_leave_each_other_their_turns() {
+fn throttled_copies_and_host_io_do_not_starve_each_other() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
     host.run(&Command::write(0, &pattern(1, 1 << 20))).good();
     unit.set_limits(bandwidth(8 << 20));
-    // What they begin with takes 1.5 s.
+    // The first reads of these copies use 1.5 s of the quota.
     let mut begin = |list: u8| {
         let mut command = copy(&[&unit], &[(2048, 0, u64::from(list) * 2048)]);
         command.data[0] = list;
@@ -146,7 +146,7 @@ fn copies_and_commands_of_hosts_leave_each_other_their_turns() {
     for tag in copies {
         host.answer(tag).good();
     }
-    // Others have as much to do as they like.
+    // The reverse case: another host saturates the limit while a copy runs.
     unit.set_limits(iops(50));
     std::thread::scope(|scope| {
         clock::spawn_scoped(scope, || flood(&mut other));
@@ -158,13 +158,13 @@ fn copies_and_commands_of_hosts_leave_each_other_their_turns() {
 }
 
 #[test]
-fn who_would_wait_for_too_long_is_told_after_a_second() {
+fn excess_commands_get_task_set_full_after_one_second() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     unit.set_limits(iops(10));
     let mut host = gateway.session();
     let begun = clock::now();
     let tags: Vec<u32> = (0..20).map(|_| host.submit(&Command::read(0, 8))).collect();
-    // What moves no data is never held.
+    // Commands that transfer no data are never throttled.
     host.run(&Command::test_unit_ready()).good();
     host.run(&Command::new(&[0x35])).good();
     let held = clock::since(begun);
@@ -177,7 +177,7 @@ fn who_would_wait_for_too_long_is_told_after_a_second() {
 }
 
 #[test]
-fn a_head_of_queue_task_begins_at_once() {
+fn head_of_queue_task_bypasses_the_throttle() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     unit.set_limits(bandwidth(100 << 10));
@@ -187,33 +187,33 @@ fn a_head_of_queue_task_begins_at_once() {
 }
 
 #[test]
-fn what_is_to_be_refused_holds_no_memory() {
+fn write_awaiting_task_set_full_holds_no_memory() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     unit.set_limits(bandwidth(100 << 10));
     host.run(&Command::read(0, 2048)).good();
     let begun = clock::now();
     let write = host.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
-    host.quiet();
-    gateway.memory_is_back();
+    host.assert_quiet();
+    gateway.wait_memory_freed();
     assert!(clock::since(begun) < HELD_MAX);
     assert_eq!(host.answer(write).status, TASK_SET_FULL);
 }
 
 #[test]
-fn what_waits_can_be_aborted_and_reset_and_is_not_done() {
+fn throttled_write_is_discarded_by_abort_or_reset() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     for end in [tmf::ABORT_TASK, tmf::ABORT_TASK_SET, tmf::LOGICAL_UNIT_RESET] {
-        // The first one begins, and takes what there is for ten seconds.
+        // The first read starts immediately and uses ten seconds of quota.
         unit.set_limits(bandwidth(100 << 10));
         host.run(&Command::read(0, 2048)).good();
         let write = host.submit(&Command::write(8, &pattern(1, 4096)).all_immediate());
-        host.quiet();
+        host.assert_quiet();
         let response = if end == tmf::ABORT_TASK { host.abort(0, write) } else { host.tmf(end, 0) };
         assert_eq!(response, 0);
-        gateway.memory_is_back();
-        // From now on there is no limit, and nobody has to come anew.
+        gateway.wait_memory_freed();
+        // Removing the limit takes effect without a new login.
         unit.set_limits(Limits::default());
         host.clear_attentions(0);
         assert!(host.run(&Command::read(8, 8)).good().data == [0; 4096]);
@@ -221,27 +221,27 @@ fn what_waits_can_be_aborted_and_reset_and_is_not_done() {
 }
 
 #[test]
-fn what_waits_for_a_disk_that_its_host_has_no_more_is_not_done() {
+fn throttled_write_fails_if_its_lun_is_unmapped() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     unit.set_limits(iops(10));
     let reads: Vec<u32> = (0..10).map(|_| host.submit(&Command::read(0, 8))).collect();
     let write = host.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
     host.ping();
-    gateway.show(&[]);
+    gateway.publish_luns(&[]);
     assert_eq!(host.answer(write).code(), (5, 0x25, 0));
     reads.into_iter().for_each(|read| drop(host.answer(read)));
     unit.set_limits(Limits::default());
-    gateway.show(&[(0, &unit)]);
+    gateway.publish_luns(&[(0, &unit)]);
     host.clear_attentions(0);
     assert!(host.run(&Command::read(0, 8)).good().data == [0; 4096]);
 }
 
 #[test]
-fn those_that_wait_leave_half_of_the_window_to_others() {
+fn throttled_commands_use_at_most_half_of_the_command_window() {
     let gateway = Gateway::start(limits(), 1);
     let (limited, free) = (gateway.ram(), gateway.ram());
-    gateway.show(&[(0, &limited), (1, &free)]);
+    gateway.publish_luns(&[(0, &limited), (1, &free)]);
     let mut host = gateway.session();
     host.run(&Command::read(0, 1).on(1)).good();
     limited.set_limits(bandwidth(100 << 10));
@@ -253,44 +253,47 @@ fn those_that_wait_leave_half_of_the_window_to_others() {
     for _ in 0..36 {
         assert_eq!(host.any_answer().1.status, TASK_SET_FULL);
     }
-    host.quiet();
+    host.assert_quiet();
     host.run(&Command::write(0, &pattern(1, 1 << 20)).on(1)).good();
-    assert!(clock::since(begun) < HELD_MAX, "too slow to tell");
+    assert!(
+        clock::since(begun) < HELD_MAX,
+        "the unlimited write must finish while the reads are still throttled"
+    );
     for _ in 0..64 {
         assert_eq!(host.any_answer().1.status, TASK_SET_FULL);
     }
     assert!(clock::since(begun) >= HELD_MAX);
 }
 
-/// Fills the command window for some seconds; how many commands were good, and how many TASK SET FULL, after the first two.
+/// Keeps the command window full for 6 s. Returns the counts of GOOD and TASK SET FULL after the first 2 s.
 fn flood(host: &mut Initiator) -> (u32, u32) {
-    let (begun, mut good, mut full, mut under_way) = (clock::now(), 0, 0, 0);
+    let (begun, mut good, mut full, mut in_flight) = (clock::now(), 0, 0, 0);
     while clock::since(begun) < Duration::from_secs(6) {
         while host.cmd_sn <= host.max_cmd_sn() {
             host.submit(&Command::read(0, 8));
-            under_way += 1;
+            in_flight += 1;
         }
         let status = host.any_answer().1.status;
-        under_way -= 1;
+        in_flight -= 1;
         if clock::since(begun) > Duration::from_secs(2) {
             *(if status == TASK_SET_FULL { &mut full } else { &mut good }) += 1;
         }
     }
-    (0..under_way).for_each(|_| drop(host.any_answer()));
+    (0..in_flight).for_each(|_| drop(host.any_answer()));
     (good, full)
 }
 
 #[test]
-fn a_host_of_one_disk_keeps_what_would_be_refused() {
+fn single_disk_host_is_throttled_by_a_smaller_command_window() {
     let cluster = Cluster::start(&limits());
-    // Each daemon knows of them by the map.
+    // Every daemon learns the limits from the map.
     cluster.units.iter().for_each(|unit| unit.set_limits(iops(50)));
     for at in [0, 1] {
         let mut host = cluster.gateways[at].session();
         host.clear_attentions(0);
         let (good, full) = flood(&mut host);
         assert!((150..250).contains(&good) && full < good / 3, "at {at}: {good} good, {full} TASK SET FULL");
-        // Later, when nothing waits any more, it may send as many as ever.
+        // The window returns to its full size when no command is throttled.
         let begun = clock::now();
         while host.max_cmd_sn() < host.cmd_sn + 120 {
             assert!(clock::since(begun) < Duration::from_secs(10), "at {at}: the window stays small");
@@ -301,7 +304,7 @@ fn a_host_of_one_disk_keeps_what_would_be_refused() {
 }
 
 #[test]
-fn a_host_has_its_limit_over_all_its_disks_and_others_have_none() {
+fn host_limit_spans_its_disks_and_does_not_affect_other_hosts() {
     let gateway = Gateway::start(limits(), 2);
     let units = [gateway.ram(), gateway.ram()];
     let view = host_limited(&[(0, &units[0]), (1, &units[1])], iops(200));
@@ -315,13 +318,16 @@ fn a_host_has_its_limit_over_all_its_disks_and_others_have_none() {
         let took = run(&mut other, &Command::read(0, 8), 4, 80);
         assert!(took < Duration::from_millis(500), "{took:?}");
     });
-    is_rate(clock::since(begun), 160, 1, 200);
-    gateway.show(&[(0, &units[0]), (1, &units[1])]);
-    assert!(run(&mut host, &Command::read(0, 8), 4, 160) < Duration::from_millis(500), "without a new login");
+    assert_rate(clock::since(begun), 160, 1, 200);
+    gateway.publish_luns(&[(0, &units[0]), (1, &units[1])]);
+    assert!(
+        run(&mut host, &Command::read(0, 8), 4, 160) < Duration::from_millis(500),
+        "the limit is lifted without a new login"
+    );
 }
 
-/// What a host reads of LUN 1, one after the other, while it has more to read of LUN 0 than it may send. It sends commands in their order.
-pub(crate) fn reads_beside_a_flood(host: &mut Initiator) -> u32 {
+/// Counts the reads of LUN 1, at queue depth 1, that succeed while reads of LUN 0 overfill the command window. The host's queue is FIFO.
+pub(crate) fn reads_during_flood(host: &mut Initiator) -> u32 {
     /// Commands that are answered at once would stop the clock, so the host takes 20,000 answers a second at most.
     const ANSWERS_PER_STEP: u32 = 200;
     let mut answered = 0;
@@ -340,39 +346,39 @@ pub(crate) fn reads_beside_a_flood(host: &mut Initiator) -> u32 {
         if answered % ANSWERS_PER_STEP == 0 {
             pass(clock::STEP);
         }
-        // The first ones are refused after a second.
+        // Skip the warm-up, since the first commands are refused only after a second.
         done += u32::from(lun == 1 && answer.status == 0 && clock::since(begun) > 2 * HELD_MAX);
     }
     done
 }
 
 #[test]
-fn a_slow_disk_leaves_the_window_to_the_others_of_a_limited_host() {
+fn throttled_disk_does_not_starve_other_luns_of_a_limited_host() {
     let gateway = Gateway::start(limits(), 1);
     let (slow, fast) = (gateway.ram(), gateway.ram());
     slow.set_limits(iops(10));
     let view = host_limited(&[(0, &slow), (1, &fast)], iops(5000));
     gateway.publish([(TARGET.to_owned(), view)].into());
-    let done = reads_beside_a_flood(&mut gateway.session());
+    let done = reads_during_flood(&mut gateway.session());
     assert!(done > 200, "{done} reads of the disk without a limit");
 }
 
 #[test]
-fn limits_hold_by_way_of_another_daemon() {
+fn limits_apply_to_forwarded_commands() {
     let cluster = Cluster::start(&limits());
     cluster.units[0].set_limits(iops(200));
     let mut direct = cluster.gateways[0].session_of(OTHER_HOST, "");
     let mut host = cluster.gateways[1].session();
-    // The first command finds the owner, and hears of the new nexus.
+    // The first command looks up the owner and gets the initial unit attention.
     host.clear_attentions(0);
     let begun = clock::now();
     std::thread::scope(|scope| {
         clock::spawn_scoped(scope, || run(&mut host, &Command::read(0, 8), 8, 80));
         clock::spawn_scoped(scope, || run(&mut direct, &Command::read(0, 8), 8, 80));
     });
-    is_rate(clock::since(begun), 160, 1, 200);
+    assert_rate(clock::since(begun), 160, 1, 200);
 
-    // A host's limit is each daemon's own: what comes by another one was counted there.
+    // Each daemon enforces a host's limit separately. Forwarded commands count only at the forwarder.
     cluster.units[0].set_limits(Limits::default());
     for (at, gateway) in cluster.gateways.iter().enumerate() {
         let view = host_limited(&[(0, &cluster.units[at])], iops(100));
@@ -384,15 +390,15 @@ fn limits_hold_by_way_of_another_daemon() {
         clock::spawn_scoped(scope, || run(&mut host, &Command::read(0, 8), 8, 80));
         clock::spawn_scoped(scope, || run(&mut direct, &Command::read(0, 8), 8, 80));
     });
-    is_rate(clock::since(begun), 80, 1, 100);
-    // It can be ended, and is full, as at the owner.
+    assert_rate(clock::since(begun), 80, 1, 100);
+    // As on the owner, a throttled command can be aborted or get TASK SET FULL.
     let view = host_limited(&[(0, &cluster.units[1])], bandwidth(100 << 10));
     cluster.gateways[1].publish_as(2, [(TARGET.to_owned(), view)].into());
     host.run(&Command::read(0, 2048)).good();
     let (aborted, held) = (host.submit(&Command::read(0, 8)), host.submit(&Command::read(0, 8)));
     let begun = clock::now();
-    host.quiet();
-    cluster.gateways[1].memory_is_back();
+    host.assert_quiet();
+    cluster.gateways[1].wait_memory_freed();
     assert_eq!(host.abort(0, aborted), 0);
     assert!(clock::since(begun) < HELD_MAX);
     assert_eq!(host.answer(held).status, TASK_SET_FULL);

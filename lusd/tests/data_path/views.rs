@@ -10,13 +10,13 @@ const POWER_ON: (u8, u8, u8) = (6, 0x29, 0x00);
 const NOT_SUPPORTED: (u8, u8, u8) = (5, 0x25, 0x00);
 
 #[test]
-fn luns_come_and_go() {
+fn lun_changes_raise_unit_attentions() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     let ready = Command::test_unit_ready();
     assert_eq!(host.report_luns(), [0]);
     let added = gateway.ram();
-    gateway.show(&[(0, &unit), (1, &added)]);
+    gateway.publish_luns(&[(0, &unit), (1, &added)]);
     assert_eq!(host.fails(&ready), REPORTED_LUNS_DATA_HAS_CHANGED);
     host.run(&ready).good();
     assert_eq!(host.report_luns(), [0, 1]);
@@ -24,43 +24,43 @@ fn luns_come_and_go() {
     host.run(&ready.clone().on(1)).good();
     host.run(&Command::write(0, &pattern(1, 512)).on(1)).good();
 
-    gateway.show(&[(0, &unit)]);
-    // REPORT LUNS tells it as well as the unit attention does: afterwards there is none.
+    gateway.publish_luns(&[(0, &unit)]);
+    // REPORT LUNS clears the unit attention for the changed inventory.
     assert_eq!(host.report_luns(), [0]);
     host.run(&ready).good();
     assert_eq!(host.fails(&ready.clone().on(1)), NOT_SUPPORTED);
 
-    // A view that changes nothing for this host says nothing to it.
-    gateway.show(&[(0, &unit)]);
+    // A view without changes for this host raises no unit attention.
+    gateway.publish_luns(&[(0, &unit)]);
     host.run(&ready).good();
 
-    // Another unit under the same number is another unit.
+    // A different LU under the same LUN is reported as a new device.
     host.run(&Command::write(0, &pattern(2, 512))).good();
-    gateway.show(&[(0, &added)]);
+    gateway.publish_luns(&[(0, &added)]);
     assert_eq!(host.fails(&ready), POWER_ON);
     assert_eq!(host.fails(&ready), REPORTED_LUNS_DATA_HAS_CHANGED);
     assert!(host.run(&Command::read(0, 1)).good().data == pattern(1, 512));
 }
 
-/// The disk may be another host's by then.
+/// The disk may be mapped to another host by the time that the data arrives.
 #[test]
-fn a_write_whose_data_comes_after_its_lun_has_gone_is_refused() {
+fn write_is_refused_if_its_lun_is_unmapped_before_the_data_arrives() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     host.answers_r2t = false;
     let tag = host.submit(&Command::write(0, &pattern(1, 4096)));
     host.ping();
     let r2t = host.r2ts.pop().expect("an R2T");
-    gateway.show(&[]);
+    gateway.publish_luns(&[]);
     host.answer_r2t(&r2t);
     assert_eq!(host.answer(tag).code(), NOT_SUPPORTED);
-    gateway.show(&[(0, &unit)]);
+    gateway.publish_luns(&[(0, &unit)]);
     host.clear_attentions(0);
     assert!(host.run(&Command::read(0, 8)).good().data == [0; 4096]);
 }
 
 #[test]
-fn one_host_may_only_read() {
+fn read_only_mapping_affects_only_its_host() {
     const WRITE_PROTECTED: (u8, u8, u8) = (7, 0x27, 0x00);
     const MODE_PARAMETERS_CHANGED: (u8, u8, u8) = (6, 0x2a, 0x01);
     let gateway = Gateway::start(limits(), 2);
@@ -84,7 +84,7 @@ fn one_host_may_only_read() {
     show(false);
     assert_eq!(host.fails(&write), MODE_PARAMETERS_CHANGED);
     host.run(&write).good();
-    // What was taken before does not land any more, either.
+    // A write that was accepted before the mapping became read-only is also refused.
     host.answers_r2t = false;
     let late = host.submit(&Command::write(0, &pattern(2, 512)));
     host.ping();
@@ -112,11 +112,14 @@ fn each_host_sees_its_own_luns() {
     assert_eq!((host.report_luns(), other.report_luns()), (vec![0, 1, 5], vec![0, 1]));
     host.run(&Command::write(0, &pattern(1, 512)).on(1)).good();
     assert!(host.run(&Command::read(0, 1).on(5)).good().data == pattern(1, 512), "LUNs 1 and 5 are one unit");
-    assert!(other.run(&Command::read(0, 1).on(1)).good().data == [0; 512], "hidden only from the other host");
+    assert!(
+        other.run(&Command::read(0, 1).on(1)).good().data == [0; 512],
+        "the other host sees the common LU as LUN 1"
+    );
 }
 
 #[test]
-fn a_host_that_is_removed_is_closed() {
+fn removing_a_host_drops_its_session() {
     let gateway = Gateway::start(limits(), 2);
     let unit = gateway.ram();
     let publish = |hosts: &[&str]| {
@@ -127,9 +130,9 @@ fn a_host_that_is_removed_is_closed() {
     publish(&[HOST, OTHER_HOST]);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
     publish(&[OTHER_HOST]);
-    host.is_dropped();
+    host.expect_session_drop();
     other.run(&Command::test_unit_ready()).good();
     gateway.publish(Default::default());
-    // The whole target has gone.
-    other.is_dropped();
+    // Removing the target drops the remaining session.
+    other.expect_session_drop();
 }

@@ -1,4 +1,4 @@
-//! What hostile peers do. Each attack goes on until a moment, and gives back the connections that it still holds.
+//! The attacks. Each runs until a deadline and returns the connections that it still has open.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -10,39 +10,39 @@ use crate::initiator::{Command, Pdu};
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 
-/// What an attack may cost at most, bytes.
+/// The most memory that an attack may cost the target, in bytes.
 #[derive(Clone, Copy)]
 pub(crate) struct Bound {
     pub(crate) resident: usize,
     pub(crate) data: usize,
 }
 
-/// What is there besides: threads, allocator, tables.
-const BESIDES: usize = 24 * MIB;
+/// Allowance for threads, the allocator and tables.
+const OVERHEAD: usize = 24 * MIB;
 /// `lus_connection_memory`, and the daemon's one reserve.
 const CONNECTION_DATA: usize = 32 * MIB;
 const RESERVE: usize = lusd_block::memory::RESERVE_BYTES;
 
-/// `connections` that take `each` bytes beside data, of which `with_data` hold as much data as they may.
+/// The bound for `connections` with `each` bytes of overhead, of which `with_data` also hold their maximum of data buffers.
 const fn bound(connections: usize, each: usize, with_data: usize) -> Bound {
-    // The other host has its blocks, too.
+    // The well-behaved host also needs data buffers.
     let data = with_data * CONNECTION_DATA + RESERVE;
     let held = if with_data == 0 { 0 } else { data };
-    Bound { resident: connections * each + held + BESIDES, data }
+    Bound { resident: connections * each + held + OVERHEAD, data }
 }
 
-/// What a connection takes before it has logged in: its buffer for what is received, of which little is touched, and its state.
+/// Memory of a connection before login: its state and its mostly untouched receive buffer.
 const LOGIN: usize = 64 * KIB;
-/// A session at its most: what is received, what waits to be sent, its tasks (`lusd::data_path::Limits::sessions`).
+/// Peak memory of a session: its receive buffer, send queue and tasks (`lusd::data_path::Limits::sessions`).
 const SESSION: usize = 400 * KIB;
-/// `lus_logins_max`, and as many again that are on their way out while others come.
+/// Twice `lus_logins_max`, to allow for evicted connections that are still closing.
 const LOGINS: usize = 2 * 512;
 
 pub(crate) type Attack = fn(SocketAddr, Instant) -> Vec<TcpStream>;
 
 pub(crate) const ATTACKS: &[(&str, Bound, Attack)] = &[
     ("10,000 silent connections", bound(LOGINS, LOGIN, 0), silent),
-    ("500 logins that drip", bound(500, LOGIN, 0), drips),
+    ("500 logins that drip", bound(500, LOGIN, 0), slow_logins),
     ("logins without an end, again", bound(LOGINS, LOGIN, 0), endless_logins),
     ("2,000 discovery sessions", bound(LOGINS, LOGIN, 0), discovery),
     ("1,000 sessions of one name", bound(1000, LOGIN, 0), isids),
@@ -53,14 +53,14 @@ pub(crate) const ATTACKS: &[(&str, Bound, Attack)] = &[
     ("longest headers and segments", bound(SESSIONS, SESSION, 0), lengths),
     ("R2Ts that are not answered", bound(FEW, SESSION, FEW), unanswered),
     ("reads that are not read", bound(FEW, SESSION, FEW), unread),
-    ("half-closed with reads under way", bound(FEW, SESSION, FEW), half_closed),
+    ("half-closed with reads in flight", bound(FEW, SESSION, FEW), half_closed),
 ];
 
-/// Sessions of an attack that keep the target busy, and of one that holds memory.
+/// Session counts: `SESSIONS` for attacks on CPU time, and `FEW` for attacks on memory.
 const SESSIONS: usize = 16;
 const FEW: usize = 4;
 
-/// A connection from an address that is not that of the other host.
+/// Connects from a different source address than the well-behaved host.
 fn connect(to: SocketAddr) -> TcpStream {
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
     let from: SocketAddr = "127.0.0.2:0".parse().unwrap();
@@ -71,12 +71,12 @@ fn connect(to: SocketAddr) -> TcpStream {
     socket.into()
 }
 
-/// False once the target has closed, or takes nothing more for now.
+/// Sends `bytes`. Returns false if the target has closed the connection or the write times out.
 fn push(mut stream: &TcpStream, bytes: &[u8]) -> bool {
     stream.write_all(bytes).is_ok()
 }
 
-/// Logs in; `None` where the target did not let it.
+/// Logs in. Returns `None` if the target refuses.
 fn login(to: SocketAddr, isid: u32, keys: &str) -> Option<TcpStream> {
     let mut stream = connect(to);
     let pdu = Pdu::new(0x43, 0x87)
@@ -104,10 +104,10 @@ fn session(to: SocketAddr, isid: u32) -> Option<TcpStream> {
 }
 
 fn sessions(to: SocketAddr, count: usize) -> Vec<TcpStream> {
-    (0..count).map(|i| session(to, i as u32).expect("it is let in at first")).collect()
+    (0..count).map(|i| session(to, i as u32).expect("the initial login succeeds")).collect()
 }
 
-/// Sends what `next` makes by one connection after the other. One that the target has closed, or that takes nothing more, is replaced.
+/// Sends the output of `next` on each connection in turn. Replaces connections that are closed or blocked.
 fn flood(
     to: SocketAddr,
     until: Instant,
@@ -141,7 +141,7 @@ fn silent(to: SocketAddr, _: Instant) -> Vec<TcpStream> {
     (0..10_000).map(open).collect()
 }
 
-fn drips(to: SocketAddr, until: Instant) -> Vec<TcpStream> {
+fn slow_logins(to: SocketAddr, until: Instant) -> Vec<TcpStream> {
     let bytes = Pdu::new(0x43, 0x87).with(&[b'x'; 4096]).encode();
     let streams: Vec<_> = (0..500).map(|_| connect(to)).collect();
     let mut at = 0;
@@ -154,7 +154,7 @@ fn drips(to: SocketAddr, until: Instant) -> Vec<TcpStream> {
     streams
 }
 
-/// The text of a login that always goes on.
+/// Login requests that always have the Continue bit set.
 fn endless_logins(to: SocketAddr, until: Instant) -> Vec<TcpStream> {
     let begun = Pdu::new(0x43, 0x44).put(8, &[0x80]).with(&[b'x'; 7 * KIB]).encode();
     let streams = (0..64).map(|_| connect(to)).collect();
@@ -191,7 +191,7 @@ fn pings(to: SocketAddr, until: Instant) -> Vec<TcpStream> {
     flood(to, until, sessions(to, SESSIONS), session, ping)
 }
 
-/// ABORT TASK for tasks that never were, and ABORT TASK SET.
+/// ABORT TASK for nonexistent tasks, and ABORT TASK SET.
 fn task_management(to: SocketAddr, until: Instant) -> Vec<TcpStream> {
     let function = |i: u32| {
         let function = Pdu::new(0x42, 0x80 | (1 + (i & 1) as u8));
@@ -201,7 +201,7 @@ fn task_management(to: SocketAddr, until: Instant) -> Vec<TcpStream> {
     flood(to, until, sessions(to, SESSIONS), session, many)
 }
 
-/// Commands before, in and far beyond the window.
+/// Commands with a CmdSN below, inside and far above the command window.
 fn numbers(to: SocketAddr, until: Instant) -> Vec<TcpStream> {
     let command = |i: u32| {
         let pdu = Pdu::new(0x01, 0xc1).put_u32(16, i).put_u32(20, 512);
@@ -211,7 +211,7 @@ fn numbers(to: SocketAddr, until: Instant) -> Vec<TcpStream> {
     flood(to, until, sessions(to, SESSIONS), session, many)
 }
 
-/// 255 words of additional headers before 256 KiB of data, and now and then a segment of 16 MiB, of which nothing comes.
+/// PDUs with 255 words of additional headers and 256 KiB of data. Every 64th declares a 16 MiB segment and omits it.
 fn lengths(to: SocketAddr, until: Instant) -> Vec<TcpStream> {
     let long = |i: u32| {
         let mut bytes = Pdu::new(0x40, 0x80).put_u32(16, i).put_u32(20, u32::MAX).put_u32(24, 1).bhs.to_vec();
@@ -227,7 +227,7 @@ fn lengths(to: SocketAddr, until: Instant) -> Vec<TcpStream> {
     flood(to, until, sessions(to, SESSIONS), session, long)
 }
 
-/// As many writes of 1 MiB as the window takes, a quarter of their data with them or behind them unasked, and never what is asked for.
+/// Fills the command window with 1 MiB writes. Each has 256 KiB of immediate data, and its R2Ts are never answered.
 fn unanswered(to: SocketAddr, until: Instant) -> Vec<TcpStream> {
     let streams = sessions(to, FEW);
     for stream in &streams {
@@ -235,14 +235,14 @@ fn unanswered(to: SocketAddr, until: Instant) -> Vec<TcpStream> {
         for i in 0..128_u32 {
             let pdu = Pdu::new(0x01, 0xa1).put_u32(16, i).put_u32(20, MIB as u32).put_u32(24, 1 + i);
             let pdu = pdu.put(32, &Command::write_cdb(i * 2048 % 65_536, 2048)).with(&[i as u8; 256 * KIB]);
-            assert!(push(stream, &pdu.encode()), "the target takes what it has let come");
+            assert!(push(stream, &pdu.encode()), "the target reads all commands within its window");
         }
     }
     wait(until);
     streams
 }
 
-/// Reads of 1 MiB, of which nothing is taken.
+/// Sends 1 MiB reads and never receives their data.
 fn unread(to: SocketAddr, until: Instant) -> Vec<TcpStream> {
     let streams = sessions(to, FEW);
     streams.iter().for_each(read_much);
@@ -257,7 +257,7 @@ fn read_much(stream: &TcpStream) {
     }
 }
 
-/// The same, with a FIN behind the commands, over and over; the other half stays open.
+/// Repeatedly sends large reads followed by a FIN, and leaves the receiving half open.
 fn half_closed(to: SocketAddr, until: Instant) -> Vec<TcpStream> {
     let mut held = Vec::new();
     while Instant::now() < until {

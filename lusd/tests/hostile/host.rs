@@ -1,4 +1,4 @@
-//! Another host, which wants nothing but its due.
+//! A well-behaved host that does I/O during an attack.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -7,14 +7,14 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crate::gateway::{OTHER_HOST, TARGET};
-use crate::initiator::{Command, Gone, Initiator, pattern};
+use crate::initiator::{Command, Disconnect, Initiator, pattern};
 
-/// How it was served.
+/// The service that the host got during an attack.
 #[derive(Default)]
 pub(crate) struct Served {
-    /// Logins, each with a write, a read, and a logout.
+    /// Completed rounds of login, write, read and logout.
     pub(crate) count: u32,
-    /// The one that took longest.
+    /// The duration of the slowest round.
     pub(crate) longest: Duration,
 }
 
@@ -29,7 +29,7 @@ impl Host {
         let stop = done.clone();
         let thread = std::thread::spawn(move || {
             let mut served = Served::default();
-            // One that stays, and is served as those are that come.
+            // A long-lived session, which must be served as well as the new ones.
             let mut stays = login(address);
             while !stop.load(SeqCst) {
                 let begun = Instant::now();
@@ -56,7 +56,7 @@ impl Host {
         host.run(&Command::write(1000, &data).all_immediate()).good();
         assert!(host.run(&Command::read(1000, 8)).good().data == data);
         host.logout();
-        assert_eq!(host.end(), Gone::Closed);
+        assert_eq!(host.end(), Disconnect::Closed);
     }
 }
 

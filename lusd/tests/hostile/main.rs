@@ -1,16 +1,16 @@
-//! Figures of hostile peers: for each attack what it costs a target, in a process of its own, and how long another host waits meanwhile.
+//! Measures each attack's memory cost to a target in a separate process, and the latency that a well-behaved host sees.
 //!
 //! ```text
 //! cargo test -p lusd --test hostile
 //! ```
 //!
-//! The target is the daemon's data path with the limits that it has by default (but without pings), and a `ram:` unit. The attacker comes from 127.0.0.2, the other host from
-//! 127.0.0.1: over and over it logs in, writes, reads back, and logs out. Memory is the process's resident size at its peak, less what it was before;
-//! data memory is what the daemon accounts for. Afterwards everything has to be free again.
+//! The target is the daemon's data path with default limits, no pings and a `ram:` unit. The attacker connects from 127.0.0.2. The other
+//! host connects from 127.0.0.1, and repeatedly logs in, writes, reads and logs out. Resident memory is the growth of the peak RSS, and
+//! data memory comes from the daemon's own accounting. All resources must be freed afterwards.
 
-#![expect(clippy::print_stdout, reason = "a program, which tells what it has measured")]
+#![expect(clippy::print_stdout, reason = "this program prints its measurements")]
 
-// What the data path's tests share; not all of it is used here.
+// Helpers shared with the data path tests. Not all of them are used here.
 #[allow(dead_code)]
 #[path = "../data_path/gateway.rs"]
 mod gateway;
@@ -29,9 +29,10 @@ use attack::ATTACKS;
 use host::Host;
 use target::Target;
 
-/// How long an attack goes on.
+/// The duration of each attack.
 const ATTACK: Duration = Duration::from_millis(1500);
-/// Another host waits no longer for login, write, read and logout: hosts give a login 15 s. Attacks take processors too, and this machine may have few.
+/// The limit for one round of login, write, read and logout. It equals the usual login timeout of initiators, and is generous because the
+/// attack competes for CPU.
 const WAIT_MAX: Duration = Duration::from_secs(15);
 const MIB: f64 = (1 << 20) as f64;
 
@@ -63,10 +64,10 @@ fn main() {
     );
 }
 
-/// One attack on a target of its own; panics where it is not withstood.
+/// Runs one attack against a new target. Panics if a bound is exceeded.
 fn run(name: &str, bound: attack::Bound, attack: &attack::Attack) {
     let mut target = Target::start();
-    // Once through, so that what is only set up once is not counted.
+    // Warm up, so that one-time allocations are not counted.
     Host::serve_once(target.address);
     let before = target.reset_peak();
     let host = Host::start(target.address);
@@ -88,5 +89,5 @@ fn run(name: &str, bound: attack::Bound, attack: &attack::Attack) {
     assert!(state.data_peak <= bound.data, "{name}: {data_mib:.1} MiB of data");
     assert!(served.count > 0 && longest <= WAIT_MAX, "{name}: another host waited {longest:?}");
     drop(held);
-    target.is_free_again(name);
+    target.assert_freed_and_stop(name);
 }

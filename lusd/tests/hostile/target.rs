@@ -1,4 +1,4 @@
-//! The target, in a process of its own: this program again.
+//! Runs the target in a child process by re-executing this program.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 use lusd::data_path::Limits;
 
-use crate::gateway::{Gateway, PATIENCE};
+use crate::gateway::{Gateway, TEST_TIMEOUT};
 
-/// The word by which this program is the target.
+/// The argument that makes this program act as the target.
 pub(crate) const SERVE: &str = "--serve-as-target";
 
-/// Serves until nothing more is asked: an address first, then for each line how things stand.
-#[expect(clippy::disallowed_methods, reason = "a thread that only looks on")]
+/// Serves until stdin is closed. Prints the portal's address, and then the resource usage for each input line.
+#[expect(clippy::disallowed_methods, reason = "blocks the sampling thread, not a shard")]
 pub(crate) fn serve() {
     lusd::process::raise_open_files();
     // The scripts do not answer pings.
@@ -44,13 +44,13 @@ pub(crate) fn serve() {
     });
 }
 
-/// How things stand at a target.
+/// The target's resource usage.
 pub(crate) struct State {
-    /// Most data memory so far, bytes.
+    /// Peak data memory, in bytes.
     pub(crate) data_peak: usize,
-    /// Now.
+    /// Current data memory, in bytes.
     pub(crate) data: usize,
-    /// Most connections at once.
+    /// Peak number of connections.
     pub(crate) connections_peak: usize,
     /// Connections now, logged in or not.
     pub(crate) connections: usize,
@@ -58,7 +58,7 @@ pub(crate) struct State {
 
 pub(crate) struct Target {
     child: Child,
-    asks: Option<ChildStdin>,
+    requests: Option<ChildStdin>,
     answers: BufReader<ChildStdout>,
     pub(crate) address: SocketAddr,
 }
@@ -72,11 +72,11 @@ impl Target {
         let mut line = String::new();
         answers.read_line(&mut line).unwrap();
         let address = line.trim().parse().expect("the target's address");
-        Self { asks: child.stdin.take(), child, answers, address }
+        Self { requests: child.stdin.take(), child, answers, address }
     }
 
     pub(crate) fn state(&mut self) -> State {
-        writeln!(self.asks.as_ref().expect("it serves"), "?").unwrap();
+        writeln!(self.requests.as_ref().expect("the target is running"), "?").unwrap();
         let mut line = String::new();
         self.answers.read_line(&mut line).unwrap();
         let numbers: Vec<usize> = line.split_whitespace().map(|word| word.parse().unwrap()).collect();
@@ -86,26 +86,29 @@ impl Target {
         State { data_peak, data, connections_peak, connections }
     }
 
-    /// Forgets the peak so far: bytes that are resident now.
+    /// Resets the peak RSS and returns the current RSS, in bytes.
     pub(crate) fn reset_peak(&self) -> usize {
         std::fs::write(format!("/proc/{}/clear_refs", self.child.id()), "5").unwrap();
         self.status("VmRSS:")
     }
 
-    /// Most bytes that were resident.
+    /// The peak RSS, in bytes.
     pub(crate) fn peak(&self) -> usize {
         self.status("VmHWM:")
     }
 
     fn status(&self, name: &str) -> usize {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
-        let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("a line of the kernel's");
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix(name))
+            .expect("the field is in the process status");
         line.trim().trim_end_matches(" kB").parse::<usize>().unwrap() * 1024
     }
 
-    /// Waits until the attacker's connections and data are gone, without an end of the target.
+    /// Waits until the running target has freed the attacker's connections and buffers, and then stops it.
     #[expect(clippy::disallowed_methods, reason = "blocks a test's own thread, not a shard")]
-    pub(crate) fn is_free_again(&mut self, name: &str) {
+    pub(crate) fn assert_freed_and_stop(&mut self, name: &str) {
         let begun = Instant::now();
         loop {
             let state = self.state();
@@ -114,13 +117,13 @@ impl Target {
             }
             let (connections, data) = (state.connections, state.data);
             assert!(
-                begun.elapsed() < PATIENCE,
+                begun.elapsed() < TEST_TIMEOUT,
                 "{name}: {connections} connections, {data} bytes of data are left"
             );
             std::thread::sleep(Duration::from_millis(10));
         }
-        // It ends as a daemon does, and says if anything is left over.
-        self.asks = None;
+        // Closing stdin shuts the target down. It fails if anything leaked.
+        self.requests = None;
         assert!(self.child.wait().unwrap().success(), "{name}: the target has failed");
     }
 }

@@ -1,4 +1,4 @@
-//! A `lusd` of its own map in the cluster that `tools/vstart env` names, and what looks at it from outside.
+//! Helpers that run and observe `lusd` with a private map, in the cluster from `tools/vstart env`.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -11,17 +11,17 @@ use lus_map::{Backend, ImageSpec, LuId, LuRecord, LuState, change};
 use lus_map_store::{MapStore, RecordStore};
 use lusd_ceph::{Cluster, ClusterOptions, CreateOptions, Features, Image, OpenMode, Pool};
 
-/// Only guards against a hang.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// A timeout that only guards against a hung test.
+const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 const IMAGE_BYTES: u64 = 16 << 20;
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
 /// Waits for `condition`, which may run a command.
 pub(crate) async fn until(what: &str, condition: impl Fn() -> bool) {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TEST_TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < end, "{what}: not in time");
+        assert!(Instant::now() < end, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
@@ -34,8 +34,8 @@ pub(crate) fn ceph(args: &[&str]) -> String {
     String::from_utf8(output.stdout).expect("text")
 }
 
-/// A cluster with a pool for one map, and a place for files.
-pub(crate) struct Bench {
+/// A cluster connection, a private pool for the map, and a temporary directory.
+pub(crate) struct Fixture {
     pub(crate) pool: String,
     pub(crate) cluster: Cluster,
     pub(crate) images: Pool,
@@ -45,7 +45,7 @@ pub(crate) struct Bench {
     port: u16,
 }
 
-impl Bench {
+impl Fixture {
     pub(crate) async fn new() -> Self {
         assert!(
             std::env::var_os("CEPH_CONF").is_some(),
@@ -66,12 +66,12 @@ impl Bench {
         Self { pool, cluster, images, store, records, dir: tempfile::tempdir().expect("a folder"), port }
     }
 
-    /// Where its daemons listen.
+    /// The default portal of this test's daemons.
     pub(crate) fn portal(&self) -> std::net::SocketAddr {
         ([127, 0, 0, 1], self.port).into()
     }
 
-    /// A user for daemon `id`, with the given caps of the monitors.
+    /// Creates the Ceph user for daemon `id`, with the given monitor caps.
     pub(crate) fn user(&self, id: &str, mon: &str) {
         let osd = format!("profile rbd pool=rbd, allow rwx pool={}", self.pool);
         let keyring = self.keyring(id).display().to_string();
@@ -83,7 +83,7 @@ impl Bench {
         format!("client.lus.{}", self.daemon(id))
     }
 
-    /// The daemon's id: that of no other test.
+    /// A daemon id that is unique to this test.
     pub(crate) fn daemon(&self, id: &str) -> String {
         format!("{id}{}", self.pool.replace("lus-test", ""))
     }
@@ -97,7 +97,7 @@ impl Bench {
         self.start_with(id, more, &[])
     }
 
-    /// Starts `lusd` with more in its environment.
+    /// Starts `lusd` with additional environment variables.
     pub(crate) fn start_with(&self, id: &str, more: &[&str], environment: &[(&str, &Path)]) -> Daemon {
         let n = NEXT.fetch_add(1, SeqCst);
         let log = self.dir.path().join(format!("{id}.{n}.log"));
@@ -117,7 +117,7 @@ impl Bench {
         Daemon { child, log }
     }
 
-    /// An image, and an LU of it in the map.
+    /// Creates an image and adds it to the map as an LU.
     pub(crate) async fn image(&self, name: &str) -> LuId {
         let name = format!("{name}{}", self.pool);
         let options = CreateOptions { features: Some(Features::EXCLUSIVE_LOCK), ..CreateOptions::default() };
@@ -147,9 +147,9 @@ impl Bench {
         self.records.read(lu).await.expect("a readable record")
     }
 
-    /// Waits until the record is as `wanted`.
+    /// Waits until the LU's record satisfies `wanted`.
     pub(crate) async fn until(&self, lu: &LuId, what: &str, wanted: impl Fn(&LuRecord) -> bool) -> LuRecord {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TEST_TIMEOUT;
         loop {
             let record = self.record(lu).await;
             match record {
@@ -160,12 +160,12 @@ impl Bench {
         }
     }
 
-    /// Waits until the lock of the LU's image is held through `addr` (or by nobody).
+    /// Waits until the client at `addr` holds the image's lock, or until the lock is free if `addr` is `None`.
     pub(crate) async fn until_locked(&self, name: &str, addr: Option<&str>) {
         let image = self.open(&self.image_name(name), OpenMode::ReadOnly).await;
         let header = image.header_object();
         image.close().await.expect("closed");
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TEST_TIMEOUT;
         loop {
             let lockers = self.images.list_lockers(&header, "rbd_lock").await.expect("lockers");
             let found = lockers.first().and_then(|locker| locker.addr).map(|addr| addr.to_string());
@@ -177,7 +177,7 @@ impl Bench {
         }
     }
 
-    /// The end of a test that went well.
+    /// Removes the images and the pool after a successful test.
     pub(crate) async fn remove(self, images: &[&str]) {
         for name in images {
             self.images.remove_image(&self.image_name(name), |_, _| {}).await.expect("removed");
@@ -186,7 +186,7 @@ impl Bench {
     }
 }
 
-/// The client through which a record says that the LU is served.
+/// The address of the RADOS client that serves the LU, according to its record.
 pub(crate) fn served_by(record: &LuRecord) -> Option<String> {
     match &record.state {
         LuState::Serving { holder } => Some(holder.addr.to_string()),
@@ -194,7 +194,7 @@ pub(crate) fn served_by(record: &LuRecord) -> Option<String> {
     }
 }
 
-/// A running `lusd`; killed when the test ends badly.
+/// A running `lusd`, which is killed on drop.
 pub(crate) struct Daemon {
     child: Child,
     log: PathBuf,
@@ -205,14 +205,14 @@ impl Daemon {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// Waits for a line with `text`.
+    /// Waits until the log contains `text`.
     pub(crate) async fn until_log(&mut self, text: &str) {
         self.until_logs(text, 1).await;
     }
 
-    /// Waits for so many lines with `text`.
+    /// Waits until the log contains `text` at least `count` times.
     pub(crate) async fn until_logs(&mut self, text: &str, count: usize) {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TEST_TIMEOUT;
         while self.log().matches(text).count() < count {
             let ended = self.child.try_wait().expect("a child");
             assert!(ended.is_none() && Instant::now() < end, "no '{text}' ({ended:?}):\n{}", self.log());
@@ -233,19 +233,19 @@ impl Daemon {
         assert!(status.success(), "{status}:\n{log}");
     }
 
-    /// Waits for its end.
+    /// Waits for the daemon to exit. Returns its status and its log.
     pub(crate) async fn ended(self) -> (ExitStatus, String) {
-        self.ended_within(PATIENCE).await
+        self.ended_within(TEST_TIMEOUT).await
     }
 
-    /// The same, for an end that takes its time.
+    /// Waits up to `time` for the daemon to exit.
     pub(crate) async fn ended_within(mut self, time: Duration) -> (ExitStatus, String) {
         let end = Instant::now() + time;
         loop {
             if let Some(status) = self.child.try_wait().expect("a child") {
                 return (status, self.log());
             }
-            assert!(Instant::now() < end, "it does not end:\n{}", self.log());
+            assert!(Instant::now() < end, "the daemon did not exit:\n{}", self.log());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }

@@ -204,7 +204,7 @@ mod tests {
     use crate::service::{IscsiService, open_peer_session};
 
     #[tokio::test]
-    async fn the_connection_of_an_idle_host_sleeps() {
+    async fn idle_connection_skips_timer_ticks() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let _host = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (stream, peer) = listener.accept().await.unwrap();
@@ -215,7 +215,7 @@ mod tests {
         let mut connection = Connection::new(shard, service, stream, peer.ip(), None, None);
         let now = Instant::now();
         let sleeps = |connection: &Connection| connection.next_timer_poll(now) > now + TICK;
-        assert!(!sleeps(&connection), "it logs in");
+        assert!(!sleeps(&connection), "a login is in progress");
         let info = ConnectionInfo {
             port: PortEpoch { tag: 1, epoch: Default::default(), is_floating: false },
             initiator: InitiatorPort { name: "iqn.a:host".to_owned(), isid: [0; 6] },
@@ -229,6 +229,6 @@ mod tests {
         connection.tasks = Some(Tasks::new(&tasks, info));
         assert!(sleeps(&connection));
         connection.probe = Some(Probe { sent: now, stat_sn: Serial(0), acknowledged: None });
-        assert!(!sleeps(&connection), "an answer is awaited");
+        assert!(!sleeps(&connection), "a ping is outstanding");
     }
 }

@@ -34,9 +34,9 @@ const KEY_NOTES: &[KeyNotes] = &[
     (&["ErrorRecoveryLevel"], "0: an error ends the task or the connection", &[BOUNDARY_TEST]),
     (&["InitiatorName", "TargetName", "SessionType", "InitiatorAlias"], "", &["first_request.txt", "discovery.txt"]),
     (&["TargetAddress", "TargetPortalGroupTag", "TargetAlias"], "", &["first_request.txt", "answers.txt", "control::discovery_session_allows_only_text_and_logout"]),
-    (&["SendTargets"], "All, a target name or an empty value; lists the portals of all daemons in the connection's address family", &["control::discovery_session_allows_only_text_and_logout", "control::normal_session_handles_text_requests", "lusd: view::portals_of_the_family_that_the_initiator_came_by", "suite clients"]),
+    (&["SendTargets"], "All, a target name or an empty value; lists the portals of all daemons in the connection's address family", &["control::discovery_session_allows_only_text_and_logout", "control::normal_session_handles_text_requests", "lusd: view::portals_are_filtered_by_the_initiators_address_family", "suite clients"]),
     (&["iSCSIProtocolLevel"], "at most 2 (RFC 7144)", &[BOUNDARY_TEST, "control::task_management_functions_are_dispatched_by_protocol_level"]),
-    (&["TaskReporting"], "RFC3720, ResponseFence, FastAbort. With any value, unit attentions and the responses to multi-task aborts and PREEMPT AND ABORT wait for acknowledgements on the session's other connections (RFC 7143 4.2.2.3.4), but not on other sessions (4.2.3.3)", &[BOUNDARY_TEST, "lusd: management::fast_aborts_wait_for_no_data_and_tell_the_others", "lusd: connections::a_function_waits_for_acknowledgements_on_other_connections", "lusd: connections::what_tells_of_ended_tasks_waits_for_acknowledgements_on_other_connections"]),
+    (&["TaskReporting"], "RFC3720, ResponseFence, FastAbort. With any value, unit attentions and the responses to multi-task aborts and PREEMPT AND ABORT wait for acknowledgements on the session's other connections (RFC 7143 4.2.2.3.4), but not on other sessions (4.2.3.3)", &[BOUNDARY_TEST, "lusd: management::fast_abort_skips_r2t_data_and_notifies_affected_sessions", "lusd: connections::tmf_response_waits_for_acknowledgements_on_other_connections", "lusd: connections::unit_attention_and_preempt_and_abort_wait_for_acknowledgements_on_other_connections"]),
     (&["X#NodeArchitecture"], "accepted without a response", &[BOUNDARY_TEST]),
     (&["IFMarker", "OFMarker", "IFMarkInt", "OFMarkInt"], "obsolete (RFC 7143 13.25)", &["negotiation::open_iscsi_offer_gets_the_expected_response", BOUNDARY_TEST]),
 ];
@@ -102,16 +102,16 @@ type RowNotes = (&'static str, &'static str, &'static [&'static str]);
 fn pdu_notes(opcode: Opcode) -> RowNotes {
     match opcode {
         Opcode::NopOut => ("NOP-Out", "pings are echoed; also accepted as a reply to the target's ping, or as an acknowledgement", &["control::pings_are_echoed"]),
-        Opcode::ScsiCommand => ("SCSI Command", "long CDBs, unsolicited and immediate data; ORDERED and HEAD OF QUEUE apply to the session's block commands across all its connections (SAM-5 8.6); ACA and bidirectional commands are refused", &["commands::command_event_carries_the_fields_of_the_pdu", "commands::extended_cdb_and_bidirectional_length_are_taken_from_the_ahs", "lusd: order::an_ordered_task_waits_for_the_older_ones_and_holds_the_newer_ones", "lusd: order::there_is_no_auto_contingent_allegiance", "lusd: connections::an_ordered_task_waits_for_the_older_ones_of_all_connections", "lusd: data::bidirectional_commands_are_refused"]),
+        Opcode::ScsiCommand => ("SCSI Command", "long CDBs, unsolicited and immediate data; ORDERED and HEAD OF QUEUE apply to the session's block commands across all its connections (SAM-5 8.6); ACA and bidirectional commands are refused", &["commands::command_event_carries_the_fields_of_the_pdu", "commands::extended_cdb_and_bidirectional_length_are_taken_from_the_ahs", "lusd: order::ordered_task_waits_for_older_tasks_and_blocks_newer_ones", "lusd: order::aca_task_attribute_is_rejected", "lusd: connections::ordered_task_waits_for_older_tasks_on_all_connections", "lusd: data::bidirectional_commands_are_refused"]),
         Opcode::TaskManagementRequest => ("Task Management Function Request", "see below", &["control::abort_task_resolves_the_referenced_task", "control::task_management_functions_are_dispatched_by_protocol_level"]),
-        Opcode::LoginRequest => ("Login Request", "session and connection reinstatement, additional connections; rejected in the full feature phase", &["login::logins_match_the_stored_transcripts", "login::login_split_at_any_offset_succeeds", "lusd: sessions::a_newer_login_takes_the_place_of_the_older_one", "lusd: connections::the_same_connection_again_takes_its_place", "control::unexpected_pdus_are_rejected"]),
+        Opcode::LoginRequest => ("Login Request", "session and connection reinstatement, additional connections; rejected in the full feature phase", &["login::logins_match_the_stored_transcripts", "login::login_split_at_any_offset_succeeds", "lusd: sessions::login_with_the_same_isid_reinstates_the_session", "lusd: connections::login_with_the_same_cid_reinstates_the_connection", "control::unexpected_pdus_are_rejected"]),
         Opcode::TextRequest => ("Text Request", "SendTargets, and the keys that are valid in the full feature phase", &["control::discovery_session_allows_only_text_and_logout", "control::normal_session_handles_text_requests", "control::malformed_or_oversized_text_is_rejected"]),
-        Opcode::DataOut => ("SCSI Data-Out", "sequences must be in order; a PDU may end inside a block; duplicates are ignored; more data than solicited fails the task", &["data_out::immediate_unsolicited_and_solicited_data_fill_one_buffer", "data_out::invalid_data_out_fails_only_its_task", "data_out::duplicate_data_out_pdu_is_ignored", "data_out::data_out_with_an_unknown_tag_is_discarded_or_rejected", "lusd: data::what_was_written_in_any_way_is_read", "suite clients", "qa memory"]),
-        Opcode::LogoutRequest => ("Logout Request", "closes the session or any of its connections; recovery is refused", &["control::logout_completes_after_pending_tasks_end", "control::refused_logout_leaves_the_session_usable", "sessions::connection_can_log_out_another_connection", "lusd: connections::logouts_of_other_connections_and_of_all"]),
+        Opcode::DataOut => ("SCSI Data-Out", "sequences must be in order; a PDU may end inside a block; duplicates are ignored; more data than solicited fails the task", &["data_out::immediate_unsolicited_and_solicited_data_fill_one_buffer", "data_out::invalid_data_out_fails_only_its_task", "data_out::duplicate_data_out_pdu_is_ignored", "data_out::data_out_with_an_unknown_tag_is_discarded_or_rejected", "lusd: data::immediate_unsolicited_and_solicited_data_is_read_back", "suite clients", "qa memory"]),
+        Opcode::LogoutRequest => ("Logout Request", "closes the session or any of its connections; recovery is refused", &["control::logout_completes_after_pending_tasks_end", "control::refused_logout_leaves_the_session_usable", "sessions::connection_can_log_out_another_connection", "lusd: connections::logout_closes_the_named_connection_or_the_whole_session"]),
         Opcode::SnackRequest => ("SNACK Request", "rejected: error recovery level 0", &["control::unexpected_pdus_are_rejected"]),
         Opcode::NopIn => ("NOP-In", "pings idle connections and closes those that do not answer; announces a window that has opened", &["control::idle_connection_is_pinged_and_closed_without_a_reply", "commands::closed_window_does_not_advance_until_reopened"]),
-        Opcode::ScsiResponse => ("SCSI Response", "residuals, sense data", &["commands::reads_report_underflow_and_overflow_residuals", "commands::error_status_is_sent_in_a_separate_response_pdu", "lusd: data::residuals_are_counted", "lusd: data::transfers_of_nothing_and_of_the_wrong_direction"]),
-        Opcode::TaskManagementResponse => ("Task Management Function Response", "sent once the tasks are aborted; writes still in flight in RADOS keep their blocks locked", &["lusd: management::what_rados_holds_is_ended_at_once_and_keeps_its_blocks"]),
+        Opcode::ScsiResponse => ("SCSI Response", "residuals, sense data", &["commands::reads_report_underflow_and_overflow_residuals", "commands::error_status_is_sent_in_a_separate_response_pdu", "lusd: data::residuals_are_counted", "lusd: data::zero_length_and_wrong_direction_transfers_move_no_data"]),
+        Opcode::TaskManagementResponse => ("Task Management Function Response", "sent once the tasks are aborted; writes still in flight in RADOS keep their blocks locked", &["lusd: management::hung_write_is_aborted_immediately_and_keeps_its_range_locked"]),
         Opcode::LoginResponse => ("Login Response", "see below for its statuses", &["login::logins_match_the_stored_transcripts"]),
         Opcode::TextResponse => ("Text Response", "long text spans several PDUs", &["control::long_send_targets_reply_spans_several_pdus"]),
         Opcode::DataIn => ("SCSI Data-In", "split into bursts and segments; the last PDU carries a GOOD status", &["commands::good_status_is_sent_in_the_last_data_in", "commands::long_read_is_split_into_segments_and_bursts"]),
@@ -137,7 +137,7 @@ fn pdus(text: &mut String) {
         "commands::cmd_sn_gap_closes_the_connection",
         "sessions::commands_are_delivered_in_cmd_sn_order_across_connections",
         "control::out_of_range_exp_stat_sn_is_ignored",
-        "lusd: hostile::a_flood_of_command_numbers",
+        "lusd: hostile::commands_outside_the_cmd_sn_window_are_ignored",
     ];
     writeln!(
         text,
@@ -152,23 +152,23 @@ fn status_notes(status: LoginStatus) -> (&'static str, &'static [&'static str]) 
     const ENCODING_ONLY: &[&str] = &["answers.txt"];
     match status {
         LoginStatus::Success => ("", &["login::logins_match_the_stored_transcripts"]),
-        LoginStatus::TargetMovedTemporarily => ("`lus_login_redirect = ADDRESS:PORT`", &["answers.txt", "lusd: discovery::logins_are_sent_elsewhere"]),
-        LoginStatus::TargetMovedPermanently => ("`lus_login_redirect = permanent:ADDRESS:PORT`", &["answers.txt", "lusd: discovery::logins_are_sent_elsewhere"]),
+        LoginStatus::TargetMovedTemporarily => ("`lus_login_redirect = ADDRESS:PORT`", &["answers.txt", "lusd: discovery::normal_logins_are_redirected_to_the_configured_address"]),
+        LoginStatus::TargetMovedPermanently => ("`lus_login_redirect = permanent:ADDRESS:PORT`", &["answers.txt", "lusd: discovery::normal_logins_are_redirected_to_the_configured_address"]),
         LoginStatus::InitiatorError => ("invalid text, stages or flags; too many requests or bytes", &["first_request.txt", "operational.txt", "security.txt", "spanning.txt", "chap.txt"]),
-        LoginStatus::AuthenticationFailure => ("CHAP failed, or is required and was not offered", &["security.txt", "chap.txt", "lusd: authentication::nobody_gets_around_it"]),
-        LoginStatus::AuthorizationFailure => ("the target does not admit the initiator", &["answers.txt", "lusd: discovery::who_is_not_named_is_refused_until_the_view_says_otherwise"]),
-        LoginStatus::NotFound => ("the target does not exist or was removed", &["answers.txt", "lusd: discovery::who_is_not_named_is_refused_until_the_view_says_otherwise"]),
+        LoginStatus::AuthenticationFailure => ("CHAP failed, or is required and was not offered", &["security.txt", "chap.txt", "lusd: authentication::required_chap_cannot_be_skipped"]),
+        LoginStatus::AuthorizationFailure => ("the target does not admit the initiator", &["answers.txt", "lusd: discovery::login_is_refused_unless_the_current_view_lists_the_host"]),
+        LoginStatus::NotFound => ("the target does not exist or was removed", &["answers.txt", "lusd: discovery::login_is_refused_unless_the_current_view_lists_the_host"]),
         LoginStatus::TargetRemoved => ("never: a removed target gets 0203", ENCODING_ONLY),
         LoginStatus::UnsupportedVersion => ("Version-min above 0", &["first_request.txt"]),
-        LoginStatus::TooManyConnections => ("more connections of a session than MaxConnections", &["answers.txt", "lusd: connections::commands_by_three_connections", "lusd: connections::logins_that_lead_nowhere"]),
+        LoginStatus::TooManyConnections => ("more connections of a session than MaxConnections", &["answers.txt", "lusd: connections::session_serves_io_on_three_connections_and_refuses_a_fourth", "lusd: connections::invalid_attempts_to_join_a_session_are_refused"]),
         LoginStatus::MissingParameter => ("no InitiatorName; no TargetName for a normal session; a missing CHAP key", &["first_request.txt", "chap.txt"]),
-        LoginStatus::CannotIncludeInSession => ("the TSIH belongs to another initiator or ISID", &["answers.txt", "lusd: connections::logins_that_lead_nowhere"]),
+        LoginStatus::CannotIncludeInSession => ("the TSIH belongs to another initiator or ISID", &["answers.txt", "lusd: connections::invalid_attempts_to_join_a_session_are_refused"]),
         LoginStatus::SessionTypeNotSupported => ("a SessionType other than Normal and Discovery", &["first_request.txt"]),
-        LoginStatus::SessionDoesNotExist => ("no session has this TSIH", &["answers.txt", "lusd: connections::logins_that_lead_nowhere"]),
+        LoginStatus::SessionDoesNotExist => ("no session has this TSIH", &["answers.txt", "lusd: connections::invalid_attempts_to_join_a_session_are_refused"]),
         LoginStatus::InvalidDuringLogin => ("another PDU before the login is done", &["first_request.txt", "spanning.txt"]),
         LoginStatus::TargetError => ("the kernel gives no random bytes for a challenge, or a stored secret cannot be used: no test triggers either cause", ENCODING_ONLY),
-        LoginStatus::ServiceUnavailable => ("the daemon cannot reach RADOS, or too many logins have failed recently", &["answers.txt", "lusd: sessions::an_isolated_daemon_resets_its_sessions_and_lets_nobody_in", "lusd: authentication::who_fails_too_often_waits"]),
-        LoginStatus::OutOfResources => ("`lus_sessions_max` is reached. Exceeding `lus_logins_max` resets one pending login, and exceeding `lus_connections_max` closes the new connection, both without a status", &["answers.txt", "lusd: discovery::sessions_are_bounded", "lusd: hostile::ten_thousand_half_open_logins"]),
+        LoginStatus::ServiceUnavailable => ("the daemon cannot reach RADOS, or too many logins have failed recently", &["answers.txt", "lusd: sessions::isolated_daemon_resets_sessions_and_refuses_logins", "lusd: authentication::repeated_chap_failures_are_rate_limited"]),
+        LoginStatus::OutOfResources => ("`lus_sessions_max` is reached. Exceeding `lus_logins_max` resets one pending login, and exceeding `lus_connections_max` closes the new connection, both without a status", &["answers.txt", "lusd: discovery::login_beyond_the_session_limit_gets_out_of_resources", "lusd: hostile::flood_of_half_open_logins_does_not_lock_out_other_hosts"]),
     }
 }
 
@@ -186,12 +186,12 @@ fn statuses(text: &mut String) {
 fn event_notes(event: AsyncCode) -> RowNotes {
     const ASYNC_TEST: &str = "control::async_messages_are_sent_and_logout_requests_time_out";
     match event {
-        AsyncCode::ScsiEvent => ("SCSI event", "the LUN list changes (REPORTED LUNS DATA HAS CHANGED, on LUN 0) or an LU is resized (CAPACITY DATA HAS CHANGED); sent once per session, in addition to the unit attention", &[ASYNC_TEST, "lusd: messages::other_luns_are_told_at_once", "lusd: messages::another_size_is_told_at_once", "lusd: messages::a_session_is_told_once"]),
-        AsyncCode::LogoutRequest => ("logout request", "the daemon stops, and its logical units are served elsewhere; an initiator that does not log out in time is disconnected", &[ASYNC_TEST, "lusd: sessions::a_host_is_asked_to_log_out_once_and_may_finish_first"]),
-        AsyncCode::ConnectionDrop => ("connection dropped", "write data or a requested logout timed out", &[ASYNC_TEST, "data_out::stalled_write_closes_the_connection", "lusd: memory::a_write_whose_data_does_not_come_ends_its_connection"]),
-        AsyncCode::SessionDrop => ("all connections of the session dropped", "the daemon stops, the host lost its access, TARGET COLD RESET; with the session's Time2Wait, and a Time2Retain of 0", &[ASYNC_TEST, "lusd: messages::a_host_is_told_that_its_session_is_dropped", "lusd: sessions::a_daemon_that_stops_sends_what_is_answered_and_closes", "lusd: views::a_host_that_is_removed_is_closed"]),
+        AsyncCode::ScsiEvent => ("SCSI event", "the LUN list changes (REPORTED LUNS DATA HAS CHANGED, on LUN 0) or an LU is resized (CAPACITY DATA HAS CHANGED); sent once per session, in addition to the unit attention", &[ASYNC_TEST, "lusd: messages::lun_change_sends_an_async_event", "lusd: messages::resize_sends_an_async_event", "lusd: messages::async_event_is_sent_once_per_session"]),
+        AsyncCode::LogoutRequest => ("logout request", "the daemon stops, and its logical units are served elsewhere; an initiator that does not log out in time is disconnected", &[ASYNC_TEST, "lusd: sessions::logout_request_is_sent_once_and_io_continues_until_logout"]),
+        AsyncCode::ConnectionDrop => ("connection dropped", "write data or a requested logout timed out", &[ASYNC_TEST, "data_out::stalled_write_closes_the_connection", "lusd: memory::data_out_timeout_drops_the_connection"]),
+        AsyncCode::SessionDrop => ("all connections of the session dropped", "the daemon stops, the host lost its access, TARGET COLD RESET; with the session's Time2Wait, and a Time2Retain of 0", &[ASYNC_TEST, "lusd: messages::session_drop_is_announced_by_an_async_message", "lusd: sessions::shutdown_flushes_pending_responses_before_closing", "lusd: views::removing_a_host_drops_its_session"]),
         AsyncCode::NegotiationRequest => ("negotiation request", "implemented, but the daemon never sends it", &[ASYNC_TEST]),
-        AsyncCode::TaskTermination => ("task termination", "with FastAbort: another session, or another connection of this one, has ended the tasks of a logical unit", &[ASYNC_TEST, "lusd: management::fast_aborts_wait_for_no_data_and_tell_the_others", "lusd: connections::an_abort_task_set_reaches_the_other_connections"]),
+        AsyncCode::TaskTermination => ("task termination", "with FastAbort: another session, or another connection of this one, has ended the tasks of a logical unit", &[ASYNC_TEST, "lusd: management::fast_abort_skips_r2t_data_and_notifies_affected_sessions", "lusd: connections::abort_task_set_aborts_tasks_on_other_connections"]),
         AsyncCode::VendorSpecific => ("vendor specific", "never", &["async_message::every_event_round_trips"]),
     }
 }
@@ -211,18 +211,18 @@ fn events(text: &mut String) {
 #[rustfmt::skip]
 fn function_notes(function: TmfFunction) -> RowNotes {
     match function {
-        TmfFunction::AbortTask => ("ABORT TASK", "function complete, even if the command was never received; rejected if it refers to a task management request", &["control::abort_task_resolves_the_referenced_task", "control::aborting_an_unreceived_command_fills_the_cmd_sn_gap", "control::aborting_a_task_management_request_is_rejected", "lusd: management::abort_of_a_task_that_waits_for_data", "lusd: management::abort_of_a_task_that_is_held_off"]),
-        TmfFunction::AbortTaskSet => ("ABORT TASK SET", "function complete; aborts the session's tasks on the logical unit", &["control::task_management_functions_are_dispatched_by_protocol_level", "lusd: management::abort_task_set_ends_the_tasks_of_its_own_session_on_its_unit"]),
-        TmfFunction::ClearAca => ("CLEAR ACA", "function not supported: there is no ACA (NACA)", &["control::task_management_functions_are_dispatched_by_protocol_level", "lusd: management::functions_that_do_not_fit"]),
-        TmfFunction::ClearTaskSet => ("CLEAR TASK SET", "as ABORT TASK SET: each nexus has a task set of its own (TST=001b)", &["control::task_management_functions_are_dispatched_by_protocol_level", "lusd: management::clear_task_set_is_for_its_own_nexus"]),
-        TmfFunction::LogicalUnitReset => ("LOGICAL UNIT RESET", "function complete; aborts the tasks of all sessions, with a unit attention for each", &["control::task_management_functions_are_dispatched_by_protocol_level", "lusd: management::a_logical_unit_reset_ends_the_tasks_of_all_sessions", "lusd: management::with_tas_the_tasks_of_others_are_answered"]),
-        TmfFunction::TargetWarmReset => ("TARGET WARM RESET", "as LOGICAL UNIT RESET, for every logical unit that the session sees", &["control::task_management_functions_are_dispatched_by_protocol_level", "lusd: management::a_warm_reset_is_for_every_unit_that_the_session_sees"]),
+        TmfFunction::AbortTask => ("ABORT TASK", "function complete, even if the command was never received; rejected if it refers to a task management request", &["control::abort_task_resolves_the_referenced_task", "control::aborting_an_unreceived_command_fills_the_cmd_sn_gap", "control::aborting_a_task_management_request_is_rejected", "lusd: management::abort_task_discards_a_write_waiting_for_data", "lusd: management::abort_task_discards_a_write_waiting_at_the_gate"]),
+        TmfFunction::AbortTaskSet => ("ABORT TASK SET", "function complete; aborts the session's tasks on the logical unit", &["control::task_management_functions_are_dispatched_by_protocol_level", "lusd: management::abort_task_set_affects_only_its_session_and_lu"]),
+        TmfFunction::ClearAca => ("CLEAR ACA", "function not supported: there is no ACA (NACA)", &["control::task_management_functions_are_dispatched_by_protocol_level", "lusd: management::unsupported_tmfs_and_unknown_luns_are_refused"]),
+        TmfFunction::ClearTaskSet => ("CLEAR TASK SET", "as ABORT TASK SET: each nexus has a task set of its own (TST=001b)", &["control::task_management_functions_are_dispatched_by_protocol_level", "lusd: management::clear_task_set_affects_only_its_own_nexus"]),
+        TmfFunction::LogicalUnitReset => ("LOGICAL UNIT RESET", "function complete; aborts the tasks of all sessions, with a unit attention for each", &["control::task_management_functions_are_dispatched_by_protocol_level", "lusd: management::a_logical_unit_reset_ends_the_tasks_of_all_sessions", "lusd: management::with_tas_a_reset_gives_other_hosts_task_aborted_status"]),
+        TmfFunction::TargetWarmReset => ("TARGET WARM RESET", "as LOGICAL UNIT RESET, for every logical unit that the session sees", &["control::task_management_functions_are_dispatched_by_protocol_level", "lusd: management::warm_reset_resets_all_lus_of_the_session"]),
         TmfFunction::TargetColdReset => ("TARGET COLD RESET", "as TARGET WARM RESET, and closes all sessions of the target", &["control::task_management_functions_are_dispatched_by_protocol_level", "lusd: management::a_cold_reset_ends_the_sessions_of_the_target"]),
-        TmfFunction::TaskReassign => ("TASK REASSIGN", "task allegiance reassignment not supported", &["control::task_management_functions_are_dispatched_by_protocol_level", "lusd: management::functions_that_do_not_fit"]),
-        TmfFunction::QueryTask => ("QUERY TASK", "function succeeded, or complete; covers all connections of the session", &["control::task_management_functions_are_dispatched_by_protocol_level", "lusd: management::questions_about_tasks_and_attentions", "lusd: connections::questions_are_about_the_tasks_of_all_connections"]),
-        TmfFunction::QueryTaskSet => ("QUERY TASK SET", "as QUERY TASK", &["control::task_management_functions_are_dispatched_by_protocol_level", "lusd: management::questions_about_tasks_and_attentions", "lusd: connections::questions_are_about_the_tasks_of_all_connections"]),
-        TmfFunction::ItNexusReset => ("I_T NEXUS RESET", "function complete; releases an SPC-2 reservation, keeps persistent reservations, and raises the nexus loss unit attention", &["control::task_management_functions_are_dispatched_by_protocol_level", "lusd: management::a_nexus_reset_ends_the_tasks_of_its_own_session", "lusd: reservations::reserve_ends_with_the_nexus_and_with_resets"]),
-        TmfFunction::QueryAsynchronousEvent => ("QUERY ASYNCHRONOUS EVENT", "function succeeded with the unit attention that is to be reported next, or complete", &["control::task_management_functions_are_dispatched_by_protocol_level", "lusd: management::questions_about_tasks_and_attentions"]),
+        TmfFunction::TaskReassign => ("TASK REASSIGN", "task allegiance reassignment not supported", &["control::task_management_functions_are_dispatched_by_protocol_level", "lusd: management::unsupported_tmfs_and_unknown_luns_are_refused"]),
+        TmfFunction::QueryTask => ("QUERY TASK", "function succeeded, or complete; covers all connections of the session", &["control::task_management_functions_are_dispatched_by_protocol_level", "lusd: management::query_tmfs_report_pending_tasks_and_unit_attentions", "lusd: connections::query_task_finds_tasks_on_other_connections"]),
+        TmfFunction::QueryTaskSet => ("QUERY TASK SET", "as QUERY TASK", &["control::task_management_functions_are_dispatched_by_protocol_level", "lusd: management::query_tmfs_report_pending_tasks_and_unit_attentions", "lusd: connections::query_task_finds_tasks_on_other_connections"]),
+        TmfFunction::ItNexusReset => ("I_T NEXUS RESET", "function complete; releases an SPC-2 reservation, keeps persistent reservations, and raises the nexus loss unit attention", &["control::task_management_functions_are_dispatched_by_protocol_level", "lusd: management::a_nexus_reset_ends_the_tasks_of_its_own_session", "lusd: reservations::reserve_6_is_released_by_nexus_loss_and_resets"]),
+        TmfFunction::QueryAsynchronousEvent => ("QUERY ASYNCHRONOUS EVENT", "function succeeded with the unit attention that is to be reported next, or complete", &["control::task_management_functions_are_dispatched_by_protocol_level", "lusd: management::query_tmfs_report_pending_tasks_and_unit_attentions"]),
     }
 }
 
@@ -243,18 +243,18 @@ fn functions(text: &mut String) {
     }
     let unknown = format_test_references(&[
         "control::task_management_functions_are_dispatched_by_protocol_level",
-        "lusd: management::functions_that_do_not_fit",
+        "lusd: management::unsupported_tmfs_and_unknown_luns_are_refused",
     ]);
     writeln!(text, "| any other | | | function not supported | {unknown} |").unwrap();
     let data = format_test_references(&[
         "control::cancelled_write_waits_for_solicited_data",
-        "lusd: management::a_reset_waits_for_data_that_was_asked_for",
+        "lusd: management::lu_reset_waits_for_outstanding_r2t_data",
     ]);
     let all = format_test_references(&[
-        "lusd: connections::an_abort_task_set_reaches_the_other_connections",
+        "lusd: connections::abort_task_set_aborts_tasks_on_other_connections",
         "sessions::multi_task_aborts_wait_for_earlier_commands",
-        "lusd: connections::a_function_waits_for_the_commands_before_it",
-        "lusd: connections::a_function_waits_for_acknowledgements_on_other_connections",
+        "lusd: connections::tmf_waits_for_commands_with_a_lower_cmd_sn",
+        "lusd: connections::tmf_response_waits_for_acknowledgements_on_other_connections",
     ]);
     writeln!(
         text,

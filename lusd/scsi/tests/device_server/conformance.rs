@@ -21,7 +21,7 @@ const READ_WRITE_TESTS: &[&str] = &[
     "block::transfers_beyond_the_announced_maximum_are_refused",
     "block::fua_and_dpo_are_accepted_and_protection_bits_are_refused",
     "block::ranges_scale_with_a_4096_byte_block_size",
-    "lusd: data::blocks_of_4096_bytes",
+    "lusd: data::lu_with_4096_byte_blocks_transfers_whole_blocks",
     "suite clients",
 ];
 const MODE_SELECT_TESTS: &[&str] = &[
@@ -47,7 +47,7 @@ const SPC2_RESERVE_TESTS: &[&str] = &[
     "reservation::spc2_reservation_excludes_other_nexuses_until_released",
     "reservation::spc2_reservation_ends_on_reset_or_nexus_loss",
     "reservation::spc2_reserve_and_release_do_not_affect_a_persistent_reservation",
-    "lusd: reservations::reserve_ends_with_the_nexus_and_with_resets",
+    "lusd: reservations::reserve_6_is_released_by_nexus_loss_and_resets",
 ];
 const PERSISTENT_RESERVE_TESTS: &[&str] = &[
     "reservation::reservation_is_released_only_by_its_holder",
@@ -69,7 +69,7 @@ const COMMANDS: &[CommandNotes] = &[
     ("RECEIVE DIAGNOSTIC RESULTS", "page 00", &["logs::only_diagnostic_page_zero_is_supported"]),
     ("SEND DIAGNOSTIC", "default self-test; page 00", &["logs::only_the_default_self_test_is_supported", "logs::only_diagnostic_page_zero_is_supported"]),
     ("PREVENT ALLOW MEDIUM REMOVAL", "GOOD: the medium is fixed", &["primary::prevent_allow_medium_removal_is_a_no_op"]),
-    ("READ CAPACITY", "", &["primary::read_capacity_reports_the_last_lba_and_block_size", "primary::large_units_need_read_capacity_16", "lusd: capacity::a_size_that_another_daemon_serves_is_looked_at"]),
+    ("READ CAPACITY", "", &["primary::read_capacity_reports_the_last_lba_and_block_size", "primary::large_units_need_read_capacity_16", "lusd: capacity::read_capacity_on_a_standby_lu_refreshes_the_size"]),
     ("WRITE AND VERIFY", "BYTCHK 0, 1", VERIFY_TESTS),
     ("VERIFY", "BYTCHK 0, 1, 3", VERIFY_TESTS),
     ("PRE-FETCH", "GOOD: nothing is fetched", FLUSH_TESTS),
@@ -83,13 +83,13 @@ const COMMANDS: &[CommandNotes] = &[
     ("PERSISTENT RESERVE OUT, REGISTER", "SPEC_I_PT, ALL_TG_PT, APTPL; 512 registrations", &["suite reservations", "reservation::register_adds_replaces_and_removes_keys_as_in_spc_tables_67_and_68", "reservation::spec_i_pt_registers_the_listed_initiator_ports", "reservation::all_tg_pt_registers_on_every_target_port", "reservation::unregistering_the_holder_ends_the_reservation", "reservation::reservation_key_follows_a_key_change_of_the_holder", "reservation::registrations_are_bounded"]),
     ("PERSISTENT RESERVE OUT, REGISTER AND MOVE", "", &["reservation::register_and_move_transfers_the_reservation"]),
     ("PERSISTENT RESERVE OUT, CLEAR", "", &["reservation::clear_removes_all_state_and_notifies_the_other_registrants"]),
-    ("PERSISTENT RESERVE OUT, PREEMPT", "", &["reservation::preempting_the_holder_takes_its_reservation", "reservation::a_holder_may_preempt_itself", "reservation::preempting_another_key_removes_registrations_only", "reservation::all_registrants_reservation_is_preempted_with_key_zero", "reservation::preempt_and_abort_aborts_the_tasks_of_preempted_nexuses", "lusd: reservations::preempt_and_abort_ends_what_the_other_one_has_under_way"]),
-    ("GET LBA STATUS", "object granularity, 256 objects per command; a thick LU is fully mapped", &["block::get_lba_status_of_a_thin_lu_queries_the_backend", "block::lba_status_descriptors_are_ordered_and_contiguous", "block::get_lba_status_reports_a_thick_lu_as_fully_mapped", "lusd: data::what_was_written_is_mapped_and_what_was_unmapped_is_not"]),
+    ("PERSISTENT RESERVE OUT, PREEMPT", "", &["reservation::preempting_the_holder_takes_its_reservation", "reservation::a_holder_may_preempt_itself", "reservation::preempting_another_key_removes_registrations_only", "reservation::all_registrants_reservation_is_preempted_with_key_zero", "reservation::preempt_and_abort_aborts_the_tasks_of_preempted_nexuses", "lusd: reservations::preempt_and_abort_aborts_the_preempted_hosts_commands"]),
+    ("GET LBA STATUS", "object granularity, 256 objects per command; a thick LU is fully mapped", &["block::get_lba_status_of_a_thin_lu_queries_the_backend", "block::lba_status_descriptors_are_ordered_and_contiguous", "block::get_lba_status_reports_a_thick_lu_as_fully_mapped", "lusd: data::get_lba_status_follows_writes_and_deallocation"]),
     ("FORMAT UNIT", "no defect lists, no protection information, no pattern; IMMED", &["erase::block_erase_and_format_unit_plan_an_erase_without_a_pattern", "erase::only_informational_commands_run_during_an_erase", "erase::failed_erase_blocks_io_but_allows_recovery_commands", "lusd: erase::the_whole_medium_is_overwritten_or_erased"]),
     ("READ DEFECT DATA", "both lists are empty", &["erase::defect_lists_are_empty"]),
-    ("SANITIZE, OVERWRITE", "INVERT, IMMED, AUSE", &["erase::overwrite_pattern_is_repeated_to_fill_a_block", "erase::invalid_sanitize_parameters_are_refused", "erase::only_informational_commands_run_during_an_erase", "lusd: erase::it_goes_on_whatever_becomes_of_the_session", "lusd: erase::a_reset_does_not_end_it"]),
+    ("SANITIZE, OVERWRITE", "INVERT, IMMED, AUSE", &["erase::overwrite_pattern_is_repeated_to_fill_a_block", "erase::invalid_sanitize_parameters_are_refused", "erase::only_informational_commands_run_during_an_erase", "lusd: erase::sanitize_continues_after_abort_and_disconnect", "lusd: erase::sanitize_continues_after_lu_reset"]),
     ("SANITIZE, BLOCK ERASE", "IMMED, AUSE", &["erase::block_erase_and_format_unit_plan_an_erase_without_a_pattern", "lusd: erase::the_whole_medium_is_overwritten_or_erased"]),
-    ("SANITIZE, EXIT FAILURE MODE", "", &["erase::failed_erase_blocks_io_but_allows_recovery_commands", "lusd: erase::what_is_half_erased_does_not_look_erased"]),
+    ("SANITIZE, EXIT FAILURE MODE", "", &["erase::failed_erase_blocks_io_but_allows_recovery_commands", "lusd: erase::interrupted_sanitize_is_reported_as_failed"]),
     ("LOG SENSE", "nothing is saved (SP refused)", &["logs::exactly_the_listed_log_pages_are_supported", "logs::invalid_parameter_pointers_and_saving_are_refused"]),
     ("COMPARE AND WRITE", "at most 255 blocks", &["atomic::compare_and_write_transfers_twice_its_block_count", "atomic::compare_and_write_enforces_the_advertised_maximum", "atomic::mismatched_data_out_length_is_refused"]),
     ("EXTENDED COPY (LID1)", "between block devices; 8 targets, 16 segments", &["copy::segment_resolves_to_source_and_destination_byte_ranges", "copy::copy_target_matches_only_lu_designators", "copy::segments_that_cannot_be_copied_abort", "copy::malformed_copy_parameter_lists_are_refused"]),
@@ -155,7 +155,7 @@ const VPD: &[Page] = &[
 const MODE: &[Page] = &[
     (0x01, 0, "Read-Write Error Recovery", "AWRE, ARRE", MODE_SENSE_TESTS),
     (0x08, 0, "Caching", "WCE=0", MODE_SENSE_TESTS),
-    (0x0a, 0, "Control", "D_SENSE, SWP and TAS can be changed; a task set for each nexus (TST=001b), GLTSD, unrestricted reordering", &["mode::d_sense_changes_the_sense_format", "mode::swp_bit_write_protects_the_lu", "mode::tas_bit_enables_task_aborted_status_until_a_reset", "lusd: management::with_tas_the_tasks_of_others_are_answered"]),
+    (0x0a, 0, "Control", "D_SENSE, SWP and TAS can be changed; a task set for each nexus (TST=001b), GLTSD, unrestricted reordering", &["mode::d_sense_changes_the_sense_format", "mode::swp_bit_write_protects_the_lu", "mode::tas_bit_enables_task_aborted_status_until_a_reset", "lusd: management::with_tas_a_reset_gives_other_hosts_task_aborted_status"]),
     (0x0a, 1, "Control Extension", "IALUAE where there are target port groups", MODE_SENSE_TESTS),
     (0x1c, 0, "Informational Exceptions Control", "DEXCPT", MODE_SENSE_TESTS),
     (0x1c, 2, "Logical Block Provisioning", "images only; one soft threshold, a percentage, set by `lus_thin_threshold`", &["thresholds::threshold_comes_from_the_configuration_and_is_not_changeable", "thresholds::threshold_is_reported_once_until_free_space_recovers"]),

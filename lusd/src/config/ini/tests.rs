@@ -41,7 +41,7 @@ fn sections_inherit_by_dotted_prefix() {
     assert_eq!(find("client.lus.a", "lus_portal"), Some("10.0.0.1,     10.0.0.2"));
     assert_eq!(find("client.lus.a", "lus_data_memory"), Some("2G"));
     assert_eq!(find("client.lus.a", "log_file"), Some("/var/log/x"));
-    assert_eq!(find("client.lus.a", "fsid"), Some("1"), "before any section it is global");
+    assert_eq!(find("client.lus.a", "fsid"), Some("1"), "an option before any section is global");
     assert_eq!(
         ini.names("client.lus.a", "lus_"),
         ["lus_data_memory", "lus_pool", "lus_portal", "lus_shards"],
@@ -50,7 +50,7 @@ fn sections_inherit_by_dotted_prefix() {
 }
 
 #[test]
-fn quotes_escapes_and_comments() {
+fn quotes_escapes_and_comments_are_parsed() {
     for (text, value) in [
         ("a = it's-a-secret", "it's-a-secret"),
         ("a = say \"hi\"", "say \"hi\""),
@@ -64,7 +64,7 @@ fn quotes_escapes_and_comments() {
 }
 
 #[test]
-fn bad_lines_are_named() {
+fn syntax_errors_report_the_line_number() {
     for (text, line) in
         [("a = 1\nfoo\n", 2), ("[x\n", 1), ("\n\n[]\n", 3), ("= 1", 1), ("a = 'x\n", 1), ("a = 'x' y", 1)]
     {
@@ -80,7 +80,7 @@ proptest! {
     #![proptest_config(seeded())]
 
     #[test]
-    fn no_text_panics(text in "[\\[\\]a-c= \\\\\"'#;\n\r\t.\u{e9}]{0,80}") {
+    fn arbitrary_text_does_not_panic(text in "[\\[\\]a-c= \\\\\"'#;\n\r\t.\u{e9}]{0,80}") {
         let _ = Ini::parse(&text).map(|ini| ini.names("client.a.b", ""));
     }
 }
@@ -127,7 +127,7 @@ fn ceph_conf(file: &Path) -> Result<Option<String>, String> {
 
 /// `LUS_CONF_FILES` raises the number of files; each one costs a start of `ceph-conf`.
 #[test]
-fn values_are_those_of_ceph_conf() {
+fn parsed_values_match_ceph_conf() {
     let count: usize = std::env::var("LUS_CONF_FILES").map_or(100, |count| count.parse().unwrap());
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("ceph.conf");

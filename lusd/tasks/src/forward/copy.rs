@@ -256,14 +256,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_two_sessions_have_one_identifier() {
+    fn copy_sessions_get_unique_isids() {
         let (a, b) = (new_copy_isid(), new_copy_isid());
         assert_ne!(a, b);
         assert!(is_copy_isid(a) && is_copy_isid(b) && !is_copy_isid([0x80, 0, 0, 0, 0, 1]));
     }
 
     #[test]
-    fn a_write_is_sent_again_only_if_its_end_is_known() {
+    fn copy_write_is_retried_only_if_it_was_not_executed() {
         let answer = |status, sense: &[u8]| CommandResult {
             status,
             sense: Bytes::copy_from_slice(sense),

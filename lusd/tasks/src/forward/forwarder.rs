@@ -420,9 +420,9 @@ mod tests {
     use super::*;
     use crate::forward::{Connecting, PeerRouter, new_copy_isid};
 
-    struct Nobody;
+    struct NoPeers;
 
-    impl PeerRouter for Nobody {
+    impl PeerRouter for NoPeers {
         fn candidates(&self, _: &LuId) -> Vec<InstanceKey> {
             Vec::new()
         }
@@ -449,20 +449,20 @@ mod tests {
     }
 
     #[test]
-    fn many_searches_ask_less_often() {
-        let mut searches: Vec<LookupGuard> = (0..1000).map(|_| LookupGuard::begin(&Rc::default())).collect();
+    fn retry_delay_grows_with_concurrent_owner_lookups() {
+        let mut lookups: Vec<LookupGuard> = (0..1000).map(|_| LookupGuard::begin(&Rc::default())).collect();
         for (count, expected_ms) in [(1000, 200), (100, 100), (1, 20)] {
-            searches.truncate(count);
+            lookups.truncate(count);
             assert_eq!(retry_delay().as_millis(), expected_ms);
         }
     }
 
     #[test]
-    fn only_what_is_kept_for_a_host_keeps_a_session() {
+    fn cached_owner_keeps_a_host_session_open_but_not_an_idle_copy_session() {
         let owner = InstanceKey { id: "a".parse().unwrap(), up_from: lus_map::Epoch(1) };
         for (isid, expected) in [([0x80, 0, 0, 0, 0, 1], true), (new_copy_isid(), false)] {
             let forwarder = Forwarder::new(
-                Arc::new(Nobody),
+                Arc::new(NoPeers),
                 |_, _, _, _| unreachable!("there is no other daemon"),
                 String::new(),
                 isid,
@@ -473,7 +473,7 @@ mod tests {
             *forwarder.owner_cache(&LuId(Uuid::from_u128(7))).owner.borrow_mut() = Some(owner.clone());
             assert_eq!(forwarder.needs(&owner), expected);
             let copy = forwarder.session_guard();
-            assert!(forwarder.needs(&owner), "a copy goes on");
+            assert!(forwarder.needs(&owner), "a copy is in progress");
             drop(copy);
             assert_eq!(forwarder.needs(&owner), expected);
         }

@@ -74,21 +74,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_hosts_that_take_turns_are_found_until_they_stop() {
+    fn alternating_addresses_are_reported_as_duplicates_until_they_stop() {
         let (a, b): (IpAddr, IpAddr) = ([10, 0, 0, 1].into(), [10, 0, 0, 2].into());
         let begun = Instant::now();
         let at = |seconds| begun + Duration::from_secs(seconds);
-        let mut namesakes = DuplicateNameDetector::default();
-        namesakes.record("iqn.a:moved", a, b, at(0));
-        assert!(namesakes.duplicates(at(9)).is_empty(), "one host that changed its address");
+        let mut detector = DuplicateNameDetector::default();
+        detector.record("iqn.a:moved", a, b, at(0));
+        assert!(detector.duplicates(at(9)).is_empty(), "one host that changed its address");
         for (n, [older, newer]) in [[a, b], [b, a], [a, b], [b, a]].into_iter().enumerate() {
-            assert!(namesakes.duplicates(at(10)).is_empty());
-            namesakes.record("iqn.a:twins", older, newer, at(10 + n as u64));
+            assert!(detector.duplicates(at(10)).is_empty());
+            detector.record("iqn.a:twins", older, newer, at(10 + n as u64));
         }
-        assert_eq!(namesakes.duplicates(at(20)), [("iqn.a:twins".to_owned(), [b, a])]);
-        assert!(namesakes.duplicates(at(74)).is_empty(), "the hosts have stopped");
-        namesakes.record("iqn.a:twins", a, b, at(312));
-        assert!(namesakes.duplicates(at(312)).is_empty(), "one of the last four is old");
-        assert!(namesakes.duplicates(at(999)).is_empty() && namesakes.0.is_empty());
+        assert_eq!(detector.duplicates(at(20)), [("iqn.a:twins".to_owned(), [b, a])]);
+        assert!(detector.duplicates(at(74)).is_empty(), "the hosts have stopped");
+        detector.record("iqn.a:twins", a, b, at(312));
+        assert!(detector.duplicates(at(312)).is_empty(), "one of the last four reinstatements is too old");
+        assert!(detector.duplicates(at(999)).is_empty() && detector.0.is_empty());
     }
 }

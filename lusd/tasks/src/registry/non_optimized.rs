@@ -72,23 +72,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_that_spreads_its_commands_is_found_until_it_stops() {
+    fn only_sustained_use_of_non_optimized_paths_is_reported() {
         let begun = Instant::now();
         let at = |seconds| begun + Duration::from_secs(seconds);
-        let mut detours = NonOptimizedPathStats::default();
-        // One after a failover, one all the time, one now and then.
-        detours.record("iqn.a:short", 5000, at(0));
+        let mut stats = NonOptimizedPathStats::default();
+        // Three hosts use a non-optimized path: briefly after a failover, constantly, and occasionally.
+        stats.record("iqn.a:short", 5000, at(0));
         for second in 0..200 {
-            detours.record("iqn.a:long", 64, at(second));
+            stats.record("iqn.a:long", 64, at(second));
             if second % 30 == 0 {
-                detours.record("iqn.a:rare", 64, at(second));
+                stats.record("iqn.a:rare", 64, at(second));
             }
-            let found = detours.offenders(at(second));
+            let found = stats.offenders(at(second));
             assert!(found.is_empty() || second >= 60, "{found:?} after {second} s");
             assert_eq!(found.contains(&"iqn.a:long".to_owned()), second >= 60, "after {second} s");
             assert!(!found.contains(&"iqn.a:rare".to_owned()));
             assert!(!found.contains(&"iqn.a:short".to_owned()), "after {second} s");
         }
-        assert!(detours.offenders(at(400)).is_empty());
+        assert!(stats.offenders(at(400)).is_empty());
     }
 }

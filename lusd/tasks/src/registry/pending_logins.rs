@@ -81,7 +81,7 @@ mod tests {
     use crate::registry::{Sessions, Stop};
 
     #[test]
-    fn who_has_most_loses_its_oldest() {
+    fn oldest_login_of_the_busiest_address_is_evicted() {
         let sessions = Sessions::default();
         let portal: SocketAddr = "192.0.2.1:3260".parse().unwrap();
         let [honest, hostile]: [IpAddr; 2] = ["192.0.2.10", "192.0.2.11"].map(|ip| ip.parse().unwrap());
@@ -95,10 +95,10 @@ mod tests {
         let stops: Vec<_> = flood.iter().map(|handle| handle.stop()).collect();
         assert_eq!(stops, [Stop::Evict, Stop::Evict, Stop::Evict, Stop::No, Stop::No]);
         assert_eq!((first.stop(), sessions.logins()), (Stop::No, 3));
-        // Another portal has a bound of its own.
+        // Each portal has a separate limit.
         let other = begin(hostile, "192.0.2.2:3260".parse().unwrap());
         assert_eq!((other.stop(), sessions.logins()), (Stop::No, 4));
-        // Who has logged in makes room, and so does who has gone.
+        // A completed login frees its slot, and so does a closed connection.
         sessions.end_login(&first);
         sessions.unregister(&flood[3], None);
         begin(hostile, portal);

@@ -9,22 +9,22 @@ fn unit() -> Arc<Unit> {
     Unit::new(lus_map::LuId(uuid::Uuid::from_u128(7)), "ram:x".to_owned(), scsi, 1)
 }
 
-/// One connection may have ended while something of it is in RADOS, and another one goes on with commands as fast as it can.
+/// A closed connection with I/O still in RADOS no longer reads its mailbox, while another connection keeps posting to it.
 #[test]
-fn letters_to_who_does_not_read_are_bounded() {
+fn unread_mailbox_stays_bounded() {
     let (sessions, session, unit) = (Sessions::default(), Session::new(1, 4), unit());
     let handles = [(); 2].map(|()| sessions.register(Arc::default(), std::net::Ipv4Addr::LOCALHOST.into()));
     let (active, silent) = (session.enter(0, &handles[0]), session.enter(1, &handles[1]));
-    let lasts = active.announce(Serial(0), &unit, Kind::Head);
+    let running = active.announce(Serial(0), &unit, Kind::Head);
     for i in 1..10_000 {
         let kind = if i % 2 == 0 { Kind::Head } else { Kind::Ordered };
         drop(active.announce(Serial(i), &unit, kind));
     }
-    let letters = silent.mailbox.take();
-    assert!(letters.len() <= PRUNE_THRESHOLD, "{} letters", letters.len());
-    // What is not over is among them.
+    let messages = silent.mailbox.take();
+    assert!(messages.len() <= PRUNE_THRESHOLD, "{} messages", messages.len());
+    // Pruning keeps the announcement of the task that is still running.
     assert!(
-        matches!(&letters[0], SiblingMessage::Ordering(foreign) if foreign.announcement.command_sn == Serial(0))
+        matches!(&messages[0], SiblingMessage::Ordering(foreign) if foreign.announcement.command_sn == Serial(0))
     );
-    drop(lasts);
+    drop(running);
 }

@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_number_finds_what_another_one_has() {
+    fn find_returns_only_the_requested_lun() {
         let lun = |number| Lun::new(number).unwrap();
         for given in 0..64 {
             let is_given = |number: &u16| given >> number & 1 == 1;

@@ -1,6 +1,6 @@
 //! A move gives each path one unit attention, although two daemons may have one pending for it.
 
-use super::{Cluster, DAEMONS, news, write};
+use super::{Cluster, DAEMONS, drain_sense_codes, write};
 use crate::gateway::{HOST, TARGET, limits};
 use crate::initiator::{Command, pattern};
 
@@ -14,8 +14,8 @@ fn a_write_that_a_move_interrupts_is_refused_once() {
         host.answers_r2t = false;
         for (from, to) in [(0, 1), (1, 0), (0, 1), (1, 2)] {
             let tag = host.submit(&Command::write(0, &pattern(1, 1024)));
-            host.quiet();
-            cluster.moves(from, to);
+            host.assert_quiet();
+            cluster.hand_over(from, to);
             let r2t = host.r2ts.pop().expect("an R2T");
             host.answer_r2t(&r2t);
             assert_eq!(host.answer(tag).code(), STATE_CHANGED, "at {at}, from {from} to {to}");
@@ -35,14 +35,14 @@ fn a_move_is_reported_when_the_forwarder_knows_the_new_states() {
     host.run(&write(0, 1)).good();
     assert!(host.run(&Command::read(0, 8)).good().data == pattern(1, 4096));
     cluster.place(2);
-    assert_eq!(news(&mut host), [STATE_CHANGED]);
+    assert_eq!(drain_sense_codes(&mut host), [STATE_CHANGED]);
 }
 
 #[test]
 fn request_sense_returns_a_move_once() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
-    cluster.moves(0, 2);
+    cluster.hand_over(0, 2);
     for expected in [STATE_CHANGED, (0, 0, 0)] {
         let sense = host.run(&Command { reads: 18, ..Command::new(&[0x03, 0, 0, 0, 18]) }).good().data;
         assert_eq!((sense[2], sense[12], sense[13]), expected);

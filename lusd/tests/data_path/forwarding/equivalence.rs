@@ -10,8 +10,8 @@ use crate::clock::pass;
 use crate::copy::copy;
 use crate::gateway::HOST;
 use crate::initiator::{Answer, Command, pattern};
-use crate::reservations::{REGISTRANTS_ONLY, out};
-use crate::stale::{BUSY, SILENCE, pinging};
+use crate::reservations::{REGISTRANTS_ONLY, pr_out};
+use crate::stale::{BUSY, SILENCE, limits_with_pings};
 
 /// Each forwarded session costs two threads, which slow the virtual clock down.
 const SESSIONS: usize = 12;
@@ -46,7 +46,7 @@ fn example(row: &Row, unit: &Unit) -> Command {
         (0x1c, _) => with(&[(1, 1), (length, 255)], 255, vec![]),
         (0x25, _) => with(&[], 8, vec![]),
         (0x42, _) => list([&[0, 22, 0, 16][..], &[0; 15], &[8], &[0; 4]].concat()),
-        (0x5f, action) => out(action, REGISTRANTS_ONLY, 0, 0),
+        (0x5f, action) => pr_out(action, REGISTRANTS_ONLY, 0, 0),
         (0x83, _) => copy(&[unit], &[(1, 0, 8)]),
         (0x03 | 0x12 | 0x37 | 0x4d | 0x5e | 0x84 | 0x9e | 0xa0 | 0xa3 | 0xb7, _) => {
             with(&[(length, 255)], 255, vec![])
@@ -58,7 +58,7 @@ fn example(row: &Row, unit: &Unit) -> Command {
 
 /// Sends each command to daemon `at`. They take turns on several sessions, which pause together.
 fn responses(at: usize, pause: Duration) -> Vec<Answer> {
-    let cluster = Cluster::start(&pinging(Duration::from_secs(3600)));
+    let cluster = Cluster::start(&limits_with_pings(Duration::from_secs(3600)));
     let mut hosts: Vec<_> =
         (0..SESSIONS).map(|i| cluster.gateways[at].session_of(&format!("{HOST}{i}"), "")).collect();
     let mut answers = Vec::new();

@@ -6,7 +6,7 @@ use super::*;
 
 const TAG: u16 = 0x1001;
 
-/// Makes the address of daemon `at` the floating portal, placed there in `epoch`. Other daemons are not told.
+/// Makes the address of daemon `at` the floating portal, placed there in `epoch`. Other daemons are not notified.
 fn hold(cluster: &Cluster, at: usize, epoch: Option<u64>) {
     let gateway = &cluster.gateways[at];
     let before = gateway.service.tasks.view();
@@ -24,27 +24,27 @@ fn assert_stored(host: &mut Initiator, lba: u32, seed: u32) {
 }
 
 #[test]
-fn a_write_that_is_still_on_its_way_from_the_old_holder_never_lands() {
+fn delayed_write_from_the_old_portal_holder_is_discarded() {
     // The new holder is the owner itself, or another forwarder.
     for new_holder in [0, 2] {
         let cluster = Cluster::start(&limits());
         hold(&cluster, 1, Some(10));
         let mut old = cluster.gateways[1].session();
-        cluster.ring.keeps[1].store(true, SeqCst);
+        cluster.network.delayed[1].store(true, SeqCst);
         old.submit(&write(0, 1));
-        until("the write is in the link", || cluster.ring.has_kept.load(SeqCst));
+        until("the write is in the link", || cluster.network.has_delayed.load(SeqCst));
         hold(&cluster, new_holder, Some(11));
         let mut new = cluster.gateways[new_holder].session();
         assert_ne!(old.isid, new.isid);
         new.run(&write(0, 2)).good();
-        cluster.ring.keeps[1].store(false, SeqCst);
+        cluster.network.delayed[1].store(false, SeqCst);
         assert!(old.receive().is_err(), "the old session gets no response");
         assert_stored(&mut new, 0, 2);
     }
 }
 
 #[test]
-fn a_write_that_is_in_the_back_end_keeps_its_blocks() {
+fn write_in_flight_from_the_old_portal_holder_keeps_its_range_locked() {
     let cluster = Cluster::start(&limits());
     hold(&cluster, 1, Some(10));
     let mut old = cluster.gateways[1].session();
@@ -62,7 +62,7 @@ fn a_write_that_is_in_the_back_end_keeps_its_blocks() {
 }
 
 #[test]
-fn an_owner_that_has_seen_a_newer_placement_refuses_the_older_one() {
+fn login_under_an_older_portal_epoch_is_refused() {
     let cluster = Cluster::start(&limits());
     hold(&cluster, 2, Some(11));
     cluster.gateways[2].session().run(&write(0, 2)).good();
@@ -77,8 +77,8 @@ fn a_registration_follows_the_portal_if_the_host_keeps_its_isid() {
     let cluster = Cluster::start(&limits());
     hold(&cluster, 1, Some(10));
     let mut old = cluster.gateways[1].session();
-    old.run(&out(REGISTER, 0, 0, 7)).good();
-    old.run(&out(RESERVE, REGISTRANTS_ONLY, 7, 0)).good();
+    old.run(&pr_out(REGISTER, 0, 0, 7)).good();
+    old.run(&pr_out(RESERVE, REGISTRANTS_ONLY, 7, 0)).good();
     hold(&cluster, 2, Some(11));
     let mut same = cluster.gateways[2].connect();
     same.isid = old.isid;

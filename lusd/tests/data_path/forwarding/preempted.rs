@@ -1,51 +1,51 @@
-//! A host is preempted while writes of it are on their way through another daemon.
+//! A host is preempted while its writes are being forwarded.
 
 use std::sync::atomic::Ordering::SeqCst;
 
-use super::{Cluster, news, write};
+use super::{Cluster, drain_sense_codes, write};
 use crate::gateway::{Gateway, OTHER_HOST, limits, until};
 use crate::initiator::{Command, Initiator, pattern};
 use crate::reservations::{
-    PREEMPT, PREEMPT_AND_ABORT, REGISTER, REGISTRANTS_ONLY, RESERVE, conflicts, keys, out,
+    PREEMPT, PREEMPT_AND_ABORT, REGISTER, REGISTRANTS_ONLY, RESERVE, conflicts, keys, pr_out,
 };
 
-/// More than there are unit attentions to stop them.
+/// More writes than the pending unit attentions alone could reject.
 const WRITES: u32 = 6;
-/// The daemon by which they come.
+/// The daemon that forwards the writes.
 const FORWARDER: usize = 1;
 
-/// Where they are when their host is preempted.
+/// Where the writes are waiting when their host is preempted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Held {
-    /// The forwarder waits for their data.
+    /// The forwarder is waiting for Data-Out.
     ForData,
-    /// It has all of them, and looks for the owner.
+    /// The forwarder has the data and is looking up the owner.
     ForTheOwner,
-    /// It has sent them.
+    /// The writes are on the link to the owner.
     OnTheLink,
-    /// The owner has them, and has not begun.
+    /// The owner has received the writes but not submitted them.
     AtTheGate,
 }
 
-/// A host that has the disk, with key 1 on a path to each daemon, and its rival with key 2 at daemon `at`.
+/// Returns the reservation holder's sessions, one for each daemon with key 1, and a rival's session with key 2 on daemon `at`.
 fn rivals(cluster: &Cluster, at: usize) -> (Vec<Initiator>, Initiator) {
     let mut paths: Vec<_> = cluster.gateways.iter().map(Gateway::session).collect();
     for path in &mut paths {
-        path.run(&out(REGISTER, 0, 0, 1)).good();
+        path.run(&pr_out(REGISTER, 0, 0, 1)).good();
     }
-    paths[0].run(&out(RESERVE, REGISTRANTS_ONLY, 1, 0)).good();
+    paths[0].run(&pr_out(RESERVE, REGISTRANTS_ONLY, 1, 0)).good();
     let mut rival = cluster.gateways[at].session_of(OTHER_HOST, "");
-    rival.run(&out(REGISTER, 0, 0, 2)).good();
+    rival.run(&pr_out(REGISTER, 0, 0, 2)).good();
     (paths, rival)
 }
 
-/// Holds writes of `host`, does `meanwhile`, and lets them go on; gives their tags.
+/// Submits writes that block at `held`, runs `meanwhile`, and unblocks them. Returns their task tags.
 fn hold(cluster: &Cluster, host: &mut Initiator, held: Held, meanwhile: impl FnOnce()) -> Vec<u32> {
-    let (owner, ring) = (&cluster.gateways[0], &cluster.ring);
+    let (owner, network) = (&cluster.gateways[0], &cluster.network);
     let submit = |host: &mut Initiator, immediate: usize| {
         let tags: Vec<u32> =
             (0..WRITES).map(|i| host.submit(&write(i * 8, i).immediate(immediate))).collect();
-        host.stays_quiet();
+        host.assert_stays_quiet();
         tags
     };
     match held {
@@ -59,27 +59,27 @@ fn hold(cluster: &Cluster, host: &mut Initiator, held: Held, meanwhile: impl FnO
             tags
         }
         Held::ForTheOwner => {
-            ring.down[0].store(true, SeqCst);
+            network.down[0].store(true, SeqCst);
             let are_direct =
-                || owner.service.tasks.sessions.list().iter().all(|seated| seated.nexus.via.is_none());
-            until("the others have left the owner", are_direct);
+                || owner.service.tasks.sessions.list().iter().all(|listed| listed.nexus.via.is_none());
+            until("the owner has no peer sessions", are_direct);
             let tags = submit(host, 4096);
             meanwhile();
-            ring.down[0].store(false, SeqCst);
+            network.down[0].store(false, SeqCst);
             tags
         }
         Held::OnTheLink => {
-            ring.keeps[FORWARDER].store(true, SeqCst);
+            network.delayed[FORWARDER].store(true, SeqCst);
             let tags = submit(host, 4096);
-            until("they are sent", || ring.has_kept.load(SeqCst));
+            until("the writes are on the link", || network.has_delayed.load(SeqCst));
             meanwhile();
-            ring.keeps[FORWARDER].store(false, SeqCst);
+            network.delayed[FORWARDER].store(false, SeqCst);
             tags
         }
         Held::AtTheGate => {
             let barrier = owner.runtime.block_on(cluster.units[0].gate.barrier()).unwrap();
             let tags = submit(host, 4096);
-            // It comes to the owner behind them.
+            // This command follows the writes, so its response proves that the owner has them.
             host.run(&Command::test_unit_ready()).good();
             meanwhile();
             drop(barrier);
@@ -89,19 +89,19 @@ fn hold(cluster: &Cluster, host: &mut Initiator, held: Held, meanwhile: impl FnO
     }
 }
 
-fn never_land(held: Held) {
-    // The rival comes by a third daemon, where that reaches the owner.
+fn assert_preempt_discards_writes(held: Held) {
+    // The rival uses the third daemon, unless forwarders cannot reach the owner.
     let at = if held == Held::ForTheOwner { 0 } else { 2 };
     for service in [PREEMPT, PREEMPT_AND_ABORT] {
         let cluster = Cluster::start(&limits());
         let (mut paths, mut rival) = rivals(&cluster, at);
         let host = &mut paths[FORWARDER];
         let tags = hold(&cluster, host, held, || {
-            rival.run(&out(service, REGISTRANTS_ONLY, 2, 1)).good();
+            rival.run(&pr_out(service, REGISTRANTS_ONLY, 2, 1)).good();
         });
         if (held, service) == (Held::AtTheGate, PREEMPT_AND_ABORT) {
-            // What is aborted has no answer (TAS=0).
-            assert_eq!(news(host), [(6, 0x2a, 5)], "REGISTRATIONS PREEMPTED");
+            // Aborted commands get no response (TAS=0).
+            assert_eq!(drain_sense_codes(host), [(6, 0x2a, 5)], "REGISTRATIONS PREEMPTED");
             for tag in tags {
                 assert_eq!(host.abort(0, tag), 0);
             }
@@ -111,39 +111,39 @@ fn never_land(held: Held) {
             assert!(answers.iter().any(conflicts), "{answers:?}");
         }
         for path in &mut paths {
-            news(path);
+            drain_sense_codes(path);
             assert!(conflicts(&path.run(&write(0, 1))), "service action {service}");
         }
         assert_eq!(keys(&mut rival).1, [2]);
         let data = rival.run(&Command::read(0, WRITES as u16 * 8)).good().data;
         assert!(data.iter().all(|byte| *byte == 0), "a write has landed after service action {service}");
-        cluster.gateways[FORWARDER].memory_is_back();
+        cluster.gateways[FORWARDER].wait_memory_freed();
     }
 }
 
 #[test]
-fn writes_whose_data_is_not_complete_never_land() {
-    never_land(Held::ForData);
+fn preempt_discards_writes_waiting_for_data() {
+    assert_preempt_discards_writes(Held::ForData);
 }
 
 #[test]
-fn writes_that_wait_at_the_forwarder_never_land() {
-    never_land(Held::ForTheOwner);
+fn preempt_discards_writes_waiting_at_the_forwarder() {
+    assert_preempt_discards_writes(Held::ForTheOwner);
 }
 
 #[test]
-fn writes_on_the_link_never_land() {
-    never_land(Held::OnTheLink);
+fn preempt_discards_writes_on_the_link() {
+    assert_preempt_discards_writes(Held::OnTheLink);
 }
 
 #[test]
-fn writes_that_wait_at_the_owner_never_land() {
-    never_land(Held::AtTheGate);
+fn preempt_discards_writes_waiting_at_the_owner() {
+    assert_preempt_discards_writes(Held::AtTheGate);
 }
 
-/// It is not their being held that keeps them out.
+/// Control case: the delay alone does not make the writes fail.
 #[test]
-fn the_same_writes_land_where_nobody_preempts() {
+fn delayed_writes_succeed_without_a_preempt() {
     for held in [Held::ForData, Held::ForTheOwner, Held::OnTheLink, Held::AtTheGate] {
         let cluster = Cluster::start(&limits());
         let (mut paths, mut rival) = rivals(&cluster, 0);
@@ -155,20 +155,20 @@ fn the_same_writes_land_where_nobody_preempts() {
     }
 }
 
-/// Nobody can take it back from RADOS. It keeps its blocks, and lands before anything that the rival does with them.
+/// A write cannot be recalled from RADOS. Its range stays locked, so the rival's I/O to that range comes after it.
 #[test]
-fn a_write_that_was_begun_never_lands_on_the_data_of_the_rival() {
+fn preempted_write_in_flight_cannot_overwrite_the_new_holders_data() {
     for service in [PREEMPT, PREEMPT_AND_ABORT] {
         let cluster = Cluster::start(&limits());
         let (mut paths, mut rival) = rivals(&cluster, 2);
         cluster.hang.begin(0..8 * 512);
         paths[FORWARDER].submit(&write(0, 1));
-        until("it hangs", || cluster.hang.count() == 1);
-        rival.run(&out(service, REGISTRANTS_ONLY, 2, 1)).good();
+        until("the write hangs", || cluster.hang.count() == 1);
+        rival.run(&pr_out(service, REGISTRANTS_ONLY, 2, 1)).good();
         let newer = rival.submit(&write(0, 2));
         rival.run(&write(8, 3)).good();
-        rival.stays_quiet();
-        assert_eq!(cluster.hang.count(), 1, "the newer one waits");
+        rival.assert_stays_quiet();
+        assert_eq!(cluster.hang.count(), 1, "the newer write waits");
         cluster.end_hang(0);
         rival.answer(newer).good();
         assert!(rival.run(&Command::read(0, 8)).good().data == pattern(2, 4096), "service action {service}");

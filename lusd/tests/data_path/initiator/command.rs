@@ -1,4 +1,4 @@
-//! What an initiator sends of a SCSI command, and in which parts.
+//! Builders for SCSI commands, including how their write data is transferred.
 
 /// A SCSI command to send.
 #[derive(Clone, Debug)]
@@ -7,11 +7,11 @@ pub(crate) struct Command {
     pub cdb: [u8; 16],
     /// Bytes that the initiator expects to read.
     pub reads: u32,
-    /// What it has to write.
+    /// The data to write.
     pub data: Vec<u8>,
-    /// The part of it that goes with the command.
+    /// Bytes of `data` to send as immediate data.
     pub immediate: usize,
-    /// The part that follows unasked for, after the immediate one.
+    /// Bytes of `data` to send as unsolicited Data-Out, after the immediate data.
     pub unsolicited: usize,
     /// Task attribute (11.3.1.1): 1 is SIMPLE.
     pub attribute: u8,
@@ -23,8 +23,8 @@ fn cdb(bytes: &[u8]) -> [u8; 16] {
     cdb
 }
 
-/// A command of ten bytes with a logical block address and a length.
-fn ten(opcode: u8, lba: u32, blocks: u16) -> [u8; 16] {
+/// A 10-byte CDB with a logical block address and a length.
+fn cdb_10(opcode: u8, lba: u32, blocks: u16) -> [u8; 16] {
     let mut cdb = cdb(&[opcode]);
     cdb[2..6].copy_from_slice(&lba.to_be_bytes());
     cdb[7..9].copy_from_slice(&blocks.to_be_bytes());
@@ -50,23 +50,23 @@ impl Command {
 
     /// READ (10) of blocks of 512 bytes.
     pub(crate) fn read(lba: u32, blocks: u16) -> Self {
-        Self { cdb: ten(0x28, lba, blocks), reads: u32::from(blocks) * 512, ..Self::new(&[]) }
+        Self { cdb: cdb_10(0x28, lba, blocks), reads: u32::from(blocks) * 512, ..Self::new(&[]) }
     }
 
     /// WRITE (10) of blocks of 512 bytes, all data by R2T.
     pub(crate) fn write(lba: u32, data: &[u8]) -> Self {
         assert!(data.len().is_multiple_of(512));
-        Self { cdb: ten(0x2a, lba, (data.len() / 512) as u16), data: data.to_vec(), ..Self::new(&[]) }
+        Self { cdb: cdb_10(0x2a, lba, (data.len() / 512) as u16), data: data.to_vec(), ..Self::new(&[]) }
     }
 
-    /// The CDB of WRITE (10), for data of another length than it says.
+    /// A WRITE (10) CDB, for commands whose data length differs from the CDB's.
     pub(crate) fn write_cdb(lba: u32, blocks: u16) -> [u8; 16] {
-        ten(0x2a, lba, blocks)
+        cdb_10(0x2a, lba, blocks)
     }
 
     /// WRITE SAME (10) of one block.
     pub(crate) fn write_same(lba: u32, blocks: u16, block: &[u8]) -> Self {
-        Self { cdb: ten(0x41, lba, blocks), data: block.to_vec(), ..Self::new(&[]) }.all_immediate()
+        Self { cdb: cdb_10(0x41, lba, blocks), data: block.to_vec(), ..Self::new(&[]) }.all_immediate()
     }
 
     pub(crate) fn on(self, lun: u16) -> Self {

@@ -1,4 +1,4 @@
-//! PDUs as bytes, and the numbers in them that tests name.
+//! Raw PDUs, opcodes and task management function codes.
 
 /// Opcodes of a target (RFC 7143 11.1.1).
 pub(crate) mod op {
@@ -22,7 +22,7 @@ pub(crate) mod tmf {
     pub(crate) const TARGET_WARM_RESET: u8 = 6;
     pub(crate) const TARGET_COLD_RESET: u8 = 7;
     pub(crate) const TASK_REASSIGN: u8 = 8;
-    /// From here on RFC 7144's.
+    /// This function and the following ones are defined in RFC 7144.
     pub(crate) const QUERY_TASK: u8 = 9;
     pub(crate) const QUERY_TASK_SET: u8 = 10;
     pub(crate) const I_T_NEXUS_RESET: u8 = 11;
@@ -88,7 +88,7 @@ impl Pdu {
         bytes
     }
 
-    /// `key=value` pairs of its data.
+    /// The `key=value` pairs in the data segment.
     pub(crate) fn text(&self) -> Vec<String> {
         let pairs = self.data.split(|byte| *byte == 0).filter(|pair| !pair.is_empty());
         pairs.map(|pair| String::from_utf8(pair.to_vec()).unwrap()).collect()

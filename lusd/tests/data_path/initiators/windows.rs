@@ -3,14 +3,14 @@
 use super::wire::play;
 use crate::gateway::{Gateway, limits};
 
-/// The first login request and the first command as in Wireshark's sample captures (Windows Server 2003: initiator "win2003s"; connection identifier 1, an ISID
-/// of the form for enterprise numbers), and the answer to the request as the target there gave it, but for its numbers. What lies between is the registry's
-/// defaults. REPORT LUNS has room for one LUN at first; it comes again with as much as it was told of.
+/// The first login request, its response (except for sequence numbers) and the first command come from Wireshark's sample captures: Windows
+/// Server 2003, initiator "win2003s", CID 1, and an ISID in enterprise number format. The remaining keys are the registry's defaults.
+/// REPORT LUNS first has room for one LUN, and is then repeated with the reported length.
 #[test]
-fn a_login_and_the_first_commands() {
+fn login_and_report_luns_match_the_capture() {
     let gateway = Gateway::start(limits(), 1);
     let (first, second) = (gateway.ram(), gateway.ram());
-    gateway.show(&[(0, &first), (5, &second)]);
+    gateway.publish_luns(&[(0, &first), (5, &second)]);
     play(
         &gateway,
         r#"
@@ -40,28 +40,28 @@ fn a_login_and_the_first_commands() {
     );
 }
 
-/// Bytes of an INQUIRY page: Windows asks with 255 bytes for each and takes the rest as an underflow that it expects.
+/// Windows requests 255 bytes of each VPD page, and expects an underflow for the remainder.
 #[test]
-fn identification_is_asked_for_with_room_to_spare() {
+fn oversized_inquiry_and_mode_sense_report_underflow() {
     use crate::initiator::Command;
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.connect();
     host.login("iqn.1991-05.com.microsoft:win2003s", crate::gateway::TARGET, "ErrorRecoveryLevel=2\0")
         .unwrap();
-    // INQUIRY is answered before the unit attention of the login is told.
+    // INQUIRY succeeds while the initial unit attention is pending.
     let page = |code: u8| Command { reads: 255, ..Command::new(&[0x12, 1, code, 0, 255]) };
     let serial = host.run(&page(0x80)).good();
     assert_eq!(serial.data, [&[0, 0x80, 0, 32][..], unit.scsi.identity().serial().as_bytes()].concat());
     assert_eq!((serial.underflow, serial.overflow), (255 - 36, 0));
     let names = host.run(&page(0x83)).good();
-    // The first designator is of the unit, NAA: MPIO joins paths by it.
+    // The first designator is the LU's NAA identifier, by which MPIO groups paths.
     let identity = unit.scsi.identity();
     assert_eq!(names.data[4..8], [0x01, 0x03, 0, 8]);
     assert_eq!(&names.data[8..16], identity.naa().as_bytes());
     assert_eq!(names.underflow as usize, 255 - names.data.len());
     assert_eq!(host.fails(&Command::test_unit_ready()), (6, 0x29, 0x00));
     host.run(&Command::test_unit_ready()).good();
-    // READ CAPACITY (10), then MODE SENSE (6) for the caching page with 192 bytes of room: no write cache, so nothing is flushed in vain.
+    // READ CAPACITY (10), then a 192-byte MODE SENSE (6) of the caching page. WCE is clear, so Windows sends no needless flushes.
     let capacity =
         host.run(&Command { reads: 8, ..Command::new(&[0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0]) }).good().data;
     assert_eq!(capacity, [0, 0x01, 0xff, 0xff, 0, 0, 2, 0]);

@@ -1,35 +1,35 @@
-//! Dialogues byte for byte: what one initiator puts on the wire, and all that comes back.
+//! Byte-exact scripts of an initiator's requests and the target's responses.
 //!
 //! ```text
 //! > 43 87 00*6 "Key=Value\0" pad   sends
-//! < 23 87 .. S+1                   expects; a line without a verb goes on with the one before it
+//! < 23 87 .. S+1                   expects; a line without a verb continues the previous line
 //! closed                           expects a FIN
 //! ```
 //!
-//! A word is hexadecimal, a text, `00*N` (N bytes), `..` (a byte that the target picks), `S+N` (the StatSN of the first answer, and N), `@` (the
-//! target's address) or `pad` (zeroes up to a multiple of four bytes from the line's beginning). Digits may be grouped in any way.
+//! A token is hexadecimal, a quoted string, `00*N` (N bytes), `..` (any byte), `S+N` (the first response's StatSN plus N), `@` (the
+//! target's address) or `pad` (zeroes up to a multiple of four bytes from the start of the line). Digits may be grouped freely.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use crate::gateway::{Gateway, PATIENCE};
+use crate::gateway::{Gateway, TEST_TIMEOUT};
 
-/// What a byte is to be.
+/// One byte of a script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Byte {
     Is(u8),
-    /// Whatever the target picks.
+    /// Matches any value.
     Any,
-    /// One of four bytes of a StatSN, from its beginning, so many after the first.
+    /// One byte of a StatSN: the byte's index, and the StatSN's offset from the first one.
     StatSn(u8, u32),
 }
 
-/// Plays a dialogue with a connection of its own.
+/// Runs a script on a new connection.
 #[track_caller]
 pub(super) fn play(gateway: &Gateway, script: &str) {
     let mut stream = TcpStream::connect(gateway.address).unwrap();
     stream.set_nodelay(true).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     let address = gateway.address.to_string();
     let mut stat_sn = None;
     for line in joined(script) {
@@ -50,13 +50,15 @@ pub(super) fn play(gateway: &Gateway, script: &str) {
                     assert!(fits, "byte {at} is {byte:02x}, not {wanted:02x?}, of\n{got:02x?}\nof\n{line}");
                 }
             }
-            "closed" => assert_eq!(stream.read(&mut [0]).unwrap(), 0, "more than the dialogue says"),
+            "closed" => {
+                assert_eq!(stream.read(&mut [0]).unwrap(), 0, "unexpected data after the end of the script")
+            }
             _ => panic!("{verb} is not a verb"),
         }
     }
 }
 
-/// Lines without comments, each with what goes on below it.
+/// Removes comments and joins continuation lines.
 fn joined(script: &str) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for line in script.lines() {
@@ -82,7 +84,7 @@ fn parse(mut words: &str, address: &str) -> Vec<Byte> {
             return bytes;
         }
         if let Some(rest) = words.strip_prefix('"') {
-            let (text, rest) = rest.split_once('"').expect("a text ends");
+            let (text, rest) = rest.split_once('"').expect("a closing quote");
             let text = text.replace("\\0", "\0").replace('@', address);
             bytes.extend(text.bytes().map(Byte::Is));
             words = rest;
@@ -117,7 +119,7 @@ fn first_stat_sn(wanted: &[Byte], got: &[u8]) -> Option<u32> {
 fn value(byte: Byte, stat_sn: Option<u32>) -> u8 {
     match byte {
         Byte::Is(byte) => byte,
-        Byte::Any => panic!("a byte that the initiator picks"),
+        Byte::Any => panic!("a wildcard cannot be sent"),
         Byte::StatSn(i, after) => {
             let stat_sn = stat_sn.expect("the first answer has S+0").wrapping_add(after);
             stat_sn.to_be_bytes()[usize::from(i)]
@@ -127,8 +129,8 @@ fn value(byte: Byte, stat_sn: Option<u32>) -> u8 {
 
 #[test]
 #[should_panic(expected = "byte 1 is 00")]
-fn a_dialogue_can_fail() {
+fn script_mismatch_panics() {
     let (gateway, _) = Gateway::with_ram(crate::gateway::limits(), 1);
-    // The answer to a login that is no login.
+    // The request is not a login, so the expected successful response does not match.
     play(&gateway, "> 00*48\n< 23 81");
 }

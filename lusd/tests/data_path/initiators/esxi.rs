@@ -1,7 +1,7 @@
-//! ESXi's software initiator, and hardware initiators below it.
+//! ESXi with its software initiator and with hardware initiators.
 
 use super::wire::play;
-use crate::atomic::{MISCOMPARE, compare_and_write, sixteen};
+use crate::atomic::{MISCOMPARE, command_16, compare_and_write};
 use crate::copy;
 use crate::gateway::{Gateway, TARGET, limits};
 use crate::initiator::{Command, Initiator, Pdu, pattern};
@@ -20,11 +20,11 @@ fn inquiry(evpd: u8, page: u8, len: u8) -> Command {
     Command { reads: len.into(), ..Command::new(&[0x12, evpd, page, 0, len]) }
 }
 
-/// Dynamic discovery as captured from ESX (elatov.github.io, 2012-06, "iSCSI login packet capture", frames 7 to 19): the header and the text of a
-/// request come in segments of their own; SendTargets is not immediate; then it logs out. The target there is another one; its
-/// answers had the same keys.
+/// Dynamic discovery as captured from ESX (elatov.github.io, 2012-06, "iSCSI login packet capture", frames 7 to 19). A request's header and
+/// text arrive in separate TCP segments, SendTargets is not immediate, and a logout follows. The captured target was a different product,
+/// whose responses had the same keys.
 #[test]
-fn dynamic_discovery_byte_for_byte() {
+fn dynamic_discovery_matches_the_capture() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     play(
         &gateway,
@@ -47,17 +47,17 @@ fn dynamic_discovery_byte_for_byte() {
     );
 }
 
-/// The order of the first commands at a LUN by a target's log (github.com/spdk/spdk/issues/405): TEST UNIT READY, INQUIRY, pages 00h, 80h,
-/// 83h. What it asks of every target and takes a refusal for: ATA PASS-THROUGH (16) and LOG SENSE for the temperature, of its SMART daemon.
+/// ESXi's first commands to a LUN, from a target's log (github.com/spdk/spdk/issues/405): TEST UNIT READY, INQUIRY, and pages 00h, 80h and
+/// 83h. Its SMART daemon also sends ATA PASS-THROUGH (16) and LOG SENSE for the temperature, and tolerates their failure.
 #[test]
-fn a_device_is_claimed() {
+fn device_claim_sequence_gets_the_expected_responses() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.connect();
     host.login(HOST, TARGET, "DefaultTime2Wait=0\0").unwrap();
     assert_eq!(host.fails(&Command::test_unit_ready()), (6, 0x29, 0x00));
     host.run(&Command::test_unit_ready()).good();
     let standard = host.run(&inquiry(0, 0, 96)).good().data;
-    // Claim rules go by vendor and product, for which CEPH and LUS stand.
+    // Claim rules match the vendor and the product, here CEPH and LUS.
     assert_eq!(standard[..8], [0x00, 0x00, 0x06, 0x12, 91, 0x08, 0x10, 0x02]);
     assert_eq!(&standard[8..36], b"CEPH    LUS             0001");
     assert_eq!(standard[58..66], [0x00, 0xa0, 0x09, 0x60, 0x04, 0x60, 0x04, 0xc0]);
@@ -65,7 +65,7 @@ fn a_device_is_claimed() {
     assert_eq!(pages, [0, 0, 0, 10, 0x00, 0x80, 0x83, 0x86, 0x87, 0x88, 0x8f, 0xb0, 0xb1, 0xb2]);
     let serial = host.run(&inquiry(1, 0x80, 255)).good().data;
     assert_eq!(serial[4..], *unit.scsi.identity().serial().as_bytes());
-    // The name of the device is naa. and the first designator of association 0 and type 3.
+    // ESXi names the device "naa." plus the first designator with association 0 and type 3.
     let names = host.run(&inquiry(1, 0x83, 255)).good().data;
     assert_eq!((names[5] & 0x3f, &names[8..16]), (0x03, unit.scsi.identity().naa().as_bytes()));
     for refused in [
@@ -79,9 +79,9 @@ fn a_device_is_claimed() {
     host.run(&Command::test_unit_ready()).good();
 }
 
-/// VMFS is made with RESERVE (6) where a device has failed the test for ATS (github.com/spdk/spdk/issues/1414).
+/// ESXi creates VMFS under RESERVE (6) if the device fails its ATS test (github.com/spdk/spdk/issues/1414).
 #[test]
-fn a_datastore_is_made_under_reserve_6() {
+fn datastore_creation_under_reserve_6_excludes_other_hosts() {
     let (gateway, _) = Gateway::with_ram(limits(), 2);
     let (mut host, mut other) = (session(&gateway), gateway.session_of("iqn.1998-01.com.vmware:other", ""));
     let (reserve, release) = (Command::new(&[0x16, 0, 0, 0, 0, 0]), Command::new(&[0x17, 0, 0, 0, 0, 0]));
@@ -89,19 +89,19 @@ fn a_datastore_is_made_under_reserve_6() {
         let answer = host.run(&reserve).good();
         assert_eq!((answer.underflow, answer.overflow, answer.data.len()), (0, 0, 0));
         assert!(conflicts(&other.run(&reserve)) && conflicts(&other.run(&Command::read(lba, 8))));
-        // A write of 34 blocks, of which 8 KiB come with the command (github.com/spdk/spdk/issues/405).
+        // A write of 34 blocks with 8 KiB of immediate data (github.com/spdk/spdk/issues/405).
         let data = pattern(lba, 34 * 512);
         let answer = host.run(&Command::write(lba, &data).immediate(8192)).good();
-        assert_eq!((answer.underflow, answer.overflow), (0, 0), "an underflow would be an error to it");
+        assert_eq!((answer.underflow, answer.overflow), (0, 0), "ESXi treats an underflow as an error");
         host.run(&release).good();
         assert!(other.run(&Command::read(lba, 34)).good().data == data);
     }
 }
 
-/// An Emulex adapter sends what an R2T asks for in PDUs of 2848 and 6368 bytes: neither is whole blocks
+/// An Emulex adapter answers an R2T with PDUs of 2848 and 6368 bytes, which are not multiples of the block size
 /// (github.com/spdk/spdk/issues/1781).
 #[test]
-fn data_out_pdus_that_end_inside_a_block() {
+fn data_out_pdus_may_end_inside_a_block() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session_of(HOST, "InitialR2T=Yes\0");
     host.answers_r2t = false;
@@ -121,12 +121,13 @@ fn data_out_pdus_that_end_inside_a_block() {
     }
     host.answer(tag).good();
     assert!(host.run(&Command::read(3, 34)).good().data == data);
-    gateway.memory_is_back();
+    gateway.wait_memory_freed();
 }
 
-/// ATS: COMPARE AND WRITE of one block, which it looks for in page B0h; of two hosts that take a lock one is told MISCOMPARE, and where.
+/// ATS is a COMPARE AND WRITE of one block, advertised in page B0h. If two hosts take the same lock, the second gets MISCOMPARE with the
+/// offset.
 #[test]
-fn locks_are_taken_by_ats() {
+fn only_one_host_gets_an_ats_lock() {
     let (gateway, _) = Gateway::with_ram(limits(), 2);
     let (mut host, mut other) = (session(&gateway), session(&gateway));
     let limits = host.run(&inquiry(1, 0xb0, 64)).good().data;
@@ -135,10 +136,10 @@ fn locks_are_taken_by_ats() {
     host.run(&compare_and_write(70, &free, &mine).all_immediate()).good();
     let lost = other.run(&compare_and_write(70, &free, &theirs).all_immediate());
     assert_eq!(lost.code(), MISCOMPARE);
-    // Fixed format, valid, the offset of the first byte that differs in INFORMATION.
+    // Fixed-format sense data with VALID set. INFORMATION is the offset of the first differing byte.
     assert_eq!((lost.sense[0], lost.sense[3..7].to_vec()), (0xf0, vec![0; 4]));
     assert!(other.run(&Command::read(70, 1)).good().data == mine);
-    // The heartbeat, over and over.
+    // The VMFS heartbeat updates the block repeatedly.
     let mut before = mine;
     for beat in 10..40 {
         let after = pattern(beat, 512);
@@ -147,27 +148,27 @@ fn locks_are_taken_by_ats() {
     }
 }
 
-/// Zeroing of a new disk: WRITE SAME (16) of a block of zeroes, 1 MiB at a time, without UNMAP. Whatever the granularity, zeroes are read.
+/// ESXi zeroes a new disk with WRITE SAME (16), 1 MiB at a time, without UNMAP. Unaligned ranges must also read as zeroes.
 #[test]
 fn blocks_are_zeroed_by_write_same() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     let mut host = session(&gateway);
     host.run(&Command::write(0, &pattern(1, 8192 * 512))).good();
     for lba in [1, 2049, 4097] {
-        host.run(&sixteen(0x93, lba, 2048, vec![0; 512]).all_immediate()).good();
+        host.run(&command_16(0x93, lba, 2048, vec![0; 512]).all_immediate()).good();
     }
     let data = host.run(&Command::read(0, 8192)).good().data;
-    assert!(data[512..(1 + 3 * 2048) * 512].iter().all(|byte| *byte == 0), "zeroes that were promised");
+    assert!(data[512..(1 + 3 * 2048) * 512].iter().all(|byte| *byte == 0), "the range reads as zeroes");
     assert!(
         data[..512] == pattern(1, 512)
             && data[(1 + 3 * 2048) * 512..] == pattern(1, 8192 * 512)[(1 + 3 * 2048) * 512..]
     );
 }
 
-/// UNMAP of what a datastore has given up, in ranges that are no whole objects nor granules: page B2h promises zeroes (LBPRZ), so
-/// nothing may be skipped as a discard would.
+/// A datastore unmaps ranges that are aligned to neither objects nor the unmap granularity. Page B2h sets LBPRZ, so no block may be
+/// skipped.
 #[test]
-fn what_is_unmapped_reads_as_zeroes_to_the_block() {
+fn unaligned_unmap_zeroes_exactly_its_blocks() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     let mut host = session(&gateway);
     assert_eq!(host.run(&inquiry(1, 0xb2, 8)).good().data, [0, 0xb2, 0, 4, 0, 0xe4, 2, 0]);
@@ -185,7 +186,8 @@ fn what_is_unmapped_reads_as_zeroes_to_the_block() {
     assert!(host.run(&Command::read(0, 4096)).good().data == wanted);
 }
 
-/// A clone within a datastore: EXTENDED COPY (LID1) by NAA designators, 4 MiB a segment, after it has read what the copy manager takes.
+/// A clone within a datastore. ESXi reads the copy manager's limits, then sends EXTENDED COPY (LID1) with NAA designators and 4 MiB
+/// segments.
 #[test]
 fn a_disk_is_cloned_by_extended_copy() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
