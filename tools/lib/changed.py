@@ -31,7 +31,8 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/lib/health_checks/health_scenarios.py", "qa/clients/fast_clock.c"), ("qa health-*", *PATHS)),
     (("qa/lib/admin.py", "qa/clients/hang_open.c"), ("qa operations", "qa quarantine", *PATHS)),
     (("qa/lib/manual/production_guide.py",), ("qa manual",)),
-    (("qa/lib/portals/portal_testbed.py",), PATHS),
+    (("qa/lib/portals/portal_testbed.py",), (*PATHS, "qa portal-networks")),
+    (("qa/lib/portals/portal_switch.py",), ("qa portal-networks",)),
     (("qa/lib/admin_model/initiator.py", "qa/clients/session.c"), ("suite admin-model", *PATHS)),
     (("qa/lib/admin_model/*", "qa/checks/admin-model"), ("suite admin-model",)),
     (("qa/lib/placement/*", "lusd/rados/examples/placement.rs", "lusd/rados/tests/placement/describe.rs"), ("qa placement",)),
@@ -67,8 +68,8 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("lusd/native/*", "lusd/rados/*"), (*NATIVE, "qa placement", "fuzz", "qa keys", "qa one-pool-hangs")),
     (("lusd/control/src/map*",), (*OWNERSHIP, "qa health*", "qa map-backup", "qa released", "qa portals", "qa site", "suite auth")),
     (("lusd/src/admin*", "lusd/src/metrics*", "lusd/src/log*", "lusd/src/crash*"), (*MONITORING, "microbench", "qa released", "qa one-pool-hangs", *PATHS)),
-    (("lusd/control/src/portals*",), ("qa portals", "qa health-daemons", "suite smoke", *PATHS)),
-    (("lusd/portal-helper/*",), (*PATHS, "suite thrash", "qa packages")),
+    (("lusd/control/src/portals*",), ("qa portals", "qa portal-networks", "qa health-daemons", "suite smoke", *PATHS)),
+    (("lusd/portal-helper/*",), (*PATHS, "qa portal-networks", "suite thrash", "qa packages")),
 )
 
 

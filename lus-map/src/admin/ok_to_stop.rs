@@ -79,6 +79,9 @@ pub enum Obstacle {
     /// This daemon would keep running, but started so recently that hosts may not have a path to it yet.
     #[error("lus.{0} has been up for less than 30 s, and hosts may not have reconnected to it; wait")]
     RecentlyStarted(DaemonId),
+    /// A floating portal would move to this daemon, whose switch port may not forward yet.
+    #[error("a floating portal would move to lus.{0}, whose link has been up for less than 60 s; wait")]
+    LinkSettling(DaemonId),
     /// This daemon is up in the map but does not respond, and may be dead.
     #[error("lus.{0} does not answer")]
     Unresponsive(DaemonId),
@@ -172,6 +175,7 @@ pub fn obstacles(
     if left.iter().find(is_settled).is_none() {
         found.extend(left.first().map(|daemon| Obstacle::RecentlyStarted(daemon.id.clone())));
     }
+    found.extend(settling_successor(map, ids, &left).map(Obstacle::LinkSettling));
     // A single remaining daemon owns all LUs and needs no peer links. If several remain, a daemon without peer links
     // cannot forward commands to the others.
     if left.len() > 1 && stopped().any(|daemon| daemon.peer.is_some()) {
@@ -179,6 +183,16 @@ pub fn obstacles(
         found.extend(unlinked.map(|daemon| Obstacle::Unlinked(daemon.id.clone())));
     }
     found
+}
+
+/// Returns a daemon of `left` that would get a floating portal from the daemons `ids` although its link is settling.
+fn settling_successor(map: &LusMap, ids: &[DaemonId], left: &[&DaemonInstance]) -> Option<DaemonId> {
+    map.floating_portals().find_map(|portal| {
+        map.portal_holder(portal).filter(|holder| ids.contains(&holder.id))?;
+        let successors = left.iter().filter(|daemon| portal.can_move_to(daemon));
+        let best = successors.min_by_key(|daemon| portal.is_settling_on(daemon))?;
+        portal.is_settling_on(best).then(|| best.id.clone())
+    })
 }
 
 /// The pool and namespace of an LU's image, or `None` for a `ram:` or `null:` LU.

@@ -190,8 +190,11 @@ codes! {
         "no daemon that is up has an interface in a floating portal's subnet, or its holder has not configured the address", "start a daemon in that \
          subnet, fix the other problems that lus health detail lists, or remove the portal with lus portal rm ADDRESS";
     PortalNoStandby "LUS_PORTAL_NO_STANDBY" Warn, "1 floating portal cannot fail over", "{} floating portals cannot fail over",
-        "other daemons are up, but none has a portal helper and a working interface in a floating portal's subnet", "restore the link or the \
+        "no second daemon is up with a portal helper and a working interface in a floating portal's subnet", "restore the link or the \
          address of a second daemon's node in that subnet, or start a daemon there";
+    PortalUnreachable "LUS_PORTAL_UNREACHABLE" Warn, "1 probe of a floating portal is failing", "{} probes of floating portals are failing",
+        "a floating portal does not answer another daemon's ARP or neighbour discovery probes, so hosts cannot reach it now, or could not after a failover",
+        "check the switch ports and VLANs of both nodes; if hosts cannot reach the holder, run lus portal move ADDRESS ID";
     PortalConflict "LUS_PORTAL_CONFLICT" Err, "1 floating portal has an address conflict", "{} floating portals have address conflicts",
         "another machine answers for the address of a floating portal, or a Ceph daemon has bound to it", "remove the address from the machine with the MAC address that lus health \
          detail names, restart the Ceph daemon with public_addr and cluster_addr set, or remove the portal with lus portal rm ADDRESS";

@@ -74,27 +74,22 @@ pub(super) fn no_holder(map: &LusMap, now: Timestamp) -> Option<HealthCheck> {
     HealthCheck::from_details(Code::PortalNoHolder, portals.filter_map(describe).collect())
 }
 
-/// Reports active floating portals that none of the other running daemons could take over. If no other daemon runs,
-/// either `LUS_DAEMON_DOWN` says so, or the cluster was set up without redundancy.
+/// Reports active floating portals that no other daemon could take over.
 pub(super) fn no_standby(map: &LusMap, now: Timestamp) -> Option<HealthCheck> {
-    let describe =
-        |portal: &FloatingPortal| {
-            let holder = map.portal_holder(portal).filter(|_| map.is_portal_active(portal))?;
-            let mut others = map.daemons().filter(|it| it.state.is_up() && it.id != holder.id).peekable();
-            others.peek()?;
-            // A daemon needs a moment to report its subnets. One that is out still takes a portal that nobody serves.
-            let may_take = |daemon: &DaemonInstance| {
-                portal.is_reachable_from(daemon)
-                    || daemon.registered.max(portal.created).distance(now) < ACTIVATION_GRACE
-            };
-            (!others.any(may_take)).then(|| {
-            let text = format!(
-                "portal {} cannot fail over: only lus.{} has a working interface in {} and a portal helper",
-                portal.socket(), holder.id, portal.address.subnet()
-            );
-            Detail::new(Subject::Portal(portal.ip()), text)
-        })
-        };
+    let is_new = |time: Timestamp| time.distance(now) < ACTIVATION_GRACE;
+    let describe = |portal: &FloatingPortal| {
+        let holder = map.portal_holder(portal).filter(|_| map.is_portal_active(portal))?;
+        let mut others = map.daemons().filter(|it| it.state.is_up() && it.id != holder.id);
+        // A daemon needs a moment to report its subnets. One that is out still takes a portal that nobody serves.
+        if is_new(portal.created) || others.any(|it| portal.is_reachable_from(it) || is_new(it.registered)) {
+            return None;
+        }
+        let (socket, id, subnet) = (portal.socket(), &holder.id, portal.address.subnet());
+        let text = format!(
+            "portal {socket} cannot fail over: only lus.{id} is up with a portal helper and a working interface in {subnet}"
+        );
+        Some(Detail::new(Subject::Portal(portal.ip()), text))
+    };
     HealthCheck::from_details(Code::PortalNoStandby, map.floating_portals().filter_map(describe).collect())
 }
 

@@ -11,6 +11,7 @@
 mod ceph_listeners;
 pub mod helper;
 mod holder;
+mod reachability;
 mod settling;
 
 use lusd_peer::Peers;
@@ -83,6 +84,7 @@ impl PortalAgent {
             () = agent.hold_portals(confirmed.subscribe()) => {}
             () = agent.confirm_placements(&confirmed) => {}
             () = agent.report_subnets() => {}
+            () = reachability::watch(&agent) => {}
             () = ceph_listeners::watch(&agent) => {}
         }
     }

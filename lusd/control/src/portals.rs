@@ -8,7 +8,8 @@
 //!   network.
 //! - All other addresses are announced. If they span several interfaces, a warning is raised, because only the
 //!   administrator knows which of them hosts can reach.
-//! - A warning is also raised if a portal has lost its address or its carrier, or if only loopback was found.
+
+mod outages;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -21,6 +22,8 @@ use lus_map_store::MapStore;
 use lusd_common::health::HealthChecks;
 use nix::net::if_::InterfaceFlags;
 use tracing::{info, warn};
+
+use self::outages::Outages;
 
 /// Interval between scans of the node's addresses.
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
@@ -115,6 +118,13 @@ fn addresses() -> Vec<Address> {
     up.filter_map(address).collect()
 }
 
+/// Like [`addresses`], but without the floating portals of `maps`.
+fn own_addresses(maps: &[&LusMap]) -> Vec<Address> {
+    let mut addresses = addresses();
+    addresses.retain(|address| maps.iter().all(|map| map.floating_portal(address.ip).is_none()));
+    addresses
+}
+
 /// Adds the IPv6 wildcard to the default value of `lus_portal` if hosts can reach this node only by IPv6.
 pub fn complete_default(listens: &mut Vec<SocketAddr>) {
     if is_ipv6_only(&addresses()) {
@@ -145,9 +155,7 @@ pub fn translated(advertised: &[SocketAddr]) -> Vec<IpAddr> {
 impl PortalFinder {
     /// Scans the node's addresses and returns the portals to announce. The floating portals of `maps` are skipped.
     pub fn scan(&self, maps: &[&LusMap]) -> Announced {
-        let mut addresses = addresses();
-        addresses.retain(|address| maps.iter().all(|map| map.floating_portal(address.ip).is_none()));
-        self.choose(&addresses)
+        self.choose(&own_addresses(maps))
     }
 
     fn choose(&self, addresses: &[Address]) -> Announced {
@@ -167,33 +175,7 @@ impl PortalFinder {
         announced.portals.retain(|address| seen.insert(*address));
         announced.portals.truncate(lus_map::PORTALS_MAX);
         announced.ceph_only.retain(|address| announced.portals.contains(address));
-        announced.warning = self.unreachable(&announced.portals, addresses).or(announced.warning);
         announced
-    }
-
-    /// Describes why hosts cannot reach some of the announced `portals`, if that is so.
-    fn unreachable(&self, portals: &[SocketAddr], addresses: &[Address]) -> Option<String> {
-        let is_guessed = self.configured.is_empty() && self.listens.iter().any(|at| at.ip().is_unspecified());
-        let is_networked =
-            addresses.iter().any(Address::is_external) || self.ceph.is_some_and(|ip| !ip.is_loopback());
-        if is_guessed && is_networked && portals.iter().all(|portal| portal.ip().is_loopback()) {
-            let text = "announcing only a loopback address, because no other address of this node matches lus_portal. \
-                        Set lus_portal to an address that hosts can reach, and restart the daemon";
-            return Some(text.to_owned());
-        }
-        let describe = |portal: &SocketAddr| {
-            match addresses.iter().filter(|at| at.ip == portal.ip()).max_by_key(|at| at.has_carrier) {
-                Some(at) if !at.has_carrier => Some(format!("{portal}: {} has no carrier", at.interface)),
-                // An address that is only announced may be translated. An empty list means that the scan has failed.
-                None if self.listens.contains(portal) && !addresses.is_empty() => {
-                    Some(format!("{portal}: no interface that is up has this address"))
-                }
-                _ => None,
-            }
-        };
-        let problems: Vec<_> =
-            portals.iter().filter(|at| !at.ip().is_loopback()).filter_map(describe).collect();
-        (!problems.is_empty()).then(|| format!("hosts cannot reach portal {}", problems.join("; ")))
     }
 
     /// Expands a wildcard `portal` into the local addresses that hosts can probably reach.
@@ -251,13 +233,21 @@ pub async fn follow(
 ) {
     let mut map = maps.borrow().clone();
     let mut advertised = Announced { portals: registered, ..Announced::default() };
+    let mut outages = Outages::default();
     let mut interval = tokio::time::interval(SCAN_INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         interval.tick().await;
         // The address of a floating portal that was just removed may still be on the interface.
         let before = std::mem::replace(&mut map, maps.borrow().clone());
-        let now = finder.scan(&[&before, &map]);
+        let addresses = own_addresses(&[&before, &map]);
+        let now = finder.choose(&addresses);
+        let subject = HealthSubject::Named("unreachable portals".to_owned());
+        match outages.check(&finder, &now, &addresses) {
+            Some(text) if health_checks.raise(Code::DaemonPortal, subject.clone(), &text) => warn!("{text}"),
+            Some(_) => {}
+            None => drop(health_checks.clear(Code::DaemonPortal, &subject)),
+        }
         match &now.warning {
             Some(doubt) if health_checks.raise(Code::DaemonPortal, HealthSubject::Daemon, doubt) => {
                 warn!("{doubt}")
@@ -286,7 +276,7 @@ pub async fn follow(
 mod tests {
     use super::*;
 
-    fn finder(listens: &[&str]) -> PortalFinder {
+    pub(super) fn finder(listens: &[&str]) -> PortalFinder {
         PortalFinder {
             listens: listens.iter().map(|portal| portal.parse().unwrap()).collect(),
             configured: vec![],
@@ -295,7 +285,7 @@ mod tests {
         }
     }
 
-    fn addresses(all: &[(&str, &str)]) -> Vec<Address> {
+    pub(super) fn addresses(all: &[(&str, &str)]) -> Vec<Address> {
         let address = |(interface, ip): &(&str, &str)| Address {
             interface: (*interface).to_owned(),
             ip: ip.parse().unwrap(),
@@ -352,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_ipv4_announces_ipv6_or_warns() {
+    fn a_node_without_ipv4_announces_ipv6() {
         let all = addresses(&[
             ("lo", "127.0.0.1"),
             ("docker0", "172.17.0.1"),
@@ -362,19 +352,6 @@ mod tests {
         assert_eq!([2, 3, 4].map(|len| is_ipv6_only(&all[..len])), [false, true, false]);
         let both = finder(&["0.0.0.0:3260", "[::]:3260"]).choose(&all[..3]);
         assert_eq!((shown(&both.portals), both.warning), (vec!["[fd00::1]:3260".to_owned()], None));
-        assert!(finder(&["0.0.0.0:3260"]).choose(&all[..3]).warning.unwrap().contains("only a loopback"));
-        assert_eq!(finder(&["0.0.0.0:3260"]).choose(&all[..2]).warning, None, "a machine without a network");
-        assert_eq!(finder(&["127.0.0.2:3260"]).choose(&all).warning, None, "loopback on purpose");
-    }
-
-    #[test]
-    fn a_portal_without_its_address_or_carrier_is_reported() {
-        let mut all = addresses(&[("eth0", "10.0.0.1"), ("eth1", "fd00::1")]);
-        all[1].has_carrier = false;
-        let warning = |portal| finder(&[portal]).choose(&all).warning.unwrap_or_default();
-        assert_eq!(warning("0.0.0.0:3260"), "");
-        assert_eq!(warning("[::]:3260"), "hosts cannot reach portal [fd00::1]:3260: eth1 has no carrier");
-        assert!(warning("10.0.0.2:3260").contains("no interface that is up"));
     }
 
     #[test]

@@ -90,6 +90,11 @@ impl Kernel {
         self.scanned = None;
     }
 
+    /// Stops waiting for the next holder of a removed address.
+    pub(crate) fn cancel_handover(&mut self, ip: IpAddr) {
+        self.removed.remove(&ip);
+    }
+
     /// Returns the state of each recently removed address.
     pub(crate) fn handovers(&mut self) -> HashMap<IpAddr, Handover> {
         let (mut removed, mut states) = (std::mem::take(&mut self.removed), HashMap::new());
@@ -136,7 +141,7 @@ impl Network for Kernel {
             // The kernel's own route is still there, and serves all other hosts.
             binding.source = None;
         }
-        self.removed.remove(&ip);
+        self.cancel_handover(ip);
         Ok(binding)
     }
 

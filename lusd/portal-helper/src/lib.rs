@@ -141,13 +141,22 @@ fn serve(socket: &Arc<UnixDatagram>) {
                 None => {}
             },
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
+            // lusd has exited without reading a reply. Its last requests are still queued.
+            Err(error) if error.kind() == ErrorKind::ConnectionReset => {}
             Err(_) => break,
         }
     }
+    // A restart waits for the helper, so only a move that lusd has begun may delay the exit. A crash does not.
+    let moving = addresses.network.handovers();
     addresses.clear();
     kept.clear();
     let until = Instant::now() + EXIT_WAIT;
-    while kept.finish_closing(&addresses.network.handovers(), Instant::now()) && Instant::now() < until {
+    while Instant::now() < until {
+        let mut handovers = addresses.network.handovers();
+        handovers.retain(|ip, _| moving.contains_key(ip));
+        if !kept.finish_closing(&handovers, until) {
+            break;
+        }
         wait(&mut [], Some(HANDOVER_INTERVAL));
     }
 }
@@ -168,6 +177,10 @@ fn handle(
         Request::Add(address) => addresses.add(address, Instant::now()),
         Request::Renew(ip) => return reply(socket, id, addresses.renew(ip, Instant::now())),
         Request::Remove(ip) => addresses.remove(ip),
+        Request::NoSuccessor(ip) => {
+            addresses.network.cancel_handover(ip);
+            Ok(())
+        }
         Request::Announce(ip) => addresses.binding(ip).and_then(|binding| {
             // Hosts on this node are about to reconnect, and the kernel may have added its own route only now.
             let _ = binding.set_route();

@@ -50,6 +50,8 @@ pub enum Request {
     Renew(IpAddr),
     /// Remove an address.
     Remove(IpAddr),
+    /// No daemon will take this removed address, so its connections need not wait for that.
+    NoSuccessor(IpAddr),
     /// Keep the socket that is attached to this message, under the message's ID.
     KeepSocket,
     /// Close the socket that was kept under this ID.

@@ -173,7 +173,7 @@ async fn drain(session: &Session, id: &DaemonId) -> Result<Reply> {
         if changed.modified && left > 0 {
             continue;
         }
-        return Ok(match before.saturating_sub(left) {
+        let reply = match before.saturating_sub(left) {
             0 => Reply::done(format!("lus.{id} is out and has no logical units")),
             moved => {
                 let done = format!("lus.{id} is out; handing over {}", count(moved, "logical unit"));
@@ -183,6 +183,14 @@ async fn drain(session: &Session, id: &DaemonId) -> Result<Reply> {
                     lost => reply.note(format!("the data of {} is lost", count(lost, "ram: unit"))),
                 }
             }
+        };
+        let holders = changed.map.floating_portals().filter_map(|portal| changed.map.portal_holder(portal));
+        return Ok(match holders.filter(|holder| holder.id == *id).count() {
+            0 => reply,
+            kept => reply.note(format!(
+                "lus.{id} keeps {} until another daemon is ready to take over; see lus portal ls",
+                count(kept, "floating portal")
+            )),
         });
     }
 }

@@ -3,7 +3,7 @@ use super::*;
 use crate::change::{daemon, flags, upgrade};
 use crate::health::{self, Observations};
 use crate::logins::{Login, Logins};
-use crate::ok_to_stop::{UnresponsiveDaemons, hosts_losing_all_paths};
+use crate::ok_to_stop::{Obstacle, UnresponsiveDaemons, hosts_losing_all_paths, obstacles};
 use crate::sessions::{LiveHost, completeness_entry};
 use crate::testing::{START, addr, id, led_by, map_of, origin, registered, start, then, without};
 use crate::{Flag, Timestamp};
@@ -134,7 +134,21 @@ fn health_reports_a_portal_that_cannot_fail_over() {
     let out = then(&map, 2, |map, origin| daemon::set_out(map, origin, &id("b")));
     assert!(!warns(&out, 60), "a daemon that is out still takes an unserved portal");
     let alone = ["b", "c", "d"].iter().fold(map, |map, name| without(&map, name));
-    assert!(!warns(&alone, 60), "LUS_DAEMON_DOWN reports this");
+    assert!(warns(&alone, 60));
+}
+
+#[test]
+fn ok_to_stop_waits_for_the_link_of_the_only_standby() {
+    let map = crate::testing::with_units(&cluster(&[Some("a")]), 1);
+    let (b, subnets) = (start(&map, "b"), ["192.0.2.0/24".parse().unwrap()]);
+    let map = then(&map, 2, |map, origin| report_subnets(map, origin, &b, &subnets, &subnets));
+    let waits = |map: &LusMap, names: &[&str]| {
+        let ids: Vec<_> = names.iter().map(|name| id(name)).collect();
+        obstacles(map, &ids, &UnresponsiveDaemons::default(), START)
+            .contains(&Obstacle::LinkSettling(id("b")))
+    };
+    assert!(waits(&map, &["a", "c"]));
+    assert!(!waits(&map, &["a"]) && !waits(&map, &["c"]) && !waits(&in_subnet(&map, "b"), &["a", "c"]));
 }
 
 #[test]

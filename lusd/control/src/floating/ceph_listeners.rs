@@ -63,3 +63,22 @@ fn listener(line: &str) -> Option<SocketAddr> {
     };
     (fields.nth(1)? == LISTEN).then_some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[cfg(target_endian = "little")]
+    fn only_complete_lines_of_listening_sockets_are_parsed() {
+        for (local, socket) in [
+            ("640200C0:1A90", "192.0.2.100:6800"),
+            ("B80D0120000000000000000000010000:1A90", "[2001:db8::100]:6800"),
+        ] {
+            let line = format!("   0: {local} 00000000:0000 0A");
+            assert_eq!(listener(&line), Some(socket.parse().unwrap()));
+            assert_eq!(listener(&line.replace(" 0A", " 01")), None);
+            assert!((0..line.len()).all(|len| listener(&line[..len]).is_none()));
+        }
+    }
+}

@@ -29,12 +29,11 @@ const RENEW_INTERVAL: Duration = LEASE.checked_div(4).expect("the divisor is not
 /// How long a probe waits for an answer while hosts are waiting for the portal. The previous holder answers at once.
 const QUICK_PROBE_MS: u16 = 60;
 /// How long other probes wait. A switch or a router may be slow to answer.
-const THOROUGH_PROBE_MS: u16 = 450;
+pub(super) const THOROUGH_PROBE_MS: u16 = 450;
 /// Delay between probes while the previous holder may still have the address.
 const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The previous holder has lost the address after this time, even if it cannot read the map, or its helper was
-/// killed. Whoever still answers then
-/// is not a gateway.
+/// killed. Whoever still answers then is not a gateway.
 const HANDOVER_MAX: Duration = Duration::from_secs(5);
 /// Interval between probes for an address conflict.
 const CONFLICT_INTERVAL: Duration = Duration::from_secs(5);
@@ -114,6 +113,9 @@ struct Holder {
 impl Drop for Holder {
     fn drop(&mut self) {
         self.agent.helper.send(Request::Remove(self.portal.ip()));
+        if !self.may_have_successor() {
+            self.agent.helper.send(Request::NoSuccessor(self.portal.ip()));
+        }
         for code in [Code::PortalConflict, Code::PortalDaemon] {
             self.agent.service.health_checks.clear(code, &self.subject());
         }
@@ -124,6 +126,13 @@ impl Drop for Holder {
 impl Holder {
     fn subject(&self) -> HealthSubject {
         HealthSubject::Named(format!("portal {}", self.portal.ip()))
+    }
+
+    /// Returns false if the portal was removed, or if no other daemon that is up is in its subnet.
+    fn may_have_successor(&self) -> bool {
+        let map = self.agent.maps.borrow().clone();
+        let mut others = map.daemons().filter(|it| it.state.is_up() && it.id != self.agent.me.id);
+        map.floating_portal(self.portal.ip()).is_some() && others.any(|it| self.portal.is_reachable_from(it))
     }
 
     /// Returns false if the node is known to have no working interface in the portal's subnet.
