@@ -8,7 +8,6 @@ use super::{Detail, HealthCheck, Subject};
 use crate::health::code::Code;
 use crate::logins::Logins;
 use crate::map::LusMap;
-use crate::model::DaemonInstance;
 use crate::value::id::{DaemonId, Iqn};
 use crate::value::time::Timestamp;
 
