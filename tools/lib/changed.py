@@ -19,6 +19,7 @@ NATIVE = ("qa native-*", "suite clients", "suite thrash", "suite admin-model")
 PACKAGES = ("qa packages", "qa rpm", "qa ansible")
 MONITORING = ("qa daemon", "qa health*")
 ADMIN = ("qa cli", "qa manual", "suite admin-model", "qa address-rules", "qa group-snapshots", "qa snapshot-retention")
+LUS_COMMAND = (*ADMIN, *MONITORING, "qa api", "qa map-backup", "qa released", "qa rights", "qa site", "qa two-daemons", "suite auth", *PATHS)
 
 # The first row with a matching pattern decides. `*` also matches `/`. A file that no row matches selects every step.
 # The steps are patterns too. `{}` stands for the name that follows the row's first folder.
@@ -57,10 +58,11 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("tools/mgr/*", "tools/monitoring/*"), (*MONITORING, "qa packages")),
     (("tools/lib/demo.py",), ("qa vstart-demo",)),
     (("tools/lus/src/api*",), ("qa api",)),
-    (("tools/lus/src/import*",), (*ADMIN, "qa import-*", "fuzz")),
-    (("tools/lus/spec/*", "tools/lus/src/spec*"), (*ADMIN, "qa ansible", "fuzz")),
+    (("tools/lus/src/config/import*",), (*ADMIN, "qa import-*", "fuzz")),
+    (("tools/lus/spec/*", "tools/lus/src/config/spec*"), (*ADMIN, "qa ansible", "fuzz")),
     (("tools/lus/src/lu/*", "tools/lus/src/lu.rs"), (*ADMIN, "qa images", "qa api", "qa site", "qa full-osd", "qa released")),
-    (("tools/lus/*",), (*ADMIN, *MONITORING, "qa api", "qa map-backup", "qa released", "qa rights", "qa site", "qa two-daemons", "suite auth", *PATHS)),
+    (("tools/lus/src/cluster/*",), (*LUS_COMMAND, "qa images", "qa full-osd")),
+    (("tools/lus/*",), LUS_COMMAND),
     (("lusd/iscsi/*", "lusd/sam/*", "lusd/scsi/*"), (*DATA_PATH, "fuzz", "suite auth", "suite kernel", "suite multipath")),
     (("lusd/iscsi-tcp/*", "lusd/tasks/*"), (*DATA_PATH, "suite auth", "suite multipath", "suite thrash", *MONITORING, *PATHS)),
     (("lusd/control/src/owner*", "lusd/control/src/rados*", "lusd/peer/*", "lusd/raft/*"), (*OWNERSHIP, "qa health-*")),

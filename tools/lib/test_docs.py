@@ -57,4 +57,4 @@ class ExitCodesTest(unittest.TestCase):
         chosen = set(re.findall(r"(?:(?:Failure|Self)::new\(|=>)\s*(?:\w+::)?Errno::(E[A-Z0-9]+)", sources))
         self.assertGreater(len(chosen), 10)
         documented = {int(code) for code in re.findall(r"(?m)^\| (\d+) \| E\w+ \|", (ROOT / "doc/cli.md").read_text())}
-        self.assertEqual({name for name in chosen if getattr(errno, name) not in documented}, set(), "add a row in tools/lus/src/reference.rs")
+        self.assertEqual({name for name in chosen if getattr(errno, name) not in documented}, set(), "add a row in tools/lus/src/docs/reference.rs")

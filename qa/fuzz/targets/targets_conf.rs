@@ -7,7 +7,7 @@ use libfuzzer_sys::fuzz_target;
 
 // `lus` has no library, so compile the importer's sources here. Other importers use the rest of `plan`.
 #[allow(dead_code)]
-#[path = "../../../tools/lus/src/import"]
+#[path = "../../../tools/lus/src/config/import"]
 mod import {
     mod plan;
     mod tgt;

@@ -40,9 +40,9 @@ use lus_map::Network;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::error::{Failure, Result};
-use crate::output::{Reply, print_stderr};
-use crate::session::Session;
+use crate::cli::error::{Failure, Result};
+use crate::cli::output::{Reply, print_stderr};
+use crate::cluster::session::Session;
 pub(crate) use gateway::GATEWAY;
 use guard::Guard;
 

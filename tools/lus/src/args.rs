@@ -1,18 +1,15 @@
 //! The top-level command line: global options and subcommands.
 
-use std::path::PathBuf;
-
 use clap::builder::styling::Styles;
-use clap::{ArgAction, Args, CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
-use lus_map::caps::LUS_POOL;
-use lus_map::{DaemonId, InvalidName};
-
-use crate::output::Format;
-use crate::{
-    api, auth, completion, daemon, dump, events, flag, health, host, import, init, lu, lun, man, map, orch,
-    portal, quorum, spec, status, target, top, upgrade,
-};
+use crate::access::{auth, host, lun, target};
+use crate::cli::options::Global;
+use crate::config::{import, map, spec};
+use crate::daemons::{daemon, flag, init, orch, portal, upgrade};
+use crate::docs::{completion, man};
+use crate::status::{self, dump, events, health, quorum, top};
+use crate::{api, lu};
 
 const LONG_ABOUT: &str = "\
 Manage LUS, the Logical Unit Server, which exports the RBD images of a Ceph cluster as iSCSI disks.
@@ -62,50 +59,6 @@ pub(crate) struct Cli {
     /// The subcommand to run.
     #[command(subcommand)]
     pub(crate) command: Option<Command>,
-}
-
-/// Options accepted before or after any subcommand. The names match those of `ceph`.
-#[derive(Debug, Args)]
-#[command(next_help_heading = "Global options")]
-pub(crate) struct Global {
-    /// Ceph configuration file, at most 4 MiB [default: $CEPH_CONF, else /etc/ceph/CLUSTER.conf]
-    #[arg(short, long, value_name = "FILE", global = true)]
-    pub(crate) conf: Option<PathBuf>,
-    /// Client name for authentication, such as client.admin [default: from $CEPH_ARGS, else client.admin]
-    #[arg(short, long, value_name = "NAME", global = true)]
-    pub(crate) name: Option<String>,
-    /// Client ID for authentication; --id admin is the same as --name client.admin
-    #[arg(long, visible_alias = "user", value_name = "ID", global = true, conflicts_with = "name")]
-    pub(crate) id: Option<String>,
-    /// Cluster name [default: ceph]
-    #[arg(long, value_name = "CLUSTER", global = true)]
-    pub(crate) cluster: Option<String>,
-    /// Keyring file, at most 4 MiB [default: from the Ceph configuration]
-    #[arg(short, long, value_name = "FILE", global = true)]
-    pub(crate) keyring: Option<PathBuf>,
-    /// Output format: plain, json or json-pretty
-    #[arg(
-        short,
-        long,
-        value_name = "FORMAT",
-        value_enum,
-        default_value_t,
-        global = true,
-        hide_possible_values = true
-    )]
-    pub(crate) format: Format,
-    /// Show the status (same as `lus status`)
-    #[arg(short, long)]
-    pub(crate) status: bool,
-    /// Timeout for connecting to the cluster [default: Ceph's client_mount_timeout, 300]
-    #[arg(long, value_name = "SECONDS", global = true, value_parser = clap::value_parser!(u32).range(1..=86_400))]
-    pub(crate) connect_timeout: Option<u32>,
-    /// Pool that holds the LUS map (the gateway configuration)
-    #[arg(long, value_name = "POOL", global = true, env = "LUS_POOL", default_value = LUS_POOL)]
-    pub(crate) lus_pool: String,
-    /// Print the version
-    #[arg(short, long, action = ArgAction::SetTrue)]
-    pub(crate) version: bool,
 }
 
 /// The top-level subcommands.
@@ -178,25 +131,6 @@ pub(crate) enum Command {
     Man(man::ManArgs),
 }
 
-/// The `--yes-i-really-mean-it` flag, which confirms a change that destroys data or affects something in use, such as a
-/// mapped LU.
-#[derive(Debug, Args)]
-pub(crate) struct Really {
-    /// Proceed even if the object is in use or data will be lost
-    #[arg(long = "yes-i-really-mean-it")]
-    pub(crate) yes: bool,
-}
-
-/// Parses a daemon id given as `a`, `lus.a` or `client.lus.a`.
-///
-/// # Errors
-/// The text is not a valid daemon id.
-pub(crate) fn daemon_id(text: &str) -> Result<DaemonId, InvalidName> {
-    let text = text.trim();
-    let shown = text.strip_prefix("client.").filter(|rest| rest.starts_with("lus.")).unwrap_or(text);
-    shown.strip_prefix("lus.").unwrap_or(shown).parse()
-}
-
 /// Help layout for subcommands. Puts the examples before the long list of options.
 const HELP_TEMPLATE: &str = "{about-with-newline}\n{usage-heading} {usage}\n{after-help}\n\n{all-args}";
 
@@ -205,12 +139,13 @@ pub(crate) fn command() -> clap::Command {
     fn examples_first(command: clap::Command) -> clap::Command {
         command.help_template(HELP_TEMPLATE).mut_subcommands(examples_first)
     }
-    crate::if_exists::add_flag(Cli::command()).mut_subcommands(examples_first)
+    crate::cli::if_exists::add_flag(Cli::command()).mut_subcommands(examples_first)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{command, daemon_id};
+    use super::command;
+    use crate::cli::options::daemon_id;
 
     #[test]
     fn clap_command_definition_is_valid() {

@@ -6,32 +6,26 @@
 //! - An image is removed only after the daemon that serves it has released it. The LU is removed from the map last, so
 //!   an interrupted removal can be repeated.
 //! - A command that changes an existing image runs as an [`operation`]: it is checked against a table of conflicting
-//!   operations and recorded in the map. See [`plan`].
+//!   operations and recorded in the map. See [`conflict_class`].
 //! - Destroying an image's data requires `--yes-i-really-mean-it`.
 
 mod access;
-pub(crate) mod caps;
 mod clone;
+mod conflict_class;
 pub(crate) mod create;
-pub(crate) mod daemons;
 mod disk;
-pub(crate) mod facts;
 mod family;
 mod flatten;
 mod former;
 mod free_space;
 mod group;
 mod hold;
-pub(crate) mod image;
 mod info;
 mod migrate;
-pub(crate) mod mirror;
 mod observe;
-mod op;
+mod op_command;
 mod operation;
 mod place;
-mod plan;
-mod pool_timeout;
 mod progress;
 mod release;
 mod rename;
@@ -42,7 +36,6 @@ mod rollback;
 mod schedule;
 mod shape;
 mod snap;
-pub(crate) mod state;
 mod step;
 mod takeover;
 mod trash;
@@ -59,12 +52,12 @@ use lus_map::{
 };
 use uuid::Uuid;
 
-use crate::args::{Really, daemon_id};
-use crate::error::{Failure, Result};
-use crate::limits::LimitArgs;
-use crate::output::Reply;
-use crate::session::Session;
-use crate::size::Size;
+use crate::cli::error::{Failure, Result};
+use crate::cli::limits::LimitArgs;
+use crate::cli::options::{Really, daemon_id};
+use crate::cli::output::Reply;
+use crate::cli::size::Size;
+use crate::cluster::session::Session;
 
 const CREATE_EXAMPLES: &str = "Examples:\
  \n    lus lu create rbd/web1 10G\
@@ -397,7 +390,7 @@ pub(crate) enum LuCommand {
     Schedule(schedule::ScheduleCommand),
     /// List running operations on images, such as migrations, and clear interrupted ones
     #[command(subcommand)]
-    Op(op::OpCommand),
+    Op(op_command::OpCommand),
     /// Clone a logical unit
     #[command(after_long_help = CLONE_EXAMPLES)]
     Clone {

@@ -12,47 +12,18 @@
 //! commits first, the intent runs again on the new map.
 #![forbid(unsafe_code)]
 
-mod allow;
+mod access;
 mod api;
 mod args;
-mod auth;
-mod completion;
-mod daemon;
-mod daemon_reports;
-mod dump;
-mod error;
-mod events;
-mod flag;
-mod health;
-mod host;
-mod if_exists;
-mod import;
-mod init;
-mod limits;
+mod cli;
+mod cluster;
+mod config;
+mod daemons;
+mod docs;
 mod lu;
-mod lun;
-mod man;
-mod map;
-mod orch;
-mod output;
-mod portal;
-mod quorum;
-#[cfg(test)]
-mod reference;
-#[cfg(test)]
-mod released;
-mod session;
-mod size;
-mod spec;
 mod status;
-mod table;
-mod target;
 #[cfg(test)]
 mod testing;
-mod text;
-mod top;
-mod upgrade;
-mod usage;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -60,10 +31,14 @@ use std::process::ExitCode;
 use clap::FromArgMatches;
 use lusd_ceph::{Cluster, Errno};
 
-use crate::args::{Cli, Command, Global};
-use crate::error::{Failure, Result};
-use crate::output::Reply;
-use crate::session::Session;
+use crate::args::{Cli, Command};
+use crate::cli::error::{Failure, Result};
+use crate::cli::options::Global;
+use crate::cli::output::{self, Reply};
+use crate::cli::{if_exists, usage};
+use crate::cluster::session::Session;
+use crate::config::spec;
+use crate::daemons::init;
 
 fn main() -> ExitCode {
     let given: Vec<OsString> = std::env::args_os().map(strip_cr).collect();
@@ -124,8 +99,8 @@ fn run(cli: &Cli) -> Result<Reply> {
         return Ok(Reply::text(format!("lus version {version} (librados {major}.{minor}.{patch})\n")));
     }
     let command = match (&cli.command, cli.global.status) {
-        (Some(Command::Completion(args)), _) => return Ok(args.run()),
-        (Some(Command::Man(args)), _) => return args.run(),
+        (Some(Command::Completion(args)), _) => return Ok(args.run(args::command())),
+        (Some(Command::Man(args)), _) => return args.run(args::command()),
         (Some(command), false) => Some(command),
         (Some(_), true) => return Err(Failure::invalid("-s cannot be combined with a command")),
         (None, true) => None,
@@ -173,8 +148,8 @@ async fn with_session(global: &Global, command: Option<&Command>) -> Result<Repl
         Some(Command::Discovery(command)) => command.run(&session).await,
         // These two commands were handled above: `init` opens its own session, and `api` takes ownership of `session`.
         Some(Command::Init | Command::Api(_)) => Ok(Reply::default()),
-        Some(Command::Completion(args)) => Ok(args.run()),
-        Some(Command::Man(args)) => args.run(),
+        Some(Command::Completion(args)) => Ok(args.run(args::command())),
+        Some(Command::Man(args)) => args.run(args::command()),
     };
     session.close().await;
     reply

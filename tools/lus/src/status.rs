@@ -1,4 +1,11 @@
-//! `lus status` and `lus -s`: a one-screen summary of health, daemons, targets and LUs.
+//! `lus status` and `lus -s`: a one-screen summary of health, daemons, targets and LUs. The submodules are the
+//! other commands that show the state of the cluster.
+
+pub(crate) mod dump;
+pub(crate) mod events;
+pub(crate) mod health;
+pub(crate) mod quorum;
+pub(crate) mod top;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -9,13 +16,13 @@ use lus_map::health::{Subject, status};
 use lus_map::{DaemonId, DaemonInstance, HealthCheck, Leader, LusMap};
 use serde_json::{Map, Value, json};
 
-use crate::error::Result;
-use crate::health::{self, Health, Mutes};
-use crate::lu::facts::Facts;
-use crate::lu::state::State;
-use crate::output::{Reply, count};
-use crate::session::Session;
-use crate::size::Size;
+use crate::cli::error::Result;
+use crate::cli::output::{Reply, count};
+use crate::cli::size::Size;
+use crate::cluster::facts::Facts;
+use crate::cluster::session::Session;
+use crate::cluster::state::State;
+use crate::status::health::{Health, Mutes};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -86,7 +93,7 @@ impl Status {
         if let Some(map) = map {
             let silent = silent_daemons(&checks);
             map.floating_portals().for_each(|portal| {
-                *portals.entry(crate::portal::state(map, portal, &silent)).or_default() += 1
+                *portals.entry(crate::daemons::portal::state(map, portal, &silent)).or_default() += 1
             });
         }
         Self {

@@ -7,9 +7,9 @@ use super::info::iqn;
 use super::mappings;
 use super::request::Fields;
 use super::response::ApiResponse;
-use crate::auth::{check_host, check_target, remove, set_credentials};
-use crate::error::{Failure, Result};
-use crate::session::Session;
+use crate::access::auth::{check_host, check_target, remove, set_credentials};
+use crate::cli::error::{Failure, Result};
+use crate::cluster::session::Session;
 
 /// Handles `api/clientauth/{target}/{host}`: sets or removes a host's CHAP credentials.
 pub(super) async fn client(

@@ -9,8 +9,8 @@ use super::limit::Dependency;
 use super::request::{Fields, Method};
 use super::response::ApiResponse;
 use super::{auth, clients, disks, info, settings, targets};
-use crate::error::Result;
-use crate::session::Session;
+use crate::cli::error::Result;
+use crate::cluster::session::Session;
 
 /// An API endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

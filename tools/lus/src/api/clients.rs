@@ -8,12 +8,12 @@ use super::info::{self, iqn};
 use super::mappings;
 use super::request::{Fields, Method};
 use super::response::ApiResponse;
-use crate::args::Really;
-use crate::error::{Failure, Result};
-use crate::host::HostCommand;
-use crate::host::group::{remove, remove_in_batches};
-use crate::lun::quarantine_logins;
-use crate::session::Session;
+use crate::access::host::HostCommand;
+use crate::access::host::group::{remove, remove_in_batches};
+use crate::access::lun::quarantine_logins;
+use crate::cli::error::{Failure, Result};
+use crate::cli::options::Really;
+use crate::cluster::session::Session;
 
 /// Handles `api/client/{target}/{host}`: adds or removes a host. Removal also unmaps the host's LUs, so the host must
 /// be logged out.

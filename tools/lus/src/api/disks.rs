@@ -9,11 +9,12 @@ use super::info;
 use super::request::{Fields, Method};
 use super::response::ApiResponse;
 use super::settings::{BACKSTORE, LEGACY_BACKSTORE};
-use crate::args::Really;
-use crate::error::{Failure, Result};
-use crate::lu::{Identity, LuCommand, Shape, image, remove_unmapped};
-use crate::session::Session;
-use crate::size::Size;
+use crate::cli::error::{Failure, Result};
+use crate::cli::options::Really;
+use crate::cli::size::Size;
+use crate::cluster::image;
+use crate::cluster::session::Session;
+use crate::lu::{Identity, LuCommand, Shape, remove_unmapped};
 
 /// Handles `api/disk/{pool}/{image}`.
 pub(super) async fn disk(

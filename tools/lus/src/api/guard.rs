@@ -9,8 +9,8 @@ use constant_time_eq::constant_time_eq;
 
 use lus_map::Network;
 
-use crate::error::{Failure, Result};
-use crate::text;
+use crate::cli::error::{Failure, Result};
+use crate::cli::text;
 
 /// Maximum length of `user:password` in bytes.
 const CREDENTIALS_BYTES_MAX: usize = 255;

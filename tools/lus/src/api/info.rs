@@ -12,10 +12,10 @@ use super::gateway::{GATEWAY, addresses};
 use super::mappings::is_placeholder;
 use super::request::Fields;
 use super::response::ApiResponse;
-use crate::error::{Failure, Result};
-use crate::lu::state::State;
-use crate::session::Session;
-use crate::target::no_such_target;
+use crate::access::target::no_such_target;
+use crate::cli::error::{Failure, Result};
+use crate::cluster::session::Session;
+use crate::cluster::state::State;
 
 /// Parses an IQN from a path parameter.
 ///

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value};
 
-use crate::error::{Failure, Result};
+use crate::cli::error::{Failure, Result};
 
 /// The HTTP methods that the API uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,8 +5,8 @@ use lusd_ceph::Errno;
 use serde_json::{Value, json};
 
 use super::request::Method;
-use crate::error::Failure;
-use crate::output::Reply;
+use crate::cli::error::Failure;
+use crate::cli::output::Reply;
 
 /// The response to one API request.
 #[derive(Debug, Clone, PartialEq)]

@@ -30,10 +30,10 @@ use super::gwcli;
 use super::limit::{RADOS_REQUESTS_MAX, RequestLimiter};
 use super::request::{Fields, Method, parts};
 use super::response::ApiResponse;
-use crate::error::{Failure, Result};
-use crate::output::print_stderr;
-use crate::session::Session;
-use crate::text;
+use crate::cli::error::{Failure, Result};
+use crate::cli::output::print_stderr;
+use crate::cli::text;
+use crate::cluster::session::Session;
 
 /// Maximum number of concurrent requests, one per connection. Further connections wait in the listen backlog.
 const REQUESTS_MAX: u32 = 64;

@@ -9,11 +9,11 @@ use super::info::iqn;
 use super::mappings;
 use super::request::{Fields, Method};
 use super::response::ApiResponse;
-use crate::auth::{generate_secret, purge_credentials, set_credentials};
-use crate::error::{Failure, Result};
-use crate::lun::quarantine_logins;
-use crate::session::Session;
-use crate::target::{TargetCommand, no_such_target};
+use crate::access::auth::{generate_secret, purge_credentials, set_credentials};
+use crate::access::lun::quarantine_logins;
+use crate::access::target::{TargetCommand, no_such_target};
+use crate::cli::error::{Failure, Result};
+use crate::cluster::session::Session;
 
 /// Handles `api/target/{target}`: creates or removes a target.
 pub(super) async fn target(

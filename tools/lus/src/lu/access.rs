@@ -3,9 +3,9 @@
 use clap::ValueEnum;
 use lus_map::{LuName, change};
 
-use crate::error::Result;
-use crate::output::Reply;
-use crate::session::Session;
+use crate::cli::error::Result;
+use crate::cli::output::Reply;
+use crate::cluster::session::Session;
 
 /// The access mode of an LU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -13,10 +13,11 @@ use super::disk::Disk;
 use super::observe::FLATTENING;
 use super::release::{LU_ID_KEY, ROLLBACK};
 use super::snap::snapshot_name;
-use super::{Identity, caps, create, former, image};
-use crate::error::{Failure, Result};
-use crate::output::Reply;
-use crate::session::Session;
+use super::{Identity, create, former};
+use crate::cli::error::{Failure, Result};
+use crate::cli::output::Reply;
+use crate::cluster::session::Session;
+use crate::cluster::{caps, image};
 
 /// Number of timestamp digits in the name of a snapshot that is created automatically for a clone.
 const TIME_DIGITS: usize = 14;

@@ -10,14 +10,15 @@ use lus_map::{Backend, BlockSize, Holder, ImageSpec, Lu, LuId, LuName, LusMap, R
 use lusd_ceph::{CreateOptions, Errno, Pool};
 use tokio::time::Instant;
 
+use super::Identity;
 use super::former::{self, Former};
 use super::release::{RELEASE_POLL, RELEASE_WAIT};
 use super::shape::Shape;
-use super::{Identity, caps, image, pool_timeout};
-use crate::error::{Failure, Kind, Result};
-use crate::output::Reply;
-use crate::session::{ChangeOutcome, Session};
-use crate::size::Size;
+use crate::cli::error::{Failure, Kind, Result};
+use crate::cli::output::Reply;
+use crate::cli::size::Size;
+use crate::cluster::session::{ChangeOutcome, Session};
+use crate::cluster::{caps, image, pool_timeout};
 
 /// Creates an LU and, for an RBD backend, its image.
 ///

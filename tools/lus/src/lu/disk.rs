@@ -5,9 +5,10 @@ use std::sync::Arc;
 use lus_map::{Backend, ImageSpec, Lu, LuId, LuName, LusMap, command};
 use lusd_ceph::{Chain, Errno, Image, OpenMode, Pool};
 
-use super::{image, no_such_lu};
-use crate::error::{Failure, Result};
-use crate::session::Session;
+use super::no_such_lu;
+use crate::cli::error::{Failure, Result};
+use crate::cluster::image;
+use crate::cluster::session::Session;
 
 /// An RBD-backed LU, with the map it was read from and the pool, name and id of its image.
 pub(super) struct Disk {

@@ -3,12 +3,12 @@
 
 use lus_map::advice::{pool_options, printable};
 use lus_map::{Backend, Lu, LusMap, command};
-use lusd_ceph::{ImageLocation, LinkedImage, Missing, ParentLink, Pool, SnapshotKind};
+use lusd_ceph::{ImageHeader, ImageLocation, LinkedImage, Missing, ParentLink, Pool, SnapshotKind};
 
 use super::disk::Disk;
-use crate::error::Result;
-use crate::output::first_few;
-use crate::session::Session;
+use crate::cli::error::Result;
+use crate::cli::output::first_few;
+use crate::cluster::session::Session;
 
 /// An image that is the parent or a clone of another one. It need not be a logical unit.
 pub(super) struct Relative {
@@ -174,4 +174,20 @@ pub(super) async fn describe_snapshots(session: &Session, disk: &Disk) -> Result
         // librbd removes a trashed snapshot without clones by itself.
         () => None,
     })
+}
+
+/// Returns a clone's parent snapshot as `POOL/IMAGE@SNAPSHOT`, or `None` if the image is not a clone.
+///
+/// # Errors
+/// Errors from reading the parent's header.
+pub(super) async fn parent_name(session: &Session, header: &ImageHeader) -> Result<Option<String>> {
+    let Some(link) = header.head_parent() else { return Ok(None) };
+    let parent = Relative::parent(session, link).await?;
+    let snapshot = parent.pool.snapshot_entry(&link.image_id, link.snapshot_id).await?;
+    let name = format!(
+        "{}@{}",
+        parent.name,
+        snapshot.map_or_else(|| link.snapshot_id.to_string(), |entry| entry.name)
+    );
+    Ok(Some(printable(&name).into_owned()))
 }

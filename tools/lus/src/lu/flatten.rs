@@ -8,14 +8,15 @@ use lus_map::{LuId, LuName, command};
 use lusd_ceph::{Chain, Counted, Errno, Image, MirrorState, OpenMode, Pool};
 
 use super::disk::Disk;
-use super::free_space::Demand;
+use super::family;
+use super::free_space::{self, Demand};
 use super::observe::FLATTENING;
 use super::progress::progress;
-use super::state::is_lus_client;
-use super::{daemons, family, free_space, image};
-use crate::error::{Failure, Result};
-use crate::output::Reply;
-use crate::session::Session;
+use crate::cli::error::{Failure, Result};
+use crate::cli::output::Reply;
+use crate::cluster::session::Session;
+use crate::cluster::state::is_lus_client;
+use crate::cluster::{daemons, image};
 
 /// Maximum number of times that one RADOS client starts librbd's flatten. The flatten is restarted when the LU moves to
 /// another daemon.
@@ -29,7 +30,7 @@ const PASSES_MAX: u32 = 20;
 pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
     let disk = Disk::find(session, name).await?;
     let chain = disk.chain().await?;
-    let Some(parent) = image::parent_name(session, &chain.header).await? else {
+    let Some(parent) = family::parent_name(session, &chain.header).await? else {
         // An interrupted run may have flattened the image without reopening its clones.
         daemons::reopen_clones(session, &disk.image_id).await?;
         return Ok(Reply::done(format!(

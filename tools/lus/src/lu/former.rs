@@ -13,9 +13,10 @@ use lusd_scsi::Naa;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{Identity, image};
-use crate::error::{Failure, Result};
-use crate::session::Session;
+use super::Identity;
+use crate::cli::error::{Failure, Result};
+use crate::cluster::image;
+use crate::cluster::session::Session;
 
 /// The image metadata key under which a removed LU's identity ([`Former`]) is stored as JSON.
 pub(super) const KEY: &str = "lus_identity";

@@ -8,8 +8,8 @@ use lusd_ceph::{Counted, Image, OpenMode, Pool};
 
 use super::disk::Disk;
 use super::progress::progress;
-use crate::error::Result;
-use crate::session::Session;
+use crate::cli::error::Result;
+use crate::cluster::session::Session;
 
 pub(super) use room::Need;
 use room::Room;

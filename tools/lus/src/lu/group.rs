@@ -9,11 +9,11 @@ use lus_map::{DiskGroup, GroupName, LuName, LusMap, SnapshotScope, command};
 use lusd_ceph::Errno;
 use serde_json::{Value, json};
 
-use crate::args::Really;
-use crate::error::{Failure, Result};
-use crate::output::{Reply, count};
-use crate::session::Session;
-use crate::table::{Align, Column, table};
+use crate::cli::error::{Failure, Result};
+use crate::cli::options::Really;
+use crate::cli::output::{Reply, count};
+use crate::cli::table::{Align, Column, table};
+use crate::cluster::session::Session;
 
 const ADD_EXAMPLES: &str = "Examples:\
  \n    lus lu group add db rbd/db-data rbd/db-log\

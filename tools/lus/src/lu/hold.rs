@@ -20,10 +20,10 @@ use tokio::time::{Instant, sleep};
 use super::disk::Disk;
 use super::family;
 use super::group::snap::{find_group, find_set, member_disks};
-use crate::error::{Failure, Result};
-use crate::output::{Reply, print_stderr};
-use crate::session::Session;
-use crate::table::{Align, Column, table};
+use crate::cli::error::{Failure, Result};
+use crate::cli::output::{Reply, print_stderr};
+use crate::cli::table::{Align, Column, table};
+use crate::cluster::session::Session;
 
 /// How long a hold waits for a snapshot whose set is still being created. An attempt takes at most 15 s.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(20);

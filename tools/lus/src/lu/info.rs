@@ -7,18 +7,19 @@ use lus_map::{Backend, ImageSpec, Lu, LuId, LuName, LuRecord, LunMapping, LusMap
 use lusd_ceph::{Features, Layout, MirrorState};
 use serde_json::{Value, json};
 
-use super::facts::{Facts, gather_with_reports};
-use super::pool_timeout::PoolTimeout;
-use super::state::{Lock, State};
+use super::family;
 use super::step::step;
-use super::{image, no_such_lu, takeover};
-use crate::daemon_reports;
-use crate::error::Result;
-use crate::limits;
-use crate::output::Reply;
-use crate::session::Session;
-use crate::size::Size;
-use crate::table::{Align, Column, table};
+use super::{no_such_lu, takeover};
+use crate::cli::error::Result;
+use crate::cli::limits;
+use crate::cli::output::Reply;
+use crate::cli::size::Size;
+use crate::cli::table::{Align, Column, table};
+use crate::cluster::facts::{Facts, gather_with_reports};
+use crate::cluster::pool_timeout::PoolTimeout;
+use crate::cluster::session::Session;
+use crate::cluster::state::{Lock, State};
+use crate::cluster::{daemon_reports, image};
 
 const COLUMNS: [Column; 6] = [
     ("NAME", Align::Left),
@@ -179,7 +180,7 @@ async fn inspect(
         let data_pool = image::data_pool(&pool, &header).await?;
         let storage = Storage {
             data_pool: header.data_pool_id.map(|_| data_pool.name().to_owned()),
-            parent: image::parent_name(session, &header).await?,
+            parent: family::parent_name(session, &header).await?,
             encrypted: tokio::time::timeout(READ_TIMEOUT, image::is_encrypted(&image))
                 .await
                 .ok()
@@ -197,7 +198,7 @@ async fn inspect(
         if !is_reading {
             image.close().await?;
         }
-        Ok::<_, crate::error::Failure>((
+        Ok::<_, crate::cli::error::Failure>((
             image_status,
             image::locks(&pool, image_id, map, record).await.unwrap_or_default(),
         ))

@@ -44,11 +44,12 @@ use super::disk::Disk;
 use super::progress::progress;
 use super::release::{LU_ID_KEY, RELEASE_WAIT, found_in, set_metadata_locked};
 use super::snap::exit_on_signal;
-use super::{caps, daemons, family, free_space, image, no_such_lu};
-use crate::error::{Failure, Result};
-use crate::init;
-use crate::output::{Reply, print_stderr};
-use crate::session::Session;
+use super::{family, free_space, no_such_lu};
+use crate::cli::error::{Failure, Result};
+use crate::cli::output::{Reply, print_stderr};
+use crate::cluster::session::Session;
+use crate::cluster::{caps, daemons, image};
+use crate::daemons::init;
 
 /// Timeout for the daemon that serves the LU to drain in-flight I/O and close the old image. On timeout the migration
 /// fails and the LU stays on that image. Must be well below the 15 s for which host I/O can be paused.
@@ -527,7 +528,7 @@ impl Step<'_> {
         let disk = Disk::of_id(self.session, &self.disk.lu.id).await?;
         let (name, header) = (&disk.spec, disk.pool.image_header(&disk.image_id, &[]).await?);
         let pool = image::data_pool(&disk.pool, &header).await?.name().to_owned();
-        Ok(Reply::done(match image::parent_name(self.session, &header).await? {
+        Ok(Reply::done(match family::parent_name(self.session, &header).await? {
             None => format!("logical unit '{name}' has all its data in {pool}"),
             Some(parent) => format!(
                 "logical unit '{name}' has its own data in {pool}, and still reads from its parent {parent}; to copy that too: {}",

@@ -6,9 +6,10 @@ use lus_map::{Backend, Lu, LusMap};
 use lusd_ceph::{Errno, ImageHeader};
 
 use super::family::{self, Relative};
-use super::{image, migrate};
-use crate::error::Result;
-use crate::session::Session;
+use super::migrate;
+use crate::cli::error::Result;
+use crate::cluster::image;
+use crate::cluster::session::Session;
 
 /// Image metadata key that marks a flatten in progress. Used only during a LUS upgrade, when the map does not list
 /// running operations. The value is the image's id, so that a clone that inherits the key does not count as marked.

@@ -32,10 +32,11 @@ use tokio::time::{Instant, sleep};
 
 use super::disk::Disk;
 use super::observe::observe;
-use super::{LuCommand, image, takeover};
-use crate::error::{Failure, Kind, Result};
-use crate::output::{Reply, print_stderr};
-use crate::session::{Claimed, Session};
+use super::{LuCommand, takeover};
+use crate::cli::error::{Failure, Kind, Result};
+use crate::cli::output::{Reply, print_stderr};
+use crate::cluster::image;
+use crate::cluster::session::{Claimed, Session};
 
 /// Maximum number of attempts for a command whose RADOS client is repeatedly blocklisted. A daemon that takes over the
 /// LU does that if the client holds the image's lock.

@@ -3,9 +3,9 @@
 use lus_map::{Backend, DaemonId, LuName, LusMap, change};
 use lusd_ceph::Errno;
 
-use crate::error::{Failure, Result};
-use crate::output::Reply;
-use crate::session::{ChangeOutcome, Session};
+use crate::cli::error::{Failure, Result};
+use crate::cli::output::Reply;
+use crate::cluster::session::{ChangeOutcome, Session};
 
 /// Assigns an LU to another daemon.
 ///

@@ -13,11 +13,12 @@ use lusd_ceph::{Errno, Image, ImageLocation, OpenMode, Pool, TrashSource};
 use tokio::time::Instant;
 
 use super::progress::progress;
-use super::{caps, image, migrate, no_such_lu};
-use crate::error::{Failure, Result};
-use crate::output::Reply;
-use crate::session::Session;
-use crate::size::Size;
+use super::{migrate, no_such_lu};
+use crate::cli::error::{Failure, Result};
+use crate::cli::output::Reply;
+use crate::cli::size::Size;
+use crate::cluster::session::Session;
+use crate::cluster::{caps, image};
 
 /// Timeout for a daemon to drain an LU and release its image: the daemon's own drain timeout plus a few seconds.
 pub(super) const RELEASE_WAIT: Duration = Duration::from_secs(45);

@@ -4,10 +4,11 @@ use lus_map::change::lu::{FoundImage, not_in_trash};
 use lus_map::{Backend, Lu, LuName, LusMap, change, command};
 use lusd_ceph::{Errno, ImageLocation};
 
-use super::{image, no_such_lu};
-use crate::error::{Failure, Result};
-use crate::output::Reply;
-use crate::session::Session;
+use super::no_such_lu;
+use crate::cli::error::{Failure, Result};
+use crate::cli::output::Reply;
+use crate::cluster::image;
+use crate::cluster::session::Session;
 
 /// Renames an LU's image and updates the map immediately. Without that update, the daemons would take some seconds to
 /// notice the new name.

@@ -6,9 +6,9 @@ use lus_map_store::TransitionError;
 use lusd_ceph::Errno;
 
 use super::no_such_lu;
-use crate::error::{Failure, Result};
-use crate::output::{Reply, count};
-use crate::session::Session;
+use crate::cli::error::{Failure, Result};
+use crate::cli::output::{Reply, count};
+use crate::cluster::session::Session;
 
 /// Clears an LU's persistent reservation and all its registrations.
 ///

@@ -5,12 +5,13 @@ use lus_map::{Backend, Lu, LuName, change};
 use lusd_ceph::{Errno, OpenMode};
 
 use super::disk::Disk;
+use super::no_such_lu;
 use super::progress::progress;
-use super::{image, no_such_lu};
-use crate::error::{Failure, Result};
-use crate::output::Reply;
-use crate::session::Session;
-use crate::size::Size;
+use crate::cli::error::{Failure, Result};
+use crate::cli::output::Reply;
+use crate::cli::size::Size;
+use crate::cluster::image;
+use crate::cluster::session::Session;
 
 /// Resizes an LU. An image is resized through librbd, which forwards the request to the daemon that holds the lock. A
 /// `ram:` or `null:` LU is resized in the map.

@@ -10,11 +10,12 @@ use super::disk::Disk;
 use super::operation::{self, Plan, Work};
 use super::progress::progress;
 use super::release::claim_if_image;
-use super::state::Lock;
-use super::{family, former, image, migrate, no_such_lu};
-use crate::error::{Failure, Result};
-use crate::output::{Reply, count, print_stderr};
-use crate::session::{ChangeOutcome, NotifyAcks, Session};
+use super::{family, former, migrate, no_such_lu};
+use crate::cli::error::{Failure, Result};
+use crate::cli::output::{Reply, count, print_stderr};
+use crate::cluster::image;
+use crate::cluster::session::{ChangeOutcome, NotifyAcks, Session};
+use crate::cluster::state::Lock;
 
 /// Timeout for a daemon to drain an LU and release its image: the daemon's own drain timeout plus a few seconds.
 const RELEASE_WAIT: Duration = Duration::from_secs(45);

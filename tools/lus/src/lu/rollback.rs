@@ -14,15 +14,16 @@ use lusd_ceph::{Counted, Errno, Image, ImageSnapshot, OpenMode};
 use tokio::sync::Mutex;
 
 use super::disk::Disk;
-use super::free_space::Demand;
+use super::free_space::{self, Demand};
 use super::group::snap::{all_sets, find_group, find_set, member_disks, member_names, require_claimed};
 use super::progress::progress;
+use super::release;
 use super::snap::exit_on_signal;
-use super::{daemons, free_space, image, release};
-use crate::error::{Failure, Result};
-use crate::output::{Reply, first_few, print_stderr};
-use crate::session::Session;
-use crate::size::Size;
+use crate::cli::error::{Failure, Result};
+use crate::cli::output::{Reply, first_few, print_stderr};
+use crate::cli::size::Size;
+use crate::cluster::session::Session;
+use crate::cluster::{daemons, image};
 
 /// Stops serving an LU, rolls its image back to a snapshot, and serves it again.
 ///

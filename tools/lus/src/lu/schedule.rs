@@ -6,11 +6,11 @@ use lus_map::{GroupName, Interval, LuId, LuName, LusMap, Refusal, SnapshotScope,
 use lusd_ceph::Errno;
 use serde_json::json;
 
-use crate::args::Really;
-use crate::error::{Failure, Result};
-use crate::output::{Reply, count};
-use crate::session::Session;
-use crate::table::{Align, Column, table};
+use crate::cli::error::{Failure, Result};
+use crate::cli::options::Really;
+use crate::cli::output::{Reply, count};
+use crate::cli::table::{Align, Column, table};
+use crate::cluster::session::Session;
 
 const ADD_EXAMPLES: &str = "Examples:\
  \n    lus lu schedule add rbd/web1 --every 1h --keep 24\

@@ -6,9 +6,9 @@ use lusd_ceph::{CreateOptions, OpenMode};
 
 use super::disk::Disk;
 use super::{Identity, no_such_lu};
-use crate::error::{Failure, Result};
-use crate::session::Session;
-use crate::size::Size;
+use crate::cli::error::{Failure, Result};
+use crate::cli::size::Size;
+use crate::cluster::session::Session;
 
 /// The object sizes that librbd accepts, in bytes.
 const OBJECT_BYTES: std::ops::RangeInclusive<u64> = 4 << 10..=32 << 20;
@@ -29,7 +29,7 @@ pub(crate) struct Shape {
 }
 
 fn object_size(text: &str) -> std::result::Result<Size, String> {
-    let size: Size = text.parse().map_err(|error: crate::size::BadSize| error.to_string())?;
+    let size: Size = text.parse().map_err(|error: crate::cli::size::BadSize| error.to_string())?;
     match size.0.is_power_of_two() && OBJECT_BYTES.contains(&size.0) {
         true => Ok(size),
         false => Err(format!("invalid object size '{text}': must be a power of two from 4K to 32M")),

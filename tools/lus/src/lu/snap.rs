@@ -16,14 +16,15 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::disk::Disk;
+use super::family;
 use super::hold::{self, HOLD_EXAMPLES, Tag};
-use super::{daemons, family};
-use crate::args::Really;
-use crate::error::{Failure, Kind, Result};
-use crate::output::{Reply, count, print_stderr};
-use crate::session::Session;
-use crate::size::Size;
-use crate::table::{Align, Column, table};
+use crate::cli::error::{Failure, Kind, Result};
+use crate::cli::options::Really;
+use crate::cli::output::{Reply, count, print_stderr};
+use crate::cli::size::Size;
+use crate::cli::table::{Align, Column, table};
+use crate::cluster::daemons;
+use crate::cluster::session::Session;
 
 /// Maximum time for which `exit_on_signal` delays the exit while the command is in a critical section, such as a pause
 /// of host I/O.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use lus_map::record::handover;
 use lus_map::{DaemonInstance, Flag, Handover, Holder, Lu, LuRecord, LuState, LusMap, command};
 
-use super::state::Lock;
+use crate::cluster::state::Lock;
 
 /// Describes what must happen next before the daemon assigned to the LU can serve it. Returns `None` if that daemon
 /// already serves it.

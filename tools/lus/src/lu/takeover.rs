@@ -15,11 +15,12 @@ use std::time::Duration;
 use lus_map::{Backend, ClientAddr, LuName, LusMap, change};
 use lusd_ceph::{BlocklistEntry, Cluster, Errno};
 
-use super::state::Lock;
-use super::{image, no_such_lu};
-use crate::error::{Failure, Result};
-use crate::output::Reply;
-use crate::session::Session;
+use super::no_such_lu;
+use crate::cli::error::{Failure, Result};
+use crate::cli::output::Reply;
+use crate::cluster::image;
+use crate::cluster::session::Session;
+use crate::cluster::state::Lock;
 
 /// Lifetime of the blocklist entry. Same as the default for the daemons' own fences (`lus_blocklist_expire`).
 const EXPIRE: Duration = Duration::from_secs(10 * 365 * 86_400);

@@ -7,11 +7,12 @@ use lus_map::{Backend, LuName, advice, change, command};
 use lusd_ceph::{Errno, ImageLocation, TrashSource};
 use tokio::time::Instant;
 
+use super::no_such_lu;
 use super::release::{RELEASE_POLL, RELEASE_WAIT, claim_if_image, reacquire, until_free};
-use super::{image, no_such_lu};
-use crate::error::{Failure, Result, trash_hint};
-use crate::output::{Reply, print_stderr};
-use crate::session::Session;
+use crate::cli::error::{Failure, Result, trash_hint};
+use crate::cli::output::{Reply, print_stderr};
+use crate::cluster::image;
+use crate::cluster::session::Session;
 
 /// Unmaps an LU and moves its image to the trash.
 ///

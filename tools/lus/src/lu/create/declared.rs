@@ -15,14 +15,15 @@ use lusd_ceph::{Errno, Image, ImageLocation, Pool, ReadOp};
 
 use super::provenance::Provenance;
 use super::{layout, validate_image, wait_for_release};
-use crate::args::Really;
-use crate::error::{Failure, Kind, Result};
+use crate::cli::error::{Failure, Kind, Result};
+use crate::cli::options::Really;
+use crate::cli::output::{Reply, print_stderr};
+use crate::cli::size::Size;
+use crate::cluster::session::Session;
+use crate::cluster::{caps, image};
 use crate::lu::former::Former;
 use crate::lu::observe::observe;
-use crate::lu::{Identity, LuCommand, caps, free_space, image, place};
-use crate::output::{Reply, print_stderr};
-use crate::session::Session;
-use crate::size::Size;
+use crate::lu::{Identity, LuCommand, free_space, place};
 
 /// Timeout for reading an image's header, after which its pool counts as unresponsive.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(20);

@@ -3,7 +3,7 @@
 use lus_spec::model::Layout;
 use lusd_ceph::{CreateOptions, Features, ImageHeader};
 
-use crate::error::{Failure, Result};
+use crate::cli::error::{Failure, Result};
 
 /// The features of `rbd_default_features` as Ceph ships it. An export omits exactly this set.
 const USUAL: [Features; 5] = [

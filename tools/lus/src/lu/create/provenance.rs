@@ -16,12 +16,12 @@ use lus_map::{Backend, Epoch, INCREMENTS_KEPT, ImageSpec, Lu, LuId, LuName, LunQ
 use lus_spec::model::Disk;
 use lusd_ceph::{Errno, ImageLocation, Pool, TrashSource};
 
-use crate::error::{Failure, Result};
+use crate::access::lun::quarantine_logins;
+use crate::cli::error::{Failure, Result};
+use crate::cluster::image;
+use crate::cluster::session::Session;
 use crate::lu::former::{self, Former, wwn_of};
-use crate::lu::image;
 use crate::lu::release::LU_ID_KEY;
-use crate::lun::quarantine_logins;
-use crate::session::Session;
 
 /// The number of increments that are in memory at once. Each can have 8 MiB.
 const HISTORY_PAGE: u64 = 16;

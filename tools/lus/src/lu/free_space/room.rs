@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use lusd_ceph::{Cluster, Errno, Pool, PoolUsage};
 use serde_json::{Value, json};
 
-use crate::error::{Failure, Result};
-use crate::size::Size;
+use crate::cli::error::{Failure, Result};
+use crate::cli::size::Size;
 
 /// The usage that a command adds to a pool, without replicas or parity.
 #[derive(Clone, Copy, Debug, Default)]

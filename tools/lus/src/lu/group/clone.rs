@@ -5,11 +5,12 @@ use lus_map::{GroupName, ImageSpec, LuName};
 use lusd_ceph::Errno;
 
 use super::snap::{find_group, find_set, member_disks, set_name};
-use crate::error::{Failure, Result};
+use crate::cli::error::{Failure, Result};
+use crate::cli::output::{Reply, print_stderr};
+use crate::cluster::image;
+use crate::cluster::session::Session;
 use crate::lu::clone::Source;
-use crate::lu::{LuCommand, free_space, image};
-use crate::output::{Reply, print_stderr};
-use crate::session::Session;
+use crate::lu::{LuCommand, free_space};
 
 /// Parses `GROUP@SNAPSHOT`.
 pub(super) fn source(text: &str) -> std::result::Result<(GroupName, String), String> {

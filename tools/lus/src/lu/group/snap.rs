@@ -11,15 +11,15 @@ use lus_map_store::{NewSet, SnapshotError};
 use lusd_ceph::Errno;
 use serde_json::{Value, json};
 
-use crate::args::Really;
-use crate::error::{Failure, Kind, Result};
+use crate::cli::error::{Failure, Kind, Result};
+use crate::cli::options::Really;
+use crate::cli::output::{Reply, count, print_stderr};
+use crate::cli::table::{Align, Column, table};
+use crate::cluster::session::Session;
 use crate::lu::disk::Disk;
 use crate::lu::hold::{HOLD_EXAMPLES, Tag};
 use crate::lu::snap::SnapCommand;
 use crate::lu::{LuCommand, rollback};
-use crate::output::{Reply, count, print_stderr};
-use crate::session::Session;
-use crate::table::{Align, Column, table};
 
 /// How long a failed attempt waits for the members' owners to remove its snapshots. A failover takes a few seconds.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);

@@ -28,15 +28,16 @@ use tokio::task::JoinSet;
 use super::action::NextAction;
 use super::client::{MigrationClient, destination, fence_previous_command, ignore_missing};
 use super::{Destination, interrupted, lost, require_pause_support, with_resume_hint};
-use crate::error::{Failure, Result};
+use crate::cli::error::{Failure, Result};
+use crate::cli::output::Reply;
+use crate::cluster::session::Session;
+use crate::cluster::{daemons, image};
 use crate::lu::disk::Disk;
-use crate::lu::free_space::Need;
+use crate::lu::family;
+use crate::lu::free_space::{self, Need};
 use crate::lu::progress::progress;
 use crate::lu::release::found_in;
 use crate::lu::snap::exit_on_signal;
-use crate::lu::{daemons, family, free_space, image};
-use crate::output::Reply;
-use crate::session::Session;
 
 /// Host I/O stays paused only while this command keeps renewing the pause in the LUS map, which it does at this
 /// interval. After 15 s without a renewal, the LU's daemon blocklists the command and serves the LU again.

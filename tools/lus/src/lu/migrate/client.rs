@@ -6,10 +6,11 @@ use lus_map::{ClientAddr, Lu, Migration, command};
 use lusd_ceph::{Cluster, Errno, ImageLocation, MigrationState, Pool, TrashSource};
 
 use super::action::{ImageState, may_undo};
-use crate::error::{Failure, Result};
+use crate::cli::error::{Failure, Result};
+use crate::cluster::image;
+use crate::cluster::session::Session;
+use crate::lu::operation;
 use crate::lu::progress::progress;
-use crate::lu::{image, operation};
-use crate::session::Session;
 
 /// The RADOS client through which a migrate command modifies images.
 pub(super) struct MigrationClient {

@@ -1,0 +1,7 @@
+//! The commands that decide which hosts may log in, and which LUs they see.
+
+pub(crate) mod allow;
+pub(crate) mod auth;
+pub(crate) mod host;
+pub(crate) mod lun;
+pub(crate) mod target;

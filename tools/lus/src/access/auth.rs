@@ -1,0 +1,450 @@
+//! `lus target auth`, `lus host auth` and `lus discovery auth`: CHAP configuration. Secrets are read from a file or
+//! stdin, or generated. They are never taken from the command line, which other users can see.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use lus_map::{Chap, Credentials, Iqn, LusMap, Secret, Secrets, SecretsChangeError, Subject};
+use serde_json::{Value, json};
+
+use crate::access::target::no_such_target;
+use crate::cli::error::{Failure, Result};
+use crate::cli::output::{Reply, count};
+use crate::cli::table::{Align, Column, table};
+use crate::cli::text::lines as lines_of;
+use crate::cluster::session::Session;
+
+/// Maximum size of a secrets file. Enough for two secrets of the maximum length.
+pub(crate) const FILE_BYTES_MAX: u64 = 1024;
+/// Length of a generated CHAP secret in characters. 16 characters of `SECRET_ALPHABET` give 96 random bits, and Windows
+/// accepts only 12 to 16.
+const GENERATED_SECRET_LEN: usize = 16;
+/// The 64 characters used in generated secrets. All initiators accept them, and they need no escaping in a URL.
+const SECRET_ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+/// Default CHAP name for discovery sessions.
+pub(crate) const DISCOVERY_NAME: &str = "lus";
+
+const TARGET_EXAMPLES: &str = "\
+Examples:
+    lus target auth set iqn.2026-11.com.example:store --chap-name backup
+    lus target auth set iqn.2026-11.com.example:store --chap-name backup -i secret.txt
+
+From their next login, all hosts of the target must authenticate with this name and secret, except hosts that have their own \
+(lus host auth set). Existing sessions are not affected. Without -i, a secret is generated and printed only once.";
+
+const HOST_EXAMPLES: &str = "\
+Examples:
+    lus host auth set iqn.2026-11.com.example:store iqn.1994-05.com.redhat:web1
+    lus host auth set iqn.2026-11.com.example:store iqn.1994-05.com.redhat:web1 --mutual -i secrets.txt
+    pass show web1 | lus host auth set iqn.2026-11.com.example:store iqn.1994-05.com.redhat:web1 -i -
+
+A host's own credentials override those of the target. Windows requires secrets of 12 \
+to 16 characters. Without -i, the secrets are generated and printed only once.";
+
+const DISCOVERY_EXAMPLES: &str = "\
+Examples:
+    lus discovery auth set --chap-name everyone
+
+Initiators must then authenticate with this name and secret to discover targets. Discovery credentials are independent of target credentials.";
+
+/// Options shared by the `auth set` commands: the source of the secrets, and mutual CHAP.
+#[derive(Debug, Args)]
+pub(crate) struct SecretArgs {
+    /// Read the host's CHAP secret from the first line of FILE (- for stdin); with --mutual, read the target's secret
+    /// from the second line
+    #[arg(short, long = "in-file", value_name = "FILE")]
+    input: Option<PathBuf>,
+    /// Enable mutual CHAP: the target also authenticates to the host
+    #[arg(long)]
+    mutual: bool,
+    /// The target's CHAP name for mutual CHAP [default: the target's iSCSI name, or lus for discovery]
+    #[arg(long, value_name = "NAME", requires = "mutual")]
+    mutual_name: Option<String>,
+}
+
+/// Subcommands of `lus target auth`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum TargetAuth {
+    /// Require CHAP for the hosts of a target
+    #[command(after_long_help = TARGET_EXAMPLES)]
+    Set {
+        /// Target IQN
+        #[arg(value_name = "IQN")]
+        target: Iqn,
+        /// CHAP user name for the hosts [default: the target's iSCSI name]
+        #[arg(long, value_name = "NAME")]
+        chap_name: Option<String>,
+        #[command(flatten)]
+        secrets: SecretArgs,
+    },
+    /// Remove a target's CHAP secret; per-host secrets still apply
+    Rm {
+        /// Target IQN
+        #[arg(value_name = "IQN")]
+        target: Iqn,
+    },
+    /// List the targets that have a CHAP secret (secrets are not shown)
+    Ls,
+}
+
+/// Subcommands of `lus host auth`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum HostAuth {
+    /// Require CHAP for a host, with its own name and secret
+    #[command(after_long_help = HOST_EXAMPLES)]
+    Set {
+        /// Target IQN
+        #[arg(value_name = "IQN")]
+        target: Iqn,
+        /// Initiator IQN of the host
+        #[arg(value_name = "INITIATOR_IQN")]
+        initiator: Iqn,
+        /// CHAP user name for the host [default: the host's iSCSI name]
+        #[arg(long, value_name = "NAME")]
+        chap_name: Option<String>,
+        #[command(flatten)]
+        secrets: SecretArgs,
+    },
+    /// Remove a host's CHAP secret; the target's secret, if any, then applies
+    Rm {
+        /// Target IQN
+        #[arg(value_name = "IQN")]
+        target: Iqn,
+        /// Initiator IQN of the host
+        #[arg(value_name = "INITIATOR_IQN")]
+        initiator: Iqn,
+    },
+    /// List the hosts of a target that have their own CHAP secret (secrets are not shown)
+    Ls {
+        /// Target IQN
+        #[arg(value_name = "IQN")]
+        target: Iqn,
+    },
+}
+
+/// Subcommands of `lus discovery`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum DiscoveryCommand {
+    /// Manage CHAP authentication for discovery
+    #[command(subcommand)]
+    Auth(DiscoveryAuth),
+}
+
+/// Subcommands of `lus discovery auth`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum DiscoveryAuth {
+    /// Require CHAP for discovery
+    #[command(after_long_help = DISCOVERY_EXAMPLES)]
+    Set {
+        /// CHAP user name for the hosts
+        #[arg(long, value_name = "NAME", default_value = DISCOVERY_NAME)]
+        chap_name: String,
+        #[command(flatten)]
+        secrets: SecretArgs,
+    },
+    /// Disable CHAP for discovery
+    Rm,
+    /// Show whether discovery requires CHAP (the secret is not shown)
+    Ls,
+}
+
+impl TargetAuth {
+    /// Runs the subcommand.
+    pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
+        match self {
+            Self::Set { target, chap_name, secrets } => {
+                check_target(&*session.map().await?, target)?;
+                let name = chap_name.as_deref().unwrap_or(target.as_str());
+                set(session, Subject::Target(target.clone()), name, secrets).await
+            }
+            Self::Rm { target } => remove(session, Subject::Target(target.clone())).await,
+            Self::Ls => list(session, |subject| matches!(subject, Subject::Target(_))).await,
+        }
+    }
+}
+
+impl HostAuth {
+    /// Runs the subcommand.
+    pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
+        match self {
+            Self::Set { target, initiator, chap_name, secrets } => {
+                check_host(&*session.map().await?, target, initiator)?;
+                let name = chap_name.as_deref().unwrap_or(initiator.as_str());
+                set(session, Subject::Host(target.clone(), initiator.clone()), name, secrets).await
+            }
+            Self::Rm { target, initiator } => {
+                remove(session, Subject::Host(target.clone(), initiator.clone())).await
+            }
+            Self::Ls { target } => {
+                check_target(&*session.map().await?, target)?;
+                list(session, |subject| matches!(subject, Subject::Host(of, _) if of == target)).await
+            }
+        }
+    }
+}
+
+impl DiscoveryCommand {
+    /// Runs the subcommand.
+    pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
+        let Self::Auth(command) = self;
+        match command {
+            DiscoveryAuth::Set { chap_name, secrets } => {
+                set(session, Subject::Discovery, chap_name, secrets).await
+            }
+            DiscoveryAuth::Rm => remove(session, Subject::Discovery).await,
+            DiscoveryAuth::Ls => list(session, |subject| *subject == Subject::Discovery).await,
+        }
+    }
+}
+
+/// Checks that a target exists.
+///
+/// # Errors
+/// ENOENT if it does not.
+pub(crate) fn check_target(map: &LusMap, target: &Iqn) -> Result<()> {
+    map.target(target).map(drop).ok_or_else(|| no_such_target(target))
+}
+
+/// Checks that a host may log in to a target: the host was added to the target, or the target is open to any initiator.
+///
+/// Exception: a host with an "extended" IQN, one that LUS 0.2 cannot parse, must be added even to an open target. LUS
+/// 0.2 could not read stored CHAP secrets that contain such an IQN. Adding the host to the map keeps 0.2 from running;
+/// storing a secret alone does not.
+///
+/// # Errors
+/// ENOENT, with the command that adds the host.
+pub(crate) fn check_host(map: &LusMap, target: &Iqn, initiator: &Iqn) -> Result<()> {
+    let found = map.target(target).ok_or_else(|| no_such_target(target))?;
+    if (found.open && !initiator.is_extended()) || map.host(target, initiator).is_some() {
+        return Ok(());
+    }
+    Err(Failure::not_found(format!(
+        "host '{initiator}' is not one of target '{target}'; add it with: {}",
+        lus_map::command!("lus host add {} {}", target, initiator)
+    )))
+}
+
+async fn set(session: &Session, subject: Subject, name: &str, args: &SecretArgs) -> Result<Reply> {
+    let mut given = match &args.input {
+        Some(path) => read_secrets(path, args.mutual)?,
+        None => Vec::new(),
+    }
+    .into_iter();
+    let generated = args.input.is_none();
+    let mut next = || given.next().map_or_else(generate_secret, Ok);
+    let (secret, own) = (next()?, args.mutual.then(&mut next).transpose()?);
+    let own_name = args.mutual_name.as_deref().unwrap_or(match &subject {
+        Subject::Discovery => DISCOVERY_NAME,
+        Subject::Target(target) | Subject::Host(target, _) => target.as_str(),
+    });
+    let own = own.map(|own| Credentials::new(own_name, own)).transpose()?;
+    let chap = Chap { initiator: Credentials::new(name, secret)?, target: own, changed: session.now() };
+    let shown = generated.then(|| show(&chap));
+    let done = set_credentials(session, &subject, chap).await?;
+    Ok(match shown {
+        Some(shown) => shown.note(done.joined_notes()),
+        None => done,
+    })
+}
+
+/// Stores the CHAP credentials of `subject` (a host, a target or discovery).
+///
+/// # Errors
+/// The credentials are rejected, or the secrets cannot be read or written.
+pub(crate) async fn set_credentials(session: &Session, subject: &Subject, chap: Chap) -> Result<Reply> {
+    let unacked = session.change_secrets(|secrets| secrets.set(subject, chap.clone()).map(Some)).await?;
+    Ok(warn_unacked(Reply::done(format!("authentication of {subject} set")), unacked))
+}
+
+/// Removes the CHAP credentials of `subject` (a host, a target or discovery).
+///
+/// # Errors
+/// ENOENT if none are set. Also fails if the secrets cannot be read or written.
+pub(crate) async fn remove(session: &Session, subject: Subject) -> Result<Reply> {
+    let unacked = session.change_secrets(|secrets| secrets.remove(&subject).map(Some)).await?;
+    Ok(warn_unacked(Reply::done(format!("authentication of {subject} removed")), unacked))
+}
+
+/// Removes the CHAP credentials of a target or host that was just removed. If the credentials cannot be removed, for
+/// example for lack of caps, adds a warning to `reply`, because they would apply again if the name is reused.
+pub(crate) async fn purge_credentials(session: &Session, gone: &Subject, reply: Reply) -> Reply {
+    let step = |secrets: &Secrets| match gone {
+        Subject::Target(target) => secrets.remove_target(target),
+        gone => match secrets.remove(gone) {
+            Err(SecretsChangeError::NotSet(_)) => Ok(None),
+            step => step.map(Some),
+        },
+    };
+    match session.change_existing_secrets(step).await {
+        Ok(()) => reply,
+        Err(failure) => {
+            reply.note(format!("its CHAP credentials, if any, were not removed: {}", failure.message))
+        }
+    }
+}
+
+/// Adds a warning to `reply` if some daemons have not acknowledged a change of the CHAP secrets. Those daemons may
+/// accept the old secret for a few more seconds.
+fn warn_unacked(reply: Reply, unacked: usize) -> Reply {
+    match unacked {
+        0 => reply,
+        unacked => reply.note(format!("{} did not acknowledge it yet", count(unacked, "daemon"))),
+    }
+}
+
+/// Formats newly generated credentials. This is the only time they are printed.
+fn show(chap: &Chap) -> Reply {
+    let text = |credentials: &Credentials| {
+        let secret = String::from_utf8_lossy(credentials.secret().expose()).into_owned();
+        (credentials.name().to_owned(), secret)
+    };
+    let (name, secret) = text(&chap.initiator);
+    let (own_name, own_secret) = chap.target.as_ref().map(text).unzip();
+    let mut plain = format!("host:    {name} {secret}\n");
+    if let (Some(name), Some(secret)) = (&own_name, &own_secret) {
+        plain += &format!("target:  {name} {secret}\n");
+    }
+    let json = json!({
+        "name": name, "secret": secret, "mutual_name": own_name, "mutual_secret": own_secret
+    });
+    Reply::data(plain, json)
+}
+
+/// Generates a random CHAP secret.
+///
+/// # Errors
+/// EIO if the system's random number generator fails.
+pub(crate) fn generate_secret() -> Result<Secret> {
+    let mut random = [0; GENERATED_SECRET_LEN];
+    getrandom::fill(&mut random).map_err(|error| {
+        Failure::new(lusd_ceph::Errno::EIO, format!("cannot generate random numbers: {error}"))
+    })?;
+    Ok(Secret::new(&random.map(|byte| SECRET_ALPHABET[usize::from(byte) % SECRET_ALPHABET.len()]))?)
+}
+
+/// Reads the secrets from a file, one per line: one secret, or two for mutual CHAP.
+fn read_secrets(path: &Path, mutual: bool) -> Result<Vec<Secret>> {
+    let text = crate::cli::text::read_file_or_stdin(path, FILE_BYTES_MAX)?;
+    let shown = path.display();
+    parse_secrets(&text, mutual)
+        .map_err(|failure| Failure::new(failure.errno, format!("{shown}: {}", failure.message)))
+}
+
+fn parse_secrets(text: &[u8], mutual: bool) -> Result<Vec<Secret>> {
+    let lines = lines_of(text);
+    let wanted = match mutual {
+        false => "expected one line with the secret (two with --mutual)",
+        true => "expected two lines: the host's secret and the target's",
+    };
+    match (lines.len(), mutual) {
+        (1, false) | (2, true) => lines.iter().map(|line| parse_secret(line)).collect(),
+        (0, _) => Err(Failure::invalid(format!("the file is empty; {wanted}"))),
+        (found, _) => Err(Failure::invalid(format!("the file has {}; {wanted}", count(found, "line")))),
+    }
+}
+
+pub(crate) fn parse_secret(line: &[u8]) -> Result<Secret> {
+    // Warn about leading or trailing whitespace in a secret: it is invisible, and a failed login would not reveal the
+    // cause.
+    if line.first().is_some_and(u8::is_ascii_whitespace) || line.last().is_some_and(u8::is_ascii_whitespace) {
+        eprintln!("warning: the secret begins or ends with a space, which is kept as part of the secret");
+    }
+    Ok(Secret::new(line)?)
+}
+
+const COLUMNS: [Column; 4] =
+    [("FOR", Align::Left), ("NAME", Align::Left), ("MUTUAL", Align::Left), ("CHANGED", Align::Left)];
+
+async fn list(session: &Session, wanted: impl Fn(&Subject) -> bool) -> Result<Reply> {
+    let secrets = session.secrets().await?;
+    let found = || secrets.iter().flat_map(Secrets::iter).filter(|(subject, _)| wanted(subject));
+    let own_name = |chap: &Chap| chap.target.as_ref().map(|own| own.name().to_owned());
+    let rows = found().map(|(subject, chap)| {
+        let name = match subject {
+            Subject::Discovery => "discovery".to_owned(),
+            Subject::Target(name) | Subject::Host(_, name) => name.to_string(),
+        };
+        let own = own_name(chap).unwrap_or_else(|| "-".to_owned());
+        vec![name, chap.initiator.name().to_owned(), own, chap.changed.to_string()]
+    });
+    let json: Vec<Value> = found()
+        .map(|(subject, chap)| {
+            let (target, host) = match subject {
+                Subject::Discovery => (None, None),
+                Subject::Target(target) => (Some(target), None),
+                Subject::Host(target, initiator) => (Some(target), Some(initiator)),
+            };
+            json!({
+                "target": target,
+                "host": host,
+                "name": chap.initiator.name(),
+                "mutual_name": own_name(chap),
+                "changed": chap.changed,
+            })
+        })
+        .collect();
+    Ok(Reply::data(table(&COLUMNS, rows), json))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secret_files_are_parsed_and_validated() {
+        let of = |text: &str, mutual| {
+            let secrets = parse_secrets(text.as_bytes(), mutual)?;
+            Ok::<_, Failure>(secrets.iter().map(|secret| secret.expose().to_vec()).collect::<Vec<_>>())
+        };
+        let (host, target) = (b"secret of host".to_vec(), b"secret of disk".to_vec());
+        for text in ["secret of host", "secret of host\n", "\u{feff}secret of host\r\n", "secret of host\n\n"]
+        {
+            assert_eq!(of(text, false).unwrap(), std::slice::from_ref(&host), "{text:?}");
+        }
+        assert_eq!(of("secret of host\nsecret of disk\n", true).unwrap(), [host, target]);
+        for (text, mutual) in [
+            ("", false),
+            ("too short", false),
+            ("secret of host\nsecret of disk", false),
+            ("secret of host", true),
+            ("secret of host\nshort", true),
+            ("secret of\thost", false),
+        ] {
+            assert!(of(text, mutual).is_err(), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn generated_secrets_are_unique_and_12_to_16_characters_long() {
+        let (one, other) = (generate_secret().unwrap(), generate_secret().unwrap());
+        assert_ne!(one, other);
+        assert!((12..=16).contains(&one.expose().len()));
+        assert!(one.expose().iter().all(|byte| SECRET_ALPHABET.contains(byte)));
+    }
+
+    #[test]
+    fn show_prints_both_chap_names_and_secrets() {
+        let secret = |text: &[u8]| Secret::new(text).unwrap();
+        let target = Some(Credentials::new("disk", secret(b"secret-of-disk")).unwrap());
+        let initiator = Credentials::new("web1", secret(b"secret-of-host")).unwrap();
+        let chap = Chap { initiator, target, changed: lus_map::Timestamp(0) };
+        let reply = format!("{:?}", show(&chap));
+        assert!(reply.contains("web1 secret-of-host") && reply.contains("disk secret-of-disk"), "{reply}");
+    }
+
+    #[test]
+    fn an_extended_name_needs_a_host_entry_before_it_gets_a_secret() {
+        use lus_map::change;
+
+        use crate::testing::{empty, then};
+
+        let [target, web, aix]: [Iqn; 3] =
+            ["iqn.2026-11.io.lus:t", "iqn.1994-05.com.redhat:web1", "iqn.localhost.hostid.7f000001"]
+                .map(|name| name.parse().unwrap());
+        let map = then(&empty(), |map, origin| change::target::create(map, origin, &target, true));
+        assert!(check_host(&map, &target, &web).is_ok());
+        assert!(check_host(&map, &target, &aix).unwrap_err().message.contains("lus host add"));
+        let map = then(&map, |map, origin| change::host::add(map, origin, &target, &aix));
+        assert!(check_host(&map, &target, &aix).is_ok());
+    }
+}

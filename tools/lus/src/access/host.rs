@@ -1,0 +1,325 @@
+//! `lus host`: manages the initiators that may log in to a target.
+
+pub(crate) mod group;
+mod paths;
+mod portals;
+
+use crate::access::allow::{self, AllowArgs};
+use std::collections::BTreeSet;
+
+use clap::Subcommand;
+use lus_map::change::portals::RestrictionScope;
+use lus_map::{Host, Iqn, Login, LusMap, Subject, change};
+use lusd_ceph::Errno;
+use serde_json::{Value, json};
+
+use crate::access::auth::{self, HostAuth};
+use crate::access::host::group::GroupCommand;
+use crate::access::host::portals::PortalArgs;
+pub(crate) use crate::access::host::portals::format_networks;
+use crate::access::target::no_such_target;
+use crate::cli::error::{Failure, Result};
+use crate::cli::limits::{self, LimitArgs};
+use crate::cli::options::Really;
+use crate::cli::output::Reply;
+use crate::cli::table::{Align, Column, table};
+use crate::cluster::session::Session;
+
+const ADD_EXAMPLES: &str = "\
+Examples:
+    lus host add iqn.2026-11.com.example:store iqn.1994-05.com.redhat:web1
+
+To find a host's initiator name, see /etc/iscsi/initiatorname.iscsi on Linux, `iscsicli` or the \
+iSCSI Initiator's Configuration tab on Windows, or `esxcli iscsi adapter get` on ESXi.";
+
+const RM_EXAMPLES: &str = "\
+Examples:
+    lus host rm iqn.2026-11.com.example:store iqn.1994-05.com.redhat:web1
+
+With --yes-i-really-mean-it, LUNs that are mapped only to this host are unmapped too. The host's CHAP secrets are always removed.";
+
+const LIMIT_EXAMPLES: &str = "\
+Examples:
+    lus host limit iqn.2026-11.com.example:store iqn.1994-05.com.redhat:web1 --iops 1000 --bandwidth 100M
+    lus host limit iqn.2026-11.com.example:store iqn.1994-05.com.redhat:web1 --off
+
+The limits take effect immediately and cover all disks of the host together. Each daemon enforces them separately, so a \
+host that uses paths to two daemons can reach twice the limit. To limit a disk across all paths, use lus lu limit.";
+
+const LS_EXAMPLES: &str = "\
+Examples:
+    lus host ls iqn.2026-11.com.example:store
+    lus host ls --all                       hosts of all targets, and their paths
+
+A host counts as logged in to a daemon until it logs out explicitly. A crashed host stays listed until you run lus host forget.";
+
+const FORGET_EXAMPLES: &str = "\
+Examples:
+    lus host forget iqn.2026-11.com.example:store iqn.1994-05.com.redhat:web1 --yes-i-really-mean-it
+    lus host forget iqn.2026-11.com.example:store '*' --yes-i-really-mean-it
+
+A host may keep the device of an unmapped LUN, so LUS reuses the LUN only after that host has logged out, which a dead host never \
+does. This command frees the LUNs that are reserved only for the given host. Use it only if the host is permanently \
+gone or has deleted its old devices: otherwise the host could write data meant for an old disk to a new one.";
+
+/// Subcommands of `lus host`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum HostCommand {
+    /// Allow an initiator to log in to a target
+    #[command(after_long_help = ADD_EXAMPLES)]
+    Add {
+        /// Target IQN
+        #[arg(value_name = "IQN")]
+        target: Iqn,
+        /// Initiator IQN of the host
+        #[arg(value_name = "INITIATOR_IQN")]
+        initiator: Iqn,
+    },
+    /// Remove a host from a target
+    #[command(after_long_help = RM_EXAMPLES)]
+    Rm {
+        /// Target IQN
+        #[arg(value_name = "IQN")]
+        target: Iqn,
+        /// Initiator IQN of the host
+        #[arg(value_name = "INITIATOR_IQN")]
+        initiator: Iqn,
+        #[command(flatten)]
+        really: Really,
+    },
+    /// Limit the IOPS and bandwidth of a host; each daemon enforces the limits separately
+    #[command(after_long_help = LIMIT_EXAMPLES)]
+    Limit {
+        /// Target IQN
+        #[arg(value_name = "IQN")]
+        target: Iqn,
+        /// Initiator IQN of the host
+        #[arg(value_name = "INITIATOR_IQN")]
+        initiator: Iqn,
+        #[command(flatten)]
+        limits: LimitArgs,
+    },
+    /// Treat a host that is permanently gone as logged out, so that the LUNs unmapped from it can be reused
+    #[command(after_long_help = FORGET_EXAMPLES)]
+    Forget {
+        /// Target IQN (the target may already be removed)
+        #[arg(value_name = "IQN")]
+        target: Iqn,
+        /// Initiator IQN of the host, or '*' for all hosts
+        #[arg(value_name = "INITIATOR_IQN")]
+        initiator: String,
+        #[command(flatten)]
+        really: Really,
+    },
+    /// List the hosts of a target
+    #[command(after_long_help = LS_EXAMPLES)]
+    Ls {
+        /// Target IQN (optional with --all)
+        #[arg(value_name = "IQN", required_unless_present = "all")]
+        target: Option<Iqn>,
+        /// Show which daemons each host is logged in to, since when, and any path problems
+        #[arg(long)]
+        all: bool,
+    },
+    /// Restrict the addresses that a host may log in from
+    #[command(after_long_help = allow::HOST_EXAMPLES)]
+    Allow {
+        /// Target IQN
+        #[arg(value_name = "IQN")]
+        target: Iqn,
+        /// Initiator IQN of the host
+        #[arg(value_name = "INITIATOR_IQN")]
+        initiator: Iqn,
+        #[command(flatten)]
+        rule: AllowArgs,
+    },
+    /// Restrict the portals that a host may log in to
+    #[command(after_long_help = portals::HOST_EXAMPLES)]
+    Portals {
+        /// Target IQN
+        #[arg(value_name = "IQN")]
+        target: Iqn,
+        /// Initiator IQN of the host
+        #[arg(value_name = "INITIATOR_IQN")]
+        initiator: Iqn,
+        #[command(flatten)]
+        portals: PortalArgs,
+    },
+    /// Manage groups of hosts that share LUN mappings
+    #[command(subcommand)]
+    Group(GroupCommand),
+    /// Manage per-host CHAP authentication
+    #[command(subcommand)]
+    Auth(HostAuth),
+}
+
+impl HostCommand {
+    /// Runs the subcommand.
+    pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
+        match self {
+            Self::Add { target, initiator } => {
+                let changed =
+                    session.change(|map, origin| change::host::add(map, origin, target, initiator)).await?;
+                Ok(changed.into_reply())
+            }
+            Self::Rm { target, initiator, really } => {
+                let changed = session
+                    .change(|map, origin| change::host::remove(map, origin, target, initiator, really.yes))
+                    .await?;
+                let gone = Subject::Host(target.clone(), initiator.clone());
+                Ok(auth::purge_credentials(session, &gone, changed.into_revoke_reply()).await)
+            }
+            Self::Limit { target, initiator, limits } => {
+                let wanted = limits.requested()?;
+                let limit =
+                    |map: &_, origin: &_| change::host::limit(map, origin, target, initiator, &wanted);
+                Ok(session.change(limit).await?.into_reply())
+            }
+            Self::Forget { target, initiator, really } => {
+                forget(session, target, initiator, really.yes).await
+            }
+            Self::Ls { target, all } => {
+                let map = session.map_if_any().await?;
+                match (target, map.as_deref()) {
+                    (Some(target), map) if !all => list(map, target),
+                    (Some(target), map) if map.is_none_or(|map| map.target(target).is_none()) => {
+                        Err(no_such_target(target))
+                    }
+                    (target, Some(map)) => paths::list(session, map, target.as_ref()).await,
+                    (_, None) => Ok(Reply::data(String::new(), Vec::<Value>::new())),
+                }
+            }
+            Self::Portals { target, initiator, portals } => {
+                portals.set(session, target, &RestrictionScope::Host(initiator.clone())).await
+            }
+            Self::Allow { target, initiator, rule } => rule.set(session, target, Some(initiator)).await,
+            Self::Group(command) => command.run(session).await,
+            Self::Auth(command) => command.run(session).await,
+        }
+    }
+}
+
+/// Deletes the stored logins of a host. An unmapped LUN stays reserved while a logged-in host may have a stale device
+/// for it, so this also frees the LUNs that no other host keeps reserved.
+async fn forget(session: &Session, target: &Iqn, initiator: &str, really: bool) -> Result<Reply> {
+    let initiator = Iqn::normalize(initiator);
+    let logins = session.logins(std::slice::from_ref(target)).await?;
+    let is_match = |login: &&Login| initiator == "*" || login.initiator == initiator;
+    let matching: Vec<&Login> = logins.for_target(target).filter(is_match).collect();
+    let Some(last) = matching.iter().max_by_key(|login| login.when) else {
+        return Ok(Reply::done(format!("host '{initiator}' has no recorded login to target '{target}'")));
+    };
+    if !really {
+        let at = last
+            .floating_portal()
+            .map_or_else(|| format!("lus.{}", last.daemon), |ip| format!("portal {ip}"));
+        let (host, when) = (&last.initiator, last.when);
+        return Err(Failure::new(
+            Errno::EBUSY,
+            format!(
+                "host {host} logged in at {at} on {when} and has not logged out since: log it out, or pass \
+                 --yes-i-really-mean-it if it is permanently gone"
+            ),
+        ));
+    }
+    let store = session.login_store();
+    for login in &matching {
+        store.remove_login(target, &login.initiator, [&login.daemon]).await?;
+    }
+    // Also delete the host's stored logout time. That logout predates the login that was just removed, so it would be
+    // misleading.
+    store.remove_logouts(matching.iter().map(|login| (target, login.initiator.as_str()))).await?;
+    let known: BTreeSet<Iqn> = session
+        .load_or_create_map()
+        .await?
+        .all_quarantined_luns()
+        .map(|known| known.target.clone())
+        .collect();
+    let logins = session.logins(&known.into_iter().collect::<Vec<_>>()).await?;
+    session.change(|map, origin| change::known::release(map, origin, &logins)).await?;
+    Ok(Reply::done(format!("host '{initiator}' of target '{target}' is forgotten")))
+}
+
+const COLUMNS: [Column; 3] = [("HOST", Align::Left), ("LUNS", Align::Right), ("CREATED", Align::Left)];
+
+fn list(map: Option<&LusMap>, target: &Iqn) -> Result<Reply> {
+    let map = map.filter(|map| map.target(target).is_some()).ok_or_else(|| no_such_target(target))?;
+    let hosts = || map.hosts(target).map(|host| (host, map.view(target, &host.initiator).count()));
+    let any = hosts().any(|(host, _)| !host.limits.is_none());
+    let grouped = hosts().any(|(host, _)| host.group.is_some());
+    let bound = hosts().any(|(host, _)| !map.portals_of(host).is_empty());
+    let restricted = hosts().any(|(host, _)| !host.allow.is_empty());
+    let rows = hosts().map(|(host, luns)| {
+        let row = [host.initiator.to_string(), luns.to_string(), host.created.to_string()];
+        let group = host.group.as_ref().map_or("-", |group| group.as_str());
+        let group = grouped.then(|| group.to_owned());
+        let portals = bound.then(|| format_networks(map.portals_of(host)));
+        let allow = restricted.then(|| format_networks(&host.allow));
+        row.into_iter()
+            .chain(group)
+            .chain(portals)
+            .chain(allow)
+            .chain(limits::cell(host.limits, any))
+            .collect()
+    });
+    let json = |(host, luns): (&Host, usize)| {
+        let mut json = json!({
+            "host": host.initiator,
+            "luns": luns,
+            "created": host.created,
+            "limits": host.limits,
+        });
+        if let Some(group) = &host.group {
+            json["group"] = json!(group);
+        }
+        let portals = map.portals_of(host);
+        if !portals.is_empty() {
+            json["portals"] = json!(portals);
+        }
+        if !host.allow.is_empty() {
+            json["allow"] = json!(host.allow);
+        }
+        json
+    };
+    let json: Vec<Value> = hosts().map(json).collect();
+    let more = [
+        (grouped, ("GROUP", Align::Left)),
+        (bound, ("PORTALS", Align::Left)),
+        (restricted, ("ALLOW", Align::Left)),
+    ];
+    let more = more.into_iter().filter(|(is_there, _)| *is_there).map(|(_, column)| column);
+    let columns: Vec<Column> = COLUMNS.into_iter().chain(more).collect();
+    Ok(Reply::data(table(&limits::columns(&columns, any), rows), json))
+}
+
+#[cfg(test)]
+mod tests {
+    use lus_map::change::group::{self, QuarantineContext};
+    use lus_map::change::portals::bind;
+    use lus_map::{GroupName, Logins};
+
+    use super::*;
+    use crate::testing::{empty, then, with_daemon};
+
+    #[test]
+    fn host_json_includes_group_and_portals_only_if_set() {
+        let [target, web, esx]: [Iqn; 3] =
+            ["store", "web", "esx"].map(|name| format!("iqn.2026-11.com.example:{name}").parse().unwrap());
+        let name: GroupName = "esx".parse().unwrap();
+        let map = with_daemon(&empty(), "a", 1);
+        let map = then(&map, |map, origin| change::target::create(map, origin, &target, false));
+        let map = then(&map, |map, origin| change::host::add(map, origin, &target, &web));
+        let map = then(&map, |map, origin| change::host::add(map, origin, &target, &esx));
+        let logins = Logins::default();
+        let quarantine = QuarantineContext { logins: &logins, deleted: false };
+        let hosts = std::slice::from_ref(&esx);
+        let map = then(&map, |map, origin| group::add(map, origin, &target, &name, hosts, quarantine));
+        let (who, networks) = (RestrictionScope::Group(name), ["192.0.2.0/24".parse().unwrap()]);
+        let map = then(&map, |map, origin| bind(map, origin, &target, &who, &networks));
+        let reply = list(Some(&map), &target).unwrap();
+        let json = reply.json();
+        assert_eq!((&json[0]["group"], &json[0]["portals"]), (&json!("esx"), &json!(["192.0.2.0/24"])));
+        let fields = json[1].as_object().unwrap();
+        assert!(!fields.contains_key("group") && !fields.contains_key("portals"), "{fields:?}");
+    }
+}

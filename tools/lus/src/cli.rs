@@ -1,0 +1,11 @@
+//! The parts that all commands share: options, input files, output and errors.
+
+pub(crate) mod error;
+pub(crate) mod if_exists;
+pub(crate) mod limits;
+pub(crate) mod options;
+pub(crate) mod output;
+pub(crate) mod size;
+pub(crate) mod table;
+pub(crate) mod text;
+pub(crate) mod usage;

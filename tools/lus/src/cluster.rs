@@ -1,0 +1,11 @@
+//! Access to the cluster for all commands: the connection, RBD images, and the state of LUs and daemons.
+
+pub(crate) mod caps;
+pub(crate) mod daemon_reports;
+pub(crate) mod daemons;
+pub(crate) mod facts;
+pub(crate) mod image;
+pub(crate) mod mirror;
+pub(crate) mod pool_timeout;
+pub(crate) mod session;
+pub(crate) mod state;

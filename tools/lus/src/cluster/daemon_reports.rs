@@ -1,0 +1,170 @@
+//! Finds out which daemons respond, and reads their health reports.
+//!
+//! Daemons are probed with a RADOS notify on the object that holds the LUS map. Their reports come from Ceph's service
+//! map, which a daemon can update even if it cannot access the pool of the LUS map.
+
+use std::collections::{BTreeMap, HashMap};
+
+pub(crate) use lus_map::health::DaemonReports;
+use lus_map::health::code::{CLOCK_KEY, ID_KEY, Report, STATUS_KEY};
+use lus_map::liveness::connectivity::{LINKS_KEY, Links};
+use lus_map::{ClientAddr, DaemonId, LusMap};
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::cluster::session::Session;
+
+/// How many seconds a daemon's clock may be ahead of the Ceph manager's before clock skew is reported.
+const CLOCK_AHEAD_S: i64 = 2;
+/// How many seconds a daemon's clock may appear to be behind the Ceph manager's before clock skew is reported. Allows
+/// for librados delaying a status update by up to 5 s.
+const CLOCK_BEHIND_S: i64 = 10;
+
+/// A daemon's entry in Ceph's service map.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+struct Entry {
+    gid: u64,
+    addr: String,
+}
+
+/// Finds the unresponsive daemons with a notify that waits at most a second, and fetches the daemons' health reports
+/// from the Ceph manager. Errors are ignored: a failed query yields no reports, and a failed notify marks no daemon as
+/// unresponsive.
+pub(crate) async fn fetch(session: &Session, map: &LusMap) -> DaemonReports {
+    let (answered, entries, status) = tokio::join!(
+        session.probe_daemons(map),
+        session.mgr_command("service dump"),
+        session.mgr_command("service status")
+    );
+    let entries = entries.map(|json| entries_of(&json)).unwrap_or_default();
+    let status = status.unwrap_or_default();
+    let (silent, unnamed) = match answered {
+        Some((responding, clients)) => silent(map, responding, &clients, &entries),
+        None => (Vec::new(), 0),
+    };
+    DaemonReports { silent, unnamed, reports: reports_of(&status), clocks: clocks_of(&status) }
+}
+
+/// Finds the daemons that are up in `map` but whose RADOS client is not among the `clients` that answered the notify.
+/// Returns the IDs of the daemons that can be identified through the service map `entries`, and a count of the rest.
+fn silent(
+    map: &LusMap,
+    responding: usize,
+    clients: &[u64],
+    entries: &HashMap<ClientAddr, u64>,
+) -> (Vec<DaemonId>, usize) {
+    let up: Vec<_> = map.daemons().filter(|daemon| daemon.state.is_up()).collect();
+    let missing = up.len().saturating_sub(responding);
+    let is_silent = |addr: &Option<ClientAddr>| {
+        addr.as_ref().and_then(|addr| entries.get(addr)).is_some_and(|gid| !clients.contains(gid))
+    };
+    let mut named: Vec<DaemonId> =
+        up.iter().filter(|daemon| is_silent(&daemon.control_addr)).map(|daemon| daemon.id.clone()).collect();
+    if missing == up.len() {
+        named = up.iter().map(|daemon| daemon.id.clone()).collect();
+    }
+    // A restarted daemon can look unresponsive, because Ceph's service map may still list its old RADOS client. So
+    // never name more daemons than failed to respond.
+    named.truncate(missing);
+    let unnamed = missing - named.len();
+    (named, unnamed)
+}
+
+/// Parses `ceph service dump` into a map from RADOS client address to global ID. The result also includes clients of
+/// other services, which does no harm.
+fn entries_of(json: &Value) -> HashMap<ClientAddr, u64> {
+    let services = json["services"].as_object().into_iter().flatten();
+    let daemons = services.flat_map(|(_, service)| service["daemons"].as_object().into_iter().flatten());
+    let entries = daemons.filter_map(|(_, entry)| Entry::deserialize(entry).ok());
+    entries.filter_map(|entry| Some((entry.addr.parse().ok()?, entry.gid))).collect()
+}
+
+/// Lists the LUS daemons in `ceph service status`, by ID. Daemons in cephadm containers register under another service type
+/// and name, and give their ID in the status.
+fn daemons_of(json: &Value) -> impl Iterator<Item = (&str, &Value)> {
+    let services = json.as_object().into_iter().flatten();
+    services.flat_map(|(kind, daemons)| {
+        daemons.as_object().into_iter().flatten().filter_map(move |(name, entry)| {
+            let id = entry["status"][ID_KEY].as_str();
+            Some((id.or_else(|| (kind == "lus").then_some(name))?, entry))
+        })
+    })
+}
+
+/// Parses the daemons' health reports from `ceph service status`.
+fn reports_of(json: &Value) -> BTreeMap<String, Report> {
+    let reports = daemons_of(json).filter_map(|(id, entry)| {
+        let report = entry["status"][STATUS_KEY].as_str()?;
+        Some((id.to_owned(), serde_json::from_str(report).ok()?))
+    });
+    reports.collect()
+}
+
+/// Parses the state of each daemon's connections to the other daemons from `ceph service status`.
+pub(crate) fn links_of(json: &Value) -> BTreeMap<String, Links> {
+    let links = daemons_of(json).filter_map(|(id, entry)| {
+        let links = entry["status"][LINKS_KEY].as_str()?;
+        Some((id.to_owned(), serde_json::from_str(links).ok()?))
+    });
+    links.collect()
+}
+
+/// Finds the daemons with excessive clock skew, in seconds. Compares the time that each daemon reports in `ceph service
+/// status` with the time at which the manager received that report.
+fn clocks_of(json: &Value) -> BTreeMap<String, i64> {
+    let skews = daemons_of(json).filter_map(|(id, entry)| {
+        let clock: i64 = entry["status"][CLOCK_KEY].as_str()?.parse().ok()?;
+        // The manager's timestamp looks like 2026-12-18T16:28:45.674832+0000, with no colon in the UTC offset.
+        let stamp =
+            jiff::fmt::strtime::parse("%Y-%m-%dT%H:%M:%S%.f%z", entry["status_stamp"].as_str()?).ok()?;
+        let ahead = (clock - stamp.to_timestamp().ok()?.as_microsecond()) / 1_000_000;
+        Some((id.to_owned(), ahead))
+    });
+    skews.filter(|(_, ahead)| !(-CLOCK_BEHIND_S..=CLOCK_AHEAD_S).contains(ahead)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::{empty, with_daemon};
+
+    #[test]
+    fn unresponsive_daemons_are_identified() {
+        let map = with_daemon(&with_daemon(&empty(), "a", 1), "b", 2);
+        let addr = |id: &str| map.daemon(&id.parse().unwrap()).unwrap().control_addr.clone().unwrap();
+        let entries: HashMap<ClientAddr, u64> = [(addr("a"), 10), (addr("b"), 20)].into();
+        let b = || vec!["b".parse::<DaemonId>().unwrap()];
+        assert_eq!(silent(&map, 1, &[10], &entries), (b(), 0));
+        assert_eq!(silent(&map, 2, &[10, 20], &entries), (vec![], 0));
+        assert_eq!(silent(&map, 1, &[10], &HashMap::new()), (vec![], 1), "without a manager");
+        assert_eq!(silent(&map, 0, &[], &HashMap::new()).0.len(), 2, "all of them");
+        assert_eq!(silent(&map, 2, &[10, 30], &entries), (vec![], 0), "the entry predates a restart");
+    }
+
+    #[test]
+    fn the_service_map_is_read() {
+        let dump = json!({"epoch": 2, "services": {"lus": {"daemons": {
+            "summary": "", "a": {"start_epoch": 2, "gid": 4110, "addr": "127.0.0.1:0/448683577", "metadata": {}}}}}});
+        assert_eq!(entries_of(&dump), [("127.0.0.1:0/448683577".parse().unwrap(), 4110)].into());
+        let status = json!({"lus": {
+            "a": {"status": {"troubles": r#"{"troubles":[{"code":"LUS_X","text":"x"}]}"#}},
+            "old": {"status": {"connections": "0"}}, "bad": {"status": {"troubles": "["}}},
+            "container": {"lus.gw1": {"status": {"lus_id": "gw1", "troubles": r#"{"troubles":[]}"#}}, "x": {"status": {}}}, "rgw": {}});
+        let reports = reports_of(&status);
+        assert_eq!(reports.keys().collect::<Vec<_>>(), ["a", "gw1"]);
+        assert_eq!(reports["a"].troubles[0].text, "x");
+        assert!(reports_of(&json!([])).is_empty() && entries_of(&json!(null)).is_empty());
+    }
+
+    #[test]
+    fn clock_skew_is_detected() {
+        let at =
+            |clock: &str| json!({"status_stamp": "2026-12-18T16:28:45.5+0000", "status": {"clock": clock}});
+        // The status stamp above is Unix time 1797611325.5.
+        let status = json!({"lus": {"a": at("1797611325000000"), "b": at("1797611318000000"), "c": at("1797611330000000"),
+            "d": at("1797611025000000"), "e": at("?"), "f": {"status": {}}}});
+        assert_eq!(clocks_of(&status), [("c".to_owned(), 4), ("d".to_owned(), -300)].into());
+    }
+}

@@ -1,0 +1,553 @@
+//! The CLI's connection to the cluster: one RADOS client, and access to the objects in the LUS pool.
+
+use lus_map::sessions::LiveSessions;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lus_map::ok_to_stop::UnresponsiveDaemons;
+use lus_map::operation::Operation;
+use lus_map::secrets::{CHALLENGE_KEY_BYTES, SECRETS_NAMESPACE};
+use lus_map::{
+    Change, ClientAddr, Epoch, Increment, Iqn, Lease, Logins, LuId, LuRecord, LusMap, Origin, Refusal,
+    Secrets, SecretsChangeError, Timestamp,
+};
+use lus_map_store::{
+    LoginStore, MapStore, NotifyOutcome, RecordStore, RecordWrite, SecretStore, SecretsError, StoreError,
+};
+use lusd_ceph::{Cluster, ClusterOptions, Errno};
+use serde_json::{Value, json};
+
+use crate::cli::error::{Failure, Kind, Result};
+use crate::cli::options::Global;
+use crate::cli::output::{Reply, count, print_stderr};
+
+/// Interval between "still waiting" messages while the cluster does not respond.
+const WAIT_NOTICE: Duration = Duration::from_secs(10);
+
+/// Timeout for best-effort monitor and manager commands, whose result the caller can do without.
+const MANAGER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Timeout for shutting down the RADOS client.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum attempts to remove an LU's record (the RADOS object that names its owner). Removal can race with the owning
+/// daemon, which writes the record once more when it releases the LU.
+const RECORD_ATTEMPTS: u32 = 8;
+
+/// A connection to the cluster, with access to the LUS map and the per-LU state in RADOS (LU records).
+pub(crate) struct Session {
+    /// The RADOS client, configured so that it can safely open images.
+    pub(crate) cluster: Cluster,
+    store: MapStore,
+    records: RecordStore,
+    /// Name of the pool that holds the LUS map.
+    pool: String,
+    /// The options that the client was created with.
+    options: ClusterOptions,
+    /// The LU operation, such as a migration, that this session was opened for. `None` for an ordinary session.
+    claimed: Option<Claimed>,
+}
+
+/// An admin operation on an LU, such as a migration, that may proceed because it conflicts with none of the running
+/// operations listed in the LUS map.
+#[derive(Debug, Clone)]
+pub(crate) struct Claimed {
+    /// The address of the operation's RADOS client, once connected.
+    pub(crate) addr: Option<ClientAddr>,
+    /// The kind of operation.
+    pub(crate) operation: Operation,
+    /// Start time of the operation's first attempt.
+    pub(crate) since: Timestamp,
+    /// True if an earlier attempt at this operation was interrupted and its RADOS client blocklisted. That attempt may
+    /// already have done the work.
+    pub(crate) is_repeated: bool,
+}
+
+/// The result of loading the LUS map.
+#[derive(Debug)]
+pub(crate) enum LoadedMap {
+    /// The map exists.
+    Map(Arc<LusMap>),
+    /// No map has been created yet.
+    NotCreated,
+    /// The LUS map is missing from RADOS, although other objects in the pool show that it once existed.
+    Lost(StoreError),
+}
+
+/// The result of [`Session::change`].
+#[derive(Debug)]
+pub(crate) struct ChangeOutcome {
+    /// The map after the change.
+    pub(crate) map: Arc<LusMap>,
+    /// The message for the user.
+    pub(crate) message: String,
+    /// False if the map was already in the requested state.
+    pub(crate) modified: bool,
+    /// How many daemons acknowledged the notify that announced the new map epoch.
+    pub(crate) acks: NotifyAcks,
+}
+
+/// How many daemons acknowledged a notify on the map object.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct NotifyAcks {
+    /// Number of daemons that acknowledged.
+    pub(crate) acked: usize,
+    /// Number of daemons that did not acknowledge in time. A daemon that has been dead for some seconds has lost its
+    /// watch and is not counted.
+    pub(crate) missing: usize,
+}
+
+impl From<NotifyOutcome> for NotifyAcks {
+    fn from(outcome: NotifyOutcome) -> Self {
+        Self { acked: outcome.acked.len(), missing: outcome.missing }
+    }
+}
+
+impl ChangeOutcome {
+    /// For a command that makes several map changes: puts the result messages of the earlier changes before this one's.
+    pub(crate) fn with_earlier_messages(mut self, mut message: Vec<String>) -> Self {
+        message.push(self.message);
+        self.message = message.join("; ");
+        self
+    }
+
+    /// The command output for a map change that needs no acknowledgement from the daemons.
+    pub(crate) fn into_reply(self) -> Reply {
+        Reply::done(self.message)
+    }
+
+    /// The command output for a map change that revokes a host's access. Warns if a daemon has not acknowledged the
+    /// change yet.
+    pub(crate) fn into_revoke_reply(self) -> Reply {
+        let reply = Reply::done(self.message);
+        match self.acks.missing {
+            0 => reply,
+            behind => reply.note(format!("{} did not acknowledge it yet", count(behind, "daemon"))),
+        }
+    }
+}
+
+impl Session {
+    /// Connects to the cluster and opens the LUS pool.
+    ///
+    /// # Errors
+    /// Connection errors. ENOENT, with the command to run, if the pool does not exist.
+    pub(crate) async fn open(global: &Global) -> Result<Self> {
+        let cluster = connect(global).await?;
+        match cluster.pool(&global.lus_pool, None).await {
+            Ok(pool) => {
+                let store = MapStore::open(&pool);
+                let records = RecordStore::new(store.objects());
+                Ok(Self {
+                    records,
+                    store,
+                    cluster,
+                    pool: global.lus_pool.clone(),
+                    options: options(global),
+                    claimed: None,
+                })
+            }
+            Err(error) => {
+                // Wait for the shutdown, as in `close`: the process must not exit while librados is stopping its
+                // threads.
+                cluster.shutdown().await;
+                match error.is_not_found() {
+                    true => Err(no_pool(&global.lus_pool)),
+                    false => Err(error.into()),
+                }
+            }
+        }
+    }
+
+    /// Opens a second session with its own RADOS client for one LU operation, so that this client alone can be
+    /// blocklisted if the operation is interrupted. Returns the session and its client's address.
+    ///
+    /// # Errors
+    /// Connection errors.
+    pub(crate) async fn for_operation(&self, claimed: Claimed) -> Result<(Self, ClientAddr)> {
+        let cluster = waiting("the cluster's monitors", Cluster::connect(self.options.clone())).await?;
+        let addr: ClientAddr = cluster
+            .address()
+            .to_string()
+            .parse()
+            .map_err(|error| Failure::new(Errno::EIO, format!("own address: {error}")))?;
+        let store = MapStore::open(&cluster.pool(&self.pool, None).await?).seeded_from(&self.store);
+        let records = RecordStore::new(store.objects());
+        let claimed = Some(Claimed { addr: Some(addr.clone()), ..claimed });
+        Ok((
+            Self { cluster, store, records, pool: self.pool.clone(), options: self.options.clone(), claimed },
+            addr,
+        ))
+    }
+
+    /// The LU operation that this session was opened for. A command calls this before it first modifies an existing
+    /// image, to make sure that the LUS map lists the command as a running operation.
+    ///
+    /// # Errors
+    /// [`Kind::Unclaimed`] if the session has no operation. The command is then recorded in the map and run again.
+    pub(crate) fn claimed(&self) -> Result<&Claimed> {
+        let unclaimed =
+            || Failure::new(Errno::EAGAIN, "the disk was changed concurrently; repeat the command");
+        self.claimed.as_ref().ok_or_else(|| unclaimed().with_kind(Kind::Unclaimed))
+    }
+
+    /// The options that the client was created with.
+    pub(crate) fn options(&self) -> &ClusterOptions {
+        &self.options
+    }
+
+    /// Name of the pool that holds the LUS map.
+    pub(crate) fn lus_pool(&self) -> &str {
+        &self.pool
+    }
+
+    /// Loads the current map.
+    ///
+    /// # Errors
+    /// ENOENT if the map has not been created yet. Also fails if the map cannot be read.
+    pub(crate) async fn map(&self) -> Result<Arc<LusMap>> {
+        let found = self.map_if_any().await?;
+        found.ok_or_else(|| {
+            Failure::not_found("there is no LUS map yet: the first change, or the first daemon, creates it")
+        })
+    }
+
+    /// Loads the current map, or returns `None` if it has not been created yet.
+    ///
+    /// # Errors
+    /// ENOENT if the map is lost. Also fails if the map cannot be read.
+    pub(crate) async fn map_if_any(&self) -> Result<Option<Arc<LusMap>>> {
+        match self.find_map().await? {
+            LoadedMap::Map(map) => Ok(Some(map)),
+            LoadedMap::NotCreated => Ok(None),
+            LoadedMap::Lost(error) => Err(error.into()),
+        }
+    }
+
+    /// Loads the current map, distinguishing a map that was never created from one that has disappeared from RADOS.
+    ///
+    /// # Errors
+    /// The map or the LU records cannot be read.
+    pub(crate) async fn find_map(&self) -> Result<LoadedMap> {
+        match waiting("the LUS map", self.store.latest()).await {
+            Ok(map) => Ok(LoadedMap::Map(map)),
+            Err(StoreError::NoMap) => {
+                match waiting("the records of logical units", self.store.detect_loss()).await {
+                    Ok(None) => Ok(LoadedMap::NotCreated),
+                    Ok(Some(lost)) => Ok(LoadedMap::Lost(lost)),
+                    // Another `lus` command or a daemon created the map since the first read.
+                    Err(StoreError::MapExists) => Ok(LoadedMap::Map(self.store.latest().await?)),
+                    Err(error) => Err(error.into()),
+                }
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Drops the cached map if `lus map restore` has replaced the stored one. A long-lived session, as in `lus api`,
+    /// calls this before each request.
+    pub(crate) async fn follow_restore(&self) {
+        if let Err(StoreError::Replaced { .. }) = self.store.latest().await {
+            self.store.clear_cache();
+        }
+    }
+
+    /// The store that holds the LUS map.
+    pub(crate) fn store(&self) -> &MapStore {
+        &self.store
+    }
+
+    /// Loads the current map, creating it if it does not exist yet.
+    ///
+    /// # Errors
+    /// The map cannot be read or created.
+    pub(crate) async fn load_or_create_map(&self) -> Result<Arc<LusMap>> {
+        Ok(waiting("the LUS map", self.store.latest_or_create()).await?)
+    }
+
+    /// Loads the map as of `epoch`.
+    ///
+    /// # Errors
+    /// ENOENT if the epoch has been trimmed or does not exist yet.
+    pub(crate) async fn map_at(&self, epoch: Epoch) -> Result<Arc<LusMap>> {
+        Ok(waiting("the LUS map", self.store.at_epoch(epoch)).await?)
+    }
+
+    /// Loads the stored map increments (per-epoch changes) for the epochs from `after` (exclusive) to `to` (inclusive),
+    /// oldest first.
+    ///
+    /// # Errors
+    /// The increments cannot be read.
+    pub(crate) async fn increments(&self, after: Epoch, to: Epoch) -> Result<Vec<Increment>> {
+        Ok(waiting("the LUS map", self.store.increments(after, to)).await?)
+    }
+
+    /// The current time on the local clock.
+    pub(crate) fn now(&self) -> Timestamp {
+        self.store.origin().when
+    }
+
+    /// Changes the map. Calls `intent` to compute the change from the latest map, and repeats this until the change
+    /// commits.
+    ///
+    /// # Errors
+    /// The error with which `intent` rejects the change, or ETIMEDOUT if the outcome of the commit is unknown.
+    pub(crate) async fn change(
+        &self,
+        intent: impl Fn(&LusMap, &Origin) -> std::result::Result<Change, Refusal>,
+    ) -> Result<ChangeOutcome> {
+        self.load_or_create_map().await?;
+        let updated = waiting("the LUS map", self.store.update(&intent)).await?;
+        let (map, message, modified) = (updated.map.clone(), updated.message.clone(), updated.changed());
+        // Wait until the daemons have been notified of the new epoch. If the process exited first, they would see the
+        // change only on their next poll.
+        let acks = updated.wait_for_watchers().await.into();
+        Ok(ChangeOutcome { map, message, modified, acks })
+    }
+
+    /// Probes the daemons with a notify on the map, for at most a second. Returns the number of acknowledgements and
+    /// the global ids of the responding clients, or `None` if the notify fails, for example for lack of caps.
+    pub(crate) async fn probe_daemons(&self, map: &LusMap) -> Option<(usize, Vec<u64>)> {
+        let outcome = self.store.notify(map.epoch()).finished().await.ok()?;
+        Some((outcome.acked.len(), outcome.clients))
+    }
+
+    /// Finds the daemons that are up in `map` but do not respond to a notify within a second. The result is empty if
+    /// this client lacks the caps to notify.
+    ///
+    /// # Errors
+    /// The notify fails for another reason.
+    pub(crate) async fn unresponsive_daemons(&self, map: &LusMap) -> Result<UnresponsiveDaemons> {
+        match waiting("the daemons", self.store.probe_daemons()).await {
+            Ok(roll) => Ok(UnresponsiveDaemons::new(map, &roll)),
+            Err(StoreError::Ceph(error)) if error.is_permission_denied() => {
+                Ok(UnresponsiveDaemons::default())
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Reads the lease in RADOS that names the leader daemon. Returns `None` if there has never been a leader.
+    ///
+    /// # Errors
+    /// The lease cannot be read.
+    pub(crate) async fn lease(&self) -> Result<Option<Lease>> {
+        Ok(waiting("the leader's lease", self.store.read_lease()).await?)
+    }
+
+    /// Runs a Ceph manager command and returns its JSON output. Returns `None` if no manager responds or the client
+    /// lacks the caps.
+    pub(crate) async fn mgr_command(&self, prefix: &str) -> Option<Value> {
+        let answer = self.try_mon_command(&json!({"prefix": prefix, "format": "json"})).await?.ok()?;
+        serde_json::from_slice(&answer).ok()
+    }
+
+    /// Runs a best-effort monitor command. Returns `None` on timeout.
+    pub(crate) async fn try_mon_command(
+        &self,
+        command: &Value,
+    ) -> Option<std::result::Result<Vec<u8>, lusd_ceph::Error>> {
+        let asked =
+            tokio::time::timeout(MANAGER_TIMEOUT, self.cluster.mon_command(command.to_string())).await;
+        Some(asked.ok()?.map(|(answer, _)| answer))
+    }
+
+    /// Reads the login records of `targets`, which show which hosts are logged in to which daemons. Those hosts may
+    /// still have devices for LUNs that were unmapped.
+    ///
+    /// # Errors
+    /// The login records cannot be read.
+    pub(crate) async fn logins(&self, targets: &[Iqn]) -> Result<Logins> {
+        Ok(waiting("the login records", self.login_store().read(targets)).await?)
+    }
+
+    /// Reads the sessions that are open now.
+    ///
+    /// # Errors
+    /// The login records cannot be read.
+    pub(crate) async fn live_sessions(&self) -> Result<LiveSessions> {
+        Ok(waiting("the login records", self.login_store().read_live()).await?)
+    }
+
+    /// Like [`logins`](Self::logins), but includes the open sessions.
+    ///
+    /// # Errors
+    /// The login records cannot be read.
+    pub(crate) async fn logins_and_sessions(&self, targets: &[Iqn]) -> Result<Logins> {
+        Ok(waiting("the login records", self.login_store().read_with_sessions(targets)).await?)
+    }
+
+    /// Like [`logins_and_sessions`](Self::logins_and_sessions), but also includes hosts that have logged out.
+    ///
+    /// # Errors
+    /// The login records cannot be read.
+    pub(crate) async fn logins_and_logouts(&self, targets: &[Iqn]) -> Result<Logins> {
+        Ok(waiting("the login records", self.login_store().read_with_logouts(targets)).await?)
+    }
+
+    /// Access to the stored logins, which show which hosts are logged in to which daemons.
+    pub(crate) fn login_store(&self) -> LoginStore {
+        LoginStore::new(self.store.objects())
+    }
+
+    /// Access to the LU records: one RADOS object per LU, which names the daemon that holds the LU.
+    pub(crate) fn records(&self) -> RecordStore {
+        self.records.clone()
+    }
+
+    /// Reads an LU's record, the RADOS object that shows which daemon holds the LU. Returns `None` if no daemon has
+    /// created it yet.
+    ///
+    /// # Errors
+    /// The record cannot be read.
+    pub(crate) async fn record(&self, lu: &LuId) -> Result<Option<LuRecord>> {
+        Ok(self.records.read(lu).await?)
+    }
+
+    /// Deletes an LU's record (the RADOS object that names its owner) after the LU was removed from the map.
+    ///
+    /// # Errors
+    /// EBUSY if a daemon keeps writing the record. Also fails on RADOS errors.
+    pub(crate) async fn remove_record(&self, lu: &LuId) -> Result<()> {
+        for _ in 0..RECORD_ATTEMPTS {
+            let Some(record) = self.records.read(lu).await? else { return Ok(()) };
+            match self.records.remove(&record).await? {
+                RecordWrite::Written | RecordWrite::Lost(None) => return Ok(()),
+                RecordWrite::Lost(Some(_)) => {}
+            }
+        }
+        Err(Failure::new(Errno::EBUSY, format!("object 'lu.{lu}' is still being written")))
+    }
+
+    /// Reads the CHAP secrets. Returns `None` if none have been stored yet.
+    ///
+    /// # Errors
+    /// The secrets cannot be read. A permission error names the required caps.
+    pub(crate) async fn secrets(&self) -> Result<Option<Secrets>> {
+        let read = self.secret_store().await?.read().await;
+        read.map_err(|error| self.secrets_failure(error.into()))
+    }
+
+    /// Updates the CHAP secrets. Returns the number of daemons that did not acknowledge the update in time.
+    ///
+    /// # Errors
+    /// `step` rejects the update, or the secrets cannot be read or written.
+    pub(crate) async fn change_secrets(
+        &self,
+        step: impl FnMut(&Secrets) -> std::result::Result<Option<Secrets>, SecretsChangeError>,
+    ) -> Result<usize> {
+        let mut challenge_key = [0; CHALLENGE_KEY_BYTES];
+        getrandom::fill(&mut challenge_key)
+            .map_err(|error| Failure::new(Errno::EIO, format!("cannot generate random numbers: {error}")))?;
+        let store = self.secret_store().await?;
+        let updated = waiting("the CHAP secrets", store.update(challenge_key, step)).await;
+        let notified = updated.map_err(|error| self.secrets_failure(error))?;
+        Ok(notified.map_or(0, |notified| notified.missing))
+    }
+
+    /// Like [`change_secrets`](Self::change_secrets), but does nothing if no secrets are stored.
+    ///
+    /// # Errors
+    /// Same as `change_secrets`.
+    pub(crate) async fn change_existing_secrets(
+        &self,
+        step: impl FnMut(&Secrets) -> std::result::Result<Option<Secrets>, SecretsChangeError>,
+    ) -> Result<()> {
+        match self.secrets().await? {
+            Some(_) => self.change_secrets(step).await.map(drop),
+            None => Ok(()),
+        }
+    }
+
+    async fn secret_store(&self) -> Result<SecretStore> {
+        Ok(SecretStore::open(&self.cluster.pool(&self.pool, Some(SECRETS_NAMESPACE)).await?))
+    }
+
+    /// Converts a secrets error into a failure, naming the required caps if permission was denied.
+    fn secrets_failure(&self, error: SecretsError) -> Failure {
+        let pool = &self.pool;
+        match &error {
+            SecretsError::Store(StoreError::Ceph(denied)) if denied.is_permission_denied() => Failure::new(
+                denied.errno(),
+                format!(
+                    "this client may not use the CHAP secrets: osd 'allow rwx pool={pool} namespace={SECRETS_NAMESPACE}' \
+                     is needed"
+                ),
+            ),
+            _ => error.into(),
+        }
+    }
+
+    /// Shuts down the RADOS client. Gives up after a timeout, because a request to an unresponsive pool blocks the
+    /// shutdown.
+    pub(crate) async fn close(self) {
+        drop(self.store);
+        drop(self.records);
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.cluster.shutdown()).await;
+    }
+}
+
+/// Connects to the cluster without opening the LUS pool.
+///
+/// # Errors
+/// Connection errors, with a hint about the likely cause.
+pub(crate) async fn connect(global: &Global) -> Result<Cluster> {
+    let options = options(global);
+    let name = options.name.clone();
+    let connected = waiting("the cluster's monitors", Cluster::connect(options)).await;
+    connected.map_err(|error| cannot_connect(&error, &name))
+}
+
+/// Builds the client options from `CEPH_ARGS`, overridden by the command line.
+fn options(global: &Global) -> ClusterOptions {
+    let mut options = ClusterOptions::from_env().for_images();
+    if let Some(cluster) = &global.cluster {
+        options.cluster.clone_from(cluster);
+    }
+    if let Some(conf) = &global.conf {
+        options.conf = Some(conf.clone());
+    }
+    match (&global.name, &global.id) {
+        (Some(name), _) => options.name.clone_from(name),
+        (None, Some(id)) => options.name = format!("client.{id}"),
+        (None, None) => {}
+    }
+    if let Some(keyring) = &global.keyring {
+        options.keyring = Some(keyring.clone());
+    }
+    match global.connect_timeout {
+        Some(seconds) => options.option("client_mount_timeout", seconds.to_string()),
+        None => options,
+    }
+}
+
+fn cannot_connect(error: &lusd_ceph::Error, name: &str) -> Failure {
+    let hint = match error.errno() {
+        Errno::ENOENT => "; check the configuration file (-c FILE) and the keyring (-k FILE)",
+        Errno::EACCES | Errno::EPERM => {
+            "; check that the keyring (-k FILE) has the key for this client name (-n NAME)"
+        }
+        Errno::ETIMEDOUT => "; no monitor answered",
+        _ => "",
+    };
+    Failure::new(error.errno(), format!("cannot connect to the cluster as {name}: {error}{hint}"))
+}
+
+/// The error for a missing LUS pool, with the command that creates it.
+fn no_pool(pool: &str) -> Failure {
+    let command = lus_map::caps::init_command(pool);
+    Failure::not_found(format!(
+        "the pool of the LUS map, '{pool}', does not exist; create it with: {command}"
+    ))
+}
+
+/// Awaits `work`, printing "still waiting for `what`" to stderr every `WAIT_NOTICE`.
+async fn waiting<T>(what: &str, work: impl Future<Output = T>) -> T {
+    let mut work = std::pin::pin!(work);
+    loop {
+        match tokio::time::timeout(WAIT_NOTICE, work.as_mut()).await {
+            Ok(done) => return done,
+            Err(_) => print_stderr(format_args!("still waiting for {what} ...")),
+        }
+    }
+}

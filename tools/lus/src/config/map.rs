@@ -1,0 +1,483 @@
+//! `lus map`: backs up and restores the LUS map.
+
+mod file;
+pub(crate) mod lost;
+mod mirror_ids;
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use lus_map::backup::{Backup, RestoreDestination};
+use lus_map::change::lu::FoundImage;
+use lus_map::change::restore::conflicts;
+use lus_map::{Backend, Epoch, ImageSpec, Iqn, Lu, LusMap, Secrets, SnapshotScope, change, command};
+use lus_map_store::StoreError;
+use lusd_ceph::{Errno, MirrorState};
+use uuid::Uuid;
+
+use crate::cli::error::{Failure, Result};
+use crate::cli::options::Really;
+use crate::cli::output::{Reply, count, first_few};
+use crate::cluster::image;
+use crate::cluster::session::Session;
+use crate::lu::found_in;
+
+const BACKUP_EXAMPLES: &str = "\
+Examples:
+    lus map backup /var/backups/lus-map.json
+    lus map backup /var/backups/lus --keep 30        write a new file each time and keep the last 30
+
+The backup contains targets, hosts, logical units with their WWNs and serial numbers, and LUN mappings, but no disk data. CHAP \
+secrets go into a second file, FILE.secrets, which only its owner can read. Existing files are replaced atomically.";
+
+const RESTORE_EXAMPLES: &str = "\
+Examples:
+    lus map restore /var/backups/lus-map.json
+
+On the original cluster, daemons serve the logical units again within seconds, and fenced clients stay blocklisted. Configuration \
+changes made after the backup are lost. A disk that exists in both the current map and the backup keeps its current image name, and stays released or trashed if it is.
+
+A LUN is left unmapped if a logged-in host has seen a different disk under that number. The command prints how to map it after the host has logged \
+out. The restore is refused while an operation (see lus lu op ls) is running on a disk that is not in the backup.
+
+On another cluster, nothing is served until you run lus map enable. A host that saw the disks \
+of both clusters would treat them as two paths to one disk and corrupt their data.";
+
+const ENABLE_EXAMPLES: &str = "\
+Examples:
+    lus map enable
+
+First make sure that no host can still see the disks of the original cluster, \
+because the restored disks have the same WWNs. Each disk is served from the image with the same name in this cluster, \
+unless its mirror ID shows that it is another image than in the backup.";
+
+/// After a restore on another cluster, `lus map enable` stores each LU's new RBD image id. This is the number of LUs
+/// updated per map change.
+const IMAGES_PER_CHANGE: usize = 1000;
+
+/// Subcommands of `lus map`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum MapCommand {
+    /// Back up the LUS map to a file
+    Backup(BackupArgs),
+    /// Restore the LUS map from a backup
+    Restore(RestoreArgs),
+    /// Start serving the disks of a LUS map that was restored from another cluster's backup
+    Enable(EnableArgs),
+}
+
+/// Arguments of `lus map backup`.
+#[derive(Debug, Args)]
+#[command(after_long_help = BACKUP_EXAMPLES)]
+pub(crate) struct BackupArgs {
+    /// Output file; with --keep, the directory for the backups, which is created if needed
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// Write a timestamped file into the directory and keep only the last N backups
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    keep: Option<u16>,
+}
+
+/// Arguments of `lus map restore`.
+#[derive(Debug, Args)]
+#[command(after_long_help = RESTORE_EXAMPLES)]
+pub(crate) struct RestoreArgs {
+    /// Backup file written by `lus map backup`
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    #[command(flatten)]
+    really: Really,
+}
+
+/// Arguments of `lus map enable`.
+#[derive(Debug, Args)]
+#[command(after_long_help = ENABLE_EXAMPLES)]
+pub(crate) struct EnableArgs {
+    #[command(flatten)]
+    really: Really,
+}
+
+impl MapCommand {
+    /// Runs the subcommand.
+    ///
+    /// # Errors
+    /// Errors from accessing the backup files, the map or the images.
+    pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
+        match self {
+            Self::Backup(args) => args.run(session).await,
+            Self::Restore(args) => args.run(session).await,
+            Self::Enable(args) => args.run(session).await,
+        }
+    }
+}
+
+/// Summarizes a map, such as `3 logical units, 1 target`.
+fn summary(map: &LusMap) -> String {
+    format!("{}, {}", count(map.lus().count(), "logical unit"), count(map.targets().count(), "target"))
+}
+
+impl BackupArgs {
+    async fn run(&self, session: &Session) -> Result<Reply> {
+        let map = session.map().await?;
+        let secrets = session.secrets().await?.filter(|secrets| secrets.iter().next().is_some());
+        let subjects = secrets.as_ref().map_or(0, |secrets| secrets.iter().count());
+        let backup =
+            Backup::new((*map).clone(), subjects).with_mirror_ids(mirror_ids::collect(session, &map).await?);
+        let path = match self.keep {
+            Some(_) => file::timestamped_path(&self.file, session.now())?,
+            None => self.file.clone(),
+        };
+        // Write the CHAP secrets first, so that a map backup never exists without its secrets file.
+        if let Some(secrets) = &secrets {
+            file::write(&file::secrets_path(&path), &backup.secrets_to_text(secrets), file::SECRET_MODE)?;
+        }
+        file::write(&path, &backup.to_text(), file::MODE)?;
+        if let Some(keep) = self.keep {
+            file::remove_old(&self.file, &path, keep.into())?;
+        }
+        let said = format!("backed up epoch {} with {} to {}", map.epoch(), summary(&map), path.display());
+        let reply = Reply::done(said);
+        Ok(match secrets {
+            Some(_) => reply.note(format!("the CHAP secrets are in {}", file::secrets_path(&path).display())),
+            None => reply,
+        })
+    }
+}
+
+/// The current LUS map, which a restore would replace.
+enum ExistingMap {
+    /// The map object is missing or unreadable.
+    Nothing,
+    /// A valid map exists.
+    Map(std::sync::Arc<LusMap>),
+}
+
+impl RestoreArgs {
+    async fn run(&self, session: &Session) -> Result<Reply> {
+        let backup = Backup::from_bytes(&file::read(&self.file)?)
+            .map_err(|bad| Failure::invalid(format!("{}: {bad}", self.file.display())))?;
+        let fsid = Uuid::try_parse(session.cluster.fsid())
+            .map_err(|error| Failure::new(Errno::EIO, format!("the cluster's fsid: {error}")))?;
+        let store = session.store();
+        let present = match store.load().await {
+            Ok(map) => ExistingMap::Map(map),
+            Err(StoreError::Ceph(error)) => return Err(error.into()),
+            Err(_) => ExistingMap::Nothing,
+        };
+        let (over, epoch) = match &present {
+            ExistingMap::Map(map) => (Some(map.epoch()), map.epoch()),
+            ExistingMap::Nothing => {
+                let left = store.epoch().await.unwrap_or(Epoch(0));
+                (None, left.max(last_daemon_start(session, backup.map()).await))
+            }
+        };
+        let there = match &present {
+            ExistingMap::Map(map) => Some(&**map),
+            ExistingMap::Nothing => None,
+        };
+        let configured = there.filter(|map| map.lus().next().is_some() || map.targets().next().is_some());
+        let snapshot_notes = self.confirm(session, configured, backup.map()).await?;
+        let there = RestoreDestination { fsid, map: there, epoch };
+        let origin = store.origin();
+        let restored = backup.restored(&there, &origin);
+        let (map, increment) = restored
+            .map_err(|refusal| Failure::new(Errno::EPERM, format!("{}: {refusal}", self.file.display())))?;
+        // Restore the secrets first, so that a host that needs CHAP can never log in without it.
+        self.restore_secrets(session, &backup).await?;
+        let missing = if backup.is_from_cluster(fsid) {
+            Vec::new()
+        } else {
+            mirror_ids::store(session, &map, backup.mirror_ids()).await?;
+            resolve_images(session, &map).await?.missing
+        };
+        let (map, kept) = match there.map {
+            Some(before) => unmap_conflicting_luns(session, map, before, backup.map()).await?,
+            None => (map, Vec::new()),
+        };
+        let (epoch, said) = (map.epoch(), summary(&map));
+        let notified = store.replace(over, map, &increment).await?;
+        // A daemon that misses the notify picks up the new map on its next poll.
+        let _ = notified.finished().await;
+        let mut reply = Reply::done(format!(
+            "restored {said} from epoch {}; the map is now at epoch {epoch}",
+            backup.map().epoch()
+        ));
+        reply = kept.into_iter().chain(snapshot_notes).fold(reply, Reply::note);
+        if !backup.is_from_cluster(fsid) {
+            reply = reply.note(format!(
+                "the backup is from cluster {}: nothing is served until you run `lus map enable`, because a host \
+                 must never see the disks of both clusters",
+                backup.map().fsid()
+            ));
+        }
+        Ok(missing.iter().fold(reply, |reply, name| reply.note(format!("there is no image {name} here"))))
+    }
+
+    /// Requires confirmation if the restore replaces a configuration or deletes snapshots. Returns notes on the snapshots.
+    async fn confirm(
+        &self,
+        session: &Session,
+        current: Option<&LusMap>,
+        backup: &LusMap,
+    ) -> Result<Vec<String>> {
+        let catalog = session.store().snapshots();
+        let deleted = catalog.deleted_by(current, backup).await?;
+        let warning =
+            format!("the backup's schedules will *PERMANENTLY DELETE* {}", count(deleted, "snapshot"));
+        let mut notes = Vec::from_iter((deleted > 0).then(|| warning.clone()));
+        let Some(current) = current else {
+            let refusal =
+                Failure::new(Errno::EPERM, warning + "; to restore it, pass --yes-i-really-mean-it");
+            return if deleted > 0 && !self.really.yes { Err(refusal) } else { Ok(notes) };
+        };
+        for group in Vec::from_iter(current.disk_groups()) {
+            if backup.disk_group(&group.name).is_some_and(|old| old.created == group.created) {
+                continue;
+            }
+            let (name, sets) =
+                (&group.name, catalog.complete(&SnapshotScope::Group(group.name.clone())).await?);
+            if !sets.is_empty() {
+                let sets = count(sets.len(), "snapshot");
+                notes.push(format!("disk group {name} is dropped, and the single disks keep its {sets}"));
+            }
+        }
+        if self.really.yes {
+            return Ok(notes);
+        }
+        notes.insert(0, overwrite_error(current, backup).message);
+        Err(Failure::new(Errno::EPERM, notes.join("; ")))
+    }
+
+    /// Merges the backed-up CHAP secrets into the current ones. Where both have a secret for the same host, target or
+    /// discovery, the more recently set one wins.
+    async fn restore_secrets(&self, session: &Session, backup: &Backup) -> Result<()> {
+        if backup.secrets() == 0 {
+            return Ok(());
+        }
+        let path = file::secrets_path(&self.file);
+        let kept = match file::read(&path) {
+            Ok(bytes) => backup
+                .secrets_from_bytes(&bytes)
+                .map_err(|bad| Failure::invalid(format!("{}: {bad}", path.display())))?,
+            Err(failure) if failure.errno == Errno::ENOENT => {
+                return self.without_secrets(session, backup, &path).await;
+            }
+            Err(failure) => return Err(failure),
+        };
+        session.change_secrets(|secrets: &Secrets| secrets.merged(&kept)).await.map(drop)
+    }
+
+    async fn without_secrets(
+        &self,
+        session: &Session,
+        backup: &Backup,
+        path: &std::path::Path,
+    ) -> Result<()> {
+        let there = session.secrets().await?.map_or(0, |secrets| secrets.iter().count());
+        if self.really.yes || there >= backup.secrets() {
+            return Ok(());
+        }
+        Err(Failure::not_found(format!(
+            "the CHAP secrets file {} does not exist: {} could log in without authentication; pass \
+             --yes-i-really-mean-it to restore anyway",
+            path.display(),
+            count(backup.secrets(), "host or target"),
+        )))
+    }
+}
+
+/// Looks at the daemons that currently hold the backup's LUs, and returns the highest map epoch at which one started.
+///
+/// The restored map must not have a lower epoch, because running daemons ignore a map that is older than theirs. After
+/// an earlier restore, their epoch can be far above the backup's.
+async fn last_daemon_start(session: &Session, backup: &LusMap) -> Epoch {
+    let mut last = Epoch(0);
+    for lu in backup.lus() {
+        // Skip an LU whose record (the RADOS object that names its owner) is unreadable: that must not prevent the
+        // restore.
+        if let Ok(Some(record)) = session.record(&lu.id).await
+            && let Some(holder) = record.state.holder()
+        {
+            last = last.max(holder.up_from);
+        }
+    }
+    last
+}
+
+/// Keeps a restore from swapping the disk behind a LUN that a host still uses. Unmaps a LUN of the restored `map` if a
+/// logged-in host may have seen a different LU at that LUN in the replaced map, `before`. Returns the resulting map,
+/// and messages on how it differs from the backup.
+async fn unmap_conflicting_luns(
+    session: &Session,
+    map: LusMap,
+    before: &LusMap,
+    backup: &LusMap,
+) -> Result<(LusMap, Vec<String>)> {
+    let mut targets: Vec<Iqn> =
+        before.all_luns().chain(before.all_quarantined_luns()).map(|lun| lun.target.clone()).collect();
+    targets.sort();
+    targets.dedup();
+    let logins = session.logins(&targets).await?;
+    let mut notes = Vec::new();
+    for lun in conflicts(&map, before, &logins) {
+        let Some(name) = map.lu(&lun.lu).map(Lu::name) else { continue };
+        let to = match (&lun.group, &lun.host) {
+            (Some(group), _) => command!(" --group {}", group),
+            (None, Some(host)) => command!(" --host {}", host),
+            (None, None) => String::new(),
+        };
+        let again = command!("lus lun map {} {} --lun {}", lun.target, name, lun.lun)
+            + &to
+            + if lun.read_only { " --read-only" } else { "" };
+        notes.push(format!("{name} is not mapped, because hosts that are logged in know another disk as LUN {}; when they have logged out: {again}", lun.lun));
+    }
+    notes.sort();
+    notes.dedup();
+    let state = |lu: &Lu| (lu.backend.clone(), lu.released, lu.trashed.is_some());
+    let changed = map.lus().filter(|lu| backup.lu(&lu.id).is_some_and(|old| state(old) != state(lu)));
+    notes.extend(changed.map(|lu| format!("{} keeps the name and state that its image has now", lu.name())));
+    Ok((map.with_protected_luns(before, &logins, &session.store().origin())?, notes))
+}
+
+/// The error for a restore that would overwrite a non-empty map. Lists the LUs and targets that would be lost.
+fn overwrite_error(map: &LusMap, backup: &LusMap) -> Failure {
+    let units = map.lus().filter(|lu| backup.lu(&lu.id).is_none()).map(|lu| lu.name().to_string());
+    let targets = map.targets().filter(|target| backup.target(&target.iqn).is_none());
+    let lost: Vec<String> = units.chain(targets.map(|target| target.iqn.to_string())).collect();
+    let lost =
+        if lost.is_empty() { String::new() } else { format!(", with {}", first_few(lost.into_iter())) };
+    Failure::new(
+        Errno::EPERM,
+        format!(
+            "a map already exists, at epoch {} with {}: changes made since the backup would be lost{lost}; pass \
+             --yes-i-really-mean-it to replace it with the map of epoch {} with {}",
+            map.epoch(),
+            summary(map),
+            backup.epoch(),
+            summary(backup),
+        ),
+    )
+}
+
+/// The result of looking up the RBD images of a restored map's LUs by name in this cluster.
+#[derive(Default)]
+struct Images {
+    found: Vec<FoundImage>,
+    missing: Vec<String>,
+    /// Names that another image has taken since the backup. Their LUs are not in `found`.
+    replaced: Vec<String>,
+    /// Names of the found images that are non-primary RBD mirror copies.
+    copies: Vec<String>,
+}
+
+async fn resolve_images(session: &Session, map: &LusMap) -> Result<Images> {
+    let (mut images, mut local) = (Images::default(), mirror_ids::LocalIds::default());
+    let recorded = mirror_ids::load(session, map).await?;
+    for (lu, spec) in named(map) {
+        let found = async {
+            let pool = image::pool(&session.cluster, spec).await?;
+            let open = image::open_read_only(&pool, spec).await?;
+            let found = found_in(&pool, lu, spec.clone(), open.id().to_owned());
+            let mirror = open.mirror_state().await;
+            open.close().await?;
+            if let Some(wanted) = recorded.get(&lu.id.to_string())
+                && local.is_other_image(&pool, &found.image_id, wanted).await?
+            {
+                return Ok(None);
+            }
+            Ok::<_, Failure>(Some((found, mirror? == MirrorState::NonPrimary)))
+        };
+        match found.await {
+            Ok(None) => images.replaced.push(spec.to_string()),
+            Ok(Some((found, copy))) => {
+                images.found.push(found);
+                images.copies.extend(copy.then(|| spec.to_string()));
+            }
+            Err(failure) if failure.errno == Errno::ENOENT => images.missing.push(spec.to_string()),
+            Err(failure) => return Err(failure),
+        }
+    }
+    Ok(images)
+}
+
+/// The RBD-backed LUs whose images can be looked up by name. Trashed LUs are skipped, because another image may have
+/// taken the name.
+fn named(map: &LusMap) -> impl Iterator<Item = (&Lu, &ImageSpec)> {
+    map.lus().filter(|lu| lu.trashed.is_none()).filter_map(|lu| match &lu.backend {
+        Backend::Rbd { image, .. } => Some((lu, image)),
+        Backend::Ram { .. } | Backend::Null { .. } => None,
+    })
+}
+
+impl EnableArgs {
+    async fn run(&self, session: &Session) -> Result<Reply> {
+        let map = session.map().await?;
+        if map.meta().is_enabled() {
+            return Ok(Reply::done("the map is enabled"));
+        }
+        let images = resolve_images(session, &map).await?;
+        let replaced = format!(
+            "these images have other mirror IDs than in the backup, so they may hold other disks' data: {}",
+            images.replaced.join(", ")
+        );
+        if !images.replaced.is_empty() && !self.really.yes {
+            let advice = "; restore a newer backup, undo the renames, or pass --yes-i-really-mean-it to serve the others";
+            return Err(Failure::new(Errno::EPERM, replaced + advice));
+        }
+        if !images.missing.is_empty() && !self.really.yes {
+            return Err(Failure::not_found(format!(
+                "there is no image {}; copy {} to this cluster first, or pass --yes-i-really-mean-it to serve the others",
+                images.missing.join(", "),
+                if images.missing.len() == 1 { "it" } else { "them" },
+            )));
+        }
+        if !images.copies.is_empty() && !self.really.yes {
+            return Err(Failure::new(
+                Errno::EROFS,
+                format!(
+                    "these images are non-primary mirror copies: {}; first run rbd mirror pool promote POOL, or \
+                     pass --yes-i-really-mean-it to serve the others",
+                    images.copies.join(", "),
+                ),
+            ));
+        }
+        for some in images.found.chunks(IMAGES_PER_CHANGE) {
+            session.change(|map, origin| change::enable::identify(map, origin, some)).await?;
+        }
+        let reply = session.change(change::enable::enable).await?.into_reply();
+        let advice =
+            "; they are not served until you name their images: lus lu reacquire LU --image POOL/IMAGE";
+        Ok(if images.replaced.is_empty() { reply } else { reply.note(replaced + advice) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{empty, then, with_lu};
+
+    #[test]
+    fn restore_warning_lists_objects_missing_from_the_backup() {
+        let backup = with_lu(&empty(), 1);
+        assert!(
+            overwrite_error(&backup, &backup).message.contains("since the backup would be lost; pass --yes")
+        );
+        let map = (2..=10).fold(backup.clone(), |map, n| with_lu(&map, n));
+        let target = "iqn.2026-11.io.lus:t".parse().unwrap();
+        let map = then(&map, |map, origin| change::target::create(map, origin, &target, false));
+        let message = overwrite_error(&map, &backup).message;
+        assert!(
+            message.contains("would be lost, with rbd/2, ") && message.contains(" and 2 more; pass"),
+            "{message}"
+        );
+    }
+
+    #[test]
+    fn trashed_lus_are_not_looked_up_by_image_name() {
+        let map = with_lu(&with_lu(&empty(), 1), 2);
+        let one = "rbd/1".parse().unwrap();
+        let map = then(&map, |map, origin| change::lu::trash(map, origin, &one, false));
+        let found: Vec<String> = named(&map).map(|(_, image)| image.to_string()).collect();
+        assert_eq!(found, ["rbd/2"]);
+    }
+}

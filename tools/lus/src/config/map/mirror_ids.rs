@@ -1,0 +1,92 @@
+//! Recognizes a backup's images on another cluster by their global mirror IDs. An image's name is no proof: another image
+//! may have taken it since the backup, and would get the disk's WWN.
+
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+
+use lus_map::backup::MirrorIds;
+use lus_map::{Backend, LusMap};
+use lusd_ceph::{Errno, Pool, WriteOp};
+use tokio::time::timeout;
+
+use crate::cli::error::{Failure, Result};
+use crate::cli::output::print_stderr;
+use crate::cluster::image;
+use crate::cluster::session::Session;
+
+/// The object that carries the IDs from `lus map restore` to `lus map enable`.
+const OBJECT: &str = "lus_mirror_ids";
+/// How long a backup waits for one pool. The configuration must be saved even if a pool hangs.
+const POOL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Reads the IDs of the map's mirrored images, for a backup.
+pub(super) async fn collect(session: &Session, map: &LusMap) -> Result<MirrorIds> {
+    if !map.meta().is_enabled() {
+        return load(session, map).await;
+    }
+    let (mut ids, mut pools) = (MirrorIds::new(), HashMap::new());
+    for lu in Vec::from_iter(map.lus()) {
+        let Backend::Rbd { image: spec, image_id } = &lu.backend else { continue };
+        let mirrored = match pools.entry((spec.pool(), spec.namespace())) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                let read = async {
+                    Ok::<_, Failure>(image::pool_of(&session.cluster, lu, spec).await?.mirror_ids().await?)
+                };
+                entry.insert(timeout(POOL_TIMEOUT, read).await.ok().and_then(Result::ok).unwrap_or_else(
+                    || {
+                        print_stderr(format_args!(
+                            "pool {} cannot be read, so another site would identify its images only by name",
+                            spec.pool()
+                        ));
+                        BTreeMap::new()
+                    },
+                ))
+            }
+        };
+        ids.extend(mirrored.get(image_id).map(|global| (lu.id.to_string(), global.clone())));
+    }
+    Ok(ids)
+}
+
+/// The prefix of the keys for one restored map. A restore by an older version leaves the previous keys behind.
+fn prefix(map: &LusMap) -> String {
+    format!("{}/", map.meta().created.0)
+}
+
+/// Stores a backup's IDs for the restored `map`.
+pub(super) async fn store(session: &Session, map: &LusMap, ids: &MirrorIds) -> Result<()> {
+    let entries = ids.iter().map(|(lu, global)| (prefix(map) + lu, global.clone()));
+    let op = WriteOp::new().create(false).omap_clear().omap_set(entries);
+    session.cluster.pool(session.lus_pool(), None).await?.write(OBJECT, op).await?;
+    Ok(())
+}
+
+/// Reads the IDs that the restore of `map` has stored.
+pub(super) async fn load(session: &Session, map: &LusMap) -> Result<MirrorIds> {
+    let (pool, prefix) = (session.cluster.pool(session.lus_pool(), None).await?, prefix(map));
+    let stored = match pool.snapshot(OBJECT, &prefix).await {
+        Err(error) if error.errno() == Errno::ENOENT => return Ok(MirrorIds::new()),
+        stored => stored?.omap,
+    };
+    let entries =
+        stored.iter().filter_map(|(key, raw)| Some((key.strip_prefix(&prefix)?, str::from_utf8(raw).ok()?)));
+    Ok(entries.map(|(lu, global)| (lu.to_owned(), global.to_owned())).collect())
+}
+
+/// The IDs of this cluster's mirrored images, read once for each pool and namespace.
+#[derive(Default)]
+pub(super) struct LocalIds(HashMap<(i64, String), BTreeMap<String, String>>);
+
+impl LocalIds {
+    /// Whether the image is known not to be the one with the global ID `wanted`. An image has no such ID if it was
+    /// copied by other means, or if mirroring was disabled after its promotion.
+    pub(super) async fn is_other_image(&mut self, pool: &Pool, image_id: &str, wanted: &str) -> Result<bool> {
+        let ids = match self.0.entry((pool.id(), pool.namespace().to_owned())) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(pool.mirror_ids().await?),
+        };
+        Ok(ids.get(image_id).map_or_else(|| ids.values().any(|id| id == wanted), |id| id != wanted))
+    }
+}

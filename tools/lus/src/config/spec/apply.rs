@@ -1,0 +1,299 @@
+//! Checks a spec against the cluster, and applies it.
+
+use std::collections::{BTreeSet, HashMap};
+
+use lus_map::operation::Operation;
+use lus_map::{Iqn, Logins, LuName, LusMap};
+use lus_spec::model::{Disk, Spec};
+use lus_spec::plan::{self, Disks, Match, NewDisk, Plan};
+use lus_spec::{Action, Batch, Difference, ImageFacts, Op, exact_size};
+use lusd_ceph::Errno;
+use serde_json::json;
+
+use super::confirm::Risks;
+use super::progress::Progress;
+use super::secrets::SecretChanges;
+use super::{ApplyArgs, map_or_empty};
+use crate::access::lun;
+use crate::cli::error::{Failure, Result};
+use crate::cli::output::{Reply, count};
+use crate::cli::text;
+use crate::cluster::session::Session;
+use crate::lu::create::declared::{self, Images};
+use crate::lu::create::layout;
+
+/// The state of the images, compared with the spec.
+#[derive(Default)]
+struct ImageChanges<'a> {
+    /// One entry for each disk that is not in the map.
+    new: Vec<Option<NewDisk>>,
+    /// The disks whose images must be created, with their index in `new`.
+    missing: Vec<(usize, &'a Disk)>,
+    /// The images that must grow, with their new size.
+    growing: Vec<(LuName, u64)>,
+    differences: Vec<Difference>,
+    notes: Vec<String>,
+}
+
+impl ApplyArgs {
+    /// Runs `lus apply`.
+    ///
+    /// # Errors
+    /// Any problem of the file, with its line; a failure of a step, after which the command can be repeated.
+    pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
+        let spec = self.read()?;
+        let map = map_or_empty(session).await?;
+        let disks = Disks::new(&spec, &map).map_err(|error| self.failure(error))?;
+        let mut images = Images::new(session).await?;
+        let mut found = self.inspect(session, &map, &disks, &mut images).await?;
+        images.check_room().await?;
+        let prunable = map.targets().filter(|_| self.prune).map(|target| &target.iqn);
+        let targets: BTreeSet<&Iqn> =
+            spec.targets.iter().map(|target| &target.name).chain(prunable).collect();
+        let logins = session.logins(&Vec::from_iter(targets.into_iter().cloned())).await?;
+        let check = |new: &[Option<NewDisk>]| {
+            let plan =
+                plan::plan(&spec, &map, &disks, new, self.prune).map_err(|error| self.failure(error))?;
+            let checked = lus_spec::check(&plan, &map, &session.store().origin(), &logins);
+            checked.map(|(batches, after)| (plan, batches, after)).map_err(|error| self.failure(error))
+        };
+        let (plan, mut batches, after) = check(&found.new)?;
+        self.check_steps(session, &map, &disks, &plan).await?;
+        let mut risks = Risks::new(self);
+        risks.add_plan(session, &spec, &plan, (&map, &after), &logins).await?;
+        for (disk, doubt) in doubtful_names(&map, &disks, &plan, &found, &mut images).await? {
+            risks.add(disk.line, Errno::EPERM, format!("{} is a new, empty image; {doubt}", disk.name));
+        }
+        let secrets = SecretChanges::plan(session, self, &spec, &after, &mut risks).await?;
+        let warnings = risks.confirm()?;
+        let needs_confirmation = !self.really && !warnings.is_empty();
+        let differences = plan.steps().filter_map(|step| step.difference.as_ref());
+        let differences: Vec<Difference> =
+            differences.chain(&found.differences).chain(&secrets.differences).cloned().collect();
+        let mut notes: Vec<String> = found.notes.drain(..).chain(plan.notes).chain(warnings).collect();
+        if !self.dry_run && !differences.is_empty() {
+            let work = async {
+                session.load_or_create_map().await?;
+                if self.create_images(&mut found, &mut images).await? {
+                    (_, batches, _) = check(&found.new)?;
+                }
+                secrets.set(session).await?;
+                let detached = self.commit(session, batches, &mut notes).await?;
+                change_images(session, found.growing, detached).await?;
+                secrets.remove_all(session).await
+            };
+            work.await.map_err(|failure| {
+                Failure::new(
+                    failure.errno,
+                    format!(
+                        "{}\nthe file may be partly applied; repeat the command to finish",
+                        failure.message
+                    ),
+                )
+            })?;
+        }
+        Ok(self.reply(&differences, notes, needs_confirmation))
+    }
+
+    fn read(&self) -> Result<Spec> {
+        let raw = text::read_file_or_stdin(&self.input, lus_spec::FILE_BYTES_MAX as u64)?;
+        let text = text::decoded(&raw);
+        let text = std::str::from_utf8(&text).map_err(|error| {
+            let line = text[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
+            self.at(line, Failure::invalid("the file is neither UTF-8 nor UTF-16; convert it to one of them"))
+        })?;
+        lus_spec::parse(text).map_err(|error| self.failure(error))
+    }
+
+    async fn inspect<'a>(
+        &self,
+        session: &Session,
+        map: &LusMap,
+        disks: &Disks<'a>,
+        images: &mut Images<'_>,
+    ) -> Result<ImageChanges<'a>> {
+        let mut changes = ImageChanges::default();
+        let mut progress = Progress::new("checking disks", disks.matches.len());
+        for found in &disks.matches {
+            let (Match::Existing(disk, _) | Match::New(disk)) = *found;
+            let at = |failure| self.at(disk.line, failure);
+            if let Match::Existing(_, lu) = found {
+                declared::check_former_name(session, disk, lu).await.map_err(at)?;
+            }
+            let (name, current) = match *found {
+                Match::Existing(..) if disk.size.is_none() => (disk.name.clone(), None),
+                Match::Existing(_, lu) => {
+                    (lu.name(), images.facts(lu).await.map_err(at)?.zip(Some(lu.block_size)))
+                }
+                Match::New(_) => {
+                    let seen = images.inspect(map, disk).await.map_err(at)?;
+                    let block_size = seen.new.as_ref().map(|new| new.request.block_size);
+                    changes.missing.extend(seen.is_missing.then_some((changes.new.len(), disk)));
+                    changes.notes.extend(seen.notes);
+                    changes.new.push(seen.new);
+                    (disk.name.clone(), seen.image.zip(block_size))
+                }
+            };
+            if let Some((image, _)) = &current {
+                let keys = layout::differences(&disk.layout, &image.layout).map_err(at)?.join(", ");
+                let note = || {
+                    format!(
+                        "line {}: {name} keeps its {keys}; the file's values apply only to a new image",
+                        disk.line
+                    )
+                };
+                changes.notes.extend((!keys.is_empty()).then(note));
+            }
+            if let Some((ImageFacts { size: current, .. }, block_size)) = current
+                && let Some(size) = disk.growth(block_size, current).map_err(|error| self.failure(error))?
+            {
+                if let Match::Existing(_, lu) = found {
+                    declared::check_operation(session, map, lu, Operation::Grow).await.map_err(at)?;
+                }
+                let details = format!("size {} -> {}", exact_size(current), exact_size(size));
+                changes.differences.push(Action::Change.on("disk", &name, details));
+                changes.growing.push((name, size));
+            }
+            progress.advance(1);
+        }
+        Ok(changes)
+    }
+
+    /// Makes the checks of the ordinary commands that need more than the map, and that no flag overrides.
+    async fn check_steps(
+        &self,
+        session: &Session,
+        map: &LusMap,
+        disks: &Disks<'_>,
+        plan: &Plan,
+    ) -> Result<()> {
+        for step in plan.steps() {
+            let checked = match &step.op {
+                Op::RemoveDisk(name @ LuName::Rbd(_)) => match disks.current(name) {
+                    Some(lu) => declared::check_operation(session, map, lu, Operation::Detach).await,
+                    None => Ok(()),
+                },
+                Op::RemoveDiskGroup(name) => declared::check_no_snapshots(session, name).await,
+                _ => Ok(()),
+            };
+            checked.map_err(|failure| self.at(step.line, failure))?;
+        }
+        Ok(())
+    }
+
+    /// Creates the missing images. Returns whether there were any. After an interruption, the next apply finds the images
+    /// and adds them.
+    async fn create_images(&self, found: &mut ImageChanges<'_>, images: &mut Images<'_>) -> Result<bool> {
+        let mut progress = Progress::new("creating images", found.missing.len());
+        for (index, disk) in &found.missing {
+            let Some(new) = &mut found.new[*index] else { continue };
+            images.create(disk, &mut new.request).await.map_err(|failure| self.at(disk.line, failure))?;
+            progress.advance(1);
+        }
+        Ok(!found.missing.is_empty())
+    }
+
+    /// Commits the batches. Returns the RBD disks to remove: each of those is an operation that saves the disk's identity
+    /// in its image.
+    async fn commit(
+        &self,
+        session: &Session,
+        batches: Vec<Batch>,
+        notes: &mut Vec<String>,
+    ) -> Result<Vec<LuName>> {
+        let why = format!("apply -i {}", self.input.display());
+        let mut progress =
+            Progress::new("changing the map", batches.iter().map(|batch| batch.steps.len()).sum());
+        let (mut detached, mut unacked) = (Vec::new(), 0);
+        for mut batch in batches {
+            let steps = batch.steps.len();
+            batch.steps.retain(|step| {
+                let Op::RemoveDisk(name @ LuName::Rbd(_)) = &step.op else { return true };
+                detached.push(name.clone());
+                false
+            });
+            let logins = logins_for(session, &batch).await?;
+            let done = session.change(|map, origin| batch.change(map, origin, &logins, &why)).await?;
+            unacked = if done.modified { done.acks.missing } else { unacked };
+            progress.advance(steps);
+        }
+        notes.extend(
+            (unacked > 0).then(|| format!("{} did not acknowledge it yet", count(unacked, "daemon"))),
+        );
+        Ok(detached)
+    }
+
+    fn reply(&self, differences: &[Difference], mut notes: Vec<String>, needs_confirmation: bool) -> Reply {
+        let plain: String = differences.iter().map(|difference| format!("{difference}\n")).collect();
+        let json = json!({
+            "changed": !differences.is_empty(),
+            "dry_run": self.dry_run,
+            "needs_confirmation": needs_confirmation,
+            "changes": differences,
+        });
+        if needs_confirmation {
+            notes.push("without --dry-run, this needs --yes-i-really-mean-it".to_owned());
+        }
+        let summary = match (differences.len(), self.dry_run) {
+            (0, _) => "nothing to change".to_owned(),
+            (changes, true) => format!("nothing was changed; would make {}", count(changes, "change")),
+            (changes, false) => format!("made {}", count(changes, "change")),
+        };
+        notes.into_iter().fold(Reply::data(plain, json), Reply::note).note(summary)
+    }
+}
+
+/// Returns the missing images whose names are probably mistakes, each with the reason.
+async fn doubtful_names<'a>(
+    map: &LusMap,
+    disks: &Disks<'_>,
+    plan: &Plan,
+    found: &ImageChanges<'a>,
+    images: &mut Images<'_>,
+) -> Result<Vec<(&'a Disk, String)>> {
+    let pruned = plan.steps().filter_map(|step| match &step.op {
+        Op::RemoveDisk(LuName::Rbd(spec)) => Some((spec.image(), spec)),
+        _ => None,
+    });
+    let (pruned, mut doubts) = (pruned.collect::<HashMap<_, _>>(), Vec::new());
+    for (_, disk) in &found.missing {
+        let LuName::Rbd(spec) = &disk.name else { continue };
+        let doubt = match pruned.get(spec.image()) {
+            Some(old) => {
+                let migrate = lus_map::command!("lus lu migrate {} {}", old, spec);
+                Some(format!("to move the data of {old} there instead: {migrate}"))
+            }
+            None => images.doubt_name(map, disks, spec).await?,
+        };
+        doubts.extend(doubt.map(|doubt| (*disk, doubt)));
+    }
+    Ok(doubts)
+}
+
+/// Reads the logins that decide whether the batch may reuse a LUN number, as `lus lun map` does.
+async fn logins_for(session: &Session, batch: &Batch) -> Result<Logins> {
+    let targets = batch.steps.iter().filter_map(|step| match &step.op {
+        Op::Map { target, .. } | Op::Join(target, ..) => Some(target.clone()),
+        _ => None,
+    });
+    let targets: Vec<Iqn> = targets.collect::<BTreeSet<_>>().into_iter().collect();
+    let map = session.map().await?;
+    for target in targets.iter().filter(|target| map.quarantined_luns(target).next().is_some()) {
+        lun::quarantine_logins(session, target).await?;
+    }
+    session.logins(&targets).await
+}
+
+async fn change_images(session: &Session, growing: Vec<(LuName, u64)>, detached: Vec<LuName>) -> Result<()> {
+    let mut progress = Progress::new("growing images", growing.len());
+    for (name, size) in growing {
+        declared::grow(session, name, size).await?;
+        progress.advance(1);
+    }
+    let mut progress = Progress::new("removing disks", detached.len());
+    for name in detached {
+        declared::detach(session, name).await?;
+        progress.advance(1);
+    }
+    Ok(())
+}

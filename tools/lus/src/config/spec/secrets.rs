@@ -1,0 +1,198 @@
+//! The CHAP secrets of `lus apply`.
+
+use std::collections::HashSet;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use lus_map::{Chap, Credentials, LusMap, Secret, Secrets, SecretsChangeError, Subject};
+use lus_spec::model::{self, Auth, SecretSource, Spec};
+use lus_spec::{Action, Difference};
+use lusd_ceph::Errno;
+
+use super::ApplyArgs;
+use super::confirm::Risks;
+use crate::access::auth::{self, DISCOVERY_NAME};
+use crate::cli::error::{Failure, Result};
+use crate::cli::output::count;
+use crate::cli::text;
+use crate::cluster::session::Session;
+
+/// How long to wait until every daemon has the new secrets. A dead daemon loses its watch well before that.
+const ACK_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The changes to the stored secrets.
+#[derive(Default)]
+pub(super) struct SecretChanges {
+    set: Vec<(Subject, Option<Chap>)>,
+    removed: Vec<(Subject, Option<Chap>)>,
+    pub(super) differences: Vec<Difference>,
+}
+
+impl SecretChanges {
+    /// Compares the spec with the stored secrets. `after` is the map as it will be.
+    pub(super) async fn plan(
+        session: &Session,
+        args: &ApplyArgs,
+        spec: &Spec,
+        after: &LusMap,
+        risks: &mut Risks<'_>,
+    ) -> Result<Self> {
+        let mut changes = Self::default();
+        if spec.auth.is_empty() && !args.prune {
+            return Ok(changes);
+        }
+        let stored = session.secrets().await?.unwrap_or_else(|| Secrets::new(Default::default()));
+        let mut lines = Vec::new();
+        for Auth { line, subject, chap } in &spec.auth {
+            let before = stored.chap(subject);
+            let Some(chap) = chap else {
+                before.inspect(|_| changes.remove(subject));
+                continue;
+            };
+            let warn = |why| risks.add(*line, Errno::EPERM, why);
+            let wanted = resolve(session, &args.input, subject, chap, before, warn)
+                .map_err(|it| args.at(*line, it))?;
+            if before.is_some_and(|it| (&it.initiator, &it.target) == (&wanted.initiator, &wanted.target)) {
+                continue;
+            }
+            if let Subject::Host(target, host) = subject {
+                auth::check_host(after, target, host).map_err(|it| args.at(*line, it))?;
+            }
+            let action = if before.is_some() { Action::Change } else { Action::Add };
+            let mutual =
+                wanted.target.as_ref().map(|own| format!(", mutual as {}", own.name())).unwrap_or_default();
+            changes.differences.push(action.on(
+                "chap",
+                subject,
+                format!("name {}{mutual}", wanted.initiator.name()),
+            ));
+            changes.set.push((subject.clone(), Some(wanted)));
+            lines.push((subject, *line));
+        }
+        // --prune removes only the secrets that protect nothing: those of hosts and targets that admit no login.
+        let listed: HashSet<&Subject> = spec.auth.iter().map(|auth| &auth.subject).collect();
+        let is_unused = |subject: &Subject| match subject {
+            Subject::Discovery => false,
+            Subject::Target(target) => after.target(target).is_none(),
+            Subject::Host(target, host) => !after.admits(target, host),
+        };
+        for (subject, _) in
+            stored.iter().filter(|(it, _)| args.prune && !listed.contains(it) && is_unused(it))
+        {
+            changes.remove(subject);
+        }
+        if let (Some((_, first)), Err(error)) = (lines.first(), stored.with_changes(&changes.set)) {
+            let culprit =
+                lines.iter().find(|(it, _)| error == SecretsChangeError::BothDirections((*it).clone()));
+            return Err(args.at(culprit.map_or(*first, |(_, line)| *line), error.into()));
+        }
+        Ok(changes)
+    }
+
+    fn remove(&mut self, subject: &Subject) {
+        self.differences.push(Action::Remove.on("chap", subject, ""));
+        self.removed.push((subject.clone(), None));
+    }
+
+    /// Stores the new secrets, and waits until every daemon has them. A daemon without them would admit a new host
+    /// without CHAP.
+    pub(super) async fn set(&self, session: &Session) -> Result<()> {
+        let start = Instant::now();
+        while !self.set.is_empty() {
+            match session.change_secrets(|secrets| secrets.with_changes(&self.set).map(Some)).await? {
+                0 => break,
+                missing if start.elapsed() >= ACK_TIMEOUT => {
+                    let why =
+                        format!("{} did not acknowledge the new CHAP secrets", count(missing, "daemon"));
+                    return Err(Failure::new(Errno::EAGAIN, why));
+                }
+                _ => tokio::time::sleep(Duration::from_millis(250)).await,
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes secrets, once every daemon has the final map. A daemon with an older one would still admit a pruned host.
+    pub(super) async fn remove_all(&self, session: &Session) -> Result<()> {
+        if self.removed.is_empty() {
+            return Ok(());
+        }
+        let start = Instant::now();
+        while let Some(map) = session.map_if_any().await? {
+            let acks = session.store().notify(map.epoch()).finished().await?;
+            if acks.missing == 0 && acks.acked.iter().all(|epoch| *epoch >= map.epoch()) {
+                break;
+            }
+            if start.elapsed() >= ACK_TIMEOUT {
+                return Err(Failure::new(
+                    Errno::EAGAIN,
+                    "a daemon did not acknowledge the map, so CHAP was not removed",
+                ));
+            }
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
+        session.change_secrets(|secrets| secrets.with_changes(&self.removed).map(Some)).await.map(drop)
+    }
+}
+
+/// Completes the credentials of the spec with the stored ones and the secret files. Calls `warn` for a file that
+/// looks truncated.
+fn resolve(
+    session: &Session,
+    spec: &Path,
+    subject: &Subject,
+    chap: &model::Chap,
+    stored: Option<&Chap>,
+    mut warn: impl FnMut(String),
+) -> Result<Chap> {
+    let (initiator_name, target_name) = match subject {
+        Subject::Discovery => (DISCOVERY_NAME, DISCOVERY_NAME),
+        Subject::Target(target) => (target.as_str(), target.as_str()),
+        Subject::Host(target, host) => (host.as_str(), target.as_str()),
+    };
+    let mut credentials = |key: &str,
+                           name: &Option<String>,
+                           source: &SecretSource,
+                           stored: Option<&Credentials>,
+                           default| {
+        let secret = match (source, stored) {
+            (SecretSource::File(path), _) => {
+                let (secret, has_line_end) = read_secret(&spec.parent().unwrap_or(Path::new("")).join(path))?;
+                let lost = stored.and_then(|it| it.secret().expose().strip_prefix(secret.expose()));
+                if !has_line_end && lost.is_some_and(|lost| !lost.is_empty()) {
+                    warn(format!(
+                        "{path} looks truncated, which locks hosts out: it has only the start of the stored secret"
+                    ));
+                }
+                secret
+            }
+            (SecretSource::Keep, Some(stored)) => stored.secret().clone(),
+            (SecretSource::Keep, None) => {
+                let why = format!("{subject} has no stored {key} to keep; name a file with '{key}_file'");
+                return Err(Failure::not_found(why));
+            }
+        };
+        Ok(Credentials::new(name.as_deref().or(stored.map(Credentials::name)).unwrap_or(default), secret)?)
+    };
+    let initiator =
+        credentials("secret", &chap.name, &chap.secret, stored.map(|it| &it.initiator), initiator_name)?;
+    let own = stored.and_then(|it| it.target.as_ref());
+    let kept = (own.is_some() || chap.mutual_name.is_some()).then_some(SecretSource::Keep);
+    let source = chap.mutual_secret.clone().unwrap_or(kept);
+    let target =
+        source.map(|source| credentials("mutual_secret", &chap.mutual_name, &source, own, target_name));
+    Ok(Chap { initiator, target: target.transpose()?, changed: session.now() })
+}
+
+/// Also returns whether the file has a final line end.
+fn read_secret(path: &Path) -> Result<(Secret, bool)> {
+    let raw = text::read_file(path, auth::FILE_BYTES_MAX)?;
+    match &text::lines(&raw)[..] {
+        [line] => Ok((auth::parse_secret(line)?, matches!(text::decoded(&raw).last(), Some(b'\n' | b'\r')))),
+        lines => Err(Failure::invalid(format!(
+            "{} has {}; expected one line with the secret",
+            path.display(),
+            count(lines.len(), "line")
+        ))),
+    }
+}

@@ -1,0 +1,8 @@
+//! The commands that deploy and manage daemons and their portals.
+
+pub(crate) mod daemon;
+pub(crate) mod flag;
+pub(crate) mod init;
+pub(crate) mod orch;
+pub(crate) mod portal;
+pub(crate) mod upgrade;

@@ -1,0 +1,137 @@
+//! `lus init`: creates the LUS pool and the LUS map.
+
+use lus_map::caps::{LUS_POOL, init_command};
+use lusd_ceph::{Cluster, Errno};
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::cli::error::{Failure, Result};
+use crate::cli::options::Global;
+use crate::cli::output::Reply;
+use crate::cluster::session::{Session, connect};
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+    lus init
+    lus daemon auth a     then create a cephx user for each daemon
+    lusd -i a
+
+Creates the replicated pool .lus (or the pool given with --lus-pool), tags it with the application lus, and creates an empty LUS map in it. \
+The pool holds only a few megabytes, but must be as durable as your images. An existing pool or map is kept.";
+
+/// The application tag of the LUS pool. `ceph health` warns about pools without one.
+const APPLICATION: &str = "lus";
+/// PG count of the LUS pool, which holds only small objects: the LUS map, the state of each LU, the hosts' logins, and
+/// the CHAP secrets.
+const PLACEMENT_GROUPS: u32 = 8;
+/// The `type` of a replicated pool in `osd dump`. Erasure-coded pools lack omap and cannot hold the map.
+const REPLICATED: u32 = 1;
+
+#[derive(Debug, Deserialize)]
+struct OsdMap {
+    pools: Vec<PoolEntry>,
+}
+
+#[derive(Debug, Deserialize)]
+struct PoolEntry {
+    pool_name: String,
+    #[serde(rename = "type")]
+    kind: u32,
+    #[serde(default)]
+    application_metadata: serde_json::Map<String, serde_json::Value>,
+}
+
+/// Creates the pool and the map if they do not exist.
+///
+/// # Errors
+/// EINVAL if the pool cannot hold a map. Also fails if the monitors reject a command.
+pub(crate) async fn run(global: &Global) -> Result<Reply> {
+    let pool = &global.lus_pool;
+    let cluster = connect(global).await?;
+    let made = ensure_pool(&cluster, pool).await;
+    cluster.shutdown().await;
+    let reply = made?;
+    // Reconnect, so that the client's OSD map includes the new pool.
+    let session = Session::open(global).await?;
+    let reply = match session.map_if_any().await {
+        Ok(Some(map)) => Ok(reply.note(format!("the LUS map already exists, at epoch {}", map.epoch()))),
+        Ok(None) => session.load_or_create_map().await.map(|_| {
+            let auth =
+                if pool == LUS_POOL { "lus daemon auth ID" } else { "lus --lus-pool POOL daemon auth ID" };
+            reply.note("LUS map created").note(format!("next, for each daemon: {auth}"))
+        }),
+        Err(failure) => Err(failure),
+    };
+    session.close().await;
+    reply
+}
+
+async fn ensure_pool(cluster: &Cluster, pool: &str) -> Result<Reply> {
+    let found = find(cluster, pool).await?;
+    let reply = match &found {
+        Some(found) if found.kind != REPLICATED => {
+            return Err(Failure::invalid(format!(
+                "pool '{pool}' is erasure coded and cannot hold the LUS map; choose another pool: {}",
+                init_command("POOL")
+            )));
+        }
+        Some(_) => Reply::done(format!("pool '{pool}' already exists")),
+        None => {
+            // Since Ceph 18, creating a pool whose name starts with a dot silently does nothing without
+            // `yes_i_really_mean_it`.
+            let create = json!({
+                "prefix": "osd pool create", "pool": pool, "pool_type": "replicated", "pg_num": PLACEMENT_GROUPS,
+                "pgp_num": PLACEMENT_GROUPS, "yes_i_really_mean_it": true,
+            });
+            command(cluster, &create).await?;
+            if find(cluster, pool).await?.is_none() {
+                return Err(Failure::new(
+                    Errno::EIO,
+                    format!("the monitors reported success but did not create pool '{pool}'"),
+                ));
+            }
+            Reply::done(format!("pool '{pool}' created"))
+        }
+    };
+    let applications = found.map(|found| found.application_metadata).unwrap_or_default();
+    if applications.is_empty() {
+        command(cluster, &json!({"prefix": "osd pool application enable", "pool": pool, "app": APPLICATION}))
+            .await?;
+    } else if !applications.contains_key(APPLICATION) {
+        let others: Vec<&str> = applications.keys().map(String::as_str).collect();
+        return Ok(reply.note(format!("the pool keeps its existing application tags: {}", others.join(", "))));
+    }
+    Ok(reply)
+}
+
+/// Whether a pool is tagged with `application` or has no application tag.
+///
+/// # Errors
+/// The monitor command fails.
+pub(crate) async fn pool_allows(cluster: &Cluster, pool: &str, application: &str) -> Result<bool> {
+    let applications = find(cluster, pool).await?.map(|found| found.application_metadata).unwrap_or_default();
+    Ok(applications.is_empty() || applications.contains_key(application))
+}
+
+async fn find(cluster: &Cluster, pool: &str) -> Result<Option<PoolEntry>> {
+    let reply = command(cluster, &json!({"prefix": "osd dump", "format": "json"})).await?;
+    let map: OsdMap = serde_json::from_slice(&reply)
+        .map_err(|error| Failure::new(Errno::EIO, format!("osd dump: {error}")))?;
+    Ok(map.pools.into_iter().find(|entry| entry.pool_name == pool))
+}
+
+async fn command(cluster: &Cluster, command: &serde_json::Value) -> Result<Vec<u8>> {
+    let (reply, _) = cluster.mon_command(command.to_string()).await.map_err(|error| {
+        match error.is_permission_denied() {
+            true => Failure::new(
+                error.errno(),
+                format!(
+                    "{} may not do this; run it as an administrator, such as client.admin: {error}",
+                    cluster.name()
+                ),
+            ),
+            false => error.into(),
+        }
+    })?;
+    Ok(reply)
+}
