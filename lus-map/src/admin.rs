@@ -1,10 +1,8 @@
 //! The rules behind administrative commands, and the messages that `lus` exchanges with the daemons.
 
 pub mod activity;
-pub mod advice;
 pub mod backup;
 pub mod caps;
 pub mod ok_to_stop;
-pub mod operation;
 pub mod request;
 pub mod upgrade;

@@ -39,8 +39,9 @@ use uuid::Uuid;
 
 use crate::increment::{CHANGES_MAX, Increment, KeyChange, ORIGIN_TEXT_BYTES_MAX, Origin};
 use crate::map::LusMap;
-use crate::map::key::{Key, LunKey};
+use crate::map::key::Key;
 use crate::map::wire::Entity;
+use crate::model::key::LunKey;
 use crate::model::{BASE_WRITER, Meta, WRITER};
 use crate::value::id::Epoch;
 use crate::value::time::Timestamp;

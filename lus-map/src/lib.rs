@@ -9,6 +9,8 @@
 //!                     └─► Refusal (errno, message)
 //! ```
 //!
+//! Of the modules `value`, `model`, `map`, `change` and `admin`, each imports only from those before it.
+//!
 //! Invariants:
 //! - A map is an immutable value. `apply` is a function of a map and an increment, and replaying all increments yields
 //!   the stored map byte for byte.
@@ -31,7 +33,7 @@ pub mod record;
 mod testing;
 mod value;
 
-pub use admin::{activity, advice, backup, caps, ok_to_stop, operation, request, upgrade};
+pub use admin::{activity, backup, caps, ok_to_stop, request, upgrade};
 pub use auth::peer;
 pub use auth::secrets::{self, Chap, Credentials, Secret, Secrets, SecretsChangeError, Subject};
 pub use change::{Change, Refusal};
@@ -49,16 +51,17 @@ pub use map::diff::{Delta, MapDiff, Shared};
 pub use map::events::{self, Event, EventKind};
 pub use map::increment::{self, INCREMENTS_KEPT, Increment, KeyChange, Origin};
 pub use map::key::{
-    EPOCH_XATTR, GroupKey, HostKey, INCREMENT_PREFIX, InstanceKey, InvalidKey, KEY_BYTES_MAX, Key, LunKey,
-    MAP_OBJECT, increment_epoch, increment_key,
+    EPOCH_XATTR, INCREMENT_PREFIX, InvalidKey, KEY_BYTES_MAX, Key, MAP_OBJECT, increment_epoch, increment_key,
 };
+pub use map::logins::{self, Login, LoginWatermark, Logins};
+pub use map::placement::choose;
 pub use map::wire::{Corrupt, ENTITY_BYTES_MAX, LoadError, Stored};
+pub use map::{operation, sessions, snapshot_hold, snapshot_set};
 pub use model::disk_group::{DiskGroup, MEMBERS_MAX};
 pub use model::flag::Flag;
+pub use model::key::{GroupKey, HostKey, InstanceKey, LunKey};
 pub use model::limits::{self, Limits, LimitsUpdate};
-pub use model::logins::{self, Login, LoginWatermark, Logins};
 pub use model::lun_quarantine::{LunQuarantine, Unmapped};
-pub use model::placement::choose;
 pub use model::portal::{FLOATING_PORTALS_MAX, FloatingPortal, PortalAddress, PortalKey};
 pub use model::schedule::{KEEP_MAX, Schedule, ScheduleKey, SnapshotScope};
 pub use model::{
@@ -68,7 +71,6 @@ pub use model::{
     PhysicalBlockSize, Placement, PlacementReason, SERIAL_BYTES_MAX, Target, VENDOR_BYTES_MAX,
     VENDOR_DEFAULT, WEIGHT_DEFAULT, WEIGHT_MAX, WRITER,
 };
-pub use model::{sessions, snapshot_hold, snapshot_set};
 pub use record::{Handover, Holder, LuRecord, LuState, RecordError};
 pub use value::designators::{Designators, T10_ID_BYTES_MAX};
 pub use value::id::{
@@ -77,5 +79,5 @@ pub use value::id::{
 };
 pub use value::interval::Interval;
 pub use value::network::Network;
-pub use value::size;
 pub use value::time::Timestamp;
+pub use value::{advice, size};

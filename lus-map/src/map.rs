@@ -1,16 +1,29 @@
-//! The complete map at one epoch, shared as `Arc<LusMap>`.
+//! The complete map at one epoch, shared as `Arc<LusMap>`. The submodules encode and query it, and the logins,
+//! sessions and snapshots that are stored beside it.
 
 pub(crate) mod apply;
 pub(crate) mod check;
 pub(crate) mod diff;
+mod disk_group;
 pub(crate) mod dump;
 pub mod events;
+pub(crate) mod features;
 pub mod increment;
 pub(crate) mod key;
+pub mod logins;
+pub(crate) mod lun_quarantine;
+pub mod operation;
+pub(crate) mod placement;
+mod portal;
+mod schedule;
+pub mod sessions;
+pub mod snapshot_hold;
+pub mod snapshot_set;
 pub(crate) mod table;
 pub(crate) mod wire;
 
 use crate::model::disk_group::DiskGroup;
+use crate::model::flag::Flag;
 use crate::model::portal::{FloatingPortal, PortalKey};
 use crate::model::schedule::{Schedule, ScheduleKey};
 use std::sync::Arc;
@@ -18,9 +31,10 @@ use std::sync::Arc;
 use serde::ser::{Serialize, SerializeStruct, Serializer};
 use uuid::Uuid;
 
-use crate::map::key::{GroupKey, HostKey, InstanceKey, Key, LunKey};
+use crate::map::key::Key;
 use crate::map::table::Table;
 use crate::map::wire::{Corrupt, ENTITY_BYTES_MAX, Entity, LoadError, Stored, stored};
+use crate::model::key::{GroupKey, HostKey, InstanceKey, LunKey};
 use crate::model::{
     DaemonInstance, Host, HostGroup, Leader, Lu, LunMapping, Meta, Placement, Target, WRITER,
 };
@@ -118,6 +132,11 @@ impl LusMap {
     /// The map-wide metadata.
     pub fn meta(&self) -> &Meta {
         &self.meta
+    }
+
+    /// Whether a flag is set.
+    pub fn is_set(&self, flag: Flag) -> bool {
+        self.meta.flags.contains(flag.as_str())
     }
 
     /// The Ceph cluster that the map belongs to.

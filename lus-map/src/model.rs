@@ -3,15 +3,12 @@
 mod block_size;
 pub(crate) mod disk_group;
 pub(crate) mod flag;
+pub(crate) mod key;
 pub mod limits;
-pub mod logins;
 pub(crate) mod lun_quarantine;
-pub(crate) mod placement;
+pub(crate) mod operation;
 pub(crate) mod portal;
 pub(crate) mod schedule;
-pub mod sessions;
-pub mod snapshot_hold;
-pub mod snapshot_set;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -24,9 +21,9 @@ use uuid::Uuid;
 
 pub use self::block_size::{BlockSize, PhysicalBlockSize};
 use crate::limits::Limits;
-use crate::map::key::{GroupKey, HostKey, InstanceKey, LunKey};
+use crate::model::key::{GroupKey, HostKey, InstanceKey, LunKey};
 use crate::model::lun_quarantine::Unmapped;
-use crate::operation::{OPERATION_WRITER, RunningOperation};
+use crate::model::operation::{OPERATION_WRITER, RunningOperation};
 use crate::value::designators::{DESIGNATORS_WRITER, Designators};
 use crate::value::id::{
     ClientAddr, DaemonId, Epoch, GroupName, ImageSpec, Iqn, LuId, LuName, Lun, VolatileName, Wwn,
@@ -44,12 +41,19 @@ pub(crate) const BASE_WRITER: u32 = 1;
 pub const FEATURES: &[&str] = &[
     DISABLED,
     HOST_PORTALS,
-    crate::change::names::EXTENDED_NAMES,
+    EXTENDED_NAMES,
     portal::FLOATING_PORTALS,
     ADDRESS_RULES,
     DISK_GROUPS,
     SCHEDULES,
 ];
+/// Maximum number of networks in one address rule.
+pub const ALLOWED_MAX: usize = 256;
+/// Maximum number of networks in the portal restriction of a host or group.
+pub const NETWORKS_MAX: usize = 16;
+/// The feature flag that the map requires while it contains an extended iSCSI name, one that older releases cannot
+/// parse.
+pub(crate) const EXTENDED_NAMES: &str = "extended-names";
 /// Required feature while a target or host is restricted to source networks.
 pub(crate) const ADDRESS_RULES: &str = "address-rules";
 /// Required feature while a disk group exists.
@@ -729,11 +733,6 @@ pub struct Placement {
     /// possible, when an owner is chosen.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub refused: Vec<InstanceKey>,
-}
-
-/// Whether `text` is valid for a SCSI ASCII field: 1 to `bytes_max` printable ASCII characters.
-pub(crate) fn is_scsi_text(text: &str, bytes_max: usize) -> bool {
-    !text.is_empty() && text.len() <= bytes_max && text.bytes().all(|b| (0x20..=0x7e).contains(&b))
 }
 
 /// Whether `text` can be printed on one line: at most `TEXT_BYTES_MAX` bytes, with no control characters.

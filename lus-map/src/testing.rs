@@ -9,8 +9,8 @@ use crate::change::lu::AddLu;
 use crate::change::{self, Change, Refusal};
 use crate::increment::Origin;
 use crate::map::LusMap;
-use crate::map::key::InstanceKey;
 use crate::model::Backend;
+use crate::model::key::InstanceKey;
 use crate::value::id::{ClientAddr, DaemonId, Epoch, LuId};
 use crate::value::time::Timestamp;
 

@@ -1,5 +1,7 @@
-//! Validated values and their parsers: names, identifiers, networks, sizes and timestamps.
+//! Validated values and their parsers: names, identifiers, networks, sizes and timestamps. `advice` quotes them for
+//! the shell.
 
+pub mod advice;
 pub(crate) mod designators;
 pub(crate) mod id;
 pub(crate) mod interval;

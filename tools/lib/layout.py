@@ -2,8 +2,10 @@
 
 import ast
 import os
+import pathlib
 import re
 import subprocess
+from collections.abc import Iterator
 
 # Lines of a Rust file without its tests.
 MAX_LINES = 800
@@ -20,6 +22,8 @@ FORBIDDEN = {
     "lusd-iscsi-tcp": ("lusd-ceph", "lusd-rbd", "lusd-control"),
     "lusd-control": ("lusd-iscsi", "lusd-iscsi-tcp"),
 }
+# The modules of lus-map. Outside its tests, each may use only those before it.
+MAP_LAYERS = ("value", "model", "map", "auth", "record", "liveness", "change", "admin", "health")
 _NOT_OURS = (".git/", "target/", "qa/build/")
 
 
@@ -32,7 +36,26 @@ def problems(root, metadata):
             found += _rust(name, path.read_text())
         elif name.startswith(("tools/", "qa/", ".ci/")):
             found += _script(name, path)
-    return [*found, *_crates(root, metadata)]
+    return [*found, *_crates(root, metadata), *map_layers(root)]
+
+
+def map_layers(root: pathlib.Path) -> Iterator[str]:
+    """The paths in lus-map that lead to a higher layer, directly or through a re-export of lib.rs."""
+    source = root / "lus-map/src"
+    if not source.is_dir():
+        return
+    exports = re.findall(r"pub use (\w+)::([^;]+);", (source / "lib.rs").read_text())
+    layer_of = {name: layer for layer, tree in exports for name in re.findall(r"(\w+)(?:::\{\s*self|\b(?!::))", tree)}
+    for rank, layer in enumerate(MAP_LAYERS):
+        for path in sorted([*source.glob(f"{layer}.rs"), *source.glob(f"{layer}/**/*.rs")]):
+            parts = path.relative_to(source).with_suffix("").parts
+            if "tests" in parts:
+                continue
+            code = re.sub(r"//.*", "", path.read_text().split("#[cfg(test)]\nmod tests {")[0])
+            used = re.findall(rf"\b(?:crate::|{'super::' * len(parts)})(\w+|\{{[^;]+)", code)
+            for name in sorted(set(re.findall(r"(?<!::)\b\w+", " ".join(used)))):
+                if (other := layer_of.get(name, name)) in MAP_LAYERS[rank + 1 :]:
+                    yield f"{path.relative_to(root)}: {layer} must not use {other} (crate::{name}); see ARCHITECTURE.md"
 
 
 def _files(root):

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::liveness::heartbeats::NotifyProbe;
 use crate::logins::Logins;
 use crate::map::LusMap;
-use crate::model::placement::EligibleDaemons;
+use crate::map::placement::EligibleDaemons;
 use crate::model::{Backend, DaemonInstance, Lu, Placement};
 use crate::value::id::{DaemonId, LuName};
 use crate::value::time::Timestamp;

@@ -1,13 +1,13 @@
 //! Requests from `lus` to all running daemons, and their responses. Requests are sent as a notify on the map object.
 //!
-//! Daemons older than [`OPERATION_WRITER`](crate::operation::OPERATION_WRITER) treat a request as a map change
+//! Daemons older than [`OPERATION_WRITER`](crate::model::operation::OPERATION_WRITER) treat a request as a map change
 //! notification and reply with an epoch.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::map::key::InstanceKey;
+use crate::model::key::InstanceKey;
 
 /// Maximum size of a request or response in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 256 << 10;

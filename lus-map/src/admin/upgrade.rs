@@ -1,5 +1,7 @@
 //! The rules behind `lus upgrade status`: determines the next step of a rolling upgrade.
 
+pub use crate::change::upgrade::is_older;
+use crate::change::upgrade::{newest, outdated};
 use crate::map::LusMap;
 use crate::model::DaemonInstance;
 use crate::ok_to_stop::{Obstacle, UnresponsiveDaemons, obstacles};
@@ -47,28 +49,6 @@ impl Upgrade {
         };
         Self { newest, next }
     }
-}
-
-/// The newest LUS version among `own`, the caller's version, and the daemons that are up.
-fn newest<'a>(map: &'a LusMap, own: &'a str) -> &'a str {
-    let up = map.daemons().filter(|daemon| daemon.state.is_up());
-    up.map(|daemon| daemon.version.as_str()).chain([own]).max_by_key(|version| order(version)).unwrap_or(own)
-}
-
-/// The daemons, up or not, whose version is older than the newest one.
-pub(crate) fn outdated<'a>(map: &'a LusMap, own: &'a str) -> impl Iterator<Item = &'a DaemonInstance> {
-    let newest = newest(map, own);
-    map.daemons().filter(move |daemon| is_older(&daemon.version, newest))
-}
-
-/// Whether version `one` is older than `other`.
-pub fn is_older(one: &str, other: &str) -> bool {
-    order(one) < order(other)
-}
-
-/// The leading numeric components of a version, so that 0.10.1 sorts after 0.9.
-fn order(version: &str) -> Vec<u64> {
-    version.split(['.', '-', '+']).map_while(|part| part.parse().ok()).collect()
 }
 
 #[cfg(test)]

@@ -8,12 +8,10 @@ use std::collections::BTreeSet;
 use super::{Change, Draft, Refusal};
 use crate::increment::Origin;
 use crate::map::LusMap;
+pub use crate::model::ALLOWED_MAX;
 use crate::model::{Host, Target};
 use crate::value::id::Iqn;
 use crate::value::network::Network;
-
-/// Maximum number of networks in one address rule.
-pub const ALLOWED_MAX: usize = 256;
 
 /// Sorts the networks and removes duplicates, as the map stores them.
 ///

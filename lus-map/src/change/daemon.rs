@@ -21,7 +21,7 @@ use super::{Change, Draft, Refusal};
 use crate::increment::Origin;
 use crate::map::LusMap;
 use crate::map::key::Key;
-use crate::model::placement::choose;
+use crate::map::placement::choose;
 use crate::model::{
     ADDRESSES_MAX, BASE_WRITER, DaemonInstance, FENCED_MAX, Fenced, InstanceState, PlacementReason,
     WEIGHT_DEFAULT, WRITER, is_line_text,

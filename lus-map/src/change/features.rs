@@ -3,50 +3,14 @@
 
 use super::{Draft, Refusal};
 use crate::map::LusMap;
+use crate::map::features::{DERIVED_FEATURES, Feature};
 use crate::map::key::Key;
 use crate::map::wire::Entity;
+use crate::model::Meta;
 use crate::model::disk_group::SNAPSHOT_WRITER;
-use crate::model::{ADDRESS_RULES, DISK_GROUPS, Host, Meta, SCHEDULES, Target};
 use crate::value::id::DaemonId;
 
-/// A required feature that follows from the map's entries.
-pub(crate) struct Feature {
-    /// The name in `Meta::required_features`.
-    pub(crate) name: &'static str,
-    /// The feature's name in messages.
-    label: &'static str,
-    /// Whether the stored entry needs the feature.
-    is_used_by: fn(&Key, &[u8]) -> bool,
-}
-
-pub(crate) const DERIVED_FEATURES: [Feature; 3] = [
-    Feature {
-        name: ADDRESS_RULES,
-        label: "address rules",
-        is_used_by: |key, raw| match key {
-            Key::Target(_) => Target::from_bytes(raw).is_ok_and(|target| !target.allow.is_empty()),
-            Key::Host(_) => Host::from_bytes(raw).is_ok_and(|host| !host.allow.is_empty()),
-            _ => false,
-        },
-    },
-    Feature {
-        name: DISK_GROUPS,
-        label: "disk groups",
-        is_used_by: |key, _| matches!(key, Key::DiskGroup(_)),
-    },
-    Feature {
-        name: SCHEDULES,
-        label: "snapshot schedules",
-        is_used_by: |key, _| matches!(key, Key::Schedule(_)),
-    },
-];
-
 impl Feature {
-    /// Whether any entry of `map` needs the feature.
-    pub(crate) fn is_used_in(&self, map: &LusMap) -> bool {
-        map.raw_entries().any(|(key, raw)| (self.is_used_by)(&key, raw))
-    }
-
     /// Checks that every daemon can read a map with this feature. Daemons that are down count too, because they could
     /// not start again.
     pub(crate) fn check_daemons(&self, map: &LusMap) -> Result<(), Refusal> {

@@ -7,13 +7,10 @@ use super::daemon::{current, trim_fenced};
 use crate::change::{Change, Draft, Refusal, truncate};
 use crate::increment::{Increment, Origin};
 use crate::map::LusMap;
-use crate::map::key::InstanceKey;
+use crate::map::events::STORED_FENCE_PREFIX;
 use crate::model::Fenced;
+use crate::model::key::InstanceKey;
 use crate::value::id::ClientAddr;
-
-/// Prefix of the map history entry for a fenced client: `fence ADDRESS: REASON`. Do not reword it: histories written by
-/// released versions contain this text, and it is parsed back.
-const STORED_FENCE_PREFIX: &str = "fence ";
 
 /// Adds a history entry saying that a RADOS client was blocklisted, and why. Only the map's epoch changes.
 ///
@@ -89,13 +86,6 @@ pub fn reinstate(
         return Ok(Change::Already { message });
     }
     draft.finish(format!("{message}: they were missing from the blocklist"), message)
-}
-
-/// Parses the fenced client and the reason from the description of a map change. Returns `None` if the change does not
-/// record a fence.
-pub(crate) fn parse_note(increment: &Increment) -> Option<(ClientAddr, String)> {
-    let (addr, reason) = increment.why.strip_prefix(STORED_FENCE_PREFIX)?.split_once(": ")?;
-    Some((addr.parse().ok()?, reason.to_owned()))
 }
 
 #[cfg(test)]

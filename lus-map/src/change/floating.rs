@@ -13,7 +13,8 @@ use super::daemon::current_up;
 use super::{Change, Draft, Refusal};
 use crate::increment::Origin;
 use crate::map::LusMap;
-use crate::map::key::{InstanceKey, Key};
+use crate::map::key::Key;
+use crate::model::key::InstanceKey;
 use crate::model::portal::{
     FLOATING_PORTALS, FLOATING_PORTALS_MAX, FloatingPortal, PORTAL_WRITER, PortalAddress, PortalKey,
 };

@@ -3,7 +3,8 @@
 use super::{Change, Draft, Refusal};
 use crate::increment::Origin;
 use crate::map::LusMap;
-use crate::map::key::{InstanceKey, Key};
+use crate::map::key::Key;
+use crate::model::key::InstanceKey;
 use crate::model::{BASE_WRITER, Leader};
 
 /// Checks that a change comes from the current leader, and returns the leader. The leader must be up, and both it and

@@ -18,9 +18,9 @@ use crate::map::key::Key;
 use crate::model::schedule::SnapshotScope;
 use crate::model::{
     BASE_WRITER, Backend, BlockSize, HostGroup, Lu, PRODUCT_BYTES_MAX, PRODUCT_DEFAULT, PhysicalBlockSize,
-    PlacementReason, SERIAL_BYTES_MAX, VENDOR_BYTES_MAX, VENDOR_DEFAULT, is_scsi_text,
+    PlacementReason, SERIAL_BYTES_MAX, VENDOR_BYTES_MAX, VENDOR_DEFAULT,
 };
-use crate::value::designators::Designators;
+use crate::value::designators::{Designators, is_scsi_text};
 use crate::value::id::{LuId, LuName, Wwn};
 
 /// Maximum number of LUs in the map: five times the number that LUS's performance goals cover.

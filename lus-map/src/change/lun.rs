@@ -11,7 +11,8 @@ use crate::increment::Origin;
 use crate::logins::Logins;
 use crate::map::LusMap;
 use crate::map::key::Key;
-use crate::model::lun_quarantine::{LunQuarantine, lowest_free};
+use crate::map::lun_quarantine::lowest_free;
+use crate::model::lun_quarantine::LunQuarantine;
 use crate::model::{BASE_WRITER, GroupLun, HostGroup, Lu, LunMapping, READ_ONLY_WRITER};
 use crate::value::id::{Iqn, LuId, LuName, Lun};
 

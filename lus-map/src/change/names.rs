@@ -8,12 +8,10 @@ use super::{Draft, Refusal};
 use crate::map::LusMap;
 use crate::map::key::Key;
 use crate::map::wire::Entity;
+use crate::model::EXTENDED_NAMES;
 use crate::model::Meta;
 use crate::value::id::Iqn;
 
-/// The feature flag that the map requires while it contains an extended iSCSI name, one that older releases cannot
-/// parse.
-pub(crate) const EXTENDED_NAMES: &str = "extended-names";
 /// The lowest writer level (map format version) that supports extended iSCSI names.
 const EXTENDED_NAMES_WRITER: u32 = 7;
 

@@ -4,9 +4,8 @@ use super::{Change, Draft, Refusal};
 use crate::increment::Origin;
 use crate::map::LusMap;
 use crate::map::wire::{ENTITY_BYTES_MAX, Entity};
-use crate::operation::{
-    ANCESTORS_MAX, COMMAND_BYTES_MAX, Observed, Operation, RUNNING_MAX, RunningOperation, check,
-};
+use crate::model::operation::{ANCESTORS_MAX, COMMAND_BYTES_MAX, RUNNING_MAX, RunningOperation};
+use crate::operation::{Observed, Operation, check};
 use crate::value::id::{ClientAddr, LuId};
 
 /// A request to start an operation on an LU.

@@ -8,14 +8,13 @@
 
 use std::time::Duration;
 
-use super::daemon;
 use super::leader::require_leader;
-use super::{Change, Draft, Refusal};
+use super::{Change, Draft, Refusal, daemon};
 use crate::increment::Origin;
 use crate::map::LusMap;
-use crate::map::key::InstanceKey;
+use crate::map::placement::EligibleDaemons;
 use crate::model::flag::Flag;
-use crate::model::placement::EligibleDaemons;
+use crate::model::key::InstanceKey;
 use crate::model::{BASE_WRITER, Backend, DaemonInstance, Placement, PlacementReason, REFUSED_MAX};
 use crate::value::id::{DaemonId, LuId};
 
@@ -294,7 +293,7 @@ mod tests {
             "{steps:?}"
         );
         assert!(steps.windows(2).all(|pair| pair[1].0 - pair[0].0 == 5_000), "{steps:?}");
-        let wanted = |p: &Placement| *map.preferred_owner(p).unwrap() == p.owner;
+        let wanted = |p: &Placement| *EligibleDaemons::new(&map).preferred(p).unwrap() == p.owner;
         assert!(map.placements().all(wanted), "each LU is on its preferred owner");
         assert!((20..40).contains(&counts(&map)["b"]), "{:?}", counts(&map));
     }

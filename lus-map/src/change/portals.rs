@@ -11,12 +11,10 @@ use crate::increment::Origin;
 use crate::map::LusMap;
 use crate::map::key::Key;
 use crate::map::wire::Entity;
+pub use crate::model::NETWORKS_MAX;
 use crate::model::{GROUP_WRITER, HOST_PORTALS, Host, HostGroup, Meta};
 use crate::value::id::{DaemonId, GroupName, Iqn};
 use crate::value::network::Network;
-
-/// Maximum number of networks in the portal restriction of a host or group.
-pub const NETWORKS_MAX: usize = 16;
 
 /// The host or group that a portal restriction applies to.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,6 +3,7 @@
 use crate::map::key::Key;
 use crate::model::WRITER;
 use crate::model::flag::Flag;
+use crate::model::limits::InvalidLimit;
 use crate::model::lun_quarantine::LunQuarantine;
 use crate::model::portal::PortalAddress;
 use crate::operation::{Conflict, Operation, State};
@@ -566,14 +567,14 @@ fn by(newest: &Option<Epoch>) -> String {
 
 /// Linux errno numbers with their names.
 mod errno {
-    pub(super) const EPERM: (i32, &str) = (1, "EPERM");
-    pub(super) const ENOENT: (i32, &str) = (2, "ENOENT");
-    pub(super) const EBUSY: (i32, &str) = (16, "EBUSY");
-    pub(super) const EEXIST: (i32, &str) = (17, "EEXIST");
-    pub(super) const EINVAL: (i32, &str) = (22, "EINVAL");
-    pub(super) const ENOSPC: (i32, &str) = (28, "ENOSPC");
-    pub(super) const EHOSTDOWN: (i32, &str) = (112, "EHOSTDOWN");
-    pub(super) const ESTALE: (i32, &str) = (116, "ESTALE");
+    pub(super) const EPERM: i32 = 1;
+    pub(super) const ENOENT: i32 = 2;
+    pub(super) const EBUSY: i32 = 16;
+    pub(super) const EEXIST: i32 = 17;
+    pub(super) const EINVAL: i32 = 22;
+    pub(super) const ENOSPC: i32 = 28;
+    pub(super) const EHOSTDOWN: i32 = 112;
+    pub(super) const ESTALE: i32 = 116;
 }
 
 fn leave_group(target: &Iqn, group: &GroupName, initiator: &Iqn) -> String {
@@ -585,9 +586,10 @@ fn unmap_own(target: &Iqn, lu: &LuName, initiator: &Iqn) -> String {
 }
 
 impl Refusal {
-    fn code(&self) -> (i32, &'static str) {
+    /// The errno as a positive number, used as the command's exit code.
+    pub fn errno(&self) -> i32 {
         match self {
-            Self::GroupLunConflict { why, .. } => why.code(),
+            Self::GroupLunConflict { why, .. } => why.errno(),
             Self::Conflict(conflict) => match (conflict.state, conflict.operation) {
                 (Some(State::Trashed), Operation::Migrate) => errno::EEXIST,
                 (Some(State::Trashed), _) => errno::ENOENT,
@@ -647,14 +649,10 @@ impl Refusal {
             Self::TooOld { .. } | Self::OldDaemons(_) | Self::Unfenced { .. } => errno::EPERM,
         }
     }
+}
 
-    /// The errno as a positive number, used as the command's exit code.
-    pub fn errno(&self) -> i32 {
-        self.code().0
-    }
-
-    /// The name of the errno, as in `Error ENOENT: ...`.
-    pub fn errno_name(&self) -> &'static str {
-        self.code().1
+impl From<InvalidLimit> for Refusal {
+    fn from(InvalidLimit { what, why }: InvalidLimit) -> Self {
+        Self::Invalid { what, why }
     }
 }

@@ -9,7 +9,7 @@ use super::{Change, Draft, Refusal};
 use crate::increment::{CHANGES_MAX, Origin};
 use crate::logins::Logins;
 use crate::map::LusMap;
-use crate::map::key::LunKey;
+use crate::model::key::LunKey;
 use crate::model::lun_quarantine::LunQuarantine;
 use crate::model::{HostGroup, LunMapping};
 

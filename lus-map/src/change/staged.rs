@@ -15,9 +15,10 @@ use super::lun::LUNS_MAX;
 use super::{Change, Draft, Refusal};
 use crate::increment::{KeyChange, Origin};
 use crate::map::LusMap;
-use crate::map::key::{HostKey, Key, LunKey};
+use crate::map::key::Key;
 use crate::map::table::Table;
 use crate::map::wire::Entity;
+use crate::model::key::{HostKey, LunKey};
 use crate::model::{Backend, HostGroup};
 use crate::value::id::{GroupName, Iqn, LuId, LuName, Lun, Wwn};
 

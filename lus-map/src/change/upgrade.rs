@@ -11,7 +11,6 @@ use crate::increment::{KeyChange, Origin};
 use crate::map::LusMap;
 use crate::map::wire::pb;
 use crate::model::{DaemonInstance, WRITER};
-use crate::upgrade::outdated;
 
 /// Prefix of the map flag that marks an upgrade in progress. The rest of the flag is the old daemons' writer level (map
 /// format version).
@@ -82,6 +81,28 @@ pub(super) fn check_downgradable(map: &LusMap, changes: &[KeyChange]) -> Result<
         true => Err(Refusal::Upgrading),
         false => Ok(()),
     }
+}
+
+/// The newest LUS version among `own`, the caller's version, and the daemons that are up.
+pub(crate) fn newest<'a>(map: &'a LusMap, own: &'a str) -> &'a str {
+    let up = map.daemons().filter(|daemon| daemon.state.is_up());
+    up.map(|daemon| daemon.version.as_str()).chain([own]).max_by_key(|version| order(version)).unwrap_or(own)
+}
+
+/// The daemons, up or not, whose version is older than the newest one.
+pub(crate) fn outdated<'a>(map: &'a LusMap, own: &'a str) -> impl Iterator<Item = &'a DaemonInstance> {
+    let newest = newest(map, own);
+    map.daemons().filter(move |daemon| is_older(&daemon.version, newest))
+}
+
+/// Whether version `one` is older than `other`.
+pub fn is_older(one: &str, other: &str) -> bool {
+    order(one) < order(other)
+}
+
+/// The leading numeric components of a version, so that 0.10.1 sorts after 0.9.
+fn order(version: &str) -> Vec<u64> {
+    version.split(['.', '-', '+']).map_while(|part| part.parse().ok()).collect()
 }
 
 #[cfg(test)]

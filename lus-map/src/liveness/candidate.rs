@@ -20,7 +20,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::liveness::lease::{LEASE, Lease, POLL_DURATION_MAX, POLL_GAP_MAX};
 use crate::liveness::watchers::WatchDetector;
 use crate::map::LusMap;
-use crate::map::key::InstanceKey;
+use crate::model::key::InstanceKey;
 use crate::value::id::{ClientAddr, DaemonId};
 
 /// When there is no leader, daemons try to take over one after another, so that they rarely race. This is the delay

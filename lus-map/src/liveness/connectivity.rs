@@ -14,7 +14,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::map::LusMap;
-use crate::map::key::InstanceKey;
+use crate::model::key::InstanceKey;
 
 /// Interval between peer heartbeats.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);

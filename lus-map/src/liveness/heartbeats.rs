@@ -19,8 +19,8 @@ use std::time::Duration;
 use crate::liveness::connectivity::{Connectivity, HEARTBEAT_GRACE, HEARTBEAT_INTERVAL, PeerStatus, Reach};
 use crate::liveness::watchers::Verdict;
 use crate::map::LusMap;
-use crate::map::key::InstanceKey;
 use crate::model::flag::Flag;
+use crate::model::key::InstanceKey;
 
 /// How long the result of a liveness probe (a RADOS notify on the map object) remains valid.
 pub const PROBE_AGE_MAX: Duration = Duration::from_secs(1);

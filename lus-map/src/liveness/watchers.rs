@@ -19,8 +19,8 @@ use serde::Serialize;
 
 use crate::liveness::lease::{LEASE_POLL_INTERVAL, POLL_DURATION_MAX, POLL_GAP_MAX, WATCH_TIMEOUT};
 use crate::map::LusMap;
-use crate::map::key::InstanceKey;
 use crate::model::flag::Flag;
+use crate::model::key::InstanceKey;
 use crate::value::id::{ClientAddr, DaemonId, Epoch};
 
 /// Number of consecutive polls in which a daemon's RADOS watch on the map must be missing before the daemon is declared

@@ -1,12 +1,12 @@
 //! Invariants that every map must satisfy. The store refuses to commit a map that violates one.
 
-use crate::change::features::DERIVED_FEATURES;
+use crate::map::features::DERIVED_FEATURES;
 use crate::model::portal::FLOATING_PORTALS;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
 
 use crate::map::LusMap;
-use crate::map::key::HostKey;
+use crate::model::key::HostKey;
 use crate::model::{Backend, DaemonInstance, GroupLun, HOST_PORTALS};
 use crate::value::id::{ClientAddr, DaemonId, Iqn, LuId, Lun};
 

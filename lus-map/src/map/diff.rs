@@ -6,9 +6,9 @@ use crate::model::schedule::{Schedule, ScheduleKey};
 use std::sync::Arc;
 
 use crate::map::LusMap;
-use crate::map::key::{GroupKey, HostKey, InstanceKey, LunKey};
 use crate::map::table::Table;
 use crate::map::wire::Stored;
+use crate::model::key::{GroupKey, HostKey, InstanceKey, LunKey};
 use crate::model::{DaemonInstance, Host, HostGroup, Lu, LunMapping, Placement, Target};
 use crate::value::id::{Epoch, GroupName, Iqn, LuId};
 

@@ -7,10 +7,10 @@ use std::net::IpAddr;
 
 use serde::{Serialize, Serializer};
 
-use crate::change::fence::parse_note;
 use crate::increment::{Increment, KeyChange};
-use crate::map::key::{InstanceKey, Key};
+use crate::map::key::Key;
 use crate::map::wire::{Corrupt, Entity, Stored, stored};
+use crate::model::key::InstanceKey;
 use crate::model::{
     DaemonInstance, Fenced, InstanceState, Leader, LunMapping, Meta, Placement, PlacementReason,
 };
@@ -20,6 +20,9 @@ use crate::value::time::Timestamp;
 /// Prefix of the map history entry that marks daemons down: `down INSTANCE: REASON; INSTANCE: REASON`. Do not reword
 /// it: histories written by released versions contain this text, and it is parsed back.
 pub(crate) const STORED_DOWN_PREFIX: &str = "down ";
+/// Prefix of the map history entry for a fenced client: `fence ADDRESS: REASON`. Do not reword it: histories written by
+/// released versions contain this text, and it is parsed back.
+pub(crate) const STORED_FENCE_PREFIX: &str = "fence ";
 
 /// The category of an [`Event`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -390,4 +393,11 @@ fn why_fenced(daemon: &DaemonInstance, addr: &ClientAddr) -> &'static str {
     } else {
         "which is down"
     }
+}
+
+/// Parses the fenced client and the reason from the description of a map change. Returns `None` if the change does not
+/// record a fence.
+pub(crate) fn parse_note(increment: &Increment) -> Option<(ClientAddr, String)> {
+    let (addr, reason) = increment.why.strip_prefix(STORED_FENCE_PREFIX)?.split_once(": ")?;
+    Some((addr.parse().ok()?, reason.to_owned()))
 }

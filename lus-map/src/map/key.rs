@@ -20,6 +20,7 @@
 //! newer version of LUS and is preserved unchanged.
 
 use crate::map::wire::name;
+use crate::model::key::{GroupKey, HostKey, InstanceKey, LunKey};
 use crate::model::portal::PortalKey;
 use crate::model::schedule::ScheduleKey;
 use crate::value::interval::Interval;
@@ -27,7 +28,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use crate::value::id::{DaemonId, Epoch, GroupName, Iqn, LuId, Lun};
+use crate::value::id::{Epoch, GroupName, Iqn, LuId, Lun};
 
 /// Name of the RADOS object that stores the map.
 pub const MAP_OBJECT: &str = "lus_map";
@@ -43,53 +44,6 @@ const EPOCH_DIGITS: usize = 20;
 const LUN_DIGITS: usize = 5;
 /// Width of a schedule's interval in a key: the number of digits in the seconds of [`Interval::MAX`].
 const INTERVAL_DIGITS: usize = 8;
-
-/// Identifies one daemon instance, that is, one run of a daemon from start to exit.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize)]
-pub struct InstanceKey {
-    /// The daemon's ID.
-    pub id: DaemonId,
-    /// The map epoch at which this run of the daemon registered in the map.
-    pub up_from: Epoch,
-}
-
-impl fmt::Display for InstanceKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "lus.{} up_from {}", self.id, self.up_from)
-    }
-}
-
-/// Identifies a host within a target.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct HostKey {
-    /// The target.
-    pub target: Iqn,
-    /// The initiator.
-    pub initiator: Iqn,
-}
-
-/// Identifies a host group within a target.
-///
-/// Older versions of LUS sort the omap keys of groups as plain strings. The omap key separates target and name with a
-/// comma, which sorts before every character of a name, so that the string order matches this type's order.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct GroupKey {
-    /// The target.
-    pub target: Iqn,
-    /// The group's name.
-    pub name: GroupName,
-}
-
-/// Identifies a LUN mapping, either target-wide or for one host.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct LunKey {
-    /// The target.
-    pub target: Iqn,
-    /// The LUN.
-    pub lun: Lun,
-    /// The host that the mapping applies to, or `None` for all hosts that may log in.
-    pub host: Option<Iqn>,
-}
 
 /// The key of a map entity.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

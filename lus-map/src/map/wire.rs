@@ -3,7 +3,6 @@
 //! [`Stored`] keeps the original bytes next to the decoded value. An unchanged entity is written back as those bytes,
 //! which preserves fields added by a newer version.
 
-use crate::change::allow::ALLOWED_MAX;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::num::{NonZeroU16, NonZeroU64};
@@ -14,18 +13,18 @@ use prost::Message;
 use serde::{Serialize, Serializer};
 use uuid::Uuid;
 
-use crate::change::portals::NETWORKS_MAX;
 use crate::limits::Limits;
-use crate::map::key::{InstanceKey, InvalidKey, Key, MAP_OBJECT};
+use crate::map::key::{InvalidKey, Key, MAP_OBJECT};
+use crate::model::key::InstanceKey;
 use crate::model::lun_quarantine::Unmapped;
+use crate::model::operation::{ANCESTORS_MAX, COMMAND_BYTES_MAX, RunningOperation};
 use crate::model::{
-    ADDRESSES_MAX, Abort, Backend, BlockSize, DOWNS_MAX, DaemonInstance, FENCED_MAX, Fenced, GroupLun, Host,
-    HostGroup, InstanceState, Leader, Lu, LunMapping, Meta, Migration, PORTALS_MAX, PRODUCT_BYTES_MAX,
-    PhysicalBlockSize, Placement, PlacementReason, REFUSED_MAX, SERIAL_BYTES_MAX, Target, VENDOR_BYTES_MAX,
-    WEIGHT_DEFAULT, WEIGHT_MAX, is_line_text, is_scsi_text,
+    ADDRESSES_MAX, ALLOWED_MAX, Abort, Backend, BlockSize, DOWNS_MAX, DaemonInstance, FENCED_MAX, Fenced,
+    GroupLun, Host, HostGroup, InstanceState, Leader, Lu, LunMapping, Meta, Migration, NETWORKS_MAX,
+    PORTALS_MAX, PRODUCT_BYTES_MAX, PhysicalBlockSize, Placement, PlacementReason, REFUSED_MAX,
+    SERIAL_BYTES_MAX, Target, VENDOR_BYTES_MAX, WEIGHT_DEFAULT, WEIGHT_MAX, is_line_text,
 };
-use crate::operation::{ANCESTORS_MAX, COMMAND_BYTES_MAX, RunningOperation};
-use crate::value::designators::Designators;
+use crate::value::designators::{Designators, is_scsi_text};
 use crate::value::id::{
     ClientAddr, DaemonId, Epoch, GroupName, ImageSpec, Iqn, LuId, LuName, Lun, VolatileName,
 };

@@ -5,7 +5,6 @@ use std::str::FromStr;
 
 use serde::{Serialize, Serializer};
 
-use crate::map::LusMap;
 use crate::value::id::InvalidName;
 
 /// A cluster flag for `lus set` and `lus unset`.
@@ -68,12 +67,5 @@ impl FromStr for Flag {
 impl Serialize for Flag {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(self.as_str())
-    }
-}
-
-impl LusMap {
-    /// Whether a flag is set.
-    pub fn is_set(&self, flag: Flag) -> bool {
-        self.meta.flags.contains(flag.as_str())
     }
 }

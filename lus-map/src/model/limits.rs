@@ -5,8 +5,6 @@ use std::num::NonZeroU64;
 
 use serde::Serialize;
 
-use crate::change::Refusal;
-
 /// Lowest IOPS limit. Hosts queue several commands at once, and with a lower limit most of them would have to wait
 /// longer than QoS throttling may delay a command.
 pub const IOPS_MIN: u64 = 10;
@@ -58,6 +56,13 @@ fn exact(bytes: u64) -> String {
     }
 }
 
+/// A limit that cannot be set, and the reason.
+#[derive(Debug)]
+pub(crate) struct InvalidLimit {
+    pub(crate) what: &'static str,
+    pub(crate) why: String,
+}
+
 /// An update to [`Limits`]. Fields that are `None` stay unchanged.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LimitsUpdate {
@@ -76,10 +81,10 @@ impl LimitsUpdate {
     /// Applies this update to the current limits `now`.
     ///
     /// # Errors
-    /// [`Refusal::Invalid`] if a value is out of range, or a burst is set without a limit.
-    pub(crate) fn apply_to(&self, now: Limits) -> Result<Limits, Refusal> {
+    /// [`InvalidLimit`] if a value is out of range, or a burst is set without a limit.
+    pub(crate) fn apply_to(&self, now: Limits) -> Result<Limits, InvalidLimit> {
         let least = |what, min: u64, value: Option<u64>, why: &str| match value {
-            Some(value) if value < min => Err(Refusal::Invalid { what, why: format!("{value} {why}") }),
+            Some(value) if value < min => Err(InvalidLimit { what, why: format!("{value} {why}") }),
             value => Ok(value.and_then(NonZeroU64::new)),
         };
         let iops = match self.iops {
@@ -96,15 +101,14 @@ impl LimitsUpdate {
         let burst_s = self.burst_s.unwrap_or(now.burst_s);
         if burst_s > BURST_MAX_S {
             let why = format!("{burst_s} s exceeds the maximum of {BURST_MAX_S}");
-            return Err(Refusal::Invalid { what: "burst", why });
+            return Err(InvalidLimit { what: "burst", why });
         }
         let limits = Limits { iops, bandwidth, burst_s };
         match (limits.is_none(), self.burst_s) {
             (false, _) => Ok(limits),
-            (true, Some(1..)) => Err(Refusal::Invalid {
-                what: "burst",
-                why: "it requires an IOPS or bandwidth limit".to_owned(),
-            }),
+            (true, Some(1..)) => {
+                Err(InvalidLimit { what: "burst", why: "it requires an IOPS or bandwidth limit".to_owned() })
+            }
             (true, _) => Ok(Limits::default()),
         }
     }

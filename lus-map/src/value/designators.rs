@@ -2,7 +2,6 @@
 
 use serde::Serialize;
 
-use crate::model::is_scsi_text;
 use crate::value::id::{InvalidName, Wwn};
 
 /// Maximum length of a T10 vendor ID based designator in bytes: the length of tgt's `scsi_id`.
@@ -45,4 +44,9 @@ impl Designators {
     pub fn without_second_wwn(self) -> Self {
         Self { second_wwn: None, ..self }
     }
+}
+
+/// Whether `text` is valid for a SCSI ASCII field: 1 to `bytes_max` printable ASCII characters.
+pub(crate) fn is_scsi_text(text: &str, bytes_max: usize) -> bool {
+    !text.is_empty() && text.len() <= bytes_max && text.bytes().all(|b| (0x20..=0x7e).contains(&b))
 }

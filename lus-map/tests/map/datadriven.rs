@@ -49,7 +49,7 @@ impl World {
 
     fn make(&mut self, change: Result<Change, Refusal>) -> String {
         match change {
-            Err(refusal) => format!("Error {}: {refusal}\n", refusal.errno_name()),
+            Err(refusal) => format!("Error {}: {refusal}\n", errno_name(&refusal)),
             Ok(Change::Already { message }) => format!("{message} (nothing to do)\n"),
             Ok(Change::Make { increment, message }) => {
                 let next = self.map.apply(&increment).expect("the increment applies");
@@ -470,4 +470,19 @@ fn scripts_produce_their_expected_output() {
     assert!(!paths.is_empty());
     let failures: Vec<String> = paths.iter().filter_map(|path| run_script(path).err()).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+/// The name of the errno, as in `Error ENOENT: ...`.
+pub(crate) fn errno_name(refusal: &Refusal) -> &'static str {
+    match refusal.errno() {
+        1 => "EPERM",
+        2 => "ENOENT",
+        16 => "EBUSY",
+        17 => "EEXIST",
+        22 => "EINVAL",
+        28 => "ENOSPC",
+        112 => "EHOSTDOWN",
+        116 => "ESTALE",
+        other => panic!("unexpected errno {other}"),
+    }
 }

@@ -305,7 +305,7 @@ fn entity_with_a_newer_writer_level_is_read_only() {
     assert!(map.target(&iqn("a")).unwrap().open, "it can be read");
     let refusal = target::remove(&map, &origin(10), &iqn("a"), true).unwrap_err();
     assert_eq!(refusal, Refusal::TooOld { key: Key::Target(iqn("a")), min_writer: WRITER + 1 });
-    assert_eq!(refusal.errno_name(), "EPERM");
+    assert_eq!(crate::datadriven::errno_name(&refusal), "EPERM");
     assert!(refusal.to_string().contains("'target.iqn.2026-11.io.lus:a'"), "{refusal}");
     // Other entities remain writable.
     make(host::remove(&map, &origin(10), &iqn("a"), &iqn("h"), false));

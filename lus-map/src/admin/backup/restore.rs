@@ -1,8 +1,8 @@
 //! Builds the map to install from a backup.
 
 use crate::change::disk_group::check_no_rollback;
-use crate::change::features::DERIVED_FEATURES;
 use crate::change::floating::all_daemons_support_portals;
+use crate::map::features::DERIVED_FEATURES;
 use crate::model::PlacementReason;
 use crate::model::disk_group::DiskGroup;
 use crate::model::portal::FloatingPortal;

@@ -11,8 +11,8 @@ use crate::liveness::watchers::Verdict;
 use crate::map::LusMap;
 use crate::map::events::STORED_DOWN_PREFIX;
 use crate::map::key::Key;
+use crate::map::placement::EligibleDaemons;
 use crate::model::flag::Flag;
-use crate::model::placement::EligibleDaemons;
 use crate::model::{DaemonInstance, InstanceState, PlacementReason};
 use crate::value::id::{DaemonId, Epoch};
 

@@ -16,8 +16,8 @@ use prost::Message;
 
 use crate::logins::{Login, Logins};
 use crate::map::LusMap;
-use crate::map::key::InstanceKey;
 use crate::map::wire::{decode_instance, encode_instance, message, name, pb};
+use crate::model::key::InstanceKey;
 use crate::model::portal::{FLOATING_PORTALS_MAX, FloatingPortal};
 use crate::model::{DaemonInstance, is_line_text};
 use crate::value::id::{DaemonId, Iqn};

@@ -7,8 +7,9 @@ use prost::Message;
 use serde::Serialize;
 
 use crate::map::LusMap;
+use crate::map::disk_group::decode_members;
 use crate::map::wire::{message, name, pb};
-use crate::model::disk_group::{SNAPSHOT_WRITER, decode_members};
+use crate::model::disk_group::SNAPSHOT_WRITER;
 use crate::model::schedule::{Schedule, SnapshotScope};
 use crate::value::id::LuId;
 use crate::value::interval::Interval;

@@ -108,12 +108,6 @@ impl<'a> EligibleDaemons<'a> {
 }
 
 impl LusMap {
-    /// The preferred owner of an LU: the daemon that it is pinned to if that daemon is eligible, or else the one chosen
-    /// by rendezvous hashing, as in [`choose_owner`](Self::choose_owner).
-    pub fn preferred_owner(&self, placement: &Placement) -> Option<&DaemonId> {
-        EligibleDaemons::new(self).preferred(placement)
-    }
-
     /// Chooses an owner for `lu` by hash among the daemons that are up, are not marked out, and have a non-zero weight.
     pub fn choose_owner(&self, lu: &LuId) -> Option<&DaemonId> {
         choose(lu, self.daemons().filter(|d| d.is_eligible()).map(|d| (&d.id, d.weight)))

@@ -5,15 +5,15 @@
 //! Each daemon writes its own entries: one per host, before that host sees any LUN, and a watermark with the map epoch
 //! up to which its entries are complete.
 
-use crate::model::sessions::LiveSessions;
+use crate::map::sessions::LiveSessions;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use prost::Message;
 
-use crate::map::key::InstanceKey;
 use crate::map::wire::{Corrupt, message, name, pb};
 use crate::model::is_line_text;
+use crate::model::key::InstanceKey;
 use crate::value::id::{DaemonId, Epoch, Iqn};
 use crate::value::time::Timestamp;
 
