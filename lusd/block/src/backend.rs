@@ -1,5 +1,6 @@
 //! Back ends store the blocks of a logical unit. `rbd:` is in the crate `lusd-rbd`; `ram:` and `null:` are here, for tests and benchmarks.
 
+pub(crate) mod context;
 pub mod errno;
 pub mod null;
 pub mod ram;
@@ -12,7 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use lusd_completion::{Errno, Mapped};
 
-use crate::shard::ShardContext;
+use crate::backend::context::ShardContext;
 
 /// A primitive backend operation. Offsets and lengths are in bytes, block-aligned and within the capacity.
 #[derive(Clone, Debug)]

@@ -26,9 +26,10 @@ use tokio::sync::Notify;
 use crate::backend::{BackendError, Primitive};
 use crate::gate::stall::StallDetector;
 use crate::gate::{EnterError, Gate, Permit};
-use crate::job::{Failure, Steps, TaskStamp, leave};
+use crate::job::{Failure, Steps, leave};
 use crate::lu::Unit;
 use crate::qos::{self, Throttle};
+use crate::work::TaskStamp;
 
 /// Bytes copied per step. This is also the buffer space that one copy needs.
 pub const CHUNK_BYTES: usize = 1 << 20;

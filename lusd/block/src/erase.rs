@@ -20,10 +20,10 @@ use tokio::sync::{Notify, watch};
 use tracing::{error, info, warn};
 
 use crate::backend::{BackendError, Primitive};
+use crate::gate::stall::StallDetector;
 use crate::gate::{EnterError, LuEpoch, Permit};
 use crate::job::{Failure, Steps, leave};
 use crate::lu::Unit;
-use crate::service::BlockService;
 
 /// Bytes erased per step. Only a few objects at a time, so that other clients of the same OSDs are not starved.
 const CHUNK_BYTES: u64 = 16 << 20;
@@ -143,16 +143,23 @@ pub struct EraseJob<'a> {
     pub epoch: LuEpoch,
     /// The LU's sanitize or format state before this erase, as returned by [`begin`].
     pub before: Operation,
-    /// State shared by the whole daemon.
-    pub service: &'a BlockService,
+    /// Detects stalled shards.
+    pub stall_detector: &'a StallDetector,
 }
 
 impl EraseJob<'_> {
     /// Runs the erase and publishes its progress to `stage`. The caller must have called [`begin`].
-    pub async fn run(&self, erasure: &Erasure, stage: &watch::Sender<Stage>) {
+    ///
+    /// `lock_in_flight_ranges` waits until every operation in flight on the LU has completed or locked its blocks.
+    pub async fn run(
+        &self,
+        erasure: &Erasure,
+        stage: &watch::Sender<Stage>,
+        lock_in_flight_ranges: impl AsyncFnOnce(),
+    ) {
         let kind = erasure.kind;
         info!(lu = %self.unit.name, ?kind, "erase started");
-        let result = self.execute(erasure, stage).await;
+        let result = self.execute(erasure, stage, lock_in_flight_ranges).await;
         let marked = *stage.borrow() != Stage::Beginning;
         if let Some(operation) = final_state(result, kind, marked, self.before) {
             self.unit.scsi.set_operation(operation);
@@ -161,10 +168,15 @@ impl EraseJob<'_> {
         stage.send_replace(Stage::Ended(result));
     }
 
-    async fn execute(&self, erasure: &Erasure, stage: &watch::Sender<Stage>) -> Result<(), Failure> {
+    async fn execute(
+        &self,
+        erasure: &Erasure,
+        stage: &watch::Sender<Stage>,
+        lock_in_flight_ranges: impl AsyncFnOnce(),
+    ) -> Result<(), Failure> {
         // Lock the block ranges of I/O that was admitted earlier, so that the erase waits for that I/O before it
         // touches those blocks. Later commands are rejected.
-        self.service.lock_in_flight_ranges(self.unit).await;
+        lock_in_flight_ranges().await;
         if erasure.kind != EraseKind::ExitFailureMode {
             self.set_marker(Some(marker_value(erasure.kind))).await?;
             stage.send_replace(Stage::Marked);
@@ -204,7 +216,7 @@ impl EraseJob<'_> {
     async fn enter(&self, ranges: &[Range]) -> Result<Permit, Failure> {
         let waker = Arc::<Notify>::default();
         loop {
-            match self.unit.gate.enter_on(self.shard, ranges, &waker, &self.service.stall_detector) {
+            match self.unit.gate.enter_on(self.shard, ranges, &waker, self.stall_detector) {
                 Ok(permit) if permit.epoch() == self.epoch => return Ok(permit),
                 Ok(permit) => {
                     leave(self.unit, permit, None)?;

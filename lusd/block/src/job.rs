@@ -29,12 +29,12 @@ use lusd_scsi::{BlockOp, CheckCondition, Fault, Range};
 use slab::Slab;
 use tokio::sync::oneshot;
 
+use crate::backend::context::ShardContext;
 use crate::backend::{BackendError, Primitive, Submitted};
 use crate::gate::{LuEpoch, Permit, Verdict};
 use crate::lu::Unit;
-use crate::shard::ShardContext;
-use crate::shard::slow_scan::SlowOpScan;
-use crate::slow_ops::SlowOpState;
+use crate::slow_ops::{SlowOpScan, SlowOpState};
+pub use crate::work::TaskStamp;
 use crate::work::{Work, difference};
 
 /// How often a waiting multi-step operation checks whether it was aborted, or is so old that its initiator may have
@@ -125,31 +125,6 @@ impl Steps {
         };
         // The job may have stopped waiting, which is fine.
         let _ = step.ended.send(result);
-    }
-}
-
-/// Timestamps and abort counters recorded when a SCSI task arrives.
-#[derive(Clone, Copy, Debug)]
-pub struct TaskStamp {
-    /// The LU's reset counter when the task arrived. A different value now means that a reset aborted the task.
-    pub reset_generation: u64,
-    /// The nexus's abort counter when the task arrived. A different value now means that PREEMPT AND ABORT aborted the
-    /// task.
-    pub aborts: u64,
-    /// The latest time at which the initiator is known to have been waiting for the task. Initially the command's
-    /// arrival time; updated when Data-Out arrives that was solicited or that follows without delay.
-    pub last_heard: Instant,
-    /// When the daemon accepted the command.
-    pub begun: Instant,
-    /// Microseconds that the task spent waiting for Data-Out after it was accepted.
-    pub for_data_us: u32,
-}
-
-impl TaskStamp {
-    /// Returns whether the LU's tasks have been aborted since this task arrived.
-    #[inline]
-    pub fn is_aborted(&self, unit: &Unit) -> bool {
-        unit.reset_generation() != self.reset_generation
     }
 }
 

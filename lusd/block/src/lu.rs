@@ -16,9 +16,9 @@ use tracing::error;
 use crate::backend::{Backend, SharedBackend};
 use crate::gate::{Gate, LuEpoch};
 use crate::qos::Throttle;
-use crate::reserve::PrRequestQueue;
+use crate::reserve::queue::PrRequestQueue;
 use crate::slow_ops::SlowOpState;
-use crate::stats::registry::Errors;
+use crate::stats::errors::Errors;
 
 /// A logical unit, shared by all shards. Reads and writes access it without locking.
 pub struct Unit {

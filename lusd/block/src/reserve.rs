@@ -23,124 +23,26 @@
 //! * A change takes effect only after it is written, and gets its reply only after every shard enforces it.
 //! * No reply is based on a state that the LU's next owner may have changed.
 
-use std::collections::VecDeque;
+pub(crate) mod queue;
+
 use std::future::Future;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use bytes::Bytes;
 use lusd_common::clock;
-use lusd_scsi::{Decision, Nexus, NexusHandle, Refusal, Reservations, ReserveRequest};
-use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Notify, oneshot};
+use lusd_scsi::{Decision, Nexus, Reservations};
 use tracing::info;
 
+pub use self::queue::{PrRequest, PrRequestQueue, Reply};
 use crate::lu::Unit;
 use crate::service::BlockService;
 
-/// Maximum number of queued requests per LU. Further requests get BUSY.
-const WAITING_MAX: usize = 1024;
 /// Interval at which queued reservation requests are checked, and failed if aborted or expired, while an earlier
 /// request is blocking the queue.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A session's request to read or change an LU's reservations.
-#[derive(Debug)]
-pub struct PrRequest {
-    /// The reservation command, or `None` to persist the settings of a MODE SELECT.
-    pub request: Option<ReserveRequest>,
-    /// The I_T nexus that sent the command.
-    pub nexus: NexusHandle,
-    /// The LU's reset counter when the command arrived. A different value now means that a reset aborted the command.
-    pub reset_generation: u64,
-    /// The nexus's abort counter when the command arrived. A different value now means that PREEMPT AND ABORT or I_T
-    /// NEXUS RESET aborted the command.
-    pub aborts: u64,
-    /// The request must start before this time, after which its initiator may have timed it out.
-    pub deadline: Instant,
-    /// The reply channel. If it is dropped without a reply, the outcome is unknown.
-    pub answer: oneshot::Sender<Reply>,
-}
-
-/// The reply to a reservation request.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Reply {
-    /// The request was decided by the SCSI reservation rules, with this result.
-    Answer(Result<(), Refusal>),
-    /// GOOD, with this data-in.
-    Report(Bytes),
-    /// The request was not executed. The initiator should retry.
-    Busy,
-    /// The request was not executed, because this daemon does not serve the LU.
-    Displaced,
-    /// The request was not executed, because the command was aborted.
-    Aborted,
-}
-
-/// The queue of reservation requests of one LU.
-#[derive(Debug, Default)]
-pub struct PrRequestQueue {
-    state: Mutex<QueueState>,
-    queued: Notify,
-    /// Notified after a SCSI reset, so that the control plane promptly persists any LU state that the reset changed.
-    pub reset: Notify,
-}
-
-#[derive(Debug, Default)]
-struct QueueState {
-    open: bool,
-    /// The queued requests, each with its sequence number.
-    waiting: VecDeque<(u64, PrRequest)>,
-    next_seq: u64,
-    /// Before replying, the daemon checks in RADOS that it still owns the LU. Requests with a sequence number below
-    /// this value were queued before the last such check, and need no further one.
-    confirmed: u64,
-    /// True if the request being executed was queued before the daemon last checked in RADOS that it still owns the LU,
-    /// so that no further check is needed.
-    is_confirmed: bool,
-}
-
-impl QueueState {
-    fn take(&mut self) -> Option<PrRequest> {
-        let (number, ask) = self.waiting.pop_front()?;
-        self.is_confirmed = number < self.confirmed;
-        Some(ask)
-    }
-}
-
 impl PrRequestQueue {
-    fn state(&self) -> MutexGuard<'_, QueueState> {
-        self.state.lock()
-    }
-
-    /// Queues a request, or rejects it immediately if the queue is closed or full.
-    pub fn push(&self, ask: PrRequest) {
-        let mut state = self.state();
-        let refusal = match () {
-            () if !state.open => Reply::Displaced,
-            () if state.waiting.len() >= WAITING_MAX => Reply::Busy,
-            () => {
-                let number = state.next_seq;
-                state.next_seq += 1;
-                state.waiting.push_back((number, ask));
-                return self.queued.notify_one();
-            }
-        };
-        drop(state);
-        ask.reply(refusal);
-    }
-
-    /// Waits for the next request. Cancel-safe.
-    pub async fn next(&self) -> PrRequest {
-        loop {
-            if let Some(ask) = self.state().take() {
-                return ask;
-            }
-            self.queued.notified().await;
-        }
-    }
-
     /// Checks with `store` that the in-memory reservations are still current. Skips the check if one has succeeded
     /// since the current request was queued.
     async fn confirm(&self, store: &mut dyn ReservationStore) -> StoreOutcome {
@@ -168,37 +70,9 @@ impl PrRequestQueue {
                 .retain_mut(|(_, ask)| ask.rejection(unit).map(|reply| ask.reply_early(reply)).is_none());
         }
     }
-
-    /// Starts accepting requests, when this daemon begins to serve the LU.
-    pub fn open(&self) {
-        self.state().open = true;
-    }
-
-    /// Stops accepting requests, and fails all queued ones with [`Reply::Displaced`].
-    pub fn shut(&self) {
-        let waiting = {
-            let mut state = self.state();
-            state.open = false;
-            std::mem::take(&mut state.waiting)
-        };
-        for (_, ask) in waiting {
-            ask.reply(Reply::Displaced);
-        }
-    }
 }
 
 impl PrRequest {
-    fn reply(self, reply: Reply) {
-        // The send fails if the connection is gone.
-        let _ = self.answer.send(reply);
-    }
-
-    /// Sends a reply while the reservation request is still being processed. The request then counts as aborted, and
-    /// further replies to it are discarded.
-    fn reply_early(&mut self, reply: Reply) {
-        let _ = std::mem::replace(&mut self.answer, oneshot::channel().0).send(reply);
-    }
-
     /// Returns whether the command was aborted or its session has ended.
     fn is_aborted(&self, unit: &Unit) -> bool {
         self.answer.is_closed()

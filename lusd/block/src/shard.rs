@@ -8,7 +8,6 @@
 //! Shards share only the LUs (through atomics) and the session registry (rarely accessed).
 
 pub mod broadcast;
-mod context;
 pub mod in_flight;
 pub mod inbox;
 mod jobs;
@@ -18,10 +17,11 @@ pub mod slow_scan;
 use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+use std::vec::Drain;
 
 use anyhow::Context;
 use bytes::Bytes;
@@ -32,11 +32,12 @@ use tokio::runtime::Runtime;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tracing::{error, warn};
 
-pub use self::context::ShardContext;
 use self::in_flight::JobInfo;
 pub use self::jobs::CopyRequest;
 use self::operations::Op;
 use self::slow_scan::{SLOW_OP_SCAN_INTERVAL, UnresponsiveLus};
+pub use crate::backend::context::ShardContext;
+use crate::backend::context::{BackendStates, CompleteReads};
 use crate::copy::abort::CopyAbort;
 use crate::job::Steps;
 use crate::lu::Unit;
@@ -241,6 +242,7 @@ pub struct Shard {
     pub index: usize,
     /// State shared by the whole daemon.
     pub service: Arc<BlockService>,
+    me: Weak<Self>,
     context: ShardContext,
     ops: RefCell<Slab<Op>>,
     /// Multi-step jobs, listed by `dump_ops_in_flight`.
@@ -252,7 +254,7 @@ pub struct Shard {
     busy: Cell<usize>,
     front_ends: RefCell<Vec<Rc<dyn FrontEndState>>>,
     /// The state that back ends keep on this shard; see [`ShardContext::state`].
-    back_ends: RefCell<Vec<Rc<dyn Any>>>,
+    _back_ends: Rc<BackendStates>,
     idle: Notify,
     /// Time of the shard's last heartbeat. `stalls` counts the gaps between heartbeats that exceeded `STALL_BOUND`
     /// (3 s).
@@ -266,17 +268,25 @@ impl Shard {
     /// Creates a shard's state. Operations complete on `queue`, which [`ShardHandle::start`] drains. A benchmark that
     /// drives sessions without a socket need not drain it.
     pub fn new(index: usize, service: Arc<BlockService>, queue: Arc<CompletionQueue>) -> Rc<Self> {
+        let back_ends = Rc::<BackendStates>::default();
+        let context = |shard: Weak<Self>| ShardContext {
+            index,
+            queue: queue.clone(),
+            states: Rc::downgrade(&back_ends),
+            shard: Some(shard),
+        };
         Rc::new_cyclic(|me| Self {
+            me: me.clone(),
             index,
             service,
-            steps: Steps::new(ShardContext { index, queue: queue.clone(), shard: me.clone() }),
-            context: ShardContext { index, queue, shard: me.clone() },
+            steps: Steps::new(context(me.clone())),
+            context: context(me.clone()),
             ops: RefCell::new(Slab::new()),
             jobs: RefCell::default(),
             copies: RefCell::default(),
             busy: Cell::new(0),
             front_ends: RefCell::default(),
-            back_ends: RefCell::default(),
+            _back_ends: back_ends.clone(),
             idle: Notify::new(),
             last_heartbeat: Cell::new(clock::now()),
             stalls: Cell::new(0),
@@ -286,7 +296,7 @@ impl Shard {
 
     /// Spawns a task that keeps the shard running until the task finishes.
     fn spawn(&self, work: impl Future<Output = ()> + 'static) {
-        let shard = self.context.shard.upgrade().expect("the shard outlives its callers");
+        let shard = self.me.upgrade().expect("the shard outlives its callers");
         self.busy.set(self.busy.get() + 1);
         tokio::task::spawn_local(async move {
             work.await;
@@ -340,6 +350,14 @@ impl Shard {
         }
         self.lock_ranges(|_| true);
         self.service.stall_detector.resume(self.index, now);
+    }
+}
+
+impl CompleteReads for Shard {
+    fn complete_reads(&self, reads: Drain<'_, (u64, Bytes)>) {
+        if reads.map(|(token, data)| self.complete(token, Ok(data))).count() > 0 {
+            self.service.note_completions(self.index);
+        }
     }
 }
 

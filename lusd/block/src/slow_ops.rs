@@ -3,6 +3,8 @@
 //! The command path is not involved: once a second, each shard scans its in-flight operations and records the oldest
 //! slow one here.
 
+use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -85,6 +87,24 @@ impl SlowOpState {
     #[inline]
     pub fn is_unresponsive(&self) -> bool {
         self.unresponsive.load(Relaxed)
+    }
+}
+
+/// Result of one scan: the oldest slow operation of each LU.
+#[derive(Default)]
+pub struct SlowOpScan(pub(crate) HashMap<LuId, (Arc<SlowOpState>, Instant)>);
+
+impl SlowOpScan {
+    /// Adds an in-flight operation to the scan and returns true if it is slow. `seen` holds the time at which a scan
+    /// first saw the operation.
+    pub fn check(&mut self, answers: &Arc<SlowOpState>, seen: &mut Option<Instant>, now: Instant) -> bool {
+        let since = *seen.get_or_insert(now);
+        let late = answers.is_overdue(since, now);
+        if late {
+            let oldest = self.0.entry(answers.lu).or_insert_with(|| (answers.clone(), since));
+            oldest.1 = oldest.1.min(since);
+        }
+        late
     }
 }
 

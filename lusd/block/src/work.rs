@@ -1,12 +1,14 @@
 //! Translates a SCSI block operation into backend primitives, and decides what follows when they complete.
 
+use std::time::Instant;
+
 use bytes::Bytes;
 use lusd_completion::Mapped;
 use lusd_scsi::{BlockOp, Comparand, Range};
 use smallvec::{SmallVec, smallvec};
 
 use crate::backend::Primitive;
-use crate::job::TaskStamp;
+use crate::lu::Unit;
 use crate::memory::Charge;
 
 /// Bytes read per step of a VERIFY without data-out. The steps run one after another.
@@ -23,6 +25,31 @@ pub struct Work {
     pub op: BlockOp,
     /// The data-out, with the length that the operation requires.
     pub data: Bytes,
+}
+
+/// Timestamps and abort counters recorded when a SCSI task arrives.
+#[derive(Clone, Copy, Debug)]
+pub struct TaskStamp {
+    /// The LU's reset counter when the task arrived. A different value now means that a reset aborted the task.
+    pub reset_generation: u64,
+    /// The nexus's abort counter when the task arrived. A different value now means that PREEMPT AND ABORT aborted the
+    /// task.
+    pub aborts: u64,
+    /// The latest time at which the initiator is known to have been waiting for the task. Initially the command's
+    /// arrival time; updated when Data-Out arrives that was solicited or that follows without delay.
+    pub last_heard: Instant,
+    /// When the daemon accepted the command.
+    pub begun: Instant,
+    /// Microseconds that the task spent waiting for Data-Out after it was accepted.
+    pub for_data_us: u32,
+}
+
+impl TaskStamp {
+    /// Returns whether the LU's tasks have been aborted since this task arrived.
+    #[inline]
+    pub fn is_aborted(&self, unit: &Unit) -> bool {
+        unit.reset_generation() != self.reset_generation
+    }
 }
 
 /// A task's block operation, together with its buffer reservation and the timestamps and abort counters recorded on its

@@ -5,7 +5,7 @@ use std::future::ready;
 use bytes::Bytes;
 
 use super::{Backend, BackendFuture, Primitive, Submitted, fully_mapped};
-use crate::shard::ShardContext;
+use crate::backend::context::ShardContext;
 
 /// Size of the static buffer [`ZEROS`], from which all reads are served. Equal to the maximum transfer length of a
 /// command.

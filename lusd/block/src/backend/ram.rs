@@ -10,8 +10,8 @@ use lusd_completion::CompletionQueue;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use super::{Backend, BackendFuture, Primitive, Submitted, fully_mapped};
+use crate::backend::context::ShardContext;
 use crate::buffer;
-use crate::shard::ShardContext;
 
 /// Size in bytes of the chunks into which the store is divided. Each chunk has its own lock and is allocated on its
 /// first write.

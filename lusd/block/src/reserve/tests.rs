@@ -1,10 +1,12 @@
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use lusd_scsi::{
     Access, AccessState, Action, Identity, InitiatorPort, LogicalUnit, LogicalUnitConfig, Nexus, NexusLu,
-    ReservationType,
+    Refusal, ReservationType, ReserveRequest,
 };
+use tokio::sync::oneshot;
 
+use super::queue::WAITING_MAX;
 use super::*;
 use crate::backend;
 use crate::backend::null::Null;

@@ -9,8 +9,8 @@ use lusd_scsi::{BlockOp, Range};
 
 use super::Shard;
 use super::inbox::Inbox;
-use crate::job::TaskStamp;
 use crate::lu::Unit;
+use crate::work::TaskStamp;
 
 /// Snapshot of one in-flight operation on an LU.
 #[derive(Clone, Debug)]
@@ -57,7 +57,7 @@ impl Drop for JobRegistration {
 impl Shard {
     /// Adds a job to the shard's job list until the returned guard is dropped.
     pub(super) fn register_job(&self, job: JobInfo) -> JobRegistration {
-        let shard = self.context.shard.upgrade().expect("the shard outlives its callers");
+        let shard = self.me.upgrade().expect("the shard outlives its callers");
         JobRegistration { slot: self.jobs.borrow_mut().insert(job), shard }
     }
 

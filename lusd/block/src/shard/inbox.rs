@@ -15,7 +15,7 @@ use tokio::task::AbortHandle;
 
 use crate::backend::BackendError;
 use crate::job::Failure;
-use crate::reserve::Reply;
+use crate::reserve::queue::Reply;
 
 /// The result of an operation.
 #[derive(Debug)]

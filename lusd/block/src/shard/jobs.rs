@@ -21,10 +21,10 @@ use crate::copy::abort::CopyAbort;
 use crate::copy::{CopyJob, CopyTarget};
 use crate::erase::{self, EraseJob, Stage};
 use crate::gate::{LuEpoch, Permit};
-use crate::job::{self, Failure, Job, TaskStamp};
+use crate::job::{self, Failure, Job};
 use crate::lu::Unit;
 use crate::memory::Charge;
-use crate::work::{Request, Work};
+use crate::work::{Request, TaskStamp, Work};
 
 /// Interval at which a command waiting for an erase checks whether it has been aborted.
 const ERASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -62,7 +62,7 @@ impl Shard {
     ) -> Started {
         let work = Work { op: request.work.op.clone(), data: std::mem::take(&mut request.work.data) };
         let (charge, entry) = (request.charge.take(), request.entry);
-        let shard = self.context.shard.upgrade().expect("the shard outlives its callers");
+        let shard = self.me.upgrade().expect("the shard outlives its callers");
         let (unit, inbox, stop) = (unit.clone(), inbox.clone(), Rc::new(Cell::new(false)));
         let stopped = stop.clone();
         let registration = self.register_job(JobInfo {
@@ -146,14 +146,15 @@ impl Shard {
             Ok(None) => return Started::Done(Outcome::Done(Ok(Bytes::new()))),
             Err(check) => return Started::Done(Outcome::Check(check)),
         };
-        let shard = self.context.shard.upgrade().expect("the shard outlives its callers");
+        let shard = self.me.upgrade().expect("the shard outlives its callers");
         let (immediate, stage) = (erasure.immediate, watch::Sender::new(Stage::Beginning));
         let mut seen = stage.subscribe();
         let erased = unit.clone();
         self.spawn(async move {
             let (steps, index, service) = (&shard.steps, shard.index, &*shard.service);
-            let erasing = EraseJob { steps, shard: index, unit: &erased, epoch, before, service };
-            erasing.run(&erasure, &stage).await;
+            let stall_detector = &service.stall_detector;
+            let erasing = EraseJob { steps, shard: index, unit: &erased, epoch, before, stall_detector };
+            erasing.run(&erasure, &stage, || service.lock_in_flight_ranges(&erased)).await;
         });
         let (unit, inbox, stop) = (unit.clone(), inbox.clone(), Rc::new(Cell::new(false)));
         let stopped = stop.clone();
@@ -203,7 +204,7 @@ impl Shard {
         tag: TaskTag,
         entry: TaskStamp,
     ) {
-        let shard = self.context.shard.upgrade().expect("the shard outlives its callers");
+        let shard = self.me.upgrade().expect("the shard outlives its callers");
         let (unit, inbox) = (unit.clone(), inbox.clone());
         let stalls = self.heartbeat(clock::now());
         let registration = self.register_job(JobInfo {

@@ -23,10 +23,10 @@ use super::inbox::{Inbox, Outcome};
 use super::jobs::LbaStatusRequest;
 use crate::backend::{BackendError, Submitted};
 use crate::gate::{EnterError, Permit};
-use crate::job::{self, Steps, TaskStamp};
+use crate::job::{self, Steps};
 use crate::lu::Unit;
 use crate::memory::Charge;
-use crate::work::{Continuation, Next, Parts, Request};
+use crate::work::{Continuation, Next, Parts, Request, TaskStamp};
 
 /// An operation in flight for longer than this is range-locked, because its initiator may silently time it out and
 /// rewrite the blocks on another path. From then on, only overlapping operations wait for it.

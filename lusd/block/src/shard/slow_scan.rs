@@ -1,15 +1,14 @@
 //! Detects slow RADOS operations on a shard. A scan once a second keeps this work off the I/O path.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use lus_map::{Code, HealthSubject, LuId};
+use lus_map::{Code, HealthSubject};
 use lusd_common::health::HealthChecks;
 use tracing::{info, warn};
 
 use super::Shard;
-use crate::slow_ops::SlowOpState;
+use crate::slow_ops::{SlowOpScan, SlowOpState};
 
 /// Interval between scans for slow operations.
 pub const SLOW_OP_SCAN_INTERVAL: Duration = Duration::from_secs(1);
@@ -20,24 +19,6 @@ const REPORT_AFTER: Duration = Duration::from_secs(10);
 /// The LUs that one shard has marked as unresponsive, because their RADOS operations are overdue.
 #[derive(Debug, Default)]
 pub struct UnresponsiveLus(Vec<Arc<SlowOpState>>);
-
-/// Result of one scan: the oldest slow operation of each LU.
-#[derive(Default)]
-pub struct SlowOpScan(HashMap<LuId, (Arc<SlowOpState>, Instant)>);
-
-impl SlowOpScan {
-    /// Adds an in-flight operation to the scan and returns true if it is slow. `seen` holds the time at which a scan
-    /// first saw the operation.
-    pub fn check(&mut self, answers: &Arc<SlowOpState>, seen: &mut Option<Instant>, now: Instant) -> bool {
-        let since = *seen.get_or_insert(now);
-        let late = answers.is_overdue(since, now);
-        if late {
-            let oldest = self.0.entry(answers.lu).or_insert_with(|| (answers.clone(), since));
-            oldest.1 = oldest.1.min(since);
-        }
-        late
-    }
-}
 
 impl UnresponsiveLus {
     /// Applies a completed scan of `shard`: marks LUs as unresponsive or recovered, and raises or clears their health
@@ -84,6 +65,8 @@ impl Shard {
 
 #[cfg(test)]
 mod tests {
+    use lus_map::LuId;
+
     use super::*;
 
     #[test]

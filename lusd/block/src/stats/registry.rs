@@ -21,9 +21,9 @@ use std::time::{Duration, Instant};
 
 use lus_map::LuId;
 use lus_map::activity::{Load, LoadReport, ROWS_MAX, Row};
-use lusd_scsi::SenseKey;
 use parking_lot::{Mutex, MutexGuard};
 
+use super::errors::Errors;
 use super::io::{IoStats, Kind, SENSE_KEYS, Sums};
 use crate::lu::Unit;
 
@@ -39,23 +39,6 @@ const PRUNE_THRESHOLD_MIN: usize = 256;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(900);
 /// A previous sample older than this is not used to compute rates.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(30);
-
-/// Counts of the errors returned to hosts for one LU, by sense key. Errors are rare, so all shards share these
-/// counters.
-#[derive(Debug, Default)]
-pub struct Errors(Arc<[AtomicU64; SENSE_KEYS]>);
-
-impl Errors {
-    /// Counts an error that was returned to a host.
-    pub fn record(&self, key: SenseKey) {
-        self.0[key as usize % SENSE_KEYS].fetch_add(1, Relaxed);
-    }
-
-    /// Returns the number of errors with this sense key.
-    pub fn count(&self, key: SenseKey) -> u64 {
-        self.0[key as usize % SENSE_KEYS].load(Relaxed)
-    }
-}
 
 /// Per-shard counters, aligned to avoid false sharing.
 #[repr(align(128))]
@@ -392,6 +375,7 @@ fn load(sums: &Sums) -> Load {
 
 #[cfg(test)]
 mod tests {
+    use lusd_scsi::SenseKey;
     use lusd_scsi::{AccessState, Identity, LogicalUnit, LogicalUnitConfig};
 
     use super::*;
