@@ -5,6 +5,11 @@
 
 use libfuzzer_sys::fuzz_target;
 
+/// The path under which the sources import each other.
+mod config {
+    pub(crate) use crate::import;
+}
+
 // `lus` has no library, so compile the importer's sources here. Other importers use the rest of `plan`.
 #[allow(dead_code)]
 #[path = "../../../tools/lus/src/config/import"]

@@ -20,6 +20,7 @@ mod former;
 mod free_space;
 mod group;
 mod hold;
+mod identity;
 mod info;
 mod migrate;
 mod observe;
@@ -40,19 +41,15 @@ mod step;
 mod takeover;
 mod trash;
 
+pub(crate) use identity::Identity;
 pub(crate) use release::found_in;
 pub(crate) use rm::remove_unmapped;
 pub(crate) use shape::Shape;
 
-use clap::builder::{PossibleValuesParser, TypedValueParser};
-use clap::{Args, Subcommand};
-use lus_map::change::lu::AddLu;
-use lus_map::{
-    Backend, BlockSize, DaemonId, Limits, Lu, LuId, LuName, PhysicalBlockSize, Refusal, Wwn, change,
-};
-use uuid::Uuid;
+use clap::Subcommand;
+use lus_map::{DaemonId, LuName, change};
 
-use crate::cli::error::{Failure, Result};
+use crate::cli::error::Result;
 use crate::cli::limits::LimitArgs;
 use crate::cli::options::{Really, daemon_id};
 use crate::cli::output::Reply;
@@ -451,96 +448,6 @@ pub(crate) enum LuCommand {
     },
 }
 
-/// The identity and properties that a new LU presents to hosts.
-#[derive(Debug, Clone, Default, Args)]
-pub(crate) struct Identity {
-    /// Logical block size in bytes [default: 512]
-    #[arg(long, value_name = "BYTES", value_parser = block_size())]
-    block_size: Option<BlockSize>,
-    /// Physical block size in bytes, reported to hosts for I/O alignment; at least the logical block size [default:
-    /// 4096]
-    #[arg(long, value_name = "BYTES", value_parser = physical_block_size())]
-    physical_block_size: Option<PhysicalBlockSize>,
-    /// World wide name (WWN): 16 or 32 hex digits, starting with 2, 3, 5 or 6 (the NAA type) [default: generated from
-    /// the logical unit's UUID]
-    #[arg(long, value_name = "HEX")]
-    wwn: Option<Wwn>,
-    /// SCSI serial number [default: the logical unit's UUID]
-    #[arg(long, value_name = "TEXT")]
-    serial: Option<String>,
-    /// SCSI vendor string, up to 8 characters [default: CEPH]
-    #[arg(long, value_name = "TEXT")]
-    vendor: Option<String>,
-    /// SCSI product string, up to 16 characters [default: LUS]
-    #[arg(long, value_name = "TEXT")]
-    product: Option<String>,
-    /// Make the logical unit read-only (write-protected)
-    #[arg(long)]
-    read_only: bool,
-    /// The id to reuse if a removed LU is being added again.
-    #[arg(skip)]
-    id: Option<LuId>,
-    /// The QoS limits to restore if a removed LU is being added again.
-    #[arg(skip)]
-    limits: Limits,
-    /// The additional designators to restore if a removed LU is being added again.
-    #[arg(skip)]
-    designators: Option<lus_map::Designators>,
-}
-
-fn block_size() -> impl TypedValueParser<Value = BlockSize> {
-    PossibleValuesParser::new(["512", "4096"]).map(|text| match text.as_str() {
-        "4096" => BlockSize::B4096,
-        _ => BlockSize::B512,
-    })
-}
-
-/// Parses a physical block size: 512, or one of the allocation unit sizes that OSDs commonly use.
-fn physical_block_size() -> impl TypedValueParser<Value = PhysicalBlockSize> {
-    PossibleValuesParser::new(["512", "4096", "16384", "65536"])
-        .map(|text| text.parse().ok().and_then(PhysicalBlockSize::new).unwrap_or_default())
-}
-
-impl Identity {
-    fn block_size(&self) -> BlockSize {
-        self.block_size.unwrap_or(BlockSize::B512)
-    }
-
-    /// Fills in unset block sizes, vendor and product from `lu`. The WWN and serial must be unique and are never
-    /// copied.
-    fn or_like(self, lu: &Lu) -> Self {
-        Self {
-            block_size: self.block_size.or(Some(lu.block_size)),
-            physical_block_size: self.physical_block_size.or(Some(lu.physical_block_size)),
-            vendor: self.vendor.or_else(|| Some(lu.vendor.clone())),
-            product: self.product.or_else(|| Some(lu.product.clone())),
-            ..self
-        }
-    }
-
-    /// Creates the identity of a disk that hosts already know by this WWN and serial.
-    pub(crate) fn known(wwn: Wwn, serial: Option<String>) -> Self {
-        Self { wwn: Some(wwn), serial, ..Self::default() }
-    }
-
-    /// Builds the request to add an LU with this identity on `backend`.
-    fn add_request(&self, backend: Backend) -> AddLu {
-        let id = self.id.unwrap_or_else(|| LuId(Uuid::new_v4()));
-        AddLu {
-            block_size: self.block_size(),
-            physical_block_size: Some(self.physical_block_size.unwrap_or_default()),
-            wwn: self.wwn.clone().filter(|wwn| wwn.as_str() != former::wwn_of(&id, None)),
-            limits: self.limits,
-            designators: self.designators.clone(),
-            serial: self.serial.clone(),
-            vendor: self.vendor.clone(),
-            product: self.product.clone(),
-            read_only: self.read_only,
-            ..AddLu::new(id, backend)
-        }
-    }
-}
-
 impl LuCommand {
     /// Runs the subcommand.
     pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
@@ -593,9 +500,4 @@ impl LuCommand {
             Self::Rm { lu, keep_image, really } => rm::remove(session, lu, *keep_image, really.yes).await,
         }
     }
-}
-
-/// Returns the error for an LU that does not exist.
-fn no_such_lu(lu: &LuName) -> Failure {
-    Refusal::NoSuchLu(lu.clone()).into()
 }

@@ -214,18 +214,7 @@ mod tests {
     use lus_map::{Flag, change};
 
     use super::*;
-    use crate::testing::{FSID, empty, led, origin, then, with_daemon, with_lu};
-
-    fn facts(state: State) -> Facts {
-        Facts {
-            size: Some(1 << 30),
-            record: None,
-            state,
-            locks: Vec::new(),
-            copy: false,
-            unresponsive_pool: None,
-        }
-    }
+    use crate::testing::{FSID, empty, facts, led, origin, then, with_daemon, with_lu};
 
     fn shown(map: &LusMap, facts: &[Facts]) -> Status {
         let checks = health::checks(map, facts, Observations::default(), origin().when);

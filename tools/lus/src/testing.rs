@@ -5,6 +5,9 @@ use lus_map::change::lu::AddLu;
 use lus_map::{Backend, Change, ImageSpec, Increment, LuId, LusMap, Origin, Refusal, Timestamp, change};
 use uuid::Uuid;
 
+use crate::cluster::facts::Facts;
+use crate::cluster::state::State;
+
 /// The cluster fsid of every test map.
 pub(crate) const FSID: Uuid = Uuid::from_u128(0x19870b3c_8b62_466d_9486_786ae60cd7f7);
 
@@ -67,4 +70,16 @@ pub(crate) fn with_lu(map: &LusMap, n: u128) -> LusMap {
     let image = ImageSpec::new("rbd", "", &n.to_string()).unwrap();
     let request = AddLu::new(lu_id(n), Backend::Rbd { image, image_id: format!("1{n}") });
     then(map, |map, origin| change::lu::add(map, origin, &request))
+}
+
+/// The facts of a 1 GiB LU that has no record and no locks.
+pub(crate) fn facts(state: State) -> Facts {
+    Facts {
+        size: Some(1 << 30),
+        record: None,
+        state,
+        locks: Vec::new(),
+        copy: false,
+        unresponsive_pool: None,
+    }
 }

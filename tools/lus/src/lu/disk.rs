@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-use lus_map::{Backend, ImageSpec, Lu, LuId, LuName, LusMap, command};
+use lus_map::{Backend, ImageSpec, Lu, LuId, LuName, LusMap, Refusal, command};
 use lusd_ceph::{Chain, Errno, Image, OpenMode, Pool};
 
-use super::no_such_lu;
 use crate::cli::error::{Failure, Result};
 use crate::cluster::image;
 use crate::cluster::session::Session;
@@ -85,4 +84,9 @@ impl Disk {
             _ => error.into(),
         }
     }
+}
+
+/// Returns the error for an LU that does not exist.
+pub(super) fn no_such_lu(lu: &LuName) -> Failure {
+    Refusal::NoSuchLu(lu.clone()).into()
 }

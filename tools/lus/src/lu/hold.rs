@@ -273,7 +273,8 @@ const COLUMNS: [Column; 4] =
 /// Lists the holds of one disk, or of all.
 pub(super) async fn list(session: &Session, lu: Option<&LuName>) -> Result<Reply> {
     let map = session.map_if_any().await?;
-    let find = |name| map.as_ref().and_then(|map| map.lu_named(name)).ok_or_else(|| super::no_such_lu(name));
+    let find =
+        |name| map.as_ref().and_then(|map| map.lu_named(name)).ok_or_else(|| super::disk::no_such_lu(name));
     let wanted = lu.map(find).transpose()?.map(|lu| lu.id);
     let (mut rows, mut entries) = (Vec::new(), Vec::<Value>::new());
     if let Some(map) = &map {

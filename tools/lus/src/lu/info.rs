@@ -7,9 +7,9 @@ use lus_map::{Backend, ImageSpec, Lu, LuId, LuName, LuRecord, LunMapping, LusMap
 use lusd_ceph::{Features, Layout, MirrorState};
 use serde_json::{Value, json};
 
-use super::family;
+use super::disk::no_such_lu;
 use super::step::step;
-use super::{no_such_lu, takeover};
+use super::{family, takeover};
 use crate::cli::error::Result;
 use crate::cli::limits;
 use crate::cli::output::Reply;

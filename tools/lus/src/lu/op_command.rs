@@ -7,9 +7,9 @@ use lus_map::{LuName, command};
 use lusd_ceph::Errno;
 use serde_json::{Value, json};
 
-use super::disk::Disk;
+use super::disk::{Disk, no_such_lu};
 use super::observe::FLATTENING;
-use super::{no_such_lu, operation};
+use super::{operation, takeover};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::Reply;
 use crate::cli::table::{Align, Column, table};
@@ -101,7 +101,7 @@ async fn clear(session: &Session, name: &LuName) -> Result<Reply> {
         |running: &lus_map::operation::RunningOperation| running.kind() == Some(Operation::Flatten);
     let mut cleared: Vec<String> = dead.iter().map(|running| format!("'{}'", running.operation)).collect();
     for running in &dead {
-        operation::fence(session, &running.by).await?;
+        takeover::fence_command(session, &running.by).await?;
     }
     if !lu.operations.iter().any(|running| is_flatten(running) && !dead.contains(running)) {
         match stop_flatten(session, name, dead.iter().any(is_flatten)).await {

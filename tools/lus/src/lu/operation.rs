@@ -250,7 +250,7 @@ impl Claim {
             let map = session.map().await?;
             let mut requests = Vec::new();
             for (id, name) in self.lus.iter().zip(&plan.lus) {
-                let lu = map.lu(id).ok_or_else(|| super::no_such_lu(name))?;
+                let lu = map.lu(id).ok_or_else(|| super::disk::no_such_lu(name))?;
                 let may_go = |running: &RunningOperation| {
                     !replaces.contains(&running.by)
                         && running
@@ -258,7 +258,7 @@ impl Claim {
                             .is_some_and(|kind| kind == plan.operation || !kind.outlives_its_command())
                 };
                 for dead in dead_records(session, lu, may_go).await? {
-                    fence(session, &dead.by).await?;
+                    takeover::fence_command(session, &dead.by).await?;
                     replaces.push(dead.by);
                 }
                 let observed = observe(session, &map, lu, plan.operation).await?;
@@ -411,14 +411,8 @@ pub(super) async fn dead_records(
     Ok(left.filter(|running| silent.contains(&running.by)).cloned().collect())
 }
 
-/// Fences a command's RADOS client. An unresponsive command may only be paused, and must not make further changes.
-pub(super) async fn fence(session: &Session, client: &ClientAddr) -> Result<()> {
-    takeover::fence(&session.cluster, client).await?;
-    Ok(session.cluster.wait_for_latest_osdmap().await?)
-}
-
 /// Blocklists the RADOS client of a `lus` command that has died, and removes its operation from the map.
 pub(super) async fn clear(session: &Session, lu: &LuId, running: &RunningOperation) -> Result<()> {
-    fence(session, &running.by).await?;
+    takeover::fence_command(session, &running.by).await?;
     session.change(|map, origin| end(map, origin, lu, &running.by, "cleared")).await.map(drop)
 }

@@ -12,8 +12,9 @@ use lus_map::{Backend, ImageSpec, Lu, LuName, LusMap, change, command};
 use lusd_ceph::{Errno, Image, ImageLocation, OpenMode, Pool, TrashSource};
 use tokio::time::Instant;
 
+use super::disk::no_such_lu;
+use super::migrate;
 use super::progress::progress;
-use super::{migrate, no_such_lu};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::Reply;
 use crate::cli::size::Size;

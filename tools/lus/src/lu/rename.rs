@@ -4,7 +4,7 @@ use lus_map::change::lu::{FoundImage, not_in_trash};
 use lus_map::{Backend, Lu, LuName, LusMap, change, command};
 use lusd_ceph::{Errno, ImageLocation};
 
-use super::no_such_lu;
+use super::disk::no_such_lu;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::Reply;
 use crate::cluster::image;

@@ -5,7 +5,7 @@ use lus_map::{LuName, LuRecord};
 use lus_map_store::TransitionError;
 use lusd_ceph::Errno;
 
-use super::no_such_lu;
+use super::disk::no_such_lu;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, count};
 use crate::cluster::session::Session;

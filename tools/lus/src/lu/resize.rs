@@ -4,8 +4,7 @@ use lus_map::operation::Operation;
 use lus_map::{Backend, Lu, LuName, change};
 use lusd_ceph::{Errno, OpenMode};
 
-use super::disk::Disk;
-use super::no_such_lu;
+use super::disk::{Disk, no_such_lu};
 use super::progress::progress;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::Reply;

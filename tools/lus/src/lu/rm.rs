@@ -6,11 +6,11 @@ use lus_map::{Backend, ImageSpec, Lu, LuId, LuName, LusMap, Refusal, change, com
 use lusd_ceph::{Errno, ImageLocation, Pool};
 use tokio::time::Instant;
 
-use super::disk::Disk;
+use super::disk::{Disk, no_such_lu};
 use super::operation::{self, Plan, Work};
 use super::progress::progress;
 use super::release::claim_if_image;
-use super::{family, former, migrate, no_such_lu};
+use super::{family, former, migrate};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, count, print_stderr};
 use crate::cluster::image;

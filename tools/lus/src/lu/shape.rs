@@ -4,8 +4,8 @@ use clap::Args;
 use lus_map::{Backend, LuName};
 use lusd_ceph::{CreateOptions, OpenMode};
 
-use super::disk::Disk;
-use super::{Identity, no_such_lu};
+use super::Identity;
+use super::disk::{Disk, no_such_lu};
 use crate::cli::error::{Failure, Result};
 use crate::cli::size::Size;
 use crate::cluster::session::Session;

@@ -2,33 +2,23 @@
 
 use lus_map::SnapshotScope;
 use lus_map::snapshot_set::SnapshotSet;
-use std::sync::Arc;
-use std::time::Duration;
 
 use clap::Subcommand;
 use lus_map::advice::printable;
 use lus_map::{LuName, Timestamp, command};
 use lusd_ceph::{Errno, ImageSnapshot, MigrationState, OpenMode, SnapshotEntry};
 use serde_json::{Value, json};
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::Mutex;
-use tokio::task::JoinSet;
-use tokio::time::timeout;
 
 use super::disk::Disk;
 use super::family;
 use super::hold::{self, HOLD_EXAMPLES, Tag};
 use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::options::Really;
-use crate::cli::output::{Reply, count, print_stderr};
+use crate::cli::output::{Reply, count};
 use crate::cli::size::Size;
 use crate::cli::table::{Align, Column, table};
 use crate::cluster::daemons;
 use crate::cluster::session::Session;
-
-/// Maximum time for which `exit_on_signal` delays the exit while the command is in a critical section, such as a pause
-/// of host I/O.
-const SIGNAL_DEFER_MAX: Duration = Duration::from_secs(15);
 
 const CREATE_EXAMPLES: &str = "Examples:\
  \n    lus lu snap create rbd/web1 monday\
@@ -347,24 +337,4 @@ fn list(snapshots: &[ImageSnapshot]) -> Reply {
         })
     };
     Reply::data(table(&COLUMNS, rows), snapshots.iter().map(entry).collect::<Vec<Value>>())
-}
-
-/// Installs handlers that print `failure` and exit the process on SIGINT, SIGTERM or SIGHUP. Dropping the returned
-/// `JoinSet` stops them. While the `failure` mutex is locked, the exit is deferred for up to `SIGNAL_DEFER_MAX`.
-pub(super) fn exit_on_signal(failure: &Arc<Mutex<Failure>>) -> JoinSet<()> {
-    let mut waiting = JoinSet::new();
-    for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
-        let Ok(mut signals) = signal(kind) else { continue };
-        let failure = failure.clone();
-        waiting.spawn(async move {
-            signals.recv().await;
-            let failure = match timeout(SIGNAL_DEFER_MAX, failure.lock()).await {
-                Ok(failure) => failure.clone(),
-                Err(_) => Failure::new(Errno::EINTR, "interrupted while hosts wait: repeat the command"),
-            };
-            print_stderr(format_args!("\n{failure}"));
-            lusd_ceph::exit_immediately(failure.exit_code())
-        });
-    }
-    waiting
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 use lus_map::{Backend, ClientAddr, LuName, LusMap, change};
 use lusd_ceph::{BlocklistEntry, Cluster, Errno};
 
-use super::no_such_lu;
+use super::disk::no_such_lu;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::Reply;
 use crate::cluster::image;
@@ -187,6 +187,12 @@ fn next(map: &LusMap, name: &LuName) -> String {
         }
         None => format!("the next daemon that owns logical unit '{name}' takes it"),
     }
+}
+
+/// Fences a command's RADOS client. An unresponsive command may only be paused, and must not make further changes.
+pub(super) async fn fence_command(session: &Session, client: &ClientAddr) -> Result<()> {
+    fence(&session.cluster, client).await?;
+    Ok(session.cluster.wait_for_latest_osdmap().await?)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use lus_map::{Backend, LuName, advice, change, command};
 use lusd_ceph::{Errno, ImageLocation, TrashSource};
 use tokio::time::Instant;
 
-use super::no_such_lu;
+use super::disk::no_such_lu;
 use super::release::{RELEASE_POLL, RELEASE_WAIT, claim_if_image, reacquire, until_free};
 use crate::cli::error::{Failure, Result, trash_hint};
 use crate::cli::output::{Reply, print_stderr};

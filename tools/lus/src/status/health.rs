@@ -174,21 +174,10 @@ mod tests {
 
     use super::*;
     use crate::cluster::state::Lock;
-    use crate::testing::{FSID, empty, led, lu_id, origin, then, with_daemon, with_lu};
+    use crate::testing::{FSID, empty, facts, led, lu_id, origin, then, with_daemon, with_lu};
 
     fn later() -> Timestamp {
         Timestamp(origin().when.0 + 3_600_000_000)
-    }
-
-    fn facts(state: State) -> Facts {
-        Facts {
-            size: Some(1 << 30),
-            record: None,
-            state,
-            locks: Vec::new(),
-            copy: false,
-            unresponsive_pool: None,
-        }
     }
 
     /// The facts of an LU that daemon `a` serves.

@@ -30,6 +30,7 @@ use super::client::{MigrationClient, destination, fence_previous_command, ignore
 use super::{Destination, interrupted, lost, require_pause_support, with_resume_hint};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::Reply;
+use crate::cli::signal::exit_on_signal;
 use crate::cluster::session::Session;
 use crate::cluster::{daemons, image};
 use crate::lu::disk::Disk;
@@ -37,7 +38,6 @@ use crate::lu::family;
 use crate::lu::free_space::{self, Need};
 use crate::lu::progress::progress;
 use crate::lu::release::found_in;
-use crate::lu::snap::exit_on_signal;
 
 /// Host I/O stays paused only while this command keeps renewing the pause in the LUS map, which it does at this
 /// interval. After 15 s without a renewal, the LU's daemon blocklists the command and serves the LU again.

@@ -9,8 +9,8 @@ use super::action::{ImageState, may_undo};
 use crate::cli::error::{Failure, Result};
 use crate::cluster::image;
 use crate::cluster::session::Session;
-use crate::lu::operation;
 use crate::lu::progress::progress;
+use crate::lu::takeover;
 
 /// The RADOS client through which a migrate command modifies images.
 pub(super) struct MigrationClient {
@@ -168,5 +168,5 @@ pub(super) async fn fence_previous_command(session: &Session, lu: &Lu) -> Result
             format!("another command migrates {}, through the RADOS client {}", lu.name(), migration.by);
         return Err(Failure::new(Errno::EBUSY, why));
     }
-    operation::fence(session, &migration.by).await
+    takeover::fence_command(session, &migration.by).await
 }
