@@ -23,8 +23,6 @@ use crate::{
 
 /// Maximum length of an option value read from librados.
 const CONF_VALUE_MAX_BYTES: usize = 1 << 20;
-/// Maximum size of the list of pool names. Names are short, and a cluster has a few thousand pools at most.
-const POOL_LIST_MAX_BYTES: usize = 16 << 20;
 /// Buffer size for an fsid: 36 characters and a NUL.
 const FSID_BYTES: usize = 37;
 
@@ -293,30 +291,6 @@ impl Cluster {
         // SAFETY: live, connected handle; the dictionary ends with an empty name.
         let rc = unsafe { sys::rados_service_update_status(self.inner.handle, status.as_ptr().cast()) };
         check("rados_service_update_status", &self.inner.name, rc).map(drop)
-    }
-
-    /// The names of all pools.
-    ///
-    /// # Errors
-    /// Any error from librados.
-    pub async fn pool_list(&self) -> Result<Vec<String>> {
-        let inner = self.inner.clone();
-        blocking("rados_pool_list", move || {
-            let mut buf = vec![0u8; 4096];
-            loop {
-                // SAFETY: `buf` is writable for the length passed.
-                let rc = unsafe { sys::rados_pool_list(inner.handle, buf.as_mut_ptr().cast(), buf.len()) };
-                let need = check("rados_pool_list", &inner.name, rc)? as usize;
-                if need <= buf.len() {
-                    return Ok(nul_separated(&buf).collect());
-                }
-                if need > POOL_LIST_MAX_BYTES {
-                    return Err(Error::Malformed { object: "pool list".into(), what: "length" });
-                }
-                buf = vec![0u8; need];
-            }
-        })
-        .await
     }
 
     /// Opens a pool, optionally with one of its namespaces.

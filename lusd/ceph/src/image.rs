@@ -404,6 +404,7 @@ impl Image {
     ///
     /// # Errors
     /// EINVAL if a feature is immutable or a dependency is missing (object-map requires exclusive-lock).
+    #[cfg(feature = "cluster-tests")]
     pub async fn update_features(&self, features: Features, enabled: bool) -> Result<()> {
         self.call("rbd_update_features", move |inner| {
             // SAFETY: live handle.

@@ -24,7 +24,6 @@ pub(crate) enum WriteStep {
     Write(u64, Bytes),
     Truncate(u64),
     SetXattr(String, Bytes),
-    RmXattr(String),
     OmapSet(Vec<(String, Bytes)>),
     OmapRmKeys(Vec<String>),
     OmapClear,
@@ -85,11 +84,6 @@ impl WriteOp {
     /// Sets an attribute.
     pub fn setxattr(self, name: impl Into<String>, value: impl Into<Bytes>) -> WriteOp {
         self.step(WriteStep::SetXattr(name.into(), value.into()))
-    }
-
-    /// Removes an attribute.
-    pub fn rmxattr(self, name: impl Into<String>) -> WriteOp {
-        self.step(WriteStep::RmXattr(name.into()))
     }
 
     /// Sets omap keys.

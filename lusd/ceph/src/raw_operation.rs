@@ -108,11 +108,6 @@ impl RawWrite {
                 // SAFETY: the name is NUL-terminated and the value is passed with its length.
                 unsafe { sys::rados_write_op_setxattr(op, name.as_ptr(), value.as_ptr().cast(), value.len()) }
             }
-            WriteStep::RmXattr(name) => {
-                let name = name_cstring("attribute name", name)?;
-                // SAFETY: the name is NUL-terminated.
-                unsafe { sys::rados_write_op_rmxattr(op, name.as_ptr()) }
-            }
             WriteStep::OmapSet(pairs) => {
                 let keys = RawSlices::new(pairs.iter().map(|(key, _)| key.as_bytes()));
                 let values = RawSlices::new(pairs.iter().map(|(_, value)| &value[..]));

@@ -1,5 +1,7 @@
 //! EXTENDED COPY within a unit and between units.
 
+use std::sync::Arc;
+
 use lusd_block::lu::Unit;
 
 use crate::gateway::{Gateway, OTHER_HOST, limits, until};
@@ -44,6 +46,24 @@ pub(crate) fn status(host: &mut Initiator) -> (u8, u16, u32) {
     let be32 = |at: usize| u32::from_be_bytes(data[at..at + 4].try_into().unwrap());
     assert_eq!((be32(0), data[7]), (8, 0));
     (data[4], u16::from_be_bytes([data[5], data[6]]), be32(8))
+}
+
+/// Submits a copy from `first` to `second`, runs `meanwhile` before it can write, and returns its session and tag.
+fn copy_with_pause(
+    gateway: &Gateway,
+    first: &Arc<Unit>,
+    second: &Arc<Unit>,
+    meanwhile: impl FnOnce(&mut Initiator),
+) -> (Initiator, u32) {
+    gateway.publish_luns(&[(0, first), (1, second)]);
+    let mut host = gateway.session();
+    host.run(&Command::write(0, &pattern(1, 4096))).good();
+    let barrier = gateway.runtime.block_on(second.gate.barrier()).unwrap();
+    let tag = host.submit(&copy(&[first, second], &[(8, 0, 0)]));
+    host.assert_stays_quiet();
+    meanwhile(&mut host);
+    drop(barrier);
+    (host, tag)
 }
 
 #[test]
@@ -165,14 +185,7 @@ fn blocked_copy_is_aborted_by_tmf_or_disconnect() {
 fn copy_fails_if_the_destination_becomes_read_only() {
     let gateway = Gateway::start(limits(), 2);
     let (first, second) = (gateway.ram(), gateway.ram());
-    gateway.publish_luns(&[(0, &first), (1, &second)]);
-    let mut host = gateway.session();
-    host.run(&Command::write(0, &pattern(1, 4096))).good();
-    let barrier = gateway.runtime.block_on(second.gate.barrier()).unwrap();
-    let tag = host.submit(&copy(&[&first, &second], &[(8, 0, 0)]));
-    host.assert_stays_quiet();
-    second.scsi.set_read_only(true);
-    drop(barrier);
+    let (mut host, tag) = copy_with_pause(&gateway, &first, &second, |_| second.scsi.set_read_only(true));
     assert_eq!(host.answer(tag).code(), (COPY_ABORTED, 0x0d, 0x01));
     host.clear_attentions(1);
     assert!(host.run(&Command::read(0, 8).on(1)).good().data == [0; 4096]);
@@ -182,15 +195,10 @@ fn copy_fails_if_the_destination_becomes_read_only() {
 fn copy_fails_if_the_destination_lun_is_unmapped() {
     let gateway = Gateway::start(limits(), 2);
     let (first, second) = (gateway.ram(), gateway.ram());
-    gateway.publish_luns(&[(0, &first), (1, &second)]);
-    let mut host = gateway.session();
-    host.run(&Command::write(0, &pattern(1, 4096))).good();
-    let barrier = gateway.runtime.block_on(second.gate.barrier()).unwrap();
-    let tag = host.submit(&copy(&[&first, &second], &[(8, 0, 0)]));
-    host.assert_stays_quiet();
-    gateway.publish_luns(&[(0, &first)]);
-    host.ping();
-    drop(barrier);
+    let (mut host, tag) = copy_with_pause(&gateway, &first, &second, |host| {
+        gateway.publish_luns(&[(0, &first)]);
+        host.ping();
+    });
     assert_eq!(host.answer(tag).code(), (COPY_ABORTED, 0x0d, 0x02));
     gateway.publish_luns(&[(1, &second)]);
     let mut other = gateway.session_of(OTHER_HOST, "");
