@@ -120,6 +120,9 @@ async fn with_session(global: &Global, command: Option<&Command>) -> Result<Repl
     if let Some(Command::Init) = command {
         return init::run(global).await;
     }
+    if let Some(Command::Orch(command)) = command {
+        return Box::pin(command.run(global)).await;
+    }
     let session = Session::open(global).await?;
     if let Some(Command::Api(args)) = command {
         return args.run(session).await;
@@ -143,11 +146,10 @@ async fn with_session(global: &Global, command: Option<&Command>) -> Result<Repl
         Some(Command::Export) => spec::export(&session).await,
         Some(Command::Apply(args)) => args.run(&session).await,
         Some(Command::Import(args)) => args.run(&session).await,
-        Some(Command::Orch(command)) => command.run(&session).await,
         Some(Command::Upgrade(command)) => command.run(&session).await,
         Some(Command::Discovery(command)) => command.run(&session).await,
-        // These two commands were handled above: `init` opens its own session, and `api` takes ownership of `session`.
-        Some(Command::Init | Command::Api(_)) => Ok(Reply::default()),
+        // These were handled above: `init` and `orch` open their own sessions, and `api` takes ownership of `session`.
+        Some(Command::Init | Command::Orch(_) | Command::Api(_)) => Ok(Reply::default()),
         Some(Command::Completion(args)) => Ok(args.run(args::command())),
         Some(Command::Man(args)) => args.run(args::command()),
     };

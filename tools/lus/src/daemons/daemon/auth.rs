@@ -37,7 +37,7 @@ const RBD: &str = "rbd";
 const STDOUT: &str = "-";
 
 /// Parses a `--pool` value: `POOL` or `POOL/NAMESPACE`.
-pub(super) fn parse_pool(text: &str) -> std::result::Result<PoolNamespace, String> {
+pub(crate) fn parse_pool(text: &str) -> std::result::Result<PoolNamespace, String> {
     let (pool, namespace) = text.split_once('/').unwrap_or((text, ""));
     match pool.is_empty() || namespace.contains('/') || text.ends_with('/') || text.contains('\0') {
         true => Err("must be POOL or POOL/NAMESPACE".to_owned()),
@@ -49,7 +49,7 @@ pub(super) fn parse_pool(text: &str) -> std::result::Result<PoolNamespace, Strin
 ///
 /// # Errors
 /// ENOENT if a pool does not exist. Also fails if the monitors reject a command or the keyring cannot be written.
-pub(super) async fn run(
+pub(crate) async fn run(
     session: &Session,
     id: &DaemonId,
     pools: &[PoolNamespace],

@@ -20,7 +20,7 @@ reason to stderr. The command also lists hosts whose open sessions all end at th
 
 /// Runs `lus daemon ok-to-stop` for the daemons `ids`. The result depends on the map, on which daemons respond, and on
 /// where hosts are logged in.
-pub(super) async fn run(session: &Session, ids: &[DaemonId]) -> Result<Reply> {
+pub(crate) async fn run(session: &Session, ids: &[DaemonId]) -> Result<Reply> {
     let map = session.map().await?;
     if let Some(unknown) = ids.iter().find(|id| map.daemon(id).is_none()) {
         return Err(Refusal::NoSuchDaemon(unknown.clone()).into());

@@ -1,0 +1,139 @@
+//! Decides what `lus orch apply` does, without I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::service::Container;
+
+/// The service as cephadm and the LUS map show it.
+#[derive(Debug, Clone, Default)]
+pub(super) struct State {
+    /// The container of the current specification. `None` if there is no service.
+    pub(super) container: Option<Container>,
+    /// The hosts that the specification lists by name.
+    pub(super) placement: BTreeSet<String>,
+    /// cephadm's daemons, by host.
+    pub(super) daemons: BTreeMap<String, Daemon>,
+    /// cephadm's recent errors for the service. Each has a timestamp, so a repeated error is a new entry.
+    pub(super) errors: BTreeSet<String>,
+}
+
+/// One of cephadm's daemons.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Daemon {
+    pub(super) image: Option<String>,
+    /// The time of the last deployment. `None` until cephadm has examined the host after a deployment.
+    pub(super) deployed: Option<String>,
+    /// cephadm is about to restart, stop or redeploy the daemon, or is doing so.
+    pub(super) is_scheduled: bool,
+    /// The container has exited or could not be created.
+    pub(super) has_failed: bool,
+    /// The epoch at which the daemon started, if it is up in the LUS map and responds.
+    pub(super) up_from: Option<u64>,
+    pub(super) is_leader: bool,
+}
+
+/// What `lus orch` remembers between commands. cephadm does not record which specification a daemon runs.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Journal {
+    /// The hosts whose users and keyrings belong to the service.
+    pub(super) members: BTreeSet<String>,
+    /// The last deployment on each host that is not known to have failed.
+    pub(super) deployments: BTreeMap<String, Deployment>,
+    /// The deployment in progress.
+    pub(super) pending: Option<Pending>,
+    /// The managers that have yet to be redeployed with the manager module.
+    pub(super) stale_managers: BTreeSet<String>,
+}
+
+/// The container that a daemon runs in, for as long as [`Daemon::deployed`] stays the same.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Deployment {
+    pub(super) container: Container,
+    pub(super) deployed: Option<String>,
+}
+
+/// A deployment that may have been requested from cephadm.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Pending {
+    pub(super) host: String,
+    pub(super) container: Container,
+    /// The container of the specification before the request. `None` if there was no service.
+    pub(super) previous: Option<Container>,
+    /// [`Daemon::deployed`] before the request.
+    pub(super) deployed: Option<String>,
+    /// The deployment has failed, and is being undone.
+    pub(super) is_undoing: bool,
+}
+
+impl Journal {
+    /// Takes in the daemons that were deployed by other means, such as `lus orch spec`.
+    pub(super) fn adopt(&mut self, state: &State) {
+        self.members.extend(state.daemons.keys().chain(&state.placement).cloned());
+        self.deployments.retain(|host, _| state.daemons.contains_key(host));
+        let Some(current) = &state.container else { return };
+        for (host, daemon) in &state.daemons {
+            // A daemon that is down keeps its last good deployment, which a rollback needs.
+            let is_known = |known: &Deployment| known.deployed == daemon.deployed || daemon.up_from.is_none();
+            if !self.deployments.get(host).is_some_and(is_known) {
+                let container = current.with_image(daemon.image.as_ref().unwrap_or(&current.image));
+                self.deployments
+                    .insert(host.clone(), Deployment { container, deployed: daemon.deployed.clone() });
+            }
+        }
+    }
+}
+
+/// What happens to a host, in the order of execution: capacity is added before any daemon stops.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Action {
+    Repair,
+    Add,
+    Upgrade,
+    Remove,
+}
+
+/// One change of one host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(super) struct Step {
+    pub(super) action: Action,
+    pub(super) host: String,
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let what = match self.action {
+            Action::Repair => "redeploy the gateway, which is down",
+            Action::Add => "add a gateway",
+            Action::Upgrade => "upgrade the gateway",
+            Action::Remove => "remove the gateway, its user and its keyring",
+        };
+        write!(f, "{}: {what}", self.host)
+    }
+}
+
+/// The steps that lead to `container` on exactly `hosts`. The leader is upgraded last.
+pub(super) fn steps(state: &State, journal: &Journal, hosts: &[String], container: &Container) -> Vec<Step> {
+    let needed = |host: &String| {
+        let is_current =
+            journal.deployments.get(host).is_some_and(|known| known.container.runs_like(container));
+        let action = match state.daemons.get(host) {
+            None => Action::Add,
+            Some(daemon) if daemon.up_from.is_none() => Action::Repair,
+            Some(_) if is_current => return None,
+            Some(_) => Action::Upgrade,
+        };
+        Some(Step { action, host: host.clone() })
+    };
+    let surplus = journal.members.iter().filter(|host| !hosts.contains(host));
+    let removals = surplus.map(|host| Step { action: Action::Remove, host: host.clone() });
+    let mut steps: Vec<Step> = hosts.iter().filter_map(needed).chain(removals).collect();
+    steps.sort_by_key(|step| {
+        (step.action, state.daemons.get(&step.host).is_some_and(|daemon| daemon.is_leader))
+    });
+    steps
+}

@@ -1,0 +1,152 @@
+//! The real cluster behind a rollout: cephadm, the LUS map and the cephx users.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use lus_map::caps::PoolNamespace;
+use lus_map::ok_to_stop::{Obstacle, RECONNECT_GRACE};
+use lus_map::{DaemonId, change, command};
+use lusd_ceph::Errno;
+use serde_json::json;
+
+use super::cephadm::Cephadm;
+use super::plan::{Journal, State};
+use super::rollout::Platform;
+use super::service::{self, Container, SERVICE};
+use super::store::Store;
+use crate::cli::error::{Kind, Result};
+use crate::cli::output::print_stderr;
+use crate::cluster::caps::user;
+use crate::cluster::session::Session;
+use crate::daemons::daemon::{auth, stop};
+
+/// A cluster whose service this command may change.
+pub(super) struct LiveCluster<'a> {
+    pub(super) session: &'a Session,
+    pub(super) cephadm: &'a Cephadm<'a>,
+    pub(super) store: Store,
+    /// The pools that the daemons get access to, as for `lus daemon auth`.
+    pub(super) pools: &'a [PoolNamespace],
+}
+
+/// Adds the LUS map's part to cephadm's state.
+pub(super) async fn with_liveness(session: &Session, mut state: State) -> Result<State> {
+    let Some(map) = session.map_if_any().await? else { return Ok(state) };
+    let silent = session.unresponsive_daemons(&map).await?;
+    for (host, daemon) in &mut state.daemons {
+        let id = service::id(host)?;
+        let up = map.daemon(&id).filter(|found| found.state.is_up());
+        // A daemon that is merely slow misses a probe now and then.
+        if up.is_some() && silent.named.contains(&id) && !is_running(session, &id).await? {
+            continue;
+        }
+        daemon.up_from = up.map(|found| found.up_from.0);
+        daemon.is_leader =
+            up.zip(map.leader()).is_some_and(|(found, leader)| leader.instance() == found.key());
+    }
+    Ok(state)
+}
+
+/// Whether a daemon is up and responds. The last daemon stays up in the map when it dies.
+pub(super) async fn is_running(session: &Session, id: &DaemonId) -> Result<bool> {
+    /// Each probe waits for a second at most.
+    const PROBES: usize = 5;
+    for _ in 0..PROBES {
+        let map = session.map_if_any().await?;
+        let Some(map) = map.filter(|map| map.daemon(id).is_some_and(|daemon| daemon.state.is_up())) else {
+            break;
+        };
+        if !session.unresponsive_daemons(&map).await?.named.contains(id) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+impl Platform for LiveCluster<'_> {
+    async fn observe(&self) -> Result<State> {
+        with_liveness(self.session, self.cephadm.state().await?).await
+    }
+
+    async fn refresh(&self, host: &str) -> Result<()> {
+        self.cephadm.refresh(host).await
+    }
+
+    async fn save(&self, journal: &Journal) -> Result<()> {
+        self.store.save(journal).await
+    }
+
+    async fn enroll(&self, host: &str) -> Result<()> {
+        // With "-", the keyring goes into the reply, which is dropped.
+        auth::run(self.session, &service::id(host)?, self.pools, Some(Path::new("-"))).await?;
+        self.cephadm.set_keyring(host, true).await
+    }
+
+    async fn forget(&self, host: &str) -> Result<()> {
+        let id = service::id(host)?;
+        if is_running(self.session, &id).await? {
+            self.report(&format!("{host}: lus.{id} runs outside cephadm, and keeps its user and keyring"));
+            return Ok(());
+        }
+        self.cephadm.set_keyring(host, false).await?;
+        if user(self.session, &id).await?.is_some() {
+            self.cephadm.execute(json!({"prefix": "auth rm", "entity": format!("client.lus.{id}")})).await?;
+        }
+        // The entry of a daemon that crashed stays, because it lists the clients that still have to be fenced.
+        match self.session.change(|map, origin| change::daemon::rm(map, origin, &id, false)).await {
+            Err(failure) if failure.kind != Kind::Absent => {
+                let remove = command!("lus daemon rm {}", id);
+                self.report(&format!(
+                    "{host}: lus.{id} stays in the LUS map, because {remove} fails: {}",
+                    failure.message
+                ));
+            }
+            _ => self.report(&format!("{host}: removed lus.{id} and its user")),
+        }
+        Ok(())
+    }
+
+    async fn place(&self, hosts: &BTreeSet<String>, container: &Container) -> Result<()> {
+        if hosts.is_empty() {
+            return self.cephadm.execute(json!({"prefix": "orch rm", "service_name": SERVICE})).await;
+        }
+        self.cephadm.await_purge().await?;
+        let deployed = self.cephadm.managed_specification(SERVICE).await?;
+        let hosts: Vec<String> = hosts.iter().cloned().collect();
+        self.cephadm.apply(&service::specification(deployed, &hosts, container)).await
+    }
+
+    async fn redeploy(&self, host: &str) -> Result<()> {
+        let name = format!("{SERVICE}.{}", service::id(host)?);
+        self.cephadm.execute(json!({"prefix": "orch daemon redeploy", "name": name})).await
+    }
+
+    async fn obstacle(&self, host: &str) -> Result<Option<String>> {
+        let id = service::id(host)?;
+        if !is_running(self.session, &id).await? {
+            return Ok(None);
+        }
+        // ok-to-stop is content with one settled daemon, but a host may have paths only to this daemon and the one
+        // that was restarted before it.
+        let (map, now) = (self.session.map().await?, self.session.now());
+        let mut others = map.daemons().filter(|daemon| daemon.id != id && daemon.state.is_up());
+        let recent = others.find(|daemon| daemon.registered.distance(now) < RECONNECT_GRACE);
+        if let Some(recent) = recent.filter(|_| map.lus().any(|lu| !lu.released)) {
+            return Ok(Some(Obstacle::RecentlyStarted(recent.id.clone()).to_string()));
+        }
+        let verdict = stop::run(self.session, std::slice::from_ref(&id)).await?;
+        let notes = verdict.joined_notes();
+        match verdict.into_result() {
+            Ok(()) => {
+                self.report(&format!("{host}: {notes}"));
+                Ok(None)
+            }
+            Err(refusal) if refusal.errno == Errno::EBUSY => Ok(Some(refusal.message)),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    fn report(&self, line: &str) {
+        print_stderr(line);
+    }
+}

@@ -1,0 +1,353 @@
+//! Changes the gateways one at a time.
+//!
+//! ```text
+//! ok-to-stop ─► journal: pending ─► apply the specification ─► redeploy ─► up? ─► journal: deployed
+//!                                                                          └─ no ─► journal: undoing ─► restore
+//! ```
+//!
+//! cephadm only schedules work. Every request is therefore preceded by a write of the journal, from which the next
+//! command finishes or undoes it. That write also fails if another command has taken over.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use lus_map::command;
+use lusd_ceph::Errno;
+use tokio::time::Instant;
+
+use super::plan::{self, Action, Deployment, Journal, Pending, State, Step};
+use super::service::{self, Container};
+use super::wait::Wait;
+use crate::cli::error::{Failure, Result};
+
+/// How long a new daemon must run without a restart to count as up.
+const STABLE: Duration = Duration::from_secs(5);
+/// How often cephadm is asked to examine a host whose daemon is not up yet. It would do so every 10 minutes.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
+
+/// The cluster, as far as a rollout needs it.
+pub(super) trait Platform {
+    /// Reads the state. cephadm's part comes from its cache.
+    async fn observe(&self) -> Result<State>;
+    /// Has cephadm examine `host`, and waits for that. Whatever cephadm was doing at the call has then ended.
+    async fn refresh(&self, host: &str) -> Result<()>;
+    /// Stores the journal. Fails if another command has taken over.
+    async fn save(&self, journal: &Journal) -> Result<()>;
+    /// Creates the host's user, and delivers its keyring.
+    async fn enroll(&self, host: &str) -> Result<()>;
+    /// Removes the host's keyring, its user, and its daemon's entry in the LUS map.
+    async fn forget(&self, host: &str) -> Result<()>;
+    /// Sets the specification, or removes the service if `hosts` is empty. cephadm then adds and removes daemons, but
+    /// restarts none.
+    async fn place(&self, hosts: &BTreeSet<String>, container: &Container) -> Result<()>;
+    /// Schedules the redeployment of a daemon with the specification that is current by then.
+    async fn redeploy(&self, host: &str) -> Result<()>;
+    /// Why the host's daemon must not stop now.
+    async fn obstacle(&self, host: &str) -> Result<Option<String>>;
+    /// Shows progress.
+    fn report(&self, line: &str);
+}
+
+/// One run of `lus orch apply` or `lus orch rm`.
+pub(super) struct Rollout<'a, P> {
+    pub(super) platform: &'a P,
+    pub(super) journal: Journal,
+    /// The limit for each wait.
+    pub(super) timeout: Duration,
+    /// Whether the service's only gateway may be restarted although hosts then lose their disks.
+    pub(super) may_interrupt: bool,
+}
+
+impl<P: Platform> Rollout<'_, P> {
+    /// Runs `container` on exactly `hosts`. Returns the steps that this took.
+    pub(super) async fn apply(&mut self, hosts: &[String], container: &Container) -> Result<Vec<Step>> {
+        let mut done = Vec::from_iter(self.resume().await?);
+        let state = self.settled().await?;
+        self.journal.adopt(&state);
+        let steps = plan::steps(&state, &self.journal, hosts, container);
+        self.journal.members.extend(hosts.iter().cloned());
+        for host in hosts {
+            self.save().await?;
+            self.platform.enroll(host).await?;
+        }
+        for (index, step) in steps.iter().enumerate() {
+            self.platform.report(&format!("[{}/{}] {step}", index + 1, steps.len()));
+            match step.action {
+                Action::Remove => self.remove(&step.host, container).await?,
+                Action::Add | Action::Repair | Action::Upgrade => self.deploy(&step.host, container).await?,
+            }
+        }
+        let hosts = hosts.iter().cloned().collect();
+        if steps.is_empty() && (state.container.as_ref() != Some(container) || state.placement != hosts) {
+            self.place(&hosts, container).await?;
+        }
+        done.extend(steps);
+        Ok(done)
+    }
+
+    /// Removes the service with all its daemons, users and keyrings.
+    pub(super) async fn remove_all(&mut self) -> Result<()> {
+        let state = self.platform.observe().await?;
+        self.journal.adopt(&state);
+        self.journal.pending = None;
+        if let Some(container) = &state.container {
+            self.place(&BTreeSet::new(), container).await?;
+        }
+        self.await_state("cephadm to remove the service", |state| {
+            state.container.is_none() && state.daemons.is_empty()
+        })
+        .await?;
+        for host in self.journal.members.clone() {
+            self.forget(&host).await?;
+        }
+        self.save().await
+    }
+
+    /// Finishes or undoes the deployment of an interrupted command. Returns its step if it has succeeded.
+    async fn resume(&mut self) -> Result<Option<Step>> {
+        let Some(pending) = self.journal.pending.clone() else { return Ok(None) };
+        let host = pending.host.clone();
+        self.platform.report(&format!("{host}: continuing an interrupted deployment"));
+        self.platform.refresh(&host).await?;
+        let state = self.platform.observe().await?;
+        if !state.placement.contains(&host) && !state.daemons.contains_key(&host) {
+            self.journal.pending = None;
+            return Ok(None);
+        }
+        let action = if self.journal.deployments.contains_key(&host) { Action::Upgrade } else { Action::Add };
+        // If somebody has changed the specification since, it is unknown what the daemon runs.
+        let is_ours = state.container.as_ref().is_some_and(|current| current.runs_like(&pending.container));
+        if is_ours && !pending.is_undoing && has_begun(&state, &pending) {
+            match self.confirm(&host, &pending.container, &pending.deployed, &state).await? {
+                Ok(()) => return Ok(Some(Step { action, host })),
+                Err(why) => self.platform.report(&format!("{host}: {why}")),
+            }
+        }
+        let outcome = self.undo(pending).await?;
+        self.platform.report(&format!("{host}: {outcome}"));
+        Ok(None)
+    }
+
+    /// Reads the state after cephadm has carried out earlier removals and updated its cache.
+    async fn settled(&self) -> Result<State> {
+        let state = self.platform.observe().await?;
+        for host in state.daemons.keys().chain(&state.placement).collect::<BTreeSet<_>>() {
+            self.platform.refresh(host).await?;
+        }
+        // A placement by label or count lists no hosts.
+        let stays = |state: &State, host: &String| {
+            state.container.is_some() && (state.placement.is_empty() || state.placement.contains(host))
+        };
+        self.await_state("cephadm to finish an earlier removal", |state| {
+            state.daemons.keys().all(|host| stays(state, host))
+        })
+        .await
+    }
+
+    async fn deploy(&mut self, host: &str, container: &Container) -> Result<()> {
+        let state = self.await_ok_to_stop(host, self.may_interrupt).await?;
+        let daemon = state.daemons.get(host);
+        let pending = Pending {
+            host: host.to_owned(),
+            container: container.clone(),
+            previous: state.container.clone(),
+            deployed: daemon.and_then(|daemon| daemon.deployed.clone()),
+            is_undoing: false,
+        };
+        self.journal.pending = Some(pending.clone());
+        self.place(&state.daemons.keys().cloned().chain([host.to_owned()]).collect(), container).await?;
+        if daemon.is_some() {
+            self.save().await?;
+            self.platform.redeploy(host).await?;
+        }
+        let Err(why) = self.confirm(host, container, &pending.deployed, &state).await? else { return Ok(()) };
+        self.platform.report(&format!("{host}: {why}; rolling back"));
+        let outcome = self.undo(pending).await?;
+        let logs =
+            command!("journalctl -u {}", format!("ceph-*@container.lus.{}.service", service::id(host)?));
+        let message = format!(
+            "{} did not come up on {host}: {why}; {outcome}; for its log, run there: {logs}",
+            container.image
+        );
+        Err(Failure::new(Errno::EIO, message))
+    }
+
+    /// Waits until the deployment that follows `replaced` is up, and records it. The inner error says why it is not.
+    /// `before` has the errors that precede the request.
+    async fn confirm(
+        &mut self,
+        host: &str,
+        container: &Container,
+        replaced: &Option<String>,
+        before: &State,
+    ) -> Result<std::result::Result<(), String>> {
+        let mut wait = Wait::new(self.timeout);
+        let (mut refreshed, mut up) = (None::<Instant>, None::<(u64, Instant)>);
+        let deployed = loop {
+            let state = self.platform.observe().await?;
+            if let Some(error) =
+                state.errors.difference(&before.errors).find(|error| error.contains(&format!(" on {host}:")))
+            {
+                return Ok(Err(format!("cephadm reports: {error}")));
+            }
+            let idle = state.daemons.get(host).filter(|daemon| !daemon.is_scheduled);
+            // The LUS map alone could show a restart of the old container.
+            let new = idle.filter(|daemon| daemon.deployed.is_some() && daemon.deployed != *replaced);
+            up = new
+                .and_then(|daemon| daemon.up_from)
+                .map(|epoch| up.filter(|(seen, _)| *seen == epoch).unwrap_or((epoch, Instant::now())));
+            match (new, up) {
+                (Some(daemon), Some((_, since))) if since.elapsed() >= STABLE => {
+                    break daemon.deployed.clone();
+                }
+                (Some(daemon), None) if daemon.has_failed => {
+                    return Ok(Err(
+                        "the container does not start, or the host cannot get the image".to_owned()
+                    ));
+                }
+                (_, None)
+                    if idle.is_some() && refreshed.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL) =>
+                {
+                    self.platform.refresh(host).await?;
+                    refreshed = Some(Instant::now());
+                    continue;
+                }
+                _ => {}
+            }
+            let what = if new.is_some() { "the daemon to be up" } else { "cephadm to deploy the daemon" };
+            if let Err(late) = wait.pause(what, |line| self.platform.report(line)).await {
+                return Ok(Err(late.message));
+            }
+        };
+        self.journal
+            .deployments
+            .insert(host.to_owned(), Deployment { container: container.clone(), deployed });
+        self.journal.pending = None;
+        self.save().await?;
+        self.platform.report(&format!("{host}: up with {}", container.image));
+        Ok(Ok(()))
+    }
+
+    /// Returns a host to its state before `pending`, and describes the outcome.
+    async fn undo(&mut self, pending: Pending) -> Result<String> {
+        self.journal.pending = Some(Pending { is_undoing: true, ..pending.clone() });
+        let outcome = match self.journal.deployments.get(&pending.host).cloned() {
+            Some(good) => self.restore(&pending, &good.container).await?,
+            None => {
+                let container = pending.previous.as_ref().unwrap_or(&pending.container);
+                self.withdraw(&pending.host, container, true).await?;
+                "the new gateway was removed".to_owned()
+            }
+        };
+        self.journal.pending = None;
+        self.save().await?;
+        Ok(outcome)
+    }
+
+    async fn restore(&mut self, pending: &Pending, good: &Container) -> Result<String> {
+        let host = &pending.host;
+        self.place(&self.platform.observe().await?.daemons.into_keys().collect(), good).await?;
+        // cephadm drops a request that arrives while it is redeploying the same daemon.
+        self.platform.refresh(host).await?;
+        let state = self.platform.observe().await?;
+        if !has_begun(&state, pending) {
+            return Ok("the gateway was not changed".to_owned());
+        }
+        if good.runs_like(&pending.container) || !state.daemons.contains_key(host) {
+            return Ok("there is no other image to restore".to_owned());
+        }
+        let state = self.await_ok_to_stop(host, true).await?;
+        let daemon = state.daemons.get(host).cloned().unwrap_or_default();
+        if !daemon.is_scheduled {
+            self.save().await?;
+            self.platform.redeploy(host).await?;
+        }
+        Ok(match self.confirm(host, good, &daemon.deployed, &state).await? {
+            Ok(()) => format!("{} was restored", good.image),
+            Err(why) => format!("restoring {} failed too: {why}", good.image),
+        })
+    }
+
+    async fn remove(&mut self, host: &str, container: &Container) -> Result<()> {
+        self.withdraw(host, container, false).await?;
+        self.forget(host).await
+    }
+
+    /// Takes a host out of the placement, and waits until its daemon is gone.
+    async fn withdraw(&self, host: &str, container: &Container, may_interrupt: bool) -> Result<()> {
+        let state = self.await_ok_to_stop(host, may_interrupt).await?;
+        let others: BTreeSet<String> = state.daemons.into_keys().filter(|other| other != host).collect();
+        self.place(&others, container).await?;
+        // cephadm does not list a daemon that it is still creating.
+        self.platform.refresh(host).await?;
+        self.await_state("cephadm to remove the daemon", |state| !state.daemons.contains_key(host))
+            .await
+            .map(drop)
+    }
+
+    async fn forget(&mut self, host: &str) -> Result<()> {
+        self.save().await?;
+        self.platform.forget(host).await?;
+        self.journal.members.remove(host);
+        self.journal.deployments.remove(host);
+        self.save().await
+    }
+
+    /// Waits until the host's daemon, if it has one, may stop. Returns the state at that time.
+    async fn await_ok_to_stop(&self, host: &str, may_interrupt: bool) -> Result<State> {
+        let mut wait = Wait::new(self.timeout);
+        loop {
+            let state = self.platform.observe().await?;
+            let Some(daemon) = state.daemons.get(host) else { return Ok(state) };
+            let is_alone = state.daemons.len() == 1;
+            let busy = state
+                .daemons
+                .iter()
+                .find(|(other, its)| *other != host && its.is_scheduled && its.up_from.is_some());
+            let obstacle = match busy.filter(|_| daemon.up_from.is_some()) {
+                Some((other, _)) => {
+                    Some(format!("cephadm is about to restart or stop the gateway on {other}"))
+                }
+                None if is_alone && may_interrupt => None,
+                None => self.platform.obstacle(host).await?,
+            };
+            let Some(obstacle) = obstacle else { return Ok(state) };
+            if is_alone {
+                let remedy =
+                    "add a second gateway, or pass --yes-i-really-mean-it to interrupt the hosts' I/O";
+                return Err(Failure::new(Errno::EBUSY, format!("{obstacle}; {remedy}")));
+            }
+            let paused =
+                wait.pause(&format!("ok-to-stop: {obstacle}"), |line| self.platform.report(line)).await;
+            paused.map_err(|late| Failure::new(Errno::EBUSY, late.message))?;
+        }
+    }
+
+    async fn await_state(&self, what: &str, is_reached: impl Fn(&State) -> bool) -> Result<State> {
+        let mut wait = Wait::new(self.timeout);
+        loop {
+            let state = self.platform.observe().await?;
+            if is_reached(&state) {
+                return Ok(state);
+            }
+            wait.pause(what, |line| self.platform.report(line)).await?;
+        }
+    }
+
+    async fn place(&self, hosts: &BTreeSet<String>, container: &Container) -> Result<()> {
+        self.save().await?;
+        self.platform.place(hosts, container).await
+    }
+
+    async fn save(&self) -> Result<()> {
+        self.platform.save(&self.journal).await
+    }
+}
+
+/// Whether cephadm has received the request for `pending`.
+fn has_begun(state: &State, pending: &Pending) -> bool {
+    match state.daemons.get(&pending.host) {
+        Some(daemon) => daemon.is_scheduled || daemon.deployed != pending.deployed,
+        None => state.placement.contains(&pending.host),
+    }
+}

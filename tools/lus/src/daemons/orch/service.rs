@@ -1,0 +1,208 @@
+//! cephadm's service specification for the daemons, without I/O.
+//!
+//! cephadm applies one specification to every node. The container's entry point (tools/container) uses the node's short
+//! host name as the daemon id.
+
+use std::collections::BTreeSet;
+
+use lus_map::DaemonId;
+use lus_map::caps::LUS_POOL;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+
+use crate::cli::error::{Failure, Result};
+
+/// The entry point relies on this name. It registers the daemon in Ceph's service map as container.lus.HOST.
+pub(super) const SERVICE: &str = "container.lus";
+/// The uid and gid of user `ceph` in the Ceph and LUS images.
+pub(super) const CEPH_UID: u32 = 167;
+const METRICS_PORT: u16 = 10009;
+/// The port for other daemons. cephadm opens only fixed ports, and an OSD may hold any port of Ceph's range.
+const PEER_PORT: u16 = 10010;
+/// How long the container engine waits for a stopping daemon to hand over its LUs. Must be above three times
+/// `lus_drain_timeout` and below the 120 s of cephadm's systemd unit.
+const STOP_TIMEOUT_S: u32 = 110;
+/// The directory of the admin socket, below the container's data directory, where cephadm creates it. After a boot,
+/// `/var/run/ceph/FSID` is missing until one of Ceph's own daemons starts.
+const RUN_DIR: &str = "run";
+/// The directory with the link to the node's own keyring, below the container's data directory.
+const KEY_DIR: &str = "key";
+/// An argument of LUS 0.3's specification. It prevents the start where the hard limit is lower.
+const OLD_ULIMIT: &str = "--ulimit=nofile=1048576";
+const POOL_ENV: &str = "LUS_POOL=";
+
+/// The section `spec` of the specification. A change takes effect for each daemon only when it is redeployed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Container {
+    pub(super) image: String,
+    #[serde(default)]
+    args: Vec<Value>,
+    #[serde(default)]
+    envs: Vec<String>,
+    #[serde(default)]
+    dirs: Vec<String>,
+    #[serde(default)]
+    volume_mounts: Map<String, Value>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    init_containers: Vec<Value>,
+    #[serde(flatten)]
+    other: Map<String, Value>,
+}
+
+impl Container {
+    /// A container that every release of cephadm can run. It mounts the node's whole /etc/ceph.
+    pub(super) fn new(image: &str, fsid: &str, pool: &str) -> Self {
+        let mut envs = vec![format!("LUS_METRICS_PORT={METRICS_PORT}"), format!("LUS_PEER_PORT={PEER_PORT}")];
+        envs.extend((pool != LUS_POOL).then(|| format!("{POOL_ENV}{pool}")));
+        let container = json!({
+            "image": image,
+            "entrypoint": "/usr/libexec/lus/lusd-of-host",
+            "uid": CEPH_UID,
+            "gid": CEPH_UID,
+            // The capabilities are for floating portals. lusd passes them to lusd-portal-helper, and drops them.
+            "args": ["--net=host", format!("--stop-timeout={STOP_TIMEOUT_S}"), "--cap-add=NET_ADMIN", "--cap-add=NET_RAW"],
+            "envs": envs,
+            // cephadm's service discovery for Prometheus names the first port.
+            "ports": [METRICS_PORT, 3260, PEER_PORT],
+            "dirs": [RUN_DIR],
+            "volume_mounts": {
+                "/etc/ceph": "/etc/ceph:ro,z",
+                RUN_DIR: "/var/run/ceph:z",
+                format!("/var/log/ceph/{fsid}"): "/var/log/ceph:z",
+                format!("/var/lib/ceph/{fsid}/crash"): "/var/lib/ceph/crash:z",
+            },
+        });
+        serde_json::from_value(container).expect("the literal has the fields of a container")
+    }
+
+    /// This container with another image and nothing else changed.
+    pub(super) fn with_image(&self, image: &str) -> Self {
+        Self { image: image.to_owned(), ..self.clone() }
+    }
+
+    /// Brings a deployed container up to date. The administrator's edits stay, and so do the ports, which firewalls
+    /// may know.
+    pub(super) fn upgraded(&self, image: &str) -> Self {
+        let mut next = self.with_image(image);
+        next.args.retain(|arg| arg != OLD_ULIMIT);
+        next
+    }
+
+    /// Replaces the mount of /etc/ceph by ceph.conf and the node's own keyring.
+    ///
+    /// The keyring's name differs between nodes, so an init container makes a link with a fixed name. The container
+    /// engine follows it at each start. A copy would go stale, because cephadm runs init containers once per boot.
+    /// The init container uses Ceph's image: with a bad LUS image it would reach its own start limit, which a
+    /// redeployment does not reset.
+    pub(super) fn isolate_key(&mut self, fsid: &str, ceph_image: &str) {
+        let config = config_dir(fsid);
+        let link = format!("ln -sfn {config}/ceph.client.lus.${{NODE_NAME%%.*}}.keyring /mnt/keyring");
+        self.init_containers.retain(|init| !links_key(init));
+        self.init_containers.push(json!({
+            "image": ceph_image,
+            "entrypoint": "/bin/sh",
+            "entrypoint_args": ["-euc", {"argument": link, "split": false}],
+            "volume_mounts": {KEY_DIR: "/mnt:z"},
+        }));
+        if !self.dirs.iter().any(|dir| dir == KEY_DIR) {
+            self.dirs.push(KEY_DIR.to_owned());
+        }
+        self.volume_mounts.remove("/etc/ceph");
+        self.volume_mounts.insert(format!("{config}/ceph.conf"), json!("/etc/ceph/ceph.conf:ro,z"));
+        self.volume_mounts.insert(format!("{KEY_DIR}/keyring"), json!("/etc/ceph/ceph.keyring:ro,z"));
+    }
+
+    /// Whether a daemon that runs in `other` needs no redeployment. An upgrade of Ceph is no reason for one.
+    pub(super) fn runs_like(&self, other: &Self) -> bool {
+        let essence = |container: &Self| {
+            let mut container = container.clone();
+            container.init_containers.retain(|init| !links_key(init));
+            container
+        };
+        essence(self) == essence(other)
+    }
+
+    /// The LUS pool, if the container names one.
+    pub(super) fn pool(&self) -> Option<&str> {
+        self.envs.iter().find_map(|env| env.strip_prefix(POOL_ENV))
+    }
+}
+
+fn links_key(init: &Value) -> bool {
+    init["volume_mounts"].get(KEY_DIR).is_some()
+}
+
+/// The directory on each node to which cephadm delivers this cluster's ceph.conf and client keyrings.
+pub(super) fn config_dir(fsid: &str) -> String {
+    format!("/var/lib/ceph/{fsid}/config")
+}
+
+/// The specification that runs `container` on `hosts`. It keeps the other fields of `deployed`, because a change of
+/// `extra_entrypoint_args`, for example, would restart all daemons at once.
+pub(super) fn specification(deployed: Option<Value>, hosts: &[String], container: &Container) -> Value {
+    let mut spec = deployed.unwrap_or_else(|| json!({"service_type": "container", "service_id": "lus"}));
+    spec["placement"] = json!({ "hosts": hosts });
+    spec["spec"] = json!(container);
+    spec
+}
+
+/// Derives a node's daemon id from its short host name, as cephadm does for its own daemons.
+pub(super) fn id(host: &str) -> Result<DaemonId> {
+    let short = host.split('.').next().unwrap_or_default();
+    short.parse().map_err(|error| Failure::invalid(format!("host '{host}': {error}")))
+}
+
+/// The daemon ids of `hosts`, which must be distinct.
+pub(super) fn ids<'a>(hosts: impl IntoIterator<Item = &'a String>) -> Result<Vec<DaemonId>> {
+    let mut seen = BTreeSet::new();
+    let unique = |host: &String| {
+        let id = id(host)?;
+        match seen.insert(id.clone()) {
+            true => Ok(id),
+            false => Err(Failure::invalid(format!(
+                "two hosts are called '{id}', but each daemon needs a unique name"
+            ))),
+        }
+    };
+    hosts.into_iter().map(unique).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn adoption_keeps_edits_and_ports() {
+        let old = json!({
+            "image": "lus:0.3", "args": ["--net=host", OLD_ULIMIT, "--cpus=4"], "ports": [10009, 3260, 7300],
+            "volume_mounts": {"/etc/ceph": "/etc/ceph:ro,z", "/srv": "/srv"},
+        });
+        let mut new = Container::deserialize(&old).unwrap().upgraded("lus:0.4");
+        new.isolate_key("F", "ceph:20");
+        let spec = specification(Some(json!({"extra_entrypoint_args": ["-x"]})), &[], &new);
+        assert_eq!(spec["extra_entrypoint_args"], json!(["-x"]));
+        assert_eq!(spec["spec"]["args"], json!(["--net=host", "--cpus=4"]));
+        assert_eq!(spec["spec"]["ports"], old["ports"]);
+        let sources: Vec<_> = new.volume_mounts.keys().collect();
+        assert_eq!(sources, ["/srv", "/var/lib/ceph/F/config/ceph.conf", "key/keyring"]);
+    }
+
+    #[test]
+    fn ceph_upgrade_needs_no_redeployment() {
+        let shared = Container::new("lus:1", "F", LUS_POOL);
+        let mut first = shared.clone();
+        first.isolate_key("F", "ceph:20");
+        let mut second = first.upgraded("lus:1");
+        second.isolate_key("F", "ceph:21");
+        assert_eq!(second.init_containers.len(), 1);
+        assert!(second.runs_like(&first));
+        assert!(!second.runs_like(&shared) && !second.runs_like(&first.with_image("lus:2")));
+    }
+
+    #[test]
+    fn daemon_ids_are_valid_and_distinct() {
+        let refused = ids(&["gw1.a".to_owned(), "gw1.b".to_owned()]).unwrap_err();
+        assert!(refused.message.contains("two hosts are called 'gw1'"));
+        assert!(id("-x").is_err());
+    }
+}

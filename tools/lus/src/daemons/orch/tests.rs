@@ -1,0 +1,315 @@
+//! Rollouts against a model of cephadm, on a paused clock.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use lusd_ceph::Errno;
+use tokio::time::{Instant, sleep};
+
+use super::plan::{Action, Daemon, Journal, State, Step};
+use super::rollout::{Platform, Rollout};
+use super::service::Container;
+use crate::cli::error::{Failure, Result};
+
+/// How long cephadm takes to act on a request, and a daemon to start.
+const DELAY: Duration = Duration::from_secs(7);
+/// Images whose container cannot be created, whose daemon never registers, and whose daemon keeps restarting.
+const BAD_IMAGES: [&str; 3] = ["missing", "hangs", "crashes"];
+
+struct Gateway {
+    image: String,
+    serial: usize,
+    started: Instant,
+}
+
+impl Gateway {
+    fn serves(&self) -> bool {
+        !BAD_IMAGES.contains(&self.image.as_str()) && self.started.elapsed() >= DELAY
+    }
+}
+
+#[derive(Default)]
+struct Model {
+    /// The specification, and cephadm's cache of the daemons.
+    cephadm: State,
+    scheduled: BTreeSet<String>,
+    due: Option<Instant>,
+    gateways: BTreeMap<String, Gateway>,
+    keys: BTreeSet<String>,
+    journal: Journal,
+    owner: usize,
+    /// Each deployment, as "HOST IMAGE".
+    log: Vec<String>,
+    /// How often the last serving gateway was stopped.
+    outages: usize,
+}
+
+impl Model {
+    /// One pass of cephadm's main loop, if it is due.
+    fn advance(&mut self) {
+        if self.due.take_if(|due| *due <= Instant::now()).is_none() {
+            return;
+        }
+        let (served, scheduled) =
+            (self.gateways.values().any(Gateway::serves), std::mem::take(&mut self.scheduled));
+        self.gateways.retain(|host, _| self.cephadm.placement.contains(host) && !scheduled.contains(host));
+        self.cephadm.daemons.retain(|host, _| self.cephadm.placement.contains(host));
+        self.outages += usize::from(served && !self.gateways.values().any(Gateway::serves));
+        for host in &self.cephadm.placement {
+            self.gateways.entry(host.clone()).or_insert_with(|| {
+                assert!(self.keys.contains(host), "{host} has no key");
+                let image = self.cephadm.container.as_ref().unwrap().image.clone();
+                self.log.push(format!("{host} {image}"));
+                Gateway { image, serial: self.log.len(), started: Instant::now() }
+            });
+            self.cephadm.daemons.entry(host.clone()).or_default();
+        }
+    }
+
+    fn wake(&mut self) {
+        self.due.get_or_insert(Instant::now() + DELAY);
+    }
+}
+
+/// One command's access to the model. The command is interrupted when it has used up its calls.
+struct Command<'a> {
+    model: &'a RefCell<Model>,
+    id: usize,
+    calls: Cell<usize>,
+}
+
+impl<'a> Command<'a> {
+    fn new(model: &'a RefCell<Model>, calls: usize) -> Self {
+        model.borrow_mut().owner += 1;
+        Self { model, id: model.borrow().owner, calls: Cell::new(calls) }
+    }
+
+    fn rollout(&self) -> Rollout<'_, Self> {
+        let journal = self.model.borrow().journal.clone();
+        Rollout { platform: self, journal, timeout: Duration::from_secs(60), may_interrupt: false }
+    }
+
+    fn call<T>(&self, effect: impl FnOnce(&mut Model) -> T) -> Result<T> {
+        self.calls
+            .set(self.calls.get().checked_sub(1).ok_or_else(|| Failure::new(Errno::ESHUTDOWN, "killed"))?);
+        let mut model = self.model.borrow_mut();
+        model.advance();
+        Ok(effect(&mut model))
+    }
+}
+
+impl Platform for Command<'_> {
+    async fn observe(&self) -> Result<State> {
+        self.call(|model| {
+            let mut state = model.cephadm.clone();
+            for (host, daemon) in &mut state.daemons {
+                let gateway = &model.gateways[host];
+                let restarts = (gateway.image == "crashes").then(|| gateway.started.elapsed().as_secs());
+                daemon.up_from = restarts.or(gateway.serves().then_some(gateway.serial as u64));
+                daemon.is_scheduled = model.scheduled.contains(host);
+                daemon.is_leader = host == "a";
+            }
+            state
+        })
+    }
+
+    async fn refresh(&self, host: &str) -> Result<()> {
+        sleep(Duration::from_secs(1)).await;
+        self.call(|model| {
+            if let Some(gateway) = model.gateways.get(host) {
+                let (image, deployed) = (Some(gateway.image.clone()), Some(gateway.serial.to_string()));
+                let daemon =
+                    Daemon { image, deployed, has_failed: gateway.image == "missing", ..Daemon::default() };
+                model.cephadm.daemons.insert(host.to_owned(), daemon);
+            }
+        })
+    }
+
+    async fn save(&self, journal: &Journal) -> Result<()> {
+        if self.model.borrow().owner != self.id {
+            return Err(Failure::new(Errno::ECANCELED, "taken over"));
+        }
+        self.call(|model| model.journal = serde_json::from_value(serde_json::json!(journal)).unwrap())
+    }
+
+    async fn enroll(&self, host: &str) -> Result<()> {
+        self.call(|model| model.keys.extend([host.to_owned()]))
+    }
+
+    async fn forget(&self, host: &str) -> Result<()> {
+        self.call(|model| {
+            assert!(!model.gateways.contains_key(host), "{host} still needs its key");
+            model.keys.remove(host);
+        })
+    }
+
+    async fn place(&self, hosts: &BTreeSet<String>, container: &Container) -> Result<()> {
+        self.call(|model| {
+            assert_eq!(model.owner, self.id);
+            model.cephadm.placement.clone_from(hosts);
+            model.cephadm.container = (!hosts.is_empty()).then(|| container.clone());
+            model.wake();
+        })
+    }
+
+    async fn redeploy(&self, host: &str) -> Result<()> {
+        self.call(|model| {
+            assert_eq!(model.owner, self.id);
+            model.scheduled.insert(host.to_owned());
+            model.wake();
+        })
+    }
+
+    async fn obstacle(&self, host: &str) -> Result<Option<String>> {
+        self.call(|model| {
+            let is_last = model.gateways.iter().all(|(other, gateway)| gateway.serves() == (other == host));
+            is_last.then(|| "no other daemon".to_owned())
+        })
+    }
+
+    fn report(&self, _: &str) {}
+}
+
+fn names(hosts: &str) -> Vec<String> {
+    hosts.split_whitespace().map(str::to_owned).collect()
+}
+
+fn container(image: &str) -> Container {
+    Container::new(image, "F", ".lus")
+}
+
+async fn apply(model: &RefCell<Model>, hosts: &str, image: &str) -> Result<Vec<Step>> {
+    Command::new(model, usize::MAX).rollout().apply(&names(hosts), &container(image)).await
+}
+
+/// A cluster that runs the image "old" on `hosts`.
+async fn cluster(hosts: &str) -> RefCell<Model> {
+    let model = RefCell::default();
+    apply(&model, hosts, "old").await.unwrap();
+    model
+}
+
+fn assert_runs(model: &RefCell<Model>, hosts: &str, image: &str) {
+    let model = model.borrow();
+    assert!(model.gateways.keys().eq(&names(hosts)), "{:?}", model.log);
+    assert!(
+        model.gateways.values().all(|gateway| gateway.image == image && gateway.serves()),
+        "{:?}",
+        model.log
+    );
+    assert!(model.cephadm.placement.iter().eq(&names(hosts)));
+    assert_eq!(model.cephadm.container, Some(container(image)));
+    assert!(model.scheduled.is_empty() && model.journal.pending.is_none());
+    assert_eq!(model.outages, 0, "{:?}", model.log);
+}
+
+#[tokio::test(start_paused = true)]
+async fn adds_first_upgrades_the_leader_last_and_then_removes() {
+    let model = cluster("a b c").await;
+    let steps = apply(&model, "a b d", "new").await.unwrap();
+    let steps: Vec<_> = steps.iter().map(|step| (step.action, step.host.as_str())).collect();
+    assert_eq!(
+        steps,
+        [(Action::Add, "d"), (Action::Upgrade, "b"), (Action::Upgrade, "a"), (Action::Remove, "c")]
+    );
+    assert_runs(&model, "a b d", "new");
+    assert!(apply(&model, "d a b", "new").await.unwrap().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn bad_image_is_rolled_back_on_one_host() {
+    for image in BAD_IMAGES {
+        let model = cluster("a b").await;
+        assert!(apply(&model, "a b", image).await.unwrap_err().message.contains("old was restored"));
+        assert_runs(&model, "a b", "old");
+        assert!(apply(&model, "a c", image).await.unwrap_err().message.contains("new gateway was removed"));
+        assert_runs(&model, "a b", "old");
+        assert_eq!(model.borrow().log[2..].join(", "), format!("b {image}, b old, c {image}"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn adoption_restores_the_running_image_and_not_the_specified_one() {
+    let model = cluster("a b").await;
+    model.borrow_mut().journal = Journal::default();
+    model.borrow_mut().cephadm.container = Some(container("missing"));
+    apply(&model, "a b", "missing").await.unwrap_err();
+    assert_runs(&model, "a b", "old");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_gateway_restarts_only_with_confirmation() {
+    let model = cluster("a").await;
+    assert_eq!(apply(&model, "a", "new").await.unwrap_err().errno, Errno::EBUSY);
+    assert_runs(&model, "a", "old");
+    let command = Command::new(&model, usize::MAX);
+    Rollout { may_interrupt: true, ..command.rollout() }.apply(&names("a"), &container("new")).await.unwrap();
+    assert_eq!(model.borrow().log, ["a old", "a new"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn waits_for_a_restart_that_somebody_else_has_scheduled() {
+    let model = cluster("a b").await;
+    Command::new(&model, 1).redeploy("a").await.unwrap();
+    apply(&model, "a b", "new").await.unwrap();
+    assert_runs(&model, "a b", "new");
+}
+
+#[tokio::test(start_paused = true)]
+async fn any_apply_can_follow_an_interruption_at_any_call() {
+    let requests = [("a b", "new"), ("a c", "new"), ("a b", "old"), ("a b", "missing"), ("c", "hangs")];
+    for initial in ["", "a b"] {
+        for (first, second) in
+            requests.iter().flat_map(|first| requests[..3].iter().map(move |second| (first, second)))
+        {
+            for calls in 0..usize::MAX {
+                let model = cluster(initial).await;
+                let ended =
+                    Command::new(&model, calls).rollout().apply(&names(first.0), &container(first.1)).await;
+                apply(&model, second.0, second.1).await.unwrap();
+                assert_runs(&model, second.0, second.1);
+                let model = model.into_inner();
+                assert!(model.keys.iter().eq(&names(second.0)));
+                let distinct = model.log.iter().collect::<BTreeSet<_>>().len();
+                assert!(
+                    first != second || distinct == model.log.len(),
+                    "a needless restart: {:?}",
+                    model.log
+                );
+                if !ended.is_err_and(|failure| failure.errno == Errno::ESHUTDOWN) {
+                    break;
+                }
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn command_that_was_taken_over_changes_nothing_more() {
+    for seconds in 1..40 {
+        let model = cluster("a b").await;
+        let (first, second) = tokio::join!(apply(&model, "a b", "new"), async {
+            sleep(Duration::from_secs(seconds)).await;
+            apply(&model, "a b", "newer").await
+        });
+        assert_eq!(first.unwrap_err().errno, Errno::ECANCELED);
+        second.unwrap();
+        assert_runs(&model, "a b", "newer");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn removal_continues_after_an_interruption_at_any_call() {
+    for calls in 0..usize::MAX {
+        let model = cluster("a b").await;
+        model.borrow_mut().journal = Journal::default();
+        let ended = Command::new(&model, calls).rollout().remove_all().await;
+        Command::new(&model, usize::MAX).rollout().remove_all().await.unwrap();
+        let model = model.into_inner();
+        assert!(model.gateways.is_empty() && model.keys.is_empty() && model.journal.members.is_empty());
+        if ended.is_ok() {
+            break;
+        }
+    }
+}
