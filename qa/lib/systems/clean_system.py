@@ -117,13 +117,10 @@ class Daemon:
         self.unshare = unshare
         self.pid = int(qa.run(["pgrep", "--parent", unshare.pid]).stdout)
 
-    def proc(self, name: str) -> str:
-        """One of its files in /proc."""
-        return pathlib.Path(f"/proc/{self.pid}/{name}").read_text()
-
     def uid(self) -> int:
-        """As whom it runs."""
-        return int(re.findall(r"(?m)^Uid:\s+(\d+)", self.proc("status"))[0])
+        """The user of lusd, which is a child of the container's entry point."""
+        lusd = qa.run(["pgrep", "--parent", self.pid, "--exact", "lusd"]).stdout.strip()
+        return int(re.findall(r"(?m)^Uid:\s+(\d+)", pathlib.Path(f"/proc/{lusd}/status").read_text())[0])
 
     def stop(self) -> None:
         """SIGTERM: it has to end with 0."""

@@ -45,5 +45,5 @@ def by_steps(base: pathlib.Path, context: pathlib.Path, folder: pathlib.Path) ->
         elif step == "ENTRYPOINT":
             entry = json.loads(rest)
         else:
-            qa.require(step in ("", "#", "ARG"), f"{FILE}: only a builder knows {step}")
+            qa.require(step in ("", "#", "ARG", "LABEL"), f"{FILE}: only a builder knows {step}")
     return system, entry
