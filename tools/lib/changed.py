@@ -37,6 +37,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/lib/admin_model/initiator.py", "qa/clients/session.c"), ("suite admin-model", *PATHS)),
     (("qa/lib/admin_model/*", "qa/checks/admin-model"), ("suite admin-model",)),
     (("qa/lib/placement/*", "lusd/rados/examples/placement.rs", "lusd/rados/tests/placement/describe.rs"), ("qa placement",)),
+    (("qa/lib/cephadm_lab/*",), ()),
     (("qa/lib/native*",), NATIVE),
     # The gate covers these completely.
     (("qa/lib/health_checks/health_inventory.py",), ()),

@@ -17,6 +17,7 @@ class Place(enum.Enum):
     CLUSTER = "typed by qa/checks/manual"
     SYSTEM = "typed on a clean system by qa/checks/packages"
     ANSIBLE = "typed by qa/checks/ansible"
+    CEPHADM = "typed by qa/checks/cephadm"
     RPM = "typed on a clean system by qa/checks/rpm"
     DASHBOARD = "typed by qa/checks/api"
     HOST = "typed on a Linux host by QA_FULL=1 qa/checks/manual"
@@ -37,6 +38,7 @@ NO_COMMANDS = (
 
 # What no test runs, and why: by page and heading, and by a command's beginning.
 UNTRIED_PARTS = {
+    "doc/cephadm.md#Maintenance": "takes cephadm",
     "doc/hosts/windows.md": "takes Windows",
     "doc/hosts/esxi.md": "takes ESXi",
     "doc/hosts/proxmox.md": "takes Proxmox VE",
@@ -64,7 +66,6 @@ REWORDED = {
     "tools/vstart demo": ("qa/checks/vstart-demo", '"$vstart" demo --dir'),
     "tools/check": (".ci/run", "exec tools/check"),
     "tools/package --install": ("qa/lib/systems/clean_system.py", '"tools/package", "--no-build"'),
-    "podman build ": ("qa/lib/systems/container_image.py", 'buildah("build",'),
     "apt-get install open-iscsi": ("qa/lib/vm/image.py", '"open-iscsi multipath-tools '),
     # The cluster of qa/checks/manual is on loopback, where no daemon can hold a floating portal.
     "lus portal add ": ("qa/checks/floating-portals", '"portal", "add"'),
@@ -83,6 +84,7 @@ TYPED = {
         *("lusd ", "lus daemon auth a", "lus daemon auth ID", "ceph daemon /run/", "ceph auth get-or-create client.rbd-mirror."),
     ),
     Place.ANSIBLE: ("ansible-playbook ",),
+    Place.CEPHADM: ("tools/container/build ", "podman save ", "cephadm --image ", "lus orch rm"),
     Place.RPM: ("tar -C / ",),
     Place.SOURCE: ("cargo install ",),
     Place.DASHBOARD: ('echo "https://dashboard:', "ceph dashboard ", "rm url"),

@@ -1,0 +1,98 @@
+"""Scenarios for the container and its entry point."""
+
+import errno
+
+import qa
+from cephadm_lab.gateways import Gateways, eventually, report_pause
+from cephadm_lab.node import Node
+
+KILLS = 6
+
+
+def inspect(gateways: Gateways) -> None:
+    """On the node with the administrator's key, the container has only its own. Its log, admin socket and metrics are available."""
+    gateways.ensure_deployed()
+    node = gateways.admin
+    enter = f"podman exec {gateways.container(node)}"
+    users = node.attempt(f"{enter} grep -rhsI -D skip '^.client\\.' /etc/ceph /var/lib/ceph /var/log/ceph /run /mnt").stdout.split()
+    qa.require(users == ["[client.lus.gw1]"], f"the container has the keys of {users}")
+    qa.require("process lusd" in node.run("cephadm logs --name container.lus.gw1"), "cephadm logs lacks the daemon's log")
+    node.run(f"ceph daemon /var/lib/ceph/{gateways.fsid}/container.lus.gw1/run/ceph-client.lus.gw1.asok help")
+    sockets = node.run("ss -Hltn")
+    qa.require(all(f":{port} " in sockets for port in gateways.lab.query("ceph orch ls container")[0]["spec"]["ports"]), f"a port is not in use:\n{sockets}")
+
+
+def _kill_daemon(gateways: Gateways, node: Node) -> None:
+    """Kills lusd, and waits for its next instance."""
+    before = gateways.up()[node.name]
+    node.run("kill -KILL $(pidof lusd)")
+    eventually(f"lus.{node.name} is back", lambda: gateways.up().get(node.name, 0) > before)
+
+
+def kill(gateways: Gateways) -> None:
+    """A killed daemon returns in the same container, with the same listener. A crash loop shows in health, and ends the container."""
+    gateways.ensure_deployed()
+    node = gateways.lab.gw2
+
+    def identity() -> tuple[str, str]:
+        return gateways.inspect(node, "Id"), node.run("ss -Hltne src 0.0.0.0:3260 | grep -o 'ino:[0-9]*'")
+
+    before = identity()
+    with gateways.writing() as host:
+        for number in range(1, KILLS + 1):
+            gateways.concentrate(node)
+            host.await_progress()
+            host.longest_s = 0
+            _kill_daemon(gateways, node)
+            report_pause(host, f"kill {number}")
+        qa.require(identity() == before, f"the container or its listener has changed from {before} to {identity()}")
+        eventually("health shows the crashes", lambda: "LUS_DAEMON_FLAPPING" in gateways.admin.attempt("lus health detail").stdout)
+        last = gateways.up()[node.name]
+        node.run(f"while [ -e /proc/{gateways.inspect(node, 'State.Pid')} ]; do kill -KILL $(pidof lusd) || true; sleep 0.3; done")
+        qa.require("giving up" in node.run(f"cephadm logs --name container.lus.{node.name}"), "the log does not show the crash loop")
+        eventually("systemd starts a new container", lambda: gateways.inspect(node, "Id") not in ("", before[0]) and gateways.up().get(node.name, 0) > last)
+
+
+def cut_power(gateways: Gateways) -> None:
+    """The portal's holder loses power. `apply` refuses to work without it. Its daemon starts at boot."""
+    gateways.ensure_deployed()
+    lab = gateways.lab
+    gateways.concentrate(lab.gw2)
+    before, image = gateways.up(), gateways.running_image()
+    with gateways.writing() as host:
+        host.longest_s = 0
+        lab.cut_power(lab.gw2)
+        try:
+            eventually("lus.gw2 is down", lambda: "gw2" not in gateways.up())
+            report_pause(host, "power loss")
+            gateways.run(gateways.apply(image="localhost/lus:other"), errno.EIO, "host gw2 is offline")
+        finally:
+            lab.power_on(lab.gw2)
+        eventually("lus.gw2 is back", lambda: gateways.up().get("gw2", 0) > before["gw2"])
+        gateways.require_image(image)
+        gateways.run(f"{gateways.apply(image=image)} --dry-run", says="nothing to do")
+
+
+def _replace_monitor(gateways: Gateways, old: Node, new: Node) -> None:
+    lab = gateways.lab
+    lab.gw1.run(f"ceph orch daemon add mon {new.name}:{new.address}")
+    eventually("two monitors have a quorum", lambda: len(lab.query("ceph quorum_status")["quorum"]) == 2)
+
+    def knows(node: Node) -> bool:
+        own = node.run(f"podman exec {gateways.container(node)} sh -c 'tail -n 1 /run/lusd-*/ceph.conf'")
+        return new.address in own and new.address in node.run("cat /etc/ceph/ceph.conf")
+
+    eventually("the hosts and the containers know the new monitor", lambda: all(knows(node) for node in lab.nodes))
+    # The answer may be lost with the monitor.
+    lab.gw1.attempt(f"ceph orch daemon rm mon.{old.name} --force")
+    eventually("the old monitor is gone", lambda: not old.attempt("pidof ceph-mon").stdout)
+
+
+def move_monitor(gateways: Gateways) -> None:
+    """A daemon restarts inside its container after the only monitor has moved to another host."""
+    gateways.ensure_deployed()
+    lab, before = gateways.lab, gateways.inspect(gateways.admin, "Id")
+    _replace_monitor(gateways, lab.gw1, lab.gw2)
+    _kill_daemon(gateways, lab.gw1)
+    qa.require(gateways.inspect(lab.gw1, "Id") == before, "the container was restarted")
+    _replace_monitor(gateways, lab.gw2, lab.gw1)
