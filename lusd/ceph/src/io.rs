@@ -41,19 +41,38 @@ pub struct SubmitError {
     pub buffers: OpBuffers,
 }
 
-type Observer = Box<dyn FnOnce(bool) + Send>;
+type Callback = extern "C" fn(sys::rbd_completion_t, *mut c_void);
+
+/// The argument of librbd's callback for an observed operation. Any other operation is the argument itself.
+struct Observed<F> {
+    op: *mut Op,
+    observer: F,
+}
+
+/// Hides the type of the closure in an [`Observed`].
+trait Observer {
+    /// Stores the operation, and returns the callback that takes this value as its argument.
+    fn attach(&mut self, op: *mut Op) -> Callback;
+}
+
+impl<F: FnOnce(bool) + Send> Observer for Observed<F> {
+    fn attach(&mut self, op: *mut Op) -> Callback {
+        self.op = op;
+        complete_observed::<F>
+    }
+}
 
 /// The number under which an operation completes on its queue, and optionally an observer of the completion.
 pub struct Token {
     token: u64,
-    observer: Option<Observer>,
+    observer: Option<Box<dyn Observer>>,
 }
 
 impl Token {
     /// `observer` is told whether the operation succeeded, before the completion is posted. It runs on a librbd thread,
     /// so it must not block. If the operation cannot be submitted, the observer is dropped without a call.
     pub fn observed(token: u64, observer: impl FnOnce(bool) + Send + 'static) -> Self {
-        Self { token, observer: Some(Box::new(observer)) }
+        Self { token, observer: Some(Box::new(Observed { op: std::ptr::null_mut(), observer })) }
     }
 }
 
@@ -61,12 +80,6 @@ impl From<u64> for Token {
     fn from(token: u64) -> Self {
         Self { token, observer: None }
     }
-}
-
-/// The argument of librbd's callback.
-struct Submission {
-    op: Box<Op>,
-    observer: Option<Observer>,
 }
 
 impl Image {
@@ -245,47 +258,50 @@ impl Image {
     fn submit(
         &self,
         op: Box<Op>,
-        observer: Option<Observer>,
+        mut observer: Option<Box<dyn Observer>>,
         call: impl FnOnce(sys::rbd_image_t, sys::rbd_completion_t) -> i32,
     ) -> Result<(), SubmitError> {
-        let op = Box::into_raw(Box::new(Submission { op, observer }));
+        let op = Box::into_raw(op);
+        let callback = observer.as_mut().map_or(complete as Callback, |observer| observer.attach(op));
+        let observer = observer.map(Box::into_raw);
+        let argument: *mut c_void = observer.map_or(op.cast(), |observer| observer.cast());
         let mut completion: sys::rbd_completion_t = std::ptr::null_mut();
-        // SAFETY: the callback runs once and takes ownership of `op`.
-        let rc = unsafe { sys::rbd_aio_create_completion(op.cast(), Some(complete), &mut completion) };
-        if rc != 0 {
-            // SAFETY: no completion was created, so we still own `op`.
-            let op = unsafe { Box::from_raw(op).op };
-            return Err(SubmitError { errno: Errno::from_raw(rc), buffers: op.into_buffers() });
+        // SAFETY: the callback runs once and takes ownership of `op` and `observer`.
+        let mut rc = unsafe { sys::rbd_aio_create_completion(argument, Some(callback), &mut completion) };
+        if rc == 0 {
+            // `op` may complete and be freed on another thread before this call returns, so it must not be touched
+            // after a successful submit.
+            rc = call(self.inner.raw(), completion);
+            if rc == 0 {
+                return Ok(());
+            }
+            // SAFETY: librbd rejected the operation, so we still own the completion.
+            unsafe { sys::rbd_aio_release(completion) };
         }
-        // `op` may complete and be freed on another thread before this call returns, so it must not be touched after a
-        // successful submit.
-        let rc = call(self.inner.raw(), completion);
-        if rc != 0 {
-            // SAFETY: librbd rejected the operation and will not call back, so we still own the completion and `op`.
-            let op = unsafe {
-                sys::rbd_aio_release(completion);
-                Box::from_raw(op).op
-            };
-            return Err(SubmitError { errno: Errno::from_raw(rc), buffers: op.into_buffers() });
-        }
-        Ok(())
+        // SAFETY: librbd will not call back, so we still own `op` and `observer`.
+        let (op, _observer) =
+            unsafe { (Box::from_raw(op), observer.map(|observer| Box::from_raw(observer))) };
+        Err(SubmitError { errno: Errno::from_raw(rc), buffers: op.into_buffers() })
     }
 }
 
 /// Completion callback, called on a librbd thread once per submitted operation. Does not panic; a panic would abort the
 /// process instead of unwinding into C++.
-extern "C" fn complete(completion: sys::rbd_completion_t, arg: *mut c_void) {
-    // SAFETY: `completion` is live during its callback; released exactly once, here.
-    let result = unsafe {
+extern "C" fn complete(completion: sys::rbd_completion_t, op: *mut c_void) {
+    // SAFETY: `completion` is live during its callback, and is released exactly once, here. `op` is the operation that
+    // was leaked for it, and librbd is done with that.
+    unsafe {
         let result = sys::rbd_aio_get_return_value(completion);
         sys::rbd_aio_release(completion);
-        result
-    };
-    // SAFETY: `arg` is the submission that was leaked for this completion.
-    let Submission { op, observer } = *unsafe { Box::from_raw(arg.cast()) };
-    if let Some(observer) = observer {
-        observer(result >= 0);
+        finish(op.cast(), result);
     }
-    // SAFETY: librbd is done with the operation, and `result` is its result.
-    unsafe { finish(Box::into_raw(op), result) }
+}
+
+/// Like [`complete`], and calls the observer first.
+extern "C" fn complete_observed<F: FnOnce(bool)>(completion: sys::rbd_completion_t, arg: *mut c_void) {
+    // SAFETY: `arg` is the box that was leaked for this completion, and `attach` chose this callback for its type.
+    let Observed { op, observer } = *unsafe { Box::from_raw(arg.cast::<Observed<F>>()) };
+    // SAFETY: `completion` is live during its callback.
+    observer(unsafe { sys::rbd_aio_get_return_value(completion) } >= 0);
+    complete(completion, op.cast());
 }
