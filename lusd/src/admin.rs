@@ -243,11 +243,12 @@ impl Shared {
         let row = find(name)?;
         match row.name {
             options::LOG => self.set_log(row, value)?,
-            options::NATIVE_IO => {
+            options::NATIVE_IO | options::NATIVE_PATHS => {
                 let serving = self.serving()?;
                 let mut config = lock(&self.config);
                 config.record_override(row, value).map_err(|error| invalid(error.to_string()))?;
                 serving.native.set_enabled(config.native_reads);
+                serving.native.set_paths(config.native_paths());
             }
             name => {
                 let text = format!(

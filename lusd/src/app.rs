@@ -338,6 +338,7 @@ async fn register(
     let secrets =
         secrets::follow(&control, &config.pool, move |secrets| iscsi.authenticator.set(secrets)).await?;
     let native = lusd_native::Service::new(config.native_reads, config.shards, process::native_sockets_max());
+    native.set_paths(config.native_paths());
     let options = options.for_images().tuned(config.data_client_threads);
     let rados: Arc<dyn Rados> = Arc::new(Ceph { options, native: native.clone() });
     let clients = connect_clients(&rados, config.data_clients).await?;

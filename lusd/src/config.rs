@@ -400,6 +400,13 @@ impl Config {
         Ok(())
     }
 
+    /// Returns the optional native read paths that are enabled.
+    pub fn native_paths(&self) -> lusd_native::Paths {
+        let has =
+            |path| options::list_words(self.settings.text(options::NATIVE_PATHS)).any(|word| word == path);
+        lusd_native::Paths { clones: has("clones"), erasure: has("erasure") }
+    }
+
     /// Copies the logging options from `early`, the configuration that was used to set up logging before the monitors'
     /// configuration was read.
     #[must_use]

@@ -36,7 +36,7 @@ reasons! {
     ObjectShort "object_short" "The OSD replied that the object ends before the read does.",
     ObjectAbsent "object_absent" "The object map does not list the object, or an earlier read found that this part does not exist.",
     RecentWrite "recent_write" "The range may have been written under a newer OSD map.",
-    AccessTime "access_time" "librbd gets one read a minute, so that it updates the image's access time.",
+    AccessTime "access_time" "Not used. The counter remains for the scripts that read it.",
     NoMap "no_map" "The daemon has no monitor session.",
     OldMap "old_map" "A monitor or an OSD has named a newer OSD map than the shard has.",
     Paused "paused" "The cluster has the `pause` flag.",

@@ -26,4 +26,6 @@ mod shard;
 pub use counters::{Counts, Reason};
 pub use monitor::{Settings, SettingsSource};
 pub use recent_writes::{ImageRange, RecentWrites};
-pub use service::{CONNECTIONS_PER_SHARD_MAX, Client, ObjectRead, Request, Requester, Service, Status};
+pub use service::{
+    CONNECTIONS_PER_SHARD_MAX, Client, ObjectRead, Paths, Request, Requester, Service, Status,
+};

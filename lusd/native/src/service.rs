@@ -12,7 +12,7 @@ use lusd_completion::CompletionQueue;
 use lusd_rados::address::{AddressType, EntityAddress};
 use lusd_rados::cephx::Tickets;
 use lusd_rados::msgr::Mode;
-use lusd_rados::osdmap::{OsdMap, Unsupported};
+use lusd_rados::osdmap::{OsdMap, Pool, Unsupported};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::info;
@@ -67,6 +67,15 @@ impl Client {
     }
 }
 
+/// The kinds of native reads that can be turned off separately.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Paths {
+    /// Reads of the data that a clone shares with its ancestors.
+    pub clones: bool,
+    /// Reads from erasure-coded pools.
+    pub erasure: bool,
+}
+
 /// A read of one object.
 #[derive(Clone, Copy, Debug)]
 pub struct ObjectRead<'a> {
@@ -80,6 +89,8 @@ pub struct ObjectRead<'a> {
     pub namespace: &'a [u8],
     /// The object's name.
     pub name: &'a [u8],
+    /// The ID of the snapshot to read, or `None` for the current data.
+    pub snapshot: Option<u64>,
     /// The offset in the object.
     pub offset: u64,
     /// The number of bytes.
@@ -157,6 +168,8 @@ pub(crate) struct Diagnostics {
 pub struct Service {
     /// A copy of `switch` that the data path can read without a lock.
     enabled: AtomicBool,
+    reads_clones: AtomicBool,
+    reads_erasure: AtomicBool,
     pub(crate) switch: watch::Sender<bool>,
     /// `None` while there is no working monitor session.
     pub(crate) view: watch::Sender<Option<Arc<ClusterView>>>,
@@ -180,6 +193,8 @@ impl Service {
     pub fn new(enabled: bool, shards: usize, sockets_max: usize) -> Arc<Self> {
         Arc::new(Self {
             enabled: AtomicBool::new(enabled),
+            reads_clones: AtomicBool::new(false),
+            reads_erasure: AtomicBool::new(false),
             switch: watch::Sender::new(enabled),
             view: watch::Sender::new(None),
             has_map: AtomicBool::new(false),
@@ -219,6 +234,32 @@ impl Service {
             self.enabled.store(enabled, Relaxed);
             std::mem::replace(switch, enabled) != enabled
         });
+    }
+
+    /// Returns the optional paths that are enabled. None is at first.
+    #[inline]
+    pub fn paths(&self) -> Paths {
+        Paths { clones: self.reads_clones.load(Relaxed), erasure: self.reads_erasure.load(Relaxed) }
+    }
+
+    /// Selects the optional paths for all later reads.
+    pub fn set_paths(&self, paths: Paths) {
+        self.reads_clones.store(paths.clones, Relaxed);
+        self.reads_erasure.store(paths.erasure, Relaxed);
+        let view = self.view.borrow().clone();
+        if let Some(view) = view {
+            self.forget_supported_pools(&view.map);
+        }
+    }
+
+    /// Returns a pool if it may be read natively.
+    pub(crate) fn pool<'a>(&self, map: &'a OsdMap, id: i64) -> Result<&'a Pool, Unsupported> {
+        let pool = map.pool(id)?;
+        if pool.is_erasure() && !self.paths().erasure { Err(Unsupported::NotReplicated) } else { Ok(pool) }
+    }
+
+    fn forget_supported_pools(&self, map: &OsdMap) {
+        self.diagnostics.lock().unsupported_pools.retain(|id, why| self.pool(map, *id).err() == Some(*why));
     }
 
     /// Sends a read from the calling shard. On success the read completes under the request's token, natively or through
@@ -301,10 +342,7 @@ impl Service {
     /// Hands a new view to the shards.
     pub(crate) fn publish(&self, view: Option<ClusterView>) {
         if let Some(view) = &view {
-            self.diagnostics
-                .lock()
-                .unsupported_pools
-                .retain(|id, why| view.map.pool(*id).err() == Some(*why));
+            self.forget_supported_pools(&view.map);
         }
         self.has_map.store(view.is_some(), Relaxed);
         self.view.send_replace(view.map(Arc::new));

@@ -72,7 +72,7 @@ impl Driver {
         if routes.epoch() < read.min_epoch.max(self.osd_epoch.get()) {
             return Err(Reason::OldMap);
         }
-        let (location, primary) = routes.locate(read, &self.service)?;
+        let (location, (primary, shard)) = routes.locate(read, &self.service)?;
         let mut connections = self.connections.borrow_mut();
         let is_full = connections.len() >= self.service.connections_per_shard;
         let connection = match connections.entry((read.client.address, primary)) {
@@ -89,6 +89,8 @@ impl Driver {
             tid: self.last_tid.get(),
             epoch: routes.epoch(),
             pg: location.pg,
+            shard,
+            snapshot: read.snapshot,
             hash: location.hash,
             namespace: read.namespace,
             object: read.name,

@@ -1,7 +1,7 @@
-//! CRUSH, the function from a number to a list of OSDs (Weil et al., SC 2006), for replicated pools.
+//! CRUSH, the function from a number to a list of OSDs (Weil et al., SC 2006).
 //!
-//! Implemented are straw and straw2 buckets, `firstn` steps, all tunables and weight sets. Device classes need no code,
-//! because the monitors store them as ordinary buckets. Every rule is checked once, when the map is decoded. A rule
+//! Implemented are straw and straw2 buckets, `firstn` and `indep` steps, all tunables and weight sets. Device classes need
+//! no code, because the monitors store them as ordinary buckets. Every rule is checked once, when the map is decoded. A rule
 //! that can reach anything else is [`Unsupported`], and the other rules stay usable.
 
 mod bucket;
@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use smallvec::SmallVec;
 
 use self::bucket::{Bucket, WeightSet};
-use self::rule::Rule;
+use self::rule::{Rule, Step};
 use self::select::Selector;
 use crate::osdmap::Unsupported;
 use crate::pg::OsdId;
@@ -41,6 +41,9 @@ pub const WEIGHT_ONE: u32 = 0x1_0000;
 /// The key of the weight set for pools that have none of their own. The balancer's `crush-compat` mode writes it.
 const DEFAULT_WEIGHT_SET: i64 = -1;
 
+/// Marks a position that has no OSD. In an erasure-coded pool, the position of an OSD is the number of its shard.
+pub const NO_OSD: OsdId = OsdId::MAX;
+
 /// An ordered list of OSDs.
 pub type OsdList = SmallVec<[OsdId; 4]>;
 
@@ -60,6 +63,22 @@ impl CrushMap {
     /// Checks that [`Self::place`] implements `rule` for this number of replicas.
     pub fn check_rule(&self, rule: u8, replicas: u8) -> Result<(), Unsupported> {
         self.rule(rule, replicas).map(drop)
+    }
+
+    /// Also checks that the rule is for this type of pool. Ceph 16 places nothing otherwise, and later releases do.
+    pub(crate) fn check_pool_rule(
+        &self,
+        rule: u8,
+        replicas: u8,
+        is_erasure: bool,
+    ) -> Result<(), Unsupported> {
+        if self.rule(rule, replicas)?.is_erasure == is_erasure { Ok(()) } else { Err(Unsupported::Rule) }
+    }
+
+    /// Whether a supported rule has an `indep` step. Its results may then contain [`NO_OSD`], and OSDs that are out.
+    pub fn is_positional(&self, rule: u8, replicas: u8) -> bool {
+        let is_indep = |step: &Step| matches!(step, Step::Choose { is_indep: true, .. });
+        self.rule(rule, replicas).is_ok_and(|rule| rule.steps.iter().any(is_indep))
     }
 
     /// Maps `input` to at most `replicas` items. `pool` selects the weight set. `reweight` returns an OSD's weight in

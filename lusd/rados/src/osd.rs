@@ -47,7 +47,7 @@ pub struct Params {
     pub random: [u8; 32],
 }
 
-/// A read of an object's current data, at its primary OSD.
+/// A read of an object, at its primary OSD.
 #[derive(Clone, Copy, Debug)]
 pub struct Read<'a> {
     /// Identifies the reply.
@@ -56,6 +56,10 @@ pub struct Read<'a> {
     pub epoch: u32,
     /// The object's PG, after the reduction by `pg_num`.
     pub pg: PgId,
+    /// The primary's shard, if the pool is erasure-coded.
+    pub shard: Option<i8>,
+    /// The ID of the snapshot to read, or `None` for the current data.
+    pub snapshot: Option<u64>,
     /// The full hash of the object's name.
     pub hash: u32,
     /// The object's namespace.

@@ -49,7 +49,7 @@ pub enum Unsupported {
     /// The map has a cluster flag that this code does not know.
     #[error("the OSD map has an unknown flag")]
     ClusterFlag,
-    /// The pool is erasure-coded or of an unknown type.
+    /// The pool is of an unknown type, or the caller accepts no erasure-coded pools.
     #[error("the pool is not replicated")]
     NotReplicated,
     /// The pool hashes names with another function than rjenkins.
@@ -58,13 +58,13 @@ pub enum Unsupported {
     /// The pool is a cache tier or has one.
     #[error("the pool is part of a cache tier setup")]
     Tier,
-    /// The pool has the flag `eio` or `crimson`, or an unknown one.
+    /// The pool has the flag `eio`, `crimson` or `ec_optimizations`, or an unknown one.
     #[error("the pool has an unsupported flag")]
     PoolFlag,
     /// The pool's size, `pg_num` or `pgp_num` is out of range.
     #[error("the pool has an invalid size or PG count")]
     PoolGeometry,
-    /// The rule is missing, is not for replicated pools of this size, or has an `indep`, MSR or unknown step.
+    /// The rule is missing, is not for pools of this type and size, or has an MSR or unknown step.
     #[error("the pool's CRUSH rule is missing or unsupported")]
     Rule,
     /// The rule can reach a bucket that is missing, malformed, or neither straw nor straw2.
@@ -156,7 +156,7 @@ impl OsdMap {
             return Err(Unsupported::ClusterFlag);
         }
         let pool = self.pools.get(&id).ok_or(Unsupported::NoSuchPool)?.as_ref().map_err(|why| *why)?;
-        self.crush.check_rule(pool.rule, pool.replicas)?;
+        self.crush.check_pool_rule(pool.rule, pool.replicas, pool.is_erasure())?;
         Ok(pool)
     }
 

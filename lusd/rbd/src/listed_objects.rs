@@ -3,6 +3,8 @@
 //! librbd neither reads nor discards an object that its map calls absent. Such an object can exist all the same, for
 //! example after an interrupted rollback, and its data is stale. A missing bit only sends reads to librbd. A bit that
 //! outlives the map's entry is harmless too, because the lock's owner removes an object before it marks it absent.
+//!
+//! [`Ancestry`](crate::ancestry::Ancestry) uses the same table for the opposite purpose: to know that an object is absent.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -30,6 +32,11 @@ impl ListedObjects {
         self.position(object).is_some_and(|(word, bit)| word.load(Relaxed) & bit != 0)
     }
 
+    /// Whether the table has a bit for the object, and that bit is clear.
+    pub(crate) fn lacks(&self, object: u64) -> bool {
+        self.position(object).is_some_and(|(word, bit)| word.load(Relaxed) & bit == 0)
+    }
+
     pub(crate) fn insert(&self, object: u64) {
         // Most calls change nothing, and then must not take the cache line from the shards.
         if let Some((word, bit)) = self.position(object).filter(|_| !self.contains(object)) {
@@ -37,7 +44,7 @@ impl ListedObjects {
         }
     }
 
-    /// Records that data was written successfully. librbd has then entered the objects in its map.
+    /// Adds each object that the range touches.
     pub(crate) fn note_written(&self, offset: u64, len: u64) {
         (offset / self.object_size..(offset + len).div_ceil(self.object_size))
             .for_each(|object| self.insert(object));

@@ -1,49 +1,36 @@
 //! Decides which reads of an image go directly to the OSDs, and maps them to objects.
 //!
-//! An object that exists holds all its data, also in a clone, so a read does not need the parent. librbd serves the read
-//! if the object map does not list the object, or if the object is missing or ends early: only librbd knows whether a
-//! shrink is under way.
+//! An object that exists holds all its data, also in a clone, so a read needs one object: the image's or an ancestor's.
+//! librbd serves the read if no object map lists one, or if the object is missing or ends early: only librbd knows
+//! whether a shrink is under way.
 //!
 //! The first read after the takeover, and after each header change, starts a check of the image in the background.
 //! librbd serves all reads until the check has finished.
 
 use std::net::SocketAddr;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use lusd_block::backend::Primitive;
 use lusd_block::buffer;
 use lusd_block::shard::ShardContext;
-use lusd_ceph::{Cluster, Features, Image, ImageHeader, ImageOptions, Pool, Token};
-use lusd_common::clock;
+use lusd_ceph::{Cluster, Features, Image, ImageHeader, ImageOptions, ObjectState, Pool, Token};
 use lusd_completion::CompletionQueue;
 use lusd_native::{Client, ObjectRead, Reason, Request, Requester, Service, SettingsSource};
-use smallvec::SmallVec;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tracing::{Instrument, debug, info};
 
+use crate::ancestry::Ancestry;
+use crate::data_objects::{DataObjects, is_plain, object_name};
 use crate::listed_objects::ListedObjects;
 use crate::object_ends::ObjectEnds;
 use crate::settings::LibradosSettings;
 use crate::write_tracker::{Change, WriteTracker};
 
-/// The image features that do not change where an image's data is, or who must see its reads.
-const SUPPORTED: Features = Features(
-    Features::LAYERING.0
-        | Features::STRIPINGV2.0
-        | Features::EXCLUSIVE_LOCK.0
-        | Features::OBJECT_MAP.0
-        | Features::FAST_DIFF.0
-        | Features::DEEP_FLATTEN.0
-        | Features::DATA_POOL.0
-        | Features::OPERATIONS.0,
-);
-/// librbd updates an image's access time when it serves a read, by default at most once a minute.
-const ACCESS_TIME_INTERVAL_S: u64 = 60;
 /// Delay before a failed check is repeated.
 const CHECK_RETRY: Duration = Duration::from_secs(5);
 
@@ -91,17 +78,20 @@ struct CheckedImage {
     /// An OSD map epoch that contains the fence of the previous owner. An OSD catches up with the epoch of a request
     /// before it replies, so no write of that owner can follow a native read.
     min_epoch: u32,
-    size: u64,
-    object_size: u64,
-    pool: i64,
-    namespace: String,
-    object_prefix: String,
+    /// Whether native reads of ancestors were enabled.
+    reads_clones: bool,
+    objects: DataObjects,
+    tables: Tables,
+    ends: ObjectEnds,
+}
+
+/// The information from object maps.
+#[derive(Default)]
+struct Tables {
     /// `None` if the image has no object map.
     listed: Option<Arc<ListedObjects>>,
-    ends: ObjectEnds,
-    since: Instant,
-    /// The number of whole access time intervals from `since` to the last read that was given to librbd.
-    access_interval: AtomicU64,
+    /// `None` if the image is no clone, or if librbd must read its parent.
+    ancestry: Option<Ancestry>,
 }
 
 impl NativeReads {
@@ -160,7 +150,7 @@ impl NativeReads {
             return Err(Reason::Disabled);
         }
         let checked = checked.load();
-        let Some(checked) = checked.as_ref().filter(|checked| checked.is_current()) else {
+        let Some(checked) = checked.as_ref().filter(|checked| checked.is_current(&client.service)) else {
             if !is_checking.swap(true, Acquire) {
                 check_wanted.notify_one();
             }
@@ -168,28 +158,20 @@ impl NativeReads {
             return Err(if client.service.has_map() { reason } else { Reason::NoMap });
         };
         checked.obstacle.map_or(Ok(()), Err)?;
-        let (object, within) = (offset / checked.object_size, offset % checked.object_size);
-        // RADOS takes a length of zero for the whole object.
-        if len == 0 || within + len as u64 > checked.object_size || offset + len as u64 > checked.size {
-            return Err(Reason::NotInOneObject);
-        }
-        let is_listed = checked.listed.as_ref().is_none_or(|listed| listed.contains(object));
-        if !is_listed || checked.ends.is_missing(offset + len as u64 - 1) {
-            return Err(Reason::ObjectAbsent);
-        }
-        let Some(write_epoch) = writes.min_epoch(offset, len as u64) else {
+        // This comes first, so that the tables show every write that is no longer recent.
+        let write_epoch = writes.min_epoch(offset, len as u64);
+        let objects = checked.locate(offset, len as u64)?;
+        let Some(write_epoch) = write_epoch else {
             return Err(if client.service.has_map() { Reason::RecentWrite } else { Reason::NoMap });
         };
-        if checked.take_access_time_turn() {
-            return Err(Reason::AccessTime);
-        }
         let read = ObjectRead {
             client: &client.identity,
             min_epoch: checked.min_epoch.max(write_epoch),
-            pool: checked.pool,
-            namespace: checked.namespace.as_bytes(),
-            name: &object_name(&checked.object_prefix, object),
-            offset: within,
+            pool: objects.pool,
+            namespace: objects.namespace.as_bytes(),
+            name: &object_name(&objects.prefix, offset / objects.object_size),
+            snapshot: objects.snapshot,
+            offset: offset % objects.object_size,
             len: len as u32,
         };
         client.service.read(shard, &read, Request { requester: checked.clone(), token, offset, len })
@@ -203,8 +185,20 @@ impl Drop for NativeReads {
 }
 
 impl CheckedImage {
-    fn is_current(&self) -> bool {
-        self.header_changes == self.image.header_changes()
+    fn is_current(&self, service: &Service) -> bool {
+        self.header_changes == self.image.header_changes() && self.reads_clones == service.paths().clones
+    }
+
+    /// Returns the image or the ancestor that has the whole range in one of its objects.
+    fn locate(&self, offset: u64, len: u64) -> Result<&DataObjects, Reason> {
+        let object = self.objects.object_of(offset, len).ok_or(Reason::NotInOneObject)?;
+        if self.ends.is_missing(offset + len - 1) {
+            Err(Reason::ObjectAbsent)
+        } else if self.tables.listed.as_ref().is_none_or(|listed| listed.contains(object)) {
+            Ok(&self.objects)
+        } else {
+            self.tables.ancestry.as_ref().ok_or(Reason::ObjectAbsent)?.locate(object, offset, len)
+        }
     }
 
     /// Returns false if librbd refused the read, which has then completed with an error.
@@ -212,13 +206,6 @@ impl CheckedImage {
         let &Request { offset, len, .. } = request;
         let submitted = self.image.read(queue, token, offset, buffer::with_capacity(len), len);
         submitted.inspect_err(|refused| queue.complete(request.token, Err(refused.errno))).is_ok()
-    }
-
-    /// Returns true once in each access time interval.
-    fn take_access_time_turn(&self) -> bool {
-        let interval = clock::since(self.since).as_secs() / ACCESS_TIME_INTERVAL_S;
-        self.access_interval.load(Relaxed) < interval
-            && self.access_interval.fetch_max(interval, Relaxed) < interval
     }
 }
 
@@ -243,45 +230,59 @@ impl Requester for CheckedImage {
     }
 }
 
-/// Returns the name of a data object: the prefix, a dot, and the object's number in 16 hexadecimal digits.
-fn object_name(prefix: &str, object: u64) -> SmallVec<[u8; 64]> {
-    let mut name = SmallVec::from_slice(prefix.as_bytes());
-    name.push(b'.');
-    name.extend((0..16).rev().map(|digit| b"0123456789abcdef"[(object >> (4 * digit)) as usize & 15]));
-    name
-}
-
 /// Returns the reason why no read of an image can be native, if there is one.
 fn obstacle(header: &ImageHeader, options: &ImageOptions) -> Option<Reason> {
-    let is_plain =
-        SUPPORTED.contains(header.features) && header.migration.is_none() && header.layout.stripe_count == 1;
-    if !is_plain || options.check().is_err() {
+    if !is_plain(header) || options.check().is_err() {
         Some(Reason::ImageUnsupported)
     } else {
         options.has_qos_limit().then_some(Reason::ImageQos)
     }
 }
 
-/// Reads the header of an image, and its object map if it has one.
+/// Reads the header and the options of an image, and the object maps that its reads need.
 ///
-/// The flag that marks a map as invalid is ignored. librbd then reads every object, so any subset is safe.
+/// The flag that marks a map as invalid only rules out reads of the parent. librbd then reads every object of the image,
+/// so any subset of those is safe.
 async fn read_image(
     pool: &Pool,
     image_id: &str,
     writes: &WriteTracker,
-) -> lusd_ceph::Result<(ImageHeader, Option<Arc<ListedObjects>>)> {
-    let header = pool.image_header(image_id, &[]).await?;
+    reads_clones: bool,
+) -> lusd_ceph::Result<(ImageHeader, ImageOptions, Tables)> {
+    let (header, options) = tokio::join!(pool.image_header(image_id, &[]), pool.image_options());
+    let header = header?;
+    let options = options?.with_overrides(&header);
     let (size, object_size) = (header.size, header.layout.object_size);
-    let listed = header
-        .features
-        .contains(Features::OBJECT_MAP)
-        .then(|| Arc::new(ListedObjects::new(size, object_size)));
-    // A write that completes from here on is entered in the new table, and an earlier one is in the stored map.
+    let has_map = header.features.contains(Features::OBJECT_MAP);
+    let reads_parent = reads_clones
+        && has_map
+        && header.parent_overlap > 0
+        && !header.is_object_map_invalid
+        && !options.copies_on_read()
+        && obstacle(&header, &options).is_none();
+    let listed = has_map.then(|| Arc::new(ListedObjects::new(size, object_size)));
+    let diverged = reads_parent.then(|| Arc::new(ListedObjects::new(header.parent_overlap, object_size)));
+    // A write that completes from here on is entered in the new tables, and an earlier one is in the stored map.
     writes.listed.store(listed.clone());
-    if let Some(listed) = &listed {
-        pool.scan_object_map(image_id, size.div_ceil(object_size), |object| listed.insert(object)).await?;
-    }
-    Ok((header, listed))
+    writes.diverged.store(diverged.clone());
+    let Some(listed) = listed else { return Ok((header, options, Tables::default())) };
+    let enter = |object, state| {
+        if state == ObjectState::Exists {
+            listed.insert(object);
+        }
+        if let Some(diverged) = &diverged {
+            diverged.insert(object);
+        }
+    };
+    let is_complete = pool.scan_object_map(image_id, None, size.div_ceil(object_size), enter).await?;
+    let ancestry = match diverged {
+        // If librbd could not store an earlier write in the map, it has set the flag since the header was read.
+        Some(diverged) if is_complete && !pool.image_header(image_id, &[]).await?.is_object_map_invalid => {
+            Some(Ancestry::read(pool.cluster(), &header, diverged).await?)
+        }
+        _ => None,
+    };
+    Ok((header, options, Tables { listed: Some(listed), ancestry }))
 }
 
 /// Checks the image whenever a read asks for it. The task holds no reference to the image while it waits, so it cannot
@@ -291,6 +292,8 @@ async fn run_checks(shared: Weak<Shared>, pool: Pool, wanted: Arc<Notify>) {
     loop {
         wanted.notified().await;
         let before = |it: Arc<Shared>| {
+            // Writes are about to be entered in new tables, so the old result must never be used again.
+            it.checked.store(None);
             (
                 it.client.service.clone(),
                 it.writes.clone(),
@@ -299,11 +302,12 @@ async fn run_checks(shared: Weak<Shared>, pool: Pool, wanted: Arc<Notify>) {
             )
         };
         let Some((service, writes, image_id, header_changes)) = shared.upgrade().map(before) else { return };
-        let (image, options, min_epoch) =
-            tokio::join!(read_image(&pool, &image_id, &writes), pool.image_options(), service.newest_epoch());
-        let read = image.and_then(|image| Ok((image, options?)));
+        let reads_clones = service.paths().clones;
+        let read = read_image(&pool, &image_id, &writes, reads_clones).await;
+        // The epoch must also cover the writes that filled the ancestors, so it is requested after they were read.
+        let min_epoch = service.newest_epoch().await;
         shared.upgrade().inspect(|shared| shared.has_check_failed.store(read.is_err(), Relaxed));
-        let ((header, listed), options) = match read {
+        let (header, options, tables) = match read {
             Ok(read) => read,
             Err(error) => {
                 debug!(%error, "cannot check the image for native reads");
@@ -313,7 +317,6 @@ async fn run_checks(shared: Weak<Shared>, pool: Pool, wanted: Arc<Notify>) {
                 continue;
             }
         };
-        let options = options.with_overrides(&header);
         let obstacle = obstacle(&header, &options);
         if std::mem::replace(&mut last_obstacle, obstacle) != obstacle
             && let Some(reason) = obstacle
@@ -335,15 +338,10 @@ async fn run_checks(shared: Weak<Shared>, pool: Pool, wanted: Arc<Notify>) {
             header_changes,
             obstacle,
             min_epoch,
-            size: header.size,
-            object_size: header.layout.object_size,
-            pool: header.data_pool_id.unwrap_or(pool.id()),
-            namespace: pool.namespace().to_owned(),
-            listed,
+            reads_clones,
+            objects: DataObjects::of(&pool, &header),
+            tables,
             ends: ObjectEnds::new(header.size, header.layout.object_size),
-            object_prefix: header.object_prefix,
-            since: clock::now(),
-            access_interval: AtomicU64::new(0),
         })));
         shared.is_checking.store(false, Release);
     }
@@ -354,11 +352,7 @@ mod tests {
     use lusd_ceph::Layout;
 
     use super::*;
-
-    #[test]
-    fn objects_are_named_as_librbd_names_them() {
-        assert_eq!(*object_name("rbd_data.3.10ab", 0x1f0), *b"rbd_data.3.10ab.00000000000001f0");
-    }
+    use crate::data_objects::SUPPORTED;
 
     #[test]
     fn unsupported_features_striping_options_and_qos_disable_native_reads() {
@@ -371,6 +365,8 @@ mod tests {
                 object_prefix: String::new(),
                 data_pool_id: None,
                 parent: None,
+                parent_overlap: 0,
+                is_object_map_invalid: false,
                 migration: None,
                 metadata: Default::default(),
             };

@@ -11,6 +11,8 @@ pub enum Kind {
     Text,
     /// One of the listed words.
     Choice(&'static [&'static str]),
+    /// Some of the listed words, separated by commas or spaces, or `none`.
+    Choices(&'static [&'static str]),
     /// `true`, `false`, `yes`, `no`, `on`, `off`, `1`, `0`.
     Bool,
     /// An integer with a minimum and a maximum.
@@ -53,6 +55,8 @@ pub const LOG: &str = "lus_log";
 pub const NATIVE_IO: &str = "lus_native_io";
 /// The value of [`NATIVE_IO`] that enables native reads.
 pub const NATIVE_READS: &str = "reads";
+/// Name of the option that selects the optional native read paths, which can be changed at runtime.
+pub const NATIVE_PATHS: &str = "lus_native_paths";
 
 const fn row(name: &'static str, kind: Kind, default: &'static str, doc: &'static str) -> OptionSpec {
     OptionSpec { name, kind, default, doc }
@@ -117,6 +121,13 @@ pub const OPTIONS: &[OptionSpec] = &[
         NATIVE_READS,
         "send reads directly to the OSDs where possible, which takes less CPU than librbd (reads), or use librbd for \
          all I/O (off); the admin socket can change this while the daemon runs",
+    ),
+    row(
+        NATIVE_PATHS,
+        Kind::Choices(&["clones", "erasure"]),
+        "none",
+        "use native reads also for the data that clones share with their parents (clones), and for erasure-coded \
+         pools (erasure); the admin socket can change this while the daemon runs",
     ),
     row("lus_data_memory", Kind::Bytes(8 * MI, 1 << 44), "1G", "maximum I/O buffer memory of the daemon"),
     row(
@@ -300,7 +311,7 @@ pub fn canonical(name: &str) -> String {
 /// A parsed and validated option value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
-    /// A value of [`Kind::Text`] or [`Kind::Choice`].
+    /// A value of [`Kind::Text`], [`Kind::Choice`] or [`Kind::Choices`].
     Text(String),
     /// A value of [`Kind::Bool`].
     Bool(bool),
@@ -328,6 +339,11 @@ pub enum BadValue {
     Range(String, String),
 }
 
+/// Splits a value of [`Kind::Choices`].
+pub fn list_words(text: &str) -> impl Iterator<Item = &str> {
+    text.split([',', ' ']).filter(|word| !word.is_empty())
+}
+
 impl OptionSpec {
     /// Parses and validates `text` as a value of this option.
     ///
@@ -338,7 +354,10 @@ impl OptionSpec {
         match self.kind {
             Kind::Text => Ok(Value::Text(text.to_owned())),
             Kind::Choice(words) if words.contains(&text) => Ok(Value::Text(text.to_owned())),
-            Kind::Choice(words) => Err(BadValue::Choice(words)),
+            Kind::Choices(words) if text == "none" || list_words(text).all(|word| words.contains(&word)) => {
+                Ok(Value::Text(text.to_owned()))
+            }
+            Kind::Choice(words) | Kind::Choices(words) => Err(BadValue::Choice(words)),
             Kind::Bool => match text.to_ascii_lowercase().as_str() {
                 "true" | "yes" | "on" | "1" => Ok(Value::Bool(true)),
                 "false" | "no" | "off" | "0" => Ok(Value::Bool(false)),
@@ -382,6 +401,7 @@ impl OptionSpec {
         match self.kind {
             Kind::Text => "TEXT".to_owned(),
             Kind::Choice(words) => words.join("|"),
+            Kind::Choices(words) => format!("none|{}", words.join(",")),
             Kind::Bool => "true|false".to_owned(),
             Kind::Count(min, max) => format!("{min}..{max}"),
             Kind::Bytes(min, max) => format!("{}..{}", bytes_text(min), bytes_text(max)),

@@ -161,7 +161,9 @@ impl Connection {
             return Err(Reason::OsdUnsupported);
         }
         self.suspensions.admit(op.pg, self.last_used)?;
-        let send = if op.len >= SPARSE_MIN_BYTES { Session::send_sparse_read } else { Session::send_read };
+        // An erasure-coded pool sends the holes in any case.
+        let is_sparse = op.len >= SPARSE_MIN_BYTES && op.shard.is_none();
+        let send = if is_sparse { Session::send_sparse_read } else { Session::send_read };
         if self.in_flight.count() >= READS_MAX
             || session.output().len() >= OUTPUT_MAX_BYTES
             || !send(session, op)
@@ -269,8 +271,13 @@ impl Connection {
         self.fall_back_pgs(driver, has_changed, Reason::PgChanged);
         self.suspensions.forget_failures(has_changed);
         // The primary ends its backoffs itself, and may have sent them under the new map already.
-        self.suspensions
-            .forget_backoffs(|pg| !new.mapping(pg).is_ok_and(|it| it.acting_primary == Some(self.osd)));
+        // To the OSD, another shard is another PG.
+        let role = |map: &OsdMap, pg| {
+            map.mapping(pg).ok().filter(|it| it.acting_primary == Some(self.osd)).map(|it| it.primary_shard)
+        };
+        self.suspensions.forget_backoffs(|pg| {
+            role(new, pg).is_none_or(|shard| role(old, pg).is_some_and(|before| before != shard))
+        });
     }
 
     /// Hands the reads in flight to librbd whose PG is selected by `which`.

@@ -9,9 +9,12 @@ use lusd_rados::pg::{OsdId, PgId};
 use crate::counters::Reason;
 use crate::service::{ClusterView, ObjectRead, Service};
 
+/// The acting primary of a PG, and its shard if the pool is erasure-coded.
+type Primary = (OsdId, Option<i8>);
+
 pub(super) struct Routes {
     pub(super) view: Arc<ClusterView>,
-    primaries: HashMap<PgId, Option<OsdId>>,
+    primaries: HashMap<PgId, Option<Primary>>,
     /// The pools that were reported as unsupported. Reporting takes a lock, so it is not repeated for every read.
     reported: Vec<i64>,
 }
@@ -30,17 +33,22 @@ impl Routes {
         &mut self,
         read: &ObjectRead<'_>,
         service: &Service,
-    ) -> Result<(Location, OsdId), Reason> {
+    ) -> Result<(Location, Primary), Reason> {
         let map = &self.view.map;
         if map.reads_paused() {
             return Err(Reason::Paused);
         }
-        let location = match map.pool(read.pool) {
-            Ok(pool) => pool.locate(read.namespace, read.name),
+        let pool = match service.pool(map, read.pool) {
+            Ok(pool) => pool,
             Err(reason) => return Err(self.report(read.pool, reason, service)),
         };
-        let primary = self.primaries.entry(location.pg);
-        let primary = primary.or_insert_with(|| map.mapping(location.pg).ok()?.acting_primary);
+        self.reported.retain(|id| *id != read.pool);
+        let location = pool.locate(read.namespace, read.name);
+        let primary = self.primaries.entry(location.pg).or_insert_with(|| {
+            let mapping = map.mapping(location.pg).ok()?;
+            let shard = if pool.is_erasure() { Some(mapping.primary_shard?) } else { None };
+            Some((mapping.acting_primary?, shard))
+        });
         Ok((location, primary.ok_or(Reason::NoPrimary)?))
     }
 

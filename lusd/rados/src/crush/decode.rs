@@ -112,8 +112,8 @@ fn tunables(input: &mut Decoder<'_>) -> Result<Tunables, DecodeError> {
     let (local_retries, fallback_retries, total_retries) = (input.u32()?, input.u32()?, input.u32()?);
     let (descend_once, vary_r) = (input.u32()? != 0, input.u8()?.into());
     let (_straw_calc_version, _allowed_algorithms, stable) = (input.u8()?, input.u32()?, input.bool()?);
-    let (tries, leaf_tries) = (total_retries.saturating_add(1), descend_once.then_some(1));
-    Ok(Tunables { tries, leaf_tries, local_retries, fallback_retries, vary_r, stable })
+    let tries = total_retries.saturating_add(1);
+    Ok(Tunables { tries, leaf_tries: None, descend_once, local_retries, fallback_retries, vary_r, stable })
 }
 
 /// Skips the class of each OSD, the names of the classes, and each bucket's copy for each class.

@@ -8,12 +8,15 @@ use super::{ItemId, MAX_DEPTH, MAX_STEPS, MAX_TRIES, slot_of};
 use crate::osdmap::Unsupported;
 
 const TYPE_REPLICATED: u8 = 1;
+const TYPE_ERASURE: u8 = 3;
 
 const NOOP: u32 = 0;
 const TAKE: u32 = 1;
 const CHOOSE_FIRSTN: u32 = 2;
+const CHOOSE_INDEP: u32 = 3;
 const EMIT: u32 = 4;
 const CHOOSELEAF_FIRSTN: u32 = 6;
+const CHOOSELEAF_INDEP: u32 = 7;
 const SET_CHOOSE_TRIES: u32 = 8;
 const SET_CHOOSELEAF_TRIES: u32 = 9;
 const SET_CHOOSE_LOCAL_TRIES: u32 = 10;
@@ -34,8 +37,10 @@ pub(super) struct StoredRule {
 #[derive(Clone, Copy)]
 pub(super) struct Tunables {
     pub tries: u32,
-    /// The tries for the OSD below a chosen bucket, or `None` for as many as `tries`.
+    /// The tries for the OSD below a chosen bucket, if the rule sets them.
     pub leaf_tries: Option<u32>,
+    /// Whether `leaf_tries` of a `firstn` step defaults to one, instead of `tries`.
+    pub descend_once: bool,
     pub local_retries: u32,
     pub fallback_retries: u32,
     pub vary_r: u32,
@@ -45,6 +50,7 @@ pub(super) struct Tunables {
 /// A supported rule.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Rule {
+    pub is_erasure: bool,
     pub replicas: RangeInclusive<u8>,
     pub steps: Vec<Step>,
 }
@@ -54,8 +60,8 @@ pub(super) enum Step {
     /// Makes this bucket the working set.
     Take(ItemId),
     /// Replaces each bucket of the working set with `count` items below it. A count below 1 is relative to the
-    /// number of replicas.
-    Choose { count: i32, search: Search },
+    /// number of replicas. An `indep` step leaves a gap where it finds no item.
+    Choose { count: i32, search: Search, is_indep: bool },
     /// Moves the working set to the result.
     Emit,
 }
@@ -146,7 +152,7 @@ fn are_positive(weights: &[u32]) -> bool {
 
 impl StoredRule {
     pub(super) fn compile(self, mut tunables: Tunables, subtrees: &Subtrees) -> Result<Rule, Unsupported> {
-        if self.kind != TYPE_REPLICATED {
+        if ![TYPE_REPLICATED, TYPE_ERASURE].contains(&self.kind) {
             return Err(Unsupported::Rule);
         }
         if self.steps.len() > MAX_STEPS {
@@ -159,7 +165,12 @@ impl StoredRule {
                 (TAKE, Err(_)) => steps.push(subtrees.of(argument).map(|()| Step::Take(argument))?),
                 (CHOOSE_FIRSTN | CHOOSELEAF_FIRSTN, _) => {
                     let search = tunables.search(level, opcode == CHOOSELEAF_FIRSTN)?;
-                    steps.push(Step::Choose { count: argument, search });
+                    steps.push(Step::Choose { count: argument, search, is_indep: false });
+                }
+                (CHOOSE_INDEP | CHOOSELEAF_INDEP, _) => {
+                    let tunables = Tunables { descend_once: true, ..tunables };
+                    let search = tunables.search(level, opcode == CHOOSELEAF_INDEP)?;
+                    steps.push(Step::Choose { count: argument, search, is_indep: true });
                 }
                 (EMIT, _) => steps.push(Step::Emit),
                 (SET_CHOOSE_TRIES, Ok(value @ 1..)) => tunables.tries = value,
@@ -172,15 +183,15 @@ impl StoredRule {
                 _ => return Err(Unsupported::Rule),
             }
         }
-        Ok(Rule { replicas: self.replicas, steps })
+        Ok(Rule { is_erasure: self.kind == TYPE_ERASURE, replicas: self.replicas, steps })
     }
 }
 
 impl Tunables {
     fn search(self, level: i32, to_leaf: bool) -> Result<Search, Unsupported> {
-        let Self { tries, leaf_tries, local_retries, fallback_retries, vary_r, stable } = self;
-        let leaf =
-            LeafSearch { tries: leaf_tries.unwrap_or(tries), attempt_shift: vary_r.checked_sub(1), stable };
+        let Self { tries, leaf_tries, descend_once, local_retries, fallback_retries, vary_r, stable } = self;
+        let leaf_tries = leaf_tries.unwrap_or(if descend_once { 1 } else { tries });
+        let leaf = LeafSearch { tries: leaf_tries, attempt_shift: vary_r.checked_sub(1), stable };
         let counts = [tries, leaf.tries, local_retries, fallback_retries];
         if counts.iter().any(|&count| count > MAX_TRIES) || vary_r > u32::BITS {
             return Err(Unsupported::Limit);

@@ -1,5 +1,7 @@
 //! Runs a checked rule for one input.
 
+mod indep;
+
 use super::bucket::{Bucket, WeightSet};
 use super::hash::hash2;
 use super::rule::{Search, Step};
@@ -46,12 +48,13 @@ impl<'a> Selector<'a> {
         for step in steps {
             match step {
                 Step::Take(bucket) => working = OsdList::from_slice(&[*bucket]),
-                Step::Choose { count, search } => {
+                Step::Choose { count, search, is_indep } => {
                     let count = if *count > 0 { *count } else { count + replicas as i32 };
                     for parent in std::mem::take(&mut working) {
                         if let Some(parent) = self.bucket(parent) {
                             let room = replicas - working.len();
-                            working.extend(self.choose(parent, search, count.max(0) as u32, room)?);
+                            let choose = if *is_indep { Self::choose_indep } else { Self::choose };
+                            working.extend(choose(&mut self, parent, search, count.max(0) as u32, room)?);
                         }
                     }
                 }

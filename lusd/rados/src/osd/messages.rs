@@ -50,7 +50,7 @@ pub(super) fn send_read(sender: &mut Sender, read: &Read<'_>, is_sparse: bool) {
     sender.send_with(REQUEST, read.tid, len, |out| {
         put_versioned(out, 1, 1, |out| {
             read.pg.encode(out);
-            out.put_i8(NO_SHARD);
+            out.put_i8(read.shard.unwrap_or(NO_SHARD));
         });
         out.put_u32_le(read.hash);
         out.put_u32_le(read.epoch);
@@ -83,7 +83,7 @@ pub(super) fn send_read(sender: &mut Sender, read: &Read<'_>, is_sparse: bool) {
             out.put_slice(&[0; OP_BYTES - 2]);
         }
 
-        out.put_u64_le(SNAPSHOT_HEAD);
+        out.put_u64_le(read.snapshot.unwrap_or(SNAPSHOT_HEAD));
         // An empty snapshot context, and the number of the attempt.
         out.put_slice(&[0; 8 + 4 + 4]);
         out.put_u64_le(features::SUPPORTED);

@@ -9,8 +9,18 @@ use crate::msgr::testing::{Daemon, address};
 
 const MODES: [Mode; 2] = [Mode::Crc, Mode::Secure];
 const PG: PgId = PgId { pool: 2, seed: 0x1f };
-const READ: Read<'static> =
-    Read { tid: 1, epoch: 9, pg: PG, hash: 0x5f, namespace: b"ns", object: b"name", offset: 0, len: 4096 };
+const READ: Read<'static> = Read {
+    tid: 1,
+    epoch: 9,
+    pg: PG,
+    shard: None,
+    snapshot: None,
+    hash: 0x5f,
+    namespace: b"ns",
+    object: b"name",
+    offset: 0,
+    len: 4096,
+};
 
 fn connecting(mode: Mode) -> Session {
     Session::new(Params {

@@ -1,21 +1,23 @@
 //! The step from a PG to its OSDs: CRUSH, then the exceptions in the OSD map.
 
 use super::{Osd, OsdMap, Unsupported};
-use crate::crush::OsdList;
 use crate::crush::hash::hash2;
+use crate::crush::{NO_OSD, OsdList};
 use crate::pg::{OsdId, PgId};
 
-/// The OSDs of a PG in one epoch.
+/// The OSDs of a PG in one epoch. In an erasure-coded pool, the lists have [`NO_OSD`] for a shard without an OSD.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Mapping {
     /// The running OSDs that should hold the PG.
     pub up: OsdList,
-    /// The first OSD of the up set.
+    /// The primary of the up set. In a replicated pool it is the first OSD.
     pub up_primary: Option<OsdId>,
     /// The OSDs that serve the PG. They differ from the up set while data is moved.
     pub acting: OsdList,
     /// The OSD that takes requests. A `primary_temp` entry can name one that is down or outside the acting set.
     pub acting_primary: Option<OsdId>,
+    /// In an erasure-coded pool, the first position of the acting primary in the acting set. Requests must name it.
+    pub primary_shard: Option<i8>,
 }
 
 impl OsdMap {
@@ -28,20 +30,31 @@ impl OsdMap {
         let input = pool.crush_input(pg.seed);
         let reweight = |osd| self.osd(osd).map_or(0, |osd| osd.reweight);
         let mut up = self.crush.place(pool.rule, pool.replicas, pg.pool, input, &reweight)?;
-        up.retain(|osd| self.osd(*osd).is_some_and(|osd| osd.exists));
+        let retain = |osds: &mut OsdList, keep: &dyn Fn(OsdId) -> bool| {
+            if pool.is_erasure() {
+                osds.iter_mut().filter(|osd| !keep(**osd)).for_each(|osd| *osd = NO_OSD);
+            } else {
+                osds.retain(|osd| keep(*osd));
+            }
+        };
+        let first = |osds: &OsdList| osds.iter().copied().find(|&osd| osd != NO_OSD);
+        retain(&mut up, &|osd| self.osd(osd).is_some_and(|osd| osd.exists));
         self.apply_upmaps(pg, &mut up);
-        up.retain(|osd| self.is_up(*osd));
-        if let Some(primary) = up.iter().position(|&osd| self.accepts_primary_role(osd, input)) {
-            up[..=primary].rotate_right(1);
+        retain(&mut up, &|osd| self.is_up(osd));
+        let preferred = up.iter().position(|&osd| self.accepts_primary_role(osd, input));
+        let up_primary = preferred.map(|index| up[index]).or(first(&up));
+        if let Some(index) = preferred.filter(|_| !pool.is_erasure()) {
+            up[..=index].rotate_right(1);
         }
 
-        let temporary = self.pg_temp.get(&pg).into_iter().flatten().copied();
-        let mut acting: OsdList = temporary.filter(|&osd| self.is_up(osd)).collect();
-        if acting.is_empty() {
-            acting.clone_from(&up);
-        }
-        let acting_primary = self.primary_temp.get(&pg).or(acting.first()).copied();
-        Ok(Mapping { up_primary: up.first().copied(), up, acting, acting_primary })
+        let mut temporary = self.pg_temp.get(&pg).cloned().unwrap_or_default();
+        retain(&mut temporary, &|osd| self.is_up(osd));
+        let (primary, acting) =
+            if temporary.is_empty() { (up_primary, up.clone()) } else { (first(&temporary), temporary) };
+        let acting_primary = self.primary_temp.get(&pg).copied().or(primary);
+        let position = acting.iter().position(|&osd| Some(osd) == acting_primary);
+        let primary_shard = position.filter(|_| pool.is_erasure()).and_then(|index| index.try_into().ok());
+        Ok(Mapping { up, up_primary, acting, acting_primary, primary_shard })
     }
 
     /// Whether an OSD that has the map `newer` drops a request for `pg` that was sent with this map.

@@ -11,22 +11,24 @@ use crate::pg::PgId;
 const VERSIONS: RangeInclusive<u8> = 29..=32;
 
 const TYPE_REPLICATED: u8 = 1;
+const TYPE_ERASURE: u8 = 3;
 const HASH_RJENKINS: u8 = 2;
 
 const FLAG_HASHPSPOOL: u64 = 1 << 0;
-const FLAG_EC_OVERWRITES: u64 = 1 << 2;
 const FLAG_BULK: u64 = 1 << 17;
-/// Bits 0 to 15 concern fullness, scrubbing, snapshots and protection from changes. Bit 16 (`eio`) tells clients to
-/// fail all I/O, and a pool with bit 18 (`crimson`) has OSDs that fence differently.
-const SUPPORTED_FLAGS: u64 = (0xffff & !FLAG_EC_OVERWRITES) | FLAG_BULK;
+/// Bits 0 to 15 concern fullness, scrubbing, overwrites, snapshots and protection from changes. Bit 16 (`eio`) tells clients to
+/// fail all I/O, and a pool with bit 18 (`crimson`) has OSDs that fence differently. With bit 19
+/// (`ec_optimizations`), some shards cannot be the primary, and `pg_temp` has another order.
+const SUPPORTED_FLAGS: u64 = 0xffff | FLAG_BULK;
 
 /// Separates the namespace from the name in the hash's input.
 const NAMESPACE_SEPARATOR: u8 = 0x1f;
 
-/// A replicated pool whose objects can be placed.
+/// A pool whose objects can be placed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Pool {
     id: i64,
+    is_erasure: bool,
     pub(super) replicas: u8,
     pub(super) rule: u8,
     pg_count: u32,
@@ -53,6 +55,11 @@ impl Pool {
     /// Returns the number of PGs (`pg_num`).
     pub fn pg_count(&self) -> u32 {
         self.pg_count
+    }
+
+    /// Whether the pool is erasure-coded.
+    pub fn is_erasure(&self) -> bool {
+        self.is_erasure
     }
 
     /// Finds the PG of an object that has no locator key. The default namespace is empty.
@@ -104,7 +111,7 @@ impl Pool {
             (body.i64()?, body.u8()?, body.i64()?, body.i64()?);
         let (pending_count, resend_epoch) = decode_resend_fields(&mut body)?;
 
-        let pool = if kind != TYPE_REPLICATED {
+        let pool = if ![TYPE_REPLICATED, TYPE_ERASURE].contains(&kind) {
             Err(Unsupported::NotReplicated)
         } else if name_hash != HASH_RJENKINS {
             Err(Unsupported::NameHash)
@@ -121,6 +128,7 @@ impl Pool {
         } else {
             Ok(Self {
                 id,
+                is_erasure: kind == TYPE_ERASURE,
                 replicas,
                 rule,
                 pg_count,
@@ -173,6 +181,7 @@ mod tests {
     fn pool(pg_count: u32) -> Pool {
         Pool {
             id: 1,
+            is_erasure: false,
             replicas: 3,
             rule: 0,
             pg_count,

@@ -1,6 +1,6 @@
 //! The invariants that hold for any input. The property tests and the fuzz targets share them.
 
-use lusd_rados::crush::{CrushMap, WEIGHT_ONE};
+use lusd_rados::crush::{CrushMap, NO_OSD, WEIGHT_ONE};
 use lusd_rados::encoding::Decoder;
 use lusd_rados::osdmap::{OsdMap, Unsupported};
 use lusd_rados::pg::PgId;
@@ -30,9 +30,13 @@ pub(crate) fn place_objects(map: &OsdMap) {
         for pg in [pool.locate(b"namespace", b"name").pg, last] {
             match map.mapping(pg) {
                 Ok(mapping) => {
-                    let mut osds = mapping.up.iter().chain(&mapping.acting);
+                    let is_osd = |osd: &&i32| !pool.is_erasure() || **osd != NO_OSD;
+                    let mut osds = mapping.up.iter().chain(&mapping.acting).filter(is_osd);
                     assert!(osds.all(|&osd| usize::try_from(osd).is_ok_and(|osd| osd < map.osd_count())));
-                    assert_eq!(mapping.up_primary, mapping.up.first().copied());
+                    assert!(pool.is_erasure() || mapping.up_primary == mapping.up.first().copied());
+                    if let Some(shard) = mapping.primary_shard {
+                        assert_eq!(Some(mapping.acting[shard as usize]), mapping.acting_primary);
+                    }
                 }
                 Err(why) => return assert_eq!(why, Unsupported::Limit),
             }
@@ -41,7 +45,8 @@ pub(crate) fn place_objects(map: &OsdMap) {
     }
 }
 
-/// A supported rule yields at most the wanted number of items and no OSD that is out, unless the work limit is reached.
+/// A supported rule yields at most the wanted number of items, unless the work limit is reached. A `firstn` rule yields
+/// no OSD that is out.
 pub(crate) fn run_rules(crush: &CrushMap, replicas: u8, input: u32) {
     let reweight = |osd: i32| [WEIGHT_ONE, WEIGHT_ONE / 2, WEIGHT_ONE, 0][osd as usize % 4];
     for rule in
@@ -50,7 +55,10 @@ pub(crate) fn run_rules(crush: &CrushMap, replicas: u8, input: u32) {
         match crush.place(rule, replicas, 0, input, &reweight) {
             Ok(items) => {
                 assert!(items.len() <= replicas.into());
-                assert!(items.iter().all(|&item| item < 0 || reweight(item) != 0));
+                assert!(
+                    crush.is_positional(rule, replicas)
+                        || items.iter().all(|&item| item < 0 || reweight(item) != 0)
+                );
             }
             Err(why) => return assert_eq!(why, Unsupported::Limit),
         }

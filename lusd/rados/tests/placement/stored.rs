@@ -51,7 +51,7 @@ fn every_epoch_equals_the_output_of_osd_dump_and_osdmaptool() {
         let (maps, text) = (Recording::load(release).replay(), read_text(release, "epochs.txt"));
         let epochs: Vec<_> = text.split("\n\n").collect();
         assert_eq!(maps.len(), epochs.len());
-        let mut expected = BTreeSet::new();
+        let mut expected = BTreeSet::<String>::new();
         for (map, changes) in maps.iter().zip(epochs) {
             for line in changes.lines() {
                 match line.split_at(1) {
@@ -59,7 +59,15 @@ fn every_epoch_equals_the_output_of_osd_dump_and_osdmaptool() {
                     (_, line) => expected.remove(line),
                 };
             }
-            assert_eq!(BTreeSet::from_iter(describe(map)), expected, "{release}");
+            // Not every recording has the results for its erasure-coded pool. `qa/checks/placement` compares those.
+            let mut found = BTreeSet::from_iter(describe(map));
+            for id in map.pool_ids().filter(|id| map.pool(*id).is_ok_and(|pool| pool.is_erasure())) {
+                let prefix = format!("{id}.");
+                if !expected.iter().any(|line| line.starts_with(&prefix)) {
+                    found.retain(|line| !line.starts_with(&prefix));
+                }
+            }
+            assert_eq!(found, expected, "{release}");
         }
     }
 }
