@@ -62,7 +62,7 @@ pub struct Message<'a> {
     /// The encoded fields, or `None` if they exceeded the session's buffer limit and were discarded.
     pub front: Option<&'a [u8]>,
     /// The bulk data.
-    pub data: Vec<u8>,
+    pub data: bytes::Bytes,
 }
 
 impl<'a> Message<'a> {

@@ -8,6 +8,8 @@ mod sparse;
 #[cfg(test)]
 mod tests;
 
+use bytes::Bytes;
+
 pub use self::sparse::SparseData;
 use crate::address::EntityAddress;
 use crate::cephx::{Authorizer, Tickets};
@@ -87,7 +89,7 @@ pub enum Event {
         epoch: u32,
         /// Empty after an error, and short if the object ends early. The caller must check that it is not longer than
         /// the request, which the session does not remember.
-        data: Vec<u8>,
+        data: Bytes,
     },
     /// The answer to a sparse read that succeeded. One that failed gets an [`Event::Reply`].
     SparseReply {

@@ -187,7 +187,7 @@ impl Connection {
                 _ if self.open.is_none() => {}
                 Event::Reply { tid, result, epoch, data } => {
                     driver.note_osd_epoch(epoch);
-                    done.extend(self.reply(driver, tid, result, |_| Ok(data.into())));
+                    done.extend(self.reply(driver, tid, result, |_| Ok(data)));
                 }
                 Event::SparseReply { tid, epoch, data } => {
                     driver.note_osd_epoch(epoch);

@@ -9,6 +9,8 @@
 //! | bulk | segment 4 | segments 2 to 4 and the epilogue | `bulk`, which becomes the message's data |
 //! | trail | the epilogue | nothing | `head`, or left in the input |
 
+use bytes::{Buf, Bytes};
+
 use super::frame::{
     CRC_BYTES, CRC_EPILOGUE_BYTES, Cipher, GCM_TAG_BYTES, INLINE_BYTES, PREAMBLE_BYTES, Preamble,
     SECURE_EPILOGUE_BYTES, SECURE_PREAMBLE_BYTES, STATUS_COMPLETE, padded, segment_crc, tag,
@@ -18,6 +20,11 @@ use crate::encoding::Decoder;
 
 /// The capacity that `head` keeps between frames. It holds a read's reply without the data.
 const IDLE_CAPACITY_BYTES: usize = 1024;
+/// From this length on, the blocks in a data segment are aligned to a cache line.
+const ALIGN_MIN_BYTES: usize = 8 << 10;
+const CACHE_LINE: usize = 64;
+/// The length of the `stat` result that follows the blocks of a sparse read.
+const STAT_BYTES: usize = 16;
 
 /// The lengths that a session accepts in a message.
 #[derive(Clone, Copy, Debug)]
@@ -36,7 +43,7 @@ pub(super) struct Frame<'a> {
     pub(super) first: &'a [u8],
     /// `None` if the segments after the first were discarded.
     pub(super) front: Option<&'a [u8]>,
-    pub(super) data: Vec<u8>,
+    pub(super) data: Bytes,
 }
 
 /// The lengths of a frame's parts on the wire.
@@ -102,6 +109,8 @@ pub(super) struct Reader {
     /// True if `head` holds parts of the frame that was returned last.
     stale: bool,
     bulk: Vec<u8>,
+    /// The number of unused bytes at the start of `bulk`.
+    headroom: usize,
     /// The bytes of the gap that are still to come.
     gap_left: usize,
 }
@@ -112,6 +121,32 @@ pub(super) fn fill(buffer: &mut Vec<u8>, len: usize, input: &mut &[u8]) -> bool 
     buffer.extend_from_slice(taken);
     *input = rest;
     buffer.len() >= len
+}
+
+/// Returns the position in `buffer` for a data segment of `len` bytes at which its blocks start on a cache line.
+///
+/// A sparse read has 24 or more bytes before its blocks, and the kernel copies the blocks behind an iSCSI header of 48
+/// bytes. On AMD CPUs a copy is many times slower if the destination's page offset is 1 to 31 bytes above the source's.
+fn headroom(buffer: &[u8], len: usize) -> usize {
+    if len < ALIGN_MIN_BYTES {
+        return 0;
+    }
+    let blocks_end = if len.is_multiple_of(CACHE_LINE) { len } else { len - STAT_BYTES };
+    (buffer.as_ptr().addr() + blocks_end).wrapping_neg() % CACHE_LINE
+}
+
+/// Returns a buffer for a data segment of `len` bytes, which contains only its [`headroom`].
+fn data_buffer(len: usize) -> Vec<u8> {
+    let mut buffer = Vec::with_capacity(if len < ALIGN_MIN_BYTES { len } else { len + CACHE_LINE });
+    buffer.resize(headroom(&buffer, len), 0);
+    buffer
+}
+
+/// Returns the last `len` bytes of `buffer`, without a copy.
+fn tail(buffer: Vec<u8>, len: usize) -> Bytes {
+    let mut bytes = Bytes::from(buffer);
+    bytes.advance(bytes.len() - len);
+    bytes
 }
 
 impl Reader {
@@ -136,28 +171,34 @@ impl Reader {
                     let (lead, bulk) = (parts.take(layout.lead)?, parts.take(layout.bulk)?);
                     let trail = parts.take(layout.trail)?;
                     *input = parts.remaining();
-                    return verify_crcs(&layout, lead, bulk.to_vec(), trail).map(Some);
+                    let mut data = data_buffer(bulk.len());
+                    data.extend_from_slice(bulk);
+                    return verify_crcs(&layout, lead, tail(data, bulk.len()), trail).map(Some);
                 }
-                (self.bulk, self.gap_left) = (Vec::with_capacity(layout.bulk), layout.gap);
+                self.bulk = if secure { Vec::with_capacity(layout.bulk) } else { data_buffer(layout.bulk) };
+                (self.headroom, self.gap_left) = (self.bulk.len(), layout.gap);
                 *self.layout.insert(layout)
             }
         };
         let lead_end = layout.lead + if secure { INLINE_BYTES } else { 0 };
         let complete = fill(&mut self.head, lead_end, input)
             && self.skip_gap(input)
-            && fill(&mut self.bulk, layout.bulk, input)
+            && fill(&mut self.bulk, self.headroom + layout.bulk, input)
             && fill(&mut self.head, lead_end + layout.trail, input);
         if !complete {
             return Ok(None);
         }
         (self.layout, self.stale) = (None, true);
         let bulk = std::mem::take(&mut self.bulk);
-        if bulk.len() != layout.bulk {
+        if bulk.len() != self.headroom + layout.bulk {
             return Err(Error::TooLong("the content of the direct buffer"));
         }
         match &mut self.cipher {
             Some(cipher) => decrypt(&layout, cipher, &mut self.head, bulk).map(Some),
-            None => verify_crcs(&layout, &self.head[..lead_end], bulk, &self.head[lead_end..]).map(Some),
+            None => {
+                verify_crcs(&layout, &self.head[..lead_end], tail(bulk, layout.bulk), &self.head[lead_end..])
+                    .map(Some)
+            }
         }
     }
 
@@ -165,7 +206,7 @@ impl Reader {
     pub(super) fn direct_buffer(&mut self) -> Option<(&mut Vec<u8>, usize)> {
         let layout = self.layout.as_ref()?;
         let lead_end = layout.lead + if self.cipher.is_some() { INLINE_BYTES } else { 0 };
-        let missing = layout.bulk.saturating_sub(self.bulk.len());
+        let missing = (self.headroom + layout.bulk).saturating_sub(self.bulk.len());
         (self.head.len() >= lead_end && missing > 0).then_some((&mut self.bulk, missing))
     }
 
@@ -205,7 +246,7 @@ fn verify_status(status: u8) -> Result<(), Error> {
     if status & 0x0f == STATUS_COMPLETE { Ok(()) } else { Err(Error::Protocol("aborted frame")) }
 }
 
-fn verify_crcs<'a>(layout: &Layout, lead: &'a [u8], data: Vec<u8>, trail: &[u8]) -> Result<Frame<'a>, Error> {
+fn verify_crcs<'a>(layout: &Layout, lead: &'a [u8], data: Bytes, trail: &[u8]) -> Result<Frame<'a>, Error> {
     let Preamble { tag, count, lens } = layout.preamble;
     let mut lead = Decoder::new(lead);
     let first = lead.take(lens[0])?;
@@ -219,7 +260,7 @@ fn verify_crcs<'a>(layout: &Layout, lead: &'a [u8], data: Vec<u8>, trail: &[u8])
     if count > 1 {
         let mut epilogue = Decoder::new(trail);
         verify_status(epilogue.u8()?)?;
-        for segment in &[front, middle, &data][..count - 1] {
+        for segment in &[front, middle, &data[..]][..count - 1] {
             if epilogue.array()? != segment_crc(segment) {
                 return Err(Error::Checksum);
             }
@@ -241,7 +282,7 @@ fn decrypt<'a>(
     head.truncate(first);
     if layout.gap > 0 {
         cipher.skip();
-        return Ok(Frame { tag, first: head, front: None, data: bulk });
+        return Ok(Frame { tag, first: head, front: None, data: Bytes::new() });
     }
     if count > 1 {
         cipher.open(&mut bulk, 0)?;
@@ -249,9 +290,10 @@ fn decrypt<'a>(
         verify_status(bulk[data_start + padded(data)])?;
         head.extend_from_slice(&bulk[..front]);
         // One GCM tag covers the front and the data, so they were decrypted in one buffer.
-        bulk.copy_within(data_start..data_start + data, 0);
-        bulk.truncate(data);
+        let start = headroom(&bulk, data).min(data_start);
+        bulk.copy_within(data_start..data_start + data, start);
+        bulk.truncate(start + data);
     }
     let (first, front) = head.split_at(first);
-    Ok(Frame { tag, first, front: Some(front), data: bulk })
+    Ok(Frame { tag, first, front: Some(front), data: tail(bulk, data) })
 }

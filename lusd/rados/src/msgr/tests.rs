@@ -25,7 +25,7 @@ type Segments = (Vec<u8>, Option<Vec<u8>>, Vec<u8>);
 fn read_all(reader: &mut Reader, mut input: &[u8], limits: Limits) -> Result<Vec<Segments>, Error> {
     let mut frames = Vec::new();
     while let Some(frame) = reader.read(&mut input, Some(limits))? {
-        frames.push((frame.first.to_vec(), frame.front.map(<[u8]>::to_vec), frame.data));
+        frames.push((frame.first.to_vec(), frame.front.map(<[u8]>::to_vec), frame.data.to_vec()));
     }
     assert!(input.is_empty());
     Ok(frames)
@@ -154,6 +154,22 @@ fn lengths_are_checked_at_the_preamble() {
             let mut lens = largest;
             lens[segment] += 1;
             assert!(matches!(announce(lens), Err(Error::TooLong(_))), "{lens:?}");
+        }
+    }
+}
+
+#[test]
+fn the_blocks_of_plain_and_sparse_replies_start_on_a_cache_line() {
+    for (before, after) in [(0, 0), (24, 16), (40, 16)] {
+        let data: Vec<u8> = (0..before + (64 << 10) + after).map(|at: usize| (at % 251) as u8).collect();
+        for (mode, split) in MODES.into_iter().flat_map(|mode| [(mode, 0), (mode, 1000)]) {
+            let (mut daemon, mut reader, _) = ends(mode);
+            let wire = daemon.frame(tag::MESSAGE, [b"header", &[1; 150], b"", &data]);
+            read_all(&mut reader, &wire[..split], NO_LIMITS).unwrap();
+            let found = reader.read(&mut &wire[split..], Some(NO_LIMITS)).unwrap().unwrap().data;
+            assert!(found == data);
+            assert_eq!(found[before..].as_ptr().addr() % 64, 0);
+            assert!(Vec::from(found).capacity() <= data.len() + 256);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The encodings of `MOSDOp`, `MOSDOpReply` and `MOSDBackoff`.
 
-use bytes::BufMut;
+use bytes::{BufMut, Bytes};
 
 use super::{Event, REDIRECTED, Read, SparseData};
 use crate::encoding::{DecodeError, Decoder, put_bytes, put_versioned};
@@ -119,7 +119,7 @@ pub(super) fn decode_reply(message: Message<'_>) -> Result<Event, Error> {
     let Message { tid, data, .. } = message;
     if redirected || result < 0 {
         let result = if redirected { REDIRECTED } else { result };
-        return Ok(Event::Reply { tid, result, epoch, data: Vec::new() });
+        return Ok(Event::Reply { tid, result, epoch, data: Bytes::new() });
     }
     if [result, read_result, stat_result] != [0; 3]
         || data.len() as u64 != data_len

@@ -9,7 +9,7 @@ const EXTENT_BYTES: usize = 16;
 
 /// The undecoded result of a sparse read and of the `stat` that follows it in the same request.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SparseData(pub(super) Vec<u8>);
+pub struct SparseData(pub(super) Bytes);
 
 impl SparseData {
     /// Returns what a plain read of `len` bytes at `offset` would return: zeros for the holes, and fewer bytes if the
@@ -19,7 +19,7 @@ impl SparseData {
     /// If the extents overlap, leave the range or the object, or do not match their data.
     pub fn expand(self, offset: u64, len: usize) -> Result<Bytes, DecodeError> {
         const INVALID: DecodeError = DecodeError::Invalid("extents of a sparse read");
-        let reply = Bytes::from(self.0);
+        let reply = self.0;
         let mut input = Decoder::new(&reply);
         let count = input.count()?;
         let mut extents = Decoder::new(input.take(count * EXTENT_BYTES)?);
@@ -58,7 +58,7 @@ mod tests {
         put_bytes(&mut out, data);
         out.put_u64_le(size);
         out.put_u64_le(0);
-        SparseData(out)
+        SparseData(out.into())
     }
 
     #[test]
@@ -91,12 +91,13 @@ mod tests {
             let plain: Vec<u8> = object.iter().copied().skip(offset).take(len).collect();
             let stored = (offset as u64..).zip(&plain).filter(|(_, byte)| **byte != 0);
             let (extents, data): (Vec<_>, Vec<u8>) = stored.map(|(start, byte)| ((start, 1), *byte)).unzip();
-            let mut reply = encode(&extents, &data, object.len() as u64);
+            let reply = encode(&extents, &data, object.len() as u64);
             prop_assert_eq!(reply.clone().expand(offset as u64, len), Ok(plain.into()));
             let at = at.index(reply.0.len());
-            prop_assert!(SparseData(reply.0[..at].to_vec()).expand(offset as u64, len).is_err());
-            reply.0[at] = byte;
-            prop_assert!(reply.expand(offset as u64, len).unwrap_or_default().len() <= len);
+            prop_assert!(SparseData(reply.0.slice(..at)).expand(offset as u64, len).is_err());
+            let mut damaged = reply.0.to_vec();
+            damaged[at] = byte;
+            prop_assert!(SparseData(damaged.into()).expand(offset as u64, len).unwrap_or_default().len() <= len);
         }
     }
 }
