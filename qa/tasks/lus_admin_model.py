@@ -78,6 +78,8 @@ def _serve(ctx: Any, process: Any) -> None:
         "start": daemons.start,
         "native_status": lambda id_: ask(id_, "native", "status"),
         "set_native_io": lambda id_, mode: ask(id_, "config", "set", "lus_native_io", mode),
+        "native_paths": lambda id_: ask(id_, "config", "get", "lus_native_paths"),
+        "set_native_paths": lambda id_, paths: ask(id_, "config", "set", "lus_native_paths", paths),
     }
     try:
         for received in iter(process.stdout.readline, None):

@@ -47,6 +47,11 @@ class AskParent:
     def set_native_io(self, id_: str, mode: str) -> None:
         self._ask("set_native_io", id_, mode)
 
+    def swap_native_paths(self, id_: str, paths: str) -> str:
+        old = self._ask("native_paths", id_)["lus_native_paths"]
+        self._ask("set_native_paths", id_, paths)
+        return str(old or "none").replace(" ", ",")
+
 
 def _steps(text: str) -> list[Step]:
     steps = [step.split(":") for step in text.split(",")]

@@ -15,6 +15,7 @@ from admin_model.world import World
 PIECE = 16 << 10
 # Only guards against a hang. Reads go to librbd while the daemon checks an image or connects, and after a timeout.
 NATIVE_S = 180
+CLONE_SCANS = 3
 
 # A host that sees a disk, and the LUN.
 Path = tuple[Initiator, int]
@@ -34,18 +35,22 @@ def _compare(world: World, paths: dict[Disk, Path]) -> None:
         site.set_native_io("reads")
         count = site.native_reads()
         for disk, path in paths.items():
-            # librbd reads erasure coded pools, migrating images, a parent's data, and objects that are missing or short.
+            # librbd reads migrating images, the parent of a clone without an object map, and objects that are missing or short.
             has_piece = any(all(disk.data[at : at + PIECE : 512]) for at in range(0, len(disk.data), PIECE))
-            must_be_native = has_piece and not (disk.data_pool or disk.destination or disk.parent)
+            must_be_native = has_piece and not (disk.destination or disk.parent)
+            # A clone gets a few scans, because the first ones may only start its image check and its connections.
+            scans = CLONE_SCANS if has_piece and disk.parent else 1
             before, deadline = count, time.monotonic() + NATIVE_S
             while True:
                 _read(disk, path, PIECE, "with native reads on")
                 count = site.native_reads()
-                if count > before or not must_be_native:
+                scans -= 1
+                if count > before or (scans <= 0 and not must_be_native):
                     break
                 qa.require(time.monotonic() < deadline, f"no read of {disk.name} was native within {NATIVE_S} s")
                 time.sleep(0.3)
             site.checked["native reads"] += max(0, count - before)
+            site.checked["native reads of clones"] += max(0, count - before) if disk.parent else 0
         site.set_native_io("off")
         try:
             for disk, path in paths.items():

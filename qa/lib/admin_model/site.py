@@ -20,6 +20,7 @@ from rest_api import rest
 # These only guard against a hang.
 COMMAND_S, ADMIN_SOCKET_S = 300, 60
 API_USER = "lus-model"
+NATIVE_PATHS = "clones,erasure"
 
 
 class Daemons(Protocol):
@@ -28,6 +29,7 @@ class Daemons(Protocol):
     def start(self, id_: str) -> None: ...
     def native_status(self, id_: str) -> dict[str, Any]: ...
     def set_native_io(self, id_: str, mode: str) -> None: ...
+    def swap_native_paths(self, id_: str, paths: str) -> str: ...
 
 
 @dataclasses.dataclass(frozen=True)
@@ -93,6 +95,8 @@ class Site:
         self.counts: dict[str, collections.Counter[bool]] = collections.defaultdict(collections.Counter)
         # How often each oracle that depends on a drawn situation has had something to check.
         self.checked: collections.Counter[str] = collections.Counter()
+        # The value of lus_native_paths that each daemon had before the test.
+        self._native_paths: dict[str, str] = {}
         self._api: rest.Api | None = None
 
     @contextlib.contextmanager
@@ -122,12 +126,13 @@ class Site:
             for id_, mode in modes.items():
                 # A daemon that has crashed must not hide the test's own failure.
                 with contextlib.suppress(qa.Failed):
-                    self.set_native_io(mode, id_)
+                    self.set_native_io(mode, id_, self._native_paths.get(id_, NATIVE_PATHS))
 
-    def set_native_io(self, mode: str, only: str | None = None) -> None:
+    def set_native_io(self, mode: str, only: str | None = None, paths: str = NATIVE_PATHS) -> None:
         assert self.daemons
         for id_ in [only] if only else self.daemon_ids:
             _retried(self.daemons.set_native_io, id_, mode)
+            self._native_paths.setdefault(id_, _retried(self.daemons.swap_native_paths, id_, paths))
 
     def native_reads(self) -> int:
         """The number of native reads since the daemons started."""

@@ -29,7 +29,7 @@ def _page(number: int, version: int) -> bytes:
 
 
 class Load:
-    """One writer and several readers, each with its own session. The disk must have objects of `OBJECT_BYTES`."""
+    """One writer and several readers, each with its own session. The disk must have objects of `OBJECT_BYTES`, and the content of `fill`."""
 
     def __init__(self, disk: Disk, readers: int) -> None:
         self.disk = disk
@@ -42,7 +42,11 @@ class Load:
         self._failure: Exception | None = None
         self._stop = threading.Event()
         self._workers = [(self._write_one, disk.new_host()), *((self._read_one, disk.new_host()) for _ in range(readers))]
-        disk.host.write(disk.lun, BLOCK, 0, b"".join(_page(number, 0) for number in range(pages)))
+
+    @staticmethod
+    def fill(disk: Disk) -> None:
+        """Writes the first version of each page."""
+        disk.host.write(disk.lun, BLOCK, 0, b"".join(_page(number, 0) for number in range(len(disk.data) // PAGE)))
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -91,7 +95,7 @@ class Load:
             for number in range(self.objects):
                 self.read(self.disk.host, number * PAGES_PER_OBJECT, 1)
             last = reads.sample()
-            return last.keys() <= {NATIVE, "access_time", "recent_write"} and last.total() >= self.objects and last[NATIVE] > self.objects // 2
+            return last.keys() <= {NATIVE, "recent_write"} and last.total() >= self.objects and last[NATIVE] > self.objects // 2
 
         try:
             self.await_true("all reads are native", is_native, pause=0.3)
@@ -136,6 +140,7 @@ class Load:
 def loaded_disk(cluster: clusters.Cluster, name: str, *options: str, objects: int, readers: int) -> Iterator[Load]:
     """A new disk under load, whose reads have become native."""
     with Disk.create(cluster, name, *options, size=objects * OBJECT_BYTES, object_size=f"{OBJECT_BYTES // KIB}K") as disk:
+        Load.fill(disk)
         load = Load(disk, readers)
         with load.running():
             load.await_native()

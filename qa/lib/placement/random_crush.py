@@ -118,28 +118,31 @@ class RandomCrush:
 
     def _rule(self) -> Rule:
         rng, steps = self._rng, []
+        kind = rng.choice(["replicated", "erasure"])
+
+        def mode() -> str:
+            return "indep" if self._maybe(0.9 if kind == "erasure" else 0.1, "indep rule") else "firstn"
+
         for _ in range(2 if self._maybe(0.2, "rule with two takes") else 1):
             with_class = bool(self._classes) and self._maybe(0.6, "rule with a class")
             steps.append(f"take {rng.choice(self._roots).name}" + (f" class {rng.choice(self._classes)}" if with_class else ""))
             top = RACK if self._has_racks else HOST
             if self._maybe(0.3, "rule with two choose steps"):
                 top = rng.randint(HOST, top)
-                steps.append(f"choose firstn {self._count()} type {LEVELS[top]}")
+                steps.append(f"choose {mode()} {self._count()} type {LEVELS[top]}")
                 top -= 1
             level = rng.randint(OSD, top)
-            steps += [f"{rng.choice(['choose', 'chooseleaf']) if level == OSD else 'chooseleaf'} firstn {self._count()} type {LEVELS[level]}", "emit"]
+            steps += [f"{rng.choice(['choose', 'chooseleaf']) if level == OSD else 'chooseleaf'} {mode()} {self._count()} type {LEVELS[level]}", "emit"]
         if self._maybe(0.3, "rule with set steps"):
             for name in rng.sample(sorted(OVERRIDES), rng.randint(1, 4)):
                 steps.insert(rng.choice([0, rng.randrange(len(steps))]), f"{name} {rng.randint(0, OVERRIDES[name])}")
-        return Rule(steps)
+        return Rule(steps, kind)
 
     def _count(self) -> int:
         return -self._rng.randint(1, 2) if self._maybe(0.1, "rule with a relative count") else self._rng.choice([0, 0, 0, 1, 2, 3, 7])
 
     def _unsupported_rules(self) -> list[Rule]:
-        rules, take = [], f"take {self._roots[0].name}"
-        if self._maybe(0.2, "indep rule"):
-            rules.append(Rule([take, "chooseleaf indep 0 type host", "emit"], self._rng.choice(["replicated", "erasure"]), "Rule"))
+        rules = []
         if self._release >= SQUID and self._maybe(0.2, "MSR rule"):
             # crushtool 20.2 can crash on an MSR rule in an irregular hierarchy, so the rule gets a plain one.
             rules.append(Rule([self._take_new_root("straw2"), "choosemsr 3 type host", "choosemsr 1 type osd", "emit"], "msr_firstn", "Rule"))

@@ -18,16 +18,18 @@ T = TypeVar("T")
 REEF = 18
 RULE_INPUTS = 48
 PAUSE_READS, SORT_BITWISE = 1 << 2, 1 << 15
-HASHPSPOOL, EIO, CRIMSON = 1 << 0, 1 << 16, 1 << 18
-HARMLESS_POOL_FLAGS = (1, *range(3, 16), 17)
+HASHPSPOOL, EIO, CRIMSON, EC_OPTIMIZATIONS = 1 << 0, 1 << 16, 1 << 18, 1 << 19
+NO_OSD = 2**31 - 1
+HARMLESS_POOL_FLAGS = (*range(1, 16), 17)
 
 PROPERTIES = (
     *random_crush.PROPERTIES,
     *("OSD out", "OSD reweighted", "OSD down", "OSD removed", "OSD beyond max_osd", "primary affinity", "IPv6", "OSD without msgr2", "pause"),
     *("pg_num no power of two", "pgp_num no power of two", "pgp_num below pg_num", "pool without hashpspool"),
-    *("erasure-coded pool", "other name hash", "cache tier", "unsupported pool flag"),
+    *("rule for another pool type", "other name hash", "cache tier", "unsupported pool flag"),
     *("pg_temp", "primary_temp", "pg_upmap", "pg_upmap_items", "object in a namespace"),
     *("result: up differs from raw", "result: acting differs from up", "result: fewer OSDs than replicas", "result: no primary"),
+    *("result: shard without an OSD", "result: primary is not shard 0"),
 )
 
 
@@ -56,7 +58,7 @@ class RandomMap:
             return rng.randrange(len(self.osds) + 1)
 
         def osd_list() -> list[int]:
-            return rng.sample(range(len(self.osds) + 1), min(rng.randint(1, 4), len(self.osds)))
+            return rng.sample([*range(len(self.osds) + 1), NO_OSD], min(rng.randint(1, 4), len(self.osds)))
 
         return Map(
             fsid=rng.randbytes(16),
@@ -80,8 +82,8 @@ class RandomMap:
 
     def _table(self, name: str, value: Callable[[], T]) -> dict[PgId, T]:
         share = self._rng.choice([0, 0.1, 0.4])
-        replicated = {number: pool for number, pool in self.pools.items() if pool.kind != ERASURE}
-        return {(number, seed): value() for number, pool in replicated.items() for seed in range(pool.pg_num) if self._maybe(share, name)}
+        pools = {number: pool for number, pool in self.pools.items() if not pool.flags & EC_OPTIMIZATIONS}
+        return {(number, seed): value() for number, pool in pools.items() for seed in range(pool.pg_num) if self._maybe(share, name)}
 
     def _pool(self, number: int) -> Pool:
         rng = self._rng
@@ -90,14 +92,17 @@ class RandomMap:
         flags = sum(1 << bit for bit in HARMLESS_POOL_FLAGS if rng.random() < 0.1) | (0 if self._maybe(0.15, "pool without hashpspool") else HASHPSPOOL)
         pool = Pool(rng.choice([1, 2, 3, 3, 3, 4, 6, 10]), rng.randrange(len(self.crush.rules)), pg_num, pgp_num, flags)
         reason = self.crush.rules[pool.rule].unsupported
-        if self._maybe(0.04, "erasure-coded pool"):
-            pool.kind, reason = ERASURE, "NotReplicated"
+        is_mismatch = self._maybe(0.04, "rule for another pool type")
+        if (self.crush.rules[pool.rule].kind == "erasure") != is_mismatch:
+            pool.kind = ERASURE
+        if is_mismatch:
+            reason = reason or "Rule"
         elif self._maybe(0.04, "other name hash"):
             pool.name_hash, reason = HASH_LINUX, "NameHash"
         elif self._maybe(0.04, "cache tier"):
             pool.tier_of, reason = 0, "Tier"
         elif self._maybe(0.04, "unsupported pool flag"):
-            pool.flags, reason = flags | rng.choice([EIO, CRIMSON, 1 << 40]), "PoolFlag"
+            pool.flags, reason = flags | rng.choice([EIO, CRIMSON, EC_OPTIMIZATIONS, 1 << 40]), "PoolFlag"
         self.unsupported[number] = reason
         shapes = {
             "pg_num no power of two": pg_num.bit_count() > 1,
@@ -164,12 +169,15 @@ class Comparison:
         expected = programs.describe(osdmap.epoch, osdmap.fsid.hex(), bool(osdmap.flags & PAUSE_READS), addresses, made.unsupported, pgs)
         programs.require_equal("the placement of PGs", expected, self._example, "show", self._map)
         self.totals["PGs"] += len(pgs)
+        self.totals["erasure-coded PGs"] += sum(made.pools[pg.pool].kind == ERASURE for pg in pgs)
         for pg in pgs:
             results = {
                 "up differs from raw": pg.up != pg.raw,
                 "acting differs from up": pg.acting != pg.up,
                 "fewer OSDs than replicas": pg.raw.count(",") + 1 < made.pools[pg.pool].size,
                 "no primary": pg.acting_primary == "-1",
+                "shard without an OSD": str(NO_OSD) in pg.acting,
+                "primary is not shard 0": made.pools[pg.pool].kind == ERASURE and pg.acting_primary in pg.acting.strip("[]").split(",")[1:],
             }
             made.properties.update(f"result: {name}" for name, applies in results.items() if applies)
         if pgs:

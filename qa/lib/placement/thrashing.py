@@ -141,7 +141,7 @@ def _change_pools(monitor: Monitor) -> None:
 
 
 def _unsupported(pool: Dump) -> str | None:
-    return "NotReplicated" if pool["type"] != 1 else "Tier" if pool["tiers"] or pool["tier_of"] >= 0 else None
+    return "Tier" if pool["tiers"] or pool["tier_of"] >= 0 else None
 
 
 def _expected(dump: Dump, pgs: list[programs.Pg]) -> list[str]:
