@@ -56,6 +56,12 @@ class Control:
         self._ask("config set", var=OPTION, val=mode)
         qa.await_true(f"`native status` shows the mode {mode}", lambda: self._ask("native status")["mode"] == mode, _TIMEOUT_S)
 
+    def swap_paths(self, paths: str) -> str:
+        """Sets `lus_native_paths`, and returns its previous value."""
+        old = self._ask("config show")["lus_native_paths"]
+        self._ask("config set", var="lus_native_paths", val=paths)
+        return str(old)
+
     def reads(self) -> Reads:
         """The counters since the daemon's start."""
         reads = self._ask("native status")["reads"]

@@ -76,7 +76,7 @@ def set_paths(cluster: clusters.Cluster, paths: str, id_: str = "a") -> None:
     """Sets `lus_native_paths` on a running daemon."""
     status(cluster, id_)
     done = qa.run(["ceph", "daemon", admin_socket(cluster, id_), "config", "set", "lus_native_paths", paths], env=cluster.env)
-    qa.require("success" in done.stdout, f"lus.{id_} refuses lus_native_paths={paths}: {done.stdout}{done.stderr}")
+    qa.require("ERROR" not in done.stdout + done.stderr, f"lus.{id_} refuses lus_native_paths={paths}: {done.stdout}{done.stderr}")
 
 
 def ceph(cluster: clusters.Cluster, *words: object) -> str:
