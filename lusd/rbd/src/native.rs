@@ -285,8 +285,8 @@ async fn read_image(
     Ok((header, options, Tables { listed: Some(listed), ancestry }))
 }
 
-/// Checks the image whenever a read asks for it. The task holds no reference to the image while it waits, so it cannot
-/// delay a handover.
+/// Checks the image whenever a read asks for it. The task holds no reference to the image while it waits for
+/// its reads or a monitor, so those cannot delay a handover.
 async fn run_checks(shared: Weak<Shared>, pool: Pool, wanted: Arc<Notify>) {
     let mut last_obstacle = None;
     loop {
@@ -307,7 +307,7 @@ async fn run_checks(shared: Weak<Shared>, pool: Pool, wanted: Arc<Notify>) {
         // The epoch must also cover the writes that filled the ancestors, so it is requested after they were read.
         let min_epoch = service.newest_epoch().await;
         shared.upgrade().inspect(|shared| shared.has_check_failed.store(read.is_err(), Relaxed));
-        let (header, options, tables) = match read {
+        let (header, options, mut tables) = match read {
             Ok(read) => read,
             Err(error) => {
                 debug!(%error, "cannot check the image for native reads");
@@ -333,6 +333,10 @@ async fn run_checks(shared: Weak<Shared>, pool: Pool, wanted: Arc<Notify>) {
             );
         }
         let Some(shared) = shared.upgrade() else { return };
+        // A shrink removes objects from the map before it changes the header. The parent must not show through them.
+        if tables.ancestry.is_some() && shared.image.current_size().await.ok() != Some(header.size) {
+            tables.ancestry = None;
+        }
         shared.checked.store(Some(Arc::new(CheckedImage {
             image: shared.image.clone(),
             header_changes,
