@@ -13,13 +13,14 @@ use lusd_iscsi::pdu::{Isid, LoginRequest, LoginResponse, Stage};
 use lusd_iscsi::{LoginStatus, Serial};
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
-use rustix::event::Timespec;
 use rustix::event::epoll::{self, Event, EventData, EventFlags};
+use rustix::event::{PollFd, PollFlags, Timespec};
 
 use crate::login::{self, Negotiated};
 use crate::options::{IO_BYTES_MAX, Options};
 use crate::pattern::{self, Random};
 use crate::report::Report;
+use crate::schedule::Schedule;
 use crate::session::{Command, Completion, Session, op};
 use crate::wire::{Input, Output, Piece};
 
@@ -49,6 +50,8 @@ struct Connection {
     random: Random,
     /// Index of the next I/O in a sequential workload.
     next: u64,
+    /// When commands are due, at a fixed rate.
+    schedule: Option<Schedule>,
     /// When the last command completed.
     last_response: Instant,
     /// The events currently registered with epoll.
@@ -208,6 +211,7 @@ fn log_in(options: &Options, stream: TcpStream, index: u16) -> anyhow::Result<Co
                     luns,
                     random: Random::new(options.seed.wrapping_add(u64::from(index) << 32)),
                     next: 0,
+                    schedule: None,
                     last_response: Instant::now(),
                     interest: EventFlags::IN,
                 });
@@ -394,6 +398,28 @@ impl Connections {
         Ok(())
     }
 
+    /// Waits for a socket event, or until a scheduled command can be submitted. Uses `ppoll`, because `epoll_wait`
+    /// rounds its timeout up to milliseconds.
+    fn wait_until_due(&self, may_submit: bool) -> anyhow::Result<()> {
+        let open = self.connections.iter().filter(|conn| may_submit && conn.session.can_submit());
+        let due = open.filter_map(|conn| conn.schedule.as_ref()?.next_due()).min();
+        let wait = due.map_or(TICK, |due| due.saturating_duration_since(Instant::now()).min(TICK));
+        let timeout = Timespec { tv_sec: 0, tv_nsec: wait.subsec_nanos().into() };
+        match rustix::event::poll(&mut [PollFd::new(&self.epoll, PollFlags::IN)], Some(&timeout)) {
+            Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
+            Err(err) => Err(err).context("cannot wait for the sockets"),
+        }
+    }
+
+    /// Submits and sends the commands that each session may issue now.
+    fn submit(&mut self, job: &Job, progress: &mut Progress) -> anyhow::Result<()> {
+        for (index, conn) in self.connections.iter_mut().enumerate() {
+            progress.complete_and_submit(job, conn)?;
+            send(&self.epoll, EventData::new_u64(index as u64), conn)?;
+        }
+        Ok(())
+    }
+
     /// Waits up to `timeout` for socket events. For each ready session, processes its input, calls `react` and sends
     /// the resulting output.
     fn poll(
@@ -428,6 +454,8 @@ struct Progress {
     /// Number of I/Os that may still be submitted.
     left: u64,
     in_flight: u64,
+    /// At a fixed rate, overdue commands are submitted even after `end`: they have the longest latencies.
+    fixed_rate: bool,
     end: Instant,
     now: Instant,
     last_completion: Instant,
@@ -441,6 +469,7 @@ impl Progress {
             write_ns: latency_ns,
             left: if options.iodepth == 0 { 0 } else { options.number_ios.unwrap_or(u64::MAX) },
             in_flight: 0,
+            fixed_rate: options.rate_iops.is_some(),
             end: begun + options.runtime,
             now: begun,
             last_completion: begun,
@@ -448,7 +477,7 @@ impl Progress {
     }
 
     fn may_submit(&self) -> bool {
-        self.left > 0 && self.now < self.end
+        self.left > 0 && (self.fixed_rate || self.now < self.end)
     }
 
     /// Records a session's completions, then submits new commands until its queue depth or command window is full.
@@ -462,8 +491,10 @@ impl Progress {
             (self.last_completion, conn.last_response) = (self.now, self.now);
         }
         while self.may_submit() && conn.session.can_submit() {
+            let due = conn.schedule.as_mut().map_or(Some(self.now), |schedule| schedule.take(self.now));
+            let Some(due) = due else { break };
             let command = job.next(conn);
-            conn.session.submit(command, self.now);
+            conn.session.submit(command, due);
             self.left -= 1;
             self.in_flight += 1;
         }
@@ -475,15 +506,25 @@ fn load(options: &Options, job: &Job, conns: &mut Connections) -> anyhow::Result
     let before = cpu_time()?;
     let begun = Instant::now();
     let mut progress = Progress::new(options, begun)?;
-    for (index, conn) in conns.connections.iter_mut().enumerate() {
-        conn.last_response = begun;
-        progress.complete_and_submit(job, conn)?;
-        send(&conns.epoll, EventData::new_u64(index as u64), conn)?;
+    let schedule = options.rate_iops.map(|rate| Schedule::new(begun, rate, options.runtime));
+    if let Some(schedule) = &schedule {
+        progress.left = progress.left.min(schedule.left().saturating_mul(options.sessions.into()));
     }
+    for conn in &mut conns.connections {
+        conn.last_response = begun;
+        conn.schedule.clone_from(&schedule);
+    }
+    conns.submit(job, &mut progress)?;
     let mut last_check = begun;
     let is_idle = options.iodepth == 0;
     while progress.in_flight > 0 || progress.may_submit() || (is_idle && progress.now < progress.end) {
-        conns.poll(TICK, |conn| progress.complete_and_submit(job, conn))?;
+        if progress.fixed_rate {
+            conns.wait_until_due(progress.may_submit())?;
+            conns.poll(Duration::ZERO, |_| Ok(()))?;
+            conns.submit(job, &mut progress)?;
+        } else {
+            conns.poll(TICK, |conn| progress.complete_and_submit(job, conn))?;
+        }
         progress.now = Instant::now();
         if progress.now - last_check >= TICK && !is_idle {
             last_check = progress.now;

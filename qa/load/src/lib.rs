@@ -4,6 +4,7 @@
 //! ```text
 //!   options ─► drive (sockets, clock, poll) ─┬─ session (login, window, R2T, replies) ─ wire (framing, codec of lusd-iscsi)
 //!                                            ├─ pattern (data to write and verify)
+//!                                            ├─ schedule (arrival times at a fixed rate)
 //!                                            └─ report (fio's output format)
 //! ```
 //!
@@ -16,5 +17,6 @@ pub mod login;
 pub mod options;
 pub mod pattern;
 pub mod report;
+pub mod schedule;
 pub mod session;
 pub mod wire;

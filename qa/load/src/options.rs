@@ -32,6 +32,9 @@ pub struct Options {
     /// Commands in flight per session; 0 keeps the sessions idle, answering only the target's pings
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(0..=512))]
     pub iodepth: u32,
+    /// Issue this many I/Os per second and session (open loop); latency counts from the time an I/O was due
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    pub rate_iops: Option<u32>,
     /// Number of sessions; each has one connection and accesses the whole range
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     pub sessions: u16,

@@ -213,3 +213,20 @@ fn exit_status_and_output_reflect_the_result() {
         "{bad:?}"
     );
 }
+
+#[test]
+fn fixed_rate_spreads_its_commands_over_the_runtime() {
+    let address = gateway(lusd_iscsi::Config::default());
+    let report = load(address, 1, "--rate-iops=100 --runtime=0.5 --iodepth=8 --sessions=2").unwrap();
+    assert_eq!(report.total_ios(), 100);
+    assert!(report.elapsed >= Duration::from_millis(490), "{:?}", report.elapsed);
+}
+
+#[test]
+fn fixed_rate_latency_includes_the_wait_for_a_free_slot() {
+    let address = gateway(lusd_iscsi::Config::default());
+    // All commands are due within a millisecond, so the last one waits for almost the whole run.
+    let report = load(address, 1, "--rate-iops=1000000 --runtime=0.001 --iodepth=1").unwrap();
+    assert_eq!(report.total_ios(), 1000);
+    assert!(Duration::from_nanos(report.read_ns.max()) + Duration::from_millis(1) >= report.elapsed);
+}
