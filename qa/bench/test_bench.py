@@ -37,7 +37,7 @@ def program():
 
 def measured(iops=1000.0, cpu=10.0, **more):
     """Figures of one measurement."""
-    return {**dict.fromkeys(figures.METRICS, 1.0), "iops": iops, "cpu_us": cpu, "osd_cpu_us": None, "threads": {"lusd": 1}, **more}
+    return {**dict.fromkeys(figures.METRICS, 1.0), "iops": iops, "cpu_us": cpu, "osd_cpu_us": None, "threads": {"lusd": 1}, "thread_costs": {}, "write_p99_us": None, **more}
 
 
 class Rows(unittest.TestCase):
@@ -47,8 +47,9 @@ class Rows(unittest.TestCase):
         names = [row.name for row in rows.ROWS]
         wanted = [f"{b}-4k-{op}-qd{d}" for b in ("null", "ram", "rbd") for op in ("randread", "randwrite") for d in (1, 32)]
         wanted += [f"{b}-256k-{op}-qd8" for b in ("null", "ram", "rbd") for op in ("read", "write")] + ["null-4k-randread-qd16-s4", "rbd-4k-randrw-qd32"]
+        wanted += ["rbd-4k-randrw-qd32-r1000", "rbd-clone-4k-randread-qd32", "rbd-ec-4k-randread-qd32", "rbd-ec-256k-read-qd8"]
         self.assertEqual(sorted(names), sorted(wanted))
-        self.assertEqual(len(names), 20)
+        self.assertEqual(len(names), 24)
 
     def test_every_name_comes_back(self):
         for row in rows.ROWS:
@@ -63,7 +64,7 @@ class Rows(unittest.TestCase):
 
     def test_globs_keep_the_tables_order_and_name_each_row_once(self):
         chosen = rows.choose(["rbd-*-qd8", "null-4k-randread-qd32", "rbd-256k-*"])
-        self.assertEqual([row.name for row in chosen], ["null-4k-randread-qd32", "rbd-256k-read-qd8", "rbd-256k-write-qd8"])
+        self.assertEqual([row.name for row in chosen], ["null-4k-randread-qd32", "rbd-256k-read-qd8", "rbd-256k-write-qd8", "rbd-ec-256k-read-qd8"])
         self.assertEqual(rows.choose([]), list(rows.ROWS))
 
     def test_a_row_of_ones_own(self):
@@ -118,6 +119,13 @@ class Figures(unittest.TestCase):
     def test_p99_is_compared(self):
         self.assertEqual(figures.ratios({"a": [measured(p99_us=3.0)], "b": [measured(p99_us=4.0)]})["a/b"]["p99"]["median"], 0.75)
 
+    def test_write_p99_is_compared_separately(self):
+        pair = figures.ratios({"a": [measured(write_p99_us=6.0)], "b": [measured(write_p99_us=4.0)]})["a/b"]
+        self.assertEqual((pair["p99"]["median"], pair["write-p99"]["median"]), (1.0, 1.5))
+
+    def test_different_variants_are_not_paired(self):
+        self.assertEqual(list(figures.ratios({name: [measured()] for name in ("a+x", "b+x", "a+y", "a")})), ["a+x/b+x", "a+x/a", "b+x/a", "a+y/a"])
+
     def test_the_idle_goal_takes_the_worst_backend_of_lusd(self):
         judged = lambda idle_: [figures.judge({}, idle_)[-1][key] for key in ("value", "met")]  # noqa: E731
         self.assertEqual(judged({"null": {"lusd": 0.5, "spdk": 100.0}, "rbd": {"lusd": 1.9}}), [1.9, True])
@@ -139,7 +147,7 @@ class Figures(unittest.TestCase):
             self.assertIn(Row.parse(goal.row), rows.ROWS)
 
     def test_every_goal_is_judged_in_a_full_run(self):
-        results = {row.name: {"pairs": figures.ratios({name: [measured()] for name in sides.of_backend(row.backend, sides.SIDES)})} for row in rows.ROWS}
+        results = {row.name: {"pairs": figures.ratios({name: [measured(write_p99_us=1.0)] for name in sides.of_row(row, sides.SIDES)})} for row in rows.ROWS}
         self.assertEqual([item["goal"] for item in figures.judge(results, {"rbd": {"lusd": 1.0}}) if item["met"] is None], [])
 
 
@@ -151,7 +159,8 @@ class Report(unittest.TestCase):
         self.rows = {"null-4k-randread-qd32": report.row_result(both, [["lusd", "tgt"], ["tgt", "lusd"], ["lusd", "tgt"]])}
 
     def test_lines(self):
-        self.assertEqual(report.ratio_lines(self.rows), "ratio null-4k-randread-qd32 lusd/tgt 2.00\ncpu null-4k-randread-qd32 lusd/tgt 0.50\np99 null-4k-randread-qd32 lusd/tgt 1.00")
+        wanted = {"ratio": "2.00 [1.00..3.00]", "cpu": "0.50 [0.25..0.50]", "p99": "1.00 [1.00..1.00]"}
+        self.assertEqual(report.ratio_lines(self.rows).splitlines(), [f"{word} null-4k-randread-qd32 lusd/tgt {text}" for word, text in wanted.items()])
 
     def test_the_comparison_has_the_ratios_of_the_sides_that_ran(self):
         by_side = {"lusd": [measured(300, 20.0, p99_us=500.0, native_percent=99.5)], "lusd-librbd": [measured(200, 50.0, p99_us=1000.0)], "librbd": [measured(250)]}
@@ -225,6 +234,20 @@ class CommandLine(unittest.TestCase):
         self.assertIn("has null", self.refused("--sides", "lusd-librbd"))
         self.assertIn("--perf: tgt is none", self.refused("--sides", "lusd", "--perf", "tgt"))
         self.assertIn("--osds takes a cluster of its own", self.refused("--osds", "3", "--cluster", "given"))
+
+    def test_variants_become_sides(self):
+        options = self.program.parse("--sides tgt+y,lusd --variant x a=1 --variant y osd.b=2".split())
+        self.assertEqual(options.sides, ["lusd+x", "tgt+y", "lusd"])
+        self.assertIn("not defined", self.refused("--sides", "lusd+x"))
+        self.assertIn("changes nothing for tgt", self.refused("--sides", "tgt+x", "--variant", "x", "a=1"))
+        self.assertIn("KEY=VALUE", self.refused("--variant", "x", "a"))
+        self.assertIn("a name must", self.refused("--variant", "a=1"))
+        self.assertIn("cluster of its own", self.refused("--variant", "x", "--cluster", "given"))
+
+    def test_erasure_coded_rows_need_three_own_osds(self):
+        for words in (("--osds", "2"), ("--cluster", "given")):
+            self.assertEqual(self.program.parse(words).rows[-1].backend, "rbd-clone")
+            self.assertIn("at least 3 OSDs", self.refused(*words, "--only", "rbd-ec-*", "null-*"))
 
     def test_who_needs_a_cluster(self):
         needs = lambda *words: self.program.needs_cluster(self.program.parse(words))  # noqa: E731
@@ -300,6 +323,11 @@ class Measurement(unittest.TestCase):
     def test_a_depth_that_was_not_reached_is_refused(self):
         with self.assertRaisesRegex(qa.Failed, "1.0 requests in flight in the mean, not 32"):
             self.measure("null-4k-randread-qd32", FakeLoad(self.address))
+
+    def test_a_fixed_rate_must_be_reached_instead_of_the_depth(self):
+        self.assertEqual(self.measure("null-4k-randread-qd32-r500", FakeLoad(self.address))["depth_mean"], 1.0)
+        with self.assertRaisesRegex(qa.Failed, "only 500 IOPS"):
+            self.measure("null-4k-randread-qd32-r700", FakeLoad(self.address))
 
     def test_no_request_is_refused(self):
         with self.assertRaisesRegex(qa.Failed, "no request"):
@@ -378,7 +406,7 @@ class NativeReads(unittest.TestCase):
             return run(*arguments)
 
         fake.run = counted_run
-        with bench._lusd_side(name, "rbd", daemon, f"iscsi://127.0.0.1:{self.address[1]}/iqn.x/0") as side:
+        with bench._lusd_side(name, Row.parse(row).backend, daemon, f"iscsi://127.0.0.1:{self.address[1]}/iqn.x/0") as side:
             return measurement.measure(Row.parse(row), side, fake, 1, [])
 
     def test_the_share_is_that_of_the_measurement_alone(self):
@@ -399,6 +427,13 @@ class NativeReads(unittest.TestCase):
         with self.assertRaisesRegex(qa.Failed, "expected none"):
             self.measure("lusd-librbd", 1, off=999)
         self.assertEqual(self.admin.mode, "reads")
+
+    def test_a_clone_may_be_left_to_librbd_but_a_plain_image_may_not(self):
+        self.warm_up.side_effect = lambda *_: self.admin.count(0, layout=512)
+        with unittest.mock.patch.object(sides, "_WARM_UP_S", 0), contextlib.redirect_stdout(io.StringIO()):
+            self.assertEqual(self.measure("lusd", 0, row="rbd-clone-4k-randread-qd1", layout=9)["native_percent"], 0)
+            with self.assertRaisesRegex(qa.Failed, "at least 95 %"):
+                self.measure("lusd", 0, layout=9)
 
     def test_a_write_row_has_no_share(self):
         self.assertIsNone(self.measure("lusd", 0, row="rbd-4k-randwrite-qd1")["native_percent"])

@@ -5,10 +5,10 @@ import itertools
 import statistics
 
 # What one measurement has, with the figure's unit in its name. None where a side has no such thing (OSDs without Ceph).
-METRICS = ("iops", "mb_per_s", "p50_us", "p99_us", "cpu_us", "fio_cpu_us", "osd_cpu_us", "iops_per_core", "steal_percent", "other_percent")
+METRICS = ("iops", "mb_per_s", "p50_us", "p99_us", "write_p99_us", "cpu_us", "fio_cpu_us", "osd_cpu_us", "iops_per_core", "steal_percent", "other_percent")
 METRICS += ("native_percent", "busy_percent")  # lusd's share of native reads; the share of the time in which SPDK's polls found work
 # What is compared between two sides: the word of the output -> the metric.
-COMPARED = {"ratio": "iops", "cpu": "cpu_us", "p99": "p99_us"}
+COMPARED = {"ratio": "iops", "cpu": "cpu_us", "p99": "p99_us", "write-p99": "write_p99_us"}
 IDLE_PERCENT_MAX = 2  # of one core, for lusd with one idle session
 
 
@@ -44,6 +44,16 @@ GOALS = (
     Goal("rbd-256k-read-qd8", "cpu", "lusd/lusd-librbd", True, 0.65),
     Goal("rbd-256k-read-qd8", "ratio", "lusd/librbd", False, 0.95),
     Goal("rbd-256k-read-qd8", "ratio", "lusd/tgt", False, 1.25),
+    Goal("rbd-4k-randrw-qd32", "ratio", "lusd/tgt", False, 1.4),
+    *(Goal(row, what, "lusd/tgt", True, 1.0) for row in ("rbd-4k-randrw-qd32", "rbd-4k-randrw-qd32-r1000") for what in ("p99", "write-p99")),
+    Goal("rbd-256k-write-qd8", "ratio", "lusd/tgt", False, 1.05),
+    Goal("rbd-256k-write-qd8", "p99", "lusd/tgt", True, 1.0),
+    Goal("rbd-4k-randwrite-qd1", "ratio", "lusd/tgt", False, 1.1),
+    Goal("rbd-4k-randwrite-qd1", "cpu", "lusd/tgt", True, 0.85),
+    Goal("rbd-4k-randwrite-qd32", "ratio", "lusd/tgt", False, 1.4),
+    *(Goal(row, "cpu", "lusd/lusd-librbd", True, 0.5) for row in ("rbd-clone-4k-randread-qd32", "rbd-ec-4k-randread-qd32")),
+    Goal("rbd-ec-256k-read-qd8", "cpu", "lusd/lusd-librbd", True, 0.65),
+    *(Goal(row, "ratio", "lusd/spdk", False, 1.0) for row in ("null-4k-randread-qd32", "null-4k-randwrite-qd32")),
     # Native reads must not slow writes down. The bound leaves 5 % for noise.
     *(Goal(row, "ratio", "lusd/lusd-librbd", False, 0.95) for row in ("rbd-4k-randwrite-qd32", "rbd-256k-write-qd8")),
     *(Goal(row, "cpu", "lusd/spdk", True, 1.0) for row in ("null-4k-randread-qd32", "rbd-4k-randread-qd1", "rbd-4k-randread-qd32", "rbd-256k-read-qd8")),
@@ -72,9 +82,13 @@ def ratios(by_side):
         raise ValueError("a ratio needs every round of every side")
     result = {}
     for new, base in itertools.combinations(by_side, 2):
+        if len({name.partition("+")[2] for name in (new, base)} - {""}) > 1:
+            continue  # two different variants
         both = list(zip(by_side[new], by_side[base], strict=True))
         pair = result[f"{new}/{base}"] = {}
         for word, metric in COMPARED.items():
+            if by_side[new][0][metric] is None:
+                continue
             rounds = [mine[metric] / theirs[metric] for mine, theirs in both]
             pair[word] = {"median": statistics.median(rounds), "rounds": rounds}
     return result

@@ -142,7 +142,7 @@ def lus_load_binary():
 
 def _lus_load_words(row):
     words = [*row.pattern_words(), f"--bs={row.block}", f"--iodepth={row.depth}", f"--sessions={row.sessions}"]
-    return [*words, f"--size={SIZE}"]
+    return [*words, f"--size={SIZE}", *([f"--rate-iops={row.rate}"] if row.rate else [])]
 
 
 LOADS = {"fio": Fio, "lus-load": LusLoad}

@@ -5,12 +5,13 @@ import time
 import qa
 from relay import Switch
 
-from bench import probe
-from bench.rows import ROWS
+from bench import probe, threads
+from bench.rows import RBD_BACKENDS, ROWS
 from bench.sides import Side
 
 # By Little's law the load had this many requests in flight (IOPS times mean latency); below this share of the depth it was not the row that was measured.
 DEPTH_SHARE_MIN = 0.5
+RATE_SHARE_MIN = 0.8  # of a fixed rate; a side that achieves less is overloaded
 _PATIENCE_S = 10
 _POLL_SAMPLE_S = 0.2
 # What a login settles that a figure depends on. Sides must agree on the first two; where they differ in others it is said.
@@ -60,16 +61,18 @@ def _measure(row, side, load, runtime, osds, watch):
             watch(target)
 
     load.prepare(row, side)
-    if row.backend == "rbd":
+    if row.backend in RBD_BACKENDS:
         side.warm_up()
     if side.portal:
         gone = lambda: probe.connections(side.pid, side.portal) == 0  # noqa: E731
         qa.await_true(f"{side.name} has no connection left of the load before", gone, _PATIENCE_S)
     poll_rate = probe.cpu_rate(side.pid, _POLL_SAMPLE_S) if side.polls else 0.0
     counters = side.counters()
+    threads_before = threads.snapshot(side.pid) if side.pid else {}
     before = _snapshot(side, osds)
     outcome = load.run(row, side, runtime, look)
     spent = {name: value - before[name] for name, value in _snapshot(side, osds).items()}
+    threads_after = threads.snapshot(side.pid) if side.pid else {}
     jobs = [outcome.job[direction] for direction in row.directions]
     qa.require(all(job["total_ios"] > 0 for job in jobs), f"{row.name} on {side.name}: no request ended")
     ios, iops, bytes_per_s = (sum(job[key] for job in jobs) for key in ("total_ios", "iops", "bw_bytes"))
@@ -78,7 +81,8 @@ def _measure(row, side, load, runtime, osds, watch):
     qa.require(seen["connections"] == sessions, f"{row.name} on {side.name}: {seen['connections']} connections at {side.portal}, not {sessions}")
     depth = sum(job["iops"] * job["lat_ns"]["mean"] for job in jobs) / 1e9
     wanted = row.depth * row.sessions
-    qa.require(depth >= wanted * DEPTH_SHARE_MIN or wanted == 1, f"{row.name} on {side.name}: {depth:.1f} requests in flight in the mean, not {wanted}")
+    qa.require(depth >= wanted * DEPTH_SHARE_MIN or wanted == 1 or row.rate, f"{row.name} on {side.name}: {depth:.1f} requests in flight in the mean, not {wanted}")
+    qa.require(iops >= row.rate * row.sessions * RATE_SHARE_MIN, f"{row.name} on {side.name}: only {iops:.0f} IOPS; name a row with a lower rate")
     cpu = spent["target"] if side.pid else outcome.cpu_s
     if side.polls:
         cpu -= poll_rate * (spent["wall"] - runtime_s)  # it polls while the load starts and ends, too
@@ -102,6 +106,8 @@ def _measure(row, side, load, runtime, osds, watch):
         "runtime_s": runtime_s,
         "connections": seen["connections"],
         "threads": seen["threads"],
+        "thread_costs": threads.per_io(threads_before, threads_after, ios),
+        "osds": len(osds),
         "native_percent": None,
         "busy_percent": None,
         **side.figures(row, counters, runtime_s),

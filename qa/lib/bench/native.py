@@ -11,6 +11,7 @@ import qa
 
 OPTION = "lus_native_io"
 READS, OFF = "reads", "off"
+FEW = "few"  # not a value of the option: librbd reads the image, apart from the objects that a clone has copied up
 # With a lower share of native reads, a measurement says too little about the native path.
 PERCENT_MIN = 95
 _TIMEOUT_S = 10
@@ -35,6 +36,8 @@ class Reads:
 
     def fit(self, mode: str) -> bool:
         """Whether the reads took the path that `mode` selects."""
+        if mode == FEW:
+            return self.percent < 100 - PERCENT_MIN
         return self.percent >= PERCENT_MIN if mode == READS else self.native == 0
 
     def __str__(self) -> str:

@@ -5,7 +5,7 @@ import statistics
 
 import qa
 
-from bench import figures
+from bench import figures, threads
 
 SCHEMA = 1
 NOISE_PERCENT_MAX = 30  # of one core; the monitors, the manager, this program and fio's start are in it
@@ -14,6 +14,7 @@ _COLUMNS = (
     ("MB/s", 8),
     ("p50 us", 9),
     ("p99 us", 9),
+    ("write p99", 10),
     ("CPU us", 10),
     ("fio us", 8),
     ("OSD us", 8),
@@ -46,13 +47,14 @@ class Progress:
 
 def table(rows):
     """The figures of all rows and sides, as text; `rows` as in results.json."""
-    lines = [f"{'':<13}" + "".join(f"{title:>{width}}" for title, width in _COLUMNS) + "  threads"]
+    indent = max(len(side) for row in rows.values() for side in row["sides"])
+    lines = [" " * (indent + 2) + "".join(f"{title:>{width}}" for title, width in _COLUMNS) + "  threads"]
     for name, row in rows.items():
         lines += [f"{name}  ({len(row['order'][0])} sides, {len(row['order'])} rounds)"]
         for side, data in row["sides"].items():
-            threads = data["rounds"][-1]["threads"]
-            shards = f", {threads['lus-shard']} shards" if "lus-shard" in threads else ""
-            lines += [f"  {side:<11}" + "".join(f"{cell:>{width}}" for cell, (_, width) in zip(_cells(data["summary"]), _COLUMNS)) + f"  {sum(threads.values())}{shards}"]
+            counts = data["rounds"][-1]["threads"]
+            shards = f", {counts['lus-shard']} shards" if "lus-shard" in counts else ""
+            lines += [f"  {side:<{indent}}" + "".join(f"{cell:>{width}}" for cell, (_, width) in zip(_cells(data["summary"]), _COLUMNS)) + f"  {sum(counts.values())}{shards}"]
     return "\n".join(lines)
 
 
@@ -66,6 +68,7 @@ def _cells(summary):
         median("mb_per_s"),
         median("p50_us"),
         median("p99_us"),
+        median("write_p99_us"),
         median("cpu_us", 2),
         median("fio_cpu_us", 2),
         median("osd_cpu_us", 1),
@@ -95,7 +98,7 @@ def _compared(row):
 
     def ratio(word, side):
         pair = row["pairs"].get(f"lusd/{side}")
-        return f"{pair[word]['median']:.2f}" if pair else "-"
+        return f"{pair[word]['median']:.2f}" if pair and word in pair else "-"
 
     return {
         "lusd IOPS": median("lusd", "iops", 0),
@@ -105,6 +108,7 @@ def _compared(row):
         **{f"CPU/{side}": ratio("cpu", side) for side in ("lusd-librbd", "spdk")},
         **{f"IOPS/{side}": ratio("ratio", side) for side in ("lusd-librbd", "librbd", "tgt", "spdk")},
         **{f"p99/{side}": ratio("p99", side) for side in ("lusd-librbd", "tgt", "spdk")},
+        "write p99/tgt": ratio("write-p99", "tgt"),
     }
 
 
@@ -122,9 +126,13 @@ def noise_line(rows):
 
 
 def ratio_lines(rows):
-    """`ratio ROW A/B 1.31`, `cpu ROW A/B 0.42` and `p99 ROW A/B 0.80` for every row and pair of sides; also for scripts."""
-    found = [(word, row, pair, ratio["median"]) for row, data in rows.items() for pair, both in data["pairs"].items() for word, ratio in both.items()]
-    return "\n".join(f"{word} {row} {pair} {median:.2f}" for word, row, pair, median in sorted(found, key=lambda item: list(figures.COMPARED).index(item[0])))
+    """`ratio ROW A/B 1.31 [1.20..1.35]`, the median and the range of the rounds, and the same with `cpu`, `p99` and `write-p99`, for every row and pair of sides; also for scripts."""
+    found = [(word, row, pair, _with_range(ratio)) for row, data in rows.items() for pair, both in data["pairs"].items() for word, ratio in both.items()]
+    return "\n".join(f"{word} {row} {pair} {text}" for word, row, pair, text in sorted(found, key=lambda item: list(figures.COMPARED).index(item[0])))
+
+
+def _with_range(ratio):
+    return f"{ratio['median']:.2f} [{min(ratio['rounds']):.2f}..{max(ratio['rounds']):.2f}]"
 
 
 def goal_lines(judged):
@@ -137,7 +145,10 @@ def row_result(sides, order):
     """One row for results.json. `sides`: name -> measurements, one a round; `order`: the sides' order in each round."""
     return {
         "order": order,
-        "sides": {name: {"rounds": rounds, "summary": figures.summary(rounds)} for name, rounds in sides.items()},
+        "sides": {
+            name: {"rounds": rounds, "summary": figures.summary(rounds), "thread_costs": threads.medians([measured["thread_costs"] for measured in rounds])}
+            for name, rounds in sides.items()
+        },
         "pairs": figures.ratios(sides),
     }
 

@@ -1,10 +1,11 @@
-"""The bench's rows: `<backend>-<block>-<op>-qd<depth>[-s<sessions>]`."""
+"""The bench's rows: `<backend>-<block>-<op>-qd<depth>[-s<sessions>][-r<IOPS>]`."""
 
 import dataclasses
 import fnmatch
 import re
 
-BACKENDS = ("null", "ram", "rbd")
+RBD_BACKENDS = ("rbd", "rbd-clone", "rbd-ec")  # rbd-ec runs last, because it may add OSDs
+BACKENDS = ("null", "ram", *RBD_BACKENDS)
 OPS = ("randread", "randwrite", "randrw", "read", "write")
 MIXED_READ_PERCENT = 70  # of a randrw row
 DEPTH_MAX = 128  # commands of one session; lusd's window
@@ -12,7 +13,7 @@ SESSIONS_MAX = 64
 BLOCK_KIB_MAX = 1024  # lusd's MaxBurstLength: one command is one burst for every target
 SIZE = 256 << 20  # bytes that every row reads or writes in; images and files are as large
 
-_NAME = re.compile(r"(?P<backend>[a-z]+)-(?P<kib>[1-9]\d*)k-(?P<op>[a-z]+)-qd(?P<depth>[1-9]\d*)(-s(?P<sessions>[1-9]\d*))?")
+_NAME = re.compile(r"(?P<backend>[a-z-]+)-(?P<kib>[1-9]\d*)k-(?P<op>[a-z]+)-qd(?P<depth>[1-9]\d*)(-s(?P<sessions>[1-9]\d*))?(-r(?P<rate>[1-9]\d{0,5}))?")
 
 
 class BadRow(ValueError):
@@ -28,15 +29,16 @@ class Row:
     op: str
     depth: int
     sessions: int = 1
+    rate: int = 0  # IOPS of each session in an open loop; 0 for a closed loop
 
     @classmethod
     def parse(cls, name):
         """The row of a name; BadRow where it is not spelt as `name` spells it, or is out of bounds."""
         found = _NAME.fullmatch(name)
         if not found:
-            raise BadRow(f"{name}: not <backend>-<block>k-<op>-qd<depth>[-s<sessions>]")
+            raise BadRow(f"{name}: not <backend>-<block>k-<op>-qd<depth>[-s<sessions>][-r<IOPS>]")
         kib, depth, sessions = int(found["kib"]), int(found["depth"]), int(found["sessions"] or 1)
-        row = cls(found["backend"], kib << 10, found["op"], depth, sessions)
+        row = cls(found["backend"], kib << 10, found["op"], depth, sessions, int(found["rate"] or 0))
         if row.backend not in BACKENDS or row.op not in OPS:
             raise BadRow(f"{name}: backends are {', '.join(BACKENDS)}, operations {', '.join(OPS)}")
         if depth > DEPTH_MAX or sessions > SESSIONS_MAX or kib > BLOCK_KIB_MAX or kib & (kib - 1):
@@ -49,7 +51,8 @@ class Row:
     def name(self):
         """The row's name."""
         sessions = f"-s{self.sessions}" if self.sessions > 1 else ""
-        return f"{self.backend}-{self.block >> 10}k-{self.op}-qd{self.depth}{sessions}"
+        rate = f"-r{self.rate}" if self.rate else ""
+        return f"{self.backend}-{self.block >> 10}k-{self.op}-qd{self.depth}{sessions}{rate}"
 
     @property
     def writes(self):
@@ -73,7 +76,7 @@ class Row:
 
 
 def _table():
-    for backend in BACKENDS:
+    for backend in ("null", "ram", "rbd"):
         # Reads first: what a Ceph OSD has in its cache after the images were read stays there until somebody writes.
         for op, big in (("randread", "read"), ("randwrite", "write")):
             yield from (Row(backend, 4 << 10, op, depth) for depth in (1, 32))
@@ -82,6 +85,10 @@ def _table():
             yield Row(backend, 4 << 10, "randread", 16, 4)
         if backend == "rbd":
             yield Row(backend, 4 << 10, "randrw", 32)
+            yield Row(backend, 4 << 10, "randrw", 32, rate=1000)
+    yield Row("rbd-clone", 4 << 10, "randread", 32)
+    yield Row("rbd-ec", 4 << 10, "randread", 32)
+    yield Row("rbd-ec", 256 << 10, "read", 8)
 
 
 ROWS = tuple(_table())

@@ -10,8 +10,8 @@ import time
 import qa
 from tgt import Tgt
 
-from bench import native
-from bench.rows import SIZE
+from bench import native, osds
+from bench.rows import BACKENDS, RBD_BACKENDS, SIZE
 from bench.spdk import Spdk
 
 NULL_SIZE = 1 << 40  # tgt's null device has this size and no other
@@ -92,9 +92,10 @@ class Side:
 class NativeSide(Side):
     """lusd on RBD in one mode of `lus_native_io`. Two such sides share a daemon, so each sets its mode before a measurement."""
 
-    def __init__(self, name, pid, url, control, mode):
+    def __init__(self, name, pid, url, control, mode, optional=False):
         super().__init__(name, pid, url)
         self.control, self.mode = control, mode
+        self.expected, self.optional = mode, optional  # optional: the daemon may leave this kind of image to librbd
 
     def resume(self):
         self.control.set_mode(self.mode)
@@ -105,7 +106,14 @@ class NativeSide(Side):
         while True:
             before = self.control.reads()
             super().warm_up()
-            if self.control.reads().since(before).fit(self.mode) or time.monotonic() > deadline:
+            reads = self.control.reads().since(before)
+            if reads.fit(self.expected):
+                self.optional = False
+                return
+            if time.monotonic() > deadline:
+                if self.optional and reads.fit(native.FEW):
+                    qa.say(f"{self.name} does not read this image natively: {reads}")
+                    self.expected = native.FEW
                 return
 
     def counters(self):
@@ -116,8 +124,8 @@ class NativeSide(Side):
         if "read" not in row.directions:
             return {}
         reads = self.control.reads().since(before)
-        wanted = f"at least {native.PERCENT_MIN} %" if self.mode == native.READS else "none"
-        qa.require(reads.fit(self.mode), f"{row.name} on {self.name}: expected {wanted} of the reads to be native, but {reads}")
+        wanted = {native.READS: f"at least {native.PERCENT_MIN} %", native.FEW: "few", native.OFF: "none"}[self.expected]
+        qa.require(reads.fit(self.expected), f"{row.name} on {self.name}: expected {wanted} of the reads to be native, but {reads}")
         return {"native_percent": reads.percent, "native_reads": reads.native, "librbd_reads": reads.librbd}
 
 
@@ -148,16 +156,20 @@ class Bench:
         with contextlib.ExitStack() as stack:
             made = [stack.enter_context(_MAKERS[_kind(name)](self, name, backend)) for name in names]
             for side in made:
-                side.resume()
-                if side.url:
-                    qa.run([qa.client("firstwrite"), _LUSD_START_S, side.url])
-                    if backend == "ram":
-                        qa.fio(side.url, "--rw=write", "--bs=256k", "--iodepth=8", f"--size={SIZE}")
-                side.pause()
-                # What was written last lies in no cache of an OSD; a first reader must not pay for the others.
-                if backend == "rbd":
-                    self._pass("read", _image(side.name))
+                self.make_ready(side, backend)
             yield made
+
+    def make_ready(self, side, backend, cold=True):
+        """Waits until a side that was just started serves its disk. `cold`: the OSDs have not cached the image."""
+        side.resume()
+        if side.url:
+            qa.run([qa.client("firstwrite"), _LUSD_START_S, side.url])
+            if backend == "ram":
+                qa.fio(side.url, "--rw=write", "--bs=256k", "--iodepth=8", f"--size={SIZE}")
+        side.pause()
+        # What was written last lies in no cache of an OSD; a first reader must not pay for the others.
+        if cold and backend in RBD_BACKENDS:
+            self._pass("read", _image(base(side.name)))
 
     @contextlib.contextmanager
     def lusd(self, name, backend):
@@ -166,7 +178,7 @@ class Bench:
         qa.require(len(daemons) == 1, f"the bench needs a cluster with one LUS daemon, this one has {len(daemons)}: the LU may be placed on any")
         with self.cluster.target(f"bench-{name}") as target, self._image(name, backend):
             try:
-                if backend == "rbd":
+                if backend in RBD_BACKENDS:
                     self.cluster.lus("lu", "add", _image(name))
                     lun = target.map(_image(name))
                 else:
@@ -180,14 +192,14 @@ class Bench:
     def _lusd_side(self, name, backend, daemon, url):
         """A side of the daemon. `lus_native_io` gets its value back afterwards, since the cluster may outlive the run."""
         control = native.Control(self.cluster.dir / "run" / f"ceph-client.{daemon.name}.asok")
-        original = control.mode() if backend == "rbd" else None
+        original = control.mode() if backend in RBD_BACKENDS else None
         if original is None:
-            if backend == "rbd":
+            if backend in RBD_BACKENDS:
                 qa.say(f"{name}: this lusd has no option {native.OPTION}; all its reads go through librbd")
             yield Side(name, daemon.pid, url)
             return
         try:
-            yield NativeSide(name, daemon.pid, url, control, LUSD_MODES[name])
+            yield NativeSide(name, daemon.pid, url, control, LUSD_MODES[name], optional=backend != "rbd")
         finally:
             control.set_mode(original)
 
@@ -224,7 +236,7 @@ class Bench:
         spdk = Spdk(self.spdk, folder, f"{qa.IQN}:{name}")
         with self._image(name, backend):
             try:
-                spdk.start(backend, NULL_SIZE if backend == "null" else SIZE, _image(name), self.conf)
+                spdk.start(backend.partition("-")[0], NULL_SIZE if backend == "null" else SIZE, _image(name), self.conf)
                 spdk.pause()
                 yield SpdkSide(name, spdk)
             finally:
@@ -232,21 +244,29 @@ class Bench:
 
     @contextlib.contextmanager
     def _image(self, name, backend):
-        """For rows on RBD: a new image of the side, written full."""
-        if backend != "rbd":
+        """For rows on RBD: a new image of the side, written full, or a clone of such an image."""
+        if backend not in RBD_BACKENDS:
             yield
             return
         image = _image(name)
-        self._remove(image)
-        self.cluster.rbd("create", image, "--size", f"{SIZE >> 20}M")
-        self._pass("write", image)
+        chain = [image, f"{image}-parent"] if backend == "rbd-clone" else [image]
+        for leftover in chain:
+            self._remove(leftover)
+        self.cluster.rbd("create", chain[-1], "--size", f"{SIZE >> 20}M", *(["--data-pool", osds.EC_POOL] if backend == "rbd-ec" else []))
         try:
+            self._pass("write", chain[-1])
+            if backend == "rbd-clone":
+                self.cluster.rbd("snap", "create", f"{chain[-1]}@base")
+                self.cluster.rbd("clone", "--rbd-default-clone-format=2", f"{chain[-1]}@base", image)
             yield
         finally:
-            self._remove(image)
+            for made in chain:
+                self._remove(made)
 
     def _remove(self, image):
         """Removes an image, if there is one; whoever left it open is waited for."""
+        if image.endswith("-parent"):
+            self.cluster.rbd("snap", "purge", image, check=False)
         gone = lambda: self.cluster.rbd("rm", "--no-progress", image, check=False).returncode in (0, errno.ENOENT)  # noqa: E731
         qa.await_true(f"{image} is removed", gone, _WATCH_S, pause=1)
 
@@ -257,22 +277,32 @@ class Bench:
 
 LUSD_MODES = {"lusd": native.READS, "lusd-librbd": native.OFF}  # the sides that are lusd, with their values of lus_native_io
 _MAKERS = {"lusd": Bench.lusd, "lusd-librbd": Bench.lusd, "spdk": Bench.spdk_side, "tgt": Bench.tgt, "librbd": Bench.librbd}
-_BACKENDS = {"lusd": ("null", "ram", "rbd"), "lusd-librbd": ("rbd",), "spdk": ("null", "ram", "rbd"), "tgt": ("null", "ram", "rbd"), "librbd": ("rbd",)}
+_BACKENDS = {"lusd": BACKENDS, "lusd-librbd": RBD_BACKENDS, "spdk": BACKENDS, "tgt": BACKENDS, "librbd": RBD_BACKENDS}
 SIDES = tuple(_MAKERS)
 
 
+def base(name):
+    """A side's name without its variant."""
+    return name.partition("+")[0]
+
+
 def _kind(name):
-    return name.removesuffix("-2")
+    return base(name).removesuffix("-2")
 
 
 def known(name):
     """Whether a side has this name: one of SIDES, or a second tgt (`tgt-2`), which shows how far ratios are to be trusted."""
-    return name in SIDES or name == "tgt-2"
+    return base(name) in (*SIDES, "tgt-2")
 
 
 def of_backend(backend, names):
     """Those of `names` that a backend's rows have."""
     return [name for name in names if backend in _BACKENDS[_kind(name)]]
+
+
+def of_row(row, names):
+    """Those of `names` that a row has. Only lus-load can keep a fixed rate, and it needs a target."""
+    return [name for name in of_backend(row.backend, names) if not (row.rate and base(name) == "librbd")]
 
 
 def _image(name):

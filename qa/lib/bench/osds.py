@@ -1,0 +1,69 @@
+"""The OSDs of the benchmark's cluster: their processes, restarts, and the erasure-coded pool."""
+
+from collections.abc import Sequence
+
+import clusters
+import qa
+
+# An OSD that tunes its cache holds all images of a run with this much. Debian 12's does not, and keeps 64 MiB of data.
+MEMORY = 4 << 30
+EC_POOL = "qa-bench-ec"
+EC_OSDS = 3  # two data chunks and one parity chunk
+_WAIT_S = 180
+
+
+def names(cluster: clusters.Cluster) -> list[str]:
+    return clusters.vstart.Cluster(cluster.dir).osd_names()
+
+
+def pids(cluster: clusters.Cluster) -> list[int]:
+    """The pids of the OSDs, all of which must run."""
+    made = clusters.vstart.Cluster(cluster.dir)
+    found = {name: made.process(name).pid() for name in made.osd_names()}
+    qa.require(all(found.values()), f"not all OSDs run: {found}")
+    return list(found.values())
+
+
+def raise_memory_target(cluster: clusters.Cluster) -> None:
+    for name in names(cluster):
+        cluster.ceph("tell", name, "config", "set", "osd_memory_target", str(MEMORY))
+
+
+def restart(cluster: clusters.Cluster, flags: Sequence[str]) -> None:
+    """Restarts all OSDs with further flags, and waits until they are up."""
+    made = clusters.vstart.Cluster(cluster.dir)
+    processes = [made.process(name) for name in made.osd_names()]
+    clusters.procs.stop(processes, _WAIT_S)
+    for number, process in enumerate(processes):
+        process.start(["ceph-osd", "-f", "-i", str(number), "-c", made.conf, f"--osd_memory_target={MEMORY}", *flags])
+
+    def are_up() -> bool:
+        for process in processes:
+            qa.require(process.pid(), f"{process.name} exited: {process.output.read_text()[-300:]}")
+        return all(clusters.vstart.asok.osd_is_up(made.admin_socket(process.name)) for process in processes)
+
+    qa.await_true("the OSDs are up", are_up, _WAIT_S, pause=0.2)
+
+
+def add_ec_pool(cluster: clusters.Cluster) -> None:
+    """Creates the erasure-coded pool, adding OSDs if necessary, and gives the daemons access to it."""
+    if len(names(cluster)) < EC_OSDS:
+        qa.say(f"growing the cluster to {EC_OSDS} OSDs")
+        cluster.vstart("up", "--no-build", "--osds", EC_OSDS)
+        raise_memory_target(cluster)
+    for command in (
+        f"erasure-code-profile set {EC_POOL} k=2 m=1 crush-failure-domain=osd",
+        f"pool create {EC_POOL} 32 32 erasure {EC_POOL}",
+        f"pool set {EC_POOL} allow_ec_overwrites true",
+        f"pool application enable {EC_POOL} rbd",
+    ):
+        qa.run(["ceph", "osd", *command.split()], env=cluster.env)
+    for daemon in cluster.daemons():
+        daemon.stop()
+        cluster.lus("daemon", "auth", daemon.id, "--pool", EC_POOL, "-o", cluster.dir / daemon.name / "keyring")
+        daemon.start()
+
+    def is_clean() -> bool:
+        return {state["state_name"] for state in cluster.ceph("status")["pgmap"]["pgs_by_state"]} == {"active+clean"}
+
+    qa.await_true("all placement groups are active+clean", is_clean, _WAIT_S, pause=1)
