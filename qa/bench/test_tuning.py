@@ -10,8 +10,8 @@ import unittest
 from unittest import mock
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "lib"))
-from bench import osds, sides, threads, variants  # noqa: E402
-from bench.threads import Counters  # noqa: E402
+from bench import osds, sides, threads, variants
+from bench.threads import Counters
 
 
 class Threads(unittest.TestCase):

@@ -5,6 +5,7 @@ import json
 import pathlib
 import socket
 import struct
+import time
 from typing import Any
 
 import qa
@@ -15,6 +16,8 @@ FEW = "few"  # not a value of the option: librbd reads the image, apart from the
 # With a lower share of native reads, a measurement says too little about the native path.
 PERCENT_MIN = 95
 _TIMEOUT_S = 10
+_START_S = 60
+_STARTING = "ERROR: (11)"  # EAGAIN: a daemon listens before it accepts commands
 
 
 @dataclasses.dataclass(frozen=True)
@@ -71,6 +74,13 @@ class Control:
         return Reads(reads["native"], reads["librbd"])
 
     def _ask(self, prefix: str, **arguments: str) -> Any:
+        deadline = time.monotonic() + _START_S
+        while (answer := self._exchange(prefix, arguments)).startswith(_STARTING) and time.monotonic() < deadline:
+            time.sleep(0.05)
+        qa.require(not answer.startswith("ERROR"), f"lusd refuses `{prefix}`: {answer.strip()}")
+        return json.loads(answer)
+
+    def _exchange(self, prefix: str, arguments: dict[str, str]) -> str:
         try:
             with socket.socket(socket.AF_UNIX) as connection:
                 connection.settimeout(_TIMEOUT_S)
@@ -78,8 +88,6 @@ class Control:
                 connection.sendall(json.dumps({"prefix": prefix, "format": "json", **arguments}).encode() + b"\0")
                 with connection.makefile("rb") as stream:
                     (length,) = struct.unpack(">I", stream.read(4))
-                    answer = stream.read(length).decode()
+                    return stream.read(length).decode()
         except (OSError, struct.error) as error:
             raise qa.Failed(f"{self._path}: no answer to `{prefix}`: {error}") from None
-        qa.require(not answer.startswith("ERROR"), f"lusd refuses `{prefix}`: {answer.strip()}")
-        return json.loads(answer)

@@ -1,9 +1,15 @@
 """The OSDs of the benchmark's cluster: their processes, restarts, and the erasure-coded pool."""
 
+import sys
 from collections.abc import Sequence
 
 import clusters
 import qa
+
+sys.path.insert(0, str(qa.ROOT / "tools" / "lib"))
+import asok
+import cluster as vstart
+import procs
 
 # An OSD that tunes its cache holds all images of a run with this much. Debian 12's does not, and keeps 64 MiB of data.
 MEMORY = 4 << 30
@@ -13,12 +19,12 @@ _WAIT_S = 180
 
 
 def names(cluster: clusters.Cluster) -> list[str]:
-    return clusters.vstart.Cluster(cluster.dir).osd_names()
+    return vstart.Cluster(cluster.dir).osd_names()
 
 
 def pids(cluster: clusters.Cluster) -> list[int]:
     """The pids of the OSDs, all of which must run."""
-    made = clusters.vstart.Cluster(cluster.dir)
+    made = vstart.Cluster(cluster.dir)
     found = {name: made.process(name).pid() for name in made.osd_names()}
     qa.require(all(found.values()), f"not all OSDs run: {found}")
     return list(found.values())
@@ -31,16 +37,16 @@ def raise_memory_target(cluster: clusters.Cluster) -> None:
 
 def restart(cluster: clusters.Cluster, flags: Sequence[str]) -> None:
     """Restarts all OSDs with further flags, and waits until they are up."""
-    made = clusters.vstart.Cluster(cluster.dir)
+    made = vstart.Cluster(cluster.dir)
     processes = [made.process(name) for name in made.osd_names()]
-    clusters.procs.stop(processes, _WAIT_S)
+    procs.stop(processes, _WAIT_S)
     for number, process in enumerate(processes):
         process.start(["ceph-osd", "-f", "-i", str(number), "-c", made.conf, f"--osd_memory_target={MEMORY}", *flags])
 
     def are_up() -> bool:
         for process in processes:
             qa.require(process.pid(), f"{process.name} exited: {process.output.read_text()[-300:]}")
-        return all(clusters.vstart.asok.osd_is_up(made.admin_socket(process.name)) for process in processes)
+        return all(asok.osd_is_up(made.admin_socket(process.name)) for process in processes)
 
     qa.await_true("the OSDs are up", are_up, _WAIT_S, pause=0.2)
 

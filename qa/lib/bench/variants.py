@@ -8,7 +8,6 @@ import shlex
 from collections.abc import Sequence
 
 import clusters
-
 from bench import osds, sides
 
 
