@@ -176,7 +176,7 @@ class Bench:
         """The cluster's daemon with one LU."""
         daemons = self.cluster.daemons()
         qa.require(len(daemons) == 1, f"the bench needs a cluster with one LUS daemon, this one has {len(daemons)}: the LU may be placed on any")
-        with self.cluster.target(f"bench-{name}") as target, self._image(name, backend):
+        with self.cluster.target(f"bench-{name}-{backend}") as target, self._image(name, backend):
             try:
                 if backend in RBD_BACKENDS:
                     self.cluster.lus("lu", "add", _image(name))
