@@ -7,8 +7,8 @@ import shutil
 import qa
 from systems import clean_system
 
-PACKAGES = """buildah catatonit ceph-common ceph-mgr ceph-mgr-cephadm ceph-mon ceph-osd ceph-volume cephadm crun dbus iproute2 libtcmalloc-minimal4 logrotate lvm2
-mount openssh-server passwd podman procps python3-jinja2 python3-routes python3-yaml systemd systemd-sysv udev""".split()
+PACKAGES = """buildah catatonit ceph-common ceph-mgr ceph-mgr-cephadm ceph-mon ceph-osd ceph-volume cephadm crun dbus iproute2 libtcmalloc-minimal4 logrotate
+lvm2 mount openssh-server passwd podman procps python3-jinja2 python3-routes python3-yaml systemd systemd-sysv udev""".split()
 # The user ceph gets the ids that it has in Ceph's own images.
 RENUMBER = """
 uid=$(id -u ceph) gid=$(id -g ceph)

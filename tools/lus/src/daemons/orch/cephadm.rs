@@ -206,8 +206,8 @@ impl Cephadm<'_> {
         self.send(&json!({"prefix": "orch apply"}), &spec.to_string()).await.map(drop)
     }
 
-    /// cephadm's stored record of a host, or null if it has none. No command shows the scheduled actions and the
-    /// delivered files.
+    /// cephadm's stored record of a host, or null if it has none. No command shows the scheduled actions, the
+    /// times of deployments, and the delivered files.
     pub(super) async fn host_record(&self, host: &str) -> Result<Value> {
         self.stored(&format!("host.{host}")).await
     }
@@ -240,12 +240,16 @@ impl Cephadm<'_> {
         for entry in items(&daemons) {
             let host = text(&entry["hostname"]).unwrap_or_default();
             let name = format!("{SERVICE}.{}", service::id(&host)?);
+            let record = self.host_record(&host).await?;
+            let deployed = text(&record["daemon_config_deps"][&name]["last_config"]);
+            // The entry may still describe the previous container. Both times are the manager's, in ISO 8601.
+            let is_fresh = text(&entry["last_refresh"]) > deployed;
             let daemon = Daemon {
-                image: text(&entry["container_image_name"]),
-                deployed: text(&entry["last_deployed"]),
-                is_scheduled: self.host_record(&host).await?["scheduled_daemon_actions"].get(name).is_some(),
+                image: text(&entry["container_image_name"]).filter(|_| is_fresh),
+                deployed,
+                is_scheduled: record["scheduled_daemon_actions"].get(&name).is_some(),
                 // -1 is "error", and 0 is "stopped".
-                has_failed: matches!(entry["status"].as_i64(), Some(-1 | 0)),
+                has_failed: is_fresh && matches!(entry["status"].as_i64(), Some(-1 | 0)),
                 ..Daemon::default()
             };
             state.daemons.insert(host, daemon);

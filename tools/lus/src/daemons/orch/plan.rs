@@ -24,7 +24,7 @@ pub(super) struct State {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Daemon {
     pub(super) image: Option<String>,
-    /// The time of the last deployment. `None` until cephadm has examined the host after a deployment.
+    /// The time of the last deployment, which cephadm records once it has tried to start the container.
     pub(super) deployed: Option<String>,
     /// cephadm is about to restart, stop or redeploy the daemon, or is doing so.
     pub(super) is_scheduled: bool,

@@ -63,7 +63,11 @@ impl Model {
                 self.log.push(format!("{host} {image}"));
                 Gateway { image, serial: self.log.len(), started: Instant::now() }
             });
-            self.cephadm.daemons.entry(host.clone()).or_default();
+            let deployed = Some(self.gateways[host].serial.to_string());
+            let cached = self.cephadm.daemons.entry(host.clone()).or_default();
+            if cached.deployed != deployed {
+                *cached = Daemon { deployed, ..Daemon::default() };
+            }
         }
     }
 
