@@ -331,6 +331,7 @@ impl<F: FrontEnd> ControlPlane<F> {
             peers,
         };
         self.end_on(TaskKind::Watchdog, watchdog.run());
+        self.tasks.spawn(TaskKind::Watchdog, self.shared.clients.clone().replace_fenced());
     }
 
     /// Runs `task` in the background. `kind` determines the step of the shutdown that stops it.

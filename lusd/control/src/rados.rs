@@ -49,6 +49,15 @@ pub struct BlocklistExpiry {
     pub for_good: bool,
 }
 
+/// The response of RADOS to [`RadosClient::ping`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PingReply {
+    /// Success, or an error that leaves the client usable.
+    Answered,
+    /// The client is blocklisted.
+    Fenced,
+}
+
 /// A RADOS client: either an image client or the control client for the map, records and fencing.
 pub trait RadosClient: Send + Sync + 'static {
     /// Returns the client's address in the form used by the map.
@@ -60,7 +69,7 @@ pub trait RadosClient: Send + Sync + 'static {
     }
 
     /// Stats the map object in `pool` to check that RADOS responds. An error counts as a response.
-    fn ping(&self, pool: &str) -> Boxed<'static, ()>;
+    fn ping(&self, pool: &str) -> Boxed<'static, PingReply>;
 
     /// Waits until this client has the newest OSD map.
     fn wait_for_latest_osdmap(&self) -> Boxed<'_, Result<(), Error>>;

@@ -7,7 +7,8 @@
 //! | cut | the same for half as long | notify the other daemons, which then probe this one through RADOS |
 //!
 //! If a data client gets stuck while it opens images, these are first marked as [suspect](lus_map::Lu::suspect), so
-//! that they cannot hang the next daemon too. If the client stays stuck, the daemon restarts.
+//! that they cannot hang the next daemon too. If the client stays stuck, the daemon restarts. A data client that
+//! turns out to be blocklisted is replaced.
 //!
 //! All three states clear automatically. Isolation ends only once a fresh read of the map shows this instance as still
 //! up.
@@ -31,6 +32,7 @@ use tracing::{error, info, warn};
 
 use crate::links::PeerLinks;
 use crate::map::register::{self, EndReason};
+use crate::rados::PingReply;
 use crate::rados::clients::{DataClient, DataClients};
 
 /// How long an I/O thread (shard) or a RADOS client may leave the watchdog's ping unanswered.
@@ -227,7 +229,10 @@ impl Watchdog {
             tokio::select! {
                 biased;
                 Some(answer) = pings.join_next() => {
-                    if let Ok(who) = answer {
+                    if let Ok((who, reply)) = answer {
+                        if let (Component::Data(addr), PingReply::Fenced) = (&who, reply) {
+                            self.clients.report_fenced(addr);
+                        }
                         pulses.answered(&who, Instant::now());
                     }
                     continue;
@@ -327,14 +332,19 @@ impl Watchdog {
         }
     }
 
-    fn send_pings(&self, pulses: &mut PingTracker, pings: &mut JoinSet<Component>, now: Instant) {
+    fn send_pings(
+        &self,
+        pulses: &mut PingTracker,
+        pings: &mut JoinSet<(Component, PingReply)>,
+        now: Instant,
+    ) {
         for (index, pinger) in self.pingers.iter().enumerate() {
             let who = Component::Shard(index);
             if pulses.start_ping(&who, now) {
                 let pinger = pinger.clone();
                 pings.spawn(async move {
                     pinger.ping().await;
-                    who
+                    (who, PingReply::Answered)
                 });
             }
         }
@@ -347,17 +357,14 @@ impl Watchdog {
         for (who, client) in data.chain([(Component::Control, self.control.clone())]) {
             if pulses.start_ping(&who, now) {
                 let answer = client.ping(&self.pool);
-                pings.spawn(async move {
-                    answer.await;
-                    who
-                });
+                pings.spawn(async move { (who, answer.await) });
             }
         }
         if pulses.start_ping(&Component::Monitors, now) {
             let control = self.control.clone();
             pings.spawn(async move {
                 let _ = control.wait_for_latest_osdmap().await;
-                Component::Monitors
+                (Component::Monitors, PingReply::Answered)
             });
         }
     }

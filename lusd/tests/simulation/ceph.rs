@@ -19,7 +19,7 @@ use lusd_control::describe::Geometry;
 use lusd_control::owner::steps::{ImageFacts, LockHolder};
 use lusd_control::rados::clients::{ClientError, DataClient};
 use lusd_control::rados::images::ImageUnavailable;
-use lusd_control::rados::{BlocklistExpiry, Header, OpenImage, Opened, RadosClient, Updates};
+use lusd_control::rados::{BlocklistExpiry, Header, OpenImage, Opened, PingReply, RadosClient, Updates};
 use lusd_scsi::Operation;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
@@ -142,10 +142,10 @@ impl RadosClient for SimClient {
         &self.addr
     }
 
-    fn ping(&self, _: &str) -> Boxed<'static, ()> {
+    fn ping(&self, _: &str) -> Boxed<'static, PingReply> {
         let stat = self.client.submit(MAP_OBJECT, |_| Ok(()));
         Box::pin(async {
-            let _ = stat.await;
+            if stat.await == Err(Errno::ESHUTDOWN) { PingReply::Fenced } else { PingReply::Answered }
         })
     }
 

@@ -4,7 +4,7 @@
 //!
 //! Invariant: a client's address is recorded in the map before the client opens any image read-write.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -108,6 +108,9 @@ pub struct DataClients {
     isolated: Mutex<HashMap<LuId, Arc<Slot>>>,
     /// The LUs whose images librbd is opening or locking, with the client and the time of the call.
     opening: Mutex<HashMap<LuId, (ClientAddr, Instant)>>,
+    /// The shared clients that were reported as blocklisted and await their replacement.
+    fenced: Mutex<BTreeSet<ClientAddr>>,
+    fence_reported: Notify,
 }
 
 /// A guard that records that librbd is opening or locking an LU's image, until the guard is dropped.
@@ -144,7 +147,17 @@ impl DataClients {
             Slot::new(client)
         };
         let slots = clients.into_iter().map(slot).collect();
-        Self { rados, instance, store, fencer, slots, isolated: Mutex::default(), opening: Mutex::default() }
+        Self {
+            rados,
+            instance,
+            store,
+            fencer,
+            slots,
+            isolated: Mutex::default(),
+            opening: Mutex::default(),
+            fenced: Mutex::default(),
+            fence_reported: Notify::new(),
+        }
     }
 
     fn slot(&self, lu: &LuId) -> Arc<Slot> {
@@ -223,7 +236,35 @@ impl DataClients {
     /// # Errors
     /// [`ClientError`]. The old client then either stays in use or is fenced later by [`fences`](crate::map::fences).
     pub async fn replace(&self, lu: &LuId, dead: &ClientAddr) -> Result<(), ClientError> {
-        let slot = self.slot(lu);
+        self.replace_in(&self.slot(lu), dead).await
+    }
+
+    /// Has [`replace_fenced`](Self::replace_fenced) replace the shared client `addr`, which is blocklisted.
+    pub fn report_fenced(&self, addr: &ClientAddr) {
+        locked(&self.fenced).insert(addr.clone());
+        self.fence_reported.notify_one();
+    }
+
+    /// Replaces each client that is reported as blocklisted, until the future is dropped.
+    ///
+    /// No LU notices the fence of a client without open images, as after a handover in which the lock was released too
+    /// slowly. That client would fail every probe, and delay the next takeover.
+    pub async fn replace_fenced(self: Arc<Self>) {
+        loop {
+            self.fence_reported.notified().await;
+            let fenced = std::mem::take(&mut *locked(&self.fenced));
+            for slot in &self.slots {
+                let addr = slot.lock().addr().clone();
+                if fenced.contains(&addr)
+                    && let Err(error) = self.replace_in(slot, &addr).await
+                {
+                    warn!(%error, client = %addr, "cannot replace the RADOS client yet");
+                }
+            }
+        }
+    }
+
+    async fn replace_in(&self, slot: &Slot, dead: &ClientAddr) -> Result<(), ClientError> {
         let _guard = slot.replacing.lock().await;
         if slot.lock().addr() != dead {
             return Ok(());

@@ -22,7 +22,7 @@ use super::clients::{ClientError, DataClient};
 use super::images::{ImageUnavailable, check_image, pool_of};
 use super::probe::{ROLLBACK, option_reason, quarantine_reason};
 use super::single_flight::SingleFlight;
-use super::{BlocklistExpiry, Header, Inspection, OpenImage, Opened, Rados, RadosClient, Updates};
+use super::{BlocklistExpiry, Header, Inspection, OpenImage, Opened, PingReply, Rados, RadosClient, Updates};
 use crate::describe::Geometry;
 use crate::owner::steps::{ImageFacts, LockHolder};
 
@@ -93,11 +93,15 @@ impl RadosClient for CephClient {
         Some(&self.cluster)
     }
 
-    fn ping(&self, pool: &str) -> Boxed<'static, ()> {
+    fn ping(&self, pool: &str) -> Boxed<'static, PingReply> {
         let (cluster, pool) = (self.cluster.clone(), pool.to_owned());
         Box::pin(async move {
-            if let Ok(pool) = cluster.pool(&pool, None).await {
-                let _ = pool.read(MAP_OBJECT, ReadOp::new().stat()).await;
+            let stat =
+                async { cluster.pool(&pool, None).await?.read(MAP_OBJECT, ReadOp::new().stat()).await };
+            if stat.await.is_err_and(|error| error.is_fenced()) {
+                PingReply::Fenced
+            } else {
+                PingReply::Answered
             }
         })
     }
