@@ -1,5 +1,5 @@
 //! Login tests driven by the transcripts in `tests/login`. The initiator's and the daemon's lines are the input.
-//! The target's responses and events must match the other lines. `UPDATE=1` regenerates the files.
+//! The target's responses and events must match the other lines. `LUS_BLESS=1` regenerates the files.
 //!
 //! ```text
 //! # a comment
@@ -227,7 +227,7 @@ fn play(script: &str) -> String {
 #[test]
 fn logins_match_the_stored_transcripts() {
     let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/login");
-    let update = std::env::var_os("UPDATE").is_some();
+    let update = std::env::var_os("LUS_BLESS").is_some();
     let mut played = 0;
     for entry in std::fs::read_dir(&folder).unwrap() {
         let path = entry.unwrap().path();
