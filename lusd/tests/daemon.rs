@@ -101,6 +101,24 @@ async fn fenced_data_client_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn fenced_data_client_without_an_open_image_is_replaced() {
+    let fixture = Fixture::new().await;
+    fixture.user("a", MON_CAPS);
+    let mut daemon = fixture.start("a", &[]);
+    daemon.until_log("ready").await;
+    let id: DaemonId = fixture.daemon("a").parse().unwrap();
+    let old = fixture.store.latest().await.unwrap().daemon(&id).unwrap().clone();
+    let fenced = old.data_addrs.first().unwrap();
+    ceph(&["osd", "blocklist", "add", fenced.as_str(), "600"]);
+    daemon.until_log("replaced the RADOS client for images").await;
+    let new = fixture.store.latest().await.unwrap().daemon(&id).unwrap().clone();
+    assert_eq!(new.up_from, old.up_from, "the daemon has not restarted");
+    assert!(new.data_addrs.iter().any(|addr| !old.data_addrs.contains(addr)), "{new:?}");
+    daemon.stop().await;
+    fixture.remove(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn foreign_lock_is_not_broken() {
     let fixture = Fixture::new().await;
     fixture.user("a", MON_CAPS);
