@@ -121,6 +121,11 @@ impl Platform for LiveCluster<'_> {
         self.cephadm.execute(json!({"prefix": "orch daemon redeploy", "name": name})).await
     }
 
+    async fn recreate(&self, host: &str) -> Result<()> {
+        let name = format!("{SERVICE}.{}", service::id(host)?);
+        self.cephadm.execute(json!({"prefix": "orch daemon rm", "names": [name]})).await
+    }
+
     async fn obstacle(&self, host: &str) -> Result<Option<String>> {
         let id = service::id(host)?;
         if !is_running(self.session, &id).await? {

@@ -42,6 +42,8 @@ pub(super) trait Platform {
     async fn place(&self, hosts: &BTreeSet<String>, container: &Container) -> Result<()>;
     /// Schedules the redeployment of a daemon with the specification that is current by then.
     async fn redeploy(&self, host: &str) -> Result<()>;
+    /// Removes a daemon now. cephadm then creates it again, which unlike a redeployment runs the init containers.
+    async fn recreate(&self, host: &str) -> Result<()>;
     /// Why the host's daemon must not stop now.
     async fn obstacle(&self, host: &str) -> Result<Option<String>>;
     /// Shows progress.
@@ -156,9 +158,16 @@ impl<P: Platform> Rollout<'_, P> {
         };
         self.journal.pending = Some(pending.clone());
         self.place(&state.daemons.keys().cloned().chain([host.to_owned()]).collect(), container).await?;
-        if daemon.is_some() {
+        if let Some(daemon) = daemon {
+            // A daemon may be down because it lacks the link.
+            let known = self.journal.deployments.get(host).filter(|_| daemon.up_from.is_some());
+            let needs_link =
+                container.has_key_link() && !known.is_some_and(|known| known.container.has_key_link());
             self.save().await?;
-            self.platform.redeploy(host).await?;
+            match needs_link {
+                true => self.platform.recreate(host).await?,
+                false => self.platform.redeploy(host).await?,
+            }
         }
         let Err(why) = self.confirm(host, container, &pending.deployed, &state).await? else { return Ok(()) };
         self.platform.report(&format!("{host}: {why}; rolling back"));
@@ -246,19 +255,20 @@ impl<P: Platform> Rollout<'_, P> {
 
     async fn restore(&mut self, pending: &Pending, good: &Container) -> Result<String> {
         let host = &pending.host;
-        self.place(&self.platform.observe().await?.daemons.into_keys().collect(), good).await?;
+        let hosts = self.platform.observe().await?.daemons.into_keys().chain([host.clone()]).collect();
+        self.place(&hosts, good).await?;
         // cephadm drops a request that arrives while it is redeploying the same daemon.
         self.platform.refresh(host).await?;
         let state = self.platform.observe().await?;
         if !has_begun(&state, pending) {
             return Ok("the gateway was not changed".to_owned());
         }
-        if good.runs_like(&pending.container) || !state.daemons.contains_key(host) {
+        if good.runs_like(&pending.container) {
             return Ok("there is no other image to restore".to_owned());
         }
         let state = self.await_ok_to_stop(host, true).await?;
         let daemon = state.daemons.get(host).cloned().unwrap_or_default();
-        if !daemon.is_scheduled {
+        if state.daemons.contains_key(host) && !daemon.is_scheduled {
             self.save().await?;
             self.platform.redeploy(host).await?;
         }

@@ -91,9 +91,8 @@ impl Container {
     /// Replaces the mount of /etc/ceph by ceph.conf and the node's own keyring.
     ///
     /// The keyring's name differs between nodes, so an init container makes a link with a fixed name. The container
-    /// engine follows it at each start. A copy would go stale, because cephadm runs init containers once per boot.
-    /// The init container uses Ceph's image: with a bad LUS image it would reach its own start limit, which a
-    /// redeployment does not reset.
+    /// engine follows it at each start. A copy would go stale, because cephadm drops init containers when it redeploys
+    /// a daemon. The init container uses Ceph's image, so that the link exists even after a bad LUS image.
     pub(super) fn isolate_key(&mut self, fsid: &str, ceph_image: &str) {
         let config = config_dir(fsid);
         let link = format!("ln -sfn {config}/ceph.client.lus.${{NODE_NAME%%.*}}.keyring /mnt/keyring");
@@ -110,6 +109,11 @@ impl Container {
         self.volume_mounts.remove("/etc/ceph");
         self.volume_mounts.insert(format!("{config}/ceph.conf"), json!("/etc/ceph/ceph.conf:ro,z"));
         self.volume_mounts.insert(format!("{KEY_DIR}/keyring"), json!("/etc/ceph/ceph.keyring:ro,z"));
+    }
+
+    /// Whether the container uses the link of [`isolate_key`](Self::isolate_key).
+    pub(super) fn has_key_link(&self) -> bool {
+        self.init_containers.iter().any(links_key)
     }
 
     /// Whether a daemon that runs in `other` needs no redeployment. An upgrade of Ceph is no reason for one.

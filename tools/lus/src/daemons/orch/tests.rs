@@ -37,6 +37,8 @@ struct Model {
     due: Option<Instant>,
     gateways: BTreeMap<String, Gateway>,
     keys: BTreeSet<String>,
+    /// Whether each daemon was created with the link to its key.
+    links: BTreeMap<String, bool>,
     journal: Journal,
     owner: usize,
     /// Each deployment, as "HOST IMAGE".
@@ -59,7 +61,12 @@ impl Model {
         for host in &self.cephadm.placement {
             self.gateways.entry(host.clone()).or_insert_with(|| {
                 assert!(self.keys.contains(host), "{host} has no key");
-                let image = self.cephadm.container.as_ref().unwrap().image.clone();
+                let container = self.cephadm.container.as_ref().unwrap();
+                if !self.cephadm.daemons.contains_key(host) {
+                    self.links.insert(host.clone(), container.has_key_link());
+                }
+                assert!(self.links[host] || !container.has_key_link(), "{host} has no link");
+                let image = container.image.clone();
                 self.log.push(format!("{host} {image}"));
                 Gateway { image, serial: self.log.len(), started: Instant::now() }
             });
@@ -165,6 +172,16 @@ impl Platform for Command<'_> {
         })
     }
 
+    async fn recreate(&self, host: &str) -> Result<()> {
+        self.call(|model| {
+            assert_eq!(model.owner, self.id);
+            let served = model.gateways.remove(host).unwrap().serves();
+            model.outages += usize::from(served && !model.gateways.values().any(Gateway::serves));
+            model.cephadm.daemons.remove(host);
+            model.wake();
+        })
+    }
+
     async fn obstacle(&self, host: &str) -> Result<Option<String>> {
         self.call(|model| {
             let is_last = model.gateways.iter().all(|(other, gateway)| gateway.serves() == (other == host));
@@ -179,8 +196,13 @@ fn names(hosts: &str) -> Vec<String> {
     hosts.split_whitespace().map(str::to_owned).collect()
 }
 
+/// The image "shared" runs as `lus orch spec` deploys it.
 fn container(image: &str) -> Container {
-    Container::new(image, "F", ".lus")
+    let mut container = Container::new(image, "F", ".lus");
+    if image != "shared" {
+        container.isolate_key("F", "ceph");
+    }
+    container
 }
 
 async fn apply(model: &RefCell<Model>, hosts: &str, image: &str) -> Result<Vec<Step>> {
@@ -263,12 +285,13 @@ async fn waits_for_a_restart_that_somebody_else_has_scheduled() {
 #[tokio::test(start_paused = true)]
 async fn any_apply_can_follow_an_interruption_at_any_call() {
     let requests = [("a b", "new"), ("a c", "new"), ("a b", "old"), ("a b", "missing"), ("c", "hangs")];
-    for initial in ["", "a b"] {
+    for initial in [("", "old"), ("a b", "old"), ("a b", "shared")] {
         for (first, second) in
             requests.iter().flat_map(|first| requests[..3].iter().map(move |second| (first, second)))
         {
             for calls in 0..usize::MAX {
-                let model = cluster(initial).await;
+                let model = RefCell::default();
+                apply(&model, initial.0, initial.1).await.unwrap();
                 let ended =
                     Command::new(&model, calls).rollout().apply(&names(first.0), &container(first.1)).await;
                 apply(&model, second.0, second.1).await.unwrap();
