@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lus_map::{Code, HealthSubject};
+use lus_map_store::ReportQueries;
 use lusd_block::shard::in_flight::InFlight;
 use lusd_block::stats::io::Kind;
 use lusd_block::stats::op_tracker::{self, TrackedOp};
@@ -40,6 +41,7 @@ use crate::serving::DaemonState;
 
 pub mod command;
 mod native;
+mod report;
 pub mod socket;
 
 /// Retry interval when the admin socket cannot be opened.
@@ -99,11 +101,14 @@ impl Admin {
         Self { shared, task }
     }
 
-    /// Enables the commands that need a running daemon. Called when startup is complete.
-    pub fn set_running(&self, serving: Arc<DaemonState>) {
+    /// Enables the commands that need a running daemon, and answers `lus report` until the map watch ends. Called when
+    /// startup is complete.
+    pub fn set_running(&self, serving: Arc<DaemonState>, reports: ReportQueries) {
+        let (me, shared) = (serving.key.clone(), self.shared.clone());
         let mut config = lock(&self.shared.config);
         *config = serving.config.clone().with_log_of(&config);
         *lock(&self.shared.serving) = Some(serving);
+        tokio::spawn(reports.answer(me, move || shared.clone().report()));
     }
 }
 
@@ -172,6 +177,11 @@ impl Shared {
             Command::ConfigDiff => Ok(self.differences()),
             Command::ConfigGet(name) => self.option(&name),
             Command::ConfigSet(name, value) => self.set_option(&name, &value),
+            Command::Hosts => {
+                let text = self.host_history().await?;
+                let parsed = report::blocking(move || serde_json::from_str::<Value>(&text)).await?;
+                parsed.map_err(|error| CommandError::new(Errno::EIO, error.to_string()))
+            }
             Command::Sessions => Ok(self.serving()?.sessions()),
             Command::KillSession(tsih) => self.serving()?.kill_session(tsih).await,
             Command::Units => self.serving()?.units().await,

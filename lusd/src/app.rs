@@ -157,7 +157,7 @@ pub async fn run(
     let serving = Arc::new(running.serving());
     // The metrics server stops when this function returns.
     let _metrics = metrics::http::Server::start(serving.clone());
-    admin.set_running(serving);
+    admin.set_running(serving, running.plane.map_watch().report_queries());
     if let Some(detached) = detached {
         detached.ready()?;
     }

@@ -17,7 +17,7 @@ OWNERSHIP = (
 )
 NATIVE = ("qa native-*", "suite clients", "suite thrash", "suite admin-model")
 PACKAGES = ("qa packages", "qa rpm", "qa ansible")
-MONITORING = ("qa daemon", "qa health*")
+MONITORING = ("qa daemon", "qa health*", "qa report")
 ADMIN = ("qa cli", "qa manual", "suite admin-model", "qa address-rules", "qa group-snapshots", "qa snapshot-retention")
 LUS_COMMAND = (*ADMIN, *MONITORING, "qa api", "qa map-backup", "qa released", "qa rights", "qa site", "qa two-daemons", "suite auth", *PATHS)
 
@@ -34,7 +34,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/lib/manual/production_guide.py",), ("qa manual",)),
     (("qa/lib/portals/portal_testbed.py",), (*PATHS, "qa portal-networks")),
     (("qa/lib/portals/portal_switch.py",), ("qa portal-networks",)),
-    (("qa/lib/admin_model/initiator.py", "qa/clients/session.c"), ("suite admin-model", *PATHS)),
+    (("qa/lib/admin_model/initiator.py", "qa/clients/session.c"), ("suite admin-model", "qa report", *PATHS)),
     (("qa/lib/admin_model/*", "qa/checks/admin-model"), ("suite admin-model",)),
     (("qa/lib/placement/*", "lusd/rados/examples/placement.rs", "lusd/rados/tests/placement/describe.rs"), ("qa placement",)),
     (("qa/lib/cephadm_lab/*",), ()),

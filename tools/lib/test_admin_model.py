@@ -15,6 +15,7 @@ EXEMPT = {
     **dict.fromkeys(("lus health", "lus dump", "lus events", "lus top", "lus daemon tree", "lus daemon ok-to-stop"), "only reads"),
     **dict.fromkeys(("lus completion", "lus man", "lus orch spec"), "only prints a file"),
     **dict.fromkeys(("lus orch apply", "lus orch rm"), "needs cephadm, and changes no disk; qa/checks/cephadm runs it"),
+    "lus report": "only reads",
     "lus lu snap holds": "only reads",
     "lus export": "only reads; the actions that apply a spec use its output",
     "lus api": "runs beside every episode; its routes have actions",

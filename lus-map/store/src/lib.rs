@@ -32,6 +32,7 @@ mod probe;
 mod rados;
 mod record;
 mod replace;
+mod report;
 mod request;
 mod secrets;
 mod snapshots;
@@ -49,6 +50,7 @@ pub use objects::{
 pub use peers::peer_key;
 pub use rados::RadosObjects;
 pub use record::{RecordStore, RecordWrite, TransitionError};
+pub use report::ReportQueries;
 pub use request::IncomingRequest;
 pub use secrets::{SecretStore, SecretWatch, SecretsError};
 pub use snapshots::{NewSet, SnapshotCatalog, SnapshotError, TakenSet};

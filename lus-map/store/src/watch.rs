@@ -12,6 +12,7 @@ use crate::activity::{self, ActivityReporter};
 use crate::error::StoreError;
 use crate::objects::{Acknowledge, ObjectEvent, ObjectWatch};
 use crate::probe;
+use crate::report::{self, ReportQueries};
 use crate::request::IncomingRequest;
 use crate::store::MapStore;
 
@@ -81,6 +82,7 @@ pub struct MapWatch {
     health: watch::Receiver<WatchHealth>,
     applied: watch::Sender<Epoch>,
     watch_enabled: watch::Sender<bool>,
+    reports: watch::Sender<Option<mpsc::Sender<report::Query>>>,
     task: JoinHandle<()>,
 }
 
@@ -106,6 +108,7 @@ impl MapWatch {
         let (health_sender, health) = watch::channel(first);
         let (applied, applied_receiver) = watch::channel(Epoch(0));
         let (watch_enabled, held_receiver) = watch::channel(true);
+        let reports = watch::Sender::new(None);
         let follower = Follower {
             store,
             options,
@@ -114,9 +117,10 @@ impl MapWatch {
             health: health_sender,
             applied: applied_receiver,
             watch_enabled: held_receiver,
+            reports: reports.subscribe(),
             pending: Vec::new(),
         };
-        Ok(Self { maps, health, applied, watch_enabled, task: tokio::spawn(follower.run()) })
+        Ok(Self { maps, health, applied, watch_enabled, reports, task: tokio::spawn(follower.run()) })
     }
 
     /// Returns the most recently read map.
@@ -127,6 +131,13 @@ impl MapWatch {
     /// Subscribes to map updates. A slow receiver sees only the latest map.
     pub fn maps(&self) -> watch::Receiver<Arc<LusMap>> {
         self.maps.clone()
+    }
+
+    /// Subscribes to the queries of `lus report`, in place of any earlier subscriber.
+    pub fn report_queries(&self) -> ReportQueries {
+        let (sender, queries) = mpsc::channel(report::QUERIES_MAX);
+        self.reports.send_replace(Some(sender));
+        ReportQueries(queries)
     }
 
     /// Subscribes to the status of the watch.
@@ -167,6 +178,8 @@ struct Follower {
     applied: watch::Receiver<Epoch>,
     /// Whether the RADOS watch is enabled.
     watch_enabled: watch::Receiver<bool>,
+    /// The queue for the queries of `lus report`, once the daemon answers them.
+    reports: watch::Receiver<Option<mpsc::Sender<report::Query>>>,
     /// Notifies not yet acknowledged, each with the map epoch that the daemon must apply before acknowledging.
     pending: Vec<(Epoch, Acknowledge)>,
 }
@@ -231,6 +244,13 @@ impl Follower {
                 );
             }
             Event::Watch(ObjectEvent::Notify(payload, acknowledge)) => {
+                if let Some(query) = report::parse_query(&payload) {
+                    match self.reports.borrow().as_ref().and_then(|queries| queries.try_reserve().ok()) {
+                        Some(queue) => queue.send((query, acknowledge)),
+                        None => acknowledge(b""),
+                    }
+                    return;
+                }
                 if let Some(request) = lus_map::request::decode(&payload) {
                     match self.options.requests.as_ref().and_then(|requests| requests.try_reserve().ok()) {
                         Some(queue) => queue.send(IncomingRequest { request, acknowledge }),

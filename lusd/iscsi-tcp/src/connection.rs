@@ -10,6 +10,7 @@
 
 mod change_shard;
 mod end;
+mod history;
 mod keepalive;
 mod login;
 mod pause;
@@ -43,6 +44,7 @@ use tokio::sync::Notify;
 use tracing::{Instrument, debug, info, info_span, warn};
 
 use self::end::End;
+use self::history::HistoryLink;
 use self::keepalive::Probe;
 use self::pause::NetworkWatch;
 use crate::service::IscsiService;
@@ -180,6 +182,7 @@ struct Connection {
     /// login.
     tracked_login: Option<TrackedLogin>,
     nexus: Option<Nexus>,
+    history: HistoryLink,
     /// The target port that the host has connected to. `None` for a floating portal that this daemon does not hold.
     port: Option<PortEpoch>,
     /// Guard from [`IscsiService::keep_floating`].
@@ -261,6 +264,7 @@ impl Connection {
             tasks: None,
             tracked_login: None,
             nexus: None,
+            history: HistoryLink::default(),
             port,
             kept,
             via,
@@ -448,6 +452,9 @@ impl Connection {
 
     /// Writes until the output queue is empty or the socket would block.
     fn write(&mut self) -> Result<(), End> {
+        if self.proto.has_incidents() {
+            self.count_incidents();
+        }
         let waiting = self.proto.output_len();
         let written = self.write_what_fits();
         if let Some(tasks) = self.tasks.as_mut().filter(|tasks| tasks.has_unsent()) {
@@ -523,6 +530,7 @@ impl Connection {
                     // Refresh the time: commands pipelined behind the login request have aged during the waits above.
                     now = clock::now();
                     self.socket.arrivals.borrow_mut().restart_gap_detection(now);
+                    self.begin_history(&info);
                     let request = info.request;
                     info!(initiator = %request.initiator_name, session = ?request.session_type, tsih = info.tsih, chap = self.authenticates, "logged in");
                     self.record_login_success(now);

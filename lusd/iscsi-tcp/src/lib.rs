@@ -5,6 +5,7 @@
 
 pub mod authentication;
 pub mod connection;
+pub mod host_history;
 pub mod listener;
 pub mod login_failures;
 pub mod service;

@@ -9,6 +9,7 @@ use lusd_block::service::BlockService;
 use lusd_tasks::service::TaskService;
 
 use crate::authentication::Authenticator;
+use crate::host_history::HostHistory;
 use crate::login_failures::{LoginFailures, RecurringFailure};
 pub use crate::peer_session::open_peer_session;
 
@@ -77,6 +78,8 @@ pub struct IscsiService {
     pub authenticator: Authenticator,
     /// Recently rejected logins.
     pub login_failures: LoginFailures,
+    /// Each host's connections, failed logins and failed commands.
+    pub host_history: HostHistory,
     /// Called for each connection at a floating portal, once it is set.
     pub keep_floating: OnceLock<KeepSocket>,
     /// Protocol settings for connections from forwarding daemons. Such a connection is closed after two seconds without
@@ -96,6 +99,7 @@ impl IscsiService {
             limits,
             authenticator: Authenticator::default(),
             login_failures: LoginFailures::default(),
+            host_history: HostHistory::default(),
             keep_floating: OnceLock::new(),
             peer_protocol: Arc::new(peer_protocol),
         })

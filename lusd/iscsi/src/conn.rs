@@ -10,6 +10,7 @@ mod command;
 mod confirm;
 mod data_in;
 mod data_out;
+pub(crate) mod incidents;
 mod login;
 mod logout;
 mod nop;
@@ -148,6 +149,7 @@ pub struct Connection {
     pending_requests: SmallVec<[u32; 4]>,
     early: Option<Box<command::DeferredResponse>>,
     text: text::TextState,
+    diagnostics: incidents::Diagnostics,
     timers: Timers,
 }
 
@@ -189,6 +191,7 @@ impl Connection {
             next_target_transfer_tag: 0,
             pending_requests: SmallVec::new(),
             early: None,
+            diagnostics: incidents::Diagnostics::default(),
             text: text::TextState::default(),
             timers: Timers::new(now, now + config.login_timeout),
             config,
@@ -582,6 +585,7 @@ impl Connection {
         let sns = self.advance_sns();
         let bhs = pdu::Reject { reason, sns, data_sn: Serial(0) }.to_bhs();
         let rejected = self.current_bhs.0;
+        self.diagnostics.reject(rejected[field::OPCODE] & !IMMEDIATE, reason);
         self.out.push(bhs, &rejected);
     }
 
@@ -628,6 +632,7 @@ impl Connection {
         self.gathered = BytesMut::new();
         self.text = text::TextState::default();
         self.pending_requests.clear();
+        self.record_unanswered();
         self.timers.stop();
         if let Some(head) = self.parked.take() {
             self.session.window.unpark(CmdSnPosition::of(&head.bhs));

@@ -53,6 +53,7 @@ pub use config::{
     COMMAND_WINDOW_MAX, Config, ConfigError, DigestOffer, IMMEDIATE_WINDOW_MAX, LENGTH_MIN, MAX_CONNECTIONS,
     STAGING_BYTES_MIN,
 };
+pub use conn::incidents::{CommandEnd, Incident};
 pub use conn::{Connection, ConnectionSeed, ReadTarget, SENSE_LEN_MAX};
 pub use error::{CloseReason, LoginStatus};
 pub use event::{

@@ -4,6 +4,10 @@ use crate::{SenseCode, SenseKey};
 
 /// The VALID bit in byte 0 of fixed format sense data.
 const VALID: u8 = 0x80;
+/// The type of the sense key specific descriptor.
+const KEY_SPECIFIC: u8 = 0x02;
+/// Set if the sense key specific bytes are valid.
+const SKSV: u8 = 0x80;
 
 /// A view of sense data in fixed or descriptor format, which may be truncated.
 #[derive(Clone, Copy, Debug)]
@@ -31,6 +35,28 @@ impl<'a> SenseData<'a> {
         self.bytes[0] & VALID != 0
     }
 
+    /// Returns the sense key, ASC and ASCQ.
+    pub fn codes(self) -> Option<[u8; 3]> {
+        let &[asc, ascq] = self.bytes.get(self.asc_at..)?.first_chunk()?;
+        Some([self.bytes.get(self.key_at)? & 0x0f, asc, ascq])
+    }
+
+    /// Returns the offset of the invalid byte in the CDB or parameter list, if an ILLEGAL REQUEST names one.
+    pub fn field_pointer(self) -> Option<u16> {
+        let specific = if matches!(self.bytes[0] & !VALID, 0x70 | 0x71) {
+            self.bytes.get(15..)?
+        } else {
+            let mut descriptors = self.bytes.get(8..)?;
+            while *descriptors.first()? != KEY_SPECIFIC {
+                descriptors = descriptors.get(2 + usize::from(*descriptors.get(1)?)..)?;
+            }
+            descriptors.get(4..)?
+        };
+        let &[flags, high, low] = specific.first_chunk()?;
+        (flags & SKSV != 0 && self.has_key(SenseKey::IllegalRequest))
+            .then_some(u16::from_be_bytes([high, low]))
+    }
+
     /// Returns true if the sense key is `key`.
     pub fn has_key(self, key: SenseKey) -> bool {
         self.bytes.get(self.key_at).is_some_and(|byte| byte & 0x0f == key as u8)
@@ -53,6 +79,18 @@ mod tests {
     use crate::{CheckCondition, Fault, SenseFormat, UnitAttention};
 
     const FORMATS: [SenseFormat; 2] = [SenseFormat::Fixed, SenseFormat::Descriptor];
+
+    #[test]
+    fn field_pointer_is_found_in_both_formats() {
+        for format in FORMATS {
+            let bytes = CheckCondition::invalid_parameter(300, None).with_information(7).sense(format);
+            let sense = SenseData::new(&bytes).unwrap();
+            assert_eq!((sense.codes(), sense.field_pointer()), (Some([5, 0x26, 0]), Some(300)));
+            for len in 1..bytes.len() {
+                assert!(matches!(SenseData::new(&bytes[..len]).unwrap().field_pointer(), None | Some(300)));
+            }
+        }
+    }
 
     #[test]
     fn both_formats_are_decoded() {

@@ -20,6 +20,23 @@ pub enum Status {
     TaskAborted = 0x40,
 }
 
+impl Status {
+    /// Returns the status with this code, if there is one.
+    pub fn from_code(code: u8) -> Option<Self> {
+        [
+            Self::Good,
+            Self::CheckCondition,
+            Self::ConditionMet,
+            Self::Busy,
+            Self::ReservationConflict,
+            Self::TaskSetFull,
+            Self::TaskAborted,
+        ]
+        .into_iter()
+        .find(|status| *status as u8 == code)
+    }
+}
+
 impl From<Status> for u8 {
     fn from(status: Status) -> u8 {
         status as u8

@@ -24,6 +24,8 @@ pub enum Command {
     ConfigGet(String),
     /// `config set`, with the option's name and value.
     ConfigSet(String, String),
+    /// `dump_hosts`
+    Hosts,
     /// `session ls`
     Sessions,
     /// `session kill`, with the TSIH.
@@ -120,6 +122,9 @@ const COMMANDS: &[Row] = &[
     ),
     row("dump_historic_slow_ops", &[], "show recent commands that took longer than one second", |_| {
         Ok(Command::Slow)
+    }),
+    row("dump_hosts", &[], "show the logins, ended sessions and failed commands of each host", |_| {
+        Ok(Command::Hosts)
     }),
     row("dump_ops_in_flight", &[], "show disk operations in flight, oldest first", |_| Ok(Command::InFlight)),
     row("get_command_descriptions", &[], "list available commands in machine-readable form", |_| {

@@ -19,6 +19,7 @@ mod forwarding;
 mod garbage;
 mod gate;
 mod gateway;
+mod host_history;
 mod hostile;
 mod idle;
 mod initiator;

@@ -8,7 +8,7 @@ use crate::cli::options::Global;
 use crate::config::{import, map, spec};
 use crate::daemons::{daemon, flag, init, orch, portal, upgrade};
 use crate::docs::{completion, man};
-use crate::status::{self, dump, events, health, quorum, top};
+use crate::status::{self, dump, events, health, quorum, report, top};
 use crate::{api, lu};
 
 const LONG_ABOUT: &str = "\
@@ -78,6 +78,8 @@ pub(crate) enum Command {
     Events(events::EventsArgs),
     /// Show live IOPS, throughput and latency by host and logical unit
     Top(top::TopArgs),
+    /// Write an archive for a bug report, without secrets or disk data
+    Report(report::ReportArgs),
     /// Set a cluster-wide flag: noout, nomove or nofailover
     Set(flag::SetArgs),
     /// Unset a cluster-wide flag

@@ -27,8 +27,9 @@ mod testing;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
+use std::rc::Rc;
 
-use clap::FromArgMatches;
+use clap::{FromArgMatches, Parser};
 use lusd_ceph::{Cluster, Errno};
 
 use crate::args::{Cli, Command};
@@ -123,36 +124,50 @@ async fn with_session(global: &Global, command: Option<&Command>) -> Result<Repl
     if let Some(Command::Orch(command)) = command {
         return Box::pin(command.run(global)).await;
     }
+    if let Some(Command::Report(args)) = command {
+        return args.run(global, |session, line| Box::pin(execute_line(session, line))).await;
+    }
     let session = Session::open(global).await?;
     if let Some(Command::Api(args)) = command {
         return args.run(session).await;
     }
-    let reply = match command {
-        None | Some(Command::Status(_)) => status::run(&session).await,
-        Some(Command::Health(args)) => args.run(&session).await,
-        Some(Command::Dump(args)) => args.run(&session).await,
-        Some(Command::Events(args)) => args.run(&session, global.format).await,
-        Some(Command::Top(args)) => args.run(&session, global.format).await,
-        Some(Command::Set(args)) => args.run(&session).await,
-        Some(Command::Unset(args)) => args.run(&session).await,
-        Some(Command::Daemon(command)) => command.run(&session).await,
-        Some(Command::Quorum(command)) => command.run(&session).await,
-        Some(Command::Portal(command)) => command.run(&session).await,
-        Some(Command::Target(command)) => command.run(&session).await,
-        Some(Command::Lu(command)) => command.run(&session).await,
-        Some(Command::Host(command)) => command.run(&session).await,
-        Some(Command::Lun(command)) => command.run(&session).await,
-        Some(Command::Map(command)) => command.run(&session).await,
-        Some(Command::Export) => spec::export(&session).await,
-        Some(Command::Apply(args)) => args.run(&session).await,
-        Some(Command::Import(args)) => args.run(&session).await,
-        Some(Command::Upgrade(command)) => command.run(&session).await,
-        Some(Command::Discovery(command)) => command.run(&session).await,
-        // These were handled above: `init` and `orch` open their own sessions, and `api` takes ownership of `session`.
-        Some(Command::Init | Command::Orch(_) | Command::Api(_)) => Ok(Reply::default()),
-        Some(Command::Completion(args)) => Ok(args.run(args::command())),
-        Some(Command::Man(args)) => args.run(args::command()),
-    };
+    let reply = execute(&session, command, global.format).await;
     session.close().await;
     reply
+}
+
+/// Executes one of the command lines whose output `lus report` collects.
+async fn execute_line(session: Rc<Session>, line: &str) -> Result<Reply> {
+    let words = std::iter::once("lus").chain(line.split(' '));
+    let cli = Cli::try_parse_from(words).map_err(|error| Failure::invalid(error.to_string()))?;
+    execute(&session, cli.command.as_ref(), output::Format::Json).await
+}
+
+async fn execute(session: &Session, command: Option<&Command>, format: output::Format) -> Result<Reply> {
+    match command {
+        None | Some(Command::Status(_)) => status::run(session).await,
+        Some(Command::Health(args)) => args.run(session).await,
+        Some(Command::Dump(args)) => args.run(session).await,
+        Some(Command::Events(args)) => args.run(session, format).await,
+        Some(Command::Top(args)) => args.run(session, format).await,
+        Some(Command::Set(args)) => args.run(session).await,
+        Some(Command::Unset(args)) => args.run(session).await,
+        Some(Command::Daemon(command)) => command.run(session).await,
+        Some(Command::Quorum(command)) => command.run(session).await,
+        Some(Command::Portal(command)) => command.run(session).await,
+        Some(Command::Target(command)) => command.run(session).await,
+        Some(Command::Lu(command)) => command.run(session).await,
+        Some(Command::Host(command)) => command.run(session).await,
+        Some(Command::Lun(command)) => command.run(session).await,
+        Some(Command::Map(command)) => command.run(session).await,
+        Some(Command::Export) => spec::export(session).await,
+        Some(Command::Apply(args)) => args.run(session).await,
+        Some(Command::Import(args)) => args.run(session).await,
+        Some(Command::Upgrade(command)) => command.run(session).await,
+        Some(Command::Discovery(command)) => command.run(session).await,
+        // `with_session` handles these: `api` takes ownership of the session, and the others open their own.
+        Some(Command::Init | Command::Orch(_) | Command::Report(_) | Command::Api(_)) => Ok(Reply::default()),
+        Some(Command::Completion(args)) => Ok(args.run(args::command())),
+        Some(Command::Man(args)) => args.run(args::command()),
+    }
 }

@@ -5,6 +5,7 @@ pub(crate) mod dump;
 pub(crate) mod events;
 pub(crate) mod health;
 pub(crate) mod quorum;
+pub(crate) mod report;
 pub(crate) mod top;
 
 use std::collections::{BTreeMap, BTreeSet};

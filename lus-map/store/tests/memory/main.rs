@@ -6,6 +6,7 @@ mod logins;
 mod records;
 mod released;
 mod replace;
+mod report;
 mod secrets;
 mod store;
 mod watch;

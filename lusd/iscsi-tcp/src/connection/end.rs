@@ -125,6 +125,7 @@ impl Connection {
         }
         self.inbox.close();
         self.proto.close();
+        self.end_history(end);
         // If the host's port has moved, its own session has ended too, and with it any RESERVE reservation.
         let has_moved = self.port.is_some_and(|port| self.service.tasks.sessions.ports.is_superseded(port));
         let is_cut_off = self.via.is_some()

@@ -88,7 +88,9 @@ impl Connection {
     fn record_rejection(&self, initiator: &str, target: Option<&str>, why: impl Into<String>) {
         if self.via.is_none() {
             let attempt = self.login_attempt(initiator, target);
-            self.service.login_failures.record(attempt, why.into(), clock::now());
+            let why = why.into();
+            self.history.note_refusal(&why);
+            self.service.login_failures.record(attempt, why, clock::now());
         }
     }
 
@@ -222,6 +224,7 @@ impl Connection {
     fn report_address(&self, initiator: &str, target: &str, refused: AddressRefused) {
         warn!(%initiator, target, address = %self.address.to_canonical(), "access refused: {refused}");
         let attempt = self.login_attempt(initiator, Some(target));
+        self.history.note_refusal(&refused.to_string());
         self.service.login_failures.record_address(attempt, refused, clock::now());
     }
 

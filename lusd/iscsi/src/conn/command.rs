@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use lusd_sam::{Cdb, DataOut, Response, ScsiCommand, TaskTag};
 
+use super::incidents::CommandEnd;
 use super::{Connection, Current, Phase, Sink, Wait};
 use crate::bhs::RESERVED_TAG;
 use crate::error::ProtocolError;
@@ -156,7 +157,10 @@ impl Connection {
     /// # Panics
     /// If the task has ended.
     pub fn abandon(&mut self, tag: TaskTag) {
-        self.end_task(tag);
+        let task = self.end_task(tag);
+        if self.phase != Phase::Closed {
+            self.diagnostics.command(&task, CommandEnd::Aborted, &[]);
+        }
         self.announce_window();
     }
 

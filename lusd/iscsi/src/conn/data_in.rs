@@ -3,6 +3,7 @@
 use lusd_sam::{Response, Serial};
 use smallvec::SmallVec;
 
+use super::incidents::CommandEnd;
 use super::{Connection, SENSE_LEN_MAX};
 use crate::pdu::{DataIn, DataInStatus, Residual, ScsiResponse, ServiceResponse, TargetSns};
 use crate::session::tasks::Task;
@@ -55,6 +56,9 @@ impl Connection {
             data_sn = data_sn.next();
         }
         if len == 0 || !collapse {
+            if status != GOOD {
+                self.diagnostics.command(task, CommandEnd::Status(status), sense);
+            }
             let sns: TargetSns = self.advance_sns();
             let pdu = ScsiResponse {
                 response: ServiceResponse::Completed,

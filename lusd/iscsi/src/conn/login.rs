@@ -116,6 +116,7 @@ impl Connection {
 
     pub(super) fn end_login(&mut self, pdu: pdu::LoginRequest) -> Result<(), CloseReason> {
         let text = self.gathered.split();
+        self.diagnostics.login_text(&text);
         let Some(login) = &mut self.login else { return Ok(()) };
         let step = login.handle(pdu, &text);
         self.apply_login_step(step)

@@ -28,6 +28,7 @@ impl Connection {
         }
         self.check_tag(pdu.initiator_task_tag)?;
         self.check_immediate()?;
+        self.diagnostics.tmf_received(&pdu);
         if pdu.function == Some(TmfFunction::AbortTask)
             && self.pending_requests.contains(&pdu.referenced_task_tag)
         {
@@ -109,6 +110,7 @@ impl Connection {
     }
 
     fn send_tmf_response(&mut self, initiator_task_tag: u32, response: TmfResponse, additional: [u8; 3]) {
+        self.diagnostics.tmf_answered(initiator_task_tag, response);
         let sns = self.advance_sns();
         let pdu = TaskManagementResponse { response, additional, initiator_task_tag, sns };
         self.out.push(pdu.to_bhs(), &[]);

@@ -71,6 +71,8 @@ pub(crate) struct Task {
     pub initiator_task_tag: u32,
     generation: u32,
     pub lun: u64,
+    /// The bytes of the CDB that name the command and its page, in case it fails.
+    pub cdb_start: [u8; 4],
     pub cmd_sn: Serial,
     pub immediate: bool,
     pub read: bool,
@@ -90,6 +92,7 @@ impl Task {
             initiator_task_tag: pdu.initiator_task_tag,
             generation: 0,
             lun: pdu.lun,
+            cdb_start: [pdu.cdb[0], pdu.cdb[1], pdu.cdb[2], pdu.cdb[3]],
             cmd_sn: pdu.cmd_sn,
             immediate: pdu.immediate,
             read: pdu.read,

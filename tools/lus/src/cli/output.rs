@@ -93,6 +93,11 @@ impl Reply {
         self.refusal.map_or(Ok(()), Err)
     }
 
+    /// Returns the data as JSON, or null if the command has no data.
+    pub(crate) fn into_json(self) -> Value {
+        self.json.unwrap_or_default()
+    }
+
     /// All stderr messages joined into one line.
     pub(crate) fn joined_notes(&self) -> String {
         self.notes.join("; ")

@@ -81,7 +81,7 @@ fn entries_of(json: &Value) -> HashMap<ClientAddr, u64> {
 
 /// Lists the LUS daemons in `ceph service status`, by ID. Daemons in cephadm containers register under another service type
 /// and name, and give their ID in the status.
-fn daemons_of(json: &Value) -> impl Iterator<Item = (&str, &Value)> {
+pub(crate) fn daemons_of(json: &Value) -> impl Iterator<Item = (&str, &Value)> {
     let services = json.as_object().into_iter().flatten();
     services.flat_map(|(kind, daemons)| {
         daemons.as_object().into_iter().flatten().filter_map(move |(name, entry)| {

@@ -1,0 +1,131 @@
+//! What each host has done at this daemon since it started: its connections, failed logins and failed commands. `lus
+//! report` collects it. A forwarded command counts at the daemon that the host is connected to.
+//!
+//! Anyone can claim a name, so each level of `Trust` has its own limit, and a host evicts only hosts of its own level.
+//! Within a host, failed logins and discovery sessions cannot evict the records of normal sessions.
+
+mod host;
+mod tally;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+pub(crate) use self::host::{ConnectionRecord, FailedLogin, Host, now};
+use crate::authentication::host_prefix;
+
+/// How much is known about the peer that uses a host's name.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Trust {
+    /// It has only failed to log in, or discovered targets.
+    Stranger,
+    /// It has logged in to an open target without CHAP.
+    Guest,
+    /// A target lists the name, or the peer has logged in to a target with CHAP.
+    Known,
+}
+
+/// Maximum number of hosts for each level of [`Trust`]. Connected hosts are never evicted and may exceed it, up to the
+/// limit on connections.
+const HOSTS_MAX: [usize; 3] = [64, 512, 4096];
+
+/// The history of all hosts.
+#[derive(Default)]
+pub struct HostHistory(Mutex<Table>);
+
+#[derive(Default)]
+struct Table {
+    /// The hosts of each level of [`Trust`], by iSCSI name.
+    levels: [BTreeMap<String, Entry>; 3],
+    /// Counts the login attempts, to order the entries.
+    attempts: u64,
+    evicted: u64,
+}
+
+struct Entry {
+    host: Arc<Mutex<Host>>,
+    /// The address, or IPv6 network, from which the host reached its level.
+    source: IpAddr,
+    last_attempt: u64,
+}
+
+impl HostHistory {
+    /// Returns the record of the host `name`, which is not evicted while the caller holds it.
+    pub(crate) fn host(&self, name: &str, address: IpAddr, trust: Trust) -> Arc<Mutex<Host>> {
+        let Table { levels, attempts, evicted } = &mut *self.0.lock();
+        *attempts += 1;
+        let (lower, higher) = levels.split_at_mut(trust as usize);
+        if let Some(entry) = higher.iter_mut().find_map(|level| level.get_mut(name)) {
+            entry.last_attempt = *attempts;
+            return entry.host.clone();
+        }
+        let promoted = lower.iter_mut().find_map(|level| level.remove(name));
+        let (host, level) = (promoted.map(|entry| entry.host).unwrap_or_default(), &mut higher[0]);
+        if level.len() >= HOSTS_MAX[trust as usize]
+            && let Some(name) = next_to_evict(level)
+        {
+            level.remove(&name);
+            *evicted += 1;
+        }
+        let entry = Entry { host: host.clone(), source: host_prefix(address), last_attempt: *attempts };
+        level.insert(name.to_owned(), entry);
+        host
+    }
+
+    /// Returns the history as JSON text. With thousands of hosts this is slow, but it holds each lock only to copy.
+    pub fn to_json(&self) -> String {
+        let (hosts, evicted) = {
+            let table = self.0.lock();
+            let entries = table.levels.iter().rev().flatten();
+            (
+                entries.map(|(name, entry)| (name.clone(), entry.host.clone())).collect::<Vec<_>>(),
+                table.evicted,
+            )
+        };
+        // One host at a time, because a `Value` takes many times the memory of its text.
+        let hosts = hosts.into_iter().map(|(name, host)| {
+            let host = host.lock().clone();
+            host.to_json(&name).to_string()
+        });
+        format!(r#"{{"evicted_hosts":{evicted},"hosts":[{}]}}"#, hosts.collect::<Vec<_>>().join(","))
+    }
+}
+
+/// Selects the oldest disconnected host of the address that has the most names. A peer that invents names thus evicts
+/// its own.
+fn next_to_evict(level: &BTreeMap<String, Entry>) -> Option<String> {
+    let mut names = HashMap::<IpAddr, usize>::new();
+    for entry in level.values() {
+        *names.entry(entry.source).or_default() += 1;
+    }
+    let disconnected = level.iter().filter(|(_, entry)| Arc::strong_count(&entry.host) == 1);
+    let (name, _) =
+        disconnected.max_by_key(|(_, entry)| (names[&entry.source], Reverse(entry.last_attempt)))?;
+    Some(name.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invented_names_evict_neither_connected_hosts_nor_those_of_other_addresses() {
+        let history = HostHistory::default();
+        let guest = |name: &str, last| history.host(name, [192, 0, 2, last].into(), Trust::Guest);
+        guest("elsewhere", 1);
+        let _connected = guest("connected", 2);
+        let max = HOSTS_MAX[Trust::Guest as usize];
+        for n in 0..max {
+            guest(&n.to_string(), 2);
+        }
+        let guests = &history.0.lock().levels[Trust::Guest as usize];
+        assert_eq!(guests.len(), max);
+        assert_eq!(
+            ["elsewhere", "connected", "1", "2"].map(|name| guests.contains_key(name)),
+            [true, true, false, true]
+        );
+    }
+}
