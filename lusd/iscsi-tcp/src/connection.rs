@@ -173,8 +173,7 @@ struct Connection {
     /// The outstanding NOP-In ping, sent after a gap in received data. The reply proves that the initiator is still
     /// alive.
     probe: Option<Probe>,
-    /// Set while the host ignores a ping.
-    watch: Option<NetworkWatch>,
+    watch: NetworkWatch,
     /// True while commands that arrived after a pause may be waiting for the host's confirmation.
     has_held_tasks: bool,
     tasks: Option<Tasks>,
@@ -254,7 +253,7 @@ impl Connection {
         Self {
             proto: lusd_iscsi::Connection::new(iscsi.clone(), now, seed),
             probe: None,
-            watch: None,
+            watch: NetworkWatch::default(),
             has_held_tasks: false,
             inbox: Inbox::new(notify.clone()),
             memory: ConnectionMemory::new(

@@ -10,6 +10,7 @@ mod command;
 mod confirm;
 mod data_in;
 mod data_out;
+mod idle_replies;
 pub(crate) mod incidents;
 mod login;
 mod logout;

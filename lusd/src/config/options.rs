@@ -206,8 +206,8 @@ pub const OPTIONS: &[OptionSpec] = &[
         "lus_nop_timeout",
         Kind::Seconds(1, 3600),
         "10",
-        "reset a connection that receives nothing for this long after a NOP-In, unless it is idle and its \
-         TCP responds",
+        "reset a connection that receives nothing for this long after a NOP-In, unless its host reads only \
+         during commands, is idle, and its TCP responds",
     ),
     row(
         "lus_send_timeout",

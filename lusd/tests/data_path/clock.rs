@@ -22,6 +22,8 @@ use tokio::sync::watch;
 pub(crate) const STEP: Duration = Duration::from_millis(10);
 /// Real time between two steps, at least. The kernel's TCP timers run in real time and must not fall too far behind.
 const REAL_STEP: Duration = Duration::from_millis(2);
+/// Steps that the clock takes at once in [`coarsely`].
+const COARSE_STRIDE: u32 = 10;
 /// Requests of one thread that cost one step.
 const REQUESTS_PER_STEP: u32 = 256;
 /// The clock starts this far ahead of real time. A paused runtime can only be moved forward, and code that reads the system clock
@@ -31,6 +33,8 @@ const AHEAD: Duration = Duration::from_secs(24 * 3600);
 struct Clock {
     start: Instant,
     steps: AtomicU32,
+    /// Steps to take when all threads are blocked.
+    stride: AtomicU32,
     /// Wakes the runtimes after a step.
     timers: watch::Sender<()>,
     /// Deadlines of the threads in [`pass`].
@@ -48,8 +52,8 @@ impl Clock {
         self.start + STEP * self.steps.load(SeqCst)
     }
 
-    fn step(&self) {
-        self.steps.fetch_add(1, SeqCst);
+    fn advance(&self, steps: u32) {
+        self.steps.fetch_add(steps, SeqCst);
         self.timers.send_replace(());
         if self.sleepers.lock().unwrap().iter().any(|deadline| *deadline <= self.now()) {
             self.deadline_reached.notify_all();
@@ -80,9 +84,10 @@ impl Clock {
     #[expect(clippy::disallowed_methods, reason = "blocks the clock's own thread, not a shard")]
     fn drive(&self) {
         while !self.stopped.load(SeqCst) {
-            thread::sleep(REAL_STEP);
+            let stride = self.stride.load(SeqCst);
+            thread::sleep(REAL_STEP * stride);
             if self.is_idle() {
-                self.step();
+                self.advance(stride);
             }
         }
     }
@@ -117,6 +122,7 @@ fn current() -> Arc<Clock> {
         let clock = Arc::new(Clock {
             start: Instant::now() + AHEAD,
             steps: AtomicU32::new(0),
+            stride: AtomicU32::new(1),
             timers: watch::Sender::new(()),
             sleepers: Mutex::default(),
             deadline_reached: Condvar::new(),
@@ -225,9 +231,18 @@ pub(crate) fn pass(time: Duration) {
     sleepers.swap_remove(own);
 }
 
+/// Runs `work` with a resolution of 100 ms. Each advance wakes every runtime, so on a busy machine a wait of many seconds would
+/// otherwise take minutes.
+pub(crate) fn coarsely<T>(work: impl FnOnce() -> T) -> T {
+    let before = current().stride.swap(COARSE_STRIDE, SeqCst);
+    let result = work();
+    current().stride.store(before, SeqCst);
+    result
+}
+
 /// Advances the clock by one step at once, for a test whose threads never all block.
 pub(crate) fn tick() {
-    current().step();
+    current().advance(1);
 }
 
 /// Counts a command or a ping of the calling thread. After every [`REQUESTS_PER_STEP`] of them the clock advances, unless it is paused.

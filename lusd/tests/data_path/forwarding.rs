@@ -348,7 +348,7 @@ fn path_reports_standby_after_the_owner_lookup_times_out() {
     assert_eq!(host.run(&Command::read(0, 8)).status, 0x08, "BUSY");
     assert!(clock::since(begun) < OWNER_LOOKUP_TIMEOUT);
     for _ in 0..2 {
-        assert_eq!(host.run(&Command::test_unit_ready()).code(), (2, 4, 0x0b));
+        assert_eq!(clock::coarsely(|| host.run(&Command::test_unit_ready())).code(), (2, 4, 0x0b));
     }
     assert!(clock::since(begun) > OWNER_LOOKUP_TIMEOUT);
     cluster.units[0].serve(cluster.next_epoch(), stopped.unwrap());

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use socket2::{SockFilter, SockRef};
 
-use crate::clock::pass;
+use crate::clock::{coarsely, pass};
 use crate::forwarding::Cluster;
-use crate::gateway::{Gateway, OTHER_HOST, until};
+use crate::gateway::{Gateway, OTHER_HOST, TARGET, until};
 use crate::initiator::{Command, Initiator, pattern, tmf};
 use crate::relay::Relay;
 use crate::reservations::conflicts;
-use crate::stale::{BUSY, SILENCE, limits_with_pings, session_over};
+use crate::stale::{BUSY, SILENCE, answer_idle_pings, limits_with_pings, session_over};
 
 const NOP_TIMEOUT: Duration = Duration::from_secs(10);
 const RESERVE_6: [u8; 1] = [0x16];
@@ -19,7 +19,7 @@ const RESERVE_6: [u8; 1] = [0x16];
 /// Runs `test` with the disk's owner, and then with a forwarder.
 fn on_both_paths(nop_timeout: Duration, test: impl Fn(&Gateway)) {
     for at in [0, 1] {
-        test(&Cluster::start(&limits_with_pings(nop_timeout)).gateways[at]);
+        coarsely(|| test(&Cluster::start(&limits_with_pings(nop_timeout)).gateways[at]));
     }
 }
 
@@ -34,6 +34,10 @@ fn stored(gateway: &Gateway) -> Vec<u8> {
     let data = other.run(&Command::read(0, 8)).good().data;
     other.logout();
     data
+}
+
+fn wait_closed(gateway: &Gateway) {
+    coarsely(|| until("the connection is closed", || gateway.service.tasks.sessions.connections() == 0));
 }
 
 /// Makes the host's TCP drop every incoming segment.
@@ -126,11 +130,12 @@ fn a_reservation_waits_for_the_reply_to_the_ping() {
     });
 }
 
-/// The host answers R2Ts and pings, but may be about to time these writes out.
+/// The host answers R2Ts, but may be about to time these writes out.
 #[test]
 fn writes_after_an_outage_get_busy() {
     on_both_paths(Duration::from_secs(3600), |gateway| {
         let mut host = gateway.session();
+        host.kept_pings = Some(Vec::new());
         lose_segments(&host);
         pass(SILENCE);
         SockRef::from(&host.stream).detach_filter().unwrap();
@@ -141,6 +146,12 @@ fn writes_after_an_outage_get_busy() {
             assert_eq!(host.answer(tag).status, BUSY);
         }
         host.answer(read).good();
+        pass(SILENCE);
+        assert_eq!(
+            host.run(&writes(2)[2]).status,
+            BUSY,
+            "the rest of the old input may arrive after another silence"
+        );
         assert!(stored(gateway) == [0; 4096]);
     });
 }
@@ -152,13 +163,13 @@ fn an_idle_connection_lasts_as_long_as_its_tcp_responds() {
     pass(SILENCE);
     host.assert_stays_quiet();
     host.kept_pings = Some(Vec::new());
-    pass(3 * NOP_TIMEOUT);
+    coarsely(|| pass(3 * NOP_TIMEOUT));
     host.run(&writes(1)[2]).good();
     assert_eq!(host.kept_pings.take().unwrap().len(), 2, "pings do not pile up in the host's socket");
     // Only TCP keepalive can notice this loss, because the ping has been acknowledged.
     pass(SILENCE);
     lose_segments(&host);
-    until("the connection is closed", || gateway.service.tasks.sessions.connections() == 0);
+    wait_closed(&gateway);
 }
 
 #[test]
@@ -168,5 +179,35 @@ fn a_host_that_stops_answering_during_a_command_is_dropped() {
     pass(SILENCE);
     host.assert_stays_quiet();
     host.submit(&writes(1)[0]);
-    until("the connection is closed", || gateway.service.tasks.sessions.connections() == 0);
+    wait_closed(&gateway);
+}
+
+#[test]
+fn a_hung_event_driven_host_loses_its_session_and_its_reservation() {
+    let (gateway, _) = Gateway::with_ram(limits_with_pings(NOP_TIMEOUT), 1);
+    let mut host = gateway.session();
+    host.run(&Command::new(&RESERVE_6)).good();
+    answer_idle_pings(&mut host);
+    wait_closed(&gateway);
+    until("the reservation is released", || {
+        let mut other = gateway.connect();
+        other.login(OTHER_HOST, TARGET, "").expect("login");
+        // The first command gets POWER ON.
+        (0..2).any(|_| other.run(&Command::read(0, 8)).status == 0)
+    });
+}
+
+/// libiscsi may send its reply to a waiting ping before the command of the same call.
+#[test]
+fn replies_that_accompany_commands_do_not_make_a_host_event_driven() {
+    on_both_paths(NOP_TIMEOUT, |gateway| {
+        let mut host = gateway.session();
+        for _ in 0..4 {
+            let ping = host.receive().expect("a ping");
+            host.answer_ping(&ping);
+            host.run(&Command::read(0, 8)).good();
+        }
+        pass(SILENCE);
+        host.run(&writes(1)[2]).good();
+    });
 }

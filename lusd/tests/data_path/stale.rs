@@ -240,6 +240,14 @@ pub(crate) fn limits_with_pings(nop_timeout: Duration) -> Limits {
     Limits { stall_bound: STALL_BOUND, ..iscsi }
 }
 
+/// Answers enough pings between commands for the target to recognize an event-driven host.
+pub(crate) fn answer_idle_pings(host: &mut Initiator) {
+    for _ in 0..3 {
+        let ping = host.receive().expect("a ping");
+        host.answer_ping(&ping);
+    }
+}
+
 pub(crate) fn session_over(relay: &Relay, keys: &str) -> Initiator {
     let mut host = Initiator::connect(relay.address);
     host.login(HOST, TARGET, keys).expect("login");
@@ -273,12 +281,13 @@ fn forwarded_copy_is_aborted_when_its_host_is_silent() {
 }
 
 /// A host that was cut off gives its writes up, and writes newer data by another path. Then its old TCP queue arrives.
-/// The relay acknowledges the pings, so the cut looks like a pause. The host answers no R2T for a write that it has given up.
+/// The relay acknowledges the pings, and the host would answer an R2T. Neither counts, because the host is event-driven.
 #[test]
 fn writes_after_a_silence_get_busy_until_a_later_ping_is_answered() {
     let (gateway, _) = Gateway::with_ram(limits_with_pings(Duration::from_secs(10)), 1);
     let relay = Relay::before(gateway.address);
     let mut host = session_over(&relay, "");
+    answer_idle_pings(&mut host);
     host.run(&Command::write(0, &pattern(1, 4096)).all_immediate()).good();
     relay.cut();
     let old = [
@@ -290,21 +299,19 @@ fn writes_after_a_silence_get_busy_until_a_later_ping_is_answered() {
     pass(SILENCE);
     let mut other = gateway.session_of(OTHER_HOST, "");
     other.run(&Command::write(0, &pattern(3, 4096)).all_immediate()).good();
-    (host.kept_pings, host.answers_r2t) = (Some(Vec::new()), false);
+    host.kept_pings = Some(Vec::new());
     relay.restore();
     for write in old {
         assert_busy(&mut host, write);
     }
     assert!(host.answer(read).good().data == pattern(3, 4096), "a late read is harmless and succeeds");
-    let before = host.kept_pings.replace(Vec::new()).unwrap();
-    assert!(before.len() > 1, "the target also pings during the silence");
-    pass(SILENCE);
+    let pings = host.kept_pings.replace(Vec::new()).unwrap();
+    let [before @ .., probe] = &pings[..] else { panic!("no ping") };
+    assert!(!before.is_empty(), "the target also pings during the silence");
     before.iter().for_each(|ping| host.answer_ping(ping));
     let write = Command::write(0, &pattern(4, 4096)).all_immediate();
-    let tag = host.submit(&write);
-    idle_with_pings(&mut host, SILENCE);
-    assert_eq!(host.answer(tag).status, BUSY, "a reply to a ping from the silence does not end the silence");
-    host.kept_pings.take().unwrap().iter().for_each(|ping| host.answer_ping(ping));
+    assert_eq!(host.run(&write).status, BUSY, "a reply to a ping from the silence does not end the silence");
+    host.answer_ping(probe);
     assert!(other.run(&Command::read(0, 8)).good().data == pattern(3, 4096));
     host.run(&write).good();
     assert!(other.run(&Command::read(0, 8)).good().data == pattern(4, 4096));

@@ -22,10 +22,19 @@ enum Reply {
     DataOut,
 }
 
+/// The cause of a silence, as far as the daemon can tell.
+#[derive(Clone, Copy, Debug)]
+enum Cause {
+    /// The host's TCP did not respond.
+    Outage,
+    /// TCP responded, but the host is known to answer pings between commands.
+    EventDrivenHost,
+    Pause,
+}
+
 /// The daemon's view of a silence that has just ended.
 pub(crate) struct Silence {
-    /// True if the host's TCP responded throughout.
-    is_pause: bool,
+    cause: Cause,
     challenge: oneshot::Sender<()>,
     reply: oneshot::Receiver<Reply>,
 }
@@ -33,7 +42,12 @@ pub(crate) struct Silence {
 impl Silence {
     /// Holds a write until the host confirms it. Returns when the host was last known to wait, or `None` for BUSY.
     pub(crate) async fn confirm(self, sim: &Sim) -> Option<Instant> {
-        if !self.is_pause && !sim.is_disabled(Rule::OutageRefused) {
+        let is_held = match self.cause {
+            Cause::Outage => sim.is_disabled(Rule::OutageRefused),
+            Cause::EventDrivenHost => sim.is_disabled(Rule::EventDrivenRefused),
+            Cause::Pause => true,
+        };
+        if !is_held {
             return None;
         }
         let asked = Instant::now();
@@ -50,21 +64,23 @@ impl Silence {
 
 /// Sends a write after a pause, over a network that the seed chooses. The host waits for the write for `time_limit`.
 pub(crate) fn send(sim: &Sim, connection: &Connection, command: (u64, usize, Op), time_limit: Duration) {
-    let (is_pause, delay, reply_delay) = match sim.index(4) {
+    let (cause, delay, reply_delay) = match sim.index(5) {
         // An outage, after which the network is slow.
-        0 => (false, sim.ms(3000..=7000), sim.ms(0..=2900)),
+        0 => (Cause::Outage, sim.ms(3000..=7000), sim.ms(0..=2900)),
         // A path that loses only large segments, until the host has given up.
-        1 => (true, time_limit + sim.ms(0..=3000), sim.ms(0..=2)),
+        1 => (Cause::Pause, time_limit + sim.ms(0..=3000), sim.ms(0..=2)),
+        // A path that passes acknowledgements but delays all data. For a host that pauses, see the limit in decision 9.
+        2 => (Cause::EventDrivenHost, sim.ms(3000..=7000), sim.ms(0..=2900)),
         // A healthy network, and a host that answers late or at once.
-        2 => (true, Duration::ZERO, sim.ms(0..=8000)),
-        _ => (true, Duration::ZERO, sim.ms(0..=2)),
+        3 => (Cause::Pause, Duration::ZERO, sim.ms(0..=8000)),
+        _ => (Cause::Pause, Duration::ZERO, sim.ms(0..=2)),
     };
     let after_timeout = if sim.chance(500) { Reply::Ping } else { Reply::Nothing };
     let (commands, end) = (connection.commands.clone(), Instant::now() + time_limit);
     let ((challenge, challenged), (replies, reply)) = (oneshot::channel(), oneshot::channel());
     tokio::spawn(async move {
         sleep(delay).await;
-        let _ = commands.try_send(Message::AfterSilence(command, Silence { is_pause, challenge, reply }));
+        let _ = commands.try_send(Message::AfterSilence(command, Silence { cause, challenge, reply }));
         if challenged.await.is_ok() {
             let reply = if Instant::now() < end { Reply::DataOut } else { after_timeout };
             sleep(reply_delay).await;

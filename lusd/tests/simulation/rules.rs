@@ -52,6 +52,8 @@ rules! {
     StallBound,
     /// A write that arrives after a network outage gets BUSY, even if its host still answers an R2T.
     OutageRefused,
+    /// So does a write after any silence of an event-driven host, even if its TCP responded.
+    EventDrivenRefused,
     /// A TCP acknowledgement does not confirm a write that arrived after a silence.
     TcpAckIsNoProof,
     /// A ping reply does not confirm a write that arrived after a silence.

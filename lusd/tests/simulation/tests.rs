@@ -299,6 +299,7 @@ const RULE_TESTS: &[RuleTest] = &[
     fault(&[Rule::Drained], Scenario::Slow, &[Kind::ReleasedInFlight]),
     fault(&[Rule::StallBound], Scenario::ShardStall(STUCK), &[Kind::LostWrite]),
     fault(&[Rule::OutageRefused], Scenario::HostPauses, &[Kind::LostWrite]),
+    fault(&[Rule::EventDrivenRefused], Scenario::HostPauses, &[Kind::LostWrite]),
     fault(&[Rule::TcpAckIsNoProof], Scenario::HostPauses, &[Kind::LostWrite]),
     fault(&[Rule::PingIsNoProof], Scenario::HostPauses, &[Kind::LostWrite]),
     fault(&[Rule::ForwardOnce], Scenario::Step("forwarded", CRASH), &[Kind::DuplicateWrite]),
@@ -366,18 +367,27 @@ fn check_in_parallel<T: Sync>(all: &[T], check: impl Fn(&T) -> Option<String> + 
     errors.into_inner().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
+/// Returns the rule tests whose scenario has `LUS_SIM_SCENARIO` in its name, by default all.
+fn selected_rule_tests() -> Vec<&'static RuleTest> {
+    let wanted = std::env::var("LUS_SIM_SCENARIO").unwrap_or_default();
+    let selected: Vec<_> =
+        RULE_TESTS.iter().filter(|test| format!("{:?}", test.scenario).contains(&wanted)).collect();
+    assert!(!selected.is_empty(), "no scenario matches {wanted}");
+    selected
+}
+
 /// Tries up to `LUS_SIM_SEARCH` seeds for each rule.
 #[test]
 fn every_disabled_rule_is_detected() {
     let seeds = env_number("LUS_SIM_SEARCH").unwrap_or(RULE_SEEDS);
-    let errors = check_in_parallel(RULE_TESTS, |rule_test| rule_test.check_detected(seeds));
+    let errors = check_in_parallel(&selected_rule_tests(), |rule_test| rule_test.check_detected(seeds));
     assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
 
 /// Control test: the same scenarios pass when no rule is disabled.
 #[test]
 fn scenarios_pass_with_every_rule_enabled() {
-    let errors = check_in_parallel(RULE_TESTS, |rule_test| {
+    let errors = check_in_parallel(&selected_rule_tests(), |rule_test| {
         let plan = Plan { disabled: &[], ..rule_test.plan(0) };
         run(plan).violation.map(|_| describe(plan))
     });

@@ -42,7 +42,7 @@ impl Connection {
     /// Runs expired timers.
     pub(super) fn poll_timers(&mut self) -> Result<(), End> {
         let now = clock::now();
-        if self.via.is_none() {
+        if self.may_pause() {
             self.watch_network(now);
         } else if self.proto.needs_liveness_check(now) && self.has_acknowledged_all() {
             self.proto.confirm_alive();
@@ -69,9 +69,10 @@ impl Connection {
         let soon = last_poll + TICK;
         match self.proto.next_timeout() {
             Some(at) if self.is_idle() => {
-                let at = match self.watch {
-                    Some(_) => at.min(last_poll + WATCH_INTERVAL),
-                    None => at + self.keepalive_delay(last_poll),
+                let at = if self.watch.is_active {
+                    at.min(last_poll + WATCH_INTERVAL)
+                } else {
+                    at + self.keepalive_delay(last_poll)
                 };
                 soon.max(self.shard.front_end::<ShardState>().sockets.align_wakeup(at))
             }
@@ -152,6 +153,7 @@ impl Connection {
         let is_answered = !self.proto.is_probing() || self.is_answered_by_tcp(now);
         if let Some(probe) = self.probe.take_if(|_| is_answered) {
             self.socket.arrivals.borrow_mut().clear_gap(probe.sent);
+            self.watch.last_outage = None;
             self.proto.require_confirmation(false);
             self.dispatch(Event::HostAnswered, now)?;
         }

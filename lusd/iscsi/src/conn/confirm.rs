@@ -12,7 +12,8 @@ use super::Connection;
 use super::data_out::transfer;
 use crate::session::tasks::TaskState;
 
-/// The most bytes that are requested again. They are the last ones, because offsets must not decrease (RFC 7143 13.19).
+/// The most bytes that are requested again. They are the last ones, because offsets must not decrease (RFC 7143 13.19),
+/// and libiscsi cannot return to an earlier element of an I/O vector.
 const REPEATED_BYTES: u32 = 4;
 
 impl Connection {

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::idle_replies::IdleReplies;
 use super::{Connection, Phase};
 use crate::config::Config;
 use crate::error::CloseReason;
@@ -38,6 +39,7 @@ pub(super) struct Timers {
     pub probe: Option<u32>,
     /// True once the initiator has answered a NOP-In ping. From then on it must answer while it has tasks.
     answers_pings: bool,
+    idle_replies: IdleReplies,
     data_out: Option<Instant>,
     logout: Option<Instant>,
 }
@@ -52,6 +54,7 @@ impl Timers {
             ping: None,
             probe: None,
             answers_pings: false,
+            idle_replies: IdleReplies::default(),
             data_out: None,
             logout: None,
         }
@@ -86,6 +89,7 @@ impl Timers {
     /// Records a NOP-Out that replies to the ping with this transfer tag.
     pub(super) fn answered(&mut self, target_transfer_tag: u32) {
         self.answers_pings = true;
+        self.idle_replies.answered(target_transfer_tag);
         self.probe.take_if(|probe| *probe == target_transfer_tag);
         self.ping.take_if(|ping| ping.target_transfer_tag == target_transfer_tag);
     }
@@ -150,7 +154,9 @@ impl Connection {
         } else if self.session_type == SessionType::Discovery {
             self.close_for(CloseReason::DiscoveryTimeout);
         } else {
-            let _ = self.send_ping();
+            let (exp_cmd_sn, has_tasks) = (self.current_sns().exp_cmd_sn, self.tasks_len() > 0);
+            let target_transfer_tag = self.send_ping();
+            self.timers.idle_replies.pinged(target_transfer_tag, exp_cmd_sn, has_tasks);
         }
     }
 
@@ -167,6 +173,7 @@ impl Connection {
     pub fn probe(&mut self) {
         if self.phase == Phase::FullFeature && self.session_type == SessionType::Normal {
             self.timers.probe = Some(self.send_ping());
+            self.timers.idle_replies.silence_ended();
         }
     }
 
@@ -181,6 +188,12 @@ impl Connection {
     #[must_use]
     pub fn answers_pings(&self) -> bool {
         self.timers.answers_pings
+    }
+
+    /// Whether the initiator has answered pings between commands. Such an initiator is silent only after a fault.
+    #[must_use]
+    pub fn is_event_driven(&self) -> bool {
+        self.timers.idle_replies.is_event_driven()
     }
 
     /// True if a NOP-In ping has timed out, but the initiator has never answered a ping and may simply not implement

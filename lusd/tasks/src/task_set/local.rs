@@ -61,9 +61,9 @@ impl Tasks {
         let tag = command.tag;
         let lun = Lun::from_wire(command.lun.to_be_bytes());
         let mut slot = lun.and_then(|lun| self.luns.get(lun));
-        if self.forwarding.is_from_peer()
-            || slot.is_none_or(|slot| slot.unit.scsi.access() != AccessState::Serving)
-        {
+        let is_served = |slot: &Slot| slot.unit.scsi.access() == AccessState::Serving;
+        let was_served = slot.is_some_and(is_served);
+        if !was_served || self.forwarding.is_from_peer() {
             if let Some(flow) = self.forward(command, arrived, cx) {
                 return flow;
             }
@@ -80,12 +80,9 @@ impl Tasks {
                         cx.proto.accept(tag, DataOut::None);
                         self.respond_fenced(tag, &unit, FencedStatus::Check(check), 0, cx.proto);
                     }
-                    // The LU may have left this daemon since the check above.
-                    Some(Slot { unit, .. }) if check.code.key == SenseKey::NotReady => {
-                        let unit = unit.clone();
-                        if self.forward(command, arrived, cx).is_none() {
-                            check_condition(cx.proto, tag, &check, Some(&unit), 0);
-                        }
+                    // The LU has left this daemon since the check above.
+                    Some(slot) if check.code.key == SenseKey::NotReady && was_served && !is_served(slot) => {
+                        return self.dispatch(command, arrived, cx);
                     }
                     _ => check_condition(cx.proto, tag, &check, slot.map(|slot| &*slot.unit), 0),
                 }

@@ -212,10 +212,15 @@ fn copy_abort_over_a_cut_link_waits_for_the_peer_timeout() {
     for is_reset in [false, true] {
         let mut fixture = Fixture::new(&limits());
         let mut other = fixture.cluster.gateways[1].session_of(OTHER_HOST, "");
+        // A timer would close the peer session between the two copies.
+        let paused = clock::pause();
         fixture.host.run(&fixture.copy()).good();
         fixture.cluster.network.cut.store(true, SeqCst);
         let tag = fixture.host.submit(&fixture.copy());
         fixture.host.assert_stays_quiet();
+        drop(paused);
+        // The clock advances only when the copy has sent its write.
+        clock::pass(2 * clock::STEP);
         let begun = clock::now();
         if is_reset {
             assert_eq!(other.tmf(tmf::LOGICAL_UNIT_RESET, 1), 0);
@@ -262,7 +267,7 @@ fn destination_reset_between_chunks_aborts_the_copy() {
 fn copy_is_aborted_when_a_remote_write_times_out() {
     let mut fixture = Fixture::new(&limits());
     let tag = fixture.start_hung_copy();
-    assert_eq!(fixture.host.answer(tag).code(), (0x0a, 0, 0), "COPY ABORTED");
+    assert_eq!(clock::coarsely(|| fixture.host.answer(tag)).code(), (0x0a, 0, 0), "COPY ABORTED");
     fixture.assert_range_locked();
 }
 

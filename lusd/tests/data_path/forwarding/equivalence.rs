@@ -6,7 +6,7 @@ use lusd_block::lu::Unit;
 use lusd_scsi::Row;
 
 use super::Cluster;
-use crate::clock::pass;
+use crate::clock::{coarsely, pass};
 use crate::copy::copy;
 use crate::gateway::HOST;
 use crate::initiator::{Answer, Command, pattern};
@@ -64,7 +64,7 @@ fn responses(at: usize, pause: Duration) -> Vec<Answer> {
     let mut answers = Vec::new();
     for (row, turn) in lusd_scsi::commands().iter().zip((0..SESSIONS).cycle()) {
         if turn == 0 {
-            pass(pause);
+            coarsely(|| pass(pause));
         }
         let host = &mut hosts[turn];
         let command = example(row, &cluster.units[at]);
