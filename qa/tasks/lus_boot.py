@@ -120,6 +120,8 @@ def _use_linux(guest: console.Console, daemons: Any, address: str) -> list[str]:
     qa.require(names == [TARGET, TARGET], f"the iBFT and the session name {names}")
     # Without iscsid nothing logs in again. An init system would start it.
     shell("mkdir -p /run/lock; iscsid && until iscsiadm -m session -P 1 | grep 'Connection State: LOGGED IN'; do sleep 1; done")
+    timeout = shell("cat /sys/class/iscsi_session/*/recovery_tmo")
+    qa.require(timeout == "120", f"I/O waits {timeout} s for the portal, but doc/hosts/boot.md says 120 s")
     shell("append() { echo $1 >>/records && sync /records; }; append 0")
     shell("( (i=0; while [ ! -e /run/stop ] && append $((i + 1)); do i=$((i + 1)); sleep 0.2; done; echo $i >/run/end) & )")
     for name, fault in (("restarted", daemons.stop), ("killed", daemons.kill)):

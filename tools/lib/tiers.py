@@ -35,6 +35,7 @@ FULL_JOBS = {
     "kernel": ("workload/boot", None),
     "conformance": ("block/512 one-copy roles store/ram", None),
     "thrash": ("thrash", "short"),
+    "boot": ("kind/ipxe", None),
 }
 # --soak runs every suite as it is, and these suites once more with a fragment that makes them harder.
 SOAK_FRAGMENTS = {"admin-model": "long", "thrash": "long", "calm": "overload", "failover": "long", "durability": "long", "stale-write": "long"}
