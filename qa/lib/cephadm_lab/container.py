@@ -4,9 +4,13 @@ import errno
 
 import qa
 from cephadm_lab.gateways import Gateways, eventually, report_pause
-from cephadm_lab.node import Node
+from cephadm_lab.node import OPEN_FILES, Node
 
 KILLS = 6
+
+
+def _log(node: Node, container_id: str) -> str:
+    return node.run(f"cephadm logs --name container.lus.{node.name} -- CONTAINER_ID_FULL={container_id}")
 
 
 def inspect(gateways: Gateways) -> None:
@@ -16,8 +20,10 @@ def inspect(gateways: Gateways) -> None:
     enter = f"podman exec {gateways.container(node)}"
     users = node.attempt(f"{enter} grep -rhsI -D skip '^.client\\.' /etc/ceph /var/lib/ceph /var/log/ceph /run /mnt").stdout.split()
     qa.require(users == ["[client.lus.gw1]"], f"the container has the keys of {users}")
-    qa.require("process lusd" in node.run("cephadm logs --name container.lus.gw1"), "cephadm logs lacks the daemon's log")
+    qa.require("process lusd" in _log(node, gateways.inspect(node, "Id")), "cephadm logs lacks the daemon's log")
     node.run(f"ceph daemon /var/lib/ceph/{gateways.fsid}/container.lus.gw1/run/ceph-client.lus.gw1.asok help")
+    limit = node.run("grep 'open files' /proc/$(pidof lusd)/limits").split()[4]
+    qa.require(int(limit) <= OPEN_FILES, f"the daemon may open {limit} files, so the lab does not test a low limit")
     sockets = node.run("ss -Hltn")
     qa.require(all(f":{port} " in sockets for port in gateways.lab.query("ceph orch ls container")[0]["spec"]["ports"]), f"a port is not in use:\n{sockets}")
 
@@ -49,7 +55,7 @@ def kill(gateways: Gateways) -> None:
         eventually("health shows the crashes", lambda: "LUS_DAEMON_FLAPPING" in gateways.admin.attempt("lus health detail").stdout)
         last = gateways.up()[node.name]
         node.run(f"while [ -e /proc/{gateways.inspect(node, 'State.Pid')} ]; do kill -KILL $(pidof lusd) || true; sleep 0.3; done")
-        qa.require("giving up" in node.run(f"cephadm logs --name container.lus.{node.name}"), "the log does not show the crash loop")
+        qa.require("giving up" in _log(node, before[0]), "the log does not show the crash loop")
         eventually("systemd starts a new container", lambda: gateways.inspect(node, "Id") not in ("", before[0]) and gateways.up().get(node.name, 0) > last)
 
 
@@ -71,6 +77,20 @@ def cut_power(gateways: Gateways) -> None:
         eventually("lus.gw2 is back", lambda: gateways.up().get("gw2", 0) > before["gw2"])
         gateways.require_image(image)
         gateways.run(f"{gateways.apply(image=image)} --dry-run", says="nothing to do")
+
+
+def drop_dead_host(gateways: Gateways) -> None:
+    """A gateway can leave the service while its host is off. cephadm removes it when the host returns."""
+    gateways.ensure_deployed()
+    lab, alone = gateways.lab, gateways.apply("gw1", gateways.running_image())
+    lab.cut_power(lab.gw2)
+    try:
+        eventually("lus.gw2 is down", lambda: "gw2" not in gateways.up())
+        gateways.run(alone, says="when the node is back")
+    finally:
+        lab.power_on(lab.gw2)
+    gateways.run(alone, says="removing the keyring of client.lus.gw2")
+    qa.require(not gateways.inspect(lab.gw2, "Id"), "gw2 still has its container")
 
 
 def _replace_monitor(gateways: Gateways, old: Node, new: Node) -> None:
@@ -96,3 +116,5 @@ def move_monitor(gateways: Gateways) -> None:
     _kill_daemon(gateways, lab.gw1)
     qa.require(gateways.inspect(lab.gw1, "Id") == before, "the container was restarted")
     _replace_monitor(gateways, lab.gw2, lab.gw1)
+    # `cephadm shell` reads this file, which cephadm does not update for an unmanaged monitor.
+    lab.gw1.run("cp /etc/ceph/ceph.conf /var/lib/ceph/*/mon.gw1/config")

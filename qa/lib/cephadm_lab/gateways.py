@@ -121,9 +121,9 @@ class Gateways:
         eventually(f"{node.name} has the portal and the disk", lambda: self.admin.attempt(move).returncode == 0 and PORTAL in node.run("ip address"))
 
     @contextlib.contextmanager
-    def writing(self) -> Iterator[single_path.Host]:
+    def writing(self, portal: str = PORTAL) -> Iterator[single_path.Host]:
         """QEMU writes and verifies during the block, and must see no error."""
-        process = qa.spawn(self.lab.client(single_path.command(DISK)), stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        process = qa.spawn(self.lab.client(single_path.command(DISK.replace(PORTAL, portal))), stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         try:
             with single_path.Host("QEMU", process).running(qa.say) as host:
                 yield host

@@ -12,6 +12,8 @@ from cephadm_lab.node import Node
 from manual import user_pages
 
 OLD_LUS = "/lab/old/usr/bin/lus"
+AWAIT_PENDING = """until ceph config-key get lus/orch | grep '"pending":{'; do sleep 1; done"""
+RESUMES = "continuing an interrupted deployment"
 
 
 def _manual(heading: str) -> list[str]:
@@ -63,11 +65,22 @@ def _deploy_old(gateways: Gateways) -> None:
     gateways.ensure_disk(OLD_LUS)
 
 
+@contextlib.contextmanager
+def _old_port_taken(gateways: Gateways) -> Iterator[None]:
+    """As after a boot in which OSDs took the port that 0.3's specification names."""
+    lab, unit = gateways.lab, f"ceph-{gateways.fsid}@container.lus.$(hostname)"
+    lab.on_all(f"systemctl stop {unit}")
+    with _port_in_use(lab.gw1, 7300), _port_in_use(lab.gw2, 7300):
+        lab.on_all(f"systemctl start {unit}")
+        eventually("both daemons are back", lambda: len(gateways.up()) == 2 and gateways.io("read 0 512"))
+        yield
+
+
 def upgrade(gateways: Gateways) -> None:
     """`apply` adopts a service of 0.3. A mistyped image restarts only one daemon, and the right one upgrades both."""
     images.build(gateways.lab, gateways.image)
     _deploy_old(gateways)
-    with gateways.writing() as host:
+    with _old_port_taken(gateways), gateways.writing() as host:
         before = [gateways.inspect(node, "Id") for node in gateways.lab.nodes]
         gateways.run(gateways.apply(image="localhost/lus:mistyped"), errno.EIO, f"{images.OLD_IMAGE} was restored")
         gateways.require_image(images.OLD_IMAGE)
@@ -96,15 +109,14 @@ def interrupt(gateways: Gateways) -> None:
         gateways.follow(first, until="[1/2]")
         second = gateways.start("lus orch rm")
         gateways.follow(second, until="another lus orch command is running")
-        gateways.follow(first, until="ok to stop")
-        lab.gw1.run("sleep 2; kill -STOP $(cat /lab/first.pid)")
+        lab.gw1.run(f"{AWAIT_PENDING}; kill -STOP $(cat /lab/first.pid)")
         third = gateways.start(f"{apply} & echo $! >/lab/third.pid; wait $!")
-        gateways.follow(third, until="upgrade the gateway")
+        gateways.follow(third, until=RESUMES)
+        gateways.follow(third, until="] gw")
         lab.gw1.run("kill -CONT $(cat /lab/first.pid)")
-        gateways.follow(third, until="ok to stop")
-        lab.gw1.run("sleep 2; kill -KILL $(cat /lab/third.pid)")
+        lab.gw1.run(f"{AWAIT_PENDING}; kill -KILL $(cat /lab/third.pid)")
         gateways.follow(first, until="has taken over")
-        gateways.run(apply)
+        gateways.run(apply, says=RESUMES)
         report_pause(host, "interrupted upgrade")
     gateways.require_image(image)
     qa.require(starts() == [count + 1 for count in before], f"the containers' starts went from {before} to {starts()}")
@@ -121,6 +133,9 @@ def remove_and_add(gateways: Gateways) -> None:
     """A gateway leaves, fails to return while its port is taken, and returns. The other one is never restarted."""
     gateways.ensure_deployed()
     lab, image, before = gateways.lab, gateways.running_image(), gateways.inspect(gateways.admin, "Id")
+    with gateways.writing(lab.gw2.address):
+        eventually("the session is recorded", lambda: lab.gw1.attempt(f"{gateways.apply('gw1', image)} --dry-run").returncode)
+        gateways.run(gateways.apply("gw1", image), errno.EBUSY, "would take the last path")
     gateways.concentrate(lab.gw2)
     with gateways.writing() as host:
         gateways.run(gateways.apply("gw1", image))
@@ -156,7 +171,9 @@ def remove(gateways: Gateways) -> None:
     """`rm` spares a host that is logged in, and leaves nothing but the map and the disk."""
     gateways.ensure_deployed()
     lab, (command,) = gateways.lab, _manual("Remove the gateways")
+    lab.gw1.run("lus --lus-pool other init")
     with gateways.writing():
+        gateways.run(f"{command} --lus-pool other", errno.EINVAL, "is not in pool")
         gateways.run(command, errno.EBUSY, "hosts are logged in")
     qa.require(gateways.io("write -P 90 0 4k"), "the disk is not writable")
     gateways.run(command)

@@ -13,6 +13,8 @@ import qa
 
 # Only guards against a hang, also on an overloaded machine.
 LIMIT_S = 1800
+# A hard limit far below the 1048576 that cephadm's units ask for.
+OPEN_FILES = 20000
 ENV = ("env", "-i", "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin", "HOME=/root", "LANG=C.UTF-8")
 JOIN_CGROUP = 'echo 0 >"$0/cgroup.procs" && exec "$@"'
 # Arguments: the host's directory, the base, the host name, the OSD's disk.
@@ -37,7 +39,8 @@ hostname "$3"
 pivot_root . mnt
 umount --lazy /mnt
 mount --make-rshared /
-exec {" ".join(ENV)} container=other /usr/lib/systemd/systemd
+[ "$(ulimit -Hn)" -le {OPEN_FILES} ] || ulimit -n {OPEN_FILES}
+exec setpriv --bounding-set=-sys_resource {" ".join(ENV)} container=other /usr/lib/systemd/systemd
 """
 # Units that would configure this machine's kernel or devices, or only cost time.
 MASKED = """systemd-sysctl.service systemd-binfmt.service systemd-modules-load.service systemd-udevd.service systemd-udev-trigger.service systemd-pstore.service

@@ -84,7 +84,17 @@ async fn open_session(global: &Global, state: &State) -> Result<Option<Session>>
         Err(failure) => return Err(failure),
     };
     let (Some(container), pool) = (&state.container, &global.lus_pool) else { return Ok(session) };
-    if session.is_none() || container.pool().is_some_and(|its| its != pool) {
+    let is_right = match (&session, container.pool()) {
+        (None, _) => false,
+        (Some(_), Some(its)) => its == pool,
+        // `lus orch spec` leaves the default pool to Ceph's configuration.
+        (Some(session), None) => {
+            let (map, ids) = (session.map().await?, service::ids(state.daemons.keys())?);
+            ids.iter().any(|id| map.daemon(id).is_some())
+                || state.daemons.values().all(|daemon| daemon.has_failed)
+        }
+    };
+    if !is_right {
         return Err(Failure::invalid(format!(
             "the LUS map of service {SERVICE} is not in pool '{pool}'; name its pool with --lus-pool"
         )));

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::cephadm::Cephadm;
 use super::plan::{self, Journal, State, Step};
-use super::platform::{LiveCluster, is_running, with_liveness};
+use super::platform::{LiveCluster, is_running, require_redundant, with_liveness};
 use super::rollout::Rollout;
 use super::service::{self, Container, SERVICE};
 use super::store::{self, Store};
@@ -18,6 +18,7 @@ use super::{Timeout, mgr_module, open_session};
 use crate::cli::error::{Failure, Result};
 use crate::cli::options::Global;
 use crate::cli::output::{Reply, count, print_stderr};
+use crate::cluster::caps::user;
 use crate::cluster::session::Session;
 use crate::daemons::daemon::auth;
 use crate::daemons::init;
@@ -27,9 +28,9 @@ Examples:
     lus orch apply gw1 gw2 --image registry.example.com/lus:VERSION
     lus orch apply gw1 gw3 --image registry.example.com/lus:VERSION --dry-run
 
-Runs the image on exactly these hosts: gateways on other hosts are removed. Creates the LUS pool and the daemons' users \
+Runs the image on exactly these nodes: gateways on other nodes are removed. Creates the LUS pool and the daemons' users \
 if necessary. Gateways change one at a time, and stop only when lus daemon ok-to-stop agrees. If a daemon does not come \
-up, its host is restored and the command fails. After an interruption, repeat the command.
+up, the previous image is restored and the command fails. After an interruption, repeat the command.
 
 A service that was deployed from lus orch spec is adopted. Your edits to its specification are kept.";
 
@@ -48,10 +49,10 @@ pub(crate) struct ApplyArgs {
     /// Also install the manager module, which shows LUS health in ceph -s. Redeploys the managers
     #[arg(long)]
     mgr_module: bool,
-    /// Check the hosts and show the steps, but change nothing
+    /// Check the nodes and show the steps, but change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Restart the only gateway, although hosts lose their disks meanwhile
+    /// Allow restarting the only gateway, and removing gateways that have a host's last path
     #[arg(long)]
     yes_i_really_mean_it: bool,
     #[command(flatten)]
@@ -62,7 +63,7 @@ fn parse_image(text: &str) -> std::result::Result<String, String> {
     let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "._-/:@[]".contains(c));
     match is_plain && !text.is_empty() && !text.starts_with('-') {
         true => Ok(text.to_owned()),
-        false => Err("must be a name such as registry.example.com/lus:TAG".to_owned()),
+        false => Err("--image must be a name such as registry.example.com/lus:TAG".to_owned()),
     }
 }
 
@@ -78,7 +79,7 @@ impl ApplyArgs {
             Some(session) => store::load(session).await?,
             None => Journal::default(),
         };
-        self.check(cephadm, session.as_ref(), &state, &journal).await?;
+        let unreachable = self.check(cephadm, session.as_ref(), &state, &journal).await?;
         let installs_module = self.mgr_module && mgr_module::is_needed(cephadm, &journal).await?;
         if self.dry_run {
             let container = self.container(global, cephadm).await?;
@@ -92,29 +93,47 @@ impl ApplyArgs {
                 Session::open(global).await?
             }
         };
-        let steps = self.roll_out(global, cephadm, &session, installs_module).await;
+        let steps = self.roll_out(global, cephadm, &session, unreachable, installs_module).await;
         session.close().await;
         let done = format!("{} up with {}", count(self.hosts.len(), "gateway"), self.image);
-        Ok(self.reply(String::new(), &steps?, installs_module).note(done))
+        let steps = steps?;
+        let reply = self.reply(String::new(), &steps, installs_module).note(done);
+        Ok(if steps.is_empty() {
+            reply.note("no gateway was changed; a rebuilt image needs a new tag")
+        } else {
+            reply
+        })
     }
 
-    /// Makes the checks that precede the first change.
+    /// Makes the checks that precede the first change. Returns the hosts to remove that cephadm cannot reach.
     async fn check(
         &self,
         cephadm: &Cephadm<'_>,
         session: Option<&Session>,
         state: &State,
         journal: &Journal,
-    ) -> Result<()> {
+    ) -> Result<BTreeSet<String>> {
         let involved = state.daemons.keys().chain(&state.placement).chain(&journal.members);
         let leaving: BTreeSet<String> = involved.filter(|host| !self.hosts.contains(host)).cloned().collect();
         service::ids(self.hosts.iter().chain(&leaving))?;
         print_stderr(format_args!("checking {}", count(self.hosts.len() + leaving.len(), "host")));
-        cephadm.require_hosts(&self.hosts, &leaving).await?;
+        let unreachable = cephadm.check_hosts(&self.hosts, &leaving).await?;
         for place in &self.pools {
             cephadm.cluster.pool(&place.pool, None).await?;
         }
-        let Some(session) = session else { return Ok(()) };
+        let Some(session) = session else { return Ok(BTreeSet::new()) };
+        for (host, failure) in &unreachable {
+            if is_running(session, &service::id(host)?).await? {
+                return Err(failure.clone());
+            }
+        }
+        if !self.yes_i_really_mean_it {
+            require_redundant(
+                session,
+                &service::ids(leaving.iter().filter(|host| state.daemons.contains_key(*host)))?,
+            )
+            .await?;
+        }
         for host in self
             .hosts
             .iter()
@@ -129,16 +148,15 @@ impl ApplyArgs {
                 return Err(Failure::new(Errno::EEXIST, why));
             }
         }
-        Ok(())
+        Ok(unreachable.into_keys().collect())
     }
 
     /// The container that all daemons should run in.
     async fn container(&self, global: &Global, cephadm: &Cephadm<'_>) -> Result<Container> {
         let fsid = cephadm.cluster.fsid();
-        let mut container = match cephadm.state().await?.container {
-            Some(deployed) => deployed.upgraded(&self.image),
-            None => Container::new(&self.image, fsid, &global.lus_pool),
-        };
+        let deployed = cephadm.state().await?.container;
+        let base = deployed.unwrap_or_else(|| Container::new(&self.image, fsid, &global.lus_pool));
+        let mut container = base.upgraded(&self.image, &global.lus_pool);
         match cephadm.init_image().await? {
             Some(image) => container.isolate_key(fsid, &image),
             None => print_stderr(
@@ -180,13 +198,26 @@ impl ApplyArgs {
         global: &Global,
         cephadm: &Cephadm<'_>,
         session: &Session,
+        unreachable: BTreeSet<String>,
         installs_module: bool,
     ) -> Result<Vec<Step>> {
-        let platform =
-            LiveCluster { session, cephadm, store: Store::lock(session).await?, pools: &self.pools };
+        let platform = LiveCluster {
+            session,
+            cephadm,
+            store: Store::lock(session).await?,
+            pools: &self.pools,
+            unreachable,
+        };
+        let (state, mut journal) = (cephadm.state().await?, store::load(session).await?);
+        journal.members.extend(state.daemons.into_keys().chain(state.placement));
+        for host in &self.hosts {
+            if journal.members.insert(host.clone()) && user(session, &service::id(host)?).await?.is_some() {
+                journal.borrowed.insert(host.clone());
+            }
+        }
         let mut rollout = Rollout {
             platform: &platform,
-            journal: store::load(session).await?,
+            journal,
             timeout: cephadm.timeout,
             may_interrupt: self.yes_i_really_mean_it,
         };

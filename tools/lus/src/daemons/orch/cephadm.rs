@@ -1,6 +1,6 @@
 //! Commands to cephadm, sent through the monitors.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use lus_map::command;
@@ -110,8 +110,13 @@ impl Cephadm<'_> {
         }
     }
 
-    /// Fails unless cephadm can deploy to all of `wanted`, and reach those of `leaving` that it still knows.
-    pub(super) async fn require_hosts(&self, wanted: &[String], leaving: &BTreeSet<String>) -> Result<()> {
+    /// Fails unless cephadm can deploy to all of `wanted`. Returns those of `leaving` that it knows but cannot reach.
+    pub(super) async fn check_hosts(
+        &self,
+        wanted: &[String],
+        leaving: &BTreeSet<String>,
+    ) -> Result<BTreeMap<String, Failure>> {
+        let mut unreachable = BTreeMap::new();
         let known = self.query(json!({"prefix": "orch host ls"})).await?;
         for host in wanted.iter().chain(leaving) {
             let is_wanted = wanted.contains(host);
@@ -125,13 +130,6 @@ impl Cephadm<'_> {
                     false => continue,
                 }
             };
-            if entry["status"].as_str().is_some_and(|status| status.eq_ignore_ascii_case("maintenance")) {
-                let exit = command!("ceph orch host maintenance exit {}", host);
-                return Err(Failure::new(
-                    Errno::EBUSY,
-                    format!("host {host} is in maintenance; end that with: {exit}"),
-                ));
-            }
             let barring = items(&entry["labels"])
                 .find(|label| *label == "_no_schedule" || *label == "_no_conf_keyring");
             if let Some(label) = barring.filter(|_| is_wanted) {
@@ -139,17 +137,34 @@ impl Cephadm<'_> {
                     "cephadm cannot deploy to host {host}, which has the label {label}"
                 )));
             }
-            // The first attempt may only discover that cephadm's SSH connection dates from before a reboot.
-            if self.probe(host).await?.is_some()
-                && let Some(why) = self.probe(host).await?
-            {
-                let remove = command!("ceph orch host rm {} --offline --force", host);
-                let message =
-                    format!("host {host} is offline or unusable: {why}; if it is gone for good: {remove}");
-                return Err(Failure::new(Errno::EIO, message));
+            if let Some(failure) = self.outage(host, entry).await? {
+                if is_wanted {
+                    return Err(failure);
+                }
+                unreachable.insert(host.clone(), failure);
             }
         }
-        Ok(())
+        Ok(unreachable)
+    }
+
+    /// The error for a host that is in maintenance or offline. `entry` is its row in `orch host ls`.
+    async fn outage(&self, host: &str, entry: &Value) -> Result<Option<Failure>> {
+        if entry["status"].as_str().is_some_and(|status| status.eq_ignore_ascii_case("maintenance")) {
+            let exit = command!("ceph orch host maintenance exit {}", host);
+            return Ok(Some(Failure::new(
+                Errno::EBUSY,
+                format!("host {host} is in maintenance; end that with: {exit}"),
+            )));
+        }
+        // The first attempt may only discover that cephadm's SSH connection dates from before a reboot.
+        if self.probe(host).await?.is_none() {
+            return Ok(None);
+        }
+        let check = command!("ceph cephadm check-host {}", host);
+        let offline = |why: String| {
+            Failure::new(Errno::EIO, format!("host {host} is offline or unusable: {why}; see: {check}"))
+        };
+        Ok(self.probe(host).await?.map(offline))
     }
 
     /// Why cephadm cannot use a host now. Its listing may take 10 minutes to show that.

@@ -69,6 +69,14 @@ pub(super) async fn is_needed(cephadm: &Cephadm<'_>, journal: &Journal) -> Resul
             "--mgr-module redeploys the managers, which needs a standby; add one with: ceph orch apply mgr 2";
         return Err(Failure::new(Errno::EBUSY, why));
     }
+    if is_outdated {
+        let daemons = cephadm.query(json!({"prefix": "orch ps", "daemon_type": "mgr"})).await?;
+        let hosts =
+            items(&daemons).filter_map(|daemon| daemon["hostname"].as_str()).map(str::to_owned).collect();
+        if let Some((_, failure)) = cephadm.check_hosts(&[], &hosts).await?.pop_first() {
+            return Err(failure);
+        }
+    }
     let is_enabled = items(&map["modules"]).any(|module| module == MODULE);
     Ok(is_outdated || !is_enabled || !journal.stale_managers.is_empty())
 }

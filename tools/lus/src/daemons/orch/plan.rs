@@ -33,6 +33,7 @@ pub(super) struct Daemon {
     /// The epoch at which the daemon started, if it is up in the LUS map and responds.
     pub(super) up_from: Option<u64>,
     pub(super) is_leader: bool,
+    pub(super) peer_port: Option<u16>,
 }
 
 /// What `lus orch` remembers between commands. cephadm does not record which specification a daemon runs.
@@ -41,6 +42,8 @@ pub(super) struct Daemon {
 pub(super) struct Journal {
     /// The hosts whose users and keyrings belong to the service.
     pub(super) members: BTreeSet<String>,
+    /// The members whose user existed before, and has not been used by a container. It may be a packaged daemon's.
+    pub(super) borrowed: BTreeSet<String>,
     /// The last deployment on each host that is not known to have failed.
     pub(super) deployments: BTreeMap<String, Deployment>,
     /// The deployment in progress.
@@ -79,7 +82,8 @@ impl Journal {
             // A daemon that is down keeps its last good deployment, which a rollback needs.
             let is_known = |known: &Deployment| known.deployed == daemon.deployed || daemon.up_from.is_none();
             if !self.deployments.get(host).is_some_and(is_known) {
-                let container = current.with_image(daemon.image.as_ref().unwrap_or(&current.image));
+                let mut container = current.with_image(daemon.image.as_ref().unwrap_or(&current.image));
+                container.match_peer_port(daemon.peer_port);
                 self.deployments
                     .insert(host.clone(), Deployment { container, deployed: daemon.deployed.clone() });
             }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use lus_map::caps::PoolNamespace;
-use lus_map::ok_to_stop::{Obstacle, RECONNECT_GRACE};
-use lus_map::{DaemonId, change, command};
+use lus_map::ok_to_stop::{Obstacle, RECONNECT_GRACE, hosts_losing_all_paths};
+use lus_map::{DaemonId, Iqn, change, command};
 use lusd_ceph::Errno;
 use serde_json::json;
 
@@ -14,8 +14,8 @@ use super::plan::{Journal, State};
 use super::rollout::Platform;
 use super::service::{self, Container, SERVICE};
 use super::store::Store;
-use crate::cli::error::{Kind, Result};
-use crate::cli::output::print_stderr;
+use crate::cli::error::{Failure, Kind, Result};
+use crate::cli::output::{first_few, print_stderr};
 use crate::cluster::caps::user;
 use crate::cluster::session::Session;
 use crate::daemons::daemon::{auth, stop};
@@ -27,6 +27,8 @@ pub(super) struct LiveCluster<'a> {
     pub(super) store: Store,
     /// The pools that the daemons get access to, as for `lus daemon auth`.
     pub(super) pools: &'a [PoolNamespace],
+    /// Hosts to remove that are offline or in maintenance. They are left out of the state, and so of the placement.
+    pub(super) unreachable: BTreeSet<String>,
 }
 
 /// Adds the LUS map's part to cephadm's state.
@@ -40,6 +42,7 @@ pub(super) async fn with_liveness(session: &Session, mut state: State) -> Result
         if up.is_some() && silent.named.contains(&id) && !is_running(session, &id).await? {
             continue;
         }
+        daemon.peer_port = map.daemon(&id).and_then(|found| found.peer).map(|peer| peer.port());
         daemon.up_from = up.map(|found| found.up_from.0);
         daemon.is_leader =
             up.zip(map.leader()).is_some_and(|(found, leader)| leader.instance() == found.key());
@@ -63,13 +66,35 @@ pub(super) async fn is_running(session: &Session, id: &DaemonId) -> Result<bool>
     Ok(false)
 }
 
+/// Fails if initiators would lose their last path without the daemons `ids`. `ok-to-stop` allows that for a restart.
+pub(super) async fn require_redundant(session: &Session, ids: &[DaemonId]) -> Result<()> {
+    let map = session.map().await?;
+    let targets: Vec<Iqn> = map.targets().map(|target| target.iqn.clone()).collect();
+    let (logins, silent) =
+        (session.logins_and_sessions(&targets).await?, session.unresponsive_daemons(&map).await?);
+    let stranded = hosts_losing_all_paths(&map, &logins, ids, &silent);
+    if stranded.is_empty() {
+        return Ok(());
+    }
+    let (daemons, hosts) =
+        (first_few(ids.iter().map(|id| format!("lus.{id}"))), first_few(stranded.into_iter()));
+    let remedy = "list all gateways that should stay, or pass --yes-i-really-mean-it";
+    Err(Failure::new(
+        Errno::EBUSY,
+        format!("removing {daemons} would take the last path of {hosts}; {remedy}"),
+    ))
+}
+
 impl Platform for LiveCluster<'_> {
     async fn observe(&self) -> Result<State> {
-        with_liveness(self.session, self.cephadm.state().await?).await
+        let mut state = self.cephadm.state().await?;
+        state.daemons.retain(|host, _| !self.unreachable.contains(host));
+        state.placement.retain(|host| !self.unreachable.contains(host));
+        with_liveness(self.session, state).await
     }
 
     async fn refresh(&self, host: &str) -> Result<()> {
-        self.cephadm.refresh(host).await
+        if self.unreachable.contains(host) { Ok(()) } else { self.cephadm.refresh(host).await }
     }
 
     async fn save(&self, journal: &Journal) -> Result<()> {
@@ -82,11 +107,19 @@ impl Platform for LiveCluster<'_> {
         self.cephadm.set_keyring(host, true).await
     }
 
-    async fn forget(&self, host: &str) -> Result<()> {
+    async fn require_redundant(&self, host: &str) -> Result<()> {
+        require_redundant(self.session, &[service::id(host)?]).await
+    }
+
+    async fn forget(&self, host: &str) -> Result<bool> {
+        if self.unreachable.contains(host) {
+            self.report(&format!("{host}: cephadm removes the gateway when the node is back; then repeat this command for its user"));
+            return Ok(false);
+        }
         let id = service::id(host)?;
         if is_running(self.session, &id).await? {
             self.report(&format!("{host}: lus.{id} runs outside cephadm, and keeps its user and keyring"));
-            return Ok(());
+            return Ok(true);
         }
         self.cephadm.set_keyring(host, false).await?;
         if user(self.session, &id).await?.is_some() {
@@ -103,7 +136,7 @@ impl Platform for LiveCluster<'_> {
             }
             _ => self.report(&format!("{host}: removed lus.{id} and its user")),
         }
-        Ok(())
+        Ok(true)
     }
 
     async fn place(&self, hosts: &BTreeSet<String>, container: &Container) -> Result<()> {
@@ -123,7 +156,11 @@ impl Platform for LiveCluster<'_> {
 
     async fn recreate(&self, host: &str) -> Result<()> {
         let name = format!("{SERVICE}.{}", service::id(host)?);
-        self.cephadm.execute(json!({"prefix": "orch daemon rm", "names": [name]})).await
+        match self.cephadm.execute(json!({"prefix": "orch daemon rm", "names": [name]})).await {
+            // The command is sent again after a failover of the manager.
+            Err(failure) if failure.message.contains("Unable to find daemon") => Ok(()),
+            removed => removed,
+        }
     }
 
     async fn obstacle(&self, host: &str) -> Result<Option<String>> {

@@ -22,7 +22,7 @@ Examples:
     lus orch rm
 
 Stops and removes all gateways that cephadm runs, with their users and keyrings. --yes-i-really-mean-it is required while hosts \
-are logged in. The RBD images and the LUS map stay, so lus orch apply serves the same disks again. If no daemon is left, a manager \
+are logged in. The RBD images and the LUS map stay, so lus orch apply serves the same disks again. If the map has no other daemon, a manager \
 module that lus orch apply has installed is disabled, which restarts the managers. After an interruption, repeat the command.";
 
 /// Arguments of `lus orch rm`.
@@ -48,12 +48,20 @@ impl RmArgs {
     }
 
     async fn remove(&self, cephadm: &Cephadm<'_>, session: &Session) -> Result<()> {
-        let platform = LiveCluster { session, cephadm, store: Store::lock(session).await?, pools: &[] };
+        let platform = LiveCluster {
+            session,
+            cephadm,
+            store: Store::lock(session).await?,
+            pools: &[],
+            unreachable: BTreeSet::new(),
+        };
         let (state, mut journal) = (cephadm.state().await?, store::load(session).await?);
         journal.adopt(&state);
         let exists = state.container.is_some() || !journal.members.is_empty();
         if exists {
-            cephadm.require_hosts(&[], &journal.members).await?;
+            if let Some((_, failure)) = cephadm.check_hosts(&[], &journal.members).await?.pop_first() {
+                return Err(failure);
+            }
             if !self.really.yes {
                 require_unused(session, &service::ids(state.daemons.keys())?).await?;
             }

@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use lus_map::command;
+use lus_map::ok_to_stop::RECONNECT_GRACE;
 use lusd_ceph::Errno;
 use tokio::time::Instant;
 
@@ -20,8 +21,11 @@ use super::service::{self, Container};
 use super::wait::Wait;
 use crate::cli::error::{Failure, Result};
 
-/// How long a new daemon must run without a restart to count as up.
+/// How long a new daemon must run without a restart to count as up. The first daemon of an upgrade must run for
+/// `RECONNECT_GRACE`, for which the next one has to wait anyway.
 const STABLE: Duration = Duration::from_secs(5);
+/// A new daemon that restarts more often than this has failed.
+const RESTARTS_MAX: usize = 1;
 /// How often cephadm is asked to examine a host whose daemon is not up yet. It would do so every 10 minutes.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -35,8 +39,11 @@ pub(super) trait Platform {
     async fn save(&self, journal: &Journal) -> Result<()>;
     /// Creates the host's user, and delivers its keyring.
     async fn enroll(&self, host: &str) -> Result<()>;
-    /// Removes the host's keyring, its user, and its daemon's entry in the LUS map.
-    async fn forget(&self, host: &str) -> Result<()>;
+    /// Removes the host's keyring, its user, and its daemon's entry in the LUS map. Returns false if that has to wait
+    /// until the host is reachable.
+    async fn forget(&self, host: &str) -> Result<bool>;
+    /// Fails if initiators would lose their last path without the host's daemon.
+    async fn require_redundant(&self, host: &str) -> Result<()>;
     /// Sets the specification, or removes the service if `hosts` is empty. cephadm then adds and removes daemons, but
     /// restarts none.
     async fn place(&self, hosts: &BTreeSet<String>, container: &Container) -> Result<()>;
@@ -56,7 +63,7 @@ pub(super) struct Rollout<'a, P> {
     pub(super) journal: Journal,
     /// The limit for each wait.
     pub(super) timeout: Duration,
-    /// Whether the service's only gateway may be restarted although hosts then lose their disks.
+    /// Whether the only gateway may be restarted, and an initiator's last gateway removed.
     pub(super) may_interrupt: bool,
 }
 
@@ -67,6 +74,9 @@ impl<P: Platform> Rollout<'_, P> {
         let state = self.settled().await?;
         self.journal.adopt(&state);
         let steps = plan::steps(&state, &self.journal, hosts, container);
+        for step in &steps {
+            self.platform.report(&format!("plan: {step}"));
+        }
         self.journal.members.extend(hosts.iter().cloned());
         for host in hosts {
             self.save().await?;
@@ -76,7 +86,9 @@ impl<P: Platform> Rollout<'_, P> {
             self.platform.report(&format!("[{}/{}] {step}", index + 1, steps.len()));
             match step.action {
                 Action::Remove => self.remove(&step.host, container).await?,
-                Action::Add | Action::Repair | Action::Upgrade => self.deploy(&step.host, container).await?,
+                Action::Add | Action::Repair | Action::Upgrade => {
+                    self.deploy(&step.host, container).await.map_err(|failure| self.explain(failure))?
+                }
             }
         }
         let hosts = hosts.iter().cloned().collect();
@@ -85,6 +97,14 @@ impl<P: Platform> Rollout<'_, P> {
         }
         done.extend(steps);
         Ok(done)
+    }
+
+    /// Tells the user if a failure has left a deployment half done.
+    fn explain(&self, mut failure: Failure) -> Failure {
+        if self.journal.pending.is_some() && failure.errno != Errno::ECANCELED {
+            failure.message += "; the deployment is neither finished nor rolled back, so repeat the command";
+        }
+        failure
     }
 
     /// Removes the service with all its daemons, users and keyrings.
@@ -175,7 +195,7 @@ impl<P: Platform> Rollout<'_, P> {
         let logs =
             command!("journalctl -u {}", format!("ceph-*@container.lus.{}.service", service::id(host)?));
         let message = format!(
-            "{} did not come up on {host}: {why}; {outcome}; for its log, run there: {logs}",
+            "{} did not come up on {host}: {why}; {outcome}; for the cause, see ceph log last cephadm, and on that node: {logs}",
             container.image
         );
         Err(Failure::new(Errno::EIO, message))
@@ -190,8 +210,12 @@ impl<P: Platform> Rollout<'_, P> {
         replaced: &Option<String>,
         before: &State,
     ) -> Result<std::result::Result<(), String>> {
-        let mut wait = Wait::new(self.timeout);
         let (mut refreshed, mut up) = (None::<Instant>, None::<(u64, Instant)>);
+        let known = &self.journal.deployments;
+        let is_unproven =
+            !known.is_empty() && !known.values().any(|known| known.container.runs_like(container));
+        let stable = if is_unproven { RECONNECT_GRACE } else { STABLE };
+        let (mut wait, mut starts) = (Wait::new(self.timeout + stable), BTreeSet::new());
         let deployed = loop {
             let state = self.platform.observe().await?;
             if let Some(error) =
@@ -205,8 +229,12 @@ impl<P: Platform> Rollout<'_, P> {
             up = new
                 .and_then(|daemon| daemon.up_from)
                 .map(|epoch| up.filter(|(seen, _)| *seen == epoch).unwrap_or((epoch, Instant::now())));
+            starts.extend(up.map(|(epoch, _)| epoch));
+            if starts.len() > 1 + RESTARTS_MAX {
+                return Ok(Err("the daemon keeps restarting".to_owned()));
+            }
             match (new, up) {
-                (Some(daemon), Some((_, since))) if since.elapsed() >= STABLE => {
+                (Some(daemon), Some((_, since))) if since.elapsed() >= stable => {
                     break daemon.deployed.clone();
                 }
                 (Some(daemon), None) if daemon.has_failed => {
@@ -223,7 +251,8 @@ impl<P: Platform> Rollout<'_, P> {
                 }
                 _ => {}
             }
-            let what = if new.is_some() { "the daemon to be up" } else { "cephadm to deploy the daemon" };
+            let what =
+                if new.is_some() { "the daemon to be up and stable" } else { "cephadm to deploy the daemon" };
             if let Err(late) = wait.pause(what, |line| self.platform.report(line)).await {
                 return Ok(Err(late.message));
             }
@@ -231,6 +260,7 @@ impl<P: Platform> Rollout<'_, P> {
         self.journal
             .deployments
             .insert(host.to_owned(), Deployment { container: container.clone(), deployed });
+        self.journal.borrowed.remove(host);
         self.journal.pending = None;
         self.save().await?;
         self.platform.report(&format!("{host}: up with {}", container.image));
@@ -241,7 +271,11 @@ impl<P: Platform> Rollout<'_, P> {
     async fn undo(&mut self, pending: Pending) -> Result<String> {
         self.journal.pending = Some(Pending { is_undoing: true, ..pending.clone() });
         let outcome = match self.journal.deployments.get(&pending.host).cloned() {
-            Some(good) => self.restore(&pending, &good.container).await?,
+            Some(Deployment { container: good, .. }) => {
+                let outcome = self.restore(&pending, &good).await?;
+                self.keep_edits(&pending, &good).await?;
+                outcome
+            }
             None => {
                 let container = pending.previous.as_ref().unwrap_or(&pending.container);
                 self.withdraw(&pending.host, container, true).await?;
@@ -251,6 +285,18 @@ impl<P: Platform> Rollout<'_, P> {
         self.journal.pending = None;
         self.save().await?;
         Ok(outcome)
+    }
+
+    /// After a rollback to `good`, puts the administrator's newer edits back into the specification.
+    async fn keep_edits(&self, pending: &Pending, good: &Container) -> Result<()> {
+        let state = self.platform.observe().await?;
+        let is_idle = state.daemons.get(&pending.host).is_some_and(|daemon| !daemon.is_scheduled);
+        match pending.previous.as_ref().map(|previous| previous.with_image(&good.image)) {
+            Some(edited) if is_idle && edited != *good && edited.has_key_link() == good.has_key_link() => {
+                self.place(&state.daemons.into_keys().collect(), &edited).await
+            }
+            _ => Ok(()),
+        }
     }
 
     async fn restore(&mut self, pending: &Pending, good: &Container) -> Result<String> {
@@ -279,6 +325,9 @@ impl<P: Platform> Rollout<'_, P> {
     }
 
     async fn remove(&mut self, host: &str, container: &Container) -> Result<()> {
+        if !self.may_interrupt && self.journal.deployments.contains_key(host) {
+            self.platform.require_redundant(host).await?;
+        }
         self.withdraw(host, container, false).await?;
         self.forget(host).await
     }
@@ -297,8 +346,9 @@ impl<P: Platform> Rollout<'_, P> {
 
     async fn forget(&mut self, host: &str) -> Result<()> {
         self.save().await?;
-        self.platform.forget(host).await?;
-        self.journal.members.remove(host);
+        if self.journal.borrowed.remove(host) || self.platform.forget(host).await? {
+            self.journal.members.remove(host);
+        }
         self.journal.deployments.remove(host);
         self.save().await
     }

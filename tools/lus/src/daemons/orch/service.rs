@@ -29,6 +29,8 @@ const RUN_DIR: &str = "run";
 const KEY_DIR: &str = "key";
 /// An argument of LUS 0.3's specification. It prevents the start where the hard limit is lower.
 const OLD_ULIMIT: &str = "--ulimit=nofile=1048576";
+/// The port for other daemons in LUS 0.3's specification.
+const OLD_PEER_PORT: u16 = 7300;
 const POOL_ENV: &str = "LUS_POOL=";
 
 /// The section `spec` of the specification. A change takes effect for each daemon only when it is redeployed.
@@ -39,6 +41,8 @@ pub(super) struct Container {
     args: Vec<Value>,
     #[serde(default)]
     envs: Vec<String>,
+    #[serde(default)]
+    ports: Vec<u16>,
     #[serde(default)]
     dirs: Vec<String>,
     #[serde(default)]
@@ -80,12 +84,22 @@ impl Container {
         Self { image: image.to_owned(), ..self.clone() }
     }
 
-    /// Brings a deployed container up to date. The administrator's edits stay, and so do the ports, which firewalls
-    /// may know.
-    pub(super) fn upgraded(&self, image: &str) -> Self {
+    /// Brings a deployed container up to date. The administrator's edits stay.
+    pub(super) fn upgraded(&self, image: &str, pool: &str) -> Self {
         let mut next = self.with_image(image);
         next.args.retain(|arg| arg != OLD_ULIMIT);
+        if !self.envs.iter().any(|env| env.starts_with("LUS_PEER_PORT=")) {
+            next.envs.push(format!("LUS_PEER_PORT={PEER_PORT}"));
+            next.ports.retain(|port| *port != OLD_PEER_PORT);
+            next.ports.push(PEER_PORT);
+        }
+        next.envs.extend(self.pool().is_none().then(|| format!("{POOL_ENV}{pool}")));
         next
+    }
+
+    /// Drops 0.3's port if the daemon listens on another one. An OSD then holds it, which would fail a rollback.
+    pub(super) fn match_peer_port(&mut self, actual: Option<u16>) {
+        self.ports.retain(|port| *port != OLD_PEER_PORT || actual.is_none_or(|actual| actual == *port));
     }
 
     /// Replaces the mount of /etc/ceph by ceph.conf and the node's own keyring.
@@ -95,7 +109,10 @@ impl Container {
     /// a daemon. The init container uses Ceph's image, so that the link exists even after a bad LUS image.
     pub(super) fn isolate_key(&mut self, fsid: &str, ceph_image: &str) {
         let config = config_dir(fsid);
-        let link = format!("ln -sfn {config}/ceph.client.lus.${{NODE_NAME%%.*}}.keyring /mnt/keyring");
+        // The data directory has the daemon's id as cephadm spells it. The host name may differ in case.
+        let id =
+            "$(grep -o 'container.lus.[^/]*/key /mnt ' /proc/self/mountinfo | cut -d/ -f1 | cut -d. -f3)";
+        let link = format!("ln -sfn {config}/ceph.client.lus.{id}.keyring /mnt/keyring");
         self.init_containers.retain(|init| !links_key(init));
         self.init_containers.push(json!({
             "image": ceph_image,
@@ -176,17 +193,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn adoption_keeps_edits_and_ports() {
+    fn adoption_keeps_edits() {
         let old = json!({
             "image": "lus:0.3", "args": ["--net=host", OLD_ULIMIT, "--cpus=4"], "ports": [10009, 3260, 7300],
             "volume_mounts": {"/etc/ceph": "/etc/ceph:ro,z", "/srv": "/srv"},
         });
-        let mut new = Container::deserialize(&old).unwrap().upgraded("lus:0.4");
+        let mut new = Container::deserialize(&old).unwrap().upgraded("lus:0.4", LUS_POOL);
         new.isolate_key("F", "ceph:20");
         let spec = specification(Some(json!({"extra_entrypoint_args": ["-x"]})), &[], &new);
         assert_eq!(spec["extra_entrypoint_args"], json!(["-x"]));
         assert_eq!(spec["spec"]["args"], json!(["--net=host", "--cpus=4"]));
-        assert_eq!(spec["spec"]["ports"], old["ports"]);
+        assert_eq!(spec["spec"]["ports"], json!([10009, 3260, 10010]));
         let sources: Vec<_> = new.volume_mounts.keys().collect();
         assert_eq!(sources, ["/srv", "/var/lib/ceph/F/config/ceph.conf", "key/keyring"]);
     }
@@ -194,9 +211,9 @@ mod tests {
     #[test]
     fn ceph_upgrade_needs_no_redeployment() {
         let shared = Container::new("lus:1", "F", LUS_POOL);
-        let mut first = shared.clone();
+        let mut first = shared.upgraded("lus:1", LUS_POOL);
         first.isolate_key("F", "ceph:20");
-        let mut second = first.upgraded("lus:1");
+        let mut second = first.upgraded("lus:1", LUS_POOL);
         second.isolate_key("F", "ceph:21");
         assert_eq!(second.init_containers.len(), 1);
         assert!(second.runs_like(&first));

@@ -1,11 +1,16 @@
-//! Keeps the [`Journal`] in the LUS pool, and lets one command at a time change the service.
+//! Stores the [`Journal`], and lets one command at a time change the service.
 //!
-//! The object names its owner, which answers notifies for as long as it runs. A command takes over from an owner that
-//! does not answer. Every write is a compare-and-set on the owner, so a command that was only paused stops at its next step.
+//! An object in the LUS pool names the running command, which answers notifies. A command takes over from an owner that
+//! does not answer. Every write of the journal checks the owner, so a command that was only paused stops at its next step.
+//!
+//! The journal is in the monitors' config-key store, because cephadm runs the containers in it, and every gateway can
+//! write the pool. The store's default limit of 64 KiB is enough for about 50 gateways.
 
+use std::cell::RefCell;
 use std::time::Duration;
 
 use lusd_ceph::{Errno, Pool, ReadOp, Watch, WatchEvent, WriteOp};
+use serde_json::json;
 use tokio::task::JoinSet;
 
 use super::plan::Journal;
@@ -15,8 +20,7 @@ use crate::cluster::session::Session;
 const OBJECT: &str = "lus_orch";
 /// The attribute with the owner's RADOS address.
 const OWNER: &str = "owner";
-/// A host takes about 1 KiB.
-const JOURNAL_BYTES_MAX: usize = 1 << 20;
+const JOURNAL_KEY: &str = "lus/orch";
 const WATCH_TIMEOUT: Duration = Duration::from_secs(30);
 const REWATCH_PAUSE: Duration = Duration::from_secs(1);
 /// How long the owner has to answer.
@@ -26,6 +30,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Store {
     pool: Pool,
     owner: String,
+    /// The journal as this command last wrote it.
+    saved: RefCell<Vec<u8>>,
     _responder: JoinSet<()>,
 }
 
@@ -54,7 +60,7 @@ impl Store {
             }
             let take = WriteOp::new().assert_version(found.version).setxattr(OWNER, owner.clone());
             match pool.write(OBJECT, take).await {
-                Ok(_) => return Ok(Self { pool, owner, _responder: responder }),
+                Ok(_) => return Ok(Self { pool, owner, saved: RefCell::default(), _responder: responder }),
                 Err(error) if error.is_version_mismatch() => {}
                 Err(error) => return Err(error.into()),
             }
@@ -67,36 +73,34 @@ impl Store {
     /// ECANCELED if another command has taken over.
     pub(super) async fn save(&self, journal: &Journal) -> Result<()> {
         let data = serde_json::to_vec(journal).expect("a journal has only string keys");
-        if data.len() > JOURNAL_BYTES_MAX {
-            return Err(Failure::invalid(
-                "the specification is too large: all gateways together may take 1 MiB",
-            ));
+        let lock = self.pool.read(OBJECT, ReadOp::new().xattrs()).await?;
+        if lock.xattrs.get(OWNER).is_none_or(|owner| *owner != self.owner) {
+            let why = "this command was presumed dead, and another lus orch command has taken over";
+            return Err(Failure::new(Errno::ECANCELED, why));
         }
-        match self
-            .pool
-            .write(OBJECT, WriteOp::new().cmpxattr_eq(OWNER, self.owner.clone()).write_full(data))
-            .await
-        {
-            Ok(_) => Ok(()),
-            Err(error) if error.is_compare_mismatch() => Err(Failure::new(
-                Errno::ECANCELED,
-                "this command was presumed dead, and another lus orch command has taken over",
-            )),
-            Err(error) => Err(error.into()),
+        let is_saved = *self.saved.borrow() == data;
+        if !is_saved {
+            let prefix = if journal.members.is_empty() { "config-key rm" } else { "config-key set" };
+            let command = json!({"prefix": prefix, "key": JOURNAL_KEY}).to_string();
+            self.pool.cluster().mon_command_with_input(command, data.clone()).await?;
+            self.saved.replace(data);
         }
+        Ok(())
     }
 }
 
 /// Reads the journal, which is empty before the first command.
 pub(super) async fn load(session: &Session) -> Result<Journal> {
-    let pool = session.cluster.pool(session.lus_pool(), None).await?;
-    match pool.read(OBJECT, ReadOp::new().read(0, JOURNAL_BYTES_MAX)).await {
-        Ok(found) if found.data.is_empty() => Ok(Journal::default()),
-        Ok(found) => serde_json::from_slice(&found.data).map_err(|error| {
-            let remove = lus_map::command!("rados -p {} rm {}", pool.name(), OBJECT);
+    match session
+        .cluster
+        .mon_command(json!({"prefix": "config-key get", "key": JOURNAL_KEY}).to_string())
+        .await
+    {
+        Ok((data, _)) => serde_json::from_slice(&data).map_err(|error| {
+            let remove = lus_map::command!("ceph config-key rm {}", JOURNAL_KEY);
             Failure::new(
                 Errno::EIO,
-                format!("cannot decode {OBJECT}: {error}; to adopt the service anew: {remove}"),
+                format!("cannot decode the journal: {error}; to adopt the service anew: {remove}"),
             )
         }),
         Err(error) if error.is_not_found() => Ok(Journal::default()),

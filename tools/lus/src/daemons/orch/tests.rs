@@ -14,7 +14,7 @@ use crate::cli::error::{Failure, Result};
 
 /// How long cephadm takes to act on a request, and a daemon to start.
 const DELAY: Duration = Duration::from_secs(7);
-/// Images whose container cannot be created, whose daemon never registers, and whose daemon keeps restarting.
+/// Images whose container cannot be created, whose daemon never registers, and whose daemon restarts every 15 s.
 const BAD_IMAGES: [&str; 3] = ["missing", "hangs", "crashes"];
 
 struct Gateway {
@@ -116,7 +116,7 @@ impl Platform for Command<'_> {
             let mut state = model.cephadm.clone();
             for (host, daemon) in &mut state.daemons {
                 let gateway = &model.gateways[host];
-                let restarts = (gateway.image == "crashes").then(|| gateway.started.elapsed().as_secs());
+                let restarts = (gateway.image == "crashes").then(|| gateway.started.elapsed().as_secs() / 15);
                 daemon.up_from = restarts.or(gateway.serves().then_some(gateway.serial as u64));
                 daemon.is_scheduled = model.scheduled.contains(host);
                 daemon.is_leader = host == "a";
@@ -148,10 +148,15 @@ impl Platform for Command<'_> {
         self.call(|model| model.keys.extend([host.to_owned()]))
     }
 
-    async fn forget(&self, host: &str) -> Result<()> {
+    async fn require_redundant(&self, _: &str) -> Result<()> {
+        self.call(|_| ())
+    }
+
+    async fn forget(&self, host: &str) -> Result<bool> {
         self.call(|model| {
             assert!(!model.gateways.contains_key(host), "{host} still needs its key");
             model.keys.remove(host);
+            true
         })
     }
 
@@ -262,6 +267,25 @@ async fn adoption_restores_the_running_image_and_not_the_specified_one() {
     model.borrow_mut().cephadm.container = Some(container("missing"));
     apply(&model, "a b", "missing").await.unwrap_err();
     assert_runs(&model, "a b", "old");
+}
+
+#[tokio::test(start_paused = true)]
+async fn rollback_keeps_edits_of_the_specification() {
+    let (model, edited) = (cluster("a b").await, container("old").upgraded("old", "edited"));
+    model.borrow_mut().cephadm.container = Some(edited.clone());
+    apply(&model, "a b", "missing").await.unwrap_err();
+    assert_eq!(model.borrow().cephadm.container, Some(edited));
+}
+
+#[tokio::test(start_paused = true)]
+async fn existing_user_is_removed_only_after_a_container_has_used_it() {
+    for (image, stays) in [("missing", true), ("new", false)] {
+        let model = cluster("").await;
+        model.borrow_mut().journal.borrowed.extend(names("a"));
+        assert_eq!(apply(&model, "a", image).await.is_err(), stays);
+        Command::new(&model, usize::MAX).rollout().remove_all().await.unwrap();
+        assert_eq!(model.borrow().keys.contains("a"), stays);
+    }
 }
 
 #[tokio::test(start_paused = true)]
