@@ -107,6 +107,9 @@ pub trait Requester {
 
     /// Reports that the byte at this offset of the image is beyond the end of its object.
     fn note_end(&self, offset: u64);
+
+    /// Whether the reply to a read of a snapshot may be used, if the snapshots of its pool last changed in this epoch.
+    fn accepts_snapshot_read(&self, snapshot_epoch: u32) -> bool;
 }
 
 /// The data that is needed to complete a read, or to hand it to librbd.

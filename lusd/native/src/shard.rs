@@ -156,6 +156,14 @@ impl Driver {
         request.requester.fall_back(&self.shard.queue, request, reason);
     }
 
+    /// Checks that a snapshot still existed when an OSD read it. For a removed one, it may return the current data.
+    fn check_snapshot_read(&self, pool: i64, request: &Request) -> Result<(), Reason> {
+        let routes = self.routes.borrow();
+        let routes = routes.as_ref().filter(|it| it.epoch() >= self.osd_epoch.get()).ok_or(Reason::OldMap)?;
+        let epoch = routes.view.map.pool(pool).map_err(|_| Reason::PoolUnsupported)?.snapshot_epoch();
+        if request.requester.accepts_snapshot_read(epoch) { Ok(()) } else { Err(Reason::ImageCheck) }
+    }
+
     /// Stops native reads until this shard's map is as new as an OSD's.
     fn note_osd_epoch(&self, epoch: u32) {
         self.osd_epoch.set(self.osd_epoch.get().max(epoch));

@@ -4,24 +4,29 @@
 //! case is followed here, so a read is sent to one object, and goes to librbd if that object is missing or short.
 //!
 //! A copy-up or a flatten leaves the data as it is, in the clone and in an ancestor. So the tables stay right unless a
-//! host changes the object, or the clone's header changes. A snapshot that has been removed reads as missing objects.
+//! host changes the object, or the clone's header changes. But a flatten allows the snapshot's removal, after which an
+//! OSD may return the ancestor's current data. So each reply is checked against the epoch of its pool's snapshots.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use lusd_ceph::{Cluster, Features, ImageHeader, ParentLink, Result};
 use lusd_native::Reason;
+use tracing::info;
 
 use crate::data_objects::{DataObjects, is_plain};
 use crate::listed_objects::ListedObjects;
 
 /// librbd reads the data of more distant ancestors.
 const DEPTH_MAX: usize = 16;
+/// Keeps an ancestor whose pool hangs from stopping the native reads of the clone's own objects.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The snapshots that a clone reads from.
 pub(crate) struct Ancestry {
     /// The objects that may differ from the parent: those in the clone's stored object map, and those changed since.
     diverged: Arc<ListedObjects>,
-    /// The parent first. Ends before the first ancestor that native reads do not support.
+    /// The parent first. Ends before the first ancestor that is unsupported or could not be read.
     layers: Vec<Layer>,
 }
 
@@ -37,24 +42,21 @@ type Link = (ParentLink, u64);
 
 impl Ancestry {
     /// Reads the headers and the object maps of a clone's ancestors.
-    pub(crate) async fn read(
-        cluster: &Cluster,
-        clone: &ImageHeader,
-        diverged: Arc<ListedObjects>,
-    ) -> Result<Self> {
+    pub(crate) async fn read(cluster: &Cluster, clone: &ImageHeader, diverged: Arc<ListedObjects>) -> Self {
         let mut layers = Vec::new();
         let mut next = clone.head_parent().map(|link| (link.clone(), clone.parent_overlap));
         while let Some(link) = next.take().filter(|(_, overlap)| *overlap > 0 && layers.len() < DEPTH_MAX) {
-            match Layer::read(cluster, link).await {
-                Ok(Some((layer, parent))) => {
+            match tokio::time::timeout(READ_TIMEOUT, Layer::read(cluster, link)).await {
+                Ok(Ok(Some((layer, parent)))) => {
                     layers.push(layer);
                     next = parent;
                 }
-                Err(error) if !error.is_not_found() => return Err(error),
-                Ok(None) | Err(_) => {}
+                Ok(Ok(None)) => {}
+                Ok(Err(error)) => info!(%error, "cannot check a parent for native reads; using librbd"),
+                Err(_) => info!("the check of a parent for native reads timed out; using librbd"),
             }
         }
-        Ok(Self { diverged, layers })
+        Self { diverged, layers }
     }
 
     /// Returns the snapshot that has the data of a range, which lies in the clone's object number `object`.

@@ -80,6 +80,10 @@ struct CheckedImage {
     min_epoch: u32,
     /// Whether native reads of ancestors were enabled.
     reads_clones: bool,
+    /// An OSD map epoch from before the object maps were read. They lead to no snapshot that was removed by then.
+    start_epoch: u32,
+    /// Set when an ancestor's snapshot may have been removed since.
+    is_outdated: AtomicBool,
     objects: DataObjects,
     tables: Tables,
     ends: ObjectEnds,
@@ -186,7 +190,9 @@ impl Drop for NativeReads {
 
 impl CheckedImage {
     fn is_current(&self, service: &Service) -> bool {
-        self.header_changes == self.image.header_changes() && self.reads_clones == service.paths().clones
+        self.header_changes == self.image.header_changes()
+            && self.reads_clones == service.paths().clones
+            && !self.is_outdated.load(Relaxed)
     }
 
     /// Returns the image or the ancestor that has the whole range in one of its objects.
@@ -223,6 +229,13 @@ impl Requester for CheckedImage {
         if !self.read_with_librbd(queue, request, token) {
             is_complete.store(true, Relaxed);
         }
+    }
+
+    fn accepts_snapshot_read(&self, snapshot_epoch: u32) -> bool {
+        if snapshot_epoch > self.start_epoch {
+            self.is_outdated.store(true, Relaxed);
+        }
+        snapshot_epoch <= self.start_epoch && self.header_changes == self.image.header_changes()
     }
 
     fn note_end(&self, offset: u64) {
@@ -278,7 +291,7 @@ async fn read_image(
     let ancestry = match diverged {
         // If librbd could not store an earlier write in the map, it has set the flag since the header was read.
         Some(diverged) if is_complete && !pool.image_header(image_id, &[]).await?.is_object_map_invalid => {
-            Some(Ancestry::read(pool.cluster(), &header, diverged).await?)
+            Some(Ancestry::read(pool.cluster(), &header, diverged).await)
         }
         _ => None,
     };
@@ -303,6 +316,7 @@ async fn run_checks(shared: Weak<Shared>, pool: Pool, wanted: Arc<Notify>) {
         };
         let Some((service, writes, image_id, header_changes)) = shared.upgrade().map(before) else { return };
         let reads_clones = service.paths().clones;
+        let start_epoch = if reads_clones { service.newest_epoch().await } else { 0 };
         let read = read_image(&pool, &image_id, &writes, reads_clones).await;
         // The epoch must also cover the writes that filled the ancestors, so it is requested after they were read.
         let min_epoch = service.newest_epoch().await;
@@ -343,6 +357,8 @@ async fn run_checks(shared: Weak<Shared>, pool: Pool, wanted: Arc<Notify>) {
             obstacle,
             min_epoch,
             reads_clones,
+            start_epoch,
+            is_outdated: AtomicBool::new(false),
             objects: DataObjects::of(&pool, &header),
             tables,
             ends: ObjectEnds::new(header.size, header.layout.object_size),
