@@ -29,8 +29,10 @@ const PAGES_MAX: usize = 512;
 pub(crate) const QUERIES_MAX: usize = 4;
 /// A daemon drops the reports that it keeps if no query arrives for this long.
 const KEEP_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the daemons have for each page.
-const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the daemons have to make their reports.
+const FIRST_PAGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long they have for each later page. A hung daemon delays every page by this long.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The token and the page of a query, and its acknowledgement.
 pub(crate) type Query = ((u64, usize), Acknowledge);
@@ -62,6 +64,10 @@ impl ReportQueries {
                 continue;
             };
             let Some(((token, page), acknowledge)) = query else { return };
+            // Queued queries hold the RADOS client, and would delay its shutdown.
+            if self.0.is_closed() {
+                return;
+            }
             let found = kept.iter().position(|(of, _)| *of == token).and_then(|at| kept.remove(at));
             let report = match found {
                 Some((_, report)) => report,
@@ -97,7 +103,8 @@ impl MapStore {
     ) -> Result<(), StoreError> {
         for page in 0..PAGES_MAX {
             let query = Bytes::from(format!("report {token} {page}"));
-            let reply = self.inner.objects.notify(MAP_OBJECT, query, PAGE_TIMEOUT).await?;
+            let wait = if page == 0 { FIRST_PAGE_TIMEOUT } else { PAGE_TIMEOUT };
+            let reply = self.inner.objects.notify(MAP_OBJECT, query, wait).await?;
             let mut has_more = false;
             for (key, pages, bytes) in reply.acks.iter().filter_map(|ack| parse_reply(ack)) {
                 let report = reports.entry(key).or_default();

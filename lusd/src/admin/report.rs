@@ -52,10 +52,11 @@ impl Shared {
             Ok(json) => report.extend([name, " ", &json, "\n"]),
             Err(error) => drop(errors.insert(name.to_owned(), error.text.into())),
         };
-        add("hosts", self.host_history().await);
         for (name, command) in SECTIONS {
             add(name, self.section(command).await);
         }
+        // The largest section is last, so that a truncated report has the others.
+        add("hosts", self.host_history().await);
         report.extend(["errors ", &Value::from(errors).to_string(), "\n"]);
         report.into_bytes()
     }

@@ -24,7 +24,11 @@ pub(super) const COMMANDS: [(&str, &str, Select); 5] = [
 ];
 
 pub(super) async fn query(session: &Session, prefix: &str) -> Result<Value> {
-    let command = json!({"prefix": prefix, "format": "json"});
+    let mut command = json!({"prefix": prefix, "format": "json"});
+    if prefix == "df" {
+        // Adds the quotas.
+        command["detail"] = json!("detail");
+    }
     let (output, _) = session.cluster.mon_command(command.to_string()).await?;
     serde_json::from_slice(&output)
         .map_err(|error| Failure::new(Errno::EIO, format!("ceph {prefix}: {error}")))
