@@ -118,3 +118,6 @@ def move_monitor(gateways: Gateways) -> None:
     _replace_monitor(gateways, lab.gw2, lab.gw1)
     # `cephadm shell` reads this file, which cephadm does not update for an unmanaged monitor.
     lab.gw1.run("cp /etc/ceph/ceph.conf /var/lib/ceph/*/mon.gw1/config")
+    # The manager keeps the removed monitor's metadata, and would report it as a stray daemon.
+    lab.gw1.run("ceph mgr fail")
+    eventually("cephadm is back", lambda: "Available: Yes" in lab.gw1.attempt("ceph orch status").stdout)

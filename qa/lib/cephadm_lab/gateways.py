@@ -143,7 +143,7 @@ class Gateways:
             qa.require("MGR_MODULE_ERROR" not in codes, "a manager module has crashed")
             if codes:
                 qa.say(f"waiting for {', '.join(codes)} to clear")
-                self.admin.run("ceph orch ps --refresh; sleep 10")
+                self.admin.attempt("ceph orch ps --refresh; sleep 10")
             return not codes
 
         eventually("cephadm is healthy", is_healthy)
