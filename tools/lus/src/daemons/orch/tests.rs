@@ -97,7 +97,7 @@ impl<'a> Command<'a> {
     }
 
     fn rollout(&self) -> Rollout<'_, Self> {
-        let journal = self.model.borrow().journal.clone();
+        let journal = serde_json::from_value(serde_json::json!(self.model.borrow().journal)).unwrap();
         Rollout { platform: self, journal, timeout: Duration::from_secs(60), may_interrupt: false }
     }
 
@@ -112,6 +112,8 @@ impl<'a> Command<'a> {
 
 impl Platform for Command<'_> {
     async fn observe(&self) -> Result<State> {
+        // Polls do not count: they change nothing, and would multiply the cases.
+        self.calls.set(self.calls.get().saturating_add(1));
         self.call(|model| {
             let mut state = model.cephadm.clone();
             for (host, daemon) in &mut state.daemons {
@@ -141,7 +143,7 @@ impl Platform for Command<'_> {
         if self.model.borrow().owner != self.id {
             return Err(Failure::new(Errno::ECANCELED, "taken over"));
         }
-        self.call(|model| model.journal = serde_json::from_value(serde_json::json!(journal)).unwrap())
+        self.call(|model| model.journal.clone_from(journal))
     }
 
     async fn enroll(&self, host: &str) -> Result<()> {
@@ -203,7 +205,7 @@ fn names(hosts: &str) -> Vec<String> {
 
 /// The image "shared" runs as `lus orch spec` deploys it.
 fn container(image: &str) -> Container {
-    let mut container = Container::new(image, "F", ".lus");
+    let mut container = serde_json::from_value::<Container>(serde_json::json!({"image": image})).unwrap();
     if image != "shared" {
         container.isolate_key("F", "ceph");
     }
