@@ -414,6 +414,8 @@ pub enum LateEffect {
     State,
     /// It may overwrite newer data, as FORMAT UNIT does.
     Medium,
+    /// This daemon rejects the command, but in a rolling upgrade the owner may know it.
+    Unknown,
 }
 
 /// Classifies a command that has no Data-Out.
@@ -425,8 +427,8 @@ pub fn late_effect(cdb: &[u8]) -> LateEffect {
         Ok(_) if crate::opcode::is_read_or_write(cdb) => LateEffect::Nothing,
         Ok(row) if row.is_repeatable() || KEEP_LU_STATE.contains(&row.opcode()) => LateEffect::Nothing,
         Ok(row) if row.flags.has(Flags::WRITES) => LateEffect::Medium,
-        // In a rolling upgrade, the owner may know a command that this daemon does not.
-        Ok(_) | Err(_) => LateEffect::State,
+        Ok(_) => LateEffect::State,
+        Err(_) => LateEffect::Unknown,
     }
 }
 

@@ -211,3 +211,19 @@ fn replies_that_accompany_commands_do_not_make_a_host_event_driven() {
         host.run(&writes(1)[2]).good();
     });
 }
+
+/// An operating system that logs in under load is never idle, so it answers no ping between commands.
+#[test]
+fn a_host_that_queues_commands_is_event_driven() {
+    let (gateway, unit) = Gateway::with_ram(limits_with_pings(NOP_TIMEOUT), 1);
+    let mut host = gateway.session();
+    let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
+    let tags = [0, 8].map(|lba| host.submit(&Command::read(lba, 8)));
+    pass(Duration::from_millis(600));
+    drop(barrier);
+    for tag in tags {
+        host.answer(tag).good();
+    }
+    coarsely(|| pass(SILENCE));
+    assert_eq!(host.run(&writes(1)[2]).status, BUSY);
+}

@@ -44,8 +44,11 @@ impl Connection {
         let now = clock::now();
         if self.may_pause() {
             self.watch_network(now);
-        } else if self.proto.needs_liveness_check(now) && self.has_acknowledged_all() {
-            self.proto.confirm_alive();
+        } else {
+            self.stop_watching();
+            if self.proto.needs_liveness_check(now) && self.has_acknowledged_all() {
+                self.proto.confirm_alive();
+            }
         }
         if self.has_held_tasks {
             self.expire_held_tasks(now)?;

@@ -40,6 +40,8 @@ pub(super) struct Timers {
     /// True once the initiator has answered a NOP-In ping. From then on it must answer while it has tasks.
     answers_pings: bool,
     idle_replies: IdleReplies,
+    /// True once a timer has found several tasks outstanding. A busy initiator gets no pings, so it gives no idle replies.
+    queues_commands: bool,
     data_out: Option<Instant>,
     logout: Option<Instant>,
 }
@@ -55,6 +57,7 @@ impl Timers {
             probe: None,
             answers_pings: false,
             idle_replies: IdleReplies::default(),
+            queues_commands: false,
             data_out: None,
             logout: None,
         }
@@ -117,6 +120,7 @@ impl Connection {
             // While the target has paused reading, the connection does not count as idle.
             self.timers.last_received = now;
         }
+        self.timers.queues_commands |= self.tasks_len() > 1;
         let due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
         if due(self.timers.login) && self.phase == Phase::Login {
             return self.close_for(CloseReason::LoginTimeout);
@@ -190,10 +194,11 @@ impl Connection {
         self.timers.answers_pings
     }
 
-    /// Whether the initiator has answered pings between commands. Such an initiator is silent only after a fault.
+    /// Whether the initiator has answered pings between commands, or has queued commands. Such an initiator is silent
+    /// only after a fault.
     #[must_use]
     pub fn is_event_driven(&self) -> bool {
-        self.timers.idle_replies.is_event_driven()
+        self.timers.queues_commands || self.timers.idle_replies.is_event_driven()
     }
 
     /// True if a NOP-In ping has timed out, but the initiator has never answered a ping and may simply not implement

@@ -75,6 +75,10 @@ pub struct ForwardedCommand {
 #[derive(Default)]
 struct OwnerCache {
     owner: RefCell<Option<InstanceKey>>,
+    /// The result of the last lookup, until that daemon says that the LU has left it. Unlike `owner`, it outlasts a lost session.
+    last_found: RefCell<Option<InstanceKey>>,
+    /// See [`Forwarder::take_owner_changed`].
+    owner_changed: Cell<bool>,
     lookup_running: Cell<bool>,
     /// Time since which the LU's owner has been unknown. Each new lookup moves it forward, so that pauses between
     /// lookups do not count.
@@ -192,6 +196,11 @@ impl Forwarder {
         is_lost
     }
 
+    /// Returns true once after the LU has got a new owner, whose POWER ON then only means that the nexus is new there.
+    pub(crate) fn take_owner_changed(&self, unit: &LuId) -> bool {
+        self.owner_cache(unit).owner_changed.take()
+    }
+
     /// Returns the number of reset unit attentions received for `unit`.
     pub(super) fn resets(&self, unit: &LuId) -> u64 {
         self.resets.borrow().get(unit).copied().unwrap_or(0)
@@ -283,7 +292,11 @@ impl Forwarder {
                 Reply::Response(answer) if answer.status != NOT_HERE => {
                     return Outcome::Forwarded(Box::new(answer));
                 }
-                Reply::Response(_) | Reply::Unsent => self.forget(&unit, &owner),
+                Reply::Response(_) => {
+                    self.owner_cache(&unit.id).last_found.borrow_mut().take_if(|last| *last == owner);
+                    self.forget(&unit, &owner);
+                }
+                Reply::Unsent => self.forget(&unit, &owner),
                 Reply::Lost if is_repeatable => self.forget(&unit, &owner),
                 Reply::Lost => return Outcome::Revoked,
             }
@@ -329,6 +342,9 @@ impl Forwarder {
             let _search = LookupGuard::begin(&cache);
             let found = self.probe_peers(unit, lun).await;
             cache.unknown_since.set(None);
+            if cache.last_found.replace(found.clone()) != found {
+                cache.owner_changed.set(true);
+            }
             *cache.owner.borrow_mut() = found;
         }
     }

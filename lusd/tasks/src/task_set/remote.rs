@@ -171,7 +171,7 @@ impl Tasks {
             // its result is unknown.
             _ if forwarded.is_cancelled() => cx.proto.abandon(tag),
             Outcome::Revoked => return Err(Lost),
-            Outcome::Forwarded(answer) if self.is_duplicate_attention(&forwarded, &answer) => {
+            Outcome::Forwarded(answer) if self.is_duplicate_attention(&forwarded, &answer, cx) => {
                 self.repeat_forwarded(tag, forwarded, cx);
             }
             Outcome::Forwarded(answer) => {
@@ -202,17 +202,27 @@ impl Tasks {
 
     /// Returns true if the owner's response is a unit attention that the host gets, or has had, from elsewhere. Also
     /// records when the host is past the POWER ON of its nexus.
-    fn is_duplicate_attention(&self, forwarded: &ForwardedTask, answer: &CommandResult) -> bool {
+    fn is_duplicate_attention(
+        &self,
+        forwarded: &ForwardedTask,
+        answer: &CommandResult,
+        cx: &TaskContext<'_, impl Transport>,
+    ) -> bool {
         let Some(slot) = self.slot_of(forwarded) else { return false };
         let is_good = answer.status == Status::Good as u8;
         let is_in_data = is_good && opcode::is_request_sense(&forwarded.command().cdb);
         let attention = SenseData::new(if is_in_data { &answer.data } else { &answer.sense })
             .filter(|sense| sense.has_key(SenseKey::UnitAttention));
         let is_first = (is_good || attention.is_some()) && slot.nexus.take_power_on(&slot.unit.scsi);
-        attention.is_some_and(|sense| {
-            sense.has_code(UnitAttention::AsymmetricAccessStateChanged.code())
-                || sense.has_code(UnitAttention::PowerOn.code()) && !is_first
-        })
+        let Some(sense) = attention else { return false };
+        let is_power_on = sense.has_code(UnitAttention::PowerOn.code());
+        if !is_power_on && !sense.has_code(UnitAttention::AsymmetricAccessStateChanged.code()) {
+            return false;
+        }
+        // Without a move, POWER ON stands for a cold reset, or for the events that a lost peer session has missed.
+        let forwarder = self.forwarding.forwarder(forwarded.unit(), &self.nexus, cx);
+        let has_moved = forwarder.is_none_or(|forwarder| forwarder.take_owner_changed(&forwarded.unit().id));
+        !is_power_on || has_moved && !is_first
     }
 
     /// Repeats a command that the owner has refused with a duplicate unit attention.

@@ -30,6 +30,8 @@ impl Tasks {
             None if is_pause => self.dispatch(command, cx.since, cx),
             Some(LateEffect::Nothing) => self.dispatch(command, cx.now, cx),
             Some(LateEffect::State) if is_pause => self.hold(command, cx),
+            // With its age, the command is rejected here or is too late to be forwarded.
+            Some(LateEffect::Unknown) => self.dispatch(command, cx.since, cx),
             _ if cx.is_late(cx.since) => refuse(command, cx.proto),
             _ => self.dispatch(command, cx.since, cx),
         }

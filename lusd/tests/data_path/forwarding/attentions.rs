@@ -1,8 +1,8 @@
 //! A move gives each path one unit attention, although two daemons may have one pending for it.
 
 use super::{Cluster, DAEMONS, drain_sense_codes, write};
-use crate::gateway::{HOST, TARGET, limits};
-use crate::initiator::{Command, pattern};
+use crate::gateway::{HOST, OTHER_HOST, TARGET, limits};
+use crate::initiator::{Command, pattern, tmf};
 
 const STATE_CHANGED: (u8, u8, u8) = (6, 0x2a, 6);
 
@@ -58,4 +58,13 @@ fn one_of_several_first_commands_gets_power_on() {
     let refused: Vec<_> =
         answers.iter().filter(|answer| answer.status != 0).map(|answer| answer.code()).collect();
     assert_eq!(refused, [(6, 0x29, 0)]);
+}
+
+#[test]
+fn a_cold_reset_at_the_owner_is_not_mistaken_for_a_move() {
+    let cluster = Cluster::start(&limits());
+    let mut host = cluster.gateways[1].session();
+    let mut other = cluster.gateways[0].session_of(OTHER_HOST, "");
+    assert_eq!(other.tmf(tmf::TARGET_COLD_RESET, 0), 0);
+    assert_eq!(host.run(&Command::test_unit_ready()).code(), (6, 0x29, 0));
 }
