@@ -87,7 +87,8 @@ impl Initiator {
     }
 
     pub(crate) fn over(stream: TcpStream) -> Self {
-        stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+        // One response can take many virtual seconds, and the virtual clock crawls on an overloaded machine.
+        stream.set_read_timeout(Some(5 * TEST_TIMEOUT)).unwrap();
         stream.set_write_timeout(Some(TEST_TIMEOUT)).unwrap();
         // The ephemeral TCP port is unique enough to serve as the ISID.
         let [high, low] = stream.local_addr().unwrap().port().to_be_bytes();

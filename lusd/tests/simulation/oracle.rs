@@ -447,7 +447,7 @@ impl Oracle {
 
     /// How many changes of an LU's reservations were never answered.
     pub(crate) fn unanswered_changes(&self, lu: usize) -> usize {
-        self.inner().histories[lu].unknown()
+        self.inner().histories[lu].unanswered()
     }
 
     /// Checks ownership when an instance returns GOOD for I/O through `client`.

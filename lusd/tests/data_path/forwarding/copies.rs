@@ -212,21 +212,20 @@ fn copy_abort_over_a_cut_link_waits_for_the_peer_timeout() {
     for is_reset in [false, true] {
         let mut fixture = Fixture::new(&limits());
         let mut other = fixture.cluster.gateways[1].session_of(OTHER_HOST, "");
-        // A timer would close the peer session between the two copies.
-        let paused = clock::pause();
         fixture.host.run(&fixture.copy()).good();
         fixture.cluster.network.cut.store(true, SeqCst);
         let tag = fixture.host.submit(&fixture.copy());
         fixture.host.assert_stays_quiet();
-        drop(paused);
         // The clock advances only when the copy has sent its write.
         clock::pass(2 * clock::STEP);
         let begun = clock::now();
-        if is_reset {
-            assert_eq!(other.tmf(tmf::LOGICAL_UNIT_RESET, 1), 0);
-        } else {
-            assert_eq!(fixture.host.abort(1, tag), 0);
-        }
+        clock::coarsely(|| {
+            if is_reset {
+                assert_eq!(other.tmf(tmf::LOGICAL_UNIT_RESET, 1), 0);
+            } else {
+                assert_eq!(fixture.host.abort(1, tag), 0);
+            }
+        });
         let time = clock::since(begun);
         assert!((SILENCE..PEER_RELEASE_TIMEOUT + SILENCE).contains(&time), "{time:?}, reset: {is_reset}");
         fixture.cluster.network.cut.store(false, SeqCst);
