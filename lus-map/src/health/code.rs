@@ -123,7 +123,7 @@ codes! {
     MapRefused "LUS_MAP_REFUSED" Err, "1 daemon cannot use the map", "{} daemons cannot use the map",
         "a daemon's version is too old for the LUS map, or the daemon cannot read the map or the list of logged-in hosts", "upgrade the daemon, or see lus health \
          detail for the cause";
-    PoolFull "LUS_POOL_FULL" Warn, "1 pool is full or nearly so", "{} pools are full or nearly so",
+    PoolFull "LUS_POOL_FULL" Warn, "1 pool is full or nearly so", "{} reports of a pool that is full or nearly so",
         "a pool that holds logical units has little or no free space", "add OSDs, raise the pool's quota, or remove data";
     LuNoOwner "LUS_LU_NO_OWNER" Err, "1 logical unit has no owner that is up", "{} logical units have no owner that is up",
         "a logical unit is not assigned to any daemon that is up", "start a daemon, or mark one in: lus daemon in ID";

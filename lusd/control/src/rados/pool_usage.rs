@@ -69,7 +69,7 @@ impl PoolUsageMonitor {
                 health_checks.raise(
                     Code::PoolFull,
                     about(),
-                    format!("{left} % free space left in the pool of {}", unit.name),
+                    format!("{left} % free space left in the pool of {}; for its usage and quota, see: ceph df detail", unit.name),
                 );
             } else {
                 health_checks.clear(Code::PoolFull, &about());
