@@ -802,7 +802,7 @@ mod tests {
     }
 
     #[test]
-    fn command_line_overrides_ceph_args_whose_name_is_ignored() {
+    fn command_line_overrides_ceph_args_and_the_client_name_in_ceph_args_is_ignored() {
         let mut environment = environment();
         environment.ceph_args = "--name client.admin --keyring /admin --debug-ms 1 --lus-shards 3".to_owned();
         let args = |text: &str| arguments(text.split_whitespace().map(str::to_owned), &environment).unwrap();
@@ -838,7 +838,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endless_file_is_refused() {
+    fn config_file_over_4_mib_is_refused() {
         let error = read_ini(Path::new("/dev/zero")).unwrap_err();
         assert!(error.exit_code() == 27 && error.to_string().contains("4 MiB"), "{error}");
         assert_eq!(read_ini(Path::new("/dev/null")).unwrap(), Ini::default());

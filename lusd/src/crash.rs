@@ -210,9 +210,10 @@ mod tests {
         assert!(frames("disabled backtrace").is_empty());
     }
 
-    /// The child process of the next test. It needs its own process because the panic hook is global.
+    /// Runs as the child process of `panics_write_a_bounded_number_of_crash_reports`, because the panic hook is
+    /// process-wide.
     #[test]
-    fn panics_with_a_reporter() {
+    fn child_process_panics_repeatedly() {
         let Ok(folder) = std::env::var(FOLDER) else { return };
         let reporter = reporter(&folder);
         std::panic::set_hook(Box::new(move |panic| reporter.report(panic)));
@@ -225,7 +226,7 @@ mod tests {
     fn panics_write_a_bounded_number_of_crash_reports() {
         let folder = tempfile::tempdir().unwrap();
         let mut again = Command::new(std::env::current_exe().unwrap());
-        again.args(["--exact", "crash::tests::panics_with_a_reporter"]);
+        again.args(["--exact", "crash::tests::child_process_panics_repeatedly"]);
         assert!(again.env(FOLDER, folder.path()).output().unwrap().status.success());
         let reports: Vec<PathBuf> =
             fs::read_dir(folder.path()).unwrap().map(|at| at.unwrap().path()).collect();
@@ -237,13 +238,13 @@ mod tests {
             assert_eq!(meta["entity_name"], "client.lus.a");
             assert!(meta["assert_msg"].as_str().unwrap().contains(": panic: a test, "), "{meta:#}");
             let frames = meta["backtrace"].as_array().unwrap();
-            assert!(frames[0].as_str().unwrap().contains("panics_with_a_reporter"), "{meta:#}");
+            assert!(frames[0].as_str().unwrap().contains("child_process_panics_repeatedly"), "{meta:#}");
         }
     }
 
-    /// The child process of the next test.
+    /// Runs as the child process of `panic_aborts_even_if_stderr_is_blocked`. Does nothing when run directly.
     #[test]
-    fn panics_with_blocked_stderr() {
+    fn child_process_panics_with_blocked_stderr() {
         if std::env::var_os(BLOCKED_STDERR).is_some() {
             install_handlers(Log::open(None, false).unwrap(), None);
             panic!("{}", "more than a pipe takes".repeat(100_000));
@@ -254,7 +255,7 @@ mod tests {
     fn panic_aborts_even_if_stderr_is_blocked() {
         let mut again = Command::new(std::env::current_exe().unwrap());
         again
-            .args(["--exact", "crash::tests::panics_with_blocked_stderr", "--nocapture"])
+            .args(["--exact", "crash::tests::child_process_panics_with_blocked_stderr", "--nocapture"])
             .env(BLOCKED_STDERR, "1");
         let mut child = again.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
         // Keep the pipe open and unread. Closing it would unblock the child.

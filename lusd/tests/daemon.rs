@@ -35,7 +35,7 @@ async fn clean_shutdown_releases_the_lu_without_fencing() {
     assert_eq!(instance.data_addrs.iter().map(ToString::to_string).collect::<Vec<_>>(), [client.as_str()]);
     fixture.until_locked("x", Some(&client)).await;
     daemon.until_log("serving").await;
-    // The service map lags some seconds behind the reports to the manager.
+    // The daemon appears in Ceph's service map only some seconds after it reports to the manager, so poll for it.
     let listed = || ceph(&["service", "dump", "-f", "json"]).contains(&fixture.daemon("a"));
     until("the daemon is in the service map", listed).await;
 
@@ -119,7 +119,7 @@ async fn fenced_data_client_without_an_open_image_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn foreign_lock_is_not_broken() {
+async fn daemon_waits_for_a_non_lus_client_to_release_the_image_lock() {
     let fixture = Fixture::new().await;
     fixture.user("a", MON_CAPS);
     fixture.image("x").await;
@@ -323,7 +323,8 @@ async fn foreground_daemon_waits_for_the_monitors() {
     fixture.remove(&[]).await;
 }
 
-/// An owner may die after changing the image header and before notifying the watchers.
+/// A refresh is needed because the LU's previous owner may have died after changing the image header, but before
+/// notifying the header's watchers.
 #[tokio::test(flavor = "multi_thread")]
 async fn image_refresh_rereads_the_header_only_if_it_changed() {
     const GROWN: u64 = 1 << 30;

@@ -13,15 +13,18 @@ const DONE_MESSAGE: &str = "the last life has ended";
 #[test]
 fn thread_creation_does_not_fail_during_reexec() {
     let mut command = Command::new(std::env::current_exe().unwrap());
-    let child =
-        command.args(["--exact", "child", "--nocapture"]).env("LUSD_TEST_RUN_AGAIN", "1").output().unwrap();
+    let child = command
+        .args(["--exact", "child_process_reexecs_while_spawning_threads", "--nocapture"])
+        .env("LUSD_TEST_RUN_AGAIN", "1")
+        .output()
+        .unwrap();
     let printed = String::from_utf8_lossy(&child.stdout) + String::from_utf8_lossy(&child.stderr);
     assert!(child.status.success() && printed.contains(DONE_MESSAGE), "{}: {printed}", child.status);
 }
 
-/// The child process of the test above. Does nothing when run directly.
+/// Runs as the child process of `thread_creation_does_not_fail_during_reexec`. Does nothing when run directly.
 #[test]
-fn child() {
+fn child_process_reexecs_while_spawning_threads() {
     if std::env::var_os("LUSD_TEST_RUN_AGAIN").is_none() {
         return;
     }

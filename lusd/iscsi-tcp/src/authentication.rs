@@ -260,7 +260,7 @@ mod tests {
         let authenticator = Authenticator::default();
         let now = Instant::now();
         for n in 0..BURST_ADDRESS {
-            // A host can choose any address in its IPv6 /64, so they count as one.
+            // A host can choose any address in its IPv6 /64, so the rate limit treats the whole /64 as one address.
             let address = address(&format!("2001:db8::{n:x}"));
             assert!(authenticator.admits(address, &format!("iqn.{n}"), now));
             authenticator.record_failure(address, &format!("iqn.{n}"), now);
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn failure_table_size_is_bounded() {
+    fn chap_failure_table_drops_its_oldest_entries_when_full() {
         let authenticator = Authenticator::default();
         let now = Instant::now();
         // Each failure adds two entries: one for the address and one for the initiator.

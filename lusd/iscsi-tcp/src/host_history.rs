@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invented_names_evict_neither_connected_hosts_nor_those_of_other_addresses() {
+    fn flood_of_names_from_one_address_leaves_connected_hosts_and_other_addresses_in_the_history() {
         let history = HostHistory::default();
         let guest = |name: &str, last| history.host(name, [192, 0, 2, last].into(), Trust::Guest);
         guest("elsewhere", 1);

@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn many_names_from_one_address_do_not_evict_other_hosts() {
+    fn many_names_from_one_address_do_not_push_other_hosts_out_of_the_failure_report() {
         let now = Instant::now();
         let refused = LoginFailures::default();
         let note = |attempt: LoginAttempt<'_>| {
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn isolated_failures_do_not_crowd_out_recurring_ones() {
+    fn one_off_login_failures_do_not_push_recurring_ones_out_of_the_report() {
         let begun = Instant::now();
         let refused = LoginFailures::default();
         for n in 0..=255 {

@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn input_after_a_silence_is_dated_from_its_start() {
+    fn age_of_input_after_a_silence_counts_from_the_start_of_the_silence() {
         let mut connection = FakeConnection::new();
         let comes_at = |connection: &mut FakeConnection, from: u64, ms: u64| {
             (from..ms).step_by(250).for_each(|idle| assert!(!connection.round(idle, u64::MAX)));
@@ -287,7 +287,8 @@ mod tests {
             connection.arrivals.take_silence() == Some(Silence::Gap)
         };
         assert!(!comes_at(&mut connection, 0, 3_000));
-        // A pause below the bound is not a gap, but it still counts towards the age of the next input.
+        // A pause shorter than the stall bound is not reported as `Silence::Gap`, but still adds to the age of the next
+        // input.
         connection.socket = 48;
         assert!(!connection.round(5_900, 0));
         assert_eq!(connection.since(), 3_000);
@@ -361,7 +362,7 @@ mod tests {
             connection.socket += 10;
             connection.round(*ms, 5)
         });
-        // A byte that came at T is read at 2 T.
+        // Input is read at half its arrival rate, so its wait reaches the 3 s bound after about 6 s.
         assert!(old.is_some_and(|ms| (5_500..6_100).contains(&ms)), "{old:?}");
     }
 }

@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn wakeups_of_idle_connections_are_aligned() {
+    fn nearby_wakeup_times_of_idle_connections_round_up_to_the_same_instant() {
         let socket_set = SocketSet::default();
         let at = |ms: u64| socket_set.align_wakeup(socket_set.created + Duration::from_millis(ms));
         assert_eq!(at(1001), at(1049));

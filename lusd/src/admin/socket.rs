@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn requests_end_by_a_nul_byte_or_a_newline() {
+    async fn admin_request_ends_at_a_nul_or_newline_and_is_limited_in_size() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.asok");
         let file = echo(&path);

@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn missing_address_and_quorum_at_boot_are_retried() {
+    async fn startup_is_retried_while_the_portal_address_or_the_monitor_quorum_is_missing() {
         // A documentation address (RFC 5737), which is not local.
         let error = Bound::bind(&["192.0.2.1:3260".parse().unwrap()]).err().unwrap();
         assert!(RetryPolicy::Transient.should_retry(&error, Duration::MAX), "{error:#}");

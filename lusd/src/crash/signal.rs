@@ -171,7 +171,7 @@ mod tests {
 
     /// The child process of the other tests in this module.
     #[test]
-    fn crashes_by_a_signal() {
+    fn child_process_raises_a_fatal_signal() {
         let (Ok(folder), Ok(signal)) = (std::env::var(FOLDER), std::env::var(SIGNAL)) else { return };
         let (log, reports) = (Log::open(None, false).unwrap(), crate::crash::tests::reporter(&folder));
         let report_timeout = if signal == "unheard" { REPORT_TIMEOUT } else { TEST_TIMEOUT };
@@ -181,13 +181,13 @@ mod tests {
         }
         let signal = Signal::from_named_raw(signal.parse().unwrap()).unwrap();
         kill_process(rustix::process::getpid(), signal).unwrap();
-        // The signal may be delivered to another thread.
+        // Wait for the process to die, because another thread may be handling the signal.
         park_for(TEST_TIMEOUT);
     }
 
     fn crash(folder: &Path, signal: &str, stderr: Stdio) -> ExitStatus {
         let mut again = Command::new(std::env::current_exe().unwrap());
-        again.args(["--exact", "crash::signal::tests::crashes_by_a_signal", "--nocapture"]);
+        again.args(["--exact", "crash::signal::tests::child_process_raises_a_fatal_signal", "--nocapture"]);
         again.env(FOLDER, folder).env(SIGNAL, signal).stdout(Stdio::null()).stderr(stderr);
         again.status().unwrap()
     }
@@ -223,7 +223,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         crash(folder.path(), "abort", Stdio::null());
         let frames = report(folder.path())["backtrace"].to_string();
-        assert!(frames.contains("crashes_by_a_signal") && !frames.contains("signal_hook"), "{frames}");
+        assert!(
+            frames.contains("child_process_raises_a_fatal_signal") && !frames.contains("signal_hook"),
+            "{frames}"
+        );
     }
 
     #[test]

@@ -57,14 +57,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_alias_selects_its_modules_and_other_directives_are_kept() {
+    fn log_filter_alias_expands_to_its_modules_and_other_directives_are_kept() {
         assert_eq!(expand("info,lusd::peer=debug,lusd::app=warn"), "info,lusd_peer=debug,lusd::app=warn");
         assert_eq!(expand("lusd::map[lu]=trace"), "lusd_control::map[lu]=trace,lusd::links[lu]=trace");
         assert!(expand("info,lusd::lun=debug").contains(",lusd_control::owner=debug"));
     }
 
     #[test]
-    fn every_module_of_an_alias_exists() {
+    fn log_filter_aliases_name_only_existing_modules() {
         for module in ALIASES.iter().flat_map(|(_, modules)| *modules) {
             let (name, path) = module.split_once("::").unwrap_or((module, "lib"));
             let folder = name.strip_prefix("lusd_").unwrap_or(".").replace('_', "-");

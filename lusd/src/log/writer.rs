@@ -286,7 +286,7 @@ mod tests {
         let log = LogWriter::start(Some(path), false).unwrap();
         let line = [&[b'x'; 1023][..], b"\n"].concat();
         let sent = WAITING_MAX + 1000;
-        // Nothing reads the pipe yet, so a write that waited for the disk would never return.
+        // Nothing reads the FIFO yet, so this loop would hang if `write` waited for the log file.
         (0..sent).for_each(|_| log.write(&line));
         log.flush_pending(Duration::from_millis(20));
         assert!(log.fault(Instant::now() + HANG_THRESHOLD).unwrap().contains("are blocked"));

@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_that_have_logged_out_leave_room_for_others() {
+    fn logout_frees_the_hosts_slot_in_the_login_record() {
         let login_tracker = Arc::new(LoginTracker::default());
         let enter = |name: &str| login_tracker.enter(TARGET, name, [1; 6]);
         let added = |name: &str| vec![(names(name), Epoch(0))];
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn login_waits_for_the_record_with_a_timeout() {
+    async fn login_waits_until_its_host_is_recorded_or_the_write_times_out() {
         let login_tracker = Arc::new(LoginTracker::default());
         let login = login_tracker.enter(TARGET, "a", [1; 6]);
         assert!(login.wait_recorded().await, "recording is disabled");

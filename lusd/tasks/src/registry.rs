@@ -522,7 +522,7 @@ mod tests {
     const CONNECTION_ID: ConnectionId = ConnectionId { session_id: 1, connection_id: 0, shard: 0 };
 
     #[test]
-    fn connections_join_the_session_that_they_name() {
+    fn connection_joins_a_session_only_with_its_session_id_and_nexus() {
         let sessions = Sessions::default();
         let [first, second, third] = [(); 3].map(|()| sessions.register(Arc::default(), PEER));
         sessions.start_session(nexus(1), &first, ConnectionId { shard: 3, ..CONNECTION_ID });

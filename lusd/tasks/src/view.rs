@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn only_named_hosts_are_admitted_unless_open() {
+    fn target_admits_only_listed_hosts_unless_it_is_open_to_all() {
         let mut target = TargetView { hosts: ["iqn.a:x".to_owned()].into(), ..Default::default() };
         assert!(target.admits("iqn.a:x") && !target.admits("iqn.a:y"));
         target.open = true;
@@ -238,7 +238,8 @@ mod tests {
             !target.admits_at("iqn.a:x", at("198.51.100.7"))
                 && target.admits_at("iqn.a:y", at("198.51.100.7"))
         );
-        // A forwarder has already checked the portal, and may have addresses that it does not publish.
+        // The owner skips the portal check for a forwarded session. The forwarder has already made it, possibly for an
+        // address that the owner does not know.
         let daemon = lus_map::InstanceKey { id: "b".parse().unwrap(), up_from: lus_map::Epoch(1) };
         let via = ForwardingPeer { daemon, group_tag: 2, session: None };
         let comes = |via: Option<&ForwardingPeer>| {

@@ -72,7 +72,7 @@ fn a_login_must_satisfy_the_rules_of_both_the_host_and_the_target() {
 }
 
 #[test]
-fn a_refusal_is_reported_only_while_a_rule_causes_it() {
+fn refused_login_is_reported_only_while_an_address_rule_still_forbids_it() {
     let gateway = Gateway::start(limits(), 1);
     let publish = |target: &str, host: &str| {
         let host_allow = [(HOST.to_owned(), networks(host))].into();
@@ -91,7 +91,7 @@ fn a_refusal_is_reported_only_while_a_rule_causes_it() {
 }
 
 #[test]
-fn narrowing_a_rule_ends_only_the_sessions_that_no_longer_qualify() {
+fn narrowing_an_address_rule_drops_only_the_sessions_that_it_now_forbids() {
     let gateway = Gateway::start(limits(), 1);
     gateway.publish([(TARGET.to_owned(), target_for_hosts(&[HOST]))].into());
     let [mut stays, mut ends] = [INSIDE, OUTSIDE].map(|source| login(&gateway, source, HOST).unwrap());
@@ -104,7 +104,7 @@ fn narrowing_a_rule_ends_only_the_sessions_that_no_longer_qualify() {
 }
 
 #[test]
-fn a_forwarded_path_follows_the_hosts_address_and_not_the_forwarders() {
+fn address_rules_check_the_hosts_address_and_not_the_forwarding_daemons() {
     let cluster = Cluster::start(&limits());
     let allow = |network: &str| {
         for (own, gateway) in cluster.gateways.iter().enumerate() {
@@ -119,7 +119,7 @@ fn a_forwarded_path_follows_the_hosts_address_and_not_the_forwarders() {
     let mut host = login(forwarder, INSIDE, HOST).unwrap();
     host.clear_attentions(0);
     host.run(&Command::write(0, &[7; 512])).good();
-    // The daemons connect to each other from this address.
+    // Allow only the address from which the daemons connect to each other. The host's session must be dropped.
     allow("127.0.0.1");
     host.expect_session_drop();
 }

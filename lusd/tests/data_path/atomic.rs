@@ -113,7 +113,7 @@ fn concurrent_compare_and_write_loses_no_update() {
     assert_eq!(unit.gate.in_flight(), 0);
 }
 
-/// The write is larger than one back end operation. A reader must still see all of it or none.
+/// The WRITE ATOMIC is larger than one back end operation. Another host must still read all of its data or none.
 #[test]
 fn concurrent_read_never_sees_a_partial_atomic_write() {
     const BYTES: usize = 3 << 20;

@@ -168,7 +168,8 @@ fn discovery_uses_a_separate_secret() {
     login_with(&mut host, HOST, "", "everyone's-secret", "").unwrap();
     assert_eq!(host.send_targets("All").len(), 2);
     assert_eq!(gateway.connect().login(HOST, "", ""), Err(AUTHENTICATION_FAILURE));
-    // The discovery secret does not apply to targets, and the removal of their secrets affects the next login.
+    // A normal login now needs no CHAP: the target's secrets were removed above, and the discovery secret does not
+    // apply.
     assert!(gateway.connect().login(HOST, TARGET, "").is_ok());
 }
 
@@ -192,7 +193,8 @@ fn repeated_chap_failures_are_rate_limited() {
     for n in 0..8 {
         assert_eq!(wrong(OTHER_HOST), Err(AUTHENTICATION_FAILURE), "{n}");
     }
-    // The next login is refused before authentication. Other hosts at the same address are not affected.
+    // After eight failures, this host is refused before authentication. Other hosts at the same address can still log
+    // in.
     assert_eq!(gateway.connect().login(OTHER_HOST, TARGET, ""), Err(SERVICE_UNAVAILABLE));
     assert!(login(&gateway, HOST, HOST_SECRET).is_ok());
     let counters = gateway.service.iscsi.authenticator.counters();

@@ -41,7 +41,7 @@ fn complete_size_refresh(gateway: &Gateway, unit: &Unit, bytes: u64) {
 fn read_capacity_on_a_standby_lu_refreshes_the_size() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
-    // The owner needs no refresh.
+    // While this daemon owns the LU, it knows the size and answers READ CAPACITY without a refresh.
     let ask = host.submit(&read_capacity_16());
     assert_eq!(size(&mut host, ask), 64 * MIB);
     gateway.runtime.block_on(unit.stop(AccessState::Standby)).expect("the LU was being served");
@@ -70,10 +70,10 @@ fn read_capacity_returns_the_cached_size_if_the_refresh_times_out_or_fails() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     gateway.runtime.block_on(unit.stop(AccessState::Standby)).expect("the LU was being served");
-    // The refresh request is never served.
+    // Nothing serves the size refresh that this command requests, so the refresh times out.
     let ask = host.submit(&read_capacity_10());
     assert_eq!(size(&mut host, ask), 64 * MIB);
-    // A failed refresh also ends the wait, and the next command requests another one.
+    // When a size refresh fails, READ CAPACITY returns the cached size. The next READ CAPACITY requests a new refresh.
     for ask in [read_capacity_10(), read_capacity_16()] {
         let ask = host.submit(&ask);
         host.assert_quiet();

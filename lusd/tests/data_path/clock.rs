@@ -20,14 +20,15 @@ use tokio::sync::watch;
 
 /// The resolution of the clock.
 pub(crate) const STEP: Duration = Duration::from_millis(10);
-/// Real time between two steps, at least. The kernel's TCP timers run in real time and must not fall too far behind.
+/// The minimum real time between two steps of the virtual clock. This limits how far the virtual clock outruns the
+/// kernel's TCP timers, which use real time.
 const REAL_STEP: Duration = Duration::from_millis(2);
 /// Steps that the clock takes at once in [`coarsely`].
 const COARSE_STRIDE: u32 = 10;
-/// Requests of one thread that cost one step.
+/// The virtual clock advances by one step each time a thread has sent this many commands or pings.
 const REQUESTS_PER_STEP: u32 = 256;
-/// The clock starts this far ahead of real time. A paused runtime can only be moved forward, and code that reads the system clock
-/// by mistake fails its tests.
+/// The virtual clock starts this far ahead of real time, for two reasons. Tokio's paused clock can only be moved
+/// forward to match it. Also, the offset makes a test fail if the daemon reads the system clock by mistake.
 const AHEAD: Duration = Duration::from_secs(24 * 3600);
 
 struct Clock {
@@ -76,7 +77,8 @@ impl Clock {
         (self.starting.load(SeqCst) == 0).then_some(switches)
     }
 
-    /// One scan is not enough: a thread could wake one that was already scanned, and then block.
+    /// Returns true if all threads are blocked. Scans them twice, because during a single scan a thread could wake an
+    /// already scanned thread and then block.
     fn is_idle(&self) -> bool {
         self.switches_if_blocked().is_some_and(|first| self.switches_if_blocked() == Some(first))
     }
@@ -147,13 +149,13 @@ impl Handoff {
         Self(clock)
     }
 
-    /// Puts the calling thread on the clock.
+    /// Makes the calling thread use this virtual clock.
     fn join(&self) {
         let is_new = CURRENT.with(|current| current.set(register(self.0.clone(), false)).is_ok());
         assert!(is_new, "the thread already has a clock");
     }
 
-    /// Puts the calling thread, and the timers of its single-threaded runtime, on the clock.
+    /// Makes the calling thread, and the timers of its single-threaded runtime, use this virtual clock.
     pub(crate) fn join_with(self, runtime: &Runtime) {
         self.join();
         let (clock, mut steps) = (self.0.clone(), self.0.timers.subscribe());
@@ -165,7 +167,8 @@ impl Handoff {
             tokio::time::pause();
             catch_up().await;
         });
-        // An idle paused runtime would jump to its next timer. Tokio does not do that while a blocking task runs.
+        // Keep a blocking task running. Without one, tokio would advance its paused clock to the next timer whenever it
+        // is idle.
         let (running, ended) = std::sync::mpsc::sync_channel::<()>(0);
         runtime.spawn_blocking(move || ended.recv());
         runtime.spawn(async move {
@@ -265,7 +268,7 @@ fn clock_does_not_advance_while_a_thread_is_busy() {
     });
     pass(Duration::from_secs(1));
     assert!(since(begun) >= Duration::from_secs(1));
-    // The threads may both block for a moment while the second one starts.
+    // Allow two clock steps, because both threads may block for a moment while the busy thread starts.
     assert!(busy.join().unwrap() <= 2 * STEP);
 }
 

@@ -246,7 +246,7 @@ fn abort_task_set_aborts_tasks_on_other_connections() {
         assert_eq!(b.expect_pdu(crate::initiator::op::ASYNC_MESSAGE).bhs[36], 5);
         drop(barrier);
         gateway.service.tasks.sessions.wake_all();
-        // The message has to be acknowledged.
+        // The TMF completes only after `b` acknowledges the asynchronous message, which this ping does.
         b.assert_quiet();
         assert_eq!(a.tmf_answer(tag), COMPLETE);
         gateway.wait_memory_freed();
@@ -297,7 +297,8 @@ fn ordered_task_waits_for_older_tasks_on_all_connections() {
     for connection in session.iter_mut() {
         connection.assert_stays_quiet();
     }
-    // Another LU is not blocked, but a connection that joins the session now is.
+    // The ORDERED task does not block commands for another LU. A newly added connection must wait for it like the
+    // others.
     run(session, 1, &Command::read(0, 8).on(1)).good();
     let mut c = join(&gateway, session[1], 2).unwrap();
     let late = c.submit(&Command::read(0, 8));
@@ -327,7 +328,6 @@ fn head_of_queue_task_blocks_simple_tasks_on_all_connections() {
     assert!(session[1].answer(simple).good().data == pattern(1, 4096));
 }
 
-/// Tasks that were blocked by a lost connection's tasks must proceed.
 #[test]
 fn lost_connection_unblocks_tasks_ordered_behind_its_own() {
     let (gateway, _) = start();
@@ -411,7 +411,8 @@ fn unit_attention_and_preempt_and_abort_wait_for_acknowledgements_on_other_conne
         let tag = submit(&mut [&mut a, &mut b], 0, &command);
         let asked = b.expect_pdu(crate::initiator::op::NOP_IN);
         a.assert_stays_quiet();
-        // An abort does not discard the pending response, which is sent before the TMF response.
+        // ABORT TASK SET must not discard the delayed SCSI response. The target sends that response before the TMF
+        // response.
         let function = a.submit_tmf(tmf::ABORT_TASK_SET, 0, u32::MAX);
         a.assert_stays_quiet();
         b.answer_ping(&asked);
@@ -434,7 +435,7 @@ fn unit_attention_and_preempt_and_abort_wait_for_acknowledgements_on_other_conne
     gateway.wait_memory_freed();
 }
 
-/// RFC 7143 11.5.1: the function affects all commands with a lower CmdSN, on any connection.
+/// RFC 7143 11.5.1: a task management function affects all commands with a lower CmdSN, on any connection.
 #[test]
 fn tmf_waits_for_commands_with_a_lower_cmd_sn() {
     let (gateway, unit) = start();

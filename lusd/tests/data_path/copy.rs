@@ -67,7 +67,7 @@ fn copy_with_pause(
 }
 
 #[test]
-fn blocks_are_copied_within_a_unit_and_between_units() {
+fn extended_copy_copies_blocks_within_an_lu_and_between_lus() {
     let gateway = Gateway::start(limits(), 2);
     let (first, second) = (gateway.ram(), gateway.ram());
     gateway.publish_luns(&[(0, &first), (3, &second)]);

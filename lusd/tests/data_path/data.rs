@@ -112,7 +112,7 @@ fn null_backend_discards_writes_and_reads_zeroes() {
 }
 
 #[test]
-fn residuals_are_counted() {
+fn transfer_length_mismatch_is_reported_as_underflow_or_overflow() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     let data = pattern(3, 8192);
@@ -141,8 +141,8 @@ fn residuals_are_counted() {
     gateway.wait_memory_freed();
 }
 
-/// Bytes that the CDB specifies beyond the expected transfer length are overflow, and the reverse is underflow. Data moves only if both the
-/// CDB and the PDU ask for it.
+/// A CDB that asks for more than the PDU's expected transfer length causes an overflow, and one that asks for less
+/// causes an underflow. Data is transferred only if both the CDB and the PDU ask for it.
 #[test]
 fn zero_length_and_wrong_direction_transfers_move_no_data() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
@@ -217,7 +217,7 @@ fn invalid_commands_return_the_right_sense_code_and_write_nothing() {
     assert_eq!(host.fails(&Command::test_unit_ready().on(9)), no_such_lun);
     assert_eq!(host.fails(&Command::write(0, &data).all_immediate().on(9)), no_such_lun);
 
-    // VERIFY (10) with BYTCHK compares: MISCOMPARE, with the byte's offset in INFORMATION.
+    // VERIFY (10) with BYTCHK compares the host's data with the disk, and returns MISCOMPARE if a byte differs.
     let mut verify = Command::write(blocks - 8, &data);
     (verify.cdb[0], verify.cdb[1]) = (0x2f, 0x02);
     host.run(&verify).good();
@@ -256,9 +256,9 @@ fn lu_with_4096_byte_blocks_transfers_whole_blocks() {
     gateway.wait_memory_freed();
 }
 
-/// Connections are assigned round-robin, so these four use both shards.
+/// Connections are assigned to shards round-robin, so the test's four sessions use both shards.
 #[test]
-fn two_shards_serve_one_unit() {
+fn data_written_through_one_shard_reads_back_through_the_other() {
     const ROUNDS: u32 = 25;
     const BLOCKS: u32 = 24;
     let (gateway, unit) = Gateway::with_ram(limits(), 2);

@@ -44,7 +44,8 @@ fn requested_logout_closes_the_other_connections() {
     hanging.assert_range_locked(&mut gateway.session(), 8);
 }
 
-/// An orphan's range lock has no timeout.
+/// A write that is still in flight after its session has ended keeps its blocks locked until it completes, with no
+/// timeout.
 #[test]
 fn write_orphaned_by_logout_keeps_its_range_locked_past_the_stall_bound() {
     let (gateway, hanging) = start();
@@ -91,7 +92,7 @@ fn connection_logout_and_session_logout_both_get_responses() {
     hanging.assert_range_locked(&mut gateway.session(), 8);
 }
 
-/// One connection gets a logout response, and the other is closed.
+/// Two connections of a session log each other out. One gets a logout response, and the other is closed.
 #[test]
 fn only_one_of_two_mutual_logouts_succeeds() {
     let (gateway, _) = start();
@@ -107,7 +108,7 @@ fn only_one_of_two_mutual_logouts_succeeds() {
     ));
 }
 
-/// A command that has no buffer yet is already a task, and so subject to task management.
+/// A command that still waits for its data buffer is already in the task set, so ABORT TASK SET must abort it.
 #[test]
 fn tmf_aborts_a_command_waiting_for_memory_on_another_connection() {
     let limits = limits_with(|iscsi| iscsi.max_connections = 3).with(|limits| {
@@ -233,8 +234,8 @@ fn overlapping_commands_wait_for_a_lost_connections_write() {
     assert!(a.run(&Command::read(8, 8)).good().data == pattern(64, 4096));
 }
 
-/// A login from another initiator port succeeds despite the orphan, whether or not the old host reads the message that drops its
-/// connection.
+/// The target drops a connection while one of its writes hangs. A login from another initiator port must still succeed,
+/// whether or not the old host reads the message that announces the drop.
 #[test]
 fn login_does_not_wait_for_a_dropped_connections_write() {
     const LIMIT: Duration = Duration::from_millis(100);

@@ -56,7 +56,7 @@ fn exceeding_the_login_limit_raises_a_health_check() {
 }
 
 #[test]
-fn an_initiator_sees_the_targets_that_admit_it() {
+fn discovery_lists_only_the_targets_that_the_host_may_access() {
     let gateway = Gateway::start(limits(), 1);
     let open = TargetView { open: true, ..Default::default() };
     gateway.publish([(TARGET.to_owned(), target_for_hosts(&[HOST])), (OPEN.to_owned(), open)].into());
@@ -178,7 +178,7 @@ fn normal_logins_are_redirected_to_the_configured_address() {
     }
 }
 
-/// The redirected login would be refused permanently.
+/// The host may not use the redirect address, so a login there would always be refused.
 #[test]
 fn host_is_not_redirected_to_a_forbidden_portal() {
     let redirect = Redirect { address: "192.0.2.9:3260".parse().unwrap(), permanently: false };

@@ -10,7 +10,8 @@ use crate::initiator::Initiator;
 
 const LOGINS: usize = 8;
 
-/// Logs in `LOGINS` times with one ISID. `before_next` gets each session before the next login reinstates it.
+/// Logs in `LOGINS` times with one ISID, and returns the initiator names that the daemon reports as duplicates. Calls
+/// `before_next` on each session before the next login replaces that session.
 fn names_found_after_logins(before_next: impl Fn(&mut Initiator)) -> Vec<String> {
     let (gateway, _) = Gateway::with_ram(limits(), 2);
     let mut old = gateway.session();

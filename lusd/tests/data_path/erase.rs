@@ -32,14 +32,14 @@ fn assert_filled_with(host: &mut Initiator, block: &[u8]) {
 }
 
 #[test]
-fn the_whole_medium_is_overwritten_or_erased() {
+fn sanitize_and_format_unit_overwrite_or_zero_the_whole_lu() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let mut host = gateway.session();
     host.run(&Command::write(131_064, &pattern(1, 4096))).good();
     host.run(&overwrite(0, 1, b"xyz")).good();
     let block: Vec<u8> = b"xyz".iter().copied().cycle().take(512).collect();
     assert_filled_with(&mut host, &block);
-    // Two passes: the second is inverted.
+    // Request two overwrite passes with the INVERT bit, so that the second pass writes the inverted pattern.
     host.run(&overwrite(0, 0x82, &[0x0f])).good();
     assert_filled_with(&mut host, &[0xf0; 512]);
     host.run(&block_erase(0)).good();
@@ -139,8 +139,8 @@ fn interrupted_sanitize_is_reported_as_failed() {
     assert_eq!(unit.gate.in_flight(), 0);
 }
 
-/// Both commands are planned in the failed state. EXIT FAILURE MODE must neither clear the new sanitize's marker nor report the medium as
-/// erased.
+/// After a failed sanitize, the host queues EXIT FAILURE MODE and a new SANITIZE. Only the first of them may run.
+/// Otherwise the exit could clear the new sanitize's marker on the image, or report the medium as erased.
 #[test]
 fn exit_failure_mode_and_sanitize_are_mutually_exclusive() {
     for exit_first in [true, false] {

@@ -93,7 +93,8 @@ impl PeerRouter for TestRouter {
                 let listener = TcpListener::bind("127.0.0.1:0")?;
                 let near = TcpStream::connect(listener.local_addr()?)?;
                 let far = listener.accept()?.0;
-                // As in the daemon. Nagle's algorithm would wait for a delayed ACK in real time, while the virtual clock runs on.
+                // Disable Nagle's algorithm, as the daemon does. Otherwise a send could wait for a delayed ACK in real
+                // time, while timeouts expire on the virtual clock.
                 near.set_nodelay(true)?;
                 far.set_nodelay(true)?;
                 io::Result::Ok((near, far))
@@ -268,7 +269,7 @@ fn reads_and_writes_succeed_through_each_forwarder() {
             assert!(host.run(&Command::read(lba, blocks)).good().data == data, "{len} bytes through {at}");
             assert!(owner.run(&Command::read(lba, blocks)).good().data == data);
         }
-        // Past the end of the disk.
+        // A forwarded read past the end of the disk fails with LBA OUT OF RANGE.
         assert_eq!(host.fails(&Command::read((CAPACITY / 512) as u32, 1)), (5, 0x21, 0));
         host.logout();
     }
@@ -293,7 +294,7 @@ fn read_only_mapping_is_enforced_on_all_paths() {
 }
 
 #[test]
-fn login_and_each_move_raise_one_unit_attention() {
+fn login_and_each_lu_handover_raise_one_unit_attention() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].connect();
     host.login(HOST, TARGET, "").expect("login");
@@ -356,7 +357,8 @@ fn path_reports_standby_after_the_owner_lookup_times_out() {
     host.run(&write(0, 1)).good();
 }
 
-/// The host sends no command between two outages, so the forwarder never sees the owner in between.
+/// The LU loses its owner twice. The host is idle in between, so the forwarder never learns that the first outage
+/// ended.
 #[test]
 fn owner_lookup_timeout_restarts_for_each_outage() {
     let cluster = Cluster::start(&Limits { stall_bound: Duration::from_secs(1), ..limits() });
@@ -374,9 +376,10 @@ fn owner_lookup_timeout_restarts_for_each_outage() {
     host.answer(read).good();
 }
 
-/// The owner is alive, so there is no failover to wait for, and the host should switch paths early.
+/// The owner is alive but unreachable, so no failover will come. The forwarder should quickly send the host to another
+/// path.
 #[test]
-fn partitioned_forwarder_reports_standby_early() {
+fn forwarder_cut_off_from_the_owner_reports_standby_before_the_lookup_timeout() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     drop(cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby)));
@@ -503,7 +506,7 @@ fn read_in_flight_is_resent_after_failover() {
 }
 
 #[test]
-fn a_write_whose_owner_died_resets_the_session() {
+fn owner_death_during_a_forwarded_write_resets_the_hosts_session() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     fail_over_after(&cluster, || {
@@ -565,7 +568,7 @@ fn limits_for_three_commands() -> Limits {
 }
 
 #[test]
-fn large_commands_wait_for_their_memory() {
+fn forwarded_commands_beyond_the_memory_limit_wait_and_then_succeed() {
     let cluster = Cluster::start(&limits_for_three_commands());
     let mut host = cluster.gateways[1].session();
     let at = |i: u32| i * (LARGE / 512) as u32;
@@ -580,7 +583,8 @@ fn large_commands_wait_for_their_memory() {
     cluster.gateways[1].wait_memory_freed();
 }
 
-/// Waiting writes hold immediate data from the pool that they are waiting for, which could deadlock.
+/// Each write already holds memory for its immediate data while it waits for more from the same buffer pool. The writes
+/// could therefore wait for each other forever.
 #[test]
 fn forwarded_writes_waiting_for_memory_do_not_deadlock() {
     const STALL: Duration = Duration::from_secs(20);
@@ -600,7 +604,7 @@ fn forwarded_writes_waiting_for_memory_do_not_deadlock() {
     }
 }
 
-/// A disk's data pool may be learned late if RADOS is slow.
+/// If RADOS is slow, the daemon may learn which RADOS pool holds a disk's data only after commands have arrived.
 #[test]
 fn data_pool_can_be_set_while_forwarded_commands_wait_for_memory() {
     let cluster = Cluster::start(&limits_for_three_commands());
@@ -635,7 +639,8 @@ fn commands_get_busy_if_hung_writes_hold_the_memory() {
     }
     // A command that waits for memory can be aborted.
     for command in [Command::read(0, 256), Command::write(0, &pattern(1, LARGE))] {
-        // Input after a pause counts as old until the target has checked the socket again.
+        // After a pause, the target treats new input as old until it has polled the socket again. Ping and wait for
+        // that poll, so that the next command does not get BUSY.
         for _ in 0..2 {
             host.ping();
             clock::pass(POLL_DELAY);
@@ -649,7 +654,7 @@ fn commands_get_busy_if_hung_writes_hold_the_memory() {
 
 /// The host's timeout runs from when it sent the write, so time spent in forwarding counts towards the stall bound.
 #[test]
-fn forwarded_write_keeps_its_age_at_the_owner() {
+fn forwarding_delay_counts_towards_a_writes_stall_bound() {
     let cluster = Cluster::start(&Limits { stall_bound: Duration::from_secs(3), ..limits() });
     let mut host = cluster.gateways[1].session();
     host.run(&write(0, 1)).good();
@@ -661,7 +666,7 @@ fn forwarded_write_keeps_its_age_at_the_owner() {
     drop(barrier);
 }
 
-/// A write delayed past the stall bound would use up quota and still fail.
+/// If the QoS limit delayed the write past the stall bound, the write would use up quota and then fail anyway.
 #[test]
 fn throttle_refuses_a_write_that_would_exceed_the_stall_bound() {
     let cluster = Cluster::start(&Limits { stall_bound: Duration::from_secs(3), ..limits() });
@@ -684,7 +689,8 @@ fn reserve_6_survives_loss_of_the_link_to_the_owner() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     let mut other = cluster.gateways[2].session_of(OTHER_HOST, "");
-    // The outage ends the peer connections. The owner notices when the forwarder reconnects.
+    // Cut the links for long enough to end the sessions between the daemons. The owner notices when a forwarder
+    // reconnects.
     let interrupt_links = || {
         cluster.network.cut.store(true, SeqCst);
         clock::pass(PEER_RELEASE_TIMEOUT + Duration::from_secs(1));
@@ -693,7 +699,7 @@ fn reserve_6_survives_loss_of_the_link_to_the_owner() {
     host.run(&Command::new(&[0x16])).good();
     cluster.units[0].scsi.raise(UnitAttention::ModeParametersChanged, None);
     interrupt_links();
-    // Skip the unit attentions of the other host's own path.
+    // Repeat the other host's write until it gets a response that is not a unit attention.
     let mut answers = || (0..4).map(|_| other.run(&write(0, 1))).find(|answer| answer.status != 2).unwrap();
     assert!(conflicts(&answers()));
     assert!(drain_sense_codes(&mut host).contains(&(6, 0x2a, 1)), "the pending unit attention is preserved");
@@ -709,7 +715,7 @@ fn reserve_6_survives_loss_of_the_link_to_the_owner() {
     answers().good();
 }
 
-/// For example, during a migration to another pool, the LU is released and then assigned to the same daemon.
+/// An owner can release an LU and then get it back, for example while the image migrates to another pool.
 #[test]
 fn commands_wait_while_the_owner_reopens_the_lu() {
     let cluster = Cluster::start(&limits());

@@ -4,7 +4,7 @@ use crate::clock;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits, until};
 use crate::initiator::{Command, Initiator, Pdu, pattern};
 
-/// Set this variable to use another seed, or to reproduce a failure.
+/// The environment variable that overrides the random seed, for example to reproduce a failure.
 const SEED_VARIABLE: &str = "LUS_TEST_SEED";
 const SEED: u64 = 0x1057_9a7a_0bad_cafe;
 

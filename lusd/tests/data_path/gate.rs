@@ -144,9 +144,10 @@ fn handover_gives_waiting_commands_one_unit_attention_per_nexus() {
 /// An operation is in flight on the shard's thread when another thread marks the LU as lost.
 #[test]
 fn losing_an_lu_with_a_command_in_flight_resets_the_session() {
-    /// A WRITE SAME of 16 MiB in 512-byte blocks is slow, and this many keep the shard continuously busy.
+    /// The number of slow 16 MiB WRITE SAME commands to queue, which is enough to keep the shard continuously busy.
     const COMMANDS: usize = 16;
-    /// The LU may be lost between two commands, in which case the rest are correctly refused. The test then retries.
+    /// The maximum number of attempts. An attempt is repeated if the LU was lost between two commands instead of during
+    /// one.
     const TRIES: u64 = 50;
     let gateway = Gateway::start(limits(), 2);
     for _ in 0..TRIES {

@@ -68,7 +68,7 @@ pub(crate) fn lun(number: u16) -> Lun {
     Lun::new(number).expect("a small number")
 }
 
-/// A panic on a shard ends its thread and is otherwise only logged.
+/// Set when a shard thread panics, so that the test fails. Such a panic would otherwise only be logged.
 static SHARD_PANICKED: AtomicBool = AtomicBool::new(false);
 
 fn record_shard_panics() {

@@ -70,7 +70,7 @@ fn only_failed_commands_are_counted_by_opcode_page_and_sense() {
 }
 
 #[test]
-fn rejects_task_management_and_commands_without_a_response_are_counted() {
+fn host_history_counts_rejected_pdus_tmfs_and_unanswered_commands() {
     let (gateway, _unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     host.tmf(tmf::LOGICAL_UNIT_RESET, 9);
@@ -95,14 +95,14 @@ fn forwarded_command_is_counted_only_at_the_forwarder() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     host.clear_attentions(0);
-    // Only the owner can find that VERIFY's data differs.
+    // Send a VERIFY with mismatching data. Only the owner can detect the mismatch, so the command must be forwarded.
     host.fails(&Command { data: vec![7; 512], ..Command::new(&[0x2f, 2, 0, 0, 0, 0, 0, 0, 1, 0]) });
     assert_row(&cluster.gateways[1], json!({"opcode": "0x2f", "sense": "0e/1d/00", "count": 1}));
     assert_eq!(history(&cluster.gateways[0])["hosts"], json!([]));
 }
 
 #[test]
-fn full_tally_keeps_the_newest_kinds_and_the_total() {
+fn full_error_table_keeps_the_newest_rows_and_counts_the_dropped_errors() {
     let (gateway, _unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.connect();
     host.login(HOST, TARGET, "").unwrap();
@@ -115,7 +115,7 @@ fn full_tally_keeps_the_newest_kinds_and_the_total() {
 }
 
 #[test]
-fn keys_and_end_of_a_lost_session_outlast_later_logouts() {
+fn host_history_keeps_a_lost_sessions_login_keys_and_close_reason_despite_later_logouts() {
     let (gateway, _unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session_of(HOST, "MaxOutstandingR2T=1\0DefaultTime2Wait=77\0");
     assert_eq!(host_of(&gateway, HOST)["connections"][0]["keys"]["DefaultTime2Wait"], 77);
@@ -133,7 +133,7 @@ fn keys_and_end_of_a_lost_session_outlast_later_logouts() {
 }
 
 #[test]
-fn failed_login_shows_its_keys_without_authentication_values_wherever_the_text_is_split() {
+fn host_history_omits_chap_values_of_a_failed_login_even_if_split_across_pdus() {
     const CONTINUE: u8 = 0x40;
     let (gateway, _unit) = Gateway::with_ram(limits(), 1);
     let keys = "CHAP_A=5\0CHAP_N=QQQQ\0CHAP_C=0bQQQQQQ==\0CHAP_R=0bQQQQQQ==\0X-com.example.key=QQQQ\0";
@@ -154,7 +154,7 @@ fn failed_login_shows_its_keys_without_authentication_values_wherever_the_text_i
 }
 
 #[test]
-fn peers_that_cannot_log_in_evict_neither_hosts_nor_their_sessions() {
+fn failed_logins_do_not_push_successful_hosts_or_their_sessions_out_of_the_history() {
     let (gateway, _unit) = Gateway::with_ram(limits(), 1);
     gateway.session().logout();
     wait_closed(&gateway);

@@ -1,4 +1,4 @@
-//! Hostile peers can use only bounded resources, and other hosts are still served.
+//! Hostile initiators can use only bounded resources, and other hosts are still served.
 
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
@@ -55,7 +55,7 @@ fn flood_of_half_open_logins_does_not_lock_out_other_hosts() {
 
 /// Discovery sessions are normally as short as logins, so they share the login limit and cannot crowd out other hosts.
 #[test]
-fn lingering_discovery_sessions_are_evicted() {
+fn oldest_discovery_sessions_are_reset_when_the_login_limit_is_exceeded() {
     const LOGINS: usize = 8;
     let (gateway, _) = Gateway::with_ram(limits().with(|limits| limits.iscsi.logins = LOGINS), 2);
     let mut host = gateway.session();
@@ -185,7 +185,7 @@ fn commands_outside_the_cmd_sn_window_are_ignored() {
 
 /// A host that requests much data and reads none uses at most its share of memory until it is reset.
 #[test]
-fn host_that_never_reads_is_reset_within_its_memory_limit() {
+fn host_that_never_reads_stays_within_its_memory_limit_and_is_disconnected() {
     let limits = limits().with(|limits| limits.iscsi.send_timeout = Duration::from_millis(500));
     let (gateway, _) = Gateway::with_ram(limits, 1);
     let mut other = gateway.session_of(OTHER_HOST, "");

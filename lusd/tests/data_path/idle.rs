@@ -35,7 +35,7 @@ fn new_lun_sends_an_async_message() {
     assert_eq!(host.receive().unwrap().opcode(), ASYNC_MESSAGE);
 }
 
-/// The logout deadline expires before the next ping is due.
+/// The idle connection must wake up for the logout deadline, which expires long before its next ping is due.
 #[test]
 fn host_that_ignores_a_logout_request_is_dropped() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
@@ -58,7 +58,8 @@ fn command_window_reopens_when_memory_is_freed() {
     });
     let (gateway, _) = Gateway::with_ram(limits, 1);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
-    // The window closes only for a connection that has used the buffer pool.
+    // Write once, because a memory shortage closes the command window only of connections that have used the buffer
+    // pool.
     host.run(&Command::write(0, &pattern(1, 512))).good();
     other.answers_r2t = false;
     let held = other.submit(&Command::write(0, &pattern(2, MEMORY)));

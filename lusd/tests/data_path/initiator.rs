@@ -530,7 +530,7 @@ impl Initiator {
     /// Whether the target still answers a ping. Discards any other pending PDUs.
     pub(crate) fn is_alive(&mut self) -> bool {
         let (tag, pdu) = self.nop_out();
-        // A failure to send shows when the answer is read.
+        // Ignore a send error, because the read below also detects a closed connection.
         let _ = self.send_bytes(&pdu.encode());
         loop {
             match self.receive() {

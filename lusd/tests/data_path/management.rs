@@ -116,7 +116,7 @@ fn hung_write_is_aborted_immediately_and_keeps_its_range_locked() {
 }
 
 #[test]
-fn abort_of_an_unknown_task_fails_unless_its_cmd_sn_is_missing() {
+fn abort_of_an_unknown_task_succeeds_only_if_its_cmd_sn_was_never_received() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     assert_eq!(host.abort(0, 0x4711), TASK_DOES_NOT_EXIST);
@@ -196,7 +196,7 @@ fn lu_reset_completes_while_the_gate_is_blocked_or_closed() {
     assert_eq!(host.tmf(tmf::LOGICAL_UNIT_RESET, 0), COMPLETE);
 }
 
-/// TST=001b: each nexus has a task set of its own.
+/// The Control mode page reports TST=001b, which means that each I_T nexus has its own task set.
 #[test]
 fn clear_task_set_affects_only_its_own_nexus() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
@@ -219,7 +219,7 @@ fn clear_task_set_affects_only_its_own_nexus() {
     gateway.wait_memory_freed();
 }
 
-/// MODE SELECT (6) that sets TAS.
+/// Returns a MODE SELECT (6) that sets the TAS (task aborted status) bit in the Control mode page.
 pub(crate) fn select_tas() -> Command {
     let mut list = [0; 16];
     list[4..10].copy_from_slice(&[0x0a, 10, 0x22, 0x10, 0, 0x40]);
@@ -412,7 +412,7 @@ fn lu_reset_waits_for_outstanding_r2t_data() {
     assert_eq!(host.tmf(tmf::ABORT_TASK_SET, 0), COMPLETE);
 }
 
-/// RFC 7143 4.2.3.4.
+/// RFC 7143 4.2.3.4 defines this behaviour for sessions that negotiate `TaskReporting=FastAbort`.
 #[test]
 fn fast_abort_skips_r2t_data_and_notifies_affected_sessions() {
     const TASK_TERMINATION: u8 = 5;
@@ -429,7 +429,8 @@ fn fast_abort_skips_r2t_data_and_notifies_affected_sessions() {
     let message = other.expect_pdu(op::ASYNC_MESSAGE);
     assert_eq!((message.bhs[36], message.bhs[9]), (TASK_TERMINATION, 0));
     assert!(clock::since(begun) < std::time::Duration::from_secs(60));
-    // These sessions must not get an asynchronous message.
+    // No asynchronous message goes to the session that sent the reset, to one without FastAbort, or to one without
+    // tasks.
     for session in [&mut host, &mut old, &mut idle] {
         session.assert_quiet();
     }

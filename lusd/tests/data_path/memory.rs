@@ -64,7 +64,7 @@ fn verify_waits_for_its_read_buffer() {
     compares_when_there_is_memory(|_| {});
 }
 
-/// A disk's data pool may be learned late if RADOS is slow.
+/// If RADOS is slow, the daemon may learn which RADOS pool holds a disk's data only after commands have arrived.
 #[test]
 fn data_pool_can_be_set_while_a_command_waits_for_memory() {
     compares_when_there_is_memory(|unit| unit.set_data_pool(Some(7)));
@@ -84,7 +84,7 @@ fn compares_when_there_is_memory(meanwhile: impl FnOnce(&Unit)) {
         })
         .collect();
     let [large, small, verifies] = &mut hosts;
-    // The buffer pool is almost exhausted, and its reserve is in use.
+    // The two pending writes hold almost all of the buffer pool and its reserve, so this VERIFY must wait for memory.
     let verify = Command { data: vec![0; 512], ..Command::new(&[0x2f, 0x06, 0, 0, 0, 0, 0, 0, 128]) };
     let tag = verifies.submit(&verify.all_immediate());
     verifies.assert_stays_quiet();
@@ -304,7 +304,7 @@ fn hung_pool_does_not_starve_other_pools_of_memory() {
     until("the LU is marked unresponsive", || hanging.unit.slow_ops.is_unresponsive());
     assert!(!healthy.slow_ops.is_unresponsive());
     for host in &mut hosts {
-        // The hung pool gets no more memory, and the target still reads the next command.
+        // Another write to the hung RADOS pool is refused, and does not delay the following read from the healthy pool.
         let more = host.submit(&Command::write(0, &pattern(0, LEN)).all_immediate());
         host.run(&Command::read(0, 8).on(1)).good();
         assert!([BUSY, TASK_SET_FULL].contains(&host.answer(more).status));

@@ -98,7 +98,6 @@ fn resize_sends_an_async_event() {
     assert_scsi_event(&host, &received[0], stat_sn, 3, &[0, 8, 0x72, 6, 0x2a, 0x09, 0, 0, 0, 0]);
 }
 
-/// Only one of a session's connections carries the message.
 #[test]
 fn async_event_is_sent_once_per_session() {
     let (gateway, unit) = Gateway::with_ram(limits_with(|iscsi| iscsi.max_connections = 3), 2);

@@ -1,5 +1,6 @@
-//! Hosts that read their socket only during a command, such as firmware and programs on libiscsi's synchronous API. Their
-//! commands succeed after a pause, and the writes that they have abandoned never land.
+//! Tests of hosts that read their socket only during a command, such as firmware and programs on libiscsi's synchronous
+//! API. Their commands must succeed after an idle period, but writes that they have abandoned must never reach the
+//! disk.
 
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ fn on_both_paths(nop_timeout: Duration, test: impl Fn(&Gateway)) {
     }
 }
 
-/// A write of the first 4 KiB in each of the ways in which its data can travel.
+/// Returns three writes of the first 4 KiB, with none, some and all of the data sent as immediate data.
 fn writes(seed: u32) -> [Command; 3] {
     [0, 512, 4096]
         .map(|immediate| Command::write(0, &pattern(seed + immediate as u32, 4096)).immediate(immediate))
@@ -64,7 +65,7 @@ fn writes_succeed_whether_pings_are_answered_late_or_never() {
 }
 
 #[test]
-fn a_pause_just_below_the_stall_bound_leaves_time_to_wait() {
+fn commands_after_an_idle_period_just_below_the_stall_bound_can_wait_without_getting_busy() {
     let (gateway, unit) = Gateway::with_ram(limits_with_pings(NOP_TIMEOUT), 1);
     let mut host = gateway.session();
     let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
@@ -78,9 +79,10 @@ fn a_pause_just_below_the_stall_bound_leaves_time_to_wait() {
     }
 }
 
-/// libiscsi times a command out without an abort, and keeps answering pings.
+/// A ping reply does not prove that the host still wants its write: libiscsi times a command out without an abort, and
+/// keeps answering pings.
 #[test]
-fn the_reply_to_a_ping_does_not_revive_an_abandoned_write() {
+fn abandoned_write_gets_busy_even_if_the_host_answers_pings() {
     on_both_paths(NOP_TIMEOUT, |gateway| {
         let relay = Relay::before(gateway.address);
         let mut host = session_over(&relay, "");
@@ -103,7 +105,7 @@ fn the_reply_to_a_ping_does_not_revive_an_abandoned_write() {
 }
 
 #[test]
-fn abort_discards_commands_held_after_a_pause() {
+fn abort_discards_commands_that_await_the_hosts_confirmation_after_an_idle_period() {
     on_both_paths(NOP_TIMEOUT, |gateway| {
         let mut host = gateway.session();
         pass(SILENCE);
@@ -118,7 +120,7 @@ fn abort_discards_commands_held_after_a_pause() {
 }
 
 #[test]
-fn a_reservation_waits_for_the_reply_to_the_ping() {
+fn reserve_6_after_an_idle_period_succeeds_only_if_the_host_answers_a_ping() {
     on_both_paths(NOP_TIMEOUT, |gateway| {
         let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
         for (kept_pings, status) in [(Some(Vec::new()), BUSY), (None, 0)] {
@@ -130,7 +132,8 @@ fn a_reservation_waits_for_the_reply_to_the_ping() {
     });
 }
 
-/// The host answers R2Ts, but may be about to time these writes out.
+/// After a network outage, even an answered R2T does not make a write safe: the host may be about to time the write
+/// out.
 #[test]
 fn writes_after_an_outage_get_busy() {
     on_both_paths(Duration::from_secs(3600), |gateway| {
@@ -157,7 +160,7 @@ fn writes_after_an_outage_get_busy() {
 }
 
 #[test]
-fn an_idle_connection_lasts_as_long_as_its_tcp_responds() {
+fn idle_connection_stays_open_without_ping_replies_until_tcp_stops_responding() {
     let (gateway, _) = Gateway::with_ram(limits_with_pings(NOP_TIMEOUT), 1);
     let mut host = gateway.session();
     pass(SILENCE);
@@ -166,7 +169,8 @@ fn an_idle_connection_lasts_as_long_as_its_tcp_responds() {
     coarsely(|| pass(3 * NOP_TIMEOUT));
     host.run(&writes(1)[2]).good();
     assert_eq!(host.kept_pings.take().unwrap().len(), 2, "pings do not pile up in the host's socket");
-    // Only TCP keepalive can notice this loss, because the ping has been acknowledged.
+    // Cut the network after the host's TCP has acknowledged the last ping, so that only TCP keepalive can detect the
+    // cut.
     pass(SILENCE);
     lose_segments(&host);
     wait_closed(&gateway);
@@ -183,7 +187,7 @@ fn a_host_that_stops_answering_during_a_command_is_dropped() {
 }
 
 #[test]
-fn a_hung_event_driven_host_loses_its_session_and_its_reservation() {
+fn host_that_stops_answering_idle_pings_loses_its_session_and_its_reserve_6() {
     let (gateway, _) = Gateway::with_ram(limits_with_pings(NOP_TIMEOUT), 1);
     let mut host = gateway.session();
     host.run(&Command::new(&RESERVE_6)).good();
@@ -192,14 +196,15 @@ fn a_hung_event_driven_host_loses_its_session_and_its_reservation() {
     until("the reservation is released", || {
         let mut other = gateway.connect();
         other.login(OTHER_HOST, TARGET, "").expect("login");
-        // The first command gets POWER ON.
+        // Read twice, because a new session's first command gets the POWER ON unit attention.
         (0..2).any(|_| other.run(&Command::read(0, 8)).status == 0)
     });
 }
 
-/// libiscsi may send its reply to a waiting ping before the command of the same call.
+/// A synchronous libiscsi call may answer an old ping just before it sends its command. The target must not conclude
+/// that this host answers pings while idle.
 #[test]
-fn replies_that_accompany_commands_do_not_make_a_host_event_driven() {
+fn host_that_answers_pings_only_just_before_commands_can_write_after_an_idle_period() {
     on_both_paths(NOP_TIMEOUT, |gateway| {
         let mut host = gateway.session();
         for _ in 0..4 {

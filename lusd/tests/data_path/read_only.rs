@@ -16,7 +16,8 @@ const AUTHORIZATION_FAILED: u8 = 6;
 const RESERVE_6: u8 = 0x16;
 const RELEASE_6: u8 = 0x17;
 
-/// Runs `test` with a writer at the owner and a reader, first at the owner too and then at another daemon.
+/// Runs `test` twice with a read-write host and a read-only host. The read-write host logs in to the LU's owner. The
+/// read-only host logs in to the owner in the first run, and to a forwarder in the second.
 fn on_both_paths(test: impl Fn(&Cluster, &mut Initiator, &mut Initiator)) {
     for path in [0, 1] {
         let cluster = Cluster::start(&limits());
@@ -46,7 +47,7 @@ fn select_swp() -> Command {
 }
 
 #[test]
-fn a_reader_changes_no_mode_page_and_takes_no_reservation() {
+fn read_only_host_is_refused_mode_select_and_reservations() {
     on_both_paths(|_, writer, reader| {
         let reserves = [Command::new(&[RESERVE_6]), Command::new(&[0x56]), pr_out(REGISTER, 0, 0, 7)];
         for command in [select_swp(), select_tas()].into_iter().chain(reserves) {
@@ -59,8 +60,8 @@ fn a_reader_changes_no_mode_page_and_takes_no_reservation() {
 }
 
 #[test]
-fn a_reader_reads_under_the_writers_reservation_and_cannot_remove_it() {
-    // All types but Exclusive Access (3), which admits the holder alone.
+fn read_only_host_reads_under_most_reservation_types_but_cannot_clear_or_preempt() {
+    // The read-only host may read under every reservation type except Exclusive Access (3).
     for (kind, reads) in [(1, true), (3, false), (5, true), (6, true), (7, true), (8, true)] {
         on_both_paths(|_, writer, reader| {
             writer.run(&pr_out(REGISTER, 0, 0, 1)).good();
@@ -77,7 +78,7 @@ fn a_reader_reads_under_the_writers_reservation_and_cannot_remove_it() {
 }
 
 #[test]
-fn a_readers_reset_affects_the_reader_alone() {
+fn reset_from_a_read_only_host_does_not_affect_other_hosts() {
     for function in [tmf::LOGICAL_UNIT_RESET, tmf::TARGET_WARM_RESET, tmf::CLEAR_TASK_SET] {
         on_both_paths(|cluster, writer, reader| {
             writer.run(&select_tas()).good();
@@ -100,7 +101,7 @@ fn a_readers_reset_affects_the_reader_alone() {
 }
 
 #[test]
-fn neither_a_reader_nor_a_host_without_luns_may_reset_the_target_cold() {
+fn target_cold_reset_is_refused_for_read_only_hosts_and_hosts_without_luns() {
     on_both_paths(|cluster, writer, reader| {
         let mut stranger = cluster.gateways[0].session_of("iqn.2026-11.io.lus:stranger", "");
         for host in [reader, &mut stranger] {
@@ -111,7 +112,7 @@ fn neither_a_reader_nor_a_host_without_luns_may_reset_the_target_cold() {
 }
 
 #[test]
-fn hosts_of_a_disk_that_is_read_only_for_all_still_reserve_and_reset_it() {
+fn disk_that_is_read_only_for_all_hosts_can_still_be_reserved_and_reset() {
     let cluster = Cluster::start(&limits());
     cluster.units[0].scsi.set_read_only(true);
     let (mut host, mut other) =

@@ -187,7 +187,7 @@ fn preempt_without_abort_lets_pending_commands_complete() {
 }
 
 #[test]
-fn registration_belongs_to_the_initiator_port() {
+fn persistent_reservation_survives_logout_and_applies_only_to_the_same_isid() {
     let (gateway, _) = Gateway::with_ram(limits(), 2);
     let (mut host, mut other) = two_registered_hosts(&gateway);
     host.run(&pr_out(RESERVE, EXCLUSIVE_ACCESS, 1, 0)).good();
@@ -236,7 +236,7 @@ fn reserve_6_is_released_by_nexus_loss_and_resets() {
     assert_eq!(third.tmf(tmf::I_T_NEXUS_RESET, 0), 0);
     host.run(&write(0)).good();
     assert_eq!(third.fails(&Command::test_unit_ready()), (6, 0x29, 0x07));
-    // The reset also cancels a RESERVE (6) that is still queued.
+    // I_T NEXUS RESET also cancels a RESERVE (6) that is still queued.
     let resume = block_reservation_task(&gateway);
     third.submit(&reserve);
     third.assert_quiet();
@@ -286,7 +286,8 @@ fn queued_reservation_command_is_dropped_when_its_session_ends() {
     assert_eq!(keys(&mut host), (2, vec![1, 2]));
 }
 
-/// The cached reservation state may be stale, because the daemon may have lost ownership without knowing it.
+/// READ KEYS and RESERVATION CONFLICT must not be answered from the cached reservations alone. The daemon may have lost
+/// the LU without knowing it, so these responses go through the task that processes the LU's reservations.
 #[test]
 fn read_keys_and_conflicts_wait_for_the_reservation_task() {
     let (gateway, _) = Gateway::with_ram(limits(), 2);
@@ -303,7 +304,7 @@ fn read_keys_and_conflicts_wait_for_the_reservation_task() {
 }
 
 #[test]
-fn mode_select_and_resets_reach_the_reservation_task_for_persistence() {
+fn mode_select_and_resets_are_passed_to_the_task_that_persists_lu_state() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let mut host = gateway.session();
     let resume = block_reservation_task(&gateway);

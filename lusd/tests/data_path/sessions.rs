@@ -44,7 +44,7 @@ fn login_with_the_same_isid_reinstates_the_session() {
 }
 
 #[test]
-fn the_same_initiator_port_at_another_target_is_another_session() {
+fn login_with_the_same_isid_to_another_target_keeps_the_first_session() {
     const SECOND: &str = "iqn.2026-11.io.lus:second";
     let gateway = Gateway::start(limits(), 2);
     let target = TargetView { open: true, luns: [(lun(0), gateway.ram())].into(), ..Default::default() };
@@ -135,7 +135,7 @@ fn shutdown_flushes_pending_responses_before_closing() {
 }
 
 #[test]
-fn isolated_daemon_resets_sessions_and_refuses_logins() {
+fn daemon_cut_off_from_rados_resets_sessions_and_refuses_logins() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let (mut host, mut idle) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
     let mut discovery = gateway.connect();

@@ -49,8 +49,8 @@ fn default_timeouts_are_consistent() {
         (STALL_BOUND, Duration::from_secs(1))
     );
     assert!(STALL_BOUND + AGE_TOLERANCE < INITIATOR_TIMEOUT_MIN);
-    // An idle initiator that answers pings never exceeds the stall bound. An unresponsive one gets as long as Linux gives a target: 5 + 5
-    // s.
+    // Pings must be frequent enough that an idle host which answers them is never silent for the whole stall bound. A
+    // host that does not answer is dropped only after more than 10 s, the time that Linux allows a target.
     assert!(limits.iscsi.protocol.nop_interval + AGE_TOLERANCE < STALL_BOUND);
     assert!(limits.iscsi.protocol.nop_interval + IDLE_PING_DELAY + AGE_TOLERANCE / 4 < STALL_BOUND);
     assert!(limits.iscsi.protocol.nop_interval + limits.iscsi.protocol.nop_timeout > Duration::from_secs(10));
@@ -86,7 +86,8 @@ fn write_hung_past_the_initiator_timeout_locks_its_range() {
     let (gateway, hanging) = Gateway::with_hanging(bounded(), 2);
     let (mut first, mut second) = (gateway.session(), gateway.session());
     let old = hanging.write(&mut first, 8);
-    // An exclusive operation on other blocks completes, although it normally waits for all earlier operations.
+    // COMPARE AND WRITE normally waits for all earlier operations, but must not wait forever for a hung write to other
+    // blocks.
     second.run(&compare_and_write(64, &[0; 512], &[7; 512]).all_immediate()).good();
     idle_with_pings(&mut second, INITIATOR_TIMEOUT_MIN);
     hanging.assert_range_locked(&mut second, 8);
@@ -143,7 +144,7 @@ fn late_data_out_from_a_responsive_host_is_accepted() {
 }
 
 #[test]
-fn writes_waiting_for_memory_get_busy_before_later_input_goes_stale() {
+fn writes_waiting_for_memory_get_busy_in_time_for_the_next_command_to_succeed() {
     let limits = bounded().with(|limits| {
         limits.buffers.total = 128 * KIB;
         limits.buffers.connection = 128 * KIB;
@@ -240,7 +241,8 @@ pub(crate) fn limits_with_pings(nop_timeout: Duration) -> Limits {
     Limits { stall_bound: STALL_BOUND, ..iscsi }
 }
 
-/// Answers enough pings between commands for the target to recognize an event-driven host.
+/// Answers three pings without sending a command. The target then treats the host as event-driven, that is, as one that
+/// reads its socket even while idle.
 pub(crate) fn answer_idle_pings(host: &mut Initiator) {
     for _ in 0..3 {
         let ping = host.receive().expect("a ping");
@@ -255,7 +257,8 @@ pub(crate) fn session_over(relay: &Relay, keys: &str) -> Initiator {
     host
 }
 
-/// The owner executes the copy and sees only the forwarder, not the silent host.
+/// The owner executes the copy but is connected only to the forwarder, so the forwarder must detect that the host is
+/// silent.
 #[test]
 fn forwarded_copy_is_aborted_when_its_host_is_silent() {
     const PIECE: u32 = 2048;
@@ -280,8 +283,9 @@ fn forwarded_copy_is_aborted_when_its_host_is_silent() {
     assert_eq!(host.answer(copied).code(), (0x0a, 0, 0), "COPY ABORTED");
 }
 
-/// A host that was cut off gives its writes up, and writes newer data by another path. Then its old TCP queue arrives.
-/// The relay acknowledges the pings, and the host would answer an R2T. Neither counts, because the host is event-driven.
+/// A host loses its network, abandons its writes, and writes newer data through another path. Then the old writes
+/// arrive. The target must refuse them although TCP (the relay) kept acknowledging and the host would answer an R2T:
+/// this host normally answers pings while idle, so its silence indicates an outage.
 #[test]
 fn writes_after_a_silence_get_busy_until_a_later_ping_is_answered() {
     let (gateway, _) = Gateway::with_ram(limits_with_pings(Duration::from_secs(10)), 1);
@@ -384,7 +388,7 @@ fn write_gets_busy_if_any_data_out_was_delayed_by_an_outage() {
     relay.restore();
     for _ in 0..2 {
         until_r2t(&mut host);
-        // By now the silence is over.
+        // Exchange pings, so that the target considers the host responsive again before the remaining data arrives.
         host.assert_quiet();
         host.assert_quiet();
         let r2t = host.r2ts.pop().unwrap();

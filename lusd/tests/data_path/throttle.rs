@@ -164,7 +164,7 @@ fn excess_commands_get_task_set_full_after_one_second() {
     let mut host = gateway.session();
     let begun = clock::now();
     let tags: Vec<u32> = (0..20).map(|_| host.submit(&Command::read(0, 8))).collect();
-    // Commands that transfer no data are never throttled.
+    // TEST UNIT READY and SYNCHRONIZE CACHE transfer no data, so the QoS limit does not delay them.
     host.run(&Command::test_unit_ready()).good();
     host.run(&Command::new(&[0x35])).good();
     let held = clock::since(begun);
@@ -187,7 +187,7 @@ fn head_of_queue_task_bypasses_the_throttle() {
 }
 
 #[test]
-fn write_awaiting_task_set_full_holds_no_memory() {
+fn throttled_write_frees_its_buffer_before_its_delayed_task_set_full_response() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     unit.set_limits(bandwidth(100 << 10));
@@ -328,7 +328,8 @@ fn host_limit_spans_its_disks_and_does_not_affect_other_hosts() {
 
 /// Counts the reads of LUN 1, at queue depth 1, that succeed while reads of LUN 0 overfill the command window. The host's queue is FIFO.
 pub(crate) fn reads_during_flood(host: &mut Initiator) -> u32 {
-    /// Commands that are answered at once would stop the clock, so the host takes 20,000 answers a second at most.
+    /// The host waits for one clock step after this many responses (20,000 a second). Without that wait, instant
+    /// responses would keep the threads busy, and the virtual clock would hardly advance.
     const ANSWERS_PER_STEP: u32 = 200;
     let mut answered = 0;
     let mut waiting: VecDeque<u16> = [0; 128].into_iter().chain([1]).collect();
@@ -364,7 +365,7 @@ fn throttled_disk_does_not_starve_other_luns_of_a_limited_host() {
 }
 
 #[test]
-fn limits_apply_to_forwarded_commands() {
+fn qos_limits_apply_to_forwarded_commands() {
     let cluster = Cluster::start(&limits());
     cluster.units[0].set_limits(iops(200));
     let mut direct = cluster.gateways[0].session_of(OTHER_HOST, "");

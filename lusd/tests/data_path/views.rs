@@ -42,7 +42,8 @@ fn lun_changes_raise_unit_attentions() {
     assert!(host.run(&Command::read(0, 1)).good().data == pattern(1, 512));
 }
 
-/// The disk may be mapped to another host by the time that the data arrives.
+/// By the time that the write's data arrives, the unmapped disk may belong to another host, so the write must not
+/// execute.
 #[test]
 fn write_is_refused_if_its_lun_is_unmapped_before_the_data_arrives() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);

@@ -19,7 +19,7 @@ pub(crate) struct Bound {
 
 /// Allowance for threads, the allocator and tables.
 const OVERHEAD: usize = 24 * MIB;
-/// `lus_connection_memory`, and the daemon's one reserve.
+/// The data buffer limit of one connection: the default of `lus_connection_memory`.
 const CONNECTION_DATA: usize = 32 * MIB;
 const RESERVE: usize = lusd_block::memory::RESERVE_BYTES;
 

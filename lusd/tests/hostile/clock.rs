@@ -1,4 +1,5 @@
-//! Takes the place of the data path tests' virtual clock. The peers run in another process, so the target runs in real time.
+//! A no-op replacement for the data path tests' virtual clock. The initiators and the target are in different processes
+//! here, so both use real time.
 
 pub(crate) struct Handoff;
 

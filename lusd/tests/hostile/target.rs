@@ -19,7 +19,7 @@ pub(crate) const SERVE: &str = "--serve-as-target";
 #[expect(clippy::disallowed_methods, reason = "blocks the sampling thread, not a shard")]
 pub(crate) fn serve() {
     lusd::process::raise_open_files();
-    // The scripts do not answer pings.
+    // Use very long ping timers, because the attacking connections do not answer pings.
     let hour = Duration::from_secs(3600);
     let iscsi = lusd_iscsi::Config { nop_interval: hour, nop_timeout: hour, ..Default::default() };
     let limits = Limits::default().with(|limits| limits.iscsi.protocol = Arc::new(iscsi));

@@ -41,7 +41,7 @@ const SHARDS: usize = 2;
 const DATA_CLIENTS: usize = 2;
 const SETTINGS: Settings = Settings {
     blocklist_expire: Duration::from_secs(3650 * 86_400),
-    // Fewer than there are LUs, so that opens have to queue.
+    // Allow fewer parallel image opens than the largest runs have LUs, so that some opens must queue.
     open_parallel: 2,
     soft_threshold_percent: 0,
     pool_usage_interval: Duration::MAX,
@@ -52,13 +52,13 @@ const SETTINGS: Settings = Settings {
 #[derive(Debug)]
 #[expect(dead_code, reason = "the reason is for the trace")]
 pub(crate) enum Ended {
-    /// It shut down cleanly.
+    /// The instance shut down cleanly.
     Stopped,
     /// The process re-executes.
     Restart(RestartState),
     /// A newer instance exists.
     Superseded,
-    /// It exited with an error, and its supervisor restarts it.
+    /// The instance exited with an error, and its supervisor restarts it.
     Failed(String),
 }
 
@@ -80,7 +80,7 @@ pub(crate) struct Daemon {
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) listening: AtomicBool,
     pub(crate) links: Arc<Links>,
-    /// SIGTERM.
+    /// Notified to simulate a SIGTERM to this instance.
     pub(crate) terminate: Notify,
     /// The leader term. Set once the control plane has started.
     leads: OnceLock<watch::Receiver<Option<u64>>>,
@@ -194,8 +194,8 @@ async fn run(
     let Some(reason) = reason else {
         world.sim.note(|| format!("{} SIGTERM", daemon.me));
         let stopped = plane.stop().await?;
-        // Retiring takes the control client off the record. The oracle allows that only for a client that is marked as
-        // ended, with nothing in flight. The simulated client can still write the retirement afterwards.
+        // `retire` removes the control client's address from the map, which the oracle allows only after that client
+        // has shut down. So shut it down first; a simulated client can still write the map afterwards.
         control.shutdown().await;
         stopped.retire().await;
         return Ok(Ended::Stopped);

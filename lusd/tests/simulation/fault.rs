@@ -42,7 +42,8 @@ impl Profile {
         let upto = |max: u64| u32::try_from(sim.number(0..=max)).unwrap_or(0);
         match self {
             Self::MovesOnly => FaultRates::default(),
-            // Half of these runs have no slow operations. Only those runs also hide watches.
+            // Half of these runs get no slow operations, because the fault that hides watches is injected only without
+            // them.
             Self::Tolerable => {
                 FaultRates { slow: upto(1) * upto(60), lost_notifies: upto(300), ..FaultRates::default() }
             }
@@ -110,7 +111,7 @@ async fn random_fault(world: &Arc<World>) {
                 ProcessFault::Stop { time: random_duration(&sim) }
             };
             node.arm(Trigger::Steps(sim.number(0..=25)), process_fault);
-            // An idle daemon reaches few steps, so start a move.
+            // Move an LU so that the armed fault triggers. An idle daemon passes few fault injection steps.
             random_lu_move(world).await;
         }
         10 => match sim.index(3) {
@@ -181,7 +182,8 @@ async fn random_tolerable_fault(world: &Arc<World>) {
             }
         }
         1 => {
-            // Avoid pauses close to the watch timeout. Only some watches would expire, which justifies a down verdict.
+            // Avoid pauses close to the watch timeout. Only some daemons would lose their watch, and be rightly
+            // declared down.
             let time = Some(random_duration(&sim)).filter(|time| !(4000..7000).contains(&time.as_millis()));
             pause_all(world, time.unwrap_or(Duration::from_secs(8)));
         }
@@ -282,8 +284,8 @@ pub(crate) fn stall_shard(world: &Arc<World>, node: &Arc<Node>, time: Duration) 
     let thread = shard.thread.clone();
     world.sim.note(|| format!("{} stalls for {time:?}", thread.name));
     tokio::spawn(async move {
-        // Do not stall between the gate and the submission, where no time check could help. Only whole processes are
-        // stopped there.
+        // Wait until no command is between the gate and its submission, because the daemon cannot guard against a
+        // thread stall at that point. The simulation stops only whole processes there.
         while shard.unsubmitted.load(SeqCst) > 0 {
             sleep(Duration::from_millis(1)).await;
         }
@@ -293,8 +295,8 @@ pub(crate) fn stall_shard(world: &Arc<World>, node: &Arc<Node>, time: Duration) 
     });
 }
 
-/// Stops the leader just before a map write. That write usually declares another daemon down, which resumes in the
-/// meantime.
+/// Stops one daemon, and stops the leader just before its next map write, which usually declares that daemon down. The
+/// daemon may resume before the leader does.
 pub(crate) fn interrupt_leader(world: &Arc<World>) {
     let sim = &world.sim;
     let leads = |node: &Arc<Node>| node.daemon().is_some_and(|daemon| daemon.is_leader());

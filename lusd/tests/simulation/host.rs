@@ -19,7 +19,8 @@ use crate::world::{Node, World};
 
 /// Timeout for a login or an access state query.
 const PATH_TIMEOUT: Duration = Duration::from_secs(2);
-/// After this many unanswered reservation changes, the host sends no more random ones. Each slows the oracle down.
+/// Hosts stop sending random reservation changes once this many went unanswered, because each of those multiplies the
+/// orderings that the oracle must check.
 const UNANSWERED_MAX: usize = 4;
 /// The reservation changes to choose from. Duplicates add weight.
 const CHANGES: [Out; 10] = [

@@ -28,7 +28,9 @@ struct Handover {
 }
 
 impl Handover {
-    /// The locker is a `lus` command on record with `operation`, or a foreign client.
+    /// Starts a handover, and gives the image's lock to another client as soon as the old owner releases it. That
+    /// client is a `lus` command whose `operation` is recorded in the map, or a non-LUS client if `operation` is
+    /// `None`.
     async fn start(operation: Option<Operation>) -> Self {
         let world = World::new(Sim::new(1, &[], false), 2, 1, 0, true, false).await;
         for node in world.nodes() {
@@ -89,7 +91,7 @@ impl Handover {
         self.world.rados.state().is_fenced_permanently(&self.locker, self.world.sim.now())
     }
 
-    /// Asserts that the new owner serves after `time`, and that no oracle objects.
+    /// Asserts that the new owner serves the LU after `time`, and that no invariant was violated.
     async fn assert_served_after(&self, time: Duration) {
         sleep(time).await;
         assert_eq!(self.access().await, AccessState::Serving);
@@ -98,7 +100,7 @@ impl Handover {
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn hosts_wait_for_a_foreign_lock() {
+async fn new_owner_reports_transitioning_until_a_non_lus_client_releases_the_lock() {
     let handover = Handover::start(None).await;
     for _ in 1..OWNER_LOOKUP_TIMEOUT.as_secs() {
         sleep(SECOND).await;
@@ -110,7 +112,7 @@ async fn hosts_wait_for_a_foreign_lock() {
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn persistent_foreign_lock_ends_transitioning_and_is_not_broken() {
+async fn new_owner_stops_reporting_transitioning_but_never_breaks_a_long_held_non_lus_lock() {
     let handover = Handover::start(None).await;
     sleep(OWNER_LOOKUP_TIMEOUT + 2 * SECOND).await;
     for _ in 0..60 {

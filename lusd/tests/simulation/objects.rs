@@ -73,7 +73,7 @@ impl Watch {
                 WatchSink::Hint(hint) => {
                     hint.notify_one();
                     let (client, object) = (self.client.clone(), self.object.clone());
-                    // librbd watches again, while the image is open.
+                    // Like librbd, re-establish the lost watch if the image is still open.
                     let again = client.submit(object, move |state| {
                         if Arc::strong_count(&hint) > 1 {
                             let (heard, sink) = (Instant::now(), WatchSink::Hint(hint));

@@ -424,7 +424,7 @@ impl Oracle {
         }
     }
 
-    /// A host sends a command whose answer depends on the reservations.
+    /// Records that a host has sent a command whose response depends on the reservations.
     pub(crate) fn sent(&self, lu: usize, nexus_id: NexusId, op: Op) {
         self.inner().histories[lu].submit(nexus_id, op);
     }

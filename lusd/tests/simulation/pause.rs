@@ -1,7 +1,8 @@
-//! A write that ends a silence of its connection (decision 9): the host's and the network's part, and a model of the rule in
-//! `lusd_iscsi_tcp::connection::keepalive`.
+//! Simulates a write that arrives after its connection was silent (decision 9). This module models the host, the
+//! network, and the daemon's rule for such writes in `lusd_iscsi_tcp::connection::keepalive`.
 //!
-//! The host is the worst case. It abandons a write without an abort, keeps the connection, and may still answer pings on it.
+//! The simulated host behaves as badly as possible: it abandons a write without an abort, keeps the connection, and may
+//! still answer pings on it.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use crate::target::{Connection, Message, Op};
 /// A host's answer to the ping and the R2T that follow a silence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reply {
-    /// Only TCP acknowledges.
+    /// The host sends no PDU, although its TCP stack acknowledges the daemon's.
     Nothing,
     Ping,
     DataOut,
@@ -40,7 +41,8 @@ pub(crate) struct Silence {
 }
 
 impl Silence {
-    /// Holds a write until the host confirms it. Returns when the host was last known to wait, or `None` for BUSY.
+    /// Delays a write until the host confirms that it still wants it. Returns the last time at which the host was known
+    /// to be waiting for the write, or `None` if the write must get BUSY.
     pub(crate) async fn confirm(self, sim: &Sim) -> Option<Instant> {
         let is_held = match self.cause {
             Cause::Outage => sim.is_disabled(Rule::OutageRefused),
@@ -69,7 +71,8 @@ pub(crate) fn send(sim: &Sim, connection: &Connection, command: (u64, usize, Op)
         0 => (Cause::Outage, sim.ms(3000..=7000), sim.ms(0..=2900)),
         // A path that loses only large segments, until the host has given up.
         1 => (Cause::Pause, time_limit + sim.ms(0..=3000), sim.ms(0..=2)),
-        // A path that passes acknowledgements but delays all data. For a host that pauses, see the limit in decision 9.
+        // The network passes TCP acknowledgements but delays all data. Only an event-driven host is simulated here,
+        // because for other hosts this case is a known limitation (decision 9).
         2 => (Cause::EventDrivenHost, sim.ms(3000..=7000), sim.ms(0..=2900)),
         // A healthy network, and a host that answers late or at once.
         3 => (Cause::Pause, Duration::ZERO, sim.ms(0..=8000)),

@@ -40,8 +40,9 @@ struct Origin {
 }
 
 thread_local! {
-    /// Origins by initiator name. The forwarder opens sessions through a function pointer, which cannot capture one.
-    /// A thread runs one simulation at a time, and each run overwrites the entries that it uses.
+    /// The forwarding end of each session, by initiator name. This table is needed because the forwarder calls [`open`]
+    /// through a function pointer, which cannot capture state. A thread runs one simulation at a time, and each run
+    /// overwrites the entries that it uses.
     static ORIGINS: RefCell<BTreeMap<String, Origin>> = const { RefCell::new(BTreeMap::new()) };
 }
 
@@ -99,7 +100,7 @@ impl Peer {
         owner.process.spawn(end_when_silent(world.clone(), session, from.clone(), there));
         let (commands, outgoing) = mpsc::channel(IN_TRANSIT_MAX);
         let (incoming, answers) = mpsc::channel(IN_TRANSIT_MAX);
-        // The kernels deliver what was sent, whatever happens to the processes.
+        // Deliver messages in tasks outside both processes: like a kernel, they continue if a process stops or dies.
         tokio::spawn(deliver(world.clone(), (here, there), outgoing, received));
         tokio::spawn(deliver(world.clone(), (there, here), sent, incoming));
         Some(Self { world, from, owner, commands, answers })

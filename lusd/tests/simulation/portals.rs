@@ -33,7 +33,8 @@ const HANDOVER_MAX: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_secs(1);
 /// A portal counts as unusable if no host has had a command executed through it for this long.
 const UNUSED_MAX: Duration = Duration::from_secs(15);
-/// A stop that outlasts the last renewed lease, but is too short for a failover or for the stall bound.
+/// How long to stop a daemon so that its lease on the address expires, without causing a failover or exceeding the
+/// stall bound.
 const BRIEF_STOP: Duration = Duration::from_secs(2);
 
 /// A floating portal as the hosts' network sees it.
@@ -116,7 +117,7 @@ impl<'a> Lease<'a> {
         Self { portal, daemon }
     }
 
-    /// Renews the lease until it has expired.
+    /// Renews the lease periodically. Returns if a renewal comes too late and the lease has expired.
     async fn renew(&self) {
         loop {
             sleep(RENEW_INTERVAL).await;
@@ -155,7 +156,7 @@ pub(crate) async fn run_agent(daemon: Arc<Daemon>, portal: Arc<Portal>, mut appl
     };
     loop {
         let current = placement(&mut applied);
-        // Yields false if the reconciler has stopped.
+        // Resolves to true when the portal's placement changes, or to false if the reconciler has stopped.
         let changed = async {
             while placement(&mut applied) == current {
                 if let Ok(Err(_)) = timeout(CHECK_INTERVAL, applied.changed()).await {

@@ -85,12 +85,12 @@ impl Process {
         })
     }
 
-    /// SIGSTOP.
+    /// Suspends the process, as SIGSTOP does.
     pub(crate) fn stop(&self) {
         lock(&self.state).stopped += 1;
     }
 
-    /// SIGCONT.
+    /// Undoes one call of `stop`. The process continues once all overlapping stops are undone.
     pub(crate) fn resume(&self) {
         let wakers = {
             let mut state = lock(&self.state);

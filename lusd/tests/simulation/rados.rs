@@ -238,7 +238,7 @@ impl Rados {
         state.expire(&self.sim);
     }
 
-    /// `osd blocklist clear`.
+    /// Removes all blocklist entries, as `ceph osd blocklist clear` does.
     pub(crate) fn clear_blocklist(&self) {
         self.sim.note(|| "the blocklist is cleared".to_owned());
         let mut state = self.state();

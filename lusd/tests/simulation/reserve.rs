@@ -33,12 +33,12 @@ const ACTIONS: [Out; 7] = [
 /// The length of a parameter list, and of a full status descriptor without its TransportID.
 const BASIC_BYTES: usize = 24;
 
-/// Keys and target ports count from one.
+/// Converts a host or path index to its reservation key or target port number, which start at one.
 fn number(index: usize) -> u16 {
     index as u16 + 1
 }
 
-/// CDB and parameter list (SPC-4 6.16).
+/// Returns the CDB and the parameter list of a persistent reservation command (SPC-4 6.16).
 pub(crate) fn encode(nexus_id: NexusId, op: Op) -> ([u8; 10], [u8; BASIC_BYTES]) {
     let (own, other_host, mut list) =
         (number(nexus_id.host), number(nexus_id.other_host()), [0; BASIC_BYTES]);

@@ -52,7 +52,8 @@ rules! {
     StallBound,
     /// A write that arrives after a network outage gets BUSY, even if its host still answers an R2T.
     OutageRefused,
-    /// So does a write after any silence of an event-driven host, even if its TCP responded.
+    /// A write that arrives after any silence of an event-driven host gets BUSY, even if the host's TCP kept
+    /// responding.
     EventDrivenRefused,
     /// A TCP acknowledgement does not confirm a write that arrived after a silence.
     TcpAckIsNoProof,
@@ -66,7 +67,8 @@ rules! {
     ForwardOnce,
     /// A daemon ends and refuses the sessions of a floating portal's older placements.
     PortalEpoch,
-    /// An LU's new owner reads the newest map and ends those sessions before it serves the LU.
+    /// Before it serves an LU, a new owner reads the newest map and ends the sessions of floating portals that have
+    /// since moved.
     PortalMapRead,
     /// Releasing an LU preserves the reservations in its record.
     ReservationsKept,

@@ -17,9 +17,9 @@ use crate::sim::{Case, FaultRates, Sim};
 use crate::world::{ProcessFault, Trigger, World};
 use crate::{host, portals};
 
-/// Of the runs whose faults are drawn from the seed, those whose seed is a multiple of this have floating portals.
+/// A run with random faults has floating portals if its seed is a multiple of this number.
 const PORTAL_SEEDS: u64 = 3;
-/// Likewise for a host that pauses before some of its writes.
+/// A run with random faults has hosts that pause before some writes if its seed is a multiple of this number.
 const PAUSE_SEEDS: u64 = 2;
 
 /// The fault scenario of a run. Most scenarios repeat their fault six times.
@@ -139,7 +139,7 @@ async fn simulate(plan: Plan, sim: Arc<Sim>) -> Outcome {
         Scenario::BySeed => plan.seed.is_multiple_of(PORTAL_SEEDS),
         scenario => matches!(scenario, Scenario::PortalLeavesForwarder | Scenario::PortalLeavesNextOwner),
     };
-    // Every portal has at least one host.
+    // Create no more portals than LUs, so that every portal is used by at least one host.
     let portals = if has_portals { 1 + sim.index(lus) } else { 0 };
     let world =
         World::new(sim.clone(), daemons, lus, portals, profile.forbids_verdicts(), plan.visible_only).await;

@@ -31,7 +31,7 @@ use crate::world::lu_index;
 
 /// The interval of a shard's heartbeat.
 const SHARD_TICK: Duration = Duration::from_millis(500);
-/// How often a parked command is tried again.
+/// The retry interval of a command that waits at the LU's gate.
 const PARKED_POLL: Duration = Duration::from_millis(20);
 /// How often a closing session checks whether its commands have been submitted or cancelled.
 const CLOSE_POLL: Duration = Duration::from_millis(5);
@@ -392,8 +392,8 @@ impl Daemon {
             self.sim.note(|| format!("{} resets a session of {:?}", self.me, session.floating));
             self.sim.count(Case::SessionSuperseded);
         }
-        // A real shard submits a command before it does anything else, and a connection waits for its forwarded
-        // commands before it closes. Submitted writes need no range locks here: the simulated RADOS keeps their order.
+        // Wait for unsubmitted and forwarded commands, because a real connection has none left when it closes. Writes
+        // that are already submitted need no range locks here, because the simulated RADOS keeps their order.
         while session.shard.unsubmitted.load(SeqCst) > 0 || session.forwarding.load(SeqCst) > 0 {
             sleep(CLOSE_POLL).await;
         }
@@ -483,7 +483,8 @@ impl Daemon {
             session.shard.unsubmitted.fetch_sub(1, SeqCst);
             return self.queue_pr_request(&session, tag, &unit, ReserveRequest::Refused, sent_at);
         }
-        // Between gate and submit: the process may be stopped here.
+        // Give a fault the chance to stop the process after the command has passed the gate, but before it is
+        // submitted.
         sleep(self.sim.ms(0..=1)).await;
         if self.node.reached("submit") {
             tokio::task::yield_now().await;

@@ -15,7 +15,7 @@ use crate::world::ProcessFault;
 
 /// The default number of seeds. `tools/check --full` and `qa/simulate` run more.
 const SEEDS: u64 = 50;
-/// The frequency of each [`Case`] is checked from this many runs on.
+/// The minimum number of runs for which the test checks that each [`Case`] occurred often enough.
 const RUNS_FOR_CASES: usize = 200;
 /// On average, each [`Case`] must occur at least once per this many seeds.
 const SEEDS_PER_CASE: u64 = 20;
@@ -162,7 +162,7 @@ fn assert_all_pass(plans: &[Plan]) {
 
 /// Runs `LUS_SIM_SEEDS` seeds, starting at `LUS_SIM_SEED`. A single seed prints its whole trace.
 #[test]
-fn seeds() {
+fn invariants_hold_under_seeded_random_faults() {
     let (from, count) =
         (env_number("LUS_SIM_SEED").unwrap_or(0), env_number("LUS_SIM_SEEDS").unwrap_or(SEEDS));
     if count == 1 {
@@ -224,7 +224,7 @@ const CRASH: ProcessFault = ProcessFault::Crash { restart: Duration::from_millis
 /// A stop that is long enough to cause a failover.
 const STOP: ProcessFault = ProcessFault::Stop { time: Duration::from_secs(9) };
 const ISOLATE: ProcessFault = ProcessFault::Isolate { time: Duration::from_secs(12) };
-/// Slightly longer than a host's command timeout.
+/// The duration of a stall that slightly exceeds a host's command timeout.
 const STUCK: Duration = Duration::from_millis(6300);
 
 /// A rule to disable, or several redundant ones, and a scenario that must then violate an invariant.
@@ -303,7 +303,7 @@ const RULE_TESTS: &[RuleTest] = &[
     fault(&[Rule::TcpAckIsNoProof], Scenario::HostPauses, &[Kind::LostWrite]),
     fault(&[Rule::PingIsNoProof], Scenario::HostPauses, &[Kind::LostWrite]),
     fault(&[Rule::ForwardOnce], Scenario::Step("forwarded", CRASH), &[Kind::DuplicateWrite]),
-    // Either rule alone prevents the stale write.
+    // Disable both rules together, because either one alone prevents the stale write.
     fault(
         &[Rule::ForwardAge, Rule::SilentForwarderDropped],
         Scenario::Step("forward", ISOLATE),
@@ -319,7 +319,8 @@ const RULE_TESTS: &[RuleTest] = &[
     tolerable(&[Rule::LinkMajority], Scenario::Partitioned),
     tolerable(&[Rule::LinkMajority, Rule::LinkProbe], Scenario::Partitioned),
     tolerable(&[Rule::LinkGrace], Scenario::Isolated),
-    // Polls that lack the detector's own watch are ignored. That rule masks some others, so it is disabled with them.
+    // `DetectorOwnWatch` ignores polls that lack the detector's own watch, which hides the effect of disabling some
+    // other rules. The tests of those rules therefore disable it too.
     tolerable(&[Rule::DetectorOwnWatch, Rule::DetectorFailedPoll], Scenario::Stall),
     tolerable(&[Rule::DetectorGap], Scenario::Pause),
     tolerable(&[Rule::DetectorGrace], Scenario::Pause),
@@ -378,7 +379,7 @@ fn selected_rule_tests() -> Vec<&'static RuleTest> {
 
 /// Tries up to `LUS_SIM_SEARCH` seeds for each rule.
 #[test]
-fn every_disabled_rule_is_detected() {
+fn every_disabled_rule_causes_an_invariant_violation() {
     let seeds = env_number("LUS_SIM_SEARCH").unwrap_or(RULE_SEEDS);
     let errors = check_in_parallel(&selected_rule_tests(), |rule_test| rule_test.check_detected(seeds));
     assert!(errors.is_empty(), "{}", errors.join("\n"));

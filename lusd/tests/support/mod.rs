@@ -225,7 +225,8 @@ impl Daemon {
         rustix::process::kill_process(pid, signal).expect("a living process");
     }
 
-    /// Stops the daemon with SIGTERM and expects exit status 0. A daemon can serve before it is ready, and SIGTERM then fails its start.
+    /// Stops the daemon with SIGTERM and expects exit status 0. Waits for "ready" first, because SIGTERM during startup
+    /// makes the daemon fail even if it already serves LUs.
     pub(crate) async fn stop(mut self) {
         self.until_log(" ready\n").await;
         self.signal(rustix::process::Signal::TERM);

@@ -110,7 +110,7 @@ fn pdu_notes(opcode: Opcode) -> RowNotes {
         Opcode::LogoutRequest => ("Logout Request", "closes the session or any of its connections; recovery is refused", &["control::logout_completes_after_pending_tasks_end", "control::refused_logout_leaves_the_session_usable", "sessions::connection_can_log_out_another_connection", "lusd: connections::logout_closes_the_named_connection_or_the_whole_session"]),
         Opcode::SnackRequest => ("SNACK Request", "rejected: error recovery level 0", &["control::unexpected_pdus_are_rejected"]),
         Opcode::NopIn => ("NOP-In", "pings idle connections and closes those that do not answer; announces a window that has opened", &["control::idle_connection_is_pinged_and_closed_without_a_reply", "commands::closed_window_does_not_advance_until_reopened"]),
-        Opcode::ScsiResponse => ("SCSI Response", "residuals, sense data", &["commands::reads_report_underflow_and_overflow_residuals", "commands::error_status_is_sent_in_a_separate_response_pdu", "lusd: data::residuals_are_counted", "lusd: data::zero_length_and_wrong_direction_transfers_move_no_data"]),
+        Opcode::ScsiResponse => ("SCSI Response", "residuals, sense data", &["commands::reads_report_underflow_and_overflow_residuals", "commands::error_status_is_sent_in_a_separate_response_pdu", "lusd: data::transfer_length_mismatch_is_reported_as_underflow_or_overflow", "lusd: data::zero_length_and_wrong_direction_transfers_move_no_data"]),
         Opcode::TaskManagementResponse => ("Task Management Function Response", "sent once the tasks are aborted; writes still in flight in RADOS keep their blocks locked", &["lusd: management::hung_write_is_aborted_immediately_and_keeps_its_range_locked"]),
         Opcode::LoginResponse => ("Login Response", "see below for its statuses", &["login::logins_match_the_stored_transcripts"]),
         Opcode::TextResponse => ("Text Response", "long text spans several PDUs", &["control::long_send_targets_reply_spans_several_pdus"]),
@@ -167,7 +167,7 @@ fn status_notes(status: LoginStatus) -> (&'static str, &'static [&'static str]) 
         LoginStatus::SessionDoesNotExist => ("no session has this TSIH", &["answers.txt", "lusd: connections::invalid_attempts_to_join_a_session_are_refused"]),
         LoginStatus::InvalidDuringLogin => ("another PDU before the login is done", &["first_request.txt", "spanning.txt"]),
         LoginStatus::TargetError => ("the kernel gives no random bytes for a challenge, or a stored secret cannot be used: no test triggers either cause", ENCODING_ONLY),
-        LoginStatus::ServiceUnavailable => ("the daemon cannot reach RADOS, or too many logins have failed recently", &["answers.txt", "lusd: sessions::isolated_daemon_resets_sessions_and_refuses_logins", "lusd: authentication::repeated_chap_failures_are_rate_limited"]),
+        LoginStatus::ServiceUnavailable => ("the daemon cannot reach RADOS, or too many logins have failed recently", &["answers.txt", "lusd: sessions::daemon_cut_off_from_rados_resets_sessions_and_refuses_logins", "lusd: authentication::repeated_chap_failures_are_rate_limited"]),
         LoginStatus::OutOfResources => ("`lus_sessions_max` is reached. Exceeding `lus_logins_max` resets one pending login, and exceeding `lus_connections_max` closes the new connection, both without a status", &["answers.txt", "lusd: discovery::login_beyond_the_session_limit_gets_out_of_resources", "lusd: hostile::flood_of_half_open_logins_does_not_lock_out_other_hosts"]),
     }
 }

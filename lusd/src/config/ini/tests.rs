@@ -30,7 +30,7 @@ lus_x = 1
 ";
 
 #[test]
-fn sections_inherit_by_dotted_prefix() {
+fn config_section_applies_to_client_names_that_extend_its_dotted_name() {
     let ini = Ini::parse(TEXT).unwrap();
     let find = |name, option| ini.find(name, option);
     assert_eq!(find("client.lus.a", "lus_shards"), Some("5"));
@@ -125,7 +125,7 @@ fn ceph_conf(file: &Path) -> Result<Option<String>, String> {
     Ok(output.status.success().then(|| value.strip_suffix('\n').unwrap().to_owned()))
 }
 
-/// `LUS_CONF_FILES` raises the number of files; each one costs a start of `ceph-conf`.
+/// Compares 100 random files, or `LUS_CONF_FILES` if set. The default is low because each file runs `ceph-conf` once.
 #[test]
 fn parsed_values_match_ceph_conf() {
     let count: usize = std::env::var("LUS_CONF_FILES").map_or(100, |count| count.parse().unwrap());

@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn cached_owner_keeps_a_host_session_open_but_not_an_idle_copy_session() {
+    fn session_to_a_known_owner_stays_open_for_host_io_but_not_after_a_copy_ends() {
         let owner = InstanceKey { id: "a".parse().unwrap(), up_from: lus_map::Epoch(1) };
         for (isid, expected) in [([0x80, 0, 0, 0, 0, 1], true), (new_copy_isid(), false)] {
             let forwarder = Forwarder::new(

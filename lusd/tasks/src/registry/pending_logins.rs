@@ -81,7 +81,7 @@ mod tests {
     use crate::registry::{Sessions, Stop};
 
     #[test]
-    fn oldest_login_of_the_busiest_address_is_evicted() {
+    fn login_limit_closes_the_oldest_pending_login_of_the_busiest_address() {
         let sessions = Sessions::default();
         let portal: SocketAddr = "192.0.2.1:3260".parse().unwrap();
         let [honest, hostile]: [IpAddr; 2] = ["192.0.2.10", "192.0.2.11"].map(|ip| ip.parse().unwrap());

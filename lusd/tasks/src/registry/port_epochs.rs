@@ -122,7 +122,7 @@ mod tests {
     use crate::registry::Sessions;
 
     #[test]
-    fn a_newer_epoch_resets_and_refuses_older_ones_of_the_same_port_only() {
+    fn newer_port_epoch_resets_and_refuses_older_sessions_of_that_port_only() {
         let sessions = Sessions::default();
         let [old, other, new, second, late] =
             std::array::from_fn(|_| sessions.register(Arc::default(), Ipv4Addr::LOCALHOST.into()));

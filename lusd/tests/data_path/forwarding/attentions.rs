@@ -1,4 +1,5 @@
-//! A move gives each path one unit attention, although two daemons may have one pending for it.
+//! An LU handover gives each path exactly one unit attention, even if both the forwarder and the owner have one
+//! pending.
 
 use super::{Cluster, DAEMONS, drain_sense_codes, write};
 use crate::gateway::{HOST, OTHER_HOST, TARGET, limits};
@@ -7,7 +8,7 @@ use crate::initiator::{Command, pattern, tmf};
 const STATE_CHANGED: (u8, u8, u8) = (6, 0x2a, 6);
 
 #[test]
-fn a_write_that_a_move_interrupts_is_refused_once() {
+fn write_interrupted_by_a_handover_gets_one_unit_attention_and_its_retry_succeeds() {
     for at in 0..DAEMONS {
         let cluster = Cluster::start(&limits());
         let mut host = cluster.gateways[at].session();
@@ -24,9 +25,10 @@ fn a_write_that_a_move_interrupts_is_refused_once() {
     }
 }
 
-/// An earlier report would make the host read the old states from its daemon.
+/// The unit attention makes the host reread the ALUA states. If it came earlier, the forwarder would return the old
+/// ones.
 #[test]
-fn a_move_is_reported_when_the_forwarder_knows_the_new_states() {
+fn handover_unit_attention_waits_until_the_forwarder_has_the_new_alua_states() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     let stopped =
@@ -39,7 +41,7 @@ fn a_move_is_reported_when_the_forwarder_knows_the_new_states() {
 }
 
 #[test]
-fn request_sense_returns_a_move_once() {
+fn request_sense_returns_the_handover_unit_attention_only_once() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     cluster.hand_over(0, 2);
@@ -50,7 +52,7 @@ fn request_sense_returns_a_move_once() {
 }
 
 #[test]
-fn one_of_several_first_commands_gets_power_on() {
+fn only_one_of_several_commands_after_login_gets_the_power_on_unit_attention() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].connect();
     host.login(HOST, TARGET, "").expect("login");

@@ -135,9 +135,8 @@ fn remote_destination_enforces_reservations_and_write_protection() {
     assert_eq!(host.fails(&copied), FAILED);
 }
 
-/// Reservations of the source count for a copy, too.
 #[test]
-fn remote_source_enforces_reservations() {
+fn copy_fails_while_another_host_reserves_the_remote_source() {
     let Fixture { cluster, second, mut host, mut other } = Fixture::new(&limits());
     let copied = copy(&[&cluster.units[1], &second[1]], &[(8, 0, 0)]).on(1);
     other.run(&write(0, 3)).good();
@@ -206,7 +205,8 @@ fn remote_write_of_an_aborted_copy_keeps_its_range_locked() {
     Fixture { cluster, second, host, other }.assert_range_locked();
 }
 
-/// A write on a cut link cannot be recalled. The TMF response must wait until the owner has dropped the peer session.
+/// The daemon cannot cancel a write that it has sent over a cut link. The TMF response must therefore wait until the
+/// destination's owner has timed out the session between the two daemons.
 #[test]
 fn copy_abort_over_a_cut_link_waits_for_the_peer_timeout() {
     for is_reset in [false, true] {
@@ -233,7 +233,7 @@ fn copy_abort_over_a_cut_link_waits_for_the_peer_timeout() {
 }
 
 #[test]
-fn a_reset_of_the_destination_ends_the_copy() {
+fn lu_reset_of_the_remote_destination_fails_the_copy() {
     let mut fixture = Fixture::new(&limits());
     let tag = fixture.start_hung_copy();
     assert_eq!(fixture.other.tmf(tmf::LOGICAL_UNIT_RESET, 0), 0);
@@ -271,7 +271,7 @@ fn copy_is_aborted_when_a_remote_write_times_out() {
 }
 
 #[test]
-fn a_copy_whose_owner_died_resets_the_session() {
+fn death_of_the_destinations_owner_during_a_copy_resets_the_hosts_session() {
     let mut fixture = Fixture::new(&limits());
     fail_over_after(&fixture.cluster, || {
         fixture.cluster.hang.begin(0..u64::MAX);

@@ -13,7 +13,8 @@ use crate::initiator::{Answer, Command, pattern};
 use crate::reservations::{REGISTRANTS_ONLY, pr_out};
 use crate::stale::{BUSY, SILENCE, limits_with_pings};
 
-/// Each forwarded session costs two threads, which slow the virtual clock down.
+/// The number of sessions that share the commands. Kept small, because each forwarded session adds two threads, which
+/// slow the virtual clock down.
 const SESSIONS: usize = 12;
 
 /// A valid command for a row of the table, with all of its data immediate.
@@ -23,7 +24,7 @@ fn example(row: &Row, unit: &Unit) -> Command {
         fields.iter().for_each(|(at, value)| command.cdb[*at] = *value);
         command
     };
-    // The last byte of the usual length field.
+    // The CDB offset of the lowest byte of the transfer or allocation length, which depends on the CDB's size.
     let length = match row.usage.len() {
         6 => 4,
         10 => 8,
@@ -56,7 +57,8 @@ fn example(row: &Row, unit: &Unit) -> Command {
     command.all_immediate()
 }
 
-/// Sends each command to daemon `at`. They take turns on several sessions, which pause together.
+/// Sends an example of every supported command to daemon `at`, and returns the responses. The commands are spread
+/// round-robin over several sessions, which are all idle for `pause` before each round.
 fn responses(at: usize, pause: Duration) -> Vec<Answer> {
     let cluster = Cluster::start(&limits_with_pings(Duration::from_secs(3600)));
     let mut hosts: Vec<_> =
@@ -69,7 +71,8 @@ fn responses(at: usize, pause: Duration) -> Vec<Answer> {
         let host = &mut hosts[turn];
         let command = example(row, &cluster.units[at]);
         let mut answer = host.run(&command);
-        // A host cannot confirm a command that erases the medium without Data-Out, so it has to repeat it.
+        // After a pause, a host confirms a write by answering an R2T. These erase commands have no data to request, so
+        // they get BUSY and must be repeated.
         if !pause.is_zero() && ["FORMAT UNIT", "SANITIZE, BLOCK ERASE"].contains(&row.name) {
             assert_eq!(answer.status, BUSY, "{}", row.name);
             answer = host.run(&command);
@@ -83,10 +86,10 @@ fn responses(at: usize, pause: Duration) -> Vec<Answer> {
 }
 
 #[test]
-fn owner_and_forwarder_agree_on_the_whole_command_table() {
+fn owner_and_forwarder_give_the_same_response_to_each_supported_command() {
     let expected = responses(0, Duration::ZERO);
     for (row, answer) in lusd_scsi::commands().iter().zip(&expected) {
-        // These need an earlier command of the same session.
+        // These commands may fail, because they depend on an earlier registration or copy in the same session.
         let may_fail =
             ["PERSISTENT RESERVE OUT", "RECEIVE COPY"].iter().any(|name| row.name.starts_with(name));
         assert!(answer.status == 0 || may_fail && answer.status != BUSY, "{}: {answer:?}", row.name);

@@ -25,7 +25,7 @@ fn assert_stored(host: &mut Initiator, lba: u32, seed: u32) {
 
 #[test]
 fn delayed_write_from_the_old_portal_holder_is_discarded() {
-    // The new holder is the owner itself, or another forwarder.
+    // The floating portal moves either to the LU's owner (daemon 0) or to another forwarder (daemon 2).
     for new_holder in [0, 2] {
         let cluster = Cluster::start(&limits());
         hold(&cluster, 1, Some(10));
@@ -73,7 +73,7 @@ fn login_under_an_older_portal_epoch_is_refused() {
 }
 
 #[test]
-fn a_registration_follows_the_portal_if_the_host_keeps_its_isid() {
+fn reservation_key_survives_a_floating_portal_move_if_the_host_keeps_its_isid() {
     let cluster = Cluster::start(&limits());
     hold(&cluster, 1, Some(10));
     let mut old = cluster.gateways[1].session();
@@ -90,7 +90,7 @@ fn a_registration_follows_the_portal_if_the_host_keeps_its_isid() {
 }
 
 #[test]
-fn a_daemon_that_does_not_hold_the_portal_serves_nothing_there() {
+fn daemon_drops_connections_to_a_floating_portal_that_it_does_not_hold() {
     let cluster = Cluster::start(&limits());
     hold(&cluster, 1, None);
     let mut host = cluster.gateways[1].connect();

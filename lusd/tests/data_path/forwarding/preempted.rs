@@ -9,7 +9,8 @@ use crate::reservations::{
     PREEMPT, PREEMPT_AND_ABORT, REGISTER, REGISTRANTS_ONLY, RESERVE, conflicts, keys, pr_out,
 };
 
-/// More writes than the pending unit attentions alone could reject.
+/// The number of delayed writes. There are more writes than pending unit attentions, so some reach the reservation
+/// check.
 const WRITES: u32 = 6;
 /// The daemon that forwards the writes.
 const FORWARDER: usize = 1;
@@ -90,7 +91,7 @@ fn hold(cluster: &Cluster, host: &mut Initiator, held: Held, meanwhile: impl FnO
 }
 
 fn assert_preempt_discards_writes(held: Held) {
-    // The rival uses the third daemon, unless forwarders cannot reach the owner.
+    // The preempting host logs in to daemon 2, or directly to the owner if forwarders cannot reach the owner.
     let at = if held == Held::ForTheOwner { 0 } else { 2 };
     for service in [PREEMPT, PREEMPT_AND_ABORT] {
         let cluster = Cluster::start(&limits());
@@ -155,7 +156,7 @@ fn delayed_writes_succeed_without_a_preempt() {
     }
 }
 
-/// A write cannot be recalled from RADOS. Its range stays locked, so the rival's I/O to that range comes after it.
+/// A write in RADOS cannot be cancelled. Its blocks stay locked, so the preempting host's I/O to them waits for it.
 #[test]
 fn preempted_write_in_flight_cannot_overwrite_the_new_holders_data() {
     for service in [PREEMPT, PREEMPT_AND_ABORT] {

@@ -46,7 +46,7 @@ fn windows_failover_cluster_validation_sequence_passes() {
     host.run(&Command::read(0, 1)).good();
     assert!(conflicts(&host.run(&pr_out(RESERVE, REGISTRANTS_ONLY, 0x3333, 0))));
     assert_eq!(read_in(&mut host, 1, 64), reservation(6, 0x2222, REGISTRANTS_ONLY));
-    // The holder preempts its own key: allowed, and it stays the holder.
+    // The reservation holder may preempt its own key, and keeps the reservation.
     other.run(&pr_out(PREEMPT, REGISTRANTS_ONLY, 0x2222, 0x2222)).good();
     assert_eq!(read_in(&mut host, 1, 64), reservation(7, 0x2222, REGISTRANTS_ONLY));
     other.run(&Command::write(0, &pattern(2, 512)).all_immediate()).good();

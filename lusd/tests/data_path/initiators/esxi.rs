@@ -57,7 +57,7 @@ fn device_claim_sequence_gets_the_expected_responses() {
     assert_eq!(host.fails(&Command::test_unit_ready()), (6, 0x29, 0x00));
     host.run(&Command::test_unit_ready()).good();
     let standard = host.run(&inquiry(0, 0, 96)).good().data;
-    // Claim rules match the vendor and the product, here CEPH and LUS.
+    // ESXi selects its multipath plugin by the vendor and product in the INQUIRY data, so check these exactly.
     assert_eq!(standard[..8], [0x00, 0x00, 0x06, 0x12, 91, 0x08, 0x10, 0x02]);
     assert_eq!(&standard[8..36], b"CEPH    LUS             0001");
     assert_eq!(standard[58..66], [0x00, 0xa0, 0x09, 0x60, 0x04, 0x60, 0x04, 0xc0]);
@@ -127,7 +127,7 @@ fn data_out_pdus_may_end_inside_a_block() {
 /// ATS is a COMPARE AND WRITE of one block, advertised in page B0h. If two hosts take the same lock, the second gets MISCOMPARE with the
 /// offset.
 #[test]
-fn only_one_host_gets_an_ats_lock() {
+fn only_the_first_of_two_hosts_takes_a_vmfs_lock_with_compare_and_write() {
     let (gateway, _) = Gateway::with_ram(limits(), 2);
     let (mut host, mut other) = (session(&gateway), session(&gateway));
     let limits = host.run(&inquiry(1, 0xb0, 64)).good().data;

@@ -77,7 +77,8 @@ fn kernel_disk_probe_gets_the_expected_responses() {
     check_supported_opcodes(&mut host);
 }
 
-/// REPORT SUPPORTED OPERATION CODES, one at a time (scsi_report_opcode): 3 is supported, 1 is not.
+/// Queries single opcodes with REPORT SUPPORTED OPERATION CODES, as Linux's `scsi_report_opcode` does. The SUPPORT
+/// field is 3 for a supported opcode, and 1 for an unsupported one.
 fn check_supported_opcodes(host: &mut Initiator) {
     for (opcode, supported) in [(0x12, 3), (0x93, 3), (0x41, 3), (0x42, 3), (0xa2, 1), (0xb5, 1), (0x85, 1)] {
         let data = host.run(&reads(&[0xa3, 0x0c, 1, opcode, 0, 0, 0, 0, 2, 0, 0, 0], 512)).good().data;
@@ -92,7 +93,8 @@ fn check_supported_opcodes(host: &mut Initiator) {
     assert_eq!(data, [0, 1, 0, 0]);
 }
 
-/// The ping of open-iscsi (every 5 s by default): NOP-Out, immediate, with a task tag, no data and no LUN; and a ping with data.
+/// Sends open-iscsi's periodic ping (an immediate NOP-Out with a task tag, but no data or LUN), and then a ping with
+/// data.
 #[test]
 fn nop_out_is_echoed_byte_for_byte() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
@@ -114,7 +116,8 @@ fn nop_out_is_echoed_byte_for_byte() {
     );
 }
 
-/// blkdiscard and blkdiscard -z, mkfs: UNMAP; WRITE SAME (16) with UNMAP; WRITE SAME (10) of zeroes (drivers/scsi/sd.c, provisioning modes).
+/// For `blkdiscard` and `mkfs`, Linux sends UNMAP, WRITE SAME (16) with the UNMAP bit, or WRITE SAME (10) of zeroes.
+/// The choice depends on the disk's provisioning mode (drivers/scsi/sd.c).
 #[test]
 fn each_provisioning_mode_zeroes_exactly_its_range() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
