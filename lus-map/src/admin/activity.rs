@@ -144,7 +144,7 @@ mod tests {
         let busy = LoadReport::decode(later).unwrap();
         assert_eq!((busy.rows[0].load.reads, busy.more), (1, 0));
         assert_eq!(LoadReport::decode(&busy.encode()), Some(busy));
-        // Replies of versions that do not support the request.
+        // Older daemons do not support the request and send these replies, which must not decode as a load report.
         assert_eq!([&b"17"[..], b"", b"a 17"].map(LoadReport::decode), [None, None, None]);
     }
 }

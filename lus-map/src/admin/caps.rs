@@ -292,7 +292,7 @@ mod tests {
                 .into()
         };
         let rbd = [(PoolNamespace::new("rbd", ""), PoolAccess::Images)];
-        // The caps that vstart and the manual of earlier versions gave are enough.
+        // Earlier versions of vstart and of the manual set up these caps. They are sufficient, so nothing is appended.
         for sufficient in [
             caps_of(
                 "allow profile rbd, allow r, allow command 'config-key get' with key prefix 'lus/'",

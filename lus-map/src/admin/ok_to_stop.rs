@@ -340,7 +340,7 @@ mod tests {
         let name = map.lu(&refused[0].0).unwrap().name();
         assert!(reasons[0].starts_with(&format!("lus.b could not serve {name}")), "{reasons:?}");
         assert!(reasons[0].ends_with(&format!("lus lu move {name} b")) && reasons.len() == 1, "{reasons:?}");
-        // Owning one of the refused LUs is taken as evidence that b can serve the others too.
+        // Once b owns one of the LUs that it refused, it is assumed to be able to serve the others, so a may stop.
         let moved = then(&again, 0, |map, origin| lu::move_to(map, origin, &name, &id("b")));
         assert_eq!(stop_obstacles(&moved, &["a"]), [""; 0]);
         let back = then(&moved, 0, |map, origin| lu::move_to(map, origin, &name, &id("a")));
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn ram_disks_and_lus_without_a_live_owner_block_a_stop() {
+    fn daemon_is_not_ok_to_stop_if_it_owns_a_ram_disk_or_an_lu_has_no_live_owner() {
         let backend = Backend::Ram { name: "scratch".parse().unwrap(), size_bytes: 4096 };
         let request = AddLu::new(LuId(Uuid::from_u128(1)), backend);
         let map = then(&map_of(&["a", "b"]), 0, |map, origin| lu::add(map, origin, &request));
@@ -369,7 +369,8 @@ mod tests {
         let found = |after| obstacles(&map, &[id("a")], &UnresponsiveDaemons::default(), at(after));
         assert_eq!(found(Duration::from_secs(29)), [Obstacle::RecentlyStarted(id("b"))]);
         assert_eq!(found(RECONNECT_GRACE), []);
-        // A daemon that is shutting down does not count as a remaining path.
+        // Stopping a is safe while hosts have a path through c. Once c is shutting down, only the newly started b
+        // remains.
         let map = register(&map_of(&["a", "c"]), "b", 3590, None);
         let map = with_units(&map, 1);
         assert_eq!(stop_obstacles(&map, &["a"]), [""; 0]);
@@ -391,10 +392,11 @@ mod tests {
         assert_eq!(found(&["a", "b"], 0), []);
         assert_eq!(found(&["a"], 0), [Obstacle::NoOtherDaemon, Obstacle::Unresponsive(id("b"))]);
         assert_eq!(found(&["b"], 0), [], "the daemon being stopped need not respond");
-        // Older versions reply to the probe without identifying themselves.
+        // Older daemons answer the probe anonymously. With one such reply for each missing daemon, none is
+        // unresponsive.
         assert_eq!([found(&["a"], 1), found(&[], 2)], [[], []]);
         assert_eq!(found(&[], 1), [Obstacle::SomeUnresponsive(1)]);
-        // Daemon b could take over, but the LUs of the unresponsive daemon c are still unavailable.
+        // Stopping a is refused even though b could take over, because the LUs of the unresponsive c are unavailable.
         let three = with_units(&map_of(&["a", "b", "c"]), 30);
         let silent = silent(&three, &["a", "b"], 0);
         assert_eq!(obstacles(&three, &[id("a")], &silent, later()), [Obstacle::Unresponsive(id("c"))]);

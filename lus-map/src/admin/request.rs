@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_response_can_be_read() {
+    fn response_with_too_many_long_problems_is_truncated_and_round_trips() {
         let me = InstanceKey { id: "a".parse().unwrap(), up_from: Epoch(7) };
         let problem = Problem { lu: Some("x".repeat(36)), text: "\"é".repeat(5000), denied: false };
         let response = Response::new(&me, vec![problem; 3 * PROBLEMS_MAX]);

@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn the_feature_is_required_while_any_rule_exists() {
+    fn map_requires_the_address_rule_feature_only_while_a_rule_exists() {
         let (store, web) = names();
         let lan = networks(&["2001:db8::/64", "192.0.2.7/24", "192.0.2.0/24"]);
         let map = then(&with_host(), 0, |map, origin| target(map, origin, &store, &lan));
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_can_move_from_the_host_to_the_target_in_one_change() {
+    fn address_rule_can_move_from_the_host_to_the_target_in_one_change() {
         let ((store, web), lan) = (names(), networks(&["192.0.2.0/24"]));
         let map = then(&with_host(), 0, |map, origin| host(map, origin, &store, &web, &lan));
         type Step<'a> = &'a dyn Fn(&LusMap, &Origin) -> Result<Change, Refusal>;
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_daemon_or_an_unfinished_upgrade_prevents_rules() {
+    fn address_rules_are_refused_with_an_old_daemon_or_an_unfinished_upgrade() {
         let (store, lan) = (names().0, networks(&["192.0.2.0/24"]));
         let old = then(&with_host(), 0, |map, origin| {
             let mut draft = Draft::new(map, origin);
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_without_a_common_address_exclude_the_host() {
+    fn host_is_excluded_if_its_allowed_networks_do_not_overlap_the_targets() {
         let (store, web) = names();
         let map =
             then(&with_host(), 0, |map, origin| target(map, origin, &store, &networks(&["10.0.0.0/16"])));

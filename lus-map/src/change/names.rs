@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn feature_is_required_while_any_extended_name_exists() {
+    fn map_requires_the_extended_name_feature_only_while_such_a_name_exists() {
         let map = with_store();
         assert!(!is_required(&map));
         let map = then(&map, 0, |map, origin| host::add(map, origin, &iqn(STORE), &iqn(AIX)));

@@ -306,7 +306,8 @@ mod tests {
         };
         let (lus_of_b, b) = (lus_of(&map, "b"), start(&map, "b"));
         assert!(lus_of_b.len() > 3);
-        // The first LU has no holder; daemon a holds the others.
+        // Daemon b refuses all its LUs. It reports that the first has no holder, and that daemon a still holds the
+        // others.
         let units: Vec<_> =
             lus_of_b.iter().enumerate().map(|(n, lu)| (*lu, (n > 0).then(|| id("a")))).collect();
         let refuse_all = |map: &LusMap, origin: &Origin| refuse(map, origin, &b, &units, "no caps");
@@ -320,10 +321,10 @@ mod tests {
             balance(&mut refused, ms);
         }
         assert_eq!(lus_of(&refused, "b"), [], "refused LUs do not move back");
-        // Failover also skips b, as long as another daemon is available.
+        // A failover does not give b the LUs that it refused, as long as another daemon is available.
         let failed = without(&refused, "c");
         assert!(!lus_of(&failed, "b").iter().any(|lu| lus_of_b.contains(lu)));
-        // The LUs return once b accepts them or restarts.
+        // Rebalancing moves the refused LUs back to b once b accepts them or restarts.
         let mut accepted = then(&refused, 0, |map, origin| accept(map, origin, &b, &lus_of_b));
         let mut registered = crate::testing::registered(&refused, "b", "10.0.0.9:0/9".parse().unwrap());
         for map in [&mut accepted, &mut registered] {
@@ -370,7 +371,7 @@ mod tests {
         let map = then(&map, 0, failover);
         assert_eq!(counts(&map).get("b"), None);
         assert!(counts(&map).values().all(|units| *units > count / 3), "{:?}", counts(&map));
-        // A drain is split into steps too.
+        // Draining a daemon with more LUs than one step can move also takes several steps.
         let mut map = map;
         let mut steps = 0;
         while counts(&map).contains_key("c") {

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn daemon_report_replaces_inferred_lines_of_its_lu_regardless_of_wording() {
+    fn daemon_report_replaces_the_health_lines_inferred_for_the_same_lu() {
         let mut checks = vec![
             inferred(Code::LuStarting, &[(1, "reworded")]),
             inferred(Code::LuSuspect, &[(1, "reworded")]),
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_does_not_replace_another_report() {
+    fn two_daemon_reports_about_the_same_lu_are_both_shown() {
         let reports = from_a(vec![report(Code::LuNotServed, 1, "x"), report(Code::LuQuarantined, 1, "y")]);
         let mut checks = Vec::new();
         merge_reports(&mut checks, &map(), &reports);
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_lock_is_shown_once_regardless_of_wording() {
+    fn foreign_lock_that_is_both_inferred_and_reported_is_shown_once() {
         let mut checks = vec![inferred(Code::ForeignHolder, &[(1, "reworded")])];
         let reports = from_a([1, 2].map(|n| report(Code::ForeignHolder, n, "null:u1: locked")).into());
         merge_reports(&mut checks, &map(), &reports);
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_codes_are_shown_and_removed_lus_are_not() {
+    fn reports_with_unknown_codes_are_shown_and_reports_about_removed_lus_are_dropped() {
         let newer = ReportedCheck { code: "LUS_NEW".into(), lu: None, ..report(Code::LuSilent, 1, "news") };
         let daemons = from_a(vec![newer, report(Code::LuSilent, 9, "hangs")]);
         let checks = assemble(&map(), &Observations { daemons, ..Observations::default() }, Timestamp(0));
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn only_replaceable_lines_are_marked_as_superseded_by_reports() {
+    fn daemon_report_can_supersede_a_not_served_line_but_not_a_migrating_line() {
         let replaced = |code| {
             let check = inferred(code, &[(1, "reworded")]);
             superseded_by(&map(), &check, &check.detail[0])
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_in_a_report_of_version_0_2_is_found_by_the_text() {
+    fn reports_from_version_0_2_are_matched_to_a_host_by_their_text() {
         let old = |code: &str, text: &str| {
             serde_json::from_value(serde_json::json!({"code": code, "text": text})).unwrap()
         };

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn mute_round_trips_only_under_its_own_code() {
+    fn mute_decodes_only_for_the_health_code_that_it_was_stored_for() {
         for mute in [Mute::for_check(&check(&[A, B]), Some(NOW)), Mute::sticky("LUS_DAEMON_DOWN", None)] {
             assert_eq!(Mute::decode("LUS_OTHER", &mute.encode()), None);
             assert_eq!(Mute::decode("LUS_DAEMON_DOWN", &mute.encode()), Some(mute));

@@ -22,7 +22,7 @@ fn map_checks(map: &LusMap) -> Vec<HealthCheck> {
 }
 
 #[test]
-fn healthy_map_has_no_checks() {
+fn healthy_map_raises_no_health_checks() {
     let map = led_by(&map_of(&["a", "b"]), "a");
     assert_eq!(map_checks(&map), []);
     assert_eq!(status(&[]), "HEALTH_OK");
@@ -73,7 +73,7 @@ fn set_flags_are_reported_with_an_explanation() {
 
 #[test]
 fn flapping_warning_clears_after_ten_minutes() {
-    // Three restarts without a clean shutdown.
+    // Daemon b restarts three times without a clean shutdown, which counts as flapping.
     let mut map = led_by(&map_of(&["a", "b"]), "a");
     for nonce in 2..5 {
         map = registered(&map, "b", format!("10.0.0.98:0/{nonce}").parse().unwrap());

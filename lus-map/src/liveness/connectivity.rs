@@ -187,8 +187,8 @@ mod tests {
     const SINCE: Duration = Duration::from_millis(100);
     const FRESH: Duration = Duration::from_millis(50);
 
-    /// Daemon `a`'s view: its link to `b` has the given state, and its links to `others` are up. Each entry of `others` has a
-    /// name, the age of that daemon's report, and the state of its link to `b`.
+    /// Daemon `a`'s view: its link to `b` has the given state, and its links to `others` are up. Each entry of `others`
+    /// has a name, the age of that daemon's report, and the state of its link to `b`.
     fn view_of_a(map: &LusMap, b: Reach, others: &[(&str, Duration, Reach)]) -> Connectivity {
         let mut view_of_a = Connectivity::default();
         view_of_a.own.insert(start(map, "b"), PeerStatus { reach: b, since: SINCE, cut: None });
@@ -233,7 +233,8 @@ mod tests {
         let gone = |view_of_a: Connectivity| !view_of_a.gone(&map, &a).is_empty();
         let found = view_of_a(&map, Refused, &[("c", FRESH, Refused), ("d", FRESH, Broken)]);
         assert_eq!(found.gone(&map, &a), [b]);
-        // Not enough evidence: another daemon still reaches b, no report confirms the refusal, or the report is too old.
+        // Not enough evidence: another daemon still reaches b, no report confirms the refusal, or the report is too
+        // old.
         assert!(!gone(view_of_a(&map, Refused, &[("c", FRESH, Refused), ("d", FRESH, Stands)])));
         assert!(!gone(view_of_a(&map, Refused, &[])));
         assert!(!gone(view_of_a(&map, Refused, &[("c", FRESH, Broken)])));
@@ -268,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_is_doubted_before_the_heartbeat_grace_expires() {
+    fn peer_becomes_due_for_a_probe_before_the_heartbeat_grace_expires() {
         let map = map_of(&["a", "b"]);
         let b = start(&map, "b");
         let doubted = |reach, since| {
@@ -304,8 +305,8 @@ mod tests {
     }
 
     proptest! {
-        /// A peer that another connected daemon still reaches is never declared gone. A peer that was never reached is not a
-        /// suspect.
+        /// A peer that another connected daemon still reaches is never declared gone. A peer that was never reached is
+        /// not a suspect.
         #[test]
         fn single_cut_link_does_not_mark_a_peer_as_gone(
             mine in reach(),

@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn one_late_probe_reply_is_tolerated() {
+    fn silent_peer_is_not_declared_down_for_one_late_probe_reply() {
         let map = map_of(&["a", "b"]);
         let alone = probe_result(&map, &["a"]);
         let dead = |detector: &HeartbeatDetector, now, reach| {
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_behind_a_cut_link_keeps_the_full_grace_period_for_pauses() {
+    fn peer_behind_a_cut_link_is_not_declared_down_for_a_pause_within_the_grace_period() {
         let map = map_of(&["a", "b"]);
         let (all, alone) = (probe_result(&map, &["a", "b"]), probe_result(&map, &["a"]));
         for reach in [Reach::Silent, Reach::Refused] {
@@ -406,7 +406,8 @@ mod tests {
                 "earlier probes are discarded"
             );
         }
-        // b answered a probe for another peer and died just afterwards. Its link was healthy, so it gets no extra grace.
+        // Daemon b answers a probe while its link is still healthy, and then dies. Such a reply does not extend its
+        // grace period, unlike a reply from behind a cut link.
         let mut detector = HeartbeatDetector::new(start(&map, "a"));
         let silent = view_of_a(&map, Reach::Silent, Reach::Unknown);
         let heard = HEARTBEAT_GRACE + silent.own[&start(&map, "b")].since;

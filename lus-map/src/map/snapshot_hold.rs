@@ -79,7 +79,7 @@ mod tests {
         #![proptest_config(crate::testing::seeded(256))]
 
         #[test]
-        fn hold_is_decoded_even_if_its_value_is_corrupt(snapshot in "[^/]+", tag in "[^/]+", raw: Vec<u8>) {
+        fn snapshot_hold_is_decoded_from_its_key_even_if_its_value_is_corrupt(snapshot in "[^/]+", tag in "[^/]+", raw: Vec<u8>) {
             let key = format!("hold.{snapshot}/{}/{tag}", LuId(uuid::Uuid::from_u128(1)));
             let hold = SnapshotHold::decode(&key, &raw).unwrap();
             assert_eq!(hold.key(), key);

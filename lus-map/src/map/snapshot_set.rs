@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_is_read_only_under_its_own_key() {
+    fn snapshot_set_decodes_only_under_its_own_key() {
         let set = set(0xab, Some(&schedule("1h", 5)));
         assert_eq!(set.image_snapshot(), "db.s171.0000000000ab");
         assert_eq!(SnapshotSet::decode("set.group:db/s171", &set.encode()), Some(set.clone()));
@@ -222,7 +222,7 @@ mod tests {
         #![proptest_config(crate::testing::seeded(512))]
 
         #[test]
-        fn a_damaged_set_keeps_its_key_or_is_ignored(at: proptest::sample::Index, byte: u8) {
+        fn damaged_snapshot_set_never_decodes_to_a_set_with_another_key(at: proptest::sample::Index, byte: u8) {
             let (key, mut raw) = (set(7, None).complete_key(), set(7, None).encode());
             *at.get_mut(&mut raw) = byte;
             assert!(SnapshotSet::decode(&key, &raw).is_none_or(|set| set.complete_key() == key));

@@ -223,7 +223,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn behaves_as_a_btreemap(acts in proptest::collection::vec((0u16..400, any::<Option<u16>>()), 0..1500)) {
+        fn table_matches_a_btreemap_after_random_inserts_and_removals(acts in proptest::collection::vec((0u16..400, any::<Option<u16>>()), 0..1500)) {
             let mut table = Table::default();
             let mut model = BTreeMap::new();
             let mut kept = Vec::new();

@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_schedule_is_behind_after_the_grace_period() {
+    fn schedule_is_behind_once_a_snapshot_is_ten_minutes_overdue() {
         let behind = |last: Option<u64>, now| hourly().is_behind(last.map(at), at(now));
         assert!(!behind(None, 30) && behind(None, 31));
         assert!(!behind(Some(21), 70) && behind(Some(21), 71) && behind(Some(21), 600));

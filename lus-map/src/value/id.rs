@@ -569,7 +569,7 @@ mod tests {
             "iqn.2026-11.io.lus:a\n",
             "iqn.2026-11.io.lus:a\u{a0}b",
             "iqn.2026-11.io.lus:\u{202e}a",
-            // NFKC turns this into "a/c".
+            // Unicode normalization (NFKC) turns U+2100 into "a/c", and a name must not contain a slash.
             "iqn.2026-11.io.lus:\u{2100}",
             "eui.0123",
             "eui.02004567a425678g",
@@ -584,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_violate_the_rfc_are_accepted_as_extended() {
+    fn iscsi_names_that_violate_the_rfc_are_accepted_and_marked_as_extended() {
         for name in [
             "iqn.localhost.hostid.7f000001",
             "iqn.2022-00.com.example:node1",
@@ -609,7 +609,7 @@ mod tests {
         #![proptest_config(crate::testing::seeded(512))]
 
         #[test]
-        fn a_parsed_name_parses_to_itself(text in "iqn\\.([ -~]|[\u{a0}-\u{24ff}]|\\PC){0,6}") {
+        fn normalizing_an_iscsi_name_is_idempotent(text in "iqn\\.([ -~]|[\u{a0}-\u{24ff}]|\\PC){0,6}") {
             if let Ok(name) = text.parse::<Iqn>() {
                 assert_eq!(name.as_str().parse().as_ref(), Ok(&name));
                 assert!(!name.as_str().contains(['/', ',', ' ']));

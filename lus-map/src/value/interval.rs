@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn common_spellings_are_accepted() {
+    fn common_interval_spellings_are_normalized_and_invalid_ones_rejected() {
         for (text, canonical) in
             [("60m", "1h"), (" 2 Hours ", "2h"), ("daily", "1d"), ("90s", "90s"), ("14d", "2w"), ("1H", "1h")]
         {
@@ -113,7 +113,7 @@ mod tests {
         }
 
         #[test]
-        fn accepted_text_is_in_range(text in "[0-9]{0,12} ?[a-zA-Z]{0,2}|\\PC{0,40}") {
+        fn parsed_interval_is_always_between_the_minimum_and_maximum(text in "[0-9]{0,12} ?[a-zA-Z]{0,2}|\\PC{0,40}") {
             if let Ok(interval) = text.parse::<Interval>() {
                 assert!((Interval::MIN..=Interval::MAX).contains(&interval));
             }

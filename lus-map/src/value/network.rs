@@ -135,7 +135,7 @@ mod tests {
         #![proptest_config(crate::testing::seeded(256))]
 
         #[test]
-        fn a_network_holds_the_addresses_with_its_prefix(ip: u32, bits in 0..=32u32, flipped in 0..32u32) {
+        fn network_contains_exactly_the_addresses_with_its_prefix(ip: u32, bits in 0..=32u32, flipped in 0..32u32) {
             let address = |bits: u32| IpAddr::V4(bits.into());
             let network: Network = format!("{}/{bits}", address(ip)).parse().unwrap();
             assert_eq!(network.to_string().parse(), Ok(network));

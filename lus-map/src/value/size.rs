@@ -52,7 +52,7 @@ mod tests {
         #![proptest_config(crate::testing::seeded(512))]
 
         #[test]
-        fn every_spelling_of_a_unit_is_binary(number in 0..20_000u64, power in 1..=6usize, suffix in "(?i)(|i|ib|b)", space in " ?") {
+        fn size_unit_is_a_power_of_1024_in_every_spelling(number in 0..20_000u64, power in 1..=6usize, suffix in "(?i)(|i|ib|b)", space in " ?") {
             prop_assume!(suffix.is_ascii());
             let wanted = u64::try_from(u128::from(number) << (10 * power)).map_err(|_| BadSize::Overflow);
             let text = format!("{number}{space}{}{suffix}", &UNITS[power..=power]);

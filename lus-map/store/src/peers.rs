@@ -45,7 +45,7 @@ mod tests {
     use crate::memory::{Memory, WriteFault};
 
     #[tokio::test]
-    async fn first_writer_sets_the_peer_key() {
+    async fn first_stored_peer_key_is_kept_and_returned_to_later_callers() {
         let memory = Memory::default();
         memory.fail_writes([WriteFault::DroppedTimeout, WriteFault::AppliedTimeout]);
         let objects: Arc<dyn Objects> = Arc::new(memory.clone());

@@ -215,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_are_padded_to_whole_units_and_still_decode() {
+    fn records_are_padded_to_a_multiple_of_the_padding_size_and_still_decode() {
         let lu = LuId(uuid::Uuid::from_u128(7));
         let record = LuRecord::new(lu);
         let encoded = record.encode();

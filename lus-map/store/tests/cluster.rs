@@ -1,4 +1,4 @@
-//! Against a real cluster: `eval $(tools/vstart env)`, then `cargo test --features cluster-tests`.
+//! Tests of the store on a real cluster. Run `eval $(tools/vstart env)`, then `cargo test --features cluster-tests`.
 
 #![expect(clippy::print_stdout, reason = "the times are of interest")]
 
@@ -170,7 +170,7 @@ async fn a_large_map_is_read_at_one_epoch_while_it_changes() {
         }
     }
     store.update(|map, origin| daemon::register(map, origin, &request)).await.unwrap();
-    // A second step places the LUs that did not fit into the first.
+    // One map change places only a limited number of LUs, so a second change places the rest.
     let placed = store.update(placement::place_unplaced).await.unwrap();
     assert_eq!((placed.map.placements().count(), placed.map.unplaced().count()), (2500, 0));
     let writer = {
@@ -240,7 +240,8 @@ async fn watchers_have_the_new_map_once_they_acknowledge() {
         watches.push(MapWatch::start(ns.other_client().await.store(), options).await.unwrap());
     }
     let begun = Instant::now();
-    // RADOS gives up on a watcher after a second, which a busy machine can exceed. Such rounds show nothing and are repeated.
+    // RADOS waits only a second for an acknowledgement, and a busy machine can take longer. Rounds with such a timeout
+    // are therefore not counted.
     let mut acknowledged = 0;
     for n in 0..200 {
         let updated = add_target(&store, n).await;
@@ -351,7 +352,7 @@ async fn lu_record_writes_use_compare_and_set() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_is_taken_renewed_and_decided_by_the_lease() {
+async fn leadership_is_renewed_and_taken_over_only_with_the_current_lease() {
     let ns = TestNamespace::new("lease").await;
     let (store, other_client) = (ns.store(), ns.other_client().await);
     let rival = other_client.store();
@@ -398,8 +399,8 @@ async fn leadership_is_taken_renewed_and_decided_by_the_lease() {
         Acquisition::Lost
     ));
 
-    // Both daemons watch the map. A disabled or fenced watch disappears from the list. The watch timeout is longer than the test,
-    // so expiry cannot be the cause.
+    // Both daemons watch the map. A disabled or fenced watch disappears from the list. The watch timeout is longer than
+    // the test, so expiry cannot be the cause.
     let options = WatchOptions { timeout: 10 * TEST_TIMEOUT, ..WatchOptions::default() };
     let mine = MapWatch::start(store.clone(), options.clone()).await.unwrap();
     let theirs = MapWatch::start(rival.clone(), options).await.unwrap();

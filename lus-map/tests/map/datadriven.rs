@@ -1,7 +1,7 @@
 //! Runs the scripts in `tests/data/*.txt`, which list map changes and their expected output.
 //!
-//! Each block of a script has input lines, a line `----`, and the output up to an empty line. Every change is checked against the
-//! invariants, reverted and replayed. `LUS_REWRITE=1` updates the expected output instead of comparing it.
+//! Each block of a script has input lines, a line `----`, and the output up to an empty line. Every change is checked
+//! against the invariants, reverted and replayed. `LUS_REWRITE=1` updates the expected output instead of comparing it.
 
 use std::fmt::Write as _;
 use std::str::FromStr;

@@ -20,7 +20,7 @@ fn request(n: u128, wwn: &str, second_wwn: Option<&str>) -> AddLu {
     }
 }
 
-/// A map with one LU. The LU has passed through its stored form.
+/// A map with the LU that `request` adds. The LU has been encoded and decoded again.
 fn map_with(request: &AddLu) -> LusMap {
     let map = LusMap::create(&change::create(Uuid::from_u128(7), &origin())).unwrap();
     let Ok(Change::Make { increment, .. }) = lu::add(&map, &origin(), request) else { panic!("refused") };
@@ -28,7 +28,7 @@ fn map_with(request: &AddLu) -> LusMap {
 }
 
 #[test]
-fn designators_are_stored_and_need_writer_7() {
+fn designators_are_stored_and_require_writer_level_7() {
     for (second_wwn, writer) in [(None, 1), (Some(""), 7), (Some(WWNS[1]), 7)] {
         let request = request(1, WWNS[0], second_wwn);
         let map = map_with(&request);
@@ -50,7 +50,7 @@ fn no_two_lus_report_the_same_wwn() {
 }
 
 #[test]
-fn the_t10_id_is_bounded() {
+fn empty_overlong_or_unprintable_t10_id_is_rejected() {
     assert!(Designators::new(&"x".repeat(36), None).is_ok());
     for bad in ["", "a\nb", "\u{e9}", &"x".repeat(37)] {
         assert!(Designators::new(bad, None).is_err());

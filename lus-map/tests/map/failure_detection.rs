@@ -1,5 +1,5 @@
-//! Simulates failure detection between two daemons at every heartbeat phase, and checks whether and how soon one is declared
-//! down.
+//! Simulates failure detection between two daemons at every heartbeat phase, and checks whether and how soon one is
+//! declared down.
 
 use std::time::Duration;
 
@@ -57,7 +57,8 @@ struct PendingProbe {
     reply_delay: Duration,
 }
 
-/// Returns the time at which `a` declares `b` down, if ever. `phase` is the offset of `b`'s heartbeats from `a`'s checks.
+/// Returns the time at which `a` declares `b` down, if ever. `phase` is the offset of `b`'s heartbeats from `a`'s
+/// checks.
 fn verdict(map: &LusMap, faults: Faults, phase: Duration) -> Option<Duration> {
     let [a, b]: [InstanceKey; 2] = ["a", "b"].map(|id| map.daemon(&id.parse().unwrap()).unwrap().key());
     let (mut detector, mut view) = (HeartbeatDetector::new(a.clone()), Connectivity::default());
@@ -139,7 +140,7 @@ fn dead_daemon_is_detected_within_the_expected_bounds() {
 }
 
 #[test]
-fn cut_link_plus_pause_or_late_probe_is_not_declared_down() {
+fn daemon_behind_a_cut_link_is_not_declared_down_for_a_short_pause_or_late_reply() {
     let map = map_of(["a", "b"]);
     for phase in moments(Duration::ZERO, HEARTBEAT_INTERVAL) {
         for then in moments(FAULT_START, HEARTBEAT_GRACE * 3) {

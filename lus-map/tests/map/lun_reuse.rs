@@ -1,5 +1,5 @@
-//! Tests that a host never finds a different disk at a LUN that it already knows. Random histories combine admin commands,
-//! daemons that lag behind the map, and hosts that log in, disconnect and log out.
+//! Tests that a host never finds a different disk at a LUN that it already knows. Random histories combine admin
+//! commands, daemons that lag behind the map, and hosts that log in, disconnect and log out.
 
 mod restore;
 
@@ -244,7 +244,8 @@ impl Site {
                 let quarantine = QuarantineContext { logins: &logins, deleted };
                 let joined = self.change(|map, o| group::add(map, o, &target, &name, &hosts, quarantine));
                 if joined.is_ok() && deleted {
-                    // The confirmation covers all of the group's LUNs, including automatically chosen numbers above 2.
+                    // The administrator has confirmed that the host deleted its old disks. That permits a different
+                    // disk at every LUN of the group, including the automatically numbered ones.
                     let luns = self.map().group(&target, &name).unwrap().luns.clone();
                     self.deleted.extend(luns.iter().map(|group_lun| (target.clone(), group_lun.lun)));
                 }
@@ -262,7 +263,8 @@ impl Site {
                 let request = MapGroupLun { target, group, lu, lun, read_only: false };
                 let quarantine = QuarantineContext { logins: &logins, deleted };
                 if self.change(|map, o| group::map_lun(map, o, &request, quarantine)).is_ok() && deleted {
-                    // An automatically chosen LUN is unused or already has this disk, so only an explicit one is exempted.
+                    // Only an explicitly requested LUN is now permitted to show a different disk. An automatically
+                    // chosen one is unused or already has this disk.
                     self.deleted.extend(lun.map(|lun| (request.target, lun)));
                 }
             }
@@ -357,7 +359,7 @@ proptest! {
 }
 
 #[test]
-fn joining_with_deleted_disks_reuses_an_automatically_chosen_number() {
+fn host_joins_a_group_with_a_quarantined_lun_only_if_disk_deletion_is_confirmed() {
     let map_to_group = |lu, lun| Act::MapGroup { group: 0, lu, lun, deleted: false };
     let mut site = Site::new();
     let mut acts = vec![Act::Join(0, 2, false)];

@@ -1,4 +1,5 @@
-//! Property test over random histories: changes keep the invariants, replay reproduces the map, and revert reproduces past maps.
+//! Property test over random histories: changes keep the invariants, replay reproduces the map, and revert reproduces
+//! past maps.
 
 use std::sync::{Arc, LazyLock};
 
@@ -413,8 +414,8 @@ fn check_leader_terms(old: &LusMap, new: &LusMap, increment: &Increment) -> Resu
     Ok(())
 }
 
-/// Checks that an LU has one owner, which changes only on a request that moves LUs. The new owner must be eligible, and must be
-/// the pinned daemon if that is eligible.
+/// Checks that an LU has one owner, which changes only on a request that moves LUs. The new owner must be eligible, and
+/// must be the pinned daemon if that is eligible.
 fn check_owner_changes(old: &LusMap, new: &LusMap, intent: &Intent) -> Result<(), TestCaseError> {
     let keys: Vec<Key> = new.raw_entries().map(|(key, _)| key).collect();
     let placed = keys.iter().filter(|key| matches!(key, Key::Placement(_))).count();
@@ -479,7 +480,8 @@ proptest! {
             let again = compute_change(&next, intent);
             if let Ok(Change::Make { increment, .. }) = &again {
                 use Intent::{Closed, Fenced, Rebalance, Take};
-                // These requests can make further progress. For example, a later rebalance may move more LUs.
+                // Only these requests may change the map again when repeated. For example, a rebalance may move more
+                // LUs.
                 let more = matches!(intent, Fenced { .. } | Closed { .. } | Take(..) | Rebalance { .. });
                 prop_assert!(more, "{increment:?}");
             }

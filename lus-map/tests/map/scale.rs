@@ -1,4 +1,5 @@
-//! Scale test with 10,000 LUs, 10,000 hosts and 64 daemons. It asserts counts and sizes, and only prints timings (`--nocapture`).
+//! Scale test with 10,000 LUs, 10,000 hosts and 64 daemons. It asserts counts and sizes, and only prints timings
+//! (`--nocapture`).
 
 #![expect(clippy::print_stdout, reason = "the times are the point of it")]
 

@@ -100,7 +100,8 @@ fn map_of_the_first_version_still_loads() {
     assert_eq!(stored, entries());
 }
 
-/// Writer level 2 reads only fields 1 to 6 of a quarantined LUN. It must not serve, reuse or modify that LUN.
+/// Versions of writer level 2 read only fields 1 to 6 of a quarantined LUN. From those alone, they must not serve,
+/// reuse or modify the LUN.
 #[test]
 fn older_version_neither_serves_nor_reuses_a_quarantined_lun() {
     let old = load(&entries()).unwrap();
@@ -129,7 +130,7 @@ fn older_version_neither_serves_nor_reuses_a_quarantined_lun() {
     let map = map.apply(&make(lun::unmap(&map, &origin(12), &request))).unwrap();
     let (key, raw) = map.raw_entries().find(|(key, _)| matches!(key, Key::Lun(_))).unwrap();
     assert_eq!(map.min_writer(&key), 3);
-    // The LUN number is absent, because protobuf omits fields that are 0.
+    // Rebuild the fields that an older version knows. The LUN number is 0, so protobuf omits its field.
     let placeholder_lu =
         raw[raw.len() - quarantine_field(raw).len() - 18 - varint(6, 11).len()..][..18].to_vec();
     let known =
@@ -148,7 +149,7 @@ fn older_version_neither_serves_nor_reuses_a_quarantined_lun() {
     assert_eq!(map.check().unwrap_err(), violations, "the change adds no violation, so it can be committed");
 }
 
-/// Writer level 3 would allow writes to a read-only LUN, so the encoding hides the LU from it.
+/// Versions of writer level 3 would allow writes to a read-only LUN, so its LU is stored in a field that they ignore.
 #[test]
 fn older_version_does_not_serve_a_read_only_lun() {
     let map = load(&entries()).unwrap();
@@ -165,7 +166,8 @@ fn older_version_does_not_serve_a_read_only_lun() {
     assert_eq!(load(&stored).unwrap().view(&iqn("a"), &iqn("h")).count(), 0);
 }
 
-/// An older version would see the LU as unmapped and remove it. The dangling LUN would make backups of the map unrestorable.
+/// An older version does not see read-only LUNs, so it would remove their LU as unmapped. The dangling LUN would then
+/// make backups of the map unrestorable.
 #[test]
 fn older_version_cannot_remove_an_lu_with_a_read_only_lun() {
     type ChangeFn<'a> = &'a dyn Fn(&LusMap, &Origin) -> Result<Change, Refusal>;
@@ -215,7 +217,7 @@ fn older_version_cannot_remove_an_lu_with_a_read_only_lun() {
     assert_eq!(level(&trashed), 3, "the level that a trashed LU requires");
 }
 
-/// Writer level 4 does not know host groups. It still serves the members' LUNs, but may not modify them.
+/// Versions of writer level 4 do not know host groups. They still serve the members' LUNs, but may not modify them.
 #[test]
 fn older_version_serves_the_luns_of_a_host_group() {
     let step = |map: &LusMap, change| map.apply(&make(change)).unwrap();
@@ -260,7 +262,8 @@ fn quarantine_field(raw: &[u8]) -> Vec<u8> {
     raw[from..].to_vec()
 }
 
-/// Writer level 3 reads only fields 1 to 16 of an LU. It must not rewrite an LU with limits, because it would drop them.
+/// Versions of writer level 3 read only fields 1 to 16 of an LU. They must not rewrite an LU with QoS limits, because
+/// they would drop the limits.
 #[test]
 fn lu_requires_writer_level_4_only_while_it_has_limits() {
     let map = load(&entries()).unwrap();
@@ -279,7 +282,7 @@ fn lu_requires_writer_level_4_only_while_it_has_limits() {
 }
 
 #[test]
-fn fields_of_a_newer_program_survive_a_change_of_another_entity() {
+fn unknown_fields_from_a_newer_version_survive_changes_to_other_entities() {
     let mut entries = entries();
     for raw in entries.values_mut() {
         raw.extend(bytes(500, b"something newer"));
@@ -321,7 +324,7 @@ fn entity_with_a_newer_writer_level_is_read_only() {
     let changes = vec![KeyChange { key: key.clone(), old: None, new: Some(vec![1]) }];
     let increment = Increment { epoch: Epoch(10), why: String::new(), origin: origin(10), changes };
     assert_eq!(change::writable(&map, &increment), Err(Refusal::TooOld { key, min_writer: WRITER + 1 }));
-    // The same increment is applied if a newer version has committed it.
+    // This version may not write a key of an unknown kind, but applies such an increment from a newer version.
     assert!(map.apply(&increment).is_ok());
 }
 
@@ -436,7 +439,7 @@ fn malformed_or_mismatched_increments_are_rejected() {
 }
 
 #[test]
-fn leaders_of_lower_terms_and_other_incarnations_are_refused() {
+fn increment_from_an_older_leader_term_or_another_raft_incarnation_is_refused() {
     let mut entries = entries();
     entries.get_mut("meta").unwrap().extend([varint(5, 7), varint(6, 2)].concat());
     let map = load(&entries).unwrap();
@@ -456,7 +459,8 @@ fn leaders_of_lower_terms_and_other_incarnations_are_refused() {
     assert_eq!(result(Some(9), Some(1)), Err(other));
 }
 
-/// A map with daemons d and e, and one LU placed on d in the first version's encoding. Daemon e leads `term` unless that is 0.
+/// A map with daemons d and e, and one LU placed on d in the first version's encoding. Daemon e leads `term` unless
+/// that is 0.
 fn led(term: u64) -> Entries {
     let mut entries = entries();
     for (n, id) in [(1u8, "d"), (2, "e")] {
@@ -570,7 +574,8 @@ fn leader_only_changes_require_the_current_term() {
         "a clean shutdown needs no leader"
     );
     assert_eq!(step(&old, daemon.clone(), other_state(down), None), Ok(()), "the map has never had a leader");
-    // The placement reasons are: created, registered, moved, pinned, drained, failover, rebalanced, and an unknown one.
+    // Each pair is a placement reason and whether only the leader may use it. The reasons are, in order: created,
+    // registered, moved, pinned, drained, failover, rebalanced, and an unknown one.
     for (reason, leaders) in
         [(1, true), (2, true), (3, false), (4, false), (5, false), (6, true), (7, true), (99, false)]
     {
@@ -704,8 +709,8 @@ fn lu_record_allows_only_valid_state_transitions() {
     for held in [&serving, &moving, &lost] {
         let taken = held.take_over(&b, &fenced(1)).unwrap();
         assert_eq!((taken.lu_epoch, &taken.state), (Epoch(2), &LuState::Serving { holder: b.clone() }));
-        // The same daemon may retake the LU with a new client. A takeover fails if it uses the fenced client, or if the wrong
-        // client was fenced.
+        // The same daemon may retake the LU with a new client. A takeover fails if it uses the fenced client, or if the
+        // wrong client was fenced.
         assert!(held.take_over(&holder("a", 3), &fenced(1)).is_ok());
         assert!(matches!(held.take_over(&a, &fenced(1)), Err(RecordError::FencedClient { .. })));
         assert!(matches!(held.take_over(&b, &fenced(9)), Err(RecordError::OtherClientFenced { .. })));

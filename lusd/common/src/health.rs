@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_is_bounded() {
+    fn health_report_lists_a_limited_number_of_checks_and_counts_the_rest() {
         let health_checks = HealthChecks::default();
         for n in 0..REPORTED_MAX + 7 {
             health_checks.raise(Code::PoolFull, HealthSubject::Named(n.to_string()), "full");

@@ -373,7 +373,7 @@ pub(crate) mod tests {
     fn completions_drain_in_order_with_their_results() {
         let (queue, image) = (CompletionQueue::new().unwrap(), Arc::new(()));
         for (token, result) in [(1, 0), (2, -108), (3, 7)] {
-            // SAFETY: a fresh operation.
+            // SAFETY: each operation was just created, and is finished only once.
             unsafe { finish(op(&queue, &image, token), result) };
         }
         assert_eq!(drained(&queue), [(1, Ok(0)), (2, Err(Errno::ESHUTDOWN)), (3, Ok(7))]);
@@ -393,7 +393,7 @@ pub(crate) mod tests {
     #[test]
     fn several_completions_cause_one_wakeup() {
         let (queue, image) = (CompletionQueue::new().unwrap(), Arc::new(()));
-        // SAFETY: fresh operations, here and below.
+        // SAFETY: the operation was just created, and is finished only once.
         unsafe { finish(op(&queue, &image, 1), 0) };
         assert!(!readable(&queue, 0), "awake: no event");
         assert!(!queue.prepare_sleep(), "not empty");
@@ -402,7 +402,7 @@ pub(crate) mod tests {
         assert!(queue.prepare_sleep(), "idempotent");
         assert!(!readable(&queue, 0));
         for token in 0..3 {
-            // SAFETY: as above.
+            // SAFETY: each operation was just created, and is finished only once.
             unsafe { finish(op(&queue, &image, token), 0) };
         }
         assert!(readable(&queue, 0));
@@ -410,10 +410,10 @@ pub(crate) mod tests {
         rustix::io::read(queue.as_fd(), &mut count).unwrap();
         assert_eq!(u64::from_ne_bytes(count), 1, "one event for three");
         assert_eq!(drained(&queue).len(), 3);
-        queue.clear_wakeup(); // no wakeup is pending: must not block
+        queue.clear_wakeup(); // The call must not block, although no wakeup is pending.
         assert!(queue.prepare_sleep());
-        assert_eq!(drained(&queue), []); // woken by something else: awake again
-        // SAFETY: as above.
+        assert_eq!(drained(&queue), []); // Draining marks the consumer as awake, even without a wakeup.
+        // SAFETY: the operation was just created, and is finished only once.
         unsafe { finish(op(&queue, &image, 9), 0) };
         assert!(!readable(&queue, 0));
     }
@@ -428,7 +428,7 @@ pub(crate) mod tests {
             // Fill the buffer, as librbd does before it completes a read.
             buf.spare_capacity_mut()[..8].fill(std::mem::MaybeUninit::new(b'x'));
             let op = Box::into_raw(Op::new(&queue, 1, Some(image.clone()), OpBuffers::Read(buf), 8));
-            // SAFETY: a fresh operation.
+            // SAFETY: the operation was just created, and is finished only once.
             unsafe { finish(op, result) };
             queue.drain(|completed| {
                 assert_eq!(completed.result, expected);
@@ -443,12 +443,12 @@ pub(crate) mod tests {
         let (queue, image) = (CompletionQueue::new().unwrap(), Arc::new(()));
         let first = op(&queue, &image, 1);
         let second = op(&queue, &image, 2);
-        drop(queue); // the shard is gone, both in flight
+        drop(queue); // The shard exits while both operations are in flight.
         assert_eq!(Arc::strong_count(&image), 3);
-        // SAFETY: operations in flight, each finished once.
+        // SAFETY: `first` is still in flight, and is finished only once.
         unsafe { finish(first, 0) };
         assert_eq!(Arc::strong_count(&image), 3, "waits in the queue, which the second keeps alive");
-        // SAFETY: as above.
+        // SAFETY: `second` is still in flight, and is finished only once.
         unsafe { finish(second, 0) };
         assert_eq!(Arc::strong_count(&image), 1);
     }
@@ -457,7 +457,7 @@ pub(crate) mod tests {
     fn panic_in_drain_leaks_no_operations() {
         let (queue, image) = (CompletionQueue::new().unwrap(), Arc::new(()));
         for token in 0..3 {
-            // SAFETY: fresh operations.
+            // SAFETY: each operation was just created, and is finished only once.
             unsafe { finish(op(&queue, &image, token), 0) };
         }
         let result =
@@ -482,7 +482,7 @@ pub(crate) mod tests {
                             thread::yield_now(); // lets the consumer fall asleep now and then
                         }
                         in_flight.fetch_add(1, Ordering::Relaxed);
-                        // SAFETY: a fresh operation.
+                        // SAFETY: each operation was just created, and is finished only once.
                         unsafe { finish(op(&queue, &image, thread * EACH + i), 0) };
                     }
                 })

@@ -61,9 +61,10 @@ mod tests {
     use super::*;
     use crate::queue::tests::{Fixture, THREADS};
 
-    /// Pushes from four threads while a task sleeps and drains, and is interrupted by a timer: no wake is lost.
+    /// Four threads push completions while one task waits for them and drains the queue. A timer often cancels the
+    /// wait.
     #[tokio::test]
-    async fn no_wake_is_lost() {
+    async fn waiter_misses_no_wakeup_even_if_its_wait_is_cancelled() {
         const EACH: u64 = 20_000;
         let fixture = Fixture::new();
         let waiter = QueueWaiter::new(fixture.queue.clone()).unwrap();

@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn ceph_networks_are_avoided_if_the_node_has_others() {
+    fn announced_portals_avoid_cephs_networks_if_the_node_has_others() {
         let all = addresses(&[("eth0", "10.0.0.1"), ("eth1", "10.1.0.1"), ("eth2", "10.2.0.1")]);
         let mut finder = finder(&["0.0.0.0:3260"]);
         finder.cluster_networks = Network::parse_list("10.2.0.0/16, 2001:db8::/32");
@@ -335,7 +335,7 @@ mod tests {
             let found = finder.choose(&all[only..=only]);
             assert_eq!((found.portals.len(), found.ceph_only, found.warning), (1, vec![], None));
         }
-        // If Ceph's address is unknown, the hosts' network is ambiguous, which causes a warning.
+        // Without Ceph's address, the daemon cannot tell which network the hosts use, and warns about it.
         finder.ceph = None;
         let message = finder.choose(&all).warning.unwrap();
         assert!(message.contains("10.0.0.1 (eth0), 10.1.0.1 (eth1). Set lus_portal_announce"), "{message}");

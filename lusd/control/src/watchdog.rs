@@ -378,8 +378,8 @@ mod tests {
         Component::Data("10.0.0.1:0/1".parse().unwrap())
     }
 
-    /// Runs the watchdog for `seconds`, and returns its four checks per second. Each component is pinged every second,
-    /// and responds at once if `answers` returns true.
+    /// Runs the watchdog for `seconds`, and returns the findings of each check (four per second). Each component is
+    /// pinged every second, and responds at once if `answers` returns true.
     fn run_watchdog(seconds: u64, answers: impl Fn(&Component, u64) -> bool) -> Vec<Findings> {
         let begun = Instant::now();
         let mut tracker = PingTracker::new(begun);
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn responsive_components_cause_no_findings() {
+    fn watchdog_reports_nothing_while_all_components_respond() {
         assert!(run_watchdog(60, |_, _| true).iter().all(|found| *found == Findings::default()));
     }
 
@@ -423,12 +423,12 @@ mod tests {
     fn data_client_is_stuck_only_if_the_control_client_responds() {
         let alone = run_watchdog(8, |component, second| *component != data() || second < 2);
         assert_eq!(alone[5 * 4].stuck, Some(data()));
-        // `ceph osd pause`: the monitors answer, and no OSD does.
+        // During `ceph osd pause` the monitors answer but no OSD does. Both clients hang, so neither counts as stuck.
         let paused = run_watchdog(70, |component, second| {
             *component == Component::Monitors || *component == Component::Shard(0) || second < 2
         });
         assert!(paused.iter().all(|found| *found == Findings::default()));
-        // The pause begins between the pings of the control client and the data client.
+        // No client counts as stuck if the OSDs pause between the pings of the control client and the data client.
         let between = run_watchdog(70, |component, second| {
             *component == Component::Monitors
                 || *component == Component::Shard(0)
@@ -436,14 +436,14 @@ mod tests {
                 || second == 2 && *component == Component::Control
         });
         assert!(between.iter().all(|found| *found == Findings::default()));
-        // After the pause, the data client recovers two seconds later than the control client.
+        // No client counts as stuck if, after an OSD pause, the data client recovers 2 s later than the control client.
         let ends = run_watchdog(30, |component, second| match component {
             Component::Monitors | Component::Shard(_) => true,
             Component::Control => !(2..20).contains(&second),
             Component::Data(_) => !(2..22).contains(&second),
         });
         assert!(ends.iter().all(|found| *found == Findings::default()));
-        // The control client responds slowly, and the data client never does.
+        // A data client that never responds counts as stuck even if the control client responds only slowly.
         let begun = Instant::now();
         let (mut tracker, mut found) = (PingTracker::new(begun), false);
         for second in (0..20).step_by(2) {

@@ -131,7 +131,7 @@ mod tests {
         history.record(Event::Connected { mtu: Some(9000) }, Duration::from_secs(now_s));
     }
 
-    /// Loses `count` connections, each after `life_s`, and connects again. Returns the time.
+    /// Records `count` connection losses, `life_s` seconds apart, each with a reconnect. Returns the elapsed seconds.
     fn lose(history: &mut LinkHistory, count: u64, life_s: u64) -> u64 {
         connect(history, 0);
         for n in 1..=count {

@@ -229,8 +229,8 @@ mod tests {
         (serde_json::from_slice(&frame).unwrap(), HEAD_BYTES + LENGTH_BYTES + frame.len())
     }
 
-    /// Answers the next heartbeat with a clock that is `ahead` seconds later. Returns that clock value and the received
-    /// echo.
+    /// Answers the next heartbeat with a clock value `ahead` seconds beyond the daemon's. Returns that value, and the
+    /// test's earlier clock value that the daemon's heartbeat echoed.
     async fn answer(link: &mut PeerStream, ahead: u64) -> (u64, Option<u64>) {
         let (heard, _) = next(link).await;
         let clock = heard.clock + ahead * 1_000_000;
@@ -251,12 +251,12 @@ mod tests {
             assert!((packet - 40..=packet).contains(&room), "{room}");
             assert_eq!(next(&mut link).await.1, room as usize);
         }
-        // Loopback segments exceed the maximum heartbeat size.
+        // Loopback segments are larger than the maximum heartbeat size, so the padding stops at that maximum.
         assert_eq!(next(&mut link(&all[0], None).await).await.1, PACKET_BYTES_MAX);
     }
 
     #[tokio::test]
-    async fn paused_daemon_resets_sessions_before_accepting_peer_clocks() {
+    async fn daemon_resumed_from_a_pause_resets_host_sessions_before_accepting_peer_clocks() {
         const PAUSE_S: u64 = 3600;
         let (all, _maps) = daemons(1);
         let (peers, sessions) = (&all[0].peers, &*Box::leak(Box::<Sessions>::default()));

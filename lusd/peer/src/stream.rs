@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bytes_arrive_as_they_were_sent() {
+    async fn peer_stream_delivers_bytes_unchanged_with_and_without_encryption() {
         for (secure, pipe) in [(false, 1 << 20), (false, 777), (true, 1 << 20), (true, 777)] {
             let [mut near, mut far] = pair(secure, pipe).await;
             let sent: Vec<u8> = (0..300_000u32).map(|n| (n.wrapping_mul(n) >> 7) as u8).collect();
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn corrupted_record_is_detected() {
+    async fn corrupted_stream_record_fails_the_read_with_invalid_data() {
         for secure in [false, true] {
             for at in [9, 12] {
                 let [mut near, far] = pair(secure, 1 << 16).await;

@@ -305,11 +305,12 @@ mod tests {
     }
 
     #[test]
-    fn pause_is_detected_once_and_freezes_peer_clocks_until_acknowledged() {
+    fn local_pause_is_detected_once_and_freezes_peer_clocks_until_acknowledged() {
         let mut table = Table::default();
         let newest = |table: &mut Table| table.clock(&key()).newest().unwrap().as_millis();
         assert!(!beat(&mut table, "b", 1000, 50_000, 900) && !beat(&mut table, "c", 1000, 7000, 900));
-        // The local clock misses ten seconds. A heartbeat that was sent before the pause arrives first.
+        // The local machine and its clock stop for ten seconds. The first heartbeat to arrive was sent before the
+        // pause, so only the second reveals it.
         assert!(!beat(&mut table, "b", 1010, 50_250, 1000));
         assert!(beat(&mut table, "c", 1020, 17_020, 1000));
         assert!(!beat(&mut table, "b", 1030, 60_030, 1000) && !beat(&mut table, "c", 1270, 17_270, 1250));
@@ -333,7 +334,8 @@ mod tests {
 
     #[test]
     fn delays_and_reconnects_are_not_mistaken_for_a_pause() {
-        // Each heartbeat is the local time, the peer's clock and the peer's echo.
+        // Each triple is one heartbeat: the local arrival time, the peer's clock, and the local time that the peer
+        // echoes.
         let cases: [(&str, &[[u64; 3]]); 7] = [
             ("a late heartbeat", &[[1000, 1000, 900], [6000, 1250, 1150], [6001, 6000, 1400]]),
             ("a late first one", &[[6000, 1000, 900], [6001, 6000, 5900]]),
@@ -358,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_that_was_never_reached_is_not_refused() {
+    fn refused_connection_counts_only_as_broken_if_dialing_the_peer_never_succeeded() {
         let mut table = Table::default();
         let now = Duration::from_secs(9);
         table.opened(&key(), false);

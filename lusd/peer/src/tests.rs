@@ -59,7 +59,7 @@ async fn wait_for_reach(peers: &Peers, of: &InstanceKey, reach: Reach) {
 }
 
 #[tokio::test]
-async fn daemons_reach_each_other_until_one_ends() {
+async fn daemons_connect_to_each_other_and_detect_a_stopped_one_as_gone() {
     let (mut all, maps) = daemons(3);
     let keys: Vec<_> = all.iter().map(|daemon| daemon.me.clone()).collect();
     for (at, daemon) in all.iter().enumerate() {
@@ -107,7 +107,7 @@ async fn peer_stream_converts_into_a_tcp_stream() {
 }
 
 #[tokio::test]
-async fn stream_is_accepted_only_while_a_receiver_exists() {
+async fn peer_stream_is_refused_once_the_daemon_stops_accepting_streams() {
     let (mut all, _maps) = daemons(2);
     let b = all.pop().unwrap();
     let a = all.pop().unwrap();

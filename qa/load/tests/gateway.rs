@@ -22,7 +22,8 @@ use lusd_tasks::view::{TargetView, View};
 const TARGET: &str = "iqn.2026-11.io.lus:load-test";
 const CAPACITY: u64 = 4 << 20;
 
-/// lusd with `ram:` units as LUN 0, 2 and 3, and a `null:` unit with blocks of 4096 bytes as LUN 1. It serves until the process ends.
+/// Starts a data path with `ram:` LUs at LUNs 0, 2 and 3, and a `null:` LU with 4096-byte blocks at LUN 1. It serves
+/// until the process ends.
 fn gateway(iscsi: lusd_iscsi::Config) -> SocketAddr {
     let service = DataPath::new(Limits::default().with(|limits| limits.iscsi.protocol = Arc::new(iscsi)), 1);
     let unit = |name: &str, block_size, backend| {
@@ -152,7 +153,8 @@ fn mixed_workload_on_several_luns_keeps_its_read_ratio() {
 #[test]
 fn idle_sessions_answer_pings() {
     let ms = Duration::from_millis;
-    // Only a short timeout shows that pings are answered. `tools/check --full` sets the variable while nothing else runs.
+    // An unanswered ping fails the run only with a short timeout, which is unreliable on a busy machine. `tools/check
+    // --full` therefore sets LUS_TEST_TIMING only while nothing else runs.
     let nop_timeout = if std::env::var_os("LUS_TEST_TIMING").is_some() { ms(200) } else { ms(120_000) };
     let config = lusd_iscsi::Config { nop_interval: ms(50), nop_timeout, ..Default::default() };
     let report = load(gateway(config), 0, "--iodepth=0 --sessions=20 --initiator=iqn.a:host-% --runtime=1");
@@ -175,7 +177,7 @@ fn run_stops_after_its_runtime_and_reports_statistics() {
 }
 
 #[test]
-fn errors_name_their_cause() {
+fn option_connection_and_login_errors_name_their_cause() {
     let address = gateway(lusd_iscsi::Config::default());
     assert!(error(address, 7, "").contains("logical unit is not ready"), "{}", error(address, 7, ""));
     assert!(error(address, 1, "--bs=512").contains("not a multiple of the logical block size (4096 bytes)"));

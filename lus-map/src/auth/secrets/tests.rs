@@ -67,13 +67,13 @@ fn invalid_credentials_and_changes_are_refused() {
         other => panic!("{other:?}"),
     };
     let secrets = all();
-    // No secret may be used in both directions, whether within one entry or across entries.
+    // A secret must not authenticate both an initiator and a target, whether in one entry or in different entries.
     let same = chap("the-same-on-both", Some("the-same-on-both"));
     assert_eq!(both(&secrets, &target(), same), target());
     assert_eq!(both(&secrets, &target(), chap("secret-of-disk", None)), host());
     let reversed = chap("something-new-1", Some("secret-of-everyone"));
     assert_eq!(both(&secrets, &target(), reversed), Subject::Discovery);
-    // Two initiators may share a secret, and the entry being replaced causes no conflict.
+    // Two initiators may share a secret. A new entry may also reuse a secret of the entry that it replaces.
     assert!(secrets.set(&target(), chap("secret-of-web1", None)).is_ok());
     assert!(secrets.set(&host(), chap("secret-of-disk", Some("something-new-2"))).is_ok());
     assert_eq!(Secrets::new([0; 32]).remove(&host()), Err(SecretsChangeError::NotSet(host())));

@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn daemon_restores_its_dropped_writer_level() {
+    fn daemon_records_its_writer_level_again_if_its_map_entry_lost_it() {
         let map = map_of(&["a"]);
         let a = start(&map, "a");
         let dropped = DaemonInstance { writer: 0, ..map.daemon(&id("a")).unwrap().clone() };

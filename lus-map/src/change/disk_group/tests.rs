@@ -19,7 +19,7 @@ fn disk_id(n: u128) -> LuId {
     LuId(Uuid::from_u128(100 + n))
 }
 
-/// The images rbd/d0 to rbd/d2, the first two in the group `db`, and the LU null:u0.
+/// A map with the LU `null:u0` and the images `rbd/d0` to `rbd/d2`. The first two images form the disk group `db`.
 fn grouped() -> LusMap {
     let map = (0..3).fold(with_units(&map_of(&["a"]), 1), |map, n| {
         let LuName::Rbd(image) = disk(n) else { unreachable!() };
@@ -42,7 +42,7 @@ fn released(map: &LusMap) -> Vec<bool> {
 }
 
 #[test]
-fn a_disk_needs_an_image_and_belongs_to_one_group() {
+fn disk_group_refuses_a_disk_that_has_no_image_or_is_in_another_group() {
     let (map, other) = (grouped(), "other".parse().unwrap());
     assert_eq!(map.disk_group(&db()).unwrap().members, [disk_id(0), disk_id(1)]);
     assert!(
@@ -54,7 +54,7 @@ fn a_disk_needs_an_image_and_belongs_to_one_group() {
 }
 
 #[test]
-fn a_member_must_leave_its_group_before_it_is_removed() {
+fn disk_cannot_be_removed_until_it_leaves_its_disk_group() {
     let map = grouped();
     for change in [lu::remove, lu::retire, lu::trash] {
         assert!(refusal(&map, |map, origin| change(map, origin, &disk(0), true)).contains("disk group db"));
@@ -64,7 +64,7 @@ fn a_member_must_leave_its_group_before_it_is_removed() {
 }
 
 #[test]
-fn schedules_and_features_are_removed_with_their_disk_or_group() {
+fn removing_a_disk_or_group_drops_its_schedules_and_unneeded_map_features() {
     let scopes = [SnapshotScope::Group(db()), SnapshotScope::Lu(disk_id(2))];
     let map = scopes.iter().fold(grouped(), |map, scope| {
         then(&map, 0, |map, origin| schedule::add(map, origin, scope, "1h".parse().unwrap(), 24))
@@ -79,7 +79,7 @@ fn schedules_and_features_are_removed_with_their_disk_or_group() {
 }
 
 #[test]
-fn no_member_is_served_or_changed_until_the_rollback_is_finished() {
+fn disks_of_a_group_are_not_served_or_changed_until_its_rollback_is_finished() {
     let map = rolling_back(&grouped());
     assert_eq!(released(&map), [true, true, false]);
     let again = "lus lu group snap rollback db s --yes-i-really-mean-it";
@@ -97,7 +97,7 @@ fn no_member_is_served_or_changed_until_the_rollback_is_finished() {
 }
 
 #[test]
-fn a_restore_neither_ends_nor_revives_a_rollback() {
+fn map_restore_neither_cancels_a_running_group_rollback_nor_revives_a_finished_one() {
     let (before, during) = (grouped(), rolling_back(&grouped()));
     let restore = |backup: &LusMap, current: Option<&LusMap>| {
         let destination = RestoreDestination { fsid: backup.fsid(), map: current, epoch: backup.epoch() };

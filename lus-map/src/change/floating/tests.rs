@@ -24,7 +24,8 @@ fn in_subnet(map: &LusMap, name: &str) -> LusMap {
     then(map, 0, |map, origin| report_subnets(map, origin, &me, &subnets, &[]))
 }
 
-/// Daemons a (the leader), b and c in the subnet and d outside it, with placed portals 192.0.2.1, 192.0.2.2 and so on.
+/// A map with one placed floating portal (192.0.2.1 and up) for each entry of `preferences`. Daemons a (the leader), b
+/// and c are in the portals' subnet, and d is not.
 fn cluster(preferences: &[Option<&str>]) -> LusMap {
     let mut map = led_by(&map_of(&["a", "b", "c", "d"]), "a");
     for (last, prefer) in (1..).zip(preferences) {
@@ -51,7 +52,7 @@ fn portals_are_spread_over_the_daemons_in_their_subnet() {
 }
 
 #[test]
-fn a_new_portal_waits_a_moment_for_all_daemons_to_report() {
+fn new_portal_is_placed_once_all_daemons_report_their_subnets_or_after_a_second() {
     let map =
         then(&led_by(&map_of(&["a", "b"]), "a"), 0, |map, origin| add(map, origin, &request(1, Some("b"))));
     let map = in_subnet(&map, "a");
@@ -75,7 +76,7 @@ fn new_placement_gets_a_new_epoch_and_keeps_the_portal_group_tag() {
 }
 
 #[test]
-fn a_failure_a_stop_and_a_drain_each_move_a_portal_once() {
+fn portal_moves_once_when_its_holder_fails_stops_or_is_drained() {
     let map = cluster(&[None; 3]);
     let b = start(&map, "b");
     let failed = then(&without(&map, "b"), 2, place);
@@ -88,7 +89,7 @@ fn a_failure_a_stop_and_a_drain_each_move_a_portal_once() {
 }
 
 #[test]
-fn failback_waits_for_the_daemon_and_for_the_last_move() {
+fn portal_fails_back_only_a_minute_after_the_daemons_start_and_its_own_last_move() {
     let map = then(&without(&cluster(&[Some("b")]), "b"), 30, place);
     let map = in_subnet(&registered(&map, "b", addr("z")), "b");
     assert!(is_idle(&map, 59, rebalance), "b has just started");
@@ -103,7 +104,7 @@ fn unplugged(map: &LusMap, name: &str) -> LusMap {
 }
 
 #[test]
-fn only_a_portal_without_an_alternative_moves_to_a_settling_link() {
+fn portal_moves_to_a_recently_restored_link_only_if_no_other_daemon_can_hold_it() {
     let map = then(&unplugged(&cluster(&[Some("a")]), "a"), 2, place);
     let (a, b, subnets) = (start(&map, "a"), start(&map, "b"), ["192.0.2.0/24".parse().unwrap()]);
     let map = then(&map, 600, |map, origin| report_subnets(map, origin, &a, &subnets, &subnets));
@@ -138,7 +139,7 @@ fn health_reports_a_portal_that_cannot_fail_over() {
 }
 
 #[test]
-fn ok_to_stop_waits_for_the_link_of_the_only_standby() {
+fn portal_holder_is_not_ok_to_stop_until_the_only_standbys_link_is_stable() {
     let map = crate::testing::with_units(&cluster(&[Some("a")]), 1);
     let (b, subnets) = (start(&map, "b"), ["192.0.2.0/24".parse().unwrap()]);
     let map = then(&map, 2, |map, origin| report_subnets(map, origin, &b, &subnets, &subnets));
@@ -152,7 +153,7 @@ fn ok_to_stop_waits_for_the_link_of_the_only_standby() {
 }
 
 #[test]
-fn rebalancing_ends_with_an_even_spread() {
+fn rebalancing_moves_one_portal_at_a_time_until_they_are_evenly_spread() {
     let mut map = cluster(&[None; 6]);
     for name in ["b", "c"] {
         map = then(&map, 2, |map, origin| daemon::drain(map, origin, &id(name)));
@@ -169,7 +170,7 @@ fn rebalancing_ends_with_an_even_spread() {
 }
 
 #[test]
-fn with_nofailover_a_portal_waits_for_its_daemon() {
+fn with_nofailover_a_portal_stays_on_its_down_holder_until_that_restarts() {
     let map = without(&cluster(&[Some("b")]), "b");
     let map = then(&map, 2, |map, origin| flags::set(map, origin, Flag::NoFailover));
     assert!(is_idle(&map, 3, place));
@@ -198,7 +199,7 @@ fn portal_that_fails_on_all_daemons_is_retried_with_backoff() {
 }
 
 #[test]
-fn bad_requests_are_refused() {
+fn invalid_portal_addresses_and_conflicting_portal_changes_are_refused() {
     for text in [
         "192.0.2.1",
         "192.0.2.1/32",
@@ -237,7 +238,7 @@ fn adding_a_portal_requires_a_finished_upgrade() {
 }
 
 #[test]
-fn paths_are_counted_by_open_sessions() {
+fn host_paths_are_counted_by_open_sessions_once_daemons_report_them() {
     let target: crate::Iqn = TARGET.parse().unwrap();
     let map = then(&cluster(&[Some("b")]), 2, |map, origin| {
         crate::change::target::create(map, origin, &target, true)

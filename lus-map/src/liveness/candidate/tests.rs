@@ -14,7 +14,8 @@ impl TestDaemon {
         Self { candidate: Candidate::new(me.clone()), detector: WatchDetector::new(me) }
     }
 
-    /// Records a successful poll at `ms` and returns the next step. `watching` has one letter for each daemon with a watch.
+    /// Records a successful poll at `ms` and returns the next step. `watching` has one letter for each daemon with a
+    /// watch.
     fn poll(&mut self, ms: u64, map: &LusMap, lease: Option<Lease>, watching: &str) -> Step {
         let now = Duration::from_millis(ms);
         let watchers: Vec<ClientAddr> = watching.chars().map(|name| addr(&name.to_string())).collect();
@@ -50,7 +51,7 @@ fn first_daemon_takes_the_vacant_leadership_once_its_watch_is_listed() {
 }
 
 #[test]
-fn candidates_are_staggered_by_rank() {
+fn candidates_for_the_leadership_wait_longer_the_lower_they_rank() {
     let map = map_of(&["a", "b", "c"]);
     let mut delays = Vec::new();
     for name in ["a", "b", "c"] {
@@ -90,7 +91,7 @@ fn leader_renews_its_lease_until_another_daemon_takes_it() {
     // After a long pause, the leader continues if it has not been replaced.
     assert_eq!(a.poll(60_000, &map, lease(1, 1), "ab"), Step::Renew(Lease { term: 1, count: 1 }));
     assert_eq!(a.failed_poll(61_000, &map), Step::Stay, "RADOS does not answer");
-    // Another daemon has taken the lease, but the new map has not arrived yet.
+    // Daemon b has taken the lease, so a stops renewing, although its map still names it as the leader.
     assert_eq!(a.poll(62_000, &map, lease(2, 0), "ab"), Step::Stay);
     let taken = led_by(&map, "b");
     assert_eq!(a.poll(63_000, &taken, lease(2, 1), "ab"), Step::Stay);
@@ -102,7 +103,7 @@ fn leader_resigns_when_only_its_own_watch_is_missing() {
     let mut a = TestDaemon::of(&map, "a");
     let down = without(&led_by(&map, "b"), "a");
     assert_eq!(a.poll(0, &down, lease(2, 0), "ab"), Step::Stay, "it does not lead any more");
-    // For example after manual fencing: a is still up in the map, but only b's watch is listed.
+    // Leader a is up in the map, but only b's watch is listed, as after manual fencing. It therefore resigns.
     assert_eq!(a.poll(1000, &map, lease(1, 3), "b"), Step::Resign, "its watch was missing in two polls");
     let mut a = TestDaemon::of(&map, "a");
     assert!(matches!(a.poll(0, &map, lease(1, 3), "b"), Step::Renew(_)));
@@ -124,12 +125,12 @@ fn unrenewed_lease_is_taken_after_it_expires() {
     for second in 0..20 {
         assert_eq!(b.poll(second * 1000, &map, lease(1, second), "ab"), Step::Stay, "it is renewed");
     }
-    // The last renewal was seen at 19 s.
+    // Daemon b saw the last renewal at 19 s, so it waits until the lease expires at 24 s.
     for second in 20..24 {
         assert_eq!(b.poll(second * 1000, &map, lease(1, 19), "ab"), Step::Stay);
     }
     assert_eq!(b.poll(24_000, &map, lease(1, 19), "ab"), Step::Take { term: 1, stale: lease(1, 19) });
-    // A last-moment renewal cancels the takeover.
+    // The leader renews its lease at the last moment, so b no longer tries to take it.
     assert_eq!(b.poll(25_000, &map, lease(1, 20), "ab"), Step::Stay);
     assert_eq!(b.candidate.due(&map), None);
 }
@@ -146,7 +147,7 @@ fn failed_missed_or_slow_polls_restart_the_lease_timer() {
         let taken = (8..20).find(|second| b.poll(second * 1000, &map, lease(1, 1), "ab") != Step::Stay);
         taken.unwrap()
     };
-    // Without a fault, the timer runs from second 0.
+    // Without a fault, b's lease timer runs from second 0 and expires at second 5.
     let none = |b: &mut TestDaemon| {
         for second in 4..8 {
             assert!((second < 5) == (b.poll(second * 1000, &map, lease(1, 1), "ab") == Step::Stay));
@@ -169,7 +170,7 @@ fn failed_missed_or_slow_polls_restart_the_lease_timer() {
             b.candidate.record_poll(now, took, &map, Ok::<_, ()>((lease(1, 1), &watchers[..])));
         }
     };
-    // The result of the poll at 7 s arrives at 8.001 s.
+    // The slow poll of second 7 ends at 8.001 s, after the next has begun, so the takeover comes one second later.
     assert_eq!(run(&slow), 14);
 }
 
@@ -197,14 +198,14 @@ fn daemon_that_is_down_does_not_take_the_leadership() {
     for second in 0..20 {
         assert_eq!(b.poll(second * 1000, &down, lease(1, 0), "b"), Step::Stay);
     }
-    // The same holds for an instance that a restart has superseded.
+    // An instance that a restart has superseded does not take the leadership either.
     let again = registered(&map, "b", "10.0.0.98:0/2".parse().unwrap());
     let mut b = TestDaemon::of(&map, "b");
     assert_eq!(b.poll(0, &again, None, "b"), Step::Stay);
 }
 
 #[test]
-fn candidate_with_an_outdated_map_does_not_act() {
+fn candidate_with_an_outdated_map_does_not_take_the_leadership() {
     let map = led_by(&map_of(&["a", "b"]), "a");
     let mut b = TestDaemon::of(&map, "b");
     // The lease shows that another daemon has already started term 2.
@@ -224,7 +225,7 @@ fn paused_candidate_polls_again_before_replacing_the_leader() {
     let later = Duration::from_secs(12);
     assert_eq!(b.step(later, &map), Step::Stay, "b was paused, so its view of the lease is stale");
     assert_eq!(b.poll(12_100, &map, lease(1, 12), "ab"), Step::Stay);
-    // The same holds if the leader's watch was missing just before the pause.
+    // Daemon b does not act on polls from before its pause, even if they showed the leader's watch as missing.
     assert_eq!(b.poll(13_100, &map, lease(1, 13), "b"), Step::Stay);
     b.poll(14_100, &map, lease(1, 14), "b");
     assert_eq!(b.step(later * 2, &map), Step::Stay, "the leader may be back by now");

@@ -1,10 +1,10 @@
-//! Tests of the watch detector's rules: each prevents a false verdict that occurs when the rule is disabled.
+//! Tests of the watch detector's rules. Each test shows that without its rule, a daemon is wrongly declared down.
 
 use super::*;
 use crate::change::flags;
 use crate::testing::{addr, first, id, led_by, map_of, registered, start, then, without};
 
-/// The time in milliseconds and the daemon of the first verdict, if any.
+/// When (in milliseconds) the detector first declared a daemon down, and which daemon, if any.
 type FirstVerdict = Option<(u64, String)>;
 
 /// One poll: its time and duration in milliseconds, and the daemons with a watch (`None` if the poll failed).
@@ -51,7 +51,7 @@ fn b(at: u64) -> FirstVerdict {
 }
 
 #[test]
-fn watch_must_be_missing_in_two_consecutive_polls() {
+fn daemon_is_declared_down_only_after_two_consecutive_polls_miss_its_watch() {
     let map = map_of(&["a", "b", "c"]);
     let polls = [
         each_second(0, 9, "abc"),
@@ -107,7 +107,7 @@ fn last_daemon_is_not_declared_down() {
 }
 
 #[test]
-fn daemon_that_is_down_gives_no_verdicts() {
+fn daemon_that_is_down_declares_no_other_daemon_down() {
     // Daemon a was declared down, but its watch is still listed.
     let map = map_of(&["a", "b", "c"]);
     let mut rules = Rules { own_watch: false, ..Rules::ALL };
@@ -123,7 +123,7 @@ fn daemon_that_is_down_gives_no_verdicts() {
 }
 
 #[test]
-fn losing_the_own_watch_delays_verdicts() {
+fn daemon_that_lost_its_own_watch_waits_before_declaring_others_down() {
     // The OSD timed out all watches. The other daemons re-establish theirs a little later than a.
     let map = map_of(&["a", "b", "c"]);
     let polls = [
@@ -143,7 +143,7 @@ fn failed_poll_does_not_count_as_a_missing_watch() {
     let stall = vec![(10_000, 5, None), (11_000, 5, None)];
     let polls =
         [each_second(0, 9, "ab"), stall, each_second(12, 15, "a"), each_second(16, 20, "ab")].concat();
-    // Without the rule, a failed poll looks like an empty watcher list.
+    // Without the `failed_poll` rule, a failed poll looks like an empty watcher list, and b is declared down.
     let mut rules = Rules { own_watch: false, ..Rules::ALL };
     assert_eq!(run_polls(&mut detector(&map, rules), &map, &polls), []);
     rules.failed_poll = false;
@@ -158,7 +158,7 @@ fn slow_poll_does_not_count_as_a_missing_watch() {
         [each_second(0, 9, "ab"), slow.clone(), each_second(12, 14, "a"), each_second(15, 20, "ab")].concat();
     let found = with_and_without(&map, |rules| rules.slow_poll = false, &polls);
     assert_eq!(found, (None, b(11_000)));
-    // A poll that takes exactly the time limit still counts.
+    // A poll that takes exactly the time limit is not slow, so a watch that it misses counts as missing.
     let polls =
         [each_second(0, 9, "ab"), vec![(10_000, 1000, Some("a")), (11_000, 1000, Some("a"))]].concat();
     assert_eq!(run_polls(&mut detector(&map, Rules::ALL), &map, &polls), [(11_000, "b".to_owned())]);
@@ -170,7 +170,7 @@ fn slow_poll_does_not_count_as_a_missing_watch() {
 
 #[test]
 fn long_gap_between_polls_resets_the_missed_count() {
-    // The detecting daemon, its node or RADOS was paused, so earlier polls are discarded.
+    // A gap between polls means that the daemon, its node or RADOS was paused, so the detector discards earlier polls.
     let map = map_of(&["a", "b"]);
     let polls = [
         each_second(0, 9, "ab"),
@@ -194,7 +194,7 @@ fn watches_get_a_grace_period_after_a_rados_stall() {
     let polls =
         [each_second(0, 9, "abc"), stall, each_second(11, 14, "a"), each_second(15, 30, "ab")].concat();
     let found = with_and_without(&map, |rules| rules.grace = false, &polls);
-    // c's watch is missing from second 11, and the misses count from second 16.
+    // The watch of c is missing from second 11, but the grace period lasts until second 16, so c is down at second 17.
     assert_eq!(found, (Some((17_000, "c".to_owned())), b(12_000)));
     let all = run_polls(&mut detector(&map, Rules::ALL), &map, &polls);
     assert!(all.iter().all(|(_, names)| names == "c"), "{all:?}");
@@ -233,7 +233,7 @@ fn new_instance_gets_time_to_establish_its_watch() {
     assert_eq!(run(rules), []);
     rules.skip_new = false;
     assert_eq!(run(rules)[0], (11_000, "b".to_owned()));
-    // A restarted daemon counts as new too.
+    // A restarted daemon is a new instance, and also gets time to establish its watch.
     let again = registered(&map, "b", "10.0.0.98:0/2".parse().unwrap());
     let mut detector = detector(&before, Rules::ALL);
     run_polls(&mut detector, &map, &[each_second(0, 9, "ab"), each_second(10, 10, "a")].concat());
@@ -241,7 +241,7 @@ fn new_instance_gets_time_to_establish_its_watch() {
 }
 
 #[test]
-fn nofailover_flag_suppresses_verdicts() {
+fn no_daemon_is_declared_down_while_nofailover_is_set() {
     let map = then(&map_of(&["a", "b"]), 0, |map, origin| flags::set(map, origin, Flag::NoFailover));
     let polls = [each_second(0, 9, "ab"), each_second(10, 20, "a")].concat();
     let found = with_and_without(&map, |rules| rules.nofailover = false, &polls);
@@ -256,7 +256,7 @@ fn new_detector_starts_with_a_grace_period() {
 }
 
 #[test]
-fn one_poll_gives_a_verdict_with_a_reason_for_each_dead_daemon() {
+fn one_poll_declares_every_dead_daemon_down_with_a_reason() {
     let map = map_of(&["a", "b", "c"]);
     let mut detector = detector(&map, Rules::ALL);
     run_polls(&mut detector, &map, &[each_second(0, 9, "abc"), each_second(10, 10, "a")].concat());

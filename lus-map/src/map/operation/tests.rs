@@ -78,7 +78,7 @@ fn migrating(map: &LusMap, disk: u128, hold: bool) -> LusMap {
     then(map, 0, |map, origin| lu::migrate(map, origin, seen, &migration(), hold))
 }
 
-/// The disks, served by a daemon of the previous writer level.
+/// The map from `disks`, with a daemon that is too old to know about recorded operations.
 fn with_old_daemon() -> LusMap {
     then(&disks(), 0, |map, origin| {
         let mut draft = crate::change::Draft::new(map, origin);
@@ -165,7 +165,7 @@ fn observed_image_states_block_conflicting_operations() {
 }
 
 #[test]
-fn operation_record_can_be_replaced_and_ending_it_restores_the_lu() {
+fn recorded_operation_can_pass_to_another_client_and_leaves_no_trace_when_it_ends() {
     let before = disks();
     let map = started(&before, VM, Operation::Rollback);
     assert_eq!(map.lu(&id(VM)).unwrap().min_writer, OPERATION_WRITER);
@@ -178,7 +178,7 @@ fn operation_record_can_be_replaced_and_ending_it_restores_the_lu() {
 }
 
 #[test]
-fn nothing_is_recorded_during_an_upgrade_from_an_older_version() {
+fn operations_are_not_recorded_in_the_map_while_an_older_daemon_runs() {
     let map = with_old_daemon();
     for map in [then(&map, 0, upgrade::start), map] {
         let change =
@@ -202,7 +202,7 @@ fn new_formats_are_refused_until_the_upgrade_is_finished() {
     let abort =
         |map: &LusMap, origin: &_| lu::migrate(map, origin, map.lu(&id(VM)).unwrap(), &aborting(), true);
     assert_eq!(abort(&map, &now), Err(Refusal::Upgrading));
-    // Quarantine has to work during an upgrade, so the `suspect` flag needs no new writer level.
+    // An LU must be markable as suspect even during an upgrade, so the `suspect` flag needs no new writer level.
     let marked = then(&map, 0, |map, origin| suspect(map, origin, &[id(VM)], true));
     assert_eq!(marked.lu(&id(VM)).map(|lu| (lu.suspect, lu.min_writer)), Some((true, BASE_WRITER)));
 
@@ -237,7 +237,7 @@ fn operations_suspect_flag_and_abort_round_trip_and_are_validated() {
 }
 
 #[test]
-fn a_restore_does_not_drop_a_disk_during_an_operation() {
+fn map_restore_is_refused_if_it_would_drop_a_disk_with_a_running_operation() {
     let (backup, lu) = (map_of(&["a"]), disks().lu(&id(VM)).unwrap().name());
     for (map, command) in [
         (started(&disks(), VM, Operation::Flatten), "lus lu x"),
@@ -250,7 +250,7 @@ fn a_restore_does_not_drop_a_disk_during_an_operation() {
 }
 
 #[test]
-fn a_restore_keeps_the_current_state_of_each_image() {
+fn map_restore_keeps_each_disks_current_operations_migration_and_suspect_flag() {
     let idle = disks();
     let marked = then(&idle, 0, |map, origin| suspect(map, origin, &[id(VM)], true));
     for busy in [started(&idle, VM, Operation::Flatten), migrating(&idle, VM, true), marked] {

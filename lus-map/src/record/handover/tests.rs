@@ -30,7 +30,8 @@ fn handover_action_depends_on_record_state_and_holder_liveness() {
     for held in [&serving, &moving] {
         assert_eq!(handover(held, &map, &b, short), wait);
         assert_eq!(handover(held, &map, &b, HANDOVER_TIMEOUT), fence);
-        // The holder keeps its own LU even after the timeout. The same daemon with another RADOS client is a different holder.
+        // The holder keeps its LU even after the timeout. With another RADOS client, the same daemon counts as a
+        // different holder, and must fence its previous client.
         assert_eq!(handover(held, &map, &a, HANDOVER_TIMEOUT), Handover::Ours);
         assert_eq!(handover(held, &map, &holder(&map, "a", 2), Duration::ZERO), fence);
     }
@@ -51,7 +52,7 @@ fn handover_action_depends_on_record_state_and_holder_liveness() {
         }
         assert_eq!(handover(&released, map, &b, Duration::ZERO), Handover::Claim);
     }
-    // A restarted daemon does not wait for its previous instance.
+    // A restarted daemon fences its previous instance at once, instead of waiting for it to release the LU.
     assert_eq!(handover(&serving, &superseded, &holder(&superseded, "a", 2), Duration::ZERO), fence);
 }
 

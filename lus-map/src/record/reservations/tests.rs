@@ -75,7 +75,7 @@ fn invalid_reservations_are_rejected_on_write_and_decode() {
     let flawed = |change: fn(&mut Reservations)| {
         let mut reservations = reserved();
         change(&mut reservations);
-        // The invalid state is also refused when it is written.
+        // Invalid reservations are refused when they are written, not only when they are decoded.
         match record.reserve(&holder(1), reservations.clone()).unwrap_err() {
             RecordError::InvalidReservations { .. } => {}
             other => panic!("{other}"),

@@ -12,7 +12,8 @@ use super::*;
 use crate::memory::{Memory, WriteFault};
 use crate::watch::{MapWatch, WatchOptions};
 
-/// Decides how the owner answers a step for one member: as which daemon instance, and with what outcome.
+/// A fake LU owner. For a snapshot step and the index of a disk, it returns the replying daemon instance and the
+/// outcome, or `None` for no reply.
 type Owner = fn(SnapshotStep, usize) -> Option<(u64, MemberOutcome)>;
 
 struct Site {
@@ -77,7 +78,7 @@ impl Site {
         self.store.take_snapshot(&self.map, new).await
     }
 
-    /// The numbers of complete and of pending sets.
+    /// Counts the complete and the pending snapshot sets.
     async fn counts(&self) -> (usize, usize) {
         let catalog = self.store.snapshots();
         (catalog.complete(&scope()).await.unwrap().len(), catalog.pending().await.unwrap().len())
@@ -87,7 +88,7 @@ impl Site {
 const ALWAYS_SUCCEEDS: Owner = |_, _| Some((1, MemberOutcome::Done));
 
 #[tokio::test(start_paused = true)]
-async fn sets_are_listed_in_the_order_in_which_they_were_taken() {
+async fn snapshot_sets_are_listed_in_the_order_in_which_they_were_taken() {
     let site = Site::start(ALWAYS_SUCCEEDS).await;
     site.memory.limit_page_size(2);
     for name in ["c", "a", "b"] {
@@ -101,7 +102,7 @@ async fn sets_are_listed_in_the_order_in_which_they_were_taken() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_snapshot_is_requested_unless_every_member_is_held() {
+async fn no_snapshot_is_requested_unless_io_is_paused_on_every_disk_of_the_group() {
     let site =
         Site::start(|step, n| (step != SnapshotStep::Hold || n == 0).then_some((1, MemberOutcome::Done)))
             .await;
@@ -111,7 +112,7 @@ async fn no_snapshot_is_requested_unless_every_member_is_held() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_by_another_instance_than_the_holder_does_not_count() {
+async fn group_snapshot_fails_if_the_owner_changes_after_io_was_paused() {
     let site =
         Site::start(|step, _| Some((if step == SnapshotStep::Hold { 1 } else { 2 }, MemberOutcome::Done)))
             .await;
@@ -121,7 +122,7 @@ async fn a_snapshot_by_another_instance_than_the_holder_does_not_count() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_attempt_stays_pending_until_its_removal_is_confirmed() {
+async fn failed_snapshot_set_stays_pending_until_the_owners_confirm_its_removal() {
     let site = Site::start(|step, _| {
         matches!(step, SnapshotStep::Check | SnapshotStep::Hold).then_some((1, MemberOutcome::Done))
     })
@@ -136,7 +137,7 @@ async fn a_failed_attempt_stays_pending_until_its_removal_is_confirmed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_commit_with_an_unknown_outcome_is_not_undone() {
+async fn snapshot_set_is_kept_if_its_commit_timed_out_but_was_applied() {
     let site = Site::start(ALWAYS_SUCCEEDS).await;
     let set = site.take("s").await.unwrap().set;
     let again = SnapshotSet { name: "t".to_owned(), id: 7, state: SetState::Creating, ..set };
@@ -149,7 +150,7 @@ async fn a_commit_with_an_unknown_outcome_is_not_undone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_set_with_a_clone_of_one_member_does_not_expire() {
+async fn snapshot_set_does_not_expire_while_one_of_its_snapshots_has_a_clone() {
     let site = Site::start(|step, n| {
         Some((
             1,
@@ -172,7 +173,7 @@ fn hold_on(set: &SnapshotSet) -> [SnapshotHold; 1] {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hold_and_a_removal_exclude_each_other() {
+async fn held_snapshot_set_cannot_be_removed_and_one_being_removed_cannot_be_held() {
     let site = Site::start(ALWAYS_SUCCEEDS).await;
     let (set, catalog) = (site.take("s").await.unwrap().set, site.store.snapshots());
     assert_eq!(catalog.hold(&hold_on(&set)).await.unwrap(), None);
@@ -185,7 +186,7 @@ async fn a_hold_and_a_removal_exclude_each_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_interrupted_expiry_waits_for_a_reader() {
+async fn resumed_expiry_does_not_remove_a_snapshot_that_a_client_is_reading() {
     let site = Site::start(|step, _| match step {
         SnapshotStep::CheckRemove => {
             Some((1, MemberOutcome::Failed(lus_map::request::BEING_READ.to_owned())))
@@ -202,7 +203,7 @@ async fn an_interrupted_expiry_waits_for_a_reader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn io_is_not_held_until_a_slow_watcher_is_gone() {
+async fn group_snapshot_does_not_pause_io_while_a_map_watcher_is_unresponsive() {
     let site = Site::start(ALWAYS_SUCCEEDS).await;
     let silent = site.store.objects().watch(lus_map::MAP_OBJECT, Duration::from_secs(30)).await.unwrap();
     assert!(matches!(site.take("s").await, Err(SnapshotError::SlowWatcher)));
@@ -215,7 +216,7 @@ async fn io_is_not_held_until_a_slow_watcher_is_gone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_later_group_of_the_same_name_starts_without_snapshots() {
+async fn recreated_disk_group_does_not_inherit_the_old_groups_snapshots() {
     let mut site = Site::start(ALWAYS_SUCCEEDS).await;
     let (old, catalog) = (site.take("s").await.unwrap().set, site.store.snapshots());
     let of_0_3 = SnapshotSet { name: "t".to_owned(), id: 7, group_created: None, ..old };

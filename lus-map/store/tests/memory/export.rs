@@ -71,7 +71,7 @@ pub(crate) fn read(path: &Path) -> BTreeMap<Name, Object> {
                 assert_eq!(offset, object.data.len() as u64, "data comes in order");
                 object.data = [&object.data[..], &bytes(&mut section)].concat().into();
             }
-            // The names of a client's attributes have an underscore in front.
+            // The OSD stores a client's xattr names with a leading underscore, which is stripped here.
             ATTRS => object
                 .xattrs
                 .extend(pairs(section).into_iter().map(|(key, value)| (key[1..].to_owned(), value))),

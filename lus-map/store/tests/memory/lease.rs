@@ -86,7 +86,7 @@ async fn lease_is_acquired_renewed_and_taken_over() {
         assert_eq!((held, other.read_lease().await.unwrap()), (lease(1, count), Some(held)));
     }
     assert_eq!(other.latest().await.unwrap().epoch(), epoch, "a renewal makes no epoch");
-    // The candidate saw the lease before the last renewal.
+    // Daemon b presents the lease from before the last renewal, so its attempt to take the leadership fails.
     assert!(matches!(other.acquire_leadership(&b, 1, Some(lease(1, 2))).await.unwrap(), Acquisition::Lost));
     assert_eq!(other.latest().await.unwrap().epoch(), epoch);
     assert_eq!(taken(&other, &b, 1, Some(held)).await, lease(2, 0));
@@ -117,7 +117,7 @@ async fn exactly_one_of_two_concurrent_candidates_wins() {
 }
 
 #[tokio::test]
-async fn acquisition_is_retried_after_an_unrelated_map_change() {
+async fn taking_the_leadership_is_retried_after_an_unrelated_map_change() {
     let (memory, store, a, _) = two_daemons().await;
     store.latest().await.unwrap();
     let between = memory.clone();
@@ -131,7 +131,8 @@ async fn acquisition_is_retried_after_an_unrelated_map_change() {
         .unwrap()
         .unwrap();
     });
-    // The first read loads the map. The second checks the outcome of the timed-out write.
+    // The write times out, so the store reads the map a second time to learn the outcome. The `before_read` hook
+    // changes the map just before that read, which forces a retry.
     memory.fail_writes([WriteFault::DroppedTimeout]);
     assert_eq!(taken(&store, &a, 0, None).await, lease(1, 0));
     assert!(store.latest().await.unwrap().is_set(Flag::NoMove));
@@ -249,7 +250,8 @@ async fn lus_fail_over_when_the_leader_dies() {
     }
     let mut killed: Option<(Duration, String)> = None;
     let mut down_after = Vec::new();
-    // Time advances in steps of 100 ms. Live daemons poll once a second, staggered. RADOS drops a dead daemon's watch after 5 s.
+    // Time advances in steps of 100 ms. Live daemons poll once a second, staggered. RADOS drops a dead daemon's watch
+    // after 5 s.
     for step in 0..450u64 {
         let now = Duration::from_millis(step * 100);
         if step == 150 || step == 300 {

@@ -1,4 +1,4 @@
-//! The objects and backups that released versions stored (`qa/released`) are decoded completely, without a cluster.
+//! Tests that the objects and backups stored by released versions (`qa/released`) still decode completely.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ struct Release {
     folder: PathBuf,
     /// The output of `lus dump -f json` at that release.
     dump: Value,
-    /// The map's pool, and its namespace for secrets.
+    /// The objects in the map's pool. Those in the pool's namespace for secrets are in `secrets`.
     pool: Memory,
     secrets: Memory,
 }
@@ -53,7 +53,7 @@ impl Release {
         )
     }
 
-    /// Asserts that `map` has every value of the released dump.
+    /// Asserts that `map` contains every value that `lus dump` printed at this release.
     #[track_caller]
     fn assert_is_dumped(&self, map: &LusMap) {
         assert_contains(&serde_json::to_value(map).unwrap(), &self.dump, &self.folder.display().to_string());
@@ -94,11 +94,11 @@ fn assert_contains(now: &Value, before: &Value, path: &str) {
 }
 
 #[tokio::test]
-async fn the_map_and_its_history_load() {
+async fn maps_stored_by_past_releases_load_at_every_epoch() {
     for release in Release::all() {
         let store = release.store();
         let latest = store.load().await.unwrap();
-        // The dump was taken before the daemons stopped, which added epochs.
+        // Stopping the daemons added epochs after the dump was taken, so compare with the map at the dump's epoch.
         let dumped = Epoch(release.dump["epoch"].as_u64().unwrap());
         release.assert_is_dumped(&store.at_epoch(dumped).await.unwrap());
         for epoch in 1..=latest.epoch().0 {
@@ -108,7 +108,7 @@ async fn the_map_and_its_history_load() {
 }
 
 #[tokio::test]
-async fn records_keep_their_reservations() {
+async fn lu_records_stored_by_past_releases_load_with_their_reservations() {
     for release in Release::all() {
         let (map, records) =
             (release.store().load().await.unwrap(), RecordStore::new(Arc::new(release.pool.clone())));
@@ -128,7 +128,7 @@ async fn records_keep_their_reservations() {
 }
 
 #[tokio::test]
-async fn secrets_logins_and_mutes_load() {
+async fn secrets_logins_and_mutes_stored_by_past_releases_load() {
     for release in Release::all() {
         let secrets = SecretStore::with_objects(Arc::new(release.secrets.clone())).read().await.unwrap();
         release.assert_has_host_secret(&secrets.expect("the object with the secrets"));
@@ -141,7 +141,7 @@ async fn secrets_logins_and_mutes_load() {
 }
 
 #[test]
-fn backups_load() {
+fn backups_written_by_past_releases_load_with_their_secrets() {
     let with_backup: Vec<_> =
         Release::all().into_iter().filter(|release| release.folder.join("backup.json").exists()).collect();
     assert!(!with_backup.is_empty());

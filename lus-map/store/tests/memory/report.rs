@@ -1,4 +1,4 @@
-//! Tests of the transport of `lus report`.
+//! Tests of how `lus report` fetches the daemons' reports through RADOS notifies.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ async fn concurrent_callers_get_whole_reports_of_several_pages() {
     let store = MapStore::with_objects(Arc::new(Memory::default()), "client.test", fsid);
     store.create().await.unwrap();
     let watch = || MapWatch::start(store.clone(), WatchOptions::default());
-    // The first watcher makes no reports.
+    // One watcher serves no reports, which must not prevent fetching those of the other three.
     let mut watches = vec![watch().await.unwrap()];
     let lengths = [1, 1 << 20, (1 << 20) + 1];
     for (id, len) in ["a", "b", "c"].into_iter().zip(lengths) {

@@ -100,8 +100,8 @@ async fn each_change_creates_one_epoch() {
     assert!(!memory.object(MAP_OBJECT).unwrap().omap.contains_key("target.iqn.2026-11.io.lus:a"));
 }
 
-/// Builds `count` increments on top of `map` that add and remove targets and hosts. Their keys are spread over the omap, before
-/// and after the increment keys.
+/// Builds `count` increments on top of `map` that add and remove targets and hosts. Their keys are spread over the
+/// omap, before and after the increment keys.
 fn changes_ahead(map: &LusMap, count: usize) -> Vec<Increment> {
     let mut map = map.clone();
     let mut increments = Vec::new();
@@ -174,7 +174,8 @@ async fn load_fails_as_unstable_if_the_map_keeps_changing() {
     let (memory, reader) = with_targets(2).await;
     let map = reader.load().await.unwrap();
     let reader = store(&memory);
-    // The load reads the epoch, then alternates between reading a page and catching up. Change the map before each page read.
+    // A load reads the epoch, then alternates between omap pages and new increments. Changing the map before each page
+    // read keeps it from ever finishing.
     write_before_reads(&memory, changes_ahead(&map, 80), 1);
     let error = reader.load().await.unwrap_err();
     assert!(matches!(error, StoreError::Unstable { .. }), "{error}");
@@ -251,16 +252,16 @@ async fn replaced_map_object_is_detected() {
         let object = from.object(MAP_OBJECT).unwrap();
         memory.edit(MAP_OBJECT, |old| *old = object);
     };
-    // A map with the same epoch but a different history.
+    // Replacing the object with a map of the same epoch but a different history is detected.
     replace(&other);
     let error = reader.refresh(&known).await.unwrap_err();
     assert!(matches!(error, StoreError::Replaced { had: Epoch(4), found: Epoch(4) }), "{error}");
-    // A map with a lower epoch.
+    // Replacing the object with a map of a lower epoch is detected.
     replace(&with_targets(1).await.0);
     let error = reader.refresh(&known).await.unwrap_err();
     assert!(matches!(error, StoreError::Replaced { had: Epoch(4), found: Epoch(2) }), "{error}");
     assert!(!error.is_transient());
-    // A map of another cluster.
+    // A store with another cluster's fsid refuses to load the map.
     let foreign =
         MapStore::with_objects(Arc::new(memory.clone()), "x", "00000000-0000-0000-0000-000000000001");
     assert!(matches!(foreign.load().await, Err(StoreError::OtherCluster { .. })));
@@ -286,7 +287,7 @@ async fn corrupt_map_errors_identify_the_damage() {
         assert_eq!(corrupt(reader.load().await.unwrap_err()), Corrupt::BadEpoch(text.to_owned()));
     }
 
-    // The epoch attribute is ahead of the newest increment.
+    // An epoch attribute that is ahead of the newest increment is reported as a gap in the history.
     memory.edit(MAP_OBJECT, |object| drop(object.xattrs.insert(EPOCH_XATTR.into(), "7".into())));
     let gap = Corrupt::IncrementGap { key: increment_key(Epoch(7)), epoch: Epoch(7) };
     assert_eq!(corrupt(reader.load().await.unwrap_err()), gap);
@@ -359,7 +360,7 @@ async fn timed_out_map_write_is_resolved_by_rereading() {
         memory.fail_writes(faults.clone());
         let made = store.update(creates("mine")).await.unwrap();
         assert_eq!(made.map.epoch(), Epoch(3), "{faults:?}");
-        // Delayed writes that are still in flight have no effect.
+        // Timed-out writes of the previous update may arrive during this update, and must have no effect.
         let next = store.update(creates("next")).await.unwrap();
         assert_eq!(next.map.epoch(), Epoch(4), "{faults:?}");
         assert_eq!(*self::store(&memory).load().await.unwrap(), *next.map, "{faults:?}");

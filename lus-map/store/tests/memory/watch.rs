@@ -22,7 +22,7 @@ fn iqn(n: u64) -> Iqn {
     format!("iqn.2026-11.io.lus:t{n}").parse().unwrap()
 }
 
-/// Makes a target, or removes it if it is there, and waits for the watchers.
+/// Creates target `n`, or removes it if it exists, and waits for the watchers to acknowledge the change.
 async fn change(store: &MapStore, n: u64) -> (Arc<LusMap>, NotifyOutcome) {
     let updated = store
         .update(|map, o| match map.target(&iqn(n)) {
@@ -168,7 +168,7 @@ async fn disabled_watch_is_unlisted_and_can_be_enabled_again() {
     let mut health = watch.health();
     health.wait_for(|health| !health.watching).await.unwrap();
     assert_eq!(listed().await, 0);
-    // Updates still arrive by polling.
+    // While the watch is disabled, new maps still arrive by polling.
     let (map, outcome) = change(&writer, 1).await;
     assert_eq!(outcome, NotifyOutcome::default());
     assert!(wait_for_epoch(&watch, map.epoch()).await <= Duration::from_secs(2));

@@ -8,7 +8,8 @@ use proptest::test_runner::RngSeed;
 use super::*;
 
 impl Site {
-    /// Restores `backup`. If the current map `is_lost`, a daemon quarantines the known LUNs; otherwise the restore command does.
+    /// Restores `backup`, and quarantines the LUNs that hosts know. Normally the restore command quarantines them, but
+    /// if the current map is lost (`is_lost`), a daemon does.
     fn restore(&mut self, backup: &LusMap, is_lost: bool) {
         let (before, logins) = (self.map().clone(), self.logins.clone());
         let epoch = before.epoch();
@@ -21,7 +22,7 @@ impl Site {
         } else {
             map.with_protected_luns(&before, &logins, &origin).unwrap()
         });
-        // Daemons run `protect_luns` in both cases.
+        // Daemons run `protect_luns` after every restore. It must find work only if the map was lost.
         for step in 0.. {
             let count = self.maps.len();
             self.change(|map, origin| protect_luns(map, origin, &before, &logins)).unwrap();
@@ -76,7 +77,7 @@ fn a_lun_is_restored_unless_a_host_knows_another_disk_there() {
 }
 
 #[test]
-fn a_number_that_the_backup_lacks_stays_reserved_until_the_host_logs_out() {
+fn lun_missing_from_the_restored_backup_stays_quarantined_until_the_host_logs_out() {
     let mut site = Site::new();
     let backup = site.map().clone();
     site.play(&[map(0, 0, Some(0), None)]);
@@ -94,7 +95,7 @@ fn a_number_that_the_backup_lacks_stays_reserved_until_the_host_logs_out() {
 }
 
 #[test]
-fn a_group_loses_its_lun_for_all_hosts_and_other_hosts_keep_theirs() {
+fn restore_drops_a_conflicting_group_lun_for_all_members_but_not_for_other_hosts() {
     let mut site = Site::new();
     let map_group = Act::MapGroup { group: 0, lu: 0, lun: Some(0), deleted: false };
     site.play(&[Act::Join(0, 0, false), Act::Join(0, 1, false), map_group, map(1, 3, Some(0), Some(2))]);
@@ -115,7 +116,7 @@ proptest! {
     })]
 
     #[test]
-    fn no_restore_shows_a_host_another_disk_under_a_known_number(
+    fn restore_never_shows_a_host_a_different_disk_at_a_lun_that_it_knows(
         rounds in proptest::collection::vec((proptest::collection::vec(act(), 1..60), any::<Index>(), any::<bool>()), 1..4),
     ) {
         let mut site = Site::new();
@@ -126,7 +127,8 @@ proptest! {
                 backups.push(site.map().clone());
             }
             site.restore(backup.get(&backups), *is_lost);
-            // The hosts reconnect, and still have their disks.
+            // The hosts reconnect and remember their old disks. Each login checks that no known LUN has changed its
+            // disk.
             for (target, host, daemon) in site.disks.keys().cloned().collect::<Vec<_>>() {
                 let target = (0..2).find(|n| target_name(*n) == target).unwrap();
                 let host = (0..3).find(|n| host_name(*n) == host).unwrap();

@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_outage_restarts_the_wait_of_its_own_subnet() {
+    fn subnet_counts_as_settling_for_a_minute_after_each_of_its_own_outages() {
         let all: [Network; 2] = ["10.0.0.0/24", "fd00::/64"].map(|text| text.parse().unwrap());
         let (mut links, start) = (SettlingLinks::default(), Instant::now());
         for (seconds, usable, is_settling) in [

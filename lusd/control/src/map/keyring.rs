@@ -234,7 +234,7 @@ mod tests {
             until_changed(&keyring, &mut first, &self.health_checks, remedy, || self.try_connect()).await;
         }
 
-        /// Whether the watch ends within `time`.
+        /// Returns true if the keyring watch ends within `time`, which is its signal to restart the daemon.
         async fn ends_within(
             &self,
             watch: &mut std::pin::Pin<&mut impl Future<Output = ()>>,
@@ -284,7 +284,7 @@ mod tests {
         fixture.monitors.set("old");
         assert!(!fixture.ends_within(&mut watch, 2 * KEY_INTERVAL).await);
         assert_eq!(fixture.reported(), None);
-        // Without a keyring, the next start could not authenticate.
+        // A missing keyring file raises the warning too, because the daemon could not authenticate at its next start.
         std::fs::remove_file(fixture.file()).unwrap();
         assert!(!fixture.ends_within(&mut watch, REFUSED_MAX + 2 * KEY_INTERVAL).await);
         assert!(fixture.reported().is_some());
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn restart_waits_if_the_key_changes_again() {
+    async fn restart_for_a_new_key_is_postponed_if_the_monitors_change_the_key_again() {
         let (fixture, store) = (Fixture::new(), store().await);
         let (a, b) = (register(&store, "a", 1).await, register(&store, "b", 2).await);
         let leave = |map: &lus_map::LusMap, origin: &_| daemon::leave(map, origin, (&b.id, b.up_from));
@@ -312,7 +312,7 @@ mod tests {
             );
         let leaving = async || store.latest().await.unwrap().daemon(&a.id).unwrap().leaving;
         assert!(!fixture.ends_within(&mut watch, KEY_INTERVAL).await);
-        // The new key is valid, but the other daemon holds the restart slot.
+        // The new key is valid, but a must not restart yet, because b is restarting.
         fixture.write("new");
         fixture.monitors.set("new");
         assert!(!fixture.ends_within(&mut watch, Duration::from_secs(60)).await);

@@ -239,7 +239,8 @@ pub(super) mod tests {
         let now = map.daemon(&a.id).unwrap().registered;
         let why = restart_blocker(&map, &a, true, now).unwrap();
         assert!(why.starts_with("lus.b has been up for less than 30 s"), "{why}");
-        // This blocker outlasts the timeout, because restored caps make all daemons' timeouts end at once.
+        // A recently started peer blocks the restart even after the wait has timed out. When Ceph caps are restored,
+        // all daemons time out together, and would otherwise restart together.
         assert_eq!(restart_blocker(&map, &a, false, now), Some(why));
         assert_eq!(restart_blocker(&map, &a, false, later(&map, &b, 40)), None);
         assert_eq!(restart_blocker(&map, &b, true, later(&map, &a, 60)), None);
@@ -247,7 +248,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn daemon_declared_down_during_its_restart_keeps_the_slot() {
+    async fn daemon_declared_down_during_its_restart_still_delays_other_restarts() {
         let store = store().await;
         let (a, b) = (register(&store, "a", 1).await, register(&store, "b", 2).await);
         leave(&store, &a).await;

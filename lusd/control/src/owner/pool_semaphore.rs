@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn wait_idle_waits_for_the_pools_permits_until_the_deadline() {
+    async fn wait_idle_returns_when_the_pools_permits_are_released_or_at_the_deadline() {
         for (pool, held_ms, expected_ms) in [("rbd", 295, 300), ("rbd", 60_000, 1000), ("other", 295, 0)] {
             let (semaphore, begun) = (PerPoolSemaphore::new(4), Instant::now());
             let permit = semaphore.semaphore("rbd").acquire_owned().await;

@@ -179,7 +179,7 @@ fn invalid_data_in_fails_the_session() {
 }
 
 #[test]
-fn sense_data_is_decoded_in_both_formats() {
+fn fixed_and_descriptor_sense_data_are_decoded() {
     let mut session = session(Negotiated::default());
     let tag = submit(&mut session, read());
     let fixed = [&[0, 18, 0x70, 0, 5, 0, 0, 0, 0, 10, 0, 0, 0, 0, 0x24, 1][..], &[0; 4]].concat();

@@ -1,4 +1,4 @@
-//! Tests of the whole crate: from text to a map, and back.
+//! Tests that parse a spec, apply it to a map, and export the map again.
 
 mod in_use;
 mod input;
@@ -68,8 +68,8 @@ fn plan_of(map: &LusMap, text: &str, prune: bool) -> Result<Plan> {
     plan(&spec, map, &disks, &new.collect::<Vec<_>>(), prune)
 }
 
-/// Applies a spec with one commit for each unit. Returns every map on the way, starting with `map`. Each step is also run
-/// on the whole map, which must give the same result as its narrow view.
+/// Applies a spec in the smallest possible commits. Returns every intermediate map, starting with `map`. Also checks
+/// that each step has the same result on the whole map as on the subset that it normally sees.
 fn history(map: &LusMap, text: &str, prune: bool, logins: &Logins) -> Result<Vec<LusMap>> {
     let (batches, _) = batch::cut(&plan_of(map, text, prune)?, map, &origin(), logins, 0)?;
     let (mut maps, mut logins) = (vec![map.clone()], logins.clone());
@@ -126,7 +126,7 @@ fn the_example_of_the_manual_applies_and_survives_an_export() {
 }
 
 #[test]
-fn scalars_keep_their_spelling() {
+fn strings_that_look_like_numbers_or_booleans_are_read_and_written_verbatim() {
     let spec = parse("disks: [{name: a/a, serial: 0123, vendor: no, product: 1e3, read-only: yes}]").unwrap();
     let disk = &spec.disks[0];
     let texts = [&disk.serial, &disk.vendor, &disk.product].map(|it| it.as_deref().unwrap());
@@ -151,7 +151,7 @@ fn common_yaml_and_json_styles_are_accepted() {
 }
 
 #[test]
-fn errors_name_the_line() {
+fn spec_errors_include_the_line_number() {
     assert_error(
         "disks:\n- name: a/a\n  szie: 1G",
         "line 3: unknown key 'szie' in a disk; did you mean 'size'?",
@@ -217,7 +217,7 @@ fn a_lun_number_is_not_reused_while_a_host_knows_it() {
 }
 
 #[test]
-fn an_old_name_still_means_the_renamed_disk() {
+fn spec_with_a_disks_former_name_still_refers_to_the_renamed_disk() {
     let spec = format!("disks: [a/old]\ntargets: {{name: {STORE}, luns: [a/old]}}");
     let map = apply(&empty(), &spec, false).unwrap();
     let (lu, image) = (map.lus().next().unwrap().id, lus_map::ImageSpec::new("a", "", "new").unwrap());
@@ -228,7 +228,7 @@ fn an_old_name_still_means_the_renamed_disk() {
 }
 
 #[test]
-fn an_identity_is_unique_and_never_changes() {
+fn spec_cannot_change_or_duplicate_a_disks_identity() {
     let map = apply(&empty(), "disks: {name: a/a, serial: one}", false).unwrap();
     let copy = exported(&map).replace("a/a", "a/b");
     for text in ["disks: {name: a/a, serial: two}", "disks: {name: a/b, serial: one}", &copy] {
@@ -327,7 +327,7 @@ fn access_control_key_without_a_value_is_an_error() {
 }
 
 #[test]
-fn taking_over_a_groups_lun_needs_prune() {
+fn moving_a_lun_from_a_host_group_to_one_host_needs_prune() {
     let spec = |rest: &str| {
         format!("disks: [a/a]\ntargets: {{name: {STORE}, {rest}}}")
             .replace("HOST", "iqn.2026-11.com.example:h")
@@ -346,7 +346,7 @@ fn taking_over_a_groups_lun_needs_prune() {
 }
 
 #[test]
-fn a_common_lun_that_an_empty_group_also_lists_is_kept_but_not_created() {
+fn disk_mapped_to_all_hosts_and_an_empty_group_is_kept_by_apply_but_never_set_up() {
     let spec = |rest: &str| format!("disks: [a/a]\ntargets: {{name: {STORE}, {rest}}}");
     let map = apply(&empty(), &spec("luns: [a/a], groups: {name: g}"), false).unwrap();
     let refusal = apply(&map, &spec("groups: {name: g, luns: [a/a]}"), false).unwrap_err();

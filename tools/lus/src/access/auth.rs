@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn an_extended_name_needs_a_host_entry_before_it_gets_a_secret() {
+    fn host_with_a_nonstandard_name_must_be_added_before_it_gets_a_secret() {
         use lus_map::change;
 
         use crate::testing::{empty, then};

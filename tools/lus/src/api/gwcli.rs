@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn config_is_adapted_for_gwcli() {
+    fn config_for_gwcli_omits_namespaced_disks_and_renames_the_gateway_and_backstore() {
         let config = |disks: Value, gateway: &str| {
             let target = json!({
                 "disks": disks, "clients": {"c": {"luns": disks}}, "groups": {"g": {"disks": disks}}, "portals": {gateway: {}},

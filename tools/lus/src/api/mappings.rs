@@ -475,7 +475,7 @@ mod tests {
         let map = with_target_lun(&sample(), 1, Some(6));
         let map = then(&map, |map, origin| add_to_group(map, origin, group, &hosts[..1], &units, &none()));
         assert_eq!(luns(&map), ["nobody 6 rbd/1", "web1 0 rbd/2", "web1 6 rbd/1"]);
-        // Like the Ceph Dashboard: send the whole group again, then remove the dropped members and disks.
+        // Update the group as the Ceph Dashboard does: send all of it again, then remove the dropped members and disks.
         let map = then(&map, |map, origin| add_to_group(map, origin, group, &hosts, &units, &none()));
         let all = ["mail1 0 rbd/2", "mail1 6 rbd/1", "nobody 6 rbd/1", "web1 0 rbd/2", "web1 6 rbd/1"];
         assert_eq!(luns(&map), all);
@@ -499,7 +499,7 @@ mod tests {
         let (a, b) = ((&target, &a), (&target, &b));
         let map =
             then(&sample(), |map, origin| add_to_group(map, origin, a, &hosts, &[unit(1), unit(2)], &none()));
-        // Like the Ceph Dashboard: remove the host from one group, then add it to the other.
+        // Move the host as the Ceph Dashboard does: remove it from one group, then add it to the other.
         let map = then(&map, |map, origin| remove_from_group(map, origin, a, &hosts, &[]));
         let moved = |units: &[LuName]| add_to_group(&map, &origin(), b, &hosts, units, &none());
         let refused = moved(&[unit(1), unit(3)]).unwrap_err();
@@ -518,7 +518,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_group_is_changed_and_removed() {
+    fn host_group_too_large_for_one_change_is_built_and_removed_in_steps() {
         let hosts: Vec<Iqn> = (0..65).map(|n| iqn(&format!("iqn.1994-05.com.redhat:h{n}"))).collect();
         let (target, name) = (store(), "esx".parse().unwrap());
         let group = (&target, &name);
@@ -574,7 +574,7 @@ mod tests {
         let with_target_lun = with_target_lun(&map, 1, None);
         let used = remove(&with_target_lun, &origin(), &store()).unwrap_err();
         assert!(matches!(used, Refusal::TargetInUse { hosts: 0, luns: 1, .. }), "{used}");
-        // Like `lus lu rm`, which leaves the placeholder host behind.
+        // Remove the LU as `lus lu rm` does, which leaves the placeholder host in the target.
         let left = then(&with_target_lun, |map, origin| change::lu::remove(map, origin, &unit(1), true));
         assert!(left.host(&store(), &placeholder()).is_some());
         let open = then(&left, |map, origin| set_access(map, origin, &store(), true));

@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn nonempty_controls_are_rejected() {
+    fn controls_field_is_rejected_unless_it_is_empty() {
         let controls = |text: &str| Fields(vec![("controls".into(), text.into())]).reject_controls();
         assert!(
             controls("").is_ok() && controls("{}").is_ok() && Fields::default().reject_controls().is_ok()

@@ -211,7 +211,7 @@ mod tests {
             body.extend((text.len() as u32).to_le_bytes());
             body.extend(text.as_bytes());
         }
-        // The snapshot ID and the parent overlap.
+        // Zeros stand in for the snapshot ID and the parent overlap, which the decoder does not need.
         body.extend([0; 17]);
         let mut raw = vec![version, 1];
         raw.extend((body.len() as u32).to_le_bytes());
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn parent_is_decoded_from_both_encoding_versions() {
+    fn clone_parent_is_decoded_from_both_encoding_versions() {
         let parent =
             |namespace: &str| Parent { pool: 3, namespace: namespace.into(), image_id: "12ab".into() };
         assert_eq!(Parent::decode(&encoded(1, 3, &["12ab"])), Some(parent("")));

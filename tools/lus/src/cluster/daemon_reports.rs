@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn the_service_map_is_read() {
+    fn daemon_addresses_and_health_reports_are_parsed_from_cephs_service_map() {
         let dump = json!({"epoch": 2, "services": {"lus": {"daemons": {
             "summary": "", "a": {"start_epoch": 2, "gid": 4110, "addr": "127.0.0.1:0/448683577", "metadata": {}}}}}});
         assert_eq!(entries_of(&dump), [("127.0.0.1:0/448683577".parse().unwrap(), 4110)].into());
@@ -162,7 +162,7 @@ mod tests {
     fn clock_skew_is_detected() {
         let at =
             |clock: &str| json!({"status_stamp": "2026-12-18T16:28:45.5+0000", "status": {"clock": clock}});
-        // The status stamp above is Unix time 1797611325.5.
+        // Each daemon's clock (in microseconds) is compared with `status_stamp`, which is Unix time 1797611325.5.
         let status = json!({"lus": {"a": at("1797611325000000"), "b": at("1797611318000000"), "c": at("1797611330000000"),
             "d": at("1797611025000000"), "e": at("?"), "f": {"status": {}}}});
         assert_eq!(clocks_of(&status), [("c".to_owned(), 4), ("d".to_owned(), -300)].into());

@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn one_hung_image_does_not_hide_the_others() {
+    fn one_hung_image_lookup_does_not_fail_the_other_lookups_in_its_pool() {
         run(async {
             let pool_timeout = PoolTimeout::default();
             for n in 0..2 * CONSECUTIVE_MAX {

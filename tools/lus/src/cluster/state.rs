@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn daemon_reports_turn_serving_into_silent_or_stalled() {
+    fn serving_lu_is_shown_as_silent_or_stalled_if_its_daemon_or_its_io_hangs() {
         let map = with_daemon(&with_lu(&empty(), 1), "a", 1);
         let lu = map.lu(&lu_id(1)).unwrap();
         let reports = DaemonReports { silent: vec!["a".parse().unwrap()], ..DaemonReports::default() };

@@ -629,7 +629,7 @@ mod tests {
     }
 
     #[test]
-    fn no_secret_is_shown() {
+    fn import_output_contains_no_chap_secret() {
         for (kind, text) in SAMPLES {
             let plan = plan(kind, text.as_bytes()).unwrap();
             let args = ImportArgs { kind, file: "x".into(), dry_run: true, store: Vec::new() };

@@ -279,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_portal_is_named_in_any_form_that_lus_prints() {
+    fn portal_argument_is_accepted_with_a_prefix_length_port_or_brackets() {
         for text in ["192.0.2.10", "192.0.2.10/24", "192.0.2.10:3260", " 192.0.2.10 "] {
             assert_eq!(ip(text).unwrap().to_string(), "192.0.2.10");
         }

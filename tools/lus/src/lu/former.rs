@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn the_stored_form_stays_readable() {
+    fn stored_identity_of_a_removed_disk_decodes_despite_unknown_fields() {
         let json = r#"{"image_id":"12ab","id":"00000000-0000-0000-0000-000000000001","wwn":null,
             "serial":"00000000000000000000000000000001","vendor":"LIO-ORG","product":"LUS","block_size":4096,"physical_block_size":4096,
             "read_only":true,"iops":500,"bandwidth":null,"burst_s":0,"of_a_newer_version":1}"#;

@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn long_names_are_truncated_at_the_start() {
+    fn long_names_are_shortened_by_dropping_their_beginning() {
         let name = format!("iqn.1994-05.com.redhat:{}", "x".repeat(40));
         assert_eq!(truncate_start(&name).len(), NAME_CHARS);
         assert_eq!(truncate_start("iqn.x:web"), "iqn.x:web");

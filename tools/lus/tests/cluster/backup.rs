@@ -70,7 +70,7 @@ fn lost_map_is_detected_and_restored_from_a_backup() {
 }
 
 #[test]
-fn a_second_restore_of_a_lost_map_is_newer_than_the_daemons_map() {
+fn second_restore_of_a_lost_map_gets_a_higher_epoch_than_daemons_have_seen() {
     let f = Fixture::new();
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("map.json").display().to_string();
@@ -120,7 +120,7 @@ fn restore_on_another_cluster_does_not_bind_a_trashed_disk_to_an_image() {
 
     rbd(&format!("create {kept} --size 64M"));
     assert!(!f.lus(&format!("map restore {}", file.display())).message().contains("there is no image"));
-    // An unrelated image with the same name.
+    // Create an unrelated image with the trashed disk's name. Enabling the map must not attach the disk to it.
     rbd(&format!("create {trashed} --size 64M"));
     f.lus("map enable").message();
     let image_id = |name| f.lus(&format!("lu info {name} -f json")).json()["backend"]["image_id"].clone();

@@ -98,7 +98,7 @@ fn signal(child: &Child, name: &str) {
     assert_eq!(run(Command::new("sh").args(["-c", &format!("kill -s {name} {}", child.id())])).code, 0);
 }
 
-/// Starts to flatten `lu`, and stops the command halfway. Returns `None` if it was faster than this test.
+/// Starts `lus lu flatten`, and suspends it with SIGSTOP while it runs. Returns `None` if it finished first.
 fn stopped_flatten(f: &Fixture, lu: &str) -> Option<Child> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_lus"));
     let mut child =
@@ -121,7 +121,7 @@ fn stopped_flatten(f: &Fixture, lu: &str) -> Option<Child> {
 fn a_disk_is_not_cloned_until_its_flatten_has_ended() {
     let f = Fixture::new();
     let [gold, vm] = names(["gold", "vm"]);
-    // Many small objects, copied one at a time, stand in for a large disk.
+    // Copying many small objects one at a time makes the flatten slow enough to interrupt, without a large disk.
     rbd(&format!(
         "create {gold} --size 2M --object-size 4K --image-feature layering,exclusive-lock,deep-flatten"
     ));

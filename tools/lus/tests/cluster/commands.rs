@@ -97,7 +97,7 @@ fn targets_and_hosts_are_created_listed_and_removed() {
 }
 
 #[test]
-fn a_target_of_many_hosts_is_removed() {
+fn target_with_thousands_of_hosts_can_be_removed() {
     let f = Fixture::new();
     f.lus(&format!("target create {TARGET}")).message();
     let (store, target) = (f.store(), TARGET.parse().unwrap());
@@ -352,7 +352,7 @@ fn lu_can_be_created_and_removed_in_an_rbd_namespace() {
 }
 
 #[test]
-fn mirror_copies_are_refused() {
+fn non_primary_mirror_image_cannot_be_added_until_it_is_promoted() {
     let f = Fixture::new();
     let pool = unique("mirror");
     f.mon(json!({"prefix": "osd pool create", "pool": pool, "pg_num": 1, "size": 1, "yes_i_really_mean_it": true}));
@@ -449,7 +449,7 @@ fn ok_to_stop_does_not_count_an_unresponsive_daemon() {
     assert_eq!(stop_reasons(), json!(["no other daemon is up and in", "lus.b does not answer"]));
     let options = WatchOptions { name: Some(InstanceKey { id, up_from }), ..WatchOptions::default() };
     let _watch = f.runtime.block_on(MapWatch::start(f.store(), options)).unwrap();
-    // b now responds. The only remaining obstacle is its recent start.
+    // Daemon b now answers probes, so only its recent start still prevents stopping a.
     assert_eq!(
         stop_reasons(),
         json!(["lus.b has been up for less than 30 s, and hosts may not have reconnected to it; wait"])
@@ -461,7 +461,7 @@ fn interrupted_removal_can_be_repeated() {
     let f = Fixture::new();
     let image = format!("{IMAGES}/{}", unique("half"));
     f.lus(&format!("lu create {image} 64M")).message();
-    // An interrupted removal leaves the image either in the trash or deleted.
+    // Simulate both states that an interrupted `lu rm` can leave: first an image in the trash, then a deleted image.
     f.lus(&format!("lu release {image}")).message();
     rbd(&format!("trash mv {image}"));
     f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).message();
@@ -504,7 +504,7 @@ fn lu_create_is_refused_until_daemons_have_caps_for_the_pool() {
 #[test]
 fn init_creates_the_pool_and_the_map_idempotently() {
     let f = Fixture::without_pool();
-    // The monitors silently refuse a pool name with a leading dot unless the request confirms it.
+    // Use a pool name with a leading dot, which the monitors silently refuse unless `lus init` confirms the request.
     let pool = format!(".{}", f.map_pool);
     let lus = |line: &str| {
         run(Command::new(env!("CARGO_BIN_EXE_lus")).args(["--lus-pool", &pool]).args(line.split_whitespace()))
@@ -537,7 +537,7 @@ fn daemon_auth_grants_access_to_image_data_and_parent_pools() {
     let text = std::fs::read_to_string(&keyring).unwrap();
     assert!(text.starts_with(&format!("[client.lus.{id}]\n\tkey = ")), "{text}");
 
-    // A clone in one pool, its data in another, its parent in a third.
+    // Put a clone, its data and its parent into three different pools. The daemon needs caps for all three.
     let pools = ["clones", "data", "parents"].map(unique);
     let [clones, data, parents] = &pools;
     for pool in &pools {
@@ -560,7 +560,7 @@ fn daemon_auth_grants_access_to_image_data_and_parent_pools() {
     }
     assert_eq!(auth("")["caps"], wider, "a repeat changes nothing");
     assert_eq!(std::fs::read_to_string(&keyring).unwrap(), text, "the key stays");
-    // With that user the clone can be read and written.
+    // The Ceph user that `lus daemon auth` created can read and write the clone.
     let user = ["--id", &format!("lus.{id}"), "--keyring", keyring.to_str().unwrap()].map(str::to_owned);
     let bench =
         ["bench", "--io-type", "rw", "--io-total", "1M", &format!("{clones}/{name}")].map(str::to_owned);
@@ -649,7 +649,7 @@ fn lu_info_shows_state_and_lock_holder_as_they_change() {
 }
 
 #[test]
-fn removal_waits_for_the_daemon() {
+fn lu_rm_waits_for_the_owner_to_release_the_lu() {
     let f = Fixture::new();
     let image = format!("{IMAGES}/{}", unique("wait"));
     f.lus(&format!("lu create {image} 64M")).message();
@@ -703,7 +703,7 @@ fn removal_waits_for_an_unresponsive_holder_to_close_the_image() {
 }
 
 #[test]
-fn many_commands_at_once_all_succeed() {
+fn concurrent_admin_commands_all_succeed_and_get_distinct_luns() {
     let f = Fixture::new();
     f.lus(&format!("target create {TARGET}")).message();
     std::thread::scope(|scope| {

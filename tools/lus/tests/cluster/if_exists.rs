@@ -1,4 +1,4 @@
-//! A second removal fails with ENOENT, and succeeds with `--if-exists`.
+//! Tests that removing a missing object fails with ENOENT, but succeeds with `--if-exists`.
 
 use crate::support::{Fixture, IMAGES, unique};
 
@@ -52,6 +52,6 @@ fn if_exists_ignores_only_a_missing_object() {
 }
 
 #[test]
-fn a_missing_map_pool_stays_an_error() {
+fn missing_map_pool_is_an_error_even_with_if_exists() {
     Fixture::without_pool().lus(&format!("target rm {TARGET} --if-exists")).failure(ENOENT);
 }

@@ -5,7 +5,7 @@ use serde_json::json;
 use crate::support::{Fixture, rbd, unique};
 
 #[test]
-fn configuration_files_have_a_size_limit() {
+fn ceph_conf_or_keyring_over_4_mib_is_refused() {
     const EFBIG: i32 = 27;
     let f = Fixture::new();
     let sparse = std::env::temp_dir().join(unique("large"));
@@ -19,7 +19,7 @@ fn configuration_files_have_a_size_limit() {
 }
 
 #[test]
-fn an_import_keeps_names_and_block_sizes_and_reports_a_new_size() {
+fn import_keeps_nonstandard_names_and_block_sizes_and_reports_a_changed_disk_size() {
     const TARGET: &str = "iqn.2022-00.com.example:store";
     const HOST: &str = "iqn.localhost.hostid.7f000001";
     let f = Fixture::new();

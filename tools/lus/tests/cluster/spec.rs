@@ -38,7 +38,7 @@ fn exists(image: &str) -> bool {
 }
 
 #[test]
-fn apply_creates_grows_and_prunes_but_keeps_images() {
+fn apply_creates_grows_and_prunes_disks_but_never_deletes_images() {
     let (f, dir) = (Fixture::new(), tempfile::tempdir().unwrap());
     let [disk] = names(["spec"]);
     let spec = |size| {
@@ -92,7 +92,7 @@ fn an_export_gives_the_same_disks_on_an_empty_map() {
 }
 
 #[test]
-fn chap_is_removed_only_on_request() {
+fn apply_removes_a_chap_secret_only_if_the_spec_says_none() {
     let (f, dir) = (Fixture::new(), tempfile::tempdir().unwrap());
     std::fs::write(dir.path().join("web.secret"), "\u{feff}first-secret-1\r\n").unwrap();
     std::fs::write(dir.path().join("own.secret"), "second-secret-2").unwrap();
@@ -122,11 +122,11 @@ fn chap_is_removed_only_on_request() {
 }
 
 #[test]
-fn an_interrupted_creation_can_be_repeated() {
+fn apply_succeeds_after_an_interrupted_image_creation() {
     let (f, dir) = (Fixture::new(), tempfile::tempdir().unwrap());
     let [finished, begun] = names(["finished", "begun"]);
     rbd(&format!("create {finished} --size 8M"));
-    // librbd registers the name before it writes the header.
+    // Simulate an interrupted creation by deleting the image's header, which librbd writes after registering the name.
     rbd(&format!("create {begun} --size 8M --image-feature exclusive-lock"));
     let id = f.runtime.block_on(f.images().image_id(begun.rsplit('/').next().unwrap())).unwrap().unwrap();
     let removed =

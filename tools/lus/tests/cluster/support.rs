@@ -85,7 +85,7 @@ impl Fixture {
         Self { runtime, cluster: Some(cluster), map_pool: unique("map") }
     }
 
-    /// The test's own client.
+    /// The test's own RADOS client.
     pub fn cluster(&self) -> &Cluster {
         self.cluster.as_ref().expect("the client exists until drop")
     }
@@ -162,8 +162,8 @@ impl Drop for Fixture {
         let Some(cluster) = self.cluster.take() else { return };
         self.runtime.block_on(async {
             let _ = cluster.mon_command(delete.to_string()).await;
-            // The process must not exit while librados threads run. The wait is bounded because a failed test may still hold
-            // handles.
+            // The process must not exit while librados threads run. The wait is bounded because a failed test may still
+            // hold handles.
             let _ = tokio::time::timeout(SHUTDOWN_WAIT, cluster.shutdown()).await;
         });
     }

@@ -199,7 +199,7 @@ fn events_lists_and_follows_map_changes() {
         "{line}"
     );
 
-    // Create more epochs than one read returns.
+    // Create more epochs than `lus events` fetches in one read, so that it must page back to the earlier events.
     for n in 0..70 {
         let target = format!("iqn.2026-11.io.lus:{n}").parse().unwrap();
         let store = f.store();
@@ -224,7 +224,7 @@ fn events_lists_and_follows_map_changes() {
         (&json!("flag"), &json!("nomove"), &json!("set"))
     );
     drop(lines);
-    // The command exits on its next write to the closed pipe.
+    // Cause one more event, so that `lus events --follow` writes to the closed pipe and exits.
     f.lus("unset nomove").message();
     assert_eq!(follower.wait().unwrap().code(), Some(0));
 }
@@ -280,7 +280,7 @@ fn takeover_fences_a_foreign_holder_only_with_confirmation() {
     assert!(fence_event["who"].as_str().unwrap().starts_with("client.admin "), "{fence_event}");
     let reason = fence_event["reason"].as_str().unwrap();
     assert!(reason.ends_with(&format!(", not of LUS, had the lock of {image}: taken over")), "{reason}");
-    // The OSD rejects the client only after it has received the new OSD map.
+    // Poll until the fence takes effect: the OSD rejects the client only after it has received the new OSD map.
     let deadline = Instant::now() + Duration::from_secs(120);
     let failed = loop {
         match f.runtime.block_on(lock_holder.image.is_lock_owner()) {
@@ -298,7 +298,7 @@ fn takeover_fences_a_foreign_holder_only_with_confirmation() {
 }
 
 #[test]
-fn takeover_does_not_rely_on_a_temporary_blocklist_entry() {
+fn takeover_is_refused_while_the_lock_holder_has_a_temporary_blocklist_entry() {
     let f = Fixture::new();
     let image = format!("{IMAGES}/{}", unique("short"));
     f.lus(&format!("lu create {image} 64M")).message();
@@ -315,7 +315,7 @@ fn takeover_does_not_rely_on_a_temporary_blocklist_entry() {
 }
 
 #[test]
-fn clients_of_lus_are_not_fenced() {
+fn takeover_does_not_fence_a_lock_holder_that_is_a_lus_daemon() {
     let f = Fixture::new();
     let image = format!("{IMAGES}/{}", unique("own"));
     f.lus(&format!("lu create {image} 64M")).message();

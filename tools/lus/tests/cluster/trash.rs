@@ -54,7 +54,7 @@ fn set_trash_source(f: &Fixture, image_id: &str, source: u8) {
     f.runtime.block_on(async {
         let read = pool.read(TRASH, ReadOp::new().omap_vals_by_keys([&key])).await.unwrap();
         let mut entry = read.omap[&key].to_vec();
-        // The source follows the version, the oldest compatible version and the length.
+        // The source field is byte 6 of the entry, after two version bytes and a four-byte length.
         entry[6] = source;
         pool.write(TRASH, WriteOp::new().omap_set([(key, entry)])).await.unwrap();
     });

@@ -195,14 +195,14 @@ async fn link_failures_mark_a_daemon_down_before_its_watch_expires() {
     seconds(8).await;
     let [leader] = fixture.leaders()[..] else { panic!("expected one leader") };
     let is_up = async |n: usize| fixture.map().await.daemon(&fixture.nodes[n].key.id).unwrap().state.is_up();
-    // The dead leader's watch has not timed out yet.
+    // The leader dies and refuses connections. It is declared down although its watch has not timed out yet.
     fixture.kill(leader);
     fixture.set_reach(leader, Reach::Refused, HEARTBEAT_INTERVAL);
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert!(!is_up(leader).await);
     let [next] = fixture.leaders()[..] else { panic!("expected one leader") };
     let last = 3 - leader - next;
-    // The third daemon sends no heartbeats, but still answers probes through RADOS.
+    // The third daemon sends no heartbeats, but stays up as long as it answers probes through RADOS.
     for _ in 0..12 {
         fixture.set_silent(last, LONG_OUTAGE);
         tokio::time::sleep(HEARTBEAT_INTERVAL).await;

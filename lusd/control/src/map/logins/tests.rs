@@ -120,7 +120,7 @@ async fn unmapped_lun_is_reusable_after_its_host_logs_out() {
     let fixture = Fixture::new(false).await;
     let login = fixture.tracker.enter(TARGET, HOST, [1; 6]);
     assert!(login.wait_recorded().await);
-    // The connection drops without a logout, so the host still has its device.
+    // The connection drops without a logout. The host may still have the device, so its LUN stays quarantined.
     drop(login);
     fixture.unmap("null:a").await;
     seconds(60).await;
@@ -205,7 +205,7 @@ async fn lun_unmapped_by_an_older_version_is_not_reused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn logout_at_a_floating_portals_new_holder_frees_the_lun() {
+async fn logout_at_a_floating_portals_new_holder_ends_the_lun_quarantine() {
     let fixture = Fixture::new(false).await;
     let portal = "2001:db8::10".parse().unwrap();
     let login = fixture.tracker.enter_at((TARGET.to_owned(), HOST.to_owned(), Some(portal)), [1; 6]);
@@ -215,7 +215,7 @@ async fn logout_at_a_floating_portals_new_holder_frees_the_lun() {
     fixture.unmap("null:a").await;
     seconds(20).await;
     assert_eq!(fixture.quarantined().await, 1, "the host is still logged in");
-    // The new holder records the logout.
+    // Remove the login, as the portal's new holder would when the host logs out there.
     let (store, target) = (LoginStore::new(fixture.store.objects()), TARGET.parse().unwrap());
     store.remove_login(&target, HOST, [&portal_id(portal)]).await.unwrap();
     seconds(20).await;

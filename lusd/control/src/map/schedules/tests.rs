@@ -14,7 +14,7 @@ fn run_of(scope: &SnapshotScope) -> Run {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_panic_fails_only_its_own_run_and_frees_the_lane() {
+async fn panic_in_a_scheduled_snapshot_run_affects_neither_other_nor_later_runs() {
     let [db, mail] = ["group:db", "group:mail"].map(|scope| scope.parse::<SnapshotScope>().unwrap());
     let succeed = |run| async {
         sleep(TICK).await;
@@ -39,12 +39,12 @@ fn store() -> MapStore {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_the_schedule_that_crashes_its_leaders_is_suspended() {
+async fn only_the_schedule_that_repeatedly_crashes_the_leader_is_suspended() {
     let [bad, good] = ["group:bad", "group:good"].map(|scope| run_of(&scope.parse().unwrap()).schedule);
     let (store, mut crashes) = (store(), 0);
     let guard = loop {
         let (guard, bad, good) = (CrashGuard::new(store.snapshots()), bad.clone(), good.clone());
-        // The task stands for a leader's process: the panic ends both runs.
+        // The task models the leader's process: a panic in the bad schedule also aborts the run of the good one.
         let leader = tokio::spawn(async move {
             let crash = async {
                 sleep(TICK).await;
@@ -78,7 +78,7 @@ async fn the_backoff_of_a_failing_removal_does_not_delay_the_next_snapshot() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_forgotten_hold_is_reported_after_two_days() {
+async fn snapshot_hold_that_blocks_expiry_is_reported_after_two_days() {
     let (store, id, every) = (store(), LuId(uuid::Uuid::from_u128(1)), "1h".parse().unwrap());
     let backend = Backend::Rbd { image: ImageSpec::new("rbd", "", "a").unwrap(), image_id: "1".to_owned() };
     let (add, scope) = (AddLu::new(id, backend), SnapshotScope::Lu(id));

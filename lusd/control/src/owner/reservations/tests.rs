@@ -86,7 +86,7 @@ async fn mode_parameters_are_saved_in_the_record() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn timed_out_record_write_is_resolved() {
+async fn reservation_write_succeeds_despite_a_rados_timeout() {
     let (memory, mut store) = new_store().await;
     for (at, fault) in
         [WriteFault::AppliedTimeout, WriteFault::DroppedTimeout, WriteFault::Late].into_iter().enumerate()
@@ -113,11 +113,11 @@ async fn fence_after_a_timed_out_write_reports_the_lu_as_lost() {
 async fn external_changes_to_the_record_are_detected() {
     let (_, mut store) = new_store().await;
     assert_eq!(store.write(&state(1)).await, StoreOutcome::Done);
-    // Announcing a move does not conflict with a reservation write.
+    // Marking the record as moving to b changes it, but the owner's next reservation write still succeeds.
     let to = "b".parse().unwrap();
     store.records.transition(&LU, |record| record.begin_move(&to)).await.unwrap();
     assert_eq!(store.write(&state(2)).await, StoreOutcome::Done);
-    // An administrator clears the reservations.
+    // An administrator clears the reservations, so the owner's next write is refused and returns the cleared state.
     let cleared = Reservations { generation: 3, ..Reservations::default() };
     store.records.transition(&LU, LuRecord::clear_reservations).await.unwrap();
     assert_eq!(store.write(&state(3)).await, StoreOutcome::Other(cleared.clone()));
@@ -125,7 +125,7 @@ async fn external_changes_to_the_record_are_detected() {
     store.records.transition(&LU, LuRecord::clear_reservations).await.unwrap();
     assert_eq!(store.poll_external_change().await, Some(Reservations { generation: 5, ..cleared }));
     assert_eq!(store.poll_external_change().await, None);
-    // The external change is detected even if the record was already reloaded, as after a cancelled move.
+    // The owner notices cleared reservations even if it has already reloaded the record, as after a cancelled move.
     assert_eq!(store.write(&state(6)).await, StoreOutcome::Done);
     store.record = store.records.transition(&LU, LuRecord::clear_reservations).await.unwrap();
     let cleared = Reservations { generation: 7, ..Reservations::default() };

@@ -13,7 +13,7 @@ use super::*;
 
 const LU: LuId = LuId(uuid::Uuid::from_u128(7));
 
-/// An image whose snapshots take `delay`.
+/// A fake image that needs `delay` to create a snapshot.
 #[derive(Clone, Default)]
 struct Image {
     delay: Duration,
@@ -91,7 +91,7 @@ async fn is_done(pending: PendingOutcomes) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn io_is_held_until_the_snapshot_is_complete() {
+async fn io_is_paused_until_the_snapshot_is_complete() {
     let (owner, _worker) = Owner::start(1000);
     assert!(is_done(owner.send(Hold, "s")).await && owner.is_held());
     assert!(!is_done(owner.send(Release, "other")).await && owner.is_held());
@@ -102,7 +102,7 @@ async fn io_is_held_until_the_snapshot_is_complete() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hold_waits_for_commands_in_flight_but_not_past_its_bound() {
+async fn pausing_io_fails_within_the_stall_bound_if_a_command_stays_in_flight() {
     let (owner, _worker) = Owner::start(0);
     let (in_flight, start) = (owner.unit.gate.enter(0).unwrap(), Instant::now());
     assert!(!is_done(owner.send(Hold, "s")).await && !owner.is_held());
@@ -111,7 +111,7 @@ async fn a_hold_waits_for_commands_in_flight_but_not_past_its_bound() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_snapshot_is_taken_after_the_hold_has_ended() {
+async fn no_snapshot_is_taken_after_the_io_pause_has_expired_or_been_released() {
     let (owner, _worker) = Owner::start(0);
     assert!(is_done(owner.send(Hold, "s")).await);
     sleep(Duration::from_millis(2700)).await;
@@ -122,7 +122,7 @@ async fn no_snapshot_is_taken_after_the_hold_has_ended() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_snapshot_fails_and_its_removal_waits_for_it() {
+async fn snapshot_that_outlasts_the_io_pause_fails_and_is_removed_once_it_completes() {
     let (owner, _worker) = Owner::start(5000);
     assert!(is_done(owner.send(Hold, "s")).await);
     let (created, removed) = (owner.send(Create, "s"), owner.send(Remove, "s"));
@@ -151,7 +151,7 @@ async fn a_handover_waits_for_a_snapshot_that_has_begun() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cancelled_handover_leaves_the_worker_running() {
+async fn cancelled_handover_leaves_the_snapshot_worker_running() {
     let (owner, worker) = Owner::start(2000);
     assert!(is_done(owner.send(Hold, "s")).await);
     let created = owner.send(Create, "s");
@@ -160,15 +160,15 @@ async fn a_cancelled_handover_leaves_the_worker_running() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hung_snapshot_is_given_up_and_never_confirmed() {
+async fn handover_stops_waiting_for_a_hung_snapshot_which_never_reports_success() {
     let ((owner, worker), start) = (Owner::start(90_000), Instant::now());
-    // A single disk is not held, so its snapshot has no deadline of its own.
+    // A snapshot of a single disk does not pause I/O, so the time limit of the pause does not apply to it.
     let send = |step| {
         owner.queues.submit(&SnapshotRequest { step, snapshot: "s".to_owned(), lus: vec![LU.to_string()] })
     };
     assert!(is_done(send(Hold)).await);
     let created = send(Create);
-    // Each new map epoch restarts the wait, and must not extend it.
+    // Each new map epoch makes the owner cancel `stop` and call it again. That must not extend the deadline.
     assert!(tokio::time::timeout(HUNG_AFTER / 2, worker.stop()).await.is_err());
     assert_eq!((worker.stop().await, start.elapsed()), (Err(SnapshotHung), HUNG_AFTER));
     owner.unit.lost(LuEpoch(1), false);

@@ -23,7 +23,7 @@ fn record(state: LuState) -> LuRecord {
     LuRecord { lu_epoch: Epoch(4), version: 9, state, ..LuRecord::new(LuId(uuid::Uuid::from_u128(7))) }
 }
 
-/// The takeover facts of client 2, for a record in `state`.
+/// What daemon a, with RADOS client 2, knows during a takeover after it has read a record in `state`.
 fn facts(state: LuState) -> Facts {
     Facts { record: Some(Some(record(state))), ..Facts::new(holder("a", 2), true, Epoch(0)) }
 }
@@ -81,7 +81,7 @@ fn previous_holder_is_fenced_before_the_record_is_claimed() {
 }
 
 #[test]
-fn takeover_opens_the_image_and_waits_for_a_live_holder() {
+fn takeover_opens_the_image_and_waits_for_a_live_holder_to_release_the_lu() {
     let old = LuState::Moving { from: holder("b", 1), to: "a".parse().unwrap() };
     let mut f = facts(old.clone());
     f.holder_lives = Some(true);
@@ -98,7 +98,7 @@ fn takeover_opens_the_image_and_waits_for_a_live_holder() {
     assert_eq!(volatile.next(), Step::AwaitRelease);
 }
 
-/// Models a rollback of the pool that stores the records.
+/// The record has an older LU epoch than the daemon has already served, as after a rollback of the map's pool.
 #[test]
 fn rolled_back_record_does_not_reuse_an_epoch() {
     let behind = |state| Facts { served: Epoch(9), ..facts(state) };
@@ -111,7 +111,7 @@ fn rolled_back_record_does_not_reuse_an_epoch() {
 }
 
 #[test]
-fn own_client_is_never_fenced() {
+fn takeover_never_fences_the_daemons_own_client() {
     for state in [
         LuState::Lost { holder: holder("a", 2) },
         LuState::Serving { holder: Holder { up_from: Epoch(1), ..holder("a", 2) } },
@@ -176,7 +176,7 @@ fn next_step_depends_on_the_lock_holders_status() {
 }
 
 #[test]
-fn a_foreign_lock_is_awaited_and_never_broken() {
+fn takeover_waits_for_a_foreign_lock_to_be_released_and_never_breaks_it() {
     let mut f = Facts { image: Some(GOOD), lockers: Some(vec![locker(1)]), awaits_foreign: true, ..ours() };
     assert_eq!(f.next(), Step::LookUp(addr(1)));
     f.note_standing(LockerStatus::Foreign);
@@ -231,7 +231,7 @@ fn number(addr: &ClientAddr) -> u32 {
 struct ModelDaemon {
     me: u32,
     facts: Facts,
-    /// The OSD map epoch of the daemon's client. The next field is the epoch at which it read the image's header.
+    /// The OSD map epoch that the daemon's client has now. It read the image's header at `header_epoch`.
     osdmap_epoch: u32,
     header_epoch: u32,
     foreign: Option<u32>,
@@ -360,7 +360,7 @@ impl ModelDaemon {
                     "a lock broken without a fence"
                 );
                 assert_eq!(world.record.as_ref().unwrap().state.holder().map(|h| number(&h.addr)), Some(me));
-                // A break names the lock's cookie, so it cannot remove another client's lock.
+                // A request to break a lock names the lock's cookie, so it cannot remove another client's lock.
                 if world.lock == Some(n) {
                     world.lock = None;
                     f.note_broken();
@@ -411,7 +411,7 @@ impl ModelDaemon {
         }
     }
 
-    /// Releases the claim of a takeover, as the owner's task does when the placement changes.
+    /// Abandons a takeover and releases the record and lock, as the owner's task does when the placement changes.
     fn release_claim(&mut self, world: &mut World) {
         if world.open.contains(&self.me) {
             self.move_away(world, "a", 0..MOVE_STEPS);

@@ -1,4 +1,4 @@
-//! The removals that need confirmation.
+//! Tests of which removals by `lus apply` need confirmation because a host is using the disk.
 
 use lus_map::{Epoch, Login, Logins, LusMap};
 
@@ -67,7 +67,7 @@ fn truncated_old_export_cannot_remove_a_disk_in_use_without_confirmation() {
         for cut in cuts.filter(|cut| parse(cut).is_ok()) {
             assert!(!risky_on(&before, &cut, "host").is_empty(), "{cut}");
         }
-        // Each LUN has two lines.
+        // The export ends with two LUNs of two lines each. Split them off, to build files that lack one of them.
         let (head, luns) = lines.split_at(lines.len() - 4);
         let [without_last, without_first] =
             [&luns[..2], &luns[2..]].map(|lun| [head, lun].concat().join("\n"));

@@ -1,4 +1,4 @@
-//! Truncated, edited and oversized files.
+//! Tests of parsing truncated, edited and oversized spec files.
 
 use std::collections::HashMap;
 
@@ -22,7 +22,7 @@ fn export_truncated_at_any_offset_is_refused() {
 }
 
 #[test]
-fn an_export_can_be_edited() {
+fn edited_export_is_not_mistaken_for_a_truncated_one() {
     let map = apply(&empty(), example(), false).unwrap();
     let text = to_file(&export(&map, None, &HashMap::new()), &[]);
     let without_comments: String = text.split_inclusive('\n').filter(|line| !line.starts_with('#')).collect();
@@ -61,7 +61,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn json_is_read_like_yaml(text in "[ -~äλ😀\n\t]{0,12}", number in any::<i64>(), end in "\n|\r\n|\r| ") {
+    fn json_and_yaml_parsers_give_the_same_spec_for_the_same_text(text in "[ -~äλ😀\n\t]{0,12}", number in any::<i64>(), end in "\n|\r\n|\r| ") {
         let disk = json!({"name": "a/b", "serial": text, "vendor": number, "pin": null, "read_only": true});
         let json = format!("{:#}", json!({"x-a": [[], {}], "disks": ["a/a", disk]})).replace('\n', &end);
         let [json, yaml] = [json.clone(), json + " # not JSON"].map(|it| format!("{:?}", parse(&it).unwrap()));

@@ -23,7 +23,8 @@ fn networks() -> impl Strategy<Value = Value> {
 /// A valid spec with one target, up to three hosts, two groups and four disks.
 fn spec() -> impl Strategy<Value = String> {
     let hosts = prop::array::uniform3((prop::bool::weighted(0.8), 0..3usize, networks(), networks()));
-    // For each disk: read-only; mapped to all, to groups or to hosts; which of those; read-only LUN; number given.
+    // Each disk's tuple holds: whether the disk is read-only; whether it is mapped to all hosts, to groups or to single
+    // hosts; a bit mask of those; whether its LUN is read-only; and whether the spec gives the LUN number.
     let disks =
         prop::array::uniform4((any::<bool>(), 0..3, 0..8usize, any::<bool>(), prop::bool::weighted(0.8)));
     let target =
@@ -45,12 +46,14 @@ fn spec() -> impl Strategy<Value = String> {
         let target = json!({"name": STORE, "open": open, "allow": allow, "luns": luns(0, 0), "hosts": hosts, "groups": groups});
         let disks = disks.iter().enumerate().map(|(n, disk)| json!({"name": format!("a/{n}"), "read_only": disk.0}));
         let text = json!({"disks": disks.collect::<Value>(), "targets": exists.then_some(target)}).to_string();
-        // A null stands for an omitted key. The parser ignores keys that begin with x-.
+        // A generated null means that the key is omitted. Renaming it to x-... does that, as the parser ignores such
+        // keys.
         text.replace(r#""allow":null"#, r#""x-allow":null"#).replace(r#""portals":null"#, r#""x-portals":null"#)
     })
 }
 
-/// Each possible access: host, source address, portal, disk, LUN, and whether it is a write. One host is in no spec.
+/// Returns every access that `map` permits, as (host, source address, portal, disk, LUN, is a write). The hosts include
+/// one that no spec lists, to cover open targets.
 fn access(map: &LusMap) -> BTreeSet<(usize, IpAddr, IpAddr, String, u16, bool)> {
     let (store, mut all) = (STORE.parse().unwrap(), BTreeSet::new());
     let addresses: [IpAddr; 2] = ["10.0.0.1", "10.0.1.1"].map(|it| it.parse().unwrap());
@@ -101,7 +104,7 @@ proptest! {
     }
 
     #[test]
-    fn one_commit_has_the_same_result_as_its_steps(old in spec(), new in spec()) {
+    fn batched_commit_equals_its_steps_applied_in_sequence(old in spec(), new in spec()) {
         let (before, origin, logins) = (apply(&empty(), &old, false).unwrap(), super::origin(), &Logins::default());
         let (batches, _) = crate::check(&super::plan_of(&before, &new, true).unwrap(), &before, &origin, logins).unwrap();
         if let Some(batch) = batches.first() {

@@ -466,7 +466,7 @@ mod tests {
     fn a_group_without_hosts_keeps_its_disks() {
         let members = "\"members\": [\"iqn.1998-01.com.vmware:esx1-4f2a\"]";
         let text = NEWEST.replace(members, "\"members\": []");
-        // Older versions store the LUN number only in the target.
+        // Older versions of ceph-iscsi list a group's disks without LUN numbers, which they store only in the target.
         let older =
             text.replace("{\"disks\": {\"rbd/files\": {\"lun_id\": 1}}", "{\"disks\": [\"rbd/files\"]");
         assert!(text != NEWEST && older != text);
@@ -550,7 +550,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_without_a_name_blocks_logins() {
+    fn incomplete_chap_credentials_lock_the_host_out() {
         for text in
             [NEWEST.replace("mailhost1", "").replace("esxhost1", ""), OLD.replace("/from-mail/host1", "")]
         {
@@ -563,7 +563,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_gets_only_disks_of_its_target() {
+    fn client_lun_is_skipped_if_the_target_does_not_list_its_disk() {
         let plan =
             plan(&NEWEST.replace("\"disks\": {\"rbd/mail\": {\"lun_id\": 0}, ", "\"disks\": {")).unwrap();
         assert_eq!(luns(&plan), ["mail1 5 rbd/files", "esx1-4f2a 1 rbd/files"]);
@@ -594,7 +594,7 @@ mod tests {
     }
 
     #[test]
-    fn portals_and_settings_are_reported() {
+    fn portals_and_settings_that_are_not_imported_are_reported_as_changes() {
         let changes = |text: &str| format!("{:?}", plan(text).unwrap().changes);
         let newest = changes(&NEWEST.replace(
             "\"controls\": {},\n            \"created\": \"2024/03/05 08:11",
@@ -613,7 +613,7 @@ mod tests {
     }
 
     #[test]
-    fn an_export_of_lus_is_refused() {
+    fn config_exported_by_lus_api_is_refused_as_an_import() {
         assert!(plan(&NEWEST.replace("gw1.example.com", "lus.cluster")).unwrap_err().contains("lus api"));
     }
 }

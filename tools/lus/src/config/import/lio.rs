@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn booleans_may_be_numbers() {
+    fn lio_booleans_written_as_0_or_1_are_accepted() {
         let text = SAMPLE.replace("true", "1").replace("false", "0");
         let [plan, wanted] = [&text, SAMPLE].map(|text| plan(text).unwrap());
         assert_eq!(
@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn discovery_that_required_a_missing_secret_stays_closed() {
+    fn discovery_is_locked_out_if_it_required_chap_but_lacks_credentials() {
         let plan = plan(&SAMPLE.replace("\"everybody\"", "null")).unwrap();
         assert_eq!(plan.chap[&Subject::Discovery], ChapSetting::LockedOut);
     }

@@ -160,7 +160,7 @@ mod tests {
                 "lus-map-mine.json"
             ]
         );
-        // The clock is set back by two days and continues from there.
+        // The clock is set back by two days. The backup just written must be kept, although its name sorts first.
         remove_old(&folder, &write_at(1), 2).unwrap();
         let maps = || names().into_iter().filter(|name| name.ends_with("0000.json")).collect::<Vec<_>>();
         assert_eq!(maps(), ["lus-map-20270116080000.json", "lus-map-20270118080000.json"]);

@@ -141,7 +141,8 @@ fn osds_of_rule(crush: &Value, name: &Value) -> BTreeSet<i64> {
 mod tests {
     use super::*;
 
-    /// Pools 1 and 2 share OSDs, and pool 2 stores twice as much in the same space. Pool 3 has its own, and quotas.
+    /// Returns true if all `needs` (pool, bytes, objects) fit. Pools 1 and 2 share OSDs, where pool 2 can store twice
+    /// as much as pool 1. Pool 3 has its own OSDs, and quotas.
     fn fits(needs: &[(i64, u64, u64)]) -> bool {
         let pool = |available_bytes, osd_available_bytes, available_objects| {
             (
@@ -169,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_covers_the_osds_below_its_buckets() {
+    fn crush_rule_resolves_to_the_osds_below_its_buckets() {
         let crush = json!({
             "buckets": [
                 {"id": -1, "items": [{"id": -2}, {"id": 2}]},

@@ -113,7 +113,8 @@ mod tests {
             (ImageState::Migrating(Preparing), [Prepare, Prepare, Prepare, Switch, Switch, Switch, Failed]),
             (ImageState::Migrating(Prepared), [Prepare, Prepare, Prepare, Switch, Switch, Switch, Failed]),
             (ImageState::Migrating(Executing), [Lost, Failed, Failed, Switch, Switch, Switch, Failed]),
-            // A commit was interrupted: the new image has all data, and no header any more.
+            // After an interrupted migration commit, the new image has all the data but no migration header, so it is
+            // used.
             (ImageState::Migrating(Executed), [Lost, Switch, Failed, Switch, Switch, Switch, Failed]),
             (ImageState::Migrating(Other), [Prepare, Failed, Failed, Failed, Failed, Failed, Failed]),
         ];
@@ -138,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn served_destination_is_reopened_if_held_or_executing() {
+    fn migration_destination_is_reopened_if_io_is_paused_or_copying_has_started() {
         use NextAction::{Continue, Failed, Lost, Reopen};
         let actions = |held| IMAGE_STATES.map(|new| from_new(new, held));
         assert_eq!(actions(false), [Lost, Continue, Failed, Continue, Reopen, Continue, Failed]);

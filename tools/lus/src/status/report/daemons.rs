@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_sections_and_every_truncation_are_named() {
+    fn failed_section_or_truncated_daemon_report_is_listed_as_missing() {
         let report = b"hosts {\"a\":1}\nsessions []\nerrors {\"lus\":\"timed out\"}";
         assert_eq!(missing(report), ["lus.a/lus"]);
         for len in 0..report.len() {
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn section_name_cannot_leave_the_folder() {
+    fn report_section_name_with_path_traversal_is_rejected() {
         assert_eq!(missing(b"../map {}\nerrors {}\n"), ["lus.a"]);
     }
 }

@@ -1,4 +1,4 @@
-//! The changes that `lus apply` makes only with confirmation.
+//! Tests of the changes that `lus apply` makes only with confirmation.
 
 use lus_map::snapshot_set::{SNAPSHOTS_OBJECT, SetState, SnapshotSet};
 use lusd_ceph::WriteOp;
@@ -7,7 +7,7 @@ use super::changed;
 use super::site::{REALLY, Site};
 
 #[test]
-fn all_risks_of_a_prune_are_listed() {
+fn unconfirmed_prune_lists_both_data_loss_and_hosts_that_lose_disks() {
     let site = Site::new();
     site.apply("disks: {name: 'ram:r', size: 8M}\ntargets: {name: STORE, hosts: WEB, luns: 'ram:r'}", "")
         .data();
@@ -47,7 +47,7 @@ fn with_snapshots(count: u64) -> Site {
 }
 
 #[test]
-fn prune_refuses_a_group_with_snapshots() {
+fn prune_refuses_to_remove_a_disk_group_that_has_snapshots() {
     with_snapshots(1).refuses(
         "disks: POOL/a",
         &format!("--prune {REALLY}"),
@@ -60,7 +60,7 @@ fn prune_refuses_a_group_with_snapshots() {
 }
 
 #[test]
-fn a_lower_keep_says_how_many_snapshots_it_deletes() {
+fn lowering_retention_needs_confirmation_and_counts_the_snapshots_to_delete() {
     let site = with_snapshots(5);
     assert!(changed(&site.apply(&GROUP.replace("24", "5"), "")));
     site.needs_confirmation(&GROUP.replace("24", "2"), "", 1, "3 snapshots");
@@ -69,7 +69,7 @@ fn a_lower_keep_says_how_many_snapshots_it_deletes() {
 }
 
 #[test]
-fn a_mistyped_name_is_not_a_new_image() {
+fn new_disk_whose_name_looks_like_a_typo_needs_confirmation() {
     let site = Site::new();
     site.run("lu create POOL/data1 8M; rbd namespace create POOL/far");
     let spec = |name: &str| format!("disks:\n- {{name: POOL/{name}, size: 8M}}\n");

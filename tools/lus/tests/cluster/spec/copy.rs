@@ -1,13 +1,14 @@
 //! An export that is applied to an empty cluster reproduces every property.
 //!
-//! The comparison uses `lus dump` and `rbd info`, not a second export, and covers every field that is not explicitly excluded.
+//! The comparison uses `lus dump` and `rbd info`, not a second export, and covers every field that is not explicitly
+//! excluded.
 
 use serde_json::Value;
 
 use super::changed;
 use super::site::Site;
 
-/// Uses every option of every command that it runs, except [`NOT_PROPERTIES`].
+/// The script that builds the source cluster. It uses every option of its commands, except [`NOT_PROPERTIES`].
 const SETUP: &str = "
     rbd create POOL/striped --size 8M --object-size 2M --stripe-unit 64K --stripe-count 4 --image-feature exclusive-lock;
     lu add POOL/striped --block-size 4096 --physical-block-size 65536 --wwn 5001405000000002 --serial s --vendor v
@@ -33,7 +34,7 @@ const SETUP: &str = "
 
 const NOT_PROPERTIES: [&str; 2] = ["--off", "--yes-i-really-mean-it"];
 
-/// The fields that say when and where an object was created.
+/// Fields that the comparison ignores, because they only say when and where an object was created.
 const MAP_HISTORY: &[&str] = &["epoch", "created", "modified", "image_id", "pool_id"];
 const IMAGE_HISTORY: &[&str] =
     &["id", "block_name_prefix", "create_timestamp", "access_timestamp", "modify_timestamp"];
@@ -56,7 +57,7 @@ fn describe(site: &Site, command: &str, excused: &[&str]) -> Value {
 }
 
 #[test]
-fn the_setup_uses_every_option() {
+fn setup_script_uses_every_documented_option_of_its_commands() {
     let mut checked = 0;
     for synopsis in include_str!("../../../../../doc/cli.md").lines().filter_map(|it| it.strip_prefix("lus "))
     {
@@ -75,7 +76,7 @@ fn the_setup_uses_every_option() {
 }
 
 #[test]
-fn the_copy_equals_the_source() {
+fn export_applied_to_an_empty_cluster_reproduces_the_map_and_image_properties() {
     let (source, copy) = (Site::new(), Site::new());
     source.run(SETUP);
     // With another fsid, the file looks as if it came from another cluster.

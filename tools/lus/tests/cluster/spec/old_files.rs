@@ -38,7 +38,7 @@ fn apply_error_points_to_the_renamed_or_trashed_image() {
     all_refused(&site, &files, "its data in POOL/b");
     all_refused(&site, &[without(&files[1], &["id"])], "its data in POOL/b");
     site.needs_confirmation("disks: {name: POOL/a, size: 8M}", "", 1, "its data in POOL/b");
-    // The copy inherits the metadata that names the identity.
+    // A copy under the old name inherits the image metadata with the disk's identity, but must still be refused.
     site.run("rbd cp POOL/b POOL/a");
     all_refused(&site, &files, "its data in POOL/b");
     site.run("rbd rm POOL/a; rbd trash mv POOL/b");
@@ -50,7 +50,7 @@ fn apply_error_points_to_the_renamed_or_trashed_image() {
 }
 
 #[test]
-fn a_migrated_image_keeps_the_identity() {
+fn disk_identity_follows_its_image_through_a_migration() {
     let (site, files) = exported();
     site.run("rbd namespace create POOL/far; lu release POOL/a; rbd migration prepare POOL/a POOL/far/a");
     site.run("rbd migration execute POOL/far/a; rbd migration commit POOL/far/a");
@@ -80,7 +80,7 @@ fn deleted_disk_is_not_recreated_empty_with_its_old_identity() {
 }
 
 #[test]
-fn swapped_images_are_detected_without_the_map() {
+fn apply_detects_swapped_image_names_even_after_the_map_is_lost() {
     let (site, files) = exported();
     lose_map(&site);
     site.run(&format!("rbd create POOL/b --size 8M; {SWAP}"));
@@ -93,7 +93,7 @@ fn swapped_images_are_detected_without_the_map() {
 }
 
 #[test]
-fn swapped_disks_keep_their_luns() {
+fn old_export_does_not_remap_luns_after_two_disks_swap_names() {
     let site = Site::new();
     let spec = "disks: [{name: POOL/a, size: 8M}, {name: POOL/b, size: 16M}]\ntargets: {name: STORE, luns: [POOL/a, POOL/b]}";
     site.apply(spec, "").data();
@@ -105,7 +105,7 @@ fn swapped_disks_keep_their_luns() {
 }
 
 #[test]
-fn a_former_name_that_another_image_has_taken_is_ambiguous() {
+fn apply_refuses_a_disks_former_name_that_another_image_now_has() {
     let (site, files) = exported();
     site.run("lu rename POOL/a POOL/b");
     assert!(!changed(&site.apply("disks: POOL/a", "--prune")));

@@ -40,7 +40,8 @@ impl Site {
         apply(&self.f, self.dir.path(), &self.expand(spec), options)
     }
 
-    /// Asserts that the dry run and the real run both fail like this, and change neither the map nor the list of images.
+    /// Asserts that both the dry run and the real run fail with `code` and `message`, and change neither the map nor
+    /// the list of images.
     #[track_caller]
     pub(super) fn refuses(&self, spec: &str, options: &str, code: i32, message: &str) {
         self.changes_nothing(|| {
@@ -51,7 +52,7 @@ impl Site {
         });
     }
 
-    /// Like [`Self::refuses`], but the dry run lists the changes and only warns.
+    /// Asserts that the real run fails with `code` and `message`, while the dry run lists the changes and only warns.
     #[track_caller]
     pub(super) fn needs_confirmation(&self, spec: &str, options: &str, code: i32, message: &str) {
         let message = self.expand(message);

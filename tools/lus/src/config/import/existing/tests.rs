@@ -35,7 +35,7 @@ fn plan_of((common, hosts, members, shared): Config) -> Plan {
     plan
 }
 
-/// The pairs of host and LUN.
+/// Returns each (host, LUN) pair that `map` permits.
 fn access(map: &LusMap) -> BTreeSet<(usize, Lun)> {
     let hosts = (0..2).filter(|n| map.admits(&target(), &host(*n)));
     hosts.flat_map(|n| Vec::from_iter(map.view(&target(), &host(n)).map(|(lun, _)| (n, lun)))).collect()
@@ -54,7 +54,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, rng_seed: RngSeed::Fixed(4), ..ProptestConfig::default() })]
 
     #[test]
-    fn a_second_file_gives_only_its_own_access(first in config(), second in config()) {
+    fn second_import_adds_only_the_access_that_its_file_grants(first in config(), second in config()) {
         let (map, mut plan) = (made(&plan_of(first)), plan_of(second));
         let (before, listed) = (access(&map), access(&made(&plan)));
         if merge(&mut plan, &map).is_ok() && let Ok(after) = imported(&plan, map) {

@@ -246,7 +246,8 @@ mod tests {
             .unwrap()
     }
 
-    /// A portal group with both disks. `demo`: whether demo mode is write-protected. `acl`: the same for each disk of [`HOST`].
+    /// A LIO portal group with two disks. `demo` enables demo mode, and `acl` maps disks to [`HOST`]. In both,
+    /// `Some(true)` means write-protected, `Some(false)` writable, and `None` no access.
     fn group(demo: Option<bool>, acl: Option<[Option<bool>; 2]>) -> Value {
         let luns = [0, 1].map(|n| json!({"index": n, "storage_object": format!("/backstores/block/d{n}")}));
         let acls = acl.map(|disks| {
@@ -278,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn portals_are_reported_unless_lio_listened_everywhere() {
+    fn portal_change_is_reported_unless_lio_listened_on_all_addresses() {
         let reported = |portals| notes(&plan_of(&[with(group(Some(false), None), "portals", portals)]));
         assert!(reported(json!([{"ip_address": "192.0.2.1"}])).contains("only at 192.0.2.1"));
         assert!(reported(json!([])).contains("no portal"));
@@ -295,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_iser_and_login_keys_are_reported() {
+    fn custom_ports_iser_and_login_parameters_are_reported_as_not_imported() {
         let iser = with(
             group(None, None),
             "portals",
@@ -311,7 +312,7 @@ mod tests {
 
     const SECRETS: [&str; 2] = ["the-first-secret", "the-second-secret"];
 
-    /// Gives demo mode and the ACL of `group` one of [`SECRETS`].
+    /// Sets whether `group` requires CHAP, and gives both the group and its ACL the entry `secret` of [`SECRETS`].
     fn with_secret(mut group: Value, required: bool, secret: Option<usize>) -> Value {
         group["attributes"]["authentication"] = json!(required);
         for path in ["", "/node_acls/0"] {
@@ -324,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn an_optional_secret_is_kept_only_for_an_acl() {
+    fn optional_chap_secret_is_imported_for_a_host_but_not_for_the_target() {
         let optional = with_secret(group(Some(false), Some([Some(false); 2])), false, Some(0));
         let plan = plan_of(std::slice::from_ref(&optional));
         assert!(matches!(Vec::from_iter(plan.chap.keys())[..], [Subject::Host(..)]));
@@ -333,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_values_have_the_kernels_defaults() {
+    fn missing_lio_attributes_get_the_kernels_defaults() {
         let mut group =
             with(group(None, Some([None; 2])), "attributes", json!({"prod_mode_write_protect": 1}));
         group["node_acls"][0]["mapped_luns"] =
@@ -348,9 +349,9 @@ mod tests {
             cases: 2000, failure_persistence: None, rng_seed: RngSeed::Fixed(60), ..ProptestConfig::default()
         })]
 
-        /// Access is `None` (no LUN), `Some(false)` (read) or `Some(true)` (write), so that more access is greater.
+        /// Access levels are compared in this order: `None` (no LUN) < `Some(false)` (read) < `Some(true)` (write).
         #[test]
-        fn access_never_widens_and_never_narrows_silently(
+        fn import_never_widens_access_and_reports_any_loss_of_access(
             groups in prop::collection::vec(
                 (any::<(Option<bool>, Option<[Option<bool>; 2]>, bool)>(), prop::option::of(0..2usize)), 1..4),
             (is_named, disk, secret) in (any::<bool>(), 0..2usize, prop::option::of(0..2usize)),
@@ -376,7 +377,8 @@ mod tests {
             });
             let after = seen.map(|(key, image)| !plan.read_only_luns.contains(key) && !plan.disks[image].read_only).max();
 
-            // An initiator without an ACL may have reached only one of the portal groups.
+            // An initiator without an ACL may have been able to reach only one portal group, so it must get no more
+            // than the most restrictive group gave it.
             let limit = if is_named { most } else { least };
             let reported = notes(&plan);
             prop_assert!(after <= limit, "{}", reported);

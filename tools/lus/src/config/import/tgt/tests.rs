@@ -10,7 +10,7 @@ use crate::testing::empty;
 
 const SAMPLE: &str = include_str!("../samples/targets.conf");
 
-/// Includes in which every pattern names one file with this text.
+/// A fake resolver of `include` lines: every pattern matches one file, which contains the given text.
 struct Same<'a>(&'a str);
 
 impl Includes for Same<'_> {
@@ -36,7 +36,7 @@ fn luns(plan: &Plan) -> String {
 }
 
 #[test]
-fn identities_follow_the_sorted_targets_and_paths() {
+fn default_wwns_and_serials_are_numbered_by_sorted_target_name_and_path() {
     let stores = Replacements::from([("/srv/iso.img".to_owned(), image("rbd/iso").unwrap())]);
     let plan = plan("f", SAMPLE, &mut Same(""), &stores).unwrap();
     assert_eq!(luns(&plan), "1=rbd/iso 5=rbd/db 1=rbd/logs 2=rbd/www");
@@ -51,7 +51,7 @@ fn identities_follow_the_sorted_targets_and_paths() {
 }
 
 #[test]
-fn all_spellings_give_the_same_disks() {
+fn equivalent_tgt_config_syntaxes_give_the_same_disks() {
     for text in [
         SAMPLE.replace('\n', "\r\n"),
         SAMPLE.replace("bs-type rbd", "bs-type = \"rbd\" /* Ceph */"),
@@ -67,7 +67,7 @@ fn all_spellings_give_the_same_disks() {
 }
 
 #[test]
-fn errors_name_the_line() {
+fn tgt_config_errors_include_the_file_and_line() {
     for (lines, error) in [
         ("backing-store a\n<backing-store b>\n</backing-store>", "f:3: tgt-admin rejects"),
         ("backing-store a\nbacking-store b\nlun 3", "both have LUN 3"),
@@ -83,7 +83,7 @@ fn errors_name_the_line() {
 }
 
 #[test]
-fn addresses_that_tgt_never_matched_leave_the_target_closed() {
+fn initiator_address_that_tgt_could_never_match_leaves_the_target_closed() {
     for address in ["0.0.0.0/0", "192.0.2.7/24", "192.0.2.7/32", "::1/128", "10.0.0.0/010", "web1", "all", ""]
     {
         let plan = target(&format!("initiator-address {address}")).unwrap();
@@ -100,7 +100,7 @@ fn addresses_that_tgt_never_matched_leave_the_target_closed() {
 }
 
 #[test]
-fn addresses_become_the_address_rule() {
+fn initiator_addresses_become_the_targets_allowed_networks() {
     let map = made(&read(SAMPLE).unwrap());
     let access = |name: &str| {
         let target = map.target(&format!("iqn.2012-04.com.example:{name}").parse().unwrap()).unwrap();
@@ -115,7 +115,7 @@ fn addresses_become_the_address_rule() {
 }
 
 #[test]
-fn an_existing_target_must_not_admit_other_networks() {
+fn import_is_refused_if_the_existing_target_admits_more_networks_than_the_file() {
     let (one, other) = ("initiator-address 192.0.2.0/24", "initiator-address 198.51.100.0/24");
     let both = format!("{one}\n{other}");
     let narrow = "initiator-address 192.0.2.7";
@@ -153,7 +153,7 @@ fn repeated_import_reports_the_added_hosts() {
 }
 
 #[test]
-fn an_existing_target_is_not_shared_with_other_hosts_or_disks() {
+fn import_into_an_existing_target_is_refused_if_it_exposes_disks_or_locks_out_hosts() {
     let file = |hosts: &[&str], disks: &[&str]| {
         let hosts = hosts.iter().map(|host| format!("initiator-name iqn.2012-04.com.example:{host}\n"));
         let disks = disks.iter().map(|disk| format!("backing-store {disk}\n"));
