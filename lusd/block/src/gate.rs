@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn in_flight_operation_is_answered_after_a_clean_shut() {
+    fn in_flight_operation_is_still_answered_after_the_gate_shuts_without_revocation() {
         let gate = opened(1);
         let permit = gate.enter(1).unwrap();
         gate.shut();
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn drained_waits_for_every_shard() {
+    async fn gate_is_drained_only_when_the_operations_of_all_shards_have_left() {
         let gate = opened(1);
         let (a, b) = (gate.enter(0).unwrap(), gate.enter(1).unwrap());
         gate.shut();
@@ -505,7 +505,7 @@ mod tests {
         gate.leave(inside);
     }
 
-    /// The LU is lost and served again before the waiting barrier is polled.
+    /// The daemon loses the LU and regains it under a new epoch, all before the waiting barrier is polled again.
     #[tokio::test]
     async fn pending_barrier_fails_when_the_epoch_changes() {
         let gate = opened(1);
@@ -539,7 +539,8 @@ mod tests {
     #[test]
     fn no_interleaving_enters_a_drained_gate() {
         for order in 0u32..16 {
-            // Each thread has two steps. A set bit runs the entering thread next.
+            // Each thread has two steps. The bits of `order` schedule them: 1 runs the entering thread, 0 the closing
+            // one.
             let (mut count, mut open) = (0i32, true);
             let (mut entrant, mut closer) = (0, 0);
             let (mut entered, mut saw_empty) = (false, false);
@@ -593,7 +594,8 @@ mod tests {
             }
             runtime.block_on(async {
                 let barrier = gate.barrier().await.unwrap();
-                // The count may briefly include a thread that is about to be refused, so check admission instead.
+                // Check the barrier by trying to enter. The in-flight count need not be zero, because it briefly
+                // includes each thread that the gate refuses.
                 assert!(gate.enter(0).is_err());
                 drop(barrier);
                 gate.shut();

@@ -364,7 +364,7 @@ mod tests {
             }
             other => panic!("{other:?}"),
         }
-        // These errors must pass through unchanged, so that the gate sees a lost LU.
+        // `read_failure` must not turn these errors into read errors, or the gate would not notice a lost LU.
         for error in [BackendError::Lost, BackendError::Unknown, BackendError::Busy] {
             assert_eq!(read_failure(error, 7), Failure::Backend(error));
         }

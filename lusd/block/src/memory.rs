@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_reserve_has_one_user_per_pool() {
+    fn only_one_connection_per_pool_can_use_the_memory_reserve_at_a_time() {
         let daemon = DataMemory::new(200);
         let (a, b) = (share(&daemon, 100, POOL), share(&daemon, 100, POOL));
         let (held, _b) = (a.try_charge(75).unwrap(), b.try_charge(75).unwrap());
@@ -422,7 +422,7 @@ mod tests {
         assert_eq!(daemon.used(), 75);
     }
 
-    /// Each hung pool takes as much memory as it can, and never frees it.
+    /// Simulates RADOS pools that hang: the I/O to each one takes all the buffer memory it can get, and never frees it.
     #[test]
     fn hung_pools_leave_memory_for_other_pools() {
         const LIMIT: usize = 1 << 30;

@@ -223,11 +223,11 @@ mod tests {
     }
 
     #[test]
-    fn command_over_the_maximum_delay_is_not_charged() {
+    fn command_that_would_wait_too_long_is_refused_and_uses_no_quota() {
         let bucket = Bucket::new(10, Duration::ZERO);
         assert_eq!((0..100).filter(|_| bucket.charge(1, 0, S).is_some()).count(), 11, "now, and each 100 ms");
         assert_eq!(bucket.charge(1, 100 * MS, S), Some(1100 * MS));
-        // A command that is cancelled before it starts gets a refund.
+        // Refunding the quota of a cancelled command makes room for a command that was just refused.
         assert_eq!(bucket.charge(1, 100 * MS, S), None);
         bucket.refund(1);
         assert_eq!(bucket.charge(1, 100 * MS, S), Some(1100 * MS));
@@ -247,7 +247,7 @@ mod tests {
         let at_once =
             |now| (0..).take_while(|_| bucket.charge(1, now, S).unwrap() == now).take(100_000).count();
         assert_eq!(at_once(10 * S), 301);
-        // The first delayed command of the previous burst was charged too.
+        // One second earns 100 commands, but the delayed command that ended the previous burst has used one of them.
         assert_eq!(at_once(11 * S), 99);
         assert_eq!(at_once(100 * S), 301);
     }
@@ -266,8 +266,8 @@ mod tests {
             (0..50).filter(|_| matches!(admit(both(), 4096, now, DELAY_MAX), Admission::Begins(_))).count();
         assert_eq!(begun, 11, "the slack is less than one operation");
         assert_eq!(admit(both(), 4096, now, DELAY_MAX), Admission::Full(now + DELAY_MAX));
-        // Only the 11 admitted commands were charged to the LU. That is within the slack, so the next one starts at
-        // once.
+        // Only the 11 admitted commands used the LU's bandwidth quota. They fit into its minimum burst allowance, so
+        // the next command starts at once.
         assert_eq!(admit(&unit, 1, now, DELAY_MAX), Admission::Begins(now));
         assert!(Throttle::new(limits(0, 0)).is_none());
     }
@@ -330,7 +330,8 @@ mod tests {
             for from in 0..begun.len() {
                 let mut sum = 0;
                 for (at, amount) in &begun[from..] {
-                    // Exclude the last command, whose cost delays only later ones.
+                    // Check `sum` before adding this command, because a command's cost delays only the commands after
+                    // it.
                     let allowed = u128::from(rate) * u128::from(at - begun[from].0 + burst_ms * MS) / SECOND;
                     prop_assert!(sum <= allowed + 1, "{sum} of {allowed}");
                     sum += u128::from(*amount);

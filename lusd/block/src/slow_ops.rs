@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unresponsive_since_is_the_oldest_time_of_all_shards() {
+    fn lu_is_unresponsive_since_the_earliest_time_that_any_shard_reports() {
         let slow_ops = SlowOpState::new(LuId(uuid::Uuid::from_u128(7)), "rbd/a".to_owned(), 2);
         let begun = Instant::now();
         let later = begun + Duration::from_secs(1);

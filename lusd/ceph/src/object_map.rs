@@ -79,7 +79,7 @@ mod tests {
     use super::listed;
 
     #[test]
-    fn only_existing_and_clean_objects_are_listed() {
+    fn object_map_lists_only_objects_in_the_exists_or_exists_clean_state() {
         assert_eq!(listed(&[0b0001_1011, 0b0100_0000], 8).collect::<Vec<_>>(), [9, 11, 12]);
     }
 }

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pool_that_hangs_leaves_threads_for_others() {
+    fn hung_rados_pool_leaves_blocking_threads_for_other_pools() {
         const HUNG_POOL: i64 = -7;
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)

@@ -503,7 +503,7 @@ mod tests {
         for len in 0..bytes.len() {
             assert_eq!(NotifyReply::decode(&bytes[..len]), None, "{len}");
         }
-        // A count that exceeds the data must not cause an allocation of that size.
+        // A reply that claims 2^32 - 1 entries must be rejected without allocating memory for them.
         assert_eq!(NotifyReply::decode(&u32::MAX.to_le_bytes()), None);
     }
 }

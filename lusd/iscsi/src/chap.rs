@@ -192,7 +192,8 @@ mod tests {
         bytes.iter().map(|b| format!("{b:02x}")).collect()
     }
 
-    /// Made with Python's hashlib: `new(name, bytes([0x2a]) + b"correct horse battery" + bytes(range(16)))`.
+    /// The expected responses come from Python's hashlib: `new(name, bytes([0x2a]) + b"correct horse battery" +
+    /// bytes(range(16)))`.
     #[test]
     fn responses_match_reference_values_for_each_algorithm() {
         let challenge: Vec<u8> = (0..16).collect();

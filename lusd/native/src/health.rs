@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_lasting_failures_of_supported_reads_are_reported() {
+    async fn health_check_is_raised_only_when_eligible_native_reads_keep_failing() {
         let (service, checks) = (Service::new(true, 1, 100), Arc::<HealthChecks>::default());
         let shared = (service.clone(), checks.clone());
         tokio::spawn(async move { report(&shared.0, &shared.1).await });

@@ -379,7 +379,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_increment_without_its_predecessor_or_a_damaged_map_ends_the_session() {
+    fn osd_map_gap_or_damaged_map_ends_the_monitor_session() {
         let encoded = [(7, Bytes::from_static(b"not a map"))];
         assert!(matches!(advance(None, &[], &encoded), Err(SessionError::MapGap)));
         assert!(matches!(advance(None, &encoded, &[]), Err(SessionError::Map(_))));

@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn write_is_confirmed_only_by_an_epoch_request_sent_after_it_completes() {
+    async fn written_range_is_natively_readable_only_with_an_osd_map_epoch_requested_after_the_write() {
         let writes = Arc::new(RecentWrites::new());
         let ((monitor, mut requests), confirmer) = (mpsc::channel(1), writes.clone());
         let ask = move || {

@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn shard_address_vectors_are_unique_and_start_with_the_data_client() {
+    fn each_shard_has_a_unique_address_list_that_starts_with_the_librados_address() {
         let client = Client::new("10.0.0.1:0".parse().unwrap(), u32::MAX, None);
         let vectors: std::collections::HashSet<_> = (0..64).map(|shard| client.addresses(shard)).collect();
         assert_eq!(vectors.len(), 64);
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_are_limited_by_the_file_descriptors() {
+    fn osd_connection_limit_depends_on_the_available_file_descriptors() {
         assert_eq!(Service::new(true, 8, 256).status().connections_max, 256);
         assert_eq!(Service::new(true, 8, 1 << 18).status().connections_max, 8192);
     }

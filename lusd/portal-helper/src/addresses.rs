@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_renewal_does_not_bring_the_address_back() {
+    fn renewal_after_the_lease_expired_does_not_restore_the_address() {
         let (mut log, start) = (Vec::new(), Instant::now());
         let address: IpNet = "192.0.2.10/24".parse().unwrap();
         let mut addresses = Addresses::new(&mut log);
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_addresses_are_untouched_and_own_ones_removed_on_drop() {
+    fn helper_removes_its_own_addresses_on_drop_and_never_touches_others() {
         let (mut log, now, foreign) = (Vec::new(), Instant::now(), "192.0.2.1".parse().unwrap());
         let mut addresses = Addresses::new(&mut log);
         addresses.add("192.0.2.10/24".parse().unwrap(), now).unwrap();

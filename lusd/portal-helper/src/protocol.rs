@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn the_encoding_is_the_one_that_running_helpers_understand() {
+    fn request_encoding_stays_compatible_with_running_helpers() {
         let add = Envelope { id: 7, body: Request::Add("192.0.2.10/24".parse().unwrap()) };
         assert_eq!(encode(&add), br#"{"id":7,"body":{"Add":"192.0.2.10/24"}}"#);
         assert_eq!(decode::<Request>(br#"{"id":7,"body":"Unknown"}"#), None);

@@ -17,9 +17,9 @@ const CEPH16_CRC: (&str, &str) = (include_str!("dialogues/ceph16-aes-crc.txt"), 
 const CEPH16_SECURE: (&str, &str) = (include_str!("dialogues/ceph16-aes-secure.txt"), AES);
 const CEPH20_CRC: (&str, &str) = (include_str!("dialogues/ceph20-aes256k-crc.txt"), AES256K);
 const CEPH20_SECURE: (&str, &str) = (include_str!("dialogues/ceph20-aes256k-secure.txt"), AES256K);
-/// The monitor refuses cephx, and the client falls back to `none`.
+/// A recording in which the monitor refuses cephx, and the client falls back to the method `none`.
 const CEPH20_NONE: (&str, &str) = (include_str!("dialogues/ceph20-none.txt"), AES256K);
-/// The PG is below its `min_size` at first.
+/// A recording in which the OSD sends a backoff, because the PG is below its `min_size` at first.
 const CEPH20_BACKOFF: (&str, &str) = (include_str!("dialogues/ceph20-backoff.txt"), AES256K);
 
 const WITH_CEPHX: [(&str, &str); 4] = [CEPH16_CRC, CEPH16_SECURE, CEPH20_CRC, CEPH20_SECURE];
@@ -55,8 +55,8 @@ impl Events {
     }
 }
 
-/// Feeds the input in pieces of `chunk` bytes. `tamper` may change each received line; it also gets the number of the
-/// connection. Output is compared only while nothing was changed.
+/// Replays a recording, feeding the client `chunk` bytes at a time. `tamper` gets the connection's number and the bytes
+/// of each received line, and may change them. The client's output is checked only until the first change.
 fn replay(
     (recording, key): (&str, &str),
     chunk: usize,
@@ -150,7 +150,7 @@ fn whole(dialogue: (&str, &str)) -> Events {
 }
 
 #[test]
-fn each_dialogue_keeps_its_global_id_and_reads_the_object() {
+fn client_keeps_its_global_id_and_reads_the_object_in_each_recording() {
     for dialogue in WITH_CEPHX.into_iter().chain([CEPH20_NONE]) {
         let events = whole(dialogue);
         let tickets: Vec<_> = events.tickets().collect();
@@ -185,7 +185,7 @@ fn the_monitor_maps_match_ceph_mon_dump() {
 }
 
 #[test]
-fn a_backoff_begins_and_ends() {
+fn recorded_osd_backoff_blocks_and_then_unblocks_the_pg() {
     let backoff = |blocked| osd::Event::Backoff { pg: PgId { pool: 1, seed: 3 }, blocked, id: 1 };
     assert_eq!(whole(CEPH20_BACKOFF).osd, [osd::Event::Ready, backoff(true), backoff(false)]);
 }
@@ -202,14 +202,15 @@ fn the_events_do_not_depend_on_how_the_input_is_split() {
 }
 
 #[test]
-fn a_weaker_mode_is_refused() {
+fn downgrade_from_secure_to_crc_mode_is_refused() {
     for (dialogue, connection) in
         [(CEPH16_SECURE, 1), (CEPH16_SECURE, 3), (CEPH20_SECURE, 1), (CEPH20_SECURE, 3)]
     {
         let result = replay(dialogue, usize::MAX, |current, frame| {
             const AUTH_DONE: [u8; 2] = [6, 1];
             if current == connection && frame.starts_with(&AUTH_DONE) {
-                // The payload follows the preamble, and has the mode after the global ID.
+                // Change the mode to CRC and correct the checksum. The mode follows the 32-byte preamble and the global
+                // ID.
                 let end = 32 + usize::from(u16::from_le_bytes([frame[2], frame[3]]));
                 assert_eq!(std::mem::replace(&mut frame[40], Mode::Crc as u8), Mode::Secure as u8);
                 let crc = !crc32c::crc32c(&frame[32..end]);
@@ -221,9 +222,9 @@ fn a_weaker_mode_is_refused() {
 }
 
 #[test]
-fn a_recorded_daemon_cannot_impersonate_a_live_one() {
+fn handshake_replayed_from_another_address_fails_the_signature_check() {
     for (recording, key) in WITH_CEPHX {
-        // The daemon's signature covers the client's hello, which names another port now.
+        // Change the monitor's port. The client's hello names that port, so the recorded signature no longer matches.
         let moved = recording.replacen(":17", ":18", 1);
         let without_output: Vec<_> = moved.lines().filter(|line| !line.starts_with('>')).collect();
         let result = replay((&without_output.join("\n"), key), usize::MAX, |_, _| ());

@@ -102,7 +102,7 @@ mod tests {
     const OBJECT: u64 = 4 << 20;
 
     #[test]
-    fn not_found_object_stays_missing_until_a_write_or_discard() {
+    fn object_is_cached_as_missing_until_a_write_or_discard_touches_it() {
         let table = ObjectEnds::new(10_000 * OBJECT, OBJECT);
         let missing = || (0..10_000).filter(|object| table.is_missing(object * OBJECT)).collect::<Vec<_>>();
         [0, 31, 32, 4096, 9999].into_iter().for_each(|object| table.note_not_found(object * OBJECT + 512));
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_that_races_with_a_write_is_ignored_until_a_discard() {
+    fn not_found_reply_for_a_written_object_is_ignored_until_a_discard() {
         let table = ObjectEnds::new(OBJECT, OBJECT);
         table.note_write(0, 511);
         table.note_not_found(0);

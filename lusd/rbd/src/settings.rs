@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_configured_modes_are_chosen() {
+    fn connection_mode_option_is_parsed_in_order_and_unknown_modes_are_ignored() {
         let of = |value| choices(value, &[("crc", Mode::Crc), ("secure", Mode::Secure)]);
         assert_eq!(of("secure"), [Mode::Secure]);
         assert_eq!(of(" secure, crc"), [Mode::Secure, Mode::Crc]);

@@ -86,7 +86,7 @@ mod tests {
         assert_eq!(Lun(256).to_wire(), [0x41, 0, 0, 0, 0, 0, 0, 0]);
         for number in 0..=Lun::MAX {
             let [high, low] = number.to_be_bytes();
-            // libiscsi and QEMU send the first form. Linux and ESXi send the second for LUNs above 255.
+            // libiscsi and QEMU send the plain number. Linux and ESXi use flat addressing (0x40) for LUNs above 255.
             assert_eq!(Lun::from_wire([high, low, 0, 0, 0, 0, 0, 0]), Some(Lun(number)));
             assert_eq!(Lun::from_wire([0x40 | high, low, 0, 0, 0, 0, 0, 0]), Some(Lun(number)));
         }

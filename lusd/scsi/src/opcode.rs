@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn bits_beside_the_service_action_are_ignored() {
+    fn opcode_predicates_ignore_the_upper_bits_of_the_service_action_byte() {
         assert!(is_discovery(&[0xa3, 0x2a]) && !is_discovery(&[0xa3]));
         assert!(is_read_capacity(&[0x9e, 0xf0]) && !is_read_capacity(&[0x9e]));
     }

@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn fixed_information_is_valid_only_when_it_fits() {
+    fn fixed_format_sense_reports_information_only_if_it_fits_in_32_bits() {
         let sense = CheckCondition::lba_out_of_range(0xffff_ffff).sense(SenseFormat::Fixed);
         assert_eq!(&sense[..7], [0xf0, 0, 5, 0xff, 0xff, 0xff, 0xff]);
         let sense = CheckCondition::lba_out_of_range(0x1_0000_0000).sense(SenseFormat::Fixed);
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_reported_in_both_formats() {
+    fn progress_is_reported_in_fixed_and_descriptor_sense() {
         let check = CheckCondition::new(SenseCode::new(SenseKey::NotReady, 0x04, 0x01)).with_progress(0x8000);
         assert_eq!(&check.sense(SenseFormat::Fixed)[15..], [0x80, 0x80, 0]);
         assert_eq!(&check.sense(SenseFormat::Descriptor)[8..], [2, 6, 0, 0, 0x80, 0x80, 0, 0]);

@@ -81,7 +81,7 @@ mod tests {
     const FORMATS: [SenseFormat; 2] = [SenseFormat::Fixed, SenseFormat::Descriptor];
 
     #[test]
-    fn field_pointer_is_found_in_both_formats() {
+    fn field_pointer_is_found_in_fixed_and_descriptor_sense() {
         for format in FORMATS {
             let bytes = CheckCondition::invalid_parameter(300, None).with_information(7).sense(format);
             let sense = SenseData::new(&bytes).unwrap();
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn both_formats_are_decoded() {
+    fn fixed_and_descriptor_sense_are_decoded() {
         for format in FORMATS {
             let bytes = CheckCondition::lba_out_of_range(7).sense(format);
             let sense = SenseData::new(&bytes).unwrap();

@@ -67,8 +67,8 @@ mod tests {
         }
     }
 
-    /// An unlisted errno is reported as a failure, so every errno that means an unknown outcome or a lost lock needs a
-    /// row.
+    /// `classify` treats an errno that is not in `ROWS` as a definite failure. Every errno that means an unknown
+    /// outcome or a lost lock must therefore be in that table.
     #[test]
     fn unknown_outcome_and_lost_lock_errnos_are_classified() {
         for raw in 1..134 {

@@ -35,7 +35,7 @@ fn is_ready(future: &mut std::pin::Pin<Box<impl Future<Output = ()>>>) -> bool {
 }
 
 #[test]
-fn overlapping_io_is_blocked_and_woken() {
+fn io_that_overlaps_an_exclusive_operation_is_blocked_until_that_operation_ends() {
     let gate = opened();
     let (first, second) = (waker(), waker());
     let exclusive = gate.enter_exclusive(0, range(10, 10), &first, &no_stalls()).unwrap();
@@ -60,9 +60,9 @@ fn overlapping_io_is_blocked_and_woken() {
 }
 
 #[test]
-fn exclusive_waits_only_for_earlier_io() {
+fn exclusive_operation_waits_only_for_io_that_entered_before_it() {
     let gate = opened();
-    // Run twice, so that each lane is drained once.
+    // The gate alternates between two in-flight counters (lanes). Run twice to test both.
     for _ in 0..2 {
         let before =
             [0, 1].map(|shard| gate.enter_on(shard, &[range(0, 1)], &waker(), &no_stalls()).unwrap());
@@ -82,7 +82,7 @@ fn exclusive_waits_only_for_earlier_io() {
 }
 
 #[test]
-fn one_lane_drain_serves_all_earlier_waiters() {
+fn all_waiting_exclusive_operations_proceed_once_earlier_io_ends() {
     let gate = opened();
     let before = gate.enter(0).unwrap();
     let permits = [0, 1, 2].map(|at| gate.enter_exclusive(0, range(at, 1), &waker(), &no_stalls()).unwrap());
@@ -97,7 +97,7 @@ fn one_lane_drain_serves_all_earlier_waiters() {
 }
 
 #[test]
-fn cancelled_wait_is_harmless() {
+fn exclusive_operation_still_waits_for_earlier_io_after_another_cancels_its_wait() {
     let gate = opened();
     let before = gate.enter(0).unwrap();
     let first = gate.enter_exclusive(0, range(0, 1), &waker(), &no_stalls()).unwrap();
@@ -180,7 +180,7 @@ fn range_locks_end_with_their_epoch() {
 /// Shard 1 stalls before or after entering the gate. Newer I/O must never run concurrently with the write that it
 /// submits on resuming.
 #[test]
-fn stalled_shard_blocks_others_or_is_blocked() {
+fn write_of_a_stalled_shard_never_runs_concurrently_with_newer_overlapping_io() {
     let begun = std::time::Instant::now();
     let later = begun + 2 * stall::HEARTBEAT_TIMEOUT;
     let write = [range(0, 1)];

@@ -114,7 +114,7 @@ async fn unsaved_reservation_change_gets_busy_and_has_no_effect() {
 }
 
 #[tokio::test]
-async fn request_is_reevaluated_after_an_external_change() {
+async fn reservation_request_is_decided_again_if_the_stored_reservations_have_changed() {
     let fixture = Fixture::new();
     assert_eq!(fixture.run(0, register(1), &mut Volatile).await, GOOD);
     let cleared = Reservations { generation: 9, ..Reservations::default() };
@@ -155,7 +155,7 @@ async fn spc2_reserve_and_release_take_effect_only_when_saved() {
 }
 
 #[tokio::test]
-async fn mode_select_is_answered_once_it_is_written() {
+async fn mode_select_succeeds_only_after_its_change_is_saved() {
     let fixture = Fixture::new();
     for (written, reply) in
         [(StoreOutcome::NotDone, Some(Reply::Busy)), (StoreOutcome::Done, GOOD), (StoreOutcome::Lost, None)]
@@ -173,9 +173,10 @@ async fn losing_the_lu_drops_the_request_and_shuts_the_gate() {
     assert!(fixture.unit.was_lost(LuEpoch(1)));
 }
 
-/// The new owner may already have let another host preempt this host.
+/// Even a repeated RESERVE, which changes nothing, needs an ownership check. If another daemon has taken over the LU,
+/// the host may have been preempted there.
 #[tokio::test]
-async fn replaced_owner_does_not_answer_a_no_op_request() {
+async fn daemon_that_lost_the_lu_does_not_answer_a_repeated_reserve() {
     let fixture = Fixture::new();
     assert_eq!(fixture.run(0, register(1), &mut Volatile).await, GOOD);
     assert_eq!(fixture.run(0, reserve(1), &mut Volatile).await, GOOD);
@@ -186,8 +187,8 @@ async fn replaced_owner_does_not_answer_a_no_op_request() {
     }
 }
 
-/// A preempted host may send many conflicting commands. Those that arrive after an ownership check began need a new
-/// check.
+/// Before answering RESERVATION CONFLICT, the daemon checks that it still owns the LU. One check covers all commands
+/// that were queued when it began. A later command needs a new check.
 #[tokio::test]
 async fn one_ownership_check_covers_all_requests_already_queued() {
     let fixture = Fixture::new();
@@ -241,10 +242,10 @@ impl ReservationStore for SlowStore {
     }
 }
 
-/// A host that gets no response aborts, and may stall its whole session. But BUSY would be wrong for a change that is
-/// already being written.
+/// While the reservation store is slow, overdue requests get BUSY, because a host without a response aborts and may
+/// stall its session. A change that is already being saved must not get BUSY, because it may take effect.
 #[tokio::test(start_paused = true)]
-async fn slow_store_expires_all_requests_except_a_started_write() {
+async fn overdue_reservation_requests_get_busy_unless_their_change_is_being_saved() {
     for (first, expected) in [(ReserveRequest::Refused, (Some(Reply::Busy), 3)), (register(1), (GOOD, 60))] {
         let (fixture, begun, mut store) = (Fixture::new(), tokio::time::Instant::now(), SlowStore(0));
         let Fixture { unit, service, .. } = &fixture;
@@ -274,7 +275,8 @@ async fn slow_store_expires_all_requests_except_a_started_write() {
     }
 }
 
-/// Writing the record may be slow, and in-flight I/O may hang. Neither may block other commands.
+/// Saving a reservation change may be slow, so the gate stays open for I/O meanwhile. The change also does not wait for
+/// earlier I/O, which may hang.
 #[tokio::test]
 async fn io_continues_while_a_reservation_change_is_saved() {
     let fixture = Fixture::new();
@@ -343,7 +345,7 @@ async fn preempt_and_abort_cancels_the_victims_queued_requests() {
     assert_eq!(fixture.run(1, register(3), &mut Volatile).await, GOOD, "later requests are executed");
 }
 
-/// Models ABORT TASK, or the end of the session, while the request is queued.
+/// Dropping the reply channel of a queued request simulates ABORT TASK, or the end of the session.
 #[tokio::test]
 async fn abandoned_requests_are_not_executed() {
     for request in [reserve(1), ReserveRequest::Reserve] {

@@ -435,8 +435,8 @@ mod tests {
     use crate::service::BlockService;
     use crate::work::Work;
 
-    /// An erase starts between a write's admission and its entry into the gate, so the erase does not wait for the
-    /// write.
+    /// An erase starts after a write has passed the SCSI checks, but before the write enters the gate. The erase cannot
+    /// wait for such a write, so the write must be refused.
     #[test]
     fn admitted_write_is_refused_if_an_erase_has_started() {
         const CAPACITY: u64 = 1 << 20;

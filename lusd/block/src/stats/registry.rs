@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_outlive_their_connections() {
+    fn io_counters_of_lus_and_hosts_are_kept_after_connections_close() {
         let (registry, unit) = (StatsRegistry::new(1), unit(1));
         let [one, two] = ["iqn.a:x", "iqn.a:y"].map(|host| registry.open(&unit, host));
         read(&one, 1);
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_beyond_the_name_limit_are_counted_as_others() {
+    fn hosts_beyond_the_limit_of_per_host_counters_are_summed_as_others() {
         let (registry, unit) = (StatsRegistry::new(1), unit(1));
         let staying = registry.open(&unit, "iqn.a:staying");
         read(&staying, 1);
@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn counters_never_decrease_when_a_named_slot_is_reused() {
+    fn counters_never_decrease_when_a_host_or_lu_moves_from_others_to_its_own_entry() {
         let registry = StatsRegistry::new(1);
         let mut live: Vec<_> = (0..NAMED_MAX as u128 + 2)
             .map(|n| {
@@ -484,7 +484,7 @@ mod tests {
             (reads(units).0, units.errors[SenseKey::HardwareError as usize], reads(&snapshot.all).0)
         };
         assert_eq!(others(&registry.read(&[])), (2, 2, 502));
-        // Free one named slot. An entry that was counted under "others" takes it.
+        // Remove one LU and one host that have their own entries. An LU and a host from "others" take their places.
         live.remove(0);
         let (unit, stats) = &live[NAMED_MAX - 1];
         let host = format!("iqn.a:{NAMED_MAX}");
@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn host_beyond_the_name_limit_does_not_trigger_a_prune() {
+    fn exceeding_the_limit_of_per_host_counters_does_not_prune_closed_connections() {
         let (registry, unit) = (StatsRegistry::new(1), unit(1));
         let _staying: Vec<_> = (0..NAMED_MAX).map(|n| registry.open(&unit, &format!("iqn.a:{n}"))).collect();
         let before = registry.state().open.len();

@@ -80,7 +80,7 @@ struct C<'a> {
 }
 
 impl C<'_> {
-    /// A declaration of `name` with this type; the name may be empty.
+    /// Returns the C declaration of `name` with the type `ty`. The name may be empty.
     fn declare(&self, ty: &Type, name: &str) -> String {
         match ty {
             Type::Ptr(pointer) => {
@@ -153,7 +153,7 @@ impl C<'_> {
         self.ours.aliases.get(name).or_else(|| self.ceph.aliases.get(name))
     }
 
-    /// Follows aliases.
+    /// Follows type aliases, and returns the underlying type.
     fn resolved<'t>(&'t self, ty: &'t Type) -> &'t Type {
         match ty {
             Type::Path(path) => self.alias(&last(&path.path)).map_or(ty, |alias| self.resolved(alias)),
@@ -278,7 +278,7 @@ fn our_source() -> String {
 /// Reads the source of the linked version of the `ceph` crate.
 fn ceph_source() -> String {
     let output = Command::new(env!("CARGO"))
-        // The dependencies of other platforms are not available offline.
+        // Ask only about the host platform, because the dependencies of other platforms are not available offline.
         .args(["metadata", "--format-version", "1", "--offline", "--filter-platform", "host-tuple"])
         .arg("--manifest-path")
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.toml"))
@@ -340,14 +340,13 @@ fn injected_declaration_errors_are_detected() {
             "extern \"C\" fn(offset: u64, total: u32, ptr: *mut c_void)",
         ),
         ("pub const RBD_IMAGE_OPTION_ORDER: c_int = 2;", "pub const RBD_IMAGE_OPTION_ORDER: c_int = 3;"),
-        // Struct fields: a wrong type, a wrong order, and a missing field.
+        // Struct fields: a wrong type, a wrong order (which only the offsets reveal), and a missing field.
         ("pub num_objs: u64,", "pub num_objs: i64,"),
         ("pub size: u64,\n    pub obj_size: u64,", "pub obj_size: u64,\n    pub size: u64,"),
         ("pub state: rbd_mirror_image_state_t,\n", ""),
     ];
     for (right, wrong) in in_ours {
         let c = generate(&plant(&ours, right, wrong), &ceph);
-        // Swapped fields of the same type are detected by their offsets.
         assert!(compile(&c).is_err(), "not found: {wrong}");
     }
     let in_ceph = [

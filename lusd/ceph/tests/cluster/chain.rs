@@ -1,4 +1,4 @@
-//! Image headers and chains of parents, read without librbd, compared with what librbd wrote.
+//! Tests that image headers and chains of clone parents, when read directly from RADOS, match what librbd wrote.
 
 use lusd_ceph::{
     Chain, CreateOptions, Features, Image, MigrationState, Missing, OpenMode, Pool, SnapshotKind, UsedPool,
@@ -72,7 +72,7 @@ async fn decoded_header_matches_librbd() {
 }
 
 #[tokio::test]
-async fn a_chain_ends_at_a_flattened_parent() {
+async fn ancestor_chain_of_a_clone_ends_at_a_flattened_parent() {
     let pool = pool().await;
     let gold = image(&pool, "gold", MIB).await;
     let template = clone_of(&pool, &gold).await;
@@ -113,7 +113,7 @@ async fn without_deep_flatten_snapshots_keep_their_parent() {
 }
 
 #[tokio::test]
-async fn chain_includes_the_migration_source() {
+async fn image_chain_checks_that_the_migration_source_exists() {
     let (pool, to) = (pool().await, unique("to"));
     let old = image(&pool, "from", MIB).await;
     let (name, id) = (old.name().to_owned(), old.id().to_owned());
@@ -145,7 +145,7 @@ async fn chain_reports_missing_pools_and_snapshots() {
     let vm = clone_of(&pool, &gold).await;
     let header = gold.header_object();
 
-    // A header keeps the id of its data pool after the pool is deleted.
+    // Simulate a deleted data pool: the image header then holds the id of a pool that does not exist.
     pool.write(&header, WriteOp::new().omap_set([("data_pool_id", NO_POOL.to_le_bytes().to_vec())]))
         .await
         .unwrap();

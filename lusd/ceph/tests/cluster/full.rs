@@ -50,7 +50,7 @@ async fn check_usage(cluster: &Cluster, name: &str, id: i64) {
 }
 
 #[tokio::test]
-async fn writes_to_a_full_pool_fail_and_disturb_nothing_else() {
+async fn full_pool_refuses_writes_but_allows_reads_and_does_not_affect_other_pools() {
     let name = unique("full");
     ceph(&["osd", "pool", "create", &name, "1"]);
     ceph(&["osd", "pool", "application", "enable", &name, "rbd"]);

@@ -88,7 +88,7 @@ async fn invalid_client_options_are_rejected() {
 }
 
 #[tokio::test]
-async fn mon_commands_and_service_map() {
+async fn monitor_commands_and_service_registration_succeed_and_report_errors() {
     let cluster = connect().await;
     let (json, _) = cluster.mon_command(r#"{"prefix":"osd stat","format":"json"}"#).await.unwrap();
     assert!(json.starts_with(b"{") || json.starts_with(b"\n{"));
@@ -111,7 +111,7 @@ async fn mon_commands_and_service_map() {
 }
 
 #[tokio::test]
-async fn object_data_and_attributes() {
+async fn written_object_data_and_xattrs_read_back() {
     let pool = pool().await;
     let oid = unique("object");
     let missing = pool.read(&oid, ReadOp::new().stat()).await.unwrap_err();
@@ -169,7 +169,7 @@ async fn namespaces_are_isolated() {
 
 /// Sixteen writers increment an epoch by compare-and-set. Each increment happens exactly once.
 #[tokio::test]
-async fn compare_and_set_by_epoch() {
+async fn concurrent_compare_and_set_writers_lose_no_increment() {
     const WRITERS: usize = 16;
     const EACH: usize = 5;
     let pool = pool().await;
@@ -207,7 +207,7 @@ async fn compare_and_set_by_epoch() {
     let all = pool.snapshot(&oid, "").await.unwrap();
     assert_eq!(&all.xattrs["epoch"][..], (WRITERS * EACH).to_string().as_bytes());
     assert_eq!(all.omap.len(), WRITERS * EACH);
-    // A missing attribute is a mismatch too.
+    // Comparing an xattr that does not exist fails the write.
     let missing =
         pool.write(&oid, WriteOp::new().cmpxattr_eq("nothing", "1").write_full("")).await.unwrap_err();
     assert!(missing.is_compare_mismatch() || missing.errno() == Errno::ENODATA, "{missing}");
@@ -259,11 +259,11 @@ async fn large_omap_is_read_in_pages() {
     pool.write(&oid, WriteOp::new().omap_clear()).await.unwrap();
     assert_eq!(pool.snapshot(&oid, "").await.unwrap().omap.len(), 0);
 
-    // Clean up.
     pool.write(&oid, WriteOp::new().remove()).await.unwrap();
 }
 
-/// All pages of an omap snapshot come from one object version, despite concurrent writes.
+/// `Pool::snapshot` reads a large omap in several pages. All must come from one object version, despite concurrent
+/// writes.
 #[tokio::test]
 async fn omap_snapshot_is_consistent_under_concurrent_writes() {
     let pool = pool().await;
@@ -318,7 +318,7 @@ async fn client_shuts_down_after_cancelled_operations() {
 }
 
 #[tokio::test]
-async fn watch_notify_ack() {
+async fn watchers_receive_a_notify_and_the_notifier_gets_their_acks() {
     let (watcher, notifier) = (pool().await, pool().await);
     let oid = unique("watched");
     assert!(watcher.watch(&oid, Duration::from_secs(5)).await.unwrap_err().is_not_found());
@@ -336,7 +336,7 @@ async fn watch_notify_ack() {
         notify.ack(b"seen").unwrap();
         let WatchEvent::Notify(notify) = second.next().await else { panic!("a notify") };
         assert!(notify.notify_id() > 0);
-        drop(notify); // acknowledges, too
+        drop(notify); // Dropping a notify acknowledges it.
     };
     let notified = tokio::time::timeout(HANG_TIMEOUT, notifier.notify(&oid, "epoch 7", 10 * HANG_TIMEOUT));
     let (reply, ()) = tokio::join!(notified, serve);
@@ -352,7 +352,7 @@ async fn watch_notify_ack() {
     let serve = async { drop(first.next().await) };
     let (reply, ()) = tokio::join!(notifier.notify(&oid, "", HANG_TIMEOUT), serve);
     assert_eq!(reply.unwrap().acks.len(), 1, "the closed watch is gone");
-    drop(first); // ends in the background
+    drop(first); // A dropped watch is closed in the background.
     let cluster = watcher.cluster().clone();
     drop(watcher);
     cluster.shutdown().await;
@@ -379,7 +379,7 @@ async fn notify_times_out_on_a_hung_watcher() {
     assert!(reply.acks.iter().all(|ack| &ack.payload[..] == b"here"));
     assert!(took >= Duration::from_millis(1900), "rounded up to whole seconds: {took:?}");
     if checks_timing() {
-        // On a busy machine the live watcher can miss the timeout too.
+        // This check depends on timing: on a busy machine, even the responsive watcher may acknowledge too late.
         assert_eq!(reply.acks.len(), 1);
         assert!(took < Duration::from_secs(8), "{took:?}");
     }
@@ -390,7 +390,7 @@ async fn notify_times_out_on_a_hung_watcher() {
         let notified = notifier.notify(&oid, "", Duration::from_secs(1));
         let _ = tokio::time::timeout(Duration::from_millis(2), notified).await;
     }
-    // The 70 notifies are delivered before this one times out.
+    // Wait for one more notify to time out. By then, all earlier notifies have reached the hung watcher.
     notifier.notify(&oid, "", Duration::from_secs(2)).await.unwrap();
     let lost = async {
         loop {

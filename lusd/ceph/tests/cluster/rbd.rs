@@ -81,7 +81,7 @@ async fn an_image_is_found_by_its_id() {
 }
 
 #[tokio::test]
-async fn snapshots_and_clones() {
+async fn created_snapshots_and_clones_are_listed() {
     let pool = pool().await;
     let (name, clone) = (unique("parent"), unique("clone"));
     pool.create_image(&name, MIB, CreateOptions::default()).await.unwrap();
@@ -131,7 +131,7 @@ async fn snapshots_and_clones() {
 }
 
 #[tokio::test]
-async fn create_list_resize_remove() {
+async fn image_can_be_created_listed_resized_and_removed() {
     let pool = pool().await;
     let name = unique("admin");
     let wanted = Features::LAYERING | Features::EXCLUSIVE_LOCK;
@@ -182,13 +182,13 @@ async fn create_list_resize_remove() {
 }
 
 #[tokio::test]
-async fn unsafe_options_are_refused() {
+async fn image_cannot_be_opened_for_writing_with_unsafe_librbd_options() {
     let w = Waiter::new();
     let pool = pool().await;
     let image = owned_image(&pool, "options", 4 * MIB).await;
     let name = image.name().to_owned();
 
-    // A client without the safe options may open images only for reading.
+    // A client that lacks the librbd options of `for_images` may open images only for reading.
     let plain = Cluster::connect(ClusterOptions::from_env()).await.unwrap();
     let plain_pool = plain.pool(&pool_name(), None).await.unwrap();
     match Image::open(&plain_pool, &name, OpenMode::ReadWrite).await.unwrap_err() {
@@ -201,17 +201,17 @@ async fn unsafe_options_are_refused() {
     reader.write(&w.queue, 1, 0, smallvec![Bytes::from_static(b"x")]).unwrap();
     assert_eq!(w.one().await.result, Err(Errno::EROFS));
     reader.close().await.unwrap();
-    // An unsafe value cannot override the safe one, which is set last.
+    // A caller cannot enable `rbd_cache`, because the options that LUS requires are applied last.
     let forced = Cluster::connect(options().option("rbd_cache", "true")).await.unwrap();
     assert_eq!(forced.conf_get("rbd_cache").unwrap(), "false");
-    // Older Ceph releases lack this option.
+    // Test the replica read policy only if this Ceph release has that option.
     if forced.conf_get("rados_replica_read_policy").is_ok() {
         let forced =
             Cluster::connect(options().option("rados_replica_read_policy", "balance")).await.unwrap();
         assert_eq!(forced.conf_get("rados_replica_read_policy").unwrap(), "default");
     }
 
-    // An image whose metadata overrides a safe option is refused.
+    // An image cannot be opened for writing if its metadata overrides an option that LUS requires.
     image.close().await.unwrap();
     let header = {
         let image = Image::open(&pool, &name, OpenMode::ReadOnly).await.unwrap();
@@ -240,7 +240,7 @@ async fn unsafe_options_are_refused() {
 }
 
 #[tokio::test]
-async fn write_read_flush() {
+async fn written_data_reads_back_and_flush_succeeds() {
     let w = Waiter::new();
     let pool = pool().await;
     let image = owned_image(&pool, "io", 16 * MIB).await;
@@ -273,7 +273,7 @@ async fn write_read_flush() {
     image.flush(&w.queue, 11).unwrap();
     let done = w.one().await;
     assert_eq!((done.token, done.result), (11, Ok(0)));
-    // I/O of the maximum size.
+    // A write and a read of the maximum size succeed.
     image.resize(2 * IO_MAX_BYTES as u64, false).await.unwrap();
     assert_eq!(write(&w, &image, 0, vec![1; IO_MAX_BYTES]).await, Ok(0));
     assert!(read(&w, &image, 0, IO_MAX_BYTES).await.unwrap().iter().all(|&b| b == 1));
@@ -315,7 +315,8 @@ async fn invalid_io_ranges_are_rejected_before_submission() {
     assert_eq!(image.write(q, 1, 0, many).unwrap_err().errno, Errno::EINVAL);
     assert_eq!(image.discard(q, 1, 0, RANGE_MAX_BYTES + 1).unwrap_err().errno, Errno::EINVAL);
 
-    // librbd would return EINVAL on submission, and never complete these requests.
+    // The wrapper rejects a WRITE SAME whose length is not a multiple of its pattern. librbd would return EINVAL on
+    // submission, and never complete the request.
     for (len, pattern) in [(4096, 100), (512, 4096), (4096, 0)] {
         let error = image.write_same(q, 1, 0, len, part.slice(..pattern)).unwrap_err();
         assert_eq!(error.errno, Errno::EINVAL);
@@ -379,7 +380,7 @@ async fn discard_write_zeroes_and_write_same_change_only_their_range() {
 }
 
 #[tokio::test]
-async fn only_the_owner_writes() {
+async fn only_the_handle_with_the_exclusive_lock_can_write() {
     let w = Waiter::new();
     let pool = pool().await;
     let image = image(&pool, "owner", 4 * MIB).await;
@@ -413,7 +414,7 @@ async fn only_the_owner_writes() {
     assert_eq!(third.lock_acquire().await.unwrap_err().errno(), Errno::EROFS);
     assert_eq!(write(&w, &third, 0, vec![3; 4096]).await, Err(Errno::EROFS));
     assert_eq!(read(&w, &image, 0, 1).await.unwrap()[0], 1);
-    // That client can resize the image, because librbd forwards the request to the owner.
+    // A client without the lock can resize the image, because librbd forwards the request to the lock owner.
     third.resize(8 * MIB, false).await.unwrap();
     assert_eq!(third.size(), 8 * MIB);
 
@@ -424,7 +425,7 @@ async fn only_the_owner_writes() {
     assert_eq!(write(&w, &third, 0, vec![5; 4096]).await, Ok(0));
     assert_eq!(write(&w, &image, 0, vec![6; 4096]).await, Err(Errno::EROFS));
     assert!(!image.is_lock_owner().await.unwrap());
-    third.close().await.unwrap(); // gives the lock up
+    third.close().await.unwrap(); // Closing the image releases the lock.
     image.lock_acquire().await.unwrap();
     assert_eq!(read(&w, &image, 0, 1).await.unwrap()[0], 5);
     remove(&pool, image).await;
@@ -472,7 +473,7 @@ async fn handles_can_be_dropped_with_io_in_flight() {
             image.write(&w.queue, i, (round * 32 + i) * 4096, smallvec![data]).unwrap();
             image.read(&w.queue, i, 8 * MIB + i * 4096, BytesMut::with_capacity(4096), 4096).unwrap();
         }
-        drop(w); // the shard dies with 64 in flight
+        drop(w); // Simulates a shard that exits with 64 operations in flight.
     }
     image.lock_release().await.unwrap(); // waits for the writes in flight
     image.lock_acquire().await.unwrap();
@@ -499,7 +500,7 @@ async fn handles_can_be_dropped_with_io_in_flight() {
     }
     drop((w, image, mine));
     tokio::time::timeout(HANG_TIMEOUT, cluster.shutdown()).await.expect("shuts down after the reads");
-    // Repeat without waiting for the shutdown.
+    // Drop all handles during a read, and do not wait for the client to shut down. The image must still close.
     let cluster = connect().await;
     let mine = cluster.pool(&pool_name(), None).await.unwrap();
     let image = Image::open(&mine, &name, OpenMode::ReadWrite).await.unwrap();
@@ -507,7 +508,7 @@ async fn handles_can_be_dropped_with_io_in_flight() {
     image.read(&w.queue, 1, 0, BytesMut::with_capacity(4096), 4096).unwrap();
     drop((w, image, mine, cluster));
     let removed = async {
-        // EBUSY until that handle's watch is gone.
+        // Removal fails with EBUSY until the dropped image handle has closed its watch.
         while let Err(error) = pool.remove_image(&name, |_, _| {}).await {
             assert_eq!(error.errno(), Errno::EBUSY);
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -519,7 +520,7 @@ async fn handles_can_be_dropped_with_io_in_flight() {
 /// Two shards do random I/O on one image at queue depth 32. Every read must return its shard's last write to that
 /// block.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn random_io_from_two_threads() {
+async fn random_reads_from_two_threads_return_the_last_written_data() {
     const BLOCK: u64 = 4096;
     const BLOCKS: u64 = 2048;
     const OPERATIONS: u64 = 6000;

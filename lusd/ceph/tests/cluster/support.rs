@@ -17,12 +17,13 @@ use lusd_ceph::{
 /// A generous timeout that only guards against a hang.
 pub const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Whether limits on real time are asserted. `tools/check --full` sets the variable while nothing else runs.
+/// Returns whether tests should assert limits on elapsed time. `tools/check --full` sets `LUS_TEST_TIMING` only while
+/// nothing else runs.
 pub fn checks_timing() -> bool {
     std::env::var_os("LUS_TEST_TIMING").is_some()
 }
 
-/// The pool for objects and images; `LUS_TEST_POOL` names another one.
+/// Returns the pool for test objects and images: `LUS_TEST_POOL` if it is set, otherwise `rbd`.
 pub fn pool_name() -> String {
     std::env::var("LUS_TEST_POOL").unwrap_or_else(|_| "rbd".into())
 }
@@ -57,7 +58,7 @@ pub async fn image(pool: &Pool, kind: &str, size: u64) -> Image {
     Image::open(pool, &name, OpenMode::ReadWrite).await.expect("open the image")
 }
 
-/// As [`image`], with the lock taken.
+/// Creates an image, opens it and acquires its exclusive lock.
 pub async fn owned_image(pool: &Pool, kind: &str, size: u64) -> Image {
     let image = image(pool, kind, size).await;
     image.lock_acquire().await.expect("take the lock");

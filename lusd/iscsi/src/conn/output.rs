@@ -241,7 +241,7 @@ mod tests {
     }
 
     proptest! {
-        /// Also checks that the queue is empty once all bytes are sent.
+        /// However the socket splits the output, the same bytes are sent, and the output queue ends up empty.
         #[test]
         fn partial_sends_produce_the_same_byte_stream(
             lens in proptest::collection::vec((0..700usize, any::<bool>()), 1..40),

@@ -268,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_are_in_the_order_of_their_keys_and_found_by_name() {
+    fn key_table_is_in_enum_order_and_each_key_is_found_by_name() {
         for (i, spec) in KEYS.iter().enumerate() {
             assert_eq!(spec.key as usize, i, "{}", spec.name);
             assert_eq!(find(spec.name).unwrap().key, spec.key);
@@ -276,7 +276,7 @@ mod tests {
         assert!(find("X-com.example").is_none());
     }
 
-    /// RFC 7143 section 13: "LO" and "SW" of every key that is negotiated, and the defaults.
+    /// RFC 7143 section 13 gives each key's default, and says which keys apply to the whole session.
     #[test]
     fn key_listing_has_the_rfc_scopes_and_defaults() {
         let session_keys: Vec<_> =

@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn reserved_attributes_are_refused() {
+    fn reserved_task_attribute_codes_are_refused() {
         for code in 0..8 {
             let mut bytes = READ_10;
             bytes[1] = 0x80 | code;

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn round_trips_and_refuses_reserved_types() {
+    fn snack_request_round_trips_and_reserved_types_are_refused() {
         let request = SnackRequest {
             kind: SnackKind::RData,
             lun: 1,

@@ -108,7 +108,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn final_and_continue_exclude_each_other() {
+    fn text_pdu_with_both_final_and_continue_bits_is_rejected() {
         let both = FINAL | CONTINUE;
         assert_eq!(
             TextRequest::parse(&Bhs::new(Opcode::TextRequest, both)),

@@ -22,7 +22,7 @@ fn grant() -> LoginGrant {
     LoginGrant { portal_group_tag: 1, tsih: 1, authentication, ..LoginGrant::default() }
 }
 
-/// Generates a login key and value. It is never the correct CHAP response.
+/// Generates a login `key=value` pair that is never the correct CHAP response.
 fn pair() -> impl Strategy<Value = String> {
     let entries = [
         "AuthMethod=CHAP,None",

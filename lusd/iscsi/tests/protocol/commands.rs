@@ -160,7 +160,7 @@ fn error_status_is_sent_in_a_separate_response_pdu() {
     let response = pdu.response();
     assert_eq!((response.status, response.residual), (2, Residual::Underflow(512)));
     assert_eq!(pdu.data, [&[0, 18][..], &sense].concat());
-    // CHECK CONDITION that follows read data.
+    // CHECK CONDITION gets its own response PDU even if the command returns read data.
     let command = peer.read_command(512);
     let tag = peer.run(&command);
     let data_in = Bytes::from(pattern(512));
@@ -169,7 +169,7 @@ fn error_status_is_sent_in_a_separate_response_pdu() {
     assert!(data_in.is_final && data_in.status.is_none());
     let response = peer.pdu().response();
     assert_eq!((response.status, response.exp_data_sn, response.residual), (2, Serial(1), Residual::None));
-    // BUSY, without sense data.
+    // BUSY is sent in a response PDU without sense data.
     let command = peer.read_command(512);
     let tag = peer.run(&command);
     peer.conn.respond(tag, Response { status: 8, ..Response::default() });
@@ -207,11 +207,11 @@ fn command_window_advances_as_tasks_complete() {
     let response = peer.pdu();
     assert_eq!(response.sns().exp_cmd_sn, Serial(3));
     assert_eq!(response.sns().max_cmd_sn, Serial(3));
-    // The window has advanced, so the same command is now accepted.
+    // The window has advanced, so the command that was beyond MaxCmdSN is accepted when it is resent.
     peer.send(beyond.to_bhs(), &[]);
     let tag = peer.command_event();
     peer.conn.accept(tag, DataOut::None);
-    // Sent again, the command is ignored as a duplicate.
+    // A command whose CmdSN was already accepted is ignored as a duplicate.
     peer.send(beyond.to_bhs(), &[]);
     peer.no_event();
     // Abandoning a task also opens the window. A NOP-In announces this to the blocked initiator.
@@ -236,7 +236,7 @@ fn closed_window_does_not_advance_until_reopened() {
     let command = peer.read_command(0);
     peer.send(command.to_bhs(), &[]);
     peer.no_event();
-    // Immediate requests are still accepted.
+    // Immediate requests are accepted although the command window is closed.
     let nop = peer.nop_out();
     peer.send(nop.to_bhs(), &[]);
     assert_eq!(peer.pdu().opcode(), Opcode::NopIn);
@@ -337,9 +337,9 @@ fn input_pauses_until_a_command_is_accepted() {
 }
 
 #[test]
-fn command_can_complete_without_being_accepted() {
+fn target_can_complete_a_command_without_accepting_its_data() {
     let mut peer = Peer::logged_in(Config::default(), "InitialR2T=No\0");
-    // Both the immediate data and the following unsolicited data are discarded.
+    // The target answers BUSY at once, and discards the write's immediate and unsolicited data.
     let command = ScsiCommand { is_final: false, ..peer.write_command(8192) };
     let tag = peer.start(&command, &pattern(4096));
     peer.conn.respond(tag, Response { status: 8, ..Response::default() });
@@ -354,7 +354,8 @@ fn command_can_complete_without_being_accepted() {
     assert_eq!(peer.pdu().response().initiator_task_tag, last.initiator_task_tag);
 }
 
-/// libiscsi stops sending a PDU once its response arrives, which would break the framing.
+/// The target must not respond while the command PDU is still arriving. libiscsi would stop in the middle of that PDU,
+/// which would break the framing.
 #[test]
 fn response_waits_for_the_end_of_the_command_pdu() {
     let mut peer = Peer::logged_in(Config::default(), "");

@@ -119,7 +119,7 @@ impl Peer {
         Self::at(config, 0, 0)
     }
 
-    /// Creates a peer with the given initial CmdSN and StatSN.
+    /// Creates a scripted initiator and its target connection, with the given initial CmdSN and StatSN.
     pub fn at(config: Config, cmd_sn: u32, stat_sn: u32) -> Self {
         let now = Instant::now();
         Self {

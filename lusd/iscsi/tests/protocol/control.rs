@@ -37,7 +37,7 @@ fn secs(n: u64) -> Duration {
 }
 
 #[test]
-fn abort_task_resolves_the_referenced_task() {
+fn abort_task_event_identifies_the_task_to_abort() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let command = peer.read_command(4096);
     let tag = peer.run(&command);
@@ -81,7 +81,7 @@ fn aborting_an_unreceived_command_fills_the_cmd_sn_gap() {
     assert_eq!(request.referenced, Referenced::NotReceived);
     peer.conn.tmf_response(request.command_id, TmfResponse::FunctionComplete);
     assert_eq!(peer.pdu().sns().exp_cmd_sn, peer.cmd_sn);
-    // If the command arrives late, it is ignored as a duplicate.
+    // If the aborted command arrives after its ABORT TASK, it is ignored as a duplicate.
     peer.send(lost.to_bhs(), &[]);
     peer.no_event();
     let next = peer.read_command(0);
@@ -89,7 +89,7 @@ fn aborting_an_unreceived_command_fills_the_cmd_sn_gap() {
 }
 
 #[test]
-fn task_management_functions_are_dispatched_by_protocol_level() {
+fn negotiated_protocol_level_decides_which_task_management_functions_are_supported() {
     let config = Config { protocol_level: 1, ..Config::default() };
     let mut peer = Peer::logged_in(config, "iSCSIProtocolLevel=2\0");
     for function in [
@@ -141,7 +141,7 @@ fn task_management_functions_are_dispatched_by_protocol_level() {
     }
 }
 
-/// RFC 7143 4.2.3.3: the target waits for solicited data, then discards it.
+/// RFC 7143 4.2.3.3: after cancelling a write, the target waits for the data of its outstanding R2Ts and discards it.
 #[test]
 fn cancelled_write_waits_for_solicited_data() {
     let mut peer = Peer::logged_in(Config::default(), "MaxOutstandingR2T=2\0MaxBurstLength=4096\0");
@@ -266,7 +266,7 @@ fn pings_are_echoed() {
 }
 
 #[test]
-fn idle_connection_is_pinged_and_closed_without_a_reply() {
+fn idle_connection_is_pinged_and_then_closed_if_the_initiator_does_not_reply() {
     let mut peer = Peer::logged_in(Config { nop_timeout: secs(3), ..Config::default() }, "");
     // A connection with regular traffic is not pinged.
     for _ in 0..10 {
@@ -351,7 +351,8 @@ fn liveness_check_extends_the_timeout_only_if_no_ping_was_ever_answered() {
     }
 }
 
-/// Only the NOP-Out with the probe's transfer tag ends the probe, at its position in the stream.
+/// A probe is a ping that the target sends on demand. Only the NOP-Out with its transfer tag ends it, and only after
+/// all earlier PDUs have been processed.
 #[test]
 fn probe_ends_only_with_the_matching_reply() {
     let mut peer = Peer::logged_in(Config::default(), "");
@@ -365,7 +366,7 @@ fn probe_ends_only_with_the_matching_reply() {
         peer.send(nop.to_bhs(), &[]);
         assert_eq!(peer.conn.is_probing(), probing);
     }
-    // Send one command before the reply and one after it, all in one read.
+    // The target receives a command, the reply to its probe and another command, all in one socket read.
     peer.conn.probe();
     let target_transfer_tag = NopIn::parse(&peer.pdu().bhs).target_transfer_tag;
     let (before, nop, after) = (peer.read_command(0), peer.nop_out(), peer.read_command(0));
@@ -426,7 +427,7 @@ fn discovery_session_allows_only_text_and_logout() {
     assert_eq!(asked, SendTargetsRequest::Named(TARGET.into()));
     peer.conn.send_targets(&targets(1));
     peer.pdu();
-    // An empty value means the session's own target, which a discovery session lacks.
+    // An empty SendTargets value asks for the session's own target. A discovery session has none, so it gets Reject.
     send_targets(&mut peer, "");
     assert_eq!(peer.pdu().text(), [("SendTargets".into(), "Reject".into())]);
     // PDUs other than Text and Logout Requests are rejected.
@@ -485,7 +486,7 @@ fn long_send_targets_reply_spans_several_pdus() {
 }
 
 #[test]
-fn normal_session_handles_text_requests() {
+fn normal_session_answers_send_targets_and_renegotiation_requests() {
     let mut peer = Peer::logged_in(Config::default(), "");
     // A normal session may query its own target, but not all targets.
     send_targets(&mut peer, "");
@@ -558,7 +559,7 @@ fn malformed_or_oversized_text_is_rejected() {
     request.target_transfer_tag = TextResponse::parse(&peer.pdu().bhs).unwrap().target_transfer_tag;
     peer.send(request.to_bhs(), &[b'a'; 100]);
     assert_eq!(reject(&mut peer), RejectReason::LongOperationReject);
-    // A valid request still works after these errors.
+    // The session still accepts a valid Text Request after rejecting invalid ones.
     send_targets(&mut peer, "");
     assert!(matches!(peer.event(), Event::SendTargets(_)));
     peer.no_event();
@@ -631,7 +632,7 @@ fn unexpected_pdus_are_rejected() {
     assert_eq!(reject(&mut peer), RejectReason::SnackReject);
     peer.send(peer.login_request().to_bhs(), b"InitiatorName=x\0");
     assert_eq!(reject(&mut peer), RejectReason::ProtocolError);
-    // Target opcodes, vendor-specific opcodes and reserved opcodes.
+    // Opcodes that only targets send, vendor-specific opcodes and reserved opcodes are rejected as unsupported.
     for code in [0x07, 0x1c, 0x20, 0x25, 0x31, 0x3f] {
         let mut bhs = Bhs::new(Opcode::NopOut, FINAL);
         bhs.0[0] = code | IMMEDIATE;

@@ -46,7 +46,7 @@ fn accept_whole_returns_complete_immediate_data() {
     }
 }
 
-/// These cases fall back to `accept`, which validates the transfer.
+/// When `accept_whole` declines a write, the caller falls back to `accept`, which validates the transfer.
 #[test]
 fn accept_whole_declines_incomplete_or_unchecked_data() {
     let digests = format!("{UNSOLICITED_KEYS}DataDigest=CRC32C\0");
@@ -65,10 +65,10 @@ fn accept_whole_declines_incomplete_or_unchecked_data() {
         let command = ScsiCommand { is_final, ..peer.write_command(expected) };
         let tag = peer.start(&command, &whole[..sent]);
         assert_eq!(peer.conn.accept_whole(tag, wanted), None, "{text} {expected} {sent} {wanted} {is_final}");
-        // The task is unchanged, so `accept` still works.
+        // A declined `accept_whole` leaves the task unchanged, so `accept` still works.
         peer.accept(tag, wanted);
     }
-    // The last byte of the immediate data has not arrived yet.
+    // `accept_whole` declines a write while the last byte of its immediate data is missing.
     let mut peer = Peer::logged_in(Config::default(), UNSOLICITED_KEYS);
     let bytes = encode(peer.write_command(4096).to_bhs(), &[], &whole, peer.digests);
     peer.send_bytes(&bytes[..bytes.len() - 1]);
@@ -192,12 +192,12 @@ fn excess_write_data_is_discarded() {
     let (_, data) = peer.data_out_event();
     assert_eq!(data, whole[..5000]);
     peer.no_pdu();
-    // The command needs more than the initiator's expected transfer length.
+    // If the command needs more than the initiator's expected transfer length, it gets only that length.
     let command = peer.write_command(4096);
     let tag = peer.start(&command, &whole[..4096]);
     peer.accept(tag, 8192);
     assert_eq!(peer.data_out_event().1, whole[..4096]);
-    // The command needs no data.
+    // If the command needs no data, all of its immediate data is discarded.
     let command = peer.write_command(4096);
     let tag = peer.start(&command, &whole[..4096]);
     peer.accept(tag, 0);
@@ -224,7 +224,7 @@ fn short_first_burst_is_completed_by_r2t() {
     assert_eq!(peer.data_out_event().1, whole);
 }
 
-/// The task fails once all solicited data has arrived. The connection stays usable.
+/// After an invalid Data-Out PDU, the task fails once all solicited data has arrived. The connection stays usable.
 #[test]
 fn invalid_data_out_fails_only_its_task() {
     use DataOutFailure::{
@@ -260,7 +260,7 @@ fn invalid_data_out_fails_only_its_task() {
         change(&mut pdu, &mut data);
         peer.data_out(&pdu, &data);
         if expected == UnexpectedUnsolicitedData {
-            // The solicited data is still outstanding.
+            // The target reports the failure only after the initiator has answered the outstanding R2T.
             peer.no_event();
             peer.data_out(&good, &pattern(4096));
         }
@@ -327,7 +327,7 @@ fn data_that_violates_negotiated_parameters_fails_the_task() {
     peer.no_event();
     peer.data_out(&unsolicited(&command, 0, 0, true), &pattern(4096));
     assert_eq!(failure(&mut peer), (tag, DataOutFailure::UnexpectedUnsolicitedData));
-    // Immediate data that exceeds FirstBurstLength or the expected transfer length.
+    // Immediate data that exceeds FirstBurstLength or the expected transfer length fails the task.
     let mut peer = Peer::logged_in(Config::default(), UNSOLICITED_KEYS);
     for (expected, sent) in [(16_384, 8193), (4096, 4097)] {
         let command = peer.write_command(expected);
@@ -345,7 +345,7 @@ fn data_out_with_an_unknown_tag_is_discarded_or_rejected() {
     // Data for an unknown task is discarded, because the task may have been aborted.
     peer.data_out(&unsolicited(&command, 0, 0, true), &pattern(4096));
     peer.no_pdu();
-    // A known task, but an R2T that was never sent.
+    // Data for a known task is rejected if its transfer tag matches no R2T.
     let tag = peer.start(&command, &[]);
     peer.accept(tag, 4096);
     let r2t = peer.pdu().r2t();
@@ -447,7 +447,7 @@ fn remaining_data_of_an_ended_write_is_discarded() {
 }
 
 #[test]
-fn stalled_write_closes_the_connection() {
+fn connection_is_closed_when_solicited_write_data_stops_arriving() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let command = peer.write_command(1 << 20);
     let tag = peer.start(&command, &[]);
@@ -462,7 +462,8 @@ fn stalled_write_closes_the_connection() {
         data_sn: Serial(data_sn),
         buffer_offset: data_sn * 512,
     };
-    // Data every 29 s avoids the Data-Out timeout. NOP-Outs avoid the ping timeout.
+    // The connection stays open while the initiator sends data every 29 s, just within the Data-Out timeout. The
+    // NOP-Outs prevent a ping timeout meanwhile.
     for i in 0..4 {
         for _ in 0..29 {
             peer.advance_time(Duration::from_secs(1));
@@ -479,7 +480,8 @@ fn stalled_write_closes_the_connection() {
         peer.send(nop.to_bhs(), &[]);
     }
     assert!(matches!(peer.event(), Event::Closed(CloseReason::DataOutTimeout)));
-    // The initiator is notified of the drop. The daemon still completes the task, but no response is sent.
+    // An Async Message tells the initiator that the connection is dropped. Completing the task afterwards sends
+    // nothing.
     let last = peer.pdus().pop().map(|pdu| AsyncMessage::parse(&pdu.bhs).map(|message| message.event));
     assert_eq!(last, Some(Ok(AsyncCode::ConnectionDrop)));
     peer.good(tag);
@@ -518,7 +520,7 @@ fn oversized_data_segment_closes_the_connection() {
 }
 
 #[test]
-fn held_write_sends_no_r2t_until_solicited() {
+fn held_write_gets_no_r2t_until_the_daemon_asks_for_its_data() {
     let config = Config { data_out_timeout: Duration::from_secs(5), ..Config::default() };
     let mut peer = Peer::logged_in(config, UNSOLICITED_KEYS);
     let whole = pattern(20_000);

@@ -1,5 +1,6 @@
-//! Login tests driven by the transcripts in `tests/login`. The initiator's and the daemon's lines are the input.
-//! The target's responses and events must match the other lines. `LUS_BLESS=1` regenerates the files.
+//! Replays the login transcripts in `tests/login`. A transcript gives the initiator's requests (`>`) and the daemon's
+//! decisions (such as `grant`). The test feeds these to the target, and compares its responses (`<`) and events (`!`)
+//! with those in the transcript. `LUS_BLESS=1` rewrites the expected lines.
 //!
 //! ```text
 //! # a comment
@@ -7,8 +8,8 @@
 //! > csg=1 nsg=3 [c] [tsih=N] [isid=HEX] [cid=N] [vmin=N] [opcode=0xNN]
 //!   Key=Value                              {N} stands for N letters
 //! grant tsih=1 [alias=TEXT] [chap=NAME:SECRET [mutual=NAME:SECRET]] | refuse 0203 | redirect ADDRESS | pass SECONDS
-//! < a response                             rendered
-//! ! an event                               rendered
+//! < a response                             expected output
+//! ! an event                               expected output
 //! ```
 
 use std::fmt::Write as _;

@@ -15,7 +15,7 @@ fn config() -> Config {
 
 fn leading(config: Config) -> (Peer, SessionHandle) {
     let mut peer = Peer::logged_in(config, "MaxConnections=8\0MaxBurstLength=4096\0InitialR2T=No\0");
-    // The other connections also advance ExpCmdSN.
+    // The initiator cannot predict ExpCmdSN, because the session's other connections advance it too.
     peer.skip_exp_cmd_sn_check = true;
     let session = peer.conn.session().unwrap();
     assert_eq!((session.tsih(), session.params().max_connections), (1, 4));
@@ -83,7 +83,7 @@ fn commands_are_delivered_in_cmd_sn_order_across_connections() {
     a.no_event();
 }
 
-/// RFC 7143 11.5.1: such a function covers all tasks with a lower CmdSN, on any connection.
+/// RFC 7143 11.5.1: ABORT TASK SET and LOGICAL UNIT RESET cover all tasks with a lower CmdSN, on any connection.
 #[test]
 fn multi_task_aborts_wait_for_earlier_commands() {
     let (mut a, session) = leading(config());
@@ -96,7 +96,7 @@ fn multi_task_aborts_wait_for_earlier_commands() {
     let is_tmf = |event, tag| {
         assert!(matches!(event, Event::TaskManagement(request) if request.command_id == tag));
     };
-    // ABORT TASK refers to a single task, so it does not wait.
+    // ABORT TASK refers to a single task, so it does not wait for missing commands with a lower CmdSN.
     at(&mut a, 2);
     let tag = send_tmf(&mut a, TmfFunction::AbortTask);
     is_tmf(a.event(), tag);
@@ -229,7 +229,7 @@ fn connection_can_log_out_another_connection() {
 }
 
 #[test]
-fn discovery_session_cannot_be_joined() {
+fn discovery_session_cannot_have_additional_connections() {
     assert!(Peer::discovery(config()).conn.session().is_none());
     assert!(Peer::new(config()).conn.session().is_none());
 }

@@ -172,7 +172,7 @@ mod tests {
             fixture
         }
 
-        /// Two reads in a row share a PG.
+        /// Records a read as sent. Reads 0 and 1 go to one PG, reads 2 and 3 to the next, and so on.
         fn send(&mut self, tid: u64) {
             let pg = PgId { pool: 1, seed: tid as u32 / 2 };
             self.reads.push(PendingRead { tid, pg, sent: self.now, request: tid });
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn dropped_read_is_detected_on_a_busy_connection() {
+    fn read_that_the_osd_never_answers_is_detected_while_other_reads_succeed() {
         let mut fixture = Fixture::with_reads(1);
         for tid in 2..7 {
             fixture.send(tid);

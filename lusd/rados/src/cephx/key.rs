@@ -235,7 +235,7 @@ mod tests {
         bytes.collect::<Vec<u8>>().try_into().unwrap()
     }
 
-    /// RFC 8009, appendix A, for aes256-cts-hmac-sha384-192 and the usage 2.
+    /// The vectors are those of RFC 8009, appendix A, for aes256-cts-hmac-sha384-192 with key usage number 2.
     #[test]
     fn encryption_matches_the_rfc_8009_test_vectors() {
         let keys = Rfc8009::new(&hex("6d404d37faf79f9df0d33568d320669800eb4836472ea8a026d16b7182460c52"), 2);

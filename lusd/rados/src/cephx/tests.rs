@@ -8,7 +8,7 @@ use super::*;
 use crate::encoding::put_bytes;
 use crate::msgr::{Authenticator, Error};
 
-/// Keys of both types, whose secrets are the bytes 0, 1, 2 and so on.
+/// Test keys of the types `aes` and `aes256k`. Their secrets are the bytes 0, 1, 2 and so on.
 const AES: &str = "AQAAAAAAAAAAABAAAAECAwQFBgcICQoLDA0ODw==";
 const AES256K: &str = "AgAAAAAAAAAAACAAAAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
@@ -112,7 +112,7 @@ fn debug_output_has_no_secrets() {
 }
 
 #[test]
-fn the_shorter_ticket_sets_the_lifetime() {
+fn login_lifetime_is_that_of_the_ticket_that_expires_first() {
     assert_eq!(logged_in(false).tickets().unwrap().1.as_secs(), 60);
 }
 
@@ -149,7 +149,7 @@ fn a_login_falls_back_only_to_methods_that_both_ends_allow() {
 }
 
 #[test]
-fn an_osd_must_return_the_nonce_of_this_connection() {
+fn osd_authorizer_reply_with_the_nonce_of_another_connection_is_refused() {
     for modern in [false, true] {
         let nonce = u64::from_le_bytes(Nonces::new([1; 32]).next());
         let reply = [&[2][..], &(nonce + 1).to_le_bytes(), &prefixed(&[5; 64])].concat();
@@ -163,7 +163,7 @@ fn an_osd_must_return_the_nonce_of_this_connection() {
 
 proptest! {
     #[test]
-    fn an_envelope_opens_only_with_its_key(modern: bool, confounder: [u8; 16], content: Vec<u8>) {
+    fn encrypted_data_decrypts_only_with_the_same_key(modern: bool, confounder: [u8; 16], content: Vec<u8>) {
         let sealed = key(modern).seal(Usage::Ticket, confounder, &content);
         prop_assert_eq!(key(modern).open(Usage::Ticket, &sealed, "x"), Ok(content.clone()));
         prop_assert!(key(!modern).open(Usage::Ticket, &sealed, "x").is_err());
@@ -185,7 +185,7 @@ proptest! {
     }
 
     #[test]
-    fn an_osd_with_arbitrary_plaintext_is_not_accepted(modern: bool, content in vec(any::<u8>(), 0..30)) {
+    fn authorizer_reply_with_random_plaintext_is_refused(modern: bool, content in vec(any::<u8>(), 0..30)) {
         let mut authorizer = Authorizer::new(logged_in(modern).tickets().unwrap().0, [0; 32]);
         let challenge = key(modern).seal(Usage::Challenge, [9; 16], &content);
         prop_assert_eq!(authorizer.answer(&challenge).is_ok(), content.len() >= 9);
@@ -194,7 +194,7 @@ proptest! {
     }
 
     #[test]
-    fn text_before_a_section_does_not_change_its_key(noise in "[\\[\\]#;=\"'\\\\ \t\r\nkeyé]{0,40}") {
+    fn random_text_before_a_keyring_section_does_not_change_its_key(noise in "[\\[\\]#;=\"'\\\\ \t\r\nkeyé]{0,40}") {
         match find(&format!("{noise}\n\n[client.a]\nkey = {AES}\n"), "client.a") {
             Ok(found) => prop_assert_eq!(found, Some(key(false))),
             Err(error) => prop_assert!(matches!(error, KeyringError::Syntax(_)), "{}", error),

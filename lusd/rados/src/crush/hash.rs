@@ -87,7 +87,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_split_into_parts_does_not_change_the_hash(parts: [Vec<u8>; 3]) {
+        fn hashing_several_parts_equals_hashing_their_concatenation(parts: [Vec<u8>; 3]) {
             prop_assert_eq!(hash_bytes(&[&parts[0], &parts[1], &parts[2]]), hash_bytes(&[&parts.concat()]));
         }
     }

@@ -36,7 +36,7 @@ fn deliver((session, daemon): &mut (Session, Daemon), kind: u16, front: &[u8]) -
         .map(|()| events)
 }
 
-/// Encodes a map of a stretch cluster, in which no list is empty.
+/// Encodes the monitor map of a stretch cluster, so that every list in the encoding has entries.
 fn monmap(version: u8, oldest_compatible: u8) -> Vec<u8> {
     let names = |out: &mut Vec<u8>| {
         out.put_u32_le(2);
@@ -126,7 +126,7 @@ fn an_epoch_beyond_32_bits_is_an_error() {
 }
 
 #[test]
-fn only_one_renewal_is_in_flight() {
+fn only_one_ticket_renewal_is_in_flight_at_a_time() {
     let mut ends = ready();
     (0..3).for_each(|_| ends.0.renew_tickets());
     for expected in [1, 1, 0] {
@@ -141,7 +141,7 @@ fn only_one_renewal_is_in_flight() {
 }
 
 #[test]
-fn refused_or_unrequested_tickets_end_the_session_but_keep_the_identity() {
+fn refused_or_unrequested_tickets_end_the_session_but_keep_the_global_id() {
     for (result, error) in
         [(-13, Error::Refused(-13)), (0, Error::Protocol("tickets that were not requested"))]
     {

@@ -1,4 +1,4 @@
-//! The daemon's end of a connection, for tests. Unlike the client's writer, it encodes all four segments.
+//! Simulates the monitor's or OSD's end of a connection. Unlike the client, this end encodes all four frame segments.
 
 use bytes::BufMut;
 
@@ -23,9 +23,9 @@ pub(crate) struct Daemon {
 }
 
 impl Daemon {
-    /// Also returns the client's ciphers for reading and for writing.
+    /// Returns a simulated Ceph daemon, and the client's matching ciphers for reading and for writing.
     pub(super) fn new(mode: Mode) -> (Self, Option<Box<Cipher>>, Option<Box<Cipher>>) {
-        // Both counters are about to wrap.
+        // Start the nonce counters of both directions at their maximum, so that the tests cover their wraparound.
         let secret = [&[1; 16][..], &[2; 4], &[0xff; 8], &[3; 4], &[0xff; 8]].concat();
         let pair = || (mode == Mode::Secure).then(|| Cipher::pair(&secret).unwrap()).unzip();
         let (mut reader, cipher, (incoming, outgoing)) = (Reader::default(), pair(), pair());
@@ -33,7 +33,7 @@ impl Daemon {
         (Self { cipher: cipher.0, reader, seq: 0, status: 0x0e }, incoming, outgoing)
     }
 
-    /// Returns only the start of a frame, which is enough to announce any lengths.
+    /// Encodes only a frame's preamble, so that a test can announce segment lengths without sending the segments.
     pub(crate) fn preamble(&mut self, tag: u8, lens: [usize; 4], inline: &[u8]) -> Vec<u8> {
         let mut out = Preamble::new(tag, lens).encode().to_vec();
         if let Some(cipher) = &mut self.cipher {

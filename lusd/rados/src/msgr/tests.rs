@@ -37,7 +37,7 @@ fn segment() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn frames_survive_any_split_and_the_direct_buffer(
+    fn frames_decode_intact_however_the_input_is_split_or_buffered(
         secure: bool,
         frames in vec([segment(), segment(), segment(), segment()], 1..4),
         reads in vec((1..400usize, any::<bool>()), 1..8),
@@ -96,7 +96,7 @@ proptest! {
 }
 
 #[test]
-fn output_stays_bounded_if_the_socket_always_lags() {
+fn output_buffer_stays_small_even_if_it_is_never_fully_drained() {
     let mut writer = Writer::default();
     writer.raw(&[0]);
     for _ in 0..1000 {
@@ -116,7 +116,7 @@ fn each_damaged_byte_is_an_error_and_each_truncation_is_incomplete() {
             damaged[at] ^= 4;
             let is_status = mode == Mode::Crc && at == wire.len() - 13;
             let expected = if is_status { Error::Protocol("aborted frame") } else { error };
-            // Whole frames and frames that arrive in pieces take different paths.
+            // Vary the split, because the frame reader has separate code for whole frames and for partial ones.
             for split in [0, 1, 100] {
                 let (mut reader, (start, end)) = (ends(mode).1, damaged.split_at(split));
                 let result =
@@ -142,7 +142,7 @@ fn aborted_and_replayed_frames_are_errors() {
 }
 
 #[test]
-fn lengths_are_checked_at_the_preamble() {
+fn oversized_segment_is_refused_as_soon_as_the_preamble_announces_it() {
     for mode in MODES {
         let announce = |lens| {
             let (mut daemon, mut reader, _) = ends(mode);
@@ -159,7 +159,7 @@ fn lengths_are_checked_at_the_preamble() {
 }
 
 #[test]
-fn the_blocks_of_plain_and_sparse_replies_start_on_a_cache_line() {
+fn read_data_in_plain_and_sparse_replies_is_cache_line_aligned() {
     for (before, after) in [(0, 0), (24, 16), (40, 16)] {
         let data: Vec<u8> = (0..before + (64 << 10) + after).map(|at: usize| (at % 251) as u8).collect();
         for (mode, split) in MODES.into_iter().flat_map(|mode| [(mode, 0), (mode, 1000)]) {
@@ -204,7 +204,7 @@ fn ident(port: u16, id: u64, supported: u64, required: u64, flags: u64) -> (u8, 
     (tag::SERVER_IDENT, out)
 }
 
-/// The frames of osd.3 in a cluster without authentication.
+/// Returns the handshake frames that osd.3 sends in a cluster without authentication.
 fn script() -> Vec<(u8, Vec<u8>)> {
     let signature = (tag::AUTH_SIGNATURE, vec![0; 32]);
     vec![hello(entity::OSD), auth_done(GLOBAL_ID, 1), signature, ident(6800, 3, features::SUPPORTED, 0, 1)]
@@ -250,7 +250,7 @@ fn each_wrong_step_of_the_handshake_ends_the_session() {
         (0, auth_done(GLOBAL_ID, 1), Error::UnexpectedFrame(tag::AUTH_DONE)),
         (1, (tag::AUTH_BAD_METHOD, refusal), Error::Refused(-13)),
         (1, (tag::AUTH_REPLY_MORE, vec![0; 4]), Error::Protocol("a challenge without cephx")),
-        // Secure mode is configured, but is not offered without cephx.
+        // The OSD selects secure mode (2), which the client does not offer without cephx.
         (1, auth_done(GLOBAL_ID, 2), Error::ModeNotOffered(2)),
         (1, auth_done(1, 1), Error::Protocol("the OSD names another global ID")),
         (2, (tag::AUTH_SIGNATURE, vec![1; 32]), Error::Unauthentic("handshake signature")),
@@ -287,7 +287,7 @@ fn unsupported_banners_are_refused() {
 }
 
 #[test]
-fn a_peer_cannot_announce_data_before_it_is_authenticated() {
+fn message_frame_from_an_unauthenticated_osd_is_refused_at_its_preamble() {
     let wire = [BANNER, &ends(Mode::Crc).0.preamble(tag::MESSAGE, [41, 1, 0, DATA_BYTES_MAX], &[])].concat();
     assert_eq!(session(&MODES).receive(&wire, drop), Err(Error::UnexpectedFrame(tag::MESSAGE)));
 }

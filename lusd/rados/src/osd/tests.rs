@@ -270,7 +270,7 @@ fn a_keepalive_is_echoed() {
 
 proptest! {
     #[test]
-    fn a_mutated_message_yields_its_own_data_or_none(
+    fn mutated_osd_message_never_yields_data_other_than_its_payload(
         is_reply: bool,
         changes in vec((0..120usize, any::<u8>()), 1..4),
         data in vec(any::<u8>(), 0..20),

@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_split_or_merge_drops_the_requests_of_exactly_the_pgs_whose_objects_change() {
+    fn pg_split_or_merge_drops_requests_only_for_pgs_that_gain_or_lose_objects() {
         for (old, new) in (1..20).flat_map(|old| (1..20).map(move |new| (old, new))) {
             for seed in 0..old {
                 let changes = (0..32)

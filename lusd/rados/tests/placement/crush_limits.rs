@@ -24,7 +24,7 @@ struct MapSpec {
     ruleset: u8,
     /// The default weight set's entry for bucket -1.
     weight_set: Option<Vec<u32>>,
-    /// The bytes after the fields of Ceph 16.
+    /// The number of extra bytes to append after the last field that Ceph 16 encodes.
     tail: usize,
 }
 
@@ -85,7 +85,7 @@ fn a_hierarchy_that_is_too_deep_or_has_a_cycle_is_unsupported() {
 }
 
 #[test]
-fn a_bad_bucket_matters_only_to_a_rule_that_reaches_it() {
+fn invalid_bucket_makes_a_rule_unsupported_only_if_the_rule_reaches_it() {
     assert_eq!(with_buckets(vec![vec![0, -2], vec![-9]]).place(1), Err(Unsupported::Bucket));
     assert_eq!(with_buckets(vec![vec![0], vec![-9], vec![-3]]).place(1), Ok(vec![0]));
 }
@@ -97,7 +97,7 @@ fn a_weight_that_overflows_in_ceph_is_unsupported() {
 }
 
 #[test]
-fn a_weight_set_must_match_its_bucket() {
+fn weight_set_overrides_bucket_weights_unless_its_length_or_values_are_invalid() {
     let place = |weights| MapSpec { weight_set: Some(weights), ..with_buckets(vec![vec![0, 1]]) }.place(1);
     assert_eq!([place(vec![1, 0]), place(vec![0, 1])], [Ok(vec![0]), Ok(vec![1])]);
     for weights in [vec![1], vec![1, 1, 1], vec![1, 1 << 31]] {
@@ -121,7 +121,7 @@ fn unknown_steps_and_fields_are_unsupported() {
 }
 
 #[test]
-fn steps_and_tries_are_limited() {
+fn rule_with_too_many_steps_or_tries_is_unsupported() {
     assert_eq!(with_steps(vec![EMIT; MAX_STEPS]).place(1), Ok(vec![]));
     assert_eq!(with_steps(vec![EMIT; MAX_STEPS + 1]).place(1), Err(Unsupported::Limit));
     let tries =
@@ -160,7 +160,7 @@ proptest! {
     #![proptest_config(seeded())]
 
     #[test]
-    fn any_map_is_refused_or_usable(
+    fn random_crush_map_is_refused_or_gives_valid_placements(
         spec in map_specs(),
         mutations in prop::option::weighted(0.3, mutations()),
         replicas in 1..5_u8,

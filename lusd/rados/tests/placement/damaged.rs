@@ -1,4 +1,4 @@
-//! Stored maps after a change: damaged, out of order, or from a release that does not exist yet.
+//! Tests with recorded OSD maps that are damaged, applied out of order, or altered to imitate a future Ceph release.
 
 use std::sync::LazyLock;
 
@@ -13,7 +13,7 @@ use proptest::test_runner::RngSeed;
 use crate::exercise::{place_objects, reseal};
 use crate::stored::{RELEASES, Recording};
 
-/// Offsets in a full map: the two versions, and the version of the first pool.
+/// Byte offsets of three encoding versions in a full OSD map: the envelope's, the client part's and the first pool's.
 const ENVELOPE_VERSION: usize = 0;
 const CLIENT_VERSION: usize = 6;
 const FIRST_POOL_VERSION: usize = 12 + 16 + 4 + 16 + 4 + 8;
@@ -37,7 +37,7 @@ fn with_byte(bytes: &[u8], offset: usize, value: u8) -> Vec<u8> {
     bytes
 }
 
-/// An increment with the fields that monitors do not produce on request.
+/// A hand-built OSD map increment, for field values that a real monitor cannot be made to produce.
 #[derive(Default)]
 struct Increment<'a> {
     flags: Option<i32>,
@@ -169,7 +169,7 @@ fn osd_counts_and_ids_are_range_checked() {
     assert_eq!([out(2), out(3), out(-1)], [None, unknown, unknown]);
 }
 
-/// Overwrites a few bytes, preferring the values at which counts and IDs change their meaning.
+/// Generates a few (offset, byte) overwrites. Bytes near 0 and 0xff are preferred, as boundary cases of counts and IDs.
 pub(crate) fn mutations() -> impl Strategy<Value = Vec<(Index, u8)>> {
     prop::collection::vec((any::<Index>(), prop_oneof![0..6_u8, 0xfa..=0xff_u8, any::<u8>()]), 1..5)
 }
@@ -195,7 +195,7 @@ proptest! {
     #![proptest_config(seeded())]
 
     #[test]
-    fn a_mutated_map_is_refused_or_usable(release: Index, mutations in mutations()) {
+    fn mutated_osd_map_is_refused_or_gives_valid_placements(release: Index, mutations in mutations()) {
         let mut bytes = mutate(&release.get(&*RECORDINGS).0.last, &mutations);
         reseal(&mut bytes);
         if let Ok(map) = OsdMap::decode(&bytes) {
@@ -204,7 +204,7 @@ proptest! {
     }
 
     #[test]
-    fn a_mutated_increment_is_refused_or_usable(release: Index, epoch: Index, mutations in mutations()) {
+    fn mutated_increment_is_refused_or_gives_valid_placements(release: Index, epoch: Index, mutations in mutations()) {
         let (recording, maps) = release.get(&*RECORDINGS);
         let index = epoch.index(recording.increments.len());
         let mut bytes = mutate(&recording.increments[index], &mutations);

@@ -1,4 +1,4 @@
-//! The text form of a map that `qa/checks/placement` also builds from the output of Ceph's tools.
+//! Describes an OSD map as text, for comparison with the text that `qa/checks/placement` derives from Ceph's tools.
 
 use lusd_rados::osdmap::OsdMap;
 use lusd_rados::pg::{OsdId, PgId};

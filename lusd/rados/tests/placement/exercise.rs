@@ -1,12 +1,12 @@
-//! The invariants that hold for any input. The property tests and the fuzz targets share them.
+//! Checks of the placement invariants that hold for any map. The property tests and the fuzz targets share them.
 
 use lusd_rados::crush::{CrushMap, NO_OSD, WEIGHT_ONE};
 use lusd_rados::encoding::Decoder;
 use lusd_rados::osdmap::{OsdMap, Unsupported};
 use lusd_rados::pg::PgId;
 
-/// One placement can take [`lusd_rados::crush::MAX_HASHES`], so an input gets only a few, and none after
-/// one that reached the limit.
+/// How many pools or rules of a map are tested. The number is small because one placement can cost
+/// [`lusd_rados::crush::MAX_HASHES`] hashes. Testing stops at the first placement that reaches that limit.
 const POOLS_OR_RULES_TRIED: usize = 4;
 
 /// Corrects the CRC of a changed full map or increment, so that the change reaches the decoder.

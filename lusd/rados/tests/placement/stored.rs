@@ -59,7 +59,8 @@ fn every_epoch_equals_the_output_of_osd_dump_and_osdmaptool() {
                     (_, line) => expected.remove(line),
                 };
             }
-            // Not every recording has the results for its erasure-coded pool. `qa/checks/placement` compares those.
+            // Skip an erasure-coded pool if the recording lacks its expected placements. `qa/checks/placement` covers
+            // such pools.
             let mut found = BTreeSet::from_iter(describe(map));
             for id in map.pool_ids().filter(|id| map.pool(*id).is_ok_and(|pool| pool.is_erasure())) {
                 let prefix = format!("{id}.");
@@ -73,7 +74,7 @@ fn every_epoch_equals_the_output_of_osd_dump_and_osdmaptool() {
 }
 
 #[test]
-fn the_increments_lead_to_the_last_full_map() {
+fn applying_all_increments_yields_the_last_full_map() {
     for release in RELEASES {
         let recording = Recording::load(release);
         assert_eq!(recording.replay().pop(), Some(OsdMap::decode(&recording.last).unwrap()), "{release}");

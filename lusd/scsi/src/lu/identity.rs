@@ -237,13 +237,13 @@ mod tests {
 
     #[test]
     fn naa_derived_from_an_id_is_stable() {
-        // 6ba7b8109dad41d1 xor 80b400c04fd430c8, high nibble replaced by 3
+        // The NAA is the XOR of the ID's halves (6ba7b8109dad41d1, 80b400c04fd430c8), with the first digit set to 3.
         assert_eq!(Naa::from_id(ID).to_string(), "3b13b8d0d2797119");
         assert_eq!(Naa::from_id(ID).as_bytes().len(), 8);
     }
 
     #[test]
-    fn wwns_parse_by_type_and_length() {
+    fn wwn_parses_only_if_its_length_matches_its_naa_type() {
         for good in
             ["2000000000000001", "3000000000000001", "5000000000000001", "60000000000000000000000000000001"]
         {
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn strings_are_bounded_printable_ascii() {
+    fn identity_strings_must_be_printable_ascii_within_their_length_limits() {
         let identity = Identity::new(ID);
         assert_eq!(identity.serial(), "6ba7b8109dad41d180b400c04fd430c8");
         assert_eq!(identity.clone().with_vendor("LIO-ORG").unwrap().vendor, *b"LIO-ORG ");

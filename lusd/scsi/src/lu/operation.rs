@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn second_operation_cannot_begin_while_one_is_running() {
+    fn sanitize_cannot_begin_while_a_format_is_running() {
         let cell = OperationCell::default();
         assert_eq!(cell.begin(Operation::Formatting(0)), Ok(()));
         cell.set(Operation::Formatting(7));

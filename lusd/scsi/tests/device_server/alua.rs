@@ -44,7 +44,7 @@ fn parse(data: &[u8]) -> Option<Parsed> {
     let length = u32::from_be_bytes(data.get(..4)?.try_into().unwrap()) as usize;
     let mut rest = &data[4..data.len().min(length + 4)];
     let mut transition_time = None;
-    // 0x10 marks the extended header: bits 6 to 4 are zero in the first byte of a descriptor.
+    // A first byte of 0x10 identifies the extended header, because no descriptor can start with that value.
     if let [0x10, time, reserved @ ..] = rest {
         if reserved.len() >= 2 {
             assert_eq!(reserved[..2], [0, 0]);
@@ -218,7 +218,8 @@ fn state_change_raises_one_unit_attention_per_nexus() {
     let fixture = Fixture::new();
     let others = [NexusLu::new(&fixture.lu, nexus(), None), NexusLu::new(&fixture.lu, nexus(), None)];
     let all_nexuses = || others.iter().chain([&fixture.nexus]);
-    // No reported state changes: the groups are the same, and this daemon still serves after the owner changes.
+    // These calls raise no unit attention, because no reported ALUA state changes: this daemon keeps serving even after
+    // the map names another owner.
     fixture.lu.set_port_groups(port_groups(TAGS[0], Some(TAGS[0])));
     fixture.lu.set_access(AccessState::Serving);
     fixture.lu.set_port_groups(port_groups(TAGS[0], Some(TAGS[1])));
@@ -405,7 +406,7 @@ proptest! {
         prop_assert!(answers.iter().all(|answer| *answer == answers[0]));
     }
 
-    /// A change counts even if it was reverted before the nexus sent its next command.
+    /// An ALUA state change raises a unit attention even if it is reverted before the nexus sends its next command.
     #[test]
     fn unit_attention_is_raised_exactly_when_reported_states_change(
         steps in proptest::collection::vec((0..ACCESS.len(), 0..TAGS.len(), any::<[bool; 3]>(), any::<bool>()), 1..30),

@@ -143,7 +143,8 @@ fn unit_attention_from_another_thread_is_not_lost() {
                 fixture.lu.set_capacity_bytes((round + 1) * 512);
             }
         });
-        // Read the capacity only after a unit attention. The loop never ends if the last one is lost.
+        // Like a host, reread the capacity only after a unit attention. If the last unit attention is lost, this loop
+        // hangs.
         let mut seen = 0;
         while seen != rounds {
             if next_unit_attention(&fixture, &fixture.nexus).is_some() {

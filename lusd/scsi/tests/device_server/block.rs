@@ -216,7 +216,7 @@ fn synchronize_cache_and_stop_flush_but_prefetch_and_start_do_not() {
         assert_eq!(fixture.error(&cdb10(ten, 0, LAST as u32, 2)), beyond);
         assert_eq!(fixture.error(&cdb16(sixteen, 0, LAST, 2)), beyond);
     }
-    // SYNC_NV is accepted.
+    // SYNCHRONIZE CACHE accepts the SYNC_NV bit.
     assert_eq!(fixture.op(&cdb10(0x35, 0x04, 0, 0)).0, BlockOp::Flush);
     let start_stop = |immed: u8, byte_4| cdb6(0x1b, u32::from(immed) << 16, byte_4);
     assert_eq!(fixture.op(&start_stop(0, 0)).0, BlockOp::Flush, "stop");
@@ -266,7 +266,8 @@ fn write_same_checks_its_length_and_range() {
     assert!(big.plan(&cdb16(0x93, 0, 0, max as u32)).is_ok());
     assert_eq!(big.error(&cdb16(0x93, 0, 0, max as u32 + 1)), invalid_cdb_field(10, None));
     assert_eq!(big.plan(&cdb10(0x41, 0, 0, max as u16)).unwrap().transfer_out, 512);
-    // WSNZ is set, so a length of zero is refused. An LBA that is out of range takes precedence.
+    // The LU advertises WSNZ (write same non-zero), so it refuses a length of zero. If the LBA is also out of range,
+    // that error is reported instead.
     assert_eq!(fixture.error(&cdb10(0x41, 0, 0, 0)), invalid_cdb_field(7, None));
     assert_eq!(fixture.error(&cdb16(0x93, 0, 0, 0)), invalid_cdb_field(10, None));
     for lba in [BLOCKS as u32 + 1, 0x8000_0000, u32::MAX] {
@@ -316,7 +317,7 @@ fn one_invalid_descriptor_fails_the_whole_unmap() {
         send_unmap(&fixture, &unmap_list(&[(u64::MAX, u32::MAX)])),
         Err(CheckCondition::lba_out_of_range(u64::MAX))
     );
-    // The limit is 256 descriptors.
+    // UNMAP accepts at most 256 descriptors.
     let many = vec![(1, 1); 257];
     assert!(send_unmap(&fixture, &unmap_list(&many[1..])).is_ok());
     assert_eq!(send_unmap(&fixture, &unmap_list(&many)), Err(invalid_list_field(2, None)));
@@ -346,7 +347,7 @@ fn unmap_lists_with_inconsistent_lengths_are_refused() {
     for len in 8..list.len() {
         assert_eq!(send_unmap(&fixture, &list[..len]), short, "{len}");
     }
-    // The transport delivers fewer bytes than the CDB specifies.
+    // The list is refused if the transport delivers fewer bytes than the CDB specifies.
     for len in 0..list.len() {
         let Step::Parameters(parameters) = fixture.plan(&unmap(list.len() as u16)).unwrap().step else {
             panic!()
@@ -365,7 +366,7 @@ fn unmap_lists_with_inconsistent_lengths_are_refused() {
     assert!(
         matches!(send_unmap(&fixture, &partial), Ok(NextStep::Block(BlockOp::Unmap(ranges))) if ranges.len() == 1)
     );
-    // UNMAP DATA LENGTH is too small for the descriptors.
+    // The list is refused if its UNMAP DATA LENGTH is too small for its descriptors.
     let mut inconsistent = list;
     inconsistent[1] -= 1;
     assert_eq!(send_unmap(&fixture, &inconsistent), Err(invalid_list_field(0, None)));
@@ -397,7 +398,7 @@ fn read_only_lu_refuses_all_write_commands() {
 }
 
 #[test]
-fn writes_flag_matches_the_planned_operation() {
+fn command_table_flags_exactly_the_modifying_commands_as_writes() {
     let fixture = Fixture::new();
     for row in commands() {
         let mut cdb = crate::table::minimal_cdb(row);
@@ -435,7 +436,7 @@ fn writes_flag_matches_the_planned_operation() {
 }
 
 #[test]
-fn admit_rechecks_capacity_write_protection_and_access_state() {
+fn planned_operation_is_rechecked_against_capacity_write_protection_and_access_state() {
     let fixture = Fixture::new();
     let write = fixture.op(&cdb10(0x2a, 0, LAST as u32, 1)).0;
     let read = fixture.op(&cdb10(0x28, 0, LAST as u32, 1)).0;
@@ -465,7 +466,7 @@ fn parameter_list_is_refused_after_the_lu_enters_standby() {
 }
 
 #[test]
-fn plans_are_limited_to_the_available_data_out() {
+fn command_with_too_little_data_out_is_shortened_or_refused() {
     let fixture = Fixture::new();
     let limited = |cdb: [u8; 16], available| {
         let mut plan = fixture.plan(&cdb).unwrap();
@@ -496,7 +497,7 @@ fn plans_are_limited_to_the_available_data_out() {
     let (plan, wanted) = limited(cdb10(0x2f, 0x02, 0, 4), 1024 + 500).unwrap();
     let op = BlockOp::Compare { range: range(0, 2), comparand: Comparand::Blocks };
     assert_eq!((plan.step, wanted), (Step::Block(op), 1024));
-    // These plans stay unchanged when no Data-Out is available.
+    // Commands that take no block data keep their plan when the initiator sends no Data-Out.
     for cdb in
         [cdb10(0x28, 0, 0, 1), cdb10(0x35, 0, 0, 0), cdb10(0x2f, 0, 0, 1), cdb16(0x93, 1, 0, 1), unmap(24)]
     {
@@ -578,7 +579,7 @@ fn get_lba_status_of_a_thin_lu_queries_the_backend() {
         assert_eq!(fixture.op(&cdb16(0x9e, 0x12, lba, 99)), (op, 0, 0));
     }
     assert_eq!(fixture.error(&cdb16(0x9e, 0x12, BLOCKS, 24)), CheckCondition::lba_out_of_range(BLOCKS));
-    // One query covers at most 256 objects.
+    // One GET LBA STATUS covers at most 256 RADOS objects (1 GiB).
     let large = Fixture::with(LogicalUnitConfig { capacity_bytes: 1 << 40, ..config() });
     let op = large.op(&cdb16(0x9e, 0x12, 1, 24)).0;
     assert_eq!(op.ranges(), [Range { offset: 512, len: 1 << 30 }]);

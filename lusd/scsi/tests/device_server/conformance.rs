@@ -25,10 +25,10 @@ const READ_WRITE_TESTS: &[&str] = &[
     "suite clients",
 ];
 const MODE_SELECT_TESTS: &[&str] = &[
-    "mode::changing_a_fixed_bit_is_refused_with_a_field_pointer",
+    "mode::mode_select_of_an_unchangeable_bit_is_refused_with_a_field_pointer",
     "mode::mode_select_applies_all_pages_or_none",
-    "mode::malformed_lists_are_refused",
-    "mode::mode_select_requires_pf_and_refuses_sp",
+    "mode::malformed_mode_select_parameter_lists_are_refused",
+    "mode::mode_select_requires_the_page_format_bit_and_refuses_save_pages",
     "mode::mode_change_raises_a_unit_attention_only_for_other_nexuses",
 ];
 const MODE_SENSE_TESTS: &[&str] = &[
@@ -69,7 +69,7 @@ const COMMANDS: &[CommandNotes] = &[
     ("RECEIVE DIAGNOSTIC RESULTS", "page 00", &["logs::only_diagnostic_page_zero_is_supported"]),
     ("SEND DIAGNOSTIC", "default self-test; page 00", &["logs::only_the_default_self_test_is_supported", "logs::only_diagnostic_page_zero_is_supported"]),
     ("PREVENT ALLOW MEDIUM REMOVAL", "GOOD: the medium is fixed", &["primary::prevent_allow_medium_removal_is_a_no_op"]),
-    ("READ CAPACITY", "", &["primary::read_capacity_reports_the_last_lba_and_block_size", "primary::large_units_need_read_capacity_16", "lusd: capacity::read_capacity_on_a_standby_lu_refreshes_the_size"]),
+    ("READ CAPACITY", "", &["primary::read_capacity_reports_the_last_lba_and_block_size", "primary::read_capacity_10_saturates_for_a_large_lu_and_read_capacity_16_is_exact", "lusd: capacity::read_capacity_on_a_standby_lu_refreshes_the_size"]),
     ("WRITE AND VERIFY", "BYTCHK 0, 1", VERIFY_TESTS),
     ("VERIFY", "BYTCHK 0, 1, 3", VERIFY_TESTS),
     ("PRE-FETCH", "GOOD: nothing is fetched", FLUSH_TESTS),
@@ -80,25 +80,25 @@ const COMMANDS: &[CommandNotes] = &[
     ("RELEASE (", "", SPC2_RESERVE_TESTS),
     ("PERSISTENT RESERVE IN", "", &["reservation::persistent_reserve_in_reports_the_state_and_its_untruncated_length", "reservation::all_tg_pt_registers_on_every_target_port"]),
     ("PERSISTENT RESERVE OUT", "all six types; APTPL; 512 registrations", PERSISTENT_RESERVE_TESTS),
-    ("PERSISTENT RESERVE OUT, REGISTER", "SPEC_I_PT, ALL_TG_PT, APTPL; 512 registrations", &["suite reservations", "reservation::register_adds_replaces_and_removes_keys_as_in_spc_tables_67_and_68", "reservation::spec_i_pt_registers_the_listed_initiator_ports", "reservation::all_tg_pt_registers_on_every_target_port", "reservation::unregistering_the_holder_ends_the_reservation", "reservation::reservation_key_follows_a_key_change_of_the_holder", "reservation::registrations_are_bounded"]),
+    ("PERSISTENT RESERVE OUT, REGISTER", "SPEC_I_PT, ALL_TG_PT, APTPL; 512 registrations", &["suite reservations", "reservation::register_adds_replaces_and_removes_keys_as_in_spc_tables_67_and_68", "reservation::spec_i_pt_registers_the_listed_initiator_ports", "reservation::all_tg_pt_registers_on_every_target_port", "reservation::unregistering_the_holder_ends_the_reservation", "reservation::reservation_key_follows_a_key_change_of_the_holder", "reservation::registration_beyond_the_maximum_count_is_refused"]),
     ("PERSISTENT RESERVE OUT, REGISTER AND MOVE", "", &["reservation::register_and_move_transfers_the_reservation"]),
     ("PERSISTENT RESERVE OUT, CLEAR", "", &["reservation::clear_removes_all_state_and_notifies_the_other_registrants"]),
-    ("PERSISTENT RESERVE OUT, PREEMPT", "", &["reservation::preempting_the_holder_takes_its_reservation", "reservation::a_holder_may_preempt_itself", "reservation::preempting_another_key_removes_registrations_only", "reservation::all_registrants_reservation_is_preempted_with_key_zero", "reservation::preempt_and_abort_aborts_the_tasks_of_preempted_nexuses", "lusd: reservations::preempt_and_abort_aborts_the_preempted_hosts_commands"]),
+    ("PERSISTENT RESERVE OUT, PREEMPT", "", &["reservation::preempting_the_holder_takes_its_reservation", "reservation::a_holder_may_preempt_itself", "reservation::preempting_a_non_holder_removes_its_registration_and_keeps_the_reservation", "reservation::all_registrants_reservation_is_preempted_with_key_zero", "reservation::preempt_and_abort_aborts_the_tasks_of_preempted_nexuses", "lusd: reservations::preempt_and_abort_aborts_the_preempted_hosts_commands"]),
     ("GET LBA STATUS", "object granularity, 256 objects per command; a thick LU is fully mapped", &["block::get_lba_status_of_a_thin_lu_queries_the_backend", "block::lba_status_descriptors_are_ordered_and_contiguous", "block::get_lba_status_reports_a_thick_lu_as_fully_mapped", "lusd: data::get_lba_status_follows_writes_and_deallocation"]),
     ("FORMAT UNIT", "no defect lists, no protection information, no pattern; IMMED", &["erase::block_erase_and_format_unit_plan_an_erase_without_a_pattern", "erase::only_informational_commands_run_during_an_erase", "erase::failed_erase_blocks_io_but_allows_recovery_commands", "lusd: erase::sanitize_and_format_unit_overwrite_or_zero_the_whole_lu"]),
     ("READ DEFECT DATA", "both lists are empty", &["erase::defect_lists_are_empty"]),
     ("SANITIZE, OVERWRITE", "INVERT, IMMED, AUSE", &["erase::overwrite_pattern_is_repeated_to_fill_a_block", "erase::invalid_sanitize_parameters_are_refused", "erase::only_informational_commands_run_during_an_erase", "lusd: erase::sanitize_continues_after_abort_and_disconnect", "lusd: erase::sanitize_continues_after_lu_reset"]),
     ("SANITIZE, BLOCK ERASE", "IMMED, AUSE", &["erase::block_erase_and_format_unit_plan_an_erase_without_a_pattern", "lusd: erase::sanitize_and_format_unit_overwrite_or_zero_the_whole_lu"]),
     ("SANITIZE, EXIT FAILURE MODE", "", &["erase::failed_erase_blocks_io_but_allows_recovery_commands", "lusd: erase::interrupted_sanitize_is_reported_as_failed"]),
-    ("LOG SENSE", "nothing is saved (SP refused)", &["logs::exactly_the_listed_log_pages_are_supported", "logs::invalid_parameter_pointers_and_saving_are_refused"]),
+    ("LOG SENSE", "nothing is saved (SP refused)", &["logs::exactly_the_listed_log_pages_are_supported", "logs::log_sense_refuses_invalid_parameter_pointers_and_the_save_bit"]),
     ("COMPARE AND WRITE", "at most 255 blocks", &["atomic::compare_and_write_transfers_twice_its_block_count", "atomic::compare_and_write_enforces_the_advertised_maximum", "atomic::mismatched_data_out_length_is_refused"]),
-    ("EXTENDED COPY (LID1)", "between block devices; 8 targets, 16 segments", &["copy::segment_resolves_to_source_and_destination_byte_ranges", "copy::copy_target_matches_only_lu_designators", "copy::segments_that_cannot_be_copied_abort", "copy::malformed_copy_parameter_lists_are_refused"]),
-    ("RECEIVE COPY", "", &["copy::results_are_kept_by_list_identifier", "copy::advertised_copy_limits_match_the_enforced_ones"]),
+    ("EXTENDED COPY (LID1)", "between block devices; 8 targets, 16 segments", &["copy::segment_resolves_to_source_and_destination_byte_ranges", "copy::copy_target_matches_only_lu_designators", "copy::copy_segment_with_an_invalid_target_or_range_aborts_the_copy", "copy::malformed_copy_parameter_lists_are_refused"]),
+    ("RECEIVE COPY", "", &["copy::copy_results_are_reported_by_list_identifier", "copy::advertised_copy_limits_match_the_enforced_ones"]),
     ("ORWRITE", "", &["atomic::orwrite_has_the_same_length_limits_as_write"]),
     ("WRITE ATOMIC", "within one RADOS object, in aligned units of 16 KiB", &["atomic::atomic_write_must_fit_in_one_object", "atomic::atomic_write_enforces_the_advertised_alignment_and_granularity", "atomic::merged_atomic_writes_never_cross_an_object_boundary"]),
     ("REPORT LUNS", "select reports 00, 01, 02, 10, 11, 12", &["primary::report_luns_lists_the_luns_of_the_session", "attention::report_luns_clears_only_the_lun_change_unit_attention", "well_known::well_known_lu_is_ready_and_reports_luns"]),
     ("REPORT TARGET PORT GROUPS", "both formats; implicit access only", &["alua::plain_and_extended_reports_match_the_expected_bytes", "alua::group_states_follow_each_step_of_a_handover", "alua::all_daemons_report_the_same_states"]),
-    ("REPORT SUPPORTED OPERATION CODES", "all, one, one with service action; timeouts", &["table::exactly_the_reported_operation_codes_are_supported", "table::single_command_report_has_the_cdb_usage_data", "table::all_commands_with_timeouts_have_20_byte_descriptors"]),
+    ("REPORT SUPPORTED OPERATION CODES", "all, one, one with service action; timeouts", &["table::exactly_the_reported_operation_codes_are_supported", "table::single_command_report_has_the_cdb_usage_data", "table::supported_operation_codes_report_includes_each_timeout_on_request"]),
     ("REPORT SUPPORTED TASK MANAGEMENT FUNCTIONS", "4 and 16 bytes", &["primary::reported_task_management_functions_come_from_the_target_port"]),
 ];
 
@@ -166,7 +166,7 @@ const LOG: &[Page] = &[
     (0x00, 0x00, "Supported Log Pages", "", &["logs::exactly_the_listed_log_pages_are_supported"]),
     (0x00, 0xff, "Supported Log Pages and Subpages", "", &["logs::exactly_the_listed_log_pages_are_supported"]),
     (0x0c, 0, "Logical Block Provisioning", "images only; the pool's available and used space in MiB, and the available percentage", &["thresholds::log_page_reports_available_and_used_space"]),
-    (0x2f, 0, "Informational Exceptions", "none, and no temperature", &["logs::informational_exceptions_has_nothing_to_report"]),
+    (0x2f, 0, "Informational Exceptions", "none, and no temperature", &["logs::informational_exceptions_log_page_reports_no_failure"]),
 ];
 
 fn code_of(opcode: u8, service_action: Option<u8>) -> String {
@@ -260,7 +260,7 @@ fn document_matches_the_command_and_page_tables() {
     let mut text = String::from(
         "## SCSI commands\n\n\
          [lusd/scsi/COMMANDS.md](../../lusd/scsi/COMMANDS.md) has their CDB usage, timeouts and flags. These tests also cover every command:\n\
-         `table::every_command_is_accepted`, `table::each_reserved_bit_is_refused_with_a_field_pointer`, `table::ignored_cdb_bits_do_not_change_the_plan`, `table::single_command_report_has_the_cdb_usage_data`,\n\
+         `table::minimal_cdb_of_every_supported_command_is_accepted`, `table::each_reserved_bit_is_refused_with_a_field_pointer`, `table::ignored_cdb_bits_do_not_change_the_plan`, `table::single_command_report_has_the_cdb_usage_data`,\n\
          `attention::only_inquiry_report_luns_and_request_sense_bypass_unit_attentions`, `primary::each_access_state_allows_only_its_permitted_commands`.\n\n",
     );
     commands_supported(&mut text);
@@ -277,8 +277,8 @@ fn document_matches_the_command_and_page_tables() {
     );
     pages(&mut text, &vpd_pages().map(|code| (code, 0)).collect::<Vec<_>>(), VPD);
     text.push_str(
-        "\n## Mode pages\n\nNo page can be saved; all are shared by all nexuses: `mode::pages_that_do_not_exist_are_refused`,\n\
-         `mode::changing_a_fixed_bit_is_refused_with_a_field_pointer`, `mode::mode_change_raises_a_unit_attention_only_for_other_nexuses`, `mode::a_reset_restores_the_defaults`.\n\n",
+        "\n## Mode pages\n\nNo page can be saved; all are shared by all nexuses: `mode::mode_sense_refuses_unknown_pages_and_subpages`,\n\
+         `mode::mode_select_of_an_unchangeable_bit_is_refused_with_a_field_pointer`, `mode::mode_change_raises_a_unit_attention_only_for_other_nexuses`, `mode::lu_reset_restores_the_default_mode_parameters`.\n\n",
     );
     pages(&mut text, &mode_pages().collect::<Vec<_>>(), MODE);
     text.push_str("\n## Log pages\n\n");

@@ -115,7 +115,7 @@ fn dc_bit_selects_the_block_size_of_the_segment_length() {
 }
 
 #[test]
-fn segments_that_cannot_be_copied_abort() {
+fn copy_segment_with_an_invalid_target_or_range_aborts_the_copy() {
     let fixture = Fixture::new();
     let unit = [Some(&fixture.lu)];
     for (segment, expected) in [
@@ -212,7 +212,7 @@ fn malformed_copy_parameter_lists_are_refused() {
 }
 
 #[test]
-fn results_are_kept_by_list_identifier() {
+fn copy_results_are_reported_by_list_identifier() {
     let fixture = Fixture::new();
     let status = |list| fixture.plan(&cdb(0, 0x84, list, 0xffff)).map(data);
     assert_eq!(status(7), Err(invalid_cdb_field(2, None)), "unknown list identifier");
@@ -235,7 +235,7 @@ fn results_are_kept_by_list_identifier() {
     assert_eq!(details[..4], (details.len() as u32 - 4).to_be_bytes());
     assert_eq!(details[56..60], [2, 0, 0, 18]);
     assert_eq!((details[62], details[72], details[73]), (0x0a, 0x0d, 0x02));
-    // The number of stored results is limited, so old ones are evicted.
+    // Only a limited number of copy results is kept, so 40 more copies displace the result of list 7.
     for identifier in 100..140 {
         send(&fixture, &list(identifier, &[], &[])).unwrap().record.end(Ok(()));
     }

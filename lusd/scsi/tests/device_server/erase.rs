@@ -170,7 +170,7 @@ fn failed_erase_blocks_io_but_allows_recovery_commands() {
     fixture.lu.admit(&fixture.op(&format).0).unwrap();
     fixture.lu.set_operation(Operation::None);
     assert_eq!(fixture.data(&sanitize(EXIT_FAILURE_MODE, 0)), [], "nothing has failed");
-    // A write-protected LU refuses the recovery commands too.
+    // A write-protected LU refuses even the SANITIZE commands that would recover from a failed erase.
     fixture.lu.set_operation(Operation::SanitizeFailed { may_exit: true });
     fixture.lu.set_read_only(true);
     while code(&[0; 6]).key == SenseKey::UnitAttention {}

@@ -87,7 +87,7 @@ fn designators_identify_the_lu_port_and_target_device() {
 }
 
 #[test]
-fn a_disk_from_tgt_keeps_its_designators_in_their_order() {
+fn disk_imported_from_tgt_reports_its_former_designators_in_the_same_order() {
     let identity = Identity::new(ID)
         .with_naa("60000000000000000e00000000010001".parse().unwrap())
         .with_former_designators("IET     00010001", "3000000100000001".parse().ok())
@@ -162,7 +162,7 @@ fn be32(page: &[u8], at: usize) -> u32 {
     u32::from_be_bytes(page[at..at + 4].try_into().unwrap())
 }
 
-/// ESXi reclaims space automatically only up to this granularity (doc/hosts/esxi.md).
+/// ESXi reclaims space automatically only if the unmap granularity is at most 1 MiB (doc/hosts/esxi.md).
 #[test]
 fn objects_of_1_mib_give_an_unmap_granularity_of_1_mib() {
     let limits = Limits { object_bytes: 1 << 20, ..Limits::default() };

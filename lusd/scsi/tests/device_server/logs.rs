@@ -29,7 +29,7 @@ fn exactly_the_listed_log_pages_are_supported() {
 }
 
 #[test]
-fn informational_exceptions_has_nothing_to_report() {
+fn informational_exceptions_log_page_reports_no_failure() {
     let fixture = Fixture::new();
     let page = [0xaf, 0, 0, 7, 0, 0, 0x03, 3, 0, 0, 0xff];
     for page_control in 0..4 {
@@ -38,7 +38,7 @@ fn informational_exceptions_has_nothing_to_report() {
 }
 
 #[test]
-fn invalid_parameter_pointers_and_saving_are_refused() {
+fn log_sense_refuses_invalid_parameter_pointers_and_the_save_bit() {
     let fixture = Fixture::new();
     assert_eq!(fixture.error(&log_sense(0x2f, 0, 1)), invalid_cdb_field(5, None), "past the last parameter");
     assert_eq!(fixture.error(&log_sense(0, 0, 1)), invalid_cdb_field(5, None));

@@ -8,7 +8,7 @@ const CACHING: [u8; 20] = [0x08, 18, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0
 const ERROR_RECOVERY: [u8; 12] = [0x01, 10, 0xc0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 const CONTROL: [u8; 12] = [0x0a, 10, 0x22, 0x10, 0, 0, 0, 0, 0, 0, 0, 0];
 const EXCEPTIONS: [u8; 12] = [0x1c, 10, 0x08, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-/// SITUA=0, and one enabled threshold that triggers when the available space falls to 20 %.
+/// The Logical Block Provisioning mode page, with SITUA=0 and one threshold that triggers at 20 % available space.
 const PROVISIONING: [u8; 24] =
     [0x5c, 0x02, 0, 20, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x88, 0x03, 0, 0, 0, 0, 0, 20];
 
@@ -52,13 +52,13 @@ fn mode_sense_returns_single_pages_and_all_pages() {
     let mut not_asymmetric = extension;
     not_asymmetric[4] = 0;
     assert_eq!(pages(&Fixture::thick(), 0, 0x0a, 1), not_asymmetric, "IALUAE goes with target port groups");
-    // `mode_pages` lists exactly the pages above.
+    // `mode_pages` lists exactly the pages that MODE SENSE returns.
     let served: Vec<_> = mode_pages().collect();
     assert_eq!(served, [(0x01, 0), (0x08, 0), (0x0a, 0), (0x0a, 1), (0x1c, 0), (0x1c, 2)]);
 }
 
 #[test]
-fn pages_that_do_not_exist_are_refused() {
+fn mode_sense_refuses_unknown_pages_and_subpages() {
     let fixture = Fixture::new();
     for page in (0..0x3f).filter(|page| ![0x01, 0x08, 0x0a, 0x1c].contains(page)) {
         assert_eq!(fixture.error(&sense_6(false, 0, page, 0)), invalid_cdb_field(2, 5), "{page:02x}");
@@ -169,7 +169,7 @@ fn swp_bit_write_protects_the_lu() {
 }
 
 #[test]
-fn read_only_nexus_does_not_write_protect_the_lu() {
+fn read_only_nexus_is_write_protected_without_affecting_other_nexuses() {
     let fixture = Fixture::new();
     fixture.nexus.set_read_only(true);
     assert_eq!(fixture.error(&cdb10(0x2a, 0, 0, 1)).code, UnitAttention::ModeParametersChanged.code());
@@ -209,7 +209,7 @@ fn mode_select_accepts_unchanged_mode_sense_data() {
 }
 
 #[test]
-fn mode_select_requires_pf_and_refuses_sp() {
+fn mode_select_requires_the_page_format_bit_and_refuses_save_pages() {
     let fixture = Fixture::new();
     assert_eq!(fixture.error(&[0x15, 0x00, 0, 0, 16, 0]), invalid_cdb_field(1, 4));
     assert_eq!(fixture.error(&[0x15, 0x11, 0, 0, 16, 0]), invalid_cdb_field(1, 0));
@@ -217,7 +217,7 @@ fn mode_select_requires_pf_and_refuses_sp() {
 }
 
 #[test]
-fn changing_a_fixed_bit_is_refused_with_a_field_pointer() {
+fn mode_select_of_an_unchangeable_bit_is_refused_with_a_field_pointer() {
     let fixture = Fixture::new();
     let extension = control_extension();
     for page in [&ERROR_RECOVERY[..], &CACHING, &CONTROL, &extension, &EXCEPTIONS] {
@@ -253,7 +253,7 @@ fn mode_select_applies_all_pages_or_none() {
 }
 
 #[test]
-fn malformed_lists_are_refused() {
+fn malformed_mode_select_parameter_lists_are_refused() {
     let fixture = Fixture::new();
     let short = Err(fault(Fault::ParameterListLength));
     let whole = fixture.data(&sense_6(false, 0, 0x0a, 0xff));
@@ -321,7 +321,7 @@ fn mode_change_raises_a_unit_attention_only_for_other_nexuses() {
 }
 
 #[test]
-fn a_reset_restores_the_defaults() {
+fn lu_reset_restores_the_default_mode_parameters() {
     let fixture = Fixture::new();
     select_6(&fixture, &list_6(&[&control(true, true)])).unwrap();
     fixture.lu.reset(UnitAttention::DeviceReset, None);

@@ -1,4 +1,5 @@
-//! Commands about the device and the session, absent logical units, access states, allocation lengths.
+//! Tests of general commands such as REPORT LUNS and READ CAPACITY, and of how unmapped LUNs, access states and
+//! allocation lengths affect commands.
 
 use lusd_scsi::*;
 
@@ -111,7 +112,7 @@ fn read_capacity_reports_the_last_lba_and_block_size() {
 }
 
 #[test]
-fn large_units_need_read_capacity_16() {
+fn read_capacity_10_saturates_for_a_large_lu_and_read_capacity_16_is_exact() {
     for (blocks, last) in [(1u64 << 32, u32::MAX), ((1 << 32) - 1, u32::MAX - 1), (1 << 33, u32::MAX)] {
         let fixture = Fixture::with(LogicalUnitConfig { capacity_bytes: blocks * 512, ..config() });
         assert_eq!(fixture.data(&cdb10(0x25, 0, 0, 0))[..4], last.to_be_bytes());
@@ -126,7 +127,7 @@ fn zero_capacity_lu_reports_no_medium() {
         assert_eq!(fixture.error(&cdb), fault(Fault::NoMedium));
     }
     assert_eq!(fixture.error(&cdb10(0x28, 0, 0, 1)), CheckCondition::lba_out_of_range(0));
-    // A standby daemon may not know the capacity yet, so it reports standby instead.
+    // A standby daemon may not know the capacity yet, so it reports the standby state rather than MEDIUM NOT PRESENT.
     let fixture = Fixture::with(LogicalUnitConfig { capacity_bytes: 0, thin: false, ..config() });
     fixture.lu.set_access(AccessState::Standby);
     for cdb in [cdb10(0x25, 0, 0, 0), read_capacity_16(32)] {
@@ -184,7 +185,7 @@ fn unmapped_lun_accepts_only_the_mandatory_commands() {
         assert_eq!((sense[0], sense[2], sense[12], sense[13]), (0x70, 5, 0x25, 0));
         let sense = data(fixture.plan_absent(lun, &request_sense(1, 252)).unwrap());
         assert_eq!(sense, [0x72, 5, 0x25, 0, 0, 0, 0, 0]);
-        // Every other operation code, supported or not, gets LOGICAL UNIT NOT SUPPORTED.
+        // Except for INQUIRY, REQUEST SENSE and REPORT LUNS, every operation code gets LOGICAL UNIT NOT SUPPORTED.
         for opcode in (0..=0xff).filter(|opcode| ![0x03, 0x12, 0xa0].contains(opcode)) {
             let mut cdb = [0; 16];
             cdb[0] = opcode;
@@ -285,7 +286,7 @@ fn prevent_allow_medium_removal_is_a_no_op() {
 }
 
 #[test]
-fn naca_is_refused() {
+fn naca_bit_in_the_control_byte_is_refused_for_every_command() {
     let fixture = Fixture::new();
     for row in commands() {
         let mut cdb = crate::table::minimal_cdb(row);

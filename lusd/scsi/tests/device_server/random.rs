@@ -97,7 +97,7 @@ proptest! {
     }
 
     #[test]
-    fn sense_is_well_formed(cdb in cdb()) {
+    fn refused_random_cdbs_get_well_formed_sense_data(cdb in cdb()) {
         let fixture = Fixture::new();
         if let Err(check) = fixture.plan(&cdb) {
             let fixed = check.sense(SenseFormat::Fixed);

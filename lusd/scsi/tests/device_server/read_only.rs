@@ -26,9 +26,9 @@ fn apply(fixture: &Fixture, action: Action) {
     fixture.lu.publish(change);
 }
 
-/// Covers commands that are added to the table later, too.
+/// The test iterates over the command table, so it also covers commands that are added later.
 #[test]
-fn no_command_of_the_table_changes_shared_state() {
+fn no_command_from_a_read_only_nexus_changes_shared_state() {
     let fixture = read_only_fixture();
     for row in commands() {
         let Ok(plan) = fixture.plan(&minimal_cdb(row)) else { continue };
@@ -48,14 +48,14 @@ fn no_command_of_the_table_changes_shared_state() {
 }
 
 #[test]
-fn mode_select_succeeds_only_if_it_changes_nothing() {
+fn mode_select_from_a_read_only_nexus_succeeds_only_if_it_changes_nothing() {
     let fixture = read_only_fixture();
     let select = |control: [u8; 4]| {
         let list = [&[0, 0, 0, 0, 0x0a, 10][..], &control, &[0; 6]].concat();
         fixture.finish(&[0x15, 0x10, 0, 0, 16, 0], &list)
     };
     assert_eq!(select([0x22, 0x10, 0, 0]), Ok(NextStep::Done));
-    // D_SENSE, SWP, TAS.
+    // A read-only nexus cannot set any of the changeable bits: D_SENSE, SWP and TAS.
     for control in [[0x26, 0x10, 0, 0], [0x22, 0x10, 0x08, 0], [0x22, 0x10, 0, 0x40]] {
         assert_eq!(select(control), Err(fault(Fault::WriteProtected)));
         assert_eq!(fixture.lu.mode(), 0);
@@ -87,7 +87,7 @@ fn a_nexus_that_became_read_only_can_only_give_up_its_reservation_and_key() {
 }
 
 #[test]
-fn read_access_without_a_registration_follows_the_mapping() {
+fn read_only_nexus_may_read_under_a_registrants_only_reservation_without_registering() {
     let fixture = Fixture::new();
     apply(&fixture, register(0, 7, false));
     apply(&fixture, Action::Reserve { key: 7, kind: Some(ReservationType::ExclusiveAccessRegistrantsOnly) });

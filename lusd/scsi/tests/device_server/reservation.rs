@@ -103,7 +103,7 @@ impl SharedLu {
         self.request(sender, &request)
     }
 
-    /// PERSISTENT RESERVE OUT without TransportIDs.
+    /// Sends PERSISTENT RESERVE OUT from the nexus `sender`, with a parameter list that has no TransportIDs.
     fn out(&self, sender: usize, service: u8, kind: u8, key: u64, new_key: u64) -> Result<(), Refusal> {
         self.run(sender, &cdb_out(service, kind, 24), &list(key, new_key, 0))
     }
@@ -275,7 +275,7 @@ fn reservation_type_determines_the_access_of_other_nexuses() {
         assert!(lu.may_read(0) && lu.may_write(0), "type {code}: the holder");
         assert_eq!((lu.may_read(1), lu.may_write(1)), registered, "type {code}");
         assert_eq!((lu.may_read(2), lu.may_write(2)), other, "type {code}");
-        // A nexus created after the reservation has the same restrictions.
+        // A nexus created after the reservation is restricted like any other unregistered nexus.
         let new = NexusLu::new(&lu.fixture.lu, nexus(), None);
         assert_eq!(new.access(), lu.nexuses[2].access());
         let always: &[&[u8]] = &[
@@ -386,7 +386,7 @@ fn a_holder_may_preempt_itself() {
 }
 
 #[test]
-fn preempting_another_key_removes_registrations_only() {
+fn preempting_a_non_holder_removes_its_registration_and_keeps_the_reservation() {
     let lu = SharedLu::new();
     lu.registered([0, 1, 2]);
     lu.out(0, RESERVE, 5, 1, 0).unwrap();
@@ -477,7 +477,7 @@ fn spec_i_pt_registers_the_listed_initiator_ports() {
     let lu = SharedLu::new();
     let (cdb, ids) = with(0, 9, &name);
     assert_eq!(lu.run(0, &cdb, &ids), Ok(()));
-    // The fourth key belongs to the base fixture's nexus.
+    // Four ports are registered: the three nexuses of `SharedLu`, and the one of its `Fixture`.
     assert_eq!(lu.keys(), vec![9; 4]);
     let unknown_initiator = [&[0x05, 0, 0, 20][..], b"iqn.a:nobody\0\0\0\0\0\0\0\0"].concat();
     let lu = SharedLu::new();
@@ -671,7 +671,8 @@ fn spc2_reservation_ends_on_reset_or_nexus_loss() {
     assert!(lu.may_write(1));
 }
 
-/// The next owner inherits the holder, even before it connects, and all pending unit attentions.
+/// The LU's next owner inherits all pending unit attentions and the reservation, which it enforces even before the
+/// reserving host has connected to it.
 #[test]
 fn spc2_reservation_survives_a_handover() {
     let reserve = [0x16, 0, 0, 0, 0, 0];
@@ -716,7 +717,7 @@ fn spc2_reservation_survives_a_handover() {
     assert!(there.may_write(1));
 }
 
-/// The link to the forwarding daemon fails, but the initiator's session continues.
+/// A nexus is detached when the owner loses its link to the forwarding daemon, while the initiator's session continues.
 #[test]
 fn detached_nexus_keeps_its_spc2_reservation_within_the_same_session() {
     let mut lu = SharedLu::new();
@@ -753,7 +754,8 @@ fn detached_nexus_keeps_its_spc2_reservation_within_the_same_session() {
 
 #[test]
 fn spc2_reserve_and_release_do_not_affect_a_persistent_reservation() {
-    // SPC-4 5.13.3: both return GOOD without effect for a nexus that the persistent reservation does not restrict.
+    // SPC-4 5.13.3: RESERVE and RELEASE return GOOD without effect if the persistent reservation does not restrict
+    // their sender.
     let lu = SharedLu::new();
     lu.registered([0, 1]);
     let both = |sender| {
@@ -792,7 +794,7 @@ fn reservation_is_rechecked_when_the_parameter_list_arrives() {
 }
 
 #[test]
-fn registrations_are_bounded() {
+fn registration_beyond_the_maximum_count_is_refused() {
     let fixture = Fixture::new();
     let name = |at: usize| InitiatorPort { name: format!("iqn.a:{at}"), isid: [0; 6] };
     let registrations = (0..REGISTRATIONS_MAX)
@@ -807,7 +809,7 @@ fn registrations_are_bounded() {
 }
 
 #[test]
-fn adopting_changed_reservations_raises_unit_attentions() {
+fn loading_externally_changed_reservations_raises_unit_attentions() {
     let lu = SharedLu::new();
     lu.registered([0, 1]);
     lu.out(0, RESERVE, 5, 1, 0).unwrap();

@@ -55,7 +55,7 @@ fn rows_are_sorted_unique_and_have_the_cdb_length_of_their_group() {
 }
 
 #[test]
-fn every_command_is_accepted() {
+fn minimal_cdb_of_every_supported_command_is_accepted() {
     for fixture in [Fixture::new(), Fixture::thick(), Fixture::with_4k_blocks()] {
         for row in rows(&fixture) {
             let plan = fixture.plan(&minimal_cdb(row));
@@ -270,7 +270,7 @@ fn unknown_commands_are_reported_as_unsupported() {
 }
 
 #[test]
-fn all_commands_with_timeouts_have_20_byte_descriptors() {
+fn supported_operation_codes_report_includes_each_timeout_on_request() {
     let fixture = Fixture::new();
     let data = fixture.data(&report(0x80, 0, 0, 0xffff));
     assert_eq!((data.len() - 4) % 20, 0);

@@ -44,7 +44,7 @@ fn threshold_is_reported_once_until_free_space_recovers() {
         false, true,
     ];
     assert_eq!(seen, expected);
-    // The first measurement triggers too, if it is already below the threshold.
+    // The very first measurement of free space raises the unit attention if it is already below the threshold.
     assert!(triggers_at(&Fixture::new(), 3));
 }
 
@@ -84,7 +84,7 @@ fn log_page_reports_available_and_used_space() {
     assert_eq!(fixture.data(&log_page(0))[8..12], [0xff; 4], "more than the field holds");
     fixture.lu.set_space_usage(SpaceUsage { available_bytes: 0, used_bytes: 0 });
     assert_eq!(fixture.data(&log_page(3))[8..10], [0, 0], "an empty pool reports 0 %");
-    // A threshold set is 1 MiB for every block size.
+    // Space is reported in units of 1 MiB ("threshold sets"), so 4096-byte blocks give a THRESHOLD EXPONENT of 8.
     let large = Fixture::with(LogicalUnitConfig { block_size: BlockSize::B4096, ..config() });
     assert_eq!(large.data(&[0x12, 1, 0xb2, 0, 255, 0])[4], 8);
 }

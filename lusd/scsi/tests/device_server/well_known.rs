@@ -41,7 +41,7 @@ fn well_known_lu_is_ready_and_reports_luns() {
         (cdb[0], cdb[2], cdb[9]) = (0xa0, select, 0xff);
         assert_eq!(reply(&fixture, &cdb), fixture.data(&cdb), "as LUN 0 does: {select:02x}");
     }
-    // REPORT LUNS here also clears the LUN change unit attention on the session's other LUs.
+    // REPORT LUNS to the well-known LU clears the LUN change unit attention on the session's other LUs.
     fixture.nexus.establish(UnitAttention::ReportedLunsDataHasChanged);
     reply(&fixture, &[0xa0, 0, 0, 0, 0, 0, 0, 0, 0, 16, 0, 0]);
     assert!(fixture.plan(&[0; 6]).is_ok());
