@@ -44,9 +44,9 @@ const WRITE_SAME_TESTS: &[&str] = &[
     "block::write_same_checks_its_length_and_range",
 ];
 const SPC2_RESERVE_TESTS: &[&str] = &[
-    "reservation::spc2_reservation_excludes_other_nexuses_until_released",
-    "reservation::spc2_reservation_ends_on_reset_or_nexus_loss",
-    "reservation::spc2_reserve_and_release_do_not_affect_a_persistent_reservation",
+    "spc2::spc2_reservation_excludes_other_nexuses_until_released",
+    "spc2::spc2_reservation_ends_on_reset_or_nexus_loss",
+    "spc2::spc2_reserve_and_release_do_not_affect_a_persistent_reservation",
     "lusd: reservations::reserve_6_is_released_by_nexus_loss_and_resets",
 ];
 const PERSISTENT_RESERVE_TESTS: &[&str] = &[
