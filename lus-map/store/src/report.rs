@@ -23,7 +23,7 @@ use crate::store::MapStore;
 
 /// Size of a page in bytes. With its header, it must fit into an acknowledgement.
 const PAGE_BYTES: usize = 512 << 10;
-/// Maximum number of pages that are fetched from a daemon. Enough for a full history of the most hosts that it keeps.
+/// Maximum number of pages that are fetched from a daemon.
 const PAGES_MAX: usize = 512;
 /// Maximum number of queued queries, and of reports that a daemon keeps for their next page.
 pub(crate) const QUERIES_MAX: usize = 4;

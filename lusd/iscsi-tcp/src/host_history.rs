@@ -31,6 +31,8 @@ pub(crate) enum Trust {
 /// Maximum number of hosts for each level of [`Trust`]. Connected hosts are never evicted and may exceed it, up to the
 /// limit on connections.
 const HOSTS_MAX: [usize; 3] = [64, 512, 4096];
+/// Size at which the JSON text omits the remaining hosts. A daemon keeps the text in memory while it is fetched.
+const JSON_BYTES_MAX: usize = 16 << 20;
 
 /// The history of all hosts.
 #[derive(Default)]
@@ -77,20 +79,32 @@ impl HostHistory {
 
     /// Returns the history as JSON text. With thousands of hosts this is slow, but it holds each lock only to copy.
     pub fn to_json(&self) -> String {
-        let (hosts, evicted) = {
+        self.to_bounded_json(JSON_BYTES_MAX)
+    }
+
+    /// Adds hosts until the text has `bytes_max` bytes: the most trusted first, and of those the most recent.
+    fn to_bounded_json(&self, bytes_max: usize) -> String {
+        let (mut hosts, evicted) = {
             let table = self.0.lock();
-            let entries = table.levels.iter().rev().flatten();
-            (
-                entries.map(|(name, entry)| (name.clone(), entry.host.clone())).collect::<Vec<_>>(),
-                table.evicted,
-            )
+            let hosts = table.levels.iter().enumerate().flat_map(|(trust, level)| {
+                level
+                    .iter()
+                    .map(move |(name, entry)| ((trust, entry.last_attempt), name.clone(), entry.host.clone()))
+            });
+            (hosts.collect::<Vec<_>>(), table.evicted)
         };
+        hosts.sort_unstable_by_key(|(rank, ..)| *rank);
+        let (mut json, mut separator) = (format!(r#"{{"evicted_hosts":{evicted},"hosts":["#), "");
         // One host at a time, because a `Value` takes many times the memory of its text.
-        let hosts = hosts.into_iter().map(|(name, host)| {
+        while json.len() < bytes_max
+            && let Some((_, name, host)) = hosts.pop()
+        {
             let host = host.lock().clone();
-            host.to_json(&name).to_string()
-        });
-        format!(r#"{{"evicted_hosts":{evicted},"hosts":[{}]}}"#, hosts.collect::<Vec<_>>().join(","))
+            json.extend([separator, &host.to_json(&name).to_string()]);
+            separator = ",";
+        }
+        json.extend([r#"],"omitted_hosts":"#, &hosts.len().to_string(), "}"]);
+        json
     }
 }
 
@@ -110,6 +124,17 @@ fn next_to_evict(level: &BTreeMap<String, Entry>) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn json_at_its_size_limit_keeps_the_most_recent_known_host_and_counts_the_others() {
+        let history = HostHistory::default();
+        for (name, trust) in [("older", Trust::Known), ("recent", Trust::Known), ("guest", Trust::Guest)] {
+            history.host(name, [192, 0, 2, 1].into(), trust);
+        }
+        let text = history.to_bounded_json(40);
+        assert!(text.contains("recent"), "{text}");
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&text).unwrap()["omitted_hosts"], 2);
+    }
 
     #[test]
     fn flood_of_names_from_one_address_leaves_connected_hosts_and_other_addresses_in_the_history() {

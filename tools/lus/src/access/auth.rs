@@ -355,7 +355,8 @@ pub(crate) fn parse_secret(line: &[u8]) -> Result<Secret> {
 const COLUMNS: [Column; 4] =
     [("FOR", Align::Left), ("NAME", Align::Left), ("MUTUAL", Align::Left), ("CHANGED", Align::Left)];
 
-async fn list(session: &Session, wanted: impl Fn(&Subject) -> bool) -> Result<Reply> {
+/// Lists the CHAP names and the time of each change, but no secret.
+pub(crate) async fn list(session: &Session, wanted: impl Fn(&Subject) -> bool) -> Result<Reply> {
     let secrets = session.secrets().await?;
     let found = || secrets.iter().flat_map(Secrets::iter).filter(|(subject, _)| wanted(subject));
     let own_name = |chap: &Chap| chap.target.as_ref().map(|own| own.name().to_owned());

@@ -19,6 +19,7 @@ use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, timeout_at};
 
 use self::archive::Archive;
+use crate::access::auth;
 use crate::cli::error::{Failure, Result};
 use crate::cli::options::Global;
 use crate::cli::output::{Reply, print_stderr};
@@ -125,6 +126,10 @@ async fn collect(session: Session, execute: Execute, deadline: Instant, archive:
         let reply = within(deadline, execute(session.clone(), line));
         parts.spawn_local(async move { (name, reply.await.map(Reply::into_json)) });
     }
+    parts.spawn_local({
+        let session = session.clone();
+        async move { ("chap", within(deadline, auth::list(&session, |_| true)).await.map(Reply::into_json)) }
+    });
     for (name, prefix, select) in ceph::COMMANDS {
         let session = session.clone();
         parts.spawn_local(async move {
