@@ -30,6 +30,11 @@ const REQUESTS_PER_STEP: u32 = 256;
 /// The virtual clock starts this far ahead of real time, for two reasons. Tokio's paused clock can only be moved
 /// forward to match it. Also, the offset makes a test fail if the daemon reads the system clock by mistake.
 const AHEAD: Duration = Duration::from_secs(24 * 3600);
+/// A paused runtime still sleeps in real time until its next timer. With a timer 1 ms ahead it would wake every millisecond, and two
+/// scans would rarely agree that all threads are blocked. This timer slack lets the kernel postpone those wakeups.
+const RUNTIME_TIMER_SLACK: Duration = Duration::from_secs(1);
+/// The kernel's default timer slack.
+const DEFAULT_TIMER_SLACK: Duration = Duration::from_micros(50);
 
 struct Clock {
     start: Instant,
@@ -111,6 +116,13 @@ thread_local! {
     static CURRENT: OnceCell<Current> = const { OnceCell::new() };
 }
 
+fn set_timer_slack(slack: Duration) {
+    let thread = std::fs::read_link("/proc/thread-self").expect("procfs");
+    let id = thread.file_name().expect("a thread id").to_string_lossy();
+    std::fs::write(format!("/proc/{id}/timerslack_ns"), slack.as_nanos().to_string())
+        .expect("a thread may set its own timer slack");
+}
+
 fn register(clock: Arc<Clock>, is_creator: bool) -> Current {
     clock.threads.lock().unwrap().push(File::open("/proc/thread-self/status").expect("procfs"));
     let injected = clock.clone();
@@ -158,6 +170,7 @@ impl Handoff {
     /// Makes the calling thread, and the timers of its single-threaded runtime, use this virtual clock.
     pub(crate) fn join_with(self, runtime: &Runtime) {
         self.join();
+        set_timer_slack(RUNTIME_TIMER_SLACK);
         let (clock, mut steps) = (self.0.clone(), self.0.timers.subscribe());
         let catch_up = async move || {
             let behind = clock.now().saturating_duration_since(tokio::time::Instant::now().into_std());
@@ -195,6 +208,8 @@ fn on_this_clock<T>(work: impl FnOnce() -> T + Send) -> impl FnOnce() -> T + Sen
     let handoff = Handoff::new();
     move || {
         handoff.join();
+        // A thread that a runtime has started inherits its slack.
+        set_timer_slack(DEFAULT_TIMER_SLACK);
         drop(handoff);
         work()
     }
