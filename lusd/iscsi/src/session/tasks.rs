@@ -314,6 +314,7 @@ mod tests {
 
     fn task(initiator_task_tag: u32) -> Task {
         Task {
+            cdb_start: [0; 4],
             initiator_task_tag,
             generation: 0,
             lun: 0,
