@@ -149,10 +149,17 @@ fn delayed_writes_succeed_without_a_preempt() {
         let cluster = Cluster::start(&limits());
         let (mut paths, mut rival) = rivals(&cluster, 0);
         let host = &mut paths[FORWARDER];
+        let mut expects_attention = held == Held::ForTheOwner;
         for (tag, i) in hold(&cluster, host, held, || {}).into_iter().zip(0..) {
-            host.answer(tag).good();
+            let answer = host.answer(tag);
+            if answer.status != 0 && std::mem::take(&mut expects_attention) {
+                assert_eq!(answer.code(), (6, 0x29, 0), "the lost peer session may have missed events");
+                continue;
+            }
+            answer.good();
             assert!(rival.run(&Command::read(i * 8, 8)).good().data == pattern(i, 4096), "{held:?}");
         }
+        assert!(!expects_attention);
     }
 }
 
