@@ -125,7 +125,7 @@ pub const OPTIONS: &[OptionSpec] = &[
     row(
         NATIVE_PATHS,
         Kind::Choices(&["clones", "erasure"]),
-        "none",
+        "erasure",
         "use native reads also for the data that clones share with their parents (clones), and for erasure-coded \
          pools (erasure); the admin socket can change this while the daemon runs",
     ),
