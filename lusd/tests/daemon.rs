@@ -81,7 +81,7 @@ async fn restart_after_kill_fences_the_old_client_before_serving() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn fenced_data_client_is_replaced() {
+async fn daemon_serves_its_lu_through_a_new_rados_client_after_the_old_one_is_blocklisted() {
     let fixture = Fixture::new().await;
     fixture.user("a", MON_CAPS);
     let lu = fixture.image("x").await;
@@ -101,7 +101,7 @@ async fn fenced_data_client_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn fenced_data_client_without_an_open_image_is_replaced() {
+async fn daemon_without_lus_replaces_its_blocklisted_rados_client_without_restarting() {
     let fixture = Fixture::new().await;
     fixture.user("a", MON_CAPS);
     let mut daemon = fixture.start("a", &[]);
@@ -150,7 +150,7 @@ async fn daemon_without_blocklist_caps_does_not_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn newer_instance_supersedes_the_older_one() {
+async fn second_daemon_with_the_same_id_takes_over_the_lu_and_the_first_one_exits() {
     let fixture = Fixture::new().await;
     fixture.user("a", MON_CAPS);
     let lu = fixture.image("x").await;
@@ -196,7 +196,7 @@ async fn next_instance(fixture: &Fixture, daemon: &Daemon, id: &DaemonId, before
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn frozen_owner_is_failed_over_and_restarts_in_place() {
+async fn paused_owner_is_fenced_and_loses_its_lu_then_restarts_itself_when_resumed() {
     let fixture = Fixture::new().await;
     let lu = fixture.image("x").await;
     let (ids, mut daemons) = two_daemons(&fixture).await;
@@ -267,7 +267,7 @@ fn notifications(socket: &std::os::unix::net::UnixDatagram) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn foreground_daemon_waits_for_the_monitors() {
+async fn foreground_daemon_retries_until_the_monitors_respond_but_gives_up_on_a_wrong_key() {
     let fixture = Fixture::new().await;
     fixture.user("a", MON_CAPS);
     let right = std::fs::read_to_string(std::env::var("CEPH_CONF").unwrap()).unwrap();
@@ -300,7 +300,7 @@ async fn foreground_daemon_waits_for_the_monitors() {
     daemon.until_log("ready").await;
     until("the service manager is notified", || notifications(&manager).contains("READY=1\nSTATUS=up")).await;
 
-    // A probe that only opens and closes the port is not logged. A connection that sends data is.
+    // Connect to the iSCSI port twice, without and with data. The daemon must log only the connection that sent data.
     for words in [&b""[..], b"GET / HTTP/1.1\r\n\r\n0123456789012345678901234567890123456789"] {
         let mut probe = std::net::TcpStream::connect(fixture.portal()).unwrap();
         std::io::Write::write_all(&mut probe, words).unwrap();
@@ -326,7 +326,7 @@ async fn foreground_daemon_waits_for_the_monitors() {
 /// A refresh is needed because the LU's previous owner may have died after changing the image header, but before
 /// notifying the header's watchers.
 #[tokio::test(flavor = "multi_thread")]
-async fn image_refresh_rereads_the_header_only_if_it_changed() {
+async fn image_refresh_detects_an_unannounced_resize_and_notifies_no_watcher_if_nothing_changed() {
     const GROWN: u64 = 1 << 30;
     let fixture = Fixture::new().await;
     let id = fixture.image("x").await;

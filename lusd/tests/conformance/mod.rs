@@ -14,7 +14,7 @@ fn root() -> PathBuf {
     current.to_owned()
 }
 
-/// Compares a generated section with `text`, or rewrites the section if `LUS_BLESS` is set.
+/// Asserts that the section `part` of conformance.md equals `text`, or rewrites the section if `LUS_BLESS` is set.
 pub(crate) fn check_part(part: &str, text: &str) {
     // Tests run in parallel, and each may rewrite the whole document.
     static DOCUMENT_LOCK: Mutex<()> = Mutex::new(());
@@ -80,8 +80,8 @@ fn contains_test(folder: &Path, file: &str, function: Option<&str>) -> bool {
     })
 }
 
-/// Returns the document's references that match nothing under `lusd`. The forms are `file::item`, `folder::file`, and
-/// `name::*` for a whole file or folder.
+/// Returns the Rust paths cited in conformance.md that match no source under `lusd`. A citation has the form
+/// `file::item`, `folder::file`, or `name::*` for a whole file or folder.
 #[allow(dead_code, reason = "one crate's test looks for all names")]
 pub(crate) fn missing_names() -> Vec<String> {
     let document = fs::read_to_string(root().join("doc/internals/conformance.md")).expect("the document");

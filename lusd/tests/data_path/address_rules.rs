@@ -42,7 +42,7 @@ fn causes(gateway: &Gateway) -> Vec<String> {
 }
 
 #[test]
-fn an_open_target_admits_any_name_from_its_networks() {
+fn open_target_accepts_unlisted_hosts_but_only_from_its_allowed_networks() {
     let gateway = Gateway::start(limits(), 1);
     let target = TargetView { open: true, allow: networks("127.0.1.0/24"), ..TargetView::default() };
     gateway.publish([(TARGET.to_owned(), target)].into());
@@ -55,7 +55,7 @@ fn an_open_target_admits_any_name_from_its_networks() {
 }
 
 #[test]
-fn a_login_must_satisfy_the_rules_of_both_the_host_and_the_target() {
+fn login_source_address_must_be_allowed_for_both_the_host_and_the_target() {
     let gateway = Gateway::start(limits(), 1);
     let host_allow = [(HOST.to_owned(), vec![INSIDE.parse().unwrap(), OUTSIDE.parse().unwrap()])].into();
     let target =

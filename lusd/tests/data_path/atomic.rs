@@ -140,7 +140,8 @@ fn concurrent_read_never_sees_a_partial_atomic_write() {
     );
 }
 
-/// Submits `command` while holding a gate permit, which simulates an operation in flight in librbd.
+/// Takes a gate permit to simulate an earlier operation in flight, then submits `command`, which must wait for that
+/// operation. Returns the permit and the command's task tag.
 fn submit_blocked(
     gateway: &Gateway,
     unit: &Unit,

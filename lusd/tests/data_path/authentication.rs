@@ -15,7 +15,7 @@ const SHARED_SECRET: &str = "secret-of-all-hosts";
 const AUTHENTICATION_FAILURE: (u8, u8) = (2, 1);
 const SERVICE_UNAVAILABLE: (u8, u8) = (3, 1);
 
-/// Stages and T bit of a login request (11.12).
+/// Values of a login request's flags byte, which holds the Transit bit and the stages (RFC 7143 11.12).
 const STAY_IN_SECURITY: u8 = 0;
 const SECURITY_TO_FULL: u8 = 0x80 | 3;
 
@@ -94,7 +94,7 @@ fn login(gateway: &Gateway, host: &str, secret: &str) -> Answer {
 }
 
 #[test]
-fn login_succeeds_only_with_the_applicable_secret() {
+fn chap_login_needs_the_hosts_own_secret_if_it_has_one_and_otherwise_the_shared_secret() {
     let gateway = gateway();
     let mut host = gateway.connect();
     login_with(&mut host, HOST, TARGET, HOST_SECRET, "").unwrap();
@@ -142,7 +142,7 @@ fn mutual_chap_authenticates_the_target() {
 }
 
 #[test]
-fn challenge_reflected_from_another_connection_is_rejected() {
+fn mutual_chap_fails_if_the_host_sends_a_challenge_that_the_target_issued_elsewhere() {
     let gateway = gateway();
     let (_, theirs) = request_challenge(&mut gateway.connect(), HOST, TARGET);
     let ask = format!("CHAP_I=17\0CHAP_C={}\0", to_hex(&theirs));
@@ -153,7 +153,7 @@ fn challenge_reflected_from_another_connection_is_rejected() {
 }
 
 #[test]
-fn discovery_uses_a_separate_secret() {
+fn discovery_requires_chap_only_if_a_discovery_secret_is_set() {
     let gateway = gateway();
     let names = format!("InitiatorName={HOST}\0SessionType=Discovery\0AuthMethod=CHAP,None\0");
     // Without a discovery secret, a host that offers CHAP gets None, even if targets have secrets.
@@ -174,7 +174,7 @@ fn discovery_uses_a_separate_secret() {
 }
 
 #[test]
-fn failed_login_does_not_reinstate_an_existing_session() {
+fn failed_chap_login_with_the_same_isid_leaves_the_existing_session_working() {
     let gateway = gateway();
     let mut host = gateway.connect();
     login_with(&mut host, HOST, TARGET, HOST_SECRET, "").unwrap();
@@ -187,7 +187,7 @@ fn failed_login_does_not_reinstate_an_existing_session() {
 }
 
 #[test]
-fn repeated_chap_failures_are_rate_limited() {
+fn host_gets_service_unavailable_after_eight_chap_failures_while_others_can_log_in() {
     let gateway = gateway();
     let wrong = |host| login(&gateway, host, "not-the-right-one");
     for n in 0..8 {
@@ -202,7 +202,7 @@ fn repeated_chap_failures_are_rate_limited() {
 }
 
 #[test]
-fn a_chap_name_that_is_an_iscsi_name_matches_in_any_case() {
+fn chap_name_is_case_insensitive_only_if_it_is_an_iscsi_name() {
     const WEB: &str = "iqn.1994-05.com.redhat:Web1";
     const OFFICE: &str = "iqn.1991-05.com.microsoft:B\u{dc}RO-PC";
     let gateway = gateway();

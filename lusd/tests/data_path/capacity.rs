@@ -29,7 +29,7 @@ fn size(host: &mut Initiator, tag: u32) -> u64 {
     (last + 1) * u64::from(u32::from_be_bytes(block.try_into().unwrap()))
 }
 
-/// Waits for a size refresh request and completes it, as the control plane would.
+/// Waits until `unit` requests a size refresh, then sets its size to `bytes`, as the control plane would.
 fn complete_size_refresh(gateway: &Gateway, unit: &Unit, bytes: u64) {
     gateway.runtime.block_on(unit.size_refresh_requested());
     unit.scsi.set_capacity_bytes(bytes);
@@ -53,7 +53,7 @@ fn read_capacity_on_a_standby_lu_refreshes_the_size() {
     assert_eq!(host.run(&inquiry).good().data.len(), 36);
     host.assert_quiet();
     complete_size_refresh(&gateway, &unit, 128 * MIB);
-    // As on the owner, each nexus first gets a unit attention for the new size.
+    // The refresh found a new size, so each session first gets the unit attention CAPACITY DATA HAS CHANGED.
     let changed = (6, 0x2a, 0x09);
     assert_eq!(host.answer(ask).code(), changed);
     let (ask, short) = (host.submit(&read_capacity_16()), host.submit(&read_capacity_10()));

@@ -23,15 +23,16 @@ pub(crate) const STEP: Duration = Duration::from_millis(10);
 /// The minimum real time between two steps of the virtual clock. This limits how far the virtual clock outruns the
 /// kernel's TCP timers, which use real time.
 const REAL_STEP: Duration = Duration::from_millis(2);
-/// Steps that the clock takes at once in [`coarsely`].
+/// Inside [`coarsely`], each advance of the virtual clock is this many steps instead of one.
 const COARSE_STRIDE: u32 = 10;
 /// The virtual clock advances by one step each time a thread has sent this many commands or pings.
 const REQUESTS_PER_STEP: u32 = 256;
 /// The virtual clock starts this far ahead of real time, for two reasons. Tokio's paused clock can only be moved
 /// forward to match it. Also, the offset makes a test fail if the daemon reads the system clock by mistake.
 const AHEAD: Duration = Duration::from_secs(24 * 3600);
-/// A paused runtime still sleeps in real time until its next timer. With a timer 1 ms ahead it would wake every millisecond, and two
-/// scans would rarely agree that all threads are blocked. This timer slack lets the kernel postpone those wakeups.
+/// The kernel timer slack for threads that run a tokio runtime. A paused runtime still wakes in real time for its next
+/// timer, possibly every millisecond, so the virtual clock would rarely find all threads blocked. The slack lets the
+/// kernel postpone those wakeups.
 const RUNTIME_TIMER_SLACK: Duration = Duration::from_secs(1);
 /// The kernel's default timer slack.
 const DEFAULT_TIMER_SLACK: Duration = Duration::from_micros(50);
@@ -39,16 +40,17 @@ const DEFAULT_TIMER_SLACK: Duration = Duration::from_micros(50);
 struct Clock {
     start: Instant,
     steps: AtomicU32,
-    /// Steps to take when all threads are blocked.
+    /// The number of steps by which the clock advances each time it finds all threads blocked.
     stride: AtomicU32,
-    /// Wakes the runtimes after a step.
+    /// Notifies the tokio runtimes when the virtual clock advances, so that they can fire their timers.
     timers: watch::Sender<()>,
-    /// Deadlines of the threads in [`pass`].
+    /// The virtual wake-up times of the threads that are sleeping in [`pass`].
     sleepers: Mutex<Vec<Instant>>,
     deadline_reached: Condvar,
     /// `/proc/thread-self/status` of each thread.
     threads: Mutex<Vec<File>>,
-    /// Threads that are about to start and are not in `threads` yet.
+    /// The number of live [`Handoff`]s, which stand for starting threads or calls of [`pause`]. The clock advances by
+    /// itself only while this is zero.
     starting: AtomicUsize,
     stopped: AtomicBool,
 }
@@ -151,7 +153,7 @@ fn current() -> Arc<Clock> {
     CURRENT.with(|current| current.get_or_init(create).clock.clone())
 }
 
-/// Passes the clock on to a new thread. The clock is paused while this value exists.
+/// A handle through which a new thread joins its parent's virtual clock. The clock is paused while the handle exists.
 pub(crate) struct Handoff(Arc<Clock>);
 
 impl Handoff {
@@ -208,7 +210,7 @@ fn on_this_clock<T>(work: impl FnOnce() -> T + Send) -> impl FnOnce() -> T + Sen
     let handoff = Handoff::new();
     move || {
         handoff.join();
-        // A thread that a runtime has started inherits its slack.
+        // Restore the default timer slack, because a thread spawned from a runtime's thread inherits a much larger one.
         set_timer_slack(DEFAULT_TIMER_SLACK);
         drop(handoff);
         work()
@@ -249,8 +251,8 @@ pub(crate) fn pass(time: Duration) {
     sleepers.swap_remove(own);
 }
 
-/// Runs `work` with a resolution of 100 ms. Each advance wakes every runtime, so on a busy machine a wait of many seconds would
-/// otherwise take minutes.
+/// Runs `work` while the virtual clock advances by 100 ms at a time instead of 10 ms. Each advance wakes every runtime,
+/// so on a busy machine a wait of many virtual seconds would otherwise take minutes.
 pub(crate) fn coarsely<T>(work: impl FnOnce() -> T) -> T {
     let before = current().stride.swap(COARSE_STRIDE, SeqCst);
     let result = work();
@@ -288,7 +290,7 @@ fn clock_does_not_advance_while_a_thread_is_busy() {
 }
 
 #[test]
-fn a_thread_that_polls_advances_the_clock() {
+fn counted_requests_advance_the_virtual_clock_even_if_the_thread_never_blocks() {
     let begun = now();
     (0..10 * REQUESTS_PER_STEP).for_each(|_| count_request());
     assert!(since(begun) >= 10 * STEP);

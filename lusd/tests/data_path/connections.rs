@@ -25,7 +25,7 @@ fn leading(gateway: &Gateway) -> Initiator {
     gateway.session_of(HOST, "MaxConnections=16\0TaskReporting=FastAbort\0")
 }
 
-/// Adds a connection to the session of `of`.
+/// Logs in a new connection with ID `cid` to the session that connection `of` belongs to.
 pub(crate) fn join(gateway: &Gateway, of: &Initiator, cid: u16) -> Result<Initiator, (u8, u8)> {
     let mut other = gateway.connect();
     (other.isid, other.tsih, other.cid, other.cmd_sn) = (of.isid, of.tsih, cid, of.cmd_sn);
@@ -44,8 +44,8 @@ fn run(session: &mut [&mut Initiator], on: usize, command: &Command) -> crate::i
     session[on].run(command)
 }
 
-/// Runs `body` while `other` acknowledges every PDU that it receives. The CmdSN of `other` is advanced first, so that `body` can send up to
-/// 16 commands.
+/// Runs `body` while a thread keeps pinging on the connection `other`, which acknowledges the target's responses. The
+/// CmdSN of `other` is advanced first, so that `body` can send up to 16 commands on another connection.
 pub(crate) fn while_acknowledging<T>(other: &mut Initiator, body: impl FnOnce() -> T) -> T {
     let over = AtomicBool::new(false);
     other.cmd_sn += 16;
@@ -65,7 +65,7 @@ pub(crate) fn while_acknowledging<T>(other: &mut Initiator, body: impl FnOnce() 
 #[test]
 fn session_serves_io_on_three_connections_and_refuses_a_fourth() {
     let (gateway, _) = start();
-    // Run once with the leading connection on each shard.
+    // Run twice, so that the session's first connection is assigned to each of the two shards once.
     for _ in 0..2 {
         let mut a = leading(&gateway);
         let (mut b, mut c) = (join(&gateway, &a, 1).unwrap(), join(&gateway, &a, 2).unwrap());
@@ -133,7 +133,7 @@ fn lost_connection_aborts_only_its_own_tasks() {
 }
 
 #[test]
-fn invalid_attempts_to_join_a_session_are_refused() {
+fn adding_a_connection_fails_with_a_wrong_tsih_name_or_isid_or_above_max_connections() {
     let (gateway, _) = start();
     let mut a = leading(&gateway);
     let mut wrong = gateway.connect();
@@ -156,7 +156,7 @@ fn invalid_attempts_to_join_a_session_are_refused() {
 }
 
 #[test]
-fn login_with_the_same_cid_reinstates_the_connection() {
+fn login_with_the_same_cid_resets_the_old_connection_and_continues_the_session() {
     for connections in [1, 3] {
         let limits = limits_with(|iscsi| iscsi.max_connections = connections);
         let (gateway, _) = Gateway::with_ram(limits, 2);
@@ -219,7 +219,7 @@ fn logout_closes_the_named_connection_or_the_whole_session() {
     a.run(&Command::test_unit_ready()).good();
     let mut b = join(&gateway, &a, 1).unwrap();
     let mut c = join(&gateway, &a, 2).unwrap();
-    // A connection logs itself out. Then another one closes the session.
+    // Connection `c` logs out only itself. Then `b` logs out the whole session, which also closes `a`.
     assert_eq!(logout(&mut c, 1, 2), 0);
     assert_eq!(c.end(), Disconnect::Closed);
     assert_eq!(logout(&mut b, 0, 0), 0);
@@ -229,7 +229,7 @@ fn logout_closes_the_named_connection_or_the_whole_session() {
 
 /// A task management function applies to the tasks on all connections of its session.
 #[test]
-fn abort_task_set_aborts_tasks_on_other_connections() {
+fn abort_task_set_and_lu_reset_abort_tasks_on_the_sessions_other_connections() {
     for function in [tmf::ABORT_TASK_SET, tmf::LOGICAL_UNIT_RESET] {
         let (gateway, unit) = start();
         let mut a = leading(&gateway);
@@ -329,7 +329,7 @@ fn head_of_queue_task_blocks_simple_tasks_on_all_connections() {
 }
 
 #[test]
-fn lost_connection_unblocks_tasks_ordered_behind_its_own() {
+fn task_waiting_behind_another_connections_task_runs_when_that_connection_is_lost() {
     let (gateway, _) = start();
     let mut a = leading(&gateway);
     let mut b = join(&gateway, &a, 1).unwrap();
@@ -339,7 +339,7 @@ fn lost_connection_unblocks_tasks_ordered_behind_its_own() {
     session[1].assert_stays_quiet();
     drop(a);
     assert!(b.answer(held).good().data == [0; 4096]);
-    // The reverse case: the ORDERED task waits for an older task, whose connection is lost.
+    // An ORDERED read waits for an older write on another connection. Losing that connection must unblock the read.
     let mut a = join(&gateway, &b, 0).unwrap();
     let session = &mut [&mut a, &mut b];
     submit_until_r2t(session, 0, &Command::write(0, &pattern(1, 4096)));
@@ -380,13 +380,13 @@ fn tmf_response_waits_for_acknowledgements_on_other_connections() {
     run(&mut [&mut a, &mut b], 1, &Command::read(0, 8)).good();
     b.answers_pings = false;
     let function = a.submit_tmf(tmf::ABORT_TASK_SET, 0, u32::MAX);
-    // The target solicits the acknowledgement with a NOP-In.
+    // The target pings connection `b`, to make it acknowledge the read's response before the TMF response is sent.
     let asked = b.expect_pdu(crate::initiator::op::NOP_IN);
     assert_eq!(asked.tag(), u32::MAX);
     a.assert_stays_quiet();
     b.answer_ping(&asked);
     assert_eq!(a.tmf_answer(function), COMPLETE);
-    // No NOP-In is sent if all responses are already acknowledged.
+    // A second ABORT TASK SET completes without a ping to `b`, because `b` has acknowledged all of its responses.
     assert_eq!(a.tmf(tmf::ABORT_TASK_SET, 0), COMPLETE);
     b.assert_quiet();
 }
@@ -411,8 +411,8 @@ fn unit_attention_and_preempt_and_abort_wait_for_acknowledgements_on_other_conne
         let tag = submit(&mut [&mut a, &mut b], 0, &command);
         let asked = b.expect_pdu(crate::initiator::op::NOP_IN);
         a.assert_stays_quiet();
-        // ABORT TASK SET must not discard the delayed SCSI response. The target sends that response before the TMF
-        // response.
+        // The command's response is held back until `b` answers its ping. An ABORT TASK SET sent meanwhile must not
+        // discard that response.
         let function = a.submit_tmf(tmf::ABORT_TASK_SET, 0, u32::MAX);
         a.assert_stays_quiet();
         b.answer_ping(&asked);

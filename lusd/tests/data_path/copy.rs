@@ -39,7 +39,7 @@ pub(crate) fn copy(units: &[&Unit], segments: &[(u16, u64, u64)]) -> Command {
     command.all_immediate()
 }
 
-/// RECEIVE COPY RESULTS: the copy manager status, and the segments and bytes processed.
+/// Sends RECEIVE COPY RESULTS. Returns the copy's status code, and the numbers of segments and bytes copied.
 pub(crate) fn status(host: &mut Initiator) -> (u8, u16, u32) {
     let command = Command { reads: 12, ..Command::new(&[0x84, 0, 5, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 12]) };
     let data = host.run(&command).good().data;
@@ -72,7 +72,7 @@ fn extended_copy_copies_blocks_within_an_lu_and_between_lus() {
     let (first, second) = (gateway.ram(), gateway.ram());
     gateway.publish_luns(&[(0, &first), (3, &second)]);
     let mut host = gateway.session();
-    // More than two copy chunks, with a partial last chunk.
+    // The daemon copies 2048 blocks at a time, so this length gives two full chunks and a partial one.
     let blocks = 2 * 2048 + 77;
     let data = pattern(1, blocks * 512);
     host.run(&Command::write(1000, &data)).good();
@@ -80,7 +80,7 @@ fn extended_copy_copies_blocks_within_an_lu_and_between_lus() {
     host.run(&within).good();
     assert!(host.run(&Command::read(20_001, blocks as u16)).good().data == data);
     assert_eq!(status(&mut host), (1, 1, (blocks * 512) as u32));
-    // The command can be sent to the source or to the destination.
+    // A copy between two LUs works whether it is addressed to the source (LUN 0) or to the destination (LUN 3).
     for lun in [0, 3] {
         let to = u64::from(lun) * 10_000;
         let between = copy(&[&first, &second], &[(8, 1000, to), (blocks as u16 - 8, 1008, to + 8)]).on(lun);
@@ -139,7 +139,7 @@ fn copy_fails_for_an_unmapped_lu_or_an_out_of_range_segment() {
 }
 
 #[test]
-fn blocked_copy_is_aborted_by_tmf_or_disconnect() {
+fn copy_waiting_for_a_paused_destination_is_cancelled_by_abort_lu_reset_or_disconnect() {
     let gateway = Gateway::start(limits(), 2);
     let (first, second) = (gateway.ram(), gateway.ram());
     gateway.publish_luns(&[(0, &first), (1, &second)]);
@@ -147,7 +147,7 @@ fn blocked_copy_is_aborted_by_tmf_or_disconnect() {
     other.run(&Command::write(0, &pattern(1, 4096))).good();
     let between = copy(&[&first, &second], &[(8, 0, 0)]);
 
-    // ABORT TASK aborts the copy while the barrier is still held.
+    // Pause I/O on the destination so that the copy waits. ABORT TASK must abort the copy during that pause.
     let barrier = gateway.runtime.block_on(second.gate.barrier()).unwrap();
     let tag = host.submit(&between);
     host.assert_stays_quiet();
@@ -192,7 +192,7 @@ fn copy_fails_if_the_destination_becomes_read_only() {
 }
 
 #[test]
-fn copy_fails_if_the_destination_lun_is_unmapped() {
+fn copy_fails_if_the_destination_lun_is_unmapped_while_the_copy_waits() {
     let gateway = Gateway::start(limits(), 2);
     let (first, second) = (gateway.ram(), gateway.ram());
     let (mut host, tag) = copy_with_pause(&gateway, &first, &second, |host| {

@@ -13,7 +13,7 @@ const UNSOLICITED_KEYS: &str = "InitialR2T=No\0ImmediateData=Yes\0FirstBurstLeng
 #[test]
 fn immediate_unsolicited_and_solicited_data_is_read_back() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
-    // (immediate bytes, unsolicited bytes, total bytes)
+    // Each tuple describes one write: bytes of immediate data, bytes of unsolicited Data-Out, and total bytes.
     let ways = [
         (512, 0, 512),
         (0, 512, 512),
@@ -51,7 +51,7 @@ fn immediate_unsolicited_and_solicited_data_is_read_back() {
 }
 
 #[test]
-fn concurrent_commands_each_get_their_own_data() {
+fn queued_writes_to_different_blocks_are_each_read_back_by_queued_reads() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session_of(HOST, UNSOLICITED_KEYS);
     let data = |i: u32| pattern(i, 16_384);
@@ -66,7 +66,7 @@ fn concurrent_commands_each_get_their_own_data() {
 }
 
 #[test]
-fn get_lba_status_follows_writes_and_deallocation() {
+fn get_lba_status_reports_written_blocks_as_mapped_and_zeroed_blocks_as_deallocated() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     let mut status = |lba: u64, reads: u32| {
@@ -125,7 +125,7 @@ fn transfer_length_mismatch_is_reported_as_underflow_or_overflow() {
     assert_eq!((answer.underflow, answer.overflow), (0, 3072));
     assert_eq!(answer.data, data[..1024]);
 
-    // The expected transfer length is larger or smaller than the CDB's.
+    // Send writes whose CDB specifies 8 blocks, but whose PDU announces more data (underflow) or less (overflow).
     let eight = |lba, data: &[u8]| Command { cdb: Command::write_cdb(lba, 8), ..Command::write(lba, data) };
     for immediate in [0, 1024] {
         let fresh = pattern(4 + immediate as u32, 8192);
@@ -178,7 +178,7 @@ fn zero_length_and_wrong_direction_transfers_move_no_data() {
     gateway.wait_memory_freed();
 }
 
-/// No supported command is bidirectional (RFC 7143 11.3.1 leaves that to the CDB).
+/// RFC 7143 11.3.1 allows a PDU to set both the read and the write flag, but no supported SCSI command needs both.
 #[test]
 fn bidirectional_commands_are_refused() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
@@ -197,7 +197,7 @@ fn bidirectional_commands_are_refused() {
 }
 
 #[test]
-fn invalid_commands_return_the_right_sense_code_and_write_nothing() {
+fn bad_lba_opcode_lun_or_verify_data_each_return_their_sense_code() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     let blocks = unit.scsi.blocks() as u32;
@@ -227,7 +227,7 @@ fn invalid_commands_return_the_right_sense_code_and_write_nothing() {
 }
 
 #[test]
-fn lu_with_4096_byte_blocks_transfers_whole_blocks() {
+fn lu_with_4096_byte_blocks_reads_back_writes_and_drops_a_trailing_partial_block() {
     const CAPACITY: u64 = 16 << 20;
     let gateway = Gateway::start(limits(), 1);
     let unit = gateway.unit(CAPACITY, BlockSize::B4096, RamStore::new(CAPACITY));

@@ -29,7 +29,7 @@ fn assert_written(host: &mut Initiator, lba: u32) {
 
 /// RFC 7143 11.9.1: a host that is asked to log out may close the whole session from one connection.
 #[test]
-fn requested_logout_closes_the_other_connections() {
+fn session_logout_requested_by_the_target_succeeds_while_another_connections_write_hangs() {
     let (gateway, hanging) = start();
     let mut a = leading(&gateway);
     let mut b = join(&gateway, &a, 1).unwrap();
@@ -76,7 +76,7 @@ fn connection_serves_io_while_logging_out_another() {
 
 /// One connection logs itself out with a write in flight, and another closes the session.
 #[test]
-fn connection_logout_and_session_logout_both_get_responses() {
+fn connection_logout_and_then_session_logout_succeed_while_a_write_hangs() {
     let (gateway, hanging) = start();
     let mut a = leading(&gateway);
     let mut b = join(&gateway, &a, 1).unwrap();
@@ -94,7 +94,7 @@ fn connection_logout_and_session_logout_both_get_responses() {
 
 /// Two connections of a session log each other out. One gets a logout response, and the other is closed.
 #[test]
-fn only_one_of_two_mutual_logouts_succeeds() {
+fn only_one_logout_succeeds_when_two_connections_log_each_other_out() {
     let (gateway, _) = start();
     let mut a = leading(&gateway);
     let mut b = join(&gateway, &a, 1).unwrap();
@@ -163,10 +163,10 @@ fn tmf_does_not_abort_commands_with_a_later_cmd_sn() {
     assert_written(&mut a, 8);
 }
 
-/// RFC 7143 11.5.1: the tasks of a failed connection are aborted through another one. After the response, the old write must not overwrite
-/// newer data.
+/// A host may abort a lost connection's write through another connection (RFC 7143 11.5.1). Once it has the TMF
+/// response, that write must not overwrite newer data.
 #[test]
-fn abort_of_a_lost_connections_write_keeps_its_range_locked() {
+fn aborting_a_lost_connections_hung_write_finds_no_task_and_leaves_its_blocks_locked() {
     let (gateway, hanging) = start();
     let mut a = leading(&gateway);
     let mut b = join(&gateway, &a, 1).unwrap();
@@ -220,7 +220,7 @@ fn overlapping_commands_wait_for_a_lost_connections_write() {
     let simple = a.submit(&Command::write(8, &pattern(64, 4096)).all_immediate());
     let read = a.submit(&Command::read(15, 2));
     a.assert_stays_quiet();
-    // Other blocks are not affected. A connection that joins later must wait too.
+    // Blocks outside the hung write can be read. A read of the write's blocks waits, even on a newly added connection.
     a.run(&Command::read(64, 8)).good();
     let mut c = join(&gateway, &a, 2).unwrap();
     let late = c.submit(&Command::read(8, 1).head_of_queue());
@@ -262,9 +262,10 @@ fn login_does_not_wait_for_a_dropped_connections_write() {
     }
 }
 
-/// Commands sent before the login response wait for orphans like any others, and the stall bound applies to them.
+/// A host logs in again while its old session's write hangs, and sends commands without waiting for the login response.
+/// Those that overlap the write wait for the stall bound, and then get BUSY.
 #[test]
-fn commands_pipelined_behind_a_login_get_busy_if_they_overlap_an_orphan() {
+fn commands_sent_before_the_login_response_get_busy_if_they_overlap_an_old_hung_write() {
     let (gateway, hanging) = Gateway::with_hanging(Limits { stall_bound: STALL_BOUND, ..limits() }, 1);
     let mut old = gateway.session();
     hanging.write(&mut old, 8);

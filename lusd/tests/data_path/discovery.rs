@@ -21,7 +21,7 @@ fn health_text(gateway: &Gateway) -> String {
     gateway.service.block.health_checks.report().troubles.into_iter().map(|trouble| trouble.text).collect()
 }
 
-/// A failure is reported until the host logs in successfully or stops trying.
+/// The daemon reports a host's repeated login failures until that host logs in to the target or stops trying.
 #[test]
 fn repeated_login_refusals_are_reported_with_a_remedy() {
     let gateway = Gateway::start(limits(), 1);
@@ -49,7 +49,7 @@ fn repeated_login_refusals_are_reported_with_a_remedy() {
 }
 
 #[test]
-fn exceeding_the_login_limit_raises_a_health_check() {
+fn too_many_connections_waiting_to_log_in_raise_a_health_check() {
     let (gateway, _) = Gateway::with_ram(limits().with(|limits| limits.iscsi.logins = 2), 1);
     let _idle = [(); 3].map(|()| gateway.connect());
     until("the health check is raised", || health_text(&gateway).ends_with(": lus_logins_max is 2"));
@@ -78,7 +78,7 @@ fn discovery_lists_only_the_targets_that_the_host_may_access() {
     other.login(OTHER_HOST, "", "").unwrap();
     assert_eq!(names(&other.send_targets("All")), [OPEN]);
     assert!(other.send_targets(TARGET).is_empty(), "the target is also hidden when requested by name");
-    // SendTargets uses the current view, not the view at login.
+    // Grant access to a host whose discovery session is already open. Its next SendTargets must list the target.
     gateway.publish([(TARGET.to_owned(), target_for_hosts(&[OTHER_HOST]))].into());
     assert_eq!(names(&other.send_targets("All")), [TARGET]);
 
@@ -88,7 +88,7 @@ fn discovery_lists_only_the_targets_that_the_host_may_access() {
 }
 
 #[test]
-fn send_targets_returns_only_reachable_portal_addresses() {
+fn send_targets_omits_duplicate_ceph_network_and_other_ip_family_portals() {
     let gateway = Gateway::start(limits(), 1);
     let portal = |address: &str, group_tag| Portal { address: address.parse().unwrap(), group_tag };
     gateway.service.tasks.publish(View {
@@ -156,7 +156,8 @@ fn host_restricted_to_portals_cannot_use_others() {
     );
 }
 
-/// The status is "target moved", temporarily or permanently (RFC 7143 11.13.5). Discovery sessions are not redirected.
+/// A redirected login gets the status "target moved", temporarily or permanently (RFC 7143 11.13.5). Discovery sessions
+/// are not redirected.
 #[test]
 fn normal_logins_are_redirected_to_the_configured_address() {
     for permanently in [false, true] {
@@ -178,9 +179,9 @@ fn normal_logins_are_redirected_to_the_configured_address() {
     }
 }
 
-/// The host may not use the redirect address, so a login there would always be refused.
+/// A host that may not use the redirect address would always be refused there, so the daemon accepts its login itself.
 #[test]
-fn host_is_not_redirected_to_a_forbidden_portal() {
+fn host_logs_in_directly_if_it_may_not_use_the_redirect_address() {
     let redirect = Redirect { address: "192.0.2.9:3260".parse().unwrap(), permanently: false };
     let gateway = Gateway::start(limits().with(|limits| limits.iscsi.redirect = Some(redirect)), 1);
     let portals = [(HOST.to_owned(), vec!["127.0.0.0/8".parse().unwrap()])].into();
@@ -191,7 +192,8 @@ fn host_is_not_redirected_to_a_forbidden_portal() {
     assert_eq!(gateway.connect().login(OTHER_HOST, TARGET, "").map(|_| ()), Err((1, 1)));
 }
 
-/// Initiators retry after the status "out of resources". Existing sessions continue and can be reinstated.
+/// At the session limit, a new login gets "out of resources", which initiators retry. A login that replaces an existing
+/// session still succeeds.
 #[test]
 fn login_beyond_the_session_limit_gets_out_of_resources() {
     const OUT_OF_RESOURCES: (u8, u8) = (3, 2);
@@ -217,7 +219,7 @@ fn login_beyond_the_session_limit_gets_out_of_resources() {
 
 /// RFC 7143 6.3.1 allows TargetName in a discovery session. The target ignores it.
 #[test]
-fn a_discovery_session_may_name_a_target() {
+fn discovery_login_ignores_target_name_and_does_not_replace_a_normal_session() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     for target in [TARGET, "iqn.2026-11.io.lus:nothing"] {
@@ -241,7 +243,7 @@ fn discovery_session_rejects_scsi_commands() {
 }
 
 #[test]
-fn login_is_refused_unless_the_current_view_lists_the_host() {
+fn login_succeeds_only_while_the_target_exists_and_lists_the_host() {
     const NOT_FOUND: (u8, u8) = (2, 3);
     const AUTHORIZATION_FAILURE: (u8, u8) = (2, 2);
     let gateway = Gateway::start(limits(), 1);

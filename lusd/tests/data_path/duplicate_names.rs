@@ -26,23 +26,23 @@ fn names_found_after_logins(before_next: impl Fn(&mut Initiator)) -> Vec<String>
 }
 
 #[test]
-fn hosts_that_displace_each_others_sessions_are_reported_as_duplicates() {
+fn logins_that_keep_replacing_an_active_session_are_reported_as_a_duplicate_host_name() {
     let _paused = clock::pause();
     assert_eq!(names_found_after_logins(Initiator::ping), [HOST]);
 }
 
 #[test]
-fn reconnect_after_close_is_not_a_duplicate_name() {
+fn logins_that_replace_a_closed_session_are_not_reported_as_a_duplicate_host_name() {
     assert!(names_found_after_logins(|old| old.stream.shutdown(Shutdown::Write).unwrap()).is_empty());
 }
 
 #[test]
-fn reconnect_after_timeout_is_not_a_duplicate_name() {
+fn logins_that_replace_a_long_silent_session_are_not_reported_as_a_duplicate_host_name() {
     assert!(names_found_after_logins(|_| clock::pass(INITIATOR_TIMEOUT_MIN)).is_empty());
 }
 
 #[test]
-fn several_sessions_of_one_host_are_not_a_duplicate_name() {
+fn sessions_with_different_isids_are_not_reported_as_a_duplicate_host_name() {
     let (gateway, _) = Gateway::with_ram(limits(), 2);
     let mut sessions: Vec<_> = (0..LOGINS).map(|_| gateway.session()).collect();
     gateway.service.tasks.sessions.reset_all();

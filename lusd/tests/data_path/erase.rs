@@ -56,7 +56,7 @@ fn sanitize_continues_after_abort_and_disconnect() {
     let (gateway, hanging) = Gateway::with_hanging(limits(), 2);
     let unit = &hanging.unit;
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
-    // A write in flight must complete before the erase, so that it cannot overwrite erased blocks.
+    // Make a write hang. The sanitize must wait for that write, so it stays in progress during the checks below.
     hanging.begin(0);
     other.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
     hanging.wait_hung(1);
@@ -113,9 +113,10 @@ fn sanitize_with_immed_responds_before_it_completes() {
     assert_filled_with(&mut host, &[0x11; 512]);
 }
 
-/// The LU is released during the sanitize. The next owner reports the failure, which it learns from a marker on the image.
+/// The LU is stopped mid-sanitize, then served again. The test sets the failed state that a real owner would read from
+/// the image.
 #[test]
-fn interrupted_sanitize_is_reported_as_failed() {
+fn lu_with_a_failed_sanitize_refuses_reads_until_exit_failure_mode_or_a_new_sanitize() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let mut host = gateway.session();
     let task = host.submit(&overwrite(0, 31, &[0x11]));
@@ -142,7 +143,7 @@ fn interrupted_sanitize_is_reported_as_failed() {
 /// After a failed sanitize, the host queues EXIT FAILURE MODE and a new SANITIZE. Only the first of them may run.
 /// Otherwise the exit could clear the new sanitize's marker on the image, or report the medium as erased.
 #[test]
-fn exit_failure_mode_and_sanitize_are_mutually_exclusive() {
+fn only_the_first_of_a_queued_exit_failure_mode_and_sanitize_succeeds() {
     for exit_first in [true, false] {
         let (gateway, unit) = Gateway::with_ram(limits(), 2);
         let mut host = gateway.session();
@@ -163,7 +164,7 @@ fn exit_failure_mode_and_sanitize_are_mutually_exclusive() {
 
 /// A queued erase command is checked against a reservation that was made while it waited.
 #[test]
-fn reservation_blocks_queued_erase_commands_of_other_hosts() {
+fn queued_sanitize_or_format_gets_a_conflict_if_another_host_reserves_the_lu_meanwhile() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
     host.run(&Command::write(0, &pattern(1, 4096))).good();

@@ -48,7 +48,7 @@ struct PeerNetwork {
     delayed: [AtomicBool; DAEMONS],
     /// Set once a link has delayed some data.
     has_delayed: AtomicBool,
-    /// The owner is alive, but the forwarder cannot reach it.
+    /// Makes the routers report that the LU's owner is alive but cut off from the forwarder. No traffic is dropped.
     partitioned: AtomicBool,
     /// Makes forwarded commands appear older to the owner by this many milliseconds.
     late_ms: AtomicU64,
@@ -121,8 +121,8 @@ impl PeerRouter for TestRouter {
     }
 }
 
-/// Relays data and the close from `from` to `to`, unless the link is cut. `sender` is the forwarder, if this direction carries its
-/// commands.
+/// Copies bytes from `from` to `to`, and closes `to` at the end. A cut network drops both the bytes and the close. If
+/// `sender` is a forwarder's index, the bytes wait while that forwarder's `delayed` flag is set.
 fn relay_link(network: &PeerNetwork, mut from: TcpStream, mut to: TcpStream, sender: Option<usize>) {
     let mut bytes = vec![0; 64 << 10];
     while let Ok(n @ 1..) = from.read(&mut bytes) {
@@ -201,7 +201,7 @@ impl Cluster {
         units
     }
 
-    /// Performs a planned handover of the disk.
+    /// Moves the first disk from daemon `from` to daemon `to`, as a planned handover does.
     fn hand_over(&self, from: usize, to: usize) {
         self.place(to);
         let stopped = self.gateways[from].runtime.block_on(self.units[from].stop(AccessState::Standby));
@@ -309,7 +309,7 @@ fn login_and_each_lu_handover_raise_one_unit_attention() {
 }
 
 #[test]
-fn queued_read_keys_is_redirected_to_the_new_owner() {
+fn read_keys_queued_at_the_old_owner_gets_a_unit_attention_after_a_handover() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     let resume = block_reservation_task(&cluster.gateways[0]);
@@ -321,7 +321,7 @@ fn queued_read_keys_is_redirected_to_the_new_owner() {
 }
 
 #[test]
-fn commands_wait_for_the_next_owner() {
+fn forwarded_commands_wait_while_the_lu_has_no_owner_and_are_answered_once_it_has_one() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     host.run(&write(0, 1)).good();
@@ -360,7 +360,7 @@ fn path_reports_standby_after_the_owner_lookup_times_out() {
 /// The LU loses its owner twice. The host is idle in between, so the forwarder never learns that the first outage
 /// ended.
 #[test]
-fn owner_lookup_timeout_restarts_for_each_outage() {
+fn forwarder_waits_for_an_owner_again_when_the_lu_loses_its_owner_a_second_time() {
     let cluster = Cluster::start(&Limits { stall_bound: Duration::from_secs(1), ..limits() });
     let mut host = cluster.gateways[1].session();
     let stop =
@@ -396,7 +396,7 @@ fn forwarder_cut_off_from_the_owner_reports_standby_before_the_lookup_timeout() 
 }
 
 #[test]
-fn commands_waiting_for_an_owner_cannot_fill_the_command_window() {
+fn forwarder_returns_task_set_full_when_too_many_commands_wait_for_an_owner() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     let stopped = cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby));
@@ -414,7 +414,7 @@ fn commands_waiting_for_an_owner_cannot_fill_the_command_window() {
 }
 
 #[test]
-fn aborted_forwarded_write_keeps_its_range_locked() {
+fn overlapping_write_waits_until_an_aborted_forwarded_write_leaves_the_back_end() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     cluster.hang.begin(0..8 * 512);
@@ -433,7 +433,7 @@ fn aborted_forwarded_write_keeps_its_range_locked() {
 }
 
 #[test]
-fn forwarded_lu_reset_aborts_other_hosts_commands() {
+fn forwarded_lu_reset_completes_despite_a_hung_write_and_gives_its_host_a_unit_attention() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     let mut other = cluster.gateways[2].session_of(OTHER_HOST, "");
@@ -456,7 +456,7 @@ fn lu_reset_is_rejected_while_there_is_no_owner() {
 }
 
 #[test]
-fn each_path_is_a_separate_nexus_for_reservations() {
+fn each_path_of_a_host_registers_its_own_reservation_key_and_can_be_preempted() {
     let cluster = Cluster::start(&limits());
     let mut paths: Vec<_> = cluster.gateways.iter().map(Gateway::session).collect();
     for (path, key) in paths.iter_mut().zip(1..) {
@@ -467,7 +467,7 @@ fn each_path_is_a_separate_nexus_for_reservations() {
     let mut other = cluster.gateways[2].session_of(OTHER_HOST, "");
     assert!(conflicts(&other.run(&write(0, 1))));
     paths[2].run(&write(0, 1)).good();
-    // The preempted host gets a conflict on every path.
+    // Another host preempts all three keys. The first host's writes then get RESERVATION CONFLICT on every path.
     other.run(&pr_out(REGISTER, 0, 0, 9)).good();
     for key in 1..=3 {
         other.run(&pr_out(PREEMPT, REGISTRANTS_ONLY, 9, key)).good();
@@ -490,7 +490,7 @@ fn fail_over_after<T>(cluster: &Cluster, start_io: impl FnOnce() -> T) -> T {
 }
 
 #[test]
-fn read_in_flight_is_resent_after_failover() {
+fn forwarded_read_interrupted_by_a_failover_gets_a_unit_attention_and_its_retry_succeeds() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     let (barrier, read) = fail_over_after(&cluster, || {
@@ -520,7 +520,7 @@ fn owner_death_during_a_forwarded_write_resets_the_hosts_session() {
 }
 
 #[test]
-fn link_loss_with_a_write_in_flight_resets_the_session() {
+fn losing_the_link_to_the_owner_during_a_forwarded_write_resets_the_hosts_session() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     cluster.hang.begin(0..u64::MAX);
@@ -554,10 +554,10 @@ fn throttled_remote_disk_does_not_starve_other_luns() {
     assert!(done > 200, "{done} reads of the disk without a limit");
 }
 
-/// Longer than the interval at which the target checks a socket for input.
+/// A wait that is long enough for the target to check its socket for input again.
 const POLL_DELAY: Duration = Duration::from_millis(300);
 
-/// A connection has memory for three commands of this size at once.
+/// A transfer size in bytes. Under `limits_for_three_commands`, a connection can buffer three such commands at once.
 const LARGE: usize = 128 << 10;
 
 fn limits_for_three_commands() -> Limits {
@@ -606,7 +606,7 @@ fn forwarded_writes_waiting_for_memory_do_not_deadlock() {
 
 /// If RADOS is slow, the daemon may learn which RADOS pool holds a disk's data only after commands have arrived.
 #[test]
-fn data_pool_can_be_set_while_forwarded_commands_wait_for_memory() {
+fn forwarded_writes_succeed_if_the_lus_rados_pool_is_set_while_they_wait_for_memory() {
     let cluster = Cluster::start(&limits_for_three_commands());
     let mut host = cluster.gateways[1].session();
     cluster.hang.begin(0..u64::MAX);
@@ -668,7 +668,7 @@ fn forwarding_delay_counts_towards_a_writes_stall_bound() {
 
 /// If the QoS limit delayed the write past the stall bound, the write would use up quota and then fail anyway.
 #[test]
-fn throttle_refuses_a_write_that_would_exceed_the_stall_bound() {
+fn forwarded_write_gets_task_set_full_if_its_qos_delay_would_exceed_the_stall_bound() {
     let cluster = Cluster::start(&Limits { stall_bound: Duration::from_secs(3), ..limits() });
     let mut host = cluster.gateways[1].session();
     let mut owner = cluster.gateways[0].session_of(OTHER_HOST, "");
@@ -705,7 +705,7 @@ fn reserve_6_survives_loss_of_the_link_to_the_owner() {
     assert!(drain_sense_codes(&mut host).contains(&(6, 0x2a, 1)), "the pending unit attention is preserved");
     host.run(&write(0, 2)).good();
     assert!(conflicts(&answers()), "the host still holds the reservation");
-    // A new login of the host is a new nexus, which releases the reservation.
+    // The host logs in again with the same ISID after a link outage. That ends its old session and its RESERVE (6).
     interrupt_links();
     let mut again = cluster.gateways[1].connect();
     again.isid = host.isid;

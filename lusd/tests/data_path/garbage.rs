@@ -62,7 +62,7 @@ fn command(random: &mut Random, noise: &[u8]) -> Pdu {
     if random.below(8) == 0 {
         flags ^= noise[1] & 0xe0;
     }
-    // A small LBA and length at the offsets of a 10-byte CDB. The length is repeated at the offset of a 16-byte CDB.
+    // Build a CDB with a small LBA. The block count is in bytes 8 and 13, where 10-byte and 16-byte CDBs expect it.
     let mut cdb = [opcode, 0, 0, 0, noise[3] & 1, noise[4], 0, 0, blocks, 0, 0, 0, 0, blocks, 0, 0];
     if random.below(6) == 0 {
         cdb[random.below(16) as usize] = noise[5];

@@ -30,7 +30,7 @@ fn barrier_blocks_io_until_it_is_released() {
 }
 
 #[test]
-fn blocked_commands_resume_without_an_explicit_wakeup() {
+fn read_blocked_by_a_barrier_completes_after_its_release_without_a_call_to_wake_all() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
@@ -71,7 +71,7 @@ fn released_lu_reports_transitioning_until_it_is_served_again() {
     host.ping();
     let r2t = host.r2ts.pop().expect("an R2T");
 
-    // A command that waits at the gate during the release was never submitted, so it also gets NOT READY.
+    // Hold a write at the gate while the daemon releases the LU. The write never starts, so it gets NOT READY.
     let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
     let parked = host.submit(&Command::write(16, &data).all_immediate());
     host.assert_quiet();
@@ -94,9 +94,10 @@ fn released_lu_reports_transitioning_until_it_is_served_again() {
     assert!(host.run(&Command::read(8, 16)).good().data == [0; 8192], "nothing that failed was written");
 }
 
-/// The last step of a handover: the map names the new owner, and this daemon serves until it releases the LU.
+/// Commands are waiting at the gate when the map assigns their LU to another daemon. The old owner reports itself as
+/// active until it releases the LU, and then fails those commands.
 #[test]
-fn handover_gives_waiting_commands_one_unit_attention_per_nexus() {
+fn handover_fails_one_waiting_command_per_session_with_unit_attention_and_the_rest_not_ready() {
     const GROUP: u16 = 1;
     const OTHER_GROUP: u16 = 2;
     let placed = |owner| {

@@ -1,4 +1,4 @@
-//! The target under test.
+//! The fixture `Gateway`, which runs a daemon's data path inside the test process, and helpers for its LUs and limits.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -31,7 +31,7 @@ pub(crate) const OTHER_HOST: &str = "iqn.2026-11.io.lus:other";
 /// A limit in real time that only guards against a hang.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Waits for a condition.
+/// Polls `condition` until it is true. Panics after `TEST_TIMEOUT` of real time, with `what` in the message.
 #[expect(clippy::disallowed_methods, reason = "blocks a test's own thread, not a shard")]
 #[track_caller]
 pub(crate) fn until(what: &str, condition: impl Fn() -> bool) {
@@ -122,8 +122,8 @@ impl Hanging {
         tag
     }
 
-    /// Asserts that the hung write at `lba` locks only its own 8 blocks. Then completes it, and asserts that a newer write from `host`
-    /// wins.
+    /// Asserts that I/O from `host` to the 8 blocks at `lba` waits for the hung write there, while a write to other
+    /// blocks does not. Then completes the hung write, and asserts that the blocks hold the newer data.
     #[track_caller]
     pub(crate) fn assert_range_locked(&self, host: &mut Initiator, lba: u32) {
         let newer = pattern(lba + 1, 4096);
@@ -201,7 +201,7 @@ impl Gateway {
         }
     }
 
-    /// One target with one `ram:` unit of 64 MiB as LUN 0, open to everyone.
+    /// Starts a gateway with one target that any host may access. Also returns its LUN 0, a 64 MiB LU in RAM.
     pub(crate) fn with_ram(limits: Limits, shards: usize) -> (Self, Arc<Unit>) {
         let gateway = Self::start(limits, shards);
         let unit = gateway.ram();
@@ -214,7 +214,7 @@ impl Gateway {
         self.unit(CAPACITY, BlockSize::B512, RamStore::new(CAPACITY))
     }
 
-    /// As [`Gateway::with_ram`], with a unit that can hang.
+    /// Like [`Gateway::with_ram`], but also returns a handle that can make the LU's writes hang.
     pub(crate) fn with_hanging(limits: Limits, shards: usize) -> (Self, Hanging) {
         const CAPACITY: u64 = 64 << 20;
         let (gateway, hang) = (Self::start(limits, shards), Arc::<Hang>::default());
@@ -254,7 +254,7 @@ impl Gateway {
         unit
     }
 
-    /// Publishes [`TARGET`] with these LUNs, open to everyone.
+    /// Configures [`TARGET`] as the only target, accessible to any host. `luns` pairs each LUN with its LU.
     pub(crate) fn publish_luns(&self, luns: &[(u16, &Arc<Unit>)]) {
         let luns: LunTable = luns.iter().map(|(number, unit)| (lun(*number), Arc::clone(unit))).collect();
         self.publish([(TARGET.to_owned(), TargetView { open: true, luns, ..Default::default() })].into());

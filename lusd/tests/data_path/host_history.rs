@@ -27,7 +27,7 @@ fn wait_closed(gateway: &Gateway) {
     until("all connections are closed", || gateway.service.tasks.sessions.connections() == 0);
 }
 
-/// Asserts that exactly one row of the tally of [`HOST`] has all these fields.
+/// Asserts that exactly one row of the error counts in the history of [`HOST`] has all the values in `fields`.
 #[track_caller]
 fn assert_row(gateway: &Gateway, fields: Value) {
     let tally = &host_of(gateway, HOST)["tally"];
@@ -91,7 +91,7 @@ fn host_history_counts_rejected_pdus_tmfs_and_unanswered_commands() {
 }
 
 #[test]
-fn forwarded_command_is_counted_only_at_the_forwarder() {
+fn failed_forwarded_command_appears_only_in_the_forwarders_host_history() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     host.clear_attentions(0);

@@ -28,7 +28,7 @@ fn flood_of_half_open_logins_does_not_lock_out_other_hosts() {
     for i in 0..FLOOD {
         let stream = connect_from("127.0.0.2", gateway.address);
         if i % 2 == 0 {
-            // Half a header, then nothing.
+            // Send only half of a login PDU's header, so that the target keeps waiting for the rest.
             use std::io::Write as _;
             let _ = (&stream).write_all(&[0x43; 24]);
         }
@@ -99,7 +99,7 @@ fn one_address_cannot_use_all_connection_slots() {
 
 /// Sending one byte at a time does not extend the login timeout.
 #[test]
-fn slow_login_times_out() {
+fn login_sent_one_byte_at_a_time_is_disconnected_at_the_login_timeout() {
     const TIMEOUT: Duration = Duration::from_secs(2);
     let (gateway, _) = Gateway::with_ram(limits_with(|iscsi| iscsi.login_timeout = TIMEOUT), 1);
     let begun = clock::now();
@@ -213,7 +213,7 @@ fn input_flood_does_not_starve_other_connections_or_timers() {
     let (gateway, _) = Gateway::with_ram(limits, 1);
     let mut host = gateway.session_of(OTHER_HOST, "");
     let mut greedy = gateway.session();
-    // A write whose data never comes.
+    // Start a write and withhold its data, so that the Data-Out timeout must fire during the flood.
     greedy.answers_r2t = false;
     greedy.submit(&Command::write(0, &pattern(0, 4096)));
     greedy.ping();

@@ -17,7 +17,7 @@ const NOP_IN: u8 = 0x20;
 const ASYNC_MESSAGE: u8 = 0x32;
 
 #[test]
-fn admin_close_drops_an_idle_session() {
+fn idle_session_is_dropped_when_its_connections_are_told_to_close() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     for (_, connection) in &gateway.service.tasks.sessions.list()[0].members {
@@ -27,7 +27,7 @@ fn admin_close_drops_an_idle_session() {
 }
 
 #[test]
-fn new_lun_sends_an_async_message() {
+fn idle_host_gets_an_async_message_when_a_lun_is_added() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     let added = gateway.ram();
@@ -95,7 +95,7 @@ fn command_window_grows_back_after_throttling() {
     assert!(host.max_cmd_sn() > host.cmd_sn + 120);
 }
 
-/// Without the pings, the first write after a pause would get BUSY.
+/// The target pings an idle host to confirm that it is alive. Otherwise the host's next write would get BUSY.
 #[test]
 fn idle_host_is_pinged_within_the_stall_bound() {
     let (gateway, _) =

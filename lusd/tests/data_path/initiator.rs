@@ -20,9 +20,9 @@ const RESERVED: u32 = 0xffff_ffff;
 /// How a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Disconnect {
-    /// A FIN.
+    /// The target closed the connection normally (TCP FIN).
     Closed,
-    /// A RST.
+    /// The target reset the connection (TCP RST).
     Reset,
 }
 
@@ -65,7 +65,7 @@ pub(crate) struct Initiator {
     pub max_burst: u32,
     /// Data of writes in progress, by task tag.
     writes: HashMap<u32, (u16, Vec<u8>)>,
-    /// Data-In so far, by task tag.
+    /// The data received so far for each unfinished read, by task tag.
     reads: HashMap<u32, Vec<u8>>,
     answers: HashMap<u32, Answer>,
     /// Whether R2Ts are answered automatically. If not, they are collected in `r2ts`.
@@ -87,7 +87,7 @@ impl Initiator {
     }
 
     pub(crate) fn over(stream: TcpStream) -> Self {
-        // One response can take many virtual seconds, and the virtual clock crawls on an overloaded machine.
+        // Use a long real-time timeout: a response can take many virtual seconds, which pass slowly on a busy machine.
         stream.set_read_timeout(Some(5 * TEST_TIMEOUT)).unwrap();
         stream.set_write_timeout(Some(TEST_TIMEOUT)).unwrap();
         // The ephemeral TCP port is unique enough to serve as the ISID.
@@ -119,7 +119,7 @@ impl Initiator {
         socket2::SockRef::from(&self.stream).set_recv_buffer_size(4096).unwrap();
     }
 
-    /// The next task tag.
+    /// Allocates a new task tag.
     pub(crate) fn tag(&mut self) -> u32 {
         self.next_tag += 1;
         self.next_tag
@@ -160,7 +160,7 @@ impl Initiator {
                 }
                 Ok(n) => self.received.extend_from_slice(&chunk[..n]),
                 Err(err) if err.kind() == io::ErrorKind::ConnectionReset => return Err(Disconnect::Reset),
-                // An earlier write has already consumed the ECONNRESET.
+                // A broken pipe also means a reset: the kernel has already reported ECONNRESET to an earlier write.
                 Err(err) if err.kind() == io::ErrorKind::BrokenPipe => return Err(Disconnect::Reset),
                 Err(err) if err.kind() == io::ErrorKind::Interrupted => {}
                 Err(err) => panic!("cannot read from the target: {err}"),
@@ -189,12 +189,12 @@ impl Initiator {
         assert!(pdu.u32_at(28) <= self.cmd_sn, "ExpCmdSN of {pdu:?}");
     }
 
-    /// The next StatSN.
+    /// The StatSN expected in the target's next response, or 0 before the first response.
     pub(crate) fn exp_stat_sn(&self) -> u32 {
         self.exp_stat_sn.unwrap_or(0)
     }
 
-    /// The last MaxCmdSN.
+    /// The most recent MaxCmdSN from the target, which is the upper end of the command window.
     pub(crate) fn max_cmd_sn(&self) -> u32 {
         self.max_cmd_sn
     }
@@ -291,7 +291,7 @@ impl Initiator {
         self.tsih = u16::from_be_bytes([answer.bhs[14], answer.bhs[15]]);
         let text = answer.text();
         if let Some(value) = text.iter().find_map(|pair| pair.strip_prefix("MaxBurstLength=")) {
-            // In a discovery session the value is "Irrelevant".
+            // Keep the old MaxBurstLength if the value is not a number. A discovery session gets "Irrelevant".
             self.max_burst = value.parse().unwrap_or(self.max_burst);
         }
         Ok(text)
@@ -317,7 +317,7 @@ impl Initiator {
         answer.text()
     }
 
-    /// Asks to close the session; the next PDU must be the answer.
+    /// Logs the session out, and asserts that the next PDU is a successful logout response.
     pub(crate) fn logout(&mut self) {
         let tag = self.tag();
         let pdu =
@@ -373,7 +373,7 @@ impl Initiator {
         tag
     }
 
-    /// One sequence of Data-Out PDUs.
+    /// Sends `len` bytes of the data of write `tag`, starting at `offset`, as one sequence of Data-Out PDUs.
     fn send_data(&mut self, tag: u32, target_transfer_tag: u32, offset: usize, len: usize) {
         /// A legal PDU size that is deliberately not a multiple of the block size.
         const STEP: usize = 20_004;
@@ -457,7 +457,7 @@ impl Initiator {
         assert!(self.answers.insert(tag, answer).is_none(), "two answers to one command");
     }
 
-    /// Reads until `tag` is answered.
+    /// Processes incoming PDUs until the command with task tag `tag` completes, and returns its response.
     #[track_caller]
     pub(crate) fn answer(&mut self, tag: u32) -> Answer {
         loop {
@@ -500,7 +500,7 @@ impl Initiator {
         assert!(self.answers.is_empty(), "answered: {:?}", self.answers);
     }
 
-    /// Repeats [`Initiator::assert_quiet`], so that the shard's other tasks also get to run.
+    /// Asserts over four ping round trips that no command completes. The repetition lets the shard's other tasks run.
     #[track_caller]
     pub(crate) fn assert_stays_quiet(&mut self) {
         for _ in 0..4 {

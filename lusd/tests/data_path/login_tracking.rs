@@ -10,7 +10,7 @@ use crate::clock;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits, until};
 use crate::initiator::{Command, op};
 
-/// Maintains the login record in memory instead of RADOS.
+/// Starts a task that stores the login tracker's entries in a set instead of in RADOS, and returns that set.
 fn record(gateway: &Gateway) -> Arc<Mutex<BTreeSet<Names>>> {
     let record: Arc<Mutex<BTreeSet<Names>>> = Arc::default();
     let (tracker, kept): (Arc<LoginTracker>, _) =
@@ -62,7 +62,7 @@ fn only_a_voluntary_logout_removes_a_host_from_the_login_record() {
 }
 
 #[test]
-fn login_proceeds_if_the_record_write_times_out() {
+fn login_succeeds_after_a_delay_if_the_login_record_is_never_written() {
     let (gateway, _unit) = Gateway::with_ram(limits(), 1);
     gateway.service.tasks.login_tracker.enable_recording();
     let begun = clock::now();

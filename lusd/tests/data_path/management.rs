@@ -75,9 +75,10 @@ fn abort_task_discards_a_write_waiting_at_the_gate() {
     assert!(host.run(&Command::read(8, 8)).good().data == pattern(2, 4096));
 }
 
-/// Covers TMFs from the same host and from another, PREEMPT AND ABORT, and session reinstatement.
+/// Aborts a hung write in eight ways: five TMFs from its own host, an LU reset or PREEMPT AND ABORT from another host,
+/// and a new login that replaces its session.
 #[test]
-fn hung_write_is_aborted_immediately_and_keeps_its_range_locked() {
+fn abort_of_a_hung_write_completes_at_once_but_overlapping_io_waits_for_the_write() {
     type End = fn(&Gateway, &mut Initiator, &mut Initiator, u32);
     let ends: [End; 8] = [
         |_, host, _, task| assert_eq!(host.abort(0, task), COMPLETE),
@@ -140,7 +141,8 @@ fn unsupported_tmfs_and_unknown_luns_are_refused() {
         assert_eq!(host.tmf(function, 9), LUN_DOES_NOT_EXIST);
     }
     assert_eq!(host.tmf(tmf::TASK_REASSIGN, 0), REASSIGN_NOT_SUPPORTED);
-    // CLEAR ACA, two undefined codes, and an RFC 7144 function that the login did not negotiate.
+    // These TMFs must get "not supported": CLEAR ACA (3), two undefined codes, and QUERY TASK, which the login did not
+    // negotiate.
     for function in [3, 0, 0x7f, tmf::QUERY_TASK] {
         assert_eq!(host.tmf(function, 0), NOT_SUPPORTED);
     }
@@ -148,7 +150,7 @@ fn unsupported_tmfs_and_unknown_luns_are_refused() {
 }
 
 #[test]
-fn a_logical_unit_reset_ends_the_tasks_of_all_sessions() {
+fn lu_reset_aborts_all_sessions_commands_for_that_lu_and_raises_a_unit_attention() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let bystander = gateway.ram();
     gateway.publish_luns(&[(0, &unit), (1, &bystander)]);
@@ -162,7 +164,7 @@ fn a_logical_unit_reset_ends_the_tasks_of_all_sessions() {
         initiator.assert_quiet();
     }
     let function = host.submit_tmf(tmf::LOGICAL_UNIT_RESET, 0, u32::MAX);
-    // The reset waits for the outstanding R2T's data until a timeout.
+    // The host never sends the data for its outstanding R2T, so the reset completes only after a timeout.
     host.assert_stays_quiet();
     assert_eq!(host.tmf_answer(function), COMPLETE);
     release(&gateway, barrier);
@@ -186,7 +188,7 @@ fn a_logical_unit_reset_ends_the_tasks_of_all_sessions() {
 }
 
 #[test]
-fn lu_reset_completes_while_the_gate_is_blocked_or_closed() {
+fn lu_reset_completes_while_io_is_paused_or_the_lu_is_in_standby() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let mut host = gateway.session();
     let barrier = hold(&gateway, &unit);
@@ -301,7 +303,7 @@ fn abort_task_set_affects_only_its_session_and_lu() {
 }
 
 #[test]
-fn warm_reset_resets_all_lus_of_the_session() {
+fn target_warm_reset_aborts_writes_and_raises_unit_attentions_for_all_lus_and_hosts() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let second = gateway.ram();
     gateway.publish_luns(&[(0, &unit), (1, &second)]);
@@ -342,7 +344,7 @@ fn query_tmfs_report_pending_tasks_and_unit_attentions() {
     assert_eq!(ask(&mut host, 9, r2t.tag()), LUN_DOES_NOT_EXIST);
     assert_eq!(host.tmf(tmf::QUERY_TASK_SET, 0), SUCCEEDED);
     assert_eq!(host.tmf(tmf::QUERY_TASK_SET, 1), COMPLETE);
-    // The queries do not affect the task.
+    // The write still completes normally after QUERY TASK and QUERY TASK SET have reported it.
     host.answer_r2t(&r2t);
     host.answer(r2t.tag()).good();
 
@@ -361,7 +363,7 @@ fn query_tmfs_report_pending_tasks_and_unit_attentions() {
 }
 
 #[test]
-fn a_nexus_reset_ends_the_tasks_of_its_own_session() {
+fn i_t_nexus_reset_aborts_only_its_own_sessions_commands() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let mut host = gateway.session_of(HOST, RFC_7144);
     let mut other = gateway.session_of(OTHER_HOST, "");
@@ -380,7 +382,7 @@ fn a_nexus_reset_ends_the_tasks_of_its_own_session() {
 }
 
 #[test]
-fn a_cold_reset_ends_the_sessions_of_the_target() {
+fn target_cold_reset_drops_all_sessions_and_discards_waiting_writes() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
     let barrier = hold(&gateway, &unit);
@@ -412,9 +414,10 @@ fn lu_reset_waits_for_outstanding_r2t_data() {
     assert_eq!(host.tmf(tmf::ABORT_TASK_SET, 0), COMPLETE);
 }
 
-/// RFC 7143 4.2.3.4 defines this behaviour for sessions that negotiate `TaskReporting=FastAbort`.
+/// With `TaskReporting=FastAbort` (RFC 7143 4.2.3.4), a reset does not wait for outstanding write data. Other FastAbort
+/// sessions learn of their aborted tasks from an asynchronous message.
 #[test]
-fn fast_abort_skips_r2t_data_and_notifies_affected_sessions() {
+fn lu_reset_with_fast_abort_needs_no_write_data_and_notifies_other_affected_sessions() {
     const TASK_TERMINATION: u8 = 5;
     let fast = "TaskReporting=FastAbort,RFC3720\0";
     let (gateway, unit) = Gateway::with_ram(limits(), 2);

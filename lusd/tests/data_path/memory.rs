@@ -60,13 +60,13 @@ fn write_and_verify(host: &mut Initiator, lba: u32, count: u32, len: usize, dept
 
 /// VERIFY with BYTCHK 11b transfers one block, but reads many to compare with it.
 #[test]
-fn verify_waits_for_its_read_buffer() {
+fn verify_waits_while_buffer_memory_is_full_and_succeeds_when_some_is_freed() {
     compares_when_there_is_memory(|_| {});
 }
 
 /// If RADOS is slow, the daemon may learn which RADOS pool holds a disk's data only after commands have arrived.
 #[test]
-fn data_pool_can_be_set_while_a_command_waits_for_memory() {
+fn verify_succeeds_if_the_lus_rados_pool_is_set_while_it_waits_for_memory() {
     compares_when_there_is_memory(|unit| unit.set_data_pool(Some(7)));
 }
 
@@ -98,7 +98,7 @@ fn compares_when_there_is_memory(meanwhile: impl FnOnce(&Unit)) {
 }
 
 #[test]
-fn concurrent_hosts_stay_within_the_memory_limit() {
+fn concurrent_sessions_exceed_the_memory_limit_by_at_most_one_commands_buffer() {
     const LIMIT: usize = 320 * KIB;
     const LEN: usize = 64 * KIB;
     let (gateway, _) = Gateway::with_ram(memory_limits(LIMIT, 192 * KIB), 2);
@@ -126,13 +126,14 @@ fn concurrent_hosts_stay_within_the_memory_limit() {
         done.store(true, SeqCst);
         let most = sampler.join().unwrap();
         assert!(results.iter().all(Result::is_ok));
-        // The reserve lets one command at a time exceed the limit.
+        // Usage may exceed the limit by one command's buffer, because the buffer pool has a reserve for one command.
         assert!(most <= LIMIT + LEN, "{most} bytes were used");
     });
     gateway.wait_memory_freed();
 }
 
-/// A write's Data-Out follows later commands on the same connection, so the target must keep reading.
+/// A write's data can arrive behind later commands that wait for memory. The target must keep reading the socket, or
+/// that write would never complete and free its buffer.
 #[test]
 fn command_waiting_for_memory_does_not_block_data_out_of_others() {
     let (gateway, _) = Gateway::with_ram(memory_limits(256 * KIB, 128 * KIB), 1);
@@ -273,7 +274,7 @@ fn send_timeout_resets_the_connection_and_frees_its_memory() {
 
 /// Writes to a hung RADOS pool take all the memory that they can. Disks in another pool are not affected, even in the same session.
 #[test]
-fn hung_pool_does_not_starve_other_pools_of_memory() {
+fn hung_writes_to_one_rados_pool_leave_buffer_memory_for_disks_in_another_pool() {
     const LEN: usize = 64 * KIB;
     let limits = Limits { stall_bound: STALL_BOUND, ..memory_limits(2048 * KIB, 512 * KIB) };
     let (gateway, hanging) = Gateway::with_hanging(limits, 2);

@@ -8,7 +8,8 @@ use crate::connections::while_acknowledging;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits, limits_with};
 use crate::initiator::{Command, Initiator, Pdu, op};
 
-/// The expected header of an Asynchronous Message, with `stat_sn` and the host's current command window.
+/// Builds the expected header of an Asynchronous Message to `host`. `last` holds bytes 36 to 43, which are the event
+/// code and its parameters.
 fn header(host: &Initiator, stat_sn: u32, lun: u8, last: [u8; 8]) -> Vec<u8> {
     let mut bhs =
         vec![0x32, 0x80, 0, 0, 0, 0, 0, 0, 0, lun, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0, 0, 0];
@@ -61,14 +62,14 @@ fn lun_change_sends_an_async_event() {
             assert_scsi_event(session, &received[0], stat_sn, 0, &sense(0x3f, 0x0e));
         }
     }
-    // An unchanged view sends no event, and a discovery session never gets one.
+    // Publishing the same empty LUN list again sends no event. The discovery session has received no event at all.
     gateway.publish_luns(&[]);
     assert!(events(&mut host).is_empty());
     assert_eq!(discovery.send_targets("All").len(), 2);
 }
 
 #[test]
-fn resize_sends_an_async_event() {
+fn lu_resize_sends_a_capacity_changed_async_event_and_raises_a_unit_attention() {
     const MIB: u64 = 1 << 20;
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let second = gateway.ram();
@@ -86,7 +87,7 @@ fn resize_sends_an_async_event() {
     resize(&gateway, &second, 128 * MIB);
     gateway.service.block.note_change();
     assert!(events(&mut host).is_empty());
-    // The event uses the LU's sense data format (D_SENSE).
+    // Select descriptor-format sense data (D_SENSE). The next resize event must use that format.
     let mut list = [0; 16];
     list[4..10].copy_from_slice(&[0x0a, 10, 0x22 | 0x04, 0x10, 0, 0]);
     let select = Command { data: list.to_vec(), ..Command::new(&[0x15, 0x10, 0, 0, 16, 0]) };
@@ -99,7 +100,7 @@ fn resize_sends_an_async_event() {
 }
 
 #[test]
-fn async_event_is_sent_once_per_session() {
+fn async_event_is_sent_on_only_one_connection_of_a_session() {
     let (gateway, unit) = Gateway::with_ram(limits_with(|iscsi| iscsi.max_connections = 3), 2);
     let mut a = gateway.session_of(HOST, "MaxConnections=3\0");
     let mut b = gateway.connect();
@@ -118,7 +119,7 @@ fn async_event_is_sent_once_per_session() {
     b.run(&Command::test_unit_ready()).good();
 }
 
-/// The message carries the negotiated Time2Wait and a Time2Retain of 0.
+/// The message that announces a session drop carries the negotiated Time2Wait and a Time2Retain of 0.
 #[test]
 fn session_drop_is_announced_by_an_async_message() {
     let (gateway, _) = Gateway::with_ram(limits(), 2);

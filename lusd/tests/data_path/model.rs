@@ -11,7 +11,8 @@ use crate::copy::copy;
 use crate::gateway::{Gateway, limits};
 use crate::initiator::{Answer, Command, Initiator, pattern};
 
-/// The byte range that the commands address. It spans three copy chunks and three chunks of the `ram:` store.
+/// The random commands access only this many bytes at the start of each LU. That is enough for three copy chunks and
+/// three chunks of the `ram:` store.
 const WINDOW: usize = 3 << 20;
 const CAPACITY: u64 = 8 << 20;
 const STEPS: usize = 400;
@@ -96,7 +97,8 @@ impl World {
         }
     }
 
-    /// WRITE or WRITE AND VERIFY. The data may be shorter or longer than the CDB specifies.
+    /// Writes random data with `opcode` (WRITE or WRITE AND VERIFY), and updates the model. The CDB specifies `len`
+    /// bytes at offset `at`, but the data sent may be shorter or longer.
     fn write(&mut self, unit: usize, at: usize, len: usize, opcode: u8) {
         let has = match self.rng.below(4) {
             0 => self.rng.below(len + 1),
@@ -188,7 +190,8 @@ impl World {
         }
     }
 
-    /// EXTENDED COPY, often with overlapping source and destination.
+    /// Copies at least `len` bytes from LU `from` to a random, often overlapping destination with EXTENDED COPY, and
+    /// updates the model.
     fn copy(&mut self, from: usize, at: usize, len: usize) {
         let len = if self.rng.one_in(3) { WINDOW / 3 + len } else { len };
         let at = at.min(WINDOW - len);
@@ -221,7 +224,7 @@ impl World {
 }
 
 #[test]
-fn random_commands_match_the_model() {
+fn random_io_commands_give_the_same_results_as_an_in_memory_model_of_the_disks() {
     for (block_size, seed) in [(BlockSize::B512, 1), (BlockSize::B512, 2), (BlockSize::B4096, 3)] {
         let gateway = Gateway::start(limits(), 2);
         let unit = || gateway.unit(CAPACITY, block_size, RamStore::new(CAPACITY));

@@ -59,7 +59,7 @@ fn ordered_tasks_complete_in_submission_order() {
 }
 
 #[test]
-fn head_of_queue_task_overtakes_and_blocks_other_tasks() {
+fn head_of_queue_task_runs_before_older_tasks_and_others_wait_until_it_completes() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     let old = submit_until_r2t(&mut host, &Command::write(0, &pattern(1, 4096)));
@@ -92,7 +92,7 @@ fn abort_unblocks_tasks_ordered_behind_the_aborted_one() {
     host.answer(newer).good();
     host.answer_r2t(&old);
     host.answer(old.tag()).good();
-    // The reverse case: abort the older task that the ORDERED task waits for.
+    // An ORDERED read waits for an older write. Aborting the write must let the read complete.
     let old = submit_until_r2t(&mut host, &Command::write(0, &pattern(1, 4096)));
     let ordered = host.submit(&read(0).ordered());
     host.assert_quiet();

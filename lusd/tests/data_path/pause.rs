@@ -17,7 +17,8 @@ use crate::stale::{BUSY, SILENCE, answer_idle_pings, limits_with_pings, session_
 const NOP_TIMEOUT: Duration = Duration::from_secs(10);
 const RESERVE_6: [u8; 1] = [0x16];
 
-/// Runs `test` with the disk's owner, and then with a forwarder.
+/// Runs `test` on two new clusters whose ping timeout is `nop_timeout`: first with the daemon that owns the disk, and
+/// then with a forwarder.
 fn on_both_paths(nop_timeout: Duration, test: impl Fn(&Gateway)) {
     for at in [0, 1] {
         coarsely(|| test(&Cluster::start(&limits_with_pings(nop_timeout)).gateways[at]));
@@ -48,7 +49,7 @@ fn lose_segments(host: &Initiator) {
 }
 
 #[test]
-fn writes_succeed_whether_pings_are_answered_late_or_never() {
+fn writes_after_an_idle_period_succeed_whether_the_host_answers_pings_late_or_never() {
     on_both_paths(NOP_TIMEOUT, |gateway| {
         for (seed, kept_pings) in [(1, None), (2, Some(Vec::new()))] {
             let mut host = gateway.session_of(OTHER_HOST, "InitialR2T=No\0");
@@ -82,7 +83,7 @@ fn commands_after_an_idle_period_just_below_the_stall_bound_can_wait_without_get
 /// A ping reply does not prove that the host still wants its write: libiscsi times a command out without an abort, and
 /// keeps answering pings.
 #[test]
-fn abandoned_write_gets_busy_even_if_the_host_answers_pings() {
+fn delayed_write_gets_busy_if_the_host_answers_pings_but_not_its_r2t() {
     on_both_paths(NOP_TIMEOUT, |gateway| {
         let relay = Relay::before(gateway.address);
         let mut host = session_over(&relay, "");
@@ -105,12 +106,13 @@ fn abandoned_write_gets_busy_even_if_the_host_answers_pings() {
 }
 
 #[test]
-fn abort_discards_commands_that_await_the_hosts_confirmation_after_an_idle_period() {
+fn abort_task_cancels_a_write_and_a_reserve_6_sent_after_a_long_idle_period() {
     on_both_paths(NOP_TIMEOUT, |gateway| {
         let mut host = gateway.session();
         pass(SILENCE);
         let tags = [host.submit(&writes(1)[2]), host.submit(&Command::new(&RESERVE_6))];
-        // The host's replies to the R2T and the ping arrive after the aborts.
+        // The target checks with an R2T and a ping that the host still wants these commands. Abort both commands before
+        // answering.
         for abort in tags.map(|tag| host.submit_tmf(tmf::ABORT_TASK, 0, tag)) {
             assert_eq!(host.tmf_answer(abort), 0);
         }
@@ -135,14 +137,14 @@ fn reserve_6_after_an_idle_period_succeeds_only_if_the_host_answers_a_ping() {
 /// After a network outage, even an answered R2T does not make a write safe: the host may be about to time the write
 /// out.
 #[test]
-fn writes_after_an_outage_get_busy() {
+fn writes_get_busy_after_packet_loss_longer_than_the_stall_bound_but_reads_succeed() {
     on_both_paths(Duration::from_secs(3600), |gateway| {
         let mut host = gateway.session();
         host.kept_pings = Some(Vec::new());
         lose_segments(&host);
         pass(SILENCE);
         SockRef::from(&host.stream).detach_filter().unwrap();
-        // The retransmitted ping arrives first, so TCP looks healthy again when the writes are sent.
+        // Wait for the target's retransmitted ping, so that TCP has recovered before the host sends its writes.
         host.stream.peek(&mut [0]).unwrap();
         let read = host.submit(&Command::read(0, 8));
         for tag in writes(1).map(|write| host.submit(&write)) {
@@ -217,9 +219,10 @@ fn host_that_answers_pings_only_just_before_commands_can_write_after_an_idle_per
     });
 }
 
-/// An operating system that logs in under load is never idle, so it answers no ping between commands.
+/// Concurrent commands show that a host reads its socket continuously, even if it was never idle enough to be pinged.
+/// The target therefore treats a later silence as a network outage.
 #[test]
-fn a_host_that_queues_commands_is_event_driven() {
+fn write_after_a_long_silence_gets_busy_if_the_host_has_sent_concurrent_commands_before() {
     let (gateway, unit) = Gateway::with_ram(limits_with_pings(NOP_TIMEOUT), 1);
     let mut host = gateway.session();
     let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();

@@ -47,7 +47,7 @@ fn select_swp() -> Command {
 }
 
 #[test]
-fn read_only_host_is_refused_mode_select_and_reservations() {
+fn read_only_host_gets_write_protected_for_mode_select_reserve_and_register() {
     on_both_paths(|_, writer, reader| {
         let reserves = [Command::new(&[RESERVE_6]), Command::new(&[0x56]), pr_out(REGISTER, 0, 0, 7)];
         for command in [select_swp(), select_tas()].into_iter().chain(reserves) {

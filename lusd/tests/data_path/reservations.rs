@@ -18,7 +18,8 @@ const WRITE_EXCLUSIVE: u8 = 1;
 pub(crate) const EXCLUSIVE_ACCESS: u8 = 3;
 pub(crate) const REGISTRANTS_ONLY: u8 = 5;
 
-/// PERSISTENT RESERVE OUT.
+/// Builds a PERSISTENT RESERVE OUT with service action `service` and reservation type `kind`. `key` is the sender's
+/// current key, and `new_key` is the key to register or preempt.
 pub(crate) fn pr_out(service: u8, kind: u8, key: u64, new_key: u64) -> Command {
     let mut data = [&key.to_be_bytes()[..], &new_key.to_be_bytes()].concat();
     data.resize(24, 0);
@@ -29,7 +30,7 @@ pub(crate) fn read_keys() -> Command {
     Command { reads: 256, ..Command::new(&[0x5e, 0, 0, 0, 0, 0, 0, 1, 0, 0]) }
 }
 
-/// READ KEYS: PRgeneration and the keys.
+/// Sends READ KEYS, and returns the reservation generation counter and the registered keys.
 pub(crate) fn keys(host: &mut Initiator) -> (u32, Vec<u64>) {
     let data = host.run(&read_keys()).good().data;
     let keys = data[8..].chunks_exact(8).map(|key| u64::from_be_bytes(key.try_into().unwrap()));
@@ -111,7 +112,8 @@ pub(crate) fn block_reservation_task(gateway: &Gateway) -> std::sync::mpsc::Sync
     resume
 }
 
-/// The other host's write is already in RADOS and completes with GOOD, but cannot overwrite the holder's newer data.
+/// One host reserves the LU while another host's write hangs in the back end. That write later completes with GOOD, but
+/// must not overwrite the reserving host's newer data.
 #[test]
 fn reserve_completes_while_another_hosts_write_hangs() {
     for spc2 in [false, true] {
@@ -156,7 +158,8 @@ fn preempt_and_abort_aborts_the_preempted_hosts_commands() {
     gateway.wait_memory_freed();
 }
 
-/// SPC-4 5.13.11.2.6: as for a reset, TAS decides whether aborted commands get a status.
+/// With the TAS (task aborted status) bit set, commands aborted by PREEMPT AND ABORT get the status TASK ABORTED
+/// instead of no response (SPC-4 5.13.11.2.6).
 #[test]
 fn with_tas_preempt_and_abort_returns_task_aborted() {
     let (gateway, hanging) = Gateway::with_hanging(limits(), 2);
@@ -194,7 +197,7 @@ fn persistent_reservation_survives_logout_and_applies_only_to_the_same_isid() {
     let isid = host.isid;
     host.logout();
     assert!(conflicts(&other.run(&Command::read(0, 8))), "the reservation survives the logout");
-    // The same initiator with another ISID is another port.
+    // A session of the same host with another ISID is a different initiator port, so it does not hold the reservation.
     let mut elsewhere = gateway.session();
     assert!(conflicts(&elsewhere.run(&Command::read(0, 8))));
     assert!(conflicts(&elsewhere.run(&pr_out(RELEASE, EXCLUSIVE_ACCESS, 1, 0))));
@@ -208,7 +211,7 @@ fn persistent_reservation_survives_logout_and_applies_only_to_the_same_isid() {
 }
 
 #[test]
-fn reserve_6_is_released_by_nexus_loss_and_resets() {
+fn reserve_6_is_released_by_logout_disconnect_and_resets_but_persistent_keys_remain() {
     let (gateway, _) = Gateway::with_ram(limits(), 2);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
     let reserve = Command::new(&[0x16]);
@@ -289,7 +292,7 @@ fn queued_reservation_command_is_dropped_when_its_session_ends() {
 /// READ KEYS and RESERVATION CONFLICT must not be answered from the cached reservations alone. The daemon may have lost
 /// the LU without knowing it, so these responses go through the task that processes the LU's reservations.
 #[test]
-fn read_keys_and_conflicts_wait_for_the_reservation_task() {
+fn read_keys_and_conflict_responses_are_delayed_while_the_reservation_thread_is_blocked() {
     let (gateway, _) = Gateway::with_ram(limits(), 2);
     let (mut host, mut other) = two_registered_hosts(&gateway);
     host.run(&pr_out(RESERVE, WRITE_EXCLUSIVE, 1, 0)).good();
@@ -304,7 +307,7 @@ fn read_keys_and_conflicts_wait_for_the_reservation_task() {
 }
 
 #[test]
-fn mode_select_and_resets_are_passed_to_the_task_that_persists_lu_state() {
+fn mode_select_waits_for_the_reservation_task_and_resets_notify_that_task() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let mut host = gateway.session();
     let resume = block_reservation_task(&gateway);

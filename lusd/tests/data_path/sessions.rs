@@ -9,7 +9,7 @@ use crate::initiator::{Command, Disconnect, Initiator, pattern};
 const LONG_SEGMENTS: &str = "MaxRecvDataSegmentLength=262144\0";
 
 #[test]
-fn login_with_the_same_isid_reinstates_the_session() {
+fn login_with_the_same_isid_resets_the_old_session_and_discards_its_waiting_writes() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let mut old = gateway.session();
     let mut bystander = gateway.session();
@@ -83,7 +83,7 @@ fn concurrent_logins_with_one_isid_leave_one_session() {
 }
 
 #[test]
-fn a_logout_ends_the_tasks_of_its_session() {
+fn logout_discards_the_sessions_waiting_commands_and_frees_their_buffers() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     host.answers_r2t = false;
@@ -119,7 +119,7 @@ fn shutdown_flushes_pending_responses_before_closing() {
     let begun = host.answer(reads[0]).good();
     assert!(begun.data == pattern(0, 1 << 20));
     host.ping();
-    // This write never passes the gate, so it gets no response.
+    // Pause the LU's I/O and submit a write. The shutdown must close the session without answering that write.
     let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
     host.submit(&Command::write(0, &pattern(99, 512)).all_immediate());
     host.ping();

@@ -19,7 +19,7 @@ use crate::relay::Relay;
 const KIB: usize = 1024;
 pub(crate) const BUSY: u8 = 0x08;
 const LONG_SEGMENTS: &str = "MaxRecvDataSegmentLength=262144\0";
-/// Tolerance for a command's measured age.
+/// The margin that these tests allow when they compare a command's waiting time with a timeout.
 const AGE_TOLERANCE: Duration = Duration::from_secs(1);
 
 fn bounded() -> Limits {
@@ -31,7 +31,7 @@ fn assert_busy(host: &mut Initiator, tag: u32) {
     assert_eq!(host.answer(tag).status, BUSY);
 }
 
-/// Lets time pass for a host that answers its pings.
+/// Waits for `time` while `host` exchanges pings with the target every half second.
 pub(crate) fn idle_with_pings(host: &mut Initiator, time: Duration) {
     let begun = clock::now();
     while clock::since(begun) < time {
@@ -42,7 +42,7 @@ pub(crate) fn idle_with_pings(host: &mut Initiator, time: Duration) {
 
 /// Checks the relations between the stall bound, the ping timers and the initiators' timeouts.
 #[test]
-fn default_timeouts_are_consistent() {
+fn default_ping_interval_is_below_the_stall_bound_which_is_below_the_initiator_timeout() {
     let limits = Limits::default();
     assert_eq!(
         (limits.stall_bound, limits.iscsi.protocol.nop_interval),
@@ -82,7 +82,7 @@ fn commands_blocked_at_the_gate_past_the_stall_bound_get_busy() {
 
 /// A host whose network is cut may abandon a write without an abort, and write newer data through another path.
 #[test]
-fn write_hung_past_the_initiator_timeout_locks_its_range() {
+fn overlapping_io_waits_for_a_write_that_has_hung_past_the_initiator_timeout() {
     let (gateway, hanging) = Gateway::with_hanging(bounded(), 2);
     let (mut first, mut second) = (gateway.session(), gateway.session());
     let old = hanging.write(&mut first, 8);
@@ -96,7 +96,7 @@ fn write_hung_past_the_initiator_timeout_locks_its_range() {
 
 /// A shard's thread stalls while submitting a write. The host times out and writes newer data through another shard.
 #[test]
-fn stalled_shard_blocks_writes_to_its_lu_from_other_shards() {
+fn write_gets_busy_while_another_shards_thread_is_stuck_submitting_to_the_same_lu() {
     let (gateway, hanging) = Gateway::with_hanging(bounded(), 2);
     let other = gateway.ram();
     gateway.publish_luns(&[(0, &hanging.unit), (1, &other)]);
@@ -120,7 +120,7 @@ fn stalled_shard_blocks_writes_to_its_lu_from_other_shards() {
 
 /// A host that keeps answering pings and then answers the R2T has not abandoned its command.
 #[test]
-fn late_data_out_from_a_responsive_host_is_accepted() {
+fn write_data_sent_after_the_stall_bound_is_accepted_if_the_host_kept_answering_pings() {
     let (gateway, unit) = Gateway::with_ram(bounded(), 1);
     let mut host = gateway.session();
     host.answers_r2t = false;
@@ -130,7 +130,7 @@ fn late_data_out_from_a_responsive_host_is_accepted() {
     idle_with_pings(&mut host, STALL_BOUND + AGE_TOLERANCE);
     host.answer_r2t(&r2t);
     host.answer(write).good();
-    // The stall bound is measured from the arrival of the data.
+    // A write that waits at the gate gets BUSY once the stall bound has passed since its data arrived.
     let write = host.submit(&Command::write(0, &pattern(2, 4096)));
     host.ping();
     let r2t = host.r2ts.pop().expect("an R2T");
@@ -185,9 +185,10 @@ fn read_after_a_long_idle_period_succeeds() {
     assert!(host.run(&Command::read(0, 8)).good().data == [0; 4096]);
 }
 
-/// The target stops reading from a host that does not read its responses.
+/// A host does not read its responses, so the target stops reading its commands. Once those have waited in the socket
+/// for the stall bound, the target resets the connection instead of executing them.
 #[test]
-fn input_unread_past_the_stall_bound_resets_the_connection() {
+fn connection_is_reset_if_unread_responses_delay_its_write_past_the_stall_bound() {
     let (gateway, _) = Gateway::with_ram(bounded(), 1);
     let (mut idle, mut host) = (gateway.session_of(OTHER_HOST, ""), gateway.session_of(HOST, LONG_SEGMENTS));
     host.shrink_receive_buffer();
@@ -208,10 +209,10 @@ fn input_unread_past_the_stall_bound_resets_the_connection() {
 
 /// The host stops reading its responses, but resumes within the stall bound.
 #[test]
-fn input_read_within_the_stall_bound_is_executed() {
+fn write_delayed_by_unread_responses_executes_if_the_host_reads_within_the_stall_bound() {
     let (gateway, _) = Gateway::with_ram(bounded(), 1);
     let mut host = gateway.session_of(HOST, LONG_SEGMENTS);
-    // The responses do not fit in the socket buffers.
+    // Request more data than the socket buffers hold, so that the target stops reading before it reaches the write.
     send_without_reading(&mut host);
     pass(STALL_BOUND / 3);
     assert!(host.is_alive());
@@ -231,7 +232,7 @@ fn send_without_reading(host: &mut Initiator) {
     host.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
 }
 
-/// A pause that is longer than the stall bound and shorter than the ping timeout.
+/// How long a test keeps a host silent: longer than the stall bound, but shorter than the ping timeout.
 pub(crate) const SILENCE: Duration = Duration::from_secs(4);
 
 /// Limits with the production stall bound and ping interval.
@@ -323,7 +324,7 @@ fn writes_after_a_silence_get_busy_until_a_later_ping_is_answered() {
 
 /// A copy keeps writing long after its command arrived. The host may abandon it meanwhile, and write newer data through another path.
 #[test]
-fn a_copy_waits_while_its_host_is_silent() {
+fn copy_pauses_while_its_host_is_silent_and_completes_when_the_host_responds() {
     const PIECE: u32 = 2048;
     // Periodic pings are off, so only the copy causes pings.
     let limits = Limits { stall_bound: STALL_BOUND, ..crate::gateway::limits() };
@@ -356,7 +357,8 @@ fn a_copy_waits_while_its_host_is_silent() {
     );
 }
 
-/// A reset that its sender may have abandoned must not disturb other hosts.
+/// A network outage delays an LU reset past the stall bound. The host may have given up on it, so the target rejects
+/// the reset instead of aborting other hosts' commands.
 #[test]
 fn lu_reset_delayed_by_an_outage_is_rejected() {
     const FUNCTION_REJECTED: u8 = 255;
@@ -406,9 +408,10 @@ fn until_r2t(host: &mut Initiator) {
     }
 }
 
-/// The session's other connections could be waiting for a CmdSN that was sent on the silent one.
+/// A silent connection is dropped before the ping timeout, because the session's other connections could be waiting for
+/// a CmdSN that was sent on it.
 #[test]
-fn silent_connection_of_a_multi_connection_session_is_reset_early() {
+fn silent_connection_of_a_multi_connection_session_is_dropped_before_the_ping_timeout() {
     let mut limits = limits_with_pings(Duration::from_secs(60));
     std::sync::Arc::make_mut(&mut limits.iscsi.protocol).max_connections = 2;
     let (gateway, _) = Gateway::with_ram(limits, 1);

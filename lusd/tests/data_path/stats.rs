@@ -56,10 +56,11 @@ fn commands_are_counted_for_the_disk_and_for_their_host() {
     assert_eq!(io(&stats_registry.read(&[]).all), io(sums), "the counters survive the connections");
 }
 
-/// How long the test delays a command in one stage.
+/// How long the test delays a command at each point: receiving data, the gate, the back end, and sending the response.
 const HELD: Duration = Duration::from_millis(300);
 
-/// Asserts that the command at `lba` waited in `stage`, and that the stages add up to its latency.
+/// Finds the command for block `lba` in the slow command history. Asserts that the wait which `stage` selects is at
+/// least `HELD`, and that all waits add up to the command's latency.
 #[track_caller]
 fn assert_waited_in(gateway: &Gateway, lba: u64, stage: fn(Waits) -> Duration) {
     let find =

@@ -28,7 +28,7 @@ fn bandwidth(bytes: u64) -> Limits {
     Limits { bandwidth: NonZeroU64::new(bytes), ..Limits::default() }
 }
 
-/// A view in which [`HOST`] has limits.
+/// Builds a target with the LUNs in `units`, in which the QoS `limits` apply to [`HOST`] only.
 fn host_limited(units: &[(u16, &Arc<Unit>)], limits: Limits) -> TargetView {
     let luns: LunTable = units.iter().map(|(number, unit)| (lun(*number), Arc::clone(unit))).collect();
     let throttles = Throttle::new(limits).map(|throttle| (HOST.to_owned(), Arc::new(throttle)));
@@ -50,7 +50,8 @@ fn run(host: &mut Initiator, command: &Command, depth: usize, count: usize) -> D
     clock::since(begun)
 }
 
-/// Asserts that `amount` was transferred at `rate`. The limiter allows a burst of 50 ms, and charges the `last` command after it starts.
+/// Asserts that `took` is the time needed for `amount` bytes or commands at `rate` per second. The expected time
+/// excludes a 50 ms burst and `last`, the final command's share, which is charged only after that command starts.
 #[track_caller]
 fn assert_rate(took: Duration, amount: u64, last: u64, rate: u64) {
     let wanted = (amount - last) as f64 / rate as f64 - 0.05;
@@ -60,7 +61,7 @@ fn assert_rate(took: Duration, amount: u64, last: u64, rate: u64) {
 }
 
 #[test]
-fn disk_limit_is_enforced_without_slowing_other_disks() {
+fn disk_iops_limit_is_enforced_without_slowing_other_disks() {
     let gateway = Gateway::start(limits(), 2);
     let (limited, free) = (gateway.ram(), gateway.ram());
     limited.set_limits(iops(200));
@@ -92,7 +93,7 @@ fn disk_limit_is_enforced_without_slowing_other_disks() {
 }
 
 #[test]
-fn all_hosts_and_shards_share_a_disks_limit() {
+fn hosts_on_different_shards_share_one_disks_iops_limit() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     unit.set_limits(iops(300));
     let mut hosts = [HOST, OTHER_HOST].map(|name| gateway.session_of(name, ""));
@@ -114,7 +115,7 @@ fn bandwidth_limit_counts_reads_writes_and_copies_but_not_zeroing() {
     let write = Command::write(0, &pattern(1, 1 << 20));
     assert_rate(run(&mut host, &write, 2, 6), 6 * MIB, MIB, 8 * MIB);
     assert_rate(run(&mut host, &Command::read(0, 2048), 2, 6), 7 * MIB, MIB, 8 * MIB);
-    // WRITE SAME (16) of 8 MiB of zeroes, with NDOB.
+    // Zero 8 MiB with a WRITE SAME (16) that carries no data (NDOB). The bandwidth limit must not count these bytes.
     let mut zeroes = Command::new(&[0x93, 0x01]);
     zeroes.cdb[10..14].copy_from_slice(&16384u32.to_be_bytes());
     assert!(run(&mut host, &zeroes, 1, 20) < Duration::from_secs(5), "160 MiB would take 20 s");
@@ -132,7 +133,7 @@ fn throttled_copies_and_host_io_do_not_starve_each_other() {
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
     host.run(&Command::write(0, &pattern(1, 1 << 20))).good();
     unit.set_limits(bandwidth(8 << 20));
-    // The first reads of these copies use 1.5 s of the quota.
+    // Start twelve 1 MiB copies. At 8 MiB/s, their reads alone use up the bandwidth limit for 1.5 s.
     let mut begin = |list: u8| {
         let mut command = copy(&[&unit], &[(2048, 0, u64::from(list) * 2048)]);
         command.data[0] = list;
@@ -146,7 +147,7 @@ fn throttled_copies_and_host_io_do_not_starve_each_other() {
     for tag in copies {
         host.answer(tag).good();
     }
-    // The reverse case: another host saturates the limit while a copy runs.
+    // A copy must also complete while another host's reads saturate the disk's IOPS limit.
     unit.set_limits(iops(50));
     std::thread::scope(|scope| {
         clock::spawn_scoped(scope, || flood(&mut other));
@@ -158,7 +159,7 @@ fn throttled_copies_and_host_io_do_not_starve_each_other() {
 }
 
 #[test]
-fn excess_commands_get_task_set_full_after_one_second() {
+fn reads_that_the_iops_limit_would_delay_over_one_second_get_task_set_full() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     unit.set_limits(iops(10));
     let mut host = gateway.session();
@@ -205,7 +206,7 @@ fn throttled_write_is_discarded_by_abort_or_reset() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     for end in [tmf::ABORT_TASK, tmf::ABORT_TASK_SET, tmf::LOGICAL_UNIT_RESET] {
-        // The first read starts immediately and uses ten seconds of quota.
+        // At 100 KiB/s, the 1 MiB read uses up ten seconds of bandwidth, so the write after it is throttled.
         unit.set_limits(bandwidth(100 << 10));
         host.run(&Command::read(0, 2048)).good();
         let write = host.submit(&Command::write(8, &pattern(1, 4096)).all_immediate());
@@ -284,9 +285,9 @@ fn flood(host: &mut Initiator) -> (u32, u32) {
 }
 
 #[test]
-fn single_disk_host_is_throttled_by_a_smaller_command_window() {
+fn command_window_shrinks_while_a_hosts_only_disk_is_throttled_and_then_recovers() {
     let cluster = Cluster::start(&limits());
-    // Every daemon learns the limits from the map.
+    // Set the disk's IOPS limit on every daemon, as the map would in a real cluster.
     cluster.units.iter().for_each(|unit| unit.set_limits(iops(50)));
     for at in [0, 1] {
         let mut host = cluster.gateways[at].session();
@@ -304,7 +305,7 @@ fn single_disk_host_is_throttled_by_a_smaller_command_window() {
 }
 
 #[test]
-fn host_limit_spans_its_disks_and_does_not_affect_other_hosts() {
+fn host_iops_limit_is_shared_by_its_disks_and_does_not_affect_other_hosts() {
     let gateway = Gateway::start(limits(), 2);
     let units = [gateway.ram(), gateway.ram()];
     let view = host_limited(&[(0, &units[0]), (1, &units[1])], iops(200));
@@ -326,7 +327,8 @@ fn host_limit_spans_its_disks_and_does_not_affect_other_hosts() {
     );
 }
 
-/// Counts the reads of LUN 1, at queue depth 1, that succeed while reads of LUN 0 overfill the command window. The host's queue is FIFO.
+/// Keeps 128 reads of LUN 0 and one read of LUN 1 queued for 4 s, and sends them in FIFO order as the command window
+/// allows. Returns how many reads of LUN 1 succeeded in the last 2 s.
 pub(crate) fn reads_during_flood(host: &mut Initiator) -> u32 {
     /// The host waits for one clock step after this many responses (20,000 a second). Without that wait, instant
     /// responses would keep the threads busy, and the virtual clock would hardly advance.
@@ -347,14 +349,14 @@ pub(crate) fn reads_during_flood(host: &mut Initiator) -> u32 {
         if answered % ANSWERS_PER_STEP == 0 {
             pass(clock::STEP);
         }
-        // Skip the warm-up, since the first commands are refused only after a second.
+        // Count successful reads of LUN 1 only after 2 s, because the throttle starts refusing commands after a second.
         done += u32::from(lun == 1 && answer.status == 0 && clock::since(begun) > 2 * HELD_MAX);
     }
     done
 }
 
 #[test]
-fn throttled_disk_does_not_starve_other_luns_of_a_limited_host() {
+fn host_with_an_iops_limit_can_read_another_disk_while_it_floods_a_throttled_one() {
     let gateway = Gateway::start(limits(), 1);
     let (slow, fast) = (gateway.ram(), gateway.ram());
     slow.set_limits(iops(10));
@@ -392,7 +394,7 @@ fn qos_limits_apply_to_forwarded_commands() {
         clock::spawn_scoped(scope, || run(&mut direct, &Command::read(0, 8), 8, 80));
     });
     assert_rate(clock::since(begun), 80, 1, 100);
-    // As on the owner, a throttled command can be aborted or get TASK SET FULL.
+    // A command that is throttled at the forwarder can be aborted. If it is not aborted, it gets TASK SET FULL.
     let view = host_limited(&[(0, &cluster.units[1])], bandwidth(100 << 10));
     cluster.gateways[1].publish_as(2, [(TARGET.to_owned(), view)].into());
     host.run(&Command::read(0, 2048)).good();

@@ -1,4 +1,4 @@
-//! The map changes while initiators are logged in.
+//! Tests of changes to LUN mappings and host access while hosts are logged in.
 
 use lusd_tasks::view::TargetView;
 
@@ -30,7 +30,7 @@ fn lun_changes_raise_unit_attentions() {
     host.run(&ready).good();
     assert_eq!(host.fails(&ready.clone().on(1)), NOT_SUPPORTED);
 
-    // A view without changes for this host raises no unit attention.
+    // Publishing the same LUN mappings again raises no unit attention.
     gateway.publish_luns(&[(0, &unit)]);
     host.run(&ready).good();
 
@@ -99,7 +99,7 @@ fn read_only_mapping_affects_only_its_host() {
 }
 
 #[test]
-fn each_host_sees_its_own_luns() {
+fn host_specific_luns_extend_and_override_the_targets_shared_luns() {
     let gateway = Gateway::start(limits(), 2);
     let (common, own) = (gateway.ram(), gateway.ram());
     let target = TargetView {

@@ -23,7 +23,8 @@ const OVERHEAD: usize = 24 * MIB;
 const CONNECTION_DATA: usize = 32 * MIB;
 const RESERVE: usize = lusd_block::memory::RESERVE_BYTES;
 
-/// The bound for `connections` with `each` bytes of overhead, of which `with_data` also hold their maximum of data buffers.
+/// Computes the memory limits for an attack with `connections` connections that cost `each` bytes apiece. `with_data`
+/// is the number of those connections that also fill their data buffers.
 const fn bound(connections: usize, each: usize, with_data: usize) -> Bound {
     // The well-behaved host also needs data buffers.
     let data = with_data * CONNECTION_DATA + RESERVE;
@@ -35,7 +36,8 @@ const fn bound(connections: usize, each: usize, with_data: usize) -> Bound {
 const LOGIN: usize = 64 * KIB;
 /// Peak memory of a session: its receive buffer, send queue and tasks (`lusd::data_path::Limits::sessions`).
 const SESSION: usize = 400 * KIB;
-/// Twice `lus_logins_max`, to allow for evicted connections that are still closing.
+/// The most connections expected in the login phase: twice `lus_logins_max`, because those dropped for exceeding that
+/// limit may still be closing.
 const LOGINS: usize = 2 * 512;
 
 pub(crate) type Attack = fn(SocketAddr, Instant) -> Vec<TcpStream>;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crate::gateway::{OTHER_HOST, TARGET};
 use crate::initiator::{Command, Disconnect, Initiator, pattern};
 
-/// The service that the host got during an attack.
+/// The number of I/O rounds that the well-behaved host completed during an attack, and their worst latency.
 #[derive(Default)]
 pub(crate) struct Served {
     /// Completed rounds of login, write, read and logout.

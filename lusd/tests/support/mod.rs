@@ -17,7 +17,7 @@ const IMAGE_BYTES: u64 = 16 << 20;
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
-/// Waits for `condition`, which may run a command.
+/// Polls `condition` every 200 ms until it is true. Panics after `TEST_TIMEOUT`, with `what` in the message.
 pub(crate) async fn until(what: &str, condition: impl Fn() -> bool) {
     let end = Instant::now() + TEST_TIMEOUT;
     while !condition() {
@@ -92,7 +92,7 @@ impl Fixture {
         self.dir.path().join(format!("{id}.keyring"))
     }
 
-    /// Starts `lusd`.
+    /// Starts `lusd` as daemon `id`, with the additional command-line arguments `more`.
     pub(crate) fn start(&self, id: &str, more: &[&str]) -> Daemon {
         self.start_with(id, more, &[])
     }

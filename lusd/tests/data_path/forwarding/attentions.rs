@@ -25,8 +25,8 @@ fn write_interrupted_by_a_handover_gets_one_unit_attention_and_its_retry_succeed
     }
 }
 
-/// The unit attention makes the host reread the ALUA states. If it came earlier, the forwarder would return the old
-/// ones.
+/// A handover's unit attention makes the host reread the ALUA states, so the forwarder must not report it while it
+/// still has the old states.
 #[test]
 fn handover_unit_attention_waits_until_the_forwarder_has_the_new_alua_states() {
     let cluster = Cluster::start(&limits());
@@ -63,7 +63,7 @@ fn only_one_of_several_commands_after_login_gets_the_power_on_unit_attention() {
 }
 
 #[test]
-fn a_cold_reset_at_the_owner_is_not_mistaken_for_a_move() {
+fn cold_reset_at_the_owner_gives_a_forwarded_host_the_power_on_unit_attention() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     let mut other = cluster.gateways[0].session_of(OTHER_HOST, "");

@@ -21,10 +21,11 @@ use crate::throttle::iops;
 
 /// COPY ABORTED, THIRD PARTY DEVICE FAILURE.
 const FAILED: (u8, u8, u8) = (0x0a, 0x0d, 0x01);
-/// More than two copy chunks, with a partial last chunk.
+/// The length of a test copy: two full chunks of 2048 blocks and a partial one.
 const BLOCKS: u16 = 2 * 2048 + 77;
 
-/// The least time before an owner drops a silent peer: [`PEER_RELEASE_TIMEOUT`] minus the timer granularity of both sides.
+/// The minimum time before an owner closes its session with a silent daemon: [`PEER_RELEASE_TIMEOUT`] minus the timer
+/// granularity of both sides.
 const SILENCE: Duration = Duration::from_millis(1500);
 
 /// Two hosts and two disks. Daemon 0 owns disk 0, and daemon 1 owns disk 1, whose first 8 blocks hold `pattern(1, 4096)`.
@@ -36,7 +37,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// `host` logs in to daemon 1, and `other` to daemon 0.
+    /// Starts the cluster and writes the pattern to disk 1. Logs `host` in to daemon 1, and `other` to daemon 0.
     fn new(limits: &Limits) -> Self {
         let mut cluster = Cluster::start(limits);
         let second = cluster.add_disk(1);
@@ -74,7 +75,7 @@ impl Fixture {
 }
 
 #[test]
-fn copy_works_through_any_daemon_and_any_lun() {
+fn copy_between_lus_with_different_owners_succeeds_whichever_daemon_and_lun_receive_it() {
     let mut cluster = Cluster::start(&limits());
     let (second, third) = (cluster.add_disk(1), cluster.add_disk(2));
     let data = pattern(1, usize::from(BLOCKS) * 512);
@@ -113,7 +114,7 @@ fn copying_holes_deallocates_the_remote_destination() {
 }
 
 #[test]
-fn remote_destination_enforces_reservations_and_write_protection() {
+fn copy_fails_if_its_remote_destination_is_read_only_or_reserved_by_another_host() {
     let Fixture { cluster, second, mut host, mut other } = Fixture::new(&limits());
     let copied = copy(&[&second[1], &cluster.units[1]], &[(8, 0, 0)]).on(1);
     other.run(&pr_out(REGISTER, 0, 0, 7)).good();
@@ -156,7 +157,8 @@ fn copy_survives_handovers_of_source_and_destination() {
     for at in (0..BLOCKS).step_by(8192) {
         host.run(&Command::write(at, &data).on(1)).good();
     }
-    // First the destination moves, then the source, both to and away from the copying daemon.
+    // Each pair is a handover (from, to) of disk 0 during a copy. The disk is first the copy's destination and then its
+    // source. Daemon 1 executes the copy.
     for moves in [[(0, 1), (1, 2), (2, 1), (1, 0)], [(0, 2), (2, 1), (1, 2), (2, 0)]] {
         for is_source in [false, true] {
             let mut units = [&*second[1], &*cluster.units[1]];
@@ -179,7 +181,7 @@ fn copy_survives_handovers_of_source_and_destination() {
 }
 
 #[test]
-fn a_copy_waits_for_the_next_owner() {
+fn copy_waits_while_its_destination_has_no_owner_and_then_succeeds() {
     let Fixture { cluster, second, mut host, .. } = Fixture::new(&limits());
     let stopped = cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby));
     let tag = host.submit(&copy(&[&second[1], &cluster.units[1]], &[(8, 0, 0)]).on(1));
@@ -191,12 +193,12 @@ fn a_copy_waits_for_the_next_owner() {
 }
 
 #[test]
-fn remote_write_of_an_aborted_copy_keeps_its_range_locked() {
+fn overlapping_write_waits_for_the_hung_remote_write_of_an_aborted_copy() {
     let mut fixture = Fixture::new(&limits());
     let tag = fixture.start_hung_copy();
     assert_eq!(fixture.host.abort(1, tag), 0);
     fixture.assert_range_locked();
-    // A disconnect has the same effect as the abort.
+    // Disconnect the host during another hung copy. That copy's destination blocks must stay locked as well.
     fixture.start_hung_copy();
     let Fixture { cluster, second, host, other } = fixture;
     drop(host);
@@ -208,7 +210,7 @@ fn remote_write_of_an_aborted_copy_keeps_its_range_locked() {
 /// The daemon cannot cancel a write that it has sent over a cut link. The TMF response must therefore wait until the
 /// destination's owner has timed out the session between the two daemons.
 #[test]
-fn copy_abort_over_a_cut_link_waits_for_the_peer_timeout() {
+fn copy_abort_waits_for_the_link_timeout_if_the_destinations_owner_is_cut_off() {
     for is_reset in [false, true] {
         let mut fixture = Fixture::new(&limits());
         let mut other = fixture.cluster.gateways[1].session_of(OTHER_HOST, "");
@@ -216,7 +218,7 @@ fn copy_abort_over_a_cut_link_waits_for_the_peer_timeout() {
         fixture.cluster.network.cut.store(true, SeqCst);
         let tag = fixture.host.submit(&fixture.copy());
         fixture.host.assert_stays_quiet();
-        // The clock advances only when the copy has sent its write.
+        // Wait until the copy has sent its write: the virtual clock advances only once all threads are idle.
         clock::pass(2 * clock::STEP);
         let begun = clock::now();
         clock::coarsely(|| {
@@ -242,7 +244,7 @@ fn lu_reset_of_the_remote_destination_fails_the_copy() {
     fixture.assert_range_locked();
 }
 
-/// The reset arrives while the copy has no write in flight on the destination.
+/// The destination LU is reset between two chunks of a copy, when the copy has no write in flight.
 #[test]
 fn destination_reset_between_chunks_aborts_the_copy() {
     let Fixture { cluster, second, mut host, mut other } = Fixture::new(&limits());
@@ -293,7 +295,8 @@ fn copies_in_opposite_directions_do_not_deadlock() {
     });
     let mut cluster = Cluster::start(&limits);
     let second = cluster.add_disk(1);
-    // Send the copies through the third daemon, so that both owners charge them to their peer buffer pools.
+    // Send the copies through the third daemon, so that both owners take the buffers from their memory for forwarded
+    // commands.
     let mut host = cluster.gateways[2].session();
     let units = [&*second[2], &*cluster.units[2]];
     let copies = (0..COPIES).map(|i| {

@@ -1,4 +1,5 @@
-//! Every command of the table gets the same response through a forwarder as from the owner, also after a pause.
+//! Every supported SCSI command gets the same response through a forwarder as from the owner, even after the host was
+//! idle.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use crate::stale::{BUSY, SILENCE, limits_with_pings};
 /// slow the virtual clock down.
 const SESSIONS: usize = 12;
 
-/// A valid command for a row of the table, with all of its data immediate.
+/// Builds a valid command for `row` of the table of supported SCSI commands. Any write data is sent as immediate data.
 fn example(row: &Row, unit: &Unit) -> Command {
     let with = |fields: &[(usize, u8)], reads: u32, data: Vec<u8>| {
         let mut command = Command { reads, data, ..Command::new(&[row.opcode(), row.service_action_code()]) };
@@ -71,8 +72,8 @@ fn responses(at: usize, pause: Duration) -> Vec<Answer> {
         let host = &mut hosts[turn];
         let command = example(row, &cluster.units[at]);
         let mut answer = host.run(&command);
-        // After a pause, a host confirms a write by answering an R2T. These erase commands have no data to request, so
-        // they get BUSY and must be repeated.
+        // After an idle period, the target sends an R2T to check that the host still wants its write. These erase
+        // commands have no data to request, so they get BUSY and must be repeated.
         if !pause.is_zero() && ["FORMAT UNIT", "SANITIZE, BLOCK ERASE"].contains(&row.name) {
             assert_eq!(answer.status, BUSY, "{}", row.name);
             answer = host.run(&command);

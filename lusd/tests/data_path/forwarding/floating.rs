@@ -1,4 +1,5 @@
-//! A floating portal moves, and its host repeats a write at once under a new ISID.
+//! Tests of a floating portal that moves to another daemon. Writes sent through the old daemon must not overwrite those
+//! sent through the new one, even if the host reconnects with a new ISID.
 
 use lusd_tasks::view::{FloatingPortal, Portal, View};
 
@@ -6,7 +7,8 @@ use super::*;
 
 const TAG: u16 = 0x1001;
 
-/// Makes the address of daemon `at` the floating portal, placed there in `epoch`. Other daemons are not notified.
+/// Tells daemon `at` that its address is a floating portal, which it has held since map epoch `epoch`. With `None`, the
+/// daemon does not hold the portal. Other daemons are not notified.
 fn hold(cluster: &Cluster, at: usize, epoch: Option<u64>) {
     let gateway = &cluster.gateways[at];
     let before = gateway.service.tasks.view();
@@ -44,7 +46,7 @@ fn delayed_write_from_the_old_portal_holder_is_discarded() {
 }
 
 #[test]
-fn write_in_flight_from_the_old_portal_holder_keeps_its_range_locked() {
+fn write_through_the_new_portal_holder_waits_for_an_overlapping_write_from_the_old_one() {
     let cluster = Cluster::start(&limits());
     hold(&cluster, 1, Some(10));
     let mut old = cluster.gateways[1].session();
@@ -62,7 +64,7 @@ fn write_in_flight_from_the_old_portal_holder_keeps_its_range_locked() {
 }
 
 #[test]
-fn login_under_an_older_portal_epoch_is_refused() {
+fn daemon_drops_a_login_to_its_floating_portal_once_it_has_seen_a_newer_holder() {
     let cluster = Cluster::start(&limits());
     hold(&cluster, 2, Some(11));
     cluster.gateways[2].session().run(&write(0, 2)).good();

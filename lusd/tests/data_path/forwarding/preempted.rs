@@ -28,7 +28,8 @@ enum Held {
     AtTheGate,
 }
 
-/// Returns the reservation holder's sessions, one for each daemon with key 1, and a rival's session with key 2 on daemon `at`.
+/// Registers one host with key 1 through every daemon and lets it reserve the LU. Registers a second host with key 2
+/// through daemon `at`. Returns the first host's sessions and the second host's session.
 fn rivals(cluster: &Cluster, at: usize) -> (Vec<Initiator>, Initiator) {
     let mut paths: Vec<_> = cluster.gateways.iter().map(Gateway::session).collect();
     for path in &mut paths {
@@ -40,7 +41,7 @@ fn rivals(cluster: &Cluster, at: usize) -> (Vec<Initiator>, Initiator) {
     (paths, rival)
 }
 
-/// Submits writes that block at `held`, runs `meanwhile`, and unblocks them. Returns their task tags.
+/// Submits writes and delays them at the forwarding stage `held` while `meanwhile` runs. Returns their task tags.
 fn hold(cluster: &Cluster, host: &mut Initiator, held: Held, meanwhile: impl FnOnce()) -> Vec<u32> {
     let (owner, network) = (&cluster.gateways[0], &cluster.network);
     let submit = |host: &mut Initiator, immediate: usize| {
@@ -133,7 +134,7 @@ fn preempt_discards_writes_waiting_at_the_forwarder() {
 }
 
 #[test]
-fn preempt_discards_writes_on_the_link() {
+fn preempt_discards_writes_in_transit_from_the_forwarder_to_the_owner() {
     assert_preempt_discards_writes(Held::OnTheLink);
 }
 
@@ -144,7 +145,7 @@ fn preempt_discards_writes_waiting_at_the_owner() {
 
 /// Control case: the delay alone does not make the writes fail.
 #[test]
-fn delayed_writes_succeed_without_a_preempt() {
+fn writes_delayed_at_any_stage_of_forwarding_succeed_if_their_host_is_not_preempted() {
     for held in [Held::ForData, Held::ForTheOwner, Held::OnTheLink, Held::AtTheGate] {
         let cluster = Cluster::start(&limits());
         let (mut paths, mut rival) = rivals(&cluster, 0);

@@ -13,7 +13,7 @@ pub(crate) struct Command {
     pub immediate: usize,
     /// Bytes of `data` to send as unsolicited Data-Out, after the immediate data.
     pub unsolicited: usize,
-    /// Task attribute (11.3.1.1): 1 is SIMPLE.
+    /// The SCSI task attribute (RFC 7143 11.3.1): 1 is SIMPLE, 2 is ORDERED, and 3 is HEAD OF QUEUE.
     pub attribute: u8,
 }
 
@@ -53,7 +53,7 @@ impl Command {
         Self { cdb: cdb_10(0x28, lba, blocks), reads: u32::from(blocks) * 512, ..Self::new(&[]) }
     }
 
-    /// WRITE (10) of blocks of 512 bytes, all data by R2T.
+    /// Builds a WRITE (10) for 512-byte blocks. The data is sent only when the target requests it with an R2T.
     pub(crate) fn write(lba: u32, data: &[u8]) -> Self {
         assert!(data.len().is_multiple_of(512));
         Self { cdb: cdb_10(0x2a, lba, (data.len() / 512) as u16), data: data.to_vec(), ..Self::new(&[]) }
@@ -64,7 +64,7 @@ impl Command {
         cdb_10(0x2a, lba, blocks)
     }
 
-    /// WRITE SAME (10) of one block.
+    /// Builds a WRITE SAME (10) that fills `blocks` blocks from `lba` with copies of `block`.
     pub(crate) fn write_same(lba: u32, blocks: u16, block: &[u8]) -> Self {
         Self { cdb: cdb_10(0x41, lba, blocks), data: block.to_vec(), ..Self::new(&[]) }.all_immediate()
     }

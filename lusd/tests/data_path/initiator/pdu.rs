@@ -1,6 +1,6 @@
 //! Raw PDUs, opcodes and task management function codes.
 
-/// Opcodes of a target (RFC 7143 11.1.1).
+/// Opcodes of the PDUs that a target sends (RFC 7143).
 pub(crate) mod op {
     pub(crate) const NOP_IN: u8 = 0x20;
     pub(crate) const SCSI_RESPONSE: u8 = 0x21;
@@ -13,7 +13,7 @@ pub(crate) mod op {
     pub(crate) const ASYNC_MESSAGE: u8 = 0x32;
 }
 
-/// Task management functions (11.5.1).
+/// Codes of the task management functions (RFC 7143 11.5.1).
 pub(crate) mod tmf {
     pub(crate) const ABORT_TASK: u8 = 1;
     pub(crate) const ABORT_TASK_SET: u8 = 2;

@@ -8,7 +8,7 @@ use crate::reservations::{CLEAR, PREEMPT, REGISTER, REGISTRANTS_ONLY, RESERVE, c
 const REGISTER_AND_IGNORE_EXISTING: u8 = 6;
 const PREEMPTED: (u8, u8, u8) = (6, 0x2a, 0x05);
 
-/// PERSISTENT RESERVE IN with an allocation length.
+/// Sends PERSISTENT RESERVE IN with service action `service` and allocation length `len`, and returns the data.
 fn read_in(host: &mut Initiator, service: u8, len: u8) -> Vec<u8> {
     let command = Command { reads: len.into(), ..Command::new(&[0x5e, service, 0, 0, 0, 0, 0, 0, len, 0]) };
     host.run(&command).good().data
@@ -20,7 +20,7 @@ fn reservation(generation: u32, key: u64, kind: u8) -> Vec<u8> {
 }
 
 #[test]
-fn windows_failover_cluster_validation_sequence_passes() {
+fn windows_cluster_validation_can_register_reserve_preempt_and_clear_reservations() {
     let (gateway, _) = Gateway::with_ram(limits(), 2);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
     // Each node registers twice, ignoring any existing key.
@@ -79,7 +79,7 @@ fn truncated_read_keys_reports_the_full_length() {
 /// open-iscsi may reconnect with a new ISID. That is a new initiator port, to which the old registration does not apply. The host registers
 /// again and preempts its old key.
 #[test]
-fn host_with_a_new_isid_must_register_again() {
+fn reservation_holder_that_returns_with_a_new_isid_must_register_again_to_write() {
     let (gateway, _) = Gateway::with_ram(limits(), 2);
     let login = |isid: u8| {
         let mut host = gateway.connect();
@@ -102,7 +102,7 @@ fn host_with_a_new_isid_must_register_again() {
     // The old initiator port is no longer registered.
     let mut old = login(1);
     assert!(conflicts(&old.run(&Command::write(0, &pattern(2, 512)).all_immediate())));
-    // Only registrants get a unit attention for a release.
+    // Release the reservation. The session with the old ISID is not registered, so it gets no unit attention.
     host.run(&pr_out(2, REGISTRANTS_ONLY, 8, 0)).good();
     old.run(&Command::test_unit_ready()).good();
 }

@@ -24,7 +24,7 @@ fn inquiry(evpd: u8, page: u8, len: u8) -> Command {
 /// text arrive in separate TCP segments, SendTargets is not immediate, and a logout follows. The captured target was a different product,
 /// whose responses had the same keys.
 #[test]
-fn dynamic_discovery_matches_the_capture() {
+fn captured_esxi_discovery_session_gets_the_expected_responses_byte_for_byte() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     play(
         &gateway,
@@ -50,7 +50,7 @@ fn dynamic_discovery_matches_the_capture() {
 /// ESXi's first commands to a LUN, from a target's log (github.com/spdk/spdk/issues/405): TEST UNIT READY, INQUIRY, and pages 00h, 80h and
 /// 83h. Its SMART daemon also sends ATA PASS-THROUGH (16) and LOG SENSE for the temperature, and tolerates their failure.
 #[test]
-fn device_claim_sequence_gets_the_expected_responses() {
+fn esxi_disk_probe_gets_the_expected_inquiry_data_and_its_smart_commands_are_refused() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.connect();
     host.login(HOST, TARGET, "DefaultTime2Wait=0\0").unwrap();
@@ -79,9 +79,10 @@ fn device_claim_sequence_gets_the_expected_responses() {
     host.run(&Command::test_unit_ready()).good();
 }
 
-/// ESXi creates VMFS under RESERVE (6) if the device fails its ATS test (github.com/spdk/spdk/issues/1414).
+/// ESXi locks a disk with RESERVE (6) while it creates VMFS, if its test of COMPARE AND WRITE has failed
+/// (github.com/spdk/spdk/issues/1414).
 #[test]
-fn datastore_creation_under_reserve_6_excludes_other_hosts() {
+fn reserve_6_holder_can_write_while_another_hosts_reads_and_reserves_conflict() {
     let (gateway, _) = Gateway::with_ram(limits(), 2);
     let (mut host, mut other) = (session(&gateway), gateway.session_of("iqn.1998-01.com.vmware:other", ""));
     let (reserve, release) = (Command::new(&[0x16, 0, 0, 0, 0, 0]), Command::new(&[0x17, 0, 0, 0, 0, 0]));
@@ -124,8 +125,8 @@ fn data_out_pdus_may_end_inside_a_block() {
     gateway.wait_memory_freed();
 }
 
-/// ATS is a COMPARE AND WRITE of one block, advertised in page B0h. If two hosts take the same lock, the second gets MISCOMPARE with the
-/// offset.
+/// ESXi takes a VMFS lock with a one-block COMPARE AND WRITE, which VPD page B0h advertises. If two hosts try to take
+/// the same lock, the second gets MISCOMPARE with the offset of the first differing byte.
 #[test]
 fn only_the_first_of_two_hosts_takes_a_vmfs_lock_with_compare_and_write() {
     let (gateway, _) = Gateway::with_ram(limits(), 2);
@@ -165,8 +166,8 @@ fn blocks_are_zeroed_by_write_same() {
     );
 }
 
-/// A datastore unmaps ranges that are aligned to neither objects nor the unmap granularity. Page B2h sets LBPRZ, so no block may be
-/// skipped.
+/// ESXi unmaps ranges that are aligned to neither RADOS objects nor the unmap granularity. The target promises that
+/// unmapped blocks read as zeroes (LBPRZ in VPD page B2h), so it must zero every block of such a range.
 #[test]
 fn unaligned_unmap_zeroes_exactly_its_blocks() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
@@ -189,7 +190,7 @@ fn unaligned_unmap_zeroes_exactly_its_blocks() {
 /// A clone within a datastore. ESXi reads the copy manager's limits, then sends EXTENDED COPY (LID1) with NAA designators and 4 MiB
 /// segments.
 #[test]
-fn a_disk_is_cloned_by_extended_copy() {
+fn extended_copy_of_4_mib_within_an_lu_copies_the_data_and_reports_completion() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = session(&gateway);
     let parameters = Command { reads: 44, ..Command::new(&[0x84, 3, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 44]) };

@@ -59,12 +59,13 @@ fn kernel_disk_probe_gets_the_expected_responses() {
     // TEST UNIT READY reports the new nexus's unit attention once.
     assert_eq!(host.fails(&Command::test_unit_ready()), (6, 0x29, 0x00));
     host.run(&Command::test_unit_ready()).good();
-    // READ CAPACITY (16): 131,072 blocks of 512 bytes; LBPME and LBPRZ.
+    // READ CAPACITY (16) must report 131,072 blocks of 512 bytes, thin provisioning (LBPME), and that unmapped blocks
+    // read as zeroes (LBPRZ).
     let mut capacity = [0; 32];
     capacity[5..12].copy_from_slice(&[0x01, 0xff, 0xff, 0, 0, 0x02, 0x00]);
     capacity[14] = 0xc0;
     assert_returns(&mut host, &[0x9e, 0x10, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 32, 0, 0], 32, &capacity);
-    // MODE SENSE (6) of all pages for 4 bytes: write protection and DPOFUA are in the header.
+    // Read only the 4-byte MODE SENSE (6) header, which must show a writable disk that supports DPO and FUA.
     let header = host.run(&reads(&[0x1a, 0, 0x3f, 0, 4, 0], 4)).good().data;
     assert_eq!((header[1], header[2], header[3]), (0, 0x10, 8));
     // Read the caching page's header, then the page at its reported length.
@@ -96,7 +97,7 @@ fn check_supported_opcodes(host: &mut Initiator) {
 /// Sends open-iscsi's periodic ping (an immediate NOP-Out with a task tag, but no data or LUN), and then a ping with
 /// data.
 #[test]
-fn nop_out_is_echoed_byte_for_byte() {
+fn nop_out_gets_a_nop_in_with_the_same_task_tag_and_data() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     play(
         &gateway,
@@ -119,7 +120,7 @@ fn nop_out_is_echoed_byte_for_byte() {
 /// For `blkdiscard` and `mkfs`, Linux sends UNMAP, WRITE SAME (16) with the UNMAP bit, or WRITE SAME (10) of zeroes.
 /// The choice depends on the disk's provisioning mode (drivers/scsi/sd.c).
 #[test]
-fn each_provisioning_mode_zeroes_exactly_its_range() {
+fn unmap_and_both_forms_of_write_same_zero_exactly_the_requested_blocks() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session_of(HOST, KEYS);
     let data = pattern(1, 4096 * 512);
@@ -210,7 +211,7 @@ fn commands_on_a_standby_path_never_change_the_owner() {
 /// When QEMU opens a disk (block/iscsi.c), it reads the write protection with a 255-byte MODE SENSE (6), the capacity, and the provisioning
 /// pages. It then relies on GET LBA STATUS for sparse copies.
 #[test]
-fn qemu_open_sequence_gets_the_expected_responses() {
+fn qemu_gets_valid_mode_sense_vpd_and_lba_status_data_when_it_opens_a_disk() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.connect();
     host.login("iqn.2008-11.org.linux-kvm:guest", TARGET, "SessionType=Normal\0HeaderDigest=None,CRC32C\0")

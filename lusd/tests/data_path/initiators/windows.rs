@@ -7,7 +7,7 @@ use crate::gateway::{Gateway, limits};
 /// Server 2003, initiator "win2003s", CID 1, and an ISID in enterprise number format. The remaining keys are the registry's defaults.
 /// REPORT LUNS first has room for one LUN, and is then repeated with the reported length.
 #[test]
-fn login_and_report_luns_match_the_capture() {
+fn captured_windows_login_and_report_luns_get_the_expected_responses_byte_for_byte() {
     let gateway = Gateway::start(limits(), 1);
     let (first, second) = (gateway.ram(), gateway.ram());
     gateway.publish_luns(&[(0, &first), (5, &second)]);
@@ -42,7 +42,7 @@ fn login_and_report_luns_match_the_capture() {
 
 /// Windows requests 255 bytes of each VPD page, and expects an underflow for the remainder.
 #[test]
-fn oversized_inquiry_and_mode_sense_report_underflow() {
+fn inquiry_and_mode_sense_report_underflow_if_the_host_requests_more_data_than_exists() {
     use crate::initiator::Command;
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.connect();

@@ -129,7 +129,7 @@ fn value(byte: Byte, stat_sn: Option<u32>) -> u8 {
 
 #[test]
 #[should_panic(expected = "byte 1 is 00")]
-fn script_mismatch_panics() {
+fn script_panics_if_a_response_byte_differs_from_the_expected_one() {
     let (gateway, _) = Gateway::with_ram(crate::gateway::limits(), 1);
     // The request is not a login, so the expected successful response does not match.
     play(&gateway, "> 00*48\n< 23 81");
