@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn expiring_check_clears_unless_raised_again() {
+    async fn connection_limit_health_check_expires_unless_raised_again_but_ordinary_checks_stay() {
         let health_checks = HealthChecks::default();
         let reported = || health_checks.report().troubles.len();
         let full = || health_checks.raise_full("192.0.2.1:3260", "too many open files");
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_retried_operation_is_reported_only_while_it_keeps_failing() {
+    async fn retried_operation_raises_a_health_check_only_while_its_attempts_keep_failing() {
         let health_checks = HealthChecks::default();
         let reported = || health_checks.report().troubles.len();
         let attempt =

@@ -383,7 +383,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn operations_can_complete_without_librbd() {
+    fn results_posted_with_complete_are_drained_in_order() {
         let queue = CompletionQueue::new().unwrap();
         queue.complete(1, Ok(()));
         queue.complete(2, Err(Errno::ESHUTDOWN));
@@ -391,7 +391,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn several_completions_cause_one_wakeup() {
+    fn completions_write_the_eventfd_once_if_the_consumer_sleeps_and_never_if_it_is_awake() {
         let (queue, image) = (CompletionQueue::new().unwrap(), Arc::new(()));
         // SAFETY: the operation was just created, and is finished only once.
         unsafe { finish(op(&queue, &image, 1), 0) };
@@ -419,7 +419,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn read_result_sets_the_buffer_length() {
+    fn read_extends_its_buffer_by_the_bytes_read_and_an_oversized_result_becomes_eio() {
         let (queue, image) = (CompletionQueue::new().unwrap(), Arc::new(()));
         let results = [(5isize, Ok(5), 7), (0, Ok(0), 2), (-5, Err(Errno::EIO), 2), (9, Err(Errno::EIO), 2)];
         for (result, expected, len) in results {

@@ -151,7 +151,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn logical_unit_reflects_the_map_and_image_geometry() {
+    fn scsi_lu_takes_its_serial_wwn_and_sizes_from_the_map_and_the_image_geometry() {
         let lu = lu();
         let unit = logical_unit(&lu, Geometry::of_map(&lu), 20, AccessState::Standby).unwrap();
         assert_eq!((unit.capacity_bytes(), unit.blocks(), unit.is_thin()), (10 << 20, 20480, false));

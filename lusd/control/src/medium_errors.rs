@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn medium_errors_are_reported_until_they_stop() {
+    async fn medium_error_health_check_expires_but_a_failed_format_stays_reported_until_erased() {
         let id = LuId(uuid::Uuid::from_u128(1));
         let config = LogicalUnitConfig::new(Identity::new([1; 16]), 1 << 30);
         let scsi = LogicalUnit::new(config, AccessState::Serving).unwrap();

@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn wildcard_portal_expands_to_reachable_addresses() {
+    fn wildcard_portal_expands_to_node_addresses_except_loopback_link_local_and_virtual_bridges() {
         let all = addresses(&[
             ("lo", "127.0.0.1"),
             ("eth0", "10.0.0.1"),
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn announced_portals_avoid_cephs_networks_if_the_node_has_others() {
+    fn portals_omit_cephs_cluster_network_and_flag_its_public_one_if_the_node_has_other_networks() {
         let all = addresses(&[("eth0", "10.0.0.1"), ("eth1", "10.1.0.1"), ("eth2", "10.2.0.1")]);
         let mut finder = finder(&["0.0.0.0:3260"]);
         finder.cluster_networks = Network::parse_list("10.2.0.0/16, 2001:db8::/32");

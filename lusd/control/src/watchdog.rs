@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn silent_shard_is_stuck_after_three_seconds_until_it_responds() {
+    fn shard_that_answers_no_ping_for_3_s_is_reported_as_stuck_until_it_answers() {
         let found = run_watchdog(12, |component, second| {
             *component != Component::Shard(0) || !(2..8).contains(&second)
         });
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn data_client_is_stuck_only_if_the_control_client_responds() {
+    fn unresponsive_rados_data_client_is_reported_as_stuck_only_if_the_control_client_responds() {
         let alone = run_watchdog(8, |component, second| *component != data() || second < 2);
         assert_eq!(alone[5 * 4].stuck, Some(data()));
         // During `ceph osd pause` the monitors answer but no OSD does. Both clients hang, so neither counts as stuck.
@@ -460,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn daemon_is_isolated_while_rados_does_not_respond() {
+    fn watchdog_reports_isolation_while_no_rados_ping_is_answered_and_no_host_io_completes() {
         let cut = run_watchdog(10, |component, second| {
             *component == Component::Shard(0) || !(2..7).contains(&second)
         });

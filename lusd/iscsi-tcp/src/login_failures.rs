@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_failures_are_reported_until_success_or_expiry() {
+    fn three_failed_logins_are_reported_until_a_login_succeeds_or_five_minutes_pass() {
         let begun = Instant::now();
         let at = |seconds| begun + Duration::from_secs(seconds);
         let refused = LoginFailures::default();
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn host_failing_on_many_targets_is_still_reported() {
+    fn login_failures_of_one_host_on_many_targets_are_reported_up_to_the_per_address_limit() {
         let now = Instant::now();
         let refused = LoginFailures::default();
         let targets: Vec<String> = (0..PER_ADDRESS_MAX + 1).map(|n| format!("iqn.a:{n}")).collect();
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_in_one_ipv6_network_count_as_one_host() {
+    fn login_failures_from_addresses_in_one_ipv6_network_are_counted_and_cleared_together() {
         let now = Instant::now();
         let refused = LoginFailures::default();
         for n in 1..=100 {

@@ -297,7 +297,7 @@ mod tests {
         assert!(!comes_at(&mut connection, 9_100, 9_250));
         assert_eq!(connection.since(), 5_900);
         assert_eq!(connection.arrivals.last_heard(), connection.begun + Duration::from_millis(5_900));
-        // Each gap is reported separately, because the host may have been cut off again.
+        // A second silence longer than the stall bound is reported too, because the host may have been cut off again.
         assert!(comes_at(&mut connection, 9_500, 12_500));
         assert_eq!(connection.since(), 5_900);
         connection.arrivals.clear_gap(connection.begun + Duration::from_millis(12_500));
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn constant_backlog_below_the_bound_is_not_stale() {
+    fn socket_input_that_always_waits_2_s_to_be_read_never_becomes_stale() {
         let mut connection = FakeConnection::new();
         for ms in (0..60_000).step_by(10) {
             // The socket holds a backlog of about 2 s.
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn input_unread_past_the_bound_is_stale() {
+    fn socket_input_left_unread_for_longer_than_the_stall_bound_is_stale() {
         let mut connection = FakeConnection::new();
         assert!(!connection.round(10_000, u64::MAX));
         connection.socket = 48;
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn input_found_after_a_long_task_stall_is_stale() {
+    fn input_is_stale_if_the_socket_was_not_polled_for_longer_than_the_stall_bound() {
         let mut connection = FakeConnection::new();
         assert!(!connection.round(250, u64::MAX));
         connection.socket = 48;
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn growing_backlog_becomes_stale() {
+    fn input_read_at_half_its_arrival_rate_becomes_stale_after_about_6_s() {
         let mut connection = FakeConnection::new();
         // The backlog grows, so each byte waits longer than the previous one.
         let old = (0..60_000).step_by(10).find(|ms| {

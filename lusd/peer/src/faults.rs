@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unreachable_peer_is_reported_until_it_is_reached() {
+    fn connect_failures_to_a_daemon_are_reported_after_10_s_until_a_connection_succeeds() {
         let mut history = history();
         for now_s in 0..10 {
             history.record(Event::ConnectFailed("refused".into()), Duration::from_secs(now_s));
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_that_keeps_breaking_is_reported_until_it_is_stable() {
+    fn link_that_keeps_breaking_is_reported_with_an_mtu_hint_until_it_stays_up_for_20_s() {
         let mut history = history();
         let now_s = lose(&mut history, 11, 1);
         let text = fault(&history, now_s).unwrap();
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn few_brief_or_rare_disconnects_are_not_reported() {
+    fn link_losses_are_not_reported_if_fewer_than_four_all_within_5_s_or_20_s_apart() {
         for (count, life_s, is_fault) in [(3, 10, false), (4, 10, true), (5, 1, false), (50, 20, false)] {
             let mut history = history();
             let now_s = lose(&mut history, count, life_s);

@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn handshake_reports_a_wrong_instance_or_a_refusal() {
+    async fn handshake_error_names_the_unexpected_instance_that_answered_or_its_reason_for_refusing() {
         let (a, b) = (identity("a", 1, false), identity("b", 1, false));
         let older = InstanceKey { up_from: Epoch(6), ..b.me.clone() };
         let (near, _) = run_handshake(&a, &b, &older, None).await;

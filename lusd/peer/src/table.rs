@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn reachability_follows_link_events() {
+    fn peer_status_distinguishes_working_closed_refused_and_silent_links() {
         let mut table = Table::default();
         let mut now = Duration::from_secs(9);
         let reach = |table: &mut Table, now| table.poll(now).reach(&key());
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn local_stall_does_not_mark_peers_silent() {
+    fn heartbeats_missed_during_the_daemons_own_stall_do_not_mark_a_peer_as_silent() {
         let mut table = Table::default();
         let now = Duration::from_secs(9);
         table.poll(now);
@@ -295,7 +295,8 @@ mod tests {
         assert_eq!(table.poll(late + STEP).reach(&key()), Reach::Stands);
     }
 
-    /// Records a heartbeat from `id`, with times in milliseconds. Returns true if it reveals a local pause.
+    /// Records a heartbeat from daemon `id` that arrives at local time `now`, carries the sender's `clock`, and echoes
+    /// the local time `echo` (all in ms). Returns true if it reveals that the local machine was paused.
     fn beat(table: &mut Table, id: &str, now: u64, clock: u64, echo: u64) -> bool {
         let key = InstanceKey { id: id.parse().unwrap(), up_from: Epoch(1) };
         let [now, clock, echo] = [now, clock, echo].map(Duration::from_millis);
@@ -326,14 +327,14 @@ mod tests {
     }
 
     #[test]
-    fn pause_is_detected_from_a_backlog_of_heartbeats() {
+    fn local_pause_is_detected_when_over_a_second_of_peer_heartbeats_arrives_at_once() {
         let mut table = Table::default();
         let found = (0..8).position(|n| beat(&mut table, "b", 1000, 50_000 + n * 250, 900));
         assert_eq!(found, Some(5));
     }
 
     #[test]
-    fn delays_and_reconnects_are_not_mistaken_for_a_pause() {
+    fn late_heartbeats_and_reconnects_are_not_mistaken_for_a_pause_of_the_local_machine() {
         // Each triple is one heartbeat: the local arrival time, the peer's clock, and the local time that the peer
         // echoes.
         let cases: [(&str, &[[u64; 3]]); 7] = [
@@ -360,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn refused_connection_counts_only_as_broken_if_dialing_the_peer_never_succeeded() {
+    fn connection_refusal_is_ignored_if_no_outgoing_connection_to_that_peer_ever_succeeded() {
         let mut table = Table::default();
         let now = Duration::from_secs(9);
         table.opened(&key(), false);

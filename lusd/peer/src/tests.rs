@@ -59,7 +59,7 @@ async fn wait_for_reach(peers: &Peers, of: &InstanceKey, reach: Reach) {
 }
 
 #[tokio::test]
-async fn daemons_connect_to_each_other_and_detect_a_stopped_one_as_gone() {
+async fn daemons_connect_to_each_other_and_detect_that_one_has_shut_down() {
     let (mut all, maps) = daemons(3);
     let keys: Vec<_> = all.iter().map(|daemon| daemon.me.clone()).collect();
     for (at, daemon) in all.iter().enumerate() {

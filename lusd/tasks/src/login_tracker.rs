@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_last_logout_removes_a_host_from_the_record() {
+    fn host_stays_in_the_login_record_until_all_its_sessions_have_logged_out() {
         let login_tracker = Arc::new(LoginTracker::default());
         login_tracker.set_applied_epoch(Epoch(7));
         let enter = |isid: u8| login_tracker.enter(TARGET, "a", [isid; 6]);
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn login_during_removal_records_the_host_again() {
+    fn host_that_logs_in_while_its_login_record_is_being_removed_is_recorded_again() {
         let login_tracker = Arc::new(LoginTracker::default());
         let login = login_tracker.enter(TARGET, "a", [1; 6]);
         write(&login_tracker);
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_beyond_the_limit_share_a_permanent_overflow_entry() {
+    fn host_beyond_the_login_record_limit_gets_a_nameless_entry_that_logout_does_not_remove() {
         let login_tracker = Arc::new(LoginTracker::default());
         let all: Vec<TrackedLogin> =
             (0..=HOSTS_MAX).map(|n| login_tracker.enter(TARGET, &format!("h{n}"), [1; 6])).collect();

@@ -536,7 +536,7 @@ mod tests {
                 .unwrap()
                 .is_empty()
         );
-        // A login with the same CID reinstates the connection.
+        // A login with the ID of an existing connection resets and replaces only that connection.
         let before =
             sessions.join(&nexus(1), &third, ConnectionId { connection_id: 1, ..CONNECTION_ID }).unwrap();
         assert_eq!((before[0].id, second.stop(), first.stop()), (second.id, Stop::Reset, Stop::No));
@@ -595,7 +595,7 @@ mod tests {
     }
 
     #[test]
-    fn session_id_is_never_zero() {
+    fn session_id_wraps_from_65535_to_1() {
         let sessions = Sessions { next_session_id: AtomicU64::new(65_534), ..Default::default() };
         assert_eq!([sessions.next_session_id(), sessions.next_session_id()], [65_535, 1]);
     }

@@ -173,7 +173,7 @@ mod tests {
 
     use super::*;
 
-    /// Checks the SCSI status for each row of the errno table. `None` means that the session is reset without a status.
+    /// Checks the status and sense code for each row of the errno table, except those that reset the session.
     #[test]
     fn each_errno_maps_to_the_expected_scsi_status() {
         let check = |fault: Fault| (Status::CheckCondition, Some(fault.code()));

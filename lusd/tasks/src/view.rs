@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn portal_restriction_matches_translated_addresses() {
+    fn host_restricted_to_portals_is_admitted_if_one_of_the_daemons_nat_addresses_matches() {
         let at = |address: &str| address.parse::<IpAddr>().unwrap();
         let network = "203.0.113.0/24".parse().unwrap();
         let target =

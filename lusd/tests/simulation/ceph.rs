@@ -1,7 +1,7 @@
 //! Implements the Ceph interfaces of `lusd_control::owner` (clients, fencing, images) on the simulated RADOS. Important
-//! calls have a named step before and after them, at which a fault can crash or stop the daemon.
+//! calls have a named step before and after them, at which a fault can crash or pause the daemon.
 //!
-//! The rules for fences, locks and addresses are disabled here, by imitating the effect of a daemon that lacks them.
+//! If a run disables a safety rule for fences, locks or addresses, this module imitates a daemon without that rule.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -221,7 +221,7 @@ struct SimImage {
 
 impl Drop for SimImage {
     fn drop(&mut self) {
-        // A dropped image handle is closed in the background.
+        // If a live process drops the image without closing it, close it in a background task.
         if !self.closed.load(SeqCst) && !self.env.process.is_dead() {
             drop(self.env.process.run(Box::pin(self.image.clone().close())));
         }
@@ -279,7 +279,7 @@ impl OpenImage for SimImage {
         Box::new(SimUpdates(self.image.updates.clone()))
     }
 
-    /// Returns a placeholder. While the LU has this back end, `target` sends host I/O directly to the simulated image.
+    /// Registers this image as the one that receives the LU's host I/O, and returns an unused `Null` back end.
     fn backend(&self) -> Box<dyn Backend> {
         if let Some(daemon) = self.env.node.daemon() {
             daemon.served_images[self.image.lu].put(self.image.clone());

@@ -54,9 +54,9 @@ const SETTINGS: Settings = Settings {
 pub(crate) enum Ended {
     /// The instance shut down cleanly.
     Stopped,
-    /// The process re-executes.
+    /// The daemon restarts itself, and passes this state to its next instance.
     Restart(RestartState),
-    /// A newer instance exists.
+    /// The instance exited because a newer one has registered with the same daemon id.
     Superseded,
     /// The instance exited with an error, and its supervisor restarts it.
     Failed(String),
@@ -82,7 +82,7 @@ pub(crate) struct Daemon {
     pub(crate) links: Arc<Links>,
     /// Notified to simulate a SIGTERM to this instance.
     pub(crate) terminate: Notify,
-    /// The leader term. Set once the control plane has started.
+    /// The daemon's term while it is the leader, otherwise `None`. Initialized when the control plane starts.
     leads: OnceLock<watch::Receiver<Option<u64>>>,
 }
 
@@ -95,7 +95,7 @@ impl Daemon {
         self.leads.get().is_some_and(|leads| leads.borrow().is_some())
     }
 
-    /// Returns `lu` as hosts see it, once the reconciler has published it.
+    /// Returns the `Unit` of the LU with index `lu`, or `None` if the daemon does not export that LU yet.
     pub(crate) fn unit(&self, lu: usize) -> Option<Arc<Unit>> {
         self.service.view().targets.get(TARGET)?.luns.get(&Lun::new(lu as u16)?).cloned()
     }

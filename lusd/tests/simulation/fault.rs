@@ -42,8 +42,8 @@ impl Profile {
         let upto = |max: u64| u32::try_from(sim.number(0..=max)).unwrap_or(0);
         match self {
             Self::MovesOnly => FaultRates::default(),
-            // Half of these runs get no slow operations, because the fault that hides watches is injected only without
-            // them.
+            // Half of these runs get no slow RADOS operations, because only such runs can also get the fault that hides
+            // watches from the watcher list.
             Self::Tolerable => {
                 FaultRates { slow: upto(1) * upto(60), lost_notifies: upto(300), ..FaultRates::default() }
             }
@@ -133,7 +133,7 @@ async fn random_fault(world: &Arc<World>) {
                 let (world, after) = (world.clone(), random_duration(&sim));
                 tokio::spawn(async move {
                     sleep(after).await;
-                    // The shutdown may still be in progress.
+                    // Wait for the old process to exit before starting a new one.
                     while !daemon.process.is_dead() {
                         sleep(Duration::from_secs(1)).await;
                     }
@@ -177,7 +177,8 @@ async fn random_tolerable_fault(world: &Arc<World>) {
         0 => {
             if world.reserve_fault_window(Duration::ZERO) {
                 stall(world).await;
-                // Let expired watches recover. Until then, an isolated or stopped daemon would look dead.
+                // Allow 4 s for expired watches to be renewed. Until then, a partitioned or paused daemon would look
+                // dead.
                 world.reserve_fault_window(Duration::from_secs(4));
             }
         }
@@ -250,7 +251,8 @@ pub(crate) fn partition_pair(world: &Arc<World>, time: Duration) {
     cut_links(world, vec![(one.index, other.index), (other.index, one.index)], Cut::Packets, time);
 }
 
-/// Cuts one direction of the links between `node` and `others` other machines for `time`.
+/// Blocks packets or new connections for `time`, in one random direction, between `node` and some other nodes. `others`
+/// is the number of those nodes.
 fn partition_one_way(world: &Arc<World>, node: &Node, others: usize, time: Duration) {
     let (sim, nodes) = (&world.sim, world.nodes().len());
     let (outward, cut) = (sim.chance(500), if sim.chance(700) { Cut::Packets } else { Cut::Connections });
@@ -284,8 +286,8 @@ pub(crate) fn stall_shard(world: &Arc<World>, node: &Arc<Node>, time: Duration) 
     let thread = shard.thread.clone();
     world.sim.note(|| format!("{} stalls for {time:?}", thread.name));
     tokio::spawn(async move {
-        // Wait until no command is between the gate and its submission, because the daemon cannot guard against a
-        // thread stall at that point. The simulation stops only whole processes there.
+        // Delay the stall until every command that has passed the gate is submitted. The daemon cannot guard against a
+        // single thread that stalls between those two points.
         while shard.unsubmitted.load(SeqCst) > 0 {
             sleep(Duration::from_millis(1)).await;
         }
@@ -295,8 +297,8 @@ pub(crate) fn stall_shard(world: &Arc<World>, node: &Arc<Node>, time: Duration) 
     });
 }
 
-/// Stops one daemon, and stops the leader just before its next map write, which usually declares that daemon down. The
-/// daemon may resume before the leader does.
+/// Pauses a follower, and pauses the leader just before its next map write, which usually declares that follower down.
+/// The follower may resume before the leader does.
 pub(crate) fn interrupt_leader(world: &Arc<World>) {
     let sim = &world.sim;
     let leads = |node: &Arc<Node>| node.daemon().is_some_and(|daemon| daemon.is_leader());
@@ -385,7 +387,7 @@ pub(crate) async fn heal(world: &Arc<World>) {
     for node in world.nodes() {
         world.administer(|map, origin| change::set_in(map, origin, &node.id)).await;
     }
-    // Let superseded instances exit. Then start each daemon that has no process.
+    // Give the older of any two processes with the same daemon id time to exit. Then start each missing daemon.
     sleep(Duration::from_secs(20)).await;
     for node in world.nodes() {
         let is_running = world.nodes().iter().any(|other| other.id == node.id && other.process().is_some());

@@ -126,7 +126,7 @@ pub(crate) fn decode_command(command: &Command) -> Op {
     }
 }
 
-/// Encodes an owner's answer. Its data is a sequence of 64-bit numbers.
+/// Converts the owner's `answer` into a SCSI result. A block or reservation state is encoded as 64-bit numbers.
 pub(crate) fn encode_result(answer: Answer) -> CommandResult {
     let (status, numbers) = match answer {
         Answer::Good | Answer::Access(_) => (Status::Good as u8, vec![]),

@@ -45,17 +45,18 @@ struct Host {
     number: u64,
     tag: u64,
     path: usize,
-    /// The last command on this path was answered.
+    /// True if the last command on the current path was executed, so the host can keep using that path.
     path_works: bool,
     /// True if the last write got RESERVATION CONFLICT.
     had_conflict: bool,
     /// Set if the host uses a floating portal instead of `connections`.
     single_path: Option<SinglePath>,
-    /// How many of a thousand writes follow a pause.
+    /// The probability, per thousand, that the host is silent for 3 to 5 s before a write.
     pauses: u32,
 }
 
-/// Runs for as long as the simulation does. With a `portal`, that is the host's only path.
+/// Runs host number `index`, which sends random commands for `blocks` of `lu` forever. If `portal` is given, the host
+/// connects only through that floating portal.
 pub(crate) async fn run(
     world: Arc<World>,
     lu: usize,
@@ -213,7 +214,7 @@ impl Host {
         }
     }
 
-    /// Writes the current number to `block`, and reports the result to the oracle.
+    /// Writes the host's current sequence number to `block`, and reports the result to the oracle.
     async fn write(&mut self, path: usize, block: usize, time_limit: Duration) -> Option<Answer> {
         let (lu, number) = (self.lu, self.number);
         let answer = self.send_recorded(path, Op::Write { block, number }, time_limit).await;
@@ -228,7 +229,7 @@ impl Host {
     }
 }
 
-/// Logs in. This takes several round trips, and blocks while the daemon is stopped.
+/// Logs `host` in to the daemon on `node`. The login takes two round trips, and waits while the daemon is paused.
 async fn login(node: &Arc<Node>, world: &World, host: usize) -> Option<Connection> {
     let daemon = node.daemon()?;
     for _ in 0..2 {

@@ -13,7 +13,7 @@ use crate::objects::{Watch, WatchSink};
 use crate::oracle::Oracle;
 use crate::rados::{Client, Reply, State};
 
-/// How long the header keeps the watch of a silent client.
+/// The time after which an unresponsive client's watch on an image header expires.
 const HEADER_WATCH: Duration = Duration::from_secs(30);
 /// How often librbd asks again for a lock whose holder does not answer.
 const LOCK_RETRY: Duration = Duration::from_millis(500);
@@ -22,7 +22,7 @@ const LIBRBD_EXPIRE: Duration = Duration::from_secs(3600);
 /// Poll interval while a lock release waits for in-flight writes. The wait has no timeout.
 const DRAIN_POLL: Duration = Duration::from_millis(2);
 
-/// Blocks of an image that hosts write to.
+/// The number of blocks in a simulated image.
 pub(crate) const BLOCKS: usize = 3;
 
 /// The holder of an image's lock.
@@ -105,7 +105,7 @@ impl Image {
         }
     }
 
-    /// Runs `op` on the header object, passing this handle's locker identity.
+    /// Runs `op` as a RADOS operation on the image header. `op` gets the `Locker` that stands for this handle.
     async fn with_lock<T: Send + 'static>(
         &self,
         op: impl FnOnce(&mut State, Locker) -> Reply<T> + Send + 'static,

@@ -27,14 +27,14 @@ use crate::world::World;
 
 /// A connection that receives nothing for this long is closed.
 const QUIET_MAX: Duration = Duration::from_secs(1);
-/// How long a sender goes on without acknowledgements.
+/// How long a TCP connection still delivers data after the reverse direction, with its acknowledgements, is cut.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(1);
 
 /// The kind of traffic that a cut blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Cut {
     Packets,
-    /// New connections, as behind a firewall.
+    /// Only new connections are blocked, as by a firewall. Established ones keep working.
     Connections,
 }
 
@@ -104,7 +104,7 @@ pub(crate) struct Links {
     reach: Mutex<BTreeMap<InstanceKey, Reach>>,
     /// The clock value in each peer's last heartbeat.
     clocks: Mutex<BTreeMap<InstanceKey, Duration>>,
-    /// Received votes, each with the group in which it counts.
+    /// Raft election messages that are not processed yet, each with the id of its sender's set of voters.
     ballots: Mutex<Vec<(u64, Vec<u8>)>>,
 }
 

@@ -126,14 +126,14 @@ async fn new_owner_stops_reporting_transitioning_but_never_breaks_a_long_held_no
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn handover_fences_a_flatten_that_holds_the_lock() {
+async fn new_owner_fences_a_flatten_command_that_takes_the_lock_during_a_handover() {
     let handover = Handover::start(Some(Operation::Flatten)).await;
     handover.assert_served_after(3 * SECOND).await;
     assert!(handover.is_fenced() && !handover.has_lock());
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn handover_waits_for_a_snapshot_to_release_the_lock() {
+async fn new_owner_waits_without_fencing_for_a_snapshot_command_that_holds_the_lock_briefly() {
     let handover = Handover::start(Some(Operation::Snapshot)).await;
     sleep(SECOND / 2).await;
     handover.unlock();
@@ -142,7 +142,7 @@ async fn handover_waits_for_a_snapshot_to_release_the_lock() {
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn handover_fences_a_snapshot_that_keeps_the_lock() {
+async fn new_owner_fences_a_snapshot_command_that_does_not_release_the_lock() {
     let handover = Handover::start(Some(Operation::Snapshot)).await;
     handover.assert_served_after(5 * SECOND).await;
     assert!(handover.is_fenced() && !handover.has_lock());

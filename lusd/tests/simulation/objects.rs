@@ -186,7 +186,7 @@ fn record_in(object: &str, write: &Write) -> Option<LuRecord> {
     LuRecord::decode(&lu, write.data.as_ref()?).ok()
 }
 
-/// Modifies a record write so that it keeps the previous LU epoch.
+/// Rewrites an LU record update to keep the old LU epoch. Used when [`Rule::EpochRaised`] is disabled.
 fn keep_epoch(object: &str, write: &mut Write) {
     let before = write.compare.iter().find(|(name, _)| *name == LU_EPOCH_XATTR).map(|(_, raw)| raw.clone());
     let (Some(before), Some(mut record)) = (before, record_in(object, write)) else { return };
@@ -210,7 +210,7 @@ impl SimObjects {
         }
     }
 
-    /// Waits for the reply in a process that may be stopped.
+    /// Waits for `reply`, and then for the process to resume if it is paused. `op` and `object` label any error.
     async fn await_reply<T: Send + 'static>(
         &self,
         op: &'static str,
@@ -357,8 +357,8 @@ impl Objects for SimObjects {
                 let (sender, answer) = oneshot::channel();
                 answers.push(answer);
                 let sim = client.rados.sim.clone();
-                // An OSD resends a notify after a reconnect, so a loss here models a client that fails to act on it.
-                // Liveness probes are answered immediately and are never lost.
+                // Drop some notifies, to model a client that fails to act on them. Liveness probes (`who`) are never
+                // dropped.
                 let loses_all = client.process.machine.loses_notifies.load(SeqCst);
                 if message != b"who"[..] && (loses_all || sim.chance(sim.fault_rates().lost_notifies)) {
                     continue;
@@ -396,7 +396,7 @@ impl ObjectWatch for SimWatch {
     fn next(&mut self) -> Boxed<'_, ObjectEvent> {
         Box::pin(async {
             if self.event.is_none() {
-                // The OSD's watch owns the sender, and may be dropped without an error event.
+                // If the OSD has dropped the watch without an error event, the channel is closed. Then wait forever.
                 match self.events.recv().await {
                     Some(event) => self.event = Some(event),
                     None => std::future::pending().await,

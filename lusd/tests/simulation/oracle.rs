@@ -61,9 +61,9 @@ pub(crate) enum Kind {
     ReleasedInFlight,
     /// An owner serves without the lock for longer than [`UNLOCKED_MAX`].
     Unlocked,
-    /// A daemon writes the map as the leader although it is not the leader.
+    /// A daemon that is not the leader of the current term makes a map change that is reserved for the leader.
     Term,
-    /// The failure detector returns a forbidden verdict.
+    /// The failure detector declares a daemon down when it must not, for example itself or under `nofailover`.
     InvalidVerdict,
 }
 
@@ -122,7 +122,8 @@ struct Inner {
     admitted: BTreeMap<(String, usize), Arc<AtomicU64>>,
     foreign: BTreeSet<String>,
     histories: Vec<History>,
-    /// For each record, the [`Case`] to count at the next change of its reservations.
+    /// The LU records whose new owner has inherited registrations, each with the coverage counter to increment when
+    /// that owner first changes the reservations.
     inherited: BTreeMap<String, Case>,
     verdicts: u32,
     acked_writes: u64,
@@ -187,7 +188,7 @@ impl Oracle {
         up.flat_map(|daemon| daemon.data_addrs.clone()).collect()
     }
 
-    /// The LUs whose records name `addr`.
+    /// Returns the indexes of the LUs whose records name the RADOS client `addr` as their holder.
     pub(crate) fn held_by(&self, addr: &str) -> Vec<usize> {
         let inner = self.inner();
         let named = inner
@@ -203,12 +204,13 @@ impl Oracle {
         self.inner().records.get(&record_object(&next.lu)).is_some_and(differs)
     }
 
-    /// Records that an LU is served through `image`.
+    /// Remembers the in-flight command counter of `image`, to check that it is zero when the LU is released.
     pub(crate) fn serves_through(&self, image: &Image) {
         self.inner().admitted.insert((image.client.addr.to_string(), image.lu), image.admitted.clone());
     }
 
-    /// Checks the map after a write to its object.
+    /// Checks a map write by `client`: the map's invariants, the leader's term, removed addresses, and daemons declared
+    /// down.
     pub(crate) fn map_written(&self, state: &State, client: &Client) {
         let Some(object) = state.objects.get(MAP_OBJECT) else { return };
         let mut inner = self.inner();
@@ -218,7 +220,7 @@ impl Oracle {
             return self.report(Kind::Map, format_args!("no epoch"));
         };
         if inner.map.as_ref().is_some_and(|map| map.epoch() == epoch) {
-            // Only the leader's lease has changed.
+            // The map epoch is unchanged, so the write only renewed the leader's lease and needs no check.
             return;
         }
         let raw = object.omap.get(&increment_key(epoch)).map(|raw| &raw[..]).unwrap_or_default();
@@ -288,7 +290,8 @@ impl Oracle {
         count
     }
 
-    /// Checks an LU's record after a write.
+    /// Checks a write of the LU record `name`: its version and epoch are valid, a replaced holder is fenced, and a
+    /// released LU has no command in flight.
     pub(crate) fn record_written(&self, state: &State, name: &str, client: &Client) {
         let Some(object) = state.objects.get(name) else { return };
         let Some(lu) = name.strip_prefix(RECORD_PREFIX).and_then(|id| id.parse::<LuId>().ok()) else {
@@ -362,7 +365,8 @@ impl Oracle {
         }
     }
 
-    /// Checks a write as it takes effect in RADOS.
+    /// Checks that a write which RADOS applies is not from an older LU epoch, applied too often, or older than
+    /// acknowledged data. `number` is the sequence number that it writes.
     pub(crate) fn applied(&self, lu: usize, block: usize, number: u64, epoch: u64, client: &str) {
         let mut inner = self.inner();
         let newest = inner.written.entry((lu, block)).or_insert(epoch);
@@ -409,7 +413,7 @@ impl Oracle {
         inner.acked_writes += 1;
     }
 
-    /// Returns the highest acknowledged number of a block.
+    /// Returns the highest sequence number that was written to `block` with GOOD status.
     pub(crate) fn newest(&self, lu: usize, block: usize) -> u64 {
         self.inner().acked[lu][block]
     }
@@ -450,7 +454,8 @@ impl Oracle {
         self.inner().histories[lu].unanswered()
     }
 
-    /// Checks ownership when an instance returns GOOD for I/O through `client`.
+    /// Checks, for each successful I/O, that only one instance and RADOS client serve `lu` in `epoch`, and that the
+    /// client has not lacked the lock for longer than [`UNLOCKED_MAX`].
     pub(crate) fn check_ownership(
         &self,
         state: &State,
@@ -479,7 +484,8 @@ impl Oracle {
         }
     }
 
-    /// Checks the data and the fences at the end of a run.
+    /// Checks at the end of a run that no acknowledged write is lost and no non-LUS client was fenced. With
+    /// `no_fences`, any fence is a violation.
     pub(crate) fn check_final_state(&self, state: &State, no_fences: bool) {
         let inner = self.inner();
         for (lu, blocks) in inner.acked.iter().enumerate() {
@@ -501,7 +507,8 @@ impl Oracle {
         }
     }
 
-    /// Checks the verdicts that the failure detector of `me` reached from `map`.
+    /// Reports a violation if daemon `me` declares a daemon down that it must not: itself, the last one, one that is
+    /// only slow, or any while `me` is down or `nofailover` is set.
     pub(crate) fn check_verdicts(&self, me: &InstanceKey, map: &LusMap, verdicts: &[Verdict]) {
         let Some(first) = verdicts.first() else { return };
         let up = map.daemons().filter(|daemon| daemon.state.is_up()).count();

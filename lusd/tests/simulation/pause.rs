@@ -23,7 +23,7 @@ enum Reply {
     DataOut,
 }
 
-/// The cause of a silence, as far as the daemon can tell.
+/// The reason why a host sent nothing for a while, as far as the daemon can tell.
 #[derive(Clone, Copy, Debug)]
 enum Cause {
     /// The host's TCP did not respond.
@@ -33,7 +33,7 @@ enum Cause {
     Pause,
 }
 
-/// The daemon's view of a silence that has just ended.
+/// A period without input from a host: its cause, and the channels for asking the host to confirm its next write.
 pub(crate) struct Silence {
     cause: Cause,
     challenge: oneshot::Sender<()>,
@@ -64,17 +64,18 @@ impl Silence {
     }
 }
 
-/// Sends a write after a pause, over a network that the seed chooses. The host waits for the write for `time_limit`.
+/// Sends a write that ends a host's silence, with random network delays. If the daemon asks, the host confirms the
+/// write only within `time_limit`.
 pub(crate) fn send(sim: &Sim, connection: &Connection, command: (u64, usize, Op), time_limit: Duration) {
     let (cause, delay, reply_delay) = match sim.index(5) {
-        // An outage, after which the network is slow.
+        // A network outage delays the write by 3 to 7 s, and the host's confirmation by up to 2.9 s.
         0 => (Cause::Outage, sim.ms(3000..=7000), sim.ms(0..=2900)),
-        // A path that loses only large segments, until the host has given up.
+        // The network drops only large segments, so the write arrives after the host has given up on it.
         1 => (Cause::Pause, time_limit + sim.ms(0..=3000), sim.ms(0..=2)),
         // The network passes TCP acknowledgements but delays all data. Only an event-driven host is simulated here,
         // because for other hosts this case is a known limitation (decision 9).
         2 => (Cause::EventDrivenHost, sim.ms(3000..=7000), sim.ms(0..=2900)),
-        // A healthy network, and a host that answers late or at once.
+        // The write arrives at once, but the host takes up to 8 s to reply to the daemon's R2T.
         3 => (Cause::Pause, Duration::ZERO, sim.ms(0..=8000)),
         _ => (Cause::Pause, Duration::ZERO, sim.ms(0..=2)),
     };

@@ -46,7 +46,7 @@ thread_local! {
     static ORIGINS: RefCell<BTreeMap<String, Origin>> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// Returns the initiator name under which [`open`] finds the daemon and the shard of a host's session.
+/// Stores the daemon and shard of a host's session for [`open`], and returns the initiator name that is their key.
 pub(crate) fn register_origin(daemon: &Arc<Daemon>, session: &Session) -> String {
     let (shard, nexus_id) = (session.shard.index, session.nexus_id);
     let name = format!("{nexus_id:?} on shard {shard} of {}", daemon.me);
@@ -100,7 +100,8 @@ impl Peer {
         owner.process.spawn(end_when_silent(world.clone(), session, from.clone(), there));
         let (commands, outgoing) = mpsc::channel(IN_TRANSIT_MAX);
         let (incoming, answers) = mpsc::channel(IN_TRANSIT_MAX);
-        // Deliver messages in tasks outside both processes: like a kernel, they continue if a process stops or dies.
+        // Deliver messages in tasks outside both processes, because a kernel keeps sending for a paused or dead
+        // process.
         tokio::spawn(deliver(world.clone(), (here, there), outgoing, received));
         tokio::spawn(deliver(world.clone(), (there, here), sent, incoming));
         Some(Self { world, from, owner, commands, answers })
@@ -130,7 +131,8 @@ async fn deliver<T>(
     }
 }
 
-/// Runs at the owner, on the machine `at`: ends the session once the forwarding daemon has gone silent.
+/// Ends the owner's `session` once no ping of the forwarder `from` has reached the owner's node `at` for half of
+/// [`PEER_RELEASE_TIMEOUT`].
 async fn end_when_silent(world: Arc<World>, session: Arc<Session>, from: Arc<Daemon>, at: usize) {
     let mut heard = Instant::now();
     while session.check_alive(&world.sim) {

@@ -26,15 +26,15 @@ const LEASE: Duration = Duration::from_secs(2);
 const RENEW_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between the agent's checks of whether its daemon is isolated from RADOS.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The duration of a probe for the address, including the pause before the next probe.
+/// The time for one check of whether another node still has the portal's address, including the wait after it.
 const PROBE: Duration = Duration::from_millis(80);
 /// After this time a new holder takes the address even if another machine answers for it.
 const HANDOVER_MAX: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_secs(1);
 /// A portal counts as unusable if no host has had a command executed through it for this long.
 const UNUSED_MAX: Duration = Duration::from_secs(15);
-/// How long to stop a daemon so that its lease on the address expires, without causing a failover or exceeding the
-/// stall bound.
+/// How long to pause a daemon so that its floating address expires, without causing a failover or exceeding the stall
+/// bound.
 const BRIEF_STOP: Duration = Duration::from_secs(2);
 
 /// A floating portal as the hosts' network sees it.
@@ -173,7 +173,8 @@ pub(crate) async fn run_agent(daemon: Arc<Daemon>, portal: Arc<Portal>, mut appl
     }
 }
 
-/// Holds the placement of `portal` that was made in epoch `since`, until the future is dropped.
+/// Adds the address of `portal` to `daemon`, renews it, and adds it again if it expires. `since` is the map epoch that
+/// placed the portal there. Dropping the future removes the address.
 async fn hold(daemon: &Arc<Daemon>, portal: &Portal, since: Epoch) {
     let ip = portal.ip();
     let is_current = |map: &LusMap| {
@@ -211,8 +212,8 @@ async fn move_to(world: &World, portal: &Portal, to: &Node) {
     world.administer(|map, origin| floating::move_to(map, origin, portal.ip(), &to.id)).await;
 }
 
-/// Moves a random portal to a random daemon. If `with_fault` is set, the old holder may be stopped or cut off from its
-/// peers at that moment, so that a host's write is delayed in it.
+/// Moves a random portal to a random daemon. If `with_fault` is set, the old holder may first be paused or cut off from
+/// the other daemons, which delays any write that it has received.
 pub(crate) async fn random_move(world: &Arc<World>, with_fault: bool) {
     let (sim, nodes) = (&world.sim, world.nodes());
     let portal = &world.portals[sim.index(world.portals.len())];
@@ -238,16 +239,16 @@ async fn move_to_forwarder(world: &World) -> Option<(Arc<Node>, Arc<Node>)> {
     Some((forwarder, nodes[at].clone()))
 }
 
-/// Moves a portal away from a forwarder that is stopped briefly. The forwarder then finds a write in its socket that
-/// the host has already repeated and overwritten.
+/// Pauses a forwarder and moves its portal to the LU's owner. On resuming, the forwarder finds a write in its socket
+/// that the host has already repeated and overwritten.
 pub(crate) async fn move_from_stopped_forwarder(world: &Arc<World>) {
     let Some((forwarder, owner)) = move_to_forwarder(world).await else { return };
     world.inject(&forwarder, ProcessFault::Stop { time: BRIEF_STOP });
     move_to(world, &world.portals[0], &owner).await;
 }
 
-/// Like [`move_from_stopped_forwarder`], but the forwarder is stopped while it takes over the LU, and misses the notify
-/// for the portal's move. The old owner refuses the old write, which then waits until the forwarder serves the LU.
+/// Pauses a forwarder while it takes over the LU, and moves its portal to the old owner without notifying it. An
+/// outdated write then waits in the forwarder until that daemon serves the LU.
 pub(crate) async fn move_from_next_owner(world: &Arc<World>) {
     let Some((forwarder, owner)) = move_to_forwarder(world).await else { return };
     forwarder.arm(Trigger::Step("open"), ProcessFault::Stop { time: BRIEF_STOP });

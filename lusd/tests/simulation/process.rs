@@ -1,4 +1,4 @@
-//! Simulated processes and machines. The tasks of a stopped or crashed process are not polled.
+//! Simulated processes and machines. The tasks of a paused or crashed process are not polled.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -56,7 +56,7 @@ pub(crate) struct Machine {
 
 #[derive(Default)]
 struct State {
-    /// The number of overlapping stops. The process runs when this is zero.
+    /// The number of overlapping pauses. The process runs when this is zero.
     stopped: u32,
     dead: bool,
     wakers: Vec<Waker>,
@@ -90,7 +90,7 @@ impl Process {
         lock(&self.state).stopped += 1;
     }
 
-    /// Undoes one call of `stop`. The process continues once all overlapping stops are undone.
+    /// Ends one pause begun by `stop`. The process continues once all overlapping pauses have ended.
     pub(crate) fn resume(&self) {
         let wakers = {
             let mut state = lock(&self.state);
@@ -104,13 +104,13 @@ impl Process {
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// Resumes the process, cancelling all overlapping stops.
+    /// Resumes the process, ending all overlapping pauses.
     pub(crate) fn force_resume(&self) {
         lock(&self.state).stopped = 1;
         self.resume();
     }
 
-    /// SIGKILL. Operations that the process has already sent are still delivered.
+    /// Aborts all tasks of the process, as SIGKILL would. RADOS operations that it has sent are still delivered.
     pub(crate) fn kill(&self) {
         let tasks = {
             let mut state = lock(&self.state);
@@ -124,7 +124,7 @@ impl Process {
         lock(&self.state).dead
     }
 
-    /// Returns true if the process is neither stopped nor dead.
+    /// Returns true if the process is neither paused nor dead.
     pub(crate) fn is_running(&self) -> bool {
         let state = lock(&self.state);
         !state.dead && state.stopped == 0

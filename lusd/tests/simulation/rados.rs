@@ -52,7 +52,7 @@ struct PlacementGroup {
 struct ClientState {
     /// Newest OSD map of the client.
     epoch: u64,
-    /// When the last operation left, and when the last one arrived, for each placement group.
+    /// For each placement group, the time at which the client sent its last operation.
     left: BTreeMap<String, Instant>,
     arrived: BTreeMap<String, Instant>,
     /// Operations that were submitted and have no reply yet.
@@ -316,7 +316,7 @@ impl Client {
         Box::pin(async move {
             match receiver.await {
                 Ok(reply) => reply,
-                // The operation was never sent.
+                // An operation that was never sent gets no reply, so wait forever.
                 Err(_) => std::future::pending().await,
             }
         })
@@ -456,7 +456,7 @@ impl Client {
     }
 }
 
-/// Returns the earliest time from `wanted` on that is after all earlier operations for `pg`.
+/// Returns `wanted`, delayed if necessary to 1 ms after the last time in `times` for `pg`, and stores it there.
 fn in_order(times: &mut BTreeMap<String, Instant>, pg: &str, wanted: Instant) -> Instant {
     let at = times.get(pg).map_or(wanted, |last| wanted.max(*last + Duration::from_millis(1)));
     times.insert(pg.to_owned(), at);

@@ -90,7 +90,7 @@ struct Candidate {
     pr_state: PrState,
     /// The responses of in-flight commands that have already taken effect.
     answers: [Option<Answer>; HOSTS],
-    /// A bit for each of [`History::unanswered`] that has taken effect.
+    /// Bit `n` is set if the reservation change at index `n` of [`History::unanswered`] has taken effect.
     applied_unanswered: u64,
 }
 
@@ -100,7 +100,7 @@ pub(crate) struct History {
     /// All orders that are consistent with the history. In each, commands take effect as late as possible.
     candidates: Vec<Candidate>,
     sent: [Option<(NexusId, Op)>; HOSTS],
-    /// Changes that were never answered.
+    /// PERSISTENT RESERVE OUT commands that got no response, and so may still take effect.
     unanswered: Vec<(NexusId, Op)>,
 }
 
@@ -109,7 +109,7 @@ impl History {
         Self { candidates: vec![Candidate::default()], sent: [None; HOSTS], unanswered: Vec::new() }
     }
 
-    /// Returns the number of unanswered changes. Each may double the number of candidates.
+    /// Returns the number of reservation changes that got no response. Each may double the orderings to check.
     pub(crate) fn unanswered(&self) -> usize {
         self.unanswered.len()
     }
@@ -118,7 +118,8 @@ impl History {
         self.sent[nexus_id.host] = Some((nexus_id, op));
     }
 
-    /// Completes the command of `host`. If no order explains `answer`, fails with a state that was possible before.
+    /// Records the `answer` to the pending command of `host` (`None` if it got none). If no order of the commands
+    /// explains that answer, the error is a reservation state that was possible before it.
     pub(crate) fn complete(&mut self, host: usize, answer: Option<Answer>) -> Result<(), PrState> {
         let before = self.candidates.first().map(|candidate| candidate.pr_state).unwrap_or_default();
         match (self.sent[host], answer) {
@@ -153,7 +154,8 @@ impl History {
                 continue;
             };
             open.push(own);
-            // The command changes no state, so all other commands can be ordered after it.
+            // The host's command gets the observed answer without changing the reservations, so there is no need to try
+            // other commands before it.
             if own.answers[host] == Some(answer) && own.pr_state == candidate.pr_state {
                 continue;
             }

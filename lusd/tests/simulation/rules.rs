@@ -18,7 +18,7 @@ rules! {
     FenceBeforeRemoval,
     /// A new instance inherits the unfenced addresses of the previous one.
     InheritUnfenced,
-    /// A superseded instance exits.
+    /// An instance exits once a newer one has registered with the same daemon id.
     SupersededEnds,
     /// A takeover fences the previous holder even if the lock is free.
     FenceIfUnlocked,
@@ -59,13 +59,13 @@ rules! {
     TcpAckIsNoProof,
     /// A ping reply does not confirm a write that arrived after a silence.
     PingIsNoProof,
-    /// An owner rejects a forwarded write that is too old by its own clock.
+    /// An owner rejects a forwarded write that is older than the stall bound by the owner's clock.
     ForwardAge,
     /// An owner ends the sessions of a silent forwarder.
     SilentForwarderDropped,
     /// A forwarded write with an unknown outcome is not resent.
     ForwardOnce,
-    /// A daemon ends and refuses the sessions of a floating portal's older placements.
+    /// After a floating portal moves, a daemon resets and refuses the sessions that began before the move.
     PortalEpoch,
     /// Before it serves an LU, a new owner reads the newest map and ends the sessions of floating portals that have
     /// since moved.
@@ -88,7 +88,7 @@ rules! {
     LinkProbe,
     /// A daemon is not declared down while most of its peers receive its heartbeats.
     LinkMajority,
-    /// A daemon behind a cut link gets a grace period for late replies and brief stalls.
+    /// A daemon that is cut off from the others is declared down only after missing RADOS probes for a grace period.
     LinkGrace,
 }
 

@@ -28,11 +28,11 @@ pub(crate) enum Scenario {
     /// Random faults, drawn from the seed.
     #[default]
     BySeed,
-    /// Moves and crashes, plus the given fault when a daemon reaches the named step.
+    /// LUs move and daemons crash. Each daemon also suffers the given fault when it first reaches the named step.
     Step(&'static str, ProcessFault),
     /// One shard of each daemon stalls.
     ShardStall(Duration),
-    /// The leader is stopped while it declares a daemon down.
+    /// The leader is paused just before it writes the map change that declares a daemon down.
     Leader,
     /// The locks of all LUs are removed.
     Unlock,
@@ -50,19 +50,19 @@ pub(crate) enum Scenario {
     Partitioned,
     /// A daemon reaches RADOS but none of its peers, and pauses briefly.
     Isolated,
-    /// A daemon is stopped while the `nofailover` flag is set.
+    /// A daemon is paused for 9 s while the `nofailover` flag is set.
     NoFailover,
-    /// Each daemon in turn is stopped with a write in flight.
+    /// Each daemon in turn is paused for the given time, just before it submits a read or write.
     InFlight(Duration),
-    /// The blocklist is cleared while a fenced daemon is stopped with writes in flight.
+    /// The blocklist is cleared while a fenced daemon is paused with I/O that it is about to submit.
     BlocklistCleared,
-    /// LUs move while many operations take long.
+    /// LUs move between daemons while 30 % of RADOS messages are delayed by up to 0.9 s.
     Slow,
     /// LUs move while many writes of the control clients time out. Some of those take effect late.
     Unanswered,
-    /// A floating portal repeatedly moves away from a forwarder that is stopped briefly.
+    /// A floating portal repeatedly moves away from a forwarder that is paused for 2 s.
     PortalLeavesForwarder,
-    /// A floating portal moves away from a stopped forwarder, which takes over the LU and misses the map change.
+    /// A floating portal moves away from a paused forwarder, which takes over the LU and is not notified of the move.
     PortalLeavesNextOwner,
     /// A host often pauses before a write, and its network delays some of these writes.
     HostPauses,
@@ -188,7 +188,7 @@ async fn simulate(plan: Plan, sim: Arc<Sim>) -> Outcome {
     }
 }
 
-/// Steps that are reached only after the loss of a lock or a client.
+/// Fault injection steps that a daemon reaches only after it has lost an image's lock or a RADOS client.
 const LOSS_STEPS: [&str; 4] = ["lose", "lost", "connect", "connected"];
 
 /// Causes moves and failovers so that daemons pass every step. Returns true if the fault at `step` was triggered.
@@ -254,7 +254,7 @@ async fn repeat_scenario(world: &Arc<World>, scenario: Scenario) {
                     sleep(Duration::from_secs(8)).await;
                 }
                 fault::partition_pair(world, Duration::from_secs(12));
-                // Begin the pauses before the silent peer is probed through RADOS.
+                // Pause each daemon in turn, starting before the partitioned daemons probe each other through RADOS.
                 sleep(world.sim.ms(600..=900)).await;
                 for node in world.nodes() {
                     world.inject(&node, ProcessFault::Stop { time: Duration::from_millis(1600) });

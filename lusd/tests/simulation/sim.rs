@@ -19,11 +19,11 @@ const START: Timestamp = Timestamp(1_795_230_000_000_000);
 /// RADOS fault rates, per thousand operations.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct FaultRates {
-    /// Operations that take up to a second.
+    /// How many of a thousand RADOS messages are delayed by 20 to 900 ms.
     pub(crate) slow: u32,
-    /// Operations that take several seconds.
+    /// How many of a thousand RADOS messages are delayed by 1 to 6 s.
     pub(crate) very_slow: u32,
-    /// Notifies that a watcher never receives.
+    /// How many of a thousand notifies never reach their watcher.
     pub(crate) lost_notifies: u32,
     /// Writes of the control client that time out. They take effect immediately, late or never.
     pub(crate) unanswered: u32,
@@ -50,7 +50,7 @@ pub(crate) enum Case {
     WriteRepeated,
     /// A daemon resets a session, or refuses its login, because the session's floating portal has moved.
     SessionSuperseded,
-    /// A host confirms a write that it sent after a pause.
+    /// A host answers the R2T for a write that it sent after a silence, which shows that it still wants the write.
     WriteConfirmed,
     /// A host is asked to confirm a write that it has abandoned.
     WriteUnconfirmed,

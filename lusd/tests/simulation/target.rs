@@ -55,7 +55,7 @@ impl ServedImage {
 pub(crate) struct Shard {
     pub(crate) index: usize,
     pub(crate) thread: Arc<Process>,
-    /// Commands that have passed the gate, and are not submitted.
+    /// The number of commands that have passed the gate but are not yet submitted to the image.
     pub(crate) unsubmitted: AtomicU64,
     ran: Mutex<Instant>,
     stalls: AtomicU64,
@@ -73,7 +73,8 @@ impl Shard {
         })
     }
 
-    /// Models `lusd_block::shard::Shard::heartbeat`. Returns the number of stalls so far.
+    /// Counts a stall if the shard last ran more than the stall bound ago, as `Shard::heartbeat` in `lusd_block` does.
+    /// Returns the number of stalls so far.
     fn note_running(&self, sim: &Sim) -> u64 {
         let now = Instant::now();
         let before = std::mem::replace(&mut *lock(&self.ran), now);
@@ -141,7 +142,7 @@ pub(crate) enum Message {
         lu: usize,
         op: Op,
     },
-    /// A write, with its tag and LU, that ends a silence of the connection.
+    /// The first write (tag, LU and operation) after the host has sent nothing for several seconds.
     AfterSilence((u64, usize, Op), Silence),
     /// A command that another daemon forwards for its host.
     Forwarded {
@@ -359,8 +360,8 @@ impl Daemon {
         lock(&self.sessions.all).remove(&session.id);
     }
 
-    /// Applies the epoch rule to a login through a floating portal, as `enter_session` in `lusd_iscsi_tcp` does. Returns
-    /// false if the login is refused.
+    /// Returns false for a login through a floating portal that has since moved. Otherwise waits until the sessions
+    /// from before the portal's last move have closed. Models `enter_session` in `lusd_iscsi_tcp`.
     async fn admit(self: &Arc<Self>, session: &Arc<Session>) -> bool {
         let Some(port) = session.floating else { return true };
         let registry = &self.service.sessions;
@@ -444,7 +445,7 @@ impl Daemon {
         let image = lock(&self.served_images[lu].image).clone().expect("an open gate has an image behind it");
         let mut admitted = InFlight::new(unit, image, permit);
         if self.sim.is_disabled(Rule::Drained) {
-            // Leave early, so that a drain does not wait for this command.
+            // Leave the gate before the I/O is done, so that a handover does not wait for this command.
             admitted.leave_gate();
         }
         session.shard.unsubmitted.fetch_add(1, SeqCst);
@@ -483,8 +484,7 @@ impl Daemon {
             session.shard.unsubmitted.fetch_sub(1, SeqCst);
             return self.queue_pr_request(&session, tag, &unit, ReserveRequest::Refused, sent_at);
         }
-        // Give a fault the chance to stop the process after the command has passed the gate, but before it is
-        // submitted.
+        // Let an injected fault pause or crash the process between the command's gate entry and its submission.
         sleep(self.sim.ms(0..=1)).await;
         if self.node.reached("submit") {
             tokio::task::yield_now().await;

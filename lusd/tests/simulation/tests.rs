@@ -19,9 +19,9 @@ const SEEDS: u64 = 50;
 const RUNS_FOR_CASES: usize = 200;
 /// On average, each [`Case`] must occur at least once per this many seeds.
 const SEEDS_PER_CASE: u64 = 20;
-/// The maximum number of seeds tried to detect a disabled rule.
+/// The maximum number of seeds tried until a disabled safety rule causes an invariant violation.
 const RULE_SEEDS: u64 = 40;
-/// The maximum number of seeds tried to reach a step.
+/// The maximum number of seeds tried until a run reaches a given fault injection step.
 const STEP_SEEDS: u64 = 40;
 /// Interval between progress reports.
 const PROGRESS: Duration = Duration::from_secs(10);
@@ -215,13 +215,13 @@ fn invariants_hold_with_a_crash_at_every_step() {
 }
 
 #[test]
-fn invariants_hold_with_a_stop_at_every_step() {
+fn invariants_hold_with_a_daemon_paused_at_every_step() {
     at_every_step(STOP);
 }
 
 /// A crash with a quick restart.
 const CRASH: ProcessFault = ProcessFault::Crash { restart: Duration::from_millis(300) };
-/// A stop that is long enough to cause a failover.
+/// Pauses a daemon for 9 s, which is long enough to cause a failover.
 const STOP: ProcessFault = ProcessFault::Stop { time: Duration::from_secs(9) };
 const ISOLATE: ProcessFault = ProcessFault::Isolate { time: Duration::from_secs(12) };
 /// The duration of a stall that slightly exceeds a host's command timeout.
@@ -232,7 +232,7 @@ struct RuleTest {
     disabled: &'static [Rule],
     profile: Profile,
     scenario: Scenario,
-    /// The violations that are accepted as detection.
+    /// The test passes if the first invariant violation is of one of these kinds.
     kinds: &'static [Kind],
 }
 
@@ -250,7 +250,7 @@ const fn tolerable(disabled: &'static [Rule], scenario: Scenario) -> RuleTest {
 }
 
 const IN_FLIGHT: Scenario = Scenario::Step("submit", STOP);
-/// Stops an owner after it has released the LU's record, but before it releases the lock.
+/// Pauses an owner for 9 s between releasing the LU's record and releasing its lock.
 const UNLOCKING: Scenario = Scenario::Step("released", STOP);
 
 /// One test for each safety rule. Five rules of the failure detector have none, because other rules masked them in
@@ -338,7 +338,8 @@ impl RuleTest {
         Plan { seed, disabled, profile: Some(profile), scenario, ..Plan::default() }
     }
 
-    /// Returns an error message unless one of the seeds causes an expected violation.
+    /// Tries up to `seeds` seeds. Returns an error message if none violates an invariant, or if the first violation is
+    /// of an unexpected kind.
     fn check_detected(&self, seeds: u64) -> Option<String> {
         for seed in 0..seeds {
             if let Some(violation) = run(self.plan(seed)).violation {

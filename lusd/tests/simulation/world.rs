@@ -26,7 +26,7 @@ pub(crate) const TARGET: &str = "iqn.2026-01.sim.lus:target";
 /// The time allowed for recovery after the last fault. It covers the longest restart backoff and the wait for a lock
 /// holder.
 const RECOVERY_MAX: Duration = Duration::from_secs(240);
-/// The gap between two exclusive faults, in which heartbeats recover.
+/// The minimum gap between two faults that must not overlap, so that heartbeats can recover.
 const FAULT_GAP: Duration = Duration::from_secs(1);
 
 pub(crate) fn lu_id(lu: usize) -> LuId {
@@ -46,7 +46,7 @@ pub(crate) fn lu_name(lu: usize) -> lus_map::LuName {
 pub(crate) enum ProcessFault {
     /// SIGKILL, and a restart after a delay.
     Crash { restart: Duration },
-    /// SIGSTOP for a while.
+    /// Pauses the process for `time`, as SIGSTOP and SIGCONT do.
     Stop { time: Duration },
     /// A temporary partition from all other daemons.
     Isolate { time: Duration },
@@ -55,9 +55,9 @@ pub(crate) enum ProcessFault {
 /// The point at which an armed fault is injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Trigger {
-    /// After this many more steps.
+    /// The fault occurs after the daemon has passed this many more fault injection steps.
     Steps(u64),
-    /// At the named step.
+    /// The fault occurs when the daemon reaches the fault injection step with this name.
     Step(&'static str),
 }
 

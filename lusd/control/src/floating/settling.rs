@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn subnet_counts_as_settling_for_a_minute_after_each_of_its_own_outages() {
+    fn subnet_is_listed_as_settling_for_60_s_each_time_its_link_comes_back() {
         let all: [Network; 2] = ["10.0.0.0/24", "fd00::/64"].map(|text| text.parse().unwrap());
         let (mut links, start) = (SettlingLinks::default(), Instant::now());
         for (seconds, usable, is_settling) in [

@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn key_rotation_in_either_order_raises_no_warning() {
+    async fn key_change_triggers_a_restart_without_warning_whether_keyring_or_monitors_change_first() {
         for keyring_first in [true, false] {
             let fixture = Fixture::new();
             let mut watch = std::pin::pin!(fixture.watch());
@@ -312,7 +312,7 @@ mod tests {
             );
         let leaving = async || store.latest().await.unwrap().daemon(&a.id).unwrap().leaving;
         assert!(!fixture.ends_within(&mut watch, KEY_INTERVAL).await);
-        // The new key is valid, but a must not restart yet, because b is restarting.
+        // The new key is valid, but daemon `a` must not restart yet, because daemon `b` is restarting.
         fixture.write("new");
         fixture.monitors.set("new");
         assert!(!fixture.ends_within(&mut watch, Duration::from_secs(60)).await);

@@ -227,7 +227,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn restart_waits_for_a_recently_started_peer() {
+    async fn restart_is_blocked_while_another_daemon_has_been_up_for_less_than_30_s() {
         let store = store().await;
         let (a, b) = (register(&store, "a", 1).await, register(&store, "b", 2).await);
         let request = lus_map::change::lu::AddLu::new(
@@ -265,7 +265,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn flapping_peer_blocks_a_restart_only_until_the_timeout() {
+    async fn daemon_in_a_restart_loop_blocks_another_daemons_restart_only_until_the_wait_times_out() {
         let store = store().await;
         let b = register(&store, "b", 1).await;
         let mut a = register(&store, "a", 2).await;
@@ -278,7 +278,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn long_wait_for_the_restart_slot_raises_a_health_check() {
+    async fn long_wait_for_another_daemon_to_finish_restarting_raises_a_health_check() {
         let store = store().await;
         let (a, b) = (register(&store, "a", 1).await, register(&store, "b", 2).await);
         store.update(|map, origin| flags::set(map, origin, Flag::NoFailover)).await.unwrap();

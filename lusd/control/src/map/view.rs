@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn port_groups_are_the_same_at_every_daemon() {
+    fn all_daemons_report_the_same_alua_states_and_a_down_daemons_port_group_is_unavailable() {
         use lusd_scsi::PortGroupState::{ActiveOptimized, Standby, Unavailable};
         let map = LusMap::create(&change::create(Uuid::from_u128(9), &origin())).unwrap();
         let map = ["a", "b", "c"]
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn refresh_rebuilds_only_the_given_target() {
+    fn view_shows_a_targets_creation_or_removal_only_after_that_target_is_refreshed() {
         let iqn: Iqn = "iqn.2026-11.io.lus:a".parse().unwrap();
         let other: Iqn = "iqn.2026-11.io.lus:b".parse().unwrap();
         let host: Iqn = "iqn.2026-11.io.host:x".parse().unwrap();

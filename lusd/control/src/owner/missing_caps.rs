@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_caps_are_reported_until_the_pools_last_lu_recovers() {
+    fn missing_ceph_caps_raise_one_health_check_per_pool_until_its_last_lu_has_access() {
         let health_checks = Arc::<HealthChecks>::default();
         let denied = MissingCaps::new(health_checks.clone());
         let (one, two, other) = (lu(1, "slow"), lu(2, "slow"), lu(3, "fast"));

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
     use crate::portals::tests::{addresses, finder};
 
-    /// Returns the warning after the last of several scans.
+    /// Checks each list of interface addresses in `scans` in turn. Returns the last check's warning, or "" if none.
     fn warning(finder: &PortalFinder, scans: &[&[Address]]) -> String {
         let mut outages = Outages::default();
         scans
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_address_is_reported_until_it_returns_or_is_replaced() {
+    fn vanished_portal_address_is_reported_until_it_returns_or_its_interface_is_renumbered() {
         let all = addresses(&[("ceph", "10.1.0.1"), ("san", "10.0.0.1")]);
         let renumbered = addresses(&[("ceph", "10.1.0.1"), ("san", "10.0.0.2")]);
         let (lost, mut finder) = (&all[..1], finder(&["0.0.0.0:3260"]));

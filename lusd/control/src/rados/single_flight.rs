@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn callers_during_a_request_share_the_next_request() {
+    async fn callers_that_arrive_during_a_request_all_get_the_result_of_one_later_request() {
         let single_flight = SingleFlight::default();
         let request = |result| single_flight.get(slowly(Ok(result)));
         assert_eq!(
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn failed_or_cancelled_request_is_not_shared() {
+    async fn waiting_caller_runs_its_own_request_if_the_previous_one_fails_or_is_cancelled() {
         let single_flight = SingleFlight::default();
         let request = |result| single_flight.get(slowly(result));
         let given_up = async { tokio::time::timeout(Duration::from_millis(2500), request(Ok(3))).await.ok() };

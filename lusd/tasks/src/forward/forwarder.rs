@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_delay_grows_with_concurrent_owner_lookups() {
+    fn owner_lookup_retry_delay_grows_from_20_to_200_ms_with_the_number_of_concurrent_lookups() {
         let mut lookups: Vec<LookupGuard> = (0..1000).map(|_| LookupGuard::begin(&Rc::default())).collect();
         for (count, expected_ms) in [(1000, 200), (100, 100), (1, 20)] {
             lookups.truncate(count);

@@ -11,7 +11,7 @@ fn unit() -> Arc<Unit> {
 
 /// A closed connection with I/O still in RADOS no longer reads its mailbox, while another connection keeps posting to it.
 #[test]
-fn messages_to_a_connection_that_never_reads_them_do_not_accumulate() {
+fn ordering_messages_of_finished_tasks_are_pruned_from_a_connections_unread_mailbox() {
     let (sessions, session, unit) = (Sessions::default(), Session::new(1, 4), unit());
     let handles = [(); 2].map(|()| sessions.register(Arc::default(), std::net::Ipv4Addr::LOCALHOST.into()));
     let (active, silent) = (session.enter(0, &handles[0]), session.enter(1, &handles[1]));

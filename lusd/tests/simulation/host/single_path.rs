@@ -45,7 +45,7 @@ impl SinglePath {
         let (mut connection, daemon) = self.connection.take()?;
         let exchange = async {
             sleep(Duration::from_millis(1)).await;
-            // TCP retransmits the command while no machine has the address.
+            // Deliver the command only when the connected daemon has the portal's address, as TCP retransmission would.
             self.portal.wait_for(|at| Arc::ptr_eq(at, &daemon)).await;
             let _ = connection.commands.try_send(Message::Command { tag, lu, op });
             match connection.answers.recv().await {
@@ -62,7 +62,8 @@ impl SinglePath {
         let answer = tokio::select! {
             biased;
             _ = self.portal.wait_for(|at| !Arc::ptr_eq(at, &daemon)) => {
-                // The new holder has reset the connection. The old holder still reads what it has received.
+                // The portal has moved, so the host sees a reset. Keep the old daemon's end open for a while, so that
+                // it can still read the commands that it has received.
                 tokio::spawn(async move {
                     sleep(ABANDONED_TIMEOUT).await;
                     drop(connection);

@@ -86,7 +86,7 @@ async fn start(mons: &Mons) -> (MapStore, Arc<HealthChecks>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_fence_is_retried_and_missing_fence_is_restored() {
+async fn unused_client_is_fenced_after_monitor_errors_and_again_after_the_blocklist_is_cleared() {
     let mons = Mons::default();
     mons.0.lock().unwrap().refuses = true;
     let (store, health_checks) = start(&mons).await;

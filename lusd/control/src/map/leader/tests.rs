@@ -98,7 +98,7 @@ impl Fixture {
         (0..self.nodes.len()).filter(|n| leads(&self.nodes[*n])).collect()
     }
 
-    /// Kills daemon `n`. Its watch stays listed until [`Self::expire_watch`] is called.
+    /// Aborts the election task of daemon `n`. Its map watch stays listed until [`Self::expire_watch`] is called.
     fn kill(&self, n: usize) {
         self.nodes[n].driver.abort();
     }
@@ -124,7 +124,7 @@ impl Fixture {
         }
     }
 
-    /// Makes the other daemons report no heartbeat from `n` for `quiet`.
+    /// Makes the other daemons report that the last heartbeat from daemon `n` arrived `quiet` ago.
     fn set_silent(&self, n: usize, quiet: Duration) {
         match quiet.checked_sub(HEARTBEAT_GRACE) {
             Some(since) => self.set_reach(n, Reach::Silent, since),
@@ -132,8 +132,8 @@ impl Fixture {
         }
     }
 
-    /// Stops `n` from answering probes, `quiet` after its last heartbeat. Returns the number of heartbeat intervals
-    /// until it is declared down.
+    /// Makes daemon `n` miss all heartbeats and RADOS probes, and returns the number of heartbeat intervals until it is
+    /// declared down. `quiet` is the age of its last heartbeat at the start.
     async fn beats_until_down(&self, n: usize, quiet: Duration) -> u32 {
         self.memory.block_notifies(&self.nodes[n].address);
         for beats in 0..40 {
@@ -213,7 +213,7 @@ async fn link_failures_mark_a_daemon_down_before_its_watch_expires() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn silent_daemon_is_declared_down_after_the_grace_period() {
+async fn daemon_without_heartbeats_or_probe_replies_is_declared_down_after_the_grace_period() {
     let fixture = Fixture::new(&["a", "b"]).await;
     seconds(8).await;
     let [leader] = fixture.leaders()[..] else { panic!("expected one leader") };
@@ -240,7 +240,7 @@ async fn a_follower_that_is_gone_is_declared_down_unless_nofailover_is_set() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_without_a_watch_resigns_but_the_last_daemon_stays_up() {
+async fn leader_that_loses_its_map_watch_is_replaced_and_declared_down_unless_it_is_the_last_daemon() {
     let fixture = Fixture::new(&["a", "b"]).await;
     seconds(8).await;
     let [leader] = fixture.leaders()[..] else { panic!("expected one leader") };
@@ -256,7 +256,7 @@ async fn leader_without_a_watch_resigns_but_the_last_daemon_stays_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rebalance_waits_until_a_new_daemon_is_stable() {
+async fn new_daemon_has_no_lus_after_30_s_but_a_rebalance_is_due_after_two_minutes() {
     let mut fixture = Fixture::new(&["a"]).await;
     seconds(8).await;
     fixture.start("b", 2).await;

@@ -27,7 +27,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Creates an open target with `null:a` as LUN 0, and an unmapped `null:b`.
+    /// Starts a login recorder for a target that admits all hosts. `null:a` is LUN 0, and `null:b` is unmapped.
     async fn new(had_earlier_instance: bool) -> Self {
         let memory = Memory::default();
         let fsid = "19870b3c-8b62-466d-9486-786ae60cd7f7";
@@ -161,7 +161,7 @@ async fn logout_time_is_kept_only_for_configured_hosts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lun_is_not_reused_after_failed_login_record_writes() {
+async fn failed_write_of_a_login_is_retried_so_the_hosts_unmapped_lun_is_not_reused() {
     let fixture = Fixture::new(false).await;
     seconds(1).await;
     fixture.memory.fail_writes([WriteFault::Fails(Errno::EIO); 3]);
@@ -173,7 +173,7 @@ async fn lun_is_not_reused_after_failed_login_record_writes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lun_quarantine_waits_for_hosts_to_reconnect_after_an_upgrade() {
+async fn unmapped_lun_stays_quarantined_for_a_minute_after_an_upgrade_even_without_logins() {
     let fixture = Fixture::new(true).await;
     fixture.unmap("null:a").await;
     seconds(50).await;
@@ -183,7 +183,7 @@ async fn lun_quarantine_waits_for_hosts_to_reconnect_after_an_upgrade() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lun_unmapped_by_an_older_version_is_not_reused() {
+async fn lun_unmapped_by_an_older_version_is_quarantined_if_a_host_is_logged_in() {
     let fixture = Fixture::new(false).await;
     let login = fixture.tracker.enter(TARGET, HOST, [1; 6]);
     assert!(login.wait_recorded().await);

@@ -67,7 +67,7 @@ async fn only_the_schedule_that_repeatedly_crashes_the_leader_is_suspended() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_backoff_of_a_failing_removal_does_not_delay_the_next_snapshot() {
+async fn next_scheduled_snapshot_is_delayed_by_failures_to_create_but_not_to_remove_snapshots() {
     let run = Run { last: Some(Timestamp(0)), has_snapshot: true, ..run_of(&"group:db".parse().unwrap()) };
     let (schedule, mut status) = (run.schedule.clone(), Status { run, failures: 20, ended: Instant::now() });
     assert!(

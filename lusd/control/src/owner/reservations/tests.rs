@@ -103,14 +103,14 @@ async fn reservation_write_succeeds_despite_a_rados_timeout() {
 }
 
 #[tokio::test]
-async fn fence_after_a_timed_out_write_reports_the_lu_as_lost() {
+async fn reservation_write_that_times_out_and_then_finds_its_client_fenced_reports_the_lu_as_lost() {
     let (memory, mut store) = new_store().await;
     memory.fail_writes([WriteFault::DroppedTimeout, WriteFault::Fails(Errno::ESHUTDOWN)]);
     assert_eq!(store.write(&state(1)).await, StoreOutcome::Lost);
 }
 
 #[tokio::test]
-async fn external_changes_to_the_record_are_detected() {
+async fn owner_detects_reservations_cleared_by_an_admin_and_a_takeover_by_another_daemon() {
     let (_, mut store) = new_store().await;
     assert_eq!(store.write(&state(1)).await, StoreOutcome::Done);
     // Marking the record as moving to b changes it, but the owner's next reservation write still succeeds.

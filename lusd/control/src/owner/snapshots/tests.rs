@@ -91,7 +91,7 @@ async fn is_done(pending: PendingOutcomes) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn io_is_paused_until_the_snapshot_is_complete() {
+async fn group_snapshot_pauses_an_lus_io_until_its_image_snapshot_is_created() {
     let (owner, _worker) = Owner::start(1000);
     assert!(is_done(owner.send(Hold, "s")).await && owner.is_held());
     assert!(!is_done(owner.send(Release, "other")).await && owner.is_held());
@@ -133,7 +133,7 @@ async fn snapshot_that_outlasts_the_io_pause_fails_and_is_removed_once_it_comple
 }
 
 #[tokio::test(start_paused = true)]
-async fn snapshot_steps_fail_after_the_lock_is_lost() {
+async fn creating_or_removing_a_snapshot_fails_after_the_exclusive_lock_is_lost() {
     let (owner, _worker) = Owner::start(0);
     assert!(is_done(owner.send(Hold, "s")).await);
     owner.image.has_lost_lock.store(true, SeqCst);

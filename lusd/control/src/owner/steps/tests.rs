@@ -100,11 +100,12 @@ fn takeover_opens_the_image_and_waits_for_a_live_holder_to_release_the_lu() {
 
 /// The record has an older LU epoch than the daemon has already served, as after a rollback of the map's pool.
 #[test]
-fn rolled_back_record_does_not_reuse_an_epoch() {
+fn takeover_of_a_rolled_back_record_uses_an_lu_epoch_above_the_last_one_served() {
     let behind = |state| Facts { served: Epoch(9), ..facts(state) };
     let Step::Write(next) = behind(LuState::Released).next() else { panic!() };
     assert_eq!((next.lu_epoch, next.version), (Epoch(10), 10));
-    // An outdated record that names this client is treated as a loss of the LU, so the client must be replaced.
+    // If the rolled-back record names the daemon's current RADOS client, the takeover treats that client as fenced and
+    // waits.
     let lost = lus_map::RecordError::FencedClient { lu: next.lu, addr: addr(2) };
     let named = behind(LuState::Serving { holder: holder("a", 2) }).next();
     assert_eq!(named, Step::Wait(Obstacle::Record(lost)));
@@ -122,7 +123,7 @@ fn takeover_never_fences_the_daemons_own_client() {
 }
 
 #[test]
-fn unsuitable_images_are_not_served() {
+fn image_is_not_served_if_it_lacks_exclusive_lock_is_non_primary_or_was_replaced() {
     for (image, obstacle) in [
         (ImageFacts { exclusive_lock: false, ..GOOD }, Obstacle::NoExclusiveLock),
         (ImageFacts { non_primary: true, ..GOOD }, Obstacle::NonPrimary),
@@ -135,7 +136,7 @@ fn unsuitable_images_are_not_served() {
 }
 
 #[test]
-fn next_step_depends_on_the_lock_holders_status() {
+fn takeover_acquires_a_free_lock_waits_for_a_live_holder_and_breaks_a_fenced_holders_lock() {
     let f = Facts { image: Some(GOOD), ..ours() };
     assert_eq!(f.next(), Step::ListLockers);
     let with = |lockers: Vec<LockHolder>| Facts { lockers: Some(lockers), ..f.clone() };
@@ -176,7 +177,7 @@ fn next_step_depends_on_the_lock_holders_status() {
 }
 
 #[test]
-fn takeover_waits_for_a_foreign_lock_to_be_released_and_never_breaks_it() {
+fn takeover_waits_for_a_non_lus_client_to_release_the_lock_and_never_breaks_it() {
     let mut f = Facts { image: Some(GOOD), lockers: Some(vec![locker(1)]), awaits_foreign: true, ..ours() };
     assert_eq!(f.next(), Step::LookUp(addr(1)));
     f.note_standing(LockerStatus::Foreign);
@@ -231,7 +232,7 @@ fn number(addr: &ClientAddr) -> u32 {
 struct ModelDaemon {
     me: u32,
     facts: Facts,
-    /// The OSD map epoch that the daemon's client has now. It read the image's header at `header_epoch`.
+    /// The epoch of the newest OSD map that the daemon's RADOS client has seen.
     osdmap_epoch: u32,
     header_epoch: u32,
     foreign: Option<u32>,
@@ -241,7 +242,7 @@ struct ModelDaemon {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Progress {
     Serves,
-    /// The daemon waits for another client.
+    /// The daemon waits for another client to release the LU's record or lock.
     Waits,
     /// The step limit was reached.
     Stopped,
@@ -393,7 +394,8 @@ impl ModelDaemon {
         None
     }
 
-    /// Runs the given steps of the old owner's side of a handover, in the order of `owner::handover`.
+    /// Runs `steps` of a handover to daemon `to`: 0 marks the record as moving, 1 closes the gate, 2 releases the
+    /// record, and 3 releases the lock. `owner::handover` uses the same order.
     fn move_away(&self, world: &mut World, to: &str, steps: std::ops::Range<usize>) {
         for step in steps {
             let record = world.record.clone().unwrap();
@@ -428,7 +430,8 @@ impl ModelDaemon {
     }
 }
 
-/// Runs client `me` for at most `steps` steps, then crashes it. Returns true if it reached the serving state.
+/// Runs at most `steps` takeover steps as RADOS client `me`, then crashes the daemon. Returns true if it served the LU.
+/// `foreign` is a non-LUS client that must not be fenced.
 fn run(world: &mut World, daemon: &str, me: u32, steps: usize, foreign: Option<u32>) -> bool {
     let mut model = ModelDaemon::new(world, daemon, me, foreign);
     let progress = model.advance(world, steps);
@@ -547,7 +550,7 @@ fn holder_that_does_not_release_is_fenced_after_the_timeout() {
 
 proptest! {
     #[test]
-    fn foreign_lock_survives_any_sequence_of_crashes(crashes in proptest::collection::vec(0..STEPS_MAX, 0..5), at in 0usize..5) {
+    fn non_lus_clients_lock_is_never_broken_however_often_the_daemon_crashes_during_takeover(crashes in proptest::collection::vec(0..STEPS_MAX, 0..5), at in 0usize..5) {
         let mut world = World::default();
         let mut me = 1;
         for (n, steps) in crashes.iter().enumerate() {
