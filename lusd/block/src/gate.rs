@@ -494,7 +494,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn cancelled_barrier_reopens_the_gate() {
+    async fn cancelling_a_pending_barrier_lets_operations_enter_the_gate_again() {
         let gate = opened(1);
         let inside = gate.enter(0).unwrap();
         let mut waiting = poll_manually(gate.barrier());
@@ -565,7 +565,7 @@ mod tests {
     }
 
     #[test]
-    fn barrier_and_drain_complete_under_concurrent_entry() {
+    fn gate_barrier_and_drain_complete_while_other_threads_keep_entering_the_gate() {
         use std::sync::Arc;
         use std::sync::atomic::AtomicBool;
         let gate = Arc::new(opened(1));

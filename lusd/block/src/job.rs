@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn late_or_aborted_job_writes_nothing() {
+    fn job_writes_nothing_after_an_lu_reset_or_if_its_host_was_silent_beyond_the_stall_bound() {
         let unit = unit();
         let late = TaskStamp { last_heard: Instant::now() - Duration::from_secs(4), ..now() };
         let ended = TaskStamp { reset_generation: 1, ..now() };
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn job_fails_as_lost_without_a_backend() {
+    fn compare_and_write_fails_with_a_lost_lu_error_after_the_back_end_is_removed() {
         let unit = unit();
         drop(unit.retire_backend());
         let lost = Err(Failure::Backend(BackendError::Lost));

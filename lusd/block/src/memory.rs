@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_limits_are_enforced_and_charges_released() {
+    fn buffer_memory_is_limited_per_connection_and_per_daemon_and_is_released_on_drop() {
         let daemon = DataMemory::new(160);
         let (a, b) = (share(&daemon, 100, POOL), share(&daemon, 100, POOL));
         let first = a.try_charge(90).unwrap();
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn hung_pool_does_not_starve_other_pools_of_the_connection() {
+    fn connection_that_exhausts_its_memory_for_one_rados_pool_can_still_allocate_for_another() {
         let daemon = DataMemory::new(1000);
         let host = ConnectionMemory::new(daemon, 100);
         assert!(!host.is_tight() && !host.uses_several_pools());
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_set_aside_for_hung_io_is_bounded() {
+    fn hung_io_is_exempt_from_the_connections_memory_limit_only_up_to_a_bound() {
         let daemon = DataMemory::new(1000);
         let share = share(&daemon, 100, POOL);
         let mut first = share.try_reserve(100).unwrap();

@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn single_block_comparand_is_compared_with_every_block() {
+    fn verify_with_one_block_of_data_compares_it_with_every_block_of_the_range() {
         let op = BlockOp::Compare { range: Range { offset: 0, len: 6 }, comparand: Comparand::OneBlock };
         let work = || Work { op: op.clone(), data: Bytes::from_static(b"ab") };
         assert_eq!(steps(work(), b"ababab").1, None);

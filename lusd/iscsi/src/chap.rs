@@ -195,7 +195,7 @@ mod tests {
     /// The expected responses come from Python's hashlib: `new(name, bytes([0x2a]) + b"correct horse battery" +
     /// bytes(range(16)))`.
     #[test]
-    fn responses_match_reference_values_for_each_algorithm() {
+    fn chap_responses_match_reference_values_for_each_hash_algorithm() {
         let challenge: Vec<u8> = (0..16).collect();
         let secret = secret("correct horse battery");
         for (algorithm, expected) in [
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn key_recognizes_only_its_own_challenges() {
+    fn chap_challenge_key_recognizes_only_unmodified_challenges_that_it_generated() {
         let (ours, other) = (ChallengeKey::new([1; KEY_LEN]), ChallengeKey::new([2; KEY_LEN]));
         let challenge = ours.challenge(&[9; NONCE_LEN]);
         assert!(ours.is_own(&challenge) && !other.is_own(&challenge));

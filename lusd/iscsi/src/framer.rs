@@ -227,7 +227,7 @@ mod tests {
     /// The BHS, the AHS, the data, and whether the data digest was valid.
     type ParsedPdu = (Bhs, Option<Box<[u8]>>, Vec<u8>, bool);
 
-    /// All PDUs of a stream that is fed in pieces of `step` bytes.
+    /// Feeds `bytes` to a framer, `step` bytes at a time, and returns all the PDUs that it parses.
     fn parse_stream(bytes: &[u8], step: usize, digests: (bool, bool)) -> Vec<ParsedPdu> {
         let mut framer = Framer::new(STAGING_BYTES_MIN);
         framer.set_digests(digests.0, digests.1);

@@ -224,7 +224,7 @@ mod tests {
         }
 
         #[test]
-        fn random_binary_values_respect_the_length_limit(value in "0[xXbB][0-9a-zA-Z+/= ]{0,40}|\\PC{0,20}") {
+        fn decoding_random_hex_or_base64_text_never_yields_more_bytes_than_the_limit(value in "0[xXbB][0-9a-zA-Z+/= ]{0,40}|\\PC{0,20}") {
             if let Some(bytes) = binary(&value, 16) {
                 prop_assert!((1..=16).contains(&bytes.len()));
             }

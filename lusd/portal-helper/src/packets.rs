@@ -126,7 +126,7 @@ mod tests {
         #![proptest_config(Config { rng_seed: RngSeed::Fixed(12), failure_persistence: None, ..Config::default() })]
 
         #[test]
-        fn parsed_mac_always_occurs_in_the_packet(tail in prop::collection::vec(0u8..4, 0..PACKET_BYTES_MAX), keep in 0..42usize) {
+        fn mac_address_parsed_from_a_corrupted_arp_or_ndp_packet_is_made_of_bytes_of_that_packet(tail in prop::collection::vec(0u8..4, 0..PACKET_BYTES_MAX), keep in 0..42usize) {
             let (v4, v6) = (Ipv4Addr::new(0, 0, 0, 1), Ipv6Addr::LOCALHOST);
             let damage = |mut packet: Vec<u8>| {
                 packet.truncate(keep);

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn request_encoding_stays_compatible_with_running_helpers() {
+    fn add_request_has_a_fixed_json_encoding_and_unknown_requests_are_not_decoded() {
         let add = Envelope { id: 7, body: Request::Add("192.0.2.10/24".parse().unwrap()) };
         assert_eq!(encode(&add), br#"{"id":7,"body":{"Add":"192.0.2.10/24"}}"#);
         assert_eq!(decode::<Request>(br#"{"id":7,"body":"Unknown"}"#), None);

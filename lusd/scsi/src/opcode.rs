@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn predicates_agree_with_the_command_table() {
+    fn each_opcode_predicate_matches_exactly_the_expected_commands_of_the_table() {
         assert_eq!(names(is_test_unit_ready), ["TEST UNIT READY"]);
         assert_eq!(names(is_extended_copy), ["EXTENDED COPY (LID1)"]);
         assert_eq!(names(is_read_capacity), ["READ CAPACITY (10)", "READ CAPACITY (16)"]);
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn block_commands_carry_lba_and_length() {
+    fn built_read_write_and_write_same_cdbs_contain_the_opcode_lba_and_block_count() {
         for (command, head) in [
             (BlockCommand::Read, [0x88, 0]),
             (BlockCommand::Write, [0x8a, 0]),
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn only_commands_without_side_effects_are_repeatable() {
+    fn reads_and_flushes_are_safe_to_repeat_but_writes_reservations_and_request_sense_are_not() {
         let repeatable = [0x00, 0x28, 0x88, 0x25, 0x1a, 0x4d, 0x35, 0x2f];
         let not = [0x2a, 0x8a, 0x89, 0x42, 0x41, 0x5f, 0x16, 0x15, 0x03, 0x83, 0x1b];
         for (opcodes, expected) in [(&repeatable[..], true), (&not[..], false)] {

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_errno_has_exactly_one_row() {
+    fn each_errno_occurs_once_in_the_table_and_is_classified_as_its_row_says() {
         for (at, row) in ROWS.iter().enumerate() {
             assert!(ROWS[..at].iter().all(|other| other.errno != row.errno), "{:?}", row.errno);
             assert_eq!(classify(row.errno), row.meaning, "{}", row.when);
@@ -70,7 +70,7 @@ mod tests {
     /// `classify` treats an errno that is not in `ROWS` as a definite failure. Every errno that means an unknown
     /// outcome or a lost lock must therefore be in that table.
     #[test]
-    fn unknown_outcome_and_lost_lock_errnos_are_classified() {
+    fn classify_agrees_with_the_errno_predicates_for_unknown_outcome_and_lost_lock() {
         for raw in 1..134 {
             let errno = Errno::from_raw(raw);
             assert_eq!(errno.is_unknown_outcome() || raw == 125, classify(errno) == Unknown, "{errno:?}");

@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resized_store_keeps_its_content() {
+    fn ram_store_keeps_its_data_when_it_grows_and_never_shrinks() {
         let store = RamStore::new(2 * CHUNK);
         store.write(CHUNK + 5, b"abc");
         let store = store.resized(4 * CHUNK);

@@ -115,7 +115,7 @@ fn exclusive_operation_still_waits_for_earlier_io_after_another_cancels_its_wait
 }
 
 #[test]
-fn barrier_and_revocation_apply_to_exclusive_io() {
+fn barrier_waits_for_exclusive_io_and_revoking_the_gate_suppresses_its_response() {
     let gate = opened();
     let permit = gate.enter_exclusive(0, range(0, 1), &waker(), &no_stalls()).unwrap();
     let mut barrier = Box::pin(async { drop(gate.barrier().await.expect("open")) });
@@ -162,7 +162,7 @@ fn range_lock_blocks_only_overlapping_io() {
 }
 
 #[test]
-fn range_locks_end_with_their_epoch() {
+fn range_lock_from_an_old_lu_epoch_does_not_block_io_in_the_new_epoch() {
     let gate = opened();
     let mut old = gate.enter(0).unwrap();
     gate.lock_ranges(&mut old, &[range(0, 1)]);

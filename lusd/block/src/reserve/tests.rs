@@ -18,7 +18,7 @@ struct Fixture {
     nexuses: [NexusLu; 2],
 }
 
-/// A store that returns the given outcomes in order.
+/// A mock reservation store. Each call, of any method, returns the next outcome in the list.
 struct ScriptedStore(Vec<StoreOutcome>);
 
 impl ReservationStore for ScriptedStore {
@@ -103,7 +103,7 @@ fn reserve(key: u64) -> ReserveRequest {
 const GOOD: Option<Reply> = Some(Reply::Answer(Ok(())));
 
 #[tokio::test]
-async fn unsaved_reservation_change_gets_busy_and_has_no_effect() {
+async fn reservation_change_that_cannot_be_saved_gets_busy_and_has_no_effect() {
     let fixture = Fixture::new();
     let reply = fixture.run(0, register(1), &mut ScriptedStore(vec![StoreOutcome::NotDone])).await;
     assert_eq!((reply, fixture.unit.scsi.reservations().generation), (Some(Reply::Busy), 0));
@@ -165,7 +165,7 @@ async fn mode_select_succeeds_only_after_its_change_is_saved() {
 }
 
 #[tokio::test]
-async fn losing_the_lu_drops_the_request_and_shuts_the_gate() {
+async fn losing_the_lu_while_saving_a_reservation_sends_no_reply_and_shuts_the_gate() {
     let fixture = Fixture::new();
     assert_eq!(fixture.run(0, register(1), &mut Volatile).await, GOOD);
     let reply = fixture.run(0, reserve(1), &mut ScriptedStore(vec![StoreOutcome::Lost])).await;
@@ -311,7 +311,7 @@ async fn io_continues_while_a_reservation_change_is_saved() {
 }
 
 #[tokio::test]
-async fn aborted_or_expired_requests_are_not_executed() {
+async fn reservation_request_is_not_executed_after_an_lu_reset_its_deadline_or_the_end_of_its_session() {
     let fixture = Fixture::new();
     let (pr_request, answered) = fixture.new_request(0, register(1));
     fixture.unit.raise_reset_generation();
@@ -347,7 +347,7 @@ async fn preempt_and_abort_cancels_the_victims_queued_requests() {
 
 /// Dropping the reply channel of a queued request simulates ABORT TASK, or the end of the session.
 #[tokio::test]
-async fn abandoned_requests_are_not_executed() {
+async fn reserve_request_is_not_executed_if_its_reply_channel_was_dropped() {
     for request in [reserve(1), ReserveRequest::Reserve] {
         let fixture = Fixture::new();
         if let ReserveRequest::Persistent(_) = request {
@@ -361,7 +361,7 @@ async fn abandoned_requests_are_not_executed() {
 }
 
 #[tokio::test]
-async fn request_queue_is_bounded_and_drained_when_the_lu_stops() {
+async fn full_reservation_queue_answers_busy_and_stopping_the_lu_refuses_all_queued_requests() {
     let fixture = Fixture::new();
     let mut waiting = Vec::new();
     for _ in 0..WAITING_MAX {

@@ -113,7 +113,7 @@ mod tests {
     use crate::service::BlockService;
 
     #[test]
-    fn job_is_listed_as_in_flight_until_it_ends() {
+    fn job_is_listed_as_in_flight_until_its_registration_is_dropped() {
         let scsi = LogicalUnitConfig::new(Identity::new([7; 16]), 1 << 20);
         let scsi = LogicalUnit::new(scsi, AccessState::BecomingReady).unwrap();
         let unit = Unit::new(lus_map::LuId(uuid::Uuid::from_u128(7)), "ram:x".to_owned(), scsi, 1);

@@ -438,7 +438,7 @@ mod tests {
     /// An erase starts after a write has passed the SCSI checks, but before the write enters the gate. The erase cannot
     /// wait for such a write, so the write must be refused.
     #[test]
-    fn admitted_write_is_refused_if_an_erase_has_started() {
+    fn write_that_passed_the_scsi_checks_is_refused_at_the_gate_if_a_sanitize_has_since_started() {
         const CAPACITY: u64 = 1 << 20;
         let config = LogicalUnitConfig::new(Identity::new([7; 16]), CAPACITY);
         let scsi = LogicalUnit::new(config, AccessState::BecomingReady).unwrap();

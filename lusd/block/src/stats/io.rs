@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn discards_are_not_counted_as_writes() {
+    fn write_zeroes_and_flush_are_counted_as_other_rather_than_as_writes() {
         let range = lusd_scsi::Range { offset: 0, len: 512 };
         assert_eq!(Kind::of(&BlockOp::Read(range)), Kind::Read);
         assert_eq!(Kind::of(&BlockOp::Write { range, fua: false }), Kind::Write);

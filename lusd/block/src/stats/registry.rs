@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn recreated_lu_keeps_its_counters() {
+    fn lu_recreated_with_the_same_id_keeps_its_io_and_error_counters() {
         let registry = StatsRegistry::new(1);
         let [old_lu, new_lu] = [unit(1), unit(1)];
         let before = registry.open(&old_lu, "iqn.a:x");

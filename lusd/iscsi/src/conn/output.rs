@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_of_consecutive_pdus_share_a_slice() {
+    fn consecutive_headers_and_small_payloads_are_merged_into_one_io_slice() {
         let mut output = Output::default();
         for _ in 0..3 {
             output.push(Bhs::new(Opcode::NopIn, FINAL), b"x");

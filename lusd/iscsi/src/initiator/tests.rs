@@ -15,7 +15,7 @@ struct Pipe {
     target_end: Connection,
     events: VecDeque<Event>,
     initiator_events: Vec<InitiatorEvent>,
-    /// Maximum number of bytes per transfer.
+    /// The most bytes that one simulated socket read delivers from one end to the other.
     chunk: usize,
 }
 
@@ -158,7 +158,7 @@ proptest! {
 
     /// The initiator either accepts arbitrary bytes from the target or returns an error.
     #[test]
-    fn random_input_does_not_panic(
+    fn random_bytes_from_the_target_do_not_panic_the_initiator(
         garbage in proptest::collection::vec(any::<u8>(), 0..400),
         opcode in prop_oneof![Just(0x20u8), Just(0x21), Just(0x22), Just(0x25), Just(0x31), Just(0x32), any::<u8>()],
         logged_in: bool,
@@ -190,7 +190,7 @@ fn refused_login_reports_its_status() {
 }
 
 #[test]
-fn task_management_pings_and_async_messages_are_handled() {
+fn initiator_answers_pings_and_reports_abort_task_responses_and_async_messages() {
     let mut pipe = Pipe::new(Config::default(), true, usize::MAX);
     let task = pipe.initiator_end.submit(command(100, Bytes::new()));
     let seen = pipe.command();
@@ -236,7 +236,7 @@ fn response_delivers_sense_data_and_reopens_the_command_window() {
 }
 
 #[test]
-fn logout_response_reports_logged_out() {
+fn initiator_emits_a_logged_out_event_when_the_target_confirms_the_logout() {
     let mut pipe = Pipe::new(Config::default(), false, usize::MAX);
     pipe.initiator_end.log_out();
     pipe.run().unwrap();

@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_declarations_fail_the_negotiation() {
+    fn invalid_max_recv_data_segment_length_or_overlong_alias_fails_the_negotiation() {
         for bad in ["511", "16777216", "no", ""] {
             let text = format!("MaxRecvDataSegmentLength={bad}\0");
             let result = answer_at(NegotiationStage::Operational, SessionType::Normal, text.as_bytes());

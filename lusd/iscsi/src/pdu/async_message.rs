@@ -84,7 +84,7 @@ mod tests {
     use lusd_sam::Serial;
 
     #[test]
-    fn every_event_round_trips() {
+    fn async_messages_with_defined_event_codes_round_trip_and_others_are_rejected() {
         let message = AsyncMessage {
             event: AsyncCode::LogoutRequest,
             vendor_code: 9,

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_reason_round_trips() {
+    fn reject_pdus_with_defined_reason_codes_round_trip_and_others_fail_to_parse() {
         for code in 0..=255_u8 {
             let mut bhs = Reject {
                 reason: RejectReason::ProtocolError,

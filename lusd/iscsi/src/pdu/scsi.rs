@@ -384,7 +384,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn commands_round_trip(
+        fn scsi_command_headers_round_trip(
             (flags, attribute) in (any::<[bool; 4]>(), 0..5u8),
             (lun, initiator_task_tag, expected_data_transfer_length) in any::<(u64, u32, u32)>(),
             (cmd_sn, exp_stat_sn, cdb) in any::<(u32, u32, [u8; 16])>(),
@@ -405,7 +405,7 @@ mod tests {
         }
 
         #[test]
-        fn responses_round_trip(
+        fn scsi_response_headers_round_trip(
             (status, initiator_task_tag, stat_sn, exp_cmd_sn, max_cmd_sn, exp_data_sn) in any::<(u8, u32, u32, u32, u32, u32)>(),
             failure in any::<bool>(),
             (residual, bidi_read_residual) in (residual(), residual()),

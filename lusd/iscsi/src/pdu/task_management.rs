@@ -167,7 +167,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn requests_round_trip(
+        fn task_management_request_headers_round_trip(
             (immediate, code, lun) in (any::<bool>(), 1..=12u8, any::<u64>()),
             (initiator_task_tag, referenced_task_tag, a, b, c, d) in any::<(u32, u32, u32, u32, u32, u32)>(),
         ) {

@@ -344,7 +344,7 @@ mod tests {
     proptest! {
         /// Task tags come from a small range to force collisions.
         #[test]
-        fn task_index_behaves_like_a_hash_map(max in 1..40usize, steps in proptest::collection::vec((0..64u32, any::<u32>()), 0..400)) {
+        fn task_table_insert_find_and_remove_by_initiator_tag_match_a_hash_map(max in 1..40usize, steps in proptest::collection::vec((0..64u32, any::<u32>()), 0..400)) {
             let mut table = TaskTable::new(max);
             let mut model = HashMap::new();
             for (small, salt) in steps {

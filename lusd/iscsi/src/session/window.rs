@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn lowered_task_limit_takes_effect_as_tasks_complete() {
+    fn lowering_the_task_limit_stops_max_cmd_sn_from_advancing_until_enough_tasks_complete() {
         let mut w = window(0, 4);
         w.allow(2);
         for sn in 0..4 {
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn cmd_sn_marked_as_received_is_skipped() {
+    fn exp_cmd_sn_skips_a_cmd_sn_that_was_marked_as_received_in_advance() {
         let mut w = window(5, 8);
         w.mark_received(Serial(7));
         assert_eq!(w.admit(Serial(7)), Admission::Ignore);

@@ -121,7 +121,8 @@ fn long_read_is_split_into_segments_and_bursts() {
 #[test]
 fn reads_report_underflow_and_overflow_residuals() {
     let mut peer = Peer::logged_in(Config::default(), "");
-    // Columns: expected length, data length, CDB transfer length, bytes sent, residual.
+    // Columns: the initiator's expected transfer length, the bytes of read data, the length in the CDB, the bytes that
+    // the target must send, and the residual that it must report.
     for (expected, data, cdb_length, sent, residual) in [
         (512, 512, 512, 512, Residual::None),
         (1024, 512, 512, 512, Residual::Underflow(512)),
@@ -139,7 +140,8 @@ fn reads_report_underflow_and_overflow_residuals() {
         let got = if sent > 0 { pdu.data_in().status.unwrap().residual } else { pdu.response().residual };
         assert_eq!(got, residual, "{expected} {data} {cdb_length}");
     }
-    // Without the R or W bit, all of the data counts as overflow.
+    // If a command has neither the read nor the write flag, the target sends no data and reports all of it as a
+    // residual overflow.
     let command = peer.command();
     let tag = peer.run(&command);
     peer.conn.respond(
@@ -224,7 +226,7 @@ fn command_window_advances_as_tasks_complete() {
 }
 
 #[test]
-fn closed_window_does_not_advance_until_reopened() {
+fn max_cmd_sn_does_not_advance_while_the_daemon_keeps_the_command_window_closed() {
     let mut peer = Peer::logged_in(small_window(2), "");
     peer.conn.set_window_closed(true);
     for _ in 0..2 {
@@ -310,7 +312,7 @@ fn duplicate_and_reserved_task_tags_are_rejected() {
 }
 
 #[test]
-fn input_pauses_until_a_command_is_accepted() {
+fn target_parses_no_further_pdus_until_the_daemon_accepts_the_pending_command() {
     let mut peer = Peer::logged_in(Config::default(), "InitialR2T=No\0");
     let size = Config::default().staging_bytes;
     let first = peer.read_command(0);
@@ -357,7 +359,7 @@ fn target_can_complete_a_command_without_accepting_its_data() {
 /// The target must not respond while the command PDU is still arriving. libiscsi would stop in the middle of that PDU,
 /// which would break the framing.
 #[test]
-fn response_waits_for_the_end_of_the_command_pdu() {
+fn response_is_not_sent_until_all_immediate_data_of_the_command_has_arrived() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let command = peer.write_command(8192);
     let bytes = common::encode(command.to_bhs(), &[], &pattern(8192), peer.digests);
@@ -393,7 +395,7 @@ fn accepting_a_task_twice_panics() {
 }
 
 #[test]
-fn full_output_queue_pauses_input() {
+fn target_stops_reading_requests_while_its_output_queue_is_full() {
     let config = Config { output_bytes_high: 4096, ..Config::default() };
     let mut peer = Peer::logged_in(config, "");
     for _ in 0..200 {

@@ -97,7 +97,7 @@ pub struct Peer {
     pub now: Instant,
     /// Bytes that the target has not read yet.
     wire: VecDeque<u8>,
-    /// Maximum number of bytes per transfer, in either direction.
+    /// The most bytes that one simulated socket read or write moves between the initiator and the target.
     pub chunk: usize,
     /// Maximum number of I/O slices per vectored write of the target.
     pub slices: usize,
@@ -420,7 +420,7 @@ impl Peer {
         }
     }
 
-    /// Sends a command and accepts it without Data-Out, which leaves its task in progress.
+    /// Sends a command, and has the target accept it without write data. Returns the task, which is still unanswered.
     pub fn run(&mut self, command: &ScsiCommand) -> TaskTag {
         let tag = self.start(command, &[]);
         self.conn.accept(tag, DataOut::None);
@@ -457,7 +457,7 @@ impl Peer {
         self.send(pdu.to_bhs(), data);
     }
 
-    /// Answers an R2T with PDUs of `step` bytes.
+    /// Sends the part of `whole` that `r2t` requests, in Data-Out PDUs of at most `step` bytes.
     pub fn answer(&mut self, r2t: &ReadyToTransfer, whole: &[u8], step: usize) {
         let start = r2t.buffer_offset as usize;
         let data = &whole[start..start + r2t.desired_data_transfer_length as usize];

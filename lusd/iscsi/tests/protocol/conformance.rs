@@ -89,7 +89,7 @@ fn documented_keys_match_the_key_table() {
 }
 
 #[test]
-fn every_annotated_key_exists() {
+fn every_login_key_with_a_conformance_note_exists_in_the_key_table() {
     for name in KEY_NOTES.iter().flat_map(|about| about.0) {
         assert!(keys().any(|key| key.name == *name), "no key {name}");
     }
@@ -267,7 +267,7 @@ fn functions(text: &mut String) {
 }
 
 #[test]
-fn documented_codes_match_the_parsers() {
+fn conformance_document_lists_the_pdu_status_event_and_tmf_codes_that_the_parsers_accept() {
     let mut text = String::new();
     pdus(&mut text);
     statuses(&mut text);

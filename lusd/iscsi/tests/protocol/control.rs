@@ -50,7 +50,8 @@ fn abort_task_event_identifies_the_task_to_abort() {
     let request = tmf_event(&mut peer);
     assert_eq!((request.function, request.referenced), (TmfFunction::AbortTask, Referenced::Task(tag)));
     assert!(request.immediate);
-    // While the abort is pending, commands are still accepted and its task tag stays in use.
+    // While ABORT TASK is unanswered, the target accepts new commands, but rejects a request that reuses the abort's
+    // task tag.
     peer.no_pdu();
     let other = peer.read_command(0);
     peer.run(&other);
@@ -59,7 +60,7 @@ fn abort_task_event_identifies_the_task_to_abort() {
     peer.conn.abandon(tag);
     peer.conn.tmf_response(request.command_id, TmfResponse::FunctionComplete);
     assert_eq!(next_tmf_response(&mut peer), TmfResponse::FunctionComplete);
-    // A repeated abort finds no task, although the referenced CmdSN was received.
+    // Send the same ABORT TASK again. Its command has ended by now, so the response is "task does not exist".
     peer.send(abort.to_bhs(), &[]);
     let request = tmf_event(&mut peer);
     assert_eq!(request.referenced, Referenced::NotInTask);
@@ -143,7 +144,7 @@ fn negotiated_protocol_level_decides_which_task_management_functions_are_support
 
 /// RFC 7143 4.2.3.3: after cancelling a write, the target waits for the data of its outstanding R2Ts and discards it.
 #[test]
-fn cancelled_write_waits_for_solicited_data() {
+fn cancelled_write_fails_only_after_the_data_for_its_outstanding_r2ts_has_arrived() {
     let mut peer = Peer::logged_in(Config::default(), "MaxOutstandingR2T=2\0MaxBurstLength=4096\0");
     let command = peer.write_command(16384);
     let tag = peer.start(&command, &[]);
@@ -170,7 +171,7 @@ fn cancelled_write_waits_for_solicited_data() {
     assert!(matches!(peer.event(), Event::DataOutFailed { tag: failed, .. } if failed == tag));
     peer.no_pdu();
     peer.conn.abandon(tag);
-    // If no R2T was sent, there is no data to wait for.
+    // Cancelling a write for which no R2T was sent need not wait for data, so `cancel_data_out` returns false.
     let command = peer.write_command(4096);
     let tag = peer.start(&command, &[]);
     let buf = bytes::BytesMut::with_capacity(4096);
@@ -216,7 +217,7 @@ fn aborting_a_task_management_request_is_rejected() {
 }
 
 #[test]
-fn pending_task_management_requests_are_limited() {
+fn task_management_request_beyond_the_immediate_command_limit_is_rejected() {
     let config = Config { immediate_window: 2, ..Config::default() };
     let mut peer = Peer::logged_in(config, "");
     for _ in 0..2 {
@@ -324,7 +325,7 @@ fn responsive_initiator_is_pinged_at_every_interval() {
 }
 
 #[test]
-fn liveness_check_extends_the_timeout_only_if_no_ping_was_ever_answered() {
+fn daemon_can_extend_the_ping_timeout_only_for_an_initiator_that_never_answered_a_ping() {
     for answers in [false, true] {
         let mut peer = Peer::logged_in(Config { nop_timeout: secs(10), ..Config::default() }, "");
         peer.advance_time(secs(1));
@@ -354,7 +355,7 @@ fn liveness_check_extends_the_timeout_only_if_no_ping_was_ever_answered() {
 /// A probe is a ping that the target sends on demand. Only the NOP-Out with its transfer tag ends it, and only after
 /// all earlier PDUs have been processed.
 #[test]
-fn probe_ends_only_with_the_matching_reply() {
+fn on_demand_ping_stays_pending_until_a_nop_out_with_its_transfer_tag_is_processed() {
     let mut peer = Peer::logged_in(Config::default(), "");
     peer.advance_time(secs(1));
     let first = NopIn::parse(&peer.pdu().bhs).target_transfer_tag;
@@ -416,7 +417,7 @@ fn discovery_session_allows_only_text_and_logout() {
         ("TargetAddress", "[2001:db8::1]:3260,2"),
     ];
     assert_eq!(pdu.text(), expected.map(|(k, v)| (k.to_owned(), v.to_owned())));
-    // An empty target list gives an empty response.
+    // If the daemon has no targets to list, SendTargets gets a Text Response without data.
     send_targets(&mut peer, "All");
     assert!(matches!(peer.event(), Event::SendTargets(_)));
     peer.conn.send_targets(&[]);
@@ -517,7 +518,7 @@ fn normal_session_answers_send_targets_and_renegotiation_requests() {
     let response = TextResponse::parse(&pdu.bhs).unwrap();
     assert!(!response.is_final);
     assert_eq!(pdu.text().len(), 2);
-    // A stale Target Transfer Tag is rejected.
+    // A Text Request that repeats the Target Transfer Tag of an older response, not the latest one, is rejected.
     peer.send(request.to_bhs(), b"");
     assert_eq!(reject(&mut peer), RejectReason::InvalidPduField);
     request.target_transfer_tag = response.target_transfer_tag;
@@ -599,7 +600,7 @@ fn logout_completes_after_pending_tasks_end() {
 }
 
 #[test]
-fn refused_logout_leaves_the_session_usable() {
+fn logout_with_an_unknown_cid_or_unsupported_reason_is_refused_and_the_session_continues() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let mut request = peer.logout(LogoutReason::CloseConnection);
     request.cid = 7;
@@ -617,7 +618,7 @@ fn refused_logout_leaves_the_session_usable() {
 }
 
 #[test]
-fn unexpected_pdus_are_rejected() {
+fn snack_second_login_unknown_opcodes_and_reserved_task_attributes_get_a_reject_pdu() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let snack = SnackRequest {
         kind: SnackKind::Status,
@@ -655,7 +656,7 @@ fn async_message(peer: &mut Peer) -> AsyncMessage {
 }
 
 #[test]
-fn async_messages_are_sent_and_logout_requests_time_out() {
+fn async_messages_carry_their_parameters_and_an_ignored_logout_request_closes_the_connection() {
     let mut peer = Peer::logged_in(Config::default(), "DefaultTime2Wait=5\0");
     peer.conn.send_async(AsyncEvent::Scsi { lun: 1 << 48, sense: &[0x70; 18] });
     let pdu = peer.pdu();
@@ -692,7 +693,7 @@ fn async_messages_are_sent_and_logout_requests_time_out() {
 }
 
 #[test]
-fn tasks_complete_without_output_after_the_daemon_closes_the_connection() {
+fn completing_tasks_sends_no_pdus_after_the_daemon_closes_the_connection() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let command = peer.write_command(1 << 20);
     let receiving = peer.start(&command, &[]);

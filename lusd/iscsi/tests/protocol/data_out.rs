@@ -33,7 +33,7 @@ fn write_with_only_immediate_data_needs_no_r2t() {
 }
 
 #[test]
-fn accept_whole_returns_complete_immediate_data() {
+fn accept_whole_returns_the_write_data_at_once_if_all_of_it_came_with_the_command() {
     let mut peer = Peer::logged_in(Config::default(), UNSOLICITED_KEYS);
     let whole = pattern(4095);
     for _ in 0..2 {
@@ -48,7 +48,7 @@ fn accept_whole_returns_complete_immediate_data() {
 
 /// When `accept_whole` declines a write, the caller falls back to `accept`, which validates the transfer.
 #[test]
-fn accept_whole_declines_incomplete_or_unchecked_data() {
+fn accept_whole_returns_none_unless_the_immediate_data_is_complete_valid_and_has_no_digest() {
     let digests = format!("{UNSOLICITED_KEYS}DataDigest=CRC32C\0");
     let whole = pattern(4096);
     for (text, expected, sent, wanted, is_final) in [
@@ -184,7 +184,7 @@ fn consecutive_large_writes_mostly_bypass_the_staging_buffer() {
 fn excess_write_data_is_discarded() {
     let mut peer = Peer::logged_in(Config::default(), UNSOLICITED_KEYS);
     let whole = pattern(8192);
-    // The command needs less than arrives: no R2T is sent, and the excess is discarded.
+    // The daemon asks for 5000 bytes, but 8192 arrive unsolicited. The target discards the excess and sends no R2T.
     let command = ScsiCommand { is_final: false, ..peer.write_command(100_000) };
     let tag = peer.start(&command, &whole[..4096]);
     peer.accept(tag, 5000);
@@ -211,7 +211,7 @@ fn excess_write_data_is_discarded() {
 }
 
 #[test]
-fn short_first_burst_is_completed_by_r2t() {
+fn r2t_requests_the_remaining_data_when_the_unsolicited_burst_ends_early() {
     let mut peer = Peer::logged_in(Config::default(), UNSOLICITED_KEYS);
     let whole = pattern(12_000);
     let command = ScsiCommand { is_final: false, ..peer.write_command(12_000) };
@@ -277,7 +277,7 @@ fn invalid_data_out_fails_only_its_task() {
 }
 
 #[test]
-fn out_of_order_data_sequences_fail_the_task() {
+fn answering_the_second_r2t_before_the_first_fails_the_write_with_a_data_offset_error() {
     let mut peer = Peer::logged_in(Config::default(), "MaxBurstLength=4096\0MaxOutstandingR2T=2\0");
     let command = peer.write_command(8192);
     let tag = peer.start(&command, &[]);
@@ -338,7 +338,7 @@ fn data_that_violates_negotiated_parameters_fails_the_task() {
 }
 
 #[test]
-fn data_out_with_an_unknown_tag_is_discarded_or_rejected() {
+fn data_out_is_discarded_for_an_unknown_task_and_rejected_for_an_unknown_transfer_tag() {
     let mut peer = Peer::logged_in(Config::default(), UNSOLICITED_KEYS);
     let mut command = peer.write_command(4096);
     command.initiator_task_tag = 0x1234;
@@ -414,7 +414,7 @@ fn bad_data_digest_fails_the_task_and_bad_header_digest_the_connection() {
 }
 
 #[test]
-fn remaining_data_of_an_ended_write_is_discarded() {
+fn data_that_arrives_after_its_write_was_abandoned_or_answered_is_discarded() {
     let mut peer = Peer::logged_in(Config::default(), "InitialR2T=No\0FirstBurstLength=262144\0");
     let whole = pattern(200_000);
     // Abandon the task while a large segment is being received directly into its buffer.
@@ -490,7 +490,7 @@ fn connection_is_closed_when_solicited_write_data_stops_arriving() {
 }
 
 #[test]
-fn timeouts_do_not_fire_while_the_target_pauses_input() {
+fn connection_does_not_time_out_while_it_waits_for_the_daemon_to_accept_a_command() {
     let mut peer = Peer::logged_in(Config::default(), "");
     let command = peer.write_command(8192);
     let writing = peer.start(&command, &[]);
@@ -520,7 +520,7 @@ fn oversized_data_segment_closes_the_connection() {
 }
 
 #[test]
-fn held_write_gets_no_r2t_until_the_daemon_asks_for_its_data() {
+fn write_accepted_with_hold_gets_no_r2t_until_the_daemon_solicits_its_data() {
     let config = Config { data_out_timeout: Duration::from_secs(5), ..Config::default() };
     let mut peer = Peer::logged_in(config, UNSOLICITED_KEYS);
     let whole = pattern(20_000);
@@ -545,7 +545,7 @@ fn held_write_gets_no_r2t_until_the_daemon_asks_for_its_data() {
 }
 
 #[test]
-fn held_write_with_complete_immediate_data_needs_no_r2t() {
+fn write_accepted_with_hold_is_delivered_at_once_if_all_its_data_came_with_the_command() {
     let mut peer = Peer::logged_in(Config::default(), UNSOLICITED_KEYS);
     let command = peer.write_command(4 * KIB);
     peer.send(command.to_bhs(), &pattern(4096));

@@ -91,7 +91,7 @@ fn credentials(value: &str) -> Credentials {
     Credentials { name: name.to_owned(), secret: Secret::new(secret.as_bytes()).unwrap() }
 }
 
-/// Parses a `grant` line.
+/// Parses the arguments of a transcript's `grant` line into the daemon's acceptance of the login.
 fn grant(line: &str) -> LoginGrant {
     let mut grant = LoginGrant { portal_group_tag: 1, ..LoginGrant::default() };
     for (name, value) in words(line) {
@@ -213,7 +213,8 @@ fn play(script: &str) -> String {
             _ => panic!("{verb} is not a verb"),
         }
         let mut events = Vec::new();
-        // The final Login Response is queued only after its event has been polled.
+        // Collect events before PDUs, because the target queues its final Login Response only when `LoggedIn` is
+        // polled.
         while let Some(event) = peer.try_event() {
             events.push(event);
         }
@@ -251,7 +252,7 @@ fn logins_match_the_stored_transcripts() {
 
 /// The negotiated session is the same wherever the request is split between two reads.
 #[test]
-fn login_split_at_any_offset_succeeds() {
+fn login_request_split_across_two_socket_reads_at_any_offset_succeeds() {
     let names =
         format!("InitiatorName={}\0TargetName={}\0InitialR2T=No\0", common::INITIATOR, common::TARGET);
     let reference = Peer::logged_in_at(Config::default(), "InitialR2T=No\0", 0, 0).1;
@@ -279,7 +280,7 @@ fn login_split_at_any_offset_succeeds() {
 }
 
 #[test]
-fn grant_after_the_login_timeout_is_ignored() {
+fn accepting_or_refusing_a_login_after_its_timeout_has_no_effect() {
     let mut peer = Peer::new(Config::default());
     let names = format!("InitiatorName={}\0TargetName={}\0", common::INITIATOR, common::TARGET);
     peer.send(peer.login_request().to_bhs(), names.as_bytes());

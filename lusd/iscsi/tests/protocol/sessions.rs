@@ -50,7 +50,8 @@ fn commands_are_delivered_in_cmd_sn_order_across_connections() {
     let (mut a, session) = leading(config());
     let mut b = join(&session, 1, "HeaderDigest=CRC32C\0");
     assert_eq!(b.digests, (true, false), "digests are negotiated per connection");
-    // The second command arrives first. It waits, as do later PDUs on its connection.
+    // CmdSN 1 arrives on connection `b` before CmdSN 0 arrives on `a`. The target holds it back, with all later PDUs on
+    // `b`.
     at(&mut b, 1);
     let second = b.write_command(3000);
     b.send(second.to_bhs(), &pattern(3000));
@@ -85,7 +86,7 @@ fn commands_are_delivered_in_cmd_sn_order_across_connections() {
 
 /// RFC 7143 11.5.1: ABORT TASK SET and LOGICAL UNIT RESET cover all tasks with a lower CmdSN, on any connection.
 #[test]
-fn multi_task_aborts_wait_for_earlier_commands() {
+fn abort_task_set_and_lu_reset_wait_until_commands_with_a_lower_cmd_sn_have_arrived() {
     let (mut a, session) = leading(config());
     let mut b = join(&session, 1, "");
     let send_tmf = |peer: &mut Peer, function| {
@@ -155,7 +156,7 @@ fn connections_share_one_command_window() {
 }
 
 #[test]
-fn cmd_sn_gap_left_by_a_lost_connection_closes_the_waiting_one() {
+fn connection_waiting_for_a_missing_cmd_sn_is_closed_when_the_only_other_connection_closes() {
     let (mut a, session) = leading(config());
     let mut b = join(&session, 1, "");
     at(&mut b, 1);

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn discriminants_round_trip() {
+    fn every_access_state_round_trips_through_its_u8_value() {
         for state in AccessState::ALL {
             assert_eq!(AccessState::from_discriminant(state as u8), state);
         }

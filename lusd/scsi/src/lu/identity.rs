@@ -236,7 +236,7 @@ mod tests {
         [0x6b, 0xa7, 0xb8, 0x10, 0x9d, 0xad, 0x41, 0xd1, 0x80, 0xb4, 0x00, 0xc0, 0x4f, 0xd4, 0x30, 0xc8];
 
     #[test]
-    fn naa_derived_from_an_id_is_stable() {
+    fn naa_designator_derived_from_an_lu_id_matches_a_fixed_value() {
         // The NAA is the XOR of the ID's halves (6ba7b8109dad41d1, 80b400c04fd430c8), with the first digit set to 3.
         assert_eq!(Naa::from_id(ID).to_string(), "3b13b8d0d2797119");
         assert_eq!(Naa::from_id(ID).as_bytes().len(), 8);

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn operation_encoding_round_trips() {
+    fn sanitize_and_format_states_round_trip_through_their_integer_encoding() {
         for operation in [
             Operation::None,
             Operation::Sanitizing(0),

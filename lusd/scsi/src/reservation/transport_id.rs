@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn device_transport_id_has_no_isid() {
+    fn transport_id_without_an_isid_decodes_to_a_lowercase_initiator_name() {
         let bytes = [&[0x05, 0, 0, 20][..], b"IQN.a:b\0\0\0\0\0\0\0\0\0\0\0\0\0", b"next"].concat();
         assert_eq!(decode(&bytes), Some((TransportId::Device("iqn.a:b".into()), 24)));
     }

@@ -26,7 +26,7 @@ struct Descriptor {
     ports: Vec<u16>,
 }
 
-/// A parsed response, which may have been truncated. Holds only the complete descriptors.
+/// A parsed REPORT TARGET PORT GROUPS response. If it was truncated, the incomplete last descriptor is omitted.
 #[derive(Debug, PartialEq, Eq)]
 struct Parsed {
     /// RETURN DATA LENGTH, which truncation does not change.
@@ -112,7 +112,7 @@ fn drain_unit_attentions(fixture: &Fixture, nexus: &NexusLu) -> Vec<SenseCode> {
 }
 
 #[test]
-fn plain_and_extended_reports_match_the_expected_bytes() {
+fn report_target_port_groups_returns_the_expected_bytes_in_plain_and_extended_format() {
     let fixture = Fixture::new();
     let mut list = vec![];
     for (tag, state) in TAGS.into_iter().zip([0, 2, 2]) {
@@ -130,7 +130,7 @@ fn plain_and_extended_reports_match_the_expected_bytes() {
 
 /// The port and group in VPD page 83h must agree with REPORT TARGET PORT GROUPS.
 #[test]
-fn port_designators_match_the_reported_groups() {
+fn port_and_group_in_vpd_page_83_match_report_target_port_groups() {
     let fixture = Fixture::new();
     assert_eq!(fixture.data(&cdb_inquiry(0, 0, 0xff))[5] >> 4 & 3, 1, "TPGS: implicit only");
     let page = fixture.data(&vpd(0x83));
@@ -161,10 +161,10 @@ fn set_target_port_groups_is_refused() {
     assert_eq!(fixture.error(&report(1, 0xffff)), invalid_cdb_field(1, 4));
 }
 
-/// Checks the states of three groups as the daemon `own` reports them. An owner of `None` means that the LU is
-/// unassigned.
+/// Each case sets the LU's owner in the map and its local access state, then checks the ALUA states that one daemon
+/// reports for the port groups of daemons A, B and C.
 #[test]
-fn group_states_follow_each_step_of_a_handover() {
+fn reported_alua_states_follow_the_lu_owner_and_local_access_state_during_a_handover() {
     use AccessState::*;
     let [a, b, c] = TAGS;
     let cases = [
@@ -174,12 +174,13 @@ fn group_states_follow_each_step_of_a_handover() {
         (c, Some(a), Standby, [0, 2, 2]),
         (a, Some(a), Transitioning, [0xf, 2, 2]),
         (a, Some(a), BecomingReady, [0xf, 2, 2]),
-        // The map names A as the owner, but its takeover has not started.
+        // The map names daemon A as the owner, but A is still in standby, so it reports its group as transitioning
+        // (0xf).
         (a, Some(a), Standby, [0xf, 2, 2]),
-        // A fault of the LU does not change the port's state.
+        // An owner whose LU needs manual intervention still reports its port group as active/optimized (0).
         (a, Some(a), ManualInterventionRequired, [0, 2, 2]),
         (a, Some(a), Unavailable, [3, 2, 2]),
-        // The map names B as the owner. A serves until it releases the LU.
+        // The map now names daemon B as the owner, but A reports its own group as active (0) until it stops serving.
         (a, Some(b), Serving, [0, 2, 2]),
         (a, Some(b), Transitioning, [0xf, 0, 2]),
         (a, Some(b), Standby, [2, 0, 2]),
@@ -187,7 +188,7 @@ fn group_states_follow_each_step_of_a_handover() {
         (b, Some(b), Serving, [2, 0, 2]),
         (c, Some(b), Standby, [2, 0, 2]),
         (c, Some(b), ManualInterventionRequired, [2, 0, 2]),
-        // The LU has no owner, or its owner is no longer listed.
+        // If the LU has no owner, or the owner has no port group, all groups are reported as standby (2).
         (a, None, Standby, [2, 2, 2]),
         (a, Some(1), Standby, [2, 2, 2]),
     ];
@@ -201,7 +202,7 @@ fn group_states_follow_each_step_of_a_handover() {
 }
 
 #[test]
-fn a_daemon_that_is_down_is_unavailable() {
+fn port_group_of_a_down_daemon_is_reported_as_unavailable() {
     let fixture = Fixture::new();
     let list = TAGS.map(|tag| PortGroup::of_daemon(tag, tag != TAGS[1]));
     fixture.lu.set_access(AccessState::Standby);
@@ -214,7 +215,7 @@ fn a_daemon_that_is_down_is_unavailable() {
 }
 
 #[test]
-fn state_change_raises_one_unit_attention_per_nexus() {
+fn several_alua_state_changes_raise_a_single_unit_attention_on_each_nexus() {
     let fixture = Fixture::new();
     let others = [NexusLu::new(&fixture.lu, nexus(), None), NexusLu::new(&fixture.lu, nexus(), None)];
     let all_nexuses = || others.iter().chain([&fixture.nexus]);
@@ -239,7 +240,7 @@ fn state_change_raises_one_unit_attention_per_nexus() {
         assert_eq!(drain_unit_attentions(&fixture, nexus), [CHANGED.code()]);
         assert_eq!(drain_unit_attentions(&fixture, nexus), []);
     }
-    // A pending POWER ON unit attention supersedes state changes.
+    // A nexus with a pending POWER ON unit attention gets no additional one for ALUA state changes.
     let new = NexusLu::new(&fixture.lu, nexus(), Some(UnitAttention::PowerOn));
     fixture.lu.set_access(AccessState::Transitioning);
     fixture.lu.set_access(AccessState::Serving);
@@ -249,7 +250,7 @@ fn state_change_raises_one_unit_attention_per_nexus() {
 }
 
 #[test]
-fn enabling_alua_changes_the_inquiry_data() {
+fn enabling_alua_sets_tpgs_in_inquiry_and_raises_unit_attentions() {
     let fixture = Fixture::thick();
     fixture.lu.set_access(AccessState::Standby);
     assert_eq!(drain_unit_attentions(&fixture, &fixture.nexus), [], "no groups, no states");
@@ -262,7 +263,7 @@ fn enabling_alua_changes_the_inquiry_data() {
 }
 
 #[test]
-fn commands_waiting_during_a_handover_get_alua_sense_codes() {
+fn commands_interrupted_by_a_handover_get_an_alua_unit_attention_and_then_transitioning() {
     let transitioning = AccessState::Transitioning.code().unwrap();
     for access in [AccessState::Standby, AccessState::Transitioning] {
         let fixture = Fixture::new();
@@ -272,7 +273,7 @@ fn commands_waiting_during_a_handover_get_alua_sense_codes() {
             panic!("no parameters")
         };
         fixture.nexus.establish(UnitAttention::CapacityDataHasChanged);
-        // Without a visible state change there is no unit attention, so the sense code is "transitioning".
+        // No ALUA unit attention is pending yet, so a command that cannot be served gets NOT READY, "transitioning".
         assert_eq!(fixture.lu.not_serving_sense(Some(&fixture.nexus)).code, transitioning);
         fixture.lu.set_port_groups(port_groups(TAGS[0], Some(TAGS[1])));
         fixture.lu.set_access(access);
@@ -296,7 +297,7 @@ fn commands_waiting_during_a_handover_get_alua_sense_codes() {
 }
 
 #[test]
-fn concurrent_state_changes_are_not_lost() {
+fn alua_report_shows_the_final_state_after_threads_change_owner_and_access_state_concurrently() {
     const ROUNDS: u64 = 2_000;
     let fixture = Fixture::new();
     std::thread::scope(|scope| {
@@ -345,7 +346,7 @@ const ACCESS: [AccessState; 6] = [
 
 proptest! {
     #[test]
-    fn report_round_trips_at_any_allocation_length(
+    fn port_group_report_matches_the_configured_groups_and_is_truncated_to_the_allocation_length(
         list in groups(),
         own: proptest::sample::Index,
         owner in proptest::option::of(any::<proptest::sample::Index>()),
@@ -392,7 +393,7 @@ proptest! {
 
     /// In the steady state, the owner serves and all other daemons are in standby.
     #[test]
-    fn all_daemons_report_the_same_states(list in groups(), owner: proptest::sample::Index) {
+    fn owner_and_standby_daemons_report_the_same_alua_states(list in groups(), owner: proptest::sample::Index) {
         let owner = list[owner.index(list.len())].tag;
         let answers: Vec<_> = list
             .iter()

@@ -44,7 +44,7 @@ fn compare_and_write_transfers_twice_its_block_count() {
 }
 
 #[test]
-fn mismatched_data_out_length_is_refused() {
+fn compare_and_write_orwrite_and_write_atomic_refuse_data_out_of_the_wrong_length() {
     let fixture = Fixture::new();
     let cases = [
         (compare_and_write(0, 0, 2), 13, 2048),
@@ -62,7 +62,7 @@ fn mismatched_data_out_length_is_refused() {
 }
 
 #[test]
-fn compare_and_write_enforces_the_advertised_maximum() {
+fn compare_and_write_refuses_more_blocks_than_the_block_limits_page_advertises() {
     let small = Limits { object_bytes: 64 << 10, ..Limits::default() };
     for (config, max) in [
         (config(), 255),
@@ -92,7 +92,7 @@ fn orwrite_has_the_same_length_limits_as_write() {
 }
 
 #[test]
-fn atomic_write_must_fit_in_one_object() {
+fn write_atomic_that_crosses_a_rados_object_boundary_is_refused() {
     let fixture = Fixture::new();
     for (lba, blocks) in
         [(0, UNIT), (0, OBJECT), (OBJECT - UNIT, UNIT), (OBJECT, OBJECT), (BLOCKS - UNIT, UNIT)]
@@ -148,7 +148,7 @@ fn atomic_write_enforces_the_advertised_alignment_and_granularity() {
 /// Models Linux (drivers/scsi/sd.c, block/blk-merge.c): each write is naturally aligned, its length is a power of two
 /// between the granularity and the maximum, and adjacent writes are merged up to the maximum.
 #[test]
-fn merged_atomic_writes_never_cross_an_object_boundary() {
+fn atomic_writes_that_linux_may_merge_within_the_advertised_limits_are_all_accepted() {
     for object_kib in [4, 8, 16, 64, 96, 4096] {
         let limits = Limits { object_bytes: object_kib << 10, ..Limits::default() };
         let fixture = Fixture::with(LogicalUnitConfig { limits, ..config() });

@@ -40,7 +40,7 @@ fn unit_attentions_have_the_standard_sense_codes() {
 }
 
 #[test]
-fn new_nexus_gets_only_its_initial_unit_attention() {
+fn new_nexus_gets_the_unit_attention_it_was_created_with_but_none_for_earlier_lu_changes() {
     let fixture = Fixture::new();
     fixture.lu.set_capacity_bytes(512);
     let nexus = NexusLu::new(&fixture.lu, nexus(), Some(UnitAttention::PowerOn));
@@ -102,7 +102,7 @@ fn report_luns_clears_only_the_lun_change_unit_attention() {
 }
 
 #[test]
-fn unit_attention_is_checked_after_the_cdb_and_before_the_access_state() {
+fn invalid_cdb_is_reported_before_a_unit_attention_and_a_unit_attention_before_not_ready() {
     let fixture = Fixture::new();
     fixture.nexus.establish(UnitAttention::PowerOn);
     fixture.lu.set_access(AccessState::Transitioning);
@@ -113,7 +113,7 @@ fn unit_attention_is_checked_after_the_cdb_and_before_the_access_state() {
 }
 
 #[test]
-fn lu_changes_are_reported_once_to_every_nexus() {
+fn capacity_and_inquiry_data_changes_raise_one_unit_attention_on_every_nexus() {
     let fixture = Fixture::new();
     let others = [NexusLu::new(&fixture.lu, nexus(), None), NexusLu::new(&fixture.lu, nexus(), None)];
     fixture.lu.set_capacity_bytes(BLOCKS * 1024);

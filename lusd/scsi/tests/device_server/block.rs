@@ -40,7 +40,7 @@ fn length_at(name: &str) -> u16 {
 }
 
 #[test]
-fn ranges_are_checked_against_the_capacity() {
+fn read_write_and_verify_past_the_last_block_get_lba_out_of_range() {
     for (fixture, bytes) in [(Fixture::new(), 512), (Fixture::with_4k_blocks(), 4096)] {
         let end = fixture.lu.blocks();
         for (name, cdb, _, writes) in TRANSFERS {
@@ -109,7 +109,7 @@ fn transfers_beyond_the_announced_maximum_are_refused() {
 }
 
 #[test]
-fn ranges_scale_with_a_4096_byte_block_size() {
+fn lbas_and_lengths_are_converted_to_bytes_with_the_lu_4096_byte_block_size() {
     let fixture = Fixture::with_4k_blocks();
     assert_eq!(fixture.lu.blocks(), BLOCKS / 8);
     let expected = Range { offset: 3 << 12, len: 2 << 12 };
@@ -171,7 +171,7 @@ fn fua_and_dpo_are_accepted_and_protection_bits_are_refused() {
 }
 
 #[test]
-fn bytchk_selects_the_verify_comparison() {
+fn bytchk_field_selects_whether_verify_compares_nothing_all_blocks_or_one_repeated_block() {
     let fixture = Fixture::new();
     for verify in
         [|flags| cdb10(0x2f, flags, 4, 3), |flags| cdb12(0xaf, flags, 4, 3), |flags| cdb16(0x8f, flags, 4, 3)]
@@ -259,7 +259,7 @@ fn write_same_of_a_zero_block_becomes_write_zeroes() {
 }
 
 #[test]
-fn write_same_checks_its_length_and_range() {
+fn write_same_refuses_a_zero_or_excessive_length_an_out_of_range_lba_and_a_partial_block() {
     let fixture = Fixture::new();
     let max = fixture.lu.limits().write_same_bytes_max / 512;
     let big = Fixture::with(LogicalUnitConfig { capacity_bytes: 1 << 40, ..config() });
@@ -324,7 +324,7 @@ fn one_invalid_descriptor_fails_the_whole_unmap() {
 }
 
 #[test]
-fn unmap_limits_the_total_block_count() {
+fn unmap_is_refused_if_its_descriptors_together_exceed_the_maximum_block_count() {
     let fixture = Fixture::with(LogicalUnitConfig { capacity_bytes: 1 << 40, ..config() });
     let max = (fixture.lu.limits().unmap_bytes_max / 512) as u32;
     assert!(send_unmap(&fixture, &unmap_list(&[(0, max)])).is_ok());
@@ -382,7 +382,7 @@ fn thick_lu_refuses_unmap() {
 }
 
 #[test]
-fn read_only_lu_refuses_all_write_commands() {
+fn read_only_lu_refuses_all_write_commands_until_it_is_made_writable() {
     let fixture = Fixture::with(LogicalUnitConfig { read_only: true, ..config() });
     for row in commands() {
         let result = fixture.plan(&crate::table::minimal_cdb(row));
@@ -457,7 +457,7 @@ fn planned_operation_is_rechecked_against_capacity_write_protection_and_access_s
 }
 
 #[test]
-fn parameter_list_is_refused_after_the_lu_enters_standby() {
+fn unmap_gets_an_alua_unit_attention_if_the_lu_enters_standby_before_its_parameters_arrive() {
     let fixture = Fixture::new();
     let Step::Parameters(parameters) = fixture.plan(&unmap(24)).unwrap().step else { panic!() };
     fixture.lu.set_access(AccessState::Standby);
@@ -506,7 +506,7 @@ fn command_with_too_little_data_out_is_shortened_or_refused() {
 }
 
 #[test]
-fn reads_are_limited_to_the_expected_transfer_length() {
+fn read_is_shortened_to_the_initiators_expected_length_rounded_up_to_whole_blocks() {
     let fixture = Fixture::new();
     let limited = |available| {
         let mut plan = fixture.plan(&cdb10(0x28, 0, 8, 4)).unwrap();
@@ -523,7 +523,7 @@ fn reads_are_limited_to_the_expected_transfer_length() {
     {
         assert_eq!(limited(available), len);
     }
-    // Replies such as INQUIRY data are truncated later, by the transport.
+    // `limit_data_in` does not shorten a reply such as INQUIRY data, because the transport truncates it later.
     let mut plan = fixture.plan(&cdb_inquiry(0, 0, 96)).unwrap();
     plan.limit_data_in(&fixture.lu, 5);
     assert_eq!(plan.transfer_in, 96);

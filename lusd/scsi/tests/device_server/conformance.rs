@@ -242,7 +242,7 @@ fn attentions(text: &mut String) {
 }
 
 #[test]
-fn annotated_commands_exist_and_every_page_is_annotated() {
+fn conformance_notes_name_only_existing_commands_and_cover_every_vpd_mode_and_log_page() {
     for (name, _, tests) in COMMANDS {
         assert!(commands().iter().any(|row| row.name.starts_with(name)), "no command {name}");
         assert!(!tests.is_empty(), "{name}");

@@ -52,7 +52,7 @@ fn send(fixture: &Fixture, list: &[u8]) -> Result<ExtendedCopy, CheckCondition> 
     }
 }
 
-/// Builds a parameter list without a list identifier, so that several copies can be in progress.
+/// Builds an EXTENDED COPY parameter list without a list identifier, so that it cannot clash with a running copy.
 fn anonymous(targets: &[[u8; 32]], segments: &[[u8; 28]]) -> Vec<u8> {
     let mut list = list(0, targets, segments);
     list[1] = 0x18;
@@ -64,7 +64,7 @@ fn single_segment_copy(fixture: &Fixture, segment: [u8; 28]) -> ExtendedCopy {
 }
 
 #[test]
-fn segment_resolves_to_source_and_destination_byte_ranges() {
+fn extended_copy_segment_is_converted_to_source_and_destination_byte_ranges() {
     let fixture = Fixture::new();
     let copy = single_segment_copy(&fixture, segment(0, 0, 8, 10, 1000));
     assert!(copy.targets[0].matches(&fixture.lu, &fixture.port));
@@ -81,7 +81,7 @@ fn segment_resolves_to_source_and_destination_byte_ranges() {
 }
 
 #[test]
-fn copy_target_matches_only_lu_designators() {
+fn copy_target_descriptor_matches_the_lu_uuid_but_not_a_port_designator_or_wrong_code_set() {
     let fixture = Fixture::new();
     let mut uuid = target(&fixture);
     (uuid[5], uuid[7], uuid[8], uuid[9]) = (0x0a, 18, 0x10, 0);
@@ -98,7 +98,7 @@ fn copy_target_matches_only_lu_designators() {
 }
 
 #[test]
-fn dc_bit_selects_the_block_size_of_the_segment_length() {
+fn dc_bit_makes_a_copy_segment_count_destination_blocks_instead_of_source_blocks() {
     let (small, large) = (Fixture::new(), Fixture::with_4k_blocks());
     let mut second = target(&small);
     second[8] ^= 1;
@@ -212,7 +212,7 @@ fn malformed_copy_parameter_lists_are_refused() {
 }
 
 #[test]
-fn copy_results_are_reported_by_list_identifier() {
+fn receive_copy_results_reports_progress_and_failure_of_the_copy_with_the_given_list_id() {
     let fixture = Fixture::new();
     let status = |list| fixture.plan(&cdb(0, 0x84, list, 0xffff)).map(data);
     assert_eq!(status(7), Err(invalid_cdb_field(2, None)), "unknown list identifier");
@@ -226,7 +226,8 @@ fn copy_results_are_reported_by_list_identifier() {
     assert_eq!(status(7), Ok(vec![0, 0, 0, 8, 1, 0, 1, 0, 0, 0, 0x10, 0]));
     let details = |list| fixture.data(&cdb(4, 0x84, list, 0xffff));
     assert_eq!(details(7), [0; 4], "nothing failed");
-    // The list identifier can be reused. A failed copy reports its sense data.
+    // Once a copy has ended, a new one may reuse its list identifier. This one fails, so RECEIVE COPY RESULTS returns
+    // its sense data.
     let copy = send(&fixture, &again).unwrap();
     copy.record.add_bytes(5 << 30);
     copy.record.end(Err(fault(Fault::CopyTargetNotReachable)));

@@ -25,7 +25,7 @@ fn overwrite(fixture: &Fixture, byte_1: u8, list: &[u8]) -> Result<NextStep, Che
 }
 
 #[test]
-fn overwrite_pattern_is_repeated_to_fill_a_block() {
+fn sanitize_overwrite_pattern_is_repeated_to_fill_a_block() {
     for (fixture, block) in [(Fixture::new(), 512), (Fixture::with_4k_blocks(), 4096)] {
         let list = [&[0x83, 0, 0, 3][..], b"abc"].concat();
         let pattern: Bytes = b"abc".iter().copied().cycle().take(block).collect();
@@ -102,7 +102,7 @@ fn request_sense(fixture: &Fixture) -> (u8, u8, u8, [u8; 3]) {
 }
 
 #[test]
-fn only_informational_commands_run_during_an_erase() {
+fn during_sanitize_or_format_all_but_informational_commands_get_not_ready_with_progress() {
     for (operation, ascq, kind) in [
         (Operation::Sanitizing as fn(u16) -> Operation, 0x1b, EraseKind::Sanitize { may_exit: false }),
         (Operation::Formatting, 0x04, EraseKind::Format),
@@ -142,7 +142,7 @@ fn only_informational_commands_run_during_an_erase() {
 }
 
 #[test]
-fn failed_erase_blocks_io_but_allows_recovery_commands() {
+fn after_a_failed_sanitize_or_format_reads_get_medium_error_but_a_new_sanitize_is_accepted() {
     let fixture = Fixture::new();
     let read = cdb10(0x28, 0, 0, 1);
     let code = |cdb: &[u8]| fixture.error(cdb).code;
@@ -180,7 +180,7 @@ fn failed_erase_blocks_io_but_allows_recovery_commands() {
 }
 
 #[test]
-fn defect_lists_are_empty() {
+fn read_defect_data_returns_an_empty_list() {
     let fixture = Fixture::new();
     for format in [0, 0x0d, 0x1f] {
         let ten = [0x37, 0, format, 0, 0, 0, 0, 0, 255, 0];

@@ -171,7 +171,7 @@ pub(crate) fn fault(fault: Fault) -> CheckCondition {
     fault.into()
 }
 
-/// A 6 byte CDB.
+/// Builds a 6-byte CDB, padded to 16 bytes, with `lba` in bytes 1 to 3 and `blocks` in byte 4.
 pub(crate) fn cdb6(opcode: u8, lba: u32, blocks: u8) -> [u8; 16] {
     let mut cdb = [0; 16];
     cdb[..4].copy_from_slice(&lba.to_be_bytes());
@@ -180,7 +180,7 @@ pub(crate) fn cdb6(opcode: u8, lba: u32, blocks: u8) -> [u8; 16] {
     cdb
 }
 
-/// A 10 byte CDB: LBA at 2, length at 7.
+/// Builds a 10-byte CDB, padded to 16 bytes, with `lba` at byte 2 and `blocks` at byte 7.
 pub(crate) fn cdb10(opcode: u8, flags: u8, lba: u32, blocks: u16) -> [u8; 16] {
     let mut cdb = [0; 16];
     (cdb[0], cdb[1]) = (opcode, flags);
@@ -189,7 +189,7 @@ pub(crate) fn cdb10(opcode: u8, flags: u8, lba: u32, blocks: u16) -> [u8; 16] {
     cdb
 }
 
-/// A 12 byte CDB: LBA at 2, length at 6.
+/// Builds a 12-byte CDB, padded to 16 bytes, with `lba` at byte 2 and `blocks` at byte 6.
 pub(crate) fn cdb12(opcode: u8, flags: u8, lba: u32, blocks: u32) -> [u8; 16] {
     let mut cdb = [0; 16];
     (cdb[0], cdb[1]) = (opcode, flags);
@@ -198,7 +198,7 @@ pub(crate) fn cdb12(opcode: u8, flags: u8, lba: u32, blocks: u32) -> [u8; 16] {
     cdb
 }
 
-/// A 16 byte CDB: LBA at 2, length at 10.
+/// Builds a 16-byte CDB with `lba` at byte 2 and `blocks` at byte 10.
 pub(crate) fn cdb16(opcode: u8, flags: u8, lba: u64, blocks: u32) -> [u8; 16] {
     let mut cdb = [0; 16];
     (cdb[0], cdb[1]) = (opcode, flags);
@@ -207,7 +207,7 @@ pub(crate) fn cdb16(opcode: u8, flags: u8, lba: u64, blocks: u32) -> [u8; 16] {
     cdb
 }
 
-/// INQUIRY for a VPD page.
+/// Builds an INQUIRY CDB that requests the VPD page `page`, with the largest allocation length.
 pub(crate) fn vpd(page: u8) -> [u8; 16] {
     cdb_inquiry(1, page, 0xffff)
 }

@@ -67,7 +67,7 @@ fn designators(page: &[u8]) -> Vec<(u8, u8, Vec<u8>)> {
 }
 
 #[test]
-fn designators_identify_the_lu_port_and_target_device() {
+fn vpd_page_83_has_designators_for_the_lu_the_target_port_its_group_and_the_target() {
     let mut fixture = Fixture::new();
     fixture.port.relative_target_port = 7;
     let mut port_name = b"iqn.2026-11.io.lus:demo,t,0x0102".to_vec();
@@ -120,13 +120,13 @@ fn scsi_ports(page: &[u8]) -> Vec<(u16, String)> {
 }
 
 #[test]
-fn scsi_ports_page_lists_all_daemons() {
+fn scsi_ports_vpd_page_lists_the_target_port_of_every_daemon() {
     let expected = TAGS.map(|tag| (tag, format!("iqn.2026-11.io.lus:demo,t,0x{tag:04x}")));
     assert_eq!(scsi_ports(&Fixture::new().data(&vpd(0x88))), expected);
     let mut fixture = Fixture::thick();
     fixture.port.portal_group_tag = fixture.port.relative_target_port;
     assert_eq!(scsi_ports(&fixture.data(&vpd(0x88))), expected[..1], "only the local port without ALUA");
-    // The list is limited to the ports that fit in the page.
+    // With 1000 daemons and the longest target name, the SCSI Ports page lists only the 260 ports that fit in it.
     let mut fixture = Fixture::new();
     fixture.port.target_name = "x".repeat(TARGET_NAME_BYTES_MAX);
     let groups: Vec<_> = (1..=1000).map(|tag| PortGroup::of_daemon(tag, true)).collect();

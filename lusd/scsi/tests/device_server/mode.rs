@@ -144,7 +144,7 @@ fn list_6(pages: &[&[u8]]) -> Vec<u8> {
 }
 
 #[test]
-fn d_sense_changes_the_sense_format() {
+fn setting_d_sense_switches_from_fixed_to_descriptor_sense_format() {
     let fixture = Fixture::new();
     assert_eq!(fixture.lu.sense_format(), SenseFormat::Fixed);
     assert_eq!(select_6(&fixture, &list_6(&[&control(true, false)])), Ok(NextStep::Done));

@@ -121,7 +121,7 @@ fn read_capacity_10_saturates_for_a_large_lu_and_read_capacity_16_is_exact() {
 }
 
 #[test]
-fn zero_capacity_lu_reports_no_medium() {
+fn lu_smaller_than_one_block_reports_medium_not_present() {
     let fixture = Fixture::with(LogicalUnitConfig { capacity_bytes: 511, ..config() });
     for cdb in [cdb6(0, 0, 0), cdb10(0x25, 0, 0, 0), read_capacity_16(32)] {
         assert_eq!(fixture.error(&cdb), fault(Fault::NoMedium));
@@ -173,7 +173,7 @@ fn report_luns_lists_the_luns_of_the_session() {
 }
 
 #[test]
-fn unmapped_lun_accepts_only_the_mandatory_commands() {
+fn unmapped_lun_refuses_all_commands_but_inquiry_request_sense_and_report_luns() {
     let fixture = Fixture::new();
     for lun in [Some(Lun::ZERO), Lun::new(5), None] {
         let inquiry = data(fixture.plan_absent(lun, &cdb_inquiry(0, 0, 0xff)).unwrap());
@@ -200,7 +200,7 @@ fn unmapped_lun_accepts_only_the_mandatory_commands() {
 }
 
 #[test]
-fn each_access_state_allows_only_its_permitted_commands() {
+fn lu_that_is_not_served_answers_informational_commands_and_gives_not_ready_to_the_rest() {
     const STATES: [(AccessState, u8); 5] = [
         (AccessState::Standby, 0x0b),
         (AccessState::Transitioning, 0x0a),
@@ -240,7 +240,8 @@ fn each_access_state_allows_only_its_permitted_commands() {
                 assert_eq!((code.key, code.asc, code.ascq), (SenseKey::NotReady, 0x04, ascq), "{}", row.name);
             }
         }
-        // The fixture's older nexus may first report a unit attention for the state change.
+        // `fixture.nexus` existed before the access state changed, so REQUEST SENSE may return an ALUA unit attention
+        // before it returns NOT READY.
         let pending = fixture.data(&request_sense(0, 18));
         if (pending[2], pending[12], pending[13]) == (6, 0x2a, 0x06) {
             let sense = fixture.data(&request_sense(0, 18));
@@ -263,7 +264,7 @@ fn each_access_state_allows_only_its_permitted_commands() {
 }
 
 #[test]
-fn reported_task_management_functions_come_from_the_target_port() {
+fn report_supported_tmfs_lists_the_functions_configured_for_the_target_port() {
     let mut fixture = Fixture::new();
     assert_eq!(fixture.data(&task_management(0, 4)), [0xda, 0, 0, 0]);
     let mut extended = [0; 16];

@@ -116,7 +116,7 @@ proptest! {
     }
 
     #[test]
-    fn wire_luns_round_trip(wire: [u8; 8]) {
+    fn lun_decoded_from_random_bytes_round_trips_through_the_wire_format(wire: [u8; 8]) {
         if let Some(lun) = Lun::from_wire(wire) {
             prop_assert_eq!(Lun::from_wire(lun.to_wire()), Some(lun));
         }

@@ -5,7 +5,8 @@ use lusd_scsi::*;
 use crate::fixture::*;
 use crate::table::minimal_cdb;
 
-/// Commands whose parameter list decides what they do. Each has its own test, here or in `lusd/tests/data_path`.
+/// Commands whose CDB alone does not show whether they change shared state. Separate tests, here or in
+/// `lusd/tests/data_path`, send them from a read-only nexus.
 const DECIDED_BY_PARAMETERS: [&str; 3] = ["MODE SELECT", "PERSISTENT RESERVE OUT", "EXTENDED COPY"];
 
 fn read_only_fixture() -> Fixture {

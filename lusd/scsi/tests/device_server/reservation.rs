@@ -44,7 +44,7 @@ fn list(key: u64, new_key: u64, flags: u8) -> Vec<u8> {
     list
 }
 
-/// TransportID of [`initiator`].
+/// Encodes the iSCSI TransportID of the port that [`initiator`] returns for `isid`.
 fn transport_id(isid: u8) -> Vec<u8> {
     let mut id = vec![0x45, 0, 0, 0];
     id.extend_from_slice(format!("iqn.2026-11.example:host,i,0x00023d0000{isid:02x}\0").as_bytes());
@@ -110,7 +110,7 @@ impl SharedLu {
         self.run(sender, &cdb_out(service, kind, 24), &list(key, new_key, 0))
     }
 
-    /// Registers nexus n with key n + 1.
+    /// Sends REGISTER from each of the given nexuses. The nexus with index n gets the reservation key n + 1.
     fn registered(&self, nexuses: impl IntoIterator<Item = usize>) {
         for sender in nexuses {
             self.out(sender, REGISTER, 0, 0, sender as u64 + 1).unwrap();
@@ -245,7 +245,7 @@ fn reservation_is_released_only_by_its_holder() {
 }
 
 #[test]
-fn invalid_scope_or_type_is_refused() {
+fn persistent_reserve_or_preempt_with_an_invalid_scope_or_type_is_refused() {
     let lu = SharedLu::new();
     lu.registered([0]);
     for kind in [0, 2, 4, 9, 15, 0x11, 0x21] {
@@ -314,7 +314,7 @@ fn reservation_type_determines_the_access_of_other_nexuses() {
 }
 
 #[test]
-fn unregistering_the_holder_ends_the_reservation() {
+fn unregistering_the_holder_ends_the_reservation_unless_other_registrants_also_hold_it() {
     for kind in ReservationType::ALL {
         let lu = SharedLu::new();
         lu.registered([0, 1]);
@@ -336,7 +336,7 @@ fn unregistering_the_holder_ends_the_reservation() {
 }
 
 #[test]
-fn reservation_key_follows_a_key_change_of_the_holder() {
+fn read_reservation_reports_the_new_key_after_the_holder_changes_its_key() {
     let lu = SharedLu::new();
     lu.registered([0]);
     lu.out(0, RESERVE, 1, 1, 0).unwrap();
@@ -349,7 +349,7 @@ fn reservation_key_follows_a_key_change_of_the_holder() {
 }
 
 #[test]
-fn clear_removes_all_state_and_notifies_the_other_registrants() {
+fn clear_removes_the_reservation_and_all_keys_and_gives_other_registrants_a_unit_attention() {
     let lu = SharedLu::new();
     lu.registered([0, 1]);
     lu.out(0, RESERVE, 3, 1, 0).unwrap();
@@ -377,7 +377,7 @@ fn preempting_the_holder_takes_its_reservation() {
 }
 
 #[test]
-fn a_holder_may_preempt_itself() {
+fn holder_that_preempts_its_own_key_changes_the_type_and_unregisters_others_with_that_key() {
     let lu = SharedLu::new();
     lu.registered([0]);
     lu.out(1, REGISTER, 0, 0, 1).unwrap();
@@ -579,7 +579,7 @@ fn register_and_move_transfers_the_reservation() {
 }
 
 #[test]
-fn wrong_parameter_list_length_is_refused() {
+fn persistent_reserve_out_with_a_wrong_parameter_list_length_is_refused() {
     let lu = SharedLu::new();
     let error = Refusal::Check(Fault::ParameterListLength.into());
     for service in 0..8 {
@@ -629,7 +629,7 @@ fn persistent_reserve_in_reports_the_state_and_its_untruncated_length() {
 }
 
 #[test]
-fn reservation_is_rechecked_when_the_parameter_list_arrives() {
+fn unmap_gets_a_conflict_if_another_nexus_reserves_the_lu_before_its_parameters_arrive() {
     let lu = SharedLu::new();
     lu.registered([0]);
     let mut unmap = cdb10(0x42, 0, 0, 24);

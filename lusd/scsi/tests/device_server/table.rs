@@ -37,7 +37,7 @@ fn usage(row: &Row, thin: bool) -> Vec<u8> {
 }
 
 #[test]
-fn rows_are_sorted_unique_and_have_the_cdb_length_of_their_group() {
+fn command_table_is_sorted_and_unique_and_each_cdb_length_matches_its_opcode_group() {
     let keys: Vec<_> = commands().iter().map(|row| (row.opcode(), row.service_action_code())).collect();
     assert!(keys.is_sorted_by(|a, b| a < b));
     for row in commands() {
@@ -218,7 +218,7 @@ fn exactly_the_reported_operation_codes_are_supported() {
 }
 
 #[test]
-fn single_command_report_has_the_cdb_usage_data() {
+fn report_supported_operation_codes_for_one_command_returns_its_cdb_usage_mask() {
     for (fixture, thin) in
         [(Fixture::new(), true), (Fixture::thick(), false), (Fixture::with_4k_blocks(), true)]
     {
@@ -246,7 +246,7 @@ fn single_command_report_has_the_cdb_usage_data() {
 }
 
 #[test]
-fn unknown_commands_are_reported_as_unsupported() {
+fn report_supported_operation_codes_marks_unknown_commands_as_unsupported() {
     let fixture = Fixture::new();
     let not_supported = [0, 1, 0, 0];
     // 0xa4 is SET TARGET PORT GROUPS.

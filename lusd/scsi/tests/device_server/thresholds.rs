@@ -33,7 +33,7 @@ fn with_threshold(percent: Option<u8>) -> Fixture {
 }
 
 #[test]
-fn threshold_is_reported_once_until_free_space_recovers() {
+fn low_space_unit_attention_is_raised_once_and_not_again_until_free_space_has_recovered() {
     let fixture = Fixture::new();
     let seen: Vec<_> =
         [50, 21, 20, 19, 20, 21, 20, 0, 22, 21, 20, 100, 5].map(|at| triggers_at(&fixture, at)).into();
@@ -49,7 +49,7 @@ fn threshold_is_reported_once_until_free_space_recovers() {
 }
 
 #[test]
-fn unit_attention_identifies_the_threshold_descriptor_to_every_nexus() {
+fn every_nexus_gets_a_low_space_unit_attention_with_the_offset_of_the_threshold_descriptor() {
     let fixture = Fixture::new();
     let other = NexusLu::new(&fixture.lu, nexus(), None);
     assert!(fixture.lu.set_space_usage(SpaceUsage { available_bytes: 0, used_bytes: MIB }));
@@ -90,7 +90,7 @@ fn log_page_reports_available_and_used_space() {
 }
 
 #[test]
-fn threshold_comes_from_the_configuration_and_is_not_changeable() {
+fn mode_page_reports_the_configured_low_space_threshold_as_not_changeable() {
     let fixture = with_threshold(Some(35));
     assert_eq!(fixture.data(&mode_page(0))[4 + 16..], [0x88, 0x03, 0, 0, 0, 0, 0, 35]);
     assert_eq!(fixture.data(&mode_page(2)), fixture.data(&mode_page(0)), "by default");
@@ -106,7 +106,7 @@ fn threshold_comes_from_the_configuration_and_is_not_changeable() {
 }
 
 #[test]
-fn lu_without_space_reporting_has_no_thresholds() {
+fn thick_lu_or_lu_without_a_threshold_has_no_provisioning_log_page_mode_page_or_space_warning() {
     for fixture in [with_threshold(None), Fixture::thick()] {
         assert!(!triggers_at(&fixture, 0));
         assert_eq!(fixture.lu.space_usage(), None);
@@ -121,10 +121,10 @@ fn lu_without_space_reporting_has_no_thresholds() {
 }
 
 proptest! {
-    /// The threshold starts armed and triggers when free space falls to it. It rearms when free space exceeds it by
-    /// more than one percentage point.
+    /// In the model, the unit attention is raised when free space falls to `percent`. It can be raised again only after
+    /// free space has exceeded `percent` + 1.
     #[test]
-    fn threshold_matches_the_reference_model(
+    fn low_space_unit_attention_follows_a_hysteresis_model_for_random_space_usage(
         percent in 0u8..=100,
         samples in proptest::collection::vec((0u64..1000, 0u64..1000), 1..40),
     ) {

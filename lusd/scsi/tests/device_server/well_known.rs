@@ -48,7 +48,7 @@ fn well_known_lu_is_ready_and_reports_luns() {
 }
 
 #[test]
-fn well_known_lu_refuses_all_but_its_four_commands() {
+fn well_known_lu_accepts_only_test_unit_ready_request_sense_inquiry_and_report_luns() {
     let fixture = Fixture::new();
     for opcode in (0..=0xff).filter(|opcode| ![0x00, 0x03, 0x12, 0xa0].contains(opcode)) {
         let mut cdb = [0; 16];

@@ -38,7 +38,7 @@ fn spc2_reservation_ends_on_reset_or_nexus_loss() {
     lu.fixture.lu.reset(UnitAttention::DeviceReset, None);
     assert_eq!((0..3).map(|sender| lu.attentions(sender)).collect::<Vec<_>>(), vec![vec![(0x29, 0x03)]; 3]);
     assert!(lu.may_write(1));
-    // Nexus loss releases the reservation, and a stale handle cannot reserve again.
+    // Dropping the holder's nexus releases the reservation, and a leftover handle of that nexus cannot reserve again.
     lu.run(2, &reserve, &[]).unwrap();
     let gone = lu.nexuses[2].handle();
     lu.nexuses.truncate(2);
@@ -95,7 +95,7 @@ fn spc2_reservation_survives_a_handover() {
 
 /// A nexus is detached when the owner loses its link to the forwarding daemon, while the initiator's session continues.
 #[test]
-fn detached_nexus_keeps_its_spc2_reservation_within_the_same_session() {
+fn spc2_reservation_survives_a_lost_forwarding_link_only_if_the_same_session_reconnects() {
     let mut lu = SharedLu::new();
     let nexus = lu.nexuses[2].handle().nexus().clone();
     let reconnect = |lu: &mut SharedLu, session| {
@@ -120,7 +120,8 @@ fn detached_nexus_keeps_its_spc2_reservation_within_the_same_session() {
         assert_eq!(lu.attentions(2), unreported);
         assert!(lu.may_write(2));
     }
-    // The reservation can be released if its holder does not return.
+    // If the reserving host never reconnects, other hosts cannot write until `release_absent_holder` ends its
+    // reservation.
     reconnect(&mut lu, Some(7));
     lu.run(2, &reserve, &[]).unwrap();
     lu.nexuses[2].detach(&lu.fixture.lu);
