@@ -508,7 +508,7 @@ mod tests {
         }
         assert!(set("lus_shards", "4").await.unwrap_err().contains("restart"));
         assert!(set("debug_ms", "1").await.unwrap_err().starts_with("ERROR: (2) "));
-        // A later value from the monitors does not replace the runtime override.
+        // The monitors now supply `lus_log = debug`, which must not replace the `warn` set through the admin socket.
         let central = br#"{"lus_log":{"value":"debug"},"lus_pool":{"value":"p"}}"#;
         let config = config.with_central(central, 1).unwrap().with_log_of(&lock(&admin.shared.config));
         *lock(&admin.shared.config) = config;

@@ -750,7 +750,7 @@ mod tests {
     }
 
     #[test]
-    fn name_and_paths_are_derived_from_the_daemon_id() {
+    fn ceph_client_name_log_file_and_admin_socket_path_are_derived_from_the_daemon_id() {
         let config = config("-i a", "[global]\nlog file = /var/log/$cluster/${name}-$host.$x.log\n").unwrap();
         assert_eq!((config.id.as_str(), config.name.as_str(), config.shards), ("a", "client.lus.a", 4));
         assert_eq!(config.run.log_file, Some("/var/log/ceph/client.lus.a-gw1.$x.log".into()));
@@ -771,7 +771,7 @@ mod tests {
     }
 
     #[test]
-    fn login_redirect_is_parsed_and_validated() {
+    fn login_redirect_option_takes_an_ip_and_port_with_an_optional_permanent_prefix() {
         let redirect = |value: &str| config("-i a", &format!("[client]\nlus_login_redirect = {value}\n"));
         let to = |value: &str| redirect(value).unwrap().limits.iscsi.redirect;
         assert_eq!(to(""), None);
@@ -784,7 +784,7 @@ mod tests {
     }
 
     #[test]
-    fn explicit_nop_options_disable_the_idle_ping_delay() {
+    fn setting_lus_nop_interval_or_lus_nop_timeout_sets_the_idle_ping_delay_to_zero() {
         let rest = |file: &str| config("-i a", file).unwrap().limits.iscsi.idle_ping_delay;
         assert_eq!(rest(""), IDLE_PING_DELAY);
         assert_eq!(rest("[client]\nlus_nop_interval = 1\n"), Duration::ZERO);

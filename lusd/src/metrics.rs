@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn metrics_have_values_and_unique_names() {
+    fn metrics_have_unique_names_and_help_text_and_only_counters_end_in_total() {
         assert_eq!(io(&Sums::default()).len(), IO.len());
         for (group, tables) in [
             ("lus", [DAEMON, HEALTH, IO].as_slice()),

@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_users_are_refused() {
+    fn resolving_a_nonexistent_unix_user_or_group_fails() {
         assert!(
             resolve_user(Some("no-such-user-here"), None).unwrap_err().to_string().contains("no such user")
         );

@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn only_sufficient_osd_caps_allow_image_access() {
+    fn image_access_needs_rwx_or_profile_rbd_on_the_images_pool_and_namespace() {
         for cap in [
             "profile rbd",
             "profile rbd pool=rbd",
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn new_user_gets_the_required_daemon_caps() {
+    fn new_ceph_user_gets_mon_mgr_and_osd_caps_for_the_image_pools_and_the_map_pool() {
         let places = [
             (PoolNamespace::new("rbd", ""), PoolAccess::Images),
             (PoolNamespace::new("rbd", "blue"), PoolAccess::Images),

@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn stop_is_refused_if_no_other_daemon_can_serve_an_lu() {
+    fn daemon_is_not_ok_to_stop_if_no_other_daemon_can_serve_its_lu() {
         let map = led_by(&with_units(&map_of(&["a", "b"]), 1), "a");
         let unit = LuId(Uuid::from_u128(1));
         let owner = map.placement(&unit).unwrap().owner.clone();
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn restarted_daemon_that_refused_lus_must_own_one_before_it_counts_as_standby() {
+    fn restarted_daemon_counts_as_standby_only_after_owning_an_lu_that_it_could_not_serve() {
         let map = led_by(&with_units(&map_of(&["a", "b"]), 8), "a");
         let lus_of = |map: &LusMap, name: &str| -> Vec<LuId> {
             map.placements().filter(|at| at.owner == id(name)).map(|at| at.lu).collect()
@@ -340,7 +340,8 @@ mod tests {
         let name = map.lu(&refused[0].0).unwrap().name();
         assert!(reasons[0].starts_with(&format!("lus.b could not serve {name}")), "{reasons:?}");
         assert!(reasons[0].ends_with(&format!("lus lu move {name} b")) && reasons.len() == 1, "{reasons:?}");
-        // Once b owns one of the LUs that it refused, it is assumed to be able to serve the others, so a may stop.
+        // Move one of the LUs that daemon b could not serve back to b. Daemon b then counts as able to serve all of
+        // them, so daemon a is ok to stop.
         let moved = then(&again, 0, |map, origin| lu::move_to(map, origin, &name, &id("b")));
         assert_eq!(stop_obstacles(&moved, &["a"]), [""; 0]);
         let back = then(&moved, 0, |map, origin| lu::move_to(map, origin, &name, &id("a")));
@@ -363,14 +364,14 @@ mod tests {
     }
 
     #[test]
-    fn stop_waits_for_hosts_to_reconnect_to_a_recently_started_daemon() {
+    fn daemon_is_not_ok_to_stop_if_the_only_remaining_daemon_has_just_started() {
         let map = with_units(&map_of(&["a", "b"]), 1);
         let at = |after: Duration| Timestamp(START.0 + u64::try_from(after.as_micros()).unwrap());
         let found = |after| obstacles(&map, &[id("a")], &UnresponsiveDaemons::default(), at(after));
         assert_eq!(found(Duration::from_secs(29)), [Obstacle::RecentlyStarted(id("b"))]);
         assert_eq!(found(RECONNECT_GRACE), []);
-        // Stopping a is safe while hosts have a path through c. Once c is shutting down, only the newly started b
-        // remains.
+        // Daemon b started only 10 s ago, so hosts may not have reconnected to it. Daemon a is therefore ok to stop
+        // only until daemon c begins to shut down.
         let map = register(&map_of(&["a", "c"]), "b", 3590, None);
         let map = with_units(&map, 1);
         assert_eq!(stop_obstacles(&map, &["a"]), [""; 0]);
@@ -392,8 +393,8 @@ mod tests {
         assert_eq!(found(&["a", "b"], 0), []);
         assert_eq!(found(&["a"], 0), [Obstacle::NoOtherDaemon, Obstacle::Unresponsive(id("b"))]);
         assert_eq!(found(&["b"], 0), [], "the daemon being stopped need not respond");
-        // Older daemons answer the probe anonymously. With one such reply for each missing daemon, none is
-        // unresponsive.
+        // Older daemons answer the probe without their name. If there are as many nameless replies as daemons that did
+        // not answer by name, no daemon counts as unresponsive.
         assert_eq!([found(&["a"], 1), found(&[], 2)], [[], []]);
         assert_eq!(found(&[], 1), [Obstacle::SomeUnresponsive(1)]);
         // Stopping a is refused even though b could take over, because the LUs of the unresponsive c are unavailable.
@@ -403,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn stop_is_refused_if_the_remaining_daemons_cannot_forward() {
+    fn last_daemon_with_a_peer_address_is_not_ok_to_stop_if_several_without_one_would_remain() {
         let old = with_units(&map_of(&["b", "c"]), 1);
         let map = register(&old, "a", 0, Some("192.0.2.1:6800"));
         let unlinked = [Obstacle::Unlinked(id("b")), Obstacle::Unlinked(id("c"))];
@@ -418,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_that_would_lose_all_paths_are_listed() {
+    fn stop_check_lists_the_hosts_that_have_no_login_at_another_responsive_daemon() {
         let iqn: crate::value::id::Iqn = "iqn.2026-11.io.lus:t".parse().unwrap();
         let map = then(&map_of(&["a", "b"]), 0, |map, origin| target::create(map, origin, &iqn, true));
         let mut logins = Logins::default();

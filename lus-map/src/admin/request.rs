@@ -162,7 +162,7 @@ mod tests {
     use crate::Epoch;
 
     #[test]
-    fn request_encoding_is_stable() {
+    fn admin_request_round_trips_as_fixed_json_and_unknown_requests_do_not_decode() {
         let request = Request::ReopenClones { image_id: "12ab".into() };
         assert_eq!(encode(&request), br#"{"request":"reopen_clones","image_id":"12ab"}"#);
         assert_eq!(decode(&encode(&request)), Some(request));

@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn fence_is_recorded_once_for_known_and_unknown_clients() {
+    fn fence_is_recorded_once_whether_or_not_the_rados_client_belongs_to_a_daemon() {
         let map = map_of(&["a", "b"]);
         let origin = origin(Epoch(9), START);
         let me = start(&map, "a");
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn reinstated_fence_records_the_newer_osd_epoch() {
+    fn blocklisting_a_fenced_client_again_records_the_newer_osd_epoch() {
         let map = crate::testing::led_by(&map_of(&["a", "b"]), "a");
         let client = addr("b");
         let map = without(&map, "b");

@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn map_requires_the_extended_name_feature_only_while_such_a_name_exists() {
+    fn map_requires_the_extended_names_feature_only_while_it_has_a_non_rfc_iscsi_name() {
         let map = with_store();
         assert!(!is_required(&map));
         let map = then(&map, 0, |map, origin| host::add(map, origin, &iqn(STORE), &iqn(AIX)));
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn extended_names_use_keys_that_older_releases_skip() {
+    fn non_rfc_iscsi_names_are_stored_under_omap_keys_with_the_prefix_ext() {
         let map = then(&with_store(), 0, |map, origin| host::add(map, origin, &iqn(STORE), &iqn(AIX)));
         let entries: Vec<_> = map.raw_entries().map(|(key, raw)| (key.to_string(), raw)).collect();
         assert!(entries.iter().any(|(key, _)| *key == format!("ext.host.{STORE}/{AIX}")));
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn older_daemons_and_unfinished_upgrades_block_extended_names() {
+    fn non_rfc_iscsi_names_are_refused_with_an_old_daemon_or_an_unfinished_upgrade() {
         let add =
             |map: &LusMap, name| host::add(map, &origin(map.epoch().next(), START), &iqn(STORE), &iqn(name));
         let mixed = with_writer_of_b(&with_store(), EXTENDED_NAMES_WRITER - 1);

@@ -299,15 +299,15 @@ mod tests {
     }
 
     #[test]
-    fn lu_is_not_placed_on_a_daemon_that_refused_it() {
+    fn lu_moves_off_a_daemon_that_cannot_serve_it_unless_no_other_daemon_is_available() {
         let map = with_units(&led_by(&map_of(&["a", "b", "c"]), "a"), 30);
         let lus_of = |map: &LusMap, name| -> Vec<LuId> {
             map.placements().filter(|at| at.owner == id(name)).map(|at| at.lu).collect()
         };
         let (lus_of_b, b) = (lus_of(&map, "b"), start(&map, "b"));
         assert!(lus_of_b.len() > 3);
-        // Daemon b refuses all its LUs. It reports that the first has no holder, and that daemon a still holds the
-        // others.
+        // Daemon b reports that it cannot serve any of its LUs. The report names no holder for the first LU, and daemon
+        // a as the holder of the others.
         let units: Vec<_> =
             lus_of_b.iter().enumerate().map(|(n, lu)| (*lu, (n > 0).then(|| id("a")))).collect();
         let refuse_all = |map: &LusMap, origin: &Origin| refuse(map, origin, &b, &units, "no caps");
@@ -321,10 +321,10 @@ mod tests {
             balance(&mut refused, ms);
         }
         assert_eq!(lus_of(&refused, "b"), [], "refused LUs do not move back");
-        // A failover does not give b the LUs that it refused, as long as another daemon is available.
+        // When daemon c fails, the LUs that daemon b could not serve do not go to b, because daemon a is available.
         let failed = without(&refused, "c");
         assert!(!lus_of(&failed, "b").iter().any(|lu| lus_of_b.contains(lu)));
-        // Rebalancing moves the refused LUs back to b once b accepts them or restarts.
+        // Rebalancing moves the LUs back to daemon b once b reports that it can serve them again, or restarts.
         let mut accepted = then(&refused, 0, |map, origin| accept(map, origin, &b, &lus_of_b));
         let mut registered = crate::testing::registered(&refused, "b", "10.0.0.9:0/9".parse().unwrap());
         for map in [&mut accepted, &mut registered] {
@@ -333,7 +333,8 @@ mod tests {
             }
             assert_eq!(lus_of(map, "b"), lus_of_b);
         }
-        // With no other daemon available the LUs stay on b, and a repeated refusal changes nothing.
+        // With daemon c down and daemon a drained, the LUs stay on b although it reports that it cannot serve them.
+        // Repeating the report does not change the map.
         let mut alone = without(&map, "c");
         alone = then(&alone, 0, |map, origin| daemon::drain(map, origin, &id("a")));
         let left: Vec<_> = lus_of(&alone, "b").into_iter().map(|lu| (lu, None)).collect();
@@ -344,8 +345,8 @@ mod tests {
     }
 
     #[test]
-    fn large_failover_is_split_into_several_steps() {
-        // The failing daemon owns more LUs than one step can move.
+    fn failover_or_drain_of_many_lus_is_split_into_several_map_changes() {
+        // Build a map in which daemon b owns more LUs than two map changes can move. Then declare b down.
         let map = led_by(&map_of(&["a", "b", "c"]), "a");
         let mut raw: Vec<(String, Vec<u8>)> =
             map.raw_entries().map(|(key, raw)| (key.to_string(), raw.to_vec())).collect();

@@ -131,7 +131,7 @@ mod tests {
         registered(map, "b", "10.0.0.9:0/2".parse().unwrap())
     }
 
-    /// A change that requires writer level 5.
+    /// Adds the empty host group `esx`. Host groups require writer level 5.
     fn add_group(map: &LusMap, origin: &Origin) -> Result<Change, Refusal> {
         let quarantine = group::QuarantineContext { logins: &crate::Logins::default(), deleted: false };
         group::add(map, origin, &store(), &"esx".parse().unwrap(), &[], quarantine)
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn upgrade_allows_formats_up_to_the_oldest_daemons_writer_level() {
+    fn host_group_can_be_added_during_an_upgrade_only_if_the_oldest_daemon_supports_groups() {
         for (writer, allowed) in [(4, false), (5, true)] {
             let started = then(&mixed(writer), 0, start);
             assert_eq!(add_group(&started, &now(&started)).is_ok(), allowed, "{writer}");
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn old_daemon_blocks_finishing_the_upgrade_even_while_down() {
+    fn upgrade_cannot_finish_without_force_while_an_old_daemon_is_in_the_map_even_if_down() {
         let started = led_by(&then(&mixed(0), 0, start), "a");
         for map in [without(&started, "b"), started] {
             assert_eq!(finish(&map, &now(&map), "1", false), Err(Refusal::NotUpgraded(vec![id("b")])));

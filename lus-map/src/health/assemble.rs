@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_lock_that_is_both_inferred_and_reported_is_shown_once() {
+    fn foreign_rbd_lock_that_is_both_inferred_and_reported_by_a_daemon_gets_one_health_line() {
         let mut checks = vec![inferred(Code::ForeignHolder, &[(1, "reworded")])];
         let reports = from_a([1, 2].map(|n| report(Code::ForeignHolder, n, "null:u1: locked")).into());
         merge_reports(&mut checks, &map(), &reports);
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn daemon_report_can_supersede_a_not_served_line_but_not_a_migrating_line() {
+    fn daemon_report_can_replace_inferred_health_detail_for_unserved_but_not_migrating_lu() {
         let replaced = |code| {
             let check = inferred(code, &[(1, "reworded")]);
             superseded_by(&map(), &check, &check.detail[0])
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_are_matched_to_a_host_by_field_not_by_text() {
+    fn health_report_is_matched_to_a_host_by_its_initiator_field_not_by_its_text() {
         let host = HealthSubject::Host { initiator: "iqn.a:web".into(), target: None, key: String::new() };
         let text = "reworded, and mentions iqn.a:db";
         let reports = from_a(vec![ReportedCheck::new(Code::HostRefused, &host, Timestamp(0), text)]);

@@ -370,7 +370,7 @@ mod tests {
     use crate::testing::{map_of, with_units};
 
     #[test]
-    fn every_code_has_a_unique_name_a_cause_and_a_remedy() {
+    fn every_health_code_has_a_unique_name_a_cause_and_a_remedy() {
         for (index, code) in Code::ALL.iter().enumerate() {
             assert_eq!(Code::from_name(code.name()), Some(*code));
             assert!(code.name().starts_with("LUS_"), "{code}");
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn report_round_trips_and_tolerates_newer_versions() {
+    fn health_report_round_trips_as_json_and_accepts_unknown_codes_and_fields() {
         let lu = LuId(uuid::Uuid::from_u128(7));
         let long = "é".repeat(TEXT_BYTES_MAX);
         let reported = ReportedCheck::new(Code::LuSilent, &HealthSubject::Lu(lu), Timestamp(5), &long);
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn with_names_adds_lu_names_and_drops_unknown_lus() {
+    fn naming_the_lus_in_a_health_report_drops_the_checks_for_lus_not_in_the_map() {
         let map = with_units(&map_of(&["a"]), 1);
         let about = |n| HealthSubject::Lu(LuId(uuid::Uuid::from_u128(n)));
         let of = |about: &HealthSubject| ReportedCheck::new(Code::LuSilent, about, Timestamp(5), "hangs");

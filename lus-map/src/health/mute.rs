@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mute_covers_only_the_problems_that_it_was_created_for() {
+    fn health_mute_ends_if_the_check_gains_a_problem_becomes_more_severe_or_clears() {
         let mute = Mute::for_check(&check(&[A, B]), None);
         let holds = |down: &[(&str, u64)]| mute.is_active(&[check(down)], NOW);
         assert!(holds(&[B, A]) && holds(&[A]));
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_stored_fingerprint_is_stable() {
+    fn health_mute_fingerprint_is_the_xxh3_hash_of_the_subject_and_occurrence() {
         assert_eq!(fingerprints(&check(&[A])), [xxh3_64(b"daemon a\x007\x00")]);
     }
 

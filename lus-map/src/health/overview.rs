@@ -137,7 +137,7 @@ mod tests {
     use crate::value::time::Timestamp;
 
     #[test]
-    fn overview_json_matches_the_expected_output() {
+    fn overview_json_lists_the_daemons_entity_counts_and_health_checks() {
         let map = without(&led_by(&with_units(&map_of(&["a", "b"]), 2), "a"), "b");
         let found = health(&map, [], Timestamp(START.0 + 3_600_000_000));
         let json = serde_json::to_value(Overview::new(&map, ".lus", &found)).unwrap();

@@ -140,7 +140,7 @@ mod tests {
     use crate::value::id::Epoch;
 
     #[test]
-    fn host_without_a_usable_portal_is_reported() {
+    fn health_reports_a_host_that_is_restricted_to_the_portal_of_a_down_daemon() {
         let [iqn, host]: [crate::value::id::Iqn; 2] =
             ["t", "h"].map(|name| format!("iqn.2026-11.io.lus:{name}").parse().unwrap());
         let map = ["a", "b"].iter().zip(1..).fold(map_of(&["a", "b"]), |map, (name, n)| {
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn single_path_host_is_reported_if_other_daemons_are_up() {
+    fn health_reports_a_host_logged_in_to_only_one_of_two_running_daemons_after_a_minute() {
         let map = led_by(&map_of(&["a", "b"]), "a");
         let iqn: crate::value::id::Iqn = "iqn.2026-11.io.lus:t".parse().unwrap();
         let map = then(&map, 0, |map, origin| target::create(map, origin, &iqn, true));

@@ -1,4 +1,4 @@
-//! Tests of the checks that need only the map and the LU records.
+//! Tests of the health checks that need only the map and the LU records.
 
 use uuid::Uuid;
 
@@ -62,7 +62,7 @@ fn missing_leader_raises_a_warning() {
 }
 
 #[test]
-fn set_flags_are_reported_with_an_explanation() {
+fn nofailover_nomove_and_noout_raise_one_health_check_that_explains_each() {
     let map = led_by(&map_of(&["a"]), "a");
     let map = Flag::ALL.into_iter().fold(map, |map, flag| then(&map, 0, |m, o| flags::set(m, o, flag)));
     let checks = map_checks(&map);
@@ -142,7 +142,7 @@ fn lu_not_served_by_its_owner_is_an_error_after_the_grace_period() {
             )
         );
         assert_eq!(checks.len(), 1);
-        // The error is raised only after the grace period.
+        // `LUS_LU_NOT_SERVED` is raised only once the LU has been placed for 35 s.
         assert_eq!(checks_for(record, Timestamp(START.0 + 34_000_000)), []);
         assert_eq!(codes(&checks_for(record, Timestamp(START.0 + 35_000_000))), ["LUS_LU_NOT_SERVED"]);
     }

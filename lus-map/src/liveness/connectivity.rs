@@ -233,8 +233,8 @@ mod tests {
         let gone = |view_of_a: Connectivity| !view_of_a.gone(&map, &a).is_empty();
         let found = view_of_a(&map, Refused, &[("c", FRESH, Refused), ("d", FRESH, Broken)]);
         assert_eq!(found.gone(&map, &a), [b]);
-        // Not enough evidence: another daemon still reaches b, no report confirms the refusal, or the report is too
-        // old.
+        // Daemon b refuses a's connection, but does not count as gone if another daemon still reaches it, or if no
+        // other daemon has recently reported a refused connection too.
         assert!(!gone(view_of_a(&map, Refused, &[("c", FRESH, Refused), ("d", FRESH, Stands)])));
         assert!(!gone(view_of_a(&map, Refused, &[])));
         assert!(!gone(view_of_a(&map, Refused, &[("c", FRESH, Broken)])));

@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn exited_process_is_declared_down_without_a_probe() {
+    fn daemon_that_refuses_connections_from_both_peers_is_declared_down_without_a_probe() {
         let map = map_of(&["a", "b", "c"]);
         let detector = HeartbeatDetector::new(start(&map, "a"));
         let seen = view_of_a(&map, Reach::Refused, Reach::Refused);
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn probes_are_sent_only_by_responsible_daemons_and_are_rate_limited() {
+    fn rados_probe_of_a_silent_peer_is_left_to_a_reachable_leader_and_is_rate_limited() {
         let map = map_of(&["a", "b", "c"]);
         let wants = |map: &LusMap, seen: &Connectivity| {
             HeartbeatDetector::new(start(map, "a")).needs_probe(NOW, map, seen)

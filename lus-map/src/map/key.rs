@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn increments_sort_by_epoch() {
+    fn increment_keys_are_zero_padded_so_that_they_sort_by_epoch() {
         assert_eq!(increment_key(Epoch(17)), "inc.00000000000000000017");
         assert_eq!(increment_epoch("inc.00000000000000000017"), Some(Epoch(17)));
         assert_eq!(increment_epoch("inc.18446744073709551615"), Some(Epoch(u64::MAX)));
@@ -286,7 +286,7 @@ mod tests {
 
     /// Older versions sort group keys as plain strings, and refuse an increment whose keys are out of order.
     #[test]
-    fn group_keys_sort_in_string_order() {
+    fn host_group_keys_sort_in_the_same_order_as_their_strings() {
         let group = |target: &str, name: &str| GroupKey {
             target: format!("iqn.2026-11.io.lus{target}").parse().unwrap(),
             name: name.parse().unwrap(),

@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_are_displayed_with_readable_units() {
+    fn qos_limits_are_displayed_with_readable_units() {
         let of = |iops, bandwidth, burst_s| {
             Limits { iops: NonZeroU64::new(iops), bandwidth: NonZeroU64::new(bandwidth), burst_s }.to_string()
         };

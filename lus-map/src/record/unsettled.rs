@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn pending_unit_attentions_are_passed_only_to_the_next_holder() {
+    fn pending_unit_attentions_survive_a_handover_but_not_a_later_failover() {
         let (a, b) = (holder(1), holder(2));
         let record = LuRecord::new(LU).claim(&a).unwrap().set_handover_state(&a, Some(nexus(9)), 2).unwrap();
         assert_eq!(record.unsettled, unsettled(0));
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_handover_state_is_rejected() {
+    fn handover_state_with_a_bad_initiator_isid_port_or_unit_attention_does_not_decode() {
         let encode = |change: &dyn Fn(&mut pb::lu_record::Nexus)| {
             let (mut reserved, untold) = unsettled(1).encode();
             change(reserved.as_mut().unwrap());

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ordinary_names_are_not_quoted() {
+    fn suggested_shell_command_does_not_quote_ordinary_iqns_and_image_names() {
         let line = command!("lus lun map {} {} --lun {}", "iqn.2026-11.com.example:store", "rbd/web_1", 7);
         assert_eq!(line, "lus lun map iqn.2026-11.com.example:store rbd/web_1 --lun 7");
     }

@@ -618,7 +618,7 @@ mod tests {
     }
 
     #[test]
-    fn lu_names_are_validated() {
+    fn lu_name_must_be_an_rbd_image_path_or_a_ram_or_null_name() {
         for good in ["rbd/a", "rbd/ns/a", "ram:x", "null:x-1", "p/with space"] {
             assert_eq!(text::<LuName>(good).as_deref(), Ok(good));
         }
@@ -630,7 +630,7 @@ mod tests {
     }
 
     #[test]
-    fn client_addresses_are_validated_and_normalized() {
+    fn rados_client_address_needs_ip_port_and_nonce_and_loses_its_v1_prefix() {
         assert_eq!(text::<ClientAddr>("v1:127.0.0.1:0/123").as_deref(), Ok("127.0.0.1:0/123"));
         assert_eq!(text::<ClientAddr>("[::1]:0/4294967295").as_deref(), Ok("[::1]:0/4294967295"));
         for bad in [
@@ -648,7 +648,7 @@ mod tests {
     }
 
     #[test]
-    fn luns_wwns_and_ids_are_validated() {
+    fn wwns_are_normalized_and_malformed_luns_wwns_daemon_ids_and_lu_ids_are_rejected() {
         assert_eq!(text::<Lun>("16383").as_deref(), Ok("16383"));
         assert!(text::<Lun>("16384").is_err());
         assert!(text::<Lun>("-1").is_err());

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn probe_reply_identifies_the_daemon_instance() {
+    fn probe_reply_round_trips_the_daemon_id_and_start_epoch_and_rejects_other_text() {
         let key = InstanceKey { id: "a.b".parse().unwrap(), up_from: Epoch(17) };
         assert_eq!(decode_reply(encode_reply(Some(&key)).as_bytes()), Some(key));
         assert_eq!(encode_reply(None), "");

@@ -97,7 +97,7 @@ async fn map_is_created_updated_and_read_at_past_epochs() {
     }
     assert!(matches!(other.store().at_epoch(Epoch(99)).await, Err(StoreError::NoEpoch(Epoch(99)))));
 
-    // A commit that loses a race fails the OSD's epoch comparison.
+    // One client prepares an increment, but another changes the map first. The first client's commit returns `Lost`.
     let map = other.store().load().await.unwrap();
     let Change::Make { increment, .. } =
         target::create(&map, &other.store().origin(), &iqn("x"), false).unwrap()
@@ -197,7 +197,7 @@ async fn a_large_map_is_read_at_one_epoch_while_it_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn old_increments_are_trimmed() {
+async fn map_keeps_only_the_newest_increments_and_older_epochs_cannot_be_read() {
     let ns = TestNamespace::new("trim").await;
     let store = ns.store();
     let first = store.create().await.unwrap();
@@ -278,7 +278,7 @@ async fn watchers_have_the_new_map_once_they_acknowledge() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watcher_polls_without_notifies_and_reports_being_fenced() {
+async fn map_watch_finds_a_change_without_a_notify_and_reports_when_its_client_is_fenced() {
     let ns = TestNamespace::new("poll").await;
     let store = ns.store();
     let first = store.create().await.unwrap();
@@ -399,8 +399,8 @@ async fn leadership_is_renewed_and_taken_over_only_with_the_current_lease() {
         Acquisition::Lost
     ));
 
-    // Both daemons watch the map. A disabled or fenced watch disappears from the list. The watch timeout is longer than
-    // the test, so expiry cannot be the cause.
+    // Both daemons watch the map. RADOS must stop listing a watch once it is disabled or its client is fenced. The
+    // watch timeout is longer than the test, so expiry cannot be the cause.
     let options = WatchOptions { timeout: 10 * TEST_TIMEOUT, ..WatchOptions::default() };
     let mine = MapWatch::start(store.clone(), options.clone()).await.unwrap();
     let theirs = MapWatch::start(rival.clone(), options).await.unwrap();

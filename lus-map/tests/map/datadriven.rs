@@ -228,7 +228,8 @@ impl World {
         QuarantineContext { logins: &self.logins, deleted: args.has("--deleted") }
     }
 
-    /// The origin of the next change. `term=` gives it a leader term.
+    /// The author and time of the next change. The script argument `term=N` adds leader term N, and `term=now` the
+    /// map's current term.
     fn origin(&self, args: &Args<'_>) -> Origin {
         let origin = origin(self.map.epoch().0 + 1, self.waited);
         let term = match args.text("term") {
@@ -383,7 +384,7 @@ impl Args<'_> {
         request
     }
 
-    /// A migration of `unit` to the image in argument 3.
+    /// Builds a migration of the LU `unit` to the image that the fourth word of the script line names.
     fn migration(&self, unit: &Lu) -> Migration {
         let LuName::Rbd(to) = self.at(3) else { panic!("expected an image name") };
         let (from, from_id) = match (&unit.migration, &unit.backend) {
@@ -463,7 +464,7 @@ fn replay(world: &World) {
 }
 
 #[test]
-fn scripts_produce_their_expected_output() {
+fn map_change_scripts_in_tests_data_produce_their_recorded_output() {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data");
     let mut paths: Vec<_> = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.sort();

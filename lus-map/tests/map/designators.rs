@@ -28,7 +28,7 @@ fn map_with(request: &AddLu) -> LusMap {
 }
 
 #[test]
-fn designators_are_stored_and_require_writer_level_7() {
+fn additional_vpd_designators_are_stored_and_raise_the_lus_writer_level_to_7() {
     for (second_wwn, writer) in [(None, 1), (Some(""), 7), (Some(WWNS[1]), 7)] {
         let request = request(1, WWNS[0], second_wwn);
         let map = map_with(&request);
@@ -38,7 +38,7 @@ fn designators_are_stored_and_require_writer_level_7() {
 }
 
 #[test]
-fn no_two_lus_report_the_same_wwn() {
+fn adding_an_lu_is_refused_if_its_first_or_second_wwn_belongs_to_another_lu() {
     let map = map_with(&request(1, WWNS[0], Some(WWNS[1])));
     for (wwn, second_wwn) in [(WWNS[1], None), (WWNS[2], Some(WWNS[0])), (WWNS[2], Some(WWNS[1]))] {
         let added = lu::add(&map, &origin(), &request(2, wwn, second_wwn));

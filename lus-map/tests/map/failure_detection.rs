@@ -11,7 +11,7 @@ use lus_map::{HeartbeatDetector, InstanceKey, LusMap, NotifyProbe, Origin, Times
 use uuid::Uuid;
 
 const STEP: Duration = Duration::from_millis(5);
-/// Milliseconds between the tested fault times and phases.
+/// The step, in milliseconds, by which the tests vary the time of a fault and the offset of the heartbeats.
 const STRIDE: usize = 50;
 /// The earliest time of a pause or a late reply.
 const FAULT_START: Duration = Duration::from_secs(6);
@@ -125,7 +125,7 @@ fn detection_time_range(cut: Option<Duration>) -> (Duration, Duration) {
 }
 
 #[test]
-fn dead_daemon_is_detected_within_the_expected_bounds() {
+fn dead_daemon_is_declared_down_after_about_the_heartbeat_grace_even_behind_a_cut_link() {
     let (least, most) = detection_time_range(None);
     assert!(
         least >= HEARTBEAT_GRACE - HEARTBEAT_INTERVAL

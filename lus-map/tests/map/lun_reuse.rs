@@ -31,7 +31,8 @@ enum Act {
         lu: u8,
         host: Option<u8>,
     },
-    /// A host joins a group.
+    /// Adds a host to a host group. The fields are the group, the host, and whether the administrator confirms that the
+    /// host has deleted its old disks.
     Join(u8, u8, bool),
     Leave(u8, u8),
     MapGroup {
@@ -45,9 +46,10 @@ enum Act {
     RemakeLu(u8),
     RemakeTarget(u8, bool),
     RemakeHost(u8, u8),
-    /// A daemon applies the given number of map epochs.
+    /// A daemon (first field) applies up to that many further map epochs (second field). Its hosts rescan their LUNs
+    /// after each.
     Follow(u8, u8),
-    /// A daemon reports that its login records are complete.
+    /// The given daemon reports that it has recorded all logins up to the map epoch that it has applied.
     List(u8),
     /// A daemon restarts and drops its connections.
     Restart(u8),
@@ -192,7 +194,8 @@ impl Site {
         self.map().daemon(&format!("d{n}").parse().unwrap()).unwrap().key()
     }
 
-    /// Scans the session's LUNs, and fails if a known LUN has a different disk without confirmation.
+    /// Records which disk the session sees at each LUN. Fails if the host saw another disk there before, unless the
+    /// administrator confirmed that hosts deleted it.
     fn scan_luns(&mut self, session: &Session) -> Result<(), TestCaseError> {
         let (target, host, daemon) = session;
         let map = &self.maps[self.applied_map[usize::from(*daemon)]];
@@ -339,7 +342,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 160, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn lun_known_to_a_host_never_maps_to_another_disk(acts in proptest::collection::vec(act(), 1..120)) {
+    fn host_never_sees_another_disk_at_a_known_lun_unless_the_admin_confirmed_its_deletion(acts in proptest::collection::vec(act(), 1..120)) {
         let mut site = Site::new();
         for act in &acts {
             site.act(act)?;
@@ -374,7 +377,7 @@ fn host_joins_a_group_with_a_quarantined_lun_only_if_disk_deletion_is_confirmed(
 }
 
 #[test]
-fn quarantine_status_lists_the_blocking_hosts_and_daemons() {
+fn unmapped_lun_stays_quarantined_until_its_host_logs_out_and_all_daemons_report_logins() {
     let mut site = Site::new();
     let request = MapLun {
         target: target_name(0),

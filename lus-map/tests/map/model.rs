@@ -35,7 +35,7 @@ enum Intent {
     RemoveLu(u8, bool),
     Resize(u8, u16),
     Access(u8, bool),
-    /// Sets the limits of an LU.
+    /// Sets the QoS limits of the LU with the given number.
     Limit(u8, LimitsUpdate),
     LimitHost(u8, u8, LimitsUpdate),
     Map {
@@ -49,9 +49,10 @@ enum Intent {
         lu: u8,
         host: Option<u8>,
     },
-    /// Adds the hosts in a bit mask to a group.
+    /// Adds hosts to a host group. The fields are the target, the group, and a bit mask of hosts.
     Join(u8, u8, u8),
-    /// Sets or clears a host's portal restriction.
+    /// Restricts a host to the portals in 127.0.0.0/8. The fields are the target, the host, and whether to set or clear
+    /// the restriction.
     BindHost(u8, u8, bool),
     BindGroup(u8, u8, bool),
     Quit(u8, u8, u8, bool),
@@ -85,7 +86,7 @@ enum Intent {
     Retire(u8, u8),
     Take(u8, u8),
     Resign(u8),
-    /// Declares the daemons in a bit mask down, as the leader of `stale` terms ago.
+    /// Declares the daemons in the bit mask `mask` down. The change carries the current leader term minus `stale`.
     Verdicts {
         mask: u8,
         stale: u8,
@@ -192,7 +193,7 @@ fn group_name(n: u8) -> GroupName {
     format!("g{n}").parse().unwrap()
 }
 
-/// A network that contains every test portal, or an empty list (no restriction).
+/// Returns 127.0.0.0/8, which contains every test portal, if `some` is true, and otherwise an empty list.
 fn networks(some: bool) -> &'static [Network] {
     static LOOPBACK: LazyLock<[Network; 1]> = LazyLock::new(|| ["127.0.0.0/8".parse().unwrap()]);
     if some { &*LOOPBACK } else { &[] }
@@ -476,7 +477,7 @@ proptest! {
             check_clients_stay_recorded(&map, &next, intent)?;
             check_leader_terms(&map, &next, &increment)?;
             check_owner_changes(&map, &next, intent)?;
-            // Repeating a request is a no-op or is refused.
+            // Compute the same request on the changed map. Most requests must now change nothing or be refused.
             let again = compute_change(&next, intent);
             if let Ok(Change::Make { increment, .. }) = &again {
                 use Intent::{Closed, Fenced, Rebalance, Take};

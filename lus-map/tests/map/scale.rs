@@ -118,7 +118,7 @@ fn time_failover(map: &LusMap) {
 }
 
 #[test]
-fn changes_stay_small_in_a_map_with_ten_thousand_lus() {
+fn adding_a_host_to_a_map_with_ten_thousand_lus_writes_an_increment_under_512_bytes() {
     let mut map = large();
     assert_eq!((map.lus().count(), map.all_hosts().count()), (UNITS as usize, HOSTS as usize));
     let steps = timed("place all units", || {

@@ -169,7 +169,7 @@ fn older_version_does_not_serve_a_read_only_lun() {
 /// An older version does not see read-only LUNs, so it would remove their LU as unmapped. The dangling LUN would then
 /// make backups of the map unrestorable.
 #[test]
-fn older_version_cannot_remove_an_lu_with_a_read_only_lun() {
+fn lu_requires_writer_level_4_while_it_has_a_read_only_lun() {
     type ChangeFn<'a> = &'a dyn Fn(&LusMap, &Origin) -> Result<Change, Refusal>;
     let step = |map: &LusMap, request: ChangeFn<'_>| {
         let next = map.apply(&make(request(map, &origin(map.epoch().0 + 1)))).unwrap();
@@ -310,7 +310,7 @@ fn entity_with_a_newer_writer_level_is_read_only() {
     assert_eq!(refusal, Refusal::TooOld { key: Key::Target(iqn("a")), min_writer: WRITER + 1 });
     assert_eq!(crate::datadriven::errno_name(&refusal), "EPERM");
     assert!(refusal.to_string().contains("'target.iqn.2026-11.io.lus:a'"), "{refusal}");
-    // Other entities remain writable.
+    // Only the target needs a newer writer level, so removing its host still succeeds.
     make(host::remove(&map, &origin(10), &iqn("a"), &iqn("h"), false));
 
     newer(entries.get_mut("meta").unwrap());
@@ -318,7 +318,7 @@ fn entity_with_a_newer_writer_level_is_read_only() {
     let refusal = target::create(&map, &origin(10), &iqn("b"), false).unwrap_err();
     assert_eq!(refusal, Refusal::TooOld { key: Key::Meta, min_writer: WRITER + 1 });
 
-    // Keys of an unknown kind are read-only too.
+    // Writing a key of an unknown kind (`group.newer`) is refused with `TooOld`.
     let map = load(&self::entries()).unwrap();
     let key: Key = "group.newer".parse().unwrap();
     let changes = vec![KeyChange { key: key.clone(), old: None, new: Some(vec![1]) }];
@@ -417,12 +417,12 @@ fn malformed_or_mismatched_increments_are_rejected() {
             assert_ne!(shorter, increment);
         }
     }
-    // A duplicate key is rejected.
+    // An increment that changes the same key twice does not decode.
     let mut twice = increment.clone();
     twice.changes.push(twice.changes[0].clone());
     assert!(matches!(Increment::decode(Epoch(10), &twice.encode()), Err(Corrupt::Undecodable { .. })));
 
-    // A wrong epoch or a wrong previous value is rejected.
+    // An increment does not apply if it skips an epoch, or if its old value for a key differs from the map's.
     let wrong = Increment { epoch: Epoch(11), ..increment.clone() };
     assert!(matches!(map.apply(&wrong), Err(ApplyError::WrongEpoch { .. })));
     let mut wrong = increment.clone();
@@ -541,7 +541,7 @@ fn leader_daemon_and_pin_fields_decode_and_corruption_does_not_panic() {
 }
 
 #[test]
-fn leader_only_changes_require_the_current_term() {
+fn declaring_a_daemon_down_or_moving_an_lu_automatically_needs_the_current_leader_term() {
     let step = |map: &LusMap, key: Key, new: Option<Vec<u8>>, term: Option<u64>| {
         let changes = vec![KeyChange { old: map.raw(&key).map(<[u8]>::to_vec), new, key }];
         let origin = Origin { leader_term: term, ..origin(10) };
@@ -604,7 +604,7 @@ fn leader_only_changes_require_the_current_term() {
 }
 
 #[test]
-fn check_reports_violated_leader_and_pin_invariants() {
+fn map_check_reports_a_leader_with_a_wrong_term_or_epoch_and_a_pin_to_an_unknown_daemon() {
     let found = |entries: &Entries| {
         let violations = load(entries).unwrap().check().unwrap_err();
         violations.into_iter().map(|violation| violation.invariant.name()).collect::<Vec<_>>()
@@ -622,7 +622,7 @@ fn check_reports_violated_leader_and_pin_invariants() {
 }
 
 #[test]
-fn check_reports_the_violated_invariants() {
+fn map_check_reports_dangling_references_and_duplicate_lus_and_daemons() {
     let broken = |key: &str, raw: Vec<u8>| {
         let mut entries = entries();
         entries.insert(key.to_owned(), raw);

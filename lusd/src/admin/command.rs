@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_use_cephs_format() {
+    fn invalid_admin_request_gets_a_ceph_style_error_that_names_the_problem() {
         let error = |json: Value| parse(&json).unwrap_err().to_string();
         assert_eq!(
             error(json!({"prefix": "nope"})),
@@ -358,7 +358,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn parsing_arbitrary_bytes_as_an_admin_request_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = Request::parse(&bytes);
         }
 

@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silent_client_times_out_and_frees_its_slot() {
+    async fn admin_request_waits_until_silent_clients_that_fill_all_connection_slots_time_out() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.asok");
         let _file = echo(&path);

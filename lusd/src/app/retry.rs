@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn startup_retry_depends_on_the_error_and_the_run_mode() {
+    fn foreground_start_retries_transient_errors_and_a_restart_also_retries_persistent_ones() {
         let earlier = RestartState { count: 1, up_from: Epoch(7) };
         let waits = |foreground, earlier, error: &anyhow::Error| {
             RetryPolicy::of(foreground, earlier).should_retry(error, PERSISTENT_RETRY_MAX)
@@ -315,7 +315,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn startup_is_retried_while_the_portal_address_or_the_monitor_quorum_is_missing() {
-        // A documentation address (RFC 5737), which is not local.
+        // Binding a portal to 192.0.2.1 fails, because no interface has this documentation address (RFC 5737).
         let error = Bound::bind(&["192.0.2.1:3260".parse().unwrap()]).err().unwrap();
         assert!(RetryPolicy::Transient.should_retry(&error, Duration::MAX), "{error:#}");
         assert!(!RetryPolicy::None.should_retry(&error, Duration::ZERO));

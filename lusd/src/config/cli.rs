@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_arguments_are_rejected() {
+    fn unknown_options_positional_arguments_and_missing_or_unexpected_values_are_rejected() {
         for (args, wanted) in [
             ("-i", BadArgument::NoValue("-i".into())),
             ("--lus-shards", BadArgument::NoValue("--lus-shards".into())),

@@ -169,7 +169,8 @@ mod tests {
     /// A timeout that is long enough for an overloaded machine.
     const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-    /// The child process of the other tests in this module.
+    /// Runs as the child process of this module's other tests. Installs the crash handlers, then aborts or sends itself
+    /// the signal in `LUSD_TEST_SIGNAL`. Does nothing when run directly.
     #[test]
     fn child_process_raises_a_fatal_signal() {
         let (Ok(folder), Ok(signal)) = (std::env::var(FOLDER), std::env::var(SIGNAL)) else { return };

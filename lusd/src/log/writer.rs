@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_cannot_be_written_are_counted() {
+    fn log_states_how_many_lines_were_lost_once_its_file_is_writable_again() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("folder/log");
         std::fs::create_dir(path.parent().unwrap()).unwrap();

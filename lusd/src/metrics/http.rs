@@ -196,7 +196,7 @@ mod tests {
     const GET: &str = "GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n";
 
     #[tokio::test(start_paused = true)]
-    async fn stalled_client_times_out_and_frees_its_slot() {
+    async fn metrics_request_waits_until_stalled_clients_that_fill_all_connection_slots_time_out() {
         let listener = listen(0).unwrap();
         let port = listener.local_addr().unwrap().port();
         let read = Arc::new(|| "up 1\n".to_owned());
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn port_in_use_raises_a_health_check_until_it_is_free() {
+    async fn metrics_port_in_use_raises_a_health_check_until_it_is_free() {
         let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = taken.local_addr().unwrap().port();
         let health_checks = Arc::<HealthChecks>::default();

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn schema_type_codes_match_daemonperf() {
+    fn perf_schema_uses_cephs_type_codes_for_counters_gauges_and_latencies() {
         let schema = labelled(&groups(), Show::Schema, None, None);
         let of = |name: &str| schema["lus"][0]["counters"][name]["type"].clone();
         assert_eq!([of("reads_total"), of("open"), of("latency_seconds")], [10, 2, 5].map(Json::from));

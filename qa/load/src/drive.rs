@@ -607,7 +607,7 @@ mod tests {
     }
 
     #[test]
-    fn capacity_is_parsed_and_validated() {
+    fn read_capacity_data_parses_unless_it_is_short_overflows_or_has_a_bad_block_size() {
         let data = |last: u64, block: u32| [&last.to_be_bytes()[..], &block.to_be_bytes(), &[0; 20]].concat();
         assert_eq!(Capacity::parse(&data(2047, 512)).unwrap(), Capacity { block: 512, blocks: 2048 });
         for bad in [data(u64::MAX, 512), data(1, 0), data(1, 513), data(1 << 60, 4096), vec![0; 11], vec![]] {

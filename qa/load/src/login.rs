@@ -146,7 +146,7 @@ mod tests {
     const NONE: Digests = Digests { header: false, data: false };
 
     #[test]
-    fn unanswered_keys_keep_their_rfc_defaults() {
+    fn login_keys_that_the_target_does_not_answer_keep_their_rfc_defaults() {
         let mut agreed = Negotiated::default();
         agreed.apply_response(b"", NONE).unwrap();
         assert_eq!(agreed, Negotiated::default());
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_login_responses_are_rejected() {
+    fn login_response_with_a_malformed_key_or_an_unrequested_digest_or_chap_is_rejected() {
         for bad in [
             "DataDigest=CRC32C\0",
             "AuthMethod=CHAP\0",

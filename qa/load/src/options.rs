@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_are_parsed_and_validated() {
+    fn iscsi_url_needs_a_portal_target_and_valid_lun_and_defaults_to_port_3260() {
         let url: Url = "iscsi://127.0.0.1:13210/iqn.2026-11.io.lus:a/7".parse().unwrap();
         let expected =
             Url { portal: "127.0.0.1:13210".into(), target: "iqn.2026-11.io.lus:a".into(), lun: 7 };

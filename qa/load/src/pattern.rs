@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn random_numbers_cover_their_range() {
+    fn random_numbers_are_spread_evenly_over_their_range() {
         let mut random = Random::new(7);
         let mut seen = [0; 10];
         (0..10_000).for_each(|_| seen[random.below(10) as usize] += 1);

@@ -80,7 +80,8 @@ fn error(address: SocketAddr, lun: u16, words: &str) -> String {
     format!("{:#}", load(address, lun, words).expect_err("the run must fail"))
 }
 
-/// Returns the arguments for one sequential, verified pass over the whole LU.
+/// Returns the `lus-load` arguments to read or write (`rw`) the whole LU once with `--verify`, in commands of `bs`
+/// bytes. `more` is appended.
 fn full_pass_args(rw: &str, bs: u64, more: &str) -> String {
     format!("--rw={rw} --bs={bs} --number-ios={} --verify --runtime=60 {more}", CAPACITY / bs)
 }
@@ -199,7 +200,7 @@ fn option_connection_and_login_errors_name_their_cause() {
 }
 
 #[test]
-fn exit_status_and_output_reflect_the_result() {
+fn lus_load_prints_json_on_success_and_exits_nonzero_with_only_stderr_on_failure() {
     let address = gateway(lusd_iscsi::Config::default());
     let run = |words: &[&str]| {
         std::process::Command::new(env!("CARGO_BIN_EXE_lus-load")).args(words).output().unwrap()
@@ -225,7 +226,7 @@ fn fixed_rate_spreads_its_commands_over_the_runtime() {
 }
 
 #[test]
-fn fixed_rate_latency_includes_the_wait_for_a_free_slot() {
+fn latency_with_rate_iops_includes_the_time_that_a_command_waits_to_be_sent() {
     let address = gateway(lusd_iscsi::Config::default());
     // All commands are due within a millisecond, so the last one waits for almost the whole run.
     let report = load(address, 1, "--rate-iops=1000000 --runtime=0.001 --iodepth=1").unwrap();

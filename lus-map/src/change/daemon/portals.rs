@@ -62,7 +62,7 @@ mod tests {
     use crate::testing::{id, map_of, start, then};
 
     #[test]
-    fn announced_portals_are_validated_and_recorded() {
+    fn announced_portals_are_stored_unless_invalid_or_sent_by_another_daemon_instance() {
         let map = map_of(&["a", "b"]);
         let a = start(&map, "a");
         let [near, far]: [SocketAddr; 2] =

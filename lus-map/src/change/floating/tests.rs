@@ -24,8 +24,8 @@ fn in_subnet(map: &LusMap, name: &str) -> LusMap {
     then(map, 0, |map, origin| report_subnets(map, origin, &me, &subnets, &[]))
 }
 
-/// A map with one placed floating portal (192.0.2.1 and up) for each entry of `preferences`. Daemons a (the leader), b
-/// and c are in the portals' subnet, and d is not.
+/// A map with one placed floating portal (192.0.2.1 and up) for each entry of `preferences`, which names the portal's
+/// preferred daemon, if any. Daemons a (the leader), b and c are in the portals' subnet, and d is not.
 fn cluster(preferences: &[Option<&str>]) -> LusMap {
     let mut map = led_by(&map_of(&["a", "b", "c", "d"]), "a");
     for (last, prefer) in (1..).zip(preferences) {
@@ -61,7 +61,7 @@ fn new_portal_is_placed_once_all_daemons_report_their_subnets_or_after_a_second(
 }
 
 #[test]
-fn new_placement_gets_a_new_epoch_and_keeps_the_portal_group_tag() {
+fn portal_placed_on_its_restarted_holder_gets_a_new_epoch_and_keeps_its_group_tag() {
     let before = cluster(&[Some("b")]);
     let restarted = in_subnet(&registered(&before, "b", addr("z")), "b");
     let after = then(&restarted, 2, place);
@@ -89,7 +89,7 @@ fn portal_moves_once_when_its_holder_fails_stops_or_is_drained() {
 }
 
 #[test]
-fn portal_fails_back_only_a_minute_after_the_daemons_start_and_its_own_last_move() {
+fn portal_returns_to_its_preferred_daemon_after_a_minute_without_a_restart_or_move() {
     let map = then(&without(&cluster(&[Some("b")]), "b"), 30, place);
     let map = in_subnet(&registered(&map, "b", addr("z")), "b");
     assert!(is_idle(&map, 59, rebalance), "b has just started");
@@ -104,7 +104,7 @@ fn unplugged(map: &LusMap, name: &str) -> LusMap {
 }
 
 #[test]
-fn portal_moves_to_a_recently_restored_link_only_if_no_other_daemon_can_hold_it() {
+fn daemon_whose_interface_just_came_up_gets_a_portal_only_if_no_other_can_hold_it() {
     let map = then(&unplugged(&cluster(&[Some("a")]), "a"), 2, place);
     let (a, b, subnets) = (start(&map, "a"), start(&map, "b"), ["192.0.2.0/24".parse().unwrap()]);
     let map = then(&map, 600, |map, origin| report_subnets(map, origin, &a, &subnets, &subnets));
@@ -122,7 +122,7 @@ fn portal_moves_to_a_recently_restored_link_only_if_no_other_daemon_can_hold_it(
 }
 
 #[test]
-fn health_reports_a_portal_that_cannot_fail_over() {
+fn health_warns_if_no_second_daemon_is_up_in_a_floating_portals_subnet() {
     let warns = |map: &LusMap, seconds: u64| {
         let checks = health::health(map, [], Timestamp(START.0 + seconds * 1_000_000));
         checks.iter().any(|check| check.code == "LUS_PORTAL_NO_STANDBY")
@@ -139,7 +139,7 @@ fn health_reports_a_portal_that_cannot_fail_over() {
 }
 
 #[test]
-fn portal_holder_is_not_ok_to_stop_until_the_only_standbys_link_is_stable() {
+fn portal_holder_is_not_ok_to_stop_if_the_only_standbys_interface_just_came_up() {
     let map = crate::testing::with_units(&cluster(&[Some("a")]), 1);
     let (b, subnets) = (start(&map, "b"), ["192.0.2.0/24".parse().unwrap()]);
     let map = then(&map, 2, |map, origin| report_subnets(map, origin, &b, &subnets, &subnets));
@@ -178,7 +178,7 @@ fn with_nofailover_a_portal_stays_on_its_down_holder_until_that_restarts() {
 }
 
 #[test]
-fn portal_that_fails_on_all_daemons_is_retried_with_backoff() {
+fn portal_that_no_daemon_could_activate_is_retried_on_the_first_after_30_seconds() {
     let mut map = cluster(&[None]);
     for expected in ["a", "b", "c"] {
         assert_eq!(holders(&map), expected);

@@ -14,8 +14,8 @@ impl TestDaemon {
         Self { candidate: Candidate::new(me.clone()), detector: WatchDetector::new(me) }
     }
 
-    /// Records a successful poll at `ms` and returns the next step. `watching` has one letter for each daemon with a
-    /// watch.
+    /// Records a poll at `ms` milliseconds that read `lease` and found the watches of the daemons in `watching` (one
+    /// letter each). Returns what the daemon should do about the leadership.
     fn poll(&mut self, ms: u64, map: &LusMap, lease: Option<Lease>, watching: &str) -> Step {
         let now = Duration::from_millis(ms);
         let watchers: Vec<ClientAddr> = watching.chars().map(|name| addr(&name.to_string())).collect();
@@ -31,7 +31,7 @@ impl TestDaemon {
         self.candidate.step(now, map, &self.detector)
     }
 
-    /// Returns the next step without a new poll.
+    /// Returns what the daemon should do about the leadership at `now`, based on its earlier polls.
     fn step(&mut self, now: Duration, map: &LusMap) -> Step {
         self.candidate.step(now, map, &self.detector)
     }
@@ -88,7 +88,7 @@ fn leader_renews_its_lease_until_another_daemon_takes_it() {
     assert_eq!(a.poll(0, &map, lease(1, 0), "ab"), Step::Renew(Lease::first(1)));
     a.candidate.record_write(Duration::from_millis(1), Lease::first(1).next());
     assert_eq!(a.poll(1000, &map, lease(1, 1), "ab"), Step::Renew(Lease { term: 1, count: 1 }));
-    // After a long pause, the leader continues if it has not been replaced.
+    // After 59 s without a poll, the leader finds its lease unchanged and renews it.
     assert_eq!(a.poll(60_000, &map, lease(1, 1), "ab"), Step::Renew(Lease { term: 1, count: 1 }));
     assert_eq!(a.failed_poll(61_000, &map), Step::Stay, "RADOS does not answer");
     // Daemon b has taken the lease, so a stops renewing, although its map still names it as the leader.
@@ -136,7 +136,7 @@ fn unrenewed_lease_is_taken_after_it_expires() {
 }
 
 #[test]
-fn failed_missed_or_slow_polls_restart_the_lease_timer() {
+fn failed_missed_or_slow_polls_restart_a_candidates_wait_for_the_lease_to_expire() {
     let map = led_by(&map_of(&["a", "b"]), "a");
     let run = |fault: &dyn Fn(&mut TestDaemon)| {
         let mut b = TestDaemon::of(&map, "b");
@@ -147,14 +147,14 @@ fn failed_missed_or_slow_polls_restart_the_lease_timer() {
         let taken = (8..20).find(|second| b.poll(second * 1000, &map, lease(1, 1), "ab") != Step::Stay);
         taken.unwrap()
     };
-    // Without a fault, b's lease timer runs from second 0 and expires at second 5.
+    // With a successful poll every second, daemon b tries to take the unrenewed lease from second 5 on.
     let none = |b: &mut TestDaemon| {
         for second in 4..8 {
             assert!((second < 5) == (b.poll(second * 1000, &map, lease(1, 1), "ab") == Step::Stay));
         }
     };
     assert_eq!(run(&none), 8);
-    // After failed, missed or slow polls, the timer restarts at the next good poll.
+    // If the polls of seconds 4 to 7 fail or are skipped, daemon b's 5 s wait for the lease restarts at second 8.
     let failed = |b: &mut TestDaemon| {
         for second in 4..8 {
             assert_eq!(b.failed_poll(second * 1000, &map), Step::Stay);
@@ -175,7 +175,7 @@ fn failed_missed_or_slow_polls_restart_the_lease_timer() {
 }
 
 #[test]
-fn a_leader_whose_watch_is_gone_is_replaced() {
+fn candidate_takes_the_leadership_after_two_polls_miss_the_leaders_watch() {
     let map = led_by(&map_of(&["a", "b"]), "a");
     let mut b = TestDaemon::of(&map, "b");
     for second in 0..10 {

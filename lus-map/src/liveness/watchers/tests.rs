@@ -10,7 +10,8 @@ type FirstVerdict = Option<(u64, String)>;
 /// One poll: its time and duration in milliseconds, and the daemons with a watch (`None` if the poll failed).
 type Poll<'a> = (u64, u64, Option<&'a str>);
 
-/// One poll of the watcher list per second, from `from` to `to`.
+/// One successful poll for each second from `from` to `to`. Each finds the watches of the daemons in `names` (one
+/// letter each).
 fn each_second<'a>(from: u64, to: u64, names: &'a str) -> Vec<Poll<'a>> {
     (from..=to).map(|second| (second * 1000, 5, Some(names))).collect()
 }
@@ -19,7 +20,8 @@ fn detector(map: &LusMap, rules: Rules) -> WatchDetector {
     WatchDetector::with_rules(start(map, "a"), rules)
 }
 
-/// Feeds `polls` to the detector and returns the time and daemon of each verdict. Daemon names are single letters.
+/// Feeds `polls` to the detector. Returns the time in milliseconds and the daemon's name for each time that it declares
+/// a daemon down.
 fn run_polls(detector: &mut WatchDetector, map: &LusMap, polls: &[Poll<'_>]) -> Vec<(u64, String)> {
     let mut all = Vec::new();
     for (at, took, names) in polls {
@@ -33,7 +35,8 @@ fn run_polls(detector: &mut WatchDetector, map: &LusMap, polls: &[Poll<'_>]) -> 
     all
 }
 
-/// Returns the first verdict with all rules enabled, and the first with one rule disabled.
+/// Runs `polls` twice: with all detector rules, and without the rule that `leave_out` disables. Returns for each run
+/// when and which daemon was first declared down.
 fn with_and_without(
     map: &LusMap,
     leave_out: impl Fn(&mut Rules),
@@ -62,7 +65,7 @@ fn daemon_is_declared_down_only_after_two_consecutive_polls_miss_its_watch() {
     .concat();
     let found = with_and_without(&map, |rules| rules.two_polls = false, &polls);
     assert_eq!(found, (b(16_000), b(10_000)), "one missed poll is not enough");
-    // The verdict is repeated until the map shows the daemon as down.
+    // The detector declares daemon b down again at every poll, until the map shows b as down.
     let mut detector = detector(&map, Rules::ALL);
     let all = run_polls(&mut detector, &map, &polls);
     assert_eq!(all.iter().map(|(at, _)| *at).collect::<Vec<_>>(), [16_000, 17_000, 18_000, 19_000, 20_000]);
@@ -71,7 +74,7 @@ fn daemon_is_declared_down_only_after_two_consecutive_polls_miss_its_watch() {
 }
 
 #[test]
-fn polls_in_quick_succession_count_as_one() {
+fn two_polls_300_ms_apart_that_miss_a_watch_do_not_yet_declare_the_daemon_down() {
     let map = map_of(&["a", "b"]);
     let polls = [
         each_second(0, 9, "ab"),
@@ -162,14 +165,14 @@ fn slow_poll_does_not_count_as_a_missing_watch() {
     let polls =
         [each_second(0, 9, "ab"), vec![(10_000, 1000, Some("a")), (11_000, 1000, Some("a"))]].concat();
     assert_eq!(run_polls(&mut detector(&map, Rules::ALL), &map, &polls), [(11_000, "b".to_owned())]);
-    // A watch that a slow poll lists counts as present.
+    // A slow poll that lists daemon b's watch ends b's grace period, so the next two polls without it declare b down.
     let polls =
         [each_second(0, 9, "ab"), slow, vec![(12_000, 1500, Some("ab"))], each_second(13, 14, "a")].concat();
     assert_eq!(run_polls(&mut detector(&map, Rules::ALL), &map, &polls), [(14_000, "b".to_owned())]);
 }
 
 #[test]
-fn long_gap_between_polls_resets_the_missed_count() {
+fn long_gap_between_polls_resets_the_count_of_polls_that_missed_a_watch() {
     // A gap between polls means that the daemon, its node or RADOS was paused, so the detector discards earlier polls.
     let map = map_of(&["a", "b"]);
     let polls = [
@@ -181,13 +184,13 @@ fn long_gap_between_polls_resets_the_missed_count() {
     .concat();
     let found = with_and_without(&map, |rules| rules.gap = false, &polls);
     assert_eq!(found, (None, b(13_000)));
-    // A short gap does not reset the count.
+    // Two polls 2.5 s apart still count as consecutive, so daemon b is declared down when both miss its watch.
     let polls = [each_second(0, 9, "ab"), vec![(10_000, 5, Some("a")), (12_500, 5, Some("a"))]].concat();
     assert_eq!(run_polls(&mut detector(&map, Rules::ALL), &map, &polls), [(12_500, "b".to_owned())]);
 }
 
 #[test]
-fn watches_get_a_grace_period_after_a_rados_stall() {
+fn daemons_get_five_seconds_to_restore_their_watches_after_a_failed_poll() {
     // After a RADOS stall, b's watch returns within 4 s and c's never does.
     let map = map_of(&["a", "b", "c"]);
     let stall = vec![(10_000, 5, None)];
@@ -249,14 +252,14 @@ fn no_daemon_is_declared_down_while_nofailover_is_set() {
 }
 
 #[test]
-fn new_detector_starts_with_a_grace_period() {
+fn new_watch_detector_waits_six_seconds_before_declaring_a_daemon_without_a_watch_down() {
     let map = map_of(&["a", "b", "c"]);
     let all = run_polls(&mut detector(&map, Rules::ALL), &map, &each_second(0, 10, "ac"));
     assert_eq!(all[0], (6_000, "b".to_owned()));
 }
 
 #[test]
-fn one_poll_declares_every_dead_daemon_down_with_a_reason() {
+fn two_daemons_that_lose_their_watches_together_are_declared_down_in_the_same_poll() {
     let map = map_of(&["a", "b", "c"]);
     let mut detector = detector(&map, Rules::ALL);
     run_polls(&mut detector, &map, &[each_second(0, 9, "abc"), each_second(10, 10, "a")].concat());
@@ -271,7 +274,7 @@ fn one_poll_declares_every_dead_daemon_down_with_a_reason() {
 }
 
 #[test]
-fn daemon_with_a_fenced_control_client_counts_as_not_watching() {
+fn daemon_with_a_fenced_control_client_is_declared_down_although_its_watch_is_listed() {
     let map = map_of(&["a", "b"]);
     let fenced = then(&map, 0, |map, origin| crate::change::daemon::fenced(map, origin, &[addr("b")], 7));
     let polls = [each_second(0, 10, "ab")].concat();

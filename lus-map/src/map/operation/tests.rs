@@ -88,7 +88,7 @@ fn with_old_daemon() -> LusMap {
     })
 }
 
-/// Stores `lu` in `map` and reads the map again.
+/// Encodes `lu` in place of its entry in `map`, decodes the whole map, and returns the decoded LU.
 fn reloaded(map: &LusMap, lu: &Lu) -> Result<Lu, crate::map::wire::LoadError> {
     let entries = map.raw_entries().map(|(key, raw)| {
         (key.to_string(), if key == crate::Key::Lu(lu.id) { lu.to_bytes() } else { raw.to_vec() })
@@ -132,7 +132,7 @@ fn clones_and_snapshots_can_be_made_in_parallel() {
 }
 
 #[test]
-fn unfinished_migration_blocks_operations_even_without_a_running_command() {
+fn migrating_disk_permits_only_snapshot_create_and_rm_grow_rename_migrate_and_abort() {
     let map = migrating(&disks(), TEMPLATE, false);
     let allowed: Vec<&str> = Operation::ALL
         .iter()
@@ -151,7 +151,7 @@ fn unfinished_migration_blocks_operations_even_without_a_running_command() {
 }
 
 #[test]
-fn observed_image_states_block_conflicting_operations() {
+fn flatten_is_refused_while_a_clone_migrates_and_clone_while_the_image_is_flattened() {
     let mut flatten = begin_request(TEMPLATE, Operation::Flatten, 2);
     flatten.observed.states.push((Relation::Descendant, "rbd/a b".to_owned(), State::RbdMigration));
     let message = refusal(&disks(), &flatten).unwrap().to_string();
@@ -165,7 +165,7 @@ fn observed_image_states_block_conflicting_operations() {
 }
 
 #[test]
-fn recorded_operation_can_pass_to_another_client_and_leaves_no_trace_when_it_ends() {
+fn running_disk_operation_can_be_taken_over_by_another_client_and_is_removed_when_done() {
     let before = disks();
     let map = started(&before, VM, Operation::Rollback);
     assert_eq!(map.lu(&id(VM)).unwrap().min_writer, OPERATION_WRITER);
@@ -213,7 +213,7 @@ fn new_formats_are_refused_until_the_upgrade_is_finished() {
 }
 
 #[test]
-fn operations_suspect_flag_and_abort_round_trip_and_are_validated() {
+fn lu_with_running_operations_round_trips_unless_a_field_is_overlong_or_unprintable() {
     let map = started(&disks(), VM, Operation::Flatten);
     let lu = map.lu(&id(VM)).unwrap().edited(|lu| {
         let newer =

@@ -13,7 +13,7 @@ fn holder(map: &LusMap, name: &str, client: u32) -> Holder {
 }
 
 #[test]
-fn handover_action_depends_on_record_state_and_holder_liveness() {
+fn new_owner_claims_a_free_lu_waits_for_a_live_holder_and_fences_a_dead_or_late_one() {
     let map = map_of(&["a", "b"]);
     let (a, b) = (holder(&map, "a", 1), holder(&map, "b", 1));
     let new = LuRecord::new(LuId(Uuid::from_u128(1)));
@@ -35,7 +35,8 @@ fn handover_action_depends_on_record_state_and_holder_liveness() {
         assert_eq!(handover(held, &map, &a, HANDOVER_TIMEOUT), Handover::Ours);
         assert_eq!(handover(held, &map, &holder(&map, "a", 2), Duration::ZERO), fence);
     }
-    // A holder that has lost the LU cannot release it, so it is fenced at once, even by its own daemon.
+    // If the record says that the holder lost the LU, the next owner fences that holder at once, even if both are the
+    // same daemon.
     assert_eq!(handover(&lost, &map, &b, Duration::ZERO), fence);
     assert_eq!(handover(&lost, &map, &a, Duration::ZERO), fence);
 

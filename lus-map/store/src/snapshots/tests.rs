@@ -12,8 +12,8 @@ use super::*;
 use crate::memory::{Memory, WriteFault};
 use crate::watch::{MapWatch, WatchOptions};
 
-/// A fake LU owner. For a snapshot step and the index of a disk, it returns the replying daemon instance and the
-/// outcome, or `None` for no reply.
+/// A fake LU owner. Given a snapshot step and a disk's index, it returns the replying daemon's start epoch (`up_from`)
+/// and the step's outcome, or `None` to leave the disk out of the reply.
 type Owner = fn(SnapshotStep, usize) -> Option<(u64, MemberOutcome)>;
 
 struct Site {
@@ -232,7 +232,7 @@ async fn recreated_disk_group_does_not_inherit_the_old_groups_snapshots() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_snapshots_that_a_map_change_deletes_are_counted() {
+async fn catalog_predicts_how_many_snapshots_a_change_of_schedule_or_retention_would_delete() {
     let (site, every) = (Site::start(ALWAYS_SUCCEEDS).await, "1h".parse().unwrap());
     let keeping = async |keep| {
         site.store.update(|map, origin| schedule::add(map, origin, &scope(), every, keep)).await.unwrap().map

@@ -70,7 +70,7 @@ fn lease(term: u64, count: u64) -> Lease {
 }
 
 #[tokio::test]
-async fn lease_is_acquired_renewed_and_taken_over() {
+async fn leader_cannot_renew_or_change_the_map_after_another_daemon_takes_its_lease() {
     let (memory, store, a, b) = two_daemons().await;
     let other = self::store(&memory);
     assert_eq!(store.read_lease().await.unwrap(), None);
@@ -101,7 +101,7 @@ async fn lease_is_acquired_renewed_and_taken_over() {
 }
 
 #[tokio::test]
-async fn exactly_one_of_two_concurrent_candidates_wins() {
+async fn exactly_one_of_two_concurrent_candidates_becomes_the_leader() {
     let (memory, store, a, b) = two_daemons().await;
     let other = self::store(&memory);
     let (first, second) =
@@ -202,7 +202,8 @@ impl Daemon {
         map.daemon(&id(self.name)).unwrap().key()
     }
 
-    /// Runs one iteration of the daemon's loop at `now`. Returns true if the daemon is the leader.
+    /// Polls the lease and the watchers at `now`, and renews or takes the leadership if due. As the leader, declares
+    /// daemons without a watch down and moves their LUs. Returns true if the daemon is the leader.
     async fn tick(&mut self, now: Duration) -> bool {
         assert!(self.watch.check().is_ok());
         let map = self.store.latest().await.unwrap();
@@ -283,7 +284,7 @@ async fn lus_fail_over_when_the_leader_dies() {
             killed = None;
         }
     }
-    // Detection takes the 5 s watch timeout plus two polls.
+    // Both killed leaders were declared down, each after the 5 s watch timeout plus two polls.
     assert_eq!(down_after.len(), 2, "{down_after:?}");
     let expected = Duration::from_millis(5_800)..=Duration::from_millis(7_100);
     assert!(down_after.iter().all(|after| expected.contains(after)), "{down_after:?}");

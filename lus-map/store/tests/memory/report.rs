@@ -13,7 +13,7 @@ fn content(first: u8, len: usize) -> Vec<u8> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn concurrent_callers_get_whole_reports_of_several_pages() {
+async fn two_concurrent_fetches_each_get_every_daemons_whole_report_even_above_1_mib() {
     let fsid = "19870b3c-8b62-466d-9486-786ae60cd7f7";
     let store = MapStore::with_objects(Arc::new(Memory::default()), "client.test", fsid);
     store.create().await.unwrap();

@@ -41,7 +41,8 @@ async fn secrets_are_created_once_and_updated_by_compare_and_set() {
     assert_eq!((first.version(), first.challenge_key()), (1, &KEY));
     assert_eq!(store.read_or_create(OTHER_KEY).await.unwrap(), first, "the key stays");
     set(&store, "a", "a-secret-of-a").await;
-    // Another client writes between the read and the write. Both updates must survive.
+    // The write of target b's secret times out, and another client adds target c's secret before the retry. Both
+    // secrets must be stored.
     memory.before_read(1, move |memory| {
         let secrets = Secrets::decode(&memory.object(SECRETS_OBJECT).unwrap().data).unwrap();
         let secrets = secrets.set(&target("c"), chap("a-secret-of-c")).unwrap();
@@ -74,7 +75,7 @@ async fn timed_out_secret_update_is_applied_exactly_once() {
 }
 
 #[tokio::test]
-async fn refused_change_is_not_written_and_corruption_is_reported() {
+async fn removing_an_unset_secret_is_refused_and_a_corrupt_secrets_object_fails_to_read() {
     let (memory, store) = store();
     let step = |secrets: &Secrets| secrets.remove(&target("a")).map(Some);
     let error = store.update(KEY, step).await.unwrap_err();
@@ -100,7 +101,7 @@ async fn secret_watch_delivers_each_update() {
     assert_eq!(applied.try_recv(), Ok(1), "applied before `start` returns");
     assert_eq!(set(&store, "a", "a-secret-of-a").await, 1, "acknowledged");
     assert_eq!(applied.try_recv(), Ok(2), "applied before the update returns");
-    // After a lost notify or a broken watch, the update arrives with the next poll.
+    // If a notify is lost, the new secrets arrive with the next poll. A broken watch is re-established within 2 s.
     memory.lose_notifies(true);
     assert_eq!(set(&store, "b", "a-secret-of-b").await, 0);
     assert_eq!(applied.recv().await, Some(3));

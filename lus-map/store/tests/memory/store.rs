@@ -78,7 +78,7 @@ async fn map_creation_survives_write_timeouts() {
 }
 
 #[tokio::test]
-async fn each_change_creates_one_epoch() {
+async fn map_change_creates_one_epoch_and_repeating_it_creates_none() {
     let (memory, store) = with_targets(0).await;
     let made = store.update(creates("a")).await.unwrap();
     assert!(made.changed());
@@ -145,7 +145,8 @@ fn write_before_reads(memory: &Memory, increments: Vec<Increment>, skip: usize) 
 
 #[tokio::test]
 async fn paged_load_is_consistent_under_concurrent_changes() {
-    // Vary the interval, so that changes hit keys before, within and after the page being read.
+    // Another client changes the map after every `skip` reads. Varying `skip` makes the changes hit keys before, within
+    // and after the omap page being read.
     for skip in 1..12 {
         let (memory, reader) = with_targets(40).await;
         let first = self::store(&memory).load().await.unwrap();
@@ -244,7 +245,7 @@ async fn refresh_reloads_the_map_if_increments_were_trimmed() {
 }
 
 #[tokio::test]
-async fn replaced_map_object_is_detected() {
+async fn refresh_fails_if_the_map_object_was_replaced_by_one_with_another_history() {
     let (memory, reader) = with_targets(3).await;
     let known = reader.load().await.unwrap();
     let (other, _) = with_targets(3).await;
@@ -268,7 +269,7 @@ async fn replaced_map_object_is_detected() {
 }
 
 #[tokio::test]
-async fn corrupt_map_errors_identify_the_damage() {
+async fn corrupt_map_error_names_the_bad_epoch_missing_increment_or_undecodable_key() {
     let (memory, reader) = with_targets(5).await;
     let known = reader.load().await.unwrap();
     let good = memory.object(MAP_OBJECT).unwrap();
@@ -293,7 +294,7 @@ async fn corrupt_map_errors_identify_the_damage() {
     assert_eq!(corrupt(reader.load().await.unwrap_err()), gap);
     assert_eq!(corrupt(reader.refresh(&known).await.unwrap_err()), gap);
 
-    // An increment is missing in the middle of the history.
+    // Without the increment of epoch 4, reading the history or an earlier map fails, but epoch 5 is still readable.
     restore();
     memory.edit(MAP_OBJECT, |object| drop(object.omap.remove(&increment_key(Epoch(4)))));
     let first = store(&memory);

@@ -160,7 +160,7 @@ async fn dropping_the_handle_ends_the_watch() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn disabled_watch_is_unlisted_and_can_be_enabled_again() {
+async fn disabled_map_watch_leaves_the_rados_watcher_list_and_returns_when_enabled() {
     let (memory, writer, watch) = start(WatchOptions::default()).await;
     let listed = || async { writer.watchers().await.unwrap().len() };
     assert_eq!(listed().await, 1);
@@ -178,7 +178,7 @@ async fn disabled_watch_is_unlisted_and_can_be_enabled_again() {
     assert_eq!(listed().await, 1);
     let (map, outcome) = change(&writer, 2).await;
     assert_eq!(outcome.acked, [map.epoch()]);
-    // Disable the watch, break it, and enable it again immediately.
+    // A watch that is disabled, broken and at once enabled again must be re-established and deliver the next map.
     watch.set_watch_enabled(false);
     memory.break_watches();
     watch.set_watch_enabled(true);

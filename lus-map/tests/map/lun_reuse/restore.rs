@@ -22,7 +22,8 @@ impl Site {
         } else {
             map.with_protected_luns(&before, &logins, &origin).unwrap()
         });
-        // Daemons run `protect_luns` after every restore. It must find work only if the map was lost.
+        // Repeat `protect_luns` until it changes nothing, as daemons do after a restore. LUNs may be left to quarantine
+        // only if the previous map was lost.
         for step in 0.. {
             let count = self.maps.len();
             self.change(|map, origin| protect_luns(map, origin, &before, &logins)).unwrap();
@@ -40,7 +41,7 @@ impl Site {
         acts.iter().for_each(|act| self.act(act).unwrap());
     }
 
-    /// The LUNs of a host, as numbers and names.
+    /// The LUNs that `host` sees at `target`, each as its number and LU name, such as `0 null:n1`.
     fn luns(&self, target: u8, host: u8) -> Vec<String> {
         let (target, host) = (target_name(target), host_name(host));
         self.map().view(&target, &host).map(|(lun, lu)| format!("{lun} {}", lu.name())).collect()
@@ -51,7 +52,7 @@ fn map(target: u8, lu: u8, lun: Option<u8>, host: Option<u8>) -> Act {
     Act::Map { target, lu, lun, host, deleted: false }
 }
 
-/// Releases the quarantined LUNs that no host knows.
+/// Both daemons apply the newest map and report their logins. Then the quarantine ends for each LUN that no host knows.
 const RELEASE: [Act; 5] =
     [Act::Follow(0, 255), Act::Follow(1, 255), Act::List(0), Act::List(1), Act::Release];
 

@@ -50,7 +50,7 @@ fn config_section_applies_to_client_names_that_extend_its_dotted_name() {
 }
 
 #[test]
-fn quotes_escapes_and_comments_are_parsed() {
+fn ceph_conf_values_keep_inner_quotes_and_honor_escapes_and_line_continuations() {
     for (text, value) in [
         ("a = it's-a-secret", "it's-a-secret"),
         ("a = say \"hi\"", "say \"hi\""),
@@ -80,13 +80,13 @@ proptest! {
     #![proptest_config(seeded())]
 
     #[test]
-    fn arbitrary_text_does_not_panic(text in "[\\[\\]a-c= \\\\\"'#;\n\r\t.\u{e9}]{0,80}") {
+    fn parsing_arbitrary_text_as_ceph_conf_does_not_panic(text in "[\\[\\]a-c= \\\\\"'#;\n\r\t.\u{e9}]{0,80}") {
         let _ = Ini::parse(&text).map(|ini| ini.names("client.a.b", ""));
     }
 }
 
-/// Files of a few lines that mostly set the option `lus_x`, in the spellings and with the characters that matter to a parser.
-/// The characters are ASCII, because Debian's build of Ceph 16.2 aborts on other characters outside quotes.
+/// Generates short ceph.conf files that mostly set `lus_x`, with varied spellings, quotes, escapes and comments. All
+/// characters are ASCII, because Debian's build of Ceph 16.2 aborts on others outside quotes.
 fn files() -> impl Strategy<Value = String> {
     const PIECES: &[&str] = &[
         "a", "b7", "a", " ", "\t", "'", "\"", "=", "[", "]", "\\", "\\\\", "\\#", "\\;", "\\\"", "\\ ",
@@ -111,7 +111,7 @@ fn files() -> impl Strategy<Value = String> {
     prop::collection::vec(line, 1..5).prop_map(|lines| format!("[global]\n{}\n", lines.concat()))
 }
 
-/// The value of `lus_x` according to Ceph, or Ceph's complaint about the file.
+/// Runs `ceph-conf` on `file`. Returns the value of `lus_x` for `client.a`, if set, or the parse error.
 fn ceph_conf(file: &Path) -> Result<Option<String>, String> {
     let mut command = Command::new("ceph-conf");
     command.env_remove("CEPH_ARGS").arg("-c").arg(file).args(["-n", "client.a", "--lookup", "lus_x"]);
@@ -125,9 +125,9 @@ fn ceph_conf(file: &Path) -> Result<Option<String>, String> {
     Ok(output.status.success().then(|| value.strip_suffix('\n').unwrap().to_owned()))
 }
 
-/// Compares 100 random files, or `LUS_CONF_FILES` if set. The default is low because each file runs `ceph-conf` once.
+/// The number of random files is `LUS_CONF_FILES`, or only 100 by default, because each file runs `ceph-conf` once.
 #[test]
-fn parsed_values_match_ceph_conf() {
+fn random_config_files_give_the_same_value_as_the_ceph_conf_tool() {
     let count: usize = std::env::var("LUS_CONF_FILES").map_or(100, |count| count.parse().unwrap());
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("ceph.conf");

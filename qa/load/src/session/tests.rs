@@ -145,7 +145,7 @@ fn read_completes_with_status_in_the_last_data_in() {
 }
 
 #[test]
-fn read_completes_with_a_separate_response() {
+fn read_completes_with_status_in_a_scsi_response_after_the_data_in() {
     let mut session = session(Negotiated::default());
     let tag = submit(&mut session, read());
     let data = vec![3; LEN as usize];
