@@ -43,7 +43,11 @@ SOAK_FRAGMENTS = {"admin-model": "long", "thrash": "long", "calm": "overload", "
 DATA_PATH, SIMULATION, HOSTILE = "data_path", "simulation", "hostile"
 
 # Rust tests that assert limits on real time if LUS_TEST_TIMING is set.
-TIMING_TESTS = ("fence::takeover_stops_the_writes_of_a_live_owner", "rados::notify_times_out_on_a_hung_watcher", "idle_sessions_answer_pings")
+TIMING_TESTS = (
+    "fence::old_owners_io_fails_after_it_is_blocklisted_and_its_lock_is_broken",
+    "rados::notify_times_out_on_a_hung_watcher",
+    "idle_sessions_answer_pings",
+)
 
 # Limits in seconds. They only guard against hangs.
 LIMIT_CARGO = 3000

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn valid_addresses_parse_and_round_trip() {
+    fn client_address_parses_with_any_protocol_prefix_and_prints_without_it() {
         for (text, shown) in [
             ("127.0.0.1:0/123", "127.0.0.1:0/123"),
             ("v1:127.0.0.1:0/1453112381", "127.0.0.1:0/1453112381"),

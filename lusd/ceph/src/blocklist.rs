@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocklist_reply_is_parsed() {
+    fn blocklist_json_yields_addresses_with_expiry_times_unless_malformed_or_oversized() {
         let json = br#"[{"addr":"127.0.0.1:0/1","until":"2026-11-21T03:07:10.079378+0000"},
             {"addr":"127.0.0.1:0/2","until":"2036-11-21T03:07:10.079378+0200"}][{"range":"10.0.0.0/8","until":""}]"#;
         let entry =

@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn extents_round_trip_through_their_encoding() {
+    fn offset_and_length_pairs_round_trip_and_a_truncated_pair_is_ignored() {
         let extents = [(0, 4), (1 << 40, u64::MAX)];
         let data = Mapped::write(extents);
         assert_eq!(Mapped::read(&data).collect::<Vec<_>>(), extents);
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn concurrent_extent_queries_are_limited() {
+    fn extent_query_over_the_concurrency_limit_is_refused_until_another_ends() {
         let queries = Arc::new(AtomicU32::new(QUERIES_MAX - 1));
         let last = QueryGuard::begin(&queries).unwrap();
         assert!(QueryGuard::begin(&queries).is_none());

@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn parent_links_of_both_versions_are_decoded() {
+    fn clone_parent_link_decodes_from_encoding_versions_1_and_2_unless_truncated() {
         let (pool, snapshot, overlap) = (7i64.to_le_bytes(), 4u64.to_le_bytes(), 4096u64.to_le_bytes());
         let link = |namespace: &str, used_by_head| ParentLink {
             pool_id: 7,

@@ -222,7 +222,8 @@ impl Pool {
 mod tests {
     use super::*;
 
-    /// The migration header of an image with two snapshots, as Ceph 16.2 writes it.
+    /// Encodes the migration header of an image with two snapshots, as Ceph 16.2 does. `kind` is 1 for the source image
+    /// and 2 for the destination. `state` is librbd's number for the migration state.
     fn encoded(kind: u8, state: u8) -> Vec<u8> {
         let mut body = vec![kind];
         body.extend(7i64.to_le_bytes());

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn identity_and_config_arguments_are_consumed() {
+    fn ceph_user_conf_keyring_and_cluster_arguments_are_consumed_and_the_rest_returned() {
         let (o, rest) = take(&[
             "-c",
             "/x/ceph.conf",

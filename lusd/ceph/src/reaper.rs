@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hanging_jobs_do_not_hold_up_others() {
+    fn background_job_runs_although_earlier_jobs_hang_or_panic() {
         start().unwrap();
         let barrier = Arc::new(Barrier::new(9));
         for _ in 0..8 {

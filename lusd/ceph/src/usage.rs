@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pool_usage_is_parsed_and_capped_by_quotas() {
+    fn ceph_df_output_is_parsed_and_available_space_is_capped_by_pool_quotas() {
         let json = br#"{"stats":{"num_osds":1},"pools":[
             {"name":"rbd","id":1,"stats":{"stored":41943112,"objects":15,"max_avail":15974595584,"quota_objects":0,"quota_bytes":104857600}},
             {"name":"over","id":7,"stats":{"stored":30,"max_avail":100,"quota_bytes":20}},

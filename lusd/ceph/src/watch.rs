@@ -488,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn notify_reply_is_decoded() {
+    fn notify_reply_decodes_into_acks_and_timed_out_watchers() {
         let reply = NotifyReply::decode(&encoded()).unwrap();
         assert_eq!(reply.acks.len(), 2);
         assert_eq!(reply.acks[0].watcher, WatcherId { client: 4711, cookie: 94 });

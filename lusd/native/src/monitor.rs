@@ -379,7 +379,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn osd_map_gap_or_damaged_map_ends_the_monitor_session() {
+    fn osd_map_increment_without_a_base_map_and_a_damaged_full_map_are_errors() {
         let encoded = [(7, Bytes::from_static(b"not a map"))];
         assert!(matches!(advance(None, &[], &encoded), Err(SessionError::MapGap)));
         assert!(matches!(advance(None, &encoded, &[]), Err(SessionError::Map(_))));

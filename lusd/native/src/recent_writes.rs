@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn pending_write_blocks_overlapping_native_reads_and_few_others() {
+    fn pending_write_disallows_native_reads_of_its_range_but_rarely_of_unrelated_ranges() {
         let start = (1 << 40) - 512;
         for len in [512, 1024, FINE_WRITE_MAX_BYTES, FINE_WRITE_MAX_BYTES + 512, 1 << 30] {
             let writes = RecentWrites::new();

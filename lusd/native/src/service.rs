@@ -367,7 +367,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn newest_epoch_ignores_the_reply_to_an_earlier_request() {
+    fn query_for_the_newest_osd_map_epoch_ignores_the_reply_to_an_earlier_query() {
         let service = Service::new(true, 1, 100);
         let cx = &mut Context::from_waker(Waker::noop());
         let (mut first, mut second) = (pin!(service.newest_epoch()), pin!(service.newest_epoch()));
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn the_offered_modes_are_never_weaker_than_those_of_either_librados_client() {
+    fn connection_modes_are_offered_only_if_both_configs_allow_them_and_never_downgrade_secure() {
         use Mode::{Crc, Secure};
         use lusd_rados::cephx::Method;
         let settings = |modes: &[Mode]| Settings {

@@ -132,7 +132,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_structure_round_trips_and_every_truncation_fails(items: Vec<Vec<u8>>, cut: prop::sample::Index) {
+        fn versioned_struct_round_trips_and_fails_to_decode_if_truncated(items: Vec<Vec<u8>>, cut: prop::sample::Index) {
             let mut out = Vec::new();
             put_versioned(&mut out, 3, 2, |out| {
                 out.put_u32_le(items.len() as u32);
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn an_incompatible_version_is_refused() {
+    fn struct_that_requires_a_newer_decoder_version_is_refused() {
         assert_eq!(
             decode(&[4, 3, 4, 0, 0, 0, 0, 0, 0, 0]),
             Err(DecodeError::Version { name: "test", version: 4 })
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_beyond_the_input_is_refused_before_any_allocation() {
+    fn list_count_larger_than_the_remaining_input_is_reported_as_truncation() {
         assert_eq!(Decoder::new(&[0xff, 0xff, 0xff, 0xff, 1]).count(), Err(DecodeError::Truncated));
     }
 }

@@ -9,7 +9,7 @@ use lusd_rados::msgr::{Error, Mode};
 use lusd_rados::pg::PgId;
 use lusd_rados::{monitor, osd};
 
-/// The secrets of these keys are the bytes 0, 1, 2 and so on.
+/// The cephx test keys used in the recordings, in base64. Their secrets are the bytes 0, 1, 2 and so on.
 const AES: &str = "AQAAAAAAAAAAABAAAAECAwQFBgcICQoLDA0ODw==";
 const AES256K: &str = "AgAAAAAAAAAAACAAAAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
@@ -173,7 +173,7 @@ fn client_keeps_its_global_id_and_reads_the_object_in_each_recording() {
 }
 
 #[test]
-fn the_monitor_maps_match_ceph_mon_dump() {
+fn recorded_monitor_maps_decode_to_the_expected_address_and_auth_epoch() {
     for (dialogue, expected_auth_epoch, monitor) in
         [(CEPH16_SECURE, 0, "127.0.0.1:17300"), (CEPH20_SECURE, 4, "127.0.0.1:17500")]
     {
@@ -222,7 +222,7 @@ fn downgrade_from_secure_to_crc_mode_is_refused() {
 }
 
 #[test]
-fn handshake_replayed_from_another_address_fails_the_signature_check() {
+fn handshake_replayed_with_a_different_monitor_port_fails_the_signature_check() {
     for (recording, key) in WITH_CEPHX {
         // Change the monitor's port. The client's hello names that port, so the recorded signature no longer matches.
         let moved = recording.replacen(":17", ":18", 1);
@@ -233,7 +233,7 @@ fn handshake_replayed_from_another_address_fails_the_signature_check() {
 }
 
 #[test]
-fn a_damaged_reply_is_an_error() {
+fn flipped_bit_in_a_recorded_read_reply_fails_the_checksum_or_the_decryption() {
     for (dialogue, error) in [(CEPH20_CRC, Error::Checksum), (CEPH20_SECURE, Error::Decryption)] {
         let reply = hex(&dialogue.0.lines().last().unwrap()[2..]);
         let result = replay(dialogue, usize::MAX, |_, frame| {

@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn objects_are_named_as_librbd_names_them() {
+    fn data_object_name_is_the_image_prefix_and_the_object_number_in_16_hex_digits() {
         assert_eq!(*object_name("rbd_data.3.10ab", 0x1f0), *b"rbd_data.3.10ab.00000000000001f0");
     }
 }

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn write_adds_touched_objects_and_discard_removes_fully_covered_ones() {
+    fn write_marks_touched_objects_as_existing_and_discard_unmarks_only_fully_covered_ones() {
         let objects = ListedObjects::new(100 * 4096, 4096);
         let listed = || (0..1000).filter(|object| objects.contains(*object)).collect::<Vec<_>>();
         objects.note_written(63 * 4096 - 1, 3 * 4096 + 1);

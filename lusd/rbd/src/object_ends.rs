@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn cached_object_end_is_valid_until_a_write_extends_it() {
+    fn range_past_an_objects_end_is_cached_as_missing_until_a_write_extends_the_object() {
         let (table, end) = (ObjectEnds::new(2 * OBJECT, OBJECT), OBJECT + (1 << 20));
         table.note_write(OBJECT, end - 1);
         table.note_end(end + 512);
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_of_a_huge_image_is_bounded() {
+    fn cache_of_missing_objects_stays_within_its_page_limit_for_a_huge_image() {
         let table = ObjectEnds::new(u64::MAX, 4096);
         table.note_not_found(u64::MAX - 1);
         assert!(table.is_missing(u64::MAX - 1));

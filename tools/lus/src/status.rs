@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn healthy_status_matches_the_expected_text_and_json() {
+    fn status_of_a_healthy_cluster_shows_health_ok_daemons_and_lu_counts_in_text_and_json() {
         let map = with_lu(&with_lu(&with_daemon(&with_daemon(&empty(), "a", 1), "b", 2), 1), 2);
         let target = "iqn.2026-11.x:y".parse().unwrap();
         let map = then(&map, |map, origin| change::target::create(map, origin, &target, true));
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn unhealthy_status_matches_the_expected_text_and_json() {
+    fn status_shows_health_err_and_its_causes_when_the_only_daemon_is_down() {
         let mut map = led(&with_daemon(&empty(), "a", 1), "a");
         for n in 1..=3 {
             map = with_lu(&map, n);

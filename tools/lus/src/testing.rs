@@ -72,7 +72,7 @@ pub(crate) fn with_lu(map: &LusMap, n: u128) -> LusMap {
     then(map, |map, origin| change::lu::add(map, origin, &request))
 }
 
-/// The facts of a 1 GiB LU that has no record and no locks.
+/// Returns what `lus status` would observe for a 1 GiB LU in `state` that has no record and no RBD locks.
 pub(crate) fn facts(state: State) -> Facts {
     Facts {
         size: Some(1 << 30),

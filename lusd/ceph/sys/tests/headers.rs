@@ -161,8 +161,8 @@ impl C<'_> {
         }
     }
 
-    /// The bindings declare C enums as `c_uint`. The types are compatible, but newer compilers warn if declarations mix
-    /// them, so the generated C uses the enum's name.
+    /// Returns true if `alias` resolves to `c_uint`, the type that the bindings use for C enums. The generated C must
+    /// then use the enum's name, because newer compilers warn if declarations mix the two types.
     fn is_enum(&self, alias: &Type) -> bool {
         matches!(self.resolved(alias), Type::Path(path) if last(&path.path) == "c_uint")
     }
@@ -237,7 +237,7 @@ fn generate(ours: &str, ceph: &str) -> String {
             out += &c.function(signature);
         } else {
             let alias = ceph.aliases.get(name).unwrap_or_else(|| panic!("the crate ceph has no {name}"));
-            // C allows a repeated typedef only if the types are identical.
+            // Check the type alias by repeating its typedef, which C allows only if both types are identical.
             writeln!(out, "typedef {};", c.declare(alias, name)).expect("a string");
         }
     }
@@ -295,14 +295,15 @@ fn ceph_source() -> String {
 }
 
 #[test]
-fn declarations_match_the_headers() {
+fn rust_ffi_declarations_match_the_installed_ceph_c_headers() {
     let c = generate(&our_source(), &ceph_source());
     if let Err(errors) = compile(&c) {
         panic!("declarations do not match the installed headers:\n{errors}");
     }
 }
 
-/// Proves that the header check can fail, by injecting one mistake of each kind into each source.
+/// Proves that the comparison with the C headers can fail: each mistake injected into this crate's or the `ceph`
+/// crate's declarations must cause a C compiler error.
 #[test]
 fn injected_declaration_errors_are_detected() {
     let (ours, ceph) = (our_source(), ceph_source());
@@ -311,7 +312,7 @@ fn injected_declaration_errors_are_detected() {
         source.replacen(right, wrong, 1)
     };
     let in_ours = [
-        // Wrong argument types, in librbd and in librados.
+        // Give an argument the wrong integer width, once in a librbd function and once in a librados function.
         (
             "pub fn rbd_aio_discard(image: rbd_image_t, off: u64, len: u64",
             "pub fn rbd_aio_discard(image: rbd_image_t, off: u64, len: u32",

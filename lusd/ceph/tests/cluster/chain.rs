@@ -25,7 +25,7 @@ fn ancestors(chain: &Chain) -> Vec<&str> {
     chain.ancestors.iter().map(|ancestor| ancestor.link.image_id.as_str()).collect()
 }
 
-/// Removes images with their snapshots, in this order.
+/// Removes each of `images` in the given order, after removing its snapshots.
 async fn remove_all(pool: &Pool, images: impl IntoIterator<Item = Image>) {
     for image in images {
         for snapshot in image.snapshots().await.unwrap() {
@@ -36,7 +36,7 @@ async fn remove_all(pool: &Pool, images: impl IntoIterator<Item = Image>) {
 }
 
 #[tokio::test]
-async fn decoded_header_matches_librbd() {
+async fn image_header_read_directly_from_rados_matches_what_librbd_reports() {
     let (pool, name) = (pool().await, unique("header"));
     let options = CreateOptions {
         object_size: Some(MIB),
@@ -113,7 +113,7 @@ async fn without_deep_flatten_snapshots_keep_their_parent() {
 }
 
 #[tokio::test]
-async fn image_chain_checks_that_the_migration_source_exists() {
+async fn chain_of_a_migrating_image_reports_the_source_as_missing_if_its_header_is_deleted() {
     let (pool, to) = (pool().await, unique("to"));
     let old = image(&pool, "from", MIB).await;
     let (name, id) = (old.name().to_owned(), old.id().to_owned());
@@ -138,7 +138,7 @@ async fn image_chain_checks_that_the_migration_source_exists() {
 }
 
 #[tokio::test]
-async fn chain_reports_missing_pools_and_snapshots() {
+async fn clone_chain_reports_a_deleted_data_pool_or_parent_snapshot_as_missing() {
     const NO_POOL: i64 = 1 << 30;
     let pool = pool().await;
     let gold = image(&pool, "gold", MIB).await;

@@ -45,7 +45,7 @@ async fn blocklisted_client_cannot_read_write_or_watch() {
 /// Performs a takeover: blocklist the recorded address, break the lock, open, acquire and write. The old owner is still
 /// running, but can no longer write.
 #[tokio::test]
-async fn takeover_stops_the_writes_of_a_live_owner() {
+async fn old_owners_io_fails_after_it_is_blocklisted_and_its_lock_is_broken() {
     let us = pool().await;
     let victim = connect().await;
     let their_pool = victim.pool(&pool_name(), None).await.unwrap();

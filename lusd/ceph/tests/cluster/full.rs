@@ -31,7 +31,7 @@ async fn check_data_pool(pool: &Pool, data_pool: &str, id: Option<i64>) {
     remove(pool, image).await;
 }
 
-/// Checks that a quota limits the pool's available space, which otherwise is that of its OSDs.
+/// Sets a byte quota on pool `name`, waits until its stored and available bytes add up to the quota, then removes it.
 async fn check_usage(cluster: &Cluster, name: &str, id: i64) {
     const QUOTA: u64 = 64 << 20;
     let unlimited = cluster.pool_usage().await.unwrap()[&id].available_bytes;

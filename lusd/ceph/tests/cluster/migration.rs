@@ -21,7 +21,7 @@ async fn assert_data(w: &Waiter, image: &Image, offset: u64, byte: u8) {
 }
 
 #[tokio::test]
-async fn an_image_migrates_while_it_is_written() {
+async fn live_migration_keeps_data_written_before_and_during_it() {
     // One client runs the migration, and another one writes.
     let (pool, daemons, w) = (pool().await, pool().await, Waiter::new());
     let old = owned_image(&pool, "from", 16 * MIB).await;
@@ -59,7 +59,7 @@ async fn an_image_migrates_while_it_is_written() {
 }
 
 #[tokio::test]
-async fn source_image_is_restored_from_a_prepared_migration() {
+async fn prepared_migration_can_be_undone_and_the_source_image_regains_its_name() {
     let (pool, to) = (pool().await, unique("to"));
     let old = owned_image(&pool, "stays", 16 * MIB).await;
     let (name, id) = (old.name().to_owned(), old.id().to_owned());

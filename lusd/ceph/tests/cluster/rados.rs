@@ -8,7 +8,7 @@ use lusd_ceph::{Cluster, Errno, Error, ReadOp, WatchEvent, WriteOp};
 use crate::support::{HANG_TIMEOUT, checks_timing, connect, options, pool, pool_name, unique};
 
 #[tokio::test]
-async fn client_connects_and_reports_its_identity() {
+async fn each_client_has_its_own_address_and_id_and_shuts_down_only_after_its_pools_close() {
     let cluster = connect().await;
     assert_eq!(cluster.fsid().len(), 36);
     assert!(cluster.instance_id() > 0);
@@ -48,7 +48,7 @@ async fn tcp_prefetch_size_is_raised_unless_configured() {
 }
 
 #[tokio::test]
-async fn unknown_key_type_gives_a_clear_error() {
+async fn keyring_with_an_unknown_key_type_fails_to_connect_with_cannot_read_its_key() {
     let keyring = std::env::temp_dir().join(format!("lus-key-{}", std::process::id()));
     std::fs::write(&keyring, "[client.admin]\n\tkey = YwAAAAAAAAAAABAAAAAAAAAAAAAAAAAAAAAAAA==\n").unwrap();
     let mut unknown_key_type = options();
@@ -88,7 +88,7 @@ async fn invalid_client_options_are_rejected() {
 }
 
 #[tokio::test]
-async fn monitor_commands_and_service_registration_succeed_and_report_errors() {
+async fn monitor_commands_and_service_registration_succeed_if_valid_and_return_an_errno_if_not() {
     let cluster = connect().await;
     let (json, _) = cluster.mon_command(r#"{"prefix":"osd stat","format":"json"}"#).await.unwrap();
     assert!(json.starts_with(b"{") || json.starts_with(b"\n{"));
@@ -156,7 +156,7 @@ async fn written_object_data_and_xattrs_read_back() {
 }
 
 #[tokio::test]
-async fn namespaces_are_isolated() {
+async fn object_written_in_a_namespace_is_not_found_in_the_default_namespace() {
     let cluster = connect().await;
     let oid = unique("object");
     let default = cluster.pool(&pool_name(), None).await.unwrap();
@@ -405,7 +405,7 @@ async fn notify_times_out_on_a_hung_watcher() {
 }
 
 #[tokio::test]
-async fn removed_object_breaks_the_watch() {
+async fn removing_a_watched_object_sends_the_watcher_an_error_event() {
     let pool = pool().await;
     let oid = unique("removed");
     pool.write(&oid, WriteOp::new().create(true)).await.unwrap();

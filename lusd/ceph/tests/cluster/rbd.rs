@@ -40,7 +40,7 @@ async fn write(w: &Waiter, image: &Image, offset: u64, bytes: impl Into<Bytes>) 
 }
 
 #[tokio::test]
-async fn an_image_is_found_by_its_id() {
+async fn image_is_found_by_id_after_a_rename_and_in_the_trash_but_not_after_removal() {
     let pool = pool().await;
     let (name, other) = (unique("found"), unique("renamed"));
     pool.create_image(&name, MIB, CreateOptions::default()).await.unwrap();
@@ -81,7 +81,7 @@ async fn an_image_is_found_by_its_id() {
 }
 
 #[tokio::test]
-async fn created_snapshots_and_clones_are_listed() {
+async fn snapshots_and_clones_are_listed_and_flatten_and_rollback_take_effect() {
     let pool = pool().await;
     let (name, clone) = (unique("parent"), unique("clone"));
     pool.create_image(&name, MIB, CreateOptions::default()).await.unwrap();
@@ -188,7 +188,7 @@ async fn image_cannot_be_opened_for_writing_with_unsafe_librbd_options() {
     let image = owned_image(&pool, "options", 4 * MIB).await;
     let name = image.name().to_owned();
 
-    // A client that lacks the librbd options of `for_images` may open images only for reading.
+    // A client that connects without the librbd options that LUS requires may open images only for reading.
     let plain = Cluster::connect(ClusterOptions::from_env()).await.unwrap();
     let plain_pool = plain.pool(&pool_name(), None).await.unwrap();
     match Image::open(&plain_pool, &name, OpenMode::ReadWrite).await.unwrap_err() {
@@ -345,7 +345,7 @@ async fn discard_write_zeroes_and_write_same_change_only_their_range() {
     image.discard(&w.queue, 1, 4096, 4096).unwrap();
     assert_eq!(w.one().await.result, Ok(0));
     assert!(all(&read(&w, &image, 4096, 4096).await.unwrap(), 0xFF), "tiny discards do nothing");
-    // `write_zeroes` zeroes ranges of any length, both thin and thick.
+    // `write_zeroes` zeroes even small or unaligned ranges, whether or not `thick` asks it to keep them allocated.
     for (offset, len, thick) in
         [(4096, 4096, false), (8192 + 512, 512, false), (16384, 4096, true), (70_001, 65_536, true)]
     {
@@ -418,7 +418,7 @@ async fn only_the_handle_with_the_exclusive_lock_can_write() {
     third.resize(8 * MIB, false).await.unwrap();
     assert_eq!(third.size(), 8 * MIB);
 
-    // After a clean handover, the old owner's writes fail.
+    // After a handle releases the lock, its writes fail with EROFS, and another client can acquire the lock and write.
     image.lock_release().await.unwrap();
     assert_eq!(write(&w, &image, 0, vec![4; 4096]).await, Err(Errno::EROFS));
     third.lock_acquire().await.unwrap();
@@ -432,7 +432,7 @@ async fn only_the_handle_with_the_exclusive_lock_can_write() {
 }
 
 #[tokio::test]
-async fn owner_is_notified_of_a_resize() {
+async fn lock_owner_is_notified_when_another_client_resizes_the_image() {
     let w = Waiter::new();
     let pool = pool().await;
     let image = owned_image(&pool, "update", 4 * MIB).await;
@@ -490,7 +490,8 @@ async fn handles_can_be_dropped_with_io_in_flight() {
     }
     tokio::time::timeout(HANG_TIMEOUT, close).await.expect("closes").unwrap().unwrap();
 
-    // The last references are dropped on librbd's threads. The image, pool and client must still close.
+    // Drop the handles while reads are in flight, so that librbd's threads release the last references. The client must
+    // still shut down.
     let cluster = connect().await;
     let mine = cluster.pool(&pool_name(), None).await.unwrap();
     let image = Image::open(&mine, &name, OpenMode::ReadWrite).await.unwrap();

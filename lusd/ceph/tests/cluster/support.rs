@@ -51,7 +51,7 @@ pub fn unique(kind: &str) -> String {
     format!("lus-test-{kind}-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// Creates an image and opens it on the same client, without the lock.
+/// Creates an image of `size` bytes with `kind` in its name, and opens it for writing without taking its lock.
 pub async fn image(pool: &Pool, kind: &str, size: u64) -> Image {
     let name = unique(kind);
     pool.create_image(&name, size, CreateOptions::default()).await.expect("create an image");
@@ -72,7 +72,7 @@ pub async fn remove(pool: &Pool, image: Image) {
     pool.remove_image(&name, |_, _| {}).await.expect("remove the image");
 }
 
-/// Waits on a queue the way a shard does.
+/// A completion queue, with methods that wait for the results of the librbd operations submitted to it.
 pub struct Waiter {
     pub queue: Arc<CompletionQueue>,
     waiter: QueueWaiter,

@@ -172,7 +172,7 @@ mod tests {
             fixture
         }
 
-        /// Records a read as sent. Reads 0 and 1 go to one PG, reads 2 and 3 to the next, and so on.
+        /// Records read number `tid` as sent now. Reads 0 and 1 go to PG 0, reads 2 and 3 to PG 1, and so on.
         fn send(&mut self, tid: u64) {
             let pg = PgId { pool: 1, seed: tid as u32 / 2 };
             self.reads.push(PendingRead { tid, pg, sent: self.now, request: tid });
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn hung_osd_causes_only_two_duplicate_reads() {
+    fn only_two_of_the_reads_waiting_on_a_hung_osd_are_retried_through_librbd() {
         let mut fixture = Fixture::with_reads(64);
         fixture.wait(3600);
         assert_eq!(fixture.duplicates.iter().map(|it| it.0).collect::<Vec<_>>(), [0, 2]);
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn long_queue_that_makes_progress_causes_no_duplicate_reads() {
+    fn no_read_is_retried_through_librbd_while_the_osd_keeps_answering_a_long_queue() {
         let mut fixture = Fixture::with_reads(64);
         for tid in 0..500 {
             fixture.wait(1);
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn uniformly_slow_osd_causes_few_duplicate_reads() {
+    fn few_reads_are_retried_through_librbd_if_the_osd_always_takes_3_seconds() {
         let mut fixture = Fixture::with_reads(0);
         for tid in 0..200 {
             fixture.send(tid);
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn dead_connection_is_detected_despite_a_hung_pg() {
+    fn silent_connection_counts_as_dead_once_one_librbd_retry_succeeds_although_another_hangs() {
         let mut fixture = Fixture::with_reads(4);
         fixture.wait(6);
         fixture.duplicates[1].1.store(true, Relaxed);
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_that_hangs_does_not_hide_a_lost_read_of_another_pool() {
+    fn overdue_read_is_retried_through_librbd_although_retries_in_another_pool_still_hang() {
         let mut fixture = Fixture::with_reads(64);
         fixture.wait(600);
         let read = PendingRead { tid: 64, pg: PgId { pool: 2, seed: 99 }, sent: fixture.now, request: 64 };
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn read_that_the_osd_never_answers_is_detected_while_other_reads_succeed() {
+    fn unanswered_read_on_a_live_connection_counts_as_lost_once_its_librbd_retry_succeeds() {
         let mut fixture = Fixture::with_reads(1);
         for tid in 2..7 {
             fixture.send(tid);

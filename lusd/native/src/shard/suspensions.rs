@@ -78,7 +78,7 @@ mod tests {
     const PG: PgId = PgId { pool: 1, seed: 1 };
 
     #[test]
-    fn a_pg_is_blocked_until_its_last_backoff_ends() {
+    fn native_reads_of_a_pg_are_refused_until_the_osd_ends_all_its_backoffs() {
         let (mut pgs, now) = (Suspensions::default(), Instant::now());
         assert!(pgs.begin_backoff(PG, 1) && pgs.begin_backoff(PG, 2));
         pgs.end_backoff(PG, 1);

@@ -22,7 +22,8 @@ fn prefixed(bytes: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Encodes a list of one ticket. Its session key equals `key(modern)`, unless `change` alters the plaintext.
+/// Encodes a one-ticket list. The session key is the AES256K test key if `modern`, otherwise the AES one. `change`
+/// edits the plaintext before encryption.
 fn ticket_list(modern: bool, service: u32, seconds: u32, change: impl Fn(&mut Vec<u8>)) -> Vec<u8> {
     let (kind, len) = if modern { (2, 32) } else { (1, 16) };
     let mut grant = vec![1, kind, 0, 0, 0, 0, 0, 0, 0, 0, 0, len, 0];
@@ -117,7 +118,7 @@ fn login_lifetime_is_that_of_the_ticket_that_expires_first() {
 }
 
 #[test]
-fn a_login_needs_a_challenge_the_right_key_and_both_tickets() {
+fn cephx_login_fails_without_a_challenge_the_right_key_or_an_osd_ticket() {
     for modern in [false, true] {
         let reply = ticket_reply(modern, 4, |_| ());
         let mut unchallenged = Login::new("a".into(), Some(key(modern)), vec![Method::Cephx], None, [0; 32]);
@@ -172,7 +173,7 @@ proptest! {
     }
 
     #[test]
-    fn a_mutated_ticket_reply_is_accepted_whole_or_not_at_all(
+    fn corrupted_ticket_reply_sets_global_id_and_tickets_only_if_the_login_succeeds(
         modern: bool,
         inner: (prop::sample::Index, u8),
         outer in vec(any::<(prop::sample::Index, u8)>(), 0..3),

@@ -11,7 +11,7 @@ use crate::msgr::testing::{Daemon, address};
 
 const FSID: [u8; 16] = [0xab; 16];
 
-/// Returns a session in a cluster without authentication.
+/// Returns an established monitor session without authentication, and the simulated monitor at its other end.
 fn ready() -> (Session, Daemon) {
     let mut session = Session::new(Params {
         peer: address(3300),
@@ -126,7 +126,7 @@ fn an_epoch_beyond_32_bits_is_an_error() {
 }
 
 #[test]
-fn only_one_ticket_renewal_is_in_flight_at_a_time() {
+fn repeated_ticket_renewal_requests_merge_into_one_sent_after_the_pending_reply() {
     let mut ends = ready();
     (0..3).for_each(|_| ends.0.renew_tickets());
     for expected in [1, 1, 0] {
@@ -154,7 +154,7 @@ fn refused_or_unrequested_tickets_end_the_session_but_keep_the_global_id() {
 
 proptest! {
     #[test]
-    fn osd_maps_round_trip(
+    fn osd_map_message_yields_its_full_and_incremental_maps_unchanged(
         increments in vec(any::<(u32, Vec<u8>)>(), 0..4),
         full in vec(any::<(u32, Vec<u8>)>(), 0..4),
     ) {

@@ -18,7 +18,7 @@ pub(crate) struct Daemon {
     cipher: Option<Box<Cipher>>,
     reader: Reader,
     pub(crate) seq: u64,
-    /// The status byte of each epilogue.
+    /// The status byte to send in each frame's epilogue: 0x0e for a complete frame, 0x01 for an aborted one.
     pub(crate) status: u8,
 }
 

@@ -107,7 +107,7 @@ fn output_buffer_stays_small_even_if_it_is_never_fully_drained() {
 }
 
 #[test]
-fn each_damaged_byte_is_an_error_and_each_truncation_is_incomplete() {
+fn frame_reader_rejects_any_corrupted_byte_and_waits_for_the_rest_of_a_partial_frame() {
     for (mode, error) in [(Mode::Crc, Error::Checksum), (Mode::Secure, Error::Decryption)] {
         let wire = ends(mode).0.frame(tag::MESSAGE, [&[1; 70], &[2; 33], &[3; 5], &[4; 100]]);
         for at in 0..wire.len() {
@@ -116,7 +116,8 @@ fn each_damaged_byte_is_an_error_and_each_truncation_is_incomplete() {
             damaged[at] ^= 4;
             let is_status = mode == Mode::Crc && at == wire.len() - 13;
             let expected = if is_status { Error::Protocol("aborted frame") } else { error };
-            // Vary the split, because the frame reader has separate code for whole frames and for partial ones.
+            // Feed the frame in two parts, cut at offset `split`, because whole and partial frames are parsed by
+            // separate code.
             for split in [0, 1, 100] {
                 let (mut reader, (start, end)) = (ends(mode).1, damaged.split_at(split));
                 let result =
@@ -175,7 +176,7 @@ fn read_data_in_plain_and_sparse_replies_is_cache_line_aligned() {
 }
 
 #[test]
-fn an_overfilled_direct_buffer_is_an_error() {
+fn putting_more_bytes_than_requested_into_the_frame_readers_buffer_is_an_error() {
     let (mut daemon, mut reader, _) = ends(Mode::Secure);
     let wire = daemon.frame(tag::MESSAGE, [b"header", b"front", b"", &[0; 100]]);
     read_all(&mut reader, &wire[..100], NO_LIMITS).unwrap();
@@ -230,7 +231,7 @@ fn handshake(modes: &[Mode], script: &[(u8, Vec<u8>)]) -> (osd::Session, Result<
 }
 
 #[test]
-fn client_ident_lists_both_addresses_in_order() {
+fn client_ident_frame_lists_the_clients_two_addresses_in_the_configured_order() {
     let (session, result) = handshake(&MODES, &script());
     assert_eq!((result, session.mode()), (Ok(()), Some(Mode::Crc)));
     let (tag, payload, _) = ends(Mode::Crc).0.frames(&session.output()[BANNER.len()..]).pop().unwrap();

@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_without_holes_is_not_copied() {
+    fn sparse_read_reply_without_holes_is_returned_without_copying() {
         let reply = encode(&[(10, 1), (11, 3)], b"data", 99);
         let buffer = reply.0.as_ptr_range();
         let data = reply.expand(10, 4).unwrap();
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn inconsistent_extents_are_refused() {
+    fn sparse_reply_is_refused_if_extents_overlap_exceed_the_range_or_mismatch_the_data() {
         let cases: [&[(u64, u64)]; 7] =
             [&[], &[(9, 2)], &[(13, 2)], &[(10, 1), (10, 1)], &[(10, 1)], &[(10, 3)], &[(11, u64::MAX)]];
         for extents in cases {
@@ -81,7 +81,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn expanded_data_equals_a_plain_read_and_never_exceeds_the_requested_length(
+        fn sparse_reply_expands_to_the_data_of_a_plain_read_and_never_beyond_the_requested_length(
             object in vec(0..3u8, 0..40),
             offset in 0..50usize,
             len in 1..50usize,

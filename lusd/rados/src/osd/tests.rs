@@ -116,7 +116,7 @@ fn backoff(op: u8) -> Vec<u8> {
 }
 
 #[test]
-fn errors_and_redirects_carry_no_data() {
+fn payload_of_an_osd_reply_is_discarded_if_it_is_an_error_or_a_redirect() {
     let good = Reply::of(4);
     for (front, expected) in [
         (good, reply(0, b"data")),
@@ -130,7 +130,7 @@ fn errors_and_redirects_carry_no_data() {
 }
 
 #[test]
-fn an_inconsistent_reply_ends_the_session() {
+fn read_reply_with_a_wrong_result_opcode_length_or_version_is_an_error() {
     let good = Reply::of(4);
     for front in [
         Reply { result: 4, ..good },
@@ -163,7 +163,7 @@ fn each_truncated_message_is_an_error() {
 }
 
 #[test]
-fn only_a_blocking_backoff_is_acknowledged() {
+fn client_acknowledges_an_osd_backoff_block_but_not_an_unblock() {
     for mode in MODES {
         let (mut session, mut daemon) = ready(mode);
         let wire = [1, 3].map(|op| daemon.message(BACKOFF, 1, 0, &backoff(op), b"")).concat();
@@ -253,7 +253,7 @@ fn invalid_reads_and_reads_before_the_handshake_are_not_sent() {
 }
 
 #[test]
-fn a_repeated_message_ends_the_session() {
+fn message_with_a_repeated_sequence_number_ends_the_osd_session() {
     let (mut session, mut daemon) = ready(Mode::Crc);
     let wire = daemon.message(REPLY, 8, 5, &Reply::of(0).encode(), b"");
     assert_eq!(events(&mut session, &wire), Ok(vec![reply(0, b"")]));

@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn pg_split_or_merge_drops_requests_only_for_pgs_that_gain_or_lose_objects() {
+    fn pg_split_or_merge_invalidates_in_flight_requests_only_for_pgs_that_gain_or_lose_objects() {
         for (old, new) in (1..20).flat_map(|old| (1..20).map(move |new| (old, new))) {
             for seed in 0..old {
                 let changes = (0..32)
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forced_resend_a_new_min_size_and_a_pending_merge_drop_requests() {
+    fn forced_resend_changed_min_size_or_pending_pg_merge_invalidates_in_flight_requests() {
         for newer in [
             Pool { resend_epoch: 5, ..pool(8) },
             Pool { min_replicas: 1, ..pool(8) },

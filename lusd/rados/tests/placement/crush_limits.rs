@@ -14,15 +14,16 @@ const CHOOSE_OSDS: [i32; 3] = [2, 0, 0];
 const EMIT: [i32; 3] = [4, 0, 0];
 const SET_CHOOSE_TRIES: i32 = 8;
 
-/// A map of straw2 buckets with one rule for 1 to 10 replicas.
+/// The parameters of a test CRUSH map, which has only straw2 buckets and one rule for 1 to 10 replicas.
 #[derive(Clone, Debug)]
 struct MapSpec {
-    /// The items of buckets -1, -2 and so on. Bucket -n has type n.
+    /// The children of buckets -1, -2 and so on: OSD IDs, or negative IDs of other buckets. Bucket -n has type n.
     buckets: Vec<Vec<i32>>,
     weight: u32,
     steps: Vec<[i32; 3]>,
     ruleset: u8,
-    /// The default weight set's entry for bucket -1.
+    /// If set, weights that override those of the children of bucket -1. They are encoded as CRUSH's default weight
+    /// set.
     weight_set: Option<Vec<u32>>,
     /// The number of extra bytes to append after the last field that Ceph 16 encodes.
     tail: usize,
@@ -91,7 +92,7 @@ fn invalid_bucket_makes_a_rule_unsupported_only_if_the_rule_reaches_it() {
 }
 
 #[test]
-fn a_weight_that_overflows_in_ceph_is_unsupported() {
+fn crush_weight_above_i32_max_is_unsupported() {
     assert_eq!(MapSpec { weight: (1 << 31) - 1, ..MapSpec::default() }.place(1), Ok(vec![0]));
     assert_eq!(MapSpec { weight: 1 << 31, ..MapSpec::default() }.place(1), Err(Unsupported::Bucket));
 }
@@ -106,14 +107,14 @@ fn weight_set_overrides_bucket_weights_unless_its_length_or_values_are_invalid()
 }
 
 #[test]
-fn a_rule_that_ceph_16_and_later_releases_treat_differently_is_unsupported() {
+fn crush_rule_is_unsupported_above_its_max_size_or_if_its_ruleset_differs_from_its_id() {
     assert_eq!(MapSpec::default().place(10), Ok(vec![0]));
     assert_eq!(MapSpec::default().place(11), Err(Unsupported::Rule));
     assert_eq!(MapSpec { ruleset: 1, ..MapSpec::default() }.place(1), Err(Unsupported::Rule));
 }
 
 #[test]
-fn unknown_steps_and_fields_are_unsupported() {
+fn unknown_crush_rule_step_or_unknown_trailing_map_field_is_unsupported() {
     assert_eq!(with_steps(vec![TAKE_FIRST, [17, 0, 0], CHOOSE_OSDS, EMIT]).place(1), Err(Unsupported::Rule));
     let with_tail = |tail| MapSpec { tail, ..MapSpec::default() };
     assert_eq!(with_tail(8).place(1), Ok(vec![0]));
@@ -131,20 +132,20 @@ fn rule_with_too_many_steps_or_tries_is_unsupported() {
 }
 
 #[test]
-fn a_placement_that_would_take_hours_ends_at_the_work_limit() {
+fn rule_that_chooses_i32_max_osds_from_an_empty_bucket_stops_with_a_limit_error() {
     let endless = MapSpec { buckets: vec![vec![]], ..with_steps(vec![TAKE_FIRST, [2, i32::MAX, 0], EMIT]) };
     assert_eq!(endless.place(1), Err(Unsupported::Limit));
 }
 
 #[test]
-fn every_truncation_is_refused() {
+fn crush_map_truncated_at_any_offset_fails_to_decode() {
     let bytes = MapSpec { weight_set: Some(vec![1]), ..MapSpec::default() }.encode();
     for len in 0..bytes.len() {
         assert_eq!(CrushMap::decode(&bytes[..len]), Err(DecodeError::Truncated), "{len} bytes");
     }
 }
 
-/// Small maps with arbitrary edges and steps.
+/// Generates CRUSH maps with random rule steps and four buckets, whose random children may form cycles.
 fn map_specs() -> impl Strategy<Value = MapSpec> {
     let item = prop_oneof![5 => 0..8, 1 => -4..0];
     let buckets = prop::collection::vec(prop::collection::vec(item, 0..4), 4);

@@ -18,7 +18,7 @@ const ENVELOPE_VERSION: usize = 0;
 const CLIENT_VERSION: usize = 6;
 const FIRST_POOL_VERSION: usize = 12 + 16 + 4 + 16 + 4 + 8;
 
-/// Each release's recording, and the map of each of its epochs.
+/// For each of Ceph 16, 18 and 20: the recorded OSD map bytes, and the decoded map of every epoch.
 static RECORDINGS: LazyLock<[(Recording, Vec<OsdMap>); 3]> = LazyLock::new(|| {
     RELEASES.map(Recording::load).map(|recording| {
         let maps = recording.replay();
@@ -45,7 +45,7 @@ struct Increment<'a> {
     osd_count: Option<i32>,
     /// An OSD to mark out.
     out: Option<i32>,
-    /// The `pg_temp` entry of PG 1.0.
+    /// The OSDs to set as the temporary acting set (`pg_temp`) of PG 1.0.
     pg_temp: &'a [i32],
 }
 
@@ -79,7 +79,7 @@ impl Increment<'_> {
 }
 
 #[test]
-fn every_truncation_and_every_changed_byte_is_refused() {
+fn osd_map_or_increment_is_refused_if_truncated_or_corrupted_at_any_offset() {
     fn check(bytes: &[u8], decode: impl Fn(&[u8]) -> Result<OsdMap, DecodeError>) {
         let mut changed = bytes.to_vec();
         for offset in 0..bytes.len() {
@@ -106,7 +106,7 @@ fn an_increment_of_another_epoch_or_cluster_is_refused() {
 }
 
 #[test]
-fn an_embedded_full_map_replaces_the_map_if_it_has_the_next_epoch() {
+fn full_map_inside_an_increment_replaces_the_osd_map_only_if_it_has_the_next_epoch() {
     let (recording, maps) = newest();
     let increment = Increment { full_map: &recording.last, ..Increment::default() };
     assert_eq!(increment.apply_to(&maps[maps.len() - 2]).ok().as_ref(), maps.last());
@@ -127,7 +127,7 @@ fn a_newer_encoding_of_the_map_is_refused_even_if_it_is_compatible() {
 }
 
 #[test]
-fn a_newer_or_invalid_pool_leaves_the_other_pools_usable() {
+fn pool_with_a_newer_encoding_or_invalid_size_is_unsupported_but_other_pools_work() {
     let size = FIRST_POOL_VERSION + 7;
     let pg_num_high_byte = size + 6;
     for (offset, value, why) in [
@@ -153,7 +153,7 @@ fn an_unknown_cluster_flag_makes_pools_unsupported_until_it_is_cleared() {
 }
 
 #[test]
-fn osd_counts_and_ids_are_range_checked() {
+fn increment_with_too_many_osds_or_an_unknown_osd_id_is_refused() {
     let map = newest().1.last().unwrap();
     let error = |increment: Increment<'_>| increment.apply_to(map).err();
     let osd_count = |count: usize| error(Increment { osd_count: Some(count as i32), ..Increment::default() });

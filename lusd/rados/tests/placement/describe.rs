@@ -3,7 +3,7 @@
 use lusd_rados::osdmap::OsdMap;
 use lusd_rados::pg::{OsdId, PgId};
 
-/// Returns one line for each fact that a client can learn from the map.
+/// Describes `map` as lines of text: its epoch, fsid, whether reads are paused, OSD addresses, and each PG's OSDs.
 pub(crate) fn describe(map: &OsdMap) -> Vec<String> {
     let mut lines = vec![
         format!("epoch {}", map.epoch()),

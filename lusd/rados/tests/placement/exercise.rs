@@ -21,7 +21,8 @@ pub(crate) fn reseal(bytes: &mut [u8]) -> Option<()> {
     Some(())
 }
 
-/// A supported pool places every object, on OSDs of the map, unless the work limit is reached.
+/// Asserts, for two PGs in each of the first few supported pools, that they map only to OSDs that exist. The only error
+/// allowed is that CRUSH reached its limit on computation.
 pub(crate) fn place_objects(map: &OsdMap) {
     for (id, pool) in
         map.pool_ids().filter_map(|id| Some((id, map.pool(id).ok()?))).take(POOLS_OR_RULES_TRIED)
@@ -45,8 +46,8 @@ pub(crate) fn place_objects(map: &OsdMap) {
     }
 }
 
-/// A supported rule yields at most the wanted number of items, unless the work limit is reached. A `firstn` rule yields
-/// no OSD that is out.
+/// Runs the first few supported rules on the hash `input`. Asserts that each returns at most `replicas` items, and that
+/// a `firstn` rule picks no OSD that is out. The only error allowed is CRUSH's limit on computation.
 pub(crate) fn run_rules(crush: &CrushMap, replicas: u8, input: u32) {
     let reweight = |osd: i32| [WEIGHT_ONE, WEIGHT_ONE / 2, WEIGHT_ONE, 0][osd as usize % 4];
     for rule in

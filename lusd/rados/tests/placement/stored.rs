@@ -1,4 +1,4 @@
-//! Maps and increments from real monitors, with the results of Ceph's own tools.
+//! Tests that OSD maps recorded from real monitors give the same placements as Ceph's own tools.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -25,7 +25,7 @@ impl Recording {
         Self { first: maps.remove(0), last: maps.pop().unwrap(), increments: maps }
     }
 
-    /// Returns the map of every epoch. Increment `n` applies to map `n`.
+    /// Applies the recorded increments in turn to the first OSD map, and returns the map of every epoch.
     pub(crate) fn replay(&self) -> Vec<OsdMap> {
         let mut maps = vec![OsdMap::decode(&self.first).unwrap()];
         for increment in &self.increments {
@@ -44,7 +44,7 @@ fn read_text(release: &str, name: &str) -> String {
     String::from_utf8(read(release, name)).unwrap()
 }
 
-/// Each paragraph of `epochs.txt` has the lines that an epoch removes from and adds to the description of the map.
+/// `epochs.txt` holds the expected text of each OSD map as a diff from the previous epoch, one paragraph per epoch.
 #[test]
 fn every_epoch_equals_the_output_of_osd_dump_and_osdmaptool() {
     for release in RELEASES {

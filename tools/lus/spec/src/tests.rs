@@ -68,8 +68,8 @@ fn plan_of(map: &LusMap, text: &str, prune: bool) -> Result<Plan> {
     plan(&spec, map, &disks, &new.collect::<Vec<_>>(), prune)
 }
 
-/// Applies a spec in the smallest possible commits. Returns every intermediate map, starting with `map`. Also checks
-/// that each step has the same result on the whole map as on the subset that it normally sees.
+/// Applies the spec `text` in the smallest possible commits, and returns every intermediate map, starting with `map`.
+/// `prune` removes what the spec omits. Also asserts that each commit equals its steps applied one by one.
 fn history(map: &LusMap, text: &str, prune: bool, logins: &Logins) -> Result<Vec<LusMap>> {
     let (batches, _) = batch::cut(&plan_of(map, text, prune)?, map, &origin(), logins, 0)?;
     let (mut maps, mut logins) = (vec![map.clone()], logins.clone());
@@ -190,7 +190,7 @@ fn an_error_does_not_quote_a_secret() {
 }
 
 #[test]
-fn depth_and_alias_expansion_are_limited() {
+fn yaml_with_too_deep_nesting_or_exploding_or_recursive_aliases_is_refused() {
     assert_error(&"- ".repeat(100_000), "line 1: the nesting is deeper");
     let levels = |copies: usize| -> String {
         (1..40).map(|n| format!("x-{n}: &a{n} [{}]\n", format!("*a{},", n - 1).repeat(copies))).collect()
@@ -201,7 +201,7 @@ fn depth_and_alias_expansion_are_limited() {
 }
 
 #[test]
-fn a_lun_number_is_not_reused_while_a_host_knows_it() {
+fn lun_number_is_not_given_to_another_disk_while_a_host_that_saw_it_is_logged_in() {
     let spec =
         |disk| format!("disks: [a/a, a/b]\ntargets:\n- name: {STORE}\n  luns: {{lun: 0, disk: {disk}}}");
     let map = apply(&empty(), &spec("a/a"), false).unwrap();
@@ -228,7 +228,7 @@ fn spec_with_a_disks_former_name_still_refers_to_the_renamed_disk() {
 }
 
 #[test]
-fn spec_cannot_change_or_duplicate_a_disks_identity() {
+fn spec_cannot_change_a_disks_serial_or_give_its_serial_or_id_to_another_disk() {
     let map = apply(&empty(), "disks: {name: a/a, serial: one}", false).unwrap();
     let copy = exported(&map).replace("a/a", "a/b");
     for text in ["disks: {name: a/a, serial: two}", "disks: {name: a/b, serial: one}", &copy] {
@@ -250,7 +250,7 @@ fn large_spec_is_split_into_several_commits() {
 }
 
 #[test]
-fn a_large_host_group_is_filled_and_pruned_in_few_commits() {
+fn host_group_with_1000_luns_is_created_in_one_commit_and_pruned_in_one() {
     let disks = Vec::from_iter((0..1000).map(|n| format!("a/{n}"))).join(", ");
     let group = format!("hosts: [{STORE}-h], groups: {{name: g, hosts: [{STORE}-h], luns: [{disks}]}}");
     let (mut map, logins) = (empty(), Logins::default());
@@ -274,7 +274,7 @@ fn a_host_group_with_too_many_luns_is_refused() {
 }
 
 #[test]
-fn only_prune_removes_a_host() {
+fn host_omitted_from_the_spec_is_removed_only_with_prune() {
     let spec = |hosts: &str| format!("disks: [a/a]\ntargets: {{name: {STORE}, hosts: [{hosts}]}}");
     let [stays, goes] =
         ["stays", "goes"].map(|it| format!("{{name: {STORE}-{it}, allow: 10.0.0.0/24, luns: [a/a]}}"));
@@ -305,7 +305,7 @@ fn the_schedule_of_a_trashed_disk_is_paused_and_survives_an_export() {
 }
 
 #[test]
-fn the_designators_of_a_disk_from_tgt_survive_an_export() {
+fn t10_id_and_second_wwn_survive_export_and_apply_and_t10_id_cannot_be_changed() {
     let text = "disks: [{name: rbd/a, t10_id: 'IET     00010001', second_wwn: '3000000100000001'}]";
     let map = apply(&empty(), text, false).unwrap();
     let copy = apply(&empty(), &exported(&map), false).unwrap();
@@ -319,7 +319,7 @@ fn the_designators_of_a_disk_from_tgt_survive_an_export() {
 }
 
 #[test]
-fn access_control_key_without_a_value_is_an_error() {
+fn chap_allow_or_portals_key_without_a_value_is_an_error() {
     for key in ["chap", "allow", "portals"] {
         let text = format!("targets:\n- name: {STORE}\n  hosts:\n  - name: {STORE}-host\n    {key}:\n");
         assert_error(&text, &format!("line 5: '{key}' has no value"));
@@ -346,7 +346,7 @@ fn moving_a_lun_from_a_host_group_to_one_host_needs_prune() {
 }
 
 #[test]
-fn disk_mapped_to_all_hosts_and_an_empty_group_is_kept_by_apply_but_never_set_up() {
+fn apply_keeps_but_will_not_create_a_disk_mapped_to_both_all_hosts_and_an_empty_group() {
     let spec = |rest: &str| format!("disks: [a/a]\ntargets: {{name: {STORE}, {rest}}}");
     let map = apply(&empty(), &spec("luns: [a/a], groups: {name: g}"), false).unwrap();
     let refusal = apply(&map, &spec("groups: {name: g, luns: [a/a]}"), false).unwrap_err();

@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn common_typos_are_detected() {
+    fn name_with_one_wrong_letter_swapped_letters_or_other_case_or_separator_is_a_typo() {
         for new in [
             "db-dta",
             "db-daat",
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn names_in_a_series_are_not_typos() {
+    fn names_that_differ_like_vm1_and_vm2_or_sda_and_sdb_are_not_typos() {
         for pair in [
             "vm1|vm2",
             "vm1|vm10",

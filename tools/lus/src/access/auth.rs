@@ -392,7 +392,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secret_files_are_parsed_and_validated() {
+    fn chap_secret_file_must_have_one_valid_secret_or_two_for_mutual_chap() {
         let of = |text: &str, mutual| {
             let secrets = parse_secrets(text.as_bytes(), mutual)?;
             Ok::<_, Failure>(secrets.iter().map(|secret| secret.expose().to_vec()).collect::<Vec<_>>())

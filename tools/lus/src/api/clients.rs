@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn placeholder_and_invalid_names_are_rejected_as_hosts() {
+    fn host_name_is_rejected_if_it_is_not_an_iqn_or_is_the_reserved_placeholder_iqn() {
         assert!(parse_host("iqn.1994-05.com.redhat:web1").is_ok());
         assert!(parse_host(mappings::placeholder().as_str()).is_err() && parse_host("web1").is_err());
     }

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn config_has_the_fields_that_api_clients_read() {
+    fn api_config_lists_disks_portals_clients_luns_and_chap_in_ceph_iscsi_format() {
         let secret = |text: &[u8]| Secret::new(text).unwrap();
         let chap = Chap {
             initiator: Credentials::new("web-host-1", secret(b"secret-of-web1")).unwrap(),

@@ -37,7 +37,7 @@ mod tests {
     use crate::testing::{empty, with_daemon};
 
     #[test]
-    fn gateway_addresses_are_deduplicated() {
+    fn ip_address_shared_by_two_daemons_is_listed_once_for_the_gateway() {
         let map = with_daemon(&with_daemon(&empty(), "a", 1), "b", 2);
         assert_eq!(addresses(&map), ["192.0.2.1".parse::<IpAddr>().unwrap()]);
         assert!(addresses(&empty()).is_empty());

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_clients_are_not_taken_for_gwcli() {
+    fn request_counts_as_gwcli_only_if_its_host_user_agent_and_accept_headers_all_match() {
         let sent_by_gwcli = |host: &str, agent: &str, accept: &str| {
             let headers = [(HOST, host), (USER_AGENT, agent), (ACCEPT, accept)];
             is_sender(&headers.into_iter().map(|(name, value)| (name, value.parse().unwrap())).collect())

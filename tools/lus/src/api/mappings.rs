@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_get_a_disk_at_the_lun_reserved_on_the_target() {
+    fn host_gets_a_disk_at_the_lun_number_chosen_when_the_disk_was_added_to_the_target() {
         let map = with_target_lun(&with_target_lun(&sample(), 1, Some(3)), 2, None);
         assert_eq!(luns(&map), ["nobody 0 rbd/2", "nobody 3 rbd/1"]);
         assert_eq!(map.view(&store(), &iqn(WEB)).count(), 0, "no host sees it");
@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn target_lun_must_not_conflict_with_any_host_lun() {
+    fn adding_a_disk_to_a_target_is_refused_if_its_lun_number_conflicts_with_a_hosts_mapping() {
         let map = with_host_lun(&with_target_lun(&sample(), 1, Some(0)), WEB, 1);
         let map = then(&map, |map, origin| remove_from_target(map, origin, &store(), &unit(1)));
         let taken = add_to_target(&map, &origin(), &store(), &unit(2), Lun::new(0), &none()).unwrap_err();
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn quarantined_lun_is_not_reused() {
+    fn unmapped_lun_number_is_not_reused_while_a_host_that_saw_it_is_logged_in() {
         let map = with_host_lun(&with_target_lun(&sample(), 1, Some(0)), WEB, 1);
         let mut logins = none();
         let daemon = "a".parse().unwrap();
@@ -493,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn host_cannot_join_a_group_while_it_has_other_disks() {
+    fn host_cannot_join_a_group_while_it_has_a_disk_that_the_group_lacks() {
         let (hosts, target) = ([iqn(WEB)], store());
         let [a, b]: [GroupName; 2] = ["a", "b"].map(|name| name.parse().unwrap());
         let (a, b) = ((&target, &a), (&target, &b));
@@ -544,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn group_too_large_for_one_change_is_refused_early() {
+    fn group_request_with_over_4096_host_disk_pairs_is_refused_before_names_are_looked_up() {
         let hosts: Vec<Iqn> = (0..65).map(|n| iqn(&format!("iqn.1994-05.com.redhat:h{n}"))).collect();
         let units: Vec<LuName> = (0..64).map(unit).collect();
         let (target, name) = (store(), "esx".parse().unwrap());
@@ -556,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn open_target_maps_its_disks_to_all_hosts() {
+    fn only_a_target_without_hosts_can_be_made_open_and_it_then_maps_disks_to_all_hosts() {
         let empty =
             then(&with_lu(&empty(), 1), |map, origin| change::target::create(map, origin, &store(), false));
         let map = then(&empty, |map, origin| set_access(map, origin, &store(), true));
@@ -568,13 +568,14 @@ mod tests {
     }
 
     #[test]
-    fn target_with_only_the_placeholder_host_counts_as_unused() {
+    fn apis_hidden_placeholder_host_does_not_prevent_removing_or_opening_a_target() {
         let map =
             then(&with_lu(&empty(), 1), |map, origin| change::target::create(map, origin, &store(), false));
         let with_target_lun = with_target_lun(&map, 1, None);
         let used = remove(&with_target_lun, &origin(), &store()).unwrap_err();
         assert!(matches!(used, Refusal::TargetInUse { hosts: 0, luns: 1, .. }), "{used}");
-        // Remove the LU as `lus lu rm` does, which leaves the placeholder host in the target.
+        // Remove the LU as `lus lu rm` does. The hidden host that the API uses to reserve LUN numbers stays in the
+        // target.
         let left = then(&with_target_lun, |map, origin| change::lu::remove(map, origin, &unit(1), true));
         assert!(left.host(&store(), &placeholder()).is_some());
         let open = then(&left, |map, origin| set_access(map, origin, &store(), true));
@@ -589,7 +590,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_portal_address_is_reported() {
+    fn requested_portal_address_that_is_not_a_known_one_is_named_in_the_message() {
         let known: Vec<IpAddr> = vec!["192.0.2.1".parse().unwrap()];
         assert_eq!(unknown_address(&known, &known), None);
         assert!(unknown_address(&known, &["192.0.2.9".parse().unwrap()]).unwrap().contains("192.0.2.9"));

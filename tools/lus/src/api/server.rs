@@ -322,7 +322,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the HTTP status for a request whose body is so large that the client blocks until the server reads it.
+    /// Sends `PUT /api/{call}` with `headers`, as if from the address `peer`, and returns the HTTP status. The body is
+    /// so large that the client blocks until the server reads it.
     async fn status(peer: &str, call: &str, headers: &str) -> String {
         let (mut host, own) = UnixStream::pair().unwrap();
         let length = DISCARD_BYTES_MAX - 1;

@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_tables_cover_the_default_backstore() {
+    fn api_settings_list_disk_controls_and_rbd_features_for_the_default_backstore() {
         let settings = settings();
         let backstore = settings["default_backstore"].as_str().unwrap();
         for table in [

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_are_numbers_or_none() {
+    fn iops_and_bandwidth_limits_parse_as_a_positive_number_or_the_word_none() {
         assert_eq!(iops("1000"), Ok(Limit(Some(1000))));
         assert_eq!(bandwidth("100M"), Ok(Limit(Some(100 << 20))));
         assert_eq!((iops("none"), bandwidth("none")), (Ok(Limit(None)), Ok(Limit(None))));

@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_parsed_like_rbd() {
+    fn sizes_parse_with_binary_units_and_default_to_mib() {
         for (text, bytes) in [
             ("512M", 512 << 20),
             ("10G", 10 << 30),
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_displayed_like_ceph() {
+    fn sizes_are_displayed_in_binary_units_with_at_most_one_decimal() {
         for (bytes, text) in [
             (0, "0 B"),
             (1023, "1023 B"),

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn input_beyond_the_limit_is_refused() {
+    fn reading_a_file_longer_than_the_byte_limit_fails_with_einval() {
         let of_len = |len| read(Ok(io::repeat(b'x').take(len)), Path::new("f"), 1024);
         assert_eq!(of_len(1024).unwrap().len(), 1024);
         assert_eq!(of_len(1025), Err(Failure::invalid("f: it is longer than the limit of 1 KiB")));

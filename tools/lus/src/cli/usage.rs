@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn help_mentions_every_command_and_argument() {
+    fn every_command_is_listed_in_help_and_every_command_and_argument_has_a_description() {
         let mut root = command();
         root.build();
         for (path, command) in leaves(&root) {

@@ -131,7 +131,7 @@ mod tests {
     use crate::testing::{empty, with_daemon};
 
     #[test]
-    fn unresponsive_daemons_are_identified() {
+    fn daemons_that_do_not_answer_are_named_from_the_service_map_or_else_only_counted() {
         let map = with_daemon(&with_daemon(&empty(), "a", 1), "b", 2);
         let addr = |id: &str| map.daemon(&id.parse().unwrap()).unwrap().control_addr.clone().unwrap();
         let entries: HashMap<ClientAddr, u64> = [(addr("a"), 10), (addr("b"), 20)].into();
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn clock_skew_is_detected() {
+    fn daemon_clock_is_reported_as_skewed_if_ahead_of_or_far_behind_its_status_timestamp() {
         let at =
             |clock: &str| json!({"status_stamp": "2026-12-18T16:28:45.5+0000", "status": {"clock": clock}});
         // Each daemon's clock (in microseconds) is compared with `status_stamp`, which is Unix time 1797611325.5.

@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn total_wait_for_a_hung_pool_is_bounded() {
+    fn many_lookups_in_a_hung_pool_take_less_than_two_timeouts_in_total() {
         run(async {
             let (pool_timeout, begun) = (Arc::new(PoolTimeout::default()), Instant::now());
             for _ in 0..100 {

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn lu_is_serving_only_if_its_holder_has_the_lock() {
+    fn serving_lu_is_shown_as_opening_unless_its_recorded_holder_has_the_rbd_lock() {
         let map = with_daemon(&with_lu(&empty(), 1), "a", 1);
         let held = holder(&map, 2);
         let record = LuRecord::new(lu_id(1)).claim(&held).unwrap();
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn serving_lu_is_shown_as_silent_or_stalled_if_its_daemon_or_its_io_hangs() {
+    fn lu_is_shown_as_silent_if_its_daemon_does_not_answer_and_as_stalled_if_its_io_hangs() {
         let map = with_daemon(&with_lu(&empty(), 1), "a", 1);
         let lu = map.lu(&lu_id(1)).unwrap();
         let reports = DaemonReports { silent: vec!["a".parse().unwrap()], ..DaemonReports::default() };
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn state_is_derived_from_the_map_and_the_record() {
+    fn displayed_lu_state_follows_its_record_and_whether_its_owner_is_up_restarted_or_down() {
         let alone = with_lu(&empty(), 1);
         assert_eq!(state(&alone, None), State::Unplaced);
 
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn state_shows_move_or_takeover_when_the_owner_changes() {
+    fn reassigned_lu_is_shown_as_moving_if_its_old_owner_is_up_and_as_takeover_if_down() {
         let map = with_daemon(&with_daemon(&with_lu(&empty(), 1), "a", 1), "b", 9);
         let held = holder(&map, 2);
         let (name, b) = (map.lu(&lu_id(1)).unwrap().name(), "b".parse().unwrap());
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn lock_holders_are_identified_by_client_address() {
+    fn lock_is_foreign_unless_its_address_is_a_daemons_in_the_map_or_the_lu_record() {
         let map = with_daemon(&with_lu(&empty(), 1), "a", 1);
         let locker = |addr: &str| Locker {
             client: "client.4711".into(),

@@ -556,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn input_beyond_a_limit_is_refused() {
+    fn import_with_too_many_values_targets_or_notes_or_an_overlong_string_is_refused() {
         let with = |rest: String| {
             plan(Kind::CephIscsi, format!(r#"{{"version": 11, "disks": {{}}, {rest}}}"#).as_bytes())?
                 .check_limits()
@@ -638,7 +638,8 @@ mod tests {
         }
     }
 
-    /// Generates a ceph-iscsi configuration from few names, so that they often collide.
+    /// Generates a random ceph-iscsi configuration. Names come from small sets, so that duplicates and conflicts are
+    /// common.
     fn config() -> impl Strategy<Value = Value> {
         let disk = || prop_oneof![Just("rbd/a"), Just("rbd/b"), Just("ssd/a"), Just("rbd/no@image")];
         let number = prop_oneof![0u64..3, Just(16_384)];
@@ -678,7 +679,7 @@ mod tests {
         })]
 
         #[test]
-        fn every_plan_imports_into_a_valid_map(config in config()) {
+        fn random_ceph_iscsi_config_imports_into_a_valid_map_with_all_planned_luns(config in config()) {
             let plan = plan(Kind::CephIscsi, config.to_string().as_bytes()).unwrap();
             let map = made(&plan);
             prop_assert_eq!(map.check(), Ok(()));

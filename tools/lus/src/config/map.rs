@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn trashed_lus_are_not_looked_up_by_image_name() {
+    fn list_of_images_to_look_up_by_name_omits_trashed_lus() {
         let map = with_lu(&with_lu(&empty(), 1), 2);
         let one = "rbd/1".parse().unwrap();
         let map = then(&map, |map, origin| change::lu::trash(map, origin, &one, false));

@@ -144,7 +144,7 @@ mod tests {
     use crate::testing::{empty, led, origin, with_daemon, with_lu};
 
     #[test]
-    fn upgrade_status_shows_the_next_action() {
+    fn upgrade_status_says_whether_to_restart_a_daemon_wait_or_do_nothing() {
         let map = with_lu(&led(&with_daemon(&with_daemon(&empty(), "a", 1), "b", 2), "a"), 1);
         let version = map.daemons().next().unwrap().version.clone();
         let later = Timestamp(origin().when.0 + 3_600_000_000);

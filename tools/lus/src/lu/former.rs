@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_identity_of_a_removed_disk_decodes_despite_unknown_fields() {
+    fn saved_settings_of_a_removed_disk_decode_from_json_despite_unknown_fields() {
         let json = r#"{"image_id":"12ab","id":"00000000-0000-0000-0000-000000000001","wwn":null,
             "serial":"00000000000000000000000000000001","vendor":"LIO-ORG","product":"LUS","block_size":4096,"physical_block_size":4096,
             "read_only":true,"iops":500,"bandwidth":null,"burst_s":0,"of_a_newer_version":1}"#;
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn adding_with_the_former_wwn_restores_identity_and_settings() {
+    fn disk_re_added_with_its_old_wwn_regains_its_id_vendor_block_size_read_only_and_limits() {
         let (identity, notes) =
             add_again(&Identity::known(former().wwn().parse().unwrap(), None), Some(&former()));
         assert_eq!(
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn designators_are_restored_only_with_the_former_wwn() {
+    fn re_added_disk_regains_its_vpd_designators_only_if_given_its_old_wwn() {
         let designators = Designators::new("IET     00010001", "3000000100000001".parse().ok()).ok();
         let lu =
             Lu { designators: designators.clone(), ..with_lu(&empty(), 1).lu(&lu_id(1)).unwrap().clone() };
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn adding_without_the_former_wwn_keeps_only_the_block_size() {
+    fn disk_re_added_without_its_old_wwn_regains_only_its_block_size() {
         let (identity, notes) = add_again(&Identity::default(), Some(&former()));
         assert_eq!(
             (identity.id, identity.block_size, identity.read_only),
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn lu_id_is_recovered_from_the_default_wwn_and_serial() {
+    fn re_added_disk_regains_its_lu_id_if_given_the_wwn_and_serial_derived_from_that_id() {
         let known = |serial: &str| Identity::known(former().wwn().parse().unwrap(), Some(serial.to_owned()));
         assert_eq!(add_again(&known(&former().serial), None).0.id, Some(lu_id(1)));
         assert_eq!(add_again(&known(&"2".repeat(32)), None).0.id, None);

@@ -705,7 +705,7 @@ mod tests {
     }
 
     #[test]
-    fn migration_is_refused_if_a_running_daemon_cannot_pause_io() {
+    fn migration_is_refused_if_a_running_daemon_is_too_old_or_has_no_peer_address() {
         let map = with_daemon(&empty(), "a", 1);
         let unlinked = map.daemon(&"a".parse().unwrap()).unwrap();
         assert!(

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn listing_and_warning_show_the_registrations() {
+    fn reservation_listing_and_confirmation_warning_show_registered_hosts_ports_and_keys() {
         assert_eq!(lines(&Reservations::default()).count(), 0);
         let kind = Some(ReservationKind::WriteExclusiveRegistrantsOnly);
         let registrations = vec![registration(1, Some(2), true), registration(2, None, false)];

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
     use crate::testing::{empty, lu_id, then, with_daemon, with_lu};
 
-    /// A map with daemons `a` and `b`, and one LU on `a`, whose client is 192.0.2.1:0/1.
+    /// A map with daemons `a` and `b`, and one LU owned by `a`. The RADOS address of `a` is 192.0.2.1:0/1.
     fn map() -> LusMap {
         with_daemon(&with_daemon(&with_lu(&empty(), 1), "a", 1), "b", 2)
     }
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn next_step_is_described_for_an_unchanged_owner() {
+    fn next_step_text_says_that_the_owner_opens_the_lu_or_fences_its_own_lost_client() {
         let map = map();
         let a = holder(&map, "a", 1);
         let serving = LuRecord::new(lu_id(1)).claim(&a).unwrap();
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn next_step_is_described_during_a_move() {
+    fn next_step_text_of_a_moving_lu_goes_from_handover_to_draining_to_opening() {
         let before = map();
         let map = moved(&before, "b");
         let a = holder(&map, "a", 1);
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn next_step_is_described_during_a_takeover() {
+    fn next_step_text_of_a_failover_says_whether_the_old_owner_is_fenced_yet() {
         let map = down(&moved(&map(), "b"), "a");
         let serving = LuRecord::new(lu_id(1)).claim(&holder(&map, "a", 1)).unwrap();
         let held = [lock(1, Some("a"))];
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn next_step_is_described_without_a_live_owner() {
+    fn next_step_text_says_what_an_lu_without_a_running_owner_waits_for() {
         assert_eq!(
             step_text(&with_lu(&empty(), 1), None, &[]),
             "no daemon is available: the first one that is up and in will own it"
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn next_step_is_described_for_a_foreign_lock() {
+    fn next_step_text_suggests_lu_takeover_until_the_non_lus_lock_holder_is_fenced() {
         let map = map();
         let foreign = [lock(9, None)];
         assert_eq!(

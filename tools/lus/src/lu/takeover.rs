@@ -201,7 +201,7 @@ mod tests {
     use crate::testing::{empty, with_daemon, with_lu};
 
     #[test]
-    fn messages_name_the_foreign_lock_holder() {
+    fn takeover_messages_name_the_lock_holder_and_the_next_owner() {
         let name: LuName = "rbd/1".parse().unwrap();
         let foreign = Lock {
             client: "client.9".into(),

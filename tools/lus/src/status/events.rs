@@ -182,7 +182,7 @@ mod tests {
     use crate::testing::{empty, increment, lu_id, then, with_daemon, with_lu};
 
     #[test]
-    fn events_match_the_expected_text_and_json() {
+    fn move_flag_and_config_events_print_their_time_epoch_subject_and_author() {
         let map = with_daemon(&with_lu(&with_daemon(&empty(), "a", 1), 1), "b", 2);
         let name = map.lu(&lu_id(1)).unwrap().name();
         let to = "b".parse().unwrap();

@@ -180,7 +180,7 @@ mod tests {
         Timestamp(origin().when.0 + 3_600_000_000)
     }
 
-    /// The facts of an LU that daemon `a` serves.
+    /// Returns the observed state of test LU `n` when it is being served and its record names daemon `a` as the holder.
     fn served(map: &LusMap, n: u128) -> Facts {
         let daemon: DaemonId = "a".parse().unwrap();
         let up_from = map.daemon(&daemon).unwrap().up_from;
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn unhealthy_cluster_matches_the_expected_text_and_json() {
+    fn health_output_lists_each_problem_with_its_severity_and_details_in_text_and_json() {
         let mut map = led(&with_daemon(&empty(), "a", 1), "a");
         map = then(&map, |map, origin| change::flags::set(map, origin, Flag::NoMove));
         for n in 1..=4 {
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn lock_on_a_mirror_copy_suggests_promotion_not_takeover() {
+    fn health_suggests_promotion_not_takeover_for_a_locked_non_primary_mirror_image() {
         let map = with_lu(&led(&with_daemon(&empty(), "a", 1), "a"), 1);
         let mirror = Lock {
             client: "client.9".into(),
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_images_are_not_reported_while_the_map_is_disabled() {
+    fn missing_images_are_not_reported_while_a_map_restored_from_another_cluster_is_disabled() {
         let map = with_lu(&empty(), 1);
         let there = |fsid| RestoreDestination { fsid, map: None, epoch: map.epoch() };
         let restored =

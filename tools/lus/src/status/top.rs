@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn top_table_matches_the_expected_text() {
+    fn top_prints_totals_and_the_busiest_host_lu_pairs_and_sums_the_rest_in_one_row() {
         assert_eq!(
             args(By::Pair, Sort::Time).show(&sample_replies()).plain(),
             "2 daemons: 1103 commands/s, 4.3 MiB/s read, 0/s written, 0.30 in flight; 1 did not answer\n\n\
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_show_the_current_lu_name() {
+    fn top_replaces_the_lu_name_that_a_daemon_reported_with_its_name_in_the_map() {
         let map = with_lu(&empty(), 1);
         let mut all = sample_replies();
         all.daemons[0].rows[0].id = lu_id(1).to_string();

@@ -93,7 +93,7 @@ fn second_restore_of_a_lost_map_gets_a_higher_epoch_than_daemons_have_seen() {
 }
 
 #[test]
-fn restore_on_another_cluster_does_not_bind_a_trashed_disk_to_an_image() {
+fn restore_on_another_cluster_does_not_attach_a_trashed_disk_to_an_image_of_the_same_name() {
     let f = Fixture::new();
     let names = ["kept", "trashed"].map(|kind| format!("{IMAGES}/{}", unique(kind)));
     let store = f.store();

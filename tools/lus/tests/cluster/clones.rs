@@ -26,7 +26,7 @@ fn remove(f: &Fixture, lu: &str) {
 }
 
 #[test]
-fn a_disk_is_flattened_only_if_its_open_clones_can_be_reopened() {
+fn flatten_is_refused_while_a_non_lus_client_has_a_clone_of_the_disk_open() {
     let f = Fixture::new();
     let [gold, template, vm] = names(["gold", "template", "vm"]);
     f.lus(&format!("lu create {gold} 16M")).message();
@@ -46,7 +46,7 @@ fn a_disk_is_flattened_only_if_its_open_clones_can_be_reopened() {
 }
 
 #[test]
-fn a_purge_removes_all_snapshots_or_none() {
+fn snap_purge_removes_nothing_while_any_snapshot_is_cloned_or_protected() {
     let f = Fixture::new();
     let [gold, vm] = names(["gold", "vm"]);
     f.lus(&format!("lu create {gold} 16M")).message();
@@ -71,7 +71,7 @@ fn a_purge_removes_all_snapshots_or_none() {
 }
 
 #[test]
-fn a_migrating_disk_is_neither_cloned_nor_flattened() {
+fn clone_and_flatten_fail_with_ebusy_until_the_disks_migration_is_committed() {
     let f = Fixture::new();
     let [parent, disk, moved, clone] = names(["parent", "disk", "moved", "clone"]);
     f.lus(&format!("lu create {parent} 16M")).message();
@@ -98,7 +98,8 @@ fn signal(child: &Child, name: &str) {
     assert_eq!(run(Command::new("sh").args(["-c", &format!("kill -s {name} {}", child.id())])).code, 0);
 }
 
-/// Starts `lus lu flatten`, and suspends it with SIGSTOP while it runs. Returns `None` if it finished first.
+/// Starts `lus lu flatten` on `lu`, and pauses the process mid-flatten with SIGSTOP. Returns `None` if it finished
+/// first.
 fn stopped_flatten(f: &Fixture, lu: &str) -> Option<Child> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_lus"));
     let mut child =
@@ -118,7 +119,7 @@ fn stopped_flatten(f: &Fixture, lu: &str) -> Option<Child> {
 }
 
 #[test]
-fn a_disk_is_not_cloned_until_its_flatten_has_ended() {
+fn cloning_a_disk_fails_with_ebusy_while_it_is_being_flattened() {
     let f = Fixture::new();
     let [gold, vm] = names(["gold", "vm"]);
     // Copying many small objects one at a time makes the flatten slow enough to interrupt, without a large disk.

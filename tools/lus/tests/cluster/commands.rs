@@ -197,7 +197,7 @@ fn dump_shows_current_and_past_epochs() {
 }
 
 #[test]
-fn images_are_created_and_removed() {
+fn rbd_disk_is_created_resized_removed_with_or_without_its_image_and_re_added() {
     let f = Fixture::new();
     let image = format!("{IMAGES}/{}", unique("image"));
     let output =
@@ -290,7 +290,7 @@ fn ram_disks_are_created_resized_and_removed() {
 }
 
 #[test]
-fn duplicate_or_invalid_disk_identities_are_refused() {
+fn lu_create_refuses_a_duplicate_wwn_or_serial_and_an_invalid_wwn_or_vendor() {
     let f = Fixture::new();
     f.lus("lu create null:a 1G --wwn 600144F0A1B2C3D4E5F60718293A4B5C --serial 1").message();
     let info = f.lus("lu info null:a -f json").json();
@@ -306,7 +306,7 @@ fn duplicate_or_invalid_disk_identities_are_refused() {
 }
 
 #[test]
-fn images_that_cannot_be_served_are_refused() {
+fn lu_add_refuses_an_image_that_is_missing_lacks_exclusive_lock_or_has_an_unaligned_size() {
     let f = Fixture::new();
     let pool = f.images();
     let name = unique("plain");
@@ -375,7 +375,7 @@ fn non_primary_mirror_image_cannot_be_added_until_it_is_promoted() {
 }
 
 #[test]
-fn image_with_snapshots_is_not_removed() {
+fn lu_rm_is_refused_until_the_disks_snapshots_are_purged() {
     let f = Fixture::new();
     let image = format!("{IMAGES}/{}", unique("snap"));
     f.lus(&format!("lu create {image} 64M")).message();
@@ -390,7 +390,7 @@ fn image_with_snapshots_is_not_removed() {
 }
 
 #[test]
-fn released_lu_is_reacquired_from_a_copy_with_the_same_identity() {
+fn released_lu_keeps_its_id_wwn_and_serial_when_reacquired_from_a_copy_of_its_image() {
     let f = Fixture::new();
     // The image name contains "added", to check that messages print names verbatim.
     let (image, new, other) = (
@@ -435,7 +435,7 @@ fn released_lu_is_reacquired_from_a_copy_with_the_same_identity() {
 }
 
 #[test]
-fn ok_to_stop_does_not_count_an_unresponsive_daemon() {
+fn ok_to_stop_is_refused_if_the_only_other_daemon_does_not_answer_or_has_just_started() {
     let f = Fixture::new();
     f.lus("lu create null:x 1G").message();
     f.register("a", "192.0.2.1:0/1", &[]);
@@ -449,7 +449,7 @@ fn ok_to_stop_does_not_count_an_unresponsive_daemon() {
     assert_eq!(stop_reasons(), json!(["no other daemon is up and in", "lus.b does not answer"]));
     let options = WatchOptions { name: Some(InstanceKey { id, up_from }), ..WatchOptions::default() };
     let _watch = f.runtime.block_on(MapWatch::start(f.store(), options)).unwrap();
-    // Daemon b now answers probes, so only its recent start still prevents stopping a.
+    // `lus.b` now answers, but stopping `lus.a` is still refused because `lus.b` has been up for less than 30 s.
     assert_eq!(
         stop_reasons(),
         json!(["lus.b has been up for less than 30 s, and hosts may not have reconnected to it; wait"])
@@ -457,7 +457,7 @@ fn ok_to_stop_does_not_count_an_unresponsive_daemon() {
 }
 
 #[test]
-fn interrupted_removal_can_be_repeated() {
+fn lu_rm_succeeds_if_an_interrupted_run_already_trashed_or_deleted_the_image() {
     let f = Fixture::new();
     let image = format!("{IMAGES}/{}", unique("half"));
     f.lus(&format!("lu create {image} 64M")).message();
@@ -525,7 +525,7 @@ fn init_creates_the_pool_and_the_map_idempotently() {
 }
 
 #[test]
-fn daemon_auth_grants_access_to_image_data_and_parent_pools() {
+fn daemon_auth_grants_caps_for_a_clones_own_pool_its_data_pool_and_its_parents_pool() {
     let f = Fixture::new();
     let (id, name) = (unique("auth"), unique("clone"));
     let keyring = std::env::temp_dir().join(format!("lus-{id}")).join("keyring");
@@ -721,7 +721,7 @@ fn concurrent_admin_commands_all_succeed_and_get_distinct_luns() {
 }
 
 #[test]
-fn connection_options_work_and_connection_errors_are_reported() {
+fn conf_user_and_keyring_options_connect_and_a_bad_conf_user_or_monitor_gives_an_error() {
     let f = Fixture::new();
     let exe = env!("CARGO_BIN_EXE_lus");
     let conf = std::env::var("CEPH_CONF").unwrap();

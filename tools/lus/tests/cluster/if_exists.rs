@@ -9,7 +9,7 @@ const TARGET: &str = "iqn.2026-11.com.example:store";
 const HOST: &str = "iqn.2026-11.com.example:web";
 
 #[test]
-fn if_exists_ignores_only_a_missing_object() {
+fn if_exists_makes_removing_a_missing_object_succeed_but_does_not_hide_other_errors() {
     let f = Fixture::new();
     let disk = format!("{IMAGES}/{}", unique("disk"));
     for line in [

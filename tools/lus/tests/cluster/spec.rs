@@ -111,7 +111,7 @@ fn apply_removes_a_chap_secret_only_if_the_spec_says_none() {
     assert_eq!(before[0]["mutual_name"], STORE);
     assert!(!changed(&apply(&f, dir.path(), &chap("{secret_file: web.secret}"), "--prune")));
     assert!(!changed(&apply(&f, dir.path(), &spec(WEB), "--prune")));
-    // The open target still admits the pruned host, so its secret stays.
+    // Pruning the host from the spec keeps its CHAP secret, because the host can still log in to the open target.
     assert!(changed(&apply(&f, dir.path(), &spec(""), "--prune")));
     assert_eq!(stored(), before);
     let export = f.lus("export").data().to_owned();

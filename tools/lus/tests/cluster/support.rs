@@ -63,7 +63,7 @@ pub struct Fixture {
 }
 
 impl Fixture {
-    /// Connects and creates the pool.
+    /// Connects to the cluster, and creates this test's private pool for the LUS map.
     pub fn new() -> Self {
         let fixture = Self::without_pool();
         fixture.mon(json!({"prefix": "osd pool create", "pool": fixture.map_pool, "pg_num": 1, "size": 1, "yes_i_really_mean_it": true}));
@@ -71,7 +71,7 @@ impl Fixture {
         fixture
     }
 
-    /// Connects without creating the pool.
+    /// Connects to the cluster, and picks a name for the LUS map's pool without creating it.
     pub fn without_pool() -> Self {
         assert!(
             std::env::var_os("CEPH_CONF").is_some(),
@@ -122,7 +122,8 @@ impl Fixture {
         self.runtime.block_on(self.cluster().pool(IMAGES, None)).expect("open the pool of the images")
     }
 
-    /// Registers a daemon with the RADOS clients `control` and `data`. Returns its ID and `up_from` epoch.
+    /// Registers daemon `id` in the map, with `control` and `data` as the addresses of its RADOS clients. Returns its
+    /// ID and the map epoch in which it came up.
     pub fn register(&self, id: &str, control: &str, data: &[ClientAddr]) -> (DaemonId, Epoch) {
         let id: DaemonId = id.parse().unwrap();
         let request = Register {
@@ -156,7 +157,7 @@ impl Fixture {
 
 impl Drop for Fixture {
     fn drop(&mut self) {
-        // If pool deletion is disabled, the pool remains until the test cluster is destroyed.
+        // Try to delete the test's pool. If the cluster forbids that, the pool remains until the cluster is destroyed.
         let pool = &self.map_pool;
         let delete = json!({"prefix": "osd pool delete", "pool": pool, "pool2": pool, "yes_i_really_really_mean_it": true});
         let Some(cluster) = self.cluster.take() else { return };
@@ -214,7 +215,7 @@ pub fn run(command: &mut Command) -> CommandOutput {
     }
 }
 
-/// Runs Ceph's own `rbd`.
+/// Runs `rbd` with the whitespace-separated arguments in `line`, asserts success, and returns stdout.
 #[track_caller]
 pub fn rbd(line: &str) -> String {
     let result = run(Command::new("rbd").args(line.split_whitespace()));

@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::support::{Fixture, IMAGES, close_holder, lock_image, unique};
 
 #[test]
-fn flags_appear_in_status_and_health() {
+fn cluster_flags_such_as_noout_are_shown_in_status_and_raise_a_health_warning() {
     let f = Fixture::new();
     assert_eq!(f.lus("health").data(), "HEALTH_OK\n");
     assert_eq!(f.lus("health detail -f json").data(), "{\"status\":\"HEALTH_OK\",\"checks\":{}}\n");
@@ -230,7 +230,7 @@ fn events_lists_and_follows_map_changes() {
 }
 
 #[test]
-fn takeover_fences_a_foreign_holder_only_with_confirmation() {
+fn lu_takeover_blocklists_a_non_lus_lock_holder_only_with_confirmation() {
     let f = Fixture::new();
     let image = format!("{IMAGES}/{}", unique("foreign"));
     f.lus(&format!("lu create {image} 64M")).message();

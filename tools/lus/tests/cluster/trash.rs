@@ -47,7 +47,7 @@ fn name_of_a_trashed_lu_cannot_be_reused() {
     f.lus(&format!("lu rm {kept} --yes-i-really-mean-it")).message();
 }
 
-/// Sets the source field of an image's trash entry, as librbd would: 0 is a user, 1 mirroring, 2 a migration.
+/// Sets who moved image `image_id` to the RBD trash. `source` is 0 for a user, 1 for mirroring, or 2 for a migration.
 fn set_trash_source(f: &Fixture, image_id: &str, source: u8) {
     const TRASH: &str = "rbd_trash";
     let (pool, key) = (f.images(), format!("id_{image_id}"));

@@ -13,7 +13,8 @@ fn spec(target: &str) -> String {
     format!("disks: a/a\ntargets: {{name: {STORE}, {target}}}").replace("HOST", &format!("{STORE}-host"))
 }
 
-/// The kinds of object whose removal needs confirmation while `host` is logged in.
+/// Plans applying the spec `new` with `--prune` to a target with the settings `old`, while `host` is logged in. Returns
+/// the kinds of object, such as "disk", whose removal needs confirmation.
 fn risky(old: &str, new: &str, host: &str) -> Vec<&'static str> {
     risky_on(&apply(&empty(), &spec(old), false).unwrap(), new, host)
 }
@@ -39,7 +40,7 @@ fn risky_on(before: &LusMap, new: &str, host: &str) -> Vec<&'static str> {
 }
 
 #[test]
-fn a_removal_needs_confirmation_only_if_a_host_loses_a_disk() {
+fn pruning_an_object_needs_confirmation_only_if_a_logged_in_host_loses_a_disk() {
     for (old, new, expected) in [
         (OWN, "{}".to_owned(), &["host", "target", "disk"][..]),
         (OWN, spec(""), &["host"]),
@@ -58,7 +59,7 @@ fn a_removal_needs_confirmation_only_if_a_host_loses_a_disk() {
 }
 
 #[test]
-fn truncated_old_export_cannot_remove_a_disk_in_use_without_confirmation() {
+fn truncated_export_without_an_end_marker_needs_confirmation_to_unmap_a_disk_in_use() {
     for target in [OWN, GROUP, "open: true, luns: a/a"] {
         let before = apply(&empty(), &spec(target).replace("a/a", "[a/a, a/b]"), false).unwrap();
         let export = exported(&before);

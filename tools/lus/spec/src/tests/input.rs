@@ -39,7 +39,7 @@ fn edited_export_is_not_mistaken_for_a_truncated_one() {
 }
 
 #[test]
-fn oversized_input_is_refused_before_it_is_expanded() {
+fn spec_over_a_limit_on_size_nesting_anchors_disks_or_luns_is_refused() {
     let list = |item: &str, count: usize| format!("[{}]", vec![item; count].join(","));
     let group = format!("{{name: g, hosts: {}, luns: {}}}", list("h", 600), list("a/a", 600));
     for (text, expected) in [

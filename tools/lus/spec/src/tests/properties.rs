@@ -20,7 +20,7 @@ fn networks() -> impl Strategy<Value = Value> {
     prop::sample::select(vec![json!(null), json!([]), json!(["10.0.0.0/24"]), json!(["10.0.1.0/24"])])
 }
 
-/// A valid spec with one target, up to three hosts, two groups and four disks.
+/// Generates the JSON text of a valid spec with four disks and at most one target, three hosts and two host groups.
 fn spec() -> impl Strategy<Value = String> {
     let hosts = prop::array::uniform3((prop::bool::weighted(0.8), 0..3usize, networks(), networks()));
     // Each disk's tuple holds: whether the disk is read-only; whether it is mapped to all hosts, to groups or to single
@@ -84,7 +84,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn apply_converges_and_never_widens_access(old in spec(), new in spec(), prune in prop::bool::weighted(0.7)) {
+    fn apply_is_idempotent_and_no_intermediate_map_grants_more_than_the_old_or_the_new_one(old in spec(), new in spec(), prune in prop::bool::weighted(0.7)) {
         let before = apply(&empty(), &old, false).unwrap();
         let maps = match history(&before, &new, prune, &Logins::default()) {
             Err(_) if !prune => return Ok(()),

@@ -152,7 +152,7 @@ mod tests {
     use crate::testing::{empty, then, with_daemon, with_lu};
 
     #[test]
-    fn path_problems_are_reported_for_each_host() {
+    fn host_paths_report_a_missing_login_missing_path_down_daemon_or_no_visible_disk() {
         let target: Iqn = "iqn.2026-11.io.lus:t".parse().unwrap();
         let [web, mail]: [Iqn; 2] =
             ["web", "mail"].map(|name| format!("iqn.2026-11.io.lus:{name}").parse().unwrap());

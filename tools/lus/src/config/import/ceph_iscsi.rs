@@ -419,7 +419,7 @@ mod tests {
     const NEWEST: &str = include_str!("samples/ceph-iscsi-11.json");
     const OLD: &str = include_str!("samples/ceph-iscsi-3.json");
 
-    /// The host, number and image of each LUN.
+    /// Formats each LUN of `plan` as `HOST LUN IMAGE`, where the host `*` means all hosts.
     fn luns(plan: &Plan) -> Vec<String> {
         let luns = plan.luns.iter().map(|((_, host, lun), image)| {
             let host = host.as_ref().map_or("*", |host| host.as_str().rsplit(':').next().unwrap());
@@ -594,7 +594,7 @@ mod tests {
     }
 
     #[test]
-    fn portals_and_settings_that_are_not_imported_are_reported_as_changes() {
+    fn import_notes_list_the_portal_addresses_and_tuning_settings_that_are_not_kept() {
         let changes = |text: &str| format!("{:?}", plan(text).unwrap().changes);
         let newest = changes(&NEWEST.replace(
             "\"controls\": {},\n            \"created\": \"2024/03/05 08:11",

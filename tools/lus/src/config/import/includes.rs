@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn includes_are_resolved_within_a_copy_of_etc_tgt() {
+    fn include_paths_under_etc_tgt_resolve_relative_to_the_imported_files_directory() {
         let copy = tempfile::Builder::new().prefix("tgt[1]").tempdir().unwrap();
         let directory = copy.path().join("conf.d");
         fs::create_dir_all(directory.join("directory.conf")).unwrap();

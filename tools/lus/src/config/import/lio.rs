@@ -336,7 +336,7 @@ mod tests {
     const SAMPLE: &str = include_str!("samples/lio.json");
 
     #[test]
-    fn targetcli_saveconfig_is_imported() {
+    fn lio_saveconfig_imports_rbd_disks_luns_and_chap_and_skips_a_fileio_disk() {
         let plan = plan(SAMPLE).unwrap();
         let [backup, golden] = ["rbd/backup", "rbd/golden"].map(|name| image(name).unwrap());
         let disk = &plan.disks[&backup];
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn demo_mode_gives_an_open_target_that_keeps_its_restrictions() {
+    fn lio_demo_mode_imports_as_an_open_target_without_bypassing_acls_or_required_chap() {
         let of = |from: &str, to: &str| {
             let text = SAMPLE.replace("\"generate_node_acls\": 0", "\"generate_node_acls\": \"1\"");
             assert!(text.contains(from));
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn block_sizes_are_kept() {
+    fn lio_import_keeps_each_disks_logical_and_physical_block_size() {
         let text = SAMPLE
             .replace("\"block_size\": 512, \"emulate_model_alias\": 0", "\"cmd_time_out\": 30")
             .replace("hw_block_size=512", "hw_block_size=4096")

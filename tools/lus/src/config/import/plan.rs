@@ -641,7 +641,7 @@ mod tests {
     }
 
     #[test]
-    fn host_with_an_unusable_secret_is_locked_out() {
+    fn missing_or_short_secret_locks_the_host_out_and_a_reused_mutual_secret_is_dropped() {
         let host = |n: u32| {
             let [target, host] =
                 [format!("iqn.2026-11.com.example:{n}"), format!("iqn.1994-05.com.redhat:{n}")];

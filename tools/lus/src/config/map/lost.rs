@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_map_is_detected_from_newer_epochs_and_unknown_records() {
+    fn map_is_reported_lost_if_a_daemon_saw_a_newer_epoch_or_served_an_lu_that_it_lacks() {
         let record = |up_from| {
             let holder = Holder {
                 daemon: "a".parse().unwrap(),

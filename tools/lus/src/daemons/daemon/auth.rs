@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn keyring_is_private_and_never_overwrites_unrelated_files() {
+    fn keyring_is_written_with_mode_0600_and_never_replaces_another_users_keyring_or_a_socket() {
         let folder = std::env::temp_dir().join(format!("lus-keyring-{}", std::process::id()));
         let path = folder.join("ceph-a/keyring");
         let text = "[client.lus.a]\n\tkey = abc\n";

@@ -73,7 +73,7 @@ mod tests {
     use crate::testing::{empty, led, origin, with_daemon, with_lu};
 
     #[test]
-    fn ok_to_stop_fails_with_ebusy_and_lists_the_reasons() {
+    fn ok_to_stop_fails_with_ebusy_and_reasons_unless_another_daemon_is_up_and_answers() {
         let later = Timestamp(origin().when.0 + 3_600_000_000);
         let reply =
             |map: &LusMap, ids: &[DaemonId], silent: &UnresponsiveDaemons, waiting: &[String], now| {

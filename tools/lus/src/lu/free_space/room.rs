@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn pool_quotas_apply_to_the_sum_of_all_requests() {
+    fn space_check_adds_up_all_requests_against_a_pools_byte_and_object_quotas() {
         assert!(fits(&[(3, 25, 5), (3, 25, 5)]));
         assert!(!fits(&[(3, 25, 5), (3, 26, 5)]));
         assert!(!fits(&[(3, 25, 5), (3, 25, 6)]));

@@ -105,7 +105,7 @@ mod tests {
     ];
 
     #[test]
-    fn destination_that_hosts_may_have_written_is_never_recreated() {
+    fn resumed_migration_never_recreates_a_destination_that_hosts_may_have_written() {
         use NextAction::{Failed, Lost, Prepare, Switch};
         let expected = [
             (ImageState::Gone, [Lost; 7]),
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn migration_destination_is_reopened_if_io_is_paused_or_copying_has_started() {
+    fn resumed_migration_reopens_the_destination_if_the_lu_is_unserved_or_copying_is_under_way() {
         use NextAction::{Continue, Failed, Lost, Reopen};
         let actions = |held| IMAGE_STATES.map(|new| from_new(new, held));
         assert_eq!(actions(false), [Lost, Continue, Failed, Continue, Reopen, Continue, Failed]);

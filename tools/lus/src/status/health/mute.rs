@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn muted_checks_match_the_expected_text_and_json() {
+    fn muted_health_check_is_shown_as_muted_and_leaves_the_status_health_ok() {
         let checks = [HealthCheck::from_details(
             Code::DaemonDown,
             vec![Detail::new(Subject::Daemon("a".into()), "lus.a is down")],

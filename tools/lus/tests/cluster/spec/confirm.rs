@@ -7,7 +7,7 @@ use super::changed;
 use super::site::{REALLY, Site};
 
 #[test]
-fn unconfirmed_prune_lists_both_data_loss_and_hosts_that_lose_disks() {
+fn unconfirmed_prune_is_refused_if_it_destroys_a_ram_disk_or_takes_a_logged_in_hosts_disk() {
     let site = Site::new();
     site.apply("disks: {name: 'ram:r', size: 8M}\ntargets: {name: STORE, hosts: WEB, luns: 'ram:r'}", "")
         .data();
@@ -21,7 +21,8 @@ fn unconfirmed_prune_lists_both_data_loss_and_hosts_that_lose_disks() {
 
 const GROUP: &str = "disks: {name: POOL/a, size: 8M}\ndisk_groups: {name: db, disks: POOL/a}\nschedules: {group: db, every: 1h, keep: 24}";
 
-/// Applies [`GROUP`], and enters snapshots of its schedule in the catalog, as a daemon would.
+/// Returns a test site with the spec [`GROUP`] applied and `count` scheduled snapshots of its disk group in the
+/// catalog.
 fn with_snapshots(count: u64) -> Site {
     let site = Site::new();
     site.apply(GROUP, "").data();

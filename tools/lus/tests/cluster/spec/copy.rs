@@ -8,7 +8,8 @@ use serde_json::Value;
 use super::changed;
 use super::site::Site;
 
-/// The script that builds the source cluster. It uses every option of its commands, except [`NOT_PROPERTIES`].
+/// The `lus` and `rbd` commands that create the configuration to export. They use every option of these `lus` commands,
+/// except those in [`NOT_PROPERTIES`].
 const SETUP: &str = "
     rbd create POOL/striped --size 8M --object-size 2M --stripe-unit 64K --stripe-count 4 --image-feature exclusive-lock;
     lu add POOL/striped --block-size 4096 --physical-block-size 65536 --wwn 5001405000000002 --serial s --vendor v

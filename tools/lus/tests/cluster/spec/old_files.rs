@@ -1,4 +1,4 @@
-//! Tests that applying an old export never assigns a disk's identity to different data.
+//! Tests that applying an outdated export never gives a disk's ID, WWN or serial to an image with different data.
 
 use super::changed;
 use super::site::{REALLY, Site, without};
@@ -6,7 +6,8 @@ use crate::support::run;
 
 const SWAP: &str = "rbd mv POOL/a POOL/c; rbd mv POOL/b POOL/a; rbd mv POOL/c POOL/b";
 
-/// Returns a site with the disk `a`, its export, and the export as version 0.3 wrote it.
+/// Creates a test site with the disk `POOL/a`. Returns it with two exports: in the current format and in that of LUS
+/// 0.3.
 fn exported() -> (Site, [String; 2]) {
     let site = Site::new();
     let export = site.run("lu create POOL/a 8M; export");
@@ -30,7 +31,7 @@ fn lose_map(site: &Site) {
 }
 
 #[test]
-fn apply_error_points_to_the_renamed_or_trashed_image() {
+fn old_export_is_refused_with_the_images_new_name_if_it_was_renamed_or_trashed() {
     let (site, files) = exported();
     site.run("lu rename POOL/a POOL/b; lu release POOL/b");
     assert!(!changed(&site.apply(&files[0], "--prune")));
@@ -38,7 +39,8 @@ fn apply_error_points_to_the_renamed_or_trashed_image() {
     all_refused(&site, &files, "its data in POOL/b");
     all_refused(&site, &[without(&files[1], &["id"])], "its data in POOL/b");
     site.needs_confirmation("disks: {name: POOL/a, size: 8M}", "", 1, "its data in POOL/b");
-    // A copy under the old name inherits the image metadata with the disk's identity, but must still be refused.
+    // Copy the image to its old name. The copy inherits the metadata with the disk's ID, but `lus apply` must refuse
+    // it.
     site.run("rbd cp POOL/b POOL/a");
     all_refused(&site, &files, "its data in POOL/b");
     site.run("rbd rm POOL/a; rbd trash mv POOL/b");
@@ -50,7 +52,7 @@ fn apply_error_points_to_the_renamed_or_trashed_image() {
 }
 
 #[test]
-fn disk_identity_follows_its_image_through_a_migration() {
+fn old_export_of_a_migrated_and_pruned_disk_is_refused_until_the_image_is_migrated_back() {
     let (site, files) = exported();
     site.run("rbd namespace create POOL/far; lu release POOL/a; rbd migration prepare POOL/a POOL/far/a");
     site.run("rbd migration execute POOL/far/a; rbd migration commit POOL/far/a");
@@ -65,12 +67,12 @@ fn disk_identity_follows_its_image_through_a_migration() {
 }
 
 #[test]
-fn deleted_disk_is_not_recreated_empty_with_its_old_identity() {
+fn old_export_cannot_recreate_a_deleted_disk_as_an_empty_image_with_the_same_id() {
     let (site, files) = exported();
     site.run(&format!("lu rm POOL/a {REALLY}"));
     all_refused(&site, &files, "a new, empty POOL/a");
     site.apply(&without(&files[0], &["id", "wwn"]), "--dry-run").data();
-    // No host has the disk and its data is gone, so a WWN that was chosen by hand is free again.
+    // A spec without the deleted disk's `id` may reuse its WWN, because its data is gone and no host still sees it.
     site.apply(&without(&files[1], &["id"]), "--dry-run").data();
     site.run("rbd create POOL/a --size 8M");
     all_refused(&site, &files, "the image POOL/a");
@@ -115,7 +117,7 @@ fn apply_refuses_a_disks_former_name_that_another_image_now_has() {
 }
 
 #[test]
-fn identity_known_to_a_logged_in_host_is_not_reused() {
+fn removed_disks_wwn_or_serial_cannot_be_reused_while_a_host_that_saw_it_is_logged_in() {
     let site = Site::new();
     let disks = ["{name: POOL/a, size: 8M, wwn: '5001405000000001'}", "{name: 'ram:r', size: 8M, serial: r}"];
     let spec = format!(

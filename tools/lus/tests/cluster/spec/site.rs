@@ -1,4 +1,4 @@
-//! A map and a pool of images that belong to one test.
+//! `Site`, the fixture of the `lus apply` tests: a private pool that holds one test's LUS map and images.
 
 use lus_map::{Epoch, Login, LoginWatermark};
 use lus_map_store::LoginStore;
@@ -8,7 +8,8 @@ use crate::support::{CommandOutput, Fixture, rbd};
 
 pub(super) const REALLY: &str = "--yes-i-really-mean-it";
 
-/// In commands, specs and expected messages, `POOL` stands for the site's pool and `STORE` for the target.
+/// One test's private pool and directory. In commands, specs and expected messages, its methods replace `POOL` with the
+/// pool's name, `STORE` with the target's IQN, and `WEB` with the host's IQN.
 pub(super) struct Site {
     pub(super) f: Fixture,
     pub(super) dir: tempfile::TempDir,
@@ -52,7 +53,8 @@ impl Site {
         });
     }
 
-    /// Asserts that the real run fails with `code` and `message`, while the dry run lists the changes and only warns.
+    /// Asserts that applying `spec` fails with exit code `code` and `message`, while a dry run succeeds and prints
+    /// `message` as a warning. Neither run may change the map or the list of images.
     #[track_caller]
     pub(super) fn needs_confirmation(&self, spec: &str, options: &str, code: i32, message: &str) {
         let message = self.expand(message);
@@ -79,7 +81,7 @@ impl Site {
         assert_eq!((images(), epoch()), before);
     }
 
-    /// Simulates a daemon that reports a login of `WEB`.
+    /// Registers a daemon, and records that the host `WEB` is logged in to the target `STORE` through it.
     pub(super) fn log_in(&self) {
         let (id, up_from) = self.f.register("a", "127.0.0.1:0/1", &[]);
         let store = self.f.store();

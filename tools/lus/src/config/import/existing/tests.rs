@@ -5,7 +5,8 @@ use super::*;
 use crate::config::import::plan::{Disk, image};
 use crate::config::import::tests::{imported, made};
 
-/// A configuration of one target: the disks for all hosts, each host's own disks, and the hosts and disks of a group.
+/// A target with three disks and two hosts, as flags: the disks mapped to all hosts; each host's own disks (`None` if
+/// the host is absent); the hosts in the host group; the group's disks.
 type Config = ([bool; 3], [Option<[bool; 3]>; 2], [bool; 2], [bool; 3]);
 
 fn target() -> Iqn {
@@ -73,7 +74,7 @@ proptest! {
 }
 
 #[test]
-fn a_secret_that_existing_hosts_will_need_is_reported() {
+fn import_warns_of_new_chap_secrets_for_discovery_and_existing_hosts_but_not_new_hosts() {
     let mut plan = plan_of(([true; 3], [Some([false; 3]), None], [false; 2], [false; 3]));
     let map = made(&plan);
     for subject in [Subject::Discovery, Subject::Host(target(), host(0)), Subject::Host(target(), host(1))] {

@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_portal_group_that_no_host_could_reach_gives_no_remote_access() {
+    fn lio_portal_group_with_no_portal_or_only_loopback_gives_remote_hosts_no_access() {
         let at = |portals| with(group(Some(false), None), "portals", portals);
         let local = at(json!([{"ip_address": "127.0.0.1"}]));
         assert!(plan_of(&[at(json!([]))]).luns.is_empty());
@@ -312,7 +312,8 @@ mod tests {
 
     const SECRETS: [&str; 2] = ["the-first-secret", "the-second-secret"];
 
-    /// Sets whether `group` requires CHAP, and gives both the group and its ACL the entry `secret` of [`SECRETS`].
+    /// Makes the LIO portal group require CHAP if `required`. If `secret` is given, sets the password of the group and
+    /// of its ACL to the entry of [`SECRETS`] with that index.
     fn with_secret(mut group: Value, required: bool, secret: Option<usize>) -> Value {
         group["attributes"]["authentication"] = json!(required);
         for path in ["", "/node_acls/0"] {
@@ -334,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_lio_attributes_get_the_kernels_defaults() {
+    fn omitted_lio_settings_default_to_required_chap_and_the_portal_groups_write_protection() {
         let mut group =
             with(group(None, Some([None; 2])), "attributes", json!({"prod_mode_write_protect": 1}));
         group["node_acls"][0]["mapped_luns"] =

@@ -139,7 +139,7 @@ fn import_is_refused_if_the_existing_target_admits_more_networks_than_the_file()
 }
 
 #[test]
-fn repeated_import_reports_the_added_hosts() {
+fn second_import_into_a_target_reports_only_the_newly_added_hosts() {
     let [one, two] = ["one", "two"].map(|host| format!("initiator-name iqn.2012-04.com.example:{host}\n"));
     let named = |map: &lus_map::LusMap| {
         let mut plan = target(&format!("initiator-address 127.0.0.1\n{one}{two}")).unwrap();
@@ -177,7 +177,7 @@ fn import_into_an_existing_target_is_refused_if_it_exposes_disks_or_locks_out_ho
 }
 
 #[test]
-fn target_with_an_unusable_secret_is_locked_out() {
+fn short_placeholder_or_unquoted_dollar_secret_locks_hosts_out_of_the_imported_target() {
     let subject = Subject::Target("iqn.2012-04.com.example:t".parse().unwrap());
     for secret in ["short", "PLEASE_CORRECT_THE_PASSWORD", "twelve$letters"] {
         assert_eq!(
@@ -193,7 +193,7 @@ fn target_with_an_unusable_secret_is_locked_out() {
 }
 
 #[test]
-fn import_of_a_second_server_drops_duplicate_serials_and_second_wwns() {
+fn imported_disk_that_collides_with_an_existing_one_gets_a_new_serial_and_no_second_wwn() {
     let map = made(&target("backing-store a").unwrap());
     let mut plan = target("backing-store b\nscsi_id 0b").unwrap();
     plan.resolve_duplicates(&map);
@@ -227,7 +227,7 @@ proptest! {
     })]
 
     #[test]
-    fn the_map_accepts_every_plan_and_access_rules_are_never_lost(lines in prop::collection::vec(
+    fn random_tgt_config_imports_with_its_address_restriction_and_chap_requirement_kept(lines in prop::collection::vec(
         "backing-store [a-d]|direct-store [ae]|scsi_(id|sn) [0g]|lun [12]|readonly [01]|incominguser u [ab$]{11,13}|initiator-address (ALL|::1|x)",
         0..7,
     )) {
