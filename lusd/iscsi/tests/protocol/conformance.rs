@@ -29,14 +29,14 @@ const KEY_NOTES: &[KeyNotes] = &[
     (&["MaxOutstandingR2T"], "at most 4", &["data_out::outstanding_r2ts_stay_within_the_negotiated_limit"]),
     (&["DefaultTime2Wait"], "the initiator's offer; LUS offers 0", &[BOUNDARY_TEST]),
     (&["DefaultTime2Retain"], "0", &[BOUNDARY_TEST]),
-    (&["DataPDUInOrder", "DataSequenceInOrder"], "Yes", &[BOUNDARY_TEST, "data_out::out_of_order_data_sequences_fail_the_task"]),
+    (&["DataPDUInOrder", "DataSequenceInOrder"], "Yes", &[BOUNDARY_TEST, "data_out::answering_the_second_r2t_before_the_first_fails_the_write_with_a_data_offset_error"]),
     (&["MaxConnections"], "up to `lus_session_connections_max` (1 by default, at most 16); additional connections cannot renegotiate session-wide keys", &[BOUNDARY_TEST, "negotiation::additional_connection_cannot_renegotiate_session_keys", "lusd: data_path::connections"]),
     (&["ErrorRecoveryLevel"], "0: an error ends the task or the connection", &[BOUNDARY_TEST]),
     (&["InitiatorName", "TargetName", "SessionType", "InitiatorAlias"], "", &["first_request.txt", "discovery.txt"]),
     (&["TargetAddress", "TargetPortalGroupTag", "TargetAlias"], "", &["first_request.txt", "answers.txt", "control::discovery_session_allows_only_text_and_logout"]),
     (&["SendTargets"], "All, a target name or an empty value; lists the portals of all daemons in the connection's address family", &["control::discovery_session_allows_only_text_and_logout", "control::normal_session_answers_send_targets_and_renegotiation_requests", "lusd: view::portals_are_filtered_by_the_initiators_address_family", "suite clients"]),
     (&["iSCSIProtocolLevel"], "at most 2 (RFC 7144)", &[BOUNDARY_TEST, "control::negotiated_protocol_level_decides_which_task_management_functions_are_supported"]),
-    (&["TaskReporting"], "RFC3720, ResponseFence, FastAbort. With any value, unit attentions and the responses to multi-task aborts and PREEMPT AND ABORT wait for acknowledgements on the session's other connections (RFC 7143 4.2.2.3.4), but not on other sessions (4.2.3.3)", &[BOUNDARY_TEST, "lusd: management::fast_abort_skips_r2t_data_and_notifies_affected_sessions", "lusd: connections::tmf_response_waits_for_acknowledgements_on_other_connections", "lusd: connections::unit_attention_and_preempt_and_abort_wait_for_acknowledgements_on_other_connections"]),
+    (&["TaskReporting"], "RFC3720, ResponseFence, FastAbort. With any value, unit attentions and the responses to multi-task aborts and PREEMPT AND ABORT wait for acknowledgements on the session's other connections (RFC 7143 4.2.2.3.4), but not on other sessions (4.2.3.3)", &[BOUNDARY_TEST, "lusd: management::lu_reset_with_fast_abort_needs_no_write_data_and_notifies_other_affected_sessions", "lusd: connections::tmf_response_waits_for_acknowledgements_on_other_connections", "lusd: connections::unit_attention_and_preempt_and_abort_wait_for_acknowledgements_on_other_connections"]),
     (&["X#NodeArchitecture"], "accepted without a response", &[BOUNDARY_TEST]),
     (&["IFMarker", "OFMarker", "IFMarkInt", "OFMarkInt"], "obsolete (RFC 7143 13.25)", &["negotiation::open_iscsi_offer_gets_the_expected_response", BOUNDARY_TEST]),
 ];
@@ -104,21 +104,21 @@ fn pdu_notes(opcode: Opcode) -> RowNotes {
         Opcode::NopOut => ("NOP-Out", "pings are echoed; also accepted as a reply to the target's ping, or as an acknowledgement", &["control::pings_are_echoed"]),
         Opcode::ScsiCommand => ("SCSI Command", "long CDBs, unsolicited and immediate data; ORDERED and HEAD OF QUEUE apply to the session's block commands across all its connections (SAM-5 8.6); ACA and bidirectional commands are refused", &["commands::command_event_carries_the_fields_of_the_pdu", "commands::extended_cdb_and_bidirectional_length_are_taken_from_the_ahs", "lusd: order::ordered_task_waits_for_older_tasks_and_blocks_newer_ones", "lusd: order::aca_task_attribute_is_rejected", "lusd: connections::ordered_task_waits_for_older_tasks_on_all_connections", "lusd: data::bidirectional_commands_are_refused"]),
         Opcode::TaskManagementRequest => ("Task Management Function Request", "see below", &["control::abort_task_event_identifies_the_task_to_abort", "control::negotiated_protocol_level_decides_which_task_management_functions_are_supported"]),
-        Opcode::LoginRequest => ("Login Request", "session and connection reinstatement, additional connections; rejected in the full feature phase", &["login::logins_match_the_stored_transcripts", "login::login_split_at_any_offset_succeeds", "lusd: sessions::login_with_the_same_isid_reinstates_the_session", "lusd: connections::login_with_the_same_cid_reinstates_the_connection", "control::unexpected_pdus_are_rejected"]),
+        Opcode::LoginRequest => ("Login Request", "session and connection reinstatement, additional connections; rejected in the full feature phase", &["login::logins_match_the_stored_transcripts", "login::login_request_split_across_two_socket_reads_at_any_offset_succeeds", "lusd: sessions::login_with_the_same_isid_resets_the_old_session_and_discards_its_waiting_writes", "lusd: connections::login_with_the_same_cid_resets_the_old_connection_and_continues_the_session", "control::snack_second_login_unknown_opcodes_and_reserved_task_attributes_get_a_reject_pdu"]),
         Opcode::TextRequest => ("Text Request", "SendTargets, and the keys that are valid in the full feature phase", &["control::discovery_session_allows_only_text_and_logout", "control::normal_session_answers_send_targets_and_renegotiation_requests", "control::malformed_or_oversized_text_is_rejected"]),
-        Opcode::DataOut => ("SCSI Data-Out", "sequences must be in order; a PDU may end inside a block; duplicates are ignored; more data than solicited fails the task", &["data_out::immediate_unsolicited_and_solicited_data_fill_one_buffer", "data_out::invalid_data_out_fails_only_its_task", "data_out::duplicate_data_out_pdu_is_ignored", "data_out::data_out_with_an_unknown_tag_is_discarded_or_rejected", "lusd: data::immediate_unsolicited_and_solicited_data_is_read_back", "suite clients", "qa memory"]),
-        Opcode::LogoutRequest => ("Logout Request", "closes the session or any of its connections; recovery is refused", &["control::logout_completes_after_pending_tasks_end", "control::refused_logout_leaves_the_session_usable", "sessions::connection_can_log_out_another_connection", "lusd: connections::logout_closes_the_named_connection_or_the_whole_session"]),
-        Opcode::SnackRequest => ("SNACK Request", "rejected: error recovery level 0", &["control::unexpected_pdus_are_rejected"]),
-        Opcode::NopIn => ("NOP-In", "pings idle connections and closes those that do not answer; announces a window that has opened", &["control::idle_connection_is_pinged_and_closed_without_a_reply", "commands::closed_window_does_not_advance_until_reopened"]),
+        Opcode::DataOut => ("SCSI Data-Out", "sequences must be in order; a PDU may end inside a block; duplicates are ignored; more data than solicited fails the task", &["data_out::immediate_unsolicited_and_solicited_data_fill_one_buffer", "data_out::invalid_data_out_fails_only_its_task", "data_out::duplicate_data_out_pdu_is_ignored", "data_out::data_out_is_discarded_for_an_unknown_task_and_rejected_for_an_unknown_transfer_tag", "lusd: data::immediate_unsolicited_and_solicited_data_is_read_back", "suite clients", "qa memory"]),
+        Opcode::LogoutRequest => ("Logout Request", "closes the session or any of its connections; recovery is refused", &["control::logout_completes_after_pending_tasks_end", "control::logout_with_an_unknown_cid_or_unsupported_reason_is_refused_and_the_session_continues", "sessions::connection_can_log_out_another_connection", "lusd: connections::logout_closes_the_named_connection_or_the_whole_session"]),
+        Opcode::SnackRequest => ("SNACK Request", "rejected: error recovery level 0", &["control::snack_second_login_unknown_opcodes_and_reserved_task_attributes_get_a_reject_pdu"]),
+        Opcode::NopIn => ("NOP-In", "pings idle connections and closes those that do not answer; announces a window that has opened", &["control::idle_connection_is_pinged_and_closed_without_a_reply", "commands::max_cmd_sn_does_not_advance_while_the_daemon_keeps_the_command_window_closed"]),
         Opcode::ScsiResponse => ("SCSI Response", "residuals, sense data", &["commands::reads_report_underflow_and_overflow_residuals", "commands::error_status_is_sent_in_a_separate_response_pdu", "lusd: data::transfer_length_mismatch_is_reported_as_underflow_or_overflow", "lusd: data::zero_length_and_wrong_direction_transfers_move_no_data"]),
-        Opcode::TaskManagementResponse => ("Task Management Function Response", "sent once the tasks are aborted; writes still in flight in RADOS keep their blocks locked", &["lusd: management::hung_write_is_aborted_immediately_and_keeps_its_range_locked"]),
+        Opcode::TaskManagementResponse => ("Task Management Function Response", "sent once the tasks are aborted; writes still in flight in RADOS keep their blocks locked", &["lusd: management::abort_of_a_hung_write_completes_at_once_but_overlapping_io_waits_for_the_write"]),
         Opcode::LoginResponse => ("Login Response", "see below for its statuses", &["login::logins_match_the_stored_transcripts"]),
         Opcode::TextResponse => ("Text Response", "long text spans several PDUs", &["control::long_send_targets_reply_spans_several_pdus"]),
         Opcode::DataIn => ("SCSI Data-In", "split into bursts and segments; the last PDU carries a GOOD status", &["commands::good_status_is_sent_in_the_last_data_in", "commands::long_read_is_split_into_segments_and_bursts"]),
-        Opcode::LogoutResponse => ("Logout Response", "sent once no task of the session or connection can still take effect", &["control::logout_completes_after_pending_tasks_end", "lusd: sessions::a_logout_ends_the_tasks_of_its_session"]),
-        Opcode::ReadyToTransfer => ("R2T", "up to MaxOutstandingR2T at a time; delayed while there is no memory for the data", &["data_out::outstanding_r2ts_stay_within_the_negotiated_limit", "data_out::held_write_gets_no_r2t_until_the_daemon_asks_for_its_data", "qa memory"]),
-        Opcode::AsyncMessage => ("Asynchronous Message", "see below", &["control::async_messages_are_sent_and_logout_requests_time_out"]),
-        Opcode::Reject => ("Reject", "includes the header of the rejected PDU", &["control::unexpected_pdus_are_rejected", "commands::duplicate_and_reserved_task_tags_are_rejected", "control::pending_task_management_requests_are_limited"]),
+        Opcode::LogoutResponse => ("Logout Response", "sent once no task of the session or connection can still take effect", &["control::logout_completes_after_pending_tasks_end", "lusd: sessions::logout_discards_the_sessions_waiting_commands_and_frees_their_buffers"]),
+        Opcode::ReadyToTransfer => ("R2T", "up to MaxOutstandingR2T at a time; delayed while there is no memory for the data", &["data_out::outstanding_r2ts_stay_within_the_negotiated_limit", "data_out::write_accepted_with_hold_gets_no_r2t_until_the_daemon_solicits_its_data", "qa memory"]),
+        Opcode::AsyncMessage => ("Asynchronous Message", "see below", &["control::async_messages_carry_their_parameters_and_an_ignored_logout_request_closes_the_connection"]),
+        Opcode::Reject => ("Reject", "includes the header of the rejected PDU", &["control::snack_second_login_unknown_opcodes_and_reserved_task_attributes_get_a_reject_pdu", "commands::duplicate_and_reserved_task_tags_are_rejected", "control::task_management_request_beyond_the_immediate_command_limit_is_rejected"]),
     }
 }
 
@@ -129,7 +129,9 @@ fn pdus(text: &mut String) {
         writeln!(text, "| {name} | {:02x} | {note} | {} |", opcode as u8, format_test_references(tests))
             .unwrap();
     }
-    let rejected = format_test_references(&["control::unexpected_pdus_are_rejected"]);
+    let rejected = format_test_references(&[
+        "control::snack_second_login_unknown_opcodes_and_reserved_task_attributes_get_a_reject_pdu",
+    ]);
     writeln!(text, "| any other | | Reject: command not supported | {rejected} |").unwrap();
     let numbers = [
         "commands::cmd_sn_and_stat_sn_wrap_around",
@@ -156,18 +158,18 @@ fn status_notes(status: LoginStatus) -> (&'static str, &'static [&'static str]) 
         LoginStatus::TargetMovedPermanently => ("`lus_login_redirect = permanent:ADDRESS:PORT`", &["answers.txt", "lusd: discovery::normal_logins_are_redirected_to_the_configured_address"]),
         LoginStatus::InitiatorError => ("invalid text, stages or flags; too many requests or bytes", &["first_request.txt", "operational.txt", "security.txt", "spanning.txt", "chap.txt"]),
         LoginStatus::AuthenticationFailure => ("CHAP failed, or is required and was not offered", &["security.txt", "chap.txt", "lusd: authentication::required_chap_cannot_be_skipped"]),
-        LoginStatus::AuthorizationFailure => ("the target does not admit the initiator", &["answers.txt", "lusd: discovery::login_is_refused_unless_the_current_view_lists_the_host"]),
-        LoginStatus::NotFound => ("the target does not exist or was removed", &["answers.txt", "lusd: discovery::login_is_refused_unless_the_current_view_lists_the_host"]),
+        LoginStatus::AuthorizationFailure => ("the target does not admit the initiator", &["answers.txt", "lusd: discovery::login_succeeds_only_while_the_target_exists_and_lists_the_host"]),
+        LoginStatus::NotFound => ("the target does not exist or was removed", &["answers.txt", "lusd: discovery::login_succeeds_only_while_the_target_exists_and_lists_the_host"]),
         LoginStatus::TargetRemoved => ("never: a removed target gets 0203", ENCODING_ONLY),
         LoginStatus::UnsupportedVersion => ("Version-min above 0", &["first_request.txt"]),
-        LoginStatus::TooManyConnections => ("more connections of a session than MaxConnections", &["answers.txt", "lusd: connections::session_serves_io_on_three_connections_and_refuses_a_fourth", "lusd: connections::invalid_attempts_to_join_a_session_are_refused"]),
+        LoginStatus::TooManyConnections => ("more connections of a session than MaxConnections", &["answers.txt", "lusd: connections::session_serves_io_on_three_connections_and_refuses_a_fourth", "lusd: connections::adding_a_connection_fails_with_a_wrong_tsih_name_or_isid_or_above_max_connections"]),
         LoginStatus::MissingParameter => ("no InitiatorName; no TargetName for a normal session; a missing CHAP key", &["first_request.txt", "chap.txt"]),
-        LoginStatus::CannotIncludeInSession => ("the TSIH belongs to another initiator or ISID", &["answers.txt", "lusd: connections::invalid_attempts_to_join_a_session_are_refused"]),
+        LoginStatus::CannotIncludeInSession => ("the TSIH belongs to another initiator or ISID", &["answers.txt", "lusd: connections::adding_a_connection_fails_with_a_wrong_tsih_name_or_isid_or_above_max_connections"]),
         LoginStatus::SessionTypeNotSupported => ("a SessionType other than Normal and Discovery", &["first_request.txt"]),
-        LoginStatus::SessionDoesNotExist => ("no session has this TSIH", &["answers.txt", "lusd: connections::invalid_attempts_to_join_a_session_are_refused"]),
+        LoginStatus::SessionDoesNotExist => ("no session has this TSIH", &["answers.txt", "lusd: connections::adding_a_connection_fails_with_a_wrong_tsih_name_or_isid_or_above_max_connections"]),
         LoginStatus::InvalidDuringLogin => ("another PDU before the login is done", &["first_request.txt", "spanning.txt"]),
         LoginStatus::TargetError => ("the kernel gives no random bytes for a challenge, or a stored secret cannot be used: no test triggers either cause", ENCODING_ONLY),
-        LoginStatus::ServiceUnavailable => ("the daemon cannot reach RADOS, or too many logins have failed recently", &["answers.txt", "lusd: sessions::daemon_cut_off_from_rados_resets_sessions_and_refuses_logins", "lusd: authentication::repeated_chap_failures_are_rate_limited"]),
+        LoginStatus::ServiceUnavailable => ("the daemon cannot reach RADOS, or too many logins have failed recently", &["answers.txt", "lusd: sessions::daemon_cut_off_from_rados_resets_sessions_and_refuses_logins", "lusd: authentication::host_gets_service_unavailable_after_eight_chap_failures_while_others_can_log_in"]),
         LoginStatus::OutOfResources => ("`lus_sessions_max` is reached. Exceeding `lus_logins_max` resets one pending login, and exceeding `lus_connections_max` closes the new connection, both without a status", &["answers.txt", "lusd: discovery::login_beyond_the_session_limit_gets_out_of_resources", "lusd: hostile::flood_of_half_open_logins_does_not_lock_out_other_hosts"]),
     }
 }
@@ -184,15 +186,15 @@ fn statuses(text: &mut String) {
 
 #[rustfmt::skip]
 fn event_notes(event: AsyncCode) -> RowNotes {
-    const ASYNC_TEST: &str = "control::async_messages_are_sent_and_logout_requests_time_out";
+    const ASYNC_TEST: &str = "control::async_messages_carry_their_parameters_and_an_ignored_logout_request_closes_the_connection";
     match event {
-        AsyncCode::ScsiEvent => ("SCSI event", "the LUN list changes (REPORTED LUNS DATA HAS CHANGED, on LUN 0) or an LU is resized (CAPACITY DATA HAS CHANGED); sent once per session, in addition to the unit attention", &[ASYNC_TEST, "lusd: messages::lun_change_sends_an_async_event", "lusd: messages::resize_sends_an_async_event", "lusd: messages::async_event_is_sent_once_per_session"]),
+        AsyncCode::ScsiEvent => ("SCSI event", "the LUN list changes (REPORTED LUNS DATA HAS CHANGED, on LUN 0) or an LU is resized (CAPACITY DATA HAS CHANGED); sent once per session, in addition to the unit attention", &[ASYNC_TEST, "lusd: messages::lun_change_sends_an_async_event", "lusd: messages::lu_resize_sends_a_capacity_changed_async_event_and_raises_a_unit_attention", "lusd: messages::async_event_is_sent_on_only_one_connection_of_a_session"]),
         AsyncCode::LogoutRequest => ("logout request", "the daemon stops, and its logical units are served elsewhere; an initiator that does not log out in time is disconnected", &[ASYNC_TEST, "lusd: sessions::logout_request_is_sent_once_and_io_continues_until_logout"]),
         AsyncCode::ConnectionDrop => ("connection dropped", "write data or a requested logout timed out", &[ASYNC_TEST, "data_out::connection_is_closed_when_solicited_write_data_stops_arriving", "lusd: memory::data_out_timeout_drops_the_connection"]),
         AsyncCode::SessionDrop => ("all connections of the session dropped", "the daemon stops, the host lost its access, TARGET COLD RESET; with the session's Time2Wait, and a Time2Retain of 0", &[ASYNC_TEST, "lusd: messages::session_drop_is_announced_by_an_async_message", "lusd: sessions::shutdown_flushes_pending_responses_before_closing", "lusd: views::removing_a_host_drops_its_session"]),
         AsyncCode::NegotiationRequest => ("negotiation request", "implemented, but the daemon never sends it", &[ASYNC_TEST]),
-        AsyncCode::TaskTermination => ("task termination", "with FastAbort: another session, or another connection of this one, has ended the tasks of a logical unit", &[ASYNC_TEST, "lusd: management::fast_abort_skips_r2t_data_and_notifies_affected_sessions", "lusd: connections::abort_task_set_aborts_tasks_on_other_connections"]),
-        AsyncCode::VendorSpecific => ("vendor specific", "never", &["async_message::every_event_round_trips"]),
+        AsyncCode::TaskTermination => ("task termination", "with FastAbort: another session, or another connection of this one, has ended the tasks of a logical unit", &[ASYNC_TEST, "lusd: management::lu_reset_with_fast_abort_needs_no_write_data_and_notifies_other_affected_sessions", "lusd: connections::abort_task_set_and_lu_reset_abort_tasks_on_the_sessions_other_connections"]),
+        AsyncCode::VendorSpecific => ("vendor specific", "never", &["async_message::async_messages_with_defined_event_codes_round_trip_and_others_are_rejected"]),
     }
 }
 
@@ -215,13 +217,13 @@ fn function_notes(function: TmfFunction) -> RowNotes {
         TmfFunction::AbortTaskSet => ("ABORT TASK SET", "function complete; aborts the session's tasks on the logical unit", &["control::negotiated_protocol_level_decides_which_task_management_functions_are_supported", "lusd: management::abort_task_set_affects_only_its_session_and_lu"]),
         TmfFunction::ClearAca => ("CLEAR ACA", "function not supported: there is no ACA (NACA)", &["control::negotiated_protocol_level_decides_which_task_management_functions_are_supported", "lusd: management::unsupported_tmfs_and_unknown_luns_are_refused"]),
         TmfFunction::ClearTaskSet => ("CLEAR TASK SET", "as ABORT TASK SET: each nexus has a task set of its own (TST=001b)", &["control::negotiated_protocol_level_decides_which_task_management_functions_are_supported", "lusd: management::clear_task_set_affects_only_its_own_nexus"]),
-        TmfFunction::LogicalUnitReset => ("LOGICAL UNIT RESET", "function complete; aborts the tasks of all sessions, with a unit attention for each", &["control::negotiated_protocol_level_decides_which_task_management_functions_are_supported", "lusd: management::a_logical_unit_reset_ends_the_tasks_of_all_sessions", "lusd: management::with_tas_a_reset_gives_other_hosts_task_aborted_status"]),
-        TmfFunction::TargetWarmReset => ("TARGET WARM RESET", "as LOGICAL UNIT RESET, for every logical unit that the session sees", &["control::negotiated_protocol_level_decides_which_task_management_functions_are_supported", "lusd: management::warm_reset_resets_all_lus_of_the_session"]),
-        TmfFunction::TargetColdReset => ("TARGET COLD RESET", "as TARGET WARM RESET, and closes all sessions of the target", &["control::negotiated_protocol_level_decides_which_task_management_functions_are_supported", "lusd: management::a_cold_reset_ends_the_sessions_of_the_target"]),
+        TmfFunction::LogicalUnitReset => ("LOGICAL UNIT RESET", "function complete; aborts the tasks of all sessions, with a unit attention for each", &["control::negotiated_protocol_level_decides_which_task_management_functions_are_supported", "lusd: management::lu_reset_aborts_all_sessions_commands_for_that_lu_and_raises_a_unit_attention", "lusd: management::with_tas_a_reset_gives_other_hosts_task_aborted_status"]),
+        TmfFunction::TargetWarmReset => ("TARGET WARM RESET", "as LOGICAL UNIT RESET, for every logical unit that the session sees", &["control::negotiated_protocol_level_decides_which_task_management_functions_are_supported", "lusd: management::target_warm_reset_aborts_writes_and_raises_unit_attentions_for_all_lus_and_hosts"]),
+        TmfFunction::TargetColdReset => ("TARGET COLD RESET", "as TARGET WARM RESET, and closes all sessions of the target", &["control::negotiated_protocol_level_decides_which_task_management_functions_are_supported", "lusd: management::target_cold_reset_drops_all_sessions_and_discards_waiting_writes"]),
         TmfFunction::TaskReassign => ("TASK REASSIGN", "task allegiance reassignment not supported", &["control::negotiated_protocol_level_decides_which_task_management_functions_are_supported", "lusd: management::unsupported_tmfs_and_unknown_luns_are_refused"]),
         TmfFunction::QueryTask => ("QUERY TASK", "function succeeded, or complete; covers all connections of the session", &["control::negotiated_protocol_level_decides_which_task_management_functions_are_supported", "lusd: management::query_tmfs_report_pending_tasks_and_unit_attentions", "lusd: connections::query_task_finds_tasks_on_other_connections"]),
         TmfFunction::QueryTaskSet => ("QUERY TASK SET", "as QUERY TASK", &["control::negotiated_protocol_level_decides_which_task_management_functions_are_supported", "lusd: management::query_tmfs_report_pending_tasks_and_unit_attentions", "lusd: connections::query_task_finds_tasks_on_other_connections"]),
-        TmfFunction::ItNexusReset => ("I_T NEXUS RESET", "function complete; releases an SPC-2 reservation, keeps persistent reservations, and raises the nexus loss unit attention", &["control::negotiated_protocol_level_decides_which_task_management_functions_are_supported", "lusd: management::a_nexus_reset_ends_the_tasks_of_its_own_session", "lusd: reservations::reserve_6_is_released_by_nexus_loss_and_resets"]),
+        TmfFunction::ItNexusReset => ("I_T NEXUS RESET", "function complete; releases an SPC-2 reservation, keeps persistent reservations, and raises the nexus loss unit attention", &["control::negotiated_protocol_level_decides_which_task_management_functions_are_supported", "lusd: management::i_t_nexus_reset_aborts_only_its_own_sessions_commands", "lusd: reservations::reserve_6_is_released_by_logout_disconnect_and_resets_but_persistent_keys_remain"]),
         TmfFunction::QueryAsynchronousEvent => ("QUERY ASYNCHRONOUS EVENT", "function succeeded with the unit attention that is to be reported next, or complete", &["control::negotiated_protocol_level_decides_which_task_management_functions_are_supported", "lusd: management::query_tmfs_report_pending_tasks_and_unit_attentions"]),
     }
 }
@@ -247,12 +249,12 @@ fn functions(text: &mut String) {
     ]);
     writeln!(text, "| any other | | | function not supported | {unknown} |").unwrap();
     let data = format_test_references(&[
-        "control::cancelled_write_waits_for_solicited_data",
+        "control::cancelled_write_fails_only_after_the_data_for_its_outstanding_r2ts_has_arrived",
         "lusd: management::lu_reset_waits_for_outstanding_r2t_data",
     ]);
     let all = format_test_references(&[
-        "lusd: connections::abort_task_set_aborts_tasks_on_other_connections",
-        "sessions::multi_task_aborts_wait_for_earlier_commands",
+        "lusd: connections::abort_task_set_and_lu_reset_abort_tasks_on_the_sessions_other_connections",
+        "sessions::abort_task_set_and_lu_reset_wait_until_commands_with_a_lower_cmd_sn_have_arrived",
         "lusd: connections::tmf_waits_for_commands_with_a_lower_cmd_sn",
         "lusd: connections::tmf_response_waits_for_acknowledgements_on_other_connections",
     ]);
@@ -261,7 +263,7 @@ fn functions(text: &mut String) {
         "\nMulti-task aborts wait for solicited data for at most one second, because some initiators never send it. With FastAbort they do not wait at\n\
          all (RFC 7143 4.2.3): {data}. They cover all connections of the session, including commands still in transit with lower sequence\n\
          numbers, and wait until earlier responses on those connections are acknowledged: {all}.\n\n\
-         REPORT SUPPORTED TASK MANAGEMENT FUNCTIONS lists the supported functions: `primary::reported_task_management_functions_come_from_the_target_port`.\n"
+         REPORT SUPPORTED TASK MANAGEMENT FUNCTIONS lists the supported functions: `primary::report_supported_tmfs_lists_the_functions_configured_for_the_target_port`.\n"
     )
     .unwrap();
 }
