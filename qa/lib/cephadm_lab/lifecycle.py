@@ -154,7 +154,8 @@ def install_mgr_module(gateways: Gateways) -> None:
     gateways.ensure_deployed()
     lab, install = gateways.lab, f"{gateways.apply(image=gateways.running_image())} --mgr-module"
     if not lab.query("ceph mgr dump")["standbys"]:
-        gateways.run(install, errno.EBUSY)
+        lab.gw1.run("ceph orch apply mgr 1")
+        gateways.run(install, errno.EBUSY, "needs a standby")
         lab.gw1.run("ceph orch apply mgr 2")
         eventually("a standby manager runs", lambda: lab.query("ceph mgr dump")["standbys"])
     with gateways.writing():

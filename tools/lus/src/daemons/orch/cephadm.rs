@@ -335,10 +335,9 @@ fn last_line(text: &str) -> &str {
     text.trim().lines().next_back().unwrap_or_default()
 }
 
-/// The first and last lines of an event, which may contain cephadm's whole output.
+/// Shortens an event that quotes cephadm's whole output, as a Python list, to the error at its end.
 fn abridged(event: &str) -> String {
-    event
-        .trim()
-        .split_once('\n')
-        .map_or_else(|| event.to_owned(), |(first, rest)| format!("{first} ... {}", last_line(rest)))
+    let Some((summary, output)) = event.split_once(", stderr: ") else { return event.to_owned() };
+    let output = output.trim_end_matches(['"', '\'', ']']).replace("\\n", "\n").replace("\\'", "'");
+    format!("{summary}: {}\"", last_line(&output))
 }
