@@ -4,6 +4,7 @@ import errno
 
 import qa
 from cephadm_lab.gateways import Gateways, eventually, report_pause
+from cephadm_lab.lab import Lab
 from cephadm_lab.node import OPEN_FILES, Node
 
 KILLS = 6
@@ -59,6 +60,13 @@ def kill(gateways: Gateways) -> None:
         eventually("systemd starts a new container", lambda: gateways.inspect(node, "Id") not in ("", before[0]) and gateways.up().get(node.name, 0) > last)
 
 
+def _cut_gw2(lab: Lab) -> None:
+    """In a reused lab, gw2 may have the active manager, for which the monitor would wait five minutes."""
+    lab.cut_power(lab.gw2)
+    if lab.query("ceph mgr stat")["active_name"].startswith("gw2"):
+        lab.gw1.run("ceph mgr fail")
+
+
 def cut_power(gateways: Gateways) -> None:
     """The portal's holder loses power. `apply` refuses to work without it. Its daemon starts at boot."""
     gateways.ensure_deployed()
@@ -67,7 +75,7 @@ def cut_power(gateways: Gateways) -> None:
     before, image = gateways.up(), gateways.running_image()
     with gateways.writing() as host:
         host.longest_s = 0
-        lab.cut_power(lab.gw2)
+        _cut_gw2(lab)
         try:
             eventually("lus.gw2 is down", lambda: "gw2" not in gateways.up())
             report_pause(host, "power loss")
@@ -83,7 +91,7 @@ def drop_dead_host(gateways: Gateways) -> None:
     """A gateway can leave the service while its host is off. cephadm removes it when the host returns."""
     gateways.ensure_deployed()
     lab, alone = gateways.lab, gateways.apply("gw1", gateways.running_image())
-    lab.cut_power(lab.gw2)
+    _cut_gw2(lab)
     try:
         eventually("lus.gw2 is down", lambda: "gw2" not in gateways.up())
         gateways.run(alone, says="when the node is back")
