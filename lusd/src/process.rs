@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn restart_state_is_accepted_only_for_the_same_pid() {
+    fn state_passed_across_a_re_exec_is_accepted_only_if_well_formed_and_written_by_the_same_pid() {
         assert_eq!(RestartState::parse("17 2 40", 17), Some(RestartState { count: 2, up_from: Epoch(40) }));
         for (text, pid) in [("17 2 40", 18), ("17 2", 17), ("", 17), ("17 x 1", 17)] {
             assert_eq!(RestartState::parse(text, pid), None, "{text}");

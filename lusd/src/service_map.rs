@@ -167,7 +167,7 @@ mod tests {
     use crate::data_path::Limits;
 
     #[test]
-    fn data_buffer_shortage_in_five_consecutive_checks_raises_a_health_check() {
+    fn data_buffer_shortage_raises_a_health_check_after_five_consecutive_polling_intervals() {
         let service = DataPath::new(Limits::default().with(|limits| limits.buffers.total = 8 << 20), 1);
         let connection = ConnectionMemory::new(service.tasks.memory.clone(), 8 << 20);
         let reported = || {

@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn abstaining_leader_steps_down_but_still_votes() {
+    fn leader_told_not_to_stand_for_election_steps_down_but_still_votes() {
         let mut cluster = Cluster::new(&[1, 2, 3]);
         cluster.ticks(ELECTION_TICKS * 4);
         let first = cluster.elected().unwrap();

@@ -375,7 +375,7 @@ mod tests {
     use crate::data_objects::SUPPORTED;
 
     #[test]
-    fn unsupported_features_striping_options_and_qos_disable_native_reads() {
+    fn native_reads_are_disabled_by_unsupported_features_by_striping_by_replica_reads_and_by_qos() {
         let of = |change: &dyn Fn(&mut ImageHeader)| {
             let mut header = ImageHeader {
                 version: 1,

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn not_found_reply_for_a_written_object_is_ignored_until_a_discard() {
+    fn not_found_reply_does_not_cache_a_written_object_as_missing_unless_it_was_since_discarded() {
         let table = ObjectEnds::new(OBJECT, OBJECT);
         table.note_write(0, 511);
         table.note_not_found(0);

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn each_opcode_predicate_matches_exactly_the_expected_commands_of_the_table() {
+    fn cdb_classifiers_such_as_is_read_or_write_match_exactly_the_expected_commands() {
         assert_eq!(names(is_test_unit_ready), ["TEST UNIT READY"]);
         assert_eq!(names(is_extended_copy), ["EXTENDED COPY (LID1)"]);
         assert_eq!(names(is_read_capacity), ["READ CAPACITY (10)", "READ CAPACITY (16)"]);

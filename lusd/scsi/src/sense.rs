@@ -367,7 +367,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fixed_format_is_18_bytes_with_field_pointer() {
+    fn fixed_format_sense_is_18_bytes_and_points_to_the_invalid_cdb_or_parameter_field() {
         let sense = CheckCondition::invalid_field(2, Some(5)).sense(SenseFormat::Fixed);
         assert_eq!(
             &sense[..],
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn descriptor_format_carries_64_bit_information() {
+    fn descriptor_format_sense_carries_a_64_bit_information_field_and_a_field_pointer() {
         let sense = CheckCondition::lba_out_of_range(0x1_0000_0000).sense(SenseFormat::Descriptor);
         assert_eq!(&sense[..], [0x72, 5, 0x21, 0, 0, 0, 0, 12, 0, 0x0a, 0x80, 0, 0, 0, 0, 1, 0, 0, 0, 0]);
         let sense = CheckCondition::invalid_field(1, Some(7)).sense(SenseFormat::Descriptor);
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_reported_in_fixed_and_descriptor_sense() {
+    fn progress_indication_field_is_encoded_in_fixed_and_descriptor_format_sense() {
         let check = CheckCondition::new(SenseCode::new(SenseKey::NotReady, 0x04, 0x01)).with_progress(0x8000);
         assert_eq!(&check.sense(SenseFormat::Fixed)[15..], [0x80, 0x80, 0]);
         assert_eq!(&check.sense(SenseFormat::Descriptor)[8..], [2, 6, 0, 0, 0x80, 0x80, 0, 0]);

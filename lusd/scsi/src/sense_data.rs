@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_or_unknown_sense_data_has_no_code() {
+    fn sense_data_that_is_truncated_or_of_an_unknown_format_yields_no_sense_code() {
         assert!(SenseData::new(&[]).is_none() && SenseData::new(&[0x7f; 18]).is_none());
         let code = UnitAttention::PowerOn.code();
         for (format, needed) in FORMATS.into_iter().zip([14, 4]) {

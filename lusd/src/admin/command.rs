@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn only_format_json_selects_compact_output() {
+    fn admin_response_is_compact_only_if_the_requested_format_is_plain_json() {
         let compact = |format: &str| parse(&json!({"prefix": "help", "format": format})).unwrap().compact;
         assert!(compact("json") && !compact("json-pretty") && !compact("xml"));
     }

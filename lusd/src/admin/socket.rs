@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_the_socket_of_a_dead_process_is_replaced() {
+    async fn admin_socket_replaces_an_existing_file_only_if_it_is_a_socket_without_a_listener() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.asok");
         let in_use = |path: &Path| listen(path).unwrap_err().kind() == io::ErrorKind::AddrInUse;

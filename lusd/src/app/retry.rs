@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn foreground_start_retries_transient_errors_and_a_restart_also_retries_persistent_ones() {
+    fn first_start_retries_transient_errors_only_in_foreground_but_re_exec_even_persistent_ones() {
         let earlier = RestartState { count: 1, up_from: Epoch(7) };
         let waits = |foreground, earlier, error: &anyhow::Error| {
             RetryPolicy::of(foreground, earlier).should_retry(error, PERSISTENT_RETRY_MAX)

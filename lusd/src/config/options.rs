@@ -495,7 +495,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn defaults_parse_and_option_names_are_canonical() {
+    fn each_option_has_a_valid_default_a_description_and_a_unique_name_in_normalized_spelling() {
         for row in OPTIONS {
             assert!(row.parse(row.default).is_ok(), "{}: {}", row.name, row.default);
             assert_eq!(canonical(row.name), row.name);

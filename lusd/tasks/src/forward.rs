@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forward_header_round_trips_and_gives_the_arrival_time() {
+    fn forwarded_command_header_round_trips_and_tells_when_the_command_arrived_from_its_host() {
         let header =
             ForwardHeader { unit: LuId(Uuid::from_u128(7 << 64 | 9)), clock: Duration::from_micros(12_345) };
         assert_eq!(ForwardHeader::from_note(&header.to_note()), header);

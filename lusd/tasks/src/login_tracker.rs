@@ -328,7 +328,7 @@ mod tests {
         first.log_out();
         drop(second);
         assert_eq!(write(&login_tracker), RecordChanges::default(), "the second session was lost");
-        // The lost session returns with two connections, and then logs out.
+        // Session 2, which ended without a logout, logs in again with two connections and then logs out.
         let (second, third) = (enter(2), enter(2));
         assert_eq!(write(&login_tracker), RecordChanges::default(), "the host is already recorded");
         assert_eq!(login_tracker.to_write(true), added, "the entry keeps the epoch of the first login");
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn host_beyond_the_login_record_limit_gets_a_nameless_entry_that_logout_does_not_remove() {
+    fn host_that_does_not_fit_in_the_login_record_gets_an_overflow_entry_that_survives_logout() {
         let login_tracker = Arc::new(LoginTracker::default());
         let all: Vec<TrackedLogin> =
             (0..=HOSTS_MAX).map(|n| login_tracker.enter(TARGET, &format!("h{n}"), [1; 6])).collect();
@@ -379,11 +379,11 @@ mod tests {
             let login = enter(&name);
             assert_eq!(write(&login_tracker).enter, added(&name));
             login.log_out();
-            // The host logs in again before its removal is written, and keeps its slot.
+            // The host logs in again before it has been removed from the login record, and keeps its slot there.
             let login = enter(&name);
             assert_eq!(write(&login_tracker).enter, added(&name));
             login.log_out();
-            // This host was never recorded, so its logout frees no slot.
+            // Host "brief" logs out before it is written to the login record, so its logout frees no slot there.
             enter("brief").log_out();
             assert_eq!(write(&login_tracker).leave.len(), 2);
         }
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn login_waits_until_its_host_is_recorded_or_the_write_times_out() {
+    async fn login_waits_with_a_timeout_until_its_host_is_written_to_the_login_record() {
         let login_tracker = Arc::new(LoginTracker::default());
         let login = login_tracker.enter(TARGET, "a", [1; 6]);
         assert!(login.wait_recorded().await, "recording is disabled");

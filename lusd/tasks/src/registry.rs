@@ -543,7 +543,7 @@ mod tests {
         sessions.unregister(&second, Some(&nexus(1)));
         sessions.unregister(&first, Some(&nexus(1)));
         assert_eq!(sessions.find(&nexus(1), 1), Ok(3), "one connection is left");
-        // A new session ends all connections of the old one.
+        // A new session for the same nexus ends all connections of the previous session.
         let new = sessions.register(Arc::default(), PEER);
         assert_eq!(
             sessions.start_session(nexus(1), &new, ConnectionId { session_id: 5, ..CONNECTION_ID })[0].id,
@@ -556,7 +556,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn reinstatement_resets_and_waits_for_the_old_session() {
+    async fn new_session_for_a_nexus_resets_the_old_sessions_connection_and_can_wait_for_it_to_end() {
         let sessions = Sessions::default();
         let old = sessions.register(Arc::default(), PEER);
         let new = sessions.register(Arc::default(), PEER);
@@ -580,7 +580,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn all_sockets_closed_waits_for_the_last_socket() {
+    async fn waiting_for_all_sockets_to_close_ends_only_when_the_last_one_has_closed() {
         let sessions = Sessions::default();
         sessions.all_sockets_closed().await;
         let (_first, _second) =
@@ -633,7 +633,7 @@ mod tests {
     }
 
     #[test]
-    fn reset_and_logout_requests_affect_only_existing_connections() {
+    fn resetting_all_connections_or_asking_them_to_log_out_does_not_affect_later_connections() {
         let sessions = Sessions::default();
         let first = sessions.register(Arc::default(), PEER);
         sessions.ask_for_logout();

@@ -173,7 +173,8 @@ mod tests {
 
     use super::*;
 
-    /// Checks the status and sense code for each row of the errno table, except those that reset the session.
+    /// Checks the SCSI status and sense code for each back end errno in `errno::ROWS`, except for the errnos that cause
+    /// a session reset instead of a status.
     #[test]
     fn each_errno_maps_to_the_expected_scsi_status() {
         let check = |fault: Fault| (Status::CheckCondition, Some(fault.code()));

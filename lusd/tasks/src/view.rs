@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn portals_are_filtered_by_the_initiators_address_family() {
+    fn discovery_lists_only_portals_of_the_ip_family_that_the_initiator_connected_with() {
         let portal = |address: &str| Portal { address: address.parse().unwrap(), group_tag: 1 };
         let portals = ["0.0.0.0:3260", "[::]:3260", "192.0.2.7:3261", "[2001:db8::7]:3260"].map(portal);
         let view = View { portals: portals.into(), ..Default::default() };
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn host_restricted_to_portals_is_admitted_if_one_of_the_daemons_nat_addresses_matches() {
+    fn host_restricted_to_a_portal_network_is_admitted_if_the_daemon_has_a_nat_address_in_it() {
         let at = |address: &str| address.parse::<IpAddr>().unwrap();
         let network = "203.0.113.0/24".parse().unwrap();
         let target =

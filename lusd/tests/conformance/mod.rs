@@ -31,8 +31,9 @@ pub(crate) fn check_part(part: &str, text: &str) {
     assert_eq!(found, text, "doc/internals/conformance.md is stale: run this test with LUS_BLESS=1");
 }
 
-/// Formats test references for the document, and panics if one does not exist. The forms are `file::test` (this crate),
-/// `lusd: file::test` (the daemon), `file.txt`, `qa NAME` and `suite NAME`.
+/// Formats test references for conformance.md, and panics if a cited test does not exist. A reference is `file::test`
+/// or a file name (in this crate), `lusd: file::test` (anywhere under `lusd`), `qa NAME` (in `qa/checks`) or `suite
+/// NAME` (in `qa/suites/lus`).
 pub(crate) fn format_test_references(tests: &[&str]) -> String {
     let names: Vec<_> = tests
         .iter()

@@ -145,7 +145,7 @@ proptest! {
     }
 
     #[test]
-    fn unregistered_nexus_can_only_register(
+    fn unregistered_nexus_gets_a_conflict_for_any_persistent_reservation_action_but_register(
         from in nexus(), action in action(), kind in kind(), key in 1u64..4,
     ) {
         let other = Nexus { initiator: port(9), target_port: 1 };

@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn name_length_is_checked_after_lowercasing() {
+    fn initiator_name_in_a_transport_id_is_limited_to_223_bytes_after_lowercasing() {
         let device = |name: &str| {
             let mut bytes = vec![0x05, 0, 0, 228];
             bytes.extend_from_slice(name.as_bytes());
@@ -139,7 +139,7 @@ mod tests {
         }
 
         #[test]
-        fn random_input_is_never_decoded_past_its_end(noise in proptest::collection::vec(any::<u8>(), 0..64), head in 0usize..3) {
+        fn transport_id_decoded_from_random_bytes_is_never_longer_than_the_input(noise in proptest::collection::vec(any::<u8>(), 0..64), head in 0usize..3) {
             let mut bytes = noise;
             if bytes.len() > 3 {
                 bytes[0] = [0x05, 0x45, bytes[0]][head];

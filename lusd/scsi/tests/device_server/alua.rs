@@ -263,7 +263,7 @@ fn enabling_alua_sets_tpgs_in_inquiry_and_raises_unit_attentions() {
 }
 
 #[test]
-fn commands_interrupted_by_a_handover_get_an_alua_unit_attention_and_then_transitioning() {
+fn first_command_interrupted_by_a_handover_gets_an_alua_unit_attention_and_later_ones_not_ready() {
     let transitioning = AccessState::Transitioning.code().unwrap();
     for access in [AccessState::Standby, AccessState::Transitioning] {
         let fixture = Fixture::new();
@@ -277,7 +277,8 @@ fn commands_interrupted_by_a_handover_get_an_alua_unit_attention_and_then_transi
         assert_eq!(fixture.lu.not_serving_sense(Some(&fixture.nexus)).code, transitioning);
         fixture.lu.set_port_groups(port_groups(TAGS[0], Some(TAGS[1])));
         fixture.lu.set_access(access);
-        // The first command reports the state change ahead of other unit attentions. Later ones report "transitioning".
+        // The interrupted UNMAP gets the ALUA unit attention, although the one for the capacity change is older.
+        // Further interrupted commands get NOT READY, "transitioning".
         let first = parameters.finish(fixture.unit(), &[0; 24]);
         assert_eq!(first.unwrap_err().code, CHANGED.code());
         assert_eq!(fixture.lu.not_serving_sense(Some(&fixture.nexus)).code, transitioning);
@@ -312,7 +313,8 @@ fn alua_report_shows_the_final_state_after_threads_change_owner_and_access_state
             }
         });
     });
-    // After the last unit attention, the report must match the final access state and owner.
+    // All the changes leave one ALUA unit attention. After it, REPORT TARGET PORT GROUPS must show the final access
+    // state and owner.
     assert_eq!(drain_unit_attentions(&fixture, &fixture.nexus), [CHANGED.code()]);
     let own = match fixture.lu.access() {
         AccessState::Unavailable => 3,
@@ -409,7 +411,7 @@ proptest! {
 
     /// An ALUA state change raises a unit attention even if it is reverted before the nexus sends its next command.
     #[test]
-    fn unit_attention_is_raised_exactly_when_reported_states_change(
+    fn alua_unit_attention_is_raised_exactly_when_the_reported_state_of_a_port_group_changes(
         steps in proptest::collection::vec((0..ACCESS.len(), 0..TAGS.len(), any::<[bool; 3]>(), any::<bool>()), 1..30),
     ) {
         let fixture = Fixture::new();

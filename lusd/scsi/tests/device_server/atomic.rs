@@ -23,7 +23,7 @@ fn write_atomic(lba: u64, blocks: u16) -> [u8; 16] {
 }
 
 #[test]
-fn compare_and_write_transfers_twice_its_block_count() {
+fn compare_and_write_of_n_blocks_takes_2n_blocks_of_data_out() {
     let fixture = Fixture::new();
     for (lba, blocks) in [(0, 1), (7, 255), (LAST, 1), (BLOCKS - 255, 255)] {
         let op = BlockOp::CompareAndWrite(range(lba, blocks));
@@ -160,7 +160,8 @@ fn atomic_writes_that_linux_may_merge_within_the_advertised_limits_are_all_accep
         for end in [object, 2 * object] {
             let (mut write, mut tried) = (granularity, 0);
             while write <= max {
-                // Try every merged request that starts before the object boundary and reaches it.
+                // Try every request that Linux could merge from writes of `write` blocks, and that ends at or crosses
+                // the RADOS object boundary `end`.
                 for merged in (write..=max).step_by(write as usize) {
                     let first = (end - merged).next_multiple_of(write);
                     for lba in (first..end).step_by(write as usize) {
@@ -176,7 +177,7 @@ fn atomic_writes_that_linux_may_merge_within_the_advertised_limits_are_all_accep
 }
 
 #[test]
-fn ranges_overlap_where_they_share_a_byte() {
+fn two_byte_ranges_overlap_exactly_if_they_share_a_byte() {
     for (other, expected) in
         [((0, 8), false), ((0, 9), true), ((8, 1), true), ((15, 9), true), ((16, 1), false)]
     {

@@ -134,7 +134,7 @@ fn capacity_and_inquiry_data_changes_raise_one_unit_attention_on_every_nexus() {
 }
 
 #[test]
-fn unit_attention_from_another_thread_is_not_lost() {
+fn unit_attention_is_not_lost_while_another_thread_keeps_resizing_the_lu() {
     let fixture = Fixture::new();
     let rounds = 2_000u64;
     std::thread::scope(|scope| {
@@ -181,8 +181,8 @@ fn queue_op() -> impl Strategy<Value = QueueOp> {
     ]
 }
 
-/// Reference model with one sorted list per nexus. Only the highest-priority reset (the first four kinds) is kept, and
-/// POWER ON supersedes an access state change.
+/// A reference model of each nexus's pending unit attentions, as `UnitAttention` discriminants in priority order. Of
+/// those that report a reset (0 to 3), only the first is kept. POWER ON supersedes an ALUA state change.
 #[derive(Default)]
 struct Model([Vec<usize>; NEXUSES]);
 

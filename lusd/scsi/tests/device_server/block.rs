@@ -109,7 +109,7 @@ fn transfers_beyond_the_announced_maximum_are_refused() {
 }
 
 #[test]
-fn lbas_and_lengths_are_converted_to_bytes_with_the_lu_4096_byte_block_size() {
+fn lu_with_4096_byte_blocks_converts_lbas_and_lengths_to_bytes_with_that_block_size() {
     let fixture = Fixture::with_4k_blocks();
     assert_eq!(fixture.lu.blocks(), BLOCKS / 8);
     let expected = Range { offset: 3 << 12, len: 2 << 12 };
@@ -436,7 +436,7 @@ fn command_table_flags_exactly_the_modifying_commands_as_writes() {
 }
 
 #[test]
-fn planned_operation_is_rechecked_against_capacity_write_protection_and_access_state() {
+fn planned_io_is_refused_if_a_later_shrink_write_protection_or_standby_state_forbids_it() {
     let fixture = Fixture::new();
     let write = fixture.op(&cdb10(0x2a, 0, LAST as u32, 1)).0;
     let read = fixture.op(&cdb10(0x28, 0, LAST as u32, 1)).0;
@@ -466,7 +466,7 @@ fn unmap_gets_an_alua_unit_attention_if_the_lu_enters_standby_before_its_paramet
 }
 
 #[test]
-fn command_with_too_little_data_out_is_shortened_or_refused() {
+fn short_data_out_truncates_a_write_to_whole_blocks_but_fails_a_write_same() {
     let fixture = Fixture::new();
     let limited = |cdb: [u8; 16], available| {
         let mut plan = fixture.plan(&cdb).unwrap();

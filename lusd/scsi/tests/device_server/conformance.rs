@@ -258,7 +258,7 @@ fn conformance_notes_name_only_existing_commands_and_cover_every_vpd_mode_and_lo
 }
 
 #[test]
-fn document_matches_the_command_and_page_tables() {
+fn conformance_md_matches_the_tables_of_scsi_commands_pages_and_unit_attentions() {
     let mut text = String::from(
         "## SCSI commands\n\n\
          [lusd/scsi/COMMANDS.md](../../lusd/scsi/COMMANDS.md) has their CDB usage, timeouts and flags. These tests also cover every command:\n\
@@ -295,6 +295,6 @@ fn document_matches_the_command_and_page_tables() {
 }
 
 #[test]
-fn every_test_cited_in_the_document_exists() {
+fn every_test_cited_in_conformance_md_exists() {
     assert_eq!(missing_names(), Vec::<String>::new());
 }

@@ -81,7 +81,7 @@ fn extended_copy_segment_is_converted_to_source_and_destination_byte_ranges() {
 }
 
 #[test]
-fn copy_target_descriptor_matches_the_lu_uuid_but_not_a_port_designator_or_wrong_code_set() {
+fn copy_target_can_name_an_lu_by_uuid_but_not_by_a_port_designator_or_with_a_wrong_code_set() {
     let fixture = Fixture::new();
     let mut uuid = target(&fixture);
     (uuid[5], uuid[7], uuid[8], uuid[9]) = (0x0a, 18, 0x10, 0);

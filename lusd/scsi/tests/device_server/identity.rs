@@ -87,7 +87,7 @@ fn vpd_page_83_has_designators_for_the_lu_the_target_port_its_group_and_the_targ
 }
 
 #[test]
-fn disk_imported_from_tgt_reports_its_former_designators_in_the_same_order() {
+fn disk_imported_from_tgt_lists_the_vpd_page_83_designators_that_tgt_reported_in_the_same_order() {
     let identity = Identity::new(ID)
         .with_naa("60000000000000000e00000000010001".parse().unwrap())
         .with_former_designators("IET     00010001", "3000000100000001".parse().ok())
@@ -137,7 +137,7 @@ fn scsi_ports_vpd_page_lists_the_target_port_of_every_daemon() {
 }
 
 #[test]
-fn custom_wwn_and_longest_names_give_valid_designators() {
+fn vpd_page_83_is_well_formed_with_a_custom_wwn_the_longest_serial_and_an_overlong_target_name() {
     let identity = Identity::new(ID)
         .with_naa("6001405a1b2c3d4e5f60718293a4b5c6".parse().unwrap())
         .with_vendor("LIO-ORG")

@@ -200,7 +200,7 @@ fn unmapped_lun_refuses_all_commands_but_inquiry_request_sense_and_report_luns()
 }
 
 #[test]
-fn lu_that_is_not_served_answers_informational_commands_and_gives_not_ready_to_the_rest() {
+fn non_serving_lu_returns_not_ready_except_for_the_commands_that_its_access_state_allows() {
     const STATES: [(AccessState, u8); 5] = [
         (AccessState::Standby, 0x0b),
         (AccessState::Transitioning, 0x0a),

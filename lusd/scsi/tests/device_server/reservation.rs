@@ -479,7 +479,7 @@ fn spec_i_pt_registers_the_listed_initiator_ports() {
     let lu = SharedLu::new();
     let (cdb, ids) = with(0, 9, &name);
     assert_eq!(lu.run(0, &cdb, &ids), Ok(()));
-    // Four ports are registered: the three nexuses of `SharedLu`, and the one of its `Fixture`.
+    // The name matches four initiator ports: those of the three `lu.nexuses` and that of `lu.fixture.nexus`.
     assert_eq!(lu.keys(), vec![9; 4]);
     let unknown_initiator = [&[0x05, 0, 0, 20][..], b"iqn.a:nobody\0\0\0\0\0\0\0\0"].concat();
     let lu = SharedLu::new();
@@ -513,7 +513,7 @@ fn all_tg_pt_registers_on_every_target_port() {
     assert_eq!((there.access(), lu.nexuses[1].access()), (Access::Free, Access::WriteExclusive));
     let data = lu.read(0, 3);
     assert_eq!((data[20], data[21], &data[26..28]), (0x03, 1, &[0, 0][..]), "ALL_TG_PT, R_HOLDER");
-    // A registration on one port can later be extended to all ports.
+    // An initiator that registered on one target port can extend its registration to all of them with ALL_TG_PT.
     lu.registered([1]);
     assert_eq!(lu.run(1, &cdb_out(REGISTER, 0, 24), &list(2, 3, 0x04)), Ok(()));
     let of_1 = Nexus { initiator: initiator(101), target_port: TAGS[2] };
@@ -662,7 +662,7 @@ fn registration_beyond_the_maximum_count_is_refused() {
 }
 
 #[test]
-fn loading_externally_changed_reservations_raises_unit_attentions() {
+fn loading_reservations_written_by_another_daemon_gives_affected_nexuses_a_unit_attention() {
     let lu = SharedLu::new();
     lu.registered([0, 1]);
     lu.out(0, RESERVE, 5, 1, 0).unwrap();

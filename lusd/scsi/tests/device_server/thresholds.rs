@@ -17,7 +17,7 @@ fn mode_page(page_control: u8) -> [u8; 6] {
     [0x1a, 0x08, page_control << 6 | 0x1c, 0x02, 0xff, 0]
 }
 
-/// Sets the available space to `available` percent, and returns true if that raises the unit attention.
+/// Sets the available space to `available` percent, and returns true if that raises the low-space unit attention.
 fn triggers_at(fixture: &Fixture, available: u64) -> bool {
     let raised = fixture.lu.set_space_usage(SpaceUsage {
         available_bytes: available * MIB,

@@ -30,7 +30,7 @@ lus_x = 1
 ";
 
 #[test]
-fn config_section_applies_to_client_names_that_extend_its_dotted_name() {
+fn ceph_conf_section_client_lus_applies_to_client_lus_a_unless_a_more_specific_one_overrides() {
     let ini = Ini::parse(TEXT).unwrap();
     let find = |name, option| ini.find(name, option);
     assert_eq!(find("client.lus.a", "lus_shards"), Some("5"));

@@ -256,14 +256,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn copy_sessions_get_unique_isids() {
+    fn isids_for_extended_copy_sessions_between_daemons_are_unique_and_recognizable() {
         let (a, b) = (new_copy_isid(), new_copy_isid());
         assert_ne!(a, b);
         assert!(is_copy_isid(a) && is_copy_isid(b) && !is_copy_isid([0x80, 0, 0, 0, 0, 1]));
     }
 
     #[test]
-    fn copy_write_is_retried_only_if_it_was_not_executed() {
+    fn forwarded_write_of_an_extended_copy_is_retried_only_if_its_status_shows_it_was_not_executed() {
         let answer = |status, sense: &[u8]| CommandResult {
             status,
             sense: Bytes::copy_from_slice(sense),

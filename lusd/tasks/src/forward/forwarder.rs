@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn session_to_a_known_owner_stays_open_for_host_io_but_not_after_a_copy_ends() {
+    fn forwarder_for_a_host_keeps_its_session_to_the_owner_but_one_for_copies_only_while_copying() {
         let owner = InstanceKey { id: "a".parse().unwrap(), up_from: lus_map::Epoch(1) };
         for (isid, expected) in [([0x80, 0, 0, 0, 0, 1], true), (new_copy_isid(), false)] {
             let forwarder = Forwarder::new(

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn initiator_name_is_reported_as_duplicate_while_two_addresses_alternate_logins() {
+    fn initiator_name_is_reported_as_duplicate_while_two_ips_keep_replacing_each_others_session() {
         let (a, b): (IpAddr, IpAddr) = ([10, 0, 0, 1].into(), [10, 0, 0, 2].into());
         let begun = Instant::now();
         let at = |seconds| begun + Duration::from_secs(seconds);

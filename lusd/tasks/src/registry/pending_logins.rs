@@ -95,7 +95,7 @@ mod tests {
         let stops: Vec<_> = flood.iter().map(|handle| handle.stop()).collect();
         assert_eq!(stops, [Stop::Evict, Stop::Evict, Stop::Evict, Stop::No, Stop::No]);
         assert_eq!((first.stop(), sessions.logins()), (Stop::No, 3));
-        // Each portal has a separate limit.
+        // The limit on pending logins applies to each portal separately.
         let other = begin(hostile, "192.0.2.2:3260".parse().unwrap());
         assert_eq!((other.stop(), sessions.logins()), (Stop::No, 4));
         // A completed login frees its slot, and so does a closed connection.

@@ -122,7 +122,7 @@ mod tests {
     use crate::registry::Sessions;
 
     #[test]
-    fn newer_port_epoch_resets_and_refuses_older_sessions_of_that_port_only() {
+    fn login_at_a_newer_epoch_of_a_target_port_resets_and_bars_older_epoch_sessions_of_only_that_port() {
         let sessions = Sessions::default();
         let [old, other, new, second, late] =
             std::array::from_fn(|_| sessions.register(Arc::default(), Ipv4Addr::LOCALHOST.into()));

@@ -9,9 +9,10 @@ fn unit() -> Arc<Unit> {
     Unit::new(lus_map::LuId(uuid::Uuid::from_u128(7)), "ram:x".to_owned(), scsi, 1)
 }
 
-/// A closed connection with I/O still in RADOS no longer reads its mailbox, while another connection keeps posting to it.
+/// A connection announces its ORDERED and HEAD OF QUEUE tasks in the mailboxes of the session's other connections. A
+/// closed connection with I/O still in RADOS keeps receiving these announcements, but no longer reads them.
 #[test]
-fn ordering_messages_of_finished_tasks_are_pruned_from_a_connections_unread_mailbox() {
+fn announcements_of_finished_ordered_and_head_of_queue_tasks_do_not_pile_up_in_an_unread_mailbox() {
     let (sessions, session, unit) = (Sessions::default(), Session::new(1, 4), unit());
     let handles = [(); 2].map(|()| sessions.register(Arc::default(), std::net::Ipv4Addr::LOCALHOST.into()));
     let (active, silent) = (session.enter(0, &handles[0]), session.enter(1, &handles[1]));
@@ -22,7 +23,7 @@ fn ordering_messages_of_finished_tasks_are_pruned_from_a_connections_unread_mail
     }
     let messages = silent.mailbox.take();
     assert!(messages.len() <= PRUNE_THRESHOLD, "{} messages", messages.len());
-    // Pruning keeps the announcement of the task that is still running.
+    // The announcement of the task that is still running stays in the mailbox.
     assert!(
         matches!(&messages[0], SiblingMessage::Ordering(foreign) if foreign.announcement.command_sn == Serial(0))
     );

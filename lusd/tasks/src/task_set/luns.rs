@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn find_returns_only_the_requested_lun() {
+    fn lookup_in_a_lun_list_with_gaps_returns_the_entry_of_that_lun_or_none() {
         let lun = |number| Lun::new(number).unwrap();
         for given in 0..64 {
             let is_given = |number: &u16| given >> number & 1 == 1;

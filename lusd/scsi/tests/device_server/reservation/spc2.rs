@@ -38,7 +38,8 @@ fn spc2_reservation_ends_on_reset_or_nexus_loss() {
     lu.fixture.lu.reset(UnitAttention::DeviceReset, None);
     assert_eq!((0..3).map(|sender| lu.attentions(sender)).collect::<Vec<_>>(), vec![vec![(0x29, 0x03)]; 3]);
     assert!(lu.may_write(1));
-    // Dropping the holder's nexus releases the reservation, and a leftover handle of that nexus cannot reserve again.
+    // The loss of the holder's nexus releases the reservation. A RESERVE from that nexus that executes after the loss
+    // fails.
     lu.run(2, &reserve, &[]).unwrap();
     let gone = lu.nexuses[2].handle();
     lu.nexuses.truncate(2);
@@ -64,7 +65,8 @@ fn spc2_reservation_survives_a_handover() {
     there.fixture.lu.restore_handover_state(handover.clone());
     assert_eq!((there.attentions(0), there.attentions(1)), (vec![], vec![(0x2a, 0x09)]));
     assert!(!there.may_write(0) && there.fixture.lu.spc2_holder() == Some(holder.clone()));
-    // Unit attentions that are still unreported are passed on in the next handover.
+    // If the LU is handed over again, the new owner passes on the inherited unit attentions that it has not yet
+    // reported.
     let still_pending = there.fixture.lu.take_handover_state().pending_unit_attentions;
     assert!(
         still_pending.contains(&(holder.clone(), vec![UnitAttention::CapacityDataHasChanged])),
@@ -77,7 +79,8 @@ fn spc2_reservation_survives_a_handover() {
     assert!(there.may_write(2) && !there.may_write(1) && !there.fixture.lu.release_absent_holder());
     there.nexuses.truncate(2);
     assert!(there.may_write(1), "the holder has logged out");
-    // A newer persistent registration shows that the SPC-2 reservation has ended, so it is not restored.
+    // The new owner does not restore the SPC-2 reservation if the LU has a persistent registration, because a key can
+    // be registered only after that reservation has ended.
     let initiator = holder.initiator.clone();
     let registration = Registration { initiator, target_port: None, key: 1, holder: false };
     there.fixture.lu.adopt(Reservations { registrations: vec![registration], ..Reservations::default() });
@@ -93,7 +96,8 @@ fn spc2_reservation_survives_a_handover() {
     assert!(there.may_write(1));
 }
 
-/// A nexus is detached when the owner loses its link to the forwarding daemon, while the initiator's session continues.
+/// `detach` simulates that the LU's owner loses its link to the forwarding daemon, while the host stays logged in to
+/// the forwarding daemon.
 #[test]
 fn spc2_reservation_survives_a_lost_forwarding_link_only_if_the_same_session_reconnects() {
     let mut lu = SharedLu::new();
