@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn age_of_input_on_an_idle_connection_counts_from_the_last_poll_that_found_the_socket_empty() {
+    async fn age_of_unread_input_is_measured_from_the_last_poll_that_found_the_socket_empty() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let mut host = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (begun, socket_set) = (Instant::now(), SocketSet::default());

@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn data_beyond_the_peers_receive_window_is_unacknowledged() {
+    fn has_acknowledged_all_is_false_once_written_data_exceeds_the_peers_tcp_receive_window() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut near = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (mut far, _) = listener.accept().unwrap();

@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn chap_challenge_key_recognizes_only_unmodified_challenges_that_it_generated() {
+    fn chap_challenge_is_recognized_as_our_own_only_if_unmodified_and_generated_with_our_key() {
         let (ours, other) = (ChallengeKey::new([1; KEY_LEN]), ChallengeKey::new([2; KEY_LEN]));
         let challenge = ours.challenge(&[9; NONCE_LEN]);
         assert!(ours.is_own(&challenge) && !other.is_own(&challenge));

@@ -241,7 +241,7 @@ mod tests {
         }
 
         #[test]
-        fn random_text_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn parsing_random_bytes_as_key_value_pairs_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
             let _ = pairs(&bytes);
         }
     }

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn health_check_is_raised_after_a_minute_of_failed_native_reads_but_not_for_skipped_ones() {
+    async fn health_check_is_raised_after_a_minute_of_native_read_failures_but_not_of_normal_librbd_use() {
         let (service, checks) = (Service::new(true, 1, 100), Arc::<HealthChecks>::default());
         let shared = (service.clone(), checks.clone());
         tokio::spawn(async move { report(&shared.0, &shared.1).await });

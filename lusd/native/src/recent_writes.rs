@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn written_range_is_natively_readable_only_with_an_osd_map_epoch_requested_after_the_write() {
+    async fn native_read_of_a_written_range_needs_an_osd_map_epoch_queried_after_the_write_completed() {
         let writes = Arc::new(RecentWrites::new());
         let ((monitor, mut requests), confirmer) = (mpsc::channel(1), writes.clone());
         let ask = move || {

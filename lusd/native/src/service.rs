@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn each_shard_has_a_unique_address_list_that_starts_with_the_librados_address() {
+    fn each_shard_identifies_itself_to_osds_by_the_librados_address_and_a_unique_second_address() {
         let client = Client::new("10.0.0.1:0".parse().unwrap(), u32::MAX, None);
         let vectors: std::collections::HashSet<_> = (0..64).map(|shard| client.addresses(shard)).collect();
         assert_eq!(vectors.len(), 64);
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn connection_modes_are_offered_only_if_both_configs_allow_them_and_never_downgrade_secure() {
+    fn modes_offered_to_osds_are_never_weaker_than_the_librados_or_monitor_session_settings() {
         use Mode::{Crc, Secure};
         use lusd_rados::cephx::Method;
         let settings = |modes: &[Mode]| Settings {

@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn link_losses_are_not_reported_if_fewer_than_four_all_within_5_s_or_20_s_apart() {
+    fn link_is_reported_unstable_only_after_four_short_lived_connections_over_at_least_10_s() {
         for (count, life_s, is_fault) in [(3, 10, false), (4, 10, true), (5, 1, false), (50, 20, false)] {
             let mut history = history();
             let now_s = lose(&mut history, count, life_s);

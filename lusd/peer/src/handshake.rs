@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn handshake_error_names_the_unexpected_instance_that_answered_or_its_reason_for_refusing() {
+    async fn handshake_error_names_the_peer_if_it_is_the_wrong_instance_and_the_reason_if_it_refuses() {
         let (a, b) = (identity("a", 1, false), identity("b", 1, false));
         let older = InstanceKey { up_from: Epoch(6), ..b.me.clone() };
         let (near, _) = run_handshake(&a, &b, &older, None).await;

@@ -229,8 +229,8 @@ mod tests {
         (serde_json::from_slice(&frame).unwrap(), HEAD_BYTES + LENGTH_BYTES + frame.len())
     }
 
-    /// Answers the next heartbeat with a clock value `ahead` seconds beyond the daemon's. Returns that value, and the
-    /// test's earlier clock value that the daemon's heartbeat echoed.
+    /// Reads the daemon's next heartbeat, and replies with one whose clock is `ahead` seconds later. Returns the clock
+    /// value in the reply, and the `echo` field of the daemon's heartbeat (the clock value of an earlier reply).
     async fn answer(link: &mut PeerStream, ahead: u64) -> (u64, Option<u64>) {
         let (heard, _) = next(link).await;
         let clock = heard.clock + ahead * 1_000_000;
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn daemon_resumed_from_a_pause_resets_host_sessions_before_accepting_peer_clocks() {
+    async fn after_a_machine_pause_the_daemon_ignores_peer_clocks_until_its_host_sessions_are_reset() {
         const PAUSE_S: u64 = 3600;
         let (all, _maps) = daemons(1);
         let (peers, sessions) = (&all[0].peers, &*Box::leak(Box::<Sessions>::default()));

@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn local_pause_is_detected_once_and_freezes_peer_clocks_until_acknowledged() {
+    fn local_machine_pause_is_reported_once_and_peer_clocks_are_ignored_until_it_is_acknowledged() {
         let mut table = Table::default();
         let newest = |table: &mut Table| table.clock(&key()).newest().unwrap().as_millis();
         assert!(!beat(&mut table, "b", 1000, 50_000, 900) && !beat(&mut table, "c", 1000, 7000, 900));
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn local_pause_is_detected_when_over_a_second_of_peer_heartbeats_arrives_at_once() {
+    fn local_machine_pause_is_detected_when_heartbeats_sent_over_a_second_apart_arrive_together() {
         let mut table = Table::default();
         let found = (0..8).position(|n| beat(&mut table, "b", 1000, 50_000 + n * 250, 900));
         assert_eq!(found, Some(5));
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn undetected_pause_plus_stall_bound_is_below_the_initiator_timeout() {
+    fn longest_undetected_machine_pause_plus_stall_bound_is_below_the_shortest_initiator_timeout() {
         use lusd_block::service::{INITIATOR_TIMEOUT_MIN, STALL_BOUND};
         assert!(STALL_BOUND + MISSED_MAX + 2 * HEARTBEAT_INTERVAL < INITIATOR_TIMEOUT_MIN);
     }

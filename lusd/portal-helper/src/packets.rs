@@ -112,7 +112,7 @@ mod tests {
     const MAC: Mac = [2, 0, 0, 0, 0, 9];
 
     #[test]
-    fn an_announcement_claims_the_address_and_a_probe_does_not() {
+    fn arp_or_ndp_announcement_is_parsed_as_a_claim_to_the_ip_address_but_a_probe_is_not() {
         let (v4, v6) = (Ipv4Addr::new(192, 0, 2, 10), "2001:db8::12:3456".parse().unwrap());
         assert_eq!(arp_claim(&arp_request(MAC, v4, v4), v4), Some(MAC));
         assert_eq!(arp_claim(&arp_request(MAC, Ipv4Addr::UNSPECIFIED, v4), v4), None);

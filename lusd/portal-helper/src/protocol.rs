@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_largest_tickle_request_fits_into_a_message() {
+    fn largest_request_to_make_hosts_drop_stale_tcp_connections_fits_into_one_helper_message() {
         let longest: SocketAddr =
             "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff%4294967295]:65535".parse().unwrap();
         let request = Envelope {

@@ -55,8 +55,9 @@ impl Events {
     }
 }
 
-/// Replays a recording, feeding the client `chunk` bytes at a time. `tamper` gets the connection's number and the bytes
-/// of each received line, and may change them. The client's output is checked only until the first change.
+/// Replays a recording, feeding the client `chunk` bytes at a time. `tamper` may change the bytes of each `<` line
+/// before the client receives them. Its first argument counts the connections opened so far. The client's output is
+/// compared with the recording only until `tamper` changes something.
 fn replay(
     (recording, key): (&str, &str),
     chunk: usize,
@@ -150,7 +151,7 @@ fn whole(dialogue: (&str, &str)) -> Events {
 }
 
 #[test]
-fn client_keeps_its_global_id_and_reads_the_object_in_each_recording() {
+fn client_keeps_its_global_id_across_ticket_renewals_and_reads_the_recorded_object_data() {
     for dialogue in WITH_CEPHX.into_iter().chain([CEPH20_NONE]) {
         let events = whole(dialogue);
         let tickets: Vec<_> = events.tickets().collect();
@@ -191,7 +192,7 @@ fn recorded_osd_backoff_blocks_and_then_unblocks_the_pg() {
 }
 
 #[test]
-fn the_events_do_not_depend_on_how_the_input_is_split() {
+fn client_emits_the_same_events_however_the_recorded_input_is_split() {
     for dialogue in WITH_CEPHX.into_iter().chain([CEPH20_NONE, CEPH20_BACKOFF]) {
         let expected = Ok(whole(dialogue));
         // Pieces of one byte stop the parser at every offset, which also covers every truncation.

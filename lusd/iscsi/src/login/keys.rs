@@ -278,7 +278,7 @@ mod tests {
 
     /// RFC 7143 section 13 gives each key's default, and says which keys apply to the whole session.
     #[test]
-    fn key_listing_has_the_rfc_scopes_and_defaults() {
+    fn session_wide_login_keys_and_their_defaults_match_the_rfc() {
         let session_keys: Vec<_> =
             keys().filter(|key| key.scope == "session").map(|key| (key.name, key.default)).collect();
         assert_eq!(

@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn boundary_values_and_special_keys_get_the_expected_response() {
+    fn target_answers_boundary_values_and_unknown_obsolete_or_misplaced_login_keys_as_expected() {
         for (text, reply) in [
             (&b"FirstBurstLength=511\0"[..], "FirstBurstLength=Reject"),
             (b"FirstBurstLength=512\0", "FirstBurstLength=512"),
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_another_session_type_or_stage_are_not_applied() {
+    fn key_not_valid_for_the_session_type_or_login_stage_is_answered_with_irrelevant_or_reject() {
         let (reply, _) = answer_at(
             NegotiationStage::Operational,
             SessionType::Discovery,

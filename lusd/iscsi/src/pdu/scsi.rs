@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn residual_is_the_difference_from_the_expected_length() {
+    fn residual_is_the_difference_between_the_actual_and_the_expected_transfer_length() {
         assert_eq!(Residual::of(10, 10), Residual::None);
         assert_eq!(Residual::of(4, 10), Residual::Underflow(6));
         assert_eq!(Residual::of(10, 4), Residual::Overflow(6));

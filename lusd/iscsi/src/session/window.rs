@@ -220,7 +220,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn max_cmd_sn_never_decreases_or_exceeds_the_window_size(start in any::<u32>(), size in 1..40u32, steps in proptest::collection::vec(0..5u8, 0..400)) {
+        fn max_cmd_sn_never_decreases_and_free_slots_plus_running_tasks_never_exceed_the_window_size(start in any::<u32>(), size in 1..40u32, steps in proptest::collection::vec(0..5u8, 0..400)) {
             let mut w = window(start, size);
             let (mut running, mut last_max) = (0, w.stamp().1);
             for step in steps {

@@ -49,7 +49,7 @@ fn pair() -> impl Strategy<Value = String> {
     ]
 }
 
-/// Generates the current and next stage of a request, biased toward valid transitions.
+/// Generates the current and next stage (CSG and NSG) of a Login Request, biased toward valid transitions.
 fn stages() -> impl Strategy<Value = (Stage, Option<Stage>)> {
     use Stage::{FullFeaturePhase, LoginOperationalNegotiation, SecurityNegotiation};
     prop_oneof![

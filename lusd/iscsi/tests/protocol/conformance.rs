@@ -12,7 +12,7 @@ use lusd_iscsi::{LoginStatus, TmfFunction, keys};
 
 use self::document::{check_part, format_test_references};
 
-/// Key names, the negotiated result, and the covering tests.
+/// The names of some login keys, a note on the value that LUS negotiates for them, and the tests that cover them.
 type KeyNotes = (&'static [&'static str], &'static str, &'static [&'static str]);
 
 const BOUNDARY_TEST: &str = "negotiation::boundary_values_and_special_keys_get_the_expected_response";

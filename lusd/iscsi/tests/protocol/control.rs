@@ -152,7 +152,7 @@ fn cancelled_write_fails_only_after_the_data_for_its_outstanding_r2ts_has_arrive
     let r2ts: Vec<_> = peer.pdus().iter().map(Pdu::r2t).collect();
     assert_eq!(r2ts.len(), 2);
     let data = pattern(16384);
-    // Cancel the transfer in the middle of a Data-Out PDU.
+    // The daemon cancels the write's data transfer when only part of a Data-Out PDU has arrived.
     let first = lusd_iscsi::pdu::DataOut {
         is_final: true,
         lun: 0,
@@ -242,7 +242,7 @@ fn responding_twice_to_task_management_panics() {
 }
 
 #[test]
-fn pings_are_echoed() {
+fn target_answers_a_nop_out_ping_with_a_nop_in_that_echoes_its_data() {
     let mut peer = Peer::logged_in(Config::default(), "MaxRecvDataSegmentLength=1000\0");
     for len in [0, 1, 255, 1000, 4000, 100_000] {
         let nop = peer.nop_out();
@@ -310,7 +310,8 @@ fn idle_connection_is_pinged_and_then_closed_if_the_initiator_does_not_reply() {
     assert_eq!(peer.conn.next_timeout(), None);
 }
 
-/// After a reply, the next ping follows the ping interval, even if the timeout is much longer.
+/// Once the initiator has answered a ping, the target sends the next one after the ping interval (1 s), without waiting
+/// for the first ping's timeout (10 s).
 #[test]
 fn responsive_initiator_is_pinged_at_every_interval() {
     let mut peer = Peer::logged_in(Config { nop_timeout: secs(10), ..Config::default() }, "");
@@ -352,8 +353,8 @@ fn daemon_can_extend_the_ping_timeout_only_for_an_initiator_that_never_answered_
     }
 }
 
-/// A probe is a ping that the target sends on demand. Only the NOP-Out with its transfer tag ends it, and only after
-/// all earlier PDUs have been processed.
+/// `probe` makes the target send a NOP-In ping. `is_probing` stays true until the target has processed the NOP-Out with
+/// that ping's transfer tag, and therefore all PDUs that the initiator sent before that NOP-Out.
 #[test]
 fn on_demand_ping_stays_pending_until_a_nop_out_with_its_transfer_tag_is_processed() {
     let mut peer = Peer::logged_in(Config::default(), "");
@@ -367,7 +368,7 @@ fn on_demand_ping_stays_pending_until_a_nop_out_with_its_transfer_tag_is_process
         peer.send(nop.to_bhs(), &[]);
         assert_eq!(peer.conn.is_probing(), probing);
     }
-    // The target receives a command, the reply to its probe and another command, all in one socket read.
+    // In one socket read, the target receives a command, the NOP-Out that answers its ping, and another command.
     peer.conn.probe();
     let target_transfer_tag = NopIn::parse(&peer.pdu().bhs).target_transfer_tag;
     let (before, nop, after) = (peer.read_command(0), peer.nop_out(), peer.read_command(0));

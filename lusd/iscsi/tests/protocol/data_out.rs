@@ -46,7 +46,8 @@ fn accept_whole_returns_the_write_data_at_once_if_all_of_it_came_with_the_comman
     }
 }
 
-/// When `accept_whole` declines a write, the caller falls back to `accept`, which validates the transfer.
+/// `accept_whole` is the fast path for a write whose data all came with the command. If it returns `None`, the daemon
+/// calls `accept`, which receives and validates the write data.
 #[test]
 fn accept_whole_returns_none_unless_the_immediate_data_is_complete_valid_and_has_no_digest() {
     let digests = format!("{UNSOLICITED_KEYS}DataDigest=CRC32C\0");
@@ -181,7 +182,7 @@ fn consecutive_large_writes_mostly_bypass_the_staging_buffer() {
 }
 
 #[test]
-fn excess_write_data_is_discarded() {
+fn write_data_beyond_the_length_that_the_daemon_accepts_is_discarded() {
     let mut peer = Peer::logged_in(Config::default(), UNSOLICITED_KEYS);
     let whole = pattern(8192);
     // The daemon asks for 5000 bytes, but 8192 arrive unsolicited. The target discards the excess and sends no R2T.
@@ -314,7 +315,7 @@ fn duplicate_data_out_pdu_is_ignored() {
 }
 
 #[test]
-fn data_that_violates_negotiated_parameters_fails_the_task() {
+fn immediate_or_unsolicited_data_that_the_negotiated_keys_forbid_fails_the_write() {
     let text = "ImmediateData=No\0InitialR2T=Yes\0";
     let mut peer = Peer::logged_in(Config::default(), text);
     let command = peer.write_command(4096);
@@ -520,7 +521,7 @@ fn oversized_data_segment_closes_the_connection() {
 }
 
 #[test]
-fn write_accepted_with_hold_gets_no_r2t_until_the_daemon_solicits_its_data() {
+fn write_accepted_with_deferred_r2ts_gets_none_until_the_daemon_solicits_its_data() {
     let config = Config { data_out_timeout: Duration::from_secs(5), ..Config::default() };
     let mut peer = Peer::logged_in(config, UNSOLICITED_KEYS);
     let whole = pattern(20_000);
@@ -545,7 +546,7 @@ fn write_accepted_with_hold_gets_no_r2t_until_the_daemon_solicits_its_data() {
 }
 
 #[test]
-fn write_accepted_with_hold_is_delivered_at_once_if_all_its_data_came_with_the_command() {
+fn write_accepted_with_deferred_r2ts_yields_its_data_at_once_if_all_of_it_is_immediate_data() {
     let mut peer = Peer::logged_in(Config::default(), UNSOLICITED_KEYS);
     let command = peer.write_command(4 * KIB);
     peer.send(command.to_bhs(), &pattern(4096));

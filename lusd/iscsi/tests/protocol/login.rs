@@ -91,7 +91,7 @@ fn credentials(value: &str) -> Credentials {
     Credentials { name: name.to_owned(), secret: Secret::new(secret.as_bytes()).unwrap() }
 }
 
-/// Parses the arguments of a transcript's `grant` line into the daemon's acceptance of the login.
+/// Parses the arguments of a transcript's `grant` line into the `LoginGrant` with which the daemon accepts a login.
 fn grant(line: &str) -> LoginGrant {
     let mut grant = LoginGrant { portal_group_tag: 1, ..LoginGrant::default() };
     for (name, value) in words(line) {

@@ -114,7 +114,7 @@ fn abort_task_set_and_lu_reset_wait_until_commands_with_a_lower_cmd_sn_have_arri
     assert!(b.conn.wakes_others());
     is_tmf(a.event(), tag);
     assert!(!b.conn.wakes_others());
-    // The reset stops waiting for missing commands once the other connection closes.
+    // A LOGICAL UNIT RESET on connection `a` stops waiting for commands with a lower CmdSN once connection `b` closes.
     at(&mut a, 4);
     let tag = send_tmf(&mut a, TmfFunction::LogicalUnitReset);
     a.no_event();

@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn only_two_of_the_reads_waiting_on_a_hung_osd_are_retried_through_librbd() {
+    fn only_two_reads_of_a_pool_are_retried_through_librbd_while_the_osd_and_both_retries_hang() {
         let mut fixture = Fixture::with_reads(64);
         fixture.wait(3600);
         assert_eq!(fixture.duplicates.iter().map(|it| it.0).collect::<Vec<_>>(), [0, 2]);
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn few_reads_are_retried_through_librbd_if_the_osd_always_takes_3_seconds() {
+    fn at_most_10_of_200_reads_are_retried_through_librbd_if_the_osd_always_takes_3_seconds() {
         let mut fixture = Fixture::with_reads(0);
         for tid in 0..200 {
             fixture.send(tid);
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn silent_connection_counts_as_dead_once_one_librbd_retry_succeeds_although_another_hangs() {
+    fn osd_connection_without_input_is_reported_silent_once_one_of_two_librbd_retries_completes() {
         let mut fixture = Fixture::with_reads(4);
         fixture.wait(6);
         fixture.duplicates[1].1.store(true, Relaxed);
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn unanswered_read_on_a_live_connection_counts_as_lost_once_its_librbd_retry_succeeds() {
+    fn read_is_declared_lost_if_the_osd_answers_only_other_reads_and_its_librbd_retry_completes() {
         let mut fixture = Fixture::with_reads(1);
         for tid in 2..7 {
             fixture.send(tid);

@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_late_tick_is_skipped_but_never_two_in_a_row() {
+    async fn ticker_skips_a_tick_that_is_over_one_period_late_unless_it_skipped_the_previous_one() {
         let mut ticker = Ticker::new();
         ticker.tick().await;
         for (periods, is_due) in [(1u32, true), (1, true), (20, false), (20, true), (20, false), (1, true)] {

@@ -97,7 +97,7 @@ fn keyring_parser_handles_comments_quotes_and_continuation_lines() {
 }
 
 #[test]
-fn debug_output_has_no_secrets() {
+fn debug_format_of_keys_keyrings_identities_and_tickets_omits_their_secrets() {
     let login = logged_in(true);
     let keyring = Keyring::parse(&format!("[client.a]\nkey = {AES}")).unwrap();
     assert_eq!(
@@ -173,7 +173,7 @@ proptest! {
     }
 
     #[test]
-    fn corrupted_ticket_reply_sets_global_id_and_tickets_only_if_the_login_succeeds(
+    fn login_has_a_global_id_and_tickets_exactly_if_it_accepted_the_randomly_mutated_ticket_reply(
         modern: bool,
         inner: (prop::sample::Index, u8),
         outer in vec(any::<(prop::sample::Index, u8)>(), 0..3),

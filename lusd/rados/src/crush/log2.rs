@@ -89,7 +89,7 @@ mod tests {
     /// The expected value is the CRC-32C of the 65,536 results that the tables of Ceph 20.2.4 give. Random maps cannot
     /// replace this test, because an error in the low bits changes very few placements.
     #[test]
-    fn negative_log2_matches_ceph_for_every_input() {
+    fn fixed_point_logarithm_for_straw2_matches_ceph_for_every_16_bit_input() {
         let results: Vec<u8> =
             (0..=u16::MAX).flat_map(|sample| negative_log2(sample).to_le_bytes()).collect();
         assert_eq!(crc32c::crc32c(&results), 0x9b03_401f);

@@ -110,7 +110,7 @@ fn a_monitor_map_yields_msgr2_addresses_and_the_auth_epoch() {
 }
 
 #[test]
-fn each_truncated_message_is_an_error() {
+fn monitor_message_truncated_at_any_offset_is_an_error() {
     for (kind, front) in samples() {
         assert_eq!(deliver(&mut ready(), kind, &front).map(|events| events.len()), Ok(1));
         for len in 0..front.len() {
@@ -120,13 +120,13 @@ fn each_truncated_message_is_an_error() {
 }
 
 #[test]
-fn an_epoch_beyond_32_bits_is_an_error() {
+fn monitor_reply_with_an_osd_map_epoch_beyond_32_bits_is_an_error() {
     let result = deliver(&mut ready(), VERSION_REPLY, &version(1, 1 << 32));
     assert_eq!(result, Err(DecodeError::Invalid("epoch").into()));
 }
 
 #[test]
-fn repeated_ticket_renewal_requests_merge_into_one_sent_after_the_pending_reply() {
+fn ticket_renewals_requested_while_one_is_pending_are_sent_as_one_request_after_its_reply() {
     let mut ends = ready();
     (0..3).for_each(|_| ends.0.renew_tickets());
     for expected in [1, 1, 0] {
@@ -141,7 +141,7 @@ fn repeated_ticket_renewal_requests_merge_into_one_sent_after_the_pending_reply(
 }
 
 #[test]
-fn refused_or_unrequested_tickets_end_the_session_but_keep_the_global_id() {
+fn client_ends_the_session_but_keeps_its_global_id_on_a_failed_or_unsolicited_ticket_reply() {
     for (result, error) in
         [(-13, Error::Refused(-13)), (0, Error::Protocol("tickets that were not requested"))]
     {
@@ -166,7 +166,7 @@ proptest! {
     }
 
     #[test]
-    fn a_mutated_message_yields_one_event_or_ends_the_session(
+    fn corrupted_monitor_message_either_yields_exactly_one_event_or_ends_the_session(
         sample in 0..3usize,
         changes in vec(any::<(prop::sample::Index, u8)>(), 1..4),
     ) {

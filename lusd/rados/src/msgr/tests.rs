@@ -129,7 +129,7 @@ fn frame_reader_rejects_any_corrupted_byte_and_waits_for_the_rest_of_a_partial_f
 }
 
 #[test]
-fn aborted_and_replayed_frames_are_errors() {
+fn reader_rejects_a_frame_marked_as_aborted_and_a_secure_frame_that_arrives_twice() {
     let segments: [&[u8]; 4] = [b"header", b"front", b"", b"data"];
     for mode in MODES {
         let (mut daemon, mut reader, _) = ends(mode);
@@ -243,7 +243,7 @@ fn client_ident_frame_lists_the_clients_two_addresses_in_the_configured_order() 
 }
 
 #[test]
-fn each_wrong_step_of_the_handshake_ends_the_session() {
+fn unexpected_invalid_or_refusing_frame_at_any_handshake_step_ends_the_osd_session() {
     let all = features::SUPPORTED;
     let refusal = [2, -13i32, 0, 0].map(i32::to_le_bytes).concat();
     for (step, frame, error) in [

@@ -153,7 +153,7 @@ fn read_reply_with_a_wrong_result_opcode_length_or_version_is_an_error() {
 }
 
 #[test]
-fn each_truncated_message_is_an_error() {
+fn osd_reply_or_backoff_message_truncated_at_any_offset_is_an_error() {
     for (kind, version, front) in [(REPLY, 8, Reply::of(0).encode()), (BACKOFF, 1, backoff(1))] {
         assert!(outcome(kind, version, &front, b"").is_ok());
         for len in 0..front.len() {
@@ -193,7 +193,7 @@ fn large_maps_and_unknown_messages_are_skipped_without_buffering() {
 }
 
 #[test]
-fn small_map_message_reports_the_newest_epoch() {
+fn small_osd_map_message_yields_an_event_with_the_newest_epoch_that_the_osd_knows() {
     let mut front = vec![0; 16];
     let (increments, epoch, len, full_maps, oldest, newest) = (1, 10, 0, 0, 3, 12);
     [increments, epoch, len, full_maps, oldest, newest].into_iter().for_each(|it| front.put_u32_le(it));
@@ -201,7 +201,7 @@ fn small_map_message_reports_the_newest_epoch() {
 }
 
 #[test]
-fn session_releases_its_buffers_after_a_burst() {
+fn osd_session_shrinks_its_buffers_after_many_read_requests_and_a_large_reply() {
     for mode in MODES {
         let (mut session, mut daemon) = ready(mode);
         assert!((0..1000).all(|_| session.send_read(&READ)));
@@ -220,7 +220,7 @@ fn session_releases_its_buffers_after_a_burst() {
 }
 
 #[test]
-fn requests_reuse_the_output_buffer() {
+fn osd_session_reuses_its_output_buffer_for_successive_batches_of_read_requests() {
     for mode in MODES {
         let (mut session, _) = ready(mode);
         let mut round = || {
@@ -236,7 +236,7 @@ fn requests_reuse_the_output_buffer() {
 }
 
 #[test]
-fn invalid_reads_and_reads_before_the_handshake_are_not_sent() {
+fn read_is_not_sent_before_the_handshake_or_with_an_invalid_length_or_overlong_name() {
     let mut session = connecting(Mode::Crc);
     session.consume_output(session.output().len());
     assert!(!session.send_read(&READ) && session.output().is_empty());
@@ -262,7 +262,7 @@ fn message_with_a_repeated_sequence_number_ends_the_osd_session() {
 }
 
 #[test]
-fn a_keepalive_is_echoed() {
+fn client_acknowledges_an_osd_keepalive_and_echoes_its_timestamp() {
     let (mut session, mut daemon) = ready(Mode::Secure);
     assert_eq!(events(&mut session, &daemon.frame(18, [b"12345678", b"", b"", b""])), Ok(Vec::new()));
     assert_eq!(daemon.frames(session.output()), [(19, b"12345678".to_vec(), Vec::new())]);
@@ -270,7 +270,7 @@ fn a_keepalive_is_echoed() {
 
 proptest! {
     #[test]
-    fn mutated_osd_message_never_yields_data_other_than_its_payload(
+    fn osd_message_with_a_corrupted_front_segment_yields_its_data_segment_unchanged_or_no_data(
         is_reply: bool,
         changes in vec((0..120usize, any::<u8>()), 1..4),
         data in vec(any::<u8>(), 0..20),

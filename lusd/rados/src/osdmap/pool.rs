@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn forced_resend_changed_min_size_or_pending_pg_merge_invalidates_in_flight_requests() {
+    fn pool_change_of_resend_epoch_min_size_or_pending_pg_count_invalidates_in_flight_requests() {
         for newer in [
             Pool { resend_epoch: 5, ..pool(8) },
             Pool { min_replicas: 1, ..pool(8) },

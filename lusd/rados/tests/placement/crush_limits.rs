@@ -107,7 +107,7 @@ fn weight_set_overrides_bucket_weights_unless_its_length_or_values_are_invalid()
 }
 
 #[test]
-fn crush_rule_is_unsupported_above_its_max_size_or_if_its_ruleset_differs_from_its_id() {
+fn crush_rule_is_unsupported_if_replicas_exceed_its_max_size_or_its_ruleset_is_not_its_id() {
     assert_eq!(MapSpec::default().place(10), Ok(vec![0]));
     assert_eq!(MapSpec::default().place(11), Err(Unsupported::Rule));
     assert_eq!(MapSpec { ruleset: 1, ..MapSpec::default() }.place(1), Err(Unsupported::Rule));

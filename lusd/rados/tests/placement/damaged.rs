@@ -114,7 +114,7 @@ fn full_map_inside_an_increment_replaces_the_osd_map_only_if_it_has_the_next_epo
 }
 
 #[test]
-fn a_newer_encoding_of_the_map_is_refused_even_if_it_is_compatible() {
+fn osd_map_with_a_newer_encoding_version_is_refused_even_if_marked_as_backward_compatible() {
     let (recording, maps) = newest();
     for (offset, version) in [(ENVELOPE_VERSION, 9), (CLIENT_VERSION, 11)] {
         let decoded = OsdMap::decode(&with_byte(&recording.last, offset, version));

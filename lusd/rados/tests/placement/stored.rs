@@ -46,7 +46,7 @@ fn read_text(release: &str, name: &str) -> String {
 
 /// `epochs.txt` holds the expected text of each OSD map as a diff from the previous epoch, one paragraph per epoch.
 #[test]
-fn every_epoch_equals_the_output_of_osd_dump_and_osdmaptool() {
+fn osd_map_of_every_epoch_matches_the_output_of_osd_dump_and_osdmaptool() {
     for release in RELEASES {
         let (maps, text) = (Recording::load(release).replay(), read_text(release, "epochs.txt"));
         let epochs: Vec<_> = text.split("\n\n").collect();
@@ -83,7 +83,7 @@ fn applying_all_increments_yields_the_last_full_map() {
 
 /// Each line of `objects.txt` has a namespace, a name, and the hash and PG that `ceph osd map` gave.
 #[test]
-fn objects_have_the_hash_and_pg_that_the_monitor_gave() {
+fn computed_hash_and_pg_of_each_object_match_the_output_of_ceph_osd_map() {
     for release in RELEASES {
         let map = OsdMap::decode(&Recording::load(release).last).unwrap();
         let pool = map.pool(map.pool_ids().last().unwrap()).unwrap();
@@ -96,7 +96,7 @@ fn objects_have_the_hash_and_pg_that_the_monitor_gave() {
 }
 
 #[test]
-fn a_map_can_be_shared_between_threads() {
+fn osd_map_can_be_shared_between_threads() {
     let recording = Recording::load(RELEASES[0]);
     let map = OsdMap::decode(&recording.last).unwrap();
     let (borrowed, owned) = (&map, map.clone());
