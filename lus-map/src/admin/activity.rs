@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn load_report_keeps_the_busiest_rows_and_sums_the_rest() {
+    fn load_report_lists_the_busiest_host_and_lu_pairs_and_sums_the_load_of_the_rest() {
         let row = |reads, read_us| Row { load: Load { reads, read_us, ..Load::default() }, ..Row::default() };
         let mut busy = LoadReport::default();
         busy.set_busiest(vec![row(9, 0), row(1, 700), row(8, 0), row(2, 0)], 2);

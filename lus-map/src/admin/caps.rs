@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn suggested_init_and_auth_commands_include_pool_options() {
+    fn suggested_lus_init_names_a_non_default_map_pool_and_lus_daemon_auth_names_image_pools() {
         assert_eq!(init_command(".lus"), "lus init");
         assert_eq!(init_command("maps"), "lus --lus-pool maps init");
         assert_eq!(auth_command("client.lus.a", ".lus", &[]), "lus daemon auth a");

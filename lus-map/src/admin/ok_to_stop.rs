@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn restarted_daemon_counts_as_standby_only_after_owning_an_lu_that_it_could_not_serve() {
+    fn restarted_daemon_is_no_standby_for_lus_it_failed_to_serve_until_one_is_moved_back_to_it() {
         let map = led_by(&with_units(&map_of(&["a", "b"]), 8), "a");
         let lus_of = |map: &LusMap, name: &str| -> Vec<LuId> {
             map.placements().filter(|at| at.owner == id(name)).map(|at| at.lu).collect()
@@ -370,8 +370,8 @@ mod tests {
         let found = |after| obstacles(&map, &[id("a")], &UnresponsiveDaemons::default(), at(after));
         assert_eq!(found(Duration::from_secs(29)), [Obstacle::RecentlyStarted(id("b"))]);
         assert_eq!(found(RECONNECT_GRACE), []);
-        // Daemon b started only 10 s ago, so hosts may not have reconnected to it. Daemon a is therefore ok to stop
-        // only until daemon c begins to shut down.
+        // Daemon b started only 10 s ago, so hosts may not have reconnected to it. Daemon a is ok to stop while c is
+        // running, but not once c begins to shut down and only b would remain.
         let map = register(&map_of(&["a", "c"]), "b", 3590, None);
         let map = with_units(&map, 1);
         assert_eq!(stop_obstacles(&map, &["a"]), [""; 0]);
@@ -393,8 +393,8 @@ mod tests {
         assert_eq!(found(&["a", "b"], 0), []);
         assert_eq!(found(&["a"], 0), [Obstacle::NoOtherDaemon, Obstacle::Unresponsive(id("b"))]);
         assert_eq!(found(&["b"], 0), [], "the daemon being stopped need not respond");
-        // Older daemons answer the probe without their name. If there are as many nameless replies as daemons that did
-        // not answer by name, no daemon counts as unresponsive.
+        // Daemons of older versions reply to the RADOS notify probe anonymously. No daemon counts as unresponsive if
+        // there is one anonymous reply for each daemon that did not reply by name.
         assert_eq!([found(&["a"], 1), found(&[], 2)], [[], []]);
         assert_eq!(found(&[], 1), [Obstacle::SomeUnresponsive(1)]);
         // Stopping a is refused even though b could take over, because the LUs of the unresponsive c are unavailable.
@@ -410,7 +410,8 @@ mod tests {
         let unlinked = [Obstacle::Unlinked(id("b")), Obstacle::Unlinked(id("c"))];
         assert_eq!(stop_obstacles(&map, &["a"]), unlinked.map(|obstacle| obstacle.to_string()));
         assert_eq!(stop_obstacles(&map, &["a", "b"]), [""; 0], "the last daemon owns all LUs");
-        // Daemons without peer links can be stopped, so that an upgrade from such a version can finish.
+        // A daemon whose version predates peer links has no peer address. Such a daemon is ok to stop, so that it can
+        // be upgraded.
         let old = with_units(&map_of(&["a", "b", "c"]), 1);
         for map in [&old, &map] {
             assert_eq!([stop_obstacles(map, &["b"]), stop_obstacles(map, &["c"])], [[""; 0]; 2]);

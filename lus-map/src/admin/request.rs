@@ -162,7 +162,7 @@ mod tests {
     use crate::Epoch;
 
     #[test]
-    fn admin_request_round_trips_as_fixed_json_and_unknown_requests_do_not_decode() {
+    fn admin_request_round_trips_through_the_expected_json_and_unknown_requests_do_not_decode() {
         let request = Request::ReopenClones { image_id: "12ab".into() };
         assert_eq!(encode(&request), br#"{"request":"reopen_clones","image_id":"12ab"}"#);
         assert_eq!(decode(&encode(&request)), Some(request));
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn response_with_too_many_long_problems_is_truncated_and_round_trips() {
+    fn admin_response_round_trips_even_if_built_from_too_many_overlong_problem_messages() {
         let me = InstanceKey { id: "a".parse().unwrap(), up_from: Epoch(7) };
         let problem = Problem { lu: Some("x".repeat(36)), text: "\"é".repeat(5000), denied: false };
         let response = Response::new(&me, vec![problem; 3 * PROBLEMS_MAX]);

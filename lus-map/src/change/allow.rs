@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn address_rule_can_move_from_the_host_to_the_target_in_one_change() {
+    fn address_rule_feature_stays_required_if_one_change_moves_the_only_rule_from_host_to_target() {
         let ((store, web), lan) = (names(), networks(&["192.0.2.0/24"]));
         let map = then(&with_host(), 0, |map, origin| host(map, origin, &store, &web, &lan));
         type Step<'a> = &'a dyn Fn(&LusMap, &Origin) -> Result<Change, Refusal>;

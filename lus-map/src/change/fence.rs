@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn fence_is_recorded_once_whether_or_not_the_rados_client_belongs_to_a_daemon() {
+    fn fence_of_a_daemons_or_a_foreign_rados_client_is_recorded_and_a_repeat_changes_nothing() {
         let map = map_of(&["a", "b"]);
         let origin = origin(Epoch(9), START);
         let me = start(&map, "a");

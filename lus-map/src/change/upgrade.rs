@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn new_formats_are_refused_until_the_upgrade_is_finished() {
+    fn map_change_that_needs_a_newer_writer_level_is_refused_until_the_upgrade_is_finished() {
         let started = upgraded(&then(&mixed(0), 0, start));
         assert_eq!(started.upgrade_writer_limit(), Some(FIRST_WRITER));
         assert!(matches!(start(&started, &now(&started)), Ok(Change::Already { .. })), "the level stays");
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn entity_already_in_a_new_format_can_be_changed_during_an_upgrade() {
+    fn target_that_already_needs_a_newer_writer_level_can_be_changed_during_an_upgrade() {
         let started = then(&then(&mixed(0), 0, add_group), 0, start);
         let opened = then(&started, 0, |map, origin| {
             let mut draft = Draft::new(map, origin);

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn daemon_report_replaces_the_health_lines_inferred_for_the_same_lu() {
+    fn daemons_report_of_an_unserved_lu_replaces_that_lus_health_lines_inferred_from_stored_state() {
         let mut checks = vec![
             inferred(Code::LuStarting, &[(1, "reworded")]),
             inferred(Code::LuSuspect, &[(1, "reworded")]),
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn daemon_report_can_replace_inferred_health_detail_for_unserved_but_not_migrating_lu() {
+    fn daemon_report_may_replace_an_lu_not_served_health_line_but_not_an_lu_migrating_line() {
         let replaced = |code| {
             let check = inferred(code, &[(1, "reworded")]);
             superseded_by(&map(), &check, &check.detail[0])
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_from_version_0_2_are_matched_to_a_host_by_their_text() {
+    fn health_reports_of_version_0_2_are_matched_to_a_host_by_the_iqn_in_their_message() {
         let old = |code: &str, text: &str| {
             serde_json::from_value(serde_json::json!({"code": code, "text": text})).unwrap()
         };

@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn naming_the_lus_in_a_health_report_drops_the_checks_for_lus_not_in_the_map() {
+    fn resolving_lu_ids_to_names_in_a_health_report_drops_the_checks_for_lus_not_in_the_map() {
         let map = with_units(&map_of(&["a"]), 1);
         let about = |n| HealthSubject::Lu(LuId(uuid::Uuid::from_u128(n)));
         let of = |about: &HealthSubject| ReportedCheck::new(Code::LuSilent, about, Timestamp(5), "hangs");

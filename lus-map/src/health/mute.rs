@@ -105,7 +105,7 @@ mod tests {
     use crate::health::code::Code;
 
     const NOW: Timestamp = Timestamp(100);
-    /// Daemons that are down, each with the epoch in which it went down.
+    /// `A` and `B` each describe a down daemon: its ID, and the epoch in which it went down.
     const A: (&str, u64) = ("a", 7);
     const B: (&str, u64) = ("b", 8);
 
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn health_mute_fingerprint_is_the_xxh3_hash_of_the_subject_and_occurrence() {
+    fn mute_fingerprint_of_a_down_daemon_is_the_xxh3_hash_of_its_name_and_the_epoch_it_went_down() {
         assert_eq!(fingerprints(&check(&[A])), [xxh3_64(b"daemon a\x007\x00")]);
     }
 

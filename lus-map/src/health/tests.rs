@@ -151,7 +151,7 @@ fn lu_not_served_by_its_owner_is_an_error_after_the_grace_period() {
 }
 
 #[test]
-fn released_lu_is_reported_as_released_not_as_unserved() {
+fn lu_released_by_the_admin_raises_the_lu_released_check_instead_of_lu_not_served() {
     let image = crate::ImageSpec::new("rbd", "", "web1").unwrap();
     let (lu_id, name) = (LuId(Uuid::from_u128(1)), crate::LuName::Rbd(image.clone()));
     let request = lu::AddLu::new(lu_id, crate::Backend::Rbd { image, image_id: "ac1".to_owned() });

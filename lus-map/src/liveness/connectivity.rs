@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_counts_as_heard_only_with_recent_heartbeats_and_rados_access() {
+    fn peer_counts_as_heard_only_if_its_last_heartbeat_is_recent_and_reports_no_loss_of_rados() {
         let map = map_of(&["a", "b"]);
         let heard = |reach, since, cut| {
             let mut view_of_a = view_of_a(&map, reach, &[]);
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_that_only_others_can_reach_is_partitioned() {
+    fn daemon_is_partitioned_from_a_peer_that_it_cannot_reach_but_a_third_daemon_can() {
         let map = map_of(&["a", "b", "c"]);
         let (a, b) = (start(&map, "a"), start(&map, "b"));
         let partitioned =
@@ -233,8 +233,8 @@ mod tests {
         let gone = |view_of_a: Connectivity| !view_of_a.gone(&map, &a).is_empty();
         let found = view_of_a(&map, Refused, &[("c", FRESH, Refused), ("d", FRESH, Broken)]);
         assert_eq!(found.gone(&map, &a), [b]);
-        // Daemon b refuses a's connection, but does not count as gone if another daemon still reaches it, or if no
-        // other daemon has recently reported a refused connection too.
+        // Daemon b refuses a's connection. Daemon a concludes that b has exited only if a third daemon was also refused
+        // recently and no daemon still reaches b.
         assert!(!gone(view_of_a(&map, Refused, &[("c", FRESH, Refused), ("d", FRESH, Stands)])));
         assert!(!gone(view_of_a(&map, Refused, &[])));
         assert!(!gone(view_of_a(&map, Refused, &[("c", FRESH, Broken)])));
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn refused_connection_makes_a_peer_suspect_unless_another_daemon_reaches_it() {
+    fn peer_that_refuses_a_connection_is_suspected_dead_unless_another_daemon_reaches_the_peer() {
         let map = map_of(&["a", "b", "c"]);
         let suspects =
             |others: &[_]| view_of_a(&map, Refused, others).suspects(&map, &start(&map, "a"), true).len();
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn silent_peer_is_suspect_only_if_a_majority_agrees() {
+    fn silent_peer_is_suspected_dead_only_if_a_majority_or_the_only_other_daemon_finds_it_silent() {
         let suspects = |names: &[&str], reach, others: &[_]| {
             let map = map_of(names);
             !view_of_a(&map, reach, others).suspects(&map, &start(&map, "a"), true).is_empty()
@@ -305,8 +305,8 @@ mod tests {
     }
 
     proptest! {
-        /// A peer that another connected daemon still reaches is never declared gone. A peer that was never reached is
-        /// not a suspect.
+        /// Daemon `a` never concludes that `b` has exited while a third daemon reports a working link to `b`. Nor does
+        /// `a` suspect that `b` is dead if its own link to `b` is up or has never been established.
         #[test]
         fn single_cut_link_does_not_mark_a_peer_as_gone(
             mine in reach(),

@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_behind_a_cut_link_is_not_declared_down_for_a_pause_within_the_grace_period() {
+    fn peer_reachable_only_via_rados_is_not_declared_down_if_it_pauses_less_than_the_grace_period() {
         let map = map_of(&["a", "b"]);
         let (all, alone) = (probe_result(&map, &["a", "b"]), probe_result(&map, &["a"]));
         for reach in [Reach::Silent, Reach::Refused] {
@@ -406,8 +406,8 @@ mod tests {
                 "earlier probes are discarded"
             );
         }
-        // Daemon b answers a probe while its link is still healthy, and then dies. Such a reply does not extend its
-        // grace period, unlike a reply from behind a cut link.
+        // Daemon b answers a RADOS probe while its peer link still works, and then dies. That reply does not delay
+        // declaring b down, as a reply sent after the link had failed would.
         let mut detector = HeartbeatDetector::new(start(&map, "a"));
         let silent = view_of_a(&map, Reach::Silent, Reach::Unknown);
         let heard = HEARTBEAT_GRACE + silent.own[&start(&map, "b")].since;
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn rados_probe_of_a_silent_peer_is_left_to_a_reachable_leader_and_is_rate_limited() {
+    fn daemon_rate_limits_rados_probes_of_a_silent_peer_and_sends_none_if_it_follows_a_live_leader() {
         let map = map_of(&["a", "b", "c"]);
         let wants = |map: &LusMap, seen: &Connectivity| {
             HeartbeatDetector::new(start(map, "a")).needs_probe(NOW, map, seen)

@@ -284,7 +284,8 @@ mod tests {
         assert!(increment_key(Epoch(9)) < increment_key(Epoch(10)));
     }
 
-    /// Older versions sort group keys as plain strings, and refuse an increment whose keys are out of order.
+    /// Older versions compare the omap keys of host groups as plain strings, and refuse an increment whose keys are not
+    /// in that order.
     #[test]
     fn host_group_keys_sort_in_the_same_order_as_their_strings() {
         let group = |target: &str, name: &str| GroupKey {

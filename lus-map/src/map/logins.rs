@@ -242,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn logins_logouts_and_watermarks_round_trip() {
+    fn logins_logouts_and_the_epoch_up_to_which_a_daemon_recorded_logins_round_trip_through_omap() {
         let login = |target: &str, initiator: &str, daemon: &str| Login {
             target: target.parse().unwrap(),
             initiator: initiator.to_owned(),

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_set_decodes_only_under_its_own_key() {
+    fn complete_snapshot_set_decodes_under_its_omap_key_but_not_under_the_key_for_a_pending_set() {
         let set = set(0xab, Some(&schedule("1h", 5)));
         assert_eq!(set.image_snapshot(), "db.s171.0000000000ab");
         assert_eq!(SnapshotSet::decode("set.group:db/s171", &set.encode()), Some(set.clone()));

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn control_characters_are_escaped() {
+    fn printable_escapes_control_characters_and_printable_lines_escapes_all_but_newlines() {
         assert_eq!(printable("a\u{1b}[31m\nb"), r"a\u{1b}[31m\nb");
         assert_eq!(printable_lines("a\u{9b}\r\nb"), "a\\u{9b}\\r\nb");
     }

@@ -60,7 +60,7 @@ mod tests {
         }
 
         #[test]
-        fn only_a_bare_number_depends_on_the_default_unit(text in "[0-9]{0,3}[ .,+BKikb\u{e9}]{0,3}") {
+        fn default_size_unit_applies_only_to_a_number_without_a_suffix(text in "[0-9]{0,3}[ .,+BKikb\u{e9}]{0,3}") {
             let factor = if text.trim().bytes().all(|byte| byte.is_ascii_digit()) { 512 } else { 1 };
             prop_assert_eq!(parse(&text, 512), parse(&text, 1).map(|bytes| bytes * factor));
         }

@@ -304,7 +304,7 @@ async fn map_watch_finds_a_change_without_a_notify_and_reports_when_its_client_i
     let map = ns.store().load().await.unwrap();
     wait_for_map(&watch, &map).await;
 
-    // Fencing the watcher's client breaks its watch, and its health shows the cause.
+    // Fencing the watcher's RADOS client breaks the watch, and `MapWatch::health` reports that the client is fenced.
     let mut health = watch.health();
     let addr = throwaway.pool.cluster().address();
     ns.pool.cluster().blocklist_add(&addr, Duration::from_secs(60)).await.unwrap();

@@ -100,7 +100,8 @@ fn restore_on_the_same_cluster_keeps_configuration_and_placements() {
     assert!(new.meta().is_enabled() && new.leader().is_none() && new.check().is_ok());
     assert!(new.epoch().0 > old.epoch().0 + 500_000 && increment.epoch == new.epoch());
     assert!(new.meta().leader_term > old.meta().leader_term);
-    // The older the backup, the higher the restored epoch, so that it exceeds any epoch used since the backup.
+    // A restore advances the map epoch by an amount that grows with the backup's age, so that the new epoch exceeds any
+    // epoch used since the backup was taken.
     let (late, _) = backup.restored(&destination(LOCAL_FSID, None), &origin(100_000_000)).unwrap();
     assert!(late.epoch().0 > 100_000_000, "{}", late.epoch());
     // Daemons are taken from the existing map, not from the backup.

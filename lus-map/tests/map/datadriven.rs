@@ -301,7 +301,8 @@ impl World {
     }
 }
 
-/// The origin of the change that creates `epoch`. Its time is one minute per epoch plus `waited` seconds.
+/// The ID, time and author of the change that creates `epoch`. The time is `epoch` minutes plus `waited` seconds after
+/// a fixed start.
 fn origin(epoch: u64, waited: i64) -> Origin {
     let minute = (1_795_230_000_000_000 + epoch * 60_000_000).strict_add_signed(waited * 1_000_000);
     Origin::new(Uuid::from_u128(epoch.into()), Timestamp(minute), "client.admin")

@@ -13,7 +13,7 @@ use uuid::Uuid;
 const STEP: Duration = Duration::from_millis(5);
 /// The step, in milliseconds, by which the tests vary the time of a fault and the offset of the heartbeats.
 const STRIDE: usize = 50;
-/// The earliest time of a pause or a late reply.
+/// The earliest simulated time at which a test pauses daemon `b` or delays its reply to a probe.
 const FAULT_START: Duration = Duration::from_secs(6);
 const END: Duration = Duration::from_secs(15);
 /// The delay of a late probe reply, and the length of a pause.

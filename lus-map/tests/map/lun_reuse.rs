@@ -49,7 +49,8 @@ enum Act {
     /// A daemon (first field) applies up to that many further map epochs (second field). Its hosts rescan their LUNs
     /// after each.
     Follow(u8, u8),
-    /// The given daemon reports that it has recorded all logins up to the map epoch that it has applied.
+    /// The daemon with this index reports its applied map epoch as the epoch up to which it has recorded all host
+    /// logins.
     List(u8),
     /// A daemon restarts and drops its connections.
     Restart(u8),
@@ -266,8 +267,9 @@ impl Site {
                 let request = MapGroupLun { target, group, lu, lun, read_only: false };
                 let quarantine = QuarantineContext { logins: &logins, deleted };
                 if self.change(|map, o| group::map_lun(map, o, &request, quarantine)).is_ok() && deleted {
-                    // Only an explicitly requested LUN is now permitted to show a different disk. An automatically
-                    // chosen one is unused or already has this disk.
+                    // The administrator has confirmed that hosts deleted the old disk. That permits a different disk
+                    // only at an explicitly requested LUN, because an automatically chosen LUN is unused or already has
+                    // this disk.
                     self.deleted.extend(lun.map(|lun| (request.target, lun)));
                 }
             }
@@ -362,7 +364,7 @@ proptest! {
 }
 
 #[test]
-fn host_joins_a_group_with_a_quarantined_lun_only_if_disk_deletion_is_confirmed() {
+fn host_that_knew_another_disk_at_a_groups_lun_joins_only_if_the_admin_confirms_its_deletion() {
     let map_to_group = |lu, lun| Act::MapGroup { group: 0, lu, lun, deleted: false };
     let mut site = Site::new();
     let mut acts = vec![Act::Join(0, 2, false)];
@@ -377,7 +379,7 @@ fn host_joins_a_group_with_a_quarantined_lun_only_if_disk_deletion_is_confirmed(
 }
 
 #[test]
-fn unmapped_lun_stays_quarantined_until_its_host_logs_out_and_all_daemons_report_logins() {
+fn unmapped_lun_is_not_reused_until_its_host_logs_out_and_all_daemons_update_their_login_lists() {
     let mut site = Site::new();
     let request = MapLun {
         target: target_name(0),

@@ -203,7 +203,8 @@ fn luns(keep: bool) -> LunsOnLeave {
     if keep { LunsOnLeave::Keep } else { LunsOnLeave::Unmap }
 }
 
-/// The first two hosts in a bit mask. A longer list would usually contain an unknown host and be refused.
+/// The names of the hosts for the two lowest set bits of `bits`. A request with more hosts would usually name one that
+/// is not in the map, and be refused.
 fn hosts_of(bits: u8) -> Vec<Iqn> {
     (0..6).filter(|n| bits & 1 << n != 0).take(2).map(host_name).collect()
 }

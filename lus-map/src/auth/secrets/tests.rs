@@ -51,7 +51,7 @@ fn host_secret_takes_precedence_over_target_secret() {
 }
 
 #[test]
-fn chap_credentials_with_bad_length_control_characters_or_a_two_way_secret_are_refused() {
+fn chap_refuses_bad_lengths_control_characters_and_a_secret_shared_by_initiator_and_target() {
     for (len, good) in [(0, false), (11, false), (12, true), (255, true), (256, false)] {
         assert_eq!(Secret::new(&vec![b'a'; len]).is_ok(), good, "{len}");
     }

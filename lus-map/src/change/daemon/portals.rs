@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn daemon_records_its_writer_level_again_if_its_map_entry_lost_it() {
+    fn record_writer_level_restores_a_daemons_writer_level_that_was_zeroed_in_the_map() {
         let map = map_of(&["a"]);
         let a = start(&map, "a");
         let dropped = DaemonInstance { writer: 0, ..map.daemon(&id("a")).unwrap().clone() };

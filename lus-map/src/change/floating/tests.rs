@@ -52,7 +52,7 @@ fn portals_are_spread_over_the_daemons_in_their_subnet() {
 }
 
 #[test]
-fn new_portal_is_placed_once_all_daemons_report_their_subnets_or_after_a_second() {
+fn new_portal_waits_up_to_a_second_for_all_daemons_to_report_subnets_before_it_is_placed() {
     let map =
         then(&led_by(&map_of(&["a", "b"]), "a"), 0, |map, origin| add(map, origin, &request(1, Some("b"))));
     let map = in_subnet(&map, "a");
@@ -61,7 +61,7 @@ fn new_portal_is_placed_once_all_daemons_report_their_subnets_or_after_a_second(
 }
 
 #[test]
-fn portal_placed_on_its_restarted_holder_gets_a_new_epoch_and_keeps_its_group_tag() {
+fn portal_gets_a_new_placement_epoch_but_keeps_its_portal_group_tag_after_its_holder_restarts() {
     let before = cluster(&[Some("b")]);
     let restarted = in_subnet(&registered(&before, "b", addr("z")), "b");
     let after = then(&restarted, 2, place);
@@ -76,7 +76,7 @@ fn portal_placed_on_its_restarted_holder_gets_a_new_epoch_and_keeps_its_group_ta
 }
 
 #[test]
-fn portal_moves_once_when_its_holder_fails_stops_or_is_drained() {
+fn portal_moves_off_a_failed_stopping_or_drained_holder_and_then_stays_on_its_new_holder() {
     let map = cluster(&[None; 3]);
     let b = start(&map, "b");
     let failed = then(&without(&map, "b"), 2, place);
@@ -89,7 +89,7 @@ fn portal_moves_once_when_its_holder_fails_stops_or_is_drained() {
 }
 
 #[test]
-fn portal_returns_to_its_preferred_daemon_after_a_minute_without_a_restart_or_move() {
+fn portal_fails_back_only_a_minute_after_both_its_last_move_and_its_preferred_daemons_start() {
     let map = then(&without(&cluster(&[Some("b")]), "b"), 30, place);
     let map = in_subnet(&registered(&map, "b", addr("z")), "b");
     assert!(is_idle(&map, 59, rebalance), "b has just started");
@@ -104,7 +104,7 @@ fn unplugged(map: &LusMap, name: &str) -> LusMap {
 }
 
 #[test]
-fn daemon_whose_interface_just_came_up_gets_a_portal_only_if_no_other_can_hold_it() {
+fn daemon_whose_nic_just_came_up_gets_a_portal_only_if_no_other_daemon_can_hold_the_portal() {
     let map = then(&unplugged(&cluster(&[Some("a")]), "a"), 2, place);
     let (a, b, subnets) = (start(&map, "a"), start(&map, "b"), ["192.0.2.0/24".parse().unwrap()]);
     let map = then(&map, 600, |map, origin| report_subnets(map, origin, &a, &subnets, &subnets));
@@ -170,7 +170,7 @@ fn rebalancing_moves_one_portal_at_a_time_until_they_are_evenly_spread() {
 }
 
 #[test]
-fn with_nofailover_a_portal_stays_on_its_down_holder_until_that_restarts() {
+fn with_nofailover_a_portal_stays_on_its_holder_while_the_holder_is_down_and_after_it_restarts() {
     let map = without(&cluster(&[Some("b")]), "b");
     let map = then(&map, 2, |map, origin| flags::set(map, origin, Flag::NoFailover));
     assert!(is_idle(&map, 3, place));
@@ -178,7 +178,7 @@ fn with_nofailover_a_portal_stays_on_its_down_holder_until_that_restarts() {
 }
 
 #[test]
-fn portal_that_no_daemon_could_activate_is_retried_on_the_first_after_30_seconds() {
+fn portal_that_no_daemon_could_activate_is_retried_after_30_s_on_the_daemon_that_failed_first() {
     let mut map = cluster(&[None]);
     for expected in ["a", "b", "c"] {
         assert_eq!(holders(&map), expected);
@@ -238,7 +238,7 @@ fn adding_a_portal_requires_a_finished_upgrade() {
 }
 
 #[test]
-fn host_paths_are_counted_by_open_sessions_once_daemons_report_them() {
+fn stale_login_stops_counting_as_a_hosts_path_once_the_daemon_reports_its_open_sessions() {
     let target: crate::Iqn = TARGET.parse().unwrap();
     let map = then(&cluster(&[Some("b")]), 2, |map, origin| {
         crate::change::target::create(map, origin, &target, true)

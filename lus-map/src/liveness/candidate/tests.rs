@@ -51,7 +51,7 @@ fn first_daemon_takes_the_vacant_leadership_once_its_watch_is_listed() {
 }
 
 #[test]
-fn candidates_for_the_leadership_wait_longer_the_lower_they_rank() {
+fn each_candidate_for_a_vacant_leadership_waits_one_rank_delay_longer_than_the_previous_one() {
     let map = map_of(&["a", "b", "c"]);
     let mut delays = Vec::new();
     for name in ["a", "b", "c"] {
@@ -170,7 +170,8 @@ fn failed_missed_or_slow_polls_restart_a_candidates_wait_for_the_lease_to_expire
             b.candidate.record_poll(now, took, &map, Ok::<_, ()>((lease(1, 1), &watchers[..])));
         }
     };
-    // The slow poll of second 7 ends at 8.001 s, after the next has begun, so the takeover comes one second later.
+    // The last slow poll ends at 8.001 s and restarts b's 5 s wait. The poll at 13 s is therefore 1 ms too early, and b
+    // tries to take the lease at 14 s.
     assert_eq!(run(&slow), 14);
 }
 

@@ -165,7 +165,8 @@ fn slow_poll_does_not_count_as_a_missing_watch() {
     let polls =
         [each_second(0, 9, "ab"), vec![(10_000, 1000, Some("a")), (11_000, 1000, Some("a"))]].concat();
     assert_eq!(run_polls(&mut detector(&map, Rules::ALL), &map, &polls), [(11_000, "b".to_owned())]);
-    // A slow poll that lists daemon b's watch ends b's grace period, so the next two polls without it declare b down.
+    // Slow polls that miss b's watch give b a grace period to restore it. A poll that lists the watch, even a slow one,
+    // ends that period, so b is declared down when the next two polls miss the watch.
     let polls =
         [each_second(0, 9, "ab"), slow, vec![(12_000, 1500, Some("ab"))], each_second(13, 14, "a")].concat();
     assert_eq!(run_polls(&mut detector(&map, Rules::ALL), &map, &polls), [(14_000, "b".to_owned())]);
@@ -191,13 +192,15 @@ fn long_gap_between_polls_resets_the_count_of_polls_that_missed_a_watch() {
 
 #[test]
 fn daemons_get_five_seconds_to_restore_their_watches_after_a_failed_poll() {
-    // After a RADOS stall, b's watch returns within 4 s and c's never does.
+    // The poll at second 10 fails, and the watches of b and c vanish. Daemon b restores its watch by second 15, and c
+    // never does.
     let map = map_of(&["a", "b", "c"]);
     let stall = vec![(10_000, 5, None)];
     let polls =
         [each_second(0, 9, "abc"), stall, each_second(11, 14, "a"), each_second(15, 30, "ab")].concat();
     let found = with_and_without(&map, |rules| rules.grace = false, &polls);
-    // The watch of c is missing from second 11, but the grace period lasts until second 16, so c is down at second 17.
+    // With the grace period, which lasts until second 16, c is declared down at second 17. Without it, b is wrongly
+    // declared down at second 12.
     assert_eq!(found, (Some((17_000, "c".to_owned())), b(12_000)));
     let all = run_polls(&mut detector(&map, Rules::ALL), &map, &polls);
     assert!(all.iter().all(|(_, names)| names == "c"), "{all:?}");

@@ -126,13 +126,13 @@ fn conflicting_operations_exclude_each_other_in_both_orders() {
 }
 
 #[test]
-fn clones_and_snapshots_can_be_made_in_parallel() {
+fn disk_that_is_being_cloned_permits_another_clone_or_a_snapshot() {
     let map = started(&disks(), GOLD, Operation::Clone);
     assert!(allows(&map, GOLD, Operation::Clone) && allows(&map, GOLD, Operation::Snapshot));
 }
 
 #[test]
-fn migrating_disk_permits_only_snapshot_create_and_rm_grow_rename_migrate_and_abort() {
+fn migrating_disk_can_only_gain_or_lose_snapshots_grow_be_renamed_or_resume_or_abort_migrating() {
     let map = migrating(&disks(), TEMPLATE, false);
     let allowed: Vec<&str> = Operation::ALL
         .iter()
@@ -151,7 +151,7 @@ fn migrating_disk_permits_only_snapshot_create_and_rm_grow_rename_migrate_and_ab
 }
 
 #[test]
-fn flatten_is_refused_while_a_clone_migrates_and_clone_while_the_image_is_flattened() {
+fn image_cannot_be_flattened_while_its_clone_migrates_or_be_cloned_while_being_flattened() {
     let mut flatten = begin_request(TEMPLATE, Operation::Flatten, 2);
     flatten.observed.states.push((Relation::Descendant, "rbd/a b".to_owned(), State::RbdMigration));
     let message = refusal(&disks(), &flatten).unwrap().to_string();
@@ -189,7 +189,7 @@ fn operations_are_not_recorded_in_the_map_while_an_older_daemon_runs() {
 }
 
 #[test]
-fn new_formats_are_refused_until_the_upgrade_is_finished() {
+fn disk_operations_are_not_recorded_and_migration_abort_is_refused_until_the_upgrade_finishes() {
     let map = then(&with_old_daemon(), 0, upgrade::start);
     let map = crate::testing::registered(&map, "a", client(9));
     assert_eq!(

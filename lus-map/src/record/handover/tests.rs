@@ -13,7 +13,7 @@ fn holder(map: &LusMap, name: &str, client: u32) -> Holder {
 }
 
 #[test]
-fn new_owner_claims_a_free_lu_waits_for_a_live_holder_and_fences_a_dead_or_late_one() {
+fn new_owner_claims_a_free_lu_fences_a_dead_holder_at_once_and_a_live_one_after_the_timeout() {
     let map = map_of(&["a", "b"]);
     let (a, b) = (holder(&map, "a", 1), holder(&map, "b", 1));
     let new = LuRecord::new(LuId(Uuid::from_u128(1)));
@@ -30,13 +30,13 @@ fn new_owner_claims_a_free_lu_waits_for_a_live_holder_and_fences_a_dead_or_late_
     for held in [&serving, &moving] {
         assert_eq!(handover(held, &map, &b, short), wait);
         assert_eq!(handover(held, &map, &b, HANDOVER_TIMEOUT), fence);
-        // The holder keeps its LU even after the timeout. With another RADOS client, the same daemon counts as a
-        // different holder, and must fence its previous client.
+        // If the owner is itself the recorded holder, it keeps the LU even after the handover timeout. If it now uses a
+        // new RADOS client, it must first fence the recorded one.
         assert_eq!(handover(held, &map, &a, HANDOVER_TIMEOUT), Handover::Ours);
         assert_eq!(handover(held, &map, &holder(&map, "a", 2), Duration::ZERO), fence);
     }
-    // If the record says that the holder lost the LU, the next owner fences that holder at once, even if both are the
-    // same daemon.
+    // If the record says that the holder lost its RBD lock or RADOS client, the next owner fences the recorded client
+    // at once, even if that owner is the former holder.
     assert_eq!(handover(&lost, &map, &b, Duration::ZERO), fence);
     assert_eq!(handover(&lost, &map, &a, Duration::ZERO), fence);
 
@@ -58,7 +58,7 @@ fn new_owner_claims_a_free_lu_waits_for_a_live_holder_and_fences_a_dead_or_late_
 }
 
 #[test]
-fn every_handover_action_is_a_valid_record_transition() {
+fn lu_record_accepts_every_claim_takeover_or_release_that_the_handover_decision_calls_for() {
     let map = map_of(&["a", "b"]);
     let (a, b) = (holder(&map, "a", 1), holder(&map, "b", 1));
     let new = LuRecord::new(LuId(Uuid::from_u128(1)));

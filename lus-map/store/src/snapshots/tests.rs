@@ -186,7 +186,7 @@ async fn held_snapshot_set_cannot_be_removed_and_one_being_removed_cannot_be_hel
 }
 
 #[tokio::test(start_paused = true)]
-async fn resumed_expiry_does_not_remove_a_snapshot_that_a_client_is_reading() {
+async fn retrying_the_removal_of_an_expired_snapshot_set_fails_while_a_client_reads_the_snapshot() {
     let site = Site::start(|step, _| match step {
         SnapshotStep::CheckRemove => {
             Some((1, MemberOutcome::Failed(lus_map::request::BEING_READ.to_owned())))

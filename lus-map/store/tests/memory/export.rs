@@ -11,7 +11,7 @@ use bytes::{Buf, Bytes};
 use lus_map_store::memory::Object;
 
 const FILE_HEADER_BYTES: usize = 16;
-/// Version, oldest compatible version and length, in front of each encoded structure.
+/// The size of the header before each Ceph-encoded structure: version, oldest compatible version and length.
 const STRUCT_HEADER_BYTES: usize = 6;
 const FOOTER_BYTES: usize = STRUCT_HEADER_BYTES + 4;
 

@@ -163,7 +163,7 @@ async fn timed_out_lease_writes_are_resolved_by_rereading() {
 }
 
 #[tokio::test]
-async fn corrupt_lease_unknown_instance_and_missing_map_are_errors() {
+async fn lease_operations_fail_on_a_corrupt_lease_an_unknown_daemon_instance_or_a_missing_map() {
     let (memory, store, a, _) = two_daemons().await;
     memory.edit(MAP_OBJECT, |object| drop(object.xattrs.insert(LEASE_XATTR.to_owned(), "1 -1".into())));
     let error = store.read_lease().await.unwrap_err();

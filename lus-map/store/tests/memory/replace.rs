@@ -30,7 +30,7 @@ fn restored(backup: &LusMap, there: Option<&LusMap>, store: &MapStore) -> (LusMa
 }
 
 #[tokio::test]
-async fn missing_map_is_not_recreated_if_lu_records_exist_or_the_store_has_seen_a_map() {
+async fn missing_map_is_not_recreated_if_lu_records_exist_or_this_client_knew_an_earlier_map() {
     let memory = Memory::default();
     let records = RecordStore::new(Arc::new(memory.clone()));
     assert!(store(&memory).detect_loss().await.unwrap().is_none(), "an empty pool gets its map");

@@ -145,8 +145,8 @@ fn write_before_reads(memory: &Memory, increments: Vec<Increment>, skip: usize) 
 
 #[tokio::test]
 async fn paged_load_is_consistent_under_concurrent_changes() {
-    // Another client changes the map after every `skip` reads. Varying `skip` makes the changes hit keys before, within
-    // and after the omap page being read.
+    // While the map is being loaded, another client changes it once every `skip` undisturbed RADOS reads. Varying
+    // `skip` makes the changes hit keys before, within and after the omap page being read.
     for skip in 1..12 {
         let (memory, reader) = with_targets(40).await;
         let first = self::store(&memory).load().await.unwrap();
@@ -175,8 +175,8 @@ async fn load_fails_as_unstable_if_the_map_keeps_changing() {
     let (memory, reader) = with_targets(2).await;
     let map = reader.load().await.unwrap();
     let reader = store(&memory);
-    // A load reads the epoch, then alternates between omap pages and new increments. Changing the map before each page
-    // read keeps it from ever finishing.
+    // A load reads the epoch, then alternates between reading an omap page and reading new increments. Changing the map
+    // before each page read keeps the load from finishing.
     write_before_reads(&memory, changes_ahead(&map, 80), 1);
     let error = reader.load().await.unwrap_err();
     assert!(matches!(error, StoreError::Unstable { .. }), "{error}");
@@ -325,7 +325,7 @@ async fn corrupt_map_error_names_the_bad_epoch_missing_increment_or_undecodable_
 }
 
 #[tokio::test]
-async fn commit_reports_a_lost_race_and_update_retries() {
+async fn when_another_client_changes_the_map_first_commit_returns_lost_whereas_update_retries() {
     let (memory, one) = with_targets(1).await;
     let map = one.latest().await.unwrap();
     let Change::Make { increment, .. } = creates("mine")(&map, &one.origin()).unwrap() else { panic!() };

@@ -128,7 +128,7 @@ async fn watcher_reports_a_corrupt_map_and_recovers_after_repair() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn acknowledgement_can_be_deferred_until_the_map_is_applied() {
+async fn watcher_can_defer_acknowledging_a_notify_until_it_has_applied_the_new_map() {
     let (_, writer, watch) = start(WatchOptions { ack: AckWhen::Applied, ..WatchOptions::default() }).await;
     let mut maps = watch.maps();
     let (_, outcome) = change(&writer, 1).await;

@@ -22,8 +22,8 @@ impl Site {
         } else {
             map.with_protected_luns(&before, &logins, &origin).unwrap()
         });
-        // Repeat `protect_luns` until it changes nothing, as daemons do after a restore. LUNs may be left to quarantine
-        // only if the previous map was lost.
+        // Repeat `protect_luns` until it changes nothing, as daemons do after a restore. Unless the previous map was
+        // lost, the restore has already quarantined the LUNs, so the first call must change nothing.
         for step in 0.. {
             let count = self.maps.len();
             self.change(|map, origin| protect_luns(map, origin, &before, &logins)).unwrap();
@@ -52,7 +52,8 @@ fn map(target: u8, lu: u8, lun: Option<u8>, host: Option<u8>) -> Act {
     Act::Map { target, lu, lun, host, deleted: false }
 }
 
-/// Both daemons apply the newest map and report their logins. Then the quarantine ends for each LUN that no host knows.
+/// The actions that end the quarantine of each LUN at which no host remembers a disk: both daemons apply the newest map
+/// and report their hosts' logins, and then the LUNs are released.
 const RELEASE: [Act; 5] =
     [Act::Follow(0, 255), Act::Follow(1, 255), Act::List(0), Act::List(1), Act::Release];
 
@@ -61,7 +62,7 @@ fn login(target: u8, host: u8) -> [Act; 2] {
 }
 
 #[test]
-fn a_lun_is_restored_unless_a_host_knows_another_disk_there() {
+fn map_restore_omits_a_lun_only_if_a_logged_in_host_has_seen_another_disk_at_that_lun() {
     for (is_lost, is_logged_in) in [(false, false), (false, true), (true, false), (true, true)] {
         let mut site = Site::new();
         site.play(&[map(0, 0, Some(0), None), map(0, 2, Some(1), None)]);
@@ -96,7 +97,7 @@ fn lun_missing_from_the_restored_backup_stays_quarantined_until_the_host_logs_ou
 }
 
 #[test]
-fn restore_drops_a_conflicting_group_lun_for_all_members_but_not_for_other_hosts() {
+fn restore_drops_a_host_groups_lun_for_all_members_and_only_them_if_one_saw_another_disk_there() {
     let mut site = Site::new();
     let map_group = Act::MapGroup { group: 0, lu: 0, lun: Some(0), deleted: false };
     site.play(&[Act::Join(0, 0, false), Act::Join(0, 1, false), map_group, map(1, 3, Some(0), Some(2))]);
