@@ -12,7 +12,7 @@ use lus_map::{
 };
 use uuid::Uuid;
 
-/// Field `number` as a protobuf varint.
+/// Encodes a protobuf varint field: the tag for field `number`, then `value`.
 fn varint(number: u32, value: u64) -> Vec<u8> {
     let mut out = Vec::new();
     for mut rest in [u64::from(number) << 3, value] {
@@ -25,7 +25,7 @@ fn varint(number: u32, value: u64) -> Vec<u8> {
     out
 }
 
-/// Field `number` as protobuf bytes.
+/// Encodes a length-delimited protobuf field: the tag for field `number`, the length of `value`, then `value`.
 fn bytes(number: u32, value: &[u8]) -> Vec<u8> {
     let mut out = varint(number, value.len() as u64);
     out[0] |= 2;
@@ -87,7 +87,7 @@ fn make(change: Result<Change, Refusal>) -> Increment {
 }
 
 #[test]
-fn map_of_the_first_version_still_loads() {
+fn map_stored_by_the_first_lus_version_still_loads() {
     let map = load(&entries()).unwrap();
     assert_eq!(map.check(), Ok(()));
     assert_eq!(map.fsid(), Uuid::from_bytes([7; 16]));
@@ -310,7 +310,8 @@ fn entity_with_a_newer_writer_level_is_read_only() {
     assert_eq!(refusal, Refusal::TooOld { key: Key::Target(iqn("a")), min_writer: WRITER + 1 });
     assert_eq!(crate::datadriven::errno_name(&refusal), "EPERM");
     assert!(refusal.to_string().contains("'target.iqn.2026-11.io.lus:a'"), "{refusal}");
-    // Only the target needs a newer writer level, so removing its host still succeeds.
+    // Only the target's entry needs a newer LUS version to modify it. A host of that target is a separate entry, so it
+    // can still be removed.
     make(host::remove(&map, &origin(10), &iqn("a"), &iqn("h"), false));
 
     newer(entries.get_mut("meta").unwrap());
@@ -353,7 +354,7 @@ fn corrupt(change: impl FnOnce(&mut Entries)) -> String {
 }
 
 #[test]
-fn corruption_errors_name_the_key() {
+fn loading_a_corrupt_map_fails_with_an_error_that_describes_the_corruption() {
     let target = "target.iqn.2026-11.io.lus:a";
     assert_eq!(corrupt(|e| drop(e.remove("meta"))), "object 'lus_map' is corrupt: key 'meta' is missing");
     for (what, error) in [
@@ -459,8 +460,8 @@ fn increment_from_an_older_leader_term_or_another_raft_incarnation_is_refused() 
     assert_eq!(result(Some(9), Some(1)), Err(other));
 }
 
-/// A map with daemons d and e, and one LU placed on d in the first version's encoding. Daemon e leads `term` unless
-/// that is 0.
+/// Returns the entries of a map with daemons d and e, and one LU placed on d, as the first LUS version encoded them. If
+/// `term` is not 0, also records e as the leader for that term.
 fn led(term: u64) -> Entries {
     let mut entries = entries();
     for (n, id) in [(1u8, "d"), (2, "e")] {
@@ -486,7 +487,7 @@ fn led(term: u64) -> Entries {
 }
 
 #[test]
-fn fields_missing_in_the_first_version_get_defaults() {
+fn map_fields_that_the_first_lus_version_did_not_store_load_with_defaults() {
     let map = load(&led(0)).unwrap();
     assert_eq!(map.check(), Ok(()));
     assert_eq!((map.leader(), map.meta().leader_term), (None, 0));
@@ -500,13 +501,14 @@ fn fields_missing_in_the_first_version_get_defaults() {
     entries.get_mut("place.00000000-0000-0000-0000-000000000001").unwrap().extend(varint(6, 1));
     let placement = load(&entries).unwrap().placements().next().unwrap().clone();
     assert_eq!((placement.pinned, placement.pin), (true, "d".parse().ok()));
-    // The first version sorts unknown keys last, so the leader key must sort after all keys that it knew.
+    // The first LUS version does not know the `leader` key, and sorts unknown keys last. To get the same order, this
+    // version must sort `leader` after all keys that the first version knows.
     let leader = Key::Leader;
     assert!(Key::Placement(LuId(Uuid::max())) < leader && leader < Key::Other("a".into()));
 }
 
 #[test]
-fn leader_daemon_and_pin_fields_decode_and_corruption_does_not_panic() {
+fn leader_daemon_and_placement_entries_decode_and_cause_no_panic_when_corrupted() {
     let mut entries = led(4);
     let daemon = entries.get_mut("daemon.d.00000000000000000003").unwrap();
     daemon.extend([bytes(20, &[1, 2, 3]), varint(21, 1)].concat());
@@ -691,7 +693,7 @@ fn fenced(nonce: u32) -> Fenced {
 }
 
 #[test]
-fn lu_record_allows_only_valid_state_transitions() {
+fn lu_record_refuses_transitions_from_the_wrong_state_or_by_the_wrong_client() {
     let (a, b) = (holder("a", 1), holder("b", 2));
     let b_id: DaemonId = "b".parse().unwrap();
     let new = LuRecord::new(LuId(Uuid::from_u128(1)));

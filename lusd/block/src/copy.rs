@@ -307,7 +307,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunk_offsets_cover_the_range_in_both_directions() {
+    fn copy_chunk_offsets_cover_the_whole_length_in_ascending_or_descending_order() {
         const PIECE: u64 = CHUNK_BYTES as u64;
         for (len, expected) in [
             (1, vec![0]),

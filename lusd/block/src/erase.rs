@@ -277,7 +277,7 @@ mod tests {
     const SANITIZE: EraseKind = EraseKind::Sanitize { may_exit: false };
 
     #[test]
-    fn failed_erase_marks_the_lu_as_failed_only_if_erasing_had_started() {
+    fn sanitize_or_format_error_puts_the_lu_in_a_failed_state_only_if_erasing_had_started() {
         let full = || Err(Failure::Backend(BackendError::NoSpace));
         let failed = Operation::SanitizeFailed { may_exit: true };
         for before in [Operation::None, failed, Operation::FormatFailed] {

@@ -537,7 +537,7 @@ mod tests {
     /// Models every interleaving of an entering thread (increment the count, read the state) with a closing thread
     /// (change the state, read the count). The first must never enter while the second sees a drained gate.
     #[test]
-    fn no_interleaving_enters_a_drained_gate() {
+    fn thread_never_enters_a_gate_that_a_concurrent_closing_thread_sees_as_drained() {
         for order in 0u32..16 {
             // Each thread has two steps. The bits of `order` schedule them: 1 runs the entering thread, 0 the closing
             // one.

@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn job_writes_nothing_after_an_lu_reset_or_if_its_host_was_silent_beyond_the_stall_bound() {
+    fn multi_step_write_changes_nothing_after_an_lu_reset_or_host_silence_beyond_the_stall_bound() {
         let unit = unit();
         let late = TaskStamp { last_heard: Instant::now() - Duration::from_secs(4), ..now() };
         let ended = TaskStamp { reset_generation: 1, ..now() };
@@ -357,14 +357,15 @@ mod tests {
     }
 
     #[test]
-    fn failed_read_step_is_reported_as_a_read_error() {
+    fn medium_error_in_a_jobs_read_is_reported_as_unrecovered_read_error() {
         match read_failure(BackendError::Medium, 7) {
             Failure::Check(check) => {
                 assert_eq!((check.code, check.information), (Fault::UnrecoveredRead.code(), Some(7)));
             }
             other => panic!("{other:?}"),
         }
-        // `read_failure` must not turn these errors into read errors, or the gate would not notice a lost LU.
+        // `read_failure` must pass these errors on unchanged. If they became UNRECOVERED READ ERROR, the daemon would
+        // not notice that it has lost ownership of the LU.
         for error in [BackendError::Lost, BackendError::Unknown, BackendError::Busy] {
             assert_eq!(read_failure(error, 7), Failure::Backend(error));
         }

@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn only_one_connection_per_pool_can_use_the_memory_reserve_at_a_time() {
+    fn emergency_buffer_memory_of_a_rados_pool_is_granted_to_one_connection_at_a_time() {
         let daemon = DataMemory::new(200);
         let (a, b) = (share(&daemon, 100, POOL), share(&daemon, 100, POOL));
         let (held, _b) = (a.try_charge(75).unwrap(), b.try_charge(75).unwrap());
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn hung_io_is_exempt_from_the_connections_memory_limit_only_up_to_a_bound() {
+    fn buffers_of_slow_io_may_exceed_a_connections_memory_limit_by_at_most_that_limit() {
         let daemon = DataMemory::new(1000);
         let share = share(&daemon, 100, POOL);
         let mut first = share.try_reserve(100).unwrap();

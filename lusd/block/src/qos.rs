@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn large_command_starts_at_once_and_delays_later_ones() {
+    fn command_larger_than_a_seconds_qos_quota_starts_at_once_and_delays_later_commands() {
         let bucket = Bucket::new(100, Duration::ZERO);
         assert_eq!(bucket.charge(250, 0, S), Some(0));
         assert_eq!(bucket.charge(1, 0, S), None);
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn command_rejected_by_one_limit_is_not_charged_to_others() {
+    fn command_refused_by_the_hosts_qos_limit_uses_none_of_the_lus_quota() {
         let limits = |iops, bandwidth| Limits {
             iops: NonZeroU64::new(iops),
             bandwidth: NonZeroU64::new(bandwidth),
@@ -266,8 +266,8 @@ mod tests {
             (0..50).filter(|_| matches!(admit(both(), 4096, now, DELAY_MAX), Admission::Begins(_))).count();
         assert_eq!(begun, 11, "the slack is less than one operation");
         assert_eq!(admit(both(), 4096, now, DELAY_MAX), Admission::Full(now + DELAY_MAX));
-        // Only the 11 admitted commands used the LU's bandwidth quota. They fit into its minimum burst allowance, so
-        // the next command starts at once.
+        // Only the 11 admitted commands used the LU's bandwidth quota. They used less than the 50 ms burst that every
+        // limit allows (`SLACK`), so the next command starts at once.
         assert_eq!(admit(&unit, 1, now, DELAY_MAX), Admission::Begins(now));
         assert!(Throttle::new(limits(0, 0)).is_none());
     }
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn late_timers_do_not_reduce_throughput() {
+    fn throughput_matches_the_qos_limit_even_if_timers_fire_20_ms_late() {
         for (rate, depth) in
             [(10, 32), (100, 1), (1000, 1), (1000, 32), (5000, 1), (20_000, 32), (100_000, 32)]
         {

@@ -366,7 +366,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn heartbeat_counts_gaps_longer_than_the_stall_bound() {
+    fn shard_counts_a_stall_when_its_heartbeats_are_further_apart_than_the_stall_bound() {
         let service = BlockService::without_front_end(1);
         let shard = Shard::new(0, service, CompletionQueue::new().unwrap());
         let begun = Instant::now();

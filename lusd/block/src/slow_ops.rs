@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn operation_is_not_overdue_while_equally_slow_ones_complete() {
+    fn slow_operation_does_not_make_its_lu_unresponsive_while_similarly_slow_ones_complete() {
         let slow_ops = SlowOpState::new(LuId(uuid::Uuid::from_u128(7)), "rbd/a".to_owned(), 1);
         let begun = Instant::now();
         let at = |seconds| begun + Duration::from_secs(seconds);

@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn medium_verification_reads_in_chunks() {
+    fn verify_without_comparison_data_reads_its_range_in_chunks() {
         let range = Range { offset: 4096, len: 2 * VERIFY_STEP + 512 };
         let (parts, difference) = steps(Work { op: BlockOp::VerifyMedium(range), data: Bytes::new() }, b"");
         assert_eq!((parts.len(), difference), (3, None));
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn unmap_deallocates_only_mapped_extents() {
+    fn scsi_unmap_deallocates_only_the_allocated_parts_of_its_ranges() {
         const MIB: u64 = 1 << 20;
         let range = |offset, len| Range { offset, len };
         let zeroes = |parts: &[Primitive]| -> Vec<(u64, u64)> {

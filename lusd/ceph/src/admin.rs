@@ -296,7 +296,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn features_are_displayed_by_name() {
+    fn rbd_image_features_are_displayed_by_name() {
         let features = Features::LAYERING | Features::EXCLUSIVE_LOCK;
         assert!(features.contains(Features::EXCLUSIVE_LOCK) && !features.contains(Features::JOURNALING));
         assert_eq!(features.to_string(), "layering, exclusive-lock");

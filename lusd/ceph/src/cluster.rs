@@ -545,7 +545,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dictionaries_are_encoded_with_nul_separators() {
+    fn service_map_key_value_pairs_are_encoded_with_nul_separators() {
         assert_eq!(dict(&[]).unwrap(), b"\0\0");
         assert_eq!(dict(&[("a", "b"), ("c", "")]).unwrap(), b"a\0b\0c\0\0\0\0");
         for bad in [("", "x"), ("a\0", "x"), ("a", "x\0y")] {

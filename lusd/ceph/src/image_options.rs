@@ -160,7 +160,7 @@ mod tests {
     use super::number;
 
     #[test]
-    fn option_values_parse_with_si_suffixes() {
+    fn numeric_image_option_values_parse_with_si_suffixes() {
         for (text, value) in
             [("0", 0), ("52428800", 52_428_800), ("50M", 50_000_000), ("1 k", 1000), ("2G", 2_000_000_000)]
         {

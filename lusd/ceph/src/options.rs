@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn incomplete_options_and_arguments_after_double_dash_are_kept() {
+    fn ceph_option_without_a_value_or_after_a_double_dash_is_returned_unparsed() {
         assert_eq!(take(&["--id"]).1, ["--id"]);
         let (o, rest) = take(&["a=b", "--", "--id", "x"]);
         assert_eq!(rest, ["a=b", "--", "--id", "x"]);

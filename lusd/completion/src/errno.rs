@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errno_accepts_either_sign_and_has_a_name() {
+    fn errno_is_built_from_a_positive_or_negative_code_and_prints_its_symbolic_name() {
         assert_eq!(Errno::from_raw(-108), Errno::ESHUTDOWN);
         assert_eq!(Errno::from_raw(108), Errno::ESHUTDOWN);
         assert_eq!(Errno::from_raw(0), Errno::EIO);

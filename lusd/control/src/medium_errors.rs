@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn medium_error_health_check_expires_but_a_failed_format_stays_reported_until_erased() {
+    async fn health_check_expires_after_a_medium_error_but_lasts_while_the_lu_is_in_format_failed_state() {
         let id = LuId(uuid::Uuid::from_u128(1));
         let config = LogicalUnitConfig::new(Identity::new([1; 16]), 1 << 30);
         let scsi = LogicalUnit::new(config, AccessState::Serving).unwrap();

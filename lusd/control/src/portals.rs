@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn portals_omit_cephs_cluster_network_and_flag_its_public_one_if_the_node_has_other_networks() {
+    fn multihomed_node_omits_cluster_network_portals_and_marks_public_network_ones_as_ceph_only() {
         let all = addresses(&[("eth0", "10.0.0.1"), ("eth1", "10.1.0.1"), ("eth2", "10.2.0.1")]);
         let mut finder = finder(&["0.0.0.0:3260"]);
         finder.cluster_networks = Network::parse_list("10.2.0.0/16, 2001:db8::/32");
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn non_local_advertised_addresses_are_treated_as_nat() {
+    fn announced_address_that_the_node_does_not_have_is_assumed_to_be_a_nat_address() {
         let advertised = ["0.0.0.0:3260", "127.0.0.1:3260", "203.0.113.7:3260"]
             .map(|advertised| advertised.parse().unwrap());
         assert_eq!(translated(&advertised), ["203.0.113.7".parse::<IpAddr>().unwrap()]);

@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn watchdog_restarts_its_timeouts_after_its_own_stall() {
+    fn watchdog_restarts_its_ping_timeouts_if_it_has_not_run_for_15_s() {
         let begun = Instant::now();
         let mut tracker = PingTracker::new(begun);
         tracker.start_ping(&Component::Shard(0), begun);

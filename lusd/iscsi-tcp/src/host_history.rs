@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_at_its_size_limit_keeps_the_most_recent_known_host_and_counts_the_others() {
+    fn truncated_host_history_json_keeps_the_newest_known_host_and_counts_the_omitted_hosts() {
         let history = HostHistory::default();
         for (name, trust) in [("older", Trust::Known), ("recent", Trust::Known), ("guest", Trust::Guest)] {
             history.host(name, [192, 0, 2, 1].into(), trust);
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn flood_of_names_from_one_address_leaves_connected_hosts_and_other_addresses_in_the_history() {
+    fn many_initiator_names_from_one_address_evict_no_connected_host_and_no_host_at_another_address() {
         let history = HostHistory::default();
         let guest = |name: &str, last| history.host(name, [192, 0, 2, last].into(), Trust::Guest);
         guest("elsewhere", 1);

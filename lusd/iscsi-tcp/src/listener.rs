@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn rejected_connections_raise_a_health_check() {
+    async fn listener_raises_a_health_check_when_it_cannot_accept_connections() {
         let health_checks = HealthChecks::default();
         let mut rejections =
             RejectionReporter { health: &health_checks, portal: "192.0.2.1:3260".to_owned(), logged: None };

@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_socket_is_never_stale() {
+    fn idle_connection_never_reports_input_as_older_than_the_stall_bound() {
         let mut connection = FakeConnection::new();
         for ms in (0..60_000).step_by(250) {
             assert!(!connection.round(ms, u64::MAX));
@@ -303,7 +303,7 @@ mod tests {
         connection.arrivals.clear_gap(connection.begun + Duration::from_millis(12_500));
         assert!(connection.since() >= 12_000);
         assert_eq!(connection.arrivals.last_heard(), connection.begun + Duration::from_millis(12_500));
-        // Time in which the initiator was unable to send does not count as silence.
+        // Time that the initiator spent waiting for the login response does not count as silence.
         connection.arrivals.restart_gap_detection(connection.begun + Duration::from_secs(20));
         assert!(!comes_at(&mut connection, 12_750, 22_000));
         // Input seen in the socket ends the silence, even if it is read later.

@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn copy_abort_waits_for_writes_but_not_for_reads() {
+    fn aborting_a_copy_waits_for_its_in_flight_write_but_not_for_its_in_flight_read() {
         let abort = CopyAbort::new(unit(), &Inbox::new(Arc::default()), || false);
         let read = abort.begin(false).unwrap();
         assert!(abort.cancel_remote_step().is_none() && read.cancel.is_cancelled());
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn reset_aborts_only_copies_sent_to_that_lu() {
+    fn lu_reset_aborts_a_copy_only_if_that_lu_received_the_copy_command() {
         let (unit, is_reset) = (unit(), Rc::new(Cell::new(false)));
         let reset = is_reset.clone();
         let abort = CopyAbort::new(unit.clone(), &Inbox::new(Arc::default()), move || reset.get());

@@ -136,7 +136,8 @@ fn range_lock_blocks_only_overlapping_io() {
     let gate = opened();
     let mut write = gate.enter_on(0, &[range(10, 10), range(50, 1)], &waker(), &no_stalls()).unwrap();
     let mut read = gate.enter_on(1, &[range(0, 100)], &waker(), &no_stalls()).unwrap();
-    // An overlapping exclusive operation arrives before the ranges are locked, and a non-overlapping one afterwards.
+    // One exclusive operation overlaps the write, and enters before the write's ranges are locked. A second one does
+    // not overlap the write, and enters afterwards.
     let (first, second) = (waker(), waker());
     let overlapping = gate.enter_exclusive(0, range(15, 10), &first, &no_stalls()).unwrap();
     let mut waits = Box::pin(gate.wait_exclusive(&overlapping));
@@ -177,8 +178,8 @@ fn range_lock_from_an_old_lu_epoch_does_not_block_io_in_the_new_epoch() {
     );
 }
 
-/// Shard 1 stalls before or after entering the gate. Newer I/O must never run concurrently with the write that it
-/// submits on resuming.
+/// Shard 1 stalls before or after its write enters the gate. That write must never run concurrently with newer
+/// overlapping I/O from shard 0.
 #[test]
 fn write_of_a_stalled_shard_never_runs_concurrently_with_newer_overlapping_io() {
     let begun = std::time::Instant::now();
@@ -200,7 +201,7 @@ fn write_of_a_stalled_shard_never_runs_concurrently_with_newer_overlapping_io() 
             gate.enter_exclusive(0, write[0], &waker(), &stalls).map(|p| gate.leave(p)).is_err(),
             inside
         );
-        // Shard 1 resumes but has not cleared its stall flag yet, so it cannot enter.
+        // Shard 1 runs again, but the gate refuses its I/O while the stall detector still marks it as stalled.
         assert_eq!(gate.enter_on(1, &write, &waker(), &stalls).unwrap_err(), EnterError::Held);
         assert!(stalls.has_stalled(1, later, later), "the flag counts even without a heartbeat gap");
         let before = before.map(|mut permit| {
@@ -214,9 +215,10 @@ fn write_of_a_stalled_shard_never_runs_concurrently_with_newer_overlapping_io() 
     }
 }
 
-/// Checks that no interleaving admits both a stalled write and a newer one. The stalled shard increments its counter,
-/// reads its flag, submits, then locks its ranges and clears the flag. The other shard sets the flag, reads it, then
-/// checks the counters or the range locks.
+/// Models every interleaving of two shards, and checks that the gate never admits the writes of both. Shard A
+/// increments its in-flight count, submits its write unless it is marked as stalled, locks the write's ranges, and
+/// clears the mark. Shard B marks A as stalled, then checks A's in-flight count if the mark is still set, or the range
+/// locks if it is not.
 #[test]
 fn no_interleaving_admits_both_a_stalled_and_a_newer_write() {
     const STEPS: [u32; 2] = [4, 3];
@@ -251,7 +253,7 @@ fn no_interleaving_admits_both_a_stalled_and_a_newer_write() {
 /// Two threads do ordinary I/O on a few blocks while two others take them exclusively. An exclusive operation must
 /// never overlap another operation.
 #[test]
-fn exclusive_io_never_overlaps_across_threads() {
+fn exclusive_operation_never_runs_while_another_thread_does_io_on_the_same_block() {
     const BLOCKS: u64 = 4;
     /// Added to a block's counter while an exclusive operation holds the block.
     const EXCLUSIVE: u64 = 1 << 32;

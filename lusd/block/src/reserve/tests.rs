@@ -311,7 +311,7 @@ async fn io_continues_while_a_reservation_change_is_saved() {
 }
 
 #[tokio::test]
-async fn reservation_request_is_not_executed_after_an_lu_reset_its_deadline_or_the_end_of_its_session() {
+async fn reservation_request_is_not_executed_if_the_lu_was_reset_or_it_expired_or_its_session_ended() {
     let fixture = Fixture::new();
     let (pr_request, answered) = fixture.new_request(0, register(1));
     fixture.unit.raise_reset_generation();

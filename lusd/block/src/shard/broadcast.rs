@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn in_flight_query_reports_unresponsive_shards() {
+    async fn listing_in_flight_operations_reports_the_running_shards_that_do_not_answer() {
         let scsi = LogicalUnitConfig::new(Identity::new([7; 16]), 1 << 20);
         let scsi = LogicalUnit::new(scsi, AccessState::BecomingReady).unwrap();
         let unit = Unit::new(lus_map::LuId(uuid::Uuid::from_u128(7)), "ram:x".to_owned(), scsi, 1);

@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lu_is_unresponsive_while_any_operation_is_overdue() {
+    fn lu_counts_as_unresponsive_while_any_operation_has_been_in_flight_for_3_s() {
         let slow_ops = Arc::new(SlowOpState::new(LuId(uuid::Uuid::from_u128(7)), "rbd/a".to_owned(), 1));
         let (begun, mut unresponsive, health) =
             (Instant::now(), UnresponsiveLus::default(), HealthChecks::default());

@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn exceeding_the_limit_of_per_host_counters_does_not_prune_closed_connections() {
+    fn new_host_beyond_the_per_host_counter_limit_triggers_no_scan_for_closed_connections() {
         let (registry, unit) = (StatsRegistry::new(1), unit(1));
         let _staying: Vec<_> = (0..NAMED_MAX).map(|n| registry.open(&unit, &format!("iqn.a:{n}"))).collect();
         let before = registry.state().open.len();
@@ -524,7 +524,7 @@ mod tests {
     }
 
     #[test]
-    fn load_sample_covers_the_time_since_the_previous_sample() {
+    fn io_load_report_counts_only_the_io_since_the_previous_report() {
         let (registry, unit, begun) = (StatsRegistry::new(1), unit(1), Instant::now());
         let stats = registry.open(&unit, "iqn.a:x");
         read(&stats, 100);

@@ -1,11 +1,11 @@
-//! Uses the C compiler to compare our declarations with the installed headers.
+//! Uses the C compiler to compare the Rust FFI declarations with the installed Ceph headers.
 //!
-//! Both sources of declarations are read as Rust: `src/lib.rs` of this crate and `src/rados.rs` of the crate `ceph`. Each item of the first (its own functions,
-//! structs and constants, and its re-exports) is translated into C and placed after the real headers:
+//! The test parses this crate's `src/lib.rs`, and looks up its re-exports in `src/rados.rs` of the `ceph` crate. Each
+//! declared or re-exported item is translated into C and compiled after the real headers:
 //!
-//! * a function as a second declaration, which must not conflict with the header's;
-//! * a struct as one of our own, whose size, offsets and types of fields must be those of the header's;
-//! * a constant as an assertion of its value.
+//! * A function is declared again, which must not conflict with the header's declaration.
+//! * A struct is defined under another name. Its size, field offsets and field types must match the header's struct.
+//! * A constant becomes an assertion of its value.
 //!
 //! Needs a C compiler (`CC`, else `cc`), librados-dev and librbd-dev.
 
@@ -84,8 +84,8 @@ impl C<'_> {
     fn declare(&self, ty: &Type, name: &str) -> String {
         match ty {
             Type::Ptr(pointer) => {
-                // `*const T` is a pointer to a const T. If T is itself a pointer, `const` follows its star: `char
-                // *const *p`.
+                // `*const T` is a pointer to a const T. If T is itself a pointer, C puts `const` after the `*` of T,
+                // as in `char *const *p`.
                 let inner = &*pointer.elem;
                 let to_const = pointer.const_token.is_some();
                 match self.resolved(inner) {

@@ -95,7 +95,7 @@ async fn ancestor_chain_of_a_clone_ends_at_a_flattened_parent() {
 }
 
 #[tokio::test]
-async fn without_deep_flatten_snapshots_keep_their_parent() {
+async fn flattening_a_clone_without_deep_flatten_leaves_its_snapshots_linked_to_the_parent() {
     let pool = pool().await;
     let gold = image(&pool, "gold", MIB).await;
     let template = clone_of(&pool, &gold).await;

@@ -31,7 +31,8 @@ async fn check_data_pool(pool: &Pool, data_pool: &str, id: Option<i64>) {
     remove(pool, image).await;
 }
 
-/// Sets a byte quota on pool `name`, waits until its stored and available bytes add up to the quota, then removes it.
+/// Checks that a byte quota limits the reported space of pool `name`: sets a quota, waits until the stored and
+/// available bytes add up to it, then removes the quota.
 async fn check_usage(cluster: &Cluster, name: &str, id: i64) {
     const QUOTA: u64 = 64 << 20;
     let unlimited = cluster.pool_usage().await.unwrap()[&id].available_bytes;

@@ -48,7 +48,7 @@ async fn tcp_prefetch_size_is_raised_unless_configured() {
 }
 
 #[tokio::test]
-async fn keyring_with_an_unknown_key_type_fails_to_connect_with_cannot_read_its_key() {
+async fn connecting_with_an_unknown_key_type_fails_and_reports_the_key_as_unreadable() {
     let keyring = std::env::temp_dir().join(format!("lus-key-{}", std::process::id()));
     std::fs::write(&keyring, "[client.admin]\n\tkey = YwAAAAAAAAAAABAAAAAAAAAAAAAAAAAAAAAAAA==\n").unwrap();
     let mut unknown_key_type = options();
@@ -262,8 +262,8 @@ async fn large_omap_is_read_in_pages() {
     pool.write(&oid, WriteOp::new().remove()).await.unwrap();
 }
 
-/// `Pool::snapshot` reads a large omap in several pages. All must come from one object version, despite concurrent
-/// writes.
+/// `Pool::snapshot` reads a large omap in several pages. All pages must come from the same version of the object,
+/// despite concurrent writes.
 #[tokio::test]
 async fn omap_snapshot_is_consistent_under_concurrent_writes() {
     let pool = pool().await;

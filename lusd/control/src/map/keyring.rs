@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn key_change_triggers_a_restart_without_warning_whether_keyring_or_monitors_change_first() {
+    async fn daemon_restarts_with_no_health_warning_once_both_keyring_and_monitors_have_the_new_key() {
         for keyring_first in [true, false] {
             let fixture = Fixture::new();
             let mut watch = std::pin::pin!(fixture.watch());

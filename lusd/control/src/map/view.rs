@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_keeps_its_throttle_until_its_limits_change() {
+    fn hosts_qos_throttle_is_reused_across_map_changes_until_its_limits_change() {
         let [iqn, host, other]: [Iqn; 3] =
             ["a", "x", "y"].map(|name| format!("iqn.2026-11.io.lus:{name}").parse().unwrap());
         let map = LusMap::create(&change::create(Uuid::from_u128(9), &origin())).unwrap();
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn lun_mapping_resolves_only_to_a_known_lu() {
+    fn lun_is_omitted_from_the_hosts_view_if_the_daemon_has_not_set_up_its_lu() {
         let mapping = |lun: u16, host: Option<&str>, lu: LuId| LunMapping {
             min_writer: 1,
             target: "iqn.2026-11.io.lus:a".parse().unwrap(),

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn handover_polling_slows_with_more_waiters_and_holder_progress_resets_idle_time() {
+    async fn handovers_poll_slower_when_many_wait_and_their_timeout_restarts_if_the_holder_releases_an_lu() {
         let (queue, begun) = (HandoverWaiters::default(), Instant::now());
         let waiters: Vec<Waiter<'_>> = (0..500).map(|_| queue.join()).collect();
         waiters[0].pause(Duration::from_millis(20)).await;

@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn announcing_only_loopback_warns_unless_it_is_configured_or_the_only_address() {
+    fn wildcard_portal_that_expands_only_to_loopback_warns_if_the_node_has_another_address() {
         let all = addresses(&[("lo", "127.0.0.1"), ("eth0", "fd00::1")]);
         assert_eq!(warning(&finder(&["0.0.0.0:3260"]), &[&all]), ONLY_LOOPBACK);
         assert_eq!(warning(&finder(&["0.0.0.0:3260"]), &[&all[..1]]), "");

@@ -209,7 +209,7 @@ mod tests {
     use crate::service::{IscsiService, open_peer_session};
 
     #[tokio::test]
-    async fn connection_skips_timer_ticks_only_when_logged_in_with_no_ping_outstanding() {
+    async fn connection_polls_its_timers_less_often_only_when_logged_in_with_no_ping_outstanding() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let _host = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (stream, peer) = listener.accept().await.unwrap();

@@ -54,7 +54,8 @@ fn addr(text: &str) -> ClientAddr {
     text.parse().unwrap()
 }
 
-/// Starts a leader's fence monitor. The daemon's client `10.0.0.1:0/99` is registered but no longer in use.
+/// Registers a daemon and starts its `FenceMonitor` task, with the daemon as leader. Its RADOS client `10.0.0.1:0/99`
+/// is retired: still listed in the map, but no longer in use.
 async fn start(mons: &Mons) -> (MapStore, Arc<HealthChecks>) {
     let store = MapStore::with_objects(Arc::new(Memory::default()), "client.test", FSID);
     store.create().await.unwrap();
@@ -86,7 +87,7 @@ async fn start(mons: &Mons) -> (MapStore, Arc<HealthChecks>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unused_client_is_fenced_after_monitor_errors_and_again_after_the_blocklist_is_cleared() {
+async fn fencing_a_retired_client_is_retried_if_the_monitors_refuse_or_the_blocklist_is_cleared() {
     let mons = Mons::default();
     mons.0.lock().unwrap().refuses = true;
     let (store, health_checks) = start(&mons).await;

@@ -222,7 +222,7 @@ async fn daemon_without_heartbeats_or_probe_replies_is_declared_down_after_the_g
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_follower_that_is_gone_is_declared_down_unless_nofailover_is_set() {
+async fn follower_whose_map_watch_has_expired_is_declared_down_unless_nofailover_is_set() {
     let fixture = Fixture::new(&["a", "b", "c"]).await;
     seconds(8).await;
     let [leader] = fixture.leaders()[..] else { panic!("expected one leader") };
@@ -240,7 +240,7 @@ async fn a_follower_that_is_gone_is_declared_down_unless_nofailover_is_set() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_that_loses_its_map_watch_is_replaced_and_declared_down_unless_it_is_the_last_daemon() {
+async fn leader_that_loses_its_map_watch_is_replaced_and_declared_down_only_if_another_daemon_is_up() {
     let fixture = Fixture::new(&["a", "b"]).await;
     seconds(8).await;
     let [leader] = fixture.leaders()[..] else { panic!("expected one leader") };
@@ -256,7 +256,7 @@ async fn leader_that_loses_its_map_watch_is_replaced_and_declared_down_unless_it
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_daemon_has_no_lus_after_30_s_but_a_rebalance_is_due_after_two_minutes() {
+async fn rebalancing_lus_to_a_new_daemon_is_not_due_after_30_s_but_is_after_two_minutes() {
     let mut fixture = Fixture::new(&["a"]).await;
     seconds(8).await;
     fixture.start("b", 2).await;

@@ -68,7 +68,8 @@ impl Fixture {
         fixture
     }
 
-    /// Waits for the newest map, and marks it as applied.
+    /// Waits until the map watch delivers the newest epoch, then tells the login recorder that the daemon has applied
+    /// that epoch.
     async fn follow(&self) {
         let newest = self.store.latest().await.unwrap().epoch();
         self.follow.maps().wait_for(|map| map.epoch() >= newest).await.unwrap();
@@ -136,7 +137,7 @@ async fn unmapped_lun_is_reusable_after_its_host_logs_out() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn logout_time_is_kept_only_for_configured_hosts() {
+async fn last_logout_time_is_stored_only_while_the_host_is_configured_on_the_target() {
     let fixture = Fixture::new(false).await;
     let (target, host): (Iqn, Iqn) = (TARGET.parse().unwrap(), HOST.parse().unwrap());
     fixture.store.update(|map, origin| host::add(map, origin, &target, &host)).await.unwrap();
@@ -173,7 +174,7 @@ async fn failed_write_of_a_login_is_retried_so_the_hosts_unmapped_lun_is_not_reu
 }
 
 #[tokio::test(start_paused = true)]
-async fn unmapped_lun_stays_quarantined_for_a_minute_after_an_upgrade_even_without_logins() {
+async fn unmapped_lun_stays_quarantined_for_a_minute_after_an_upgrade_even_with_no_recorded_login() {
     let fixture = Fixture::new(true).await;
     fixture.unmap("null:a").await;
     seconds(50).await;
@@ -183,7 +184,7 @@ async fn unmapped_lun_stays_quarantined_for_a_minute_after_an_upgrade_even_witho
 }
 
 #[tokio::test(start_paused = true)]
-async fn lun_unmapped_by_an_older_version_is_quarantined_if_a_host_is_logged_in() {
+async fn lun_that_an_older_lus_version_unmaps_is_not_reused_while_a_host_is_logged_in() {
     let fixture = Fixture::new(false).await;
     let login = fixture.tracker.enter(TARGET, HOST, [1; 6]);
     assert!(login.wait_recorded().await);

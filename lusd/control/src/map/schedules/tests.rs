@@ -67,7 +67,7 @@ async fn only_the_schedule_that_repeatedly_crashes_the_leader_is_suspended() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn next_scheduled_snapshot_is_delayed_by_failures_to_create_but_not_to_remove_snapshots() {
+async fn schedule_delays_its_next_snapshot_after_failed_creations_but_not_after_failed_removals() {
     let run = Run { last: Some(Timestamp(0)), has_snapshot: true, ..run_of(&"group:db".parse().unwrap()) };
     let (schedule, mut status) = (run.schedule.clone(), Status { run, failures: 20, ended: Instant::now() });
     assert!(
@@ -78,7 +78,7 @@ async fn next_scheduled_snapshot_is_delayed_by_failures_to_create_but_not_to_rem
 }
 
 #[tokio::test(start_paused = true)]
-async fn snapshot_hold_that_blocks_expiry_is_reported_after_two_days() {
+async fn hold_that_delays_the_removal_of_an_expired_snapshot_is_reported_after_two_days() {
     let (store, id, every) = (store(), LuId(uuid::Uuid::from_u128(1)), "1h".parse().unwrap());
     let backend = Backend::Rbd { image: ImageSpec::new("rbd", "", "a").unwrap(), image_id: "1".to_owned() };
     let (add, scope) = (AddLu::new(id, backend), SnapshotScope::Lu(id));

@@ -125,7 +125,8 @@ async fn owner_detects_reservations_cleared_by_an_admin_and_a_takeover_by_anothe
     store.records.transition(&LU, LuRecord::clear_reservations).await.unwrap();
     assert_eq!(store.poll_external_change().await, Some(Reservations { generation: 5, ..cleared }));
     assert_eq!(store.poll_external_change().await, None);
-    // The owner notices cleared reservations even if it has already reloaded the record, as after a cancelled move.
+    // The owner's write also detects cleared reservations if its cached record is already up to date, as it is after a
+    // cancelled handover.
     assert_eq!(store.write(&state(6)).await, StoreOutcome::Done);
     store.record = store.records.transition(&LU, LuRecord::clear_reservations).await.unwrap();
     let cleared = Reservations { generation: 7, ..Reservations::default() };

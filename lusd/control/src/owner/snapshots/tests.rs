@@ -160,7 +160,7 @@ async fn cancelled_handover_leaves_the_snapshot_worker_running() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn handover_stops_waiting_for_a_hung_snapshot_which_never_reports_success() {
+async fn handover_stops_waiting_for_a_hung_snapshot_and_its_late_completion_is_not_reported_as_success() {
     let ((owner, worker), start) = (Owner::start(90_000), Instant::now());
     // A snapshot of a single disk does not pause I/O, so the time limit of the pause does not apply to it.
     let send = |step| {

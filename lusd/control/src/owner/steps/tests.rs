@@ -104,8 +104,8 @@ fn takeover_of_a_rolled_back_record_uses_an_lu_epoch_above_the_last_one_served()
     let behind = |state| Facts { served: Epoch(9), ..facts(state) };
     let Step::Write(next) = behind(LuState::Released).next() else { panic!() };
     assert_eq!((next.lu_epoch, next.version), (Epoch(10), 10));
-    // If the rolled-back record names the daemon's current RADOS client, the takeover treats that client as fenced and
-    // waits.
+    // If the rolled-back record names the daemon's current RADOS client as the holder, the takeover does not proceed
+    // with that client, and reports `FencedClient`.
     let lost = lus_map::RecordError::FencedClient { lu: next.lu, addr: addr(2) };
     let named = behind(LuState::Serving { holder: holder("a", 2) }).next();
     assert_eq!(named, Step::Wait(Obstacle::Record(lost)));
@@ -136,7 +136,7 @@ fn image_is_not_served_if_it_lacks_exclusive_lock_is_non_primary_or_was_replaced
 }
 
 #[test]
-fn takeover_acquires_a_free_lock_waits_for_a_live_holder_and_breaks_a_fenced_holders_lock() {
+fn takeover_acquires_a_free_image_lock_but_breaks_a_held_one_only_after_its_holder_is_fenced() {
     let f = Facts { image: Some(GOOD), ..ours() };
     assert_eq!(f.next(), Step::ListLockers);
     let with = |lockers: Vec<LockHolder>| Facts { lockers: Some(lockers), ..f.clone() };
@@ -214,7 +214,7 @@ struct World {
     osdmap: u32,
     /// The client that holds the image's lock.
     lock: Option<u32>,
-    /// Clients of daemons that ever ran.
+    /// The RADOS client numbers of all daemons that were ever started, including crashed ones.
     known: BTreeSet<u32>,
     /// Clients of daemons that are up in the map.
     up: BTreeSet<u32>,
@@ -459,7 +459,8 @@ fn takeover_recovers_from_a_crash_after_any_step() {
     }
 }
 
-/// Calls `check` for every intermediate state of a handover: each amount of progress of both daemons, in either order.
+/// Calls `check` for every intermediate state of a handover: the new owner runs some takeover steps, the old owner runs
+/// some handover steps, then the new owner runs some more. Every combination of step counts is tried.
 fn for_each_handover_state(mut check: impl FnMut(World, ModelDaemon, ModelDaemon, usize)) {
     for old_steps in 0..=MOVE_STEPS {
         for new_steps in 0..STEPS_MAX {
