@@ -1,4 +1,4 @@
-//! Helpers that run and observe `lusd` with a private map, in the cluster from `tools/vstart env`.
+//! Helpers that run and observe `lusd` in the Ceph cluster from `tools/vstart env`. Each test has its own LUS map.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};

@@ -616,7 +616,7 @@ mod tests {
     }
 
     #[test]
-    fn workload_that_does_not_fit_the_lus_capacity_or_block_size_is_refused() {
+    fn workload_that_does_not_fit_the_disks_capacity_or_block_size_is_refused() {
         let capacity = Capacity { block: 4096, blocks: 256 };
         assert_eq!(job(&["--bs=64k"], capacity).unwrap().slots, 16);
         assert_eq!(job(&["--size=100k"], capacity).unwrap().slots, 25);

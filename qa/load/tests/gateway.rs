@@ -154,8 +154,9 @@ fn mixed_workload_on_several_luns_keeps_its_read_ratio() {
 #[test]
 fn idle_sessions_answer_pings() {
     let ms = Duration::from_millis;
-    // An unanswered ping fails the run only with a short timeout, which is unreliable on a busy machine. `tools/check
-    // --full` therefore sets LUS_TEST_TIMING only while nothing else runs.
+    // Only a short `nop_timeout` lets this test detect unanswered pings, but on a busy machine it also causes false
+    // failures. The short timeout therefore needs LUS_TEST_TIMING, which `tools/check --full` sets only while nothing
+    // else runs.
     let nop_timeout = if std::env::var_os("LUS_TEST_TIMING").is_some() { ms(200) } else { ms(120_000) };
     let config = lusd_iscsi::Config { nop_interval: ms(50), nop_timeout, ..Default::default() };
     let report = load(gateway(config), 0, "--iodepth=0 --sessions=20 --initiator=iqn.a:host-% --runtime=1");
@@ -218,7 +219,7 @@ fn lus_load_prints_json_on_success_and_exits_nonzero_with_only_stderr_on_failure
 }
 
 #[test]
-fn fixed_rate_spreads_its_commands_over_the_runtime() {
+fn rate_iops_option_sets_each_sessions_command_rate_for_the_whole_runtime() {
     let address = gateway(lusd_iscsi::Config::default());
     let report = load(address, 1, "--rate-iops=100 --runtime=0.5 --iodepth=8 --sessions=2").unwrap();
     assert_eq!(report.total_ios(), 100);
@@ -228,7 +229,8 @@ fn fixed_rate_spreads_its_commands_over_the_runtime() {
 #[test]
 fn latency_with_rate_iops_includes_the_time_that_a_command_waits_to_be_sent() {
     let address = gateway(lusd_iscsi::Config::default());
-    // All commands are due within a millisecond, so the last one waits for almost the whole run.
+    // All 1000 commands are scheduled within a millisecond but sent one at a time, so the last one waits for almost the
+    // whole run.
     let report = load(address, 1, "--rate-iops=1000000 --runtime=0.001 --iodepth=1").unwrap();
     assert_eq!(report.total_ios(), 1000);
     assert!(Duration::from_nanos(report.read_ns.max()) + Duration::from_millis(1) >= report.elapsed);

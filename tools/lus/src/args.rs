@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn daemon_id_is_accepted_with_or_without_a_prefix() {
+    fn daemon_id_is_accepted_with_or_without_the_prefix_lus_or_client_lus() {
         assert_eq!(daemon_id("a").unwrap(), daemon_id("lus.a").unwrap());
         assert_eq!(daemon_id("a").unwrap(), daemon_id("client.lus.a").unwrap());
         assert_eq!(daemon_id("lus.lus.a").unwrap().as_str(), "lus.a");

@@ -13,7 +13,7 @@ use lusd_iscsi::pdu::{
 use super::*;
 
 const LEN: u32 = 4096;
-/// The first CmdSN and the initial size of the command window.
+/// A test session starts at CmdSN `CMD_SN`, with a command window of `WINDOW` commands.
 const CMD_SN: u32 = 5;
 const WINDOW: u32 = 4;
 

@@ -177,7 +177,7 @@ fn spec_errors_include_the_line_number() {
 }
 
 #[test]
-fn an_error_does_not_quote_a_secret() {
+fn parse_error_does_not_reveal_a_chap_secret_written_in_the_spec() {
     for chap in [
         "{secret: hunter2hunter2}",
         "{secret:hunter2hunter2}",
@@ -319,7 +319,7 @@ fn t10_id_and_second_wwn_survive_export_and_apply_and_t10_id_cannot_be_changed()
 }
 
 #[test]
-fn chap_allow_or_portals_key_without_a_value_is_an_error() {
+fn spec_is_refused_if_a_host_has_no_value_after_the_key_chap_or_allow_or_portals() {
     for key in ["chap", "allow", "portals"] {
         let text = format!("targets:\n- name: {STORE}\n  hosts:\n  - name: {STORE}-host\n    {key}:\n");
         assert_error(&text, &format!("line 5: '{key}' has no value"));
@@ -346,7 +346,7 @@ fn moving_a_lun_from_a_host_group_to_one_host_needs_prune() {
 }
 
 #[test]
-fn apply_keeps_but_will_not_create_a_disk_mapped_to_both_all_hosts_and_an_empty_group() {
+fn apply_refuses_to_map_a_disk_to_both_all_hosts_and_an_empty_group_unless_it_already_is() {
     let spec = |rest: &str| format!("disks: [a/a]\ntargets: {{name: {STORE}, {rest}}}");
     let map = apply(&empty(), &spec("luns: [a/a], groups: {name: g}"), false).unwrap();
     let refusal = apply(&map, &spec("groups: {name: g, luns: [a/a]}"), false).unwrap_err();

@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn disk_put_and_delete_need_the_image_pool_and_other_requests_only_the_map_or_nothing() {
+    fn api_request_depends_on_an_images_pool_only_if_it_is_a_put_or_delete_of_a_disk() {
         let needs = |method, path: &str, needs: Dependency<'_>| {
             assert_eq!(find(&method, &parts(path).unwrap()).unwrap().dependency(), needs, "{path}");
         };
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn each_path_in_the_route_table_resolves_to_the_api_call_listed_for_it() {
+    fn every_api_route_is_reachable_by_its_own_path_and_method() {
         for (path, methods, call, _) in ROUTES {
             let method = hyper::Method::from_bytes(methods[0].as_str().as_bytes()).unwrap();
             let parts = parts(path).unwrap();

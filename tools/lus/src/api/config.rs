@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn config_of_an_empty_map_has_only_the_gateway() {
+    fn api_config_of_an_empty_map_lists_the_cluster_as_a_gateway_but_no_disks_or_targets() {
         let config = config(&empty(), None);
         assert_eq!((&config["disks"], &config["targets"]), (&json!({}), &json!({})));
         assert!(config["gateways"][GATEWAY].is_object());

@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn group_disks_are_mapped_to_all_members() {
+    fn host_groups_disks_are_mapped_to_all_its_hosts_and_stay_mapped_to_a_host_that_leaves() {
         let (hosts, units) = ([iqn(WEB), iqn(MAIL)], [unit(1), unit(2)]);
         let (target, name) = (store(), "esx".parse().unwrap());
         let group = (&target, &name);
@@ -512,7 +512,7 @@ mod tests {
         let map = then(&map, |map, origin| unmap_from_host(map, origin, &target, &iqn(WEB), &unit(2)));
         let map =
             then(&map, |map, origin| add_to_group(map, origin, b, &hosts, &[unit(1), unit(3)], &none()));
-        // A disk that is mapped to an existing member later does not block updates of the group.
+        // A host that is already in the group may get a disk that the group lacks, without blocking group updates.
         let map = with_host_lun(&map, WEB, 2);
         assert!(add_to_group(&map, &origin(), b, &hosts, &[unit(1), unit(3)], &none()).is_ok());
     }
@@ -568,7 +568,7 @@ mod tests {
     }
 
     #[test]
-    fn apis_hidden_placeholder_host_does_not_prevent_removing_or_opening_a_target() {
+    fn placeholder_host_that_reserves_luns_does_not_prevent_removing_a_target_or_making_it_open() {
         let map =
             then(&with_lu(&empty(), 1), |map, origin| change::target::create(map, origin, &store(), false));
         let with_target_lun = with_target_lun(&map, 1, None);
@@ -590,7 +590,7 @@ mod tests {
     }
 
     #[test]
-    fn requested_portal_address_that_is_not_a_known_one_is_named_in_the_message() {
+    fn error_names_the_requested_portal_address_on_which_no_daemon_listens() {
         let known: Vec<IpAddr> = vec!["192.0.2.1".parse().unwrap()];
         assert_eq!(unknown_address(&known, &known), None);
         assert!(unknown_address(&known, &["192.0.2.9".parse().unwrap()]).unwrap().contains("192.0.2.9"));

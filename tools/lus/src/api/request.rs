@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn controls_field_is_rejected_unless_it_is_empty() {
+    fn request_with_tuning_settings_or_invalid_json_in_its_controls_field_is_rejected() {
         let controls = |text: &str| Fields(vec![("controls".into(), text.into())]).reject_controls();
         assert!(
             controls("").is_ok() && controls("{}").is_ok() && Fields::default().reject_controls().is_ok()

@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn refused_request_with_a_large_body_still_gets_its_status() {
+    async fn client_receives_the_http_error_status_even_if_its_refused_request_has_a_large_body() {
         const USER: &str = "Authorization: Basic ZGFzaGJvYXJkOmNvcnJlY3QtaG9yc2U=\r\n";
         let json = format!("{USER}Content-Type: application/json\r\n");
         for (peer, call, headers, wanted) in [

@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_in_an_unrecognized_encoding_are_unchanged() {
+    fn text_that_is_neither_utf8_nor_utf16_is_split_into_lines_without_conversion() {
         assert_eq!(lines(b"p\xe4ssword"), [b"p\xe4ssword"], "legacy code pages are passed through");
         assert_eq!(lines(b"a\n\nb"), [&b"a"[..], b"", b"b"], "inner empty lines are kept");
         assert_eq!(lines(b"x\0y"), [b"x\0y"], "an odd length is not UTF-16");

@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn edits_computes_the_edit_distance() {
+    fn edit_distance_counts_inserted_deleted_and_replaced_characters() {
         assert_eq!(
             [edits("", ""), edits("ls", "lss"), edits("tagret", "target"), edits("abc", "")],
             [0, 1, 2, 3]

@@ -231,7 +231,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn decoding_arbitrary_bytes_does_not_panic(raw in proptest::collection::vec(any::<u8>(), 0..64)) {
+        fn decoding_arbitrary_bytes_as_a_clones_parent_reference_does_not_panic(raw in proptest::collection::vec(any::<u8>(), 0..64)) {
             let _ = Parent::decode(&raw);
         }
     }

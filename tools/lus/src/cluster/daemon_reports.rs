@@ -131,7 +131,7 @@ mod tests {
     use crate::testing::{empty, with_daemon};
 
     #[test]
-    fn daemons_that_do_not_answer_are_named_from_the_service_map_or_else_only_counted() {
+    fn unresponsive_daemons_are_named_if_they_can_be_identified_and_otherwise_only_counted() {
         let map = with_daemon(&with_daemon(&empty(), "a", 1), "b", 2);
         let addr = |id: &str| map.daemon(&id.parse().unwrap()).unwrap().control_addr.clone().unwrap();
         let entries: HashMap<ClientAddr, u64> = [(addr("a"), 10), (addr("b"), 20)].into();
@@ -159,10 +159,11 @@ mod tests {
     }
 
     #[test]
-    fn daemon_clock_is_reported_as_skewed_if_ahead_of_or_far_behind_its_status_timestamp() {
+    fn daemon_clock_is_reported_as_skewed_if_ahead_of_or_far_behind_the_ceph_managers_clock() {
         let at =
             |clock: &str| json!({"status_stamp": "2026-12-18T16:28:45.5+0000", "status": {"clock": clock}});
-        // Each daemon's clock (in microseconds) is compared with `status_stamp`, which is Unix time 1797611325.5.
+        // Each daemon's clock (in microseconds) is compared with `status_stamp`, the time at which the Ceph manager
+        // received the daemon's report. Here that is Unix time 1797611325.5.
         let status = json!({"lus": {"a": at("1797611325000000"), "b": at("1797611318000000"), "c": at("1797611330000000"),
             "d": at("1797611025000000"), "e": at("?"), "f": {"status": {}}}});
         assert_eq!(clocks_of(&status), [("c".to_owned(), 4), ("d".to_owned(), -300)].into());

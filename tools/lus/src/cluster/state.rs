@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn lock_is_foreign_unless_its_address_is_a_daemons_in_the_map_or_the_lu_record() {
+    fn rbd_lock_is_foreign_unless_the_map_or_the_lu_record_lists_the_lockers_address() {
         let map = with_daemon(&with_lu(&empty(), 1), "a", 1);
         let locker = |addr: &str| Locker {
             client: "client.4711".into(),

@@ -556,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn import_with_too_many_values_targets_or_notes_or_an_overlong_string_is_refused() {
+    fn import_over_a_limit_on_json_values_string_length_targets_or_reported_differences_is_refused() {
         let with = |rest: String| {
             plan(Kind::CephIscsi, format!(r#"{{"version": 11, "disks": {{}}, {rest}}}"#).as_bytes())?
                 .check_limits()
@@ -611,7 +611,7 @@ mod tests {
     }
 
     #[test]
-    fn prompts_and_warnings_around_the_json_are_ignored() {
+    fn import_ignores_shell_prompts_and_gwcli_warnings_around_the_json() {
         const WARNING: &str =
             "\x1b[0;1;31mWarning: Could not load preferences file /root/.gwcli/prefs.bin.\n\x1b[0m";
         for (kind, text) in SAMPLES {

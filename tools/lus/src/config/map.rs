@@ -457,7 +457,7 @@ mod tests {
     use crate::testing::{empty, then, with_lu};
 
     #[test]
-    fn restore_warning_lists_objects_missing_from_the_backup() {
+    fn restore_over_an_existing_map_warns_which_disks_would_be_lost() {
         let backup = with_lu(&empty(), 1);
         assert!(
             overwrite_error(&backup, &backup).message.contains("since the backup would be lost; pass --yes")
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn list_of_images_to_look_up_by_name_omits_trashed_lus() {
+    fn image_of_a_trashed_lu_is_not_looked_up_by_name() {
         let map = with_lu(&with_lu(&empty(), 1), 2);
         let one = "rbd/1".parse().unwrap();
         let map = then(&map, |map, origin| change::lu::trash(map, origin, &one, false));

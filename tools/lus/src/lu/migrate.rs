@@ -693,7 +693,7 @@ mod tests {
     use crate::testing::{empty, with_daemon};
 
     #[test]
-    fn destination_is_a_pool_or_a_full_image_name() {
+    fn migration_destination_parses_as_a_pool_or_a_full_image_name() {
         let from = ImageSpec::new("rbd", "team", "web1").unwrap();
         let of = |text: &str| text.parse::<Destination>().map(|to| to.of(&from).unwrap().to_string());
         assert_eq!(of("ssd").unwrap(), "ssd/team/web1");

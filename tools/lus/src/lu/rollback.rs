@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn only_logged_in_hosts_that_see_the_disk_are_listed() {
+    fn rollback_lists_as_users_of_a_disk_only_the_logged_in_hosts_that_see_it() {
         let (map, mut logins) = (map(), Logins::default());
         let login = |target: &str, initiator: String| Login {
             target: target.parse().unwrap(),

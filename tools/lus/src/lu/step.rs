@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn next_step_text_says_that_the_owner_opens_the_lu_or_fences_its_own_lost_client() {
+    fn next_step_text_says_that_the_owner_opens_the_lu_or_after_losing_it_fences_its_old_client() {
         let map = map();
         let a = holder(&map, "a", 1);
         let serving = LuRecord::new(lu_id(1)).claim(&a).unwrap();

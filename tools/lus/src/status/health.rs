@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn unserved_lu_counts_as_starting_during_the_grace_period() {
+    fn health_reports_a_new_unserved_lu_as_starting_and_after_a_grace_period_as_not_served() {
         let map = with_lu(&led(&with_daemon(&empty(), "a", 1), "a"), 1);
         let at = |after: Duration| Timestamp(origin().when.0 + u64::try_from(after.as_micros()).unwrap());
         for state in [State::New, State::Released, State::Lost, State::Takeover] {
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_images_are_not_reported_while_a_map_restored_from_another_cluster_is_disabled() {
+    fn health_reports_map_disabled_instead_of_missing_images_after_a_restore_on_another_cluster() {
         let map = with_lu(&empty(), 1);
         let there = |fsid| RestoreDestination { fsid, map: None, epoch: map.epoch() };
         let restored =

@@ -70,7 +70,7 @@ fn lost_map_is_detected_and_restored_from_a_backup() {
 }
 
 #[test]
-fn second_restore_of_a_lost_map_gets_a_higher_epoch_than_daemons_have_seen() {
+fn map_lost_and_restored_twice_gets_a_higher_epoch_than_daemons_saw_after_the_first_restore() {
     let f = Fixture::new();
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("map.json").display().to_string();

@@ -392,7 +392,7 @@ fn lu_rm_is_refused_until_the_disks_snapshots_are_purged() {
 #[test]
 fn released_lu_keeps_its_id_wwn_and_serial_when_reacquired_from_a_copy_of_its_image() {
     let f = Fixture::new();
-    // The image name contains "added", to check that messages print names verbatim.
+    // The image name contains "added", to check that the "created" message does not replace that word in the name.
     let (image, new, other) = (
         format!("{IMAGES}/{}", unique("added")),
         format!("{IMAGES}/{}", unique("copy")),
@@ -682,7 +682,7 @@ fn lu_rm_waits_for_the_owner_to_release_the_lu() {
 }
 
 #[test]
-fn removal_waits_for_an_unresponsive_holder_to_close_the_image() {
+fn lu_rm_waits_for_an_unresponsive_daemon_to_close_the_image() {
     let f = Fixture::new();
     let image = format!("{IMAGES}/{}", unique("silent"));
     f.lus(&format!("lu create {image} 64M")).message();

@@ -19,7 +19,7 @@ fn ceph_conf_or_keyring_over_4_mib_is_refused() {
 }
 
 #[test]
-fn import_keeps_nonstandard_names_and_block_sizes_and_reports_a_changed_disk_size() {
+fn lio_import_keeps_nonstandard_iqns_and_each_block_size_and_reports_a_changed_disk_size() {
     const TARGET: &str = "iqn.2022-00.com.example:store";
     const HOST: &str = "iqn.localhost.hostid.7f000001";
     let f = Fixture::new();

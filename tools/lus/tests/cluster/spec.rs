@@ -60,7 +60,7 @@ fn apply_creates_grows_and_prunes_disks_but_never_deletes_images() {
 }
 
 #[test]
-fn an_export_gives_the_same_disks_on_an_empty_map() {
+fn export_applied_to_an_empty_map_recreates_the_disks_with_the_same_ids_wwns_and_serials() {
     let (f, other, dir) = (Fixture::new(), Fixture::new(), tempfile::tempdir().unwrap());
     let [plain, released, trashed] = names(["plain", "released", "trashed"]);
     for line in [

@@ -85,7 +85,7 @@ impl Fixture {
         Self { runtime, cluster: Some(cluster), map_pool: unique("map") }
     }
 
-    /// The test's own RADOS client.
+    /// The RADOS client with which the test accesses the cluster directly, without running `lus`.
     pub fn cluster(&self) -> &Cluster {
         self.cluster.as_ref().expect("the client exists until drop")
     }

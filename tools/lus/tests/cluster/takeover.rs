@@ -102,7 +102,7 @@ fn daemons_are_marked_in_and_out_drained_and_removed() {
 }
 
 #[test]
-fn lus_are_moved_pinned_and_unpinned() {
+fn lu_move_pin_and_unpin_change_a_disks_placement() {
     let f = Fixture::new();
     f.register("a", "192.0.2.1:0/1", &[]);
     f.lus("lu create null:x 1G").message();

@@ -23,8 +23,9 @@ fn networks() -> impl Strategy<Value = Value> {
 /// Generates the JSON text of a valid spec with four disks and at most one target, three hosts and two host groups.
 fn spec() -> impl Strategy<Value = String> {
     let hosts = prop::array::uniform3((prop::bool::weighted(0.8), 0..3usize, networks(), networks()));
-    // Each disk's tuple holds: whether the disk is read-only; whether it is mapped to all hosts, to groups or to single
-    // hosts; a bit mask of those; whether its LUN is read-only; and whether the spec gives the LUN number.
+    // Each disk's tuple holds: whether the disk is read-only; what it is mapped to (0: all hosts, 1: host groups, 2:
+    // single hosts); a bit mask that selects the groups or hosts (for all hosts, bit 0 enables the mapping); whether
+    // its LUN is read-only; and whether the spec gives the LUN number.
     let disks =
         prop::array::uniform4((any::<bool>(), 0..3, 0..8usize, any::<bool>(), prop::bool::weighted(0.8)));
     let target =

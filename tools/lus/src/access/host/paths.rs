@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_with_any_name_sees_the_luns_of_an_open_target() {
+    fn host_sees_the_luns_of_an_open_target_even_if_its_name_is_not_a_valid_iqn() {
         let target: Iqn = "iqn.2026-11.io.lus:t".parse().unwrap();
         let map =
             then(&with_lu(&empty(), 1), |map, origin| change::target::create(map, origin, &target, true));

@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_without_hosts_keeps_its_disks() {
+    fn host_group_without_hosts_is_imported_with_its_luns() {
         let members = "\"members\": [\"iqn.1998-01.com.vmware:esx1-4f2a\"]";
         let text = NEWEST.replace(members, "\"members\": []");
         // Older versions of ceph-iscsi list a group's disks without LUN numbers, which they store only in the target.
@@ -522,14 +522,14 @@ mod tests {
     }
 
     #[test]
-    fn host_without_a_secret_is_locked_out_if_others_have_one() {
+    fn import_locks_out_a_host_without_a_chap_secret_if_other_hosts_have_one() {
         let text = NEWEST.replace("\"esxhost1\"", "\"\"").replace("from-esx-host-1", "");
         let plan = plan(&text).unwrap();
         assert_eq!(plan.chap.values().filter(|login| **login == ChapSetting::LockedOut).count(), 1);
     }
 
     #[test]
-    fn target_with_acls_disabled_is_open_only_if_it_has_no_clients() {
+    fn target_with_acls_disabled_is_imported_as_open_to_all_hosts_only_if_it_lists_no_clients() {
         let text = NEWEST.replace("\"acl_enabled\": true", "\"acl_enabled\": false");
         let with_clients = plan(&text).unwrap();
         assert!(with_clients.targets.values().all(|open| !open) && with_clients.skipped.len() == 1);
@@ -571,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_files_give_specific_errors() {
+    fn error_for_an_invalid_ceph_iscsi_config_names_the_defect() {
         for (text, expected) in [
             ("", "empty"),
             ("\n", "empty"),
@@ -607,7 +607,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lun_number_may_be_a_string() {
+    fn import_accepts_a_lun_number_written_as_a_json_string() {
         let text = NEWEST.replace("\"lun_id\": 5", "\"lun_id\": \"5\"");
         assert_eq!(luns(&plan(&text).unwrap()), luns(&plan(NEWEST).unwrap()));
     }

@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn discovery_is_locked_out_if_it_required_chap_but_lacks_credentials() {
+    fn import_locks_hosts_out_of_discovery_if_lio_required_chap_with_incomplete_credentials() {
         let plan = plan(&SAMPLE.replace("\"everybody\"", "null")).unwrap();
         assert_eq!(plan.chap[&Subject::Discovery], ChapSetting::LockedOut);
     }

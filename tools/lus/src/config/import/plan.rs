@@ -620,7 +620,7 @@ mod tests {
     }
 
     #[test]
-    fn conflicting_or_out_of_range_luns_are_skipped() {
+    fn import_skips_a_lun_if_its_number_is_taken_or_too_high_or_the_host_already_sees_its_disk() {
         let mut plan = Plan::default();
         let target = plan.target("iqn.2026-11.com.example:Store", false).unwrap();
         let host = plan.host(&target, "iqn.1994-05.com.redhat:web1").unwrap();

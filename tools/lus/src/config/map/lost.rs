@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn map_is_reported_lost_if_a_daemon_saw_a_newer_epoch_or_served_an_lu_that_it_lacks() {
+    fn map_is_reported_lost_if_a_daemon_saw_a_newer_epoch_or_an_empty_map_has_a_served_lu_record() {
         let record = |up_from| {
             let holder = Holder {
                 daemon: "a".parse().unwrap(),

@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_file_of_the_module_is_embedded() {
+    fn every_file_of_the_ceph_manager_module_is_embedded_in_the_lus_binary() {
         let entries = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../mgr/lus")).unwrap();
         let files = entries.map(|entry| entry.unwrap()).filter(|entry| entry.path().is_file());
         let names: BTreeSet<String> = files.map(|entry| entry.file_name().into_string().unwrap()).collect();
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn other_custom_files_stay() {
+    fn adding_and_removing_the_manager_module_keeps_other_custom_configs_in_the_service_spec() {
         let spec = json!({"custom_configs": [{"mount_path": "/etc/ca.pem", "content": "x"}]});
         let installed = with_files(&spec, FILES);
         assert_eq!(with_files(&installed, FILES), installed);

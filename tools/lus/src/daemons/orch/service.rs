@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn adoption_keeps_edits() {
+    fn upgrading_a_lus_0_3_service_spec_keeps_the_arguments_and_mounts_that_the_admin_added() {
         let old = json!({
             "image": "lus:0.3", "args": ["--net=host", OLD_ULIMIT, "--cpus=4"], "ports": [10009, 3260, 7300],
             "volume_mounts": {"/etc/ceph": "/etc/ceph:ro,z", "/srv": "/srv"},
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn ceph_upgrade_needs_no_redeployment() {
+    fn upgrading_ceph_does_not_require_redeploying_the_gateway_containers() {
         let shared = Container::new("lus:1", "F", LUS_POOL);
         let mut first = shared.upgraded("lus:1", LUS_POOL);
         first.isolate_key("F", "ceph:20");
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn daemon_ids_are_valid_and_distinct() {
+    fn hostnames_that_give_duplicate_or_invalid_daemon_ids_are_refused() {
         let refused = ids(&["gw1.a".to_owned(), "gw1.b".to_owned()]).unwrap_err();
         assert!(refused.message.contains("two hosts are called 'gw1'"));
         assert!(id("-x").is_err());

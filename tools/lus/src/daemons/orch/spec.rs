@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn service_spec_and_commands_contain_the_expected_lines() {
+    fn cephadm_spec_lists_the_nodes_image_ports_and_mounts_and_setup_commands_distribute_keyrings() {
         let hosts = hosts(&["gw1.example.com", "gw2"]);
         let text =
             yaml(&specification(None, &hosts, &Container::new("x/lusd:1", &FSID.to_string(), ".lus")), 0);

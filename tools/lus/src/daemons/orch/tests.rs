@@ -1,4 +1,5 @@
-//! Rollouts against a model of cephadm, on a paused clock.
+//! Tests of rollouts, in which `lus orch` adds, upgrades and removes gateways one at a time. The tests use a simulated
+//! cephadm and tokio's paused clock.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,9 +13,10 @@ use super::rollout::{Platform, Rollout};
 use super::service::Container;
 use crate::cli::error::{Failure, Result};
 
-/// How long cephadm takes to act on a request, and a daemon to start.
+/// The time that the simulated cephadm takes to act on a request, and also the time that a daemon takes to start.
 const DELAY: Duration = Duration::from_secs(7);
-/// Images whose container cannot be created, whose daemon never registers, and whose daemon restarts every 15 s.
+/// Container images that fail: with "missing" the container cannot be created, with "hangs" the daemon never registers,
+/// and with "crashes" the daemon restarts every 15 s.
 const BAD_IMAGES: [&str; 3] = ["missing", "hangs", "crashes"];
 
 struct Gateway {
@@ -31,19 +33,19 @@ impl Gateway {
 
 #[derive(Default)]
 struct Model {
-    /// The specification, and cephadm's cache of the daemons.
+    /// The state that cephadm stores: the service specification, and its cached status of each daemon.
     cephadm: State,
     scheduled: BTreeSet<String>,
     due: Option<Instant>,
     gateways: BTreeMap<String, Gateway>,
     keys: BTreeSet<String>,
-    /// Whether each daemon was created with the link to its key.
+    /// For each host, whether its daemon was created with the init container that makes a symlink to its keyring.
     links: BTreeMap<String, bool>,
     journal: Journal,
     owner: usize,
     /// Each deployment, as "HOST IMAGE".
     log: Vec<String>,
-    /// How often the last serving gateway was stopped.
+    /// The number of times that stopping a gateway left no gateway serving.
     outages: usize,
 }
 
@@ -83,7 +85,8 @@ impl Model {
     }
 }
 
-/// One command's access to the model. The command is interrupted when it has used up its calls.
+/// The [`Platform`] for one run of `lus orch` against the [`Model`]. After `calls` calls to the model, further calls
+/// fail as if the process had been killed. Calls to `observe` are not counted.
 struct Command<'a> {
     model: &'a RefCell<Model>,
     id: usize,
@@ -112,7 +115,8 @@ impl<'a> Command<'a> {
 
 impl Platform for Command<'_> {
     async fn observe(&self) -> Result<State> {
-        // Polls do not count: they change nothing, and would multiply the cases.
+        // Add back the call that `self.call` deducts, so that the command is never interrupted here. Observing changes
+        // nothing, so such interruptions would only add redundant test cases.
         self.calls.set(self.calls.get().saturating_add(1));
         self.call(|model| {
             let mut state = model.cephadm.clone();
@@ -203,7 +207,8 @@ fn names(hosts: &str) -> Vec<String> {
     hosts.split_whitespace().map(str::to_owned).collect()
 }
 
-/// The image "shared" runs as `lus orch spec` deploys it.
+/// Returns the settings of a container that runs `image` and mounts only its own daemon's keyring. The image name
+/// "shared" omits this keyring isolation, as `lus orch spec` does.
 fn container(image: &str) -> Container {
     let mut container = serde_json::from_value::<Container>(serde_json::json!({"image": image})).unwrap();
     if image != "shared" {
@@ -216,7 +221,7 @@ async fn apply(model: &RefCell<Model>, hosts: &str, image: &str) -> Result<Vec<S
     Command::new(model, usize::MAX).rollout().apply(&names(hosts), &container(image)).await
 }
 
-/// A cluster that runs the image "old" on `hosts`.
+/// Returns a model cluster in which each of the space-separated `hosts` runs a gateway from the container image "old".
 async fn cluster(hosts: &str) -> RefCell<Model> {
     let model = RefCell::default();
     apply(&model, hosts, "old").await.unwrap();
@@ -238,7 +243,7 @@ fn assert_runs(model: &RefCell<Model>, hosts: &str, image: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn adds_first_upgrades_the_leader_last_and_then_removes() {
+async fn rollout_adds_gateways_then_upgrades_with_the_leader_last_then_removes_gateways() {
     let model = cluster("a b c").await;
     let steps = apply(&model, "a b d", "new").await.unwrap();
     let steps: Vec<_> = steps.iter().map(|step| (step.action, step.host.as_str())).collect();
@@ -251,7 +256,7 @@ async fn adds_first_upgrades_the_leader_last_and_then_removes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn bad_image_is_rolled_back_on_one_host() {
+async fn bad_container_image_is_tried_on_only_one_node_and_then_rolled_back() {
     for image in BAD_IMAGES {
         let model = cluster("a b").await;
         assert!(apply(&model, "a b", image).await.unwrap_err().message.contains("old was restored"));
@@ -263,7 +268,7 @@ async fn bad_image_is_rolled_back_on_one_host() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn adoption_restores_the_running_image_and_not_the_specified_one() {
+async fn rollback_without_a_journal_restores_the_running_container_image_not_the_one_in_the_spec() {
     let model = cluster("a b").await;
     model.borrow_mut().journal = Journal::default();
     model.borrow_mut().cephadm.container = Some(container("missing"));
@@ -272,7 +277,7 @@ async fn adoption_restores_the_running_image_and_not_the_specified_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rollback_keeps_edits_of_the_specification() {
+async fn rollback_of_a_failed_upgrade_keeps_the_admins_edits_to_the_cephadm_service_spec() {
     let (model, edited) = (cluster("a b").await, container("old").upgraded("old", "edited"));
     model.borrow_mut().cephadm.container = Some(edited.clone());
     apply(&model, "a b", "missing").await.unwrap_err();
@@ -280,7 +285,7 @@ async fn rollback_keeps_edits_of_the_specification() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn existing_user_is_removed_only_after_a_container_has_used_it() {
+async fn service_removal_deletes_a_preexisting_ceph_user_only_if_a_gateway_container_has_used_it() {
     for (image, stays) in [("missing", true), ("new", false)] {
         let model = cluster("").await;
         model.borrow_mut().journal.borrowed.extend(names("a"));
@@ -291,7 +296,7 @@ async fn existing_user_is_removed_only_after_a_container_has_used_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_gateway_restarts_only_with_confirmation() {
+async fn upgrading_the_sole_gateway_fails_with_ebusy_unless_the_outage_is_confirmed() {
     let model = cluster("a").await;
     assert_eq!(apply(&model, "a", "new").await.unwrap_err().errno, Errno::EBUSY);
     assert_runs(&model, "a", "old");
@@ -301,7 +306,7 @@ async fn only_gateway_restarts_only_with_confirmation() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waits_for_a_restart_that_somebody_else_has_scheduled() {
+async fn rollout_avoids_an_outage_by_waiting_for_a_gateway_restart_already_scheduled_in_cephadm() {
     let model = cluster("a b").await;
     Command::new(&model, 1).redeploy("a").await.unwrap();
     apply(&model, "a b", "new").await.unwrap();
@@ -309,7 +314,7 @@ async fn waits_for_a_restart_that_somebody_else_has_scheduled() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn any_apply_can_follow_an_interruption_at_any_call() {
+async fn rollout_interrupted_at_any_step_can_be_repeated_or_replaced_by_another_without_an_outage() {
     let requests = [("a b", "new"), ("a c", "new"), ("a b", "old"), ("a b", "missing"), ("c", "hangs")];
     for initial in [("", "old"), ("a b", "old"), ("a b", "shared")] {
         for (first, second) in
@@ -339,7 +344,7 @@ async fn any_apply_can_follow_an_interruption_at_any_call() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn command_that_was_taken_over_changes_nothing_more() {
+async fn rollout_superseded_by_a_newer_one_fails_with_ecanceled_and_makes_no_further_changes() {
     for seconds in 1..40 {
         let model = cluster("a b").await;
         let (first, second) = tokio::join!(apply(&model, "a b", "new"), async {
@@ -353,7 +358,7 @@ async fn command_that_was_taken_over_changes_nothing_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn removal_continues_after_an_interruption_at_any_call() {
+async fn removing_all_gateways_can_be_interrupted_at_any_step_and_finishes_when_run_again() {
     for calls in 0..usize::MAX {
         let model = cluster("a b").await;
         model.borrow_mut().journal = Journal::default();

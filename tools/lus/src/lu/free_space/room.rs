@@ -141,8 +141,9 @@ fn osds_of_rule(crush: &Value, name: &Value) -> BTreeSet<i64> {
 mod tests {
     use super::*;
 
-    /// Returns true if all `needs` (pool, bytes, objects) fit. Pools 1 and 2 share OSDs, where pool 2 can store twice
-    /// as much as pool 1. Pool 3 has its own OSDs, and quotas.
+    /// Returns true if the pools have room for all `needs`, each given as (pool ID, bytes, objects). Pools 1 and 2
+    /// share OSDs, whose free space holds 100 bytes of pool 1 or 200 bytes of pool 2. Pool 3 has its own OSDs, and its
+    /// quotas leave room for 50 bytes and 10 objects.
     fn fits(needs: &[(i64, u64, u64)]) -> bool {
         let pool = |available_bytes, osd_available_bytes, available_objects| {
             (

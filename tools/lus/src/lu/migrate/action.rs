@@ -113,8 +113,8 @@ mod tests {
             (ImageState::Migrating(Preparing), [Prepare, Prepare, Prepare, Switch, Switch, Switch, Failed]),
             (ImageState::Migrating(Prepared), [Prepare, Prepare, Prepare, Switch, Switch, Switch, Failed]),
             (ImageState::Migrating(Executing), [Lost, Failed, Failed, Switch, Switch, Switch, Failed]),
-            // After an interrupted migration commit, the new image has all the data but no migration header, so it is
-            // used.
+            // After an interrupted migration commit, the new image has all the data but no migration header
+            // (`Standalone`, the second column), so the LU switches to the new image.
             (ImageState::Migrating(Executed), [Lost, Switch, Failed, Switch, Switch, Switch, Failed]),
             (ImageState::Migrating(Other), [Prepare, Failed, Failed, Failed, Failed, Failed, Failed]),
         ];
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn resumed_migration_reopens_the_destination_if_the_lu_is_unserved_or_copying_is_under_way() {
+    fn resumed_migration_reopens_the_new_image_if_the_lu_is_not_served_or_copying_is_unfinished() {
         use NextAction::{Continue, Failed, Lost, Reopen};
         let actions = |held| IMAGE_STATES.map(|new| from_new(new, held));
         assert_eq!(actions(false), [Lost, Continue, Failed, Continue, Reopen, Continue, Failed]);

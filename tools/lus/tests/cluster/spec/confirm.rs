@@ -83,7 +83,7 @@ fn new_disk_whose_name_looks_like_a_typo_needs_confirmation() {
 }
 
 #[test]
-fn a_truncated_secret_file_does_not_replace_the_secret() {
+fn apply_refuses_a_secret_file_that_is_a_truncated_copy_of_the_current_chap_secret() {
     let (site, secret) = (Site::new(), "fourteen-bytes");
     let apply = |content: &str| {
         std::fs::write(site.dir.path().join("secret"), content).unwrap();

@@ -58,7 +58,7 @@ fn describe(site: &Site, command: &str, excused: &[&str]) -> Value {
 }
 
 #[test]
-fn setup_script_uses_every_documented_option_of_its_commands() {
+fn export_test_setup_uses_every_documented_property_option_of_the_commands_that_it_runs() {
     let mut checked = 0;
     for synopsis in include_str!("../../../../../doc/cli.md").lines().filter_map(|it| it.strip_prefix("lus "))
     {

@@ -6,8 +6,8 @@ use crate::support::run;
 
 const SWAP: &str = "rbd mv POOL/a POOL/c; rbd mv POOL/b POOL/a; rbd mv POOL/c POOL/b";
 
-/// Creates a test site with the disk `POOL/a`. Returns it with two exports: in the current format and in that of LUS
-/// 0.3.
+/// Creates a [`Site`] with the disk `POOL/a`. Returns the site and two versions of its `lus export` output: in the
+/// current format and in that of LUS 0.3.
 fn exported() -> (Site, [String; 2]) {
     let site = Site::new();
     let export = site.run("lu create POOL/a 8M; export");
@@ -52,7 +52,7 @@ fn old_export_is_refused_with_the_images_new_name_if_it_was_renamed_or_trashed()
 }
 
 #[test]
-fn old_export_of_a_migrated_and_pruned_disk_is_refused_until_the_image_is_migrated_back() {
+fn old_export_cannot_re_add_a_disk_whose_image_was_migrated_until_it_is_migrated_back() {
     let (site, files) = exported();
     site.run("rbd namespace create POOL/far; lu release POOL/a; rbd migration prepare POOL/a POOL/far/a");
     site.run("rbd migration execute POOL/far/a; rbd migration commit POOL/far/a");
@@ -82,7 +82,7 @@ fn old_export_cannot_recreate_a_deleted_disk_as_an_empty_image_with_the_same_id(
 }
 
 #[test]
-fn apply_detects_swapped_image_names_even_after_the_map_is_lost() {
+fn apply_refuses_an_export_made_before_two_images_swapped_names_even_if_the_map_is_lost() {
     let (site, files) = exported();
     lose_map(&site);
     site.run(&format!("rbd create POOL/b --size 8M; {SWAP}"));
@@ -95,7 +95,7 @@ fn apply_detects_swapped_image_names_even_after_the_map_is_lost() {
 }
 
 #[test]
-fn old_export_does_not_remap_luns_after_two_disks_swap_names() {
+fn applying_an_export_made_before_two_disks_swapped_names_does_not_swap_their_luns() {
     let site = Site::new();
     let spec = "disks: [{name: POOL/a, size: 8M}, {name: POOL/b, size: 16M}]\ntargets: {name: STORE, luns: [POOL/a, POOL/b]}";
     site.apply(spec, "").data();

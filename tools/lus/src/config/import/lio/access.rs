@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn portal_change_is_reported_unless_lio_listened_on_all_addresses() {
+    fn import_reports_that_portal_addresses_change_unless_lio_listened_on_all_addresses() {
         let reported = |portals| notes(&plan_of(&[with(group(Some(false), None), "portals", portals)]));
         assert!(reported(json!([{"ip_address": "192.0.2.1"}])).contains("only at 192.0.2.1"));
         assert!(reported(json!([])).contains("no portal"));
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn optional_chap_secret_is_imported_for_a_host_but_not_for_the_target() {
+    fn host_secret_is_imported_but_target_secret_is_not_if_lio_did_not_require_chap() {
         let optional = with_secret(group(Some(false), Some([Some(false); 2])), false, Some(0));
         let plan = plan_of(std::slice::from_ref(&optional));
         assert!(matches!(Vec::from_iter(plan.chap.keys())[..], [Subject::Host(..)]));

@@ -36,7 +36,7 @@ fn luns(plan: &Plan) -> String {
 }
 
 #[test]
-fn default_wwns_and_serials_are_numbered_by_sorted_target_name_and_path() {
+fn import_derives_tgts_default_wwns_and_serials_from_the_sort_order_of_targets_and_disk_paths() {
     let stores = Replacements::from([("/srv/iso.img".to_owned(), image("rbd/iso").unwrap())]);
     let plan = plan("f", SAMPLE, &mut Same(""), &stores).unwrap();
     assert_eq!(luns(&plan), "1=rbd/iso 5=rbd/db 1=rbd/logs 2=rbd/www");
@@ -153,7 +153,7 @@ fn second_import_into_a_target_reports_only_the_newly_added_hosts() {
 }
 
 #[test]
-fn import_into_an_existing_target_is_refused_if_it_exposes_disks_or_locks_out_hosts() {
+fn import_into_an_existing_target_is_refused_if_hosts_would_see_unintended_disks_or_be_locked_out() {
     let file = |hosts: &[&str], disks: &[&str]| {
         let hosts = hosts.iter().map(|host| format!("initiator-name iqn.2012-04.com.example:{host}\n"));
         let disks = disks.iter().map(|disk| format!("backing-store {disk}\n"));
@@ -177,7 +177,7 @@ fn import_into_an_existing_target_is_refused_if_it_exposes_disks_or_locks_out_ho
 }
 
 #[test]
-fn short_placeholder_or_unquoted_dollar_secret_locks_hosts_out_of_the_imported_target() {
+fn import_locks_hosts_out_if_the_secret_is_too_short_is_a_placeholder_or_has_an_unquoted_dollar() {
     let subject = Subject::Target("iqn.2012-04.com.example:t".parse().unwrap());
     for secret in ["short", "PLEASE_CORRECT_THE_PASSWORD", "twelve$letters"] {
         assert_eq!(
