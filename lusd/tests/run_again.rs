@@ -42,7 +42,7 @@ fn child_process_reexecs_while_spawning_threads() {
             }
         });
     }
-    // Give the threads time to start spawning.
+    // Let the four loops start, so that the re-exec races with thread creation.
     std::thread::park_timeout(Duration::from_millis(10));
     panic!(
         "{}",

@@ -34,7 +34,7 @@ fn record(gateway: &Gateway) -> Arc<Mutex<BTreeSet<Names>>> {
 }
 
 #[test]
-fn only_a_voluntary_logout_removes_a_host_from_the_login_record() {
+fn login_tracker_forgets_a_host_on_voluntary_logout_but_not_on_disconnect_or_requested_logout() {
     let (gateway, _unit) = Gateway::with_ram(limits(), 2);
     let record = record(&gateway);
     let names = |host: &str| (TARGET.to_owned(), host.to_owned(), None);
@@ -62,7 +62,7 @@ fn only_a_voluntary_logout_removes_a_host_from_the_login_record() {
 }
 
 #[test]
-fn login_succeeds_after_a_delay_if_the_login_record_is_never_written() {
+fn login_is_delayed_but_succeeds_if_the_login_tracker_cannot_persist_the_hosts_entry() {
     let (gateway, _unit) = Gateway::with_ram(limits(), 1);
     gateway.service.tasks.login_tracker.enable_recording();
     let begun = clock::now();

@@ -239,7 +239,7 @@ pub(crate) fn set_tas(host: &mut Initiator, others: &mut [&mut Initiator]) {
 pub(crate) const TASK_ABORTED: u8 = 0x40;
 
 #[test]
-fn with_tas_a_reset_gives_other_hosts_task_aborted_status() {
+fn reset_completes_other_hosts_commands_with_task_aborted_if_the_tas_bit_is_set() {
     for function in [tmf::LOGICAL_UNIT_RESET, tmf::TARGET_WARM_RESET] {
         let (gateway, unit) = Gateway::with_ram(limits(), 2);
         let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
@@ -397,7 +397,8 @@ fn target_cold_reset_drops_all_sessions_and_discards_waiting_writes() {
     gateway.wait_memory_freed();
 }
 
-/// RFC 7143 4.2.3.3: the TMF waits for the data of outstanding R2Ts, with a timeout.
+/// The target delays its TMF response until the session that sent the TMF has answered its outstanding R2Ts (RFC 7143
+/// 4.2.3.3), or until a timeout expires.
 #[test]
 fn lu_reset_waits_for_outstanding_r2t_data() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);

@@ -64,9 +64,10 @@ fn verify_waits_while_buffer_memory_is_full_and_succeeds_when_some_is_freed() {
     compares_when_there_is_memory(|_| {});
 }
 
-/// If RADOS is slow, the daemon may learn which RADOS pool holds a disk's data only after commands have arrived.
+/// Buffer memory is accounted per RADOS pool. If RADOS is slow, the daemon may learn an LU's pool only when a command
+/// is already waiting for memory.
 #[test]
-fn verify_succeeds_if_the_lus_rados_pool_is_set_while_it_waits_for_memory() {
+fn verify_waiting_for_memory_succeeds_if_the_daemon_learns_the_lus_rados_pool_meanwhile() {
     compares_when_there_is_memory(|unit| unit.set_data_pool(Some(7)));
 }
 
@@ -98,7 +99,7 @@ fn compares_when_there_is_memory(meanwhile: impl FnOnce(&Unit)) {
 }
 
 #[test]
-fn concurrent_sessions_exceed_the_memory_limit_by_at_most_one_commands_buffer() {
+fn total_buffer_memory_of_all_sessions_stays_within_the_limit_plus_one_commands_buffer() {
     const LIMIT: usize = 320 * KIB;
     const LEN: usize = 64 * KIB;
     let (gateway, _) = Gateway::with_ram(memory_limits(LIMIT, 192 * KIB), 2);
@@ -135,7 +136,7 @@ fn concurrent_sessions_exceed_the_memory_limit_by_at_most_one_commands_buffer() 
 /// A write's data can arrive behind later commands that wait for memory. The target must keep reading the socket, or
 /// that write would never complete and free its buffer.
 #[test]
-fn command_waiting_for_memory_does_not_block_data_out_of_others() {
+fn target_keeps_reading_data_out_for_earlier_writes_while_later_commands_wait_for_memory() {
     let (gateway, _) = Gateway::with_ram(memory_limits(256 * KIB, 128 * KIB), 1);
     let mut host = gateway.session();
     host.answers_r2t = false;
@@ -161,7 +162,7 @@ fn command_waiting_for_memory_does_not_block_data_out_of_others() {
 
 /// Unsolicited data needs a buffer immediately, so such a write cannot wait for memory.
 #[test]
-fn unsolicited_write_without_memory_gets_task_set_full() {
+fn write_with_unsolicited_data_gets_task_set_full_if_no_buffer_memory_is_free() {
     let (gateway, _) = Gateway::with_ram(memory_limits(256 * KIB, 128 * KIB), 1);
     let mut host = gateway.session_of(HOST, "InitialR2T=No\0FirstBurstLength=65536\0");
     let write = |i: u32| Command {
@@ -190,7 +191,7 @@ fn unsolicited_write_without_memory_gets_task_set_full() {
 }
 
 #[test]
-fn host_that_withholds_data_does_not_block_others() {
+fn session_that_never_sends_its_write_data_does_not_block_io_of_other_sessions() {
     let (gateway, _) = Gateway::with_ram(memory_limits(256 * KIB, 128 * KIB), 2);
     let mut idle = gateway.session();
     idle.answers_r2t = false;
@@ -204,7 +205,7 @@ fn host_that_withholds_data_does_not_block_others() {
 }
 
 #[test]
-fn waiting_commands_resume_when_memory_is_freed() {
+fn writes_waiting_for_buffer_memory_complete_after_another_session_frees_it() {
     let (gateway, _) = Gateway::with_ram(memory_limits(128 * KIB, 128 * KIB), 2);
     let mut first = gateway.session();
     first.answers_r2t = false;
@@ -239,7 +240,7 @@ fn waiting_commands_resume_when_memory_is_freed() {
 }
 
 #[test]
-fn data_out_timeout_drops_the_connection() {
+fn target_closes_the_connection_if_the_host_does_not_answer_an_r2t_in_time() {
     let limits = limits_with(|iscsi| iscsi.data_out_timeout = Duration::from_millis(100));
     let (gateway, _) = Gateway::with_ram(limits, 1);
     let mut host = gateway.session();

@@ -11,8 +11,8 @@ use crate::copy::copy;
 use crate::gateway::{Gateway, limits};
 use crate::initiator::{Answer, Command, Initiator, pattern};
 
-/// The random commands access only this many bytes at the start of each LU. That is enough for three copy chunks and
-/// three chunks of the `ram:` store.
+/// The random commands access only this many bytes at the start of each LU. EXTENDED COPY and the `ram:` back end both
+/// work in 1 MiB chunks, so 3 MiB lets commands cross chunk boundaries.
 const WINDOW: usize = 3 << 20;
 const CAPACITY: u64 = 8 << 20;
 const STEPS: usize = 400;
@@ -33,7 +33,8 @@ impl Rng {
         self.below(n) == 0
     }
 
-    /// `len` bytes of test data, which are all zero in one of four cases.
+    /// Returns `len` bytes of test data: all zeroes with probability 1/4, otherwise a pattern with a random start
+    /// value.
     fn bytes(&mut self, len: usize) -> Vec<u8> {
         let (first, zeroes) = (self.below(255) + 1, self.one_in(4));
         (0..len).map(|i| if zeroes { 0 } else { (first + i / 3) as u8 }).collect()
@@ -190,8 +191,8 @@ impl World {
         }
     }
 
-    /// Copies at least `len` bytes from LU `from` to a random, often overlapping destination with EXTENDED COPY, and
-    /// updates the model.
+    /// Sends an EXTENDED COPY from LU `from` to a random destination, which may overlap the source, and updates the
+    /// model. The length is `len` bytes, or 1 MiB more with probability 1/3.
     fn copy(&mut self, from: usize, at: usize, len: usize) {
         let len = if self.rng.one_in(3) { WINDOW / 3 + len } else { len };
         let at = at.min(WINDOW - len);

@@ -66,7 +66,7 @@ fn writes_after_an_idle_period_succeed_whether_the_host_answers_pings_late_or_ne
 }
 
 #[test]
-fn commands_after_an_idle_period_just_below_the_stall_bound_can_wait_without_getting_busy() {
+fn commands_do_not_get_busy_if_host_idle_time_and_gate_wait_are_each_below_the_stall_bound() {
     let (gateway, unit) = Gateway::with_ram(limits_with_pings(NOP_TIMEOUT), 1);
     let mut host = gateway.session();
     let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
@@ -179,7 +179,7 @@ fn idle_connection_stays_open_without_ping_replies_until_tcp_stops_responding() 
 }
 
 #[test]
-fn a_host_that_stops_answering_during_a_command_is_dropped() {
+fn target_closes_the_connection_if_a_host_sends_a_write_and_then_answers_no_r2t_or_ping() {
     let (gateway, _) = Gateway::with_ram(limits_with_pings(NOP_TIMEOUT), 1);
     let mut host = gateway.session();
     pass(SILENCE);
@@ -198,7 +198,7 @@ fn host_that_stops_answering_idle_pings_loses_its_session_and_its_reserve_6() {
     until("the reservation is released", || {
         let mut other = gateway.connect();
         other.login(OTHER_HOST, TARGET, "").expect("login");
-        // Read twice, because a new session's first command gets the POWER ON unit attention.
+        // Try the read up to twice, because a new session's first command fails with the POWER ON unit attention.
         (0..2).any(|_| other.run(&Command::read(0, 8)).status == 0)
     });
 }
@@ -206,7 +206,7 @@ fn host_that_stops_answering_idle_pings_loses_its_session_and_its_reserve_6() {
 /// A synchronous libiscsi call may answer an old ping just before it sends its command. The target must not conclude
 /// that this host answers pings while idle.
 #[test]
-fn host_that_answers_pings_only_just_before_commands_can_write_after_an_idle_period() {
+fn write_after_an_idle_period_succeeds_if_the_host_answers_pings_only_when_it_sends_a_command() {
     on_both_paths(NOP_TIMEOUT, |gateway| {
         let mut host = gateway.session();
         for _ in 0..4 {
@@ -219,8 +219,8 @@ fn host_that_answers_pings_only_just_before_commands_can_write_after_an_idle_per
     });
 }
 
-/// Concurrent commands show that a host reads its socket continuously, even if it was never idle enough to be pinged.
-/// The target therefore treats a later silence as a network outage.
+/// Once a host has had several commands in flight at once, the target assumes that the host also reads its socket while
+/// idle. If that host later leaves pings unanswered, the target therefore assumes a network outage.
 #[test]
 fn write_after_a_long_silence_gets_busy_if_the_host_has_sent_concurrent_commands_before() {
     let (gateway, unit) = Gateway::with_ram(limits_with_pings(NOP_TIMEOUT), 1);

@@ -99,7 +99,8 @@ fn write_conflicts_with_a_reservation_made_while_it_waited_for_data() {
     gateway.wait_memory_freed();
 }
 
-/// Blocks the thread that processes reservations, until a message is sent on the returned channel.
+/// Stalls the processing of reservation commands by blocking the thread of `gateway.runtime`. Send a message on the
+/// returned channel to unblock the thread.
 pub(crate) fn block_reservation_task(gateway: &Gateway) -> std::sync::mpsc::SyncSender<()> {
     let (resume, busy) = std::sync::mpsc::sync_channel(1);
     let (began, is_busy) = std::sync::mpsc::sync_channel(1);
@@ -107,7 +108,7 @@ pub(crate) fn block_reservation_task(gateway: &Gateway) -> std::sync::mpsc::Sync
         began.send(()).unwrap();
         busy.recv()
     });
-    // Wait until the task runs. While it is only queued, other tasks could run first.
+    // Wait until the spawned task occupies the thread. Until then, a reservation command could still be processed.
     is_busy.recv_timeout(TEST_TIMEOUT).expect("the blocking task starts");
     resume
 }
@@ -115,7 +116,7 @@ pub(crate) fn block_reservation_task(gateway: &Gateway) -> std::sync::mpsc::Sync
 /// One host reserves the LU while another host's write hangs in the back end. That write later completes with GOOD, but
 /// must not overwrite the reserving host's newer data.
 #[test]
-fn reserve_completes_while_another_hosts_write_hangs() {
+fn host_can_reserve_an_lu_while_another_hosts_write_hangs_in_the_back_end() {
     for spc2 in [false, true] {
         let (gateway, hanging) = Gateway::with_hanging(limits(), 2);
         let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
@@ -148,7 +149,8 @@ fn preempt_and_abort_aborts_the_preempted_hosts_commands() {
     for r2t in &r2ts {
         other.answer_r2t(r2t);
     }
-    // Neither command gets a response (TAS=0), and the new reservation is in effect.
+    // The aborted WRITE and UNMAP get no response, because the TAS (task aborted status) bit is clear. The preempting
+    // host now holds the reservation.
     other.assert_stays_quiet();
     assert_eq!(other.fails(&Command::test_unit_ready()), (6, 0x2a, 0x05));
     assert!(conflicts(&other.run(&write(8))));
@@ -232,7 +234,8 @@ fn reserve_6_is_released_by_logout_disconnect_and_resets_but_persistent_keys_rem
         host.clear_attentions(0);
         host.run(&write(0)).good();
     }
-    // I_T NEXUS RESET releases RESERVE (6), but keeps the session and persistent reservations.
+    // I_T NEXUS RESET releases a RESERVE (6) reservation. The session stays logged in, and persistent reservations
+    // remain.
     let mut third = gateway.session_of(OTHER_HOST, "iSCSIProtocolLevel=2\0");
     third.run(&reserve).good();
     assert!(conflicts(&host.run(&write(0))));
@@ -289,8 +292,8 @@ fn queued_reservation_command_is_dropped_when_its_session_ends() {
     assert_eq!(keys(&mut host), (2, vec![1, 2]));
 }
 
-/// READ KEYS and RESERVATION CONFLICT must not be answered from the cached reservations alone. The daemon may have lost
-/// the LU without knowing it, so these responses go through the task that processes the LU's reservations.
+/// A daemon may have lost ownership of the LU without knowing it, so its cached reservations may be stale. READ KEYS
+/// responses and RESERVATION CONFLICT statuses must therefore wait for the task that processes the LU's reservations.
 #[test]
 fn read_keys_and_conflict_responses_are_delayed_while_the_reservation_thread_is_blocked() {
     let (gateway, _) = Gateway::with_ram(limits(), 2);
@@ -307,7 +310,7 @@ fn read_keys_and_conflict_responses_are_delayed_while_the_reservation_thread_is_
 }
 
 #[test]
-fn mode_select_waits_for_the_reservation_task_and_resets_notify_that_task() {
+fn reservation_task_processes_mode_select_and_is_notified_of_lu_and_target_resets() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let mut host = gateway.session();
     let resume = block_reservation_task(&gateway);

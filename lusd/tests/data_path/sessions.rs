@@ -16,7 +16,7 @@ fn login_with_the_same_isid_resets_the_old_session_and_discards_its_waiting_writ
     let mut stranger = gateway.connect();
     stranger.isid = old.isid;
     stranger.login(OTHER_HOST, TARGET, "").unwrap();
-    // The old session has one write waiting for data and another waiting at the gate.
+    // Give the old session two pending writes: one waits for its Data-Out, the other for the LU's paused I/O to resume.
     old.answers_r2t = false;
     old.submit(&Command::write(0, &pattern(1, 4096)));
     let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();

@@ -49,8 +49,8 @@ fn default_ping_interval_is_below_the_stall_bound_which_is_below_the_initiator_t
         (STALL_BOUND, Duration::from_secs(1))
     );
     assert!(STALL_BOUND + AGE_TOLERANCE < INITIATOR_TIMEOUT_MIN);
-    // Pings must be frequent enough that an idle host which answers them is never silent for the whole stall bound. A
-    // host that does not answer is dropped only after more than 10 s, the time that Linux allows a target.
+    // The target must ping often enough that an idle host's replies arrive less than the stall bound apart. The target
+    // must also tolerate a silent host for more than 10 s, which is how long Linux tolerates a silent target.
     assert!(limits.iscsi.protocol.nop_interval + AGE_TOLERANCE < STALL_BOUND);
     assert!(limits.iscsi.protocol.nop_interval + IDLE_PING_DELAY + AGE_TOLERANCE / 4 < STALL_BOUND);
     assert!(limits.iscsi.protocol.nop_interval + limits.iscsi.protocol.nop_timeout > Duration::from_secs(10));
@@ -69,7 +69,8 @@ fn commands_blocked_at_the_gate_past_the_stall_bound_get_busy() {
         assert_busy(&mut host, tag);
     }
     assert!(clock::since(begun) > STALL_BOUND - AGE_TOLERANCE);
-    // A newer write is still within the stall bound, and proceeds when the barrier is released.
+    // Submit another write, and resume the LU's I/O before that write has waited for the stall bound. The write must
+    // succeed.
     let young = host.submit(&Command::write(16, &pattern(3, 4096)).all_immediate());
     host.assert_quiet();
     drop(barrier);
@@ -96,7 +97,7 @@ fn overlapping_io_waits_for_a_write_that_has_hung_past_the_initiator_timeout() {
 
 /// A shard's thread stalls while submitting a write. The host times out and writes newer data through another shard.
 #[test]
-fn write_gets_busy_while_another_shards_thread_is_stuck_submitting_to_the_same_lu() {
+fn write_gets_busy_status_while_another_shard_is_stuck_submitting_a_write_to_the_same_lu() {
     let (gateway, hanging) = Gateway::with_hanging(bounded(), 2);
     let other = gateway.ram();
     gateway.publish_luns(&[(0, &hanging.unit), (1, &other)]);
@@ -130,7 +131,8 @@ fn write_data_sent_after_the_stall_bound_is_accepted_if_the_host_kept_answering_
     idle_with_pings(&mut host, STALL_BOUND + AGE_TOLERANCE);
     host.answer_r2t(&r2t);
     host.answer(write).good();
-    // A write that waits at the gate gets BUSY once the stall bound has passed since its data arrived.
+    // Pause the LU's I/O before sending a second write's data. That write must get BUSY when its data has waited for
+    // the stall bound.
     let write = host.submit(&Command::write(0, &pattern(2, 4096)));
     host.ping();
     let r2t = host.r2ts.pop().expect("an R2T");
@@ -144,7 +146,7 @@ fn write_data_sent_after_the_stall_bound_is_accepted_if_the_host_kept_answering_
 }
 
 #[test]
-fn writes_waiting_for_memory_get_busy_in_time_for_the_next_command_to_succeed() {
+fn writes_that_time_out_waiting_for_memory_get_busy_and_the_command_behind_them_succeeds() {
     let limits = bounded().with(|limits| {
         limits.buffers.total = 128 * KIB;
         limits.buffers.connection = 128 * KIB;
@@ -176,7 +178,7 @@ fn writes_waiting_for_memory_get_busy_in_time_for_the_next_command_to_succeed() 
     gateway.wait_memory_freed();
 }
 
-/// The time that an idle connection sleeps does not count towards the age of its next command.
+/// The target must not count a connection's idle time as time that the next command has waited in the socket.
 #[test]
 fn read_after_a_long_idle_period_succeeds() {
     let (gateway, _) = Gateway::with_ram(Limits { stall_bound: STALL_BOUND, ..limits_with(|_| {}) }, 1);
@@ -188,7 +190,7 @@ fn read_after_a_long_idle_period_succeeds() {
 /// A host does not read its responses, so the target stops reading its commands. Once those have waited in the socket
 /// for the stall bound, the target resets the connection instead of executing them.
 #[test]
-fn connection_is_reset_if_unread_responses_delay_its_write_past_the_stall_bound() {
+fn target_resets_the_connection_if_the_host_reads_no_responses_for_the_stall_bound() {
     let (gateway, _) = Gateway::with_ram(bounded(), 1);
     let (mut idle, mut host) = (gateway.session_of(OTHER_HOST, ""), gateway.session_of(HOST, LONG_SEGMENTS));
     host.shrink_receive_buffer();
@@ -261,7 +263,7 @@ pub(crate) fn session_over(relay: &Relay, keys: &str) -> Initiator {
 /// The owner executes the copy but is connected only to the forwarder, so the forwarder must detect that the host is
 /// silent.
 #[test]
-fn forwarded_copy_is_aborted_when_its_host_is_silent() {
+fn forwarded_extended_copy_is_aborted_if_its_host_is_unreachable_past_the_stall_bound() {
     const PIECE: u32 = 2048;
     let cluster = Cluster::start(&Limits { stall_bound: STALL_BOUND, ..crate::gateway::limits() });
     let relay = Relay::before(cluster.gateways[1].address);
@@ -284,11 +286,11 @@ fn forwarded_copy_is_aborted_when_its_host_is_silent() {
     assert_eq!(host.answer(copied).code(), (0x0a, 0, 0), "COPY ABORTED");
 }
 
-/// A host loses its network, abandons its writes, and writes newer data through another path. Then the old writes
-/// arrive. The target must refuse them although TCP (the relay) kept acknowledging and the host would answer an R2T:
-/// this host normally answers pings while idle, so its silence indicates an outage.
+/// A host loses its network and abandons its writes, which reach the target after newer data has been written. The
+/// target must refuse these writes even though TCP looked healthy (the relay kept acknowledging). This host normally
+/// answers pings while idle, so the missing replies reveal the outage.
 #[test]
-fn writes_after_a_silence_get_busy_until_a_later_ping_is_answered() {
+fn writes_get_busy_after_a_network_outage_until_the_host_answers_a_ping_sent_after_the_outage() {
     let (gateway, _) = Gateway::with_ram(limits_with_pings(Duration::from_secs(10)), 1);
     let relay = Relay::before(gateway.address);
     let mut host = session_over(&relay, "");
@@ -322,11 +324,12 @@ fn writes_after_a_silence_get_busy_until_a_later_ping_is_answered() {
     assert!(other.run(&Command::read(0, 8)).good().data == pattern(4, 4096));
 }
 
-/// A copy keeps writing long after its command arrived. The host may abandon it meanwhile, and write newer data through another path.
+/// An EXTENDED COPY keeps writing long after its command arrived. Meanwhile, the host may abandon the command and write
+/// newer data through another path.
 #[test]
 fn copy_pauses_while_its_host_is_silent_and_completes_when_the_host_responds() {
     const PIECE: u32 = 2048;
-    // Periodic pings are off, so only the copy causes pings.
+    // Periodic pings are off, so the target pings only to check that the host still waits for the EXTENDED COPY.
     let limits = Limits { stall_bound: STALL_BOUND, ..crate::gateway::limits() };
     let (gateway, hanging) = Gateway::with_hanging(limits, 1);
     let relay = Relay::before(gateway.address);
@@ -376,7 +379,7 @@ fn lu_reset_delayed_by_an_outage_is_rejected() {
 }
 
 #[test]
-fn write_gets_busy_if_any_data_out_was_delayed_by_an_outage() {
+fn write_gets_busy_if_a_network_outage_delayed_its_first_data_out_past_the_stall_bound() {
     let (gateway, _) = Gateway::with_ram(limits_with_pings(Duration::from_secs(10)), 1);
     let relay = Relay::before(gateway.address);
     let mut host = session_over(&relay, "MaxBurstLength=4096\0FirstBurstLength=4096\0");

@@ -59,8 +59,8 @@ fn commands_are_counted_for_the_disk_and_for_their_host() {
 /// How long the test delays a command at each point: receiving data, the gate, the back end, and sending the response.
 const HELD: Duration = Duration::from_millis(300);
 
-/// Finds the command for block `lba` in the slow command history. Asserts that the wait which `stage` selects is at
-/// least `HELD`, and that all waits add up to the command's latency.
+/// Asserts that the slow command history shows the command for block `lba` waiting at least `HELD` in `stage` (socket,
+/// gate, librbd or send), and that its times in the four stages add up to its latency.
 #[track_caller]
 fn assert_waited_in(gateway: &Gateway, lba: u64, stage: fn(Waits) -> Duration) {
     let find =

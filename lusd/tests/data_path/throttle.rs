@@ -1,4 +1,5 @@
-//! QoS limits of LUs and hosts: the configured rate is met, unlimited I/O is not affected, and throttled commands can be aborted.
+//! Tests of the QoS limits of LUs and hosts: I/O runs at the configured rate, LUs and hosts without a limit are not
+//! slowed, and throttled commands can be aborted.
 
 use std::collections::{HashMap, VecDeque};
 use std::num::NonZeroU64;
@@ -50,8 +51,9 @@ fn run(host: &mut Initiator, command: &Command, depth: usize, count: usize) -> D
     clock::since(begun)
 }
 
-/// Asserts that `took` is the time needed for `amount` bytes or commands at `rate` per second. The expected time
-/// excludes a 50 ms burst and `last`, the final command's share, which is charged only after that command starts.
+/// Asserts that `took` is about the time that a limit of `rate` per second allows for `amount` bytes or commands. Two
+/// parts of `amount` cause no delay: the throttle's initial burst (worth 50 ms), and `last`, the cost of the final
+/// command, which is charged after that command starts.
 #[track_caller]
 fn assert_rate(took: Duration, amount: u64, last: u64, rate: u64) {
     let wanted = (amount - last) as f64 / rate as f64 - 0.05;
@@ -119,7 +121,7 @@ fn bandwidth_limit_counts_reads_writes_and_copies_but_not_zeroing() {
     let mut zeroes = Command::new(&[0x93, 0x01]);
     zeroes.cdb[10..14].copy_from_slice(&16384u32.to_be_bytes());
     assert!(run(&mut host, &zeroes, 1, 20) < Duration::from_secs(5), "160 MiB would take 20 s");
-    // A copy is charged for its reads and writes.
+    // EXTENDED COPY counts against the bandwidth limit for both the bytes that it reads and the bytes that it writes.
     let begun = clock::now();
     host.run(&copy(&[&unit], &[(2048, 0, 50_000)])).good();
     host.run(&Command::write(0, &pattern(1, 1 << 20))).good();
@@ -128,7 +130,7 @@ fn bandwidth_limit_counts_reads_writes_and_copies_but_not_zeroing() {
 }
 
 #[test]
-fn throttled_copies_and_host_io_do_not_starve_each_other() {
+fn extended_copies_and_another_hosts_reads_do_not_starve_each_other_on_a_throttled_lu() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
     host.run(&Command::write(0, &pattern(1, 1 << 20))).good();
@@ -202,7 +204,7 @@ fn throttled_write_frees_its_buffer_before_its_delayed_task_set_full_response() 
 }
 
 #[test]
-fn throttled_write_is_discarded_by_abort_or_reset() {
+fn throttled_write_never_executes_after_abort_task_abort_task_set_or_lu_reset() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     for end in [tmf::ABORT_TASK, tmf::ABORT_TASK_SET, tmf::LOGICAL_UNIT_RESET] {
@@ -266,7 +268,8 @@ fn throttled_commands_use_at_most_half_of_the_command_window() {
     assert!(clock::since(begun) >= HELD_MAX);
 }
 
-/// Keeps the command window full for 6 s. Returns the counts of GOOD and TASK SET FULL after the first 2 s.
+/// Keeps the command window full of reads for 6 s. Returns how many reads got GOOD and how many got TASK SET FULL in
+/// the last 4 s.
 fn flood(host: &mut Initiator) -> (u32, u32) {
     let (begun, mut good, mut full, mut in_flight) = (clock::now(), 0, 0, 0);
     while clock::since(begun) < Duration::from_secs(6) {
@@ -330,8 +333,8 @@ fn host_iops_limit_is_shared_by_its_disks_and_does_not_affect_other_hosts() {
 /// Keeps 128 reads of LUN 0 and one read of LUN 1 queued for 4 s, and sends them in FIFO order as the command window
 /// allows. Returns how many reads of LUN 1 succeeded in the last 2 s.
 pub(crate) fn reads_during_flood(host: &mut Initiator) -> u32 {
-    /// The host waits for one clock step after this many responses (20,000 a second). Without that wait, instant
-    /// responses would keep the threads busy, and the virtual clock would hardly advance.
+    /// The number of responses after which the host sleeps for one 10 ms step of the virtual clock. Without that sleep,
+    /// the threads would always be busy, and the virtual clock would hardly advance.
     const ANSWERS_PER_STEP: u32 = 200;
     let mut answered = 0;
     let mut waiting: VecDeque<u16> = [0; 128].into_iter().chain([1]).collect();
@@ -349,7 +352,8 @@ pub(crate) fn reads_during_flood(host: &mut Initiator) -> u32 {
         if answered % ANSWERS_PER_STEP == 0 {
             pass(clock::STEP);
         }
-        // Count successful reads of LUN 1 only after 2 s, because the throttle starts refusing commands after a second.
+        // Count successful reads of LUN 1 only in the steady state, after 2 s. The throttle takes a second to start
+        // refusing the excess reads of LUN 0.
         done += u32::from(lun == 1 && answer.status == 0 && clock::since(begun) > 2 * HELD_MAX);
     }
     done
@@ -372,7 +376,7 @@ fn qos_limits_apply_to_forwarded_commands() {
     cluster.units[0].set_limits(iops(200));
     let mut direct = cluster.gateways[0].session_of(OTHER_HOST, "");
     let mut host = cluster.gateways[1].session();
-    // The first command looks up the owner and gets the initial unit attention.
+    // Before timing starts, make the forwarder look up the LU's owner, and clear the session's initial unit attention.
     host.clear_attentions(0);
     let begun = clock::now();
     std::thread::scope(|scope| {
@@ -394,7 +398,7 @@ fn qos_limits_apply_to_forwarded_commands() {
         clock::spawn_scoped(scope, || run(&mut direct, &Command::read(0, 8), 8, 80));
     });
     assert_rate(clock::since(begun), 80, 1, 100);
-    // A command that is throttled at the forwarder can be aborted. If it is not aborted, it gets TASK SET FULL.
+    // The forwarder throttles two reads. The host aborts the first, and the second gets TASK SET FULL.
     let view = host_limited(&[(0, &cluster.units[1])], bandwidth(100 << 10));
     cluster.gateways[1].publish_as(2, [(TARGET.to_owned(), view)].into());
     host.run(&Command::read(0, 2048)).good();

@@ -34,7 +34,7 @@ fn lun_changes_raise_unit_attentions() {
     gateway.publish_luns(&[(0, &unit)]);
     host.run(&ready).good();
 
-    // A different LU under the same LUN is reported as a new device.
+    // Mapping a different LU to LUN 0 raises two unit attentions: POWER ON, then REPORTED LUNS DATA HAS CHANGED.
     host.run(&Command::write(0, &pattern(2, 512))).good();
     gateway.publish_luns(&[(0, &added)]);
     assert_eq!(host.fails(&ready), POWER_ON);

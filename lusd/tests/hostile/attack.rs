@@ -17,7 +17,8 @@ pub(crate) struct Bound {
     pub(crate) data: usize,
 }
 
-/// Allowance for threads, the allocator and tables.
+/// The RSS growth allowed in every attack, whatever its number of connections, for thread stacks, allocator overhead
+/// and the target's bookkeeping.
 const OVERHEAD: usize = 24 * MIB;
 /// The data buffer limit of one connection: the default of `lus_connection_memory`.
 const CONNECTION_DATA: usize = 32 * MIB;
@@ -213,7 +214,8 @@ fn numbers(to: SocketAddr, until: Instant) -> Vec<TcpStream> {
     flood(to, until, sessions(to, SESSIONS), session, many)
 }
 
-/// PDUs with 255 words of additional headers and 256 KiB of data. Every 64th declares a 16 MiB segment and omits it.
+/// Floods the target with NOP-Outs that carry 1020 bytes of additional header segments (the maximum) and 256 KiB of
+/// data. Every 64th PDU instead declares a 16 MiB data segment, but ends after its basic header.
 fn lengths(to: SocketAddr, until: Instant) -> Vec<TcpStream> {
     let long = |i: u32| {
         let mut bytes = Pdu::new(0x40, 0x80).put_u32(16, i).put_u32(20, u32::MAX).put_u32(24, 1).bhs.to_vec();

@@ -29,7 +29,7 @@ impl Host {
         let stop = done.clone();
         let thread = std::thread::spawn(move || {
             let mut served = Served::default();
-            // A long-lived session, which must be served as well as the new ones.
+            // Keep one session open throughout the attack, to check that the target also serves existing sessions.
             let mut stays = login(address);
             while !stop.load(SeqCst) {
                 let begun = Instant::now();

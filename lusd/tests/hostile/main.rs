@@ -4,9 +4,10 @@
 //! cargo test -p lusd --test hostile
 //! ```
 //!
-//! The target is the daemon's data path with default limits, no pings and a `ram:` unit. The attacker connects from 127.0.0.2. The other
-//! host connects from 127.0.0.1, and repeatedly logs in, writes, reads and logs out. Resident memory is the growth of the peak RSS, and
-//! data memory comes from the daemon's own accounting. All resources must be freed afterwards.
+//! The target is the daemon's data path with default limits, no pings and one `ram:` LU. The attacker connects from
+//! 127.0.0.2. The well-behaved host connects from 127.0.0.1, and repeatedly logs in, writes, reads and logs out. Two
+//! memory costs are measured: the growth of the target's peak RSS, and the peak size of its data buffers. After each
+//! attack, the target must free all connections and buffers.
 
 #![expect(clippy::print_stdout, reason = "this program prints its measurements")]
 
@@ -64,7 +65,8 @@ fn main() {
     );
 }
 
-/// Runs one attack against a new target. Panics if a bound is exceeded.
+/// Runs `attack` against a new target process. Panics if the target uses more memory than `bound`, delays the
+/// well-behaved host for longer than `WAIT_MAX`, or leaks connections or buffers.
 fn run(name: &str, bound: attack::Bound, attack: &attack::Attack) {
     let mut target = Target::start();
     // Warm up, so that one-time allocations are not counted.

@@ -46,9 +46,9 @@ pub(crate) fn serve() {
 
 /// The target's resource usage.
 pub(crate) struct State {
-    /// Peak data memory, in bytes.
+    /// The peak memory use of command data buffers, in bytes.
     pub(crate) data_peak: usize,
-    /// Current data memory, in bytes.
+    /// The current memory use of command data buffers, in bytes.
     pub(crate) data: usize,
     /// Peak number of connections.
     pub(crate) connections_peak: usize,

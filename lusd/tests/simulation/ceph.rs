@@ -66,7 +66,8 @@ impl SimRados {
         }
     }
 
-    /// Runs `op` with a fault injection step before and after it.
+    /// Runs `op` between two fault injection steps, named `before` and `after`, at which the daemon may be crashed or
+    /// paused.
     async fn step<T>(
         &self,
         [before, after]: [&'static str; 2],
@@ -110,8 +111,8 @@ struct SimClient {
 }
 
 impl SimClient {
-    /// Returns the client to blocklist when the daemon fences `addr`. A disabled rule may select another client, or
-    /// none.
+    /// Returns the address to blocklist when the daemon fences `addr`: normally `addr` itself. If the run disables a
+    /// safety rule for fencing, the result may be the current lock holder's address, or `None` to skip the fence.
     fn fence_target(&self, addr: &str) -> Option<String> {
         let env = &self.env;
         if env.is_disabled(Rule::FenceFirst) {
@@ -279,7 +280,8 @@ impl OpenImage for SimImage {
         Box::new(SimUpdates(self.image.updates.clone()))
     }
 
-    /// Registers this image as the one that receives the LU's host I/O, and returns an unused `Null` back end.
+    /// Makes the simulated target send the LU's I/O directly to this image. That I/O bypasses `Backend`, so the
+    /// returned `Null` back end is only a placeholder.
     fn backend(&self) -> Box<dyn Backend> {
         if let Some(daemon) = self.env.node.daemon() {
             daemon.served_images[self.image.lu].put(self.image.clone());

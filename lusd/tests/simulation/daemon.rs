@@ -62,7 +62,8 @@ pub(crate) enum Ended {
     Failed(String),
 }
 
-/// The state of an instance that hosts, peers, faults and oracles can reach.
+/// The state of a running daemon instance. Shared with the simulated hosts, the other daemons, the fault injector and
+/// the invariant checks (`Oracle`).
 pub(crate) struct Daemon {
     pub(crate) sim: Arc<Sim>,
     pub(crate) rados: Arc<Rados>,
@@ -73,7 +74,8 @@ pub(crate) struct Daemon {
     pub(crate) me: InstanceKey,
     pub(crate) store: MapStore,
     pub(crate) maps: watch::Receiver<Arc<LusMap>>,
-    /// Holds the view and the peer router that the reconciler publishes.
+    /// The task layer's shared state, in which the control plane publishes the targets and LUNs that hosts see, and the
+    /// router for forwarded commands.
     pub(crate) service: Arc<TaskService>,
     pub(crate) shards: Vec<Arc<Shard>>,
     pub(crate) served_images: Vec<ServedImage>,
@@ -250,7 +252,8 @@ async fn register(
         me: registration.key.clone(),
         store: store.clone(),
         maps: follower.maps(),
-        // `target` simulates the sessions. It adds only those of floating portals to the task layer's registry.
+        // The module `target` simulates the hosts' sessions, and registers a session with this `TaskService` only if
+        // the session uses a floating portal.
         service: TaskService::new(block, Arc::default(), BufferLimits::default(), peer_session::open),
         shards: (0..SHARDS).map(|index| Shard::new(index, process)).collect(),
         served_images: (0..world.lus).map(|_| ServedImage::default()).collect(),

@@ -1,5 +1,6 @@
-//! An additional failure detector, for runs that disable a detector rule. The oracle checks its verdicts, which are
-//! never written to the map. It polls at irregular intervals and accepts every reply, however late.
+//! An extra `WatchDetector`, for simulation runs that disable one of its safety rules. This detector polls the map's
+//! watcher list at random intervals and without a timeout. The oracle checks its verdicts on which daemons are down,
+//! but the verdicts never change the map.
 
 use std::sync::Arc;
 

@@ -21,7 +21,7 @@ pub(crate) enum Profile {
     Faults,
     /// Only delays, stalls and partial partitions. No daemon may be declared down.
     Tolerable,
-    /// Only planned moves. No client may be fenced.
+    /// No faults, only planned handovers of LUs. No RADOS client may be fenced.
     MovesOnly,
 }
 
@@ -42,8 +42,8 @@ impl Profile {
         let upto = |max: u64| u32::try_from(sim.number(0..=max)).unwrap_or(0);
         match self {
             Self::MovesOnly => FaultRates::default(),
-            // Half of these runs get no slow RADOS operations, because only such runs can also get the fault that hides
-            // watches from the watcher list.
+            // Disable slow RADOS operations in half of the runs, because `random_tolerable_fault` calls `hide_watches`
+            // only in runs without slow operations.
             Self::Tolerable => {
                 FaultRates { slow: upto(1) * upto(60), lost_notifies: upto(300), ..FaultRates::default() }
             }
@@ -111,7 +111,8 @@ async fn random_fault(world: &Arc<World>) {
                 ProcessFault::Stop { time: random_duration(&sim) }
             };
             node.arm(Trigger::Steps(sim.number(0..=25)), process_fault);
-            // Move an LU so that the armed fault triggers. An idle daemon passes few fault injection steps.
+            // The fault triggers only after the daemon has passed the chosen number of fault injection steps. An idle
+            // daemon passes few of them, so change the LU placement to give the daemons work.
             random_lu_move(world).await;
         }
         10 => match sim.index(3) {
@@ -177,14 +178,14 @@ async fn random_tolerable_fault(world: &Arc<World>) {
         0 => {
             if world.reserve_fault_window(Duration::ZERO) {
                 stall(world).await;
-                // Allow 4 s for expired watches to be renewed. Until then, a partitioned or paused daemon would look
-                // dead.
+                // The OSD stall may have expired the daemons' RADOS watches. Allow 4 s to renew them before the next
+                // partition or pause, which would make a daemon without a watch look dead.
                 world.reserve_fault_window(Duration::from_secs(4));
             }
         }
         1 => {
-            // Avoid pauses close to the watch timeout. Only some daemons would lose their watch, and be rightly
-            // declared down.
+            // Avoid pauses of 4 to 7 s, which are close to the RADOS watch timeout. Such a pause could expire the
+            // watches of only some daemons, and the leader would correctly declare those daemons down.
             let time = Some(random_duration(&sim)).filter(|time| !(4000..7000).contains(&time.as_millis()));
             pause_all(world, time.unwrap_or(Duration::from_secs(8)));
         }
@@ -251,8 +252,8 @@ pub(crate) fn partition_pair(world: &Arc<World>, time: Duration) {
     cut_links(world, vec![(one.index, other.index), (other.index, one.index)], Cut::Packets, time);
 }
 
-/// Blocks packets or new connections for `time`, in one random direction, between `node` and some other nodes. `others`
-/// is the number of those nodes.
+/// Creates a one-way partition for `time` between `node` and as many other nodes as `others` specifies. Chooses at
+/// random the direction, and whether to block all packets or only new connections.
 fn partition_one_way(world: &Arc<World>, node: &Node, others: usize, time: Duration) {
     let (sim, nodes) = (&world.sim, world.nodes().len());
     let (outward, cut) = (sim.chance(500), if sim.chance(700) { Cut::Packets } else { Cut::Connections });

@@ -23,7 +23,7 @@ fn reservation(generation: u32, key: u64, kind: u8) -> Vec<u8> {
 fn windows_cluster_validation_can_register_reserve_preempt_and_clear_reservations() {
     let (gateway, _) = Gateway::with_ram(limits(), 2);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
-    // Each node registers twice, ignoring any existing key.
+    // Each host sends REGISTER AND IGNORE EXISTING KEY twice. The repeated registration must also succeed.
     for _ in 0..2 {
         host.run(&pr_out(REGISTER_AND_IGNORE_EXISTING, 0, 0, 0x1111)).good();
         other.run(&pr_out(REGISTER_AND_IGNORE_EXISTING, 0, 0, 0x2222)).good();
@@ -39,7 +39,7 @@ fn windows_cluster_validation_can_register_reserve_preempt_and_clear_reservation
         conflicts(&other.run(&pr_out(PREEMPT, REGISTRANTS_ONLY, 0x1111, 0x3333))),
         "the reservation key belongs to another host"
     );
-    // The other node takes over. The preempted node gets a unit attention and can only read.
+    // The other host preempts the reservation. The preempted host gets a unit attention and can only read.
     other.run(&pr_out(PREEMPT, REGISTRANTS_ONLY, 0x2222, 0x3333)).good();
     assert_eq!(host.fails(&Command::test_unit_ready()), PREEMPTED);
     assert!(conflicts(&host.run(&Command::write(0, &pattern(1, 512)).all_immediate())));
@@ -50,7 +50,7 @@ fn windows_cluster_validation_can_register_reserve_preempt_and_clear_reservation
     other.run(&pr_out(PREEMPT, REGISTRANTS_ONLY, 0x2222, 0x2222)).good();
     assert_eq!(read_in(&mut host, 1, 64), reservation(7, 0x2222, REGISTRANTS_ONLY));
     other.run(&Command::write(0, &pattern(2, 512)).all_immediate()).good();
-    // The first node registers again and clears all registrations.
+    // The preempted host registers again and clears all registrations.
     host.run(&pr_out(REGISTER, 0, 0, 0x1111)).good();
     host.run(&pr_out(CLEAR, 0, 0x1111, 0)).good();
     assert_eq!(other.fails(&Command::test_unit_ready()), (6, 0x2a, 0x03));
@@ -102,7 +102,8 @@ fn reservation_holder_that_returns_with_a_new_isid_must_register_again_to_write(
     // The old initiator port is no longer registered.
     let mut old = login(1);
     assert!(conflicts(&old.run(&Command::write(0, &pattern(2, 512)).all_immediate())));
-    // Release the reservation. The session with the old ISID is not registered, so it gets no unit attention.
+    // Releasing the reservation raises a unit attention only for other registered initiator ports. The old ISID's key
+    // was preempted, so its session must get none.
     host.run(&pr_out(2, REGISTRANTS_ONLY, 8, 0)).good();
     old.run(&Command::test_unit_ready()).good();
 }

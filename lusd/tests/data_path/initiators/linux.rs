@@ -181,18 +181,18 @@ fn alua_states_are_reported_per_lu() {
 
 /// No command on a standby path, supported or not, may transfer ownership to that path (github.com/open-iscsi/tcmu-runner/issues/355).
 #[test]
-fn commands_on_a_standby_path_never_change_the_owner() {
+fn no_scsi_command_makes_a_standby_daemon_take_over_the_lu() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session_of(HOST, KEYS);
     let epoch = unit.gate.epoch();
     gateway.runtime.block_on(unit.stop(AccessState::Standby)).expect("the LU was being served");
     for opcode in 0..=255 {
-        // Skip READ CAPACITY, which would wait for a size refresh.
+        // Skip READ CAPACITY (10) and (16), which wait up to 2 s for a standby daemon to re-read the image size.
         if matches!(opcode, 0x25 | 0x9e) {
             continue;
         }
         host.run(&Command::new(&[opcode]));
-        // Send the opcode again in the form of a one-block write.
+        // Send the same opcode again, now with a transfer length of one block and 512 bytes of immediate data.
         host.run(
             &Command { data: vec![0; 512], ..Command::new(&[opcode, 0, 0, 0, 0, 0, 0, 0, 1]) }
                 .all_immediate(),
@@ -230,7 +230,8 @@ fn qemu_gets_valid_mode_sense_vpd_and_lba_status_data_when_it_opens_a_disk() {
         command
     };
     let data = host.run(&status(0)).good().data;
-    // Only the first of three descriptors fits. It shows the blocks before the written object as deallocated.
+    // The 24-byte GET LBA STATUS response holds only the first of three descriptors, which reports the 8192 blocks
+    // before the written one as deallocated.
     assert_eq!(data[..4], [0, 0, 0, 52]);
     assert_eq!(data[8..24], [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x20, 0, 1, 0, 0, 0]);
 }

@@ -20,7 +20,7 @@ enum Byte {
     Is(u8),
     /// Matches any value.
     Any,
-    /// One byte of a StatSN: the byte's index, and the StatSN's offset from the first one.
+    /// `StatSn(i, n)` is byte `i` of the script token `S+n`, whose value is the first response's StatSN plus `n`.
     StatSn(u8, u32),
 }
 
@@ -131,6 +131,6 @@ fn value(byte: Byte, stat_sn: Option<u32>) -> u8 {
 #[should_panic(expected = "byte 1 is 00")]
 fn script_panics_if_a_response_byte_differs_from_the_expected_one() {
     let (gateway, _) = Gateway::with_ram(crate::gateway::limits(), 1);
-    // The request is not a login, so the expected successful response does not match.
+    // Send an all-zero PDU but expect a successful Login Response, so that the script panics on the mismatch.
     play(&gateway, "> 00*48\n< 23 81");
 }
