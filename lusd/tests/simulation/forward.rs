@@ -115,7 +115,8 @@ fn encode_command(nexus_id: NexusId, lu: usize, op: Op) -> Command {
     }
 }
 
-/// The reverse of [`encode_command`]. The forwarder's probe for the owner becomes [`Op::Access`].
+/// The reverse of [`encode_command`]. The INQUIRY with which a forwarder looks for the LU's owner becomes
+/// [`Op::Access`].
 pub(crate) fn decode_command(command: &Command) -> Op {
     let block = command.cdb[5].into();
     match command.cdb[0] {

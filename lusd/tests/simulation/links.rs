@@ -44,7 +44,7 @@ pub(crate) type Direction = (usize, usize);
 /// The current network cuts, and all daemon instances.
 #[derive(Default)]
 pub(crate) struct Network {
-    /// The start time of each cut.
+    /// The time at which each current network cut began, by direction and kind of blocked traffic.
     cuts: Mutex<BTreeMap<(Direction, Cut), Instant>>,
     instances: Mutex<BTreeMap<InstanceKey, Arc<Daemon>>>,
 }
@@ -98,9 +98,9 @@ struct Link {
 pub(crate) struct Links {
     begun: Instant,
     connectivity: watch::Sender<LinkSnapshot>,
-    /// True if this daemon's heartbeats report that RADOS does not respond.
+    /// True if this daemon gets no response from RADOS. The daemon's heartbeats carry this flag to its peers.
     cut: AtomicBool,
-    /// The peers that this daemon reaches, as its heartbeats report.
+    /// The state of this daemon's link to each peer, as sent in its heartbeats.
     reach: Mutex<BTreeMap<InstanceKey, Reach>>,
     /// The clock value in each peer's last heartbeat.
     clocks: Mutex<BTreeMap<InstanceKey, Duration>>,
@@ -137,7 +137,8 @@ impl PeerLinks for Links {
     }
 }
 
-/// Exchanges heartbeats and votes with the other daemons, and publishes the resulting connectivity.
+/// Exchanges heartbeats and Raft election messages between `me` and the other daemons. Publishes the state of the links
+/// and the elected leader to the control plane of `me`.
 pub(crate) async fn run(world: Arc<World>, me: Arc<Daemon>) {
     let mut table = Table::default();
     let mut elector = Elector::new(me.me.up_from.0);

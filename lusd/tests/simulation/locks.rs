@@ -19,7 +19,7 @@ use crate::world::{World, lu_id, lu_name};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A move whose new owner finds the lock taken.
+/// A handover of an LU in which another client takes the image's lock before the new owner does.
 struct Handover {
     world: Arc<World>,
     owner: Arc<Daemon>,

@@ -1,4 +1,5 @@
-//! The objects of pool `.lus` for one client: compare-and-set, omap, watches that time out, notifies that may be lost.
+//! Simulates the RADOS objects of the pool `.lus`, with compare-and-set writes, omap, watches that time out and
+//! notifies that may be lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ use crate::world::Node;
 /// The capacity of a watch's event queue.
 const EVENTS_MAX: usize = 64;
 
-/// One object.
+/// The contents of a simulated RADOS object.
 #[derive(Clone, Default)]
 pub(crate) struct Object {
     pub(crate) xattrs: BTreeMap<String, Bytes>,
@@ -162,7 +163,8 @@ pub(crate) fn error(op: &'static str, object: &str, errno: Errno) -> Error {
     Error::Os { op, object: object.to_owned(), errno }
 }
 
-/// Returns the names of the fault injection steps before and after a write. They are empty for a lease renewal.
+/// Returns the names of the fault injection steps before and after a write of the map or an LU record. The names are
+/// empty for a write without steps, such as a renewal of the leader's lease.
 fn steps_of(oracle: &Oracle, object: &str, write: &Write) -> [&'static str; 2] {
     if object == MAP_OBJECT {
         return if write.set_omap.is_empty() { [""; 2] } else { ["map:write", "map:written"] };

@@ -25,9 +25,9 @@ const UNLOCKED_MAX: Duration = Duration::from_secs(90);
 /// The kind of invariant violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
-    /// Two instances serve one LU in the same epoch.
+    /// Two instances or RADOS clients serve one LU in the same LU epoch.
     TwoOwners,
-    /// A write of an earlier epoch takes effect on a block after one of a later epoch.
+    /// A write of an earlier LU epoch takes effect on a block after a write of a later LU epoch.
     EpochRegression,
     /// An acknowledged write is missing, or was overwritten by an older write.
     LostWrite,
@@ -39,11 +39,11 @@ pub(crate) enum Kind {
     Reservations,
     /// After all faults have ended, an LU or floating portal is not served, a daemon is not up, or there is no leader.
     Liveness,
-    /// The map breaks its invariants, or does not follow from the one before.
+    /// The LUS map breaks its invariants, or its newest increment cannot be decoded or applied to the previous epoch.
     Map,
     /// An LU record is not a valid successor of the previous one.
     Record,
-    /// A daemon that was merely slow is declared down.
+    /// The map marks a daemon down in a run with at most tolerable faults: delays, stalls and partial partitions.
     NeedlessVerdict,
     /// A client is fenced in a run without faults.
     NeedlessFence,
@@ -113,9 +113,9 @@ struct Inner {
     acked: Vec<[u64; BLOCKS]>,
     good: BTreeMap<(usize, u64), String>,
     written: BTreeMap<(usize, usize), u64>,
-    /// The writes that have taken effect, as LU, block and number.
+    /// The host writes that RADOS has applied, as (LU, block, sequence number).
     applied: BTreeSet<(usize, usize, u64)>,
-    /// How many more times a write may take effect because its host has repeated it. By LU, block and number.
+    /// How many more times RADOS may apply a write because its host has resent it, by (LU, block, sequence number).
     repeats: BTreeMap<(usize, usize, u64), u32>,
     unlocked: BTreeMap<(usize, u64), Duration>,
     /// The number of commands in flight, by client address and LU.
@@ -198,7 +198,7 @@ impl Oracle {
         named.map(|record| lu_index(&record.lu)).collect()
     }
 
-    /// Returns true if `next` changes the current record's reservations within the same epoch.
+    /// Returns true if `next` has the same LU epoch as the stored LU record, but different reservations.
     pub(crate) fn changes_reservations(&self, next: &LuRecord) -> bool {
         let differs = |now: &LuRecord| now.lu_epoch == next.lu_epoch && now.reservations != next.reservations;
         self.inner().records.get(&record_object(&next.lu)).is_some_and(differs)
@@ -393,7 +393,7 @@ impl Oracle {
         }
     }
 
-    /// Records that a host sends a write again, which may therefore take effect once more.
+    /// Records that a host resends the write of sequence number `number`, so that RADOS may apply it one more time.
     pub(crate) fn repeats(&self, lu: usize, block: usize, number: u64) {
         *self.inner().repeats.entry((lu, block, number)).or_default() += 1;
     }
@@ -418,7 +418,8 @@ impl Oracle {
         self.inner().acked[lu][block]
     }
 
-    /// Checks that a read returned at least `least`, the number that was acknowledged when the read began.
+    /// Checks that the sequence number that a read returned (`number`) is not below `least`, the block's highest
+    /// acknowledged sequence number when the read began.
     pub(crate) fn check_read(&self, lu: usize, block: usize, number: u64, least: u64) {
         if number < least {
             self.report(

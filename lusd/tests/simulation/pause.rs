@@ -1,5 +1,5 @@
-//! Simulates a write that arrives after its connection was silent (decision 9). This module models the host, the
-//! network, and the daemon's rule for such writes in `lusd_iscsi_tcp::connection::keepalive`.
+//! Simulates a write that arrives after its host has sent nothing for several seconds (decision 9). This module models
+//! the host, the network, and the daemon's rule for such writes in `lusd_iscsi_tcp::connection::keepalive`.
 //!
 //! The simulated host behaves as badly as possible: it abandons a write without an abort, keeps the connection, and may
 //! still answer pings on it.
@@ -23,17 +23,18 @@ enum Reply {
     DataOut,
 }
 
-/// The reason why a host sent nothing for a while, as far as the daemon can tell.
+/// The daemon's diagnosis of why it received no PDU from a host for several seconds.
 #[derive(Clone, Copy, Debug)]
 enum Cause {
     /// The host's TCP did not respond.
     Outage,
-    /// TCP responded, but the host is known to answer pings between commands.
+    /// The host's TCP responded, but no ping reply arrived, although this host normally answers pings while idle.
     EventDrivenHost,
     Pause,
 }
 
-/// A period without input from a host: its cause, and the channels for asking the host to confirm its next write.
+/// A period in which a daemon received nothing from a host. Holds the cause, and the channels through which the daemon
+/// asks the host to confirm the write that ended the period.
 pub(crate) struct Silence {
     cause: Cause,
     challenge: oneshot::Sender<()>,
@@ -41,8 +42,8 @@ pub(crate) struct Silence {
 }
 
 impl Silence {
-    /// Delays a write until the host confirms that it still wants it. Returns the last time at which the host was known
-    /// to be waiting for the write, or `None` if the write must get BUSY.
+    /// Decides whether the write that ended this silence may execute. If the host merely paused, asks it to confirm the
+    /// write, and returns the time of that request once it does. Returns `None` if the write must get BUSY.
     pub(crate) async fn confirm(self, sim: &Sim) -> Option<Instant> {
         let is_held = match self.cause {
             Cause::Outage => sim.is_disabled(Rule::OutageRefused),
@@ -70,12 +71,13 @@ pub(crate) fn send(sim: &Sim, connection: &Connection, command: (u64, usize, Op)
     let (cause, delay, reply_delay) = match sim.index(5) {
         // A network outage delays the write by 3 to 7 s, and the host's confirmation by up to 2.9 s.
         0 => (Cause::Outage, sim.ms(3000..=7000), sim.ms(0..=2900)),
-        // The network drops only large segments, so the write arrives after the host has given up on it.
+        // The write arrives after the host has given up on it, but the daemon sees no outage. This models a network
+        // that drops only large segments.
         1 => (Cause::Pause, time_limit + sim.ms(0..=3000), sim.ms(0..=2)),
-        // The network passes TCP acknowledgements but delays all data. Only an event-driven host is simulated here,
-        // because for other hosts this case is a known limitation (decision 9).
+        // The network passes TCP acknowledgements but delays all data. Simulate only a host that normally answers pings
+        // while idle, because for other hosts this case is a known limitation (decision 9).
         2 => (Cause::EventDrivenHost, sim.ms(3000..=7000), sim.ms(0..=2900)),
-        // The write arrives at once, but the host takes up to 8 s to reply to the daemon's R2T.
+        // The write arrives at once, but the host's reply to the daemon's R2T is delayed by up to 8 s.
         3 => (Cause::Pause, Duration::ZERO, sim.ms(0..=8000)),
         _ => (Cause::Pause, Duration::ZERO, sim.ms(0..=2)),
     };

@@ -26,7 +26,8 @@ use crate::world::World;
 
 /// How often each end checks that the other one is alive.
 const TICK: Duration = Duration::from_millis(250);
-/// An idle session is closed after this time. Much shorter than in the daemon, because its ticks slow the run down.
+/// An idle peer session is closed after this time. The timeout is much shorter than in production, because an open
+/// session wakes every [`TICK`] and so slows the simulation down.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of messages that can be in transit in one direction.
 const IN_TRANSIT_MAX: usize = 64;
@@ -40,8 +41,8 @@ struct Origin {
 }
 
 thread_local! {
-    /// The forwarding end of each session, by initiator name. This table is needed because the forwarder calls [`open`]
-    /// through a function pointer, which cannot capture state. A thread runs one simulation at a time, and each run
+    /// The forwarding daemon, shard and I_T nexus of each host session, by initiator name. The forwarder calls [`open`]
+    /// through a function pointer, which cannot capture them. A thread runs one simulation at a time, and each run
     /// overwrites the entries that it uses.
     static ORIGINS: RefCell<BTreeMap<String, Origin>> = const { RefCell::new(BTreeMap::new()) };
 }
@@ -55,7 +56,7 @@ pub(crate) fn register_origin(daemon: &Arc<Daemon>, session: &Session) -> String
     name
 }
 
-/// Opens a session with the daemon `to`. A task on the shard of the host's session drives it.
+/// Opens a peer session with the daemon `to`. The peer session's task runs on the same shard as the host's session.
 pub(crate) fn open(_: SharedRouter, to: InstanceKey, login: PeerLogin, _: IsNeeded) -> Rc<dyn PeerSession> {
     let Origin { daemon, shard, nexus_id } = ORIGINS.with_borrow(|origins| origins[&login.initiator].clone());
     let daemon = daemon.upgrade().expect("the network keeps every instance");
@@ -71,7 +72,7 @@ pub(crate) fn open(_: SharedRouter, to: InstanceKey, login: PeerLogin, _: IsNeed
     session
 }
 
-/// A connection to another daemon, as the forwarding daemon has it.
+/// The forwarder's end of a connection to the daemon that it takes for the LU's owner.
 struct Peer {
     world: Arc<World>,
     from: Arc<Daemon>,

@@ -1,7 +1,8 @@
-//! Floating portals: their addresses on the hosts' network, the daemons' agent, and the faults that move them.
+//! Simulates the addresses of floating portals on the hosts' network, and the faults that move portals between daemons.
 //!
-//! The agent is a model of `lusd_control::floating`, which needs the helper process and network interfaces. It follows the
-//! same order of steps with the same timeouts. The leader's placement and the rule for epochs are production code.
+//! The agent ([`run_agent`]) adds and removes a daemon's addresses. It replaces `lusd_control::floating`, which needs
+//! the helper process and network interfaces, and has the same steps and timeouts. Production code places the portals
+//! and ends the sessions that began before a portal moved.
 
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
@@ -28,7 +29,7 @@ const RENEW_INTERVAL: Duration = Duration::from_millis(500);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The time for one check of whether another node still has the portal's address, including the wait after it.
 const PROBE: Duration = Duration::from_millis(80);
-/// After this time a new holder takes the address even if another machine answers for it.
+/// The longest time that a portal's new holder waits for other nodes to drop the address before adding it anyway.
 const HANDOVER_MAX: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_secs(1);
 /// A portal counts as unusable if no host has had a command executed through it for this long.
@@ -40,7 +41,8 @@ const BRIEF_STOP: Duration = Duration::from_secs(2);
 /// A floating portal as the hosts' network sees it.
 pub(crate) struct Portal {
     address: PortalAddress,
-    /// The daemons that have added the address, in that order, each with the time of its last renewal.
+    /// The daemons that have the portal's address, in the order in which they added it, each with the time at which it
+    /// last renewed its lease.
     leases: Mutex<Vec<(Arc<Daemon>, Instant)>>,
     /// Signals that a daemon has added or removed the address.
     changed: Notify,
@@ -146,7 +148,8 @@ pub(crate) async fn report_subnet(daemon: Arc<Daemon>, portal: Arc<Portal>) {
     }
 }
 
-/// Holds `portal` whenever the map places it on `daemon`. `applied` is the map epoch that the reconciler has applied.
+/// Keeps the address of `portal` on `daemon` while the map places it there and the daemon is not isolated from RADOS.
+/// `applied` is the map epoch that the reconciler has applied.
 pub(crate) async fn run_agent(daemon: Arc<Daemon>, portal: Arc<Portal>, mut applied: watch::Receiver<Epoch>) {
     let placement = |applied: &mut watch::Receiver<Epoch>| {
         let (epoch, map) = (*applied.borrow_and_update(), daemon.maps.borrow().clone());
@@ -247,8 +250,8 @@ pub(crate) async fn move_from_stopped_forwarder(world: &Arc<World>) {
     move_to(world, &world.portals[0], &owner).await;
 }
 
-/// Pauses a forwarder while it takes over the LU, and moves its portal to the old owner without notifying it. An
-/// outdated write then waits in the forwarder until that daemon serves the LU.
+/// Pauses a forwarder while it takes over the LU, and moves its portal to the LU's old owner. The forwarder misses the
+/// notify of that move, so it still has an outdated write queued when it is about to serve the LU.
 pub(crate) async fn move_from_next_owner(world: &Arc<World>) {
     let Some((forwarder, owner)) = move_to_forwarder(world).await else { return };
     forwarder.arm(Trigger::Step("open"), ProcessFault::Stop { time: BRIEF_STOP });

@@ -45,12 +45,12 @@ impl Valve {
     }
 }
 
-/// A machine's link to RADOS, for all processes that ever run there.
+/// The state of a machine's link to RADOS, which is shared by its processes and survives their restarts.
 #[derive(Default)]
 pub(crate) struct Machine {
     /// While shut, no traffic passes between this machine and RADOS.
     pub(crate) link: Valve,
-    /// While set, the machine's clients miss every notify except the probes for live daemons.
+    /// While set, this machine's RADOS clients miss every notify except `who`, which asks which daemons are alive.
     pub(crate) loses_notifies: AtomicBool,
 }
 

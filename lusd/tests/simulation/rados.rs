@@ -50,7 +50,7 @@ struct PlacementGroup {
 
 #[derive(Default)]
 struct ClientState {
-    /// Newest OSD map of the client.
+    /// The newest OSD map epoch that the client knows.
     epoch: u64,
     /// For each placement group, the time at which the client sent its last operation.
     left: BTreeMap<String, Instant>,
@@ -61,7 +61,7 @@ struct ClientState {
     before: BTreeMap<String, oneshot::Receiver<()>>,
 }
 
-/// The state of the simulated cluster.
+/// The state of the simulated Ceph cluster.
 pub(crate) struct State {
     osd_epoch: u64,
     blocklist: BTreeMap<String, Vec<Entry>>,
@@ -80,7 +80,7 @@ pub(crate) struct State {
     pub(crate) fences: Vec<String>,
 }
 
-/// The simulated cluster.
+/// The simulated Ceph cluster: its monitors and OSDs.
 pub(crate) struct Rados {
     pub(crate) sim: Arc<Sim>,
     state: Mutex<State>,
@@ -114,8 +114,8 @@ impl State {
         Some(entry.expires.saturating_sub(now + self.clock_offset))
     }
 
-    /// Returns true if `addr` is fenced permanently, or if a non-LUS client fenced it first. An existing entry keeps
-    /// its expiry, so LUS cannot extend it.
+    /// Returns true if `addr` is fenced permanently, or if a non-LUS client has ever added a blocklist entry for it.
+    /// Such an entry is short-lived, but is accepted because LUS cannot extend an existing entry.
     pub(crate) fn is_safely_fenced(&self, addr: &str, now: Duration) -> bool {
         let foreign =
             self.blocklist.get(addr).is_some_and(|entries| entries.iter().any(|entry| entry.foreign));
@@ -456,7 +456,8 @@ impl Client {
     }
 }
 
-/// Returns `wanted`, delayed if necessary to 1 ms after the last time in `times` for `pg`, and stores it there.
+/// Returns the time for the next operation on `pg`: `wanted`, but at least 1 ms after the previous operation. `times`
+/// holds the last result for each placement group.
 fn in_order(times: &mut BTreeMap<String, Instant>, pg: &str, wanted: Instant) -> Instant {
     let at = times.get(pg).map_or(wanted, |last| wanted.max(*last + Duration::from_millis(1)));
     times.insert(pg.to_owned(), at);

@@ -97,7 +97,8 @@ struct Candidate {
 /// The commands and responses of an LU's hosts. Each host has at most one command in flight.
 #[derive(Clone)]
 pub(crate) struct History {
-    /// All orders that are consistent with the history. In each, commands take effect as late as possible.
+    /// The resulting state of each command order that explains the responses so far. In each order, commands take
+    /// effect as late as possible.
     candidates: Vec<Candidate>,
     sent: [Option<(NexusId, Op)>; HOSTS],
     /// PERSISTENT RESERVE OUT commands that got no response, and so may still take effect.
@@ -118,8 +119,8 @@ impl History {
         self.sent[nexus_id.host] = Some((nexus_id, op));
     }
 
-    /// Records the `answer` to the pending command of `host` (`None` if it got none). If no order of the commands
-    /// explains that answer, the error is a reservation state that was possible before it.
+    /// Records the `answer` to the pending command of `host` (`None` if it got none). Fails if no order of the commands
+    /// explains the answer. The error holds one possible earlier reservation state, for the violation report.
     pub(crate) fn complete(&mut self, host: usize, answer: Option<Answer>) -> Result<(), PrState> {
         let before = self.candidates.first().map(|candidate| candidate.pr_state).unwrap_or_default();
         match (self.sent[host], answer) {
@@ -142,7 +143,8 @@ impl History {
         if self.candidates.is_empty() { Err(before) } else { Ok(()) }
     }
 
-    /// Returns the candidates in which `host` gets `answer`, possibly after other pending commands.
+    /// Returns the states reached by those command orders in which the pending command of `host` gets `answer`. Other
+    /// pending or unanswered commands may take effect first.
     fn candidates_for(&self, host: usize, answer: Answer) -> Vec<Candidate> {
         let (mut open, mut seen, mut found) = (self.candidates.clone(), HashSet::new(), Vec::new());
         while let Some(candidate) = open.pop() {
@@ -154,8 +156,8 @@ impl History {
                 continue;
             };
             open.push(own);
-            // The host's command gets the observed answer without changing the reservations, so there is no need to try
-            // other commands before it.
+            // If the host's command gets the observed answer here and leaves the reservations unchanged, skip the
+            // orders that put other commands first. Those commands can still be applied afterwards.
             if own.answers[host] == Some(answer) && own.pr_state == candidate.pr_state {
                 continue;
             }

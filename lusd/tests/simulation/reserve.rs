@@ -83,7 +83,8 @@ impl SessionView for NoLuns {
 }
 
 impl Session {
-    /// Returns the session's nexus with `unit`. It is cached until the session ends or uses another unit.
+    /// Returns the SCSI state of this session's I_T nexus for the LU `unit`. The state is kept until the session ends
+    /// or asks for a different [`Unit`].
     pub(crate) fn nexus(&self, unit: &Arc<Unit>) -> Arc<NexusLu> {
         let mut slot = lock(&self.slot);
         slot.take_if(|(known, _)| !Arc::ptr_eq(known, unit));

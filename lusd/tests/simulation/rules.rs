@@ -16,7 +16,7 @@ rules! {
     RecordBeforeOpen,
     /// A client that can still write is fenced before its address is removed from the map.
     FenceBeforeRemoval,
-    /// A new instance inherits the unfenced addresses of the previous one.
+    /// When a daemon restarts, the RADOS addresses of its previous instance stay in the map until they are fenced.
     InheritUnfenced,
     /// An instance exits once a newer one has registered with the same daemon id.
     SupersededEnds,
@@ -24,7 +24,7 @@ rules! {
     FenceIfUnlocked,
     /// A daemon that released an LU but still holds its lock is fenced before the lock is broken.
     FenceReleasingOwner,
-    /// A live holder is given time to release the LU.
+    /// A new owner gives a live holder time to release the LU before fencing that holder.
     HolderAwaited,
     /// A takeover fences the recorded holder, not the current holder of the lock.
     FenceRecordedHolder,
@@ -34,26 +34,27 @@ rules! {
     Fence,
     /// A fence lasts for years.
     LongExpiry,
-    /// A missing blocklist entry is restored.
+    /// A fenced client is blocklisted again if its blocklist entry disappears.
     FencesKept,
-    /// After a fence, the client that does the I/O waits for the latest OSD map.
+    /// After fencing the previous holder, a new owner waits until its RADOS client for the LU has the latest OSD map.
     MapAwaited,
-    /// A takeover increments the LU epoch.
+    /// A takeover increments the LU epoch in the LU's record.
     EpochRaised,
     /// A holder is fenced before its lock is broken.
     FenceFirst,
-    /// An owner periodically verifies that it holds the lock.
+    /// An owner periodically verifies that it still holds the image's exclusive lock.
     OwnershipChecked,
-    /// Records are written with compare-and-set.
+    /// LU records are written with compare-and-set.
     RecordCompared,
     /// No command is in flight when an LU is released.
     Drained,
-    /// A shard that stalled for longer than the stall bound resets its sessions.
+    /// A shard that stalled for longer than the stall bound resets its sessions. Also, a write that still waits at the
+    /// gate after two thirds of the stall bound is rejected.
     StallBound,
     /// A write that arrives after a network outage gets BUSY, even if its host still answers an R2T.
     OutageRefused,
-    /// A write that arrives after any silence of an event-driven host gets BUSY, even if the host's TCP kept
-    /// responding.
+    /// If a host that normally answers pings while idle goes silent, its next write gets BUSY, even if the host's TCP
+    /// kept responding.
     EventDrivenRefused,
     /// A TCP acknowledgement does not confirm a write that arrived after a silence.
     TcpAckIsNoProof,
@@ -92,7 +93,8 @@ rules! {
     LinkGrace,
 }
 
-/// Returns the watch detector's rules without the disabled ones, or `None` if none of its rules is disabled.
+/// Returns the rules of the failure detector that polls the map's watchers, with those in `disabled` turned off.
+/// Returns `None` if `disabled` has no rule of that detector.
 pub(crate) fn watch_detector_rules(disabled: &[Rule]) -> Option<Rules> {
     let mut rules = Rules::ALL;
     for rule in disabled {

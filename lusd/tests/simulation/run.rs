@@ -19,7 +19,8 @@ use crate::{host, portals};
 
 /// A run with random faults has floating portals if its seed is a multiple of this number.
 const PORTAL_SEEDS: u64 = 3;
-/// A run with random faults has hosts that pause before some writes if its seed is a multiple of this number.
+/// If the seed of a run with random faults is a multiple of this number, one host per LU goes silent before some
+/// writes.
 const PAUSE_SEEDS: u64 = 2;
 
 /// The fault scenario of a run. Most scenarios repeat their fault six times.
@@ -30,15 +31,16 @@ pub(crate) enum Scenario {
     BySeed,
     /// LUs move and daemons crash. Each daemon also suffers the given fault when it first reaches the named step.
     Step(&'static str, ProcessFault),
-    /// One shard of each daemon stalls.
+    /// One random shard thread of each daemon is paused for the given time.
     ShardStall(Duration),
-    /// The leader is paused just before it writes the map change that declares a daemon down.
+    /// A follower is paused. The leader is paused just before its next map write, which usually declares that follower
+    /// down.
     Leader,
     /// The locks of all LUs are removed.
     Unlock,
     /// A second process starts with the same daemon id.
     DuplicateDaemon,
-    /// A non-LUS client takes an image's lock.
+    /// A non-LUS client competes for an image's lock while all locks are removed. Then all daemons crash and restart.
     Foreign,
     /// All daemons pause at once.
     Pause,
@@ -58,13 +60,13 @@ pub(crate) enum Scenario {
     BlocklistCleared,
     /// LUs move between daemons while 30 % of RADOS messages are delayed by up to 0.9 s.
     Slow,
-    /// LUs move while many writes of the control clients time out. Some of those take effect late.
+    /// LUs move while 25 % of the writes to the map and the LU records time out. Some of those take effect late.
     Unanswered,
     /// A floating portal repeatedly moves away from a forwarder that is paused for 2 s.
     PortalLeavesForwarder,
     /// A floating portal moves away from a paused forwarder, which takes over the LU and is not notified of the move.
     PortalLeavesNextOwner,
-    /// A host often pauses before a write, and its network delays some of these writes.
+    /// One host per LU goes silent for 3 to 5 s before 20 % of its writes. The network delays some of those writes.
     HostPauses,
 }
 
@@ -74,7 +76,8 @@ pub(crate) struct Plan {
     pub(crate) seed: u64,
     /// The rules to disable.
     pub(crate) disabled: &'static [Rule],
-    /// The class of faults. `None` derives it from the seed.
+    /// Selects the kinds of random faults, and whether daemons may be declared down or fenced. With `None`, the seed
+    /// selects the profile.
     pub(crate) profile: Option<Profile>,
     /// The fault scenario.
     pub(crate) scenario: Scenario,
@@ -188,7 +191,8 @@ async fn simulate(plan: Plan, sim: Arc<Sim>) -> Outcome {
     }
 }
 
-/// Fault injection steps that a daemon reaches only after it has lost an image's lock or a RADOS client.
+/// The fault injection steps for which a run first removes the image locks. A daemon reaches these steps only after
+/// losing a lock or a RADOS client.
 const LOSS_STEPS: [&str; 4] = ["lose", "lost", "connect", "connected"];
 
 /// Causes moves and failovers so that daemons pass every step. Returns true if the fault at `step` was triggered.
@@ -254,7 +258,8 @@ async fn repeat_scenario(world: &Arc<World>, scenario: Scenario) {
                     sleep(Duration::from_secs(8)).await;
                 }
                 fault::partition_pair(world, Duration::from_secs(12));
-                // Pause each daemon in turn, starting before the partitioned daemons probe each other through RADOS.
+                // Pause each daemon in turn. Start before the two partitioned daemons react to the missing heartbeats
+                // by probing each other through RADOS.
                 sleep(world.sim.ms(600..=900)).await;
                 for node in world.nodes() {
                     world.inject(&node, ProcessFault::Stop { time: Duration::from_millis(1600) });

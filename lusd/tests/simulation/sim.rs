@@ -25,7 +25,7 @@ pub(crate) struct FaultRates {
     pub(crate) very_slow: u32,
     /// How many of a thousand notifies never reach their watcher.
     pub(crate) lost_notifies: u32,
-    /// Writes of the control client that time out. They take effect immediately, late or never.
+    /// How many of a thousand writes to the map or an LU record time out. Each takes effect at once, late or never.
     pub(crate) unanswered: u32,
 }
 
@@ -50,7 +50,7 @@ pub(crate) enum Case {
     WriteRepeated,
     /// A daemon resets a session, or refuses its login, because the session's floating portal has moved.
     SessionSuperseded,
-    /// A host answers the R2T for a write that it sent after a silence, which shows that it still wants the write.
+    /// A host sends a write after seconds of silence, and confirms that write by answering the daemon's R2T.
     WriteConfirmed,
     /// A host is asked to confirm a write that it has abandoned.
     WriteUnconfirmed,
@@ -136,7 +136,7 @@ impl Sim {
         *lock(&self.fault_rates) = fault_rates;
     }
 
-    /// Returns a random one-way latency.
+    /// Returns a random one-way latency for a RADOS message.
     pub(crate) fn latency(&self) -> Duration {
         let fault_rates = self.fault_rates();
         if self.chance(fault_rates.very_slow) {

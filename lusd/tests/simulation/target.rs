@@ -1,5 +1,5 @@
-//! Models a command's path through a daemon: shard, session, gate entry, image and gate exit. Each command accesses one
-//! block, and only the order of events is modelled.
+//! Models a command's path through a daemon: a session on a shard receives the command, which enters the LU's gate,
+//! accesses the image and leaves the gate. Each read or write covers one block. Only the order of events is modelled.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -33,7 +33,8 @@ use crate::world::lu_index;
 const SHARD_TICK: Duration = Duration::from_millis(500);
 /// The retry interval of a command that waits at the LU's gate.
 const PARKED_POLL: Duration = Duration::from_millis(20);
-/// How often a closing session checks whether its commands have been submitted or cancelled.
+/// How often a closing session checks whether its forwarded commands have ended and its shard has submitted all
+/// commands that passed the gate.
 const CLOSE_POLL: Duration = Duration::from_millis(5);
 /// The capacity of a connection's queue in each direction.
 const INBOX: usize = 64;
@@ -55,7 +56,7 @@ impl ServedImage {
 pub(crate) struct Shard {
     pub(crate) index: usize,
     pub(crate) thread: Arc<Process>,
-    /// The number of commands that have passed the gate but are not yet submitted to the image.
+    /// The number of this shard's commands that have passed the gate but are not yet submitted to the image.
     pub(crate) unsubmitted: AtomicU64,
     ran: Mutex<Instant>,
     stalls: AtomicU64,
@@ -142,7 +143,7 @@ pub(crate) enum Message {
         lu: usize,
         op: Op,
     },
-    /// The first write (tag, LU and operation) after the host has sent nothing for several seconds.
+    /// A write, as (tag, LU, operation), that ends several seconds in which the host sent nothing.
     AfterSilence((u64, usize, Op), Silence),
     /// A command that another daemon forwards for its host.
     Forwarded {
@@ -215,7 +216,7 @@ impl Session {
     }
 }
 
-/// A command that has entered the gate. Its permit is also returned if its process is killed.
+/// A command that has entered the LU's gate. Dropping the command, as when its process is killed, leaves the gate.
 struct InFlight {
     unit: Arc<Unit>,
     image: Arc<Image>,
@@ -380,7 +381,8 @@ impl Daemon {
         true
     }
 
-    /// Ends a registered session when the registry resets it, and unregisters the session once it has ended.
+    /// Ends `session` if the daemon's session registry asks for a reset. Removes the session from that registry once it
+    /// has ended for any reason and can start no more commands.
     async fn close_when_ended(self: Arc<Self>, session: Arc<Session>, handle: Arc<ConnectionHandle>) {
         while session.check_alive(&self.sim) {
             tokio::select! {
@@ -393,8 +395,9 @@ impl Daemon {
             self.sim.note(|| format!("{} resets a session of {:?}", self.me, session.floating));
             self.sim.count(Case::SessionSuperseded);
         }
-        // Wait for unsubmitted and forwarded commands, because a real connection has none left when it closes. Writes
-        // that are already submitted need no range locks here, because the simulated RADOS keeps their order.
+        // Wait for unsubmitted and forwarded commands, because a real connection has none left when it closes.
+        // Production also locks the blocks of orphaned writes. That is not modelled, because the simulated RADOS keeps
+        // write order.
         while session.shard.unsubmitted.load(SeqCst) > 0 || session.forwarding.load(SeqCst) > 0 {
             sleep(CLOSE_POLL).await;
         }
@@ -417,8 +420,8 @@ impl Daemon {
         }
     }
 
-    /// Starts a command that its host sent at `sent_at`, for an LU that is served here. `if_shut` is the answer if the gate
-    /// has shut in the meantime.
+    /// Starts a command that its host sent at `sent_at`, for an LU that this daemon serves. A read or write gets the
+    /// answer `if_shut` if the LU's gate shuts before the command can enter it.
     pub(crate) fn execute(
         self: &Arc<Self>,
         session: &Arc<Session>,
@@ -445,7 +448,7 @@ impl Daemon {
         let image = lock(&self.served_images[lu].image).clone().expect("an open gate has an image behind it");
         let mut admitted = InFlight::new(unit, image, permit);
         if self.sim.is_disabled(Rule::Drained) {
-            // Leave the gate before the I/O is done, so that a handover does not wait for this command.
+            // Break the rule on purpose: leave the gate before the I/O, so that a handover does not wait for it.
             admitted.leave_gate();
         }
         session.shard.unsubmitted.fetch_add(1, SeqCst);
@@ -466,7 +469,8 @@ impl Daemon {
                 Err(EnterError::Held) => {}
                 Err(EnterError::Shut) => return session.answer(tag, if_shut),
             }
-            // Reject a write that has waited too long, because its host may have abandoned it.
+            // Reject a write that still waits at the gate after two thirds of the stall bound, so that it is not
+            // submitted after its host has abandoned it.
             let late = matches!(op, Op::Write { .. }) && sent_at.elapsed() > STALL_BOUND / 3 * 2;
             if late && !self.sim.is_disabled(Rule::StallBound) {
                 return session.answer(tag, Answer::NotReady);

@@ -23,7 +23,7 @@ const SEEDS_PER_CASE: u64 = 20;
 const RULE_SEEDS: u64 = 40;
 /// The maximum number of seeds tried until a run reaches a given fault injection step.
 const STEP_SEEDS: u64 = 40;
-/// Interval between progress reports.
+/// Interval between printed counts of finished and failed runs.
 const PROGRESS: Duration = Duration::from_secs(10);
 /// The number of trace lines shown for a failed run.
 const TRACE_LINES: usize = 60;
@@ -253,9 +253,9 @@ const IN_FLIGHT: Scenario = Scenario::Step("submit", STOP);
 /// Pauses an owner for 9 s between releasing the LU's record and releasing its lock.
 const UNLOCKING: Scenario = Scenario::Step("released", STOP);
 
-/// One test for each safety rule. Five rules of the failure detector have none, because other rules masked them in
-/// every run tried: never declare the last daemon down, act only while up, spare new daemons, require two polls, and
-/// space those polls apart. The tests of `lus_map::liveness::watchers` cover them.
+/// One test for each safety rule. Five rules of the failure detector have no test here, because disabling them caused
+/// no violation in any run tried: `keep_last`, `only_while_up`, `skip_new`, `two_polls` and `spaced_polls`.
+/// `lus_map::liveness::watchers` describes and tests those five.
 const RULE_TESTS: &[RuleTest] = &[
     fault(&[Rule::RecordBeforeOpen], Scenario::DuplicateDaemon, &[Kind::UnrecordedClient]),
     fault(&[Rule::FenceBeforeRemoval], Scenario::Unlock, &[Kind::RemovedUnfenced]),
@@ -319,8 +319,8 @@ const RULE_TESTS: &[RuleTest] = &[
     tolerable(&[Rule::LinkMajority], Scenario::Partitioned),
     tolerable(&[Rule::LinkMajority, Rule::LinkProbe], Scenario::Partitioned),
     tolerable(&[Rule::LinkGrace], Scenario::Isolated),
-    // `DetectorOwnWatch` ignores polls that lack the detector's own watch, which hides the effect of disabling some
-    // other rules. The tests of those rules therefore disable it too.
+    // Under `DetectorOwnWatch`, a daemon ignores a list of the map's watchers that lacks its own watch. That hides the
+    // effect of disabling some other rules, so their tests disable `DetectorOwnWatch` too.
     tolerable(&[Rule::DetectorOwnWatch, Rule::DetectorFailedPoll], Scenario::Stall),
     tolerable(&[Rule::DetectorGap], Scenario::Pause),
     tolerable(&[Rule::DetectorGrace], Scenario::Pause),

@@ -26,7 +26,8 @@ pub(crate) const TARGET: &str = "iqn.2026-01.sim.lus:target";
 /// The time allowed for recovery after the last fault. It covers the longest restart backoff and the wait for a lock
 /// holder.
 const RECOVERY_MAX: Duration = Duration::from_secs(240);
-/// The minimum gap between two faults that must not overlap, so that heartbeats can recover.
+/// The time that [`World::reserve_fault_window`] keeps free after a fault, so that heartbeats resume before the next
+/// one.
 const FAULT_GAP: Duration = Duration::from_secs(1);
 
 pub(crate) fn lu_id(lu: usize) -> LuId {
@@ -65,7 +66,7 @@ pub(crate) enum Trigger {
 struct SiteState {
     process: Option<Arc<Process>>,
     daemon: Option<Arc<Daemon>>,
-    /// The number of processes started on this machine.
+    /// The number of times that the daemon has been started on this node.
     count: u64,
 }
 

@@ -62,8 +62,8 @@ impl SinglePath {
         let answer = tokio::select! {
             biased;
             _ = self.portal.wait_for(|at| !Arc::ptr_eq(at, &daemon)) => {
-                // The portal has moved, so the host sees a reset. Keep the old daemon's end open for a while, so that
-                // it can still read the commands that it has received.
+                // The portal has moved, so the host sees a reset. Keep the connection open for a while, so that the
+                // portal's old holder can still read the commands that it has received.
                 tokio::spawn(async move {
                     sleep(ABANDONED_TIMEOUT).await;
                     drop(connection);
