@@ -22,7 +22,7 @@ fn portal() -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clean_shutdown_releases_the_lu_without_fencing() {
+async fn clean_shutdown_releases_the_lu_without_blocklisting_the_daemons_rados_client() {
     let fixture = Fixture::new().await;
     fixture.user("a", MON_CAPS);
     let lu = fixture.image("x").await;
@@ -81,7 +81,7 @@ async fn restart_after_kill_fences_the_old_client_before_serving() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn daemon_serves_its_lu_through_a_new_rados_client_after_the_old_one_is_blocklisted() {
+async fn daemon_whose_rados_client_is_blocklisted_serves_its_lu_again_through_a_new_client() {
     let fixture = Fixture::new().await;
     fixture.user("a", MON_CAPS);
     let lu = fixture.image("x").await;
@@ -101,7 +101,7 @@ async fn daemon_serves_its_lu_through_a_new_rados_client_after_the_old_one_is_bl
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn daemon_without_lus_replaces_its_blocklisted_rados_client_without_restarting() {
+async fn daemon_serving_no_lu_replaces_its_blocklisted_rados_client_without_restarting() {
     let fixture = Fixture::new().await;
     fixture.user("a", MON_CAPS);
     let mut daemon = fixture.start("a", &[]);
@@ -227,7 +227,7 @@ async fn paused_owner_is_fenced_and_loses_its_lu_then_restarts_itself_when_resum
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn move_and_clean_shutdown_hand_over_without_fencing() {
+async fn lu_is_handed_over_without_fencing_when_an_admin_moves_it_or_its_owner_shuts_down() {
     let fixture = Fixture::new().await;
     let lu = fixture.image("x").await;
     let (ids, mut daemons) = two_daemons(&fixture).await;
@@ -323,10 +323,10 @@ async fn foreground_daemon_retries_until_the_monitors_respond_but_gives_up_on_a_
     fixture.remove(&[]).await;
 }
 
-/// A refresh is needed because the LU's previous owner may have died after changing the image header, but before
-/// notifying the header's watchers.
+/// A new owner must reread the image header, because the previous owner may have died after changing the header but
+/// before notifying its watchers.
 #[tokio::test(flavor = "multi_thread")]
-async fn image_refresh_detects_an_unannounced_resize_and_notifies_no_watcher_if_nothing_changed() {
+async fn image_refresh_finds_a_resize_made_without_notify_and_sends_no_notify_for_an_unchanged_header() {
     const GROWN: u64 = 1 << 30;
     let fixture = Fixture::new().await;
     let id = fixture.image("x").await;

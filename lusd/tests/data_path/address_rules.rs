@@ -72,7 +72,7 @@ fn login_source_address_must_be_allowed_for_both_the_host_and_the_target() {
 }
 
 #[test]
-fn refused_login_is_reported_only_while_an_address_rule_still_forbids_it() {
+fn daemon_stops_reporting_a_refused_login_once_the_address_rules_allow_its_source_address() {
     let gateway = Gateway::start(limits(), 1);
     let publish = |target: &str, host: &str| {
         let host_allow = [(HOST.to_owned(), networks(host))].into();
@@ -104,7 +104,7 @@ fn narrowing_an_address_rule_drops_only_the_sessions_that_it_now_forbids() {
 }
 
 #[test]
-fn address_rules_check_the_hosts_address_and_not_the_forwarding_daemons() {
+fn address_rules_for_a_forwarded_session_check_the_hosts_address_not_that_of_the_forwarder() {
     let cluster = Cluster::start(&limits());
     let allow = |network: &str| {
         for (own, gateway) in cluster.gateways.iter().enumerate() {

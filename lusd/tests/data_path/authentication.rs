@@ -142,7 +142,7 @@ fn mutual_chap_authenticates_the_target() {
 }
 
 #[test]
-fn mutual_chap_fails_if_the_host_sends_a_challenge_that_the_target_issued_elsewhere() {
+fn mutual_chap_fails_if_the_host_reuses_the_targets_challenge_from_another_connection() {
     let gateway = gateway();
     let (_, theirs) = request_challenge(&mut gateway.connect(), HOST, TARGET);
     let ask = format!("CHAP_I=17\0CHAP_C={}\0", to_hex(&theirs));
@@ -193,8 +193,8 @@ fn host_gets_service_unavailable_after_eight_chap_failures_while_others_can_log_
     for n in 0..8 {
         assert_eq!(wrong(OTHER_HOST), Err(AUTHENTICATION_FAILURE), "{n}");
     }
-    // After eight failures, this host is refused before authentication. Other hosts at the same address can still log
-    // in.
+    // After eight CHAP failures, the target refuses `OTHER_HOST` without starting CHAP. `HOST` can still log in from
+    // the same IP address.
     assert_eq!(gateway.connect().login(OTHER_HOST, TARGET, ""), Err(SERVICE_UNAVAILABLE));
     assert!(login(&gateway, HOST, HOST_SECRET).is_ok());
     let counters = gateway.service.iscsi.authenticator.counters();

@@ -38,7 +38,7 @@ fn complete_size_refresh(gateway: &Gateway, unit: &Unit, bytes: u64) {
 }
 
 #[test]
-fn read_capacity_on_a_standby_lu_refreshes_the_size() {
+fn read_capacity_on_a_daemon_that_does_not_own_the_lu_waits_for_the_image_size_to_be_reread() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
     // While this daemon owns the LU, it knows the size and answers READ CAPACITY without a refresh.
@@ -70,7 +70,8 @@ fn read_capacity_returns_the_cached_size_if_the_refresh_times_out_or_fails() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     gateway.runtime.block_on(unit.stop(AccessState::Standby)).expect("the LU was being served");
-    // Nothing serves the size refresh that this command requests, so the refresh times out.
+    // READ CAPACITY asks the control plane to reread the image size. This test has no control plane, so the request
+    // times out.
     let ask = host.submit(&read_capacity_10());
     assert_eq!(size(&mut host, ask), 64 * MIB);
     // When a size refresh fails, READ CAPACITY returns the cached size. The next READ CAPACITY requests a new refresh.

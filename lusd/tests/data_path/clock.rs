@@ -30,9 +30,9 @@ const REQUESTS_PER_STEP: u32 = 256;
 /// The virtual clock starts this far ahead of real time, for two reasons. Tokio's paused clock can only be moved
 /// forward to match it. Also, the offset makes a test fail if the daemon reads the system clock by mistake.
 const AHEAD: Duration = Duration::from_secs(24 * 3600);
-/// The kernel timer slack for threads that run a tokio runtime. A paused runtime still wakes in real time for its next
-/// timer, possibly every millisecond, so the virtual clock would rarely find all threads blocked. The slack lets the
-/// kernel postpone those wakeups.
+/// How long the kernel may postpone the timer wakeups of a thread that runs a tokio runtime. Even with tokio's clock
+/// paused, such a thread wakes in real time for its next timer, possibly every millisecond. Without this slack, the
+/// virtual clock would rarely find all threads blocked.
 const RUNTIME_TIMER_SLACK: Duration = Duration::from_secs(1);
 /// The kernel's default timer slack.
 const DEFAULT_TIMER_SLACK: Duration = Duration::from_micros(50);
@@ -40,7 +40,7 @@ const DEFAULT_TIMER_SLACK: Duration = Duration::from_micros(50);
 struct Clock {
     start: Instant,
     steps: AtomicU32,
-    /// The number of steps by which the clock advances each time it finds all threads blocked.
+    /// How many [`STEP`]s the virtual clock advances each time all of the test's threads are blocked.
     stride: AtomicU32,
     /// Notifies the tokio runtimes when the virtual clock advances, so that they can fire their timers.
     timers: watch::Sender<()>,
@@ -49,8 +49,8 @@ struct Clock {
     deadline_reached: Condvar,
     /// `/proc/thread-self/status` of each thread.
     threads: Mutex<Vec<File>>,
-    /// The number of live [`Handoff`]s, which stand for starting threads or calls of [`pause`]. The clock advances by
-    /// itself only while this is zero.
+    /// The number of live [`Handoff`]s: one for each new thread that has yet to join this clock, and one for each
+    /// [`pause`] in effect. While this is nonzero, only an explicit [`tick`] advances the clock.
     starting: AtomicUsize,
     stopped: AtomicBool,
 }
@@ -68,7 +68,7 @@ impl Clock {
         }
     }
 
-    /// The sum of the threads' context switches, or `None` if a thread is runnable.
+    /// The sum of the threads' voluntary context switches, or `None` if a thread is not asleep or the clock is paused.
     fn switches_if_blocked(&self) -> Option<u64> {
         let (mut buffer, mut switches) = ([0; 8192], 0);
         for status in self.threads.lock().unwrap().iter() {
@@ -102,7 +102,7 @@ impl Clock {
     }
 }
 
-/// A thread's reference to its clock. The clock stops when the thread that created it exits.
+/// A thread's reference to its test's virtual clock. The clock stops when the thread with `is_creator` set exits.
 struct Current {
     clock: Arc<Clock>,
     is_creator: bool,
@@ -182,8 +182,8 @@ impl Handoff {
             tokio::time::pause();
             catch_up().await;
         });
-        // Keep a blocking task running. Without one, tokio would advance its paused clock to the next timer whenever it
-        // is idle.
+        // Keep a `spawn_blocking` task running. Without one, tokio would advance its paused clock to the next timer
+        // whenever the runtime is idle.
         let (running, ended) = std::sync::mpsc::sync_channel::<()>(0);
         runtime.spawn_blocking(move || ended.recv());
         runtime.spawn(async move {
@@ -290,7 +290,7 @@ fn clock_does_not_advance_while_a_thread_is_busy() {
 }
 
 #[test]
-fn counted_requests_advance_the_virtual_clock_even_if_the_thread_never_blocks() {
+fn calls_to_count_request_advance_the_virtual_clock_even_if_the_thread_never_blocks() {
     let begun = now();
     (0..10 * REQUESTS_PER_STEP).for_each(|_| count_request());
     assert!(since(begun) >= 10 * STEP);

@@ -44,8 +44,9 @@ fn run(session: &mut [&mut Initiator], on: usize, command: &Command) -> crate::i
     session[on].run(command)
 }
 
-/// Runs `body` while a thread keeps pinging on the connection `other`, which acknowledges the target's responses. The
-/// CmdSN of `other` is advanced first, so that `body` can send up to 16 commands on another connection.
+/// Runs `body` while a thread keeps pinging on connection `other`, to acknowledge the target's responses there. First
+/// adds 16 to `other.cmd_sn`, so that the ExpCmdSN check in `other` still passes if `body` sends up to 16 commands on
+/// another connection of the session.
 pub(crate) fn while_acknowledging<T>(other: &mut Initiator, body: impl FnOnce() -> T) -> T {
     let over = AtomicBool::new(false);
     other.cmd_sn += 16;
@@ -297,8 +298,8 @@ fn ordered_task_waits_for_older_tasks_on_all_connections() {
     for connection in session.iter_mut() {
         connection.assert_stays_quiet();
     }
-    // The ORDERED task does not block commands for another LU. A newly added connection must wait for it like the
-    // others.
+    // The ORDERED write does not block a read of another LU. A read of the same LU must wait, even on a connection that
+    // is added after the write was sent.
     run(session, 1, &Command::read(0, 8).on(1)).good();
     let mut c = join(&gateway, session[1], 2).unwrap();
     let late = c.submit(&Command::read(0, 8));
@@ -321,7 +322,7 @@ fn head_of_queue_task_blocks_simple_tasks_on_all_connections() {
     let head = submit_until_r2t(session, 0, &Command::write(0, &pattern(1, 4096)).head_of_queue());
     let simple = submit(session, 1, &Command::read(0, 8));
     session[1].assert_stays_quiet();
-    // A second HEAD OF QUEUE task does not wait.
+    // A HEAD OF QUEUE read completes although the HEAD OF QUEUE write is still waiting for its data.
     run(session, 1, &Command::read(0, 8).head_of_queue()).good();
     session[0].answer_r2t(&head);
     session[0].answer(head.tag()).good();
@@ -329,7 +330,7 @@ fn head_of_queue_task_blocks_simple_tasks_on_all_connections() {
 }
 
 #[test]
-fn task_waiting_behind_another_connections_task_runs_when_that_connection_is_lost() {
+fn task_ordered_after_another_connections_write_runs_once_that_connection_is_lost() {
     let (gateway, _) = start();
     let mut a = leading(&gateway);
     let mut b = join(&gateway, &a, 1).unwrap();
@@ -394,7 +395,7 @@ fn tmf_response_waits_for_acknowledgements_on_other_connections() {
 /// RFC 7143 4.2.2.3.4: the response fence also applies to unit attentions and PREEMPT AND ABORT, which may affect tasks on other
 /// connections.
 #[test]
-fn unit_attention_and_preempt_and_abort_wait_for_acknowledgements_on_other_connections() {
+fn unit_attention_or_preempt_and_abort_response_waits_for_stat_sn_acks_on_other_connections() {
     let (gateway, unit) = start();
     let mut a = leading(&gateway);
     a.run(&pr_out(REGISTER, 0, 0, 1)).good();
@@ -411,8 +412,8 @@ fn unit_attention_and_preempt_and_abort_wait_for_acknowledgements_on_other_conne
         let tag = submit(&mut [&mut a, &mut b], 0, &command);
         let asked = b.expect_pdu(crate::initiator::op::NOP_IN);
         a.assert_stays_quiet();
-        // The command's response is held back until `b` answers its ping. An ABORT TASK SET sent meanwhile must not
-        // discard that response.
+        // The target holds back the response to `command` until `b` answers the target's ping. An ABORT TASK SET sent
+        // meanwhile must not discard that response.
         let function = a.submit_tmf(tmf::ABORT_TASK_SET, 0, u32::MAX);
         a.assert_stays_quiet();
         b.answer_ping(&asked);

@@ -1,4 +1,4 @@
-//! EXTENDED COPY within a unit and between units.
+//! EXTENDED COPY within one LU and between two LUs on the same daemon.
 
 use std::sync::Arc;
 
@@ -119,7 +119,7 @@ fn copied_zeroes_overwrite_the_destination() {
 }
 
 #[test]
-fn copy_fails_for_an_unmapped_lu_or_an_out_of_range_segment() {
+fn copy_fails_for_an_lu_that_has_no_lun_or_for_a_segment_past_the_end_of_the_lu() {
     let gateway = Gateway::start(limits(), 1);
     let (shown, hidden) = (gateway.ram(), gateway.ram());
     gateway.publish_luns(&[(0, &shown)]);
@@ -155,7 +155,7 @@ fn copy_waiting_for_a_paused_destination_is_cancelled_by_abort_lu_reset_or_disco
     assert_eq!(host.abort(0, tag), 0);
     assert_eq!(status(&mut host), (2, 0, 0));
 
-    // A reset of the LU that received the command aborts the copy.
+    // A reset of the source LU, to which the EXTENDED COPY is addressed, aborts the copy.
     host.submit(&between);
     host.assert_stays_quiet();
     assert_eq!(host.tmf(tmf::LOGICAL_UNIT_RESET, 0), 0);

@@ -243,7 +243,8 @@ fn lu_with_4096_byte_blocks_reads_back_writes_and_drops_a_trailing_partial_block
     assert!(host.run(&read(2, 1)).good().data == [0; 4096]);
     assert!(host.run(&read(7, 1)).good().data == data[4 * 4096..]);
     assert_eq!(host.fails(&read(4092, 5)), (5, 0x21, 0x00));
-    // A partial block is never written. Data after the last whole block is dropped, and an overflow is reported.
+    // Each CDB specifies two blocks, but the host sends less data. The target writes only the whole blocks in that
+    // data, and reports a residual overflow.
     for (len, immediate) in [(512, 512), (2048, 0), (2048, 2048), (6144, 0), (6144, 6144)] {
         host.run(&write).good();
         let fresh = pattern(9, len);

@@ -27,9 +27,10 @@ fn assert_written(host: &mut Initiator, lba: u32) {
     assert!(host.run(&Command::read(lba, 8)).good().data == pattern(lba, 4096));
 }
 
-/// RFC 7143 11.9.1: a host that is asked to log out may close the whole session from one connection.
+/// RFC 7143 11.9.1: when the target asks each connection to log out, the host may instead send one logout for the whole
+/// session.
 #[test]
-fn session_logout_requested_by_the_target_succeeds_while_another_connections_write_hangs() {
+fn host_asked_to_log_out_can_close_its_session_while_a_write_hangs_on_another_connection() {
     let (gateway, hanging) = start();
     let mut a = leading(&gateway);
     let mut b = join(&gateway, &a, 1).unwrap();
@@ -56,9 +57,9 @@ fn write_orphaned_by_logout_keeps_its_range_locked_past_the_stall_bound() {
     hanging.assert_range_locked(&mut gateway.session(), 8);
 }
 
-/// A pending logout of another connection does not block the connection that requested it.
+/// Connection `a` requests the logout of connection `b`, which has a hung write. Meanwhile `a` must still serve I/O.
 #[test]
-fn connection_serves_io_while_logging_out_another() {
+fn connection_serves_io_after_requesting_the_logout_of_a_connection_with_a_hung_write() {
     let (gateway, hanging) = start();
     let mut a = leading(&gateway);
     let mut b = join(&gateway, &a, 1).unwrap();
@@ -163,10 +164,10 @@ fn tmf_does_not_abort_commands_with_a_later_cmd_sn() {
     assert_written(&mut a, 8);
 }
 
-/// A host may abort a lost connection's write through another connection (RFC 7143 11.5.1). Once it has the TMF
-/// response, that write must not overwrite newer data.
+/// A host may abort a lost connection's write through another connection (RFC 7143 11.5.1). The old write must not
+/// overwrite data that the host writes after the TMF response.
 #[test]
-fn aborting_a_lost_connections_hung_write_finds_no_task_and_leaves_its_blocks_locked() {
+fn abort_of_a_lost_connections_hung_write_gets_task_does_not_exist_and_its_blocks_stay_locked() {
     let (gateway, hanging) = start();
     let mut a = leading(&gateway);
     let mut b = join(&gateway, &a, 1).unwrap();
@@ -184,7 +185,7 @@ fn aborting_a_lost_connections_hung_write_finds_no_task_and_leaves_its_blocks_lo
 
 /// The initiator should send ABORT TASK on the task's connection. The response must be correct even if it does not.
 #[test]
-fn abort_task_works_from_another_connection() {
+fn abort_task_aborts_a_write_sent_on_another_connection_of_the_session() {
     let (gateway, Hanging { unit, .. }) = start();
     let mut a = leading(&gateway);
     let mut b = join(&gateway, &a, 1).unwrap();
@@ -234,10 +235,10 @@ fn overlapping_commands_wait_for_a_lost_connections_write() {
     assert!(a.run(&Command::read(8, 8)).good().data == pattern(64, 4096));
 }
 
-/// The target drops a connection while one of its writes hangs. A login from another initiator port must still succeed,
-/// whether or not the old host reads the message that announces the drop.
+/// The target drops a connection that has a hung write. The host must still be able to log in with a new ISID, whether
+/// or not it reads the asynchronous message that announces the drop.
 #[test]
-fn login_does_not_wait_for_a_dropped_connections_write() {
+fn login_with_a_new_isid_does_not_wait_for_a_dropped_connections_hung_write() {
     const LIMIT: Duration = Duration::from_millis(100);
     for listens in [true, false] {
         let limits = limits_with(|iscsi| iscsi.data_out_timeout = LIMIT);

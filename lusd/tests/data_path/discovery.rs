@@ -21,9 +21,10 @@ fn health_text(gateway: &Gateway) -> String {
     gateway.service.block.health_checks.report().troubles.into_iter().map(|trouble| trouble.text).collect()
 }
 
-/// The daemon reports a host's repeated login failures until that host logs in to the target or stops trying.
+/// The daemon lists a host's repeated login failures for each target separately. A successful login clears only the
+/// entry for that target.
 #[test]
-fn repeated_login_refusals_are_reported_with_a_remedy() {
+fn repeatedly_refused_login_is_reported_with_its_cause_and_a_suggested_lus_command() {
     let gateway = Gateway::start(limits(), 1);
     let reported = || {
         let found = gateway.service.iscsi.login_failures.recurring(clock::now());
@@ -88,7 +89,7 @@ fn discovery_lists_only_the_targets_that_the_host_may_access() {
 }
 
 #[test]
-fn send_targets_omits_duplicate_ceph_network_and_other_ip_family_portals() {
+fn send_targets_lists_each_portal_once_and_omits_those_on_the_ceph_network_or_of_another_ip_family() {
     let gateway = Gateway::start(limits(), 1);
     let portal = |address: &str, group_tag| Portal { address: address.parse().unwrap(), group_tag };
     gateway.service.tasks.publish(View {
@@ -115,7 +116,7 @@ fn send_targets_omits_duplicate_ceph_network_and_other_ip_family_portals() {
 
 /// The host discovers and logs in to its allowed portals only. An existing session on another portal is dropped.
 #[test]
-fn host_restricted_to_portals_cannot_use_others() {
+fn host_can_discover_and_log_in_to_only_its_allowed_portals() {
     const AUTHORIZATION_FAILURE: (u8, u8) = (2, 2);
     let gateway = Gateway::start(limits(), 1);
     let publish = |network: &str| {
@@ -181,7 +182,7 @@ fn normal_logins_are_redirected_to_the_configured_address() {
 
 /// A host that may not use the redirect address would always be refused there, so the daemon accepts its login itself.
 #[test]
-fn host_logs_in_directly_if_it_may_not_use_the_redirect_address() {
+fn login_is_not_redirected_to_a_portal_that_the_host_may_not_use() {
     let redirect = Redirect { address: "192.0.2.9:3260".parse().unwrap(), permanently: false };
     let gateway = Gateway::start(limits().with(|limits| limits.iscsi.redirect = Some(redirect)), 1);
     let portals = [(HOST.to_owned(), vec!["127.0.0.0/8".parse().unwrap()])].into();
@@ -192,8 +193,8 @@ fn host_logs_in_directly_if_it_may_not_use_the_redirect_address() {
     assert_eq!(gateway.connect().login(OTHER_HOST, TARGET, "").map(|_| ()), Err((1, 1)));
 }
 
-/// At the session limit, a new login gets "out of resources", which initiators retry. A login that replaces an existing
-/// session still succeeds.
+/// At the daemon's session limit, a login gets the status "out of resources", after which initiators retry. A login
+/// that replaces an existing session still succeeds.
 #[test]
 fn login_beyond_the_session_limit_gets_out_of_resources() {
     const OUT_OF_RESOURCES: (u8, u8) = (3, 2);

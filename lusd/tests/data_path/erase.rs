@@ -113,10 +113,10 @@ fn sanitize_with_immed_responds_before_it_completes() {
     assert_filled_with(&mut host, &[0x11; 512]);
 }
 
-/// The LU is stopped mid-sanitize, then served again. The test sets the failed state that a real owner would read from
-/// the image.
+/// The daemon stops serving the LU during a sanitize, then serves it again. The test sets `SanitizeFailed` itself; a
+/// real owner would derive that state from the image metadata.
 #[test]
-fn lu_with_a_failed_sanitize_refuses_reads_until_exit_failure_mode_or_a_new_sanitize() {
+fn after_a_failed_sanitize_reads_fail_until_the_host_exits_failure_mode_or_sanitizes_again() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let mut host = gateway.session();
     let task = host.submit(&overwrite(0, 31, &[0x11]));
@@ -140,10 +140,11 @@ fn lu_with_a_failed_sanitize_refuses_reads_until_exit_failure_mode_or_a_new_sani
     assert_eq!(unit.gate.in_flight(), 0);
 }
 
-/// After a failed sanitize, the host queues EXIT FAILURE MODE and a new SANITIZE. Only the first of them may run.
-/// Otherwise the exit could clear the new sanitize's marker on the image, or report the medium as erased.
+/// After a failed sanitize, the host queues EXIT FAILURE MODE and a new SANITIZE, in either order. Only the command
+/// sent first may run. Otherwise EXIT FAILURE MODE could clear the new sanitize's in-progress marker in the image
+/// metadata, or report the medium as erased.
 #[test]
-fn only_the_first_of_a_queued_exit_failure_mode_and_sanitize_succeeds() {
+fn if_exit_failure_mode_and_a_sanitize_are_both_queued_only_the_one_sent_first_succeeds() {
     for exit_first in [true, false] {
         let (gateway, unit) = Gateway::with_ram(limits(), 2);
         let mut host = gateway.session();

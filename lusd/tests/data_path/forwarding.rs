@@ -276,7 +276,7 @@ fn reads_and_writes_succeed_through_each_forwarder() {
 }
 
 #[test]
-fn read_only_mapping_is_enforced_on_all_paths() {
+fn read_only_lun_mapping_refuses_writes_through_the_owner_and_through_each_forwarder() {
     let cluster = Cluster::start(&limits());
     for (own, gateway) in cluster.gateways.iter().enumerate() {
         let luns = [(lun(0), cluster.units[own].clone())].into();
@@ -294,7 +294,7 @@ fn read_only_mapping_is_enforced_on_all_paths() {
 }
 
 #[test]
-fn login_and_each_lu_handover_raise_one_unit_attention() {
+fn host_gets_one_unit_attention_after_login_and_one_after_each_lu_handover() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].connect();
     host.login(HOST, TARGET, "").expect("login");
@@ -341,7 +341,7 @@ fn forwarded_commands_wait_while_the_lu_has_no_owner_and_are_answered_once_it_ha
 
 /// If no owner can be found, the path reports standby so that the host tries its other paths. It recovers when an owner appears.
 #[test]
-fn path_reports_standby_after_the_owner_lookup_times_out() {
+fn forwarder_reports_standby_if_it_finds_no_owner_within_the_lookup_timeout() {
     let cluster = Cluster::start(&Limits { stall_bound: Duration::from_secs(1), ..limits() });
     let mut host = cluster.gateways[1].session();
     let stopped = cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby));
@@ -357,8 +357,8 @@ fn path_reports_standby_after_the_owner_lookup_times_out() {
     host.run(&write(0, 1)).good();
 }
 
-/// The LU loses its owner twice. The host is idle in between, so the forwarder never learns that the first outage
-/// ended.
+/// The LU has no owner during two separate periods. The host sends no commands in between, so the forwarder never sees
+/// that the first period ended. The owner lookup timeout must still restart for the second period.
 #[test]
 fn forwarder_waits_for_an_owner_again_when_the_lu_loses_its_owner_a_second_time() {
     let cluster = Cluster::start(&Limits { stall_bound: Duration::from_secs(1), ..limits() });
@@ -433,7 +433,7 @@ fn overlapping_write_waits_until_an_aborted_forwarded_write_leaves_the_back_end(
 }
 
 #[test]
-fn forwarded_lu_reset_completes_despite_a_hung_write_and_gives_its_host_a_unit_attention() {
+fn forwarded_lu_reset_completes_despite_a_hung_write_and_gives_the_writer_a_unit_attention() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     let mut other = cluster.gateways[2].session_of(OTHER_HOST, "");
@@ -554,7 +554,7 @@ fn throttled_remote_disk_does_not_starve_other_luns() {
     assert!(done > 200, "{done} reads of the disk without a limit");
 }
 
-/// A wait that is long enough for the target to check its socket for input again.
+/// Long enough for the target's next periodic check of how much input is queued in its sockets.
 const POLL_DELAY: Duration = Duration::from_millis(300);
 
 /// A transfer size in bytes. Under `limits_for_three_commands`, a connection can buffer three such commands at once.
@@ -621,7 +621,7 @@ fn forwarded_writes_succeed_if_the_lus_rados_pool_is_set_while_they_wait_for_mem
 }
 
 #[test]
-fn commands_get_busy_if_hung_writes_hold_the_memory() {
+fn forwarded_writes_get_busy_while_hung_writes_hold_their_connections_buffer_memory() {
     let cluster = Cluster::start(&limits_for_three_commands());
     let mut host = cluster.gateways[1].session();
     cluster.hang.begin(0..u64::MAX);
@@ -637,10 +637,10 @@ fn commands_get_busy_if_hung_writes_hold_the_memory() {
             clock::since(begun)
         );
     }
-    // A command that waits for memory can be aborted.
+    // ABORT TASK succeeds for a read or write that is waiting for buffer memory at the forwarder.
     for command in [Command::read(0, 256), Command::write(0, &pattern(1, LARGE))] {
-        // After a pause, the target treats new input as old until it has polled the socket again. Ping and wait for
-        // that poll, so that the next command does not get BUSY.
+        // The host has been silent, so the target overestimates the age of new input until it next checks the socket.
+        // Ping and wait for that check, so that the next command does not exceed the stall bound and get BUSY.
         for _ in 0..2 {
             host.ping();
             clock::pass(POLL_DELAY);
@@ -689,8 +689,8 @@ fn reserve_6_survives_loss_of_the_link_to_the_owner() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     let mut other = cluster.gateways[2].session_of(OTHER_HOST, "");
-    // Cut the links for long enough to end the sessions between the daemons. The owner notices when a forwarder
-    // reconnects.
+    // Cut the links until the forwarders' sessions with the owner time out. The cut also drops the TCP close, so the
+    // owner learns of it only when a forwarder reconnects.
     let interrupt_links = || {
         cluster.network.cut.store(true, SeqCst);
         clock::pass(PEER_RELEASE_TIMEOUT + Duration::from_secs(1));

@@ -30,7 +30,7 @@ fn barrier_blocks_io_until_it_is_released() {
 }
 
 #[test]
-fn read_blocked_by_a_barrier_completes_after_its_release_without_a_call_to_wake_all() {
+fn read_blocked_by_a_barrier_completes_after_the_barrier_ends_without_an_explicit_wakeup() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
@@ -61,7 +61,7 @@ fn barrier_waits_for_operations_in_flight() {
 }
 
 #[test]
-fn released_lu_reports_transitioning_until_it_is_served_again() {
+fn io_gets_alua_transitioning_from_when_the_daemon_releases_the_lu_until_it_serves_it_again() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     let data = pattern(1, 4096);
@@ -71,7 +71,8 @@ fn released_lu_reports_transitioning_until_it_is_served_again() {
     host.ping();
     let r2t = host.r2ts.pop().expect("an R2T");
 
-    // Hold a write at the gate while the daemon releases the LU. The write never starts, so it gets NOT READY.
+    // Block a write with a barrier while the daemon stops serving the LU. The write never reaches the back end, so the
+    // host gets NOT READY.
     let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
     let parked = host.submit(&Command::write(16, &data).all_immediate());
     host.assert_quiet();
@@ -97,7 +98,7 @@ fn released_lu_reports_transitioning_until_it_is_served_again() {
 /// Commands are waiting at the gate when the map assigns their LU to another daemon. The old owner reports itself as
 /// active until it releases the LU, and then fails those commands.
 #[test]
-fn handover_fails_one_waiting_command_per_session_with_unit_attention_and_the_rest_not_ready() {
+fn on_handover_one_waiting_command_per_session_gets_a_unit_attention_and_the_rest_get_not_ready() {
     const GROUP: u16 = 1;
     const OTHER_GROUP: u16 = 2;
     let placed = |owner| {
@@ -130,7 +131,7 @@ fn handover_fails_one_waiting_command_per_session_with_unit_attention_and_the_re
     assert_eq!(codes, [moving, moving, moving, changed]);
     assert_eq!(other.answer(theirs).code(), changed, "each nexus gets the unit attention");
     assert_eq!(host.run(&report).good().data, groups(2, 0));
-    // New commands fail immediately with the standby state.
+    // New commands fail immediately with NOT READY, TARGET PORT IN STANDBY STATE.
     assert_eq!(host.fails(&Command::read(0, 8)), standby);
     assert_eq!(other.fails(&Command::write(0, &data).all_immediate()), standby);
     assert_eq!(unit.gate.in_flight(), 0);
@@ -147,8 +148,8 @@ fn handover_fails_one_waiting_command_per_session_with_unit_attention_and_the_re
 fn losing_an_lu_with_a_command_in_flight_resets_the_session() {
     /// The number of slow 16 MiB WRITE SAME commands to queue, which is enough to keep the shard continuously busy.
     const COMMANDS: usize = 16;
-    /// The maximum number of attempts. An attempt is repeated if the LU was lost between two commands instead of during
-    /// one.
+    /// The maximum number of attempts to mark the LU as lost while a command is in flight. An attempt misses if it
+    /// falls between two commands.
     const TRIES: u64 = 50;
     let gateway = Gateway::start(limits(), 2);
     for _ in 0..TRIES {

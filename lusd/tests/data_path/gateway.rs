@@ -159,7 +159,8 @@ pub(crate) struct Gateway {
     _running: oneshot::Sender<()>,
 }
 
-/// Starts the thread for the accept loop and for reservations, on the test's clock. The thread ends when the sender is dropped.
+/// Starts a tokio runtime on a new thread that uses the test's virtual clock. The runtime runs the accept loop and the
+/// LUs' SCSI reservation tasks until the returned sender is dropped.
 fn control_runtime() -> (Handle, oneshot::Sender<()>) {
     let (handoff, (running, ended)) = (Handoff::new(), oneshot::channel());
     let (started, handle) = std::sync::mpsc::sync_channel(1);
@@ -235,7 +236,7 @@ impl Gateway {
         unit
     }
 
-    /// Creates a unit that this daemon does not serve yet.
+    /// Creates an LU in the state `access`. The LU has no back end until the caller calls [`Unit::serve`].
     pub(crate) fn unit_of(
         &self,
         id: lus_map::LuId,
@@ -254,7 +255,7 @@ impl Gateway {
         unit
     }
 
-    /// Configures [`TARGET`] as the only target, accessible to any host. `luns` pairs each LUN with its LU.
+    /// Makes [`TARGET`] the gateway's only target, open to any host, with the (LUN, LU) mappings in `luns`.
     pub(crate) fn publish_luns(&self, luns: &[(u16, &Arc<Unit>)]) {
         let luns: LunTable = luns.iter().map(|(number, unit)| (lun(*number), Arc::clone(unit))).collect();
         self.publish([(TARGET.to_owned(), TargetView { open: true, luns, ..Default::default() })].into());

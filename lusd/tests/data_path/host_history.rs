@@ -40,7 +40,7 @@ fn vpd(page: u8) -> Command {
 }
 
 #[test]
-fn only_failed_commands_are_counted_by_opcode_page_and_sense() {
+fn host_history_ignores_successful_commands_and_counts_failures_per_opcode_and_page_and_sense() {
     let (gateway, _unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     let before = history(&gateway);
@@ -70,7 +70,7 @@ fn only_failed_commands_are_counted_by_opcode_page_and_sense() {
 }
 
 #[test]
-fn host_history_counts_rejected_pdus_tmfs_and_unanswered_commands() {
+fn host_history_counts_tmfs_and_rejected_pdus_and_aborted_or_unanswered_commands() {
     let (gateway, _unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     host.tmf(tmf::LOGICAL_UNIT_RESET, 9);
@@ -95,14 +95,15 @@ fn failed_forwarded_command_appears_only_in_the_forwarders_host_history() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     host.clear_attentions(0);
-    // Send a VERIFY with mismatching data. Only the owner can detect the mismatch, so the command must be forwarded.
+    // Send a VERIFY whose data differs from the disk. The forwarder cannot detect that, so the error comes from the
+    // LU's owner.
     host.fails(&Command { data: vec![7; 512], ..Command::new(&[0x2f, 2, 0, 0, 0, 0, 0, 0, 1, 0]) });
     assert_row(&cluster.gateways[1], json!({"opcode": "0x2f", "sense": "0e/1d/00", "count": 1}));
     assert_eq!(history(&cluster.gateways[0])["hosts"], json!([]));
 }
 
 #[test]
-fn full_error_table_keeps_the_newest_rows_and_counts_the_dropped_errors() {
+fn host_history_keeps_the_64_newest_kinds_of_error_and_counts_the_errors_that_it_drops() {
     let (gateway, _unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.connect();
     host.login(HOST, TARGET, "").unwrap();
@@ -115,7 +116,7 @@ fn full_error_table_keeps_the_newest_rows_and_counts_the_dropped_errors() {
 }
 
 #[test]
-fn host_history_keeps_a_lost_sessions_login_keys_and_close_reason_despite_later_logouts() {
+fn host_history_keeps_a_lost_sessions_parameters_and_close_reason_after_12_newer_sessions_end() {
     let (gateway, _unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session_of(HOST, "MaxOutstandingR2T=1\0DefaultTime2Wait=77\0");
     assert_eq!(host_of(&gateway, HOST)["connections"][0]["keys"]["DefaultTime2Wait"], 77);
@@ -154,7 +155,7 @@ fn host_history_omits_chap_values_of_a_failed_login_even_if_split_across_pdus() 
 }
 
 #[test]
-fn failed_logins_do_not_push_successful_hosts_or_their_sessions_out_of_the_history() {
+fn failed_logins_do_not_evict_the_history_of_a_host_that_has_logged_in_successfully() {
     let (gateway, _unit) = Gateway::with_ram(limits(), 1);
     gateway.session().logout();
     wait_closed(&gateway);

@@ -53,7 +53,8 @@ fn flood_of_half_open_logins_does_not_lock_out_other_hosts() {
     drop(flood);
 }
 
-/// Discovery sessions are normally as short as logins, so they share the login limit and cannot crowd out other hosts.
+/// Discovery sessions are normally brief, so they count towards the limit on logins in progress. A host that keeps many
+/// of them open therefore cannot lock out other hosts.
 #[test]
 fn oldest_discovery_sessions_are_reset_when_the_login_limit_is_exceeded() {
     const LOGINS: usize = 8;
@@ -73,7 +74,8 @@ fn oldest_discovery_sessions_are_reset_when_the_login_limit_is_exceeded() {
     gateway.session_of(OTHER_HOST, "").run(&Command::read(0, 8)).good();
 }
 
-/// One address cannot take the last quarter of the connections, however many names and ISIDs it uses.
+/// One source IP address can use only three quarters of the daemon's connection limit, however many initiator names and
+/// ISIDs it uses.
 #[test]
 fn one_address_cannot_use_all_connection_slots() {
     const CONNECTIONS: usize = 16;
@@ -154,7 +156,7 @@ fn maximum_pdu_lengths_are_accepted_and_invalid_ones_rejected() {
 
 /// Sends 10,000 commands into a command window of 8.
 #[test]
-fn commands_outside_the_cmd_sn_window_are_ignored() {
+fn target_ignores_commands_whose_cmd_sn_is_above_max_cmd_sn() {
     let (gateway, unit) = Gateway::with_ram(limits_with(|iscsi| iscsi.command_window = 8), 1);
     let mut host = gateway.session();
     let mut other = gateway.session_of(OTHER_HOST, "");
@@ -205,7 +207,7 @@ fn host_that_never_reads_stays_within_its_memory_limit_and_is_disconnected() {
 /// A host floods the target with NOP-Outs that need no reply, so its socket is never empty. Other connections on the shard, and its own
 /// timers, must still run.
 #[test]
-fn input_flood_does_not_starve_other_connections_or_timers() {
+fn connection_flooding_nop_outs_blocks_neither_other_connections_nor_its_data_out_timeout() {
     const ROUNDS: u32 = 20;
     const DATA_OUT_TIMEOUT: Duration = Duration::from_millis(500);
     let _paused = clock::pause();

@@ -17,7 +17,7 @@ const NOP_IN: u8 = 0x20;
 const ASYNC_MESSAGE: u8 = 0x32;
 
 #[test]
-fn idle_session_is_dropped_when_its_connections_are_told_to_close() {
+fn idle_session_is_dropped_when_the_daemon_requests_its_connections_to_close() {
     let (gateway, _) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     for (_, connection) in &gateway.service.tasks.sessions.list()[0].members {
@@ -58,8 +58,8 @@ fn command_window_reopens_when_memory_is_freed() {
     });
     let (gateway, _) = Gateway::with_ram(limits, 1);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
-    // Write once, because a memory shortage closes the command window only of connections that have used the buffer
-    // pool.
+    // Make `host` use the buffer pool once. When the pool is full, the target closes the command window only for
+    // connections that have used the pool.
     host.run(&Command::write(0, &pattern(1, 512))).good();
     other.answers_r2t = false;
     let held = other.submit(&Command::write(0, &pattern(2, MEMORY)));
@@ -76,9 +76,10 @@ fn command_window_reopens_when_memory_is_freed() {
     assert_eq!(host.max_cmd_sn(), host.cmd_sn + WINDOW - 1);
 }
 
-/// Throttling shrinks the command window. Afterwards it grows by a few commands each second.
+/// The command window shrinks while an IOPS limit delays commands. Afterwards the window grows by a few commands each
+/// second.
 #[test]
-fn command_window_grows_back_after_throttling() {
+fn command_window_shrinks_under_a_qos_limit_and_grows_back_while_the_host_is_idle() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     unit.set_limits(iops(50));
     let mut host = gateway.session();

@@ -375,7 +375,7 @@ impl Initiator {
 
     /// Sends `len` bytes of the data of write `tag`, starting at `offset`, as one sequence of Data-Out PDUs.
     fn send_data(&mut self, tag: u32, target_transfer_tag: u32, offset: usize, len: usize) {
-        /// A legal PDU size that is deliberately not a multiple of the block size.
+        /// The most data bytes in one Data-Out PDU. Deliberately not a multiple of the block size.
         const STEP: usize = 20_004;
         let (lun, data) = self.writes.get(&tag).cloned().unwrap_or_else(|| panic!("no write {tag}"));
         for (i, part) in data[offset..offset + len].chunks(STEP).enumerate() {
@@ -500,7 +500,8 @@ impl Initiator {
         assert!(self.answers.is_empty(), "answered: {:?}", self.answers);
     }
 
-    /// Asserts over four ping round trips that no command completes. The repetition lets the shard's other tasks run.
+    /// Pings the target four times, and asserts that no command completes. The repetition gives the shard's other async
+    /// tasks time to run.
     #[track_caller]
     pub(crate) fn assert_stays_quiet(&mut self) {
         for _ in 0..4 {

@@ -1,5 +1,5 @@
-//! An LU handover gives each path exactly one unit attention, even if both the forwarder and the owner have one
-//! pending.
+//! After an LU handover, each session gets exactly one unit attention, even if the forwarder and the new owner both
+//! have one pending for that session.
 
 use super::{Cluster, DAEMONS, drain_sense_codes, write};
 use crate::gateway::{HOST, OTHER_HOST, TARGET, limits};

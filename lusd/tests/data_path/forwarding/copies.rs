@@ -24,8 +24,8 @@ const FAILED: (u8, u8, u8) = (0x0a, 0x0d, 0x01);
 /// The length of a test copy: two full chunks of 2048 blocks and a partial one.
 const BLOCKS: u16 = 2 * 2048 + 77;
 
-/// The minimum time before an owner closes its session with a silent daemon: [`PEER_RELEASE_TIMEOUT`] minus the timer
-/// granularity of both sides.
+/// The minimum time before an LU's owner closes its session with a silent forwarder: half of [`PEER_RELEASE_TIMEOUT`],
+/// less a margin for the timer granularity of both daemons.
 const SILENCE: Duration = Duration::from_millis(1500);
 
 /// Two hosts and two disks. Daemon 0 owns disk 0, and daemon 1 owns disk 1, whose first 8 blocks hold `pattern(1, 4096)`.
@@ -150,15 +150,15 @@ fn copy_fails_while_another_host_reserves_the_remote_source() {
 }
 
 #[test]
-fn copy_survives_handovers_of_source_and_destination() {
+fn copy_succeeds_while_its_source_or_destination_lu_is_handed_over_repeatedly() {
     const BLOCKS: u32 = 60_000;
     let Fixture { cluster, second, mut host, mut other } = Fixture::new(&limits());
     let data = pattern(5, 4 << 20);
     for at in (0..BLOCKS).step_by(8192) {
         host.run(&Command::write(at, &data).on(1)).good();
     }
-    // Each pair is a handover (from, to) of disk 0 during a copy. The disk is first the copy's destination and then its
-    // source. Daemon 1 executes the copy.
+    // Each pair is a handover of disk 0 (old owner, new owner) while daemon 1 executes a copy. Each list of handovers
+    // runs twice: with disk 0 as the copy's destination, then as its source.
     for moves in [[(0, 1), (1, 2), (2, 1), (1, 0)], [(0, 2), (2, 1), (1, 2), (2, 0)]] {
         for is_source in [false, true] {
             let mut units = [&*second[1], &*cluster.units[1]];
@@ -285,7 +285,7 @@ fn death_of_the_destinations_owner_during_a_copy_resets_the_hosts_session() {
     fixture.cluster.end_hang(0);
 }
 
-/// Each daemon's memory is filled by copies that write to the other daemon.
+/// Two daemons each fill their buffer pool with EXTENDED COPY commands whose destination LU the other daemon owns.
 #[test]
 fn copies_in_opposite_directions_do_not_deadlock() {
     const COPIES: u64 = 24;
@@ -295,15 +295,15 @@ fn copies_in_opposite_directions_do_not_deadlock() {
     });
     let mut cluster = Cluster::start(&limits);
     let second = cluster.add_disk(1);
-    // Send the copies through the third daemon, so that both owners take the buffers from their memory for forwarded
-    // commands.
+    // Send the copies through daemon 2, which owns neither LU. Both owners then allocate the copies' buffers from
+    // `peer_memory`, their pool for forwarded commands.
     let mut host = cluster.gateways[2].session();
     let units = [&*second[2], &*cluster.units[2]];
     let copies = (0..COPIES).map(|i| {
         let there = i % 2 == 0;
         let units = if there { units } else { [units[1], units[0]] };
         let mut copied = copy(&units, &[(4096, 0, 4096)]).on(u16::from(there));
-        // The results are never requested, so the copies need no list identifiers.
+        // Set LIST ID USAGE to "no list identifier", because the test never sends RECEIVE COPY RESULTS.
         copied.data[..2].copy_from_slice(&[0, 0x18]);
         copied
     });

@@ -14,8 +14,8 @@ use crate::initiator::{Answer, Command, pattern};
 use crate::reservations::{REGISTRANTS_ONLY, pr_out};
 use crate::stale::{BUSY, SILENCE, limits_with_pings};
 
-/// The number of sessions that share the commands. Kept small, because each forwarded session adds two threads, which
-/// slow the virtual clock down.
+/// The number of sessions over which [`responses`] spreads the example commands. Kept small, because each forwarded
+/// session adds two threads, which slow the virtual clock down.
 const SESSIONS: usize = 12;
 
 /// Builds a valid command for `row` of the table of supported SCSI commands. Any write data is sent as immediate data.
@@ -58,8 +58,8 @@ fn example(row: &Row, unit: &Unit) -> Command {
     command.all_immediate()
 }
 
-/// Sends an example of every supported command to daemon `at`, and returns the responses. The commands are spread
-/// round-robin over several sessions, which are all idle for `pause` before each round.
+/// Sends an example of every supported command to daemon `at`, and returns the responses. In each round, all
+/// [`SESSIONS`] sessions stay idle for `pause` and then send one command each.
 fn responses(at: usize, pause: Duration) -> Vec<Answer> {
     let cluster = Cluster::start(&limits_with_pings(Duration::from_secs(3600)));
     let mut hosts: Vec<_> =
@@ -72,8 +72,8 @@ fn responses(at: usize, pause: Duration) -> Vec<Answer> {
         let host = &mut hosts[turn];
         let command = example(row, &cluster.units[at]);
         let mut answer = host.run(&command);
-        // After an idle period, the target sends an R2T to check that the host still wants its write. These erase
-        // commands have no data to request, so they get BUSY and must be repeated.
+        // After an idle period, the target sends an R2T to check that the host is still waiting for a write. FORMAT
+        // UNIT and BLOCK ERASE carry no data here, so no R2T is possible: they get BUSY and must be repeated.
         if !pause.is_zero() && ["FORMAT UNIT", "SANITIZE, BLOCK ERASE"].contains(&row.name) {
             assert_eq!(answer.status, BUSY, "{}", row.name);
             answer = host.run(&command);

@@ -27,7 +27,7 @@ fn assert_stored(host: &mut Initiator, lba: u32, seed: u32) {
 
 #[test]
 fn delayed_write_from_the_old_portal_holder_is_discarded() {
-    // The floating portal moves either to the LU's owner (daemon 0) or to another forwarder (daemon 2).
+    // The floating portal moves from daemon 1 to daemon 0, which owns the LU, or to daemon 2, which does not.
     for new_holder in [0, 2] {
         let cluster = Cluster::start(&limits());
         hold(&cluster, 1, Some(10));

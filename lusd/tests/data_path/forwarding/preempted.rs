@@ -9,8 +9,8 @@ use crate::reservations::{
     PREEMPT, PREEMPT_AND_ABORT, REGISTER, REGISTRANTS_ONLY, RESERVE, conflicts, keys, pr_out,
 };
 
-/// The number of delayed writes. There are more writes than pending unit attentions, so some reach the reservation
-/// check.
+/// The number of writes that [`hold`] delays. Each pending unit attention fails one write, so there must be enough
+/// writes left over for some to get RESERVATION CONFLICT.
 const WRITES: u32 = 6;
 /// The daemon that forwards the writes.
 const FORWARDER: usize = 1;
@@ -24,7 +24,7 @@ enum Held {
     ForTheOwner,
     /// The writes are on the link to the owner.
     OnTheLink,
-    /// The owner has received the writes but not submitted them.
+    /// The owner has received the writes, but a barrier at the LU's gate keeps them from the back end.
     AtTheGate,
 }
 
@@ -124,12 +124,12 @@ fn assert_preempt_discards_writes(held: Held) {
 }
 
 #[test]
-fn preempt_discards_writes_waiting_for_data() {
+fn preempt_discards_writes_for_which_the_forwarder_awaits_data_out() {
     assert_preempt_discards_writes(Held::ForData);
 }
 
 #[test]
-fn preempt_discards_writes_waiting_at_the_forwarder() {
+fn preempt_discards_writes_for_which_the_forwarder_is_looking_up_the_owner() {
     assert_preempt_discards_writes(Held::ForTheOwner);
 }
 
@@ -139,7 +139,7 @@ fn preempt_discards_writes_in_transit_from_the_forwarder_to_the_owner() {
 }
 
 #[test]
-fn preempt_discards_writes_waiting_at_the_owner() {
+fn preempt_discards_forwarded_writes_waiting_at_the_owners_gate() {
     assert_preempt_discards_writes(Held::AtTheGate);
 }
 
@@ -166,7 +166,7 @@ fn writes_delayed_at_any_stage_of_forwarding_succeed_if_their_host_is_not_preemp
 
 /// A write in RADOS cannot be cancelled. Its blocks stay locked, so the preempting host's I/O to them waits for it.
 #[test]
-fn preempted_write_in_flight_cannot_overwrite_the_new_holders_data() {
+fn preempted_hosts_write_in_flight_cannot_overwrite_the_preempting_hosts_data() {
     for service in [PREEMPT, PREEMPT_AND_ABORT] {
         let cluster = Cluster::start(&limits());
         let (mut paths, mut rival) = rivals(&cluster, 2);
