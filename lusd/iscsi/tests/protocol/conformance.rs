@@ -15,14 +15,15 @@ use self::document::{check_part, format_test_references};
 /// The names of some login keys, a note on the value that LUS negotiates for them, and the tests that cover them.
 type KeyNotes = (&'static [&'static str], &'static str, &'static [&'static str]);
 
-const BOUNDARY_TEST: &str = "negotiation::boundary_values_and_special_keys_get_the_expected_response";
+const BOUNDARY_TEST: &str =
+    "negotiation::target_answers_boundary_values_and_unknown_obsolete_or_misplaced_login_keys_as_expected";
 
 #[rustfmt::skip]
 const KEY_NOTES: &[KeyNotes] = &[
     (&["AuthMethod"], "CHAP if the daemon has credentials for the initiator, otherwise None. Without a common method, the login fails with 0201. KRB5 and SRP are not supported", &["security.txt", "chap.txt", "lusd: data_path::authentication", "suite auth"]),
     (&["HeaderDigest", "DataDigest"], "None and CRC32C", &["operational.txt", "data_out::bad_data_digest_fails_the_task_and_bad_header_digest_the_connection", "framer::digests_detect_corruption_of_any_byte", "suite clients"]),
-    (&["InitialR2T"], "No, unless the initiator requests otherwise", &["operational.txt", "data_out::immediate_unsolicited_and_solicited_data_fill_one_buffer", "data_out::data_that_violates_negotiated_parameters_fails_the_task"]),
-    (&["ImmediateData"], "Yes, unless the initiator requests otherwise", &["operational.txt", "data_out::immediate_unsolicited_and_solicited_data_fill_one_buffer", "data_out::data_that_violates_negotiated_parameters_fails_the_task"]),
+    (&["InitialR2T"], "No, unless the initiator requests otherwise", &["operational.txt", "data_out::immediate_unsolicited_and_solicited_data_fill_one_buffer", "data_out::immediate_or_unsolicited_data_that_the_negotiated_keys_forbid_fails_the_write"]),
+    (&["ImmediateData"], "Yes, unless the initiator requests otherwise", &["operational.txt", "data_out::immediate_unsolicited_and_solicited_data_fill_one_buffer", "data_out::immediate_or_unsolicited_data_that_the_negotiated_keys_forbid_fails_the_write"]),
     (&["MaxRecvDataSegmentLength"], "256 KiB is declared", &["first_request.txt", "data_out::oversized_data_segment_closes_the_connection", "commands::long_read_is_split_into_segments_and_bursts"]),
     (&["FirstBurstLength"], "at most 256 KiB", &[BOUNDARY_TEST, "commands::long_read_is_split_into_segments_and_bursts"]),
     (&["MaxBurstLength"], "at most 1 MiB", &[BOUNDARY_TEST, "commands::long_read_is_split_into_segments_and_bursts"]),
@@ -34,9 +35,9 @@ const KEY_NOTES: &[KeyNotes] = &[
     (&["ErrorRecoveryLevel"], "0: an error ends the task or the connection", &[BOUNDARY_TEST]),
     (&["InitiatorName", "TargetName", "SessionType", "InitiatorAlias"], "", &["first_request.txt", "discovery.txt"]),
     (&["TargetAddress", "TargetPortalGroupTag", "TargetAlias"], "", &["first_request.txt", "answers.txt", "control::discovery_session_allows_only_text_and_logout"]),
-    (&["SendTargets"], "All, a target name or an empty value; lists the portals of all daemons in the connection's address family", &["control::discovery_session_allows_only_text_and_logout", "control::normal_session_answers_send_targets_and_renegotiation_requests", "lusd: view::portals_are_filtered_by_the_initiators_address_family", "suite clients"]),
+    (&["SendTargets"], "All, a target name or an empty value; lists the portals of all daemons in the connection's address family", &["control::discovery_session_allows_only_text_and_logout", "control::normal_session_answers_send_targets_and_renegotiation_requests", "lusd: view::discovery_lists_only_portals_of_the_ip_family_that_the_initiator_connected_with", "suite clients"]),
     (&["iSCSIProtocolLevel"], "at most 2 (RFC 7144)", &[BOUNDARY_TEST, "control::negotiated_protocol_level_decides_which_task_management_functions_are_supported"]),
-    (&["TaskReporting"], "RFC3720, ResponseFence, FastAbort. With any value, unit attentions and the responses to multi-task aborts and PREEMPT AND ABORT wait for acknowledgements on the session's other connections (RFC 7143 4.2.2.3.4), but not on other sessions (4.2.3.3)", &[BOUNDARY_TEST, "lusd: management::lu_reset_with_fast_abort_needs_no_write_data_and_notifies_other_affected_sessions", "lusd: connections::tmf_response_waits_for_acknowledgements_on_other_connections", "lusd: connections::unit_attention_and_preempt_and_abort_wait_for_acknowledgements_on_other_connections"]),
+    (&["TaskReporting"], "RFC3720, ResponseFence, FastAbort. With any value, unit attentions and the responses to multi-task aborts and PREEMPT AND ABORT wait for acknowledgements on the session's other connections (RFC 7143 4.2.2.3.4), but not on other sessions (4.2.3.3)", &[BOUNDARY_TEST, "lusd: management::lu_reset_with_fast_abort_needs_no_write_data_and_notifies_other_affected_sessions", "lusd: connections::tmf_response_waits_for_acknowledgements_on_other_connections", "lusd: connections::unit_attention_or_preempt_and_abort_response_waits_for_stat_sn_acks_on_other_connections"]),
     (&["X#NodeArchitecture"], "accepted without a response", &[BOUNDARY_TEST]),
     (&["IFMarker", "OFMarker", "IFMarkInt", "OFMarkInt"], "obsolete (RFC 7143 13.25)", &["negotiation::open_iscsi_offer_gets_the_expected_response", BOUNDARY_TEST]),
 ];
@@ -76,7 +77,7 @@ fn documented_keys_match_the_key_table() {
     let wrong = [
         "negotiation::illegal_values_of_every_key_are_rejected",
         "negotiation::repeated_key_fails_the_negotiation",
-        "negotiation::keys_of_another_session_type_or_stage_are_not_applied",
+        "negotiation::key_not_valid_for_the_session_type_or_login_stage_is_answered_with_irrelevant_or_reject",
         "spanning.txt",
     ];
     let wrong = format_test_references(&wrong);
@@ -101,7 +102,7 @@ type RowNotes = (&'static str, &'static str, &'static [&'static str]);
 #[rustfmt::skip]
 fn pdu_notes(opcode: Opcode) -> RowNotes {
     match opcode {
-        Opcode::NopOut => ("NOP-Out", "pings are echoed; also accepted as a reply to the target's ping, or as an acknowledgement", &["control::pings_are_echoed"]),
+        Opcode::NopOut => ("NOP-Out", "pings are echoed; also accepted as a reply to the target's ping, or as an acknowledgement", &["control::target_answers_a_nop_out_ping_with_a_nop_in_that_echoes_its_data"]),
         Opcode::ScsiCommand => ("SCSI Command", "long CDBs, unsolicited and immediate data; ORDERED and HEAD OF QUEUE apply to the session's block commands across all its connections (SAM-5 8.6); ACA and bidirectional commands are refused", &["commands::command_event_carries_the_fields_of_the_pdu", "commands::extended_cdb_and_bidirectional_length_are_taken_from_the_ahs", "lusd: order::ordered_task_waits_for_older_tasks_and_blocks_newer_ones", "lusd: order::aca_task_attribute_is_rejected", "lusd: connections::ordered_task_waits_for_older_tasks_on_all_connections", "lusd: data::bidirectional_commands_are_refused"]),
         Opcode::TaskManagementRequest => ("Task Management Function Request", "see below", &["control::abort_task_event_identifies_the_task_to_abort", "control::negotiated_protocol_level_decides_which_task_management_functions_are_supported"]),
         Opcode::LoginRequest => ("Login Request", "session and connection reinstatement, additional connections; rejected in the full feature phase", &["login::logins_match_the_stored_transcripts", "login::login_request_split_across_two_socket_reads_at_any_offset_succeeds", "lusd: sessions::login_with_the_same_isid_resets_the_old_session_and_discards_its_waiting_writes", "lusd: connections::login_with_the_same_cid_resets_the_old_connection_and_continues_the_session", "control::snack_second_login_unknown_opcodes_and_reserved_task_attributes_get_a_reject_pdu"]),
@@ -116,7 +117,7 @@ fn pdu_notes(opcode: Opcode) -> RowNotes {
         Opcode::TextResponse => ("Text Response", "long text spans several PDUs", &["control::long_send_targets_reply_spans_several_pdus"]),
         Opcode::DataIn => ("SCSI Data-In", "split into bursts and segments; the last PDU carries a GOOD status", &["commands::good_status_is_sent_in_the_last_data_in", "commands::long_read_is_split_into_segments_and_bursts"]),
         Opcode::LogoutResponse => ("Logout Response", "sent once no task of the session or connection can still take effect", &["control::logout_completes_after_pending_tasks_end", "lusd: sessions::logout_discards_the_sessions_waiting_commands_and_frees_their_buffers"]),
-        Opcode::ReadyToTransfer => ("R2T", "up to MaxOutstandingR2T at a time; delayed while there is no memory for the data", &["data_out::outstanding_r2ts_stay_within_the_negotiated_limit", "data_out::write_accepted_with_hold_gets_no_r2t_until_the_daemon_solicits_its_data", "qa memory"]),
+        Opcode::ReadyToTransfer => ("R2T", "up to MaxOutstandingR2T at a time; delayed while there is no memory for the data", &["data_out::outstanding_r2ts_stay_within_the_negotiated_limit", "data_out::write_accepted_with_deferred_r2ts_gets_none_until_the_daemon_solicits_its_data", "qa memory"]),
         Opcode::AsyncMessage => ("Asynchronous Message", "see below", &["control::async_messages_carry_their_parameters_and_an_ignored_logout_request_closes_the_connection"]),
         Opcode::Reject => ("Reject", "includes the header of the rejected PDU", &["control::snack_second_login_unknown_opcodes_and_reserved_task_attributes_get_a_reject_pdu", "commands::duplicate_and_reserved_task_tags_are_rejected", "control::task_management_request_beyond_the_immediate_command_limit_is_rejected"]),
     }
@@ -139,7 +140,7 @@ fn pdus(text: &mut String) {
         "commands::cmd_sn_gap_closes_the_connection",
         "sessions::commands_are_delivered_in_cmd_sn_order_across_connections",
         "control::out_of_range_exp_stat_sn_is_ignored",
-        "lusd: hostile::commands_outside_the_cmd_sn_window_are_ignored",
+        "lusd: hostile::target_ignores_commands_whose_cmd_sn_is_above_max_cmd_sn",
     ];
     writeln!(
         text,
@@ -190,7 +191,7 @@ fn event_notes(event: AsyncCode) -> RowNotes {
     match event {
         AsyncCode::ScsiEvent => ("SCSI event", "the LUN list changes (REPORTED LUNS DATA HAS CHANGED, on LUN 0) or an LU is resized (CAPACITY DATA HAS CHANGED); sent once per session, in addition to the unit attention", &[ASYNC_TEST, "lusd: messages::lun_change_sends_an_async_event", "lusd: messages::lu_resize_sends_a_capacity_changed_async_event_and_raises_a_unit_attention", "lusd: messages::async_event_is_sent_on_only_one_connection_of_a_session"]),
         AsyncCode::LogoutRequest => ("logout request", "the daemon stops, and its logical units are served elsewhere; an initiator that does not log out in time is disconnected", &[ASYNC_TEST, "lusd: sessions::logout_request_is_sent_once_and_io_continues_until_logout"]),
-        AsyncCode::ConnectionDrop => ("connection dropped", "write data or a requested logout timed out", &[ASYNC_TEST, "data_out::connection_is_closed_when_solicited_write_data_stops_arriving", "lusd: memory::data_out_timeout_drops_the_connection"]),
+        AsyncCode::ConnectionDrop => ("connection dropped", "write data or a requested logout timed out", &[ASYNC_TEST, "data_out::connection_is_closed_when_solicited_write_data_stops_arriving", "lusd: memory::target_closes_the_connection_if_the_host_does_not_answer_an_r2t_in_time"]),
         AsyncCode::SessionDrop => ("all connections of the session dropped", "the daemon stops, the host lost its access, TARGET COLD RESET; with the session's Time2Wait, and a Time2Retain of 0", &[ASYNC_TEST, "lusd: messages::session_drop_is_announced_by_an_async_message", "lusd: sessions::shutdown_flushes_pending_responses_before_closing", "lusd: views::removing_a_host_drops_its_session"]),
         AsyncCode::NegotiationRequest => ("negotiation request", "implemented, but the daemon never sends it", &[ASYNC_TEST]),
         AsyncCode::TaskTermination => ("task termination", "with FastAbort: another session, or another connection of this one, has ended the tasks of a logical unit", &[ASYNC_TEST, "lusd: management::lu_reset_with_fast_abort_needs_no_write_data_and_notifies_other_affected_sessions", "lusd: connections::abort_task_set_and_lu_reset_abort_tasks_on_the_sessions_other_connections"]),
@@ -217,7 +218,7 @@ fn function_notes(function: TmfFunction) -> RowNotes {
         TmfFunction::AbortTaskSet => ("ABORT TASK SET", "function complete; aborts the session's tasks on the logical unit", &["control::negotiated_protocol_level_decides_which_task_management_functions_are_supported", "lusd: management::abort_task_set_affects_only_its_session_and_lu"]),
         TmfFunction::ClearAca => ("CLEAR ACA", "function not supported: there is no ACA (NACA)", &["control::negotiated_protocol_level_decides_which_task_management_functions_are_supported", "lusd: management::unsupported_tmfs_and_unknown_luns_are_refused"]),
         TmfFunction::ClearTaskSet => ("CLEAR TASK SET", "as ABORT TASK SET: each nexus has a task set of its own (TST=001b)", &["control::negotiated_protocol_level_decides_which_task_management_functions_are_supported", "lusd: management::clear_task_set_affects_only_its_own_nexus"]),
-        TmfFunction::LogicalUnitReset => ("LOGICAL UNIT RESET", "function complete; aborts the tasks of all sessions, with a unit attention for each", &["control::negotiated_protocol_level_decides_which_task_management_functions_are_supported", "lusd: management::lu_reset_aborts_all_sessions_commands_for_that_lu_and_raises_a_unit_attention", "lusd: management::with_tas_a_reset_gives_other_hosts_task_aborted_status"]),
+        TmfFunction::LogicalUnitReset => ("LOGICAL UNIT RESET", "function complete; aborts the tasks of all sessions, with a unit attention for each", &["control::negotiated_protocol_level_decides_which_task_management_functions_are_supported", "lusd: management::lu_reset_aborts_all_sessions_commands_for_that_lu_and_raises_a_unit_attention", "lusd: management::reset_completes_other_hosts_commands_with_task_aborted_if_the_tas_bit_is_set"]),
         TmfFunction::TargetWarmReset => ("TARGET WARM RESET", "as LOGICAL UNIT RESET, for every logical unit that the session sees", &["control::negotiated_protocol_level_decides_which_task_management_functions_are_supported", "lusd: management::target_warm_reset_aborts_writes_and_raises_unit_attentions_for_all_lus_and_hosts"]),
         TmfFunction::TargetColdReset => ("TARGET COLD RESET", "as TARGET WARM RESET, and closes all sessions of the target", &["control::negotiated_protocol_level_decides_which_task_management_functions_are_supported", "lusd: management::target_cold_reset_drops_all_sessions_and_discards_waiting_writes"]),
         TmfFunction::TaskReassign => ("TASK REASSIGN", "task allegiance reassignment not supported", &["control::negotiated_protocol_level_decides_which_task_management_functions_are_supported", "lusd: management::unsupported_tmfs_and_unknown_luns_are_refused"]),

@@ -20,7 +20,7 @@ const READ_WRITE_TESTS: &[&str] = &[
     "block::largest_lba_of_each_cdb_size_is_decoded",
     "block::transfers_beyond_the_announced_maximum_are_refused",
     "block::fua_and_dpo_are_accepted_and_protection_bits_are_refused",
-    "block::lbas_and_lengths_are_converted_to_bytes_with_the_lu_4096_byte_block_size",
+    "block::lu_with_4096_byte_blocks_converts_lbas_and_lengths_to_bytes_with_that_block_size",
     "lusd: data::lu_with_4096_byte_blocks_reads_back_writes_and_drops_a_trailing_partial_block",
     "suite clients",
 ];
@@ -60,7 +60,7 @@ const PERSISTENT_RESERVE_TESTS: &[&str] = &[
 
 #[rustfmt::skip]
 const COMMANDS: &[CommandNotes] = &[
-    ("TEST UNIT READY", "", &["primary::lu_smaller_than_one_block_reports_medium_not_present", "primary::lu_that_is_not_served_answers_informational_commands_and_gives_not_ready_to_the_rest"]),
+    ("TEST UNIT READY", "", &["primary::lu_smaller_than_one_block_reports_medium_not_present", "primary::non_serving_lu_returns_not_ready_except_for_the_commands_that_its_access_state_allows"]),
     ("REQUEST SENSE", "fixed and descriptor format; a pending unit attention first", &["attention::request_sense_returns_and_clears_the_unit_attention"]),
     ("READ (", "at most 8 MiB; no protection information", READ_WRITE_TESTS),
     ("WRITE (", "at most 8 MiB; no protection information; FUA costs nothing", READ_WRITE_TESTS),
@@ -71,7 +71,7 @@ const COMMANDS: &[CommandNotes] = &[
     ("RECEIVE DIAGNOSTIC RESULTS", "page 00", &["logs::only_diagnostic_page_zero_is_supported"]),
     ("SEND DIAGNOSTIC", "default self-test; page 00", &["logs::only_the_default_self_test_is_supported", "logs::only_diagnostic_page_zero_is_supported"]),
     ("PREVENT ALLOW MEDIUM REMOVAL", "GOOD: the medium is fixed", &["primary::prevent_allow_medium_removal_is_a_no_op"]),
-    ("READ CAPACITY", "", &["primary::read_capacity_reports_the_last_lba_and_block_size", "primary::read_capacity_10_saturates_for_a_large_lu_and_read_capacity_16_is_exact", "lusd: capacity::read_capacity_on_a_standby_lu_refreshes_the_size"]),
+    ("READ CAPACITY", "", &["primary::read_capacity_reports_the_last_lba_and_block_size", "primary::read_capacity_10_saturates_for_a_large_lu_and_read_capacity_16_is_exact", "lusd: capacity::read_capacity_on_a_daemon_that_does_not_own_the_lu_waits_for_the_image_size_to_be_reread"]),
     ("WRITE AND VERIFY", "BYTCHK 0, 1", VERIFY_TESTS),
     ("VERIFY", "BYTCHK 0, 1, 3", VERIFY_TESTS),
     ("PRE-FETCH", "GOOD: nothing is fetched", FLUSH_TESTS),
@@ -91,10 +91,10 @@ const COMMANDS: &[CommandNotes] = &[
     ("READ DEFECT DATA", "both lists are empty", &["erase::read_defect_data_returns_an_empty_list"]),
     ("SANITIZE, OVERWRITE", "INVERT, IMMED, AUSE", &["erase::sanitize_overwrite_pattern_is_repeated_to_fill_a_block", "erase::invalid_sanitize_parameters_are_refused", "erase::during_sanitize_or_format_all_but_informational_commands_get_not_ready_with_progress", "lusd: erase::sanitize_continues_after_abort_and_disconnect", "lusd: erase::sanitize_continues_after_lu_reset"]),
     ("SANITIZE, BLOCK ERASE", "IMMED, AUSE", &["erase::block_erase_and_format_unit_plan_an_erase_without_a_pattern", "lusd: erase::sanitize_and_format_unit_overwrite_or_zero_the_whole_lu"]),
-    ("SANITIZE, EXIT FAILURE MODE", "", &["erase::after_a_failed_sanitize_or_format_reads_get_medium_error_but_a_new_sanitize_is_accepted", "lusd: erase::lu_with_a_failed_sanitize_refuses_reads_until_exit_failure_mode_or_a_new_sanitize"]),
+    ("SANITIZE, EXIT FAILURE MODE", "", &["erase::after_a_failed_sanitize_or_format_reads_get_medium_error_but_a_new_sanitize_is_accepted", "lusd: erase::after_a_failed_sanitize_reads_fail_until_the_host_exits_failure_mode_or_sanitizes_again"]),
     ("LOG SENSE", "nothing is saved (SP refused)", &["logs::exactly_the_listed_log_pages_are_supported", "logs::log_sense_refuses_invalid_parameter_pointers_and_the_save_bit"]),
-    ("COMPARE AND WRITE", "at most 255 blocks", &["atomic::compare_and_write_transfers_twice_its_block_count", "atomic::compare_and_write_refuses_more_blocks_than_the_block_limits_page_advertises", "atomic::compare_and_write_orwrite_and_write_atomic_refuse_data_out_of_the_wrong_length"]),
-    ("EXTENDED COPY (LID1)", "between block devices; 8 targets, 16 segments", &["copy::extended_copy_segment_is_converted_to_source_and_destination_byte_ranges", "copy::copy_target_descriptor_matches_the_lu_uuid_but_not_a_port_designator_or_wrong_code_set", "copy::copy_segment_with_an_invalid_target_or_range_aborts_the_copy", "copy::malformed_copy_parameter_lists_are_refused"]),
+    ("COMPARE AND WRITE", "at most 255 blocks", &["atomic::compare_and_write_of_n_blocks_takes_2n_blocks_of_data_out", "atomic::compare_and_write_refuses_more_blocks_than_the_block_limits_page_advertises", "atomic::compare_and_write_orwrite_and_write_atomic_refuse_data_out_of_the_wrong_length"]),
+    ("EXTENDED COPY (LID1)", "between block devices; 8 targets, 16 segments", &["copy::extended_copy_segment_is_converted_to_source_and_destination_byte_ranges", "copy::copy_target_can_name_an_lu_by_uuid_but_not_by_a_port_designator_or_with_a_wrong_code_set", "copy::copy_segment_with_an_invalid_target_or_range_aborts_the_copy", "copy::malformed_copy_parameter_lists_are_refused"]),
     ("RECEIVE COPY", "", &["copy::receive_copy_results_reports_progress_and_failure_of_the_copy_with_the_given_list_id", "copy::advertised_copy_limits_match_the_enforced_ones"]),
     ("ORWRITE", "", &["atomic::orwrite_has_the_same_length_limits_as_write"]),
     ("WRITE ATOMIC", "within one RADOS object, in aligned units of 16 KiB", &["atomic::write_atomic_that_crosses_a_rados_object_boundary_is_refused", "atomic::atomic_write_enforces_the_advertised_alignment_and_granularity", "atomic::atomic_writes_that_linux_may_merge_within_the_advertised_limits_are_all_accepted"]),
@@ -142,7 +142,7 @@ type Page = (u8, u8, &'static str, &'static str, &'static [&'static str]);
 const VPD: &[Page] = &[
     (0x00, 0, "Supported VPD Pages", "", &["identity::exactly_the_listed_vpd_pages_are_supported"]),
     (0x80, 0, "Unit Serial Number", "", &["identity::default_serial_number_is_the_lu_id_in_hex", "suite clients", "qa two-daemons"]),
-    (0x83, 0, "Device Identification", "NAA (type 3, or the configured WWN), T10 vendor, UUID; relative port, port group, port and device name", &["identity::vpd_page_83_has_designators_for_the_lu_the_target_port_its_group_and_the_target", "identity::custom_wwn_and_longest_names_give_valid_designators", "alua::port_and_group_in_vpd_page_83_match_report_target_port_groups", "qa two-daemons"]),
+    (0x83, 0, "Device Identification", "NAA (type 3, or the configured WWN), T10 vendor, UUID; relative port, port group, port and device name", &["identity::vpd_page_83_has_designators_for_the_lu_the_target_port_its_group_and_the_target", "identity::vpd_page_83_is_well_formed_with_a_custom_wwn_the_longest_serial_and_an_overlong_target_name", "alua::port_and_group_in_vpd_page_83_match_report_target_port_groups", "qa two-daemons"]),
     (0x86, 0, "Extended INQUIRY Data", "", &["identity::provisioning_and_capability_pages_match_the_configuration"]),
     (0x87, 0, "Mode Page Policy", "all pages are shared", &["identity::provisioning_and_capability_pages_match_the_configuration"]),
     (0x88, 0, "SCSI Ports", "the ports of all daemons", &["identity::scsi_ports_vpd_page_lists_the_target_port_of_every_daemon"]),
@@ -157,7 +157,7 @@ const VPD: &[Page] = &[
 const MODE: &[Page] = &[
     (0x01, 0, "Read-Write Error Recovery", "AWRE, ARRE", MODE_SENSE_TESTS),
     (0x08, 0, "Caching", "WCE=0", MODE_SENSE_TESTS),
-    (0x0a, 0, "Control", "D_SENSE, SWP and TAS can be changed; a task set for each nexus (TST=001b), GLTSD, unrestricted reordering", &["mode::setting_d_sense_switches_from_fixed_to_descriptor_sense_format", "mode::swp_bit_write_protects_the_lu", "mode::tas_bit_enables_task_aborted_status_until_a_reset", "lusd: management::with_tas_a_reset_gives_other_hosts_task_aborted_status"]),
+    (0x0a, 0, "Control", "D_SENSE, SWP and TAS can be changed; a task set for each nexus (TST=001b), GLTSD, unrestricted reordering", &["mode::setting_d_sense_switches_from_fixed_to_descriptor_sense_format", "mode::swp_bit_write_protects_the_lu", "mode::tas_bit_enables_task_aborted_status_until_a_reset", "lusd: management::reset_completes_other_hosts_commands_with_task_aborted_if_the_tas_bit_is_set"]),
     (0x0a, 1, "Control Extension", "IALUAE where there are target port groups", MODE_SENSE_TESTS),
     (0x1c, 0, "Informational Exceptions Control", "DEXCPT", MODE_SENSE_TESTS),
     (0x1c, 2, "Logical Block Provisioning", "images only; one soft threshold, a percentage, set by `lus_thin_threshold`", &["thresholds::mode_page_reports_the_configured_low_space_threshold_as_not_changeable", "thresholds::low_space_unit_attention_is_raised_once_and_not_again_until_free_space_has_recovered"]),
@@ -263,7 +263,7 @@ fn conformance_md_matches_the_tables_of_scsi_commands_pages_and_unit_attentions(
         "## SCSI commands\n\n\
          [lusd/scsi/COMMANDS.md](../../lusd/scsi/COMMANDS.md) has their CDB usage, timeouts and flags. These tests also cover every command:\n\
          `table::minimal_cdb_of_every_supported_command_is_accepted`, `table::each_reserved_bit_is_refused_with_a_field_pointer`, `table::ignored_cdb_bits_do_not_change_the_plan`, `table::report_supported_operation_codes_for_one_command_returns_its_cdb_usage_mask`,\n\
-         `attention::only_inquiry_report_luns_and_request_sense_bypass_unit_attentions`, `primary::lu_that_is_not_served_answers_informational_commands_and_gives_not_ready_to_the_rest`.\n\n",
+         `attention::only_inquiry_report_luns_and_request_sense_bypass_unit_attentions`, `primary::non_serving_lu_returns_not_ready_except_for_the_commands_that_its_access_state_allows`.\n\n",
     );
     commands_supported(&mut text);
     text.push_str(
@@ -288,7 +288,7 @@ fn conformance_md_matches_the_tables_of_scsi_commands_pages_and_unit_attentions(
     text.push_str(
         "\n## Unit attentions\n\nEach I_T nexus and logical unit reports them in this order. Only the highest-priority reset (the first four rows) is kept. INQUIRY, REPORT LUNS and\n\
          REQUEST SENSE run despite a unit attention. REPORT LUNS clears a LUN change, and REQUEST SENSE returns and clears the first one: `attention::unit_attention_queues_match_the_reference_model`,\n\
-         `attention::only_inquiry_report_luns_and_request_sense_bypass_unit_attentions`, `attention::unit_attention_from_another_thread_is_not_lost`.\n\n",
+         `attention::only_inquiry_report_luns_and_request_sense_bypass_unit_attentions`, `attention::unit_attention_is_not_lost_while_another_thread_keeps_resizing_the_lu`.\n\n",
     );
     attentions(&mut text);
     check_part("scsi", &text);
