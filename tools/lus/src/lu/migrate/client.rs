@@ -1,6 +1,6 @@
 //! The migration steps that modify images, and the fencing of an earlier migrate command.
 //!
-//! These steps use the RADOS client of the command's [operation], whose address is in the map's migration record.
+//! These steps use the RADOS client of the command's operation, whose address is in the map's migration record.
 
 use lus_map::{ClientAddr, Lu, Migration, command};
 use lusd_ceph::{Cluster, Errno, ImageLocation, MigrationState, Pool, TrashSource};
