@@ -304,7 +304,8 @@ mod tests {
         cluster.ticks(ELECTION_TICKS * 6);
         let second = cluster.elected().expect("another one is elected");
         assert_ne!(second, first);
-        // The abstaining daemon still votes. The remaining candidate needs that vote for a majority.
+        // Disconnect the second leader. The first no longer stands for election but still votes, which gives the third
+        // daemon a majority.
         cluster.cut.insert(second);
         cluster.ticks(ELECTION_TICKS * 8);
         let third = cluster.elected().expect("the last one is elected");

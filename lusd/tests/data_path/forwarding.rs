@@ -639,8 +639,8 @@ fn forwarded_writes_get_busy_while_hung_writes_hold_their_connections_buffer_mem
     }
     // ABORT TASK succeeds for a read or write that is waiting for buffer memory at the forwarder.
     for command in [Command::read(0, 256), Command::write(0, &pattern(1, LARGE))] {
-        // The host has been silent, so the target overestimates the age of new input until it next checks the socket.
-        // Ping and wait for that check, so that the next command does not exceed the stall bound and get BUSY.
+        // After the host's silence, the target cannot tell how long input has waited in the socket. Ping and wait until
+        // it polls the socket, or the next command would seem older than the stall bound and get BUSY.
         for _ in 0..2 {
             host.ping();
             clock::pass(POLL_DELAY);

@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn view_shows_a_targets_creation_or_removal_only_after_that_target_is_refreshed() {
+    fn hosts_see_a_created_or_removed_target_once_the_view_builder_rereads_it_from_the_map() {
         let iqn: Iqn = "iqn.2026-11.io.lus:a".parse().unwrap();
         let other: Iqn = "iqn.2026-11.io.lus:b".parse().unwrap();
         let host: Iqn = "iqn.2026-11.io.host:x".parse().unwrap();

@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn target_answers_boundary_values_and_unknown_obsolete_or_misplaced_login_keys_as_expected() {
+    fn login_caps_valid_values_rejects_invalid_ones_and_answers_unknown_keys_with_not_understood() {
         for (text, reply) in [
             (&b"FirstBurstLength=511\0"[..], "FirstBurstLength=Reject"),
             (b"FirstBurstLength=512\0", "FirstBurstLength=512"),

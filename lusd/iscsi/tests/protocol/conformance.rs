@@ -16,7 +16,7 @@ use self::document::{check_part, format_test_references};
 type KeyNotes = (&'static [&'static str], &'static str, &'static [&'static str]);
 
 const BOUNDARY_TEST: &str =
-    "negotiation::target_answers_boundary_values_and_unknown_obsolete_or_misplaced_login_keys_as_expected";
+    "negotiation::login_caps_valid_values_rejects_invalid_ones_and_answers_unknown_keys_with_not_understood";
 
 #[rustfmt::skip]
 const KEY_NOTES: &[KeyNotes] = &[

@@ -89,7 +89,7 @@ fn check_supported_opcodes(host: &mut Initiator) {
             assert_eq!(data[4], opcode, "the usage map begins with the operation code");
         }
     }
-    // A query with a service action: WRITE (32), which is not supported.
+    // Ask REPORT SUPPORTED OPERATION CODES about WRITE(32), which it reports as unsupported.
     let data = host.run(&reads(&[0xa3, 0x0c, 3, 0x7f, 0, 0x0b, 0, 0, 2, 0, 0, 0], 512)).good().data;
     assert_eq!(data, [0, 1, 0, 0]);
 }

@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn config_lists_the_members_and_disks_of_a_group() {
+    fn rest_api_config_lists_the_hosts_and_luns_of_a_host_group() {
         let (target, web): (Iqn, Iqn) = (TARGET.parse().unwrap(), WEB.parse().unwrap());
         let (name, units) = ("esx".parse().unwrap(), ["rbd/1".parse().unwrap(), "rbd/2".parse().unwrap()]);
         let map = then(&sample(), |map, origin| {
