@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn multihomed_node_omits_cluster_network_portals_and_marks_public_network_ones_as_ceph_only() {
+    fn multihomed_node_omits_cluster_network_and_announces_public_network_only_to_hosts_on_it() {
         let all = addresses(&[("eth0", "10.0.0.1"), ("eth1", "10.1.0.1"), ("eth2", "10.2.0.1")]);
         let mut finder = finder(&["0.0.0.0:3260"]);
         finder.cluster_networks = Network::parse_list("10.2.0.0/16, 2001:db8::/32");

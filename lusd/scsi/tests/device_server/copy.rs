@@ -115,7 +115,7 @@ fn dc_bit_makes_a_copy_segment_count_destination_blocks_instead_of_source_blocks
 }
 
 #[test]
-fn copy_segment_with_an_invalid_target_or_range_aborts_the_copy() {
+fn copy_segment_with_an_unusable_source_destination_or_block_range_aborts_the_copy() {
     let fixture = Fixture::new();
     let unit = [Some(&fixture.lu)];
     for (segment, expected) in [

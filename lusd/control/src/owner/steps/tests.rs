@@ -123,7 +123,7 @@ fn takeover_never_fences_the_daemons_own_client() {
 }
 
 #[test]
-fn image_is_not_served_if_it_lacks_exclusive_lock_is_non_primary_or_was_replaced() {
+fn image_is_not_served_without_the_exclusive_lock_feature_as_non_primary_mirror_or_if_replaced() {
     for (image, obstacle) in [
         (ImageFacts { exclusive_lock: false, ..GOOD }, Obstacle::NoExclusiveLock),
         (ImageFacts { non_primary: true, ..GOOD }, Obstacle::NonPrimary),

@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn resumed_migration_reopens_the_new_image_if_the_lu_is_not_served_or_copying_is_unfinished() {
+    fn resumed_migration_reopens_the_new_image_if_a_copy_may_still_run_or_the_lu_is_not_served() {
         use NextAction::{Continue, Failed, Lost, Reopen};
         let actions = |held| IMAGE_STATES.map(|new| from_new(new, held));
         assert_eq!(actions(false), [Lost, Continue, Failed, Continue, Reopen, Continue, Failed]);
