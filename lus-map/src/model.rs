@@ -252,7 +252,7 @@ pub struct DaemonInstance {
     /// The subnets of floating portals in which the daemon has an interface and can configure addresses.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub portal_subnets: Vec<Network>,
-    /// Those of `portal_subnets` whose link has only just come back, so that its switch port may not forward yet.
+    /// The entries of `portal_subnets` whose link has only just come back, so that its switch port may not forward yet.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub settling_subnets: Vec<Network>,
 }

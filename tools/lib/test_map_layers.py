@@ -8,7 +8,7 @@ import layout
 
 
 def problems(code: str) -> list[str]:
-    """What the layout check reports if a file of the layer `model` contains `code`."""
+    """The problems that the layout check reports if a file of the layer `model` contains `code`."""
     with tempfile.TemporaryDirectory() as folder:
         source = pathlib.Path(folder, "lus-map/src")
         (source / "model").mkdir(parents=True)

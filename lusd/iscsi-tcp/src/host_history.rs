@@ -1,4 +1,4 @@
-//! What each host has done at this daemon since it started: its connections, failed logins and failed commands. `lus
+//! The history of each host at this daemon since it started: its connections, failed logins and failed commands. `lus
 //! report` collects it. A forwarded command counts at the daemon that the host is connected to.
 //!
 //! Anyone can claim a name, so each level of `Trust` has its own limit, and a host evicts only hosts of its own level.
@@ -20,9 +20,9 @@ use crate::authentication::host_prefix;
 /// How much is known about the peer that uses a host's name.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Trust {
-    /// It has only failed to log in, or discovered targets.
+    /// The peer has only failed to log in, or discovered targets.
     Stranger,
-    /// It has logged in to an open target without CHAP.
+    /// The peer has logged in to an open target without CHAP.
     Guest,
     /// A target lists the name, or the peer has logged in to a target with CHAP.
     Known,

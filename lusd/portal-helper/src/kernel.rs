@@ -60,7 +60,7 @@ impl Binding {
     }
 }
 
-/// What has become of an address that the helper has removed within [`SUCCESSOR_WAIT`].
+/// The state of an address that the helper has removed within [`SUCCESSOR_WAIT`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Handover {
     Pending,

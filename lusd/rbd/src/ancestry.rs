@@ -31,7 +31,7 @@ pub(crate) struct Ancestry {
 }
 
 struct Layer {
-    /// Its end is the overlap with the child.
+    /// The end of this ancestor's visible data is the overlap with the child.
     objects: DataObjects,
     /// The objects that librbd would ask an OSD for. `None` stands for all.
     may_exist: Option<ListedObjects>,

@@ -408,11 +408,11 @@ pub fn is_repeatable(cdb: &[u8]) -> bool {
 /// The effect that a command without Data-Out can have if it is executed after its initiator has abandoned it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LateEffect {
-    /// It changes nothing that another nexus can observe.
+    /// The command changes nothing that another nexus can observe.
     Nothing,
-    /// It may change the LU's state, as RESERVE does, but no data.
+    /// The command may change the LU's state, as RESERVE does, but no data.
     State,
-    /// It may overwrite newer data, as FORMAT UNIT does.
+    /// The command may overwrite newer data, as FORMAT UNIT does.
     Medium,
     /// This daemon rejects the command, but in a rolling upgrade the owner may know it.
     Unknown,

@@ -264,7 +264,7 @@ fn login_with_a_new_isid_does_not_wait_for_a_dropped_connections_hung_write() {
 }
 
 /// A host logs in again while its old session's write hangs, and sends commands without waiting for the login response.
-/// Those that overlap the write wait for the stall bound, and then get BUSY.
+/// Commands that overlap the write wait for the stall bound, and then get BUSY.
 #[test]
 fn commands_sent_before_the_login_response_get_busy_if_they_overlap_an_old_hung_write() {
     let (gateway, hanging) = Gateway::with_hanging(Limits { stall_bound: STALL_BOUND, ..limits() }, 1);

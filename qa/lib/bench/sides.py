@@ -301,7 +301,7 @@ def of_backend(backend, names):
 
 
 def of_row(row, names):
-    """Those of `names` that a row has. Only lus-load can keep a fixed rate, and it needs a target."""
+    """The sides in `names` that a row has. Only lus-load can keep a fixed rate, and it needs a target."""
     return [name for name in of_backend(row.backend, names) if not (row.rate and base(name) == "librbd")]
 
 

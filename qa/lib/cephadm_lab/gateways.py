@@ -32,7 +32,7 @@ def report_pause(host: single_path.Host, event: str) -> None:
 
 
 class Gateways:
-    """What the scenarios share. `image` has this checkout's daemon."""
+    """The state that the scenarios share. `image` has this checkout's daemon."""
 
     def __init__(self, lab: Lab, old_binaries: pathlib.Path | None) -> None:
         self.lab, self.admin, self.old_binaries = lab, lab.gw1, old_binaries

@@ -1,5 +1,5 @@
 //! Reports a Ceph daemon on this node that has bound to a floating portal, and is unreachable once the portal moves.
-//! That can happen with an IPv6 portal in Ceph's networks, or may have happened under LUS 0.3.
+//! Such a bind can happen with an IPv6 portal in Ceph's networks, or may have happened under LUS 0.3.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};

@@ -19,9 +19,9 @@ const OFFERED_BYTES_MAX: usize = 1536;
 /// How a command ended, if not with GOOD.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommandEnd {
-    /// It got this SCSI status.
+    /// The command got this SCSI status.
     Status(u8),
-    /// It was aborted without a response.
+    /// The command was aborted without a response.
     Aborted,
     /// The connection closed first.
     Unanswered,

@@ -23,7 +23,7 @@ fn record(state: LuState) -> LuRecord {
     LuRecord { lu_epoch: Epoch(4), version: 9, state, ..LuRecord::new(LuId(uuid::Uuid::from_u128(7))) }
 }
 
-/// What daemon a, with RADOS client 2, knows during a takeover after it has read a record in `state`.
+/// The facts that daemon a, with RADOS client 2, knows during a takeover after it has read a record in `state`.
 fn facts(state: LuState) -> Facts {
     Facts { record: Some(Some(record(state))), ..Facts::new(holder("a", 2), true, Epoch(0)) }
 }

@@ -36,7 +36,7 @@ pub(super) struct Daemon {
     pub(super) peer_port: Option<u16>,
 }
 
-/// What `lus orch` remembers between commands. cephadm does not record which specification a daemon runs.
+/// The state that `lus orch` keeps between commands. cephadm does not record which specification a daemon runs.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Journal {
@@ -91,7 +91,7 @@ impl Journal {
     }
 }
 
-/// What happens to a host, in the order of execution: capacity is added before any daemon stops.
+/// The action on a host, in the order of execution: capacity is added before any daemon stops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Action {
