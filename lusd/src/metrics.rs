@@ -312,7 +312,7 @@ impl DaemonState {
 
     fn daemon(&self) -> Group {
         let (service, Counts { serving, waiting }) = (&self.service, *self.counts.borrow());
-        let logins = service.iscsi.authenticator.counters();
+        let logins = service.iscsi.failure_limiter.counters();
         let values = [
             service.tasks.sessions.list().len() as u64,
             service.tasks.sessions.connections() as u64,

@@ -126,7 +126,7 @@ pub async fn report(cluster: Cluster, sources: Sources) {
         update_health_checks(&service);
         service.block.op_tracker.expire(Instant::now());
         let Counts { serving, waiting } = *counts.borrow();
-        let logins = service.iscsi.authenticator.counters();
+        let logins = service.iscsi.failure_limiter.counters();
         let health_checks = service.block.health_checks.report().with_names(&maps.borrow());
         let status = [
             (ID_KEY, id.to_string()),

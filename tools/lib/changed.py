@@ -66,7 +66,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("tools/lus/src/cluster/*",), (*LUS_COMMAND, "qa images", "qa full-osd")),
     (("tools/lus/*",), LUS_COMMAND),
     (("lusd/iscsi/*", "lusd/sam/*", "lusd/scsi/*"), (*DATA_PATH, "fuzz", "qa paused-host", "suite auth", "suite boot", "suite kernel", "suite multipath")),
-    (("lusd/iscsi-tcp/*", "lusd/tasks/*"), (*DATA_PATH, "qa paused-host", "suite auth", "suite boot", "suite multipath", "suite thrash", *MONITORING, *PATHS)),
+    (("lusd/tcp/*", "lusd/iscsi-tcp/*", "lusd/tasks/*"), (*DATA_PATH, "qa paused-host", "suite auth", "suite boot", "suite multipath", "suite thrash", *MONITORING, *PATHS)),
     (("lusd/control/src/owner*", "lusd/control/src/rados*", "lusd/peer/*", "lusd/raft/*"), (*OWNERSHIP, "qa health-*")),
     (("lusd/block/*", "lusd/completion/*", "lusd/rbd/*"), (*DATA_PATH, *OWNERSHIP, *MONITORING, *NATIVE)),
     (("lusd/native/*", "lusd/rados/*"), (*NATIVE, "qa placement", "fuzz", "qa keys", "qa one-pool-hangs")),

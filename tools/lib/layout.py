@@ -19,6 +19,7 @@ FORBIDDEN = {
     "lusd-block": ("lusd-ceph", "lusd-iscsi"),
     "lusd-native": ("lusd-ceph", "lusd-iscsi"),
     "lusd-tasks": ("lusd-ceph", "lusd-iscsi", "lusd-rbd"),
+    "lusd-tcp": ("lusd-iscsi", "lusd-ceph", "lusd-rbd", "lusd-control"),
     "lusd-iscsi-tcp": ("lusd-ceph", "lusd-rbd", "lusd-control"),
     "lusd-control": ("lusd-iscsi", "lusd-iscsi-tcp"),
 }

@@ -38,6 +38,7 @@ use lusd_tasks::registry::{ConnectionHandle, Nexus, PortEpoch, Stop};
 use lusd_tasks::response;
 use lusd_tasks::session::Session;
 use lusd_tasks::task_set::{ConnectionInfo, Event, Flow, TaskContext, Tasks};
+use lusd_tcp::socket::{SocketSet, TimedSocket};
 use smallvec::SmallVec;
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
@@ -48,8 +49,6 @@ use self::history::HistoryLink;
 use self::keepalive::Probe;
 use self::pause::NetworkWatch;
 use crate::service::IscsiService;
-use crate::shard_state::ShardState;
-use crate::socket::TimedSocket;
 
 /// Maximum slices per vectored write. Enough for about 30 Data-In PDUs.
 const IO_SLICES: usize = 128;
@@ -248,7 +247,7 @@ impl Connection {
         let now = clock::now();
         let address = address_of(&stream);
         let socket = TimedSocket::new(stream, now, service.block().stall_bound);
-        shard.front_end::<ShardState>().sockets.add(&socket);
+        shard.front_end::<SocketSet>().add(&socket);
         let seed = replay.as_ref().map_or(handle.id as u32, |replay| replay.seed);
         Self {
             proto: lusd_iscsi::Connection::new(iscsi.clone(), now, seed),

@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use lusd_tcp::failure_limiter::host_prefix;
 use parking_lot::Mutex;
 
 pub(crate) use self::host::{ConnectionRecord, FailedLogin, Host, now};
-use crate::authentication::host_prefix;
 
 /// How much is known about the peer that uses a host's name.
 #[derive(Clone, Copy, Debug)]

@@ -6,12 +6,7 @@
 pub mod authentication;
 pub mod connection;
 pub mod host_history;
-pub mod listener;
-pub mod login_failures;
 pub mod service;
 
 mod peer_session;
-mod rx_age;
 mod shard_state;
-mod socket;
-mod tcp_info;

@@ -1,16 +1,20 @@
 //! The state of the iSCSI front end that all connections share.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::os::fd::BorrowedFd;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use lusd_block::service::BlockService;
+use lusd_block::shard::Incoming;
 use lusd_tasks::service::TaskService;
+use lusd_tcp::failure_limiter::FailureLimiter;
+use lusd_tcp::listener::Acceptor;
+use lusd_tcp::login_failures::{LoginFailures, RecurringFailure};
 
 use crate::authentication::Authenticator;
+use crate::connection::Accepted;
 use crate::host_history::HostHistory;
-use crate::login_failures::{LoginFailures, RecurringFailure};
 pub use crate::peer_session::open_peer_session;
 
 /// Extra delay before pinging an initiator that has no commands in flight. The ping replies must still arrive at
@@ -76,6 +80,8 @@ pub struct IscsiService {
     pub limits: IscsiLimits,
     /// Decides which initiators must authenticate, and holds their CHAP secrets.
     pub authenticator: Authenticator,
+    /// Rate-limits failed CHAP attempts.
+    pub failure_limiter: FailureLimiter,
     /// Recently rejected logins.
     pub login_failures: LoginFailures,
     /// Each host's connections, failed logins and failed commands.
@@ -98,6 +104,7 @@ impl IscsiService {
             tasks,
             limits,
             authenticator: Authenticator::default(),
+            failure_limiter: FailureLimiter::default(),
             login_failures: LoginFailures::default(),
             host_history: HostHistory::default(),
             keep_floating: OnceLock::new(),
@@ -114,5 +121,23 @@ impl IscsiService {
     /// The block layer.
     pub(crate) fn block(&self) -> &BlockService {
         &self.tasks.block
+    }
+}
+
+impl Acceptor for IscsiService {
+    fn tasks(&self) -> &TaskService {
+        &self.tasks
+    }
+
+    fn connections_max(&self) -> usize {
+        self.limits.connections
+    }
+
+    fn user_timeout(&self) -> Duration {
+        self.limits.protocol.nop_interval + self.limits.protocol.nop_timeout
+    }
+
+    fn incoming(self: Arc<Self>, stream: TcpStream) -> Box<dyn Incoming> {
+        Box::new(Accepted { service: self, stream, replay: None, via: None })
     }
 }

@@ -9,21 +9,15 @@ use lusd_block::shard::FrontEndState;
 use lusd_iscsi::SessionHandle;
 use lusd_tasks::session::Session;
 
-use crate::socket::SocketSet;
-
-/// The iSCSI sessions and sockets of one shard.
+/// The iSCSI sessions of one shard.
 #[derive(Default)]
 pub(crate) struct ShardState {
     /// The protocol state and the SCSI state of each session, by TSIH.
     sessions: RefCell<HashMap<u16, (SessionHandle, Rc<Session>)>>,
-    /// The sockets of all connections.
-    pub(crate) sockets: SocketSet,
 }
 
 impl FrontEndState for ShardState {
-    fn tick(&self, now: Instant) {
-        self.sockets.mark_all(now);
-    }
+    fn tick(&self, _now: Instant) {}
 }
 
 impl ShardState {

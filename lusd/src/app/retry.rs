@@ -274,7 +274,7 @@ pub async fn with_extended_timeout<T>(start: impl Future<Output = T>) -> T {
 mod tests {
     use anyhow::{Context, anyhow};
     use lus_map::{Epoch, InstanceKey};
-    use lusd_iscsi_tcp::listener::Bound;
+    use lusd_tcp::listener::Bound;
 
     use super::*;
 

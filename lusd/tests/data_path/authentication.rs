@@ -106,7 +106,7 @@ fn chap_login_needs_the_hosts_own_secret_if_it_has_one_and_otherwise_the_shared_
     assert_eq!(login(&gateway, OTHER_HOST, HOST_SECRET), Err(AUTHENTICATION_FAILURE));
     // iSCSI names are case-insensitive.
     assert!(login(&gateway, &HOST.to_uppercase().replace("IQN", "iqn"), HOST_SECRET).is_ok());
-    assert_eq!(gateway.service.iscsi.authenticator.counters().failed, 2);
+    assert_eq!(gateway.service.iscsi.failure_limiter.counters().failed, 2);
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn required_chap_cannot_be_skipped() {
     let mut host = gateway.connect();
     request_challenge(&mut host, HOST, TARGET);
     assert_eq!(host.login_step(SECURITY_TO_FULL, ""), Err((2, 7)), "the CHAP response is missing");
-    assert_eq!(gateway.service.iscsi.authenticator.counters().failed, 3);
+    assert_eq!(gateway.service.iscsi.failure_limiter.counters().failed, 3);
     let failures = gateway.service.iscsi.login_failures.recurring(clock::now());
     assert!(failures[0].cause.starts_with("missing or wrong CHAP name or secret: "), "{failures:?}");
 }
@@ -197,7 +197,7 @@ fn host_gets_service_unavailable_after_eight_chap_failures_while_others_can_log_
     // the same IP address.
     assert_eq!(gateway.connect().login(OTHER_HOST, TARGET, ""), Err(SERVICE_UNAVAILABLE));
     assert!(login(&gateway, HOST, HOST_SECRET).is_ok());
-    let counters = gateway.service.iscsi.authenticator.counters();
+    let counters = gateway.service.iscsi.failure_limiter.counters();
     assert_eq!((counters.failed, counters.rejected), (8, 1));
 }
 

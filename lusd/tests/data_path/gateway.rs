@@ -15,9 +15,9 @@ use lusd_block::gate::LuEpoch;
 use lusd_block::lu::Unit;
 use lusd_block::reserve;
 use lusd_block::shard::ShardHandle;
-use lusd_iscsi_tcp::listener::Bound;
 use lusd_scsi::{AccessState, BlockSize, Identity, LogicalUnit, LogicalUnitConfig, Lun};
 use lusd_tasks::view::{LunTable, Portal, TargetView, View};
+use lusd_tcp::listener::Bound;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 

@@ -10,10 +10,10 @@ use lusd_common::clock;
 use lusd_iscsi::{AsyncEvent, CloseReason};
 use lusd_tasks::registry::{ConnectionHandle, Stop};
 use lusd_tasks::task_set::{Disconnect, Event, Tasks};
+use lusd_tcp::tcp_info;
 use socket2::SockRef;
 
 use super::Connection;
-use crate::tcp_info;
 
 /// Timeout for flushing queued output during a graceful close.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);

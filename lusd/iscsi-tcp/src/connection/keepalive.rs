@@ -14,14 +14,14 @@ use std::time::{Duration, Instant};
 use lusd_common::clock;
 use lusd_iscsi::{Serial, TmfFunction, TmfRequest};
 use lusd_tasks::task_set::{Event, Tasks};
+use lusd_tcp::rx_age::Silence;
+use lusd_tcp::socket::SocketSet;
+use lusd_tcp::tcp_info;
 use tracing::debug;
 
 use super::end::End;
 use super::pause::WATCH_INTERVAL;
 use super::{Connection, TICK};
-use crate::rx_age::Silence;
-use crate::shard_state::ShardState;
-use crate::tcp_info;
 
 /// Extra time allowed for a NOP-In ping's round trip when the next ping is scheduled. Without this slack, every reply
 /// would force the timer to be rescheduled.
@@ -77,7 +77,7 @@ impl Connection {
                 } else {
                     at + self.keepalive_delay(last_poll)
                 };
-                soon.max(self.shard.front_end::<ShardState>().sockets.align_wakeup(at))
+                soon.max(self.shard.front_end::<SocketSet>().align_wakeup(at))
             }
             _ => soon,
         }

@@ -15,10 +15,10 @@ use lusd_scsi::TaskManagementFunctions;
 use lusd_tasks::registry::{Closing, ConnectionId, JoinError, Nexus, Superseded};
 use lusd_tasks::session::{Membership, Session};
 use lusd_tasks::view::{AddressRefused, Portal, TargetView, View, may_use};
+use lusd_tcp::login_failures::LoginAttempt;
 use tracing::{info, warn};
 
 use super::{Connection, End};
-use crate::login_failures::LoginAttempt;
 use crate::service::Redirect;
 use crate::shard_state::ShardState;
 
@@ -58,7 +58,7 @@ impl Connection {
             authenticator.required(target, initiator)?
         };
         self.authenticates = wanted != Authentication::None;
-        if self.authenticates && !authenticator.admits(self.address, initiator, clock::now()) {
+        if self.authenticates && !self.service.failure_limiter.admits(self.address, initiator, clock::now()) {
             self.record_rejection(
                 initiator,
                 target,
@@ -74,7 +74,7 @@ impl Connection {
     pub(super) fn record_login_success(&self, now: Instant) {
         let Some(Nexus { initiator, target, .. }) = &self.nexus else { return };
         if self.authenticates {
-            self.service.authenticator.record_success(self.address, initiator);
+            self.service.failure_limiter.record_success(self.address, initiator);
         }
         self.service.login_failures.forget(self.login_attempt(initiator, target.as_deref()), now);
     }
@@ -113,7 +113,7 @@ impl Connection {
         warn!(%initiator, target, portal, "authentication failed");
         let why = format!("missing or wrong CHAP name or secret: {}", chap_remedy(wanted));
         self.record_rejection(initiator, wanted, why);
-        if self.service.authenticator.record_failure(self.address, initiator, now) {
+        if self.service.failure_limiter.record_failure(self.address, initiator, now) {
             warn!(%initiator, target, portal, "too many authentication failures; logins are temporarily refused");
         }
     }

@@ -7,10 +7,10 @@
 
 use std::time::{Duration, Instant};
 
+use lusd_tcp::{listener, tcp_info};
 use socket2::{SockRef, TcpKeepalive};
 
 use super::Connection;
-use crate::{listener, tcp_info};
 
 /// Interval of TCP keepalive probes, and of the checks of their result, while a host ignores a ping.
 pub(super) const WATCH_INTERVAL: Duration = Duration::from_secs(1);

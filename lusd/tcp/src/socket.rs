@@ -6,6 +6,7 @@ use std::io;
 use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
 
+use lusd_block::shard::FrontEndState;
 use lusd_common::clock;
 use tokio::net::TcpStream;
 
@@ -13,7 +14,7 @@ use crate::rx_age::RxAgeTracker;
 
 /// A connection's socket, together with the age tracker for its input.
 #[derive(Debug)]
-pub(crate) struct TimedSocket {
+pub struct TimedSocket {
     /// The underlying TCP stream.
     pub stream: TcpStream,
     /// Tracks the age of the input received on `stream`.
@@ -22,7 +23,7 @@ pub(crate) struct TimedSocket {
 
 impl TimedSocket {
     /// Wraps the socket of a connection that starts at `now`. Input older than `bound` is stale.
-    pub(crate) fn new(stream: TcpStream, now: Instant, bound: Duration) -> Rc<Self> {
+    pub fn new(stream: TcpStream, now: Instant, bound: Duration) -> Rc<Self> {
         Rc::new(Self { stream, arrivals: RefCell::new(RxAgeTracker::new(now, bound)) })
     }
 
@@ -32,7 +33,7 @@ impl TimedSocket {
     /// # Errors
     /// Fails if the socket's queue length cannot be read.
     #[inline]
-    pub(crate) fn mark_if_due(&self, now: Instant) -> io::Result<()> {
+    pub fn mark_if_due(&self, now: Instant) -> io::Result<()> {
         self.arrivals.borrow_mut().mark_if_due(now, || self.queued_bytes())
     }
 
@@ -42,7 +43,7 @@ impl TimedSocket {
     /// # Errors
     /// Fails if the socket's queue length cannot be read.
     #[inline]
-    pub(crate) fn is_stale(&self, now: Instant) -> io::Result<bool> {
+    pub fn is_stale(&self, now: Instant) -> io::Result<bool> {
         self.arrivals.borrow_mut().is_stale(now, || self.queued_bytes())
     }
 
@@ -58,7 +59,7 @@ const WAKE_INTERVAL_MS: u64 = 50;
 
 /// The sockets of all connections on a shard.
 #[derive(Debug)]
-pub(crate) struct SocketSet {
+pub struct SocketSet {
     created: Instant,
     sockets: RefCell<Vec<Weak<TimedSocket>>>,
 }
@@ -69,22 +70,28 @@ impl Default for SocketSet {
     }
 }
 
+impl FrontEndState for SocketSet {
+    fn tick(&self, now: Instant) {
+        self.mark_all(now);
+    }
+}
+
 impl SocketSet {
     /// Rounds the deadline `at` up to the next wakeup time shared by the shard's connections.
-    pub(crate) fn align_wakeup(&self, at: Instant) -> Instant {
+    pub fn align_wakeup(&self, at: Instant) -> Instant {
         let since = at.saturating_duration_since(self.created);
         let ms = since.as_secs() * 1000 + u64::from(since.subsec_millis());
         self.created + Duration::from_millis((ms + 1).next_multiple_of(WAKE_INTERVAL_MS))
     }
 
     /// Registers the socket of a new connection.
-    pub(crate) fn add(&self, socket: &Rc<TimedSocket>) {
+    pub fn add(&self, socket: &Rc<TimedSocket>) {
         self.sockets.borrow_mut().push(Rc::downgrade(socket));
     }
 
     /// Samples the queue length of every socket whose sample is due, to track the age of its input. Also removes the
     /// sockets of closed connections.
-    pub(crate) fn mark_all(&self, now: Instant) {
+    fn mark_all(&self, now: Instant) {
         self.sockets.borrow_mut().retain(|socket| {
             let Some(socket) = socket.upgrade() else { return false };
             // Ignore socket errors: the connection will see them itself.

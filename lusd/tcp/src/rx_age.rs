@@ -26,7 +26,7 @@ const MARK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Tracks how old a connection's unprocessed input can be. The caller supplies the time and the socket's queue length.
 #[derive(Debug)]
-pub(crate) struct RxAgeTracker {
+pub struct RxAgeTracker {
     /// Total bytes read from the socket. `processed` counts how many of these bytes have been processed.
     read: u64,
     processed: u64,
@@ -55,7 +55,7 @@ pub(crate) struct RxAgeTracker {
 
 /// A time without input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Silence {
+pub enum Silence {
     /// Over three quarters of the stall bound. The input after it is not late, but has little time left.
     Short,
     /// Longer than the stall bound: a receive gap.
@@ -72,7 +72,7 @@ struct Mark {
 
 impl RxAgeTracker {
     /// Creates a tracker for a connection that starts at `now`. Input older than `bound` is stale.
-    pub(crate) fn new(now: Instant, bound: Duration) -> Self {
+    pub fn new(now: Instant, bound: Duration) -> Self {
         Self {
             read: 0,
             processed: 0,
@@ -91,13 +91,14 @@ impl RxAgeTracker {
 
     /// Records that `n` bytes were read from the socket.
     #[inline]
-    pub(crate) fn received(&mut self, now: Instant, n: usize) {
+    pub fn received(&mut self, now: Instant, n: usize) {
         self.read += n as u64;
         self.advance_to(now, self.read);
     }
 
     /// Records that input has arrived up to stream offset `end`. If the silence before it was longer than `bound`,
     /// notes a receive gap: the input may have been held up in the network.
+    #[inline]
     fn advance_to(&mut self, now: Instant, end: u64) {
         if end > self.end {
             if now.saturating_duration_since(self.last_heard) > self.silence_min {
@@ -118,36 +119,39 @@ impl RxAgeTracker {
 
     /// Returns the silence that input has ended since the last call, if any.
     #[inline]
-    pub(crate) fn take_silence(&mut self) -> Option<Silence> {
+    pub fn take_silence(&mut self) -> Option<Silence> {
         self.ended.take()
     }
 
     /// Returns the last time at which the initiator was known to be alive. Input after a long silence (a receive gap)
     /// does not count until [`RxAgeTracker::clear_gap`] is called.
-    pub(crate) fn last_heard(&self) -> Instant {
+    #[inline]
+    pub fn last_heard(&self) -> Instant {
         self.gap_start.unwrap_or(self.last_heard)
     }
 
     /// Returns true from the end of a receive gap until [`RxAgeTracker::clear_gap`].
-    pub(crate) fn is_in_gap(&self) -> bool {
+    #[inline]
+    pub fn is_in_gap(&self) -> bool {
         self.gap_start.is_some()
     }
 
     /// Stops treating input as possibly delayed by a long silence (a receive gap). Called when the initiator has
     /// answered a request of the time `asked`, which proves that further input was sent after that time.
-    pub(crate) fn clear_gap(&mut self, asked: Instant) {
+    pub fn clear_gap(&mut self, asked: Instant) {
         (self.gap_start, self.sent_after) = (None, self.sent_after.max(asked));
     }
 
     /// Restarts the detection of receive gaps (long silences) when the initiator is first allowed to send commands.
     /// Time that the initiator spent waiting for the login response is not a gap.
-    pub(crate) fn restart_gap_detection(&mut self, now: Instant) {
+    pub fn restart_gap_detection(&mut self, now: Instant) {
         (self.gap_start, self.ended) = (None, None);
         (self.sent_after, self.last_heard) = (self.since, now);
     }
 
     /// Records that all input read so far has been processed.
-    pub(crate) fn caught_up(&mut self) {
+    #[inline]
+    pub fn caught_up(&mut self) {
         self.processed = self.read;
         self.pop_processed_marks();
     }
@@ -155,7 +159,7 @@ impl RxAgeTracker {
     /// Returns the earliest time at which unprocessed input may have been sent. This is the arrival time of the
     /// preceding byte, since the network may have been down from then on.
     #[inline]
-    pub(crate) fn since(&self) -> Instant {
+    pub fn since(&self) -> Instant {
         self.gap_start.unwrap_or(self.sent_after)
     }
 
@@ -164,11 +168,7 @@ impl RxAgeTracker {
     ///
     /// # Errors
     /// Returns any error from `queued`.
-    pub(crate) fn mark_if_due<E>(
-        &mut self,
-        now: Instant,
-        queued: impl FnOnce() -> Result<u64, E>,
-    ) -> Result<(), E> {
+    pub fn mark_if_due<E>(&mut self, now: Instant, queued: impl FnOnce() -> Result<u64, E>) -> Result<(), E> {
         if now.saturating_duration_since(self.last_mark) >= MARK_INTERVAL {
             self.mark(now, queued()?);
         }
@@ -181,11 +181,7 @@ impl RxAgeTracker {
     /// # Errors
     /// Returns any error from `queued`, which reports the number of bytes queued in the socket and is called only if
     /// the input might be stale.
-    pub(crate) fn is_stale<E>(
-        &mut self,
-        now: Instant,
-        queued: impl FnOnce() -> Result<u64, E>,
-    ) -> Result<bool, E> {
+    pub fn is_stale<E>(&mut self, now: Instant, queued: impl FnOnce() -> Result<u64, E>) -> Result<bool, E> {
         if now.saturating_duration_since(self.since) <= self.bound {
             return Ok(false);
         }
@@ -206,6 +202,7 @@ impl RxAgeTracker {
         self.pop_processed_marks();
     }
 
+    #[inline]
     fn pop_processed_marks(&mut self) {
         while let Some(mark) = self.marks.pop_front_if(|mark| mark.end <= self.processed) {
             (self.since, self.sent_after) = (mark.at, mark.last_heard);

@@ -1,4 +1,4 @@
-//! Accepts iSCSI connections and spreads them over the shards.
+//! Accepts TCP connections and spreads them over the shards.
 
 use std::collections::HashMap;
 use std::io::ErrorKind;
@@ -10,16 +10,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::Context;
-use lusd_block::shard::ShardHandle;
+use lusd_block::shard::{Incoming, ShardHandle};
 use lusd_common::health::HealthChecks;
+use lusd_tasks::service::TaskService;
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{error, info, warn};
-
-use crate::connection::Accepted;
-use crate::service::IscsiService;
 
 /// Listen backlog. Sized for a whole rack of hosts reconnecting at once after a restart.
 const BACKLOG: i32 = 1024;
@@ -29,12 +27,27 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Minimum interval between log messages about refused or failed connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Idle time before the first TCP keepalive probe. This matters mainly during login, since established sessions are
-/// checked earlier by NOP-In.
+/// checked earlier by their protocol.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 /// Interval between TCP keepalive probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of unanswered TCP keepalive probes before the connection is dropped.
 const KEEPALIVE_RETRIES: u32 = 3;
+
+/// A front end, as its listeners see it.
+pub trait Acceptor: Send + Sync {
+    /// The task layer, whose registry counts the connections of all front ends.
+    fn tasks(&self) -> &TaskService;
+
+    /// Maximum number of connections; further ones are closed on accept.
+    fn connections_max(&self) -> usize;
+
+    /// How long sent data may stay unacknowledged (TCP_USER_TIMEOUT).
+    fn user_timeout(&self) -> Duration;
+
+    /// Wraps an accepted socket for the shard that will serve it.
+    fn incoming(self: Arc<Self>, stream: TcpStream) -> Box<dyn Incoming>;
+}
 
 /// Portal sockets that are bound but not yet listening.
 pub struct Bound {
@@ -104,7 +117,7 @@ impl Listeners {
     /// Accepts connections until `stop` becomes true or its sender is dropped.
     pub async fn run(
         self,
-        service: Arc<IscsiService>,
+        service: Arc<dyn Acceptor>,
         shards: Arc<Vec<ShardHandle>>,
         stop: watch::Receiver<bool>,
     ) {
@@ -124,7 +137,7 @@ impl Listeners {
 /// Fails if the port is in use.
 pub fn listen_on_floating(
     portal: SocketAddr,
-    service: Arc<IscsiService>,
+    service: Arc<dyn Acceptor>,
     stop: watch::Receiver<bool>,
 ) -> anyhow::Result<impl Future<Output = ()> + use<>> {
     let listener = listen(portal, bind(&portal, true)?)?;
@@ -187,13 +200,14 @@ impl RejectionReporter<'_> {
 /// that may outlive the shards passes `None`, and then closes such a connection.
 async fn accept(
     listener: TcpListener,
-    service: Arc<IscsiService>,
+    service: Arc<dyn Acceptor>,
     shards: Option<Arc<Vec<ShardHandle>>>,
     next: Arc<AtomicUsize>,
     mut stop: watch::Receiver<bool>,
 ) {
     let portal = listener.local_addr().map_or_else(|_| "?".to_owned(), |address| address.to_string());
-    let mut rejections = RejectionReporter { health: &service.block().health_checks, portal, logged: None };
+    let mut rejections =
+        RejectionReporter { health: &service.tasks().block.health_checks, portal, logged: None };
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -214,8 +228,8 @@ async fn accept(
                 continue;
             }
         };
-        let max = service.limits.connections;
-        if service.tasks.sessions.refuses(peer.ip().to_canonical(), max) {
+        let max = service.connections_max();
+        if service.tasks().sessions.refuses(peer.ip().to_canonical(), max) {
             if rejections.note(&format!(
                 "lus_connections_max ({max}) is reached, or is 75% used and the peer holds half of it"
             )) {
@@ -223,16 +237,15 @@ async fn accept(
             }
             continue;
         }
-        let user_timeout = service.limits.protocol.nop_interval + service.limits.protocol.nop_timeout;
+        let user_timeout = service.user_timeout();
         match stream.into_std().and_then(|stream| configure_socket(&stream, user_timeout).map(|()| stream)) {
             Ok(stream) => {
                 let shard = next.fetch_add(1, Relaxed)
-                    % shards.as_ref().map_or(service.block().shards, |all| all.len());
-                let accepted =
-                    Box::new(Accepted { service: service.clone(), stream, replay: None, via: None });
+                    % shards.as_ref().map_or(service.tasks().block.shards, |all| all.len());
+                let accepted = service.clone().incoming(stream);
                 match &shards {
                     Some(shards) => shards[shard].accept(accepted).await,
-                    None => service.block().send_to_shard(shard, accepted),
+                    None => service.tasks().block.send_to_shard(shard, accepted),
                 }
             }
             // The peer has probably disconnected already.
@@ -254,7 +267,7 @@ fn configure_socket(stream: &TcpStream, user_timeout: Duration) -> std::io::Resu
 }
 
 /// Sets the TCP keepalive timers that a connection has unless its host pauses.
-pub(crate) fn set_default_keepalive(socket: &Socket) -> std::io::Result<()> {
+pub fn set_default_keepalive(socket: &Socket) -> std::io::Result<()> {
     let keepalive = TcpKeepalive::new()
         .with_time(KEEPALIVE_IDLE)
         .with_interval(KEEPALIVE_INTERVAL)

@@ -28,7 +28,7 @@ nix::getsockopt_impl!(TcpInfo, libc::IPPROTO_TCP, libc::TCP_INFO, Words, GetStru
 ///
 /// # Errors
 /// Fails if `TCP_INFO` cannot be read.
-pub(crate) fn has_acknowledged_all(stream: &impl AsFd) -> io::Result<bool> {
+pub fn has_acknowledged_all(stream: &impl AsFd) -> io::Result<bool> {
     let info = getsockopt(stream, TcpInfo)?;
     Ok(info[UNACKNOWLEDGED] == 0 && info[NOT_SENT] == 0)
 }
@@ -37,7 +37,7 @@ pub(crate) fn has_acknowledged_all(stream: &impl AsFd) -> io::Result<bool> {
 ///
 /// # Errors
 /// Fails if `TCP_INFO` cannot be read.
-pub(crate) fn has_missed_keepalive(stream: &impl AsFd) -> io::Result<bool> {
+pub fn has_missed_keepalive(stream: &impl AsFd) -> io::Result<bool> {
     Ok(getsockopt(stream, TcpInfo)?[0].to_ne_bytes()[PROBES] > 1)
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn has_missed_keepalive(stream: &impl AsFd) -> io::Result<bool> {
 ///
 /// # Errors
 /// Fails if `TCP_INFO` cannot be read.
-pub(crate) fn is_established(stream: &impl AsFd) -> io::Result<bool> {
+pub fn is_established(stream: &impl AsFd) -> io::Result<bool> {
     Ok(getsockopt(stream, TcpInfo)?[0].to_ne_bytes()[0] == ESTABLISHED)
 }
 

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use lusd_tasks::view::{AddressRefused, View};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::authentication::host_prefix;
+use crate::failure_limiter::host_prefix;
 
 /// Number of failed logins after which a host is reported in a health check.
 const REPORT_THRESHOLD: u32 = 3;
@@ -34,7 +34,7 @@ pub struct LoginFailures(Mutex<Vec<Host>>);
 pub struct LoginAttempt<'a> {
     /// IP address of the initiator.
     pub address: IpAddr,
-    /// The host's iSCSI name.
+    /// The host's name.
     pub initiator: &'a str,
     /// Target name, or `None` for a discovery login.
     pub target: Option<&'a str>,
@@ -53,7 +53,7 @@ impl fmt::Display for LoginAttempt<'_> {
 /// A login that keeps failing.
 #[derive(Debug)]
 pub struct RecurringFailure {
-    /// The host's iSCSI name.
+    /// The host's name.
     pub initiator: String,
     /// The target's name, or `None` for a discovery login.
     pub target: Option<String>,
