@@ -66,6 +66,11 @@ impl NexusLu {
         self.member.is_read_only()
     }
 
+    /// Whether the initiator is an NVMe host.
+    pub(crate) fn is_nvme(&self) -> bool {
+        self.member.nexus.initiator.nvme_host_id().is_some()
+    }
+
     /// The results of this nexus's EXTENDED COPY commands.
     pub(crate) fn copies(&self) -> &CopyResults {
         &self.copies

@@ -29,6 +29,7 @@
 mod access;
 mod action;
 mod command;
+mod nvme;
 mod pr_state;
 mod preempt;
 mod report;
@@ -40,6 +41,7 @@ pub(crate) use self::command::{
     PrOut, clear, preempt, preempt_and_abort, register, register_and_ignore_existing_key, register_and_move,
     release, release_6, release_10, reserve, reserve_6, reserve_10,
 };
+pub use self::nvme::NvmeRegister;
 pub use self::pr_state::{Decision, HandoverState, NexusHandle, ReserveRequest};
 pub(crate) use self::pr_state::{Member, PrState};
 pub use self::report::Report;
@@ -49,7 +51,7 @@ pub(crate) use self::report::{read_full_status, read_keys, read_reservation, rep
 /// REGISTRATION RESOURCES.
 pub const REGISTRATIONS_MAX: usize = 512;
 
-/// A SCSI initiator port of iSCSI (RFC 7143 4.4.1).
+/// A SCSI initiator port of iSCSI (RFC 7143 4.4.1), or an [NVMe host](InitiatorPort::nvme_host).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct InitiatorPort {
     /// InitiatorName, in lower case, at most 223 bytes.

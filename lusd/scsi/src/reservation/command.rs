@@ -1,6 +1,7 @@
 //! Parses reservation CDBs and parameter lists into a [`ReserveRequest`] (SPC-4 6.16, SPC-2 7.21 to 7.24).
 
 use super::action::Action;
+use super::nvme::{self, NvmeRegister};
 use super::{ReservationType, ReserveRequest, transport_id};
 use crate::cdb::Cdb;
 use crate::plan::{NextStep, ParametersKind, Plan, Unit};
@@ -31,52 +32,58 @@ pub(crate) struct PrOut {
     /// SCOPE and TYPE, or `None` if they are invalid.
     kind: Option<ReservationType>,
     length: usize,
+    /// Byte 2 of the CDB, if the command is from an NVMe host.
+    nvme: Option<u8>,
 }
 
-fn pr_out(cdb: &Cdb, service: Service) -> Result<Plan, CheckCondition> {
+fn pr_out(cdb: &Cdb, unit: Unit<'_>, service: Service) -> Result<Plan, CheckCondition> {
     const LU_SCOPE: u8 = 0;
     let length = cdb.u32(5);
     let has_more = matches!(service, Service::Register | Service::RegisterAndMove);
-    let fits = length as usize == BASIC_BYTES || (has_more && length as usize > BASIC_BYTES);
+    let nvme = unit.nexus.is_nvme().then(|| cdb.u8(2));
+    let fits = match nvme {
+        Some(_) => matches!(length, 8 | 16),
+        None => length as usize == BASIC_BYTES || (has_more && length as usize > BASIC_BYTES),
+    };
     if !fits || length > LIST_BYTES_MAX {
         return Err(Fault::ParameterListLength.into());
     }
     let (scope, code) = (cdb.u8(2) >> 4, cdb.u8(2) & 0x0f);
     let kind = if scope == LU_SCOPE { ReservationType::from_code(code) } else { None };
-    let list = PrOut { service, kind, length: length as usize };
+    let list = PrOut { service, kind, length: length as usize, nvme };
     Ok(Plan::parameters(ParametersKind::PrOut(list), u64::from(length)))
 }
 
-pub(crate) fn register(cdb: &Cdb, _unit: Unit<'_>) -> Result<Plan, CheckCondition> {
-    pr_out(cdb, Service::Register)
+pub(crate) fn register(cdb: &Cdb, unit: Unit<'_>) -> Result<Plan, CheckCondition> {
+    pr_out(cdb, unit, Service::Register)
 }
 
-pub(crate) fn reserve(cdb: &Cdb, _unit: Unit<'_>) -> Result<Plan, CheckCondition> {
-    pr_out(cdb, Service::Reserve)
+pub(crate) fn reserve(cdb: &Cdb, unit: Unit<'_>) -> Result<Plan, CheckCondition> {
+    pr_out(cdb, unit, Service::Reserve)
 }
 
-pub(crate) fn release(cdb: &Cdb, _unit: Unit<'_>) -> Result<Plan, CheckCondition> {
-    pr_out(cdb, Service::Release)
+pub(crate) fn release(cdb: &Cdb, unit: Unit<'_>) -> Result<Plan, CheckCondition> {
+    pr_out(cdb, unit, Service::Release)
 }
 
-pub(crate) fn clear(cdb: &Cdb, _unit: Unit<'_>) -> Result<Plan, CheckCondition> {
-    pr_out(cdb, Service::Clear)
+pub(crate) fn clear(cdb: &Cdb, unit: Unit<'_>) -> Result<Plan, CheckCondition> {
+    pr_out(cdb, unit, Service::Clear)
 }
 
-pub(crate) fn preempt(cdb: &Cdb, _unit: Unit<'_>) -> Result<Plan, CheckCondition> {
-    pr_out(cdb, Service::Preempt)
+pub(crate) fn preempt(cdb: &Cdb, unit: Unit<'_>) -> Result<Plan, CheckCondition> {
+    pr_out(cdb, unit, Service::Preempt)
 }
 
-pub(crate) fn preempt_and_abort(cdb: &Cdb, _unit: Unit<'_>) -> Result<Plan, CheckCondition> {
-    pr_out(cdb, Service::PreemptAndAbort)
+pub(crate) fn preempt_and_abort(cdb: &Cdb, unit: Unit<'_>) -> Result<Plan, CheckCondition> {
+    pr_out(cdb, unit, Service::PreemptAndAbort)
 }
 
-pub(crate) fn register_and_ignore_existing_key(cdb: &Cdb, _unit: Unit<'_>) -> Result<Plan, CheckCondition> {
-    pr_out(cdb, Service::RegisterAndIgnoreExistingKey)
+pub(crate) fn register_and_ignore_existing_key(cdb: &Cdb, unit: Unit<'_>) -> Result<Plan, CheckCondition> {
+    pr_out(cdb, unit, Service::RegisterAndIgnoreExistingKey)
 }
 
-pub(crate) fn register_and_move(cdb: &Cdb, _unit: Unit<'_>) -> Result<Plan, CheckCondition> {
-    pr_out(cdb, Service::RegisterAndMove)
+pub(crate) fn register_and_move(cdb: &Cdb, unit: Unit<'_>) -> Result<Plan, CheckCondition> {
+    pr_out(cdb, unit, Service::RegisterAndMove)
 }
 
 /// Reserves the whole logical unit for the nexus. The command table rejects extent and third-party reservations.
@@ -100,6 +107,13 @@ impl PrOut {
     /// Parses the parameter list into a request. Changes no state.
     pub(crate) fn finish(self, data: &[u8]) -> Result<NextStep, CheckCondition> {
         let list = data.get(..self.length).ok_or(Fault::ParameterListLength)?;
+        if let Some(fields) = self.nvme {
+            let (key, new_key) = nvme::keys(list);
+            return Ok(NextStep::Reserve(match self.of_registrant(key, new_key) {
+                Some(action) => ReserveRequest::Persistent(action),
+                None => ReserveRequest::NvmeRegister(NvmeRegister::parse(fields, key, new_key)?),
+            }));
+        }
         let (basic, more) = list.split_first_chunk::<BASIC_BYTES>().ok_or(Fault::ParameterListLength)?;
         let action = match self.service {
             Service::RegisterAndMove => parse_move(basic, more)?,
@@ -125,23 +139,27 @@ impl PrOut {
             (false, _) if !more.is_empty() => return Err(Fault::ParameterListLength.into()),
             (false, _) => None,
         };
-        let kind = self.kind;
-        let register = |key| Action::Register {
-            key,
+        Ok(self.of_registrant(key, new_key).unwrap_or(Action::Register {
+            key: (self.service == Service::Register).then_some(key),
             new_key,
             also,
             all_target_ports: flag(ALL_TG_PT),
             aptpl: flag(APTPL),
-        };
-        Ok(match self.service {
-            Service::Register => register(Some(key)),
-            Service::RegisterAndIgnoreExistingKey => register(None),
+        }))
+    }
+
+    /// Returns the action, unless the service action is one of those that register.
+    fn of_registrant(self, key: u64, new_key: u64) -> Option<Action> {
+        let kind = self.kind;
+        Some(match self.service {
             Service::Reserve => Action::Reserve { key, kind },
             Service::Release => Action::Release { key, kind },
             Service::Clear => Action::Clear { key },
             Service::Preempt => Action::Preempt { key, victim: new_key, kind, abort: false },
             Service::PreemptAndAbort => Action::Preempt { key, victim: new_key, kind, abort: true },
-            Service::RegisterAndMove => unreachable!("has a list of its own"),
+            Service::Register | Service::RegisterAndIgnoreExistingKey | Service::RegisterAndMove => {
+                return None;
+            }
         })
     }
 }

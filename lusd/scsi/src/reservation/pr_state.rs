@@ -7,7 +7,9 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::action::{Action, Change, KnownPorts, Refusal};
-use super::{Access, InitiatorPort, Nexus, Registration, Report, ReservationRule, Reservations};
+use super::{
+    Access, InitiatorPort, Nexus, NvmeRegister, Registration, Report, ReservationRule, Reservations,
+};
 use crate::attention::{AttentionLog, NexusAttentions, UnitAttention};
 use crate::sense::{CheckCondition, Fault};
 
@@ -36,6 +38,8 @@ const ABSENT: u64 = 0;
 pub enum ReserveRequest {
     /// PERSISTENT RESERVE OUT.
     Persistent(Action),
+    /// NVMe's Reservation Register, whose action depends on the current registration.
+    NvmeRegister(NvmeRegister),
     /// RESERVE (6) and (10).
     Reserve,
     /// RELEASE (6) and (10).
@@ -333,12 +337,21 @@ impl PrState {
 
     pub(crate) fn decide(&self, member: &Member, request: &ReserveRequest, target_ports: &[u16]) -> Decision {
         let state = self.state();
-        match request {
-            ReserveRequest::Persistent(action) if member.is_read_only() => {
+        let persistent = |action: &Action| {
+            if member.is_read_only() {
                 state.decide_read_only(member, action, target_ports)
+            } else {
+                state.decide_persistent(member, action, target_ports)
             }
+        };
+        match request {
             ReserveRequest::Reserve if member.is_read_only() => write_protected(),
-            ReserveRequest::Persistent(action) => state.decide_persistent(member, action, target_ports),
+            ReserveRequest::Persistent(action) => persistent(action),
+            ReserveRequest::NvmeRegister(register) => match register.action(&state.persistent, &member.nexus)
+            {
+                Ok(action) => persistent(&action),
+                Err(refusal) => Decision::Answer(Err(refusal)),
+            },
             ReserveRequest::Reserve => state.decide_spc2(member, true),
             ReserveRequest::Release => state.decide_spc2(member, false),
             // An SPC-2 reservation conflicts with both PERSISTENT RESERVE IN and OUT (SPC-2 5.5.1).

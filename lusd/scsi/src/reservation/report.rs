@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use super::{ReservationType, Reservations, ReserveRequest, transport_id};
+use super::{ReservationType, Reservations, ReserveRequest, nvme, transport_id};
 use crate::cdb::Cdb;
 use crate::plan::{Plan, Unit};
 use crate::sense::CheckCondition;
@@ -25,6 +25,8 @@ enum Service {
     Reservation,
     Capabilities,
     FullStatus,
+    /// READ FULL STATUS from an NVMe host.
+    NvmeStatus,
 }
 
 impl Report {
@@ -35,6 +37,7 @@ impl Report {
             Service::Reservation => reservation(state),
             Service::Capabilities => capabilities(state),
             Service::FullStatus => full_status(state),
+            Service::NvmeStatus => nvme::status(state),
         };
         data.truncate(self.allocation_length.into());
         data.into()
@@ -57,8 +60,8 @@ pub(crate) fn report_capabilities(cdb: &Cdb, _unit: Unit<'_>) -> Result<Plan, Ch
     plan_report(cdb, Service::Capabilities)
 }
 
-pub(crate) fn read_full_status(cdb: &Cdb, _unit: Unit<'_>) -> Result<Plan, CheckCondition> {
-    plan_report(cdb, Service::FullStatus)
+pub(crate) fn read_full_status(cdb: &Cdb, unit: Unit<'_>) -> Result<Plan, CheckCondition> {
+    plan_report(cdb, if unit.nexus.is_nvme() { Service::NvmeStatus } else { Service::FullStatus })
 }
 
 /// Prefixes `list` with PRGENERATION and ADDITIONAL LENGTH.

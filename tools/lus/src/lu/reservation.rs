@@ -57,7 +57,9 @@ fn line(registration: &Registration, holds: bool) -> String {
     let isid: String = registration.isid.iter().map(|byte| format!("{byte:02x}")).collect();
     let port = registration.target_port.map_or_else(|| "all ports".to_owned(), |port| format!("port {port}"));
     let holds = if holds { ", holds it" } else { "" };
-    format!("{},i,0x{isid} by {port}, key 0x{:x}{holds}", registration.initiator, registration.key)
+    // An NVMe host has no ISID. Its name ends in its host identifier.
+    let isid = if registration.initiator.contains(",h,0x") { String::new() } else { format!(",i,0x{isid}") };
+    format!("{}{isid} by {port}, key 0x{:x}{holds}", registration.initiator, registration.key)
 }
 
 #[cfg(test)]
