@@ -314,6 +314,9 @@ async fn register(
     let mut config = options::with_central(config, &control, environment, health_checks).await?;
     if config.differences().all(|(name, ..)| name != "lus_portal") {
         portals::complete_default(&mut config.portals);
+        if config.differences().all(|(name, ..)| name != "lus_nvme_portals") {
+            portals::complete_default(&mut config.nvme_portals);
+        }
     }
     let (store, map) = step("the LUS map", register::open_map(&control, &config.pool)).await?;
     register::check_enabled(&map)?;

@@ -148,6 +148,10 @@ pub struct Config {
     pub portals: Vec<SocketAddr>,
     /// Portal addresses advertised to hosts. If empty, the listening addresses are advertised.
     pub announced: Vec<SocketAddr>,
+    /// Addresses on which to listen for NVMe/TCP connections while a subsystem exists.
+    pub nvme_portals: Vec<SocketAddr>,
+    /// The additional port for NVMe discovery, if any.
+    pub nvme_discovery_port: Option<u16>,
     /// Listening address for peer daemons. Port 0 selects a free port. `None` selects the address of the daemon's Ceph
     /// client.
     pub peer_address: Option<SocketAddr>,
@@ -335,6 +339,8 @@ impl Config {
             run,
             portals: Vec::new(),
             announced: Vec::new(),
+            nvme_portals: Vec::new(),
+            nvme_discovery_port: None,
             peer_address: None,
             peer_secure: None,
             pool: String::new(),
@@ -447,6 +453,12 @@ impl Config {
         let debug = self.run.debug;
         self.portals = s.portals("lus_portal");
         self.announced = s.portals("lus_portal_announce");
+        self.nvme_portals = s.portals("lus_nvme_portals");
+        if self.nvme_portals.is_empty() {
+            self.nvme_portals = with_port(&self.portals, options::NVME_PORT);
+        }
+        self.nvme_discovery_port =
+            u16::try_from(s.number("lus_nvme_discovery_port")).ok().filter(|port| *port != 0);
         self.peer_address = s.address("lus_peer_address");
         self.peer_secure = match s.text("lus_peer_mode") {
             "ceph" => None,
@@ -549,6 +561,18 @@ impl Config {
         }
         Ok(())
     }
+}
+
+/// Returns each distinct address of `portals`, with `port`.
+pub(crate) fn with_port(portals: &[SocketAddr], port: u16) -> Vec<SocketAddr> {
+    let mut changed = Vec::new();
+    for mut portal in portals.iter().copied() {
+        portal.set_port(port);
+        if !changed.contains(&portal) {
+            changed.push(portal);
+        }
+    }
+    changed
 }
 
 /// Parses the value of `lus_login_redirect`.

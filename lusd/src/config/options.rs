@@ -27,6 +27,8 @@ pub enum Kind {
     Portals,
     /// A possibly empty list of `ADDRESS:PORT`, in which wildcard addresses are not allowed.
     PortalsOrNone,
+    /// A possibly empty list of `ADDRESS:PORT`. The port defaults to 4420.
+    NvmePortals,
     /// `ADDRESS`, `ADDRESS:PORT`, or the empty string.
     AddressOrNone,
 }
@@ -46,6 +48,8 @@ pub struct OptionSpec {
 
 /// The IANA-assigned iSCSI port (RFC 7143, 15).
 pub const ISCSI_PORT: u16 = 3260;
+/// The IANA-assigned port of NVMe over Fabrics.
+pub const NVME_PORT: u16 = 4420;
 /// Maximum number of portals per daemon, as limited by the LUS map's format.
 pub const PORTALS_MAX: usize = lus_map::PORTALS_MAX;
 
@@ -76,6 +80,18 @@ pub const OPTIONS: &[OptionSpec] = &[
         Kind::PortalsOrNone,
         "",
         "portal addresses to advertise to hosts if they differ from lus_portal (NAT); empty: derive them from lus_portal",
+    ),
+    row(
+        "lus_nvme_portals",
+        Kind::NvmePortals,
+        "",
+        "addresses to listen on for NVMe/TCP while a subsystem exists; empty: those of lus_portal, with port 4420",
+    ),
+    row(
+        "lus_nvme_discovery_port",
+        Kind::Count(0, u16::MAX as u64),
+        "8009",
+        "additional port for NVMe discovery on the addresses of lus_nvme_portals; 0: none",
     ),
     row(
         "lus_peer_address",
@@ -378,7 +394,7 @@ impl OptionSpec {
                 }
                 Ok(Value::Time(time))
             }
-            Kind::Portals => portals(text).map(Value::Portals),
+            Kind::Portals => portals(text, ISCSI_PORT).map(Value::Portals),
             Kind::AddressOrNone if text.is_empty() => Ok(Value::Address(None)),
             Kind::AddressOrNone => {
                 let address = address(text, 0).filter(|address| !address.ip().is_unspecified());
@@ -386,8 +402,11 @@ impl OptionSpec {
                     BadValue::Form("an address such as 192.0.2.1, 192.0.2.1:6900 or [2001:db8::1]:6900");
                 address.map(|address| Value::Address(Some(address))).ok_or(form)
             }
-            Kind::PortalsOrNone if text.trim().is_empty() => Ok(Value::Portals(Vec::new())),
-            Kind::PortalsOrNone => match portals(text)? {
+            Kind::PortalsOrNone | Kind::NvmePortals if text.trim().is_empty() => {
+                Ok(Value::Portals(Vec::new()))
+            }
+            Kind::NvmePortals => portals(text, NVME_PORT).map(Value::Portals),
+            Kind::PortalsOrNone => match portals(text, ISCSI_PORT)? {
                 list if list.iter().any(|portal| portal.ip().is_unspecified()) => {
                     Err(BadValue::Form("addresses that hosts can connect to"))
                 }
@@ -406,7 +425,7 @@ impl OptionSpec {
             Kind::Count(min, max) => format!("{min}..{max}"),
             Kind::Bytes(min, max) => format!("{}..{}", bytes_text(min), bytes_text(max)),
             Kind::Seconds(min, max) => format!("{min}..{max} s"),
-            Kind::Portals | Kind::PortalsOrNone => "ADDR[:PORT],...".to_owned(),
+            Kind::Portals | Kind::PortalsOrNone | Kind::NvmePortals => "ADDR[:PORT],...".to_owned(),
             Kind::AddressOrNone => "ADDR[:PORT]".to_owned(),
         }
     }
@@ -471,11 +490,11 @@ fn address(text: &str, port: u16) -> Option<SocketAddr> {
     text.parse().ok().or_else(|| Some(SocketAddr::new(ip.parse().ok()?, port)))
 }
 
-fn portals(text: &str) -> Result<Vec<SocketAddr>, BadValue> {
+fn portals(text: &str, default_port: u16) -> Result<Vec<SocketAddr>, BadValue> {
     const FORM: BadValue = BadValue::Form("addresses such as 192.0.2.1:3260, [2001:db8::1]:3260");
     let mut portals = Vec::new();
     for part in text.split([',', ' ', ';']).filter(|part| !part.is_empty()) {
-        let address = address(part, ISCSI_PORT).ok_or(FORM)?;
+        let address = address(part, default_port).ok_or(FORM)?;
         if address.port() == 0 {
             return Err(FORM);
         }
