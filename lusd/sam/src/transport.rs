@@ -4,7 +4,8 @@ use crate::{DataOut, Response, Serial, TaskInfo, TaskTag, TmfResponse};
 
 /// One connection of a session. Each task must be ended exactly once, by `respond` or `abandon`.
 ///
-/// A protocol with a single connection per session can implement the methods that concern other connections as no-ops.
+/// The provided methods concern logouts, command windows and sessions with several connections. Their defaults suit a
+/// protocol that has none of these.
 pub trait Transport {
     /// Accepts a command and specifies how to handle its Data-Out. If data is requested, the transport later delivers
     /// all of it or reports a failure.
@@ -16,7 +17,9 @@ pub trait Transport {
 
     /// Returns true if the Data-Out of a command that is accepted now is delivered only after the initiator has shown
     /// that it still waits for that command.
-    fn confirms_data_out(&self) -> bool;
+    fn confirms_data_out(&self) -> bool {
+        false
+    }
 
     /// Requests the remaining data of a task accepted with [`DataOut::Hold`], once memory is available for it.
     fn solicit(&mut self, tag: TaskTag);
@@ -43,18 +46,20 @@ pub trait Transport {
     /// Returns the maximum number of outstanding commands per session.
     fn command_window(&self) -> u32;
 
-    /// Limits the command window to `commands`. The initiator queues further commands until earlier ones complete.
-    fn allow_commands(&mut self, commands: u32);
+    /// Limits the command window to a number of commands. The initiator queues further commands until earlier ones complete.
+    fn allow_commands(&mut self, _commands: u32) {}
 
-    /// Sends sense data for an LU as an asynchronous event, in addition to the unit attention.
+    /// Sends sense data for an LU as an asynchronous event. A SCSI initiator also gets a unit attention.
     fn report(&mut self, lun: u64, sense: &[u8]);
 
     /// Returns true if multi-task aborts need not wait for outstanding Data-Out (FastAbort). The initiator then learns
     /// of the aborted tasks through [`Transport::report_termination`] (RFC 7143 4.2.3.4).
-    fn uses_fast_abort(&self) -> bool;
+    fn uses_fast_abort(&self) -> bool {
+        false
+    }
 
     /// Notifies the initiator that all of the session's tasks on an LU were terminated.
-    fn report_termination(&mut self, lun: u64);
+    fn report_termination(&mut self, _lun: u64) {}
 
     /// Sends the response to a task management function.
     fn tmf_response(&mut self, command_id: u32, response: TmfResponse) {
@@ -66,21 +71,27 @@ pub trait Transport {
     fn tmf_response_with(&mut self, command_id: u32, response: TmfResponse, additional: [u8; 3]);
 
     /// Sends the Logout Response once the connection's tasks have ended.
-    fn logout_complete(&mut self);
+    fn logout_complete(&mut self) {}
 
     /// Responds to a logout of another connection of the session, once that connection has closed or was not found.
-    fn logout_other_complete(&mut self, command_id: u32, found: bool);
+    fn logout_other_complete(&mut self, _command_id: u32, _found: bool) {}
 
     /// Returns true if this connection has received input that another connection of the session is waiting for, so
     /// that the other connection should be woken.
-    fn wakes_others(&self) -> bool;
+    fn wakes_others(&self) -> bool {
+        false
+    }
 
     /// Returns the sequence number of the next status on this connection.
-    fn next_status_sn(&self) -> Serial;
+    fn next_status_sn(&self) -> Serial {
+        Serial(0)
+    }
 
-    /// Returns true if the initiator has acknowledged every status before `status_sn`.
-    fn is_acknowledged(&self, status_sn: Serial) -> bool;
+    /// Returns true if the initiator has acknowledged every status before the given sequence number.
+    fn is_acknowledged(&self, _status_sn: Serial) -> bool {
+        true
+    }
 
     /// Pings the initiator so that it acknowledges the statuses it has received.
-    fn ping(&mut self);
+    fn ping(&mut self) {}
 }
