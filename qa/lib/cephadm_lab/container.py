@@ -60,6 +60,15 @@ def kill(gateways: Gateways) -> None:
         eventually("systemd starts a new container", lambda: gateways.inspect(node, "Id") not in ("", before[0]) and gateways.up().get(node.name, 0) > last)
 
 
+def rotate_key(gateways: Gateways) -> None:
+    """A daemon that crashes after its key was rotated returns with the new key."""
+    gateways.ensure_deployed()
+    node = gateways.lab.gw2
+    key = gateways.lab.query("ceph auth rotate client.lus.gw2")[0]["key"]
+    eventually("cephadm delivers the key", lambda: key in node.attempt(f"cat /var/lib/ceph/{gateways.fsid}/config/ceph.client.lus.gw2.keyring").stdout)
+    _kill_daemon(gateways, node)
+
+
 def _cut_gw2(lab: Lab) -> None:
     """In a reused lab, gw2 may have the active manager, for which the monitor would wait five minutes."""
     lab.cut_power(lab.gw2)

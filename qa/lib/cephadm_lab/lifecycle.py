@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import re
 import subprocess
 from collections.abc import Iterator
 
@@ -47,6 +48,9 @@ def deploy(gateways: Gateways) -> None:
     gateways.require_image(image)
     lab.on_all(f"podman tag {image} {gateways.image}")
     gateways.ensure_disk()
+    gateways.run(f"cd /lab/checkout; {commands[0]}", 1, "choose a new tag")
+    (alias,) = re.findall("alias lus='(.*?)'", (qa.ROOT / "doc/cephadm.md").read_text())
+    gateways.run(f"cd $(mktemp -d); {alias} map backup map.json; test -s map.json")
     before = gateways.up()
     gateways.run(gateways.apply(image=image))
     qa.require(gateways.up() == before, "a repeated apply restarted a daemon")
@@ -138,7 +142,7 @@ def remove_and_add(gateways: Gateways) -> None:
         gateways.run(gateways.apply("gw1", image), errno.EBUSY, "would take the last path")
     gateways.concentrate(lab.gw2)
     with gateways.writing() as host:
-        gateways.run(gateways.apply("gw1", image))
+        gateways.run(f"ceph osd pool create spare 1; rbd pool init spare; {gateways.apply('gw1', image)} --pool spare/tenant")
         _require_gone(gateways, lab.gw2)
         gateways.run(gateways.apply("gw1", "localhost/lus:other"), errno.EBUSY, "no other daemon")
         with _port_in_use(lab.gw2, 3260):
@@ -147,6 +151,8 @@ def remove_and_add(gateways: Gateways) -> None:
         report_pause(host, "removing and adding a gateway")
     gateways.require_image(image)
     qa.require(gateways.inspect(lab.gw1, "Id") == before, "gw1 was restarted")
+    caps = lab.query("ceph auth get client.lus.gw2")[0]["caps"]["osd"]
+    qa.require("pool=spare" in caps, f"the new gateway lacks a pool of the other one: {caps}")
 
 
 def install_mgr_module(gateways: Gateways) -> None:

@@ -139,7 +139,8 @@ async fn required_access(
             needs.dedup();
         }
     }
-    if needs.is_empty() {
+    // A user that is confined to namespaces stays confined.
+    if needs.is_empty() && !osd.contains(" namespace=") {
         let every: Vec<_> = rbd_pools(session)
             .await?
             .into_iter()

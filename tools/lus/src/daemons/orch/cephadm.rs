@@ -42,8 +42,8 @@ impl Cephadm<'_> {
         let mut wait = Wait::new(self.timeout);
         loop {
             let sent = self.cluster.mon_command_with_input(command.to_string(), input.into());
-            let late = |_| Failure::new(Errno::ETIMEDOUT, format!("no answer to '{prefix}'; see: ceph -s"));
-            match tokio::time::timeout(self.timeout, sent).await.map_err(late)? {
+            let what = format!("an answer to '{prefix}'; if this lasts, check the manager with: ceph -s");
+            match Wait::new(self.timeout).during(sent, &what, |line| print_stderr(line)).await? {
                 Err(Error::MonCommand { status, errno, .. }) => {
                     let is_starting = matches!(errno, Errno::EAGAIN | Errno::ENOTSUP | Errno::ETIMEDOUT)
                         || status.contains("Module not found");

@@ -85,6 +85,23 @@ pub(super) async fn require_redundant(session: &Session, ids: &[DaemonId]) -> Re
     ))
 }
 
+impl LiveCluster<'_> {
+    /// Creates the user of a new daemon with the OSD caps of a deployed one, if there is any.
+    async fn inherit_pools(&self, id: &DaemonId) -> Result<()> {
+        for peer in service::ids(self.cephadm.state().await?.daemons.keys())? {
+            let Some(osd) = user(self.session, &peer).await?.and_then(|mut user| user.caps.remove("osd"))
+            else {
+                continue;
+            };
+            let entity = format!("client.lus.{id}");
+            self.report(&format!("{entity} gets the pools of client.lus.{peer}"));
+            let create = json!({"prefix": "auth get-or-create", "entity": entity, "caps": ["osd", osd]});
+            return self.cephadm.execute(create).await;
+        }
+        Ok(())
+    }
+}
+
 impl Platform for LiveCluster<'_> {
     async fn observe(&self) -> Result<State> {
         let mut state = self.cephadm.state().await?;
@@ -102,8 +119,12 @@ impl Platform for LiveCluster<'_> {
     }
 
     async fn enroll(&self, host: &str) -> Result<()> {
+        let id = service::id(host)?;
+        if user(self.session, &id).await?.is_none() {
+            self.inherit_pools(&id).await?;
+        }
         // With "-", the keyring goes into the reply, which is dropped.
-        auth::run(self.session, &service::id(host)?, self.pools, Some(Path::new("-"))).await?;
+        auth::run(self.session, &id, self.pools, Some(Path::new("-"))).await?;
         self.cephadm.set_keyring(host, true).await
     }
 
@@ -165,12 +186,13 @@ impl Platform for LiveCluster<'_> {
 
     async fn obstacle(&self, host: &str) -> Result<Option<String>> {
         let id = service::id(host)?;
-        if !is_running(self.session, &id).await? {
+        let (map, now) = (self.session.map().await?, self.session.now());
+        // A daemon that misses probes may still serve its hosts, so only the map counts.
+        if !map.daemon(&id).is_some_and(|daemon| daemon.state.is_up()) {
             return Ok(None);
         }
         // ok-to-stop is content with one settled daemon, but a host may have paths only to this daemon and the one
         // that was restarted before it.
-        let (map, now) = (self.session.map().await?, self.session.now());
         let mut others = map.daemons().filter(|daemon| daemon.id != id && daemon.state.is_up());
         let recent = others.find(|daemon| daemon.registered.distance(now) < RECONNECT_GRACE);
         if let Some(recent) = recent.filter(|_| map.lus().any(|lu| !lu.released)) {

@@ -63,7 +63,7 @@ pub(super) struct Rollout<'a, P> {
     pub(super) journal: Journal,
     /// The limit for each wait.
     pub(super) timeout: Duration,
-    /// Whether the only gateway may be restarted, and an initiator's last gateway removed.
+    /// Whether the only gateway or an unresponsive one may be restarted, and an initiator's last gateway removed.
     pub(super) may_interrupt: bool,
 }
 
@@ -328,7 +328,7 @@ impl<P: Platform> Rollout<'_, P> {
         if !self.may_interrupt && self.journal.deployments.contains_key(host) {
             self.platform.require_redundant(host).await?;
         }
-        self.withdraw(host, container, false).await?;
+        self.withdraw(host, container, self.may_interrupt).await?;
         self.forget(host).await
     }
 
@@ -369,13 +369,18 @@ impl<P: Platform> Rollout<'_, P> {
                     Some(format!("cephadm is about to restart or stop the gateway on {other}"))
                 }
                 None if is_alone && may_interrupt => None,
+                // The last daemon stays up in the map when it dies. Silence alone does not prove that it has.
+                None if daemon.up_from.is_none() && (daemon.has_failed || may_interrupt) => None,
                 None => self.platform.obstacle(host).await?,
             };
-            let Some(obstacle) = obstacle else { return Ok(state) };
+            let Some(mut obstacle) = obstacle else { return Ok(state) };
             if is_alone {
                 let remedy =
                     "add a second gateway, or pass --yes-i-really-mean-it to interrupt the hosts' I/O";
                 return Err(Failure::new(Errno::EBUSY, format!("{obstacle}; {remedy}")));
+            }
+            if daemon.up_from.is_none() {
+                obstacle += "; the daemon does not answer, and --yes-i-really-mean-it stops it anyway";
             }
             let paused =
                 wait.pause(&format!("ok-to-stop: {obstacle}"), |line| self.platform.report(line)).await;

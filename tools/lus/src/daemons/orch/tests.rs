@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::plan::{Action, Daemon, Journal, State, Step};
 use super::rollout::{Platform, Rollout};
 use super::service::Container;
+use super::wait::Wait;
 use crate::cli::error::{Failure, Result};
 
 /// The time that the simulated cephadm takes to act on a request, and also the time that a daemon takes to start.
@@ -38,6 +39,8 @@ struct Model {
     scheduled: BTreeSet<String>,
     due: Option<Instant>,
     gateways: BTreeMap<String, Gateway>,
+    /// The hosts whose daemon is up in the LUS map but misses all probes, until it is deployed again.
+    silent: BTreeSet<String>,
     keys: BTreeSet<String>,
     /// For each host, whether its daemon was created with the init container that makes a symlink to its keyring.
     links: BTreeMap<String, bool>,
@@ -69,6 +72,7 @@ impl Model {
                 }
                 assert!(self.links[host] || !container.has_key_link(), "{host} has no link");
                 let image = container.image.clone();
+                self.silent.remove(host);
                 self.log.push(format!("{host} {image}"));
                 Gateway { image, serial: self.log.len(), started: Instant::now() }
             });
@@ -124,6 +128,7 @@ impl Platform for Command<'_> {
                 let gateway = &model.gateways[host];
                 let restarts = (gateway.image == "crashes").then(|| gateway.started.elapsed().as_secs() / 15);
                 daemon.up_from = restarts.or(gateway.serves().then_some(gateway.serial as u64));
+                daemon.up_from.take_if(|_| model.silent.contains(host));
                 daemon.is_scheduled = model.scheduled.contains(host);
                 daemon.is_leader = host == "a";
             }
@@ -196,7 +201,8 @@ impl Platform for Command<'_> {
     async fn obstacle(&self, host: &str) -> Result<Option<String>> {
         self.call(|model| {
             let is_last = model.gateways.iter().all(|(other, gateway)| gateway.serves() == (other == host));
-            is_last.then(|| "no other daemon".to_owned())
+            let are_all_silent = model.gateways.keys().eq(&model.silent);
+            (is_last || are_all_silent).then(|| "no other daemon".to_owned())
         })
     }
 
@@ -303,6 +309,33 @@ async fn upgrading_the_sole_gateway_fails_with_ebusy_unless_the_outage_is_confir
     let command = Command::new(&model, usize::MAX);
     Rollout { may_interrupt: true, ..command.rollout() }.apply(&names("a"), &container("new")).await.unwrap();
     assert_eq!(model.borrow().log, ["a old", "a new"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unresponsive_gateways_skip_ok_to_stop_only_if_their_containers_failed_or_the_admin_confirms() {
+    for (image, may_interrupt, is_repaired) in
+        [("old", false, false), ("old", true, true), ("missing", false, true)]
+    {
+        let model = cluster("a b").await;
+        model.borrow_mut().silent.extend(names("a b"));
+        for gateway in model.borrow_mut().gateways.values_mut() {
+            image.clone_into(&mut gateway.image);
+        }
+        let command = Command::new(&model, usize::MAX);
+        let ended =
+            Rollout { may_interrupt, ..command.rollout() }.apply(&names("a b"), &container("old")).await;
+        assert_eq!(ended.err().map(|failure| failure.errno), (!is_repaired).then_some(Errno::EBUSY));
+        assert_eq!(model.borrow().log.len(), if is_repaired { 4 } else { 2 });
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unanswered_request_shows_progress_and_times_out() {
+    let notices = Cell::new(0);
+    let mut wait = Wait::new(Duration::from_secs(60));
+    let ended =
+        wait.during(std::future::pending::<()>(), "an answer", |_| notices.set(notices.get() + 1)).await;
+    assert_eq!((ended.unwrap_err().errno, notices.get()), (Errno::ETIMEDOUT, 2));
 }
 
 #[tokio::test(start_paused = true)]

@@ -40,4 +40,21 @@ impl Wait {
         sleep(POLL).await;
         Ok(())
     }
+
+    /// Awaits `work`, with the progress messages and the timeout of [`pause`](Self::pause).
+    pub(super) async fn during<T>(
+        &mut self,
+        work: impl Future<Output = T>,
+        what: &str,
+        report: impl Fn(&str),
+    ) -> Result<T> {
+        let mut work = std::pin::pin!(work);
+        loop {
+            tokio::select! {
+                biased;
+                done = &mut work => return Ok(done),
+                paused = self.pause(what, &report) => paused?,
+            }
+        }
+    }
 }
