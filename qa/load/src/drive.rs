@@ -17,8 +17,10 @@ use rustix::event::epoll::{self, Event, EventData, EventFlags};
 use rustix::event::{PollFd, PollFlags, Timespec};
 
 use crate::login::{self, Negotiated};
+use crate::nvme;
 use crate::options::{IO_BYTES_MAX, Options};
 use crate::pattern::{self, Random};
+use crate::protocol::AnySession;
 use crate::report::Report;
 use crate::schedule::Schedule;
 use crate::session::{Command, Completion, Session, op};
@@ -39,11 +41,13 @@ const LATENCY_NS_MAX: u64 = 3_600_000_000_000;
 const LATENCY_DIGITS: u8 = 3;
 /// Initial CmdSN of each session. The value is arbitrary.
 const CMD_SN: Serial = Serial(1);
+/// Set in the epoll data of an NVMe admin queue. The other bits are the index of the session.
+const ADMIN_QUEUE: u64 = 1 << 63;
 
-/// An iSCSI session together with its socket and workload state.
+/// A session together with its socket and workload state.
 struct Connection {
     stream: TcpStream,
-    session: Session,
+    session: AnySession,
     input: Input,
     /// The LUNs that this session accesses, in wire format.
     luns: Vec<u64>,
@@ -58,11 +62,34 @@ struct Connection {
     interest: EventFlags,
 }
 
+impl Connection {
+    fn new(
+        options: &Options,
+        index: u16,
+        stream: TcpStream,
+        session: AnySession,
+        input: Input,
+    ) -> anyhow::Result<Self> {
+        Ok(Self {
+            stream,
+            session,
+            input,
+            luns: options.url.session_luns(index, options.sessions, options.luns)?,
+            random: Random::new(options.seed.wrapping_add(u64::from(index) << 32)),
+            next: 0,
+            schedule: None,
+            last_response: Instant::now(),
+            interest: EventFlags::IN,
+        })
+    }
+}
+
 /// All sessions and the epoll instance that polls their sockets.
 struct Connections {
     connections: Vec<Connection>,
     epoll: OwnedFd,
     ready: Vec<Event>,
+    last_keep_alive: Instant,
 }
 
 /// Workload parameters, validated against the LU's capacity and block size.
@@ -106,6 +133,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
             ensure!(*common.get_or_insert(capacity) == capacity, "the logical units differ in size");
         }
         conns.add(conn)?;
+        conns.keep_alive(Instant::now())?;
         // Answer NOP-In pings on the sessions that are already logged in.
         conns.poll(Duration::ZERO, |_| Ok(()))?;
     }
@@ -118,7 +146,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     Ok(report)
 }
 
-fn connect(options: &Options) -> anyhow::Result<TcpStream> {
+pub(crate) fn connect(options: &Options) -> anyhow::Result<TcpStream> {
     let addresses = options.url.portal.to_socket_addrs()?;
     let mut last = None;
     for address in addresses {
@@ -142,7 +170,7 @@ fn connect(options: &Options) -> anyhow::Result<TcpStream> {
 // Setup and teardown, using blocking I/O.
 
 /// Sends all queued output on a blocking socket.
-fn send_all(stream: &TcpStream, output: &mut Output) -> anyhow::Result<()> {
+pub(crate) fn send_all(stream: &TcpStream, output: &mut Output) -> anyhow::Result<()> {
     while !output.is_empty() {
         output.write_with(|slices| (&*stream).write_vectored(slices)).context("cannot send")?;
     }
@@ -150,7 +178,7 @@ fn send_all(stream: &TcpStream, output: &mut Output) -> anyhow::Result<()> {
 }
 
 /// Performs one read from a blocking socket into `input`.
-fn receive(mut stream: &TcpStream, input: &mut Input) -> anyhow::Result<()> {
+pub(crate) fn receive(mut stream: &TcpStream, input: &mut Input) -> anyhow::Result<()> {
     let n = stream.read(input.spare_capacity()).context("no response")?;
     ensure!(n > 0, "the target closed the connection");
     input.received(n);
@@ -158,6 +186,10 @@ fn receive(mut stream: &TcpStream, input: &mut Input) -> anyhow::Result<()> {
 }
 
 fn log_in(options: &Options, stream: TcpStream, index: u16) -> anyhow::Result<Connection> {
+    if options.url.is_nvme {
+        let (session, stream, input) = nvme::session::Session::connect(options, stream, index)?;
+        return Connection::new(options, index, stream, AnySession::Nvme(Box::new(session)), input);
+    }
     let (mut input, mut output, mut agreed) = (Input::default(), Output::default(), Negotiated::default());
     let [.., p1, p0] = std::process::id().to_be_bytes();
     let [i1, i0] = index.to_be_bytes();
@@ -175,8 +207,7 @@ fn log_in(options: &Options, stream: TcpStream, index: u16) -> anyhow::Result<Co
         cmd_sn: CMD_SN,
         exp_stat_sn: Serial(0),
     };
-    let luns = options.url.session_luns(index, options.sessions, options.luns)?;
-    let initiator = options.initiator.replace('%', &index.to_string());
+    let initiator = options.initiator_name(index);
     let mut text = login::security_keys(&initiator, &options.url.target);
     for _ in 0..LOGIN_ROUNDS_MAX {
         output.push(request.to_bhs(), &Bytes::from(std::mem::take(&mut text)));
@@ -204,17 +235,8 @@ fn log_in(options: &Options, stream: TcpStream, index: u16) -> anyhow::Result<Co
                 output.set_digests(agreed.digests);
                 // Even an idle session needs a queue depth of one, for READ CAPACITY.
                 let depth = options.iodepth.max(1);
-                return Ok(Connection {
-                    stream,
-                    session: Session::new(agreed, depth, CMD_SN, answer.sns, output),
-                    input,
-                    luns,
-                    random: Random::new(options.seed.wrapping_add(u64::from(index) << 32)),
-                    next: 0,
-                    schedule: None,
-                    last_response: Instant::now(),
-                    interest: EventFlags::IN,
-                });
+                let session = Session::new(agreed, depth, CMD_SN, answer.sns, output);
+                return Connection::new(options, index, stream, AnySession::Iscsi(Box::new(session)), input);
             }
             Some(Stage::SecurityNegotiation) => {
                 bail!("the target returned to the security negotiation stage")
@@ -260,10 +282,10 @@ fn read_login_response(stream: &TcpStream, input: &mut Input) -> anyhow::Result<
 fn execute(conn: &mut Connection, command: Command) -> anyhow::Result<Completion> {
     conn.session.submit(command, Instant::now());
     loop {
-        send_all(&conn.stream, &mut conn.session.output)?;
+        send_all(&conn.stream, conn.session.output())?;
         receive(&conn.stream, &mut conn.input)?;
         conn.session.handle_input(&mut conn.input)?;
-        if let Some(answer) = conn.session.completions.pop() {
+        if let Some(answer) = conn.session.completions().pop() {
             return Ok(answer);
         }
     }
@@ -271,6 +293,9 @@ fn execute(conn: &mut Connection, command: Command) -> anyhow::Result<Completion
 
 /// Clears pending unit attentions, then reads the LU's capacity.
 fn probe(conn: &mut Connection, lun: u64) -> anyhow::Result<Capacity> {
+    if let AnySession::Nvme(session) = &mut conn.session {
+        return session.probe(lun);
+    }
     for _ in 0..UNIT_ATTENTIONS_MAX {
         let answer = execute(conn, Command { lun, ..Command::new(&[op::TEST_UNIT_READY]) })?;
         if !matches!(answer.sense_code(), Some((6, _, _))) {
@@ -295,6 +320,10 @@ impl Capacity {
         let block = rest.first_chunk::<4>().context("READ CAPACITY (16) is too short")?;
         let block = u64::from(u32::from_be_bytes(*block));
         let blocks = u64::from_be_bytes(*last).checked_add(1).context("invalid capacity: 2^64 blocks")?;
+        Self::new(block, blocks)
+    }
+
+    pub(crate) fn new(block: u64, blocks: u64) -> anyhow::Result<Self> {
         ensure!(
             block.is_power_of_two() && (512..=65536).contains(&block),
             "unsupported block size: {block} bytes"
@@ -305,11 +334,15 @@ impl Capacity {
 }
 
 fn log_out(conn: &mut Connection) -> anyhow::Result<()> {
-    conn.session.log_out();
-    while !conn.session.is_logged_out() {
-        send_all(&conn.stream, &mut conn.session.output)?;
+    let session = match &mut conn.session {
+        AnySession::Iscsi(session) => session,
+        AnySession::Nvme(session) => return session.controller.shut_down(),
+    };
+    session.log_out();
+    while !session.is_logged_out() {
+        send_all(&conn.stream, &mut session.output)?;
         receive(&conn.stream, &mut conn.input)?;
-        conn.session.handle_input(&mut conn.input)?;
+        session.handle_input(&mut conn.input)?;
     }
     Ok(())
 }
@@ -383,10 +416,15 @@ impl Job {
 impl Connections {
     fn new() -> anyhow::Result<Self> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC).context("cannot create an epoll instance")?;
-        Ok(Self { connections: Vec::new(), epoll, ready: Vec::with_capacity(READY_MAX) })
+        Ok(Self {
+            connections: Vec::new(),
+            epoll,
+            ready: Vec::with_capacity(READY_MAX),
+            last_keep_alive: Instant::now(),
+        })
     }
 
-    fn add(&mut self, conn: Connection) -> anyhow::Result<()> {
+    fn add(&mut self, mut conn: Connection) -> anyhow::Result<()> {
         conn.stream.set_nonblocking(true)?;
         epoll::add(
             &self.epoll,
@@ -394,7 +432,23 @@ impl Connections {
             EventData::new_u64(self.connections.len() as u64),
             conn.interest,
         )?;
+        if let Some(controller) = conn.session.controller() {
+            let data = EventData::new_u64(ADMIN_QUEUE | self.connections.len() as u64);
+            epoll::add(&self.epoll, &controller.admin.stream, data, EventFlags::IN)?;
+        }
         self.connections.push(conn);
+        Ok(())
+    }
+
+    /// Sends a Keep Alive to every NVMe controller, if one is due.
+    fn keep_alive(&mut self, now: Instant) -> anyhow::Result<()> {
+        if now - self.last_keep_alive >= nvme::session::KEEP_ALIVE_INTERVAL {
+            self.last_keep_alive = now;
+            for controller in self.connections.iter_mut().filter_map(|conn| conn.session.controller()) {
+                controller.keep_alive()?;
+                controller.answer_event()?;
+            }
+        }
         Ok(())
     }
 
@@ -436,7 +490,14 @@ impl Connections {
         }
         for event in &self.ready {
             let (index, flags) = (event.data, event.flags);
-            let conn = &mut self.connections[index.u64() as usize];
+            let conn = &mut self.connections[(index.u64() & !ADMIN_QUEUE) as usize];
+            if index.u64() & ADMIN_QUEUE != 0
+                && let Some(controller) = conn.session.controller()
+            {
+                controller.admin.receive()?;
+                controller.answer_event()?;
+                continue;
+            }
             if flags.intersects(EventFlags::IN | EventFlags::HUP | EventFlags::ERR) {
                 receive_ready(conn)?;
             }
@@ -483,7 +544,7 @@ impl Progress {
     /// Records a session's completions, then submits new commands until its queue depth or command window is full.
     fn complete_and_submit(&mut self, job: &Job, conn: &mut Connection) -> anyhow::Result<()> {
         self.now = Instant::now();
-        for answer in conn.session.completions.drain(..) {
+        for answer in conn.session.completions().drain(..) {
             job.check(&answer)?;
             let latency_ns = if answer.command.read_len > 0 { &mut self.read_ns } else { &mut self.write_ns };
             latency_ns.saturating_record((self.now - answer.submitted).as_nanos() as u64);
@@ -526,6 +587,7 @@ fn load(options: &Options, job: &Job, conns: &mut Connections) -> anyhow::Result
             conns.poll(TICK, |conn| progress.complete_and_submit(job, conn))?;
         }
         progress.now = Instant::now();
+        conns.keep_alive(progress.now)?;
         if progress.now - last_check >= TICK && !is_idle {
             last_check = progress.now;
             conns.connections.iter().try_for_each(|conn| check_timeout(options, &progress, conn))?;
@@ -559,8 +621,8 @@ fn check_timeout(options: &Options, progress: &Progress, conn: &Connection) -> a
 /// Sends queued output until none is left or the socket would block.
 fn send(epoll: &OwnedFd, index: EventData, conn: &mut Connection) -> anyhow::Result<()> {
     let mut interest = EventFlags::IN;
-    while !conn.session.output.is_empty() {
-        match conn.session.output.write_with(|slices| (&conn.stream).write_vectored(slices)) {
+    while !conn.session.output().is_empty() {
+        match conn.session.output().write_with(|slices| (&conn.stream).write_vectored(slices)) {
             Ok(()) => {}
             Err(err) if matches!(err.kind(), ErrorKind::WouldBlock) => {
                 interest |= EventFlags::OUT;

@@ -1,8 +1,9 @@
-//! A single-threaded iSCSI initiator for load generation. It issues random or sequential reads and writes at a given
-//! queue depth, over one or more sessions.
+//! A single-threaded iSCSI and NVMe/TCP initiator for load generation. It issues random or sequential reads and writes
+//! at a given queue depth, over one or more sessions.
 //!
 //! ```text
 //!   options ─► drive (sockets, clock, poll) ─┬─ session (login, window, R2T, replies) ─ wire (framing, codec of lusd-iscsi)
+//!                                            ├─ nvme (controller, queues, its own codec)
 //!                                            ├─ pattern (data to write and verify)
 //!                                            ├─ schedule (arrival times at a fixed rate)
 //!                                            └─ report (fio's output format)
@@ -14,8 +15,10 @@
 
 pub mod drive;
 pub mod login;
+pub mod nvme;
 pub mod options;
 pub mod pattern;
+mod protocol;
 pub mod report;
 pub mod schedule;
 pub mod session;

@@ -1,4 +1,4 @@
-//! Entry point of `lus-load`, an iSCSI load generator. `--help` describes its options.
+//! Entry point of `lus-load`, an iSCSI and NVMe/TCP load generator. `--help` describes its options.
 #![forbid(unsafe_code)]
 
 use std::io::Write;

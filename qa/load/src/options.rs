@@ -11,11 +11,11 @@ use crate::wire::Digests;
 /// Maximum I/O size in bytes: the most that targets accept in one command.
 pub const IO_BYTES_MAX: u64 = 16 << 20;
 
-/// Generate I/O load on iSCSI logical units and report IOPS, bandwidth and latency
+/// Generate I/O load on iSCSI logical units or NVMe namespaces, and report IOPS, bandwidth and latency
 #[derive(Clone, Debug, Parser)]
 #[command(version)]
 pub struct Options {
-    /// Logical unit to test, as iscsi://HOST:PORT/IQN/LUN
+    /// Logical unit to test, as iscsi://HOST:PORT/IQN/LUN or nvme://HOST:PORT/NQN/NSID
     pub url: Url,
     /// Number of consecutive LUNs to use, starting at the URL's LUN; they are divided among the sessions
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1 << 14))]
@@ -35,7 +35,7 @@ pub struct Options {
     /// Issue this many I/Os per second and session (open loop); latency counts from the time an I/O was due
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub rate_iops: Option<u32>,
-    /// Number of sessions; each has one connection and accesses the whole range
+    /// Number of sessions; each has one connection (NVMe: a controller with one I/O queue) and accesses the whole range
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     pub sessions: u16,
     /// Run time in seconds; commands still in flight at the end are allowed to complete
@@ -59,9 +59,9 @@ pub struct Options {
     /// Write a pattern derived from the seed and offset, and verify read data against it
     #[arg(long)]
     pub verify: bool,
-    /// Initiator name; % is replaced with the session number
-    #[arg(long, default_value = "iqn.2026-11.io.lus:load")]
-    pub initiator: String,
+    /// Initiator name; % is replaced with the session number (default: iqn.2026-11.io.lus:load, or nqn.2026-11.io.lus:load)
+    #[arg(long)]
+    pub initiator: Option<String>,
     /// Fail if the target does not respond for this many seconds
     #[arg(long, default_value = "30", value_parser = seconds)]
     pub patience: Duration,
@@ -100,6 +100,13 @@ impl Rw {
 }
 
 impl Options {
+    /// Returns the initiator name or host NQN of a session.
+    #[must_use]
+    pub fn initiator_name(&self, session: u16) -> String {
+        let default = if self.url.is_nvme { "nqn.2026-11.io.lus:load" } else { "iqn.2026-11.io.lus:load" };
+        self.initiator.as_deref().unwrap_or(default).replace('%', &session.to_string())
+    }
+
     /// Returns the digests requested on the command line.
     #[must_use]
     pub const fn digests(&self) -> Digests {
@@ -116,14 +123,16 @@ pub enum Format {
     Json,
 }
 
-/// A parsed `iscsi://HOST:PORT/IQN/LUN` URL.
+/// A parsed `iscsi://HOST:PORT/IQN/LUN` or `nvme://HOST:PORT/NQN/NSID` URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Url {
+    /// Whether the protocol is NVMe/TCP.
+    pub is_nvme: bool,
     /// The portal as HOST:PORT, in the form that [`std::net::ToSocketAddrs`] accepts.
     pub portal: String,
-    /// The target's iSCSI name.
+    /// The target's iSCSI name, or the subsystem's NQN.
     pub target: String,
-    /// The logical unit number.
+    /// The logical unit number or namespace id.
     pub lun: u16,
 }
 
@@ -131,9 +140,13 @@ impl FromStr for Url {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> anyhow::Result<Self> {
-        let rest = text.strip_prefix("iscsi://").context("the URL must begin with iscsi://")?;
+        let (is_nvme, port, form, rest) = match text.split_once("://") {
+            Some(("iscsi", rest)) => (false, 3260, "iscsi://HOST:PORT/IQN/LUN", rest),
+            Some(("nvme", rest)) => (true, 4420, "nvme://HOST:PORT/NQN/NSID", rest),
+            _ => bail!("the URL must begin with iscsi:// or nvme://"),
+        };
         let [portal, target, lun] = rest.split('/').collect::<Vec<_>>()[..] else {
-            bail!("expected iscsi://HOST:PORT/IQN/LUN");
+            bail!("expected {form}");
         };
         let has_port = portal.rsplit_once(':').is_some_and(|(host, port)| {
             !host.is_empty()
@@ -141,11 +154,11 @@ impl FromStr for Url {
                 && port.bytes().all(|b| b.is_ascii_digit())
                 && !port.is_empty()
         });
-        let portal = if has_port { portal.to_owned() } else { format!("{portal}:3260") };
-        ensure!(!portal.starts_with(':') && !target.is_empty(), "expected iscsi://HOST:PORT/IQN/LUN");
+        let portal = if has_port { portal.to_owned() } else { format!("{portal}:{port}") };
+        ensure!(!portal.starts_with(':') && !target.is_empty(), "expected {form}");
         let lun: u16 = lun.parse().context("the LUN must be a number")?;
         ensure!(lun < 1 << 14, "the LUN must be less than 16384");
-        Ok(Self { portal, target: target.to_owned(), lun })
+        Ok(Self { is_nvme, portal, target: target.to_owned(), lun })
     }
 }
 
@@ -197,8 +210,12 @@ mod tests {
     #[test]
     fn iscsi_url_needs_a_portal_target_and_valid_lun_and_defaults_to_port_3260() {
         let url: Url = "iscsi://127.0.0.1:13210/iqn.2026-11.io.lus:a/7".parse().unwrap();
-        let expected =
-            Url { portal: "127.0.0.1:13210".into(), target: "iqn.2026-11.io.lus:a".into(), lun: 7 };
+        let expected = Url {
+            is_nvme: false,
+            portal: "127.0.0.1:13210".into(),
+            target: "iqn.2026-11.io.lus:a".into(),
+            lun: 7,
+        };
         assert_eq!(url, expected);
         assert_eq!("iscsi://host/iqn.a:b/0".parse::<Url>().unwrap().portal, "host:3260");
         assert_eq!("iscsi://[::1]/iqn.a:b/0".parse::<Url>().unwrap().portal, "[::1]:3260");
@@ -225,7 +242,7 @@ mod tests {
 
     #[test]
     fn luns_are_distributed_round_robin_over_sessions() {
-        let url = |lun| Url { portal: String::new(), target: String::new(), lun };
+        let url = |lun| Url { is_nvme: false, portal: String::new(), target: String::new(), lun };
         let shares = |sessions: u16, luns| -> Vec<Vec<u64>> {
             let of = |session| url(3).session_luns(session, sessions, luns).unwrap();
             (0..sessions).map(|session| of(session).iter().map(|lun| lun >> 48).collect()).collect()

@@ -84,6 +84,16 @@ impl Input {
         self.held.end += n;
     }
 
+    /// Returns the buffered bytes, for a caller that does its own framing.
+    pub(crate) fn unread(&self) -> &[u8] {
+        &self.buf[self.held.clone()]
+    }
+
+    /// Discards the first `n` bytes of [`Input::unread`].
+    pub(crate) fn consume(&mut self, n: usize) {
+        self.held.start += n;
+    }
+
     /// Returns the next part of a PDU, or `None` if more input is needed.
     ///
     /// # Errors
@@ -163,11 +173,7 @@ impl Output {
         if self.digests.header {
             self.push_small(&digest::of(&bhs.0));
         }
-        if data.len() <= COPIED_BYTES_MAX {
-            self.push_small(data);
-        } else {
-            self.chunks.push_back(Chunk::Data(data.clone()));
-        }
+        self.push_data(data);
         let pad = &[0; 3][..pad_len(data.len() as u32)];
         self.push_small(pad);
         if self.digests.data && !data.is_empty() {
@@ -175,7 +181,15 @@ impl Output {
         }
     }
 
-    fn push_small(&mut self, bytes: &[u8]) {
+    pub(crate) fn push_data(&mut self, data: &Bytes) {
+        if data.len() <= COPIED_BYTES_MAX {
+            self.push_small(data);
+        } else {
+            self.chunks.push_back(Chunk::Data(data.clone()));
+        }
+    }
+
+    pub(crate) fn push_small(&mut self, bytes: &[u8]) {
         if bytes.is_empty() {
             return;
         }
