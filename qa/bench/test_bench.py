@@ -229,6 +229,8 @@ class CommandLine(unittest.TestCase):
         self.assertIn("none of", self.refused("--sides", "lusd,scst"))
         self.assertIn("twice", self.refused("--sides", "lusd,lusd"))
         self.assertIn("needs --spdk", self.refused("--sides", "lusd,spdk"))
+        self.assertIn("need --load lus-load", self.refused("--sides", "lusd-nvme,lusd"))
+        self.assertIn("with nvmf_tgt", self.refused("--sides", "spdk-nvme", "--load", "lus-load"))
         self.assertIn("there is no", self.refused("--spdk", "/nowhere"))
         self.assertIn("has null", self.refused("--sides", "librbd"))
         self.assertIn("has null", self.refused("--sides", "lusd-librbd"))

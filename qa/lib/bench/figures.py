@@ -30,6 +30,8 @@ class Goal:
         return f"{self.what} {self.row} {self.pair} {'<=' if self.most else '>='} {self.bound}"
 
 
+CONTROLLER_KIB_MAX = 256
+_NVME_ROWS = ("4k-randread-qd32", "256k-read-qd8", "4k-randwrite-qd32")
 GOALS = (
     Goal("null-4k-randread-qd32", "cpu", "lusd/tgt", True, 0.5),
     Goal("null-4k-randread-qd32", "ratio", "lusd/tgt", False, 1.0),
@@ -57,6 +59,8 @@ GOALS = (
     # Native reads must not slow writes down. The bound leaves 5 % for noise.
     *(Goal(row, "ratio", "lusd/lusd-librbd", False, 0.95) for row in ("rbd-4k-randwrite-qd32", "rbd-256k-write-qd8")),
     *(Goal(row, "cpu", "lusd/spdk", True, 1.0) for row in ("null-4k-randread-qd32", "rbd-4k-randread-qd1", "rbd-4k-randread-qd32", "rbd-256k-read-qd8")),
+    *(Goal(f"{backend}-{row}", "cpu", "lusd-nvme/lusd", True, 1.1) for backend in ("null", "rbd") for row in _NVME_ROWS),
+    *(Goal(f"rbd-{row}", "ratio", "lusd-nvme/spdk-nvme", False, 1.0) for row in _NVME_ROWS),
 )
 
 
@@ -94,7 +98,7 @@ def ratios(by_side):
     return result
 
 
-def judge(rows, idle=None):
+def judge(rows, idle=None, controller_kib: float | None = None):
     """Every goal with what was measured: `{"goal", "value", "met"}`; value and met are None where a side or the row was not measured.
     `idle`: backend -> side -> CPU at rest, in percent of one core."""
     result = []
@@ -102,6 +106,8 @@ def judge(rows, idle=None):
         pair = rows.get(goal.row, {}).get("pairs", {}).get(goal.pair)
         value = pair[goal.what]["median"] if pair else None
         result.append({"goal": str(goal), "value": value, "met": None if value is None else goal.met(value)})
-    value = max((by_side["lusd"] for by_side in (idle or {}).values() if "lusd" in by_side), default=None)
+    if controller_kib is not None:
+        result.append({"goal": f"idle NVMe controller < {CONTROLLER_KIB_MAX} KiB", "value": controller_kib, "met": controller_kib < CONTROLLER_KIB_MAX})
+    value = max((by_side[side] for by_side in (idle or {}).values() for side in ("lusd", "lusd-nvme") if side in by_side), default=None)
     result.append({"goal": f"idle lusd < {IDLE_PERCENT_MAX} % of a core", "value": value, "met": None if value is None else value < IDLE_PERCENT_MAX})
     return result

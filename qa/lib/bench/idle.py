@@ -14,6 +14,11 @@ _LOGIN_S = 60
 def measure(side: Side, seconds: float) -> float:
     """The CPU use of the side's process over `seconds`, in percent of one core. qa.Failed unless the session lasted, and was the only one."""
     side.resume()
+    if side.nvme_host:
+        try:
+            return side.nvme_host.idle_percent(side.pid, seconds)
+        finally:
+            side.pause()
     session = qa.spawn([qa.client("session"), side.url, _INITIATOR], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     try:
         # The client prints a response once it is logged in.

@@ -5,7 +5,7 @@ import time
 import qa
 from relay import Switch
 
-from bench import probe, threads
+from bench import nvme, probe, threads
 from bench.rows import RBD_BACKENDS, ROWS
 from bench.sides import Side
 
@@ -24,7 +24,7 @@ def agreed(made, load):
     where one side has to compute digests and another has not."""
     result = {}
     for side in made:
-        if not side.portal:
+        if not side.portal or side.nvme_host:
             continue
         side.resume()
         with Switch(side.portal) as relay:
@@ -77,7 +77,7 @@ def _measure(row, side, load, runtime, osds, watch):
     qa.require(all(job["total_ios"] > 0 for job in jobs), f"{row.name} on {side.name}: no request ended")
     ios, iops, bytes_per_s = (sum(job[key] for job in jobs) for key in ("total_ios", "iops", "bw_bytes"))
     latency, runtime_s = jobs[0]["lat_ns"], jobs[0]["runtime"] / 1e3  # a mixed row shows the latency of its reads
-    sessions = row.sessions if side.portal else 0
+    sessions = row.sessions * (nvme.CONNECTIONS if side.nvme_host else 1) if side.portal else 0
     qa.require(seen["connections"] == sessions, f"{row.name} on {side.name}: {seen['connections']} connections at {side.portal}, not {sessions}")
     depth = sum(job["iops"] * job["lat_ns"]["mean"] for job in jobs) / 1e9
     wanted = row.depth * row.sessions

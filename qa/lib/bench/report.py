@@ -155,7 +155,7 @@ def row_result(sides, order):
 
 def write(path, about, rows, complete):
     """Writes results.json; `complete` is false until the last row is in it."""
-    text = json.dumps({"schema": SCHEMA, "complete": complete, **about, "rows": rows, "targets": figures.judge(rows, about.get("idle"))}, indent=1)
+    text = json.dumps({"schema": SCHEMA, "complete": complete, **about, "rows": rows, "targets": figures.judge(rows, about.get("idle"), about.get("controller_kib"))}, indent=1)
     fresh = path.with_suffix(".new")
     fresh.write_text(text + "\n")
     fresh.rename(path)

@@ -6,11 +6,12 @@ import os
 import pathlib
 import subprocess
 import time
+from collections.abc import Iterator
 
 import qa
 from tgt import Tgt
 
-from bench import native, osds
+from bench import native, nvme, osds
 from bench.rows import BACKENDS, RBD_BACKENDS, SIZE
 from bench.spdk import Spdk
 
@@ -61,6 +62,7 @@ class Side:
     """One side of a backend's rows: its name, its process, and where the load finds it, a URL for iSCSI or POOL/IMAGE."""
 
     polls = False  # whether it uses a whole core whatever it does
+    nvme_host: nvme.Host | None = None  # replaces the iSCSI clients for an NVMe side
 
     def __init__(self, name, pid=None, url=None, image=None, env=None):
         self.name, self.pid, self.url, self.image, self.env = name, pid, url, image, env
@@ -78,7 +80,9 @@ class Side:
 
     def warm_up(self):
         """Before a measurement on RBD: makes the target connect to the OSDs."""
-        if self.url:
+        if self.nvme_host:
+            self.nvme_host.warm_up()
+        elif self.url:
             qa.fio(self.url, *_WARM_UP)
 
     def counters(self):
@@ -146,7 +150,8 @@ class SpdkSide(Side):
 class Bench:
     """What the sides are made from: the cluster (None: none is needed), a folder for files, SPDK's program."""
 
-    def __init__(self, cluster, folder, spdk=None, librbd=None):
+    def __init__(self, cluster, folder, spdk=None, librbd=None, lus_load: pathlib.Path | None = None):
+        self.lus_load = lus_load
         self.cluster, self.folder, self.spdk, self.librbd_options = cluster, pathlib.Path(folder), spdk, librbd or LIBRBD
         self.conf = _librbd_conf(cluster, self.folder, self.librbd_options) if cluster else None
 
@@ -162,7 +167,12 @@ class Bench:
     def make_ready(self, side, backend, cold=True):
         """Waits until a side that was just started serves its disk. `cold`: the OSDs have not cached the image."""
         side.resume()
-        if side.url:
+        if base(side.name) in NVME_SIDES:
+            side.nvme_host = nvme.Host(self.lus_load, side.url)
+            side.nvme_host.await_namespace()
+            if backend == "ram":
+                side.nvme_host.fill()
+        elif side.url:
             qa.run([qa.client("firstwrite"), _LUSD_START_S, side.url])
             if backend == "ram":
                 qa.fio(side.url, "--rw=write", "--bs=256k", "--iodepth=8", f"--size={SIZE}")
@@ -176,17 +186,30 @@ class Bench:
         """The cluster's daemon with one LU."""
         daemons = self.cluster.daemons()
         qa.require(len(daemons) == 1, f"the bench needs a cluster with one LUS daemon, this one has {len(daemons)}: the LU may be placed on any")
-        with self.cluster.target(f"bench-{name}-{backend}") as target, self._image(name, backend):
+        is_nvme = name in NVME_SIDES
+        lun = 1 if is_nvme else 0
+        with (self._subsystem if is_nvme else self.cluster.target)(f"bench-{name}-{backend}") as target, self._image(name, backend):
             try:
                 if backend in RBD_BACKENDS:
                     self.cluster.lus("lu", "add", _image(name))
-                    lun = target.map(_image(name))
+                    target.map(_image(name), lun)
                 else:
-                    lun = target.create(f"{backend}:qa-bench", f"{({'null': NULL_SIZE, 'ram': SIZE}[backend]) >> 20}M")
-                with self._lusd_side(name, backend, daemons[0], target.url(lun, portal=daemons[0].portal)) as side:
+                    target.create(f"{backend}:qa-bench-{name}", f"{({'null': NULL_SIZE, 'ram': SIZE}[backend]) >> 20}M", lun=lun)
+                url = f"nvme://{self.cluster.env['LUS_NVME_PORTALS']}/{target.iqn}/{lun}" if is_nvme else target.url(lun, portal=daemons[0].portal)
+                with self._lusd_side(name, backend, daemons[0], url) as side:
                     yield side
             finally:
                 target.remove()  # before its image goes
+
+    @contextlib.contextmanager
+    def _subsystem(self, name: str) -> Iterator[qa.Target]:
+        target = qa.Target(self.cluster, f"{nvme.NQN}:{name}")
+        target.remove()
+        self.cluster.lus("target", "create", target.iqn, "--open")
+        try:
+            yield target
+        finally:
+            target.remove()
 
     @contextlib.contextmanager
     def _lusd_side(self, name, backend, daemon, url):
@@ -233,7 +256,7 @@ class Bench:
         """A null device, a memory device or an image, served by SPDK."""
         folder = self.folder / name
         folder.mkdir(exist_ok=True)
-        spdk = Spdk(self.spdk, folder, f"{qa.IQN}:{name}")
+        spdk = nvme.NvmfTgt(self.spdk.with_name("nvmf_tgt"), folder, f"{nvme.NQN}:{name}") if name in NVME_SIDES else Spdk(self.spdk, folder, f"{qa.IQN}:{name}")
         with self._image(name, backend):
             try:
                 spdk.start(backend.partition("-")[0], NULL_SIZE if backend == "null" else SIZE, _image(name), self.conf)
@@ -275,9 +298,10 @@ class Bench:
         self.cluster.rbd("bench", "--io-type", kind, "--io-size", "4M", "--io-threads", "4", "--io-total", f"{SIZE >> 20}M", "--io-pattern", "seq", image)
 
 
-LUSD_MODES = {"lusd": native.READS, "lusd-librbd": native.OFF}  # the sides that are lusd, with their values of lus_native_io
-_MAKERS = {"lusd": Bench.lusd, "lusd-librbd": Bench.lusd, "spdk": Bench.spdk_side, "tgt": Bench.tgt, "librbd": Bench.librbd}
-_BACKENDS = {"lusd": BACKENDS, "lusd-librbd": RBD_BACKENDS, "spdk": BACKENDS, "tgt": BACKENDS, "librbd": RBD_BACKENDS}
+NVME_SIDES = ("lusd-nvme", "spdk-nvme")
+LUSD_MODES = {"lusd-nvme": native.READS, "lusd": native.READS, "lusd-librbd": native.OFF}  # the sides that are lusd, with their values of lus_native_io
+_MAKERS = {"lusd-nvme": Bench.lusd, "spdk-nvme": Bench.spdk_side, "lusd": Bench.lusd, "lusd-librbd": Bench.lusd, "spdk": Bench.spdk_side, "tgt": Bench.tgt, "librbd": Bench.librbd}
+_BACKENDS = {**dict.fromkeys(NVME_SIDES, BACKENDS), "lusd": BACKENDS, "lusd-librbd": RBD_BACKENDS, "spdk": BACKENDS, "tgt": BACKENDS, "librbd": RBD_BACKENDS}
 SIDES = tuple(_MAKERS)
 
 

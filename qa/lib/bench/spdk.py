@@ -98,8 +98,7 @@ class Spdk:
         with contextlib.closing(rpc):
             self._set_up(rpc, kind, size, image)
 
-    def _set_up(self, rpc, kind, size, image):
-        rpc.call("iscsi_set_options", **_ISCSI)
+    def _create_disk(self, rpc: Rpc, kind: str, size: int, image: str | None) -> None:
         rpc.call("framework_start_init")
         if kind == "rbd":
             pool, name = image.split("/")
@@ -107,6 +106,10 @@ class Spdk:
         else:
             create = {"null": "bdev_null_create", "ram": "bdev_malloc_create"}[kind]
             rpc.call(create, name="disk", num_blocks=size // BLOCK, block_size=BLOCK)
+
+    def _set_up(self, rpc, kind, size, image):
+        rpc.call("iscsi_set_options", **_ISCSI)
+        self._create_disk(rpc, kind, size, image)
         host, port = self.portal.split(":")
         rpc.call("iscsi_create_portal_group", tag=_PORTALS, portals=[{"host": host, "port": port}])
         rpc.call("iscsi_create_initiator_group", tag=_INITIATORS, initiators=["ANY"], netmasks=["ANY"])
@@ -127,11 +130,14 @@ class Spdk:
         except OSError:
             return None
 
-    def _call(self, method):
+    def _call(self, method, **params):
         rpc = self._connect()
         qa.require(rpc, f"SPDK does not listen at {self.socket}")
         with contextlib.closing(rpc):
-            return rpc.call(method)
+            return rpc.call(method, **params)
+
+    def _has_connections(self) -> bool:
+        return bool(self._call("iscsi_get_connections"))
 
     def busy_seconds(self):
         """The time that the reactor has spent in polls that found work."""
@@ -141,7 +147,7 @@ class Spdk:
     def pause(self):
         """Stops it: what polls would take a core from the others."""
         # SPDK closes its image after the last logout. If it were stopped earlier, it would keep the image's watch and lock.
-        qa.await_true("SPDK has no connection left", lambda: not self._call("iscsi_get_connections"), START_S)
+        qa.await_true("SPDK has no connection left", lambda: not self._has_connections(), START_S)
         self.child.send_signal(signal.SIGSTOP)
 
     def resume(self):
