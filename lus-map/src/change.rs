@@ -5,6 +5,7 @@
 //! request again on the newer map.
 
 pub mod allow;
+pub mod auth;
 pub mod daemon;
 pub mod disk_group;
 pub mod enable;
@@ -20,6 +21,7 @@ mod levels;
 pub mod lu;
 pub mod lun;
 pub(crate) mod names;
+pub mod nvme;
 pub mod operation;
 pub mod placement;
 pub mod portals;
@@ -137,6 +139,7 @@ impl<'a> Draft<'a> {
     /// Builds the change. `why` goes into the map history and `message` is shown to the user. Keys whose value is
     /// unchanged are omitted.
     pub(crate) fn finish(mut self, why: String, message: String) -> Result<Change, Refusal> {
+        self.check_subsystems()?;
         self.update_lu_writer_levels();
         self.require_portals();
         self.require_extended_names()?;

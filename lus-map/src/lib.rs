@@ -34,6 +34,7 @@ mod testing;
 mod value;
 
 pub use admin::{activity, backup, caps, ok_to_stop, request, upgrade};
+pub use auth::dhchap::{DhchapKey, DhchapKeys};
 pub use auth::peer;
 pub use auth::secrets::{self, Chap, Credentials, Secret, Secrets, SecretsChangeError, Subject};
 pub use change::{Change, Refusal};
@@ -54,6 +55,7 @@ pub use map::key::{
     EPOCH_XATTR, INCREMENT_PREFIX, InvalidKey, KEY_BYTES_MAX, Key, MAP_OBJECT, increment_epoch, increment_key,
 };
 pub use map::logins::{self, Login, LoginWatermark, Logins};
+pub use map::nvme::SubsystemConflict;
 pub use map::placement::choose;
 pub use map::wire::{Corrupt, ENTITY_BYTES_MAX, LoadError, Stored};
 pub use map::{operation, sessions, snapshot_hold, snapshot_set};
@@ -62,6 +64,7 @@ pub use model::flag::Flag;
 pub use model::key::{GroupKey, HostKey, InstanceKey, LunKey};
 pub use model::limits::{self, Limits, LimitsUpdate};
 pub use model::lun_quarantine::{LunQuarantine, Unmapped};
+pub use model::nvme::{self, SubsystemIdentity};
 pub use model::portal::{FLOATING_PORTALS_MAX, FloatingPortal, PortalAddress, PortalKey};
 pub use model::schedule::{KEEP_MAX, Schedule, ScheduleKey, SnapshotScope};
 pub use model::{

@@ -12,6 +12,7 @@ pub mod increment;
 pub(crate) mod key;
 pub mod logins;
 pub(crate) mod lun_quarantine;
+pub(crate) mod nvme;
 pub mod operation;
 pub(crate) mod placement;
 mod portal;

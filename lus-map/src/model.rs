@@ -6,6 +6,7 @@ pub(crate) mod flag;
 pub(crate) mod key;
 pub mod limits;
 pub(crate) mod lun_quarantine;
+pub mod nvme;
 pub(crate) mod operation;
 pub(crate) mod portal;
 pub(crate) mod schedule;
@@ -33,7 +34,7 @@ use crate::value::time::Timestamp;
 
 /// The writer level (map format version) of this version of LUS. This version may modify only map entries whose
 /// `min_writer` is at most this level.
-pub const WRITER: u32 = 7;
+pub const WRITER: u32 = 8;
 /// The lowest writer level (map format version). Used as `min_writer` of map entries that older versions of LUS can
 /// rewrite without losing anything.
 pub(crate) const BASE_WRITER: u32 = 1;
@@ -46,6 +47,7 @@ pub const FEATURES: &[&str] = &[
     ADDRESS_RULES,
     DISK_GROUPS,
     SCHEDULES,
+    nvme::NVME,
 ];
 /// Maximum number of networks in one address rule.
 pub const ALLOWED_MAX: usize = 256;
@@ -255,12 +257,20 @@ pub struct DaemonInstance {
     /// The entries of `portal_subnets` whose link has only just come back, so that its switch port may not forward yet.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub settling_subnets: Vec<Network>,
+    /// The addresses on which the daemon accepts NVMe/TCP connections. Empty while the map has no subsystem.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub nvme_portals: Vec<SocketAddr>,
 }
 
 impl DaemonInstance {
     /// The instance's key in the map.
     pub fn key(&self) -> InstanceKey {
         InstanceKey { id: self.id.clone(), up_from: self.up_from }
+    }
+
+    /// The daemon's portals for the protocol of `target`.
+    pub fn portals_for(&self, target: &Iqn) -> &[SocketAddr] {
+        if target.is_nqn() { &self.nvme_portals } else { &self.portals }
     }
 
     /// The daemon's RADOS clients that are not known to be fenced (blocklisted), including those left by its earlier
@@ -292,13 +302,13 @@ impl DaemonInstance {
     }
 }
 
-/// An iSCSI target. Every daemon serves every target.
+/// An iSCSI target or NVMe subsystem. Every daemon serves every target.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Target {
     /// The lowest writer level (map format version) that a program needs in order to modify this entry. See [`WRITER`].
     #[serde(skip)]
     pub min_writer: u32,
-    /// The target's iSCSI name.
+    /// The target's iSCSI name or NQN.
     pub iqn: Iqn,
     /// Whether any initiator may log in, without authentication.
     pub open: bool,
@@ -307,6 +317,9 @@ pub struct Target {
     /// The source networks that logins must come from. Empty means unrestricted.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub allow: Vec<Network>,
+    /// The serial number and model of a subsystem, unless they are the defaults.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub identity: Option<nvme::SubsystemIdentity>,
 }
 
 /// An initiator that is allowed to log in to a target.
@@ -544,6 +557,9 @@ pub struct Lu {
     /// The other designators that an imported disk had on its former target.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub designators: Option<Designators>,
+    /// The LU's UUID as an NVMe namespace, if that is not `id`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub uuid: Option<Uuid>,
     /// The unit serial number (VPD 80h).
     pub serial: String,
     /// T10 vendor identification.
@@ -656,6 +672,7 @@ impl Lu {
     pub(crate) fn required_writer(&self) -> u32 {
         let is_aborting = self.migration.as_ref().is_some_and(|migration| migration.abort.is_some());
         match () {
+            () if self.uuid.is_some() => nvme::NVME_WRITER,
             () if is_aborting || !self.operations.is_empty() => OPERATION_WRITER,
             () if self.designators.is_some() => DESIGNATORS_WRITER,
             () if self.migration.is_some() => MIGRATION_WRITER,

@@ -13,9 +13,11 @@ use std::sync::Arc;
 use prost::Message;
 use serde::Serialize;
 
+use super::dhchap::DhchapKeys;
 use crate::map::wire::{Corrupt, message, name, pb};
 use crate::model::WRITER;
-use crate::value::id::Iqn;
+use crate::model::nvme::NVME_WRITER;
+use crate::value::id::{Iqn, is_nqn};
 use crate::value::time::Timestamp;
 
 /// The RADOS namespace of the secrets. Having a separate one allows cephx caps that exclude it.
@@ -113,6 +115,17 @@ pub enum Subject {
     Host(Iqn, Iqn),
 }
 
+impl Subject {
+    /// Whether the subject is an NVMe subsystem or one of its hosts, whose secrets are DH-HMAC-CHAP keys.
+    pub fn is_nvme(&self) -> bool {
+        matches!(self, Self::Target(target) | Self::Host(target, _) if target.is_nqn())
+    }
+
+    fn validate(&self, chap: &Chap) -> Result<(), SecretsChangeError> {
+        if self.is_nvme() { DhchapKeys::parse(chap).map(drop) } else { Ok(()) }
+    }
+}
+
 impl fmt::Display for Subject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -145,6 +158,9 @@ pub enum SecretsChangeError {
     /// The secret contains control characters.
     #[error("the secret contains control characters")]
     Control,
+    /// The secret for a subsystem is not a DH-HMAC-CHAP key.
+    #[error("an NVMe subsystem needs a key from nvme gen-dhchap-key: {0}")]
+    Dhchap(&'static str),
     /// The CHAP name is empty, too long, or contains control characters.
     #[error("a CHAP name must have 1 to {CHAP_NAME_BYTES_MAX} bytes and no control characters")]
     Name,
@@ -223,6 +239,7 @@ impl Secrets {
     /// [`SecretsChangeError::BothDirections`], [`SecretsChangeError::TooMany`], [`SecretsChangeError::TooOld`].
     pub fn set(&self, subject: &Subject, chap: Chap) -> Result<Self, SecretsChangeError> {
         let mut next = self.next()?;
+        subject.validate(&chap)?;
         next.chaps.insert(subject.clone(), chap.clone());
         if let Some(other) = next.in_both_directions(subject, &chap) {
             return Err(SecretsChangeError::BothDirections(other.clone()));
@@ -242,7 +259,10 @@ impl Secrets {
         let mut next = self.next()?;
         for (subject, chap) in changes {
             match chap {
-                Some(chap) => next.chaps.insert(subject.clone(), chap.clone()),
+                Some(chap) => {
+                    subject.validate(chap)?;
+                    next.chaps.insert(subject.clone(), chap.clone())
+                }
                 None => next.chaps.remove(subject),
             };
         }
@@ -342,11 +362,18 @@ impl Secrets {
                 changed_us: chap.changed.0,
             }
         });
+        // Older versions could not parse an NQN in `secrets`.
+        let (nvme_secrets, secrets): (Vec<_>, Vec<_>) = secrets.partition(|secret| is_nqn(&secret.target));
         pb::Secrets {
-            min_writer: self.min_writer,
+            min_writer: if nvme_secrets.is_empty() {
+                self.min_writer
+            } else {
+                self.min_writer.max(NVME_WRITER)
+            },
             version: self.version,
             challenge_key: self.challenge_key.to_vec(),
-            secrets: secrets.collect(),
+            secrets,
+            nvme_secrets,
         }
     }
 
@@ -369,17 +396,20 @@ impl Secrets {
         }
         let challenge_key = stored.challenge_key.as_slice().try_into();
         let challenge_key = challenge_key.map_err(|_| "the challenge key has the wrong length".to_owned())?;
-        if stored.secrets.len() > SECRETS_MAX {
+        if stored.secrets.len() + stored.nvme_secrets.len() > SECRETS_MAX {
             return Err(format!("more than {SECRETS_MAX} subjects"));
         }
         let mut chaps = BTreeMap::new();
-        for secret in stored.secrets {
+        for secret in stored.secrets.into_iter().chain(stored.nvme_secrets) {
             let (subject, chap) = entry(secret)?;
+            subject.validate(&chap).map_err(|error| format!("{subject}: {error}"))?;
             if let Some(twice) = chaps.insert(subject.clone(), chap) {
                 return Err(format!("{subject} is listed twice, also as {}", twice.initiator.name()));
             }
         }
-        Ok(Self { min_writer: stored.min_writer, version: stored.version, challenge_key, chaps })
+        // `to_pb` raises the level again while a subsystem has keys.
+        let min_writer = if stored.min_writer == NVME_WRITER { SECRETS_WRITER } else { stored.min_writer };
+        Ok(Self { min_writer, version: stored.version, challenge_key, chaps })
     }
 }
 

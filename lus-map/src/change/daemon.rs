@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 
-pub use portals::announce;
+pub use portals::{announce, announce_nvme};
 pub use standing::{declare_down, drain, leave, mark_down, rm, set_in, set_out};
 
 use super::leader::withdraw;
@@ -30,6 +30,7 @@ use crate::value::id::{ClientAddr, DaemonId, Epoch};
 
 /// Maximum number of daemons in the map: four times the largest cluster that LUS's performance goals cover.
 pub const DAEMONS_MAX: usize = 256;
+const _: () = assert!(DAEMONS_MAX <= crate::model::nvme::SLOT_MAX as usize, "each daemon needs an NVMe slot");
 
 /// The information that a daemon registers at startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,12 +96,15 @@ pub fn register(map: &LusMap, origin: &Origin, request: &Register) -> Result<Cha
         writer: WRITER,
         portal_subnets: Vec::new(),
         settling_subnets: Vec::new(),
+        nvme_portals: Vec::new(),
     };
     for older in map.instances(&request.id) {
         instance.to_fence.extend(older.unfenced().cloned());
         instance.fenced.extend(older.fenced.iter().cloned());
         (instance.weight, instance.out) = (older.weight, older.out);
         instance.downs.clone_from(&older.downs);
+        // Discovery goes on listing these portals until the new instance has opened its own.
+        instance.nvme_portals.clone_from(&older.nvme_portals);
         // If the daemon's previous run is still up in the map, it neither shut down cleanly nor was marked down. Count
         // the restart as a failure of the daemon.
         if older.state.is_up() {

@@ -7,18 +7,19 @@ use crate::map::features::{DERIVED_FEATURES, Feature};
 use crate::map::key::Key;
 use crate::map::wire::Entity;
 use crate::model::Meta;
-use crate::model::disk_group::SNAPSHOT_WRITER;
 use crate::value::id::DaemonId;
 
 impl Feature {
     /// Checks that every daemon can read a map with this feature. Daemons that are down count too, because they could
     /// not start again.
     pub(crate) fn check_daemons(&self, map: &LusMap) -> Result<(), Refusal> {
-        let old = map.daemons().filter(|daemon| daemon.writer < SNAPSHOT_WRITER);
+        let old = map.daemons().filter(|daemon| daemon.writer < self.writer);
         let daemons: Vec<DaemonId> = old.map(|daemon| daemon.id.clone()).collect();
         match map.upgrade_writer_limit() {
-            Some(limit) if limit < SNAPSHOT_WRITER => Err(Refusal::Upgrading),
-            _ if !daemons.is_empty() => Err(Refusal::FeatureNeedsUpgrade { feature: self.label, daemons }),
+            Some(limit) if limit < self.writer => Err(Refusal::Upgrading),
+            _ if !daemons.is_empty() => {
+                Err(Refusal::FeatureNeedsUpgrade { feature: self.label, release: self.release, daemons })
+            }
             _ => Ok(()),
         }
     }

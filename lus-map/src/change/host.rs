@@ -5,6 +5,7 @@ use crate::increment::Origin;
 use crate::limits::{Limits, LimitsUpdate};
 use crate::map::LusMap;
 use crate::map::key::Key;
+use crate::map::nvme::check_protocol;
 use crate::model::{BASE_WRITER, Host};
 use crate::value::id::Iqn;
 
@@ -14,11 +15,12 @@ pub const HOSTS_MAX: usize = 65_536;
 /// Lets `initiator` log in to `target`.
 ///
 /// # Errors
-/// [`Refusal::NoSuchTarget`], [`Refusal::TooMany`].
+/// [`Refusal::NoSuchTarget`], [`Refusal::Subsystem`], [`Refusal::TooMany`].
 pub fn add(map: &LusMap, origin: &Origin, target: &Iqn, initiator: &Iqn) -> Result<Change, Refusal> {
     if map.target(target).is_none() {
         return Err(Refusal::NoSuchTarget(target.clone()));
     }
+    check_protocol(target, initiator)?;
     if map.host(target, initiator).is_some() {
         return Ok(Change::Already {
             message: format!("host '{initiator}' already exists in target '{target}'"),

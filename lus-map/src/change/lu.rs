@@ -9,12 +9,15 @@ pub use image::{
 };
 pub use place::{move_to, pin, unpin};
 
+use uuid::Uuid;
+
 use super::placement::place;
 use super::{Change, Draft, Refusal};
 use crate::increment::Origin;
 use crate::limits::{Limits, LimitsUpdate};
 use crate::map::LusMap;
 use crate::map::key::Key;
+use crate::map::nvme::check_distinct_uuids;
 use crate::model::schedule::SnapshotScope;
 use crate::model::{
     BASE_WRITER, Backend, BlockSize, HostGroup, Lu, PRODUCT_BYTES_MAX, PRODUCT_DEFAULT, PhysicalBlockSize,
@@ -41,6 +44,8 @@ pub struct AddLu {
     pub wwn: Option<Wwn>,
     /// The other designators that the disk had on its former target.
     pub designators: Option<Designators>,
+    /// The UUID as an NVMe namespace. Defaults to `id`.
+    pub uuid: Option<Uuid>,
     /// The serial number. Defaults to the 32 hex digits of `id`.
     pub serial: Option<String>,
     /// T10 vendor identification. Defaults to [`VENDOR_DEFAULT`].
@@ -65,6 +70,7 @@ impl AddLu {
             physical_block_size: None,
             wwn: None,
             designators: None,
+            uuid: None,
             serial: None,
             vendor: None,
             product: None,
@@ -92,6 +98,9 @@ impl AddLu {
         }
         if self.designators.is_some() && self.designators != lu.designators {
             return Some("set of designators");
+        }
+        if self.uuid.is_some_and(|uuid| uuid != lu.namespace_uuid()) {
+            return Some("UUID");
         }
         if other(&self.serial, &lu.serial) {
             return Some("serial");
@@ -130,6 +139,7 @@ pub fn add(map: &LusMap, origin: &Origin, request: &AddLu) -> Result<Change, Ref
         physical_block_size,
         wwn: request.wwn.clone(),
         designators: request.designators.clone(),
+        uuid: request.uuid.filter(|uuid| *uuid != request.id.0),
         serial: request.serial.clone().unwrap_or_else(|| request.id.0.simple().to_string()),
         vendor: request.vendor.clone().unwrap_or_else(|| VENDOR_DEFAULT.to_owned()),
         product: request.product.clone().unwrap_or_else(|| PRODUCT_DEFAULT.to_owned()),
@@ -184,6 +194,7 @@ fn validate(lu: &Lu) -> Result<(), Refusal> {
         let why = format!("{} is smaller than the logical block size", lu.physical_block_size.bytes());
         return Err(Refusal::Invalid { what: "physical block size", why });
     }
+    lu.uuid.map_or(Ok(()), super::nvme::validate_uuid)?;
     validate_size(&lu.backend, lu.block_size)
 }
 
@@ -209,6 +220,9 @@ fn check_unique(map: &LusMap, lu: &Lu) -> Result<(), Refusal> {
         }
         if let Some(wwn) = lu.assigned_wwns().find(|wwn| other.assigned_wwns().any(|taken| taken == *wwn)) {
             return Err(Refusal::WwnTaken { wwn: wwn.clone(), holder: other.name() });
+        }
+        if lu.uuid.is_some() || other.uuid.is_some() {
+            check_distinct_uuids(lu, other)?;
         }
         if lu.serial == other.serial {
             return Err(Refusal::SerialTaken { serial: lu.serial.clone(), holder: other.name() });

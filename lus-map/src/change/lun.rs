@@ -139,6 +139,14 @@ pub(super) fn choose(
     logins: &Logins,
 ) -> Result<Lun, Refusal> {
     let LunRequest { target, lu, lun, deleted } = wanted;
+    // A namespace ID is the same for all hosts: an LU keeps the one that it has, and a new one must be free for all.
+    let namespace_id =
+        target.is_nqn().then(|| map.numbered_lus(target).find(|(_, it)| it.id == lu)).flatten();
+    let lun = lun.or(namespace_id.map(|(lun, _)| lun));
+    let is_new_namespace = target.is_nqn() && namespace_id.is_none();
+    let meets = |mapping: &LunMapping| is_new_namespace || meets(mapping);
+    let groups: &[&HostGroup] =
+        if is_new_namespace { &map.groups(target).collect::<Vec<_>>() } else { groups };
     let seen = || map.luns(target).filter(|mapping| meets(mapping));
     let known: Vec<(&LunMapping, LunQuarantine)> = map
         .quarantined_luns(target)
@@ -152,7 +160,7 @@ pub(super) fn choose(
         let free = || {
             let known = known.iter().map(|(mapping, _)| mapping.lun);
             let taken: BTreeSet<Lun> = known.chain(used.iter().copied()).collect();
-            lowest_free(taken.into_iter())
+            lowest_free(target, taken.into_iter())
         };
         let lun = previous_lun(lu, &known, &used).or_else(free);
         return lun.ok_or_else(|| Refusal::NoFreeLun(target.clone()));

@@ -50,7 +50,7 @@ pub fn bind(
         if !old.is_empty() {
             return Err(Refusal::OldDaemons(old));
         }
-        if up().next().is_some() && !map.has_portal(&portals) {
+        if up().next().is_some() && !map.has_portal(target, &portals) {
             return Err(Refusal::NoPortal(portals));
         }
     }
@@ -87,7 +87,14 @@ impl LusMap {
     }
 
     /// Whether one of these networks contains a floating portal, or a portal of a daemon that is up.
-    pub(crate) fn has_portal(&self, networks: &[Network]) -> bool {
+    pub(crate) fn has_portal(&self, target: &Iqn, networks: &[Network]) -> bool {
+        if target.is_nqn() {
+            let up = self.daemons().filter(|daemon| daemon.state.is_up());
+            let mut portals = up.flat_map(|daemon| &daemon.nvme_portals).peekable();
+            // NVMe portals do not float, and are unknown until the daemons have seen the first subsystem.
+            return portals.peek().is_none()
+                || portals.any(|portal| networks.iter().any(|network| network.contains(portal.ip())));
+        }
         let up = self.daemons().filter(|daemon| daemon.state.is_up());
         let floating = self.floating_portals().map(FloatingPortal::socket);
         up.flat_map(|daemon| daemon.portals.iter().copied())

@@ -1,6 +1,7 @@
 //! Errors for rejected map changes, each with its errno and user-facing message.
 
 use crate::map::key::Key;
+use crate::map::nvme::SubsystemConflict;
 use crate::model::WRITER;
 use crate::model::flag::Flag;
 use crate::model::limits::InvalidLimit;
@@ -162,13 +163,15 @@ pub enum Refusal {
     PortalNeedsUpgrade(Vec<DaemonId>),
     /// Some daemons are too old to read a map that uses this feature.
     #[error(
-        "{feature} need LUS 0.3 or later, and {} could not read a map that has them: upgrade first, or remove unused \
+        "{feature} need LUS {release} or later, and {} could not read a map that has them: upgrade first, or remove unused \
          daemons with lus daemon rm",
         old_daemons(.daemons)
     )]
     FeatureNeedsUpgrade {
         /// The feature's name, in the plural.
         feature: &'static str,
+        /// The first release that has the feature.
+        release: &'static str,
         /// The daemons that are too old, whether up or not.
         daemons: Vec<DaemonId>,
     },
@@ -466,6 +469,9 @@ pub enum Refusal {
     /// The LU is not assigned to any daemon.
     #[error("logical unit {0} has no owner")]
     NotPlaced(LuName),
+    /// The change would break a rule for NVMe subsystems.
+    #[error(transparent)]
+    Subsystem(Box<SubsystemConflict>),
     /// A value in the request is invalid.
     #[error("invalid {what}: {why}")]
     Invalid {
@@ -590,6 +596,11 @@ impl Refusal {
     pub fn errno(&self) -> i32 {
         match self {
             Self::GroupLunConflict { why, .. } => why.errno(),
+            Self::Subsystem(conflict) => match **conflict {
+                SubsystemConflict::HostProtocol { .. } | SubsystemConflict::ZeroId(_) => errno::EINVAL,
+                SubsystemConflict::TooMany(_) => errno::ENOSPC,
+                _ => errno::EEXIST,
+            },
             Self::Conflict(conflict) => match (conflict.state, conflict.operation) {
                 (Some(State::Trashed), Operation::Migrate) => errno::EEXIST,
                 (Some(State::Trashed), _) => errno::ENOENT,
@@ -648,6 +659,12 @@ impl Refusal {
             Self::Superseded { .. } | Self::NotUp { .. } | Self::NotLeader { .. } => errno::ESTALE,
             Self::TooOld { .. } | Self::OldDaemons(_) | Self::Unfenced { .. } => errno::EPERM,
         }
+    }
+}
+
+impl From<SubsystemConflict> for Refusal {
+    fn from(conflict: SubsystemConflict) -> Self {
+        Self::Subsystem(Box::new(conflict))
     }
 }
 

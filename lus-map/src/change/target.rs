@@ -4,6 +4,7 @@ use super::{Change, Draft, Refusal};
 use crate::increment::Origin;
 use crate::map::LusMap;
 use crate::map::key::Key;
+use crate::model::nvme::DISCOVERY_NQN;
 use crate::model::{BASE_WRITER, Target};
 use crate::value::id::Iqn;
 
@@ -21,6 +22,9 @@ pub fn create(map: &LusMap, origin: &Origin, iqn: &Iqn, open: bool) -> Result<Ch
         }
         return Ok(Change::Already { message: format!("target '{iqn}' already exists") });
     }
+    if iqn.as_str() == DISCOVERY_NQN {
+        return Err(Refusal::Invalid { what: "NQN", why: format!("{iqn} is reserved for discovery") });
+    }
     if map.targets.len() >= TARGETS_MAX {
         return Err(Refusal::TooMany { what: "targets", limit: TARGETS_MAX });
     }
@@ -31,6 +35,7 @@ pub fn create(map: &LusMap, origin: &Origin, iqn: &Iqn, open: bool) -> Result<Ch
         open,
         created: origin.when,
         allow: Vec::new(),
+        identity: None,
     });
     let why = format!("target create {iqn}{}", if open { " --open" } else { "" });
     draft.finish(why, format!("target '{iqn}' created"))

@@ -14,7 +14,7 @@ const WARN_MARGIN: u16 = 15;
 /// alone is assumed to do so on purpose, and is not reported. One that exceeds it while unmapped LUN numbers are still
 /// reserved (quarantined) is reported.
 pub(super) fn lun_high(map: &LusMap) -> Option<HealthCheck> {
-    let detail = map.targets().filter_map(|target| {
+    let detail = map.targets().filter(|target| !target.iqn.is_nqn()).filter_map(|target| {
         Some(Detail::new(Subject::Target(target.iqn.to_string()), near(map, &target.iqn)?))
     });
     HealthCheck::from_details(Code::LunHigh, detail.collect())

@@ -44,7 +44,7 @@ fn may_use_another(map: &LusMap, target: &Iqn, host: &str, only: &DaemonId, now:
     let mut others = map.daemons().filter(|daemon| daemon.id != *only && daemon.is_eligible());
     others.any(|daemon| {
         daemon.registered.distance(now) >= LOGIN_GRACE
-            && (networks.is_empty() || daemon.portals.iter().any(allowed))
+            && (networks.is_empty() || daemon.portals_for(target).iter().any(allowed))
     })
 }
 
@@ -120,7 +120,7 @@ pub(super) fn no_portal(map: &LusMap) -> Option<HealthCheck> {
     }
     let shut_out = map.all_hosts().filter_map(|host| {
         let portals = map.portals_of(host);
-        (!portals.is_empty() && !map.has_portal(portals)).then(|| {
+        (!portals.is_empty() && !map.has_portal(&host.target, portals)).then(|| {
             let networks = portals.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
             let text = format!("{} may use target {} in {networks} only", host.initiator, host.target);
             let detail = Detail::new(Subject::Host(host.initiator.to_string()), text);

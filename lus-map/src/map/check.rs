@@ -64,7 +64,7 @@ pub enum Invariant {
     FloatingPortalIsRequired,
     /// A floating portal shares its portal group tag with no other portal and no daemon.
     FloatingPortalTagUnique,
-    /// While an address rule, a disk group or a schedule exists, the map requires the feature for it.
+    /// While an address rule, a disk group, a schedule or a subsystem exists, the map requires the feature for it.
     FeatureIsRequired,
     /// Each member of a disk group exists, and belongs to no other group.
     DiskGroupHasMembers,
@@ -72,6 +72,8 @@ pub enum Invariant {
     RollbackReleasesMembers,
     /// The disk or group of each schedule exists.
     ScheduleHasScope,
+    /// The map has no [`SubsystemConflict`](crate::SubsystemConflict).
+    SubsystemRules,
 }
 
 impl Invariant {
@@ -107,6 +109,7 @@ impl Invariant {
             Self::DiskGroupHasMembers => "disk-group-has-members",
             Self::RollbackReleasesMembers => "rollback-releases-members",
             Self::ScheduleHasScope => "schedule-has-scope",
+            Self::SubsystemRules => "subsystem-rules",
         }
     }
 }
@@ -160,6 +163,9 @@ impl LusMap {
         self.check_floating_portals(&mut findings);
         self.check_derived_features(&mut findings);
         self.check_snapshot_scopes(&mut findings);
+        if let Err(conflict) = self.check_subsystems() {
+            findings.expect(false, Invariant::SubsystemRules, || conflict.to_string());
+        }
         if findings.0.is_empty() { Ok(()) } else { Err(findings.0) }
     }
 
@@ -286,9 +292,13 @@ impl LusMap {
     }
 
     fn check_derived_features(&self, findings: &mut Findings) {
-        for feature in &DERIVED_FEATURES {
-            let holds = self.meta().required_features.contains(feature.name) || !feature.is_used_in(self);
-            findings.expect(holds, Invariant::FeatureIsRequired, || feature.name.to_owned());
+        let required = &self.meta().required_features;
+        let mut absent: Vec<_> =
+            DERIVED_FEATURES.iter().filter(|feature| !required.contains(feature.name)).collect();
+        for (key, raw) in self.raw_entries() {
+            if let Some(used) = absent.iter().position(|feature| (feature.is_used_by)(&key, raw)) {
+                findings.expect(false, Invariant::FeatureIsRequired, || absent.remove(used).name.to_owned());
+            }
         }
     }
 

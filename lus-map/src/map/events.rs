@@ -23,6 +23,8 @@ pub(crate) const STORED_DOWN_PREFIX: &str = "down ";
 /// Prefix of the map history entry for a fenced client: `fence ADDRESS: REASON`. Do not reword it: histories written by
 /// released versions contain this text, and it is parsed back.
 pub(crate) const STORED_FENCE_PREFIX: &str = "fence ";
+/// Prefix of the map history entry for a changed secret: `auth set|rm TARGET [HOST]`. The entry is parsed back.
+pub(crate) const STORED_AUTH_PREFIX: &str = "auth ";
 
 /// The category of an [`Event`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -94,6 +96,8 @@ pub enum Subject {
     Target(Iqn),
     /// A floating portal, by its address.
     Portal(IpAddr),
+    /// iSCSI discovery.
+    Discovery,
 }
 
 impl fmt::Display for Subject {
@@ -105,6 +109,7 @@ impl fmt::Display for Subject {
             Self::Flag(name) => f.write_str(name),
             Self::Target(iqn) => iqn.fmt(f),
             Self::Portal(ip) => ip.fmt(f),
+            Self::Discovery => f.write_str("discovery"),
         }
     }
 }
@@ -170,6 +175,10 @@ pub fn events<'a>(increments: impl IntoIterator<Item = &'a Increment>) -> Result
 /// Returns the target whose configuration `increment` changes. If there is none, returns the LU that it changes, if
 /// any.
 fn configured(increment: &Increment) -> Result<Option<Subject>, Corrupt> {
+    if let Some(words) = increment.why.strip_prefix(STORED_AUTH_PREFIX) {
+        let target = words.split(' ').nth(1).and_then(|name| name.parse().ok());
+        return Ok(Some(target.map_or(Subject::Discovery, Subject::Target)));
+    }
     let mut unit = None;
     for change in &increment.changes {
         let target = match &change.key {

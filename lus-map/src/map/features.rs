@@ -1,8 +1,9 @@
 //! The required features that follow from the map's entries.
 
-use crate::map::LusMap;
 use crate::map::key::Key;
 use crate::map::wire::Entity;
+use crate::model::disk_group::SNAPSHOT_WRITER;
+use crate::model::nvme::{NVME, NVME_WRITER};
 use crate::model::{ADDRESS_RULES, DISK_GROUPS, Host, SCHEDULES, Target};
 
 /// A required feature that follows from the map's entries.
@@ -11,14 +12,20 @@ pub(crate) struct Feature {
     pub(crate) name: &'static str,
     /// The feature's name in messages.
     pub(crate) label: &'static str,
+    /// The lowest writer level that supports the feature.
+    pub(crate) writer: u32,
+    /// The first release with that writer level.
+    pub(crate) release: &'static str,
     /// Whether the stored entry needs the feature.
     pub(crate) is_used_by: fn(&Key, &[u8]) -> bool,
 }
 
-pub(crate) const DERIVED_FEATURES: [Feature; 3] = [
+pub(crate) const DERIVED_FEATURES: [Feature; 4] = [
     Feature {
         name: ADDRESS_RULES,
         label: "address rules",
+        writer: SNAPSHOT_WRITER,
+        release: "0.3",
         is_used_by: |key, raw| match key {
             Key::Target(_) => Target::from_bytes(raw).is_ok_and(|target| !target.allow.is_empty()),
             Key::Host(_) => Host::from_bytes(raw).is_ok_and(|host| !host.allow.is_empty()),
@@ -28,18 +35,22 @@ pub(crate) const DERIVED_FEATURES: [Feature; 3] = [
     Feature {
         name: DISK_GROUPS,
         label: "disk groups",
+        writer: SNAPSHOT_WRITER,
+        release: "0.3",
         is_used_by: |key, _| matches!(key, Key::DiskGroup(_)),
     },
     Feature {
         name: SCHEDULES,
         label: "snapshot schedules",
+        writer: SNAPSHOT_WRITER,
+        release: "0.3",
         is_used_by: |key, _| matches!(key, Key::Schedule(_)),
     },
+    Feature {
+        name: NVME,
+        label: "NVMe subsystems",
+        writer: NVME_WRITER,
+        release: "0.5",
+        is_used_by: |key, _| matches!(key, Key::Target(name) if name.is_nqn()),
+    },
 ];
-
-impl Feature {
-    /// Whether any entry of `map` needs the feature.
-    pub(crate) fn is_used_in(&self, map: &LusMap) -> bool {
-        map.raw_entries().any(|(key, raw)| (self.is_used_by)(&key, raw))
-    }
-}

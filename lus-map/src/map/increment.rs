@@ -97,13 +97,15 @@ impl Increment {
             old: change.old.clone(),
             new: change.new.clone(),
         };
+        let mut changes: Vec<&KeyChange> = self.changes.iter().collect();
+        changes.sort_by_cached_key(|&change| change.key.stored_order());
         pb::Increment {
             epoch: self.epoch.0,
             id: self.origin.id.as_bytes().to_vec(),
             when_us: self.origin.when.0,
             who: self.origin.who.clone(),
             why: self.why.clone(),
-            changes: self.changes.iter().map(change).collect(),
+            changes: changes.into_iter().map(change).collect(),
             leader_term: self.origin.leader_term,
             raft_incarnation: self.origin.raft_incarnation,
         }
@@ -131,11 +133,12 @@ impl Increment {
         let mut changes: Vec<KeyChange> = Vec::with_capacity(stored.changes.len());
         for change in stored.changes {
             let changed: Key = change.key.parse().map_err(|error| undecodable(format!("{error}")))?;
-            if changes.last().is_some_and(|last| last.key >= changed) {
+            if changes.last().is_some_and(|last| last.key.stored_order() >= changed.stored_order()) {
                 return Err(undecodable(format!("key '{changed}' is out of order")));
             }
             changes.push(KeyChange { key: changed, old: change.old, new: change.new });
         }
+        changes.sort_by(|one, other| one.key.cmp(&other.key));
         let origin = Origin {
             id: crate::map::wire::uuid(&stored.id).map_err(undecodable)?,
             when: Timestamp(stored.when_us),

@@ -24,6 +24,7 @@ use crate::model::key::{GroupKey, HostKey, InstanceKey, LunKey};
 use crate::model::portal::PortalKey;
 use crate::model::schedule::ScheduleKey;
 use crate::value::interval::Interval;
+use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -93,7 +94,27 @@ pub struct InvalidKey {
 /// and reports the required feature that it lacks.
 const EXTENDED_PREFIX: &str = "ext.";
 
+/// Prefix of every omap key that contains an NQN. Releases before 0.5 skip such a key as an unknown kind.
+const NVME_PREFIX: &str = "nvme.";
+
 impl Key {
+    /// Whether the key belongs to an NVMe subsystem.
+    pub(crate) fn is_nvme(&self) -> bool {
+        match self {
+            Self::Target(target)
+            | Self::Group(GroupKey { target, .. })
+            | Self::Host(HostKey { target, .. })
+            | Self::Lun(LunKey { target, .. }) => target.is_nqn(),
+            _ => false,
+        }
+    }
+
+    /// The key's position in a stored increment. Releases before 0.5 expect the keys of subsystems among the unknown
+    /// kinds: last, and sorted as strings.
+    pub(crate) fn stored_order(&self) -> Cow<'_, Self> {
+        if self.is_nvme() { Cow::Owned(Self::Other(self.to_string().into())) } else { Cow::Borrowed(self) }
+    }
+
     /// The first iSCSI name in this key that LUS release 0.2 cannot parse, if any.
     pub(crate) fn extended_name(&self) -> Option<&Iqn> {
         let (target, host) = match self {
@@ -111,7 +132,8 @@ impl FromStr for Key {
 
     fn from_str(key: &str) -> Result<Self, InvalidKey> {
         let extended = key.strip_prefix(EXTENDED_PREFIX);
-        let parsed = match extended.unwrap_or(key).split_once('.') {
+        let nvme = key.strip_prefix(NVME_PREFIX);
+        let parsed = match extended.or(nvme).unwrap_or(key).split_once('.') {
             _ if key.len() > KEY_BYTES_MAX => Err("it is longer than 512 bytes".to_owned()),
             None if key == "meta" => Ok(Self::Meta),
             None if key == "leader" => Ok(Self::Leader),
@@ -129,6 +151,9 @@ impl FromStr for Key {
             _ => return Ok(Self::Other(key.into())),
         };
         let canonical = parsed.and_then(|key| match key.extended_name().is_some() == extended.is_some() {
+            _ if key.is_nvme() != nvme.is_some() => {
+                Err(format!("a key begins with '{NVME_PREFIX}' if and only if it has an NQN"))
+            }
             true => Ok(key),
             false => {
                 Err(format!("a key begins with '{EXTENDED_PREFIX}' if and only if it has an extended name"))
@@ -199,6 +224,8 @@ impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.extended_name().is_some() {
             f.write_str(EXTENDED_PREFIX)?;
+        } else if self.is_nvme() {
+            f.write_str(NVME_PREFIX)?;
         }
         match self {
             Self::Meta => f.write_str("meta"),

@@ -52,7 +52,7 @@ impl LusMap {
     /// The lowest LUN of `target` that is neither mapped for any host nor still reserved (quarantined) after an unmap,
     /// if there is one.
     pub fn next_lun(&self, target: &Iqn) -> Option<Lun> {
-        lowest_free(self.lun_entries(target).map(|mapping| mapping.lun))
+        lowest_free(target, self.lun_entries(target).map(|mapping| mapping.lun))
     }
 
     /// Determines from `logins` which hosts may still have the unmapped LUN `mapping` cached.
@@ -95,8 +95,9 @@ impl LusMap {
 }
 
 /// Returns the lowest LUN that is not in `taken`, which must be sorted and may contain duplicates.
-pub(crate) fn lowest_free(taken: impl Iterator<Item = Lun>) -> Option<Lun> {
-    let mut free = 0;
+pub(crate) fn lowest_free(target: &Iqn, taken: impl Iterator<Item = Lun>) -> Option<Lun> {
+    // Namespace IDs start at 1.
+    let mut free = u16::from(target.is_nqn());
     for lun in taken {
         if lun.number() == free {
             free += 1;

@@ -18,6 +18,7 @@ use crate::limits::Limits;
 use crate::map::key::{InvalidKey, Key, MAP_OBJECT};
 use crate::model::key::InstanceKey;
 use crate::model::lun_quarantine::Unmapped;
+use crate::model::nvme::SubsystemIdentity;
 use crate::model::operation::{ANCESTORS_MAX, COMMAND_BYTES_MAX, RunningOperation};
 use crate::model::{
     ALLOWED_MAX, Abort, Backend, BlockSize, GroupLun, Host, HostGroup, Leader, Lu, LunMapping, Meta,
@@ -259,18 +260,23 @@ impl Entity for Target {
             open: self.open,
             created_us: self.created.0,
             allow: texts(&self.allow),
+            serial: self.identity.as_ref().map_or("", SubsystemIdentity::serial).to_owned(),
+            model: self.identity.as_ref().map_or("", SubsystemIdentity::model).to_owned(),
         }
         .encode_to_vec()
     }
 
     fn from_bytes(raw: &[u8]) -> Result<Self, String> {
         let target: pb::Target = message(raw)?;
+        let identity =
+            (!target.serial.is_empty()).then(|| SubsystemIdentity::new(&target.serial, &target.model));
         Ok(Self {
             min_writer: target.min_writer,
             iqn: name(&target.iqn)?,
             open: target.open,
             created: Timestamp(target.created_us),
             allow: networks(&target.allow, ALLOWED_MAX)?,
+            identity: identity.transpose().map_err(|bad| bad.to_string())?,
         })
     }
 }
@@ -476,6 +482,7 @@ impl Entity for Lu {
             }),
             operations: self.operations.iter().map(encode_running).collect(),
             suspect: self.suspect,
+            uuid: self.uuid.map(|uuid| uuid.as_bytes().to_vec()).unwrap_or_default(),
         }
         .encode_to_vec()
     }
@@ -517,6 +524,7 @@ impl Entity for Lu {
             migration: lu.migration.map(migration).transpose()?,
             operations: lu.operations.into_iter().map(running).collect::<Result<_, _>>()?,
             suspect: lu.suspect,
+            uuid: (!lu.uuid.is_empty()).then(|| uuid(&lu.uuid)).transpose()?,
         })
     }
 }

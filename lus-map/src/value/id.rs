@@ -145,6 +145,8 @@ impl fmt::Display for LuId {
 /// Real initiators and targets deviate from the `iqn.` form: AIX omits the date, targetcli accepts the month 00, and
 /// tgt checks nothing. Any printable text without a space may therefore follow `iqn.`, except for `/` and `,`, which
 /// separate names in keys and lists.
+///
+/// The type also holds NVMe qualified names (`nqn.`), which are compared as bytes and therefore not normalized.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Iqn(Arc<str>);
 
@@ -152,6 +154,25 @@ impl Iqn {
     /// The name as a string.
     pub fn as_str(&self) -> &str {
         &self.0
+    }
+
+    /// Whether this is the name of an NVMe subsystem or host.
+    pub fn is_nqn(&self) -> bool {
+        is_nqn(&self.0)
+    }
+
+    fn parse_nqn(text: &str) -> Result<Self, InvalidName> {
+        let bad = |why| Err(InvalidName::new("NQN", text, why));
+        if text.len() > ISCSI_NAME_BYTES_MAX {
+            return bad("it is longer than 223 bytes");
+        }
+        if text.chars().any(|c| c.is_control() || c.is_whitespace() || "/,".contains(c)) {
+            return bad("spaces, control characters, '/' and ',' are not allowed");
+        }
+        if text == "nqn." {
+            return bad("the form is nqn.YYYY-MM.REVERSED.DOMAIN:NAME");
+        }
+        Ok(Self(text.into()))
     }
 
     /// Whether this is an extended name: one that LUS release 0.2 cannot parse. A map that contains such a name lists
@@ -163,10 +184,18 @@ impl Iqn {
 
     /// Returns the canonical spelling of an initiator name from a login, for lookup and storage. A target that is open
     /// to all initiators also admits those whose name is not a valid [`Iqn`]; in such a name, only ASCII letters are
-    /// lower-cased.
+    /// lower-cased. An NQN is unchanged.
     pub fn normalize(text: &str) -> String {
+        if is_nqn(text) {
+            return text.to_owned();
+        }
         text.parse::<Self>().map_or_else(|_| text.to_ascii_lowercase(), |name| name.to_string())
     }
+}
+
+/// Whether `name` is an NVMe qualified name rather than an iSCSI name.
+pub fn is_nqn(name: &str) -> bool {
+    name.starts_with("nqn.")
 }
 
 impl FromStr for Iqn {
@@ -174,6 +203,9 @@ impl FromStr for Iqn {
 
     fn from_str(text: &str) -> Result<Self, InvalidName> {
         const TOO_LONG: &str = "it is longer than 223 bytes";
+        if is_nqn(text) {
+            return Self::parse_nqn(text);
+        }
         let bad = |why| Err(InvalidName::new("iSCSI name", text, why));
         if text.len() > ISCSI_NAME_BYTES_MAX {
             return bad(TOO_LONG);
@@ -199,7 +231,7 @@ impl FromStr for Iqn {
                 return bad("the form is naa. and 16 or 32 hex digits");
             }
         } else {
-            return bad("it must begin with iqn., eui. or naa.");
+            return bad("it must begin with iqn., eui. or naa. (or nqn. for NVMe)");
         }
         Ok(Self(name.into()))
     }

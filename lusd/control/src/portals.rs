@@ -9,6 +9,7 @@
 //! - All other addresses are announced. If they span several interfaces, a warning is raised, because only the
 //!   administrator knows which of them hosts can reach.
 
+mod nvme;
 mod outages;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -23,6 +24,7 @@ use lusd_common::health::HealthChecks;
 use nix::net::if_::InterfaceFlags;
 use tracing::{info, warn};
 
+pub use self::nvme::follow_nvme;
 use self::outages::Outages;
 
 /// Interval between scans of the node's addresses.

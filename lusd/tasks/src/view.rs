@@ -37,6 +37,28 @@ pub struct TargetView {
     pub host_allow: HashMap<String, Vec<Network>>,
     /// QoS throttle by host name, shared by all of the host's sessions with this daemon.
     pub throttles: HashMap<String, Arc<Throttle>>,
+    /// Present if the target is an NVMe subsystem.
+    pub subsystem: Option<SubsystemView>,
+}
+
+/// The properties that an NVMe subsystem has in addition to those of an iSCSI target.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub struct SubsystemView {
+    /// The serial number.
+    pub serial: String,
+    /// The model number.
+    pub model: String,
+    /// The namespaces of all hosts, by namespace ID.
+    pub namespaces: BTreeMap<Lun, NamespaceView>,
+}
+
+/// The properties that an LU has as a namespace.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct NamespaceView {
+    /// The UUID, which is also the NGUID.
+    pub uuid: [u8; 16],
+    /// The ANA group: the portal group tag of the daemon on which the LU is placed.
+    pub ana_group: u16,
 }
 
 /// The address rule that refuses a host.
@@ -120,10 +142,12 @@ pub struct View {
     pub up_from: Epoch,
     /// All floating portals: first this daemon's, and last those without a holder.
     pub floating: Vec<FloatingPortal>,
-    /// Targets by iSCSI name.
+    /// Targets by iSCSI name or NQN.
     pub targets: BTreeMap<String, TargetView>,
     /// The daemons' own portals: first this daemon's, and last those of daemons that are not up.
     pub portals: Vec<Portal>,
+    /// The daemons' NVMe portals, in the same order.
+    pub nvme_portals: Vec<Portal>,
     /// Portals that SendTargets reports only to initiators that connect through Ceph's public network.
     pub ceph_portals: HashSet<SocketAddr>,
     /// Local address that this daemon uses to connect to Ceph.
@@ -133,6 +157,11 @@ pub struct View {
 }
 
 impl View {
+    /// Whether any target is an NVMe subsystem.
+    pub fn has_subsystems(&self) -> bool {
+        self.targets.values().any(|target| target.subsystem.is_some())
+    }
+
     /// Returns the floating portal that has the address `ip`.
     pub fn floating_at(&self, ip: IpAddr) -> Option<&FloatingPortal> {
         self.floating.iter().find(|floating| floating.portal.address.ip() == ip.to_canonical())
@@ -168,10 +197,19 @@ impl View {
     /// Returns the portals to report to an initiator that connected to `local`: those of the same address family, with
     /// wildcards resolved and duplicates removed.
     pub fn portals_for(&self, local: IpAddr) -> impl Iterator<Item = Portal> + '_ {
+        self.reachable(&self.portals, local)
+    }
+
+    /// Like [`portals_for`](Self::portals_for), for the NVMe discovery log.
+    pub fn nvme_portals_for(&self, local: IpAddr) -> impl Iterator<Item = Portal> + '_ {
+        self.reachable(&self.nvme_portals, local)
+    }
+
+    fn reachable<'a>(&'a self, portals: &'a [Portal], local: IpAddr) -> impl Iterator<Item = Portal> + 'a {
         let local = local.to_canonical();
         let by_ceph = self.ceph == Some(local);
         let mut named = HashSet::new();
-        self.portals.iter().filter_map(move |portal| {
+        portals.iter().filter_map(move |portal| {
             if !by_ceph && self.ceph_portals.contains(&portal.address) {
                 return None;
             }

@@ -55,6 +55,25 @@ pub fn announce(
     draft.finish(message.clone(), message)
 }
 
+/// Updates the NVMe portals of a daemon instance.
+///
+/// # Errors
+/// As [`announce`].
+pub fn announce_nvme(
+    map: &LusMap,
+    origin: &Origin,
+    (id, up_from): (&DaemonId, Epoch),
+    portals: &[SocketAddr],
+) -> Result<Change, Refusal> {
+    validate(portals)?;
+    let mut instance = current_up(map, id, up_from)?.clone();
+    instance.nvme_portals = portals.to_vec();
+    let mut draft = Draft::new(map, origin);
+    draft.put(&instance);
+    let message = format!("lus.{id} has NVMe portals {portals:?}");
+    draft.finish(message.clone(), message)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -50,6 +50,7 @@ impl Entity for DaemonInstance {
             writer: self.writer,
             portal_subnets: texts(&self.portal_subnets),
             settling_subnets: texts(&self.settling_subnets),
+            nvme_portals: texts(&self.nvme_portals),
         }
         .encode_to_vec()
     }
@@ -64,6 +65,7 @@ impl Entity for DaemonInstance {
             (state, at) => return Err(format!("state {} ({state:?}) with down_at {at}", daemon.state)),
         };
         bounded("portals", daemon.portals.len().max(daemon.ceph_portals.len()), PORTALS_MAX)?;
+        bounded("NVMe portals", daemon.nvme_portals.len(), PORTALS_MAX)?;
         bounded("downs", daemon.downs_us.len(), DOWNS_MAX)?;
         bounded("fenced clients", daemon.fenced.len(), FENCED_MAX)?;
         bounded("client addresses", 1 + daemon.data_addrs.len() + daemon.to_fence.len(), ADDRESSES_MAX)?;
@@ -95,6 +97,7 @@ impl Entity for DaemonInstance {
             downs: daemon.downs_us.into_iter().map(Timestamp).collect(),
             leaving: daemon.leaving,
             ceph_portals: daemon.ceph_portals.iter().map(|text| portal(text)).collect::<Result<_, _>>()?,
+            nvme_portals: daemon.nvme_portals.iter().map(|text| portal(text)).collect::<Result<_, _>>()?,
             peer: peer.map(portal).transpose()?,
             writer: daemon.writer,
             portal_subnets: networks(&daemon.portal_subnets, crate::FLOATING_PORTALS_MAX)?,

@@ -234,7 +234,8 @@ impl ReconcilerState {
         }
         self.port_groups(&map, &diff);
         self.lus(&map, &diff);
-        let targets = touched(&diff);
+        let mut targets = touched(&diff);
+        targets.extend(subsystems_with_changed_lus(&map, &diff));
         for iqn in &targets {
             self.viewer.refresh(&map, iqn, &self.units);
         }
@@ -462,6 +463,16 @@ impl ReconcilerState {
 /// Returns whether `diff` may affect the target ports or their portals.
 fn changes_ports(diff: &MapDiff) -> bool {
     !diff.daemons.is_empty() || !diff.portals.is_empty()
+}
+
+/// Returns the subsystems in which `diff` may change the ANA group or the UUID of a namespace.
+fn subsystems_with_changed_lus(map: &LusMap, diff: &MapDiff) -> Vec<Iqn> {
+    let changed: HashSet<&LuId> = diff.placements.keys().chain(diff.lus.keys()).collect();
+    let names = map.subsystems().map(|subsystem| &subsystem.iqn);
+    names
+        .filter(|name| !changed.is_empty() && map.luns(name).any(|mapping| changed.contains(&mapping.lu)))
+        .cloned()
+        .collect()
 }
 
 /// Returns the targets whose settings, hosts, host groups or LUNs are changed by `diff`.

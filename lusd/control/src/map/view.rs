@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use lus_map::{DaemonId, DaemonInstance, Epoch, Host, InstanceState, Iqn, LuId, LunMapping, LusMap};
+use lus_map::{DaemonId, DaemonInstance, Epoch, Host, InstanceState, Iqn, LuId, LunMapping, LusMap, Target};
 use lusd_block::lu::Unit;
 use lusd_block::qos::Throttle;
 use lusd_scsi::{Lun, PortGroup, PortGroups};
-use lusd_tasks::view::{FloatingPortal, Portal, TargetView, View};
+use lusd_tasks::view::{FloatingPortal, NamespaceView, Portal, SubsystemView, TargetView, View};
 
 /// This daemon's identity and addresses, as needed to present targets and portals to initiators.
 #[derive(Clone, Debug)]
@@ -42,6 +42,7 @@ impl ViewBuilder {
         match map.target(iqn) {
             Some(target) => {
                 let mut view = target_view(map, iqn, target.open, units);
+                view.subsystem = iqn.is_nqn().then(|| subsystem_view(map, target));
                 view.throttles = throttles(map, iqn, self.targets.get(iqn.as_str()));
                 self.targets.insert(iqn.as_str().to_owned(), view);
             }
@@ -57,7 +58,8 @@ impl ViewBuilder {
             group_tag: own.group_tag,
             targets: self.targets.clone(),
             portals: portals(map, own),
-            ceph_portals: map.daemons().flat_map(|daemon| &daemon.ceph_portals).copied().collect(),
+            nvme_portals: listed_portals(map, own, &[], |daemon| &daemon.nvme_portals),
+            ceph_portals: map.daemons().flat_map(ceph_portals).copied().collect(),
             ceph: own.ceph,
             translated: crate::portals::translated(&own.announced),
         }
@@ -140,6 +142,32 @@ fn target_view(map: &LusMap, iqn: &Iqn, open: bool, units: &Units) -> TargetView
     view
 }
 
+fn subsystem_view(map: &LusMap, target: &Target) -> SubsystemView {
+    let namespace = |mapping: &LunMapping| {
+        let owner = map.placement(&mapping.lu).and_then(|placement| map.daemon(&placement.owner));
+        // All daemons must report the same group, even for an LU without an owner.
+        let ana_group = owner.or_else(|| map.daemons().next())?.portal_group_tag.get();
+        let uuid = map.lu(&mapping.lu)?.namespace_uuid().into_bytes();
+        Some((Lun::new(mapping.lun.number())?, NamespaceView { uuid, ana_group }))
+    };
+    let identity = target.subsystem_identity();
+    SubsystemView {
+        serial: identity.serial().to_owned(),
+        model: identity.model().to_owned(),
+        namespaces: map.luns(&target.iqn).filter_map(namespace).collect(),
+    }
+}
+
+/// Returns the portals of `daemon`, of both protocols, that only hosts on Ceph's public network are told about.
+fn ceph_portals(daemon: &DaemonInstance) -> impl Iterator<Item = &SocketAddr> {
+    let is_ceph = |portal: &&SocketAddr| daemon.ceph_portals.iter().any(|it| it.ip() == portal.ip());
+    let has_others = !daemon.nvme_portals.iter().all(|portal| is_ceph(&portal));
+    daemon
+        .ceph_portals
+        .iter()
+        .chain(daemon.nvme_portals.iter().filter(move |portal| has_others && is_ceph(portal)))
+}
+
 /// Returns a throttle for each host that has QoS limits. If a host's limits are unchanged, its throttle from the
 /// previous view `before` is reused, so that its recent usage still counts.
 fn throttles(map: &LusMap, iqn: &Iqn, before: Option<&TargetView>) -> HashMap<String, Arc<Throttle>> {
@@ -167,20 +195,29 @@ fn entry(mapping: &LunMapping, units: &Units) -> Option<(Lun, Arc<Unit>)> {
 /// An address that several daemons register is omitted, because it identifies none of them: a container bridge has the
 /// same address on many nodes. A daemon that is up takes precedence, because it may have replaced one that is down.
 fn portals(map: &LusMap, own: &LocalDaemon) -> Vec<Portal> {
+    listed_portals(map, own, &own.portals, |daemon| &daemon.portals)
+}
+
+/// Implements [`portals`] for one protocol. `local` precedes the addresses that `registered` finds in the map.
+fn listed_portals(
+    map: &LusMap,
+    own: &LocalDaemon,
+    local: &[SocketAddr],
+    registered: fn(&DaemonInstance) -> &[SocketAddr],
+) -> Vec<Portal> {
     let mut daemons: Vec<&DaemonInstance> = map.daemons().collect();
     daemons.sort_by_key(|daemon| (!daemon.state.is_up(), daemon.id != own.id));
     let mut claims: HashMap<(&SocketAddr, bool), usize> = HashMap::new();
     for daemon in &daemons {
-        daemon
-            .portals
+        registered(daemon)
             .iter()
             .for_each(|address| *claims.entry((address, daemon.state.is_up())).or_default() += 1);
     }
     let claims = &claims;
-    let ours = own.portals.iter().map(|address| Portal { address: *address, group_tag: own.group_tag });
+    let ours = local.iter().map(|address| Portal { address: *address, group_tag: own.group_tag });
     let listed = daemons.into_iter().flat_map(|daemon| {
         let (group_tag, is_up) = (daemon.portal_group_tag.get(), daemon.state.is_up());
-        let alone = daemon.portals.iter().filter(move |address| {
+        let alone = registered(daemon).iter().filter(move |address| {
             claims[&(*address, is_up)] == 1 && (is_up || !claims.contains_key(&(*address, true)))
         });
         alone.map(move |address| Portal { address: *address, group_tag })

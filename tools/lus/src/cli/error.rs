@@ -96,6 +96,7 @@ impl From<SecretsChangeError> for Failure {
             SecretsChangeError::Length(_)
             | SecretsChangeError::Control
             | SecretsChangeError::Name
+            | SecretsChangeError::Dhchap(_)
             | SecretsChangeError::BothDirections(_) => Errno::EINVAL,
         };
         let kind = if matches!(refusal, SecretsChangeError::NotSet(_)) { Kind::Absent } else { Kind::Other };

@@ -284,7 +284,10 @@ mod tests {
     fn syntax_errors_show_the_problem_and_the_usage() {
         for (line, problem) in [
             ("target create", "missing required parameter target(IQN)"),
-            ("target create foo", "invalid iSCSI name 'foo': it must begin with iqn., eui. or naa."),
+            (
+                "target create foo",
+                "invalid iSCSI name 'foo': it must begin with iqn., eui. or naa. (or nqn. for NVMe)",
+            ),
             ("target create iqn.2026-11.x:y z", "unused arguments: ['z']"),
             ("target create iqn.2026-11.x:y --frob", "unused arguments: ['--frob']"),
             ("target create iqn.2026-11.x:y --open --open", "'--open' is given more than once"),

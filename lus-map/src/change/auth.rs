@@ -1,0 +1,22 @@
+//! Records changes of the secrets in the map's history, for `lus events`. The secrets themselves are not in the map.
+
+use super::{Change, truncate};
+use crate::events::STORED_AUTH_PREFIX;
+use crate::increment::{Increment, Origin};
+use crate::map::LusMap;
+use crate::secrets::Subject;
+
+/// Builds an increment without keys, which says that the secret of `subject` was set or removed.
+pub fn record(map: &LusMap, origin: &Origin, subject: &Subject, is_set: bool) -> Change {
+    let names = match subject {
+        Subject::Discovery => "discovery".to_owned(),
+        Subject::Target(target) => target.to_string(),
+        Subject::Host(target, host) => format!("{target} {host}"),
+    };
+    let mut why = format!("{STORED_AUTH_PREFIX}{} {names}", if is_set { "set" } else { "rm" });
+    truncate(&mut why);
+    let mut origin = origin.clone();
+    truncate(&mut origin.who);
+    let increment = Increment { epoch: map.epoch().next(), why: why.clone(), origin, changes: Vec::new() };
+    Change::Make { increment, message: why }
+}
