@@ -159,8 +159,7 @@ fn run(
                 let _ = answer.send(());
             }
         });
-        let clock = tokio::task::spawn_local(clock(shard.clone()));
-        let broadcasts = tokio::task::spawn_local(serve_broadcasts(shard.clone()));
+        let [clock, broadcasts] = shard.spawn_background();
         while let Some(accepted) = incoming.recv().await {
             shard.spawn(accepted.serve(shard.clone()));
             // Yield, so that during a login flood the connections that were evicted to make room can close as fast as
@@ -292,6 +291,15 @@ impl Shard {
             stalls: Cell::new(0),
             last_stall_check: Cell::new(clock::now()),
         })
+    }
+
+    /// Spawns the tasks that run the shard's timer and answer broadcasts. [`ShardHandle::start`] calls this, and so
+    /// does a simulation that runs several shards on one thread.
+    pub fn spawn_background(self: &Rc<Self>) -> [tokio::task::JoinHandle<()>; 2] {
+        [
+            tokio::task::spawn_local(clock(self.clone())),
+            tokio::task::spawn_local(serve_broadcasts(self.clone())),
+        ]
     }
 
     /// Spawns a task that keeps the shard running until the task finishes.

@@ -548,7 +548,8 @@ impl Connection {
                             local_address: self.local_ip(),
                             source_address: self.via.is_none().then_some(self.address),
                         };
-                        self.tasks = Some(Tasks::new(&self.service.tasks, connection));
+                        self.tasks =
+                            Some(Tasks::with_origin(&self.service.tasks, connection, self.origin(&request)));
                     }
                     // The connection may have been superseded during the waits above.
                     if self.handle.stop() == Stop::Reset {

@@ -14,6 +14,7 @@ use lus_map::InstanceKey;
 use lusd_block::cancel::PEER_RELEASE_TIMEOUT;
 use lusd_iscsi::initiator::{Command, Initiator, InitiatorConfig, InitiatorEvent};
 use lusd_iscsi::{Isid, TmfFunction, TmfResponse};
+use lusd_tasks::controller::ControllerKey;
 use lusd_tasks::forward::{IsNeeded, PeerFuture, PeerLogin, PeerSession, Reply, SharedRouter};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, oneshot};
@@ -47,14 +48,27 @@ struct QueuedTmf {
 }
 
 /// Builds the InitiatorAlias of a peer session: `SESSION`, or `SESSION,TAG,EPOCH` for a host at a floating portal. Daemons
-/// that know only the first form cannot run while a floating portal exists.
-fn encode_alias(session: Uuid, floating: Option<PortEpoch>) -> String {
-    floating.map_or(session.to_string(), |port| format!("{session},{},{}", port.tag, port.epoch))
+/// that know only the first form cannot run while a floating portal exists. For an NVMe queue, `;CONTROLLER,HOST_ID` follows.
+fn encode_alias(&PeerLogin { session, floating, controller, .. }: &PeerLogin) -> String {
+    let alias = floating.map_or(session.to_string(), |port| format!("{session},{},{}", port.tag, port.epoch));
+    match controller {
+        Some(key) => format!("{alias};{},{}", key.instance, Uuid::from_bytes(key.host_id)),
+        None => alias,
+    }
+}
+
+/// Returns the NVMe controller that the result of [`encode_alias`] names.
+pub(crate) fn decode_controller(alias: &str) -> Option<ControllerKey> {
+    let (instance, host_id) = alias.split_once(';')?.1.split_once(',')?;
+    Some(ControllerKey {
+        instance: instance.parse().ok()?,
+        host_id: host_id.parse::<Uuid>().ok()?.into_bytes(),
+    })
 }
 
 /// Parses the result of [`encode_alias`].
 pub(crate) fn decode_alias(alias: &str) -> (Option<Uuid>, Option<PortEpoch>) {
-    let mut fields = alias.split(',');
+    let mut fields = alias.split(';').next().unwrap_or_default().split(',');
     let session = fields.next().and_then(|session| session.parse().ok());
     let port = fields.next().zip(fields.next()).and_then(|(tag, epoch)| {
         Some(PortEpoch { tag: tag.parse().ok()?, epoch: Epoch(epoch.parse().ok()?), is_floating: true })
@@ -70,10 +84,10 @@ pub fn open_peer_session(
     is_needed: IsNeeded,
 ) -> Rc<dyn PeerSession> {
     let ask = InitiatorConfig {
+        alias: encode_alias(&login),
         initiator: login.initiator,
         isid: Isid(login.isid),
         target: login.target,
-        alias: encode_alias(login.session, login.floating),
         max_recv_data_segment_length: RECV_BYTES,
         digests: true,
     };

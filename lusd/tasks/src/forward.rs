@@ -10,7 +10,8 @@
 //! Invariants:
 //! * A command is forwarded at most one hop: the receiver executes it or returns `NOT_HERE`. A forwarded EXTENDED COPY
 //!   may still access LUs on other daemons, because its reads and writes are separate commands.
-//! * A command is resent only if it was never started or does not modify anything.
+//! * A command is resent only if it was never started or does not modify anything. An NVMe write is also resent
+//!   after the loss of its peer session, once the first copy cannot land after the second.
 //! * A command identifies its LU by ID, because two daemons may be on different map epochs.
 //! * A command's age is measured on the owner's clock. A command older than the 3 s stall bound is not executed,
 //!   however long it spent in transit.
@@ -19,6 +20,7 @@
 mod copy;
 mod forwarder;
 mod peer_session;
+mod role;
 
 use crate::registry::PortEpoch;
 use std::future::Future;
@@ -40,6 +42,10 @@ pub use self::peer_session::{IsNeeded, OpenPeerSession, PeerFuture, PeerLogin, P
 /// SCSI status that a daemon returns for a forwarded command whose LU it does not serve. The command was not started.
 /// The code is obsolete (COMMAND TERMINATED), so no LU returns it, and it never reaches a host.
 pub const NOT_HERE: u8 = 0x22;
+
+/// SCSI status for a forwarded command whose NVMe controller lacks the [writer role](crate::writer). The command was not
+/// started. The code is obsolete too (INTERMEDIATE).
+pub const NOT_WRITER: u8 = 0x10;
 
 /// Identifies the peer daemon that forwards a host's commands to this daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,6 +4,7 @@
 //! crate plans each command with `lusd-scsi` and submits it to `lusd-block`. It depends on no transport protocol.
 #![forbid(unsafe_code)]
 
+pub mod controller;
 pub mod forward;
 pub mod login_tracker;
 pub mod registry;
@@ -12,3 +13,4 @@ pub mod service;
 pub mod session;
 pub mod task_set;
 pub mod view;
+pub mod writer;

@@ -10,6 +10,8 @@ use lusd_sam::{Response, TaskTag, Transport};
 use lusd_scsi::{CheckCondition, Lun, Refusal, SenseFormat, Status};
 use tracing::{debug, warn};
 
+use crate::forward::NOT_WRITER;
+
 /// The information about a task that is needed to build its response.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ResponseInfo {
@@ -38,8 +40,8 @@ pub(crate) fn send_status(proto: &mut impl Transport, tag: TaskTag, status: Stat
 }
 
 /// Ends a task that another I_T nexus aborted: with TASK ABORTED if the TAS bit is set, otherwise without a response
-/// (SAM-5 5.6). `reports_abort` forces TASK ABORTED. It is set for EXTENDED COPY I/O from a peer daemon, which would
-/// not otherwise learn of the abort.
+/// (SAM-5 5.6). `reports_abort` forces TASK ABORTED. It is set for EXTENDED COPY I/O from a peer daemon and for NVMe
+/// commands, whose senders would not otherwise learn of the abort.
 pub(crate) fn end_aborted(
     proto: &mut impl Transport,
     tag: TaskTag,
@@ -106,6 +108,9 @@ pub(crate) fn send_outcome(
         Outcome::Check(check) => {
             debug!(lu = %unit.name, ?check, "command failed");
             return check_condition(proto, tag, &check, Some(unit), reply.transfer_length);
+        }
+        Outcome::NotWriter => {
+            return proto.respond(tag, Response { status: NOT_WRITER, ..Response::default() });
         }
         Outcome::Conflict => {
             return send_status(proto, tag, Status::ReservationConflict, reply.transfer_length);

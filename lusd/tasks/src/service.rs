@@ -10,6 +10,7 @@ use crate::forward::{ForwardingPeer, OpenPeerSession, SharedRouter};
 use crate::login_tracker::LoginTracker;
 use crate::registry::Sessions;
 use crate::view::View;
+use crate::writer::Writers;
 
 /// The buffer pool for peer connections is the size of the hosts' pool divided by this number.
 const PEER_POOL_DIVISOR: usize = 4;
@@ -44,6 +45,8 @@ pub struct TaskService {
     pub sessions: Arc<Sessions>,
     /// Tracks which hosts may have cached LUN numbers.
     pub login_tracker: Arc<LoginTracker>,
+    /// The NVMe controllers that may write to this daemon's LUs.
+    pub writers: Writers,
     pub(crate) open_peer_session: OpenPeerSession,
     peer_router: ArcSwapOption<SharedRouter>,
     view: ArcSwap<View>,
@@ -65,6 +68,7 @@ impl TaskService {
             peer_memory: DataMemory::new(buffers.total / PEER_POOL_DIVISOR),
             sessions,
             login_tracker: Arc::default(),
+            writers: Writers::default(),
             open_peer_session,
             peer_router: ArcSwapOption::empty(),
             view: ArcSwap::from_pointee(View::default()),

@@ -12,7 +12,8 @@
 //!
 //! Each field of [`Tasks`] is a component with private state, in a module of its own. The methods of `Tasks` only
 //! coordinate the components: this file handles events, `local` executes commands, `remote` forwards them, `silence`
-//! holds or refuses those of unknown age, and `tmf` executes task management functions.
+//! holds or refuses those of unknown age, `writer` holds the writes of NVMe controllers, and `tmf` executes task
+//! management functions.
 //!
 //! Invariant: each task is ended exactly once, by [`Transport::respond`] or [`Transport::abandon`]. The transport
 //! asserts this.
@@ -36,6 +37,7 @@ mod table;
 mod task;
 mod tmf;
 mod window;
+mod writer;
 
 use crate::registry::PortEpoch;
 use std::net::IpAddr;
@@ -60,6 +62,7 @@ use self::stats::Unsent;
 use self::table::TaskTable;
 pub use self::task::{Flow, TaskContext};
 use self::task::{Lost, NoAccess};
+use crate::controller::Origin;
 use crate::forward::ForwardingPeer;
 use crate::service::TaskService;
 use crate::session::Membership;
@@ -102,6 +105,11 @@ pub struct Tasks {
 impl Tasks {
     /// Creates the SCSI state for a connection that has just logged in.
     pub fn new(service: &TaskService, connection: ConnectionInfo) -> Self {
+        Self::with_origin(service, connection, Origin::Scsi)
+    }
+
+    /// Like [`Tasks::new`], for a connection whose commands may come from an NVMe controller.
+    pub fn with_origin(service: &TaskService, connection: ConnectionInfo, origin: Origin) -> Self {
         let ConnectionInfo {
             initiator,
             target,
@@ -112,11 +120,12 @@ impl Tasks {
             local_address,
             source_address,
         } = connection;
-        let forwarding = Forwarding::new(via, &initiator);
-        let nexus = ItNexus::new(initiator, target, port, task_management, membership);
+        let forwarding = Forwarding::new(via, &initiator, &origin);
+        let nexus = ItNexus::new(initiator, target, port, task_management, membership, origin);
         // QoS may shrink the command window only if that affects nothing else. The connections of a session share one
-        // window but throttle independently, and a peer daemon's session carries several LUs.
-        let may_shrink_window = !nexus.shares_session() && !forwarding.is_from_peer();
+        // window but throttle independently, and a peer daemon's session carries several LUs. An NVMe queue cannot shrink.
+        let may_shrink_window =
+            !nexus.shares_session() && !forwarding.is_from_peer() && !nexus.origin().is_nvme();
         let mut tasks = Self {
             luns: LunTable::new(local_address, source_address),
             table: TaskTable::default(),

@@ -41,6 +41,8 @@ pub enum Outcome {
     Data(Bytes),
     /// The command was not executed because of a reservation conflict.
     Conflict,
+    /// The command was not started, because its NVMe controller must first become its host's writer of the LU.
+    NotWriter,
     /// The result of a reservation request.
     Reserved(Reply),
     /// The command was forwarded to the daemon that owns the LU, and this is that daemon's response.

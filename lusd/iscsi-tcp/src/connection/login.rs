@@ -1,6 +1,6 @@
 //! Login handling: access control, authentication, redirection, session lookup and SendTargets.
 
-use crate::peer_session::decode_alias;
+use crate::peer_session::{decode_alias, decode_controller};
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Instant;
@@ -12,6 +12,7 @@ use lusd_iscsi::{
     SessionType, TargetRecord,
 };
 use lusd_scsi::TaskManagementFunctions;
+use lusd_tasks::controller::Origin;
 use lusd_tasks::registry::{Closing, ConnectionId, JoinError, Nexus, Superseded};
 use lusd_tasks::session::{Membership, Session};
 use lusd_tasks::view::{AddressRefused, Portal, TargetView, View, may_use};
@@ -118,10 +119,19 @@ impl Connection {
         }
     }
 
+    /// Returns the source of a session's commands. Only a peer daemon can speak for an NVMe controller.
+    pub(super) fn origin(&self, request: &LoginRequest) -> Origin {
+        let alias = request.initiator_alias.as_deref().filter(|_| self.via.is_some());
+        alias.and_then(decode_controller).map_or(Origin::Scsi, Origin::PeerController)
+    }
+
     pub(super) fn login(&mut self, mut request: LoginRequest) {
-        // iSCSI names are compared in their normalized form (RFC 7143 4.2.7.2), which is how the map stores them.
-        request.initiator_name = lus_map::Iqn::normalize(&request.initiator_name);
-        request.target_name = request.target_name.as_deref().map(lus_map::Iqn::normalize);
+        let is_nvme = self.origin(&request).is_nvme();
+        if !is_nvme {
+            // iSCSI names are compared in their normalized form (RFC 7143 4.2.7.2), which is how the map stores them.
+            request.initiator_name = lus_map::Iqn::normalize(&request.initiator_name);
+            request.target_name = request.target_name.as_deref().map(lus_map::Iqn::normalize);
+        }
         if let Some(via) = &mut self.via {
             let (session, floating) = decode_alias(request.initiator_alias.as_deref().unwrap_or_default());
             (via.session, self.port) = (session, floating.or(self.port));
@@ -138,6 +148,8 @@ impl Connection {
         };
         let decision = if self.service.block().is_isolated() {
             Err(LoginStatus::ServiceUnavailable)
+        } else if nexus.target.as_deref().is_some_and(is_subsystem) != is_nvme {
+            Err(LoginStatus::NotFound)
         } else {
             authorize(&view, &request).and_then(|()| self.check_portal(&view, &request))
         };
@@ -361,7 +373,8 @@ impl Connection {
             .targets
             .iter()
             .filter(|(name, target)| {
-                target.admits(initiator)
+                !is_subsystem(name)
+                    && target.admits(initiator)
                     && match request {
                         SendTargetsRequest::All => true,
                         SendTargetsRequest::This => Some(name.as_str()) == own,
@@ -393,6 +406,11 @@ impl Connection {
         }
         self.proto.send_targets(&records);
     }
+}
+
+/// Returns true for the name of an NVMe subsystem, which iSCSI hosts can neither discover nor log in to.
+fn is_subsystem(target: &str) -> bool {
+    target.starts_with("nqn.")
 }
 
 /// Returns the remedy to show for a CHAP secret mismatch.

@@ -6,7 +6,7 @@
 //! The other tasks wait for its result.
 
 use crate::registry::PortEpoch;
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -20,14 +20,17 @@ use lusd_block::qos::Admission;
 use lusd_block::shard::inbox::Outcome;
 use lusd_common::clock;
 use lusd_sam::{Cdb, Command, CommandResult, TaskAttribute, TmfFunction};
-use lusd_scsi::AccessState;
-use tokio::sync::Notify;
+use lusd_scsi::{AccessState, opcode};
+use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
+use super::role::RoleAttempts;
 use super::{
-    ForwardHeader, NOT_HERE, OpenPeerSession, PeerLogin, PeerSession, Reply, SharedRouter, is_copy_isid,
+    ForwardHeader, NOT_HERE, NOT_WRITER, OpenPeerSession, PeerLogin, PeerSession, Reply, SharedRouter,
+    is_copy_isid,
 };
+use crate::controller::Controller;
 
 /// Minimum delay before probing a daemon again after it answered that it does not serve the LU.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -86,6 +89,7 @@ struct OwnerCache {
     /// End time of the last lookup, or `None` while one is running.
     last_lookup: Cell<Option<Instant>>,
     found: Notify,
+    role: RoleAttempts,
 }
 
 impl OwnerCache {
@@ -137,6 +141,8 @@ pub struct Forwarder {
     isid: [u8; 6],
     target: String,
     floating: Option<PortEpoch>,
+    /// The controller, if the host's session is an NVMe queue.
+    controller: OnceCell<Arc<Controller>>,
     /// ID by which peers recognize the host's session after this daemon reconnects to them.
     session: Uuid,
     sessions: RefCell<BTreeMap<InstanceKey, Rc<dyn PeerSession>>>,
@@ -166,12 +172,21 @@ impl Forwarder {
             isid,
             target,
             floating,
+            controller: OnceCell::new(),
             session: Uuid::new_v4(),
             sessions: RefCell::default(),
             owners: RefCell::default(),
             resets: RefCell::default(),
             copies: Rc::default(),
         })
+    }
+
+    /// Makes a new forwarder act for a queue of `controller`, if there is one.
+    pub(crate) fn with_controller(self: Rc<Self>, controller: Option<&Arc<Controller>>) -> Rc<Self> {
+        if let Some(controller) = controller {
+            self.controller.get_or_init(|| controller.clone());
+        }
+        self
     }
 
     /// Returns true if the LU's owner is not known.
@@ -238,6 +253,7 @@ impl Forwarder {
                 target: self.target.clone(),
                 session: self.session,
                 floating: self.floating,
+                controller: self.controller.get().map(|controller| controller.key()),
             };
             let (forwarder, to) = (Rc::downgrade(self), with.clone());
             let is_needed = move || forwarder.upgrade().is_some_and(|forwarder| forwarder.needs(&to));
@@ -261,6 +277,11 @@ impl Forwarder {
             }
         }
         let until = tokio::time::Instant::from_std(since + timeout);
+        if let Some(controller) = self.controller.get().filter(|_| !is_repeatable) {
+            return Box::pin(self.forward_as_writer(controller, &unit, command, until, &cancel))
+                .await
+                .unwrap_or_else(|outcome| outcome);
+        }
         loop {
             // Check the deadline on each pass: a peer that keeps accepting probes but rejecting the command must not
             // delay the command forever.
@@ -279,14 +300,9 @@ impl Forwarder {
                 continue;
             };
             let session = self.session(&owner);
-            let (id, replied) = session.submit(Command { note: Some(note), ..command.clone() });
-            let reply = tokio::select! {
-                biased;
-                reply = replied => reply.unwrap_or(Reply::Lost),
-                () = cancel.wait_cancelled() => {
-                    session.abort(id, command.lun).await;
-                    return Outcome::Cancelled;
-                }
+            let sent = session.submit(Command { note: Some(note), ..command.clone() });
+            let Some(reply) = reply_or_abort(&*session, sent, command.lun, &cancel).await else {
+                return Outcome::Cancelled;
             };
             match reply {
                 Reply::Response(answer) if answer.status != NOT_HERE => {
@@ -299,6 +315,52 @@ impl Forwarder {
                 Reply::Unsent => self.forget(&unit, &owner),
                 Reply::Lost if is_repeatable => self.forget(&unit, &owner),
                 Reply::Lost => return Outcome::Revoked,
+            }
+        }
+    }
+
+    /// Forwards a modifying command of an NVMe controller, and acquires the writer role if the owner asks for that. An
+    /// error is the outcome of a command that was cancelled or has waited too long.
+    async fn forward_as_writer(
+        self: &Rc<Self>,
+        controller: &Controller,
+        unit: &Arc<Unit>,
+        command: Command,
+        mut until: tokio::time::Instant,
+        cancel: &CancelToken,
+    ) -> Result<Outcome, Outcome> {
+        let (cache, lun, mut was_lost) = (self.owner_cache(&unit.id), command.lun, false);
+        loop {
+            let found = bounded(until, cancel, self.owner_of(unit, lun)).await?;
+            if was_lost && !opcode::is_read_or_write(&command.cdb) {
+                // A second execution may have another result, so the host decides.
+                return Err(Outcome::Late);
+            }
+            let Some(owner) = found else { return Ok(Outcome::ExecuteLocally) };
+            let confirmed = bounded(until, cancel, controller.confirmed()).await?;
+            let Some(note) = self.header(&owner, unit, confirmed) else {
+                self.forget(unit, &owner);
+                continue;
+            };
+            let (session, attempts, role_note) = (self.session(&owner), cache.role.completed(), *note);
+            let sent = session.submit(Command { note: Some(note), ..command.clone() });
+            match reply_or_abort(&*session, sent, lun, cancel).await.ok_or(Outcome::Cancelled)? {
+                Reply::Response(answer) if answer.status == NOT_WRITER => {
+                    let acquire = cache.role.acquire(attempts, controller, &*session, lun, role_note);
+                    bounded(until, cancel, Box::pin(acquire)).await?;
+                }
+                Reply::Response(answer) if answer.status != NOT_HERE => {
+                    return Ok(Outcome::Forwarded(Box::new(answer)));
+                }
+                Reply::Response(_) | Reply::Unsent => self.forget(unit, &owner),
+                Reply::Lost => {
+                    // The controller stays the writer, so the role does not stop the lost copy. A successful lookup
+                    // does: either the LU has a new owner, or a new login has ended the lost session. Otherwise the
+                    // host must wait until the copy is too old to start, and has locked its blocks if it did start.
+                    was_lost = true;
+                    until = until.max((confirmed + PEER_RELEASE_TIMEOUT).into());
+                    self.forget(unit, &owner);
+                }
             }
         }
     }
@@ -423,6 +485,39 @@ impl Drop for Forwarder {
         for session in self.sessions.get_mut().values() {
             session.close();
         }
+    }
+}
+
+/// Waits for the reply to a submitted command. If the command is cancelled first, aborts it and returns `None`.
+async fn reply_or_abort(
+    session: &dyn PeerSession,
+    (id, replied): (u64, oneshot::Receiver<Reply>),
+    lun: u64,
+    cancel: &CancelToken,
+) -> Option<Reply> {
+    tokio::select! {
+        biased;
+        reply = replied => Some(reply.unwrap_or(Reply::Lost)),
+        () = cancel.wait_cancelled() => {
+            session.abort(id, lun).await;
+            None
+        }
+    }
+}
+
+/// Runs one step of a command, unless the command is cancelled or reaches its deadline first.
+async fn bounded<T>(
+    until: tokio::time::Instant,
+    cancel: &CancelToken,
+    step: impl Future<Output = T>,
+) -> Result<T, Outcome> {
+    if tokio::time::Instant::now() >= until {
+        return Err(Outcome::Late);
+    }
+    tokio::select! {
+        biased;
+        () = cancel.wait_cancelled() => Err(Outcome::Cancelled),
+        result = tokio::time::timeout_at(until, step) => result.map_err(|_| Outcome::Late),
     }
 }
 

@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use super::SharedRouter;
+use crate::controller::ControllerKey;
 
 /// A function that opens a session with the given peer daemon. The login runs in the background, and commands are
 /// queued until it completes.
@@ -31,6 +32,8 @@ pub struct PeerLogin {
     pub session: Uuid,
     /// The floating portal that the host has connected to, if any.
     pub floating: Option<PortEpoch>,
+    /// The controller, if the host's session is an NVMe queue.
+    pub controller: Option<ControllerKey>,
 }
 
 /// Callback that returns true while the peer serves one of the host's LUs.

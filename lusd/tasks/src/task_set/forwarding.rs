@@ -24,6 +24,7 @@ use super::management::Waits;
 use super::nexus::ItNexus;
 use super::table::TaskTable;
 use super::task::{TaskContext, TaskState};
+use crate::controller::Origin;
 use crate::forward::{
     ForwardHeader, ForwardedCommand, Forwarder, ForwardingPeer, NOT_HERE, OWNER_LOOKUP_TIMEOUT, RemoteLu,
     SharedRouter, is_copy_isid, is_remote, new_copy_isid,
@@ -46,8 +47,8 @@ const QOS_WINDOW_DIVISOR: usize = 2;
 pub(super) struct Forwarding {
     /// The peer daemon, if this connection carries commands that the peer forwards.
     via: Option<ForwardingPeer>,
-    /// True for a peer's session that carries EXTENDED COPY I/O.
-    is_copy: bool,
+    /// See [`Forwarding::reports_abort`].
+    reports_abort: bool,
     /// Number of reads and writes that the peer has forwarded here and that are not yet added to the statistics of I/O
     /// on non-optimized paths.
     forwarded_io: u32,
@@ -56,9 +57,9 @@ pub(super) struct Forwarding {
 }
 
 impl Forwarding {
-    pub(super) fn new(via: Option<ForwardingPeer>, initiator: &InitiatorPort) -> Self {
+    pub(super) fn new(via: Option<ForwardingPeer>, initiator: &InitiatorPort, origin: &Origin) -> Self {
         let is_copy = via.is_some() && is_copy_isid(initiator.isid);
-        Self { via, is_copy, forwarded_io: 0, cancelled_steps: Vec::new() }
+        Self { via, reports_abort: is_copy || origin.is_nvme(), forwarded_io: 0, cancelled_steps: Vec::new() }
     }
 
     pub(super) fn peer(&self) -> Option<&ForwardingPeer> {
@@ -71,10 +72,10 @@ impl Forwarding {
         self.via.is_some()
     }
 
-    /// Returns true for a peer's session that carries EXTENDED COPY I/O.
+    /// Returns true if a task that another nexus aborts always gets a status: for a peer's EXTENDED COPY I/O, and for NVMe.
     #[inline]
-    pub(super) fn is_copy(&self) -> bool {
-        self.is_copy
+    pub(super) fn reports_abort(&self) -> bool {
+        self.reports_abort
     }
 
     /// Returns the session's forwarder if commands for `unit` should be forwarded.
@@ -98,6 +99,7 @@ impl Forwarding {
                 nexus.port().target_name.clone(),
                 nexus.floating(),
             )
+            .with_controller(nexus.origin().controller())
         }))
     }
 

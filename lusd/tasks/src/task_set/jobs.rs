@@ -8,7 +8,7 @@ use lusd_block::copy::abort::CopyAbort;
 use lusd_block::copy::{CHUNK_BYTES, CopyTarget};
 use lusd_block::reserve::PrRequest;
 use lusd_block::shard::CopyRequest;
-use lusd_block::shard::inbox::Outcome;
+use lusd_block::shard::inbox::{Inbox, Outcome};
 use lusd_sam::{TaskTag, Transport};
 use lusd_scsi::{ExtendedCopy, Fault, ReserveRequest, Target};
 use tokio::sync::oneshot;
@@ -17,6 +17,7 @@ use super::forwarding::remote_lu;
 use super::luns::{LunTable, Slot};
 use super::nexus::ItNexus;
 use super::task::{ScsiTask, TaskContext};
+use super::writer::Candidate;
 
 /// Callback that stops a job (a command that runs in its own async task) or stops waiting for the job. It returns a
 /// token if a peer daemon is still executing part of the job. Wait for that token before reporting the abort as
@@ -51,29 +52,51 @@ impl Jobs {
     }
 
     /// Queues a SCSI reservation request for the async task that manages the LU's reservations. Without a `request`,
-    /// asks that task to persist the settings changed by MODE SELECT instead.
+    /// asks that task to persist the settings changed by MODE SELECT instead. With a `candidate`, the request needs the
+    /// writer role.
     pub(super) fn start_reservation(
         &mut self,
         task: &ScsiTask,
         slot: &Slot,
         request: Option<ReserveRequest>,
+        candidate: Option<Candidate>,
         cx: &TaskContext<'_, impl Transport>,
     ) {
         let ScsiTask { tag, ref unit, ref stamp, .. } = *task;
         let (answer, answered) = oneshot::channel();
-        unit.pr_requests.push(PrRequest {
+        let request = PrRequest {
             request,
             nexus: slot.nexus.handle(),
             reset_generation: stamp.reset_generation,
             aborts: stamp.aborts,
             deadline: stamp.last_heard + cx.shard.service.stall_bound,
             answer,
-        });
+        };
         // If the reply channel is dropped, the result is unknown and the session must be reset.
         let outcome = async move { answered.await.map_or(Outcome::Revoked, Outcome::Reserved) };
         // Aborting the waiter cancels the reservation request if it has not started. A request that is already being
         // written to RADOS still completes, ahead of any later request.
-        let waiter = cx.inbox.spawn_outcome(tag, outcome);
+        let Some(candidate) = candidate else {
+            unit.pr_requests.push(request);
+            return self.spawn(tag, cx.inbox, outcome);
+        };
+        let unit = unit.clone();
+        self.spawn(tag, cx.inbox, async move {
+            match candidate.queue(&unit, request).await {
+                Ok(()) => outcome.await,
+                Err(refusal) => refusal,
+            }
+        });
+    }
+
+    /// Runs `outcome` as the job of the task `tag`. Stopping the job drops the future.
+    pub(super) fn spawn(
+        &mut self,
+        tag: TaskTag,
+        inbox: &Rc<Inbox>,
+        outcome: impl Future<Output = Outcome> + 'static,
+    ) {
+        let waiter = inbox.spawn_outcome(tag, outcome);
         self.0.push((
             tag,
             Box::new(move || {

@@ -72,6 +72,9 @@ impl Tasks {
         let context = Context { lun, port: self.nexus.port(), session: &self.luns };
         let mut plan = match lusd_scsi::plan(command.cdb.as_slice(), &context, slot.map(Slot::scsi)) {
             Ok(plan) => plan,
+            Err(check) if self.divert_attention(command.lun, &check, cx.proto) => {
+                return self.dispatch(command, arrived, cx);
+            }
             Err(check) => {
                 match slot {
                     // The unit attention may report aborted tasks, so it needs a response fence (RFC 7143 4.2.2.3.4).
@@ -245,7 +248,7 @@ impl Tasks {
                 self.send_forwarded(tag, forwarded, cx);
             }
             Some(TaskState::WaitDataOut { task, plan, .. }) if task.is_aborted() => {
-                end_aborted(cx.proto, tag, &task.unit, self.forwarding.is_copy(), plan.transfer_out);
+                end_aborted(cx.proto, tag, &task.unit, self.forwarding.reports_abort(), plan.transfer_out);
             }
             Some(TaskState::WaitDataOut { mut task, plan, charge, missing, data_proves_alive }) => {
                 if data_proves_alive {
@@ -305,7 +308,7 @@ impl Tasks {
                 }
                 Some(TaskState::WaitBuffer { task, plan, .. }) if task.is_aborted() => {
                     let transfer_length = plan.transfer_in.max(plan.transfer_out);
-                    end_aborted(cx.proto, tag, &task.unit, self.forwarding.is_copy(), transfer_length);
+                    end_aborted(cx.proto, tag, &task.unit, self.forwarding.reports_abort(), transfer_length);
                 }
                 Some(TaskState::WaitBuffer { task, plan, data, charge, .. }) => {
                     let charge = match charge {
@@ -342,7 +345,13 @@ impl Tasks {
                     return reject_unmapped(cx.proto, tag, unit, transfer_length);
                 };
                 if slot.nexus.aborts() != task.stamp.aborts {
-                    return end_aborted(cx.proto, tag, unit, self.forwarding.is_copy(), transfer_length);
+                    return end_aborted(
+                        cx.proto,
+                        tag,
+                        unit,
+                        self.forwarding.reports_abort(),
+                        transfer_length,
+                    );
                 }
                 let sets_mode = parameters.sets_mode();
                 match parameters.finish(slot.scsi(), &data) {
@@ -368,7 +377,7 @@ impl Tasks {
         };
         let offset = op.ranges().first().map_or(0, |range| range.offset);
         let (kind, writes) = (Kind::of(&op), op.modifies());
-        let reports_abort = self.forwarding.is_copy();
+        let reports_abort = self.forwarding.reports_abort();
         let reply =
             ResponseInfo { lun, offset, writes, reserves: false, kind, transfer_length, reports_abort };
         let request = Request { work: Work { op, data }, charge, entry: task.stamp };
@@ -386,7 +395,9 @@ impl Tasks {
         let Some(slot) = self.luns.get_mapped(task.lun, &task.unit) else {
             return reject_unmapped(cx.proto, task.tag, &task.unit, transfer_length);
         };
-        self.jobs.start_reservation(&task, slot, request, cx);
+        let changes_nothing = matches!(request, Some(ReserveRequest::Report(_) | ReserveRequest::Refused));
+        let candidate = if changes_nothing { None } else { self.candidate(slot, cx.service) };
+        self.jobs.start_reservation(&task, slot, request, candidate, cx);
         self.set_job_running(task, true, transfer_length, cx.now);
     }
 
@@ -405,7 +416,13 @@ impl Tasks {
 
     /// Records in the task table that a reservation command or an EXTENDED COPY is now running. `reserves` is true if
     /// the async task that manages the LU's reservations executes the command.
-    fn set_job_running(&mut self, task: ScsiTask, reserves: bool, transfer_length: u64, now: Instant) {
+    pub(super) fn set_job_running(
+        &mut self,
+        task: ScsiTask,
+        reserves: bool,
+        transfer_length: u64,
+        now: Instant,
+    ) {
         let ScsiTask { tag, lun, unit, stamp } = task;
         let reply = ResponseInfo {
             lun,
@@ -414,7 +431,7 @@ impl Tasks {
             reserves,
             kind: Kind::Other,
             transfer_length,
-            reports_abort: self.forwarding.is_copy(),
+            reports_abort: self.forwarding.reports_abort(),
         };
         self.table.set(tag, TaskState::Running { unit, reply, stamp, submitted: now });
     }
@@ -553,8 +570,10 @@ impl Tasks {
             return self.table.park(tag, unit, request, reply);
         }
         let slot = self.luns.get_mapped(reply.lun, &unit);
+        let needs_role = reply.writes && self.nexus.origin().is_nvme();
+        let lacks_ping = needs_role && !self.date_write(&mut request, cx.now);
         let recheck = |op: &BlockOp| {
-            let Some(nexus) = slot.map(|slot| &slot.nexus) else {
+            let Some(slot @ Slot { nexus, .. }) = slot else {
                 // The LUN has been unmapped, and the LU may belong to another host by now.
                 return Some(Outcome::Check(Fault::LogicalUnitNotSupported.into()));
             };
@@ -564,6 +583,8 @@ impl Tasks {
                 Some(Outcome::Conflict)
             } else if nexus.is_read_only() && op.modifies() {
                 Some(Outcome::Check(Fault::WriteProtected.into()))
+            } else if needs_role && (lacks_ping || !self.is_writer(slot, cx.service)) {
+                Some(Outcome::NotWriter)
             } else {
                 None
             }
@@ -581,6 +602,9 @@ impl Tasks {
                 // session is reset when the connection next checks for completed operations.
                 self.table.set(tag, TaskState::Running { unit, reply, stamp, submitted: cx.now });
                 cx.inbox.revoke();
+            }
+            Started::Done(Outcome::NotWriter) => {
+                self.hold_write(tag, unit, Request { entry: stamp, ..request }, reply, cx);
             }
             Started::Done(outcome) => {
                 if let Some(slot) = slot {
@@ -601,7 +625,7 @@ impl Tasks {
                 debug!(lu = %unit.name, "read delayed too long; returning BUSY");
                 send_status(cx.proto, tag, Status::Busy, reply.transfer_length);
             }
-            Started::Held => self.table.park(tag, unit, request, reply),
+            Started::Held => self.table.park(tag, unit, Request { entry: stamp, ..request }, reply),
             Started::Shut => self.reject_not_served(tag, &unit, &reply, cx),
         }
     }
@@ -642,6 +666,7 @@ impl Tasks {
         let task = self.table.take(tag);
         if let Some(TaskState::Running { unit, reply, stamp, submitted }) = &task
             && self.luns.get_mapped(reply.lun, unit).is_some()
+            && !matches!(outcome, Outcome::NotWriter)
         {
             self.count(reply, &outcome, stamp, *submitted, cx);
         }
@@ -655,7 +680,7 @@ impl Tasks {
             (Some(TaskState::Cancelling { unit, ended }), _) => {
                 match ended {
                     Some(transfer_length) => {
-                        end_aborted(proto, tag, &unit, self.forwarding.is_copy(), transfer_length)
+                        end_aborted(proto, tag, &unit, self.forwarding.reports_abort(), transfer_length)
                     }
                     None => proto.abandon(tag),
                 }
@@ -723,7 +748,7 @@ impl Tasks {
     pub(super) fn complete_read_capacity(&mut self, cx: &mut TaskContext<'_, impl Transport>) {
         self.table.release_capacity_waits(cx.now, |tag, wait| {
             if wait.is_aborted() {
-                end_aborted(cx.proto, tag, wait.unit(), self.forwarding.is_copy(), 0);
+                end_aborted(cx.proto, tag, wait.unit(), self.forwarding.reports_abort(), 0);
             } else {
                 wait.respond(&self.luns, self.nexus.port(), cx.proto);
             }

@@ -19,11 +19,14 @@ use crate::forward::ForwardingPeer;
 use crate::service::TaskService;
 use crate::session::Session;
 use crate::view::{TargetView, may_use};
+use crate::writer::RoleHandle;
 
 /// One LUN of a session: the mapped LU and the session's nexus with it.
 pub(super) struct Slot {
     pub(super) unit: Arc<Unit>,
     pub(super) nexus: Rc<NexusLu>,
+    /// For an NVMe queue, the writer role of its host on the LU. Created by the first write.
+    pub(super) role: OnceCell<Rc<RoleHandle>>,
     /// I/O statistics, created when the first command completes. Most LUNs of most hosts are idle and never need them.
     stats: OnceCell<Arc<IoStats>>,
 }
@@ -153,18 +156,18 @@ impl LunTable {
                 (it_nexus.membership(), target.is_read_only(&it_nexus.initiator().name, lun));
             let slot = kept.next_if(|(there, _)| *there == lun).map(|(_, slot)| slot).unwrap_or_else(|| {
                 let port = Nexus {
-                    initiator: it_nexus.initiator().clone(),
+                    initiator: it_nexus.registrant(),
                     target_port: it_nexus.port().relative_target_port,
                 };
                 let session = via.and_then(|via| via.session).map(|session| session.as_u128());
-                let first = Some(UnitAttention::PowerOn);
+                let first = (!it_nexus.origin().is_nvme()).then_some(UnitAttention::PowerOn);
                 let make =
                     || NexusLu::with_session(&unit.scsi, port, first, session).with_read_only(read_only);
                 let nexus = match membership {
                     Some(membership) => membership.session.nexus(lun, &unit, make),
                     None => Rc::new(make()),
                 };
-                Slot { unit, nexus, stats: OnceCell::new() }
+                Slot { unit, nexus, role: OnceCell::new(), stats: OnceCell::new() }
             });
             slot.nexus.set_read_only(read_only);
             self.slots.push((lun, slot));

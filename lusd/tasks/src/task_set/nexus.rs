@@ -3,6 +3,7 @@
 use crate::registry::PortEpoch;
 use lusd_scsi::{InitiatorPort, TargetPort, TaskManagementFunctions};
 
+use crate::controller::Origin;
 use crate::session::Membership;
 
 /// The two ports of a connection's I_T nexus, and the session that it shares with other connections.
@@ -11,6 +12,7 @@ pub(super) struct ItNexus {
     port: TargetPort,
     floating: Option<PortEpoch>,
     membership: Option<Membership>,
+    origin: Origin,
 }
 
 impl ItNexus {
@@ -21,6 +23,7 @@ impl ItNexus {
         placement: PortEpoch,
         task_management: TaskManagementFunctions,
         membership: Option<Membership>,
+        origin: Origin,
     ) -> Self {
         let port = TargetPort {
             target_name,
@@ -34,6 +37,7 @@ impl ItNexus {
             port,
             floating: Some(placement).filter(|placement| placement.is_floating),
             membership,
+            origin,
         }
     }
 
@@ -50,6 +54,19 @@ impl ItNexus {
     #[inline]
     pub(super) fn membership(&self) -> Option<&Membership> {
         self.membership.as_ref()
+    }
+
+    #[inline]
+    pub(super) fn origin(&self) -> &Origin {
+        &self.origin
+    }
+
+    /// Returns the initiator port by which reservations know the host. All queues of an NVMe host share one.
+    pub(super) fn registrant(&self) -> InitiatorPort {
+        match self.origin.key() {
+            Some(key) => InitiatorPort::nvme_host(&self.initiator.name, key.host_id),
+            None => self.initiator.clone(),
+        }
     }
 
     /// Returns true if the session allows more than one connection.

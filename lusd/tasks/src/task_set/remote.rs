@@ -24,6 +24,11 @@ use super::luns::Slot;
 use super::task::{Flow, Lost, ScsiTask, TaskContext, TaskState};
 use crate::forward::ForwardHeader;
 use crate::response::{check_condition, good, send_status};
+use crate::writer::RoleRequest;
+
+fn is_attention(answer: &CommandResult) -> bool {
+    SenseData::new(&answer.sense).is_some_and(|sense| sense.has_key(SenseKey::UnitAttention))
+}
 
 impl Tasks {
     /// Forwards a command for an LU that this daemon does not serve. If the command came from a peer daemon, rejects it
@@ -42,8 +47,17 @@ impl Tasks {
                 command.note.as_deref().map(|note| ForwardHeader::from_note(note).unit);
             let serves =
                 |slot: &Slot| Some(slot.unit.id) == wanted && slot.unit.scsi.access() == AccessState::Serving;
-            if slot.is_some_and(serves) {
-                return None;
+            if let Some(slot) = slot.filter(|slot| serves(slot)) {
+                let request = RoleRequest::from_cdb(&command.cdb)?;
+                let candidate = self.candidate(slot, cx.service)?;
+                let (unit, stamp) = (slot.unit.clone(), slot.stamp(arrived, cx.now));
+                self.start_role_request(
+                    ScsiTask { tag: command.tag, lun: lun?, unit, stamp },
+                    candidate,
+                    request,
+                    cx,
+                );
+                return Some(Flow::Taken);
             }
             not_here(cx.proto, command.tag);
             return Some(Flow::Taken);
@@ -55,7 +69,7 @@ impl Tasks {
         if opcode::is_discovery(&command.cdb) || forwarder.is_owner_lost(&slot.unit, command.lun) {
             return None;
         }
-        if slot.nexus.keep_path_attentions(&slot.unit.scsi) {
+        if self.has_path_attention(slot) {
             // The local device server reports the unit attention.
             return None;
         }
@@ -90,6 +104,11 @@ impl Tasks {
             self.advance_forwarded(tag, forwarded, cx);
         }
         Some(Flow::Taken)
+    }
+
+    /// Returns true if this daemon must answer the next command for another daemon's LU with a unit attention.
+    fn has_path_attention(&self, slot: &Slot) -> bool {
+        slot.nexus.keep_path_attentions(&slot.unit.scsi) && !self.nexus.origin().is_nvme()
     }
 
     /// Returns BUSY for a command that cannot get `bytes` of buffer memory.
@@ -171,6 +190,10 @@ impl Tasks {
             // its result is unknown.
             _ if forwarded.is_cancelled() => cx.proto.abandon(tag),
             Outcome::Revoked => return Err(Lost),
+            Outcome::Forwarded(answer) if self.nexus.origin().is_nvme() && is_attention(&answer) => {
+                cx.proto.report(forwarded.command().lun, &answer.sense);
+                self.restart_forwarded(tag, forwarded, cx);
+            }
             Outcome::Forwarded(answer) if self.is_duplicate_attention(&forwarded, &answer, cx) => {
                 self.repeat_forwarded(tag, forwarded, cx);
             }
@@ -254,7 +277,7 @@ impl Tasks {
         mut forwarded: Box<ForwardedTask>,
         cx: &mut TaskContext<'_, impl Transport>,
     ) {
-        let has_attention = |slot: &Slot| slot.nexus.keep_path_attentions(&slot.unit.scsi);
+        let has_attention = |slot: &Slot| self.has_path_attention(slot);
         match self.forwarding.forwarder(forwarded.unit(), &self.nexus, cx) {
             Some(forwarder) if !self.slot_of(&forwarded).is_none_or(has_attention) => {
                 forwarded.renew_cancel_token();
@@ -276,9 +299,12 @@ impl Tasks {
         let lun = Lun::from_wire(command.lun.to_be_bytes());
         let slot = lun.and_then(|lun| self.luns.get_mapped(lun, &unit));
         let context = Context { lun, port: self.nexus.port(), session: &self.luns };
-        let mut plan = match lusd_scsi::plan(command.cdb.as_slice(), &context, slot.map(Slot::scsi)) {
-            Ok(plan) => plan,
-            Err(check) => return check_condition(cx.proto, tag, &check, Some(&unit), 0),
+        let mut plan = loop {
+            match lusd_scsi::plan(command.cdb.as_slice(), &context, slot.map(Slot::scsi)) {
+                Ok(plan) => break plan,
+                Err(check) if self.divert_attention(command.lun, &check, cx.proto) => {}
+                Err(check) => return check_condition(cx.proto, tag, &check, Some(&unit), 0),
+            }
         };
         if plan.transfer_out > 0 || plan.exact_at.is_some() {
             match plan.limit_data_out(&unit.scsi, data.len() as u64) {

@@ -359,7 +359,7 @@ impl Tasks {
                 unreachable!("checked by the caller")
             }
         };
-        end_aborted(cx.proto, tag, &unit, self.forwarding.is_copy(), transfer_length);
+        end_aborted(cx.proto, tag, &unit, self.forwarding.reports_abort(), transfer_length);
     }
 
     /// Aborts the tasks selected by `is_affected`. Returns the tasks that the task management function must still wait
