@@ -18,7 +18,7 @@
 //! | the addresses of floating portals, and the agent that holds them | [`portals`] |
 //!
 //! The last three rows model code that is tied to sockets and shard threads. They follow its order of steps and its timeouts, and
-//! must be updated when those change.
+//! must be updated when those change. [`nvme`] is a separate, smaller world that runs the production task layer.
 //!
 //! Invariant: a seed always gives the same run. There is one thread, one random number generator, and a clock that advances only
 //! when every task is idle. Every `select!` is biased, no effect depends on the iteration order of a `HashMap`, and tasks that share
@@ -35,6 +35,7 @@ mod host;
 mod image;
 mod links;
 mod locks;
+mod nvme;
 mod objects;
 mod oracle;
 mod pause;

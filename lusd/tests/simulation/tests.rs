@@ -68,7 +68,7 @@ const STEPS: &[&str] = &[
 ];
 
 /// Reads a number from an environment variable.
-fn env_number(name: &str) -> Option<u64> {
+pub(crate) fn env_number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
