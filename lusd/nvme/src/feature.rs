@@ -1,0 +1,137 @@
+//! Get Features and Set Features (NVMe 1.4, 5.21), and the notices that a host can enable.
+
+use crate::{Status, log};
+
+const ARBITRATION: u8 = 0x01;
+const POWER_MANAGEMENT: u8 = 0x02;
+const TEMPERATURE_THRESHOLD: u8 = 0x04;
+const ERROR_RECOVERY: u8 = 0x05;
+/// Number of Queues.
+pub const NUMBER_OF_QUEUES: u8 = 0x07;
+const WRITE_ATOMICITY: u8 = 0x0a;
+/// Asynchronous Event Configuration.
+pub const EVENT_CONFIGURATION: u8 = 0x0b;
+/// Keep Alive Timer.
+pub const KEEP_ALIVE_TIMER: u8 = 0x0f;
+/// Host Identifier. The caller answers Get Features, whose data is the identifier from Connect.
+pub const HOST_ID: u8 = 0x81;
+
+/// An asynchronous event of the type Notice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Notice {
+    /// A namespace was added, removed or resized.
+    NamespaceChanged,
+    /// The ANA log has changed.
+    AnaChange,
+    /// The discovery log has changed.
+    DiscoveryChanged,
+}
+
+impl Notice {
+    /// The log page that describes the event.
+    #[must_use]
+    pub const fn log_id(self) -> u8 {
+        match self {
+            Self::NamespaceChanged => log::id::CHANGED_NAMESPACES,
+            Self::AnaChange => log::id::ANA,
+            Self::DiscoveryChanged => log::id::DISCOVERY,
+        }
+    }
+
+    /// The result of the Asynchronous Event Request that reports the event.
+    #[must_use]
+    pub const fn result(self) -> u64 {
+        const NOTICE: u8 = 2;
+        let information = match self {
+            Self::NamespaceChanged => 0x00,
+            Self::AnaChange => 0x03,
+            Self::DiscoveryChanged => 0xf0,
+        };
+        u32::from_le_bytes([NOTICE, information, self.log_id(), 0]) as u64
+    }
+
+    /// The event's bit in OAES and in the Asynchronous Event Configuration.
+    pub(crate) const fn mask(self) -> u32 {
+        match self {
+            Self::NamespaceChanged => 1 << 8,
+            Self::AnaChange => 1 << 11,
+            Self::DiscoveryChanged => 1 << 31,
+        }
+    }
+}
+
+/// The features of one controller. None of them can be saved.
+#[derive(Clone, Debug)]
+pub struct Features {
+    /// The keep-alive timeout.
+    pub keep_alive_ms: u32,
+    /// Number of I/O queues that the host may create.
+    pub io_queues: u16,
+    /// The Asynchronous Event Configuration.
+    pub event_mask: u32,
+    initial_keep_alive_ms: u32,
+    io_queues_max: u16,
+}
+
+impl Features {
+    /// Creates the features of a new controller.
+    #[must_use]
+    pub fn new(keep_alive_ms: u32, io_queues_max: u16) -> Self {
+        Self {
+            keep_alive_ms,
+            io_queues: io_queues_max,
+            event_mask: 0,
+            initial_keep_alive_ms: keep_alive_ms,
+            io_queues_max,
+        }
+    }
+
+    /// True if the host has enabled the notice.
+    #[must_use]
+    pub fn allows(&self, notice: Notice) -> bool {
+        self.event_mask & notice.mask() != 0
+    }
+
+    /// Executes Get Features. `select` asks for the current (0), default (1) or saved (2) value, or the capabilities (3).
+    pub fn get(&self, id: u8, select: u8) -> Result<u64, Status> {
+        const CHANGEABLE: u64 = 1 << 2;
+        const NO_BURST_LIMIT: u32 = 7;
+        let (value, capabilities) = match id {
+            // Submission queues and completion queues, each counted from 0.
+            NUMBER_OF_QUEUES => (u32::from(self.io_queues.saturating_sub(1)) * 0x1_0001, CHANGEABLE),
+            EVENT_CONFIGURATION => (self.event_mask, CHANGEABLE),
+            KEEP_ALIVE_TIMER => (self.keep_alive_ms, CHANGEABLE),
+            ARBITRATION => (NO_BURST_LIMIT, 0),
+            POWER_MANAGEMENT | TEMPERATURE_THRESHOLD | ERROR_RECOVERY | WRITE_ATOMICITY => (0, 0),
+            _ => return Err(Status::INVALID_FIELD),
+        };
+        match select {
+            0 => Ok(value.into()),
+            1 | 2 => Self::new(self.initial_keep_alive_ms, self.io_queues_max).get(id, 0),
+            3 => Ok(capabilities),
+            _ => Err(Status::INVALID_FIELD),
+        }
+    }
+
+    /// Executes Set Features. The keep-alive timer cannot be turned off.
+    pub fn set(&mut self, id: u8, save: bool, value: u32) -> Result<u64, Status> {
+        if id == HOST_ID {
+            return Err(Status::COMMAND_SEQUENCE_ERROR);
+        }
+        let current = self.get(id, 0)?;
+        match id {
+            _ if save => return Err(Status::FEATURE_NOT_SAVEABLE),
+            NUMBER_OF_QUEUES => {
+                let wanted = (value as u16).max((value >> 16) as u16).checked_add(1);
+                self.io_queues = wanted.ok_or(Status::INVALID_FIELD)?.min(self.io_queues_max);
+                return self.get(id, 0);
+            }
+            EVENT_CONFIGURATION => self.event_mask = value,
+            KEEP_ALIVE_TIMER if value == 0 => return Err(Status::KEEP_ALIVE_INVALID),
+            KEEP_ALIVE_TIMER => self.keep_alive_ms = value,
+            _ if current != u64::from(value) => return Err(Status::FEATURE_NOT_CHANGEABLE),
+            _ => {}
+        }
+        Ok(0)
+    }
+}

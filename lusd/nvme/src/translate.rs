@@ -1,0 +1,159 @@
+//! Translates NVM commands to SCSI commands (SBC-3), and SCSI results to NVMe statuses.
+
+use bytes::{BufMut, BytesMut};
+
+use crate::Status;
+use crate::command::{Sqe, io};
+use crate::wire::{put, u32_at, u64_at};
+
+const UNMAP: u8 = 0x42;
+const READ_16: u8 = 0x88;
+const COMPARE_AND_WRITE: u8 = 0x89;
+const WRITE_16: u8 = 0x8a;
+const VERIFY_16: u8 = 0x8f;
+const SYNCHRONIZE_CACHE_16: u8 = 0x91;
+const WRITE_SAME_16: u8 = 0x93;
+// Flags in byte 1 of a CDB.
+const NDOB: u8 = 0x01;
+const BYTCHK: u8 = 0x02;
+const UNMAP_BIT: u8 = 0x08;
+
+pub(crate) const GOOD: u8 = 0x00;
+const CHECK_CONDITION: u8 = 0x02;
+const RESERVATION_CONFLICT: u8 = 0x18;
+pub(crate) const TASK_SET_FULL: u8 = 0x28;
+
+const NOT_READY: u8 = 0x2;
+const MEDIUM_ERROR: u8 = 0x3;
+const ILLEGAL_REQUEST: u8 = 0x5;
+pub(crate) const UNIT_ATTENTION: u8 = 0x6;
+const DATA_PROTECT: u8 = 0x7;
+const ABORTED_COMMAND: u8 = 0xb;
+const MISCOMPARE: u8 = 0xe;
+
+/// Bytes of a Dataset Management range, and of an UNMAP block descriptor.
+const RANGE_LEN: usize = 16;
+/// The Deallocate bit in dword 11 of Dataset Management.
+const ATTRIBUTE_DEALLOCATE: u32 = 1 << 2;
+/// The Deallocate bit in dword 12 of Write Zeroes.
+const DEAC: u32 = 1 << 25;
+
+/// How an I/O command is executed.
+pub(crate) enum Translation {
+    /// A SCSI command that transfers the host's buffer as it is.
+    Scsi([u8; 16]),
+    /// The ranges must be received and given to [`unmap`].
+    Deallocate,
+    /// The command is only a hint.
+    Nothing,
+}
+
+/// Returns the first block and the number of blocks.
+pub(crate) fn extent(sqe: &Sqe) -> (u64, u32) {
+    (sqe.qword(10), (sqe.dword(12) & 0xffff) + 1)
+}
+
+fn cdb_16(opcode: u8, flags: u8, (lba, blocks): (u64, u32)) -> [u8; 16] {
+    let mut cdb = [0; 16];
+    put(&mut cdb, 0, [opcode, flags]);
+    put(&mut cdb, 2, lba.to_be_bytes());
+    put(&mut cdb, 10, blocks.to_be_bytes());
+    cdb
+}
+
+fn ranges_len(sqe: &Sqe) -> usize {
+    (usize::from(sqe.dword(10) as u8) + 1) * RANGE_LEN
+}
+
+/// Translates an I/O command. FUA is ignored, because there is no cache.
+#[inline]
+pub(crate) fn command(sqe: &Sqe, block_bytes: u32) -> Result<Translation, Status> {
+    let extent = extent(sqe);
+    let bytes = u64::from(extent.1) * u64::from(block_bytes);
+    let (cdb, bytes) = match sqe.opcode() {
+        io::READ => (cdb_16(READ_16, 0, extent), bytes),
+        io::WRITE => (cdb_16(WRITE_16, 0, extent), bytes),
+        io::COMPARE => (cdb_16(VERIFY_16, BYTCHK, extent), bytes),
+        io::FLUSH => (cdb_16(SYNCHRONIZE_CACHE_16, 0, (0, 0)), 0),
+        io::WRITE_ZEROES => {
+            let unmap = if sqe.dword(12) & DEAC != 0 { UNMAP_BIT } else { 0 };
+            (cdb_16(WRITE_SAME_16, NDOB | unmap, extent), 0)
+        }
+        // Linux always sends a buffer for 256 ranges.
+        io::DATASET_MANAGEMENT if (sqe.data_len() as usize) < ranges_len(sqe) => {
+            return Err(Status::SGL_LENGTH_INVALID);
+        }
+        io::DATASET_MANAGEMENT if sqe.dword(11) & ATTRIBUTE_DEALLOCATE == 0 => {
+            return Ok(Translation::Nothing);
+        }
+        io::DATASET_MANAGEMENT => return Ok(Translation::Deallocate),
+        _ => return Err(Status::INVALID_OPCODE),
+    };
+    // SCSI would transfer the shorter length and report a residual, which NVMe cannot express.
+    if bytes == u64::from(sqe.data_len()) {
+        Ok(Translation::Scsi(cdb))
+    } else {
+        Err(Status::SGL_LENGTH_INVALID)
+    }
+}
+
+/// Returns the CDB and the parameter list for the ranges of a [`Translation::Deallocate`].
+pub(crate) fn unmap(sqe: &Sqe, ranges: &[u8]) -> ([u8; 16], BytesMut) {
+    let len = ranges_len(sqe);
+    let mut list = BytesMut::with_capacity(8 + len);
+    list.put_u16(6 + len as u16);
+    list.put_u16(len as u16);
+    list.put_u32(0);
+    for range in ranges[..len].as_chunks::<RANGE_LEN>().0 {
+        list.put_u64(u64_at(range, 8));
+        list.put_u32(u32_at(range, 4));
+        list.put_u32(0);
+    }
+    let mut cdb = cdb_16(UNMAP, 0, (0, 0));
+    put(&mut cdb, 7, (list.len() as u16).to_be_bytes());
+    (cdb, list)
+}
+
+/// Returns the CDB for a fused Compare and Write of at most 255 blocks.
+pub(crate) fn compare_and_write(sqe: &Sqe) -> [u8; 16] {
+    cdb_16(COMPARE_AND_WRITE, 0, extent(sqe))
+}
+
+/// Returns a namespace's LUN in wire format: peripheral addressing up to 255, and flat space addressing above.
+pub(crate) fn lun(nsid: u32) -> u64 {
+    u64::from(if nsid > 0xff { nsid | 0x4000 } else { nsid }) << 48
+}
+
+/// The inverse of [`lun`].
+pub(crate) fn nsid(lun: u64) -> u32 {
+    (lun >> 48) as u32 & 0x3fff
+}
+
+/// Returns the sense key, ASC and ASCQ of sense data in either format.
+pub(crate) fn sense_code(sense: &[u8]) -> Option<(u8, u8, u8)> {
+    let [key, asc, ascq] = if sense.first()? & 0x7e == 0x72 { [1, 2, 3] } else { [2, 12, 13] };
+    Some((sense.get(key)? & 0xf, *sense.get(asc)?, *sense.get(ascq)?))
+}
+
+/// Translates the result of a failed SCSI command. Every temporary condition is a path error, because Linux retries
+/// other errors only five times.
+pub(crate) fn failure(status: u8, sense: &[u8]) -> Status {
+    match status {
+        RESERVATION_CONFLICT => Status::RESERVATION_CONFLICT,
+        CHECK_CONDITION => match sense_code(sense) {
+            Some((ABORTED_COMMAND, 0x47, _)) => Status::TRANSIENT_TRANSPORT_ERROR,
+            Some((NOT_READY | UNIT_ATTENTION | ABORTED_COMMAND, ..)) => Status::PATH_ERROR,
+            Some((MEDIUM_ERROR, 0x11, _)) => Status::UNRECOVERED_READ,
+            Some((MEDIUM_ERROR, ..)) => Status::WRITE_FAULT,
+            Some((ILLEGAL_REQUEST, 0x20, _)) => Status::INVALID_OPCODE,
+            Some((ILLEGAL_REQUEST, 0x21, _)) => Status::LBA_OUT_OF_RANGE,
+            Some((ILLEGAL_REQUEST, 0x25, _)) => Status::INVALID_NAMESPACE,
+            Some((ILLEGAL_REQUEST, ..)) => Status::INVALID_FIELD,
+            Some((DATA_PROTECT, 0x27, 0x07)) => Status::CAPACITY_EXCEEDED,
+            Some((DATA_PROTECT, ..)) => Status::WRITE_PROTECTED,
+            Some((MISCOMPARE, ..)) => Status::COMPARE_FAILURE,
+            _ => Status::INTERNAL,
+        },
+        _ => Status::PATH_ERROR,
+    }
+}
