@@ -33,6 +33,9 @@ const RUN_DIR: &str = "/var/run/ceph";
 const ENTITY_PREFIX: &str = "client.lus.";
 /// Upper limit on the default number of I/O threads (shards). More of them rarely improve performance.
 const SHARDS_DEFAULT_MAX: usize = 8;
+/// A write costs about the same in a shard, a messenger thread and a callback thread, so the default grows with the cores.
+const CORES_PER_CLIENT_THREAD: usize = 4;
+const CLIENT_THREADS_DEFAULT_MAX: usize = 4;
 
 /// The source of an option value, in increasing order of precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -410,7 +413,7 @@ impl Config {
     pub fn native_paths(&self) -> lusd_native::Paths {
         let has =
             |path| options::list_words(self.settings.text(options::NATIVE_PATHS)).any(|word| word == path);
-        lusd_native::Paths { clones: has("clones"), erasure: has("erasure") }
+        lusd_native::Paths { erasure: has("erasure") }
     }
 
     /// Copies the logging options from `early`, the configuration that was used to set up logging before the monitors'
@@ -470,7 +473,10 @@ impl Config {
             n => n,
         };
         self.data_clients = s.number("lus_data_clients");
-        self.data_client_threads = s.number("lus_data_client_threads");
+        self.data_client_threads = match s.number("lus_data_client_threads") {
+            0 => (cores / CORES_PER_CLIENT_THREAD / self.data_clients).clamp(1, CLIENT_THREADS_DEFAULT_MAX),
+            n => n,
+        };
         self.native_reads = s.text(options::NATIVE_IO) == options::NATIVE_READS;
         self.blocklist_expire = s.time("lus_blocklist_expire");
         self.drain_timeout = s.time("lus_drain_timeout");
@@ -749,6 +755,15 @@ mod tests {
         let environment = environment();
         let cli = arguments(args.split_whitespace().map(str::to_owned), &environment)?;
         Config::local(cli, &environment)
+    }
+
+    #[test]
+    fn default_number_of_client_threads_follows_the_cores() {
+        let threads =
+            |args, cores| config(args, "").unwrap().with_central(b"{}", cores).unwrap().data_client_threads;
+        assert_eq!([2, 8, 16, 64].map(|cores| threads("-i a", cores)), [1, 2, 4, 4]);
+        assert_eq!(threads("-i a --lus-data-clients 2", 16), 2);
+        assert_eq!(threads("-i a --lus-data-client-threads 1", 16), 1);
     }
 
     #[test]

@@ -16,11 +16,10 @@ const SNAPSHOT_PREFIX: &str = "snapshot_";
 /// Prefix of the metadata keys that override librbd's options.
 pub(crate) const OPTION_PREFIX: &str = "conf_";
 /// The omap keys that are read for an [`ImageHeader`], in addition to metadata.
-const KEYS: [&str; 10] = [
+const KEYS: [&str; 9] = [
     "size",
     "order",
     "features",
-    "flags",
     "stripe_unit",
     "stripe_count",
     "object_prefix",
@@ -30,8 +29,6 @@ const KEYS: [&str; 10] = [
 ];
 /// First version of a snapshot's encoding that has no embedded parent (Ceph 14).
 const SNAPSHOT_VERSION: u8 = 8;
-/// The flag of an image or a snapshot that makes librbd ignore the object map.
-const FLAG_OBJECT_MAP_INVALID: u64 = 1;
 
 /// The fields of an image's header.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,10 +47,6 @@ pub struct ImageHeader {
     pub data_pool_id: Option<i64>,
     /// The parent that the image or one of its snapshots reads from.
     pub parent: Option<ParentLink>,
-    /// The number of bytes at the start of the image that may come from the parent. A shrink lowers it for good.
-    pub parent_overlap: u64,
-    /// Whether the object map is flagged as invalid.
-    pub is_object_map_invalid: bool,
     /// The live migration that the image is part of.
     pub migration: Option<Migration>,
     /// The image metadata that the caller asked for, plus the image's overrides of the [librbd options that LUS
@@ -105,19 +98,6 @@ pub struct SnapshotEntry {
     pub uses_parent: bool,
     /// Whether the snapshot has clones or is protected. True if the header does not say.
     pub is_in_use: bool,
-    /// `None` for the encodings before Ceph 14.
-    pub content: Option<SnapshotContent>,
-}
-
-/// The fields of a snapshot that determine where its data is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SnapshotContent {
-    /// Size in bytes.
-    pub size: u64,
-    /// The number of bytes at the start of the snapshot that may come from the image's parent.
-    pub parent_overlap: u64,
-    /// Whether the snapshot's object map is flagged as invalid.
-    pub is_object_map_invalid: bool,
 }
 
 /// A cursor over Ceph's little-endian encoding.
@@ -156,16 +136,14 @@ impl<'a> Decoder<'a> {
 }
 
 impl ParentLink {
-    /// Returns the link, and the overlap of the image's current data.
-    fn decode(raw: &[u8]) -> Option<(Self, u64)> {
+    fn decode(raw: &[u8]) -> Option<Self> {
         let (version, _, mut body) = Decoder(raw).versioned()?;
         let pool_id = i64::from_le_bytes(body.array()?);
         let namespace = if version >= 2 { body.string()? } else { String::new() };
         let (image_id, snapshot_id) = (body.string()?, body.u64()?);
         // Since version 2, a flag says whether the image's current data (the head) has a parent overlap.
         let used_by_head = version < 2 || body.byte()? != 0;
-        let overlap = if used_by_head { body.u64()? } else { 0 };
-        Some((Self { pool_id, namespace, image_id, snapshot_id, used_by_head }, overlap))
+        Some(Self { pool_id, namespace, image_id, snapshot_id, used_by_head })
     }
 }
 
@@ -180,16 +158,9 @@ impl SnapshotEntry {
         let (_, compatible, mut body) = Decoder(raw).versioned()?;
         let (id, name) = (body.u64()?, body.string()?);
         if compatible < SNAPSHOT_VERSION {
-            return Some(Self {
-                id,
-                name,
-                kind: SnapshotKind::Unknown,
-                uses_parent: true,
-                is_in_use: true,
-                content: None,
-            });
+            return Some(Self { id, name, kind: SnapshotKind::Unknown, uses_parent: true, is_in_use: true });
         }
-        let (size, protection, flags) = (body.u64()?, body.byte()?, body.u64()?);
+        let (_size, protection, _flags) = (body.u64()?, body.byte()?, body.u64()?);
         let kind = match u32::from_le_bytes(body.versioned()?.2.array()?) {
             0 => SnapshotKind::User,
             1 => SnapshotKind::Group,
@@ -198,16 +169,12 @@ impl SnapshotEntry {
             _ => SnapshotKind::Unknown,
         };
         let (_timestamp, children) = (body.u64()?, u32::from_le_bytes(body.array()?));
-        let uses_parent = body.byte()? != 0;
-        let parent_overlap = if uses_parent { body.u64()? } else { 0 };
-        let is_object_map_invalid = flags & FLAG_OBJECT_MAP_INVALID != 0;
         Some(Self {
             id,
             name,
             kind,
-            uses_parent,
+            uses_parent: body.byte()? != 0,
             is_in_use: protection != 0 || children > 0,
-            content: Some(SnapshotContent { size, parent_overlap, is_object_map_invalid }),
         })
     }
 }
@@ -223,7 +190,7 @@ impl ImageHeader {
             stripe_count: number("stripe_count").unwrap_or(1).max(1),
         };
         let parent = match omap.get("parent") {
-            Some(raw) => Some(ParentLink::decode(raw)?).filter(|(parent, _)| parent.pool_id >= 0),
+            Some(raw) => Some(ParentLink::decode(raw)?).filter(|parent| parent.pool_id >= 0),
             None => None,
         };
         let migration = match omap.get("migration") {
@@ -237,9 +204,7 @@ impl ImageHeader {
             features: Features(number("features")?),
             object_prefix: field("object_prefix")?.string()?,
             data_pool_id: number("data_pool_id").and_then(|id| i64::try_from(id).ok()),
-            parent_overlap: parent.as_ref().map_or(0, |(_, overlap)| *overlap),
-            parent: parent.map(|(link, _)| link),
-            is_object_map_invalid: number("flags").unwrap_or(0) & FLAG_OBJECT_MAP_INVALID != 0,
+            parent,
             migration,
             metadata: metadata_of(omap),
         })
@@ -268,10 +233,7 @@ impl Pool {
     }
 
     /// Reads the header of an image and the entry of one snapshot, in one operation.
-    ///
-    /// # Errors
-    /// As [`image_header`](Self::image_header).
-    pub async fn read_header(
+    pub(crate) async fn read_header(
         &self,
         image_id: &str,
         metadata: &[&str],
@@ -363,9 +325,9 @@ mod tests {
         let old = versioned(1, &[&pool, &sized(b"12ab"), &snapshot, &overlap]);
         let new = versioned(2, &[&pool, &sized(b"blue"), &sized(b"12ab"), &snapshot, &[1], &overlap]);
         let flattened = versioned(2, &[&pool, &sized(b"blue"), &sized(b"12ab"), &snapshot, &[0]]);
-        assert_eq!(ParentLink::decode(&old), Some((link("", true), 4096)));
-        assert_eq!(ParentLink::decode(&new), Some((link("blue", true), 4096)));
-        assert_eq!(ParentLink::decode(&flattened), Some((link("blue", false), 0)));
+        assert_eq!(ParentLink::decode(&old), Some(link("", true)));
+        assert_eq!(ParentLink::decode(&new), Some(link("blue", true)));
+        assert_eq!(ParentLink::decode(&flattened), Some(link("blue", false)));
         for len in 0..new.len() {
             assert_eq!(ParentLink::decode(&new[..len]), None, "{len}");
         }

@@ -183,22 +183,18 @@ impl Inner {
         self.size.load(Ordering::Relaxed)
     }
 
-    fn read_size(&self) -> Result<u64> {
-        let mut size = 0;
-        // SAFETY: the handle and the output pointer are valid.
-        let rc = unsafe { sys::rbd_get_size(self.raw, &mut size) };
-        check("rbd_get_size", &self.name, rc).map(|_| size)
-    }
-
     /// Updates the cached size from librbd. May block on the cluster, so it must not run on a librbd thread or in async
     /// code.
     fn refresh(&self) -> Result<u64> {
-        let result = self.read_size();
-        if let Ok(size) = result {
+        let mut size = 0;
+        // SAFETY: the handle and the output pointer are valid.
+        let rc = unsafe { sys::rbd_get_size(self.raw, &mut size) };
+        let result = check("rbd_get_size", &self.name, rc);
+        if result.is_ok() {
             self.size.store(size, Ordering::Relaxed);
         }
         self.updates.send_replace(self.size());
-        result
+        result.map(|_| size)
     }
 
     fn new(raw: sys::rbd_image_t, name: String, id: String, mode: OpenMode, pool: Option<Pool>) -> Inner {
@@ -388,14 +384,6 @@ impl Image {
     ) -> Result<T> {
         let inner = self.inner.clone();
         blocking_in(inner.data_pool_id, op, move || call(&inner)).await
-    }
-
-    /// Asks librbd for the size. Unlike [`Image::size`], it already shows a shrink that this client is carrying out.
-    ///
-    /// # Errors
-    /// Any librbd error.
-    pub async fn current_size(&self) -> Result<u64> {
-        self.call("rbd_get_size", Inner::read_size).await
     }
 
     /// The features of the image, which can change while it is open.

@@ -21,17 +21,10 @@ const RATE_LIMITS: [&str; 2] = ["rbd_qos_bps_limit", "rbd_qos_write_bps_limit"];
 /// The other QoS limits of librbd.
 const OTHER_LIMITS: [&str; 4] =
     ["rbd_qos_iops_limit", "rbd_qos_read_iops_limit", "rbd_qos_write_iops_limit", "rbd_qos_read_bps_limit"];
-/// Makes librbd copy each object that a clone reads from its parent.
-const COPY_ON_READ: &str = "rbd_clone_copy_on_read";
 
 /// The names of the librbd options that LUS checks, and that [`ImageOptions`] therefore stores.
 pub(crate) fn checked() -> impl Iterator<Item = &'static str> {
-    IMAGE_SAFETY
-        .into_iter()
-        .map(|(name, _)| name)
-        .chain(RATE_LIMITS)
-        .chain(OTHER_LIMITS)
-        .chain([COPY_ON_READ])
+    IMAGE_SAFETY.into_iter().map(|(name, _)| name).chain(RATE_LIMITS).chain(OTHER_LIMITS)
 }
 
 /// The librbd options that LUS checks (safety settings and QoS limits), each with its value and the level that sets it:
@@ -92,11 +85,6 @@ impl ImageOptions {
     pub fn has_qos_limit(&self) -> bool {
         let mut values = RATE_LIMITS.into_iter().chain(OTHER_LIMITS).filter_map(|name| self.0.get(name));
         values.any(|(value, _)| number(value) != Some(0))
-    }
-
-    /// Whether `rbd_clone_copy_on_read` may be on.
-    pub fn copies_on_read(&self) -> bool {
-        self.0.get(COPY_ON_READ).is_some_and(|(value, _)| value != "false")
     }
 
     /// Checks that an image with these options can be written safely.

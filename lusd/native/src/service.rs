@@ -70,8 +70,6 @@ impl Client {
 /// The kinds of native reads that can be turned off separately.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Paths {
-    /// Reads of the data that a clone shares with its ancestors.
-    pub clones: bool,
     /// Reads from erasure-coded pools.
     pub erasure: bool,
 }
@@ -89,8 +87,6 @@ pub struct ObjectRead<'a> {
     pub namespace: &'a [u8],
     /// The object's name.
     pub name: &'a [u8],
-    /// The ID of the snapshot to read, or `None` for the current data.
-    pub snapshot: Option<u64>,
     /// The offset in the object.
     pub offset: u64,
     /// The number of bytes.
@@ -107,9 +103,6 @@ pub trait Requester {
 
     /// Reports that the byte at this offset of the image is beyond the end of its object.
     fn note_end(&self, offset: u64);
-
-    /// Whether the reply to a read of a snapshot may be used, if the snapshots of its pool last changed in this epoch.
-    fn accepts_snapshot_read(&self, snapshot_epoch: u32) -> bool;
 }
 
 /// The data that is needed to complete a read, or to hand it to librbd.
@@ -171,7 +164,6 @@ pub(crate) struct Diagnostics {
 pub struct Service {
     /// A copy of `switch` that the data path can read without a lock.
     enabled: AtomicBool,
-    reads_clones: AtomicBool,
     reads_erasure: AtomicBool,
     pub(crate) switch: watch::Sender<bool>,
     /// `None` while there is no working monitor session.
@@ -196,7 +188,6 @@ impl Service {
     pub fn new(enabled: bool, shards: usize, sockets_max: usize) -> Arc<Self> {
         Arc::new(Self {
             enabled: AtomicBool::new(enabled),
-            reads_clones: AtomicBool::new(false),
             reads_erasure: AtomicBool::new(false),
             switch: watch::Sender::new(enabled),
             view: watch::Sender::new(None),
@@ -242,12 +233,11 @@ impl Service {
     /// Returns the optional paths that are enabled. None is at first.
     #[inline]
     pub fn paths(&self) -> Paths {
-        Paths { clones: self.reads_clones.load(Relaxed), erasure: self.reads_erasure.load(Relaxed) }
+        Paths { erasure: self.reads_erasure.load(Relaxed) }
     }
 
     /// Selects the optional paths for all later reads.
     pub fn set_paths(&self, paths: Paths) {
-        self.reads_clones.store(paths.clones, Relaxed);
         self.reads_erasure.store(paths.erasure, Relaxed);
         let view = self.view.borrow().clone();
         if let Some(view) = view {

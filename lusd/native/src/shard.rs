@@ -90,7 +90,6 @@ impl Driver {
             epoch: routes.epoch(),
             pg: location.pg,
             shard,
-            snapshot: read.snapshot,
             hash: location.hash,
             namespace: read.namespace,
             object: read.name,
@@ -154,14 +153,6 @@ impl Driver {
     fn fall_back(&self, request: &Request, reason: Reason) {
         self.counters().count_librbd(reason);
         request.requester.fall_back(&self.shard.queue, request, reason);
-    }
-
-    /// Checks that a snapshot still existed when an OSD read it. For a removed one, it may return the current data.
-    fn check_snapshot_read(&self, pool: i64, request: &Request) -> Result<(), Reason> {
-        let routes = self.routes.borrow();
-        let routes = routes.as_ref().filter(|it| it.epoch() >= self.osd_epoch.get()).ok_or(Reason::OldMap)?;
-        let epoch = routes.view.map.pool(pool).map_err(|_| Reason::PoolUnsupported)?.snapshot_epoch();
-        if request.requester.accepts_snapshot_read(epoch) { Ok(()) } else { Err(Reason::ImageCheck) }
     }
 
     /// Stops native reads until this shard's map is as new as an OSD's.

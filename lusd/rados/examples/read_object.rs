@@ -212,7 +212,6 @@ fn main() -> Result<()> {
         epoch,
         pg: PgId { pool: pool.parse()?, seed: u32::from_str_radix(seed, 16)? },
         shard: None,
-        snapshot: None,
         hash: u32::from_str_radix(hash, 16)?,
         namespace: namespace.as_bytes(),
         object: object.as_bytes(),

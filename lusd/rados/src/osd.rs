@@ -60,8 +60,6 @@ pub struct Read<'a> {
     pub pg: PgId,
     /// The primary's shard, if the pool is erasure-coded.
     pub shard: Option<i8>,
-    /// The ID of the snapshot to read, or `None` for the current data.
-    pub snapshot: Option<u64>,
     /// The full hash of the object's name.
     pub hash: u32,
     /// The object's namespace.

@@ -132,7 +132,6 @@ fn replay(
                     epoch: events.epoch(),
                     pg: PgId { pool: pool.parse().unwrap(), seed: u32::from_str_radix(seed, 16).unwrap() },
                     shard: None,
-                    snapshot: None,
                     hash: u32::from_str_radix(hash, 16).unwrap(),
                     namespace: namespace.as_bytes(),
                     object: object.as_bytes(),

@@ -20,12 +20,11 @@ pub(crate) fn is_plain(header: &ImageHeader) -> bool {
     SUPPORTED.contains(header.features) && header.migration.is_none() && header.layout.stripe_count == 1
 }
 
-/// The data objects of an image, or of one of its snapshots.
+/// The data objects of an image.
 pub(crate) struct DataObjects {
     pub(crate) pool: i64,
     pub(crate) namespace: String,
     pub(crate) prefix: String,
-    pub(crate) snapshot: Option<u64>,
     pub(crate) object_size: u64,
     /// No read may go beyond this offset of the image.
     pub(crate) end: u64,
@@ -38,7 +37,6 @@ impl DataObjects {
             pool: header.data_pool_id.unwrap_or(pool.id()),
             namespace: pool.namespace().to_owned(),
             prefix: header.object_prefix.clone(),
-            snapshot: None,
             object_size: header.layout.object_size,
             end: header.size,
         }

@@ -2,7 +2,6 @@
 //! directly to the OSDs where [`native`] allows it.
 #![forbid(unsafe_code)]
 
-mod ancestry;
 mod data_objects;
 mod listed_objects;
 pub mod native;

@@ -3,8 +3,6 @@
 //! librbd neither reads nor discards an object that its map calls absent. Such an object can exist all the same, for
 //! example after an interrupted rollback, and its data is stale. A missing bit only sends reads to librbd. A bit that
 //! outlives the map's entry is harmless too, because the lock's owner removes an object before it marks it absent.
-//!
-//! [`Ancestry`](crate::ancestry::Ancestry) uses the same table for the opposite purpose: to know that an object is absent.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -32,11 +30,6 @@ impl ListedObjects {
         self.position(object).is_some_and(|(word, bit)| word.load(Relaxed) & bit != 0)
     }
 
-    /// Whether the table has a bit for the object, and that bit is clear.
-    pub(crate) fn lacks(&self, object: u64) -> bool {
-        self.position(object).is_some_and(|(word, bit)| word.load(Relaxed) & bit == 0)
-    }
-
     pub(crate) fn insert(&self, object: u64) {
         // Most calls change nothing, and then must not take the cache line from the shards.
         if let Some((word, bit)) = self.position(object).filter(|_| !self.contains(object)) {
@@ -44,7 +37,7 @@ impl ListedObjects {
         }
     }
 
-    /// Adds each object that the range touches.
+    /// Records that data was written successfully. librbd has then entered the objects in its map.
     pub(crate) fn note_written(&self, offset: u64, len: u64) {
         (offset / self.object_size..(offset + len).div_ceil(self.object_size))
             .for_each(|object| self.insert(object));

@@ -1,7 +1,7 @@
 //! Decides which reads of an image go directly to the OSDs, and maps them to objects.
 //!
-//! An object that exists holds all its data, also in a clone, so a read needs one object: the image's or an ancestor's.
-//! librbd serves the read if no object map lists one, or if the object is missing or ends early: only librbd knows
+//! An object that exists holds all its data, also in a clone, so a read needs one object.
+//! librbd serves the read if the object map does not list it, or if the object is missing or ends early: only librbd knows
 //! whether a shrink is under way.
 //!
 //! The first read after the takeover, and after each header change, starts a check of the image in the background.
@@ -17,14 +17,13 @@ use arc_swap::ArcSwapOption;
 use lusd_block::backend::Primitive;
 use lusd_block::buffer;
 use lusd_block::shard::ShardContext;
-use lusd_ceph::{Cluster, Features, Image, ImageHeader, ImageOptions, ObjectState, Pool, Token};
+use lusd_ceph::{Cluster, Features, Image, ImageHeader, ImageOptions, Pool, Token};
 use lusd_completion::CompletionQueue;
 use lusd_native::{Client, ObjectRead, Reason, Request, Requester, Service, SettingsSource};
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tracing::{Instrument, debug, info};
 
-use crate::ancestry::Ancestry;
 use crate::data_objects::{DataObjects, is_plain, object_name};
 use crate::listed_objects::ListedObjects;
 use crate::object_ends::ObjectEnds;
@@ -78,24 +77,10 @@ struct CheckedImage {
     /// An OSD map epoch that contains the fence of the previous owner. An OSD catches up with the epoch of a request
     /// before it replies, so no write of that owner can follow a native read.
     min_epoch: u32,
-    /// Whether native reads of ancestors were enabled.
-    reads_clones: bool,
-    /// An OSD map epoch from before the object maps were read. They lead to no snapshot that was removed by then.
-    start_epoch: u32,
-    /// Set when an ancestor's snapshot may have been removed since.
-    is_outdated: AtomicBool,
     objects: DataObjects,
-    tables: Tables,
-    ends: ObjectEnds,
-}
-
-/// The information from object maps.
-#[derive(Default)]
-struct Tables {
     /// `None` if the image has no object map.
     listed: Option<Arc<ListedObjects>>,
-    /// `None` if the image is no clone, or if librbd must read its parent.
-    ancestry: Option<Ancestry>,
+    ends: ObjectEnds,
 }
 
 impl NativeReads {
@@ -154,7 +139,7 @@ impl NativeReads {
             return Err(Reason::Disabled);
         }
         let checked = checked.load();
-        let Some(checked) = checked.as_ref().filter(|checked| checked.is_current(&client.service)) else {
+        let Some(checked) = checked.as_ref().filter(|checked| checked.is_current()) else {
             if !is_checking.swap(true, Acquire) {
                 check_wanted.notify_one();
             }
@@ -174,7 +159,6 @@ impl NativeReads {
             pool: objects.pool,
             namespace: objects.namespace.as_bytes(),
             name: &object_name(&objects.prefix, offset / objects.object_size),
-            snapshot: objects.snapshot,
             offset: offset % objects.object_size,
             len: len as u32,
         };
@@ -189,21 +173,19 @@ impl Drop for NativeReads {
 }
 
 impl CheckedImage {
-    fn is_current(&self, service: &Service) -> bool {
+    fn is_current(&self) -> bool {
         self.header_changes == self.image.header_changes()
-            && self.reads_clones == service.paths().clones
-            && !self.is_outdated.load(Relaxed)
     }
 
-    /// Returns the image or the ancestor that has the whole range in one of its objects.
+    /// Returns the image's objects if the whole range lies in one that exists.
     fn locate(&self, offset: u64, len: u64) -> Result<&DataObjects, Reason> {
         let object = self.objects.object_of(offset, len).ok_or(Reason::NotInOneObject)?;
         if self.ends.is_missing(offset + len - 1) {
             Err(Reason::ObjectAbsent)
-        } else if self.tables.listed.as_ref().is_none_or(|listed| listed.contains(object)) {
+        } else if self.listed.as_ref().is_none_or(|listed| listed.contains(object)) {
             Ok(&self.objects)
         } else {
-            self.tables.ancestry.as_ref().ok_or(Reason::ObjectAbsent)?.locate(object, offset, len)
+            Err(Reason::ObjectAbsent)
         }
     }
 
@@ -231,13 +213,6 @@ impl Requester for CheckedImage {
         }
     }
 
-    fn accepts_snapshot_read(&self, snapshot_epoch: u32) -> bool {
-        if snapshot_epoch > self.start_epoch {
-            self.is_outdated.store(true, Relaxed);
-        }
-        snapshot_epoch <= self.start_epoch && self.header_changes == self.image.header_changes()
-    }
-
     fn note_end(&self, offset: u64) {
         self.ends.note_end(offset);
     }
@@ -252,50 +227,26 @@ fn obstacle(header: &ImageHeader, options: &ImageOptions) -> Option<Reason> {
     }
 }
 
-/// Reads the header and the options of an image, and the object maps that its reads need.
+/// Reads the header and the options of an image, and its object map if it has one.
 ///
-/// The flag that marks a map as invalid only rules out reads of the parent. librbd then reads every object of the image,
-/// so any subset of those is safe.
+/// The flag that marks a map as invalid is ignored. librbd then reads every object, so any subset is safe.
 async fn read_image(
     pool: &Pool,
     image_id: &str,
     writes: &WriteTracker,
-    reads_clones: bool,
-) -> lusd_ceph::Result<(ImageHeader, ImageOptions, Tables)> {
+) -> lusd_ceph::Result<(ImageHeader, ImageOptions, Option<Arc<ListedObjects>>)> {
     let (header, options) = tokio::join!(pool.image_header(image_id, &[]), pool.image_options());
     let header = header?;
     let options = options?.with_overrides(&header);
     let (size, object_size) = (header.size, header.layout.object_size);
     let has_map = header.features.contains(Features::OBJECT_MAP);
-    let reads_parent = reads_clones
-        && has_map
-        && header.parent_overlap > 0
-        && !header.is_object_map_invalid
-        && !options.copies_on_read()
-        && obstacle(&header, &options).is_none();
     let listed = has_map.then(|| Arc::new(ListedObjects::new(size, object_size)));
-    let diverged = reads_parent.then(|| Arc::new(ListedObjects::new(header.parent_overlap, object_size)));
     // A write that completes from here on is entered in the new tables, and an earlier one is in the stored map.
     writes.listed.store(listed.clone());
-    writes.diverged.store(diverged.clone());
-    let Some(listed) = listed else { return Ok((header, options, Tables::default())) };
-    let enter = |object, state| {
-        if state == ObjectState::Exists {
-            listed.insert(object);
-        }
-        if let Some(diverged) = &diverged {
-            diverged.insert(object);
-        }
-    };
-    let is_complete = pool.scan_object_map(image_id, None, size.div_ceil(object_size), enter).await?;
-    let ancestry = match diverged {
-        // If librbd could not store an earlier write in the map, it has set the flag since the header was read.
-        Some(diverged) if is_complete && !pool.image_header(image_id, &[]).await?.is_object_map_invalid => {
-            Some(Ancestry::read(pool.cluster(), &header, diverged).await)
-        }
-        _ => None,
-    };
-    Ok((header, options, Tables { listed: Some(listed), ancestry }))
+    if let Some(listed) = &listed {
+        pool.scan_object_map(image_id, size.div_ceil(object_size), |object| listed.insert(object)).await?;
+    }
+    Ok((header, options, listed))
 }
 
 /// Checks the image whenever a read asks for it. The task holds no reference to the image while it waits for
@@ -315,13 +266,10 @@ async fn run_checks(shared: Weak<Shared>, pool: Pool, wanted: Arc<Notify>) {
             )
         };
         let Some((service, writes, image_id, header_changes)) = shared.upgrade().map(before) else { return };
-        let reads_clones = service.paths().clones;
-        let start_epoch = if reads_clones { service.newest_epoch().await } else { 0 };
-        let read = read_image(&pool, &image_id, &writes, reads_clones).await;
-        // The epoch must also cover the writes that filled the ancestors, so it is requested after they were read.
+        let read = read_image(&pool, &image_id, &writes).await;
         let min_epoch = service.newest_epoch().await;
         shared.upgrade().inspect(|shared| shared.has_check_failed.store(read.is_err(), Relaxed));
-        let (header, options, mut tables) = match read {
+        let (header, options, listed) = match read {
             Ok(read) => read,
             Err(error) => {
                 debug!(%error, "cannot check the image for native reads");
@@ -347,20 +295,13 @@ async fn run_checks(shared: Weak<Shared>, pool: Pool, wanted: Arc<Notify>) {
             );
         }
         let Some(shared) = shared.upgrade() else { return };
-        // A shrink removes objects from the map before it changes the header. The parent must not show through them.
-        if tables.ancestry.is_some() && shared.image.current_size().await.ok() != Some(header.size) {
-            tables.ancestry = None;
-        }
         shared.checked.store(Some(Arc::new(CheckedImage {
             image: shared.image.clone(),
             header_changes,
             obstacle,
             min_epoch,
-            reads_clones,
-            start_epoch,
-            is_outdated: AtomicBool::new(false),
             objects: DataObjects::of(&pool, &header),
-            tables,
+            listed,
             ends: ObjectEnds::new(header.size, header.layout.object_size),
         })));
         shared.is_checking.store(false, Release);

@@ -24,8 +24,6 @@ pub(crate) struct WriteTracker {
     image: u32,
     /// The table of the newest check of the image, if the image has an object map.
     pub(crate) listed: ArcSwapOption<ListedObjects>,
-    /// The objects that may differ from the parent, if the newest check prepared native reads of the parent.
-    pub(crate) diverged: ArcSwapOption<ListedObjects>,
 }
 
 /// A change in flight. It ends when this value is dropped, so also if librbd refuses it.
@@ -39,12 +37,7 @@ impl Drop for InFlight {
 
 impl WriteTracker {
     pub(crate) fn new(service: Arc<Service>) -> Arc<Self> {
-        Arc::new(Self {
-            image: service.recent_writes.new_image(),
-            service,
-            listed: ArcSwapOption::empty(),
-            diverged: ArcSwapOption::empty(),
-        })
+        Arc::new(Self { image: service.recent_writes.new_image(), service, listed: ArcSwapOption::empty() })
     }
 
     /// Records the start of a change, and returns the token under which it must be submitted.
@@ -53,10 +46,6 @@ impl WriteTracker {
         self.service.recent_writes.begin(range);
         let in_flight = InFlight(self.clone(), range);
         Token::observed(token, move |has_succeeded| {
-            // A change that failed may have been applied in part.
-            if let Some(diverged) = &*in_flight.0.diverged.load() {
-                diverged.note_written(offset, len);
-            }
             match (&*in_flight.0.listed.load(), change) {
                 (Some(listed), Change::Data) if has_succeeded => listed.note_written(offset, len),
                 (Some(listed), Change::Discard) if has_succeeded => listed.note_discard(offset, len),

@@ -127,9 +127,10 @@ pub const OPTIONS: &[OptionSpec] = &[
     ),
     row(
         "lus_data_client_threads",
-        Kind::Count(1, 16),
-        "1",
-        "number of messenger and callback threads in each RADOS client for image I/O",
+        Kind::Count(0, 16),
+        "0",
+        "number of messenger and callback threads in each RADOS client for image I/O; 0: a quarter of the cores, \
+         divided by lus_data_clients, from 1 to 4",
     ),
     row(
         NATIVE_IO,
@@ -142,8 +143,8 @@ pub const OPTIONS: &[OptionSpec] = &[
         NATIVE_PATHS,
         Kind::Choices(&["clones", "erasure"]),
         "erasure",
-        "use native reads also for the data that clones share with their parents (clones), and for erasure-coded \
-         pools (erasure); the admin socket can change this while the daemon runs",
+        "use native reads also for erasure-coded pools (erasure); clones is accepted but has no effect. The \
+         admin socket can change this while the daemon runs",
     ),
     row("lus_data_memory", Kind::Bytes(8 * MI, 1 << 44), "1G", "maximum I/O buffer memory of the daemon"),
     row(

@@ -20,7 +20,7 @@ from rest_api import rest
 # These only guard against a hang.
 COMMAND_S, ADMIN_SOCKET_S = 300, 60
 API_USER = "lus-model"
-NATIVE_PATHS = "clones,erasure"
+NATIVE_PATHS = "erasure"
 
 
 class Daemons(Protocol):

@@ -50,7 +50,6 @@ struct SentRead {
     request: Request,
     /// The offset in the object.
     offset: u64,
-    is_of_snapshot: bool,
 }
 
 /// The parts of a connection that exist only while its socket does.
@@ -171,7 +170,7 @@ impl Connection {
         {
             return Err(Reason::Limit);
         }
-        let request = SentRead { request, offset: op.offset, is_of_snapshot: op.snapshot.is_some() };
+        let request = SentRead { request, offset: op.offset };
         self.in_flight.push(PendingRead { tid: op.tid, pg: op.pg, sent: self.last_used, request });
         if let Some(waker) = self.waker.take() {
             waker.wake();
@@ -222,12 +221,6 @@ impl Connection {
         let reason = match data(&read) {
             Ok(data) if result >= 0 && data.len() <= request.len => {
                 self.note_success(pg, sent);
-                if read.is_of_snapshot
-                    && let Err(reason) = driver.check_snapshot_read(pg.pool, request)
-                {
-                    driver.fall_back(request, reason);
-                    return None;
-                }
                 if data.len() == request.len {
                     return Some((request.token, data));
                 }

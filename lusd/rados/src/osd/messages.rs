@@ -83,7 +83,7 @@ pub(super) fn send_read(sender: &mut Sender, read: &Read<'_>, is_sparse: bool) {
             out.put_slice(&[0; OP_BYTES - 2]);
         }
 
-        out.put_u64_le(read.snapshot.unwrap_or(SNAPSHOT_HEAD));
+        out.put_u64_le(SNAPSHOT_HEAD);
         // An empty snapshot context, and the number of the attempt.
         out.put_slice(&[0; 8 + 4 + 4]);
         out.put_u64_le(features::SUPPORTED);

@@ -14,7 +14,6 @@ const READ: Read<'static> = Read {
     epoch: 9,
     pg: PG,
     shard: None,
-    snapshot: None,
     hash: 0x5f,
     namespace: b"ns",
     object: b"name",

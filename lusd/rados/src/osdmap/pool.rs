@@ -40,7 +40,6 @@ pub struct Pool {
     pending_count: u32,
     /// `last_force_op_resend`: the OSDs drop requests of older epochs.
     resend_epoch: u32,
-    snapshot_epoch: u32,
 }
 
 /// An object's place in its pool.
@@ -61,11 +60,6 @@ impl Pool {
     /// Whether the pool is erasure-coded.
     pub fn is_erasure(&self) -> bool {
         self.is_erasure
-    }
-
-    /// Returns the last epoch in which a snapshot was created or removed in the pool.
-    pub fn snapshot_epoch(&self) -> u32 {
-        self.snapshot_epoch
     }
 
     /// Finds the PG of an object that has no locator key. The default namespace is empty.
@@ -104,9 +98,8 @@ impl Pool {
         }
         let [kind, replicas, rule, name_hash] = body.array()?;
         let (pg_count, placement_count) = (body.u32()?, body.u32()?);
-        // Two obsolete PG counts, the epoch of the last change, and the sequence number of snapshots.
-        body.take(4 + 4 + 4 + 8)?;
-        let snapshot_epoch = body.u32()?;
+        // Two obsolete PG counts, the epoch of the last change, and the sequence number and epoch of pool snapshots.
+        body.take(4 + 4 + 4 + 8 + 4)?;
         skip_list(&mut body, |snapshot| {
             snapshot.u64().and_then(|_| snapshot.versioned("snapshot", u8::MAX))
         })?;
@@ -144,7 +137,6 @@ impl Pool {
                 min_replicas,
                 pending_count,
                 resend_epoch,
-                snapshot_epoch,
             })
         };
         Ok((id, pool))
@@ -198,7 +190,6 @@ mod tests {
             min_replicas: 2,
             pending_count: pg_count,
             resend_epoch: 0,
-            snapshot_epoch: 0,
         }
     }
 
