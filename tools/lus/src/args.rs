@@ -113,7 +113,7 @@ pub(crate) enum Command {
     Export,
     /// Make the configuration match a YAML or JSON file
     Apply(spec::ApplyArgs),
-    /// Import a ceph-iscsi, LIO or tgt configuration
+    /// Import a ceph-iscsi, ceph-nvmeof, LIO or tgt configuration
     Import(import::ImportArgs),
     /// Manage a rolling upgrade of the daemons
     #[command(subcommand)]

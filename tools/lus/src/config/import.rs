@@ -1,4 +1,4 @@
-//! `lus import`: converts the configuration of another iSCSI gateway into targets, hosts, LUs, LUNs and CHAP secrets.
+//! `lus import`: converts the configuration of another gateway into targets, hosts, LUs, LUNs and CHAP secrets.
 //!
 //! ```text
 //!   FILE ──parse──► Plan ──check the images──► intents ──commit in batches──► LUS map
@@ -11,6 +11,7 @@
 //! - The import is idempotent: existing objects are kept and missing ones are added.
 
 mod ceph_iscsi;
+mod ceph_nvmeof;
 mod existing;
 mod includes;
 mod intent;
@@ -51,8 +52,9 @@ Examples:
     lus import ceph-iscsi gateway.json
     lus import lio /etc/target/saveconfig.json
     lus import tgt /etc/tgt/targets.conf --store /srv/disk.img=rbd/old1
+    lus import ceph-nvmeof rbd/nvmeof.group1.state --encryption-key key.pem
 
-Targets, hosts, LUNs, CHAP secrets, WWNs, serial numbers and block sizes are preserved, so hosts recognize their disks. Anything that changes or cannot be \
+Targets, hosts, LUNs, CHAP secrets, WWNs, namespace UUIDs, serial numbers and block sizes are preserved, so hosts recognize their disks. Anything that changes or cannot be \
 imported is reported with a remedy. Images are used in place. Stop the old gateways first, because they would break LUS's exclusive locks on the images.
 
 See doc/migrate.md for the full procedure.";
@@ -76,16 +78,18 @@ enum Kind {
     Lio,
     /// tgt's targets.conf, with the files that it includes
     Tgt,
+    /// ceph-nvmeof's state object, which is read from RADOS
+    CephNvmeof,
 }
 
 /// Arguments of `lus import`.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(crate) struct ImportArgs {
-    /// Format of the configuration file: ceph-iscsi's gateway.conf, LIO's saveconfig.json or tgt's targets.conf
+    /// Format of the configuration: ceph-iscsi's gateway.conf, LIO's saveconfig.json, tgt's targets.conf or ceph-nvmeof's state
     #[arg(value_name = "KIND")]
     kind: Kind,
-    /// Configuration file, at most 32 MiB (- for stdin)
+    /// Configuration file, at most 32 MiB (- for stdin). For ceph-nvmeof: POOL/nvmeof.GROUP.state
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// Show what would be imported without changing anything
@@ -94,6 +98,9 @@ pub(crate) struct ImportArgs {
     /// For tgt: serve the backing-store PATH from this image, such as a copy made with `rbd import`. May be repeated
     #[arg(long, value_name = "PATH=POOL/IMAGE", value_parser = store)]
     store: Vec<(String, ImageSpec)>,
+    /// For ceph-nvmeof: the gateways' encryption_key, which decrypts the hosts' keys
+    #[arg(long, value_name = "FILE")]
+    encryption_key: Option<PathBuf>,
 }
 
 /// Parses the value of `--store`.
@@ -109,7 +116,7 @@ impl ImportArgs {
     /// EINVAL if the file is not a valid configuration of this kind. Also fails if the images, the map or the secrets
     /// reject the import.
     pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
-        let mut plan = self.read()?;
+        let mut plan = self.read(session).await?;
         plan.check_limits().map_err(Failure::invalid)?;
         let map = match session.map_if_any().await? {
             Some(map) => (*map).clone(),
@@ -194,12 +201,24 @@ impl ImportArgs {
         }))
     }
 
-    fn read(&self) -> Result<Plan> {
-        let raw = text::read_file_or_stdin(&self.file, FILE_BYTES_MAX)?;
+    async fn read(&self, session: &Session) -> Result<Plan> {
         let stores: tgt::Replacements = self.store.iter().cloned().collect();
         if stores.len() < self.store.len() || (self.kind != Kind::Tgt && !stores.is_empty()) {
             return Err(Failure::invalid("--store applies only to tgt, and only once to each path"));
         }
+        if self.kind == Kind::CephNvmeof {
+            return ceph_nvmeof::read(
+                session,
+                &self.file.to_string_lossy(),
+                self.encryption_key.as_deref(),
+                self.dry_run,
+            )
+            .await;
+        }
+        if self.encryption_key.is_some() {
+            return Err(Failure::invalid("--encryption-key applies only to ceph-nvmeof"));
+        }
+        let raw = text::read_file_or_stdin(&self.file, FILE_BYTES_MAX)?;
         if self.kind == Kind::Tgt {
             let (name, mut files) = (includes::name(&self.file), includes::Files::beside(&self.file));
             return tgt::plan(&name, &includes::decoded(&raw), &mut files, &stores).map_err(Failure::invalid);
@@ -219,7 +238,7 @@ impl ImportArgs {
             json!({
                 "lu": image, "wwn": disk.wwn, "serial": disk.serial, "vendor": disk.vendor, "product": disk.product,
                 "block_size": disk.block_size, "physical_block_size": disk.physical_block_size, "read_only": disk.read_only,
-                "designators": disk.designators,
+                "designators": disk.designators, "uuid": plan.uuids.get(image),
             })
         });
         let luns = plan.luns.iter().map(|(key, image)| {
@@ -299,6 +318,9 @@ async fn prepare_lus(session: &Session, map: &LusMap, plan: &mut Plan) -> Result
                     return Err(Failure::invalid(why));
                 }
                 report_age(plan, &pool, &spec, image_id).await?;
+                if plan.uuids.contains_key(&spec) {
+                    ceph_nvmeof::report_reservations(plan, &pool, &spec).await?;
+                }
             }
             Ok::<_, Failure>(fit)
         };
@@ -321,6 +343,8 @@ async fn prepare_lus(session: &Session, map: &LusMap, plan: &mut Plan) -> Result
             product: Some(disk.product.clone()),
             read_only: disk.read_only,
             pool_id: fit.pool_id,
+            uuid: plan.uuids.get(&spec).copied(),
+            limits: plan.limits.get(&spec).copied().unwrap_or_default(),
             ..AddLu::new(LuId(Uuid::new_v4()), fit.backend)
         });
     }
@@ -413,7 +437,7 @@ fn missing_credentials(
         let old = existing.and_then(|secrets| secrets.chap(subject));
         let (initiator, target) = match login {
             ChapSetting::Kept { initiator, target } => (initiator.clone(), target.clone()),
-            ChapSetting::LockedOut => (Credentials::new(LOCKED_OUT_NAME, generate_secret()?)?, None),
+            ChapSetting::LockedOut => (Credentials::new(LOCKED_OUT_NAME, unknown_secret(subject)?)?, None),
         };
         match old {
             Some(_) if *login == ChapSetting::LockedOut => continue,
@@ -429,6 +453,17 @@ fn missing_credentials(
         with_credentials(existing, &chaps)?;
     }
     Ok(chaps)
+}
+
+/// A random secret in the form that `subject` needs.
+fn unknown_secret(subject: &Subject) -> Result<lus_map::Secret> {
+    if !subject.is_nvme() {
+        return generate_secret();
+    }
+    let mut random = [0; 32];
+    getrandom::fill(&mut random)
+        .map_err(|error| Failure::new(Errno::EIO, format!("cannot generate random numbers: {error}")))?;
+    Ok(lus_map::DhchapKey::encode(&random))
 }
 
 /// Returns `secrets` with the credentials `chaps` added, or `None` if `chaps` is empty.
@@ -483,15 +518,14 @@ fn rows(plan: &Plan) -> Vec<Vec<String>> {
     }
     for (image, disk) in &plan.disks {
         let access = if disk.read_only { ", read-only" } else { "" };
+        let identity = match plan.uuids.get(image) {
+            Some(uuid) => format!("UUID {uuid}"),
+            None => format!("WWN {}, serial {}", disk.wwn, disk.serial.trim_start()),
+        };
         rows.push(row(
             "lu",
             image,
-            format!(
-                "WWN {}, serial {}, blocks of {} bytes{access}",
-                disk.wwn,
-                disk.serial.trim_start(),
-                disk.block_size.bytes()
-            ),
+            format!("{identity}, blocks of {} bytes{access}", disk.block_size.bytes()),
         ));
     }
     for (key, image) in &plan.luns {
@@ -632,7 +666,8 @@ mod tests {
     fn import_output_contains_no_chap_secret() {
         for (kind, text) in SAMPLES {
             let plan = plan(kind, text.as_bytes()).unwrap();
-            let args = ImportArgs { kind, file: "x".into(), dry_run: true, store: Vec::new() };
+            let args =
+                ImportArgs { kind, file: "x".into(), dry_run: true, store: Vec::new(), encryption_key: None };
             let shown = format!("{:?}{}{:?}", rows(&plan), args.json(&plan), plan.skipped);
             assert!(shown.contains("CHAP as ") && !shown.contains("from-"), "{shown}");
         }

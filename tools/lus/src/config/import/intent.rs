@@ -5,7 +5,9 @@ use lus_map::change::lu::AddLu;
 use lus_map::change::lun::MapLun;
 use lus_map::change::staged::{Scope, Staged};
 use lus_map::increment::CHANGES_MAX;
-use lus_map::{Change, GroupName, Iqn, Logins, LuName, LusMap, Network, Origin, Refusal, change};
+use lus_map::{
+    Change, GroupName, Iqn, Logins, LuName, LusMap, Network, Origin, Refusal, SubsystemIdentity, change,
+};
 
 use super::plan::Plan;
 
@@ -13,6 +15,7 @@ use super::plan::Plan;
 pub(super) enum Intent {
     /// A target, whether it is open, and its address rule.
     Target(Iqn, bool, Vec<Network>),
+    Identity(Iqn, SubsystemIdentity),
     Host(Iqn, Iqn),
     Lu(Box<AddLu>),
     Lun(MapLun),
@@ -43,6 +46,7 @@ impl Intent {
             }
             Self::Host(target, host) => change::host::add(map, origin, target, host),
             Self::Lu(request) => change::lu::add(map, origin, request),
+            Self::Identity(nqn, identity) => change::nvme::set_identity(map, origin, nqn, identity),
             Self::Lun(request) => change::lun::map(map, origin, request, logins),
             Self::Group(target, name, host) => group::add(
                 map,
@@ -78,6 +82,7 @@ impl Intent {
     fn changes(&self) -> usize {
         match self {
             Self::Target(..) | Self::Host(..) | Self::Lun(_) | Self::Group(_, _, Some(_)) => 1,
+            Self::Identity(..) => 1,
             Self::Lu(_) | Self::Group(_, _, None) => 2,
             Self::GroupLun(_, hosts) => 1 + hosts,
         }
@@ -105,7 +110,9 @@ pub(super) fn intents(plan: &Plan, units: Vec<AddLu>) -> Vec<Intent> {
         });
         hosts.map(|host| Intent::Group(target.clone(), name.clone(), host)).chain(luns)
     });
-    targets.chain(hosts).chain(units).chain(luns).chain(groups).collect()
+    let identities =
+        plan.identities.iter().map(|(nqn, identity)| Intent::Identity(nqn.clone(), identity.clone()));
+    targets.chain(identities).chain(hosts).chain(units).chain(luns).chain(groups).collect()
 }
 
 /// Splits the objects to import into batches that each fit into one map change.

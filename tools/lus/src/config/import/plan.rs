@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use lus_map::change::{group::GROUPS_MAX, host::HOSTS_MAX, lu::LUS_MAX, lun::LUNS_MAX, target::TARGETS_MAX};
 use lus_map::{
-    BlockSize, Credentials, Designators, GroupName, ImageSpec, Iqn, LuName, Lun, LusMap, Network,
-    PhysicalBlockSize, Secret, Subject, Wwn,
+    BlockSize, Credentials, Designators, GroupName, ImageSpec, Iqn, Limits, LuName, Lun, LusMap, Network,
+    PhysicalBlockSize, Secret, Subject, SubsystemIdentity, Wwn,
 };
+use uuid::Uuid;
 
 /// The warning for a disk on the `rbd` backstore, which exists only in SUSE and PetaSAN kernels.
 pub(super) const SUSE_BACKSTORE_NOTE: &str = "SUSE's and PetaSAN's targets may show one block more than the image has: follow doc/migrate.md before hosts log in";
@@ -34,6 +35,12 @@ pub(super) struct Plan {
     pub(super) hosts: BTreeSet<(Iqn, Iqn)>,
     /// The LUs to add, keyed by RBD image.
     pub(super) disks: BTreeMap<ImageSpec, Disk>,
+    /// The serial numbers and models of NVMe subsystems.
+    pub(super) identities: BTreeMap<Iqn, SubsystemIdentity>,
+    /// The UUIDs of the disks that are NVMe namespaces.
+    pub(super) uuids: BTreeMap<ImageSpec, Uuid>,
+    /// The QoS limits of the disks that have any.
+    pub(super) limits: BTreeMap<ImageSpec, Limits>,
     /// The LUN mappings, keyed by target, host (`None` for all hosts) and LUN.
     pub(super) luns: BTreeMap<(Iqn, Option<Iqn>, Lun), ImageSpec>,
     /// The keys of `luns` that are mapped read-only.
@@ -532,6 +539,7 @@ impl Plan {
     pub(super) fn remove_disks(&mut self, disks: Vec<(ImageSpec, String)>) {
         for (image, why) in disks {
             self.disks.remove(&image);
+            self.uuids.remove(&image);
             self.skip(format!("disk {image}"), why);
         }
         self.luns.retain(|_, image| self.disks.contains_key(image));

@@ -1,0 +1,163 @@
+"""A small NVMe/TCP host that sends one command at a time. Shares no code with the daemon, including its DH-HMAC-CHAP."""
+
+import base64
+import hashlib
+import hmac
+import os
+import select
+import socket
+import struct
+import time
+from dataclasses import dataclass
+
+import qa
+
+FABRICS, IDENTIFY, EVENT_REQUEST = 0x7F, 0x06, 0x0C
+PATH_ERROR_TYPE = 3
+TIMEOUT_S = 90
+# The size and the constant X of each group in RFC 7919 appendix A.
+GROUPS = {1: (2048, 560316), 2: (3072, 2625351), 3: (4096, 5736041), 4: (6144, 15705020), 5: (8192, 10965728)}
+HASHES = {1: "sha256", 2: "sha384", 3: "sha512"}
+
+
+class Rejected(Exception):
+    """The controller did not accept the host."""
+
+
+@dataclass(frozen=True)
+class Host:
+    """A host's name, its keys as `DHHC-1:...`, and the only hash and group that it offers."""
+
+    nqn: str
+    key: str = ""
+    controller_key: str = ""
+    hash_id: int = 1
+    group: int = 1
+
+    @property
+    def id(self) -> bytes:
+        return hashlib.sha256(self.nqn.encode()).digest()[:16]
+
+
+def prime(group: int) -> int:
+    """Computes a group's prime from the digits of e, as RFC 7919 defines it."""
+    bits, offset = GROUPS[group]
+    e, term, n = 0, 1 << bits, 0
+    while term:
+        e, n = e + term, n + 1
+        term //= n
+    return (1 << bits) - (1 << bits - 64) + ((e >> 130) + offset << 64) - 1
+
+
+def derive(key: str, nqn: str) -> bytes:
+    _, hash_id, encoded, _ = key.split(":")
+    secret = base64.b64decode(encoded)[:-4]
+    return hmac.digest(secret, f"{nqn}NVMe-over-Fabrics".encode(), HASHES[int(hash_id)]) if int(hash_id) else secret
+
+
+class Queue:
+    """A connected and authenticated queue: the admin queue, or the I/O queue of `admin`."""
+
+    def __init__(self, portal: str, subsystem: str, host: Host, admin: "Queue | None" = None) -> None:
+        address, _, port = portal.rpartition(":")
+        self.socket = socket.create_connection((address, int(port)), TIMEOUT_S)
+        self.socket.sendall(struct.pack("<BBBBI120x", 0, 0, 128, 0, 128))
+        self._read(128)
+        data = struct.pack("<16sH238x256s256s256x", host.id, admin.controller if admin else 0xFFFF, subsystem.encode(), host.nqn.encode())
+        status, result, _ = self.execute(FABRICS, 1, (1 << 16, 31, 0) if admin else (0, 31, 120_000), data)
+        if status:
+            raise Rejected(f"Connect failed with status {status:#x}")
+        self.controller: int = result & 0xFFFF
+        self.authenticated = bool(result & 1 << 17)
+        if self.authenticated:
+            self._authenticate(subsystem, host)
+
+    def _read(self, count: int) -> bytes:
+        data = b""
+        while len(data) < count:
+            part = self.socket.recv(count - len(data))
+            if not part:
+                raise ConnectionError("the controller closed the connection")
+            data += part
+        return data
+
+    def send(self, opcode: int, nsid: int, dwords: tuple[int, ...] = (), data: bytes = b"", length: int = 0) -> None:
+        """Sends a command with `dwords` from dword 10 on, and either `data` in the capsule or room for `length` bytes."""
+        entry = struct.pack("<BBHI24xI3xB6I", opcode, 0x40, opcode, nsid, len(data) or length, 0x01 if data else 0x5A, *(*dwords, *[0] * 6)[:6])
+        self.socket.sendall(struct.pack("<BBBBI", 4, 0, 72, 72 if data else 0, 72 + len(data)) + entry + data)
+
+    def receive(self) -> tuple[int, int, bytes]:
+        """Returns the next completion's status type and code, its result, and the data."""
+        data = b""
+        while True:
+            kind, _, _, offset, length = struct.unpack("<BBBBI", self._read(8))
+            body = self._read(length - 8)
+            if kind == 5:
+                result, status = struct.unpack("<I10xH", body)
+                return status >> 1 & 0x7FF, result, data
+            qa.require(kind == 7, f"unexpected PDU of type {kind}")
+            data += body[offset - 8 :]
+
+    def execute(self, opcode: int, nsid: int, dwords: tuple[int, ...] = (), data: bytes = b"", length: int = 0) -> tuple[int, int, bytes]:
+        self.send(opcode, nsid, dwords, data, length)
+        return self.receive()
+
+    def _authenticate(self, subsystem: str, host: Host) -> None:
+        protocol, transaction, algorithm = 0xE9010100, 0x1234, HASHES[host.hash_id]
+
+        def tell(kind: bytes, body: bytes) -> None:
+            message = struct.pack("<2s2xH", kind, transaction) + body
+            qa.require(self.execute(FABRICS, 5, (protocol, len(message)), message)[0] == 0, "Authentication Send failed")
+
+        def ask(kind: bytes, body: bytes) -> bytes:
+            tell(kind, body)
+            answer = self.execute(FABRICS, 6, (protocol, 4096), length=4096)[2]
+            if answer[:2] == b"\0\xf1":
+                raise Rejected(f"authentication failed with explanation {answer[7]}")
+            return answer
+
+        if not host.key:
+            raise Rejected("the controller requires authentication")
+        challenge = ask(b"\0\0", struct.pack("<BBBxBBB29xB29x", 0, 1, 1, 1, 1, host.hash_id, host.group))
+        size, width, sequence = struct.unpack_from("<B3xHI", challenge, 6)
+        private, modulus = int.from_bytes(os.urandom(32), "big"), prime(host.group)
+        shared = pow(int.from_bytes(challenge[16 + size :][:width], "big"), private, modulus).to_bytes(width, "big")
+
+        def response(key: str, value: bytes, number: int, role: str, prover: str, verifier: str) -> bytes:
+            augmented = hmac.digest(hashlib.new(algorithm, shared).digest(), value, algorithm)
+            return hmac.digest(derive(key, prover), augmented + struct.pack("<IHx", number, transaction) + f"{role}{prover}\0{verifier}".encode(), algorithm)
+
+        ours, public = os.urandom(size), pow(2, private, modulus).to_bytes(width, "big")
+        proof = response(host.key, challenge[16:][:size], sequence, "HostHost", host.nqn, subsystem)
+        success = ask(b"\1\2", struct.pack("<BxBxHI", size, bool(host.controller_key), width, 7) + proof + ours + public)
+        if host.controller_key:
+            qa.require(success[16:][:size] == response(host.controller_key, ours, 7, "Controller", subsystem, host.nqn), "the controller's response is wrong")
+            tell(b"\1\4", bytes(10))
+
+
+class Controller:
+    """An enabled controller with one I/O queue. `identity` is its Identify Controller data, and `namespaces` has each id's descriptors."""
+
+    def __init__(self, portal: str, subsystem: str, host: Host) -> None:
+        self.admin = Queue(portal, subsystem, host)
+        self.admin.execute(FABRICS, 0, (0, 0x14, 0x460001))
+        self.identity = self._identify(1, 0)
+        self.namespaces = {nsid: self._identify(3, nsid) for nsid in struct.unpack("<1024I", self._identify(2, 0)) if nsid}
+        self.io = Queue(portal, subsystem, host, self.admin)
+        self.admin.execute(0x09, 0, (0x0B, 0x900))  # Set Features: report namespace and ANA changes.
+        self.admin.send(EVENT_REQUEST, 0)
+
+    def _identify(self, cns: int, nsid: int) -> bytes:
+        return self.admin.execute(IDENTIFY, nsid, (cns,), length=4096)[2]
+
+    def execute(self, opcode: int, nsid: int, dwords: tuple[int, ...] = (), data: bytes = b"", length: int = 0) -> tuple[int, bytes]:
+        """Runs an I/O command and returns its status and data. Like Linux, renews its event request and retries path errors."""
+        deadline = time.monotonic() + TIMEOUT_S
+        while True:
+            self.io.send(opcode, nsid, dwords, data, length)
+            while self.admin.socket in select.select([self.admin.socket, self.io.socket], [], [], TIMEOUT_S)[0]:
+                self.admin.receive()
+                self.admin.send(EVENT_REQUEST, 0)
+            status, _, received = self.io.receive()
+            if status >> 8 != PATH_ERROR_TYPE or time.monotonic() > deadline:
+                return status, received
