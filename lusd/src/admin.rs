@@ -182,6 +182,7 @@ impl Shared {
                 let parsed = report::blocking(move || serde_json::from_str::<Value>(&text)).await?;
                 parsed.map_err(|error| CommandError::new(Errno::EIO, error.to_string()))
             }
+            Command::NvmeControllers => Ok(self.serving()?.service.nvme.controllers.to_json()),
             Command::Sessions => Ok(self.serving()?.sessions()),
             Command::KillSession(tsih) => self.serving()?.kill_session(tsih).await,
             Command::Units => self.serving()?.units().await,

@@ -38,6 +38,7 @@ use lusd_control::portals::{self, PortalFinder};
 use lusd_control::rados::Rados;
 use lusd_control::rados::clients::DataClient;
 use lusd_control::rados::librbd::{self, Ceph};
+use lusd_nvme_tcp::ports::Ports;
 use lusd_peer::{HeartbeatThread, Peers};
 use lusd_rbd::settings::LibradosSettings;
 use lusd_tcp::listener::Bound;
@@ -49,7 +50,7 @@ use tracing::{error, info, warn};
 use self::front_end::IscsiFrontEnd;
 use self::retry::{PersistentFailure, RetryPolicy, StartupBackoff, StartupReporter, step};
 use crate::admin::Admin;
-use crate::config::{Config, Environment};
+use crate::config::{Config, Environment, with_port};
 use crate::data_path::DataPath;
 use crate::links;
 use crate::log::Log;
@@ -337,9 +338,12 @@ async fn register(
     }
     process::limit_caches(config.shards, config.data_clients * config.data_client_threads);
     let service = DataPath::with_health_checks(config.limits.clone(), config.shards, health_checks.clone());
-    let iscsi = service.iscsi.clone();
-    let secrets =
-        secrets::follow(&control, &config.pool, move |secrets| iscsi.authenticator.set(secrets)).await?;
+    let (iscsi, nvme) = (service.iscsi.clone(), service.nvme.clone());
+    let secrets = secrets::follow(&control, &config.pool, move |secrets| {
+        nvme.authenticator.set(secrets.clone());
+        iscsi.authenticator.set(secrets);
+    })
+    .await?;
     let native = lusd_native::Service::new(config.native_reads, config.shards, process::native_sockets_max());
     native.set_paths(config.native_paths());
     let options = options.for_images().tuned(config.data_client_threads);
@@ -453,6 +457,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
     running.monitor_credentials(&store, again);
     let settings = LibradosSettings(running.control.clone());
     running.plane.spawn(TaskKind::Monitor, running.native.clone().run(settings, health_checks.clone()));
+    running.serve_nvme(finder.clone());
     let announce = portals::follow(
         finder,
         store.clone(),
@@ -497,6 +502,28 @@ async fn connect_clients(rados: &Arc<dyn Rados>, count: usize) -> anyhow::Result
 }
 
 impl Running {
+    /// Starts the tasks that open the NVMe/TCP ports while a subsystem exists, and record them in the map.
+    fn serve_nvme(&mut self, finder: PortalFinder) {
+        let (listening, open) = watch::channel(Vec::new());
+        let portals = self.config.nvme_portals.clone();
+        let ports = Ports {
+            service: self.service.nvme.clone(),
+            discovery: self
+                .config
+                .nvme_discovery_port
+                .map(|port| with_port(&portals, port))
+                .unwrap_or_default(),
+            portals,
+            listening,
+            applied: self.plane.reconciler().epoch.clone(),
+            stop: self.plane.front_end().stop_signal(),
+        };
+        tokio::spawn(ports.run());
+        let (me, maps) = (self.plane.key().clone(), self.plane.map_watch().maps());
+        self.plane
+            .spawn(TaskKind::Announcer, portals::follow_nvme(finder, self.store.clone(), me, maps, open));
+    }
+
     /// Starts the task that serves the floating portals which the map places on this daemon.
     fn hold_floating_portals(&mut self, helper: Arc<Helper>) {
         let keeper = helper.clone();

@@ -13,6 +13,7 @@ use std::time::Duration;
 use lus_map::DaemonId;
 use lusd_ceph::ClusterOptions;
 use lusd_iscsi_tcp::service::{IDLE_PING_DELAY, IscsiLimits, Redirect};
+use lusd_nvme_tcp::service::NvmeLimits;
 use lusd_tasks::service::BufferLimits;
 
 use crate::data_path::Limits;
@@ -534,6 +535,14 @@ impl Config {
                     _ => Duration::ZERO,
                 },
                 protocol: Arc::new(iscsi),
+            },
+            nvme: NvmeLimits {
+                connections: s.number("lus_connections_max"),
+                logins: s.number("lus_logins_max"),
+                sessions: s.number("lus_sessions_max"),
+                connect_timeout: s.time("lus_login_timeout"),
+                send_timeout: s.time("lus_send_timeout"),
+                ..NvmeLimits::default()
             },
             ..Limits::default()
         };

@@ -1,4 +1,4 @@
-//! Assembles the data path: the block layer, the task layer and the iSCSI front end.
+//! Assembles the data path: the block layer, the task layer and the front ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,6 +6,7 @@ use std::time::Duration;
 use lusd_block::service::{BlockService, STALL_BOUND};
 use lusd_common::health::HealthChecks;
 use lusd_iscsi_tcp::service::{IscsiLimits, IscsiService, open_peer_session};
+use lusd_nvme_tcp::service::{NvmeLimits, NvmeService};
 use lusd_tasks::registry::Sessions;
 use lusd_tasks::service::{BufferLimits, TaskService};
 
@@ -19,11 +20,18 @@ pub struct Limits {
     pub buffers: BufferLimits,
     /// Limits of the iSCSI front end.
     pub iscsi: IscsiLimits,
+    /// Limits of the NVMe/TCP front end.
+    pub nvme: NvmeLimits,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { stall_bound: STALL_BOUND, buffers: BufferLimits::default(), iscsi: IscsiLimits::default() }
+        Self {
+            stall_bound: STALL_BOUND,
+            buffers: BufferLimits::default(),
+            iscsi: IscsiLimits::default(),
+            nvme: NvmeLimits::default(),
+        }
     }
 }
 
@@ -45,6 +53,8 @@ pub struct DataPath {
     pub tasks: Arc<TaskService>,
     /// The iSCSI front end.
     pub iscsi: Arc<IscsiService>,
+    /// The NVMe/TCP front end.
+    pub nvme: Arc<NvmeService>,
 }
 
 impl DataPath {
@@ -53,12 +63,20 @@ impl DataPath {
         Self::with_health_checks(limits, shards, Arc::default())
     }
 
+    /// Returns the numbers of failed and of rate-limited authentications, over both front ends.
+    pub fn authentication_failures(&self) -> (u64, u64) {
+        let (iscsi, nvme) =
+            (self.iscsi.failure_limiter.counters(), self.nvme.authenticator.limiter.counters());
+        (iscsi.failed + nvme.failed, iscsi.rejected + nvme.rejected)
+    }
+
     /// Like [`DataPath::new`], but raises its health checks in an existing set.
     pub fn with_health_checks(limits: Limits, shards: usize, health_checks: Arc<HealthChecks>) -> Self {
         let sessions = Arc::<Sessions>::default();
         let block = BlockService::new(shards, limits.stall_bound, health_checks, sessions.clone());
         let tasks = TaskService::new(block.clone(), sessions, limits.buffers, open_peer_session);
         let iscsi = IscsiService::new(tasks.clone(), limits.iscsi);
-        Self { block, tasks, iscsi }
+        let nvme = NvmeService::new(tasks.clone(), limits.nvme);
+        Self { block, tasks, iscsi, nvme }
     }
 }

@@ -120,6 +120,17 @@ const DAEMON: &[Metric] = &[
     row("leader", Kind::Gauge, "", "1 if this daemon is the leader"),
 ];
 
+const NVME: &[Metric] = &[
+    row("controllers", Kind::Gauge, "", "NVMe I/O controllers"),
+    row("io_queues", Kind::Gauge, "", "I/O queues of all NVMe controllers"),
+    row(
+        "writer_changes_total",
+        Kind::Counter,
+        "",
+        "Times that an NVMe host moved its writes for a disk to another controller",
+    ),
+];
+
 const NATIVE: &[Metric] = &[
     row("reads_total", Kind::Counter, "nrd", "Reads that went directly to an OSD"),
     row("connections", Kind::Gauge, "", "Connections to OSDs for native reads"),
@@ -281,7 +292,7 @@ impl DaemonState {
         let mut groups = vec![self.gateway(), self.daemon(), self.health(), self.floating_portals(&map)];
         groups.push(all(&reading));
         let counts = self.native.counts();
-        groups.extend([native(&counts), native_fallbacks(&counts)]);
+        groups.extend([native(&counts), native_fallbacks(&counts), self.nvme()]);
         groups.extend(of_units(&reading, &served, &map));
         groups.push(of_hosts(&reading));
         groups.push(self.host_states(&view));
@@ -291,7 +302,12 @@ impl DaemonState {
 
     /// Collects only the daemon-wide metrics, which have no labels.
     pub fn own_metrics(&self) -> Vec<Group> {
-        vec![self.daemon(), all(&self.service.block.stats.read(&[])), native(&self.native.counts())]
+        vec![
+            self.daemon(),
+            all(&self.service.block.stats.read(&[])),
+            native(&self.native.counts()),
+            self.nvme(),
+        ]
     }
 
     fn gateway(&self) -> Group {
@@ -312,12 +328,12 @@ impl DaemonState {
 
     fn daemon(&self) -> Group {
         let (service, Counts { serving, waiting }) = (&self.service, *self.counts.borrow());
-        let logins = service.iscsi.failure_limiter.counters();
+        let (logins_failed, logins_rejected) = service.authentication_failures();
         let values = [
             service.tasks.sessions.list().len() as u64,
             service.tasks.sessions.connections() as u64,
-            logins.failed,
-            logins.rejected,
+            logins_failed,
+            logins_rejected,
             service.tasks.memory.used() as u64,
             service.tasks.buffers.total as u64,
             lusd_ceph::heap_bytes().unwrap_or(0) as u64,
@@ -330,6 +346,12 @@ impl DaemonState {
             u64::from(self.leads.borrow().is_some()),
         ];
         Group { name: "lus", metrics: DAEMON, rows: vec![(Vec::new(), values.map(Value::Number).into())] }
+    }
+
+    fn nvme(&self) -> Group {
+        let (controllers, queues) = self.service.nvme.controllers.counts();
+        let values = [controllers as u64, queues as u64, self.service.tasks.writers.vacancies()];
+        Group { name: "lus_nvme", metrics: NVME, rows: vec![(Vec::new(), values.map(Value::Number).into())] }
     }
 
     fn floating_portals(&self, map: &LusMap) -> Group {

@@ -50,7 +50,8 @@ fn update_health_checks(service: &DataPath) {
         );
         service.block.health_checks.raise_full("data memory", text);
     }
-    let refused = service.iscsi.refused_logins(Instant::now()).into_iter().map(|failure| {
+    let refused = [service.iscsi.refused_logins(Instant::now()), service.nvme.refused_logins(Instant::now())];
+    let refused = refused.into_iter().flatten().map(|failure| {
         let text = format!("{}: {}", failure.attempt, failure.cause);
         (
             HealthSubject::Host {
@@ -126,7 +127,7 @@ pub async fn report(cluster: Cluster, sources: Sources) {
         update_health_checks(&service);
         service.block.op_tracker.expire(Instant::now());
         let Counts { serving, waiting } = *counts.borrow();
-        let logins = service.iscsi.failure_limiter.counters();
+        let (logins_failed, logins_rejected) = service.authentication_failures();
         let health_checks = service.block.health_checks.report().with_names(&maps.borrow());
         let status = [
             (ID_KEY, id.to_string()),
@@ -136,8 +137,8 @@ pub async fn report(cluster: Cluster, sources: Sources) {
             ("leader", if leads.borrow().is_some() { "true" } else { "false" }.to_owned()),
             ("connections", service.tasks.sessions.connections().to_string()),
             ("data_memory_used", service.tasks.memory.used().to_string()),
-            ("logins_failed", logins.failed.to_string()),
-            ("logins_turned_away", logins.rejected.to_string()),
+            ("logins_failed", logins_failed.to_string()),
+            ("logins_turned_away", logins_rejected.to_string()),
             (
                 LINKS_KEY,
                 connectivity.as_ref().map(|connectivity| links(&connectivity.borrow())).unwrap_or_default(),

@@ -21,6 +21,7 @@ FORBIDDEN = {
     "lusd-tasks": ("lusd-ceph", "lusd-iscsi", "lusd-rbd"),
     "lusd-tcp": ("lusd-iscsi", "lusd-ceph", "lusd-rbd", "lusd-control"),
     "lusd-iscsi-tcp": ("lusd-ceph", "lusd-rbd", "lusd-control"),
+    "lusd-nvme-tcp": ("lusd-ceph", "lusd-rbd", "lusd-control", "lusd-iscsi", "lusd-iscsi-tcp"),
     "lusd-control": ("lusd-iscsi", "lusd-iscsi-tcp"),
 }
 # The modules of lus-map. Outside its tests, each may use only those before it.

@@ -87,6 +87,9 @@ codes! {
     DaemonSocket "LUS_DAEMON_SOCKET" Warn, "1 daemon has no admin socket", "{} daemons have no admin socket",
         "a daemon cannot open its admin socket, so `ceph daemon` commands fail; disks are still served", "stop the process that uses the socket, \
          fix its directory, or change admin_socket";
+    NvmePortal "LUS_NVME_PORTAL" Warn, "1 NVMe port is closed", "{} NVMe ports are closed",
+        "a daemon cannot listen on an NVMe/TCP port, and keeps trying; iSCSI is not affected", "stop the process that uses the port, \
+         or change lus_nvme_portals or lus_nvme_discovery_port";
     DaemonFull "LUS_DAEMON_FULL" Warn, "1 portal or daemon is at a resource limit", "{} portals or daemons are at a resource limit",
         "a daemon has reached a limit on open files, threads or memory, or a limit set by an option, so it cannot \
          start, accept more connections, logins or sessions, or buffer command data", "raise the limit named by lus health detail, and restart the daemon";

@@ -180,7 +180,9 @@ impl QueueAuthentication {
     fn new_transaction(&self) -> Result<Box<Transaction>, Status> {
         let nonces = Nonces::draw(getrandom::fill).map_err(|_| Status::INTERNAL.retryable())?;
         let keys = self.authenticator.keys(&self.subsystem, &self.host);
-        let party = |nqn: &str, key: Option<&DhchapKey>| Party::new(nqn, key.map(|key| (key.hash_id(), key.expose())));
+        let party = |nqn: &str, key: Option<&DhchapKey>| {
+            Party::new(nqn, key.map(|key| (key.hash_id(), key.expose())))
+        };
         let host = party(&self.host, keys.as_ref().map(|keys| &keys.host));
         let subsystem = party(&self.subsystem, keys.as_ref().and_then(|keys| keys.controller.as_ref()));
         Ok(Box::new(Transaction::new(host, subsystem, nonces)))
@@ -201,7 +203,12 @@ impl QueueAuthentication {
     }
 
     fn fetch(&mut self, length: usize) -> Result<Step, Status> {
-        if self.unfetched.as_ref().and_then(|step| step.answer.as_ref()).is_some_and(|answer| answer.len() > length) {
+        if self
+            .unfetched
+            .as_ref()
+            .and_then(|step| step.answer.as_ref())
+            .is_some_and(|answer| answer.len() > length)
+        {
             return Err(Status::INVALID_FIELD);
         }
         self.unfetched.take().ok_or(Status::COMMAND_SEQUENCE_ERROR)

@@ -199,13 +199,15 @@ impl Transaction {
         private: Option<&PrivateKey>,
         reply: &Reply<'_>,
     ) -> Result<Step, Failure> {
-        let shared = private.map(|key| key.shared_secret(reply.public).ok_or(Failure::Payload)).transpose()?;
+        let shared =
+            private.map(|key| key.shared_secret(reply.public).ok_or(Failure::Payload)).transpose()?;
         let session_key = shared.map(|shared| digest::digest(algorithm.digest_algorithm(), &shared));
         let id = self.id.to_le_bytes();
         let response = |challenge: Challenge<'_>, role: &[u8], prover: &Party, verifier: &Party| {
             const NO_SECURE_CHANNEL: &[u8] = &[0];
             let augmented = session_key.map(|key| sign(algorithm, key.as_ref(), &[challenge.value]));
-            let (value, sequence) = (augmented.as_deref().unwrap_or(challenge.value), challenge.sequence.to_le_bytes());
+            let (value, sequence) =
+                (augmented.as_deref().unwrap_or(challenge.value), challenge.sequence.to_le_bytes());
             let names = format!("{}\0{}", prover.nqn, verifier.nqn);
             let key = prover.key.as_deref()?;
             Some(sign(algorithm, key, &[value, &sequence, &id, NO_SECURE_CHANNEL, role, names.as_bytes()]))
@@ -216,13 +218,17 @@ impl Transaction {
             return Err(Failure::WrongKey);
         }
         let Some(theirs) = reply.challenge else {
-            return Ok(Step { answer: Some(message::success(self.id, right.len(), &[])), verdict: Some(Ok(())) });
+            return Ok(Step {
+                answer: Some(message::success(self.id, right.len(), &[])),
+                verdict: Some(Ok(())),
+            });
         };
         if theirs.value == ours.value {
             return Err(Failure::Payload);
         }
         // Fail if there is no key: some hosts accept a Success1 without a response, and would trust any controller.
-        let proof = response(theirs, b"Controller", &self.subsystem, &self.host).ok_or(Failure::NoControllerKey)?;
+        let proof =
+            response(theirs, b"Controller", &self.subsystem, &self.host).ok_or(Failure::NoControllerKey)?;
         self.expected = Expected::Success;
         Ok(Step { answer: Some(message::success(self.id, proof.len(), &proof)), verdict: None })
     }

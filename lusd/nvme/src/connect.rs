@@ -71,7 +71,8 @@ impl Connect {
 /// Reads a NUL-terminated NQN. Control characters are rejected, because names appear in logs and listings.
 fn nqn(field: &[u8]) -> Option<String> {
     let name = std::ffi::CStr::from_bytes_until_nul(&field[..=NQN_BYTES_MAX]).ok()?.to_str().ok()?;
-    (name.starts_with("nqn.") && !name.contains(char::is_control)).then(|| name.to_owned())
+    (name.starts_with("nqn.") && !name.contains(|c: char| c.is_control() || c.is_whitespace()))
+        .then(|| name.to_owned())
 }
 
 /// Why a Connect fails. Linux stops reconnecting after a status with Do Not Retry.

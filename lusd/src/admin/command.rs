@@ -26,6 +26,8 @@ pub enum Command {
     ConfigSet(String, String),
     /// `dump_hosts`
     Hosts,
+    /// `nvme controller ls`
+    NvmeControllers,
     /// `session ls`
     Sessions,
     /// `session kill`, with the TSIH.
@@ -139,6 +141,12 @@ const COMMANDS: &[Row] = &[
         "show how many reads went directly to the OSDs, and why the others did not",
         |_| Ok(Command::NativeStatus),
     ),
+    row(
+        "nvme controller ls",
+        &[],
+        "list NVMe controllers, and why recent ones ended or were refused",
+        |_| Ok(Command::NvmeControllers),
+    ),
     row("perf dump", &[LOGGER, COUNTER], "dump the daemon's perf counters", |given| {
         Ok(Command::Perf(Show::Values, given.filter()?))
     }),
@@ -148,7 +156,9 @@ const COMMANDS: &[Row] = &[
     row("session kill", &[TSIH], "close a session; the host may log in again immediately", |given| {
         Ok(Command::KillSession(given.number(TSIH)?))
     }),
-    row("session ls", &[], "list this daemon's iSCSI sessions", |_| Ok(Command::Sessions)),
+    row("session ls", &[], "list this daemon's iSCSI sessions and NVMe controllers", |_| {
+        Ok(Command::Sessions)
+    }),
     row("status", &[], "show the state of this daemon", |_| Ok(Command::Status)),
     row("version", &[], "show the lusd version", |_| Ok(Command::Version)),
 ];

@@ -12,12 +12,13 @@ use super::command::{Command, CommandError, Filter};
 use crate::metrics::perf::Show;
 
 /// The sections besides `hosts`. Any client that can read the map can fetch them, so none may contain a secret.
-const SECTIONS: [(&str, Command); 11] = [
+const SECTIONS: [(&str, Command); 12] = [
     ("version", Command::Version),
     ("status", Command::Status),
     ("options", Command::ConfigShow),
     ("changed_options", Command::ConfigDiff),
     ("sessions", Command::Sessions),
+    ("nvme", Command::NvmeControllers),
     ("lus", Command::Units),
     ("native_reads", Command::NativeStatus),
     ("ops_in_flight", Command::InFlight),

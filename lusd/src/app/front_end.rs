@@ -51,6 +51,11 @@ impl IscsiFrontEnd {
         Ok(Self { sessions: service.tasks.sessions.clone(), shards, addresses, accepting, stop_accepting })
     }
 
+    /// Returns the signal that closes further listeners together with the daemon's own.
+    pub(super) fn stop_signal(&self) -> watch::Receiver<bool> {
+        self.stop_accepting.subscribe()
+    }
+
     /// Returns the function with which the portal agent listens on floating portals.
     pub(super) fn floating_listener(&self, service: Arc<IscsiService>) -> Listen {
         let (own, stop) = (self.addresses.clone(), self.stop_accepting.subscribe());

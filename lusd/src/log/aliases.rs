@@ -18,7 +18,7 @@ const ALIASES: [(&str, &[&str]); 8] = [
     ),
     ("lusd::lun::owner", &["lusd_control::owner"]),
     ("lusd::map", &["lusd_control::map", "lusd::links"]),
-    ("lusd::net", &["lusd_iscsi_tcp::connection", "lusd_block::shard"]),
+    ("lusd::net", &["lusd_iscsi_tcp::connection", "lusd_nvme_tcp", "lusd_block::shard"]),
     ("lusd::sessions", &["lusd_tasks", "lusd_iscsi_tcp::authentication"]),
     ("lusd::forward", &["lusd_tasks::forward", "lusd_iscsi_tcp::peer_session"]),
     ("lusd::peer", &["lusd_peer"]),

@@ -114,6 +114,12 @@ impl Listeners {
         self.listeners.iter().map(AsFd::as_fd).collect()
     }
 
+    /// Like [`run`](Self::run), for listeners that may outlive the shards. Dropping the result closes them.
+    pub fn spawn(self, service: Arc<dyn Acceptor>, stop: &watch::Receiver<bool>) -> tokio::task::JoinSet<()> {
+        let serve = |listener| accept(listener, service.clone(), None, Arc::default(), stop.clone());
+        self.listeners.into_iter().map(serve).collect()
+    }
+
     /// Accepts connections until `stop` becomes true or its sender is dropped.
     pub async fn run(
         self,

@@ -26,7 +26,8 @@ impl PrivateKey {
     /// Returns `None` for the NULL group and for unknown groups.
     pub(super) fn new(group: u8, random: &[u8; EXPONENT_BYTES]) -> Option<Self> {
         let digits: String = PRIMES.get(usize::from(group).checked_sub(1)?)?.split_whitespace().collect();
-        let prime = BoxedUint::from_be_hex(&digits, digits.len() as u32 * 4).expect("the prime is hexadecimal");
+        let prime =
+            BoxedUint::from_be_hex(&digits, digits.len() as u32 * 4).expect("the prime is hexadecimal");
         let field = BoxedMontyParams::new_vartime(Odd::new(prime.clone()).expect("the prime is odd"));
         let exponent = BoxedUint::from_be_slice_truncated(random, EXPONENT_BYTES as u32 * 8);
         Some(Self { prime, field, exponent })

@@ -79,14 +79,19 @@ impl<'a> Reply<'a> {
         let (response, rest) = rest.split_at_checked(hash_bytes)?;
         let (value, rest) = rest.split_at_checked(hash_bytes)?;
         let public = rest.get(..usize::from(u16::from_le_bytes([low, high])))?;
-        let challenge = (is_mutual == 1).then_some(Challenge { value, sequence: u32::from_le_bytes(*sequence) });
+        let challenge =
+            (is_mutual == 1).then_some(Challenge { value, sequence: u32::from_le_bytes(*sequence) });
         (usize::from(length) == hash_bytes && is_mutual <= 1).then_some(Self { response, challenge, public })
     }
 }
 
 /// Encodes DH-HMAC-CHAP_Success1. `response` is empty unless the controller authenticates.
 pub(super) fn success(transaction: u16, hash_bytes: usize, response: &[u8]) -> Vec<u8> {
-    encode(SUCCESS_1, transaction, &[&[hash_bytes as u8, 0, u8::from(!response.is_empty())], &[0; 7], response])
+    encode(
+        SUCCESS_1,
+        transaction,
+        &[&[hash_bytes as u8, 0, u8::from(!response.is_empty())], &[0; 7], response],
+    )
 }
 
 /// Encodes AUTH_Failure1.

@@ -1,0 +1,193 @@
+//! The namespaces and ANA states that one controller reports, and their changes.
+//!
+//! A namespace ID that now means another LU stays inactive until the host has completed a scan without it. Otherwise
+//! writes for the old disk would reach the new one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use lusd_block::lu::Unit;
+use lusd_nvme::identify;
+use lusd_nvme::log::{self, AnaGroup, AnaState};
+use lusd_tasks::view::View;
+
+use crate::access::Refusal;
+use crate::controller::Controller;
+
+/// The part that a controller plays among the paths of its host.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum PathState {
+    /// The controller is optimized for the namespaces that this daemon owns.
+    Preferred,
+    /// The host has an older controller at this daemon.
+    #[default]
+    Spare,
+    /// The daemon is about to stop.
+    Leaving,
+}
+
+/// An active namespace.
+pub(super) struct Namespace {
+    pub(super) unit: Arc<Unit>,
+    blocks: u64,
+    read_only: bool,
+    uuid: [u8; 16],
+    ana_group: u16,
+}
+
+impl Namespace {
+    pub(super) fn describe(&self) -> identify::Namespace {
+        let scsi = &self.unit.scsi;
+        identify::Namespace {
+            blocks: scsi.blocks(),
+            block_bytes: scsi.block_size().bytes() as u32,
+            object_bytes: scsi.limits().object_bytes,
+            read_only: self.read_only,
+            ana_group: self.ana_group.into(),
+            uuid: self.uuid,
+        }
+    }
+
+    fn attributes(&self) -> (u64, bool, [u8; 16]) {
+        (self.blocks, self.read_only, self.uuid)
+    }
+}
+
+/// The namespaces of one controller.
+#[derive(Default)]
+pub(super) struct Namespaces {
+    active: BTreeMap<u32, Namespace>,
+    /// The IDs that are inactive only because the host may take them for another LU.
+    withheld: BTreeSet<u32>,
+    /// The formerly active IDs that the host's latest scan has found missing.
+    seen_missing: BTreeSet<u32>,
+    /// The contents of the Changed Namespace List.
+    changed: BTreeSet<u32>,
+    own_group: u16,
+    path_state: PathState,
+    ana_changes: u64,
+    /// True if a namespace has changed since the host was last told.
+    pub(super) needs_notice: bool,
+    /// True if an ANA state or group has changed since the host was last told.
+    pub(super) needs_ana_notice: bool,
+}
+
+impl Namespaces {
+    pub(super) fn get(&self, nsid: u32) -> Option<&Namespace> {
+        self.active.get(&nsid)
+    }
+
+    /// Reloads the namespaces, and records the differences. Fails if the host has lost its access.
+    pub(super) fn load(&mut self, view: &View, controller: &Controller) -> Result<(), Refusal> {
+        let ((target, subsystem), host) = (controller.path.authorize(view)?, &controller.path.host);
+        let (mut before, was_withheld) =
+            (std::mem::take(&mut self.active), std::mem::take(&mut self.withheld));
+        self.own_group = view.group_tag;
+        for (lun, unit) in target.luns_of(host) {
+            let (nsid, Some(mapped)) = (u32::from(lun.number()), subsystem.namespaces.get(&lun)) else {
+                continue;
+            };
+            if !controller.bind_namespace(nsid, unit.id) {
+                self.withheld.insert(nsid);
+                if !was_withheld.contains(&nsid) {
+                    self.note_change(nsid);
+                }
+                continue;
+            }
+            let read_only = target.is_read_only(host, lun) || unit.scsi.is_write_protected();
+            let new = Namespace {
+                blocks: unit.scsi.blocks(),
+                unit,
+                read_only,
+                uuid: mapped.uuid,
+                ana_group: mapped.ana_group,
+            };
+            let old = before.remove(&nsid);
+            if old.as_ref().map(Namespace::attributes) != Some(new.attributes()) {
+                self.note_change(nsid);
+            }
+            if old.is_some_and(|old| old.ana_group != new.ana_group) {
+                self.note_ana_change();
+            }
+            self.seen_missing.remove(&nsid);
+            self.active.insert(nsid, new);
+        }
+        before.into_keys().for_each(|nsid| self.note_change(nsid));
+        Ok(())
+    }
+
+    fn note_change(&mut self, nsid: u32) {
+        self.changed.insert(nsid);
+        self.ana_changes += 1;
+        self.needs_notice = true;
+    }
+
+    fn note_ana_change(&mut self) {
+        self.ana_changes += 1;
+        self.needs_ana_notice = true;
+    }
+
+    pub(super) fn set_path_state(&mut self, state: PathState) {
+        if std::mem::replace(&mut self.path_state, state) != state {
+            self.note_ana_change();
+        }
+    }
+
+    /// Makes the present state the one against which changes are reported.
+    pub(super) fn forget_changes(&mut self) {
+        self.changed.clear();
+        (self.needs_notice, self.needs_ana_notice) = (false, false);
+    }
+
+    /// Frees the IDs that the host's previous scan has removed, now that the host begins another.
+    pub(super) fn begin_scan(&mut self, view: &View, controller: &Controller) {
+        if !self.seen_missing.is_empty() {
+            std::mem::take(&mut self.seen_missing)
+                .into_iter()
+                .for_each(|nsid| controller.release_namespace(nsid));
+            // A loss of access ends the controller in its next round.
+            let _ = self.load(view, controller);
+        }
+    }
+
+    /// Returns the Active Namespace ID list, from the first ID above `after`.
+    pub(super) fn list(&mut self, after: u32, controller: &Controller) -> Vec<u8> {
+        for nsid in controller.bound_namespaces() {
+            if nsid > after
+                && !self.active.contains_key(&nsid)
+                && self.seen_missing.insert(nsid)
+                && self.withheld.contains(&nsid)
+            {
+                // Ask for the second scan, which finds the new namespace.
+                self.note_change(nsid);
+            }
+        }
+        identify::active_namespaces(after, self.active.keys().copied())
+    }
+
+    /// Returns the Changed Namespace List, and empties it unless the host retains the event.
+    pub(super) fn changed_log(&mut self, retain_event: bool) -> Vec<u8> {
+        let page = log::changed_namespaces(self.changed.iter().copied());
+        if !retain_event {
+            self.changed.clear();
+        }
+        page
+    }
+
+    /// Returns the ANA log. A namespace is in the group of its owner, and other daemons serve it by forwarding.
+    pub(super) fn ana_log(&self, groups_only: bool) -> Vec<u8> {
+        let mut members = BTreeMap::from([(self.own_group, Vec::new())]);
+        for (nsid, namespace) in &self.active {
+            members.entry(namespace.ana_group).or_default().push(*nsid);
+        }
+        let groups = members.into_iter().map(|(group, namespaces)| {
+            let state = match self.path_state {
+                PathState::Leaving => AnaState::Inaccessible,
+                PathState::Preferred if group == self.own_group => AnaState::Optimized,
+                PathState::Preferred | PathState::Spare => AnaState::NonOptimized,
+            };
+            AnaGroup { id: group.into(), state, namespaces }
+        });
+        log::ana(self.ana_changes, &groups.collect::<Vec<_>>(), groups_only)
+    }
+}

@@ -1,0 +1,131 @@
+//! Identify and Get Log Page.
+
+use std::time::{Duration, Instant};
+
+use lus_map::nvme::{NAMESPACES_MAX, SLOT_MAX};
+use lusd_nvme::identify::{self, cns};
+use lusd_nvme::log::{self, LogRequest};
+use lusd_nvme::{NSID_MAX, Queue, Status};
+
+use super::{AdminQueue, Reply};
+
+const FIRMWARE: &str = env!("CARGO_PKG_VERSION");
+/// The serial number and model of a discovery controller.
+const DISCOVERY_IDENTITY: (&str, &str) = ("discovery", "LUS");
+/// How long Identify waits for an image's size to be read again, before it returns the last known size.
+const SIZE_REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The bit of the ANA log's specific field that omits the namespaces (RGO).
+const RETURN_GROUPS_ONLY: u8 = 1;
+
+/// An Identify for a namespace of another owner, which waits so that all paths report the same size after a resize.
+pub(super) struct SizeWait {
+    cid: u16,
+    nsid: u32,
+    refresh: u64,
+    deadline: Instant,
+}
+
+impl AdminQueue {
+    pub(super) fn identify(
+        &mut self,
+        cid: u16,
+        cns: u8,
+        nsid: u32,
+        csi: u8,
+        now: Instant,
+    ) -> Result<Reply, Status> {
+        let data = match cns {
+            cns::CONTROLLER => self.identify_controller()?,
+            _ if self.controller.path.is_discovery() => return Err(Status::INVALID_FIELD),
+            cns::NAMESPACE | cns::DESCRIPTORS | cns::COMMAND_SET_NAMESPACE
+                if !(1..=NSID_MAX).contains(&nsid) =>
+            {
+                return Err(Status::INVALID_NAMESPACE);
+            }
+            cns::NAMESPACE => {
+                if let Some(refresh) =
+                    self.namespaces.get(nsid).and_then(|it| it.unit.request_size_refresh(now))
+                {
+                    self.size_waits.push(SizeWait {
+                        cid,
+                        nsid,
+                        refresh,
+                        deadline: now + SIZE_REFRESH_TIMEOUT,
+                    });
+                    return Ok(Reply::Later);
+                }
+                self.identify_namespace(nsid)
+            }
+            cns::DESCRIPTORS => {
+                self.namespaces.get(nsid).ok_or(Status::INVALID_NAMESPACE)?.describe().descriptors()
+            }
+            cns::ACTIVE_NAMESPACES if nsid >= u32::MAX - 1 => return Err(Status::INVALID_NAMESPACE),
+            cns::ACTIVE_NAMESPACES => {
+                if nsid == 0 {
+                    self.namespaces.begin_scan(&self.service.tasks.view(), &self.controller);
+                }
+                self.namespaces.list(nsid, &self.controller)
+            }
+            cns::COMMAND_SET_NAMESPACE if csi == 0 => Vec::new(),
+            cns::COMMAND_SET_CONTROLLER if csi == 0 => identify::command_set_controller(),
+            _ => return Err(Status::INVALID_FIELD),
+        };
+        Ok(Reply::Data(data))
+    }
+
+    fn identify_controller(&self) -> Result<Vec<u8>, Status> {
+        let (view, path) = (self.service.tasks.view(), &self.controller.path);
+        let (serial, model) = if path.is_discovery() {
+            DISCOVERY_IDENTITY
+        } else {
+            let (_, subsystem) = path.authorize(&view).map_err(|_| Status::INTERNAL)?;
+            (subsystem.serial.as_str(), subsystem.model.as_str())
+        };
+        let controller = identify::Controller {
+            id: self.controller.id,
+            subsystem: &path.subsystem,
+            serial,
+            model,
+            firmware: FIRMWARE,
+            ana_groups: SLOT_MAX.into(),
+            namespaces_max: NAMESPACES_MAX,
+        };
+        Ok(controller.encode(&self.service.limits.protocol))
+    }
+
+    /// Returns a namespace's data structure. That of an inactive namespace is all zeroes.
+    fn identify_namespace(&self, nsid: u32) -> Vec<u8> {
+        self.namespaces.get(nsid).map(|namespace| namespace.describe().encode()).unwrap_or_default()
+    }
+
+    pub(super) fn complete_size_waits(&mut self, proto: &mut Queue, now: Instant) {
+        for wait in std::mem::take(&mut self.size_waits) {
+            if now >= wait.deadline
+                || self.namespaces.get(wait.nsid).is_none_or(|it| it.unit.is_size_refreshed(wait.refresh))
+            {
+                proto.complete_with_data(wait.cid, self.identify_namespace(wait.nsid));
+            } else {
+                self.size_waits.push(wait);
+            }
+        }
+    }
+
+    pub(super) fn log_page(&mut self, request: &LogRequest) -> Result<Vec<u8>, Status> {
+        let is_discovery = self.controller.path.is_discovery();
+        let page = match request.id {
+            log::id::DISCOVERY if is_discovery => self.discovery.encode(),
+            _ if is_discovery => return Err(Status::INVALID_LOG_PAGE),
+            log::id::ERROR => log::error(),
+            log::id::SMART => log::smart(),
+            log::id::FIRMWARE => log::firmware(FIRMWARE),
+            log::id::EFFECTS => log::effects(),
+            log::id::ANA => self.namespaces.ana_log(request.specific & RETURN_GROUPS_ONLY != 0),
+            log::id::CHANGED_NAMESPACES => {
+                self.namespaces.begin_scan(&self.service.tasks.view(), &self.controller);
+                self.namespaces.changed_log(request.retain_event)
+            }
+            _ => return Err(Status::INVALID_LOG_PAGE),
+        };
+        request.window(page)
+    }
+}

@@ -1,0 +1,330 @@
+//! The task that drives one queue. It moves data between the socket, the protocol state machine ([`Queue`]) and the
+//! queue's role. Each round processes all available work before writing, so that one system call sends many responses.
+
+mod connect;
+mod end;
+
+use std::io::{self, IoSlice};
+use std::net::{IpAddr, SocketAddr};
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::BufMut;
+use lusd_block::shard::{Incoming, Shard};
+use lusd_common::clock;
+use lusd_nvme::{Connect, Event as ProtocolEvent, Queue, Request, Status};
+use lusd_tasks::registry::{ConnectionHandle, Stop};
+use lusd_tasks::task_set::{Event, Flow};
+use smallvec::SmallVec;
+use tokio::net::TcpStream;
+use tracing::{Instrument, debug, info_span, warn};
+
+use self::connect::Login;
+pub(crate) use self::end::End;
+use crate::admin::AdminQueue;
+use crate::authentication::Completion;
+use crate::io_queue::IoQueue;
+use crate::service::NvmeService;
+
+/// Maximum slices per vectored write.
+const IO_SLICES: usize = 128;
+/// Maximum socket reads in one round, before the connection yields to other tasks on the shard.
+const READS_PER_ROUND: usize = 16;
+/// Interval at which blocked tasks and unsent output are polled.
+const TICK: Duration = Duration::from_millis(250);
+/// Interval at which an idle I/O queue wakes up. The admin queue watches the host.
+const IDLE_TICK: Duration = Duration::from_secs(3600);
+
+/// A connection being handed to a shard.
+pub(crate) struct Accepted {
+    pub(crate) service: Arc<NvmeService>,
+    pub(crate) stream: std::net::TcpStream,
+    /// The protocol state and the unanswered Connect, if the connection began on another shard.
+    pub(crate) moved: Option<(Queue, Box<Connect>)>,
+}
+
+impl Incoming for Accepted {
+    fn serve(self: Box<Self>, shard: Rc<Shard>) -> Pin<Box<dyn Future<Output = ()>>> {
+        Box::pin(serve(shard, self))
+    }
+}
+
+async fn serve(shard: Rc<Shard>, accepted: Box<Accepted>) {
+    let Accepted { service, stream, moved } = *accepted;
+    let (Ok(peer), Ok(portal)) = (stream.peer_addr(), stream.local_addr()) else {
+        return debug!("connection closed before it could be served");
+    };
+    let health_checks = &service.tasks.block.health_checks;
+    let stream = match stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)) {
+        Ok(stream) => stream,
+        Err(error) => {
+            health_checks
+                .raise_full(&portal.to_string(), format!("hosts cannot connect to {portal}: {error}"));
+            return warn!(%peer, %error, "cannot serve a connection");
+        }
+    };
+    let (address, max, now) = (peer.ip().to_canonical(), service.limits.logins, clock::now());
+    let handle = service.tasks.sessions.register(Arc::default(), address);
+    if service.tasks.sessions.begin_login(&handle, portal, address, max) {
+        let text =
+            format!("too many pending logins at {portal}, closing the oldest: lus_logins_max is {max}");
+        health_checks.raise_full(&portal.to_string(), text);
+    }
+    let (proto, connect) = moved.unzip();
+    let mut connection = Connection {
+        proto: proto.unwrap_or_else(|| Queue::new(service.limits.protocol, now)),
+        role: Role::Connecting { until: now + service.limits.connect_timeout },
+        login: None,
+        output_since: None,
+        stalls: shard.heartbeat(now),
+        shard,
+        service,
+        stream,
+        address,
+        portal,
+        handle,
+    };
+    let served = async {
+        let Err(end) = connection.run(connect).await;
+        connection.end(end).await;
+    };
+    served.instrument(info_span!("connection", %peer)).await;
+}
+
+/// The purpose that a connection has.
+enum Role {
+    /// Connect or authentication has not completed.
+    Connecting {
+        until: Instant,
+    },
+    /// The host has been told of its refusal, and is expected to close the connection.
+    Refused {
+        until: Instant,
+    },
+    Admin(Box<AdminQueue>),
+    Io(Box<IoQueue>),
+}
+
+struct Connection {
+    shard: Rc<Shard>,
+    service: Arc<NvmeService>,
+    stream: TcpStream,
+    address: IpAddr,
+    portal: SocketAddr,
+    handle: Arc<ConnectionHandle>,
+    proto: Queue,
+    role: Role,
+    /// Set by a Connect that was accepted.
+    login: Option<Box<Login>>,
+    /// While the socket cannot take all queued output, the last time at which any of it was sent.
+    output_since: Option<Instant>,
+    /// The number of times that the shard had stalled when the connection started.
+    stalls: u64,
+}
+
+impl Connection {
+    async fn run(&mut self, connect: Option<Box<Connect>>) -> Result<std::convert::Infallible, End> {
+        if let Some(connect) = connect {
+            self.connect(connect).await?;
+        }
+        let mut timer = pin!(tokio::time::sleep(TICK));
+        loop {
+            let now = clock::now();
+            if self.round(now).await? {
+                tokio::task::yield_now().await;
+                continue;
+            }
+            // A premature wakeup is cheaper than moving the timer in every round.
+            let wakeup = self.next_wakeup(now).into();
+            if wakeup < timer.deadline() || timer.is_elapsed() {
+                timer.as_mut().reset(wakeup);
+            }
+            let wants_input = self.proto.read_target().limit > 0;
+            tokio::select! {
+                biased;
+                () = self.handle.notify.notified() => {}
+                ready = self.stream.writable(), if self.proto.output_len() > 0 => ready?,
+                ready = self.stream.readable(), if wants_input => ready?,
+                () = memory_freed(&self.role) => {}
+                completion = authentication_step(&mut self.login) => self.authenticate(completion).await?,
+                () = &mut timer => {}
+            }
+        }
+    }
+
+    fn next_wakeup(&self, now: Instant) -> Instant {
+        let of_role = match &self.role {
+            Role::Connecting { until } | Role::Refused { until } => *until,
+            Role::Admin(admin) => admin.next_wakeup(now),
+            Role::Io(io) => {
+                let tick = now + if io.tasks.is_idle(&self.proto) { IDLE_TICK } else { TICK };
+                io.tasks.next_admission().map_or(tick, |admission| admission.min(tick))
+            }
+        };
+        let send_check = self.output_since.map(|_| now + TICK);
+        self.proto.next_timeout().into_iter().chain(send_check).fold(of_role, Instant::min)
+    }
+
+    /// Handles completions and timers, reads input and writes output. Returns true if the socket may hold more input.
+    async fn round(&mut self, now: Instant) -> Result<bool, End> {
+        if self.shard.heartbeat(now) != self.stalls {
+            return Err(End::Reset("the daemon stalled; the host may have timed out its commands"));
+        }
+        match self.handle.stop() {
+            // The admin queue handles a logout request, and the I/O queues serve until it ends them.
+            Stop::No | Stop::Logout => {}
+            Stop::LoggedOut => return Err(End::WithController),
+            Stop::Close => return Err(End::CloseRequested),
+            Stop::Evict => return Err(End::Evicted),
+            Stop::Reset => return Err(End::Reset("the daemon cannot serve I/O, or the session was killed")),
+        }
+        if self.proto.next_timeout().is_some_and(|timeout| timeout <= now) {
+            self.proto.handle_timeout(now);
+        }
+        match &mut self.role {
+            Role::Io(io) => io.begin_round(&mut self.proto, now)?,
+            Role::Admin(admin) => admin.begin_round(now)?,
+            Role::Connecting { until } if now >= *until => {
+                return Err(End::Reset("Connect or authentication timed out"));
+            }
+            Role::Refused { until } if now >= *until => return Err(End::Refused),
+            Role::Connecting { .. } | Role::Refused { .. } => {}
+        }
+        let mut reads = 0;
+        self.events(now).await?;
+        while reads < READS_PER_ROUND && self.read()? {
+            reads += 1;
+            self.events(clock::now()).await?;
+        }
+        loop {
+            match &mut self.role {
+                Role::Io(io) => {
+                    io.handle(Event::AllRead, &mut self.proto, clock::now())?;
+                }
+                Role::Admin(admin) => admin.finish_round(&mut self.proto, now)?,
+                Role::Connecting { .. } | Role::Refused { .. } => {}
+            }
+            self.write()?;
+            // Both steps can produce events: a finished abort, or input that a full output queue has held up.
+            let unsent = self.proto.output_len();
+            if !self.events(clock::now()).await? && self.proto.output_len() == unsent {
+                return Ok(reads == READS_PER_ROUND);
+            }
+        }
+    }
+
+    /// Handles the events of the input that has been read. Returns true if there were any.
+    async fn events(&mut self, now: Instant) -> Result<bool, End> {
+        let mut has_events = false;
+        loop {
+            let event = self.proto.poll(now, |nsid| match &self.role {
+                Role::Io(io) => io.block_bytes(nsid),
+                _ => Err(Status::AUTHENTICATION_REQUIRED),
+            });
+            let Some(event) = event else { return Ok(has_events) };
+            has_events = true;
+            match (event, &mut self.role) {
+                (ProtocolEvent::Command(command), Role::Io(io)) => {
+                    if io.handle(Event::Command(command), &mut self.proto, now)? == Flow::NoMemory {
+                        return Ok(true);
+                    }
+                }
+                (ProtocolEvent::DataOut { tag, data }, Role::Io(io)) => {
+                    io.handle(Event::DataOut { tag, data }, &mut self.proto, now)?;
+                }
+                (ProtocolEvent::DataOutFailed { tag, condition }, Role::Io(io)) => {
+                    io.handle(Event::DataOutFailed { tag, condition }, &mut self.proto, now)?;
+                }
+                (ProtocolEvent::AbortDone { cid, aborted }, Role::Io(io)) => io.finish_aborts(cid, aborted),
+                (ProtocolEvent::Connect(connect), _) => Box::pin(self.connect(connect)).await?,
+                (ProtocolEvent::Request { cid, request }, _) => {
+                    Box::pin(self.request(cid, request, now)).await?
+                }
+                (ProtocolEvent::Closed(reason), _) => return Err(End::Protocol(reason)),
+                // The admin queue finds the changes that unit attentions announce by comparing views.
+                _ => {}
+            }
+        }
+    }
+
+    async fn request(&mut self, cid: u16, request: Request, now: Instant) -> Result<(), End> {
+        match (request, &mut self.login, &mut self.role) {
+            (_, _, Role::Refused { .. }) => self.proto.complete(cid, Err(Status::AUTHENTICATION_REQUIRED)),
+            (Request::AuthenticationSend { cdw10, message }, Some(login), _) => {
+                login.authentication.send(cid, cdw10, &message)
+            }
+            (Request::AuthenticationReceive { cdw10, length }, Some(login), _) => {
+                login.authentication.receive(cid, cdw10, length)
+            }
+            (request, _, Role::Admin(admin)) => admin.execute(cid, request, &mut self.proto, now).await?,
+            _ => self.proto.complete(cid, Err(Status::AUTHENTICATION_REQUIRED)),
+        }
+        Ok(())
+    }
+
+    /// Performs one read. Returns false if the socket is empty or the protocol cannot accept more input.
+    fn read(&mut self) -> Result<bool, End> {
+        let target = self.proto.read_target();
+        if target.limit == 0 {
+            return Ok(false);
+        }
+        match self.stream.try_read_buf(&mut (&mut *target.buf).limit(target.limit)) {
+            Ok(0) => Err(End::Eof),
+            Ok(n) => {
+                self.proto.received(n);
+                Ok(true)
+            }
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Writes until the output queue is empty or the socket would block.
+    fn write(&mut self) -> Result<(), End> {
+        let waiting = self.proto.output_len();
+        while self.proto.output_len() > 0 {
+            let written = {
+                let mut slices = SmallVec::<[_; IO_SLICES]>::new();
+                slices.resize(self.proto.io_slices().min(IO_SLICES), IoSlice::new(&[]));
+                let n = self.proto.fill_io_slices(&mut slices);
+                self.stream.try_write_vectored(&slices[..n])
+            };
+            match written {
+                Ok(n) => self.proto.sent(n),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Err(error) => return Err(error.into()),
+            }
+            self.output_since = None;
+        }
+        let left = self.proto.output_len();
+        if let Role::Io(io) = &mut self.role
+            && io.tasks.has_unsent()
+        {
+            io.tasks.record_sent(&self.service.tasks, waiting.saturating_sub(left), left);
+        }
+        if left > 0
+            && clock::since(*self.output_since.get_or_insert_with(clock::now))
+                > self.service.limits.send_timeout
+        {
+            return Err(End::Reset("send timed out: the host is not reading responses"));
+        }
+        Ok(())
+    }
+}
+
+/// Resolves when buffer memory that a command waits for may be available.
+async fn memory_freed(role: &Role) {
+    match role {
+        Role::Io(io) if io.tasks.waits_for_memory() => io.memory.freed().await,
+        _ => std::future::pending().await,
+    }
+}
+
+async fn authentication_step(login: &mut Option<Box<Login>>) -> Completion {
+    match login {
+        Some(login) => login.authentication.next().await,
+        None => std::future::pending().await,
+    }
+}

@@ -1,0 +1,203 @@
+//! Connect and authentication. A queue affects its controller, and other controllers, only once it is authenticated.
+
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::sync::Arc;
+use std::time::Duration;
+
+use lusd_common::clock;
+use lusd_nvme::Connect;
+use lusd_tasks::login_tracker::TrackedLogin;
+use lusd_tasks::registry::ConnectionId;
+use tracing::{info, warn};
+
+use super::{Connection, End, Role};
+use crate::access::{Path, Refusal};
+use crate::admin::AdminQueue;
+use crate::authentication::{Completion, QueueAuthentication};
+use crate::controller::Controller;
+use crate::io_queue::IoQueue;
+
+/// How long a refused connection stays open. If it closed at once, Linux could report that instead of the cause.
+const REFUSED_LINGER: Duration = Duration::from_secs(2);
+
+/// The result of an accepted Connect.
+pub(super) struct Login {
+    path: Path,
+    pub(super) queue_id: u16,
+    keep_alive_ms: u32,
+    pub(super) controller: Arc<Controller>,
+    pub(super) authentication: QueueAuthentication,
+}
+
+impl Connection {
+    pub(super) async fn connect(&mut self, connect: Box<Connect>) -> Result<(), End> {
+        if !matches!(self.role, Role::Connecting { .. }) {
+            return Err(End::Refused);
+        }
+        // The listener alternates between shards, which could put all admin queues on one and all I/O on another.
+        let shard =
+            (usize::from(connect.controller_id) + usize::from(connect.queue_id)) % self.shard.service.shards;
+        if connect.queue_id != 0 && shard != self.shard.index {
+            return Err(End::MoveToShard(shard, connect));
+        }
+        let path = Path {
+            host: connect.host.clone(),
+            host_id: connect.host_id,
+            address: self.address,
+            subsystem: connect.subsystem.clone(),
+            portal: self.portal,
+        };
+        if let Err(refusal) = self.admit(&path, &connect).await {
+            path.report(&refusal, &self.service);
+            self.proto.reject_connect(refusal.error());
+            self.role = Role::Refused { until: clock::now() + REFUSED_LINGER };
+        }
+        self.begin_role()
+    }
+
+    async fn admit(&mut self, path: &Path, connect: &Connect) -> Result<(), Refusal> {
+        let (service, view) = (&self.service, self.service.tasks.view());
+        let Connect { queue_id, keep_alive_ms, .. } = *connect;
+        if service.tasks.block.is_isolated() {
+            return Err(Refusal::Unavailable);
+        }
+        if !path.is_discovery() {
+            path.authorize(&view)?;
+            if queue_id == 0 && keep_alive_ms == 0 {
+                return Err(Refusal::NoKeepAlive);
+            }
+        }
+        let authentication = QueueAuthentication::begin(
+            &service.authenticator,
+            &path.subsystem,
+            &path.host,
+            path.address,
+            clock::now(),
+        )
+        .map_err(|_| Refusal::RateLimited)?;
+        let controller = match queue_id {
+            0 => service.controllers.create(path, &self.handle, &view)?,
+            _ => service.controllers.find(path, connect.controller_id).ok_or(Refusal::NoController)?,
+        };
+        let (id, is_authenticated) = (controller.id, authentication.is_authenticated());
+        let login = self.login.insert(Box::new(Login {
+            path: path.clone(),
+            queue_id,
+            keep_alive_ms,
+            controller,
+            authentication,
+        }));
+        if !path.is_discovery()
+            && service.tasks.sessions.is_full(&login.controller.nexus(), service.limits.sessions)
+        {
+            return Err(Refusal::Sessions(service.limits.sessions));
+        }
+        if is_authenticated {
+            self.role = self.establish().await?;
+        }
+        self.proto.accept_connect(id, !is_authenticated);
+        Ok(())
+    }
+
+    /// Completes an authentication command, and acts on the verdict if it was the last.
+    pub(super) async fn authenticate(&mut self, completion: Completion) -> Result<(), End> {
+        let Completion { cid, result, verdict } = completion;
+        match result {
+            Ok(data) if !data.is_empty() => self.proto.complete_with_data(cid, data),
+            other => self.proto.complete(cid, other.map(|_| 0)),
+        }
+        let is_connecting = matches!(self.role, Role::Connecting { .. });
+        let role = match verdict {
+            Some(Ok(())) if is_connecting => self.establish().await,
+            Some(Err(cause)) => Err(Refusal::Authentication(cause)),
+            _ => return Ok(()),
+        };
+        if let (Err(refusal), Some(login)) = (&role, &self.login) {
+            login.path.report(refusal, &self.service);
+        }
+        self.role = match role {
+            Ok(role) => role,
+            Err(Refusal::Authentication(_)) if is_connecting => {
+                Role::Refused { until: clock::now() + REFUSED_LINGER }
+            }
+            Err(_) => return Err(End::Refused),
+        };
+        Ok(())
+    }
+
+    /// Loads the view for a new role, before the commands that follow Connect in the same round.
+    fn begin_role(&mut self) -> Result<(), End> {
+        match &mut self.role {
+            Role::Io(io) => Ok(io.begin_round(&mut self.proto, clock::now())?),
+            Role::Admin(admin) => admin.begin_round(clock::now()),
+            Role::Connecting { .. } | Role::Refused { .. } => Ok(()),
+        }
+    }
+
+    /// Adds an authenticated queue to its controller and to the session registry, and returns its role.
+    async fn establish(&self) -> Result<Role, Refusal> {
+        let Login { path, queue_id, keep_alive_ms, controller, .. } =
+            self.login.as_deref().ok_or(Refusal::NoController)?;
+        let (service, sessions) = (&self.service, &self.service.tasks.sessions);
+        let admin = |tracked| {
+            Role::Admin(Box::new(AdminQueue::new(
+                service.clone(),
+                controller.clone(),
+                *keep_alive_ms,
+                tracked,
+            )))
+        };
+        if path.is_discovery() {
+            // A discovery controller counts as a pending login until it closes.
+            return Ok(admin(None));
+        }
+        let seat =
+            |session_id| ConnectionId { session_id, connection_id: *queue_id, shard: self.shard.index };
+        if *queue_id != 0 {
+            let session_id = *controller.session_id.get().ok_or(Refusal::NoController)?;
+            controller.add_queue(*queue_id, &self.handle)?;
+            sessions.end_login(&self.handle);
+            // The session is missing only if the controller has just ended, which stops this queue too.
+            let _ = sessions.join(&controller.nexus(), &self.handle, seat(session_id));
+            let io = IoQueue::new(
+                *queue_id,
+                path,
+                controller.clone(),
+                &self.handle,
+                self.shard.clone(),
+                service.tasks.clone(),
+            );
+            return Ok(Role::Io(Box::new(io)));
+        }
+        let session_id = sessions.next_session_id();
+        if !service.controllers.establish(controller, session_id) {
+            return Err(Refusal::Unavailable);
+        }
+        sessions.end_login(&self.handle);
+        sessions.start_session(controller.nexus(), &self.handle, seat(session_id));
+        service.login_failures.forget(path.attempt(), clock::now());
+        info!(
+            host = path.host,
+            subsystem = path.subsystem,
+            controller = controller.id,
+            tsih = session_id,
+            keep_alive_ms,
+            "NVMe controller created"
+        );
+        Ok(admin(Some(self.track_login(path).await)))
+    }
+
+    /// Records the host in RADOS before it can see any namespace, so that the IDs that it caches are not reused.
+    async fn track_login(&self, path: &Path) -> TrackedLogin {
+        // A reconnect gets a new controller ID, so the path identifies the lost session that it replaces.
+        let [session @ .., _, _] = BuildHasherDefault::<DefaultHasher>::new().hash_one(path).to_le_bytes();
+        let tracked = self.service.tasks.login_tracker.enter(&path.subsystem, &path.host, session);
+        if !tracked.wait_recorded().await {
+            warn!(
+                host = path.host,
+                "the host's login is not recorded in RADOS yet; namespace IDs are not reused until it is"
+            );
+        }
+        tracked
+    }
+}

@@ -1,0 +1,193 @@
+//! The state that the queues of one controller share across shards. Reads and writes only load one atomic of it.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use lus_map::LuId;
+use lusd_common::clock;
+use lusd_tasks::controller::queue_isid;
+use lusd_tasks::registry::{ConnectionHandle, Nexus, Stop};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::access::{Path, Refusal};
+
+/// How long a closing queue waits for the others to give up their writes. Cancelling a command at a dead owner takes 4 s.
+/// A longer wait means a stalled shard, whose LUs accept no I/O anyway.
+const QUIESCE_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// An Abort command on its way from the admin queue to an I/O queue.
+#[derive(Clone, Copy)]
+pub(crate) struct AbortRequest {
+    /// The identifier of the Abort command itself.
+    pub(crate) admin_cid: u16,
+    pub(crate) queue_id: u16,
+    pub(crate) cid: u16,
+}
+
+/// One association of a host with a subsystem. A controller that has ended never serves again.
+pub(crate) struct Controller {
+    pub(crate) id: u16,
+    /// The path of the admin queue.
+    pub(crate) path: Path,
+    pub(crate) admin: Arc<ConnectionHandle>,
+    /// The task layer's side of the controller: its pings, and its right to write.
+    pub(crate) writes: Arc<lusd_tasks::controller::Controller>,
+    /// The identifier in the session registry. Set once the admin queue is authenticated.
+    pub(crate) session_id: OnceLock<u16>,
+    /// True for the oldest of the host's controllers of this subsystem at this daemon.
+    pub(crate) is_preferred: AtomicBool,
+    /// Increases when the I/O queues must look for aborts and reload their namespaces.
+    version: AtomicU64,
+    end_reason: OnceLock<String>,
+    /// The number of I/O queues that may still have writes which are not orphans.
+    active_queues: watch::Sender<usize>,
+    state: Mutex<State>,
+}
+
+struct State {
+    queues_granted: u16,
+    queues: BTreeMap<u16, Arc<ConnectionHandle>>,
+    kept_alive: Instant,
+    /// The LU that the host may associate with each namespace ID.
+    namespaces: BTreeMap<u32, LuId>,
+    /// The size of the admin queue bounds both lists of aborts.
+    aborts: Vec<AbortRequest>,
+    finished_aborts: Vec<(u16, bool)>,
+}
+
+impl Controller {
+    pub(crate) fn new(id: u16, path: Path, admin: &Arc<ConnectionHandle>) -> Arc<Self> {
+        Arc::new(Self {
+            id,
+            writes: lusd_tasks::controller::Controller::new(path.host_id, admin.notify.clone()),
+            path,
+            admin: admin.clone(),
+            session_id: OnceLock::new(),
+            is_preferred: AtomicBool::new(false),
+            version: AtomicU64::new(0),
+            end_reason: OnceLock::new(),
+            active_queues: watch::Sender::new(0),
+            state: Mutex::new(State {
+                queues_granted: 0,
+                queues: BTreeMap::new(),
+                kept_alive: clock::now(),
+                namespaces: BTreeMap::new(),
+                aborts: Vec::new(),
+                finished_aborts: Vec::new(),
+            }),
+        })
+    }
+
+    /// Returns the controller's key in the session registry, where its queues are the connections of one session.
+    pub(crate) fn nexus(&self) -> Nexus {
+        let (initiator, target) = (self.path.host.clone(), Some(self.path.subsystem.clone()));
+        Nexus { initiator, isid: queue_isid(self.id, 0), target, via: None, floating: None }
+    }
+
+    #[inline]
+    pub(crate) fn version(&self) -> u64 {
+        self.version.load(SeqCst)
+    }
+
+    pub(crate) fn grant_queues(&self, count: u16) {
+        self.state.lock().queues_granted = count;
+    }
+
+    pub(crate) fn queue_count(&self) -> usize {
+        self.state.lock().queues.len()
+    }
+
+    /// Adds an authenticated I/O queue, which must call [`Controller::queue_quiesced`] when it ends.
+    pub(crate) fn add_queue(&self, queue_id: u16, handle: &Arc<ConnectionHandle>) -> Result<(), Refusal> {
+        let mut state = self.state.lock();
+        if self.end_reason().is_some() {
+            return Err(Refusal::Unavailable);
+        }
+        if queue_id > state.queues_granted || state.queues.contains_key(&queue_id) {
+            return Err(Refusal::QueueId);
+        }
+        state.queues.insert(queue_id, handle.clone());
+        // Linux 6.1 sends its first Keep Alive only after it has connected all queues.
+        state.kept_alive = clock::now();
+        self.active_queues.send_modify(|count| *count += 1);
+        Ok(())
+    }
+
+    pub(crate) fn keep_alive(&self, now: Instant) {
+        self.state.lock().kept_alive = now;
+    }
+
+    pub(crate) fn kept_alive(&self) -> Instant {
+        self.state.lock().kept_alive
+    }
+
+    /// Associates `nsid` with `lu`. Returns false if the host may still take that ID for another LU.
+    pub(crate) fn bind_namespace(&self, nsid: u32, lu: LuId) -> bool {
+        *self.state.lock().namespaces.entry(nsid).or_insert(lu) == lu
+    }
+
+    pub(crate) fn bound_namespaces(&self) -> Vec<u32> {
+        self.state.lock().namespaces.keys().copied().collect()
+    }
+
+    /// Frees a namespace ID for another LU, because the host has removed its namespace.
+    pub(crate) fn release_namespace(&self, nsid: u32) {
+        self.state.lock().namespaces.remove(&nsid);
+        self.version.fetch_add(1, SeqCst);
+    }
+
+    /// Passes an Abort to its I/O queue. Returns false if there is no such queue.
+    pub(crate) fn request_abort(&self, request: AbortRequest) -> bool {
+        let mut state = self.state.lock();
+        let Some(queue) = state.queues.get(&request.queue_id).cloned() else { return false };
+        state.aborts.push(request);
+        self.version.fetch_add(1, SeqCst);
+        queue.notify.notify_one();
+        true
+    }
+
+    pub(crate) fn take_aborts(&self, queue_id: u16) -> Vec<AbortRequest> {
+        self.state.lock().aborts.extract_if(.., |request| request.queue_id == queue_id).collect()
+    }
+
+    pub(crate) fn finish_abort(&self, request: AbortRequest, aborted: bool) {
+        self.state.lock().finished_aborts.push((request.admin_cid, aborted));
+        self.admin.notify.notify_one();
+    }
+
+    /// Returns the identifier of each finished Abort, and whether it has aborted its command.
+    pub(crate) fn take_finished_aborts(&self) -> Vec<(u16, bool)> {
+        std::mem::take(&mut self.state.lock().finished_aborts)
+    }
+
+    /// Ends the controller: no write starts any more, and all I/O queues are told to `stop`. Returns true for the first
+    /// call, whose reason is kept.
+    pub(crate) fn end(&self, reason: String, stop: Stop) -> bool {
+        self.writes.end();
+        let state = self.state.lock();
+        let is_first = self.end_reason.set(reason).is_ok();
+        state.queues.values().for_each(|queue| queue.request_stop(stop));
+        self.admin.notify.notify_one();
+        is_first
+    }
+
+    pub(crate) fn end_reason(&self) -> Option<&str> {
+        self.end_reason.get().map(String::as_str)
+    }
+
+    /// Records that the remaining writes of an I/O queue are orphans at their owners.
+    pub(crate) fn queue_quiesced(&self) {
+        self.active_queues.send_modify(|count| *count -= 1);
+    }
+
+    /// Waits until the remaining writes of all queues are orphans. The host must not learn of the controller's end
+    /// earlier, because it repeats those writes on another path at once.
+    pub(crate) async fn quiesced(&self) {
+        let mut active = self.active_queues.subscribe();
+        let _ = tokio::time::timeout(QUIESCE_TIMEOUT, active.wait_for(|count| *count == 0)).await;
+    }
+}

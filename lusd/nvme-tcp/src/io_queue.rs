@@ -1,0 +1,200 @@
+//! An I/O queue: the task set that executes its commands, its namespaces, and aborts.
+
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use lusd_block::memory::ConnectionMemory;
+use lusd_block::shard::Shard;
+use lusd_block::shard::inbox::Inbox;
+use lusd_common::clock;
+use lusd_nvme::{Abort, Queue, Status};
+use lusd_sam::{Referenced, TaskTag, TmfFunction, TmfRequest, Transport};
+use lusd_scsi::{InitiatorPort, TaskManagementFunctions};
+use lusd_tasks::controller::{Origin, queue_isid};
+use lusd_tasks::registry::{ConnectionHandle, PortEpoch};
+use lusd_tasks::service::TaskService;
+use lusd_tasks::session::Session;
+use lusd_tasks::task_set::{ConnectionInfo, Disconnect, Event, Flow, TaskContext, Tasks};
+
+use crate::access::Path;
+use crate::controller::{AbortRequest, Controller};
+
+/// A command gets a path error after this long. At 30 s Linux would give up the whole controller, and with it the
+/// namespaces whose pools work.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(24);
+/// Interval between the searches for such commands.
+const AGE_SCAN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// An authenticated I/O queue.
+pub(crate) struct IoQueue {
+    id: u16,
+    pub(crate) controller: Arc<Controller>,
+    pub(crate) tasks: Tasks,
+    pub(crate) memory: Rc<ConnectionMemory>,
+    shard: Rc<Shard>,
+    service: Arc<TaskService>,
+    inbox: Rc<Inbox>,
+    /// The ID and block size of each active namespace, sorted by ID.
+    namespaces: Vec<(u32, u32)>,
+    /// The generation of the view and the version of the controller that `namespaces` reflects.
+    loaded: Option<(u64, u64)>,
+    /// The Abort commands that wait for the task set.
+    aborts: Vec<AbortRequest>,
+    /// When a scan first saw each outstanding task. `None` once the task has timed out.
+    first_seen: HashMap<TaskTag, Option<Instant>>,
+    next_age_scan: Instant,
+}
+
+impl IoQueue {
+    pub(crate) fn new(
+        id: u16,
+        path: &Path,
+        controller: Arc<Controller>,
+        handle: &Arc<ConnectionHandle>,
+        shard: Rc<Shard>,
+        service: Arc<TaskService>,
+    ) -> Self {
+        let view = service.view();
+        let connection = ConnectionInfo {
+            initiator: InitiatorPort { name: path.host.clone(), isid: queue_isid(controller.id, id) },
+            target: path.subsystem.clone(),
+            port: PortEpoch { tag: view.group_tag, epoch: view.up_from, is_floating: false },
+            task_management: TaskManagementFunctions::RFC_7143,
+            membership: Some(Session::new(controller.id, 1).enter(0, handle)),
+            via: None,
+            local_address: Some(path.portal.ip()),
+            source_address: Some(path.address),
+        };
+        let inbox = Inbox::new(handle.notify.clone());
+        let _ = inbox.host.set(path.host.as_str().into());
+        Self {
+            id,
+            tasks: Tasks::with_origin(&service, connection, Origin::Controller(controller.writes.clone())),
+            controller,
+            memory: ConnectionMemory::new(service.memory_for(None), service.buffers.connection),
+            shard,
+            service,
+            inbox,
+            namespaces: Vec::new(),
+            loaded: None,
+            aborts: Vec::new(),
+            first_seen: HashMap::new(),
+            next_age_scan: clock::now(),
+        }
+    }
+
+    /// Passes an event to the task set.
+    #[inline(always)]
+    pub(crate) fn handle(
+        &mut self,
+        event: Event,
+        proto: &mut Queue,
+        now: Instant,
+    ) -> Result<Flow, Disconnect> {
+        let Self { tasks, shard, service, inbox, memory, .. } = self;
+        // The task set dates a write by the controller's latest answered ping, which covers any time that the command
+        // has spent in the network or unread in the socket.
+        tasks.handle(event, &mut TaskContext { shard, service, inbox, memory, proto, now, since: now })
+    }
+
+    /// Returns the block size of an active namespace.
+    #[inline]
+    pub(crate) fn block_bytes(&self, nsid: u32) -> Result<u32, Status> {
+        let found = self.namespaces.binary_search_by_key(&nsid, |(id, _)| *id);
+        found.map(|at| self.namespaces[at].1).map_err(|_| Status::INVALID_NAMESPACE)
+    }
+
+    /// Handles everything but new input: completions, changes of the view, aborts and timeouts.
+    pub(crate) fn begin_round(&mut self, proto: &mut Queue, now: Instant) -> Result<(), Disconnect> {
+        // Record the generation from before the task set's reload, and compare with the one after it. The namespaces are
+        // then never older than the task set's LUNs.
+        let (generation, version) = (self.service.block.generation(), self.controller.version());
+        self.handle(Event::Woken, proto, now)?;
+        if self.loaded != Some((self.service.block.generation(), version)) {
+            self.loaded = Some((generation, version));
+            self.load_namespaces()?;
+            self.start_aborts(proto, now)?;
+        }
+        if now >= self.next_age_scan {
+            self.expire_commands(proto, now)?;
+        }
+        Ok(())
+    }
+
+    #[cold]
+    fn load_namespaces(&mut self) -> Result<(), Disconnect> {
+        let (view, path) = (self.service.view(), &self.controller.path);
+        let target = view.targets.get(&path.subsystem).filter(|target| target.admits(&path.host));
+        self.namespaces.clear();
+        for (lun, unit) in target.ok_or(Disconnect::NoAccess)?.luns_of(&path.host) {
+            let nsid = lun.number().into();
+            if self.controller.bind_namespace(nsid, unit.id) {
+                self.namespaces.push((nsid, unit.scsi.block_size().bytes() as u32));
+            }
+        }
+        Ok(())
+    }
+
+    #[cold]
+    fn start_aborts(&mut self, proto: &mut Queue, now: Instant) -> Result<(), Disconnect> {
+        for request in self.controller.take_aborts(self.id) {
+            match proto.abort(request.cid) {
+                Abort::NotFound => self.controller.finish_abort(request, false),
+                Abort::Aborted => self.controller.finish_abort(request, true),
+                Abort::Task(function) => {
+                    self.aborts.push(request);
+                    self.handle(Event::TaskManagement(function), proto, now)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Completes the Abort commands for the command `cid`.
+    pub(crate) fn finish_aborts(&mut self, cid: u16, aborted: bool) {
+        for request in self.aborts.extract_if(.., |request| request.cid == cid) {
+            self.controller.finish_abort(request, aborted);
+        }
+    }
+
+    /// Aborts the tasks that have reached [`COMMAND_TIMEOUT`]. A write among them becomes an orphan.
+    #[cold]
+    fn expire_commands(&mut self, proto: &mut Queue, now: Instant) -> Result<(), Disconnect> {
+        self.next_age_scan = now + AGE_SCAN_INTERVAL;
+        let before = std::mem::take(&mut self.first_seen);
+        for task in proto.tasks().collect::<Vec<_>>() {
+            let mut seen = before.get(&task.tag).copied().unwrap_or(Some(now));
+            if seen.take_if(|seen| now >= *seen + COMMAND_TIMEOUT).is_some() && proto.task(task.tag).is_some()
+            {
+                let function = TmfRequest {
+                    command_id: task.command_id,
+                    function: TmfFunction::AbortTask,
+                    lun: task.lun,
+                    referenced: Referenced::Task(task.tag),
+                    referenced_command_id: task.command_id,
+                    referenced_command_sn: task.command_sn,
+                    command_sn: task.command_sn,
+                    immediate: true,
+                };
+                self.handle(Event::TaskManagement(function), proto, now)?;
+            }
+            self.first_seen.insert(task.tag, seen);
+        }
+        Ok(())
+    }
+
+    /// Makes orphans of the queue's writes, here and at other owners, and drops all tasks.
+    pub(crate) async fn quiesce(&mut self) {
+        self.tasks.orphan_all(&self.shard, &self.inbox);
+        self.tasks.cancel_forwarded().await;
+        self.controller.queue_quiesced();
+        self.inbox.close();
+        self.tasks.record_sent(&self.service, 0, 0);
+        self.tasks.close();
+        if let Some(membership) = self.tasks.membership() {
+            membership.leave();
+        }
+    }
+}

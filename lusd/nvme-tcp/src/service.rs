@@ -1,0 +1,101 @@
+//! The state of the NVMe/TCP front end that all connections share.
+
+use std::net::TcpStream;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use lusd_block::shard::Incoming;
+use lusd_tasks::service::TaskService;
+use lusd_tcp::listener::Acceptor;
+use lusd_tcp::login_failures::{LoginFailures, RecurringFailure};
+
+use crate::authentication::Authenticator;
+use crate::connection::Accepted;
+use crate::controllers::Controllers;
+
+/// Limits and timeouts of the NVMe/TCP front end.
+#[derive(Clone, Debug)]
+pub struct NvmeLimits {
+    /// Maximum number of connections, together with those of iSCSI. Each queue is a connection.
+    pub connections: usize,
+    /// Maximum number of discovery controllers and unauthenticated queues, per portal. Beyond it, the oldest is closed.
+    pub logins: usize,
+    /// Maximum number of sessions, together with those of iSCSI. Each I/O controller is a session.
+    pub sessions: usize,
+    /// Time within which a new connection must complete Connect and authentication.
+    pub connect_timeout: Duration,
+    /// A controller is reset if its host accepts no pending output of a queue for this long.
+    pub send_timeout: Duration,
+    /// Maximum number of I/O queues of a controller. The number of shards limits it too.
+    pub io_queues: u16,
+    /// Queue sizes and protocol limits.
+    pub protocol: lusd_nvme::Config,
+}
+
+impl Default for NvmeLimits {
+    fn default() -> Self {
+        Self {
+            connections: 4096,
+            logins: 512,
+            sessions: 3584,
+            connect_timeout: Duration::from_secs(15),
+            send_timeout: Duration::from_secs(30),
+            io_queues: 8,
+            protocol: lusd_nvme::Config::default(),
+        }
+    }
+}
+
+/// The state of the NVMe/TCP front end that all connections share.
+pub struct NvmeService {
+    /// The task layer, which executes the I/O commands.
+    pub tasks: Arc<TaskService>,
+    /// Limits and timeouts.
+    pub limits: NvmeLimits,
+    /// Decides which hosts must authenticate, and holds their keys.
+    pub authenticator: Arc<Authenticator>,
+    /// The I/O controllers of all subsystems.
+    pub controllers: Controllers,
+    pub(crate) login_failures: LoginFailures,
+}
+
+impl NvmeService {
+    /// Creates the front end on top of the task layer `tasks`.
+    pub fn new(tasks: Arc<TaskService>, limits: NvmeLimits) -> Arc<Self> {
+        Arc::new(Self {
+            tasks,
+            limits,
+            authenticator: Arc::default(),
+            controllers: Controllers::default(),
+            login_failures: LoginFailures::default(),
+        })
+    }
+
+    /// Returns the Connect commands that keep failing, without those whose address rule has been lifted since.
+    pub fn refused_logins(&self, now: Instant) -> Vec<RecurringFailure> {
+        self.login_failures.recheck_addresses(&self.tasks.view());
+        self.login_failures.recurring(now)
+    }
+
+    pub(crate) fn io_queues_max(&self) -> u16 {
+        self.limits.io_queues.min(u16::try_from(self.tasks.block.shards).unwrap_or(u16::MAX))
+    }
+}
+
+impl Acceptor for NvmeService {
+    fn tasks(&self) -> &TaskService {
+        &self.tasks
+    }
+
+    fn connections_max(&self) -> usize {
+        self.limits.connections
+    }
+
+    fn user_timeout(&self) -> Duration {
+        self.limits.send_timeout
+    }
+
+    fn incoming(self: Arc<Self>, stream: TcpStream) -> Box<dyn Incoming> {
+        Box::new(Accepted { service: self, stream, moved: None })
+    }
+}
