@@ -311,7 +311,14 @@ mod tests {
 
     fn now() -> TaskStamp {
         let now = Instant::now();
-        TaskStamp { reset_generation: 0, aborts: 0, last_heard: now, begun: now, for_data_us: 0 }
+        TaskStamp {
+            reset_generation: 0,
+            aborts: 0,
+            last_heard: now,
+            begun: now,
+            for_data_us: 0,
+            is_confirmed: false,
+        }
     }
 
     fn medium(unit: &Unit) -> Bytes {

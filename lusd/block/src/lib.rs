@@ -24,3 +24,4 @@ pub mod shard;
 pub mod slow_ops;
 pub mod stats;
 pub mod work;
+pub mod write_history;

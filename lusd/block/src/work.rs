@@ -42,9 +42,18 @@ pub struct TaskStamp {
     pub begun: Instant,
     /// Microseconds that the task spent waiting for Data-Out after it was accepted.
     pub for_data_us: u32,
+    /// True if the command arrived after a pause, so that its host has to confirm it by answering an R2T.
+    pub is_confirmed: bool,
 }
 
 impl TaskStamp {
+    /// Records the arrival of the last Data-Out, which was sent no earlier than `since`. A confirmation proves only that
+    /// the host was waiting when the daemon asked for it.
+    #[inline]
+    pub fn on_data_out(&mut self, since: Instant) {
+        self.last_heard = if self.is_confirmed { self.begun } else { since };
+    }
+
     /// Returns whether the LU's tasks have been aborted since this task arrived.
     #[inline]
     pub fn is_aborted(&self, unit: &Unit) -> bool {

@@ -94,15 +94,20 @@ pub struct ForwardHeader {
     /// Time at which the command arrived from the host. It is given in the clock of the LU's owner, which the
     /// forwarding daemon knows from the owner's last report.
     pub clock: Duration,
+    /// True if the host has confirmed the command after a pause. Daemons before 0.5 send false, and ignore the flag.
+    pub is_confirmed: bool,
 }
 
 const CLOCK_OFFSET: usize = NOTE_LEN - 8;
+/// The bit of `is_confirmed` in the first byte.
+const CONFIRMED: u8 = 1;
 
 impl ForwardHeader {
     /// Encodes the header.
     pub fn to_note(self) -> Note {
         let mut note = [0; NOTE_LEN];
-        note[..CLOCK_OFFSET].copy_from_slice(self.unit.0.as_bytes());
+        note[0] = if self.is_confirmed { CONFIRMED } else { 0 };
+        note[1..CLOCK_OFFSET].copy_from_slice(self.unit.0.as_bytes());
         let clock = u64::try_from(self.clock.as_micros()).unwrap_or(u64::MAX);
         note[CLOCK_OFFSET..].copy_from_slice(&clock.to_be_bytes());
         note
@@ -111,9 +116,9 @@ impl ForwardHeader {
     /// Decodes a header.
     pub fn from_note(note: &Note) -> Self {
         let (unit, clock) = note.split_at(CLOCK_OFFSET);
-        let unit = LuId(Uuid::from_slice(unit).expect("16 bytes"));
+        let unit = LuId(Uuid::from_slice(&unit[1..]).expect("16 bytes"));
         let clock = u64::from_be_bytes(clock.try_into().expect("8 bytes"));
-        Self { unit, clock: Duration::from_micros(clock) }
+        Self { unit, clock: Duration::from_micros(clock), is_confirmed: note[0] & CONFIRMED != 0 }
     }
 
     /// Returns the local time at which the command arrived from its host. `own` is this daemon's clock at `now`: the
@@ -132,8 +137,11 @@ mod tests {
 
     #[test]
     fn forwarded_command_header_round_trips_and_tells_when_the_command_arrived_from_its_host() {
-        let header =
-            ForwardHeader { unit: LuId(Uuid::from_u128(7 << 64 | 9)), clock: Duration::from_micros(12_345) };
+        let header = ForwardHeader {
+            unit: LuId(Uuid::from_u128(7 << 64 | 9)),
+            clock: Duration::from_micros(12_345),
+            is_confirmed: true,
+        };
         assert_eq!(ForwardHeader::from_note(&header.to_note()), header);
         let now = Instant::now();
         let age = |own| now - header.arrival_time(Duration::from_micros(own), now);

@@ -8,7 +8,7 @@ use socket2::{SockFilter, SockRef};
 
 use crate::clock::{coarsely, pass};
 use crate::forwarding::Cluster;
-use crate::gateway::{Gateway, OTHER_HOST, TARGET, until};
+use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, until};
 use crate::initiator::{Command, Initiator, pattern, tmf};
 use crate::relay::Relay;
 use crate::reservations::conflicts;
@@ -102,6 +102,31 @@ fn delayed_write_gets_busy_if_the_host_answers_pings_but_not_its_r2t() {
         assert_eq!(host.r2ts.len(), 3, "each write with data was held");
         assert!(stored(gateway) == newer.data);
         gateway.wait_memory_freed();
+    });
+}
+
+/// The host confirms a write, times it out, and writes newer data before the network delivers the confirmation.
+#[test]
+fn confirmed_write_gets_busy_only_if_its_own_host_has_written_through_another_session_since_the_r2t() {
+    on_both_paths(NOP_TIMEOUT, |gateway| {
+        let mut host = gateway.session();
+        host.answers_r2t = false;
+        for (writer, status) in [(HOST, BUSY), (OTHER_HOST, 0)] {
+            let ([.., old], [.., newer]) = (writes(1), writes(2));
+            pass(SILENCE);
+            let tag = host.submit(&old);
+            until("the R2T arrives", || {
+                host.ping();
+                !host.r2ts.is_empty()
+            });
+            let mut second = gateway.session_of(writer, "");
+            second.run(&newer).good();
+            second.logout();
+            let r2t = host.r2ts.remove(0);
+            host.answer_r2t(&r2t);
+            assert_eq!(host.answer(tag).status, status);
+            assert!(stored(gateway) == if status == BUSY { newer.data } else { old.data });
+        }
     });
 }
 

@@ -48,7 +48,7 @@ impl Daemon {
         forwarder: Option<Rc<Forwarder>>,
         session: Arc<Session>,
         (tag, lu, op): (u64, usize, Op),
-        sent_at: Instant,
+        (sent_at, is_confirmed): (Instant, bool),
     ) {
         let (Some(forwarder), Some(unit)) = (forwarder, self.unit(lu)) else {
             return session.answer(tag, Answer::NotReady);
@@ -59,6 +59,7 @@ impl Daemon {
             is_repeatable: lusd_scsi::is_repeatable(&command.cdb) || self.sim.is_disabled(Rule::ForwardOnce),
             command,
             since: sent_at.into_std(),
+            is_confirmed,
             timeout: STALL_BOUND,
             admission: None,
             cancel: cancel.clone(),
@@ -85,7 +86,7 @@ impl Daemon {
                 session.answer(tag, answer);
             }
             Outcome::ExecuteLocally if self.serves(lu) && sent_at.elapsed() <= STALL_BOUND => {
-                self.execute(&session, (tag, lu, op), sent_at, Answer::NotReady);
+                self.execute(&session, (tag, lu, op), (sent_at, is_confirmed), Answer::NotReady);
             }
             Outcome::ExecuteLocally | Outcome::Late => session.answer(tag, Answer::NotReady),
             Outcome::Revoked => session.end(),

@@ -6,13 +6,14 @@
 
 use std::time::Duration;
 
+use lusd_block::lu::Unit;
 use lusd_block::service::STALL_BOUND;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::rules::Rule;
-use crate::sim::{Case, Sim};
-use crate::target::{Connection, Message, Op};
+use crate::sim::{Case, Sim, lock};
+use crate::target::{Connection, Message, Op, Session};
 
 /// A host's answer to the ping and the R2T that follow a silence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,10 +27,8 @@ enum Reply {
 /// The daemon's diagnosis of why it received no PDU from a host for several seconds.
 #[derive(Clone, Copy, Debug)]
 enum Cause {
-    /// The host's TCP did not respond.
+    /// The host's TCP did not respond, or the host normally answers pings while idle.
     Outage,
-    /// The host's TCP responded, but no ping reply arrived, although this host normally answers pings while idle.
-    EventDrivenHost,
     Pause,
 }
 
@@ -45,12 +44,7 @@ impl Silence {
     /// Decides whether the write that ended this silence may execute. If the host merely paused, asks it to confirm the
     /// write, and returns the time of that request once it does. Returns `None` if the write must get BUSY.
     pub(crate) async fn confirm(self, sim: &Sim) -> Option<Instant> {
-        let is_held = match self.cause {
-            Cause::Outage => sim.is_disabled(Rule::OutageRefused),
-            Cause::EventDrivenHost => sim.is_disabled(Rule::EventDrivenRefused),
-            Cause::Pause => true,
-        };
-        if !is_held {
+        if !matches!(self.cause, Cause::Pause) {
             return None;
         }
         let asked = Instant::now();
@@ -65,6 +59,17 @@ impl Silence {
     }
 }
 
+impl Session {
+    /// Enters a write into the LU's write history. Returns true if the write is a confirmed one that must get BUSY.
+    pub(crate) fn record_write(&self, unit: &Unit, sent_at: Instant, is_confirmed: bool) -> bool {
+        let (history, now, mut writes) = (&unit.write_history, Instant::now().into_std(), lock(&self.writes));
+        let own =
+            writes.entry(unit.id).or_insert_with(|| history.register(&self.nexus_id.host.to_string(), now));
+        own.record(now);
+        is_confirmed && history.is_overtaken(own, sent_at.into_std())
+    }
+}
+
 /// Sends a write that ends a host's silence, with random network delays. If the daemon asks, the host confirms the
 /// write only within `time_limit`.
 pub(crate) fn send(sim: &Sim, connection: &Connection, command: (u64, usize, Op), time_limit: Duration) {
@@ -74,9 +79,8 @@ pub(crate) fn send(sim: &Sim, connection: &Connection, command: (u64, usize, Op)
         // The write arrives after the host has given up on it, but the daemon sees no outage. This models a network
         // that drops only large segments.
         1 => (Cause::Pause, time_limit + sim.ms(0..=3000), sim.ms(0..=2)),
-        // The network passes TCP acknowledgements but delays all data. Simulate only a host that normally answers pings
-        // while idle, because for other hosts this case is a known limitation (decision 9).
-        2 => (Cause::EventDrivenHost, sim.ms(3000..=7000), sim.ms(0..=2900)),
+        // The network passes TCP acknowledgements but delays all data. The host may confirm just before its timeout.
+        2 => (Cause::Pause, sim.ms(3000..=7000), sim.ms(0..=2900)),
         // The write arrives at once, but the host's reply to the daemon's R2T is delayed by up to 8 s.
         3 => (Cause::Pause, Duration::ZERO, sim.ms(0..=8000)),
         _ => (Cause::Pause, Duration::ZERO, sim.ms(0..=2)),

@@ -51,11 +51,8 @@ rules! {
     /// A shard that stalled for longer than the stall bound resets its sessions. Also, a write that still waits at the
     /// gate after two thirds of the stall bound is rejected.
     StallBound,
-    /// A write that arrives after a network outage gets BUSY, even if its host still answers an R2T.
-    OutageRefused,
-    /// If a host that normally answers pings while idle goes silent, its next write gets BUSY, even if the host's TCP
-    /// kept responding.
-    EventDrivenRefused,
+    /// A confirmed write gets BUSY if its host may have written through another session since the R2T.
+    OvertakenRefused,
     /// A TCP acknowledgement does not confirm a write that arrived after a silence.
     TcpAckIsNoProof,
     /// A ping reply does not confirm a write that arrived after a silence.

@@ -8,10 +8,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use lus_map::LuId;
 use lusd_block::gate::{EnterError, LuEpoch, Permit, Verdict};
 use lusd_block::lu::Unit;
 use lusd_block::service::{Connections, STALL_BOUND};
 use lusd_block::shard::Pinger;
+use lusd_block::write_history::SessionWrites;
 use lusd_ceph::Errno;
 use lusd_control::links::PeerLinks;
 use lusd_scsi::{AccessState, NexusLu, ReservationRule, ReserveRequest};
@@ -171,6 +173,7 @@ pub(crate) struct Session {
     /// The number of commands that are in the forwarder.
     pub(crate) forwarding: AtomicU64,
     pub(crate) slot: Mutex<Option<(Arc<Unit>, Arc<NexusLu>)>>,
+    pub(crate) writes: Mutex<BTreeMap<LuId, SessionWrites>>,
     pub(crate) shard: Arc<Shard>,
     /// The shard's stall count when this session began.
     stalls: OnceLock<u64>,
@@ -296,6 +299,7 @@ impl Daemon {
             handle: OnceLock::new(),
             forwarding: AtomicU64::new(0),
             slot,
+            writes: Mutex::default(),
             shard,
             stalls,
             has_ended,
@@ -329,12 +333,12 @@ impl Daemon {
         }
         let _ = granted.send(());
         let mut forwarder = None;
-        let mut start = |command: (u64, usize, Op), sent_at: Instant| {
+        let mut start = |command: (u64, usize, Op), sent: (Instant, bool)| {
             if self.serves(command.1) {
-                return self.execute(&session, command, sent_at, Answer::NotReady);
+                return self.execute(&session, command, sent, Answer::NotReady);
             }
             forwarder = forwarder.take().or_else(|| self.forwarder(&session));
-            let forward = self.clone().forward(forwarder.clone(), session.clone(), command, sent_at);
+            let forward = self.clone().forward(forwarder.clone(), session.clone(), command, sent);
             self.process.spawn(session.shard.thread.gate(forward));
         };
         while let Some(message) = inbox.recv().await {
@@ -348,10 +352,10 @@ impl Daemon {
                     let access = unit.map_or(AccessState::Standby, |unit| unit.scsi.access());
                     session.answer(tag, Answer::Access(access));
                 }
-                Message::Command { tag, lu, op } => start((tag, lu, op), Instant::now()),
+                Message::Command { tag, lu, op } => start((tag, lu, op), (Instant::now(), false)),
                 Message::AfterSilence(command, silence) => match silence.confirm(&self.sim).await {
                     Some(_) if !session.check_alive(&self.sim) => break,
-                    Some(sent_at) => start(command, sent_at),
+                    Some(sent_at) => start(command, (sent_at, true)),
                     None => session.answer(command.0, Answer::NotReady),
                 },
                 Message::Forwarded { tag, header, op } => self.execute_forwarded(&session, tag, header, op),
@@ -416,7 +420,7 @@ impl Daemon {
             {
                 session.answer(tag, Answer::NotReady);
             }
-            _ => self.execute(session, (tag, lu, op), sent_at, Answer::NotHere),
+            _ => self.execute(session, (tag, lu, op), (sent_at, header.is_confirmed), Answer::NotHere),
         }
     }
 
@@ -426,7 +430,7 @@ impl Daemon {
         self: &Arc<Self>,
         session: &Arc<Session>,
         (tag, lu, op): (u64, usize, Op),
-        sent_at: Instant,
+        (sent_at, is_confirmed): (Instant, bool),
         if_shut: Answer,
     ) {
         if let Op::In | Op::Out(_) = op {
@@ -434,7 +438,8 @@ impl Daemon {
         }
         // Enter the gate before the session reads its next command.
         let begun = self.begin(lu, session);
-        let command = self.clone().command(session.clone(), begun, (tag, lu, op), sent_at, if_shut);
+        let command =
+            self.clone().command(session.clone(), begun, (tag, lu, op), (sent_at, is_confirmed), if_shut);
         self.process.spawn(session.shard.thread.gate(command));
     }
 
@@ -460,7 +465,7 @@ impl Daemon {
         session: Arc<Session>,
         mut begun: Result<InFlight, EnterError>,
         (tag, lu, op): (u64, usize, Op),
-        sent_at: Instant,
+        (sent_at, is_confirmed): (Instant, bool),
         if_shut: Answer,
     ) {
         let admitted = loop {
@@ -487,6 +492,12 @@ impl Daemon {
         if is_refused && !self.sim.is_disabled(Rule::ReservationsChecked) {
             session.shard.unsubmitted.fetch_sub(1, SeqCst);
             return self.queue_pr_request(&session, tag, &unit, ReserveRequest::Refused, sent_at);
+        }
+        let is_overtaken =
+            matches!(op, Op::Write { .. }) && session.record_write(&unit, sent_at, is_confirmed);
+        if is_overtaken && !self.sim.is_disabled(Rule::OvertakenRefused) {
+            session.shard.unsubmitted.fetch_sub(1, SeqCst);
+            return session.answer(tag, Answer::NotReady);
         }
         // Let an injected fault pause or crash the process between the command's gate entry and its submission.
         sleep(self.sim.ms(0..=1)).await;

@@ -121,7 +121,14 @@ mod tests {
         let (inbox, stop) = (Inbox::new(Arc::default()), Rc::new(Cell::new(false)));
         inbox.host.set("iqn.a:host".into()).unwrap();
         let now = Instant::now();
-        let entry = TaskStamp { reset_generation: 0, aborts: 0, last_heard: now, begun: now, for_data_us: 0 };
+        let entry = TaskStamp {
+            reset_generation: 0,
+            aborts: 0,
+            last_heard: now,
+            begun: now,
+            for_data_us: 0,
+            is_confirmed: false,
+        };
         let listed = JobInfo { unit, inbox, entry, operation: "erase", range: None, stop: stop.clone() };
         let shown = shard.register_job(listed);
         let seen = || shard.in_flight().into_iter().map(|job| (job.host, job.given_up)).collect::<Vec<_>>();

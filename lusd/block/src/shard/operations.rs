@@ -204,11 +204,15 @@ impl Shard {
             None => unit.gate.enter_on(self.index, work.op.ranges(), waker, stall_detector),
             Some(range) => unit.gate.enter_exclusive(self.index, range, waker, stall_detector),
         };
-        let permit = match entered {
+        let mut permit = match entered {
             Ok(permit) => permit,
             Err(EnterError::Held) => return Err(Started::Held),
             Err(EnterError::Shut) => return Err(Started::Shut),
         };
+        if entry.is_confirmed {
+            // Lock before `recheck`: a newer write of the host is then either in the write history, or waits.
+            unit.gate.lock_ranges(&mut permit, work.op.ranges());
+        }
         let refusal = if entry.is_aborted(unit) {
             Some(Outcome::Aborted)
         } else if let Some(outcome) = recheck(&work.op) {
@@ -449,7 +453,14 @@ mod tests {
         let op = BlockOp::Write { range: Range { offset: 0, len: 512 }, fua: false };
         assert_eq!(unit.scsi.admit(&op), Ok(()));
         let now = Instant::now();
-        let entry = TaskStamp { reset_generation: 0, aborts: 0, last_heard: now, begun: now, for_data_us: 0 };
+        let entry = TaskStamp {
+            reset_generation: 0,
+            aborts: 0,
+            last_heard: now,
+            begun: now,
+            for_data_us: 0,
+            is_confirmed: false,
+        };
         let work = Work { op, data: Bytes::from_static(&[7; 512]) };
         let request = Request { work, charge: None, entry };
         let enter = || shard.enter(&unit, &request, &Arc::default(), |_| None);

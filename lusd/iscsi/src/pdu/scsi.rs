@@ -141,7 +141,7 @@ impl Ahs {
             out.extend_from_slice(&len.to_be_bytes());
         }
         if let Some(note) = &self.note {
-            out.extend_from_slice(&[0, NOTE_LEN as u8 + 1, AHS_NOTE, 0]);
+            out.extend_from_slice(&[0, NOTE_LEN as u8, AHS_NOTE]);
             out.extend_from_slice(&note[..]);
         }
         out
@@ -171,7 +171,7 @@ pub fn parse_ahs(mut bytes: &[u8]) -> Result<Ahs, WireError> {
                     return Err(WireError::AdditionalHeader);
                 }
             }
-            (AHS_NOTE, [_, note @ ..]) if note.len() == NOTE_LEN => {
+            (AHS_NOTE, note) if note.len() == NOTE_LEN => {
                 ahs.note = note.try_into().ok().map(Box::new);
             }
             (AHS_EXTENDED_CDB | AHS_BIDI_READ_LENGTH, _) => return Err(WireError::AdditionalHeader),

@@ -98,6 +98,7 @@ impl RemoteLu {
         let Some(step) = self.abort.begin(!is_read) else { return Err(Failure::Aborted) };
         let wanted = command.reads as usize;
         let forwarded = ForwardedCommand {
+            is_confirmed: false,
             unit: unit.clone(),
             command,
             is_repeatable: is_read,

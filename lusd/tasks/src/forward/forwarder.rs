@@ -66,6 +66,8 @@ pub struct ForwardedCommand {
     pub is_repeatable: bool,
     /// Last time at which the host was known to be waiting for the command.
     pub since: Instant,
+    /// True if the host has confirmed the command after a pause.
+    pub is_confirmed: bool,
     /// How long after `since` the command may wait for an owner to be found.
     pub timeout: Duration,
     /// The decision under the host's QoS limits, if it has any. The command is held until the time given in it.
@@ -264,7 +266,16 @@ impl Forwarder {
 
     /// Forwards a command to the LU's owner and returns its outcome.
     pub async fn forward(self: Rc<Self>, forwarded: ForwardedCommand) -> Outcome {
-        let ForwardedCommand { unit, command, is_repeatable, since, timeout, admission, cancel } = forwarded;
+        let ForwardedCommand {
+            unit,
+            command,
+            is_repeatable,
+            since,
+            is_confirmed,
+            timeout,
+            admission,
+            cancel,
+        } = forwarded;
         let _finish = FinishGuard(cancel.clone());
         if let Some(admission) = admission {
             tokio::select! {
@@ -295,7 +306,7 @@ impl Forwarder {
                 () = self.lookup_deadline(&unit, since, until) => return Outcome::Late,
             };
             let Some(owner) = found else { return Outcome::ExecuteLocally };
-            let Some(note) = self.header(&owner, &unit, since) else {
+            let Some(note) = self.header(&owner, &unit, since, is_confirmed) else {
                 self.forget(&unit, &owner);
                 continue;
             };
@@ -338,7 +349,7 @@ impl Forwarder {
             }
             let Some(owner) = found else { return Ok(Outcome::ExecuteLocally) };
             let confirmed = bounded(until, cancel, controller.confirmed()).await?;
-            let Some(note) = self.header(&owner, unit, confirmed) else {
+            let Some(note) = self.header(&owner, unit, confirmed, false) else {
                 self.forget(unit, &owner);
                 continue;
             };
@@ -377,9 +388,15 @@ impl Forwarder {
 
     /// Builds the forwarding header for a command that arrived at `since`. The header is timestamped in the owner's
     /// clock, so this returns `None` until the owner has reported its clock.
-    fn header(&self, owner: &InstanceKey, unit: &Unit, since: Instant) -> Option<Box<[u8; 24]>> {
+    fn header(
+        &self,
+        owner: &InstanceKey,
+        unit: &Unit,
+        since: Instant,
+        is_confirmed: bool,
+    ) -> Option<Box<lusd_sam::Note>> {
         let clock = self.router.clock(owner)?.saturating_sub(clock::since(since));
-        Some(Box::new(ForwardHeader { unit: unit.id, clock }.to_note()))
+        Some(Box::new(ForwardHeader { unit: unit.id, clock, is_confirmed }.to_note()))
     }
 
     fn forget(&self, unit: &Unit, owner: &InstanceKey) {
@@ -444,7 +461,7 @@ impl Forwarder {
 
     /// Sends an INQUIRY to find out whether `daemon` serves the LU.
     async fn serves(self: &Rc<Self>, daemon: &InstanceKey, unit: &Unit, lun: u64) -> bool {
-        let Some(note) = self.header(daemon, unit, clock::now()) else { return false };
+        let Some(note) = self.header(daemon, unit, clock::now(), false) else { return false };
         let command = Command {
             lun,
             cdb: Cdb::new(&INQUIRY).expect("a short CDB"),

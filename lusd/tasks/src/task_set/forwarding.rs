@@ -247,7 +247,7 @@ impl ForwardedTask {
             missing,
             data_proves_alive: true,
             is_held: false,
-            stamp,
+            stamp: TaskStamp { is_confirmed: is_write && cx.proto.confirms_data_out(), ..stamp },
             cancel: Rc::default(),
             host_timed_out: Cell::default(),
         }))
@@ -348,7 +348,7 @@ impl ForwardedTask {
     pub(super) fn set_data(&mut self, data: Bytes, since: Instant) {
         self.data = Some(data);
         if self.data_proves_alive {
-            self.stamp.last_heard = since;
+            self.stamp.on_data_out(since);
         }
     }
 
@@ -387,6 +387,7 @@ impl ForwardedTask {
             command,
             is_repeatable: lusd_scsi::is_repeatable(&self.command.cdb),
             since: self.stamp.last_heard,
+            is_confirmed: self.stamp.is_confirmed,
             timeout: if self.is_path_check() { OWNER_LOOKUP_TIMEOUT } else { cx.shard.service.stall_bound },
             admission,
             cancel: self.cancel.clone(),

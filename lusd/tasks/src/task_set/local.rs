@@ -29,6 +29,7 @@ use super::luns::Slot;
 use super::qos::Verdict;
 use super::response_fence::{Fenced, FencedStatus};
 use super::task::{Flow, Lost, ScsiTask, TaskContext, TaskState};
+use crate::forward::ForwardHeader;
 use crate::response::{
     ResponseInfo, check_condition, end_aborted, good, reject_unmapped, send_outcome, send_status,
 };
@@ -216,6 +217,10 @@ impl Tasks {
         // Data-Out sent in reply to an R2T proves that the initiator still waits for the command. Data-Out from a
         // forwarding daemon proves nothing, because that daemon has the data whether or not its host still waits.
         let data_proves_alive = !self.forwarding.is_from_peer() && (missing == 0 || at_once < wanted);
+        task.stamp.is_confirmed = match &command.note {
+            Some(note) if self.forwarding.is_from_peer() => ForwardHeader::from_note(note).is_confirmed,
+            _ => cx.proto.confirms_data_out(),
+        };
         if missing == 0
             && let Some(data) = cx.proto.accept_whole(tag, wanted as u32).map(buffer::copied)
         {
@@ -252,7 +257,7 @@ impl Tasks {
             }
             Some(TaskState::WaitDataOut { mut task, plan, charge, missing, data_proves_alive }) => {
                 if data_proves_alive {
-                    task.stamp.last_heard = cx.since;
+                    task.stamp.on_data_out(cx.since);
                 }
                 let for_data = cx.now.saturating_duration_since(task.stamp.begun);
                 task.stamp.for_data_us = u32::try_from(for_data.as_micros()).unwrap_or(u32::MAX);
@@ -352,6 +357,10 @@ impl Tasks {
                         self.forwarding.reports_abort(),
                         transfer_length,
                     );
+                }
+                slot.record_write(&self.nexus.initiator().name, &task.stamp);
+                if slot.is_overtaken(&task.stamp) {
+                    return send_status(cx.proto, tag, Status::Busy, transfer_length);
                 }
                 let sets_mode = parameters.sets_mode();
                 match parameters.finish(slot.scsi(), &data) {
@@ -572,6 +581,9 @@ impl Tasks {
         let slot = self.luns.get_mapped(reply.lun, &unit);
         let needs_role = reply.writes && self.nexus.origin().is_nvme();
         let lacks_ping = needs_role && !self.date_write(&mut request, cx.now);
+        if let Some(slot) = slot.filter(|_| reply.writes) {
+            slot.record_write(&self.nexus.initiator().name, &stamp);
+        }
         let recheck = |op: &BlockOp| {
             let Some(slot @ Slot { nexus, .. }) = slot else {
                 // The LUN has been unmapped, and the LU may belong to another host by now.
@@ -583,6 +595,8 @@ impl Tasks {
                 Some(Outcome::Conflict)
             } else if nexus.is_read_only() && op.modifies() {
                 Some(Outcome::Check(Fault::WriteProtected.into()))
+            } else if slot.is_overtaken(&stamp) {
+                Some(Outcome::Late)
             } else if needs_role && (lacks_ping || !self.is_writer(slot, cx.service)) {
                 Some(Outcome::NotWriter)
             } else {

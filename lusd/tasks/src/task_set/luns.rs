@@ -10,6 +10,7 @@ use lusd_block::job::TaskStamp;
 use lusd_block::lu::Unit;
 use lusd_block::qos::Throttle;
 use lusd_block::stats::io::IoStats;
+use lusd_block::write_history::SessionWrites;
 use lusd_sam::Transport;
 use lusd_scsi::{CheckCondition, Lun, Nexus, NexusLu, SenseFormat, SessionView, UnitAttention};
 
@@ -29,6 +30,8 @@ pub(super) struct Slot {
     pub(super) role: OnceCell<Rc<RoleHandle>>,
     /// I/O statistics, created when the first command completes. Most LUNs of most hosts are idle and never need them.
     stats: OnceCell<Arc<IoStats>>,
+    /// The entry in the LU's write history, created by the first write.
+    writes: OnceCell<Box<SessionWrites>>,
 }
 
 impl Slot {
@@ -47,7 +50,25 @@ impl Slot {
             last_heard: arrived,
             begun: now,
             for_data_us: 0,
+            is_confirmed: false,
         }
+    }
+
+    /// Enters a command that changes the LU into its write history.
+    #[inline]
+    pub(super) fn record_write(&self, host: &str, stamp: &TaskStamp) {
+        let register = || Box::new(self.unit.write_history.register(host, stamp.begun));
+        self.writes.get_or_init(register).record(stamp.begun);
+    }
+
+    /// Returns true for a confirmed command whose host may have written through another session since it was asked.
+    #[inline]
+    pub(super) fn is_overtaken(&self, stamp: &TaskStamp) -> bool {
+        stamp.is_confirmed
+            && self
+                .writes
+                .get()
+                .is_some_and(|own| self.unit.write_history.is_overtaken(own, stamp.last_heard))
     }
 
     /// Returns the I/O statistics for `host` on this LUN, creating them on first use.
@@ -167,7 +188,7 @@ impl LunTable {
                     Some(membership) => membership.session.nexus(lun, &unit, make),
                     None => Rc::new(make()),
                 };
-                Slot { unit, nexus, role: OnceCell::new(), stats: OnceCell::new() }
+                Slot { unit, nexus, role: OnceCell::new(), stats: OnceCell::new(), writes: OnceCell::new() }
             });
             slot.nexus.set_read_only(read_only);
             self.slots.push((lun, slot));
