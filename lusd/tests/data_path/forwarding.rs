@@ -184,7 +184,7 @@ impl Cluster {
     }
 
     /// Adds a disk as the next LUN, owned by daemon `owner`.
-    fn add_disk(&mut self, owner: usize) -> Vec<Arc<Unit>> {
+    pub(crate) fn add_disk(&mut self, owner: usize) -> Vec<Arc<Unit>> {
         let id = LuId(uuid::Uuid::new_v4());
         let unit_of =
             |gateway: &Gateway| gateway.unit_of(id, CAPACITY, BlockSize::B512, AccessState::Standby);
@@ -202,13 +202,18 @@ impl Cluster {
     }
 
     /// Moves the first disk from daemon `from` to daemon `to`, as a planned handover does.
-    fn hand_over(&self, from: usize, to: usize) {
+    pub(crate) fn hand_over(&self, from: usize, to: usize) {
         self.place(to);
         let stopped = self.gateways[from].runtime.block_on(self.units[from].stop(AccessState::Standby));
         self.units[to].serve(self.next_epoch(), stopped.unwrap());
         for gateway in &self.gateways {
             gateway.service.tasks.sessions.wake_all();
         }
+    }
+
+    /// Starts or stops delaying the commands that daemon `from` forwards.
+    pub(crate) fn delay_forwarding(&self, from: usize, delayed: bool) {
+        self.network.delayed[from].store(delayed, SeqCst);
     }
 
     fn next_epoch(&self) -> LuEpoch {

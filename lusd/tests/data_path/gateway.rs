@@ -155,7 +155,7 @@ pub(crate) struct Gateway {
     pub runtime: Handle,
     shards: Option<Arc<Vec<ShardHandle>>>,
     stop: watch::Sender<bool>,
-    accepting: Option<tokio::task::JoinHandle<()>>,
+    accepting: Vec<tokio::task::JoinHandle<()>>,
     _running: oneshot::Sender<()>,
 }
 
@@ -197,9 +197,22 @@ impl Gateway {
             runtime,
             shards: Some(handles),
             stop,
-            accepting: Some(accepting),
+            accepting: vec![accepting],
             _running: running,
         }
+    }
+
+    /// Opens an NVMe/TCP portal on a free port.
+    pub(crate) fn listen_for_nvme(&mut self) -> SocketAddr {
+        let _guard = self.runtime.enter();
+        let listeners = Bound::bind(&["127.0.0.1:0".parse().unwrap()]).unwrap().listen().unwrap();
+        let (address, shards) = (listeners.addresses()[0], self.shards.clone().unwrap());
+        self.accepting.push(tokio::spawn(listeners.run(
+            self.service.nvme.clone(),
+            shards,
+            self.stop.subscribe(),
+        )));
+        address
     }
 
     /// Starts a gateway with one target that any host may access. Also returns its LUN 0, a 64 MiB LU in RAM.
@@ -304,7 +317,9 @@ impl Drop for Gateway {
             return;
         }
         self.stop.send_replace(true);
-        self.runtime.block_on(self.accepting.take().unwrap()).unwrap();
+        for accepting in self.accepting.drain(..) {
+            self.runtime.block_on(accepting).unwrap();
+        }
         self.service.tasks.sessions.close_all();
         let shards = Arc::into_inner(self.shards.take().unwrap()).expect("the accept loop has ended");
         shards.into_iter().for_each(ShardHandle::join);

@@ -29,6 +29,7 @@ mod management;
 mod memory;
 mod messages;
 mod model;
+mod nvme;
 mod order;
 mod pause;
 mod read_only;
