@@ -95,7 +95,7 @@ impl Controller<'_> {
         put_u16(page, 386, QUIESCE_MS); // CQT
         put(page, 512, [0x66, 0x44]); // SQES, CQES
         put_u32(page, 516, NSID_MAX); // NN
-        put_u16(page, 520, 0b1_1101); // ONCS: Compare, Dataset Management, Write Zeroes, Select in Get Features
+        put_u16(page, 520, 0b11_1101); // ONCS: Compare, Dataset Management, Write Zeroes, Select, reservations
         put_u16(page, 522, 1); // FUSES: Compare and Write
         page[525] = 0b100; // VWC: no cache, and no Flush of all namespaces
         put_u32(page, 540, self.namespaces_max.clamp(1, NSID_MAX)); // MNAN
@@ -145,6 +145,7 @@ impl Namespace {
         put_u64(&mut page, 16, self.blocks); // NUSE
         page[24] = 1 << 4; // NSFEAT: NPWG to NOWS are valid
         page[30] = 1; // NMIC: shared
+        page[31] = crate::reservation::RESCAP;
         page[33] = 0b1001; // DLFEAT: deallocated blocks read as zeroes, and Write Zeroes can deallocate
         put_u16(&mut page, 64, last_block(PAGE_BYTES.into())); // NPWG
         put_u16(&mut page, 66, last_block(PAGE_BYTES.into())); // NPWA

@@ -31,6 +31,7 @@ mod pdu;
 mod property;
 mod queue;
 mod request;
+pub mod reservation;
 mod status;
 mod translate;
 mod wire;

@@ -23,18 +23,14 @@ pub const RESCAP: u8 = 0xff;
 const SCSI_TYPES: [u8; 7] = [0, 1, 3, 5, 6, 7, 8];
 /// Ignore Existing Key, in dword 10. Only Reservation Register may set it.
 const IEKEY: u8 = 0x08;
-/// Host Identifier Inconsistent Format, with Do Not Retry.
-const HOST_ID_INCONSISTENT: Status = Status(0x4018);
 
 /// A reservation command as a SCSI command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Translated {
     /// The CDB.
     pub cdb: [u8; 16],
-    /// Bytes that the host sends.
-    pub data_out: u32,
-    /// Bytes that the host expects. The device server may return fewer.
-    pub data_in: u32,
+    /// Bytes to transfer. The device server may return a shorter report.
+    pub bytes: u32,
 }
 
 /// Translates one of the four reservation commands.
@@ -72,7 +68,7 @@ fn reserve_out(service: Service, fields: u8, data_out: u32) -> Translated {
     let mut cdb = [0; 16];
     cdb[..3].copy_from_slice(&[PERSISTENT_RESERVE_OUT, service as u8, fields]);
     cdb[5..9].copy_from_slice(&data_out.to_be_bytes());
-    Translated { cdb, data_out, data_in: 0 }
+    Translated { cdb, bytes: data_out }
 }
 
 fn report(numd: u32, cdw11: u32) -> Result<Translated, Status> {
@@ -80,12 +76,12 @@ fn report(numd: u32, cdw11: u32) -> Result<Translated, Status> {
     const EXTENDED_DATA_STRUCTURE: u32 = 1;
     // Host identifiers have 128 bits on a fabric, and only the extended structure has room for them.
     if cdw11 & EXTENDED_DATA_STRUCTURE == 0 {
-        return Err(HOST_ID_INCONSISTENT);
+        return Err(Status::HOST_ID_INCONSISTENT);
     }
     let data_in = u32::try_from((u64::from(numd) + 1) * 4).map_err(|_| Status::INVALID_FIELD)?;
     let mut cdb = [0; 16];
     cdb[..2].copy_from_slice(&READ_FULL_STATUS);
     // The longest report, of 512 registrants, fits into the largest allocation length.
     cdb[7..9].copy_from_slice(&u16::try_from(data_in).unwrap_or(u16::MAX).to_be_bytes());
-    Ok(Translated { cdb, data_out: 0, data_in })
+    Ok(Translated { cdb, bytes: data_in })
 }

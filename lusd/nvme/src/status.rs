@@ -23,6 +23,7 @@ impl Status {
     pub const ATOMIC_WRITE_UNIT_EXCEEDED: Self = Self(DNR | 0x14);
     pub const SGL_OFFSET_INVALID: Self = Self(DNR | 0x16);
     pub const KEEP_ALIVE_INVALID: Self = Self(DNR | 0x1a);
+    pub const HOST_ID_INCONSISTENT: Self = Self(DNR | 0x18);
     pub const WRITE_PROTECTED: Self = Self(DNR | 0x20);
     pub const TRANSIENT_TRANSPORT_ERROR: Self = Self(0x22);
     pub const LBA_OUT_OF_RANGE: Self = Self(DNR | 0x80);

@@ -2,9 +2,9 @@
 
 use bytes::{BufMut, BytesMut};
 
-use crate::Status;
 use crate::command::{Sqe, io};
 use crate::wire::{put, u32_at, u64_at};
+use crate::{Status, reservation};
 
 const UNMAP: u8 = 0x42;
 const READ_16: u8 = 0x88;
@@ -87,7 +87,11 @@ pub(crate) fn command(sqe: &Sqe, block_bytes: u32) -> Result<Translation, Status
             return Ok(Translation::Nothing);
         }
         io::DATASET_MANAGEMENT => return Ok(Translation::Deallocate),
-        _ => return Err(Status::INVALID_OPCODE),
+        opcode => {
+            let command = reservation::translate(opcode, sqe.dword(10), sqe.dword(11))?;
+            // Linux 6.1 sends 16 bytes for the 8 of Reservation Release.
+            (command.cdb, command.bytes.max(sqe.data_len()).into())
+        }
     };
     // SCSI would transfer the shorter length and report a residual, which NVMe cannot express.
     if bytes == u64::from(sqe.data_len()) {
