@@ -1,0 +1,23 @@
+//! Tests of a queue through its bytes and events.
+
+mod commands;
+mod host;
+mod malformed;
+mod random;
+
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn each_command_completes_once_and_data_stays_intact(choices in prop::collection::vec(any::<u8>(), 0..1500)) {
+        random::run(&choices, false);
+    }
+
+    #[test]
+    fn damaged_pdus_cause_no_panic_and_no_malformed_output(choices in prop::collection::vec(any::<u8>(), 0..1500)) {
+        random::run(&choices, true);
+    }
+}
