@@ -382,6 +382,10 @@ impl Connection {
         let mut status = RoundStatus::MoreInput;
         for _ in 0..READS_PER_ROUND {
             self.events().await?;
+            // Send the responses so far, so that the host works on them while the next commands are read.
+            if self.has_output() && self.output_since.is_none() {
+                self.write()?;
+            }
             if !self.read(now)? {
                 status = RoundStatus::Idle;
                 break;
