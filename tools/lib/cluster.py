@@ -7,7 +7,8 @@
     DIR/mon.a, mgr.x, osd.N, lus.ID   the daemons' data
     DIR/mgr-modules      the manager's modules, with LUS's own: `ceph mgr module enable lus`
 
-Ports of a cluster: base + 0 the monitor, + 10 to + 35 the portals of lus.a to lus.z, + 50 to + 99 OSDs and manager. They are the same on hosts.
+Ports of a cluster: base + 0 the monitor, + 10 to + 35 the portals of lus.a to lus.z, + 36 to + 49 their NVMe portals,
++ 50 to + 99 OSDs and manager. They are the same on hosts.
 """
 
 import concurrent.futures
@@ -160,6 +161,19 @@ class Cluster:
         number = self.state.get("hosts")
         return f"{network.address('public', number, name[4]) if number else self.state['listen']}:{port}"
 
+    def nvme_portal(self, name: str) -> str:
+        """ADDRESS:PORT at which a LUS daemon listens for NVMe/TCP while a subsystem exists."""
+        is_reused, offset = divmod(ord(name[4]) - ord("a"), ports.OTHERS - ports.NVME_PORTALS)
+        address = "127.0.0.2" if is_reused and not self.state.get("hosts") else self.portal(name).rpartition(":")[0]
+        return f"{address}:{self.state['port_base'] + ports.NVME_PORTALS + offset}"
+
+    def _nvme_options(self, name: str, binary: pathlib.Path) -> list[str]:
+        """Empty for a daemon of a release before 0.5, which would reject the options."""
+        if not os.access(binary, os.X_OK) or b"--lus-nvme-portals" not in subprocess.run([binary, "--help"], capture_output=True).stdout:
+            return []
+        # Daemons on one address cannot share the discovery port. The I/O port answers discovery too.
+        return ["--lus-nvme-portals", self.nvme_portal(name), *([] if self.state.get("hosts") else ["--lus-nvme-discovery-port", "0"])]
+
     def address(self):
         """Where monitor, manager and OSDs listen."""
         number = self.state.get("hosts")
@@ -190,6 +204,7 @@ class Cluster:
             "CEPH_ARGS": self.ceph_args(),
             "PATH": ":".join(dict.fromkeys(path)),
             "LUS_PORTALS": " ".join(self.portal(name) for name in self.lusd_names()),
+            "LUS_NVME_PORTALS": " ".join(self.nvme_portal(name) for name in self.lusd_names()),
             "LUS_DIR": str(self.dir),
         }
 
@@ -405,6 +420,7 @@ class Cluster:
             self.dir / name / "keyring",
             "--lus-portal",
             self.portal(name),
+            *self._nvme_options(name, binary),
             "--log-file",
             self.log(name),
             "--pid-file",

@@ -10,6 +10,7 @@ BASE = 13200
 # Linux hands out ports from 32768 on to clients; a base must end below.
 LAST_BASE = 32600
 PORTALS = 10
+NVME_PORTALS = 36
 OTHERS = 50
 MAX_LUSDS = 26
 
@@ -52,7 +53,7 @@ def find(first: int, addresses: collections.abc.Set[str]) -> tuple[int, socket.s
         held = hold(base)
         if held is None:
             continue
-        ports = [base, *range(base + PORTALS, base + PORTALS + MAX_LUSDS)]
+        ports = [base, *range(base + PORTALS, base + OTHERS)]
         if all(free(port, address) for port in ports for address in addresses):
             return base, held
         held.close()

@@ -34,6 +34,7 @@ nothing of /etc/ceph, /var/lib/ceph or /run/ceph is read or written.
 Start here:
 
     tools/vstart demo               from nothing to a served disk, and how to attach it
+    tools/vstart demo --nvme        the same with NVMe/TCP
     tools/vstart up                 a cluster with one OSD and one daemon
     eval "$(tools/vstart env)"      then `ceph -s`, `rbd ls`, `lus status` speak to it in this shell
     tools/vstart down               stops it; `up` brings it back with its data
@@ -165,7 +166,8 @@ def _parser():
     cut.add_argument("network", choices=network.CUTS)
     heal = add("heal", _heal, "the end of a cut", more=CUT)
     heal.add_argument("name", metavar="ID", help="such as lus.a or a")
-    add("demo", _demo, "from nothing to a served disk, and how to attach it", (common, shape))
+    demo = add("demo", _demo, "from nothing to a served disk, and how to attach it", (common, shape))
+    demo.add_argument("--nvme", action="store_true", help="serve an NVMe/TCP namespace instead of an iSCSI LUN")
     add("destroy", _destroy, "stop it and delete its folder")
     return parser
 
@@ -348,6 +350,7 @@ def _logs(options, cluster):
 
 def _demo(options, cluster):
     import demo
+    import demo_nvme
 
     if options.no_build is False:
         build.require_cargo()
@@ -358,7 +361,7 @@ def _demo(options, cluster):
         options.lusds = 1
     with cluster.locked():
         _start(options, cluster, install=True)
-        demo.run(cluster, cluster.state["profile"])
+        (demo_nvme if options.nvme else demo).run(cluster, cluster.state["profile"])
     return 0
 
 
