@@ -4,10 +4,10 @@ use std::collections::HashMap;
 
 use lus_map::change::staged::Staged;
 use lus_map::increment::{CHANGES_MAX, INCREMENT_BYTES_MAX};
-use lus_map::{Change, Epoch, LoginWatermark, Logins, LusMap, Origin, Refusal};
+use lus_map::{Change, Epoch, LoginWatermark, Logins, LusMap, Origin, Refusal, SubsystemConflict};
 
 use crate::plan::Plan;
-use crate::{Error, Result, Step};
+use crate::{Error, Line, Op, Result, Step};
 
 /// Maximum number of keys in a batch. The rest is room for the map's metadata.
 const KEYS_MAX: usize = CHANGES_MAX - 4;
@@ -104,5 +104,24 @@ pub(crate) fn cut(
         }
         batches.last_mut().expect("a batch was just started").steps.extend(unit.iter().cloned());
     }
-    Ok((batches, staged.into_map()))
+    // A step sees only a part of the map, but the rules for subsystems span hosts and targets.
+    let after = staged.into_map();
+    after.check_subsystems().map_err(|conflict| Error::refused(line_of(plan, &conflict), conflict.into()))?;
+    Ok((batches, after))
+}
+
+/// The line of the last step that has a part in `conflict`.
+fn line_of(plan: &Plan, conflict: &SubsystemConflict) -> Line {
+    use SubsystemConflict::{SharedUuid, TooMany, TwoIds, TwoLus, TwoProtocols, TwoSubsystems};
+    let has_part = |step: &&Step| match (&step.op, conflict) {
+        (Op::Map { target, .. }, TooMany(subsystem)) => target == subsystem,
+        (Op::Map { target, lun, .. }, TwoLus(subsystem, id, ..)) => (target, lun) == (subsystem, id),
+        (Op::Map { lu, .. }, TwoIds(_, name, ..) | TwoProtocols(name, ..) | TwoSubsystems(_, name, ..)) => {
+            lu == name
+        }
+        (Op::Map { lu, .. }, SharedUuid(_, one, other)) => [one, other].contains(&&lu.to_string()),
+        (Op::Join(target, ..), TwoSubsystems(_, _, one, other)) => [one, other].contains(&target),
+        _ => false,
+    };
+    plan.steps().filter(has_part).last().map_or(0, |step| step.line)
 }

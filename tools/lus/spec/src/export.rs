@@ -111,6 +111,7 @@ fn disk(map: &LusMap, lu: &Lu, image: Option<&ImageFacts>) -> Value {
         "wwn": wwn_of(&lu.id, lu.wwn.as_ref()),
         "t10_id": lu.designators.as_ref().map(|it| it.t10_id()),
         "second_wwn": lu.designators.as_ref().and_then(|it| it.second_wwn()),
+        "uuid": lu.uuid,
         "serial": Some(&lu.serial).filter(|serial| **serial != lu.id.0.simple().to_string()),
         "vendor": Some(&lu.vendor).filter(|vendor| *vendor != VENDOR_DEFAULT),
         "product": Some(&lu.product).filter(|product| *product != PRODUCT_DEFAULT),
@@ -179,6 +180,8 @@ fn target(map: &LusMap, target: &Target, secrets: Option<&Secrets>, with_secret:
     json!({
         "name": iqn,
         "open": target.open,
+        "serial": target.identity.as_ref().map(|it| it.serial()),
+        "model": target.identity.as_ref().map(|it| it.model()),
         "allow": target.allow,
         "chap": chap(secrets, &Subject::Target(iqn.clone())),
         "luns": luns.get(&None),

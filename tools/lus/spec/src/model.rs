@@ -43,6 +43,7 @@ pub struct Disk {
     pub wwn: Option<Wwn>,
     /// The other designators of a disk that was imported from tgt.
     pub designators: Option<lus_map::Designators>,
+    pub uuid: Option<uuid::Uuid>,
     pub serial: Option<String>,
     pub vendor: Option<String>,
     pub product: Option<String>,
@@ -107,6 +108,8 @@ pub struct Target {
     pub line: Line,
     pub name: Iqn,
     pub open: Option<bool>,
+    pub serial: Option<String>,
+    pub model: Option<String>,
     pub allow: Option<Vec<Network>>,
     pub luns: Vec<Mapping>,
     /// The hosts, except those with `listed: false`.

@@ -31,6 +31,7 @@ const DISK_KEYS: &[&str] = &[
     "wwn",
     "t10_id",
     "second_wwn",
+    "uuid",
     "serial",
     "vendor",
     "product",
@@ -82,6 +83,7 @@ pub fn parse(text: &str) -> Result<Spec> {
     unique("this portal", spec.portals.iter().map(|it| (it.line, it.address.ip())))?;
     unique("this disk", spec.disks.iter().map(|it| (it.line, &it.name)))?;
     unique("this disk's id", spec.disks.iter().filter_map(|it| Some((it.line, it.id?))))?;
+    unique("this disk's uuid", spec.disks.iter().filter_map(|it| Some((it.line, it.uuid?))))?;
     unique("this disk group", spec.disk_groups.iter().map(|it| (it.line, &it.name)))?;
     unique("this member of a disk group", spec.disk_groups.iter().flat_map(|it| it.disks.clone()))?;
     unique("this schedule", spec.schedules.iter().map(|it| (it.line, (&it.of, it.every))))?;
@@ -96,7 +98,9 @@ pub fn parse(text: &str) -> Result<Spec> {
 fn forget_copied_images(disks: &mut [Disk]) {
     let mut uses: HashMap<ImageRef, usize> = HashMap::new();
     for disk in disks.iter_mut() {
-        disk.image.take_if(|it| disk.id.is_none() && disk.wwn.is_none() && it.cluster.is_some());
+        disk.image.take_if(|it| {
+            disk.id.is_none() && disk.wwn.is_none() && disk.uuid.is_none() && it.cluster.is_some()
+        });
         if let Some(image) = &disk.image {
             *uses.entry(image.clone()).or_default() += 1;
         }
@@ -149,6 +153,7 @@ fn disk(node: &Node) -> Result<Disk> {
         id: fields.optional("id", |text| name(text).map(LuId))?,
         wwn: fields.optional("wwn", name)?,
         designators: designators(&fields, node.line)?,
+        uuid: fields.optional("uuid", name)?,
         serial: fields.optional("serial", name)?,
         vendor: fields.optional("vendor", name)?,
         product: fields.optional("product", name)?,
@@ -265,13 +270,15 @@ fn networks(fields: &Fields, key: &str) -> Result<Option<Vec<Network>>> {
 }
 
 fn target(node: &Node, auth: &RefCell<Vec<Auth>>) -> Result<Target> {
-    let keys = ["name", "open", "allow", "chap", "luns", "hosts", "groups"];
+    let keys = ["name", "open", "allow", "chap", "luns", "hosts", "groups", "serial", "model"];
     let fields = Fields::or_scalar(node, "a target", &keys)?;
     let iqn: Iqn = fields.required("name", name)?;
     auth.borrow_mut().extend(chap(&fields, Subject::Target(iqn.clone()))?);
     let target = Target {
         line: node.line,
         open: fields.optional("open", boolean)?,
+        serial: fields.optional("serial", name)?,
+        model: fields.optional("model", name)?,
         allow: networks(&fields, "allow")?,
         luns: mappings(&fields)?,
         hosts: fields.list("hosts", |node| host(node, &iqn, auth))?.into_iter().flatten().collect(),

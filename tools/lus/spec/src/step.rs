@@ -11,10 +11,10 @@ use lus_map::change::lu::{self, AddLu};
 use lus_map::change::lun::{self, MapLun, UnmapLun};
 use lus_map::change::portals::{self, RestrictionScope};
 use lus_map::change::staged::Scope;
-use lus_map::change::{allow, disk_group, host, schedule, target};
+use lus_map::change::{allow, disk_group, host, nvme, schedule, target};
 use lus_map::{
     Change, DaemonId, GroupName, Interval, Iqn, Limits, LimitsUpdate, Logins, LuName, Lun, LusMap, Network,
-    Origin, Refusal, SnapshotScope,
+    Origin, Refusal, SnapshotScope, SubsystemIdentity,
 };
 use serde::Serialize;
 
@@ -113,6 +113,7 @@ pub enum Op {
     AddSchedule(Scheduled, Interval, u32),
     RemoveSchedule(SnapshotScope, Interval),
     CreateTarget(Iqn),
+    IdentifySubsystem(Iqn, SubsystemIdentity),
     OpenTarget(Iqn, bool),
     AllowTarget(Iqn, Vec<Network>),
     RemoveTarget(Iqn),
@@ -189,6 +190,7 @@ impl Op {
             }
             Self::RemoveSchedule(scope, every) => schedule::remove(map, origin, scope, Some(*every)),
             Self::CreateTarget(iqn) => target::create(map, origin, iqn, false),
+            Self::IdentifySubsystem(nqn, identity) => nvme::set_identity(map, origin, nqn, identity),
             Self::OpenTarget(iqn, open) => target::set_open(map, origin, iqn, *open),
             Self::AllowTarget(iqn, networks) => allow::target(map, origin, iqn, networks),
             Self::RemoveTarget(iqn) => target::remove(map, origin, iqn, false),

@@ -2,6 +2,7 @@
 
 mod in_use;
 mod input;
+mod nvme;
 mod properties;
 
 use std::collections::HashMap;
@@ -53,7 +54,13 @@ fn new_disk(disk: &Disk) -> NewDisk {
     };
     let (serial, vendor) = (disk.serial.clone(), disk.vendor.clone());
     NewDisk {
-        request: AddLu { serial, vendor, designators: disk.designators.clone(), ..AddLu::new(id, backend) },
+        request: AddLu {
+            serial,
+            vendor,
+            uuid: disk.uuid,
+            designators: disk.designators.clone(),
+            ..AddLu::new(id, backend)
+        },
         details: String::new(),
     }
 }

@@ -4,7 +4,9 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use lus_map::{Chap, Credentials, Iqn, LusMap, Secret, Secrets, SecretsChangeError, Subject};
+use lus_map::{
+    Chap, Credentials, DhchapKey, Iqn, LusMap, Secret, Secrets, SecretsChangeError, Subject, change,
+};
 use serde_json::{Value, json};
 
 use crate::access::target::no_such_target;
@@ -39,7 +41,10 @@ Examples:
     pass show web1 | lus host auth set iqn.2026-11.com.example:store iqn.1994-05.com.redhat:web1 -i -
 
 A host's own credentials override those of the target. Windows requires secrets of 12 \
-to 16 characters. Without -i, the secrets are generated and printed only once.";
+to 16 characters. Without -i, the secrets are generated and printed only once.
+
+An NVMe subsystem uses DH-HMAC-CHAP. Its secrets are keys of the form DHHC-1:00:...:, as from nvme gen-dhchap-key. \
+Give the host's to nvme connect --dhchap-secret, and the target's to --dhchap-ctrl-secret. CHAP names do not apply.";
 
 const DISCOVERY_EXAMPLES: &str = "\
 Examples:
@@ -215,6 +220,11 @@ pub(crate) fn check_target(map: &LusMap, target: &Iqn) -> Result<()> {
 /// ENOENT, with the command that adds the host.
 pub(crate) fn check_host(map: &LusMap, target: &Iqn, initiator: &Iqn) -> Result<()> {
     let found = map.target(target).ok_or_else(|| no_such_target(target))?;
+    if target.is_nqn() != initiator.is_nqn() {
+        let conflict =
+            lus_map::SubsystemConflict::HostProtocol { target: target.clone(), host: initiator.clone() };
+        return Err(Failure::invalid(conflict.to_string()));
+    }
     if (found.open && !initiator.is_extended()) || map.host(target, initiator).is_some() {
         return Ok(());
     }
@@ -231,7 +241,8 @@ async fn set(session: &Session, subject: Subject, name: &str, args: &SecretArgs)
     }
     .into_iter();
     let generated = args.input.is_none();
-    let mut next = || given.next().map_or_else(generate_secret, Ok);
+    let generate = if subject.is_nvme() { generate_dhchap_key } else { generate_secret };
+    let mut next = || given.next().map_or_else(generate, Ok);
     let (secret, own) = (next()?, args.mutual.then(&mut next).transpose()?);
     let own_name = args.mutual_name.as_deref().unwrap_or(match &subject {
         Subject::Discovery => DISCOVERY_NAME,
@@ -253,7 +264,8 @@ async fn set(session: &Session, subject: Subject, name: &str, args: &SecretArgs)
 /// The credentials are rejected, or the secrets cannot be read or written.
 pub(crate) async fn set_credentials(session: &Session, subject: &Subject, chap: Chap) -> Result<Reply> {
     let unacked = session.change_secrets(|secrets| secrets.set(subject, chap.clone()).map(Some)).await?;
-    Ok(warn_unacked(Reply::done(format!("authentication of {subject} set")), unacked))
+    let reply = warn_unacked(Reply::done(format!("authentication of {subject} set")), unacked);
+    Ok(record_event(session, subject, true, reply).await)
 }
 
 /// Removes the CHAP credentials of `subject` (a host, a target or discovery).
@@ -262,7 +274,17 @@ pub(crate) async fn set_credentials(session: &Session, subject: &Subject, chap: 
 /// ENOENT if none are set. Also fails if the secrets cannot be read or written.
 pub(crate) async fn remove(session: &Session, subject: Subject) -> Result<Reply> {
     let unacked = session.change_secrets(|secrets| secrets.remove(&subject).map(Some)).await?;
-    Ok(warn_unacked(Reply::done(format!("authentication of {subject} removed")), unacked))
+    let reply = warn_unacked(Reply::done(format!("authentication of {subject} removed")), unacked);
+    Ok(record_event(session, &subject, false, reply).await)
+}
+
+/// Records a changed secret for `lus events`. A failure only adds a note, because the secret is in effect, and a
+/// generated one must still be printed.
+async fn record_event(session: &Session, subject: &Subject, is_set: bool, reply: Reply) -> Reply {
+    match session.change(|map, origin| Ok(change::auth::record(map, origin, subject, is_set))).await {
+        Ok(_) => reply,
+        Err(failure) => reply.note(format!("lus events will not list this change: {}", failure.message)),
+    }
 }
 
 /// Removes the CHAP credentials of a target or host that was just removed. If the credentials cannot be removed, for
@@ -315,11 +337,21 @@ fn show(chap: &Chap) -> Reply {
 /// # Errors
 /// EIO if the system's random number generator fails.
 pub(crate) fn generate_secret() -> Result<Secret> {
-    let mut random = [0; GENERATED_SECRET_LEN];
+    let random: [u8; GENERATED_SECRET_LEN] = random_bytes()?;
+    Ok(Secret::new(&random.map(|byte| SECRET_ALPHABET[usize::from(byte) % SECRET_ALPHABET.len()]))?)
+}
+
+/// Generates a random DH-HMAC-CHAP key. Fails like [`generate_secret`].
+pub(crate) fn generate_dhchap_key() -> Result<Secret> {
+    Ok(DhchapKey::encode(&random_bytes()?))
+}
+
+fn random_bytes<const N: usize>() -> Result<[u8; N]> {
+    let mut random = [0; N];
     getrandom::fill(&mut random).map_err(|error| {
         Failure::new(lusd_ceph::Errno::EIO, format!("cannot generate random numbers: {error}"))
     })?;
-    Ok(Secret::new(&random.map(|byte| SECRET_ALPHABET[usize::from(byte) % SECRET_ALPHABET.len()]))?)
+    Ok(random)
 }
 
 /// Reads the secrets from a file, one per line: one secret, or two for mutual CHAP.

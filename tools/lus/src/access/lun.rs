@@ -5,12 +5,13 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use lus_map::change::group::{self, MapGroupLun, QuarantineContext};
 use lus_map::change::lun::{MapLun, UnmapLun};
-use lus_map::{GroupName, Iqn, Logins, LuName, Lun, LunMapping, LunQuarantine, LusMap, change};
+use lus_map::{GroupName, Iqn, Logins, Lu, LuName, Lun, LunMapping, LunQuarantine, LusMap, change};
+use lusd_ceph::Errno;
 use serde_json::{Value, json};
 
 use crate::access::host::group::luns;
 use crate::access::target::no_such_target;
-use crate::cli::error::Result;
+use crate::cli::error::{Failure, Result};
 use crate::cli::output::Reply;
 use crate::cli::table::{Align, Column, table};
 use crate::cluster::session::Session;
@@ -39,6 +40,8 @@ Examples:
 Without --lun, the logical unit gets its previous LUN, or else the lowest LUN that is neither in use nor reserved. By \
 default all hosts of the target see it. --host maps it to one host, and --group to all current and future members of a host group \
 (lus host group). --read-only rejects writes through this mapping only; to reject writes from all hosts, use lus lu access.
+
+In an NVMe subsystem a disk has the same number for all hosts. A disk cannot be mapped by both iSCSI and NVMe.
 
 After an unmap, the LUN stays reserved until the hosts that saw it have logged out of the target. `lus lun ls` shows the reserved LUNs and their hosts.";
 
@@ -89,7 +92,7 @@ pub(crate) struct Mapping {
     /// Logical unit name
     #[arg(value_name = "LU")]
     lu: LuName,
-    /// Logical unit number (0 to 16383)
+    /// Logical unit number (0 to 16383); in an NVMe subsystem, the namespace ID (from 1)
     #[arg(long, value_name = "N")]
     lun: Option<Lun>,
     /// Apply to this host only
@@ -103,6 +106,13 @@ pub(crate) struct Mapping {
 impl LunCommand {
     /// Runs the subcommand.
     pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
+        if let Self::Map { mapping, .. } = self
+            && let Some(map) = session.map_if_any().await?
+            && let Some(lu) = map.lu_named(&mapping.lu)
+            && map.all_luns().all(|other| other.lu != lu.id)
+        {
+            check_registrants(session, &mapping.target, lu).await?;
+        }
         match self {
             Self::Map {
                 mapping: Mapping { target, lu, lun, group: Some(group), .. },
@@ -147,6 +157,24 @@ impl LunCommand {
     }
 }
 
+/// Checks that `lu` has no registrations that hosts of the other protocol left behind. Their reservation would lock the
+/// hosts of `target` out.
+///
+/// # Errors
+/// EBUSY, with the command that clears the registrations.
+pub(crate) async fn check_registrants(session: &Session, target: &Iqn, lu: &Lu) -> Result<()> {
+    // The check only spares hosts a reservation conflict, so an unreadable record does not prevent the mapping.
+    let Ok(Some(record)) = session.record(&lu.id).await else { return Ok(()) };
+    let mut hosts = record.reservations.registrations.iter().map(|it| &it.initiator);
+    let Some(host) = hosts.find(|host| lus_map::nvme::is_nqn(host) != target.is_nqn()) else { return Ok(()) };
+    let (name, protocol) = (lu.name(), if target.is_nqn() { "iSCSI" } else { "NVMe" });
+    let clear = lus_map::command!("lus lu unreserve {} --yes-i-really-mean-it", name);
+    let why = format!(
+        "logical unit {name} still has a reservation key of the {protocol} host {host}; first: {clear}"
+    );
+    Err(Failure::new(Errno::EBUSY, why))
+}
+
 /// Reads which hosts are logged in to `target`. An unmapped LUN can be reused only after the hosts that saw it have
 /// logged out. Waits briefly for daemons that have not yet reported their logged-in hosts after a recent unmap.
 ///
@@ -187,7 +215,9 @@ fn list(map: Option<&LusMap>, target: &Iqn, logins: &Logins, only_known: bool) -
         return Ok(Reply::data(table(&KNOWN_COLUMNS, known.iter().map(QuarantinedLun::row)), json));
     }
     let mut reply = Reply::data(lun_rows(map, target), lun_json(map, target));
-    if let Some(high) = map.luns(target).map(|mapping| mapping.lun.number()).find(|lun| *lun > PLAIN_LAST) {
+    if let Some(high) =
+        map.luns(target).map(|mapping| mapping.lun.number()).find(|lun| *lun > PLAIN_LAST && !target.is_nqn())
+    {
         let linux = high | LINUX_FLAT;
         reply = reply
             .note(format!("Linux adds {LINUX_FLAT} to LUNs above {PLAIN_LAST}: it shows {high} as {linux}"));
@@ -296,7 +326,7 @@ pub(crate) fn lun_json(map: &LusMap, target: &Iqn) -> Value {
         if let Some(group) = &mapping.group {
             json["group"] = json!(group);
         }
-        if mapping.lun.number() > PLAIN_LAST {
+        if mapping.lun.number() > PLAIN_LAST && !target.is_nqn() {
             json["linux"] = json!(mapping.lun.number() | LINUX_FLAT);
         }
         json

@@ -1,11 +1,11 @@
-//! `lus target`: manages iSCSI targets.
+//! `lus target`: manages iSCSI targets and NVMe subsystems.
 
 use crate::access::allow::{self, AllowArgs};
 use std::fmt::Write;
 
 use clap::Subcommand;
 use lus_map::increment::CHANGES_MAX;
-use lus_map::{Host, Iqn, LusMap, Origin, Subject, change};
+use lus_map::{Change, Host, Iqn, LusMap, Origin, Refusal, Subject, SubsystemIdentity, change};
 use serde_json::{Value, json};
 
 use crate::access::auth::{self, TargetAuth};
@@ -20,9 +20,12 @@ const CREATE_EXAMPLES: &str = "\
 Examples:
     lus target create iqn.2026-11.com.example:store
     lus target create iqn.2026-11.com.example:demo --open
+    lus target create nqn.2026-11.com.example:fast
 
 By default, only initiators added with `lus host add` can log in. --open allows any \
-initiator without authentication; use it only for demonstrations, never for real data.";
+initiator without authentication; use it only for demonstrations, never for real data.
+
+A name that begins with nqn. creates an NVMe/TCP subsystem. Its hosts are named by their NQNs, and its LUNs are namespace IDs.";
 
 const RM_EXAMPLES: &str = "\
 Examples:
@@ -36,12 +39,18 @@ pub(crate) enum TargetCommand {
     /// Create a target
     #[command(after_long_help = CREATE_EXAMPLES)]
     Create {
-        /// Target IQN, such as iqn.2026-11.com.example:store
+        /// Target IQN, such as iqn.2026-11.com.example:store, or the NQN of an NVMe subsystem
         #[arg(value_name = "IQN")]
         target: Iqn,
         /// Allow any initiator to log in without authentication
         #[arg(long)]
         open: bool,
+        /// Serial number of an NVMe subsystem, up to 20 characters [default: derived from the NQN]
+        #[arg(long, value_name = "TEXT")]
+        serial: Option<String>,
+        /// Model of an NVMe subsystem, up to 40 characters [default: Ceph LUS]
+        #[arg(long, value_name = "TEXT")]
+        model: Option<String>,
     },
     /// List targets
     Ls,
@@ -78,10 +87,19 @@ impl TargetCommand {
     /// Runs the subcommand.
     pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
         match self {
-            Self::Create { target, open } => {
+            Self::Create { target, open, serial: None, model: None } => {
                 let changed =
                     session.change(|map, origin| change::target::create(map, origin, target, *open)).await?;
                 Ok(changed.into_reply())
+            }
+            Self::Create { target, open, serial, model } => {
+                let identity =
+                    SubsystemIdentity::default_for(target).with(serial.as_deref(), model.as_deref());
+                let identity = identity.map_err(|bad| Failure::invalid(bad.to_string()))?;
+                Ok(session
+                    .change(|map, origin| create_subsystem(map, origin, target, *open, &identity))
+                    .await?
+                    .into_reply())
             }
             Self::Ls => Ok(list(session.map_if_any().await?.as_deref())),
             Self::Info { target } => {
@@ -102,6 +120,26 @@ impl TargetCommand {
             Self::Auth(command) => command.run(session).await,
         }
     }
+}
+
+/// Creates a subsystem and sets its identity in one epoch, so that no host sees the default identity.
+fn create_subsystem(
+    map: &LusMap,
+    origin: &Origin,
+    nqn: &Iqn,
+    open: bool,
+    identity: &SubsystemIdentity,
+) -> std::result::Result<Change, Refusal> {
+    let create = |map: &LusMap, origin: &Origin| change::target::create(map, origin, nqn, open);
+    let identify = |map: &LusMap, origin: &Origin| change::nvme::set_identity(map, origin, nqn, identity);
+    let Change::Make { increment, message } = create(map, origin)? else { return identify(map, origin) };
+    change::together(
+        map,
+        origin,
+        &increment.why,
+        &message,
+        [&create as &dyn Fn(&LusMap, &Origin) -> _, &identify],
+    )
 }
 
 /// One map change has a size limit. This removes a large target's hosts and their LUN mappings in batches, until the
@@ -148,6 +186,10 @@ fn access(open: bool) -> &'static str {
     if open { "open" } else { "hosts" }
 }
 
+fn protocol(target: &Iqn) -> &'static str {
+    if target.is_nqn() { "nvme" } else { "iscsi" }
+}
+
 fn list(map: Option<&LusMap>) -> Reply {
     let targets = || map.into_iter().flat_map(|map| map.targets().map(move |target| (map, target)));
     let is_restricted = targets().any(|(_, target)| !target.allow.is_empty());
@@ -165,6 +207,7 @@ fn list(map: Option<&LusMap>) -> Reply {
         .map(|(map, target)| {
             json!({
                 "iqn": target.iqn,
+                "protocol": protocol(&target.iqn),
                 "open": target.open,
                 "allow": target.allow,
                 "hosts": map.hosts(&target.iqn).count(),
@@ -192,12 +235,18 @@ fn info(map: Option<&LusMap>, iqn: &Iqn) -> Result<Reply> {
         let _ = writeln!(text, "    allow:    {network}");
     }
     let _ = writeln!(text, "    created:  {}", target.created);
+    let identity = iqn.is_nqn().then(|| target.subsystem_identity());
+    if let Some(identity) = &identity {
+        let _ = writeln!(text, "    serial:   {}\n    model:    {}", identity.serial(), identity.model());
+    }
+    let floating = || map.floating_portals().filter(|_| !iqn.is_nqn());
     for daemon in up() {
-        for portal in &daemon.portals {
-            let _ = writeln!(text, "    portal:   {portal},{} (lus.{})", daemon.portal_group_tag, daemon.id);
+        let tag = if iqn.is_nqn() { String::new() } else { format!(",{}", daemon.portal_group_tag) };
+        for portal in daemon.portals_for(iqn) {
+            let _ = writeln!(text, "    portal:   {portal}{tag} (lus.{})", daemon.id);
         }
     }
-    for portal in map.floating_portals() {
+    for portal in floating() {
         let _ = writeln!(text, "    portal:   {},{} (floating)", portal.socket(), portal.portal_group_tag);
     }
     for host in &hosts {
@@ -209,17 +258,20 @@ fn info(map: Option<&LusMap>, iqn: &Iqn) -> Result<Reply> {
             json!({
                 "daemon": daemon.id,
                 "portal_group_tag": daemon.portal_group_tag,
-                "portals": daemon.portals,
+                "portals": daemon.portals_for(iqn),
             })
         })
         .collect();
     let json = json!({
         "iqn": iqn,
+        "protocol": protocol(iqn),
+        "serial": identity.as_ref().map(SubsystemIdentity::serial),
+        "model": identity.as_ref().map(SubsystemIdentity::model),
         "open": target.open,
         "allow": target.allow,
         "created": target.created,
         "portals": portals,
-        "floating_portals": map.floating_portals().map(|portal| portal.socket()).collect::<Vec<_>>(),
+        "floating_portals": floating().map(|portal| portal.socket()).collect::<Vec<_>>(),
         "hosts": hosts,
         "luns": lun_json(map, iqn),
     });

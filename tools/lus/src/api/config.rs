@@ -16,8 +16,9 @@ pub(super) fn config(map: &LusMap, secrets: Option<&Secrets>) -> Value {
     let addresses = addresses(map);
     let disks: Map<String, Value> =
         rbd_lus(map).map(|(lu, image)| (image.to_string(), disk(lu, image))).collect();
-    let targets: Map<String, Value> =
-        map.targets().map(|found| (found.iqn.to_string(), target(map, secrets, found, &addresses))).collect();
+    let targets: Map<String, Value> = iscsi_targets(map)
+        .map(|found| (found.iqn.to_string(), target(map, secrets, found, &addresses)))
+        .collect();
     let gateway =
         json!({"active_luns": disks.len(), "created": map.meta().created, "updated": map.modified()});
     json!({
@@ -30,6 +31,11 @@ pub(super) fn config(map: &LusMap, secrets: Option<&Secrets>) -> Value {
         "disks": disks,
         "targets": targets,
     })
+}
+
+/// The targets without the NVMe subsystems, which the clients of this API would treat as iSCSI targets.
+fn iscsi_targets(map: &LusMap) -> impl Iterator<Item = &Target> {
+    map.targets().filter(|target| !target.iqn.is_nqn())
 }
 
 /// The RBD-backed LUs, each with its image.
@@ -149,7 +155,7 @@ fn auth(secrets: Option<&Secrets>, subject: &Subject) -> Value {
 
 /// The IQNs of all targets.
 pub(super) fn target_names(map: &LusMap) -> Vec<Iqn> {
-    map.targets().map(|target| target.iqn.clone()).collect()
+    iscsi_targets(map).map(|target| target.iqn.clone()).collect()
 }
 
 #[cfg(test)]

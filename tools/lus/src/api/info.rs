@@ -22,6 +22,11 @@ use crate::cluster::state::State;
 /// # Errors
 /// EINVAL if `text` is not a valid iSCSI name.
 pub(super) fn iqn(text: &str) -> Result<Iqn> {
+    if lus_map::nvme::is_nqn(text) {
+        return Err(Failure::invalid(
+            "this API manages only iSCSI; manage NVMe subsystems with the lus command",
+        ));
+    }
     text.parse().map_err(|bad: lus_map::InvalidName| Failure::invalid(bad.to_string()))
 }
 

@@ -266,6 +266,7 @@ fn reply(map: Option<&LusMap>) -> Reply {
                 "down_at": daemon.state.down_at(),
                 "portal_group_tag": daemon.portal_group_tag,
                 "portals": daemon.portals,
+                "nvme_portals": daemon.nvme_portals,
                 "version": daemon.version,
                 "hostname": daemon.hostname,
                 "in": !daemon.out,

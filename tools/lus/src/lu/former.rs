@@ -42,6 +42,9 @@ pub(super) struct Former {
     /// The second NAA designator of a disk that was imported from tgt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     second_wwn: Option<String>,
+    /// The namespace UUID of a disk that was imported from ceph-nvmeof.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    uuid: Option<Uuid>,
     serial: String,
     vendor: String,
     product: String,
@@ -70,6 +73,7 @@ impl Former {
             wwn: lu.wwn.as_ref().map(ToString::to_string),
             t10_id: lu.designators.as_ref().map(|it| it.t10_id().to_owned()),
             second_wwn: lu.designators.as_ref().and_then(Designators::second_wwn).map(ToString::to_string),
+            uuid: lu.uuid,
             serial: lu.serial.clone(),
             vendor: lu.vendor.clone(),
             product: lu.product.clone(),
@@ -107,9 +111,12 @@ impl Former {
         self.image_id == image_id
     }
 
-    /// The id and the WWN of this LU and of the earlier ones.
+    /// The id and the WWN of this LU and of the earlier ones. A namespace UUID counts as a second id.
     pub(super) fn identities(&self) -> impl Iterator<Item = (LuId, String)> {
-        [self].into_iter().chain(&self.earlier).map(|it| (LuId(it.id), it.wwn()))
+        [self]
+            .into_iter()
+            .chain(&self.earlier)
+            .flat_map(|it| [it.id].into_iter().chain(it.uuid).map(|id| (LuId(id), it.wwn())))
     }
 
     fn wwn(&self) -> String {
@@ -196,6 +203,7 @@ impl Identity {
             identity.vendor.get_or_insert_with(|| former.vendor.clone());
             identity.product.get_or_insert_with(|| former.product.clone());
             identity.id = (identity.block_size == before).then_some(LuId(former.id));
+            identity.uuid = identity.uuid.or(identity.id.and(former.uuid));
             identity.read_only |= former.read_only;
             identity.limits = former.limits();
             identity.designators = identity.designators.or_else(|| former.designators());

@@ -43,6 +43,9 @@ pub(crate) struct Identity {
     /// The additional designators to restore if a removed LU is being added again.
     #[arg(skip)]
     pub(super) designators: Option<lus_map::Designators>,
+    /// The namespace UUID to restore if a removed LU is being added again.
+    #[arg(skip)]
+    pub(super) uuid: Option<Uuid>,
 }
 
 fn block_size() -> impl TypedValueParser<Value = BlockSize> {
@@ -89,6 +92,7 @@ impl Identity {
             wwn: self.wwn.clone().filter(|wwn| wwn.as_str() != former::wwn_of(&id, None)),
             limits: self.limits,
             designators: self.designators.clone(),
+            uuid: self.uuid,
             serial: self.serial.clone(),
             vendor: self.vendor.clone(),
             product: self.product.clone(),

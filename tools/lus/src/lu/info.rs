@@ -270,6 +270,9 @@ impl LuInfo<'_> {
         line("limits", &lu.limits.to_string());
         line("wwn", &format!("naa.{}", self.wwn()));
         line("serial", &lu.serial);
+        if lu.uuid.is_some() || self.luns().any(|mapping| mapping.target.is_nqn()) {
+            line("uuid", &lu.namespace_uuid().to_string());
+        }
         line("vendor", &format!("{}, product: {}", lu.vendor, lu.product));
         line("created", &lu.created.to_string());
         line("backend", &self.backend());
@@ -339,6 +342,7 @@ impl LuInfo<'_> {
             "limits": lu.limits,
             "wwn": self.wwn(),
             "serial": lu.serial,
+            "uuid": lu.namespace_uuid(),
             "vendor": lu.vendor,
             "product": lu.product,
             "created": lu.created,

@@ -95,6 +95,7 @@ fn check_identity(disk: &Disk, lu: &Lu) -> Result<()> {
         ),
         ("id", disk.id.map(|id| id.to_string()), lu.id.to_string()),
         ("wwn", disk.wwn.as_ref().map(ToString::to_string), wwn_of(&lu.id, lu.wwn.as_ref())),
+        ("uuid", disk.uuid.map(|uuid| uuid.to_string()), lu.namespace_uuid().to_string()),
         ("serial", disk.serial.clone(), lu.serial.clone()),
         ("vendor", disk.vendor.clone(), lu.vendor.clone()),
         ("product", disk.product.clone(), lu.product.clone()),

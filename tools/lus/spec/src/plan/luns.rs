@@ -133,15 +133,19 @@ impl Planner<'_> {
             let audience = it.host.clone().map_or(Audience::All, Audience::Host);
             disk.iter().for_each(|disk| reserved.insert(std::slice::from_ref(&audience), it.lun, disk));
         }
+        // The hosts that must agree on a number. A namespace ID is the same for all hosts, and starts at 1.
+        let is_subsystem = target.name.is_nqn();
+        let sharing =
+            |audience: &Audience| expand(if is_subsystem { &Audience::All } else { audience }, members);
         // Given numbers come first, then those that disks keep, so that a chosen number takes neither.
         let rank = |(audience, mapping, disk): &(Audience, &Mapping, LuName)| {
-            (mapping.lun.is_none(), before.number(&expand(audience, members), disk).is_none())
+            (mapping.lun.is_none(), before.number(&sharing(audience), disk).is_none())
         };
         entries.sort_by_cached_key(rank);
         let (mut wanted, mut after, mut next_free) = (Luns::new(), Views::default(), HashMap::new());
         // Among this many numbers, one is free for each entry.
         let needed = entries.len() + before.any_disk.len() + reserved.any_disk.len();
-        let mut common: BTreeSet<u16> = (0..=lus_map::LUN_MAX).take(needed).collect();
+        let mut common: BTreeSet<u16> = (u16::from(is_subsystem)..=lus_map::LUN_MAX).take(needed).collect();
         let staying =
             self.map.hosts(&target.name).filter_map(|host| Some((&host.initiator, host.group.as_ref()?)));
         let joining = members.iter().flat_map(|(group, hosts)| hosts.iter().map(move |host| (host, group)));
@@ -176,16 +180,18 @@ impl Planner<'_> {
                     format!("this host has {disk} through the group {group}; changing that needs --prune");
                 return Err(Error::invalid(mapping.line, why));
             }
-            let is_unused = |lun: &Lun| after.under(&viewers, *lun).next().is_none();
+            let sharers = sharing(&audience);
+            let is_unused = |lun: &Lun| after.under(&sharers, *lun).next().is_none();
             let is_free = |lun: &Lun| {
                 is_unused(lun)
                     && before
-                        .under(&viewers, *lun)
-                        .chain(reserved.under(&viewers, *lun))
+                        .under(&sharers, *lun)
+                        .chain(reserved.under(&sharers, *lun))
                         .all(|it| *it == disk)
             };
-            let previous = before.number(&viewers, &disk).filter(is_unused);
-            let previous = previous.or_else(|| reserved.number(&viewers, &disk).filter(is_free));
+            let previous =
+                after.number(&sharers, &disk).or_else(|| before.number(&sharers, &disk).filter(is_unused));
+            let previous = previous.or_else(|| reserved.number(&sharers, &disk).filter(is_free));
             let lun = mapping.lun.or(previous).or_else(|| {
                 let from = next_free.get(&audience).copied().unwrap_or(0);
                 let lun = common.range(from..).filter_map(|number| Lun::new(*number)).find(is_free)?;
@@ -202,7 +208,7 @@ impl Planner<'_> {
                 current.get(&audience).and_then(|it| it.get(&disk)).is_some_and(|it| it.read_only);
             let read_only = self.wanted(&mapping.read_only, &was_read_only);
             after.insert(&viewers, lun, &disk);
-            if audience == Audience::All {
+            if sharers == [Audience::All] {
                 common.remove(&lun.number());
             }
             wanted.entry(audience).or_default().insert(disk, Slot { line: mapping.line, lun, read_only });

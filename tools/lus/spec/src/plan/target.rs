@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use lus_map::change::portals::RestrictionScope;
-use lus_map::{GroupName, Iqn, LuName, Lun, Network};
+use lus_map::{GroupName, Iqn, LuName, Lun, Network, SubsystemIdentity};
 
 use super::luns::{Luns, Members, Slot, Views};
 use super::{Planner, Unit, changed};
@@ -59,7 +59,17 @@ impl Planner<'_> {
         // Close the target first: on an open one, the removal of a host would lift that host's rules.
         self.plan.revocations.push(vec![Op::OpenTarget(name.clone(), false).at(0, None)]);
         let (luns, hosts, groups) = Default::default();
-        let empty = Target { line: 0, name: name.clone(), open: None, allow: None, luns, hosts, groups };
+        let empty = Target {
+            line: 0,
+            name: name.clone(),
+            open: None,
+            serial: None,
+            model: None,
+            allow: None,
+            luns,
+            hosts,
+            groups,
+        };
         let (old, new) = self.layouts(&empty)?;
         let mut steps = Steps::default();
         self.revoke(&empty, &old, &new, false, &mut steps);
@@ -79,6 +89,7 @@ impl Planner<'_> {
         if current.is_none() {
             steps.switch.push(Op::CreateTarget(iqn.clone()).at(line, Action::Add.on("target", iqn, "")));
         }
+        steps.switch.extend(self.identity(target)?);
         if allow != old_allow {
             let details = changed("allow", networks(&old_allow), networks(&allow));
             steps.switch.push(Op::AllowTarget(iqn.clone(), allow).at(line, change(details)));
@@ -96,6 +107,21 @@ impl Planner<'_> {
             steps.additions.push(vec![set_open]);
         }
         Ok((steps.switch, steps.additions))
+    }
+
+    /// Plans the serial number and model of a subsystem. An omitted key keeps its value, even with `--prune`.
+    fn identity(&self, target: &Target) -> Result<Option<Step>> {
+        let Target { line, name, serial, model, .. } = target;
+        let old = self
+            .map
+            .target(name)
+            .map_or_else(|| SubsystemIdentity::default_for(name), |it| it.subsystem_identity());
+        let new = old
+            .with(serial.as_deref(), model.as_deref())
+            .map_err(|bad| Error::invalid(*line, bad.to_string()))?;
+        let difference =
+            Action::Change.on("target", name, format!("serial {}, model {}", new.serial(), new.model()));
+        Ok((new != old).then(|| Op::IdentifySubsystem(name.clone(), new).at(*line, difference)))
     }
 
     /// The target as it is, and as the spec describes it.
@@ -133,7 +159,11 @@ impl Planner<'_> {
         let mut place = |step: Step, to: &Audience, luns: Vec<(&LuName, &Slot)>| {
             let fates: Vec<_> =
                 luns.iter().map(|(disk, it)| new.views.fate(to, &old.members, it.lun, disk)).collect();
-            let is_reused = fates.iter().any(|(_, is_reused)| *is_reused);
+            // In a subsystem, a number is also reused if other hosts get it.
+            let goes_to_others = |(disk, it): &(&LuName, &Slot)| {
+                iqn.is_nqn() && new.views.fate(&Audience::All, &old.members, it.lun, disk).1
+            };
+            let is_reused = fates.iter().any(|(_, is_reused)| *is_reused) || luns.iter().any(goes_to_others);
             self.plan.reuses_luns |= is_reused;
             if is_reused || is_gone(to) || !fates.iter().any(|(is_kept, _)| *is_kept) {
                 return self.plan.revocations.push(vec![step]);

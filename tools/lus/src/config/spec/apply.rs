@@ -167,8 +167,15 @@ impl ApplyArgs {
         disks: &Disks<'_>,
         plan: &Plan,
     ) -> Result<()> {
+        let mut protocols: BTreeSet<_> = map.all_luns().map(|it| (it.lu, it.target.is_nqn())).collect();
         for step in plan.steps() {
             let checked = match &step.op {
+                Op::Map { target, lu, .. } => match disks.current(lu) {
+                    Some(lu) if protocols.insert((lu.id, target.is_nqn())) => {
+                        lun::check_registrants(session, target, lu).await
+                    }
+                    _ => Ok(()),
+                },
                 Op::RemoveDisk(name @ LuName::Rbd(_)) => match disks.current(name) {
                     Some(lu) => declared::check_operation(session, map, lu, Operation::Detach).await,
                     None => Ok(()),

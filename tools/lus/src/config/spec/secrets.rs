@@ -172,6 +172,9 @@ fn resolve(
                 return Err(Failure::not_found(why));
             }
         };
+        if subject.is_nvme() {
+            String::from_utf8_lossy(secret.expose()).parse::<lus_map::DhchapKey>()?;
+        }
         Ok(Credentials::new(name.as_deref().or(stored.map(Credentials::name)).unwrap_or(default), secret)?)
     };
     let initiator =

@@ -82,7 +82,7 @@ impl ApplyArgs {
         let unreachable = self.check(cephadm, session.as_ref(), &state, &journal).await?;
         let installs_module = self.mgr_module && mgr_module::is_needed(cephadm, &journal).await?;
         if self.dry_run {
-            let container = self.container(global, cephadm).await?;
+            let container = self.container(global, cephadm, session.as_ref()).await?;
             return self.preview(session.as_ref(), state, journal, &container, installs_module).await;
         }
         let session = match session {
@@ -152,11 +152,21 @@ impl ApplyArgs {
     }
 
     /// The container that all daemons should run in.
-    async fn container(&self, global: &Global, cephadm: &Cephadm<'_>) -> Result<Container> {
+    async fn container(
+        &self,
+        global: &Global,
+        cephadm: &Cephadm<'_>,
+        session: Option<&Session>,
+    ) -> Result<Container> {
         let fsid = cephadm.cluster.fsid();
         let deployed = cephadm.state().await?.container;
         let base = deployed.unwrap_or_else(|| Container::new(&self.image, fsid, &global.lus_pool));
         let mut container = base.upgraded(&self.image, &global.lus_pool);
+        if let Some(session) = session
+            && session.map_if_any().await?.is_some_and(|map| map.has_subsystems())
+        {
+            container.open_nvme_ports();
+        }
         match cephadm.init_image().await? {
             Some(image) => container.isolate_key(fsid, &image),
             None => print_stderr(
@@ -221,7 +231,8 @@ impl ApplyArgs {
             timeout: cephadm.timeout,
             may_interrupt: self.yes_i_really_mean_it,
         };
-        let steps = rollout.apply(&self.hosts, &self.container(global, cephadm).await?).await?;
+        let steps =
+            rollout.apply(&self.hosts, &self.container(global, cephadm, Some(session)).await?).await?;
         if installs_module {
             mgr_module::install(cephadm, &platform.store, &mut rollout.journal).await?;
         }

@@ -145,6 +145,7 @@ impl<'a> Images<'a> {
             physical_block_size: disk.physical_block_size,
             wwn: disk.wwn.clone(),
             designators: disk.designators.clone(),
+            uuid: disk.uuid,
             serial: disk.serial.clone(),
             vendor: disk.vendor.clone(),
             product: disk.product.clone(),
@@ -290,7 +291,7 @@ impl<'a> Images<'a> {
 }
 
 fn has_identity(disk: &Disk) -> bool {
-    disk.id.is_some() || disk.wwn.is_some() || disk.serial.is_some()
+    disk.id.is_some() || disk.wwn.is_some() || disk.serial.is_some() || disk.uuid.is_some()
 }
 
 async fn exists(pool: &Pool, object: &str) -> Result<bool> {

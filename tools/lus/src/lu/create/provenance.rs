@@ -29,6 +29,7 @@ const HISTORY_PAGE: u64 = 16;
 /// A value by which a removed disk is looked up.
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum Key {
+    /// An LU's id, or its namespace UUID, which defaults to the id.
     Id(LuId),
     Wwn(String),
     Serial(String),
@@ -79,7 +80,12 @@ impl<'a> Provenance<'a> {
             let keys =
                 [Key::Id(lu.id), Key::Wwn(wwn_of(&lu.id, lu.wwn.as_ref())), Key::Serial(lu.serial.clone())];
             let names = lu.former_names.iter().cloned().map(Key::FormerName);
-            index.extend(keys.into_iter().chain(names).map(|key| (key, position)));
+            index.extend(
+                keys.into_iter()
+                    .chain(lu.uuid.map(LuId).map(Key::Id))
+                    .chain(names)
+                    .map(|key| (key, position)),
+            );
         }
         let mut cached = HashSet::new();
         let of_removed = map.all_quarantined_luns().filter(|it| map.lu(&it.lu).is_none());
@@ -250,7 +256,7 @@ impl<'a> Provenance<'a> {
 
 fn keys_of(disk: &Disk) -> Vec<Key> {
     let wwn = disk.wwn.as_ref().map(ToString::to_string).or(disk.id.map(|id| wwn_of(&id, None)));
-    disk.id.map(Key::Id).into_iter().chain(wwn.map(Key::Wwn)).collect()
+    disk.id.into_iter().chain(disk.uuid.map(LuId)).map(Key::Id).chain(wwn.map(Key::Wwn)).collect()
 }
 
 /// The identities that an image's metadata names.
@@ -296,9 +302,10 @@ fn refusal(disk: &Disk, found: Option<&str>, which: &str) -> Failure {
         Some(id) => ("the image", format!("; if {name} does hold that disk's data, write 'image_id: {id}'")),
         None => ("a new, empty", String::new()),
     };
+    let uuid = if disk.uuid.is_some() { "uuid, " } else { "" };
     let why = format!(
         "{content} {name} would get the identity of a removed disk that {which}\nfor a new disk, remove id, wwn, \
-         serial and image_id from the entry{adopt}"
+         {uuid}serial and image_id from the entry{adopt}"
     );
     Failure::new(Errno::EEXIST, why)
 }
