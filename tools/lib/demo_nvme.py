@@ -28,7 +28,7 @@ class NvmeDemo(Demo):
 
     def await_lun(self) -> None:
         deadline = time.monotonic() + SERVED_SECONDS
-        while self._info("state") != "active" or not all(ports.connects(*portal) for portal in self._portals()):
+        while self._info("state") != "serving" or not all(ports.connects(*portal) for portal in self._portals()):
             if time.monotonic() > deadline:
                 raise Failure(f"{LU} is not served in {SUBSYSTEM}", "look at: tools/vstart logs lus.a")
             time.sleep(0.2)

@@ -6,5 +6,6 @@ mod designators;
 mod failure_detection;
 mod lun_reuse;
 mod model;
+mod nvme;
 mod scale;
 mod wire;

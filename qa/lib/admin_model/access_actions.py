@@ -15,7 +15,7 @@ OTHER_NETWORK = "192.0.2.0/24"
 
 
 def _target(world: World, choices: Choices) -> Target:
-    return choices.one("target", world.model.targets.values())
+    return choices.one("target", world.model.iscsi_targets())
 
 
 def _other_host(world: World, choices: Choices, target: Target) -> str:
@@ -82,7 +82,7 @@ def map_disk(world: World, choices: Choices) -> None:
     mapping = target.scopes()[scope]
     # The model does not say how two mappings of one disk for one host are merged.
     others = target.mappings() if scope == "all" else [target.disks, mapping, *(target.view(name) for name in hosts)]
-    if any(disk.key in other for other in others):
+    if world.model.is_namespace(disk) or any(disk.key in other for other in others):
         raise NotApplicable
     read_only, number = choices.chance("read-only", 0.25), choices.one("number", (None, 0, 1, 2), lambda number: 4 if number is None else 1)
     if scope == "reserve":

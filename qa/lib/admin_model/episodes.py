@@ -16,6 +16,7 @@ from admin_model import (  # noqa: F401 (they register the actions)
     import_actions,
     long_actions,
     native_actions,
+    nvme_actions,
     old_spec_actions,
     portal_actions,
     schedule_actions,
@@ -38,6 +39,7 @@ PROFILES: dict[str, tuple[tuple[str, ...], dict[str, float]]] = {
     "specs": (("create", "create", "save_export"), {**_RARE, **_FEW, "specs": 5, "save_export": 2, "rename": 6, "detach": 4, "remove": 2, "cluster": 0.5}),
     "backups": (("create", "create", "add_schedule"), {**_RARE, "backups": 3, "specs": 0.3, "back_up_map": 1, "restore_map": 1, "snapshots": 0.4}),
     "native": (("create", "snapshot"), {**_RARE, "native": 3, "snapshots": 0.6, "specs": 0, "schedules": 0, "groups": 0.1, "backups": 0.3}),
+    "nvme": (("create", "create", "create_or_remove_subsystem", "map_namespace"), {**_RARE, **_FEW, "nvme": 2, "back_up_map": 1, "restore_map": 1}),
 }
 FAULT_CHANCE = 0.07
 

@@ -175,6 +175,10 @@ class Target:
     def __str__(self) -> str:
         return self.iqn.rpartition("-")[2]
 
+    @property
+    def is_subsystem(self) -> bool:
+        return self.iqn.startswith("nqn.")
+
     def view(self, initiator: str) -> dict[str, bool]:
         host = self.hosts[initiator]
         return {**self.disks, **host.disks, **(self.groups[host.group].disks if host.group else {})}
@@ -278,6 +282,12 @@ class Model:
         for member in found:
             found += {other for other in (*self.clones(member), *(parent.disk for parent in member.parents())) if other not in found}
         return found
+
+    def iscsi_targets(self) -> list[Target]:
+        return [target for target in self.targets.values() if not target.is_subsystem]
+
+    def is_namespace(self, disk: Disk) -> bool:
+        return any(disk.key in mapping for target in self.targets.values() if target.is_subsystem for mapping in target.mappings())
 
     def is_mapped(self, disk: Disk) -> bool:
         return any(disk.key in mapping for target in self.targets.values() for mapping in target.mappings())

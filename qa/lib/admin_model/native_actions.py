@@ -66,7 +66,7 @@ def compare_all(world: World) -> None:
     if world.site.daemons is None:
         return
     served = {disk.wwn: disk for disk in world.model.units() if disk.state is State.SERVED}
-    hosts = [world.initiators[target.iqn, name] for target in world.model.targets.values() for name in target.hosts]
+    hosts = [world.initiators[target.iqn, name] for target in world.model.iscsi_targets() for name in target.hosts]
     world.note("the hosts read their disks natively and through librbd")
     _compare(world, {served[wwn]: (host, lun) for host in hosts for lun, wwn in host.scan().items() if wwn in served})
 

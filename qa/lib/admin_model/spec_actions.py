@@ -70,7 +70,7 @@ def apply_disk(world: World, choices: Choices) -> None:
 @action("access", 1.5)
 def apply_host(world: World, choices: Choices) -> None:
     """Adds a host, or prunes one together with its LUNs, its membership and its secret."""
-    target = choices.one("target", world.model.targets.values())
+    target = choices.one("target", world.model.iscsi_targets())
     name, spec = choices.one("host", [it for it in world.other_hosts if it != world.main_host]), export(world)
     entry = _named(spec["targets"], target.iqn)
     others = [host for host in entry.get("hosts", []) if host["name"] != name]
@@ -91,8 +91,10 @@ def apply_host(world: World, choices: Choices) -> None:
 @action("access", 2)
 def apply_lun(world: World, choices: Choices) -> None:
     """Maps a disk to all hosts of a target, or prunes such a mapping."""
-    target = choices.one("target", world.model.targets.values())
+    target = choices.one("target", world.model.iscsi_targets())
     disk = world.disk(choices, lambda it: it.state is State.SERVED and (it.key in target.disks or all(it.key not in of for of in target.mappings())))
+    if world.model.is_namespace(disk):
+        raise NotApplicable
     spec = export(world)
     entry = _named(spec["targets"], target.iqn)
     entry["luns"] = [lun for lun in entry.get("luns", []) if lun["disk"] != disk.name]

@@ -8,6 +8,7 @@ import qa
 from admin_model import retention
 from admin_model.initiator import DATA_PROTECT, NOT_READY, Initiator, IoError
 from admin_model.model import GROUP_SCOPE, Disk, ScheduleKey, State, Target, difference, stamp
+from admin_model.nvme_host import NvmeHost
 from admin_model.world import World
 
 # How long a change of the configuration may take to reach hosts. It only guards against a hang. Content is never waited for.
@@ -32,6 +33,7 @@ def verify(world: World, everything: bool) -> None:
         compared: set[Disk] = set()
         for initiator in world.initiators.values():
             _check_host(world, initiator, compared)
+        _check_subsystem(world)
         related = {member for disk in (*world.touched, *world.recent) for member in world.model.family(disk)}
         for disk in world.model.disks.values():
             if disk.state is not State.TRASHED and (everything or disk in related):
@@ -128,6 +130,40 @@ def _check_host(world: World, initiator: Initiator, compared: set[Disk]) -> None
                 world.writer.mounted[disk] = lun
         else:
             _equal(f"sense key of a read from the released {disk.name}", _sense_key(initiator.read, lun, disk.block_size, 0, disk.block_size), NOT_READY)
+
+
+def _check_subsystem(world: World) -> None:
+    target = world.model.targets.get(world.subsystem)
+    namespaces: set[tuple[int, Disk]] = set()
+    for host in world.nvme_hosts:
+        if target:
+            namespaces |= _check_nvme_host(world, host, target.view(host.name))
+        else:
+            _eventually(f"{host} has a controller", host.has_access, False)
+    is_one_to_one = len(namespaces) == len({nsid for nsid, _ in namespaces}) == len({disk for _, disk in namespaces})
+    qa.require(is_one_to_one, f"the hosts disagree about namespace IDs: {[(nsid, disk.name) for nsid, disk in namespaces]}")
+
+
+def _check_nvme_host(world: World, host: NvmeHost, view: dict[str, bool]) -> set[tuple[int, Disk]]:
+    """Returns the host's disks with their namespace IDs."""
+    uuids = {lu["name"]: lu["id"] for lu in world.units()}
+    disks = {uuids[disk.name]: disk for disk in world.model.units() if disk.key in view}
+    found: dict[int, tuple[str, int, int]] = {}
+
+    def scan() -> list[tuple[object, ...]]:
+        found.clear()
+        found.update(host.scan())
+        return sorted(it if it[0] in disks and disks[it[0]].state is State.SERVED else it[:1] for it in found.values())
+
+    expected = [(uuid, len(disk.data), disk.block_size) if disk.state is State.SERVED else (uuid,) for uuid, disk in disks.items()]
+    _eventually(f"namespaces of {host}", scan, sorted(expected))
+    for nsid, (uuid, size, block_size) in found.items():
+        _equal(f"disk that {host} knows as namespace {nsid}", uuid, host.known.setdefault(nsid, uuid))
+        if (disk := disks[uuid]).state is State.SERVED:
+            _same_data(f"{disk.name}, as {host} sees it,", host.read(nsid, block_size, size), disk.data)
+            _equal(f"{host} may write to {disk.name}", host.write(nsid, block_size, bytes(disk.data[:4096])), not (view[disk.key] or disk.read_only))
+            world.site.checked["namespaces"] += 1
+    return {(nsid, disks[it[0]]) for nsid, it in found.items()}
 
 
 def _sense_key(command: Callable[..., object], *arguments: object) -> int | None:

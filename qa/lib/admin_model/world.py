@@ -10,12 +10,14 @@ import qa
 from admin_model.choice import Choices
 from admin_model.initiator import Initiator
 from admin_model.model import Disk, Host, Model, Portal, ScheduleKey, Snapshot, State, Target
+from admin_model.nvme_host import NvmeHost
 from admin_model.reader import Reader
-from admin_model.site import Process, Result, Site
+from admin_model.site import COMMAND_S, Process, Result, Site
 from admin_model.writer import Writer
 
 REALLY = "--yes-i-really-mean-it"
 DISKS_MAX = 6
+NQN = "nqn.2026-11.io.lus"
 
 
 @dataclasses.dataclass(eq=False)
@@ -75,6 +77,8 @@ class World:
         self.main_host, *self.other_hosts = (f"{qa.IQN}:host-{name}" for name in ("writer", "one", "two"))
         pairs = [(target, host) for target in (self.main_target, self.other_target) for host in (self.main_host, *self.other_hosts)]
         self.initiators = {pair: Initiator(site.portals, *pair) for pair in pairs}
+        self.subsystem = f"{NQN}:{self.prefix}-Subsystem"
+        self.nvme_hosts = [NvmeHost(self._nvme_portals, self.subsystem, f"{NQN}:host-{name}") for name in ("Single", "Member")]
         self.writer = Writer(self.initiators[self.main_target, self.main_host], seed)
         self.history: list[str] = []
         self.step = ""
@@ -101,6 +105,13 @@ class World:
         self.must("lus target create", self.main_target)
         self.must("lus host add", self.main_target, self.main_host)
         self.model.targets[self.main_target] = Target(self.main_target, hosts={self.main_host: Host()})
+
+    def _nvme_portals(self) -> list[str]:
+        def listed() -> list[list[str]]:
+            return [daemon["nvme_portals"] for daemon in self.site.cluster.lus_json("daemon", "ls")]
+
+        qa.await_true("all daemons have an NVMe portal", lambda: all(listed()), COMMAND_S, pause=0.2)
+        return [portals[0] for portals in listed()]
 
     def note(self, text: str) -> None:
         line = f"{self.step:>4}  {text}".replace(f"{qa.IQN}:", "").replace(f"{self.prefix}-", "").replace(f"{self.site.folder}/", "")
@@ -214,12 +225,14 @@ class World:
             self.site.start(operation.verb, *operation.words()).result()
         for initiator in self.initiators.values():
             initiator.log_out()
+        for host in self.nvme_hosts:
+            host.disconnect()
         for disk in self.model.units():
             for snapshot, tag in ((it, tag) for it in disk.all_snapshots for tag in it.holds):
                 cluster.lus("lu", "snap", "release", disk.name, snapshot, "--tag", tag, check=False)
         for address in self.portal_addresses:
             cluster.lus("portal", "rm", address, REALLY, check=False)
-        for target in (self.main_target, self.other_target):
+        for target in (self.main_target, self.other_target, self.subsystem):
             cluster.lus("target", "rm", target, REALLY, check=False)
             cluster.lus("host", "forget", target, "*", REALLY, check=False)
         for group in (self.group, f"{self.prefix}-copy") if self.has_used_groups else ():
