@@ -108,6 +108,11 @@ keyring = {dir}/keyring
 """
 
 
+def supports_nvme(lusd: str | pathlib.Path) -> bool:
+    """Whether this build of the daemon has the NVMe options."""
+    return os.access(lusd, os.X_OK) and b"--lus-nvme-portals" in subprocess.run([lusd, "--help"], capture_output=True).stdout
+
+
 class Cluster:
     """A cluster in a folder; `state` is None until the first `prepare`."""
 
@@ -169,10 +174,10 @@ class Cluster:
 
     def _nvme_options(self, name: str, binary: pathlib.Path) -> list[str]:
         """Empty for a daemon of a release before 0.5, which would reject the options."""
-        if not os.access(binary, os.X_OK) or b"--lus-nvme-portals" not in subprocess.run([binary, "--help"], capture_output=True).stdout:
+        if not supports_nvme(binary):
             return []
         # Daemons on one address cannot share the discovery port. The I/O port answers discovery too.
-        return ["--lus-nvme-portals", self.nvme_portal(name), *([] if self.state.get("hosts") else ["--lus-nvme-discovery-port", "0"])]
+        return [f"--lus-nvme-portals={self.nvme_portal(name)}", *([] if self.state.get("hosts") else ["--lus-nvme-discovery-port=0"])]
 
     def address(self):
         """Where monitor, manager and OSDs listen."""
