@@ -55,6 +55,8 @@ pub struct Queue {
     out: Output,
     events: VecDeque<Event>,
     commands: Table,
+    /// Number of commands that the task layer has.
+    tasks_len: usize,
     /// The Connect or task whose event must be answered before more input is processed.
     offered: Option<Slot>,
     /// The command whose data is in the current PDU.
@@ -88,6 +90,7 @@ impl Queue {
             out: Output::default(),
             events: VecDeque::new(),
             commands: Table::default(),
+            tasks_len: 0,
             offered: None,
             receiving: None,
             direct: false,

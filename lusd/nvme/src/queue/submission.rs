@@ -132,6 +132,7 @@ impl Queue {
             note: None,
         }));
         self.offered = Some(slot);
+        self.tasks_len += 1;
         self.serves_io = true;
     }
 

@@ -73,6 +73,7 @@ impl Transport for Queue {
 
     fn respond(&mut self, tag: TaskTag, response: Response<'_>) {
         let slot = self.answer(tag);
+        self.tasks_len -= 1;
         let sqe = &self.commands[slot].sqe;
         if response.status != translate::GOOD {
             self.fail_task(slot, &response);
@@ -87,6 +88,7 @@ impl Transport for Queue {
     /// Sends an error status, because every NVMe command needs a completion.
     fn abandon(&mut self, tag: TaskTag) {
         let slot = self.answer(tag);
+        self.tasks_len -= 1;
         if self.commands[slot].is_abort_requested {
             self.aborted.push(self.commands[slot].sqe.cid());
             self.end(slot, Status::ABORT_REQUESTED);
@@ -104,7 +106,7 @@ impl Transport for Queue {
     }
 
     fn tasks_len(&self) -> usize {
-        self.tasks().count()
+        self.tasks_len
     }
 
     fn command_window(&self) -> u32 {

@@ -6,11 +6,8 @@ mod malformed;
 mod random;
 
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
-
     #[test]
     fn each_command_completes_once_and_data_stays_intact(choices in prop::collection::vec(any::<u8>(), 0..1500)) {
         random::run(&choices, false);
