@@ -12,17 +12,17 @@ MAX_LINES = 800
 # The only crates with `unsafe`; all others forbid it in their root.
 UNSAFE_BELOW = ("lusd/ceph/", "lusd/completion/")
 # Layers that know no runtime, no clock and no chance.
-PURE_CRATES = ("lus-map", "lus-spec", "lusd-iscsi", "lusd-rados", "lusd-sam", "lusd-scsi")
+PURE_CRATES = ("lus-map", "lus-spec", "lusd-iscsi", "lusd-nvme", "lusd-rados", "lusd-sam", "lusd-scsi")
 NOT_IN_PURE_CRATES = ("tokio", "rand", "getrandom")
 # Crates that a layer must not depend on. Cargo rejects cycles; these are the remaining rules of ARCHITECTURE.md.
 FORBIDDEN = {
-    "lusd-block": ("lusd-ceph", "lusd-iscsi"),
-    "lusd-native": ("lusd-ceph", "lusd-iscsi"),
-    "lusd-tasks": ("lusd-ceph", "lusd-iscsi", "lusd-rbd"),
-    "lusd-tcp": ("lusd-iscsi", "lusd-ceph", "lusd-rbd", "lusd-control"),
-    "lusd-iscsi-tcp": ("lusd-ceph", "lusd-rbd", "lusd-control"),
+    "lusd-block": ("lusd-ceph", "lusd-iscsi", "lusd-nvme"),
+    "lusd-native": ("lusd-ceph", "lusd-iscsi", "lusd-nvme"),
+    "lusd-tasks": ("lusd-ceph", "lusd-iscsi", "lusd-rbd", "lusd-nvme"),
+    "lusd-tcp": ("lusd-iscsi", "lusd-ceph", "lusd-rbd", "lusd-control", "lusd-nvme"),
+    "lusd-iscsi-tcp": ("lusd-ceph", "lusd-rbd", "lusd-control", "lusd-nvme"),
     "lusd-nvme-tcp": ("lusd-ceph", "lusd-rbd", "lusd-control", "lusd-iscsi", "lusd-iscsi-tcp"),
-    "lusd-control": ("lusd-iscsi", "lusd-iscsi-tcp"),
+    "lusd-control": ("lusd-iscsi", "lusd-iscsi-tcp", "lusd-nvme", "lusd-nvme-tcp"),
 }
 # The modules of lus-map. Outside its tests, each may use only those before it.
 MAP_LAYERS = ("value", "model", "map", "auth", "record", "liveness", "change", "admin", "health")
