@@ -18,20 +18,20 @@ pub mod cns {
 /// Length of every structure in bytes.
 pub(crate) const LEN: usize = 4096;
 /// Number of Abort commands that a host may have outstanding.
-pub const ABORTS_MAX: usize = 4;
+const ABORTS_MAX: u8 = 4;
 /// The unit of size limits (CAP.MPSMIN), and the largest block size.
 const PAGE_BYTES: u32 = 4096;
-/// The largest Write Zeroes in bytes: the device server's limit for WRITE SAME.
-pub const WRITE_ZEROES_BYTES_MAX: u32 = 16 << 20;
-/// The most bytes that one command deallocates: the device server's limit for UNMAP.
-pub const DEALLOCATE_BYTES_MAX: u32 = 512 << 20;
+/// The largest Write Zeroes in bytes, unless a namespace has a lower limit.
+const WRITE_ZEROES_BYTES_MAX: u32 = 16 << 20;
+/// The most bytes that one command deallocates, unless a namespace has a lower limit.
+const DEALLOCATE_BYTES_MAX: u32 = 512 << 20;
 /// Milliseconds for which a host should wait before it repeats the commands of a lost controller. The time exceeds the
 /// stall bound.
 const QUIESCE_MS: u16 = 5000;
 
-/// Encodes a size limit as a power of two of pages.
+/// Encodes a size limit as a power of two of pages. The exponent 0 would mean no limit.
 fn size_limit(bytes: u32) -> u8 {
-    (bytes / PAGE_BYTES).ilog2() as u8
+    (bytes / PAGE_BYTES).max(2).ilog2() as u8
 }
 
 /// The variable part of Identify Controller.
@@ -85,7 +85,7 @@ impl Controller<'_> {
         put_u32(page, 92, Notice::NamespaceChanged.mask() | Notice::AnaChange.mask()); // OAES
         put_u32(page, 96, 1); // CTRATT: 128-bit host identifiers
         page[111] = 1; // CNTRLTYPE
-        page[258] = ABORTS_MAX as u8 - 1; // ACL
+        page[258] = ABORTS_MAX - 1; // ACL
         page[260] = 0b11; // FRMW: one read-only slot
         page[261] |= 0b10; // LPA: the effects log
         page[342] = 10; // ANATT, in seconds
@@ -105,12 +105,17 @@ impl Controller<'_> {
 }
 
 /// Returns the controller structure of the NVM command set, with the limits of commands that transfer no blocks.
+/// Each limit applies to all namespaces, so it is the lowest among them.
 #[must_use]
-pub fn command_set_controller() -> Vec<u8> {
-    // One limit in blocks applies to all namespaces, so it must suit the largest block size.
-    let blocks = DEALLOCATE_BYTES_MAX / PAGE_BYTES;
+pub fn command_set_controller(namespaces: impl IntoIterator<Item = Namespace>) -> Vec<u8> {
+    let (mut zeroes_bytes, mut blocks) = (WRITE_ZEROES_BYTES_MAX, DEALLOCATE_BYTES_MAX / PAGE_BYTES);
+    for namespace in namespaces {
+        zeroes_bytes = namespace.write_zeroes_bytes_max.min(zeroes_bytes.into()) as u32;
+        blocks =
+            (namespace.deallocate_bytes_max / u64::from(namespace.block_bytes)).min(blocks.into()) as u32;
+    }
     let mut page = vec![0; LEN];
-    page[1] = size_limit(WRITE_ZEROES_BYTES_MAX); // WZSL
+    page[1] = size_limit(zeroes_bytes); // WZSL
     page[3] = u8::MAX; // DMRL
     put_u32(&mut page, 4, blocks); // DMRSL
     put_u64(&mut page, 8, blocks.into()); // DMSL
@@ -126,6 +131,10 @@ pub struct Namespace {
     pub block_bytes: u32,
     /// The size of a RADOS object, which is the unit of deallocation.
     pub object_bytes: u64,
+    /// The largest Write Zeroes.
+    pub write_zeroes_bytes_max: u64,
+    /// The most that one command deallocates.
+    pub deallocate_bytes_max: u64,
     /// True if the host may not write.
     pub read_only: bool,
     /// The ANA group id.

@@ -28,6 +28,7 @@ impl Status {
     pub const TRANSIENT_TRANSPORT_ERROR: Self = Self(0x22);
     pub const LBA_OUT_OF_RANGE: Self = Self(DNR | 0x80);
     pub const CAPACITY_EXCEEDED: Self = Self(DNR | 0x81);
+    pub const NAMESPACE_NOT_READY: Self = Self(0x82);
     pub const RESERVATION_CONFLICT: Self = Self(DNR | 0x83);
     pub const ABORT_LIMIT: Self = Self(0x103);
     pub const ASYNC_EVENT_LIMIT: Self = Self(DNR | 0x105);

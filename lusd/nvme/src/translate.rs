@@ -16,7 +16,6 @@ const WRITE_SAME_16: u8 = 0x93;
 // Flags in byte 1 of a CDB.
 const NDOB: u8 = 0x01;
 const BYTCHK: u8 = 0x02;
-const UNMAP_BIT: u8 = 0x08;
 
 pub(crate) const GOOD: u8 = 0x00;
 const CHECK_CONDITION: u8 = 0x02;
@@ -35,8 +34,6 @@ const MISCOMPARE: u8 = 0xe;
 const RANGE_LEN: usize = 16;
 /// The Deallocate bit in dword 11 of Dataset Management.
 const ATTRIBUTE_DEALLOCATE: u32 = 1 << 2;
-/// The Deallocate bit in dword 12 of Write Zeroes.
-const DEAC: u32 = 1 << 25;
 
 /// How an I/O command is executed.
 pub(crate) enum Translation {
@@ -75,10 +72,8 @@ pub(crate) fn command(sqe: &Sqe, block_bytes: u32) -> Result<Translation, Status
         io::WRITE => (cdb_16(WRITE_16, 0, extent), bytes),
         io::COMPARE => (cdb_16(VERIFY_16, BYTCHK, extent), bytes),
         io::FLUSH => (cdb_16(SYNCHRONIZE_CACHE_16, 0, (0, 0)), 0),
-        io::WRITE_ZEROES => {
-            let unmap = if sqe.dword(12) & DEAC != 0 { UNMAP_BIT } else { 0 };
-            (cdb_16(WRITE_SAME_16, NDOB | unmap, extent), 0)
-        }
+        // A thin LU deallocates even without the UNMAP bit, and other LUs reject that bit.
+        io::WRITE_ZEROES => (cdb_16(WRITE_SAME_16, NDOB, extent), 0),
         // Linux always sends a buffer for 256 ranges.
         io::DATASET_MANAGEMENT if (sqe.data_len() as usize) < ranges_len(sqe) => {
             return Err(Status::SGL_LENGTH_INVALID);

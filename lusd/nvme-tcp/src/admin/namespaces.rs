@@ -9,6 +9,7 @@ use std::sync::Arc;
 use lusd_block::lu::Unit;
 use lusd_nvme::identify;
 use lusd_nvme::log::{self, AnaGroup, AnaState};
+use lusd_scsi::Limits;
 use lusd_tasks::view::View;
 
 use crate::access::Refusal;
@@ -42,14 +43,16 @@ impl Namespace {
             blocks: scsi.blocks(),
             block_bytes: scsi.block_size().bytes() as u32,
             object_bytes: scsi.limits().object_bytes,
+            write_zeroes_bytes_max: scsi.limits().write_same_bytes_max,
+            deallocate_bytes_max: scsi.limits().unmap_bytes_max,
             read_only: self.read_only,
             ana_group: self.ana_group.into(),
             uuid: self.uuid,
         }
     }
 
-    fn attributes(&self) -> (u64, bool, [u8; 16]) {
-        (self.blocks, self.read_only, self.uuid)
+    fn attributes(&self) -> (u64, bool, [u8; 16], Limits) {
+        (self.blocks, self.read_only, self.uuid, *self.unit.scsi.limits())
     }
 }
 
@@ -75,6 +78,10 @@ pub(super) struct Namespaces {
 impl Namespaces {
     pub(super) fn get(&self, nsid: u32) -> Option<&Namespace> {
         self.active.get(&nsid)
+    }
+
+    pub(super) fn describe_all(&self) -> impl Iterator<Item = identify::Namespace> {
+        self.active.values().map(Namespace::describe)
     }
 
     /// Reloads the namespaces, and records the differences. Fails if the host has lost its access.

@@ -54,7 +54,7 @@ impl AdminQueue {
                     });
                     return Ok(Reply::Later);
                 }
-                self.identify_namespace(nsid)
+                self.identify_namespace(nsid)?
             }
             cns::DESCRIPTORS => {
                 self.namespaces.get(nsid).ok_or(Status::INVALID_NAMESPACE)?.describe().descriptors()
@@ -67,7 +67,9 @@ impl AdminQueue {
                 self.namespaces.list(nsid, &self.controller)
             }
             cns::COMMAND_SET_NAMESPACE if csi == 0 => Vec::new(),
-            cns::COMMAND_SET_CONTROLLER if csi == 0 => identify::command_set_controller(),
+            cns::COMMAND_SET_CONTROLLER if csi == 0 => {
+                identify::command_set_controller(self.namespaces.describe_all())
+            }
             _ => return Err(Status::INVALID_FIELD),
         };
         Ok(Reply::Data(data))
@@ -94,8 +96,13 @@ impl AdminQueue {
     }
 
     /// Returns a namespace's data structure. That of an inactive namespace is all zeroes.
-    fn identify_namespace(&self, nsid: u32) -> Vec<u8> {
-        self.namespaces.get(nsid).map(|namespace| namespace.describe().encode()).unwrap_or_default()
+    fn identify_namespace(&self, nsid: u32) -> Result<Vec<u8>, Status> {
+        match self.namespaces.get(nsid).map(|namespace| namespace.describe()) {
+            // The image's size is not known yet. Linux removes a namespace of size 0, but keeps it after this error.
+            Some(namespace) if namespace.blocks == 0 => Err(Status::NAMESPACE_NOT_READY),
+            Some(namespace) => Ok(namespace.encode()),
+            None => Ok(Vec::new()),
+        }
     }
 
     pub(super) fn complete_size_waits(&mut self, proto: &mut Queue, now: Instant) {
@@ -103,7 +110,10 @@ impl AdminQueue {
             if now >= wait.deadline
                 || self.namespaces.get(wait.nsid).is_none_or(|it| it.unit.is_size_refreshed(wait.refresh))
             {
-                proto.complete_with_data(wait.cid, self.identify_namespace(wait.nsid));
+                match self.identify_namespace(wait.nsid) {
+                    Ok(data) => proto.complete_with_data(wait.cid, data),
+                    Err(status) => proto.complete(wait.cid, Err(status)),
+                }
             } else {
                 self.size_waits.push(wait);
             }

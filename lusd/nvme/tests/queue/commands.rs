@@ -50,7 +50,7 @@ fn commands_are_translated_to_cdbs() {
         (Command::io(WRITE, 1, 1), "8a000000000000000007000000010000"),
         (Command::io(COMPARE, 1, 1), "8f020000000000000007000000010000"),
         (Command::new(0, 1, 0), "91000000000000000000000000000000"),
-        (Command::new(8, 1, 0).dword(12, 0x200_ffff), "93090000000000000000000100000000"),
+        (Command::new(8, 1, 0).dword(12, 0x200_ffff), "93010000000000000000000100000000"),
     ] {
         let task = task(&mut io_queue(0), command.dword(1, 300), &[]);
         assert_eq!((format!("{:?}", task.cdb).as_str(), task.lun), (cdb, 0x412c << 48));

@@ -1,5 +1,6 @@
-//! Tests of a queue through its bytes and events.
+//! Tests of a queue through its bytes and events, and of the answers to admin commands.
 
+mod admin;
 mod commands;
 mod host;
 mod malformed;

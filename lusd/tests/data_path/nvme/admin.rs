@@ -122,6 +122,22 @@ fn removed_and_added_namespaces_are_reported_by_events_and_fail_no_other_io() {
 }
 
 #[test]
+fn namespace_of_unknown_size_is_not_reported_as_removed() {
+    const NAMESPACE_NOT_READY: u16 = 0x82;
+    let fabric = Fabric::start();
+    let disk = &fabric.namespaces[1].1[OWNER].scsi;
+    let size = disk.capacity_bytes();
+    disk.set_capacity_bytes(0);
+    let mut host = fabric.host(OWNER);
+    assert_eq!(host.admin(Request::identify(0, 2)).status, NAMESPACE_NOT_READY);
+    assert_eq!(field(&host.admin(Request::identify(2, 0)).data, 4, 4), 2);
+    disk.set_capacity_bytes(size);
+    fabric.publish(|_| {});
+    host.wait_for_event(CHANGED_NAMESPACES_LOG);
+    assert_eq!(field(&host.admin(Request::identify(0, 2)).data, 0, 8), disk.blocks());
+}
+
+#[test]
 fn write_does_not_reach_another_disk_that_has_taken_over_the_namespace_id() {
     let mut fabric = Fabric::start();
     let mut host = fabric.host(OWNER);
