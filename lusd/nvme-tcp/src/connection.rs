@@ -197,6 +197,8 @@ impl Connection {
         while reads < READS_PER_ROUND && self.read()? {
             reads += 1;
             self.events(clock::now()).await?;
+            // Early responses let the host work while the daemon reads on.
+            self.write()?;
         }
         loop {
             match &mut self.role {

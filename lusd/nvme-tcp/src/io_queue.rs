@@ -36,8 +36,8 @@ pub(crate) struct IoQueue {
     shard: Rc<Shard>,
     service: Arc<TaskService>,
     inbox: Rc<Inbox>,
-    /// The ID and block size of each active namespace, sorted by ID.
-    namespaces: Vec<(u32, u32)>,
+    /// The ID of each active namespace in ascending order, with its block size or the status of its commands.
+    namespaces: Vec<(u32, Result<u32, Status>)>,
     /// The generation of the view and the version of the controller that `namespaces` reflects.
     loaded: Option<(u64, u64)>,
     /// The Abort commands that wait for the task set.
@@ -103,7 +103,7 @@ impl IoQueue {
     #[inline]
     pub(crate) fn block_bytes(&self, nsid: u32) -> Result<u32, Status> {
         let found = self.namespaces.binary_search_by_key(&nsid, |(id, _)| *id);
-        found.map(|at| self.namespaces[at].1).map_err(|_| Status::INVALID_NAMESPACE)
+        found.map_or(Err(Status::INVALID_NAMESPACE), |at| self.namespaces[at].1)
     }
 
     /// Handles everything but new input: completions, changes of the view, aborts and timeouts.
@@ -127,13 +127,18 @@ impl IoQueue {
     fn load_namespaces(&mut self) -> Result<(), Disconnect> {
         let (view, path) = (self.service.view(), &self.controller.path);
         let target = view.targets.get(&path.subsystem).filter(|target| target.admits(&path.host));
-        self.namespaces.clear();
-        for (lun, unit) in target.ok_or(Disconnect::NoAccess)?.luns_of(&path.host) {
+        let target = target.ok_or(Disconnect::NoAccess)?;
+        self.namespaces = target
+            .unready_of(&path.host)
+            .map(|lun| (lun.number().into(), Err(Status::ANA_INACCESSIBLE)))
+            .collect();
+        for (lun, unit) in target.luns_of(&path.host) {
             let nsid = lun.number().into();
             if self.controller.bind_namespace(nsid, unit.id) {
-                self.namespaces.push((nsid, unit.scsi.block_size().bytes() as u32));
+                self.namespaces.push((nsid, Ok(unit.scsi.block_size().bytes() as u32)));
             }
         }
+        self.namespaces.sort_unstable_by_key(|(nsid, _)| *nsid);
         Ok(())
     }
 

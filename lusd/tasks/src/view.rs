@@ -29,6 +29,8 @@ pub struct TargetView {
     pub host_luns: HashMap<String, LunTable>,
     /// Read-only LUNs by host name. The empty name covers the LUNs that are mapped to every host.
     pub read_only: HashMap<String, BTreeSet<Lun>>,
+    /// The mapped LUNs whose image this daemon has not been able to read yet, keyed like `read_only`.
+    pub unready: HashMap<String, BTreeSet<Lun>>,
     /// Allowed portal networks by host name. A host without an entry may use every portal.
     pub portals: HashMap<String, Vec<Network>>,
     /// The source networks that logins must come from. Empty means unrestricted.
@@ -103,6 +105,11 @@ impl TargetView {
         let has_own = self.host_luns.get(initiator).is_some_and(|own| own.contains_key(&lun));
         let protected = self.read_only.get(if has_own { initiator } else { "" });
         protected.is_some_and(|luns| luns.contains(&lun))
+    }
+
+    /// Returns the LUNs that are mapped to `initiator`, but are not in [`luns_of`](Self::luns_of) yet.
+    pub fn unready_of(&self, initiator: &str) -> impl Iterator<Item = Lun> {
+        ["", initiator].map(|host| self.unready.get(host)).into_iter().flatten().flatten().copied()
     }
 
     /// Returns all LUNs that `initiator` can see.

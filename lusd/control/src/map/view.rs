@@ -128,14 +128,17 @@ fn target_view(map: &LusMap, iqn: &Iqn, open: bool, units: &Units) -> TargetView
     view.host_allow =
         restricted.map(|host| (host.initiator.as_str().to_owned(), host.allow.clone())).collect();
     for mapping in map.luns(iqn) {
-        let Some((lun, unit)) = entry(mapping, units) else { continue };
+        let host = mapping.host.as_ref().map_or("", |host| host.as_str());
+        let Some((lun, unit)) = entry(mapping, units) else {
+            view.unready.entry(host.to_owned()).or_default().extend(Lun::new(mapping.lun.number()));
+            continue;
+        };
         let table = match &mapping.host {
             None => &mut view.luns,
             Some(host) => view.host_luns.entry(host.as_str().to_owned()).or_default(),
         };
         table.insert(lun, unit);
         if mapping.read_only {
-            let host = mapping.host.as_ref().map_or("", |host| host.as_str());
             view.read_only.entry(host.to_owned()).or_default().insert(lun);
         }
     }

@@ -15,6 +15,9 @@ use lusd_tasks::view::View;
 use crate::access::Refusal;
 use crate::controller::Controller;
 
+/// The ANA group of the namespaces that are not ready. It follows the groups of the daemons.
+pub(super) const UNREADY_GROUP: u16 = lus_map::nvme::SLOT_MAX + 1;
+
 /// The part that a controller plays among the paths of its host.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum PathState {
@@ -60,6 +63,9 @@ impl Namespace {
 #[derive(Default)]
 pub(super) struct Namespaces {
     active: BTreeMap<u32, Namespace>,
+    /// The namespaces whose image the daemon has not read yet. They are listed, or a host that reconnects would
+    /// remove their disks.
+    unready: BTreeSet<u32>,
     /// The IDs that are inactive only because the host may take them for another LU.
     withheld: BTreeSet<u32>,
     /// The formerly active IDs that the host's latest scan has found missing.
@@ -82,6 +88,10 @@ impl Namespaces {
 
     pub(super) fn describe_all(&self) -> impl Iterator<Item = identify::Namespace> {
         self.active.values().map(Namespace::describe)
+    }
+
+    pub(super) fn is_unready(&self, nsid: u32) -> bool {
+        self.unready.contains(&nsid)
     }
 
     /// Reloads the namespaces, and records the differences. Fails if the host has lost its access.
@@ -118,6 +128,11 @@ impl Namespaces {
             }
             self.seen_missing.remove(&nsid);
             self.active.insert(nsid, new);
+        }
+        let unready = target.unready_of(host).map(|lun| lun.number().into()).collect();
+        for nsid in &std::mem::replace(&mut self.unready, unready) ^ &self.unready {
+            self.note_change(nsid);
+            self.note_ana_change();
         }
         before.into_keys().for_each(|nsid| self.note_change(nsid));
         Ok(())
@@ -159,9 +174,10 @@ impl Namespaces {
 
     /// Returns the Active Namespace ID list, from the first ID above `after`.
     pub(super) fn list(&mut self, after: u32, controller: &Controller) -> Vec<u8> {
+        let listed: BTreeSet<u32> = self.active.keys().chain(&self.unready).copied().collect();
         for nsid in controller.bound_namespaces() {
             if nsid > after
-                && !self.active.contains_key(&nsid)
+                && !listed.contains(&nsid)
                 && self.seen_missing.insert(nsid)
                 && self.withheld.contains(&nsid)
             {
@@ -169,7 +185,7 @@ impl Namespaces {
                 self.note_change(nsid);
             }
         }
-        identify::active_namespaces(after, self.active.keys().copied())
+        identify::active_namespaces(after, listed)
     }
 
     /// Returns the Changed Namespace List, and empties it unless the host retains the event.
@@ -187,8 +203,12 @@ impl Namespaces {
         for (nsid, namespace) in &self.active {
             members.entry(namespace.ana_group).or_default().push(*nsid);
         }
+        for nsid in &self.unready {
+            members.entry(UNREADY_GROUP).or_default().push(*nsid);
+        }
         let groups = members.into_iter().map(|(group, namespaces)| {
             let state = match self.path_state {
+                _ if group == UNREADY_GROUP => AnaState::Inaccessible,
                 PathState::Leaving => AnaState::Inaccessible,
                 PathState::Preferred if group == self.own_group => AnaState::Optimized,
                 PathState::Preferred | PathState::Spare => AnaState::NonOptimized,

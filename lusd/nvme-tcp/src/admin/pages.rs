@@ -2,11 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use lus_map::nvme::{NAMESPACES_MAX, SLOT_MAX};
+use lus_map::nvme::NAMESPACES_MAX;
 use lusd_nvme::identify::{self, cns};
 use lusd_nvme::log::{self, LogRequest};
 use lusd_nvme::{NSID_MAX, Queue, Status};
 
+use super::namespaces::UNREADY_GROUP;
 use super::{AdminQueue, Reply};
 
 const FIRMWARE: &str = env!("CARGO_PKG_VERSION");
@@ -41,6 +42,9 @@ impl AdminQueue {
                 if !(1..=NSID_MAX).contains(&nsid) =>
             {
                 return Err(Status::INVALID_NAMESPACE);
+            }
+            cns::NAMESPACE | cns::DESCRIPTORS if self.namespaces.is_unready(nsid) => {
+                return Err(Status::NAMESPACE_NOT_READY);
             }
             cns::NAMESPACE => {
                 if let Some(refresh) =
@@ -89,7 +93,7 @@ impl AdminQueue {
             serial,
             model,
             firmware: FIRMWARE,
-            ana_groups: SLOT_MAX.into(),
+            ana_groups: UNREADY_GROUP.into(),
             namespaces_max: NAMESPACES_MAX,
         };
         Ok(controller.encode(&self.service.limits.protocol))
