@@ -16,6 +16,7 @@ import re
 import shutil
 import subprocess
 import tempfile
+import zlib
 
 from ui import Failure, progress
 from vm import CACHE, HERE, loader
@@ -25,7 +26,7 @@ NET = "198.19.255"
 NET6 = "fd4c:5553:ff"
 WANTED = (
     "bash coreutils util-linux mount grep sed mawk diffutils findutils procps psmisc kmod udev dmsetup iproute2 libc-bin busybox-static qemu-guest-agent "
-    "open-iscsi multipath-tools kpartx sg3-utils sg3-utils-udev lsscsi e2fsprogs fio systemd"
+    "open-iscsi multipath-tools kpartx sg3-utils sg3-utils-udev lsscsi e2fsprogs fio systemd nvme-cli"
 ).split()
 # Needed by maintainer scripts and by tools in Perl and Python only, none of which run here.
 UNNEEDED = re.compile(
@@ -37,26 +38,33 @@ NOT_UNPACKED = ("./usr/share/*", "./boot/System.map*", "*/gconv/*", "*/udev/hwdb
 FIRST_MODULES = "virtio_pci virtio_blk ext4 crc32c_generic".split()
 MODULES = (
     "virtio_net virtio_console virtio_rng iscsi_tcp sd_mod sg scsi_dh_alua dm_mod dm_multipath dm_service_time dm_round_robin dm_queue_length "
-    "sch_ingress cls_u32 act_mirred crc32c_intel crc32_pclmul crct10dif_pclmul"
+    "sch_ingress cls_u32 act_mirred crc32c_intel crc32_pclmul crct10dif_pclmul nvme_tcp nvmet_tcp loop drbg sha512_generic"
 ).split()
 # What must run in the guest: it is seen at once whether a library is missing.
-PROGRAMS = "iscsid iscsiadm multipathd multipath fio sg_inq sg_rtpg mkfs.ext4 e2fsck debugfs udevadm qemu-ga systemctl timeout".split()
+PROGRAMS = "iscsid iscsiadm multipathd multipath fio sg_inq sg_rtpg mkfs.ext4 e2fsck debugfs udevadm qemu-ga systemctl timeout nvme".split()
 # Names that udev's rules use.
 GROUPS = {"root": 0, "tty": 5, "disk": 6, "lp": 7, "kmem": 15, "dialout": 20, "cdrom": 24, "tape": 26, "audio": 29, "video": 44, "kvm": 101, "render": 103, "input": 104, "sgx": 105}
 STEP_SECONDS = 600
 
 
-def image():
-    """The folder with `vmlinux`, `initrd`, `root.img` and `loader`; makes it where it is missing or older than this recipe."""
+def image(series=None):
+    """The folder with `vmlinux`, `initrd`, `root.img` and `loader`; makes it where it is missing or older than this recipe.
+
+    `series`, such as "6.12", selects another kernel than Debian's default one.
+    """
     CACHE.mkdir(parents=True, exist_ok=True)
     with open(CACHE / "lock", "w") as lock:
         # Whoever comes second finds it made.
         fcntl.flock(lock, fcntl.LOCK_EX)
-        made = CACHE / "image"
+        made = CACHE / _named("image", series)
         stamp = _stamp()
         if not (made / "stamp").is_file() or (made / "stamp").read_text() != stamp:
-            _make(made, stamp)
+            _make(made, stamp, series)
     return made
+
+
+def _named(name: str, series: str | None) -> str:
+    return f"{name}-{series}" if series else name
 
 
 def _stamp():
@@ -64,7 +72,7 @@ def _stamp():
     return hashlib.sha256(b"".join(part.name.encode() + b"\0" + part.read_bytes() for part in parts)).hexdigest()
 
 
-def _make(made, stamp):
+def _make(made, stamp, series):
     if platform.machine() != "x86_64":
         raise Failure(f"the guest is of Debian's amd64, and this machine is {platform.machine()}")
     if os.geteuid() != 0:
@@ -73,7 +81,7 @@ def _make(made, stamp):
     # A new folder each time: a machine that runs has the old one's files open.
     work = pathlib.Path(tempfile.mkdtemp(prefix="new.", dir=CACHE))
     try:
-        kernel, packages = _fetch(CACHE / "packages")
+        kernel, packages = _fetch(CACHE / _named("packages", series), series)
         root = work / "root"
         _unpack(packages, root)
         _settle(root)
@@ -109,26 +117,35 @@ def bootable(path):
 # Packages
 
 
-def _fetch(folder):
+def _fetch(folder, series):
     """(kernel release, files of the packages); the archive's present versions, where they are not in the folder already."""
     folder.mkdir(exist_ok=True)
     try:
-        return _fetch_listed(folder)
+        return _fetch_listed(folder, series)
     except Failure:
         # A fresh machine has no package lists; one that was not updated for long has lists of versions that are gone.
         _run(["apt-get", "--quiet", "update"])
-        return _fetch_listed(folder)
+        return _fetch_listed(folder, series)
 
 
-def _fetch_listed(folder):
-    kernel = re.search(r"^\s*Depends: linux-image-(\S+)", _run(["apt-cache", "depends", "linux-image-amd64"]), re.M)
-    if not kernel:
-        raise Failure("apt knows no package linux-image-amd64", "is this Debian?")
+def _kernel_release(series: str | None) -> str:
+    """The newest release of a series. A series has a metapackage of its own unless it is Debian's default."""
+    package = f"{_named('linux-image', series)}-amd64"
+    for release in re.findall(r"^\s*Depends: linux-image-(\S+)", _run(["apt-cache", "depends", package, "linux-image-amd64"]), re.M):
+        if not series or release.startswith(f"{series}."):
+            return release
+    raise Failure(f"apt knows no package {package}", "is this Debian?")
+
+
+def _fetch_listed(folder, series):
+    kernel = _kernel_release(series)
     wanted = {}
-    with tempfile.NamedTemporaryFile() as nothing:
+    with tempfile.NamedTemporaryFile() as nothing, tempfile.TemporaryDirectory() as archives:
         words = ["-o", f"Dir::State::status={nothing.name}", "-o", "Debug::NoLocking=1", "--quiet=2", "--yes", "--no-install-recommends", "--print-uris", "install"]
+        # apt would omit the packages that are in this machine's download cache.
+        words += ["-o", f"Dir::Cache::archives={archives}"]
         # Each line is: 'URI' NAME_VERSION_ARCHITECTURE.deb SIZE HASH
-        for line in _run(["apt-get", *words, *WANTED, *loader.PACKAGES, f"linux-image-{kernel[1]}"]).splitlines():
+        for line in _run(["apt-get", *words, *WANTED, *loader.PACKAGES, f"linux-image-{kernel}"]).splitlines():
             file = line.split()[1]
             name, version, _ = file.split("_")
             if not UNNEEDED.match(name):
@@ -139,7 +156,7 @@ def _fetch_listed(folder):
     missing = [package for file, package in wanted.items() if not (folder / file).exists()]
     if missing:
         _run(["apt-get", "--quiet=2", "-o", "APT::Sandbox::User=root", "download", *missing], cwd=folder)
-    return kernel[1], [folder / file for file in sorted(wanted)]
+    return kernel, [folder / file for file in sorted(wanted)]
 
 
 def _unpack(packages, root):
@@ -184,9 +201,12 @@ def _elf(packaged):
     """The kernel as QEMU starts it without a boot loader (PVH). To unpack it here saves seconds of each boot where the processor is emulated."""
     for magic, unpack in ((b"\xfd7zXZ\0", lambda data: lzma.LZMADecompressor().decompress(data)), (b"\x1f\x8b\x08", gzip.decompress)):
         at = packaged.find(magic)
-        with contextlib.suppress(lzma.LZMAError, OSError, EOFError):
+        with contextlib.suppress(lzma.LZMAError, zlib.error, OSError, EOFError):
             if at >= 0 and (kernel := unpack(packaged[at:])).startswith(b"\x7fELF"):
                 return kernel
+    if b"\x28\xb5\x2f\xfd" in packaged:
+        # Python has no Zstandard, and the kernel decompresses that format quickly itself.
+        return packaged
     raise Failure("no kernel was found in Debian's vmlinuz: it is packed in a way that is not known here")
 
 

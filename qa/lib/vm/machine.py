@@ -35,7 +35,7 @@ _KVM_CREATE_VCPU = 0xAE41
 _KVM_FAILED = CACHE / "kvm-failed"
 
 
-def up(folder, accelerator="auto", memory=768, disk=None, ipv6=False, systemd=False, vstart=None):
+def up(folder, accelerator="auto", memory=768, disk=None, ipv6=False, systemd=False, vstart=None, kernel=None, cpus=1):
     """Starts a machine whose sockets and console are in `folder`, and returns when its initiator is ready; nothing where it runs already. `memory` in MiB.
 
     With `disk`, a name in QEMU's options (`driver=iscsi,portal=...`), it boots from that disk by its BIOS and the disk's boot loader, and what it writes stays there.
@@ -49,10 +49,10 @@ def up(folder, accelerator="auto", memory=768, disk=None, ipv6=False, systemd=Fa
     if agent.answers(folder):
         return
     down(folder)
-    made = image()
+    made = image(kernel)
     kinds = [accelerator] if accelerator != "auto" else ["kvm", "tcg"] if _kvm_may_work() else ["tcg"]
     with tap.on_public_bridge(vstart) if vstart else contextlib.nullcontext() as public:
-        _boot_first(folder, kinds, lambda kind: _words(made, kind, memory, disk, ipv6, systemd), public)
+        _boot_first(folder, kinds, lambda kind: [*_words(made, kind, memory, disk, ipv6, systemd), "-smp", str(cpus)], public)
 
 
 def _boot_first(folder, kinds, words, public):

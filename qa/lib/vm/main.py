@@ -16,7 +16,7 @@ PROGRAM = "qa/vm"
 EXIT_BROKEN = 125
 
 ABOUT = """\
-A Linux host with Debian's own kernel, open-iscsi, multipath-tools, sg3-utils, e2fsprogs and fio, as a virtual machine: with KVM where it works, emulated where not.
+A Linux host with Debian's own kernel, open-iscsi, multipath-tools, sg3-utils, nvme-cli, e2fsprogs and fio, as a virtual machine: with KVM where it works, emulated where not.
 
     qa/vm run SCRIPT [ARG...]         boots one, runs a bash script in it as root, ends it; the script's output and status are its own
     qa/vm up DIR                      boots one and returns when its initiator is ready; DIR has its console
@@ -64,7 +64,10 @@ def _parser():
     runs = [verb("exec", _exec, "run a command in a machine"), boots[1]]
     for made in (build, disk, *boots):
         made.add_argument("--install", action="store_true", help="install missing Debian packages")
+    for made in (build, *boots):
+        made.add_argument("--kernel", metavar="SERIES", help="a kernel series that Debian packages, such as 6.12 (default: Debian's default kernel)")
     for made in boots:
+        made.add_argument("--cpus", type=int, default=1, metavar="N", help="(default 1)")
         made.add_argument("--accel", choices=("auto", "kvm", "tcg"), default="auto", help="how the processor is made (default: kvm where it works)")
         made.add_argument("--memory", type=int, default=768, metavar="MIB", help="(default 768)")
         made.add_argument("--ipv6", action="store_true", help="with IPv6: QEMU's network then stands still for seconds now and then")
@@ -85,7 +88,7 @@ def _parser():
 
 def _build(options):
     packages.ensure(options.install, packages.VM)
-    image()
+    image(options.kernel)
 
 
 def _disk(options):
@@ -95,7 +98,7 @@ def _disk(options):
 
 def _up(options):
     packages.ensure(options.install, packages.VM)
-    machine.up(options.dir, options.accel, options.memory, options.disk, options.ipv6, options.systemd, options.vstart)
+    machine.up(options.dir, options.accel, options.memory, options.disk, options.ipv6, options.systemd, options.vstart, options.kernel, options.cpus)
 
 
 def _down(options):
@@ -113,7 +116,7 @@ def _run(options):
     with tempfile.TemporaryDirectory(prefix="lus-vm.") as folder:
         folder = pathlib.Path(folder)
         try:
-            machine.up(folder, options.accel, options.memory, options.disk, options.ipv6, options.systemd, options.vstart)
+            machine.up(folder, options.accel, options.memory, options.disk, options.ipv6, options.systemd, options.vstart, options.kernel, options.cpus)
             return _print(agent.run(folder, ["bash", "-s", "--", *options.arguments], script, options.timeout))
         finally:
             machine.down(folder)
