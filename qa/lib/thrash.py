@@ -99,6 +99,8 @@ class Thrasher:
         self.portals: list[str] = []
         self.single_path_hosts: list[single_path.Host] = []
         self.portal_moves = 0
+        # Further checks that end each round.
+        self.after_round: list[Callable[[], None]] = []
 
     def strike(self, mark: Callable[[], None]) -> list[int]:
         """Draws a round and has it happen. No LUN must go elsewhere."""
@@ -148,6 +150,8 @@ class Thrasher:
         self.administrator.compare()
         for host in self.single_path_hosts:
             host.await_progress()
+        for check in self.after_round:
+            check()
         self.say(f"round {self.number}: healed within {took:.1f} s; {self.administrator.count} changes by the administrator so far")
 
     def _ranks(self) -> list[str]:

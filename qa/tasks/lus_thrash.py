@@ -16,13 +16,14 @@ from teuthology import misc
 from teuthology.exceptions import CommandFailedError, ConfigError
 from teuthology.orchestra import run
 
-from tasks import ceph, lusd  # type: ignore[attr-defined]  # ceph is that of ceph.git, or of qa/lib/teuth/standins
+from tasks import ceph, lus_nvme, lusd  # type: ignore[attr-defined]  # ceph is that of ceph.git, or of qa/lib/teuth/standins
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "lib"))
 import native  # noqa: E402
 import path_rounds  # noqa: E402
 import remote_client  # noqa: E402
 import thrash  # noqa: E402
+from nvme_linux import load  # noqa: E402
 from portals import (
     floating,  # noqa: E402
     single_path,  # noqa: E402
@@ -38,6 +39,7 @@ DEFAULTS = {
     "writers": 3,
     "portals": 3,
     "addresses": None,
+    "nvme": True,
     "prove": True,
     "seed": None,
 }
@@ -91,6 +93,7 @@ def task(ctx: Any, config: Any) -> None:
         portals: 3              floating portals, each with a single-path host
         addresses: [ADDRESS/PREFIX]     for these portals: unused addresses of the hosts'
                                 network. qa/run needs none
+        nvme: true              a Linux guest also runs fio over NVMe/TCP, with native multipath
         prove: true             plant losses first, and have them found
         seed: a random number   of all that happens; it is logged. Each round is drawn by
                                 itself
@@ -118,7 +121,7 @@ def task(ctx: Any, config: Any) -> None:
                 rounds.prove(*options)
                 rounds.prove_doubled(*options)
             writing = ["--writers", config["writers"], "--seconds", host.seconds, "--swaps", "--every-path"]
-            with _single_path_hosts(ctx, config, remote, thrasher), native.expected(daemons, log.info) as meter:
+            with _single_path_hosts(ctx, config, remote, thrasher), _nvme_host(ctx, config, thrasher), native.expected(daemons, log.info) as meter:
                 numbers = _numbers(config["seconds"], config["rounds"], meter)
                 rounds.run(thrasher, numbers, random.Random(seed), *options, *writing)
         log.info("seed %d: %d rounds, healed within %.1f s; %d changes by the administrator", seed, thrasher.number, thrasher.slowest, administrator.count)
@@ -151,6 +154,21 @@ def _single_path_hosts(ctx: Any, config: Any, remote: Any, thrasher: thrash.Thra
             thrasher.single_path_hosts.append(hosts.enter_context(host.running(log.info)))
         yield
     log.info("%d floating portals, moved %d times by command", len(portals), thrasher.portal_moves)
+
+
+@contextlib.contextmanager
+def _nvme_host(ctx: Any, config: Any, thrasher: thrash.Thrasher) -> Iterator[None]:
+    """
+    Run the NVMe host for the duration of the block. Its disk is one of those that the thrasher moves
+    """
+    if not config["nvme"]:
+        yield
+        return
+    with lus_nvme.testbed(ctx, kernel="6.12") as bed, bed.subsystem("thrash"), load.running(bed, config["prove"]) as await_progress:
+        # The thrasher shares this list with the administrator.
+        thrasher.images.extend(bed.images)
+        thrasher.after_round.append(await_progress)
+        yield
 
 
 def _numbers(seconds: float, most: int | None, meter: native.Meter) -> Iterator[int]:

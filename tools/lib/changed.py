@@ -29,6 +29,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/tests/test_runner.py", "qa/tests/suites/*", "qa/tests/workunits/*"), ("qa runner",)),
     (("lusd/ceph/tests/*", "qa/load/tests/*"), ("timing",)),
     (("qa/lib/san_boot/*", "qa/tasks/lus_boot.py"), ("suite boot",)),
+    (("qa/lib/nvme_linux/*", "qa/tasks/lus_nvme.py"), ("suite nvme", "suite thrash")),
     (("qa/lib/test_cu.py",), ("suite conformance",)),
     (("qa/lib/health_checks/health_scenarios.py", "qa/clients/fast_clock.c"), ("qa health-*", *PATHS)),
     (("qa/lib/admin.py", "qa/clients/hang_open.c"), ("qa operations", "qa quarantine", *PATHS)),

@@ -49,6 +49,7 @@ CHECKS = {
     "procps": "ps",
     "prometheus": "promtool",
     "rpmlint": "rpmlint",
+    "tshark": "tshark",
     "util-linux": "unshare",
     "zlib1g-dev": "/usr/include/zlib.h",
 }

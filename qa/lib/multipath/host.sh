@@ -16,6 +16,7 @@
 #   host.sh queue MAP                             with queueing again
 #   host.sh dmesg                                 errors of the kernel that reached beyond dm-multipath since the last call
 #
+# With `raw`, MAP may also be the path of any block device, and RAW_IOPS limits the writes.
 # FOLDER is in memory: what was written is known without the disks.
 set -euo pipefail
 
@@ -25,6 +26,7 @@ export RAW_BLOCKS=${RAW_BLOCKS:-256}
 FILES=24
 
 fail() { echo "$*" >&2; exit 1; }
+device() { case $1 in /*) echo "$1" ;; *) echo "/dev/mapper/$1" ;; esac; }
 uptime_ms() { local up; read -r up _ </proc/uptime; echo "${up/./}0"; }
 
 install_settings() {
@@ -71,7 +73,7 @@ count() { echo "$1" >"$2.new" && mv "$2.new" "$2"; }
 fio_pass() {
     local map=$1 number=$2
     shift 2
-    fio --name=raw --filename="/dev/mapper/$map" --direct=1 --ioengine=libaio --iodepth=8 --rw=randwrite --bs=$BLOCK --size=$((RAW_BLOCKS * BLOCK)) \
+    fio --name=raw --filename="$(device "$map")" ${RAW_IOPS:+--rate_iops=,$RAW_IOPS} --direct=1 --ioengine=libaio --iodepth=8 --rw=randwrite --bs=$BLOCK --size=$((RAW_BLOCKS * BLOCK)) \
         --verify=pattern --verify_pattern="0x$(printf %08x "$number")"%o --verify_fatal=1 --verify_state_save=0 --output-format=json "$@"
 }
 
@@ -169,7 +171,8 @@ finds() { ! ("$0" check "$@") >"$3/found" 2>&1; }
 copy() { dd if="$1" of="$2" bs=$BLOCK count=1 conv=notrunc oflag=direct status=none "${@:3}"; }
 
 plant_raw() {
-    local map=$1 folder=$2 disk=/dev/mapper/$1 block
+    local map=$1 folder=$2 disk block
+    disk=$(device "$map")
     RAW_BLOCKS=64 block=$((RANDOM % 64))
     mkdir -p "$folder"
     fio_pass "$map" 1 >/dev/null

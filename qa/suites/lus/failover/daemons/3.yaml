@@ -5,3 +5,9 @@ roles:
 - [lus.a]
 - [lus.b]
 - [lus.c]
+overrides:
+  install:
+    ceph:
+      extra_system_packages:
+        deb: [cpio, qemu-system-x86]
+        rpm: [cpio, qemu-kvm]
