@@ -198,7 +198,9 @@ impl Connection {
             reads += 1;
             self.events(clock::now()).await?;
             // Early responses let the host work while the daemon reads on.
-            self.write()?;
+            if self.output_since.is_none() {
+                self.write()?;
+            }
         }
         loop {
             match &mut self.role {

@@ -116,5 +116,7 @@ CAUSES = (
     Cause("LUS_PORTAL_CONFLICT", "another machine has the IPv4 or IPv6 address", PORTALS, "unusable_addresses"),
     Cause("LUS_PORTAL_DAEMON", "the helper lacks its capabilities", PORTALS, "daemon_cannot_hold"),
     Cause("LUS_PORTAL_DAEMON", "another process has the portal's port", PORTALS, "daemon_cannot_hold"),
+    Cause("LUS_NVME_PORTAL", "another process has the port", "qa/checks/nvme-admin", "port_in_use"),
+    Cause("LUS_NVME_HOST_NO_EVENTS", "a host sends no event request", "qa/checks/nvme-admin", "host_ignores_pings"),
     Cause("LUS_LUN_HIGH", "239 disks in one target", DISKS, "many_luns"),
 )
