@@ -1,6 +1,7 @@
 """Scenarios for the container and its entry point."""
 
 import errno
+import time
 
 import qa
 from cephadm_lab.gateways import Gateways, eventually, report_pause
@@ -8,6 +9,8 @@ from cephadm_lab.lab import Lab
 from cephadm_lab.node import OPEN_FILES, Node
 
 KILLS = 6
+# libiscsi does not reconnect within this time of its last reconnect, which would dominate the measured pause.
+RECONNECT_HOLDOFF_S = 3
 
 
 def _log(node: Node, container_id: str) -> str:
@@ -49,6 +52,7 @@ def kill(gateways: Gateways) -> None:
         for number in range(1, KILLS + 1):
             gateways.concentrate(node)
             host.await_progress()
+            time.sleep(RECONNECT_HOLDOFF_S)
             host.longest_s = 0
             _kill_daemon(gateways, node)
             report_pause(host, f"kill {number}")

@@ -119,7 +119,10 @@ impl ApplyArgs {
         print_stderr(format_args!("checking {}", count(self.hosts.len() + leaving.len(), "host")));
         let unreachable = cephadm.check_hosts(&self.hosts, &leaving).await?;
         for place in &self.pools {
-            cephadm.cluster.pool(&place.pool, None).await?;
+            cephadm.cluster.pool(&place.pool, None).await.map_err(|error| match error.is_not_found() {
+                true => Failure::not_found(format!("unrecognized pool '{}'", place.pool)),
+                false => error.into(),
+            })?;
         }
         let Some(session) = session else { return Ok(BTreeSet::new()) };
         for (host, failure) in &unreachable {

@@ -111,7 +111,7 @@ pub(super) struct Step {
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let what = match self.action {
-            Action::Repair => "redeploy the gateway, which is down",
+            Action::Repair => "redeploy the gateway, which is down or does not answer",
             Action::Add => "add a gateway",
             Action::Upgrade => "upgrade the gateway",
             Action::Remove => "remove the gateway, its user and its keyring",

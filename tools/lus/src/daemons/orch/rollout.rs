@@ -374,7 +374,7 @@ impl<P: Platform> Rollout<'_, P> {
                 None => self.platform.obstacle(host).await?,
             };
             let Some(mut obstacle) = obstacle else { return Ok(state) };
-            if is_alone {
+            if is_alone && daemon.up_from.is_some() {
                 let remedy =
                     "add a second gateway, or pass --yes-i-really-mean-it to interrupt the hosts' I/O";
                 return Err(Failure::new(Errno::EBUSY, format!("{obstacle}; {remedy}")));
