@@ -35,7 +35,7 @@ use uuid::Uuid;
 
 use self::intent::{batch_change, batches, intents};
 use self::plan::{ChapSetting, Disk, Plan};
-use crate::access::auth::generate_secret;
+use crate::access::auth::{generate_dhchap_key, generate_secret};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, count};
 use crate::cli::table::{Align, Column, table};
@@ -437,7 +437,10 @@ fn missing_credentials(
         let old = existing.and_then(|secrets| secrets.chap(subject));
         let (initiator, target) = match login {
             ChapSetting::Kept { initiator, target } => (initiator.clone(), target.clone()),
-            ChapSetting::LockedOut => (Credentials::new(LOCKED_OUT_NAME, unknown_secret(subject)?)?, None),
+            ChapSetting::LockedOut => {
+                let secret = if subject.is_nvme() { generate_dhchap_key() } else { generate_secret() };
+                (Credentials::new(LOCKED_OUT_NAME, secret?)?, None)
+            }
         };
         match old {
             Some(_) if *login == ChapSetting::LockedOut => continue,
@@ -453,17 +456,6 @@ fn missing_credentials(
         with_credentials(existing, &chaps)?;
     }
     Ok(chaps)
-}
-
-/// A random secret in the form that `subject` needs.
-fn unknown_secret(subject: &Subject) -> Result<lus_map::Secret> {
-    if !subject.is_nvme() {
-        return generate_secret();
-    }
-    let mut random = [0; 32];
-    getrandom::fill(&mut random)
-        .map_err(|error| Failure::new(Errno::EIO, format!("cannot generate random numbers: {error}")))?;
-    Ok(lus_map::DhchapKey::encode(&random))
 }
 
 /// Returns `secrets` with the credentials `chaps` added, or `None` if `chaps` is empty.
