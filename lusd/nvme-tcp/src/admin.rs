@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use lus_map::{Code, HealthSubject};
 use lusd_common::clock;
+use lusd_nvme::reservation::Notifications;
 use lusd_nvme::{Features, Notice, Properties, Queue, Request, Status, Transition, feature};
 use lusd_tasks::login_tracker::TrackedLogin;
 use lusd_tasks::registry::Stop;
@@ -152,14 +153,24 @@ impl AdminQueue {
         self.complete_size_waits(proto, now);
         if let Some(cid) = self.event_request
             && self.controller.end_reason().is_none()
-            && let Some(notice) = self.take_notice()
+            && let Some(event) = self.take_event()
         {
             // Every event is a ping, which the host's next Asynchronous Event Request answers.
             self.event_request = None;
             self.controller.writes.ping_sent();
-            proto.complete(cid, Ok(notice.result()));
+            proto.complete(cid, Ok(event));
         }
         Ok(())
+    }
+
+    /// Returns the result for an Asynchronous Event Request, if an event is due.
+    fn take_event(&mut self) -> Option<u64> {
+        let has_reservation_notice = self.controller.reservation_notices.lock().take_event();
+        if has_reservation_notice {
+            Some(Notifications::EVENT)
+        } else {
+            self.take_notice().map(Notice::result)
+        }
     }
 
     fn take_notice(&mut self) -> Option<Notice> {
@@ -206,6 +217,12 @@ impl AdminQueue {
             Request::GetFeatures { id: feature::HOST_ID, .. } => {
                 Ok(Reply::Data(self.controller.path.host_id.into()))
             }
+            Request::GetFeatures { id: Notifications::MASK_FEATURE, select: 0, nsid, .. } => {
+                self.reservation_mask(nsid, None)
+            }
+            Request::SetFeatures { id: Notifications::MASK_FEATURE, save: false, nsid, value } => {
+                self.reservation_mask(nsid, Some(value))
+            }
             Request::GetFeatures { id, select, .. } => self.features.get(id, select).map(Reply::Value),
             Request::SetFeatures { id, save, value, .. } => self.set_feature(id, save, value, now),
             Request::Abort { queue_id, cid: aborted } => {
@@ -250,6 +267,18 @@ impl AdminQueue {
             info!(host = controller.path.host, controller = controller.id, reason, "NVMe controller ended");
         }
         controller.quiesced().await;
+    }
+
+    /// Reads or sets a namespace's Reservation Notification Mask. Setting also works for all namespaces at once.
+    fn reservation_mask(&self, nsid: u32, new: Option<u32>) -> Result<Reply, Status> {
+        if self.namespaces.get(nsid).is_none() && (nsid != u32::MAX || new.is_none()) {
+            return Err(Status::INVALID_FIELD);
+        }
+        let mut notices = self.controller.reservation_notices.lock();
+        if let Some(mask) = new {
+            notices.set_mask(nsid, mask);
+        }
+        Ok(Reply::Value(notices.mask(nsid).into()))
     }
 
     fn set_feature(&mut self, id: u8, save: bool, value: u32, now: Instant) -> Result<Reply, Status> {

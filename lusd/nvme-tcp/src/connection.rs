@@ -247,7 +247,11 @@ impl Connection {
                     Box::pin(self.request(cid, request, now)).await?
                 }
                 (ProtocolEvent::Closed(reason), _) => return Err(End::Protocol(reason)),
-                // The admin queue finds the changes that unit attentions announce by comparing views.
+                (ProtocolEvent::Attention { nsid, asc, ascq }, _) => {
+                    if let Some(login) = &self.login {
+                        login.controller.note_attention(nsid, asc, ascq);
+                    }
+                }
                 _ => {}
             }
         }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use lus_map::LuId;
 use lusd_common::clock;
+use lusd_nvme::reservation::Notifications;
 use lusd_tasks::controller::queue_isid;
 use lusd_tasks::registry::{ConnectionHandle, Nexus, Stop};
 use parking_lot::Mutex;
@@ -40,6 +41,8 @@ pub(crate) struct Controller {
     pub(crate) session_id: OnceLock<u16>,
     /// True for the oldest of the host's controllers of this subsystem at this daemon.
     pub(crate) is_preferred: AtomicBool,
+    /// Filled by the I/O queues, and read through the admin queue.
+    pub(crate) reservation_notices: Mutex<Notifications>,
     /// Increases when the I/O queues must look for aborts and reload their namespaces.
     version: AtomicU64,
     end_reason: OnceLock<String>,
@@ -68,6 +71,7 @@ impl Controller {
             admin: admin.clone(),
             session_id: OnceLock::new(),
             is_preferred: AtomicBool::new(false),
+            reservation_notices: Mutex::default(),
             version: AtomicU64::new(0),
             end_reason: OnceLock::new(),
             active_queues: watch::Sender::new(0),
@@ -115,6 +119,12 @@ impl Controller {
         state.kept_alive = clock::now();
         self.active_queues.send_modify(|count| *count += 1);
         Ok(())
+    }
+
+    /// Turns a unit attention about reservations into a notice. The admin queue finds other changes by comparing views.
+    pub(crate) fn note_attention(&self, nsid: u32, asc: u8, ascq: u8) {
+        self.reservation_notices.lock().record(nsid, asc, ascq);
+        self.admin.notify.notify_one();
     }
 
     pub(crate) fn keep_alive(&self, now: Instant) {

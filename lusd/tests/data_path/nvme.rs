@@ -1,10 +1,12 @@
 //! NVMe/TCP. The fixture `Fabric` is three daemons with one subsystem, and the host is that of `lus-load`.
 
 mod admin;
+mod authentication;
 mod bounds;
 mod commands;
 mod host;
 mod malformed;
+mod reservations;
 mod stale;
 
 use std::net::{SocketAddr, TcpStream};

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use lus_map::nvme::NAMESPACES_MAX;
 use lusd_nvme::identify::{self, cns};
 use lusd_nvme::log::{self, LogRequest};
+use lusd_nvme::reservation::Notifications;
 use lusd_nvme::{NSID_MAX, Queue, Status};
 
 use super::namespaces::UNREADY_GROUP;
@@ -129,6 +130,7 @@ impl AdminQueue {
         let page = match request.id {
             log::id::DISCOVERY if is_discovery => self.discovery.encode(),
             _ if is_discovery => return Err(Status::INVALID_LOG_PAGE),
+            Notifications::LOG => self.controller.reservation_notices.lock().read(request.retain_event),
             log::id::ERROR => log::error(),
             log::id::SMART => log::smart(),
             log::id::FIRMWARE => log::firmware(FIRMWARE),

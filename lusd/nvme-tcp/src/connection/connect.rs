@@ -99,6 +99,14 @@ impl Connection {
         Ok(())
     }
 
+    /// Reports a host that leaves when asked to authenticate, as Linux does if it has no key.
+    pub(super) fn report_missing_key(&self) {
+        if let (Role::Connecting { .. }, Some(login)) = (&self.role, &self.login) {
+            let cause = "the host left without authenticating: connect with --dhchap-secret".to_owned();
+            login.path.report(&Refusal::Authentication(cause), &self.service);
+        }
+    }
+
     /// Completes an authentication command, and acts on the verdict if it was the last.
     pub(super) async fn authenticate(&mut self, completion: Completion) -> Result<(), End> {
         let Completion { cid, result, verdict } = completion;

@@ -73,6 +73,9 @@ impl End {
 
 impl Connection {
     pub(super) async fn end(mut self, end: End) {
+        if end.is_by_host() {
+            self.report_missing_key();
+        }
         let login = self.login.take();
         let is_member = matches!(self.role, Role::Admin(_) | Role::Io(_));
         let controller = login.as_ref().map(|login| &*login.controller);
