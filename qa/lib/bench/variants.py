@@ -9,7 +9,6 @@ from collections.abc import Sequence
 
 import clusters
 from bench import osds, sides
-from cluster import supports_nvme
 
 
 @dataclasses.dataclass
@@ -23,7 +22,7 @@ class Variant:
 
     def command(self, argv: Sequence[str]) -> list[str]:
         """The daemon's command line under this variant."""
-        if self.program and not supports_nvme(self.program):
+        if self.program and not clusters.vstart.supports_nvme(self.program):
             argv = [word for word in argv if not str(word).startswith("--lus-nvme-")]
         return [*self.wrapper, self.program or argv[0], *argv[1:], *self.flags]
 
