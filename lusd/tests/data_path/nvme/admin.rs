@@ -129,7 +129,7 @@ fn namespace_of_unknown_size_is_not_reported_as_removed() {
     let size = disk.capacity_bytes();
     disk.set_capacity_bytes(0);
     let mut host = fabric.host(OWNER);
-    assert_eq!(host.admin(Request::identify(0, 2)).status, NAMESPACE_NOT_READY);
+    assert_eq!(host.controller.admin.execute(Request::identify(0, 2)).unwrap().status, NAMESPACE_NOT_READY);
     assert_eq!(field(&host.admin(Request::identify(2, 0)).data, 4, 4), 2);
     disk.set_capacity_bytes(size);
     fabric.publish(|_| {});
