@@ -115,10 +115,8 @@ fn confirmed_write_gets_busy_only_if_its_own_host_has_written_through_another_se
             let ([.., old], [.., newer]) = (writes(1), writes(2));
             pass(SILENCE);
             let tag = host.submit(&old);
-            until("the R2T arrives", || {
-                host.ping();
-                !host.r2ts.is_empty()
-            });
+            // The R2T precedes the reply to this ping.
+            host.ping();
             let mut second = gateway.session_of(writer, "");
             second.run(&newer).good();
             second.logout();
