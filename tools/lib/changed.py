@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from ui import Failure
 
 EVERYTHING = ("*",)
-DATA_PATH = ("microbench", "hostile peers", "suite clients", "suite conformance", "suite durability", "qa memory", "qa one-pool-hangs", "qa two-daemons")
+DATA_PATH = ("suite nvme", "microbench", "hostile peers", "suite clients", "suite conformance", "suite durability", "qa memory", "qa one-pool-hangs", "qa two-daemons")
 PATHS = ("qa floating-portals", "qa host-paths")
 OWNERSHIP = (
     *("whole simulation", "suite thrash", "suite multipath", "suite durability", "suite smoke", "suite admin-model"),
@@ -66,6 +66,8 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("tools/lus/src/lu/*", "tools/lus/src/lu.rs"), (*ADMIN, "qa images", "qa api", "qa site", "qa full-osd", "qa released")),
     (("tools/lus/src/cluster/*",), (*LUS_COMMAND, "qa images", "qa full-osd")),
     (("tools/lus/*",), LUS_COMMAND),
+    (("lusd/nvme/*",), ("fuzz", "suite nvme", "suite thrash")),
+    (("lusd/nvme-tcp/*",), ("suite nvme", "suite thrash", *MONITORING)),
     (("lusd/iscsi/*", "lusd/sam/*", "lusd/scsi/*"), (*DATA_PATH, "fuzz", "qa paused-host", "suite auth", "suite boot", "suite kernel", "suite multipath")),
     (("lusd/tcp/*", "lusd/iscsi-tcp/*", "lusd/tasks/*"), (*DATA_PATH, "qa paused-host", "suite auth", "suite boot", "suite multipath", "suite thrash", *MONITORING, *PATHS)),
     (("lusd/control/src/owner*", "lusd/control/src/rados*", "lusd/peer/*", "lusd/raft/*"), (*OWNERSHIP, "qa health-*")),
