@@ -93,7 +93,12 @@ impl Run<'_> {
         let (cid, len) = (self.next_cid, blocks * 512);
         let nsid = if self.choose(16) == 1 { INACCESSIBLE_NSID } else { 1 };
         let mut command = Command::io(opcode, cid, blocks).fuse(fuse).dword(1, nsid).dword(11, 4);
-        let mut data = if opcode & 1 != 0 && self.choose(2) == 0 { pattern(cid, len) } else { Vec::new() };
+        let fits_capsule = opcode != 0x7f || len <= 8192;
+        let mut data = if opcode & 1 != 0 && fits_capsule && self.choose(2) == 0 {
+            pattern(cid, len)
+        } else {
+            Vec::new()
+        };
         if self.damages && opcode == 0x7f {
             (command, data) = (Command::connect(blocks & 1), connect_data("nqn.h"));
         }
