@@ -149,7 +149,7 @@ impl Connection {
                 ready = self.stream.readable(), if wants_input => ready?,
                 () = memory_freed(&self.role) => {}
                 completion = authentication_step(&mut self.login) => self.authenticate(completion).await?,
-                () = &mut timer => {}
+                () = &mut timer => self.proto.shrink_if_idle(),
             }
         }
     }

@@ -47,6 +47,13 @@ impl Framer {
         (&mut self.staging, free)
     }
 
+    /// Returns an empty staging buffer to its initial size.
+    pub(crate) fn shrink(&mut self) {
+        if self.buffered().is_empty() && self.staging.capacity() > STAGING_BYTES_MIN {
+            (self.staging, self.consumed) = (BytesMut::with_capacity(STAGING_BYTES_MIN), 0);
+        }
+    }
+
     /// Discards all buffered input.
     pub(crate) fn discard(&mut self) {
         self.staging.clear();

@@ -243,6 +243,14 @@ impl Queue {
         self.out.queued()
     }
 
+    /// Frees the memory that a burst of commands has left behind, unless a command is outstanding.
+    pub fn shrink_if_idle(&mut self) {
+        if self.outstanding() == 0 {
+            self.framer.shrink();
+            self.commands.shrink();
+        }
+    }
+
     /// Stops processing input. Commands can still be ended, but no further output is queued.
     pub fn close(&mut self) {
         self.close_for(CloseReason::Daemon);

@@ -137,6 +137,10 @@ impl Table {
         slot
     }
 
+    pub(super) fn shrink(&mut self) {
+        self.entries.shrink_to_fit();
+    }
+
     /// Removes a command, and returns its identifier.
     pub(super) fn remove(&mut self, slot: Slot) -> u16 {
         self.cids[slot] = VACANT;

@@ -118,6 +118,17 @@ fn large_write_is_received_in_place() {
 }
 
 #[test]
+fn receive_buffer_grows_under_load_and_shrinks_when_idle() {
+    let mut host = io_queue(0);
+    let write = task(&mut host, Command::io(WRITE, 1, 8), &[0; 4096]);
+    receive(&mut host, &write).unwrap();
+    respond(&mut host, &write, 0, &[]);
+    assert_eq!(host.queue.read_target().limit, 65536);
+    host.queue.shrink_if_idle();
+    assert_eq!(host.queue.read_target().limit, 4096);
+}
+
+#[test]
 fn data_with_a_wrong_digest_is_not_delivered() {
     let mut host = io_queue(2);
     host.send(Command::new(9, 1, 16).dword(11, 4), &[0; 16]);

@@ -61,6 +61,7 @@ impl Run<'_> {
             10 => {
                 self.host.chunk = [usize::MAX, 23, 100, 5000][self.choose(4)];
                 self.host.advance_ms(60);
+                self.host.queue.shrink_if_idle();
             }
             _ => {
                 // The last bytes are still in the network.
