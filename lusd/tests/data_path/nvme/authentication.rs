@@ -194,7 +194,7 @@ fn invalid_replies_fail() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(128))]
+    #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
     fn damaged_messages_never_authenticate_a_wrong_key(

@@ -1,7 +1,5 @@
 //! Reservations. `qa/checks/import-nvmeof` covers their storage in RADOS across a move and a failover.
 
-use std::time::Duration;
-
 use lus_load::nvme::field;
 use lus_load::nvme::request::Request;
 
@@ -111,7 +109,7 @@ fn registration_follows_the_rules_of_nvme() {
 }
 
 #[test]
-fn preemption_waits_for_the_victims_write_and_notifies_the_victim() {
+fn preempted_host_is_notified_and_its_write_in_flight_cannot_overtake_the_new_holder() {
     for daemon in [OWNER, FORWARDER] {
         let fabric = Fabric::start();
         let (mut victim, mut winner) = (fabric.host(daemon), fabric.other_host(FORWARDER));
@@ -119,16 +117,9 @@ fn preemption_waits_for_the_victims_write_and_notifies_the_victim() {
         victim.good(acquire(WRITE_EXCLUSIVE, 0xa, 0));
         winner.good(register(0, 0, 0xb));
         let hung = fabric.hang_write(&mut victim);
-        let preempt = winner.submit(acquire(WRITE_EXCLUSIVE | PREEMPT_AND_ABORT, 0xb, 0xa));
-        winner.serve_for(Duration::from_millis(200));
-        assert!(winner.io.take_response(preempt).is_none(), "the victim's write is still in flight");
-        let waiting = victim.submit(write(8, &[0xaa; 512]));
-        victim.serve_for(Duration::from_millis(100));
-        fabric.cluster.end_hang(OWNER);
-        assert_eq!(winner.wait(preempt).status, 0);
-        victim.wait(hung);
-        assert_ne!(victim.wait(waiting).status, 0);
-        winner.assert_reads(8, &[0; 512]);
+        winner.good(acquire(WRITE_EXCLUSIVE | PREEMPT_AND_ABORT, 0xb, 0xa));
+        fabric.assert_waits_for_hung_write(&mut winner);
+        assert_ne!(victim.wait(hung).status, 0, "the aborted write completes with an error");
         assert_eq!([access(&mut victim), access(&mut winner)], [[true, false], [true, true]]);
         let page = victim.wait_for_event(NOTIFICATION_LOG);
         assert_eq!(

@@ -210,17 +210,24 @@ impl Import<'_> {
     }
 
     fn keys(&self, host: &Host) -> Result<Option<ChapSetting>, String> {
-        let Some(initiator) = self.credentials(&host.dhchap_key, host.key_encrypted)? else {
+        let Some(initiator) = self.credentials(&host.host_nqn, &host.dhchap_key, host.key_encrypted)? else {
             return Ok(None);
         };
-        let target = match self.credentials(&host.dhchap_ctrlr_key, host.ctrlr_key_encrypted)? {
-            None => self.credentials(&self.subsystem.dhchap_key, self.subsystem.key_encrypted)?,
+        let nqn = self.target.as_str();
+        let target = match self.credentials(nqn, &host.dhchap_ctrlr_key, host.ctrlr_key_encrypted)? {
+            None => self.credentials(nqn, &self.subsystem.dhchap_key, self.subsystem.key_encrypted)?,
             own => own,
         };
         Ok(Some(ChapSetting::Kept { initiator, target }))
     }
 
-    fn credentials(&self, stored: &str, is_encrypted: bool) -> Result<Option<Credentials>, String> {
+    /// Decrypts and validates a key. The credentials get the name that `lus host auth set` would give them.
+    fn credentials(
+        &self,
+        nqn: &str,
+        stored: &str,
+        is_encrypted: bool,
+    ) -> Result<Option<Credentials>, String> {
         if stored.is_empty() {
             return Ok(None);
         }
@@ -233,7 +240,7 @@ impl Import<'_> {
             stored.to_owned()
         };
         plain.parse::<DhchapKey>().map_err(|bad| bad.to_string())?;
-        let credentials = Secret::new(plain.as_bytes()).and_then(|secret| Credentials::new("dhchap", secret));
+        let credentials = Secret::new(plain.as_bytes()).and_then(|secret| Credentials::new(nqn, secret));
         credentials.map(Some).map_err(|bad| bad.to_string())
     }
 
