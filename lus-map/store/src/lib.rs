@@ -34,6 +34,7 @@ mod record;
 mod replace;
 mod report;
 mod request;
+mod resize;
 mod secrets;
 mod snapshots;
 mod store;

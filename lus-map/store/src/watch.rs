@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use lus_map::{Epoch, InstanceKey, LusMap, MAP_OBJECT};
-use tokio::sync::{mpsc, watch};
+use lus_map::{Epoch, InstanceKey, LuId, LusMap, MAP_OBJECT};
+use tokio::sync::{broadcast, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -14,11 +14,14 @@ use crate::objects::{Acknowledge, ObjectEvent, ObjectWatch};
 use crate::probe;
 use crate::report::{self, ReportQueries};
 use crate::request::IncomingRequest;
+use crate::resize;
 use crate::store::MapStore;
 
 /// Maximum number of map change notifies that are held unacknowledged until the daemon has applied the new epoch.
 /// Further notifies get an empty acknowledgement immediately.
 const PENDING_ACKS_MAX: usize = 64;
+/// Number of announced resizes by which a subscriber may fall behind.
+const RESIZES_MAX: usize = 64;
 
 /// When a watcher acknowledges the notify for a map change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,6 +86,7 @@ pub struct MapWatch {
     applied: watch::Sender<Epoch>,
     watch_enabled: watch::Sender<bool>,
     reports: watch::Sender<Option<mpsc::Sender<report::Query>>>,
+    resizes: broadcast::Sender<LuId>,
     task: JoinHandle<()>,
 }
 
@@ -109,6 +113,7 @@ impl MapWatch {
         let (applied, applied_receiver) = watch::channel(Epoch(0));
         let (watch_enabled, held_receiver) = watch::channel(true);
         let reports = watch::Sender::new(None);
+        let resizes = broadcast::Sender::new(RESIZES_MAX);
         let follower = Follower {
             store,
             options,
@@ -118,9 +123,18 @@ impl MapWatch {
             applied: applied_receiver,
             watch_enabled: held_receiver,
             reports: reports.subscribe(),
+            resizes: resizes.clone(),
             pending: Vec::new(),
         };
-        Ok(Self { maps, health, applied, watch_enabled, reports, task: tokio::spawn(follower.run()) })
+        Ok(Self {
+            maps,
+            health,
+            applied,
+            watch_enabled,
+            reports,
+            resizes,
+            task: tokio::spawn(follower.run()),
+        })
     }
 
     /// Returns the most recently read map.
@@ -138,6 +152,11 @@ impl MapWatch {
         let (sender, queries) = mpsc::channel(report::QUERIES_MAX);
         self.reports.send_replace(Some(sender));
         ReportQueries(queries)
+    }
+
+    /// Subscribes to the LUs of [`MapStore::announce_resize`].
+    pub fn resizes(&self) -> broadcast::Receiver<LuId> {
+        self.resizes.subscribe()
     }
 
     /// Subscribes to the status of the watch.
@@ -180,6 +199,7 @@ struct Follower {
     watch_enabled: watch::Receiver<bool>,
     /// The queue for the queries of `lus report`, once the daemon answers them.
     reports: watch::Receiver<Option<mpsc::Sender<report::Query>>>,
+    resizes: broadcast::Sender<LuId>,
     /// Notifies not yet acknowledged, each with the map epoch that the daemon must apply before acknowledging.
     pending: Vec<(Epoch, Acknowledge)>,
 }
@@ -244,6 +264,10 @@ impl Follower {
                 );
             }
             Event::Watch(ObjectEvent::Notify(payload, acknowledge)) => {
+                if let Some(lu) = resize::parse(&payload) {
+                    let _ = self.resizes.send(lu);
+                    return acknowledge(b"");
+                }
                 if let Some(query) = report::parse_query(&payload) {
                     match self.reports.borrow().as_ref().and_then(|queries| queries.try_reserve().ok()) {
                         Some(queue) => queue.send((query, acknowledge)),

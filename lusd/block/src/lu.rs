@@ -222,6 +222,14 @@ impl Unit {
         Some(ended + 1)
     }
 
+    /// Has the image size read again, however recent the cached size is, unless this daemon serves the LU.
+    pub fn invalidate_size(&self) {
+        if self.scsi.access() != AccessState::Serving {
+            self.refresh_state().1 = None;
+            self.size_refresh.wanted.notify_one();
+        }
+    }
+
     /// Returns whether the re-read of the image size with sequence number `refresh` has completed.
     pub fn is_size_refreshed(&self, refresh: u64) -> bool {
         self.refresh_state().0 >= refresh

@@ -48,6 +48,7 @@ use crate::map::logins::LoginRecorder;
 use crate::map::reconcile::Reconciler;
 use crate::map::register::{self, EndReason, Identity, Registration};
 use crate::map::requests::REQUESTS_MAX;
+use crate::map::resizes;
 use crate::map::router::MapRouter;
 use crate::map::view::LocalDaemon;
 use crate::owner::handover_waiters::HandoverWaiters;
@@ -217,6 +218,7 @@ impl<F: FrontEnd> ControlPlane<F> {
         let shared = owner_state(&setup, clients);
         let Setup { identity, registration, local, settings, follower, links, service, .. } = setup;
         let MapFollower { watch: follow, requests } = follower;
+        let resized = follow.resizes();
         let router = links.clone().map(|peers| {
             Arc::new(MapRouter { me: shared.me.clone(), peers, maps: follow.maps() }) as SharedRouter
         });
@@ -253,6 +255,7 @@ impl<F: FrontEnd> ControlPlane<F> {
         );
         let recorder = recorder.with_health_checks(shared.service.health_checks.clone());
         tasks.spawn(TaskKind::MapWriter, recorder.run(setup.had_earlier_instance));
+        tasks.spawn(TaskKind::Monitor, resizes::follow(resized, service.clone()));
         let sessions = SessionRecorder::new(shared.me.clone(), service, shared.store.clone(), follow.maps());
         tasks.spawn(TaskKind::MapWriter, sessions.run());
         let mut plane = Self {

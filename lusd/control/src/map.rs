@@ -8,6 +8,7 @@ pub mod logins;
 pub mod reconcile;
 pub mod register;
 pub mod requests;
+pub(crate) mod resizes;
 pub mod restored;
 pub mod rolling_restart;
 pub mod router;

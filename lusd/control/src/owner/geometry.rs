@@ -119,6 +119,15 @@ impl Task {
     pub(super) fn resize(&self, unit: &Unit, size: u64) {
         if unit.scsi.set_capacity_bytes(size) {
             self.shared.service.note_change();
+            // An NVMe host needs an event on each path, and only the owner watches the image.
+            if unit.scsi.access() != AccessState::Standby && self.shared.maps.borrow().has_subsystems() {
+                let (store, lu) = (self.shared.store.clone(), unit.id);
+                tokio::spawn(async move {
+                    if let Err(error) = store.announce_resize(lu).await {
+                        warn!(%error, %lu, "cannot announce the new size; other daemons find it within five minutes");
+                    }
+                });
+            }
         }
     }
 

@@ -111,8 +111,8 @@ impl Task {
         let seen = tokio::select! {
             biased;
             // Abandon the size refresh if the map changes for this LU, so that the refresh does not delay a takeover by
-            // this daemon.
-            _ = wanted.changed() => None,
+            // this daemon. The refresh is repeated afterwards.
+            _ = wanted.changed() => { unit.invalidate_size(); None }
             seen = self.read_geometry(&lu) => seen,
         };
         if seen.is_some() {
