@@ -31,7 +31,9 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the admin queue outlives its controller, so that the host can complete a shutdown or a reset.
 const SHUTDOWN_LINGER: Duration = Duration::from_secs(5);
 /// How long a stopping daemon reports its paths as inaccessible before it closes them.
-const LEAVE_NOTICE: Duration = Duration::from_millis(500);
+const LEAVE_NOTICE: Duration = Duration::from_millis(1500);
+/// The shorter time that remains once the host has read that state.
+const LEAVE_AFTER_READ: Duration = Duration::from_millis(200);
 /// Interval at which an Identify that waits for an image's size is polled.
 const SIZE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long the health check for a host that ignores pings outlasts the evidence.
@@ -213,7 +215,12 @@ impl AdminQueue {
                 Ok(Reply::Later)
             }
             Request::Identify { cns, nsid, csi, .. } => self.identify(cid, cns, nsid, csi, now),
-            Request::GetLogPage(request) => self.log_page(&request).map(Reply::Data),
+            Request::GetLogPage(request) => {
+                if request.id == Notice::AnaChange.log_id() && self.namespaces.is_leaving() {
+                    self.close_by(now + LEAVE_AFTER_READ);
+                }
+                self.log_page(&request).map(Reply::Data)
+            }
             Request::GetFeatures { id: feature::HOST_ID, .. } => {
                 Ok(Reply::Data(self.controller.path.host_id.into()))
             }

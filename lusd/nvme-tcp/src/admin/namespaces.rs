@@ -149,6 +149,10 @@ impl Namespaces {
         self.needs_ana_notice = true;
     }
 
+    pub(super) fn is_leaving(&self) -> bool {
+        self.path_state == PathState::Leaving
+    }
+
     pub(super) fn set_path_state(&mut self, state: PathState) {
         if std::mem::replace(&mut self.path_state, state) != state {
             self.note_ana_change();
