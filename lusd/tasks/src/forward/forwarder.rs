@@ -337,16 +337,12 @@ impl Forwarder {
         controller: &Controller,
         unit: &Arc<Unit>,
         command: Command,
-        mut until: tokio::time::Instant,
+        until: tokio::time::Instant,
         cancel: &CancelToken,
     ) -> Result<Outcome, Outcome> {
-        let (cache, lun, mut was_lost) = (self.owner_cache(&unit.id), command.lun, false);
+        let (cache, lun) = (self.owner_cache(&unit.id), command.lun);
         loop {
             let found = bounded(until, cancel, self.owner_of(unit, lun)).await?;
-            if was_lost && !opcode::is_read_or_write(&command.cdb) {
-                // A second execution may have another result, so the host decides.
-                return Err(Outcome::Late);
-            }
             let Some(owner) = found else { return Ok(Outcome::ExecuteLocally) };
             let confirmed = bounded(until, cancel, controller.confirmed()).await?;
             let Some(note) = self.header(&owner, unit, confirmed, false) else {
@@ -355,7 +351,15 @@ impl Forwarder {
             };
             let (session, attempts, role_note) = (self.session(&owner), cache.role.completed(), *note);
             let sent = session.submit(Command { note: Some(note), ..command.clone() });
-            match reply_or_abort(&*session, sent, lun, cancel).await.ok_or(Outcome::Cancelled)? {
+            let reply = reply_or_abort(&*session, sent, lun, cancel).await;
+            if reply.as_ref().map_or_else(|| session.is_closed(), |reply| matches!(reply, Reply::Lost)) {
+                // The controller stays the writer, so the role does not stop the lost copy. After the timeout, that copy is
+                // too old to start, and has locked its blocks if it did start.
+                self.forget(unit, &owner);
+                let harmless_from = (confirmed + PEER_RELEASE_TIMEOUT).into();
+                let _ = tokio::time::timeout_at(harmless_from, Box::pin(self.reach_owner(unit, lun))).await;
+            }
+            match reply.ok_or(Outcome::Cancelled)? {
                 Reply::Response(answer) if answer.status == NOT_WRITER => {
                     let acquire = cache.role.acquire(attempts, controller, &*session, lun, role_note);
                     bounded(until, cancel, Box::pin(acquire)).await?;
@@ -364,14 +368,21 @@ impl Forwarder {
                     return Ok(Outcome::Forwarded(Box::new(answer)));
                 }
                 Reply::Response(_) | Reply::Unsent => self.forget(unit, &owner),
-                Reply::Lost => {
-                    // The controller stays the writer, so the role does not stop the lost copy. A successful lookup
-                    // does: either the LU has a new owner, or a new login has ended the lost session. Otherwise the
-                    // host must wait until the copy is too old to start, and has locked its blocks if it did start.
-                    was_lost = true;
-                    until = until.max((confirmed + PEER_RELEASE_TIMEOUT).into());
-                    self.forget(unit, &owner);
-                }
+                Reply::Lost if opcode::is_read_or_write(&command.cdb) => {}
+                // A second execution may have another result, so the host decides.
+                Reply::Lost => return Err(Outcome::Late),
+            }
+        }
+    }
+
+    /// Waits until this daemon serves the LU, or its owner answers a new probe. The commands of a lost session can then no
+    /// longer overtake later ones: either the LU has a new owner, or the probe's login has ended that session.
+    async fn reach_owner(self: &Rc<Self>, unit: &Arc<Unit>, lun: u64) {
+        while !unit.gate.is_serving() {
+            match self.owner_of(unit, lun).await {
+                Some(owner) if self.serves(&owner, unit, lun).await => return,
+                Some(owner) => self.forget(unit, &owner),
+                None => tokio::time::sleep(RETRY_DELAY).await,
             }
         }
     }

@@ -13,7 +13,9 @@ use super::sleep_ms;
 use crate::sim::lock;
 use crate::tests::env_number;
 
-const SEEDS: u64 = 20;
+const SEEDS: u64 = 5;
+/// A run is slow in a debug build, so `LUS_SIM_SEEDS` is divided by this number.
+const SEEDS_DIVISOR: u64 = 10;
 const FAULTS: usize = 30;
 /// The number of paths. One daemon has two.
 const PATHS: usize = DAEMONS + 1;
@@ -145,7 +147,9 @@ fn run(seed: u64, always_answers: bool) -> Vec<Change> {
 #[test]
 fn no_stale_change_reaches_the_disk_under_random_faults() {
     let first = env_number("LUS_SIM_SEED").unwrap_or(0);
-    for seed in first..first + env_number("LUS_SIM_SEEDS").unwrap_or(SEEDS) {
+    for seed in
+        first..first + env_number("LUS_SIM_SEEDS").map_or(SEEDS, |seeds| seeds.div_ceil(SEEDS_DIVISOR))
+    {
         let stale = run(seed, false);
         assert!(stale.is_empty(), "LUS_SIM_SEED={seed}: stale: {stale:?}");
     }

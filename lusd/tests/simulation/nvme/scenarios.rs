@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use lusd_sam::{Cdb, Command};
 use lusd_scsi::UnitAttention;
 use lusd_tasks::forward::PeerSession;
 
@@ -239,6 +240,26 @@ fn forwarding_controller_survives_the_owners_death_and_only_a_plain_write_is_res
             scene.a.execute(&[scene.x, scene.y]).await;
         });
     }
+}
+
+#[test]
+fn write_that_another_host_preempts_and_aborts_gets_a_status() {
+    check(ANY, async |scene| {
+        const PREEMPT_AND_ABORT: [u8; 10] = [0x5f, 5, 1, 0, 0, 0, 0, 0, 16, 0];
+        let rival = Path::connect(&scene.cluster, 2, 0);
+        scene.b.execute(&[Change(Place::ReservationKey, 1)]).await;
+        rival.execute(&[Change(Place::ReservationKey, 2)]).await;
+        lock(&scene.cluster.disk).next_delay = Some(1000);
+        let write = scene.a.send(0, OTHER);
+        sleep_ms(100).await;
+        let write_data = [2, 1].map(u64::to_le_bytes).concat().into();
+        rival.queues[0].submit(Command {
+            cdb: Cdb::new(&PREEMPT_AND_ABORT).unwrap(),
+            write_data,
+            ..OTHER.command()
+        });
+        assert_eq!(tokio::time::timeout(Duration::from_millis(500), write).await, Ok(false));
+    });
 }
 
 #[test]
