@@ -162,6 +162,8 @@ impl RestoreArgs {
         let present = match store.load().await {
             Ok(map) => ExistingMap::Map(map),
             Err(StoreError::Ceph(error)) => return Err(error.into()),
+            // The map is intact, and only a newer version can tell what a restore would do to its hosts.
+            Err(error @ StoreError::Load(lus_map::LoadError::UnknownFeatures(_))) => return Err(error.into()),
             Err(_) => ExistingMap::Nothing,
         };
         let (over, epoch) = match &present {

@@ -23,6 +23,20 @@ fn first_line(output: &CommandOutput) -> &str {
 }
 
 #[test]
+fn map_of_a_newer_version_is_not_replaced_like_a_lost_one() {
+    let (f, dir) = (Fixture::new(), tempfile::tempdir().unwrap());
+    let file = dir.path().join("map.json").display().to_string();
+    f.lus(&format!("target create {TARGET}")).message();
+    f.lus(&format!("map backup {file}")).data();
+    let map = f.runtime.block_on(f.store().load()).unwrap();
+    // Appends a value to the field `required_features`.
+    let meta = [map.raw(&lus_map::Key::Meta).unwrap(), b"\x22\x05newer"].concat();
+    let pool = f.runtime.block_on(f.cluster().pool(&f.map_pool, None)).unwrap();
+    f.runtime.block_on(pool.write(MAP_OBJECT, WriteOp::new().omap_set([("meta", meta)]))).unwrap();
+    assert!(f.lus(&format!("map restore {file}")).failure(1).contains("does not have: newer"));
+}
+
+#[test]
 fn lost_map_is_detected_and_restored_from_a_backup() {
     let f = Fixture::new();
     let dir = tempfile::tempdir().unwrap();
