@@ -31,6 +31,7 @@ DEFAULTS = {
     "conf": {},
     "port_base": PORT_BASE,
     "portals": 1,
+    "nvme_offset": 0,
     "addresses": [],
     "cuts": False,
     "hosts": {},
@@ -73,6 +74,8 @@ def task(ctx, config):
         port_base: 3260     portal of the first daemon of a machine; the next ones follow
         portals: 1          of each daemon, at each of its addresses, one port beside the
                             other
+        nvme_offset: 0      distance from a daemon's iSCSI port to its NVMe port, for daemons
+                            that share an address; 0 keeps the default ports
         addresses: []       of each daemon's machine, beside the one that it is reached by:
                             "::1" where it is the hosts' machine, too
         data_dir, log_dir, pid_dir
@@ -468,6 +471,9 @@ def _prepare(ctx, config, id_, remote, port):
         "--pid-file": f"{config['pid_dir']}/lus.{id_}.pid",
         **{"--" + name.replace("_", "-").replace(" ", "-"): str(value) for name, value in config["conf"].items()},
     }
+    if config["nvme_offset"]:
+        flags["--lus-nvme-portals"] = ",".join(_portals(config, host.get("address", remote.ip_address), port + config["nvme_offset"]))
+        flags["--lus-nvme-discovery-port"] = "0"
     coverage = f"{misc.get_testdir(ctx)}/archive/coverage"
     args = ["sudo", "adjust-ulimits", "ceph-coverage", coverage, "daemon-helper", "term"]
     args += host.get("enter", []) + ["lusd", "-f", "--cluster", "ceph", "-i", id_]

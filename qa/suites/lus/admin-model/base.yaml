@@ -11,6 +11,8 @@ overrides:
   lusd:
     pools: [rbd, ssd]
     data_pools: [ec]
+    # Stays within the cluster's block of ports under qa/run.
+    nvme_offset: 26
 tasks:
 - install:
     extra_system_packages:

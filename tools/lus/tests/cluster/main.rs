@@ -5,6 +5,7 @@ mod clones;
 mod commands;
 mod if_exists;
 mod input;
+mod nvme;
 mod spec;
 mod support;
 mod takeover;
