@@ -48,11 +48,11 @@ fn more_commands_than_the_queue_holds_end_the_controller() {
     let fabric = Fabric::start();
     let mut controller = Controller::connect(fabric.socket(OWNER), parameters(HOST)).unwrap();
     controller.request_queues(1).unwrap();
-    let mut io = Connection::open(fabric.socket(OWNER), Digests::default(), 64).unwrap();
-    io.execute_ok(controller.parameters.connect(controller.id, 1, 31)).unwrap();
+    let mut io = Connection::open(fabric.socket(OWNER), Digests::default(), 200).unwrap();
+    io.execute_ok(controller.parameters.connect(controller.id, 1, controller.depth_max)).unwrap();
     io.queue.in_capsule_len = 512;
     // The host requests no events and so cannot be pinged: all writes stay outstanding.
-    for lba in 0..64 {
+    for lba in 0..200 {
         io.queue.submit(write(lba, &[1; 512]));
     }
     io.flush().unwrap();

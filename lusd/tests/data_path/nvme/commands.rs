@@ -47,8 +47,10 @@ fn full_queue_of_writes_completes() {
     on_each_path(|_, mut host| {
         let data = |index: u64| vec![index as u8; if index.is_multiple_of(3) { 256 << 10 } else { 4096 }];
         let ids: Vec<_> = (0..127).map(|index| host.submit(write(index * 512, &data(index)))).collect();
-        for (id, index) in ids.into_iter().zip(0..) {
+        for id in ids {
             assert_eq!(host.wait(id).status, 0);
+        }
+        for index in 0..127 {
             host.assert_reads(index * 512, &data(index));
         }
     });
