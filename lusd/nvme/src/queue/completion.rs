@@ -29,7 +29,10 @@ impl Queue {
     }
 
     fn request(&self, cid: u16) -> Slot {
-        let slot = self.commands.find(cid).filter(|slot| self.commands[*slot].stage == Stage::Request);
+        // A property command may share its identifier with an event request, and completes first.
+        let requests =
+            self.commands.iter().filter(|(_, entry)| entry.stage == Stage::Request && entry.sqe.cid() == cid);
+        let slot = requests.max_by_key(|(_, entry)| entry.sqe.fabrics_type()).map(|(slot, _)| slot);
         slot.expect("the request is outstanding")
     }
 

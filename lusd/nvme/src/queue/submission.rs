@@ -4,7 +4,7 @@ use lusd_sam::{Cdb, ScsiCommand, TaskAttribute, TaskInfo};
 
 use super::table::{Slot, Stage, Transfer};
 use super::{Namespaces, Phase, Queue};
-use crate::command::{Sqe, fabrics};
+use crate::command::{Sqe, admin, fabrics};
 use crate::config::ADMIN_IN_CAPSULE_BYTES;
 use crate::pdu::field;
 use crate::translate::{self, Translation};
@@ -33,7 +33,7 @@ impl Queue {
             return Err(ProtocolError::Sequence("more commands than the queue has entries"));
         }
         // The host could mistake an error status for the end of the earlier command, which may be a running write.
-        if self.commands.contains(sqe.cid()) {
+        if self.commands.contains(sqe.cid()) && !self.reuses_event_request_id(sqe) {
             return Err(ProtocolError::Field(field::CID));
         }
         self.head = self.head.map(|head| if head + 1 < self.entries { head + 1 } else { 0 });
@@ -51,6 +51,15 @@ impl Queue {
             self.end(slot, status);
         }
         Ok(())
+    }
+
+    /// SPDK's host forgets its event request before a shutdown, and reuses the identifier to read and write CC.
+    #[cold]
+    fn reuses_event_request_id(&self, sqe: &Sqe) -> bool {
+        let mut earlier = self.commands.iter().filter(|(_, entry)| entry.sqe.cid() == sqe.cid());
+        matches!(sqe.fabrics_type(), Some(fabrics::PROPERTY_GET | fabrics::PROPERTY_SET))
+            && earlier
+                .all(|(_, entry)| entry.stage == Stage::Request && entry.sqe.opcode() == admin::ASYNC_EVENT)
     }
 
     fn start_io(&mut self, slot: Slot, sqe: &Sqe, namespaces: Namespaces<'_>) -> Result<(), Status> {

@@ -3,10 +3,10 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use lus_load::nvme::connection::Parameters;
+use lus_load::nvme::connection::{Controller, Parameters};
 use lus_load::nvme::field;
 use lus_load::nvme::queue::{ic_request, pdu};
-use lus_load::nvme::request::Request;
+use lus_load::nvme::request::{Request, op};
 use lus_load::wire::Digests;
 
 use super::host::{Host, read_until_closed, write};
@@ -63,6 +63,27 @@ fn wrong_header_field_is_named_and_ends_only_its_own_controller() {
         read_until_closed(&host.controller.admin.stream);
         other.assert_reads(0, &[0; 512]);
     }
+}
+
+/// SPDK's host does so when it shuts a controller down.
+#[test]
+fn only_property_commands_may_reuse_the_id_of_the_event_request() {
+    let fabric = Fabric::start();
+    let mut admin = Controller::connect(fabric.socket(OWNER), parameters(HOST)).unwrap().admin;
+    let id = admin.queue.submit(Request::new(op::ASYNC_EVENT_REQUEST, 0));
+    admin.flush().unwrap();
+    let with_that_id = |mut request: Request| {
+        request.entry[2..4].copy_from_slice(&id.to_le_bytes());
+        [&[pdu::CAPSULE_CMD, 0, 72, 0, 72, 0, 0, 0][..], &request.entry].concat()
+    };
+    for _ in 0..2 {
+        let mut reply = [0; 24];
+        admin.stream.write_all(&with_that_id(Request::get_property(0x14, 4))).unwrap();
+        admin.stream.read_exact(&mut reply).unwrap();
+        assert_eq!((reply[0], field(&reply, 8, 4)), (pdu::CAPSULE_RESP, 0x0046_0001));
+    }
+    let keep_alive = with_that_id(Request::new(op::KEEP_ALIVE, 0));
+    assert_eq!(termination(&admin.stream, &keep_alive), (INVALID_HEADER_FIELD, 10));
 }
 
 #[test]
