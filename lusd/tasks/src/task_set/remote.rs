@@ -83,8 +83,18 @@ impl Tasks {
         }
         let several_luns = self.qos.uses_several_luns();
         if forwarding::is_window_share_full(&unit, &forwarder, several_luns, &self.table, cx) {
-            send_status(cx.proto, tag, Status::TaskSetFull, 0);
-            return Some(Flow::Taken);
+            // An NVMe queue delays TASK SET FULL for much longer than an owner lookup usually takes, and its first commands
+            // for an LU always need one. The queue therefore only makes room for other namespaces, and does so with BUSY.
+            let is_nvme_lookup = self.nexus.origin().is_nvme() && forwarder.is_owner_unknown(&unit.id);
+            if several_luns || !is_nvme_lookup {
+                send_status(
+                    cx.proto,
+                    tag,
+                    if is_nvme_lookup { Status::Busy } else { Status::TaskSetFull },
+                    0,
+                );
+                return Some(Flow::Taken);
+            }
         }
         let len = forwarding::buffer_len(command);
         let Some(forwarded) = ForwardedTask::new(command, &unit, stamp, several_luns, &self.table, cx) else {
