@@ -226,7 +226,9 @@ impl Tasks {
         self.qos.grow_window(&self.luns, &self.table, cx);
         self.charge_waiting(cx);
         self.management.expire_draining_tasks(&mut self.table, cx);
-        forwarding::expire_copies(&self.table, cx);
+        if !self.nexus.origin().is_nvme() {
+            forwarding::expire_copies(&self.table, cx);
+        }
         self.complete_read_capacity(cx);
         self.table.release_fenced(cx.proto);
         self.complete_management(cx.proto);
