@@ -32,7 +32,7 @@ pub(super) const DAEMONS: usize = 3;
 pub(super) const SHARDS: usize = 2;
 const LU: LuId = LuId(Uuid::from_u128(7));
 /// Longer than every delay and timeout of a run, in milliseconds.
-const SETTLE_MS: u64 = 15_000;
+const SETTLE_MS: u64 = 8000;
 
 thread_local! {
     /// The running cluster, for [`open_peer_session`], which the task layer takes as a plain function.
@@ -206,7 +206,7 @@ fn open_peer_session(
     };
     let session = Connection::open(&cluster.daemons[to], login);
     if cluster.daemons[from].service.block.is_isolated() {
-        session.abandon();
+        session.handle.request_stop(Stop::Reset);
     }
     cluster.peer_sessions.borrow_mut().push((from, session.clone()));
     session

@@ -83,7 +83,10 @@ impl Connection {
             floating: None,
         };
         let id = ConnectionId { session_id: 1, connection_id: 0, shard };
-        Closing(service.sessions.start_session(nexus.clone(), handle, id)).wait().await;
+        // A dead daemon's login must not end its earlier session.
+        if handle.stop() == Stop::No {
+            Closing(service.sessions.start_session(nexus.clone(), handle, id)).wait().await;
+        }
         let memory = ConnectionMemory::new(service.memory_for(via.as_ref()), service.buffers.connection);
         let info = ConnectionInfo {
             initiator,

@@ -157,15 +157,19 @@ fn write_fails_after_the_stall_bound_if_the_host_answers_no_ping() {
 }
 
 #[test]
-fn forwarding_controller_gets_turns_while_another_keeps_writing() {
+fn slower_controller_gets_turns_while_another_keeps_writing() {
     check(A_FORWARDS, async |scene| {
+        scene.b.execute(&[OTHER]).await;
+        for session in scene.cluster.peer_sessions_of(1) {
+            session.to_target.latency.set(Duration::from_millis(15));
+        }
         let busy = async {
             loop {
                 scene.b.queues[0].submit(OTHER.command());
                 sleep_ms(1).await;
             }
         };
-        let changes = [scene.x, scene.y].repeat(3);
+        let changes = [scene.x, scene.y];
         tokio::select! {
             biased;
             () = scene.a.execute(&changes) => {}
