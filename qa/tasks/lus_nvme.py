@@ -2,11 +2,9 @@
 Scenarios with the NVMe/TCP host of the Linux kernel
 """
 
-import contextlib
 import logging
 import pathlib
 import sys
-from collections.abc import Iterator
 from typing import Any
 
 from teuthology.exceptions import ConfigError
@@ -15,8 +13,7 @@ from tasks import lusd
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "lib"))
 import qa  # noqa: E402
-from nvme_linux import access, disk, host, multipath, stale  # noqa: E402
-from nvme_linux.testbed import Testbed  # noqa: E402
+from nvme_linux import access, disk, multipath, stale, testbed  # noqa: E402
 
 log = logging.getLogger(__name__)
 
@@ -24,7 +21,7 @@ DEFAULTS: dict[str, Any] = {"kernel": None, "cpus": 1, "scenarios": [], "skip": 
 SCENARIOS = {
     scenario.__name__.replace("_", "-"): scenario
     for scenario in (
-        *(disk.protocol, disk.commands, disk.events, disk.discovery_events, disk.limits, disk.file_system),
+        *(disk.protocol, disk.commands, disk.events, disk.discovery_events, disk.limits, disk.file_system, disk.administration),
         *(access.reservations, access.authentication),
         *(stale.control, stale.held_write, stale.held_first_write, stale.held_across_move, stale.held_two_hosts),
         *(multipath.policies, multipath.dirty_disconnect, multipath.pauses, multipath.no_path),
@@ -53,7 +50,8 @@ def task(ctx: Any, config: Any) -> None:
     if not getattr(ctx, "local", None):
         raise ConfigError("task lus_nvme runs only under qa/run")
     failures = []
-    with testbed(ctx, kernel=config["kernel"], cpus=config["cpus"], vstart=pathlib.Path(ctx.local["cluster"])) as bed:
+    guest = {"kernel": config["kernel"], "cpus": config["cpus"], "vstart": pathlib.Path(ctx.local["cluster"])}
+    with testbed.started(lusd.Daemons(ctx), pathlib.Path(ctx.archive), log.info, **guest) as bed:
         for name in (name for name in config["scenarios"] if name not in config["skip"]):
             try:
                 with bed.subsystem(name):
@@ -63,16 +61,3 @@ def task(ctx: Any, config: Any) -> None:
                 log.exception("%s failed", name)
                 failures.append(f"{name}: {error}")
     qa.require(not failures, "\n".join(failures))
-
-
-@contextlib.contextmanager
-def testbed(ctx: Any, **options: Any) -> Iterator[Testbed]:
-    """
-    A guest on this machine, for daemons that each have an address of their own and use the default NVMe ports
-    """
-    daemons, archive = lusd.Daemons(ctx), pathlib.Path(ctx.archive)
-    addresses = {id_: daemons.portal(id_).rpartition(":")[0] for id_ in daemons.ids()}
-    portals = {id_: f"{address}:{host.IO_PORT}" for id_, address in addresses.items()}
-    with host.booted(archive / "nvme-host.console", **options) as guest:
-        log.info("the NVMe host runs Linux %s", guest.read("uname -r").strip())
-        yield Testbed(daemons, guest, portals, f"{addresses[daemons.ids()[0]]}:{host.DISCOVERY_PORT}", archive, log.info)

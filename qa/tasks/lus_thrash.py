@@ -16,14 +16,14 @@ from teuthology import misc
 from teuthology.exceptions import CommandFailedError, ConfigError
 from teuthology.orchestra import run
 
-from tasks import ceph, lus_nvme, lusd  # type: ignore[attr-defined]  # ceph is that of ceph.git, or of qa/lib/teuth/standins
+from tasks import ceph, lusd  # type: ignore[attr-defined]  # ceph is that of ceph.git, or of qa/lib/teuth/standins
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "lib"))
 import native  # noqa: E402
 import path_rounds  # noqa: E402
 import remote_client  # noqa: E402
 import thrash  # noqa: E402
-from nvme_linux import load  # noqa: E402
+from nvme_linux import load, testbed  # noqa: E402
 from portals import (
     floating,  # noqa: E402
     single_path,  # noqa: E402
@@ -164,7 +164,8 @@ def _nvme_host(ctx: Any, config: Any, thrasher: thrash.Thrasher) -> Iterator[Non
     if not config["nvme"]:
         yield
         return
-    with lus_nvme.testbed(ctx, kernel="6.12") as bed, bed.subsystem("thrash"), load.running(bed, config["prove"]) as await_progress:
+    guest = testbed.started(lusd.Daemons(ctx), pathlib.Path(ctx.archive), log.info, kernel="6.12")
+    with guest as bed, bed.subsystem("thrash"), load.running(bed, config["prove"]) as await_progress:
         # The thrasher shares this list with the administrator.
         thrasher.images.extend(bed.images)
         thrasher.after_round.append(await_progress)

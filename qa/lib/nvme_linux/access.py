@@ -4,7 +4,6 @@ import tempfile
 
 import faults
 import qa
-
 from nvme_linux.host import FIRST, SECOND, WAIT_S, await_value, transport
 from nvme_linux.testbed import Testbed
 

@@ -8,7 +8,6 @@ import time
 from collections.abc import Iterator
 
 import qa
-
 from nvme_linux.host import WAIT_S
 from nvme_linux.testbed import Testbed
 

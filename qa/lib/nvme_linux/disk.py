@@ -3,9 +3,8 @@
 import re
 
 import qa
-
 from nvme_linux import capture
-from nvme_linux.host import NQN, FIRST, SECOND, Identity, await_value, transport
+from nvme_linux.host import FIRST, NQN, SECOND, Identity, await_value, transport
 from nvme_linux.testbed import SIZE_MIB, SURE, Testbed
 
 STRANGER = Identity(f"{NQN}:stranger", "4c555300-0000-4000-8000-0000000000ff")
@@ -28,8 +27,9 @@ def _discovery(bed: Testbed) -> None:
     bed.connect_all()
     qa.require(bed.discovered(bed.portals["c"]) == bed.discovered(), "an I/O port has another discovery log")
     qa.require(bed.discovered(options=str(STRANGER)) == [], "an unknown host does not get an empty discovery log")
-    bed.host.fails(f"nvme connect {transport(bed.portals['a'])} -n {bed.nqn} {STRANGER}")
-    bed.host.fails(f"nvme connect {transport(bed.portals['a'])} -n {NQN}:missing")
+    for options, reason in {f"-n {bed.nqn} {STRANGER}": "is not allowed", f"-n {NQN}:missing": "Invalid Data Parameter, subsysnqn"}.items():
+        bed.host.fails(f"nvme connect {transport(bed.portals['a'])} --duplicate-connect {options}")
+        qa.require(reason in (log := bed.host.kernel_log()), f"the kernel does not log '{reason}':\n{log}")
     timeouts = bed.host.read("cat /sys/class/nvme/*/ctrl_loss_tmo").split()
     qa.require(set(timeouts) == {"off"}, f"the manual's settings give controller loss timeouts of {timeouts}")
 
@@ -148,3 +148,26 @@ def file_system(bed: Testbed) -> None:
     finally:
         host.do("umount /mnt")
     host.do(f"e2fsck -fn {device}; mount {device} /mnt; trap 'umount /mnt' EXIT; diff -r --no-dereference /usr/lib/udev /mnt/udev")
+
+
+def administration(bed: Testbed) -> None:
+    """`lus daemon ok-to-stop` knows the host's paths. An open device never reaches the next disk with its namespace id."""
+    host = bed.host
+
+    def may_stop() -> bool:
+        return bed.daemons.run_beside("a", "sh", "-c", "lus daemon ok-to-stop a >&2; echo $?").strip() == "0"
+
+    bed.connect("a")
+    await_value("ok-to-stop for the host's only path", may_stop, False)
+    bed.connect("b")
+    await_value("ok-to-stop with a second path", may_stop, True)
+
+    successor = bed.create_image()
+    writer = "while dd if=/run/X bs=4k oflag=direct status=none >&3; do touch /run/written; sleep 0.2; done; rm /run/written"
+    host.do(f"({writer}) 3<>{host.device()} &>/dev/null & until [ -e /run/written ]; do sleep 0.2; done")
+    bed.lus("lun", "unmap", bed.nqn, bed.images[0])
+    bed.lus("lun", "map", bed.nqn, successor, "--lun", "1", SURE)
+    await_value("the writer runs", lambda: host.status("test -e /run/written")[0] == 0, False)
+    uuid = bed.lus_json("lu", "info", successor)["id"]
+    await_value("the namespaces", lambda: host.status("cat /dev/null /sys/class/nvme-subsystem/*/nvme*n*/uuid")[2].split(), [uuid])
+    host.do(f"cmp -n 4M /dev/zero {host.device()}")

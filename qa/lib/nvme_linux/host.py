@@ -68,7 +68,9 @@ class Host(guest.Guest):
 
     def prepare(self) -> None:
         self.do(
-            "multipathd shutdown || true; modprobe nvme-tcp; mkdir -p /etc/nvme;"
+            "multipathd shutdown || true; modprobe nvme-tcp; mkdir -p /etc/nvme /run/udev/rules.d;"
+            # udev would probe a device after each write, which is slow under emulation.
+            """echo 'OPTIONS:="nowatch"' >/run/udev/rules.d/99-nowatch.rules; udevadm control --reload;"""
             f"echo {FIRST.nqn} >/etc/nvme/hostnqn; echo {FIRST.id} >/etc/nvme/hostid;"
             f"for letter in W X Y; do head -c {BLOCK} /dev/zero | tr '\\0' $letter >/run/$letter; done"
         )
@@ -79,7 +81,7 @@ class Host(guest.Guest):
 
     def connect(self, subsystem: str, portal: str, options: str = "", identity: Identity = FIRST) -> str:
         """Creates a controller, and returns its name, such as nvme0."""
-        connect = f"nvme connect {transport(portal)} -n {subsystem} {identity} --reconnect-delay=1 --ctrl-loss-tmo=-1 {options}"
+        connect = f"nvme connect {transport(portal)} -n {subsystem} {identity} --duplicate-connect --reconnect-delay=1 --ctrl-loss-tmo=-1 {options}"
         before, after = self.read(f"cd /sys/class/nvme; echo *; {connect} >&2; echo *").splitlines()
         (name,) = set(after.split()) - set(before.split())
         return name

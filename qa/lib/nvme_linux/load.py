@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterator
 
 import linux_host
 import qa
-
 from nvme_linux.testbed import Testbed
 
 FOLDER = linux_host.FOLDER

@@ -5,7 +5,6 @@ from collections.abc import Iterator
 
 import faults
 import qa
-
 from nvme_linux.host import await_value, fio_job
 from nvme_linux.relay import HoldingRelay
 from nvme_linux.testbed import Testbed

@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable, Iterator
 
 import qa
-
 from nvme_linux.host import BLOCK, FIRST, IO_PORT, NQN, SECOND, Identity, await_value, write_command
 from nvme_linux.relay import HoldingRelay, is_event_request
 from nvme_linux.testbed import Testbed
@@ -41,9 +40,8 @@ class _Round:
         """Each step is a letter to write, or a number of seconds to sleep."""
         host = self.bed.host
         device = host.device()
-        # udev would probe the device after each write.
         script = "; ".join(f"sleep {step}" if step.isdigit() else write_command(device, step) for step in steps)
-        host.do(f"exec 3>>{device}; flock 3; {script}")
+        host.do(f"udevadm settle; {script}")
         before_release()
         ages = [time.monotonic() - relay.held_since for relay in self.relays if relay.held_since]
         for relay in self.relays:

@@ -8,14 +8,16 @@ from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
 import faults
-
-from nvme_linux.host import FIRST, NQN, SECOND, Host, await_value, transport
+from nvme_linux.host import DISCOVERY_PORT, FIRST, IO_PORT, NQN, SECOND, Host, await_value, booted, transport
 
 SURE = "--yes-i-really-mean-it"
 SIZE_MIB = 32
 
 
 class Daemons(faults.Daemons, Protocol):
+    def portal(self, id_: str) -> str:
+        """The daemon's iSCSI portal."""
+
     def run_beside(self, id_: str, *words: str) -> str:
         """Runs a command on a daemon's node, and returns its stdout."""
 
@@ -102,3 +104,13 @@ class Testbed:
         """How often a host's writing controller was displaced at this owner."""
         counters = json.loads(self.daemons.run_beside(id_, "ceph", "daemon", f"client.lus.{id_}", "perf", "dump"))
         return counters["lus_nvme"]["writer_changes_total"]
+
+
+@contextlib.contextmanager
+def started(daemons: Daemons, archive: pathlib.Path, say: Callable[[str], None], **guest: Any) -> Iterator[Testbed]:
+    """Boots a guest on this machine. Each daemon must have an address of its own, with the default NVMe ports."""
+    addresses = {id_: daemons.portal(id_).rpartition(":")[0] for id_ in daemons.ids()}
+    portals = {id_: f"{address}:{IO_PORT}" for id_, address in addresses.items()}
+    with booted(archive / "nvme-host.console", **guest) as host:
+        say(f"the NVMe host runs Linux {host.read('uname -r').strip()}")
+        yield Testbed(daemons, host, portals, f"{addresses[daemons.ids()[0]]}:{DISCOVERY_PORT}", archive, say)

@@ -2,4 +2,4 @@ meta:
 - desc: more stale writes, path policies, limits and a file system
 tasks:
 - lus_nvme:
-    scenarios: [held-first-write, held-across-move, held-two-hosts, policies, dirty-disconnect, discovery-events, limits, file-system]
+    scenarios: [held-first-write, held-across-move, held-two-hosts, policies, dirty-disconnect, discovery-events, limits, file-system, administration]
