@@ -16,7 +16,7 @@ def protocol(bed: Testbed) -> None:
     with capture.decoded(bed):
         _discovery(bed)
         _admin_commands(bed)
-        for id_, digests in (("a", "--hdr-digest"), ("b", "--data-digest"), ("a", "--hdr-digest --data-digest --nr-write-queues=1")):
+        for id_, digests in (("a", "hdr_digest"), ("b", "data_digest"), ("a", "hdr_digest,data_digest,nr_write_queues=1")):
             bed.host.disconnect_all()
             bed.connect(id_, digests)
             bed.host.verify("--size=4M --bssplit=512/30:4k/30:20k/25:132k/10:1M/5")
@@ -24,12 +24,12 @@ def protocol(bed: Testbed) -> None:
 
 
 def _discovery(bed: Testbed) -> None:
-    bed.connect_all()
-    qa.require(bed.discovered(bed.portals["c"]) == bed.discovered(), "an I/O port has another discovery log")
+    await_value("the discovery log of an I/O port", lambda: bed.discovered(bed.portals["a"]), sorted(bed.portals.values()))
     qa.require(bed.discovered(options=str(STRANGER)) == [], "an unknown host does not get an empty discovery log")
     for options, reason in {f"-n {bed.nqn} {STRANGER}": "is not allowed", f"-n {NQN}:missing": "Invalid Data Parameter, subsysnqn"}.items():
-        bed.host.fails(f"nvme connect {transport(bed.portals['a'])} --duplicate-connect {options}")
+        bed.host.fails(f"nvme connect {transport(bed.portals['a'])} {options}")
         qa.require(reason in (log := bed.host.kernel_log()), f"the kernel does not log '{reason}':\n{log}")
+    bed.connect_all()
     timeouts = bed.host.read("cat /sys/class/nvme/*/ctrl_loss_tmo").split()
     qa.require(set(timeouts) == {"off"}, f"the manual's settings give controller loss timeouts of {timeouts}")
 

@@ -80,11 +80,13 @@ class Host(guest.Guest):
         return json.loads(self.read(f"nvme {words} -o json"))
 
     def connect(self, subsystem: str, portal: str, options: str = "", identity: Identity = FIRST) -> str:
-        """Creates a controller, and returns its name, such as nvme0."""
-        connect = f"nvme connect {transport(portal)} -n {subsystem} {identity} --duplicate-connect --reconnect-delay=1 --ctrl-loss-tmo=-1 {options}"
-        before, after = self.read(f"cd /sys/class/nvme; echo *; {connect} >&2; echo *").splitlines()
-        (name,) = set(after.split()) - set(before.split())
-        return name
+        """Creates a controller with these options of the kernel, and returns its name, such as nvme0.
+
+        nvme-cli 2.3 would refuse to connect a second host NQN to the same portal."""
+        address, _, port = portal.rpartition(":")
+        request = f"transport=tcp,traddr={address},trsvcid={port},nqn={subsystem},hostnqn={identity.nqn},hostid={identity.id}"
+        answer = self.read(f"exec 3<>/dev/nvme-fabrics; echo {request},reconnect_delay=1,ctrl_loss_tmo=-1,{options} >&3; cat <&3")
+        return answer.partition(",")[0].replace("instance=", "nvme")
 
     def connect_all(self, portal: str) -> None:
         """Connects to every portal that discovery lists, as the manual does."""

@@ -28,7 +28,7 @@ class _Round:
         """With the default timeout, the abandoned controller outlives the round."""
         path = len(self.relays)
         self.relays.append(HoldingRelay(portal, lambda pdu: self._triggers(path, pdu)))
-        self.bed.host.connect(self.nqn, self.relays[-1].portal, f"--keep-alive-tmo={keep_alive_s}", identity)
+        self.bed.host.connect(self.nqn, self.relays[-1].portal, f"keep_alive_tmo={keep_alive_s}", identity)
         await_value("the number of paths", lambda: len(self.bed.host.paths()), len(self.relays))
 
     def _triggers(self, path: int, pdu: bytes) -> bool:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
 import faults
+import qa
 from nvme_linux.host import DISCOVERY_PORT, FIRST, IO_PORT, NQN, SECOND, Host, await_value, booted, transport
 
 SURE = "--yes-i-really-mean-it"
@@ -46,6 +47,7 @@ class Testbed:
                 self.lus("host", "add", self.nqn, identity.nqn)
             self.lus("lun", "map", self.nqn, self.create_image())
             self.move(self.daemons.ids()[0])
+            await_value("the NVMe ports are open", lambda: all(map(qa.port_answers, self.portals.values())), True)
             yield
             self.host.kernel_log()
         finally:
