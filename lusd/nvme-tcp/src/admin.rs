@@ -216,6 +216,8 @@ impl AdminQueue {
             }
             Request::Identify { cns, nsid, csi, .. } => self.identify(cid, cns, nsid, csi, now),
             Request::GetLogPage(request) => {
+                // Anyone can pipeline requests for a discovery log of megabytes, which must not stall the shard.
+                tokio::task::yield_now().await;
                 if request.id == Notice::AnaChange.log_id() && self.namespaces.is_leaving() {
                     self.close_by(now + LEAVE_AFTER_READ);
                 }
