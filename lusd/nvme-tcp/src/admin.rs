@@ -206,6 +206,9 @@ impl AdminQueue {
             Request::KeepAlive => {
                 self.controller.keep_alive(now);
                 self.check_pings();
+                if let Some(router) = self.service.tasks.peer_router() {
+                    self.namespaces.check_partitions(&*router, now);
+                }
                 Ok(Reply::Value(0))
             }
             Request::AsyncEvent if self.event_request.is_some() => Err(Status::ASYNC_EVENT_LIMIT),

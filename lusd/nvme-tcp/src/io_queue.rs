@@ -115,6 +115,7 @@ impl IoQueue {
         if self.loaded != Some((self.service.block.generation(), version)) {
             self.loaded = Some((generation, version));
             self.load_namespaces()?;
+            proto.recheck_namespaces(|nsid| self.block_bytes(nsid));
             self.start_aborts(proto, now)?;
         }
         if now >= self.next_age_scan {

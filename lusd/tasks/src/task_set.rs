@@ -64,6 +64,7 @@ pub use self::task::{Flow, TaskContext};
 use self::task::{Lost, NoAccess};
 use crate::controller::Origin;
 use crate::forward::ForwardingPeer;
+use crate::response::reject_unmapped;
 use crate::service::TaskService;
 use crate::session::Membership;
 
@@ -198,7 +199,15 @@ impl Tasks {
 
     #[cold]
     fn reload_luns(&mut self, service: &TaskService, proto: &mut impl Transport) -> Result<(), NoAccess> {
+        let addressed = self.waiting_lu().cloned();
         self.load_view(service)?;
+        // A command that waits for memory has only its LUN, which may mean another LU now.
+        if let Some(unit) = addressed
+            && self.waiting_lu().is_some_and(|mapped| mapped.id != unit.id)
+            && let Some((command, _)) = self.buffers.take_command()
+        {
+            reject_unmapped(proto, command.tag, &unit, 0);
+        }
         if let Some(membership) = self.nexus.membership() {
             self.luns.report_changes(&membership.session, proto);
         }

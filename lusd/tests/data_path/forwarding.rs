@@ -216,6 +216,11 @@ impl Cluster {
         self.network.delayed[from].store(delayed, SeqCst);
     }
 
+    /// Makes the routers report a partition from the owner, or its end.
+    pub(crate) fn report_partition(&self, is_partitioned: bool) {
+        self.network.partitioned.store(is_partitioned, SeqCst);
+    }
+
     fn next_epoch(&self) -> LuEpoch {
         LuEpoch(self.epoch.fetch_add(1, SeqCst) + 1)
     }

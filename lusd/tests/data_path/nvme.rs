@@ -4,6 +4,7 @@ mod admin;
 mod authentication;
 mod bounds;
 mod commands;
+mod containment;
 mod controller;
 mod host;
 mod malformed;

@@ -5,11 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Instant;
 
 use lusd_block::lu::Unit;
 use lusd_nvme::identify;
 use lusd_nvme::log::{self, AnaGroup, AnaState};
 use lusd_scsi::Limits;
+use lusd_tasks::forward::{PARTITION_TIMEOUT, PeerRouter};
 use lusd_tasks::view::View;
 
 use crate::access::Refusal;
@@ -73,6 +75,10 @@ pub(super) struct Namespaces {
     /// The contents of the Changed Namespace List.
     changed: BTreeSet<u32>,
     own_group: u16,
+    /// For each group whose daemon is reachable by others but not by this one, when that was first seen.
+    partitioned_since: BTreeMap<u16, Instant>,
+    /// The groups whose partition has lasted for [`PARTITION_TIMEOUT`].
+    unreachable: BTreeSet<u16>,
     path_state: PathState,
     ana_changes: u64,
     /// True if a namespace has changed since the host was last told.
@@ -149,6 +155,25 @@ impl Namespaces {
         self.needs_ana_notice = true;
     }
 
+    /// Makes the groups inaccessible to which this daemon cannot forward. After a path error Linux selects the same
+    /// path again, so only an ANA state makes it use another.
+    pub(super) fn check_partitions(&mut self, router: &dyn PeerRouter, now: Instant) {
+        let mut is_partitioned = BTreeMap::new();
+        for Namespace { unit, ana_group, .. } in self.active.values() {
+            *is_partitioned.entry(*ana_group).or_insert_with(|| router.is_partitioned(&unit.id)) &=
+                !unit.gate.is_serving();
+        }
+        let since = |group| (group, self.partitioned_since.get(&group).copied().unwrap_or(now));
+        is_partitioned.retain(|_, is_partitioned| *is_partitioned);
+        self.partitioned_since = is_partitioned.into_keys().map(since).collect();
+        let lasting = self.partitioned_since.iter().filter(|(_, since)| now >= **since + PARTITION_TIMEOUT);
+        let unreachable: BTreeSet<u16> = lasting.map(|(group, _)| *group).collect();
+        if unreachable != self.unreachable {
+            self.unreachable = unreachable;
+            self.note_ana_change();
+        }
+    }
+
     pub(super) fn is_leaving(&self) -> bool {
         self.path_state == PathState::Leaving
     }
@@ -212,7 +237,7 @@ impl Namespaces {
         }
         let groups = members.into_iter().map(|(group, namespaces)| {
             let state = match self.path_state {
-                _ if group == UNREADY_GROUP => AnaState::Inaccessible,
+                _ if group == UNREADY_GROUP || self.unreachable.contains(&group) => AnaState::Inaccessible,
                 PathState::Leaving => AnaState::Inaccessible,
                 PathState::Preferred if group == self.own_group => AnaState::Optimized,
                 PathState::Preferred | PathState::Spare => AnaState::NonOptimized,

@@ -75,6 +75,21 @@ impl Queue {
         Ok(())
     }
 
+    /// Fails the I/O commands that are not tasks yet, and whose namespace is no longer active. Call this when the
+    /// namespaces change, because the ID may mean another LU by the time that their data arrives.
+    pub fn recheck_namespaces(&mut self, namespaces: impl Fn(u32) -> Result<u32, Status>) {
+        // Ending one half of a fused operation ends the other too, so each search starts again.
+        loop {
+            let failed = self
+                .commands
+                .iter()
+                .filter(|(_, entry)| entry.stage == Stage::Gathering && self.is_io(&entry.sqe))
+                .find_map(|(slot, entry)| Some((slot, namespaces(entry.sqe.nsid()).err()?)));
+            let Some((slot, status)) = failed else { return };
+            self.end(slot, status);
+        }
+    }
+
     fn start_request(&mut self, slot: Slot, sqe: &Sqe) -> Result<(), Status> {
         if !sqe.sends_data() || sqe.data_len() == 0 {
             return self.offer_request(slot);

@@ -282,7 +282,7 @@ impl Tasks {
     }
 
     /// Returns the LU of the command that is waiting for a buffer, if there is one.
-    fn waiting_lu(&self) -> Option<&Arc<Unit>> {
+    pub(super) fn waiting_lu(&self) -> Option<&Arc<Unit>> {
         let command = self.buffers.command()?;
         let lun = Lun::from_wire(command.lun.to_be_bytes())?;
         self.luns.get(lun).map(|slot| &slot.unit)

@@ -1,0 +1,85 @@
+//! A fault or a change that concerns one namespace or one path stays there.
+
+use std::time::Duration;
+
+use lus_load::nvme::request::{Request, op};
+use lusd_tasks::forward::PARTITION_TIMEOUT;
+
+use super::host::{ANA_LOG, NON_OPTIMIZED, OPTIMIZED, deallocate, status, write};
+use super::{FORWARDER, Fabric, OWNER};
+use crate::clock;
+
+const INACCESSIBLE: u8 = 3;
+
+/// Gives the ID 1 to the disk that was namespace 2.
+fn replace_first_namespace(fabric: &mut Fabric) {
+    fabric.namespaces.remove(0);
+    fabric.publish(|_| {});
+}
+
+#[test]
+fn path_is_inaccessible_while_its_daemon_is_partitioned_from_the_owner() {
+    let fabric = Fabric::start();
+    let (mut direct, mut host) = (fabric.host(OWNER), fabric.host(FORWARDER));
+    fabric.cluster.report_partition(true);
+    host.controller.keep_alive().unwrap();
+    direct.controller.keep_alive().unwrap();
+    assert_eq!(host.ana_state(), NON_OPTIMIZED, "the start of a failover looks like a partition");
+    clock::coarsely(|| clock::pass(PARTITION_TIMEOUT + Duration::from_secs(1)));
+    for (is_partitioned, state) in [(true, INACCESSIBLE), (false, NON_OPTIMIZED)] {
+        fabric.cluster.report_partition(is_partitioned);
+        host.controller.keep_alive().unwrap();
+        direct.controller.keep_alive().unwrap();
+        assert_eq!((host.ana_state(), direct.ana_state()), (state, OPTIMIZED));
+        host.wait_for_event(ANA_LOG);
+    }
+}
+
+#[test]
+fn deallocate_whose_ranges_arrive_late_does_not_reach_the_next_disk_with_its_id() {
+    let mut fabric = Fabric::start();
+    let mut host = fabric.host(OWNER);
+    host.good(write(0, &[1; 4096]).dword(1, 2));
+    host.io.queue.in_capsule_len = 0;
+    let id = host.submit(deallocate(0, 8));
+    host.io.stream.peek(&mut [0]).expect("an R2T");
+    replace_first_namespace(&mut fabric);
+    clock::pass(5 * clock::STEP);
+    let response = host.wait(id);
+    fabric.other_host(OWNER).assert_reads(0, &[1; 4096]);
+    assert_eq!(response.status, status::INVALID_NAMESPACE);
+}
+
+#[test]
+fn write_that_waits_for_memory_does_not_reach_the_next_disk_with_its_id() {
+    let mut fabric = Fabric::with_limits(|limits| limits.buffers.connection = 16 << 10);
+    let mut host = fabric.host(OWNER);
+    host.good(write(0, &[1; 512]));
+    fabric.cluster.hang.begin(0..4096);
+    let ids: Vec<_> = (0..8).map(|_| host.submit(write(0, &[2; 4096]))).collect();
+    host.serve_for(Duration::from_millis(100));
+    assert!((1..ids.len()).contains(&fabric.cluster.hang.count()), "no write waits for memory");
+    replace_first_namespace(&mut fabric);
+    fabric.cluster.end_hang(OWNER);
+    for id in ids {
+        host.wait(id);
+    }
+    fabric.other_host(OWNER).assert_reads(0, &[0; 4096]);
+}
+
+#[test]
+fn many_hung_writes_all_time_out_and_leave_the_other_namespace_usable() {
+    let fabric = Fabric::start();
+    let (mut host, begun) = (fabric.host(FORWARDER), clock::now());
+    host.good(write(0, &[1; 512]));
+    fabric.cluster.hang.begin(0..1 << 20);
+    let ids: Vec<_> = (0..126).map(|lba| host.submit(write(lba, &[2; 512]))).collect();
+    let healthy = || Request::blocks(op::WRITE, 2, 0, 1).writing(vec![3; 512]);
+    host.good(healthy());
+    for id in ids {
+        host.assert_path_error(id);
+    }
+    assert!(clock::since(begun).as_secs() < 30);
+    host.good(healthy());
+    fabric.cluster.end_hang(OWNER);
+}
