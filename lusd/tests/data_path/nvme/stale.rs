@@ -120,9 +120,10 @@ fn abandoned_controller_displaces_the_writer_only_once() {
         fail_over(&mut old, &mut new);
         let writers = &fabric.cluster.gateways[OWNER].service.tasks.writers;
         let before = writers.vacancies();
+        // The writes span more than the stall bound, after which the controller tries to become the writer again.
         for _ in 0..20 {
             old.submit(write(0, &OLD));
-            clock::pass(clock::STEP);
+            clock::coarsely(|| clock::pass(Duration::from_millis(200)));
             new.good(write(8, &NEW));
         }
         assert_eq!(writers.vacancies() - before, 1);
