@@ -17,12 +17,16 @@ CONNECTIONS = 2  # of a controller: the admin queue and one I/O queue
 _IDLE_CONTROLLERS = 100
 _CONNECT_S = 60
 _SETTLE_S = 2
+_NAMESPACE = {"bdev_name": "disk", "nsid": 1}
 # Each command of a row fits one capsule or one R2T, as with lusd. A queue holds one command less than its size.
 _TRANSPORT = {"trtype": "TCP", "max_queue_depth": 129, "max_io_size": 1 << 20, "in_capsule_data_size": 8192}
 
 
 class NvmfTgt(Spdk):
-    """One nvmf_tgt with one namespace."""
+    """One nvmf_tgt with one namespace. The namespace keeps its image open, so it is removed while the process is stopped: another client would break the
+    image's lock, and blocklist SPDK."""
+
+    _is_paused = False
 
     @property
     def url(self) -> str:
@@ -33,8 +37,19 @@ class NvmfTgt(Spdk):
         host, port = self.portal.split(":")
         rpc.call("nvmf_create_transport", **_TRANSPORT)
         rpc.call("nvmf_create_subsystem", nqn=self.iqn, allow_any_host=True)
-        rpc.call("nvmf_subsystem_add_ns", nqn=self.iqn, namespace={"bdev_name": "disk", "nsid": 1})
+        rpc.call("nvmf_subsystem_add_ns", nqn=self.iqn, namespace=_NAMESPACE)
         rpc.call("nvmf_subsystem_add_listener", nqn=self.iqn, listen_address={"trtype": "TCP", "adrfam": "IPv4", "traddr": host, "trsvcid": port})
+
+    def pause(self) -> None:
+        self._call("nvmf_subsystem_remove_ns", nqn=self.iqn, nsid=1)
+        self._is_paused = True
+        super().pause()
+
+    def resume(self) -> None:
+        super().resume()
+        if self._is_paused:
+            self._is_paused = False
+            self._call("nvmf_subsystem_add_ns", nqn=self.iqn, namespace=_NAMESPACE)
 
     def _has_connections(self) -> bool:
         return bool(self._call("nvmf_subsystem_get_qpairs", nqn=self.iqn))
