@@ -204,9 +204,9 @@ fn loss_of_one_queue_ends_the_controller_and_locks_the_blocks_of_its_writes() {
         let other_queue = first.controller.connect_queue(fabric.socket(daemon), 2, 8).unwrap();
         fabric.hang_write(&mut first);
         drop(other_queue);
-        read_until_closed(&first.controller.admin.stream);
-        fabric.assert_waits_for_hung_write(&mut second);
         assert!(read_until_closed(&first.io.stream).is_empty());
+        fabric.assert_waits_for_hung_write(&mut second);
+        assert!(first.controller.keep_alive().is_err());
     }
 }
 
