@@ -15,6 +15,7 @@ import cluster as vstart  # noqa: E402
 import procs  # noqa: E402
 
 VSTART = qa.ROOT / "tools" / "vstart"
+supports_nvme = vstart.supports_nvme
 
 
 class Cluster(qa.Cluster):

@@ -22,7 +22,7 @@ class Variant:
 
     def command(self, argv: Sequence[str]) -> list[str]:
         """The daemon's command line under this variant."""
-        if self.program and not clusters.vstart.supports_nvme(self.program):
+        if self.program and not clusters.supports_nvme(self.program):
             argv = [word for word in argv if not str(word).startswith("--lus-nvme-")]
         return [*self.wrapper, self.program or argv[0], *argv[1:], *self.flags]
 
