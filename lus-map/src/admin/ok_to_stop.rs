@@ -91,6 +91,9 @@ pub enum Obstacle {
     /// This daemon would keep running, but has no links to other daemons, so it cannot forward commands for their LUs.
     #[error("lus.{0} has no peer links, so its hosts cannot reach the disks of other daemons")]
     Unlinked(DaemonId),
+    /// Only the daemons that would be stopped accept NVMe connections.
+    #[error("no other daemon has an open NVMe port; see: lus health detail")]
+    NoNvmePortal,
 }
 
 /// Formats a truncated list of names: `a, b and 3 more`.
@@ -176,6 +179,12 @@ pub fn obstacles(
         found.extend(left.first().map(|daemon| Obstacle::RecentlyStarted(daemon.id.clone())));
     }
     found.extend(settling_successor(map, ids, &left).map(Obstacle::LinkSettling));
+    if map.subsystems().any(|subsystem| map.luns(&subsystem.iqn).next().is_some())
+        && stopped().any(|daemon| !daemon.nvme_portals.is_empty())
+        && left.iter().all(|daemon| daemon.nvme_portals.is_empty())
+    {
+        found.push(Obstacle::NoNvmePortal);
+    }
     // A single remaining daemon owns all LUs and needs no peer links. If several remain, a daemon without peer links
     // cannot forward commands to the others.
     if left.len() > 1 && stopped().any(|daemon| daemon.peer.is_some()) {

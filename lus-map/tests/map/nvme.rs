@@ -6,6 +6,7 @@ use lus_map::change::lu::{self, AddLu};
 use lus_map::change::lun::{self, MapLun, UnmapLun};
 use lus_map::change::{self, Change, Refusal, host, nvme, target};
 use lus_map::nvme::{DISCOVERY_NQN, SLOT_MAX, controller_ids};
+use lus_map::ok_to_stop::{Obstacle, UnresponsiveDaemons, obstacles};
 use lus_map::{
     Backend, Chap, Credentials, DhchapKey, Increment, Iqn, Logins, LuId, LuName, Lun, LusMap, Origin, Secret,
     Secrets, Subject, Timestamp,
@@ -34,16 +35,7 @@ impl Site {
     /// One daemon, four disks, an iSCSI target, and two subsystems, of which `nqn.s` has two hosts.
     fn new() -> Self {
         let mut site = Self(LusMap::create(&change::create(Uuid::from_u128(1), &origin())).unwrap());
-        let request = Register {
-            id: "a".parse().unwrap(),
-            portals: Vec::new(),
-            hostname: "gw".into(),
-            version: "1".into(),
-            control_addr: "10.0.0.1:0/1".parse().unwrap(),
-            data_addrs: Vec::new(),
-            peer: None,
-        };
-        site.change(|map, o| daemon::register(map, o, &request)).unwrap();
+        site.register("a", 1);
         for n in 1..=4 {
             let backend = Backend::Null { name: format!("d{n}").parse().unwrap(), size_bytes: 4096 };
             site.change(|map, o| lu::add(map, o, &AddLu::new(LuId(Uuid::from_u128(n)), backend))).unwrap();
@@ -55,6 +47,19 @@ impl Site {
             site.add_host("nqn.s", it).unwrap();
         }
         site
+    }
+
+    fn register(&mut self, id: &str, node: u8) {
+        let request = Register {
+            id: id.parse().unwrap(),
+            portals: Vec::new(),
+            hostname: "gw".into(),
+            version: "1".into(),
+            control_addr: format!("10.0.0.{node}:0/1").parse().unwrap(),
+            data_addrs: Vec::new(),
+            peer: None,
+        };
+        self.change(|map, o| daemon::register(map, o, &request)).unwrap();
     }
 
     /// Commits a change through its stored form.
@@ -228,5 +233,22 @@ proptest! {
         assert_eq!(text.parse::<DhchapKey>().unwrap().expose(), bytes);
         text.replace_range(at..=at, &other);
         assert!(text.parse::<DhchapKey>().ok().is_none_or(|key| key.expose() == bytes));
+    }
+}
+
+#[test]
+fn last_daemon_with_an_open_nvme_port_is_not_ok_to_stop() {
+    let mut site = Site::new();
+    site.register("b", 2);
+    site.map("nqn.s", 1, None, None).unwrap();
+    for (id, portal, is_last) in [("a", "10.0.0.1:4420", true), ("b", "10.0.0.2:4420", false)] {
+        let key = site.0.daemon(&id.parse().unwrap()).unwrap().key();
+        site.change(|map, o| {
+            daemon::announce_nvme(map, o, (&key.id, key.up_from), &[portal.parse().unwrap()])
+        })
+        .unwrap();
+        let found =
+            obstacles(&site.0, &["a".parse().unwrap()], &UnresponsiveDaemons::default(), Timestamp(1));
+        assert_eq!(found.contains(&Obstacle::NoNvmePortal), is_last, "{found:?}");
     }
 }

@@ -2,14 +2,19 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use lus_map::change::daemon;
 use lus_map::{InstanceKey, LusMap};
 use lus_map_store::MapStore;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::{PortalFinder, SCAN_INTERVAL};
+
+/// How long the portals of a daemon's previous run stay listed while this run has opened none.
+const STARTUP_GRACE: Duration = Duration::from_secs(10);
 
 impl PortalFinder {
     /// Derives the finder for the NVMe sockets `listening` from the one for iSCSI. `lus_portal_announce` replaces the
@@ -40,19 +45,20 @@ pub async fn follow_nvme(
     mut listening: watch::Receiver<Vec<SocketAddr>>,
 ) {
     let mut map = maps.borrow().clone();
+    let started = Instant::now();
     loop {
         // The address of a floating portal that was just removed may still be on the interface.
         let before = std::mem::replace(&mut map, maps.borrow().clone());
         let (sockets, has_subsystems) = (listening.borrow_and_update().clone(), map.has_subsystems());
-        let portals = if has_subsystems {
+        let portals = if has_subsystems && !sockets.is_empty() {
             finder.for_nvme(&sockets).scan(&[&before, &map]).portals
         } else {
             Vec::new()
         };
         // The portals of a daemon that is starting or stopping stay listed, because hosts may drop unlisted paths.
-        let is_closed = has_subsystems && sockets.is_empty();
+        let is_starting = has_subsystems && sockets.is_empty() && started.elapsed() < STARTUP_GRACE;
         let own = map.instance(&me.id, me.up_from).filter(|own| own.state.is_up());
-        if !is_closed && own.is_some_and(|own| own.nvme_portals != portals) {
+        if !is_starting && own.is_some_and(|own| own.nvme_portals != portals) {
             let key = (&me.id, me.up_from);
             match store.update(|map, origin| daemon::announce_nvme(map, origin, key, &portals)).await {
                 Ok(updated) => info!("{}", updated.message),

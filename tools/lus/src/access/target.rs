@@ -93,8 +93,12 @@ impl TargetCommand {
                 Ok(changed.into_reply())
             }
             Self::Create { target, open, serial, model } => {
-                let identity =
-                    SubsystemIdentity::default_for(target).with(serial.as_deref(), model.as_deref());
+                // An existing subsystem keeps the value that is not given.
+                let map = session.map_if_any().await?;
+                let current = map.and_then(|map| Some(map.target(target)?.subsystem_identity()));
+                let identity = current
+                    .unwrap_or_else(|| SubsystemIdentity::default_for(target))
+                    .with(serial.as_deref(), model.as_deref());
                 let identity = identity.map_err(|bad| Failure::invalid(bad.to_string()))?;
                 Ok(session
                     .change(|map, origin| create_subsystem(map, origin, target, *open, &identity))

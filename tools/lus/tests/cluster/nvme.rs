@@ -52,3 +52,12 @@ fn namespace_uuid_of_a_removed_disk_returns_only_with_its_image() {
     assert_eq!(info("uuid"), UUID);
     f.lus(&format!("lu rm {disk} --yes-i-really-mean-it")).data();
 }
+
+#[test]
+fn setting_the_serial_of_a_subsystem_keeps_its_model() {
+    let f = Fixture::new();
+    f.lus(&format!("target create {SUBSYSTEM} --model Lab")).message();
+    assert!(
+        f.lus(&format!("target create {SUBSYSTEM} --serial S1")).message().contains("'S1' and model 'Lab'")
+    );
+}
