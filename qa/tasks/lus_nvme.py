@@ -17,7 +17,7 @@ from nvme_linux import access, disk, multipath, stale, testbed  # noqa: E402
 
 log = logging.getLogger(__name__)
 
-DEFAULTS: dict[str, Any] = {"kernel": None, "cpus": 1, "scenarios": [], "skip": []}
+DEFAULTS: dict[str, Any] = {"kernel": None, "cpus": 1, "scenarios": []}
 SCENARIOS = {
     scenario.__name__.replace("_", "-"): scenario
     for scenario in (
@@ -40,7 +40,6 @@ def task(ctx: Any, config: Any) -> None:
     Keys; `overrides: lus_nvme:` is merged into them:
 
         scenarios: [protocol, held-write]
-        skip: []                scenarios that the kernel cannot run
         kernel: "6.12"          by default, Debian's default kernel
         cpus: 1                 Linux connects one I/O queue for each
     """
@@ -52,7 +51,7 @@ def task(ctx: Any, config: Any) -> None:
     failures = []
     guest = {"kernel": config["kernel"], "cpus": config["cpus"], "vstart": pathlib.Path(ctx.local["cluster"])}
     with testbed.started(lusd.Daemons(ctx), pathlib.Path(ctx.archive), log.info, **guest) as bed:
-        for name in (name for name in config["scenarios"] if name not in config["skip"]):
+        for name in config["scenarios"]:
             try:
                 with bed.subsystem(name):
                     SCENARIOS[name](bed)

@@ -31,7 +31,7 @@ FULL_SUITES = ("smoke", "clients", "auth", "durability")
 # Suites of which --full runs one job: a text in the job's description, and a fragment that shortens the job.
 FULL_JOBS = {
     "admin-model": ("admin-model", None),
-    "nvme": ("kernel/6.12 one-copy roles workload/basic", None),
+    "nvme": ("workload/basic", None),
     "multipath": ("fault/restart", "short"),
     "kernel": ("workload/boot", None),
     "conformance": ("block/512 one-copy roles store/ram", None),

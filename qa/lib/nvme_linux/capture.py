@@ -33,10 +33,10 @@ def decoded(bed: Testbed) -> Iterator[None]:
     finally:
         qa.end(dumpcap)
 
-    ports = ",".join({port for _, port in portals})
-    settings = (f"nvme-tcp.subsystem_ports:{ports}", "nvme-tcp.check_hdgst:true", "nvme-tcp.check_ddgst:true", "tcp.reassemble_out_of_order:true")
+    ports = {f"-dtcp.port=={port},nvme-tcp" for _, port in portals}
+    settings = ("nvme-tcp.check_hdgst:true", "nvme-tcp.check_ddgst:true", "tcp.reassemble_out_of_order:true")
     fields = ("frame.number", "_ws.malformed", "nvme-tcp.type", "nvme-tcp.hdgst.status", "nvme-tcp.ddgst.status")
-    words = ["tshark", "-n", "-r", path, "-T", "fields", *(f"-o{setting}" for setting in settings), *(f"-e{field}" for field in fields)]
+    words = ["tshark", "-n", "-r", path, *ports, "-T", "fields", *(f"-o{setting}" for setting in settings), *(f"-e{field}" for field in fields)]
     types, headers, data = (collections.Counter[str]() for _ in range(3))
     for line in qa.run(words, timeout=600).stdout.splitlines():
         frame, malformed, *columns = line.split("\t")

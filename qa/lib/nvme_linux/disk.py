@@ -19,8 +19,9 @@ def protocol(bed: Testbed) -> None:
         for id_, digests in (("a", "hdr_digest"), ("b", "data_digest"), ("a", "hdr_digest,data_digest,nr_write_queues=1")):
             bed.host.disconnect_all()
             bed.connect(id_, digests)
-            bed.host.verify("--size=4M --bssplit=512/30:4k/30:20k/25:132k/10:1M/5")
-        bed.host.disconnect_all()
+            bed.host.verify("--rw=write --size=6M --bssplit=512/30:4k/30:20k/25:132k/10:1M/5")
+    # tshark 4.0 reads past the end of an error log with one entry, and calls that malformed.
+    bed.host.do(f"nvme error-log {bed.host.device()}")
 
 
 def _discovery(bed: Testbed) -> None:
@@ -42,7 +43,7 @@ def _admin_commands(bed: Testbed) -> None:
     uuid = host.read(f"cat /sys/block/{device.removeprefix('/dev/')}/uuid").strip()
     qa.require(uuid.replace("-", "") == namespace["nguid"] and uuid in bed.lus("lu", "info", bed.images[0]), f"`lus lu info` or the NGUID lacks {uuid}")
     host.do(f"udevadm settle; test /dev/disk/by-id/nvme-uuid.{uuid} -ef {device}")
-    commands = ("list-ns", "ns-descs", "smart-log", "error-log", "fw-log", "effects-log --csi=0", "ana-log", "get-feature -f 7", "list-subsys", "flush")
+    commands = ("list-ns", "ns-descs", "smart-log", "fw-log", "effects-log --csi=0", "ana-log", "get-feature -f 7", "list-subsys", "flush")
     host.do("; ".join(f"nvme {command} {device}" for command in commands))
     for command, status in {
         "get-log -i 0xd0 -l 512": "Invalid Log Page",
@@ -154,13 +155,13 @@ def administration(bed: Testbed) -> None:
     """`lus daemon ok-to-stop` knows the host's paths. An open device never reaches the next disk with its namespace id."""
     host = bed.host
 
-    def may_stop() -> bool:
-        return bed.daemons.run_beside("a", "sh", "-c", "lus daemon ok-to-stop a >&2; echo $?").strip() == "0"
+    def names_host() -> bool:
+        return FIRST.nqn in bed.daemons.run_beside("a", "sh", "-c", "lus daemon ok-to-stop a 2>&1 || true")
 
     bed.connect("a")
-    await_value("ok-to-stop for the host's only path", may_stop, False)
+    await_value("ok-to-stop names a host with one path", names_host, True)
     bed.connect("b")
-    await_value("ok-to-stop with a second path", may_stop, True)
+    await_value("ok-to-stop names a host with two paths", names_host, False)
 
     successor = bed.create_image()
     writer = "while dd if=/run/X bs=4k oflag=direct status=none >&3; do touch /run/written; sleep 0.2; done; rm /run/written"

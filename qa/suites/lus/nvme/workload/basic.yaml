@@ -2,4 +2,5 @@ meta:
 - desc: the protocol, events, reservations, authentication and a stale write
 tasks:
 - lus_nvme:
+    kernel: "6.12"
     scenarios: [protocol, commands, events, reservations, authentication, control, held-write]

@@ -1,5 +1,0 @@
-meta:
-- desc: Linux 6.12
-overrides:
-  lus_nvme:
-    kernel: "6.12"
