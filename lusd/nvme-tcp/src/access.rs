@@ -115,6 +115,10 @@ impl Path {
             Refusal::Address(rule) => {
                 service.login_failures.record_address(self.attempt(), *rule, clock::now())
             }
+            // Linux deletes the path instead of trying again.
+            Refusal::Authentication(why) => {
+                service.login_failures.record_final(self.attempt(), why, clock::now())
+            }
             _ => service.login_failures.record(self.attempt(), refusal.to_string(), clock::now()),
         }
     }

@@ -110,6 +110,11 @@ impl LoginFailures {
         self.count(attempt, why, false, now);
     }
 
+    /// Records a rejected login that the host will not repeat, and reports the host at once.
+    pub fn record_final(&self, attempt: LoginAttempt<'_>, why: &str, now: Instant) {
+        (0..REPORT_THRESHOLD).for_each(|_| self.record(attempt, why.to_owned(), now));
+    }
+
     fn count(&self, attempt: LoginAttempt<'_>, why: String, is_by_rule: bool, now: Instant) {
         let mut hosts = self.hosts(now);
         if let Some(host) = hosts.iter_mut().find(|host| host.is(attempt)) {

@@ -158,9 +158,9 @@ fn replayed_replies_fail_and_are_rate_limited_with_a_status_that_hosts_retry() {
 }
 
 #[test]
-fn host_that_keeps_leaving_without_authentication_is_reported() {
+fn host_that_leaves_without_authentication_is_reported_after_one_attempt() {
     let fabric = start(None);
-    (0..3).for_each(|_| drop(connect(&fabric, ANY_CONTROLLER, 0)));
+    drop(connect(&fabric, ANY_CONTROLLER, 0));
     let failures = || fabric.cluster.gateways[OWNER].service.nvme.refused_logins(clock::now());
     fabric.other_host(OWNER).serve_until("the host is reported", |_| !failures().is_empty());
     assert!(failures()[0].cause.contains("--dhchap-secret"), "{:?}", failures());
