@@ -77,6 +77,10 @@ pub trait PeerRouter: Send + Sync {
     fn is_up(&self, daemon: &InstanceKey) -> bool;
     /// Returns true if the owner of `unit` is alive and reachable by others, but not by this daemon.
     fn is_partitioned(&self, unit: &LuId) -> bool;
+    /// Returns true if `daemon` is too old to know [`ForwardHeader::is_confirmed`].
+    fn ignores_confirmed_flag(&self, _daemon: &InstanceKey) -> bool {
+        false
+    }
     /// Opens a connection to the peer `to`.
     fn connect(&self, to: &InstanceKey) -> Connecting;
     /// Returns the time that the peer `of` last reported on its own clock, or `None` if it has not reported one yet.

@@ -52,6 +52,8 @@ struct PeerNetwork {
     partitioned: AtomicBool,
     /// Makes forwarded commands appear older to the owner by this many milliseconds.
     late_ms: AtomicU64,
+    /// Makes the routers report that the owner is older than 0.5.
+    has_old_owner: AtomicBool,
 }
 
 struct TestRouter {
@@ -79,6 +81,10 @@ impl PeerRouter for TestRouter {
 
     fn is_partitioned(&self, _: &LuId) -> bool {
         self.network.partitioned.load(SeqCst)
+    }
+
+    fn ignores_confirmed_flag(&self, _: &InstanceKey) -> bool {
+        self.network.has_old_owner.load(SeqCst)
     }
 
     fn connect(&self, to: &InstanceKey) -> Connecting {
@@ -754,4 +760,18 @@ fn commands_wait_while_the_owner_reopens_the_lu() {
         assert!(host.run(&Command::read(8, 8)).good().data == [0; 4096], "the refused write has no effect");
         assert!(host.run(&Command::read(16, 8)).good().data == pattern(3, 4096));
     }
+}
+
+#[test]
+fn write_after_a_pause_gets_busy_once_if_the_owner_has_no_write_history() {
+    clock::coarsely(|| {
+        let cluster = Cluster::start(&stale::limits_with_pings(Duration::from_secs(10)));
+        cluster.network.has_old_owner.store(true, SeqCst);
+        let mut host = cluster.gateways[1].session();
+        let write = Command::write(0, &pattern(1, 4096));
+        clock::pass(stale::SILENCE);
+        assert_eq!(host.run(&write).status, stale::BUSY);
+        assert!(host.run(&Command::read(0, 8)).good().data != write.data);
+        host.run(&write).good();
+    });
 }

@@ -10,6 +10,9 @@ use tokio::sync::watch;
 
 use crate::links::PeerLinks;
 
+/// The writer level of the first release whose daemons check a confirmed write against the write history.
+const WRITE_HISTORY_WRITER: u32 = 8;
+
 /// Routes a command for an LU that this daemon does not own to the owner that the LUS map names.
 pub struct MapRouter {
     /// This daemon instance.
@@ -41,6 +44,11 @@ impl PeerRouter for MapRouter {
         let owner = map.placement(unit).and_then(|placement| map.daemon(&placement.owner));
         let owner = owner.filter(|owner| owner.state.is_up() && owner.key() != self.me);
         owner.is_some_and(|owner| connectivity.is_partitioned(&map, &self.me, &owner.key()))
+    }
+
+    fn ignores_confirmed_flag(&self, daemon: &InstanceKey) -> bool {
+        let map = self.maps.borrow();
+        map.instance(&daemon.id, daemon.up_from).is_none_or(|daemon| daemon.writer < WRITE_HISTORY_WRITER)
     }
 
     fn connect(&self, to: &InstanceKey) -> Connecting {

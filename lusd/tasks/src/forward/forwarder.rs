@@ -306,6 +306,10 @@ impl Forwarder {
                 () = self.lookup_deadline(&unit, since, until) => return Outcome::Late,
             };
             let Some(owner) = found else { return Outcome::ExecuteLocally };
+            if is_confirmed && self.router.ignores_confirmed_flag(&owner) {
+                // The owner would execute the write even if its host has written newer data since the R2T.
+                return Outcome::Late;
+            }
             let Some(note) = self.header(&owner, &unit, since, is_confirmed) else {
                 self.forget(&unit, &owner);
                 continue;
