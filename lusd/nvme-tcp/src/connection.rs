@@ -231,7 +231,8 @@ impl Connection {
             has_events = true;
             match (event, &mut self.role) {
                 (ProtocolEvent::Command(command), Role::Io(io)) => {
-                    if io.handle(Event::Command(command), &mut self.proto, now)? == Flow::NoMemory {
+                    let flow = io.handle(Event::Command(command), &mut self.proto, now)?;
+                    if flow == Flow::NoMemory {
                         return Ok(true);
                     }
                 }

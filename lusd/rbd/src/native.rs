@@ -326,8 +326,6 @@ mod tests {
                 object_prefix: String::new(),
                 data_pool_id: None,
                 parent: None,
-                parent_overlap: 0,
-                is_object_map_invalid: false,
                 migration: None,
                 metadata: Default::default(),
             };
