@@ -8,7 +8,7 @@ import re
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import guest
 import qa
@@ -21,8 +21,6 @@ BLOCK = 4096
 WAIT_S = 90
 # Linux logs these lines when a target violates the protocol.
 PROTOCOL_ERRORS = re.compile(r"digest (error|flag)|bad cqe|unsupported pdu|exceeded data len|Duplicate cntlid|IDs don't match|ANATT|WARNING:|BUG:")
-
-T = TypeVar("T")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -46,7 +44,7 @@ def transport(portal: str) -> str:
     return f"-t tcp -a {address} -s {port}"
 
 
-def await_value(what: str, read: Callable[[], T], wanted: T) -> None:
+def await_value(what: str, read: Callable[[], object], wanted: object) -> None:
     try:
         qa.await_true(what, lambda: read() == wanted, WAIT_S, pause=0.3)
     except qa.Failed as error:
