@@ -8,7 +8,10 @@ from collections.abc import Iterable, Sequence
 from ui import Failure
 
 EVERYTHING = ("*",)
-DATA_PATH = ("suite nvme", "microbench", "hostile peers", "suite clients", "suite conformance", "suite durability", "qa memory", "qa one-pool-hangs", "qa two-daemons")
+DATA_PATH = (
+    *("suite nvme", "microbench", "hostile peers", "suite clients"),
+    *("suite conformance", "suite durability", "qa memory", "qa one-pool-hangs", "qa two-daemons"),
+)
 PATHS = ("qa floating-portals", "qa host-paths")
 OWNERSHIP = (
     *("whole simulation", "suite thrash", "suite multipath", "suite durability", "suite smoke", "suite admin-model"),

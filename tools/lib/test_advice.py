@@ -5,7 +5,10 @@ import re
 import unittest
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-SOURCES = ("lus-map/src", "lus-map/store/src", "lusd/src", "lusd/block/src", "lusd/control/src", "lusd/iscsi-tcp/src", "lusd/nvme-tcp/src", "lusd/tasks/src", "tools/lus/src")
+SOURCES = (
+    *("lus-map/src", "lus-map/store/src", "lusd/src", "lusd/block/src"),
+    *("lusd/control/src", "lusd/iscsi-tcp/src", "lusd/nvme-tcp/src", "lusd/tasks/src", "tools/lus/src"),
+)
 NOUNS = "lu|lun|host|target|daemon|map|discovery|import|health"
 TOOLS = "snap|trash|mirror|migration|feature|config|flatten|status|info|pool|resize|namespace|osd|auth|orch"
 # A program and its verbs, then options and placeholders in capitals, then a formatted value.
