@@ -3,6 +3,7 @@
 use bytes::{BufMut, BytesMut};
 
 use crate::command::{Sqe, io};
+use crate::config::GATHER_BYTES_MAX;
 use crate::wire::{put, u32_at, u64_at};
 use crate::{Status, reservation};
 
@@ -84,8 +85,9 @@ pub(crate) fn command(sqe: &Sqe, block_bytes: u32) -> Result<Translation, Status
         io::DATASET_MANAGEMENT => return Ok(Translation::Deallocate),
         opcode => {
             let command = reservation::translate(opcode, sqe.dword(10), sqe.dword(11))?;
-            // Linux 6.1 sends 16 bytes for the 8 of Reservation Release.
-            (command.cdb, command.bytes.max(sqe.data_len()).into())
+            // Linux 6.1 sends 16 bytes for the 8 of Reservation Release. The excess is limited, because the queue
+            // buffers it without a charge against the memory limits.
+            (command.cdb, command.bytes.max(sqe.data_len().min(GATHER_BYTES_MAX)).into())
         }
     };
     // SCSI would transfer the shorter length and report a residual, which NVMe cannot express.

@@ -227,3 +227,12 @@ fn log_page_is_cut_or_padded_to_the_requested_length() {
         assert_eq!(host.replies(), [Data { cid: 1, data, completes: false }, Completed(1, Status::SUCCESS)]);
     }
 }
+
+#[test]
+fn excess_data_of_a_reservation_command_is_limited() {
+    use lusd_nvme::reservation::RELEASE;
+    let mut host = io_queue(0);
+    host.send(Command::new(RELEASE, 1, 1 << 20), &[]);
+    assert_eq!(replies(&mut host), [Completed(1, Status::SGL_LENGTH_INVALID)]);
+    task(&mut host, Command::new(RELEASE, 2, 16), &[0; 16]);
+}
