@@ -277,8 +277,7 @@ mod tests {
         }
     }
 
-    const CREATE: &str =
-        "target create <target> [--open] :  create a target\nError EINVAL: invalid command\n";
+    const CREATE: &str = "target create <target> [--open] [--serial <text>] [--model <text>] :  create a target\nError EINVAL: invalid command\n";
 
     #[test]
     fn syntax_errors_show_the_problem_and_the_usage() {
@@ -322,7 +321,7 @@ mod tests {
     #[test]
     fn unknown_command_lists_the_closest_matches() {
         let targets = "no valid command found; 8 closest matches:\n\
-                       target create <target> [--open]\n\
+                       target create <target> [--open] [--serial <text>] [--model <text>]\n\
                        target ls\n\
                        target info <target>\n\
                        target rm <target> [--yes-i-really-mean-it] [--if-exists]\n\
