@@ -31,7 +31,8 @@ const SETUP: &str = "
     host group add STORE g WEB;
     lun map STORE POOL/all --lun 7 --host WEB --read-only;
     lun map STORE POOL/like --group g;
-    lun map STORE ram:r";
+    lun map STORE ram:r;
+    target create nqn.2026-11.com.example:nvme --serial 0123 --model no";
 
 const NOT_PROPERTIES: [&str; 2] = ["--off", "--yes-i-really-mean-it"];
 
