@@ -362,6 +362,40 @@ impl Connection {
         if self.inbox.take_ping_request() {
             self.proto.ping();
         }
+        self.apply_changes(now)?;
+        let mut status = RoundStatus::MoreInput;
+        for _ in 0..READS_PER_ROUND {
+            self.events().await?;
+            // Send the responses so far, so that the host works on them while the next commands are read.
+            let responds = self.has_output() && self.output_since.is_none();
+            if responds {
+                self.write()?;
+            }
+            if !self.read(now)? {
+                status = RoundStatus::Idle;
+                break;
+            }
+            if responds {
+                // The input may follow those responses, and then must see every change that preceded it.
+                self.apply_changes(clock::now())?;
+            }
+        }
+        loop {
+            self.events().await?;
+            self.dispatch(Event::AllRead, now)?;
+            // A full output queue stops the processing of input that was already read. In that case, loop again after
+            // the write.
+            let held_up = self.proto.is_output_full();
+            self.write()?;
+            if !held_up || self.proto.is_output_full() {
+                return Ok(status);
+            }
+        }
+    }
+
+    /// Handles stop requests, configuration changes and completed operations.
+    #[inline]
+    fn apply_changes(&mut self, now: Instant) -> Result<(), End> {
         match self.handle.stop() {
             Stop::No => {}
             Stop::Logout => self.ask_for_logout(),
@@ -379,29 +413,7 @@ impl Connection {
             self.proto.set_window_closed(self.window_closed);
             tasks.handle(Event::Woken, &mut task_context!(self, now))?;
         }
-        let mut status = RoundStatus::MoreInput;
-        for _ in 0..READS_PER_ROUND {
-            self.events().await?;
-            // Send the responses so far, so that the host works on them while the next commands are read.
-            if self.has_output() && self.output_since.is_none() {
-                self.write()?;
-            }
-            if !self.read(now)? {
-                status = RoundStatus::Idle;
-                break;
-            }
-        }
-        loop {
-            self.events().await?;
-            self.dispatch(Event::AllRead, now)?;
-            // A full output queue stops the processing of input that was already read. In that case, loop again after
-            // the write.
-            let held_up = self.proto.is_output_full();
-            self.write()?;
-            if !held_up || self.proto.is_output_full() {
-                return Ok(status);
-            }
-        }
+        Ok(())
     }
 
     /// Sends a logout request, at most once, and only after the login has completed.

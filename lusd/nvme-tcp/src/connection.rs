@@ -169,6 +169,41 @@ impl Connection {
 
     /// Handles completions and timers, reads input and writes output. Returns true if the socket may hold more input.
     async fn round(&mut self, now: Instant) -> Result<bool, End> {
+        self.apply_changes(now)?;
+        let mut reads = 0;
+        self.events(now).await?;
+        while reads < READS_PER_ROUND && self.read()? {
+            reads += 1;
+            let now = clock::now();
+            if reads > 1 {
+                // The input may follow early responses, and then must see every change that preceded it.
+                self.apply_changes(now)?;
+            }
+            self.events(now).await?;
+            // Early responses let the host work while the daemon reads on.
+            if self.output_since.is_none() {
+                self.write()?;
+            }
+        }
+        loop {
+            match &mut self.role {
+                Role::Io(io) => {
+                    io.handle(Event::AllRead, &mut self.proto, clock::now())?;
+                }
+                Role::Admin(admin) => admin.finish_round(&mut self.proto, now)?,
+                Role::Connecting { .. } | Role::Refused { .. } => {}
+            }
+            self.write()?;
+            // Both steps can produce events: a finished abort, or input that a full output queue has held up.
+            let unsent = self.proto.output_len();
+            if !self.events(clock::now()).await? && self.proto.output_len() == unsent {
+                return Ok(reads == READS_PER_ROUND);
+            }
+        }
+    }
+
+    /// Handles stop requests, timers, configuration changes and completed operations.
+    fn apply_changes(&mut self, now: Instant) -> Result<(), End> {
         if self.shard.heartbeat(now) != self.stalls {
             return Err(End::Reset("the daemon stalled; the host may have timed out its commands"));
         }
@@ -192,31 +227,7 @@ impl Connection {
             Role::Refused { until } if now >= *until => return Err(End::Refused),
             Role::Connecting { .. } | Role::Refused { .. } => {}
         }
-        let mut reads = 0;
-        self.events(now).await?;
-        while reads < READS_PER_ROUND && self.read()? {
-            reads += 1;
-            self.events(clock::now()).await?;
-            // Early responses let the host work while the daemon reads on.
-            if self.output_since.is_none() {
-                self.write()?;
-            }
-        }
-        loop {
-            match &mut self.role {
-                Role::Io(io) => {
-                    io.handle(Event::AllRead, &mut self.proto, clock::now())?;
-                }
-                Role::Admin(admin) => admin.finish_round(&mut self.proto, now)?,
-                Role::Connecting { .. } | Role::Refused { .. } => {}
-            }
-            self.write()?;
-            // Both steps can produce events: a finished abort, or input that a full output queue has held up.
-            let unsent = self.proto.output_len();
-            if !self.events(clock::now()).await? && self.proto.output_len() == unsent {
-                return Ok(reads == READS_PER_ROUND);
-            }
-        }
+        Ok(())
     }
 
     /// Handles the events of the input that has been read. Returns true if there were any.
