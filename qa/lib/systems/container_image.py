@@ -42,6 +42,8 @@ def by_steps(base: pathlib.Path, context: pathlib.Path, folder: pathlib.Path) ->
             pattern, to = rest.split()
             (archive,) = context.glob(pattern)
             qa.run(["tar", "-C", system.path(to), "-xf", archive])
+        elif step == "WORKDIR":
+            system.path(rest).mkdir(parents=True, exist_ok=True)
         elif step == "ENTRYPOINT":
             entry = json.loads(rest)
         else:
