@@ -14,7 +14,7 @@ use crate::options::Options;
 use crate::session::{Command, Completion, GOOD};
 use crate::wire::Input;
 
-/// The same as Linux's default, so that an idle controller causes the same work.
+/// The interval equals Linux's default, so that an idle controller causes the same work.
 pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(2500);
 /// Longer than Linux's 5 s, because the machine may be overloaded on purpose.
 const KATO: Duration = Duration::from_secs(30);
