@@ -15,6 +15,7 @@ use lus_map_store::StoreError;
 use lusd_ceph::{Errno, MirrorState};
 use uuid::Uuid;
 
+use crate::cli::container;
 use crate::cli::error::{Failure, Result};
 use crate::cli::options::Really;
 use crate::cli::output::{Reply, count, first_few};
@@ -118,6 +119,7 @@ fn summary(map: &LusMap) -> String {
 
 impl BackupArgs {
     async fn run(&self, session: &Session) -> Result<Reply> {
+        container::require_persistent(&self.file)?;
         let map = session.map().await?;
         let secrets = session.secrets().await?.filter(|secrets| secrets.iter().next().is_some());
         let subjects = secrets.as_ref().map_or(0, |secrets| secrets.iter().count());

@@ -7,6 +7,7 @@ use clap::{Args, Command};
 use clap_mangen::Man;
 use lusd_ceph::Errno;
 
+use crate::cli::container;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::Reply;
 
@@ -27,6 +28,7 @@ pub(crate) struct ManArgs {
 impl ManArgs {
     /// Writes one man page per command. Does not connect to the cluster.
     pub(crate) fn run(&self, root: clap::Command) -> Result<Reply> {
+        container::require_persistent(&self.folder)?;
         let mut root = root.disable_help_subcommand(true);
         root.build();
         write(&root, &self.folder).map(|()| Reply::default()).map_err(|error| {

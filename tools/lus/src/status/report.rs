@@ -20,6 +20,7 @@ use tokio::time::{Instant, timeout_at};
 
 use self::archive::Archive;
 use crate::access::auth;
+use crate::cli::container;
 use crate::cli::error::{Failure, Result};
 use crate::cli::options::Global;
 use crate::cli::output::{Reply, print_stderr};
@@ -77,6 +78,7 @@ impl ReportArgs {
         if path.symlink_metadata().is_ok() {
             return Err(Failure::new(Errno::EEXIST, format!("{} exists; name another file", path.display())));
         }
+        container::require_persistent(&path)?;
         print_stderr("collecting the report ...");
         let deadline = || Instant::now() + Duration::from_secs(self.timeout);
         let mut archive = Archive::default();

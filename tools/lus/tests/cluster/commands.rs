@@ -525,6 +525,16 @@ fn init_creates_the_pool_and_the_map_idempotently() {
 }
 
 #[test]
+fn daemon_auth_does_not_widen_a_user_that_is_limited_to_a_namespace() {
+    let (f, id) = (Fixture::new(), unique("auth"));
+    let auth = |more: &str| f.lus(&format!("daemon auth {id} -f json -o - {more}")).json()["caps"].clone();
+    let limited = auth(&format!("--pool {IMAGES}/tenant"));
+    assert!(limited["osd"].as_str().unwrap().contains("namespace=tenant"), "{limited}");
+    assert_eq!(auth(""), limited);
+    f.mon(json!({"prefix": "auth rm", "entity": format!("client.lus.{id}")}));
+}
+
+#[test]
 fn daemon_auth_grants_caps_for_a_clones_own_pool_its_data_pool_and_its_parents_pool() {
     let f = Fixture::new();
     let (id, name) = (unique("auth"), unique("clone"));

@@ -13,6 +13,7 @@ use lusd_ceph::Errno;
 use serde::Deserialize;
 use serde_json::json;
 
+use crate::cli::container;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::Reply;
 use crate::cluster::caps::{PoolNames, User, places, user};
@@ -55,10 +56,10 @@ pub(crate) async fn run(
     pools: &[PoolNamespace],
     out: Option<&Path>,
 ) -> Result<Reply> {
+    out.filter(|out| *out != Path::new(STDOUT)).map(container::require_persistent).transpose()?;
     let found = user(session, id).await.map_err(|failure| explain_denied(session, failure))?;
     let had = found.as_ref().map(|user| user.caps.clone()).unwrap_or_default();
-    let needs = required_access(session, pools, had.get("osd").map_or("", String::as_str)).await?;
-    let caps = caps::with_required_caps(&had, session.lus_pool(), &needs);
+    let caps = required_caps(session, pools, &had).await?;
     let entity = format!("client.lus.{id}");
     let message = match &found {
         Some(_) if caps == had => format!("{entity} already has the required caps"),
@@ -84,9 +85,23 @@ pub(crate) async fn run(
         return Ok(Reply::file(keyring, data).note(message));
     }
     let path = out.map_or_else(|| default_keyring_path(session, id), Path::to_owned);
+    if container::is_temporary(&path) {
+        return Ok(Reply::data("", data)
+            .note(message)
+            .note("no keyring was written inside cephadm's container"));
+    }
     let is_written = write(&path, &keyring, &entity, owner_above(&path).filter(|_| out.is_none()))?;
     (data["keyring"], data["changed"]) = (json!(path), json!(changed || is_written));
     Ok(Reply::data("", data).note(message).note(format!("its keyring is {}", path.display())))
+}
+
+/// A daemon's existing caps `had`, with those that it lacks for the map, the LUs and `pools`.
+///
+/// # Errors
+/// ENOENT if a pool does not exist.
+pub(crate) async fn required_caps(session: &Session, pools: &[PoolNamespace], had: &Caps) -> Result<Caps> {
+    let needs = required_access(session, pools, had.get("osd").map_or("", String::as_str)).await?;
+    Ok(caps::with_required_caps(had, session.lus_pool(), &needs))
 }
 
 async fn set(session: &Session, prefix: &str, entity: &str, caps: &Caps) -> Result<()> {
