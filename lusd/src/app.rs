@@ -561,7 +561,9 @@ impl Running {
             rolling_restart.clone(),
         );
         let search_path = self.control.conf_get("keyring").unwrap_or_default();
-        let key = KeyWatcher { options, search_path, pool, turn: rolling_restart }.watch();
+        let key =
+            KeyWatcher { options, control: self.control.clone(), search_path, pool, turn: rolling_restart }
+                .watch();
         self.plane.end_on(TaskKind::Monitor, async move {
             tokio::select! {
                 reason = map => reason,

@@ -193,6 +193,7 @@ impl StartupReporter {
     /// Reports a failed startup attempt. `control` is the client that the attempt connected, if it got that far.
     pub async fn report(&mut self, error: &anyhow::Error, control: Option<Cluster>) {
         let reason = format!("{error:#}").replace('\n', " ");
+        // tools/container/lusd-of-host recognizes this status.
         process::notify_service_manager(&format!("STATUS=cannot start yet: {reason}"));
         if reason != self.last_reason {
             warn!("cannot start yet, will retry: {reason}");

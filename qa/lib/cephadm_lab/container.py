@@ -64,13 +64,36 @@ def kill(gateways: Gateways) -> None:
         eventually("systemd starts a new container", lambda: gateways.inspect(node, "Id") not in ("", before[0]) and gateways.up().get(node.name, 0) > last)
 
 
-def rotate_key(gateways: Gateways) -> None:
-    """A daemon that crashes after its key was rotated returns with the new key."""
+def _rotate(gateways: Gateways, node: Node) -> str:
+    key: str = gateways.lab.query(f"ceph auth rotate client.lus.{node.name}")[0]["key"]
+    return key
+
+
+def _mounted_keyring(gateways: Gateways, node: Node) -> str:
+    return node.attempt(f"podman exec {gateways.container(node)} cat /etc/ceph/ceph.keyring").stdout
+
+
+def rotate_keys(gateways: Gateways) -> None:
+    """Running daemons take turns to get their new keys. A daemon that crashes before its turn returns with the new key."""
     gateways.ensure_deployed()
-    node = gateways.lab.gw2
-    key = gateways.lab.query("ceph auth rotate client.lus.gw2")[0]["key"]
-    eventually("cephadm delivers the key", lambda: key in node.attempt(f"cat /var/lib/ceph/{gateways.fsid}/config/ceph.client.lus.gw2.keyring").stdout)
-    _kill_daemon(gateways, node)
+    lab, before = gateways.lab, gateways.up()
+    with gateways.writing() as host:
+        keys = {node: _rotate(gateways, node) for node in lab.nodes}
+
+        def are_back() -> bool:
+            up = gateways.up()
+            qa.require(up, "both daemons are down")
+            return all(up.get(name, 0) > epoch for name, epoch in before.items())
+
+        eventually("both daemons have restarted", are_back)
+        report_pause(host, "key rotation")
+    for node, key in keys.items():
+        qa.require(key in _mounted_keyring(gateways, node), f"{node.name} has its old key")
+    lab.gw2.run("kill -STOP $(pidof lusd)")
+    key = _rotate(gateways, lab.gw2)
+    eventually("cephadm delivers the key", lambda: key in lab.gw2.attempt(f"cat /var/lib/ceph/{gateways.fsid}/config/ceph.client.lus.gw2.keyring").stdout)
+    lab.gw2.run("kill -KILL $(pidof lusd)")
+    eventually("lus.gw2 is back", lambda: key in _mounted_keyring(gateways, lab.gw2) and "gw2" in gateways.up())
 
 
 def _cut_gw2(lab: Lab) -> None:

@@ -9,7 +9,12 @@
 //! ```
 //!
 //! The key is tested once more immediately before the restart.
+//!
+//! A container that mounts only the keyring file keeps the old, unlinked file when the node's copy is replaced. If the
+//! monitors reject that key, the daemon also takes its turn to restart. The container's entry point then ends the
+//! container (tools/container/lusd-of-host), and the next one mounts the new file.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -60,6 +65,16 @@ impl Keyring {
         Vec::new()
     }
 
+    /// Returns whether the keyring is a bind mount of a file that has been replaced or removed.
+    async fn is_unlinked(&self) -> bool {
+        for file in &self.0 {
+            if let Ok(found) = tokio::fs::metadata(file).await {
+                return found.nlink() == 0;
+            }
+        }
+        false
+    }
+
     /// Returns the keyring path for messages: the first file that exists, or else the first candidate.
     fn display_path(&self) -> String {
         let file = self.0.iter().find(|file| file.exists()).or(self.0.first());
@@ -67,10 +82,21 @@ impl Keyring {
     }
 }
 
+/// The requests with which the daemon tests its key.
+trait Monitors {
+    /// Connects a new client with the key that is now in the keyring.
+    fn try_connect(&self) -> impl Future<Output = lusd_ceph::Result<()>>;
+
+    /// Returns whether the monitors answer a client that is already connected. Without a quorum, they reject any key.
+    fn has_quorum(&self) -> impl Future<Output = bool>;
+}
+
 /// Watches the daemon's keyring, and triggers a restart when the key changes.
 pub struct KeyWatcher {
     /// Connection options of the daemon's RADOS clients.
     pub options: ClusterOptions,
+    /// The daemon's RADOS client for the map.
+    pub control: Cluster,
     /// Ceph's keyring search path.
     pub search_path: String,
     /// The pool that holds the LUS map.
@@ -80,69 +106,81 @@ pub struct KeyWatcher {
 }
 
 impl KeyWatcher {
-    /// Resolves when the keyring has a new key, a new client can connect with it, and this daemon may restart.
+    /// Resolves when a restart would give the daemon a new key, and this daemon may restart.
     pub async fn watch(self) -> EndReason {
         let keyring = Keyring::new(&self.options, &self.search_path);
-        let options = &self.options;
-        let trial = || async move {
-            Cluster::connect(options.clone()).await?.shutdown().await;
-            Ok(())
-        };
         let remedy = caps::auth_command(&self.turn.me.id, &self.pool, &[]);
-        wait_for_restart_slot(&keyring, &self.turn, &remedy, trial).await;
+        wait_for_restart_slot(&keyring, &self.turn, &remedy, &self).await;
         EndReason::Rekeyed
     }
 }
 
-/// Waits until the keyring has a new key that passes `trial`, and it is this daemon's turn to restart. Implements
-/// [`KeyWatcher::watch`].
-async fn wait_for_restart_slot<F>(
+impl Monitors for KeyWatcher {
+    async fn try_connect(&self) -> lusd_ceph::Result<()> {
+        Cluster::connect(self.options.clone()).await?.shutdown().await;
+        Ok(())
+    }
+
+    async fn has_quorum(&self) -> bool {
+        self.control.mon_command(r#"{"prefix":"fsid"}"#).await.is_ok()
+    }
+}
+
+/// Waits until there is a new key, and it is this daemon's turn to restart. Implements [`KeyWatcher::watch`].
+async fn wait_for_restart_slot(
     keyring: &Keyring,
     turn: &RollingRestart,
     remedy: &str,
-    trial: impl Fn() -> F,
-) where
-    F: Future<Output = lusd_ceph::Result<()>>,
-{
+    monitors: &impl Monitors,
+) {
     let mut first = keyring.keys().await;
     loop {
-        until_changed(keyring, &mut first, &turn.health_checks, remedy, &trial).await;
+        until_changed(keyring, &mut first, &turn.health_checks, remedy, monitors).await;
         info!("the key in the keyring has changed");
         // The key may change again during a long wait. Test it again, or the restarted daemon might be unable to
         // connect.
-        let is_good = || async { keyring.keys().await != first && trial().await.is_ok() };
-        if turn.acquire(RESTART_DEFERRAL_MAX, "its key was changed", is_good).await {
+        let is_due = || async {
+            match monitors.try_connect().await {
+                Ok(()) => keyring.keys().await != first,
+                Err(error) => is_replaced_on_node(keyring, &error, monitors).await,
+            }
+        };
+        if turn.acquire(RESTART_DEFERRAL_MAX, "its key was changed", is_due).await {
             return;
         }
         info!("the key in the keyring has changed again, or is rejected by the monitors");
     }
 }
 
-/// Resolves when the keyring's contents differ from `first`, and the connection test `trial` succeeds with the new key.
-/// Raises a health check if the monitors keep rejecting the key.
-async fn until_changed<F>(
+/// Returns whether a connection failed with `error` because the new key is in a file that this container cannot see.
+async fn is_replaced_on_node(keyring: &Keyring, error: &Error, monitors: &impl Monitors) -> bool {
+    error.is_permission_denied() && keyring.is_unlinked().await && monitors.has_quorum().await
+}
+
+/// Resolves when the keyring's contents differ from `first` and the monitors accept the new key, or when the key [was
+/// replaced on the node](is_replaced_on_node). Raises a health check if the monitors keep rejecting the key.
+async fn until_changed(
     keyring: &Keyring,
     first: &mut Vec<String>,
     health_checks: &HealthChecks,
     remedy: &str,
-    trial: impl Fn() -> F,
-) where
-    F: Future<Output = lusd_ceph::Result<()>>,
-{
-    let (mut tried, mut refused) = (Instant::now(), None);
+    monitors: &impl Monitors,
+) {
+    let (mut tried, mut refused, mut was_unlinked) = (Instant::now(), None, false);
     let mut tick = tokio::time::interval(KEY_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        let now = keyring.keys().await;
+        let (now, is_unlinked) = (keyring.keys().await, keyring.is_unlinked().await);
         if first.is_empty() {
             first.clone_from(&now);
         }
-        if now == *first && refused.is_none() && tried.elapsed() < TRIAL_INTERVAL {
+        let is_unchanged = now == *first && is_unlinked == was_unlinked;
+        if is_unchanged && refused.is_none() && tried.elapsed() < TRIAL_INTERVAL {
             continue;
         }
-        tried = Instant::now();
-        match trial().await {
+        (tried, was_unlinked) = (Instant::now(), is_unlinked);
+        match monitors.try_connect().await {
             Ok(()) => {
                 refused = None;
                 health_checks.clear(Code::DaemonKey, &HealthSubject::Daemon);
@@ -151,6 +189,7 @@ async fn until_changed<F>(
                     return;
                 }
             }
+            Err(error) if is_replaced_on_node(keyring, &error, monitors).await => return,
             Err(error) if is_key_error(&error) => {
                 let since = *refused.get_or_insert(tried);
                 if since.elapsed() < REFUSED_MAX {
@@ -158,9 +197,16 @@ async fn until_changed<F>(
                     continue;
                 }
                 let place = keyring.display_path();
+                let advice = match is_unlinked {
+                    true => {
+                        "the node has a newer file, so restart the daemon's container when it is ok to stop"
+                            .to_owned()
+                    }
+                    false => format!("write the output of this command to that file: {remedy} -o -"),
+                };
                 let text = format!(
                     "the monitors refuse the key in {place}, and the daemon's old key will stop working within \
-                     hours; write the output of this command to that file: {remedy} -o - ({error})"
+                     hours; {advice} ({error})"
                 );
                 if health_checks.raise(Code::DaemonKey, HealthSubject::Daemon, text.clone()) {
                     warn!("{text}");
@@ -180,6 +226,8 @@ fn is_key_error(error: &Error) -> bool {
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
+    use std::fs::File;
+    use std::os::fd::AsRawFd;
     use std::sync::Arc;
 
     use lus_map::change::daemon;
@@ -192,7 +240,25 @@ mod tests {
     struct Fixture {
         folder: tempfile::TempDir,
         monitors: Cell<&'static str>,
+        has_quorum: Cell<bool>,
+        /// The keyring as a container sees it: replacing the file does not affect it.
+        mounted: Option<File>,
         health_checks: Arc<HealthChecks>,
+    }
+
+    impl Monitors for Fixture {
+        async fn try_connect(&self) -> lusd_ceph::Result<()> {
+            let text = std::fs::read_to_string(self.visible_file()).unwrap_or_default();
+            if text.contains(self.monitors.get()) && self.has_quorum.get() {
+                return Ok(());
+            }
+            let errno = if text.is_empty() { Errno::ENOENT } else { Errno::EACCES };
+            Err(Error::Os { op: "rados_connect", object: "client.lus.a".into(), errno })
+        }
+
+        async fn has_quorum(&self) -> bool {
+            self.has_quorum.get()
+        }
     }
 
     impl Fixture {
@@ -200,6 +266,8 @@ mod tests {
             let fixture = Self {
                 folder: tempfile::tempdir().unwrap(),
                 monitors: Cell::new("old"),
+                has_quorum: Cell::new(true),
+                mounted: None,
                 health_checks: Arc::default(),
             };
             fixture.write("old");
@@ -214,24 +282,30 @@ mod tests {
             std::fs::write(self.file(), format!("[client.lus.a]\n\tkey = {key}\n")).unwrap();
         }
 
-        fn keyring(&self) -> Keyring {
-            Keyring(vec![self.folder.path().join("elsewhere"), self.file()])
+        fn in_container() -> Self {
+            let fixture = Self::new();
+            Self { mounted: Some(File::open(fixture.file()).unwrap()), ..fixture }
         }
 
-        async fn try_connect(&self) -> lusd_ceph::Result<()> {
-            let text = std::fs::read_to_string(self.file()).unwrap_or_default();
-            if text.contains(self.monitors.get()) {
-                return Ok(());
-            }
-            let errno = if text.is_empty() { Errno::ENOENT } else { Errno::EACCES };
-            Err(Error::Os { op: "rados_connect", object: "client.lus.a".into(), errno })
+        fn replace(&self, key: &str) {
+            std::fs::remove_file(self.file()).unwrap();
+            self.write(key);
+        }
+
+        fn visible_file(&self) -> PathBuf {
+            let mounted = self.mounted.as_ref().map(|file| format!("/proc/self/fd/{}", file.as_raw_fd()));
+            mounted.map_or_else(|| self.file(), PathBuf::from)
+        }
+
+        fn keyring(&self) -> Keyring {
+            Keyring(vec![self.folder.path().join("elsewhere"), self.visible_file()])
         }
 
         async fn watch(&self) {
             let keyring = self.keyring();
             let mut first = keyring.keys().await;
             let remedy = "lus daemon auth a";
-            until_changed(&keyring, &mut first, &self.health_checks, remedy, || self.try_connect()).await;
+            until_changed(&keyring, &mut first, &self.health_checks, remedy, self).await;
         }
 
         /// Returns true if the keyring watch ends within `time`, which is its signal to restart the daemon.
@@ -307,9 +381,7 @@ mod tests {
         };
         let keyring = fixture.keyring();
         let mut watch =
-            std::pin::pin!(
-                wait_for_restart_slot(&keyring, &restart, "lus daemon auth a", || fixture.try_connect())
-            );
+            std::pin::pin!(wait_for_restart_slot(&keyring, &restart, "lus daemon auth a", &fixture));
         let leaving = async || store.latest().await.unwrap().daemon(&a.id).unwrap().leaving;
         assert!(!fixture.ends_within(&mut watch, KEY_INTERVAL).await);
         // The new key is valid, but daemon `a` must not restart yet, because daemon `b` is restarting.
@@ -324,5 +396,38 @@ mod tests {
         fixture.write("newer");
         assert!(fixture.ends_within(&mut watch, 3 * KEY_INTERVAL).await);
         assert!(leaving().await && fixture.reported().is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn daemon_in_a_container_takes_its_turn_to_restart_once_the_node_has_the_new_key() {
+        let (fixture, store) = (Fixture::in_container(), store().await);
+        let (a, b) = (register(&store, "a", 1).await, register(&store, "b", 2).await);
+        store.update(|map, origin| daemon::leave(map, origin, (&b.id, b.up_from))).await.unwrap();
+        let restart =
+            RollingRestart { store: store.clone(), me: a, health_checks: fixture.health_checks.clone() };
+        let keyring = fixture.keyring();
+        let mut watch = std::pin::pin!(wait_for_restart_slot(&keyring, &restart, "", &fixture));
+        assert!(!fixture.ends_within(&mut watch, KEY_INTERVAL).await);
+        fixture.monitors.set("new");
+        fixture.replace("new");
+        assert!(!fixture.ends_within(&mut watch, 6 * KEY_INTERVAL).await, "lus.b is restarting");
+        store.update(|map, origin| daemon::retire(map, origin, (&b.id, b.up_from))).await.unwrap();
+        assert!(fixture.ends_within(&mut watch, 2 * KEY_INTERVAL).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn daemon_in_a_container_keeps_running_if_a_restart_would_not_give_it_a_new_key() {
+        let long = 2 * TRIAL_INTERVAL + REFUSED_MAX;
+        let fixture = Fixture::in_container();
+        let mut watch = std::pin::pin!(fixture.watch());
+        fixture.monitors.set("new");
+        assert!(!fixture.ends_within(&mut watch, long).await, "the node does not have the new key");
+        fixture.monitors.set("old");
+        fixture.replace("old");
+        assert!(!fixture.ends_within(&mut watch, long).await, "only the caps in the file have changed");
+        assert_eq!(fixture.reported(), None);
+        fixture.has_quorum.set(false);
+        assert!(!fixture.ends_within(&mut watch, long).await, "the monitors reject every key");
+        assert!(fixture.reported().unwrap().contains("restart the daemon's container"));
     }
 }
