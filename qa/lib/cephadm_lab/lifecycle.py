@@ -29,6 +29,18 @@ def _port_in_use(node: Node, port: int) -> Iterator[None]:
         yield
 
 
+def _use_alias(gateways: Gateways) -> None:
+    """The manual's alias writes files on the node, and refuses those that would be deleted with its container."""
+    (alias,) = re.findall("alias lus='(.*?)'", (qa.ROOT / "doc/cephadm.md").read_text())
+    gateways.run(f"cd $(mktemp -d); {alias} map backup map.json; {alias} map backup --keep 2 nightly; test -s map.json; test -s nightly/lus-map-*.json")
+    for command in ("map backup --keep 2 /var/backups/lus", "report ../report.tar.gz", "daemon auth gw3 -o /root/gw3.keyring"):
+        gateways.run(f"{alias} {command}", errno.EINVAL, "would be deleted")
+    qa.require("client.lus.gw3" not in gateways.admin.run("ceph auth ls"), "a refused command created a user")
+    gateways.run(f"{alias} daemon auth gw1", says="no keyring was written")
+    shell = alias.removesuffix(" lus")
+    gateways.run(f"{shell} sh -c 'lus map backup /tmp/map.json && test -s /tmp/map.json'")
+
+
 def deploy(gateways: Gateways) -> None:
     """The manual's commands take a cluster without LUS to two gateways, although the last port of the OSDs' range is taken."""
     lab = gateways.lab
@@ -48,9 +60,9 @@ def deploy(gateways: Gateways) -> None:
     gateways.require_image(image)
     lab.on_all(f"podman tag {image} {gateways.image}")
     gateways.ensure_disk()
-    gateways.run(f"cd /lab/checkout; {commands[0]}", 1, "choose a new tag")
-    (alias,) = re.findall("alias lus='(.*?)'", (qa.ROOT / "doc/cephadm.md").read_text())
-    gateways.run(f"cd $(mktemp -d); {alias} map backup map.json; test -s map.json")
+    for build in (commands[0], commands[0].replace("localhost/", "")):
+        gateways.run(f"cd /lab/checkout; {build}", 1, "choose a new tag")
+    _use_alias(gateways)
     before = gateways.up()
     gateways.run(gateways.apply(image=image))
     qa.require(gateways.up() == before, "a repeated apply restarted a daemon")
@@ -126,6 +138,24 @@ def interrupt(gateways: Gateways) -> None:
     qa.require(starts() == [count + 1 for count in before], f"the containers' starts went from {before} to {starts()}")
 
 
+def fail_redeployment(gateways: Gateways) -> None:
+    """cephadm cannot write a daemon's files, as on a full disk. `apply` says that a restart is still queued, and continues after the repair."""
+    gateways.ensure_deployed()
+    lab, old = gateways.lab, gateways.running_image()
+    image, obstacle = f"{old}.2", f"/var/lib/ceph/{gateways.fsid}/container.lus.$(hostname)/unit.run.new"
+    lab.on_all(f"podman tag {gateways.image} {image}")
+    with gateways.writing():
+        before = gateways.up()
+        lab.on_all(f"mkdir {obstacle}")
+        try:
+            gateways.run(f"{gateways.apply(image=image)} --timeout 60", errno.EIO, f"with {old} without ok-to-stop")
+            qa.require(gateways.up() == before, "a daemon has restarted")
+        finally:
+            lab.on_all(f"rmdir {obstacle}")
+        gateways.run(gateways.apply(image=image), says=RESUMES)
+    gateways.require_image(image)
+
+
 def _require_gone(gateways: Gateways, node: Node) -> None:
     traces = gateways.admin.run("ceph auth ls; ceph orch client-keyring ls; ceph orch ps") + node.run("ls /etc/ceph /var/lib/ceph/*/ /var/lib/ceph/*/config")
     left = [line for line in traces.splitlines() if f"lus.{node.name}" in line]
@@ -142,7 +172,9 @@ def remove_and_add(gateways: Gateways) -> None:
         gateways.run(gateways.apply("gw1", image), errno.EBUSY, "would take the last path")
     gateways.concentrate(lab.gw2)
     with gateways.writing() as host:
-        gateways.run(f"ceph osd pool create spare 1; rbd pool init spare; {gateways.apply('gw1', image)} --pool spare/tenant")
+        lab.gw1.run("ceph osd pool create spare 1; rbd pool init spare")
+        gateways.run(f"{gateways.apply(image=image)} --pool spare/tenant --dry-run", says="add the missing caps to client.lus.gw2")
+        gateways.run(f"{gateways.apply('gw1', image)} --pool spare/tenant", says="add the missing caps to client.lus.gw1")
         _require_gone(gateways, lab.gw2)
         gateways.run(gateways.apply("gw1", "localhost/lus:other"), errno.EBUSY, "no other daemon")
         with _port_in_use(lab.gw2, 3260):

@@ -9,8 +9,8 @@ use lusd_ceph::Errno;
 use serde_json::json;
 
 use super::cephadm::Cephadm;
-use super::plan::{self, Journal, State, Step};
-use super::platform::{LiveCluster, is_running, require_redundant, with_liveness};
+use super::plan::{self, Journal, SPECIFICATION_STEP, State, Step};
+use super::platform::{LiveCluster, caps_change, is_running, require_redundant, with_liveness};
 use super::rollout::Rollout;
 use super::service::{self, Container, SERVICE};
 use super::store::{self, Store};
@@ -82,7 +82,7 @@ impl ApplyArgs {
         let unreachable = self.check(cephadm, session.as_ref(), &state, &journal).await?;
         let installs_module = self.mgr_module && mgr_module::is_needed(cephadm, &journal).await?;
         if self.dry_run {
-            let container = self.container(global, cephadm, session.as_ref()).await?;
+            let container = self.container(global, cephadm).await?;
             return self.preview(session.as_ref(), state, journal, &container, installs_module).await;
         }
         let session = match session {
@@ -155,21 +155,11 @@ impl ApplyArgs {
     }
 
     /// The container that all daemons should run in.
-    async fn container(
-        &self,
-        global: &Global,
-        cephadm: &Cephadm<'_>,
-        session: Option<&Session>,
-    ) -> Result<Container> {
+    async fn container(&self, global: &Global, cephadm: &Cephadm<'_>) -> Result<Container> {
         let fsid = cephadm.cluster.fsid();
         let deployed = cephadm.state().await?.container;
         let base = deployed.unwrap_or_else(|| Container::new(&self.image, fsid, &global.lus_pool));
         let mut container = base.upgraded(&self.image, &global.lus_pool);
-        if let Some(session) = session
-            && session.map_if_any().await?.is_some_and(|map| map.has_subsystems())
-        {
-            container.open_nvme_ports();
-        }
         match cephadm.init_image().await? {
             Some(image) => container.isolate_key(fsid, &image),
             None => print_stderr(
@@ -198,9 +188,17 @@ impl ApplyArgs {
                 .iter()
                 .map(|pending| format!("{}: finish or undo an interrupted deployment\n", pending.host)),
         );
+        if let Some(session) = session {
+            for host in &self.hosts {
+                lines.extend(caps_change(session, host, &self.pools).await?.map(|line| line + "\n"));
+            }
+        }
         journal.adopt(&state);
         let steps = plan::steps(&state, &journal, &self.hosts, container);
         lines.extend(steps.iter().map(|step| format!("{step}\n")));
+        if steps.is_empty() && !state.specifies(&self.hosts, container) {
+            lines.push(format!("{SPECIFICATION_STEP}\n"));
+        }
         lines.extend(installs_module.then(|| "install the manager module\n".to_owned()));
         let note = if lines.is_empty() { "nothing to do" } else { "dry run: nothing was changed" };
         Ok(self.reply(lines.concat(), &steps, installs_module).note(note))
@@ -234,8 +232,7 @@ impl ApplyArgs {
             timeout: cephadm.timeout,
             may_interrupt: self.yes_i_really_mean_it,
         };
-        let steps =
-            rollout.apply(&self.hosts, &self.container(global, cephadm, Some(session)).await?).await?;
+        let steps = rollout.apply(&self.hosts, &self.container(global, cephadm).await?).await?;
         if installs_module {
             mgr_module::install(cephadm, &platform.store, &mut rollout.journal).await?;
         }

@@ -20,6 +20,16 @@ pub(super) struct State {
     pub(super) errors: BTreeSet<String>,
 }
 
+impl State {
+    /// Whether the specification has `container`, and lists exactly `hosts` by name.
+    pub(super) fn specifies(&self, hosts: &[String], container: &Container) -> bool {
+        self.container.as_ref() == Some(container) && self.placement == hosts.iter().cloned().collect()
+    }
+}
+
+/// Describes a change of the specification that affects no running daemon.
+pub(super) const SPECIFICATION_STEP: &str = "update the service specification, without a restart";
+
 /// One of cephadm's daemons.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Daemon {

@@ -85,6 +85,18 @@ pub(super) async fn require_redundant(session: &Session, ids: &[DaemonId]) -> Re
     ))
 }
 
+/// Describes how [`Platform::enroll`] would change the existing user of a host's daemon, if it would.
+pub(super) async fn caps_change(
+    session: &Session,
+    host: &str,
+    pools: &[PoolNamespace],
+) -> Result<Option<String>> {
+    let id = service::id(host)?;
+    let Some(found) = user(session, &id).await? else { return Ok(None) };
+    let is_complete = auth::required_caps(session, pools, &found.caps).await? == found.caps;
+    Ok((!is_complete).then(|| format!("{host}: add the missing caps to client.lus.{id}")))
+}
+
 impl LiveCluster<'_> {
     /// Creates the user of a new daemon with the OSD caps of a deployed one, if there is any.
     async fn inherit_pools(&self, id: &DaemonId) -> Result<()> {
@@ -122,6 +134,8 @@ impl Platform for LiveCluster<'_> {
         let id = service::id(host)?;
         if user(self.session, &id).await?.is_none() {
             self.inherit_pools(&id).await?;
+        } else if let Some(change) = caps_change(self.session, host, self.pools).await? {
+            self.report(&change);
         }
         // With "-", the keyring goes into the reply, which is dropped.
         auth::run(self.session, &id, self.pools, Some(Path::new("-"))).await?;

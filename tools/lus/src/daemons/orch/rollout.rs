@@ -91,9 +91,9 @@ impl<P: Platform> Rollout<'_, P> {
                 }
             }
         }
-        let hosts = hosts.iter().cloned().collect();
-        if steps.is_empty() && (state.container.as_ref() != Some(container) || state.placement != hosts) {
-            self.place(&hosts, container).await?;
+        if steps.is_empty() && !state.specifies(hosts, container) {
+            self.platform.report(plan::SPECIFICATION_STEP);
+            self.place(&hosts.iter().cloned().collect(), container).await?;
         }
         done.extend(steps);
         Ok(done)
@@ -139,13 +139,14 @@ impl<P: Platform> Rollout<'_, P> {
         let action = if self.journal.deployments.contains_key(&host) { Action::Upgrade } else { Action::Add };
         // If somebody has changed the specification since, it is unknown what the daemon runs.
         let is_ours = state.container.as_ref().is_some_and(|current| current.runs_like(&pending.container));
-        if is_ours && !pending.is_undoing && has_begun(&state, &pending) {
+        let has_waited = is_ours && !pending.is_undoing && has_begun(&state, &pending);
+        if has_waited {
             match self.confirm(&host, &pending.container, &pending.deployed, &state).await? {
                 Ok(()) => return Ok(Some(Step { action, host })),
                 Err(why) => self.platform.report(&format!("{host}: {why}")),
             }
         }
-        let outcome = self.undo(pending).await?;
+        let outcome = self.undo(pending, has_waited).await?;
         self.platform.report(&format!("{host}: {outcome}"));
         Ok(None)
     }
@@ -191,7 +192,7 @@ impl<P: Platform> Rollout<'_, P> {
         }
         let Err(why) = self.confirm(host, container, &pending.deployed, &state).await? else { return Ok(()) };
         self.platform.report(&format!("{host}: {why}; rolling back"));
-        let outcome = self.undo(pending).await?;
+        let outcome = self.undo(pending, true).await?;
         let logs =
             command!("journalctl -u {}", format!("ceph-*@container.lus.{}.service", service::id(host)?));
         let message = format!(
@@ -251,8 +252,11 @@ impl<P: Platform> Rollout<'_, P> {
                 }
                 _ => {}
             }
-            let what =
-                if new.is_some() { "the daemon to be up and stable" } else { "cephadm to deploy the daemon" };
+            let what = if new.is_some() {
+                "the daemon to be up and stable"
+            } else {
+                "cephadm to deploy the daemon (see: ceph log last cephadm)"
+            };
             if let Err(late) = wait.pause(what, |line| self.platform.report(line)).await {
                 return Ok(Err(late.message));
             }
@@ -267,12 +271,13 @@ impl<P: Platform> Rollout<'_, P> {
         Ok(Ok(()))
     }
 
-    /// Returns a host to its state before `pending`, and describes the outcome.
-    async fn undo(&mut self, pending: Pending) -> Result<String> {
+    /// Returns a host to its state before `pending`, and describes the outcome. `has_waited` means that this
+    /// command has already given cephadm its time for the request.
+    async fn undo(&mut self, pending: Pending, has_waited: bool) -> Result<String> {
         self.journal.pending = Some(Pending { is_undoing: true, ..pending.clone() });
         let outcome = match self.journal.deployments.get(&pending.host).cloned() {
             Some(Deployment { container: good, .. }) => {
-                let outcome = self.restore(&pending, &good).await?;
+                let outcome = self.restore(&pending, &good, has_waited).await?;
                 self.keep_edits(&pending, &good).await?;
                 outcome
             }
@@ -299,7 +304,7 @@ impl<P: Platform> Rollout<'_, P> {
         }
     }
 
-    async fn restore(&mut self, pending: &Pending, good: &Container) -> Result<String> {
+    async fn restore(&mut self, pending: &Pending, good: &Container, has_waited: bool) -> Result<String> {
         let host = &pending.host;
         let hosts = self.platform.observe().await?.daemons.into_keys().chain([host.clone()]).collect();
         self.place(&hosts, good).await?;
@@ -308,6 +313,9 @@ impl<P: Platform> Rollout<'_, P> {
         let state = self.platform.observe().await?;
         if !has_begun(&state, pending) {
             return Ok("the gateway was not changed".to_owned());
+        }
+        if has_waited {
+            require_unscheduled(&state, host, good)?;
         }
         if good.runs_like(&pending.container) {
             return Ok("there is no other image to restore".to_owned());
@@ -320,7 +328,10 @@ impl<P: Platform> Rollout<'_, P> {
         }
         Ok(match self.confirm(host, good, &daemon.deployed, &state).await? {
             Ok(()) => format!("{} was restored", good.image),
-            Err(why) => format!("restoring {} failed too: {why}", good.image),
+            Err(why) => {
+                require_unscheduled(&self.platform.observe().await?, host, good)?;
+                format!("restoring {} failed too: {why}", good.image)
+            }
         })
     }
 
@@ -415,4 +426,18 @@ fn has_begun(state: &State, pending: &Pending) -> bool {
         Some(daemon) => daemon.is_scheduled || daemon.deployed != pending.deployed,
         None => state.placement.contains(&pending.host),
     }
+}
+
+/// Fails if cephadm still has a request for the host's daemon. It reports no error for a redeployment that fails before
+/// the container is started, as on a full disk. It retries instead, and no command cancels that.
+fn require_unscheduled(state: &State, host: &str, specified: &Container) -> Result<()> {
+    if !state.daemons.get(host).is_some_and(|daemon| daemon.is_scheduled) {
+        return Ok(());
+    }
+    let message = format!(
+        "cephadm has not redeployed the gateway on {host}; for the cause, see ceph log last cephadm; cephadm keeps \
+         trying, and will restart that gateway with {} without ok-to-stop, so keep the other gateways running",
+        specified.image
+    );
+    Err(Failure::new(Errno::EIO, message))
 }

@@ -16,8 +16,6 @@ use crate::cli::error::{Failure, Result};
 pub(super) const SERVICE: &str = "container.lus";
 /// The uid and gid of user `ceph` in the Ceph and LUS images.
 pub(super) const CEPH_UID: u32 = 167;
-/// The ports for NVMe/TCP I/O and discovery.
-const NVME_PORTS: [u16; 2] = [4420, 8009];
 const METRICS_PORT: u16 = 10009;
 /// The port for other daemons. cephadm opens only fixed ports, and an OSD may hold any port of Ceph's range.
 const PEER_PORT: u16 = 10010;
@@ -68,7 +66,8 @@ impl Container {
             // The capabilities are for floating portals. lusd passes them to lusd-portal-helper, and drops them.
             "args": ["--net=host", format!("--stop-timeout={STOP_TIMEOUT_S}"), "--cap-add=NET_ADMIN", "--cap-add=NET_RAW"],
             "envs": envs,
-            // cephadm's service discovery for Prometheus names the first port.
+            // cephadm's service discovery for Prometheus names the first port. The NVMe ports are left out, because
+            // cephadm refuses to deploy on a node where another program, such as ceph-nvmeof, has a listed port.
             "ports": [METRICS_PORT, 3260, PEER_PORT],
             "dirs": [RUN_DIR],
             "volume_mounts": {
@@ -97,16 +96,6 @@ impl Container {
         }
         next.envs.extend(self.pool().is_none().then(|| format!("{POOL_ENV}{pool}")));
         next
-    }
-
-    /// Adds the NVMe ports. They are not listed from the start, because cephadm refuses to deploy on a node where another
-    /// program, such as ceph-nvmeof, has a listed port.
-    pub(super) fn open_nvme_ports(&mut self) {
-        for port in NVME_PORTS {
-            if !self.ports.contains(&port) {
-                self.ports.push(port);
-            }
-        }
     }
 
     /// Drops 0.3's port if the daemon listens on another one. An OSD then holds it, which would fail a rollback.

@@ -37,6 +37,8 @@ struct Model {
     /// The state that cephadm stores: the service specification, and its cached status of each daemon.
     cephadm: State,
     scheduled: BTreeSet<String>,
+    /// Whether cephadm fails to carry out the scheduled redeployments, which then stay scheduled.
+    is_redeploy_failing: bool,
     due: Option<Instant>,
     gateways: BTreeMap<String, Gateway>,
     /// The hosts whose daemon is up in the LUS map but misses all probes, until it is deployed again.
@@ -58,8 +60,9 @@ impl Model {
         if self.due.take_if(|due| *due <= Instant::now()).is_none() {
             return;
         }
-        let (served, scheduled) =
-            (self.gateways.values().any(Gateway::serves), std::mem::take(&mut self.scheduled));
+        let served = self.gateways.values().any(Gateway::serves);
+        let scheduled =
+            if self.is_redeploy_failing { BTreeSet::new() } else { std::mem::take(&mut self.scheduled) };
         self.gateways.retain(|host, _| self.cephadm.placement.contains(host) && !scheduled.contains(host));
         self.cephadm.daemons.retain(|host, _| self.cephadm.placement.contains(host));
         self.outages += usize::from(served && !self.gateways.values().any(Gateway::serves));
@@ -271,6 +274,23 @@ async fn bad_container_image_is_tried_on_only_one_node_and_then_rolled_back() {
         assert_runs(&model, "a b", "old");
         assert_eq!(model.borrow().log[2..].join(", "), format!("b {image}, b old, c {image}"));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn redeployment_that_cephadm_keeps_retrying_is_reported_and_stays_in_the_journal() {
+    let model = cluster("a b").await;
+    model.borrow_mut().is_redeploy_failing = true;
+    for _ in 0..2 {
+        let begun = Instant::now();
+        let message = apply(&model, "a b", "new").await.unwrap_err().message;
+        assert!(message.contains("on b;") && message.contains("with old without ok-to-stop"), "{message}");
+        assert!(begun.elapsed() < Duration::from_secs(120), "the command has waited twice");
+        assert!(model.borrow().journal.pending.is_some());
+        assert_eq!(model.borrow().cephadm.container, Some(container("old")));
+    }
+    model.borrow_mut().is_redeploy_failing = false;
+    apply(&model, "a b", "new").await.unwrap();
+    assert_runs(&model, "a b", "new");
 }
 
 #[tokio::test(start_paused = true)]
