@@ -11,16 +11,18 @@
 //! The key is tested once more immediately before the restart.
 //!
 //! A container that mounts only the keyring file keeps the old, unlinked file when the node's copy is replaced. If the
-//! monitors reject that key, the daemon also takes its turn to restart. The container's entry point then ends the
-//! container (tools/container/lusd-of-host), and the next one mounts the new file.
+//! monitors reject that key, the daemon also restarts. The container's entry point then ends the container
+//! (tools/container/lusd-of-host), and the next one mounts the new file. The daemon cannot test that file, which may
+//! differ only in its caps, so it restarts only while all other daemons are up.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::{Code, HealthSubject, caps};
 use lusd_ceph::{Cluster, ClusterOptions, Error};
-use lusd_common::health::HealthChecks;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::{debug, info, warn};
 
@@ -37,6 +39,8 @@ const REFUSED_MAX: Duration = Duration::from_secs(300);
 /// How long the restart after a key change may be postponed to avoid disrupting hosts. The monitors accept the old key
 /// for longer than this.
 const RESTART_DEFERRAL_MAX: Duration = Duration::from_secs(600);
+/// How long the monitors may take to answer before they are assumed to have no quorum.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The candidate paths of the daemon's keyring, in search order.
 #[derive(Debug)]
@@ -110,19 +114,34 @@ impl KeyWatcher {
     pub async fn watch(self) -> EndReason {
         let keyring = Keyring::new(&self.options, &self.search_path);
         let remedy = caps::auth_command(&self.turn.me.id, &self.pool, &[]);
-        wait_for_restart_slot(&keyring, &self.turn, &remedy, &self).await;
+        let monitors =
+            LiveMonitors { options: self.options, control: self.control, idle: Arc::new(Semaphore::new(1)) };
+        wait_for_restart_slot(&keyring, &self.turn, &remedy, &monitors).await;
         EndReason::Rekeyed
     }
 }
 
-impl Monitors for KeyWatcher {
+struct LiveMonitors {
+    options: ClusterOptions,
+    control: Cluster,
+    /// Allows one request at a time. A request cannot be cancelled, and blocks a thread until a monitor answers.
+    idle: Arc<Semaphore>,
+}
+
+impl Monitors for LiveMonitors {
     async fn try_connect(&self) -> lusd_ceph::Result<()> {
         Cluster::connect(self.options.clone()).await?.shutdown().await;
         Ok(())
     }
 
     async fn has_quorum(&self) -> bool {
-        self.control.mon_command(r#"{"prefix":"fsid"}"#).await.is_ok()
+        let Ok(permit) = self.idle.clone().try_acquire_owned() else { return false };
+        let control = self.control.clone();
+        let request = tokio::spawn(async move {
+            let _permit = permit;
+            control.mon_command(r#"{"prefix":"fsid"}"#).await.is_ok()
+        });
+        matches!(tokio::time::timeout(QUORUM_TIMEOUT, request).await, Ok(Ok(true)))
     }
 }
 
@@ -134,17 +153,11 @@ async fn wait_for_restart_slot(
     monitors: &impl Monitors,
 ) {
     let mut first = keyring.keys().await;
-    loop {
-        until_changed(keyring, &mut first, &turn.health_checks, remedy, monitors).await;
+    while until_changed(keyring, &mut first, turn, remedy, monitors).await == NewKey::Tested {
         info!("the key in the keyring has changed");
         // The key may change again during a long wait. Test it again, or the restarted daemon might be unable to
         // connect.
-        let is_due = || async {
-            match monitors.try_connect().await {
-                Ok(()) => keyring.keys().await != first,
-                Err(error) => is_replaced_on_node(keyring, &error, monitors).await,
-            }
-        };
+        let is_due = || async { keyring.keys().await != first && monitors.try_connect().await.is_ok() };
         if turn.acquire(RESTART_DEFERRAL_MAX, "its key was changed", is_due).await {
             return;
         }
@@ -152,20 +165,30 @@ async fn wait_for_restart_slot(
     }
 }
 
-/// Returns whether a connection failed with `error` because the new key is in a file that this container cannot see.
-async fn is_replaced_on_node(keyring: &Keyring, error: &Error, monitors: &impl Monitors) -> bool {
-    error.is_permission_denied() && keyring.is_unlinked().await && monitors.has_quorum().await
+/// Returns whether the monitors reject the key although they have a quorum.
+async fn is_rejected_by_quorum(monitors: &impl Monitors) -> bool {
+    monitors.has_quorum().await
+        && monitors.try_connect().await.is_err_and(|error| error.is_permission_denied())
 }
 
-/// Resolves when the keyring's contents differ from `first` and the monitors accept the new key, or when the key [was
-/// replaced on the node](is_replaced_on_node). Raises a health check if the monitors keep rejecting the key.
+/// The reason for a restart.
+#[derive(PartialEq)]
+enum NewKey {
+    /// The keyring has a new key, which the monitors accept.
+    Tested,
+    /// The node has a newer file than this container. The daemon has already taken its turn to restart.
+    OnNode,
+}
+
+/// Resolves when there is a key other than `first`. Raises a health check if the monitors keep rejecting the key.
 async fn until_changed(
     keyring: &Keyring,
     first: &mut Vec<String>,
-    health_checks: &HealthChecks,
+    turn: &RollingRestart,
     remedy: &str,
     monitors: &impl Monitors,
-) {
+) -> NewKey {
+    let health_checks = &turn.health_checks;
     let (mut tried, mut refused, mut was_unlinked) = (Instant::now(), None, false);
     let mut tick = tokio::time::interval(KEY_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -186,11 +209,14 @@ async fn until_changed(
                 health_checks.clear(Code::DaemonKey, &HealthSubject::Daemon);
                 // A keyring without any key may be only partly written, so it does not count as a change.
                 if !now.is_empty() && now != *first {
-                    return;
+                    return NewKey::Tested;
                 }
             }
-            Err(error) if is_replaced_on_node(keyring, &error, monitors).await => return,
             Err(error) if is_key_error(&error) => {
+                if is_unlinked && is_rejected_by_quorum(monitors).await && turn.acquire_if_redundant().await {
+                    info!("the monitors reject the key, and the node has a newer keyring");
+                    return NewKey::OnNode;
+                }
                 let since = *refused.get_or_insert(tried);
                 if since.elapsed() < REFUSED_MAX {
                     debug!(%error, "the monitors reject the key");
@@ -199,7 +225,8 @@ async fn until_changed(
                 let place = keyring.display_path();
                 let advice = match is_unlinked {
                     true => {
-                        "the node has a newer file, so restart the daemon's container when it is ok to stop"
+                        "once cephadm has delivered the new key to the node, and the daemon is ok to stop, restart its \
+                         container with ceph orch daemon restart"
                             .to_owned()
                     }
                     false => format!("write the output of this command to that file: {remedy} -o -"),
@@ -228,10 +255,10 @@ mod tests {
     use std::cell::Cell;
     use std::fs::File;
     use std::os::fd::AsRawFd;
-    use std::sync::Arc;
 
     use lus_map::change::daemon;
     use lusd_ceph::Errno;
+    use lusd_common::health::HealthChecks;
 
     use super::*;
     use crate::map::rolling_restart::tests::{register, store};
@@ -302,10 +329,18 @@ mod tests {
         }
 
         async fn watch(&self) {
-            let keyring = self.keyring();
-            let mut first = keyring.keys().await;
-            let remedy = "lus daemon auth a";
-            until_changed(&keyring, &mut first, &self.health_checks, remedy, self).await;
+            self.watch_beside(&[]).await;
+        }
+
+        /// Watches the key of daemon `a`, in a map where the daemons `others` are up too.
+        async fn watch_beside(&self, others: &[&str]) {
+            let store = store().await;
+            let me = register(&store, "a", 1).await;
+            for (other, port) in others.iter().zip(2..) {
+                register(&store, other, port).await;
+            }
+            let turn = RollingRestart { store, me, health_checks: self.health_checks.clone() };
+            wait_for_restart_slot(&self.keyring(), &turn, "lus daemon auth a", self).await;
         }
 
         /// Returns true if the keyring watch ends within `time`, which is its signal to restart the daemon.
@@ -399,9 +434,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn daemon_in_a_container_takes_its_turn_to_restart_once_the_node_has_the_new_key() {
+    async fn daemon_in_a_container_restarts_for_a_new_keyring_only_while_all_others_are_up() {
         let (fixture, store) = (Fixture::in_container(), store().await);
         let (a, b) = (register(&store, "a", 1).await, register(&store, "b", 2).await);
+        register(&store, "c", 3).await;
         store.update(|map, origin| daemon::leave(map, origin, (&b.id, b.up_from))).await.unwrap();
         let restart =
             RollingRestart { store: store.clone(), me: a, health_checks: fixture.health_checks.clone() };
@@ -412,14 +448,27 @@ mod tests {
         fixture.replace("new");
         assert!(!fixture.ends_within(&mut watch, 6 * KEY_INTERVAL).await, "lus.b is restarting");
         store.update(|map, origin| daemon::retire(map, origin, (&b.id, b.up_from))).await.unwrap();
-        assert!(fixture.ends_within(&mut watch, 2 * KEY_INTERVAL).await);
+        assert!(!fixture.ends_within(&mut watch, 3 * RESTART_DEFERRAL_MAX).await, "lus.b has not returned");
+        assert!(fixture.reported().is_some());
+        register(&store, "b", 4).await;
+        assert!(fixture.ends_within(&mut watch, 6 * KEY_INTERVAL).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_daemon_warns_instead_of_restarting_for_a_keyring_that_it_cannot_test() {
+        let fixture = Fixture::in_container();
+        let mut watch = std::pin::pin!(fixture.watch());
+        fixture.monitors.set("new");
+        fixture.replace("old");
+        assert!(!fixture.ends_within(&mut watch, 3 * RESTART_DEFERRAL_MAX).await);
+        assert!(fixture.reported().unwrap().contains("ceph orch daemon restart"));
     }
 
     #[tokio::test(start_paused = true)]
     async fn daemon_in_a_container_keeps_running_if_a_restart_would_not_give_it_a_new_key() {
         let long = 2 * TRIAL_INTERVAL + REFUSED_MAX;
         let fixture = Fixture::in_container();
-        let mut watch = std::pin::pin!(fixture.watch());
+        let mut watch = std::pin::pin!(fixture.watch_beside(&["b"]));
         fixture.monitors.set("new");
         assert!(!fixture.ends_within(&mut watch, long).await, "the node does not have the new key");
         fixture.monitors.set("old");
@@ -428,6 +477,6 @@ mod tests {
         assert_eq!(fixture.reported(), None);
         fixture.has_quorum.set(false);
         assert!(!fixture.ends_within(&mut watch, long).await, "the monitors reject every key");
-        assert!(fixture.reported().unwrap().contains("restart the daemon's container"));
+        assert!(fixture.reported().unwrap().contains("restart its container"));
     }
 }

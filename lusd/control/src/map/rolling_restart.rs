@@ -51,12 +51,13 @@ impl RollingRestart {
         let taken = loop {
             let waited = begun.elapsed();
             let patient = waited < patience;
-            let mut asked = self.try_acquire(patient, false).await;
+            let blocker = |map: &LusMap, now| restart_blocker(map, &self.me, patient, now);
+            let mut asked = self.try_acquire(blocker, false).await;
             if let Ok(None) = asked {
                 if !is_due().await {
                     break false;
                 }
-                asked = self.try_acquire(patient, true).await;
+                asked = self.try_acquire(blocker, true).await;
             }
             match asked {
                 Ok(None) => break true,
@@ -79,13 +80,30 @@ impl RollingRestart {
         taken
     }
 
-    /// Returns the reason why this daemon cannot restart yet, if any. If there is none and `take` is set, marks the
-    /// daemon in the map as about to stop.
-    async fn try_acquire(&self, patient: bool, take: bool) -> Result<Option<String>, StoreError> {
+    /// Like [`acquire`](Self::acquire), for a restart from which the daemon may not return. Does not wait, and succeeds
+    /// only if there are other daemons and all of them are up, so that such restarts lose at most one daemon.
+    pub async fn acquire_if_redundant(&self) -> bool {
+        let blocker = |map: &LusMap, now| {
+            let is_redundant = map.daemons().count() > 1 && map.daemons().all(|daemon| daemon.state.is_up());
+            match is_redundant {
+                true => restart_blocker(map, &self.me, true, now),
+                false => Some("a daemon is down, or there is no other".to_owned()),
+            }
+        };
+        matches!(self.try_acquire(blocker, true).await, Ok(None))
+    }
+
+    /// Returns the reason from `blocker` why this daemon cannot restart yet, if any. If there is none and `take` is set,
+    /// marks the daemon in the map as about to stop.
+    async fn try_acquire(
+        &self,
+        blocker: impl Fn(&LusMap, Timestamp) -> Option<String> + Sync,
+        take: bool,
+    ) -> Result<Option<String>, StoreError> {
         let me = &self.me;
         let mut why = None;
         let asked = self.store.update(|map, origin| {
-            why = restart_blocker(map, me, patient, origin.when);
+            why = blocker(map, origin.when);
             match &why {
                 Some(why) => Ok(Change::Already { message: why.clone() }),
                 None if take => daemon::leave(map, origin, (&me.id, me.up_from)),
