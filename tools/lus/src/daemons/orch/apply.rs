@@ -82,7 +82,7 @@ impl ApplyArgs {
         let unreachable = self.check(cephadm, session.as_ref(), &state, &journal).await?;
         let installs_module = self.mgr_module && mgr_module::is_needed(cephadm, &journal).await?;
         if self.dry_run {
-            let container = self.container(global, cephadm).await?;
+            let container = self.container(global, cephadm, &journal).await?;
             return self.preview(session.as_ref(), state, journal, &container, installs_module).await;
         }
         let session = match session {
@@ -97,7 +97,7 @@ impl ApplyArgs {
         session.close().await;
         let done = format!("{} up with {}", count(self.hosts.len(), "gateway"), self.image);
         let steps = steps?;
-        let reply = self.reply(String::new(), &steps, installs_module).note(done);
+        let reply = self.reply(&[], &steps, installs_module).note(done);
         Ok(if steps.is_empty() {
             reply.note("no gateway was changed; a rebuilt image needs a new tag")
         } else {
@@ -155,10 +155,16 @@ impl ApplyArgs {
     }
 
     /// The container that all daemons should run in.
-    async fn container(&self, global: &Global, cephadm: &Cephadm<'_>) -> Result<Container> {
+    async fn container(
+        &self,
+        global: &Global,
+        cephadm: &Cephadm<'_>,
+        journal: &Journal,
+    ) -> Result<Container> {
         let fsid = cephadm.cluster.fsid();
         let deployed = cephadm.state().await?.container;
-        let base = deployed.unwrap_or_else(|| Container::new(&self.image, fsid, &global.lus_pool));
+        let new = Container::new(&self.image, fsid, &global.lus_pool);
+        let base = deployed.as_ref().map_or(&new, |current| journal.edited(current));
         let mut container = base.upgraded(&self.image, &global.lus_pool);
         match cephadm.init_image().await? {
             Some(image) => container.isolate_key(fsid, &image),
@@ -201,7 +207,7 @@ impl ApplyArgs {
         }
         lines.extend(installs_module.then(|| "install the manager module\n".to_owned()));
         let note = if lines.is_empty() { "nothing to do" } else { "dry run: nothing was changed" };
-        Ok(self.reply(lines.concat(), &steps, installs_module).note(note))
+        Ok(self.reply(&lines, &steps, installs_module).note(note))
     }
 
     async fn roll_out(
@@ -226,27 +232,32 @@ impl ApplyArgs {
                 journal.borrowed.insert(host.clone());
             }
         }
+        let container = self.container(global, cephadm, &journal).await?;
         let mut rollout = Rollout {
             platform: &platform,
             journal,
             timeout: cephadm.timeout,
             may_interrupt: self.yes_i_really_mean_it,
         };
-        let steps = rollout.apply(&self.hosts, &self.container(global, cephadm).await?).await?;
+        let steps = rollout.apply(&self.hosts, &container).await?;
         if installs_module {
             mgr_module::install(cephadm, &platform.store, &mut rollout.journal).await?;
         }
         Ok(steps)
     }
 
-    fn reply(&self, text: String, steps: &[Step], installs_module: bool) -> Reply {
-        let json = json!({
+    /// `changes` are the lines of a dry run.
+    fn reply(&self, changes: &[String], steps: &[Step], installs_module: bool) -> Reply {
+        let mut json = json!({
             "hosts": self.hosts,
             "image": self.image,
             "dry_run": self.dry_run,
             "steps": steps,
             "installs_mgr_module": installs_module,
         });
-        Reply::data(text, json)
+        if self.dry_run {
+            json["changes"] = changes.iter().map(|line| line.trim_end()).collect();
+        }
+        Reply::data(changes.concat(), json)
     }
 }

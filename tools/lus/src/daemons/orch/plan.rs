@@ -83,6 +83,19 @@ pub(super) struct Pending {
 }
 
 impl Journal {
+    /// The container that has the administrator's edits. During a rollback, the specification `current` lacks them.
+    pub(super) fn edited<'a>(&'a self, current: &'a Container) -> &'a Container {
+        let is_rolled_back = |pending: &&Pending| {
+            let good = self.deployments.get(&pending.host);
+            pending.is_undoing && good.is_some_and(|good| good.container == *current)
+        };
+        self.pending
+            .as_ref()
+            .filter(is_rolled_back)
+            .and_then(|pending| pending.previous.as_ref())
+            .unwrap_or(current)
+    }
+
     /// Takes in the daemons that were deployed by other means, such as `lus orch spec`.
     pub(super) fn adopt(&mut self, state: &State) {
         self.members.extend(state.daemons.keys().chain(&state.placement).cloned());

@@ -70,7 +70,7 @@ pub(super) struct Rollout<'a, P> {
 impl<P: Platform> Rollout<'_, P> {
     /// Runs `container` on exactly `hosts`. Returns the steps that this took.
     pub(super) async fn apply(&mut self, hosts: &[String], container: &Container) -> Result<Vec<Step>> {
-        let mut done = Vec::from_iter(self.resume().await?);
+        let mut done = Vec::from_iter(self.resume(hosts).await?);
         let state = self.settled().await?;
         self.journal.adopt(&state);
         let steps = plan::steps(&state, &self.journal, hosts, container);
@@ -126,13 +126,15 @@ impl<P: Platform> Rollout<'_, P> {
     }
 
     /// Finishes or undoes the deployment of an interrupted command. Returns its step if it has succeeded.
-    async fn resume(&mut self) -> Result<Option<Step>> {
+    async fn resume(&mut self, hosts: &[String]) -> Result<Option<Step>> {
         let Some(pending) = self.journal.pending.clone() else { return Ok(None) };
         let host = pending.host.clone();
         self.platform.report(&format!("{host}: continuing an interrupted deployment"));
         self.platform.refresh(&host).await?;
         let state = self.platform.observe().await?;
-        if !state.placement.contains(&host) && !state.daemons.contains_key(&host) {
+        let is_gone = !state.placement.contains(&host) && !state.daemons.contains_key(&host);
+        // A redeployment that cephadm keeps retrying must not prevent the removal of that gateway.
+        if is_gone || (!hosts.contains(&host) && is_scheduled(&state, &host)) {
             self.journal.pending = None;
             return Ok(None);
         }
@@ -428,10 +430,14 @@ fn has_begun(state: &State, pending: &Pending) -> bool {
     }
 }
 
+fn is_scheduled(state: &State, host: &str) -> bool {
+    state.daemons.get(host).is_some_and(|daemon| daemon.is_scheduled)
+}
+
 /// Fails if cephadm still has a request for the host's daemon. It reports no error for a redeployment that fails before
 /// the container is started, as on a full disk. It retries instead, and no command cancels that.
 fn require_unscheduled(state: &State, host: &str, specified: &Container) -> Result<()> {
-    if !state.daemons.get(host).is_some_and(|daemon| daemon.is_scheduled) {
+    if !is_scheduled(state, host) {
         return Ok(());
     }
     let message = format!(

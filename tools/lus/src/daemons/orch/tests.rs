@@ -294,6 +294,30 @@ async fn redeployment_that_cephadm_keeps_retrying_is_reported_and_stays_in_the_j
 }
 
 #[tokio::test(start_paused = true)]
+async fn gateway_that_cephadm_cannot_redeploy_can_be_replaced() {
+    let model = cluster("a b").await;
+    model.borrow_mut().is_redeploy_failing = true;
+    apply(&model, "a b", "new").await.unwrap_err();
+    apply(&model, "a c", "old").await.unwrap();
+    let model = model.borrow();
+    assert!(model.gateways.keys().eq(&names("a c")), "{:?}", model.log);
+    assert!(model.journal.pending.is_none() && model.outages == 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unfinished_rollback_keeps_the_admins_edits_unless_there_are_newer_ones() {
+    let (model, edited) = (cluster("a b").await, container("old").upgraded("old", "edited"));
+    model.borrow_mut().cephadm.container = Some(edited.clone());
+    model.borrow_mut().is_redeploy_failing = true;
+    apply(&model, "a b", "new").await.unwrap_err();
+    let (model, newer) = (model.borrow(), container("old").upgraded("old", "newer"));
+    let current = model.cephadm.container.as_ref().unwrap();
+    assert_ne!(*current, edited);
+    assert_eq!(*model.journal.edited(current), edited);
+    assert_eq!(*model.journal.edited(&newer), newer);
+}
+
+#[tokio::test(start_paused = true)]
 async fn rollback_without_a_journal_restores_the_running_container_image_not_the_one_in_the_spec() {
     let model = cluster("a b").await;
     model.borrow_mut().journal = Journal::default();
