@@ -29,7 +29,7 @@ pub(crate) fn require_persistent(path: &Path) -> Result<()> {
     }
     Err(Failure::invalid(format!(
         "{} is inside cephadm's container, and would be deleted when this command ends; \
-         give a relative path, and mount the current directory with the option -v \"$PWD:/cwd\" of cephadm shell",
+         give a relative path below the current directory, which cephadm shell must mount with -v \"$PWD:/cwd\"",
         path.display()
     )))
 }

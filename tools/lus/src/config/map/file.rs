@@ -11,6 +11,7 @@ use lus_map::backup::BACKUP_BYTES_MAX;
 use lusd_ceph::Errno;
 
 use crate::cli::error::{Failure, Result};
+use crate::cli::replace;
 
 /// File mode of a map backup, before the umask.
 pub(super) const MODE: u32 = 0o644;
@@ -101,6 +102,9 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>> {
 pub(super) fn write(path: &Path, text: &str, mode: u32) -> Result<()> {
     if path.is_dir() {
         return Err(Failure::new(Errno::EISDIR, format!("{} is a directory", path.display())));
+    }
+    if replace::is_special(path) {
+        return Err(Failure::invalid(format!("{} is not a regular file; name another file", path.display())));
     }
     if let Some(folder) =
         path.parent().filter(|it| !it.as_os_str().is_empty() && matches!(it.try_exists(), Ok(false)))

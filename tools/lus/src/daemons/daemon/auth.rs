@@ -13,9 +13,9 @@ use lusd_ceph::Errno;
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::cli::container;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::Reply;
+use crate::cli::{container, replace};
 use crate::cluster::caps::{PoolNames, User, places, user};
 use crate::cluster::session::Session;
 
@@ -88,7 +88,7 @@ pub(crate) async fn run(
     if container::is_temporary(&path) {
         return Ok(Reply::data("", data)
             .note(message)
-            .note("no keyring was written inside cephadm's container"));
+            .note("no keyring was written inside cephadm's container; if you need one, pass -o FILE"));
     }
     let is_written = write(&path, &keyring, &entity, owner_above(&path).filter(|_| out.is_none()))?;
     (data["keyring"], data["changed"]) = (json!(path), json!(changed || is_written));
@@ -231,9 +231,7 @@ fn write(path: &Path, keyring: &str, entity: &str, owner: Option<(u32, u32)>) ->
             ),
         )
     };
-    // Replace only regular files: renaming the new keyring over a device node such as /dev/null would break the whole
-    // machine.
-    if fs::metadata(path).is_ok_and(|there| !there.is_file()) {
+    if replace::is_special(path) {
         let why = format!(
             "{} is not a regular file and was not replaced; use -o - to write to stdout",
             path.display()
