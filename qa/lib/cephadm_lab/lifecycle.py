@@ -35,6 +35,7 @@ def _use_alias(gateways: Gateways) -> None:
     gateways.run(f"cd $(mktemp -d); {alias} map backup map.json; {alias} map backup --keep 2 nightly; test -s map.json; test -s nightly/lus-map-*.json")
     for command in ("map backup --keep 2 /var/backups/lus", "report ../report.tar.gz", "daemon auth gw3 -o /root/gw3.keyring"):
         gateways.run(f"{alias} {command}", errno.EINVAL, "would be deleted")
+    gateways.run(f"{alias} map backup /dev/stdout", errno.EINVAL, "not a regular file")
     qa.require("client.lus.gw3" not in gateways.admin.run("ceph auth ls"), "a refused command created a user")
     gateways.run(f"{alias} daemon auth gw1", says="no keyring was written")
     shell = alias.removesuffix(" lus")
@@ -62,7 +63,11 @@ def deploy(gateways: Gateways) -> None:
     gateways.ensure_disk()
     for build in (commands[0], commands[0].replace("localhost/", "")):
         gateways.run(f"cd /lab/checkout; {build}", 1, "choose a new tag")
+    # An admin node without a gateway: its container engine lists nothing.
+    gateways.run(f"cd /lab/checkout; stub=$(mktemp -d); ln -s /bin/true $stub/podman; PATH=$stub:$PATH {commands[0]}", 1, "choose a new tag")
     _use_alias(gateways)
+    (backup,) = _manual("Backups")
+    gateways.run(f"rm -rf /root/lus-backups; {backup} </dev/null; test -s /root/lus-backups/lus-map-*.json")
     before = gateways.up()
     gateways.run(gateways.apply(image=image))
     qa.require(gateways.up() == before, "a repeated apply restarted a daemon")
@@ -174,6 +179,7 @@ def remove_and_add(gateways: Gateways) -> None:
     with gateways.writing() as host:
         lab.gw1.run("ceph osd pool create spare 1; rbd pool init spare")
         gateways.run(f"{gateways.apply(image=image)} --pool spare/tenant --dry-run", says="add the missing caps to client.lus.gw2")
+        qa.require(len(lab.query(f"{gateways.apply(image=image)} --pool spare/tenant --dry-run")["changes"]) == 2, "the JSON lacks the changes of caps")
         gateways.run(f"{gateways.apply('gw1', image)} --pool spare/tenant", says="add the missing caps to client.lus.gw1")
         _require_gone(gateways, lab.gw2)
         gateways.run(gateways.apply("gw1", "localhost/lus:other"), errno.EBUSY, "no other daemon")
