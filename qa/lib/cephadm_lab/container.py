@@ -94,6 +94,10 @@ def rotate_keys(gateways: Gateways) -> None:
     eventually("cephadm delivers the key", lambda: key in lab.gw2.attempt(f"cat /var/lib/ceph/{gateways.fsid}/config/ceph.client.lus.gw2.keyring").stdout)
     lab.gw2.run("kill -KILL $(pidof lusd)")
     eventually("lus.gw2 is back", lambda: key in _mounted_keyring(gateways, lab.gw2) and "gw2" in gateways.up())
+    apply = gateways.apply(image=gateways.running_image())
+    lab.gw1.run("ceph orch client-keyring rm client.lus.gw2")
+    eventually("a dry run shows the missing keyring", lambda: "gw2: deliver the keyring" in lab.gw1.run(f"{apply} --dry-run"))
+    gateways.run(apply, says="delivering the keyring")
 
 
 def _cut_gw2(lab: Lab) -> None:

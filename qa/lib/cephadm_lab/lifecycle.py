@@ -182,6 +182,7 @@ def remove_and_add(gateways: Gateways) -> None:
         qa.require(len(lab.query(f"{gateways.apply(image=image)} --pool spare/tenant --dry-run")["changes"]) == 2, "the JSON lacks the changes of caps")
         gateways.run(f"{gateways.apply('gw1', image)} --pool spare/tenant", says="add the missing caps to client.lus.gw1")
         _require_gone(gateways, lab.gw2)
+        gateways.run(f"{gateways.apply('gw1', 'localhost/lus:other')} --dry-run", says="needs --yes-i-really-mean-it")
         gateways.run(gateways.apply("gw1", "localhost/lus:other"), errno.EBUSY, "no other daemon")
         with _port_in_use(lab.gw2, 3260):
             gateways.run(gateways.apply(image=image), errno.EIO, "already in use")

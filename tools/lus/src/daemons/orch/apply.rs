@@ -9,7 +9,7 @@ use lusd_ceph::Errno;
 use serde_json::json;
 
 use super::cephadm::Cephadm;
-use super::plan::{self, Journal, SPECIFICATION_STEP, State, Step};
+use super::plan::{self, Action, Journal, SPECIFICATION_STEP, State, Step};
 use super::platform::{LiveCluster, caps_change, is_running, require_redundant, with_liveness};
 use super::rollout::Rollout;
 use super::service::{self, Container, SERVICE};
@@ -83,7 +83,9 @@ impl ApplyArgs {
         let installs_module = self.mgr_module && mgr_module::is_needed(cephadm, &journal).await?;
         if self.dry_run {
             let container = self.container(global, cephadm, &journal).await?;
-            return self.preview(session.as_ref(), state, journal, &container, installs_module).await;
+            return self
+                .preview(cephadm, session.as_ref(), state, journal, &container, installs_module)
+                .await;
         }
         let session = match session {
             Some(session) => session,
@@ -99,7 +101,7 @@ impl ApplyArgs {
         let steps = steps?;
         let reply = self.reply(&[], &steps, installs_module).note(done);
         Ok(if steps.is_empty() {
-            reply.note("no gateway was changed; a rebuilt image needs a new tag")
+            reply.note("the gateways already had this image name; a rebuilt image needs a new tag")
         } else {
             reply
         })
@@ -177,6 +179,7 @@ impl ApplyArgs {
 
     async fn preview(
         &self,
+        cephadm: &Cephadm<'_>,
         session: Option<&Session>,
         mut state: State,
         mut journal: Journal,
@@ -197,6 +200,9 @@ impl ApplyArgs {
         if let Some(session) = session {
             for host in &self.hosts {
                 lines.extend(caps_change(session, host, &self.pools).await?.map(|line| line + "\n"));
+                if state.daemons.contains_key(host) && !cephadm.has_keyring(host).await? {
+                    lines.push(format!("{host}: deliver the keyring\n"));
+                }
             }
         }
         journal.adopt(&state);
@@ -207,7 +213,15 @@ impl ApplyArgs {
         }
         lines.extend(installs_module.then(|| "install the manager module\n".to_owned()));
         let note = if lines.is_empty() { "nothing to do" } else { "dry run: nothing was changed" };
-        Ok(self.reply(&lines, &steps, installs_module).note(note))
+        let reply = self.reply(&lines, &steps, installs_module).note(note);
+        let restarts_only_gateway =
+            matches!(steps[..], [Step { action: Action::Upgrade, .. }]) && state.daemons.len() == 1;
+        Ok(match restarts_only_gateway && !self.yes_i_really_mean_it {
+            true => reply.note(
+                "restarting the only gateway interrupts its hosts, and then needs --yes-i-really-mean-it",
+            ),
+            false => reply,
+        })
     }
 
     async fn roll_out(

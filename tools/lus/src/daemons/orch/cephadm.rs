@@ -306,18 +306,20 @@ impl Cephadm<'_> {
         } else if !is_wanted && entry.is_some() {
             print_stderr(format_args!("{host}: removing the keyring of {entity}"));
             self.change_keyrings(json!({"prefix": "orch client-keyring rm", "entity": entity})).await?;
-        } else if self.has_keyring(host, &entity).await? != is_wanted {
+        } else if self.has_keyring(host).await? != is_wanted {
             // Wake cephadm, which does not notice that a missing user has been created.
             self.refresh(host).await?;
         }
         let mut wait = Wait::new(self.timeout);
-        while self.has_keyring(host, &entity).await? != is_wanted {
+        while self.has_keyring(host).await? != is_wanted {
             self.pause(&mut wait, &format!("cephadm to update the keyrings on {host}")).await?;
         }
         Ok(())
     }
 
-    async fn has_keyring(&self, host: &str, entity: &str) -> Result<bool> {
+    /// Whether cephadm has delivered the keyring of a host's daemon.
+    pub(super) async fn has_keyring(&self, host: &str) -> Result<bool> {
+        let entity = format!("client.lus.{}", service::id(host)?);
         let record = self.host_record(host).await?;
         Ok(record["last_client_files"].get(format!("/etc/ceph/ceph.{entity}.keyring")).is_some())
     }

@@ -160,7 +160,12 @@ pub(super) fn steps(state: &State, journal: &Journal, hosts: &[String], containe
     let removals = surplus.map(|host| Step { action: Action::Remove, host: host.clone() });
     let mut steps: Vec<Step> = hosts.iter().filter_map(needed).chain(removals).collect();
     steps.sort_by_key(|step| {
-        (step.action, state.daemons.get(&step.host).is_some_and(|daemon| daemon.is_leader))
+        let daemon = state.daemons.get(&step.host);
+        // No other gateway may stop while cephadm keeps retrying a redeployment, so that gateway is removed first.
+        let blocks_upgrades =
+            step.action == Action::Remove && daemon.is_some_and(|daemon| daemon.is_scheduled);
+        let stage = if blocks_upgrades { Action::Add } else { step.action };
+        (stage, step.action, daemon.is_some_and(|daemon| daemon.is_leader))
     });
     steps
 }

@@ -102,7 +102,7 @@ impl<P: Platform> Rollout<'_, P> {
     /// Tells the user if a failure has left a deployment half done.
     fn explain(&self, mut failure: Failure) -> Failure {
         if self.journal.pending.is_some() && failure.errno != Errno::ECANCELED {
-            failure.message += "; the deployment is neither finished nor rolled back, so repeat the command";
+            failure.message += "; the deployment is neither finished nor rolled back, so remove the cause and repeat the command";
         }
         failure
     }

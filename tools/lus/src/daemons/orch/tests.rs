@@ -37,8 +37,8 @@ struct Model {
     /// The state that cephadm stores: the service specification, and its cached status of each daemon.
     cephadm: State,
     scheduled: BTreeSet<String>,
-    /// Whether cephadm fails to carry out the scheduled redeployments, which then stay scheduled.
-    is_redeploy_failing: bool,
+    /// The hosts on which cephadm fails to carry out a redeployment, which then stays scheduled.
+    stuck: BTreeSet<String>,
     due: Option<Instant>,
     gateways: BTreeMap<String, Gateway>,
     /// The hosts whose daemon is up in the LUS map but misses all probes, until it is deployed again.
@@ -61,8 +61,8 @@ impl Model {
             return;
         }
         let served = self.gateways.values().any(Gateway::serves);
-        let scheduled =
-            if self.is_redeploy_failing { BTreeSet::new() } else { std::mem::take(&mut self.scheduled) };
+        let scheduled = &self.scheduled - &self.stuck;
+        self.scheduled.retain(|host| self.stuck.contains(host));
         self.gateways.retain(|host, _| self.cephadm.placement.contains(host) && !scheduled.contains(host));
         self.cephadm.daemons.retain(|host, _| self.cephadm.placement.contains(host));
         self.outages += usize::from(served && !self.gateways.values().any(Gateway::serves));
@@ -279,7 +279,7 @@ async fn bad_container_image_is_tried_on_only_one_node_and_then_rolled_back() {
 #[tokio::test(start_paused = true)]
 async fn redeployment_that_cephadm_keeps_retrying_is_reported_and_stays_in_the_journal() {
     let model = cluster("a b").await;
-    model.borrow_mut().is_redeploy_failing = true;
+    model.borrow_mut().stuck.extend(names("b"));
     for _ in 0..2 {
         let begun = Instant::now();
         let message = apply(&model, "a b", "new").await.unwrap_err().message;
@@ -288,27 +288,29 @@ async fn redeployment_that_cephadm_keeps_retrying_is_reported_and_stays_in_the_j
         assert!(model.borrow().journal.pending.is_some());
         assert_eq!(model.borrow().cephadm.container, Some(container("old")));
     }
-    model.borrow_mut().is_redeploy_failing = false;
+    model.borrow_mut().stuck.clear();
     apply(&model, "a b", "new").await.unwrap();
     assert_runs(&model, "a b", "new");
 }
 
 #[tokio::test(start_paused = true)]
 async fn gateway_that_cephadm_cannot_redeploy_can_be_replaced() {
-    let model = cluster("a b").await;
-    model.borrow_mut().is_redeploy_failing = true;
-    apply(&model, "a b", "new").await.unwrap_err();
-    apply(&model, "a c", "old").await.unwrap();
-    let model = model.borrow();
-    assert!(model.gateways.keys().eq(&names("a c")), "{:?}", model.log);
-    assert!(model.journal.pending.is_none() && model.outages == 0);
+    for image in ["old", "new"] {
+        let model = cluster("a b").await;
+        model.borrow_mut().stuck.extend(names("b"));
+        apply(&model, "a b", "new").await.unwrap_err();
+        apply(&model, "a c", image).await.unwrap();
+        // cephadm keeps the request for a daemon that it has removed.
+        assert!(model.borrow_mut().scheduled.remove("b"));
+        assert_runs(&model, "a c", image);
+    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn unfinished_rollback_keeps_the_admins_edits_unless_there_are_newer_ones() {
     let (model, edited) = (cluster("a b").await, container("old").upgraded("old", "edited"));
     model.borrow_mut().cephadm.container = Some(edited.clone());
-    model.borrow_mut().is_redeploy_failing = true;
+    model.borrow_mut().stuck.extend(names("b"));
     apply(&model, "a b", "new").await.unwrap_err();
     let (model, newer) = (model.borrow(), container("old").upgraded("old", "newer"));
     let current = model.cephadm.container.as_ref().unwrap();
