@@ -46,7 +46,7 @@ def stage(root: pathlib.Path, bin_dir: pathlib.Path) -> None:
         _with_parents(root / path).write_text(output_of(lus, "completion", shell) + "\n")
     man.mkdir(parents=True)
     output_of(lus, "man", man)
-    output_of("help2man", "--no-info", "--section=8", "--manual=LUS", "--name=iSCSI gateway of a Ceph cluster", f"--output={man / 'lusd.8'}", lusd)
+    output_of("help2man", "--no-info", "--section=8", "--manual=LUS", "--name=Ceph iSCSI and NVMe/TCP gateway", f"--output={man / 'lusd.8'}", lusd)
     _copy_files(modules.OURS, root / "usr/share/ceph/mgr/lus")
     _copy_files(TOOLS / "monitoring", root / "usr/share/lus/monitoring")
 

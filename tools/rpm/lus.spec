@@ -14,7 +14,7 @@
 Name:           lus
 Version:        %{lus_version}
 Release:        1
-Summary:        Admin command for the iSCSI gateways of a Ceph cluster
+Summary:        Admin command for the LUS iSCSI and NVMe/TCP gateways
 License:        Apache-2.0
 Group:          System/Filesystems
 Packager:       %{lus_packager}
@@ -24,11 +24,12 @@ Requires:       librbd1 >= 2:16.2
 Suggests:       ceph-common
 
 %description
-The command lus creates targets, hosts and logical units, and shows their
-state. It works directly on the cluster, also when no daemon runs.
+The command lus creates iSCSI targets, NVMe subsystems, hosts and logical
+units, and shows their state. It works directly on the Ceph cluster, also when
+no daemon runs.
 
 %package -n lusd
-Summary:        Gateway that serves the RBD images of a Ceph cluster over iSCSI
+Summary:        Gateway that serves Ceph RBD images over iSCSI and NVMe/TCP
 # ceph-common has the user ceph, /run/ceph and /var/log/ceph.
 Requires:       ceph-common >= 2:16.2
 Requires:       librados2 >= 2:16.2
@@ -42,8 +43,8 @@ Recommends:     ceph-base
 Recommends:     lus
 
 %description -n lusd
-The daemon lusd serves RBD images as iSCSI disks. Several daemons share the
-disks, and each disk is reached through all of them.
+The daemon lusd serves RBD images over iSCSI and NVMe/TCP. Several daemons
+share the disks, and each disk is reached through all of them.
 
 %package -n ceph-mgr-lus
 Summary:        LUS in the health of a Ceph cluster
@@ -51,11 +52,11 @@ BuildArch:      noarch
 Requires:       ceph-mgr >= 2:16.2
 
 %description -n ceph-mgr-lus
-A module for the Ceph manager. It adds the problems of the iSCSI gateways to
+A module for the Ceph manager. It adds the problems of the LUS gateways to
 the status and the health of the cluster.
 
 %package host
-Summary:        Settings for Linux hosts with disks of LUS
+Summary:        Settings for Linux hosts with iSCSI disks of LUS
 BuildArch:      noarch
 Recommends:     device-mapper-multipath
 Recommends:     iscsi-initiator-utils
