@@ -6,6 +6,7 @@ import re
 import tempfile
 import unittest
 
+import benchmark_chart
 import check_table
 import links
 
@@ -49,6 +50,15 @@ class CheckTableTest(unittest.TestCase):
     def test_summary_is_the_first_paragraph(self):
         self.assertEqual(check_table.summary('#!/usr/bin/python3\n"""One\na|b.\n\nUsage."""\n'), "One a\\|b.")
         self.assertEqual(check_table.summary("#!/bin/sh\n# One\n# two.\n# tier: gate\n"), "One two.")
+
+
+class ChartTest(unittest.TestCase):
+    def test_chart_is_current(self):
+        drawn = benchmark_chart.draw(benchmark_chart.PAGE.read_text())
+        self.assertTrue(drawn == benchmark_chart.CHART.read_text(), "run: python3 tools/lib/benchmark_chart.py")
+
+    def test_a_bar_is_the_worse_median_without_its_range(self):
+        self.assertEqual([benchmark_chart.ratio(cell) for cell in ("0.97 [0.91..1.05]", "1.38, 1.44")], [0.97, 1.44])
 
 
 class ExitCodesTest(unittest.TestCase):
