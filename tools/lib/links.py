@@ -25,15 +25,20 @@ def anchors(page: str) -> set[str]:
     return {f"{name}-{index}" if index else name for name, count in counts.items() for index in range(count)}
 
 
+def relative_links(page: str) -> list[str]:
+    """The destinations of a page's links and images, without URLs."""
+    prose = re.sub(r"`[^`\n]*`", "", FENCED.sub("", page))
+    return [link for link in LINK.findall(prose) if not re.match(r"[a-z]+:", link)]
+
+
 def references(root: pathlib.Path) -> Iterator[tuple[pathlib.Path, pathlib.Path, str]]:
     """Each reference below `root`: the file that has it, its destination, and its anchor or ""."""
     for path in _files(root):
         text = path.read_text(errors="replace")
         if path.suffix == ".md":
-            for link in LINK.findall(re.sub(r"`[^`\n]*`", "", FENCED.sub("", text))):
-                if not re.match(r"[a-z]+:", link):
-                    name, _, anchor = link.partition("#")
-                    yield path, path.parent / name if name else path, anchor
+            for link in relative_links(text):
+                name, _, anchor = link.partition("#")
+                yield path, path.parent / name if name else path, anchor
             text = LINK.sub("]", text)
         # A backslash continues a Rust string on the next line.
         for section, mention in MENTION.findall(re.sub(r"\\\n\s*", "", text)) if "doc/" in text else ():

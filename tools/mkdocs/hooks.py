@@ -1,0 +1,31 @@
+"""MkDocs hooks for the search: it prefers the pages for users, and works without a web server."""
+
+import json
+import pathlib
+from collections.abc import Mapping
+from typing import Any
+
+# Browsers refuse to start a worker from a file: URL, but start one from a blob.
+SCRIPT = """if (location.protocol === "file:") {
+  window.Worker = class extends Worker {
+    constructor() { super(URL.createObjectURL(new Blob([%s]))); }
+  };
+}
+"""
+
+
+def on_page_markdown(markdown: str, page: Any, **_: object) -> str:
+    """Weights a page in the search results."""
+    name = page.file.src_uri
+    if name == "doc/troubleshooting.md":
+        page.meta["search"] = {"boost": 2}
+    elif name != "README.md" and (name.startswith("doc/internals/") or not name.startswith("doc/")):
+        page.meta["search"] = {"boost": 0.2}
+    return markdown
+
+
+def on_post_build(config: Mapping[str, Any]) -> None:
+    """Embeds the theme's only worker in the script that each page loads first."""
+    site = pathlib.Path(config["site_dir"])
+    (worker,) = site.glob("assets/javascripts/workers/*.js")
+    (site / config["extra"]["polyfills"][0]).write_text(SCRIPT % json.dumps(worker.read_text()))
