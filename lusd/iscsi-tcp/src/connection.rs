@@ -39,8 +39,8 @@ use lusd_tasks::response;
 use lusd_tasks::session::Session;
 use lusd_tasks::task_set::{ConnectionInfo, Event, Flow, TaskContext, Tasks};
 use lusd_tcp::socket::{SocketSet, TimedSocket};
+use lusd_tcp::stream::Stream;
 use smallvec::SmallVec;
-use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tracing::{Instrument, debug, info, info_span, warn};
 
@@ -123,20 +123,31 @@ macro_rules! task_context {
 /// Serves an accepted connection until it closes.
 async fn serve(shard: &Rc<Shard>, accepted: Accepted) {
     let Accepted { service, stream, replay, via } = accepted;
+    let portal = stream.local_addr();
+    match Stream::from_std(stream) {
+        Ok(stream) => serve_stream(shard, service, stream, replay, via).await,
+        Err(err) => {
+            let at = portal.map_or_else(|_| "a portal".to_owned(), |portal| portal.to_string());
+            shard.service.health_checks.raise_full(&at, format!("hosts cannot connect to {at}: {err}"));
+            warn!(%err, "cannot serve a connection");
+        }
+    }
+}
+
+/// Serves the connection on `stream` until it closes. The other arguments are the fields of [`Accepted`].
+pub async fn serve_stream(
+    shard: &Rc<Shard>,
+    service: Arc<IscsiService>,
+    stream: Stream,
+    replay: Option<LoginReplay>,
+    via: Option<ForwardingPeer>,
+) {
     let peer = match stream.peer_addr() {
         Ok(peer) => peer,
         Err(err) => return debug!(%err, "connection closed before it could be served"),
     };
-    let (span, portal) = (info_span!("connection", %peer), stream.local_addr());
+    let span = info_span!("connection", %peer);
     async {
-        let stream = match stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)) {
-            Ok(stream) => stream,
-            Err(err) => {
-                let at = portal.map_or_else(|_| "a portal".to_owned(), |portal| portal.to_string());
-                shard.service.health_checks.raise_full(&at, format!("hosts cannot connect to {at}: {err}"));
-                return warn!(%err, "cannot serve a connection");
-            }
-        };
         let mut connection = Connection::new(shard.clone(), service, stream, peer.ip(), replay, via);
         let end = connection.run().await;
         if let End::MoveToShard(shard) = end {
@@ -216,7 +227,7 @@ impl Connection {
     fn new(
         shard: Rc<Shard>,
         service: Arc<IscsiService>,
-        stream: TcpStream,
+        stream: Stream,
         peer: IpAddr,
         replay: Option<LoginReplay>,
         via: Option<ForwardingPeer>,
@@ -242,7 +253,7 @@ impl Connection {
             }
         }
         let keep = service.keep_floating.get().filter(|_| port.is_some_and(|port| port.is_floating));
-        let kept = keep.map(|keep| keep(stream.as_fd()));
+        let kept = keep.zip(stream.tcp()).map(|(keep, socket)| keep(socket.as_fd()));
         let iscsi = if via.is_some() { &service.peer_protocol } else { &service.limits.protocol };
         let now = clock::now();
         let address = address_of(&stream);
@@ -641,6 +652,6 @@ async fn until(time: Option<Instant>) {
 }
 
 /// Returns the peer's IP address, or the unspecified address if the peer has disconnected.
-fn address_of(stream: &TcpStream) -> std::net::IpAddr {
+fn address_of(stream: &Stream) -> std::net::IpAddr {
     stream.peer_addr().map_or(std::net::Ipv4Addr::UNSPECIFIED.into(), |peer| peer.ip())
 }

@@ -3,7 +3,7 @@
 use lus_map::Epoch;
 use lusd_tasks::registry::PortEpoch;
 use std::cell::{Cell, RefCell};
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IoSlice};
 use std::rc::Rc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use lusd_iscsi::initiator::{Command, Initiator, InitiatorConfig, InitiatorEvent}
 use lusd_iscsi::{Isid, TmfFunction, TmfResponse};
 use lusd_tasks::controller::ControllerKey;
 use lusd_tasks::forward::{IsNeeded, PeerFuture, PeerLogin, PeerSession, Reply, SharedRouter};
-use tokio::net::TcpStream;
+use lusd_tcp::stream::Stream;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::{debug, info};
@@ -83,6 +83,22 @@ pub fn open_peer_session(
     login: PeerLogin,
     is_needed: IsNeeded,
 ) -> Rc<dyn PeerSession> {
+    let (connector, peer) = (router.clone(), to.clone());
+    let stream = Box::pin(async move { Stream::from_std(connector.connect(&peer).await?) });
+    open_peer_session_on(stream, router, to, login, is_needed)
+}
+
+/// Resolves to a stream that is connected to a peer daemon.
+type PeerStream = PeerFuture<'static, io::Result<Stream>>;
+
+/// Like [`open_peer_session`], on a stream that the caller connects.
+pub fn open_peer_session_on(
+    stream: PeerStream,
+    router: SharedRouter,
+    to: InstanceKey,
+    login: PeerLogin,
+    is_needed: IsNeeded,
+) -> Rc<dyn PeerSession> {
     let ask = InitiatorConfig {
         alias: encode_alias(&login),
         initiator: login.initiator,
@@ -91,7 +107,7 @@ pub fn open_peer_session(
         max_recv_data_segment_length: RECV_BYTES,
         digests: true,
     };
-    IscsiPeerSession::start(router, to, ask, is_needed)
+    IscsiPeerSession::start(stream, router, to, ask, is_needed)
 }
 
 /// The queues between the code that forwards a host's commands and the task that drives the iSCSI session with the
@@ -110,7 +126,13 @@ struct IscsiPeerSession {
 
 impl IscsiPeerSession {
     /// Starts a session with the peer `to`. The session runs until it is closed, fails or is no longer needed.
-    fn start(router: SharedRouter, to: InstanceKey, ask: InitiatorConfig, is_needed: IsNeeded) -> Rc<Self> {
+    fn start(
+        stream: PeerStream,
+        router: SharedRouter,
+        to: InstanceKey,
+        ask: InitiatorConfig,
+        is_needed: IsNeeded,
+    ) -> Rc<Self> {
         let handle = Rc::new(Self {
             commands: RefCell::default(),
             functions: RefCell::default(),
@@ -123,7 +145,7 @@ impl IscsiPeerSession {
         let held = handle.clone();
         tokio::task::spawn_local(async move {
             let mut session = Driver::new(ask);
-            match session.run(&held, &router, &to, &is_needed).await {
+            match session.run(stream, &held, &router, &to, &is_needed).await {
                 Ok(()) => debug!(%to, "forwarding session closed"),
                 Err(error) => {
                     info!(%to, %error, "forwarding session lost");
@@ -197,10 +219,10 @@ impl PeerSession for IscsiPeerSession {
 struct Driver {
     initiator: Initiator,
     /// Outstanding commands by task tag, each with its command ID and reply channel.
-    commands: HashMap<u32, (u64, oneshot::Sender<Reply>)>,
+    commands: BTreeMap<u32, (u64, oneshot::Sender<Reply>)>,
     /// Outstanding task management functions by task tag. Each value holds the tag of the command to abort, if any, and
     /// the reply channel.
-    functions: HashMap<u32, (Option<u32>, oneshot::Sender<bool>)>,
+    functions: BTreeMap<u32, (Option<u32>, oneshot::Sender<bool>)>,
     logged_in: bool,
     logout_requested: bool,
     logout_sent: bool,
@@ -212,8 +234,8 @@ impl Driver {
     fn new(ask: InitiatorConfig) -> Self {
         Self {
             initiator: Initiator::new(ask, STAGING_BYTES),
-            commands: HashMap::new(),
-            functions: HashMap::new(),
+            commands: BTreeMap::new(),
+            functions: BTreeMap::new(),
             logged_in: false,
             logout_requested: false,
             logout_sent: false,
@@ -223,14 +245,13 @@ impl Driver {
 
     async fn run(
         &mut self,
+        stream: PeerStream,
         handle: &IscsiPeerSession,
         router: &SharedRouter,
         to: &InstanceKey,
         is_needed: &IsNeeded,
     ) -> io::Result<()> {
-        let stream = tokio::time::timeout(PEER_RELEASE_TIMEOUT / 4, router.connect(to)).await??;
-        stream.set_nonblocking(true)?;
-        let stream = TcpStream::from_std(stream)?;
+        let stream = tokio::time::timeout(PEER_RELEASE_TIMEOUT / 4, stream).await??;
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut busy = Instant::now();
@@ -307,7 +328,7 @@ impl Driver {
         }
     }
 
-    fn write(&mut self, stream: &TcpStream) -> io::Result<()> {
+    fn write(&mut self, stream: &Stream) -> io::Result<()> {
         while self.initiator.output_len() > 0 {
             let mut slices = [IoSlice::new(&[]); IO_SLICES];
             let n = self.initiator.fill_io_slices(&mut slices);
@@ -321,7 +342,7 @@ impl Driver {
     }
 
     /// Reads and processes all available input. Returns true once the session has logged out.
-    fn read(&mut self, stream: &TcpStream) -> io::Result<bool> {
+    fn read(&mut self, stream: &Stream) -> io::Result<bool> {
         loop {
             while let Some(event) = self.initiator.poll().map_err(io::Error::other)? {
                 if self.handle_event(event) {
@@ -387,7 +408,7 @@ impl Driver {
 
 impl Drop for Driver {
     fn drop(&mut self) {
-        for (_, (_, reply)) in self.commands.drain() {
+        for (_, (_, reply)) in std::mem::take(&mut self.commands) {
             let _ = reply.send(Reply::Lost);
         }
     }

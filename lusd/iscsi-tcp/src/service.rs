@@ -15,7 +15,7 @@ use lusd_tcp::login_failures::{LoginFailures, RecurringFailure};
 use crate::authentication::Authenticator;
 use crate::connection::Accepted;
 use crate::host_history::HostHistory;
-pub use crate::peer_session::open_peer_session;
+pub use crate::peer_session::{open_peer_session, open_peer_session_on};
 
 /// Extra delay before pinging an initiator that has no commands in flight. The ping replies must still arrive at
 /// intervals at least a second shorter than the stall bound (the maximum age of a write). After a longer silence, the

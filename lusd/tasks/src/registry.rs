@@ -179,7 +179,8 @@ pub struct Sessions {
     stopping: AtomicBool,
     /// Number of open sockets.
     sockets: watch::Sender<usize>,
-    connections: Mutex<HashMap<u64, Arc<ConnectionHandle>>>,
+    /// Ordered, so that simulations are reproducible.
+    connections: Mutex<BTreeMap<u64, Arc<ConnectionHandle>>>,
     nexuses: Mutex<HashMap<Nexus, SessionEntry>>,
     logins: Mutex<Logins>,
     duplicate_names: Mutex<DuplicateNameDetector>,

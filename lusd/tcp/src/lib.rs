@@ -7,4 +7,5 @@ pub mod listener;
 pub mod login_failures;
 pub mod rx_age;
 pub mod socket;
+pub mod stream;
 pub mod tcp_info;

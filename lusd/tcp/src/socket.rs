@@ -8,22 +8,22 @@ use std::time::{Duration, Instant};
 
 use lusd_block::shard::FrontEndState;
 use lusd_common::clock;
-use tokio::net::TcpStream;
 
 use crate::rx_age::RxAgeTracker;
+use crate::stream::Stream;
 
 /// A connection's socket, together with the age tracker for its input.
 #[derive(Debug)]
 pub struct TimedSocket {
     /// The underlying TCP stream.
-    pub stream: TcpStream,
+    pub stream: Stream,
     /// Tracks the age of the input received on `stream`.
     pub arrivals: RefCell<RxAgeTracker>,
 }
 
 impl TimedSocket {
     /// Wraps the socket of a connection that starts at `now`. Input older than `bound` is stale.
-    pub fn new(stream: TcpStream, now: Instant, bound: Duration) -> Rc<Self> {
+    pub fn new(stream: Stream, now: Instant, bound: Duration) -> Rc<Self> {
         Rc::new(Self { stream, arrivals: RefCell::new(RxAgeTracker::new(now, bound)) })
     }
 
@@ -34,7 +34,7 @@ impl TimedSocket {
     /// Fails if the socket's queue length cannot be read.
     #[inline]
     pub fn mark_if_due(&self, now: Instant) -> io::Result<()> {
-        self.arrivals.borrow_mut().mark_if_due(now, || self.queued_bytes())
+        self.arrivals.borrow_mut().mark_if_due(now, || self.stream.queued_bytes())
     }
 
     /// Returns true if unprocessed input may be older than the stall bound, so that the initiator may have timed it
@@ -44,12 +44,7 @@ impl TimedSocket {
     /// Fails if the socket's queue length cannot be read.
     #[inline]
     pub fn is_stale(&self, now: Instant) -> io::Result<bool> {
-        self.arrivals.borrow_mut().is_stale(now, || self.queued_bytes())
-    }
-
-    /// Returns the number of unread bytes in the socket (FIONREAD).
-    fn queued_bytes(&self) -> io::Result<u64> {
-        Ok(rustix::io::ioctl_fionread(&self.stream)?)
+        self.arrivals.borrow_mut().is_stale(now, || self.stream.queued_bytes())
     }
 }
 
@@ -106,7 +101,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use tokio::io::AsyncWriteExt;
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
 
@@ -116,7 +111,8 @@ mod tests {
         let mut host = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (begun, socket_set) = (Instant::now(), SocketSet::default());
         let at = |seconds: u64| begun + Duration::from_secs(seconds);
-        let socket = TimedSocket::new(listener.accept().await.unwrap().0, begun, Duration::from_secs(3));
+        let socket =
+            TimedSocket::new(Stream::Tcp(listener.accept().await.unwrap().0), begun, Duration::from_secs(3));
         socket_set.add(&socket);
         (1..=10).for_each(|second| socket_set.mark_all(at(second)));
         host.write_all(&[0; 48]).await.unwrap();

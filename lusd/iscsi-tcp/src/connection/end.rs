@@ -1,7 +1,6 @@
 //! Connection teardown: graceful close, TCP reset or a move to another shard.
 
 use std::io;
-use std::net::Shutdown;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +9,6 @@ use lusd_common::clock;
 use lusd_iscsi::{AsyncEvent, CloseReason};
 use lusd_tasks::registry::{ConnectionHandle, Stop};
 use lusd_tasks::task_set::{Disconnect, Event, Tasks};
-use lusd_tcp::tcp_info;
 use socket2::SockRef;
 
 use super::Connection;
@@ -105,7 +103,7 @@ impl Connection {
     /// Returns true if the initiator has neither closed the connection nor been idle long enough to have timed it out.
     fn is_in_use(&self) -> bool {
         clock::since(self.socket.arrivals.borrow().last_heard()) < INITIATOR_TIMEOUT_MIN
-            && tcp_info::is_established(&self.socket.stream).unwrap_or(false)
+            && self.socket.stream.is_established()
     }
 
     /// Tears down the connection and removes it from its session.
@@ -119,9 +117,9 @@ impl Connection {
             self.finish_gracefully(end).await;
         }
         self.abort_tasks().await;
-        if matches!(end, End::Reset(_) | End::Evicted) {
+        if let (End::Reset(_) | End::Evicted, Some(socket)) = (end, self.socket.stream.tcp()) {
             // A zero linger time makes `close` send a TCP reset.
-            let _ = SockRef::from(&self.socket.stream).set_linger(Some(Duration::ZERO));
+            let _ = SockRef::from(socket).set_linger(Some(Duration::ZERO));
         }
         self.inbox.close();
         self.proto.close();
@@ -174,11 +172,11 @@ impl Connection {
     async fn close_gracefully(&mut self) {
         let drained = async {
             let stream = &self.socket.stream;
-            SockRef::from(stream).shutdown(Shutdown::Write)?;
+            stream.shutdown_write()?;
             let mut sink = [0; 16 << 10];
             loop {
                 stream.readable().await?;
-                match stream.try_read(&mut sink) {
+                match stream.try_read_buf(&mut &mut sink[..]) {
                     Ok(0) => return io::Result::Ok(()),
                     // Yield, so that a peer that keeps sending cannot starve the shard.
                     Ok(_) => tokio::task::yield_now().await,

@@ -16,7 +16,6 @@ use lusd_iscsi::{Serial, TmfFunction, TmfRequest};
 use lusd_tasks::task_set::{Event, Tasks};
 use lusd_tcp::rx_age::Silence;
 use lusd_tcp::socket::SocketSet;
-use lusd_tcp::tcp_info;
 use tracing::debug;
 
 use super::end::End;
@@ -108,7 +107,7 @@ impl Connection {
     }
 
     pub(super) fn has_acknowledged_all(&self) -> bool {
-        !self.has_output() && tcp_info::has_acknowledged_all(&self.socket.stream).unwrap_or(false)
+        !self.has_output() && self.socket.stream.has_acknowledged_all()
     }
 
     /// Sends a probe (NOP-In) because input has resumed after a long silence. The new input, any commands that it
@@ -203,6 +202,7 @@ mod tests {
     use lusd_scsi::{InitiatorPort, TaskManagementFunctions};
     use lusd_tasks::service::TaskService;
     use lusd_tasks::task_set::{ConnectionInfo, Tasks};
+    use lusd_tcp::stream::Stream;
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
@@ -217,7 +217,7 @@ mod tests {
         let tasks = TaskService::new(block.clone(), Arc::default(), Default::default(), open_peer_session);
         let service = IscsiService::new(tasks.clone(), Default::default());
         let shard = Shard::new(0, block, CompletionQueue::new().unwrap());
-        let mut connection = Connection::new(shard, service, stream, peer.ip(), None, None);
+        let mut connection = Connection::new(shard, service, Stream::Tcp(stream), peer.ip(), None, None);
         let now = Instant::now();
         let sleeps = |connection: &Connection| connection.next_timer_poll(now) > now + TICK;
         assert!(!sleeps(&connection), "a login is in progress");

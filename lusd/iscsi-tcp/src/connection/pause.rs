@@ -51,8 +51,12 @@ impl Connection {
             return;
         }
         let keepalive = TcpKeepalive::new().with_time(WATCH_INTERVAL).with_interval(WATCH_INTERVAL);
-        self.watch.is_active =
-            self.watch.is_active || SockRef::from(&self.socket.stream).set_tcp_keepalive(&keepalive).is_ok();
+        self.watch.is_active = self.watch.is_active
+            || self
+                .socket
+                .stream
+                .tcp()
+                .is_none_or(|tcp| SockRef::from(tcp).set_tcp_keepalive(&keepalive).is_ok());
         if !is_alive || !self.watch.is_active {
             self.watch.last_outage = Some(now);
         }
@@ -68,13 +72,20 @@ impl Connection {
     }
 
     pub(super) fn stop_watching(&mut self) {
-        if std::mem::take(&mut self.watch.is_active) {
+        if std::mem::take(&mut self.watch.is_active)
+            && let Some(tcp) = self.socket.stream.tcp()
+        {
             // After a failure the probes merely stay more frequent.
-            let _ = listener::set_default_keepalive(&SockRef::from(&self.socket.stream));
+            let _ = listener::set_default_keepalive(&SockRef::from(tcp));
         }
     }
 
     fn is_tcp_alive(&self) -> bool {
-        self.has_acknowledged_all() && !tcp_info::has_missed_keepalive(&self.socket.stream).unwrap_or(true)
+        self.has_acknowledged_all()
+            && !self
+                .socket
+                .stream
+                .tcp()
+                .is_some_and(|tcp| tcp_info::has_missed_keepalive(tcp).unwrap_or(true))
     }
 }

@@ -1,0 +1,123 @@
+//! The byte stream of a connection: a TCP socket, or an in-memory stream in the simulation.
+
+use std::io::{self, IoSlice};
+use std::net::{Shutdown, SocketAddr};
+#[cfg(feature = "simulation")]
+use std::task::{Context, Poll};
+
+use bytes::BufMut;
+use socket2::SockRef;
+use tokio::net::TcpStream;
+
+use crate::tcp_info;
+
+/// A non-blocking byte stream. Methods behave and fail like those of [`TcpStream`] with the same name.
+#[derive(Debug)]
+pub enum Stream {
+    /// A socket. This is the only variant in the product.
+    Tcp(TcpStream),
+    /// One end of a simulated connection.
+    #[cfg(feature = "simulation")]
+    Simulated(Box<dyn SimulatedStream>),
+}
+
+/// One end of a simulated connection, with an unlimited send buffer. Dropping it closes the connection.
+#[cfg(feature = "simulation")]
+#[expect(missing_docs, reason = "see the methods of `Stream`")]
+pub trait SimulatedStream: std::fmt::Debug {
+    fn local_addr(&self) -> SocketAddr;
+    fn peer_addr(&self) -> SocketAddr;
+    fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<()>;
+    fn try_read_buf(&self, buf: &mut dyn BufMut) -> io::Result<usize>;
+    fn try_write_vectored(&self, slices: &[IoSlice<'_>]) -> io::Result<usize>;
+    fn shutdown_write(&self);
+    fn queued_bytes(&self) -> u64;
+    fn has_acknowledged_all(&self) -> bool;
+    fn is_established(&self) -> bool;
+}
+
+/// Evaluates the first expression for a socket, and the second for a simulated stream.
+macro_rules! either {
+    ($self:ident, $stream:pat => $tcp:expr, $simulated:expr) => {
+        match $self {
+            Stream::Tcp($stream) => $tcp,
+            #[cfg(feature = "simulation")]
+            Stream::Simulated($stream) => $simulated,
+        }
+    };
+}
+
+impl Stream {
+    /// Registers a socket with the runtime of the calling thread.
+    pub fn from_std(stream: std::net::TcpStream) -> io::Result<Self> {
+        stream.set_nonblocking(true)?;
+        TcpStream::from_std(stream).map(Self::Tcp)
+    }
+
+    /// Deregisters the socket, so that another thread can take it.
+    pub fn into_std(self) -> io::Result<std::net::TcpStream> {
+        either!(self, _stream => _stream.into_std(), Err(io::ErrorKind::Unsupported.into()))
+    }
+
+    /// Returns the socket, unless the stream is simulated.
+    pub fn tcp(&self) -> Option<&TcpStream> {
+        either!(self, _stream => Some(_stream), None)
+    }
+
+    /// Returns the address of this end.
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+        either!(self, stream => stream.local_addr(), Ok(stream.local_addr()))
+    }
+
+    /// Returns the address of the other end.
+    pub fn peer_addr(&self) -> io::Result<SocketAddr> {
+        either!(self, stream => stream.peer_addr(), Ok(stream.peer_addr()))
+    }
+
+    /// Waits until a read may succeed.
+    #[inline]
+    pub async fn readable(&self) -> io::Result<()> {
+        either!(self, stream => stream.readable().await, std::future::poll_fn(|cx| stream.poll_readable(cx).map(Ok)).await)
+    }
+
+    /// Waits until a write may succeed.
+    #[inline]
+    pub async fn writable(&self) -> io::Result<()> {
+        either!(self, _stream => _stream.writable().await, Ok(()))
+    }
+
+    /// Appends available input to `buf`.
+    #[inline]
+    pub fn try_read_buf(&self, buf: &mut impl BufMut) -> io::Result<usize> {
+        either!(self, stream => stream.try_read_buf(buf), stream.try_read_buf(buf))
+    }
+
+    /// Writes as much as the send buffer takes.
+    #[inline]
+    pub fn try_write_vectored(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        either!(self, stream => stream.try_write_vectored(slices), stream.try_write_vectored(slices))
+    }
+
+    /// Sends a FIN after the data that was written.
+    pub fn shutdown_write(&self) -> io::Result<()> {
+        either!(self, stream => SockRef::from(stream).shutdown(Shutdown::Write), {
+            stream.shutdown_write();
+            Ok(())
+        })
+    }
+
+    /// Returns the number of unread bytes (FIONREAD).
+    pub fn queued_bytes(&self) -> io::Result<u64> {
+        either!(self, stream => Ok(rustix::io::ioctl_fionread(stream)?), Ok(stream.queued_bytes()))
+    }
+
+    /// See [`tcp_info::has_acknowledged_all`]. An error counts as false.
+    pub fn has_acknowledged_all(&self) -> bool {
+        either!(self, stream => tcp_info::has_acknowledged_all(stream).unwrap_or(false), stream.has_acknowledged_all())
+    }
+
+    /// See [`tcp_info::is_established`]. An error counts as false.
+    pub fn is_established(&self) -> bool {
+        either!(self, stream => tcp_info::is_established(stream).unwrap_or(false), stream.is_established())
+    }
+}
