@@ -32,7 +32,7 @@ impl Release {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../qa/released");
         let paths = std::fs::read_dir(root).unwrap().map(|entry| entry.unwrap().path());
         let all: Vec<_> = paths.filter(|path| path.is_dir()).map(Self::read).collect();
-        assert!(all.len() >= 3, "a release is missing");
+        assert!(all.len() >= 4, "a release is missing");
         all
     }
 
@@ -70,6 +70,11 @@ impl Release {
         let host = "iqn.1993-08.org.debian:01:abc".parse().unwrap();
         let chap = secrets.at_login(Some(&self.target(":gold")), Some(&host)).expect("the host's secret");
         assert_eq!(chap.initiator.secret().expose(), b"goldensecret12345");
+        if let Some(nvme) = json(&self.folder.join("contents.json")).get("nvme") {
+            let name = |field: &str| nvme[field].as_str().unwrap().parse::<Iqn>().unwrap();
+            let keys = secrets.at_login(Some(&name("subsystem")), Some(&name("host"))).expect("the NVMe key");
+            assert_eq!(keys.initiator.secret().expose(), nvme["key"].as_str().unwrap().as_bytes());
+        }
     }
 }
 

@@ -28,6 +28,7 @@ const SAMPLES: &[(&str, &str)] = &[
     ("pool/image", "ssd/x"),
     ("snapshot", "monday"),
     ("source", "rbd/x@monday"),
+    ("tag", "tape"),
     ("to", "ssd"),
     ("ttl", "1h"),
     ("chap", "abcdefgh"),
