@@ -1,6 +1,7 @@
 """
 Disturb daemons under a host with several paths
 """
+import contextlib
 import itertools
 import json
 import logging
@@ -16,8 +17,10 @@ from teuthology.exceptions import CommandFailedError, ConfigError
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "lib"))
 import faults  # noqa: E402
+import mixed_versions  # noqa: E402
 import path_rounds  # noqa: E402
 import remote_client  # noqa: E402
+from nvme_linux import load, testbed  # noqa: E402
 
 log = logging.getLogger(__name__)
 
@@ -28,6 +31,7 @@ DEFAULTS = {
     "disks": 6,
     "seconds": 60,
     "before": "0466af5",
+    "all_hosts": False,
     "writers": 4,
     "largest": 96,
     "seed": None,
@@ -100,6 +104,9 @@ def task(ctx, config):
                                 a daemon, for `seconds`: nothing may come of it
         seconds: 60             of osd-pause, osd-stop, deep-scrub and overload
         before: 0466af5         the commit of an earlier version, which is built (ten minutes)
+        all_hosts: false        for an upgrade from 0.5 or later, under qa/run: a Linux guest
+                                also runs fio over NVMe/TCP, and hosts of both protocols write
+                                through every daemon, with an owner of each version in turn
         rounds: 3
         disks: 6
         writers: 4              of each disk, with a command each
@@ -131,7 +138,14 @@ def task(ctx, config):
         with remote_client.kept(ctx, remote, role, folder, "multipath") as path:
             rounds = path_rounds.Rounds(host, where, path, log.info, limits)
             rounds.prove(*options)
-            rounds.run(fault, config["rounds"], dice, *options, "--writers", config["writers"], "--largest", config["largest"], "--seconds", seconds)
+            with contextlib.ExitStack() as stack:
+                if config["all_hosts"]:
+                    options.append("--every-path")
+                    bed = stack.enter_context(testbed.started(fault.daemons, pathlib.Path(ctx.archive), log.info, kernel="6.12"))
+                    stack.enter_context(bed.subsystem("upgrade"))
+                    hosts = load.running(bed, prove=False), mixed_versions.running(fault.daemons.lus, log.info)
+                    fault.after_restart = [stack.enter_context(running) for running in hosts]
+                rounds.run(fault, config["rounds"], dice, *options, "--writers", config["writers"], "--largest", config["largest"], "--seconds", seconds)
 
 
 def _merged(ctx, config):
@@ -139,6 +153,8 @@ def _merged(ctx, config):
     config["limits"] = dict(DEFAULTS["limits"], **config["limits"])
     if config["fault"] not in FAULTS:
         raise ConfigError("task lus_failover: the fault is one of %s, not %s" % (", ".join(FAULTS), config["fault"]))
+    if config["all_hosts"] and config["fault"] != "upgrade":
+        raise ConfigError("task lus_failover: all_hosts needs the fault upgrade")
     return config
 
 
@@ -292,6 +308,8 @@ class Upgrade(faults.Fault):
     # From a daemon's start until the next one may end, at most, and where nobody is asked.
     ready_seconds = 120
     settle_seconds = 10
+    # Functions that check further hosts.
+    after_restart = ()
 
     def go_back(self, ctx, commit):
         """
@@ -315,6 +333,11 @@ class Upgrade(faults.Fault):
         self._restart(id_, self.program)
         self.left.remove(id_)
         return []
+
+    def heal(self) -> None:
+        super().heal()
+        for check in self.after_restart:
+            check()
 
     def _next(self):
         """

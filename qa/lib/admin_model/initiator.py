@@ -84,6 +84,11 @@ class Initiator:
     def __str__(self) -> str:
         return f"host {self.name.rpartition('-')[2]} of target {self.target.rpartition('-')[2]}"
 
+    @property
+    def last_portal(self) -> str:
+        """The path of the latest command."""
+        return self.portals[self._turn % len(self.portals)]
+
     def may_log_in(self, secret: str | None) -> bool:
         """Whether a new session is accepted. An idle host then logs out by itself, so ask only for one that the model refuses or keeps logged in."""
         try:
@@ -107,7 +112,7 @@ class Initiator:
         with self._lock:
             while True:
                 self._turn += 1
-                portal = self.portals[self._turn % len(self.portals)]
+                portal = self.last_portal
                 try:
                     session = self._sessions.pop(portal, None) or Session(portal, self.target, self.name, self.secret)
                     status, key, code, received = session.execute(lun, cdb, data, size)

@@ -108,6 +108,11 @@ class NvmeHost:
     def __str__(self) -> str:
         return f"NVMe host {self.name.rpartition('-')[2]}"
 
+    @property
+    def last_portal(self) -> str:
+        """The path of the latest command."""
+        return self._portals[self._turn % len(self._portals)]
+
     def disconnect(self) -> None:
         while self._controllers:
             self._controllers.popitem()[1].close()
@@ -126,7 +131,7 @@ class NvmeHost:
         self._portals = self._portals or self._find_portals()
         while True:
             self._turn += 1
-            portal = self._portals[self._turn % len(self._portals)]
+            portal = self.last_portal
             try:
                 if portal not in self._controllers:
                     self._controllers[portal] = Controller(portal, self.subsystem, self.name)

@@ -1,4 +1,4 @@
-"""An NVMe host for lus/thrash. fio writes and verifies in passes, each with its own pattern, so a lost or late write is found."""
+"""An NVMe host for lus/thrash and lus/upgrade. fio writes and verifies in passes, each with its own pattern, so a lost or late write is found."""
 
 import contextlib
 from collections.abc import Callable, Iterator
