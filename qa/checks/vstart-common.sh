@@ -2,6 +2,7 @@
 
 set -u
 root=$(CDPATH='' cd -- "$(dirname "$0")/../.." && pwd)
+/usr/bin/python3 -Bs "$root/qa/lib/prerequisites.py" "$0" || exit
 vstart=$root/tools/vstart
 # Not below the checkout: its path might be near the limit that one of the checks is about.
 work=$(mktemp -d /tmp/vstart-check.XXXXXX)

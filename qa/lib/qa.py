@@ -20,6 +20,7 @@ import sys
 import time
 
 import c_sources
+import prerequisites
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 QA = ROOT / "qa"
@@ -54,6 +55,8 @@ def say(text):
 
 def run_check(body):
     """Runs `body()`, turns its end into the exit code of a check, and never leaves a process of ours behind."""
+    if not {"-h", "--help"} & set(sys.argv):
+        prerequisites.ensure(sys.argv[0])
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     try:
         body()

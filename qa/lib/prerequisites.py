@@ -1,0 +1,75 @@
+"""The Debian packages that each check needs. `qa.run_check` installs them before the check starts; a shell check runs this file with its own path."""
+
+import os
+import pathlib
+import sys
+
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+sys.path.append(str(ROOT / "tools" / "lib"))
+import packages  # noqa: E402
+import ui  # noqa: E402
+
+CHECKS = ROOT / "qa" / "checks"
+# A package's name, and the command or path that proves its presence.
+Group = dict[str, str]
+
+
+def _named(*names: str) -> Group:
+    known = {**packages.BENCH, **packages.BUILD, **packages.CHECKS, **packages.SOAK}
+    return {name: known[name] for name in names}
+
+
+_EVERY_CHECK = (packages.CLUSTER, packages.CLIENTS, packages.TESTS, packages.TEST_CLIENTS, _named("gcc", "libc6-dev"))
+_BEYOND_GATE = (packages.NETWORK, _named("procps"))
+# For checks that build the packages, and install them on a clean system.
+_SYSTEM = (packages.PACKAGE, _named("mmdebstrap"))
+_FIO = _named("dpkg-dev", "make", "pkg-config", "zlib1g-dev")
+EXTRA: dict[str, tuple[Group, ...]] = {
+    "ansible": (*_SYSTEM, _named("ansible-core", "openssh-client")),
+    "api": (packages.DASHBOARD, packages.VENV, {"openssl": "openssl"}),
+    "cephadm": (*_SYSTEM, packages.BUILD),
+    "daemon": (_named("prometheus"),),
+    "from-source": (packages.BUILD,),
+    "import-tgt": (packages.VM, _named("tgt", "tgt-rbd")),
+    "manual": (packages.VM,),
+    "native-reads": (_named("prometheus"),),
+    "newer-ceph": (*_SYSTEM, _FIO),
+    "one-pool-hangs": (packages.BUILD,),
+    "packages": _SYSTEM,
+    "placement": (packages.BUILD,),
+    "portal-networks": ({"nftables": "nft"},),
+    "rpm": (*_SYSTEM, _named("rpmlint")),
+    "site": (packages.MIRROR,),
+    "two-daemons": (packages.BUILD,),
+    "upgrade": (packages.BUILD,),
+}
+# With QA_FULL=1.
+EXTRA_IN_LONG_FORM: dict[str, tuple[Group, ...]] = {"api": (packages.BROWSER,), "packages": (_named("lintian"),)}
+
+
+def of(check: pathlib.Path, is_long_form: bool) -> Group:
+    groups = [*_EVERY_CHECK, *EXTRA.get(check.name, ())]
+    if "\n# tier: gate\n" not in check.read_text():
+        groups += _BEYOND_GATE
+    if is_long_form:
+        groups += EXTRA_IN_LONG_FORM.get(check.name, ())
+    return {name: proof for group in groups for name, proof in group.items()}
+
+
+def ensure(program: str) -> None:
+    """Installs what `program` lacks if it is a check. If that is impossible, exits with the names of all missing packages."""
+    check = pathlib.Path(program).resolve()
+    if check.parent != CHECKS:
+        return
+    needed = of(check, os.environ.get("QA_FULL") == "1")
+    try:
+        packages.ensure(True, needed)
+        if "mmdebstrap" in needed:
+            packages.ensure_lists()
+    except ui.Failure as failure:
+        ui.report(failure, check.name)
+        sys.exit(f"FAILED: the check needs these packages: {' '.join(packages.missing(needed))}")
+
+
+if __name__ == "__main__":
+    ensure(sys.argv[1])
