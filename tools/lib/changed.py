@@ -16,8 +16,9 @@ PATHS = ("qa floating-portals", "qa host-paths")
 OWNERSHIP = (
     *("whole simulation", "suite thrash", "suite multipath", "suite durability", "suite smoke", "suite admin-model"),
     *("qa two-daemons", "qa restart", "qa many-lus", "qa dead-data", "qa full-osd", "qa images", "qa keys", "qa rights", *PATHS),
-    *("qa group-snapshots", "qa snapshot-retention"),
+    *("qa group-snapshots", "qa snapshot-retention", "suite failover", "suite stale-write", "suite upgrade"),
 )
+STALE_WRITES = ("whole simulation", "suite stale-write", "suite nvme", "suite boot", "suite upgrade", "qa paused-host")
 NATIVE = ("qa native-*", "suite clients", "suite thrash", "suite admin-model")
 PACKAGES = ("qa packages", "qa rpm", "qa ansible")
 MONITORING = ("qa daemon", "qa health*", "qa report")
@@ -32,7 +33,8 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/tests/test_runner.py", "qa/tests/suites/*", "qa/tests/workunits/*"), ("qa runner",)),
     (("lusd/ceph/tests/*", "qa/load/tests/*"), ("timing",)),
     (("qa/lib/san_boot/*", "qa/tasks/lus_boot.py"), ("suite boot",)),
-    (("qa/lib/nvme_linux/*", "qa/tasks/lus_nvme.py"), ("suite nvme", "suite thrash")),
+    (("qa/lib/nvme_linux/*", "qa/tasks/lus_nvme.py"), ("suite nvme", "suite thrash", "suite upgrade")),
+    (("qa/lib/mixed_versions.py", "qa/lib/build-released"), ("suite upgrade",)),
     (("qa/lib/test_cu.py",), ("suite conformance",)),
     (("qa/lib/health_checks/health_scenarios.py", "qa/clients/fast_clock.c"), ("qa health-*", *PATHS)),
     (("qa/lib/admin.py", "qa/clients/hang_open.c"), ("qa operations", "qa quarantine", *PATHS)),
@@ -69,7 +71,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("tools/lus/src/lu/*", "tools/lus/src/lu.rs"), (*ADMIN, "qa images", "qa api", "qa site", "qa full-osd", "qa released")),
     (("tools/lus/src/cluster/*",), (*LUS_COMMAND, "qa images", "qa full-osd")),
     (("tools/lus/*",), LUS_COMMAND),
-    (("qa/lib/nvme_host.py",), ("qa nvme-admin", "qa import-nvmeof")),
+    (("qa/lib/nvme_host.py",), ("qa nvme-admin", "qa import-nvmeof", "qa released")),
     (("lusd/nvme/*",), ("fuzz", "qa import-nvmeof", "suite nvme", "suite thrash")),
     (("lusd/nvme-tcp/*",), ("qa nvme-admin", "qa import-nvmeof", "suite nvme", "suite thrash", *MONITORING)),
     (("lusd/iscsi/*", "lusd/sam/*", "lusd/scsi/*"), (*DATA_PATH, "fuzz", "qa paused-host", "suite auth", "suite boot", "suite kernel", "suite multipath")),
@@ -84,20 +86,42 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("lusd/portal-helper/*",), (*PATHS, "qa portal-networks", "suite thrash", "qa packages")),
 )
 
+# Code, and the steps that were written for it. Every matching row adds its steps to those of RULES, so that a broad rule cannot hide them.
+WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
+    (("lusd/block/src/*", "lusd/tasks/src/*", "lusd/sam/src/*", "lusd/tcp/src/*", "lusd/iscsi*/src/*", "lusd/nvme*/src/*"), STALE_WRITES),
+    (("lusd/tasks/src/forward*", "lusd/tasks/src/task_set/forwarding*", "lusd/iscsi-tcp/src/peer_session*"), ("suite failover",)),
+    (("lusd/tasks/src/*", "lusd/nvme/src/*", "lusd/control/src/portals/nvme*", "tools/lus/src/access*", "tools/lus/src/daemons/daemon*"), ("qa nvme-admin",)),
+    (("lusd/tasks/src/view*", "lusd/iscsi-tcp/src/connection/login*", "lusd/control/src/map/view*"), ("qa address-rules",)),
+    (("tools/lus/src/lu*", "tools/lus/src/cluster/image*", "lusd/control/src/owner*"), ("qa operations",)),
+    (("lusd/control/src/owner*", "lusd/control/src/rados*", "tools/lus/src/lu/migrate*"), ("qa quarantine",)),
+    (("lusd/control/src/rados/pool_usage*", "lusd/control/src/owner/pool_semaphore*", "lusd/control/src/rados/clients*"), ("qa one-pool-hangs",)),
+    (("lusd/portal-helper/src/*",), ("suite stale-write",)),
+    (("tools/lus/src/daemons/upgrade*", "tools/lus/src/daemons/daemon/stop*"), ("suite upgrade",)),
+    (("tools/lus/src/daemons/daemon/auth*",), ("qa keys",)),
+    (("tools/lus/src/daemons/portal*",), ("qa portal-networks",)),
+    (("tools/lus/spec/src/*", "tools/lus/src/config/spec*"), ("qa released",)),
+    (("qa/lib/admin_model/initiator.py", "qa/lib/admin_model/nvme_host.py", "qa/clients/session.c"), ("suite upgrade",)),
+)
+
 
 def patterns_of(path: str) -> tuple[str, ...]:
     """The patterns of the step names that cover a file."""
     for paths, covering in RULES:
-        if any(fnmatch.fnmatchcase(path, pattern) for pattern in paths):
+        if _matches(path, paths):
             name = path.removeprefix(paths[0].removesuffix("*")).split("/")[0]
-            return tuple(pattern.replace("{}", name) for pattern in covering)
+            dedicated = (step for code, steps in WRITTEN_FOR if _matches(path, code) for step in steps)
+            return (*(pattern.replace("{}", name) for pattern in covering), *dedicated)
     return EVERYTHING
+
+
+def _matches(text: str, patterns: Iterable[str]) -> bool:
+    return any(fnmatch.fnmatchcase(text, pattern) for pattern in patterns)
 
 
 def covering(paths: Iterable[str], names: Sequence[str]) -> set[str]:
     """The step names in `names` that cover at least one of `paths`."""
     patterns = {pattern for path in paths for pattern in patterns_of(path)}
-    return {name for name in names if any(fnmatch.fnmatchcase(name, pattern) for pattern in patterns)}
+    return {name for name in names if _matches(name, patterns)}
 
 
 def default_revision(root: pathlib.Path) -> str:

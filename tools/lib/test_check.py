@@ -4,6 +4,7 @@ import contextlib
 import dataclasses
 import fnmatch
 import io
+import json
 import os
 import pathlib
 import subprocess
@@ -43,6 +44,12 @@ class Tiers(unittest.TestCase):
                 self.assertIn(f"soak {path.name}", names)
         for path in tiers.SUITES.glob("[!.]*/"):
             self.assertIn(f"soak suite {path.name}", names)
+
+    def test_full_upgrades_from_the_newest_stored_release(self):
+        versions = {dump.parent.name: json.loads(dump.read_text())["daemons"][0]["version"] for dump in tiers.QA.glob("released/*/dump.json")}
+        self.assertEqual(max(versions, key=lambda commit: [*map(int, versions[commit].split("."))]), tiers.LAST_RELEASE_COMMIT)
+        self.assertIn(tiers.LAST_RELEASE_COMMIT, (tiers.SUITES / "upgrade" / "from" / f"{tiers.LAST_RELEASE}.yaml").read_text())
+        self.assertEqual(list(chosen("--full", "--only", "suite upgrade")), ["build release", "build last release", "suite upgrade"])
 
     def test_each_tier_contains_the_smaller_one(self):
         self.assertLess(set(chosen("--quick")), set(chosen()))
@@ -90,6 +97,24 @@ class Changed(unittest.TestCase):
         }.items():
             self.assertEqual(changed.covering([path], self.added), wanted, path)
 
+    def test_a_broad_rule_does_not_hide_the_step_that_was_written_for_a_file(self):
+        for path, step in {
+            "tools/lus/src/lu/flatten.rs": "qa operations",
+            "lusd/control/src/owner/quarantine.rs": "qa quarantine",
+            "lusd/block/src/gate.rs": "qa paused-host",
+            "lusd/tasks/src/registry/port_epochs.rs": "suite stale-write",
+            "lusd/tasks/src/task_set.rs": "whole simulation",
+        }.items():
+            self.assertIn(step, changed.covering([path], self.added), path)
+
+    def test_a_rule_for_the_product_names_each_check_and_suite(self):
+        rows = (*changed.RULES, *changed.WRITTEN_FOR)
+        patterns = [name for paths, names in rows if paths[0].startswith(("lus", "tools/")) for name in names]
+        named = {step for pattern in patterns for step in fnmatch.filter(self.added, pattern)}
+        # These test the test tools.
+        named |= {"qa runner", *fnmatch.filter(self.added, "qa vstart-*")}
+        self.assertEqual([step for step in self.added if step.startswith(("qa ", "suite ")) and step not in named], [], "add a row to WRITTEN_FOR")
+
     def test_a_check_of_the_tier_changed_runs_in_soak_and_for_its_files(self):
         self.assertNotIn("qa ansible", chosen("--full"))
         self.assertIn("soak ansible", chosen("--soak"))
@@ -98,7 +123,7 @@ class Changed(unittest.TestCase):
 
     def test_no_rule_is_stale(self):
         files = subprocess.check_output(["git", "ls-files", "--cached", "--others", "--exclude-standard"], cwd=build.ROOT, text=True).splitlines()
-        for paths, names in changed.RULES:
+        for paths, names in (*changed.RULES, *changed.WRITTEN_FOR):
             for pattern in paths:
                 self.assertTrue(fnmatch.filter(files, pattern), f"no file matches {pattern}")
             for pattern in names:

@@ -24,7 +24,9 @@ QA = ROOT / "qa"
 SUITES = QA / "suites" / "lus"
 PYTHON = ("/usr/bin/python3", "-B")
 
-BUILD, BUILD_RELEASE = "build", "build release"
+BUILD, BUILD_RELEASE, BUILD_LAST_RELEASE = "build", "build release", "build last release"
+# The version from which --full upgrades.
+LAST_RELEASE, LAST_RELEASE_COMMIT = "0.5", "dab999a"
 
 # Suites that --full runs completely.
 FULL_SUITES = ("smoke", "clients", "auth", "durability")
@@ -37,6 +39,8 @@ FULL_JOBS = {
     "conformance": ("block/512 one-copy roles store/ram", None),
     "thrash": ("thrash", "short"),
     "boot": ("kind/ipxe", None),
+    "stale-write": ("kind/portal-move-brief", None),
+    "failover": ("daemons/3 fault/kill", None),
 }
 # --soak runs every suite as it is, and these suites once more with a fragment that makes them harder.
 SOAK_FRAGMENTS = {"admin-model": "long", "thrash": "long", "calm": "overload", "failover": "long", "durability": "long", "stale-write": "long"}
@@ -165,6 +169,8 @@ class Tiers:
             computing["fuzz"] = self._command(QA / "fuzz" / "run", "--seconds", "5", limit=LIMIT_BACKGROUND)
         # Checks that run alone would otherwise build it while nothing else runs.
         load = self._command("nice", self._cargo, "build", "--locked", "--release", "-p", "lus-load", limit=LIMIT_CARGO)
+        last_release = self._command("nice", QA / "lib" / "build-released", LAST_RELEASE_COMMIT, limit=LIMIT_CARGO)
+        upgrade = self._suite("suite upgrade", "upgrade", "--filter", f"from/{LAST_RELEASE}", *_fragment("upgrade", "short"))
 
         def timing(context: Context) -> Outcome:
             environment = {**self._release_cluster.exports(), "LUS_TEST_TIMING": "1"}
@@ -178,6 +184,8 @@ class Tiers:
             *(Step(name, run, beside=True, after=needs, background=name != "fuzz") for name, run in computing.items()),
             # The long steps start first, so that none is left to wait for at the end.
             *(self._suite(f"suite {name}", name, "--filter", job, *_fragment(name, fragment)) for name, (job, fragment) in FULL_JOBS.items()),
+            Step(BUILD_LAST_RELEASE, last_release, beside=True, after=needs),
+            dataclasses.replace(upgrade, needs=(*needs, BUILD_LAST_RELEASE)),
             Step("build lus-load", load, beside=True, after=needs),
             Step("qa runner", self._command(QA / "tests" / "test_runner.py", env=self._release, limit=LIMIT_SUITE), beside=True, needs=needs),
             *(self._suite(f"suite {name}", name) for name in FULL_SUITES),
