@@ -99,6 +99,12 @@ class Test(unittest.TestCase):
         value = json.loads(self.module.status("json")[1])
         self.assertEqual((value["health"]["status"], value["lusmap"]["leader"], value["lusmap"]["num_lus"]), ("HEALTH_OK", "a", 4))
 
+    def test_a_daemon_that_is_down_is_believed_only_about_itself(self):
+        self.troubles["b"] = [{"code": code, "text": "x"} for code in ("LUS_LU_SILENT", "LUS_DAEMON_LINK", "LUS_DAEMON_CAPS")]
+        self.assertEqual(len(self.after(10, "a", "b", leads="a")), 3)
+        self.overview["daemons"][1]["state"] = "down"
+        self.assertEqual(list(self.after(10, "a", "b", leads="a")), ["LUS_DAEMON_CAPS"])
+
     def test_a_cluster_without_lus(self):
         self.assertEqual(self.after(100), {})
         self.assertIn("not reported by any daemon", self.module.status()[1])

@@ -135,7 +135,7 @@ mod tests {
     use super::*;
     use crate::health::code::{HealthSubject, Report};
     use crate::health::status;
-    use crate::testing::{led_by, map_of, with_units};
+    use crate::testing::{led_by, map_of, with_units, without};
 
     /// A map with the LUs `null:u0` and `null:u1`, whose IDs are `lu(1)` and `lu(2)`.
     fn map() -> LusMap {
@@ -174,6 +174,17 @@ mod tests {
               null:u0 is mentioned here\n    \
               (lus.a since 1970-01-01T00:00:00.000000+0000) null:u0: its image is gone"]
         );
+    }
+
+    #[test]
+    fn daemon_that_is_down_is_believed_only_about_itself() {
+        let own = |code| ReportedCheck::new(code, &HealthSubject::Daemon, Timestamp(0), "x");
+        let reports =
+            from_a(vec![report(Code::LuSilent, 1, "x"), own(Code::DaemonLink), own(Code::DaemonCaps)]);
+        let map = led_by(&map_of(&["a", "b"]), "b");
+        assert_eq!(reports.clone().distrusting_down_daemons(&map).all().count(), 3);
+        let believed = reports.distrusting_down_daemons(&without(&map, "a"));
+        assert_eq!(believed.all().map(|(_, it)| &*it.code).collect::<Vec<_>>(), ["LUS_DAEMON_CAPS"]);
     }
 
     #[test]

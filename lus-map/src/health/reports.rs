@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::health::code::{Code, Report, ReportedCheck};
 use crate::health::{Detail, HealthCheck, Subject};
+use crate::map::LusMap;
 use crate::value::id::{DaemonId, LuId};
 
 /// The daemons' own health reports, and the daemons that did not respond or have clock skew.
@@ -20,6 +21,18 @@ pub struct DaemonReports {
 }
 
 impl DaemonReports {
+    /// Discards what daemons that are not up in `map` say about disks, hosts, portals and other daemons. Such a daemon
+    /// serves nothing, and may be cut off. What it says about itself and the map stays, because that tells why it is down.
+    pub fn distrusting_down_daemons(mut self, map: &LusMap) -> Self {
+        for daemon in map.daemons().filter(|daemon| !daemon.state.is_up()) {
+            if let Some(report) = self.reports.get_mut(daemon.id.as_str()) {
+                report.troubles.retain(is_about_reporter);
+                report.more = 0;
+            }
+        }
+        self
+    }
+
     /// All reported problems, each with the ID of the reporting daemon.
     pub(super) fn all(&self) -> impl Iterator<Item = (&str, &ReportedCheck)> {
         self.reports.iter().flat_map(|(daemon, report)| {
@@ -52,6 +65,13 @@ impl DaemonReports {
     pub fn is_stalled(&self, lu: LuId) -> bool {
         self.for_lu(lu).any(|(_, reported)| reported.code == Code::LuSilent.name())
     }
+}
+
+/// Whether a problem is the reporting daemon's own. tools/mgr/lus/checks.py has the same rule.
+fn is_about_reporter(reported: &ReportedCheck) -> bool {
+    ["LUS_DAEMON_", "LUS_MAP_"].iter().any(|prefix| reported.code.starts_with(prefix))
+        && reported.code != Code::DaemonLink.name()
+        && reported.lu().is_none()
 }
 
 /// Whether the report's text names `host`. Needed for daemons of version 0.2, whose reports have no `host` field.

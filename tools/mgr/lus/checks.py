@@ -63,6 +63,7 @@ def find(reports: List[Report], known: Optional[Known], patient: bool, behind_s:
     checks: Dict[str, Check] = {}
     overview = leader(reports)
     if overview is not None:
+        reports = [_believed(report, overview) for report in reports]
         _of_leader(checks, overview, reports)
     elif patient:
         pass
@@ -78,6 +79,14 @@ def find(reports: List[Report], known: Optional[Known], patient: bool, behind_s:
         elif overview is not None and _is_up(overview, report.id):
             _add(checks, "LUS_DAEMON_SILENT", False, f"lus.{report.id} has stopped reporting")
     return checks
+
+
+def _believed(report: Report, overview: Overview) -> Report:
+    """A daemon that is down is believed only about itself and the map, as in lus-map/src/health/reports.rs."""
+    if not any(daemon.get("id") == report.id and daemon.get("state") != "up" for daemon in overview.get("daemons", [])):
+        return report
+    own = [one for one in report.troubles if str(one.get("code")).startswith(("LUS_DAEMON_", "LUS_MAP_"))]
+    return report._replace(troubles=[one for one in own if one["code"] != "LUS_DAEMON_LINK" and not one.get("lu")], more=0)
 
 
 def _is_up(overview: Overview, name: str) -> bool:

@@ -43,6 +43,7 @@ pub(crate) async fn fetch(session: &Session, map: &LusMap) -> DaemonReports {
         None => (Vec::new(), 0),
     };
     DaemonReports { silent, unnamed, reports: reports_of(&status), clocks: clocks_of(&status) }
+        .distrusting_down_daemons(map)
 }
 
 /// Finds the daemons that are up in `map` but whose RADOS client is not among the `clients` that answered the notify.
