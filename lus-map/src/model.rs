@@ -239,7 +239,7 @@ pub struct DaemonInstance {
     pub out: bool,
     /// The times at which this daemon failed without a clean shutdown, oldest first, at most [`DOWNS_MAX`].
     pub downs: Vec<Timestamp>,
-    /// Whether this daemon is handing its LUs over to other daemons in order to shut down.
+    /// Whether this daemon is handing its LUs over to other daemons, in order to shut down or because it reaches none.
     pub leaving: bool,
     /// The subset of `portals` that was auto-detected on the Ceph network, if the daemon also has other portals.
     /// Portals in this subset are advertised only to hosts that connect from the Ceph network.

@@ -38,6 +38,7 @@ use lusd_control::portals::{self, PortalFinder};
 use lusd_control::rados::Rados;
 use lusd_control::rados::clients::DataClient;
 use lusd_control::rados::librbd::{self, Ceph};
+use lusd_control::withdrawal::Withdrawal;
 use lusd_nvme_tcp::ports::Ports;
 use lusd_peer::{HeartbeatThread, Peers};
 use lusd_rbd::settings::LibradosSettings;
@@ -154,6 +155,7 @@ pub async fn run(
             _ => return Err(error),
         },
     };
+    running.withdraw_when_partitioned(helper.clone());
     running.hold_floating_portals(helper.clone());
     let serving = Arc::new(running.serving());
     // The metrics server stops when this function returns.
@@ -524,6 +526,21 @@ impl Running {
             .spawn(TaskKind::Announcer, portals::follow_nvme(finder, self.store.clone(), me, maps, open));
     }
 
+    /// Starts the task that takes this daemon out of service while it reaches no other daemon.
+    fn withdraw_when_partitioned(&mut self, helper: Arc<Helper>) {
+        let Some(peers) = &self.peers else { return };
+        let withdrawal = Withdrawal {
+            me: self.plane.key().clone(),
+            store: self.store.clone(),
+            maps: self.plane.map_watch().maps(),
+            links: peers.connectivity(),
+            service: self.service.tasks.clone(),
+            helper,
+            condition: self.plane.condition(),
+        };
+        self.plane.spawn(TaskKind::Withdrawal, withdrawal.run());
+    }
+
     /// Starts the task that serves the floating portals which the map places on this daemon.
     fn hold_floating_portals(&mut self, helper: Arc<Helper>) {
         let keeper = helper.clone();
@@ -541,6 +558,7 @@ impl Running {
             helper,
             peers: self.peers.take(),
             listen: self.plane.front_end().floating_listener(self.service.iscsi.clone()),
+            cut_off: Default::default(),
         };
         self.plane.spawn(TaskKind::PortalAgent, agent.run());
     }

@@ -36,6 +36,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "newer-ceph": (*_SYSTEM, _FIO),
     "one-pool-hangs": (packages.BUILD,),
     "packages": _SYSTEM,
+    "partitions": ({"nftables": "nft"},),
     "placement": (packages.BUILD,),
     "portal-networks": ({"nftables": "nft"},),
     "rpm": (*_SYSTEM, _named("rpmlint")),

@@ -12,7 +12,7 @@ DATA_PATH = (
     *("suite nvme", "microbench", "hostile peers", "suite clients"),
     *("suite conformance", "suite durability", "qa memory", "qa one-pool-hangs", "qa two-daemons"),
 )
-PATHS = ("qa floating-portals", "qa host-paths")
+PATHS = ("qa floating-portals", "qa host-paths", "qa partitions")
 OWNERSHIP = (
     *("whole simulation", "suite thrash", "suite multipath", "suite durability", "suite smoke", "suite admin-model"),
     *("qa two-daemons", "qa restart", "qa many-lus", "qa dead-data", "qa full-osd", "qa images", "qa keys", "qa rights", *PATHS),
@@ -40,6 +40,8 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/lib/admin.py", "qa/clients/hang_open.c"), ("qa operations", "qa quarantine", *PATHS)),
     (("qa/lib/manual/production_guide.py",), ("qa manual",)),
     (("qa/lib/portals/portal_testbed.py",), (*PATHS, "qa portal-networks")),
+    (("qa/lib/partitions/*",), ("qa partitions",)),
+    (("qa/lib/admin_model/nvme_host.py",), ("suite admin-model", "qa partitions")),
     (("qa/lib/portals/portal_switch.py",), ("qa portal-networks",)),
     (("qa/lib/admin_model/initiator.py", "qa/clients/session.c"), ("suite admin-model", "qa report", *PATHS)),
     (("qa/lib/admin_model/*", "qa/checks/admin-model"), ("suite admin-model",)),

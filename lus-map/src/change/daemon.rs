@@ -7,6 +7,7 @@
 
 mod portals;
 mod standing;
+mod withdrawal;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -14,8 +15,9 @@ use std::num::NonZeroU16;
 
 pub use portals::{announce, announce_nvme};
 pub use standing::{declare_down, drain, leave, mark_down, rm, set_in, set_out};
+pub use withdrawal::{is_dispensable, rejoin, withdraw};
 
-use super::leader::withdraw;
+use super::leader;
 use super::placement::{PLACED_PER_STEP_MAX, place};
 use super::{Change, Draft, Refusal};
 use crate::increment::Origin;
@@ -302,7 +304,7 @@ pub fn retire(map: &LusMap, origin: &Origin, (id, up_from): (&DaemonId, Epoch)) 
     instance.state = InstanceState::Retired { down_at: draft.epoch() };
     instance.control_addr = None;
     instance.data_addrs.clear();
-    withdraw(map, &mut draft, &instance.key());
+    leader::withdraw(map, &mut draft, &instance.key());
     draft.put(&instance);
     draft.finish(format!("retire lus.{id} up_from {up_from}"), message)
 }

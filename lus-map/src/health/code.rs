@@ -106,6 +106,9 @@ codes! {
          usually because jumbo frames are dropped; the daemon cannot forward I/O for the other daemon's disks, \
          and crashes take longer to detect", "use the same MTU on the gateways and \
          the switches between them; make sure that daemons can reach each other's lus_peer_address";
+    DaemonCutOff "LUS_DAEMON_CUT_OFF" Warn, "1 network path of a daemon is cut", "{} network paths of daemons are cut",
+        "a daemon does not reach the monitors, the OSDs, any other daemon, or the hosts of its floating portals",
+        "check the firewall, routes and switch ports of the daemon's node; the daemon recovers by itself";
     DaemonNative "LUS_DAEMON_NATIVE" Warn, "1 daemon has failing native reads", "{} daemons have failing native reads",
         "a daemon's native reads have been failing for a minute; librbd serves them instead, which takes more CPU", "fix the cause named by lus health \
          detail, or set lus_native_io to off";

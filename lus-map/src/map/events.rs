@@ -23,6 +23,8 @@ pub(crate) const STORED_DOWN_PREFIX: &str = "down ";
 /// Prefix of the map history entry for a fenced client: `fence ADDRESS: REASON`. Do not reword it: histories written by
 /// released versions contain this text, and it is parsed back.
 pub(crate) const STORED_FENCE_PREFIX: &str = "fence ";
+/// End of the map history entry with which a partitioned daemon withdraws. The entry is parsed back.
+pub(crate) const STORED_WITHDRAWAL_SUFFIX: &str = "reaches no other daemon";
 /// Prefix of the map history entry for a changed secret: `auth set|rm TARGET [HOST]`. The entry is parsed back.
 pub(crate) const STORED_AUTH_PREFIX: &str = "auth ";
 
@@ -296,8 +298,14 @@ impl EventCollector<'_> {
             let word = if new.out { "out" } else { "in" };
             self.push(EventKind::Daemon, subject(), word.to_owned());
         }
-        if !old.leaving && new.leaving {
-            self.push(EventKind::Daemon, subject(), "shutting down".to_owned());
+        if old.leaving != new.leaving && new.state.is_up() {
+            let withdraws = self.increment.is_some_and(|it| it.why.ends_with(STORED_WITHDRAWAL_SUFFIX));
+            let reason = match (new.leaving, withdraws) {
+                (true, true) => STORED_WITHDRAWAL_SUFFIX,
+                (true, false) => "shutting down",
+                (false, _) => "serves again",
+            };
+            self.push(EventKind::Daemon, subject(), reason.to_owned());
         }
         let noted_addr = self.increment.and_then(parse_note).map(|(addr, _)| addr);
         let is_new =

@@ -60,7 +60,7 @@ use crate::rados::clients::{DataClient, DataClients};
 use crate::rados::fencer::Fencer;
 use crate::rados::pool_usage::PoolUsageMonitor;
 use crate::rados::single_flight::SingleFlight;
-use crate::watchdog::Watchdog;
+use crate::watchdog::{Condition, Watchdog};
 
 /// How long startup waits for all LUs to become visible to hosts, and for this daemon's own LUs to be opened. LUs that
 /// take longer appear later.
@@ -202,6 +202,7 @@ pub struct ControlPlane<F> {
     /// One receiver per background task that can end this daemon instance. Each yields the task's reason for ending it.
     end_reasons: Vec<oneshot::Receiver<EndReason>>,
     leads: watch::Receiver<Option<u64>>,
+    condition: Arc<Condition>,
     on_drain_progress: fn(Duration),
 }
 
@@ -266,6 +267,7 @@ impl<F: FrontEnd> ControlPlane<F> {
             tasks,
             end_reasons: Vec::new(),
             leads,
+            condition: Arc::default(),
             on_drain_progress: setup.on_drain_progress,
         };
         plane.start_leader(leads_sender, links.as_deref(), setup.disabled_rules);
@@ -332,6 +334,7 @@ impl<F: FrontEnd> ControlPlane<F> {
             follow: self.follow.clone(),
             service: self.shared.service.clone(),
             peers,
+            condition: self.condition.clone(),
         };
         self.end_on(TaskKind::Watchdog, watchdog.run());
         self.tasks.spawn(TaskKind::Watchdog, self.shared.clients.clone().replace_fenced());
@@ -405,6 +408,11 @@ impl<F: FrontEnd> ControlPlane<F> {
     /// Subscribes to this daemon's election term as the leader. The value is `None` while it is not the leader.
     pub fn leads(&self) -> watch::Receiver<Option<u64>> {
         self.leads.clone()
+    }
+
+    /// Returns the state that the watchdog shares with the withdrawal task.
+    pub fn condition(&self) -> Arc<Condition> {
+        self.condition.clone()
     }
 
     /// Returns the LUs for whose images this daemon lacks cephx caps.

@@ -9,8 +9,10 @@
 //! doc/internals/decisions/0014-floating-portals.md has the design.
 
 mod ceph_listeners;
+mod cut_off;
 pub mod helper;
 mod holder;
+pub(crate) mod hosts;
 mod reachability;
 mod settling;
 
@@ -23,10 +25,11 @@ use tokio::time::Instant;
 
 use lus_map::change::floating;
 use lus_map::{Code, Epoch, FloatingPortal, HealthSubject, InstanceKey, LusMap, Network, Reach};
-use lus_map_store::MapStore;
+use lus_map_store::{LoginStore, MapStore};
 use lusd_block::service::BlockService;
 use lusd_portal_helper::interfaces::Interfaces;
 use lusd_portal_helper::protocol::IpNet;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tracing::{info, warn};
@@ -68,6 +71,8 @@ pub struct PortalAgent {
     pub peers: Option<Peers>,
     /// Opens a portal's listener.
     pub listen: Listen,
+    /// The subnets from which this node has been found to be cut off. Initially empty.
+    pub cut_off: Mutex<BTreeSet<Network>>,
 }
 
 /// Returns the portal's address with its prefix length.
@@ -85,8 +90,27 @@ impl PortalAgent {
             () = agent.confirm_placements(&confirmed) => {}
             () = agent.report_subnets() => {}
             () = reachability::watch(&agent) => {}
+            () = cut_off::watch(&agent) => {}
             () = ceph_listeners::watch(&agent) => {}
         }
+    }
+
+    fn cut_subnets(&self) -> BTreeSet<Network> {
+        self.cut_off.lock().clone()
+    }
+
+    /// Probes the hosts that have recently used `portal`, or another portal of its holder in that subnet. See
+    /// [`hosts::any_answers`].
+    async fn hosts_answer(&self, portal: &FloatingPortal) -> Option<bool> {
+        let (map, mut hosts) = (self.maps.borrow().clone(), BTreeSet::new());
+        for other in map.floating_portals() {
+            if other.holder == portal.holder && other.address.subnet() == portal.address.subnet() {
+                let entries =
+                    LoginStore::new(self.store.objects()).read_connections(other.ip()).await.ok()?;
+                hosts.extend(entries.iter().flat_map(|entry| &entry.peers).map(SocketAddr::ip));
+            }
+        }
+        hosts::any_answers(&self.helper, hosts).await
     }
 
     /// Waits for the next map, or for the next periodic check if `map` has portals. Returns false if the watch has ended.
@@ -206,6 +230,7 @@ impl PortalAgent {
             let reached =
                 map.floating_portals().filter(|portal| interfaces.in_subnet_of(address_of(portal)).is_some());
             subnets.extend(reached.map(|portal| portal.address.subnet()));
+            subnets = &subnets - &self.cut_subnets();
         }
         let health_checks = &self.service.health_checks;
         let Some(why) = self.helper.failure().filter(|_| !subnets.is_empty()) else {

@@ -22,3 +22,4 @@ pub mod owner;
 pub mod portals;
 pub mod rados;
 pub mod watchdog;
+pub mod withdrawal;

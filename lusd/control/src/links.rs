@@ -1,12 +1,14 @@
 //! The interface to the links between daemons. [`Peers`] implements it over TCP, and the simulation over its own
 //! network.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use lus_map::InstanceKey;
 use lusd_peer::{LinkSnapshot, Peers};
 use lusd_tasks::forward::Connecting;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// This daemon's links to the other daemons.
 pub trait PeerLinks: Send + Sync {
@@ -14,6 +16,12 @@ pub trait PeerLinks: Send + Sync {
     fn connectivity(&self) -> watch::Receiver<LinkSnapshot>;
     /// Sets whether heartbeats report that this daemon cannot reach RADOS.
     fn set_cut(&self, cut: bool);
+    /// Tells the other daemons the latest period in which the OSDs answered every ping of this daemon promptly.
+    fn set_osds_answered(&self, _period: RangeInclusive<Instant>) {}
+    /// Whether the OSDs are known to have answered some other daemon promptly throughout `period`.
+    fn osds_answered_a_peer(&self, _period: RangeInclusive<Instant>) -> bool {
+        false
+    }
     /// Opens a connection to the peer `to`, for forwarded commands.
     fn connect(&self, to: &InstanceKey) -> Connecting;
     /// Returns the last clock reading that the peer daemon `of` sent in a heartbeat, or `None` if it has not sent one
@@ -30,6 +38,14 @@ impl PeerLinks for Peers {
 
     fn set_cut(&self, cut: bool) {
         Peers::set_cut(self, cut);
+    }
+
+    fn set_osds_answered(&self, period: RangeInclusive<Instant>) {
+        Peers::set_osds_answered(self, period);
+    }
+
+    fn osds_answered_a_peer(&self, period: RangeInclusive<Instant>) -> bool {
+        Peers::osds_answered_a_peer(self, period)
     }
 
     fn connect(&self, to: &InstanceKey) -> Connecting {

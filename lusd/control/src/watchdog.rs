@@ -5,12 +5,17 @@
 //! | stuck | no response for [`PING_TIMEOUT`] from a shard, or from a data client while the control client responds | drop the map watch, so that the other daemons declare this one down |
 //! | isolated | no client gets a response from any monitor or OSD for [`PING_TIMEOUT`] | reset sessions, submit no I/O, reject logins |
 //! | cut | the same for half as long | notify the other daemons, which then probe this one through RADOS |
+//! | isolated and cut | no response from any OSD for [`PING_TIMEOUT`], while another daemon got prompt responses | both of the above |
+//!
+//! Silent OSDs alone prove nothing, because they may be silent to every daemon. While the map's OSD is silent, the
+//! watchdog therefore also asks the monitors whether this daemon has been fenced, and then ends the instance. A
+//! [withdrawn](crate::withdrawal) daemon is isolated too.
 //!
 //! If a data client gets stuck while it opens images, these are first marked as [suspect](lus_map::Lu::suspect), so
 //! that they cannot hang the next daemon too. If the client stays stuck, the daemon restarts. A data client that
 //! turns out to be blocklisted is replaced.
 //!
-//! All three states clear automatically. Isolation ends only once a fresh read of the map shows this instance as still
+//! All these states clear automatically. Isolation ends only once a fresh read of the map shows this instance as still
 //! up.
 //!
 //! If the watchdog itself was stalled, it restarts all timeouts, because it knows nothing about the gap. The data
@@ -18,7 +23,10 @@
 //! resume one by one.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use lus_map::change::operation;
@@ -49,6 +57,19 @@ const GAP: Duration = Duration::from_millis(1500);
 /// How long a RADOS client may stay hung in opening an image before the daemon restarts itself. The restart is needed
 /// because a lone daemon has no peer to declare it down.
 const HUNG_AFTER: Duration = Duration::from_secs(2);
+
+/// How long the monitors may be silent before health reports that. librados takes a while to try another monitor, but
+/// the daemon cannot fence meanwhile.
+const MONITORS_REPORTED_AFTER: Duration = Duration::from_secs(10);
+
+/// The state that the watchdog shares with the [withdrawal](crate::withdrawal) task.
+#[derive(Debug, Default)]
+pub struct Condition {
+    /// Set by the watchdog while the monitors do not respond.
+    pub(crate) lacks_monitors: AtomicBool,
+    /// While this is set, the watchdog keeps the daemon isolated.
+    pub(crate) is_withdrawn: AtomicBool,
+}
 
 /// A component that the watchdog pings.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -109,6 +130,10 @@ pub struct PingTracker {
     pulses: BTreeMap<Component, PingState>,
     /// When any client last got a response from RADOS.
     heard: Instant,
+    /// When any client last got a response from an OSD.
+    osd_heard: Instant,
+    /// The send times of the first and last ping in the control client's latest series of promptly answered pings.
+    prompt: Option<RangeInclusive<Instant>>,
     completions: u64,
     last: Instant,
 }
@@ -116,7 +141,7 @@ pub struct PingTracker {
 impl PingTracker {
     /// Creates a tracker in which every component is healthy at `now`.
     pub fn new(now: Instant) -> Self {
-        Self { pulses: BTreeMap::new(), heard: now, completions: 0, last: now }
+        Self { pulses: BTreeMap::new(), heard: now, osd_heard: now, prompt: None, completions: 0, last: now }
     }
 
     /// Stops tracking the components for which `keep` returns false.
@@ -139,10 +164,17 @@ impl PingTracker {
         if who.is_of_rados() {
             self.heard = now;
         }
+        if matches!(who, Component::Control | Component::Data(_)) {
+            self.osd_heard = now;
+        }
         let Some(pulse) = self.pulses.get_mut(who) else { return };
         let asked = pulse.asked.take();
         pulse.answered = asked;
         let waited = asked.map_or(Duration::ZERO, |asked| now.saturating_duration_since(asked));
+        if let (Component::Control, Some(asked)) = (who, asked) {
+            let start = self.prompt.as_ref().map_or(asked, |period| *period.start());
+            self.prompt = (waited < PING_INTERVAL).then_some(start..=asked);
+        }
         if *who == Component::Control && waited >= CUT_THRESHOLD {
             for (_, pulse) in self.pulses.iter_mut().filter(|(who, _)| matches!(who, Component::Data(_))) {
                 if !std::mem::replace(&mut pulse.spared, true) {
@@ -152,18 +184,29 @@ impl PingTracker {
         }
     }
 
+    /// How long the outstanding ping to `who` has been waiting.
+    fn waiting(&self, who: &Component, now: Instant) -> Duration {
+        self.pulses.get(who).and_then(|pulse| pulse.asked).map_or(Duration::ZERO, |asked| now - asked)
+    }
+
+    /// If no OSD has responded for [`PING_TIMEOUT`] since a ping, returns the first `PING_TIMEOUT` of that silence.
+    fn osd_silence(&self, now: Instant) -> Option<RangeInclusive<Instant>> {
+        let start = self.pulses.get(&Component::Control)?.asked?.max(self.osd_heard);
+        (now >= start + PING_TIMEOUT).then(|| start..=start + PING_TIMEOUT)
+    }
+
     /// Checks the ping timeouts at `now`. A change in `completions`, the count of completed initiator I/O, shows that
     /// RADOS is responding.
     pub fn check(&mut self, now: Instant, completions: u64) -> Findings {
         if now.saturating_duration_since(self.last) > GAP {
-            self.heard = now;
+            (self.heard, self.prompt) = (now, None);
             for pulse in self.pulses.values_mut() {
                 pulse.asked = pulse.asked.map(|_| now);
             }
         }
         self.last = now;
         if self.completions != completions {
-            (self.completions, self.heard) = (completions, now);
+            (self.completions, self.heard, self.osd_heard) = (completions, now, now);
         }
         let silent = |pulse: &PingState| {
             pulse.asked.is_some_and(|asked| now.saturating_duration_since(asked) >= PING_TIMEOUT)
@@ -209,11 +252,13 @@ pub struct Watchdog {
     pub service: Arc<BlockService>,
     /// The peer links, used to tell other daemons when RADOS is unresponsive.
     pub peers: Option<Arc<dyn PeerLinks>>,
+    /// Shared with the withdrawal task.
+    pub condition: Arc<Condition>,
 }
 
 impl Watchdog {
-    /// Runs until this daemon instance has to end: either it was declared down while RADOS was unreachable, or an image
-    /// has hung a data client.
+    /// Runs until this daemon instance has to end: either it was declared down or fenced while RADOS was unreachable,
+    /// or an image has hung a data client.
     pub async fn run(self) -> EndReason {
         let mut suspects: Option<(Vec<LuId>, Instant)> = None;
         let mut pulses = PingTracker::new(Instant::now());
@@ -223,6 +268,7 @@ impl Watchdog {
         let mut ask_at = Instant::now();
         let mut findings = Findings::default();
         let mut reading: JoinSet<Result<Arc<LusMap>, StoreError>> = JoinSet::new();
+        let (mut fence_check, mut unfenced_at) = (JoinSet::new(), None);
         loop {
             // Poll in a fixed order so that simulations are reproducible. Replies come first: after a pause of the
             // process, a reply that has already arrived must not count as missing.
@@ -239,6 +285,7 @@ impl Watchdog {
                 }
                 Some(Ok(read)) = reading.join_next() => {
                     match read {
+                        Ok(map) if self.is_up(&map) && findings.isolated => {}
                         Ok(map) if self.is_up(&map) => {
                             info!("RADOS is responding again and this instance is still up in the map: serving again");
                             self.service.set_isolated(false);
@@ -248,10 +295,21 @@ impl Watchdog {
                     }
                     continue;
                 }
+                Some(Ok(checked)) = fence_check.join_next() => {
+                    match checked {
+                        Ok(osd_epoch) => unfenced_at = osd_epoch,
+                        Err(reason) => return reason,
+                    }
+                    continue;
+                }
                 _ = tick.tick() => {}
             }
             let now = Instant::now();
-            let found = pulses.check(now, self.service.completions());
+            let mut found = pulses.check(now, self.service.completions());
+            let lacks_osds = self.check_osds(&pulses, now);
+            found.cut |= lacks_osds;
+            found.isolated |= lacks_osds || self.condition.is_withdrawn.load(Relaxed);
+            self.check_monitors(&pulses, now);
             match (&found.stuck, &suspects) {
                 (Some(Component::Data(addr)), None) if found.stuck != findings.stuck => {
                     let mut lus = self.clients.opening_in(addr);
@@ -282,6 +340,40 @@ impl Watchdog {
                 ask_at = now + PING_INTERVAL;
                 self.send_pings(&mut pulses, &mut pings, now);
             }
+            if fence_check.is_empty() && pulses.waiting(&Component::Control, now) >= CUT_THRESHOLD {
+                fence_check.spawn(check_fence(self.control.clone(), unfenced_at));
+            }
+        }
+    }
+
+    /// Compares the OSDs' responses with those that the other daemons get. Returns true if only this one gets none.
+    fn check_osds(&self, pulses: &PingTracker, now: Instant) -> bool {
+        let Some(peers) = &self.peers else { return false };
+        if let Some(period) = &pulses.prompt {
+            peers.set_osds_answered(period.clone());
+        }
+        let is_cut_off = pulses.osd_silence(now).is_some_and(|period| peers.osds_answered_a_peer(period));
+        self.report_silence("the OSDs", is_cut_off);
+        is_cut_off
+    }
+
+    /// Reports silent monitors. The daemon keeps serving, because I/O needs only the OSDs.
+    fn check_monitors(&self, pulses: &PingTracker, now: Instant) {
+        let waiting = pulses.waiting(&Component::Monitors, now);
+        self.condition.lacks_monitors.store(waiting >= CUT_THRESHOLD, Relaxed);
+        self.report_silence("the monitors", waiting >= MONITORS_REPORTED_AFTER);
+    }
+
+    fn report_silence(&self, who: &str, is_silent: bool) {
+        let (health_checks, subject) = (&self.service.health_checks, HealthSubject::Named(who.to_owned()));
+        if !is_silent {
+            health_checks.clear(Code::DaemonCutOff, &subject);
+        } else if health_checks.raise(
+            Code::DaemonCutOff,
+            subject,
+            format!("{who} do not respond to the daemon"),
+        ) {
+            warn!("{who} do not respond to this daemon");
         }
     }
 
@@ -323,10 +415,13 @@ impl Watchdog {
             self.follow.set_watch_enabled(found.stuck.is_none());
         }
         if found.isolated && !before.isolated {
+            let why = match self.condition.is_withdrawn.load(Relaxed) {
+                true => "no link to another daemon".to_owned(),
+                false => format!("no answer from RADOS for {} s", PING_TIMEOUT.as_secs()),
+            };
             error!(
                 connections = self.service.connections.count(),
-                "no answer from RADOS for {} s: sessions are reset, logins refused",
-                PING_TIMEOUT.as_secs()
+                "{why}: sessions are reset, logins refused"
             );
             self.service.set_isolated(true);
         }
@@ -368,6 +463,22 @@ impl Watchdog {
             });
         }
     }
+}
+
+/// Asks the monitors whether `control` is blocklisted, which is returned as an error. Otherwise pauses, and returns the
+/// OSD map epoch that was checked, if any. The blocklist may be long, so it is not read again for the epoch `checked`.
+async fn check_fence(control: DataClient, mut checked: Option<u64>) -> Result<Option<u64>, EndReason> {
+    if let Ok(epoch) = control.osdmap_epoch().await
+        && checked != Some(epoch)
+        && let Ok(blocklist) = control.blocklist().await
+    {
+        if blocklist.contains_key(control.addr()) {
+            return Err(EndReason::Fenced(format!("the monitors have {} on the blocklist", control.addr())));
+        }
+        checked = Some(epoch);
+    }
+    tokio::time::sleep(PING_INTERVAL).await;
+    Ok(checked)
 }
 
 #[cfg(test)]
@@ -471,6 +582,26 @@ mod tests {
         for n in 0u32..40 {
             assert!(!tracker.check(begun + TICK * n, n.into()).isolated, "host I/O still completes");
         }
+    }
+
+    #[test]
+    fn osd_silence_ignores_the_monitors_and_a_slow_response_ends_a_prompt_series() {
+        let begun = Instant::now();
+        let (mut tracker, at) = (PingTracker::new(begun), |second| begun + Duration::from_secs(second));
+        let ping = |tracker: &mut PingTracker, asked, answered| {
+            tracker.start_ping(&Component::Control, at(asked));
+            tracker.answered(&Component::Control, at(answered));
+            tracker.prompt.clone()
+        };
+        ping(&mut tracker, 0, 0);
+        assert_eq!(ping(&mut tracker, 1, 1), Some(at(0)..=at(1)));
+        ping(&mut tracker, 2, 4);
+        assert_eq!(ping(&mut tracker, 5, 5), Some(at(5)..=at(5)));
+        tracker.start_ping(&Component::Control, at(6));
+        tracker.answered(&Component::Monitors, at(8));
+        assert_eq!([8, 9].map(|second| tracker.osd_silence(at(second))), [None, Some(at(6)..=at(9))]);
+        tracker.answered(&data(), at(9));
+        assert_eq!(tracker.osd_silence(at(10)), None);
     }
 
     #[test]

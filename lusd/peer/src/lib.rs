@@ -40,11 +40,13 @@ use tokio::time::{Instant, MissedTickBehavior, timeout};
 use tracing::{debug, warn};
 
 use crate::ballots::Ballots;
+use crate::evidence::Evidence;
 use crate::faults::LinkHistory;
 use crate::handshake::{Identity, IncomingPeer, Keys, Purpose};
 use crate::table::Table;
 
 pub mod ballots;
+mod evidence;
 mod faults;
 pub mod handshake;
 mod link;
@@ -109,6 +111,7 @@ struct Shared {
     /// VM.
     paused: Notify,
     ballots: Mutex<Ballots>,
+    evidence: Mutex<Evidence>,
     /// The recent failures of the outgoing link to each daemon that is up.
     histories: Mutex<BTreeMap<InstanceKey, LinkHistory>>,
 }
@@ -216,6 +219,7 @@ impl Peers {
             newest_epoch: AtomicU64::new(0),
             paused: Notify::new(),
             ballots,
+            evidence: Mutex::default(),
             histories: Mutex::default(),
         });
         let (accepted, streams) = mpsc::channel(ACCEPTED_MAX);

@@ -17,11 +17,12 @@ use nix::sys::socket::{getsockopt, sockopt};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tracing::{debug, info, warn};
 
 use crate::ballots::Ballot;
 use crate::dial;
+use crate::evidence::Report;
 use crate::faults::Event;
 use crate::handshake::{HandshakeError, Purpose, WireInstance};
 use crate::stream::{HEAD_BYTES, PeerStream};
@@ -56,6 +57,9 @@ struct Beat {
     /// Leader election (Raft) messages addressed to the receiver.
     #[serde(default)]
     ballots: Vec<Ballot>,
+    /// What else the sender reaches.
+    #[serde(default)]
+    evidence: Report,
 }
 
 /// Maintains the outgoing link to `to`, reconnecting as needed, until the future is dropped.
@@ -141,6 +145,7 @@ async fn send_heartbeats(
             reach,
             cut: shared.cut.load(Relaxed),
             ballots: shared.ballots().take(peer),
+            evidence: shared.evidence.lock().report(Instant::now()),
         };
         let mut frame = vec![0; LENGTH_BYTES];
         serde_json::to_writer(&mut frame, &beat)?;
@@ -174,6 +179,7 @@ async fn receive_heartbeats(
         timeout(QUIET_MAX, read).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
         let beat: Beat = serde_json::from_slice(&frame)?;
         shared.newest_epoch.fetch_max(beat.epoch, Relaxed);
+        shared.evidence.lock().receive(peer, beat.evidence, Instant::now());
         let peer_reach =
             beat.reach.iter().filter_map(|(start, reach)| Some((start.key()?, *reach))).collect();
         let (clock, echo) = (Duration::from_micros(beat.clock), beat.echo.map(Duration::from_micros));

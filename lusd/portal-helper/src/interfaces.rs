@@ -118,7 +118,7 @@ impl Interfaces {
     }
 
     /// Whether any interface has the address `ip`.
-    pub(crate) fn has_ip(&self, ip: IpAddr) -> bool {
+    pub fn has_ip(&self, ip: IpAddr) -> bool {
         self.0.iter().any(|entry| ip_of(entry.address.as_ref()) == Some(ip))
     }
 

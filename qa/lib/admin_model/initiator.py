@@ -59,6 +59,10 @@ class Session:
     def has_ended(self) -> bool:
         return self._process.poll() is not None
 
+    def kill(self) -> None:
+        """Makes a command that another thread is waiting for raise `Lost`."""
+        self._process.kill()
+
     def abort(self) -> None:
         """Drops the connection without a logout."""
         self._process.kill()

@@ -87,6 +87,12 @@ class Controller:
                 return result, received
         raise Lost("no response")
 
+    def abort(self) -> None:
+        """Ends the connections without a shutdown. A command that another thread is waiting for raises `Lost`."""
+        for queue in self._queues:
+            with contextlib.suppress(OSError):
+                queue.shutdown(socket.SHUT_RDWR)
+
     def close(self) -> None:
         with contextlib.suppress(OSError, Lost, NvmeError):
             self._configure(SHUT_DOWN)

@@ -129,6 +129,16 @@ pub fn drain(map: &LusMap, origin: &Origin, id: &DaemonId) -> Result<Change, Ref
 /// # Errors
 /// [`Refusal::Superseded`], [`Refusal::NotUp`].
 pub fn leave(map: &LusMap, origin: &Origin, (id, up_from): (&DaemonId, Epoch)) -> Result<Change, Refusal> {
+    hand_over(map, origin, (id, up_from), format!("lus.{id} is shutting down"))
+}
+
+/// Marks a daemon instance as `leaving`, and reassigns its LUs and floating portals. `reason` is stored in the history.
+pub(super) fn hand_over(
+    map: &LusMap,
+    origin: &Origin,
+    (id, up_from): (&DaemonId, Epoch),
+    reason: String,
+) -> Result<Change, Refusal> {
     let mut instance = current_up(map, id, up_from)?.clone();
     instance.leaving = true;
     let mut draft = Draft::new(map, origin);
@@ -138,7 +148,7 @@ pub fn leave(map: &LusMap, origin: &Origin, (id, up_from): (&DaemonId, Epoch)) -
         Err(Refusal::NoOtherDaemon { .. }) => 0,
         moved => moved?,
     };
-    draft.finish(format!("lus.{id} is shutting down"), drained(id, moved))
+    draft.finish(reason, drained(id, moved))
 }
 
 fn reassign_lus(map: &LusMap, draft: &mut Draft<'_>, id: &DaemonId) -> Result<usize, Refusal> {

@@ -215,7 +215,8 @@ fn lus_by_owner(map: Option<&LusMap>) -> HashMap<&DaemonId, usize> {
     units
 }
 
-/// The IN column of a daemon listing: `in` (may own LUs), `out`, or `leaving` (handing over its LUs to shut down).
+/// The IN column of a daemon listing: `in` (may own LUs), `out`, or `leaving` (shutting down, or cut off from the
+/// other daemons).
 fn in_state(daemon: &DaemonInstance) -> &'static str {
     match (daemon.out, daemon.leaving) {
         (true, _) => "out",

@@ -1,0 +1,1 @@
+"""The firewall and the hosts of the check `partitions`."""
