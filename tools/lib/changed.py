@@ -40,7 +40,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/lib/admin.py", "qa/clients/hang_open.c"), ("qa operations", "qa quarantine", *PATHS)),
     (("qa/lib/manual/production_guide.py",), ("qa manual",)),
     (("qa/lib/portals/portal_testbed.py",), (*PATHS, "qa portal-networks")),
-    (("qa/lib/partitions/*",), ("qa partitions",)),
+    (("qa/lib/cut_off/*",), ("qa partitions",)),
     (("qa/lib/admin_model/nvme_host.py",), ("suite admin-model", "qa partitions")),
     (("qa/lib/portals/portal_switch.py",), ("qa portal-networks",)),
     (("qa/lib/admin_model/initiator.py", "qa/clients/session.c"), ("suite admin-model", "qa report", *PATHS)),

@@ -28,7 +28,9 @@ const PARTITION_MIN: Duration = Duration::from_secs(3);
 /// Two daemons lose their link together. One that reaches hosts and monitors waits this much longer, and so remains.
 const HEALTHY_DELAY: Duration = Duration::from_secs(2);
 /// Interval between attempts of a daemon that has had to keep its paths.
-const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// How long one test of the hosts is used in a lasting partition.
+const HOST_TEST_VALIDITY: Duration = Duration::from_secs(120);
 /// How long a link must be up before the daemon serves again.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
 /// A probe that takes longer than this shows that RADOS or this daemon has stalled.
@@ -57,8 +59,10 @@ impl Withdrawal {
     pub async fn run(self) {
         let (health_checks, subject) =
             (&self.service.block.health_checks, HealthSubject::Named("peers".into()));
+        let mut host_test = None;
         loop {
-            let Some(lost_hosts) = self.detect_partition().await else {
+            let Some(lost_hosts) = self.detect_partition(&mut host_test).await else {
+                host_test.take_if(|_| self.lost_peers().is_none());
                 sleep(CHECK_INTERVAL).await;
                 continue;
             };
@@ -105,13 +109,20 @@ impl Withdrawal {
     }
 
     /// Returns `None` unless there is a lasting partition, and otherwise whether the daemon has lost its hosts too.
-    async fn detect_partition(&self) -> Option<bool> {
-        self.lost_peers()?;
+    /// `host_test` keeps the time and the result of the last test of the hosts.
+    async fn detect_partition(&self, host_test: &mut Option<(Instant, Option<bool>)>) -> Option<bool> {
+        // A site whose links have never worked, as behind a firewall, relies on every daemon's own paths.
+        self.lost_peers()?
+            .iter()
+            .find(|peer| self.links.borrow().connectivity.reach(peer) != Reach::Unknown)?;
         // List the hosts first, because the connections of unreachable ones time out.
         let sessions = self.service.sessions.list().into_iter().filter(|it| it.nexus.via.is_none());
         let hosts = sessions.flat_map(|it| it.members).map(|(_, connection)| connection.peer()).collect();
         self.stays_partitioned(PARTITION_MIN).await?;
-        let answers = hosts::any_answers(&self.helper, hosts).await;
+        let answers = match *host_test {
+            Some((at, answers)) if at.elapsed() < HOST_TEST_VALIDITY => answers,
+            _ => host_test.insert((Instant::now(), hosts::any_answers(&self.helper, hosts).await)).1,
+        };
         let delay = match answers {
             Some(false) => Duration::ZERO,
             _ if self.condition.lacks_monitors.load(Relaxed) => Duration::ZERO,

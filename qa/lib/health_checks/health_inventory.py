@@ -54,7 +54,7 @@ CAUSES = (
     Cause("LUS_DAEMON_PORTAL", "a detected portal has lost its address", NETWORKS, "without_ipv4"),
     Cause("LUS_DAEMON_PORTAL", "only a loopback address matches lus_portal", NETWORKS, "without_ipv4"),
     Cause("LUS_DAEMON_PORTAL", "the machine is on several networks", DAEMONS, "badly_set_up"),
-    Cause("LUS_DAEMON_CUT_OFF", "no monitors, OSDs, peers or hosts", "qa/checks/partitions", "cut_off"),
+    Cause("LUS_DAEMON_CUT_OFF", "no monitors, OSDs, peers or hosts", "qa/checks/partitions", "survives"),
     Cause("LUS_DAEMON_LINK", "the daemon has no links", HEALTH, "unlinked"),
     Cause("LUS_DAEMON_LINK", "the other daemon is unreachable", DAEMONS, "link_cut"),
     Cause("LUS_DAEMON_LINK", "the link keeps breaking", DAEMONS, "link_cut"),

@@ -12,11 +12,13 @@ use crate::model::DaemonInstance;
 use crate::model::flag::Flag;
 use crate::model::key::InstanceKey;
 
-/// Whether the other daemons could serve all the LUs and floating portals of `me`.
+/// Whether the other daemons could serve every LU and floating portal that `me` could, wherever it is placed.
 pub fn is_dispensable(map: &LusMap, me: &InstanceKey) -> bool {
     let others = || map.daemons().filter(|other| other.id != me.id && other.is_eligible());
-    let mut lus = map.placements().filter(|placement| placement.owner == me.id);
-    let mut portals = map.floating_portals().filter(|portal| portal.holder.as_ref() == Some(me));
+    let mut lus = map.placements().filter(|placement| !placement.refused.contains(me));
+    let daemon = map.instance(&me.id, me.up_from);
+    let mut portals =
+        map.floating_portals().filter(|portal| daemon.is_some_and(|me| portal.is_reachable_from(me)));
     others().next().is_some()
         && lus.all(|placement| others().any(|other| !placement.refused.contains(&other.key())))
         && portals.all(|portal| others().any(|other| portal.can_move_to(other)))

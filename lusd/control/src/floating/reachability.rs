@@ -15,6 +15,8 @@ use super::{PortalAgent, address_of, cut_off, hosts};
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of consecutive unanswered probes after which the portal's hosts are probed.
 const MISSES_SUSPECT: u64 = 2;
+/// In a lasting fault, the hosts are probed once in this many misses: about every 2 minutes.
+const MISSES_PER_RETEST: u64 = 50;
 /// The number of consecutive unanswered probes that health reports. A failover takes less time.
 const MISSES_REPORTED: u64 = 6;
 
@@ -36,20 +38,24 @@ pub(super) async fn watch(agent: &PortalAgent) {
                 continue;
             }
             let probe = Request::Probe { address: address_of(portal), wait_ms: THOROUGH_PROBE_MS };
-            if is_cut_off
-                && (hosts::answers(&agent.helper, address_of(portal)).await == Some(true)
-                    || agent.hosts_answer(portal).await == Some(true))
-            {
+            if is_cut_off && hosts::answers(&agent.helper, address_of(portal)).await == Some(true) {
                 cut_off::clear(agent, subnet);
+                continue;
             }
-            if is_cut_off || agent.helper.call(probe).await != Ok(Reply::Done) {
+            if !is_cut_off && agent.helper.call(probe).await != Ok(Reply::Done) {
                 continue;
             }
             let placement = (portal.ip(), portal.since);
             let count: u64 = earlier.get(&placement).copied().unwrap_or(0) + 1;
             misses.insert(placement, count);
-            if count >= MISSES_SUSPECT && agent.hosts_answer(portal).await == Some(true) {
+            let is_due =
+                (MISSES_SUSPECT..MISSES_REPORTED).contains(&count) || count.is_multiple_of(MISSES_PER_RETEST);
+            if is_due && agent.hosts_answer(portal).await == Some(true) {
                 silent.push(portal.ip());
+                cut_off::clear(agent, subnet);
+            }
+            if is_cut_off {
+                continue;
             }
             let text = format!(
                 "portal {} on lus.{} does not answer this node; check the switch ports and VLANs of both nodes in {}",

@@ -132,7 +132,7 @@ fn restart_blocker(map: &LusMap, me: &InstanceKey, patient: bool, now: Timestamp
         // restarts forever.
         let stays = other.state.is_up() && map.is_set(Flag::NoFailover);
         let way_out = if stays { "; if it is dead, start it, or run: lus unset nofailover" } else { "" };
-        return Some(format!("lus.{} is about to stop or restart{way_out}", other.id));
+        return Some(format!("lus.{} is about to stop or restart, or is cut off{way_out}", other.id));
     }
     // Wait for a recently started daemon, because a host may have paths only to that daemon and this one. Do not wait
     // forever for a daemon that keeps restarting.
