@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::DaemonId;
+use lusd_block::stale::limits::IDLE_PING_DELAY;
 use lusd_ceph::ClusterOptions;
-use lusd_iscsi_tcp::service::{IDLE_PING_DELAY, IscsiLimits, Redirect};
+use lusd_iscsi_tcp::service::{IscsiLimits, Redirect};
 use lusd_nvme_tcp::service::NvmeLimits;
 use lusd_tasks::service::BufferLimits;
 

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use lusd_block::service::{BlockService, STALL_BOUND};
+use lusd_block::service::BlockService;
+use lusd_block::stale::limits::STALL_BOUND;
 use lusd_common::health::HealthChecks;
 use lusd_iscsi_tcp::service::{IscsiLimits, IscsiService, open_peer_session};
 use lusd_nvme_tcp::service::{NvmeLimits, NvmeService};

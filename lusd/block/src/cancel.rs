@@ -2,13 +2,8 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
-use std::time::Duration;
 
 use tokio::sync::Notify;
-
-/// Time after which an unresponsive peer daemon is known to be dead or to have dropped the commands forwarded to it.
-/// The peer drops those that it has not started once it has heard nothing from the sender for half of this time.
-pub const PEER_RELEASE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Lets the submitter of a forwarded command cancel it and wait for it to finish.
 #[derive(Debug, Default)]

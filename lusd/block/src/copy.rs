@@ -25,10 +25,11 @@ use tokio::sync::Notify;
 
 use crate::backend::{BackendError, Primitive};
 use crate::gate::stall::StallDetector;
-use crate::gate::{EnterError, Gate, Permit};
+use crate::gate::{EnterError, Permit};
 use crate::job::{Failure, Steps, leave};
 use crate::lu::Unit;
 use crate::qos::{self, Throttle};
+use crate::stale::User;
 use crate::work::TaskStamp;
 
 /// Bytes copied per step. This is also the buffer space that one copy needs.
@@ -82,6 +83,8 @@ pub struct CopyTarget {
     /// The nexus's abort counter when the copy began. Aborting the nexus's tasks increments the counter, so a different
     /// value later means that the copy was aborted.
     pub aborts: u64,
+    /// The session's entry in the LU's history of uses.
+    pub user: User,
     /// The route to the LU when another daemon serves it. `None` if forwarding is unavailable.
     pub remote: Option<Rc<dyn RemoteAccess>>,
 }
@@ -197,7 +200,7 @@ impl CopyJob<'_> {
         if let Some(throttle) = unit.throttle() {
             self.wait_for_qos(&throttle, moved).await?;
         }
-        let Some(mut permit) = self.enter(&unit.gate, range).await? else {
+        let Some(mut permit) = self.enter(target, range).await? else {
             return Ok(StepOutcome::NotServed);
         };
         let (admitted, reserved) = match op {
@@ -272,11 +275,12 @@ impl CopyJob<'_> {
 
     /// Enters the LU's gate (its ownership and range lock check) for I/O on `range`, waiting while the gate blocks it.
     /// Returns `None` if this daemon does not serve the LU.
-    async fn enter(&self, gate: &Gate, range: Range) -> Result<Option<Permit>, Failure> {
+    async fn enter(&self, target: &CopyTarget, range: Range) -> Result<Option<Permit>, Failure> {
         let waker = Arc::<Notify>::default();
         loop {
             self.wait_for_initiator().await?;
-            match gate.enter_on(self.shard, &[range], &waker, self.stall_detector) {
+            target.user.record(clock::now());
+            match target.unit.gate.enter_on(self.shard, &[range], &waker, self.stall_detector) {
                 Ok(permit) => return Ok(Some(permit)),
                 Err(EnterError::Shut) => return Ok(None),
                 Err(EnterError::Held) => {

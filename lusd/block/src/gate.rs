@@ -183,18 +183,18 @@ impl Gate {
         Ok(permit)
     }
 
-    /// Admits an operation and locks `range` exclusively until the operation calls `leave`. The operation may only
-    /// start after [`Gate::wait_exclusive`] has returned.
+    /// Admits an operation and locks `ranges` against later operations until it calls `leave`. To exclude earlier
+    /// operations too, it must call [`Gate::wait_exclusive`].
     pub fn enter_exclusive(
         &self,
         shard: usize,
-        range: Range,
+        ranges: &[Range],
         waker: &Arc<Notify>,
         stall_detector: &StallDetector,
     ) -> Result<Permit, EnterError> {
         let mut permit = self.enter_lane(shard, LANE_LOCKED)?;
         if !self.blocked_by_stall(shard, stall_detector) {
-            permit.range_lock = self.range_locks.try_lock(range, waker);
+            permit.range_lock = self.range_locks.try_lock(ranges, waker);
         }
         if permit.range_lock.is_none() {
             self.leave(permit);

@@ -13,8 +13,8 @@
 //!   re-enters the gate for each part.
 //! * A job locks the blocks that a step modifies until the step completes, so aborting a job requires no knowledge of
 //!   its ranges.
-//! * Before modifying data, a job checks ([`Job::check`]) that its task has not been aborted and that its initiator was
-//!   known to be waiting within the last `STALL_BOUND` (3 s).
+//! * Before modifying data, a job checks ([`Job::check`]) that its task has not been aborted and has not waited for
+//!   longer than `STALL_BOUND` (3 s).
 //! * A step ends when this daemon loses ownership of the LU, whether or not RADOS has responded.
 
 use std::cell::{Cell, RefCell};
@@ -218,7 +218,7 @@ impl Job<'_> {
         if self.stop.get() || self.entry.is_aborted(self.unit) {
             return Err(Failure::Aborted);
         }
-        if clock::since(self.entry.last_heard) > self.stall_bound {
+        if clock::since(self.entry.arrived) > self.stall_bound {
             return Err(Failure::Late);
         }
         Ok(())
@@ -314,10 +314,10 @@ mod tests {
         TaskStamp {
             reset_generation: 0,
             aborts: 0,
-            last_heard: now,
+            arrived: now,
             begun: now,
             for_data_us: 0,
-            is_confirmed: false,
+            proof: crate::stale::Proof::acknowledged(now),
         }
     }
 
@@ -349,9 +349,9 @@ mod tests {
     }
 
     #[test]
-    fn multi_step_write_changes_nothing_after_an_lu_reset_or_host_silence_beyond_the_stall_bound() {
+    fn multi_step_write_changes_nothing_after_an_lu_reset_or_a_wait_beyond_the_stall_bound() {
         let unit = unit();
-        let late = TaskStamp { last_heard: Instant::now() - Duration::from_secs(4), ..now() };
+        let late = TaskStamp { arrived: Instant::now() - Duration::from_secs(4), ..now() };
         let ended = TaskStamp { reset_generation: 1, ..now() };
         for (entry, failure) in [(late, Failure::Late), (ended, Failure::Aborted)] {
             for op in [BlockOp::CompareAndWrite(AT), BlockOp::OrWrite(AT), BlockOp::WriteAtomic(AT)] {

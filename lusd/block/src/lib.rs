@@ -22,6 +22,6 @@ pub mod reserve;
 pub mod service;
 pub mod shard;
 pub mod slow_ops;
+pub mod stale;
 pub mod stats;
 pub mod work;
-pub mod write_history;

@@ -18,8 +18,8 @@ use crate::gate::{Gate, LuEpoch};
 use crate::qos::Throttle;
 use crate::reserve::queue::PrRequestQueue;
 use crate::slow_ops::SlowOpState;
+use crate::stale::UseHistory;
 use crate::stats::errors::Errors;
-use crate::write_history::WriteHistory;
 
 /// A logical unit, shared by all shards. Reads and writes access it without locking.
 pub struct Unit {
@@ -37,8 +37,8 @@ pub struct Unit {
     pub pr_requests: PrRequestQueue,
     /// Counters of the errors returned to hosts, whether caused by the LU or by the host.
     pub errors: Errors,
-    /// The time of each session's last write.
-    pub write_history: WriteHistory,
+    /// The time of each session's last use of the LU.
+    pub uses: UseHistory,
     backend: ArcSwapOption<Box<dyn Backend>>,
     /// Id of the data pool, or [`NO_POOL`] while it is unknown.
     data_pool: AtomicI64,
@@ -85,7 +85,7 @@ impl Unit {
             gate: Gate::new(shards),
             pr_requests: PrRequestQueue::default(),
             errors: Errors::default(),
-            write_history: WriteHistory::default(),
+            uses: UseHistory::default(),
             backend: ArcSwapOption::empty(),
             data_pool: AtomicI64::new(NO_POOL),
             reads_into_buffers: AtomicBool::new(false),
@@ -104,7 +104,7 @@ impl Unit {
     pub fn serve(&self, epoch: LuEpoch, backend: SharedBackend) {
         self.reads_into_buffers.store(backend.read_needs_buffer(), SeqCst);
         self.backend.store(Some(backend));
-        self.write_history.restart(lusd_common::clock::now());
+        self.uses.restart(lusd_common::clock::now());
         self.scsi.set_access(AccessState::Serving);
         self.pr_requests.open();
         self.gate.open(epoch);

@@ -37,6 +37,7 @@ use tracing::info;
 pub use self::queue::{PrRequest, PrRequestQueue, Reply};
 use crate::lu::Unit;
 use crate::service::BlockService;
+use crate::stale::Verdict;
 
 /// Interval at which queued reservation requests are checked, and failed if aborted or expired, while an earlier
 /// request is blocking the queue.
@@ -166,6 +167,11 @@ pub async fn execute(
     let reply = loop {
         if let Some(reply) = ask.rejection(unit) {
             break reply;
+        }
+        let verdict =
+            ask.change.as_ref().map(|change| change.verdict(&unit.uses, clock::now(), service.stall_bound));
+        if verdict.is_some_and(|verdict| verdict != Verdict::Start) {
+            break Reply::Busy;
         }
         let decision = ask.request.as_ref().map(|request| unit.scsi.decide(&ask.nexus, request));
         let outcome = apply(unit, service, &mut ask, decision, store).await;

@@ -12,15 +12,9 @@ use crate::gate::stall::StallDetector;
 use crate::lu::Unit;
 use crate::shard::Incoming;
 use crate::shard::broadcast::ShardBroadcast;
+use crate::stale::limits::STALL_BOUND;
 use crate::stats::op_tracker::OpTracker;
 use crate::stats::registry::StatsRegistry;
-
-/// Maximum age of a data-modifying command when it is submitted to the backend. The initiator may time out an older
-/// command and retry it on another path. A connection whose input has been unread for longer than this is reset. The
-/// value is below the shortest initiator timeout ([`INITIATOR_TIMEOUT_MIN`]), with a margin for other delays.
-pub const STALL_BOUND: Duration = Duration::from_secs(3);
-/// The shortest command timeout of a supported initiator, given the host settings that LUS ships.
-pub const INITIATOR_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 /// The connections of all front ends. The block layer and the control plane use this trait to reach them.
 pub trait Connections: Send + Sync {
@@ -58,7 +52,7 @@ type IncomingQueue = WeakSender<Box<dyn Incoming>>;
 pub struct BlockService {
     /// The number of shards (I/O threads).
     pub shards: usize,
-    /// The maximum age of a command when it is submitted. Only tests use another value than [`STALL_BOUND`].
+    /// The age from which a change is late. Only tests use another value than [`STALL_BOUND`].
     pub stall_bound: Duration,
     /// The connections that run on the shards.
     pub connections: Arc<dyn Connections>,

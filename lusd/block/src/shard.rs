@@ -20,7 +20,7 @@ use std::pin::Pin;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use std::vec::Drain;
 
 use anyhow::Context;
@@ -42,26 +42,15 @@ use crate::copy::abort::CopyAbort;
 use crate::job::Steps;
 use crate::lu::Unit;
 use crate::service::BlockService;
+use crate::stale::limits::{SHARD_TICK, STALL_CHECK_INTERVAL};
 
 /// Capacity of a shard's queue of new connections. The accept loop blocks when the queue is full.
 const ACCEPT_QUEUE: usize = 256;
-
-/// Interval at which an idle shard records its heartbeat.
-const CLOCK_TICK: Duration = Duration::from_millis(500);
-
-/// Interval at which a shard checks whether other shards are stalled.
-const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A newly accepted connection of any front end (transport), to be handed to the shard (I/O thread) that will serve it.
 pub trait Incoming: Send {
     /// Serves the connection on `shard` until it is closed.
     fn serve(self: Box<Self>, shard: Rc<Shard>) -> Pin<Box<dyn Future<Output = ()>>>;
-}
-
-/// The state that a front end (a transport such as iSCSI over TCP) keeps on each shard; see [`Shard::front_end`].
-pub trait FrontEndState: Any {
-    /// Called periodically by the shard's timer, even while all connections are idle.
-    fn tick(&self, now: Instant);
 }
 
 /// Handle through which the rest of the daemon controls a shard.
@@ -168,7 +157,7 @@ fn run(
         }
         // Wait for all connections and jobs, and for operations still in flight in RADOS.
         while shard.busy.get() > 0 || !shard.ops.borrow().is_empty() {
-            let _ = tokio::time::timeout(CLOCK_TICK, shard.idle.notified()).await;
+            let _ = tokio::time::timeout(SHARD_TICK, shard.idle.notified()).await;
         }
         for task in [reactor, pings, clock, broadcasts] {
             task.abort();
@@ -178,10 +167,9 @@ fn run(
     });
 }
 
-/// Periodic task that records the shard's heartbeat, checks for slow operations, and lets the front ends timestamp the
-/// input that is waiting in their sockets.
+/// Periodic task that records the shard's heartbeat and checks for slow operations.
 async fn clock(shard: Rc<Shard>) {
-    let mut tick = tokio::time::interval(CLOCK_TICK);
+    let mut tick = tokio::time::interval(SHARD_TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut slow_lus, mut last_scan) = (UnresponsiveLus::default(), clock::now());
     loop {
@@ -192,11 +180,6 @@ async fn clock(shard: Rc<Shard>) {
         if now.saturating_duration_since(last_scan) >= SLOW_OP_SCAN_INTERVAL {
             last_scan = now;
             shard.scan_slow_ops(&mut slow_lus, now);
-        }
-        // Read the clock again: the transport records this time as the arrival time of unread socket data, and the
-        // earlier reading would be wrong for bytes that have arrived since then.
-        for front_end in shard.front_ends.borrow().iter() {
-            front_end.tick(clock::now());
         }
     }
 }
@@ -251,7 +234,7 @@ pub struct Shard {
     steps: Steps,
     /// Number of running connections and jobs. The shard does not exit until it reaches zero.
     busy: Cell<usize>,
-    front_ends: RefCell<Vec<Rc<dyn FrontEndState>>>,
+    front_ends: RefCell<Vec<Rc<dyn Any>>>,
     /// The state that back ends keep on this shard; see [`ShardContext::state`].
     _back_ends: Rc<BackendStates>,
     idle: Notify,
@@ -314,9 +297,9 @@ impl Shard {
     }
 
     /// Returns the state of type `F` that a transport keeps on this shard. It is created on first use.
-    pub fn front_end<F: FrontEndState + Default>(&self) -> Rc<F> {
+    pub fn front_end<F: Any + Default>(&self) -> Rc<F> {
         let mut all = self.front_ends.borrow_mut();
-        let found = all.iter().find_map(|state| (state.clone() as Rc<dyn Any>).downcast().ok());
+        let found = all.iter().find_map(|state| state.clone().downcast().ok());
         found.unwrap_or_else(|| {
             let state = Rc::<F>::default();
             all.push(state.clone());

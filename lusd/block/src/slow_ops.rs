@@ -13,7 +13,7 @@ use lus_map::LuId;
 use parking_lot::{Mutex, MutexGuard};
 
 /// An LU counts as unresponsive once an operation has been in flight this long. Healthy writes take milliseconds, and
-/// after this delay the initiator may soon time the command out (see `service::INITIATOR_TIMEOUT_MIN`).
+/// after this delay the initiator may soon time the command out (see `stale::limits::INITIATOR_TIMEOUT_MIN`).
 pub const SLOW_OP_THRESHOLD: Duration = Duration::from_secs(3);
 
 /// An in-flight operation is only overdue once it has taken this many times as long as the slowest operation that

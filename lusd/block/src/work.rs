@@ -10,6 +10,7 @@ use smallvec::{SmallVec, smallvec};
 use crate::backend::Primitive;
 use crate::lu::Unit;
 use crate::memory::Charge;
+use crate::stale::Proof;
 
 /// Bytes read per step of a VERIFY without data-out. The steps run one after another.
 const VERIFY_STEP: u64 = 1 << 20;
@@ -35,25 +36,17 @@ pub struct TaskStamp {
     /// The nexus's abort counter when the task arrived. A different value now means that PREEMPT AND ABORT aborted the
     /// task.
     pub aborts: u64,
-    /// The latest time at which the initiator is known to have been waiting for the task. Initially the command's
-    /// arrival time; updated when Data-Out arrives that was solicited or that follows without delay.
-    pub last_heard: Instant,
+    /// The evidence that the host had not given the task up.
+    pub proof: Proof,
+    /// The start of the task's timeouts: when its last data arrived or, at the earliest, when its forwarder sent it.
+    pub arrived: Instant,
     /// When the daemon accepted the command.
     pub begun: Instant,
     /// Microseconds that the task spent waiting for Data-Out after it was accepted.
     pub for_data_us: u32,
-    /// True if the command arrived after a pause, so that its host has to confirm it by answering an R2T.
-    pub is_confirmed: bool,
 }
 
 impl TaskStamp {
-    /// Records the arrival of the last Data-Out, which was sent no earlier than `since`. A confirmation proves only that
-    /// the host was waiting when the daemon asked for it.
-    #[inline]
-    pub fn on_data_out(&mut self, since: Instant) {
-        self.last_heard = if self.is_confirmed { self.begun } else { since };
-    }
-
     /// Returns whether the LU's tasks have been aborted since this task arrived.
     #[inline]
     pub fn is_aborted(&self, unit: &Unit) -> bool {

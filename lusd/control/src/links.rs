@@ -27,6 +27,10 @@ pub trait PeerLinks: Send + Sync {
     /// Returns the last clock reading that the peer daemon `of` sent in a heartbeat, or `None` if it has not sent one
     /// yet.
     fn clock(&self, of: &InstanceKey) -> Option<Duration>;
+    /// Returns how long ago, at least, that reading arrived.
+    fn clock_age(&self, _of: &InstanceKey) -> Duration {
+        Duration::ZERO
+    }
     /// Returns the current reading of the clock that this daemon reports in its heartbeats.
     fn now(&self) -> Duration;
 }
@@ -57,6 +61,10 @@ impl PeerLinks for Peers {
 
     fn clock(&self, of: &InstanceKey) -> Option<Duration> {
         Peers::clock(self, of).newest()
+    }
+
+    fn clock_age(&self, of: &InstanceKey) -> Duration {
+        Peers::clock_age(self, of)
     }
 
     fn now(&self) -> Duration {

@@ -13,7 +13,6 @@ mod end;
 mod history;
 mod keepalive;
 mod login;
-mod pause;
 
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -28,9 +27,7 @@ use lusd_block::memory::ConnectionMemory;
 use lusd_block::shard::inbox::Inbox;
 use lusd_block::shard::{Incoming, Shard};
 use lusd_common::clock;
-use lusd_iscsi::{
-    AsyncEvent, CloseReason, Event as ProtocolEvent, LoginStatus, LogoutReason, SessionType, TmfResponse,
-};
+use lusd_iscsi::{AsyncEvent, CloseReason, Event as ProtocolEvent, LoginStatus, LogoutReason, SessionType};
 use lusd_scsi::InitiatorPort;
 use lusd_tasks::forward::ForwardingPeer;
 use lusd_tasks::login_tracker::TrackedLogin;
@@ -38,7 +35,6 @@ use lusd_tasks::registry::{ConnectionHandle, Nexus, PortEpoch, Stop};
 use lusd_tasks::response;
 use lusd_tasks::session::Session;
 use lusd_tasks::task_set::{ConnectionInfo, Event, Flow, TaskContext, Tasks};
-use lusd_tcp::socket::{SocketSet, TimedSocket};
 use lusd_tcp::stream::Stream;
 use smallvec::SmallVec;
 use tokio::sync::Notify;
@@ -46,8 +42,6 @@ use tracing::{Instrument, debug, info, info_span, warn};
 
 use self::end::End;
 use self::history::HistoryLink;
-use self::keepalive::Probe;
-use self::pause::NetworkWatch;
 use crate::service::IscsiService;
 
 /// Maximum slices per vectored write. Enough for about 30 Data-In PDUs.
@@ -113,9 +107,9 @@ macro_rules! task_context {
             service: &$connection.service.tasks,
             inbox: &$connection.inbox,
             memory: &$connection.memory,
+            since: $connection.proto.acknowledged(),
             proto: &mut $connection.proto,
             now: $now,
-            since: $connection.socket.arrivals.borrow().since(),
         }
     };
 }
@@ -174,18 +168,12 @@ pub async fn serve_stream(
 struct Connection {
     shard: Rc<Shard>,
     service: Arc<IscsiService>,
-    socket: Rc<TimedSocket>,
+    stream: Stream,
     proto: lusd_iscsi::Connection,
     inbox: Rc<Inbox>,
     notify: Arc<Notify>,
     handle: Arc<ConnectionHandle>,
     memory: Rc<ConnectionMemory>,
-    /// The outstanding NOP-In ping, sent after a gap in received data. The reply proves that the initiator is still
-    /// alive.
-    probe: Option<Probe>,
-    watch: NetworkWatch,
-    /// True while commands that arrived after a pause may be waiting for the host's confirmation.
-    has_held_tasks: bool,
     tasks: Option<Tasks>,
     /// Guard that keeps the host listed as logged in, so that the LUN numbers it has cached are not reused. Set at
     /// login.
@@ -257,14 +245,9 @@ impl Connection {
         let iscsi = if via.is_some() { &service.peer_protocol } else { &service.limits.protocol };
         let now = clock::now();
         let address = address_of(&stream);
-        let socket = TimedSocket::new(stream, now, service.block().stall_bound);
-        shard.front_end::<SocketSet>().add(&socket);
         let seed = replay.as_ref().map_or(handle.id as u32, |replay| replay.seed);
         Self {
             proto: lusd_iscsi::Connection::new(iscsi.clone(), now, seed),
-            probe: None,
-            watch: NetworkWatch::default(),
-            has_held_tasks: false,
             inbox: Inbox::new(notify.clone()),
             memory: ConnectionMemory::new(
                 service.tasks.memory_for(via.as_ref()),
@@ -290,7 +273,7 @@ impl Connection {
             window_closed: false,
             notify,
             handle,
-            socket,
+            stream,
             service,
             shard,
         }
@@ -319,9 +302,7 @@ impl Connection {
                     // The `select!` below would be ready at once, starving timers and other tasks on the shard, so
                     // yield explicitly.
                     tokio::task::yield_now().await;
-                    if let Err(end) = self.poll_timers() {
-                        return end;
-                    }
+                    self.poll_timers();
                     continue;
                 }
                 Err(end) => return end,
@@ -339,16 +320,16 @@ impl Connection {
             tokio::select! {
                 biased;
                 () = self.notify.notified() => {}
-                ready = self.socket.stream.writable(), if self.has_output() => {
+                ready = self.stream.writable(), if self.has_output() => {
                     if let Err(err) = ready { return err.into() }
                 }
-                ready = self.socket.stream.readable(), if wants_input => {
+                ready = self.stream.readable(), if wants_input => {
                     if let Err(err) = ready { return err.into() }
                 }
                 () = memory.freed(), if waits_for_memory => {}
                 () = until(next_admission), if next_admission.is_some() => {}
                 () = &mut timer => {
-                    if let Err(end) = self.poll_timers() { return end }
+                    self.poll_timers();
                     last_poll = clock::now();
                     timer.as_mut().reset(self.next_timer_poll(last_poll).into());
                 }
@@ -364,12 +345,6 @@ impl Connection {
                 "the daemon stalled; the initiator may have timed out its outstanding commands",
             ));
         }
-        if self.socket.is_stale(now)? {
-            return Err(End::Reset(
-                "input stayed unread for too long; the initiator may have timed out those commands",
-            ));
-        }
-        self.socket.mark_if_due(now)?;
         if self.inbox.take_ping_request() {
             self.proto.ping();
         }
@@ -382,7 +357,7 @@ impl Connection {
             if responds {
                 self.write()?;
             }
-            if !self.read(now)? {
+            if !self.read()? {
                 status = RoundStatus::Idle;
                 break;
             }
@@ -448,26 +423,18 @@ impl Connection {
     }
 
     /// Performs one read. Returns false if the socket is empty or the protocol cannot accept more input.
-    fn read(&mut self, now: Instant) -> Result<bool, End> {
+    fn read(&mut self) -> Result<bool, End> {
         let target = self.proto.read_target();
         if target.limit == 0 {
             return Ok(false);
         }
-        match self.socket.stream.try_read_buf(&mut (&mut *target.buf).limit(target.limit)) {
+        match self.stream.try_read_buf(&mut (&mut *target.buf).limit(target.limit)) {
             Ok(0) => Err(End::Eof),
             Ok(n) => {
                 if let Some((received, _)) = &mut self.replay_log {
                     received.extend_from_slice(&target.buf[target.buf.len() - n..]);
                 }
                 self.proto.received(n);
-                let silence = {
-                    let mut arrivals = self.socket.arrivals.borrow_mut();
-                    arrivals.received(now, n);
-                    arrivals.take_silence()
-                };
-                if let Some(silence) = silence {
-                    self.begin_probe(silence)?;
-                }
                 Ok(true)
             }
             Err(err) if err.kind() == io::ErrorKind::WouldBlock => Ok(false),
@@ -496,7 +463,7 @@ impl Connection {
                 let mut slices = SmallVec::<[_; IO_SLICES]>::new();
                 slices.resize(self.proto.io_slices().min(IO_SLICES), IoSlice::new(&[]));
                 let n = self.proto.fill_io_slices(&mut slices);
-                self.socket.stream.try_write_vectored(&slices[..n])
+                self.stream.try_write_vectored(&slices[..n])
             };
             match written {
                 Ok(n) => {
@@ -525,19 +492,6 @@ impl Connection {
     async fn events(&mut self) -> Result<(), End> {
         let mut now = clock::now();
         while let Some(event) = self.proto.poll(now) {
-            if self.probe.is_some() {
-                self.check_probe(now)?;
-                if let ProtocolEvent::Command(command) = &event
-                    && self.probe.is_some()
-                    && self.via.is_none()
-                    && command.bidi_read_length.is_none()
-                {
-                    match self.dispatch(Event::CommandAfterSilence(command.clone()), now)? {
-                        Flow::Taken => continue,
-                        Flow::NoMemory => return Ok(()),
-                    }
-                }
-            }
             match event {
                 ProtocolEvent::Login(request) => {
                     self.login(request);
@@ -554,7 +508,6 @@ impl Connection {
                     self.track_login().await;
                     // Refresh the time: commands pipelined behind the login request have aged during the waits above.
                     now = clock::now();
-                    self.socket.arrivals.borrow_mut().restart_gap_detection(now);
                     self.begin_history(&info);
                     let request = info.request;
                     info!(initiator = %request.initiator_name, session = ?request.session_type, tsih = info.tsih, chap = self.authenticates, "logged in");
@@ -601,9 +554,6 @@ impl Connection {
                 ProtocolEvent::DataOutFailed { tag, condition } => {
                     self.dispatch(Event::DataOutFailed { tag, condition }, now)?;
                 }
-                ProtocolEvent::TaskManagement(request) if self.is_stale_tmf(&request) => {
-                    self.proto.tmf_response(request.command_id, TmfResponse::FunctionRejected);
-                }
                 ProtocolEvent::TaskManagement(request) => {
                     self.dispatch(Event::TaskManagement(request), now)?;
                 }
@@ -630,16 +580,7 @@ impl Connection {
                 }
             }
         }
-        if self.probe.is_some() && !self.proto.is_probing() {
-            // The initiator's reply to the probe (NOP-In) produces no protocol event, but an EXTENDED COPY or a held
-            // command may be waiting for that reply.
-            self.check_probe(now)?;
-        }
-        if !self.proto.is_waiting() && !self.proto.is_output_full() {
-            let mut arrivals = self.socket.arrivals.borrow_mut();
-            arrivals.caught_up();
-            self.inbox.set_last_heard(arrivals.last_heard());
-        }
+        self.inbox.set_acknowledged(self.proto.acknowledged());
         Ok(())
     }
 }

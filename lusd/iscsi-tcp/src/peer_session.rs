@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use bytes::BufMut;
 use lus_map::InstanceKey;
-use lusd_block::cancel::PEER_RELEASE_TIMEOUT;
+use lusd_block::stale::limits::PEER_RELEASE_TIMEOUT;
 use lusd_iscsi::initiator::{Command, Initiator, InitiatorConfig, InitiatorEvent};
 use lusd_iscsi::{Isid, TmfFunction, TmfResponse};
 use lusd_tasks::controller::ControllerKey;
@@ -266,9 +266,9 @@ impl Driver {
             if self.last_heard.elapsed() > PEER_RELEASE_TIMEOUT {
                 return Err(io::ErrorKind::TimedOut.into());
             }
-            if self.initiator.output_len() > 0 {
-                self.write(&stream)?;
-            }
+            // The input may have completed the login or opened the command window.
+            self.submit_queued(handle);
+            self.write(&stream)?;
             if !self.commands.is_empty() || !self.functions.is_empty() {
                 busy = Instant::now();
             }

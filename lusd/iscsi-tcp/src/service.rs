@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use lusd_block::service::BlockService;
 use lusd_block::shard::Incoming;
+use lusd_block::stale::limits::PING_INTERVAL;
 use lusd_tasks::service::TaskService;
 use lusd_tcp::failure_limiter::FailureLimiter;
 use lusd_tcp::listener::Acceptor;
@@ -16,11 +17,6 @@ use crate::authentication::Authenticator;
 use crate::connection::Accepted;
 use crate::host_history::HostHistory;
 pub use crate::peer_session::{open_peer_session, open_peer_session_on};
-
-/// Extra delay before pinging an initiator that has no commands in flight. The ping replies must still arrive at
-/// intervals at least a second shorter than the stall bound (the maximum age of a write). After a longer silence, the
-/// initiator's next write would count as late and get BUSY.
-pub const IDLE_PING_DELAY: Duration = Duration::from_secs(1);
 
 /// Limits and timeouts of the iSCSI front end. `lusd --help` lists their options.
 #[derive(Clone, Debug)]
@@ -39,7 +35,7 @@ pub struct IscsiLimits {
     pub redirect: Option<Redirect>,
     /// A connection is reset if its peer accepts no pending output for this long.
     pub send_timeout: Duration,
-    /// Extra delay before pinging an initiator that has no commands in flight. [`IDLE_PING_DELAY`] unless the ping
+    /// Extra delay before pinging an initiator that has no commands in flight. `IDLE_PING_DELAY` unless the ping
     /// interval is configured explicitly.
     pub idle_ping_delay: Duration,
     /// iSCSI negotiation parameters and protocol limits.
@@ -97,9 +93,11 @@ pub struct IscsiService {
 impl IscsiService {
     /// Creates the iSCSI front end on top of the SCSI task layer `tasks`.
     pub fn new(tasks: Arc<TaskService>, limits: IscsiLimits) -> Arc<Self> {
-        let ping = Duration::from_secs(1);
-        let peer_protocol =
-            lusd_iscsi::Config { nop_interval: ping, nop_timeout: ping, ..(*limits.protocol).clone() };
+        let peer_protocol = lusd_iscsi::Config {
+            nop_interval: PING_INTERVAL,
+            nop_timeout: PING_INTERVAL,
+            ..(*limits.protocol).clone()
+        };
         Arc::new(Self {
             tasks,
             limits,

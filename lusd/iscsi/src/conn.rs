@@ -6,11 +6,10 @@
 //!   \______ error, timeout ________\________ error, timeout ____^
 //! ```
 
+mod acknowledged;
 mod command;
-mod confirm;
 mod data_in;
 mod data_out;
-mod idle_replies;
 pub(crate) mod incidents;
 mod login;
 mod logout;
@@ -41,6 +40,7 @@ use crate::params::{Params, SessionType};
 use crate::pdu::{self, AsyncCode, RejectReason, TargetSns};
 use crate::session::shared::CmdSnPosition;
 use crate::session::{Session, SessionHandle, tasks, window::Admission};
+use acknowledged::Acknowledgements;
 use output::Output;
 use timer::Timers;
 
@@ -134,8 +134,6 @@ pub struct Connection {
     params: Params,
     /// The largest write that [`Connection::accept_whole`] takes.
     whole_bytes_max: u32,
-    /// Transfer tag of the probe that new Data-Out transfers must confirm. See [`Connection::require_confirmation`].
-    confirms_probe: Option<u32>,
     cid: u16,
     session: Session,
     tsih: u16,
@@ -144,11 +142,12 @@ pub struct Connection {
     stat_sn: Serial,
     /// The latest ExpStatSN from the initiator. All earlier statuses are acknowledged.
     exp_stat_sn: Serial,
+    acknowledgements: Acknowledgements,
     next_target_transfer_tag: u32,
     /// Initiator task tags of task management functions, and of logouts of other connections, that the daemon has not
     /// completed yet.
     pending_requests: SmallVec<[u32; 4]>,
-    early: Option<Box<command::DeferredResponse>>,
+    deferred: Vec<command::DeferredResponse>,
     text: text::TextState,
     diagnostics: incidents::Diagnostics,
     timers: Timers,
@@ -182,16 +181,16 @@ impl Connection {
             session_type: SessionType::Normal,
             params: Params::default(),
             whole_bytes_max: 0,
-            confirms_probe: None,
             cid: 0,
             session: Session::new(&config),
             tsih: 0,
             parked: None,
             stat_sn: Serial(seed),
             exp_stat_sn: Serial(seed),
+            acknowledgements: Acknowledgements::new(now, Serial(seed)),
             next_target_transfer_tag: 0,
             pending_requests: SmallVec::new(),
-            early: None,
+            deferred: Vec::new(),
             diagnostics: incidents::Diagnostics::default(),
             text: text::TextState::default(),
             timers: Timers::new(now, now + config.login_timeout),
@@ -338,6 +337,15 @@ impl Connection {
     /// If `n` exceeds the queued output.
     pub fn sent(&mut self, n: usize) {
         self.out.sent(n);
+        self.acknowledgements.statuses_sent(self.stat_sn, self.now);
+    }
+
+    /// When the target sent the newest status or ping that the initiator has acknowledged so far. The initiator built
+    /// the current PDU after that time.
+    #[must_use]
+    #[inline]
+    pub fn acknowledged(&self) -> Instant {
+        self.acknowledgements.newest
     }
 
     /// Number of bytes waiting to be written. Zero while the final login response is held back.
@@ -555,8 +563,11 @@ impl Connection {
     /// Records the initiator's ExpStatSN. Ignores a value that goes backwards or acknowledges a status that was never
     /// sent (RFC 7143 4.2.2.2).
     fn note_exp_stat_sn(&mut self, exp_stat_sn: Serial) {
-        if !exp_stat_sn.is_before(self.exp_stat_sn) && !exp_stat_sn.is_after(self.stat_sn) {
-            self.exp_stat_sn = exp_stat_sn;
+        if exp_stat_sn.is_after(self.exp_stat_sn) {
+            self.acknowledgements.statuses_acknowledged(exp_stat_sn);
+            if !exp_stat_sn.is_after(self.stat_sn) {
+                self.exp_stat_sn = exp_stat_sn;
+            }
         }
     }
 
@@ -567,7 +578,9 @@ impl Connection {
             tracing::debug!(bhs = ?self.current_bhs, "data digest error");
             self.reject((&ProtocolError::DataDigest).into());
         }
-        self.send_deferred_response();
+        if !self.deferred.is_empty() {
+            self.send_deferred_responses();
+        }
         match std::mem::replace(&mut self.current, Current::Ignored) {
             Current::Ignored => {}
             Current::Command(tag) => self.end_immediate_data(tag, digest_is_good),
@@ -633,6 +646,7 @@ impl Connection {
         self.gathered = BytesMut::new();
         self.text = text::TextState::default();
         self.pending_requests.clear();
+        self.drop_deferred_responses(|_| true);
         self.record_unanswered();
         self.timers.stop();
         if let Some(head) = self.parked.take() {

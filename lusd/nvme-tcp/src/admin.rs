@@ -186,8 +186,11 @@ impl AdminQueue {
                 return Some(notice);
             }
         }
-        // A ping ignores the host's event mask, since the host could not write otherwise.
-        self.controller.writes.wants_ping().then_some(Notice::AnaChange)
+        // A ping ignores the host's event mask only if the host could not write otherwise.
+        self.controller
+            .writes
+            .wants_ping(self.features.allows(Notice::AnaChange))
+            .then_some(Notice::AnaChange)
     }
 
     pub(crate) async fn execute(

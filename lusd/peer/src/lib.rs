@@ -260,6 +260,12 @@ impl Peers {
         self.0.table().clock(of)
     }
 
+    /// Returns the time since the last heartbeat of the daemon instance `of`, or zero if it has sent none.
+    pub fn clock_age(&self, of: &InstanceKey) -> Duration {
+        let now = self.0.now();
+        self.0.table().heard(of).map_or(Duration::ZERO, |heard| now.saturating_sub(heard))
+    }
+
     /// Waits until a peer's clock shows that this daemon was paused together with its own clock (a suspended VM, for
     /// example), and returns the number of pauses so far. The recorded peer clock values stay frozen until that number
     /// is passed to [`Peers::acknowledge_pauses`]. Only one task may call this.

@@ -133,6 +133,11 @@ impl Table {
         self.link(key).clock.clone()
     }
 
+    /// Returns when the last heartbeat of `key` arrived.
+    pub fn heard(&self, key: &InstanceKey) -> Option<Duration> {
+        self.links.get(key)?.heard
+    }
+
     /// Returns the number of open connections with `key`.
     pub fn open(&self, key: &InstanceKey) -> usize {
         self.links.get(key).map_or(0, |link| link.open)
@@ -356,7 +361,7 @@ mod tests {
 
     #[test]
     fn longest_undetected_machine_pause_plus_stall_bound_is_below_the_shortest_initiator_timeout() {
-        use lusd_block::service::{INITIATOR_TIMEOUT_MIN, STALL_BOUND};
+        use lusd_block::stale::limits::{INITIATOR_TIMEOUT_MIN, STALL_BOUND};
         assert!(STALL_BOUND + MISSED_MAX + 2 * HEARTBEAT_INTERVAL < INITIATOR_TIMEOUT_MIN);
     }
 

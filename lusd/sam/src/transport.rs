@@ -15,12 +15,6 @@ pub trait Transport {
     /// the data; no Data-Out event follows. Otherwise returns `None` and changes nothing.
     fn accept_whole(&mut self, tag: TaskTag, len: u32) -> Option<&[u8]>;
 
-    /// Returns true if the Data-Out of a command that is accepted now is delivered only after the initiator has shown
-    /// that it still waits for that command.
-    fn confirms_data_out(&self) -> bool {
-        false
-    }
-
     /// Requests the remaining data of a task accepted with [`DataOut::Hold`], once memory is available for it.
     fn solicit(&mut self, tag: TaskTag);
 

@@ -51,6 +51,18 @@ pub fn is_read_or_write(cdb: &[u8]) -> bool {
     matches!(cdb, [READ_6 | READ_10 | READ_12 | READ_16 | WRITE_6 | WRITE_10 | WRITE_12 | WRITE_16, ..])
 }
 
+/// Returns the LBA and the number of blocks of a READ or WRITE (10), (12) or (16).
+pub fn blocks(cdb: &[u8]) -> Option<(u64, u64)> {
+    let (lba, count) = match *cdb.first()? {
+        READ_10 | WRITE_10 => (2..6, 7..9),
+        READ_12 | WRITE_12 => (2..6, 6..10),
+        READ_16 | WRITE_16 => (2..10, 10..14),
+        _ => return None,
+    };
+    let number = |bytes: &[u8]| bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
+    Some((number(cdb.get(lba)?), number(cdb.get(count)?)))
+}
+
 /// Returns true for READ CAPACITY (10) and (16).
 #[inline]
 pub fn is_read_capacity(cdb: &[u8]) -> bool {

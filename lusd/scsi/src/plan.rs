@@ -80,6 +80,17 @@ pub enum Step {
     Reserve(ReserveRequest),
 }
 
+impl Step {
+    /// Whether the command may change the medium, the reservations or the mode pages.
+    pub fn may_change(&self) -> bool {
+        match self {
+            Self::Reply(_) | Self::Reserve(ReserveRequest::Report(_) | ReserveRequest::Refused) => false,
+            Self::Block(op) => op.modifies(),
+            Self::Reserve(_) | Self::Parameters(_) => true,
+        }
+    }
+}
+
 /// A command whose action is known only after its data-out (such as a parameter list) has been received and parsed.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Parameters(pub(crate) ParametersKind);

@@ -405,33 +405,6 @@ pub fn is_repeatable(cdb: &[u8]) -> bool {
     rows_of(opcode).iter().find(is_it).is_some_and(Row::is_repeatable)
 }
 
-/// The effect that a command without Data-Out can have if it is executed after its initiator has abandoned it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LateEffect {
-    /// The command changes nothing that another nexus can observe.
-    Nothing,
-    /// The command may change the LU's state, as RESERVE does, but no data.
-    State,
-    /// The command may overwrite newer data, as FORMAT UNIT does.
-    Medium,
-    /// This daemon rejects the command, but in a rolling upgrade the owner may know it.
-    Unknown,
-}
-
-/// Classifies a command that has no Data-Out.
-pub fn late_effect(cdb: &[u8]) -> LateEffect {
-    /// REQUEST SENSE, START STOP UNIT, SEND DIAGNOSTIC and PREVENT ALLOW MEDIUM REMOVAL.
-    const KEEP_LU_STATE: [u8; 4] = [0x03, 0x1b, 0x1d, 0x1e];
-    match find(&Cdb::new(cdb), cdb.len()) {
-        // A WRITE without data has no blocks.
-        Ok(_) if crate::opcode::is_read_or_write(cdb) => LateEffect::Nothing,
-        Ok(row) if row.is_repeatable() || KEEP_LU_STATE.contains(&row.opcode()) => LateEffect::Nothing,
-        Ok(row) if row.flags.has(Flags::WRITES) => LateEffect::Medium,
-        Ok(_) => LateEffect::State,
-        Err(_) => LateEffect::Unknown,
-    }
-}
-
 /// Looks up the table row for a CDB of `len` bytes.
 #[inline]
 pub(crate) fn find(cdb: &Cdb, len: usize) -> Result<&'static Row, CheckCondition> {

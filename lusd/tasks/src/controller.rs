@@ -2,23 +2,22 @@
 //!
 //! A host abandons all commands of a controller at once, and answers no ping on that controller afterwards. An answer
 //! therefore proves that no command had been abandoned when the ping was sent. See
-//! doc/internals/decisions/0017-nvme-stale-writes.md.
+//! doc/internals/stale-writes.md.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
+use lusd_block::stale::is_older;
+use lusd_block::stale::limits::PING_INTERVAL;
 use lusd_common::clock;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use uuid::Uuid;
 
-/// A write asks for a new ping once the last answered one is this old.
-const PING_INTERVAL: Duration = Duration::from_secs(1);
-/// A write waits for a new ping once the last answered one is this old. The value suits a host that needs a second for
-/// each answer, and leaves part of the stall bound for forwarding.
-const CONFIRMATION_AGE_MAX: Duration = Duration::from_millis(2200);
+use crate::profile::Profile;
+
 /// First byte of the ISID of an I/O queue. RFC 7143 11.12.5 reserves this type, so no iSCSI host uses it.
 const QUEUE_ISID_TYPE: u8 = 0xc1;
 
@@ -49,10 +48,9 @@ pub enum Origin {
 }
 
 impl Origin {
-    /// Returns true for a controller of any daemon.
     #[inline]
-    pub fn is_nvme(&self) -> bool {
-        !matches!(self, Self::Scsi)
+    pub(crate) fn profile(&self) -> &'static Profile {
+        if let Self::Scsi = self { &Profile::ISCSI } else { &Profile::NVME }
     }
 
     /// Returns the controller, if it belongs to this daemon.
@@ -87,10 +85,10 @@ struct Pings {
 pub struct Controller {
     key: ControllerKey,
     created: Instant,
-    /// When the last answered ping was sent, in microseconds after `created`, plus one. 0 before the first answer.
+    /// When the last answered ping was sent, in microseconds after `created`.
     confirmed: AtomicU64,
-    /// True while a wanted ping has no answer. The flag spares writes the lock on `pings`.
-    is_pinging: AtomicBool,
+    /// True from a write with an aging proof until the next answer.
+    is_aging: AtomicBool,
     has_ended: AtomicBool,
     pings: Mutex<Pings>,
     on_answer: Notify,
@@ -104,7 +102,7 @@ impl Controller {
             key: ControllerKey { instance: Uuid::new_v4(), host_id },
             created: clock::now(),
             confirmed: AtomicU64::new(0),
-            is_pinging: AtomicBool::new(false),
+            is_aging: AtomicBool::new(false),
             has_ended: AtomicBool::new(false),
             pings: Mutex::default(),
             on_answer: Notify::new(),
@@ -117,10 +115,11 @@ impl Controller {
         self.key
     }
 
-    /// Returns true if the front end should send a ping as soon as it can.
-    pub fn wants_ping(&self) -> bool {
+    /// Returns true if the front end should send a ping as soon as it can. Unless the host `accepts_pings`, it gets only
+    /// those that a write waits for. The others merely keep its writes from becoming late.
+    pub fn wants_ping(&self, accepts_pings: bool) -> bool {
         let pings = self.pings.lock();
-        pings.wanted > pings.sent && pings.sent_at.is_none()
+        pings.sent_at.is_none() && (pings.wanted > pings.sent || accepts_pings && self.is_aging.load(SeqCst))
     }
 
     /// Records a ping, wanted or not. The call must precede the ping's transmission.
@@ -137,10 +136,10 @@ impl Controller {
         let mut pings = self.pings.lock();
         let Some(sent_at) = pings.sent_at.take() else { return };
         pings.answered = pings.sent;
-        self.confirmed.store(sent_at.saturating_duration_since(self.created).as_micros() as u64 + 1, SeqCst);
+        self.confirmed.store(sent_at.saturating_duration_since(self.created).as_micros() as u64, SeqCst);
         let wants_more = pings.wanted > pings.sent;
         pings.waiting_since = wants_more.then(clock::now);
-        self.is_pinging.store(wants_more, SeqCst);
+        self.is_aging.store(false, SeqCst);
         drop(pings);
         if wants_more {
             self.admin.notify_one();
@@ -158,25 +157,23 @@ impl Controller {
         self.has_ended.store(true, SeqCst);
     }
 
-    /// Returns a recent time at which the host had abandoned no command, or `None` if a write must wait for a ping.
-    /// Asks for pings early enough that a steady stream of writes never waits.
-    pub(crate) fn confirmation(&self, now: Instant) -> Option<Instant> {
-        let confirmed = self.created + Duration::from_micros(self.confirmed.load(SeqCst).checked_sub(1)?);
-        let age = now.saturating_duration_since(confirmed);
-        if age > PING_INTERVAL && !self.is_pinging.load(SeqCst) {
-            self.want(|pings| pings.answered + 1);
-        }
-        (age <= CONFIRMATION_AGE_MAX && !self.has_ended.load(SeqCst)).then_some(confirmed)
+    pub(crate) fn has_ended(&self) -> bool {
+        self.has_ended.load(SeqCst)
     }
 
-    /// Waits for a [`confirmation`](Self::confirmation).
-    pub(crate) async fn confirmed(&self) -> Instant {
-        loop {
-            if let Some(confirmed) = self.confirmation(clock::now()) {
-                return confirmed;
-            }
-            self.answered(self.want(|pings| pings.answered + 1)).await;
+    /// Returns the proven time for a change: when the last answered ping was sent, or else the answer to Connect.
+    pub(crate) fn proven(&self, now: Instant) -> Instant {
+        let proven = self.created + Duration::from_micros(self.confirmed.load(SeqCst));
+        if is_older(proven, PING_INTERVAL, now) && !self.is_aging.load(SeqCst) {
+            self.is_aging.store(true, SeqCst);
+            self.admin.notify_one();
         }
+        proven
+    }
+
+    /// Waits for the next answer, unless the proven time is already later than `time`.
+    pub(crate) async fn proof_after(&self, time: Instant) {
+        self.answered(self.want(|pings| pings.answered + u64::from(self.proven(time) <= time))).await;
     }
 
     /// Waits for the answer to a ping that is sent after the start of this call.
@@ -184,9 +181,9 @@ impl Controller {
         self.answered(self.want(|pings| pings.sent + 1)).await;
     }
 
-    /// Waits for the answers to all pings that have been sent or wanted so far.
+    /// Waits for the answers to all pings that changes have waited for so far.
     pub(crate) async fn earlier_pings_answered(&self) {
-        self.answered(self.want(|pings| pings.wanted.max(pings.sent))).await;
+        self.answered(self.want(|pings| pings.wanted)).await;
     }
 
     /// Asks for the ping whose number `select` returns, and returns that number.
@@ -196,7 +193,6 @@ impl Controller {
         if number > pings.wanted.max(pings.answered) {
             pings.wanted = number;
             pings.waiting_since.get_or_insert_with(clock::now);
-            self.is_pinging.store(true, SeqCst);
             self.admin.notify_one();
         }
         number

@@ -13,8 +13,7 @@
 //! * A command is resent only if it was never started or does not modify anything. An NVMe write is also resent
 //!   after the loss of its peer session, once the first copy cannot land after the second.
 //! * A command identifies its LU by ID, because two daemons may be on different map epochs.
-//! * A command's age is measured on the owner's clock. A command older than the 3 s stall bound is not executed,
-//!   however long it spent in transit.
+//! * A command carries its [proof](lusd_block::stale) on the owner's clock, so its time in transit counts.
 //! * The host learns that a command has ended only after the owner has completed or aborted it.
 
 mod copy;
@@ -31,7 +30,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lus_map::{InstanceKey, LuId};
-use lusd_sam::{NOTE_LEN, Note};
+use lusd_sam::{CommandResult, NOTE_LEN, Note};
+use lusd_scsi::{SenseCode, SenseData, SenseKey, Status};
 use uuid::Uuid;
 
 pub(crate) use self::copy::{RemoteLu, is_copy_isid, new_copy_isid};
@@ -46,6 +46,15 @@ pub const NOT_HERE: u8 = 0x22;
 /// SCSI status for a forwarded command whose NVMe controller lacks the [writer role](crate::writer). The command was not
 /// started. The code is obsolete too (INTERMEDIATE).
 pub const NOT_WRITER: u8 = 0x10;
+
+/// Sense data of a BUSY for a forwarded change whose host must first answer a ping (INITIATOR RESPONSE TIMEOUT). The change
+/// was not started. A forwarder before 0.6 passes the BUSY on.
+pub(crate) const UNCONFIRMED: SenseCode = SenseCode { key: SenseKey::AbortedCommand, asc: 0x4b, ascq: 0x06 };
+
+pub(crate) fn is_unconfirmed(answer: &CommandResult) -> bool {
+    answer.status == Status::Busy as u8
+        && SenseData::new(&answer.sense).is_some_and(|sense| sense.has_code(UNCONFIRMED))
+}
 
 /// Identifies the peer daemon that forwards a host's commands to this daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,6 +95,10 @@ pub trait PeerRouter: Send + Sync {
     /// Returns the time that the peer `of` last reported on its own clock, or `None` if it has not reported one yet.
     /// Forwarded commands are timestamped in the receiver's clock.
     fn clock(&self, of: &InstanceKey) -> Option<Duration>;
+    /// Returns how long ago, at least, that report arrived. Call it after [`PeerRouter::clock`].
+    fn clock_age(&self, _of: &InstanceKey) -> Duration {
+        Duration::ZERO
+    }
     /// Returns this daemon's own clock, which it reports to its peers.
     fn now(&self) -> Duration;
 }
@@ -95,22 +108,25 @@ pub trait PeerRouter: Send + Sync {
 pub struct ForwardHeader {
     /// ID of the LU that the command addresses.
     pub unit: LuId,
-    /// Time at which the command arrived from the host. It is given in the clock of the LU's owner, which the
+    /// The command's proven time. It is given in the clock of the LU's owner, which the
     /// forwarding daemon knows from the owner's last report.
     pub clock: Duration,
-    /// True if the host has confirmed the command after a pause. Daemons before 0.5 send false, and ignore the flag.
+    /// True if the command is late whatever its age. Daemons before 0.5 send false, and ignore the flag.
     pub is_confirmed: bool,
+    /// False from daemons before 0.6, which rely on the owner to refuse every change that is older than the stall bound.
+    pub may_start_late: bool,
 }
 
 const CLOCK_OFFSET: usize = NOTE_LEN - 8;
-/// The bit of `is_confirmed` in the first byte.
+// The flags in the first byte.
 const CONFIRMED: u8 = 1;
+const MAY_START_LATE: u8 = 2;
 
 impl ForwardHeader {
     /// Encodes the header.
     pub fn to_note(self) -> Note {
         let mut note = [0; NOTE_LEN];
-        note[0] = if self.is_confirmed { CONFIRMED } else { 0 };
+        note[0] = u8::from(self.is_confirmed) * CONFIRMED + u8::from(self.may_start_late) * MAY_START_LATE;
         note[1..CLOCK_OFFSET].copy_from_slice(self.unit.0.as_bytes());
         let clock = u64::try_from(self.clock.as_micros()).unwrap_or(u64::MAX);
         note[CLOCK_OFFSET..].copy_from_slice(&clock.to_be_bytes());
@@ -122,12 +138,17 @@ impl ForwardHeader {
         let (unit, clock) = note.split_at(CLOCK_OFFSET);
         let unit = LuId(Uuid::from_slice(&unit[1..]).expect("16 bytes"));
         let clock = u64::from_be_bytes(clock.try_into().expect("8 bytes"));
-        Self { unit, clock: Duration::from_micros(clock), is_confirmed: note[0] & CONFIRMED != 0 }
+        Self {
+            unit,
+            clock: Duration::from_micros(clock),
+            is_confirmed: note[0] & CONFIRMED != 0,
+            may_start_late: note[0] & MAY_START_LATE != 0,
+        }
     }
 
-    /// Returns the local time at which the command arrived from its host. `own` is this daemon's clock at `now`: the
+    /// Returns the command's proven time as a local time. `own` is this daemon's clock at `now`: the
     /// clock that it reports to its peers, and that the header's timestamp uses.
-    pub fn arrival_time(self, own: Duration, now: Instant) -> Instant {
+    pub fn proven_time(self, own: Duration, now: Instant) -> Instant {
         now.checked_sub(own.saturating_sub(self.clock)).unwrap_or(now)
     }
 }
@@ -140,15 +161,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forwarded_command_header_round_trips_and_tells_when_the_command_arrived_from_its_host() {
+    fn forwarded_command_header_round_trips_and_gives_the_proven_time() {
         let header = ForwardHeader {
             unit: LuId(Uuid::from_u128(7 << 64 | 9)),
             clock: Duration::from_micros(12_345),
             is_confirmed: true,
+            may_start_late: false,
         };
         assert_eq!(ForwardHeader::from_note(&header.to_note()), header);
         let now = Instant::now();
-        let age = |own| now - header.arrival_time(Duration::from_micros(own), now);
+        let age = |own| now - header.proven_time(Duration::from_micros(own), now);
         assert_eq!([age(12_345), age(12_445), age(1)], [0, 100, 0].map(Duration::from_micros));
     }
 }

@@ -7,6 +7,7 @@
 pub mod controller;
 pub mod forward;
 pub mod login_tracker;
+mod profile;
 pub mod registry;
 pub mod response;
 pub mod service;

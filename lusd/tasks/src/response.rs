@@ -7,10 +7,14 @@ use lusd_block::reserve;
 use lusd_block::shard::inbox::Outcome;
 use lusd_block::stats::io::Kind;
 use lusd_sam::{Response, TaskTag, Transport};
-use lusd_scsi::{CheckCondition, Lun, Refusal, SenseFormat, Status};
+use lusd_scsi::{CheckCondition, Lun, Refusal, SenseCode, SenseFormat, SenseKey, Status};
 use tracing::{debug, warn};
 
-use crate::forward::NOT_WRITER;
+use crate::forward::{NOT_WRITER, UNCONFIRMED};
+
+/// The sense data of every failure other than CHECK CONDITION. VirtualBox ignores the status of reads and writes, and takes
+/// a response without sense data for success. SAM-5 allows sense data with any status.
+pub(crate) const NOT_EXECUTED: SenseCode = SenseCode { key: SenseKey::AbortedCommand, asc: 0, ascq: 0 };
 
 /// The information about a task that is needed to build its response.
 #[derive(Clone, Copy, Debug)]
@@ -33,10 +37,29 @@ pub(crate) fn good(proto: &mut impl Transport, tag: TaskTag, data_in: Bytes, tra
     proto.respond(tag, Response { status: Status::Good as u8, sense: &[], data_in, transfer_length });
 }
 
-/// Completes a task with a bare status, such as BUSY or TASK SET FULL.
+/// Fails a task with BUSY, TASK SET FULL, RESERVATION CONFLICT or TASK ABORTED.
 pub(crate) fn send_status(proto: &mut impl Transport, tag: TaskTag, status: Status, transfer_length: u64) {
-    let (status, data_in) = (status as u8, Bytes::new());
-    proto.respond(tag, Response { status, sense: &[], data_in, transfer_length });
+    send_refusal(proto, tag, status as u8, NOT_EXECUTED, transfer_length);
+}
+
+#[cold]
+pub(crate) fn send_refusal(
+    proto: &mut impl Transport,
+    tag: TaskTag,
+    status: u8,
+    code: SenseCode,
+    transfer_length: u64,
+) {
+    let sense = CheckCondition::new(code).sense(SenseFormat::Fixed);
+    proto.respond(tag, Response { status, sense: &sense, data_in: Bytes::new(), transfer_length });
+}
+
+/// Returns a change to its forwarder, which must get the writer role or an answer from the host.
+pub(crate) fn send_hold(proto: &mut impl Transport, tag: TaskTag, reason: &Outcome, transfer_length: u64) {
+    match reason {
+        Outcome::NotWriter => proto.respond(tag, Response { status: NOT_WRITER, ..Response::default() }),
+        _ => send_refusal(proto, tag, Status::Busy as u8, UNCONFIRMED, transfer_length),
+    }
 }
 
 /// Ends a task that another I_T nexus aborted: with TASK ABORTED if the TAS bit is set, otherwise without a response
@@ -109,9 +132,8 @@ pub(crate) fn send_outcome(
             debug!(lu = %unit.name, ?check, "command failed");
             return check_condition(proto, tag, &check, Some(unit), reply.transfer_length);
         }
-        Outcome::NotWriter => {
-            return proto.respond(tag, Response { status: NOT_WRITER, ..Response::default() });
-        }
+        Outcome::NotWriter => return send_hold(proto, tag, &outcome, reply.transfer_length),
+        Outcome::Unconfirmed | Outcome::BehindLateChange => unreachable!("the task is held"),
         Outcome::Conflict => {
             return send_status(proto, tag, Status::ReservationConflict, reply.transfer_length);
         }

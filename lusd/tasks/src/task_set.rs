@@ -11,8 +11,8 @@
 //! A command skips the states that it does not need. The gate admits I/O to an LU only while this daemon owns it.
 //!
 //! Each field of [`Tasks`] is a component with private state, in a module of its own. The methods of `Tasks` only
-//! coordinate the components: this file handles events, `local` executes commands, `remote` forwards them, `silence`
-//! holds or refuses those of unknown age, `writer` holds the writes of NVMe controllers, and `tmf` executes task
+//! coordinate the components: this file handles events, `local` executes commands, `remote` forwards them, `stale`
+//! holds or refuses late changes, `writer` gets the writer role for NVMe controllers, and `tmf` executes task
 //! management functions.
 //!
 //! Invariant: each task is ended exactly once, by [`Transport::respond`] or [`Transport::abandon`]. The transport
@@ -31,7 +31,7 @@ mod order;
 mod qos;
 mod remote;
 mod response_fence;
-mod silence;
+mod stale;
 mod stats;
 mod table;
 mod task;
@@ -40,12 +40,14 @@ mod window;
 mod writer;
 
 use crate::registry::PortEpoch;
+use std::cell::Cell;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
 use lusd_block::shard::Shard;
 use lusd_block::shard::inbox::Inbox;
+use lusd_common::clock;
 use lusd_sam::Transport;
 use lusd_scsi::{InitiatorPort, TaskManagementFunctions};
 
@@ -101,6 +103,8 @@ pub struct Tasks {
     forwarding: Forwarding,
     unsent: Unsent,
     nexus: ItNexus,
+    /// No waiting change is late before this time, so commands need not look for one to keep their order with.
+    first_late: Cell<Instant>,
 }
 
 impl Tasks {
@@ -122,11 +126,19 @@ impl Tasks {
             source_address,
         } = connection;
         let forwarding = Forwarding::new(via, &initiator, &origin);
-        let nexus = ItNexus::new(initiator, target, port, task_management, membership, origin);
+        let nexus = ItNexus::new(
+            initiator,
+            target,
+            port,
+            task_management,
+            membership,
+            origin,
+            forwarding.peer().and_then(|via| via.session),
+        );
         // QoS may shrink the command window only if that affects nothing else. The connections of a session share one
-        // window but throttle independently, and a peer daemon's session carries several LUs. An NVMe queue cannot shrink.
+        // window but throttle independently, and a peer daemon's session carries several LUs.
         let may_shrink_window =
-            !nexus.shares_session() && !forwarding.is_from_peer() && !nexus.origin().is_nvme();
+            !nexus.shares_session() && !forwarding.is_from_peer() && nexus.profile().can_shrink_window;
         let mut tasks = Self {
             luns: LunTable::new(local_address, source_address),
             table: TaskTable::default(),
@@ -138,6 +150,7 @@ impl Tasks {
             forwarding,
             unsent: Unsent::default(),
             nexus,
+            first_late: Cell::new(clock::now()),
         };
         // Ignoring the error is safe: if the host lost access after its login was granted, the next reload of the LUNs
         // closes the connection.
@@ -170,13 +183,9 @@ impl Tasks {
                 self.outcomes(cx)?;
             }
             Event::Command(command) => return Ok(self.command(&command, cx)),
-            Event::CommandAfterSilence(command) => return Ok(self.command_after_silence(&command, cx)),
-            Event::HostAnswered => self.release_held(cx),
-            Event::ExpireHeld { unconfirmed } => self.expire_held(unconfirmed, cx),
             Event::DataOut { tag, data } => self.data_out(tag, data, cx),
             Event::DataOutFailed { tag, condition } => self.data_out_failed(tag, &condition, cx.proto),
             Event::TaskManagement(request) => self.task_management(&request, cx),
-            Event::ReceiveGap => self.table.iter_mut().for_each(|(_, task)| task.on_receive_gap()),
             Event::Logout(others) => self.logout(others, cx),
             Event::LogoutOther { command_id, others } => {
                 self.management.await_logout_of_others(command_id, others);
@@ -235,14 +244,12 @@ impl Tasks {
         self.qos.grow_window(&self.luns, &self.table, cx);
         self.charge_waiting(cx);
         self.management.expire_draining_tasks(&mut self.table, cx);
-        if !self.nexus.origin().is_nvme() {
-            forwarding::expire_copies(&self.table, cx);
-        }
+        forwarding::expire_copies(&self.table, cx);
         self.complete_read_capacity(cx);
         self.table.release_fenced(cx.proto);
         self.complete_management(cx.proto);
-        if let Some((command, arrived)) = self.buffers.take_command() {
-            self.dispatch(&command, arrived, cx);
+        if let Some((command, since)) = self.buffers.take_command() {
+            self.dispatch(&command, since, cx);
         }
     }
 
@@ -251,6 +258,9 @@ impl Tasks {
     fn finish_round(&mut self, cx: &mut TaskContext<'_, impl Transport>) -> Result<(), Lost> {
         self.charge_waiting(cx);
         self.outcomes(cx)?;
+        if self.table.take_has_held() {
+            self.unpark(cx);
+        }
         self.advance_order(cx);
         if self.management.awaits_acknowledgement() {
             self.complete_management(cx.proto);

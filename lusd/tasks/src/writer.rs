@@ -17,6 +17,7 @@ use lus_map::LuId;
 use lusd_block::gate::LuEpoch;
 use lusd_block::lu::Unit;
 use lusd_block::service::BlockService;
+use lusd_block::stale::{Check, UsedBy, User};
 use lusd_common::clock;
 use lusd_sam::Cdb;
 use parking_lot::Mutex;
@@ -44,7 +45,8 @@ pub(crate) type Term = u64;
 /// A controller's request to the owner of an LU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RoleRequest {
-    /// Make the role vacant and return its term. There is no term if the controller already is the writer.
+    /// Make the role vacant and return its term. There is no term if the controller is the writer, or
+    /// becomes the writer at once because no other session has used the LU since its proven time.
     Vacate,
     /// Take the role, if it is still vacant in this term.
     Claim(Term),
@@ -100,7 +102,7 @@ impl Writers {
     }
 
     /// Returns a handle to the role of `host` on `unit`, for one queue of `controller`.
-    pub(crate) fn handle(&self, unit: &Arc<Unit>, host: &str, controller: Uuid) -> RoleHandle {
+    pub(crate) fn handle(&self, unit: &Arc<Unit>, host: &str, controller: Uuid, user: User) -> RoleHandle {
         let mut roles = self.roles.lock();
         if roles.len() == roles.capacity() {
             roles.retain(|_, role| role.strong_count() > 0);
@@ -112,7 +114,7 @@ impl Writers {
             *entry = Arc::downgrade(&role);
             role
         });
-        RoleHandle { role, controller, held: Cell::default(), is_acquiring: Cell::default() }
+        RoleHandle { role, controller, user, held: Cell::default(), is_acquiring: Cell::default() }
     }
 }
 
@@ -142,9 +144,10 @@ struct NotYet;
 pub(crate) struct RoleHandle {
     role: Arc<Role>,
     controller: Uuid,
+    user: User,
     /// The LU epoch and the term in which the controller was last found to be the writer.
     held: Cell<Option<(LuEpoch, Term)>>,
-    /// True while an async task acquires the role for the queue's parked writes.
+    /// True while an async task acquires the role or a proof for the queue's parked writes.
     pub(crate) is_acquiring: Cell<bool>,
 }
 
@@ -170,8 +173,14 @@ impl RoleHandle {
         }
     }
 
-    /// Executes a request. A term is returned only after all earlier writes have completed or locked their blocks.
-    pub(crate) async fn execute(&self, request: RoleRequest, block: &BlockService) -> Option<Term> {
+    /// Executes a request of a controller with the proven time `proven`. A term can be claimed only after all earlier
+    /// writes have completed or locked their blocks.
+    pub(crate) async fn execute(
+        &self,
+        request: RoleRequest,
+        proven: Instant,
+        block: &BlockService,
+    ) -> Option<Term> {
         loop {
             let result = match request {
                 RoleRequest::Vacate => self.vacate(),
@@ -179,8 +188,11 @@ impl RoleHandle {
             };
             match result {
                 Ok(Some(term)) => {
-                    block.lock_in_flight_ranges(&self.role.unit).await;
-                    return Some(term);
+                    let unit = &self.role.unit;
+                    block.lock_in_flight_ranges(unit).await;
+                    let is_alone =
+                        unit.uses.used_since(&self.user, proven) == UsedBy::Nobody || !Check::Role.is_on();
+                    return if is_alone && self.claim(term).is_ok() { None } else { Some(term) };
                 }
                 Ok(None) => return None,
                 Err(NotYet) => tokio::time::sleep(POLL_INTERVAL).await,

@@ -1,11 +1,8 @@
-//! The parts that the TCP front ends share: listeners, sockets that track the age of their input, and the handling of
-//! failed logins.
+//! The parts that the TCP front ends share: listeners, streams, and the handling of failed logins.
 #![forbid(unsafe_code)]
 
 pub mod failure_limiter;
 pub mod listener;
 pub mod login_failures;
-pub mod rx_age;
-pub mod socket;
 pub mod stream;
 pub mod tcp_info;

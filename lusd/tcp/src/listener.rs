@@ -268,17 +268,9 @@ async fn accept(
 fn configure_socket(stream: &TcpStream, user_timeout: Duration) -> std::io::Result<()> {
     let socket = SockRef::from(stream);
     socket.set_tcp_nodelay(true)?;
-    set_default_keepalive(&socket)?;
+    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL);
+    socket.set_tcp_keepalive(&keepalive.with_retries(KEEPALIVE_RETRIES))?;
     socket.set_tcp_user_timeout(Some(user_timeout))
-}
-
-/// Sets the TCP keepalive timers that a connection has unless its host pauses.
-pub fn set_default_keepalive(socket: &Socket) -> std::io::Result<()> {
-    let keepalive = TcpKeepalive::new()
-        .with_time(KEEPALIVE_IDLE)
-        .with_interval(KEEPALIVE_INTERVAL)
-        .with_retries(KEEPALIVE_RETRIES);
-    socket.set_tcp_keepalive(&keepalive)
 }
 
 #[cfg(test)]

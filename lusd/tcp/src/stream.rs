@@ -31,7 +31,6 @@ pub trait SimulatedStream: std::fmt::Debug {
     fn try_read_buf(&self, buf: &mut dyn BufMut) -> io::Result<usize>;
     fn try_write_vectored(&self, slices: &[IoSlice<'_>]) -> io::Result<usize>;
     fn shutdown_write(&self);
-    fn queued_bytes(&self) -> u64;
     fn has_acknowledged_all(&self) -> bool;
     fn is_established(&self) -> bool;
 }
@@ -104,11 +103,6 @@ impl Stream {
             stream.shutdown_write();
             Ok(())
         })
-    }
-
-    /// Returns the number of unread bytes (FIONREAD).
-    pub fn queued_bytes(&self) -> io::Result<u64> {
-        either!(self, stream => Ok(rustix::io::ioctl_fionread(stream)?), Ok(stream.queued_bytes()))
     }
 
     /// See [`tcp_info::has_acknowledged_all`]. An error counts as false.

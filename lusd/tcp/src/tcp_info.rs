@@ -12,8 +12,6 @@ use nix::sys::socket::sockopt::GetStruct;
 type Words = [u32; 37];
 /// Value of `tcpi_state`, the first byte, while neither end has closed the connection.
 const ESTABLISHED: u8 = 1;
-/// Byte index of `tcpi_probes`, the number of unanswered keepalive probes.
-const PROBES: usize = 3;
 /// Word index of `tcpi_unacked`, the number of unacknowledged segments.
 const UNACKNOWLEDGED: usize = 6;
 /// Word index of `tcpi_notsent_bytes`.
@@ -31,14 +29,6 @@ nix::getsockopt_impl!(TcpInfo, libc::IPPROTO_TCP, libc::TCP_INFO, Words, GetStru
 pub fn has_acknowledged_all(stream: &impl AsFd) -> io::Result<bool> {
     let info = getsockopt(stream, TcpInfo)?;
     Ok(info[UNACKNOWLEDGED] == 0 && info[NOT_SENT] == 0)
-}
-
-/// Whether a keepalive probe has gone unanswered. The newest probe does not count, because it may be in transit.
-///
-/// # Errors
-/// Fails if `TCP_INFO` cannot be read.
-pub fn has_missed_keepalive(stream: &impl AsFd) -> io::Result<bool> {
-    Ok(getsockopt(stream, TcpInfo)?[0].to_ne_bytes()[PROBES] > 1)
 }
 
 /// Whether the connection is open in both directions. A FIN or RST counts even if unread data precedes it.

@@ -214,7 +214,7 @@ fn copy_waits_for_an_exclusive_operation_on_its_blocks() {
         .gate
         .enter_exclusive(
             1,
-            lusd_scsi::Range { offset: 512, len: 512 },
+            &[lusd_scsi::Range { offset: 512, len: 512 }],
             &Default::default(),
             &gateway.service.block.stall_detector,
         )

@@ -2,7 +2,7 @@
 
 use std::net::Shutdown;
 
-use lusd_block::service::INITIATOR_TIMEOUT_MIN;
+use lusd_block::stale::limits::INITIATOR_TIMEOUT_MIN;
 
 use crate::clock;
 use crate::gateway::{Gateway, HOST, TARGET, limits};

@@ -17,9 +17,9 @@ use lus_map::{Epoch, InstanceKey, LuId};
 use lusd::data_path::{DataPath, Limits};
 use lusd_block::backend;
 use lusd_block::backend::ram::{Hang, RamStore};
-use lusd_block::cancel::PEER_RELEASE_TIMEOUT;
 use lusd_block::gate::LuEpoch;
 use lusd_block::lu::Unit;
+use lusd_block::stale::limits::PEER_RELEASE_TIMEOUT;
 use lusd_iscsi_tcp::connection::Accepted;
 use lusd_scsi::{AccessState, BlockSize, PortGroup, PortGroups, UnitAttention};
 use lusd_tasks::forward::{Connecting, ForwardingPeer, OWNER_LOOKUP_TIMEOUT, PARTITION_TIMEOUT, PeerRouter};
@@ -550,7 +550,7 @@ fn losing_the_link_to_the_owner_during_a_forwarded_write_resets_the_hosts_sessio
 }
 
 #[test]
-fn forwarded_write_older_than_the_stall_bound_gets_busy() {
+fn late_forwarded_write_from_before_the_takeover_gets_busy() {
     let cluster = Cluster::start(&Limits { stall_bound: Duration::from_secs(3), ..limits() });
     let mut host = cluster.gateways[1].session();
     host.run(&write(0, 1)).good();
@@ -682,18 +682,18 @@ fn forwarding_delay_counts_towards_a_writes_stall_bound() {
     drop(barrier);
 }
 
-/// If the QoS limit delayed the write past the stall bound, the write would use up quota and then fail anyway.
 #[test]
-fn forwarded_write_gets_task_set_full_if_its_qos_delay_would_exceed_the_stall_bound() {
+fn forwarded_write_that_qos_makes_late_succeeds_after_a_ping() {
     let cluster = Cluster::start(&Limits { stall_bound: Duration::from_secs(3), ..limits() });
+    clock::pass(stale::MOMENT);
     let mut host = cluster.gateways[1].session();
     let mut owner = cluster.gateways[0].session_of(OTHER_HOST, "");
     host.run(&write(0, 1)).good();
     cluster.units[0].set_limits(iops(10));
+    clock::pass(Duration::from_millis(2600));
     let reads: Vec<u32> = (0..9).map(|_| owner.submit(&Command::read(0, 8))).collect();
     owner.ping();
-    cluster.network.late_ms.store(2600, SeqCst);
-    assert_eq!(host.run(&write(0, 2)).status, 0x28, "TASK SET FULL");
+    host.run(&write(0, 2)).good();
     for read in reads {
         owner.answer(read).good();
     }

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use lusd::data_path::Limits;
-use lusd_block::service::STALL_BOUND;
-use lusd_iscsi_tcp::service::IDLE_PING_DELAY;
+use lusd_block::stale::limits::IDLE_PING_DELAY;
+use lusd_block::stale::limits::STALL_BOUND;
 use lusd_tasks::registry::Stop;
 
 use crate::clock::{self, pass};

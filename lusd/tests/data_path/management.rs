@@ -256,8 +256,8 @@ fn reset_completes_other_hosts_commands_with_task_aborted_if_the_tas_bit_is_set(
         for task in [parked, reading] {
             let answer = other.answer(task);
             assert_eq!(
-                (answer.status, &answer.sense[..], &answer.data[..]),
-                (TASK_ABORTED, &[][..], &[][..])
+                (answer.status, answer.sense.is_empty(), &answer.data[..]),
+                (TASK_ABORTED, false, &[][..])
             );
         }
         // The reset does not wait for the outstanding R2T of another session (RFC 7143 4.2.3.3 a).

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use lusd::data_path::Limits;
 use lusd_block::lu::Unit;
-use lusd_block::service::STALL_BOUND;
+use lusd_block::stale::limits::STALL_BOUND;
 
 use crate::clock;
 use crate::gateway::{Gateway, HOST, limits, limits_with, until};

@@ -19,7 +19,7 @@ use lus_load::nvme::connection::{ADMIN_DEPTH, Connection, Parameters};
 use lus_load::wire::Digests;
 use lusd::data_path::Limits;
 use lusd_block::lu::Unit;
-use lusd_block::service::STALL_BOUND;
+use lusd_block::stale::limits::STALL_BOUND;
 use lusd_tasks::view::{NamespaceView, Portal, SubsystemView, TargetView, View};
 
 use self::host::{Host, write};

@@ -38,7 +38,7 @@ pub(crate) fn keys(host: &mut Initiator) -> (u32, Vec<u64>) {
 }
 
 pub(crate) fn conflicts(answer: &Answer) -> bool {
-    answer.status == CONFLICT && answer.sense.is_empty()
+    answer.status == CONFLICT && !answer.sense.is_empty()
 }
 
 fn write(lba: u32) -> Command {

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use lusd::data_path::Limits;
-use lusd_block::service::{INITIATOR_TIMEOUT_MIN, STALL_BOUND};
-use lusd_iscsi_tcp::service::IDLE_PING_DELAY;
+use lusd_block::stale::limits::PING_INTERVAL;
+use lusd_block::stale::limits::{INITIATOR_TIMEOUT_MIN, STALL_BOUND};
 
 use crate::atomic::compare_and_write;
 use crate::clock::{self, pass};
@@ -40,19 +40,11 @@ pub(crate) fn idle_with_pings(host: &mut Initiator, time: Duration) {
     }
 }
 
-/// Checks the relations between the stall bound, the ping timers and the initiators' timeouts.
 #[test]
-fn default_ping_interval_is_below_the_stall_bound_which_is_below_the_initiator_timeout() {
+fn default_options_are_the_limits_whose_relations_are_asserted() {
     let limits = Limits::default();
-    assert_eq!(
-        (limits.stall_bound, limits.iscsi.protocol.nop_interval),
-        (STALL_BOUND, Duration::from_secs(1))
-    );
-    assert!(STALL_BOUND + AGE_TOLERANCE < INITIATOR_TIMEOUT_MIN);
-    // The target must ping often enough that an idle host's replies arrive less than the stall bound apart. The target
-    // must also tolerate a silent host for more than 10 s, which is how long Linux tolerates a silent target.
-    assert!(limits.iscsi.protocol.nop_interval + AGE_TOLERANCE < STALL_BOUND);
-    assert!(limits.iscsi.protocol.nop_interval + IDLE_PING_DELAY + AGE_TOLERANCE / 4 < STALL_BOUND);
+    assert_eq!((limits.stall_bound, limits.iscsi.protocol.nop_interval), (STALL_BOUND, PING_INTERVAL));
+    // The target must tolerate a silent host for more than 10 s, which is how long Linux tolerates a silent target.
     assert!(limits.iscsi.protocol.nop_interval + limits.iscsi.protocol.nop_timeout > Duration::from_secs(10));
 }
 
@@ -123,6 +115,7 @@ fn write_gets_busy_status_while_another_shard_is_stuck_submitting_a_write_to_the
 #[test]
 fn write_data_sent_after_the_stall_bound_is_accepted_if_the_host_kept_answering_pings() {
     let (gateway, unit) = Gateway::with_ram(bounded(), 1);
+    pass(MOMENT);
     let mut host = gateway.session();
     host.answers_r2t = false;
     let write = host.submit(&Command::write(0, &pattern(1, 4096)));
@@ -187,26 +180,19 @@ fn read_after_a_long_idle_period_succeeds() {
     assert!(host.run(&Command::read(0, 8)).good().data == [0; 4096]);
 }
 
-/// A host does not read its responses, so the target stops reading its commands. Once those have waited in the socket
-/// for the stall bound, the target resets the connection instead of executing them.
+/// A host does not read its responses, so the target stops reading its commands.
 #[test]
-fn target_resets_the_connection_if_the_host_reads_no_responses_for_the_stall_bound() {
+fn write_that_waited_in_the_socket_does_not_overwrite_newer_data() {
     let (gateway, _) = Gateway::with_ram(bounded(), 1);
-    let (mut idle, mut host) = (gateway.session_of(OTHER_HOST, ""), gateway.session_of(HOST, LONG_SEGMENTS));
-    host.shrink_receive_buffer();
-    let begun = clock::now();
+    pass(MOMENT);
+    let mut host = gateway.session_of(HOST, LONG_SEGMENTS);
     send_without_reading(&mut host);
-    until("the connection is reset", || gateway.service.tasks.sessions.connections() == 1);
-    assert!(clock::since(begun) > STALL_BOUND - AGE_TOLERANCE);
-    gateway.wait_memory_freed();
-    let gone = loop {
-        if let Err(gone) = host.discard_input() {
-            break gone;
-        }
-    };
-    assert_eq!(gone, Disconnect::Reset);
-    // The idle session is not affected, and the write was not executed.
-    assert!(idle.run(&Command::read(0, 8)).good().data == [0; 4096]);
+    pass(INITIATOR_TIMEOUT_MIN);
+    let mut second = gateway.session();
+    assert!(second.run(&Command::read(0, 8)).good().data == [0; 4096], "the write is still unread");
+    second.run(&Command::write(0, &pattern(2, 4096))).good();
+    assert!(host.is_alive());
+    assert!(second.run(&Command::read(0, 8)).good().data == pattern(2, 4096));
 }
 
 /// The host stops reading its responses, but resumes within the stall bound.
@@ -234,6 +220,9 @@ fn send_without_reading(host: &mut Initiator) {
     host.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
 }
 
+/// Separates two events. The daemon assumes the worse order for those with the same time.
+pub(crate) const MOMENT: Duration = Duration::from_millis(100);
+
 /// How long a test keeps a host silent: longer than the stall bound, but shorter than the ping timeout.
 pub(crate) const SILENCE: Duration = Duration::from_secs(4);
 
@@ -242,15 +231,6 @@ pub(crate) fn limits_with_pings(nop_timeout: Duration) -> Limits {
     let iscsi =
         limits_with(|iscsi| (iscsi.nop_interval, iscsi.nop_timeout) = (Duration::from_secs(1), nop_timeout));
     Limits { stall_bound: STALL_BOUND, ..iscsi }
-}
-
-/// Answers three pings without sending a command. The target then treats the host as event-driven, that is, as one that
-/// reads its socket even while idle.
-pub(crate) fn answer_idle_pings(host: &mut Initiator) {
-    for _ in 0..3 {
-        let ping = host.receive().expect("a ping");
-        host.answer_ping(&ping);
-    }
 }
 
 pub(crate) fn session_over(relay: &Relay, keys: &str) -> Initiator {
@@ -286,23 +266,19 @@ fn forwarded_extended_copy_is_aborted_if_its_host_is_unreachable_past_the_stall_
     assert_eq!(host.answer(copied).code(), (0x0a, 0, 0), "COPY ABORTED");
 }
 
-/// A host loses its network and abandons its writes, which reach the target after newer data has been written. The
-/// target must refuse these writes even though TCP looked healthy (the relay kept acknowledging). This host normally
-/// answers pings while idle, so the missing replies reveal the outage.
+/// A host loses its network, and its writes reach the target after another host has written. TCP looked healthy, because
+/// the relay kept acknowledging.
 #[test]
-fn writes_get_busy_after_a_network_outage_until_the_host_answers_a_ping_sent_after_the_outage() {
+fn delayed_writes_to_a_shared_disk_get_busy_if_the_host_answers_only_an_old_ping() {
     let (gateway, _) = Gateway::with_ram(limits_with_pings(Duration::from_secs(10)), 1);
+    pass(MOMENT);
     let relay = Relay::before(gateway.address);
     let mut host = session_over(&relay, "");
-    answer_idle_pings(&mut host);
-    host.run(&Command::write(0, &pattern(1, 4096)).all_immediate()).good();
+    let ping = host.receive().expect("a ping");
     relay.cut();
-    let old = [
-        host.submit(&Command::write(0, &pattern(2, 4096)).all_immediate()),
-        host.submit(&Command::write(0, &pattern(2, 4096))),
-        host.submit(&Command::write_same(0, 8, &pattern(2, 512))),
-    ];
-    let read = host.submit(&Command::read(0, 8));
+    let old = [Command::write(0, &pattern(2, 4096)), Command::write_same(0, 8, &pattern(2, 512))]
+        .map(|write| host.submit(&write.all_immediate()));
+    host.answer_ping(&ping);
     pass(SILENCE);
     let mut other = gateway.session_of(OTHER_HOST, "");
     other.run(&Command::write(0, &pattern(3, 4096)).all_immediate()).good();
@@ -311,17 +287,9 @@ fn writes_get_busy_after_a_network_outage_until_the_host_answers_a_ping_sent_aft
     for write in old {
         assert_busy(&mut host, write);
     }
-    assert!(host.answer(read).good().data == pattern(3, 4096), "a late read is harmless and succeeds");
-    let pings = host.kept_pings.replace(Vec::new()).unwrap();
-    let [before @ .., probe] = &pings[..] else { panic!("no ping") };
-    assert!(!before.is_empty(), "the target also pings during the silence");
-    before.iter().for_each(|ping| host.answer_ping(ping));
-    let write = Command::write(0, &pattern(4, 4096)).all_immediate();
-    assert_eq!(host.run(&write).status, BUSY, "a reply to a ping from the silence does not end the silence");
-    host.answer_ping(probe);
     assert!(other.run(&Command::read(0, 8)).good().data == pattern(3, 4096));
-    host.run(&write).good();
-    assert!(other.run(&Command::read(0, 8)).good().data == pattern(4, 4096));
+    // The retry acknowledges the refusal.
+    host.run(&Command::write(0, &pattern(4, 4096)).all_immediate()).good();
 }
 
 /// An EXTENDED COPY keeps writing long after its command arrived. Meanwhile, the host may abandon the command and write
@@ -366,11 +334,15 @@ fn copy_pauses_while_its_host_is_silent_and_completes_when_the_host_responds() {
 fn lu_reset_delayed_by_an_outage_is_rejected() {
     const FUNCTION_REJECTED: u8 = 255;
     let (gateway, _) = Gateway::with_ram(limits_with_pings(Duration::from_secs(10)), 1);
+    pass(MOMENT);
     let relay = Relay::before(gateway.address);
     let mut host = session_over(&relay, "");
+    pass(SILENCE);
+    assert_eq!(host.tmf(tmf::LOGICAL_UNIT_RESET, 0), 0, "the host is alone");
     relay.cut();
     let reset = host.submit_tmf(tmf::LOGICAL_UNIT_RESET, 0, u32::MAX);
     pass(SILENCE);
+    gateway.session_of(OTHER_HOST, "").run(&Command::read(0, 8)).good();
     relay.restore();
     assert_eq!(host.tmf_answer(reset), FUNCTION_REJECTED);
     host.assert_quiet();
@@ -379,8 +351,9 @@ fn lu_reset_delayed_by_an_outage_is_rejected() {
 }
 
 #[test]
-fn write_gets_busy_if_a_network_outage_delayed_its_first_data_out_past_the_stall_bound() {
+fn write_gets_busy_if_a_network_outage_delayed_its_data_while_the_host_used_another_session() {
     let (gateway, _) = Gateway::with_ram(limits_with_pings(Duration::from_secs(10)), 1);
+    pass(MOMENT);
     let relay = Relay::before(gateway.address);
     let mut host = session_over(&relay, "MaxBurstLength=4096\0FirstBurstLength=4096\0");
     host.answers_r2t = false;
@@ -390,6 +363,7 @@ fn write_gets_busy_if_a_network_outage_delayed_its_first_data_out_past_the_stall
     relay.cut();
     host.answer_r2t(&first);
     pass(SILENCE);
+    gateway.session().run(&Command::read(0, 8)).good();
     relay.restore();
     for _ in 0..2 {
         until_r2t(&mut host);

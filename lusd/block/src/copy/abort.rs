@@ -17,6 +17,7 @@ use lusd_common::clock;
 use crate::cancel::CancelToken;
 use crate::lu::Unit;
 use crate::shard::inbox::Inbox;
+use crate::stale::limits::copy_ping_age;
 
 /// Abort state of one EXTENDED COPY, shared by the copy and the code that may abort it.
 pub struct CopyAbort {
@@ -72,16 +73,15 @@ impl CopyAbort {
         self.requested.get() || (self.has_ended)()
     }
 
-    /// Returns the last time at which the host was known to be alive.
-    pub fn last_heard(&self) -> Instant {
-        self.inbox.last_heard()
+    /// Returns when the daemon sent the newest PDU that the host has acknowledged.
+    pub fn acknowledged(&self) -> Instant {
+        self.inbox.acknowledged()
     }
 
-    /// Returns true if the host was heard from within `bound`. After half of `bound` without input, asks the connection
-    /// to ping the host.
+    /// Returns true if the host has acknowledged a PDU that is younger than `bound`. Has the host pinged in time.
     pub fn is_host_alive(&self, bound: Duration) -> bool {
-        let idle = clock::since(self.last_heard());
-        if idle > bound / 2 {
+        let idle = clock::since(self.acknowledged());
+        if idle > copy_ping_age(bound) {
             self.inbox.request_ping();
         }
         idle <= bound

@@ -67,13 +67,13 @@ impl RangeLocks {
         self.table().conflicts(ranges, waker)
     }
 
-    /// Locks `range` unless it overlaps an existing lock. On conflict, `waker` is notified when a lock is released.
-    pub(super) fn try_lock(&self, range: Range, waker: &Arc<Notify>) -> Option<RangeLockId> {
+    /// Locks `ranges` unless they overlap an existing lock. On conflict, `waker` is notified when a lock is released.
+    pub(super) fn try_lock(&self, ranges: &[Range], waker: &Arc<Notify>) -> Option<RangeLockId> {
         let mut table = self.table();
-        if table.conflicts(&[range], waker) {
+        if table.conflicts(ranges, waker) {
             return None;
         }
-        Some(self.add(&mut table, &[range]))
+        Some(self.add(&mut table, ranges))
     }
 
     /// Locks `ranges` for an operation that is already in flight on them, even if they overlap other locks.

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::task::{Context, Poll, Waker};
 
 use super::*;
+use crate::stale::limits::HEARTBEAT_TIMEOUT;
 
 fn opened() -> Gate {
     let gate = Gate::new(2);
@@ -38,16 +39,16 @@ fn is_ready(future: &mut std::pin::Pin<Box<impl Future<Output = ()>>>) -> bool {
 fn io_that_overlaps_an_exclusive_operation_is_blocked_until_that_operation_ends() {
     let gate = opened();
     let (first, second) = (waker(), waker());
-    let exclusive = gate.enter_exclusive(0, range(10, 10), &first, &no_stalls()).unwrap();
+    let exclusive = gate.enter_exclusive(0, &[range(10, 10)], &first, &no_stalls()).unwrap();
     assert_eq!(
         gate.enter_on(1, &[range(0, 5), range(19, 1)], &second, &no_stalls()).unwrap_err(),
         EnterError::Held
     );
     assert_eq!(gate.enter_on(1, &[range(19, 1)], &second, &no_stalls()).unwrap_err(), EnterError::Held);
-    assert_eq!(gate.enter_exclusive(1, range(5, 6), &second, &no_stalls()).unwrap_err(), EnterError::Held);
+    assert_eq!(gate.enter_exclusive(1, &[range(5, 6)], &second, &no_stalls()).unwrap_err(), EnterError::Held);
     let disjoint = gate.enter_on(1, &[range(0, 10), range(20, 1)], &second, &no_stalls()).unwrap();
     let flush = gate.enter_on(1, &[], &second, &no_stalls()).unwrap();
-    let other = gate.enter_exclusive(1, range(20, 5), &second, &no_stalls()).unwrap();
+    let other = gate.enter_exclusive(1, &[range(20, 5)], &second, &no_stalls()).unwrap();
     assert!(!woken(&second));
     assert_eq!(gate.leave(exclusive), Verdict::Answer);
     assert!(woken(&second) && !woken(&second), "once");
@@ -66,7 +67,7 @@ fn exclusive_operation_waits_only_for_io_that_entered_before_it() {
     for _ in 0..2 {
         let before =
             [0, 1].map(|shard| gate.enter_on(shard, &[range(0, 1)], &waker(), &no_stalls()).unwrap());
-        let permit = gate.enter_exclusive(0, range(100, 1), &waker(), &no_stalls()).unwrap();
+        let permit = gate.enter_exclusive(0, &[range(100, 1)], &waker(), &no_stalls()).unwrap();
         let mut exclusive = Box::pin(gate.wait_exclusive(&permit));
         assert!(!is_ready(&mut exclusive));
         let after = gate.enter_on(0, &[range(0, 1)], &waker(), &no_stalls()).unwrap();
@@ -85,7 +86,8 @@ fn exclusive_operation_waits_only_for_io_that_entered_before_it() {
 fn all_waiting_exclusive_operations_proceed_once_earlier_io_ends() {
     let gate = opened();
     let before = gate.enter(0).unwrap();
-    let permits = [0, 1, 2].map(|at| gate.enter_exclusive(0, range(at, 1), &waker(), &no_stalls()).unwrap());
+    let permits =
+        [0, 1, 2].map(|at| gate.enter_exclusive(0, &[range(at, 1)], &waker(), &no_stalls()).unwrap());
     let mut waits: Vec<_> = permits.iter().map(|permit| Box::pin(gate.wait_exclusive(permit))).collect();
     assert!(waits.iter_mut().all(|wait| !is_ready(wait)));
     gate.leave(before);
@@ -100,12 +102,12 @@ fn all_waiting_exclusive_operations_proceed_once_earlier_io_ends() {
 fn exclusive_operation_still_waits_for_earlier_io_after_another_cancels_its_wait() {
     let gate = opened();
     let before = gate.enter(0).unwrap();
-    let first = gate.enter_exclusive(0, range(0, 1), &waker(), &no_stalls()).unwrap();
+    let first = gate.enter_exclusive(0, &[range(0, 1)], &waker(), &no_stalls()).unwrap();
     let mut wait = Box::pin(gate.wait_exclusive(&first));
     assert!(!is_ready(&mut wait));
     drop(wait);
     gate.leave(first);
-    let second = gate.enter_exclusive(0, range(0, 1), &waker(), &no_stalls()).unwrap();
+    let second = gate.enter_exclusive(0, &[range(0, 1)], &waker(), &no_stalls()).unwrap();
     let mut wait = Box::pin(gate.wait_exclusive(&second));
     assert!(!is_ready(&mut wait));
     gate.leave(before);
@@ -117,16 +119,22 @@ fn exclusive_operation_still_waits_for_earlier_io_after_another_cancels_its_wait
 #[test]
 fn barrier_waits_for_exclusive_io_and_revoking_the_gate_suppresses_its_response() {
     let gate = opened();
-    let permit = gate.enter_exclusive(0, range(0, 1), &waker(), &no_stalls()).unwrap();
+    let permit = gate.enter_exclusive(0, &[range(0, 1)], &waker(), &no_stalls()).unwrap();
     let mut barrier = Box::pin(async { drop(gate.barrier().await.expect("open")) });
     assert!(!is_ready(&mut barrier));
-    assert_eq!(gate.enter_exclusive(0, range(5, 1), &waker(), &no_stalls()).unwrap_err(), EnterError::Held);
+    assert_eq!(
+        gate.enter_exclusive(0, &[range(5, 1)], &waker(), &no_stalls()).unwrap_err(),
+        EnterError::Held
+    );
     assert_eq!(gate.leave(permit), Verdict::Answer);
     assert!(is_ready(&mut barrier));
     drop(barrier);
-    let permit = gate.enter_exclusive(0, range(0, 1), &waker(), &no_stalls()).unwrap();
+    let permit = gate.enter_exclusive(0, &[range(0, 1)], &waker(), &no_stalls()).unwrap();
     gate.revoke();
-    assert_eq!(gate.enter_exclusive(0, range(5, 1), &waker(), &no_stalls()).unwrap_err(), EnterError::Shut);
+    assert_eq!(
+        gate.enter_exclusive(0, &[range(5, 1)], &waker(), &no_stalls()).unwrap_err(),
+        EnterError::Shut
+    );
     assert_eq!(gate.leave(permit), Verdict::Revoked);
     assert_eq!(gate.in_flight(), 0);
 }
@@ -139,7 +147,7 @@ fn range_lock_blocks_only_overlapping_io() {
     // One exclusive operation overlaps the write, and enters before the write's ranges are locked. A second one does
     // not overlap the write, and enters afterwards.
     let (first, second) = (waker(), waker());
-    let overlapping = gate.enter_exclusive(0, range(15, 10), &first, &no_stalls()).unwrap();
+    let overlapping = gate.enter_exclusive(0, &[range(15, 10)], &first, &no_stalls()).unwrap();
     let mut waits = Box::pin(gate.wait_exclusive(&overlapping));
     assert!(!is_ready(&mut waits));
     gate.lock_ranges(&mut write, &[range(10, 10), range(50, 1)]);
@@ -149,9 +157,9 @@ fn range_lock_blocks_only_overlapping_io() {
     assert!(!is_ready(&mut waits), "it overlaps");
     for held in [range(10, 1), range(50, 5)] {
         assert_eq!(gate.enter_on(1, &[held], &second, &no_stalls()).unwrap_err(), EnterError::Held);
-        assert_eq!(gate.enter_exclusive(1, held, &second, &no_stalls()).unwrap_err(), EnterError::Held);
+        assert_eq!(gate.enter_exclusive(1, &[held], &second, &no_stalls()).unwrap_err(), EnterError::Held);
     }
-    let disjoint = gate.enter_exclusive(1, range(30, 1), &second, &no_stalls()).unwrap();
+    let disjoint = gate.enter_exclusive(1, &[range(30, 1)], &second, &no_stalls()).unwrap();
     assert!(is_ready(&mut Box::pin(gate.wait_exclusive(&disjoint))), "locks on other ranges are not awaited");
     gate.leave(disjoint);
     assert_eq!(gate.leave(write), Verdict::Answer);
@@ -183,13 +191,13 @@ fn range_lock_from_an_old_lu_epoch_does_not_block_io_in_the_new_epoch() {
 #[test]
 fn write_of_a_stalled_shard_never_runs_concurrently_with_newer_overlapping_io() {
     let begun = std::time::Instant::now();
-    let later = begun + 2 * stall::HEARTBEAT_TIMEOUT;
+    let later = begun + 2 * HEARTBEAT_TIMEOUT;
     let write = [range(0, 1)];
     for inside in [false, true] {
         let (gate, stalls) = (opened(), StallDetector::new(2));
         stalls.heartbeat(0, begun);
         stalls.heartbeat(1, begun);
-        stalls.scan(0, begun + stall::HEARTBEAT_TIMEOUT / 2);
+        stalls.scan(0, begun + HEARTBEAT_TIMEOUT / 2);
         let before = inside.then(|| gate.enter_on(1, &write, &waker(), &stalls).unwrap());
         stalls.heartbeat(0, later);
         stalls.scan(0, later);
@@ -198,7 +206,7 @@ fn write_of_a_stalled_shard_never_runs_concurrently_with_newer_overlapping_io() 
         assert_eq!(newer.is_err(), inside, "blocked only if the stalled shard has I/O in flight");
         newer.map(|permit| gate.leave(permit)).ok();
         assert_eq!(
-            gate.enter_exclusive(0, write[0], &waker(), &stalls).map(|p| gate.leave(p)).is_err(),
+            gate.enter_exclusive(0, &[write[0]], &waker(), &stalls).map(|p| gate.leave(p)).is_err(),
             inside
         );
         // Shard 1 runs again, but the gate refuses its I/O while the stall detector still marks it as stalled.
@@ -287,7 +295,8 @@ fn exclusive_operation_never_runs_while_another_thread_does_io_on_the_same_block
                 let (mut done, mut at) = (0, shard as u64);
                 while done < ROUNDS {
                     at = (at * 5 + 1) % BLOCKS;
-                    let Ok(permit) = gate.enter_exclusive(shard, range(at, 1), &waker(), &no_stalls()) else {
+                    let Ok(permit) = gate.enter_exclusive(shard, &[range(at, 1)], &waker(), &no_stalls())
+                    else {
                         continue;
                     };
                     runtime.block_on(gate.wait_exclusive(&permit));

@@ -15,15 +15,11 @@
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use lusd_common::clock;
 
-/// A shard (I/O thread) without a heartbeat for this long is considered stalled. A stall must be detected before the
-/// initiator retries a command, so this is less than the time from the latest submission (3 s after the command was
-/// sent) to the earliest timeout (5 s, [`INITIATOR_TIMEOUT_MIN`](crate::service::INITIATOR_TIMEOUT_MIN)). Idle shards
-/// record two heartbeats per second.
-pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1250);
+use crate::stale::limits::HEARTBEAT_TIMEOUT;
 
 /// The heartbeat and stall flag of one shard, on their own cache line.
 #[repr(align(128))]

@@ -8,6 +8,8 @@ use lusd_scsi::{NexusHandle, Refusal, ReserveRequest};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
+use crate::stale::Change;
+
 /// Maximum number of queued requests per LU. Further requests get BUSY.
 pub(super) const WAITING_MAX: usize = 1024;
 
@@ -25,6 +27,8 @@ pub struct PrRequest {
     pub aborts: u64,
     /// The request must start before this time, after which its initiator may have timed it out.
     pub deadline: Instant,
+    /// The facts for the rule against stale writes, unless the request changes nothing.
+    pub change: Option<Change>,
     /// The reply channel. If it is dropped without a reply, the outcome is unknown.
     pub answer: oneshot::Sender<Reply>,
 }

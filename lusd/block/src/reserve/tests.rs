@@ -11,6 +11,7 @@ use super::*;
 use crate::backend;
 use crate::backend::null::Null;
 use crate::gate::{EnterError, LuEpoch};
+use crate::stale::{Change, Proof};
 
 struct Fixture {
     unit: Arc<Unit>,
@@ -62,7 +63,7 @@ impl Fixture {
         let (nexus, reset_generation) = (self.nexuses[host].handle(), self.unit.reset_generation());
         let (aborts, deadline) = (nexus.aborts(), Instant::now() + Duration::from_secs(60));
         let request = request.into();
-        (PrRequest { request, nexus, reset_generation, aborts, deadline, answer }, answered)
+        (PrRequest { request, nexus, reset_generation, aborts, deadline, change: None, answer }, answered)
     }
 
     async fn run(
@@ -321,6 +322,13 @@ async fn reservation_request_is_not_executed_if_the_lu_was_reset_or_it_expired_o
     let late = PrRequest { deadline: Instant::now() - Duration::from_millis(1), ..pr_request };
     execute(&fixture.unit, &fixture.service, late, &mut Volatile).await;
     assert_eq!(answered.await, Ok(Reply::Busy), "its initiator may have given it up");
+    let (pr_request, answered) = fixture.new_request(0, register(1));
+    let (uses, proven) = (&fixture.unit.uses, Instant::now());
+    uses.user("host", 2).record(proven);
+    let change =
+        Some(Change { user: uses.user("host", 1), proof: Proof::confirmed(proven), answered: proven });
+    execute(&fixture.unit, &fixture.service, PrRequest { change, ..pr_request }, &mut Volatile).await;
+    assert_eq!(answered.await, Ok(Reply::Busy), "its host has used another session since it was queued");
     let (pr_request, answered) = fixture.new_request(1, register(1));
     let Fixture { unit, service, nexuses } = fixture;
     drop(nexuses);

@@ -22,9 +22,9 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::in_flight::InFlight;
-use crate::cancel::PEER_RELEASE_TIMEOUT;
 use crate::gate::stall::StallDetector;
 use crate::lu::Unit;
+use crate::stale::limits::PEER_RELEASE_TIMEOUT;
 
 /// Interval between checks whether a shard that has not responded is stalled.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use lusd_scsi::{BlockOp, Range};
 
@@ -70,7 +70,7 @@ impl Shard {
             host: op.inbox.host.get().cloned(),
             operation: name(&op.op),
             range: op.op.ranges().first().copied(),
-            since: op.entry.last_heard,
+            since: op.entry.begun + Duration::from_micros(op.entry.for_data_us.into()),
             given_up: op.is_orphan,
         });
         let jobs = jobs.iter().map(|(_, job)| InFlight {
@@ -79,7 +79,7 @@ impl Shard {
             host: job.inbox.host.get().cloned(),
             operation: job.operation,
             range: job.range,
-            since: job.entry.last_heard,
+            since: job.entry.begun + Duration::from_micros(job.entry.for_data_us.into()),
             given_up: job.stop.get(),
         });
         ops.chain(jobs).collect()

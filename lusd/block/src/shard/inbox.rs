@@ -43,6 +43,10 @@ pub enum Outcome {
     Conflict,
     /// The command was not started, because its NVMe controller must first become its host's writer of the LU.
     NotWriter,
+    /// The command was not started, because its host must first answer a ping.
+    Unconfirmed,
+    /// The command was not started, because a late change of its connection must go first.
+    BehindLateChange,
     /// The result of a reservation request.
     Reserved(Reply),
     /// The command was forwarded to the daemon that owns the LU, and this is that daemon's response.
@@ -73,7 +77,7 @@ pub struct Inbox {
     pub notify: Arc<Notify>,
     /// iSCSI name of the logged-in initiator, for diagnostics.
     pub host: OnceCell<Arc<str>>,
-    last_heard: Cell<Instant>,
+    acknowledged: Cell<Instant>,
     ping_requested: Cell<bool>,
     closed: Cell<bool>,
     revoked: Cell<bool>,
@@ -86,7 +90,7 @@ impl Inbox {
             outcomes: RefCell::new(VecDeque::new()),
             notify,
             host: OnceCell::new(),
-            last_heard: Cell::new(clock::now()),
+            acknowledged: Cell::new(clock::now()),
             ping_requested: Cell::new(false),
             closed: Cell::new(false),
             revoked: Cell::new(false),
@@ -98,15 +102,15 @@ impl Inbox {
         self.outcomes.borrow_mut().pop_front()
     }
 
-    /// Returns the last time at which the initiator was known to be alive.
-    pub fn last_heard(&self) -> Instant {
-        self.last_heard.get()
+    /// Returns when the daemon sent the newest PDU that the initiator has acknowledged.
+    pub fn acknowledged(&self) -> Instant {
+        self.acknowledged.get()
     }
 
-    /// Records the last time at which the initiator was known to be alive.
+    /// Records when the daemon sent the newest PDU that the initiator has acknowledged.
     #[inline]
-    pub fn set_last_heard(&self, at: Instant) {
-        self.last_heard.set(at);
+    pub fn set_acknowledged(&self, at: Instant) {
+        self.acknowledged.set(at);
     }
 
     /// Asks the connection to ping the initiator. Used by jobs that cannot continue without recent proof that the

@@ -8,7 +8,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use lusd_common::clock;
@@ -26,11 +26,9 @@ use crate::gate::{EnterError, Permit};
 use crate::job::{self, Steps};
 use crate::lu::Unit;
 use crate::memory::Charge;
+use crate::stale::limits::RANGE_LOCK_AFTER;
+use crate::stale::{Check, blocks_of, is_older};
 use crate::work::{Continuation, Next, Parts, Request, TaskStamp};
-
-/// An operation in flight for longer than this is range-locked, because its initiator may silently time it out and
-/// rewrite the blocks on another path. From then on, only overlapping operations wait for it.
-const RANGE_LOCK_AFTER: Duration = Duration::from_secs(1);
 
 /// An in-flight block operation.
 pub(super) struct Op {
@@ -176,7 +174,7 @@ impl Shard {
                 if !std::mem::replace(&mut op.is_orphan, true) {
                     revoked.push((op.inbox.clone(), op.tag));
                 }
-            } else if now.saturating_duration_since(op.entry.last_heard) > RANGE_LOCK_AFTER {
+            } else if is_older(op.entry.proof.time.min(op.entry.arrived), RANGE_LOCK_AFTER, now) {
                 op.lock_range();
             }
         }
@@ -197,22 +195,20 @@ impl Shard {
         unit: &Unit,
         Request { work, entry, .. }: &Request,
         waker: &Arc<Notify>,
+        is_late: bool,
         recheck: impl FnOnce(&BlockOp) -> Option<Outcome>,
     ) -> Result<Permit, Started> {
         let stall_detector = &self.service.stall_detector;
-        let entered = match work.op.exclusive_range() {
-            None => unit.gate.enter_on(self.index, work.op.ranges(), waker, stall_detector),
-            Some(range) => unit.gate.enter_exclusive(self.index, range, waker, stall_detector),
+        let entered = if is_late && Check::BlockLock.is_on() || work.op.exclusive_range().is_some() {
+            unit.gate.enter_exclusive(self.index, blocks_of(&work.op), waker, stall_detector)
+        } else {
+            unit.gate.enter_on(self.index, work.op.ranges(), waker, stall_detector)
         };
-        let mut permit = match entered {
+        let permit = match entered {
             Ok(permit) => permit,
             Err(EnterError::Held) => return Err(Started::Held),
             Err(EnterError::Shut) => return Err(Started::Shut),
         };
-        if entry.is_confirmed {
-            // Lock before `recheck`: a newer write of the host is then either in the write history, or waits.
-            unit.gate.lock_ranges(&mut permit, work.op.ranges());
-        }
         let refusal = if entry.is_aborted(unit) {
             Some(Outcome::Aborted)
         } else if let Some(outcome) = recheck(&work.op) {
@@ -229,16 +225,18 @@ impl Shard {
     }
 
     /// Passes the request through the LU's gate (its ownership check) and submits it. An operation that completes
-    /// immediately no longer counts as in flight on return.
+    /// immediately no longer counts as in flight on return. A [late change](crate::stale) locks its blocks
+    /// before `recheck` runs.
     pub fn start(
         &self,
         unit: &Arc<Unit>,
         request: &mut Request,
         inbox: &Rc<Inbox>,
         tag: TaskTag,
+        is_late: bool,
         recheck: impl FnOnce(&BlockOp) -> Option<Outcome>,
     ) -> Started {
-        let permit = match self.enter(unit, request, &inbox.notify, recheck) {
+        let permit = match self.enter(unit, request, &inbox.notify, is_late, recheck) {
             Ok(permit) => permit,
             Err(started) => return started,
         };

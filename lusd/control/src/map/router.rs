@@ -59,6 +59,10 @@ impl PeerRouter for MapRouter {
         self.peers.clock(of)
     }
 
+    fn clock_age(&self, of: &InstanceKey) -> Duration {
+        self.peers.clock_age(of)
+    }
+
     fn now(&self) -> Duration {
         self.peers.now()
     }

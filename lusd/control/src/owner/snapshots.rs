@@ -27,7 +27,7 @@ use tracing::{Instrument, info, warn};
 use crate::rados::ImageSnapshots;
 
 /// The hold ends this long before the stall bound, so that the commands that waited are still submitted and do not
-/// get BUSY. A command's age may be overstated by 200 ms.
+/// get BUSY.
 const STALL_MARGIN: Duration = Duration::from_millis(400);
 /// How long a single disk waits for `Create`. Its I/O is not held, because RBD's snapshot is consistent by itself.
 const UNHELD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -246,6 +246,7 @@ impl Steps {
             drop(hold);
             return self.execute(job).await;
         }
+        unit.uses.record_snapshot(Instant::now().into_std());
         let mut create = pin!(self.image.create(&snapshot));
         let in_time = timeout_at(deadline, &mut create).await;
         drop(hold);

@@ -1,9 +1,6 @@
 //! Moves a connection to the shard of the session that it is joining. The new shard replays the login bytes received so
 //! far.
 
-use std::rc::Rc;
-
-use lusd_common::clock;
 use tracing::warn;
 
 use super::{Accepted, Connection, End, LoginReplay};
@@ -11,12 +8,11 @@ use super::{Accepted, Connection, End, LoginReplay};
 impl Connection {
     /// Hands the connection over to shard `index`, which runs its session.
     pub(super) fn change_shard(self, index: usize) {
-        let Self { shard, service, socket, replay_log, handle, seed, via, .. } = self;
+        let Self { shard, service, stream, replay_log, handle, seed, via, .. } = self;
         let tasks = service.tasks.clone();
         let (received, sent) = replay_log.unwrap_or_default();
         let replay = Some(LoginReplay { seed, received, sent });
-        let socket = Rc::into_inner(socket).expect("the shard holds only a weak reference to the socket");
-        match socket.stream.into_std() {
+        match stream.into_std() {
             Ok(stream) => {
                 shard.service.send_to_shard(index, Box::new(Accepted { service, stream, replay, via }))
             }
@@ -39,7 +35,6 @@ impl Connection {
             rest = &rest[n..];
             self.note_received(&begun.received[begun.received.len() - rest.len() - n..][..n]);
             self.proto.received(n);
-            self.socket.arrivals.borrow_mut().received(clock::now(), n);
             self.events().await?;
             let again = sent.min(self.proto.output_len());
             self.proto.sent(again);

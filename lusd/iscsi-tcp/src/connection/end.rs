@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lusd_block::service::INITIATOR_TIMEOUT_MIN;
+use lusd_block::stale::limits::INITIATOR_TIMEOUT_MIN;
 use lusd_common::clock;
 use lusd_iscsi::{AsyncEvent, CloseReason};
 use lusd_tasks::registry::{ConnectionHandle, Stop};
@@ -90,9 +90,7 @@ impl Connection {
     pub(super) async fn flush(&mut self) {
         let flushed = tokio::time::timeout(FLUSH_TIMEOUT, async {
             while self.has_output() {
-                if self.write().is_err()
-                    || (self.has_output() && self.socket.stream.writable().await.is_err())
-                {
+                if self.write().is_err() || (self.has_output() && self.stream.writable().await.is_err()) {
                     return;
                 }
             }
@@ -102,8 +100,7 @@ impl Connection {
 
     /// Returns true if the initiator has neither closed the connection nor been idle long enough to have timed it out.
     fn is_in_use(&self) -> bool {
-        clock::since(self.socket.arrivals.borrow().last_heard()) < INITIATOR_TIMEOUT_MIN
-            && self.socket.stream.is_established()
+        clock::since(self.proto.last_received()) < INITIATOR_TIMEOUT_MIN && self.stream.is_established()
     }
 
     /// Tears down the connection and removes it from its session.
@@ -117,7 +114,7 @@ impl Connection {
             self.finish_gracefully(end).await;
         }
         self.abort_tasks().await;
-        if let (End::Reset(_) | End::Evicted, Some(socket)) = (end, self.socket.stream.tcp()) {
+        if let (End::Reset(_) | End::Evicted, Some(socket)) = (end, self.stream.tcp()) {
             // A zero linger time makes `close` send a TCP reset.
             let _ = SockRef::from(socket).set_linger(Some(Duration::ZERO));
         }
@@ -141,13 +138,13 @@ impl Connection {
         }
         self.kept = None;
         if matches!(end, End::Reset(_)) && self.is_floating() && self.via.is_none() {
-            let socket = self.socket;
+            let socket = self.stream;
             tokio::task::spawn_local(async move {
                 tokio::time::sleep(FLOATING_RESET_DELAY).await;
                 drop(socket);
             });
         } else {
-            drop(self.socket);
+            drop(self.stream);
         }
         if let Some(membership) = self.tasks.as_ref().and_then(Tasks::membership) {
             // Wake the session's other connections: in CmdSN order, they may be waiting for a command that this
@@ -171,7 +168,7 @@ impl Connection {
     /// which could make the peer lose the last responses.
     async fn close_gracefully(&mut self) {
         let drained = async {
-            let stream = &self.socket.stream;
+            let stream = &self.stream;
             stream.shutdown_write()?;
             let mut sink = [0; 16 << 10];
             loop {

@@ -49,7 +49,7 @@ impl Connection {
             id: self.handle.id,
             target: nexus.target.clone(),
             address: self.address.to_canonical(),
-            portal: self.socket.stream.local_addr().ok(),
+            portal: self.stream.local_addr().ok(),
             isid: nexus.isid,
             tsih: info.tsih,
             cid: info.request.cid,
@@ -97,7 +97,7 @@ impl Connection {
             Some(nexus) => nexus.initiator.clone(),
             None => claimed.map_or_else(|| NO_NAME.to_owned(), Iqn::normalize),
         };
-        let (address, portal) = (self.address.to_canonical(), self.socket.stream.local_addr().ok());
+        let (address, portal) = (self.address.to_canonical(), self.stream.local_addr().ok());
         self.host_record(&name, Trust::Stranger).lock().login_failed(FailedLogin {
             address,
             portal,

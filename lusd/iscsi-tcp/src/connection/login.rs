@@ -97,7 +97,7 @@ impl Connection {
 
     /// Returns the local address and port, formatted for messages.
     fn portal(&self) -> String {
-        self.socket.stream.local_addr().map_or_else(|_| "-".to_owned(), |at| at.to_string())
+        self.stream.local_addr().map_or_else(|_| "-".to_owned(), |at| at.to_string())
     }
 
     /// Logs and records a login that ended with an authentication failure.
@@ -126,7 +126,7 @@ impl Connection {
     }
 
     pub(super) fn login(&mut self, mut request: LoginRequest) {
-        let is_nvme = self.origin(&request).is_nvme();
+        let is_nvme = matches!(self.origin(&request), Origin::PeerController(_));
         if !is_nvme {
             // iSCSI names are compared in their normalized form (RFC 7143 4.2.7.2), which is how the map stores them.
             request.initiator_name = lus_map::Iqn::normalize(&request.initiator_name);
@@ -261,7 +261,7 @@ impl Connection {
 
     /// Returns the connection's local IP address.
     pub(super) fn local_ip(&self) -> Option<IpAddr> {
-        self.socket.stream.local_addr().ok().map(|local| local.ip())
+        self.stream.local_addr().ok().map(|local| local.ip())
     }
 
     /// Determines whether the login starts a new session or joins an existing one (RFC 7143 6.3.4).
@@ -295,7 +295,7 @@ impl Connection {
     fn redirection(&self, view: &View, request: &LoginRequest) -> Option<Redirect> {
         let redirect @ Redirect { address, .. } =
             self.service.limits.redirect.filter(|_| self.via.is_none() && !self.is_floating())?;
-        let here = self.socket.stream.local_addr().ok()?;
+        let here = self.stream.local_addr().ok()?;
         let is_here = (here.ip().to_canonical(), here.port()) == (address.ip(), address.port());
         let target = request.target_name.as_deref().and_then(|name| view.targets.get(name))?;
         let may_go = target.admits_at(&request.initiator_name, address.ip());

@@ -12,9 +12,8 @@ use crate::framer::Head;
 use crate::pdu;
 use crate::session::tasks::{Task, TaskState};
 
-/// A SCSI response that is deferred until the command PDU has been received in full. libiscsi (and so QEMU) stops in
-/// the middle of sending a PDU when the response arrives, and the target would then misread the next PDU as the rest of
-/// the data segment.
+/// A SCSI response that waits for the end of its command's unsolicited data (RFC 7143 11.4.2). The command keeps its place
+/// in the command window. libiscsi (and so QEMU) would stop in the middle of a PDU when the response arrives.
 #[derive(Debug)]
 pub(super) struct DeferredResponse {
     task: Task,
@@ -45,6 +44,10 @@ impl Connection {
         }
         let bidi_read_length = (pdu.read && pdu.write).then(|| bidi_length.unwrap_or(0));
         let tag = self.session.tasks.insert(Task::new(&pdu, bidi_read_length));
+        if !pdu.is_final && pdu.write && !self.params.initial_r2t {
+            let first_burst = self.params.first_burst_length.min(pdu.expected_data_transfer_length);
+            self.session.tasks.expect(tag).awaits_unsolicited = head.bhs.data_segment_length() < first_burst;
+        }
         self.current = Current::Command(tag);
         self.wait = Wait::Command(tag);
         self.events.push_back(Event::Command(ScsiCommand {
@@ -81,7 +84,9 @@ impl Connection {
 
     /// Enforces `Config::immediate_window`. Immediate requests bypass the command window, so they need their own limit.
     pub(super) fn check_immediate(&self) -> Result<(), ProtocolError> {
-        if self.session.tasks.immediate() + self.pending_requests.len() as u32 >= self.config.immediate_window
+        let deferred = self.deferred.iter().filter(|response| response.task.immediate).count();
+        if self.session.tasks.immediate() + (self.pending_requests.len() + deferred) as u32
+            >= self.config.immediate_window
         {
             return Err(ProtocolError::TooManyImmediate);
         }
@@ -119,36 +124,55 @@ impl Connection {
     }
 
     /// Completes a task with a status. The task need not have been accepted; any outstanding Data-Out is discarded. The
-    /// response is sent once the command PDU has been received in full.
+    /// response is sent once the unsolicited data has ended.
     ///
     /// # Panics
     /// If the task has ended; if the sense data is longer than [`super::SENSE_LEN_MAX`].
     pub fn respond(&mut self, tag: TaskTag, response: Response<'_>) {
-        let pdu_incomplete =
-            matches!(self.current, Current::Command(current) if current == tag) && self.framer.awaits_data();
+        let pdu_incomplete = self.is_current(tag) && self.framer.awaits_data();
         let task = self.end_task(tag);
-        if !matches!(self.phase, Phase::FullFeature | Phase::LoggingOut { .. }) {
-            return;
-        }
-        if pdu_incomplete {
+        if (pdu_incomplete || task.awaits_unsolicited) && self.phase == Phase::FullFeature {
             let Response { status, sense, data_in, transfer_length } = response;
-            self.early = Some(Box::new(DeferredResponse {
+            return self.deferred.push(DeferredResponse {
                 task,
                 status,
                 sense: sense.into(),
                 data_in,
                 transfer_length,
-            }));
-        } else {
+            });
+        }
+        self.leave_window(&task);
+        if matches!(self.phase, Phase::FullFeature | Phase::LoggingOut { .. }) {
             self.send_response(&task, response);
         }
     }
 
-    /// Sends the deferred response, if any, now that its command PDU has been received in full.
-    pub(super) fn send_deferred_response(&mut self) {
-        if let Some(early) = self.early.take() {
-            let DeferredResponse { task, status, sense, data_in, transfer_length } = *early;
+    /// Records that the current PDU has the last unsolicited data of a command.
+    pub(super) fn end_unsolicited(&mut self, initiator_task_tag: u32) {
+        let mut deferred = self.deferred.iter_mut().map(|response| &mut response.task);
+        if let Some(task) = deferred.find(|task| task.initiator_task_tag == initiator_task_tag) {
+            task.awaits_unsolicited = false;
+        } else if let Some(tag) = self.session.tasks.find(initiator_task_tag) {
+            self.session.tasks.expect(tag).awaits_unsolicited = false;
+        }
+    }
+
+    /// Sends the deferred responses that are due at the end of a PDU.
+    #[cold]
+    pub(super) fn send_deferred_responses(&mut self) {
+        while let Some(index) = self.deferred.iter().position(|response| !response.task.awaits_unsolicited) {
+            let DeferredResponse { task, status, sense, data_in, transfer_length } =
+                self.deferred.remove(index);
+            self.leave_window(&task);
             self.send_response(&task, Response { status, sense: &sense, data_in, transfer_length });
+        }
+    }
+
+    /// Drops the deferred responses of the tasks that `is_aborted` selects.
+    pub(super) fn drop_deferred_responses(&mut self, is_aborted: impl Fn(&Task) -> bool) {
+        while let Some(index) = self.deferred.iter().position(|response| is_aborted(&response.task)) {
+            let response = self.deferred.remove(index);
+            self.leave_window(&response.task);
         }
     }
 
@@ -158,28 +182,35 @@ impl Connection {
     /// If the task has ended.
     pub fn abandon(&mut self, tag: TaskTag) {
         let task = self.end_task(tag);
+        self.leave_window(&task);
         if self.phase != Phase::Closed {
             self.diagnostics.command(&task, CommandEnd::Aborted, &[]);
         }
         self.announce_window();
     }
 
-    fn end_task(&mut self, tag: TaskTag) -> Task {
-        let task = self.session.tasks.remove(tag);
+    #[inline]
+    fn leave_window(&mut self, task: &Task) {
         if !task.immediate {
             self.session.window.task_ended();
         }
+    }
+
+    /// True if the PDU that is being received belongs to the task.
+    #[inline]
+    fn is_current(&self, tag: TaskTag) -> bool {
+        matches!(self.current, Current::Command(current) | Current::DataOut(current, _) if current == tag)
+    }
+
+    #[inline]
+    fn end_task(&mut self, tag: TaskTag) -> Task {
         if self.wait == Wait::Command(tag) {
             self.wait = Wait::Nothing;
         }
-        let is_current = match &self.current {
-            Current::Command(current) | Current::DataOut(current, _) => *current == tag,
-            _ => false,
-        };
-        if is_current {
+        if self.is_current(tag) {
             self.current = Current::Ignored;
             self.sink = Sink::Drop;
         }
-        task
+        self.session.tasks.remove(tag)
     }
 }

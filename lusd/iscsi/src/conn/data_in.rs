@@ -10,6 +10,8 @@ use crate::session::tasks::Task;
 
 /// SCSI status GOOD.
 const GOOD: u8 = 0;
+/// The only SCSI status whose sense data tells the cause.
+const CHECK_CONDITION: u8 = 2;
 
 /// Builds a response's data segment: SenseLength followed by the sense data (RFC 7143 11.4.7). Empty if there is no
 /// sense data.
@@ -57,7 +59,11 @@ impl Connection {
         }
         if len == 0 || !collapse {
             if status != GOOD {
-                self.diagnostics.command(task, CommandEnd::Status(status), sense);
+                self.diagnostics.command(
+                    task,
+                    CommandEnd::Status(status),
+                    if status == CHECK_CONDITION { sense } else { &[] },
+                );
             }
             let sns: TargetSns = self.advance_sns();
             let pdu = ScsiResponse {

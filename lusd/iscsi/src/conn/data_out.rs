@@ -60,7 +60,6 @@ impl Connection {
             unsolicited: (!task.is_final).then_some(Serial(0)),
             r2ts: SmallVec::new(),
             held,
-            confirms_probe: self.confirms_probe,
             r2t_offset: 0,
             failed: None,
             progress: self.now,
@@ -131,6 +130,9 @@ impl Connection {
         let pdu = pdu::DataOut::parse(bhs);
         let len = bhs.data_segment_length();
         let unsolicited_max = self.params.first_burst_length;
+        if pdu.is_final && pdu.target_transfer_tag == RESERVED_TAG {
+            self.end_unsolicited(pdu.initiator_task_tag);
+        }
         // Discard data for a task that has ended or is not receiving.
         let Some(tag) = self.session.tasks.find(pdu.initiator_task_tag) else { return Ok(()) };
         let task = self.session.tasks.expect(tag);
@@ -213,7 +215,7 @@ impl Connection {
     }
 
     /// Sends further R2Ts or, once no data is outstanding, reports the transfer as complete or failed.
-    pub(super) fn advance(&mut self, tag: TaskTag) {
+    fn advance(&mut self, tag: TaskTag) {
         loop {
             let transfer = transfer(&mut self.session, tag);
             if transfer.unsolicited.is_some() {
@@ -230,9 +232,6 @@ impl Connection {
             transfer.r2t_offset = transfer.r2t_offset.max(transfer.next_offset);
             if transfer.r2t_offset >= transfer.want {
                 if idle {
-                    if transfer.confirms_probe.is_some() {
-                        return self.confirm(tag);
-                    }
                     let data = std::mem::take(&mut transfer.buf);
                     debug_assert_eq!(data.len(), transfer.want as usize);
                     self.session.tasks.received(tag);
@@ -251,9 +250,11 @@ impl Connection {
     }
 
     #[inline]
-    pub(super) fn send_r2t(&mut self, tag: TaskTag, buffer_offset: u32, length: u32) {
+    fn send_r2t(&mut self, tag: TaskTag, buffer_offset: u32, length: u32) {
         let target_transfer_tag = self.next_target_transfer_tag();
         let sns = self.current_sns();
+        // An R2T names the next StatSN, which libiscsi and iPXE then acknowledge without having seen its status.
+        self.acknowledgements.statuses_sent(sns.stat_sn.next(), self.now);
         let task = self.session.tasks.expect(tag);
         let TaskState::Receiving(transfer) = &mut task.state else { return };
         transfer.r2ts.push(OutstandingR2t {

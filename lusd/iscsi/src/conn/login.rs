@@ -143,7 +143,8 @@ impl Connection {
                 negotiation.reset();
                 self.text.negotiation = Some(Box::new(negotiation));
                 self.phase = Phase::FullFeature;
-                self.require_confirmation(false);
+                self.whole_bytes_max =
+                    if self.params.immediate_data { self.params.first_burst_length } else { 0 };
                 self.timers.logged_in(self.now, &self.config, self.session_type);
                 self.events.push_back(Event::LoggedIn(info));
             }

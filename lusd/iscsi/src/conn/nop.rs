@@ -16,6 +16,7 @@ impl Connection {
             // ExpStatSN.
             if pdu.target_transfer_tag != RESERVED_TAG {
                 self.timers.answered(pdu.target_transfer_tag);
+                self.acknowledgements.ping_answered(pdu.target_transfer_tag);
             }
             return Ok(());
         }

@@ -3,7 +3,6 @@
 
 use std::time::{Duration, Instant};
 
-use super::idle_replies::IdleReplies;
 use super::{Connection, Phase};
 use crate::config::Config;
 use crate::error::CloseReason;
@@ -35,13 +34,8 @@ pub(super) struct Timers {
     login: Option<Instant>,
     idle: Option<Instant>,
     ping: Option<Ping>,
-    /// Target transfer tag of the NOP-In ping sent by [`Connection::probe`], until the initiator replies.
-    pub probe: Option<u32>,
     /// True once the initiator has answered a NOP-In ping. From then on it must answer while it has tasks.
     answers_pings: bool,
-    idle_replies: IdleReplies,
-    /// True once a timer has found several tasks outstanding. A busy initiator gets no pings, so it gives no idle replies.
-    queues_commands: bool,
     data_out: Option<Instant>,
     logout: Option<Instant>,
 }
@@ -54,10 +48,7 @@ impl Timers {
             login: Some(login),
             idle: None,
             ping: None,
-            probe: None,
             answers_pings: false,
-            idle_replies: IdleReplies::default(),
-            queues_commands: false,
             data_out: None,
             logout: None,
         }
@@ -92,8 +83,6 @@ impl Timers {
     /// Records a NOP-Out that replies to the ping with this transfer tag.
     pub(super) fn answered(&mut self, target_transfer_tag: u32) {
         self.answers_pings = true;
-        self.idle_replies.answered(target_transfer_tag);
-        self.probe.take_if(|probe| *probe == target_transfer_tag);
         self.ping.take_if(|ping| ping.target_transfer_tag == target_transfer_tag);
     }
 }
@@ -120,7 +109,6 @@ impl Connection {
             // While the target has paused reading, the connection does not count as idle.
             self.timers.last_received = now;
         }
-        self.timers.queues_commands |= self.tasks_len() > 1;
         let due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
         if due(self.timers.login) && self.phase == Phase::Login {
             return self.close_for(CloseReason::LoginTimeout);
@@ -139,7 +127,13 @@ impl Connection {
     fn handle_idle(&mut self) {
         let now = self.now;
         let last = self.timers.last_received;
-        let idle_at = last + idle_timeout(&self.config, self.session_type);
+        // Input that acknowledges nothing new does not postpone a ping.
+        let from = if self.session_type == SessionType::Normal {
+            self.acknowledgements.newest_or_pinged()
+        } else {
+            last
+        };
+        let idle_at = from + idle_timeout(&self.config, self.session_type);
         if let Some(ping) = self.timers.ping {
             let until = ping.timed_from + self.nop_timeout();
             if last >= ping.sent {
@@ -158,9 +152,7 @@ impl Connection {
         } else if self.session_type == SessionType::Discovery {
             self.close_for(CloseReason::DiscoveryTimeout);
         } else {
-            let (exp_cmd_sn, has_tasks) = (self.current_sns().exp_cmd_sn, self.tasks_len() > 0);
-            let target_transfer_tag = self.send_ping();
-            self.timers.idle_replies.pinged(target_transfer_tag, exp_cmd_sn, has_tasks);
+            self.send_ping();
         }
     }
 
@@ -168,24 +160,8 @@ impl Connection {
     /// received.
     pub fn ping(&mut self) {
         if self.phase == Phase::FullFeature && self.timers.ping.is_none() {
-            let _ = self.send_ping();
+            self.send_ping();
         }
-    }
-
-    /// Sends a new NOP-In ping, and makes [`Connection::is_probing`] return true until the initiator replies. Input
-    /// that arrives after the reply cannot be stale: the initiator sent it after this call.
-    pub fn probe(&mut self) {
-        if self.phase == Phase::FullFeature && self.session_type == SessionType::Normal {
-            self.timers.probe = Some(self.send_ping());
-            self.timers.idle_replies.silence_ended();
-        }
-    }
-
-    /// True while the NOP-In ping sent by the last `probe` call is unanswered.
-    #[must_use]
-    #[inline]
-    pub fn is_probing(&self) -> bool {
-        self.timers.probe.is_some()
     }
 
     /// Whether the initiator has ever answered a ping. The iPXE and UEFI initiators never do.
@@ -194,34 +170,17 @@ impl Connection {
         self.timers.answers_pings
     }
 
-    /// Whether the initiator has answered pings between commands, or has queued commands. Such an initiator is silent
-    /// only after a fault.
+    /// The time of the last input.
     #[must_use]
-    pub fn is_event_driven(&self) -> bool {
-        self.timers.queues_commands || self.timers.idle_replies.is_event_driven()
+    pub fn last_received(&self) -> Instant {
+        self.timers.last_received
     }
 
-    /// True if a NOP-In ping has timed out, but the initiator has never answered a ping and may simply not implement
-    /// replies. The caller should then check whether TCP has acknowledged the ping and, if so, call
-    /// [`Connection::confirm_alive`]. Otherwise [`Connection::handle_timeout`] closes the connection.
+    /// True if a ping has timed out. Unless the caller uses [`Connection::extend_ping`] or input has arrived,
+    /// [`Connection::handle_timeout`] closes the connection.
     #[must_use]
-    pub fn needs_liveness_check(&self, now: Instant) -> bool {
-        let Timers { ping, answers_pings, has_received, last_received, .. } = &self.timers;
-        let is_due = |ping: &Ping| *last_received < ping.sent && now >= ping.sent + self.nop_timeout();
-        let may_ignore_pings = !answers_pings && !has_received && !self.session.window.has_others();
-        may_ignore_pings && ping.as_ref().is_some_and(is_due)
-    }
-
-    /// Cancels the timeout of the outstanding ping, because TCP acknowledgements show that the initiator is alive.
-    /// Another ping follows, with a fresh timeout.
-    pub fn confirm_alive(&mut self) {
-        self.timers.ping = None;
-    }
-
-    /// Returns when the outstanding ping was sent, if no input has been processed since then.
-    #[must_use]
-    pub fn unanswered_ping(&self) -> Option<Instant> {
-        self.timers.ping.map(|ping| ping.sent).filter(|sent| self.timers.last_received < *sent)
+    pub fn is_ping_overdue(&self, now: Instant) -> bool {
+        self.timers.ping.is_some_and(|ping| now >= ping.timed_from + self.nop_timeout())
     }
 
     /// Restarts the timeout of the outstanding ping, because the initiator's TCP is alive. No further ping is sent: an
@@ -242,12 +201,12 @@ impl Connection {
         if self.session.window.has_others() { timeout.min(SHARED_NOP_TIMEOUT) } else { timeout }
     }
 
-    fn send_ping(&mut self) -> u32 {
+    fn send_ping(&mut self) {
         let target_transfer_tag = self.next_target_transfer_tag();
         self.timers.ping = Some(Ping { target_transfer_tag, sent: self.now, timed_from: self.now });
         self.timers.idle = Some(self.now + self.config.nop_interval.min(self.nop_timeout()));
+        self.acknowledgements.ping_sent(target_transfer_tag, self.now);
         self.send_nop_in(target_transfer_tag);
-        target_transfer_tag
     }
 
     fn handle_data_out_timeout(&mut self) {

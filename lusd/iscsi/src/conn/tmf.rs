@@ -52,6 +52,15 @@ impl Connection {
         };
         let referenced =
             if function.names_a_task() { self.referenced(&pdu, function) } else { Referenced::Nothing };
+        // No response to an aborted task may follow the response to the function.
+        self.drop_deferred_responses(|task| match function {
+            TmfFunction::AbortTask => task.initiator_task_tag == pdu.referenced_task_tag,
+            TmfFunction::AbortTaskSet | TmfFunction::ClearTaskSet | TmfFunction::LogicalUnitReset => {
+                task.lun == pdu.lun
+            }
+            TmfFunction::TargetWarmReset | TmfFunction::TargetColdReset | TmfFunction::ItNexusReset => true,
+            _ => false,
+        });
         self.pending_requests.push(pdu.initiator_task_tag);
         self.events.push_back(Event::TaskManagement(TmfRequest {
             command_id: pdu.initiator_task_tag,

@@ -17,10 +17,6 @@ impl Transport for Connection {
         Self::accept_whole(self, tag, len)
     }
 
-    fn confirms_data_out(&self) -> bool {
-        self.confirms_probe.is_some()
-    }
-
     #[inline]
     fn solicit(&mut self, tag: TaskTag) {
         Self::solicit(self, tag);

@@ -35,8 +35,6 @@ pub(crate) struct Transfer {
     pub r2ts: SmallVec<[OutstandingR2t; 2]>,
     /// If true, no R2T is sent until the daemon calls `Connection::solicit`.
     pub held: bool,
-    /// If set, the transfer completes only after an R2T, whose data also answers the probe with this transfer tag.
-    pub confirms_probe: Option<u32>,
     /// Buffer offset of the first byte that has not been requested by an R2T yet.
     pub r2t_offset: u32,
     /// The first failure of this transfer. Once set, outstanding data is still awaited but discarded (RFC 7143 7.8).
@@ -79,6 +77,8 @@ pub(crate) struct Task {
     pub write: bool,
     /// "F" was set: no unsolicited Data-Out PDU follows.
     pub is_final: bool,
+    /// True until the last unsolicited Data-Out PDU begins to arrive.
+    pub awaits_unsolicited: bool,
     pub expected_data_transfer_length: u32,
     pub bidi_read_length: Option<u32>,
     /// Number of the next R2T.
@@ -98,6 +98,7 @@ impl Task {
             read: pdu.read,
             write: pdu.write,
             is_final: pdu.is_final,
+            awaits_unsolicited: false,
             expected_data_transfer_length: pdu.expected_data_transfer_length,
             bidi_read_length,
             r2t_sn: Serial(0),

@@ -326,60 +326,59 @@ fn responsive_initiator_is_pinged_at_every_interval() {
 }
 
 #[test]
-fn daemon_can_extend_the_ping_timeout_only_for_an_initiator_that_never_answered_a_ping() {
-    for answers in [false, true] {
-        let mut peer = Peer::logged_in(Config { nop_timeout: secs(10), ..Config::default() }, "");
-        peer.advance_time(secs(1));
-        let target_transfer_tag = NopIn::parse(&peer.pdu().bhs).target_transfer_tag;
-        if answers {
-            let nop = NopOut { initiator_task_tag: RESERVED_TAG, target_transfer_tag, ..peer.nop_out() };
-            peer.send(nop.to_bhs(), &[]);
-            peer.advance_time(secs(1));
-            peer.pdu();
-        }
-        for _ in 0..3 {
-            peer.advance_time(Duration::from_millis(9999));
-            assert!(!peer.conn.needs_liveness_check(peer.now));
-            assert_eq!(peer.conn.needs_liveness_check(peer.now + Duration::from_millis(1)), !answers);
-            if answers {
-                break;
-            }
-            peer.conn.confirm_alive();
-            peer.advance_time(Duration::from_millis(1));
-            assert_eq!(peer.pdu().opcode(), Opcode::NopIn, "the ping is repeated");
-        }
-        peer.advance_time(secs(10));
-        assert!(matches!(peer.event(), Event::Closed(CloseReason::NopTimeout)));
+fn daemon_can_extend_the_ping_timeout_of_an_idle_initiator() {
+    let mut peer = Peer::logged_in(Config { nop_timeout: secs(10), ..Config::default() }, "");
+    peer.advance_time(secs(1));
+    assert_eq!(peer.pdu().opcode(), Opcode::NopIn);
+    for _ in 0..3 {
+        peer.advance_time(secs(9));
+        assert_eq!([0, 1].map(|more| peer.conn.is_ping_overdue(peer.now + secs(more))), [false, true]);
+        peer.conn.extend_ping(peer.now);
+        peer.no_pdu();
     }
+    peer.advance_time(secs(10));
+    assert!(matches!(peer.event(), Event::Closed(CloseReason::NopTimeout)));
 }
 
-/// `probe` makes the target send a NOP-In ping. `is_probing` stays true until the target has processed the NOP-Out with
-/// that ping's transfer tag, and therefore all PDUs that the initiator sent before that NOP-Out.
 #[test]
-fn on_demand_ping_stays_pending_until_a_nop_out_with_its_transfer_tag_is_processed() {
+fn reply_to_a_ping_dates_only_the_commands_that_follow_it() {
     let mut peer = Peer::logged_in(Config::default(), "");
+    let login = peer.now;
     peer.advance_time(secs(1));
-    let first = NopIn::parse(&peer.pdu().bhs).target_transfer_tag;
-    peer.conn.probe();
-    let probe = NopIn::parse(&peer.pdu().bhs).target_transfer_tag;
-    assert_ne!(first, probe);
-    for (target_transfer_tag, probing) in [(first, true), (RESERVED_TAG, true), (probe, false)] {
-        let nop = NopOut { initiator_task_tag: RESERVED_TAG, target_transfer_tag, ..peer.nop_out() };
-        peer.send(nop.to_bhs(), &[]);
-        assert_eq!(peer.conn.is_probing(), probing);
-    }
-    // In one socket read, the target receives a command, the NOP-Out that answers its ping, and another command.
-    peer.conn.probe();
     let target_transfer_tag = NopIn::parse(&peer.pdu().bhs).target_transfer_tag;
+    peer.advance_time(secs(4));
     let (before, nop, after) = (peer.read_command(0), peer.nop_out(), peer.read_command(0));
     let nop = NopOut { initiator_task_tag: RESERVED_TAG, target_transfer_tag, ..nop };
     let all = [before.to_bhs(), nop.to_bhs(), after.to_bhs()];
     peer.send_bytes(&all.map(|bhs| common::encode(bhs, &[], &[], (false, false))).concat());
-    for probing in [true, false] {
+    for expected in [login, login + secs(1)] {
         let tag = peer.command_event();
-        assert_eq!(peer.conn.is_probing(), probing);
+        assert_eq!(peer.conn.acknowledged(), expected);
         peer.conn.accept(tag, DataOut::None);
         peer.pump();
+    }
+}
+
+#[test]
+fn acknowledged_status_dates_a_command_from_when_its_number_was_first_sent() {
+    for has_r2t in [false, true] {
+        let mut peer = Peer::logged_in(Config { nop_interval: secs(60), ..Config::default() }, "");
+        let (login, write) = (peer.now, peer.write_command(512));
+        peer.advance_time(secs(1));
+        let tag = peer.start(&write, if has_r2t { &[] } else { &[0; 512] });
+        peer.accept(tag, 512);
+        if has_r2t {
+            let r2t = peer.pdu().r2t();
+            peer.answer(&r2t, &[0; 512], 512);
+        }
+        peer.data_out_event();
+        peer.advance_time(secs(1));
+        peer.good(tag);
+        peer.pdus();
+        peer.advance_time(secs(9));
+        let next = peer.read_command(0);
+        peer.run(&next);
+        assert_eq!(peer.conn.acknowledged(), login + secs(if has_r2t { 1 } else { 2 }));
     }
 }
 

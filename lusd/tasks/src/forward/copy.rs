@@ -21,6 +21,7 @@ use lusd_block::copy::{CHUNK_BYTES, RemoteAccess, StepFuture, StepOutcome};
 use lusd_block::job::Failure;
 use lusd_block::lu::Unit;
 use lusd_block::shard::inbox::Outcome;
+use lusd_block::stale::Proof;
 use lusd_sam::{Cdb, Command, CommandResult, Residual, TaskAttribute};
 use lusd_scsi::opcode::BlockCommand;
 use lusd_scsi::{Fault, SenseData, SenseKey, Status, UnitAttention};
@@ -98,13 +99,11 @@ impl RemoteLu {
         let Some(step) = self.abort.begin(!is_read) else { return Err(Failure::Aborted) };
         let wanted = command.reads as usize;
         let forwarded = ForwardedCommand {
-            is_confirmed: false,
             unit: unit.clone(),
             command,
             is_repeatable: is_read,
-            // The owner refuses commands that are too old. Count the age from when the host was last heard from,
-            // because the host may have timed out the EXTENDED COPY since then.
-            since: self.abort.last_heard(),
+            proof: Proof::acknowledged(self.abort.acknowledged()),
+            arrived: self.abort.acknowledged(),
             timeout: self.lookup_timeout,
             admission: None,
             cancel: step.cancel.clone(),

@@ -14,13 +14,15 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lus_map::{InstanceKey, LuId};
-use lusd_block::cancel::{CancelToken, FinishGuard, PEER_RELEASE_TIMEOUT};
+use lusd_block::cancel::{CancelToken, FinishGuard};
 use lusd_block::lu::Unit;
 use lusd_block::qos::Admission;
 use lusd_block::shard::inbox::Outcome;
+use lusd_block::stale::limits::{PEER_RELEASE_TIMEOUT, STALL_BOUND, usable_age};
+use lusd_block::stale::{Proof, is_older};
 use lusd_common::clock;
 use lusd_sam::{Cdb, Command, CommandResult, TaskAttribute, TmfFunction};
-use lusd_scsi::{AccessState, opcode};
+use lusd_scsi::{AccessState, Status, opcode};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 use uuid::Uuid;
@@ -28,7 +30,7 @@ use uuid::Uuid;
 use super::role::RoleAttempts;
 use super::{
     ForwardHeader, NOT_HERE, NOT_WRITER, OpenPeerSession, PeerLogin, PeerSession, Reply, SharedRouter,
-    is_copy_isid,
+    is_copy_isid, is_unconfirmed,
 };
 use crate::controller::Controller;
 
@@ -64,11 +66,11 @@ pub struct ForwardedCommand {
     pub command: Command,
     /// True if the command can safely be executed twice.
     pub is_repeatable: bool,
-    /// Last time at which the host was known to be waiting for the command.
-    pub since: Instant,
-    /// True if the host has confirmed the command after a pause.
-    pub is_confirmed: bool,
-    /// How long after `since` the command may wait for an owner to be found.
+    /// The evidence that the host had not given the command up. An NVMe controller's newest proof replaces it.
+    pub proof: Proof,
+    /// When the command's last data arrived from the host.
+    pub arrived: Instant,
+    /// How long after `arrived` the command may wait for an owner to be found.
     pub timeout: Duration,
     /// The decision under the host's QoS limits, if it has any. The command is held until the time given in it.
     pub admission: Option<Admission>,
@@ -266,16 +268,8 @@ impl Forwarder {
 
     /// Forwards a command to the LU's owner and returns its outcome.
     pub async fn forward(self: Rc<Self>, forwarded: ForwardedCommand) -> Outcome {
-        let ForwardedCommand {
-            unit,
-            command,
-            is_repeatable,
-            since,
-            is_confirmed,
-            timeout,
-            admission,
-            cancel,
-        } = forwarded;
+        let ForwardedCommand { unit, command, is_repeatable, proof, arrived, timeout, admission, cancel } =
+            forwarded;
         let _finish = FinishGuard(cancel.clone());
         if let Some(admission) = admission {
             tokio::select! {
@@ -287,7 +281,9 @@ impl Forwarder {
                 return Outcome::TaskSetFull;
             }
         }
-        let until = tokio::time::Instant::from_std(since + timeout);
+        let until = tokio::time::Instant::from_std(arrived + timeout);
+        // An owner before 0.6 would not let a read with an old proof wait at its gate.
+        let proof = if is_repeatable { Proof::acknowledged(arrived) } else { proof };
         if let Some(controller) = self.controller.get().filter(|_| !is_repeatable) {
             return Box::pin(self.forward_as_writer(controller, &unit, command, until, &cancel))
                 .await
@@ -303,14 +299,14 @@ impl Forwarder {
                 biased;
                 () = cancel.wait_cancelled() => return Outcome::Cancelled,
                 found = self.owner_of(&unit, command.lun) => found,
-                () = self.lookup_deadline(&unit, since, until) => return Outcome::Late,
+                () = self.lookup_deadline(&unit, arrived, until) => return Outcome::Late,
             };
             let Some(owner) = found else { return Outcome::ExecuteLocally };
-            if is_confirmed && self.router.ignores_confirmed_flag(&owner) {
+            if proof.is_confirmation && self.router.ignores_confirmed_flag(&owner) {
                 // The owner would execute the write even if its host has written newer data since the R2T.
                 return Outcome::Late;
             }
-            let Some(note) = self.header(&owner, &unit, since, is_confirmed) else {
+            let Some(note) = self.header(&owner, &unit, proof) else {
                 self.forget(&unit, &owner);
                 continue;
             };
@@ -348,8 +344,11 @@ impl Forwarder {
         loop {
             let found = bounded(until, cancel, self.owner_of(unit, lun)).await?;
             let Some(owner) = found else { return Ok(Outcome::ExecuteLocally) };
-            let confirmed = bounded(until, cancel, controller.confirmed()).await?;
-            let Some(note) = self.header(&owner, unit, confirmed, false) else {
+            if controller.has_ended() {
+                return Err(Outcome::Late);
+            }
+            let proven = controller.proven(clock::now());
+            let Some(note) = self.header(&owner, unit, Proof::acknowledged(proven)) else {
                 self.forget(unit, &owner);
                 continue;
             };
@@ -357,16 +356,25 @@ impl Forwarder {
             let sent = session.submit(Command { note: Some(note), ..command.clone() });
             let reply = reply_or_abort(&*session, sent, lun, cancel).await;
             if reply.as_ref().map_or_else(|| session.is_closed(), |reply| matches!(reply, Reply::Lost)) {
-                // The controller stays the writer, so the role does not stop the lost copy. After the timeout, that copy is
-                // too old to start, and has locked its blocks if it did start.
+                // The controller stays the writer, so the role does not stop the lost copy. After the timeout, the owner
+                // refuses that copy, or has locked its blocks if it did start.
                 self.forget(unit, &owner);
-                let harmless_from = (confirmed + PEER_RELEASE_TIMEOUT).into();
-                let _ = tokio::time::timeout_at(harmless_from, Box::pin(self.reach_owner(unit, lun))).await;
+                let _ =
+                    tokio::time::timeout(PEER_RELEASE_TIMEOUT, Box::pin(self.reach_owner(unit, lun))).await;
             }
             match reply.ok_or(Outcome::Cancelled)? {
                 Reply::Response(answer) if answer.status == NOT_WRITER => {
                     let acquire = cache.role.acquire(attempts, controller, &*session, lun, role_note);
                     bounded(until, cancel, Box::pin(acquire)).await?;
+                }
+                // An owner before 0.6 gives no reason when it refuses an old proof.
+                Reply::Response(answer)
+                    if is_unconfirmed(&answer)
+                        || answer.status == Status::Busy as u8
+                            && is_older(proven, usable_age(STALL_BOUND), clock::now())
+                            && answer.sense.is_empty() =>
+                {
+                    bounded(until, cancel, controller.proof_after(proven)).await?;
                 }
                 Reply::Response(answer) if answer.status != NOT_HERE => {
                     return Ok(Outcome::Forwarded(Box::new(answer)));
@@ -401,17 +409,20 @@ impl Forwarder {
         }
     }
 
-    /// Builds the forwarding header for a command that arrived at `since`. The header is timestamped in the owner's
-    /// clock, so this returns `None` until the owner has reported its clock.
-    fn header(
-        &self,
-        owner: &InstanceKey,
-        unit: &Unit,
-        since: Instant,
-        is_confirmed: bool,
-    ) -> Option<Box<lusd_sam::Note>> {
-        let clock = self.router.clock(owner)?.saturating_sub(clock::since(since));
-        Some(Box::new(ForwardHeader { unit: unit.id, clock, is_confirmed }.to_note()))
+    /// Builds the forwarding header for a command. The header is timestamped in the owner's clock, so this returns `None`
+    /// until the owner has reported its clock.
+    fn header(&self, owner: &InstanceKey, unit: &Unit, proof: Proof) -> Option<Box<lusd_sam::Note>> {
+        let (reported, report_age) = (self.router.clock(owner)?, self.router.clock_age(owner));
+        let clock = reported.checked_sub(clock::since(proof.time).saturating_sub(report_age));
+        // A proof from before the owner's start would look younger than it is.
+        let is_confirmed = proof.is_confirmation || clock.is_none();
+        let header = ForwardHeader {
+            unit: unit.id,
+            clock: clock.unwrap_or_default(),
+            is_confirmed,
+            may_start_late: true,
+        };
+        Some(Box::new(header.to_note()))
     }
 
     fn forget(&self, unit: &Unit, owner: &InstanceKey) {
@@ -476,7 +487,7 @@ impl Forwarder {
 
     /// Sends an INQUIRY to find out whether `daemon` serves the LU.
     async fn serves(self: &Rc<Self>, daemon: &InstanceKey, unit: &Unit, lun: u64) -> bool {
-        let Some(note) = self.header(daemon, unit, clock::now(), false) else { return false };
+        let Some(note) = self.header(daemon, unit, Proof::acknowledged(clock::now())) else { return false };
         let command = Command {
             lun,
             cdb: Cdb::new(&INQUIRY).expect("a short CDB"),

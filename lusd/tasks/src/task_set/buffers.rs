@@ -14,7 +14,7 @@ use super::task::{TaskContext, TaskState};
 /// The commands of a connection that are waiting for buffer memory.
 #[derive(Default)]
 pub(super) struct BufferWaits {
-    /// A command that could not be accepted for lack of memory, with its earliest possible arrival time. The command is
+    /// A command that could not be accepted for lack of memory, with its connection's proven time. The command is
     /// not in the task table, and the connection reads no further input until the command has been accepted.
     command: Option<(ScsiCommand, Instant)>,
     /// True while a task in the task table is waiting for memory.
@@ -45,8 +45,8 @@ impl BufferWaits {
     }
 
     /// Holds a command for which there is no buffer memory yet, to dispatch it again on the next wakeup.
-    pub(super) fn hold_command(&mut self, command: &ScsiCommand, arrived: Instant) {
-        self.command = Some((command.clone(), arrived));
+    pub(super) fn hold_command(&mut self, command: &ScsiCommand, since: Instant) {
+        self.command = Some((command.clone(), since));
     }
 
     #[inline]

@@ -15,15 +15,6 @@ pub enum Event {
     Woken,
     /// A command has arrived. If there is no memory for its data, it is kept and retried on a later wakeup.
     Command(ScsiCommand),
-    /// As [`Event::Command`], for a host's command that arrives after a silence and before [`Event::HostAnswered`].
-    CommandAfterSilence(ScsiCommand),
-    /// The host has answered a request that was sent after its silence.
-    HostAnswered,
-    /// A periodic check for commands that have waited too long for the host's confirmation.
-    ExpireHeld {
-        /// The tasks whose Data-Out the host has not confirmed in time.
-        unconfirmed: Vec<TaskTag>,
-    },
     /// All Data-Out of a task has arrived.
     DataOut {
         /// The task that the data belongs to.
@@ -40,9 +31,6 @@ pub enum Event {
     },
     /// A task management function has arrived.
     TaskManagement(TmfRequest),
-    /// Input arrived after the connection was silent for longer than the stall bound (the maximum age of a write). The
-    /// input may have been delayed in transit, so some Data-Out may be stale.
-    ReceiveGap,
     /// The initiator is logging out this connection and the listed other connections of the session. The listed
     /// connections were already asked to close.
     Logout(Vec<Arc<ConnectionHandle>>),

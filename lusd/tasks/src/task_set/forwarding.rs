@@ -14,10 +14,13 @@ use lusd_block::job::TaskStamp;
 use lusd_block::lu::Unit;
 use lusd_block::memory::{Charge, ConnectionMemory, Share};
 use lusd_block::qos::{self, Admission};
+use lusd_block::stale::limits::copy_ping_age;
+use lusd_block::stale::{ALL_BLOCKS, Check, Proof, is_older};
 use lusd_sam::{
     Command, CommandResult, Residual, Response, ScsiCommand, TaskAttribute, TaskTag, TmfFunction, Transport,
 };
-use lusd_scsi::{InitiatorPort, Lun, MAX_TRANSFER_BYTES, opcode};
+use lusd_scsi::{InitiatorPort, Lun, MAX_TRANSFER_BYTES, Range, Status, opcode};
+use smallvec::{SmallVec, smallvec};
 
 use super::luns::LunTable;
 use super::management::Waits;
@@ -29,6 +32,7 @@ use crate::forward::{
     ForwardHeader, ForwardedCommand, Forwarder, ForwardingPeer, NOT_HERE, OWNER_LOOKUP_TIMEOUT, RemoteLu,
     SharedRouter, is_copy_isid, is_remote, new_copy_isid,
 };
+use crate::response::{NOT_EXECUTED, send_refusal};
 
 /// Reads and writes that a peer forwards are counted, to detect hosts that use non-optimized paths. The count is
 /// reported in batches of this size.
@@ -52,6 +56,8 @@ pub(super) struct Forwarding {
     /// Number of reads and writes that the peer has forwarded here and that are not yet added to the statistics of I/O
     /// on non-optimized paths.
     forwarded_io: u32,
+    /// True once this connection has had an ORDERED command to forward.
+    has_ordered: bool,
     /// Cancel tokens of aborted EXTENDED COPY reads and writes that a peer daemon may still be executing.
     cancelled_steps: Vec<Rc<CancelToken>>,
 }
@@ -59,7 +65,13 @@ pub(super) struct Forwarding {
 impl Forwarding {
     pub(super) fn new(via: Option<ForwardingPeer>, initiator: &InitiatorPort, origin: &Origin) -> Self {
         let is_copy = via.is_some() && is_copy_isid(initiator.isid);
-        Self { via, reports_abort: is_copy || origin.is_nvme(), forwarded_io: 0, cancelled_steps: Vec::new() }
+        Self {
+            via,
+            reports_abort: is_copy || origin.profile().reports_aborts,
+            forwarded_io: 0,
+            has_ordered: false,
+            cancelled_steps: Vec::new(),
+        }
     }
 
     pub(super) fn peer(&self) -> Option<&ForwardingPeer> {
@@ -156,15 +168,31 @@ impl Forwarding {
         }
     }
 
-    /// Returns the time at which a forwarded command originally arrived from its host. Also counts forwarded reads and
-    /// writes.
+    /// Notes a command that is going to be forwarded.
+    pub(super) fn register(&mut self, task: &ForwardedTask) {
+        self.has_ordered |= task.is_ordered();
+    }
+
+    /// Returns true if `task` must wait for an older command that is not sent yet, because one of the two is ORDERED. The
+    /// owner can order only the commands that it has.
+    pub(super) fn awaits_older(&self, task: &ForwardedTask, table: &TaskTable) -> bool {
+        let must_precede = |(_, state): (TaskTag, &TaskState)| match state {
+            TaskState::Forwarded(other) | TaskState::HeldForwarded(other) => {
+                !state.is_executing()
+                    && (task.is_ordered() || other.is_ordered())
+                    && Arc::ptr_eq(&task.unit, &other.unit)
+                    && other.command.command_sn.is_before(task.command.command_sn)
+            }
+            _ => false,
+        };
+        self.has_ordered
+            && task.command.attribute != TaskAttribute::HeadOfQueue
+            && table.iter().any(must_precede)
+    }
+
+    /// Counts a read or write that the peer has forwarded.
     #[cold]
-    pub(super) fn original_arrival(
-        &mut self,
-        command: &ScsiCommand,
-        host: &str,
-        cx: &TaskContext<'_, impl Transport>,
-    ) -> Instant {
+    pub(super) fn count(&mut self, command: &ScsiCommand, host: &str, cx: &TaskContext<'_, impl Transport>) {
         if opcode::is_read_or_write(&command.cdb) {
             self.forwarded_io += 1;
             if self.forwarded_io == FORWARDED_IO_BATCH {
@@ -172,11 +200,26 @@ impl Forwarding {
                 self.forwarded_io = 0;
             }
         }
-        match (command.note.as_deref(), cx.service.peer_router()) {
-            (Some(note), Some(router)) => {
-                ForwardHeader::from_note(note).arrival_time(router.now(), cx.now).min(cx.since)
-            }
-            _ => cx.since,
+    }
+}
+
+/// Dates a command from a peer daemon by its header. On entry, `stamp` has the proof of the peer's own connection.
+#[cold]
+pub(super) fn apply_header(
+    stamp: &mut TaskStamp,
+    command: &ScsiCommand,
+    cx: &TaskContext<'_, impl Transport>,
+) {
+    stamp.arrived = stamp.proof.time;
+    if let Some(header) = command.note.as_deref().map(ForwardHeader::from_note)
+        && Check::ForwardedProof.is_on()
+    {
+        // While forwarding is off here, the header's clock cannot be read, and the command counts as expired.
+        let own = cx.service.peer_router().map(|router| router.now());
+        let time = header.proven_time(own.unwrap_or(header.clock + 2 * cx.stall_bound()), cx.now);
+        stamp.proof = Proof { time, is_confirmation: header.is_confirmed };
+        if !header.may_start_late || own.is_none() {
+            stamp.arrived = stamp.arrived.min(time);
         }
     }
 }
@@ -192,11 +235,13 @@ pub(super) struct ForwardedTask {
     /// Bytes of buffer memory that the task has yet to reserve. Until this is zero, no further Data-Out is solicited
     /// and the command is not forwarded.
     missing: usize,
-    /// True if the arrival of the last Data-Out proves that the initiator still waits for the task.
-    data_proves_alive: bool,
-    /// True while the task waits for its host to answer a ping. See [`silence`](super::silence).
-    is_held: bool,
-    stamp: TaskStamp,
+    /// True from the owner's request for a ping until the command is sent again.
+    pub(super) is_asked: bool,
+    /// True once the command has been charged to the host's QoS limits.
+    pub(super) is_admitted: bool,
+    /// When the command was last handed to the forwarder.
+    pub(super) sent: Instant,
+    pub(super) stamp: TaskStamp,
     cancel: Rc<CancelToken>,
     /// Set if this is an EXTENDED COPY that was cancelled because its host stopped responding. The command then fails
     /// with CHECK CONDITION, in case the host comes back.
@@ -245,9 +290,10 @@ impl ForwardedTask {
             data: (!is_write).then(Bytes::new),
             charge: Some(charge),
             missing,
-            data_proves_alive: true,
-            is_held: false,
-            stamp: TaskStamp { is_confirmed: is_write && cx.proto.confirms_data_out(), ..stamp },
+            is_asked: false,
+            is_admitted: false,
+            sent: cx.now,
+            stamp,
             cancel: Rc::default(),
             host_timed_out: Cell::default(),
         }))
@@ -261,12 +307,30 @@ impl ForwardedTask {
         &self.command
     }
 
-    pub(super) fn is_held(&self) -> bool {
-        self.is_held
+    pub(super) fn data(&self) -> Option<&Bytes> {
+        self.data.as_ref()
     }
 
-    pub(super) fn set_held(&mut self, is_held: bool) {
-        self.is_held = is_held;
+    pub(super) fn is_ordered(&self) -> bool {
+        self.command.attribute == TaskAttribute::Ordered
+    }
+
+    pub(super) fn may_change(&self) -> bool {
+        !lusd_scsi::is_repeatable(&self.command.cdb)
+    }
+
+    /// Returns the blocks on which the command must keep its order, as far as they are known without planning it.
+    pub(super) fn blocks(&self) -> SmallVec<[Range; 1]> {
+        let size = 1 << self.unit.scsi.block_size().shift();
+        let range = |(lba, count): (u64, u64)| {
+            lba.checked_add(count)?.checked_mul(size).map(|_| Range { offset: lba * size, len: count * size })
+        };
+        let known = opcode::blocks(&self.command.cdb).filter(|_| !self.is_ordered());
+        if self.is_path_check() {
+            smallvec![]
+        } else {
+            smallvec![known.and_then(range).unwrap_or(ALL_BLOCKS)]
+        }
     }
 
     /// Prepares the task to be sent again. The token of an earlier attempt has finished, so nobody could wait for it.
@@ -286,7 +350,7 @@ impl ForwardedTask {
 
     /// Returns true if the command may have reached the peer.
     pub(super) fn is_sent(&self) -> bool {
-        self.data.is_some() && self.missing == 0 && !self.is_held
+        self.data.is_some() && self.missing == 0
     }
 
     /// Returns true for TEST UNIT READY, which hosts use to check paths. It needs special handling: once the check
@@ -309,11 +373,6 @@ impl ForwardedTask {
     /// Returns true if [`expire_copies`] cancelled this EXTENDED COPY because its host stopped responding.
     pub(super) fn has_host_timed_out(&self) -> bool {
         self.host_timed_out.get()
-    }
-
-    /// Returns the last time at which the host was known to be waiting for the command.
-    pub(super) fn last_heard(&self) -> Instant {
-        self.stamp.last_heard
     }
 
     /// Returns the bytes to charge against the host's QoS limits, or `None` if the command is never throttled.
@@ -344,18 +403,10 @@ impl ForwardedTask {
         }
     }
 
-    /// Stores the complete Data-Out, whose last part was sent no earlier than `since`.
-    pub(super) fn set_data(&mut self, data: Bytes, since: Instant) {
+    /// Stores the complete Data-Out.
+    pub(super) fn set_data(&mut self, data: Bytes, cx: &TaskContext<'_, impl Transport>) {
+        cx.note_data_out(&mut self.stamp, data.len() > self.command.unsolicited_length as usize);
         self.data = Some(data);
-        if self.data_proves_alive {
-            self.stamp.on_data_out(since);
-        }
-    }
-
-    /// Called when input resumes after a long silence. Data-Out may then be old, so its arrival no longer proves that
-    /// the initiator still waits for the task.
-    pub(super) fn on_receive_gap(&mut self) {
-        self.data_proves_alive = false;
     }
 
     /// Sends the command to the LU's owner. The outcome is delivered to the connection's inbox.
@@ -385,13 +436,14 @@ impl ForwardedTask {
         let request = ForwardedCommand {
             unit: self.unit.clone(),
             command,
-            is_repeatable: lusd_scsi::is_repeatable(&self.command.cdb),
-            since: self.stamp.last_heard,
-            is_confirmed: self.stamp.is_confirmed,
+            is_repeatable: !self.may_change(),
+            proof: self.stamp.proof,
+            arrived: self.stamp.arrived,
             timeout: if self.is_path_check() { OWNER_LOOKUP_TIMEOUT } else { cx.shard.service.stall_bound },
             admission,
             cancel: self.cancel.clone(),
         };
+        (self.is_admitted, self.sent) = (true, cx.now);
         cx.shard.service.stats.record_forwarded(cx.shard.index);
         cx.inbox.spawn_outcome(tag, forwarder.forward(request));
     }
@@ -404,6 +456,12 @@ impl ForwardedTask {
             Residual::Underflow(n) => expected.saturating_sub(n.into()),
             Residual::Overflow(n) => expected + u64::from(n),
         };
+        if answer.sense.is_empty()
+            && ![Status::Good as u8, Status::ConditionMet as u8].contains(&answer.status)
+        {
+            // An owner before 0.6 refuses without sense data.
+            return send_refusal(proto, tag, answer.status, NOT_EXECUTED, transfer_length);
+        }
         let response =
             Response { status: answer.status, sense: &answer.sense, data_in: answer.data, transfer_length };
         proto.respond(tag, response);
@@ -479,14 +537,12 @@ fn partially_charged_bytes(share: &Arc<Share>, table: &TaskTable) -> usize {
     table.iter().map(|(_, task)| held(task)).sum()
 }
 
-/// Cancels forwarded EXTENDED COPY commands if the host has been silent for the stall bound (the maximum age of a
-/// write), since the host may have timed them out. The LU's owner cannot detect the silence, because it hears only from
+/// Cancels forwarded EXTENDED COPY commands if the host has acknowledged nothing for the stall bound,
+/// since the host may have timed them out. The LU's owner cannot detect the silence, because it hears only from
 /// this daemon.
 #[inline]
 pub(super) fn expire_copies(table: &TaskTable, cx: &mut TaskContext<'_, impl Transport>) {
-    let (bound, idle) =
-        (cx.shard.service.stall_bound, cx.now.saturating_duration_since(cx.inbox.last_heard()));
-    if idle <= bound / 2 {
+    if !is_older(cx.since, copy_ping_age(cx.stall_bound()), cx.now) {
         return;
     }
     for (_, task) in table.iter() {
@@ -498,7 +554,7 @@ pub(super) fn expire_copies(table: &TaskTable, cx: &mut TaskContext<'_, impl Tra
             continue;
         }
         cx.proto.ping();
-        if idle > bound {
+        if cx.is_overdue(cx.since) {
             forwarded.cancel();
             forwarded.host_timed_out.set(true);
         }

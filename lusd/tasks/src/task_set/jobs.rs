@@ -9,6 +9,7 @@ use lusd_block::copy::{CHUNK_BYTES, CopyTarget};
 use lusd_block::reserve::PrRequest;
 use lusd_block::shard::CopyRequest;
 use lusd_block::shard::inbox::{Inbox, Outcome};
+use lusd_block::stale::Change;
 use lusd_sam::{TaskTag, Transport};
 use lusd_scsi::{ExtendedCopy, Fault, ReserveRequest, Target};
 use tokio::sync::oneshot;
@@ -59,6 +60,7 @@ impl Jobs {
         task: &ScsiTask,
         slot: &Slot,
         request: Option<ReserveRequest>,
+        change: Option<Change>,
         candidate: Option<Candidate>,
         cx: &TaskContext<'_, impl Transport>,
     ) {
@@ -69,7 +71,8 @@ impl Jobs {
             nexus: slot.nexus.handle(),
             reset_generation: stamp.reset_generation,
             aborts: stamp.aborts,
-            deadline: stamp.last_heard + cx.shard.service.stall_bound,
+            deadline: stamp.arrived + cx.stall_bound(),
+            change,
             answer,
         };
         // If the reply channel is dropped, the result is unknown and the session must be reset.
@@ -106,8 +109,7 @@ impl Jobs {
         ));
     }
 
-    /// Starts an EXTENDED COPY between LUs that are mapped to this session. Returns false if the host may already have
-    /// timed the command out, or if there is no buffer memory for it.
+    /// Starts an EXTENDED COPY between LUs that are mapped to this session. Returns false if there is no buffer memory for it.
     pub(super) fn start_copy(
         &mut self,
         task: &ScsiTask,
@@ -117,12 +119,7 @@ impl Jobs {
         cx: &TaskContext<'_, impl Transport>,
     ) -> bool {
         let ScsiTask { tag, lun, ref unit, stamp } = *task;
-        let charge = if cx.is_late(stamp.last_heard) {
-            None
-        } else {
-            cx.memory.of(unit.data_pool()).try_charge_deferrable(CHUNK_BYTES)
-        };
-        let Some(charge) = charge else {
+        let Some(charge) = cx.memory.of(unit.data_pool()).try_charge_deferrable(CHUNK_BYTES) else {
             copy.record.end(Err(Fault::CopyAborted.into()));
             return false;
         };
@@ -139,6 +136,7 @@ impl Jobs {
                 unit: slot.unit.clone(),
                 nexus,
                 aborts,
+                user: slot.user(it_nexus).clone(),
                 remote: remote_lu(*lun, &abort, it_nexus, cx),
             })
         };

@@ -11,6 +11,8 @@ use lusd_block::memory::Charge;
 use lusd_block::qos::Admission;
 use lusd_block::shard::inbox::Outcome;
 use lusd_block::shard::operations::Started;
+use lusd_block::stale::limits::input_pause_max;
+use lusd_block::stale::{Check, blocks_of, is_older};
 use lusd_block::stats::io::Kind;
 use lusd_block::work::{Request, Work};
 use lusd_block::{buffer, reserve};
@@ -24,12 +26,11 @@ use tracing::{debug, warn};
 use super::Tasks;
 use super::buffers::{charge_read, charge_write};
 use super::capacity::CapacityWait;
-use super::forwarding::not_here;
+use super::forwarding::{apply_header, not_here};
 use super::luns::Slot;
 use super::qos::Verdict;
 use super::response_fence::{Fenced, FencedStatus};
 use super::task::{Flow, Lost, ScsiTask, TaskContext, TaskState};
-use crate::forward::ForwardHeader;
 use crate::response::{
     ResponseInfo, check_condition, end_aborted, good, reject_unmapped, send_outcome, send_status,
 };
@@ -44,19 +45,17 @@ impl Tasks {
         command: &ScsiCommand,
         cx: &mut TaskContext<'_, impl Transport>,
     ) -> Flow {
-        let arrived = if self.forwarding.is_from_peer() {
-            self.forwarding.original_arrival(command, &self.nexus.initiator().name, cx)
-        } else {
-            cx.since
-        };
-        self.dispatch(command, arrived, cx)
+        if self.forwarding.is_from_peer() {
+            self.forwarding.count(command, &self.nexus.initiator().name, cx);
+        }
+        self.dispatch(command, if Check::Acknowledgement.is_on() { cx.since } else { cx.now }, cx)
     }
 
     /// Decodes a command into an execution plan, and carries out as much of the plan as is possible without waiting.
     pub(super) fn dispatch(
         &mut self,
         command: &ScsiCommand,
-        arrived: Instant,
+        since: Instant,
         cx: &mut TaskContext<'_, impl Transport>,
     ) -> Flow {
         let tag = command.tag;
@@ -65,7 +64,7 @@ impl Tasks {
         let is_served = |slot: &Slot| slot.unit.scsi.access() == AccessState::Serving;
         let was_served = slot.is_some_and(is_served);
         if !was_served || self.forwarding.is_from_peer() {
-            if let Some(flow) = self.forward(command, arrived, cx) {
+            if let Some(flow) = self.forward(command, since, cx) {
                 return flow;
             }
             slot = lun.and_then(|lun| self.luns.get(lun));
@@ -74,7 +73,7 @@ impl Tasks {
         let mut plan = match lusd_scsi::plan(command.cdb.as_slice(), &context, slot.map(Slot::scsi)) {
             Ok(plan) => plan,
             Err(check) if self.divert_attention(command.lun, &check, cx.proto) => {
-                return self.dispatch(command, arrived, cx);
+                return self.dispatch(command, since, cx);
             }
             Err(check) => {
                 match slot {
@@ -86,7 +85,7 @@ impl Tasks {
                     }
                     // The LU has left this daemon since the check above.
                     Some(slot) if check.code.key == SenseKey::NotReady && was_served && !is_served(slot) => {
-                        return self.dispatch(command, arrived, cx);
+                        return self.dispatch(command, since, cx);
                     }
                     _ => check_condition(cx.proto, tag, &check, slot.map(|slot| &*slot.unit), 0),
                 }
@@ -108,7 +107,11 @@ impl Tasks {
             check_condition(cx.proto, tag, &check, Some(&unit), 0);
             return Flow::Taken;
         }
-        let task = ScsiTask { tag, lun, unit, stamp: slot.stamp(arrived, cx.now) };
+        let mut task = ScsiTask { tag, lun, unit, stamp: slot.stamp(since, cx.now) };
+        if self.forwarding.is_from_peer() {
+            apply_header(&mut task.stamp, command, cx);
+            self.check_order_from(cx.late_from(task.stamp.proof));
+        }
         let unit = &task.unit;
         self.order.register(command, unit, self.nexus.membership());
         if opcode::is_read_capacity(&command.cdb)
@@ -171,24 +174,18 @@ impl Tasks {
     }
 
     /// Accepts a command with Data-Out. If there is no buffer memory, the command is rejected or waits. Waiting pauses
-    /// reading from the connection, so the command gets BUSY before the unread input behind it is too old to execute. A
+    /// reading from the connection, so the command gets BUSY before the unread input behind it becomes late. A
     /// command never waits if its LU is unresponsive or the connection also uses LUs in another Ceph pool.
     fn accept_data_out(
         &mut self,
         command: &ScsiCommand,
-        mut task: ScsiTask,
+        task: ScsiTask,
         plan: Plan,
         wanted: usize,
         read_bytes: usize,
         cx: &mut TaskContext<'_, impl Transport>,
     ) -> Flow {
         let tag = command.tag;
-        if cx.is_late(task.stamp.last_heard) && !cx.proto.confirms_data_out() {
-            // The command arrived after a long silence on the connection, so the host may have timed it out. Its
-            // Data-Out is discarded on arrival.
-            send_status(cx.proto, tag, Status::Busy, plan.transfer_out);
-            return Flow::Taken;
-        }
         let (all, at_once) = (wanted + read_bytes, wanted.min(command.unsolicited_length as usize));
         let unresponsive = task.unit.slow_ops.is_unresponsive();
         let Some((charge, missing)) = charge_write(&task.unit, all, at_once, unresponsive, cx) else {
@@ -196,16 +193,17 @@ impl Tasks {
             // their Data-Out.
             let is_receiving =
                 self.table.iter().any(|(_, task)| matches!(task, TaskState::WaitDataOut { .. }));
-            let timeout = cx.shard.service.stall_bound / 3 * 2;
+            let since =
+                if self.forwarding.is_from_peer() { task.stamp.arrived } else { task.stamp.proof.time };
             let status = if is_receiving {
                 Status::TaskSetFull
             } else if unresponsive
                 || cx.memory.uses_several_pools()
-                || cx.now.saturating_duration_since(task.stamp.last_heard) > timeout
+                || is_older(since, input_pause_max(cx.stall_bound()), cx.now)
             {
                 Status::Busy
             } else {
-                self.buffers.hold_command(command, task.stamp.last_heard);
+                self.buffers.hold_command(command, since);
                 return Flow::NoMemory;
             };
             debug!(lu = %task.unit.name, bytes = at_once, ?status, "no buffer memory");
@@ -214,24 +212,15 @@ impl Tasks {
             self.qos.shrink_window(&task.unit, cx);
             return Flow::Taken;
         };
-        // Data-Out sent in reply to an R2T proves that the initiator still waits for the command. Data-Out from a
-        // forwarding daemon proves nothing, because that daemon has the data whether or not its host still waits.
-        let data_proves_alive = !self.forwarding.is_from_peer() && (missing == 0 || at_once < wanted);
-        task.stamp.is_confirmed = match &command.note {
-            Some(note) if self.forwarding.is_from_peer() => ForwardHeader::from_note(note).is_confirmed,
-            _ => cx.proto.confirms_data_out(),
-        };
         if missing == 0
             && let Some(data) = cx.proto.accept_whole(tag, wanted as u32).map(buffer::copied)
         {
-            if data_proves_alive {
-                task.stamp.last_heard = cx.since;
-            }
             self.execute(task, plan, data, Some(charge), cx);
             return Flow::Taken;
         }
         let (len, buf) = (wanted as u32, buffer::with_capacity(wanted));
-        self.table.set(tag, TaskState::WaitDataOut { task, plan, charge, missing, data_proves_alive });
+        self.table
+            .set(tag, TaskState::WaitDataOut { task, plan, charge, missing, is_solicited: at_once < wanted });
         self.buffers.note_missing(missing);
         cx.proto.accept(
             tag,
@@ -249,15 +238,16 @@ impl Tasks {
     ) {
         match self.table.take(tag) {
             Some(TaskState::Forwarded(mut forwarded)) => {
-                forwarded.set_data(data.freeze(), cx.since);
+                forwarded.set_data(data.freeze(), cx);
                 self.send_forwarded(tag, forwarded, cx);
             }
             Some(TaskState::WaitDataOut { task, plan, .. }) if task.is_aborted() => {
                 end_aborted(cx.proto, tag, &task.unit, self.forwarding.reports_abort(), plan.transfer_out);
             }
-            Some(TaskState::WaitDataOut { mut task, plan, charge, missing, data_proves_alive }) => {
-                if data_proves_alive {
-                    task.stamp.on_data_out(cx.since);
+            Some(TaskState::WaitDataOut { mut task, plan, charge, missing, is_solicited }) => {
+                // A forwarder has the data whether or not its host still waits.
+                if !self.forwarding.is_from_peer() {
+                    cx.note_data_out(&mut task.stamp, is_solicited);
                 }
                 let for_data = cx.now.saturating_duration_since(task.stamp.begun);
                 task.stamp.for_data_us = u32::try_from(for_data.as_micros()).unwrap_or(u32::MAX);
@@ -303,12 +293,10 @@ impl Tasks {
         }
         for (tag, more) in self.buffers.charge_tasks(&self.table, cx.memory) {
             match self.table.take(tag) {
-                Some(TaskState::WaitDataOut { task, plan, charge, data_proves_alive, .. }) => {
+                Some(TaskState::WaitDataOut { task, plan, charge, is_solicited, .. }) => {
                     let charge = charge.join(more);
-                    self.table.set(
-                        tag,
-                        TaskState::WaitDataOut { task, plan, charge, missing: 0, data_proves_alive },
-                    );
+                    self.table
+                        .set(tag, TaskState::WaitDataOut { task, plan, charge, missing: 0, is_solicited });
                     cx.proto.solicit(tag);
                 }
                 Some(TaskState::WaitBuffer { task, plan, .. }) if task.is_aborted() => {
@@ -331,12 +319,17 @@ impl Tasks {
     /// Executes a task that has all of its memory and Data-Out.
     pub(super) fn execute(
         &mut self,
-        task: ScsiTask,
+        mut task: ScsiTask,
         plan: Plan,
         data: Bytes,
         charge: Option<Charge>,
         cx: &mut TaskContext<'_, impl Transport>,
     ) {
+        if matches!(plan.step, Step::Reserve(_) | Step::Parameters(_))
+            && let Some(reason) = self.judge_plan(&mut task, &plan, cx)
+        {
+            return self.hold(task.tag, TaskState::Held { task, plan, data, charge }, &reason, cx);
+        }
         let ScsiTask { tag, lun, ref unit, .. } = task;
         let transfer_length = plan.transfer_in.max(plan.transfer_out);
         let op = match plan.step {
@@ -357,10 +350,6 @@ impl Tasks {
                         self.forwarding.reports_abort(),
                         transfer_length,
                     );
-                }
-                slot.record_write(&self.nexus.initiator().name, &task.stamp);
-                if slot.is_overtaken(&task.stamp) {
-                    return send_status(cx.proto, tag, Status::Busy, transfer_length);
                 }
                 let sets_mode = parameters.sets_mode();
                 match parameters.finish(slot.scsi(), &data) {
@@ -406,7 +395,9 @@ impl Tasks {
         };
         let changes_nothing = matches!(request, Some(ReserveRequest::Report(_) | ReserveRequest::Refused));
         let candidate = if changes_nothing { None } else { self.candidate(slot, cx.service) };
-        self.jobs.start_reservation(&task, slot, request, candidate, cx);
+        // MODE SELECT has already taken effect.
+        let change = (!changes_nothing && request.is_some()).then(|| self.change(slot, task.stamp.proof, cx));
+        self.jobs.start_reservation(&task, slot, request, change, candidate, cx);
         self.set_job_running(task, true, transfer_length, cx.now);
     }
 
@@ -515,25 +506,27 @@ impl Tasks {
         }
     }
 
-    /// Retries the tasks that were blocked by their LU's gate (its ownership check) or by task ordering. Uses CmdSN
-    /// order if any ordering constraints apply.
+    /// Retries the parked and the held tasks, in CmdSN order.
     pub(super) fn unpark(&mut self, cx: &mut TaskContext<'_, impl Transport>) {
         let Some(mut tags) = self.table.take_parked_tags() else { return };
-        if !self.order.is_idle()
-            && let Some(first) = tags.first().and_then(|tag| cx.proto.task(*tag)).map(|task| task.command_sn)
-        {
+        if let Some(first) = tags.first().and_then(|tag| cx.proto.task(*tag)).map(|task| task.command_sn) {
             // CmdSN wraps, but all outstanding values lie within half of its range.
             let start = first.sub(1 << 30);
-            tags.sort_by_key(|tag| cx.proto.task(*tag).map_or(0, |task| task.command_sn.since(start)));
+            tags.sort_by_cached_key(|tag| cx.proto.task(*tag).map_or(0, |task| task.command_sn.since(start)));
         }
         for tag in tags {
-            let Some(TaskState::Parked { unit, request, reply, .. }) = self.table.take(tag) else {
-                unreachable!("the task is parked")
-            };
-            if request.entry.is_aborted(&unit) {
-                end_aborted(cx.proto, tag, &unit, reply.reports_abort, reply.transfer_length);
-            } else {
-                self.submit(tag, unit, request, reply, cx);
+            match self.table.take(tag) {
+                Some(TaskState::Parked { unit, request, reply, .. }) if request.entry.is_aborted(&unit) => {
+                    end_aborted(cx.proto, tag, &unit, reply.reports_abort, reply.transfer_length);
+                }
+                Some(TaskState::Parked { unit, request, reply, .. }) => {
+                    self.submit(tag, unit, request, reply, cx)
+                }
+                Some(TaskState::Held { task, plan, data, charge }) => {
+                    self.execute(task, plan, data, charge, cx)
+                }
+                Some(TaskState::HeldForwarded(task)) => self.restart_forwarded(tag, task, cx),
+                _ => unreachable!("the task is parked"),
             }
         }
     }
@@ -561,28 +554,44 @@ impl Tasks {
         reply: ResponseInfo,
         cx: &mut TaskContext<'_, impl Transport>,
     ) {
-        let stamp = request.entry;
         if let Err(check) = unit.scsi.admit(&request.work.op) {
             if unit.scsi.access() != AccessState::Serving {
                 return self.reject_not_served(tag, &unit, &reply, cx);
             }
             return check_condition(cx.proto, tag, &check, Some(&unit), reply.transfer_length);
         }
-        let late = cx.is_late(stamp.last_heard);
-        if reply.writes && late {
-            // The write was delayed so long that the host may have timed it out and written newer data on another path.
-            // If the host still waits for it, BUSY makes it retry.
-            debug!(lu = %unit.name, "write delayed too long; returning BUSY");
-            return send_status(cx.proto, tag, Status::Busy, reply.transfer_length);
-        }
         if !self.order.may_start(tag, &unit, &self.table, &self.buffers, cx.proto) {
             return self.table.park(tag, unit, request, reply);
         }
         let slot = self.luns.get_mapped(reply.lun, &unit);
-        let needs_role = reply.writes && self.nexus.origin().is_nvme();
-        let lacks_ping = needs_role && !self.date_write(&mut request, cx.now);
-        if let Some(slot) = slot.filter(|_| reply.writes) {
-            slot.record_write(&self.nexus.initiator().name, &stamp);
+        if reply.writes {
+            self.renew_proof(&mut request.entry, cx.now);
+        }
+        let stamp = request.entry;
+        let is_late = reply.writes && cx.is_late(&stamp);
+        let judge = |slot: &Slot| {
+            if reply.writes && self.nexus.profile().abandons_whole_paths && !self.is_writer(slot, cx.service)
+            {
+                Some(Outcome::NotWriter)
+            } else if is_late {
+                self.judge(slot, stamp.proof, cx.now, cx)
+            } else {
+                None
+            }
+        };
+        // Only the verdict inside the gate is final. This one keeps a stale change from locking blocks and counting as a use.
+        let hold = if reply.writes && self.is_released(&stamp, cx) {
+            Some(Outcome::Late)
+        } else if self.would_overtake(tag, &unit, &stamp, || blocks_of(&request.work.op).into(), cx) {
+            Some(Outcome::BehindLateChange)
+        } else {
+            slot.filter(|_| is_late).and_then(judge)
+        };
+        if let Some(reason) = hold {
+            return self.hold(tag, TaskState::Parked { unit, request, reply, admission: None }, &reason, cx);
+        }
+        if let Some(slot) = slot.filter(|_| reply.writes || Check::Reads.is_on()) {
+            slot.record_use(&self.nexus, cx.now);
         }
         let recheck = |op: &BlockOp| {
             let Some(slot @ Slot { nexus, .. }) = slot else {
@@ -595,15 +604,11 @@ impl Tasks {
                 Some(Outcome::Conflict)
             } else if nexus.is_read_only() && op.modifies() {
                 Some(Outcome::Check(Fault::WriteProtected.into()))
-            } else if slot.is_overtaken(&stamp) {
-                Some(Outcome::Late)
-            } else if needs_role && (lacks_ping || !self.is_writer(slot, cx.service)) {
-                Some(Outcome::NotWriter)
             } else {
-                None
+                judge(slot)
             }
         };
-        match cx.shard.start(&unit, &mut request, cx.inbox, tag, recheck) {
+        match cx.shard.start(&unit, &mut request, cx.inbox, tag, is_late, recheck) {
             Started::Pending => {
                 self.table.set(tag, TaskState::Running { unit, reply, stamp, submitted: cx.now })
             }
@@ -617,8 +622,8 @@ impl Tasks {
                 self.table.set(tag, TaskState::Running { unit, reply, stamp, submitted: cx.now });
                 cx.inbox.revoke();
             }
-            Started::Done(Outcome::NotWriter) => {
-                self.hold_write(tag, unit, Request { entry: stamp, ..request }, reply, cx);
+            Started::Done(reason @ (Outcome::NotWriter | Outcome::Unconfirmed)) => {
+                self.hold(tag, TaskState::Parked { unit, request, reply, admission: None }, &reason, cx);
             }
             Started::Done(outcome) => {
                 if let Some(slot) = slot {
@@ -633,13 +638,13 @@ impl Tasks {
                 }
                 send_outcome(cx.proto, tag, &unit, reply, outcome);
             }
-            Started::Held if late => {
-                // BUSY makes the host retry. Without a response the host would abort the read, and its whole session
+            Started::Held if cx.is_overdue(stamp.arrived) => {
+                // BUSY makes the host retry. Without a response the host would abort the command, and its whole session
                 // would be blocked during the abort.
-                debug!(lu = %unit.name, "read delayed too long; returning BUSY");
+                debug!(lu = %unit.name, "command blocked for too long; returning BUSY");
                 send_status(cx.proto, tag, Status::Busy, reply.transfer_length);
             }
-            Started::Held => self.table.park(tag, unit, Request { entry: stamp, ..request }, reply),
+            Started::Held => self.table.park(tag, unit, request, reply),
             Started::Shut => self.reject_not_served(tag, &unit, &reply, cx),
         }
     }

@@ -1,6 +1,6 @@
 //! A session's LUN table, and the notifications that the initiator gets when it changes.
 
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -9,8 +9,8 @@ use std::time::Instant;
 use lusd_block::job::TaskStamp;
 use lusd_block::lu::Unit;
 use lusd_block::qos::Throttle;
+use lusd_block::stale::{Proof, User};
 use lusd_block::stats::io::IoStats;
-use lusd_block::write_history::SessionWrites;
 use lusd_sam::Transport;
 use lusd_scsi::{CheckCondition, Lun, Nexus, NexusLu, SenseFormat, SessionView, UnitAttention};
 
@@ -30,8 +30,8 @@ pub(super) struct Slot {
     pub(super) role: OnceCell<Rc<RoleHandle>>,
     /// I/O statistics, created when the first command completes. Most LUNs of most hosts are idle and never need them.
     stats: OnceCell<Arc<IoStats>>,
-    /// The entry in the LU's write history, created by the first write.
-    writes: OnceCell<Box<SessionWrites>>,
+    /// The entry in the LU's history of uses, and the time up to which it covers new uses. Created on first use.
+    uses: OnceCell<Box<(User, Cell<Option<Instant>>)>>,
 }
 
 impl Slot {
@@ -40,35 +40,39 @@ impl Slot {
         lusd_scsi::Unit { lu: &self.unit.scsi, nexus: &self.nexus }
     }
 
-    /// Returns the timestamps and the current reset and abort counters for a command that arrived at `arrived` and is
+    /// Returns the timestamps and the current reset and abort counters for a command with the proven time `proven` that is
     /// accepted `now`.
     #[inline]
-    pub(super) fn stamp(&self, arrived: Instant, now: Instant) -> TaskStamp {
+    pub(super) fn stamp(&self, proven: Instant, now: Instant) -> TaskStamp {
         TaskStamp {
             reset_generation: self.unit.reset_generation(),
             aborts: self.nexus.aborts(),
-            last_heard: arrived,
+            proof: Proof::acknowledged(proven),
+            arrived: now,
             begun: now,
             for_data_us: 0,
-            is_confirmed: false,
         }
     }
 
-    /// Enters a command that changes the LU into its write history.
     #[inline]
-    pub(super) fn record_write(&self, host: &str, stamp: &TaskStamp) {
-        let register = || Box::new(self.unit.write_history.register(host, stamp.begun));
-        self.writes.get_or_init(register).record(stamp.begun);
+    fn uses(&self, nexus: &ItNexus) -> &(User, Cell<Option<Instant>>) {
+        self.uses.get_or_init(|| {
+            Box::new((self.unit.uses.user(&nexus.initiator().name, nexus.user_id()), Cell::new(None)))
+        })
     }
 
-    /// Returns true for a confirmed command whose host may have written through another session since it was asked.
-    #[inline]
-    pub(super) fn is_overtaken(&self, stamp: &TaskStamp) -> bool {
-        stamp.is_confirmed
-            && self
-                .writes
-                .get()
-                .is_some_and(|own| self.unit.write_history.is_overtaken(own, stamp.last_heard))
+    /// Returns the connection's entry in the LU's history of uses.
+    pub(super) fn user(&self, nexus: &ItNexus) -> &User {
+        &self.uses(nexus).0
+    }
+
+    /// Records a use of the LU, before the command enters the gate.
+    #[inline(always)]
+    pub(super) fn record_use(&self, nexus: &ItNexus, now: Instant) {
+        let (user, covered) = self.uses(nexus);
+        if covered.get().is_none_or(|until| now > until) {
+            covered.set(Some(user.record(now)));
+        }
     }
 
     /// Returns the I/O statistics for `host` on this LUN, creating them on first use.
@@ -181,14 +185,14 @@ impl LunTable {
                     target_port: it_nexus.port().relative_target_port,
                 };
                 let session = via.and_then(|via| via.session).map(|session| session.as_u128());
-                let first = (!it_nexus.origin().is_nvme()).then_some(UnitAttention::PowerOn);
+                let first = it_nexus.profile().has_unit_attentions.then_some(UnitAttention::PowerOn);
                 let make =
                     || NexusLu::with_session(&unit.scsi, port, first, session).with_read_only(read_only);
                 let nexus = match membership {
                     Some(membership) => membership.session.nexus(lun, &unit, make),
                     None => Rc::new(make()),
                 };
-                Slot { unit, nexus, role: OnceCell::new(), stats: OnceCell::new(), writes: OnceCell::new() }
+                Slot { unit, nexus, role: OnceCell::new(), stats: OnceCell::new(), uses: OnceCell::new() }
             });
             slot.nexus.set_read_only(read_only);
             self.slots.push((lun, slot));

@@ -2,8 +2,10 @@
 
 use crate::registry::PortEpoch;
 use lusd_scsi::{InitiatorPort, TargetPort, TaskManagementFunctions};
+use uuid::Uuid;
 
 use crate::controller::Origin;
+use crate::profile::Profile;
 use crate::session::Membership;
 
 /// The two ports of a connection's I_T nexus, and the session that it shares with other connections.
@@ -13,6 +15,8 @@ pub(super) struct ItNexus {
     floating: Option<PortEpoch>,
     membership: Option<Membership>,
     origin: Origin,
+    /// Identifies the sender of the commands in each LU's history of uses.
+    user_id: Uuid,
 }
 
 impl ItNexus {
@@ -24,6 +28,7 @@ impl ItNexus {
         task_management: TaskManagementFunctions,
         membership: Option<Membership>,
         origin: Origin,
+        forwarded_session: Option<Uuid>,
     ) -> Self {
         let port = TargetPort {
             target_name,
@@ -37,6 +42,8 @@ impl ItNexus {
             port,
             floating: Some(placement).filter(|placement| placement.is_floating),
             membership,
+            // The connections of an iSCSI session count separately, because each has its own delay.
+            user_id: origin.key().map(|key| key.instance).or(forwarded_session).unwrap_or_else(Uuid::new_v4),
             origin,
         }
     }
@@ -59,6 +66,15 @@ impl ItNexus {
     #[inline]
     pub(super) fn origin(&self) -> &Origin {
         &self.origin
+    }
+
+    #[inline]
+    pub(super) fn profile(&self) -> &'static Profile {
+        self.origin.profile()
+    }
+
+    pub(super) fn user_id(&self) -> u128 {
+        self.user_id.as_u128()
     }
 
     /// Returns the initiator port by which reservations know the host. All queues of an NVMe host share one.

@@ -94,9 +94,8 @@ impl Qos {
         let throttles = || self.host_throttle.iter().chain(&lu_throttle).map(|throttle| &**throttle);
         let mut max_delay = self.window.max_delay();
         if writes {
-            // Cap the QoS delay. A write held past the stall bound (the maximum age of a write) would use up QoS quota
-            // and still get BUSY.
-            max_delay = max_delay.min(cx.time_left(request.entry.last_heard));
+            // Cap the QoS delay. A write held past the stall bound could use up QoS quota and still get BUSY.
+            max_delay = max_delay.min(cx.time_left(request.entry.arrived));
         }
         let admission = qos::admit(throttles(), bytes, cx.now, max_delay);
         // Do not overtake delayed tasks that are already due.
@@ -125,7 +124,7 @@ impl Qos {
     ) -> Option<Admission> {
         let throttle: &Throttle = self.host_throttle.as_deref()?;
         let bytes = forwarded.throttled_bytes()?;
-        Some(qos::admit([throttle], bytes, cx.now, DELAY_MAX.min(cx.time_left(forwarded.last_heard()))))
+        Some(qos::admit([throttle], bytes, cx.now, DELAY_MAX.min(cx.time_left(forwarded.stamp.arrived))))
     }
 
     /// Returns the tasks whose QoS delay has expired, earliest first. The caller must start or end them.

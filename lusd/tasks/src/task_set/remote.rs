@@ -11,7 +11,7 @@ use lusd_block::buffer;
 use lusd_block::lu::Unit;
 use lusd_block::shard::inbox::Outcome;
 use lusd_block::work::Work;
-use lusd_sam::{CommandResult, DataOut, ScsiCommand, TaskAttribute, TaskTag, Transport};
+use lusd_sam::{CommandResult, DataOut, ScsiCommand, TaskTag, Transport};
 use lusd_scsi::{
     AccessState, CheckCondition, Context, Fault, Lun, SenseData, SenseKey, Status, Step, UnitAttention,
     opcode,
@@ -22,7 +22,7 @@ use super::Tasks;
 use super::forwarding::{self, ForwardedTask, LocalParts, not_here};
 use super::luns::Slot;
 use super::task::{Flow, Lost, ScsiTask, TaskContext, TaskState};
-use crate::forward::ForwardHeader;
+use crate::forward::{ForwardHeader, is_remote, is_unconfirmed};
 use crate::response::{check_condition, good, send_status};
 use crate::writer::RoleRequest;
 
@@ -37,7 +37,7 @@ impl Tasks {
     pub(super) fn forward(
         &mut self,
         command: &ScsiCommand,
-        arrived: Instant,
+        since: Instant,
         cx: &mut TaskContext<'_, impl Transport>,
     ) -> Option<Flow> {
         let lun = Lun::from_wire(command.lun.to_be_bytes());
@@ -50,7 +50,8 @@ impl Tasks {
             if let Some(slot) = slot.filter(|slot| serves(slot)) {
                 let request = RoleRequest::from_cdb(&command.cdb)?;
                 let candidate = self.candidate(slot, cx.service)?;
-                let (unit, stamp) = (slot.unit.clone(), slot.stamp(arrived, cx.now));
+                let (unit, mut stamp) = (slot.unit.clone(), slot.stamp(since, cx.now));
+                forwarding::apply_header(&mut stamp, command, cx);
                 self.start_role_request(
                     ScsiTask { tag: command.tag, lun: lun?, unit, stamp },
                     candidate,
@@ -77,7 +78,7 @@ impl Tasks {
             membership.handle().count_forwarded_io();
         }
         let (unit, tag) = (slot.unit.clone(), command.tag);
-        let stamp = slot.stamp(arrived, cx.now);
+        let stamp = slot.stamp(since, cx.now);
         if let Some(lun) = lun {
             self.qos.record_use(lun);
         }
@@ -85,14 +86,10 @@ impl Tasks {
         if forwarding::is_window_share_full(&unit, &forwarder, several_luns, &self.table, cx) {
             // An NVMe queue delays TASK SET FULL for much longer than an owner lookup usually takes, and its first commands
             // for an LU always need one. The queue therefore only makes room for other namespaces, and does so with BUSY.
-            let is_nvme_lookup = self.nexus.origin().is_nvme() && forwarder.is_owner_unknown(&unit.id);
-            if several_luns || !is_nvme_lookup {
-                send_status(
-                    cx.proto,
-                    tag,
-                    if is_nvme_lookup { Status::Busy } else { Status::TaskSetFull },
-                    0,
-                );
+            let is_short_wait =
+                self.nexus.profile().delays_task_set_full && forwarder.is_owner_unknown(&unit.id);
+            if several_luns || !is_short_wait {
+                send_status(cx.proto, tag, if is_short_wait { Status::Busy } else { Status::TaskSetFull }, 0);
                 return Some(Flow::Taken);
             }
         }
@@ -101,6 +98,7 @@ impl Tasks {
             self.reject_no_memory(tag, &unit, len as usize, cx);
             return Some(Flow::Taken);
         };
+        self.forwarding.register(&forwarded);
         let missing = forwarded.missing();
         self.buffers.note_missing(missing);
         if forwarded.is_collecting() {
@@ -118,7 +116,7 @@ impl Tasks {
 
     /// Returns true if this daemon must answer the next command for another daemon's LU with a unit attention.
     fn has_path_attention(&self, slot: &Slot) -> bool {
-        slot.nexus.keep_path_attentions(&slot.unit.scsi) && !self.nexus.origin().is_nvme()
+        slot.nexus.keep_path_attentions(&slot.unit.scsi) && self.nexus.profile().has_unit_attentions
     }
 
     /// Returns BUSY for a command that cannot get `bytes` of buffer memory.
@@ -153,14 +151,14 @@ impl Tasks {
     }
 
     /// Reserves buffer memory for waiting forwarded tasks, oldest first. A task that has waited for the stall bound
-    /// (the maximum age of a write) gets BUSY, because the memory may be held by commands for an unresponsive LU. For
+    /// gets BUSY, because the memory may be held by commands for an unresponsive LU. For
     /// the same reason, forwarded tasks never use the buffer pool's emergency reserve.
     pub(super) fn charge_forwarded(&mut self, cx: &mut TaskContext<'_, impl Transport>) {
         for tag in forwarding::waiting_for_memory(&self.table) {
             let Some(TaskState::Forwarded(mut forwarded)) = self.table.take(tag) else {
                 unreachable!("the task is being forwarded")
             };
-            if cx.time_left(forwarded.last_heard()).is_zero() {
+            if cx.time_left(forwarded.stamp.arrived).is_zero() {
                 self.reject_no_memory(tag, forwarded.unit(), forwarded.missing(), cx);
                 continue;
             }
@@ -173,13 +171,14 @@ impl Tasks {
     pub(super) fn send_forwarded(
         &mut self,
         tag: TaskTag,
-        mut forwarded: Box<ForwardedTask>,
+        forwarded: Box<ForwardedTask>,
         cx: &mut TaskContext<'_, impl Transport>,
     ) {
         let Some(forwarder) = self.forwarding.forwarder(forwarded.unit(), &self.nexus, cx) else {
             return self.execute_locally(tag, *forwarded, cx);
         };
-        let admission = self.qos.admit_forwarded(&forwarded, cx);
+        let Some(mut forwarded) = self.clear_for_sending(tag, forwarded, cx) else { return };
+        let admission = if forwarded.is_admitted { None } else { self.qos.admit_forwarded(&forwarded, cx) };
         forwarded.send(tag, forwarder, admission, cx);
         self.table.set(tag, TaskState::Forwarded(forwarded));
     }
@@ -188,7 +187,7 @@ impl Tasks {
     pub(super) fn complete_forwarded(
         &mut self,
         tag: TaskTag,
-        forwarded: Box<ForwardedTask>,
+        mut forwarded: Box<ForwardedTask>,
         outcome: Outcome,
         cx: &mut TaskContext<'_, impl Transport>,
     ) -> Result<(), Lost> {
@@ -200,12 +199,18 @@ impl Tasks {
             // its result is unknown.
             _ if forwarded.is_cancelled() => cx.proto.abandon(tag),
             Outcome::Revoked => return Err(Lost),
-            Outcome::Forwarded(answer) if self.nexus.origin().is_nvme() && is_attention(&answer) => {
+            Outcome::Forwarded(answer)
+                if !self.nexus.profile().has_unit_attentions && is_attention(&answer) =>
+            {
                 cx.proto.report(forwarded.command().lun, &answer.sense);
                 self.restart_forwarded(tag, forwarded, cx);
             }
             Outcome::Forwarded(answer) if self.is_duplicate_attention(&forwarded, &answer, cx) => {
                 self.repeat_forwarded(tag, forwarded, cx);
+            }
+            Outcome::Forwarded(answer) if is_unconfirmed(&answer) && self.may_resend(&forwarded) => {
+                forwarded.is_asked = true;
+                self.restart_forwarded(tag, forwarded, cx);
             }
             Outcome::Forwarded(answer) => {
                 let is_busy = [Status::TaskSetFull as u8, Status::Busy as u8].contains(&answer.status);
@@ -258,6 +263,16 @@ impl Tasks {
         !is_power_on || has_moved && !is_first
     }
 
+    /// Returns false beside an ORDERED command. Later commands may already be at the owner, and only the host can restore
+    /// the order.
+    fn may_resend(&self, forwarded: &ForwardedTask) -> bool {
+        let overtakes = |(_, other): (TaskTag, &TaskState)| match other {
+            TaskState::Forwarded(other) => other.is_ordered() || forwarded.is_ordered(),
+            _ => false,
+        };
+        !self.table.iter().any(overtakes)
+    }
+
     /// Repeats a command that the owner has refused with a duplicate unit attention.
     #[cold]
     fn repeat_forwarded(
@@ -266,13 +281,7 @@ impl Tasks {
         forwarded: Box<ForwardedTask>,
         cx: &mut TaskContext<'_, impl Transport>,
     ) {
-        let is_ordered = |task: &ForwardedTask| task.command().attribute == TaskAttribute::Ordered;
-        let overtakes = |(_, other): (TaskTag, &TaskState)| match other {
-            TaskState::Forwarded(other) => is_ordered(other) || is_ordered(&forwarded),
-            _ => false,
-        };
-        if self.table.iter().any(overtakes) {
-            // Later commands may already be at the owner, and only the host can restore the order.
+        if !self.may_resend(&forwarded) {
             let check = CheckCondition::new(UnitAttention::AsymmetricAccessStateChanged.code());
             return check_condition(cx.proto, tag, &check, Some(forwarded.unit()), 0);
         }
@@ -280,21 +289,20 @@ impl Tasks {
     }
 
     /// Starts a task that no daemon has started, unless this daemon now has a unit attention for it. The task keeps its
-    /// age, and is not charged to the host's QoS limits.
+    /// age, and is charged to the host's QoS limits only once.
     pub(super) fn restart_forwarded(
         &mut self,
         tag: TaskTag,
         mut forwarded: Box<ForwardedTask>,
         cx: &mut TaskContext<'_, impl Transport>,
     ) {
-        let has_attention = |slot: &Slot| self.has_path_attention(slot);
-        match self.forwarding.forwarder(forwarded.unit(), &self.nexus, cx) {
-            Some(forwarder) if !self.slot_of(&forwarded).is_none_or(has_attention) => {
-                forwarded.renew_cancel_token();
-                forwarded.send(tag, forwarder, None, cx);
-                self.table.set(tag, TaskState::Forwarded(forwarded));
-            }
-            _ => self.execute_locally(tag, *forwarded, cx),
+        if is_remote(forwarded.unit())
+            && self.slot_of(&forwarded).is_some_and(|slot| !self.has_path_attention(slot))
+        {
+            forwarded.renew_cancel_token();
+            self.send_forwarded(tag, forwarded, cx);
+        } else {
+            self.execute_locally(tag, *forwarded, cx);
         }
     }
 

@@ -22,6 +22,8 @@ pub(super) struct TaskTable {
     slots: Vec<Option<(TaskTag, TaskState)>>,
     /// True while a task is blocked by its LU's gate (its ownership check) or by task ordering.
     has_parked: bool,
+    /// True while one of those tasks is held by the rule against stale writes, so that any input may release it.
+    has_held: bool,
     /// True while a READ CAPACITY is waiting for the image size.
     has_capacity_waits: bool,
     /// True while a response is held back by a response fence.
@@ -64,10 +66,6 @@ impl TaskTable {
         self.slots.iter().flatten().map(|(tag, task)| (*tag, task))
     }
 
-    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (TaskTag, &mut TaskState)> {
-        self.slots.iter_mut().flatten().map(|(tag, task)| (*tag, task))
-    }
-
     /// Returns the number of slots, which is the exclusive upper bound of the index for [`TaskTable::at`].
     pub(super) fn slot_count(&self) -> usize {
         self.slots.len()
@@ -85,13 +83,31 @@ impl TaskTable {
         self.set(tag, TaskState::Parked { unit, request, reply, admission: None });
     }
 
+    /// Stores a task that the rule against stale writes holds. It is retried with the parked tasks.
+    pub(super) fn hold(&mut self, tag: TaskTag, task: TaskState) {
+        (self.has_parked, self.has_held) = (true, true);
+        self.set(tag, task);
+    }
+
+    /// Returns true if a task was held since the last call.
+    #[inline]
+    pub(super) fn take_has_held(&mut self) -> bool {
+        std::mem::take(&mut self.has_held)
+    }
+
     /// Returns the tags of the tasks that are blocked by their LU's gate (its ownership check) or by task ordering, or
     /// `None` if no task was blocked since the last call. The caller must retry each task. Tasks delayed by QoS are not
     /// included.
     #[inline]
     pub(super) fn take_parked_tags(&mut self) -> Option<Vec<TaskTag>> {
-        let is_parked =
-            |(_, task): &(TaskTag, &TaskState)| matches!(task, TaskState::Parked { admission: None, .. });
+        let is_parked = |(_, task): &(TaskTag, &TaskState)| {
+            matches!(
+                task,
+                TaskState::Parked { admission: None, .. }
+                    | TaskState::Held { .. }
+                    | TaskState::HeldForwarded(_)
+            )
+        };
         std::mem::take(&mut self.has_parked)
             .then(|| self.iter().filter(is_parked).map(|(tag, _)| tag).collect())
     }

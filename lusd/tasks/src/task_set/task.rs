@@ -11,6 +11,7 @@ use lusd_block::memory::{Charge, ConnectionMemory};
 use lusd_block::qos::Admission;
 use lusd_block::shard::Shard;
 use lusd_block::shard::inbox::Inbox;
+use lusd_block::stale::{Proof, is_older};
 use lusd_block::work::Request;
 use lusd_sam::TaskTag;
 use lusd_scsi::{Lun, Plan};
@@ -35,24 +36,49 @@ pub struct TaskContext<'a, T> {
     pub proto: &'a mut T,
     /// The current time.
     pub now: Instant,
-    /// Earliest time at which the initiator may have sent the input now being processed. Used to detect stale commands.
+    /// When the daemon sent the newest PDU that the initiator has acknowledged, up to and including the input now being
+    /// processed. An NVMe queue has no acknowledgements and passes the current time; its controller dates its changes.
     pub since: Instant,
 }
 
 impl<T> TaskContext<'_, T> {
-    /// Returns true if a command is too old to start, because the host may have timed it out. That is the case once
-    /// `last_heard`, when the host was last heard from, is longer ago than the stall bound (3 s).
     #[inline]
-    pub(super) fn is_late(&self, last_heard: Instant) -> bool {
-        // Hot path, called once or twice per command: adding to an `Instant` costs half as much as subtracting two.
-        last_heard.checked_add(self.shard.service.stall_bound).is_some_and(|until| until < self.now)
+    pub(super) fn stall_bound(&self) -> Duration {
+        self.shard.service.stall_bound
     }
 
-    /// Returns how much longer a command can be delayed before it exceeds the stall bound (the maximum age at which it
-    /// may start), less a margin for timer latency.
-    pub(super) fn time_left(&self, last_heard: Instant) -> Duration {
+    /// Returns true if `time` is longer ago than the stall bound.
+    #[inline]
+    pub(super) fn is_overdue(&self, time: Instant) -> bool {
+        is_older(time, self.stall_bound(), self.now)
+    }
+
+    /// Returns true if a change needs a verdict before it starts.
+    #[inline]
+    pub(super) fn is_late(&self, stamp: &TaskStamp) -> bool {
+        stamp.proof.is_late(self.now, self.stall_bound())
+    }
+
+    /// Returns when a change with this proof becomes late.
+    pub(super) fn late_from(&self, proof: Proof) -> Instant {
+        if proof.is_confirmation { proof.time } else { proof.time + self.stall_bound() }
+    }
+
+    /// Records that a host's last Data-Out for a task has arrived. If the daemon asked for it (`is_solicited`), it
+    /// confirms a late task.
+    #[inline]
+    pub(super) fn note_data_out(&self, stamp: &mut TaskStamp, is_solicited: bool) {
+        stamp.arrived = self.now;
+        if is_solicited && self.is_late(stamp) {
+            stamp.proof = Proof::confirmed(stamp.begun);
+        }
+    }
+
+    /// Returns how much longer a command can be delayed before it has waited for the stall bound,
+    /// less a margin for timer latency.
+    pub(super) fn time_left(&self, arrived: Instant) -> Duration {
         const TIMER_SLACK: Duration = Duration::from_millis(50);
-        let age = self.now.saturating_duration_since(last_heard);
+        let age = self.now.saturating_duration_since(arrived);
         self.shard.service.stall_bound.saturating_sub(age + TIMER_SLACK)
     }
 }
@@ -100,14 +126,18 @@ pub(super) enum TaskState {
         /// Bytes of buffer memory that the task has yet to reserve. The remaining Data-Out is not solicited until this
         /// is zero.
         missing: usize,
-        /// True if the arrival of the last Data-Out proves that the initiator still waits for the task.
-        data_proves_alive: bool,
+        /// True if part of the data comes only on request.
+        is_solicited: bool,
     },
     /// Waiting for a read buffer. Any Data-Out has already been received and charged.
     WaitBuffer { task: ScsiTask, plan: Plan, data: Bytes, charge: Option<Charge>, missing: usize },
-    /// Ready to submit, but blocked by the LU's gate (its ownership check) or by task ordering. If `admission` is set,
-    /// the task is delayed by QoS instead.
+    /// Ready to submit, but blocked by the LU's gate (its ownership check), by task ordering or by the rule against stale
+    /// writes. If `admission` is set, the task is delayed by QoS instead.
     Parked { unit: Arc<Unit>, request: Request, reply: ResponseInfo, admission: Option<Admission> },
+    /// A command without a block operation, held by the [rule against stale writes](super::stale).
+    Held { task: ScsiTask, plan: Plan, data: Bytes, charge: Option<Charge> },
+    /// Ready to be forwarded, but held by the same rule.
+    HeldForwarded(Box<ForwardedTask>),
     /// A READ CAPACITY that is waiting for the image size to be refreshed.
     WaitCapacity(CapacityWait),
     /// Completed, but the response is held until the initiator has acknowledged earlier statuses on the session's other
@@ -129,12 +159,14 @@ impl TaskState {
     /// Returns the task's LU, or `None` for an aborted task that no longer records it.
     pub(super) fn unit(&self) -> Option<&Arc<Unit>> {
         match self {
-            Self::WaitDataOut { task, .. } | Self::WaitBuffer { task, .. } => Some(&task.unit),
+            Self::WaitDataOut { task, .. } | Self::WaitBuffer { task, .. } | Self::Held { task, .. } => {
+                Some(&task.unit)
+            }
             Self::Parked { unit, .. } | Self::Running { unit, .. } | Self::Cancelling { unit, .. } => {
                 Some(unit)
             }
             Self::WaitCapacity(wait) => Some(wait.unit()),
-            Self::Forwarded(forwarded) => Some(forwarded.unit()),
+            Self::Forwarded(forwarded) | Self::HeldForwarded(forwarded) => Some(forwarded.unit()),
             Self::Fenced(fenced) => Some(fenced.unit()),
             Self::DrainDataOut { .. } => None,
         }
@@ -151,16 +183,6 @@ impl TaskState {
             Self::Running { .. } => true,
             Self::Forwarded(forwarded) => forwarded.is_sent(),
             _ => false,
-        }
-    }
-
-    /// Called when input resumes after a long silence (a receive gap). Data-Out may have been sent before the gap, so
-    /// its arrival no longer proves that the initiator still waits for the task.
-    pub(super) fn on_receive_gap(&mut self) {
-        match self {
-            Self::WaitDataOut { data_proves_alive, .. } => *data_proves_alive = false,
-            Self::Forwarded(forwarded) => forwarded.on_receive_gap(),
-            _ => {}
         }
     }
 }

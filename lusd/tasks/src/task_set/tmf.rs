@@ -45,7 +45,14 @@ impl Tasks {
         let unit = slot.map(|slot| slot.unit.clone());
         info!(function = ?request.function, ?lun, lu = unit.as_ref().map(|unit| unit.name.as_str()), "task management");
         let tag = request.command_id;
+        let is_stale = |slot| self.is_stale_reset(slot, cx);
         match request.function {
+            TmfFunction::LogicalUnitReset if slot.is_some_and(is_stale) => {
+                cx.proto.tmf_response(tag, TmfResponse::FunctionRejected);
+            }
+            TmfFunction::TargetWarmReset | TmfFunction::TargetColdReset if cx.is_overdue(cx.since) => {
+                cx.proto.tmf_response(tag, TmfResponse::FunctionRejected);
+            }
             TmfFunction::AbortTask => match request.referenced {
                 Referenced::Task(task) => {
                     let tasks = if self.abort_task(task, None, cx) { vec![task] } else { vec![] };
@@ -304,7 +311,9 @@ impl Tasks {
         for index in 0..self.table.slot_count() {
             let Some((tag, task)) = self.table.at(index) else { continue };
             let ends = match task {
-                TaskState::WaitDataOut { task, .. } | TaskState::WaitBuffer { task, .. } => task.is_aborted(),
+                TaskState::WaitDataOut { task, .. }
+                | TaskState::WaitBuffer { task, .. }
+                | TaskState::Held { task, .. } => task.is_aborted(),
                 TaskState::Parked { unit, request, .. } => request.entry.is_aborted(unit),
                 TaskState::Running { unit, reply, stamp, .. } => {
                     // Do not treat a running reservation command as aborted by PREEMPT AND ABORT here. The async task
@@ -314,7 +323,7 @@ impl Tasks {
                 }
                 TaskState::WaitCapacity(wait) => wait.is_aborted(),
                 // A forwarded task is aborted by the LU's owner, not here.
-                TaskState::Forwarded(_) => false,
+                TaskState::Forwarded(_) | TaskState::HeldForwarded(_) => false,
                 // These tasks have already completed or been aborted.
                 TaskState::Fenced(_) | TaskState::Cancelling { .. } | TaskState::DrainDataOut { .. } => false,
             };
@@ -337,7 +346,7 @@ impl Tasks {
     fn report_aborted(&mut self, tag: TaskTag, cx: &mut TaskContext<'_, impl Transport>) {
         let (unit, transfer_length) = match self.table.take(tag) {
             Some(TaskState::WaitDataOut { task, plan, .. }) => (task.unit, plan.transfer_out),
-            Some(TaskState::WaitBuffer { task, plan, .. }) => {
+            Some(TaskState::WaitBuffer { task, plan, .. } | TaskState::Held { task, plan, .. }) => {
                 (task.unit, plan.transfer_in.max(plan.transfer_out))
             }
             Some(TaskState::Parked { unit, reply, .. }) => (unit, reply.transfer_length),
@@ -351,6 +360,7 @@ impl Tasks {
             }
             Some(
                 TaskState::Forwarded(_)
+                | TaskState::HeldForwarded(_)
                 | TaskState::Fenced(_)
                 | TaskState::Cancelling { .. }
                 | TaskState::DrainDataOut { .. },
@@ -441,8 +451,10 @@ impl Tasks {
                     TaskState::WaitDataOut { .. }
                     | TaskState::WaitBuffer { .. }
                     | TaskState::Parked { .. }
+                    | TaskState::Held { .. }
                     | TaskState::WaitCapacity(_)
                     | TaskState::Forwarded(_)
+                    | TaskState::HeldForwarded(_)
                     | TaskState::DrainDataOut { .. },
                 ),
                 _,

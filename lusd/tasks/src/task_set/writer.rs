@@ -10,15 +10,15 @@ use lusd_block::lu::Unit;
 use lusd_block::reserve::{PrRequest, Reply};
 use lusd_block::service::BlockService;
 use lusd_block::shard::inbox::Outcome;
-use lusd_block::work::Request;
-use lusd_sam::{DataOut, TaskTag, Transport};
+use lusd_common::clock;
+use lusd_sam::{DataOut, Transport};
 use lusd_scsi::{CheckCondition, SenseFormat, SenseKey};
+use tokio::sync::Notify;
 
 use super::Tasks;
 use super::luns::Slot;
 use super::task::{ScsiTask, TaskContext};
 use crate::controller::Controller;
-use crate::response::{ResponseInfo, send_outcome};
 use crate::service::TaskService;
 use crate::writer::{RoleHandle, RoleRequest, Term, acquire};
 
@@ -31,23 +31,47 @@ pub(super) struct Candidate {
 }
 
 impl Candidate {
-    /// Waits until `controller` is the writer and its host has answered a recent ping, whose time is returned.
-    async fn ready(&self, controller: &Controller) -> Instant {
-        while !self.role.is_held() {
-            acquire(controller, |request| self.role.execute(request, &self.block)).await;
+    /// Waits until `controller` is the writer. Never completes once the controller has ended.
+    async fn acquire(&self, controller: &Controller) {
+        while !self.role.is_held() || controller.has_ended() {
+            let proven = controller.proven(clock::now());
+            acquire(controller, |request| self.role.execute(request, proven, &self.block)).await;
         }
-        controller.confirmed().await
+    }
+
+    /// Gets what a change lacks for `reason`, the role or a proof after `proven`, and then wakes its connection.
+    pub(super) fn wake_when_ready(self, reason: &Outcome, proven: Instant, connection: Arc<Notify>) {
+        let Some(controller) = self.controller.clone().filter(|_| !self.role.is_acquiring.replace(true))
+        else {
+            return;
+        };
+        let lacks_role = matches!(reason, Outcome::NotWriter);
+        tokio::task::spawn_local(async move {
+            let ready = async {
+                if lacks_role {
+                    self.acquire(&controller).await
+                } else {
+                    controller.proof_after(proven).await
+                }
+            };
+            // After a timeout, the wakeup makes the waiting changes fail with BUSY.
+            let _ = tokio::time::timeout(self.block.stall_bound, ready).await;
+            self.role.is_acquiring.set(false);
+            connection.notify_one();
+        });
     }
 
     /// Queues a reservation change while the controller is the writer. The LU executes changes in order, so this one
     /// cannot follow a change by a later writer.
     pub(super) async fn queue(&self, unit: &Unit, request: PrRequest) -> Result<(), Outcome> {
-        let (mut deadline, until) = (request.deadline, request.deadline.into());
+        let until = request.deadline.into();
         let mut request = Some(request);
         loop {
             if let Some(controller) = &self.controller {
-                let confirmed = tokio::time::timeout_at(until, self.ready(controller)).await;
-                deadline = confirmed.map_err(|_| Outcome::Late)? + self.block.stall_bound;
+                tokio::time::timeout_at(until, self.acquire(controller)).await.map_err(|_| Outcome::Late)?;
+                if let Some(PrRequest { change: Some(change), .. }) = &mut request {
+                    change.proof.time = controller.proven(clock::now());
+                }
             }
             // The request queue opens just before the gate, which still has the previous epoch then.
             if !unit.gate.is_serving() {
@@ -55,7 +79,7 @@ impl Candidate {
             }
             let push = || {
                 if let Some(request) = request.take() {
-                    unit.pr_requests.push(PrRequest { deadline, ..request });
+                    unit.pr_requests.push(request);
                 }
             };
             match self.role.while_held(push) {
@@ -71,7 +95,9 @@ impl Tasks {
     /// Returns the queue's handle to the writer role of an LU, or `None` for a SCSI initiator.
     fn role<'a>(&self, slot: &'a Slot, service: &TaskService) -> Option<&'a Rc<RoleHandle>> {
         let (controller, host) = (self.nexus.origin().key()?.instance, &self.nexus.initiator().name);
-        Some(slot.role.get_or_init(|| Rc::new(service.writers.handle(&slot.unit, host, controller))))
+        Some(slot.role.get_or_init(|| {
+            Rc::new(service.writers.handle(&slot.unit, host, controller, slot.user(&self.nexus).clone()))
+        }))
     }
 
     /// Returns `None` for a SCSI initiator.
@@ -87,44 +113,7 @@ impl Tasks {
     #[inline(never)]
     pub(super) fn is_writer(&self, slot: &Slot, service: &TaskService) -> bool {
         self.role(slot, service).is_some_and(|role| role.is_held())
-    }
-
-    /// Dates a write from its controller's last answered ping. Returns false if the write must wait for another ping. A
-    /// forwarded write has been dated by its forwarder.
-    #[inline(never)]
-    pub(super) fn date_write(&self, request: &mut Request, now: Instant) -> bool {
-        let Some(controller) = self.nexus.origin().controller() else { return true };
-        let Some(confirmed) = controller.confirmation(now) else { return false };
-        request.entry.last_heard = confirmed;
-        true
-    }
-
-    /// Handles a write that lacks the writer role or a recent ping.
-    #[cold]
-    pub(super) fn hold_write(
-        &mut self,
-        tag: TaskTag,
-        unit: Arc<Unit>,
-        request: Request,
-        reply: ResponseInfo,
-        cx: &mut TaskContext<'_, impl Transport>,
-    ) {
-        let Some(controller) = self.nexus.origin().controller().cloned() else {
-            return send_outcome(cx.proto, tag, &unit, reply, Outcome::NotWriter);
-        };
-        let slot = self.luns.get_mapped(reply.lun, &unit);
-        if let Some(candidate) = slot.and_then(|slot| self.candidate(slot, cx.service))
-            && !candidate.role.is_acquiring.replace(true)
-        {
-            let notify = cx.inbox.notify.clone();
-            tokio::task::spawn_local(async move {
-                // After a timeout, the wakeup makes the parked writes fail with BUSY.
-                let _ = tokio::time::timeout(candidate.block.stall_bound, candidate.ready(&controller)).await;
-                candidate.role.is_acquiring.set(false);
-                notify.notify_one();
-            });
-        }
-        self.table.park(tag, unit, request, reply);
+            && !self.nexus.origin().controller().is_some_and(|controller| controller.has_ended())
     }
 
     /// Executes the request of a peer's controller. The response's data is the term, if there is one.
@@ -137,8 +126,9 @@ impl Tasks {
         cx: &mut TaskContext<'_, impl Transport>,
     ) {
         cx.proto.accept(task.tag, DataOut::None);
+        let proven = task.stamp.proof.time;
         self.jobs.spawn(task.tag, cx.inbox, async move {
-            let term = candidate.role.execute(request, &candidate.block).await;
+            let term = candidate.role.execute(request, proven, &candidate.block).await;
             Outcome::Data(term.map_or_else(Bytes::new, |term| Bytes::copy_from_slice(&term.to_be_bytes())))
         });
         self.set_job_running(task, true, size_of::<Term>() as u64, cx.now);

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use lusd::data_path::Limits;
 use lusd_block::backend::ram::RamStore;
-use lusd_block::cancel::PEER_RELEASE_TIMEOUT;
 use lusd_block::lu::Unit;
+use lusd_block::stale::limits::PEER_RELEASE_TIMEOUT;
 use lusd_scsi::AccessState;
 use lusd_tasks::view::TargetView;
 

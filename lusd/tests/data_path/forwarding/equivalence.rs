@@ -12,7 +12,7 @@ use crate::copy::copy;
 use crate::gateway::HOST;
 use crate::initiator::{Answer, Command, pattern};
 use crate::reservations::{REGISTRANTS_ONLY, pr_out};
-use crate::stale::{BUSY, SILENCE, limits_with_pings};
+use crate::stale::{BUSY, MOMENT, SILENCE, limits_with_pings};
 
 /// The number of sessions over which [`responses`] spreads the example commands. Kept small, because each forwarded
 /// session adds two threads, which slow the virtual clock down.
@@ -62,6 +62,7 @@ fn example(row: &Row, unit: &Unit) -> Command {
 /// [`SESSIONS`] sessions stay idle for `pause` and then send one command each.
 fn responses(at: usize, pause: Duration) -> Vec<Answer> {
     let cluster = Cluster::start(&limits_with_pings(Duration::from_secs(3600)));
+    pass(MOMENT);
     let mut hosts: Vec<_> =
         (0..SESSIONS).map(|i| cluster.gateways[at].session_of(&format!("{HOST}{i}"), "")).collect();
     let mut answers = Vec::new();
@@ -71,13 +72,7 @@ fn responses(at: usize, pause: Duration) -> Vec<Answer> {
         }
         let host = &mut hosts[turn];
         let command = example(row, &cluster.units[at]);
-        let mut answer = host.run(&command);
-        // After an idle period, the target sends an R2T to check that the host is still waiting for a write. FORMAT
-        // UNIT and BLOCK ERASE carry no data here, so no R2T is possible: they get BUSY and must be repeated.
-        if !pause.is_zero() && ["FORMAT UNIT", "SANITIZE, BLOCK ERASE"].contains(&row.name) {
-            assert_eq!(answer.status, BUSY, "{}", row.name);
-            answer = host.run(&command);
-        }
+        let answer = host.run(&command);
         if row.name.starts_with("RESERVE") {
             host.run(&Command::new(&[0x17])).good();
         }

@@ -106,7 +106,7 @@ async fn pausing_io_fails_within_the_stall_bound_if_a_command_stays_in_flight() 
     let (owner, _worker) = Owner::start(0);
     let (in_flight, start) = (owner.unit.gate.enter(0).unwrap(), Instant::now());
     assert!(!is_done(owner.send(Hold, "s")).await && !owner.is_held());
-    assert!(start.elapsed() < lusd_block::service::STALL_BOUND);
+    assert!(start.elapsed() < lusd_block::stale::limits::STALL_BOUND);
     let _ = owner.unit.gate.leave(in_flight);
 }
 

@@ -1,0 +1,144 @@
+//! The rule against stale writes, for both protocols and for local and forwarded commands. See
+//! doc/internals/stale-writes.md.
+//!
+//! A *change* is a command that modifies data, reservations or mode pages. It is dated only by what its host has
+//! acknowledged ([`Proof`]). The LU's owner then decides:
+//!
+//! | proven time | since then, the LU was used by | verdict |
+//! |---|---|---|
+//! | within the stall bound | anybody | start |
+//! | older | no other session | start, with the blocks locked |
+//! | older | other hosts | ask: start once the host has answered a ping |
+//! | older | another session of the same host, or it had another owner | refuse |
+//!
+//! Every command records its use before it checks the range locks, and a late change locks its blocks before the final
+//! verdict. So a newer command either appears in the history or waits for the change.
+
+mod check;
+mod history;
+pub mod limits;
+
+use std::time::{Duration, Instant};
+
+use lusd_scsi::{BlockOp, Range};
+
+pub use self::check::Check;
+pub use self::history::{UseHistory, UsedBy, User};
+
+/// Stands for the blocks of a command that affects the whole LU, or whose blocks are not known yet.
+pub const ALL_BLOCKS: Range = Range { offset: 0, len: u64::MAX };
+
+/// Returns the blocks on which `op` must keep its order with other commands.
+pub fn blocks_of(op: &BlockOp) -> &[Range] {
+    if let BlockOp::Erase(_) = op { &[ALL_BLOCKS] } else { op.ranges() }
+}
+
+/// Returns true if `time` is more than `bound` before `now`.
+#[inline]
+pub fn is_older(time: Instant, bound: Duration, now: Instant) -> bool {
+    // Adding to an `Instant` costs half as much as subtracting two.
+    time.checked_add(bound).is_some_and(|until| until < now)
+}
+
+/// The evidence that a host had not given a command up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Proof {
+    /// The *proven time*: when the daemon sent something that the host returned while it still waited for the command.
+    pub time: Instant,
+    /// True if an iSCSI host gave the proof after it had sent the command. Its timeout was already running then, so it
+    /// may have switched to another session right afterwards.
+    pub is_confirmation: bool,
+}
+
+impl Proof {
+    /// The proof of an acknowledgement, for something that the daemon sent at `time`.
+    #[inline]
+    pub fn acknowledged(time: Instant) -> Self {
+        Self { time, is_confirmation: false }
+    }
+
+    /// The proof of a late command whose host has answered a request that was sent after `time`.
+    pub fn confirmed(time: Instant) -> Self {
+        Self { time, is_confirmation: Check::Confirmation.is_on() }
+    }
+
+    /// Returns true if a change with this proof needs a [`Verdict`].
+    #[inline]
+    pub fn is_late(&self, now: Instant, stall_bound: Duration) -> bool {
+        self.is_confirmation || is_older(self.time, stall_bound, now) && Check::Age.is_on()
+    }
+}
+
+/// The decision about a change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// The change cannot overwrite newer data.
+    Start,
+    /// The change must wait until its host has answered a ping.
+    Ask,
+    /// The host itself may have moved on. An answer helps only if it vouches for each command, as in NVMe.
+    Refuse,
+}
+
+/// The facts on which a change is judged.
+#[derive(Clone, Debug)]
+pub struct Change {
+    /// The session that sent the change.
+    pub user: User,
+    /// The change's proof.
+    pub proof: Proof,
+    /// When the daemon sent the newest PDU that the host has acknowledged since, without aborting the change.
+    pub answered: Instant,
+}
+
+impl Change {
+    /// Applies the rule at `now`.
+    pub fn verdict(&self, history: &UseHistory, now: Instant, stall_bound: Duration) -> Verdict {
+        if !self.proof.is_late(now, stall_bound) {
+            return Verdict::Start;
+        }
+        let is_silent = is_older(self.answered.max(self.proof.time), stall_bound, now);
+        match history.used_since(&self.user, self.proof.time) {
+            UsedBy::Nobody if Check::Alone.is_on() => Verdict::Start,
+            UsedBy::OwnHost if Check::OwnHost.is_on() => Verdict::Refuse,
+            UsedBy::OtherHosts if !Check::OtherHosts.is_on() => Verdict::Start,
+            _ if is_silent => Verdict::Ask,
+            _ => Verdict::Start,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::limits::STALL_BOUND;
+    use super::*;
+
+    #[test]
+    fn verdict_follows_from_the_proof_the_answer_and_the_other_sessions() {
+        let (acknowledged, confirmed): (fn(_) -> _, fn(_) -> _) = (Proof::acknowledged, Proof::confirmed);
+        // The change comes from the host "a", and is judged at 20 s. The other session used the LU at 19 s.
+        for (proof, proven, answered, other, expected) in [
+            (acknowledged, 17, 17, Some("a"), Verdict::Start),
+            (acknowledged, 16, 16, None, Verdict::Start),
+            (acknowledged, 16, 16, Some("b"), Verdict::Ask),
+            (acknowledged, 10, 17, Some("b"), Verdict::Start),
+            (acknowledged, 16, 20, Some("a"), Verdict::Refuse),
+            (confirmed, 18, 10, Some("a"), Verdict::Refuse),
+            (confirmed, 18, 10, Some("b"), Verdict::Start),
+            (confirmed, 16, 10, Some("b"), Verdict::Ask),
+        ] {
+            let (history, start) = (UseHistory::default(), Instant::now());
+            let at = |seconds| start + Duration::from_secs(seconds);
+            if let Some(host) = other {
+                history.user(host, 2).record(at(19));
+            }
+            let change =
+                Change { user: history.user("a", 1), proof: proof(at(proven)), answered: at(answered) };
+            assert_eq!(
+                change.verdict(&history, at(20), STALL_BOUND),
+                expected,
+                "{proven} {answered} {other:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! Records when each session last used an LU. Each connection writes only its own entry, and only a late change reads
+//! the others.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::{Duration, Instant};
+
+use lusd_common::clock;
+use parking_lot::Mutex;
+
+use super::Check;
+
+/// Entries of closed sessions that an LU keeps. The uses of older ones count as unknown.
+const CLOSED_MAX: usize = 32;
+/// A use is recorded as lasting this long, so that a busy connection rarely updates its entry.
+const USE_DURATION: Duration = Duration::from_millis(1);
+
+/// The other sessions that may have used an LU in some period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum UsedBy {
+    /// No other session.
+    Nobody,
+    /// Only sessions of other hosts, or a snapshot.
+    OtherHosts,
+    /// Another session of the same host, or the history does not reach back far enough to tell.
+    OwnHost,
+}
+
+/// The sessions that have used one LU on this daemon.
+pub struct UseHistory {
+    origin: Instant,
+    state: Mutex<State>,
+}
+
+/// All times are results of [`timestamp`], or 0 for never.
+#[derive(Default)]
+struct State {
+    /// The entries may lack uses up to this time.
+    unknown_until: u64,
+    last_snapshot: u64,
+    entries: Vec<Arc<Entry>>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    host: Box<str>,
+    session: u128,
+    origin: Instant,
+    last_use: AtomicU64,
+}
+
+/// Returns the microseconds from `origin` to `time`, plus one.
+fn timestamp(origin: Instant, time: Instant) -> u64 {
+    time.saturating_duration_since(origin).as_micros() as u64 + 1
+}
+
+/// One connection's entry in a [`UseHistory`].
+#[derive(Clone, Debug)]
+pub struct User(Arc<Entry>);
+
+impl User {
+    /// Records a use, before the command enters the gate. Further uses need no record until the returned time.
+    pub fn record(&self, now: Instant) -> Instant {
+        let until = now + USE_DURATION;
+        self.0.last_use.fetch_max(timestamp(self.0.origin, until), SeqCst);
+        until
+    }
+}
+
+impl Default for UseHistory {
+    fn default() -> Self {
+        Self { origin: clock::now(), state: Mutex::default() }
+    }
+}
+
+impl UseHistory {
+    /// Records that this daemon starts to serve the LU. The uses at the previous owner are unknown.
+    pub(crate) fn restart(&self, now: Instant) {
+        if Check::NewOwner.is_on() {
+            self.state.lock().unknown_until = timestamp(self.origin, now);
+        }
+    }
+
+    /// Records a snapshot, which reads the whole LU.
+    pub fn record_snapshot(&self, now: Instant) {
+        self.state.lock().last_snapshot = timestamp(self.origin, now);
+    }
+
+    /// Adds an entry for a connection of `host`. Entries with the same `session` do not count against each other.
+    pub fn user(&self, host: &str, session: u128) -> User {
+        let State { unknown_until, entries, .. } = &mut *self.state.lock();
+        let is_closed = |entry: &Arc<Entry>| Arc::strong_count(entry) == 1;
+        let excess = entries.iter().filter(|entry| is_closed(entry)).count().saturating_sub(CLOSED_MAX);
+        for entry in entries.extract_if(.., |entry| is_closed(entry)).take(excess) {
+            *unknown_until = entry.last_use.load(SeqCst).max(*unknown_until);
+        }
+        let entry = Arc::new(Entry { host: host.into(), session, origin: self.origin, last_use: 0.into() });
+        entries.push(entry.clone());
+        User(entry)
+    }
+
+    /// Returns who, apart from the session of `user`, may have used the LU at or after `time`.
+    pub fn used_since(&self, User(own): &User, time: Instant) -> UsedBy {
+        let (state, since) = (self.state.lock(), timestamp(self.origin, time));
+        let others = state
+            .entries
+            .iter()
+            .filter(|entry| entry.session != own.session && entry.last_use.load(SeqCst) >= since);
+        others
+            .map(|entry| if entry.host == own.host { UsedBy::OwnHost } else { UsedBy::OtherHosts })
+            .chain((state.last_snapshot >= since).then_some(UsedBy::OtherHosts))
+            .chain((state.unknown_until >= since).then_some(UsedBy::OwnHost))
+            .max()
+            .unwrap_or(UsedBy::Nobody)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn history_tells_other_hosts_from_other_sessions_of_the_own_host() {
+        let history = UseHistory::default();
+        let at = |seconds| history.origin + Duration::from_secs(seconds);
+        let own = history.user("a", 1);
+        history.restart(at(1));
+        assert_eq!(
+            [1, 2].map(|since| history.used_since(&own, at(since))),
+            [UsedBy::OwnHost, UsedBy::Nobody]
+        );
+        history.user("a", 2).record(at(3));
+        history.user("b", 3).record(at(4));
+        history.user("a", 1).record(at(9));
+        assert_eq!(
+            [3, 4, 5].map(|since| history.used_since(&own, at(since))),
+            [UsedBy::OwnHost, UsedBy::OtherHosts, UsedBy::Nobody]
+        );
+        history.record_snapshot(at(6));
+        assert_eq!(history.used_since(&own, at(5)), UsedBy::OtherHosts);
+    }
+
+    #[test]
+    fn history_stays_small_after_many_sessions_and_forgets_no_use() {
+        let history = UseHistory::default();
+        let at = |seconds| history.origin + Duration::from_secs(seconds);
+        let own = history.user("a", 0);
+        history.user("a", 1).record(at(10));
+        for session in 2..100_000 {
+            history.user("b", session).record(at(1));
+        }
+        assert!(history.state.lock().entries.len() <= CLOSED_MAX + 2);
+        assert_eq!(
+            [10, 11].map(|since| history.used_since(&own, at(since))),
+            [UsedBy::OwnHost, UsedBy::Nobody]
+        );
+    }
+}
