@@ -203,7 +203,7 @@ pub struct Job<'a> {
     pub epoch: LuEpoch,
     /// The task's timestamps, and the counter values from its arrival that reveal a later reset or abort.
     pub entry: TaskStamp,
-    /// The maximum age at which the task may still modify data. The initiator may have timed out an older task.
+    /// How long after its arrival the task may still begin to modify data.
     pub stall_bound: Duration,
     /// Set when the job's task is aborted.
     pub stop: &'a Cell<bool>,

@@ -38,7 +38,7 @@ pub struct TaskStamp {
     pub aborts: u64,
     /// The evidence that the host had not given the task up.
     pub proof: Proof,
-    /// The start of the task's timeouts: when its last data arrived or, at the earliest, when its forwarder sent it.
+    /// The start of the task's timeouts: when its last data arrived from its host, or the command from its forwarder.
     pub arrived: Instant,
     /// When the daemon accepted the command.
     pub begun: Instant,

@@ -174,7 +174,7 @@ impl Shard {
                 if !std::mem::replace(&mut op.is_orphan, true) {
                     revoked.push((op.inbox.clone(), op.tag));
                 }
-            } else if is_older(op.entry.proof.time.min(op.entry.arrived), RANGE_LOCK_AFTER, now) {
+            } else if is_older(op.entry.proof.time, RANGE_LOCK_AFTER, now) {
                 op.lock_range();
             }
         }

@@ -92,6 +92,9 @@ impl UseHistory {
         let State { unknown_until, entries, .. } = &mut *self.state.lock();
         let is_closed = |entry: &Arc<Entry>| Arc::strong_count(entry) == 1;
         let excess = entries.iter().filter(|entry| is_closed(entry)).count().saturating_sub(CLOSED_MAX);
+        if excess > 0 {
+            entries.sort_by_cached_key(|entry| entry.last_use.load(SeqCst));
+        }
         for entry in entries.extract_if(.., |entry| is_closed(entry)).take(excess) {
             *unknown_until = entry.last_use.load(SeqCst).max(*unknown_until);
         }
@@ -146,14 +149,15 @@ mod tests {
         let history = UseHistory::default();
         let at = |seconds| history.origin + Duration::from_secs(seconds);
         let own = history.user("a", 0);
+        history.user("c", 100_000).record(at(100_000));
         history.user("a", 1).record(at(10));
         for session in 2..100_000 {
-            history.user("b", session).record(at(1));
+            history.user("b", session).record(at(session as u64));
         }
         assert!(history.state.lock().entries.len() <= CLOSED_MAX + 2);
         assert_eq!(
-            [10, 11].map(|since| history.used_since(&own, at(since))),
-            [UsedBy::OwnHost, UsedBy::Nobody]
+            [10, 99_990].map(|since| history.used_since(&own, at(since))),
+            [UsedBy::OwnHost, UsedBy::OtherHosts]
         );
     }
 }

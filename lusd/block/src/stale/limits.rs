@@ -23,6 +23,8 @@ pub const PEER_RELEASE_TIMEOUT: Duration = Duration::from_secs(4);
 pub const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// Added to the ping interval for an iSCSI host without commands, unless the interval is configured.
 pub const IDLE_PING_DELAY: Duration = Duration::from_secs(1);
+/// The time allowed for a shard to record a use after it has read the clock.
+pub const RECORD_DELAY: Duration = Duration::from_millis(300);
 
 /// The age up to which a proof still lasts for one more step, such as forwarding or the queue of reservation changes.
 pub const fn usable_age(stall_bound: Duration) -> Duration {
@@ -46,8 +48,9 @@ const fn ms(duration: Duration) -> u64 {
 const _: () = {
     // A change that started without a lock has one before its host, or its forwarder, can give it up.
     assert!(ms(RANGE_LOCK_AFTER) <= ms(STALL_BOUND));
-    assert!(ms(STALL_BOUND) + ms(SHARD_TICK) < ms(PEER_RELEASE_TIMEOUT));
-    assert!(ms(PEER_RELEASE_TIMEOUT) < ms(INITIATOR_TIMEOUT_MIN));
+    assert!(ms(STALL_BOUND) + ms(SHARD_TICK) < ms(INITIATOR_TIMEOUT_MIN));
+    assert!(ms(usable_age(STALL_BOUND)) + ms(RANGE_LOCK_AFTER) + ms(SHARD_TICK) < ms(PEER_RELEASE_TIMEOUT));
+    assert!(ms(STALL_BOUND) < ms(PEER_RELEASE_TIMEOUT));
     // If its thread stalls instead, the other shards notice in time. An idle shard does not look stalled.
     assert!(ms(STALL_BOUND) + ms(HEARTBEAT_TIMEOUT) + ms(STALL_CHECK_INTERVAL) < ms(INITIATOR_TIMEOUT_MIN));
     assert!(2 * ms(SHARD_TICK) < ms(HEARTBEAT_TIMEOUT));

@@ -16,7 +16,9 @@ use crate::session::tasks::{Task, TaskState};
 /// in the command window. libiscsi (and so QEMU) would stop in the middle of a PDU when the response arrives.
 #[derive(Debug)]
 pub(super) struct DeferredResponse {
-    task: Task,
+    pub(super) task: Task,
+    /// The initiator task tag of a pending task management function that affects the task.
+    pub(super) aborted_by: Option<u32>,
     status: u8,
     sense: Box<[u8]>,
     data_in: Bytes,
@@ -134,6 +136,7 @@ impl Connection {
         if (pdu_incomplete || task.awaits_unsolicited) && self.phase == Phase::FullFeature {
             let Response { status, sense, data_in, transfer_length } = response;
             return self.deferred.push(DeferredResponse {
+                aborted_by: None,
                 task,
                 status,
                 sense: sense.into(),
@@ -161,16 +164,16 @@ impl Connection {
     #[cold]
     pub(super) fn send_deferred_responses(&mut self) {
         while let Some(index) = self.deferred.iter().position(|response| !response.task.awaits_unsolicited) {
-            let DeferredResponse { task, status, sense, data_in, transfer_length } =
+            let DeferredResponse { task, status, sense, data_in, transfer_length, .. } =
                 self.deferred.remove(index);
             self.leave_window(&task);
             self.send_response(&task, Response { status, sense: &sense, data_in, transfer_length });
         }
     }
 
-    /// Drops the deferred responses of the tasks that `is_aborted` selects.
-    pub(super) fn drop_deferred_responses(&mut self, is_aborted: impl Fn(&Task) -> bool) {
-        while let Some(index) = self.deferred.iter().position(|response| is_aborted(&response.task)) {
+    /// Drops the deferred responses that `is_aborted` selects.
+    pub(super) fn drop_deferred_responses(&mut self, is_aborted: impl Fn(&DeferredResponse) -> bool) {
+        while let Some(index) = self.deferred.iter().position(&is_aborted) {
             let response = self.deferred.remove(index);
             self.leave_window(&response.task);
         }

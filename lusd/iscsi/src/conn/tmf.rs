@@ -9,6 +9,7 @@ use crate::error::ProtocolError;
 use crate::event::Event;
 use crate::pdu::{TaskManagementRequest, TaskManagementResponse, protocol_level_min};
 use crate::session::shared::CmdSnPosition;
+use crate::session::tasks::Task;
 
 impl Connection {
     /// True if an immediate task management function that affects multiple tasks must wait for earlier commands. Such a
@@ -52,15 +53,17 @@ impl Connection {
         };
         let referenced =
             if function.names_a_task() { self.referenced(&pdu, function) } else { Referenced::Nothing };
-        // No response to an aborted task may follow the response to the function.
-        self.drop_deferred_responses(|task| match function {
+        let affects = |task: &Task| match function {
             TmfFunction::AbortTask => task.initiator_task_tag == pdu.referenced_task_tag,
             TmfFunction::AbortTaskSet | TmfFunction::ClearTaskSet | TmfFunction::LogicalUnitReset => {
                 task.lun == pdu.lun
             }
             TmfFunction::TargetWarmReset | TmfFunction::TargetColdReset | TmfFunction::ItNexusReset => true,
             _ => false,
-        });
+        };
+        for response in self.deferred.iter_mut().filter(|response| affects(&response.task)) {
+            response.aborted_by = Some(pdu.initiator_task_tag);
+        }
         self.pending_requests.push(pdu.initiator_task_tag);
         self.events.push_back(Event::TaskManagement(TmfRequest {
             command_id: pdu.initiator_task_tag,
@@ -108,6 +111,10 @@ impl Connection {
             return;
         }
         self.remove_pending_request(initiator_task_tag);
+        if matches!(response, TmfResponse::FunctionComplete | TmfResponse::TaskDoesNotExist) {
+            // No response to an aborted task may follow the response to the function.
+            self.drop_deferred_responses(|deferred| deferred.aborted_by == Some(initiator_task_tag));
+        }
         self.send_tmf_response(initiator_task_tag, response, additional);
     }
 

@@ -341,12 +341,12 @@ fn target_parses_no_further_pdus_until_the_daemon_accepts_the_pending_command() 
 #[test]
 fn target_can_complete_a_command_without_accepting_its_data() {
     let mut peer = Peer::logged_in(Config::default(), "InitialR2T=No\0");
-    // The target answers BUSY at once, and discards the write's immediate and unsolicited data.
+    // The target answers BUSY, and discards the write's immediate and unsolicited data.
     let command = ScsiCommand { is_final: false, ..peer.write_command(8192) };
     let tag = peer.start(&command, &pattern(4096));
     peer.conn.respond(tag, Response { status: 8, ..Response::default() });
-    assert_eq!(peer.pdu().response().status, 8);
     peer.data_out(&common::unsolicited(&command, 0, 4096, true), &pattern(4096));
+    assert_eq!(peer.pdu().response().status, 8);
     let next = peer.read_command(0);
     let tag = peer.start(&next, &[]);
     peer.conn.abandon(tag);

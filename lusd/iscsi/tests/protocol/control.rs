@@ -269,9 +269,9 @@ fn target_answers_a_nop_out_ping_with_a_nop_in_that_echoes_its_data() {
 #[test]
 fn idle_connection_is_pinged_and_then_closed_if_the_initiator_does_not_reply() {
     let mut peer = Peer::logged_in(Config { nop_timeout: secs(3), ..Config::default() }, "");
-    // A connection with regular traffic is not pinged.
+    // A connection that keeps acknowledging statuses is not pinged.
     for _ in 0..10 {
-        peer.advance_time(Duration::from_millis(900));
+        peer.advance_time(Duration::from_millis(400));
         let command = peer.read_command(0);
         let tag = peer.run(&command);
         peer.good(tag);
@@ -288,11 +288,6 @@ fn idle_connection_is_pinged_and_then_closed_if_the_initiator_does_not_reply() {
         let nop = NopOut { initiator_task_tag: RESERVED_TAG, target_transfer_tag, ..peer.nop_out() };
         peer.send(nop.to_bhs(), &[]);
         peer.no_pdu();
-        peer.advance_time(Duration::from_millis(100));
-        peer.no_pdu();
-        peer.advance_time(Duration::from_millis(100));
-        let nop = NopOut { initiator_task_tag: RESERVED_TAG, ..nop };
-        peer.send(nop.to_bhs(), &[]);
     }
     // Any PDU from the initiator cancels the ping timeout.
     peer.advance_time(secs(1));

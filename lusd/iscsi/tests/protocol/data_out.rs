@@ -5,7 +5,9 @@ use std::time::Duration;
 use bytes::{BufMut, BytesMut};
 use lusd_iscsi::bhs::Opcode;
 use lusd_iscsi::pdu::{AsyncCode, AsyncMessage, DataOut as DataOutPdu, Reject, RejectReason, ScsiCommand};
-use lusd_iscsi::{CloseReason, Config, DataOut, DataOutFailure, Event, Response, Serial, TaskTag};
+use lusd_iscsi::{
+    CloseReason, Config, DataOut, DataOutFailure, Event, Response, Serial, TaskTag, TmfFunction, TmfResponse,
+};
 
 use crate::common::{self, Peer, encode, pattern, unsolicited};
 
@@ -558,19 +560,20 @@ fn write_accepted_with_deferred_r2ts_yields_its_data_at_once_if_all_of_it_is_imm
 }
 
 #[test]
-fn response_waits_for_the_last_unsolicited_data_and_is_dropped_by_an_abort() {
+fn response_waits_for_the_last_unsolicited_data_and_is_dropped_by_a_successful_abort() {
     for is_aborted in [false, true] {
         let mut peer = Peer::logged_in(Config::default(), UNSOLICITED_KEYS);
         let command = ScsiCommand { is_final: false, ..peer.write_command(1536) };
         let tag = peer.start(&command, &[0; 512]);
         peer.conn.respond(tag, Response { status: 0x28, ..Response::default() });
         peer.data_out(&unsolicited(&command, 0, 512, false), &[0; 512]);
-        if is_aborted {
-            let mut abort = peer.tmf(lusd_iscsi::TmfFunction::AbortTask);
-            abort.referenced_task_tag = command.initiator_task_tag;
-            peer.send(abort.to_bhs(), &[]);
-            peer.event();
-        }
+        let mut abort = peer.tmf(TmfFunction::AbortTask);
+        abort.referenced_task_tag = command.initiator_task_tag;
+        peer.send(abort.to_bhs(), &[]);
+        peer.event();
+        let result = if is_aborted { TmfResponse::FunctionComplete } else { TmfResponse::FunctionRejected };
+        peer.conn.tmf_response(abort.initiator_task_tag, result);
+        assert_eq!(peer.pdus().len(), 1);
         let last =
             common::encode(unsolicited(&command, 1, 1024, true).to_bhs(), &[], &[0; 512], peer.digests);
         peer.send_bytes(&last[..100]);

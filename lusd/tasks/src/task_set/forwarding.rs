@@ -203,14 +203,13 @@ impl Forwarding {
     }
 }
 
-/// Dates a command from a peer daemon by its header. On entry, `stamp` has the proof of the peer's own connection.
+/// Dates a command from a peer daemon by its header.
 #[cold]
 pub(super) fn apply_header(
     stamp: &mut TaskStamp,
     command: &ScsiCommand,
     cx: &TaskContext<'_, impl Transport>,
 ) {
-    stamp.arrived = stamp.proof.time;
     if let Some(header) = command.note.as_deref().map(ForwardHeader::from_note)
         && Check::ForwardedProof.is_on()
     {

@@ -109,7 +109,8 @@ impl Jobs {
         ));
     }
 
-    /// Starts an EXTENDED COPY between LUs that are mapped to this session. Returns false if there is no buffer memory for it.
+    /// Starts an EXTENDED COPY between LUs that are mapped to this session. Returns false if it is late, because it
+    /// cannot lock all of its blocks, or if there is no buffer memory for it.
     pub(super) fn start_copy(
         &mut self,
         task: &ScsiTask,
@@ -119,7 +120,9 @@ impl Jobs {
         cx: &TaskContext<'_, impl Transport>,
     ) -> bool {
         let ScsiTask { tag, lun, ref unit, stamp } = *task;
-        let Some(charge) = cx.memory.of(unit.data_pool()).try_charge_deferrable(CHUNK_BYTES) else {
+        let Some(charge) =
+            cx.memory.of(unit.data_pool()).try_charge_deferrable(CHUNK_BYTES).filter(|_| !cx.is_late(&stamp))
+        else {
             copy.record.end(Err(Fault::CopyAborted.into()));
             return false;
         };

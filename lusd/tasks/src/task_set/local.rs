@@ -193,8 +193,7 @@ impl Tasks {
             // their Data-Out.
             let is_receiving =
                 self.table.iter().any(|(_, task)| matches!(task, TaskState::WaitDataOut { .. }));
-            let since =
-                if self.forwarding.is_from_peer() { task.stamp.arrived } else { task.stamp.proof.time };
+            let since = if self.forwarding.is_from_peer() { cx.since } else { task.stamp.proof.time };
             let status = if is_receiving {
                 Status::TaskSetFull
             } else if unresponsive
@@ -568,7 +567,7 @@ impl Tasks {
             self.renew_proof(&mut request.entry, cx.now);
         }
         let stamp = request.entry;
-        let is_late = reply.writes && cx.is_late(&stamp);
+        let is_late = reply.writes && self.needs_verdict(&stamp, cx);
         let judge = |slot: &Slot| {
             if reply.writes && self.nexus.profile().abandons_whole_paths && !self.is_writer(slot, cx.service)
             {

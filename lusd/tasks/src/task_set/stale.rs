@@ -10,11 +10,11 @@ use std::time::Instant;
 use bytes::Bytes;
 use lusd_block::lu::Unit;
 use lusd_block::shard::inbox::Outcome;
-use lusd_block::stale::limits::{HEARTBEAT_TIMEOUT, usable_age};
+use lusd_block::stale::limits::{RECORD_DELAY, usable_age};
 use lusd_block::stale::{ALL_BLOCKS, Change, Check, Proof, UsedBy, Verdict, blocks_of, is_older};
 use lusd_block::work::TaskStamp;
 use lusd_sam::{TaskTag, Transport};
-use lusd_scsi::{Lun, Plan, Range, Status, Step, opcode};
+use lusd_scsi::{AccessState, Lun, Plan, Range, Status, Step, opcode};
 use smallvec::{SmallVec, smallvec};
 
 use super::Tasks;
@@ -61,7 +61,16 @@ impl Tasks {
     /// Returns true if the forwarder of a change may have reported it as ended, because their link was silent.
     #[inline]
     pub(super) fn is_released(&self, stamp: &TaskStamp, cx: &TaskContext<'_, impl Transport>) -> bool {
-        self.forwarding.is_from_peer() && cx.is_overdue(stamp.arrived) && Check::PeerLink.is_on()
+        self.forwarding.is_from_peer()
+            && cx.is_overdue(stamp.arrived.min(cx.since))
+            && Check::PeerLink.is_on()
+    }
+
+    /// Returns true if a change must lock its blocks from the start: it is late, or its forwarder may soon give it up.
+    #[inline]
+    pub(super) fn needs_verdict(&self, stamp: &TaskStamp, cx: &TaskContext<'_, impl Transport>) -> bool {
+        cx.is_late(stamp)
+            || self.forwarding.is_from_peer() && is_older(cx.since, usable_age(cx.stall_bound()), cx.now)
     }
 
     /// Judges a command that takes effect outside the gate, such as a reservation change or MODE SELECT. If it may start,
@@ -73,7 +82,10 @@ impl Tasks {
         plan: &Plan,
         cx: &TaskContext<'_, impl Transport>,
     ) -> Option<Outcome> {
-        let slot = self.luns.get_mapped(task.lun, &task.unit).filter(|_| task.unit.gate.is_serving())?;
+        let slot = self
+            .luns
+            .get_mapped(task.lun, &task.unit)
+            .filter(|_| task.unit.scsi.access() == AccessState::Serving)?;
         if plan.step.may_change() {
             self.renew_proof(&mut task.stamp, cx.now);
             // The command is judged again when its turn comes, so ask now if its proof would not last.
@@ -153,16 +165,17 @@ impl Tasks {
             self.table.hold(tag, TaskState::HeldForwarded(task));
             return None;
         }
-        // The owner cannot watch the host during a copy, so a copy always begins with a recent answer.
-        let needs_answer = task.is_asked || opcode::is_extended_copy(&task.command().cdb);
-        let lacks_answer = needs_answer && is_older(cx.since, usable_age(cx.stall_bound()), cx.now)
-            || task.is_asked && cx.since <= task.stamp.proof.time;
+        let lacks_answer = task.is_asked
+            && (cx.since <= task.stamp.proof.time
+                || is_older(cx.since, usable_age(cx.stall_bound()), cx.now));
         let must_wait =
             lacks_answer || self.would_overtake(tag, task.unit(), &task.stamp, || task.blocks(), cx);
         // The owner sees one session, and cannot order a late change with the commands of the other connections.
         let has_siblings = || self.nexus.membership().is_some_and(|member| !member.others(None).is_empty());
         if must_wait && cx.is_overdue(task.stamp.arrived)
-            || cx.is_late(&task.stamp) && task.may_change() && has_siblings()
+            || cx.is_late(&task.stamp)
+                && task.may_change()
+                && (opcode::is_extended_copy(&task.command().cdb) || has_siblings())
         {
             send_status(cx.proto, tag, Status::Busy, task.data().map_or(0, Bytes::len) as u64);
         } else if must_wait {
@@ -175,7 +188,7 @@ impl Tasks {
             if std::mem::take(&mut task.is_asked) {
                 // The owner found no use by this host up to the last attempt, except on a shard that was about to
                 // record one. The margin covers such a shard.
-                let checked = task.sent.checked_sub(HEARTBEAT_TIMEOUT / 4).unwrap_or(task.stamp.proof.time);
+                let checked = task.sent.checked_sub(RECORD_DELAY).unwrap_or(task.stamp.proof.time);
                 task.stamp.proof = Proof::confirmed(checked.min(cx.since).max(task.stamp.proof.time));
             }
             return Some(task);

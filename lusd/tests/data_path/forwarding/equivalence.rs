@@ -72,7 +72,12 @@ fn responses(at: usize, pause: Duration) -> Vec<Answer> {
         }
         let host = &mut hosts[turn];
         let command = example(row, &cluster.units[at]);
-        let answer = host.run(&command);
+        let mut answer = host.run(&command);
+        // A late copy is refused, because it cannot lock all of its blocks.
+        if !pause.is_zero() && row.name.starts_with("EXTENDED COPY") {
+            assert_eq!(answer.status, BUSY, "{}", row.name);
+            answer = host.run(&command);
+        }
         if row.name.starts_with("RESERVE") {
             host.run(&Command::new(&[0x17])).good();
         }
