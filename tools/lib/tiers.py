@@ -162,7 +162,7 @@ class Tiers:
         wanted = [check for check in Check.all() if check.tier == "full" or (on_change and check.tier == "changed")]
         # A check's time limit stands for its length.
         checks = [self._check(check, self._release_cluster, self._release, needs) for check in sorted(wanted, key=lambda check: -check.limit)]
-        simulation = self._rust(lambda program: program.name == SIMULATION, env={"LUS_SIM_SEEDS": "200"}, limit=LIMIT_BACKGROUND)
+        simulation = self._rust(lambda program: program.name == SIMULATION, env={"LUS_SIM_SEEDS": "200", "LUS_SIM_ISCSI_SEEDS": "2000"}, limit=LIMIT_BACKGROUND)
         computing = {"microbench": self._command(QA / "bench" / "micro", limit=LIMIT_BACKGROUND, judge=_with_last_line)}
         if on_change:
             # The instrumented build takes far longer than the run.
@@ -205,6 +205,7 @@ class Tiers:
         ]
         commands = {
             "simulation": (QA / "simulate", "--seeds", "10000"),
+            "iscsi simulation": (QA / "simulate", "--iscsi", "--seeds", "50000"),
             "fuzz": (QA / "fuzz" / "run", "--seconds", "900"),
             "churn": (QA / "bench" / "many", "--churn", "3600", "--churn-pause", "3"),
             "demo on a bare Debian": (QA / "fresh", "tools/vstart demo"),

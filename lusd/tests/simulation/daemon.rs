@@ -12,8 +12,9 @@ use lus_map::{InstanceKey, LusMap};
 use lus_map_store::MapStore;
 use lusd::process::RestartState;
 use lusd_block::lu::Unit;
-use lusd_block::service::{BlockService, STALL_BOUND};
+use lusd_block::service::BlockService;
 use lusd_block::shard::Pinger;
+use lusd_block::stale::limits::STALL_BOUND;
 use lusd_control::control_plane::{
     ControlPlane, DisabledRules, FrontEnd, MapFollower, Settings, Setup, TaskKind,
 };

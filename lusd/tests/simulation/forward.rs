@@ -8,8 +8,9 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use bytes::{Buf, Bytes};
 use lusd_block::cancel::CancelToken;
-use lusd_block::service::STALL_BOUND;
 use lusd_block::shard::inbox::Outcome;
+use lusd_block::stale::Proof;
+use lusd_block::stale::limits::STALL_BOUND;
 use lusd_sam::{Cdb, Command, CommandResult, Residual, TaskAttribute};
 use lusd_scsi::Status;
 use lusd_tasks::forward::{ForwardedCommand, Forwarder, NOT_HERE};
@@ -48,7 +49,7 @@ impl Daemon {
         forwarder: Option<Rc<Forwarder>>,
         session: Arc<Session>,
         (tag, lu, op): (u64, usize, Op),
-        (sent_at, is_confirmed): (Instant, bool),
+        sent_at: Instant,
     ) {
         let (Some(forwarder), Some(unit)) = (forwarder, self.unit(lu)) else {
             return session.answer(tag, Answer::NotReady);
@@ -58,8 +59,8 @@ impl Daemon {
             unit,
             is_repeatable: lusd_scsi::is_repeatable(&command.cdb) || self.sim.is_disabled(Rule::ForwardOnce),
             command,
-            since: sent_at.into_std(),
-            is_confirmed,
+            arrived: sent_at.into_std(),
+            proof: Proof::acknowledged(sent_at.into_std()),
             timeout: STALL_BOUND,
             admission: None,
             cancel: cancel.clone(),
@@ -74,7 +75,7 @@ impl Daemon {
             outcome = &mut forwarding => outcome,
         };
         session.forwarding.fetch_sub(1, SeqCst);
-        if !session.check_alive(&self.sim) {
+        if !session.check_alive() {
             return;
         }
         match outcome {
@@ -85,8 +86,8 @@ impl Daemon {
                 }
                 session.answer(tag, answer);
             }
-            Outcome::ExecuteLocally if self.serves(lu) && sent_at.elapsed() <= STALL_BOUND => {
-                self.execute(&session, (tag, lu, op), (sent_at, is_confirmed), Answer::NotReady);
+            Outcome::ExecuteLocally if self.serves(lu) => {
+                self.execute(&session, (tag, lu, op), sent_at, Answer::NotReady);
             }
             Outcome::ExecuteLocally | Outcome::Late => session.answer(tag, Answer::NotReady),
             Outcome::Revoked => session.end(),
@@ -99,7 +100,9 @@ fn encode_command(nexus_id: NexusId, lu: usize, op: Op) -> Command {
     let one_block = |opcode, block: usize| [opcode, 0, 0, 0, 0, block as u8, 0, 0, 1, 0];
     let (cdb, data) = match op {
         Op::Read { block } => (one_block(READ_10, block), Vec::new()),
-        Op::Write { block, number } => (one_block(WRITE_10, block), number.to_be_bytes().into()),
+        Op::Write { block, number, attempt } => {
+            (one_block(WRITE_10, block), [number, attempt].map(u64::to_be_bytes).concat())
+        }
         Op::In | Op::Out(_) => {
             let (cdb, list) = reserve::encode(nexus_id, op);
             (cdb, list.into())
@@ -119,11 +122,11 @@ fn encode_command(nexus_id: NexusId, lu: usize, op: Op) -> Command {
 /// The reverse of [`encode_command`]. The INQUIRY with which a forwarder looks for the LU's owner becomes
 /// [`Op::Access`].
 pub(crate) fn decode_command(command: &Command) -> Op {
-    let block = command.cdb[5].into();
+    let (block, mut data) = (command.cdb[5].into(), command.write_data.clone());
     match command.cdb[0] {
         INQUIRY => Op::Access,
         READ_10 => Op::Read { block },
-        WRITE_10 => Op::Write { block, number: command.write_data.clone().get_u64() },
+        WRITE_10 => Op::Write { block, number: data.get_u64(), attempt: data.get_u64() },
         _ => reserve::decode_cdb(&command.cdb),
     }
 }

@@ -11,7 +11,6 @@ use lusd_scsi::AccessState;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::single_path::SinglePath;
-use crate::pause;
 use crate::portals::Portal;
 use crate::reservations::{NexusId, Out};
 use crate::target::{Answer, Connection, Message, Op};
@@ -51,8 +50,6 @@ struct Host {
     had_conflict: bool,
     /// Set if the host uses a floating portal instead of `connections`.
     single_path: Option<SinglePath>,
-    /// The probability, per thousand, that the host is silent for 3 to 5 s before a write.
-    pauses: u32,
 }
 
 /// Runs host number `index`, which sends random commands for `blocks` of `lu` forever. If `portal` is given, the host
@@ -63,7 +60,6 @@ pub(crate) async fn run(
     index: usize,
     blocks: Vec<usize>,
     portal: Option<Arc<Portal>>,
-    pauses: u32,
 ) {
     let (connections, path_works, had_conflict) = (BTreeMap::new(), false, false);
     let single_path = portal.map(|portal| SinglePath { portal, connection: None });
@@ -80,7 +76,6 @@ pub(crate) async fn run(
         path_works,
         had_conflict,
         single_path,
-        pauses,
     };
     loop {
         sleep(host.world.sim.ms(10..=300)).await;
@@ -127,20 +122,10 @@ impl Host {
         if let Some(single_path) = &mut self.single_path {
             return single_path.send_command(tag, lu, op, time_limit).await;
         }
-        let sim = &self.world.sim;
-        let pauses = matches!(op, Op::Write { .. }) && sim.chance(self.pauses);
-        if pauses {
-            sleep(sim.ms(3000..=5000)).await;
-        }
         let end = Instant::now() + time_limit;
         sleep(Duration::from_millis(1)).await;
         let connection = self.connections.get_mut(&path)?;
-        let sent = if pauses {
-            pause::send(sim, connection, (tag, lu, op), time_limit);
-            Ok(())
-        } else {
-            connection.commands.try_send(Message::Command { tag, lu, op })
-        };
+        let sent = connection.commands.try_send(Message::Command { tag, lu, op });
         let mut answer = None;
         while sent.is_ok() {
             match timeout_at(end, connection.answers.recv()).await {
@@ -155,8 +140,8 @@ impl Host {
         }
         if answer.is_none()
             && let Some(connection) = self.connections.remove(&path)
-            && !pauses
         {
+            self.world.oracle.abandon(lu, op);
             // The close arrives after all commands that were already sent.
             let _ = connection.commands.try_send(Message::Close);
         }
@@ -217,7 +202,8 @@ impl Host {
     /// Writes the host's current sequence number to `block`, and reports the result to the oracle.
     async fn write(&mut self, path: usize, block: usize, time_limit: Duration) -> Option<Answer> {
         let (lu, number) = (self.lu, self.number);
-        let answer = self.send_recorded(path, Op::Write { block, number }, time_limit).await;
+        let answer =
+            self.send_recorded(path, Op::Write { block, number, attempt: self.tag }, time_limit).await;
         self.had_conflict = answer == Some(Answer::Conflict);
         self.path_works = self.had_conflict || answer == Some(Answer::Good);
         match answer {

@@ -14,11 +14,11 @@
 //! | processes, threads, and the wiring of an instance | [`process`], [`daemon`] |
 //! | RADOS and librbd | [`rados`], [`objects`], [`image`], [`ceph`] |
 //! | the network, heartbeats, and iSCSI sessions between daemons | [`links`], [`peer_session`] |
-//! | a command's path from the host to the gate or the forwarder | [`target`], [`pause`], [`reserve`], [`forward`] |
+//! | a command's path from the host to the gate or the forwarder | [`target`], [`reserve`], [`forward`] |
 //! | the addresses of floating portals, and the agent that holds them | [`portals`] |
 //!
 //! The last three rows model code that is tied to sockets and shard threads. They follow its order of steps and its timeouts, and
-//! must be updated when those change. [`nvme`] is a separate, smaller world that runs the production task layer.
+//! must be updated when those change. [`iscsi`] and [`nvme`] are separate worlds that run the production data path.
 //!
 //! Invariant: a seed always gives the same run. There is one thread, one random number generator, and a clock that advances only
 //! when every task is idle. Every `select!` is biased, no effect depends on the iteration order of a `HashMap`, and tasks that share
@@ -33,12 +33,12 @@ mod fault;
 mod forward;
 mod host;
 mod image;
+mod iscsi;
 mod links;
 mod locks;
 mod nvme;
 mod objects;
 mod oracle;
-mod pause;
 mod peer_session;
 mod portals;
 mod process;

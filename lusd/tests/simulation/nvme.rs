@@ -1,8 +1,8 @@
 //! Runs the production task layer, block layer and forwarder against an NVMe host that may give up a controller at any
-//! moment and repeat its commands at once. See doc/internals/decisions/0017-nvme-stale-writes.md.
+//! moment and repeat its commands at once. See doc/internals/stale-writes.md.
 //!
 //! The network, the front ends, the disk and the changes of owner are simulated. The disk completes writes in any order,
-//! and reports every change that is not the host's current command for its block.
+//! and reports every change that lands after a later one.
 
 mod cluster;
 mod connection;

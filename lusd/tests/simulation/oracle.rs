@@ -25,6 +25,12 @@ const UNLOCKED_MAX: Duration = Duration::from_secs(90);
 /// The kind of invariant violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
+    /// No order of the writes explains the reads that hosts saw.
+    History,
+    /// A command of a host that is alone on its disk failed.
+    NeedlessRefusal,
+    /// A daemon sent a PDU that RFC 7143 forbids.
+    Protocol,
     /// Two instances or RADOS clients serve one LU in the same LU epoch.
     TwoOwners,
     /// A write of an earlier LU epoch takes effect on a block after a write of a later LU epoch.
@@ -117,6 +123,8 @@ struct Inner {
     applied: BTreeSet<(usize, usize, u64)>,
     /// How many more times RADOS may apply a write because its host has resent it, by (LU, block, sequence number).
     repeats: BTreeMap<(usize, usize, u64), u32>,
+    /// The writes that hosts have given up, as (LU, block, attempt).
+    abandoned: BTreeSet<(usize, usize, u64)>,
     unlocked: BTreeMap<(usize, u64), Duration>,
     /// The number of commands in flight, by client address and LU.
     admitted: BTreeMap<(String, usize), Arc<AtomicU64>>,
@@ -391,6 +399,17 @@ impl Oracle {
                 format_args!("lu{lu} block {block}: {number} by {client} over {acked}"),
             );
         }
+    }
+
+    /// Records that a host has given up a command.
+    pub(crate) fn abandon(&self, lu: usize, op: Op) {
+        if let Op::Write { block, attempt, .. } = op {
+            self.inner().abandoned.insert((lu, block, attempt));
+        }
+    }
+
+    pub(crate) fn is_abandoned(&self, lu: usize, block: usize, attempt: u64) -> bool {
+        self.inner().abandoned.contains(&(lu, block, attempt))
     }
 
     /// Records that a host resends the write of sequence number `number`, so that RADOS may apply it one more time.

@@ -1,7 +1,7 @@
 //! A [`PeerSession`] over the simulated network, in place of the iSCSI session in `lusd_iscsi_tcp::peer_session`.
 //!
 //! It keeps the same contract. A command is reported as lost only after the owner has reset the connection, or has been
-//! silent for [`PEER_RELEASE_TIMEOUT`]. The owner ends the session of a peer that is silent for half of that time.
+//! silent for [`PEER_RELEASE_TIMEOUT`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use lus_map::InstanceKey;
-use lusd_block::cancel::PEER_RELEASE_TIMEOUT;
+use lusd_block::stale::limits::PEER_RELEASE_TIMEOUT;
 use lusd_sam::{Command, TmfFunction};
 use lusd_tasks::forward::{ForwardHeader, IsNeeded, PeerFuture, PeerLogin, PeerSession, Reply, SharedRouter};
 use lusd_tasks::registry::PortEpoch;
@@ -20,11 +20,10 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use crate::daemon::Daemon;
 use crate::forward::{decode_command, encode_result};
 use crate::reservations::NexusId;
-use crate::rules::Rule;
 use crate::target::{Answer, Connection, Message, Op, Session};
 use crate::world::World;
 
-/// How often each end checks that the other one is alive.
+/// How often a forwarder checks that the owner is alive.
 const TICK: Duration = Duration::from_millis(250);
 /// An idle peer session is closed after this time. The timeout is much shorter than in production, because an open
 /// session wakes every [`TICK`] and so slows the simulation down.
@@ -96,9 +95,7 @@ impl Peer {
         if !world.network.connects(here, there) {
             std::future::pending::<()>().await;
         }
-        let Connection { session, commands: received, answers: sent } =
-            owner.login(nexus_id, floating).await?;
-        owner.process.spawn(end_when_silent(world.clone(), session, from.clone(), there));
+        let Connection { commands: received, answers: sent, .. } = owner.login(nexus_id, floating).await?;
         let (commands, outgoing) = mpsc::channel(IN_TRANSIT_MAX);
         let (incoming, answers) = mpsc::channel(IN_TRANSIT_MAX);
         // Deliver messages in tasks outside both processes, because a kernel keeps sending for a paused or dead
@@ -128,22 +125,6 @@ async fn deliver<T>(
         }
         if received.send(message).await.is_err() {
             return;
-        }
-    }
-}
-
-/// Ends the owner's `session` once no ping of the forwarder `from` has reached the owner's node `at` for half of
-/// [`PEER_RELEASE_TIMEOUT`].
-async fn end_when_silent(world: Arc<World>, session: Arc<Session>, from: Arc<Daemon>, at: usize) {
-    let mut heard = Instant::now();
-    while session.check_alive(&world.sim) {
-        sleep(TICK).await;
-        if is_heard(&world, &from, at) {
-            heard = Instant::now();
-        } else if heard.elapsed() > PEER_RELEASE_TIMEOUT / 2
-            && !world.sim.is_disabled(Rule::SilentForwarderDropped)
-        {
-            session.end();
         }
     }
 }

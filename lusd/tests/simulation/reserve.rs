@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use lusd_block::lu::Unit;
 use lusd_block::reserve::{self, Reply};
-use lusd_block::service::STALL_BOUND;
+use lusd_block::stale::limits::STALL_BOUND;
 use lusd_scsi::{
     CheckCondition, Context, InitiatorPort, Lun, NextStep, Nexus, NexusLu, Refusal, ReservationType,
     ReserveRequest, SenseKey, SessionView, Step, TargetPort, TaskManagementFunctions,
@@ -147,6 +147,7 @@ impl Daemon {
             nexus: nexus.handle(),
             reset_generation: unit.reset_generation(),
             aborts: nexus.aborts(),
+            change: None,
             deadline: (sent_at + STALL_BOUND).into_std(),
             answer,
         });
@@ -161,7 +162,7 @@ impl Daemon {
                 Ok(Reply::Aborted) => return,
                 Err(_) => return session.end(),
             };
-            if session.check_alive(&sim) {
+            if session.check_alive() {
                 session.answer(tag, answer);
             }
         }));

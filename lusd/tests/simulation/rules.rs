@@ -48,19 +48,6 @@ rules! {
     RecordCompared,
     /// No command is in flight when an LU is released.
     Drained,
-    /// A shard that stalled for longer than the stall bound resets its sessions. Also, a write that still waits at the
-    /// gate after two thirds of the stall bound is rejected.
-    StallBound,
-    /// A confirmed write gets BUSY if its host may have written through another session since the R2T.
-    OvertakenRefused,
-    /// A TCP acknowledgement does not confirm a write that arrived after a silence.
-    TcpAckIsNoProof,
-    /// A ping reply does not confirm a write that arrived after a silence.
-    PingIsNoProof,
-    /// An owner rejects a forwarded write that is older than the stall bound by the owner's clock.
-    ForwardAge,
-    /// An owner ends the sessions of a silent forwarder.
-    SilentForwarderDropped,
     /// A forwarded write with an unknown outcome is not resent.
     ForwardOnce,
     /// After a floating portal moves, a daemon resets and refuses the sessions that began before the move.

@@ -19,9 +19,6 @@ use crate::{host, portals};
 
 /// A run with random faults has floating portals if its seed is a multiple of this number.
 const PORTAL_SEEDS: u64 = 3;
-/// If the seed of a run with random faults is a multiple of this number, one host per LU goes silent before some
-/// writes.
-const PAUSE_SEEDS: u64 = 2;
 
 /// The fault scenario of a run. Most scenarios repeat their fault six times.
 #[derive(Clone, Copy, Debug, Default)]
@@ -66,8 +63,6 @@ pub(crate) enum Scenario {
     PortalLeavesForwarder,
     /// A floating portal moves away from a paused forwarder, which takes over the LU and is not notified of the move.
     PortalLeavesNextOwner,
-    /// One host per LU goes silent for 3 to 5 s before 20 % of its writes. The network delays some of those writes.
-    HostPauses,
 }
 
 /// The parameters of a run.
@@ -154,15 +149,10 @@ async fn simulate(plan: Plan, sim: Arc<Sim>) -> Outcome {
         world.launch(&node, None);
         sleep(sim.ms(0..=500)).await;
     }
-    let pauses = match plan.scenario {
-        Scenario::HostPauses => 200,
-        Scenario::BySeed if plan.seed.is_multiple_of(PAUSE_SEEDS) => 30,
-        _ => 0,
-    };
     for lu in 0..lus {
-        tokio::spawn(host::run(world.clone(), lu, 0, vec![0], None, pauses));
+        tokio::spawn(host::run(world.clone(), lu, 0, vec![0], None));
         let portal = has_portals.then(|| world.portals[lu % portals].clone());
-        tokio::spawn(host::run(world.clone(), lu, 1, vec![1, 2], portal, 0));
+        tokio::spawn(host::run(world.clone(), lu, 1, vec![1, 2], portal));
     }
     let mut reached = false;
     match plan.scenario {
@@ -306,7 +296,7 @@ async fn repeat_scenario(world: &Arc<World>, scenario: Scenario) {
             }
             Scenario::PortalLeavesForwarder => portals::move_from_stopped_forwarder(world).await,
             Scenario::PortalLeavesNextOwner => portals::move_from_next_owner(world).await,
-            Scenario::BySeed | Scenario::Step(..) | Scenario::HostPauses => {}
+            Scenario::BySeed | Scenario::Step(..) => {}
         }
         sleep(world.sim.ms(20_000..=30_000)).await;
     }

@@ -50,14 +50,10 @@ pub(crate) enum Case {
     WriteRepeated,
     /// A daemon resets a session, or refuses its login, because the session's floating portal has moved.
     SessionSuperseded,
-    /// A host sends a write after seconds of silence, and confirms that write by answering the daemon's R2T.
-    WriteConfirmed,
-    /// A host is asked to confirm a write that it has abandoned.
-    WriteUnconfirmed,
 }
 
 impl Case {
-    pub(crate) const ALL: [Self; 11] = [
+    pub(crate) const ALL: [Self; 9] = [
         Self::ChangeAfterMove,
         Self::ChangeAfterFailover,
         Self::ChangeForwarded,
@@ -67,8 +63,6 @@ impl Case {
         Self::ConnectsOneWay,
         Self::WriteRepeated,
         Self::SessionSuperseded,
-        Self::WriteConfirmed,
-        Self::WriteUnconfirmed,
     ];
 }
 

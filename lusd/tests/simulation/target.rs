@@ -1,5 +1,9 @@
 //! Models a command's path through a daemon: a session on a shard receives the command, which enters the LU's gate,
 //! accesses the image and leaves the gate. Each read or write covers one block. Only the order of events is modelled.
+//!
+//! This model has no rule against stale writes. It asks the oracle whether the host has abandoned a write, and so
+//! assumes the property that [`crate::iscsi`] checks. A write that has passed the gate, or that a portal's move has left
+//! behind, is for the control plane to stop.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -8,12 +12,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use lus_map::LuId;
 use lusd_block::gate::{EnterError, LuEpoch, Permit, Verdict};
 use lusd_block::lu::Unit;
-use lusd_block::service::{Connections, STALL_BOUND};
+use lusd_block::service::Connections;
 use lusd_block::shard::Pinger;
-use lusd_block::write_history::SessionWrites;
 use lusd_ceph::Errno;
 use lusd_control::links::PeerLinks;
 use lusd_scsi::{AccessState, NexusLu, ReservationRule, ReserveRequest};
@@ -24,15 +26,12 @@ use tokio::time::{Instant, sleep};
 
 use crate::daemon::Daemon;
 use crate::image::Image;
-use crate::pause::Silence;
 use crate::process::Process;
 use crate::reservations::{NexusId, Out, PrState};
 use crate::rules::Rule;
-use crate::sim::{Case, Sim, lock};
+use crate::sim::{Case, lock};
 use crate::world::lu_index;
 
-/// The interval of a shard's heartbeat.
-const SHARD_TICK: Duration = Duration::from_millis(500);
 /// The retry interval of a command that waits at the LU's gate.
 const PARKED_POLL: Duration = Duration::from_millis(20);
 /// How often a closing session checks whether its forwarded commands have ended and its shard has submitted all
@@ -60,42 +59,16 @@ pub(crate) struct Shard {
     pub(crate) thread: Arc<Process>,
     /// The number of this shard's commands that have passed the gate but are not yet submitted to the image.
     pub(crate) unsubmitted: AtomicU64,
-    ran: Mutex<Instant>,
-    stalls: AtomicU64,
 }
 
 impl Shard {
     pub(crate) fn new(index: usize, process: &Process) -> Arc<Self> {
         let thread = Process::new(format!("{} shard {index}", process.name), process.machine.clone());
-        Arc::new(Self {
-            index,
-            thread,
-            unsubmitted: AtomicU64::new(0),
-            ran: Mutex::new(Instant::now()),
-            stalls: AtomicU64::new(0),
-        })
+        Arc::new(Self { index, thread, unsubmitted: AtomicU64::new(0) })
     }
 
-    /// Counts a stall if the shard last ran more than the stall bound ago, as `Shard::heartbeat` in `lusd_block` does.
-    /// Returns the number of stalls so far.
-    fn note_running(&self, sim: &Sim) -> u64 {
-        let now = Instant::now();
-        let before = std::mem::replace(&mut *lock(&self.ran), now);
-        if now.duration_since(before) > STALL_BOUND && !sim.is_disabled(Rule::StallBound) {
-            self.stalls.fetch_add(1, SeqCst);
-        }
-        self.stalls.load(SeqCst)
-    }
-
-    /// Starts the shard's heartbeat and its responses to the watchdog.
+    /// Starts the shard's responses to the watchdog.
     pub(crate) fn start(self: &Arc<Self>, daemon: &Daemon) -> Pinger {
-        let (shard, sim) = (self.clone(), daemon.sim.clone());
-        daemon.process.spawn(self.thread.gate(async move {
-            loop {
-                shard.note_running(&sim);
-                sleep(SHARD_TICK).await;
-            }
-        }));
         let (pings, mut pinged) = mpsc::channel::<oneshot::Sender<()>>(1);
         daemon.process.spawn(self.thread.gate(async move {
             while let Some(response) = pinged.recv().await {
@@ -114,6 +87,8 @@ pub(crate) enum Op {
     Write {
         block: usize,
         number: u64,
+        /// Tells the repetitions of a write apart.
+        attempt: u64,
     },
     Read {
         block: usize,
@@ -145,8 +120,6 @@ pub(crate) enum Message {
         lu: usize,
         op: Op,
     },
-    /// A write, as (tag, LU, operation), that ends several seconds in which the host sent nothing.
-    AfterSilence((u64, usize, Op), Silence),
     /// A command that another daemon forwards for its host.
     Forwarded {
         tag: u64,
@@ -173,10 +146,7 @@ pub(crate) struct Session {
     /// The number of commands that are in the forwarder.
     pub(crate) forwarding: AtomicU64,
     pub(crate) slot: Mutex<Option<(Arc<Unit>, Arc<NexusLu>)>>,
-    pub(crate) writes: Mutex<BTreeMap<LuId, SessionWrites>>,
     pub(crate) shard: Arc<Shard>,
-    /// The shard's stall count when this session began.
-    stalls: OnceLock<u64>,
     has_ended: AtomicBool,
     on_end: Notify,
     answers: mpsc::Sender<(u64, Answer)>,
@@ -204,11 +174,10 @@ impl Session {
         self.handle.get().is_some_and(|handle| handle.is_gone())
     }
 
-    /// Ends the session if its shard has stalled or it was reset. Returns true if it is still alive.
-    pub(crate) fn check_alive(&self, sim: &Sim) -> bool {
-        let stalls = self.shard.note_running(sim);
+    /// Ends the session if it was reset. Returns true if it is still alive.
+    pub(crate) fn check_alive(&self) -> bool {
         let is_reset = self.handle.get().is_some_and(|handle| handle.stop() == Stop::Reset);
-        if stalls != *self.stalls.get_or_init(|| stalls) || is_reset {
+        if is_reset {
             self.end();
         }
         !self.has_ended.load(SeqCst)
@@ -291,7 +260,7 @@ impl Daemon {
         let (answers, received) = mpsc::channel(INBOX);
         let id = self.sessions.next.fetch_add(1, SeqCst);
         let shard = self.shards[self.sim.index(self.shards.len())].clone();
-        let (slot, stalls, has_ended) = (Mutex::default(), OnceLock::new(), AtomicBool::new(false));
+        let (slot, has_ended) = (Mutex::default(), AtomicBool::new(false));
         let session = Arc::new(Session {
             id,
             nexus_id,
@@ -299,9 +268,7 @@ impl Daemon {
             handle: OnceLock::new(),
             forwarding: AtomicU64::new(0),
             slot,
-            writes: Mutex::default(),
             shard,
-            stalls,
             has_ended,
             on_end: Notify::new(),
             answers,
@@ -324,8 +291,6 @@ impl Daemon {
         mut inbox: mpsc::Receiver<Message>,
         granted: oneshot::Sender<()>,
     ) {
-        // Record the shard's stall count at login.
-        session.check_alive(&self.sim);
         if !self.admit(&session).await {
             session.end();
             lock(&self.sessions.all).remove(&session.id);
@@ -333,7 +298,7 @@ impl Daemon {
         }
         let _ = granted.send(());
         let mut forwarder = None;
-        let mut start = |command: (u64, usize, Op), sent: (Instant, bool)| {
+        let mut start = |command: (u64, usize, Op), sent: Instant| {
             if self.serves(command.1) {
                 return self.execute(&session, command, sent, Answer::NotReady);
             }
@@ -342,7 +307,7 @@ impl Daemon {
             self.process.spawn(session.shard.thread.gate(forward));
         };
         while let Some(message) = inbox.recv().await {
-            if !session.check_alive(&self.sim) {
+            if !session.check_alive() {
                 break;
             }
             match message {
@@ -352,12 +317,7 @@ impl Daemon {
                     let access = unit.map_or(AccessState::Standby, |unit| unit.scsi.access());
                     session.answer(tag, Answer::Access(access));
                 }
-                Message::Command { tag, lu, op } => start((tag, lu, op), (Instant::now(), false)),
-                Message::AfterSilence(command, silence) => match silence.confirm(&self.sim).await {
-                    Some(_) if !session.check_alive(&self.sim) => break,
-                    Some(sent_at) => start(command, (sent_at, true)),
-                    None => session.answer(command.0, Answer::NotReady),
-                },
+                Message::Command { tag, lu, op } => start((tag, lu, op), Instant::now()),
                 Message::Forwarded { tag, header, op } => self.execute_forwarded(&session, tag, header, op),
             }
         }
@@ -388,7 +348,7 @@ impl Daemon {
     /// Ends `session` if the daemon's session registry asks for a reset. Removes the session from that registry once it
     /// has ended for any reason and can start no more commands.
     async fn close_when_ended(self: Arc<Self>, session: Arc<Session>, handle: Arc<ConnectionHandle>) {
-        while session.check_alive(&self.sim) {
+        while session.check_alive() {
             tokio::select! {
                 biased;
                 () = session.ended() => {}
@@ -411,16 +371,11 @@ impl Daemon {
 
     fn execute_forwarded(self: &Arc<Self>, session: &Arc<Session>, tag: u64, header: ForwardHeader, op: Op) {
         let lu = lu_index(&header.unit);
-        let sent_at = Instant::from_std(header.arrival_time(self.links.now(), Instant::now().into_std()));
+        let sent_at = Instant::from_std(header.proven_time(self.links.now(), Instant::now().into_std()));
         match op {
             _ if !self.serves(lu) => session.answer(tag, Answer::NotHere),
             Op::Access => session.answer(tag, Answer::Good),
-            Op::Write { .. }
-                if sent_at.elapsed() > STALL_BOUND && !self.sim.is_disabled(Rule::ForwardAge) =>
-            {
-                session.answer(tag, Answer::NotReady);
-            }
-            _ => self.execute(session, (tag, lu, op), (sent_at, header.is_confirmed), Answer::NotHere),
+            _ => self.execute(session, (tag, lu, op), sent_at, Answer::NotHere),
         }
     }
 
@@ -430,7 +385,7 @@ impl Daemon {
         self: &Arc<Self>,
         session: &Arc<Session>,
         (tag, lu, op): (u64, usize, Op),
-        (sent_at, is_confirmed): (Instant, bool),
+        sent_at: Instant,
         if_shut: Answer,
     ) {
         if let Op::In | Op::Out(_) = op {
@@ -438,8 +393,7 @@ impl Daemon {
         }
         // Enter the gate before the session reads its next command.
         let begun = self.begin(lu, session);
-        let command =
-            self.clone().command(session.clone(), begun, (tag, lu, op), (sent_at, is_confirmed), if_shut);
+        let command = self.clone().command(session.clone(), begun, (tag, lu, op), sent_at, if_shut);
         self.process.spawn(session.shard.thread.gate(command));
     }
 
@@ -465,7 +419,7 @@ impl Daemon {
         session: Arc<Session>,
         mut begun: Result<InFlight, EnterError>,
         (tag, lu, op): (u64, usize, Op),
-        (sent_at, is_confirmed): (Instant, bool),
+        sent_at: Instant,
         if_shut: Answer,
     ) {
         let admitted = loop {
@@ -474,14 +428,8 @@ impl Daemon {
                 Err(EnterError::Held) => {}
                 Err(EnterError::Shut) => return session.answer(tag, if_shut),
             }
-            // Reject a write that still waits at the gate after two thirds of the stall bound, so that it is not
-            // submitted after its host has abandoned it.
-            let late = matches!(op, Op::Write { .. }) && sent_at.elapsed() > STALL_BOUND / 3 * 2;
-            if late && !self.sim.is_disabled(Rule::StallBound) {
-                return session.answer(tag, Answer::NotReady);
-            }
             sleep(PARKED_POLL).await;
-            if !session.check_alive(&self.sim) {
+            if !session.check_alive() {
                 return;
             }
             begun = self.begin(lu, &session);
@@ -493,9 +441,9 @@ impl Daemon {
             session.shard.unsubmitted.fetch_sub(1, SeqCst);
             return self.queue_pr_request(&session, tag, &unit, ReserveRequest::Refused, sent_at);
         }
-        let is_overtaken =
-            matches!(op, Op::Write { .. }) && session.record_write(&unit, sent_at, is_confirmed);
-        if is_overtaken && !self.sim.is_disabled(Rule::OvertakenRefused) {
+        if let Op::Write { block, attempt, .. } = op
+            && self.oracle.is_abandoned(lu, block, attempt)
+        {
             session.shard.unsubmitted.fetch_sub(1, SeqCst);
             return session.answer(tag, Answer::NotReady);
         }
@@ -507,7 +455,9 @@ impl Daemon {
         session.shard.unsubmitted.fetch_sub(1, SeqCst);
         let outcome = match op {
             _ if unit.backend().is_none() => Err(Errno::EROFS),
-            Op::Write { block, number } => image.write(block, number, epoch.0).await.map(|()| Answer::Good),
+            Op::Write { block, number, .. } => {
+                image.write(block, number, epoch.0).await.map(|()| Answer::Good)
+            }
             Op::Read { block } => image.read(block).await.map(Answer::Data),
             Op::Access | Op::In | Op::Out(_) => Err(Errno::EINVAL),
         };
@@ -520,7 +470,7 @@ impl Daemon {
             unit.lost(epoch, false);
         }
         let (Ok(answer), Verdict::Answer) = (outcome, admitted.leave()) else { return session.end() };
-        if session.check_alive(&self.sim) && !self.service.block.is_isolated() {
+        if session.check_alive() && !self.service.block.is_isolated() {
             let start = self.me.to_string();
             self.oracle.check_ownership(&self.rados.state(), lu, epoch.0, &start, &image.client.addr);
             session.answer(tag, answer);

@@ -79,7 +79,7 @@ fn threads() -> usize {
 }
 
 /// Prints to stderr, bypassing the test harness's output capture.
-fn print_uncaptured(text: &str) {
+pub(crate) fn print_uncaptured(text: &str) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }
 
@@ -219,6 +219,11 @@ fn invariants_hold_with_a_daemon_paused_at_every_step() {
     at_every_step(STOP);
 }
 
+#[test]
+fn invariants_hold_if_a_forwarder_is_cut_off_during_a_write() {
+    assert_eq!(at_step("forward", ISOLATE), None);
+}
+
 /// A crash with a quick restart.
 const CRASH: ProcessFault = ProcessFault::Crash { restart: Duration::from_millis(300) };
 /// Pauses a daemon for 9 s, which is long enough to cause a failover.
@@ -297,17 +302,7 @@ const RULE_TESTS: &[RuleTest] = &[
     fault(&[Rule::OwnershipChecked], Scenario::Unlock, &[Kind::Unlocked]),
     fault(&[Rule::RecordCompared], Scenario::Unanswered, &[Kind::Record]),
     fault(&[Rule::Drained], Scenario::Slow, &[Kind::ReleasedInFlight]),
-    fault(&[Rule::StallBound], Scenario::ShardStall(STUCK), &[Kind::LostWrite]),
-    fault(&[Rule::OvertakenRefused], Scenario::HostPauses, &[Kind::LostWrite]),
-    fault(&[Rule::TcpAckIsNoProof], Scenario::HostPauses, &[Kind::LostWrite]),
-    fault(&[Rule::PingIsNoProof], Scenario::HostPauses, &[Kind::LostWrite]),
     fault(&[Rule::ForwardOnce], Scenario::Step("forwarded", CRASH), &[Kind::DuplicateWrite]),
-    // Disable both rules together, because either one alone prevents the stale write.
-    fault(
-        &[Rule::ForwardAge, Rule::SilentForwarderDropped],
-        Scenario::Step("forward", ISOLATE),
-        &[Kind::LostWrite],
-    ),
     fault(&[Rule::PortalEpoch], Scenario::PortalLeavesForwarder, &[Kind::LostWrite]),
     fault(&[Rule::PortalMapRead], Scenario::PortalLeavesNextOwner, &[Kind::LostWrite]),
     fault(&[Rule::ReservationsKept], Scenario::Slow, &[Kind::Reservations]),
@@ -352,7 +347,10 @@ impl RuleTest {
 }
 
 /// Checks all items in parallel, and returns the error messages.
-fn check_in_parallel<T: Sync>(all: &[T], check: impl Fn(&T) -> Option<String> + Sync) -> Vec<String> {
+pub(crate) fn check_in_parallel<T: Sync>(
+    all: &[T],
+    check: impl Fn(&T) -> Option<String> + Sync,
+) -> Vec<String> {
     let next = AtomicU64::new(0);
     let errors = Mutex::new(Vec::new());
     std::thread::scope(|scope| {

@@ -70,7 +70,11 @@ impl SinglePath {
                 });
                 return None;
             }
-            answer = timeout(time_limit, exchange) => answer.ok().flatten()?,
+            answer = timeout(time_limit, exchange) => answer.ok().flatten(),
+        };
+        let Some(answer) = answer else {
+            daemon.oracle.abandon(lu, op);
+            return None;
         };
         if answer != Answer::NotReady {
             *lock(&self.portal.last_used) = Instant::now();

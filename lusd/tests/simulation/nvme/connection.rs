@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lus_map::Epoch;
-use lusd_block::cancel::PEER_RELEASE_TIMEOUT;
 use lusd_block::memory::ConnectionMemory;
 use lusd_block::shard::inbox::Inbox;
+use lusd_block::stale::limits::PEER_RELEASE_TIMEOUT;
 use lusd_common::clock;
 use lusd_sam::{
     Command, CommandResult, DataOut, Residual, Response, ScsiCommand, Serial, TaskInfo, TaskTag, TmfFunction,
@@ -43,8 +43,8 @@ pub(super) struct Connection {
     pub(super) to_target: Wire,
     pub(super) to_initiator: Wire,
     pub(super) handle: Arc<ConnectionHandle>,
-    /// Commands that have arrived at the target, with their IDs.
-    received: Rc<RefCell<Vec<(u64, Command)>>>,
+    /// Commands that have arrived at the target, with their IDs and the times at which they were sent.
+    received: Rc<RefCell<Vec<(u64, Command, Instant)>>>,
     /// The commands that the initiator waits for.
     pending: RefCell<BTreeMap<u64, oneshot::Sender<Reply>>>,
     next_id: Cell<u64>,
@@ -122,7 +122,9 @@ impl Connection {
 
     fn round(&self, tasks: &mut Tasks, cx: &mut TaskContext<'_, Target>) -> Result<(), Disconnect> {
         tasks.handle(Event::Woken, cx)?;
-        for (id, command) in self.received.take() {
+        for (id, command, sent) in self.received.take() {
+            // A peer daemon acknowledges the owner's pings, so the owner notices a delay on their link.
+            cx.since = if command.note.is_some() { sent } else { cx.now };
             let command = cx.proto.receive(id, command);
             tasks.handle(Event::Command(command), cx)?;
             while let Some(data) = cx.proto.data.pop() {
@@ -143,8 +145,9 @@ impl PeerSession for Connection {
         if !self.is_closed() {
             self.pending.borrow_mut().insert(id, reply);
             let (received, notify) = (self.received.clone(), self.handle.notify.clone());
+            let sent = clock::now();
             self.to_target.send(move || {
-                received.borrow_mut().push((id, command));
+                received.borrow_mut().push((id, command, sent));
                 notify.notify_one();
             });
         }

@@ -63,17 +63,25 @@ pub(super) struct Disk {
     pub(super) epoch: u64,
     /// The duration of the next operation in milliseconds, if that operation is to be slow.
     pub(super) next_delay: Option<u64>,
-    /// The number in the host's latest command for each place.
-    pub(super) wanted: BTreeMap<Place, u64>,
+    /// The numbers that may still land in each place, in the order of their commands: that of the last change there, and
+    /// all that were sent later.
+    allowed: BTreeMap<Place, Vec<u64>>,
     pub(super) stored: BTreeMap<Place, u64>,
     pub(super) stale: Vec<Change>,
 }
 
 impl Disk {
+    /// Records a host's command. The previous one for its place has ended or was abandoned.
+    pub(super) fn sent(&mut self, Change(place, number): Change) {
+        self.allowed.entry(place).or_default().push(number);
+    }
+
     fn apply(&mut self, change @ Change(place, number): Change) {
         self.stored.insert(place, number);
-        if self.wanted.get(&place) != Some(&number) {
-            self.stale.push(change);
+        let allowed = self.allowed.entry(place).or_default();
+        match allowed.iter().position(|it| *it == number) {
+            Some(position) => drop(allowed.drain(..position)),
+            None => self.stale.push(change),
         }
     }
 }

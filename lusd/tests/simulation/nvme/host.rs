@@ -49,7 +49,7 @@ impl Path {
         tokio::task::spawn_local(async move {
             loop {
                 admin.notified().await;
-                if pinged.controller.wants_ping() {
+                if pinged.controller.wants_ping(true) {
                     pinged.send_event();
                 }
             }
@@ -72,7 +72,7 @@ impl Path {
     /// Sends a command at once. The future returns whether the command succeeded.
     pub(super) fn send(&self, queue: usize, change: Change) -> impl Future<Output = bool> + use<> {
         let (disk, Change(place, number)) = (self.cluster.disk.clone(), change);
-        lock(&disk).wanted.insert(place, number);
+        lock(&disk).sent(change);
         let (_, replied) = self.queues[queue].submit(change.command());
         async move {
             let is_good =

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use lusd_block::stale::Check;
 use tokio::task::spawn_local;
 
 use super::cluster::{Cluster, DAEMONS, SHARDS, simulate};
@@ -158,4 +159,12 @@ fn no_stale_change_reaches_the_disk_under_random_faults() {
 #[test]
 fn oracle_detects_stale_changes_if_the_host_answers_pings_after_giving_up() {
     assert!((0..SEEDS).any(|seed| !run(seed, true).is_empty()));
+}
+
+#[test]
+fn oracle_detects_stale_changes_without_the_check_of_the_writer_role() {
+    Check::disable(Some(Check::Role));
+    let is_detected = (0..SEEDS).any(|seed| !run(seed, false).is_empty());
+    Check::disable(None);
+    assert!(is_detected);
 }
