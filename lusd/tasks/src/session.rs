@@ -42,6 +42,8 @@ pub struct Session {
     /// The negotiated maximum number of connections.
     max_connections: u16,
     members: RefCell<Vec<Member>>,
+    /// True once the session has had two connections at a time.
+    pub(crate) has_had_siblings: Cell<bool>,
     /// Per-LU nexus state, shared by all connections.
     nexuses: RefCell<Nexuses>,
     /// The LUNs and sizes last reported to the initiator.
@@ -258,6 +260,7 @@ impl Session {
             id,
             max_connections,
             members: RefCell::default(),
+            has_had_siblings: Cell::new(false),
             nexuses: RefCell::default(),
             seen: RefCell::default(),
             announced: RefCell::default(),
@@ -279,6 +282,7 @@ impl Session {
         }
         let member = Member { connection_id, handle: handle.clone(), mailbox: mailbox.clone() };
         self.members.borrow_mut().push(member);
+        self.has_had_siblings.update(|had| had || self.members.borrow().len() > 1);
         let inherited = self.nexuses.borrow().values().filter_map(|(_, nexus)| nexus.upgrade()).collect();
         Membership {
             session: self.clone(),

@@ -256,6 +256,7 @@ impl Tasks {
     /// Runs after all available input has been read: reserves buffer memory for waiting tasks, responds to completed
     /// tasks and starts those that are no longer blocked.
     fn finish_round(&mut self, cx: &mut TaskContext<'_, impl Transport>) -> Result<(), Lost> {
+        self.buffers.finish_round();
         self.charge_waiting(cx);
         self.outcomes(cx)?;
         if self.table.take_has_held() {

@@ -151,6 +151,8 @@ fn writes_that_time_out_waiting_for_memory_get_busy_and_the_command_behind_them_
     first.assert_stays_quiet();
     let r2t = first.r2ts.pop().expect("an R2T");
     let mut host = gateway.session_of(OTHER_HOST, "");
+    // The time without commands does not shorten the wait.
+    pass(SILENCE);
     let begun = clock::now();
     let writes: Vec<_> = (0..4)
         .map(|i| {

@@ -17,6 +17,8 @@ pub(super) struct BufferWaits {
     /// A command that could not be accepted for lack of memory, with its connection's proven time. The command is
     /// not in the task table, and the connection reads no further input until the command has been accepted.
     command: Option<(ScsiCommand, Instant)>,
+    /// When reading first paused for such a command, since the connection last caught up with its input.
+    paused_since: Option<Instant>,
     /// True while a task in the task table is waiting for memory.
     has_waiting_tasks: bool,
 }
@@ -42,6 +44,17 @@ impl BufferWaits {
     /// Returns true if `tag` is the command that could not be accepted yet for lack of buffer memory.
     pub(super) fn holds_command(&self, tag: TaskTag) -> bool {
         self.command().is_some_and(|command| command.tag == tag)
+    }
+
+    /// Returns since when a lack of memory has delayed the connection's input, which it does from `now` on at the latest.
+    pub(super) fn pause_input(&mut self, now: Instant) -> Instant {
+        *self.paused_since.get_or_insert(now)
+    }
+
+    /// Records the end of a round of reading.
+    #[inline]
+    pub(super) fn finish_round(&mut self) {
+        self.paused_since.take_if(|_| self.command.is_none());
     }
 
     /// Holds a command for which there is no buffer memory yet, to dispatch it again on the next wakeup.

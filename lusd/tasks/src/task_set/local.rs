@@ -198,7 +198,11 @@ impl Tasks {
                 Status::TaskSetFull
             } else if unresponsive
                 || cx.memory.uses_several_pools()
-                || is_older(since, input_pause_max(cx.stall_bound()), cx.now)
+                || is_older(
+                    since.max(self.buffers.pause_input(cx.now)),
+                    input_pause_max(cx.stall_bound()),
+                    cx.now,
+                )
             {
                 Status::Busy
             } else {
@@ -384,7 +388,7 @@ impl Tasks {
     /// Starts a reservation command or, without a `request`, persists the settings changed by MODE SELECT.
     fn start_reservation(
         &mut self,
-        task: ScsiTask,
+        mut task: ScsiTask,
         request: Option<ReserveRequest>,
         transfer_length: u64,
         cx: &mut TaskContext<'_, impl Transport>,
@@ -394,6 +398,10 @@ impl Tasks {
         };
         let changes_nothing = matches!(request, Some(ReserveRequest::Report(_) | ReserveRequest::Refused));
         let candidate = if changes_nothing { None } else { self.candidate(slot, cx.service) };
+        if self.forwarding.is_from_peer() && !changes_nothing {
+            // The queue cannot watch the link, so the request must start before the forwarder may give it up.
+            task.stamp.arrived = task.stamp.arrived.min(cx.since);
+        }
         // MODE SELECT has already taken effect.
         let change = (!changes_nothing && request.is_some()).then(|| self.change(slot, task.stamp.proof, cx));
         self.jobs.start_reservation(&task, slot, request, change, candidate, cx);

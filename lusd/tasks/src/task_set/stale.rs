@@ -171,7 +171,8 @@ impl Tasks {
         let must_wait =
             lacks_answer || self.would_overtake(tag, task.unit(), &task.stamp, || task.blocks(), cx);
         // The owner sees one session, and cannot order a late change with the commands of the other connections.
-        let has_siblings = || self.nexus.membership().is_some_and(|member| !member.others(None).is_empty());
+        let has_siblings =
+            || self.nexus.membership().is_some_and(|member| member.session.has_had_siblings.get());
         if must_wait && cx.is_overdue(task.stamp.arrived)
             || cx.is_late(&task.stamp)
                 && task.may_change()
