@@ -14,6 +14,7 @@ mod history;
 mod host;
 mod network;
 mod pdu;
+mod scenarios;
 mod session;
 mod tests;
 mod thread;

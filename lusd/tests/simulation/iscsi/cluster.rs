@@ -147,14 +147,15 @@ impl Cluster {
         (self.owner.get() + 1 + self.sim.index(DAEMONS - 1)) % DAEMONS
     }
 
-    pub(super) async fn hand_over(&self) {
+    /// Moves the LU to the daemon `to`, by default to any other.
+    pub(super) async fn hand_over(&self, to: Option<usize>) {
         let _placement = self.placement.lock().await;
         self.sim.note(|| "handover".into());
         let old = &self.daemons[self.owner.get()];
         old.unit.stop(AccessState::Standby).await;
         old.service.tasks.block.note_change();
         sleep(self.sim.ms(1..=100)).await;
-        self.take_over(self.successor());
+        self.take_over(to.unwrap_or_else(|| self.successor()));
     }
 
     /// Crashes or stops the owner, and lets another daemon take over. The old owner returns as a forwarder.

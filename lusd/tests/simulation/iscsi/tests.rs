@@ -4,18 +4,18 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use lusd_block::stale::Check;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::cluster::Cluster;
-use super::host::{Command, Host, Journal, Op, TIMEOUT_MIN};
-use super::network::Impairment;
-use super::session::Initiator;
+use super::host::Journal;
+use super::scenarios::Scenario;
 use super::{history, workload};
 use crate::oracle::{Kind, Violation};
 use crate::sim::Sim;
 use crate::tests::{check_in_parallel, env_number, print_uncaptured};
 
 const SEEDS: u64 = 100;
+const SEEDS_PER_SCENARIO: u64 = 6;
 /// Every seed that is a multiple of this number has a host that is alone on its disk.
 const LONE_HOST_SEEDS: u64 = 4;
 /// The maximum number of seeds tried until a disabled check causes a violation.
@@ -54,6 +54,20 @@ fn run(seed: u64, traced: bool) -> (Option<Violation>, Vec<String>) {
     }
 }
 
+/// A scenario, or `None` for random faults, and a seed.
+type Plan = (Option<Scenario>, u64);
+
+/// Returns the runs of all scenarios, and then `seeds` random ones.
+fn plans(seeds: u64) -> impl Iterator<Item = Plan> {
+    let scenarios = (0..SEEDS_PER_SCENARIO).flat_map(|seed| Scenario::ALL.map(|it| (Some(it), seed)));
+    scenarios.chain((0..seeds).map(|seed| (None, seed)))
+}
+
+fn violation((scenario, seed): Plan) -> Option<Violation> {
+    let Some(scenario) = scenario else { return run(seed, false).0 };
+    simulate(seed, false, |cluster, journal| scenario.run(seed as usize % 2, cluster, journal)).0
+}
+
 /// Runs `LUS_SIM_ISCSI_SEEDS` seeds, starting at `LUS_SIM_SEED`. A single seed prints its whole trace.
 #[test]
 fn hosts_see_a_valid_history_under_seeded_random_faults() {
@@ -76,19 +90,19 @@ fn same_seed_produces_the_same_trace() {
     }
 }
 
-/// Tries up to `LUS_SIM_SEARCH` seeds for each check. [`crate::nvme`] tests the writer role.
+/// Tries the scenarios and up to `LUS_SIM_SEARCH` seeds for each check. [`crate::nvme`] tests the writer role.
 #[test]
 fn every_disabled_check_causes_a_violation() {
     let seeds = env_number("LUS_SIM_SEARCH").unwrap_or(CHECK_SEEDS);
     let checks: Vec<_> = Check::ALL.iter().copied().filter(|check| *check != Check::Role).collect();
     let errors = check_in_parallel(&checks, |&check| {
         let kind = if check == Check::Alone { Kind::NeedlessRefusal } else { Kind::History };
-        for seed in 0..seeds {
+        for plan in plans(seeds) {
             Check::disable(Some(check));
-            let violation = run(seed, false).0.filter(|violation| violation.kind == kind);
+            let found = violation(plan).filter(|violation| violation.kind == kind);
             Check::disable(None);
-            if let Some(violation) = violation.filter(|_| run(seed, false).0.is_none()) {
-                print_uncaptured(&format!("{check:?}, seed {seed}: {violation}"));
+            if let Some(violation) = found.filter(|_| violation(plan).is_none()) {
+                print_uncaptured(&format!("{check:?}, {plan:?}: {violation}"));
                 return None;
             }
         }
@@ -97,30 +111,9 @@ fn every_disabled_check_causes_a_violation() {
     assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
 
-const OPERATING_SYSTEM: Initiator = Initiator {
-    is_synchronous: false,
-    answers_pings: true,
-    acknowledges_early: false,
-    immediate_data: true,
-    initial_r2t: false,
-};
-
 #[test]
-fn write_that_trickles_in_does_not_overwrite_newer_data() {
-    let violations = [[0, 1], [1, 0]].map(|daemons| {
-        let scenario = async |cluster, journal| {
-            let host = Host::new(0, &cluster, &journal, OPERATING_SYSTEM, &daemons);
-            let (write, duration) = (Command::patient(Op::Write, 0..1), Duration::from_secs(18));
-            assert!(host.execute(0, &write).await);
-            let trickle = Duration::from_millis(1500);
-            host.paths[0].links[0].impair(Impairment { duration, trickle, ..Impairment::default() });
-            assert!(!host.execute(0, &Command { timeout: TIMEOUT_MIN, ..write.clone() }).await);
-            sleep(TIMEOUT_MIN).await;
-            assert!(host.execute(1, &write).await);
-            sleep(duration).await;
-            assert!(host.execute(1, &Command::patient(Op::Read, 0..1)).await);
-        };
-        simulate(0, false, scenario).0.map(|violation| violation.to_string())
-    });
-    assert_eq!(violations, [None, None], "through the owner, and through a forwarder");
+fn hosts_see_a_valid_history_in_the_scenarios() {
+    let errors: Vec<_> =
+        plans(0).filter_map(|plan| Some(format!("{plan:?}: {}", violation(plan)?))).collect();
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
 }

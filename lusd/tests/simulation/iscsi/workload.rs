@@ -54,7 +54,7 @@ pub(super) async fn lone_host(cluster: Rc<Cluster>, journal: Rc<Journal>) {
     workload.insist(0, 0, Op::Read).await;
     for _ in 0..EPISODES {
         while sim.chance(400) {
-            workload.spawn(sim.ms(0..=8000), async |it| it.cluster.hand_over().await);
+            workload.spawn(sim.ms(0..=8000), async |it| it.cluster.hand_over(None).await);
         }
         sleep(sim.ms(0..=pick(sim, &[10, 4000, 8000, 20_000]))).await;
         if sim.chance(600) {
@@ -250,7 +250,7 @@ impl Workload {
             });
         }
         while sim.chance(250) {
-            self.spawn(sim.ms(0..=10_000), async |it| it.cluster.hand_over().await);
+            self.spawn(sim.ms(0..=10_000), async |it| it.cluster.hand_over(None).await);
         }
         if sim.chance(120) {
             self.spawn(sim.ms(0..=8000), async |it| it.cluster.fail_over().await);
