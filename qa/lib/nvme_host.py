@@ -150,9 +150,9 @@ class Controller:
     def _identify(self, cns: int, nsid: int) -> bytes:
         return self.admin.execute(IDENTIFY, nsid, (cns,), length=4096)[2]
 
-    def execute(self, opcode: int, nsid: int, dwords: tuple[int, ...] = (), data: bytes = b"", length: int = 0) -> tuple[int, bytes]:
+    def execute(self, opcode: int, nsid: int, dwords: tuple[int, ...] = (), data: bytes = b"", length: int = 0, retry_s: int = TIMEOUT_S) -> tuple[int, bytes]:
         """Runs an I/O command and returns its status and data. Like Linux, renews its event request and retries path errors."""
-        deadline = time.monotonic() + TIMEOUT_S
+        deadline = time.monotonic() + retry_s
         while True:
             self.io.send(opcode, nsid, dwords, data, length)
             while self.admin.socket in select.select([self.admin.socket, self.io.socket], [], [], TIMEOUT_S)[0]:

@@ -39,6 +39,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "partitions": ({"nftables": "nft"},),
     "placement": (packages.BUILD,),
     "portal-networks": ({"nftables": "nft"},),
+    "refused-write": (packages.VM,),
     "rpm": (*_SYSTEM, _named("rpmlint")),
     "site": (packages.MIRROR,),
     "two-daemons": (packages.BUILD,),

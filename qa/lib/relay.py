@@ -11,15 +11,16 @@ class Relay:
 
     KEPT = 1 << 16  # bytes kept of each direction; logins are far shorter
 
-    def __init__(self, portal):
+    def __init__(self, portal, address="127.0.0.1"):
+        self.address = address
         self.there = portal.rsplit(":", 1)
         self.said = {"initiator": bytearray(), "target": bytearray()}
         self.ends = []
         self._listen(0)
-        self.portal = f"127.0.0.1:{self.listener.getsockname()[1]}"
+        self.portal = f"{address}:{self.listener.getsockname()[1]}"
 
     def _listen(self, port):
-        self.listener = socket.create_server(("127.0.0.1", port))
+        self.listener = socket.create_server((self.address, port))
         threading.Thread(target=self._accept, args=(self.listener,), daemon=True).start()
 
     def _accept(self, listener):

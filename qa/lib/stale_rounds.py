@@ -60,10 +60,10 @@ class Rounds:
             wrong = [f"{where}: {self._amiss(counts)}" for where, counts in found.items() if self._amiss(counts)]
             if wrong:
                 raise Broken(f"round {number}: an old write came after newer data: {'; '.join(wrong)}")
-            if (held["late_good"] and not allows_late_good) or not held["ended"]:
+            if (held["late_good"] and not allows_late_good) or not (held["ended"] or held["late_good"] + held["late_refused"] == held["inside"]):
                 raise Broken(f"round {number}: the old session was answered with GOOD {held['late_good']} times after its writes were given up, and ended with {held['ended']}")
             self.gateway.fenced()
-            self.say(f"round {number}: {held['inside']} writes were inside; newer data stands in all {held['blocks']} blocks; {held['ended']}")
+            self.say(f"round {number}: {held['inside']} writes were inside; newer data stands in all {held['blocks']} blocks; {held['ended'] or 'each was answered'}")
             inside += held["inside"]
         self.say(f"{count} times {kind}: {inside} writes were inside, newer data stands")
         return inside

@@ -3,6 +3,7 @@ Boot a diskless machine from a LUS disk
 """
 
 import contextlib
+import functools
 import hashlib
 import ipaddress
 import logging
@@ -11,7 +12,7 @@ import random
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from teuthology.exceptions import ConfigError
@@ -19,11 +20,14 @@ from teuthology.exceptions import ConfigError
 from tasks import lusd
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "lib"))
+import cdbs  # noqa: E402
 import faults  # noqa: E402
+import late_write  # noqa: E402
 import qa  # noqa: E402
 import remote_client  # noqa: E402
 from portals import floating  # noqa: E402
 from san_boot import console, disks, firmware  # noqa: E402
+from slow_relay import SlowRelay  # noqa: E402
 from vm import tap  # noqa: E402
 
 log = logging.getLogger(__name__)
@@ -37,6 +41,7 @@ TEMPLATE, CLONE = "rbd/qa-boot-template", "rbd/qa-boot"
 ROUNDS = (("a", 5), ("b", 5), ("b", 16))
 FILES = {f"file{number}": random.Random(number).randbytes(256 << 10) for number in range(len(ROUNDS))}
 READ_PAUSE_S = 4
+OTHER_HOST = "iqn.2026-11.io.lus.qa:reader"
 GRUB_PROMPT, SHELL_PROMPT = "grub> ", "# "
 RECORDS_PER_STEP = 10
 
@@ -54,7 +59,8 @@ def task(ctx: Any, config: Any) -> None:
         client: client.0    where `lus` and `rbd` run
         kind: ipxe
             ipxe            iPXE under a BIOS starts GRUB, which writes and reads after pauses and
-                            after a move of the disk
+                            after a move of the disk. It boots again through a relay that
+                            delays writes: one that LUS refuses must not pass for a success
             edk2            the same with the UEFI firmware's own initiator
             linux           iPXE and GRUB start Debian, which takes the disk over through the iBFT.
                             It writes while the daemon with portal and disk is restarted, then killed
@@ -79,10 +85,22 @@ def task(ctx: Any, config: Any) -> None:
         login = firmware.Login(network.mac, own, ipaddress.IPv4Address(address), port, HOST, HOST_SECRET, TARGET, TARGET_SECRET)
         with console.running(FIRMWARE[kind](login, folder), network, pathlib.Path(ctx.archive) / "console.log") as guest:
             written = _use_linux(guest, daemons, address) if kind == "linux" else _use_grub(guest, daemons)
-        _rbd(remote, "export", CLONE, str(disk))
-        text = disks.ext4_file(disk, "/records") if kind == "linux" else disks.fat_file(disk, "grubenv")
-        stored = [line for line in text.splitlines() if not line.startswith("#")]
+        if kind != "linux":
+            bridge = own.network[1]
+            relay = stack.enter_context(SlowRelay(portal, str(bridge)))
+            login = firmware.Login(network.mac, own, bridge, int(relay.portal.rpartition(":")[2]), HOST, HOST_SECRET, TARGET, TARGET_SECRET)
+            with console.running(FIRMWARE[kind](login, folder), network, pathlib.Path(ctx.archive) / "console-late.log") as guest:
+                written += _write_late(guest, daemons, relay, functools.partial(_saved_lines, remote, disk, kind))
+        stored = _saved_lines(remote, disk, kind)
         qa.require(stored == written, f"the machine wrote {written}, but the image has {stored}")
+
+
+def _saved_lines(remote: Any, disk: pathlib.Path, kind: str) -> list[str]:
+    """Exports the image to `disk`, and returns the lines that the machine has written."""
+    disk.unlink(missing_ok=True)
+    _rbd(remote, "export", CLONE, str(disk))
+    text = disks.ext4_file(disk, "/records") if kind == "linux" else disks.fat_file(disk, "grubenv")
+    return [line for line in text.splitlines() if not line.startswith("#")]
 
 
 def _use_grub(guest: console.Console, daemons: Any) -> list[str]:
@@ -100,6 +118,36 @@ def _use_grub(guest: console.Console, daemons: Any) -> list[str]:
         time.sleep(READ_PAUSE_S)
         said = guest.run(f"sha256sum /{name}", GRUB_PROMPT)
         qa.require(hashlib.sha256(data).hexdigest() in said, f"GRUB read wrong data: {said}")
+    return written
+
+
+def _write_late(guest: console.Console, daemons: Any, relay: SlowRelay, saved_lines: Callable[[], list[str]]) -> list[str]:
+    """The relay delays GRUB's writes while another session reads the disk. Returns the lines that GRUB has saved."""
+
+    def save(name: str, host: str, login: str) -> str:
+        line = f"{name}=late"
+        guest.run(f"set {line}; list_env", GRUB_PROMPT)
+        reader = cdbs.Host(f"iscsi://{login}{daemons.portal('b')}/{TARGET}/0", host)
+        try:
+            reader.attentions()
+            outcome = late_write.run(
+                relay,
+                line.encode(),
+                write=lambda: "error" not in guest.run(f"save_env {name}", GRUB_PROMPT),
+                read=lambda: reader.expect("good", cdbs.read(0), cdbs.BLOCK),
+                is_stored=lambda: line in saved_lines(),
+                is_own_host=host == HOST,
+            )
+        finally:
+            reader.end()
+        log.info("the late write %s, after a read of %s: %s", name, host, outcome)
+        return line
+
+    guest.expect(GRUB_PROMPT)
+    written = []
+    for via, owner in (("forwarded", "b"), ("local", "a")):
+        _move_disk(daemons, owner)
+        written += [save(f"{via}1", OTHER_HOST, ""), save(f"{via}2", HOST, f"{HOST}%{HOST_SECRET}@")]
     return written
 
 
@@ -166,6 +214,8 @@ def _mapped_clone(remote: Any, disk: pathlib.Path) -> Iterator[None]:
             ("host", "auth", "set", TARGET, HOST, "--mutual", "-i", str(secrets)),
             # After an earlier task of the job, LUN 0 is still reserved for the machine that was switched off.
             ("lun", "map", TARGET, CLONE, "--host", HOST, "--lun", "0", "--yes-i-really-mean-it"),
+            ("host", "add", TARGET, OTHER_HOST),
+            ("lun", "map", TARGET, CLONE, "--host", OTHER_HOST, "--lun", "0", "--yes-i-really-mean-it"),
         ):
             remote_client.lus(remote, *words)
         yield

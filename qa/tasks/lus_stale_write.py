@@ -50,7 +50,7 @@ def task(ctx, config):
     LUs over; let the old one go on: the newer data must stand.
 
     The client (qa/clients/stale.c, compiled on the client's machine) holds the old
-    connection all the while: it must end, without an answer of GOOD. What stands is read
+    connection all the while: it must end, or each write must be refused. What stands is read
     through the new daemon and by `rbd export`. The RADOS client by which the old daemon
     held each LU must be on the blocklist, for years. First it is proved that an old write
     would be found: one is planted. No daemon is moved to meanwhile (`lus set nomove`).

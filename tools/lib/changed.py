@@ -18,7 +18,7 @@ OWNERSHIP = (
     *("qa two-daemons", "qa restart", "qa many-lus", "qa dead-data", "qa full-osd", "qa images", "qa keys", "qa rights", *PATHS),
     *("qa group-snapshots", "qa snapshot-retention", "suite failover", "suite stale-write", "suite upgrade"),
 )
-STALE_WRITES = ("whole simulation", "suite stale-write", "suite nvme", "suite boot", "suite upgrade", "qa paused-host")
+STALE_WRITES = ("whole simulation", "suite stale-write", "suite nvme", "suite boot", "suite upgrade", "qa paused-host", "qa slow-path", "qa refused-write")
 NATIVE = ("qa native-*", "suite clients", "suite thrash", "suite admin-model")
 PACKAGES = ("qa packages", "qa rpm", "qa ansible")
 MONITORING = ("qa daemon", "qa health*", "qa report")
@@ -35,6 +35,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/lib/san_boot/*", "qa/tasks/lus_boot.py"), ("suite boot",)),
     (("qa/lib/nvme_linux/*", "qa/tasks/lus_nvme.py"), ("suite nvme", "suite thrash", "suite upgrade")),
     (("qa/lib/mixed_versions.py", "qa/lib/build-released"), ("suite upgrade",)),
+    (("qa/lib/slow_relay.py", "qa/lib/late_write.py"), ("qa slow-path", "qa refused-write", "suite boot")),
     (("qa/lib/test_cu.py",), ("suite conformance",)),
     (("qa/lib/health_checks/health_scenarios.py", "qa/clients/fast_clock.c"), ("qa health-*", *PATHS)),
     (("qa/lib/admin.py", "qa/clients/hang_open.c"), ("qa operations", "qa quarantine", *PATHS)),
@@ -74,7 +75,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("tools/lus/src/lu/*", "tools/lus/src/lu.rs"), (*ADMIN, "qa images", "qa api", "qa site", "qa full-osd", "qa released")),
     (("tools/lus/src/cluster/*",), (*LUS_COMMAND, "qa images", "qa full-osd")),
     (("tools/lus/*",), LUS_COMMAND),
-    (("qa/lib/nvme_host.py",), ("qa nvme-admin", "qa import-nvmeof", "qa released")),
+    (("qa/lib/nvme_host.py",), ("qa nvme-admin", "qa import-nvmeof", "qa released", "qa slow-path")),
     (("lusd/nvme/*",), ("fuzz", "qa import-nvmeof", "suite nvme", "suite thrash")),
     (("lusd/nvme-tcp/*",), ("qa nvme-admin", "qa import-nvmeof", "suite nvme", "suite thrash", *MONITORING)),
     (("lusd/iscsi/*", "lusd/sam/*", "lusd/scsi/*"), (*DATA_PATH, "whole simulation", "fuzz", "qa paused-host", "suite auth", "suite boot", "suite kernel", "suite multipath")),
@@ -103,7 +104,7 @@ WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("tools/lus/src/daemons/daemon/auth*",), ("qa keys",)),
     (("tools/lus/src/daemons/portal*",), ("qa portal-networks",)),
     (("tools/lus/spec/src/*", "tools/lus/src/config/spec*"), ("qa released",)),
-    (("qa/lib/admin_model/initiator.py", "qa/lib/admin_model/nvme_host.py", "qa/clients/session.c"), ("suite upgrade",)),
+    (("qa/lib/admin_model/initiator.py", "qa/lib/admin_model/nvme_host.py", "qa/clients/session.c"), ("suite upgrade", "qa slow-path", "qa refused-write")),
 )
 
 
