@@ -344,6 +344,7 @@ impl Tasks {
         };
         // The memory already reserved covers either the write data or the read buffer. A compare command needs both.
         let missing = if data.is_empty() { missing.saturating_sub(edtl as usize) } else { missing };
+        self.order.register(&command, &unit, self.nexus.membership());
         let task = ScsiTask { tag, lun, unit, stamp };
         if missing > 0 {
             self.buffers.note_missing(missing);
