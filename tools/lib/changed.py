@@ -78,7 +78,10 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/lib/nvme_host.py",), ("qa nvme-admin", "qa import-nvmeof", "qa released", "qa slow-path")),
     (("lusd/nvme/*",), ("fuzz", "qa import-nvmeof", "suite nvme", "suite thrash")),
     (("lusd/nvme-tcp/*",), ("qa nvme-admin", "qa import-nvmeof", "suite nvme", "suite thrash", *MONITORING)),
-    (("lusd/iscsi/*", "lusd/sam/*", "lusd/scsi/*"), (*DATA_PATH, "whole simulation", "fuzz", "qa paused-host", "suite auth", "suite boot", "suite kernel", "suite multipath")),
+    (
+        ("lusd/iscsi/*", "lusd/sam/*", "lusd/scsi/*"),
+        (*DATA_PATH, "whole simulation", "fuzz", "qa paused-host", "suite auth", "suite boot", "suite kernel", "suite multipath"),
+    ),
     (("lusd/tcp/*", "lusd/iscsi-tcp/*", "lusd/tasks/*"),
      (*DATA_PATH, "whole simulation", "qa paused-host", "suite auth", "suite boot", "suite multipath", "suite thrash", *MONITORING, *PATHS)),
     (("lusd/control/src/owner*", "lusd/control/src/rados*", "lusd/peer/*", "lusd/raft/*"), (*OWNERSHIP, "qa health-*")),
