@@ -354,6 +354,8 @@ impl CompleteReads for Shard {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]

@@ -124,10 +124,10 @@ mod tests {
         let entry = TaskStamp {
             reset_generation: 0,
             aborts: 0,
-            last_heard: now,
+            arrived: now,
             begun: now,
             for_data_us: 0,
-            is_confirmed: false,
+            proof: crate::stale::Proof::acknowledged(now),
         };
         let listed = JobInfo { unit, inbox, entry, operation: "erase", range: None, stop: stop.clone() };
         let shown = shard.register_job(listed);

@@ -454,14 +454,14 @@ mod tests {
         let entry = TaskStamp {
             reset_generation: 0,
             aborts: 0,
-            last_heard: now,
+            arrived: now,
             begun: now,
             for_data_us: 0,
-            is_confirmed: false,
+            proof: crate::stale::Proof::acknowledged(now),
         };
         let work = Work { op, data: Bytes::from_static(&[7; 512]) };
         let request = Request { work, charge: None, entry };
-        let enter = || shard.enter(&unit, &request, &Arc::default(), |_| None);
+        let enter = || shard.enter(&unit, &request, &Arc::default(), false, |_| None);
         unit.scsi.begin_operation(Operation::Sanitizing(0)).unwrap();
         match enter() {
             Err(Started::Done(Outcome::Check(check))) => {

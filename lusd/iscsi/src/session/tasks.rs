@@ -324,6 +324,7 @@ mod tests {
             read: false,
             write: false,
             is_final: true,
+            awaits_unsolicited: false,
             expected_data_transfer_length: 0,
             bidi_read_length: None,
             r2t_sn: Serial(0),
