@@ -20,7 +20,6 @@ import sys
 import time
 
 import c_sources
-import prerequisites
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 QA = ROOT / "qa"
@@ -55,7 +54,9 @@ def say(text):
 
 def run_check(body):
     """Runs `body()`, turns its end into the exit code of a check, and never leaves a process of ours behind."""
-    if not {"-h", "--help"} & set(sys.argv):
+    if (ROOT / "tools" / "lib").is_dir() and not {"-h", "--help"} & set(sys.argv):
+        import prerequisites  # needs tools/lib, which the nodes of a suite do not get
+
         prerequisites.ensure(sys.argv[0])
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     try:
