@@ -145,6 +145,7 @@ fn writes_that_time_out_waiting_for_memory_get_busy_and_the_command_behind_them_
         limits.buffers.connection = 128 * KIB;
     });
     let (gateway, _) = Gateway::with_ram(limits, 2);
+    pass(MOMENT);
     let mut first = gateway.session();
     first.answers_r2t = false;
     let held = first.submit(&Command::write(0, &pattern(1, 128 * KIB)));
