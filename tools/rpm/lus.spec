@@ -14,7 +14,7 @@
 Name:           lus
 Version:        %{lus_version}
 Release:        1
-Summary:        Admin command for the LUS iSCSI and NVMe/TCP gateways
+Summary:        Admin command for iSCSI and NVMe/TCP gateways to Ceph
 License:        Apache-2.0
 Group:          System/Filesystems
 Packager:       %{lus_packager}
