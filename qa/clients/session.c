@@ -3,6 +3,7 @@
  *     session URL INITIATOR
  *
  * It logs in and prints a response with status 0, or exits with EXIT_LOST and the reason on stderr. Then it answers each request with one response.
+ * Requests may overlap: a response has the tag of its request.
  * At the end of its input it logs out. If the connection ends, it exits with EXIT_LOST. Numbers are in the machine's byte order. */
 #include <errno.h>
 #include <poll.h>
@@ -19,13 +20,19 @@
 
 /* Followed by `write_size` bytes. */
 struct request {
-	uint32_t lun, cdb_size, write_size, read_size;
+	uint32_t tag, lun, cdb_size, write_size, read_size;
 	unsigned char cdb[16];
 };
 
 /* Followed by `size` bytes. */
 struct response {
-	uint32_t status, sense_key, asc_ascq, size;
+	uint32_t tag, status, sense_key, asc_ascq, size;
+};
+
+/* A request in flight, and the data that it writes. */
+struct command {
+	uint32_t tag;
+	unsigned char data[];
 };
 
 static bool read_all(void *buffer, size_t size)
@@ -66,29 +73,43 @@ static void await_input(struct iscsi_context *iscsi)
 	}
 }
 
-static void execute(struct iscsi_context *iscsi, struct request *request, unsigned char *buffer)
+static void complete(struct iscsi_context *iscsi, int status, void *command_data, void *private_data)
 {
-	struct iscsi_data out = { .size = request->write_size, .data = buffer };
-	int direction = request->write_size > 0 ? SCSI_XFER_WRITE : request->read_size > 0 ? SCSI_XFER_READ : SCSI_XFER_NONE;
-	struct scsi_task *task = scsi_create_task((int)request->cdb_size, request->cdb, direction, (int)(request->write_size + request->read_size));
+	struct scsi_task *task = command_data;
+	struct command *command = private_data;
 
-	if (task == NULL)
-		die(EXIT_USAGE, "out of memory");
-	if (iscsi_scsi_command_sync(iscsi, (int)request->lun, task, out.size > 0 ? &out : NULL) == NULL || task->status >= (int)SCSI_STATUS_CANCELLED)
+	if (status >= (int)SCSI_STATUS_CANCELLED)
 		die(EXIT_LOST, "%s", iscsi_get_error(iscsi));
 	struct response response = {
-		.status = (uint32_t)task->status,
+		.tag = command->tag,
+		.status = (uint32_t)status,
 		.sense_key = task->sense.key,
 		.asc_ascq = (uint32_t)task->sense.ascq,
-		.size = task->status == SCSI_STATUS_GOOD ? (uint32_t)task->datain.size : 0,
+		.size = status == SCSI_STATUS_GOOD ? (uint32_t)task->datain.size : 0,
 	};
 	respond(&response, task->datain.data);
 	scsi_free_scsi_task(task);
+	free(command);
+}
+
+static void start(struct iscsi_context *iscsi, struct request *request)
+{
+	int direction = request->write_size > 0 ? SCSI_XFER_WRITE : request->read_size > 0 ? SCSI_XFER_READ : SCSI_XFER_NONE;
+	struct scsi_task *task = scsi_create_task((int)request->cdb_size, request->cdb, direction, (int)(request->write_size + request->read_size));
+	struct command *command = malloc(sizeof(*command) + request->write_size);
+
+	if (task == NULL || command == NULL)
+		die(EXIT_USAGE, "out of memory");
+	if (!read_all(command->data, request->write_size))
+		die(EXIT_USAGE, "truncated request");
+	command->tag = request->tag;
+	struct iscsi_data out = { .size = request->write_size, .data = command->data };
+	if (iscsi_scsi_command_async(iscsi, (int)request->lun, task, complete, out.size > 0 ? &out : NULL, command) != 0)
+		die(EXIT_LOST, "%s", iscsi_get_error(iscsi));
 }
 
 int main(int argc, char **argv)
 {
-	static unsigned char buffer[DATA_MAX];
 	struct request request;
 	char reason[256];
 	int lun;
@@ -101,9 +122,9 @@ int main(int argc, char **argv)
 		die(EXIT_LOST, "%s", reason);
 	respond(&(struct response){ 0 }, NULL);
 	for (await_input(iscsi); read_all(&request, sizeof(request)); await_input(iscsi)) {
-		if (request.cdb_size > sizeof(request.cdb) || request.write_size > DATA_MAX || !read_all(buffer, request.write_size))
+		if (request.cdb_size > sizeof(request.cdb) || request.write_size > DATA_MAX)
 			die(EXIT_USAGE, "malformed request");
-		execute(iscsi, &request, buffer);
+		start(iscsi, &request);
 	}
 	iscsi_logout_sync(iscsi);
 	iscsi_destroy_context(iscsi);

@@ -15,6 +15,7 @@ import qa
 FABRICS, IDENTIFY, EVENT_REQUEST = 0x7F, 0x06, 0x0C
 PATH_ERROR_TYPE = 3
 TIMEOUT_S = 90
+IO_DEPTH = 64
 # The size and the constant X of each group in RFC 7919 appendix A.
 GROUPS = {1: (2048, 560316), 2: (3072, 2625351), 3: (4096, 5736041), 4: (6144, 15705020), 5: (8192, 10965728)}
 HASHES = {1: "sha256", 2: "sha384", 3: "sha512"}
@@ -55,6 +56,12 @@ def derive(key: str, nqn: str) -> bytes:
     return hmac.digest(secret, f"{nqn}NVMe-over-Fabrics".encode(), HASHES[int(hash_id)]) if int(hash_id) else secret
 
 
+def capsule(command_id: int, opcode: int, nsid: int, dwords: tuple[int, ...] = (), data: bytes = b"", length: int = 0) -> bytes:
+    """A command with `dwords` from dword 10 on, and either `data` in the capsule or a transfer of `length` bytes."""
+    entry = struct.pack("<BBHI24xI3xB6I", opcode, 0x40, command_id, nsid, len(data) or length, 0x01 if data else 0x5A, *(*dwords, *[0] * 6)[:6])
+    return struct.pack("<BBBBI", 4, 0, 72, 72 if data else 0, 72 + len(data)) + entry + data
+
+
 class Queue:
     """A connected and authenticated queue: the admin queue, or the I/O queue of `admin`."""
 
@@ -62,9 +69,9 @@ class Queue:
         address, _, port = portal.rpartition(":")
         self.socket = socket.create_connection((address, int(port)), TIMEOUT_S)
         self.socket.sendall(struct.pack("<BBBBI120x", 0, 0, 128, 0, 128))
-        self._read(128)
+        self.max_data_pdu: int = struct.unpack_from("<I", self._read(128), 12)[0]
         data = struct.pack("<16sH238x256s256s256x", host.id, admin.controller if admin else 0xFFFF, subsystem.encode(), host.nqn.encode())
-        status, result, _ = self.execute(FABRICS, 1, (1 << 16, 31, 0) if admin else (0, 31, 120_000), data)
+        status, result, _ = self.execute(FABRICS, 1, (1 << 16, IO_DEPTH, 0) if admin else (0, 31, 120_000), data)
         if status:
             raise Rejected(f"Connect failed with status {status:#x}")
         self.controller: int = result & 0xFFFF
@@ -82,9 +89,7 @@ class Queue:
         return data
 
     def send(self, opcode: int, nsid: int, dwords: tuple[int, ...] = (), data: bytes = b"", length: int = 0) -> None:
-        """Sends a command with `dwords` from dword 10 on, and either `data` in the capsule or room for `length` bytes."""
-        entry = struct.pack("<BBHI24xI3xB6I", opcode, 0x40, opcode, nsid, len(data) or length, 0x01 if data else 0x5A, *(*dwords, *[0] * 6)[:6])
-        self.socket.sendall(struct.pack("<BBBBI", 4, 0, 72, 72 if data else 0, 72 + len(data)) + entry + data)
+        self.socket.sendall(capsule(opcode, opcode, nsid, dwords, data, length))
 
     def receive(self) -> tuple[int, int, bytes]:
         """Returns the next completion's status type and code, its result, and the data."""

@@ -41,6 +41,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/lib/admin.py", "qa/clients/hang_open.c"), ("qa operations", "qa quarantine", *PATHS)),
     (("qa/lib/manual/production_guide.py",), ("qa manual",)),
     (("qa/lib/portals/portal_testbed.py",), (*PATHS, "qa portal-networks")),
+    (("qa/lib/no_retry/*",), ("qa no-retry",)),
     (("qa/lib/cut_off/*",), ("qa partitions",)),
     (("qa/lib/admin_model/nvme_host.py",), ("suite admin-model", "qa partitions")),
     (("qa/lib/portals/portal_switch.py",), ("qa portal-networks",)),
@@ -96,6 +97,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
 # Code, and the steps that were written for it. Every matching row adds its steps to those of RULES, so that a broad rule cannot hide them.
 WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("lusd/block/src/*", "lusd/tasks/src/*", "lusd/sam/src/*", "lusd/tcp/src/*", "lusd/iscsi*/src/*", "lusd/nvme*/src/*"), STALE_WRITES),
+    (("lusd/block/src/*", "lusd/tasks/src/*", "lusd/nvme*/src/*", "lusd/control/src/owner*", "qa/lib/nvme_host.py", "qa/clients/session.c"), ("qa no-retry",)),
     (("lusd/tasks/src/forward*", "lusd/tasks/src/task_set/forwarding*", "lusd/iscsi-tcp/src/peer_session*"), ("suite failover",)),
     (("lusd/tasks/src/*", "lusd/nvme/src/*", "lusd/control/src/portals/nvme*", "tools/lus/src/access*", "tools/lus/src/daemons/daemon*"), ("qa nvme-admin",)),
     (("lusd/tasks/src/view*", "lusd/iscsi-tcp/src/connection/login*", "lusd/control/src/map/view*"), ("qa address-rules",)),

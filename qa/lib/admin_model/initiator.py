@@ -44,16 +44,16 @@ class Session:
         """The status, the sense key, the additional sense code and the data."""
         assert self._process.stdin
         with contextlib.suppress(BrokenPipeError):
-            self._process.stdin.write(struct.pack("=4I16s", lun, len(cdb), len(data), size, cdb) + data)
+            self._process.stdin.write(struct.pack("=4x4I16s", lun, len(cdb), len(data), size, cdb) + data)
             self._process.stdin.flush()
         return self._response()
 
     def _response(self) -> tuple[int, int, int, bytes]:
         assert self._process.stdout
-        header = self._process.stdout.read(16)
-        if len(header) < 16:
+        header = self._process.stdout.read(20)
+        if len(header) < 20:
             raise Lost(self.close())
-        status, key, code, size = struct.unpack("=4I", header)
+        status, key, code, size = struct.unpack("=4x4I", header)
         return status, key, code, self._process.stdout.read(size)
 
     def has_ended(self) -> bool:
