@@ -171,7 +171,12 @@ async fn receive(
         };
         match stream {
             Ok(stream) => {
-                let via = Some(ForwardingPeer { daemon, group_tag: group_tag.get(), session: None });
+                let via = Some(ForwardingPeer {
+                    daemon,
+                    group_tag: group_tag.get(),
+                    session: None,
+                    copies_for: None,
+                });
                 let block = &service.tasks.block;
                 let accepted = connection::Accepted { service: service.clone(), stream, replay: None, via };
                 block.send_to_shard(next % block.shards, Box::new(accepted));

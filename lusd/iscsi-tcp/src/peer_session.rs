@@ -15,7 +15,7 @@ use lusd_block::stale::limits::PEER_RELEASE_TIMEOUT;
 use lusd_iscsi::initiator::{Command, Initiator, InitiatorConfig, InitiatorEvent};
 use lusd_iscsi::{Isid, TmfFunction, TmfResponse};
 use lusd_tasks::controller::ControllerKey;
-use lusd_tasks::forward::{IsNeeded, PeerFuture, PeerLogin, PeerSession, Reply, SharedRouter};
+use lusd_tasks::forward::{CopyRequester, IsNeeded, PeerFuture, PeerLogin, PeerSession, Reply, SharedRouter};
 use lusd_tcp::stream::Stream;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, MissedTickBehavior};
@@ -49,8 +49,13 @@ struct QueuedTmf {
 
 /// Builds the InitiatorAlias of a peer session: `SESSION`, or `SESSION,TAG,EPOCH` for a host at a floating portal. Daemons
 /// that know only the first form cannot run while a floating portal exists. For an NVMe queue, `;CONTROLLER,HOST_ID` follows.
-fn encode_alias(&PeerLogin { session, floating, controller, .. }: &PeerLogin) -> String {
+/// For EXTENDED COPY I/O the form is `SESSION,[TAG],[EPOCH],ISID,PORT`. Daemons before 0.6 ignore the last two fields.
+fn encode_alias(&PeerLogin { session, floating, controller, copies_for, .. }: &PeerLogin) -> String {
     let alias = floating.map_or(session.to_string(), |port| format!("{session},{},{}", port.tag, port.epoch));
+    if let Some(CopyRequester { isid, target_port }) = copies_for {
+        let isid = isid.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
+        return format!("{alias}{},{isid:x},{target_port}", if floating.is_some() { "" } else { ",," });
+    }
     match controller {
         Some(key) => format!("{alias};{},{}", key.instance, Uuid::from_bytes(key.host_id)),
         None => alias,
@@ -64,6 +69,13 @@ pub(crate) fn decode_controller(alias: &str) -> Option<ControllerKey> {
         instance: instance.parse().ok()?,
         host_id: host_id.parse::<Uuid>().ok()?.into_bytes(),
     })
+}
+
+/// Returns the sender of EXTENDED COPY commands that the result of [`encode_alias`] names.
+pub(crate) fn decode_copy_requester(alias: &str) -> Option<CopyRequester> {
+    let mut fields = alias.split(';').next()?.split(',').skip(3);
+    let [0, 0, isid @ ..] = u64::from_str_radix(fields.next()?, 16).ok()?.to_be_bytes() else { return None };
+    Some(CopyRequester { isid, target_port: fields.next()?.parse().ok()? })
 }
 
 /// Parses the result of [`encode_alias`].

@@ -46,6 +46,15 @@ impl NexusLu {
         self.pr_state.detach(&self.member, &lu.attentions);
     }
 
+    /// Makes a newly created nexus carry the EXTENDED COPY I/O of `host`, if there is one. It has the access that
+    /// reservations give `host`, and PREEMPT AND ABORT of `host` aborts its tasks. It shares no unit attentions with `host`.
+    pub fn copying_for(self, host: Option<Nexus>) -> NexusLu {
+        if let Some(host) = host {
+            self.pr_state.set_copies_for(&self.member, host);
+        }
+        self
+    }
+
     /// Sets whether a newly created nexus is read-only. Unlike `set_read_only`, raises no unit attention.
     pub fn with_read_only(self, read_only: bool) -> NexusLu {
         self.pr_state.set_read_only(&self.member, read_only);

@@ -34,6 +34,7 @@ use lusd_sam::{CommandResult, NOTE_LEN, Note};
 use lusd_scsi::{SenseCode, SenseData, SenseKey, Status};
 use uuid::Uuid;
 
+pub use self::copy::CopyRequester;
 pub(crate) use self::copy::{RemoteLu, is_copy_isid, new_copy_isid};
 pub(crate) use self::forwarder::is_remote;
 pub use self::forwarder::{ForwardedCommand, Forwarder, OWNER_LOOKUP_TIMEOUT, PARTITION_TIMEOUT};
@@ -66,6 +67,8 @@ pub struct ForwardingPeer {
     /// ID of the host's session on the forwarding daemon, if that daemon sent one. The ID stays the same when the two
     /// daemons reconnect.
     pub session: Option<Uuid>,
+    /// The host's nexus, if the session carries EXTENDED COPY I/O. Daemons before 0.6 do not send it.
+    pub copies_for: Option<CopyRequester>,
 }
 
 impl ForwardingPeer {

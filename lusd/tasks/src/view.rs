@@ -286,7 +286,7 @@ mod tests {
         // The owner skips the portal check for a forwarded session. The forwarder has already made it, possibly for an
         // address that the owner does not know.
         let daemon = lus_map::InstanceKey { id: "b".parse().unwrap(), up_from: lus_map::Epoch(1) };
-        let via = ForwardingPeer { daemon, group_tag: 2, session: None };
+        let via = ForwardingPeer { daemon, group_tag: 2, session: None, copies_for: None };
         let comes = |via: Option<&ForwardingPeer>| {
             may_use(&View::default(), &target, "iqn.a:x", via, Some(at("198.51.100.7")))
         };

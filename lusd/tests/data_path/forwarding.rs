@@ -89,7 +89,12 @@ impl PeerRouter for TestRouter {
 
     fn connect(&self, to: &InstanceKey) -> Connecting {
         let service = self.network.services[index(to)].clone();
-        let via = ForwardingPeer { daemon: key(self.own), group_tag: self.own as u16 + 1, session: None };
+        let via = ForwardingPeer {
+            daemon: key(self.own),
+            group_tag: self.own as u16 + 1,
+            session: None,
+            copies_for: None,
+        };
         let (is_up, network, own) = (self.is_up(to), self.network.clone(), self.own);
         Box::pin(async move {
             if !is_up {

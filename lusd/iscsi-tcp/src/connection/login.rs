@@ -1,6 +1,6 @@
 //! Login handling: access control, authentication, redirection, session lookup and SendTargets.
 
-use crate::peer_session::{decode_alias, decode_controller};
+use crate::peer_session::{decode_alias, decode_controller, decode_copy_requester};
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Instant;
@@ -135,6 +135,7 @@ impl Connection {
         if let Some(via) = &mut self.via {
             let (session, floating) = decode_alias(request.initiator_alias.as_deref().unwrap_or_default());
             (via.session, self.port) = (session, floating.or(self.port));
+            via.copies_for = request.initiator_alias.as_deref().and_then(decode_copy_requester);
         }
         let Some(port) = self.port else { return self.proto.login_refuse(LoginStatus::ServiceUnavailable) };
         let view = self.service.tasks.view();

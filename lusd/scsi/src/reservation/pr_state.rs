@@ -1,7 +1,7 @@
 //! The live reservation state of a logical unit, and the resulting access of each connected nexus.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
@@ -73,6 +73,8 @@ pub(crate) struct Member {
     /// id.
     id: u64,
     pub(crate) nexus: Nexus,
+    /// The host's nexus, if this one carries the I/O of that host's EXTENDED COPY commands from another daemon.
+    copies_for: OnceLock<Nexus>,
     /// Id of the host's session, if another daemon forwards its commands. Such a session can survive the loss of the
     /// forwarding connection.
     session: Option<u128>,
@@ -88,6 +90,11 @@ pub(crate) struct Member {
 }
 
 impl Member {
+    /// The nexus whose registration decides about this member's access and aborts.
+    fn registrant(&self) -> &Nexus {
+        self.copies_for.get().unwrap_or(&self.nexus)
+    }
+
     #[inline]
     pub(crate) fn access(&self) -> Access {
         Access::from_discriminant(self.access.load(Ordering::Acquire))
@@ -159,11 +166,13 @@ impl State {
     }
 
     fn access_of(&self, member: &Member) -> Access {
-        if self.spc2.is_some_and(|holder| holder != member.id) {
+        let copies_for_holder =
+            || member.copies_for.get().is_some_and(|host| self.holder().as_ref() == Some(host));
+        if self.spc2.is_some_and(|holder| holder != member.id) && !copies_for_holder() {
             return Access::ReservedBySpc2;
         }
         let admits_registrants = self.persistent.kind.is_some_and(super::ReservationType::admits_registrants);
-        match self.persistent.access_of(&member.nexus) {
+        match self.persistent.access_of(member.registrant()) {
             // A read-only nexus may not register, so it gets the read access that a registration would give it.
             Access::ExclusiveAccess if admits_registrants && member.is_read_only() => Access::WriteExclusive,
             access => access,
@@ -287,11 +296,28 @@ impl PrState {
         let id = state.joined;
         let (access, aborts, left) = (AtomicU8::default(), AtomicU64::new(0), AtomicBool::new(false));
         let read_only = AtomicBool::new(false);
-        let member = Arc::new(Member { id, nexus, session, access, aborts, left, read_only, attentions });
+        let member = Arc::new(Member {
+            id,
+            nexus,
+            copies_for: OnceLock::new(),
+            session,
+            access,
+            aborts,
+            left,
+            read_only,
+            attentions,
+        });
+        state.members.push(Arc::downgrade(&member));
         state.restore_member(&member);
         member.access.store(state.access_of(&member) as u8, Ordering::Release);
-        state.members.push(Arc::downgrade(&member));
         member
+    }
+
+    /// Implements [`crate::NexusLu::copying_for`].
+    pub(crate) fn set_copies_for(&self, member: &Member, host: Nexus) {
+        let state = self.state();
+        member.copies_for.get_or_init(|| host);
+        member.access.store(state.access_of(member) as u8, Ordering::Release);
     }
 
     /// Marks a nexus as read-only or writable. Returns true if that is a change.
@@ -368,7 +394,7 @@ impl PrState {
             state.notify(registration, *attention);
         }
         for registration in &change.abort {
-            for member in state.members().filter(|member| registration.is_of(&member.nexus)) {
+            for member in state.members().filter(|member| registration.is_of(member.registrant())) {
                 member.aborts.fetch_add(1, Ordering::AcqRel);
             }
         }

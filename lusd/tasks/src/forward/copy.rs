@@ -1,7 +1,8 @@
 //! EXTENDED COPY I/O to LUs that other daemons serve.
 //!
 //! A copy acts as a separate initiator, with an ISID that no host uses. It therefore neither consumes the host's unit
-//! attentions nor reinstates the host's sessions.
+//! attentions nor reinstates the host's sessions. Its login names the host's nexus ([`CopyRequester`]), whose
+//! reservations apply to it.
 //!
 //! A copy's writes follow the same rules as a host's: a write is resent only if the owner never started it or has
 //! finished with it. If its outcome is unknown, the host's session is reset ([`Forwarder::forward`]).
@@ -24,7 +25,7 @@ use lusd_block::shard::inbox::Outcome;
 use lusd_block::stale::Proof;
 use lusd_sam::{Cdb, Command, CommandResult, Residual, TaskAttribute};
 use lusd_scsi::opcode::BlockCommand;
-use lusd_scsi::{Fault, SenseData, SenseKey, Status, UnitAttention};
+use lusd_scsi::{Fault, InitiatorPort, Nexus, SenseData, SenseKey, Status, UnitAttention};
 
 use super::{ForwardedCommand, Forwarder, is_remote};
 
@@ -49,6 +50,24 @@ pub(crate) fn new_copy_isid() -> [u8; 6] {
 /// Returns true if `isid` belongs to a session that carries EXTENDED COPY I/O between daemons.
 pub(crate) fn is_copy_isid(isid: [u8; 6]) -> bool {
     isid[0] == RESERVED_TYPE
+}
+
+/// Together with the initiator's name, identifies the I_T nexus on which a host has sent an EXTENDED COPY.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CopyRequester {
+    /// The ISID of the host's session.
+    pub isid: [u8; 6],
+    /// The relative identifier of the target port that the host has connected to.
+    pub target_port: u16,
+}
+
+impl CopyRequester {
+    pub(crate) fn nexus(self, initiator: &str) -> Nexus {
+        Nexus {
+            initiator: InitiatorPort { name: initiator.to_owned(), isid: self.isid },
+            target_port: self.target_port,
+        }
+    }
 }
 
 /// Gives one EXTENDED COPY access to one LU that another daemon serves.

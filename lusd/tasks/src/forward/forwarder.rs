@@ -29,8 +29,8 @@ use uuid::Uuid;
 
 use super::role::RoleAttempts;
 use super::{
-    ForwardHeader, NOT_HERE, NOT_WRITER, OpenPeerSession, PeerLogin, PeerSession, Reply, SharedRouter,
-    is_copy_isid, is_unconfirmed,
+    CopyRequester, ForwardHeader, NOT_HERE, NOT_WRITER, OpenPeerSession, PeerLogin, PeerSession, Reply,
+    SharedRouter, is_copy_isid, is_unconfirmed,
 };
 use crate::controller::Controller;
 
@@ -156,6 +156,8 @@ pub struct Forwarder {
     /// Every running EXTENDED COPY holds a clone of this `Rc`, so the reference count shows whether any copy is
     /// running.
     copies: Rc<()>,
+    /// The host's nexus, if this forwarder carries EXTENDED COPY I/O.
+    copies_for: Cell<Option<CopyRequester>>,
 }
 
 impl Forwarder {
@@ -182,7 +184,14 @@ impl Forwarder {
             owners: RefCell::default(),
             resets: RefCell::default(),
             copies: Rc::default(),
+            copies_for: Cell::default(),
         })
+    }
+
+    /// Makes a new forwarder carry the EXTENDED COPY I/O of `host`.
+    pub(crate) fn copying_for(self: Rc<Self>, host: CopyRequester) -> Rc<Self> {
+        self.copies_for.set(Some(host));
+        self
     }
 
     /// Makes a new forwarder act for a queue of `controller`, if there is one.
@@ -258,6 +267,7 @@ impl Forwarder {
                 session: self.session,
                 floating: self.floating,
                 controller: self.controller.get().map(|controller| controller.key()),
+                copies_for: self.copies_for.get(),
             };
             let (forwarder, to) = (Rc::downgrade(self), with.clone());
             let is_needed = move || forwarder.upgrade().is_some_and(|forwarder| forwarder.needs(&to));

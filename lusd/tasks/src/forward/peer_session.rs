@@ -9,7 +9,7 @@ use lusd_sam::{Command, CommandResult, TmfFunction};
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
-use super::SharedRouter;
+use super::{CopyRequester, SharedRouter};
 use crate::controller::ControllerKey;
 
 /// A function that opens a session with the given peer daemon. The login runs in the background, and commands are
@@ -34,6 +34,8 @@ pub struct PeerLogin {
     pub floating: Option<PortEpoch>,
     /// The controller, if the host's session is an NVMe queue.
     pub controller: Option<ControllerKey>,
+    /// The host's nexus, if the session carries EXTENDED COPY I/O.
+    pub copies_for: Option<CopyRequester>,
 }
 
 /// Callback that returns true while the peer serves one of the host's LUs.

@@ -577,6 +577,7 @@ pub(super) fn remote_lu(
             nexus.port().target_name.clone(),
             nexus.floating(),
         )
+        .copying_for(nexus.copy_requester())
     });
     let lun = u64::from_be_bytes(lun.to_wire());
     Some(Rc::new(RemoteLu::new(forwarder, lun, cx.shard.service.stall_bound, abort)))

@@ -186,8 +186,12 @@ impl LunTable {
                 };
                 let session = via.and_then(|via| via.session).map(|session| session.as_u128());
                 let first = it_nexus.profile().has_unit_attentions.then_some(UnitAttention::PowerOn);
-                let make =
-                    || NexusLu::with_session(&unit.scsi, port, first, session).with_read_only(read_only);
+                let host = via.and_then(|via| via.copies_for).map(|host| host.nexus(&port.initiator.name));
+                let make = || {
+                    NexusLu::with_session(&unit.scsi, port, first, session)
+                        .copying_for(host)
+                        .with_read_only(read_only)
+                };
                 let nexus = match membership {
                     Some(membership) => membership.session.nexus(lun, &unit, make),
                     None => Rc::new(make()),

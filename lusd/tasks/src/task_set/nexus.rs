@@ -5,6 +5,7 @@ use lusd_scsi::{InitiatorPort, TargetPort, TaskManagementFunctions};
 use uuid::Uuid;
 
 use crate::controller::Origin;
+use crate::forward::CopyRequester;
 use crate::profile::Profile;
 use crate::session::Membership;
 
@@ -83,6 +84,11 @@ impl ItNexus {
             Some(key) => InitiatorPort::nvme_host(&self.initiator.name, key.host_id),
             None => self.initiator.clone(),
         }
+    }
+
+    /// Names this nexus to the daemons whose LUs its EXTENDED COPY commands access.
+    pub(super) fn copy_requester(&self) -> CopyRequester {
+        CopyRequester { isid: self.initiator.isid, target_port: self.port.relative_target_port }
     }
 
     /// Returns true if the session allows more than one connection.

@@ -16,7 +16,9 @@ use crate::clock;
 use crate::copy::copy;
 use crate::gateway::{HOST, OTHER_HOST, TARGET, limits, lun, until};
 use crate::initiator::{Command, Disconnect, Initiator, pattern, tmf};
-use crate::reservations::{CLEAR, EXCLUSIVE_ACCESS, REGISTER, RESERVE, pr_out};
+use crate::reservations::{
+    CLEAR, EXCLUSIVE_ACCESS, PREEMPT_AND_ABORT, REGISTER, REGISTRANTS_ONLY, RESERVE, pr_out,
+};
 use crate::throttle::iops;
 
 /// COPY ABORTED, THIRD PARTY DEVICE FAILURE.
@@ -147,6 +149,52 @@ fn copy_fails_while_another_host_reserves_the_remote_source() {
     other.run(&pr_out(CLEAR, 0, 7, 0)).good();
     host.run(&copied).good();
     assert!(host.run(&Command::read(0, 8).on(1)).good().data == pattern(3, 4096));
+}
+
+/// Daemon 1 runs the copy. The host is at the reserved disk's owner, at daemon 1, or at a third daemon.
+#[test]
+fn reservation_of_a_remote_lu_admits_the_copies_of_its_holder_but_not_those_of_its_other_paths() {
+    let persistent =
+        |kind| (vec![pr_out(REGISTER, 0, 0, 7), pr_out(RESERVE, kind, 7, 0)], pr_out(CLEAR, 0, 7, 0));
+    let spc2 = (vec![Command::new(&[0x16])], Command::new(&[0x17]));
+    let reservations = [persistent(REGISTRANTS_ONLY), persistent(EXCLUSIVE_ACCESS), spc2];
+    for (at, is_floating) in [(0, false), (1, false), (2, false), (2, true)] {
+        let fixture = Fixture::new(&limits());
+        let Fixture { cluster, second, .. } = &fixture;
+        if is_floating {
+            super::floating::hold(cluster, at, Some(10));
+        }
+        let (mut holder, mut other_isid) = (cluster.gateways[at].session(), cluster.gateways[at].session());
+        let mut other_port = cluster.gateways[(at + 1) % 3].connect();
+        other_port.isid = holder.isid;
+        other_port.login(HOST, TARGET, "").unwrap();
+        other_port.clear_attentions(1);
+        for (seed, (reserve, release)) in (2..).zip(&reservations) {
+            for command in reserve {
+                holder.run(command).good();
+            }
+            holder.run(&write(0, seed).on(1)).good();
+            holder.run(&fixture.copy()).good();
+            holder.run(&copy(&[&cluster.units[1], &second[1]], &[(8, 0, 8)]).on(1)).good();
+            assert!(holder.run(&Command::read(8, 8).on(1)).good().data == pattern(seed, 4096));
+            assert_eq!([other_isid.fails(&fixture.copy()), other_port.fails(&fixture.copy())], [FAILED; 2]);
+            holder.run(release).good();
+        }
+    }
+}
+
+#[test]
+fn preempt_and_abort_at_the_remote_destination_fails_the_copy_and_leaves_the_host_its_unit_attention() {
+    let mut fixture = Fixture::new(&limits());
+    fixture.host.run(&pr_out(REGISTER, 0, 0, 1)).good();
+    fixture.host.run(&pr_out(RESERVE, REGISTRANTS_ONLY, 1, 0)).good();
+    fixture.other.run(&pr_out(REGISTER, 0, 0, 2)).good();
+    let tag = fixture.start_hung_copy();
+    fixture.other.run(&pr_out(PREEMPT_AND_ABORT, REGISTRANTS_ONLY, 2, 1)).good();
+    assert_eq!(fixture.host.answer(tag).code(), FAILED);
+    fixture.assert_range_locked();
+    assert_eq!(fixture.host.fails(&fixture.copy()), FAILED);
+    assert_eq!(fixture.host.fails(&Command::test_unit_ready()), (6, 0x2a, 0x05));
 }
 
 #[test]

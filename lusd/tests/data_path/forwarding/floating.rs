@@ -9,7 +9,7 @@ const TAG: u16 = 0x1001;
 
 /// Tells daemon `at` that its address is a floating portal, which it has held since map epoch `epoch`. With `None`, the
 /// daemon does not hold the portal. Other daemons are not notified.
-fn hold(cluster: &Cluster, at: usize, epoch: Option<u64>) {
+pub(super) fn hold(cluster: &Cluster, at: usize, epoch: Option<u64>) {
     let gateway = &cluster.gateways[at];
     let before = gateway.service.tasks.view();
     let portal = Portal { address: gateway.address, group_tag: TAG };

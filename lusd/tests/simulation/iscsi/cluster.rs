@@ -217,7 +217,8 @@ fn open_peer_session(
 ) -> Rc<dyn PeerSession> {
     let (cluster, peers) = (running(), router.candidates(&LU));
     let from = (0..DAEMONS).find(|index| !peers.contains(&key(*index))).unwrap();
-    let via = ForwardingPeer { daemon: key(from), group_tag: group_tag(from), session: None };
+    let via =
+        ForwardingPeer { daemon: key(from), group_tag: group_tag(from), session: None, copies_for: None };
     let socket = cluster.connect(index(&to), cluster.links(from, index(&to)), Some(via));
     let stream = Box::pin(async { Ok(Stream::Simulated(Box::new(socket))) });
     open_peer_session_on(stream, router, to, login, is_needed)

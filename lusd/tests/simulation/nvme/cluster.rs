@@ -202,6 +202,7 @@ fn open_peer_session(
             daemon: key(from),
             group_tag: from as u16 + 1,
             session: Some(login.session),
+            copies_for: None,
         }),
         shard: cluster.sim.index(SHARDS),
     };
