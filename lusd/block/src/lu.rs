@@ -92,7 +92,7 @@ impl Unit {
             is_limited: AtomicBool::new(false),
             throttle: ArcSwapOption::empty(),
             reset_generation: AtomicU64::new(0),
-            tas_at_abort: AtomicBool::new(false),
+            tas_at_abort: AtomicBool::new(true),
             lost_epoch: AtomicU64::new(0),
             lost: Notify::new(),
             size_refresh: SizeRefresh::default(),

@@ -15,10 +15,19 @@
 //! - A response reports the groups of at most one daemon as active/optimized.
 //! - While only the owner is serving, all daemons return byte-identical responses. During an ownership change, each
 //!   daemon reports its own group from local state, which is more current than the map.
+//! - The exception is a cluster with more groups than Windows has room for. Each port then reports a selection.
 
 use std::sync::Arc;
 
 use crate::AccessState;
+
+/// The number of groups that Microsoft's multipath driver has room for. It adds the groups of a report before it drops
+/// those of the previous one, so two consecutive reports must fit together. Otherwise it claims no path.
+const HOST_GROUPS_MAX: usize = 32;
+/// The number of groups in a report that cannot list all of them.
+const SELECTED_GROUPS_MAX: usize = 8;
+/// A report lists all groups up to this number.
+const ALL_GROUPS_MAX: usize = HOST_GROUPS_MAX - SELECTED_GROUPS_MAX;
 
 /// ASYMMETRIC ACCESS STATE (SPC-4 6.37).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -46,12 +55,14 @@ pub struct PortGroup {
     pub up: bool,
     /// The tag of the daemon that serves the port. It differs from `tag` for a floating portal.
     pub daemon: u16,
+    /// The port is a floating portal.
+    pub is_floating: bool,
 }
 
 impl PortGroup {
     /// The group of the own port of the daemon with this tag.
     pub fn of_daemon(tag: u16, up: bool) -> PortGroup {
-        PortGroup { tag, up, daemon: tag }
+        PortGroup { tag, up, daemon: tag, is_floating: false }
     }
 }
 
@@ -142,6 +153,23 @@ pub(crate) struct PublishedAlua {
 impl PublishedAlua {
     pub(crate) fn states(&self) -> impl Iterator<Item = (u16, PortGroupState)> {
         self.groups.states(self.access)
+    }
+
+    /// Returns the groups to report at the port `asked`. If there are too many, selects among the ports of the same kind,
+    /// as discovery does: first `asked`, then the optimized ones. A host learns the other states on their own paths.
+    pub(crate) fn reported_at(&self, asked: u16) -> Vec<(u16, PortGroupState)> {
+        let groups = &self.groups.groups;
+        if groups.len() <= ALL_GROUPS_MAX {
+            return self.states().collect();
+        }
+        let is_floating = groups.iter().any(|group| group.tag == asked && group.is_floating);
+        let same_kind =
+            groups.iter().zip(self.states()).filter(|(group, _)| group.is_floating == is_floating);
+        let mut selected: Vec<_> = same_kind.map(|(_, state)| state).collect();
+        selected.sort_by_key(|(tag, state)| (*tag != asked, *state != PortGroupState::ActiveOptimized));
+        selected.truncate(SELECTED_GROUPS_MAX);
+        selected.sort_by_key(|(tag, _)| *tag);
+        selected
     }
 
     /// True if `self` and `other` report the same port group states to hosts.

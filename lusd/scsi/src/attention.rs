@@ -18,6 +18,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::sense::{CheckCondition, SenseCode, SenseKey};
 use crate::spc::THRESHOLD_DESCRIPTOR_AT;
+use crate::table::Row;
 
 /// A unit attention condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -317,6 +318,26 @@ impl NexusAttentions {
             return None;
         }
         self.take_pending(log)
+    }
+
+    /// Like [`Self::take`], but a space warning stays pending if the command is one that multipath drivers handle
+    /// themselves. Microsoft's would fail the path, and not pass the warning on.
+    #[inline]
+    pub(crate) fn take_for(&self, log: &AttentionLog, row: &Row) -> Option<CheckCondition> {
+        if self.is_quiet(log) {
+            return None;
+        }
+        self.take_pending_for(log, row)
+    }
+
+    #[cold]
+    fn take_pending_for(&self, log: &AttentionLog, row: &Row) -> Option<CheckCondition> {
+        self.take_one(log, |mut pending| {
+            if row.is_path_management() {
+                pending.remove(UnitAttention::ThinProvisioningSoftThresholdReached);
+            }
+            pending.first()
+        })
     }
 
     #[cold]

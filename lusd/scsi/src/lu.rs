@@ -31,6 +31,7 @@ use crate::block::{BlockOp, EraseKind};
 use crate::nexus::NexusLu;
 use crate::reservation::PrState;
 use crate::sense::{CheckCondition, Fault, SenseFormat};
+use crate::spc::ModeParameters;
 
 /// LOGICAL BLOCK LENGTH.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -178,7 +179,7 @@ impl LogicalUnit {
             read_only: AtomicBool::new(config.read_only),
             software_write_protect: AtomicBool::new(false),
             descriptor_sense: AtomicBool::new(false),
-            task_aborted_status: AtomicBool::new(false),
+            task_aborted_status: AtomicBool::new(ModeParameters::default().task_aborted_status),
             mode_select: Mutex::new(()),
             attentions: AttentionLog::default(),
             pr_state: Arc::default(),
@@ -384,6 +385,11 @@ impl LogicalUnit {
         alua.states().for_each(|(tag, state)| each(tag, state));
     }
 
+    /// The groups that REPORT TARGET PORT GROUPS lists at the port whose group is `asked`.
+    pub(crate) fn port_groups_reported_at(&self, asked: u16) -> Vec<(u16, PortGroupState)> {
+        self.alua.read().reported_at(asked)
+    }
+
     /// Returns the CHECK CONDITION for a command that was accepted while this daemon served the LU, but was not
     /// executed because the daemon stopped serving while the command waited (for data, a buffer or the ownership gate).
     ///
@@ -440,9 +446,7 @@ impl LogicalUnit {
     pub fn reset(&self, attention: UnitAttention, except: Option<&NexusLu>) {
         {
             let _guard = self.lock_mode_select();
-            self.set_software_write_protect(false);
-            self.set_descriptor_sense(false);
-            self.set_task_aborted_status(false);
+            ModeParameters::default().apply(self);
         }
         self.pr_state.end_spc2();
         self.raise(attention, except);
@@ -494,7 +498,7 @@ impl LogicalUnit {
 
     /// The TAS bit of the Control mode page (SPC-4): whether a task aborted by another nexus completes with TASK
     /// ABORTED rather than with no response. If set, COMMANDS CLEARED BY ANOTHER INITIATOR is not raised (SAM-5 5.6).
-    /// [`LogicalUnit::reset`] clears the bit, so read the bit before a reset.
+    /// [`LogicalUnit::reset`] sets the bit, so read the bit before a reset.
     pub fn task_aborted_status(&self) -> bool {
         self.task_aborted_status.load(Ordering::Acquire)
     }

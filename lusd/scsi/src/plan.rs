@@ -273,7 +273,7 @@ fn check_operation(row: &Row, unit: Unit<'_>) -> Result<(), CheckCondition> {
         return Ok(());
     }
     let checked = unit.lu.check_operation(row.opcode());
-    checked.map_err(|check| unit.nexus.take(&unit.lu.attentions).unwrap_or(check))
+    checked.map_err(|check| unit.nexus.attentions().take_for(&unit.lu.attentions, row).unwrap_or(check))
 }
 
 /// Plans one command. `unit` is the LU mapped at the addressed LUN, if any.
@@ -307,7 +307,7 @@ pub fn plan(cdb: &[u8], context: &Context<'_>, unit: Option<Unit<'_>>) -> Result
             }
             row.check(&cdb, len, unit.lu.is_thin())?;
             if !row.flags.has(Flags::DURING_ATTENTION)
-                && let Some(attention) = unit.nexus.take(&unit.lu.attentions)
+                && let Some(attention) = unit.nexus.attentions().take_for(&unit.lu.attentions, row)
             {
                 return Err(attention);
             }

@@ -233,6 +233,13 @@ impl Row {
         !self.flags.has(Flags::WRITES) && !CHANGE_MORE.contains(&self.opcode())
     }
 
+    /// True for REPORT TARGET PORT GROUPS and the reservation commands, which a multipath driver sends or repeats by itself.
+    pub(crate) fn is_path_management(&self) -> bool {
+        /// RESERVE and RELEASE (6) and (10), and PERSISTENT RESERVE IN and OUT.
+        const RESERVATIONS: [u8; 6] = [0x16, 0x17, 0x56, 0x57, 0x5e, 0x5f];
+        self.flags.has(Flags::ASYMMETRIC) || RESERVATIONS.contains(&self.opcode())
+    }
+
     /// Whether `lu` supports the command.
     #[inline]
     pub fn is_offered(&self, lu: &LogicalUnit) -> bool {
@@ -356,7 +363,7 @@ static ROWS: &[Row] = &[
     Row::new("READ CAPACITY (16)", &[0x9e, 0x10, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0], Flags::STANDBY, QUICK_S, Handler::Unit(sbc::read_capacity_16)).ignores_bytes(2, 9).ignores(14, PMI).service_action().reserved(ReservationRule::Persistent),
     Row::new("GET LBA STATUS", &[0x9e, 0x12, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0, 0], READ, QUICK_S, Handler::Unit(sbc::get_lba_status)).service_action(),
     Row::new("REPORT LUNS", &[0xa0, 0, 0xff, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0], DISCOVERY, QUICK_S, Handler::Target(spc::report_luns)),
-    Row::new("REPORT TARGET PORT GROUPS", &[0xa3, 0x0a | spc::EXTENDED_HEADER, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0], PORT_GROUPS, QUICK_S, Handler::Unit(spc::report_target_port_groups)).service_action(),
+    Row::new("REPORT TARGET PORT GROUPS", &[0xa3, 0x0a | spc::EXTENDED_HEADER, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0], PORT_GROUPS, QUICK_S, Handler::Target(spc::report_target_port_groups)).service_action(),
     Row::new("REPORT SUPPORTED OPERATION CODES", &[0xa3, 0x0c, 0x87, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0, 0], Flags::NOT_SERVING, QUICK_S, Handler::Unit(spc::report_supported_operation_codes)).service_action(),
     Row::new("REPORT SUPPORTED TASK MANAGEMENT FUNCTIONS", &[0xa3, 0x0d, 0x80, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0], Flags::NOT_SERVING, QUICK_S, Handler::Target(spc::report_supported_task_management_functions)).service_action(),
     Row::new("READ (12)", &[0xa8, 0x18, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x1f, 0], READ, MEDIUM_S, Handler::Unit(sbc::read_12)).no_lun().ignores(1, FUA_NV | RARC),

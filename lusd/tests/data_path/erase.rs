@@ -5,6 +5,7 @@ use lusd_scsi::{AccessState, Operation};
 
 use crate::gateway::{Gateway, OTHER_HOST, limits, until};
 use crate::initiator::{Command, Initiator, pattern, tmf};
+use crate::management::TASK_ABORTED;
 use crate::reservations::{
     PREEMPT_AND_ABORT, REGISTER, REGISTRANTS_ONLY, RESERVE, conflicts, pr_out, submit_until_r2t,
 };
@@ -185,12 +186,12 @@ fn queued_sanitize_or_format_gets_a_conflict_if_another_host_reserves_the_lu_mea
     }
     // PREEMPT AND ABORT discards the preempted host's queued erase command.
     let r2t = submit_until_r2t(&mut other, &Command::write(64, &pattern(2, 4096)));
-    other.submit(&block_erase(0).ordered());
+    let erase = other.submit(&block_erase(0).ordered());
     other.assert_stays_quiet();
     host.run(&pr_out(REGISTER, 0, 1, 3)).good();
     host.run(&pr_out(PREEMPT_AND_ABORT, REGISTRANTS_ONLY, 3, 1)).good();
     other.answer_r2t(&r2t);
-    other.assert_stays_quiet();
+    assert_eq!([r2t.tag(), erase].map(|tag| other.answer(tag).status), [TASK_ABORTED; 2]);
     assert_eq!((unit.scsi.operation(), unit.gate.in_flight()), (Operation::None, 0));
     assert!(host.run(&Command::read(0, 8)).good().data == pattern(1, 4096));
 }

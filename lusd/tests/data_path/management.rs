@@ -86,10 +86,14 @@ fn abort_of_a_hung_write_completes_at_once_but_overlapping_io_waits_for_the_writ
         |_, host, _, _| assert_eq!(host.tmf(tmf::LOGICAL_UNIT_RESET, 0), COMPLETE),
         |_, host, _, _| assert_eq!(host.tmf(tmf::TARGET_WARM_RESET, 0), COMPLETE),
         |_, host, _, _| assert_eq!(host.tmf(tmf::I_T_NEXUS_RESET, 0), COMPLETE),
-        |_, _, other, _| assert_eq!(other.tmf(tmf::LOGICAL_UNIT_RESET, 0), COMPLETE),
-        |_, _, other, _| {
+        |_, host, other, task| {
+            assert_eq!(other.tmf(tmf::LOGICAL_UNIT_RESET, 0), COMPLETE);
+            assert_eq!(host.answer(task).status, TASK_ABORTED);
+        },
+        |_, host, other, task| {
             other.run(&pr_out(REGISTER, 0, 0, 2)).good();
             other.run(&pr_out(PREEMPT_AND_ABORT, 0, 2, 1)).good();
+            assert_eq!(host.answer(task).status, TASK_ABORTED);
         },
         |gateway, host, _, _| {
             let mut newer = gateway.connect();
@@ -107,7 +111,7 @@ fn abort_of_a_hung_write_completes_at_once_but_overlapping_io_waits_for_the_writ
         end(&gateway, &mut host, &mut other, task);
         let mut third = gateway.session();
         hanging.assert_range_locked(&mut third, 8);
-        // The aborted task gets no response, and its tag is free.
+        // The aborted task gets no further response, and its tag is free.
         host.assert_stays_quiet();
         other.assert_stays_quiet();
         assert_eq!(host.abort(0, task), TASK_DOES_NOT_EXIST, "case {case}");
@@ -155,6 +159,7 @@ fn lu_reset_aborts_all_sessions_commands_for_that_lu_and_raises_a_unit_attention
     let bystander = gateway.ram();
     gateway.publish_luns(&[(0, &unit), (1, &bystander)]);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
+    clear_tas(&mut host, &mut [&mut other]);
     let (ours, theirs) = (write_until_r2t(&mut host, 0, 100), write_until_r2t(&mut other, 0, 108));
     let elsewhere = write_until_r2t(&mut other, 1, 0);
     let barrier = hold(&gateway, &unit);
@@ -221,16 +226,16 @@ fn clear_task_set_affects_only_its_own_nexus() {
     gateway.wait_memory_freed();
 }
 
-/// Returns a MODE SELECT (6) that sets the TAS (task aborted status) bit in the Control mode page.
-pub(crate) fn select_tas() -> Command {
+/// Returns a MODE SELECT (6) that clears the TAS (task aborted status) bit in the Control mode page.
+pub(crate) fn select_no_tas() -> Command {
     let mut list = [0; 16];
-    list[4..10].copy_from_slice(&[0x0a, 10, 0x22, 0x10, 0, 0x40]);
+    list[4..10].copy_from_slice(&[0x0a, 10, 0x22, 0x10, 0, 0]);
     Command { data: list.to_vec(), ..Command::new(&[0x15, 0x10, 0, 0, 16, 0]) }.all_immediate()
 }
 
-/// Sets TAS in the Control mode page from `host`, and consumes the unit attention that each of `others` gets.
-pub(crate) fn set_tas(host: &mut Initiator, others: &mut [&mut Initiator]) {
-    host.run(&select_tas()).good();
+/// Clears TAS in the Control mode page from `host`, and consumes the unit attention that each of `others` gets.
+pub(crate) fn clear_tas(host: &mut Initiator, others: &mut [&mut Initiator]) {
+    host.run(&select_no_tas()).good();
     for other in others {
         assert_eq!(other.fails(&Command::test_unit_ready()), (6, 0x2a, 0x01), "mode parameters changed");
     }
@@ -239,11 +244,10 @@ pub(crate) fn set_tas(host: &mut Initiator, others: &mut [&mut Initiator]) {
 pub(crate) const TASK_ABORTED: u8 = 0x40;
 
 #[test]
-fn reset_completes_other_hosts_commands_with_task_aborted_if_the_tas_bit_is_set() {
+fn reset_completes_other_hosts_commands_with_task_aborted() {
     for function in [tmf::LOGICAL_UNIT_RESET, tmf::TARGET_WARM_RESET] {
         let (gateway, unit) = Gateway::with_ram(limits(), 2);
         let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
-        set_tas(&mut host, &mut [&mut other]);
         let theirs = write_until_r2t(&mut other, 0, 100);
         let barrier = hold(&gateway, &unit);
         host.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
@@ -425,6 +429,7 @@ fn lu_reset_with_fast_abort_needs_no_write_data_and_notifies_other_affected_sess
     let mut host = gateway.session_of(HOST, fast);
     let (mut other, mut old) = (gateway.session_of(OTHER_HOST, fast), gateway.session_of(OTHER_HOST, ""));
     let mut idle = gateway.session_of(OTHER_HOST, fast);
+    clear_tas(&mut host, &mut [&mut other, &mut old, &mut idle]);
     write_until_r2t(&mut host, 0, 0);
     write_until_r2t(&mut other, 0, 8);
     write_until_r2t(&mut old, 0, 16);

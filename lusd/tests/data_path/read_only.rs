@@ -5,7 +5,7 @@ use lusd_tasks::view::TargetView;
 use crate::forwarding::Cluster;
 use crate::gateway::{HOST, OTHER_HOST, TARGET, limits, lun};
 use crate::initiator::{Command, Initiator, pattern, tmf};
-use crate::management::select_tas;
+use crate::management::select_no_tas;
 use crate::reservations::{
     CLEAR, PREEMPT, PREEMPT_AND_ABORT, REGISTER, RESERVE, conflicts, keys, pr_out, submit_until_r2t,
 };
@@ -41,8 +41,8 @@ fn write() -> Command {
 }
 
 fn select_swp() -> Command {
-    let mut command = select_tas();
-    (command.data[8], command.data[9]) = (0x08, 0);
+    let mut command = select_no_tas();
+    (command.data[8], command.data[9]) = (0x08, 0x40);
     command
 }
 
@@ -50,7 +50,7 @@ fn select_swp() -> Command {
 fn read_only_host_gets_write_protected_for_mode_select_reserve_and_register() {
     on_both_paths(|_, writer, reader| {
         let reserves = [Command::new(&[RESERVE_6]), Command::new(&[0x56]), pr_out(REGISTER, 0, 0, 7)];
-        for command in [select_swp(), select_tas()].into_iter().chain(reserves) {
+        for command in [select_swp(), select_no_tas()].into_iter().chain(reserves) {
             assert_eq!(reader.fails(&command), WRITE_PROTECTED, "{:02x}", command.cdb[0]);
             writer.run(&write()).good();
         }
@@ -81,7 +81,7 @@ fn read_only_host_reads_under_most_reservation_types_but_cannot_clear_or_preempt
 fn reset_from_a_read_only_host_does_not_affect_other_hosts() {
     for function in [tmf::LOGICAL_UNIT_RESET, tmf::TARGET_WARM_RESET, tmf::CLEAR_TASK_SET] {
         on_both_paths(|cluster, writer, reader| {
-            writer.run(&select_tas()).good();
+            writer.run(&select_no_tas()).good();
             writer.run(&Command::new(&[RESERVE_6])).good();
             reader.clear_attentions(0);
             reader.run(&Command::new(&[RELEASE_6])).good();
@@ -90,7 +90,7 @@ fn reset_from_a_read_only_host_does_not_affect_other_hosts() {
             writer.answer_r2t(&r2t);
             writer.any_answer().1.good();
             writer.run(&Command::test_unit_ready()).good();
-            assert!(cluster.units[0].scsi.task_aborted_status(), "the mode page was reset");
+            assert!(!cluster.units[0].scsi.task_aborted_status(), "the mode page was reset");
             if function != tmf::CLEAR_TASK_SET {
                 let (key, asc, _) = reader.fails(&Command::test_unit_ready());
                 assert_eq!((key, asc), (6, 0x29), "the reader gets a unit attention for its reset");

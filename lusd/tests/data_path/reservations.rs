@@ -4,7 +4,7 @@ use lusd_scsi::AccessState;
 
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, TEST_TIMEOUT, limits, until};
 use crate::initiator::{Answer, Command, Disconnect, Initiator, Pdu, pattern, tmf};
-use crate::management::{TASK_ABORTED, select_tas, set_tas};
+use crate::management::{TASK_ABORTED, clear_tas, select_no_tas};
 
 const CONFLICT: u8 = 0x18;
 pub(crate) const REGISTER: u8 = 0;
@@ -138,6 +138,7 @@ fn host_can_reserve_an_lu_while_another_hosts_write_hangs_in_the_back_end() {
 fn preempt_and_abort_aborts_the_preempted_hosts_commands() {
     let (gateway, _) = Gateway::with_ram(limits(), 2);
     let (mut host, mut other) = two_registered_hosts(&gateway);
+    clear_tas(&mut host, &mut [&mut other]);
     other.run(&pr_out(RESERVE, WRITE_EXCLUSIVE, 2, 0)).good();
     other.answers_r2t = false;
     other.submit(&Command::write(0, &pattern(1, 4096)));
@@ -166,7 +167,6 @@ fn preempt_and_abort_aborts_the_preempted_hosts_commands() {
 fn with_tas_preempt_and_abort_returns_task_aborted() {
     let (gateway, hanging) = Gateway::with_hanging(limits(), 2);
     let (mut host, mut other) = two_registered_hosts(&gateway);
-    set_tas(&mut host, &mut [&mut other]);
     let hangs = hanging.write(&mut other, 8);
     let write = submit_until_r2t(&mut other, &Command::write(0, &pattern(1, 4096)));
     host.run(&pr_out(PREEMPT_AND_ABORT, 0, 1, 2)).good();
@@ -314,7 +314,7 @@ fn reservation_task_processes_mode_select_and_is_notified_of_lu_and_target_reset
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let mut host = gateway.session();
     let resume = block_reservation_task(&gateway);
-    let select = host.submit(&select_tas());
+    let select = host.submit(&select_no_tas());
     host.assert_stays_quiet();
     resume.send(()).unwrap();
     host.answer(select).good();

@@ -94,6 +94,7 @@ pub fn ports(map: &LusMap) -> Ports {
             tag,
             up: holder.is_some(),
             daemon: holder.map_or(tag, |holder| holder.portal_group_tag.get()),
+            is_floating: true,
         }
     });
     let mut groups: Vec<_> =

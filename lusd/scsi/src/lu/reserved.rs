@@ -73,7 +73,7 @@ impl LogicalUnit {
         self.pr_state.restore_handover_state(handover);
     }
 
-    /// The mode parameters set by MODE SELECT, in their stored form: a bit mask of D_SENSE (1), SWP (2) and TAS (4).
+    /// The mode parameters set by MODE SELECT, in their stored form: a bit mask of D_SENSE (1), SWP (2) and TAS clear (8).
     pub fn mode(&self) -> u32 {
         ModeParameters::current(self).to_bits()
     }

@@ -30,7 +30,7 @@ pub(crate) enum PageControl {
 }
 
 /// The mode parameters of a logical unit that MODE SELECT can change.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ModeParameters {
     /// D_SENSE: descriptor format sense data.
     pub(crate) descriptor_sense: bool,
@@ -39,6 +39,16 @@ pub(crate) struct ModeParameters {
     /// TAS: a task aborted by another nexus completes with TASK ABORTED status.
     pub(crate) task_aborted_status: bool,
 }
+
+impl Default for ModeParameters {
+    /// TAS is set. Otherwise a host would wait for its timeout after another host's reset, and then reset the LU in turn.
+    fn default() -> ModeParameters {
+        ModeParameters { descriptor_sense: false, software_write_protect: false, task_aborted_status: true }
+    }
+}
+
+/// The stored bits for D_SENSE set, SWP set and TAS clear. Before 0.6, TAS was clear by default, and bit 2 set it.
+const STORED_BITS: [u32; 3] = [0, 1, 3];
 
 /// Definition of a mode page: its codes, length and contents.
 pub(crate) struct ModePage {
@@ -232,17 +242,17 @@ impl ModeParameters {
         }
     }
 
-    /// Encodes the parameters as a bit mask for storage.
+    /// Encodes the parameters as a bit mask for storage. The defaults are zero.
     pub(crate) fn to_bits(self) -> u32 {
-        let bits = [self.descriptor_sense, self.software_write_protect, self.task_aborted_status];
-        bits.iter().zip(0..).map(|(on, bit)| u32::from(*on) << bit).sum()
+        let bits = [self.descriptor_sense, self.software_write_protect, !self.task_aborted_status];
+        bits.iter().zip(STORED_BITS).map(|(on, bit)| u32::from(*on) << bit).sum()
     }
 
     /// Decodes a stored bit mask. Unknown bits from newer versions are ignored.
     pub(crate) fn from_bits(bits: u32) -> ModeParameters {
-        let [descriptor_sense, software_write_protect, task_aborted_status] =
-            [0, 1, 2].map(|bit| bits >> bit & 1 == 1);
-        ModeParameters { descriptor_sense, software_write_protect, task_aborted_status }
+        let [descriptor_sense, software_write_protect, is_tas_clear] =
+            STORED_BITS.map(|bit| bits >> bit & 1 == 1);
+        ModeParameters { descriptor_sense, software_write_protect, task_aborted_status: !is_tas_clear }
     }
 
     pub(crate) fn apply(self, lu: &LogicalUnit) {

@@ -1,9 +1,8 @@
 //! REPORT TARGET PORT GROUPS (SPC-4 6.37). SET TARGET PORT GROUPS is not supported, because ALUA is implicit only.
 
 use crate::alua::PortGroupState;
-use crate::cdb::Cdb;
-use crate::plan::{Plan, Unit};
-use crate::sense::CheckCondition;
+use crate::plan::{Plan, Request};
+use crate::sense::{CheckCondition, Fault};
 
 /// PARAMETER DATA FORMAT 001b (extended header) in byte 1 of the CDB. The command table rejects the field's other bits.
 pub(crate) const EXTENDED_HEADER: u8 = 0x20;
@@ -16,16 +15,19 @@ const IMPLICIT: u8 = 0x02;
 /// path after this time. A daemon needs about 10 s to take over an LU, or longer if RADOS stalls.
 const IMPLICIT_TRANSITION_TIME_S: u8 = 60;
 
-pub(crate) fn report_target_port_groups(cdb: &Cdb, unit: Unit<'_>) -> Result<Plan, CheckCondition> {
+pub(crate) fn report_target_port_groups(request: &Request<'_>) -> Result<Plan, CheckCondition> {
     const RETURN_DATA_LENGTH_BYTES: usize = 4;
     /// FORMAT TYPE 001b, shifted into position.
     const FORMAT_EXTENDED: u8 = 0x10;
+    let (cdb, unit) = (&request.cdb, request.unit.ok_or(Fault::LogicalUnitNotSupported)?);
     let mut data = vec![0; RETURN_DATA_LENGTH_BYTES];
     if cdb.flag(1, EXTENDED_HEADER) {
         data.extend_from_slice(&[FORMAT_EXTENDED, IMPLICIT_TRANSITION_TIME_S, 0, 0]);
     }
-    unit.lu.each_port_group(|tag, state| push(&mut data, tag, state));
-    // The cast cannot overflow: there are at most 65,535 groups of 12 bytes.
+    for (tag, state) in unit.lu.port_groups_reported_at(request.context.port.target_port_group) {
+        push(&mut data, tag, state);
+    }
+    // The cast cannot overflow: the number of reported groups is limited.
     let length = (data.len() - RETURN_DATA_LENGTH_BYTES) as u32;
     data[..RETURN_DATA_LENGTH_BYTES].copy_from_slice(&length.to_be_bytes());
     Ok(Plan::reply(data, cdb.u32(6)))

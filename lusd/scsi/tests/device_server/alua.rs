@@ -330,9 +330,9 @@ fn alua_report_shows_the_final_state_after_threads_change_owner_and_access_state
     assert_eq!(states(&fixture), expected);
 }
 
-/// Generates the port groups of fewer than 40 daemons, in random tag order.
+/// Generates the port groups of as many daemons as a complete report can list, in random tag order.
 fn groups() -> impl Strategy<Value = Vec<PortGroup>> {
-    proptest::collection::btree_map(1u16.., any::<bool>(), 1..40)
+    proptest::collection::btree_map(1u16.., any::<bool>(), 1..=24)
         .prop_map(|tags| tags.into_iter().map(|(tag, up)| PortGroup::of_daemon(tag, up)).collect::<Vec<_>>())
         .prop_shuffle()
 }

@@ -157,7 +157,7 @@ const VPD: &[Page] = &[
 const MODE: &[Page] = &[
     (0x01, 0, "Read-Write Error Recovery", "AWRE, ARRE", MODE_SENSE_TESTS),
     (0x08, 0, "Caching", "WCE=0", MODE_SENSE_TESTS),
-    (0x0a, 0, "Control", "D_SENSE, SWP and TAS can be changed; a task set for each nexus (TST=001b), GLTSD, unrestricted reordering", &["mode::setting_d_sense_switches_from_fixed_to_descriptor_sense_format", "mode::swp_bit_write_protects_the_lu", "mode::tas_bit_enables_task_aborted_status_until_a_reset", "lusd: management::reset_completes_other_hosts_commands_with_task_aborted_if_the_tas_bit_is_set"]),
+    (0x0a, 0, "Control", "D_SENSE, SWP and TAS (set by default) can be changed; a task set for each nexus (TST=001b), GLTSD, unrestricted reordering", &["mode::setting_d_sense_switches_from_fixed_to_descriptor_sense_format", "mode::swp_bit_write_protects_the_lu", "mode::tas_bit_is_set_by_default_and_after_a_reset", "lusd: management::reset_completes_other_hosts_commands_with_task_aborted"]),
     (0x0a, 1, "Control Extension", "IALUAE where there are target port groups", MODE_SENSE_TESTS),
     (0x1c, 0, "Informational Exceptions Control", "DEXCPT", MODE_SENSE_TESTS),
     (0x1c, 2, "Logical Block Provisioning", "images only; one soft threshold, a percentage, set by `lus_thin_threshold`", &["thresholds::mode_page_reports_the_configured_low_space_threshold_as_not_changeable", "thresholds::low_space_unit_attention_is_raised_once_and_not_again_until_free_space_has_recovered"]),

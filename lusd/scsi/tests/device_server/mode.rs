@@ -6,7 +6,7 @@ use crate::fixture::*;
 
 const CACHING: [u8; 20] = [0x08, 18, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 const ERROR_RECOVERY: [u8; 12] = [0x01, 10, 0xc0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-const CONTROL: [u8; 12] = [0x0a, 10, 0x22, 0x10, 0, 0, 0, 0, 0, 0, 0, 0];
+const CONTROL: [u8; 12] = [0x0a, 10, 0x22, 0x10, 0, 0x40, 0, 0, 0, 0, 0, 0];
 const EXCEPTIONS: [u8; 12] = [0x1c, 10, 0x08, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 /// The Logical Block Provisioning mode page, with SITUA=0 and one threshold that triggers at 20 % available space.
 const PROVISIONING: [u8; 24] =
@@ -182,16 +182,26 @@ fn read_only_nexus_is_write_protected_without_affecting_other_nexuses() {
 }
 
 #[test]
-fn tas_bit_enables_task_aborted_status_until_a_reset() {
+fn tas_bit_is_set_by_default_and_after_a_reset() {
     let fixture = Fixture::new();
-    assert!(!fixture.lu.task_aborted_status());
-    let mut page = CONTROL;
-    page[5] = 0x40;
-    select_6(&fixture, &list_6(&[&page])).unwrap();
     assert!(fixture.lu.task_aborted_status());
+    let mut page = CONTROL;
+    page[5] = 0;
+    select_6(&fixture, &list_6(&[&page])).unwrap();
+    assert_eq!((fixture.lu.task_aborted_status(), fixture.lu.mode()), (false, 8));
     assert_eq!(pages(&fixture, 0, 0x0a, 0), page);
     fixture.lu.reset(UnitAttention::DeviceReset, None);
-    assert!(!fixture.lu.task_aborted_status());
+    assert_eq!((fixture.lu.task_aborted_status(), fixture.lu.mode()), (true, 0));
+}
+
+/// An owner before 0.6 stores 0 for its default, and 4 if a host has set TAS.
+#[test]
+fn new_owner_clears_tas_only_if_a_host_has_cleared_it() {
+    let fixture = Fixture::new();
+    for (mode, tas) in [(8, false), (0, true), (4, true)] {
+        fixture.lu.restore_handover_state(HandoverState { mode, ..HandoverState::default() });
+        assert_eq!(fixture.lu.task_aborted_status(), tas, "{mode}");
+    }
 }
 
 #[test]

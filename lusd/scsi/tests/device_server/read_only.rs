@@ -55,9 +55,9 @@ fn mode_select_from_a_read_only_nexus_succeeds_only_if_it_changes_nothing() {
         let list = [&[0, 0, 0, 0, 0x0a, 10][..], &control, &[0; 6]].concat();
         fixture.finish(&[0x15, 0x10, 0, 0, 16, 0], &list)
     };
-    assert_eq!(select([0x22, 0x10, 0, 0]), Ok(NextStep::Done));
-    // A read-only nexus cannot set any of the changeable bits: D_SENSE, SWP and TAS.
-    for control in [[0x26, 0x10, 0, 0], [0x22, 0x10, 0x08, 0], [0x22, 0x10, 0, 0x40]] {
+    assert_eq!(select([0x22, 0x10, 0, 0x40]), Ok(NextStep::Done));
+    // A read-only nexus cannot change any of the changeable bits: D_SENSE, SWP and TAS.
+    for control in [[0x26, 0x10, 0, 0x40], [0x22, 0x10, 0x08, 0x40], [0x22, 0x10, 0, 0]] {
         assert_eq!(select(control), Err(fault(Fault::WriteProtected)));
         assert_eq!(fixture.lu.mode(), 0);
     }

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use super::{Cluster, drain_sense_codes, write};
 use crate::gateway::{Gateway, OTHER_HOST, limits, until};
 use crate::initiator::{Command, Initiator, pattern};
+use crate::management::TASK_ABORTED;
 use crate::reservations::{
     PREEMPT, PREEMPT_AND_ABORT, REGISTER, REGISTRANTS_ONLY, RESERVE, conflicts, keys, pr_out,
 };
@@ -102,10 +103,9 @@ fn assert_preempt_discards_writes(held: Held) {
             rival.run(&pr_out(service, REGISTRANTS_ONLY, 2, 1)).good();
         });
         if (held, service) == (Held::AtTheGate, PREEMPT_AND_ABORT) {
-            // Aborted commands get no response (TAS=0).
             assert_eq!(drain_sense_codes(host), [(6, 0x2a, 5)], "REGISTRATIONS PREEMPTED");
             for tag in tags {
-                assert_eq!(host.abort(0, tag), 0);
+                assert_eq!(host.answer(tag).status, TASK_ABORTED);
             }
         } else {
             let answers: Vec<_> = tags.into_iter().map(|tag| host.answer(tag)).collect();

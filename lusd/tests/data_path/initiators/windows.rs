@@ -1,5 +1,8 @@
 //! Microsoft's software initiator.
 
+mod drivers;
+mod multipath;
+
 use super::wire::play;
 use crate::gateway::{Gateway, limits};
 

@@ -77,7 +77,7 @@ async fn mode_parameters_are_saved_in_the_record() {
     let config = LogicalUnitConfig::new(Identity::new([7; 16]), 1 << 20);
     let scsi = LogicalUnit::new(config, AccessState::Serving).unwrap();
     let unit = Unit::new(LU, "null:test".to_owned(), scsi, 1);
-    for mode in [5, 0] {
+    for mode in [9, 0] {
         unit.scsi.restore_handover_state(HandoverState { mode, ..HandoverState::default() });
         assert_eq!(store.sync(&unit).await, StoreOutcome::Done);
         let kept = store.records.read(&LU).await.unwrap().unwrap();
