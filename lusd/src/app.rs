@@ -29,6 +29,7 @@ use lusd_control::control_plane::{
 };
 use lusd_control::links::PeerLinks;
 use lusd_control::map::keyring::KeyWatcher;
+use lusd_control::map::reconnect::Reconnector;
 use lusd_control::map::register::{self, EndReason, Registration};
 use lusd_control::map::rolling_restart::RollingRestart;
 use lusd_control::map::view::LocalDaemon;
@@ -178,7 +179,10 @@ pub async fn run(
         reason = running.plane.wait_for_end() => Some(reason),
     };
     if let Some(reason) = reason {
-        if let EndReason::PoolRegained(_) | EndReason::Rekeyed = reason {
+        if let EndReason::PoolRegained(_)
+        | EndReason::Rekeyed
+        | EndReason::Disconnected { can_hand_over: true } = reason
+        {
             info!(%reason, "restarting");
             // This daemon can still serve I/O, so hand its LUs over to other daemons before restarting.
             tokio::select! {
@@ -563,8 +567,8 @@ impl Running {
         self.plane.spawn(TaskKind::PortalAgent, agent.run());
     }
 
-    /// Starts a task that restarts the daemon when its cephx caps or key change, because only new RADOS clients can use
-    /// the new ones. `again` is true after a re-exec.
+    /// Starts a task that restarts the daemon when its cephx caps or key change, or the monitors have refused it,
+    /// because it then needs new RADOS clients. `again` is true after a re-exec.
     fn monitor_credentials(&mut self, store: &MapStore, again: bool) {
         let (options, pool) = (self.config.cluster_options(), self.config.pool.clone());
         let health_checks = self.service.block.health_checks.clone();
@@ -578,16 +582,25 @@ impl Running {
             again,
             rolling_restart.clone(),
         );
+        let reconnector = Reconnector {
+            options: options.clone(),
+            pool: pool.clone(),
+            control: self.control.clone(),
+            clients: self.plane.data_clients(),
+            service: self.service.block.clone(),
+            turn: rolling_restart.clone(),
+        };
         let search_path = self.control.conf_get("keyring").unwrap_or_default();
         let key =
             KeyWatcher { options, control: self.control.clone(), search_path, pool, turn: rolling_restart }
                 .watch();
         self.plane.end_on(TaskKind::Monitor, async move {
             tokio::select! {
-                reason = map => reason,
-                reason = pools => reason,
-                reason = key => reason,
-            }
+                           reason = map => reason,
+                           reason = pools => reason,
+                           reason = key => reason,
+            reason = reconnector.watch() => reason,
+                       }
         });
     }
 
@@ -610,6 +623,7 @@ impl Running {
             counts: reconciler.counts.clone(),
             leads: self.plane.leads(),
             overview,
+            native: self.native.clone(),
             connectivity: peers.map(Peers::connectivity),
         };
         let report = service_map::report(self.control.clone(), sources);

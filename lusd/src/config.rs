@@ -433,6 +433,7 @@ impl Config {
     /// Returns the librados options for connecting to the cluster.
     pub fn cluster_options(&self) -> ClusterOptions {
         let mut options = ClusterOptions::new(self.name.clone())
+            .without_timeouts()
             // librados must not use the path of lusd's admin socket or write to lusd's log.
             .option("admin_socket", "")
             .option("log_file", self.run.librados_log_file.clone())

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use lus_map::health::code::{CLOCK_KEY, ID_KEY, STATUS_KEY};
+use lus_map::health::code::{CLOCK_KEY, ID_KEY, NOT_NATIVE_KEY, STATUS_KEY};
 use lus_map::health::overview::OVERVIEW_KEY;
 use lus_map::liveness::connectivity::{LINKS_KEY, Links};
 use lus_map::{Code, DaemonId, Epoch, HealthSubject, LusMap};
@@ -115,13 +115,15 @@ pub struct Sources {
     pub leads: watch::Receiver<Option<u64>>,
     /// The cluster health overview as JSON. Empty unless this daemon is the leader of the LUS daemons.
     pub overview: watch::Receiver<String>,
+    /// The state of native reads.
+    pub native: Arc<lusd_native::Service>,
     /// The state of the links to other LUS daemons, or `None` if the daemon has no links.
     pub connectivity: Option<watch::Receiver<LinkSnapshot>>,
 }
 
 /// Keeps the daemon's status in the service map up to date.
 pub async fn report(cluster: Cluster, sources: Sources) {
-    let Sources { id, service, maps, epoch, counts, leads, overview, connectivity } = sources;
+    let Sources { id, service, maps, epoch, counts, leads, overview, native, connectivity } = sources;
     let mut last = Vec::new();
     loop {
         update_health_checks(&service);
@@ -143,6 +145,7 @@ pub async fn report(cluster: Cluster, sources: Sources) {
                 LINKS_KEY,
                 connectivity.as_ref().map(|connectivity| links(&connectivity.borrow())).unwrap_or_default(),
             ),
+            (NOT_NATIVE_KEY, serde_json::to_string(&native.lasting_reasons()).unwrap_or_default()),
             (CLOCK_KEY, now().to_string()),
             (STATUS_KEY, serde_json::to_string(&health_checks).unwrap_or_default()),
             (OVERVIEW_KEY, overview.borrow().clone()),

@@ -18,6 +18,9 @@ pub const ID_KEY: &str = "lus_id";
 /// Key of the daemon's current time in its status in Ceph's service map. The value is in microseconds since the Unix
 /// epoch.
 pub const CLOCK_KEY: &str = "clock";
+/// Key of the lasting reasons why reads are not native, in a daemon's status in Ceph's service map. The value is a JSON
+/// object with a description for each reason.
+pub const NOT_NATIVE_KEY: &str = "reads_not_native";
 /// Maximum number of problems listed in one health report. The rest are only counted.
 pub const REPORTED_MAX: usize = 200;
 /// Maximum length of one problem's text in a health report, in bytes.

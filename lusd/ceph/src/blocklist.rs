@@ -48,9 +48,10 @@ fn parse_blocklist(json: &[u8]) -> Option<Vec<BlocklistEntry>> {
         return None;
     }
     let mut blocked = Vec::new();
-    // Newer monitors send two arrays, one after the other: entries, and ranges of addresses.
-    for array in serde_json::Deserializer::from_slice(json).into_iter::<Vec<Value>>() {
-        for entry in array.ok()? {
+    // Up to Ceph 20, the entries and the address ranges are two arrays in a row. Ceph 21 puts both into one object.
+    for value in serde_json::Deserializer::from_slice(json).into_iter::<Value>() {
+        let value = value.ok()?;
+        for entry in value.get("blocklist").unwrap_or(&value).as_array()? {
             let Some(addr) = entry["addr"].as_str() else { continue };
             // For example 2026-11-21T03:07:10.079378+0000. The offset has no colon.
             let until = jiff::fmt::strtime::parse("%Y-%m-%dT%H:%M:%S%.f%z", entry["until"].as_str()?);
@@ -84,5 +85,13 @@ mod tests {
             assert_eq!(parse_blocklist(bad), None);
         }
         assert_eq!(parse_blocklist(&vec![b' '; REPLY_MAX_BYTES + 1]), None, "an oversized reply");
+    }
+
+    #[test]
+    fn blocklist_object_of_ceph_21_has_the_same_entries_as_the_array() {
+        let array = r#"[{"addr":"127.0.0.1:0/1","until":"2036-11-21T03:07:10.079378+0000"}]"#;
+        let object = format!(r#"{{"blocklist":{array},"range_blocklist":[{{"range":"10.0.0.0/8"}}]}}"#);
+        assert_eq!(parse_blocklist(object.as_bytes()).unwrap(), parse_blocklist(array.as_bytes()).unwrap());
+        assert_eq!(parse_blocklist(br#"{"range_blocklist":[]}"#), None);
     }
 }

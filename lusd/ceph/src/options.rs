@@ -92,6 +92,15 @@ impl ClusterOptions {
         self.for_images = true;
         // An image's access timestamp then shows only the reads of other programs: see `Pool::has_recent_read`.
         self.option("rbd_atime_update_interval", "0")
+            // Otherwise the submitting thread waits for librbd's locks, and one image can stall a whole shard.
+            .option("rbd_non_blocking_aio", "true")
+    }
+
+    /// Overrides the operation timeouts that a site has set for its other programs. A write that has timed out may still
+    /// take effect, so its client would have to be fenced. And the watchdog would take a timeout for a response.
+    #[must_use]
+    pub fn without_timeouts(self) -> ClusterOptions {
+        self.option("rados_osd_op_timeout", "0").option("rados_mon_op_timeout", "0")
     }
 
     /// Tunes the client for the data path: librados gets `threads` callback threads and `threads` messenger threads

@@ -415,6 +415,11 @@ impl<F: FrontEnd> ControlPlane<F> {
         self.condition.clone()
     }
 
+    /// Returns the RADOS clients for images. Only a task of kind [`TaskKind::Monitor`] may keep them.
+    pub fn data_clients(&self) -> Arc<DataClients> {
+        self.shared.clients.clone()
+    }
+
     /// Returns the LUs for whose images this daemon lacks cephx caps.
     pub fn missing_caps(&self) -> Arc<MissingCaps> {
         self.shared.missing_caps.clone()

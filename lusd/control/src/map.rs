@@ -6,6 +6,7 @@ pub mod keyring;
 pub mod leader;
 pub mod logins;
 pub mod reconcile;
+pub mod reconnect;
 pub mod register;
 pub mod requests;
 pub(crate) mod resizes;

@@ -15,6 +15,13 @@ macro_rules! reasons {
             /// All reasons.
             pub const ALL: &[Self] = &[$(Self::$reason),+];
 
+            /// Returns a sentence that explains the reason.
+            pub(crate) fn description(self) -> &'static str {
+                match self {
+                    $(Self::$reason => $text,)+
+                }
+            }
+
             /// Returns the name under which the admin socket and the metrics show the reason.
             pub fn name(self) -> &'static str {
                 match self {

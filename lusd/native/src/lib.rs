@@ -18,6 +18,7 @@
 
 mod counters;
 mod health;
+mod lasting;
 mod monitor;
 mod recent_writes;
 mod service;

@@ -157,6 +157,8 @@ pub(crate) struct Diagnostics {
     pub(crate) last_image_error: Option<String>,
     /// Whether there is no monitor session because of a setting or a release that native reads do not support.
     pub(crate) is_cluster_unsupported: bool,
+    /// The lasting reasons for which librbd has recently served reads.
+    pub(crate) lasting: Vec<Reason>,
     unsupported_pools: BTreeMap<i64, Unsupported>,
 }
 
@@ -207,6 +209,7 @@ impl Service {
         tokio::join!(
             self.follow_monitors(source),
             self.recent_writes.confirm(|| self.newest_epoch()),
+            self.sample_lasting_reasons(),
             health::report(&self, &health_checks)
         );
     }

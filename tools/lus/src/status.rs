@@ -4,6 +4,7 @@
 pub(crate) mod dump;
 pub(crate) mod events;
 pub(crate) mod health;
+mod native;
 pub(crate) mod quorum;
 pub(crate) mod report;
 pub(crate) mod top;
@@ -46,9 +47,11 @@ pub(crate) struct StatusArgs {}
 /// # Errors
 /// The map or the LU records cannot be read.
 pub(crate) async fn run(session: &Session) -> Result<Reply> {
-    let Health { map, facts, checks } = health::collect(session).await?;
+    let (health, services) = tokio::join!(health::collect(session), session.mgr_command("service status"));
+    let Health { map, facts, checks } = health?;
     let mut status = Status::of(session.cluster.fsid().to_owned(), map.as_deref(), &facts, checks);
     status.mutes = Mutes::load_active(session, &status.checks).await;
+    status.fallbacks = native::fallbacks(&services.unwrap_or_default(), &status.up);
     Ok(Reply::data(status.plain(), status.json()))
 }
 
@@ -76,6 +79,7 @@ struct Status {
     up: Vec<String>,
     /// The number of floating portals in each state.
     portals: BTreeMap<&'static str, usize>,
+    fallbacks: BTreeMap<String, native::Fallback>,
     targets: usize,
     hosts: usize,
     luns: usize,
@@ -99,6 +103,7 @@ impl Status {
         }
         Self {
             portals,
+            fallbacks: BTreeMap::new(),
             fsid,
             epoch: map.map(|map| map.epoch().0),
             checks,
@@ -141,6 +146,10 @@ impl Status {
         if !self.flags.is_empty() {
             let _ = writeln!(text, "          flags {}", self.flags.join(","));
         }
+        for (reason, native::Fallback { description, daemons }) in &self.fallbacks {
+            let daemons = names(daemons.iter().map(String::as_str));
+            let _ = writeln!(text, "          reads are not native on {daemons} ({reason}): {description}");
+        }
         if !self.portals.is_empty() {
             let states: Vec<String> =
                 self.portals.iter().map(|(state, portals)| format!("{portals} {state}")).collect();
@@ -154,8 +163,10 @@ impl Status {
         let states: Vec<String> =
             self.states.iter().map(|(state, units)| format!("{units} {state}")).collect();
         let lus = match states.as_slice() {
-            [] => count(0, "lu"),
-            states => format!("{}, {}: {}", count(self.lus, "lu"), Size(self.bytes), states.join(", ")),
+            [] => count(0, "logical unit"),
+            states => {
+                format!("{}, {}: {}", count(self.lus, "logical unit"), Size(self.bytes), states.join(", "))
+            }
         };
         let _ = writeln!(
             text,
@@ -189,6 +200,7 @@ impl Status {
                 "lu_bytes": self.bytes,
                 "lus_by_state": states,
             },
+            "reads_not_native": self.fallbacks,
         })
     }
 }
@@ -232,7 +244,7 @@ mod tests {
             status.plain(),
             "  cluster:\n    id:     19870b3c-8b62-466d-9486-786ae60cd7f7\n    health: HEALTH_OK\n    map:    e7\n\n  \
              services:\n    lusd: 2 daemons: 2 up (a, b), leader b\n\n  data:\n    targets: 1 target, 0 hosts, 0 luns\n    \
-             lus:     2 lus, 2 GiB: 2 serving\n"
+             lus:     2 logical units, 2 GiB: 2 serving\n"
         );
         assert_eq!(
             status.json().to_string(),
@@ -241,7 +253,8 @@ mod tests {
                 + r#""lusmap":{"epoch":7,"num_daemons":2,"num_up_daemons":2,"up":["a","b"],"leader":{"daemon":"b","#
                 + r#""up_from":3,"term":1,"taken":"2026-11-21T00:00:00.000000+0000"},"flags":[],"#
                 + r#""num_floating_portals":0,"floating_portals_by_state":{},"num_targets":1,"#
-                + r#""num_hosts":0,"num_luns":0,"num_lus":2,"lu_bytes":2147483648,"lus_by_state":{"serving":2}}}"#
+                + r#""num_hosts":0,"num_luns":0,"num_lus":2,"lu_bytes":2147483648,"lus_by_state":{"serving":2}},"#
+                + r#""reads_not_native":{}}"#
         );
     }
 
@@ -263,7 +276,7 @@ mod tests {
              nofailover flag(s) set\n            \
              3 logical units have no owner that is up\n    map:    e8\n\n  \
              services:\n    lusd: 1 daemon: 0 up\n          flags nofailover\n\n  \
-             data:\n    targets: 0 targets, 0 hosts, 0 luns\n    lus:     3 lus, 3 GiB: 3 down\n"
+             data:\n    targets: 0 targets, 0 hosts, 0 luns\n    lus:     3 logical units, 3 GiB: 3 down\n"
         );
         let json = status.json();
         assert_eq!(json["health"]["status"], "HEALTH_ERR");
@@ -283,5 +296,15 @@ mod tests {
             (&status.json()["health"]["status"], &status.json()["lusmap"]["epoch"]),
             (&json!("HEALTH_OK"), &Value::Null)
         );
+    }
+
+    #[test]
+    fn status_shows_why_the_reads_of_running_daemons_are_not_native() {
+        let mut status = shown(&with_daemon(&with_daemon(&empty(), "a", 1), "old", 2), &[]);
+        let entry = json!({"status": {"reads_not_native": r#"{"image_qos":"A limit."}"#}});
+        let services = json!({"lus": {"a": entry, "gone": entry, "old": {"status": {}}}});
+        status.fallbacks = native::fallbacks(&services, &status.up);
+        assert!(status.plain().contains("reads are not native on a (image_qos): A limit.\n"));
+        assert_eq!(status.json()["reads_not_native"]["image_qos"]["daemons"], json!(["a"]));
     }
 }

@@ -60,6 +60,21 @@ async fn connecting_with_an_unknown_key_type_fails_and_reports_the_key_as_unread
 }
 
 #[tokio::test]
+async fn pinned_options_override_the_configuration() {
+    let mut site = options().for_images().without_timeouts();
+    let pinned = [
+        ("rados_osd_op_timeout", "5", "0"),
+        ("rados_mon_op_timeout", "5", "0"),
+        ("rbd_non_blocking_aio", "false", "true"),
+    ];
+    site.argv = pinned.map(|(option, configured, _)| format!("--{option}={configured}")).to_vec();
+    let cluster = Cluster::connect(site).await.unwrap();
+    for (option, _, wanted) in pinned {
+        assert_eq!(cluster.conf_get(option).unwrap(), wanted, "{option}");
+    }
+}
+
+#[tokio::test]
 async fn invalid_client_options_are_rejected() {
     let unknown = Cluster::connect(options().option("lus_no_such_option", "1")).await.unwrap_err();
     assert_eq!(unknown.errno(), Errno::ENOENT);

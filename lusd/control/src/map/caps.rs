@@ -96,7 +96,7 @@ pub(super) fn is_map_lost(error: &StoreError) -> bool {
 }
 
 /// Tests whether a newly connected RADOS client can read the LUS map.
-async fn may_read_map(options: ClusterOptions, pool: &str) -> anyhow::Result<()> {
+pub(super) async fn may_read_map(options: ClusterOptions, pool: &str) -> anyhow::Result<()> {
     let client = Cluster::connect(options).await?;
     let store = MapStore::open(&client.pool(pool, None).await?);
     store.load().await?;

@@ -272,6 +272,12 @@ pub enum EndReason {
     /// The keyring has a new key. The monitors will reject the existing clients within hours.
     #[error("the key in the keyring has changed")]
     Rekeyed,
+    /// The monitors answer a new RADOS client, but not one of this instance.
+    #[error("a RADOS client has lost the monitors, although they accept new clients")]
+    Disconnected {
+        /// Whether the daemon still reaches the map, and can hand its LUs over.
+        can_hand_over: bool,
+    },
 }
 
 impl EndReason {

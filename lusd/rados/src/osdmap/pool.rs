@@ -16,10 +16,14 @@ const HASH_RJENKINS: u8 = 2;
 
 const FLAG_HASHPSPOOL: u64 = 1 << 0;
 const FLAG_BULK: u64 = 1 << 17;
+/// Ceph 21: a client may spread a read over several OSDs. The primary still serves whole reads.
+const FLAG_CLIENT_SPLIT_READS: u64 = 1 << 20;
+/// Ceph 21: the pool's objects can have an omap.
+const FLAG_OMAP: u64 = 1 << 21;
 /// Bits 0 to 15 concern fullness, scrubbing, overwrites, snapshots and protection from changes. Bit 16 (`eio`) tells clients to
 /// fail all I/O, and a pool with bit 18 (`crimson`) has OSDs that fence differently. With bit 19
 /// (`ec_optimizations`), some shards cannot be the primary, and `pg_temp` has another order.
-const SUPPORTED_FLAGS: u64 = 0xffff | FLAG_BULK;
+const SUPPORTED_FLAGS: u64 = 0xffff | FLAG_BULK | FLAG_CLIENT_SPLIT_READS | FLAG_OMAP;
 
 /// Separates the namespace from the name in the hash's input.
 const NAMESPACE_SEPARATOR: u8 = 0x1f;
@@ -213,5 +217,19 @@ mod tests {
         ] {
             assert!(pool(8).drops_requests(&newer, 3));
         }
+    }
+
+    #[test]
+    fn pool_flags_of_ceph_21_are_accepted_and_their_neighbours_are_not() {
+        let decode = |flags: u64| {
+            let (mut entry, one) = (1i64.to_le_bytes().to_vec(), 1u32.to_le_bytes());
+            let head = [&[TYPE_REPLICATED, 3, 0, HASH_RJENKINS][..], &one, &one, &[0; 40]].concat();
+            let no_tiers = [&[0; 25][..], &[0xff; 8], &[0], &[0xff; 16]].concat();
+            let body = [&head[..], &flags.to_le_bytes(), &no_tiers, &[0; 122], &one, &[0; 12]].concat();
+            crate::encoding::put_versioned(&mut entry, 32, 5, |out| out.extend(body));
+            Pool::decode_entry(&mut Decoder::new(&entry)).unwrap().1.err()
+        };
+        let refused = Some(Unsupported::PoolFlag);
+        assert_eq!([19, 20, 21, 22].map(|bit| decode(1 << bit)), [refused, None, None, refused]);
     }
 }

@@ -1,0 +1,142 @@
+//! Restarts a daemon whose RADOS clients have given up on the monitors.
+//!
+//! Once every monitor has refused a client, librados stops looking for one. That happens if a new key reaches the
+//! keyring late, or if the tickets expire while Ceph is down. Only a new client can tell this state from an outage.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use lusd_block::service::BlockService;
+use lusd_ceph::{Cluster, ClusterOptions};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, warn};
+
+use super::caps::may_read_map;
+use super::register::EndReason;
+use super::rolling_restart::RollingRestart;
+use crate::rados::clients::DataClients;
+
+/// How often the daemon's clients are tested, and a new client while they are silent.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// The timeout of each step of a new client, in seconds.
+const PROBE_TIMEOUT_S: &str = "10";
+/// How long new clients must succeed before an isolated daemon restarts. After an outage, librados takes up to 30 s to
+/// try the monitors again.
+const ISOLATED_GRACE: Duration = Duration::from_secs(35);
+/// The same for a daemon that still serves hosts. librados takes another 30 s to leave a monitor that hangs.
+const SERVING_GRACE: Duration = Duration::from_secs(90);
+/// How long a serving daemon waits for its turn to restart. The request may hang in the disconnected client.
+const TURN_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Watches the monitor sessions of the daemon's RADOS clients.
+pub struct Reconnector {
+    /// Connection options of the daemon's RADOS clients.
+    pub options: ClusterOptions,
+    /// The pool that holds the LUS map.
+    pub pool: String,
+    /// The RADOS client for the map.
+    pub control: Cluster,
+    /// The RADOS clients for images.
+    pub clients: Arc<DataClients>,
+    /// Tells whether the daemon is isolated.
+    pub service: Arc<BlockService>,
+    /// Coordinates the restart with the other daemons.
+    pub turn: RollingRestart,
+}
+
+impl Reconnector {
+    /// Resolves when only a restart can reconnect the daemon.
+    pub async fn watch(self) -> EndReason {
+        let is_isolated = || self.service.is_isolated();
+        until_disconnected(|| self.ask_monitors(), || self.new_client_works(), is_isolated).await;
+        warn!("the monitors answer new RADOS clients, but not those of this daemon: it has to restart");
+        let isolation = async {
+            while !is_isolated() {
+                sleep(INTERVAL).await;
+            }
+        };
+        let turn = self.turn.acquire(TURN_TIMEOUT / 2, "it has lost the monitors", || async { true });
+        let can_hand_over = tokio::select! {
+            biased;
+            () = isolation => false,
+            taken = timeout(TURN_TIMEOUT, turn) => taken.is_ok(),
+        };
+        EndReason::Disconnected { can_hand_over }
+    }
+
+    /// Resolves when the monitors have answered every client. The control client is first, so that during an outage no
+    /// request is pending that would keep a data client from shutting down.
+    async fn ask_monitors(&self) {
+        let _ = self.control.wait_for_latest_osdmap().await;
+        for client in self.clients.current() {
+            let _ = client.wait_for_latest_osdmap().await;
+        }
+    }
+
+    async fn new_client_works(&self) -> bool {
+        let options = ["client_mount_timeout", "rados_mon_op_timeout", "rados_osd_op_timeout"]
+            .into_iter()
+            .fold(self.options.clone(), |options, name| options.option(name, PROBE_TIMEOUT_S));
+        let read = may_read_map(options, &self.pool).await;
+        read.inspect_err(|error| debug!(%error, "a new client cannot read the map either")).is_ok()
+    }
+}
+
+/// Resolves when one call of `ask_monitors` has stayed pending while new clients worked for a whole grace period.
+async fn until_disconnected<A: Future<Output = ()>, N: Future<Output = bool>>(
+    ask_monitors: impl Fn() -> A,
+    new_client_works: impl Fn() -> N,
+    is_isolated: impl Fn() -> bool,
+) {
+    loop {
+        sleep(INTERVAL).await;
+        let grace_period = async {
+            let mut working_since = None;
+            loop {
+                sleep(INTERVAL).await;
+                working_since = new_client_works().await.then(|| working_since.unwrap_or_else(Instant::now));
+                let grace = if is_isolated() { ISOLATED_GRACE } else { SERVING_GRACE };
+                if working_since.is_some_and(|since| since.elapsed() >= grace) {
+                    break;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = ask_monitors() => {}
+            () = grace_period => return,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NEVER: u64 = 100_000;
+
+    /// The second at which the daemon restarts, if its own clients are answered from the second `answered` on.
+    async fn restart_at(answered: u64, new_works: fn(u64) -> bool, is_isolated: bool) -> Option<u64> {
+        let start = Instant::now();
+        let watch = until_disconnected(
+            || tokio::time::sleep_until(start + Duration::from_secs(answered)),
+            || async { new_works(start.elapsed().as_secs()) },
+            || is_isolated,
+        );
+        timeout(Duration::from_secs(3600), watch).await.ok().map(|()| start.elapsed().as_secs())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn daemon_restarts_once_only_new_clients_are_answered() {
+        assert_eq!(restart_at(NEVER, |second| second >= 1000, true).await, Some(1035));
+        assert_eq!(restart_at(NEVER, |second| second >= 1000, false).await, Some(1090));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn outage_and_slow_recovery_cause_no_restart() {
+        assert_eq!(restart_at(0, |_| panic!("a healthy daemon needs no new client"), false).await, None);
+        assert_eq!(restart_at(NEVER, |_| false, true).await, None);
+        assert_eq!(restart_at(1030, |second| second >= 1000, true).await, None);
+        assert_eq!(restart_at(NEVER, |second| second % 60 < 20, true).await, None);
+    }
+}
