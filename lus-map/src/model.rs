@@ -294,6 +294,11 @@ impl DaemonInstance {
         last.distance(first) <= FLAPPING_WINDOW && now.distance(last) < FLAPPING_WINDOW
     }
 
+    /// Whether the map was restored after this instance started. A restore ends every instance, which is no failure.
+    pub(crate) fn predates(&self, meta: &Meta) -> bool {
+        self.registered < meta.created
+    }
+
     /// Records that an instance of this daemon failed without a clean shutdown.
     pub(crate) fn record_failure(&mut self, at: Timestamp) {
         self.downs.push(at);

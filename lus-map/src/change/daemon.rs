@@ -109,7 +109,7 @@ pub fn register(map: &LusMap, origin: &Origin, request: &Register) -> Result<Cha
         instance.nvme_portals.clone_from(&older.nvme_portals);
         // If the daemon's previous run is still up in the map, it neither shut down cleanly nor was marked down. Count
         // the restart as a failure of the daemon.
-        if older.state.is_up() {
+        if older.state.is_up() && !older.predates(map.meta()) {
             instance.record_failure(origin.when);
         }
         draft.remove(Key::Daemon(older.key()));

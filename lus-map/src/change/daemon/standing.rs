@@ -43,7 +43,9 @@ pub fn declare_down(map: &LusMap, origin: &Origin, verdicts: &[Verdict]) -> Resu
     for (instance, _) in &judged {
         let mut instance = (*instance).clone();
         instance.state = InstanceState::Down { down_at: draft.epoch() };
-        instance.record_failure(origin.when);
+        if !instance.predates(map.meta()) {
+            instance.record_failure(origin.when);
+        }
         draft.put(&instance);
     }
     let takers = EligibleDaemons::excluding(map, |id| down.contains(id));
@@ -73,7 +75,9 @@ pub fn mark_down(
     let mut instance = instance.clone();
     let mut draft = Draft::new(map, origin);
     instance.state = InstanceState::Down { down_at: draft.epoch() };
-    instance.record_failure(origin.when);
+    if !instance.predates(map.meta()) {
+        instance.record_failure(origin.when);
+    }
     draft.put(&instance);
     draft.finish(format!("{STORED_DOWN_PREFIX}lus.{id} up_from {up_from}: {reason}"), message)
 }
