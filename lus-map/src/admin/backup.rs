@@ -21,7 +21,7 @@ pub use restore::{EPOCHS_SKIPPED, RestoreDestination, RestoreError};
 
 use crate::map::LusMap;
 use crate::map::wire::{Corrupt, LoadError};
-use crate::secrets::Secrets;
+use crate::secrets::{Secrets, Subject};
 use crate::value::id::Epoch;
 use crate::value::time::Timestamp;
 
@@ -81,6 +81,7 @@ pub enum BackupError {
 pub struct Backup {
     map: LusMap,
     secrets: usize,
+    subjects: Option<Vec<Subject>>,
     mirror_ids: MirrorIds,
 }
 
@@ -99,6 +100,26 @@ impl MirrorContent {
         let sum =
             ids.iter().fold(Checksum::default(), |sum, (lu, id)| sum.part(lu.as_bytes()).part(id.as_bytes()));
         (!ids.is_empty()).then(|| Self { ids: ids.clone(), checksum: sum.hex() })
+    }
+}
+
+/// The subjects that have a secret: `discovery`, `TARGET` or `TARGET HOST`. Has its own checksum, like [`MirrorContent`].
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct SubjectsContent {
+    names: Vec<String>,
+    checksum: String,
+}
+
+impl SubjectsContent {
+    fn new(subjects: &[Subject]) -> Self {
+        let names: Vec<String> = subjects.iter().map(Subject::to_words).collect();
+        let checksum = names.iter().fold(Checksum::default(), |sum, name| sum.part(name.as_bytes())).hex();
+        Self { names, checksum }
+    }
+
+    fn parse(&self) -> Result<Vec<Subject>, BackupError> {
+        let subjects: Vec<Subject> = self.names.iter().filter_map(|name| Subject::from_words(name)).collect();
+        if Self::new(&subjects) == *self { Ok(subjects) } else { Err(BackupError::Checksum) }
     }
 }
 
@@ -124,6 +145,8 @@ struct MapContent {
     entities: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     mirror: Option<MirrorContent>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    subjects: Option<SubjectsContent>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -235,7 +258,18 @@ fn bytes_of(text: &str) -> Result<Vec<u8>, BackupError> {
 impl Backup {
     /// Creates a backup of `map`. `secrets` is the number of targets and hosts that have CHAP secrets.
     pub fn new(map: LusMap, secrets: usize) -> Self {
-        Self { map, secrets, mirror_ids: MirrorIds::new() }
+        Self { map, secrets, subjects: None, mirror_ids: MirrorIds::new() }
+    }
+
+    /// Creates a backup of `map` that names the subjects of `secrets`, for a restore without the secrets file.
+    pub fn with_subjects(map: LusMap, secrets: &Secrets) -> Self {
+        let subjects: Vec<Subject> = secrets.iter().map(|(subject, _)| subject.clone()).collect();
+        Self { secrets: subjects.len(), subjects: Some(subjects), ..Self::new(map, 0) }
+    }
+
+    /// The subjects that had secrets. Older backups have only their [number](Self::secrets).
+    pub fn subjects(&self) -> Option<&[Subject]> {
+        self.subjects.as_deref()
     }
 
     /// Adds the IDs by which another site recognizes the mirrored images.
@@ -269,6 +303,7 @@ impl Backup {
             secrets: self.secrets,
             entities: entities.collect(),
             mirror: MirrorContent::new(&self.mirror_ids),
+            subjects: self.subjects().map(SubjectsContent::new),
         }
     }
 
@@ -292,11 +327,12 @@ impl Backup {
         {
             return Err(BackupError::Checksum);
         }
+        let subjects = content.subjects.as_ref().map(SubjectsContent::parse).transpose()?;
         let decoded = content.entities.iter().map(|(key, value)| Ok((key.as_str(), bytes_of(value)?)));
         let entities: Vec<(&str, Vec<u8>)> = decoded.collect::<Result<_, BackupError>>()?;
         let entries = entities.iter().map(|(key, raw)| (*key, raw.as_slice()));
         let map = LusMap::decode(Epoch(content.epoch), Timestamp(content.modified_us), entries);
-        Ok(Self { map: map.map_err(BackupError::Map)?, secrets: content.secrets, mirror_ids })
+        Ok(Self { map: map.map_err(BackupError::Map)?, secrets: content.secrets, subjects, mirror_ids })
     }
 
     /// Serializes the secrets file. The caller must make the file readable only by its owner.

@@ -121,6 +121,23 @@ impl Subject {
         matches!(self, Self::Target(target) | Self::Host(target, _) if target.is_nqn())
     }
 
+    /// The stored form: `discovery`, `TARGET` or `TARGET HOST`.
+    pub(crate) fn to_words(&self) -> String {
+        match self {
+            Self::Discovery => "discovery".to_owned(),
+            Self::Target(target) => target.to_string(),
+            Self::Host(target, host) => format!("{target} {host}"),
+        }
+    }
+
+    pub(crate) fn from_words(words: &str) -> Option<Self> {
+        Some(match words.split_once(' ') {
+            None if words == "discovery" => Self::Discovery,
+            None => Self::Target(name(words).ok()?),
+            Some((target, host)) => Self::Host(name(target).ok()?, name(host).ok()?),
+        })
+    }
+
     fn validate(&self, chap: &Chap) -> Result<(), SecretsChangeError> {
         if self.is_nvme() { DhchapKeys::parse(chap).map(drop) } else { Ok(()) }
     }
@@ -145,6 +162,18 @@ pub struct Chap {
     pub target: Option<Credentials>,
     /// When the credentials were last set.
     pub changed: Timestamp,
+}
+
+impl Chap {
+    /// Stands in for credentials that a restore lacks. It is older than any real ones, so a later restore replaces it.
+    pub fn lock(random: Credentials) -> Self {
+        Self { initiator: random, target: None, changed: Timestamp(0) }
+    }
+
+    /// Whether these credentials are a [lock](Self::lock).
+    pub fn is_lock(&self) -> bool {
+        self.changed == Timestamp(0)
+    }
 }
 
 /// Why a CHAP secret or a change to the secrets was rejected.

@@ -8,11 +8,7 @@ use crate::secrets::Subject;
 
 /// Builds an increment without keys, which says that the secret of `subject` was set or removed.
 pub fn record(map: &LusMap, origin: &Origin, subject: &Subject, is_set: bool) -> Change {
-    let names = match subject {
-        Subject::Discovery => "discovery".to_owned(),
-        Subject::Target(target) => target.to_string(),
-        Subject::Host(target, host) => format!("{target} {host}"),
-    };
+    let names = subject.to_words();
     let mut why = format!("{STORED_AUTH_PREFIX}{} {names}", if is_set { "set" } else { "rm" });
     truncate(&mut why);
     let mut origin = origin.clone();

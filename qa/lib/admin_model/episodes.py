@@ -19,11 +19,13 @@ from admin_model import (  # noqa: F401 (they register the actions)
     nvme_actions,
     old_spec_actions,
     portal_actions,
+    protection_actions,
     schedule_actions,
     spec_actions,
 )
 from admin_model.action import ACTIONS, perform
 from admin_model.choice import Choices
+from admin_model.protections import Watch
 from admin_model.site import Site
 from admin_model.verify import verify
 from admin_model.world import World
@@ -78,8 +80,10 @@ class Runner:
         factors = {**PROFILES[self.profile_of(seed)][1], **self.factors}
         try:
             world.begin()
+            protections = Watch(world)
             for number, name in steps:
                 self._step(world, Choices(f"{seed}/{number}"), (number, name), {name: 1} if name else factors, outcome)
+                protections.check()
             world.step, world.is_disturbed = "end", False
             long_actions.resume_all(world)
             backup_actions.finish_all(world)

@@ -81,6 +81,8 @@ class World:
         self.nvme_hosts = [NvmeHost(self._nvme_portals, self.subsystem, f"{NQN}:host-{name}") for name in ("Single", "Member")]
         self.writer = Writer(self.initiators[self.main_target, self.main_host], seed)
         self.history: list[str] = []
+        # The output of each command and request that has ended.
+        self.outputs: list[str] = []
         self.step = ""
         self.unfinished: list[Operation] = []
         self.backup: Backup | None = None
@@ -125,6 +127,7 @@ class World:
 
     def ended(self, verb: str, result: Result) -> Result:
         self.site.counts[verb][result.ok] += 1
+        self.outputs.append(result.output)
         if not result.ok:
             self.note(f"    {verb} failed: {result.output[-400:]}")
         qa.require("panicked" not in result.output, f"{verb} crashed: {result.output}")

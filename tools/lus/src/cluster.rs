@@ -7,5 +7,6 @@ pub(crate) mod facts;
 pub(crate) mod image;
 pub(crate) mod mirror;
 pub(crate) mod pool_timeout;
+pub(crate) mod protection;
 pub(crate) mod session;
 pub(crate) mod state;

@@ -2,6 +2,7 @@
 //! stdin, or generated. They are never taken from the command line, which other users can see.
 
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use lus_map::{
@@ -23,6 +24,8 @@ pub(crate) const FILE_BYTES_MAX: u64 = 1024;
 const GENERATED_SECRET_LEN: usize = 16;
 /// The 64 characters used in generated secrets. All initiators accept them, and they need no escaping in a URL.
 const SECRET_ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+/// How long to wait until every daemon has a change. A dead daemon loses its watch well before that.
+pub(crate) const ACK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Default CHAP name for discovery sessions.
 pub(crate) const DISCOVERY_NAME: &str = "lus";
 
@@ -65,12 +68,15 @@ pub(crate) struct SecretArgs {
     /// The target's CHAP name for mutual CHAP [default: the target's iSCSI name, or lus for discovery]
     #[arg(long, value_name = "NAME", requires = "mutual")]
     mutual_name: Option<String>,
+    /// Remove the target's secret for mutual CHAP, which is otherwise kept
+    #[arg(long, conflicts_with = "mutual")]
+    no_mutual: bool,
 }
 
 /// Subcommands of `lus target auth`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum TargetAuth {
-    /// Require CHAP for the hosts of a target
+    /// Require CHAP for the hosts of a target, or DH-HMAC-CHAP for those of a subsystem
     #[command(after_long_help = TARGET_EXAMPLES)]
     Set {
         /// Target IQN
@@ -82,20 +88,20 @@ pub(crate) enum TargetAuth {
         #[command(flatten)]
         secrets: SecretArgs,
     },
-    /// Remove a target's CHAP secret; per-host secrets still apply
+    /// Remove a target's CHAP secret or NVMe key; per-host secrets still apply
     Rm {
         /// Target IQN
         #[arg(value_name = "IQN")]
         target: Iqn,
     },
-    /// List the targets that have a CHAP secret (secrets are not shown)
+    /// List the targets that have a CHAP secret or NVMe key (secrets are not shown)
     Ls,
 }
 
 /// Subcommands of `lus host auth`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum HostAuth {
-    /// Require CHAP for a host, with its own name and secret
+    /// Require CHAP or DH-HMAC-CHAP for a host, with its own secret
     #[command(after_long_help = HOST_EXAMPLES)]
     Set {
         /// Target IQN
@@ -110,7 +116,7 @@ pub(crate) enum HostAuth {
         #[command(flatten)]
         secrets: SecretArgs,
     },
-    /// Remove a host's CHAP secret; the target's secret, if any, then applies
+    /// Remove a host's CHAP secret or NVMe key; the target's secret, if any, then applies
     Rm {
         /// Target IQN
         #[arg(value_name = "IQN")]
@@ -119,7 +125,7 @@ pub(crate) enum HostAuth {
         #[arg(value_name = "INITIATOR_IQN")]
         initiator: Iqn,
     },
-    /// List the hosts of a target that have their own CHAP secret (secrets are not shown)
+    /// List the hosts of a target that have their own CHAP secret or NVMe key (secrets are not shown)
     Ls {
         /// Target IQN
         #[arg(value_name = "IQN")]
@@ -236,22 +242,18 @@ pub(crate) fn check_host(map: &LusMap, target: &Iqn, initiator: &Iqn) -> Result<
 
 async fn set(session: &Session, subject: Subject, name: &str, args: &SecretArgs) -> Result<Reply> {
     let mut given = match &args.input {
-        Some(path) => read_secrets(path, args.mutual)?,
+        Some(path) => read_secrets(path, args.mutual, subject.is_nvme())?,
         None => Vec::new(),
     }
     .into_iter();
     let generated = args.input.is_none();
-    let generate = if subject.is_nvme() { generate_dhchap_key } else { generate_secret };
-    let mut next = || given.next().map_or_else(generate, Ok);
+    let mut next = || given.next().map_or_else(|| generate_for(&subject), Ok);
     let (secret, own) = (next()?, args.mutual.then(&mut next).transpose()?);
-    let own_name = args.mutual_name.as_deref().unwrap_or(match &subject {
-        Subject::Discovery => DISCOVERY_NAME,
-        Subject::Target(target) | Subject::Host(target, _) => target.as_str(),
-    });
+    let own_name = args.mutual_name.as_deref().unwrap_or(default_names(&subject).1);
     let own = own.map(|own| Credentials::new(own_name, own)).transpose()?;
     let chap = Chap { initiator: Credentials::new(name, secret)?, target: own, changed: session.now() };
     let shown = generated.then(|| show(&chap));
-    let done = set_credentials(session, &subject, chap).await?;
+    let done = change_credentials(session, &subject, chap, !args.no_mutual).await?;
     Ok(match shown {
         Some(shown) => shown.note(done.joined_notes()),
         None => done,
@@ -263,9 +265,77 @@ async fn set(session: &Session, subject: Subject, name: &str, args: &SecretArgs)
 /// # Errors
 /// The credentials are rejected, or the secrets cannot be read or written.
 pub(crate) async fn set_credentials(session: &Session, subject: &Subject, chap: Chap) -> Result<Reply> {
-    let unacked = session.change_secrets(|secrets| secrets.set(subject, chap.clone()).map(Some)).await?;
-    let reply = warn_unacked(Reply::done(format!("authentication of {subject} set")), unacked);
-    Ok(record_event(session, subject, true, reply).await)
+    change_credentials(session, subject, chap, false).await
+}
+
+/// Like [`set_credentials`]. With `keep_mutual`, the target's stored secret stays unless `chap` has a new one.
+pub(crate) async fn change_credentials(
+    session: &Session,
+    subject: &Subject,
+    chap: Chap,
+    keep_mutual: bool,
+) -> Result<Reply> {
+    let mut notes = Vec::new();
+    let step = |secrets: &Secrets| {
+        let stored = secrets.chap(subject);
+        let kept = stored.and_then(|it| it.target.clone()).filter(|_| keep_mutual && chap.target.is_none());
+        notes = Vec::from_iter(
+            kept.is_some().then(|| "the target's secret for mutual authentication is unchanged".to_owned()),
+        );
+        let new = Chap { target: chap.target.clone().or(kept), ..chap.clone() };
+        if new.target.is_none() && in_effect(secrets, subject).is_some_and(|it| it.target.is_some()) {
+            notes.push("this ends mutual authentication: a host that requires it cannot log in".to_owned());
+        }
+        if let Some(old) =
+            stored.filter(|old| !subject.is_nvme() && old.initiator.name() != new.initiator.name())
+        {
+            notes.push(format!(
+                "the CHAP name changes from {} to {}",
+                old.initiator.name(),
+                new.initiator.name()
+            ));
+        }
+        secrets.set(subject, new).map(Some)
+    };
+    let unacked = session.change_secrets(step).await?;
+    let reply = notes.into_iter().fold(Reply::done(format!("authentication of {subject} set")), Reply::note);
+    Ok(record_event(session, subject, true, warn_unacked(reply, unacked)).await)
+}
+
+/// The credentials that apply to `subject`. Those of a host may be its target's.
+pub(crate) fn in_effect<'a>(secrets: &'a Secrets, subject: &Subject) -> Option<&'a Chap> {
+    match subject {
+        Subject::Host(target, host) => secrets.at_login(Some(target), Some(host)),
+        _ => secrets.chap(subject),
+    }
+}
+
+/// The default CHAP names of the initiator and of the target.
+pub(crate) fn default_names(subject: &Subject) -> (&str, &str) {
+    match subject {
+        Subject::Discovery => (DISCOVERY_NAME, DISCOVERY_NAME),
+        Subject::Target(target) => (target.as_str(), target.as_str()),
+        Subject::Host(target, host) => (host.as_str(), target.as_str()),
+    }
+}
+
+/// Waits until every daemon has the latest map. One that lost a secret first would admit a removed host without it.
+///
+/// # Errors
+/// EAGAIN after [`ACK_TIMEOUT`].
+pub(crate) async fn await_map_on_daemons(session: &Session) -> Result<()> {
+    let (start, Some(map)) = (Instant::now(), session.map_if_any().await?) else { return Ok(()) };
+    while start.elapsed() < ACK_TIMEOUT {
+        let acks = session.store().notify(map.epoch()).finished().await?;
+        if acks.missing == 0 && acks.acked.iter().all(|epoch| *epoch >= map.epoch()) {
+            return Ok(());
+        }
+        tokio::time::sleep(Duration::from_millis(250)).await;
+    }
+    Err(Failure::new(
+        lusd_ceph::Errno::EAGAIN,
+        "a daemon did not acknowledge the map, so CHAP was not removed",
+    ))
 }
 
 /// Removes the CHAP credentials of `subject` (a host, a target or discovery).
@@ -297,8 +367,25 @@ pub(crate) async fn purge_credentials(session: &Session, gone: &Subject, reply: 
             step => step.map(Some),
         },
     };
-    match session.change_existing_secrets(step).await {
-        Ok(()) => reply,
+    let purge = async {
+        if session.secrets().await?.as_ref().map(step).transpose()?.flatten().is_none() {
+            return Ok(false);
+        }
+        await_map_on_daemons(session).await?;
+        let map = session.map().await?;
+        let (is_back, is_admitted) = match gone {
+            Subject::Host(target, host) => (map.host(target, host).is_some(), map.admits(target, host)),
+            Subject::Target(target) => (map.target(target).is_some(), false),
+            Subject::Discovery => (false, false),
+        };
+        if is_back {
+            return Err(Failure::new(lusd_ceph::Errno::EEXIST, "it was added again meanwhile"));
+        }
+        session.change_secrets(step).await.map(|_| is_admitted)
+    };
+    match purge.await {
+        Ok(false) => reply,
+        Ok(true) => reply.note("this ends its own authentication, and the open target still admits it"),
         Err(failure) => {
             reply.note(format!("its CHAP credentials, if any, were not removed: {}", failure.message))
         }
@@ -346,6 +433,11 @@ pub(crate) fn generate_dhchap_key() -> Result<Secret> {
     Ok(DhchapKey::encode(&random_bytes()?))
 }
 
+/// Generates the kind of secret that `subject` needs. Fails like [`generate_secret`].
+pub(crate) fn generate_for(subject: &Subject) -> Result<Secret> {
+    if subject.is_nvme() { generate_dhchap_key() } else { generate_secret() }
+}
+
 fn random_bytes<const N: usize>() -> Result<[u8; N]> {
     let mut random = [0; N];
     getrandom::fill(&mut random).map_err(|error| {
@@ -355,15 +447,23 @@ fn random_bytes<const N: usize>() -> Result<[u8; N]> {
 }
 
 /// Reads the secrets from a file, one per line: one secret, or two for mutual CHAP.
-fn read_secrets(path: &Path, mutual: bool) -> Result<Vec<Secret>> {
+fn read_secrets(path: &Path, mutual: bool, is_nvme: bool) -> Result<Vec<Secret>> {
     let text = crate::cli::text::read_file_or_stdin(path, FILE_BYTES_MAX)?;
     let shown = path.display();
-    parse_secrets(&text, mutual)
+    parse_secrets(&secret_lines(&text, is_nvme), mutual)
         .map_err(|failure| Failure::new(failure.errno, format!("{shown}: {}", failure.message)))
 }
 
-fn parse_secrets(text: &[u8], mutual: bool) -> Result<Vec<Secret>> {
+/// Splits a file of secrets into lines. Spaces can be part of a CHAP secret, but not of an NVMe key.
+pub(crate) fn secret_lines(text: &[u8], is_nvme: bool) -> Vec<Vec<u8>> {
     let lines = lines_of(text);
+    if !is_nvme {
+        return lines;
+    }
+    lines.iter().map(|line| line.trim_ascii().to_vec()).filter(|line| !line.is_empty()).collect()
+}
+
+fn parse_secrets(lines: &[Vec<u8>], mutual: bool) -> Result<Vec<Secret>> {
     let wanted = match mutual {
         false => "expected one line with the secret (two with --mutual)",
         true => "expected two lines: the host's secret and the target's",
@@ -398,7 +498,9 @@ pub(crate) async fn list(session: &Session, wanted: impl Fn(&Subject) -> bool) -
             Subject::Target(name) | Subject::Host(_, name) => name.to_string(),
         };
         let own = own_name(chap).unwrap_or_else(|| "-".to_owned());
-        vec![name, chap.initiator.name().to_owned(), own, chap.changed.to_string()]
+        let changed =
+            if chap.is_lock() { "locked by a restore".to_owned() } else { chap.changed.to_string() };
+        vec![name, chap.initiator.name().to_owned(), own, changed]
     });
     let json: Vec<Value> = found()
         .map(|(subject, chap)| {
@@ -413,6 +515,7 @@ pub(crate) async fn list(session: &Session, wanted: impl Fn(&Subject) -> bool) -
                 "name": chap.initiator.name(),
                 "mutual_name": own_name(chap),
                 "changed": chap.changed,
+                "locked": chap.is_lock(),
             })
         })
         .collect();
@@ -426,7 +529,7 @@ mod tests {
     #[test]
     fn chap_secret_file_must_have_one_valid_secret_or_two_for_mutual_chap() {
         let of = |text: &str, mutual| {
-            let secrets = parse_secrets(text.as_bytes(), mutual)?;
+            let secrets = parse_secrets(&secret_lines(text.as_bytes(), false), mutual)?;
             Ok::<_, Failure>(secrets.iter().map(|secret| secret.expose().to_vec()).collect::<Vec<_>>())
         };
         let (host, target) = (b"secret of host".to_vec(), b"secret of disk".to_vec());

@@ -7,7 +7,7 @@ use super::info::iqn;
 use super::mappings;
 use super::request::Fields;
 use super::response::ApiResponse;
-use crate::access::auth::{check_host, check_target, remove, set_credentials};
+use crate::access::auth::{change_credentials, check_host, check_target, remove};
 use crate::cli::error::{Failure, Result};
 use crate::cluster::session::Session;
 
@@ -61,16 +61,20 @@ pub(super) async fn discovery(session: &Session, fields: &Fields) -> Result<ApiR
 }
 
 /// Sets the CHAP credentials of `subject` (a host, a target or discovery) from the request fields. Empty fields disable
-/// CHAP for the subject.
+/// CHAP or mutual CHAP for the subject. Missing fields disable nothing.
 async fn set(session: &Session, subject: Subject, fields: &Fields) -> Result<ApiResponse> {
     let Some(chap) = chap(fields, session.now())? else {
         let is_set = session.secrets().await?.is_some_and(|secrets| secrets.chap(&subject).is_some());
         return match is_set {
+            true if fields.text("username").is_none() => Err(Failure::invalid(
+                "the form field 'username' is missing; to remove the authentication, send it empty",
+            )),
             true => Ok(remove(session, subject).await?.into()),
             false => Ok(ApiResponse::done(format!("{subject} has no authentication"))),
         };
     };
-    Ok(set_credentials(session, &subject, chap).await?.into())
+    let keep_mutual = fields.text("mutual_username").or(fields.text("mutual_password")).is_none();
+    Ok(change_credentials(session, &subject, chap, keep_mutual).await?.into())
 }
 
 /// Parses the CHAP fields of a request. Returns `None` if all of them are empty.

@@ -330,9 +330,10 @@ pub(super) fn set_access(map: &LusMap, origin: &Origin, target: &Iqn, open: bool
     if found.open == open || count_hosts_and_luns(map, target) != (0, 0) {
         return change::target::create(map, origin, target, open);
     }
-    let intents: [Intent<'_>; 2] = [
+    let intents: [Intent<'_>; 3] = [
         Box::new(|map, origin| remove(map, origin, target)),
         Box::new(|map, origin| change::target::create(map, origin, target, open)),
+        Box::new(|map, origin| change::allow::target(map, origin, target, &found.allow)),
     ];
     let (option, who) = if open { (" --open", "any initiator") } else { ("", "only its listed hosts") };
     let why = format!("target create {target}{option}");

@@ -36,6 +36,17 @@ pub(crate) enum Kind {
 }
 
 impl Failure {
+    /// Combines the risks that one confirmation flag overrides, so that the user sees them all before passing it.
+    ///
+    /// # Errors
+    /// Unless there is no risk: the errno of the first, and all messages followed by `advice`.
+    pub(crate) fn all(risks: impl IntoIterator<Item = Self>, advice: &str) -> Result<()> {
+        let joined = risks
+            .into_iter()
+            .reduce(|all, next| Self::new(all.errno, format!("{}\n{}", all.message, next.message)));
+        joined.map_or(Ok(()), |all| Err(Self::new(all.errno, all.message + advice)))
+    }
+
     /// Creates a failure with an errno and a message.
     pub(crate) fn new(errno: Errno, message: impl Into<String>) -> Self {
         Self { errno, message: message.into(), kind: Kind::Other }

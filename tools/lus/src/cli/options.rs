@@ -1,11 +1,12 @@
 //! The global options, and arguments that several commands share.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{ArgAction, Args};
 use lus_map::caps::LUS_POOL;
 use lus_map::{DaemonId, InvalidName};
 
+use crate::cli::error::Failure;
 use crate::cli::output::Format;
 
 /// Options accepted before or after any subcommand. The names match those of `ceph`.
@@ -69,4 +70,17 @@ pub(crate) fn daemon_id(text: &str) -> Result<DaemonId, InvalidName> {
     let text = text.trim();
     let shown = text.strip_prefix("client.").filter(|rest| rest.starts_with("lus.")).unwrap_or(text);
     shown.strip_prefix("lus.").unwrap_or(shown).parse()
+}
+
+/// Checks a file argument that cannot be a standard stream, for the reason `why`.
+///
+/// # Errors
+/// EINVAL for `-`.
+pub(crate) fn reject_dash(path: &Path, why: &str) -> Result<(), Failure> {
+    if path != Path::new("-") {
+        return Ok(());
+    }
+    Err(Failure::invalid(format!(
+        "- is not supported here, because {why}; name a file (./- for one called -)"
+    )))
 }

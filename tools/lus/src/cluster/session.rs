@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::options::Global;
 use crate::cli::output::{Reply, count, print_stderr};
+use crate::cluster::protection;
 
 /// Interval between "still waiting" messages while the cluster does not respond.
 const WAIT_NOTICE: Duration = Duration::from_secs(10);
@@ -165,7 +166,8 @@ impl Session {
     /// # Errors
     /// Connection errors.
     pub(crate) async fn for_operation(&self, claimed: Claimed) -> Result<(Self, ClientAddr)> {
-        let cluster = waiting("the cluster's monitors", Cluster::connect(self.options.clone())).await?;
+        let options = self.options.clone().without_timeouts();
+        let cluster = waiting("the cluster's monitors", Cluster::connect(options)).await?;
         let addr: ClientAddr = cluster
             .address()
             .to_string()
@@ -288,7 +290,7 @@ impl Session {
     }
 
     /// Changes the map. Calls `intent` to compute the change from the latest map, and repeats this until the change
-    /// commits.
+    /// commits. The message names each protection that the change has ended.
     ///
     /// # Errors
     /// The error with which `intent` rejects the change, or ETIMEDOUT if the outcome of the commit is unknown.
@@ -297,8 +299,17 @@ impl Session {
         intent: impl Fn(&LusMap, &Origin) -> std::result::Result<Change, Refusal>,
     ) -> Result<ChangeOutcome> {
         self.load_or_create_map().await?;
-        let updated = waiting("the LUS map", self.store.update(&intent)).await?;
-        let (map, message, modified) = (updated.map.clone(), updated.message.clone(), updated.changed());
+        let mut before = None;
+        let update = self.store.update(|map, origin| {
+            before = Some(map.clone());
+            intent(map, origin)
+        });
+        let updated = waiting("the LUS map", update).await?;
+        let (map, mut message, modified) = (updated.map.clone(), updated.message.clone(), updated.changed());
+        let before = before.filter(|_| modified);
+        if let Some(warning) = before.and_then(|before| protection::warning(&before, &map)) {
+            message = format!("{message}; {warning}");
+        }
         // Wait until the daemons have been notified of the new epoch. If the process exited first, they would see the
         // change only on their next poll.
         let acks = updated.wait_for_watchers().await.into();
@@ -443,20 +454,6 @@ impl Session {
         let updated = waiting("the CHAP secrets", store.update(challenge_key, step)).await;
         let notified = updated.map_err(|error| self.secrets_failure(error))?;
         Ok(notified.map_or(0, |notified| notified.missing))
-    }
-
-    /// Like [`change_secrets`](Self::change_secrets), but does nothing if no secrets are stored.
-    ///
-    /// # Errors
-    /// Same as `change_secrets`.
-    pub(crate) async fn change_existing_secrets(
-        &self,
-        step: impl FnMut(&Secrets) -> std::result::Result<Option<Secrets>, SecretsChangeError>,
-    ) -> Result<()> {
-        match self.secrets().await? {
-            Some(_) => self.change_secrets(step).await.map(drop),
-            None => Ok(()),
-        }
     }
 
     async fn secret_store(&self) -> Result<SecretStore> {

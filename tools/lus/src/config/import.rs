@@ -40,6 +40,7 @@ use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, count};
 use crate::cli::table::{Align, Column, table};
 use crate::cli::text;
+use crate::cluster::protection;
 use crate::cluster::session::Session;
 use crate::cluster::{caps, image};
 use crate::lu::create;
@@ -153,7 +154,7 @@ impl ImportArgs {
             existing::check_no_lockout(&plan, &map, secrets.as_ref())?;
         }
         // Apply the whole import to a copy of the map first, so that nothing is changed if any part is rejected.
-        let mut next = map;
+        let mut next = map.clone();
         for step in batches(&intents) {
             let origin = session.store().origin();
             if let Change::Make { increment, .. } =
@@ -162,6 +163,8 @@ impl ImportArgs {
                 next = next.apply(&increment).map_err(|error| Failure::new(Errno::EIO, error.to_string()))?;
             }
         }
+        let warning = protection::warning(&map, &next);
+        let report = |reply| warning.iter().fold(add_notes(reply, &plan), Reply::note);
         let chaps = missing_credentials(session, &plan, secrets.as_ref())?;
         let content = format!(
             "{}, {}, {}, {}",
@@ -176,7 +179,7 @@ impl ImportArgs {
         };
         if self.dry_run {
             let reply = Reply::data(table(&COLUMNS, rows(&plan)), self.json(&plan));
-            return Ok(add_notes(reply, &plan).note(format!("nothing was changed; would import {content}")));
+            return Ok(report(reply).note(format!("nothing was changed; would import {content}")));
         }
         let mut made = !chaps.is_empty();
         if made {
@@ -186,7 +189,7 @@ impl ImportArgs {
             made |=
                 session.change(|map, origin| batch_change(map, origin, &why, step, &logins)).await?.modified;
         }
-        let mut reply = add_notes(Reply::data("", self.json(&plan)), &plan);
+        let mut reply = report(Reply::data("", self.json(&plan)));
         let map = session.map().await?;
         for spec in plan.disks.keys() {
             let pool = image::pool(&session.cluster, spec).await?;

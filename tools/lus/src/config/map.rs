@@ -3,6 +3,7 @@
 mod file;
 pub(crate) mod lost;
 mod mirror_ids;
+mod secrets;
 
 use std::path::PathBuf;
 
@@ -10,17 +11,18 @@ use clap::{Args, Subcommand};
 use lus_map::backup::{Backup, RestoreDestination};
 use lus_map::change::lu::FoundImage;
 use lus_map::change::restore::conflicts;
-use lus_map::{Backend, Epoch, ImageSpec, Iqn, Lu, LusMap, Secrets, SnapshotScope, change, command};
+use lus_map::{Backend, Epoch, ImageSpec, Iqn, Lu, LusMap, SnapshotScope, change, command};
 use lus_map_store::StoreError;
 use lusd_ceph::{Errno, MirrorState};
 use uuid::Uuid;
 
+use self::secrets::SecretsRestore;
 use crate::cli::container;
 use crate::cli::error::{Failure, Result};
-use crate::cli::options::Really;
+use crate::cli::options::{Really, reject_dash};
 use crate::cli::output::{Reply, count, first_few};
-use crate::cluster::image;
 use crate::cluster::session::Session;
+use crate::cluster::{image, protection};
 use crate::lu::found_in;
 
 const BACKUP_EXAMPLES: &str = "\
@@ -38,6 +40,8 @@ Examples:
 On the original cluster, daemons serve the logical units again within seconds, and fenced clients stay blocklisted. Configuration \
 changes made after the backup are lost. A disk that exists in both the current map and the backup keeps its current image name, and stays released or trashed if it is.
 
+If FILE.secrets is missing, hosts whose secrets the cluster no longer has are locked out until they get new ones.
+
 A LUN is left unmapped if a logged-in host has seen a different disk under that number. The command prints how to map it after the host has logged \
 out. The restore is refused while an operation (see lus lu op ls) is running on a disk that is not in the backup.
 
@@ -51,6 +55,9 @@ Examples:
 First make sure that no host can still see the disks of the original cluster, \
 because the restored disks have the same WWNs. Each disk is served from the image with the same name in this cluster, \
 unless its mirror ID shows that it is another image than in the backup.";
+
+/// The reason why a backup cannot go through a standard stream.
+const TWO_FILES: &str = "a backup consists of FILE and FILE.secrets";
 
 /// After a restore on another cluster, `lus map enable` stores each LU's new RBD image id. This is the number of LUs
 /// updated per map change.
@@ -119,12 +126,14 @@ fn summary(map: &LusMap) -> String {
 
 impl BackupArgs {
     async fn run(&self, session: &Session) -> Result<Reply> {
+        reject_dash(&self.file, TWO_FILES)?;
         container::require_persistent(&self.file)?;
-        let map = session.map().await?;
-        let secrets = session.secrets().await?.filter(|secrets| secrets.iter().next().is_some());
-        let subjects = secrets.as_ref().map_or(0, |secrets| secrets.iter().count());
-        let backup =
-            Backup::new((*map).clone(), subjects).with_mirror_ids(mirror_ids::collect(session, &map).await?);
+        let (map, secrets) = secrets::read_with_map(session).await?;
+        let backup = match &secrets {
+            Some(secrets) => Backup::with_subjects((*map).clone(), secrets),
+            None => Backup::new((*map).clone(), 0),
+        };
+        let backup = backup.with_mirror_ids(mirror_ids::collect(session, &map).await?);
         let path = match self.keep {
             Some(_) => file::timestamped_path(&self.file, session.now())?,
             None => self.file.clone(),
@@ -156,6 +165,7 @@ enum ExistingMap {
 
 impl RestoreArgs {
     async fn run(&self, session: &Session) -> Result<Reply> {
+        reject_dash(&self.file, TWO_FILES)?;
         let backup = Backup::from_bytes(&file::read(&self.file)?)
             .map_err(|bad| Failure::invalid(format!("{}: {bad}", self.file.display())))?;
         let fsid = Uuid::try_parse(session.cluster.fsid())
@@ -180,14 +190,15 @@ impl RestoreArgs {
             ExistingMap::Nothing => None,
         };
         let configured = there.filter(|map| map.lus().next().is_some() || map.targets().next().is_some());
-        let snapshot_notes = self.confirm(session, configured, backup.map()).await?;
+        let secrets = SecretsRestore::plan(session, &self.file, &backup, there).await?;
+        let warnings = self.confirm(session, configured, backup.map(), &secrets).await?;
         let there = RestoreDestination { fsid, map: there, epoch };
         let origin = store.origin();
         let restored = backup.restored(&there, &origin);
         let (map, increment) = restored
             .map_err(|refusal| Failure::new(Errno::EPERM, format!("{}: {refusal}", self.file.display())))?;
         // Restore the secrets first, so that a host that needs CHAP can never log in without it.
-        self.restore_secrets(session, &backup).await?;
+        secrets.apply(session).await?;
         let missing = if backup.is_from_cluster(fsid) {
             Vec::new()
         } else {
@@ -206,7 +217,7 @@ impl RestoreArgs {
             "restored {said} from epoch {}; the map is now at epoch {epoch}",
             backup.map().epoch()
         ));
-        reply = kept.into_iter().chain(snapshot_notes).fold(reply, Reply::note);
+        reply = kept.into_iter().chain(warnings).fold(reply, Reply::note);
         if !backup.is_from_cluster(fsid) {
             reply = reply.note(format!(
                 "the backup is from cluster {}: nothing is served until you run `lus map enable`, because a host \
@@ -217,23 +228,32 @@ impl RestoreArgs {
         Ok(missing.iter().fold(reply, |reply, name| reply.note(format!("there is no image {name} here"))))
     }
 
-    /// Requires confirmation if the restore replaces a configuration or deletes snapshots. Returns notes on the snapshots.
+    /// Requires confirmation if the restore replaces a configuration, deletes snapshots or lacks secrets. One flag
+    /// confirms all of these, so the refusal names them all. Returns the warnings for a confirmed restore.
     async fn confirm(
         &self,
         session: &Session,
         current: Option<&LusMap>,
         backup: &LusMap,
+        secrets: &SecretsRestore,
     ) -> Result<Vec<String>> {
         let catalog = session.store().snapshots();
         let deleted = catalog.deleted_by(current, backup).await?;
         let warning =
             format!("the backup's schedules will *PERMANENTLY DELETE* {}", count(deleted, "snapshot"));
-        let mut notes = Vec::from_iter((deleted > 0).then(|| warning.clone()));
+        let mut notes = Vec::from_iter((deleted > 0).then_some(warning));
+        notes.extend(secrets.warning());
         let Some(current) = current else {
-            let refusal =
-                Failure::new(Errno::EPERM, warning + "; to restore it, pass --yes-i-really-mean-it");
-            return if deleted > 0 && !self.really.yes { Err(refusal) } else { Ok(notes) };
+            if notes.is_empty() || self.really.yes {
+                return Ok(notes);
+            }
+            let errno = if deleted > 0 { Errno::EPERM } else { Errno::ENOENT };
+            return Err(Failure::new(
+                errno,
+                notes.join("; ") + "; to restore it, pass --yes-i-really-mean-it",
+            ));
         };
+        notes.extend(protection::warning(current, backup));
         for group in Vec::from_iter(current.disk_groups()) {
             if backup.disk_group(&group.name).is_some_and(|old| old.created == group.created) {
                 continue;
@@ -250,43 +270,6 @@ impl RestoreArgs {
         }
         notes.insert(0, overwrite_error(current, backup).message);
         Err(Failure::new(Errno::EPERM, notes.join("; ")))
-    }
-
-    /// Merges the backed-up CHAP secrets into the current ones. Where both have a secret for the same host, target or
-    /// discovery, the more recently set one wins.
-    async fn restore_secrets(&self, session: &Session, backup: &Backup) -> Result<()> {
-        if backup.secrets() == 0 {
-            return Ok(());
-        }
-        let path = file::secrets_path(&self.file);
-        let kept = match file::read(&path) {
-            Ok(bytes) => backup
-                .secrets_from_bytes(&bytes)
-                .map_err(|bad| Failure::invalid(format!("{}: {bad}", path.display())))?,
-            Err(failure) if failure.errno == Errno::ENOENT => {
-                return self.without_secrets(session, backup, &path).await;
-            }
-            Err(failure) => return Err(failure),
-        };
-        session.change_secrets(|secrets: &Secrets| secrets.merged(&kept)).await.map(drop)
-    }
-
-    async fn without_secrets(
-        &self,
-        session: &Session,
-        backup: &Backup,
-        path: &std::path::Path,
-    ) -> Result<()> {
-        let there = session.secrets().await?.map_or(0, |secrets| secrets.iter().count());
-        if self.really.yes || there >= backup.secrets() {
-            return Ok(());
-        }
-        Err(Failure::not_found(format!(
-            "the CHAP secrets file {} does not exist: {} could log in without authentication; pass \
-             --yes-i-really-mean-it to restore anyway",
-            path.display(),
-            count(backup.secrets(), "host or target"),
-        )))
     }
 }
 
@@ -374,6 +357,38 @@ struct Images {
     copies: Vec<String>,
 }
 
+impl Images {
+    fn describe_replaced(&self) -> String {
+        format!(
+            "these images have other mirror IDs than in the backup, so they may hold other disks' data: {}",
+            self.replaced.join(", ")
+        )
+    }
+
+    /// The reasons why some LUs could not be served.
+    fn obstacles(&self) -> Vec<Failure> {
+        let replaced = self.describe_replaced() + "; restore a newer backup, or undo the renames";
+        let missing = format!(
+            "there is no image {}; copy {} to this cluster first",
+            self.missing.join(", "),
+            if self.missing.len() == 1 { "it" } else { "them" },
+        );
+        let copies = format!(
+            "these images are non-primary mirror copies: {}; first run rbd mirror pool promote POOL",
+            self.copies.join(", "),
+        );
+        [
+            (&self.replaced, Errno::EPERM, replaced),
+            (&self.missing, Errno::ENOENT, missing),
+            (&self.copies, Errno::EROFS, copies),
+        ]
+        .into_iter()
+        .filter(|(names, ..)| !names.is_empty())
+        .map(|(_, errno, why)| Failure::new(errno, why))
+        .collect()
+    }
+}
+
 async fn resolve_images(session: &Session, map: &LusMap) -> Result<Images> {
     let (mut images, mut local) = (Images::default(), mirror_ids::LocalIds::default());
     let recorded = mirror_ids::load(session, map).await?;
@@ -420,30 +435,8 @@ impl EnableArgs {
             return Ok(Reply::done("the map is enabled"));
         }
         let images = resolve_images(session, &map).await?;
-        let replaced = format!(
-            "these images have other mirror IDs than in the backup, so they may hold other disks' data: {}",
-            images.replaced.join(", ")
-        );
-        if !images.replaced.is_empty() && !self.really.yes {
-            let advice = "; restore a newer backup, undo the renames, or pass --yes-i-really-mean-it to serve the others";
-            return Err(Failure::new(Errno::EPERM, replaced + advice));
-        }
-        if !images.missing.is_empty() && !self.really.yes {
-            return Err(Failure::not_found(format!(
-                "there is no image {}; copy {} to this cluster first, or pass --yes-i-really-mean-it to serve the others",
-                images.missing.join(", "),
-                if images.missing.len() == 1 { "it" } else { "them" },
-            )));
-        }
-        if !images.copies.is_empty() && !self.really.yes {
-            return Err(Failure::new(
-                Errno::EROFS,
-                format!(
-                    "these images are non-primary mirror copies: {}; first run rbd mirror pool promote POOL, or \
-                     pass --yes-i-really-mean-it to serve the others",
-                    images.copies.join(", "),
-                ),
-            ));
+        if !self.really.yes {
+            Failure::all(images.obstacles(), "; or pass --yes-i-really-mean-it to serve the others")?;
         }
         for some in images.found.chunks(IMAGES_PER_CHANGE) {
             session.change(|map, origin| change::enable::identify(map, origin, some)).await?;
@@ -451,7 +444,7 @@ impl EnableArgs {
         let reply = session.change(change::enable::enable).await?.into_reply();
         let advice =
             "; they are not served until you name their images: lus lu reacquire LU --image POOL/IMAGE";
-        Ok(if images.replaced.is_empty() { reply } else { reply.note(replaced + advice) })
+        Ok(if images.replaced.is_empty() { reply } else { reply.note(images.describe_replaced() + advice) })
     }
 }
 
@@ -483,5 +476,14 @@ mod tests {
         let map = then(&map, |map, origin| change::lu::trash(map, origin, &one, false));
         let found: Vec<String> = named(&map).map(|(_, image)| image.to_string()).collect();
         assert_eq!(found, ["rbd/2"]);
+    }
+
+    #[test]
+    fn refusal_of_enable_names_everything_that_the_flag_confirms() {
+        let [replaced, missing, copies] = ["rbd/a", "rbd/b", "rbd/c"].map(|name| vec![name.to_owned()]);
+        let refusal = Failure::all(Images { found: Vec::new(), missing, replaced, copies }.obstacles(), "")
+            .unwrap_err();
+        assert_eq!(refusal.errno, Errno::EPERM);
+        assert!(["rbd/a", "rbd/b", "rbd/c"].iter().all(|name| refusal.message.contains(name)), "{refusal}");
     }
 }

@@ -103,14 +103,14 @@ async fn remove(session: &Session, name: &GroupName, really: bool) -> Result<Rep
     let catalog = session.store().snapshots();
     let sets = catalog.complete(&SnapshotScope::Group(name.clone())).await?;
     if !really && !sets.is_empty() {
-        disk_group::check_no_rollback(&group)?;
+        let rollback = disk_group::check_no_rollback(&group).err().map(Failure::from);
         let why = format!(
             "disk group {name} has {}. To keep them as snapshots of the single disks, pass --yes-i-really-mean-it; or \
              remove them first: {}",
             count(sets.len(), "snapshot"),
             command!("lus lu group snap purge {}", name)
         );
-        return Err(Failure::new(Errno::EBUSY, why));
+        Failure::all(rollback.into_iter().chain([Failure::new(Errno::EBUSY, why)]), "")?;
     }
     let changed = session.change(|map, origin| disk_group::remove(map, origin, name, really)).await?;
     for set in &sets {

@@ -142,9 +142,10 @@ pub(super) async fn reacquire(
     let found = match from {
         None => find_own_image(session, lu, spec, image_id, really).await?,
         Some(LuName::Rbd(from)) => {
-            let found = find_replacement_image(session, lu, image_id, from, really).await?;
+            let (found, doubt) = find_replacement_image(session, lu, image_id, from).await?;
             if !really && found.image_id != *image_id {
-                not_in_use(session, lu, spec, image_id).await?;
+                let in_use = not_in_use(session, lu, spec, image_id).await.err();
+                Failure::all(doubt.into_iter().chain(in_use), "")?;
             }
             let pool = image::pool(&session.cluster, from).await?;
             let names = caps::PoolNames::read(session).await?;
@@ -246,15 +247,14 @@ async fn find_own_image(
     Ok(found_in(&pool, lu, spec, image_id.to_owned()))
 }
 
-/// Checks that the image `spec` can replace the LU's image. Unless `really` is set, its metadata must hold the LU's id,
-/// as stored by `lus lu release`.
+/// Checks that the image `spec` can replace the LU's image. Also returns a request for confirmation unless its
+/// metadata holds the LU's id, as stored by `lus lu release`.
 async fn find_replacement_image(
     session: &Session,
     lu: &Lu,
     image_id: &str,
     spec: &ImageSpec,
-    really: bool,
-) -> Result<FoundImage> {
+) -> Result<(FoundImage, Option<Failure>)> {
     let pool = image::pool(&session.cluster, spec).await?;
     let image = image::open_read_only(&pool, spec).await?;
     let checked = async {
@@ -263,27 +263,26 @@ async fn find_replacement_image(
             .in_blocks(lu.block_size)
             .map_err(|why| Failure::invalid(format!("image {spec}: {why}")))?;
         let mark = image.metadata(LU_ID_KEY).await?;
-        if image.id() == image_id || really || mark == Some(lu.id.to_string()) {
-            return Ok(());
+        if image.id() == image_id || mark == Some(lu.id.to_string()) {
+            return Ok::<_, Failure>(None);
         }
         let whose = match mark {
             None => "is not tagged with this logical unit's id".to_owned(),
             Some(other) => format!("is tagged as belonging to logical unit {other}"),
         };
-        Err(Failure::new(
+        Ok(Some(Failure::new(
             Errno::EPERM,
             format!(
                 "image {spec} looks like another disk than {name}: it {whose}.  Hosts would take it for the same disk, and destroy what \
                  is in it.  If you are *ABSOLUTELY CERTAIN* that it holds the data of {name}, pass --yes-i-really-mean-it.",
                 name = lu.name()
             ),
-        ))
+        )))
     };
     let checked = checked.await;
     let id = image.id().to_owned();
     image.close().await?;
-    checked?;
-    Ok(found_in(&pool, lu, spec.clone(), id))
+    Ok((found_in(&pool, lu, spec.clone(), id), checked?))
 }
 
 pub(crate) fn found_in(pool: &Pool, lu: &Lu, image: ImageSpec, image_id: String) -> FoundImage {

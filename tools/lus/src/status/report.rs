@@ -22,7 +22,7 @@ use self::archive::Archive;
 use crate::access::auth;
 use crate::cli::container;
 use crate::cli::error::{Failure, Result};
-use crate::cli::options::Global;
+use crate::cli::options::{Global, reject_dash};
 use crate::cli::output::{Reply, print_stderr};
 use crate::cluster::session::Session;
 
@@ -75,6 +75,7 @@ impl ReportArgs {
         let now = jiff::Timestamp::now();
         let name = format!("lus-report-{}", now.strftime("%Y%m%dT%H%M%SZ"));
         let path = self.file.clone().unwrap_or_else(|| format!("{name}.tar.gz").into());
+        reject_dash(&path, "the command prints the archive's name")?;
         if path.symlink_metadata().is_ok() {
             return Err(Failure::new(Errno::EEXIST, format!("{} exists; name another file", path.display())));
         }

@@ -6,6 +6,7 @@ mod commands;
 mod if_exists;
 mod input;
 mod nvme;
+mod protections;
 mod spec;
 mod support;
 mod takeover;

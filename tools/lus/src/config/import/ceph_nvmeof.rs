@@ -46,8 +46,13 @@ pub(super) async fn read(
     key_file: Option<&Path>,
     is_dry_run: bool,
 ) -> CommandResult<Plan> {
-    let Some((pool_name, object)) = source.split_once('/') else {
-        return Err(Failure::invalid("name the gateways' state object as POOL/nvmeof.GROUP.state"));
+    let Some((pool_name, object)) =
+        source.split_once('/').filter(|(pool, object)| !["", ".", ".."].contains(pool) && !object.is_empty())
+    else {
+        return Err(Failure::invalid(
+            "ceph-nvmeof's state is read from RADOS, not from a file; name the gateways' state object as \
+             POOL/nvmeof.GROUP.state",
+        ));
     };
     let key = key_file.map(read_key).transpose()?;
     let missing = |error: lusd_ceph::Error| match error.is_not_found() {

@@ -277,7 +277,7 @@ pub(super) fn different_secret(
     let name = command!("--chap-name={}", initiator.name());
     let (mutual, secrets) = match target {
         Some(own) => (command!(" --mutual --mutual-name={}", own.name()), "it and the target's own secret"),
-        None => (String::new(), "it"),
+        None => (" --no-mutual".to_owned(), "it"),
     };
     let why = format!(
         "{subject} already has a different secret; to use the one from the file, write {secrets} to FILE and run: \

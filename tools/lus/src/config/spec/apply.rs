@@ -18,6 +18,7 @@ use crate::access::lun;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, count};
 use crate::cli::text;
+use crate::cluster::protection;
 use crate::cluster::session::Session;
 use crate::lu::create::declared::{self, Images};
 use crate::lu::create::layout;
@@ -71,6 +72,7 @@ impl ApplyArgs {
         let differences: Vec<Difference> =
             differences.chain(&found.differences).chain(&secrets.differences).cloned().collect();
         let mut notes: Vec<String> = found.notes.drain(..).chain(plan.notes).chain(warnings).collect();
+        notes.extend(protection::warning(&map, &after));
         if !self.dry_run && !differences.is_empty() {
             let work = async {
                 session.load_or_create_map().await?;

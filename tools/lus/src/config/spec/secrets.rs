@@ -11,14 +11,11 @@ use lusd_ceph::Errno;
 
 use super::ApplyArgs;
 use super::confirm::Risks;
-use crate::access::auth::{self, DISCOVERY_NAME};
+use crate::access::auth::{self, ACK_TIMEOUT};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::count;
 use crate::cli::text;
 use crate::cluster::session::Session;
-
-/// How long to wait until every daemon has the new secrets. A dead daemon loses its watch well before that.
-const ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The changes to the stored secrets.
 #[derive(Default)]
@@ -59,8 +56,13 @@ impl SecretChanges {
                 auth::check_host(after, target, host).map_err(|it| args.at(*line, it))?;
             }
             let action = if before.is_some() { Action::Change } else { Action::Add };
-            let mutual =
-                wanted.target.as_ref().map(|own| format!(", mutual as {}", own.name())).unwrap_or_default();
+            let mutual = match &wanted.target {
+                Some(own) => format!(", mutual as {}", own.name()),
+                None if auth::in_effect(&stored, subject).is_some_and(|it| it.target.is_some()) => {
+                    ", no longer mutual".to_owned()
+                }
+                None => String::new(),
+            };
             changes.differences.push(action.on(
                 "chap",
                 subject,
@@ -117,20 +119,7 @@ impl SecretChanges {
         if self.removed.is_empty() {
             return Ok(());
         }
-        let start = Instant::now();
-        while let Some(map) = session.map_if_any().await? {
-            let acks = session.store().notify(map.epoch()).finished().await?;
-            if acks.missing == 0 && acks.acked.iter().all(|epoch| *epoch >= map.epoch()) {
-                break;
-            }
-            if start.elapsed() >= ACK_TIMEOUT {
-                return Err(Failure::new(
-                    Errno::EAGAIN,
-                    "a daemon did not acknowledge the map, so CHAP was not removed",
-                ));
-            }
-            tokio::time::sleep(Duration::from_millis(250)).await;
-        }
+        auth::await_map_on_daemons(session).await?;
         session.change_secrets(|secrets| secrets.with_changes(&self.removed).map(Some)).await.map(drop)
     }
 }
@@ -145,11 +134,7 @@ fn resolve(
     stored: Option<&Chap>,
     mut warn: impl FnMut(String),
 ) -> Result<Chap> {
-    let (initiator_name, target_name) = match subject {
-        Subject::Discovery => (DISCOVERY_NAME, DISCOVERY_NAME),
-        Subject::Target(target) => (target.as_str(), target.as_str()),
-        Subject::Host(target, host) => (host.as_str(), target.as_str()),
-    };
+    let (initiator_name, target_name) = auth::default_names(subject);
     let mut credentials = |key: &str,
                            name: &Option<String>,
                            source: &SecretSource,
@@ -157,7 +142,8 @@ fn resolve(
                            default| {
         let secret = match (source, stored) {
             (SecretSource::File(path), _) => {
-                let (secret, has_line_end) = read_secret(&spec.parent().unwrap_or(Path::new("")).join(path))?;
+                let (secret, has_line_end) =
+                    read_secret(&spec.parent().unwrap_or(Path::new("")).join(path), subject)?;
                 let lost = stored.and_then(|it| it.secret().expose().strip_prefix(secret.expose()));
                 if !has_line_end && lost.is_some_and(|lost| !lost.is_empty()) {
                     warn(format!(
@@ -188,9 +174,9 @@ fn resolve(
 }
 
 /// Also returns whether the file has a final line end.
-fn read_secret(path: &Path) -> Result<(Secret, bool)> {
+fn read_secret(path: &Path, subject: &Subject) -> Result<(Secret, bool)> {
     let raw = text::read_file(path, auth::FILE_BYTES_MAX)?;
-    match &text::lines(&raw)[..] {
+    match &auth::secret_lines(&raw, subject.is_nvme())[..] {
         [line] => Ok((auth::parse_secret(line)?, matches!(text::decoded(&raw).last(), Some(b'\n' | b'\r')))),
         lines => Err(Failure::invalid(format!(
             "{} has {}; expected one line with the secret",

@@ -78,7 +78,8 @@ pub(super) async fn require_redundant(session: &Session, ids: &[DaemonId]) -> Re
     }
     let (daemons, hosts) =
         (first_few(ids.iter().map(|id| format!("lus.{id}"))), first_few(stranded.into_iter()));
-    let remedy = "list all gateways that should stay, or pass --yes-i-really-mean-it";
+    let remedy = "list all gateways that should stay, or pass --yes-i-really-mean-it, which also allows \
+                  restarting the only gateway, and stopping one that does not answer";
     Err(Failure::new(
         Errno::EBUSY,
         format!("removing {daemons} would take the last path of {hosts}; {remedy}"),

@@ -1,0 +1,131 @@
+//! The secrets of a backup. A restore that lacks a secret locks its host out with a random one.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use lus_map::backup::Backup;
+use lus_map::{Chap, Credentials, LusMap, Secrets, Subject};
+use lusd_ceph::Errno;
+
+use super::file;
+use crate::access::auth;
+use crate::cli::error::{Failure, Result};
+use crate::cli::output::first_few;
+use crate::cluster::session::Session;
+
+/// Reads the map, and the secrets if there are any. These are read before and after the map, so that a host that is
+/// added or removed meanwhile is not saved without its secret.
+pub(super) async fn read_with_map(session: &Session) -> Result<(Arc<LusMap>, Option<Secrets>)> {
+    let (before, map, after) = (session.secrets().await?, session.map().await?, session.secrets().await?);
+    let merged = match (&before, &after) {
+        (Some(before), Some(after)) => after.merged(before)?,
+        _ => None,
+    };
+    Ok((map, merged.or(after).filter(|secrets| secrets.iter().next().is_some())))
+}
+
+/// The change that a restore makes to the stored secrets.
+pub(super) enum SecretsRestore {
+    /// The backup needs no secret that the cluster lacks.
+    Nothing,
+    /// Merges the secrets file in. The more recently set secret of each subject wins.
+    Merge(Secrets),
+    /// The secrets file is missing.
+    Lock { file: PathBuf, subjects: Vec<Subject>, is_exact: bool },
+}
+
+impl SecretsRestore {
+    /// Reads the secrets file of the backup at `path`. `current` is the map that the restore replaces.
+    pub(super) async fn plan(
+        session: &Session,
+        path: &Path,
+        backup: &Backup,
+        current: Option<&LusMap>,
+    ) -> Result<Self> {
+        if backup.secrets() == 0 {
+            return Ok(Self::Nothing);
+        }
+        let file = file::secrets_path(path);
+        match file::read(&file) {
+            Err(failure) if failure.errno == Errno::ENOENT => {}
+            bytes => {
+                let saved = backup.secrets_from_bytes(&bytes?);
+                return saved
+                    .map(Self::Merge)
+                    .map_err(|bad| Failure::invalid(format!("{}: {bad}", file.display())));
+            }
+        }
+        let stored = session.secrets().await?.unwrap_or_else(|| Secrets::new(Default::default()));
+        let is_missing = |subject: &&Subject| stored.chap(subject).is_none_or(Chap::is_lock);
+        let predates = |chap: &Chap| !chap.is_lock() && chap.changed <= backup.map().modified();
+        let is_intact = || {
+            current.is_none_or(|map| backup.is_from_cluster(map.fsid()))
+                && stored.iter().filter(|(_, chap)| predates(chap)).count() >= backup.secrets()
+        };
+        Ok(match backup.subjects().map(|all| Vec::from_iter(all.iter().filter(is_missing).cloned())) {
+            Some(subjects) if subjects.is_empty() => Self::Nothing,
+            Some(subjects) => Self::Lock { file, subjects, is_exact: true },
+            None if is_intact() => Self::Nothing,
+            None => {
+                Self::Lock { file, subjects: newly_exposed(backup.map(), current, &stored), is_exact: false }
+            }
+        })
+    }
+
+    /// Describes the consequences of a missing secrets file.
+    pub(super) fn warning(&self) -> Option<String> {
+        let Self::Lock { file, subjects, is_exact } = self else { return None };
+        let mut text = format!("the secrets file {} does not exist", file.display());
+        if !is_exact {
+            text += ", and this backup does not say which hosts and targets had secrets, or whether discovery had one";
+        }
+        if !subjects.is_empty() {
+            text += &format!(
+                ". The restore locks out {}. To admit them, restore with that file, or use 'auth set' or 'auth rm' of \
+                 lus host, lus target or lus discovery",
+                first_few(subjects.iter().map(ToString::to_string))
+            );
+        }
+        Some(text)
+    }
+
+    /// Changes the stored secrets.
+    pub(super) async fn apply(&self, session: &Session) -> Result<()> {
+        match self {
+            Self::Nothing => Ok(()),
+            Self::Merge(saved) => session.change_secrets(|stored| stored.merged(saved)).await.map(drop),
+            Self::Lock { subjects, .. } => {
+                let mut locks = Vec::new();
+                for subject in subjects {
+                    let random =
+                        Credentials::new(auth::default_names(subject).0, auth::generate_for(subject)?)?;
+                    locks.push((subject.clone(), Some(Chap::lock(random))));
+                }
+                let lock = |stored: &Secrets| {
+                    let unset = locks.iter().filter(|(subject, _)| stored.chap(subject).is_none());
+                    stored.with_changes(&Vec::from_iter(unset.cloned())).map(Some)
+                };
+                session.change_secrets(lock).await.map(drop)
+            }
+        }
+    }
+}
+
+/// The hosts and open targets to which `restored` gives access without a secret, and `current` does not.
+fn newly_exposed(restored: &LusMap, current: Option<&LusMap>, stored: &Secrets) -> Vec<Subject> {
+    let targets = restored.targets().filter(|target| {
+        let is_open_now = current
+            .and_then(|map| map.target(&target.iqn))
+            .is_some_and(|now| now.open && now.created == target.created);
+        target.open && !is_open_now && stored.at_login(Some(&target.iqn), None).is_none_or(Chap::is_lock)
+    });
+    let hosts = restored.all_hosts().filter(|host| {
+        // A host that was removed and added again has lost its secret on the way.
+        let is_listed_now = current
+            .and_then(|map| map.host(&host.target, &host.initiator))
+            .is_some_and(|now| now.created == host.created);
+        !is_listed_now && stored.at_login(Some(&host.target), Some(&host.initiator)).is_none_or(Chap::is_lock)
+    });
+    let hosts = hosts.map(|host| Subject::Host(host.target.clone(), host.initiator.clone()));
+    targets.map(|target| Subject::Target(target.iqn.clone())).chain(hosts).collect()
+}
