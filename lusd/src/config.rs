@@ -544,6 +544,7 @@ impl Config {
                 sessions: s.number("lus_sessions_max"),
                 connect_timeout: s.time("lus_login_timeout"),
                 send_timeout: s.time("lus_send_timeout"),
+                io_queues: u16::try_from(s.number("lus_nvme_io_queues")).unwrap_or(u16::MAX),
                 ..NvmeLimits::default()
             },
             ..Limits::default()

@@ -13,7 +13,7 @@ from tasks import lusd
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "lib"))
 import qa  # noqa: E402
-from nvme_linux import access, disk, multipath, stale, testbed  # noqa: E402
+from nvme_linux import access, disk, multipath, protocols, stale, testbed  # noqa: E402
 
 log = logging.getLogger(__name__)
 
@@ -22,7 +22,7 @@ SCENARIOS = {
     scenario.__name__.replace("_", "-"): scenario
     for scenario in (
         *(disk.protocol, disk.commands, disk.events, disk.discovery_events, disk.limits, disk.file_system, disk.administration),
-        *(access.reservations, access.authentication),
+        *(access.reservations, access.authentication, protocols.properties),
         *(stale.control, stale.held_write, stale.held_first_write, stale.held_across_move, stale.held_two_hosts),
         *(multipath.policies, multipath.dirty_disconnect, multipath.pauses, multipath.no_path),
     )

@@ -35,8 +35,6 @@ pub(crate) enum Refusal {
         "a floating portal serves NVMe discovery only: connect to the addresses that nvme discover lists"
     )]
     Floating,
-    #[error("the host has disabled keep-alive: connect with a keep-alive timeout above 0")]
-    NoKeepAlive,
     #[error(
         "too many authentication failures from this address: set the same keys on the host and with lus host auth set"
     )]
@@ -49,6 +47,8 @@ pub(crate) enum Refusal {
     Sessions(usize),
     #[error("the subsystem has no free controller ID at this daemon; spread its hosts over more subsystems")]
     ControllerIds,
+    #[error("the host has {0} controllers of the subsystem at this daemon; disconnect the unused ones")]
+    HostControllers(usize),
     #[error("the host has no such controller")]
     NoController,
     #[error("the queue exists already, or the controller has not granted it")]
@@ -61,7 +61,7 @@ impl Refusal {
         match self {
             Self::NoSubsystem | Self::Floating => ConnectError::Subsystem,
             Self::Host | Self::Portal(_) | Self::Address(_) | Self::Authentication(_) => ConnectError::Host,
-            Self::NoKeepAlive => ConnectError::KeepAlive,
+            Self::HostControllers(_) => ConnectError::Busy,
             Self::RateLimited | Self::Unavailable | Self::Sessions(_) | Self::ControllerIds => {
                 ConnectError::Busy
             }

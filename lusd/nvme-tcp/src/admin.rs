@@ -2,6 +2,7 @@
 //! view, and are never forwarded.
 
 mod discovery;
+mod lifecycle;
 mod namespaces;
 mod pages;
 
@@ -12,10 +13,10 @@ use std::time::{Duration, Instant};
 use lus_map::{Code, HealthSubject};
 use lusd_common::clock;
 use lusd_nvme::reservation::Notifications;
-use lusd_nvme::{Features, Notice, Properties, Queue, Request, Status, Transition, feature};
+use lusd_nvme::{Features, Notice, Properties, Queue, Request, Status, feature};
 use lusd_tasks::login_tracker::TrackedLogin;
 use lusd_tasks::registry::Stop;
-use tracing::{info, warn};
+use tracing::warn;
 
 use self::discovery::DiscoveryLog;
 use self::namespaces::{Namespaces, PathState};
@@ -28,6 +29,8 @@ use crate::service::NvmeService;
 const KEEP_ALIVE_GRACE: Duration = Duration::from_secs(1);
 /// The lifetime of a discovery controller without keep-alive.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(120);
+/// Interval of the checks that a Keep Alive triggers, for an I/O controller without keep-alive.
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// How long the admin queue outlives its controller, so that the host can complete a shutdown or a reset.
 const SHUTDOWN_LINGER: Duration = Duration::from_secs(5);
 /// How long a stopping daemon reports its paths as inaccessible before it closes them.
@@ -78,7 +81,7 @@ impl AdminQueue {
         controller.keep_alive(clock::now());
         Self {
             properties: Properties::new(&service.limits.protocol),
-            features: Features::new(keep_alive_ms, service.io_queues_max()),
+            features: Features::new(keep_alive_ms, service.limits.io_queues),
             namespaces: Namespaces::default(),
             discovery: DiscoveryLog::default(),
             generation: None,
@@ -91,8 +94,26 @@ impl AdminQueue {
         }
     }
 
+    pub(crate) fn controller(&self) -> &Arc<Controller> {
+        &self.controller
+    }
+
+    /// True for an I/O controller whose host has disabled keep-alive. TCP's probes then detect a dead host.
+    fn lacks_keep_alive(&self) -> bool {
+        self.features.keep_alive_ms == 0 && !self.controller.path.is_discovery()
+    }
+
+    fn keep_alive(&mut self, now: Instant) {
+        self.controller.keep_alive(now);
+        self.check_pings();
+        if let Some(router) = self.service.tasks.peer_router() {
+            self.namespaces.check_partitions(&*router, now);
+        }
+    }
+
     fn keep_alive_deadline(&self) -> Instant {
         let timeout = match self.features.keep_alive_ms {
+            0 if self.lacks_keep_alive() => CHECK_INTERVAL,
             0 => DISCOVERY_TIMEOUT,
             ms => Duration::from_millis(ms.into()) + KEEP_ALIVE_GRACE,
         };
@@ -145,9 +166,16 @@ impl AdminQueue {
         match self.closes_at {
             Some(time) if now >= time => return Err(End::CloseRequested),
             None if now >= self.keep_alive_deadline() => {
-                return Err(End::Reset("the keep-alive timer expired"));
+                if !self.lacks_keep_alive() {
+                    return Err(End::Reset("the keep-alive timer expired"));
+                }
+                self.keep_alive(now);
             }
             _ => {}
+        }
+        // A reset or a shutdown has dropped the outstanding commands.
+        if !self.properties.is_ready() {
+            return Ok(());
         }
         for (cid, aborted) in self.controller.take_finished_aborts() {
             proto.complete(cid, Ok(if aborted { 0 } else { NOT_ABORTED }));
@@ -202,16 +230,12 @@ impl AdminQueue {
     ) -> Result<(), End> {
         let reply = match request {
             Request::PropertyGet { offset, wide } => self.properties.get(offset, wide).map(Reply::Value),
-            Request::PropertySet { offset, value } => self.set_property(offset, value).await,
+            Request::PropertySet { offset, value } => self.set_property(offset, value, proto).await,
             // A host that is disconnecting sends no Keep Alive, so this one has missed the controller's end.
             Request::KeepAlive if self.controller.end_reason().is_some() => return Err(End::WithController),
             _ if !self.properties.is_ready() => Err(Status::COMMAND_SEQUENCE_ERROR),
             Request::KeepAlive => {
-                self.controller.keep_alive(now);
-                self.check_pings();
-                if let Some(router) = self.service.tasks.peer_router() {
-                    self.namespaces.check_partitions(&*router, now);
-                }
+                self.keep_alive(now);
                 Ok(Reply::Value(0))
             }
             Request::AsyncEvent if self.event_request.is_some() => Err(Status::ASYNC_EVENT_LIMIT),
@@ -238,6 +262,12 @@ impl AdminQueue {
             Request::SetFeatures { id: Notifications::MASK_FEATURE, save: false, nsid, value } => {
                 self.reservation_mask(nsid, Some(value))
             }
+            Request::GetFeatures { id: feature::RESERVATION_PERSISTENCE, nsid, .. }
+            | Request::SetFeatures { id: feature::RESERVATION_PERSISTENCE, nsid, .. }
+                if nsid != u32::MAX && self.namespaces.get(nsid).is_none() =>
+            {
+                Err(Status::INVALID_FIELD)
+            }
             Request::GetFeatures { id, select, .. } => self.features.get(id, select).map(Reply::Value),
             Request::SetFeatures { id, save, value, .. } => self.set_feature(id, save, value, now),
             Request::Abort { queue_id, cid: aborted } => {
@@ -256,32 +286,6 @@ impl AdminQueue {
             Err(status) => proto.complete(cid, Err(status)),
         }
         Ok(())
-    }
-
-    async fn set_property(&mut self, offset: u32, value: u64) -> Result<Reply, Status> {
-        match self.properties.set(offset, value)? {
-            None => {}
-            Some(Transition::Enabled) => self.controller.grant_queues(self.features.io_queues),
-            Some(Transition::Reset) => self.end_controller("reset by the host").await,
-            Some(Transition::Shutdown) => {
-                self.end_controller("shut down by the host").await;
-                // After any other end the host keeps its namespaces, and reconnects.
-                if let Some(tracked) = self.tracked_login.take() {
-                    tracked.log_out();
-                }
-            }
-        }
-        Ok(Reply::Value(0))
-    }
-
-    async fn end_controller(&self, reason: &str) {
-        let controller = &self.controller;
-        if self.service.controllers.end(controller, reason.to_owned(), Stop::LoggedOut)
-            && !controller.path.is_discovery()
-        {
-            info!(host = controller.path.host, controller = controller.id, reason, "NVMe controller ended");
-        }
-        controller.quiesced().await;
     }
 
     /// Reads or sets a namespace's Reservation Notification Mask. Setting also works for all namespaces at once.
@@ -306,7 +310,7 @@ impl AdminQueue {
             _ => {}
         }
         let result = self.features.set(id, save, value)?;
-        self.controller.grant_queues(self.features.io_queues);
+        self.controller.apply_features(&self.features);
         Ok(Reply::Value(result))
     }
 

@@ -22,6 +22,7 @@ use tokio::net::TcpStream;
 use tracing::{Instrument, debug, info_span, warn};
 
 use self::connect::Login;
+pub(crate) use self::connect::track_login;
 pub(crate) use self::end::End;
 use crate::admin::AdminQueue;
 use crate::authentication::Completion;
@@ -235,7 +236,7 @@ impl Connection {
         let mut has_events = false;
         loop {
             let event = self.proto.poll(now, |nsid| match &self.role {
-                Role::Io(io) => io.block_bytes(nsid),
+                Role::Io(io) => io.limits(nsid),
                 _ => Err(Status::AUTHENTICATION_REQUIRED),
             });
             let Some(event) = event else { return Ok(has_events) };
@@ -259,6 +260,9 @@ impl Connection {
                     Box::pin(self.request(cid, request, now)).await?
                 }
                 (ProtocolEvent::Closed(reason), _) => return Err(End::Protocol(reason)),
+                (ProtocolEvent::PathErrorWithheld, _) => {
+                    return Err(End::Reset("a command must be repeated, and the host does not use ANA"));
+                }
                 (ProtocolEvent::Attention { nsid, asc, ascq }, _) => {
                     if let Some(login) = &self.login {
                         login.controller.note_attention(nsid, asc, ascq);
@@ -278,7 +282,11 @@ impl Connection {
             (Request::AuthenticationReceive { cdw10, length }, Some(login), _) => {
                 login.authentication.receive(cid, cdw10, length)
             }
-            (request, _, Role::Admin(admin)) => admin.execute(cid, request, &mut self.proto, now).await?,
+            (request, Some(login), Role::Admin(admin)) => {
+                admin.execute(cid, request, &mut self.proto, now).await?;
+                // A reset replaces the controller.
+                login.controller.clone_from(admin.controller());
+            }
             _ => self.proto.complete(cid, Err(Status::AUTHENTICATION_REQUIRED)),
         }
         Ok(())

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use lus_map::LuId;
 use lusd_common::clock;
 use lusd_nvme::reservation::Notifications;
+use lusd_nvme::{Features, Notice};
 use lusd_tasks::controller::queue_isid;
 use lusd_tasks::registry::{ConnectionHandle, Nexus, Stop};
 use parking_lot::Mutex;
@@ -29,6 +30,17 @@ pub(crate) struct AbortRequest {
     pub(crate) cid: u16,
 }
 
+/// The event after which a host repeats a command, judged by the notices that it has enabled.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Retry {
+    /// The host follows ANA, like Linux and SPDK.
+    AfterPathError,
+    /// The host handles other notices only, like FreeBSD, which passes a path error to the application.
+    AfterReconnect,
+    /// The host handles no notices, and may not reconnect either.
+    Unknown,
+}
+
 /// One association of a host with a subsystem. A controller that has ended never serves again.
 pub(crate) struct Controller {
     pub(crate) id: u16,
@@ -43,7 +55,7 @@ pub(crate) struct Controller {
     pub(crate) is_preferred: AtomicBool,
     /// Filled by the I/O queues, and read through the admin queue.
     pub(crate) reservation_notices: Mutex<Notifications>,
-    /// Increases when the I/O queues must look for aborts and reload their namespaces.
+    /// Increases when the I/O queues must look for aborts and reload their namespaces and the features.
     version: AtomicU64,
     end_reason: OnceLock<String>,
     /// The number of I/O queues that may still have writes which are not orphans.
@@ -53,6 +65,7 @@ pub(crate) struct Controller {
 
 struct State {
     queues_granted: u16,
+    retry: Retry,
     queues: BTreeMap<u16, Arc<ConnectionHandle>>,
     kept_alive: Instant,
     /// The LU that the host may associate with each namespace ID.
@@ -77,6 +90,7 @@ impl Controller {
             active_queues: watch::Sender::new(0),
             state: Mutex::new(State {
                 queues_granted: 0,
+                retry: Retry::Unknown,
                 queues: BTreeMap::new(),
                 kept_alive: clock::now(),
                 namespaces: BTreeMap::new(),
@@ -84,6 +98,16 @@ impl Controller {
                 finished_aborts: Vec::new(),
             }),
         })
+    }
+
+    /// Returns the instance that serves after a reset. The host keeps its ID, its admin queue and its namespaces.
+    pub(crate) fn successor(&self) -> Arc<Self> {
+        let successor = Self::new(self.id, self.path.clone(), &self.admin);
+        if let Some(session_id) = self.session_id.get() {
+            successor.session_id.get_or_init(|| *session_id);
+        }
+        successor.state.lock().namespaces.clone_from(&self.state.lock().namespaces);
+        successor
     }
 
     /// Returns the controller's key in the session registry, where its queues are the connections of one session.
@@ -97,8 +121,26 @@ impl Controller {
         self.version.load(SeqCst)
     }
 
-    pub(crate) fn grant_queues(&self, count: u16) {
-        self.state.lock().queues_granted = count;
+    /// Publishes the features that concern I/O queues.
+    pub(crate) fn apply_features(&self, features: &Features) {
+        let mut state = self.state.lock();
+        state.queues_granted = features.io_queues;
+        state.retry = if features.allows(Notice::AnaChange) {
+            Retry::AfterPathError
+        } else if features.allows(Notice::NamespaceChanged) {
+            Retry::AfterReconnect
+        } else {
+            Retry::Unknown
+        };
+        self.version.fetch_add(1, SeqCst);
+    }
+
+    pub(crate) fn retry(&self) -> Retry {
+        self.state.lock().retry
+    }
+
+    pub(crate) fn queue(&self, queue_id: u16) -> Option<Arc<ConnectionHandle>> {
+        self.state.lock().queues.get(&queue_id).cloned()
     }
 
     pub(crate) fn queue_count(&self) -> usize {
@@ -119,6 +161,14 @@ impl Controller {
         state.kept_alive = clock::now();
         self.active_queues.send_modify(|count| *count += 1);
         Ok(())
+    }
+
+    /// Frees the ID of an idle queue that its host has closed.
+    pub(crate) fn remove_queue(&self, queue_id: u16) {
+        self.state.lock().queues.remove(&queue_id);
+        for request in self.take_aborts(queue_id) {
+            self.finish_abort(request, false);
+        }
     }
 
     /// Turns a unit attention about reservations into a notice. The admin queue finds other changes by comparing views.

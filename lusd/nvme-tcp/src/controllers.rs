@@ -16,6 +16,11 @@ use crate::controller::Controller;
 
 /// Number of ended controllers, and of refusals, that are remembered.
 const HISTORY_MAX: usize = 128;
+/// Maximum number of controllers of one host in one subsystem: a quarter of the daemon's IDs.
+const HOST_CONTROLLERS_MAX: usize = 64;
+/// The distance between the first controller IDs of daemons that registered in successive epochs. It has no common factor
+/// with the number of IDs.
+const ID_STRIDE: usize = 97;
 
 /// All I/O controllers of this daemon.
 #[derive(Default)]
@@ -43,11 +48,15 @@ impl Controllers {
         if path.is_discovery() {
             return Ok(Controller::new(*ids.start(), path.clone(), admin));
         }
-        let Table { subsystems, created, .. } = &mut *self.0.lock();
+        let mut table = self.0.lock();
+        table.check_host_limit(path)?;
+        let Table { subsystems, created, .. } = &mut *table;
         let all = subsystems.entry(path.subsystem.clone()).or_default();
         // IDs rotate, because a host that reconnects keeps its old ID meanwhile, and rejects a duplicate.
+        // It also keeps the IDs of a removed daemon that had this range, so each instance begins elsewhere.
         let count = ids.len();
-        let mut candidates = ids.cycle().skip(*created % count).take(count);
+        let first = (view.up_from.0 % count as u64) as usize * ID_STRIDE;
+        let mut candidates = ids.cycle().skip((first + *created) % count).take(count);
         let id = match candidates.find(|id| all.iter().all(|other| other.id != *id)) {
             Some(id) => id,
             None => {
@@ -63,13 +72,27 @@ impl Controllers {
         Ok(controller)
     }
 
-    /// Marks a controller as authenticated. Returns false if it has been evicted.
-    pub(crate) fn establish(&self, controller: &Controller, session_id: u16) -> bool {
+    /// Marks a controller as authenticated. Fails if it has been evicted, or its host has reached the limit meanwhile.
+    pub(crate) fn establish(&self, controller: &Controller, session_id: u16) -> Result<(), Refusal> {
         let table = self.0.lock();
-        let is_established =
-            controller.admin.stop() != Stop::Evict && controller.session_id.set(session_id).is_ok();
+        table.check_host_limit(&controller.path)?;
+        if controller.admin.stop() == Stop::Evict || controller.session_id.set(session_id).is_err() {
+            return Err(Refusal::Unavailable);
+        }
         table.prefer_oldest(&controller.path);
-        is_established
+        Ok(())
+    }
+
+    /// Replaces a controller that has ended with its successor, which counts as the host's newest.
+    pub(crate) fn restart(&self, ended: &Arc<Controller>) -> Arc<Controller> {
+        let (successor, mut table) = (ended.successor(), self.0.lock());
+        if let Some(all) = table.subsystems.get_mut(&ended.path.subsystem) {
+            all.retain(|other| !Arc::ptr_eq(other, ended));
+            all.push(successor.clone());
+            remember(&mut table.ended, describe(ended), ended.end_reason().unwrap_or_default());
+        }
+        table.prefer_oldest(&ended.path);
+        successor
     }
 
     /// Finds the controller that an I/O queue on `path` asks for.
@@ -128,6 +151,13 @@ impl Table {
     fn of_host<'a>(&'a self, path: &'a Path) -> impl Iterator<Item = &'a Arc<Controller>> {
         let all = self.subsystems.get(&path.subsystem).into_iter().flatten();
         all.filter(|it| it.path.host == path.host && it.session_id.get().is_some())
+    }
+
+    fn check_host_limit(&self, path: &Path) -> Result<(), Refusal> {
+        match self.of_host(path).count() {
+            count @ HOST_CONTROLLERS_MAX.. => Err(Refusal::HostControllers(count)),
+            _ => Ok(()),
+        }
     }
 
     /// Lets only one controller of a host report optimized paths. With two, the host would alternate between them, and

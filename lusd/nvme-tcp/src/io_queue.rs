@@ -1,16 +1,17 @@
 //! An I/O queue: the task set that executes its commands, its namespaces, and aborts.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use lusd_block::lu::Unit;
 use lusd_block::memory::ConnectionMemory;
 use lusd_block::shard::Shard;
 use lusd_block::shard::inbox::Inbox;
 use lusd_common::clock;
-use lusd_nvme::{Abort, Queue, Status};
-use lusd_sam::{Referenced, TaskTag, TmfFunction, TmfRequest, Transport};
+use lusd_nvme::{Abort, NamespaceLimits, Queue, Status};
+use lusd_sam::{Referenced, TaskInfo, TaskTag, TmfFunction, TmfRequest, Transport};
 use lusd_scsi::{InitiatorPort, TaskManagementFunctions};
 use lusd_tasks::controller::{Origin, queue_isid};
 use lusd_tasks::registry::{ConnectionHandle, PortEpoch};
@@ -19,13 +20,17 @@ use lusd_tasks::session::Session;
 use lusd_tasks::task_set::{ConnectionInfo, Disconnect, Event, Flow, TaskContext, Tasks};
 
 use crate::access::Path;
-use crate::controller::{AbortRequest, Controller};
+use crate::controller::{AbortRequest, Controller, Retry};
 
 /// A command gets a path error after this long. At 30 s Linux would give up the whole controller, and with it the
 /// namespaces whose pools work.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(24);
-/// Interval between the searches for such commands.
-const AGE_SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the commands of an unresponsive LU may keep a queue full, while other namespaces need it.
+const UNRESPONSIVE_FULL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same for any other LU, such as one of another owner. A move or a failover is over sooner.
+const FULL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between the checks of these timeouts.
+const AGE_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// An authenticated I/O queue.
 pub(crate) struct IoQueue {
@@ -36,8 +41,8 @@ pub(crate) struct IoQueue {
     shard: Rc<Shard>,
     service: Arc<TaskService>,
     inbox: Rc<Inbox>,
-    /// The ID of each active namespace in ascending order, with its block size or the status of its commands.
-    namespaces: Vec<(u32, Result<u32, Status>)>,
+    /// The ID of each active namespace in ascending order, with its limits or the status of its commands.
+    namespaces: Vec<(u32, Result<NamespaceLimits, Status>)>,
     /// The generation of the view and the version of the controller that `namespaces` reflects.
     loaded: Option<(u64, u64)>,
     /// The Abort commands that wait for the task set.
@@ -99,9 +104,9 @@ impl IoQueue {
         tasks.handle(event, &mut TaskContext { shard, service, inbox, memory, proto, now, since: now })
     }
 
-    /// Returns the block size of an active namespace.
+    /// Returns the limits of an active namespace.
     #[inline]
-    pub(crate) fn block_bytes(&self, nsid: u32) -> Result<u32, Status> {
+    pub(crate) fn limits(&self, nsid: u32) -> Result<NamespaceLimits, Status> {
         let found = self.namespaces.binary_search_by_key(&nsid, |(id, _)| *id);
         found.map_or(Err(Status::INVALID_NAMESPACE), |at| self.namespaces[at].1)
     }
@@ -115,7 +120,8 @@ impl IoQueue {
         if self.loaded != Some((self.service.block.generation(), version)) {
             self.loaded = Some((generation, version));
             self.load_namespaces()?;
-            proto.recheck_namespaces(|nsid| self.block_bytes(nsid));
+            proto.recheck_namespaces(|nsid| self.limits(nsid));
+            proto.withhold_path_errors(self.controller.retry() == Retry::AfterReconnect);
             self.start_aborts(proto, now)?;
         }
         if now >= self.next_age_scan {
@@ -136,7 +142,7 @@ impl IoQueue {
         for (lun, unit) in target.luns_of(&path.host) {
             let nsid = lun.number().into();
             if self.controller.bind_namespace(nsid, unit.id) {
-                self.namespaces.push((nsid, Ok(unit.scsi.block_size().bytes() as u32)));
+                self.namespaces.push((nsid, Ok(limits_of(&unit))));
             }
         }
         self.namespaces.sort_unstable_by_key(|(nsid, _)| *nsid);
@@ -165,14 +171,38 @@ impl IoQueue {
         }
     }
 
-    /// Aborts the tasks that have reached [`COMMAND_TIMEOUT`]. A write among them becomes an orphan.
+    /// True if stuck commands fill the queue, which the host needs for another namespace. The queue cannot grow, so only
+    /// path errors make room. Linux then reserves a share of the queue for each namespace in use.
+    fn starves_a_namespace(&self, proto: &Queue, now: Instant) -> bool {
+        let Some(since) = proto.full_since().filter(|since| now >= *since + UNRESPONSIVE_FULL_TIMEOUT) else {
+            return false;
+        };
+        let (view, path) = (self.service.view(), &self.controller.path);
+        let luns = view.targets.get(&path.subsystem).map(|target| target.luns_of(&path.host));
+        let busy_ids: BTreeSet<u32> = proto.busy_namespaces().collect();
+        let (busy, idle): (Vec<_>, Vec<_>) =
+            luns.into_iter().flatten().partition(|(lun, _)| busy_ids.contains(&u32::from(lun.number())));
+        self.controller.retry() == Retry::AfterPathError
+            && !idle.is_empty()
+            && (now >= since + FULL_TIMEOUT || busy.iter().all(|(_, unit)| unit.slow_ops.is_unresponsive()))
+    }
+
+    /// Aborts the tasks that have reached [`COMMAND_TIMEOUT`], and the newer half of those that starve a namespace. A write
+    /// among them becomes an orphan.
     #[cold]
     fn expire_commands(&mut self, proto: &mut Queue, now: Instant) -> Result<(), Disconnect> {
         self.next_age_scan = now + AGE_SCAN_INTERVAL;
         let before = std::mem::take(&mut self.first_seen);
-        for task in proto.tasks().collect::<Vec<_>>() {
+        let mut tasks: Vec<TaskInfo> = proto.tasks().collect();
+        let mut kept = tasks.len();
+        if self.starves_a_namespace(proto, now) {
+            tasks.sort_unstable_by_key(|task| task.command_sn.0);
+            kept = kept.min(proto.command_window() as usize / 2);
+        }
+        for (rank, task) in tasks.into_iter().enumerate() {
             let mut seen = before.get(&task.tag).copied().unwrap_or(Some(now));
-            if seen.take_if(|seen| now >= *seen + COMMAND_TIMEOUT).is_some() && proto.task(task.tag).is_some()
+            if seen.take_if(|seen| rank >= kept || now >= *seen + COMMAND_TIMEOUT).is_some()
+                && proto.task(task.tag).is_some()
             {
                 let function = TmfRequest {
                     command_id: task.command_id,
@@ -191,6 +221,17 @@ impl IoQueue {
         Ok(())
     }
 
+    /// True if no command or abort is outstanding.
+    pub(crate) fn is_idle(&self, proto: &Queue) -> bool {
+        proto.outstanding() == 0 && self.aborts.is_empty() && self.tasks.is_idle(proto)
+    }
+
+    /// Ends an idle queue, and lets its controller continue.
+    pub(crate) async fn leave(&mut self) {
+        self.quiesce().await;
+        self.controller.remove_queue(self.id);
+    }
+
     /// Makes orphans of the queue's writes, here and at other owners, and drops all tasks.
     pub(crate) async fn quiesce(&mut self) {
         self.tasks.orphan_all(&self.shard, &self.inbox);
@@ -202,5 +243,14 @@ impl IoQueue {
         if let Some(membership) = self.tasks.membership() {
             membership.leave();
         }
+    }
+}
+
+fn limits_of(unit: &Unit) -> NamespaceLimits {
+    let (block_bytes, limits) = (unit.scsi.block_size().bytes(), unit.scsi.limits());
+    NamespaceLimits {
+        block_bytes: block_bytes as u32,
+        write_zeroes_blocks_max: (limits.write_same_bytes_max / block_bytes) as u32,
+        deallocate_blocks_max: (limits.unmap_bytes_max / block_bytes) as u32,
     }
 }

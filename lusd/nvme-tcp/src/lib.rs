@@ -5,7 +5,7 @@
 //!                                                   └─ io_queue  drives a task set of `lusd-tasks`
 //! ```
 //!
-//! The queues of one association share a `controller`, and end together.
+//! The queues of one association share a `controller`, and end together. Only an idle I/O queue can close alone.
 #![forbid(unsafe_code)]
 
 mod access;

@@ -26,7 +26,7 @@ pub struct NvmeLimits {
     pub connect_timeout: Duration,
     /// A controller is reset if its host accepts no pending output of a queue for this long.
     pub send_timeout: Duration,
-    /// Maximum number of I/O queues of a controller. The number of shards limits it too.
+    /// Maximum number of I/O queues of a controller, unless its host opens them on demand.
     pub io_queues: u16,
     /// Queue sizes and protocol limits.
     pub protocol: lusd_nvme::Config,
@@ -75,10 +75,6 @@ impl NvmeService {
     pub fn refused_logins(&self, now: Instant) -> Vec<RecurringFailure> {
         self.login_failures.recheck_addresses(&self.tasks.view());
         self.login_failures.recurring(now)
-    }
-
-    pub(crate) fn io_queues_max(&self) -> u16 {
-        self.limits.io_queues.min(u16::try_from(self.tasks.block.shards).unwrap_or(u16::MAX))
     }
 }
 

@@ -96,8 +96,6 @@ pub enum ConnectError {
     QueueId,
     /// The queue size is out of range.
     QueueSize,
-    /// The keep-alive timeout is not acceptable.
-    KeepAlive,
     /// Any other status.
     Other(Status),
 }
@@ -117,7 +115,6 @@ impl ConnectError {
             Self::ControllerId => (INVALID.retryable(), IN_DATA | CNTLID),
             Self::QueueId => (INVALID, QID),
             Self::QueueSize => (INVALID, SQSIZE),
-            Self::KeepAlive => (INVALID, KATO),
             Self::Other(status) => (status, 0),
         };
         (status, parameter as u64)

@@ -49,6 +49,8 @@ pub enum Event {
         /// False if the command ended in another way.
         aborted: bool,
     },
+    /// A command gets no completion, so the caller must end the controller. See [`crate::Queue::withhold_path_errors`].
+    PathErrorWithheld,
     /// The last event. The output may end with a termination request, so send it before closing the socket.
     Closed(CloseReason),
 }

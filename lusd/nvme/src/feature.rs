@@ -6,6 +6,7 @@ const ARBITRATION: u8 = 0x01;
 const POWER_MANAGEMENT: u8 = 0x02;
 const TEMPERATURE_THRESHOLD: u8 = 0x04;
 const ERROR_RECOVERY: u8 = 0x05;
+const VOLATILE_WRITE_CACHE: u8 = 0x06;
 /// Number of Queues.
 pub const NUMBER_OF_QUEUES: u8 = 0x07;
 const WRITE_ATOMICITY: u8 = 0x0a;
@@ -15,6 +16,18 @@ pub const EVENT_CONFIGURATION: u8 = 0x0b;
 pub const KEEP_ALIVE_TIMER: u8 = 0x0f;
 /// Host Identifier. The caller answers Get Features, whose data is the identifier from Connect.
 pub const HOST_ID: u8 = 0x81;
+/// Reservation Persistence, which is always on. The caller checks the namespace.
+pub const RESERVATION_PERSISTENCE: u8 = 0x83;
+
+/// A host that asks for this many queues opens them on demand and cannot share them, like SPDK and firmware built on it.
+/// Linux asks for one per CPU, opens all that it gets, and shares them if they are fewer.
+const ON_DEMAND_REQUEST: u16 = 1024;
+/// The number of queues that such a host gets.
+const ON_DEMAND_QUEUES: u16 = 128;
+/// The Arbitration feature without a limit on bursts.
+const NO_BURST_LIMIT: u32 = 7;
+/// The bit of Error Recovery that makes reads of deallocated blocks fail (DULBE), which is not supported.
+const DEALLOCATED_ERROR: u32 = 1 << 16;
 
 /// An asynchronous event of the type Notice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,12 +76,16 @@ impl Notice {
 /// The features of one controller. None of them can be saved.
 #[derive(Clone, Debug)]
 pub struct Features {
-    /// The keep-alive timeout.
+    /// The keep-alive timeout; 0 for none.
     pub keep_alive_ms: u32,
     /// Number of I/O queues that the host may create.
     pub io_queues: u16,
     /// The Asynchronous Event Configuration.
     pub event_mask: u32,
+    // These three are hints, which only Get Features reads.
+    arbitration: u32,
+    error_recovery: u32,
+    write_atomicity: u32,
     initial_keep_alive_ms: u32,
     io_queues_max: u16,
 }
@@ -81,6 +98,9 @@ impl Features {
             keep_alive_ms,
             io_queues: io_queues_max,
             event_mask: 0,
+            arbitration: NO_BURST_LIMIT,
+            error_recovery: 0,
+            write_atomicity: 0,
             initial_keep_alive_ms: keep_alive_ms,
             io_queues_max,
         }
@@ -95,14 +115,17 @@ impl Features {
     /// Executes Get Features. `select` asks for the current (0), default (1) or saved (2) value, or the capabilities (3).
     pub fn get(&self, id: u8, select: u8) -> Result<u64, Status> {
         const CHANGEABLE: u64 = 1 << 2;
-        const NO_BURST_LIMIT: u32 = 7;
+        const PER_NAMESPACE: u64 = 1 << 1;
         let (value, capabilities) = match id {
             // Submission queues and completion queues, each counted from 0.
             NUMBER_OF_QUEUES => (u32::from(self.io_queues.saturating_sub(1)) * 0x1_0001, CHANGEABLE),
             EVENT_CONFIGURATION => (self.event_mask, CHANGEABLE),
             KEEP_ALIVE_TIMER => (self.keep_alive_ms, CHANGEABLE),
-            ARBITRATION => (NO_BURST_LIMIT, 0),
-            POWER_MANAGEMENT | TEMPERATURE_THRESHOLD | ERROR_RECOVERY | WRITE_ATOMICITY => (0, 0),
+            ARBITRATION => (self.arbitration, CHANGEABLE),
+            ERROR_RECOVERY => (self.error_recovery, CHANGEABLE),
+            WRITE_ATOMICITY => (self.write_atomicity, CHANGEABLE),
+            RESERVATION_PERSISTENCE => (1, PER_NAMESPACE),
+            POWER_MANAGEMENT | TEMPERATURE_THRESHOLD | VOLATILE_WRITE_CACHE => (0, 0),
             _ => return Err(Status::INVALID_FIELD),
         };
         match select {
@@ -120,12 +143,21 @@ impl Features {
         }
         let current = self.get(id, 0)?;
         match id {
-            _ if save => return Err(Status::FEATURE_NOT_SAVEABLE),
+            _ if save && id != RESERVATION_PERSISTENCE => return Err(Status::FEATURE_NOT_SAVEABLE),
             NUMBER_OF_QUEUES => {
                 let wanted = (value as u16).max((value >> 16) as u16).checked_add(1);
-                self.io_queues = wanted.ok_or(Status::INVALID_FIELD)?.min(self.io_queues_max);
+                self.io_queues = match wanted.ok_or(Status::INVALID_FIELD)? {
+                    ON_DEMAND_REQUEST.. => ON_DEMAND_QUEUES,
+                    wanted => wanted.min(self.io_queues_max),
+                };
                 return self.get(id, 0);
             }
+            ARBITRATION => self.arbitration = value,
+            ERROR_RECOVERY if value & DEALLOCATED_ERROR != 0 => return Err(Status::INVALID_FIELD),
+            ERROR_RECOVERY => self.error_recovery = value,
+            WRITE_ATOMICITY => self.write_atomicity = value,
+            // There is no sensor and no cache, but hosts set these without checking.
+            TEMPERATURE_THRESHOLD | VOLATILE_WRITE_CACHE => {}
             EVENT_CONFIGURATION => self.event_mask = value,
             KEEP_ALIVE_TIMER if value == 0 => return Err(Status::KEEP_ALIVE_INVALID),
             KEEP_ALIVE_TIMER => self.keep_alive_ms = value,

@@ -19,12 +19,12 @@ pub mod cns {
 pub(crate) const LEN: usize = 4096;
 /// Number of Abort commands that a host may have outstanding.
 const ABORTS_MAX: u8 = 4;
-/// The unit of size limits (CAP.MPSMIN), and the largest block size.
+/// The unit of size limits (CAP.MPSMIN).
 const PAGE_BYTES: u32 = 4096;
 /// The largest Write Zeroes in bytes, unless a namespace has a lower limit.
 const WRITE_ZEROES_BYTES_MAX: u32 = 16 << 20;
-/// The most bytes that one command deallocates, unless a namespace has a lower limit.
-const DEALLOCATE_BYTES_MAX: u32 = 512 << 20;
+/// The most blocks that one command should deallocate, unless a namespace has a lower limit.
+const DEALLOCATE_BLOCKS_MAX: u32 = 1 << 20;
 /// Milliseconds for which a host should wait before it repeats the commands of a lost controller. The time exceeds the
 /// stall bound.
 const QUIESCE_MS: u16 = 5000;
@@ -105,10 +105,10 @@ impl Controller<'_> {
 }
 
 /// Returns the controller structure of the NVM command set, with the limits of commands that transfer no blocks.
-/// Each limit applies to all namespaces, so it is the lowest among them.
+/// Each limit applies to all namespaces, so it is the lowest among them. Larger commands work too, but take longer.
 #[must_use]
 pub fn command_set_controller(namespaces: impl IntoIterator<Item = Namespace>) -> Vec<u8> {
-    let (mut zeroes_bytes, mut blocks) = (WRITE_ZEROES_BYTES_MAX, DEALLOCATE_BYTES_MAX / PAGE_BYTES);
+    let (mut zeroes_bytes, mut blocks) = (WRITE_ZEROES_BYTES_MAX, DEALLOCATE_BLOCKS_MAX);
     for namespace in namespaces {
         zeroes_bytes = namespace.write_zeroes_bytes_max.min(zeroes_bytes.into()) as u32;
         blocks =
@@ -129,6 +129,12 @@ pub struct Namespace {
     pub blocks: u64,
     /// The block size, a power of two.
     pub block_bytes: u32,
+    /// The physical block size, a power of two.
+    pub physical_block_bytes: u64,
+    /// The preferred granularity and alignment of writes.
+    pub granularity_bytes: u64,
+    /// The preferred size of writes.
+    pub optimal_bytes: u64,
     /// The size of a RADOS object, which is the unit of deallocation.
     pub object_bytes: u64,
     /// The largest Write Zeroes.
@@ -152,27 +158,34 @@ impl Namespace {
         put_u64(&mut page, 0, self.blocks); // NSZE
         put_u64(&mut page, 8, self.blocks); // NCAP
         put_u64(&mut page, 16, self.blocks); // NUSE
-        page[24] = 1 << 4; // NSFEAT: NPWG to NOWS are valid
+        page[24] = 0b1_0010; // NSFEAT: NAWUN to NACWU and NPWG to NOWS are valid
         page[30] = 1; // NMIC: shared
         page[31] = crate::reservation::RESCAP;
         page[33] = 0b1001; // DLFEAT: deallocated blocks read as zeroes, and Write Zeroes can deallocate
-        put_u16(&mut page, 64, last_block(PAGE_BYTES.into())); // NPWG
-        put_u16(&mut page, 66, last_block(PAGE_BYTES.into())); // NPWA
+        // Linux and SPDK take the lower of NAWUPF and NPWG for the physical block size. A write is atomic within an object.
+        let boundary_bytes = 1 << self.object_bytes.trailing_zeros();
+        let atomic = last_block(self.physical_block_bytes.min(boundary_bytes));
+        put_u16(&mut page, 34, atomic); // NAWUN
+        put_u16(&mut page, 36, atomic); // NAWUPF
+        put_u16(&mut page, 40, last_block(boundary_bytes)); // NABSN
+        put_u16(&mut page, 44, last_block(boundary_bytes)); // NABSPF
+        put_u16(&mut page, 64, last_block(self.granularity_bytes)); // NPWG
+        put_u16(&mut page, 66, last_block(self.granularity_bytes)); // NPWA
         put_u16(&mut page, 68, last_block(self.object_bytes)); // NPDG
         put_u16(&mut page, 70, last_block(self.object_bytes)); // NPDA
-        put_u16(&mut page, 72, last_block(self.object_bytes.min(TRANSFER_BYTES_MAX.into()))); // NOWS
+        put_u16(&mut page, 72, last_block(self.optimal_bytes)); // NOWS
         put_u32(&mut page, 92, self.ana_group); // ANAGRPID
         page[99] = self.read_only.into(); // NSATTR
         put(&mut page, 104, self.uuid); // NGUID
         page[130] = self.block_bytes.ilog2() as u8; // LBADS of format 0
         page
     }
+}
 
-    /// Returns the namespace identification descriptors: NGUID, UUID and command set, each after its type and length.
-    #[must_use]
-    pub fn descriptors(&self) -> Vec<u8> {
-        [&[2, 16, 0, 0][..], &self.uuid, &[3, 16, 0, 0], &self.uuid, &[4, 1, 0, 0], &[0]].concat()
-    }
+/// Returns the namespace identification descriptors: NGUID, UUID and command set, each after its type and length.
+#[must_use]
+pub fn descriptors(uuid: &[u8; 16]) -> Vec<u8> {
+    [&[2, 16, 0, 0][..], uuid, &[3, 16, 0, 0], uuid, &[4, 1, 0, 0], &[0]].concat()
 }
 
 /// Returns the list of the first 1,024 namespace ids above `after`.

@@ -11,7 +11,7 @@
 //!
 //! Invariants:
 //! - No clock, randomness, I/O or locks: the same calls produce the same bytes.
-//! - Each command gets one completion, and never while the host is still sending its data.
+//! - Each command gets one completion, unless its controller ends, and never while the host is still sending its data.
 //! - All state that a host can grow is bounded by [`Config`] or a constant.
 //! - Write data is copied only if it arrived in the same read as other bytes. Read data is not copied.
 
@@ -42,6 +42,6 @@ pub use event::{Abort, CloseReason, Event};
 pub use feature::{Features, Notice};
 pub use pdu::{Digests, ProtocolError};
 pub use property::{Properties, Transition};
-pub use queue::{Queue, ReadTarget};
+pub use queue::{NamespaceLimits, Queue, ReadTarget};
 pub use request::Request;
 pub use status::Status;

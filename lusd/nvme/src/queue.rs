@@ -2,6 +2,7 @@
 
 mod completion;
 mod data_out;
+mod erase;
 mod fused;
 mod submission;
 mod table;
@@ -23,8 +24,22 @@ use table::{Slot, Table};
 /// the extra read call costs more than a copy from the staging buffer.
 const DIRECT_BYTES_MIN: usize = 8 << 10;
 
-/// Returns the block size of a namespace in bytes, or the status with which its commands fail.
-type Namespaces<'a> = &'a mut dyn FnMut(u32) -> Result<u32, Status>;
+/// Entries that a host may leave unused in a full queue. A ring has one empty entry, and Linux keeps one for Connect.
+const ENTRIES_UNUSED_MAX: usize = 2;
+
+/// The properties of a namespace that the translation of its commands depends on.
+#[derive(Clone, Copy, Debug)]
+pub struct NamespaceLimits {
+    /// The block size, 512 or more.
+    pub block_bytes: u32,
+    /// The most blocks that one task zeroes, at least 1.
+    pub write_zeroes_blocks_max: u32,
+    /// The most blocks that one task deallocates, at least 1.
+    pub deallocate_blocks_max: u32,
+}
+
+/// Returns the limits of a namespace, or the status with which its commands fail.
+type Namespaces<'a> = &'a mut dyn FnMut(u32) -> Result<NamespaceLimits, Status>;
 
 /// Destination for the next socket read.
 #[derive(Debug)]
@@ -76,6 +91,9 @@ pub struct Queue {
     next_timeout: Option<Instant>,
     /// Commands that the task layer has abandoned, until it answers the request to abort them.
     aborted: Vec<u16>,
+    /// False if no Deallocate or Write Zeroes waits for its next step.
+    may_have_erase_step: bool,
+    withholds_path_errors: bool,
 }
 
 impl Queue {
@@ -102,6 +120,8 @@ impl Queue {
             fused: fused::Expected::Nothing,
             next_timeout: None,
             aborted: Vec::new(),
+            may_have_erase_step: false,
+            withholds_path_errors: false,
         }
     }
 
@@ -133,12 +153,12 @@ impl Queue {
     /// Returns the next event, or `None` if more input is needed, an earlier event must be answered, or output must be
     /// sent first.
     ///
-    /// `namespace` gets the namespace id of each I/O command. It returns the block size in bytes (512 or more), or the
+    /// `namespace` gets the namespace id of each I/O command. It returns the namespace's limits, or the
     /// status with which the command fails.
     pub fn poll(
         &mut self,
         now: Instant,
-        mut namespace: impl FnMut(u32) -> Result<u32, Status>,
+        mut namespace: impl FnMut(u32) -> Result<NamespaceLimits, Status>,
     ) -> Option<Event> {
         self.now = now;
         self.next_event(&mut namespace)
@@ -166,6 +186,10 @@ impl Queue {
     fn step(&mut self, namespaces: Namespaces<'_>) -> Result<bool, CloseReason> {
         if let Some(slot) = self.receiving {
             return Ok(self.receive_data(slot));
+        }
+        if self.may_have_erase_step {
+            self.offer_erase_step(namespaces);
+            return Ok(true);
         }
         let Some(head) = pdu::parse(self.framer.buffered(), self.framer.digests)? else { return Ok(false) };
         match (&head.pdu, self.phase) {
@@ -216,6 +240,20 @@ impl Queue {
     #[must_use]
     pub fn outstanding(&self) -> usize {
         self.commands.len()
+    }
+
+    /// If the host can submit no further command, returns when the queue last began a command or a step of one.
+    #[must_use]
+    pub fn full_since(&self) -> Option<Instant> {
+        if self.outstanding() + ENTRIES_UNUSED_MAX < usize::from(self.entries) {
+            return None;
+        }
+        self.commands.iter().map(|(_, entry)| entry.arrived).max()
+    }
+
+    /// Returns the namespace id of each outstanding command.
+    pub fn busy_namespaces(&self) -> impl Iterator<Item = u32> {
+        self.commands.iter().map(|(_, entry)| entry.sqe.nsid())
     }
 
     /// Fills `slices` with pending output for one vectored write. Returns the number of slices filled.

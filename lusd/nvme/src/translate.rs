@@ -36,22 +36,27 @@ const RANGE_LEN: usize = 16;
 /// The Deallocate bit in dword 11 of Dataset Management.
 const ATTRIBUTE_DEALLOCATE: u32 = 1 << 2;
 
+/// A first block and a number of blocks.
+pub(crate) type Extent = (u64, u32);
+
 /// How an I/O command is executed.
 pub(crate) enum Translation {
     /// A SCSI command that transfers the host's buffer as it is.
     Scsi([u8; 16]),
-    /// The ranges must be received and given to [`unmap`].
+    /// The ranges must be received and given to [`ranges`].
     Deallocate,
+    /// The blocks must be given to [`write_zeroes`].
+    WriteZeroes(Extent),
     /// The command is only a hint.
     Nothing,
 }
 
 /// Returns the first block and the number of blocks.
-pub(crate) fn extent(sqe: &Sqe) -> (u64, u32) {
+pub(crate) fn extent(sqe: &Sqe) -> Extent {
     (sqe.qword(10), (sqe.dword(12) & 0xffff) + 1)
 }
 
-fn cdb_16(opcode: u8, flags: u8, (lba, blocks): (u64, u32)) -> [u8; 16] {
+fn cdb_16(opcode: u8, flags: u8, (lba, blocks): Extent) -> [u8; 16] {
     let mut cdb = [0; 16];
     put(&mut cdb, 0, [opcode, flags]);
     put(&mut cdb, 2, lba.to_be_bytes());
@@ -73,8 +78,8 @@ pub(crate) fn command(sqe: &Sqe, block_bytes: u32) -> Result<Translation, Status
         io::WRITE => (cdb_16(WRITE_16, 0, extent), bytes),
         io::COMPARE => (cdb_16(VERIFY_16, BYTCHK, extent), bytes),
         io::FLUSH => (cdb_16(SYNCHRONIZE_CACHE_16, 0, (0, 0)), 0),
-        // A thin LU deallocates even without the UNMAP bit, and other LUs reject that bit.
-        io::WRITE_ZEROES => (cdb_16(WRITE_SAME_16, NDOB, extent), 0),
+        io::WRITE_ZEROES if sqe.data_len() != 0 => return Err(Status::SGL_LENGTH_INVALID),
+        io::WRITE_ZEROES => return Ok(Translation::WriteZeroes(extent)),
         // Linux always sends a buffer for 256 ranges.
         io::DATASET_MANAGEMENT if (sqe.data_len() as usize) < ranges_len(sqe) => {
             return Err(Status::SGL_LENGTH_INVALID);
@@ -98,16 +103,27 @@ pub(crate) fn command(sqe: &Sqe, block_bytes: u32) -> Result<Translation, Status
     }
 }
 
-/// Returns the CDB and the parameter list for the ranges of a [`Translation::Deallocate`].
-pub(crate) fn unmap(sqe: &Sqe, ranges: &[u8]) -> ([u8; 16], BytesMut) {
-    let len = ranges_len(sqe);
+/// Returns the CDB that zeroes blocks. A thin LU deallocates even without the UNMAP bit, and other LUs reject that bit.
+pub(crate) fn write_zeroes(extent: Extent) -> [u8; 16] {
+    cdb_16(WRITE_SAME_16, NDOB, extent)
+}
+
+/// Parses the data of a [`Translation::Deallocate`].
+pub(crate) fn ranges(sqe: &Sqe, data: &[u8]) -> Vec<Extent> {
+    let (ranges, _) = data[..ranges_len(sqe)].as_chunks::<RANGE_LEN>();
+    ranges.iter().map(|range| (u64_at(range, 8), u32_at(range, 4))).collect()
+}
+
+/// Returns the CDB and the parameter list that deallocate at most 256 extents.
+pub(crate) fn unmap(extents: &[Extent]) -> ([u8; 16], BytesMut) {
+    let len = extents.len() * RANGE_LEN;
     let mut list = BytesMut::with_capacity(8 + len);
     list.put_u16(6 + len as u16);
     list.put_u16(len as u16);
     list.put_u32(0);
-    for range in ranges[..len].as_chunks::<RANGE_LEN>().0 {
-        list.put_u64(u64_at(range, 8));
-        list.put_u32(u32_at(range, 4));
+    for &(lba, blocks) in extents {
+        list.put_u64(lba);
+        list.put_u32(blocks);
         list.put_u32(0);
     }
     let mut cdb = cdb_16(UNMAP, 0, (0, 0));

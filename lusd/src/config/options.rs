@@ -94,6 +94,13 @@ pub const OPTIONS: &[OptionSpec] = &[
         "additional port for NVMe discovery on the addresses of lus_nvme_portals; 0: none",
     ),
     row(
+        "lus_nvme_io_queues",
+        Kind::Count(1, 128),
+        "8",
+        "maximum number of I/O queues of an NVMe controller, each a connection; a host that asks for 1024 or more, \
+         as SPDK does, gets 128",
+    ),
+    row(
         "lus_peer_address",
         Kind::AddressOrNone,
         "",

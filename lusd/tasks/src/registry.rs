@@ -299,10 +299,13 @@ impl Sessions {
         }
     }
 
-    /// Returns true if there are already `max` sessions and a login for `nexus` would not reinstate one of them.
+    /// Returns true if there are already `max` sessions and a login for `nexus` would not reinstate one of them. The
+    /// last eighth is not for a host that has half of `max`, whatever addresses it uses.
     pub fn is_full(&self, nexus: &Nexus, max: usize) -> bool {
         let nexuses = lock(&self.nexuses);
-        nexuses.len() >= max && !nexuses.contains_key(nexus)
+        let of_host = || nexuses.keys().filter(|other| other.initiator == nexus.initiator).count();
+        let is_full = nexuses.len() >= max || nexuses.len() >= max - max / 8 && of_host() >= max / 2;
+        is_full && !nexuses.contains_key(nexus)
     }
 
     /// Returns the shard that runs the session of `nexus` with this `session_id`.

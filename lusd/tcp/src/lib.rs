@@ -4,5 +4,6 @@
 pub mod failure_limiter;
 pub mod listener;
 pub mod login_failures;
+pub mod send_limit;
 pub mod stream;
 pub mod tcp_info;

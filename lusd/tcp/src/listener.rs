@@ -268,6 +268,7 @@ async fn accept(
 fn configure_socket(stream: &TcpStream, user_timeout: Duration) -> std::io::Result<()> {
     let socket = SockRef::from(stream);
     socket.set_tcp_nodelay(true)?;
+    crate::send_limit::impose(stream)?;
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL);
     socket.set_tcp_keepalive(&keepalive.with_retries(KEEPALIVE_RETRIES))?;
     socket.set_tcp_user_timeout(Some(user_timeout))

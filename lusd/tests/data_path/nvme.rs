@@ -8,6 +8,7 @@ mod containment;
 mod controller;
 mod host;
 mod malformed;
+mod other_hosts;
 mod reservations;
 mod stale;
 

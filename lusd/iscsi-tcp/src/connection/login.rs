@@ -309,6 +309,9 @@ impl Connection {
     /// for their in-flight RADOS operations, which keep their block ranges locked against later I/O.
     pub(super) async fn enter_session(&mut self, info: &SessionInfo) -> Result<Option<Membership>, End> {
         let Some(nexus) = self.nexus.clone().filter(|nexus| nexus.target.is_some()) else { return Ok(None) };
+        if let Some(socket) = self.stream.tcp() {
+            lusd_tcp::send_limit::lift(socket);
+        }
         let sessions = &self.service.tasks.sessions;
         let seat =
             ConnectionId { session_id: info.tsih, connection_id: info.request.cid, shard: self.shard.index };

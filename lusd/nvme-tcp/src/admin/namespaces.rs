@@ -1,24 +1,27 @@
 //! The namespaces and ANA states that one controller reports, and their changes.
 //!
 //! A namespace ID that now means another LU stays inactive until the host has completed a scan without it. Otherwise
-//! writes for the old disk would reach the new one.
+//! writes for the old disk would reach the new one. A scan reads the active list, or identifies the IDs of the changed list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use lusd_block::lu::Unit;
-use lusd_nvme::identify;
+use lusd_common::clock;
 use lusd_nvme::log::{self, AnaGroup, AnaState};
+use lusd_nvme::{Status, identify};
 use lusd_scsi::Limits;
 use lusd_tasks::forward::{PARTITION_TIMEOUT, PeerRouter};
-use lusd_tasks::view::View;
+use lusd_tasks::view::{NamespaceView, SubsystemView, View};
 
 use crate::access::Refusal;
 use crate::controller::Controller;
 
 /// The ANA group of the namespaces that are not ready. It follows the groups of the daemons.
 pub(super) const UNREADY_GROUP: u16 = lus_map::nvme::SLOT_MAX + 1;
+/// How long Identify waits for the first size of a namespace. A daemon that has just started reads its images meanwhile.
+const FIRST_SIZE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The part that a controller plays among the paths of its host.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -42,11 +45,14 @@ pub(super) struct Namespace {
 }
 
 impl Namespace {
-    pub(super) fn describe(&self) -> identify::Namespace {
+    fn describe(&self) -> identify::Namespace {
         let scsi = &self.unit.scsi;
         identify::Namespace {
             blocks: scsi.blocks(),
             block_bytes: scsi.block_size().bytes() as u32,
+            physical_block_bytes: scsi.block_size().bytes() << scsi.physical_block_exponent(),
+            granularity_bytes: scsi.limits().optimal_granularity_bytes,
+            optimal_bytes: scsi.limits().object_bytes.min(scsi.limits().transfer_bytes_max),
             object_bytes: scsi.limits().object_bytes,
             write_zeroes_bytes_max: scsi.limits().write_same_bytes_max,
             deallocate_bytes_max: scsi.limits().unmap_bytes_max,
@@ -61,6 +67,17 @@ impl Namespace {
     }
 }
 
+/// A listed namespace whose size is not known, usually because its pool does not answer.
+///
+/// No answer to Identify suits all hosts. Linux keeps its disk after Namespace Not Ready, but removes it if the namespace
+/// is inactive. SPDK and FreeBSD skip an inactive namespace, but give up the whole controller after an error. Only Linux
+/// reads the descriptors first, so the error is for hosts that have read them.
+struct Sizeless {
+    uuid: [u8; 16],
+    deadline: Instant,
+    has_read_descriptors: bool,
+}
+
 /// The namespaces of one controller.
 #[derive(Default)]
 pub(super) struct Namespaces {
@@ -68,10 +85,14 @@ pub(super) struct Namespaces {
     /// The namespaces whose image the daemon has not read yet. They are listed, or a host that reconnects would
     /// remove their disks.
     unready: BTreeSet<u32>,
+    /// The unready namespaces, and the active ones without a size.
+    sizeless: BTreeMap<u32, Sizeless>,
     /// The IDs that are inactive only because the host may take them for another LU.
     withheld: BTreeSet<u32>,
     /// The formerly active IDs that the host's latest scan has found missing.
     seen_missing: BTreeSet<u32>,
+    /// The inactive IDs that the host has read in the Changed Namespace List. True once it has identified the ID too.
+    reported_missing: BTreeMap<u32, bool>,
     /// The contents of the Changed Namespace List.
     changed: BTreeSet<u32>,
     own_group: u16,
@@ -96,8 +117,39 @@ impl Namespaces {
         self.active.values().map(Namespace::describe)
     }
 
-    pub(super) fn is_unready(&self, nsid: u32) -> bool {
-        self.unready.contains(&nsid)
+    /// Returns until when Identify should wait for a namespace to get a size, before it reports the namespace as inactive.
+    pub(super) fn first_size_deadline(&self, nsid: u32) -> Option<Instant> {
+        self.sizeless.get(&nsid).filter(|it| !it.has_read_descriptors).map(|it| it.deadline)
+    }
+
+    /// Returns a namespace's identification descriptors.
+    pub(super) fn descriptors(&mut self, nsid: u32) -> Result<Vec<u8>, Status> {
+        if let Some(sizeless) = self.sizeless.get_mut(&nsid) {
+            sizeless.has_read_descriptors = true;
+            return Ok(identify::descriptors(&sizeless.uuid));
+        }
+        Ok(identify::descriptors(&self.get(nsid).ok_or(Status::INVALID_NAMESPACE)?.uuid))
+    }
+
+    /// Returns a namespace's data structure. That of an inactive namespace is empty, which stands for all zeroes.
+    pub(super) fn identify(&mut self, nsid: u32) -> Result<Vec<u8>, Status> {
+        match (self.get(nsid).map(Namespace::describe), self.sizeless.get(&nsid)) {
+            (Some(namespace), _) if namespace.blocks > 0 => return Ok(namespace.encode()),
+            (_, Some(Sizeless { has_read_descriptors: false, .. })) => {}
+            (None, None) => self.note_identified_missing(nsid),
+            _ => return Err(Status::NAMESPACE_NOT_READY),
+        }
+        Ok(Vec::new())
+    }
+
+    fn note_identified_missing(&mut self, nsid: u32) {
+        if let Some(is_identified) = self.reported_missing.get_mut(&nsid) {
+            *is_identified = true;
+            if self.withheld.contains(&nsid) {
+                // Ask for the second scan, which finds the new namespace.
+                self.note_change(nsid);
+            }
+        }
     }
 
     /// Reloads the namespaces, and records the differences. Fails if the host has lost its access.
@@ -133,6 +185,7 @@ impl Namespaces {
                 self.note_ana_change();
             }
             self.seen_missing.remove(&nsid);
+            self.reported_missing.remove(&nsid);
             self.active.insert(nsid, new);
         }
         let unready = target.unready_of(host).map(|lun| lun.number().into()).collect();
@@ -141,7 +194,20 @@ impl Namespaces {
             self.note_ana_change();
         }
         before.into_keys().for_each(|nsid| self.note_change(nsid));
+        self.load_sizeless(subsystem);
         Ok(())
+    }
+
+    fn load_sizeless(&mut self, subsystem: &SubsystemView) {
+        let (mut before, deadline) = (std::mem::take(&mut self.sizeless), clock::now() + FIRST_SIZE_TIMEOUT);
+        for (lun, &NamespaceView { uuid, .. }) in &subsystem.namespaces {
+            let nsid = lun.number().into();
+            if self.unready.contains(&nsid) || self.get(nsid).is_some_and(|it| it.blocks == 0) {
+                let known = before.remove(&nsid).filter(|it| it.uuid == uuid);
+                self.sizeless
+                    .insert(nsid, known.unwrap_or(Sizeless { uuid, deadline, has_read_descriptors: false }));
+            }
+        }
     }
 
     fn note_change(&mut self, nsid: u32) {
@@ -218,7 +284,17 @@ impl Namespaces {
     }
 
     /// Returns the Changed Namespace List, and empties it unless the host retains the event.
-    pub(super) fn changed_log(&mut self, retain_event: bool) -> Vec<u8> {
+    pub(super) fn changed_log(
+        &mut self,
+        retain_event: bool,
+        view: &View,
+        controller: &Controller,
+    ) -> Vec<u8> {
+        let identified = self.reported_missing.extract_if(.., |_, is_identified| *is_identified);
+        self.seen_missing.extend(identified.map(|(nsid, _)| nsid));
+        self.begin_scan(view, controller);
+        let missing = self.changed.iter().filter(|nsid| !self.active.contains_key(nsid));
+        self.reported_missing.extend(missing.map(|nsid| (*nsid, false)));
         let page = log::changed_namespaces(self.changed.iter().copied());
         if !retain_event {
             self.changed.clear();

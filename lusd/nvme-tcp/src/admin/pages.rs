@@ -19,11 +19,12 @@ const SIZE_REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The bit of the ANA log's specific field that omits the namespaces (RGO).
 const RETURN_GROUPS_ONLY: u8 = 1;
 
-/// An Identify for a namespace of another owner, which waits so that all paths report the same size after a resize.
+/// An Identify that waits for an image's size: for the first reading, or at a forwarder for a `refresh`, so that all paths
+/// report the same size after a resize.
 pub(super) struct SizeWait {
     cid: u16,
     nsid: u32,
-    refresh: u64,
+    refresh: Option<u64>,
     deadline: Instant,
 }
 
@@ -44,26 +45,21 @@ impl AdminQueue {
             {
                 return Err(Status::INVALID_NAMESPACE);
             }
-            cns::NAMESPACE | cns::DESCRIPTORS if self.namespaces.is_unready(nsid) => {
-                return Err(Status::NAMESPACE_NOT_READY);
-            }
             cns::NAMESPACE => {
-                if let Some(refresh) =
-                    self.namespaces.get(nsid).and_then(|it| it.unit.request_size_refresh(now))
-                {
-                    self.size_waits.push(SizeWait {
-                        cid,
-                        nsid,
-                        refresh,
-                        deadline: now + SIZE_REFRESH_TIMEOUT,
-                    });
+                let refresh = self.namespaces.get(nsid).and_then(|it| it.unit.request_size_refresh(now));
+                let wait = match self.namespaces.first_size_deadline(nsid) {
+                    Some(deadline) => Some(SizeWait { cid, nsid, refresh: None, deadline }),
+                    None => {
+                        refresh.map(|_| SizeWait { cid, nsid, refresh, deadline: now + SIZE_REFRESH_TIMEOUT })
+                    }
+                };
+                if let Some(wait) = wait {
+                    self.size_waits.push(wait);
                     return Ok(Reply::Later);
                 }
-                self.identify_namespace(nsid)?
+                self.namespaces.identify(nsid)?
             }
-            cns::DESCRIPTORS => {
-                self.namespaces.get(nsid).ok_or(Status::INVALID_NAMESPACE)?.describe().descriptors()
-            }
+            cns::DESCRIPTORS => self.namespaces.descriptors(nsid)?,
             cns::ACTIVE_NAMESPACES if nsid >= u32::MAX - 1 => return Err(Status::INVALID_NAMESPACE),
             cns::ACTIVE_NAMESPACES => {
                 if nsid == 0 {
@@ -100,22 +96,16 @@ impl AdminQueue {
         Ok(controller.encode(&self.service.limits.protocol))
     }
 
-    /// Returns a namespace's data structure. That of an inactive namespace is all zeroes.
-    fn identify_namespace(&self, nsid: u32) -> Result<Vec<u8>, Status> {
-        match self.namespaces.get(nsid).map(|namespace| namespace.describe()) {
-            // The image's size is not known yet. Linux removes a namespace of size 0, but keeps it after this error.
-            Some(namespace) if namespace.blocks == 0 => Err(Status::NAMESPACE_NOT_READY),
-            Some(namespace) => Ok(namespace.encode()),
-            None => Ok(Vec::new()),
-        }
-    }
-
     pub(super) fn complete_size_waits(&mut self, proto: &mut Queue, now: Instant) {
         for wait in std::mem::take(&mut self.size_waits) {
-            if now >= wait.deadline
-                || self.namespaces.get(wait.nsid).is_none_or(|it| it.unit.is_size_refreshed(wait.refresh))
-            {
-                match self.identify_namespace(wait.nsid) {
+            let has_size = match wait.refresh {
+                Some(refresh) => {
+                    self.namespaces.get(wait.nsid).is_none_or(|it| it.unit.is_size_refreshed(refresh))
+                }
+                None => self.namespaces.first_size_deadline(wait.nsid).is_none(),
+            };
+            if has_size || now >= wait.deadline {
+                match self.namespaces.identify(wait.nsid) {
                     Ok(data) => proto.complete_with_data(wait.cid, data),
                     Err(status) => proto.complete(wait.cid, Err(status)),
                 }
@@ -136,10 +126,11 @@ impl AdminQueue {
             log::id::FIRMWARE => log::firmware(FIRMWARE),
             log::id::EFFECTS => log::effects(),
             log::id::ANA => self.namespaces.ana_log(request.specific & RETURN_GROUPS_ONLY != 0),
-            log::id::CHANGED_NAMESPACES => {
-                self.namespaces.begin_scan(&self.service.tasks.view(), &self.controller);
-                self.namespaces.changed_log(request.retain_event)
-            }
+            log::id::CHANGED_NAMESPACES => self.namespaces.changed_log(
+                request.retain_event,
+                &self.service.tasks.view(),
+                &self.controller,
+            ),
             _ => return Err(Status::INVALID_LOG_PAGE),
         };
         request.window(page)

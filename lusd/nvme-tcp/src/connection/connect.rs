@@ -16,9 +16,12 @@ use crate::admin::AdminQueue;
 use crate::authentication::{Completion, QueueAuthentication};
 use crate::controller::Controller;
 use crate::io_queue::IoQueue;
+use crate::service::NvmeService;
 
 /// How long a refused connection stays open. If it closed at once, Linux could report that instead of the cause.
 const REFUSED_LINGER: Duration = Duration::from_secs(2);
+/// How long a Connect waits for the end of the queue that has its ID. It can overtake that queue's FIN.
+const QUEUE_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of an accepted Connect.
 pub(super) struct Login {
@@ -63,9 +66,6 @@ impl Connection {
         }
         if !path.is_discovery() {
             path.authorize(&view)?;
-            if queue_id == 0 && keep_alive_ms == 0 {
-                return Err(Refusal::NoKeepAlive);
-            }
         }
         let authentication = QueueAuthentication::begin(
             &service.authenticator,
@@ -163,7 +163,11 @@ impl Connection {
             |session_id| ConnectionId { session_id, connection_id: *queue_id, shard: self.shard.index };
         if *queue_id != 0 {
             let session_id = *controller.session_id.get().ok_or(Refusal::NoController)?;
+            if let Some(earlier) = controller.queue(*queue_id) {
+                let _ = tokio::time::timeout(QUEUE_CLOSE_TIMEOUT, earlier.gone()).await;
+            }
             controller.add_queue(*queue_id, &self.handle)?;
+            lusd_tcp::send_limit::lift(&self.stream);
             sessions.end_login(&self.handle);
             // The session is missing only if the controller has just ended, which stops this queue too.
             let _ = sessions.join(&controller.nexus(), &self.handle, seat(session_id));
@@ -178,9 +182,7 @@ impl Connection {
             return Ok(Role::Io(Box::new(io)));
         }
         let session_id = sessions.next_session_id();
-        if !service.controllers.establish(controller, session_id) {
-            return Err(Refusal::Unavailable);
-        }
+        service.controllers.establish(controller, session_id)?;
         sessions.end_login(&self.handle);
         sessions.start_session(controller.nexus(), &self.handle, seat(session_id));
         service.login_failures.forget(path.attempt(), clock::now());
@@ -192,20 +194,20 @@ impl Connection {
             keep_alive_ms,
             "NVMe controller created"
         );
-        Ok(admin(Some(self.track_login(path).await)))
+        Ok(admin(Some(track_login(service, path).await)))
     }
+}
 
-    /// Records the host in RADOS before it can see any namespace, so that the IDs that it caches are not reused.
-    async fn track_login(&self, path: &Path) -> TrackedLogin {
-        // A reconnect gets a new controller ID, so the path identifies the lost session that it replaces.
-        let [session @ .., _, _] = BuildHasherDefault::<DefaultHasher>::new().hash_one(path).to_le_bytes();
-        let tracked = self.service.tasks.login_tracker.enter(&path.subsystem, &path.host, session);
-        if !tracked.wait_recorded().await {
-            warn!(
-                host = path.host,
-                "the host's login is not recorded in RADOS yet; namespace IDs are not reused until it is"
-            );
-        }
-        tracked
+/// Records the host in RADOS before it can see any namespace, so that the IDs that it caches are not reused.
+pub(crate) async fn track_login(service: &NvmeService, path: &Path) -> TrackedLogin {
+    // A reconnect gets a new controller ID, so the path identifies the lost session that it replaces.
+    let [session @ .., _, _] = BuildHasherDefault::<DefaultHasher>::new().hash_one(path).to_le_bytes();
+    let tracked = service.tasks.login_tracker.enter(&path.subsystem, &path.host, session);
+    if !tracked.wait_recorded().await {
+        warn!(
+            host = path.host,
+            "the host's login is not recorded in RADOS yet; namespace IDs are not reused until it is"
+        );
     }
+    tracked
 }

@@ -1,5 +1,5 @@
 //! Connection teardown. The end of one queue ends its controller, and no socket closes before the writes of all its
-//! queues are orphans.
+//! queues are orphans. The exception is an idle I/O queue that its host closes, since no command can follow its FIN.
 
 use std::io;
 use std::net::Shutdown;
@@ -81,7 +81,10 @@ impl Connection {
         let controller = login.as_ref().map(|login| &*login.controller);
         let controller = controller.filter(|controller| is_member && !controller.path.is_discovery());
         match (controller, &end) {
-            (Some(controller), _) => self.end_controller(controller, &end).await,
+            (Some(controller), _) => match &mut self.role {
+                Role::Io(io) if matches!(end, End::Eof) && io.is_idle(&self.proto) => io.leave().await,
+                _ => self.end_controller(controller, &end).await,
+            },
             (None, End::Protocol(_) | End::Reset(_)) => warn!(reason = %end, "connection ended"),
             (None, _) => debug!(reason = %end, "connection ended"),
         }

@@ -8,7 +8,7 @@ use lusd_sam::{Referenced, TaskInfo, TmfFunction, TmfRequest};
 use super::Queue;
 use super::table::{Slot, Stage};
 use crate::output::Payload;
-use crate::{Abort, Status};
+use crate::{Abort, Event, Status};
 
 impl Queue {
     /// Completes a [`crate::Request`] with a result or an error.
@@ -34,6 +34,22 @@ impl Queue {
             self.commands.iter().filter(|(_, entry)| entry.stage == Stage::Request && entry.sqe.cid() == cid);
         let slot = requests.max_by_key(|(_, entry)| entry.sqe.fabrics_type()).map(|(slot, _)| slot);
         slot.expect("the request is outstanding")
+    }
+
+    /// Drops the outstanding admin commands without a completion, as a controller reset does. Fabrics commands remain.
+    pub fn forget_admin_commands(&mut self) {
+        let requests = self
+            .commands
+            .iter()
+            .filter(|(_, entry)| entry.stage == Stage::Request && entry.sqe.fabrics_type().is_none());
+        for slot in requests.map(|(slot, _)| slot).collect::<Vec<_>>() {
+            self.commands.remove(slot);
+        }
+    }
+
+    /// Selects whether [`Event::PathErrorWithheld`] replaces each completion with a path error.
+    pub fn withhold_path_errors(&mut self, withholds: bool) {
+        self.withholds_path_errors = withholds;
     }
 
     /// Aborts a command. A [`crate::Request`] belongs to the caller, and is not aborted.
@@ -114,6 +130,12 @@ impl Queue {
         self.end_at(slot, status, due);
     }
 
+    /// Ends a task's command because of the host's Abort.
+    pub(super) fn end_aborted(&mut self, slot: Slot) {
+        self.aborted.push(self.commands[slot].sqe.cid());
+        self.end(slot, Status::ABORT_REQUESTED);
+    }
+
     pub(super) fn end_at(&mut self, slot: Slot, status: Status, due: Instant) {
         if self.commands[slot].sqe.fuse() == 0 {
             self.complete_when(slot, status, due);
@@ -137,7 +159,12 @@ impl Queue {
 
     pub(super) fn send_completion(&mut self, slot: Slot, status: Status, result: u64) {
         let cid = self.commands.remove(slot);
-        if !self.is_closed() {
+        if self.is_closed() {
+            return;
+        }
+        if status == Status::PATH_ERROR && self.withholds_path_errors {
+            self.events.push_back(Event::PathErrorWithheld);
+        } else {
             self.out.completion(result, self.head.unwrap_or(u16::MAX), self.queue_id, cid, status);
         }
     }

@@ -3,7 +3,7 @@
 use lusd_sam::{Cdb, ScsiCommand, TaskAttribute, TaskInfo};
 
 use super::table::{Slot, Stage, Transfer};
-use super::{Namespaces, Phase, Queue};
+use super::{NamespaceLimits, Namespaces, Phase, Queue};
 use crate::command::{Sqe, admin, fabrics};
 use crate::config::ADMIN_IN_CAPSULE_BYTES;
 use crate::pdu::field;
@@ -66,10 +66,11 @@ impl Queue {
         if !(1..=NSID_MAX).contains(&sqe.nsid()) {
             return Err(Status::INVALID_NAMESPACE);
         }
-        match translate::command(sqe, namespaces(sqe.nsid())?)? {
+        match translate::command(sqe, namespaces(sqe.nsid())?.block_bytes)? {
             _ if sqe.fuse() != 0 => self.gather(slot).map_err(|_| Status::ATOMIC_WRITE_UNIT_EXCEEDED)?,
             Translation::Scsi(cdb) => self.offer_task(slot, &cdb),
             Translation::Deallocate => self.gather(slot)?,
+            Translation::WriteZeroes(extent) => self.begin_erase(slot, vec![extent]),
             Translation::Nothing => self.end(slot, Status::SUCCESS),
         }
         Ok(())
@@ -77,7 +78,12 @@ impl Queue {
 
     /// Fails the I/O commands that are not tasks yet, and whose namespace is no longer active. Call this when the
     /// namespaces change, because the ID may mean another LU by the time that their data arrives.
-    pub fn recheck_namespaces(&mut self, namespaces: impl Fn(u32) -> Result<u32, Status>) {
+    pub fn recheck_namespaces(&mut self, namespaces: impl Fn(u32) -> Result<NamespaceLimits, Status>) {
+        for (_, entry) in self.commands.iter_mut() {
+            if let Some(remainder) = &mut entry.remainder {
+                remainder.failure = remainder.failure.or_else(|| namespaces(entry.sqe.nsid()).err());
+            }
+        }
         // Ending one half of a fused operation ends the other too, so each search starts again.
         loop {
             let failed = self
@@ -123,9 +129,7 @@ impl Queue {
         } else if entry.sqe.fuse() != 0 {
             self.offer_fused(slot);
         } else if self.is_io(&entry.sqe) {
-            let (cdb, list) = translate::unmap(&entry.sqe, &entry.buf);
-            self.commands[slot].buf = list;
-            self.offer_task(slot, &cdb);
+            self.begin_erase(slot, translate::ranges(&entry.sqe, &entry.buf));
         } else if let Err(status) = self.offer_request(slot) {
             self.end(slot, status);
         }

@@ -6,6 +6,7 @@ use bytes::BytesMut;
 use lusd_sam::{Serial, TaskInfo, TaskTag};
 use slab::Slab;
 
+use super::erase::Remainder;
 use crate::command::Sqe;
 use crate::{Status, translate};
 
@@ -18,6 +19,7 @@ const VACANT: u32 = u32::MAX;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
     /// The queue needs the command's data, or the other half of a fused operation, before it can report the command.
+    /// An erase also waits here for its next step.
     Gathering,
     /// The controller has the command.
     Request,
@@ -54,6 +56,8 @@ pub(super) struct Entry {
     pub is_abort_requested: bool,
     /// The other half of a fused operation.
     pub partner: Option<Slot>,
+    /// The further steps of a Deallocate or Write Zeroes.
+    pub remainder: Option<Box<Remainder>>,
 }
 
 impl Entry {
@@ -116,6 +120,17 @@ impl Table {
         self.entries.iter()
     }
 
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (Slot, &mut Entry)> {
+        self.entries.iter_mut()
+    }
+
+    /// Prepares a command whose task has ended for another task, with a new tag.
+    pub(super) fn renew(&mut self, slot: Slot, now: Instant) {
+        let entry = &mut self.entries[slot];
+        (entry.number, entry.arrived, entry.stage) = (self.next_number, now, Stage::Gathering);
+        self.next_number = self.next_number.next();
+    }
+
     #[inline]
     pub(super) fn insert(&mut self, sqe: &Sqe, arrived: Instant) -> Slot {
         let slot = self.entries.insert(Entry {
@@ -128,6 +143,7 @@ impl Table {
             has_digest_error: false,
             is_abort_requested: false,
             partner: None,
+            remainder: None,
         });
         self.next_number = self.next_number.next();
         if slot >= self.cids.len() {

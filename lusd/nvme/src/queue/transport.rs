@@ -80,6 +80,8 @@ impl Transport for Queue {
         } else if sqe.opcode() == io::READ && response.data_in.len() != sqe.data_len() as usize {
             // Padding would pass for the contents of the disk.
             self.end(slot, Status::INTERNAL);
+        } else if self.commands[slot].remainder.is_some() {
+            self.continue_erase(slot);
         } else {
             self.succeed(slot, Payload::Shared(response.data_in));
         }
@@ -90,8 +92,7 @@ impl Transport for Queue {
         let slot = self.answer(tag);
         self.tasks_len -= 1;
         if self.commands[slot].is_abort_requested {
-            self.aborted.push(self.commands[slot].sqe.cid());
-            self.end(slot, Status::ABORT_REQUESTED);
+            self.end_aborted(slot);
         } else {
             self.end(slot, Status::PATH_ERROR);
         }

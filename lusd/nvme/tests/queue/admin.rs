@@ -31,6 +31,9 @@ fn controller_reports_the_lowest_limits_of_its_namespaces() {
     let usual = Namespace {
         blocks: 1,
         block_bytes: 512,
+        physical_block_bytes: 4096,
+        granularity_bytes: 64 << 10,
+        optimal_bytes: 4 << 20,
         object_bytes: 4 << 20,
         write_zeroes_bytes_max: 16 << 20,
         deallocate_bytes_max: 512 << 20,
@@ -40,7 +43,7 @@ fn controller_reports_the_lowest_limits_of_its_namespaces() {
     };
     let rate_limited =
         Namespace { write_zeroes_bytes_max: 192 << 10, deallocate_bytes_max: 4 << 20, ..usual };
-    assert_eq!(identify::command_set_controller([usual])[..8], [0, 12, 0, 255, 0, 0, 2, 0]);
+    assert_eq!(identify::command_set_controller([usual])[..8], [0, 12, 0, 255, 0, 0, 16, 0]);
     assert_eq!(identify::command_set_controller([rate_limited, usual])[..8], [0, 5, 0, 255, 0, 32, 0, 0]);
 }
 
@@ -50,4 +53,13 @@ fn namespace_lists_are_sorted_and_hold_1024_ids() {
     assert_eq!((page[0], &page[4092..]), (6, &1029u32.to_le_bytes()[..]));
     assert_eq!(log::changed_namespaces(1..=1024)[..5], [1, 0, 0, 0, 2]);
     assert_eq!(log::changed_namespaces(1..=1025)[..5], [255, 255, 255, 255, 0]);
+}
+
+#[test]
+fn features_that_are_only_hints_can_be_set() {
+    let mut features = Features::new(5000, 4);
+    for (id, value, read) in [(0x01, 3, 3), (0x04, 343, 0), (0x05, 70, 70), (0x06, 1, 0), (0x0a, 1, 1)] {
+        assert_eq!((features.set(id, false, value), features.get(id, 0)), (Ok(0), Ok(read)));
+    }
+    assert_eq!(features.set(0x05, false, 1 << 16), Err(Status::INVALID_FIELD));
 }

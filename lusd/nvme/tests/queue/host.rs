@@ -4,12 +4,14 @@ use std::io::IoSlice;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BytesMut};
-use lusd_nvme::{Config, Event, Queue, Status};
+use lusd_nvme::{Config, Event, NamespaceLimits, Queue, Status};
 
 pub(crate) const WRITE: u8 = 1;
 pub(crate) const READ: u8 = 2;
 pub(crate) const COMPARE: u8 = 5;
 pub(crate) const INACCESSIBLE_NSID: u32 = 9;
+pub(crate) const LIMITS: NamespaceLimits =
+    NamespaceLimits { block_bytes: 512, write_zeroes_blocks_max: 1 << 16, deallocate_blocks_max: 1 << 30 };
 
 #[derive(Clone, Copy)]
 pub(crate) struct Command(pub [u8; 64]);
@@ -132,7 +134,7 @@ impl Host {
     /// Lets the queue read until it has an event or takes no more input.
     pub(crate) fn poll(&mut self) -> Option<Event> {
         let namespace =
-            |nsid| if nsid == INACCESSIBLE_NSID { Err(Status::ANA_INACCESSIBLE) } else { Ok(512) };
+            |nsid| if nsid == INACCESSIBLE_NSID { Err(Status::ANA_INACCESSIBLE) } else { Ok(LIMITS) };
         loop {
             if let Some(event) = self.queue.poll(self.now, namespace) {
                 return Some(event);

@@ -2,6 +2,7 @@
 
 mod admin;
 mod commands;
+mod erase;
 mod host;
 mod malformed;
 mod random;

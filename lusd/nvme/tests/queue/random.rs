@@ -183,6 +183,7 @@ impl Run<'_> {
             }
             Event::DataOut { tag, data } => self.check_data(tag, &data),
             Event::Attention { .. } | Event::AbortDone { .. } => {}
+            Event::PathErrorWithheld => panic!("the host accepts path errors"),
             Event::DataOutFailed { .. } | Event::Closed(_) => assert!(self.damages, "{event:?}"),
         }
         true

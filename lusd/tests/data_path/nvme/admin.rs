@@ -14,12 +14,11 @@ const CHANGED_NAMESPACES_LOG: u8 = 0x04;
 const DISCOVERY_LOG: u8 = 0x70;
 
 #[test]
-fn connect_is_refused_for_a_wrong_host_subsystem_or_keep_alive_timeout() {
+fn connect_is_refused_for_a_wrong_host_or_subsystem() {
     let fabric = Fabric::start();
     for (parameters, expected) in [
         (parameters(&HOST.to_lowercase()), status::INVALID_HOST),
         (Parameters { subsystem: SUBSYSTEM.to_lowercase(), ..parameters(HOST) }, status::INVALID_PARAMETERS),
-        (Parameters { kato: Duration::ZERO, ..parameters(HOST) }, status::INVALID_PARAMETERS),
     ] {
         let response = fabric.open(OWNER).execute(parameters.connect(ANY_CONTROLLER, 0, ADMIN_DEPTH));
         assert_eq!(response.unwrap().status, expected, "{parameters:?}");
@@ -129,6 +128,8 @@ fn namespace_of_unknown_size_is_not_reported_as_removed() {
     let size = disk.capacity_bytes();
     disk.set_capacity_bytes(0);
     let mut host = fabric.host(OWNER);
+    // Linux reads the descriptors first.
+    host.admin(Request::identify(3, 2));
     assert_eq!(host.controller.admin.execute(Request::identify(0, 2)).unwrap().status, NAMESPACE_NOT_READY);
     assert_eq!(field(&host.admin(Request::identify(2, 0)).data, 4, 4), 2);
     disk.set_capacity_bytes(size);

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use lus_load::nvme::connection::{ADMIN_DEPTH, ANY_CONTROLLER, Connection, Controller};
+use lus_load::nvme::connection::{ADMIN_DEPTH, ANY_CONTROLLER, Connection, Controller, Parameters};
 use lus_load::nvme::queue::pdu;
+use lus_load::nvme::request::Request;
 use lus_load::wire::Digests;
 
 use super::host::{read, read_until_closed, status, write};
@@ -72,4 +73,34 @@ fn host_that_stops_reading_holds_limited_memory_until_the_send_timeout() {
     fabric.other_host(OWNER).good(read(0, 2048));
     clock::coarsely(|| read_until_closed(&stuck.controller.admin.stream));
     gateway.wait_memory_freed();
+}
+
+#[test]
+fn one_host_cannot_take_all_controller_ids_or_all_sessions() {
+    for (sessions, share) in [(1000, 64), (16, 14)] {
+        let fabric = Fabric::with_limits(|limits| limits.nvme.sessions = sessions);
+        let connect = |_| Controller::connect(fabric.socket(OWNER), parameters(HOST)).ok();
+        let held: Vec<_> = (0..100).map_while(connect).collect();
+        assert_eq!(held.len(), share);
+        fabric.other_host(OWNER).good(read(0, 1));
+    }
+}
+
+#[test]
+fn discovery_host_that_does_not_read_holds_little_socket_memory() {
+    let fabric = Fabric::start();
+    let subsystem = "nqn.2014-08.org.nvmexpress.discovery".to_owned();
+    let mut admin = Controller::connect(fabric.socket(OWNER), Parameters { subsystem, ..parameters(HOST) })
+        .unwrap()
+        .admin;
+    for _ in 0..16 {
+        admin.queue.submit(Request::get_log(0x70, 1 << 20));
+    }
+    admin.flush().unwrap();
+    clock::pass(Duration::from_millis(200));
+    let (portal, host) = (fabric.portals[OWNER].port(), admin.stream.local_addr().unwrap().port());
+    let sockets = std::fs::read_to_string("/proc/net/tcp").unwrap();
+    let (_, queues) = sockets.split_once(&format!(":{portal:04X} 0100007F:{host:04X} 01 ")).unwrap();
+    let unsent = u32::from_str_radix(&queues[..8], 16).unwrap();
+    assert!((1..512 << 10).contains(&unsent), "{unsent} bytes");
 }

@@ -83,3 +83,23 @@ fn many_hung_writes_all_time_out_and_leave_the_other_namespace_usable() {
     host.good(healthy());
     fabric.cluster.end_hang(OWNER);
 }
+
+#[test]
+fn hung_writes_give_up_half_of_a_full_queue_only_if_another_namespace_needs_it() {
+    for (daemon, namespaces, seconds, freed) in [(OWNER, 2, 7, 63), (FORWARDER, 2, 15, 63), (OWNER, 1, 15, 0)]
+    {
+        let mut fabric = Fabric::start();
+        fabric.namespaces.truncate(namespaces);
+        fabric.publish(|_| {});
+        let mut host = fabric.host(daemon);
+        host.good(write(0, &[1; 512]));
+        fabric.cluster.hang.begin(0..1 << 20);
+        for lba in 0..127 {
+            host.submit(write(lba, &[2; 512]));
+        }
+        clock::coarsely(|| host.serve_for(Duration::from_secs(seconds)));
+        let failed = host.io.queue.responses.iter().filter(|response| response.status >> 8 == 3);
+        assert_eq!(failed.count(), freed, "daemon {daemon} with {namespaces} namespaces");
+        fabric.cluster.end_hang(OWNER);
+    }
+}

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use lus_load::nvme::field;
 use lus_load::nvme::request::Request;
+use lus_map::Epoch;
+use lusd_tasks::view::View;
 
 use super::host::{OPTIMIZED, read, read_until_closed, write};
 use super::{Fabric, OWNER};
@@ -58,4 +60,16 @@ fn stalled_shard_ends_the_controller_and_its_unread_write_is_not_executed() {
     fabric.cluster.end_hang(OWNER);
     read_until_closed(&host.controller.admin.stream);
     fabric.other_host(OWNER).assert_reads(8, &[1; 512]);
+}
+
+#[test]
+fn daemon_in_the_slot_of_a_removed_one_begins_with_other_controller_ids() {
+    let [old, new] = [5, 6].map(|epoch| {
+        let fabric = Fabric::start();
+        let tasks = &fabric.cluster.gateways[OWNER].service.tasks;
+        let targets = tasks.view().targets.clone();
+        tasks.publish(View { group_tag: 1, up_from: Epoch(epoch), targets, ..View::default() });
+        [(); 4].map(|()| fabric.host(OWNER).controller.id)
+    });
+    assert!(new.iter().all(|id| !old.contains(id) && *id <= 255), "{old:?}, then {new:?}");
 }

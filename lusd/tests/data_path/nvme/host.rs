@@ -84,7 +84,7 @@ pub(super) struct Host {
 impl Host {
     pub(super) fn connect(fabric: &Fabric, daemon: usize, parameters: Parameters) -> Self {
         let mut controller = Controller::connect(fabric.socket(daemon), parameters).unwrap();
-        assert_eq!(controller.request_queues(64).unwrap(), 2, "one queue for each shard");
+        assert_eq!(controller.request_queues(2).unwrap(), 2);
         let io = controller.connect_queue(fabric.socket(daemon), 1, 127).unwrap();
         controller.enable_events().unwrap();
         // The admin queue is processed in order, so the target now has the event request.

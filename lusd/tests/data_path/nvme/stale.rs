@@ -1,6 +1,7 @@
 //! Linux gives up a controller, and repeats its writes on another path at once. The old writes must never overwrite
 //! newer data.
 
+use std::net::Shutdown;
 use std::time::Duration;
 
 use lus_load::nvme::connection::Parameters;
@@ -197,13 +198,15 @@ fn controller_ends_when_keep_alives_stop() {
 }
 
 #[test]
-fn loss_of_one_queue_ends_the_controller_and_locks_the_blocks_of_its_writes() {
+fn loss_of_one_busy_queue_ends_the_controller_and_locks_the_blocks_of_its_writes() {
     for daemon in [OWNER, FORWARDER] {
         let fabric = Fabric::start();
         let (mut first, mut second) = (fabric.host(daemon), fabric.other_host(OWNER));
-        let other_queue = first.controller.connect_queue(fabric.socket(daemon), 2, 8).unwrap();
+        let mut other_queue = first.controller.connect_queue(fabric.socket(daemon), 2, 8).unwrap();
         fabric.hang_write(&mut first);
-        drop(other_queue);
+        other_queue.queue.submit(write(8, &OLD.repeat(1024)));
+        other_queue.flush().unwrap();
+        other_queue.stream.shutdown(Shutdown::Write).unwrap();
         assert!(read_until_closed(&first.io.stream).is_empty());
         fabric.assert_waits_for_hung_write(&mut second);
         assert!(first.controller.keep_alive().is_err());

@@ -3,4 +3,4 @@ meta:
 tasks:
 - lus_nvme:
     kernel: "6.12"
-    scenarios: [protocol, commands, events, reservations, authentication, control, held-write]
+    scenarios: [protocol, commands, properties, events, reservations, authentication, control, held-write]

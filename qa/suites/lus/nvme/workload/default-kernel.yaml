@@ -3,4 +3,4 @@ meta:
 tasks:
 - lus_nvme:
     cpus: 2
-    scenarios: [protocol, commands, events, reservations, held-write, held-first-write, policies, no-path]
+    scenarios: [protocol, commands, properties, events, reservations, held-write, held-first-write, policies, no-path]
