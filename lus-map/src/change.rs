@@ -5,6 +5,7 @@
 //! request again on the newer map.
 
 pub mod allow;
+pub mod attach;
 pub mod auth;
 pub mod daemon;
 pub mod disk_group;

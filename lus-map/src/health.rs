@@ -7,7 +7,9 @@
 mod assemble;
 pub mod code;
 mod detail;
+mod failover;
 mod images;
+pub mod limits;
 mod map_state;
 mod mute;
 mod numbers;

@@ -63,7 +63,7 @@ pub use model::disk_group::{DiskGroup, MEMBERS_MAX};
 pub use model::flag::Flag;
 pub use model::key::{GroupKey, HostKey, InstanceKey, LunKey};
 pub use model::limits::{self, Limits, LimitsUpdate};
-pub use model::lun_quarantine::{LunQuarantine, Unmapped};
+pub use model::lun_quarantine::{LunQuarantine, PLACEHOLDER_IQN, Unmapped};
 pub use model::nvme::{self, SubsystemIdentity};
 pub use model::portal::{FLOATING_PORTALS_MAX, FloatingPortal, PortalAddress, PortalKey};
 pub use model::schedule::{KEEP_MAX, Schedule, ScheduleKey, SnapshotScope};

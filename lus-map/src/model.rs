@@ -34,7 +34,7 @@ use crate::value::time::Timestamp;
 
 /// The writer level (map format version) of this version of LUS. This version may modify only map entries whose
 /// `min_writer` is at most this level.
-pub const WRITER: u32 = 8;
+pub const WRITER: u32 = 9;
 /// The lowest writer level (map format version). Used as `min_writer` of map entries that older versions of LUS can
 /// rewrite without losing anything.
 pub(crate) const BASE_WRITER: u32 = 1;
@@ -48,6 +48,7 @@ pub const FEATURES: &[&str] = &[
     DISK_GROUPS,
     SCHEDULES,
     nvme::NVME,
+    lun_quarantine::REUSED_LUNS,
 ];
 /// Maximum number of networks in one address rule.
 pub const ALLOWED_MAX: usize = 256;
@@ -440,6 +441,10 @@ pub struct LunMapping {
     /// have it cached.
     #[serde(flatten, skip_serializing_if = "Option::is_none")]
     pub gone: Option<Unmapped>,
+    /// Set if the number was [reused](crate::change::attach) while the host may have had another disk there. The LUN is
+    /// then served only at these portal addresses, through which the host has scanned it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scanned: Option<Vec<std::net::IpAddr>>,
 }
 
 impl LunMapping {

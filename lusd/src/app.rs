@@ -62,6 +62,7 @@ use crate::service_map::{self, Sources};
 use crate::serving::DaemonState;
 
 mod front_end;
+mod limits;
 mod options;
 pub mod retry;
 
@@ -345,7 +346,9 @@ async fn register(
     process::limit_caches(config.shards, config.data_clients * config.data_client_threads);
     let service = DataPath::with_health_checks(config.limits.clone(), config.shards, health_checks.clone());
     let (iscsi, nvme) = (service.iscsi.clone(), service.nvme.clone());
+    let checks = health_checks.clone();
     let secrets = secrets::follow(&control, &config.pool, move |secrets| {
+        limits::report(&checks, "secrets", secrets.iter().count(), lus_map::secrets::SECRETS_MAX);
         nvme.authenticator.set(secrets.clone());
         iscsi.authenticator.set(secrets);
     })
@@ -629,6 +632,11 @@ impl Running {
         let report = service_map::report(self.control.clone(), sources);
         self.plane
             .spawn(TaskKind::Reporter, async move { tokio::join!(report, reporter.run(overview_sender)).0 });
+        let max = &self.service.iscsi.limits;
+        self.plane.spawn(
+            TaskKind::Reporter,
+            limits::monitor(self.service.tasks.clone(), max.sessions, max.connections),
+        );
     }
 
     /// Returns the handles that the admin socket needs. Shutdown does not wait for any of them to be dropped.

@@ -140,6 +140,7 @@ impl<'a> LunIndex<'a> {
             read_only: group_lun.read_only,
             group: name,
             gone: None,
+            scanned: None,
         };
         replace(draft, self.map, &mapping);
         Ok(())

@@ -103,6 +103,7 @@ pub fn map(map: &LusMap, origin: &Origin, request: &MapLun, logins: &Logins) -> 
         read_only: request.read_only,
         group: None,
         gone: None,
+        scanned: None,
     };
     replace(&mut draft, map, &mapping);
     let host = request.host.as_ref().map(|host| format!(" --host {host}")).unwrap_or_default();

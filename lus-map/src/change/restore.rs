@@ -37,7 +37,9 @@ pub fn conflicts<'a>(map: &'a LusMap, before: &LusMap, logins: &Logins) -> Vec<&
     for old in
         before.all_luns().chain(before.all_quarantined_luns()).filter(|old| is_known(before, old, logins))
     {
-        for new in overlapping(map, old).filter(|new| new.lu != old.lu) {
+        // Only a mapping for the same host can take over the scans of a reused LUN.
+        let differs = |new: &&LunMapping| new.lu != old.lu || (old.scanned.is_some() && new.host != old.host);
+        for new in overlapping(map, old).filter(differs) {
             let same_group =
                 |other: &&LunMapping| other.lun == new.lun && new.group.is_some() && other.group == new.group;
             keys.extend(map.luns(&new.target).filter(same_group).map(LunMapping::key).chain([new.key()]));
@@ -78,12 +80,21 @@ pub fn protect_luns(
     for old in
         before.all_luns().chain(before.all_quarantined_luns()).filter(|old| is_known(before, old, logins))
     {
-        let is_mapped = overlapping(map, old).any(|new| new.host.is_none() || new.host == old.host);
-        let is_reserved = map.luns.get(&old.key()).is_some_and(|known| {
-            known.lu == old.lu && known.gone.as_ref().is_some_and(|gone| gone.since > before.epoch())
+        if draft.len() >= CHANGES_MAX - 1 {
+            break;
+        }
+        if let Some(new) = overlapping(map, old).find(|new| new.host.is_none() || new.host == old.host) {
+            // Scans describe the host's devices, which a restore does not change.
+            if new.scanned != old.scanned {
+                draft.put(&LunMapping { scanned: old.scanned.clone(), ..new.clone() });
+            }
+            continue;
+        }
+        let Some(mut known) = old.to_quarantined(before) else { continue };
+        let is_reserved = map.luns.get(&old.key()).is_some_and(|entry| {
+            entry.lu == known.lu && entry.gone.as_ref().is_some_and(|gone| gone.since > before.epoch())
         });
-        if !is_mapped && !is_reserved && draft.len() < CHANGES_MAX {
-            let Some(mut known) = old.to_quarantined(before) else { continue };
+        if !is_reserved {
             if let Some(gone) = &mut known.gone {
                 gone.since = map.epoch();
             }

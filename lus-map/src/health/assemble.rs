@@ -1,9 +1,9 @@
 //! Assembles the cluster's health: runs every check, then merges in the daemons' reports.
 
 use super::{
-    DaemonReports, Detail, HealthCheck, Observations, Subject, daemon_down, daemon_flapping, flag_set,
-    images, interrupted, lu_migrating, lu_no_owner, lu_released, lu_suspect, map_state, no_leader,
-    not_served, numbers, paths, reports,
+    DaemonReports, Detail, HealthCheck, Observations, Subject, daemon_down, daemon_flapping, failover,
+    flag_set, images, interrupted, limits, lu_migrating, lu_no_owner, lu_released, lu_suspect, map_state,
+    no_leader, not_served, numbers, paths, reports,
 };
 use crate::health::code::{Code, ReportedCheck};
 use crate::map::LusMap;
@@ -36,6 +36,9 @@ pub fn assemble(map: &LusMap, seen: &Observations, now: Timestamp) -> Vec<Health
         paths::no_standby(map, now),
         paths::refused_portals(map),
         numbers::lun_high(map),
+        numbers::unscanned(map, now),
+        limits::near(map, &seen.logins),
+        failover::no_successor(map),
         images::foreign_holder(map, seen),
         images::non_primary(map, seen),
         images::starting(map, seen, now),

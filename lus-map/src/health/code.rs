@@ -224,6 +224,15 @@ codes! {
          disks back into service and flatten its clones, or remove it with lus lu group snap rm";
     LunHigh "LUS_LUN_HIGH" Warn, "1 target is near the Windows LUN limit", "{} targets are near the Windows LUN limit",
         "the LUNs of a target are approaching 254, the highest that Windows supports", "use another target, or log hosts out so that old LUNs can be reused";
+    LunUnscanned "LUS_LUN_UNSCANNED" Warn, "1 reused LUN has not been scanned", "{} reused LUNs have not been scanned",
+        "Cinder attached a volume under a reused LUN, and the host has not scanned that LUN; it may still have the device of an earlier volume there",
+        "detach the volume and attach it again";
+    LimitNear "LUS_LIMIT_NEAR" Warn, "1 limit is nearly reached", "{} limits are nearly reached",
+        "the map, a target or a daemon has used 80 % of a limit", "remove unused entries, or raise the option that lus health detail \
+         names; see doc/sizing.md";
+    NoFailover "LUS_NO_FAILOVER" Warn, "1 problem would stop a failover", "{} problems would stop a failover",
+        "other daemons are up, but could not take over: they are out, have failed to open the disks, or lack capabilities",
+        "run lus daemon in ID; or run lus daemon auth ID and restart that daemon";
 }
 
 impl Code {

@@ -110,6 +110,9 @@ impl fmt::Display for LunMapping {
         if let Some(group) = &self.group {
             write!(f, " group {group}")?;
         }
+        if let Some(portals) = &self.scanned {
+            write!(f, " scanned {portals:?}")?;
+        }
         f.write_str(if self.read_only { " ro" } else { "" })
     }
 }

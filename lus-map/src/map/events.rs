@@ -54,6 +54,20 @@ pub enum EventKind {
 }
 
 impl EventKind {
+    /// All kinds.
+    pub const ALL: [Self; 10] = [
+        Self::Verdict,
+        Self::Leader,
+        Self::Move,
+        Self::Failover,
+        Self::Fence,
+        Self::Register,
+        Self::Retire,
+        Self::Daemon,
+        Self::Flag,
+        Self::Config,
+    ];
+
     /// The name of this kind on the command line and in output.
     pub fn as_str(self) -> &'static str {
         match self {

@@ -3,8 +3,9 @@
 use crate::map::key::Key;
 use crate::map::wire::Entity;
 use crate::model::disk_group::SNAPSHOT_WRITER;
+use crate::model::lun_quarantine::{REUSE_WRITER, REUSED_LUNS};
 use crate::model::nvme::{NVME, NVME_WRITER};
-use crate::model::{ADDRESS_RULES, DISK_GROUPS, Host, SCHEDULES, Target};
+use crate::model::{ADDRESS_RULES, DISK_GROUPS, Host, LunMapping, SCHEDULES, Target};
 
 /// A required feature that follows from the map's entries.
 pub(crate) struct Feature {
@@ -20,7 +21,21 @@ pub(crate) struct Feature {
     pub(crate) is_used_by: fn(&Key, &[u8]) -> bool,
 }
 
-pub(crate) const DERIVED_FEATURES: [Feature; 4] = [
+pub(crate) const LUN_REUSE: Feature = Feature {
+    name: REUSED_LUNS,
+    label: "reused LUNs",
+    writer: REUSE_WRITER,
+    release: "0.7",
+    is_used_by: |key, raw| match (key, raw) {
+        // An entry starts with field 1, `min_writer`. Testing it saves decoding every mapping of a large change.
+        (_, [0x08, level, ..]) if u32::from(*level) < REUSE_WRITER => false,
+        (Key::Lun(_), _) => LunMapping::from_bytes(raw).is_ok_and(|mapping| mapping.scanned.is_some()),
+        _ => false,
+    },
+};
+
+pub(crate) const DERIVED_FEATURES: [Feature; 5] = [
+    LUN_REUSE,
     Feature {
         name: ADDRESS_RULES,
         label: "address rules",

@@ -19,6 +19,8 @@ use crate::value::time::Timestamp;
 
 /// Name of the RADOS object that stores the logins.
 pub const LOGINS_OBJECT: &str = "lus_logins";
+/// Maximum number of hosts that one daemon records by name.
+pub const TRACKED_HOSTS_MAX: usize = 16_384;
 /// Key prefix for hosts that are logged in.
 const HOST_PREFIX: &str = "host.";
 /// Key prefix for hosts that have logged out.

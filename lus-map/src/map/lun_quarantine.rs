@@ -4,7 +4,7 @@ use crate::logins::Logins;
 use crate::map::LusMap;
 use crate::model::LunMapping;
 use crate::model::lun_quarantine::{LunQuarantine, QUARANTINE_WRITER, Unmapped};
-use crate::value::id::{DaemonId, Iqn, Lun};
+use crate::value::id::{DaemonId, Iqn, LuId, Lun};
 
 impl LunMapping {
     /// Returns the quarantine entry that replaces this mapping when it is unmapped, and keeps its number from being
@@ -20,6 +20,9 @@ impl LunMapping {
             gone,
             read_only: false,
             group: None,
+            // Under a reused number the host may have any of several disks, so no LU may return to it unchecked.
+            lu: if self.scanned.is_some() { LuId(uuid::Uuid::nil()) } else { self.lu },
+            scanned: None,
             ..self.clone()
         })
     }

@@ -17,7 +17,7 @@ use uuid::Uuid;
 use crate::limits::Limits;
 use crate::map::key::{InvalidKey, Key, MAP_OBJECT};
 use crate::model::key::InstanceKey;
-use crate::model::lun_quarantine::Unmapped;
+use crate::model::lun_quarantine::{REUSE_WRITER, SCANNED_MAX, Unmapped};
 use crate::model::nvme::SubsystemIdentity;
 use crate::model::operation::{ANCESTORS_MAX, COMMAND_BYTES_MAX, RunningOperation};
 use crate::model::{
@@ -385,7 +385,10 @@ impl Entity for LunMapping {
 
     fn to_bytes(&self) -> Vec<u8> {
         pb::LunMapping {
-            min_writer: self.min_writer,
+            min_writer: self.min_writer.max(if self.scanned.is_some() { REUSE_WRITER } else { 0 }),
+            scanned: self.scanned.as_ref().map(|portals| pb::lun_mapping::Scanned {
+                portals: portals.iter().map(ToString::to_string).collect(),
+            }),
             target: self.target.to_string(),
             lun: u32::from(self.lun.number()),
             host: self.host.as_ref().map(Iqn::to_string).unwrap_or_default(),
@@ -428,6 +431,10 @@ impl Entity for LunMapping {
             read_only,
             group: group(&mapping.group)?,
             gone: mapping.gone.map(|gone| Unmapped { was: gone.name, since: Epoch(gone.since) }),
+            // An address that is skipped only hides the LUN at that portal.
+            scanned: mapping
+                .scanned
+                .map(|it| it.portals.iter().take(SCANNED_MAX).filter_map(|ip| ip.parse().ok()).collect()),
         })
     }
 }

@@ -13,6 +13,14 @@ use crate::value::id::{DaemonId, Epoch, Iqn};
 /// Writer level (map format version) needed to modify the entry that reserves an unmapped LUN's number. Older versions
 /// would reuse the number.
 pub(crate) const QUARANTINE_WRITER: u32 = 3;
+/// Writer level of a mapping that has [`LunMapping::scanned`].
+pub(crate) const REUSE_WRITER: u32 = 9;
+/// Required feature while a mapping has [`LunMapping::scanned`]. Older daemons would serve it without a scan.
+pub(crate) const REUSED_LUNS: &str = "reused-luns";
+/// Maximum number of addresses in [`LunMapping::scanned`]. Far more than the paths of a real host.
+pub(crate) const SCANNED_MAX: usize = 1024;
+/// The dummy host that holds the LUNs which the REST API has added to a target, until real hosts get them.
+pub const PLACEHOLDER_IQN: &str = "iqn.2026-11.io.lus:nobody";
 
 /// The details of an unmapped LUN whose number is reserved (quarantined) because hosts may still have it cached.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -21,6 +21,7 @@
 mod activity;
 mod commit;
 mod error;
+mod event_archive;
 mod lease;
 mod logins;
 #[cfg(any(test, feature = "memory"))]
@@ -43,6 +44,7 @@ mod watch;
 pub use activity::{ActivityReplies, ActivityReporter};
 pub use commit::{Commit, Committed, NotifyOutcome, PendingNotify, Updated};
 pub use error::StoreError;
+pub use event_archive::ARCHIVED_MAX;
 pub use lease::{Acquisition, LeaseSnapshot, Renewal};
 pub use logins::LoginStore;
 pub use objects::{

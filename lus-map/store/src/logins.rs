@@ -55,6 +55,16 @@ impl LoginStore {
         Ok(logins)
     }
 
+    /// Reads the recorded logins of one host.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read).
+    pub async fn read_host(&self, target: &Iqn, initiator: &str) -> Result<Vec<Login>, StoreError> {
+        let mut logins = Logins::default();
+        self.read_prefix(&mut logins, &format!("{}{initiator}/", target_prefix(target))).await?;
+        Ok(logins.for_target(target).filter(|login| login.initiator == initiator).cloned().collect())
+    }
+
     /// Reads the sessions that are open now at all daemons.
     ///
     /// # Errors

@@ -75,6 +75,13 @@ impl ImageOptions {
         self
     }
 
+    /// Returns only the options that a pool or an image sets.
+    #[must_use]
+    pub fn without_client_level(mut self) -> Self {
+        self.0.retain(|_, (_, level)| *level != "client");
+        self
+    }
+
     /// The lowest RBD QoS limit on write bandwidth, in bytes per second, if one is set.
     pub fn rate_limit(&self) -> Option<u64> {
         let limits = RATE_LIMITS.into_iter().filter_map(|name| number(&self.0.get(name)?.0));

@@ -51,6 +51,7 @@ use crate::map::requests::REQUESTS_MAX;
 use crate::map::resizes;
 use crate::map::router::MapRouter;
 use crate::map::view::LocalDaemon;
+use crate::map::{housekeeping, readiness, scans};
 use crate::owner::handover_waiters::HandoverWaiters;
 use crate::owner::missing_caps::MissingCaps;
 use crate::owner::open_failures::OpenFailures;
@@ -257,6 +258,13 @@ impl<F: FrontEnd> ControlPlane<F> {
         let recorder = recorder.with_health_checks(shared.service.health_checks.clone());
         tasks.spawn(TaskKind::MapWriter, recorder.run(setup.had_earlier_instance));
         tasks.spawn(TaskKind::Monitor, resizes::follow(resized, service.clone()));
+        if let Some(control) = shared.control.cluster() {
+            let (store, health_checks) = (&shared.store, shared.service.health_checks.clone());
+            tasks.spawn(TaskKind::Monitor, scans::record(service.clone(), store.clone()));
+            tasks.spawn(TaskKind::Monitor, housekeeping::run(store.clone(), follow.maps(), leads.clone()));
+            let monitor = readiness::monitor(identity.clone(), control.clone(), follow.maps(), health_checks);
+            tasks.spawn(TaskKind::Monitor, monitor);
+        }
         let sessions = SessionRecorder::new(shared.me.clone(), service, shared.store.clone(), follow.maps());
         tasks.spawn(TaskKind::MapWriter, sessions.run());
         let mut plane = Self {

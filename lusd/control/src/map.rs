@@ -2,9 +2,11 @@
 
 pub mod caps;
 pub mod fences;
+pub(crate) mod housekeeping;
 pub mod keyring;
 pub mod leader;
 pub mod logins;
+pub(crate) mod readiness;
 pub mod reconcile;
 pub mod reconnect;
 pub mod register;
@@ -13,6 +15,7 @@ pub(crate) mod resizes;
 pub mod restored;
 pub mod rolling_restart;
 pub mod router;
+pub(crate) mod scans;
 pub mod schedules;
 pub mod secrets;
 pub mod sessions;

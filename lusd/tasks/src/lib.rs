@@ -10,6 +10,7 @@ pub mod login_tracker;
 mod profile;
 pub mod registry;
 pub mod response;
+pub mod scans;
 pub mod service;
 pub mod session;
 pub mod task_set;

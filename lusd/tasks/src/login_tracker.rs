@@ -27,7 +27,7 @@ const LOST_SESSION_TTL: Duration = Duration::from_secs(3600);
 const LOST_MAX: usize = 64;
 /// Maximum number of hosts listed by name in the login record. A limit is needed because an open target accepts any
 /// initiator name. Further hosts share one overflow entry per target, which is never removed.
-const HOSTS_MAX: usize = if cfg!(test) { 64 } else { 16_384 };
+const HOSTS_MAX: usize = if cfg!(test) { 64 } else { lus_map::logins::TRACKED_HOSTS_MAX };
 
 /// A target name, an initiator name, and the floating portal that the host has used, if any.
 pub type Names = (String, String, Option<IpAddr>);
@@ -129,6 +129,9 @@ impl LoginTracker {
         let host = state.hosts.entry(names.clone()).or_insert_with(new);
         if host.record == Record::LoggedOut {
             (host.record, host.since) = (Record::Due, since);
+        } else if host.sessions.is_empty() {
+            // `lus host forget` may have removed the entry while the host was away.
+            host.record = Record::Due;
         }
         *host.sessions.entry(isid).or_default() += 1;
         host.lost.remove(&isid);
@@ -190,7 +193,7 @@ impl LoginTracker {
     }
 
     /// Returns the logins and logouts that still have to be written to RADOS. With `all`, also includes the logins that
-    /// were already written.
+    /// were already written, if their hosts are connected. Any other host may have been forgotten on purpose.
     pub fn to_write(&self, all: bool) -> RecordChanges {
         let mut state = self.lock();
         let State { hosts, recorded, overflowed } = &mut *state;
@@ -199,7 +202,7 @@ impl LoginTracker {
         for (names, host) in hosts.iter() {
             match host.record {
                 Record::LoggedOut => due.leave.push(names.clone()),
-                Record::Written if !all => {}
+                Record::Written if !all || host.sessions.is_empty() => {}
                 Record::Due if !host.counts && *recorded + new >= HOSTS_MAX => {
                     overflowed.insert(names.0.clone());
                 }
@@ -330,7 +333,7 @@ mod tests {
         assert_eq!(write(&login_tracker), RecordChanges::default(), "the second session was lost");
         // Session 2, which ended without a logout, logs in again with two connections and then logs out.
         let (second, third) = (enter(2), enter(2));
-        assert_eq!(write(&login_tracker), RecordChanges::default(), "the host is already recorded");
+        assert_eq!(write(&login_tracker), added, "the host may have been forgotten");
         assert_eq!(login_tracker.to_write(true), added, "the entry keeps the epoch of the first login");
         drop(third);
         second.log_out();

@@ -486,6 +486,11 @@ impl Sessions {
         list
     }
 
+    /// Returns the number of sessions that count against the limit of [`is_full`](Self::is_full).
+    pub fn count(&self) -> usize {
+        lock(&self.nexuses).len()
+    }
+
     /// Returns the number of connections, including those not yet logged in.
     pub fn connections(&self) -> usize {
         lock(&self.connections).len()

@@ -9,6 +9,7 @@ use lusd_block::service::BlockService;
 use crate::forward::{ForwardingPeer, OpenPeerSession, SharedRouter};
 use crate::login_tracker::LoginTracker;
 use crate::registry::Sessions;
+use crate::scans::PendingScans;
 use crate::view::View;
 use crate::writer::Writers;
 
@@ -45,6 +46,8 @@ pub struct TaskService {
     pub sessions: Arc<Sessions>,
     /// Tracks which hosts may have cached LUN numbers.
     pub login_tracker: Arc<LoginTracker>,
+    /// Hosts' scans of reused LUNs.
+    pub scans: PendingScans,
     /// The NVMe controllers that may write to this daemon's LUs.
     pub writers: Writers,
     pub(crate) open_peer_session: OpenPeerSession,
@@ -68,6 +71,7 @@ impl TaskService {
             peer_memory: DataMemory::new(buffers.total / PEER_POOL_DIVISOR),
             sessions,
             login_tracker: Arc::default(),
+            scans: PendingScans::default(),
             writers: Writers::default(),
             open_peer_session,
             peer_router: ArcSwapOption::empty(),

@@ -31,6 +31,8 @@ pub struct TargetView {
     pub read_only: HashMap<String, BTreeSet<Lun>>,
     /// The mapped LUNs whose image this daemon has not been able to read yet, keyed like `read_only`.
     pub unready: HashMap<String, BTreeSet<Lun>>,
+    /// Reused LUNs by host name. The host sees each only at the portals through which it has scanned the LUN.
+    pub reused: HashMap<String, BTreeMap<Lun, ReusedLun>>,
     /// Allowed portal networks by host name. A host without an entry may use every portal.
     pub portals: HashMap<String, Vec<Network>>,
     /// The source networks that logins must come from. Empty means unrestricted.
@@ -41,6 +43,15 @@ pub struct TargetView {
     pub throttles: HashMap<String, Arc<Throttle>>,
     /// Present if the target is an NVMe subsystem.
     pub subsystem: Option<SubsystemView>,
+}
+
+/// A LUN under which its host may still have an earlier disk.
+#[derive(Debug, Clone)]
+pub struct ReusedLun {
+    /// The LU that has the LUN now.
+    pub lu: lus_map::LuId,
+    /// The portal addresses through which the host has scanned the LUN.
+    pub scanned: Vec<IpAddr>,
 }
 
 /// The properties that an NVMe subsystem has in addition to those of an iSCSI target.
@@ -110,6 +121,18 @@ impl TargetView {
     /// Returns the LUNs that are mapped to `initiator`, but are not in [`luns_of`](Self::luns_of) yet.
     pub fn unready_of(&self, initiator: &str) -> impl Iterator<Item = Lun> {
         ["", initiator].map(|host| self.unready.get(host)).into_iter().flatten().flatten().copied()
+    }
+
+    /// Returns the reused LUNs that `initiator` has not scanned through `portal`, with their LUs.
+    pub fn unscanned(
+        &self,
+        initiator: &str,
+        portal: Option<IpAddr>,
+    ) -> impl Iterator<Item = (Lun, lus_map::LuId)> {
+        let reused = self.reused.get(initiator).into_iter().flatten();
+        reused
+            .filter(move |(_, it)| portal.is_none_or(|portal| !it.scanned.contains(&portal.to_canonical())))
+            .map(|(lun, it)| (*lun, it.lu))
     }
 
     /// Returns all LUNs that `initiator` can see.

@@ -120,4 +120,8 @@ CAUSES = (
     Cause("LUS_NVME_PORTAL", "another process has the port", "qa/checks/nvme-admin", "port_in_use"),
     Cause("LUS_NVME_HOST_NO_EVENTS", "a host sends no event request", "qa/checks/nvme-admin", "host_ignores_pings"),
     Cause("LUS_LUN_HIGH", "239 disks in one target", DISKS, "many_luns"),
+    Cause("LUS_LUN_UNSCANNED", "a forced detach leaves a device (QA_FULL=1)", "qa/lib/rest_api/cloud.py", "forced_detach_on_linux"),
+    Cause("LUS_LIMIT_NEAR", "the sessions of a daemon", DAEMONS, "no_room"),
+    Cause("LUS_NO_FAILOVER", "the other daemon is out", DAEMONS, "standby_unfit"),
+    Cause("LUS_NO_FAILOVER", "the other daemon has old capabilities", DAEMONS, "standby_unfit"),
 )

@@ -16,6 +16,7 @@
 
 mod auth;
 mod call;
+mod cinder;
 mod clients;
 mod config;
 mod disks;

@@ -212,10 +212,18 @@ impl LoginRecorder {
         let down = map.daemons().filter(|daemon| !daemon.state.is_up()).map(|daemon| &daemon.id);
         let down: Vec<&DaemonId> = down.collect();
         for left in due.leave.iter().filter_map(|names| login(names, map.epoch())) {
+            // Nor can it log out from a daemon or floating portal that has been removed. An entry from a later epoch
+            // than this map may belong to a new one.
+            let mut removed = self.logins.read_host(&left.target, &left.initiator).await?;
+            removed.retain(|login| {
+                let has_portal = login.floating_portal().is_some_and(|ip| map.floating_portal(ip).is_some());
+                login.since <= map.epoch() && !has_portal && map.daemon(&login.daemon).is_none()
+            });
             let daemons = down
                 .iter()
                 .copied()
                 .filter(|_| left.floating_portal().is_none())
+                .chain(removed.iter().map(|login| &login.daemon))
                 .chain([&left.daemon])
                 .collect::<Vec<_>>();
             // An open target accepts any initiator name, so remember logouts only for hosts that are configured in the

@@ -8,7 +8,7 @@ use lus_map::{DaemonId, DaemonInstance, Epoch, Host, InstanceState, Iqn, LuId, L
 use lusd_block::lu::Unit;
 use lusd_block::qos::Throttle;
 use lusd_scsi::{Lun, PortGroup, PortGroups};
-use lusd_tasks::view::{FloatingPortal, NamespaceView, Portal, SubsystemView, TargetView, View};
+use lusd_tasks::view::{FloatingPortal, NamespaceView, Portal, ReusedLun, SubsystemView, TargetView, View};
 
 /// This daemon's identity and addresses, as needed to present targets and portals to initiators.
 #[derive(Clone, Debug)]
@@ -130,6 +130,12 @@ fn target_view(map: &LusMap, iqn: &Iqn, open: bool, units: &Units) -> TargetView
         restricted.map(|host| (host.initiator.as_str().to_owned(), host.allow.clone())).collect();
     for mapping in map.luns(iqn) {
         let host = mapping.host.as_ref().map_or("", |host| host.as_str());
+        if let (Some(scanned), Some(lun)) = (mapping.scanned.clone(), Lun::new(mapping.lun.number())) {
+            view.reused
+                .entry(host.to_owned())
+                .or_default()
+                .insert(lun, ReusedLun { lu: mapping.lu, scanned });
+        }
         let Some((lun, unit)) = entry(mapping, units) else {
             view.unready.entry(host.to_owned()).or_default().extend(Lun::new(mapping.lun.number()));
             continue;
@@ -430,6 +436,7 @@ mod tests {
             lu,
             created: Timestamp(0),
             gone: None,
+            scanned: None,
             read_only: false,
             group: None,
         };

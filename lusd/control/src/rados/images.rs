@@ -209,7 +209,8 @@ async fn scan_namespace(cluster: Cluster, units: Vec<LuImage>) -> lusd_ceph::Res
 /// Returns a description of an unsafe librbd option, set on the pool, that would prevent one of this daemon's LUs from
 /// being reopened. Returns `None` if there is none.
 async fn unsafe_pool_option(pool: &Pool, units: &[LuImage]) -> lusd_ceph::Result<Option<String>> {
-    let options = pool.image_options().await?;
+    // The control client has Ceph's defaults. The clients that open images have the safe values instead.
+    let options = pool.image_options().await?.without_client_level();
     if options.check().is_ok() {
         return Ok(None);
     }

@@ -94,6 +94,12 @@ impl Tasks {
         };
         let (Some(lun), Some(slot)) = (lun, slot) else {
             // Only commands that need no LU get here: INQUIRY, REPORT LUNS and REQUEST SENSE.
+            if let Some(scan) = self.luns.as_scan(lun, &command.cdb, &self.nexus) {
+                // Linux repeats the INQUIRY, and finds the LU once the map has the scan.
+                cx.service.scans.push(scan);
+                send_status(cx.proto, tag, Status::Busy, 0);
+                return Flow::Taken;
+            }
             match plan.step {
                 Step::Reply(data) => good(cx.proto, tag, data, plan.transfer_in),
                 _ => unreachable!("the device server planned a medium access without a logical unit"),

@@ -6,6 +6,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
+use lus_map::change::attach::Scan;
+use lus_map::{LuId, LunKey};
 use lusd_block::job::TaskStamp;
 use lusd_block::lu::Unit;
 use lusd_block::qos::Throttle;
@@ -85,6 +87,8 @@ impl Slot {
 /// The LUNs of a session, sorted by number.
 pub(super) struct LunTable {
     slots: Vec<(Lun, Slot)>,
+    /// The reused LUNs that stay hidden until the host scans them, sorted by number.
+    unscanned: Vec<(Lun, LuId)>,
     /// Version number of the target and LUN configuration ([`View`](crate::view::View)) from which this table was
     /// loaded.
     generation: u64,
@@ -107,7 +111,7 @@ fn find<T>(all: &[(Lun, T)], lun: Lun) -> Option<&T> {
 impl LunTable {
     /// Creates an empty table. Call [`LunTable::load`] to fill it.
     pub(super) fn new(local_address: Option<IpAddr>, source_address: Option<IpAddr>) -> Self {
-        Self { slots: Vec::new(), generation: 0, local_address, source_address }
+        Self { slots: Vec::new(), unscanned: Vec::new(), generation: 0, local_address, source_address }
     }
 
     #[inline]
@@ -169,7 +173,15 @@ impl LunTable {
         if let Some(source) = self.source_address {
             target.check_source(&it_nexus.initiator().name, source).map_err(|_| NoAccess)?;
         }
-        let wanted = target.luns_of(&it_nexus.initiator().name);
+        let mut wanted = target.luns_of(&it_nexus.initiator().name);
+        // A forwarder hides these LUNs itself, because only it knows the host's portal.
+        self.unscanned = target
+            .unscanned(&it_nexus.initiator().name, self.local_address)
+            .filter(|_| via.is_none())
+            .collect();
+        for (lun, _) in &self.unscanned {
+            wanted.remove(lun);
+        }
         self.generation = generation;
         // The forwarding daemon has already applied the host's QoS limits.
         let throttle = target.throttles.get(&it_nexus.initiator().name).filter(|_| via.is_none());
@@ -202,6 +214,19 @@ impl LunTable {
             self.slots.push((lun, slot));
         }
         Ok(throttle.cloned())
+    }
+
+    /// Returns the scan to record, if `cdb` is the host's probe of a hidden LUN.
+    #[cold]
+    pub(super) fn as_scan(&self, lun: Option<Lun>, cdb: &[u8], nexus: &ItNexus) -> Option<Scan> {
+        let lun = lun.filter(|_| lusd_scsi::opcode::is_scan_inquiry(cdb))?;
+        let lu = *find(&self.unscanned, lun)?;
+        let key = LunKey {
+            target: nexus.port().target_name.parse().ok()?,
+            lun: lus_map::Lun::new(lun.number())?,
+            host: Some(nexus.initiator().name.parse().ok()?),
+        };
+        Some(Scan { key, lu, portal: self.local_address?.to_canonical() })
     }
 
     /// Raises a unit attention if the LUN inventory has changed since the session last checked. Inventory and size

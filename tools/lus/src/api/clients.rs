@@ -5,9 +5,9 @@ use lus_map::{GroupName, InvalidName, Iqn, LuName, LusMap, Origin};
 use tokio::task::block_in_place;
 
 use super::info::{self, iqn};
-use super::mappings;
 use super::request::{Fields, Method};
 use super::response::ApiResponse;
+use super::{cinder, mappings};
 use crate::access::host::HostCommand;
 use crate::access::host::group::{remove, remove_in_batches};
 use crate::access::lun::quarantine_logins;
@@ -53,9 +53,10 @@ pub(super) async fn lun(
         return Ok(changed.into_revoke_reply().into());
     }
     let logins = quarantine_logins(session, &target).await?;
-    let changed = session
-        .change(|map, origin| mappings::map_to_host(map, origin, &target, &host, &disk, &logins))
-        .await?;
+    let reuses = fields.flag(cinder::REUSE_LUNS)? == Some(true);
+    let map_to_host = if reuses { cinder::map_to_host } else { mappings::map_to_host };
+    let changed =
+        session.change(|map, origin| map_to_host(map, origin, &target, &host, &disk, &logins)).await?;
     Ok(changed.into_reply().into())
 }
 

@@ -7,7 +7,7 @@ use lus_map::{
 };
 use serde_json::{Map, Value, json};
 
-use super::gateway::{GATEWAY, addresses};
+use super::gateway::{GATEWAY, addresses, ip_list};
 use super::mappings::{is_placeholder, target_luns};
 use super::settings::{BACKSTORE, CONFIG_VERSION};
 
@@ -95,7 +95,7 @@ fn target(map: &LusMap, secrets: Option<&Secrets>, target: &Target, addresses: &
         "created": target.created,
         "disks": luns(map, target_luns(map, iqn).into_iter()),
         "groups": groups,
-        "ip_list": addresses,
+        "ip_list": ip_list(map, iqn),
         "portals": portals(addresses),
         "updated": target.created,
     })

@@ -15,12 +15,9 @@ use lus_map::change::group::{self, LunsOnLeave, MapGroupLun, QuarantineContext};
 use lus_map::change::lun::{MapLun, UnmapLun};
 use lus_map::increment::CHANGES_MAX;
 use lus_map::{
-    Change, GroupName, Iqn, Logins, LuId, LuName, Lun, LunMapping, LusMap, Origin, Refusal, change,
+    Change, GroupName, Iqn, Logins, LuId, LuName, Lun, LunMapping, LusMap, Origin, PLACEHOLDER_IQN, Refusal,
+    change,
 };
-
-/// IQN of the placeholder initiator: a dummy host that holds the LUNs which were added to a target through the API, so
-/// that they stay reserved without a real host.
-const PLACEHOLDER_IQN: &str = "iqn.2026-11.io.lus:nobody";
 
 /// A function that computes a change from the current LUS map. Several intents can be combined into one atomic change.
 type Intent<'a> = Box<dyn Fn(&LusMap, &Origin) -> Result<Change, Refusal> + 'a>;
@@ -49,12 +46,12 @@ pub(super) fn target_luns(map: &LusMap, target: &Iqn) -> BTreeMap<LuId, Lun> {
     numbers
 }
 
-fn target_lun(map: &LusMap, target: &Iqn, lu: LuId) -> Option<Lun> {
+pub(super) fn target_lun(map: &LusMap, target: &Iqn, lu: LuId) -> Option<Lun> {
     target_luns(map, target).remove(&lu)
 }
 
 /// Builds a request to map an LU to one host of a target, or to all hosts.
-fn map_request(target: &Iqn, lu: &LuName, lun: Option<Lun>, host: Option<&Iqn>) -> MapLun {
+pub(super) fn map_request(target: &Iqn, lu: &LuName, lun: Option<Lun>, host: Option<&Iqn>) -> MapLun {
     let (target, lu, host) = (target.clone(), lu.clone(), host.cloned());
     MapLun { target, lu, lun, host, deleted: false, read_only: false }
 }
@@ -110,16 +107,37 @@ pub(super) fn add_to_target(
     if open {
         return change::lun::map(map, origin, &for_all, logins);
     }
-    let lun = allocate_lun(map, origin, &for_all, logins)?;
-    let request = map_request(target, lu, Some(lun), Some(&placeholder()));
+    match allocate_lun(map, origin, &for_all, logins) {
+        // No number is free for all hosts, so each host will get one of its own.
+        Err(Refusal::NoFreeLun(_)) => reserve(map, origin, target, lu, None, logins),
+        lun => reserve(map, origin, target, lu, Some(lun?), logins),
+    }
+}
+
+/// Maps an LU to the placeholder initiator, under `lun` or else under a number that the placeholder does not have.
+///
+/// # Errors
+/// Same as `lus lun map`.
+pub(super) fn reserve(
+    map: &LusMap,
+    origin: &Origin,
+    target: &Iqn,
+    lu: &LuName,
+    lun: Option<Lun>,
+    logins: &Logins,
+) -> Result<Change, Refusal> {
+    let request = map_request(target, lu, lun, Some(&placeholder()));
     let intents: [Intent<'_>; 2] = [
         Box::new(|map, origin| change::host::add(map, origin, target, &placeholder())),
         Box::new(|map, origin| change::lun::map(map, origin, &request, logins)),
     ];
-    let why = format!("lun map {target} {lu} --lun {lun} --host {PLACEHOLDER_IQN}");
-    let message = format!(
-        "logical unit '{lu}' is LUN {lun} of target '{target}'; hosts see it once it is mapped to them"
-    );
+    let (option, role) = match lun {
+        Some(lun) => (format!(" --lun {lun}"), format!("LUN {lun}")),
+        None => (String::new(), "a disk".to_owned()),
+    };
+    let why = format!("lun map {target} {lu}{option} --host {PLACEHOLDER_IQN}");
+    let message =
+        format!("logical unit '{lu}' is {role} of target '{target}'; hosts see it once it is mapped to them");
     change::together(map, origin, &why, &message, intents)
 }
 
@@ -165,7 +183,8 @@ pub(super) fn remove_from_target(
     change::together(map, origin, &format!("lun unmap {target} {lu} --lun {}", kept.lun), &message, intents)
 }
 
-/// Maps an LU to a host, under the LUN that the LU already has in the target, or else a free one.
+/// Maps an LU to a host, under the LUN that the LU already has in the target, or else a free one. Once no
+/// number is free for all hosts, any number that is free for this host will do.
 ///
 /// # Errors
 /// Same as `lus lun map`. In particular, fails if the host may still have a stale device for another LU at that LUN.
@@ -183,8 +202,11 @@ pub(super) fn map_to_host(
             message: format!("host '{host}' has logical unit '{lu}' as LUN {lun} already"),
         });
     }
-    let lun = lun_for_hosts(map, origin, target, lu, logins)?;
-    change::lun::map(map, origin, &map_request(target, lu, Some(lun), Some(host)), logins)
+    let under = |lun| change::lun::map(map, origin, &map_request(target, lu, lun, Some(host)), logins);
+    match lun_for_hosts(map, origin, target, lu, logins).and_then(|lun| under(Some(lun))) {
+        Err(_) if map.next_lun(target).is_none() => under(None),
+        mapped => mapped,
+    }
 }
 
 /// Unmaps an LU from a host.

@@ -62,6 +62,11 @@ impl Fields {
         Self(pairs(query.as_bytes()).chain(pairs(form)).collect())
     }
 
+    /// Gives a field the value that applies if the request has none.
+    pub(super) fn set_default(&mut self, name: &str, value: &str) {
+        self.0.push((name.to_owned(), value.to_owned()));
+    }
+
     /// The value of a field, or `None` if the field is missing.
     pub(super) fn text(&self, name: &str) -> Option<&str> {
         self.0.iter().find(|(field, _)| field == name).map(|(_, value)| value.as_str())

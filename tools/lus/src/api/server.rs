@@ -26,10 +26,10 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::call::{self, RoutedRequest};
 use super::guard::{AuthError, Guard};
-use super::gwcli;
 use super::limit::{RADOS_REQUESTS_MAX, RequestLimiter};
 use super::request::{Fields, Method, parts};
 use super::response::ApiResponse;
+use super::{cinder, gwcli};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::print_stderr;
 use crate::cli::text;
@@ -186,10 +186,14 @@ async fn handle_request(
 ) -> ApiResponse {
     let peer = peer.to_canonical();
     let is_gwcli = gwcli::is_sender(request.headers());
-    let (routed, fields) = match accept_request(&shared.guard, peer, request).await {
+    let is_cinder = cinder::is_sender(request.headers());
+    let (routed, mut fields) = match accept_request(&shared.guard, peer, request).await {
         Ok(taken) => taken,
         Err(answer) => return answer,
     };
+    if is_cinder {
+        fields.set_default(cinder::REUSE_LUNS, "true");
+    }
     // Run in a separate task, so that a broken connection cannot cancel a change halfway.
     let work = tokio::spawn(async move {
         let mut answer = execute(&shared, &routed, &fields, peer).await;

@@ -4,11 +4,11 @@ use std::net::IpAddr;
 
 use lus_map::{Chap, Credentials, Iqn, LuName, Lun, Subject};
 
-use super::gateway::{GATEWAY, addresses};
+use super::gateway::{GATEWAY, ip_list};
 use super::info::iqn;
-use super::mappings;
 use super::request::{Fields, Method};
 use super::response::ApiResponse;
+use super::{cinder, mappings};
 use crate::access::auth::{generate_secret, purge_credentials, set_credentials};
 use crate::access::lun::quarantine_logins;
 use crate::access::target::{TargetCommand, no_such_target};
@@ -64,7 +64,7 @@ pub(super) async fn gateway(
     }
     let wanted: Vec<IpAddr> = fields.list("ip_address")?;
     if method == Method::Put
-        && let Some(why) = mappings::unknown_address(&addresses(&map), &wanted)
+        && let Some(why) = mappings::unknown_address(&ip_list(&map, &target), &wanted)
     {
         return Err(Failure::invalid(why));
     }
@@ -91,9 +91,10 @@ pub(super) async fn lun(
         lock_placeholder(session, &target).await?;
     }
     let logins = quarantine_logins(session, &target).await?;
-    let changed = session
-        .change(|map, origin| mappings::add_to_target(map, origin, &target, &disk, lun, &logins))
-        .await?;
+    let reuses = fields.flag(cinder::REUSE_LUNS)? == Some(true);
+    let add_to_target = if reuses { cinder::add_to_target } else { mappings::add_to_target };
+    let changed =
+        session.change(|map, origin| add_to_target(map, origin, &target, &disk, lun, &logins)).await?;
     Ok(changed.into_reply().into())
 }
 

@@ -539,7 +539,7 @@ fn no_pool(pool: &str) -> Failure {
 }
 
 /// Awaits `work`, printing "still waiting for `what`" to stderr every `WAIT_NOTICE`.
-async fn waiting<T>(what: &str, work: impl Future<Output = T>) -> T {
+pub(crate) async fn waiting<T>(what: &str, work: impl Future<Output = T>) -> T {
     let mut work = std::pin::pin!(work);
     loop {
         match tokio::time::timeout(WAIT_NOTICE, work.as_mut()).await {

@@ -4,19 +4,20 @@ use std::time::Duration;
 
 use clap::Args;
 use lus_map::events::{Subject, events};
-use lus_map::{Epoch, Event, INCREMENTS_KEPT, LusMap};
+use lus_map::{Epoch, Event, EventKind, INCREMENTS_KEPT, LusMap};
 use lus_map_store::StoreError;
 use lusd_ceph::Errno;
 use serde_json::{Value, json};
 
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Format, Reply};
-use crate::cluster::session::Session;
+use crate::cluster::session::{Session, waiting};
 
 const EXAMPLES: &str = "\
 Examples:
     lus events                  show the last 20 events
     lus events 200 -f json
+    lus events --kind verdict,failover
     lus events --follow         keep printing new events
 
 Event kinds:
@@ -34,8 +35,9 @@ Event kinds:
     config     a target, host, host group, LUN, logical unit or floating portal was changed; the event's text says how
                (daemons also make such changes, for example after an image was renamed)
 
-Events come from the last 500 map epochs; lus dump EPOCH shows the map at \
-one of them. Each event names the RADOS client that made the change.";
+All events of the last 500 map epochs are kept; lus dump EPOCH shows the map at \
+one of them. The leader also archives the last 1,000 epochs with a verdict, failover or fence, and the last 1,000 with any other \
+kind except config. Each event names the RADOS client that made the change.";
 
 /// Upper limit of the NUMBER argument of `lus events`. Large enough to show every event in the stored history of the
 /// LUS map.
@@ -55,6 +57,20 @@ pub(crate) struct EventsArgs {
     /// Keep printing new events until interrupted
     #[arg(long)]
     follow: bool,
+    /// Show only events of these kinds, separated by commas
+    #[arg(long, value_name = "KIND", value_delimiter = ',', value_parser = parse_kind)]
+    kind: Vec<EventKind>,
+}
+
+fn parse_kind(text: &str) -> std::result::Result<EventKind, String> {
+    let found = EventKind::ALL.into_iter().find(|kind| kind.as_str() == text);
+    found.ok_or_else(|| format!("expected one of {}", EventKind::ALL.map(EventKind::as_str).join(", ")))
+}
+
+/// Keeps the events of the given kinds, or all if none is given.
+fn of_kinds(mut events: Vec<Event>, kinds: &[EventKind]) -> Vec<Event> {
+    events.retain(|event| kinds.is_empty() || kinds.contains(&event.kind));
+    events
 }
 
 impl EventsArgs {
@@ -63,20 +79,20 @@ impl EventsArgs {
         let map = session.map_if_any().await?;
         let wanted = usize::try_from(self.number).unwrap_or(usize::MAX);
         let found = match &map {
-            Some(map) => newest(session, map.epoch(), wanted).await?,
+            Some(map) => newest(session, map.epoch(), wanted, &self.kind).await?,
             None => Vec::new(),
         };
         let seen = map.as_deref().map_or(Epoch(0), LusMap::epoch);
         let shown = EventLine::all(map.as_deref(), &found);
         match self.follow {
             false => Ok(Reply::data(plain(&shown), shown.iter().map(EventLine::json).collect::<Vec<_>>())),
-            true => follow(session, format, shown, seen).await,
+            true => follow(session, format, shown, seen, &self.kind).await,
         }
     }
 }
 
 /// The last `wanted` events up to epoch `to`, oldest first.
-async fn newest(session: &Session, to: Epoch, wanted: usize) -> Result<Vec<Event>> {
+async fn newest(session: &Session, to: Epoch, wanted: usize, kinds: &[EventKind]) -> Result<Vec<Event>> {
     let floor = to.0.saturating_sub(INCREMENTS_KEPT);
     let mut found = Vec::new();
     let mut to = to;
@@ -84,21 +100,31 @@ async fn newest(session: &Session, to: Epoch, wanted: usize) -> Result<Vec<Event
         let after = Epoch(to.0.saturating_sub(PAGE).max(floor));
         let page = session.increments(after, to).await?;
         let Some(oldest) = page.first().map(|increment| increment.epoch) else { break };
-        let mut older = events(&page).map_err(StoreError::from)?;
+        let mut older = of_kinds(events(&page).map_err(StoreError::from)?, kinds);
         older.append(&mut found);
         found = older;
+        to = Epoch(oldest.0 - 1);
         // If the oldest epoch returned is newer than the one requested, the earlier map history has been trimmed.
         if oldest > after.next() {
             break;
         }
-        to = after;
+    }
+    if found.len() < wanted && to.0 > 0 {
+        let archived = waiting("the archived events", session.store().archived_events(to)).await?;
+        found.splice(..0, of_kinds(archived, kinds));
     }
     found.drain(..found.len().saturating_sub(wanted));
     Ok(found)
 }
 
 /// Prints new events until stdout is closed.
-async fn follow(session: &Session, format: Format, first: Vec<EventLine>, seen: Epoch) -> Result<Reply> {
+async fn follow(
+    session: &Session,
+    format: Format,
+    first: Vec<EventLine>,
+    seen: Epoch,
+    kinds: &[EventKind],
+) -> Result<Reply> {
     let (mut shown, mut seen) = (first, seen);
     loop {
         for one in &shown {
@@ -114,7 +140,7 @@ async fn follow(session: &Session, format: Format, first: Vec<EventLine>, seen: 
             Some(map) if map.epoch() > seen => {
                 let increments = session.increments(seen, map.epoch()).await?;
                 seen = map.epoch();
-                EventLine::all(Some(&map), &events(&increments).map_err(StoreError::from)?)
+                EventLine::all(Some(&map), &of_kinds(events(&increments).map_err(StoreError::from)?, kinds))
             }
             _ => Vec::new(),
         };

@@ -222,3 +222,37 @@ async fn logout_at_a_floating_portals_new_holder_ends_the_lun_quarantine() {
     seconds(20).await;
     assert_eq!(fixture.quarantined().await, 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn forgotten_host_reserves_no_lun_unless_it_connects_again() {
+    for returns in [false, true] {
+        let fixture = Fixture::new(false).await;
+        let connect_and_die = async || fixture.tracker.enter(TARGET, HOST, [1; 6]).wait_recorded().await;
+        assert!(connect_and_die().await);
+        let logins = LoginStore::new(fixture.store.objects());
+        logins.remove_login(&TARGET.parse().unwrap(), HOST, [&"x".parse().unwrap()]).await.unwrap();
+        assert!(!returns || connect_and_die().await);
+        fixture.unmap("null:a").await;
+        seconds(60).await;
+        assert_eq!(fixture.quarantined().await, usize::from(returns));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn logout_also_ends_the_logins_at_removed_daemons_and_portals() {
+    let fixture = Fixture::new(false).await;
+    let old = ["removed".parse().unwrap(), portal_id([127, 0, 0, 9].into())].map(|daemon| Login {
+        target: TARGET.parse().unwrap(),
+        initiator: HOST.to_owned(),
+        daemon,
+        since: Epoch(1),
+        when: fixture.store.origin().when,
+    });
+    LoginStore::new(fixture.store.objects()).add_logins(&old).await.unwrap();
+    fixture.unmap("null:a").await;
+    seconds(60).await;
+    assert_eq!(fixture.quarantined().await, 1);
+    fixture.tracker.enter(TARGET, HOST, [1; 6]).log_out();
+    seconds(2).await;
+    assert_eq!(fixture.quarantined().await, 0);
+}
