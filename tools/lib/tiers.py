@@ -172,6 +172,10 @@ class Tiers:
         last_release = self._command("nice", QA / "lib" / "build-released", LAST_RELEASE_COMMIT, limit=LIMIT_CARGO)
         upgrade = self._suite("suite upgrade", "upgrade", "--filter", f"from/{LAST_RELEASE}", *_fragment("upgrade", "short"))
 
+        def attach_cycles(context: Context) -> Outcome:
+            outcome = self._tests.run(context, lambda program: program.name == "lus_map", ["many_attach_cycles"], {"LUS_ATTACH_CYCLES": "100000"}, LIMIT_SUITE)
+            return outcome if outcome.failed or outcome.passed == 1 else Outcome(failed=1, reason="the test does not exist")
+
         def timing(context: Context) -> Outcome:
             environment = {**self._release_cluster.exports(), "LUS_TEST_TIMING": "1"}
             outcome = self._tests.run(context, lambda program: program.name in ("cluster", "gateway"), ["--exact", *TIMING_TESTS], environment, LIMIT_TESTS)
@@ -180,6 +184,7 @@ class Tiers:
         return [
             self._build_release(),
             Step("whole simulation", simulation, needs=(BUILD,), background=True),
+            Step("attach cycles", attach_cycles, needs=(BUILD,), beside=True),
             # A fuzz target fails if one input takes too long, so it cannot run at the lowest priority.
             *(Step(name, run, beside=True, after=needs, background=name != "fuzz") for name, run in computing.items()),
             # The long steps start first, so that none is left to wait for at the end.
