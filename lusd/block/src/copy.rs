@@ -10,7 +10,7 @@ pub mod abort;
 
 use lusd_common::backoff::Backoff;
 use std::fmt::Debug;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,7 @@ use crate::gate::stall::StallDetector;
 use crate::gate::{EnterError, Permit};
 use crate::job::{Failure, Steps, leave};
 use crate::lu::Unit;
-use crate::qos::{self, Throttle};
+use crate::qos::Account;
 use crate::stale::User;
 use crate::work::TaskStamp;
 
@@ -38,9 +38,6 @@ pub const CHUNK_BYTES: usize = 1 << 20;
 /// Polling interval while an EXTENDED COPY waits for an LU to accept I/O again, for QoS admission, or for input from a
 /// silent initiator. Polling is needed because not all of these events send a wakeup.
 const HELD_RETRY: Duration = Duration::from_millis(20);
-
-/// Maximum QoS delay for one chunk.
-const QOS_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// How long a copy waits for a new daemon to take over an LU. Longer than a failover, but shorter than the initiators'
 /// command timeouts.
@@ -198,7 +195,7 @@ impl CopyJob<'_> {
         let unit = &target.unit;
         let moved = if matches!(op, Primitive::WriteZeroes { .. }) { 0 } else { range.len };
         if let Some(throttle) = unit.throttle() {
-            self.wait_for_qos(&throttle, moved).await?;
+            self.wait_for_qos(throttle.account(target.user.host()), moved).await?;
         }
         let Some(mut permit) = self.enter(target, range).await? else {
             return Ok(StepOutcome::NotServed);
@@ -238,21 +235,12 @@ impl CopyJob<'_> {
         result.map(StepOutcome::Done).map_err(|error| Failure::Check(aborted(error)))
     }
 
-    /// Waits until the LU's QoS limits admit one chunk, since a running copy cannot be rejected with TASK SET FULL.
-    /// Copies take QoS quota one at a time, so that many copies together cannot use up so much that host commands get
-    /// TASK SET FULL.
-    async fn wait_for_qos(&self, throttle: &Throttle, bytes: u64) -> Result<(), Failure> {
-        let mut target = pin!(throttle.copies.acquire());
-        let _permit = loop {
+    /// Pays for one chunk from the host's share of the LU's QoS limits.
+    async fn wait_for_qos(&self, mut account: Account, bytes: u64) -> Result<(), Failure> {
+        account.spend(bytes);
+        while let Some(due) = account.repay(clock::now()) {
             self.check_not_aborted()?;
-            if let Ok(target) = tokio::time::timeout(HELD_RETRY, &mut target).await {
-                break target;
-            }
-        };
-        let admitted_at = qos::admit([throttle], bytes, clock::now(), QOS_DELAY_MAX).at();
-        while admitted_at > clock::now() {
-            self.check_not_aborted()?;
-            tokio::time::sleep(admitted_at.saturating_duration_since(clock::now()).min(HELD_RETRY)).await;
+            tokio::time::sleep(due.saturating_duration_since(clock::now()).min(HELD_RETRY)).await;
         }
         Ok(())
     }
@@ -280,6 +268,7 @@ impl CopyJob<'_> {
         loop {
             self.wait_for_initiator().await?;
             target.user.record(clock::now());
+            target.unit.uses.touch(&target.user, &[range]);
             match target.unit.gate.enter_on(self.shard, &[range], &waker, self.stall_detector) {
                 Ok(permit) => return Ok(Some(permit)),
                 Err(EnterError::Shut) => return Ok(None),

@@ -317,6 +317,8 @@ mod tests {
             arrived: now,
             begun: now,
             for_data_us: 0,
+            may_wait: true,
+            is_throttled: false,
             proof: crate::stale::Proof::acknowledged(now),
         }
     }

@@ -46,7 +46,7 @@ const SHORTAGE_CHECKS: u32 = 5;
 
 /// Returns how much of a connection's memory `limit` may be used by allocations that can wait (read buffers and R2T
 /// data).
-const fn deferrable_limit(limit: usize) -> usize {
+pub const fn deferrable_limit(limit: usize) -> usize {
     limit / 4 * 3
 }
 

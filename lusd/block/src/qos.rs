@@ -1,98 +1,54 @@
 //! QoS: IOPS and bandwidth limits per LU (across all its paths) and per host (on this daemon).
 //!
-//! ```text
-//!   command ─ QoS ──┬─ now ──────────────► gate
-//!                   ├─ within a second ──► parked until then ──► gate
-//!                   └─ later ────────────► parked for a second ─► TASK SET FULL
-//! ```
+//! Each limit has a bucket, which stores the time up to which its quota is reserved. A connection spends quota from an
+//! [`Account`], and refills it in turns of at most [`TURN`], one reservation at a time. Busy hosts therefore alternate,
+//! whatever their queue depths and command sizes, and a host that was idle waits for one turn of each.
 //!
-//! Each limit has a [`Bucket`], which stores the time up to which earlier commands have used the quota. An arriving
-//! command is charged immediately and is given its start time. Commands therefore start in arrival order across all
-//! shards, and none has to retry.
-//!
-//! A command's cost delays only the commands after it, so even one that exceeds a second's quota can start.
+//! A command starts as soon as its account has any credit. The rest of its cost delays only its own connection.
 
-use std::sync::LazyLock;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use lus_map::{Limits, limits};
+use lus_map::Limits;
+use lusd_common::clock;
 use lusd_scsi::BlockOp;
-use smallvec::SmallVec;
-use tokio::sync::Semaphore;
+use parking_lot::Mutex;
 
-/// Maximum QoS delay of a command; doubled for a host that recently had a command rejected. A command that would wait
-/// longer gets TASK SET FULL, and the host retries it. A write must be submitted within `STALL_BOUND` (3 s), and this
-/// is a third of that, to leave time for other waits.
-pub const DELAY_MAX: Duration = Duration::from_secs(1);
+/// The quota that the accounts of one host reserve together, as the time in which the limit earns it.
+pub const TURN: Duration = Duration::from_millis(10);
 
-/// Minimum burst allowance. Compensates for timer latency (1 ms granularity), which would otherwise waste quota on
-/// every delayed command.
+/// Minimum burst allowance. Compensates for timer latency, which would otherwise waste quota on every delayed command.
 const SLACK: Duration = Duration::from_millis(50);
-
-/// At the lowest bandwidth limit, the largest command must not use more than one second of quota. Otherwise the next
-/// command would be rejected.
-const _: () = assert!(limits::BANDWIDTH_MIN >= lusd_scsi::MAX_TRANSFER_BYTES);
 
 /// Nanoseconds in a second.
 const SECOND: u128 = 1_000_000_000;
 
-/// A lock-free rate limiter for one quantity, shared by all shards. Times are in nanoseconds since an arbitrary origin.
+/// A lock-free rate limiter for one quantity, shared by all shards. Times and quota are in nanoseconds.
 #[derive(Debug)]
-pub struct Bucket {
+struct Bucket {
     /// Allowed amount per second.
     rate: u64,
-    /// Burst allowance in nanoseconds. The quota is used up to the time `paid_until`, and a command may start this much
-    /// earlier.
+    /// How long before its time a reservation may be used.
     burst: u64,
-    paid_until: AtomicU64,
+    reserved_until: AtomicU64,
 }
 
 impl Bucket {
-    /// Creates a bucket that allows `rate` (above 0) per second, and saves unused quota for up to `burst`.
-    pub fn new(rate: u64, burst: Duration) -> Self {
-        let burst = u64::try_from(burst.as_nanos()).unwrap_or(u64::MAX);
-        Self { rate, burst, paid_until: AtomicU64::new(0) }
-    }
-
     fn price(&self, amount: u64) -> u64 {
-        u64::try_from(u128::from(amount) * SECOND / u128::from(self.rate.max(1))).unwrap_or(u64::MAX)
+        u64::try_from(u128::from(amount) * SECOND / u128::from(self.rate)).unwrap_or(u64::MAX)
     }
 
-    /// Charges `amount` and returns the operation's start time, which is not before `now`. Returns `None` and charges
-    /// nothing if the delay would exceed `delay_max`.
-    pub fn charge(&self, amount: u64, now: u64, delay_max: u64) -> Option<u64> {
-        let price = self.price(amount);
-        let start = |paid_until: u64| paid_until.saturating_sub(self.burst).max(now);
-        let pay = |paid_until: u64| {
-            (start(paid_until) - now <= delay_max).then(|| paid_until.max(now).saturating_add(price))
-        };
-        self.paid_until.fetch_update(Relaxed, Relaxed, pay).ok().map(start)
+    /// Reserves `quota`, and returns when it may be used.
+    fn reserve(&self, quota: u64, now: u64) -> u64 {
+        let extend = |until: u64| Some(until.max(now).saturating_add(quota));
+        let (Ok(before) | Err(before)) = self.reserved_until.fetch_update(Relaxed, Relaxed, extend);
+        before.saturating_sub(self.burst)
     }
 
-    /// Refunds `amount` for an operation that will not start.
-    pub fn refund(&self, amount: u64) {
-        let price = self.price(amount);
-        let _ = self.paid_until.fetch_update(Relaxed, Relaxed, |paid| Some(paid.saturating_sub(price)));
-    }
-}
-
-/// The QoS decision for a command, with the time until which the command is delayed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Admission {
-    /// The command starts at this time.
-    Begins(Instant),
-    /// The command is rejected with TASK SET FULL at this time.
-    Full(Instant),
-}
-
-impl Admission {
-    /// Returns the time until which QoS delays the command.
-    pub fn at(self) -> Instant {
-        match self {
-            Self::Begins(at) | Self::Full(at) => at,
-        }
+    fn refund(&self, quota: u64) {
+        let _ = self.reserved_until.fetch_update(Relaxed, Relaxed, |until| Some(until.saturating_sub(quota)));
     }
 }
 
@@ -100,20 +56,20 @@ impl Admission {
 #[derive(Debug)]
 pub struct Throttle {
     limits: Limits,
-    operations: Option<Bucket>,
-    bytes: Option<Bucket>,
-    /// Lets only one EXTENDED COPY at a time wait for QoS admission, so that all copies together delay other commands
-    /// no more than a single command would.
-    pub copies: Semaphore,
+    origin: Instant,
+    /// For operations and for bytes.
+    buckets: [Option<Bucket>; 2],
+    /// Each account holds a clone of its host's name, so the reference count tells how many share the host's turn.
+    hosts: Mutex<Vec<Arc<str>>>,
 }
 
 impl Throttle {
     /// Creates a throttle, or returns `None` if `limits` sets no limit.
     pub fn new(limits: Limits) -> Option<Self> {
-        let burst = Duration::from_secs(limits.burst_s.into()).max(SLACK);
-        let bucket = |rate: std::num::NonZeroU64| Bucket::new(rate.get(), burst);
-        let (operations, bytes) = (limits.iops.map(bucket), limits.bandwidth.map(bucket));
-        (!limits.is_none()).then(|| Self { limits, operations, bytes, copies: Semaphore::new(1) })
+        let burst = Duration::from_secs(limits.burst_s.into()).max(SLACK).as_nanos() as u64;
+        let buckets = [limits.iops, limits.bandwidth]
+            .map(|rate| Some(Bucket { rate: rate?.get(), burst, reserved_until: AtomicU64::new(0) }));
+        (!limits.is_none()).then(|| Self { limits, origin: clock::now(), buckets, hosts: Mutex::default() })
     }
 
     /// Returns the configured limits.
@@ -121,41 +77,109 @@ impl Throttle {
         self.limits
     }
 
-    /// Returns the rate limiters (IOPS and bandwidth) that apply to an operation that transfers `bytes`, each with the
-    /// amount to charge.
-    fn buckets(&self, bytes: u64) -> impl Iterator<Item = (&Bucket, u64)> {
-        let of_bytes = self.bytes.as_ref().filter(|_| bytes > 0);
-        self.operations.iter().map(|bucket| (bucket, 1)).chain(of_bytes.map(|bucket| (bucket, bytes)))
+    /// Opens an account for a connection or a copy of `host`. Drop it when it is idle, because it takes a part of the
+    /// host's turn.
+    pub fn account(self: &Arc<Self>, host: &str) -> Account {
+        let mut hosts = self.hosts.lock();
+        hosts.retain(|name| Arc::strong_count(name) > 1);
+        let at = hosts.iter().position(|name| **name == *host).unwrap_or_else(|| {
+            hosts.push(host.into());
+            hosts.len() - 1
+        });
+        Account { throttle: self.clone(), host: hosts[at].clone(), balances: Default::default() }
+    }
+
+    fn time(&self, now: Instant) -> u64 {
+        now.saturating_duration_since(self.origin).as_nanos() as u64
     }
 }
 
-/// Charges all `throttles` for an operation that transfers `bytes`, and returns its start time. Returns
-/// [`Admission::Full`] and charges nothing if the delay would exceed `delay_max`.
-pub fn admit<'a>(
-    throttles: impl IntoIterator<Item = &'a Throttle>,
-    bytes: u64,
-    now: Instant,
-    delay_max: Duration,
-) -> Admission {
-    static BEGUN: LazyLock<Instant> = LazyLock::new(Instant::now);
-    let clock = now.saturating_duration_since(*BEGUN).as_nanos() as u64;
-    let delay_max_ns = delay_max.as_nanos() as u64;
-    let (mut start, mut paid) = (clock, SmallVec::<[(&Bucket, u64); 4]>::new());
-    for (bucket, amount) in throttles.into_iter().flat_map(|throttle| throttle.buckets(bytes)) {
-        let Some(at) = bucket.charge(amount, clock, delay_max_ns) else {
-            paid.into_iter().for_each(|(bucket, amount)| bucket.refund(amount));
-            return Admission::Full(now + delay_max);
-        };
-        start = start.max(at);
-        paid.push((bucket, amount));
-    }
-    Admission::Begins(now + Duration::from_nanos(start - clock))
+/// An account's quota of one bucket.
+#[derive(Debug, Default)]
+struct Balance {
+    earned: u64,
+    spent: u64,
+    /// The time and the quota of a reservation that is not due yet.
+    reserved: Option<(u64, u64)>,
 }
 
-/// Gives back the QoS quota that was charged for an admitted operation that will not start.
-pub fn refund<'a>(throttles: impl IntoIterator<Item = &'a Throttle>, bytes: u64) {
-    let buckets = throttles.into_iter().flat_map(|throttle| throttle.buckets(bytes));
-    buckets.for_each(|(bucket, amount)| bucket.refund(amount));
+impl Balance {
+    /// Reserves quota until the debt is paid and, unless `price` is zero, some credit is left. Returns the time of the
+    /// next attempt if that is not possible yet.
+    fn refill(&mut self, bucket: &Bucket, price: u64, turn: u64, now: u64) -> Option<u64> {
+        while self.earned < self.spent.saturating_add(price.min(1)) {
+            // A new account takes little more than it needs, so that many quiet hosts do not hoard the quota.
+            let quota = self.spent.max(price).min(turn);
+            let (due, quota) = *self.reserved.get_or_insert_with(|| (bucket.reserve(quota, now), quota));
+            if due > now {
+                return Some(due);
+            }
+            (self.earned, self.reserved) = (self.earned + quota, None);
+        }
+        None
+    }
+}
+
+/// One connection's share of a [`Throttle`]. Dropping it settles its credit or debt.
+#[derive(Debug)]
+pub struct Account {
+    throttle: Arc<Throttle>,
+    host: Arc<str>,
+    balances: [Balance; 2],
+}
+
+impl Account {
+    /// Returns true if the account belongs to `throttle`.
+    pub fn is_of(&self, throttle: &Arc<Throttle>) -> bool {
+        Arc::ptr_eq(&self.throttle, throttle)
+    }
+
+    /// Returns `None` if an operation of `bytes` may start, and otherwise the time to ask again.
+    pub fn delay(&mut self, bytes: u64, now: Instant) -> Option<Instant> {
+        self.refill([Some(1), (bytes > 0).then_some(bytes)], now)
+    }
+
+    /// Charges an operation of `bytes`.
+    pub fn spend(&mut self, bytes: u64) {
+        for ((balance, bucket), amount) in
+            self.balances.iter_mut().zip(&self.throttle.buckets).zip([1, bytes])
+        {
+            balance.spent =
+                balance.spent.saturating_add(bucket.as_ref().map_or(0, |bucket| bucket.price(amount)));
+        }
+    }
+
+    /// Pays for earlier operations. Returns the time of the next payment while a debt remains.
+    pub fn repay(&mut self, now: Instant) -> Option<Instant> {
+        self.refill([Some(0); 2], now)
+    }
+
+    fn refill(&mut self, amounts: [Option<u64>; 2], now: Instant) -> Option<Instant> {
+        let Self { throttle, host, balances } = self;
+        let (turn, now) =
+            ((TURN.as_nanos() as u64).div_ceil(Arc::strong_count(host) as u64 - 1), throttle.time(now));
+        let waits = balances.iter_mut().zip(&throttle.buckets).zip(amounts).filter_map(
+            |((balance, bucket), amount)| {
+                let bucket = bucket.as_ref()?;
+                balance.refill(bucket, bucket.price(amount?), turn, now)
+            },
+        );
+        waits.min().map(|due| throttle.origin + Duration::from_nanos(due))
+    }
+}
+
+impl Drop for Account {
+    fn drop(&mut self) {
+        for (balance, bucket) in self.balances.iter().zip(&self.throttle.buckets) {
+            let Some(bucket) = bucket else { continue };
+            let paid = balance.earned + balance.reserved.map_or(0, |(_, quota)| quota);
+            if paid < balance.spent {
+                bucket.reserve(balance.spent - paid, self.throttle.time(clock::now()));
+            } else {
+                bucket.refund(paid - balance.spent);
+            }
+        }
+    }
 }
 
 /// Returns the bytes that an operation is charged for, or `None` if it is exempt from QoS. Unmapping and zeroing count
@@ -209,134 +233,100 @@ mod tests {
 
     use super::*;
 
-    const MS: u64 = 1_000_000;
-    const S: u64 = 1000 * MS;
+    const MS: Duration = Duration::from_millis(1);
+    const MIB: u64 = 1 << 20;
 
-    #[test]
-    fn commands_are_spaced_at_the_configured_rate() {
-        let bucket = Bucket::new(100, Duration::ZERO);
-        let delays: Vec<_> = (0..4).map(|_| bucket.charge(1, 5 * S, S).unwrap() - 5 * S).collect();
-        assert_eq!(delays, [0, 10 * MS, 20 * MS, 30 * MS]);
-        // Without a burst allowance, idle time earns no credit.
-        let delays: Vec<_> = (0..3).map(|_| bucket.charge(1, 60 * S, S).unwrap() - 60 * S).collect();
-        assert_eq!(delays, [0, 10 * MS, 20 * MS]);
+    fn throttle(iops: u64, bandwidth: u64, burst_s: u32) -> Arc<Throttle> {
+        let limits = Limits { iops: NonZeroU64::new(iops), bandwidth: NonZeroU64::new(bandwidth), burst_s };
+        Arc::new(Throttle::new(limits).unwrap())
+    }
+
+    /// Runs connections that always have a command, each given by its host and command size, with timers that fire
+    /// `late`. Returns the account of each and the number of commands that it has started.
+    fn saturate(
+        throttle: &Arc<Throttle>,
+        loads: &[(&str, u64)],
+        time: Duration,
+        late: Duration,
+    ) -> Vec<(Account, u64)> {
+        let mut connections: Vec<_> = loads.iter().map(|(host, _)| (throttle.account(host), 0)).collect();
+        let mut wakeups = vec![throttle.origin; loads.len()];
+        loop {
+            let (at, &now) = wakeups.iter().enumerate().min_by_key(|(_, time)| **time).unwrap();
+            if now >= throttle.origin + time {
+                return connections;
+            }
+            let ((account, started), bytes) = (&mut connections[at], loads[at].1);
+            if let Some(due) = account.delay(bytes, now) {
+                wakeups[at] = due + late;
+            } else {
+                account.spend(bytes);
+                *started += 1;
+            }
+        }
     }
 
     #[test]
-    fn command_that_would_wait_too_long_is_refused_and_uses_no_quota() {
-        let bucket = Bucket::new(10, Duration::ZERO);
-        assert_eq!((0..100).filter(|_| bucket.charge(1, 0, S).is_some()).count(), 11, "now, and each 100 ms");
-        assert_eq!(bucket.charge(1, 100 * MS, S), Some(1100 * MS));
-        // Refunding the quota of a cancelled command makes room for a command that was just refused.
-        assert_eq!(bucket.charge(1, 100 * MS, S), None);
-        bucket.refund(1);
-        assert_eq!(bucket.charge(1, 100 * MS, S), Some(1100 * MS));
+    fn throughput_matches_the_limit_even_if_timers_fire_20_ms_late() {
+        for (rate, late) in [(10, 0), (100, 1), (1000, 20), (20_000, 20)] {
+            let started =
+                saturate(&throttle(rate, 1000 * MIB, 0), &[("a", 4096)], 10_000 * MS, late * MS)[0].1;
+            assert!(started.abs_diff(10 * rate) <= rate / 10, "{started} at {rate} per second");
+        }
     }
 
     #[test]
-    fn command_larger_than_a_seconds_qos_quota_starts_at_once_and_delays_later_commands() {
-        let bucket = Bucket::new(100, Duration::ZERO);
-        assert_eq!(bucket.charge(250, 0, S), Some(0));
-        assert_eq!(bucket.charge(1, 0, S), None);
-        assert_eq!(bucket.charge(1, 1500 * MS, S), Some(2500 * MS));
+    fn hosts_get_equal_bandwidth_whatever_their_command_sizes_and_connections() {
+        let loads = [("a", 4096), ("b", MIB), ("c", 65536), ("c", 65536), ("c", 65536)];
+        let started = saturate(&throttle(0, 30 * MIB, 0), &loads, 10_000 * MS, MS);
+        for (at, share) in [100, 100, 33, 33, 33].into_iter().enumerate() {
+            let mib = started[at].1 * loads[at].1 / MIB;
+            assert!(mib.abs_diff(share) <= 3, "connection {at}: {mib} MiB");
+        }
+    }
+
+    #[test]
+    fn quiet_host_waits_one_turn_for_each_host_that_sends_the_largest_commands() {
+        let (throttle, time) = (throttle(0, 8 * MIB, 0), 5000 * MS);
+        let _busy = saturate(&throttle, &["a", "b", "c", "d"].map(|host| (host, 8 * MIB)), time, MS);
+        let (mut quiet, now) = (throttle.account("quiet"), throttle.origin + time);
+        let due = quiet.delay(512, now).unwrap();
+        assert!(due <= now + 5 * TURN && quiet.delay(512, due).is_none());
     }
 
     #[test]
     fn idle_time_earns_burst_credit_up_to_the_limit() {
-        let bucket = Bucket::new(100, Duration::from_secs(3));
-        let at_once =
-            |now| (0..).take_while(|_| bucket.charge(1, now, S).unwrap() == now).take(100_000).count();
-        assert_eq!(at_once(10 * S), 301);
-        // One second earns 100 commands, but the delayed command that ended the previous burst has used one of them.
-        assert_eq!(at_once(11 * S), 99);
-        assert_eq!(at_once(100 * S), 301);
+        let throttle = throttle(100, 0, 3);
+        let mut account = throttle.account("a");
+        let at_once = [10_000, 11_000, 100_000].map(|ms| {
+            let now = throttle.origin + ms * MS;
+            std::iter::from_fn(|| account.delay(0, now).is_none().then(|| account.spend(0))).count()
+        });
+        // The last burst also has the turn that was reserved at the end of the one before.
+        assert_eq!(at_once, [301, 100, 302]);
     }
 
     #[test]
-    fn command_refused_by_the_hosts_qos_limit_uses_none_of_the_lus_quota() {
-        let limits = |iops, bandwidth| Limits {
-            iops: NonZeroU64::new(iops),
-            bandwidth: NonZeroU64::new(bandwidth),
-            burst_s: 0,
-        };
-        let (unit, host) = (Throttle::new(limits(0, 1 << 20)), Throttle::new(limits(10, 0)));
-        let both = || unit.iter().chain(&host);
-        let now = Instant::now() + Duration::from_secs(1);
-        let begun =
-            (0..50).filter(|_| matches!(admit(both(), 4096, now, DELAY_MAX), Admission::Begins(_))).count();
-        assert_eq!(begun, 11, "the slack is less than one operation");
-        assert_eq!(admit(both(), 4096, now, DELAY_MAX), Admission::Full(now + DELAY_MAX));
-        // Only the 11 admitted commands used the LU's bandwidth quota. They used less than the 50 ms burst that every
-        // limit allows (`SLACK`), so the next command starts at once.
-        assert_eq!(admit(&unit, 1, now, DELAY_MAX), Admission::Begins(now));
-        assert!(Throttle::new(limits(0, 0)).is_none());
-    }
-
-    /// Returns how many commands of 0.1 ms start in 20 s at queue depth `depth`, if timers fire `late` nanoseconds
-    /// late.
-    fn commands_started_in_20_s(rate: u64, depth: usize, late: u64) -> u64 {
-        let bucket = Bucket::new(rate, SLACK);
-        let (mut free, mut begun) = (vec![S; depth], 0);
-        loop {
-            let next = free.iter_mut().min().unwrap();
-            if *next >= 21 * S {
-                return begun;
-            }
-            *next = match bucket.charge(1, *next, S) {
-                None => *next + S,
-                Some(at) => {
-                    begun += u64::from(at < 21 * S);
-                    let wait = if at > *next { at.next_multiple_of(MS) + late - *next } else { 0 };
-                    *next + wait + MS / 10
-                }
-            };
-        }
-    }
-
-    #[test]
-    fn throughput_matches_the_qos_limit_even_if_timers_fire_20_ms_late() {
-        for (rate, depth) in
-            [(10, 32), (100, 1), (1000, 1), (1000, 32), (5000, 1), (20_000, 32), (100_000, 32)]
-        {
-            for late in [0, MS, 20 * MS] {
-                let (begun, wanted) = (commands_started_in_20_s(rate, depth, late), 20 * rate);
-                assert!(
-                    begun.abs_diff(wanted) <= wanted / 50 + 1,
-                    "{begun} of {wanted}: {depth} deep, {late} ns late"
-                );
-            }
-        }
+    fn closing_a_connection_does_not_cancel_its_debt() {
+        let throttle = throttle(0, 8 * MIB, 0);
+        throttle.account("a").spend(8 * MIB);
+        assert!(throttle.account("a").delay(1, throttle.origin).unwrap() > throttle.origin + 900 * MS);
+        assert_eq!(throttle.hosts.lock().len(), 1);
     }
 
     proptest! {
-        /// For any arrival times and sizes, no interval admits more than the rate and burst allow, except for its last
-        /// command. Commands start in arrival order.
+        /// Apart from the last command of each connection.
         #[test]
         fn rate_and_burst_are_never_exceeded(
-            rate in 10u64..5000,
-            burst_ms in 0u64..3000,
-            commands in proptest::collection::vec((0u64..50 * MS, 1u64..100), 1..300),
+            rate in 8 * MIB..32 * MIB,
+            burst_s in 0u32..3,
+            ms in 1u32..3000,
+            loads in proptest::collection::vec((prop_oneof![Just("a"), Just("b")], 65536..8 * MIB), 1..6),
         ) {
-            let bucket = Bucket::new(rate, Duration::from_millis(burst_ms));
-            let (mut now, mut begun) = (10 * S, Vec::new());
-            for (pause, amount) in commands {
-                now += pause;
-                if let Some(at) = bucket.charge(amount, now, S) {
-                    prop_assert!(at >= now && at - now <= S);
-                    prop_assert!(begun.last().is_none_or(|(last, _)| *last <= at));
-                    begun.push((at, amount));
-                }
-            }
-            for from in 0..begun.len() {
-                let mut sum = 0;
-                for (at, amount) in &begun[from..] {
-                    // Check `sum` before adding this command, because a command's cost delays only the commands after
-                    // it.
-                    let allowed = u128::from(rate) * u128::from(at - begun[from].0 + burst_ms * MS) / SECOND;
-                    prop_assert!(sum <= allowed + 1, "{sum} of {allowed}");
-                    sum += u128::from(*amount);
-                }
-            }
+            let started = saturate(&throttle(0, rate, burst_s), &loads, ms * MS, MS);
+            let bytes: u64 = started.iter().zip(&loads).map(|((_, n), (_, size))| n.saturating_sub(1) * size).sum();
+            let time = (ms + 1000 * burst_s) * MS + SLACK + TURN;
+            prop_assert!(u128::from(bytes) <= u128::from(rate) * time.as_nanos() / SECOND);
         }
     }
 }

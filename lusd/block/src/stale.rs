@@ -9,7 +9,10 @@
 //! | within the stall bound | anybody | start |
 //! | older | no other session | start, with the blocks locked |
 //! | older | other hosts | ask: start once the host has answered a ping |
-//! | older | another session of the same host, or it had another owner | refuse |
+//! | older | another session of the same host | refuse |
+//! | older | unknown sessions, at another owner | have the host send it again |
+//!
+//! Against a change that could have started, but waits at the owner, only the uses of its own blocks count ([`Watch`]).
 //!
 //! Every command records its use before it checks the range locks, and a late change locks its blocks before the final
 //! verdict. So a newer command either appears in the history or waits for the change.
@@ -23,10 +26,13 @@ use std::time::{Duration, Instant};
 use lusd_scsi::{BlockOp, Range};
 
 pub use self::check::Check;
-pub use self::history::{UseHistory, UsedBy, User};
+pub use self::history::{UseHistory, UsedBy, User, Watch};
 
 /// Stands for the blocks of a command that affects the whole LU, or whose blocks are not known yet.
 pub const ALL_BLOCKS: Range = Range { offset: 0, len: u64::MAX };
+
+/// Stands for the blocks of a command that only reports the LU's state. It overlaps nothing but [`ALL_BLOCKS`].
+pub const LU_STATE: Range = Range { offset: u64::MAX - 1, len: 1 };
 
 /// Returns the blocks on which `op` must keep its order with other commands.
 pub fn blocks_of(op: &BlockOp) -> &[Range] {
@@ -78,6 +84,8 @@ pub enum Verdict {
     Ask,
     /// The host itself may have moved on. An answer helps only if it vouches for each command, as in NVMe.
     Refuse,
+    /// Like `Refuse`, because the uses at another owner are unknown.
+    Moved,
 }
 
 /// The facts on which a change is judged.
@@ -94,13 +102,26 @@ pub struct Change {
 impl Change {
     /// Applies the rule at `now`.
     pub fn verdict(&self, history: &UseHistory, now: Instant, stall_bound: Duration) -> Verdict {
+        self.watched_verdict(history, None, now, stall_bound)
+    }
+
+    /// Applies the rule to a change that had the verdict `Start` after its `watch` began.
+    pub fn watched_verdict(
+        &self,
+        history: &UseHistory,
+        watch: Option<&Watch>,
+        now: Instant,
+        stall_bound: Duration,
+    ) -> Verdict {
         if !self.proof.is_late(now, stall_bound) {
             return Verdict::Start;
         }
         let is_silent = is_older(self.answered.max(self.proof.time), stall_bound, now);
-        match history.used_since(&self.user, self.proof.time) {
+        let used_by = history.used_since(&self.user, self.proof.time);
+        match watch.map_or(used_by, |watch| watch.used_by().min(used_by)) {
             UsedBy::Nobody if Check::Alone.is_on() => Verdict::Start,
             UsedBy::OwnHost if Check::OwnHost.is_on() => Verdict::Refuse,
+            UsedBy::OtherOwner => Verdict::Moved,
             UsedBy::OtherHosts if !Check::OtherHosts.is_on() => Verdict::Start,
             _ if is_silent => Verdict::Ask,
             _ => Verdict::Start,

@@ -44,6 +44,11 @@ pub struct TaskStamp {
     pub begun: Instant,
     /// Microseconds that the task spent waiting for Data-Out after it was accepted.
     pub for_data_us: u32,
+    /// False if the task may wait only for the stall bound: its forwarder is older than 0.6, or other LUs need its place
+    /// in the command window.
+    pub may_wait: bool,
+    /// True while the task waits for QoS quota.
+    pub is_throttled: bool,
 }
 
 impl TaskStamp {

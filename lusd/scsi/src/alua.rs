@@ -95,11 +95,6 @@ impl PortGroups {
         self.groups.is_empty()
     }
 
-    /// True if the map assigns the logical unit to this daemon.
-    pub fn are_placed_here(&self) -> bool {
-        self.owner == Some(self.own)
-    }
-
     /// Returns each group's tag and state, given the LU's access state on this daemon.
     pub fn states(&self, access: AccessState) -> impl Iterator<Item = (u16, PortGroupState)> {
         // While this daemon is serving the LU, it is the real owner, even if the map already names the next one.

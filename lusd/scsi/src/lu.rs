@@ -374,11 +374,6 @@ impl LogicalUnit {
         !self.alua.read().groups.is_empty()
     }
 
-    /// Whether the target port groups name this daemon as the owner.
-    pub fn is_placed_here(&self) -> bool {
-        self.alua.read().groups.are_placed_here()
-    }
-
     /// Calls `each` for every target port group, in the order in which they are reported.
     pub fn each_port_group(&self, mut each: impl FnMut(u16, PortGroupState)) {
         let alua = self.alua.read();

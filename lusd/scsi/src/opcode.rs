@@ -5,12 +5,18 @@ const REQUEST_SENSE: u8 = 0x03;
 const READ_6: u8 = 0x08;
 const WRITE_6: u8 = 0x0a;
 const INQUIRY: u8 = 0x12;
+const MODE_SENSE_6: u8 = 0x1a;
 const READ_CAPACITY_10: u8 = 0x25;
 const READ_10: u8 = 0x28;
 const WRITE_10: u8 = 0x2a;
+const SYNCHRONIZE_CACHE_10: u8 = 0x35;
+const MODE_SENSE_10: u8 = 0x5a;
+const PERSISTENT_RESERVE_IN: u8 = 0x5e;
 const EXTENDED_COPY: u8 = 0x83;
 const READ_16: u8 = 0x88;
+const COMPARE_AND_WRITE: u8 = 0x89;
 const WRITE_16: u8 = 0x8a;
+const SYNCHRONIZE_CACHE_16: u8 = 0x91;
 const WRITE_SAME_16: u8 = 0x93;
 const SERVICE_ACTION_IN_16: u8 = 0x9e;
 const REPORT_LUNS: u8 = 0xa0;
@@ -51,16 +57,33 @@ pub fn is_read_or_write(cdb: &[u8]) -> bool {
     matches!(cdb, [READ_6 | READ_10 | READ_12 | READ_16 | WRITE_6 | WRITE_10 | WRITE_12 | WRITE_16, ..])
 }
 
-/// Returns the LBA and the number of blocks of a READ or WRITE (10), (12) or (16).
+/// Returns the LBA and the number of blocks of a READ or WRITE (10), (12) or (16), or a COMPARE AND WRITE.
 pub fn blocks(cdb: &[u8]) -> Option<(u64, u64)> {
     let (lba, count) = match *cdb.first()? {
         READ_10 | WRITE_10 => (2..6, 7..9),
         READ_12 | WRITE_12 => (2..6, 6..10),
         READ_16 | WRITE_16 => (2..10, 10..14),
+        COMPARE_AND_WRITE => (2..10, 13..14),
         _ => return None,
     };
     let number = |bytes: &[u8]| bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
     Some((number(cdb.get(lba)?), number(cdb.get(count)?)))
+}
+
+/// Returns true for a COMPARE AND WRITE of one block, which cluster file systems use for locks and heartbeats.
+pub fn is_lock_update(cdb: &[u8]) -> bool {
+    cdb.first() == Some(&COMPARE_AND_WRITE) && matches!(blocks(cdb), Some((_, 1)))
+}
+
+/// Returns true for SYNCHRONIZE CACHE (10) and (16).
+pub fn is_flush(cdb: &[u8]) -> bool {
+    matches!(cdb, [SYNCHRONIZE_CACHE_10 | SYNCHRONIZE_CACHE_16, ..])
+}
+
+/// Returns true for the commands with which hosts poll the state of a logical unit, and which access no block.
+pub fn reports_state(cdb: &[u8]) -> bool {
+    matches!(cdb, [REQUEST_SENSE | MODE_SENSE_6 | MODE_SENSE_10 | PERSISTENT_RESERVE_IN, ..])
+        || is_read_capacity(cdb)
 }
 
 /// Returns true for READ CAPACITY (10) and (16).

@@ -52,9 +52,14 @@ pub const NOT_WRITER: u8 = 0x10;
 /// was not started. A forwarder before 0.6 passes the BUSY on.
 pub(crate) const UNCONFIRMED: SenseCode = SenseCode { key: SenseKey::AbortedCommand, asc: 0x4b, ascq: 0x06 };
 
-pub(crate) fn is_unconfirmed(answer: &CommandResult) -> bool {
+/// Sense data of a BUSY for a late forwarded change whose LU has had another owner. A unit attention would be taken for a
+/// duplicate, so the forwarder makes one of this.
+pub(crate) const MOVED: SenseCode = SenseCode { key: SenseKey::AbortedCommand, asc: 0x2a, ascq: 0x06 };
+
+/// Returns true if the owner has returned a change for the reason `code`.
+pub(crate) fn is_returned(answer: &CommandResult, code: SenseCode) -> bool {
     answer.status == Status::Busy as u8
-        && SenseData::new(&answer.sense).is_some_and(|sense| sense.has_code(UNCONFIRMED))
+        && SenseData::new(&answer.sense).is_some_and(|sense| sense.has_code(code))
 }
 
 /// Identifies the peer daemon that forwards a host's commands to this daemon.

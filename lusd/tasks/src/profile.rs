@@ -9,8 +9,8 @@ pub(crate) struct Profile {
     pub(crate) reports_aborts: bool,
     /// A unit attention fails a command. Otherwise it becomes an event, and the command is repeated.
     pub(crate) has_unit_attentions: bool,
-    /// The front end holds TASK SET FULL back, for much longer than an owner lookup takes.
-    pub(crate) delays_task_set_full: bool,
+    /// Hosts lower their queue depth for an LU after TASK SET FULL. Otherwise they see an error.
+    pub(crate) has_task_set_full: bool,
     /// The host gives up all commands of a path together and repeats them at once. A ping's answer then vouches for
     /// each command, and changes need the [writer role](crate::writer). Otherwise each command has its own timeout.
     pub(crate) abandons_whole_paths: bool,
@@ -21,7 +21,7 @@ impl Profile {
         can_shrink_window: true,
         reports_aborts: false,
         has_unit_attentions: true,
-        delays_task_set_full: false,
+        has_task_set_full: true,
         abandons_whole_paths: false,
     };
 
@@ -29,7 +29,7 @@ impl Profile {
         can_shrink_window: false,
         reports_aborts: true,
         has_unit_attentions: false,
-        delays_task_set_full: true,
+        has_task_set_full: false,
         abandons_whole_paths: true,
     };
 }

@@ -7,10 +7,10 @@ use lusd_block::reserve;
 use lusd_block::shard::inbox::Outcome;
 use lusd_block::stats::io::Kind;
 use lusd_sam::{Response, TaskTag, Transport};
-use lusd_scsi::{CheckCondition, Lun, Refusal, SenseCode, SenseFormat, SenseKey, Status};
+use lusd_scsi::{CheckCondition, Lun, Refusal, SenseCode, SenseFormat, SenseKey, Status, UnitAttention};
 use tracing::{debug, warn};
 
-use crate::forward::{NOT_WRITER, UNCONFIRMED};
+use crate::forward::{MOVED, NOT_WRITER, UNCONFIRMED};
 
 /// The sense data of every failure other than CHECK CONDITION. VirtualBox ignores the status of reads and writes, and takes
 /// a response without sense data for success. SAM-5 allows sense data with any status.
@@ -54,12 +54,21 @@ pub(crate) fn send_refusal(
     proto.respond(tag, Response { status, sense: &sense, data_in: Bytes::new(), transfer_length });
 }
 
-/// Returns a change to its forwarder, which must get the writer role or an answer from the host.
+/// Returns a change to its forwarder, with the `reason` why it was not started.
 pub(crate) fn send_hold(proto: &mut impl Transport, tag: TaskTag, reason: &Outcome, transfer_length: u64) {
     match reason {
         Outcome::NotWriter => proto.respond(tag, Response { status: NOT_WRITER, ..Response::default() }),
-        _ => send_refusal(proto, tag, Status::Busy as u8, UNCONFIRMED, transfer_length),
+        Outcome::Unconfirmed => send_refusal(proto, tag, Status::Busy as u8, UNCONFIRMED, transfer_length),
+        Outcome::Moved => send_refusal(proto, tag, Status::Busy as u8, MOVED, transfer_length),
+        _ => send_status(proto, tag, Status::Busy, transfer_length),
     }
+}
+
+/// Has the host send a command again that cannot follow its LU to another owner. Even a host that retries no error
+/// repeats a command after a unit attention.
+pub(crate) fn send_moved(proto: &mut impl Transport, tag: TaskTag, unit: &Unit) {
+    let check = CheckCondition::new(UnitAttention::AsymmetricAccessStateChanged.code());
+    check_condition(proto, tag, &check, Some(unit), 0);
 }
 
 /// Ends a task that another I_T nexus aborted: with TASK ABORTED if the TAS bit is set, otherwise without a response
@@ -133,11 +142,11 @@ pub(crate) fn send_outcome(
             return check_condition(proto, tag, &check, Some(unit), reply.transfer_length);
         }
         Outcome::NotWriter => return send_hold(proto, tag, &outcome, reply.transfer_length),
-        Outcome::Unconfirmed | Outcome::BehindLateChange => unreachable!("the task is held"),
+        Outcome::Unconfirmed | Outcome::Moved | Outcome::BehindLateChange => unreachable!("the task is held"),
         Outcome::Conflict => {
             return send_status(proto, tag, Status::ReservationConflict, reply.transfer_length);
         }
-        Outcome::Forwarded(_) | Outcome::ExecuteLocally | Outcome::Cancelled | Outcome::TaskSetFull => {
+        Outcome::Forwarded(_) | Outcome::ExecuteLocally | Outcome::Cancelled => {
             unreachable!("outcome of a forwarded command for a local task")
         }
         Outcome::Reserved(reserved) => return send_reservation_outcome(proto, tag, unit, reply, reserved),

@@ -4,15 +4,16 @@
 //! ```text
 //!   command ─┬─ LU served by another daemon ─► Forwarded ──────────────────────────────────────────────► response
 //!            └─ plan ─┬─ no medium access ─────────────────────────────────────────────────────────────► response
-//!                     └─ WaitDataOut ─► WaitBuffer ─► QoS ─► ordering ─► gate ─► Running ─► outcome ───► response
-//!                                                      └─────────┴─────────┴─► Parked, and retried later
+//!                     └─ QoS ─► WaitDataOut ─► WaitBuffer ─► ordering ─► gate ─► Running ─► outcome ───► response
+//!                                                                └─────────┴─► Parked, or Forwarded if the LU has left
 //! ```
 //!
 //! A command skips the states that it does not need. The gate admits I/O to an LU only while this daemon owns it.
 //!
 //! Each field of [`Tasks`] is a component with private state, in a module of its own. The methods of `Tasks` only
 //! coordinate the components: this file handles events, `local` executes commands, `remote` forwards them, `stale`
-//! holds or refuses late changes, `writer` gets the writer role for NVMe controllers, and `tmf` executes task
+//! holds or refuses late changes, `waiting` supervises delayed commands, `displaced` lets them follow a move,
+//! `writer` gets the writer role for NVMe controllers, and `tmf` executes task
 //! management functions.
 //!
 //! Invariant: each task is ended exactly once, by [`Transport::respond`] or [`Transport::abandon`]. The transport
@@ -20,6 +21,7 @@
 
 mod buffers;
 mod capacity;
+mod displaced;
 mod event;
 mod forwarding;
 mod jobs;
@@ -36,6 +38,7 @@ mod stats;
 mod table;
 mod task;
 mod tmf;
+mod waiting;
 mod window;
 mod writer;
 
@@ -52,6 +55,7 @@ use lusd_sam::Transport;
 use lusd_scsi::{InitiatorPort, TaskManagementFunctions};
 
 use self::buffers::BufferWaits;
+use self::displaced::Originals;
 pub use self::event::{Disconnect, Event};
 use self::forwarding::Forwarding;
 use self::jobs::Jobs;
@@ -64,6 +68,7 @@ use self::stats::Unsent;
 use self::table::TaskTable;
 pub use self::task::{Flow, TaskContext};
 use self::task::{Lost, NoAccess};
+use self::waiting::Watches;
 use crate::controller::Origin;
 use crate::forward::ForwardingPeer;
 use crate::response::reject_unmapped;
@@ -101,6 +106,8 @@ pub struct Tasks {
     jobs: Jobs,
     order: TaskOrder,
     forwarding: Forwarding,
+    originals: Originals,
+    watches: Watches,
     unsent: Unsent,
     nexus: ItNexus,
     /// No waiting change is late before this time, so commands need not look for one to keep their order with.
@@ -148,6 +155,8 @@ impl Tasks {
             jobs: Jobs::default(),
             order: TaskOrder::default(),
             forwarding,
+            originals: Originals::default(),
+            watches: Watches::default(),
             unsent: Unsent::default(),
             nexus,
             first_late: Cell::new(clock::now()),
@@ -239,8 +248,8 @@ impl Tasks {
             self.process_messages(cx);
         }
         self.check_resets(cx);
+        self.supervise_waits(cx);
         self.unpark(cx);
-        self.poll_admissions(cx);
         self.qos.grow_window(&self.luns, &self.table, cx);
         self.charge_waiting(cx);
         self.management.expire_draining_tasks(&mut self.table, cx);
@@ -314,6 +323,8 @@ impl Tasks {
             && self.order.is_idle()
             && self.buffers.command().is_none()
             && !self.qos.is_window_reduced()
+            && self.qos.is_idle()
+            && self.watches.is_empty()
     }
 
     /// Returns true if the session allows other connections, which may wait for commands on this one.

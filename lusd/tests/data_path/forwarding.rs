@@ -417,21 +417,24 @@ fn forwarder_cut_off_from_the_owner_reports_standby_before_the_lookup_timeout() 
 }
 
 #[test]
-fn forwarder_returns_task_set_full_when_too_many_commands_wait_for_an_owner() {
-    let cluster = Cluster::start(&limits());
+fn commands_that_wait_long_for_an_owner_leave_a_quarter_of_the_window_to_other_disks() {
+    let mut cluster = Cluster::start(&crate::waiting::real_limits());
+    cluster.add_disk(0);
     let mut host = cluster.gateways[1].session();
+    host.run(&Command::read(0, 8).on(1)).good();
     let stopped = cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby));
-    // The first command makes the forwarder notice that the disk has no owner.
-    let first = host.submit(&Command::read(0, 8));
-    host.assert_stays_quiet();
-    for _ in 0..100 {
-        host.submit(&Command::read(0, 8));
-        host.ping();
+    let (begun, tags) = (clock::now(), [(); 100].map(|()| host.submit(&Command::read(0, 8))));
+    for tag in &tags[96..] {
+        assert_eq!(host.answer(*tag).status, 0x08, "BUSY");
     }
-    let (_, answer) = host.any_answer();
-    assert_eq!(answer.status, 0x28, "TASK SET FULL");
+    assert_eq!(clock::since(begun).as_secs(), 3);
+    clock::pass(clock::STEP);
+    assert_eq!(host.run(&Command::read(0, 8)).status, 0x28, "TASK SET FULL");
+    host.run(&Command::read(0, 8).on(1)).good();
     cluster.units[0].serve(cluster.next_epoch(), stopped.unwrap());
-    host.answer(first);
+    for tag in &tags[..96] {
+        host.answer(*tag).good();
+    }
 }
 
 #[test]
@@ -555,12 +558,12 @@ fn losing_the_link_to_the_owner_during_a_forwarded_write_resets_the_hosts_sessio
 }
 
 #[test]
-fn late_forwarded_write_from_before_the_takeover_gets_busy() {
+fn late_forwarded_write_from_before_the_takeover_gets_a_unit_attention() {
     let cluster = Cluster::start(&Limits { stall_bound: Duration::from_secs(3), ..limits() });
     let mut host = cluster.gateways[1].session();
     host.run(&write(0, 1)).good();
     cluster.network.late_ms.store(4000, SeqCst);
-    assert_eq!(host.run(&write(0, 2)).status, 0x08, "BUSY");
+    assert_eq!(host.fails(&write(0, 2)), (6, 0x2a, 6));
     cluster.network.late_ms.store(0, SeqCst);
     assert!(host.run(&Command::read(0, 8)).good().data == pattern(1, 4096));
     host.run(&write(0, 2)).good();
@@ -651,12 +654,8 @@ fn forwarded_writes_get_busy_while_hung_writes_hold_their_connections_buffer_mem
         host.submit(&Command::write(i * 1024, &pattern(1, LARGE)));
     }
     for _ in 0..5 {
-        assert_eq!(host.any_answer().1.status, 0x08, "BUSY");
-        assert!(
-            (Duration::from_millis(2500)..PEER_RELEASE_TIMEOUT).contains(&clock::since(begun)),
-            "{:?}",
-            clock::since(begun)
-        );
+        assert_eq!(clock::coarsely(|| host.any_answer()).1.status, 0x08, "BUSY");
+        assert!((24..26).contains(&clock::since(begun).as_secs()), "{:?}", clock::since(begun));
     }
     // ABORT TASK succeeds for a read or write that is waiting for buffer memory at the forwarder.
     for command in [Command::read(0, 256), Command::write(0, &pattern(1, LARGE))] {
@@ -680,10 +679,11 @@ fn forwarding_delay_counts_towards_a_writes_stall_bound() {
     let mut host = cluster.gateways[1].session();
     host.run(&write(0, 1)).good();
     let barrier = cluster.gateways[0].runtime.block_on(cluster.units[0].gate.barrier()).unwrap();
-    cluster.network.late_ms.store(2000, SeqCst);
+    cluster.network.late_ms.store(2950, SeqCst);
     let begun = clock::now();
-    assert_eq!(host.run(&write(0, 2)).status, 0x08, "BUSY");
-    assert!(clock::since(begun) < Duration::from_millis(2500), "{:?}", clock::since(begun));
+    // The write soon is late, and dates from before the takeover.
+    assert_eq!(host.fails(&write(0, 2)), (6, 0x2a, 6));
+    assert!(clock::since(begun) < Duration::from_secs(1), "{:?}", clock::since(begun));
     drop(barrier);
 }
 
@@ -750,19 +750,19 @@ fn commands_wait_while_the_owner_reopens_the_lu() {
 
     let stopped = cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby));
     owner.answer_r2t(&r2t);
-    assert_eq!(owner.answer(late).status, 0x08, "BUSY, because the write had not started");
     owner.answers_r2t = true;
     let waiting =
         hosts.each_mut().map(|host| [host.submit(&Command::read(0, 8)), host.submit(&write(16, 3))]);
     hosts.iter_mut().for_each(Initiator::assert_stays_quiet);
 
     cluster.units[0].serve(cluster.next_epoch(), stopped.unwrap());
+    hosts[0].answer(late).good();
     for (host, tags) in hosts.iter_mut().zip(waiting) {
         for tag in tags {
             host.answer(tag).good();
         }
         assert!(host.run(&Command::read(0, 8)).good().data == pattern(1, 4096));
-        assert!(host.run(&Command::read(8, 8)).good().data == [0; 4096], "the refused write has no effect");
+        assert!(host.run(&Command::read(8, 8)).good().data == pattern(2, 4096));
         assert!(host.run(&Command::read(16, 8)).good().data == pattern(3, 4096));
     }
 }

@@ -80,15 +80,15 @@ fn command_window_reopens_when_memory_is_freed() {
 /// second.
 #[test]
 fn command_window_shrinks_under_a_qos_limit_and_grows_back_while_the_host_is_idle() {
-    let (gateway, unit) = Gateway::with_ram(limits(), 1);
-    unit.set_limits(iops(50));
+    let (gateway, unit) = Gateway::with_ram(Limits { stall_bound: STALL_BOUND / 3, ..limits() }, 1);
+    unit.set_limits(iops(10));
     let mut host = gateway.session();
     let read = Command::read(0, 8);
     let first = host.cmd_sn;
     while host.cmd_sn <= host.max_cmd_sn() {
         host.submit(&read);
     }
-    (first..host.cmd_sn).for_each(|_| drop(host.any_answer()));
+    clock::coarsely(|| (first..host.cmd_sn).for_each(|_| drop(host.any_answer())));
     host.run(&read).good();
     assert!(host.max_cmd_sn() < host.cmd_sn + 100, "the window has shrunk");
     pass(Duration::from_secs(10));

@@ -40,3 +40,4 @@ mod stale;
 mod stats;
 mod throttle;
 mod views;
+mod waiting;

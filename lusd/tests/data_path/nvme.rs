@@ -11,6 +11,7 @@ mod malformed;
 mod other_hosts;
 mod reservations;
 mod stale;
+mod waiting;
 
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;

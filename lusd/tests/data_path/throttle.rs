@@ -16,16 +16,16 @@ use crate::copy::copy;
 use crate::forwarding::Cluster;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits, lun};
 use crate::initiator::{Command, Initiator, pattern, tmf};
+use crate::waiting::real_limits;
 
 const TASK_SET_FULL: u8 = 0x28;
-/// The longest time that the throttle delays a command.
-const HELD_MAX: Duration = Duration::from_secs(1);
+const SECOND: Duration = Duration::from_secs(1);
 
 pub(crate) fn iops(iops: u64) -> Limits {
     Limits { iops: NonZeroU64::new(iops), ..Limits::default() }
 }
 
-fn bandwidth(bytes: u64) -> Limits {
+pub(crate) fn bandwidth(bytes: u64) -> Limits {
     Limits { bandwidth: NonZeroU64::new(bytes), ..Limits::default() }
 }
 
@@ -152,31 +152,30 @@ fn extended_copies_and_another_hosts_reads_do_not_starve_each_other_on_a_throttl
     // A copy must also complete while another host's reads saturate the disk's IOPS limit.
     unit.set_limits(iops(50));
     std::thread::scope(|scope| {
-        clock::spawn_scoped(scope, || flood(&mut other));
-        pass(HELD_MAX);
+        clock::spawn_scoped(scope, || flood(&mut other, 3 * SECOND));
+        pass(SECOND);
         let begun = clock::now();
         host.run(&copy(&[&unit], &[(2048, 0, 2048)])).good();
-        assert!(clock::since(begun) < 5 * HELD_MAX, "{:?}", clock::since(begun));
+        assert!(clock::since(begun) < 5 * SECOND, "{:?}", clock::since(begun));
     });
 }
 
 #[test]
-fn reads_that_the_iops_limit_would_delay_over_one_second_get_task_set_full() {
-    let (gateway, unit) = Gateway::with_ram(limits(), 1);
-    unit.set_limits(iops(10));
+fn reads_that_the_iops_limit_would_delay_for_24_seconds_get_task_set_full() {
+    let (gateway, unit) = Gateway::with_ram(real_limits(), 1);
+    unit.set_limits(iops(1));
     let mut host = gateway.session();
     let begun = clock::now();
-    let tags: Vec<u32> = (0..20).map(|_| host.submit(&Command::read(0, 8))).collect();
+    let tags: Vec<u32> = (0..30).map(|_| host.submit(&Command::read(0, 8))).collect();
     // TEST UNIT READY and SYNCHRONIZE CACHE transfer no data, so the QoS limit does not delay them.
     host.run(&Command::test_unit_ready()).good();
     host.run(&Command::new(&[0x35])).good();
     let held = clock::since(begun);
     let answers: Vec<u8> = tags.iter().map(|tag| host.answer(*tag).status).collect();
     let good = answers.iter().take_while(|status| **status == 0).count();
-    assert!(good >= 11, "{answers:?}");
+    assert!((24..=26).contains(&good), "{answers:?}");
     assert!(answers[good..].iter().all(|status| *status == TASK_SET_FULL), "{answers:?}");
-    assert!(good < 20 || clock::since(begun) > Duration::from_secs(2), "{answers:?}");
-    assert!(held < HELD_MAX && clock::since(begun) > HELD_MAX - Duration::from_millis(60));
+    assert!(held < SECOND && clock::since(begun) < 25 * SECOND);
 }
 
 #[test]
@@ -185,22 +184,26 @@ fn head_of_queue_task_bypasses_the_throttle() {
     let mut host = gateway.session();
     unit.set_limits(bandwidth(100 << 10));
     host.run(&Command::read(0, 2048)).good();
+    host.submit(&Command::read(0, 8));
     host.run(&Command::read(0, 8).head_of_queue()).good();
-    assert_eq!(host.run(&Command::read(0, 8)).status, TASK_SET_FULL);
+    host.assert_quiet();
 }
 
 #[test]
-fn throttled_write_frees_its_buffer_before_its_delayed_task_set_full_response() {
+fn throttled_commands_hold_no_buffer_and_start_when_the_limit_is_removed() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     unit.set_limits(bandwidth(100 << 10));
     host.run(&Command::read(0, 2048)).good();
     let begun = clock::now();
-    let write = host.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
+    let tags = [Command::write(0, &pattern(1, 1 << 20)), Command::read(0, 2048)].map(|it| host.submit(&it));
     host.assert_quiet();
     gateway.wait_memory_freed();
-    assert!(clock::since(begun) < HELD_MAX);
-    assert_eq!(host.answer(write).status, TASK_SET_FULL);
+    unit.set_limits(Limits::default());
+    for tag in tags {
+        host.answer(tag).good();
+    }
+    assert!(clock::since(begun) < SECOND);
 }
 
 #[test]
@@ -241,7 +244,7 @@ fn throttled_write_fails_if_its_lun_is_unmapped() {
 }
 
 #[test]
-fn throttled_commands_use_at_most_half_of_the_command_window() {
+fn throttled_commands_leave_a_quarter_of_the_command_window_to_other_disks() {
     let gateway = Gateway::start(limits(), 1);
     let (limited, free) = (gateway.ram(), gateway.ram());
     gateway.publish_luns(&[(0, &limited), (1, &free)]);
@@ -253,55 +256,52 @@ fn throttled_commands_use_at_most_half_of_the_command_window() {
     for _ in 0..100 {
         host.submit(&Command::read(0, 8));
     }
-    for _ in 0..36 {
+    for _ in 0..4 {
         assert_eq!(host.any_answer().1.status, TASK_SET_FULL);
     }
     host.assert_quiet();
     host.run(&Command::write(0, &pattern(1, 1 << 20)).on(1)).good();
     assert!(
-        clock::since(begun) < HELD_MAX,
+        clock::since(begun) < SECOND,
         "the unlimited write must finish while the reads are still throttled"
     );
-    for _ in 0..64 {
-        assert_eq!(host.any_answer().1.status, TASK_SET_FULL);
+    limited.set_limits(Limits::default());
+    for _ in 0..96 {
+        host.any_answer().1.good();
     }
-    assert!(clock::since(begun) >= HELD_MAX);
 }
 
-/// Keeps the command window full of reads for 6 s. Returns how many reads got GOOD and how many got TASK SET FULL in
-/// the last 4 s.
-fn flood(host: &mut Initiator) -> (u32, u32) {
-    let (begun, mut good, mut full, mut in_flight) = (clock::now(), 0, 0, 0);
-    while clock::since(begun) < Duration::from_secs(6) {
+/// Keeps the command window full of reads for `time`. Returns how many got TASK SET FULL, and the depth at the end.
+fn flood(host: &mut Initiator, time: Duration) -> (u32, u32) {
+    let (begun, mut full, mut in_flight) = (clock::now(), 0, 0);
+    while clock::since(begun) < time {
         while host.cmd_sn <= host.max_cmd_sn() {
             host.submit(&Command::read(0, 8));
             in_flight += 1;
         }
         let status = host.any_answer().1.status;
         in_flight -= 1;
-        if clock::since(begun) > Duration::from_secs(2) {
-            *(if status == TASK_SET_FULL { &mut full } else { &mut good }) += 1;
-        }
+        full += u32::from(status == TASK_SET_FULL);
     }
     (0..in_flight).for_each(|_| drop(host.any_answer()));
-    (good, full)
+    (full, in_flight)
 }
 
 #[test]
-fn command_window_shrinks_while_a_hosts_only_disk_is_throttled_and_then_recovers() {
-    let cluster = Cluster::start(&limits());
+fn command_window_shrinks_when_a_throttled_command_expires_and_then_recovers() {
+    let cluster = Cluster::start(&real_limits());
     // Set the disk's IOPS limit on every daemon, as the map would in a real cluster.
-    cluster.units.iter().for_each(|unit| unit.set_limits(iops(50)));
+    cluster.units.iter().for_each(|unit| unit.set_limits(iops(4)));
     for at in [0, 1] {
         let mut host = cluster.gateways[at].session();
         host.clear_attentions(0);
-        let (good, full) = flood(&mut host);
-        assert!((150..250).contains(&good) && full < good / 3, "at {at}: {good} good, {full} TASK SET FULL");
+        let (full, depth) = clock::coarsely(|| flood(&mut host, 26 * SECOND));
+        assert!(full > 0 && depth < 100, "at {at}: {full} TASK SET FULL, then {depth} commands");
         // The window returns to its full size when no command is throttled.
         let begun = clock::now();
         while host.max_cmd_sn() < host.cmd_sn + 120 {
             assert!(clock::since(begun) < Duration::from_secs(10), "at {at}: the window stays small");
-            pass(HELD_MAX / 10);
+            pass(SECOND / 2);
             host.run(&Command::read(0, 8)).good();
         }
     }
@@ -339,7 +339,7 @@ pub(crate) fn reads_during_flood(host: &mut Initiator) -> u32 {
     let mut answered = 0;
     let mut waiting: VecDeque<u16> = [0; 128].into_iter().chain([1]).collect();
     let (begun, mut sent, mut done) = (clock::now(), HashMap::new(), 0);
-    while clock::since(begun) < 4 * HELD_MAX {
+    while clock::since(begun) < 4 * SECOND {
         while host.cmd_sn <= host.max_cmd_sn()
             && let Some(lun) = waiting.pop_front()
         {
@@ -352,9 +352,8 @@ pub(crate) fn reads_during_flood(host: &mut Initiator) -> u32 {
         if answered % ANSWERS_PER_STEP == 0 {
             pass(clock::STEP);
         }
-        // Count successful reads of LUN 1 only in the steady state, after 2 s. The throttle takes a second to start
-        // refusing the excess reads of LUN 0.
-        done += u32::from(lun == 1 && answer.status == 0 && clock::since(begun) > 2 * HELD_MAX);
+        // Count successful reads of LUN 1 only in the steady state, after 2 s.
+        done += u32::from(lun == 1 && answer.status == 0 && clock::since(begun) > 2 * SECOND);
     }
     done
 }
@@ -398,7 +397,7 @@ fn qos_limits_apply_to_forwarded_commands() {
         clock::spawn_scoped(scope, || run(&mut direct, &Command::read(0, 8), 8, 80));
     });
     assert_rate(clock::since(begun), 80, 1, 100);
-    // The forwarder throttles two reads. The host aborts the first, and the second gets TASK SET FULL.
+    // The forwarder throttles two reads. The host aborts the first, and the second waits for its turn.
     let view = host_limited(&[(0, &cluster.units[1])], bandwidth(100 << 10));
     cluster.gateways[1].publish_as(2, [(TARGET.to_owned(), view)].into());
     host.run(&Command::read(0, 2048)).good();
@@ -407,6 +406,7 @@ fn qos_limits_apply_to_forwarded_commands() {
     host.assert_quiet();
     cluster.gateways[1].wait_memory_freed();
     assert_eq!(host.abort(0, aborted), 0);
-    assert!(clock::since(begun) < HELD_MAX);
-    assert_eq!(host.answer(held).status, TASK_SET_FULL);
+    assert!(clock::since(begun) < SECOND);
+    host.answer(held).good();
+    assert!(clock::since(begun) > 9 * SECOND);
 }

@@ -62,7 +62,7 @@ impl Daemon {
             arrived: sent_at.into_std(),
             proof: Proof::acknowledged(sent_at.into_std()),
             timeout: STALL_BOUND,
-            admission: None,
+            ordered_until: None,
             cancel: cancel.clone(),
         }));
         session.forwarding.fetch_add(1, SeqCst);

@@ -103,8 +103,8 @@ const LIMIT_EXAMPLES: &str = "Examples:\
  \n    lus lu limit rbd/web1 --off\
  \n    lus lu limit rbd/web1                   show the current limits\
  \n\nThe limits take effect immediately and apply to all hosts and paths combined. Discard and write-zeroes \
- commands count toward IOPS but not toward bandwidth. A SCSI command that would be delayed for more than a \
- second gets the status TASK SET FULL, and the host retries it. To limit a single host, use `lus host limit`.";
+ commands count toward IOPS but not toward bandwidth. Busy hosts get equal shares. A command \
+ waits for up to 24 seconds, and is then refused so that the host retries it. To limit a single host, use `lus host limit`.";
 
 const RM_EXAMPLES: &str = "Examples:\
  \n    lus lu rm rbd/web1 --keep-image\

@@ -32,9 +32,9 @@ pub enum Outcome {
     /// The command changed nothing and has waited so long that the initiator may have timed it out. The initiator gets
     /// BUSY.
     Late,
-    /// The command was not started, because the host's QoS limit would delay it too long. The initiator gets TASK SET
-    /// FULL.
-    TaskSetFull,
+    /// The command was not started, because it is late and its LU has had another owner. The initiator gets a unit
+    /// attention, and sends it again.
+    Moved,
     /// The command failed with CHECK CONDITION.
     Check(CheckCondition),
     /// The command succeeded and returns data whose length was not known in advance.

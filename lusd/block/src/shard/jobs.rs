@@ -61,7 +61,11 @@ impl Shard {
         tag: TaskTag,
     ) -> Started {
         let work = Work { op: request.work.op.clone(), data: std::mem::take(&mut request.work.data) };
-        let (charge, entry) = (request.charge.take(), request.entry);
+        let (charge, mut entry) = (request.charge.take(), request.entry);
+        if entry.may_wait {
+            // The blocks are locked from here on, so the time that the command has waited no longer matters.
+            entry.arrived = lusd_common::clock::now();
+        }
         let shard = self.me.upgrade().expect("the shard outlives its callers");
         let (unit, inbox, stop) = (unit.clone(), inbox.clone(), Rc::new(Cell::new(false)));
         let stopped = stop.clone();

@@ -457,6 +457,8 @@ mod tests {
             arrived: now,
             begun: now,
             for_data_us: 0,
+            may_wait: true,
+            is_throttled: false,
             proof: crate::stale::Proof::acknowledged(now),
         };
         let work = Work { op, data: Bytes::from_static(&[7; 512]) };

@@ -34,6 +34,8 @@ checks! {
     OwnHost,
     /// The uses before a change of owner are unknown.
     NewOwner,
+    /// A use of the blocks of a waiting change counts against it.
+    Watch,
     /// A read is a use.
     Reads,
     /// A late change locks its blocks.

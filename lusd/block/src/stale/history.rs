@@ -2,11 +2,12 @@
 //! the others.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
 use lusd_common::clock;
+use lusd_scsi::Range;
 use parking_lot::Mutex;
 
 use super::Check;
@@ -25,12 +26,16 @@ pub enum UsedBy {
     OtherHosts,
     /// Another session of the same host, or the history does not reach back far enough to tell.
     OwnHost,
+    /// Any session, before this daemon began to serve the LU.
+    OtherOwner,
 }
 
 /// The sessions that have used one LU on this daemon.
 pub struct UseHistory {
     origin: Instant,
     state: Mutex<State>,
+    /// True while `state` has watches.
+    is_watched: AtomicBool,
 }
 
 /// All times are results of [`timestamp`], or 0 for never.
@@ -39,7 +44,29 @@ struct State {
     /// The entries may lack uses up to this time.
     unknown_until: u64,
     last_snapshot: u64,
+    served_since: u64,
     entries: Vec<Arc<Entry>>,
+    watches: Vec<Arc<Watch>>,
+}
+
+/// Collects the uses of the blocks of a waiting change. If there is none, executing the change later has the same result
+/// as if it had started when the watch began.
+#[derive(Debug)]
+pub struct Watch {
+    user: User,
+    blocks: Box<[Range]>,
+    used_by: Mutex<UsedBy>,
+}
+
+impl Watch {
+    pub(super) fn used_by(&self) -> UsedBy {
+        *self.used_by.lock()
+    }
+
+    fn record(&self, by: UsedBy) {
+        let mut used_by = self.used_by.lock();
+        *used_by = by.max(*used_by);
+    }
 }
 
 #[derive(Debug)]
@@ -48,6 +75,19 @@ struct Entry {
     session: u128,
     origin: Instant,
     last_use: AtomicU64,
+}
+
+impl Entry {
+    /// Returns how a use by this entry counts against `own`.
+    fn relation(&self, own: &Self) -> UsedBy {
+        if self.session == own.session {
+            UsedBy::Nobody
+        } else if self.host == own.host {
+            UsedBy::OwnHost
+        } else {
+            UsedBy::OtherHosts
+        }
+    }
 }
 
 /// Returns the microseconds from `origin` to `time`, plus one.
@@ -60,6 +100,10 @@ fn timestamp(origin: Instant, time: Instant) -> u64 {
 pub struct User(Arc<Entry>);
 
 impl User {
+    pub(crate) fn host(&self) -> &str {
+        &self.0.host
+    }
+
     /// Records a use, before the command enters the gate. Further uses need no record until the returned time.
     pub fn record(&self, now: Instant) -> Instant {
         let until = now + USE_DURATION;
@@ -70,7 +114,7 @@ impl User {
 
 impl Default for UseHistory {
     fn default() -> Self {
-        Self { origin: clock::now(), state: Mutex::default() }
+        Self { origin: clock::now(), state: Mutex::default(), is_watched: false.into() }
     }
 }
 
@@ -78,13 +122,47 @@ impl UseHistory {
     /// Records that this daemon starts to serve the LU. The uses at the previous owner are unknown.
     pub(crate) fn restart(&self, now: Instant) {
         if Check::NewOwner.is_on() {
-            self.state.lock().unknown_until = timestamp(self.origin, now);
+            let mut state = self.state.lock();
+            state.served_since = timestamp(self.origin, now);
+            state.watches.iter().for_each(|watch| watch.record(UsedBy::OtherOwner));
         }
     }
 
     /// Records a snapshot, which reads the whole LU.
     pub fn record_snapshot(&self, now: Instant) {
-        self.state.lock().last_snapshot = timestamp(self.origin, now);
+        let mut state = self.state.lock();
+        state.last_snapshot = timestamp(self.origin, now);
+        state.watches.iter().for_each(|watch| watch.record(UsedBy::OtherHosts));
+    }
+
+    /// Starts to collect the uses of `blocks` by other sessions than that of `user`, until the result is dropped.
+    pub fn watch(&self, user: &User, blocks: &[Range]) -> Arc<Watch> {
+        let watch =
+            Arc::new(Watch { user: user.clone(), blocks: blocks.into(), used_by: UsedBy::Nobody.into() });
+        let mut state = self.state.lock();
+        state.watches.retain(|watch| Arc::strong_count(watch) > 1);
+        state.watches.push(watch.clone());
+        self.is_watched.store(true, SeqCst);
+        watch
+    }
+
+    /// Returns true if uses must be passed to [`UseHistory::touch`].
+    #[inline]
+    pub fn is_watched(&self) -> bool {
+        self.is_watched.load(SeqCst)
+    }
+
+    /// Records a use of `blocks` in their watches, before the command enters the gate.
+    #[cold]
+    pub fn touch(&self, user: &User, blocks: &[Range]) {
+        let mut state = self.state.lock();
+        state.watches.retain(|watch| Arc::strong_count(watch) > 1);
+        self.is_watched.store(!state.watches.is_empty(), SeqCst);
+        for watch in state.watches.iter().filter(|_| Check::Watch.is_on()) {
+            if watch.blocks.iter().any(|watched| blocks.iter().any(|used| used.overlaps(watched))) {
+                watch.record(user.0.relation(&watch.user.0));
+            }
+        }
     }
 
     /// Adds an entry for a connection of `host`. Entries with the same `session` do not count against each other.
@@ -106,14 +184,14 @@ impl UseHistory {
     /// Returns who, apart from the session of `user`, may have used the LU at or after `time`.
     pub fn used_since(&self, User(own): &User, time: Instant) -> UsedBy {
         let (state, since) = (self.state.lock(), timestamp(self.origin, time));
-        let others = state
+        state
             .entries
             .iter()
-            .filter(|entry| entry.session != own.session && entry.last_use.load(SeqCst) >= since);
-        others
-            .map(|entry| if entry.host == own.host { UsedBy::OwnHost } else { UsedBy::OtherHosts })
+            .filter(|entry| entry.last_use.load(SeqCst) >= since)
+            .map(|entry| entry.relation(own))
             .chain((state.last_snapshot >= since).then_some(UsedBy::OtherHosts))
             .chain((state.unknown_until >= since).then_some(UsedBy::OwnHost))
+            .chain((state.served_since >= since).then_some(UsedBy::OtherOwner))
             .max()
             .unwrap_or(UsedBy::Nobody)
     }
@@ -131,7 +209,7 @@ mod tests {
         history.restart(at(1));
         assert_eq!(
             [1, 2].map(|since| history.used_since(&own, at(since))),
-            [UsedBy::OwnHost, UsedBy::Nobody]
+            [UsedBy::OtherOwner, UsedBy::Nobody]
         );
         history.user("a", 2).record(at(3));
         history.user("b", 3).record(at(4));

@@ -6,7 +6,7 @@ use lus_map::liveness::connectivity::HEARTBEAT_INTERVAL as PEER_HEARTBEAT_INTERV
 
 /// The shortest time after which a supported host gives up a command without an abort.
 pub const INITIATOR_TIMEOUT_MIN: Duration = Duration::from_secs(5);
-/// The age of its proof from which a change is late. Also the longest time that a blocked command waits.
+/// The age of its proof from which a change is late.
 pub const STALL_BOUND: Duration = Duration::from_secs(3);
 /// The age of its proof from which an operation in flight locks its blocks.
 pub const RANGE_LOCK_AFTER: Duration = Duration::from_secs(1);
@@ -25,6 +25,11 @@ pub const PING_INTERVAL: Duration = Duration::from_secs(1);
 pub const IDLE_PING_DELAY: Duration = Duration::from_secs(1);
 /// The time allowed for a shard to record a use after it has read the clock.
 pub const RECORD_DELAY: Duration = Duration::from_millis(300);
+
+/// How long a command may wait in the daemon: 24 s, shortly before the 30 s after which Linux and FreeBSD time it out.
+pub const fn wait_max(stall_bound: Duration) -> Duration {
+    Duration::from_millis(ms(stall_bound) * 8)
+}
 
 /// The age up to which a proof still lasts for one more step, such as forwarding or the queue of reservation changes.
 pub const fn usable_age(stall_bound: Duration) -> Duration {

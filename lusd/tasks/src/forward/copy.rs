@@ -124,7 +124,7 @@ impl RemoteLu {
             proof: Proof::acknowledged(self.abort.acknowledged()),
             arrived: self.abort.acknowledged(),
             timeout: self.lookup_timeout,
-            admission: None,
+            ordered_until: None,
             cancel: step.cancel.clone(),
         };
         let mut in_flight = pin!(self.forwarder.clone().forward(forwarded));
@@ -145,7 +145,7 @@ impl RemoteLu {
             Outcome::ExecuteLocally | Outcome::Late => return Ok(ControlFlow::Break(StepOutcome::NotServed)),
             Outcome::Cancelled => return Err(Failure::Aborted),
             Outcome::Revoked => return Err(Failure::Revoked),
-            outcome => unreachable!("unexpected outcome {outcome:?} for a command without QoS admission"),
+            outcome => unreachable!("unexpected outcome {outcome:?} for a step of a copy"),
         };
         if is_reset_attention(&answer.sense) {
             // A reset's unit attention reaches only one command, so record the reset for all EXTENDED COPY commands

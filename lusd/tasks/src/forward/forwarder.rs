@@ -16,7 +16,6 @@ use bytes::Bytes;
 use lus_map::{InstanceKey, LuId};
 use lusd_block::cancel::{CancelToken, FinishGuard};
 use lusd_block::lu::Unit;
-use lusd_block::qos::Admission;
 use lusd_block::shard::inbox::Outcome;
 use lusd_block::stale::limits::{PEER_RELEASE_TIMEOUT, STALL_BOUND, usable_age};
 use lusd_block::stale::{Proof, is_older};
@@ -30,7 +29,7 @@ use uuid::Uuid;
 use super::role::RoleAttempts;
 use super::{
     CopyRequester, ForwardHeader, NOT_HERE, NOT_WRITER, OpenPeerSession, PeerLogin, PeerSession, Reply,
-    SharedRouter, is_copy_isid, is_unconfirmed,
+    SharedRouter, UNCONFIRMED, is_copy_isid, is_returned,
 };
 use crate::controller::Controller;
 
@@ -72,8 +71,8 @@ pub struct ForwardedCommand {
     pub arrived: Instant,
     /// How long after `arrived` the command may wait for an owner to be found.
     pub timeout: Duration,
-    /// The decision under the host's QoS limits, if it has any. The command is held until the time given in it.
-    pub admission: Option<Admission>,
+    /// For an iSCSI change, the time from which later commands on its blocks no longer wait for it. It is not sent after that.
+    pub ordered_until: Option<Instant>,
     /// Token that cancels the command.
     pub cancel: Rc<CancelToken>,
 }
@@ -278,40 +277,26 @@ impl Forwarder {
 
     /// Forwards a command to the LU's owner and returns its outcome.
     pub async fn forward(self: Rc<Self>, forwarded: ForwardedCommand) -> Outcome {
-        let ForwardedCommand { unit, command, is_repeatable, proof, arrived, timeout, admission, cancel } =
+        let ForwardedCommand { unit, command, is_repeatable, proof, arrived, timeout, ordered_until, cancel } =
             forwarded;
         let _finish = FinishGuard(cancel.clone());
-        if let Some(admission) = admission {
-            tokio::select! {
-                biased;
-                () = cancel.wait_cancelled() => return Outcome::Cancelled,
-                () = tokio::time::sleep_until(admission.at().into()) => {}
-            }
-            if let Admission::Full(_) = admission {
-                return Outcome::TaskSetFull;
-            }
-        }
         let until = tokio::time::Instant::from_std(arrived + timeout);
-        // An owner before 0.6 would not let a read with an old proof wait at its gate.
-        let proof = if is_repeatable { Proof::acknowledged(arrived) } else { proof };
         if let Some(controller) = self.controller.get().filter(|_| !is_repeatable) {
-            return Box::pin(self.forward_as_writer(controller, &unit, command, until, &cancel))
+            return Box::pin(self.forward_as_writer(controller, &unit, command, arrived, until, &cancel))
                 .await
                 .unwrap_or_else(|outcome| outcome);
         }
         loop {
-            // Check the deadline on each pass: a peer that keeps accepting probes but rejecting the command must not
-            // delay the command forever.
-            if tokio::time::Instant::now() >= until {
-                return Outcome::Late;
-            }
-            let found = tokio::select! {
-                biased;
-                () = cancel.wait_cancelled() => return Outcome::Cancelled,
-                found = self.owner_of(&unit, command.lun) => found,
-                () = self.lookup_deadline(&unit, arrived, until) => return Outcome::Late,
+            let found = match self.await_owner(&unit, command.lun, arrived, until, &cancel).await {
+                Ok(found) => found,
+                Err(outcome) => return outcome,
             };
+            if ordered_until.is_some_and(|until| clock::now() > until) {
+                return Outcome::Moved;
+            }
             let Some(owner) = found else { return Outcome::ExecuteLocally };
+            // An owner before 0.6 would not let a read with an old proof wait at its gate.
+            let proof = if is_repeatable { Proof::acknowledged(clock::now()) } else { proof };
             if proof.is_confirmation && self.router.ignores_confirmed_flag(&owner) {
                 // The owner would execute the write even if its host has written newer data since the R2T.
                 return Outcome::Late;
@@ -347,12 +332,13 @@ impl Forwarder {
         controller: &Controller,
         unit: &Arc<Unit>,
         command: Command,
+        arrived: Instant,
         until: tokio::time::Instant,
         cancel: &CancelToken,
     ) -> Result<Outcome, Outcome> {
         let (cache, lun) = (self.owner_cache(&unit.id), command.lun);
         loop {
-            let found = bounded(until, cancel, self.owner_of(unit, lun)).await?;
+            let found = self.await_owner(unit, lun, arrived, until, cancel).await?;
             let Some(owner) = found else { return Ok(Outcome::ExecuteLocally) };
             if controller.has_ended() {
                 return Err(Outcome::Late);
@@ -379,7 +365,7 @@ impl Forwarder {
                 }
                 // An owner before 0.6 gives no reason when it refuses an old proof.
                 Reply::Response(answer)
-                    if is_unconfirmed(&answer)
+                    if is_returned(&answer, UNCONFIRMED)
                         || answer.status == Status::Busy as u8
                             && is_older(proven, usable_age(STALL_BOUND), clock::now())
                             && answer.sense.is_empty() =>
@@ -409,13 +395,35 @@ impl Forwarder {
         }
     }
 
-    /// Resolves when a command that arrived at `since` should stop waiting for an owner: at `until`, or earlier if this
-    /// daemon is partitioned from the owner.
-    async fn lookup_deadline(&self, unit: &Unit, since: Instant, until: tokio::time::Instant) {
-        let partition_deadline = tokio::time::Instant::from_std(since + PARTITION_TIMEOUT);
-        tokio::time::sleep_until(until.min(partition_deadline)).await;
-        while tokio::time::Instant::now() < until && !self.router.is_partitioned(&unit.id) {
-            tokio::time::sleep(PARTITION_POLL_INTERVAL).await;
+    /// Like [`Forwarder::owner_of`], for a command that waits at most `until`. It gives up earlier if the host should try
+    /// another path: the search has timed out, or this daemon is partitioned from the owner.
+    async fn await_owner(
+        self: &Rc<Self>,
+        unit: &Arc<Unit>,
+        lun: u64,
+        arrived: Instant,
+        until: tokio::time::Instant,
+        cancel: &CancelToken,
+    ) -> Result<Option<InstanceKey>, Outcome> {
+        // A peer that keeps accepting probes but rejecting the command must not delay the command forever.
+        if tokio::time::Instant::now() >= until {
+            return Err(Outcome::Late);
+        }
+        let give_up = async {
+            let cache = self.owner_cache(&unit.id);
+            while tokio::time::Instant::now() < until
+                && cache.unknown_for().is_none_or(|time| time <= OWNER_LOOKUP_TIMEOUT)
+                && !(clock::since(arrived) >= PARTITION_TIMEOUT && self.router.is_partitioned(&unit.id))
+            {
+                tokio::time::sleep_until(until.min(tokio::time::Instant::now() + PARTITION_POLL_INTERVAL))
+                    .await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = cancel.wait_cancelled() => Err(Outcome::Cancelled),
+            found = self.owner_of(unit, lun) => Ok(found),
+            () = give_up => Err(Outcome::Late),
         }
     }
 

@@ -9,7 +9,7 @@ use lusd_sam::{ScsiCommand, TaskTag, Transport};
 use smallvec::SmallVec;
 
 use super::table::TaskTable;
-use super::task::{TaskContext, TaskState};
+use super::task::{ScsiTask, TaskContext, TaskState};
 
 /// The commands of a connection that are waiting for buffer memory.
 #[derive(Default)]
@@ -93,6 +93,11 @@ impl BufferWaits {
         let mut exhausted: SmallVec<[(PoolId, bool); 4]> = SmallVec::new();
         for (tag, state) in table.iter() {
             let (unit, missing, charge) = match state {
+                TaskState::WaitDataOut { task, .. } | TaskState::WaitBuffer { task, .. }
+                    if task.stamp.is_throttled =>
+                {
+                    continue;
+                }
                 TaskState::WaitDataOut { task, missing, charge, .. } if *missing > 0 => {
                     (&task.unit, *missing, Some(charge))
                 }
@@ -137,7 +142,7 @@ pub(super) fn charge_read(unit: &Unit, bytes: usize, cx: &TaskContext<'_, impl T
 /// arrive unsolicited. Returns the reservation and the number of bytes still missing.
 #[inline]
 pub(super) fn charge_write(
-    unit: &Unit,
+    ScsiTask { unit, stamp, .. }: &ScsiTask,
     all: usize,
     at_once: usize,
     unresponsive: bool,
@@ -147,7 +152,7 @@ pub(super) fn charge_write(
     let take = |bytes| {
         if unresponsive { memory.try_charge_unresponsive(bytes) } else { memory.try_charge(bytes) }
     };
-    let whole = if at_once < all && memory.is_scarce() { None } else { take(all) };
+    let whole = if at_once < all && (stamp.is_throttled || memory.is_scarce()) { None } else { take(all) };
     match whole {
         Some(charge) => Some((charge, 0)),
         None => Some((take(at_once)?, all - at_once)),

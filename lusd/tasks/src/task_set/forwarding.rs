@@ -12,10 +12,9 @@ use lusd_block::copy::RemoteAccess;
 use lusd_block::copy::abort::CopyAbort;
 use lusd_block::job::TaskStamp;
 use lusd_block::lu::Unit;
-use lusd_block::memory::{Charge, ConnectionMemory, Share};
-use lusd_block::qos::{self, Admission};
+use lusd_block::memory::{Charge, ConnectionMemory, Share, deferrable_limit};
 use lusd_block::stale::limits::copy_ping_age;
-use lusd_block::stale::{ALL_BLOCKS, Check, Proof, is_older};
+use lusd_block::stale::{ALL_BLOCKS, Check, LU_STATE, Proof, is_older};
 use lusd_sam::{
     Command, CommandResult, Residual, Response, ScsiCommand, TaskAttribute, TaskTag, TmfFunction, Transport,
 };
@@ -38,14 +37,11 @@ use crate::response::{NOT_EXECUTED, send_refusal};
 /// reported in batches of this size.
 const FORWARDED_IO_BATCH: u32 = 64;
 
-/// Limits the memory held by forwarded commands that have only part of the buffer they need: together, at most the
-/// connection's memory limit divided by this number. The rest stays free so that they can finish.
-const PARTIAL_BUFFER_DIVISOR: usize = 4;
-/// Commands that wait for an LU whose owner is unknown may fill at most the command window divided by this number.
-const NO_OWNER_WINDOW_DIVISOR: usize = 4;
-/// Forwarded commands for an LU with QoS limits may fill at most the command window divided by this number, if the
-/// session also uses other LUs.
-const QOS_WINDOW_DIVISOR: usize = 2;
+/// Commands that may wait long for one LU get further buffers only while they hold less than the connection's memory limit
+/// divided by this number.
+const SLOW_LU_MEMORY_DIVISOR: usize = 4;
+/// A buffer up to this size is exempt from that rule, so that a heartbeat does not wait behind large commands.
+const SMALL_BUFFER_BYTES: usize = 64 << 10;
 
 /// The forwarding state of one connection.
 pub(super) struct Forwarding {
@@ -168,6 +164,10 @@ impl Forwarding {
         }
     }
 
+    pub(super) fn has_ordered(&self) -> bool {
+        self.has_ordered
+    }
+
     /// Notes a command that is going to be forwarded.
     pub(super) fn register(&mut self, task: &ForwardedTask) {
         self.has_ordered |= task.is_ordered();
@@ -218,7 +218,7 @@ pub(super) fn apply_header(
         let time = header.proven_time(own.unwrap_or(header.clock + 2 * cx.stall_bound()), cx.now);
         stamp.proof = Proof { time, is_confirmation: header.is_confirmed };
         if !header.may_start_late || own.is_none() {
-            stamp.arrived = stamp.arrived.min(time);
+            (stamp.arrived, stamp.may_wait) = (stamp.arrived.min(time), false);
         }
     }
 }
@@ -236,8 +236,10 @@ pub(super) struct ForwardedTask {
     missing: usize,
     /// True from the owner's request for a ping until the command is sent again.
     pub(super) is_asked: bool,
-    /// True once the command has been charged to the host's QoS limits.
-    pub(super) is_admitted: bool,
+    /// True once the command has been handed to the forwarder.
+    pub(super) was_sent: bool,
+    /// True if a later command on the same blocks has not waited for this change, which must therefore not be sent again.
+    pub(super) is_overtaken: Cell<bool>,
     /// When the command was last handed to the forwarder.
     pub(super) sent: Instant,
     pub(super) stamp: TaskStamp,
@@ -258,11 +260,12 @@ pub(super) struct LocalParts {
 
 impl ForwardedTask {
     /// Creates the task and charges memory for it. Returns `None` if there is not enough memory to accept the command.
+    /// `is_slow` is true if commands for the LU may wait long.
     pub(super) fn new(
         command: &ScsiCommand,
         unit: &Arc<Unit>,
         stamp: TaskStamp,
-        uses_several_luns: bool,
+        is_slow: bool,
         table: &TaskTable,
         cx: &TaskContext<'_, impl Transport>,
     ) -> Option<Box<Self>> {
@@ -271,31 +274,48 @@ impl ForwardedTask {
         // Only unsolicited data needs memory immediately.
         let at_once = if is_write { bytes.min(command.unsolicited_length as usize) } else { 0 };
         let memory = cx.memory.of(unit.data_pool());
-        let whole = memory.try_charge_deferrable(bytes).map(|charge| (charge, 0));
-        let charged = whole.or_else(|| Some((memory.try_charge(at_once)?, bytes - at_once)));
-        let share = memory.clone();
-        drop(memory);
-        let exceeds_memory = || {
-            partially_charged_bytes(&share, table) + at_once
-                > cx.service.buffers.connection / PARTIAL_BUFFER_DIVISOR
-        };
-        let exceeds_window =
-            || uses_several_luns && exceeds_window_share(unit, QOS_WINDOW_DIVISOR, table, cx);
-        let (charge, missing) =
-            charged.filter(|(_, missing)| *missing == 0 || !exceeds_memory() && !exceeds_window())?;
-        Some(Box::new(Self {
+        let must_wait = stamp.is_throttled || is_slow && has_memory_share(unit, bytes, table, cx);
+        let whole = if must_wait { None } else { memory.try_charge_deferrable(bytes) };
+        let charge = whole.or_else(|| memory.try_charge(at_once))?;
+        let missing = bytes - charge.bytes();
+        // Commands that have only a part of their buffer must leave enough for one of them to finish.
+        let limit = cx.service.buffers.connection;
+        let partial_max = deferrable_limit(limit).saturating_sub(MAX_TRANSFER_BYTES as usize).max(limit / 4);
+        if missing > 0 && partially_charged_bytes(&memory, table) + at_once > partial_max {
+            return None;
+        }
+        let parts = LocalParts {
             unit: unit.clone(),
             command: command.clone(),
-            data: (!is_write).then(Bytes::new),
+            data: Bytes::new(),
             charge: Some(charge),
-            missing,
+            stamp,
+        };
+        let mut task = Self::displaced(parts, cx.now);
+        (task.data, task.missing) = ((!is_write).then(Bytes::new), missing);
+        Some(task)
+    }
+
+    /// Creates the task for a command that has all of its Data-Out.
+    pub(super) fn displaced(
+        LocalParts { unit, command, data, charge, stamp }: LocalParts,
+        now: Instant,
+    ) -> Box<Self> {
+        let reads = if command.read { buffer_len(&command) as usize } else { 0 };
+        Box::new(Self {
+            unit,
+            command,
+            data: Some(data),
+            missing: reads.saturating_sub(charge.as_ref().map_or(0, Charge::bytes)),
+            charge,
             is_asked: false,
-            is_admitted: false,
-            sent: cx.now,
+            was_sent: false,
+            is_overtaken: Cell::default(),
+            sent: now,
             stamp,
             cancel: Rc::default(),
             host_timed_out: Cell::default(),
-        }))
+        })
     }
 
     pub(super) fn unit(&self) -> &Arc<Unit> {
@@ -325,8 +345,10 @@ impl ForwardedTask {
             lba.checked_add(count)?.checked_mul(size).map(|_| Range { offset: lba * size, len: count * size })
         };
         let known = opcode::blocks(&self.command.cdb).filter(|_| !self.is_ordered());
-        if self.is_path_check() {
+        if self.is_path_check() || opcode::is_flush(&self.command.cdb) && !self.is_ordered() {
             smallvec![]
+        } else if opcode::reports_state(&self.command.cdb) {
+            smallvec![LU_STATE]
         } else {
             smallvec![known.and_then(range).unwrap_or(ALL_BLOCKS)]
         }
@@ -349,7 +371,7 @@ impl ForwardedTask {
 
     /// Returns true if the command may have reached the peer.
     pub(super) fn is_sent(&self) -> bool {
-        self.data.is_some() && self.missing == 0
+        self.data.is_some() && self.missing == 0 && !self.stamp.is_throttled
     }
 
     /// Returns true for TEST UNIT READY, which hosts use to check paths. It needs special handling: once the check
@@ -372,11 +394,6 @@ impl ForwardedTask {
     /// Returns true if [`expire_copies`] cancelled this EXTENDED COPY because its host stopped responding.
     pub(super) fn has_host_timed_out(&self) -> bool {
         self.host_timed_out.get()
-    }
-
-    /// Returns the bytes to charge against the host's QoS limits, or `None` if the command is never throttled.
-    pub(super) fn throttled_bytes(&self) -> Option<u64> {
-        qos::bytes_of_command(&self.command.cdb, buffer_len(&self.command))
     }
 
     /// Returns the expected Data-In length, capped at the maximum transfer size.
@@ -413,13 +430,8 @@ impl ForwardedTask {
         &mut self,
         tag: TaskTag,
         forwarder: Rc<Forwarder>,
-        admission: Option<Admission>,
         cx: &TaskContext<'_, impl Transport>,
     ) {
-        if let Some(Admission::Full(_)) = admission {
-            // QoS has decided to reject the command after a delay with TASK SET FULL, so release its memory now.
-            (self.data, self.charge) = (Some(Bytes::new()), None);
-        }
         let command = Command {
             lun: self.command.lun,
             cdb: self.command.cdb.clone(),
@@ -438,11 +450,11 @@ impl ForwardedTask {
             is_repeatable: !self.may_change(),
             proof: self.stamp.proof,
             arrived: self.stamp.arrived,
-            timeout: if self.is_path_check() { OWNER_LOOKUP_TIMEOUT } else { cx.shard.service.stall_bound },
-            admission,
+            timeout: if self.is_path_check() { OWNER_LOOKUP_TIMEOUT } else { cx.wait_max(&self.stamp) },
+            ordered_until: self.may_change().then(|| cx.now + cx.stall_bound()),
             cancel: self.cancel.clone(),
         };
-        (self.is_admitted, self.sent) = (true, cx.now);
+        (self.was_sent, self.sent) = (true, cx.now);
         cx.shard.service.stats.record_forwarded(cx.shard.index);
         cx.inbox.spawn_outcome(tag, forwarder.forward(request));
     }
@@ -480,7 +492,9 @@ pub(super) fn buffer_len(command: &ScsiCommand) -> u32 {
 /// Returns the tags of the forwarded tasks that are waiting for memory, oldest first.
 pub(super) fn waiting_for_memory(table: &TaskTable) -> impl Iterator<Item = TaskTag> + use<> {
     let waits = |(tag, task): (TaskTag, &TaskState)| match task {
-        TaskState::Forwarded(forwarded) if forwarded.missing > 0 => Some((forwarded.stamp.begun, tag)),
+        TaskState::Forwarded(forwarded) if forwarded.missing > 0 && !forwarded.stamp.is_throttled => {
+            Some((forwarded.stamp.begun, tag))
+        }
         _ => None,
     };
     let mut waiting: Vec<_> = table.iter().filter_map(waits).collect();
@@ -488,38 +502,31 @@ pub(super) fn waiting_for_memory(table: &TaskTable) -> impl Iterator<Item = Task
     waiting.into_iter().map(|(_, tag)| tag)
 }
 
-/// Returns true if forwarded commands for `unit` have used up their share of the command window, so that the next one
-/// must be rejected. Applies only to commands that may wait for long: for an unknown owner, or for QoS at the owner.
-pub(super) fn is_window_share_full(
-    unit: &Arc<Unit>,
-    forwarder: &Forwarder,
-    uses_several_luns: bool,
-    table: &TaskTable,
-    cx: &TaskContext<'_, impl Transport>,
-) -> bool {
-    let divisor = if forwarder.is_owner_unknown(&unit.id) {
-        Some(NO_OWNER_WINDOW_DIVISOR)
-    } else {
-        // The owner may delay these commands for QoS.
-        Some(QOS_WINDOW_DIVISOR).filter(|_| unit.is_limited() && uses_several_luns)
-    };
-    divisor.is_some_and(|divisor| exceeds_window_share(unit, divisor, table, cx))
+/// Returns the tasks that are being forwarded.
+pub(super) fn forwarded_tasks(table: &TaskTable) -> impl Iterator<Item = &ForwardedTask> {
+    table.iter().filter_map(|(_, task)| match task {
+        TaskState::Forwarded(forwarded) | TaskState::HeldForwarded(forwarded) => Some(&**forwarded),
+        _ => None,
+    })
 }
 
-/// Returns true if forwarded commands for `unit` already fill their fraction of the command window. The remainder
-/// is kept for other LUs.
-fn exceeds_window_share(
+/// Returns true if a command for a slow LU must wait for `bytes` of memory, to leave some for other LUs and for
+/// unsolicited data.
+pub(super) fn has_memory_share(
     unit: &Arc<Unit>,
-    divisor: usize,
+    bytes: usize,
     table: &TaskTable,
     cx: &TaskContext<'_, impl Transport>,
 ) -> bool {
-    let is_for_lu = |(_, task): &(TaskTag, &TaskState)| match task {
-        TaskState::Forwarded(forwarded) => Arc::ptr_eq(&forwarded.unit, unit),
-        _ => false,
+    // Held tasks do not count, because they may be waiting for the command.
+    let held = |(_, task): (TaskTag, &TaskState)| match task {
+        TaskState::Forwarded(task) if task.missing == 0 && Arc::ptr_eq(&task.unit, unit) => {
+            buffer_len(&task.command) as usize
+        }
+        _ => 0,
     };
-    let count = table.iter().filter(is_for_lu).count();
-    count >= cx.proto.command_window() as usize / divisor
+    bytes > SMALL_BUFFER_BYTES
+        && table.iter().map(held).sum::<usize>() >= cx.service.buffers.connection / SLOW_LU_MEMORY_DIVISOR
 }
 
 /// Returns how many bytes of `share` (the connection's buffer account for one Ceph pool) are held by forwarded commands

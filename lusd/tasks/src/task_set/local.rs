@@ -8,14 +8,13 @@ use bytes::{Bytes, BytesMut};
 use lusd_block::job::TaskStamp;
 use lusd_block::lu::Unit;
 use lusd_block::memory::Charge;
-use lusd_block::qos::Admission;
 use lusd_block::shard::inbox::Outcome;
 use lusd_block::shard::operations::Started;
 use lusd_block::stale::limits::input_pause_max;
-use lusd_block::stale::{Check, blocks_of, is_older};
+use lusd_block::stale::{ALL_BLOCKS, Check, blocks_of, is_older};
 use lusd_block::stats::io::Kind;
 use lusd_block::work::{Request, Work};
-use lusd_block::{buffer, reserve};
+use lusd_block::{buffer, qos, reserve};
 use lusd_sam::{DataOut, DataOutFailure, ScsiCommand, TaskAttribute, TaskTag, Transport};
 use lusd_scsi::{
     AccessState, BlockOp, CheckCondition, Context, ExtendedCopy, Fault, Lun, NextStep, Plan, ReserveRequest,
@@ -26,13 +25,13 @@ use tracing::{debug, warn};
 use super::Tasks;
 use super::buffers::{charge_read, charge_write};
 use super::capacity::CapacityWait;
-use super::forwarding::{apply_header, not_here};
+use super::forwarding::apply_header;
 use super::luns::Slot;
-use super::qos::Verdict;
+use super::qos::Demand;
 use super::response_fence::{Fenced, FencedStatus};
 use super::task::{Flow, Lost, ScsiTask, TaskContext, TaskState};
 use crate::response::{
-    ResponseInfo, check_condition, end_aborted, good, reject_unmapped, send_outcome, send_status,
+    ResponseInfo, check_condition, end_aborted, good, reject_unmapped, send_moved, send_outcome, send_status,
 };
 
 /// Sense code for an invalid task attribute (SAM-5 8.6.2).
@@ -151,21 +150,31 @@ impl Tasks {
             send_status(cx.proto, tag, Status::TaskSetFull, plan.transfer_out);
             return Flow::Taken;
         }
+        self.originals.save(command);
+        if self.qos.is_limited(unit) {
+            self.apply_limits(command, &mut task, &plan, cx.now);
+            if task.stamp.is_throttled && self.too_many_throttled_tasks(&task, cx.proto) {
+                send_status(cx.proto, tag, Status::TaskSetFull, plan.transfer_out);
+                return Flow::Taken;
+            }
+        }
         if wanted > 0 {
             return self.accept_data_out(command, task, plan, wanted as usize, read_bytes, cx);
         }
         cx.proto.accept(tag, DataOut::None);
         let charge = match read_bytes {
             0 => None,
-            missing => match charge_read(unit, missing, cx) {
-                Some(charge) => Some(charge),
-                None => {
-                    let (data, charge) = (Bytes::new(), None);
-                    self.table.set(tag, TaskState::WaitBuffer { task, plan, data, charge, missing });
-                    self.buffers.note_missing(missing);
-                    return Flow::Taken;
+            missing => {
+                match if task.stamp.is_throttled { None } else { charge_read(&task.unit, missing, cx) } {
+                    Some(charge) => Some(charge),
+                    None => {
+                        let (data, charge) = (Bytes::new(), None);
+                        self.table.set(tag, TaskState::WaitBuffer { task, plan, data, charge, missing });
+                        self.buffers.note_missing(missing);
+                        return Flow::Taken;
+                    }
                 }
-            },
+            }
         };
         self.execute(task, plan, Bytes::new(), charge, cx);
         Flow::Taken
@@ -194,7 +203,7 @@ impl Tasks {
         let tag = command.tag;
         let (all, at_once) = (wanted + read_bytes, wanted.min(command.unsolicited_length as usize));
         let unresponsive = task.unit.slow_ops.is_unresponsive();
-        let Some((charge, missing)) = charge_write(&task.unit, all, at_once, unresponsive, cx) else {
+        let Some((charge, missing)) = charge_write(&task, all, at_once, unresponsive, cx) else {
             // Waiting for memory pauses reading from the socket. That must not happen while other tasks are waiting for
             // their Data-Out.
             let is_receiving =
@@ -248,7 +257,7 @@ impl Tasks {
         match self.table.take(tag) {
             Some(TaskState::Forwarded(mut forwarded)) => {
                 forwarded.set_data(data.freeze(), cx);
-                self.send_forwarded(tag, forwarded, cx);
+                self.advance_forwarded(tag, forwarded, cx);
             }
             Some(TaskState::WaitDataOut { task, plan, .. }) if task.is_aborted() => {
                 end_aborted(cx.proto, tag, &task.unit, self.forwarding.reports_abort(), plan.transfer_out);
@@ -334,6 +343,9 @@ impl Tasks {
         charge: Option<Charge>,
         cx: &mut TaskContext<'_, impl Transport>,
     ) {
+        if task.stamp.is_throttled {
+            return self.table.set(task.tag, TaskState::WaitBuffer { task, plan, data, charge, missing: 0 });
+        }
         if matches!(plan.step, Step::Reserve(_) | Step::Parameters(_))
             && let Some(reason) = self.judge_plan(&mut task, &plan, cx)
         {
@@ -345,7 +357,7 @@ impl Tasks {
             Step::Reply(reply) => return good(cx.proto, tag, reply, transfer_length),
             Step::Block(op) => op,
             Step::Reserve(request) => {
-                return self.start_reservation(task, Some(request), transfer_length, cx);
+                return self.start_reservation(task, Some(request), data, transfer_length, cx);
             }
             Step::Parameters(parameters) => {
                 let Some(slot) = self.luns.get_mapped(lun, unit) else {
@@ -363,10 +375,16 @@ impl Tasks {
                 let sets_mode = parameters.sets_mode();
                 match parameters.finish(slot.scsi(), &data) {
                     Ok(NextStep::Done) if sets_mode => {
-                        return self.start_reservation(task, None, transfer_length, cx);
+                        return self.start_reservation(task, None, data, transfer_length, cx);
                     }
                     Ok(NextStep::Done) => return good(cx.proto, tag, Bytes::new(), transfer_length),
-                    Ok(NextStep::Block(op)) => op,
+                    Ok(NextStep::Block(op)) => {
+                        if let Some(bytes) = qos::bytes_of(&op).filter(|_| self.qos.is_limited(unit)) {
+                            let demand = Demand::new(tag, unit, bytes, self.order.is_head(tag));
+                            task.stamp.is_throttled = self.throttle(demand, cx.now);
+                        }
+                        return self.execute(task, Plan { step: Step::Block(op), ..plan }, data, charge, cx);
+                    }
                     Ok(NextStep::Copy(copy)) => {
                         return self.start_copy(task, copy, transfer_length, cx);
                     }
@@ -374,7 +392,7 @@ impl Tasks {
                         return send_status(cx.proto, tag, status, transfer_length);
                     }
                     Ok(NextStep::Reserve(request)) => {
-                        return self.start_reservation(task, Some(request), transfer_length, cx);
+                        return self.start_reservation(task, Some(request), data, transfer_length, cx);
                     }
                     Err(check) => {
                         return check_condition(cx.proto, tag, &check, Some(unit), transfer_length);
@@ -388,7 +406,8 @@ impl Tasks {
         let reply =
             ResponseInfo { lun, offset, writes, reserves: false, kind, transfer_length, reports_abort };
         let request = Request { work: Work { op, data }, charge, entry: task.stamp };
-        self.start(tag, task.unit, request, reply, cx);
+        self.qos.record_use(lun);
+        self.submit(tag, task.unit, request, reply, cx);
     }
 
     /// Starts a reservation command or, without a `request`, persists the settings changed by MODE SELECT.
@@ -396,6 +415,7 @@ impl Tasks {
         &mut self,
         mut task: ScsiTask,
         request: Option<ReserveRequest>,
+        data: Bytes,
         transfer_length: u64,
         cx: &mut TaskContext<'_, impl Transport>,
     ) {
@@ -404,9 +424,17 @@ impl Tasks {
         };
         let changes_nothing = matches!(request, Some(ReserveRequest::Report(_) | ReserveRequest::Refused));
         let candidate = if changes_nothing { None } else { self.candidate(slot, cx.service) };
+        self.originals.save_parameters(task.tag, data, &self.table);
+        if task.stamp.may_wait && !cx.has_expired(&task.stamp) {
+            // The time in the LU's queue of requests has its own limit.
+            task.stamp.arrived = cx.now;
+        }
         if self.forwarding.is_from_peer() && !changes_nothing {
             // The queue cannot watch the link, so the request must start before the forwarder may give it up.
             task.stamp.arrived = task.stamp.arrived.min(cx.since);
+        }
+        if !changes_nothing {
+            slot.record_use(&self.nexus, || &[ALL_BLOCKS], cx.now);
         }
         // MODE SELECT has already taken effect.
         let change = (!changes_nothing && request.is_some()).then(|| self.change(slot, task.stamp.proof, cx));
@@ -449,76 +477,6 @@ impl Tasks {
         self.table.set(tag, TaskState::Running { unit, reply, stamp, submitted: now });
     }
 
-    /// Starts an operation, immediately or after a QoS delay.
-    #[inline]
-    fn start(
-        &mut self,
-        tag: TaskTag,
-        unit: Arc<Unit>,
-        request: Request,
-        reply: ResponseInfo,
-        cx: &mut TaskContext<'_, impl Transport>,
-    ) {
-        self.qos.record_use(reply.lun);
-        if self.qos.is_limited(&unit) {
-            return self.start_throttled(tag, unit, request, reply, cx);
-        }
-        self.submit(tag, unit, request, reply, cx);
-    }
-
-    #[cold]
-    fn start_throttled(
-        &mut self,
-        tag: TaskTag,
-        unit: Arc<Unit>,
-        mut request: Request,
-        reply: ResponseInfo,
-        cx: &mut TaskContext<'_, impl Transport>,
-    ) {
-        match self.qos.admit(&unit, &request, reply.writes, self.order.is_head(tag), &self.table, cx) {
-            Verdict::Start => self.submit(tag, unit, request, reply, cx),
-            Verdict::Reject => {
-                debug!(lu = %unit.name, "too many commands delayed by QoS; returning TASK SET FULL");
-                send_status(cx.proto, tag, Status::TaskSetFull, reply.transfer_length);
-                self.qos.shrink_window(&unit, cx);
-            }
-            Verdict::Delay(admission) => {
-                if let Admission::Full(_) = admission {
-                    // QoS has decided to reject the command after a delay with TASK SET FULL, so release its memory
-                    // now.
-                    (request.work.data, request.charge) = (Bytes::new(), None);
-                }
-                self.table.set(tag, TaskState::Parked { unit, request, reply, admission: Some(admission) });
-            }
-        }
-    }
-
-    /// Starts the tasks whose QoS delay has expired, earliest first.
-    #[inline]
-    pub(super) fn poll_admissions(&mut self, cx: &mut TaskContext<'_, impl Transport>) {
-        if self.qos.next_admission().is_some_and(|next| next <= cx.now) {
-            self.admit_due(cx);
-        }
-    }
-
-    #[cold]
-    fn admit_due(&mut self, cx: &mut TaskContext<'_, impl Transport>) {
-        for tag in self.qos.take_due(&self.table, cx.now) {
-            let Some(TaskState::Parked { unit, request, reply, admission }) = self.table.take(tag) else {
-                unreachable!("the task is parked")
-            };
-            if request.entry.is_aborted(&unit) {
-                end_aborted(cx.proto, tag, &unit, reply.reports_abort, reply.transfer_length);
-            } else if let Some(Admission::Full(_)) = admission {
-                debug!(lu = %unit.name, "QoS delay too long; returning TASK SET FULL");
-                send_status(cx.proto, tag, Status::TaskSetFull, reply.transfer_length);
-                self.qos.shrink_window(&unit, cx);
-            } else {
-                self.submit(tag, unit, request, reply, cx);
-            }
-        }
-    }
-
     /// Retries the parked and the held tasks, in CmdSN order.
     pub(super) fn unpark(&mut self, cx: &mut TaskContext<'_, impl Transport>) {
         let Some(mut tags) = self.table.take_parked_tags() else { return };
@@ -529,10 +487,10 @@ impl Tasks {
         }
         for tag in tags {
             match self.table.take(tag) {
-                Some(TaskState::Parked { unit, request, reply, .. }) if request.entry.is_aborted(&unit) => {
+                Some(TaskState::Parked { unit, request, reply }) if request.entry.is_aborted(&unit) => {
                     end_aborted(cx.proto, tag, &unit, reply.reports_abort, reply.transfer_length);
                 }
-                Some(TaskState::Parked { unit, request, reply, .. }) => {
+                Some(TaskState::Parked { unit, request, reply }) => {
                     self.submit(tag, unit, request, reply, cx)
                 }
                 Some(TaskState::Held { task, plan, data, charge }) => {
@@ -569,7 +527,7 @@ impl Tasks {
     ) {
         if let Err(check) = unit.scsi.admit(&request.work.op) {
             if unit.scsi.access() != AccessState::Serving {
-                return self.reject_not_served(tag, &unit, &reply, cx);
+                return self.redirect(tag, unit, request, reply, cx);
             }
             return check_condition(cx.proto, tag, &check, Some(&unit), reply.transfer_length);
         }
@@ -583,11 +541,10 @@ impl Tasks {
         let stamp = request.entry;
         let is_late = reply.writes && self.needs_verdict(&stamp, cx);
         let judge = |slot: &Slot| {
-            if reply.writes && self.nexus.profile().abandons_whole_paths && !self.is_writer(slot, cx.service)
-            {
+            if reply.writes && self.lacks_role(slot, cx) {
                 Some(Outcome::NotWriter)
             } else if is_late {
-                self.judge(slot, stamp.proof, cx.now, cx)
+                self.judge(tag, slot, stamp.proof, cx.now, cx)
             } else {
                 None
             }
@@ -601,10 +558,10 @@ impl Tasks {
             slot.filter(|_| is_late).and_then(judge)
         };
         if let Some(reason) = hold {
-            return self.hold(tag, TaskState::Parked { unit, request, reply, admission: None }, &reason, cx);
+            return self.hold(tag, TaskState::Parked { unit, request, reply }, &reason, cx);
         }
         if let Some(slot) = slot.filter(|_| reply.writes || Check::Reads.is_on()) {
-            slot.record_use(&self.nexus, cx.now);
+            slot.record_use(&self.nexus, || blocks_of(&request.work.op), cx.now);
         }
         let recheck = |op: &BlockOp| {
             let Some(slot @ Slot { nexus, .. }) = slot else {
@@ -635,8 +592,8 @@ impl Tasks {
                 self.table.set(tag, TaskState::Running { unit, reply, stamp, submitted: cx.now });
                 cx.inbox.revoke();
             }
-            Started::Done(reason @ (Outcome::NotWriter | Outcome::Unconfirmed)) => {
-                self.hold(tag, TaskState::Parked { unit, request, reply, admission: None }, &reason, cx);
+            Started::Done(reason @ (Outcome::NotWriter | Outcome::Unconfirmed | Outcome::Moved)) => {
+                self.hold(tag, TaskState::Parked { unit, request, reply }, &reason, cx);
             }
             Started::Done(outcome) => {
                 if let Some(slot) = slot {
@@ -651,37 +608,39 @@ impl Tasks {
                 }
                 send_outcome(cx.proto, tag, &unit, reply, outcome);
             }
-            Started::Held if cx.is_overdue(stamp.arrived) => {
+            Started::Held
+                if cx.has_expired(&stamp)
+                    || cx.is_overdue(stamp.arrived) && unit.slow_ops.is_unresponsive() =>
+            {
                 // BUSY makes the host retry. Without a response the host would abort the command, and its whole session
                 // would be blocked during the abort.
                 debug!(lu = %unit.name, "command blocked for too long; returning BUSY");
                 send_status(cx.proto, tag, Status::Busy, reply.transfer_length);
             }
             Started::Held => self.table.park(tag, unit, request, reply),
-            Started::Shut => self.reject_not_served(tag, &unit, &reply, cx),
+            Started::Shut => self.redirect(tag, unit, request, reply, cx),
         }
     }
 
-    /// Fails a command, before submission, because this daemon no longer serves its LU. The response tells the sender
-    /// to retry or to use another path.
-    fn reject_not_served(
-        &self,
+    /// Handles an operation that could not be submitted because this daemon does not serve its LU.
+    #[cold]
+    fn redirect(
+        &mut self,
         tag: TaskTag,
-        unit: &Arc<Unit>,
-        reply: &ResponseInfo,
+        unit: Arc<Unit>,
+        request: Request,
+        reply: ResponseInfo,
         cx: &mut TaskContext<'_, impl Transport>,
     ) {
-        if self.forwarding.is_from_peer() {
-            return not_here(cx.proto, tag);
+        if unit.scsi.access() != AccessState::Serving {
+            let task = ScsiTask { tag, lun: reply.lun, unit, stamp: request.entry };
+            self.follow_lu(task, request.work.data, request.charge, cx);
+        } else if cx.has_expired(&request.entry) {
+            send_status(cx.proto, tag, Status::Busy, reply.transfer_length);
+        } else {
+            // The gate and the access state change one after the other.
+            self.table.park(tag, unit, request, reply);
         }
-        if unit.scsi.is_placed_here() && self.forwarding.forwarder(unit, &self.nexus, cx).is_some() {
-            // The LU is assigned to this daemon, which is about to take it over from another one. The retried command
-            // will wait for that.
-            return send_status(cx.proto, tag, Status::Busy, reply.transfer_length);
-        }
-        let check =
-            unit.scsi.not_serving_sense(self.luns.get_mapped(reply.lun, unit).map(|slot| &*slot.nexus));
-        check_condition(cx.proto, tag, &check, Some(unit), reply.transfer_length);
     }
 
     /// Handles the outcome of a task's operation.
@@ -730,8 +689,19 @@ impl Tasks {
                 self.complete_management(proto);
                 Ok(())
             }
-            (Some(TaskState::Running { unit, reply, .. }), Outcome::Reserved(reserve::Reply::Displaced)) => {
-                self.reject_not_served(tag, &unit, &reply, cx);
+            (
+                Some(TaskState::Running { unit, reply, stamp, .. }),
+                Outcome::Reserved(reserve::Reply::Displaced),
+            ) => {
+                // Later commands have not waited for this one.
+                if !self.forwarding.is_from_peer()
+                    && (cx.is_late(&stamp) || unit.scsi.access() == AccessState::Serving)
+                {
+                    send_moved(cx.proto, tag, &unit);
+                } else {
+                    let data = self.originals.parameters(tag);
+                    self.follow_lu(ScsiTask { tag, lun: reply.lun, unit, stamp }, data, None, cx);
+                }
                 self.complete_management(cx.proto);
                 Ok(())
             }

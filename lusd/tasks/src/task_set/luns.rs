@@ -14,7 +14,7 @@ use lusd_block::qos::Throttle;
 use lusd_block::stale::{Proof, User};
 use lusd_block::stats::io::IoStats;
 use lusd_sam::Transport;
-use lusd_scsi::{CheckCondition, Lun, Nexus, NexusLu, SenseFormat, SessionView, UnitAttention};
+use lusd_scsi::{CheckCondition, Lun, Nexus, NexusLu, Range, SenseFormat, SessionView, UnitAttention};
 
 use super::nexus::ItNexus;
 use super::task::NoAccess;
@@ -53,6 +53,8 @@ impl Slot {
             arrived: now,
             begun: now,
             for_data_us: 0,
+            may_wait: true,
+            is_throttled: false,
         }
     }
 
@@ -70,8 +72,11 @@ impl Slot {
 
     /// Records a use of the LU, before the command enters the gate.
     #[inline(always)]
-    pub(super) fn record_use(&self, nexus: &ItNexus, now: Instant) {
+    pub(super) fn record_use<'a>(&self, nexus: &ItNexus, blocks: impl FnOnce() -> &'a [Range], now: Instant) {
         let (user, covered) = self.uses(nexus);
+        if self.unit.uses.is_watched() {
+            self.unit.uses.touch(user, blocks());
+        }
         if covered.get().is_none_or(|until| now > until) {
             covered.set(Some(user.record(now)));
         }

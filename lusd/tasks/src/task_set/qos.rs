@@ -1,46 +1,73 @@
-//! QoS admission under LU and host limits. A throttled task is either delayed until its admission time or rejected with
-//! TASK SET FULL. If a session uses several LUs, delayed tasks may take at most half of its command window and buffer
-//! memory, so that the other LUs keep working.
+//! QoS admission under LU and host limits. A throttled task waits before it gets a read buffer or is asked for its data,
+//! so it holds no memory except for unsolicited data. The tasks of one LU start in the order of their arrival.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use lusd_block::lu::Unit;
-use lusd_block::qos::{self, Admission, DELAY_MAX, Throttle};
-use lusd_block::work::Request;
-use lusd_sam::{TaskTag, Transport};
-use lusd_scsi::Lun;
+use lusd_block::qos::{Account, Throttle};
+use lusd_sam::{ScsiCommand, TaskAttribute, TaskTag, Transport};
+use lusd_scsi::{AccessState, Lun, opcode};
+use smallvec::SmallVec;
 
-use super::forwarding::ForwardedTask;
 use super::luns::LunTable;
 use super::table::TaskTable;
 use super::task::{TaskContext, TaskState};
 use super::window::CommandWindowThrottle;
 
+/// An account without debt is closed after this long without a command.
+const ACCOUNT_IDLE_TIME: Duration = Duration::from_millis(250);
+
 /// The QoS state of one connection.
 pub(super) struct Qos {
     /// The host's throttle, if the host has limits.
     host_throttle: Option<Arc<Throttle>>,
-    /// Earliest time at which a task delayed by QoS may start.
+    accounts: Vec<OpenAccount>,
+    /// The throttled tasks, oldest first. Ended tasks are removed lazily.
+    queue: Vec<Demand>,
+    /// Earliest time at which an account gets more quota.
     next_admission: Option<Instant>,
     window: CommandWindowThrottle,
     may_shrink_window: bool,
 }
 
-/// The result of QoS admission for one operation.
-pub(super) enum Verdict {
-    /// Submit the operation now.
-    Start,
-    /// Hold the operation until the time that the QoS limits have set for it.
-    Delay(Admission),
-    /// Return TASK SET FULL, because too many commands are already delayed.
-    Reject,
+struct OpenAccount {
+    account: Account,
+    is_for_locks: bool,
+    last_use: Instant,
+}
+
+/// The quota that one task needs.
+pub(super) struct Demand {
+    tag: TaskTag,
+    unit: Arc<Unit>,
+    bytes: u64,
+    /// Lock updates have accounts of their own, so that a host's heartbeat does not wait behind its own I/O.
+    is_lock_update: bool,
+    is_head_of_queue: bool,
+}
+
+impl Demand {
+    pub(super) fn new(tag: TaskTag, unit: &Arc<Unit>, bytes: u64, is_head_of_queue: bool) -> Self {
+        Self { tag, unit: unit.clone(), bytes, is_lock_update: false, is_head_of_queue }
+    }
+
+    pub(super) fn of(command: &ScsiCommand, unit: &Arc<Unit>, bytes: u64) -> Self {
+        let demand = Self::new(command.tag, unit, bytes, command.attribute == TaskAttribute::HeadOfQueue);
+        Self { is_lock_update: opcode::is_lock_update(&command.cdb), ..demand }
+    }
+}
+
+fn earliest(first: Option<Instant>, second: Option<Instant>) -> Option<Instant> {
+    first.into_iter().chain(second).min()
 }
 
 impl Qos {
     pub(super) fn new(may_shrink_window: bool) -> Self {
         Self {
             host_throttle: None,
+            accounts: Vec::new(),
+            queue: Vec::new(),
             next_admission: None,
             window: CommandWindowThrottle::default(),
             may_shrink_window,
@@ -79,72 +106,83 @@ impl Qos {
         self.next_admission
     }
 
-    /// Charges an operation against the limits of its LU and host, and decides when it may start.
-    pub(super) fn admit(
-        &mut self,
-        unit: &Unit,
-        request: &Request,
-        writes: bool,
-        is_head_of_queue: bool,
-        table: &TaskTable,
-        cx: &TaskContext<'_, impl Transport>,
-    ) -> Verdict {
-        let Some(bytes) = qos::bytes_of(&request.work.op) else { return Verdict::Start };
-        let lu_throttle = unit.throttle();
-        let throttles = || self.host_throttle.iter().chain(&lu_throttle).map(|throttle| &**throttle);
-        let mut max_delay = self.window.max_delay();
-        if writes {
-            // Cap the QoS delay. A write held past the stall bound could use up QoS quota and still get BUSY.
-            max_delay = max_delay.min(cx.time_left(request.entry.arrived));
-        }
-        let admission = qos::admit(throttles(), bytes, cx.now, max_delay);
-        // Do not overtake delayed tasks that are already due.
-        let is_next = self.next_admission.is_none_or(|next| cx.now < next);
+    /// Returns true if no task is throttled and no account is open.
+    #[inline]
+    pub(super) fn is_idle(&self) -> bool {
+        self.accounts.is_empty() && self.queue.is_empty()
+    }
+
+    /// Returns the number of throttled tasks whose LU has limits.
+    pub(super) fn throttled_by_lus(&self, table: &TaskTable) -> usize {
+        self.queue.iter().filter(|demand| demand.unit.is_limited() && table.has(demand.tag)).count()
+    }
+
+    /// Charges a task of `host` to the limits and returns false, or queues it for [`Qos::take_admitted`] and returns true.
+    pub(super) fn throttle(&mut self, demand: Demand, host: &str, now: Instant) -> bool {
+        // The slot's last task has ended, or it is this one, which had to wait for a buffer.
+        self.queue.retain(|other| other.tag.slot() != demand.tag.slot());
+        let is_next = self.queue.is_empty() || self.next_admission.is_some_and(|next| now < next);
         // Never delay a HEAD OF QUEUE task, since the session's other tasks would wait for it.
-        if admission == Admission::Begins(cx.now) && is_next || is_head_of_queue {
-            return Verdict::Start;
+        if is_next && self.try_charge(&demand, host, now) || demand.is_head_of_queue {
+            return false;
         }
-        if self.window.uses_several_luns() && exceeds_delay_budget(admission, bytes, table, cx) {
-            if let Admission::Begins(_) = admission {
-                qos::refund(throttles(), bytes);
-            }
-            return Verdict::Reject;
+        self.queue.push(demand);
+        true
+    }
+
+    /// Charges a task if all of its accounts have credit. Only the LU's owner enforces the LU's limits.
+    fn try_charge(&mut self, demand: &Demand, host: &str, now: Instant) -> bool {
+        let of_lu = demand.unit.throttle().filter(|_| demand.unit.scsi.access() == AccessState::Serving);
+        let (mut used, mut delay) = (SmallVec::<[usize; 2]>::new(), None);
+        for throttle in self.host_throttle.iter().chain(&of_lu) {
+            let is_for_locks = demand.is_lock_update;
+            let found = self
+                .accounts
+                .iter()
+                .position(|open| open.account.is_of(throttle) && open.is_for_locks == is_for_locks);
+            let at = found.unwrap_or_else(|| {
+                self.accounts.push(OpenAccount {
+                    account: throttle.account(host),
+                    is_for_locks,
+                    last_use: now,
+                });
+                self.accounts.len() - 1
+            });
+            self.accounts[at].last_use = now;
+            delay = earliest(delay, self.accounts[at].account.delay(demand.bytes, now));
+            used.push(at);
         }
-        let at = admission.at();
-        self.next_admission = Some(self.next_admission.map_or(at, |next| next.min(at)));
-        Verdict::Delay(admission)
+        let is_charged = delay.is_none();
+        for at in used.into_iter().filter(|_| is_charged) {
+            self.accounts[at].account.spend(demand.bytes);
+            delay = earliest(delay, self.accounts[at].account.repay(now));
+        }
+        self.next_admission = earliest(self.next_admission, delay);
+        is_charged
     }
 
-    /// Applies the host's QoS limits to a command that is about to be forwarded, and returns when it may be sent. The
-    /// LU's own limits are enforced by its owner.
-    pub(super) fn admit_forwarded(
-        &self,
-        forwarded: &ForwardedTask,
-        cx: &TaskContext<'_, impl Transport>,
-    ) -> Option<Admission> {
-        let throttle: &Throttle = self.host_throttle.as_deref()?;
-        let bytes = forwarded.throttled_bytes()?;
-        Some(qos::admit([throttle], bytes, cx.now, DELAY_MAX.min(cx.time_left(forwarded.stamp.arrived))))
+    /// Charges and returns the throttled tasks that may go on, oldest first. Also closes idle accounts.
+    pub(super) fn take_admitted(&mut self, table: &TaskTable, host: &str, now: Instant) -> Vec<TaskTag> {
+        let mut admitted = Vec::new();
+        if self.next_admission.is_some_and(|next| now < next) {
+            return admitted;
+        }
+        self.next_admission = None;
+        let mut queue = std::mem::take(&mut self.queue);
+        queue.retain(|demand| table.has(demand.tag));
+        admitted.extend(
+            queue.extract_if(.., |demand| self.try_charge(demand, host, now)).map(|demand| demand.tag),
+        );
+        self.queue = queue;
+        self.accounts.retain_mut(|open| {
+            let due = open.account.repay(now);
+            self.next_admission = earliest(self.next_admission, due);
+            due.is_some() || now < open.last_use + ACCOUNT_IDLE_TIME
+        });
+        admitted
     }
 
-    /// Returns the tasks whose QoS delay has expired, earliest first. The caller must start or end them.
-    pub(super) fn take_due(
-        &mut self,
-        table: &TaskTable,
-        now: Instant,
-    ) -> impl Iterator<Item = TaskTag> + use<> {
-        let delayed = |(tag, task): (TaskTag, &TaskState)| match task {
-            TaskState::Parked { admission: Some(admission), .. } => Some((admission.at(), tag)),
-            _ => None,
-        };
-        let (mut due, later): (Vec<_>, Vec<_>) =
-            table.iter().filter_map(delayed).partition(|(at, _)| *at <= now);
-        self.next_admission = later.into_iter().map(|(at, _)| at).min();
-        due.sort_by_key(|(at, _)| *at);
-        due.into_iter().map(|(_, tag)| tag)
-    }
-
-    /// Shrinks the command window to the number of outstanding tasks after a command for `unit` was rejected. Does
+    /// Shrinks the command window after a command for `unit` was rejected. Does
     /// nothing unless the LU or the host has QoS limits. If there are limits, they are assumed to be the cause: either
     /// they rejected the command, or the commands that they delay have used up the buffer memory.
     #[cold]
@@ -172,31 +210,8 @@ impl Qos {
         let slot = self.window.last_lun().and_then(|lun| luns.get(lun));
         let is_limited = slot.is_some_and(|slot| slot.unit.is_limited()) || self.host_throttle.is_some();
         // Count forwarded tasks as delayed, because the LU's owner may be holding them for QoS.
-        let has_delayed_tasks = self.next_admission.is_some()
-            || table.iter().any(|(_, task)| matches!(task, TaskState::Forwarded(_)));
+        let has_delayed_tasks =
+            !self.queue.is_empty() || table.iter().any(|(_, task)| matches!(task, TaskState::Forwarded(_)));
         self.window.grow(is_limited, has_delayed_tasks, cx.now, cx.proto);
     }
-}
-
-/// Returns true if delaying one more command of `bytes` would exceed half of the session's command window or buffer
-/// memory.
-fn exceeds_delay_budget(
-    admission: Admission,
-    bytes: u64,
-    table: &TaskTable,
-    cx: &TaskContext<'_, impl Transport>,
-) -> bool {
-    let memory =
-        |admission: Admission, bytes: u64| if let Admission::Begins(_) = admission { bytes } else { 0 };
-    let held = |task: &TaskState| match task {
-        TaskState::Parked { request, admission: Some(admission), .. } => {
-            qos::bytes_of(&request.work.op).map(|bytes| memory(*admission, bytes))
-        }
-        _ => None,
-    };
-    let held = table.iter().filter_map(|(_, task)| held(task));
-    let (count, bytes) =
-        held.fold((0, memory(admission, bytes)), |(count, sum), bytes| (count + 1, sum + bytes));
-    count >= cx.proto.command_window() as usize / 2
-        || count > 0 && bytes > cx.service.buffers.connection as u64 / 2
 }

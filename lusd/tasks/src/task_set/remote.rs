@@ -4,30 +4,35 @@
 //! This daemon answers REPORT TARGET PORT GROUPS, so it alone reports that the ALUA states have changed. The owner reports
 //! the same move again, as 2A/06 or as the POWER ON of a nexus that is new there. The command is then sent once more.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use lus_map::LuId;
-use lusd_block::buffer;
 use lusd_block::lu::Unit;
 use lusd_block::shard::inbox::Outcome;
-use lusd_block::work::Work;
+use lusd_block::work::{TaskStamp, Work};
+use lusd_block::{buffer, qos};
 use lusd_sam::{CommandResult, DataOut, ScsiCommand, TaskTag, Transport};
-use lusd_scsi::{
-    AccessState, CheckCondition, Context, Fault, Lun, SenseData, SenseKey, Status, Step, UnitAttention,
-    opcode,
-};
+use lusd_scsi::{AccessState, Context, Fault, Lun, SenseData, SenseKey, Status, Step, UnitAttention, opcode};
 use tracing::debug;
 
 use super::Tasks;
 use super::forwarding::{self, ForwardedTask, LocalParts, not_here};
 use super::luns::Slot;
+use super::qos::Demand;
 use super::task::{Flow, Lost, ScsiTask, TaskContext, TaskState};
-use crate::forward::{ForwardHeader, is_remote, is_unconfirmed};
-use crate::response::{check_condition, good, send_status};
+use super::window::share_of_slow_lus;
+use crate::forward::{ForwardHeader, Forwarder, MOVED, UNCONFIRMED, is_remote, is_returned};
+use crate::response::{check_condition, good, send_moved, send_status};
 use crate::writer::RoleRequest;
 
 fn is_attention(answer: &CommandResult) -> bool {
     SenseData::new(&answer.sense).is_some_and(|sense| sense.has_key(SenseKey::UnitAttention))
+}
+
+/// Returns true if commands for `unit` may wait long: for QoS at the owner, or for an owner.
+fn is_slow(unit: &Unit, forwarder: &Forwarder) -> bool {
+    unit.is_limited() || forwarder.is_owner_unknown(&unit.id)
 }
 
 impl Tasks {
@@ -78,23 +83,23 @@ impl Tasks {
             membership.handle().count_forwarded_io();
         }
         let (unit, tag) = (slot.unit.clone(), command.tag);
-        let stamp = slot.stamp(since, cx.now);
+        let mut stamp = slot.stamp(since, cx.now);
         if let Some(lun) = lun {
             self.qos.record_use(lun);
         }
-        let several_luns = self.qos.uses_several_luns();
-        if forwarding::is_window_share_full(&unit, &forwarder, several_luns, &self.table, cx) {
-            // An NVMe queue delays TASK SET FULL for much longer than an owner lookup usually takes, and its first commands
-            // for an LU always need one. The queue therefore only makes room for other namespaces, and does so with BUSY.
-            let is_short_wait =
-                self.nexus.profile().delays_task_set_full && forwarder.is_owner_unknown(&unit.id);
-            if several_luns || !is_short_wait {
-                send_status(cx.proto, tag, if is_short_wait { Status::Busy } else { Status::TaskSetFull }, 0);
-                return Some(Flow::Taken);
-            }
+        if !self.fits_window(&unit, &forwarder, &mut stamp, cx) {
+            send_status(cx.proto, tag, Status::TaskSetFull, 0);
+            return Some(Flow::Taken);
         }
         let len = forwarding::buffer_len(command);
-        let Some(forwarded) = ForwardedTask::new(command, &unit, stamp, several_luns, &self.table, cx) else {
+        if self.qos.is_limited(&unit)
+            && let Some(bytes) = qos::bytes_of_command(&command.cdb, len)
+        {
+            stamp.is_throttled = self.throttle(Demand::of(command, &unit, bytes), cx.now);
+        }
+        let Some(forwarded) =
+            ForwardedTask::new(command, &unit, stamp, is_slow(&unit, &forwarder), &self.table, cx)
+        else {
             self.reject_no_memory(tag, &unit, len as usize, cx);
             return Some(Flow::Taken);
         };
@@ -112,6 +117,36 @@ impl Tasks {
             self.advance_forwarded(tag, forwarded, cx);
         }
         Some(Flow::Taken)
+    }
+
+    /// Keeps a part of the command window for the session's other LUs. A command beyond the share of `unit` may wait only
+    /// briefly, and is refused (false) if the LU is already known to be slow.
+    fn fits_window(
+        &self,
+        unit: &Arc<Unit>,
+        forwarder: &Forwarder,
+        stamp: &mut TaskStamp,
+        cx: &TaskContext<'_, impl Transport>,
+    ) -> bool {
+        let share = share_of_slow_lus(cx.proto);
+        if !self.qos.uses_several_luns() || cx.proto.tasks_len() <= share {
+            return true;
+        }
+        // All LUs without an owner have one share together.
+        let lacks_owner = forwarder.is_owner_unknown(&unit.id);
+        let others = || {
+            forwarding::forwarded_tasks(&self.table).filter(|task| {
+                Arc::ptr_eq(task.unit(), unit) || lacks_owner && forwarder.is_owner_unknown(&task.unit().id)
+            })
+        };
+        if others().count() < share {
+            true
+        } else if self.qos.is_limited(unit) {
+            !(unit.is_limited() && self.nexus.profile().has_task_set_full)
+        } else {
+            stamp.may_wait = false;
+            !others().any(|task| cx.is_overdue(task.stamp.arrived))
+        }
     }
 
     /// Returns true if this daemon must answer the next command for another daemon's LU with a unit attention.
@@ -132,43 +167,47 @@ impl Tasks {
         self.qos.shrink_window(unit, cx);
     }
 
-    /// Advances a forwarded task to its next step: waiting for memory, soliciting Data-Out or sending the command.
-    fn advance_forwarded(
+    /// Sends a forwarded task, unless it still waits for QoS quota, memory or Data-Out.
+    pub(super) fn advance_forwarded(
         &mut self,
         tag: TaskTag,
         forwarded: Box<ForwardedTask>,
         cx: &mut TaskContext<'_, impl Transport>,
     ) {
-        if forwarded.missing() > 0 {
-            self.buffers.note_missing(forwarded.missing());
-            self.table.set(tag, TaskState::Forwarded(forwarded));
-        } else if forwarded.is_collecting() {
-            self.table.set(tag, TaskState::Forwarded(forwarded));
-            cx.proto.solicit(tag);
-        } else {
-            self.send_forwarded(tag, forwarded, cx);
+        if forwarded.is_sent() {
+            return self.send_forwarded(tag, forwarded, cx);
         }
+        self.buffers.note_missing(forwarded.missing());
+        self.table.set(tag, TaskState::Forwarded(forwarded));
     }
 
-    /// Reserves buffer memory for waiting forwarded tasks, oldest first. A task that has waited for the stall bound
-    /// gets BUSY, because the memory may be held by commands for an unresponsive LU. For
-    /// the same reason, forwarded tasks never use the buffer pool's emergency reserve.
+    /// Reserves buffer memory for waiting forwarded tasks, oldest first. They never use the buffer pool's emergency
+    /// reserve, because their LU may be unresponsive.
     pub(super) fn charge_forwarded(&mut self, cx: &mut TaskContext<'_, impl Transport>) {
         for tag in forwarding::waiting_for_memory(&self.table) {
             let Some(TaskState::Forwarded(mut forwarded)) = self.table.take(tag) else {
                 unreachable!("the task is being forwarded")
             };
-            if cx.time_left(forwarded.stamp.arrived).is_zero() {
+            if cx.has_expired(&forwarded.stamp) {
                 self.reject_no_memory(tag, forwarded.unit(), forwarded.missing(), cx);
                 continue;
             }
-            forwarded.try_charge(cx.memory);
+            let unit = forwarded.unit();
+            let forwarder = self.forwarding.forwarder(unit, &self.nexus, cx);
+            if !forwarder.is_some_and(|forwarder| is_slow(unit, &forwarder))
+                || !forwarding::has_memory_share(unit, forwarded.missing(), &self.table, cx)
+            {
+                forwarded.try_charge(cx.memory);
+            }
+            if forwarded.missing() == 0 && forwarded.is_collecting() {
+                cx.proto.solicit(tag);
+            }
             self.advance_forwarded(tag, forwarded, cx);
         }
     }
 
     /// Sends a task that has all of its memory and Data-Out, or executes it locally if the LU has moved to this daemon.
-    pub(super) fn send_forwarded(
+    fn send_forwarded(
         &mut self,
         tag: TaskTag,
         forwarded: Box<ForwardedTask>,
@@ -178,8 +217,7 @@ impl Tasks {
             return self.execute_locally(tag, *forwarded, cx);
         };
         let Some(mut forwarded) = self.clear_for_sending(tag, forwarded, cx) else { return };
-        let admission = if forwarded.is_admitted { None } else { self.qos.admit_forwarded(&forwarded, cx) };
-        forwarded.send(tag, forwarder, admission, cx);
+        forwarded.send(tag, forwarder, cx);
         self.table.set(tag, TaskState::Forwarded(forwarded));
     }
 
@@ -208,7 +246,12 @@ impl Tasks {
             Outcome::Forwarded(answer) if self.is_duplicate_attention(&forwarded, &answer, cx) => {
                 self.repeat_forwarded(tag, forwarded, cx);
             }
-            Outcome::Forwarded(answer) if is_unconfirmed(&answer) && self.may_resend(&forwarded) => {
+            Outcome::Forwarded(answer) if is_returned(&answer, MOVED) => {
+                send_moved(cx.proto, tag, forwarded.unit())
+            }
+            Outcome::Forwarded(answer)
+                if is_returned(&answer, UNCONFIRMED) && self.may_resend(&forwarded) =>
+            {
                 forwarded.is_asked = true;
                 self.restart_forwarded(tag, forwarded, cx);
             }
@@ -223,11 +266,10 @@ impl Tasks {
             // the path state.
             Outcome::Late if forwarded.is_path_check() => self.execute_locally(tag, *forwarded, cx),
             Outcome::Late => send_status(cx.proto, tag, Status::Busy, 0),
-            Outcome::TaskSetFull => {
-                send_status(cx.proto, tag, Status::TaskSetFull, 0);
-                self.qos.shrink_window(forwarded.unit(), cx);
+            Outcome::ExecuteLocally if !forwarded.is_overtaken.get() => {
+                self.execute_locally(tag, *forwarded, cx)
             }
-            Outcome::ExecuteLocally => self.execute_locally(tag, *forwarded, cx),
+            Outcome::ExecuteLocally | Outcome::Moved => send_moved(cx.proto, tag, forwarded.unit()),
             _ => unreachable!("outcome of a local operation for a forwarded task"),
         }
         self.complete_management(cx.proto);
@@ -263,14 +305,14 @@ impl Tasks {
         !is_power_on || has_moved && !is_first
     }
 
-    /// Returns false beside an ORDERED command. Later commands may already be at the owner, and only the host can restore
+    /// Returns false for an overtaken change, and beside an ORDERED command. Later commands may already be at the owner, and only the host can restore
     /// the order.
     fn may_resend(&self, forwarded: &ForwardedTask) -> bool {
         let overtakes = |(_, other): (TaskTag, &TaskState)| match other {
             TaskState::Forwarded(other) => other.is_ordered() || forwarded.is_ordered(),
             _ => false,
         };
-        !self.table.iter().any(overtakes)
+        !forwarded.is_overtaken.get() && !self.table.iter().any(overtakes)
     }
 
     /// Repeats a command that the owner has refused with a duplicate unit attention.
@@ -282,8 +324,7 @@ impl Tasks {
         cx: &mut TaskContext<'_, impl Transport>,
     ) {
         if !self.may_resend(&forwarded) {
-            let check = CheckCondition::new(UnitAttention::AsymmetricAccessStateChanged.code());
-            return check_condition(cx.proto, tag, &check, Some(forwarded.unit()), 0);
+            return send_moved(cx.proto, tag, forwarded.unit());
         }
         self.restart_forwarded(tag, forwarded, cx);
     }
@@ -345,7 +386,11 @@ impl Tasks {
         // The memory already reserved covers either the write data or the read buffer. A compare command needs both.
         let missing = if data.is_empty() { missing.saturating_sub(edtl as usize) } else { missing };
         self.order.register(&command, &unit, self.nexus.membership());
-        let task = ScsiTask { tag, lun, unit, stamp };
+        self.originals.save(&command);
+        let mut task = ScsiTask { tag, lun, unit, stamp };
+        if task.unit.is_limited() {
+            self.apply_limits(&command, &mut task, &plan, cx.now);
+        }
         if missing > 0 {
             self.buffers.note_missing(missing);
             return self.table.set(tag, TaskState::WaitBuffer { task, plan, data, charge, missing });

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use lusd_block::lu::Unit;
 use lusd_block::shard::inbox::Outcome;
 use lusd_block::stale::limits::{RECORD_DELAY, usable_age};
-use lusd_block::stale::{ALL_BLOCKS, Change, Check, Proof, UsedBy, Verdict, blocks_of, is_older};
+use lusd_block::stale::{ALL_BLOCKS, Change, Check, LU_STATE, Proof, UsedBy, Verdict, blocks_of, is_older};
 use lusd_block::work::TaskStamp;
 use lusd_sam::{TaskTag, Transport};
 use lusd_scsi::{AccessState, Lun, Plan, Range, Status, Step, opcode};
@@ -21,7 +21,7 @@ use super::Tasks;
 use super::forwarding::ForwardedTask;
 use super::luns::Slot;
 use super::task::{ScsiTask, TaskContext, TaskState};
-use crate::response::{send_hold, send_status};
+use crate::response::{send_hold, send_moved, send_status};
 
 type Blocks = SmallVec<[Range; 1]>;
 
@@ -46,15 +46,23 @@ impl Tasks {
     #[inline(never)]
     pub(super) fn judge(
         &self,
+        tag: TaskTag,
         slot: &Slot,
         proof: Proof,
         at: Instant,
         cx: &TaskContext<'_, impl Transport>,
     ) -> Option<Outcome> {
-        match self.change(slot, proof, cx).verdict(&slot.unit.uses, at, cx.stall_bound()) {
+        match self.change(slot, proof, cx).watched_verdict(
+            &slot.unit.uses,
+            self.watches.of(tag),
+            at,
+            cx.stall_bound(),
+        ) {
             Verdict::Start => None,
-            Verdict::Refuse if !self.nexus.profile().abandons_whole_paths => Some(Outcome::Late),
-            Verdict::Refuse | Verdict::Ask => Some(Outcome::Unconfirmed),
+            _ if self.nexus.profile().abandons_whole_paths => Some(Outcome::Unconfirmed),
+            Verdict::Ask => Some(Outcome::Unconfirmed),
+            Verdict::Refuse => Some(Outcome::Late),
+            Verdict::Moved => Some(Outcome::Moved),
         }
     }
 
@@ -62,7 +70,7 @@ impl Tasks {
     #[inline]
     pub(super) fn is_released(&self, stamp: &TaskStamp, cx: &TaskContext<'_, impl Transport>) -> bool {
         self.forwarding.is_from_peer()
-            && cx.is_overdue(stamp.arrived.min(cx.since))
+            && cx.is_overdue(if stamp.may_wait { cx.since } else { stamp.arrived.min(cx.since) })
             && Check::PeerLink.is_on()
     }
 
@@ -90,19 +98,23 @@ impl Tasks {
             self.renew_proof(&mut task.stamp, cx.now);
             // The command is judged again when its turn comes, so ask now if its proof would not last.
             let soon = cx.now + (cx.stall_bound() - usable_age(cx.stall_bound()));
-            let hold = match self.judge(slot, task.stamp.proof, soon, cx) {
+            let hold = match self.judge(task.tag, slot, task.stamp.proof, soon, cx) {
                 _ if self.is_released(&task.stamp, cx) => Some(Outcome::Late),
-                Some(Outcome::Late) => self.judge(slot, task.stamp.proof, cx.now, cx),
+                Some(Outcome::Late | Outcome::Moved) => {
+                    self.judge(task.tag, slot, task.stamp.proof, cx.now, cx)
+                }
                 hold => hold,
             };
             if hold.is_some() {
                 return hold;
             }
         }
-        if self.would_overtake(task.tag, &task.unit, &task.stamp, || smallvec![ALL_BLOCKS], cx) {
+        let blocks = if plan.step.may_change() { ALL_BLOCKS } else { LU_STATE };
+        if self.would_overtake(task.tag, &task.unit, &task.stamp, || smallvec![blocks], cx) {
             return Some(Outcome::BehindLateChange);
         }
-        slot.record_use(&self.nexus, cx.now);
+        // An UNMAP or a copy records its blocks when it knows them, and so does a reservation change.
+        slot.record_use(&self.nexus, || &[LU_STATE], cx.now);
         None
     }
 
@@ -122,18 +134,26 @@ impl Tasks {
         reason: &Outcome,
         cx: &mut TaskContext<'_, impl Transport>,
     ) {
-        let (lun, stamp, transfer_length) = match &task {
-            TaskState::Parked { request, reply, .. } => (reply.lun, request.entry, reply.transfer_length),
+        let (lun, unit, stamp, transfer_length) = match &task {
+            TaskState::Parked { unit, request, reply } => {
+                (reply.lun, unit, request.entry, reply.transfer_length)
+            }
             TaskState::Held { task, plan, .. } => {
-                (task.lun, task.stamp, plan.transfer_in.max(plan.transfer_out))
+                (task.lun, &task.unit, task.stamp, plan.transfer_in.max(plan.transfer_out))
             }
             _ => unreachable!("the task is not ready to start"),
         };
-        let needs_host = matches!(reason, Outcome::NotWriter | Outcome::Unconfirmed);
-        if needs_host && self.forwarding.is_from_peer() {
+        if self.forwarding.is_from_peer() && !matches!(reason, Outcome::BehindLateChange) {
             return send_hold(cx.proto, tag, reason, transfer_length);
         }
-        if matches!(reason, Outcome::Late) || cx.is_overdue(stamp.arrived) {
+        if let Outcome::Moved = reason {
+            return send_moved(cx.proto, tag, unit);
+        }
+        let needs_host = matches!(reason, Outcome::NotWriter | Outcome::Unconfirmed);
+        // An iSCSI host that ignores pings can only prove itself by acknowledging a refusal.
+        let ignores_pings =
+            needs_host && !self.nexus.profile().abandons_whole_paths && cx.is_overdue(stamp.arrived);
+        if matches!(reason, Outcome::Late) || ignores_pings || cx.has_expired(&stamp) {
             tracing::debug!(%lun, ?reason, "the host may have given up a command; returning BUSY");
             return send_status(cx.proto, tag, Status::Busy, transfer_length);
         }
@@ -159,7 +179,7 @@ impl Tasks {
     ) -> Option<Box<ForwardedTask>> {
         if self.forwarding.awaits_older(&task, &self.table) {
             // As at the owner, the wait for an ORDERED command has no timeout.
-            if !task.is_admitted {
+            if !task.was_sent {
                 task.stamp.arrived = cx.now;
             }
             self.table.hold(tag, TaskState::HeldForwarded(task));
@@ -173,7 +193,8 @@ impl Tasks {
         // The owner sees one session, and cannot order a late change with the commands of the other connections.
         let has_siblings =
             || self.nexus.membership().is_some_and(|member| member.session.has_had_siblings.get());
-        if must_wait && cx.is_overdue(task.stamp.arrived)
+        if must_wait && cx.has_expired(&task.stamp)
+            || lacks_answer && cx.is_overdue(task.stamp.arrived.max(cx.since))
             || cx.is_late(&task.stamp)
                 && task.may_change()
                 && (opcode::is_extended_copy(&task.command().cdb) || has_siblings())
@@ -236,10 +257,17 @@ impl Tasks {
         for (other, task) in self.table.iter() {
             let Some((late_from, changed)) = self.pending_change(task, cx) else { continue };
             self.check_order_from(late_from);
-            is_found |= late_from <= cx.now
+            let must_precede = late_from <= cx.now
                 && task.unit().is_some_and(|other| Arc::ptr_eq(other, unit))
                 && changed.iter().any(|range| blocks.iter().any(|own| own.overlaps(range)))
                 && command_sn(other).zip(command_sn(tag)).is_some_and(|(other, own)| other.is_before(own));
+            match task {
+                // The change may run at the owner for long, and the owner keeps the order. It must only not be sent again.
+                TaskState::Forwarded(task) if task.is_sent() && cx.is_overdue(task.sent) => {
+                    task.is_overtaken.set(task.is_overtaken.get() || must_precede);
+                }
+                _ => is_found |= must_precede,
+            }
         }
         is_found
     }
@@ -269,9 +297,7 @@ impl Tasks {
             TaskState::HeldForwarded(task) => return Some((cx.now, task.blocks())),
             TaskState::Forwarded(task) if task.is_collecting() => (task.stamp.proof, smallvec![]),
             // The owner may return the change, which is then sent again.
-            TaskState::Forwarded(task) if task.may_change() && !cx.is_overdue(task.stamp.arrived) => {
-                (task.stamp.proof, task.blocks())
-            }
+            TaskState::Forwarded(task) if task.may_change() => (task.stamp.proof, task.blocks()),
             _ => return None,
         };
         Some((cx.late_from(proof), blocks))

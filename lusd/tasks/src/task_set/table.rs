@@ -80,13 +80,19 @@ impl TaskTable {
     #[inline]
     pub(super) fn park(&mut self, tag: TaskTag, unit: Arc<Unit>, request: Request, reply: ResponseInfo) {
         self.has_parked = true;
-        self.set(tag, TaskState::Parked { unit, request, reply, admission: None });
+        self.set(tag, TaskState::Parked { unit, request, reply });
     }
 
     /// Stores a task that the rule against stale writes holds. It is retried with the parked tasks.
     pub(super) fn hold(&mut self, tag: TaskTag, task: TaskState) {
         (self.has_parked, self.has_held) = (true, true);
         self.set(tag, task);
+    }
+
+    /// Returns true if a task may be parked or held.
+    #[inline]
+    pub(super) fn has_parked(&self) -> bool {
+        self.has_parked
     }
 
     /// Returns true if a task was held since the last call.
@@ -96,17 +102,11 @@ impl TaskTable {
     }
 
     /// Returns the tags of the tasks that are blocked by their LU's gate (its ownership check) or by task ordering, or
-    /// `None` if no task was blocked since the last call. The caller must retry each task. Tasks delayed by QoS are not
-    /// included.
+    /// `None` if no task was blocked since the last call. The caller must retry each task.
     #[inline]
     pub(super) fn take_parked_tags(&mut self) -> Option<Vec<TaskTag>> {
         let is_parked = |(_, task): &(TaskTag, &TaskState)| {
-            matches!(
-                task,
-                TaskState::Parked { admission: None, .. }
-                    | TaskState::Held { .. }
-                    | TaskState::HeldForwarded(_)
-            )
+            matches!(task, TaskState::Parked { .. } | TaskState::Held { .. } | TaskState::HeldForwarded(_))
         };
         std::mem::take(&mut self.has_parked)
             .then(|| self.iter().filter(is_parked).map(|(tag, _)| tag).collect())

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use lusd_block::job::TaskStamp;
 use lusd_block::lu::Unit;
 use lusd_block::memory::{Charge, ConnectionMemory};
-use lusd_block::qos::Admission;
 use lusd_block::shard::Shard;
 use lusd_block::shard::inbox::Inbox;
+use lusd_block::stale::limits::wait_max;
 use lusd_block::stale::{Proof, is_older};
 use lusd_block::work::Request;
 use lusd_sam::TaskTag;
@@ -74,12 +74,14 @@ impl<T> TaskContext<'_, T> {
         }
     }
 
-    /// Returns how much longer a command can be delayed before it has waited for the stall bound,
-    /// less a margin for timer latency.
-    pub(super) fn time_left(&self, arrived: Instant) -> Duration {
-        const TIMER_SLACK: Duration = Duration::from_millis(50);
-        let age = self.now.saturating_duration_since(arrived);
-        self.shard.service.stall_bound.saturating_sub(age + TIMER_SLACK)
+    /// Returns how long after its arrival a task may wait.
+    pub(super) fn wait_max(&self, stamp: &TaskStamp) -> Duration {
+        if stamp.may_wait { wait_max(self.stall_bound()) } else { self.stall_bound() }
+    }
+
+    /// Returns true if a task has waited too long.
+    pub(super) fn has_expired(&self, stamp: &TaskStamp) -> bool {
+        is_older(stamp.arrived, self.wait_max(stamp), self.now)
     }
 }
 
@@ -129,11 +131,11 @@ pub(super) enum TaskState {
         /// True if part of the data comes only on request.
         is_solicited: bool,
     },
-    /// Waiting for a read buffer. Any Data-Out has already been received and charged.
+    /// Waiting for QoS quota or a read buffer. Any Data-Out has already been received and charged.
     WaitBuffer { task: ScsiTask, plan: Plan, data: Bytes, charge: Option<Charge>, missing: usize },
     /// Ready to submit, but blocked by the LU's gate (its ownership check), by task ordering or by the rule against stale
-    /// writes. If `admission` is set, the task is delayed by QoS instead.
-    Parked { unit: Arc<Unit>, request: Request, reply: ResponseInfo, admission: Option<Admission> },
+    /// writes.
+    Parked { unit: Arc<Unit>, request: Request, reply: ResponseInfo },
     /// A command without a block operation, held by the [rule against stale writes](super::stale).
     Held { task: ScsiTask, plan: Plan, data: Bytes, charge: Option<Charge> },
     /// Ready to be forwarded, but held by the same rule.

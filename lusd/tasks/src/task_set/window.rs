@@ -8,7 +8,6 @@
 
 use std::time::{Duration, Instant};
 
-use lusd_block::qos::DELAY_MAX;
 use lusd_sam::Transport;
 use lusd_scsi::Lun;
 
@@ -17,6 +16,11 @@ const STEP: Duration = Duration::from_secs(1);
 /// Lower limit on the size to which a reduced command window may grow back, in commands. It leaves enough room for a
 /// host that switches from large commands to small ones.
 const WINDOW_CEILING_MIN: u32 = 16;
+
+/// Returns how many commands may wait for slow LUs before a session's other LUs need the rest of its command window.
+pub(super) fn share_of_slow_lus(proto: &impl Transport) -> usize {
+    (proto.command_window() as usize * 3).div_ceil(4)
+}
 
 /// Throttles a session's command window (MaxCmdSN) while QoS limits are rejecting commands.
 #[derive(Debug, Default)]
@@ -58,24 +62,18 @@ impl CommandWindowThrottle {
         self.several
     }
 
-    /// Returns the maximum QoS delay for a command. The maximum is doubled while the command window is reduced after a
-    /// rejection, so that retried commands are rejected less often.
-    pub(super) fn max_delay(&self) -> Duration {
-        if self.reduction.is_some() { 2 * DELAY_MAX } else { DELAY_MAX }
-    }
-
     /// Returns the LUN that the session used last.
     pub(super) fn last_lun(&self) -> Option<Lun> {
         self.lun
     }
 
-    /// Shrinks the window to the number of outstanding tasks, unless the session uses several LUNs.
+    /// Shrinks the window to half the number of outstanding tasks, unless the session uses several LUNs.
     pub(super) fn shrink(&mut self, now: Instant, proto: &mut impl Transport) {
         if self.several {
             return;
         }
         let before = self.reduction.map_or(proto.command_window(), |reduction| reduction.allowed);
-        let allowed = before.min(proto.tasks_len() as u32).max(1);
+        let allowed = before.min(proto.tasks_len() as u32 / 2).max(1);
         self.reduction = Some(Reduction { allowed, at_rejection: allowed, since: now });
         proto.allow_commands(allowed);
     }

@@ -54,7 +54,7 @@ impl Candidate {
                     controller.proof_after(proven).await
                 }
             };
-            // After a timeout, the wakeup makes the waiting changes fail with BUSY.
+            // After a timeout, the wakeup makes the waiting changes try again or expire.
             let _ = tokio::time::timeout(self.block.stall_bound, ready).await;
             self.role.is_acquiring.set(false);
             connection.notify_one();
@@ -109,9 +109,15 @@ impl Tasks {
         })
     }
 
+    /// Returns true if the connection's changes need the writer role of an LU, and it does not have it.
+    #[inline]
+    pub(super) fn lacks_role(&self, slot: &Slot, cx: &TaskContext<'_, impl Transport>) -> bool {
+        self.nexus.profile().abandons_whole_paths && !self.is_writer(slot, cx.service)
+    }
+
     /// Returns true if the queue's controller is the writer of an LU.
     #[inline(never)]
-    pub(super) fn is_writer(&self, slot: &Slot, service: &TaskService) -> bool {
+    fn is_writer(&self, slot: &Slot, service: &TaskService) -> bool {
         self.role(slot, service).is_some_and(|role| role.is_held())
             && !self.nexus.origin().controller().is_some_and(|controller| controller.has_ended())
     }

@@ -143,6 +143,12 @@ impl Cluster {
         }
     }
 
+    /// Limits the LU to `bytes` per second. Handovers may then take seconds too.
+    pub(super) fn limit(&self, bytes: u64) {
+        let limits = lus_map::Limits { bandwidth: bytes.try_into().ok(), ..Default::default() };
+        self.daemons.iter().for_each(|daemon| daemon.unit.set_limits(limits));
+    }
+
     fn successor(&self) -> usize {
         (self.owner.get() + 1 + self.sim.index(DAEMONS - 1)) % DAEMONS
     }
@@ -154,7 +160,7 @@ impl Cluster {
         let old = &self.daemons[self.owner.get()];
         old.unit.stop(AccessState::Standby).await;
         old.service.tasks.block.note_change();
-        sleep(self.sim.ms(1..=100)).await;
+        sleep(self.sim.ms(1..=if old.unit.is_limited() { 8000 } else { 100 })).await;
         self.take_over(to.unwrap_or_else(|| self.successor()));
     }
 

@@ -32,15 +32,18 @@ pub(super) enum Scenario {
     ReadBehindDroppedWrite,
     /// A host aborts a write that trickles to the owner, while the forwarder hears nothing from there.
     AbortOnOneWayLink,
+    /// A host drops a write that waits for QoS quota, and writes on its other path.
+    DroppedThrottledWrite,
 }
 
 impl Scenario {
-    pub(super) const ALL: [Self; 5] = [
+    pub(super) const ALL: [Self; 6] = [
         Self::Trickle,
         Self::TrickleBesideOtherHost,
         Self::TrickleAcrossMoves,
         Self::ReadBehindDroppedWrite,
         Self::AbortOnOneWayLink,
+        Self::DroppedThrottledWrite,
     ];
 
     /// Runs the scenario with the faulty path at `daemon`: 0, the owner, or 1.
@@ -72,6 +75,12 @@ impl Scenario {
                 assert!(!host.execute(0, &abandoned(Recovery::Forget)).await);
                 assert!(other.execute(0, &read).await);
                 host.execute(0, &read).await;
+            }
+            Self::DroppedThrottledWrite => {
+                cluster.limit(1024);
+                assert!(host.execute(0, &read).await);
+                assert!(!host.execute(0, &abandoned(Recovery::Forget)).await);
+                assert!(host.execute(1, &write).await);
             }
             Self::AbortOnOneWayLink => {
                 let [to_owner, back] = cluster.links(1, 0);

@@ -18,6 +18,8 @@ const SEEDS: u64 = 100;
 const SEEDS_PER_SCENARIO: u64 = 6;
 /// Every seed that is a multiple of this number has a host that is alone on its disk.
 const LONE_HOST_SEEDS: u64 = 4;
+/// In one of this many seeds, commands wait for seconds under a QoS limit.
+const THROTTLED_SEEDS: u64 = 5;
 /// The maximum number of seeds tried until a disabled check causes a violation.
 const CHECK_SEEDS: u64 = 3000;
 /// No run takes this much simulated time.
@@ -47,11 +49,15 @@ fn simulate(
 }
 
 fn run(seed: u64, traced: bool) -> (Option<Violation>, Vec<String>) {
-    if seed.is_multiple_of(LONE_HOST_SEEDS) {
-        simulate(seed, traced, workload::lone_host)
-    } else {
-        simulate(seed, traced, workload::abandoning_hosts)
-    }
+    simulate(seed, traced, async |cluster, journal| {
+        if seed.is_multiple_of(LONE_HOST_SEEDS) {
+            return workload::lone_host(cluster, journal).await;
+        }
+        if seed.is_multiple_of(THROTTLED_SEEDS) {
+            cluster.limit(1024 << cluster.sim.index(3));
+        }
+        workload::abandoning_hosts(cluster, journal).await;
+    })
 }
 
 /// A scenario, or `None` for random faults, and a seed.

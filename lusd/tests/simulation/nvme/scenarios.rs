@@ -147,10 +147,10 @@ fn hundred_writes_of_an_abandoned_controller_interrupt_the_writer_once() {
 }
 
 #[test]
-fn write_fails_after_the_stall_bound_if_the_host_answers_no_ping() {
+fn write_fails_after_24_seconds_if_the_host_answers_no_ping() {
     check(ANY, async |scene| {
         scene.b.answers_pings.set(false);
-        let result = tokio::time::timeout(Duration::from_millis(3500), scene.b.send(0, scene.x)).await;
+        let result = tokio::time::timeout(Duration::from_millis(24_500), scene.b.send(0, scene.x)).await;
         assert_eq!(result, Ok(false));
         assert!(scene.b.controller.unanswered_for().is_some());
     });

@@ -1,0 +1,25 @@
+//! Routine events and QoS limits cause no path error.
+
+use std::time::Duration;
+
+use super::host::{read, write};
+use super::{FORWARDER, Fabric, OWNER};
+use crate::throttle::iops;
+
+#[test]
+fn throttled_commands_succeed_although_their_disk_moves_after_seconds() {
+    for (daemon, next_owner) in [(OWNER, 2), (FORWARDER, 2), (FORWARDER, FORWARDER)] {
+        let mut fabric = Fabric::start();
+        let mut host = fabric.host(daemon);
+        host.good(read(0, 1).dword(1, 2));
+        fabric.cluster.units.iter().for_each(|unit| unit.set_limits(iops(20)));
+        let request = |lba: u64| if lba.is_multiple_of(2) { write(lba, &[1; 512]) } else { read(lba, 1) };
+        let ids: Vec<_> = (0..120).map(|lba| host.submit(request(lba))).collect();
+        host.serve_for(Duration::from_secs(4));
+        fabric.move_to(next_owner);
+        for id in ids {
+            assert_eq!(host.wait(id).status, 0, "at daemon {daemon}, moved to {next_owner}");
+        }
+        host.assert_reads(0, &[[1; 512], [0; 512]].concat().repeat(60));
+    }
+}
