@@ -5,13 +5,18 @@ const REQUEST_SENSE: u8 = 0x03;
 const READ_6: u8 = 0x08;
 const WRITE_6: u8 = 0x0a;
 const INQUIRY: u8 = 0x12;
+const RESERVE_6: u8 = 0x16;
+const RELEASE_6: u8 = 0x17;
 const MODE_SENSE_6: u8 = 0x1a;
 const READ_CAPACITY_10: u8 = 0x25;
 const READ_10: u8 = 0x28;
 const WRITE_10: u8 = 0x2a;
 const SYNCHRONIZE_CACHE_10: u8 = 0x35;
+const WRITE_SAME_10: u8 = 0x41;
+const UNMAP: u8 = 0x42;
 const MODE_SENSE_10: u8 = 0x5a;
 const PERSISTENT_RESERVE_IN: u8 = 0x5e;
+const PERSISTENT_RESERVE_OUT: u8 = 0x5f;
 const EXTENDED_COPY: u8 = 0x83;
 const READ_16: u8 = 0x88;
 const COMPARE_AND_WRITE: u8 = 0x89;
@@ -57,12 +62,30 @@ pub fn is_read_or_write(cdb: &[u8]) -> bool {
     matches!(cdb, [READ_6 | READ_10 | READ_12 | READ_16 | WRITE_6 | WRITE_10 | WRITE_12 | WRITE_16, ..])
 }
 
-/// Returns the LBA and the number of blocks of a READ or WRITE (10), (12) or (16), or a COMPARE AND WRITE.
-pub fn blocks(cdb: &[u8]) -> Option<(u64, u64)> {
+/// [`extents`] reads at most 256 UNMAP block descriptors.
+const UNMAP_LIST_BYTES_MAX: usize = 4096;
+
+/// Returns the LBA and the number of blocks of each extent that a common command with the data-out `data` may access.
+/// Returns `None` for other commands.
+pub fn extents(cdb: &[u8], data: &[u8]) -> Option<smallvec::SmallVec<[(u64, u64); 1]>> {
+    if cdb.first() != Some(&UNMAP) {
+        // A WRITE SAME of no blocks may reach to the end of the medium.
+        return blocks(cdb).filter(|(_, count)| *count > 0).map(|extent| [extent].into());
+    }
+    let descriptors = data.get(8..).filter(|list| list.len() <= UNMAP_LIST_BYTES_MAX)?.as_chunks().0.iter();
+    Some(
+        descriptors
+            .map(|bytes| u128::from_be_bytes(*bytes))
+            .map(|it| ((it >> 64) as u64, it as u64 >> 32))
+            .collect(),
+    )
+}
+
+fn blocks(cdb: &[u8]) -> Option<(u64, u64)> {
     let (lba, count) = match *cdb.first()? {
-        READ_10 | WRITE_10 => (2..6, 7..9),
+        READ_10 | WRITE_10 | WRITE_SAME_10 => (2..6, 7..9),
         READ_12 | WRITE_12 => (2..6, 6..10),
-        READ_16 | WRITE_16 => (2..10, 10..14),
+        READ_16 | WRITE_16 | WRITE_SAME_16 => (2..10, 10..14),
         COMPARE_AND_WRITE => (2..10, 13..14),
         _ => return None,
     };
@@ -73,6 +96,11 @@ pub fn blocks(cdb: &[u8]) -> Option<(u64, u64)> {
 /// Returns true for a COMPARE AND WRITE of one block, which cluster file systems use for locks and heartbeats.
 pub fn is_lock_update(cdb: &[u8]) -> bool {
     cdb.first() == Some(&COMPARE_AND_WRITE) && matches!(blocks(cdb), Some((_, 1)))
+}
+
+/// Returns true for PERSISTENT RESERVE OUT, RESERVE (6) and RELEASE (6).
+pub fn changes_reservation(cdb: &[u8]) -> bool {
+    matches!(cdb, [PERSISTENT_RESERVE_OUT | RESERVE_6 | RELEASE_6, ..])
 }
 
 /// Returns true for SYNCHRONIZE CACHE (10) and (16).

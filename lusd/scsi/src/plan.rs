@@ -128,6 +128,16 @@ impl Parameters {
         matches!(self.0, ParametersKind::ModeSelect(_))
     }
 
+    /// Whether this is an UNMAP or a WRITE SAME, whose only effect is the block operation that `finish` returns.
+    pub fn names_blocks(&self) -> bool {
+        matches!(self.0, ParametersKind::Unmap(_) | ParametersKind::WriteSame(_))
+    }
+
+    /// Whether this is an EXTENDED COPY.
+    pub fn is_copy(&self) -> bool {
+        matches!(self.0, ParametersKind::Copy(_))
+    }
+
     /// Validates `data_out` (at most [`Plan::transfer_out`] bytes) and applies any effects that need no medium access.
     pub fn finish(self, unit: Unit<'_>, data_out: &[u8]) -> Result<NextStep, CheckCondition> {
         // Recheck the access state, which may have changed while data-out was arriving.

@@ -123,18 +123,27 @@ pub struct ForwardHeader {
     pub is_confirmed: bool,
     /// False from daemons before 0.6, which rely on the owner to refuse every change that is older than the stall bound.
     pub may_start_late: bool,
+    /// True for an INQUIRY that only reports that the host has acknowledged something from the time `clock`.
+    pub is_answer: bool,
+    /// The seconds for which the command has already waited. At most 31 are encoded.
+    pub waited_s: u8,
 }
 
 const CLOCK_OFFSET: usize = NOTE_LEN - 8;
 // The flags in the first byte.
 const CONFIRMED: u8 = 1;
 const MAY_START_LATE: u8 = 2;
+const ANSWER: u8 = 4;
+const WAITED_SHIFT: u8 = 3;
 
 impl ForwardHeader {
     /// Encodes the header.
     pub fn to_note(self) -> Note {
         let mut note = [0; NOTE_LEN];
-        note[0] = u8::from(self.is_confirmed) * CONFIRMED + u8::from(self.may_start_late) * MAY_START_LATE;
+        note[0] = u8::from(self.is_confirmed) * CONFIRMED
+            + u8::from(self.may_start_late) * MAY_START_LATE
+            + u8::from(self.is_answer) * ANSWER
+            + (self.waited_s.min(u8::MAX >> WAITED_SHIFT) << WAITED_SHIFT);
         note[1..CLOCK_OFFSET].copy_from_slice(self.unit.0.as_bytes());
         let clock = u64::try_from(self.clock.as_micros()).unwrap_or(u64::MAX);
         note[CLOCK_OFFSET..].copy_from_slice(&clock.to_be_bytes());
@@ -151,6 +160,8 @@ impl ForwardHeader {
             clock: Duration::from_micros(clock),
             is_confirmed: note[0] & CONFIRMED != 0,
             may_start_late: note[0] & MAY_START_LATE != 0,
+            is_answer: note[0] & ANSWER != 0,
+            waited_s: note[0] >> WAITED_SHIFT,
         }
     }
 
@@ -175,6 +186,8 @@ mod tests {
             clock: Duration::from_micros(12_345),
             is_confirmed: true,
             may_start_late: false,
+            is_answer: true,
+            waited_s: 23,
         };
         assert_eq!(ForwardHeader::from_note(&header.to_note()), header);
         let now = Instant::now();

@@ -249,6 +249,7 @@ impl Tasks {
         }
         self.check_resets(cx);
         self.supervise_waits(cx);
+        self.report_answers(cx);
         self.unpark(cx);
         self.qos.grow_window(&self.luns, &self.table, cx);
         self.charge_waiting(cx);

@@ -179,7 +179,7 @@ fn reads_that_the_iops_limit_would_delay_for_24_seconds_get_task_set_full() {
 }
 
 #[test]
-fn head_of_queue_task_bypasses_the_throttle() {
+fn head_of_queue_tasks_pass_the_throttled_ones_but_keep_to_the_limit() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
     unit.set_limits(bandwidth(100 << 10));
@@ -187,6 +187,7 @@ fn head_of_queue_task_bypasses_the_throttle() {
     host.submit(&Command::read(0, 8));
     host.run(&Command::read(0, 8).head_of_queue()).good();
     host.assert_quiet();
+    assert!(run(&mut host, &Command::read(0, 8).head_of_queue(), 1, 10) > SECOND / 3);
 }
 
 #[test]

@@ -10,6 +10,7 @@ use crate::clock::{self, coarsely, pass};
 use crate::forwarding::Cluster;
 use crate::gateway::{HOST, OTHER_HOST, limits_with};
 use crate::initiator::{Command, Initiator, pattern};
+use crate::reservations::{REGISTER, pr_out};
 use crate::stale::BUSY;
 use crate::throttle::{bandwidth, iops};
 
@@ -126,4 +127,39 @@ fn heartbeats_and_aborts_pass_a_queue_of_large_writes_which_all_succeed() {
         let stored = host.run(&Command::read((63 << 11) - 1, 2)).good().data;
         assert!(stored == [[9; 512], [0; 512]].concat());
     });
+}
+
+#[test]
+fn late_throttled_writes_survive_other_users_and_delay_no_heartbeat_or_reservation() {
+    on_both_paths(|cluster, mut host| {
+        let [mut second_path, mut other] =
+            [HOST, OTHER_HOST].map(|name| cluster.gateways[2].session_of(name, ""));
+        cluster.units.iter().for_each(|unit| unit.set_limits(iops(10)));
+        let mut tags: Vec<_> = (0..64).map(|block| host.submit(&write(block))).collect();
+        stay(&mut host, 1);
+        second_path.run(&Command::read(100, 1)).good();
+        other.run(&Command::read(0, 64)).good();
+        stay(&mut host, 3);
+        let begun = clock::now();
+        tags.push(host.submit(&Command::write_same(200, 8, &[1; 512])));
+        host.run(&pr_out(REGISTER, 0, 0, 1)).good();
+        host.run(&compare_and_write(300, &[0; 512], &[1; 512])).good();
+        assert!(clock::since(begun) < SECOND / 2, "{:?}", clock::since(begun));
+        tags.into_iter().for_each(|tag| drop(host.answer(tag).good()));
+    });
+}
+
+#[test]
+fn write_same_whose_data_arrives_after_a_move_follows_its_disk() {
+    let cluster = Cluster::start(&real_limits());
+    let mut host = cluster.gateways[0].session();
+    host.answers_r2t = false;
+    let tag = host.submit(&Command::write_same(0, 8, &[1; 512]));
+    host.ping();
+    cluster.hand_over(0, 2);
+    host.clear_attentions(0);
+    let r2t = host.r2ts.pop().expect("an R2T");
+    host.answer_r2t(&r2t);
+    host.answer(tag).good();
+    assert!(host.run(&Command::read(0, 8)).good().data == [1; 4096]);
 }

@@ -23,6 +23,8 @@ pub const PEER_RELEASE_TIMEOUT: Duration = Duration::from_secs(4);
 pub const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// Added to the ping interval for an iSCSI host without commands, unless the interval is configured.
 pub const IDLE_PING_DELAY: Duration = Duration::from_secs(1);
+/// Interval at which a forwarder reports its host's newest acknowledgement while a change waits at the owner.
+pub const ANSWER_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// The time allowed for a shard to record a use after it has read the clock.
 pub const RECORD_DELAY: Duration = Duration::from_millis(300);
 

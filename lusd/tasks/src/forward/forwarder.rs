@@ -301,7 +301,7 @@ impl Forwarder {
                 // The owner would execute the write even if its host has written newer data since the R2T.
                 return Outcome::Late;
             }
-            let Some(note) = self.header(&owner, &unit, proof) else {
+            let Some(note) = self.header(&owner, &unit, proof, arrived).map(note) else {
                 self.forget(&unit, &owner);
                 continue;
             };
@@ -344,7 +344,7 @@ impl Forwarder {
                 return Err(Outcome::Late);
             }
             let proven = controller.proven(clock::now());
-            let Some(note) = self.header(&owner, unit, Proof::acknowledged(proven)) else {
+            let Some(note) = self.header(&owner, unit, Proof::acknowledged(proven), arrived).map(note) else {
                 self.forget(unit, &owner);
                 continue;
             };
@@ -429,18 +429,25 @@ impl Forwarder {
 
     /// Builds the forwarding header for a command. The header is timestamped in the owner's clock, so this returns `None`
     /// until the owner has reported its clock.
-    fn header(&self, owner: &InstanceKey, unit: &Unit, proof: Proof) -> Option<Box<lusd_sam::Note>> {
+    fn header(
+        &self,
+        owner: &InstanceKey,
+        unit: &Unit,
+        proof: Proof,
+        arrived: Instant,
+    ) -> Option<ForwardHeader> {
         let (reported, report_age) = (self.router.clock(owner)?, self.router.clock_age(owner));
         let clock = reported.checked_sub(clock::since(proof.time).saturating_sub(report_age));
         // A proof from before the owner's start would look younger than it is.
         let is_confirmed = proof.is_confirmation || clock.is_none();
-        let header = ForwardHeader {
+        Some(ForwardHeader {
             unit: unit.id,
             clock: clock.unwrap_or_default(),
             is_confirmed,
             may_start_late: true,
-        };
-        Some(Box::new(header.to_note()))
+            is_answer: false,
+            waited_s: clock::since(arrived).as_secs().try_into().unwrap_or(u8::MAX),
+        })
     }
 
     fn forget(&self, unit: &Unit, owner: &InstanceKey) {
@@ -505,14 +512,29 @@ impl Forwarder {
 
     /// Sends an INQUIRY to find out whether `daemon` serves the LU.
     async fn serves(self: &Rc<Self>, daemon: &InstanceKey, unit: &Unit, lun: u64) -> bool {
-        let Some(note) = self.header(daemon, unit, Proof::acknowledged(clock::now())) else { return false };
+        let now = clock::now();
+        let Some(header) = self.header(daemon, unit, Proof::acknowledged(now), now) else { return false };
+        self.inquire(daemon, header, lun).await
+    }
+
+    /// Tells the LU's owner that the host has acknowledged something that was sent at `answered`. The owner then need not
+    /// return the host's waiting changes for a ping.
+    pub(crate) async fn report_answer(self: Rc<Self>, unit: Arc<Unit>, lun: u64, answered: Instant) {
+        let Some(owner) = self.owner_cache(&unit.id).owner.borrow().clone() else { return };
+        let header = self.header(&owner, &unit, Proof::acknowledged(answered), clock::now());
+        if let Some(header) = header.filter(|header| !header.is_confirmed) {
+            self.inquire(&owner, ForwardHeader { is_answer: true, ..header }, lun).await;
+        }
+    }
+
+    async fn inquire(self: &Rc<Self>, daemon: &InstanceKey, header: ForwardHeader, lun: u64) -> bool {
         let command = Command {
             lun,
             cdb: Cdb::new(&INQUIRY).expect("a short CDB"),
             attribute: TaskAttribute::Simple,
             reads: INQUIRY_BYTES.into(),
             write_data: Bytes::new(),
-            note: Some(note),
+            note: Some(note(header)),
         };
         let (_, replied) = self.session(daemon).submit(command);
         let reply = tokio::time::timeout(PROBE_TIMEOUT, replied).await;
@@ -547,6 +569,10 @@ impl Drop for Forwarder {
             session.close();
         }
     }
+}
+
+fn note(header: ForwardHeader) -> Box<lusd_sam::Note> {
+    Box::new(header.to_note())
 }
 
 /// Waits for the reply to a submitted command. If the command is cancelled first, aborts it and returns `None`.

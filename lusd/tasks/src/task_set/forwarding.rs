@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lusd_block::cancel::CancelToken;
@@ -54,6 +54,10 @@ pub(super) struct Forwarding {
     forwarded_io: u32,
     /// True once this connection has had an ORDERED command to forward.
     has_ordered: bool,
+    /// On a peer's connection, the time of the host's newest acknowledgement that the peer has reported.
+    pub(super) host_answered: Option<Instant>,
+    /// On a host's connection, when the next such report is due. `None` while no change is at a peer.
+    pub(super) next_report: Option<Instant>,
     /// Cancel tokens of aborted EXTENDED COPY reads and writes that a peer daemon may still be executing.
     cancelled_steps: Vec<Rc<CancelToken>>,
 }
@@ -66,6 +70,8 @@ impl Forwarding {
             reports_abort: is_copy || origin.profile().reports_aborts,
             forwarded_io: 0,
             has_ordered: false,
+            host_answered: None,
+            next_report: None,
             cancelled_steps: Vec::new(),
         }
     }
@@ -219,6 +225,8 @@ pub(super) fn apply_header(
         stamp.proof = Proof { time, is_confirmation: header.is_confirmed };
         if !header.may_start_late || own.is_none() {
             (stamp.arrived, stamp.may_wait) = (stamp.arrived.min(time), false);
+        } else if let Some(arrived) = stamp.arrived.checked_sub(Duration::from_secs(header.waited_s.into())) {
+            stamp.arrived = arrived;
         }
     }
 }
@@ -274,7 +282,8 @@ impl ForwardedTask {
         // Only unsolicited data needs memory immediately.
         let at_once = if is_write { bytes.min(command.unsolicited_length as usize) } else { 0 };
         let memory = cx.memory.of(unit.data_pool());
-        let must_wait = stamp.is_throttled || is_slow && has_memory_share(unit, bytes, table, cx);
+        let must_wait =
+            stamp.is_throttled || is_slow && has_memory_share(unit, bytes, stamp.begun, table, cx);
         let whole = if must_wait { None } else { memory.try_charge_deferrable(bytes) };
         let charge = whole.or_else(|| memory.try_charge(at_once))?;
         let missing = bytes - charge.bytes();
@@ -344,13 +353,26 @@ impl ForwardedTask {
         let range = |(lba, count): (u64, u64)| {
             lba.checked_add(count)?.checked_mul(size).map(|_| Range { offset: lba * size, len: count * size })
         };
-        let known = opcode::blocks(&self.command.cdb).filter(|_| !self.is_ordered());
+        let known = opcode::extents(&self.command.cdb, self.data.as_deref().unwrap_or_default())
+            .filter(|_| !self.is_ordered());
         if self.is_path_check() || opcode::is_flush(&self.command.cdb) && !self.is_ordered() {
             smallvec![]
         } else if opcode::reports_state(&self.command.cdb) {
             smallvec![LU_STATE]
         } else {
-            smallvec![known.and_then(range).unwrap_or(ALL_BLOCKS)]
+            known
+                .and_then(|extents| extents.into_iter().map(range).collect())
+                .unwrap_or_else(|| smallvec![ALL_BLOCKS])
+        }
+    }
+
+    /// Returns the blocks on which older changes must go first. A write checks the reservations when it starts, so a
+    /// reservation change need not wait for it.
+    pub(super) fn awaited_blocks(&self) -> SmallVec<[Range; 1]> {
+        if opcode::changes_reservation(&self.command.cdb) && !self.is_ordered() {
+            smallvec![LU_STATE]
+        } else {
+            self.blocks()
         }
     }
 
@@ -515,12 +537,15 @@ pub(super) fn forwarded_tasks(table: &TaskTable) -> impl Iterator<Item = &Forwar
 pub(super) fn has_memory_share(
     unit: &Arc<Unit>,
     bytes: usize,
+    begun: Instant,
     table: &TaskTable,
     cx: &TaskContext<'_, impl Transport>,
 ) -> bool {
-    // Held tasks do not count, because they may be waiting for the command.
+    // Newer tasks do not count, because they could starve the command. Held tasks may be waiting for it.
     let held = |(_, task): (TaskTag, &TaskState)| match task {
-        TaskState::Forwarded(task) if task.missing == 0 && Arc::ptr_eq(&task.unit, unit) => {
+        TaskState::Forwarded(task)
+            if task.missing == 0 && task.stamp.begun <= begun && Arc::ptr_eq(&task.unit, unit) =>
+        {
             buffer_len(&task.command) as usize
         }
         _ => 0,

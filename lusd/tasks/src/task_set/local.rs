@@ -30,6 +30,7 @@ use super::luns::Slot;
 use super::qos::Demand;
 use super::response_fence::{Fenced, FencedStatus};
 use super::task::{Flow, Lost, ScsiTask, TaskContext, TaskState};
+use crate::forward::ForwardHeader;
 use crate::response::{
     ResponseInfo, check_condition, end_aborted, good, reject_unmapped, send_moved, send_outcome, send_status,
 };
@@ -115,6 +116,9 @@ impl Tasks {
         let mut task = ScsiTask { tag, lun, unit, stamp: slot.stamp(since, cx.now) };
         if self.forwarding.is_from_peer() {
             apply_header(&mut task.stamp, command, cx);
+            if command.note.as_deref().is_some_and(|note| ForwardHeader::from_note(note).is_answer) {
+                self.forwarding.host_answered = Some(task.stamp.proof.time);
+            }
             self.check_order_from(cx.late_from(task.stamp.proof));
         }
         let unit = &task.unit;
@@ -153,7 +157,10 @@ impl Tasks {
         self.originals.save(command);
         if self.qos.is_limited(unit) {
             self.apply_limits(command, &mut task, &plan, cx.now);
-            if task.stamp.is_throttled && self.too_many_throttled_tasks(&task, cx.proto) {
+            if task.stamp.is_throttled
+                && !opcode::is_lock_update(&command.cdb)
+                && self.too_many_throttled_tasks(&task, cx.proto)
+            {
                 send_status(cx.proto, tag, Status::TaskSetFull, plan.transfer_out);
                 return Flow::Taken;
             }
@@ -393,6 +400,17 @@ impl Tasks {
                     }
                     Ok(NextStep::Reserve(request)) => {
                         return self.start_reservation(task, Some(request), data, transfer_length, cx);
+                    }
+                    Err(check)
+                        if unit.scsi.access() != AccessState::Serving
+                            && (check.code.key == SenseKey::NotReady
+                                || self.divert_attention(
+                                    u64::from_be_bytes(lun.to_wire()),
+                                    &check,
+                                    cx.proto,
+                                )) =>
+                    {
+                        return self.follow_lu(task, data, charge, cx);
                     }
                     Err(check) => {
                         return check_condition(cx.proto, tag, &check, Some(unit), transfer_length);

@@ -74,11 +74,12 @@ impl Slot {
     #[inline(always)]
     pub(super) fn record_use<'a>(&self, nexus: &ItNexus, blocks: impl FnOnce() -> &'a [Range], now: Instant) {
         let (user, covered) = self.uses(nexus);
-        if self.unit.uses.is_watched() {
-            self.unit.uses.touch(user, blocks());
-        }
         if covered.get().is_none_or(|until| now > until) {
             covered.set(Some(user.record(now)));
+        }
+        // A new watch is followed by a look at the history, so in this order the use reaches one of them.
+        if self.unit.uses.is_watched() {
+            self.unit.uses.touch(user, blocks());
         }
     }
 

@@ -33,7 +33,7 @@ pub(super) struct Qos {
 
 struct OpenAccount {
     account: Account,
-    is_for_locks: bool,
+    is_urgent: bool,
     last_use: Instant,
 }
 
@@ -42,19 +42,19 @@ pub(super) struct Demand {
     tag: TaskTag,
     unit: Arc<Unit>,
     bytes: u64,
-    /// Lock updates have accounts of their own, so that a host's heartbeat does not wait behind its own I/O.
-    is_lock_update: bool,
-    is_head_of_queue: bool,
+    /// Lock updates and HEAD OF QUEUE tasks have accounts of their own, so that they do not wait behind other I/O.
+    is_urgent: bool,
 }
 
 impl Demand {
-    pub(super) fn new(tag: TaskTag, unit: &Arc<Unit>, bytes: u64, is_head_of_queue: bool) -> Self {
-        Self { tag, unit: unit.clone(), bytes, is_lock_update: false, is_head_of_queue }
+    pub(super) fn new(tag: TaskTag, unit: &Arc<Unit>, bytes: u64, is_urgent: bool) -> Self {
+        Self { tag, unit: unit.clone(), bytes, is_urgent }
     }
 
     pub(super) fn of(command: &ScsiCommand, unit: &Arc<Unit>, bytes: u64) -> Self {
-        let demand = Self::new(command.tag, unit, bytes, command.attribute == TaskAttribute::HeadOfQueue);
-        Self { is_lock_update: opcode::is_lock_update(&command.cdb), ..demand }
+        let is_urgent =
+            command.attribute == TaskAttribute::HeadOfQueue || opcode::is_lock_update(&command.cdb);
+        Self::new(command.tag, unit, bytes, is_urgent)
     }
 }
 
@@ -122,8 +122,7 @@ impl Qos {
         // The slot's last task has ended, or it is this one, which had to wait for a buffer.
         self.queue.retain(|other| other.tag.slot() != demand.tag.slot());
         let is_next = self.queue.is_empty() || self.next_admission.is_some_and(|next| now < next);
-        // Never delay a HEAD OF QUEUE task, since the session's other tasks would wait for it.
-        if is_next && self.try_charge(&demand, host, now) || demand.is_head_of_queue {
+        if is_next && self.try_charge(&demand, host, now) {
             return false;
         }
         self.queue.push(demand);
@@ -135,17 +134,13 @@ impl Qos {
         let of_lu = demand.unit.throttle().filter(|_| demand.unit.scsi.access() == AccessState::Serving);
         let (mut used, mut delay) = (SmallVec::<[usize; 2]>::new(), None);
         for throttle in self.host_throttle.iter().chain(&of_lu) {
-            let is_for_locks = demand.is_lock_update;
+            let is_urgent = demand.is_urgent;
             let found = self
                 .accounts
                 .iter()
-                .position(|open| open.account.is_of(throttle) && open.is_for_locks == is_for_locks);
+                .position(|open| open.account.is_of(throttle) && open.is_urgent == is_urgent);
             let at = found.unwrap_or_else(|| {
-                self.accounts.push(OpenAccount {
-                    account: throttle.account(host),
-                    is_for_locks,
-                    last_use: now,
-                });
+                self.accounts.push(OpenAccount { account: throttle.account(host), is_urgent, last_use: now });
                 self.accounts.len() - 1
             });
             self.accounts[at].last_use = now;

@@ -5,11 +5,13 @@
 //! the same move again, as 2A/06 or as the POWER ON of a nexus that is new there. The command is then sent once more.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use lus_map::LuId;
 use lusd_block::lu::Unit;
 use lusd_block::shard::inbox::Outcome;
+use lusd_block::stale::is_older;
+use lusd_block::stale::limits::ANSWER_REPORT_INTERVAL;
 use lusd_block::work::{TaskStamp, Work};
 use lusd_block::{buffer, qos};
 use lusd_sam::{CommandResult, DataOut, ScsiCommand, TaskTag, Transport};
@@ -25,6 +27,9 @@ use super::window::share_of_slow_lus;
 use crate::forward::{ForwardHeader, Forwarder, MOVED, UNCONFIRMED, is_remote, is_returned};
 use crate::response::{check_condition, good, send_moved, send_status};
 use crate::writer::RoleRequest;
+
+/// A command that has been at a limited LU's owner for this long is taken to be throttled.
+const THROTTLED_AFTER: Duration = Duration::from_millis(250);
 
 fn is_attention(answer: &CommandResult) -> bool {
     SenseData::new(&answer.sense).is_some_and(|sense| sense.has_key(SenseKey::UnitAttention))
@@ -87,13 +92,18 @@ impl Tasks {
         if let Some(lun) = lun {
             self.qos.record_use(lun);
         }
-        if !self.fits_window(&unit, &forwarder, &mut stamp, cx) {
+        let len = forwarding::buffer_len(command);
+        let cost = qos::bytes_of_command(&command.cdb, len);
+        // Path checks, reservation commands and heartbeats are few, and must get through.
+        if cost.is_some()
+            && !opcode::is_lock_update(&command.cdb)
+            && !self.fits_window(&unit, &forwarder, &mut stamp, cx)
+        {
             send_status(cx.proto, tag, Status::TaskSetFull, 0);
             return Some(Flow::Taken);
         }
-        let len = forwarding::buffer_len(command);
         if self.qos.is_limited(&unit)
-            && let Some(bytes) = qos::bytes_of_command(&command.cdb, len)
+            && let Some(bytes) = cost
         {
             stamp.is_throttled = self.throttle(Demand::of(command, &unit, bytes), cx.now);
         }
@@ -132,17 +142,22 @@ impl Tasks {
         if !self.qos.uses_several_luns() || cx.proto.tasks_len() <= share {
             return true;
         }
-        // All LUs without an owner have one share together.
+        // All LUs without an owner have one share together, and so have all LUs with limits.
         let lacks_owner = forwarder.is_owner_unknown(&unit.id);
         let others = || {
             forwarding::forwarded_tasks(&self.table).filter(|task| {
-                Arc::ptr_eq(task.unit(), unit) || lacks_owner && forwarder.is_owner_unknown(&task.unit().id)
+                Arc::ptr_eq(task.unit(), unit)
+                    || unit.is_limited() && task.unit().is_limited()
+                    || lacks_owner && forwarder.is_owner_unknown(&task.unit().id)
             })
         };
         if others().count() < share {
             true
         } else if self.qos.is_limited(unit) {
-            !(unit.is_limited() && self.nexus.profile().has_task_set_full)
+            let is_throttled = |task: &ForwardedTask| {
+                Arc::ptr_eq(task.unit(), unit) && is_older(task.stamp.begun, THROTTLED_AFTER, cx.now)
+            };
+            !(unit.is_limited() && self.nexus.profile().has_task_set_full && others().any(is_throttled))
         } else {
             stamp.may_wait = false;
             !others().any(|task| cx.is_overdue(task.stamp.arrived))
@@ -195,7 +210,13 @@ impl Tasks {
             let unit = forwarded.unit();
             let forwarder = self.forwarding.forwarder(unit, &self.nexus, cx);
             if !forwarder.is_some_and(|forwarder| is_slow(unit, &forwarder))
-                || !forwarding::has_memory_share(unit, forwarded.missing(), &self.table, cx)
+                || !forwarding::has_memory_share(
+                    unit,
+                    forwarded.missing(),
+                    forwarded.stamp.begun,
+                    &self.table,
+                    cx,
+                )
             {
                 forwarded.try_charge(cx.memory);
             }
@@ -217,6 +238,9 @@ impl Tasks {
             return self.execute_locally(tag, *forwarded, cx);
         };
         let Some(mut forwarded) = self.clear_for_sending(tag, forwarded, cx) else { return };
+        if self.forwarding.next_report.is_none() && forwarded.may_change() {
+            self.forwarding.next_report = Some(cx.now + ANSWER_REPORT_INTERVAL);
+        }
         forwarded.send(tag, forwarder, cx);
         self.table.set(tag, TaskState::Forwarded(forwarded));
     }

@@ -10,7 +10,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use lusd_block::lu::Unit;
 use lusd_block::shard::inbox::Outcome;
-use lusd_block::stale::limits::{RECORD_DELAY, usable_age};
+use lusd_block::stale::limits::{ANSWER_REPORT_INTERVAL, RECORD_DELAY, usable_age};
 use lusd_block::stale::{ALL_BLOCKS, Change, Check, LU_STATE, Proof, UsedBy, Verdict, blocks_of, is_older};
 use lusd_block::work::TaskStamp;
 use lusd_sam::{TaskTag, Transport};
@@ -25,7 +25,48 @@ use crate::response::{send_hold, send_moved, send_status};
 
 type Blocks = SmallVec<[Range; 1]>;
 
+fn is_copy(plan: &Plan) -> bool {
+    matches!(&plan.step, Step::Parameters(list) if list.is_copy())
+}
+
 impl Tasks {
+    /// Keeps the owners of long-waiting forwarded changes informed that the host still answers.
+    #[inline]
+    pub(super) fn report_answers(&mut self, cx: &TaskContext<'_, impl Transport>) {
+        if self.forwarding.next_report.take_if(|due| *due <= cx.now).is_some() {
+            self.send_reports(cx);
+        }
+    }
+
+    #[cold]
+    fn send_reports(&mut self, cx: &TaskContext<'_, impl Transport>) {
+        let controller = self.nexus.origin().controller();
+        if self.has_had_siblings() || controller.is_some_and(|controller| controller.has_ended()) {
+            return;
+        }
+        let mut reported = Vec::new();
+        for (_, state) in self.table.iter() {
+            let TaskState::Forwarded(task) = state else { continue };
+            self.forwarding.next_report = Some(cx.now + ANSWER_REPORT_INTERVAL);
+            let lun = task.command().lun;
+            if task.is_sent()
+                && is_older(task.sent, ANSWER_REPORT_INTERVAL, cx.now)
+                && task.may_change()
+                && !reported.contains(&lun)
+                && let Some(forwarder) = self.forwarding.forwarder(task.unit(), &self.nexus, cx)
+            {
+                reported.push(lun);
+                let answered = controller.map_or(cx.since, |controller| controller.proven(cx.now));
+                tokio::task::spawn_local(forwarder.report_answer(task.unit().clone(), lun, answered));
+            }
+        }
+    }
+
+    /// Returns true if the session has had other connections, which an owner cannot tell from this one.
+    fn has_had_siblings(&self) -> bool {
+        self.nexus.membership().is_some_and(|member| member.session.has_had_siblings.get())
+    }
+
     /// Gives a change of this daemon's NVMe controller the controller's newest proof.
     #[inline]
     pub(super) fn renew_proof(&self, stamp: &mut TaskStamp, now: Instant) {
@@ -38,7 +79,8 @@ impl Tasks {
     pub(super) fn change(&self, slot: &Slot, proof: Proof, cx: &TaskContext<'_, impl Transport>) -> Change {
         let has_acknowledgements =
             !self.forwarding.is_from_peer() && !self.nexus.profile().abandons_whole_paths;
-        let answered = if has_acknowledgements { cx.since } else { proof.time };
+        let answered =
+            if has_acknowledgements { cx.since } else { self.forwarding.host_answered.unwrap_or(proof.time) };
         Change { user: slot.user(&self.nexus).clone(), proof, answered }
     }
 
@@ -94,6 +136,10 @@ impl Tasks {
             .luns
             .get_mapped(task.lun, &task.unit)
             .filter(|_| task.unit.scsi.access() == AccessState::Serving)?;
+        if matches!(&plan.step, Step::Parameters(list) if list.names_blocks()) {
+            // It is judged as a block operation.
+            return None;
+        }
         if plan.step.may_change() {
             self.renew_proof(&mut task.stamp, cx.now);
             // The command is judged again when its turn comes, so ask now if its proof would not last.
@@ -109,11 +155,12 @@ impl Tasks {
                 return hold;
             }
         }
-        let blocks = if plan.step.may_change() { ALL_BLOCKS } else { LU_STATE };
+        // A write checks the reservations and the write protection when it starts, so those changes need not wait for it.
+        let blocks = if is_copy(plan) { ALL_BLOCKS } else { LU_STATE };
         if self.would_overtake(task.tag, &task.unit, &task.stamp, || smallvec![blocks], cx) {
             return Some(Outcome::BehindLateChange);
         }
-        // An UNMAP or a copy records its blocks when it knows them, and so does a reservation change.
+        // A copy or a reservation change records its blocks when it starts.
         slot.record_use(&self.nexus, || &[LU_STATE], cx.now);
         None
     }
@@ -189,15 +236,13 @@ impl Tasks {
             && (cx.since <= task.stamp.proof.time
                 || is_older(cx.since, usable_age(cx.stall_bound()), cx.now));
         let must_wait =
-            lacks_answer || self.would_overtake(tag, task.unit(), &task.stamp, || task.blocks(), cx);
+            lacks_answer || self.would_overtake(tag, task.unit(), &task.stamp, || task.awaited_blocks(), cx);
         // The owner sees one session, and cannot order a late change with the commands of the other connections.
-        let has_siblings =
-            || self.nexus.membership().is_some_and(|member| member.session.has_had_siblings.get());
         if must_wait && cx.has_expired(&task.stamp)
             || lacks_answer && cx.is_overdue(task.stamp.arrived.max(cx.since))
             || cx.is_late(&task.stamp)
                 && task.may_change()
-                && (opcode::is_extended_copy(&task.command().cdb) || has_siblings())
+                && (opcode::is_extended_copy(&task.command().cdb) || self.has_had_siblings())
         {
             send_status(cx.proto, tag, Status::Busy, task.data().map_or(0, Bytes::len) as u64);
         } else if must_wait {
@@ -280,6 +325,13 @@ impl Tasks {
         cx: &TaskContext<'_, impl Transport>,
     ) -> Option<(Instant, Blocks)> {
         let (proof, blocks) = match task {
+            // A copy that has become late is refused.
+            TaskState::Held { plan, .. } if is_copy(plan) => return None,
+            TaskState::HeldForwarded(task)
+                if opcode::is_extended_copy(&task.command().cdb) && !task.is_ordered() =>
+            {
+                return None;
+            }
             TaskState::WaitDataOut { task, .. } if !self.forwarding.is_from_peer() => {
                 (task.stamp.proof, smallvec![])
             }
