@@ -69,7 +69,12 @@ fn update_health_checks(service: &DataPath) {
         let text = format!("{hosts} both log in as {initiator}, and end each other's sessions");
         (HealthSubject::Host { initiator, target: None, key: String::new() }, text)
     });
-    service.block.health_checks.replace(Code::HostTwice, twins);
+    let nvme_twins =
+        service.nvme.controllers.duplicate_names().into_iter().map(|(initiator, [one, other])| {
+            let text = format!("{initiator} is connected with two host IDs, from {one} and from {other}");
+            (HealthSubject::Host { initiator, target: None, key: String::new() }, text)
+        });
+    service.block.health_checks.replace(Code::HostTwice, twins.chain(nvme_twins));
     let detours = service.tasks.sessions.non_optimized_hosts().into_iter().map(|initiator| {
         let text = format!(
             "{initiator} is logged in here, but also sends I/O for this daemon's disks through other daemons"

@@ -1,5 +1,7 @@
 //! Decides whether a host may use a subsystem, and reports refusals.
 
+pub(crate) mod grace;
+
 use std::net::{IpAddr, SocketAddr};
 
 use lusd_common::clock;
@@ -11,7 +13,7 @@ use tracing::warn;
 use crate::service::NvmeService;
 
 /// The two ends of a queue, by name and by address.
-#[derive(Clone, Debug, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Path {
     pub(crate) host: String,
     pub(crate) host_id: [u8; 16],
@@ -31,6 +33,14 @@ pub(crate) enum Refusal {
     Portal(SocketAddr),
     #[error("{0}")]
     Address(#[from] AddressRefused),
+    #[error(
+        "the host has just lost its access, and still lacks namespace {0}: lus lun map, or wait a minute"
+    )]
+    NamespaceMissing(u32),
+    #[error(
+        "namespace {0} is another disk than before the host lost its access: disconnect the host, and wait a minute"
+    )]
+    NamespaceReplaced(u32),
     #[error(
         "a floating portal serves NVMe discovery only: connect to the addresses that nvme discover lists"
     )]
@@ -60,8 +70,12 @@ impl Refusal {
     pub(crate) fn error(&self) -> ConnectError {
         match self {
             Self::NoSubsystem | Self::Floating => ConnectError::Subsystem,
-            Self::Host | Self::Portal(_) | Self::Address(_) | Self::Authentication(_) => ConnectError::Host,
-            Self::HostControllers(_) => ConnectError::Busy,
+            Self::HostControllers(_) | Self::NamespaceMissing(_) => ConnectError::Busy,
+            Self::NamespaceReplaced(_)
+            | Self::Host
+            | Self::Portal(_)
+            | Self::Address(_)
+            | Self::Authentication(_) => ConnectError::Host,
             Self::RateLimited | Self::Unavailable | Self::Sessions(_) | Self::ControllerIds => {
                 ConnectError::Busy
             }

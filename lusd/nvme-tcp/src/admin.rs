@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
-use lus_map::{Code, HealthSubject};
+use lus_map::{Code, HealthSubject, LuId};
 use lusd_common::clock;
 use lusd_nvme::reservation::Notifications;
 use lusd_nvme::{Features, Notice, Properties, Queue, Request, Status, feature};
@@ -123,6 +123,12 @@ impl AdminQueue {
     pub(crate) fn next_wakeup(&self, now: Instant) -> Instant {
         let deadline = self.closes_at.unwrap_or_else(|| self.keep_alive_deadline());
         if self.size_waits.is_empty() { deadline } else { deadline.min(now + SIZE_POLL_INTERVAL) }
+    }
+
+    /// Returns the ID and the LU of each active namespace.
+    pub(crate) fn namespace_lus(&self) -> Vec<(u32, LuId)> {
+        let ids = self.controller.bound_namespaces().into_iter();
+        ids.filter_map(|nsid| Some((nsid, self.namespaces.get(nsid)?.unit.id))).collect()
     }
 
     fn close_by(&mut self, time: Instant) {

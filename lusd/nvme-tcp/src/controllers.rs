@@ -1,6 +1,7 @@
 //! The daemon's I/O controllers: their IDs, each host's preferred one, and the recent history for `lus report`.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::SystemTime;
@@ -136,6 +137,18 @@ impl Controllers {
     pub fn counts(&self) -> (usize, usize) {
         let live = self.live();
         (live.len(), live.iter().map(|controller| controller.queue_count()).sum())
+    }
+
+    /// Returns the host names that are connected with two host IDs, each with the addresses of both.
+    pub fn duplicate_names(&self) -> BTreeMap<String, [IpAddr; 2]> {
+        let (live, mut first, mut duplicates) = (self.live(), BTreeMap::new(), BTreeMap::new());
+        for path in live.iter().map(|controller| &controller.path) {
+            let other = *first.entry(&path.host).or_insert(path);
+            if other.host_id != path.host_id {
+                duplicates.insert(path.host.clone(), [other.address, path.address]);
+            }
+        }
+        duplicates
     }
 
     /// Lists the controllers, those that have ended recently, and the recent refusals.

@@ -9,6 +9,7 @@ use lusd_tasks::service::TaskService;
 use lusd_tcp::listener::Acceptor;
 use lusd_tcp::login_failures::{LoginFailures, RecurringFailure};
 
+use crate::access::grace::GracePeriods;
 use crate::authentication::Authenticator;
 use crate::connection::Accepted;
 use crate::controllers::Controllers;
@@ -57,6 +58,7 @@ pub struct NvmeService {
     /// The I/O controllers of all subsystems.
     pub controllers: Controllers,
     pub(crate) login_failures: LoginFailures,
+    pub(crate) grace_periods: GracePeriods,
 }
 
 impl NvmeService {
@@ -68,6 +70,7 @@ impl NvmeService {
             authenticator: Arc::default(),
             controllers: Controllers::default(),
             login_failures: LoginFailures::default(),
+            grace_periods: GracePeriods::default(),
         })
     }
 

@@ -1,5 +1,6 @@
 //! NVMe/TCP. The fixture `Fabric` is three daemons with one subsystem, and the host is that of `lus-load`.
 
+mod access;
 mod admin;
 mod authentication;
 mod bounds;

@@ -46,7 +46,8 @@ def _send(queue: socket.socket, opcode: int, nsid: int = 0, dwords: bytes = b"",
 class Controller:
     """An admin queue and one I/O queue."""
 
-    def __init__(self, portal: str, subsystem: str, host: str) -> None:
+    def __init__(self, portal: str, subsystem: str, host: str, id_suffix: str = "") -> None:
+        host_id = uuid.uuid5(uuid.NAMESPACE_DNS, host + id_suffix).bytes
         address, _, port = portal.rpartition(":")
         self._queues: list[socket.socket] = []
         controller_id = 0xFFFF
@@ -55,7 +56,7 @@ class Controller:
             self._queues.append(queue)
             queue.sendall(struct.pack("<4BI120x", 0, 0, 128, 0, 128))
             _receive(queue)
-            names = struct.pack("<16sH238x256s256s256x", uuid.uuid5(uuid.NAMESPACE_DNS, host).bytes, controller_id, subsystem.encode(), host.encode())
+            names = struct.pack("<16sH238x256s256s256x", host_id, controller_id, subsystem.encode(), host.encode())
             try:
                 result, _ = self.execute(queue_id, FABRICS, 1, struct.pack("<3H2xI", 0, queue_id, 31, 0 if queue_id else KATO_MS), names)
             except NvmeError as error:
@@ -110,6 +111,7 @@ class NvmeHost:
         self._portals: list[str] = []
         self._controllers: dict[str, Controller] = {}
         self._turn = 0
+        self._id_suffix = ""
 
     def __str__(self) -> str:
         return f"NVMe host {self.name.rpartition('-')[2]}"
@@ -123,6 +125,10 @@ class NvmeHost:
         while self._controllers:
             self._controllers.popitem()[1].close()
         self.known.clear()
+
+    def skip_grace_period(self) -> None:
+        """Takes a new host ID. After a loss of access, the daemons would make the old one wait a minute for its namespaces."""
+        self._id_suffix += "+"
 
     def has_access(self) -> bool:
         """Whether one of the existing controllers still answers."""
@@ -140,7 +146,7 @@ class NvmeHost:
             portal = self.last_portal
             try:
                 if portal not in self._controllers:
-                    self._controllers[portal] = Controller(portal, self.subsystem, self.name)
+                    self._controllers[portal] = Controller(portal, self.subsystem, self.name, self._id_suffix)
                 return self._controllers[portal].execute(queue_id, opcode, nsid, dwords, data, size)[1]
             except NvmeError as error:
                 if error.status >> 8 != PATH_ERROR_TYPE:

@@ -140,6 +140,7 @@ def _check_subsystem(world: World) -> None:
             namespaces |= _check_nvme_host(world, host, target.view(host.name))
         else:
             _eventually(f"{host} has a controller", host.has_access, False)
+            host.skip_grace_period()
     is_one_to_one = len(namespaces) == len({nsid for nsid, _ in namespaces}) == len({disk for _, disk in namespaces})
     qa.require(is_one_to_one, f"the hosts disagree about namespace IDs: {[(nsid, disk.name) for nsid, disk in namespaces]}")
 

@@ -52,7 +52,7 @@ impl Connection {
         };
         if let Err(refusal) = self.admit(&path, &connect).await {
             path.report(&refusal, &self.service);
-            self.proto.reject_connect(refusal.error());
+            self.proto.reject_connect(self.service.grace_periods.error(&path, &refusal, clock::now()));
             self.role = Role::Refused { until: clock::now() + REFUSED_LINGER };
         }
         self.begin_role()
@@ -65,7 +65,8 @@ impl Connection {
             return Err(Refusal::Unavailable);
         }
         if !path.is_discovery() {
-            path.authorize(&view)?;
+            let (target, _) = path.authorize(&view)?;
+            service.grace_periods.try_end(path, target, clock::now())?;
         }
         let authentication = QueueAuthentication::begin(
             &service.authenticator,

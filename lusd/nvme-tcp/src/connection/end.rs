@@ -113,6 +113,11 @@ impl Connection {
     }
 
     async fn end_controller(&mut self, controller: &Controller, end: &End) {
+        if let Role::Admin(admin) = &self.role
+            && controller.path.authorize(&self.service.tasks.view()).is_err()
+        {
+            self.service.grace_periods.begin(&controller.path, admin.namespace_lus(), clock::now());
+        }
         if self.service.controllers.end(controller, end.to_string(), end.stop()) {
             let (host, id) = (&controller.path.host, controller.id);
             match end {
