@@ -27,6 +27,7 @@ pub mod operation;
 pub mod placement;
 pub mod portals;
 mod refusal;
+pub mod remap;
 pub mod restore;
 pub mod schedule;
 pub mod staged;

@@ -341,7 +341,7 @@ pub enum Refusal {
     },
     /// The LU is already mapped to this LUN with a different read-only setting.
     #[error(
-        "logical unit {lu} is already LUN {lun} of target {target}, {}: unmap it first",
+        "logical unit {lu} is already LUN {lun} of target {target}, {}: lus lun map --replace changes that",
         if *.read_only { "read-only" } else { "read-write" }
     )]
     AccessDiffers {
@@ -534,7 +534,8 @@ fn as_lun(lun: &Option<Lun>) -> String {
 /// Returns advice to append to the message of a LUN conflict, if that message does not already say how to resolve it.
 fn remedy_for(why: &Refusal) -> &'static str {
     match why {
-        Refusal::AlreadyMapped { .. } | Refusal::LunTaken { .. } => ". Unmap that first",
+        Refusal::AlreadyMapped { .. } => ". lus lun map --replace changes that",
+        Refusal::LunTaken { .. } => ". Unmount and unmap that first",
         _ => "",
     }
 }

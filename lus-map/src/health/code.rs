@@ -183,18 +183,19 @@ codes! {
         "a host sends no Asynchronous Event Request, so LUS cannot tell its current writes from abandoned ones, and \
          refuses them", "reconnect the host, or use an initiator that handles asynchronous events, as Linux does";
     HostRefused "LUS_HOST_REFUSED" Warn, "1 login is refused repeatedly", "{} logins are refused repeatedly",
-        "a host's logins are refused repeatedly: its CHAP secret is wrong, it was not added to the target, its \
+        "a host's logins are refused repeatedly: its CHAP secret or NVMe key is wrong, it was not added to the target, its \
          address is not allowed, or the target no longer exists", "see lus health detail for the cause \
          and the remedy, or stop the host's login attempts";
-    HostTwice "LUS_HOST_TWICE" Warn, "1 iSCSI name is used by two hosts", "{} iSCSI names are used by two hosts each",
+    HostTwice "LUS_HOST_TWICE" Warn, "1 host name is used by two hosts", "{} host names are used by two hosts each",
         "two hosts log in with the same iSCSI name, from different addresses or from behind one NAT address, and \
-         keep replacing each other's sessions", "give each host a unique iSCSI name";
+         keep replacing each other's sessions; or one NQN is connected with two host IDs", "give each host a unique iSCSI name, or a unique \
+         /etc/nvme/hostnqn and /etc/nvme/hostid";
     HostPaths "LUS_HOST_PATHS" Warn, "1 host has one path only", "{} hosts have one path only",
         "a host has sessions with only one of several daemons, and none through a floating portal that can move", "log the host in to the other daemons' \
-         portals and use multipath, or log it in to a floating portal";
+         portals and use multipath, or log it in to a floating portal; on an NVMe host, start lus-nvme-connect or run nvme connect-all";
     HostDetour "LUS_HOST_DETOUR" Warn, "1 host uses non-optimized paths", "{} hosts use non-optimized paths",
         "a host sends I/O over non-optimized paths, although it is logged in to the daemon that owns the disk", "configure the host's multipath to use \
-         ALUA priorities; see doc/hosts";
+         ALUA priorities, or use native NVMe multipath; see doc/hosts";
     HostPortals "LUS_HOST_PORTALS" Warn, "1 host has no portal", "{} hosts have no portal",
         "a host is restricted to certain portals, and no daemon that is up has one of them", "start a daemon that has an allowed portal, or \
          allow other portals with lus host portals";

@@ -40,11 +40,13 @@ pub enum SubsystemConflict {
     )]
     TwoIds(Iqn, LuName, Lun, Lun),
     /// One LU is mapped by both protocols, whose reservations name hosts differently.
-    #[error("logical unit {0} cannot be mapped by both iSCSI ({1}) and NVMe ({2}); unmap it first")]
+    #[error(
+        "logical unit {0} cannot be mapped by both iSCSI ({1}) and NVMe ({2}); unmount and unmap it first"
+    )]
     TwoProtocols(LuName, Iqn, Iqn),
     /// A host sees one LU in two subsystems.
     #[error(
-        "{0} would see logical unit {1} in both {2} and {3}, and would ignore one of the two; unmap it first"
+        "{0} would see logical unit {1} in both {2} and {3}, and would ignore one of the two; unmount and unmap it first"
     )]
     TwoSubsystems(String, LuName, Iqn, Iqn),
     /// Two LUs have one namespace UUID.

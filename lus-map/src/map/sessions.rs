@@ -29,6 +29,8 @@ const HOST_PREFIX: &str = "live.";
 const COMPLETE_PREFIX: &str = "live-daemon.";
 /// Maximum number of connections in one [`PortalConnections`].
 pub const CONNECTIONS_MAX: usize = 8192;
+/// Maximum number of source addresses in a stored [`LiveHost`].
+const SOURCES_MAX: usize = 16;
 
 /// The open sessions between one host and one target at one daemon instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,6 +45,8 @@ pub struct LiveHost {
     pub has_own_portal: bool,
     /// The floating portal of each of the other sessions, at most `FLOATING_PORTALS_MAX` different ones.
     pub floating: BTreeSet<IpAddr>,
+    /// The host's addresses. Empty if the daemon is too old to record them.
+    pub sources: BTreeSet<IpAddr>,
     /// When the first of these sessions began.
     pub when: Timestamp,
 }
@@ -61,6 +65,7 @@ impl LiveHost {
             daemon: Some(encode_instance(&self.daemon)),
             has_own_portal: self.has_own_portal,
             floating: self.floating.iter().map(IpAddr::to_string).collect(),
+            sources: self.sources.iter().take(SOURCES_MAX).map(IpAddr::to_string).collect(),
             when_us: self.when.0,
         }
         .encode_to_vec()
@@ -80,6 +85,7 @@ impl LiveHost {
                 .take(FLOATING_PORTALS_MAX)
                 .filter_map(|ip| ip.parse().ok())
                 .collect(),
+            sources: host.sources.iter().take(SOURCES_MAX).filter_map(|ip| ip.parse().ok()).collect(),
             when: Timestamp(host.when_us),
         })
     }

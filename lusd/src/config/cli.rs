@@ -189,8 +189,8 @@ pub fn help() -> String {
     let mut text = String::from(
         "usage: lusd -i ID [options] [--CEPH-OPTION=VALUE ...]\n\
          \n\
-         Serves RBD images of a Ceph cluster as iSCSI disks. The daemon authenticates as client.lus.ID. Targets and\n\
-         disks are configured in the LUS map: see `lus --help`.\n\
+         Serves RBD images of a Ceph cluster over iSCSI and NVMe/TCP. The daemon authenticates as client.lus.ID.\n\
+         Targets and disks are configured in the LUS map: see `lus --help`.\n\
          \n\
          \x20 -i, --id ID            daemon ID\n\
          \x20 -n, --name NAME        full cephx entity name, client.lus.ID\n\

@@ -2,6 +2,7 @@
 
 pub(crate) mod allow;
 pub(crate) mod auth;
+pub(crate) mod cut_off;
 pub(crate) mod host;
 pub(crate) mod lun;
 pub(crate) mod target;

@@ -12,15 +12,15 @@ use crate::status::{self, dump, events, health, quorum, report, top};
 use crate::{api, lu};
 
 const LONG_ABOUT: &str = "\
-Manage LUS, the Logical Unit Server, which exports the RBD images of a Ceph cluster as iSCSI disks.
+Manage LUS, the Logical Unit Server, which exports the RBD images of a Ceph cluster over iSCSI and NVMe/TCP.
 
 All configuration is stored in the cluster, in the LUS map (pool .lus). This command reads and changes the \
 map directly, so it works without a running daemon. Daemons apply the map as soon as they are up.
 
-    target   an iSCSI name that hosts log in to
-    host     an initiator that may log in to a target
-    lu       a logical unit: an RBD image exported as a SCSI disk
-    lun      the number under which the hosts of a target see a logical unit
+    target   an iSCSI target (iqn.) or an NVMe subsystem (nqn.) that hosts log in to
+    host     an iSCSI initiator or an NVMe host that may log in to a target
+    lu       a logical unit: an RBD image exported as a SCSI disk or an NVMe namespace
+    lun      the number under which the hosts of a target see a logical unit; the NVMe namespace ID
     daemon   a running lusd";
 
 const EXAMPLES: &str = "\
@@ -29,6 +29,8 @@ Export a 10 GiB disk to one Linux, Windows or ESXi host:
     lus host add iqn.2026-11.com.example:store iqn.1994-05.com.redhat:web1
     lus lu create rbd/web1 10G
     lus lun map iqn.2026-11.com.example:store rbd/web1
+
+For NVMe/TCP, use the same commands with names that begin with nqn.
 
 Check the status and configuration:
     lus -s
@@ -93,7 +95,7 @@ pub(crate) enum Command {
     /// Manage floating portals: iSCSI addresses that move to another daemon when theirs stops
     #[command(subcommand)]
     Portal(portal::PortalCommand),
-    /// Manage iSCSI targets
+    /// Manage iSCSI targets and NVMe subsystems
     #[command(subcommand)]
     Target(target::TargetCommand),
     /// Create, resize, move and remove logical units

@@ -80,20 +80,20 @@ const ADD_EXAMPLES: &str = "Examples:\
 const UNRESERVE_EXAMPLES: &str = "Examples:\
  \n    lus lu unreserve rbd/web1                           only show the reservation and registered hosts\
  \n    lus lu unreserve rbd/web1 --yes-i-really-mean-it\
- \n\nClears the disk's SCSI persistent reservation and all registered reservation keys. Use this when a failed \
+ \n\nClears the disk's SCSI or NVMe reservation and all registered reservation keys. Use this when a failed \
  host cannot release its reservation. Stop the hosts that rely on the reservation first, because they lose its \
  protection. The daemon that serves the disk applies the change within 10 s and notifies the hosts.";
 
 const RESIZE_EXAMPLES: &str = "Examples:\
  \n    lus lu resize rbd/web1 20G\
- \n\nHosts are notified and see the new size after a rescan. Shrinking destroys the data beyond the new size and \
+ \n\nNVMe hosts see the new size at once, and iSCSI hosts after a rescan. Shrinking destroys the data beyond the new size and \
  requires --yes-i-really-mean-it.";
 
 const ACCESS_EXAMPLES: &str = "Examples:\
  \n    lus lu access rbd/golden read-only\
  \n    lus lu access rbd/golden read-write\
- \n\nHosts are notified by a SCSI unit attention (MODE PARAMETERS CHANGED) and see the new mode after a rescan. \
- Writes to a read-only disk fail with the SCSI error DATA PROTECT. Writes that are already in flight may still \
+ \n\nNVMe hosts see the new mode at once. iSCSI hosts get a unit attention (MODE PARAMETERS CHANGED) and need a rescan. \
+ Writes to a read-only disk fail with DATA PROTECT, or Namespace is Write Protected. Writes that are already in flight may still \
  complete.";
 
 const LIMIT_EXAMPLES: &str = "Examples:\
@@ -119,7 +119,7 @@ const RELEASE_EXAMPLES: &str = "Examples:\
  \n    lus lu reacquire rbd/web1\
  \n\nUse this before an rbd operation that needs the image's exclusive lock, such as a rollback, a mirror \
  demotion or a group snapshot. The command returns once the lock is released. Until you run `lus lu reacquire`, \
- the disk reports NOT READY to hosts, but keeps its LUNs, identifiers and reservations. Unmount the disk first, \
+ the disk reports NOT READY to iSCSI hosts and makes NVMe hosts wait, but keeps its LUNs, identifiers and reservations. Unmount the disk first, \
  because hosts do not expect its data to change.\
  \n\nTo move a disk to another pool, use `lus lu migrate` instead.";
 
@@ -336,7 +336,7 @@ pub(crate) enum LuCommand {
         #[command(flatten)]
         really: Really,
     },
-    /// Clear a logical unit's SCSI persistent reservation and registered keys
+    /// Clear a logical unit's SCSI or NVMe reservation and registered keys
     #[command(after_long_help = UNRESERVE_EXAMPLES)]
     Unreserve {
         /// Logical unit whose reservation to clear

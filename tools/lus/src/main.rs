@@ -32,6 +32,7 @@ use std::rc::Rc;
 use clap::{FromArgMatches, Parser};
 use lusd_ceph::{Cluster, Errno};
 
+use crate::access::cut_off::ConnectedHosts;
 use crate::args::{Cli, Command};
 use crate::cli::error::{Failure, Result};
 use crate::cli::options::Global;
@@ -131,7 +132,11 @@ async fn with_session(global: &Global, command: Option<&Command>) -> Result<Repl
     if let Some(Command::Api(args)) = command {
         return args.run(session).await;
     }
-    let reply = execute(&session, command, global.format).await;
+    let connected = ConnectedHosts::before(&session, command).await;
+    let mut reply = execute(&session, command, global.format).await;
+    if let Some(connected) = connected {
+        reply = connected.report(&session, reply).await;
+    }
     session.close().await;
     reply
 }

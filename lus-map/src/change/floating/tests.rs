@@ -249,6 +249,7 @@ fn stale_login_stops_counting_as_a_hosts_path_once_the_daemon_reports_its_open_s
         [("one", "b", false), ("two", "b", false), ("two", "c", false), ("floats", "b", true)]
     {
         let live = LiveHost {
+            sources: Default::default(),
             target: target.clone(),
             initiator: host.to_owned(),
             daemon: start(&map, name),

@@ -100,8 +100,10 @@ impl SessionRecorder {
                 daemon: self.me.clone(),
                 has_own_portal: false,
                 floating: Default::default(),
+                sources: Default::default(),
                 when: before.get(key).map_or(now, |host| host.when),
             });
+            host.sources.extend(session.members.iter().map(|(_, connection)| connection.peer()));
             host.has_own_portal |= nexus.floating.is_none();
             let used =
                 map.floating_portals().find(|portal| Some(portal.portal_group_tag.get()) == nexus.floating);

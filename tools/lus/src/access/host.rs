@@ -30,13 +30,15 @@ Examples:
     lus host add iqn.2026-11.com.example:store iqn.1994-05.com.redhat:web1
 
 To find a host's initiator name, see /etc/iscsi/initiatorname.iscsi on Linux, `iscsicli` or the \
-iSCSI Initiator's Configuration tab on Windows, or `esxcli iscsi adapter get` on ESXi.";
+iSCSI Initiator's Configuration tab on Windows, or `esxcli iscsi adapter get` on ESXi. An NVMe host's name is in /etc/nvme/hostnqn.";
 
 const RM_EXAMPLES: &str = "\
 Examples:
     lus host rm iqn.2026-11.com.example:store iqn.1994-05.com.redhat:web1
 
-With --yes-i-really-mean-it, LUNs that are mapped only to this host are unmapped too. The host's CHAP secrets are always removed.";
+With --yes-i-really-mean-it, LUNs that are mapped only to this host are unmapped too. The host's CHAP secrets or NVMe keys are always removed.
+
+A connected NVMe host keeps its mounts if it gets its access and its disks back within a minute.";
 
 const LIMIT_EXAMPLES: &str = "\
 Examples:
@@ -51,7 +53,7 @@ Examples:
     lus host ls iqn.2026-11.com.example:store
     lus host ls --all                       hosts of all targets, and their paths
 
-A host counts as logged in to a daemon until it logs out explicitly. A crashed host stays listed until you run lus host forget.";
+A host counts as logged in to a daemon until it logs out explicitly. A crashed host stays listed, as having no path, until you run lus host forget.";
 
 const FORGET_EXAMPLES: &str = "\
 Examples:
@@ -68,20 +70,20 @@ pub(crate) enum HostCommand {
     /// Allow an initiator to log in to a target
     #[command(after_long_help = ADD_EXAMPLES)]
     Add {
-        /// Target IQN
+        /// Target IQN or subsystem NQN
         #[arg(value_name = "IQN")]
         target: Iqn,
-        /// Initiator IQN of the host
+        /// IQN or NQN of the host
         #[arg(value_name = "INITIATOR_IQN")]
         initiator: Iqn,
     },
     /// Remove a host from a target
     #[command(after_long_help = RM_EXAMPLES)]
     Rm {
-        /// Target IQN
+        /// Target IQN or subsystem NQN
         #[arg(value_name = "IQN")]
         target: Iqn,
-        /// Initiator IQN of the host
+        /// IQN or NQN of the host
         #[arg(value_name = "INITIATOR_IQN")]
         initiator: Iqn,
         #[command(flatten)]
@@ -90,10 +92,10 @@ pub(crate) enum HostCommand {
     /// Limit the IOPS and bandwidth of a host; each daemon enforces the limits separately
     #[command(after_long_help = LIMIT_EXAMPLES)]
     Limit {
-        /// Target IQN
+        /// Target IQN or subsystem NQN
         #[arg(value_name = "IQN")]
         target: Iqn,
-        /// Initiator IQN of the host
+        /// IQN or NQN of the host
         #[arg(value_name = "INITIATOR_IQN")]
         initiator: Iqn,
         #[command(flatten)]
@@ -102,10 +104,10 @@ pub(crate) enum HostCommand {
     /// Treat a host that is permanently gone as logged out, so that the LUNs unmapped from it can be reused
     #[command(after_long_help = FORGET_EXAMPLES)]
     Forget {
-        /// Target IQN (the target may already be removed)
+        /// Target IQN or subsystem NQN (the target may already be removed)
         #[arg(value_name = "IQN")]
         target: Iqn,
-        /// Initiator IQN of the host, or '*' for all hosts
+        /// IQN or NQN of the host, or '*' for all hosts
         #[arg(value_name = "INITIATOR_IQN")]
         initiator: String,
         #[command(flatten)]
@@ -114,7 +116,7 @@ pub(crate) enum HostCommand {
     /// List the hosts of a target
     #[command(after_long_help = LS_EXAMPLES)]
     Ls {
-        /// Target IQN (optional with --all)
+        /// Target IQN or subsystem NQN (optional with --all)
         #[arg(value_name = "IQN", required_unless_present = "all")]
         target: Option<Iqn>,
         /// Show which daemons each host is logged in to, since when, and any path problems
@@ -124,10 +126,10 @@ pub(crate) enum HostCommand {
     /// Restrict the addresses that a host may log in from
     #[command(after_long_help = allow::HOST_EXAMPLES)]
     Allow {
-        /// Target IQN
+        /// Target IQN or subsystem NQN
         #[arg(value_name = "IQN")]
         target: Iqn,
-        /// Initiator IQN of the host
+        /// IQN or NQN of the host
         #[arg(value_name = "INITIATOR_IQN")]
         initiator: Iqn,
         #[command(flatten)]
@@ -136,10 +138,10 @@ pub(crate) enum HostCommand {
     /// Restrict the portals that a host may log in to
     #[command(after_long_help = portals::HOST_EXAMPLES)]
     Portals {
-        /// Target IQN
+        /// Target IQN or subsystem NQN
         #[arg(value_name = "IQN")]
         target: Iqn,
-        /// Initiator IQN of the host
+        /// IQN or NQN of the host
         #[arg(value_name = "INITIATOR_IQN")]
         initiator: Iqn,
         #[command(flatten)]
@@ -148,7 +150,7 @@ pub(crate) enum HostCommand {
     /// Manage groups of hosts that share LUN mappings
     #[command(subcommand)]
     Group(GroupCommand),
-    /// Manage per-host CHAP authentication
+    /// Manage per-host authentication: CHAP, or DH-HMAC-CHAP for NVMe
     #[command(subcommand)]
     Auth(HostAuth),
 }

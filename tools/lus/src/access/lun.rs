@@ -5,7 +5,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use lus_map::change::group::{self, MapGroupLun, QuarantineContext};
 use lus_map::change::lun::{MapLun, UnmapLun};
-use lus_map::{GroupName, Iqn, Logins, Lu, LuName, Lun, LunMapping, LunQuarantine, LusMap, change};
+use lus_map::change::remap::{Audience, Remap};
+use lus_map::{GroupName, Iqn, Logins, Lu, LuName, Lun, LunMapping, LunQuarantine, LusMap, Origin, change};
 use lusd_ceph::Errno;
 use serde_json::{Value, json};
 
@@ -36,10 +37,14 @@ Examples:
     lus lun map iqn.2026-11.com.example:store rbd/web3 --host iqn.1994-05.com.redhat:web3
     lus lun map iqn.2026-11.com.example:store rbd/web3 --host iqn.1994-05.com.redhat:backup --read-only
     lus lun map iqn.2026-11.com.example:store rbd/vmfs1 --group esx
+    lus lun map nqn.2026-11.com.example:fast rbd/db1 --group db --replace
 
 Without --lun, the logical unit gets its previous LUN, or else the lowest LUN that is neither in use nor reserved. By \
 default all hosts of the target see it. --host maps it to one host, and --group to all current and future members of a host group \
 (lus host group). --read-only rejects writes through this mapping only; to reject writes from all hosts, use lus lu access.
+
+--replace changes the hosts or the access of a mapping, and keeps its LUN. Hosts that keep the disk are not interrupted. The other \
+hosts of a replaced mapping lose the disk.
 
 In an NVMe subsystem a disk has the same number for all hosts. A disk cannot be mapped by both iSCSI and NVMe.
 
@@ -50,7 +55,8 @@ Examples:
     lus lun unmap iqn.2026-11.com.example:store rbd/web1
     lus lun unmap iqn.2026-11.com.example:store rbd/web3 --host iqn.1994-05.com.redhat:web3
 
-Hosts lose the disk immediately, so unmount it first. The logical unit and its data are \
+Hosts lose the disk immediately, so unmount it first. An NVMe host deletes its device, and mapping the disk again does not \
+repair a mount: to change a mapping, use lus lun map --replace. The logical unit and its data are \
 kept. The LUN is not reused for another disk until the hosts that saw it have logged out.";
 
 /// Subcommands of `lus lun`.
@@ -64,6 +70,9 @@ pub(crate) enum LunCommand {
         /// Reject writes through this mapping
         #[arg(long)]
         read_only: bool,
+        /// Replace, in one step, the mappings through which any of these hosts has the logical unit
+        #[arg(long)]
+        replace: bool,
         /// With --lun, reuse a LUN that is still reserved after an unmap; confirms that the hosts have removed their
         /// devices for its previous disk
         #[arg(long = "yes-i-really-mean-it", requires = "lun")]
@@ -74,7 +83,7 @@ pub(crate) enum LunCommand {
     Unmap(Mapping),
     /// List the LUNs of a target
     Ls {
-        /// Target IQN
+        /// Target IQN or subsystem NQN
         #[arg(value_name = "IQN")]
         target: Iqn,
         /// List the unmapped LUNs that stay reserved because hosts may still have devices for them
@@ -86,12 +95,12 @@ pub(crate) enum LunCommand {
 /// Arguments shared by `lus lun map` and `lus lun unmap`.
 #[derive(Debug, Args)]
 pub(crate) struct Mapping {
-    /// Target IQN
+    /// Target IQN or subsystem NQN
     #[arg(value_name = "IQN")]
     target: Iqn,
     /// Logical unit name
     #[arg(value_name = "LU")]
-    lu: LuName,
+    pub(super) lu: LuName,
     /// Logical unit number (0 to 16383); in an NVMe subsystem, the namespace ID (from 1)
     #[arg(long, value_name = "N")]
     lun: Option<Lun>,
@@ -101,6 +110,13 @@ pub(crate) struct Mapping {
     /// Apply to this host group only
     #[arg(long, value_name = "GROUP", conflicts_with = "host")]
     group: Option<GroupName>,
+}
+
+impl Mapping {
+    fn audience(&self) -> Audience<'_> {
+        let group = self.group.as_ref().map(Audience::Group);
+        self.host.as_ref().map(Audience::Host).or(group).unwrap_or(Audience::All)
+    }
 }
 
 impl LunCommand {
@@ -115,27 +131,35 @@ impl LunCommand {
         }
         match self {
             Self::Map {
-                mapping: Mapping { target, lu, lun, group: Some(group), .. },
+                mapping: mapping @ Mapping { target, lu, lun, host, group },
                 read_only,
+                replace,
                 deleted,
             } => {
-                let knowledge = QuarantineContext {
-                    logins: &quarantine_logins(session, target).await?,
-                    deleted: *deleted,
+                let (logins, read_only, deleted) =
+                    (&quarantine_logins(session, target).await?, *read_only, *deleted);
+                let add = |map: &LusMap, origin: &Origin, lun| {
+                    let (target, lu, host) = (target.clone(), lu.clone(), host.clone());
+                    match group.clone() {
+                        Some(group) => {
+                            let ask = MapGroupLun { target, group, lu, lun, read_only };
+                            group::map_lun(map, origin, &ask, QuarantineContext { logins, deleted })
+                        }
+                        None => change::lun::map(
+                            map,
+                            origin,
+                            &MapLun { target, lu, lun, host, deleted, read_only },
+                            logins,
+                        ),
+                    }
                 };
-                let (target, group, lu) = (target.clone(), group.clone(), lu.clone());
-                let ask = MapGroupLun { target, group, lu, lun: *lun, read_only: *read_only };
-                let map = |map: &_, origin: &_| group::map_lun(map, origin, &ask, knowledge);
-                Ok(session.change(map).await?.into_reply())
-            }
-            Self::Map { mapping: Mapping { target, lu, lun, host, .. }, read_only, deleted } => {
-                let (target, lu, host) = (target.clone(), lu.clone(), host.clone());
-                let ask = MapLun { target, lu, lun: *lun, host, deleted: *deleted, read_only: *read_only };
-                let logins = quarantine_logins(session, &ask.target).await?;
-                Ok(session
-                    .change(|map, origin| change::lun::map(map, origin, &ask, &logins))
-                    .await?
-                    .into_reply())
+                let remap = Remap { target, lu, audience: mapping.audience(), lun: *lun, read_only };
+                let changed = session.change(|map, origin| match *replace || remap.affects_no_host(map) {
+                    true => remap.replace(map, origin, add),
+                    false => add(map, origin, *lun),
+                });
+                let changed = changed.await?;
+                Ok(if *replace { changed.into_revoke_reply() } else { changed.into_reply() })
             }
             Self::Unmap(Mapping { target, lu, lun, group: Some(group), .. }) => {
                 let unmap = |map: &_, origin: &_| group::unmap_lun(map, origin, (target, group), lu, *lun);

@@ -36,7 +36,7 @@ With --yes-i-really-mean-it, the target's hosts and LUN mappings are removed too
 /// Subcommands of `lus target`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum TargetCommand {
-    /// Create a target
+    /// Create an iSCSI target or an NVMe subsystem
     #[command(after_long_help = CREATE_EXAMPLES)]
     Create {
         /// Target IQN, such as iqn.2026-11.com.example:store, or the NQN of an NVMe subsystem
@@ -56,14 +56,14 @@ pub(crate) enum TargetCommand {
     Ls,
     /// Show a target with its portals, hosts and LUNs
     Info {
-        /// Target IQN
+        /// Target IQN or subsystem NQN
         #[arg(value_name = "IQN")]
         target: Iqn,
     },
     /// Remove a target
     #[command(after_long_help = RM_EXAMPLES)]
     Rm {
-        /// Target IQN
+        /// Target IQN or subsystem NQN
         #[arg(value_name = "IQN")]
         target: Iqn,
         #[command(flatten)]
@@ -72,13 +72,13 @@ pub(crate) enum TargetCommand {
     /// Restrict the addresses from which hosts may discover a target and log in
     #[command(after_long_help = allow::TARGET_EXAMPLES)]
     Allow {
-        /// Target IQN
+        /// Target IQN or subsystem NQN
         #[arg(value_name = "IQN")]
         target: Iqn,
         #[command(flatten)]
         rule: AllowArgs,
     },
-    /// Manage CHAP authentication for all hosts of a target
+    /// Manage authentication for all hosts of a target: CHAP, or DH-HMAC-CHAP for NVMe
     #[command(subcommand)]
     Auth(TargetAuth),
 }

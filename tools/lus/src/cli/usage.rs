@@ -277,7 +277,7 @@ mod tests {
         }
     }
 
-    const CREATE: &str = "target create <target> [--open] [--serial <text>] [--model <text>] :  create a target\nError EINVAL: invalid command\n";
+    const CREATE: &str = "target create <target> [--open] [--serial <text>] [--model <text>] :  create an iSCSI target or an NVMe subsystem\nError EINVAL: invalid command\n";
 
     #[test]
     fn syntax_errors_show_the_problem_and_the_usage() {

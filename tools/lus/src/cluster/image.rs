@@ -1,6 +1,7 @@
 //! RBD image helpers for the `lus lu` commands, with user-facing error messages.
 
 use lus_map::{ImageSpec, Lu, LuRecord, LusMap, advice, command};
+use lus_spec::exact_size;
 use lusd_ceph::{
     Chain, Cluster, CreateOptions, Errno, Error, Features, Image, ImageHeader, ImageOptions, Locker,
     MirrorState, OpenMode, Pool, ReadOp,
@@ -14,6 +15,10 @@ use crate::cluster::state::Lock;
 const LOCK_NAME: &str = "rbd_lock";
 /// The omap key of the image size in a header object (RBD format 2). The value is 8 bytes, little endian.
 const SIZE_KEY: &str = "size";
+/// The most objects that librbd allows in an image with an object map.
+const OBJECT_MAP_OBJECTS_MAX: u64 = 256_000_000;
+/// The largest object size of an image in bytes.
+const OBJECT_BYTES_MAX: u64 = 32 << 20;
 
 /// Opens the pool and namespace that `spec` names.
 ///
@@ -106,12 +111,17 @@ pub(crate) async fn open_read_only(pool: &Pool, spec: &ImageSpec) -> Result<Imag
 /// # Errors
 /// EEXIST, with the command that adds the existing image.
 pub(crate) async fn create(pool: &Pool, spec: &ImageSpec, size: Size, options: CreateOptions) -> Result<()> {
+    // A pool can override the cluster's defaults, so this only explains a refusal.
+    let too_large = check_new_size(pool.cluster(), spec, size, &options).err();
     let (data_pool, given) = (options.data_pool.clone(), options.features);
     // `None` selects `rbd_default_features`, which includes exclusive-lock unless it was configured otherwise.
     let create = |features| pool.create_image(spec.image(), size.0, CreateOptions { features, ..options });
     let configured = default_features(pool.cluster());
     let features = given.or(configured.filter(|features| !features.contains(Features::EXCLUSIVE_LOCK)));
     create(features.map(|features| features | Features::EXCLUSIVE_LOCK)).await.map_err(|error| {
+        if let Some(failure) = too_large.filter(|_| error.errno() == Errno::EINVAL) {
+            return failure;
+        }
         match error.errno() {
             Errno::EEXIST => Failure::new(
                 Errno::EEXIST,
@@ -136,6 +146,45 @@ pub(crate) async fn create(pool: &Pool, spec: &ImageSpec, size: Size, options: C
             _ => error.into(),
         }
     })
+}
+
+/// Returns a warning if the name of a new image contains a placeholder of Jinja, ERB, a shell or the like.
+pub(crate) fn template_warning(spec: &ImageSpec) -> Option<String> {
+    let name = spec.image();
+    let is_enclosed =
+        |(open, close)| name.split_once(open).is_some_and(|(_, rest): (_, &str)| rest.contains(close));
+    let has_variable =
+        name.split('$').skip(1).any(|rest| rest.starts_with(|c: char| c.is_alphabetic() || c == '('));
+    (has_variable || [('{', '}'), ('<', '>'), ('%', '%')].into_iter().any(is_enclosed))
+        .then(|| format!("the name of the new image '{spec}' looks like a template that was not filled in"))
+}
+
+/// Like [`check_size`], for an image that is to be created with `options` and the cluster's defaults.
+fn check_new_size(cluster: &Cluster, spec: &ImageSpec, size: Size, options: &CreateOptions) -> Result<()> {
+    let default_size = || 1_u64.checked_shl(cluster.conf_get("rbd_default_order").ok()?.parse().ok()?);
+    let layout =
+        options.features.or_else(|| default_features(cluster)).zip(options.object_size.or_else(default_size));
+    layout.map_or(Ok(()), |(features, object_size)| check_size(spec, size, features, object_size))
+}
+
+/// Checks that the object map of an image can cover `size`. librbd's own refusal gives no reason.
+///
+/// # Errors
+/// EINVAL, with the object size that would suffice.
+pub(crate) fn check_size(spec: &ImageSpec, size: Size, features: Features, object_size: u64) -> Result<()> {
+    let limit = object_size.saturating_mul(OBJECT_MAP_OBJECTS_MAX);
+    if size.0 <= limit || !features.contains(Features::OBJECT_MAP) {
+        return Ok(());
+    }
+    let remedy = match size.0.div_ceil(OBJECT_MAP_OBJECTS_MAX).next_power_of_two() {
+        needed @ ..=OBJECT_BYTES_MAX => format!("that is created with --object-size {}", exact_size(needed)),
+        _ => "without the feature object-map".to_owned(),
+    };
+    Err(Failure::invalid(format!(
+        "image {spec} cannot have {size}: with objects of {}, its object map covers at most {}; use an image {remedy}",
+        Size(object_size),
+        exact_size(limit)
+    )))
 }
 
 /// Parses `rbd_default_features`. Returns `None` if it is neither a number nor a list of known feature names.

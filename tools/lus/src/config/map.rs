@@ -53,7 +53,10 @@ Examples:
     lus map enable
 
 First make sure that no host can still see the disks of the original cluster, \
-because the restored disks have the same WWNs. Each disk is served from the image with the same name in this cluster, \
+because the restored disks have the same WWNs and UUIDs. Hosts must also drop the writes that they have queued: iSCSI hosts \
+remove their multipath maps and log out, and NVMe hosts run nvme disconnect. See doc/site.md.
+
+Each disk is served from the image with the same name in this cluster, \
 unless its mirror ID shows that it is another image than in the backup.";
 
 /// The reason why a backup cannot go through a standard stream.
@@ -224,6 +227,7 @@ impl RestoreArgs {
                  must never see the disks of both clusters",
                 backup.map().fsid()
             ));
+            reply = host_steps(backup.map()).fold(reply, Reply::note);
         }
         Ok(missing.iter().fold(reply, |reply, name| reply.note(format!("there is no image {name} here"))))
     }
@@ -428,6 +432,18 @@ fn named(map: &LusMap) -> impl Iterator<Item = (&Lu, &ImageSpec)> {
     })
 }
 
+/// The steps that keep a host's queued writes for the original cluster away from this one's copies, for each protocol in use.
+fn host_steps(map: &LusMap) -> impl Iterator<Item = String> {
+    let steps = [
+        (false, "iSCSI host must remove its multipath maps, unmount the disks and log out"),
+        (true, "NVMe host must run `nvme disconnect -n SUBSYSTEM` and unmount the disks"),
+    ];
+    let steps = steps.into_iter().filter(|(is_nvme, _)| map.targets().any(|it| it.iqn.is_nqn() == *is_nvme));
+    steps.map(|(_, step)| {
+        format!("before it can reach these daemons, each {step}, or its queued writes corrupt the copies; see doc/site.md")
+    })
+}
+
 impl EnableArgs {
     async fn run(&self, session: &Session) -> Result<Reply> {
         let map = session.map().await?;
@@ -442,6 +458,7 @@ impl EnableArgs {
             session.change(|map, origin| change::enable::identify(map, origin, some)).await?;
         }
         let reply = session.change(change::enable::enable).await?.into_reply();
+        let reply = host_steps(&map).fold(reply, Reply::note);
         let advice =
             "; they are not served until you name their images: lus lu reacquire LU --image POOL/IMAGE";
         Ok(if images.replaced.is_empty() { reply } else { reply.note(images.describe_replaced() + advice) })

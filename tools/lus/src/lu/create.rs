@@ -69,7 +69,9 @@ async fn create_rbd(
     image::check_options(&pool, spec, None).await?;
     image::create(&pool, spec, size, options).await?;
     match register_lu(session, &pool, spec, identity).await {
-        Ok(changed) => Ok(reply(&changed, &name, created(&changed, &name))),
+        Ok(changed) => Ok(image::template_warning(spec)
+            .into_iter()
+            .fold(reply(&changed, &name, created(&changed, &name)), Reply::note)),
         Err(failure) => Err(undo(session, &pool, spec, failure).await),
     }
 }

@@ -6,6 +6,7 @@
 //! Holds and flattens exclude each other. A read-only client does not notice a flatten, and keeps reading the former
 //! parent's snapshot, which nothing protects any more. Each command writes its own record, and then looks for the other's.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
@@ -21,7 +22,7 @@ use super::disk::Disk;
 use super::family;
 use super::group::snap::{find_group, find_set, member_disks};
 use crate::cli::error::{Failure, Result};
-use crate::cli::output::{Reply, print_stderr};
+use crate::cli::output::{Reply, first_few, print_stderr};
 use crate::cli::table::{Align, Column, table};
 use crate::cluster::session::Session;
 
@@ -140,18 +141,21 @@ impl Tag {
         self.release_among(session, holds, &label).await
     }
 
-    async fn release_among(
-        &self,
-        session: &Session,
-        mut holds: Vec<SnapshotHold>,
-        label: &str,
-    ) -> Result<Reply> {
-        holds.retain(|hold| hold.tag == self.tag);
+    async fn release_among(&self, session: &Session, holds: Vec<SnapshotHold>, label: &str) -> Result<Reply> {
+        let (holds, others): (Vec<_>, Vec<_>) = holds.into_iter().partition(|hold| hold.tag == self.tag);
         for hold in &holds {
             release(session, hold).await?;
         }
         let state = if holds.is_empty() { "was not" } else { "is no longer" };
-        Ok(Reply::done(format!("snapshot '{label}' {state} held by '{}'", self.tag)))
+        let reply = Reply::done(format!("snapshot '{label}' {state} held by '{}'", self.tag));
+        let tags: BTreeSet<String> = others.iter().map(|hold| format!("'{}'", hold.tag)).collect();
+        if tags.is_empty() {
+            return Ok(reply);
+        }
+        Ok(reply.note(format!(
+            "it is still held by {}; --tag selects the hold to release",
+            first_few(tags.into_iter())
+        )))
     }
 }
 

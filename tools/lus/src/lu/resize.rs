@@ -40,6 +40,8 @@ async fn resize_rbd(session: &Session, lu: &Lu, size: Size, really: bool) -> Res
         return Ok(Reply::done(format!("logical unit '{name}' already has a size of {size}")));
     }
     confirm_shrink(&name, is, size, really)?;
+    let header = disk.chain().await?.header;
+    image::check_size(&disk.spec, size, header.features, header.layout.object_size)?;
     // This command was checked for conflicts with other commands as either a grow or a shrink, based on the image's
     // size at that time. The size may have changed since.
     let shrinks = session.claimed()?.operation == Operation::Shrink;

@@ -126,6 +126,7 @@ fn restore_on_another_cluster_does_not_attach_a_trashed_disk_to_an_image_of_the_
         let request = AddLu::new(LuId(Uuid::from_u128(n)), Backend::Rbd { image, image_id: format!("a{n}") });
         map = then(&map, &|map, origin| change::lu::add(map, origin, &request));
     }
+    map = then(&map, &|map, origin| change::target::create(map, origin, &"nqn.s".parse().unwrap(), false));
     let [kept, trashed] = &names;
     map = then(&map, &|map, origin| change::lu::trash(map, origin, &trashed.parse().unwrap(), false));
     let dir = tempfile::tempdir().unwrap();
@@ -136,7 +137,8 @@ fn restore_on_another_cluster_does_not_attach_a_trashed_disk_to_an_image_of_the_
     assert!(!f.lus(&format!("map restore {}", file.display())).message().contains("there is no image"));
     // Create an unrelated image with the trashed disk's name. Enabling the map must not attach the disk to it.
     rbd(&format!("create {trashed} --size 64M"));
-    f.lus("map enable").message();
+    let enabled = f.lus("map enable");
+    assert!(enabled.message().contains("nvme disconnect") && !enabled.message().contains("iSCSI"));
     let image_id = |name| f.lus(&format!("lu info {name} -f json")).json()["backend"]["image_id"].clone();
     assert_ne!(image_id(kept), "a1");
     assert_eq!(image_id(trashed), "a2");

@@ -3,6 +3,8 @@
 mod backup;
 mod clones;
 mod commands;
+mod connected;
+mod explanations;
 mod if_exists;
 mod input;
 mod nvme;

@@ -40,13 +40,13 @@ pub(crate) enum GroupCommand {
     /// Add hosts to a group, creating the group if needed
     #[command(after_long_help = ADD_EXAMPLES)]
     Add {
-        /// Target IQN
+        /// Target IQN or subsystem NQN
         #[arg(value_name = "IQN")]
         target: Iqn,
         /// Host group name
         #[arg(value_name = "GROUP")]
         group: GroupName,
-        /// Initiator IQNs of the hosts to add
+        /// IQNs or NQNs of the hosts to add
         #[arg(value_name = "INITIATOR_IQN")]
         hosts: Vec<Iqn>,
         /// Confirm that the hosts have removed any old devices that had the same LUNs as the group's disks
@@ -56,13 +56,13 @@ pub(crate) enum GroupCommand {
     /// Remove hosts from a group, or remove the group
     #[command(after_long_help = RM_EXAMPLES)]
     Rm {
-        /// Target IQN
+        /// Target IQN or subsystem NQN
         #[arg(value_name = "IQN")]
         target: Iqn,
         /// Host group name
         #[arg(value_name = "GROUP")]
         group: GroupName,
-        /// Initiator IQNs of the hosts to remove; omit to remove the group
+        /// IQNs or NQNs of the hosts to remove; omit to remove the group
         #[arg(value_name = "INITIATOR_IQN")]
         hosts: Vec<Iqn>,
         #[command(flatten)]
@@ -71,7 +71,7 @@ pub(crate) enum GroupCommand {
     /// Restrict the portals that the hosts of a group may log in to
     #[command(after_long_help = portals::GROUP_EXAMPLES)]
     Portals {
-        /// Target IQN
+        /// Target IQN or subsystem NQN
         #[arg(value_name = "IQN")]
         target: Iqn,
         /// Host group name
@@ -82,7 +82,7 @@ pub(crate) enum GroupCommand {
     },
     /// List the host groups of a target
     Ls {
-        /// Target IQN
+        /// Target IQN or subsystem NQN
         #[arg(value_name = "IQN")]
         target: Iqn,
     },

@@ -27,6 +27,8 @@ struct HostPaths {
     luns: usize,
     /// The daemons that the host has logged in to and not explicitly logged out from.
     daemons: BTreeSet<DaemonId>,
+    /// The daemons at which the host has a session or a controller now.
+    connected: BTreeSet<DaemonId>,
     /// The floating portals among those logins. `daemons` lists their current holders.
     floating_portals: BTreeSet<std::net::IpAddr>,
     /// Time of the oldest current login. `None` if the host is not logged in.
@@ -92,6 +94,7 @@ fn host_paths(map: &LusMap, targets: &[Iqn], recorded: &Logins, reports: &Daemon
         let own = logins.iter().filter(|login| login.floating_portal().is_none()).map(|login| &login.daemon);
         let daemons: BTreeSet<DaemonId> = own.chain(holders.map(|holder| &holder.id)).cloned().collect();
         let paths = live[target].get(host.as_str()).cloned().unwrap_or_default();
+        let connected: BTreeSet<DaemonId> = paths.all_daemons(map).into_iter().cloned().collect();
         let luns = visible_luns(map, target, &host);
         let mut problems = reports.for_host(&host).collect::<Vec<_>>();
         problems.sort();
@@ -105,11 +108,13 @@ fn host_paths(map: &LusMap, targets: &[Iqn], recorded: &Logins, reports: &Daemon
             problems.push(format!("it logged out on {when}"));
         } else if logins.is_empty() {
             problems.push("it has not logged in".to_owned());
+        } else if paths.daemons.is_empty() && paths.floating.is_empty() {
+            problems.push("it has no path: its connections ended without a logout".to_owned());
         } else if floating_portals.is_empty() {
-            // A login stays on record after its connection is lost, so a host that is connected counts by its sessions.
-            let reached = if paths.daemons.is_empty() { &daemons } else { &paths.daemons };
-            let missing = up.iter().filter(|daemon| !reached.contains(**daemon));
+            let missing = up.iter().filter(|daemon| !paths.daemons.contains(**daemon));
             problems.extend(missing.map(|daemon| format!("it has no path to lus.{daemon}")));
+        }
+        if floating_portals.is_empty() {
             let dead = daemons.iter().filter(|daemon| !up.contains(daemon));
             problems.extend(dead.map(|daemon| format!("lus.{daemon} is not up")));
         }
@@ -122,6 +127,7 @@ fn host_paths(map: &LusMap, targets: &[Iqn], recorded: &Logins, reports: &Daemon
             target: target.clone(),
             luns,
             daemons,
+            connected,
             floating_portals,
             since,
             logged_out,

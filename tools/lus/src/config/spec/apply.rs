@@ -14,7 +14,7 @@ use super::confirm::Risks;
 use super::progress::Progress;
 use super::secrets::SecretChanges;
 use super::{ApplyArgs, map_or_empty};
-use crate::access::lun;
+use crate::access::{cut_off, lun};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, count};
 use crate::cli::text;
@@ -73,7 +73,9 @@ impl ApplyArgs {
             differences.chain(&found.differences).chain(&secrets.differences).cloned().collect();
         let mut notes: Vec<String> = found.notes.drain(..).chain(plan.notes).chain(warnings).collect();
         notes.extend(protection::warning(&map, &after));
-        if !self.dry_run && !differences.is_empty() {
+        if self.dry_run {
+            notes.extend(cut_off::preview(session, &map, &after).await);
+        } else if !differences.is_empty() {
             let work = async {
                 session.load_or_create_map().await?;
                 if self.create_images(&mut found, &mut images).await? {

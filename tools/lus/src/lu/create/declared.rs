@@ -205,6 +205,9 @@ impl<'a> Images<'a> {
                 let size = disk.size.ok_or_else(no_size)?;
                 Size(size).in_blocks(given.block_size()).map_err(Failure::invalid)?;
                 self.check_creation(map, &pool, disk, spec).await?;
+                found
+                    .notes
+                    .extend(image::template_warning(spec).map(|it| format!("line {}: {it}", disk.line)));
                 let known = disk.id.is_some() || disk.wwn.is_some();
                 found.notes.extend(
                     known.then(|| format!("{spec} gets a new, empty image under the identity in the file")),

@@ -1,0 +1,128 @@
+//! Names the connected hosts that a command cuts off, by comparing the map before and after the command.
+//!
+//! The sessions are read first, because the change ends them. The notes are advice, so a failed read only omits them.
+
+mod losses;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use lus_map::sessions::LiveHost;
+use lus_map::{Iqn, LuName, LusMap};
+
+use crate::access::auth::{HostAuth, TargetAuth};
+use crate::access::host::HostCommand;
+use crate::access::host::group::GroupCommand;
+use crate::access::lun::LunCommand;
+use crate::access::target::TargetCommand;
+use crate::args::Command;
+use crate::cli::error::Result;
+use crate::cli::output::{Reply, first_few, print_stderr};
+use crate::cluster::session::Session;
+use crate::config::map::MapCommand;
+use crate::lu::LuCommand;
+
+/// The objects that a command can affect. A loss elsewhere comes from a concurrent command.
+#[derive(Clone, Copy)]
+enum Scope<'a> {
+    All,
+    Disk(&'a LuName),
+    /// The access of a target's hosts, or of one of them.
+    Access(&'a Iqn, Option<&'a Iqn>),
+    /// The key of a subsystem, or of one of its hosts.
+    Key(&'a Iqn, Option<&'a Iqn>),
+}
+
+impl<'a> Scope<'a> {
+    fn of(command: &'a Command) -> Option<Self> {
+        Some(match command {
+            Command::Apply(_) | Command::Import(_) | Command::Map(MapCommand::Restore(_)) => Self::All,
+            Command::Lun(LunCommand::Unmap(mapping) | LunCommand::Map { mapping, replace: true, .. }) => {
+                Self::Disk(&mapping.lu)
+            }
+            Command::Lu(
+                LuCommand::Rm { lu, .. } | LuCommand::Trash { lu, .. } | LuCommand::Access { lu, .. },
+            ) => Self::Disk(lu),
+            Command::Target(TargetCommand::Rm { target, .. } | TargetCommand::Allow { target, .. })
+            | Command::Host(HostCommand::Group(
+                GroupCommand::Add { target, .. }
+                | GroupCommand::Rm { target, .. }
+                | GroupCommand::Portals { target, .. },
+            )) => Self::Access(target, None),
+            Command::Host(
+                HostCommand::Rm { target, initiator, .. }
+                | HostCommand::Allow { target, initiator, .. }
+                | HostCommand::Portals { target, initiator, .. },
+            ) => Self::Access(target, Some(initiator)),
+            Command::Target(TargetCommand::Auth(TargetAuth::Set { target, .. })) if target.is_nqn() => {
+                Self::Key(target, None)
+            }
+            Command::Host(HostCommand::Auth(HostAuth::Set { target, initiator, .. })) if target.is_nqn() => {
+                Self::Key(target, Some(initiator))
+            }
+            _ => return None,
+        })
+    }
+
+    fn includes(self, live: &LiveHost) -> bool {
+        match self {
+            Self::All | Self::Disk(_) => true,
+            Self::Access(target, host) | Self::Key(target, host) => {
+                live.target == *target && host.is_none_or(|host| host.as_str() == live.initiator)
+            }
+        }
+    }
+}
+
+/// The hosts that were connected before a command, and the map of that time.
+pub(crate) struct ConnectedHosts<'a> {
+    scope: Scope<'a>,
+    map: Arc<LusMap>,
+    hosts: Vec<LiveHost>,
+}
+
+impl<'a> ConnectedHosts<'a> {
+    /// Returns `None` if `command` can affect no connected host.
+    pub(crate) async fn before(session: &Session, command: Option<&'a Command>) -> Option<Self> {
+        let scope = Scope::of(command?)?;
+        let map = session.map().await.ok()?;
+        let hosts = connected(session, &map, scope).await;
+        (!hosts.is_empty()).then_some(Self { scope, map, hosts })
+    }
+
+    /// Adds the hosts' losses to the command's result. A command that has failed may be partly applied.
+    pub(crate) async fn report(self, session: &Session, reply: Result<Reply>) -> Result<Reply> {
+        let only = match self.scope {
+            Scope::Key(..) => return Ok(reply?.note(self.key_note())),
+            Scope::Disk(name) => self.map.lu_named(name).map(|lu| lu.id),
+            Scope::All | Scope::Access(..) => None,
+        };
+        session.follow_restore().await;
+        let Ok(after) = session.map().await else { return reply };
+        let notes = losses::describe(&self.map, &after, &self.hosts, only);
+        let reply = reply.inspect_err(|_| notes.iter().for_each(print_stderr))?;
+        Ok(notes.into_iter().fold(reply, Reply::note))
+    }
+
+    fn key_note(&self) -> String {
+        let names: BTreeSet<String> = self.hosts.iter().map(|live| live.initiator.clone()).collect();
+        format!(
+            "if this changes the key of a connected host, update the host now, or Linux deletes each path at its \
+             next reconnect. Connected: {}",
+            first_few(names.into_iter())
+        )
+    }
+}
+
+/// Describes what connected hosts would lose if the map `before` became `after`.
+pub(crate) async fn preview(session: &Session, before: &LusMap, after: &LusMap) -> Vec<String> {
+    losses::describe(before, after, &connected(session, before, Scope::All).await, None)
+}
+
+async fn connected(session: &Session, map: &LusMap, scope: Scope<'_>) -> Vec<LiveHost> {
+    let is_up = |live: &LiveHost| {
+        map.instance(&live.daemon.id, live.daemon.up_from).is_some_and(|it| it.state.is_up())
+    };
+    let sessions = session.live_sessions().await.unwrap_or_default();
+    sessions.all().filter(|live| scope.includes(live) && is_up(live)).cloned().collect()
+}
