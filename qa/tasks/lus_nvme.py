@@ -13,16 +13,17 @@ from tasks import lusd
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "lib"))
 import qa  # noqa: E402
-from nvme_linux import access, disk, multipath, protocols, stale, testbed  # noqa: E402
+from nvme_linux import access, disk, multipath, procedures, protocols, stale, testbed  # noqa: E402
 
 log = logging.getLogger(__name__)
 
-DEFAULTS: dict[str, Any] = {"kernel": None, "cpus": 1, "scenarios": []}
+DEFAULTS: dict[str, Any] = {"kernel": None, "cpus": 1, "systemd": False, "scenarios": []}
 SCENARIOS = {
     scenario.__name__.replace("_", "-"): scenario
     for scenario in (
         *(disk.protocol, disk.commands, disk.events, disk.discovery_events, disk.limits, disk.file_system, disk.administration),
         *(access.reservations, access.authentication, protocols.properties),
+        *(procedures.host_files, procedures.other_site, procedures.access_changes),
         *(stale.control, stale.held_write, stale.held_first_write, stale.held_across_move, stale.held_two_hosts),
         *(multipath.policies, multipath.dirty_disconnect, multipath.pauses, multipath.no_path),
     )
@@ -42,6 +43,7 @@ def task(ctx: Any, config: Any) -> None:
         scenarios: [protocol, held-write]
         kernel: "6.12"          by default, Debian's default kernel
         cpus: 1                 Linux connects one I/O queue for each
+        systemd: false          whether the guest runs systemd
     """
     config = lusd.merged(ctx, config, "lus_nvme", DEFAULTS)
     if not config["scenarios"] or not set(config["scenarios"]) <= set(SCENARIOS):
@@ -49,7 +51,7 @@ def task(ctx: Any, config: Any) -> None:
     if not getattr(ctx, "local", None):
         raise ConfigError("task lus_nvme runs only under qa/run")
     failures = []
-    guest = {"kernel": config["kernel"], "cpus": config["cpus"], "vstart": pathlib.Path(ctx.local["cluster"])}
+    guest = {"kernel": config["kernel"], "cpus": config["cpus"], "systemd": config["systemd"], "vstart": pathlib.Path(ctx.local["cluster"])}
     with testbed.started(lusd.Daemons(ctx), pathlib.Path(ctx.archive), log.info, **guest) as bed:
         for name in config["scenarios"]:
             try:

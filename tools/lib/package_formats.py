@@ -30,6 +30,7 @@ def deb(release: Release, work: pathlib.Path) -> list[pathlib.Path]:
     shutil.copytree(release.tree, source)
     shutil.copytree(TOOLS / "debian", source / "debian")
     shutil.copy(source / "usr/lib/udev/rules.d/60-lus.rules", source / "debian/lus-host.lus.udev")
+    shutil.copy(source / "usr/lib/systemd/system/lus-nvme-connect.service", source / "debian/lus-host.lus-nvme-connect.service")
     version = f"{release.version}+deb{platform.freedesktop_os_release().get('VERSION_ID', '')}"
     entry = f"lus ({version}) unstable; urgency=medium\n\n  * See CHANGELOG.md.\n\n -- {_maintainer()}  {email.utils.formatdate(release.time)}\n"
     (source / "debian/changelog").write_text(entry)
@@ -62,7 +63,7 @@ def tar(release: Release, work: pathlib.Path) -> list[pathlib.Path]:
     with tarfile.open(archive, "w:gz", compresslevel=6) as file:
         for path in sorted(tree.glob("usr/**/*")):
             name = path.relative_to(tree)
-            is_for_hosts = "udev" in name.parts or "lus-host" in name.parts
+            is_for_hosts = "udev" in name.parts or "lus-host" in name.parts or name.stem == "lus-nvme-connect"
             # An entry for a shared directory such as usr/bin would change its mode, or replace a symbolic link.
             if not is_for_hosts and (path.is_file() or "lus" in name.parts):
                 file.add(path, str(name), recursive=False, filter=as_root)

@@ -29,8 +29,10 @@ FILES = {
     "usr/lib/systemd/system/ceph-lus-api.service": TOOLS / "debian/lus.ceph-lus-api.service",
     "usr/lib/systemd/system/ceph-lus-backup.service": TOOLS / "debian/lus.ceph-lus-backup.service",
     "usr/lib/systemd/system/ceph-lus-backup.timer": TOOLS / "debian/lus.ceph-lus-backup.timer",
+    "usr/lib/systemd/system/lus-nvme-connect.service": HOSTS / "lus-nvme-connect.service",
     "usr/lib/udev/rules.d/60-lus.rules": HOSTS / "60-lus.rules",
     "usr/libexec/lus/lusd-of-host": TOOLS / "container/lusd-of-host",
+    "usr/libexec/lus-host/lus-nvme-connect": HOSTS / "lus-nvme-connect",
     "usr/share/doc/lus-host/examples/iscsid-lus.conf": HOSTS / "iscsid-lus.conf",
     "usr/share/licenses/lus/LICENSE": build.ROOT / "LICENSE",
 }

@@ -56,14 +56,16 @@ A module for the Ceph manager. It adds the problems of the LUS gateways to
 the status and the health of the cluster.
 
 %package host
-Summary:        Settings for Linux hosts with iSCSI disks of LUS
+Summary:        Settings for Linux hosts with disks of LUS
 BuildArch:      noarch
 Recommends:     device-mapper-multipath
 Recommends:     iscsi-initiator-utils
+Suggests:       nvme-cli
 
 %description host
 A udev rule sets the timeout of the disks. A file for dm-multipath makes it
-prefer the path of the daemon that owns a disk.
+prefer the path of the daemon that owns a disk. A systemd unit connects
+NVMe/TCP subsystems.
 
 %prep
 
@@ -148,6 +150,8 @@ fi
 %doc %{_datadir}/doc/lus-host
 %config(noreplace) %{_sysconfdir}/multipath/conf.d/lus.conf
 %{_prefix}/lib/udev/rules.d/60-lus.rules
+%{_prefix}/libexec/lus-host
+%{units}/lus-nvme-connect.service
 
 %changelog
 * %{lus_date} %{lus_packager} - %{lus_version}-1
