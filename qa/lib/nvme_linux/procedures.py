@@ -71,6 +71,7 @@ def other_site(bed: Testbed) -> None:
         with contextlib.closing(HoldingRelay(bed.portals["a"], lambda _: False)) as lost_site:
             host.connect(bed.nqn, lost_site.portal)
             host.write("W")
+            qa.require("nvme disconnect -n" in (said := host.fails(SCRIPT)), f"the script joins two live sites: {said}")
         await_value("the paths", host.paths, {})
         host.do(f"({write_command(host.device(), 'X')} || touch /run/dropped) &>/dev/null &")
         qa.require("nvme disconnect -n" in (said := host.fails(SCRIPT)), f"the script does not name the remedy: {said}")
