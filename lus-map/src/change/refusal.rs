@@ -534,7 +534,9 @@ fn as_lun(lun: &Option<Lun>) -> String {
 /// Returns advice to append to the message of a LUN conflict, if that message does not already say how to resolve it.
 fn remedy_for(why: &Refusal) -> &'static str {
     match why {
-        Refusal::AlreadyMapped { .. } => ". lus lun map --replace changes that",
+        Refusal::AlreadyMapped { .. } => {
+            ". lus lun map --replace changes that, but hosts that it omits lose the disk"
+        }
         Refusal::LunTaken { .. } => ". Unmount and unmap that first",
         _ => "",
     }

@@ -1,5 +1,6 @@
 //! `lus lun`: maps LUs to LUNs for the hosts of a target.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -229,7 +230,7 @@ const COLUMNS: [Column; 3] = [("LUN", Align::Right), ("LU", Align::Left), ("HOST
 
 fn list(map: Option<&LusMap>, target: &Iqn, logins: &Logins, only_known: bool) -> Result<Reply> {
     let map = map.filter(|map| map.target(target).is_some()).ok_or_else(|| no_such_target(target))?;
-    let known: Vec<QuarantinedLun<'_>> = map
+    let mut known: Vec<QuarantinedLun<'_>> = map
         .quarantined_luns(target)
         .map(|mapping| QuarantinedLun { mapping, known: map.quarantine_status(mapping, logins) })
         .filter(|quarantined| quarantined.known != LunQuarantine::Free)
@@ -246,6 +247,10 @@ fn list(map: Option<&LusMap>, target: &Iqn, logins: &Logins, only_known: bool) -
         reply = reply
             .note(format!("Linux adds {LINUX_FLAT} to LUNs above {PLAIN_LAST}: it shows {high} as {linux}"));
     }
+    // After `--replace`, a number can be reserved for a disk that all hosts have under it.
+    let mapped: HashSet<_> =
+        map.luns(target).filter(|it| it.host.is_none()).map(|it| (it.lun, it.lu)).collect();
+    known.retain(|it| !mapped.contains(&(it.mapping.lun, it.mapping.lu)));
     for quarantined in known.iter().take(QUARANTINE_NOTES_MAX) {
         reply = reply.note(quarantined.note());
     }

@@ -136,7 +136,9 @@ impl From<Refusal> for Failure {
                 ": they may still write; they are fenced when lus.{id} next starts or when another daemon takes \
                  over one of their logical units; pass --yes-i-really-mean-it to forget them"
             ),
-            Refusal::AlreadyMapped { .. } => "; lus lun map --replace changes that".to_owned(),
+            Refusal::AlreadyMapped { .. } => {
+                "; lus lun map --replace changes that, but hosts that it omits lose the disk".to_owned()
+            }
             Refusal::Pinned { lu, .. } => {
                 format!("; unpin it with: {}", command!("lus lu unpin {}", lu))
             }

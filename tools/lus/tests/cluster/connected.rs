@@ -66,6 +66,8 @@ fn mapping_is_replaced_in_one_epoch_and_keeps_its_lun() {
     }
     let expected = serde_json::json!([{"lun": 5, "lu": "null:a", "host": null, "read_only": false}]);
     assert_eq!(f.lus("lun ls nqn.s -f json").json(), expected);
+    assert!(!f.lus("lun ls nqn.s").stderr.contains("kept free"));
+    assert!(f.lus("lun map nqn.s null:a --host nqn.s-1").failure(EEXIST).contains("lose the disk"));
 }
 
 #[test]
