@@ -38,7 +38,7 @@ Examples:
 
 With --yes-i-really-mean-it, LUNs that are mapped only to this host are unmapped too. The host's CHAP secrets or NVMe keys are always removed.
 
-A connected NVMe host keeps its mounts if it gets its access and its disks back within a minute.";
+A connected NVMe host keeps its mounts if it gets its access, its key and its disks back within a minute.";
 
 const LIMIT_EXAMPLES: &str = "\
 Examples:

@@ -68,6 +68,7 @@ fn mapping_is_replaced_in_one_epoch_and_keeps_its_lun() {
     assert_eq!(f.lus("lun ls nqn.s -f json").json(), expected);
     assert!(!f.lus("lun ls nqn.s").stderr.contains("kept free"));
     assert!(f.lus("lun map nqn.s null:a --host nqn.s-1").failure(EEXIST).contains("lose the disk"));
+    assert!(f.lus("host rm nqn.s nqn.s-1").stderr.contains("keys and address rules do not return"));
 }
 
 #[test]

@@ -13,6 +13,8 @@ const NOTES_MAX: usize = 32;
 
 const NVME_ACCESS_ADVICE: &str =
     "an NVMe host keeps its paths and mounts if its access is restored within a minute";
+const NVME_REMOVAL_ADVICE: &str = "an NVMe host that is added again within a minute, with its disks, resumes its \
+    queued writes; keys and address rules do not return with it, and a rejected key breaks its mounts";
 const NVME_DISK_ADVICE: &str = "an NVMe host deletes the device of a lost disk at once; if the disk is still mounted, \
     the host must unmount it, even if you map it again";
 
@@ -39,11 +41,10 @@ pub(super) fn describe(
             };
             let new = Rules::of(after, target, host);
             if only.is_none() {
-                let loss = match &new {
-                    Some(new) => old.lost_paths(new, before, &sessions),
-                    None => Some("loses its access".to_owned()),
-                };
-                note(loss, Some(NVME_ACCESS_ADVICE));
+                match &new {
+                    Some(new) => note(old.lost_paths(new, before, &sessions), Some(NVME_ACCESS_ADVICE)),
+                    None => note(Some("loses its access".to_owned()), Some(NVME_REMOVAL_ADVICE)),
+                }
             }
             if new.is_some() {
                 let (lost, protected) = disks.of(host);
