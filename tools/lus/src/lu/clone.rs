@@ -203,7 +203,7 @@ async fn create_clone(
     };
     disk.pool.clone_image(&parent, snapshot, pool, spec.image(), data_pool).await?;
     match register_clone(session, disk, snapshot, pool, spec).await {
-        Ok(reply) => Ok(reply),
+        Ok(reply) => Ok(image::template_warning(spec).into_iter().fold(reply, Reply::note)),
         Err(failure) => Err(create::undo(session, pool, spec, failure).await),
     }
 }
