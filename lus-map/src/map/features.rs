@@ -25,7 +25,7 @@ pub(crate) const LUN_REUSE: Feature = Feature {
     name: REUSED_LUNS,
     label: "reused LUNs",
     writer: REUSE_WRITER,
-    release: "0.7",
+    release: "0.6",
     is_used_by: |key, raw| match (key, raw) {
         // An entry starts with field 1, `min_writer`. Testing it saves decoding every mapping of a large change.
         (_, [0x08, level, ..]) if u32::from(*level) < REUSE_WRITER => false,
