@@ -125,7 +125,7 @@ pub fn is_read_capacity(cdb: &[u8]) -> bool {
 }
 
 /// Returns true for the first command with which Linux probes a LUN that has no device: a standard INQUIRY for 36 bytes.
-/// udev and multipathd, which query existing devices, ask for more.
+/// udev and multipathd, which query existing devices, ask for more. `smartctl` and `sg_inq` do not.
 pub fn is_scan_inquiry(cdb: &[u8]) -> bool {
     // Until Linux has found a device on the target, it puts the SCSI-2 LUN field into bits 7 to 5 of byte 1.
     matches!(cdb, [INQUIRY, flags, 0, 0, 36, ..] if flags & 0x01 == 0)

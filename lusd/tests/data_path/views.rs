@@ -142,8 +142,9 @@ fn removing_a_host_drops_its_session() {
 fn reused_lun_is_served_only_at_a_portal_through_which_the_host_has_scanned_it() {
     const BUSY: u8 = 8;
     let (gateway, _old) = Gateway::with_ram(limits(), 1);
-    let (mut host, unit) = (gateway.session(), gateway.ram());
-    let show = |portal| {
+    let (mut host, units) = (gateway.session(), [gateway.ram(), gateway.ram()]);
+    let show = |index: usize, portal| {
+        let unit = &units[index];
         let reused = lusd_tasks::view::ReusedLun { lu: unit.id, scanned: vec![portal] };
         let target = TargetView {
             open: true,
@@ -156,13 +157,17 @@ fn reused_lun_is_served_only_at_a_portal_through_which_the_host_has_scanned_it()
     // Byte 1 has the SCSI-2 LUN field, as in the first scan of a Linux host.
     let inquiry = |bytes: u8| Command { reads: bytes.into(), ..Command::new(&[0x12, 0xc0, 0, 0, bytes]) };
     let (write, scans) = (Command::write(0, &pattern(1, 512)), &gateway.service.tasks.scans);
-    show([127, 0, 0, 9].into());
+    show(0, [127, 0, 0, 9].into());
     assert_eq!(host.fails(&write), NOT_SUPPORTED);
+    show(0, [127, 0, 0, 8].into());
+    host.run(&inquiry(36)).good();
+    assert!(scans.take().is_empty(), "smartctl's query of an old device that has sent I/O is no scan");
+    show(1, [127, 0, 0, 9].into());
     host.run(&inquiry(254)).good();
     assert!(scans.take().is_empty(), "udev's query of an old device is no scan");
     assert_eq!(host.run(&inquiry(36)).status, BUSY);
     assert_eq!(host.fails(&write), NOT_SUPPORTED, "the scan is not recorded yet");
-    show(scans.take().first().unwrap().portal);
+    show(1, scans.take().first().unwrap().portal);
     assert_eq!(host.run(&inquiry(36)).good().data[0], 0);
     host.clear_attentions(0);
     host.run(&write).good();

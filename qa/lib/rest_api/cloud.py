@@ -16,6 +16,7 @@ RESERVED = 32
 # Enough cycles to replace the 500 epochs of the map's history.
 CYCLES = 84
 WRITE = (struct.pack(">B6xHx", 0x2A, 1), b"w" * 512)
+SCAN = bytes([0x12, 0, 0, 0, 36, 0])
 ILLEGAL_REQUEST = 5
 
 
@@ -57,6 +58,7 @@ def check(cluster: clusters.Cluster, client: Any) -> None:
     root = cloud.attach("root")
     qa.await_true("the node sees its first volume", lambda: root in node.scan(), 30)
     cloud.churn(CYCLES)
+    old_device_reaches_no_disk(cloud, node)
     scan_reveals_the_lun(cloud, node)
     qa.require(cluster.lus_json("dump")["epoch"] > starts[-1]["epoch"] + 500, "too few cycles to test the archive")
     qa.require(cluster.lus_json("events", "--kind", "register")[: len(starts)] == starts, "the cycles have erased the daemon's start from lus events")
@@ -71,16 +73,29 @@ def check(cluster: clusters.Cluster, client: Any) -> None:
     qa.say(f"{CYCLES} attach cycles: LUNs are reused after a scan, events stay, and no record is left")
 
 
-def scan_reveals_the_lun(cloud: Cloud, node: Initiator) -> None:
+def attach_tenant(cloud: Cloud) -> int:
     lun = cloud.attach("tenant")
     qa.await_true("the volume is served", lambda: cloud.cluster.lus_json("lu", "info", "rbd/tenant")["state"] == "serving", 30)
-    try:
-        node.execute("WRITE", lun, *WRITE)
-    except IoError as error:
-        qa.require(error.key == ILLEGAL_REQUEST, str(error))
-    else:
-        raise qa.Failed(f"a write for an earlier volume at LUN {lun} has reached the new one")
-    node.execute("INQUIRY", lun, bytes([0x12, 0, 0, 0, 36, 0]), size=36)
+    return lun
+
+
+def old_device_reaches_no_disk(cloud: Cloud, node: Initiator) -> None:
+    """smartctl queries the device between two writes."""
+    lun = attach_tenant(cloud)
+    for _ in range(2):
+        try:
+            node.execute("WRITE", lun, *WRITE)
+        except IoError as error:
+            qa.require(error.key == ILLEGAL_REQUEST, str(error))
+        else:
+            raise qa.Failed(f"a write for an earlier volume at LUN {lun} has reached the new one")
+        node.execute("INQUIRY", lun, SCAN, size=36)
+    cloud.detach("tenant")
+
+
+def scan_reveals_the_lun(cloud: Cloud, node: Initiator) -> None:
+    lun = attach_tenant(cloud)
+    node.execute("INQUIRY", lun, SCAN, size=36)
     node.execute("WRITE", lun, *WRITE)
     # The node does not scan again after a reconnect.
     daemon = cloud.cluster.daemons()[0]
@@ -114,7 +129,8 @@ def forced_detach_on_linux(cloud: Cloud) -> None:
         await_raised(cloud.cluster, unscanned, seconds=180)
         machine.fails(write + old)
         machine.do(f"echo 1 >/sys/block/{old.removeprefix('/dev/')}/device/delete")
-        machine.do(write + scan(lun))
+        cloud.detach("tenant")
+        machine.do(write + scan(attach_tenant(cloud)))
         await_cleared(cloud.cluster, unscanned)
         node.logout()
     cloud.detach("tenant")

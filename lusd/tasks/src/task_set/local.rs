@@ -87,7 +87,11 @@ impl Tasks {
                     Some(slot) if check.code.key == SenseKey::NotReady && was_served && !is_served(slot) => {
                         return self.dispatch(command, since, cx);
                     }
-                    _ => check_condition(cx.proto, tag, &check, slot.map(|slot| &*slot.unit), 0),
+                    Some(slot) => check_condition(cx.proto, tag, &check, Some(&*slot.unit), 0),
+                    None => {
+                        self.luns.note_rejected(lun, &command.cdb);
+                        check_condition(cx.proto, tag, &check, None, 0);
+                    }
                 }
                 return Flow::Taken;
             }

@@ -95,6 +95,8 @@ pub(super) struct LunTable {
     slots: Vec<(Lun, Slot)>,
     /// The reused LUNs that stay hidden until the host scans them, sorted by number.
     unscanned: Vec<(Lun, LuId)>,
+    /// The entries of `unscanned` for which the host has sent commands through the device of an earlier disk.
+    old_devices: Vec<(Lun, LuId)>,
     /// Version number of the target and LUN configuration ([`View`](crate::view::View)) from which this table was
     /// loaded.
     generation: u64,
@@ -117,7 +119,14 @@ fn find<T>(all: &[(Lun, T)], lun: Lun) -> Option<&T> {
 impl LunTable {
     /// Creates an empty table. Call [`LunTable::load`] to fill it.
     pub(super) fn new(local_address: Option<IpAddr>, source_address: Option<IpAddr>) -> Self {
-        Self { slots: Vec::new(), unscanned: Vec::new(), generation: 0, local_address, source_address }
+        Self {
+            slots: Vec::new(),
+            unscanned: Vec::new(),
+            old_devices: Vec::new(),
+            generation: 0,
+            local_address,
+            source_address,
+        }
     }
 
     #[inline]
@@ -185,6 +194,7 @@ impl LunTable {
             .unscanned(&it_nexus.initiator().name, self.local_address)
             .filter(|_| via.is_none())
             .collect();
+        self.old_devices.retain(|entry| self.unscanned.contains(entry));
         for (lun, _) in &self.unscanned {
             wanted.remove(lun);
         }
@@ -222,11 +232,23 @@ impl LunTable {
         Ok(throttle.cloned())
     }
 
+    /// Notes a command that was rejected for lack of an LU. At a hidden LUN, it shows that the host has an old device.
+    /// No later INQUIRY then counts as a scan, because `smartctl` and `sg_inq` send the same one through that device.
+    #[cold]
+    pub(super) fn note_rejected(&mut self, lun: Option<Lun>, cdb: &[u8]) {
+        if let Some(lun) = lun.filter(|_| !lusd_scsi::opcode::is_discovery(cdb))
+            && let Some(&lu) = find(&self.unscanned, lun)
+            && !self.old_devices.contains(&(lun, lu))
+        {
+            self.old_devices.push((lun, lu));
+        }
+    }
+
     /// Returns the scan to record, if `cdb` is the host's probe of a hidden LUN.
     #[cold]
     pub(super) fn as_scan(&self, lun: Option<Lun>, cdb: &[u8], nexus: &ItNexus) -> Option<Scan> {
         let lun = lun.filter(|_| lusd_scsi::opcode::is_scan_inquiry(cdb))?;
-        let lu = *find(&self.unscanned, lun)?;
+        let lu = find(&self.unscanned, lun).copied().filter(|lu| !self.old_devices.contains(&(lun, *lu)))?;
         let key = LunKey {
             target: nexus.port().target_name.parse().ok()?,
             lun: lus_map::Lun::new(lun.number())?,

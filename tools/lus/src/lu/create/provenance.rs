@@ -7,8 +7,8 @@
 //! | the map's history | the last image of an identity | after 500 epochs, and after a restore |
 //! | `image_id` in the file | the image at the time of the export | in files by hand or from 0.3 |
 //! | image metadata | the identities of that image or of its original | if the disk was lost with the map |
-//! | the LU's record | that a daemon has served the id | after `lus lu rm` has deleted the image |
-//! | quarantined LUNs | that a host still has the disk | after the host's logout |
+//! | the LU's record | that a daemon has served the id | soon after the LU's removal, unless a restore dropped the LU |
+//! | quarantined LUNs | that a host still has the disk | after the host's logout, and for a reused LUN |
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
