@@ -44,7 +44,7 @@ class Api:
     def start(self) -> None:
         """Starts it and waits until it listens."""
         with self.log.open("a") as log:
-            self.process = qa.spawn([*self.words, "--credentials", self.credentials], stdout=log, stderr=log, env=self.env)
+            self.process = qa.spawn([*self.words, "--reuse-luns", "--credentials", self.credentials], stdout=log, stderr=log, env=self.env)
         qa.await_true("the API listens", self._listens, START_S)
 
     def _listens(self) -> bool:

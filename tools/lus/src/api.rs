@@ -71,6 +71,9 @@ pub(crate) struct ApiArgs {
     /// Client addresses or networks to allow in addition to localhost
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
     trusted: Vec<Network>,
+    /// Reuse the LUNs of Cinder's nodes without a logout; unsafe if a forced detach leaves a device behind
+    #[arg(long)]
+    reuse_luns: bool,
 }
 
 impl ApiArgs {
@@ -110,6 +113,6 @@ impl ApiArgs {
                 _ = interrupt.recv() => {}
             }
         };
-        server::serve(session.clone(), guard, listener, tls, stop).await
+        server::serve(session.clone(), guard, self.reuse_luns, listener, tls, stop).await
     }
 }

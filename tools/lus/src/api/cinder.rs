@@ -7,7 +7,7 @@ use lus_map::{Change, Iqn, Logins, LuName, Lun, LusMap, Origin, Refusal, change}
 
 use super::mappings;
 
-/// The request field that selects this mapping. It defaults to true for Cinder.
+/// The request field that selects this mapping. With `--reuse-luns`, it defaults to true for Cinder.
 pub(super) const REUSE_LUNS: &str = "reuse_luns";
 
 /// Whether `rbd-iscsi-client`, the library of Cinder's driver, sent the request.

@@ -95,6 +95,7 @@ pub(super) fn tls(cert: &Path, key: &Path) -> Result<TlsAcceptor> {
 struct Shared {
     session: Arc<Session>,
     guard: Guard,
+    reuse_luns: bool,
     tls: TlsAcceptor,
     limiter: RequestLimiter,
     /// Notified when the RADOS client has been blocklisted, which stops the server.
@@ -112,12 +113,19 @@ type RequestSlot = Arc<OwnedSemaphorePermit>;
 pub(super) async fn serve(
     session: Arc<Session>,
     guard: Guard,
+    reuse_luns: bool,
     listener: TcpListener,
     tls: TlsAcceptor,
     stop: impl Future<Output = ()>,
 ) -> Result<()> {
-    let shared =
-        Arc::new(Shared { session, guard, tls, limiter: RequestLimiter::new(), fenced: Notify::new() });
+    let shared = Arc::new(Shared {
+        session,
+        guard,
+        reuse_luns,
+        tls,
+        limiter: RequestLimiter::new(),
+        fenced: Notify::new(),
+    });
     let slots = Arc::new(Semaphore::new(REQUESTS_MAX as usize));
     let untrusted = Arc::new(Semaphore::new(UNTRUSTED_MAX));
     let mut stop = std::pin::pin!(stop);
@@ -191,7 +199,7 @@ async fn handle_request(
         Ok(taken) => taken,
         Err(answer) => return answer,
     };
-    if is_cinder {
+    if is_cinder && shared.reuse_luns {
         fields.set_default(cinder::REUSE_LUNS, "true");
     }
     // Run in a separate task, so that a broken connection cannot cancel a change halfway.
