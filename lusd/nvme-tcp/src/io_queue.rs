@@ -12,7 +12,7 @@ use lusd_block::shard::inbox::Inbox;
 use lusd_common::clock;
 use lusd_nvme::{Abort, NamespaceLimits, Queue, Status};
 use lusd_sam::{Referenced, TaskInfo, TaskTag, TmfFunction, TmfRequest, Transport};
-use lusd_scsi::{InitiatorPort, TaskManagementFunctions};
+use lusd_scsi::{AccessState, InitiatorPort, TaskManagementFunctions};
 use lusd_tasks::controller::{Origin, queue_isid};
 use lusd_tasks::registry::{ConnectionHandle, PortEpoch};
 use lusd_tasks::service::TaskService;
@@ -27,7 +27,7 @@ use crate::controller::{AbortRequest, Controller, Retry};
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(24);
 /// How long the commands of an unresponsive LU may keep a queue full, while other namespaces need it.
 const UNRESPONSIVE_FULL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same for any other LU, such as one of another owner. A move or a failover is over sooner.
+/// The same if only some of the busy LUs are unresponsive, or if another daemon serves one, which hides the cause.
 const FULL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between the checks of these timeouts.
 const AGE_SCAN_INTERVAL: Duration = Duration::from_millis(500);
@@ -182,7 +182,12 @@ impl IoQueue {
         let busy_ids: BTreeSet<u32> = proto.busy_namespaces().collect();
         let (busy, idle): (Vec<_>, Vec<_>) =
             luns.into_iter().flatten().partition(|(lun, _)| busy_ids.contains(&u32::from(lun.number())));
+        // The commands of a responsive LU of this daemon wait for its gate, for QoS quota or for a ping.
+        let may_be_stuck = busy
+            .iter()
+            .any(|(_, unit)| unit.slow_ops.is_unresponsive() || unit.scsi.access() != AccessState::Serving);
         self.controller.retry() == Retry::AfterPathError
+            && may_be_stuck
             && !idle.is_empty()
             && (now >= since + FULL_TIMEOUT || busy.iter().all(|(_, unit)| unit.slow_ops.is_unresponsive()))
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::host::{read, write};
 use super::{FORWARDER, Fabric, OWNER};
+use crate::clock;
 use crate::throttle::iops;
 
 #[test]
@@ -21,5 +22,21 @@ fn throttled_commands_succeed_although_their_disk_moves_after_seconds() {
             assert_eq!(host.wait(id).status, 0, "at daemon {daemon}, moved to {next_owner}");
         }
         host.assert_reads(0, &[[1; 512], [0; 512]].concat().repeat(60));
+    }
+}
+
+#[test]
+fn full_queue_waits_at_the_owners_gate_although_another_namespace_is_idle() {
+    let fabric = Fabric::start();
+    let mut host = fabric.host(OWNER);
+    host.good(write(0, &[1; 512]));
+    let cluster = &fabric.cluster;
+    let barrier = cluster.gateways[OWNER].runtime.block_on(cluster.units[OWNER].gate.barrier());
+    let ids: Vec<_> = (0..127).map(|lba| host.submit(write(lba, &[2; 512]))).collect();
+    clock::coarsely(|| host.serve_for(Duration::from_secs(13)));
+    drop(barrier);
+    cluster.gateways[OWNER].service.tasks.sessions.wake_all();
+    for id in ids {
+        assert_eq!(host.wait(id).status, 0);
     }
 }
