@@ -226,9 +226,9 @@ impl IoQueue {
         Ok(())
     }
 
-    /// True if no command or abort is outstanding.
+    /// True if no command or abort is outstanding. The task set may still need polling, as for an open QoS account.
     pub(crate) fn is_idle(&self, proto: &Queue) -> bool {
-        proto.outstanding() == 0 && self.aborts.is_empty() && self.tasks.is_idle(proto)
+        proto.outstanding() == 0 && self.aborts.is_empty()
     }
 
     /// Ends an idle queue, and lets its controller continue.

@@ -10,6 +10,7 @@ use super::host::{Host, OPTIMIZED, read, read_until_closed, status, write};
 use super::{FORWARDER, Fabric, HOST, OWNER, parameters};
 use crate::clock;
 use crate::gateway::lun;
+use crate::throttle::iops;
 
 const CHANGED_NAMESPACES_LOG: u8 = 0x04;
 
@@ -28,6 +29,18 @@ fn idle_queue_can_close_and_its_id_can_be_used_again_at_once() {
             assert_eq!(queue.execute_ok(read(0, 1)).unwrap().data, [round; 512]);
         }
     }
+}
+
+#[test]
+fn idle_queue_can_close_under_a_qos_limit() {
+    let fabric = Fabric::start();
+    fabric.cluster.units[OWNER].set_limits(iops(1000));
+    let mut host = fabric.host(OWNER);
+    for _ in 0..3 {
+        let mut queue = host.controller.connect_queue(fabric.socket(OWNER), 2, 8).unwrap();
+        queue.execute_ok(read(0, 1)).unwrap();
+    }
+    host.good(write(0, &[1; 512]));
 }
 
 #[test]
