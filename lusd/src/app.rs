@@ -599,11 +599,11 @@ impl Running {
                 .watch();
         self.plane.end_on(TaskKind::Monitor, async move {
             tokio::select! {
-                           reason = map => reason,
-                           reason = pools => reason,
-                           reason = key => reason,
-            reason = reconnector.watch() => reason,
-                       }
+                reason = map => reason,
+                reason = pools => reason,
+                reason = key => reason,
+                reason = reconnector.watch() => reason,
+            }
         });
     }
 

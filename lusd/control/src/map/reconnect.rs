@@ -9,7 +9,7 @@ use std::time::Duration;
 use lusd_block::service::BlockService;
 use lusd_ceph::{Cluster, ClusterOptions};
 use tokio::time::{Instant, sleep, timeout};
-use tracing::{debug, warn};
+use tracing::{debug, info, warn};
 
 use super::caps::may_read_map;
 use super::register::EndReason;
@@ -48,20 +48,41 @@ impl Reconnector {
     /// Resolves when only a restart can reconnect the daemon.
     pub async fn watch(self) -> EndReason {
         let is_isolated = || self.service.is_isolated();
-        until_disconnected(|| self.ask_monitors(), || self.new_client_works(), is_isolated).await;
-        warn!("the monitors answer new RADOS clients, but not those of this daemon: it has to restart");
-        let isolation = async {
-            while !is_isolated() {
-                sleep(INTERVAL).await;
+        loop {
+            until_disconnected(|| self.ask_monitors(), || self.new_client_works(), is_isolated).await;
+            warn!("the monitors answer new RADOS clients, but not those of this daemon: it has to restart");
+            let isolation = async {
+                while !is_isolated() {
+                    sleep(INTERVAL).await;
+                }
+            };
+            let reason = tokio::select! {
+                biased;
+                () = isolation => Some(EndReason::Disconnected { can_hand_over: false }),
+                reason = self.wait_for_turn() => reason,
+            };
+            if let Some(reason) = reason {
+                return reason;
             }
-        };
-        let turn = self.turn.acquire(TURN_TIMEOUT / 2, "it has lost the monitors", || async { true });
-        let can_hand_over = tokio::select! {
-            biased;
-            () = isolation => false,
-            taken = timeout(TURN_TIMEOUT, turn) => taken.is_ok(),
-        };
-        EndReason::Disconnected { can_hand_over }
+            info!("restart cancelled: the clients have reconnected, or new ones fail too");
+        }
+    }
+
+    /// Waits until a serving daemon may restart. Returns `None` if a restart no longer helps. The wait can take minutes,
+    /// so a new client is tested again: a daemon that cannot connect would not come back.
+    async fn wait_for_turn(&self) -> Option<EndReason> {
+        let turn = self.turn.acquire(TURN_TIMEOUT / 2, "it has lost the monitors", || self.restart_helps());
+        if let Ok(is_taken) = timeout(TURN_TIMEOUT, turn).await {
+            return is_taken.then_some(EndReason::Disconnected { can_hand_over: true });
+        }
+        while !self.new_client_works().await {
+            sleep(INTERVAL).await;
+        }
+        Some(EndReason::Disconnected { can_hand_over: false })
+    }
+
+    async fn restart_helps(&self) -> bool {
+        timeout(INTERVAL, self.ask_monitors()).await.is_err() && self.new_client_works().await
     }
 
     /// Resolves when the monitors have answered every client. The control client is first, so that during an outage no
