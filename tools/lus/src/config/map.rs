@@ -202,6 +202,7 @@ impl RestoreArgs {
             .map_err(|refusal| Failure::new(Errno::EPERM, format!("{}: {refusal}", self.file.display())))?;
         // Restore the secrets first, so that a host that needs CHAP can never log in without it.
         secrets.apply(session).await?;
+        let locks = secrets.remaining_locks(session, backup.map()).await;
         let missing = if backup.is_from_cluster(fsid) {
             Vec::new()
         } else {
@@ -220,7 +221,7 @@ impl RestoreArgs {
             "restored {said} from epoch {}; the map is now at epoch {epoch}",
             backup.map().epoch()
         ));
-        reply = kept.into_iter().chain(warnings).fold(reply, Reply::note);
+        reply = kept.into_iter().chain(warnings).chain(locks).fold(reply, Reply::note);
         if !backup.is_from_cluster(fsid) {
             reply = reply.note(format!(
                 "the backup is from cluster {}: nothing is served until you run `lus map enable`, because a host \

@@ -89,6 +89,32 @@ impl SecretsRestore {
         Some(text)
     }
 
+    /// Names the subjects of `restored` that an earlier restore has locked out, and this one has no secret for. Their
+    /// locks stay, because they may stand for secrets that are newer than this backup.
+    pub(super) async fn remaining_locks(&self, session: &Session, restored: &LusMap) -> Option<String> {
+        // The restore of a backup without secrets needs no access to them.
+        let stored = session.secrets().await.ok()??;
+        let exists = |subject: &Subject| match subject {
+            Subject::Discovery => true,
+            Subject::Target(target) => restored.target(target).is_some(),
+            Subject::Host(target, host) => restored.admits(target, host),
+        };
+        let is_named =
+            |subject: &Subject| matches!(self, Self::Lock { subjects, .. } if subjects.contains(subject));
+        let locked: Vec<String> = stored
+            .iter()
+            .filter(|&(subject, chap)| chap.is_lock() && exists(subject) && !is_named(subject))
+            .map(|(subject, _)| subject.to_string())
+            .collect();
+        (!locked.is_empty()).then(|| {
+            format!(
+                "still locked out by an earlier restore: {}. To admit them, use 'auth set' or 'auth rm' of lus host, \
+                 lus target or lus discovery",
+                first_few(locked.into_iter())
+            )
+        })
+    }
+
     /// Changes the stored secrets.
     pub(super) async fn apply(&self, session: &Session) -> Result<()> {
         match self {
