@@ -154,7 +154,7 @@ fn write_same_whose_data_arrives_after_a_move_follows_its_disk() {
     let cluster = Cluster::start(&real_limits());
     let mut host = cluster.gateways[0].session();
     host.answers_r2t = false;
-    let tag = host.submit(&Command::write_same(0, 8, &[1; 512]));
+    let tag = host.submit(&Command::write_same(0, 8, &[1; 512]).immediate(0));
     host.ping();
     cluster.hand_over(0, 2);
     host.clear_attentions(0);
