@@ -34,7 +34,7 @@ const SETUP: &str = "
     lun map STORE ram:r;
     target create nqn.2026-11.com.example:nvme --serial 0123 --model no";
 
-const NOT_PROPERTIES: [&str; 2] = ["--off", "--yes-i-really-mean-it"];
+const NOT_PROPERTIES: [&str; 3] = ["--off", "--replace", "--yes-i-really-mean-it"];
 
 /// Fields that the comparison ignores, because they only say when and where an object was created.
 const MAP_HISTORY: &[&str] = &["epoch", "created", "modified", "image_id", "pool_id"];
