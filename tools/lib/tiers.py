@@ -30,10 +30,11 @@ LAST_RELEASE, LAST_RELEASE_COMMIT = "0.5", "dab999a"
 
 # Suites that --full runs completely.
 FULL_SUITES = ("smoke", "clients", "auth", "durability")
-# Suites of which --full runs one job: a text in the job's description, and a fragment that shortens the job.
+# Single jobs that --full runs, under names that begin with their suite: a text in the job's description, and a fragment that shortens the job.
 FULL_JOBS = {
     "admin-model": ("admin-model", None),
     "nvme": ("workload/basic", None),
+    "nvme procedures": ("workload/procedures", None),
     "multipath": ("fault/restart", "short"),
     "kernel": ("workload/boot", None),
     "conformance": ("block/512 one-copy roles store/ram", None),
@@ -188,7 +189,7 @@ class Tiers:
             # A fuzz target fails if one input takes too long, so it cannot run at the lowest priority.
             *(Step(name, run, beside=True, after=needs, background=name != "fuzz") for name, run in computing.items()),
             # The long steps start first, so that none is left to wait for at the end.
-            *(self._suite(f"suite {name}", name, "--filter", job, *_fragment(name, fragment)) for name, (job, fragment) in FULL_JOBS.items()),
+            *(self._suite(f"suite {name}", name.split()[0], "--filter", job, *_fragment(name, fragment)) for name, (job, fragment) in FULL_JOBS.items()),
             Step(BUILD_LAST_RELEASE, last_release, beside=True, after=needs),
             dataclasses.replace(upgrade, needs=(*needs, BUILD_LAST_RELEASE)),
             Step("build lus-load", load, beside=True, after=needs),

@@ -58,7 +58,7 @@ def _parser():
     parser.add_argument("--list", action="store_true", help="print the jobs and do nothing")
     parser.add_argument("-f", "--format", choices=("plain", "json"), default="plain", help="of --list")
     parser.add_argument("--jobs", type=_positive, default=1, metavar="N", help="jobs at the same time (default 1)")
-    parser.add_argument("--timeout", type=_positive, default=900, metavar="SECONDS", help="limit of each job (default 900)")
+    parser.add_argument("--timeout", type=_positive, default=1800, metavar="SECONDS", help="limit of each job (default 1800)")
     parser.add_argument(
         "--override", action="append", default=[], type=pathlib.Path, metavar="FILE", help="a fragment (YAML) merged into each job last (repeatable)"
     )

@@ -1,7 +1,7 @@
 meta:
-- desc: the protocol, events, reservations, authentication, a stale write, and the manual's procedures
+- desc: the protocol, events, reservations, authentication, and a stale write
 tasks:
 - lus_nvme:
     kernel: "6.12"
     systemd: true
-    scenarios: [protocol, commands, properties, events, reservations, authentication, control, held-write, access-changes, other-site, host-files]
+    scenarios: [protocol, commands, properties, events, reservations, authentication, control, held-write]
