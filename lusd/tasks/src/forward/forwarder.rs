@@ -411,8 +411,10 @@ impl Forwarder {
         }
         let give_up = async {
             let cache = self.owner_cache(&unit.id);
+            // After a search has timed out, each command still waits for one probe, or the owner would never be found.
             while tokio::time::Instant::now() < until
-                && cache.unknown_for().is_none_or(|time| time <= OWNER_LOOKUP_TIMEOUT)
+                && (cache.unknown_for().is_none_or(|time| time <= OWNER_LOOKUP_TIMEOUT)
+                    || clock::since(arrived) < PROBE_TIMEOUT)
                 && !(clock::since(arrived) >= PARTITION_TIMEOUT && self.router.is_partitioned(&unit.id))
             {
                 tokio::time::sleep_until(until.min(tokio::time::Instant::now() + PARTITION_POLL_INTERVAL))
