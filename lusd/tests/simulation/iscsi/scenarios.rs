@@ -84,12 +84,12 @@ impl Scenario {
             }
             Self::AbortOnOneWayLink => {
                 let [to_owner, back] = cluster.links(1, 0);
-                to_owner.impair(Impairment { trickle: cluster.sim.ms(350..=450), ..fault });
+                to_owner.impair(Impairment { trickle: cluster.sim.ms(200..=240), ..fault });
                 back.impair(Impairment { silence: FAULT_DURATION, ..fault });
                 // The bytes of this write keep the link from falling silent.
                 let first = Command { extents: 1..2, ..abandoned(Recovery::Abort) };
                 tokio::join!(host.execute(0, &first), async {
-                    sleep(cluster.sim.ms(3300..=3800)).await;
+                    sleep(cluster.sim.ms(3300..=3500)).await;
                     host.execute(0, &Command { op: Op::WriteSame, ..abandoned(Recovery::Abort) }).await;
                     assert!(other.execute(0, &write).await);
                 });
