@@ -14,7 +14,7 @@ from typing import Any
 import faults
 import qa
 from admin_model.initiator import Initiator
-from admin_model.nvme_host import NvmeHost
+from admin_model.nvme_multipath import NvmeHost
 
 TARGET, SUBSYSTEM = f"{qa.IQN}:mixed", "nqn.2026-11.io.lus.qa:mixed"
 IMAGES = {TARGET: "rbd/qa-mixed-iscsi", SUBSYSTEM: "rbd/qa-mixed-nvme"}

@@ -43,7 +43,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/lib/portals/portal_testbed.py",), (*PATHS, "qa portal-networks")),
     (("qa/lib/no_retry/*",), ("qa no-retry",)),
     (("qa/lib/cut_off/*",), ("qa partitions",)),
-    (("qa/lib/admin_model/nvme_host.py",), ("suite admin-model", "qa partitions")),
+    (("qa/lib/nvme_host.py", "qa/lib/admin_model/nvme_multipath.py"), ("suite admin-model", "qa partitions")),
     (("qa/lib/portals/portal_switch.py",), ("qa portal-networks",)),
     (("qa/lib/admin_model/initiator.py", "qa/clients/session.c"), ("suite admin-model", "qa report", *PATHS)),
     (("qa/lib/admin_model/*", "qa/checks/admin-model"), ("suite admin-model",)),
@@ -110,7 +110,8 @@ WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("tools/lus/src/daemons/daemon/auth*",), ("qa keys",)),
     (("tools/lus/src/daemons/portal*",), ("qa portal-networks",)),
     (("tools/lus/spec/src/*", "tools/lus/src/config/spec*"), ("qa released",)),
-    (("qa/lib/admin_model/initiator.py", "qa/lib/admin_model/nvme_host.py", "qa/clients/session.c"), ("suite upgrade", "qa slow-path", "qa refused-write")),
+    (("qa/lib/admin_model/initiator.py", "qa/clients/session.c"), ("suite upgrade", "qa slow-path", "qa refused-write")),
+    (("qa/lib/nvme_host.py", "qa/lib/admin_model/nvme_multipath.py"), ("suite upgrade",)),
 )
 
 

@@ -10,7 +10,7 @@ import qa
 from admin_model.choice import Choices
 from admin_model.initiator import Initiator
 from admin_model.model import Disk, Host, Model, Portal, ScheduleKey, Snapshot, State, Target
-from admin_model.nvme_host import NvmeHost
+from admin_model.nvme_multipath import NvmeHost
 from admin_model.reader import Reader
 from admin_model.site import COMMAND_S, Process, Result, Site
 from admin_model.writer import Writer

@@ -11,9 +11,11 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
+import nvme_host
 import qa
-from admin_model import initiator, nvme_host
+from admin_model import initiator
 from admin_model.initiator import Lost
+from admin_model.nvme_multipath import KATO_MS
 from portals.portal_testbed import log_in
 
 SUBSYSTEM = "nqn.2026-11.io.lus:partitions"
@@ -56,12 +58,13 @@ class IscsiPath:
 
 class NvmePath:
     def __init__(self, portal: str, name: str) -> None:
-        self._controller = nvme_host.Controller(portal, SUBSYSTEM, f"{SUBSYSTEM}:{name}")
+        host = nvme_host.Host(f"{SUBSYSTEM}:{name}", kato_ms=KATO_MS)
+        self._controller = nvme_host.Controller(portal, SUBSYSTEM, host, scan=False)
 
     def transfer(self, disk: int, block: int, data: bytes) -> bytes | None:
         opcode, size = (nvme_host.WRITE, 0) if data else (nvme_host.READ, BLOCK)
         try:
-            return self._controller.execute(1, opcode, disk + 1, struct.pack("<QH", block, 0), data, size)[1]
+            return self._controller.command(self._controller.io, opcode, disk + 1, (block,), data, size)
         except nvme_host.NvmeError as error:
             if error.status == ANA_INACCESSIBLE:
                 raise Lost(str(error)) from None
@@ -124,7 +127,7 @@ class Host(threading.Thread):
         while not self._ending.is_set():
             try:
                 received = self._attempt(self._portals[self.paths_lost % len(self._portals)], data)
-            except (Lost, OSError):
+            except (Lost, nvme_host.Rejected, OSError):
                 is_held = isinstance(self._path, IscsiPath) and len(self._portals) > 1
                 self._drop_path()
                 self.paths_lost += 1
