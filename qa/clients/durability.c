@@ -1,24 +1,22 @@
-/* Does an acknowledged write survive?
+/* Verifies that acknowledged writes survive a crash of the daemon.
  *
  *   durability write URL LOG [--seconds S] [--depth N] [--blocks N] [--seed N] [--timeout S] [--need WHAT]
  *   durability check URL LOG [--timeout S] [--need WHAT]
  *   durability plant URL LOG lost|undone|late|torn|misplaced [--seed N] [--need WHAT]
  *   durability mend  URL LOG --block N [--need WHAT]
  *
- * `write` keeps N writes (and now and then a read, or a SYNCHRONIZE CACHE) in flight at random blocks of 4 KiB. Each block carries a stamp (magic, run, block,
- * sequence, CRC). What it does is appended to LOG, outside the gateway: before a write is sent, and after it is acknowledged. It ends after S seconds or on
- * SIGTERM, once everything in flight is answered (0), or when the connection goes (EXIT_LOST), as it does when the gateway is killed.
+ * `write` keeps N commands in flight at random blocks of 4 KiB: stamped writes, and occasionally a read or
+ * SYNCHRONIZE CACHE. It records them in LOG (see write_log.h). It drains and exits with 0 after S seconds
+ * or on SIGTERM, and exits with EXIT_LOST when the connection ends.
  *
- * `check` replays LOG into the set of sequences that each block may hold, reads every block that was ever written, and compares. What it finds is appended too:
- * a write whose outcome was open is decided by what was read, and may not change afterwards. EXIT_FOUND when anything is amiss:
- * lost, undone, late, torn or misplaced, as book.h says.
+ * `check` verifies every written block against LOG, and exits with EXIT_FOUND on any finding. It logs the
+ * outcome of each pending write, which must not change afterwards.
  *
- * `plant` makes one block wrong in the named way, past LOG, so that it can be seen that `check` would see it; `mend` rewrites it as it should be.
+ * `plant` corrupts one block without logging the write, to test `check`. `mend` repairs that block.
  *
- * WHAT is `acknowledged` (default: GOOD status means durable, as with WCE=0), or `flushed` (durable is what a later successful SYNCHRONIZE CACHE covers).
- *
- * LOG is of the form that book.h describes. */
-#include "book.h"
+ * WHAT says when a write is durable: `acknowledged` (the default; at GOOD, as with WCE=0) or `flushed`
+ * (after a later successful SYNCHRONIZE CACHE). */
+#include "write_log.h"
 #include "common.h"
 
 #include <inttypes.h>
@@ -43,12 +41,12 @@ enum {
 
 static struct unit unit;
 static int timeout_s = TIMEOUT_S;
-static volatile sig_atomic_t told_to_end;
+static volatile sig_atomic_t stop_requested;
 
 static void on_sigterm(int signal_number)
 {
 	(void)signal_number;
-	told_to_end = 1;
+	stop_requested = 1;
 }
 
 /* ---- I/O ---- */
@@ -65,8 +63,8 @@ static void unit_ready(const char *url)
 
 	if (!unit_open(&target, &unit, reason, sizeof(reason)))
 		die(EXIT_USAGE, "no disk at %s within %.0f s: %s", url, RETRY_S, reason);
-	if (BLOCK % unit.block_size != 0 || unit.blocks * unit.block_size < (uint64_t)book.blocks * BLOCK)
-		die(EXIT_USAGE, "the disk (%" PRIu64 " blocks of %u) is too small for %u blocks of %d", unit.blocks, unit.block_size, book.blocks, BLOCK);
+	if (BLOCK % unit.block_size != 0 || unit.blocks * unit.block_size < (uint64_t)write_log.blocks * BLOCK)
+		die(EXIT_USAGE, "the disk (%" PRIu64 " blocks of %u) is too small for %u blocks of %d", unit.blocks, unit.block_size, write_log.blocks, BLOCK);
 }
 
 struct slot {
@@ -80,7 +78,7 @@ struct slot {
 static struct {
 	struct slot slot[DEPTH_MAX];
 	uint32_t in_flight;
-	double longest_s; /* the longest that a command was waited for */
+	double longest_s; /* the highest command latency */
 	uint64_t writes, reads, flushes, acknowledged, flushed, errors, refused;
 	bool lost;
 } work;
@@ -92,7 +90,7 @@ static void read_back(const struct slot *s, const struct scsi_task *task)
 	for (uint32_t i = 0; i < s->count; i++) {
 		uint64_t sequence;
 
-		book_judge(s->block + i, task->datain.data + (size_t)i * BLOCK, &sequence);
+		write_log_verify(s->block + i, task->datain.data + (size_t)i * BLOCK, &sequence);
 	}
 }
 
@@ -106,28 +104,29 @@ static void done(struct iscsi_context *iscsi, int status, void *command_data, vo
 	if (now_s() - s->since > work.longest_s)
 		work.longest_s = now_s() - s->since;
 	if (status == SCSI_STATUS_GOOD && s->doing == WRITING) {
-		book_record("A %" PRIu64, s->id);
+		write_log_record("A %" PRIu64, s->id);
 		work.acknowledged++;
 	} else if (status == SCSI_STATUS_GOOD && s->doing == FLUSHING) {
-		book_record("G %" PRIu64, s->id);
+		write_log_record("G %" PRIu64, s->id);
 		work.flushed++;
 	} else if (status == SCSI_STATUS_GOOD) {
 		read_back(s, task);
 	} else if (status == SCSI_STATUS_CANCELLED || status == (int)SCSI_STATUS_ERROR || status == (int)SCSI_STATUS_TIMEOUT) {
 		work.lost = true;
 	} else {
-		/* BUSY and TASK SET FULL are lawful answers of a gateway that bounds its memory; the write counts as open all the same. */
+		/* A gateway that bounds its memory may return BUSY or TASK SET FULL. The write still
+		 * counts as pending. */
 		if (status == SCSI_STATUS_BUSY || status == SCSI_STATUS_TASK_SET_FULL)
 			work.refused++;
 		else
 			work.errors++;
 		if (s->doing == WRITING)
-			book_record("E %" PRIu64 " %s", s->id, outcome(task, buffer, sizeof(buffer)));
+			write_log_record("E %" PRIu64 " %s", s->id, outcome(task, buffer, sizeof(buffer)));
 		fprintf(stderr, "%s at block %u: %s\n", s->doing == WRITING ? "write" : s->doing == READING ? "read" : "flush", s->block,
 			outcome(task, buffer, sizeof(buffer)));
 	}
 	if (!work.lost) {
-		book_busy(s->block, s->count, false);
+		write_log_set_busy(s->block, s->count, false);
 		work.in_flight--;
 	}
 	s->doing = IDLE;
@@ -139,8 +138,8 @@ static void done(struct iscsi_context *iscsi, int status, void *command_data, vo
 static bool pick(struct random *r, uint32_t count, uint32_t *block)
 {
 	for (int try = 0; try < 64; try++) {
-		*block = (uint32_t)random_below(r, book.blocks - count + 1);
-		if (book_idle(*block, count))
+		*block = (uint32_t)random_below(r, write_log.blocks - count + 1);
+		if (write_log_is_idle(*block, count))
 			return true;
 	}
 	return false;
@@ -148,35 +147,35 @@ static bool pick(struct random *r, uint32_t count, uint32_t *block)
 
 static void submit(struct slot *s, struct random *r)
 {
-	uint64_t dice = random_below(r, 100 * FLUSH_EVERY);
+	uint64_t roll = random_below(r, 100 * FLUSH_EVERY);
 	uint64_t shape = random_below(r, 100);
 	struct scsi_task *task;
 
 	s->since = now_s();
-	s->count = shape < 80 ? 1 : shape < 98 ? 1 + (uint32_t)random_below(r, 16) : 65 + (uint32_t)random_below(r, BOOK_COUNT_MAX - 64);
-	if (dice < 100) {
+	s->count = shape < 80 ? 1 : shape < 98 ? 1 + (uint32_t)random_below(r, 16) : 65 + (uint32_t)random_below(r, WRITE_LOG_COUNT_MAX - 64);
+	if (roll < 100) {
 		s->doing = FLUSHING;
-		s->id = book.flushes + 1;
+		s->id = write_log.flushes + 1;
 		s->count = 0;
-		book_record("F %" PRIu64, s->id);
+		write_log_record("F %" PRIu64, s->id);
 		task = iscsi_synchronizecache10_task(unit.iscsi, unit.lun, 0, 0, 0, 0, done, s);
 		work.flushes++;
 	} else if (!pick(r, s->count, &s->block)) {
 		return;
-	} else if (dice % 100 < READ_PERCENT) {
+	} else if (roll % 100 < READ_PERCENT) {
 		s->doing = READING;
-		book_busy(s->block, s->count, true);
+		write_log_set_busy(s->block, s->count, true);
 		task = iscsi_read16_task(unit.iscsi, unit.lun, unit_lba(s->block), s->count * BLOCK, (int)unit.block_size, 0, 0, 0, 0, 0, done, s);
 		work.reads++;
 	} else {
 		bool fua = random_below(r, 8) == 0;
 
 		s->doing = WRITING;
-		s->id = book.sequence + 1;
+		s->id = write_log.sequence + 1;
 		for (uint32_t i = 0; i < s->count; i++)
 			stamp_make(s->data + (size_t)i * BLOCK, s->block + i, s->id, (uint32_t)(s - work.slot));
-		book_busy(s->block, s->count, true);
-		book_record("S %" PRIu64 " %u %u", s->id, s->block, s->count);
+		write_log_set_busy(s->block, s->count, true);
+		write_log_record("S %" PRIu64 " %u %u", s->id, s->block, s->count);
 		if (s->id % 2 == 0)
 			task = iscsi_write10_task(unit.iscsi, unit.lun, (uint32_t)unit_lba(s->block), s->data, s->count * BLOCK, (int)unit.block_size, 0, 0, fua, 0,
 						  0, done, s);
@@ -186,7 +185,7 @@ static void submit(struct slot *s, struct random *r)
 		work.writes++;
 	}
 	if (task == NULL) {
-		/* Nothing was sent; the record of the submission stays and is harmless: an open write that never lands. */
+		/* Nothing was sent. The logged submission is harmless: a pending write that never lands. */
 		work.lost = true;
 		return;
 	}
@@ -199,17 +198,17 @@ static int command_write(double seconds, uint32_t depth, uint64_t seed)
 	uint32_t in_flight;
 	struct random r;
 
-	random_seed(&r, seed ^ book.sequence);
+	random_seed(&r, seed ^ write_log.sequence);
 	signal(SIGTERM, on_sigterm);
 	for (uint32_t i = 0; i < depth; i++) {
-		work.slot[i].data = malloc((size_t)BOOK_COUNT_MAX * BLOCK);
+		work.slot[i].data = malloc((size_t)WRITE_LOG_COUNT_MAX * BLOCK);
 		if (work.slot[i].data == NULL)
 			die(EXIT_USAGE, "out of memory");
 	}
 	printf("writing\n");
 	fflush(stdout);
 	while (!work.lost) {
-		bool more = now_s() < end && !told_to_end;
+		bool more = now_s() < end && !stop_requested;
 
 		for (uint32_t i = 0; more && i < depth && !work.lost; i++)
 			if (work.slot[i].doing == IDLE)
@@ -219,10 +218,11 @@ static int command_write(double seconds, uint32_t depth, uint64_t seed)
 		if (!work.lost && !session_turn(unit.iscsi, 100))
 			work.lost = true;
 	}
-	/* Callbacks stop counting once the session is lost: what is left is what was in flight at that moment. */
+	/* Callbacks stop counting when the session is lost, so this is the number in flight at that
+	 * moment. */
 	in_flight = work.in_flight;
 	if (work.lost)
-		book_record("X");
+		write_log_record("X");
 	printf("{\"writes\": %" PRIu64 ", \"acknowledged\": %" PRIu64 ", \"flushes\": %" PRIu64 ", \"flushed\": %" PRIu64 ", \"reads\": %" PRIu64
 	       ", \"errors\": %" PRIu64 ", \"refused\": %" PRIu64 ", \"in_flight\": %u, \"longest_s\": %.3f, \"connection_lost\": %s",
 	       work.writes, work.acknowledged, work.flushes, work.flushed, work.reads, work.errors, work.refused, in_flight, work.longest_s,
@@ -231,7 +231,7 @@ static int command_write(double seconds, uint32_t depth, uint64_t seed)
 	printf("}\n");
 	if (!work.lost)
 		unit_close(&unit);
-	if (anything_amiss() || work.errors != 0)
+	if (has_findings() || work.errors != 0)
 		return EXIT_FOUND;
 	return work.lost ? EXIT_LOST : EXIT_FINE;
 }
@@ -265,10 +265,10 @@ static void scanned(struct iscsi_context *iscsi, int status, void *command_data,
 		for (uint32_t i = 0; i < read->count; i++) {
 			uint32_t block = read->block + i;
 
-			if (!book.state[block].written)
+			if (!write_log.state[block].written)
 				continue;
 			read->scan->seen++;
-			if (book_decide(block, task->datain.data + (size_t)i * BLOCK))
+			if (write_log_resolve(block, task->datain.data + (size_t)i * BLOCK))
 				read->scan->observed++;
 		}
 	}
@@ -282,10 +282,10 @@ static int command_check(void)
 	struct scan scan = { 0 };
 	uint32_t block = 0;
 
-	while (!scan.failed && (block < book.blocks || scan.in_flight > 0)) {
-		while (block < book.blocks && scan.in_flight < SCAN_DEPTH) {
+	while (!scan.failed && (block < write_log.blocks || scan.in_flight > 0)) {
+		while (block < write_log.blocks && scan.in_flight < SCAN_DEPTH) {
 			struct scan_read *read = malloc(sizeof(*read));
-			uint32_t count = book.blocks - block < SCAN_COUNT ? book.blocks - block : SCAN_COUNT;
+			uint32_t count = write_log.blocks - block < SCAN_COUNT ? write_log.blocks - block : SCAN_COUNT;
 
 			if (read == NULL)
 				die(EXIT_USAGE, "out of memory");
@@ -299,13 +299,13 @@ static int command_check(void)
 			scan.failed = true;
 	}
 	printf("{\"submitted\": %" PRIu64 ", \"acknowledged\": %" PRIu64 ", \"flushes\": %" PRIu64 ", \"checked_blocks\": %" PRIu64 ", \"decided_blocks\": %" PRIu64,
-	       book.sequence, book.acknowledged, book.flushes, scan.seen, scan.observed);
+	       write_log.sequence, write_log.acknowledged, write_log.flushes, scan.seen, scan.observed);
 	print_findings();
 	printf("}\n");
 	if (scan.failed)
 		die(EXIT_USAGE, "the check could not read the disk: %s", iscsi_get_error(unit.iscsi));
 	unit_close(&unit);
-	return anything_amiss() ? EXIT_FOUND : EXIT_FINE;
+	return has_findings() ? EXIT_FOUND : EXIT_FINE;
 }
 
 static void write_block(uint32_t block, uint8_t *content)
@@ -321,7 +321,7 @@ static void write_block(uint32_t block, uint8_t *content)
 static int command_plant(const char *kind, uint64_t seed)
 {
 	uint8_t content[BLOCK];
-	uint32_t block = book_plant(kind, seed, content);
+	uint32_t block = write_log_corrupt(kind, seed, content);
 
 	write_block(block, content);
 	printf("%u\n", block);
@@ -333,7 +333,7 @@ static int command_mend(uint32_t block)
 {
 	uint8_t content[BLOCK];
 
-	book_mend(block, content);
+	write_log_expected(block, content);
 	write_block(block, content);
 	unit_close(&unit);
 	return EXIT_FINE;
@@ -350,7 +350,7 @@ int main(int argc, char **argv)
 {
 	const char *kind = NULL, *command;
 	uint64_t timeout = TIMEOUT_S, seconds = 3600, depth = 64, blocks = 16384, block = UINT64_MAX, seed = 1;
-	/* A stamp does not name the LUN: a snapshot's clone is another. */
+	/* Stamps omit the LUN, so that a clone can be verified under another one. */
 	const uint32_t no_name = 0;
 	struct layout layout = { .block_size = BLOCK, .units = 1, .unit = &no_name };
 	int i = 4;
@@ -381,16 +381,16 @@ int main(int argc, char **argv)
 		else if (strcmp(argv[i], "--timeout") == 0)
 			timeout = number(value, argv[i]);
 		else if (strcmp(argv[i], "--need") == 0 && (strcmp(value, "flushed") == 0 || strcmp(value, "acknowledged") == 0))
-			book.need_flush = strcmp(value, "flushed") == 0;
+			write_log.need_flush = strcmp(value, "flushed") == 0;
 		else
 			usage();
 	}
-	if (depth == 0 || depth > DEPTH_MAX || blocks < 2 * BOOK_COUNT_MAX || blocks > UINT32_MAX || timeout == 0 || timeout > TIMEOUT_MAX_S)
-		die(EXIT_USAGE, "--depth is 1 to %d, --blocks at least %d, --timeout 1 to %d", DEPTH_MAX, 2 * BOOK_COUNT_MAX, TIMEOUT_MAX_S);
+	if (depth == 0 || depth > DEPTH_MAX || blocks < 2 * WRITE_LOG_COUNT_MAX || blocks > UINT32_MAX || timeout == 0 || timeout > TIMEOUT_MAX_S)
+		die(EXIT_USAGE, "--depth is 1 to %d, --blocks at least %d, --timeout 1 to %d", DEPTH_MAX, 2 * WRITE_LOG_COUNT_MAX, TIMEOUT_MAX_S);
 	timeout_s = (int)timeout;
 	layout.unit_blocks = (uint32_t)blocks;
-	book_open(argv[3], strcmp(command, "write") == 0 ? &layout : NULL);
-	if (book.units != 1 || book.block_size != BLOCK)
+	write_log_open(argv[3], strcmp(command, "write") == 0 ? &layout : NULL);
+	if (write_log.units != 1 || write_log.block_size != BLOCK)
 		die(EXIT_USAGE, "%s: the log of another client", argv[3]);
 	unit_ready(argv[2]);
 	if (strcmp(command, "write") == 0)

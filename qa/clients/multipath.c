@@ -1,40 +1,46 @@
-/* Does an acknowledged write survive when the daemon that took it is gone and another goes on?
+/* Verifies that acknowledged writes survive a failover.
  *
- *   multipath write PORTAL[,PORTAL...] IQN LUN[,LUN...] LOG [--writers N] [--seconds S] [--blocks N] [--block-size BYTES] [--largest N] [--pause S] [--seed N] [--swaps]
- *             [--doubled] [--every-path] [LIMITS]
+ *   multipath write PORTAL[,PORTAL...] IQN LUN[,LUN...] LOG [--writers N] [--seconds S] [--blocks N]
+ *             [--block-size BYTES] [--largest N] [--pause S] [--seed N] [--swaps] [--doubled]
+ *             [--every-path] [LIMITS]
  *   multipath check PORTAL[,PORTAL...] IQN LUN[,LUN...] LOG [LIMITS]
  *   multipath plant PORTAL[,PORTAL...] IQN LUN[,LUN...] LOG lost|undone|late|torn|misplaced [--seed N] [LIMITS]
  *   multipath mend  PORTAL[,PORTAL...] IQN LUN[,LUN...] LOG --block N [LIMITS]
  *
- * It goes by several paths as dm-multipath does (paths.h), so no command fails because a path does: it is sent again by the path that is then the best one. The log
- * and what `check` finds are those of book.h; a block counts as acknowledged when any path said GOOD. `write` has N writers for each LUN, with one command each: a
- * write of 1 to 96 blocks (or to --largest), now and then a read of what must be there, or a SYNCHRONIZE CACHE. After an answer it pauses for --pause. `write` ends
- * after S seconds, on SIGTERM or when it is told, once all is answered. `plant` makes one block wrong, past LOG, so that it can be seen that `check` would see it; `mend` rewrites it as it should be.
+ * Like dm-multipath, the client retries the commands of a failed path on the best remaining one (paths.h).
+ * GOOD on any path acknowledges a write. write_log.h describes LOG and the findings of `check`.
  *
- * With --swaps some reads of one block are followed by a COMPARE AND WRITE of what was read. A MISCOMPARE then says that it was carried out twice, unless it was sent
- * again because nobody knew what became of it. --doubled sends the first one twice, so that it can be seen that this would be seen. With --every-path commands go by active/non-optimized paths, too.
+ * `write` runs N writers for each LUN. Each has one command in flight, and waits for --pause before the
+ * next: a write of 1 to 96 (or --largest) blocks, or occasionally a verifying read or SYNCHRONIZE CACHE.
+ * It drains and exits after S seconds, on SIGTERM, or on the line `end` on stdin. `plant` corrupts one
+ * block without logging the write, to test `check`. `mend` repairs that block.
  *
- * Lines on stdin of `write`: `end`, or `mark NAME`. From a mark on it is watched, for each LUN, when the first GOOD comes by another path than the one that gave the
- * last GOOD before, and which was the longest time without any GOOD, while commands waited, until the next mark or the end. The log gets `M <name>`, and `V <name>
- * <lun> <ms> <portal>` for each such first GOOD, at its time, so that whoever marks can see it.
+ * With --swaps, a COMPARE AND WRITE follows some single-block reads. A MISCOMPARE then means that it was
+ * executed twice, unless the client retried it after an unknown outcome. --doubled sends the first one
+ * twice, to test this detection. --every-path also uses active/non-optimized paths.
  *
- * The last line of `write` is a report: {"writes", "acknowledged", ..., "errors", "unanswered", "lost", ..., "retries": {outcome: n}, "stalls": {lun: ms}, "marks":
- * {name: {lun: ms or null}}, "mark_stalls": {name: {lun: ms}}}.
+ * The line `mark NAME` on stdin starts two measurements for each LUN: the time to the first GOOD on
+ * another path, and the longest stall until the next mark. LOG gets `M <name>` at once, and `V <name>
+ * <lun> <ms> <portal>` at each such GOOD.
  *
- * LIMITS, in seconds; as Linux has them where nothing else is said:
- *   --patience 120           a command that no path answers for so long ends the run, with EXIT_LOST; hosts with queue_if_no_path wait for ever
- *   --give-up 30             until ABORT TASK
- *   --abort-timeout 15       until LOGICAL UNIT RESET
- *   --reset-timeout 30       until the session is dropped
- *   --replacement-timeout 5  a lost session is waited for before its commands go elsewhere (fast_io_fail_tmo)
- *   --noop 5                 a silent session is asked
- *   --noop-timeout 5         and dropped
- * --verbose tells on stderr how paths change.
+ * The last line of `write` is a report: {"writes", "acknowledged", ..., "errors", "unanswered", "lost",
+ * ..., "retries": {outcome: n}, "stalls": {lun: ms}, "marks": {name: {lun: ms or null}}, "mark_stalls":
+ * {name: {lun: ms}}}.
  *
- * EXIT_FOUND: a block is amiss, an error that no path explains, or an answer to a command that task management had ended. */
-#include "book.h"
+ * LIMITS are timeouts in seconds. All defaults but the first are those of Linux:
+ *   --patience 120           of a command on all paths; then the client exits with EXIT_LOST
+ *   --give-up 30             of a command on one path; then ABORT TASK
+ *   --abort-timeout 15       of ABORT TASK; then LOGICAL UNIT RESET
+ *   --reset-timeout 30       of the reset; then the session is dropped
+ *   --replacement-timeout 5  of a lost session; then its commands change paths (fast_io_fail_tmo)
+ *   --noop 5                 of an idle session; then NOP-Out
+ *   --noop-timeout 5         of the NOP-Out; then the session is dropped
+ * --verbose logs path changes to stderr.
+ *
+ * EXIT_FOUND means a corrupt block, an error that is no path error, or a response to an aborted command. */
 #include "common.h"
 #include "paths.h"
+#include "write_log.h"
 
 #include <inttypes.h>
 #include <signal.h>
@@ -55,9 +61,9 @@ enum {
 	SHOWN_MAX = 20, /* errors that are printed in full */
 };
 
-#define WAIT_S 60.0 /* until all LUNs can be used at first */
+#define WAIT_S 60.0 /* timeout for all LUNs to become ready at the start */
 #define INITIATOR "iqn.2026-11.io.lus.qa:multipath"
-#define NOBODY UINT32_MAX
+#define NO_PORTAL UINT32_MAX
 
 static struct options {
 	uint64_t writers, seconds, blocks, block_size, largest, seed, block, patience;
@@ -65,21 +71,21 @@ static struct options {
 	bool swaps, doubled;
 	const char *kind;
 	struct paths_target target;
-} options = { .writers = 4, .seconds = 3600, .blocks = 4096, .block_size = 4096, .largest = BOOK_COUNT_MAX, .seed = 1, .block = UINT64_MAX, .patience = 120 };
+} options = { .writers = 4, .seconds = 3600, .blocks = 4096, .block_size = 4096, .largest = WRITE_LOG_COUNT_MAX, .seed = 1, .block = UINT64_MAX, .patience = 120 };
 
-static volatile sig_atomic_t told_to_end;
+static volatile sig_atomic_t stop_requested;
 
 static void on_sigterm(int signal_number)
 {
 	(void)signal_number;
-	told_to_end = 1;
+	stop_requested = 1;
 }
 
-/* ---- time without an answer ---- */
+/* ---- stall measurement ---- */
 
 static struct disk {
 	uint32_t waiting;  /* commands */
-	double quiet_since; /* the last GOOD, or the command that came after nobody waited */
+	double stalled_since; /* the last GOOD, or the first submission after an idle period */
 	double longest;    /* seconds */
 	uint32_t portal;   /* of the last GOOD */
 } disk[UNITS_MAX];
@@ -95,10 +101,10 @@ static struct mark {
 } *marks[MARKS_MAX];
 static size_t mark_count;
 
-static void quiet_until(uint32_t unit, double now)
+static void record_stall(uint32_t unit, double now)
 {
 	struct mark *mark = mark_count == 0 ? NULL : marks[mark_count - 1];
-	double since = disk[unit].quiet_since;
+	double since = disk[unit].stalled_since;
 
 	if (now - since > disk[unit].longest)
 		disk[unit].longest = now - since;
@@ -110,20 +116,20 @@ static void quiet_until(uint32_t unit, double now)
 		mark->of[unit].longest = now - since;
 }
 
-static void answer_counts(uint32_t unit, uint32_t portal)
+static void record_good(uint32_t unit, uint32_t portal)
 {
 	double now = now_s();
 
-	quiet_until(unit, now);
-	disk[unit].quiet_since = now;
+	record_stall(unit, now);
+	disk[unit].stalled_since = now;
 	disk[unit].portal = portal;
 	for (size_t m = 0; m < mark_count; m++) {
 		struct mark *mark = marks[m];
 
-		if (mark->of[unit].other >= 0 || mark->of[unit].before == NOBODY || mark->of[unit].before == portal)
+		if (mark->of[unit].other >= 0 || mark->of[unit].before == NO_PORTAL || mark->of[unit].before == portal)
 			continue;
 		mark->of[unit].other = now - mark->at;
-		book_record("V %s %u %.0f %s", mark->name, options.target.lun[unit], mark->of[unit].other * 1000, options.target.portal[portal]);
+		write_log_record("V %s %u %.0f %s", mark->name, options.target.lun[unit], mark->of[unit].other * 1000, options.target.portal[portal]);
 	}
 }
 
@@ -138,15 +144,15 @@ static void mark_now(const char *name)
 	mark->at = now;
 	for (uint32_t u = 0; u < options.target.units; u++) {
 		if (disk[u].waiting > 0)
-			quiet_until(u, now);
+			record_stall(u, now);
 		mark->of[u].before = disk[u].portal;
 		mark->of[u].other = -1;
 	}
 	marks[mark_count++] = mark;
-	book_record("M %s", mark->name);
+	write_log_record("M %s", mark->name);
 }
 
-/* Lines of stdin; false at its end. */
+/* Processes the available lines of stdin. Returns false at EOF. */
 static bool read_marks(void)
 {
 	static char line[LINE_SIZE];
@@ -161,7 +167,7 @@ static bool read_marks(void)
 	while ((end = strchr(line, '\n')) != NULL) {
 		*end = '\0';
 		if (strcmp(line, "end") == 0)
-			told_to_end = 1;
+			stop_requested = 1;
 		else if (sscanf(line, "mark %39s", name) == 1)
 			mark_now(name);
 		else
@@ -231,33 +237,33 @@ static void failed(const struct writer *w)
 
 static void done(struct command *command);
 
-/* What is about to be written to the writer's blocks: `data` is theirs. */
+/* Fills `data` with new stamps for the writer's blocks, and logs the submission. */
 static void stamp(struct writer *w, uint8_t *data)
 {
-	w->sequence = book.sequence + 1;
+	w->sequence = write_log.sequence + 1;
 	for (uint32_t i = 0; i < w->count; i++)
-		stamp_make(data + (size_t)i * book.block_size, w->block + i, w->sequence, w->number);
-	book_record("S %" PRIu64 " %u %u", w->sequence, w->block, w->count);
+		stamp_make(data + (size_t)i * write_log.block_size, w->block + i, w->sequence, w->number);
+	write_log_record("S %" PRIu64 " %u %u", w->sequence, w->block, w->count);
 	work.writes++;
 }
 
-/* Whether what was read is now swapped for something new; the blocks stay this writer's. */
+/* Follows a read with COMPARE AND WRITE if possible, and returns whether it did. The block stays busy. */
 static bool swap(struct writer *w)
 {
-	const struct block_state *s = &book.state[w->block];
+	const struct block_state *s = &write_log.state[w->block];
 
-	if (!options.swaps || w->count != 1 || s->floor == 0 || s->open != NULL)
+	if (!options.swaps || w->count != 1 || s->floor == 0 || s->pending != NULL)
 		return false;
 	w->command.what = DO_SWAP;
-	w->command.size = 2 * book.block_size;
-	stamp(w, w->data + book.block_size);
+	w->command.size = 2 * write_log.block_size;
+	stamp(w, w->data + write_log.block_size);
 	work.swaps++;
 	paths_submit(&w->command);
 	return true;
 }
 
-/* Nobody else writes to the block: what does not compare is there already. */
-static bool was_doubled(const struct writer *w)
+/* The block has no other writer, so a MISCOMPARE means that the new data was already written. */
+static bool was_executed_twice(const struct writer *w)
 {
 	return w->command.what == DO_SWAP && strncmp(w->command.outcome, "0e/", 3) == 0;
 }
@@ -268,9 +274,9 @@ static void done(struct command *command)
 	bool right = true;
 
 	if (command->good) {
-		answer_counts(w->unit, command->portal);
+		record_good(w->unit, command->portal);
 		if (command->what == DO_WRITE || command->what == DO_SWAP) {
-			book_record("A %" PRIu64, w->sequence);
+			write_log_record("A %" PRIu64, w->sequence);
 			work.acknowledged++;
 		}
 		if (command->what == DO_SWAP && options.doubled) {
@@ -281,20 +287,20 @@ static void done(struct command *command)
 		for (uint32_t i = 0; command->what == DO_READ && i < w->count; i++) {
 			uint64_t sequence;
 
-			right = book_judge(w->block + i, w->data + (size_t)i * book.block_size, &sequence) == RIGHT && right;
+			right = write_log_verify(w->block + i, w->data + (size_t)i * write_log.block_size, &sequence) == INTACT && right;
 		}
 		if (command->what == DO_READ && right && swap(w))
 			return;
 	} else {
 		if (command->what == DO_WRITE || command->what == DO_SWAP)
-			book_record("E %" PRIu64 " %s", w->sequence, command->outcome);
-		if (!was_doubled(w))
+			write_log_record("E %" PRIu64 " %s", w->sequence, command->outcome);
+		if (!was_executed_twice(w))
 			failed(w);
-		else if (!command->unsure && ++work.doubled)
+		else if (!command->maybe_executed && ++work.doubled)
 			fprintf(stderr, "compare and write of LUN %u at block %u by %s was carried out twice\n", options.target.lun[w->unit], w->block,
 				options.target.portal[command->portal]);
 	}
-	book_busy(w->block, w->count, false);
+	write_log_set_busy(w->block, w->count, false);
 	w->busy = false;
 	w->not_before = now_s() + options.pause;
 	disk[w->unit].waiting--;
@@ -305,8 +311,8 @@ static void done(struct command *command)
 static bool pick(struct random *r, uint32_t unit, uint32_t count, uint32_t *block)
 {
 	for (int try = 0; try < 64; try++) {
-		*block = unit * book.unit_blocks + (uint32_t)random_below(r, book.unit_blocks - count + 1);
-		if (book_idle(*block, count))
+		*block = unit * write_log.unit_blocks + (uint32_t)random_below(r, write_log.unit_blocks - count + 1);
+		if (write_log_is_idle(*block, count))
 			return true;
 	}
 	return false;
@@ -314,25 +320,25 @@ static bool pick(struct random *r, uint32_t unit, uint32_t count, uint32_t *bloc
 
 static void submit(struct writer *w, struct random *r)
 {
-	uint64_t dice = random_below(r, 100 * FLUSH_EVERY), shape = random_below(r, 100);
+	uint64_t roll = random_below(r, 100 * FLUSH_EVERY), shape = random_below(r, 100);
 
-	w->count = shape < 80 ? 1 : shape < 98 ? 1 + (uint32_t)random_below(r, 16) : 65 + (uint32_t)random_below(r, BOOK_COUNT_MAX - 64);
+	w->count = shape < 80 ? 1 : shape < 98 ? 1 + (uint32_t)random_below(r, 16) : 65 + (uint32_t)random_below(r, WRITE_LOG_COUNT_MAX - 64);
 	if (w->count > options.largest)
 		w->count = (uint32_t)options.largest;
-	if (dice < 100)
+	if (roll < 100)
 		w->count = 0;
 	else if (!pick(r, w->unit, w->count, &w->block))
 		return;
 	w->command = (struct command){
-		.what = dice < 100 ? DO_FLUSH : dice % 100 < READ_PERCENT ? DO_READ : DO_WRITE,
+		.what = roll < 100 ? DO_FLUSH : roll % 100 < READ_PERCENT ? DO_READ : DO_WRITE,
 		.unit = w->unit,
-		.offset = (uint64_t)(w->block % book.unit_blocks) * book.block_size,
-		.size = w->count * book.block_size,
+		.offset = (uint64_t)(w->block % write_log.unit_blocks) * write_log.block_size,
+		.size = w->count * write_log.block_size,
 		.data = w->data,
 		.fua = random_below(r, 8) == 0,
 		.done = done,
 	};
-	book_busy(w->block, w->count, true);
+	write_log_set_busy(w->block, w->count, true);
 	if (w->command.what == DO_WRITE) {
 		stamp(w, w->data);
 	} else if (w->command.what == DO_READ) {
@@ -341,14 +347,14 @@ static void submit(struct writer *w, struct random *r)
 		work.flushes++;
 	}
 	if (disk[w->unit].waiting++ == 0)
-		disk[w->unit].quiet_since = now_s();
+		disk[w->unit].stalled_since = now_s();
 	w->busy = true;
 	work.in_flight++;
 	paths_submit(&w->command);
 }
 
-/* Whether somebody has waited for longer than a host would. */
-static bool out_of_patience(void)
+/* Whether a command has exceeded --patience. */
+static bool has_timed_out(void)
 {
 	double limit = now_s() - (double)options.patience;
 
@@ -367,12 +373,12 @@ static void make_writers(void)
 	for (uint32_t i = 0; i < work.writers; i++) {
 		work.writer[i].number = i;
 		work.writer[i].unit = i % options.target.units;
-		work.writer[i].data = malloc((size_t)BOOK_COUNT_MAX * book.block_size);
+		work.writer[i].data = malloc((size_t)WRITE_LOG_COUNT_MAX * write_log.block_size);
 		if (work.writer[i].data == NULL)
 			die(EXIT_USAGE, "out of memory");
 	}
 	for (uint32_t u = 0; u < options.target.units; u++)
-		disk[u].portal = NOBODY;
+		disk[u].portal = NO_PORTAL;
 }
 
 static int report_writes(void)
@@ -384,7 +390,7 @@ static int report_writes(void)
 	paths_print();
 	print_times();
 	printf("}\n");
-	if (anything_amiss() || work.errors != 0 || work.doubled != 0 || paths_late_answers() != 0)
+	if (has_findings() || work.errors != 0 || work.doubled != 0 || paths_late_answers() != 0)
 		return EXIT_FOUND;
 	return work.in_flight != 0 ? EXIT_LOST : EXIT_FINE;
 }
@@ -395,26 +401,26 @@ static int command_write(void)
 	int marks_fd = STDIN_FILENO;
 	struct random r;
 
-	random_seed(&r, options.seed ^ book.sequence);
+	random_seed(&r, options.seed ^ write_log.sequence);
 	signal(SIGTERM, on_sigterm);
 	make_writers();
 	printf("writing\n");
 	fflush(stdout);
 	for (;;) {
 		double now = now_s();
-		bool more = now < end && !told_to_end;
+		bool more = now < end && !stop_requested;
 
 		for (uint32_t i = 0; more && i < work.writers; i++)
 			if (!work.writer[i].busy && now >= work.writer[i].not_before)
 				submit(&work.writer[i], &r);
-		if ((!more && work.in_flight == 0) || out_of_patience())
+		if ((!more && work.in_flight == 0) || has_timed_out())
 			break;
 		if (paths_turn(100, marks_fd) && !read_marks())
 			marks_fd = -1;
 	}
 	for (uint32_t u = 0; u < options.target.units; u++)
 		if (disk[u].waiting > 0)
-			quiet_until(u, now_s());
+			record_stall(u, now_s());
 	paths_close();
 	return report_writes();
 }
@@ -429,7 +435,7 @@ static struct {
 struct scan_read {
 	struct command command; /* first, so that its callback finds it */
 	uint32_t block, count;
-	uint8_t data[SCAN_COUNT * BOOK_BLOCK_MAX];
+	uint8_t data[SCAN_COUNT * WRITE_LOG_BLOCK_MAX];
 };
 
 static void scanned(struct command *command)
@@ -439,10 +445,10 @@ static void scanned(struct command *command)
 	if (!command->good)
 		die(EXIT_USAGE, "cannot read block %u: %s", read->block, command->outcome);
 	for (uint32_t i = 0; i < read->count; i++) {
-		if (!book.state[read->block + i].written)
+		if (!write_log.state[read->block + i].written)
 			continue;
 		scan.seen++;
-		if (book_decide(read->block + i, read->data + (size_t)i * book.block_size))
+		if (write_log_resolve(read->block + i, read->data + (size_t)i * write_log.block_size))
 			scan.decided++;
 	}
 	scan.in_flight--;
@@ -451,7 +457,7 @@ static void scanned(struct command *command)
 
 static void scan_from(uint32_t block)
 {
-	uint32_t left = book.unit_blocks - block % book.unit_blocks;
+	uint32_t left = write_log.unit_blocks - block % write_log.unit_blocks;
 	struct scan_read *read = malloc(sizeof(*read));
 
 	if (read == NULL)
@@ -460,9 +466,9 @@ static void scan_from(uint32_t block)
 	read->count = left < SCAN_COUNT ? left : SCAN_COUNT;
 	read->command = (struct command){
 		.what = DO_READ,
-		.unit = block / book.unit_blocks,
-		.offset = (uint64_t)(block % book.unit_blocks) * book.block_size,
-		.size = read->count * book.block_size,
+		.unit = block / write_log.unit_blocks,
+		.offset = (uint64_t)(block % write_log.unit_blocks) * write_log.block_size,
+		.size = read->count * write_log.block_size,
 		.data = read->data,
 		.done = scanned,
 	};
@@ -475,9 +481,9 @@ static int command_check(void)
 	double progress = now_s();
 	uint32_t block = 0, in_flight = 0;
 
-	while (block < book.blocks || scan.in_flight > 0) {
-		while (block < book.blocks && scan.in_flight < SCAN_DEPTH) {
-			uint32_t left = book.unit_blocks - block % book.unit_blocks;
+	while (block < write_log.blocks || scan.in_flight > 0) {
+		while (block < write_log.blocks && scan.in_flight < SCAN_DEPTH) {
+			uint32_t left = write_log.unit_blocks - block % write_log.unit_blocks;
 
 			scan_from(block);
 			block += left < SCAN_COUNT ? left : SCAN_COUNT;
@@ -489,13 +495,13 @@ static int command_check(void)
 		else if (now_s() - progress > (double)options.patience)
 			die(EXIT_LOST, "no answer by any path for %" PRIu64 " s", options.patience);
 	}
-	printf("{\"submitted\": %" PRIu64 ", \"acknowledged\": %" PRIu64 ", \"checked_blocks\": %" PRIu64 ", \"decided_blocks\": %" PRIu64, book.sequence,
-	       book.acknowledged, scan.seen, scan.decided);
+	printf("{\"submitted\": %" PRIu64 ", \"acknowledged\": %" PRIu64 ", \"checked_blocks\": %" PRIu64 ", \"decided_blocks\": %" PRIu64, write_log.sequence,
+	       write_log.acknowledged, scan.seen, scan.decided);
 	print_findings();
 	paths_close();
 	paths_print();
 	printf("}\n");
-	return anything_amiss() ? EXIT_FOUND : EXIT_FINE;
+	return has_findings() ? EXIT_FOUND : EXIT_FINE;
 }
 
 static bool written;
@@ -511,9 +517,9 @@ static void write_block(uint32_t block, uint8_t *content)
 {
 	struct command command = {
 		.what = DO_WRITE,
-		.unit = block / book.unit_blocks,
-		.offset = (uint64_t)(block % book.unit_blocks) * book.block_size,
-		.size = book.block_size,
+		.unit = block / write_log.unit_blocks,
+		.offset = (uint64_t)(block % write_log.unit_blocks) * write_log.block_size,
+		.size = write_log.block_size,
 		.data = content,
 		.done = block_written,
 	};
@@ -530,8 +536,8 @@ static void write_block(uint32_t block, uint8_t *content)
 
 static int command_plant(void)
 {
-	uint8_t content[BOOK_BLOCK_MAX];
-	uint32_t block = book_plant(options.kind, options.seed, content);
+	uint8_t content[WRITE_LOG_BLOCK_MAX];
+	uint32_t block = write_log_corrupt(options.kind, options.seed, content);
 
 	write_block(block, content);
 	printf("%u\n", block);
@@ -540,10 +546,10 @@ static int command_plant(void)
 
 static int command_mend(void)
 {
-	uint8_t content[BOOK_BLOCK_MAX];
+	uint8_t content[WRITE_LOG_BLOCK_MAX];
 	uint32_t block = options.block > UINT32_MAX ? UINT32_MAX : (uint32_t)options.block;
 
-	book_mend(block, content);
+	write_log_expected(block, content);
 	write_block(block, content);
 	return EXIT_FINE;
 }
@@ -574,7 +580,7 @@ static void parse_luns(char *list)
 	struct paths_target *target = &options.target;
 
 	for (char *word = strtok(list, ","); word != NULL; word = strtok(NULL, ",")) {
-		if (target->units == UNITS_MAX || target->units == BOOK_UNITS_MAX)
+		if (target->units == UNITS_MAX || target->units == WRITE_LOG_UNITS_MAX)
 			die(EXIT_USAGE, "more than %d LUNs", UNITS_MAX);
 		target->lun[target->units++] = (uint32_t)number(word, "LUN");
 	}
@@ -662,26 +668,26 @@ static void parse(int argc, char **argv)
 			usage();
 		}
 	}
-	if (options.writers == 0 || options.writers > WRITERS_MAX || options.blocks < 2 * BOOK_COUNT_MAX || options.largest == 0 ||
-	    options.blocks * options.target.units > UINT32_MAX || options.block_size > BOOK_BLOCK_MAX || options.block_size % 512 != 0 || options.block_size == 0)
-		die(EXIT_USAGE, "--writers is 1 to %d, --blocks at least %d, --largest at least 1, --block-size a multiple of 512, at most %d", WRITERS_MAX, 2 * BOOK_COUNT_MAX, BOOK_BLOCK_MAX);
+	if (options.writers == 0 || options.writers > WRITERS_MAX || options.blocks < 2 * WRITE_LOG_COUNT_MAX || options.largest == 0 ||
+	    options.blocks * options.target.units > UINT32_MAX || options.block_size > WRITE_LOG_BLOCK_MAX || options.block_size % 512 != 0 || options.block_size == 0)
+		die(EXIT_USAGE, "--writers is 1 to %d, --blocks at least %d, --largest at least 1, --block-size a multiple of 512, at most %d", WRITERS_MAX, 2 * WRITE_LOG_COUNT_MAX, WRITE_LOG_BLOCK_MAX);
 	if (options.target.portals == 0 || options.target.units == 0)
 		usage();
 }
 
-/* The log's disks are those of the command line, and big enough. */
-static void compare_with_book(const char *log)
+/* Checks that the log is for the given LUNs, and that they are large enough. */
+static void check_geometry(const char *log)
 {
-	bool same = book.units == options.target.units;
+	bool same = write_log.units == options.target.units;
 
-	for (uint32_t u = 0; same && u < book.units; u++)
-		same = book.unit[u] == options.target.lun[u];
+	for (uint32_t u = 0; same && u < write_log.units; u++)
+		same = write_log.unit[u] == options.target.lun[u];
 	if (!same)
 		die(EXIT_USAGE, "%s is the log of other LUNs", log);
-	for (uint32_t u = 0; u < book.units; u++)
-		if (book.block_size % paths_block_size(u) != 0 || paths_size(u) < (uint64_t)book.unit_blocks * book.block_size)
+	for (uint32_t u = 0; u < write_log.units; u++)
+		if (write_log.block_size % paths_block_size(u) != 0 || paths_size(u) < (uint64_t)write_log.unit_blocks * write_log.block_size)
 			die(EXIT_USAGE, "LUN %u (%" PRIu64 " bytes in blocks of %u) is too small for %u blocks of %u", options.target.lun[u], paths_size(u),
-			    paths_block_size(u), book.unit_blocks, book.block_size);
+			    paths_block_size(u), write_log.unit_blocks, write_log.block_size);
 }
 
 int main(int argc, char **argv)
@@ -699,9 +705,9 @@ int main(int argc, char **argv)
 	for (size_t i = 0; i < sizeof(commands) / sizeof(commands[0]); i++) {
 		if (strcmp(argv[1], commands[i].name) != 0)
 			continue;
-		book_open(argv[5], i == 0 ? &layout : NULL);
+		write_log_open(argv[5], i == 0 ? &layout : NULL);
 		paths_open(&options.target, WAIT_S);
-		compare_with_book(argv[5]);
+		check_geometry(argv[5]);
 		return commands[i].run();
 	}
 	usage();

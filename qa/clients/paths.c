@@ -8,10 +8,10 @@
 #include <stdlib.h>
 #include <string.h>
 
-#define RETRY_S 0.1      /* before a command is sent again by a path that refused it; before a group in transition is asked again */
+#define RETRY_S 0.1      /* delay before retrying a refused command, or probing a transitioning group */
 #define CHECK_S 1.0      /* between two checks of an idle path */
-#define SILENT_S 2.0     /* a path that says nothing for so long is not believed any more */
-#define ALL_PATHS_S 10.0 /* how long the begin waits for the slower portals */
+#define SILENT_S 2.0     /* after this silence, a path's own state is out of date */
+#define ALL_PATHS_S 10.0 /* how long `paths_open` waits for the slower portals */
 
 enum {
 	ALLOCATION = 8192,  /* bytes that INQUIRY and REPORT TARGET PORT GROUPS may return */
@@ -61,7 +61,7 @@ static const char *access_name(enum access access)
 
 /* ---- commands that wait ---- */
 
-static void wait_more(struct command *command)
+static void enqueue(struct command *command)
 {
 	TAILQ_INSERT_TAIL(&units[command->unit].waiting, command, waiting);
 }
@@ -81,60 +81,60 @@ static void set_access(struct path *path, enum access access)
 
 	if (path->access == access)
 		return;
-	tell("lun %d by %s: %s", path_lun(path), path->session->portal, access_name(access));
+	log_verbose("lun %d by %s: %s", path_lun(path), path->session->portal, access_name(access));
 	path->access = access;
 	if (access == OPTIMIZED || access == NON_OPTIMIZED)
 		TAILQ_FOREACH(command, &units[path->unit].waiting, waiting)
 			command->not_before = 0;
 }
 
-/* What a path says about itself. */
-static void path_says(struct path *path, enum access access)
+/* Records the state that a path has reported for itself. */
+static void set_reported_access(struct path *path, enum access access)
 {
 	path->known = true;
 	set_access(path, access);
 }
 
-/* Something changed for a unit: all of its paths are asked. */
-static void ask_again(uint32_t unit)
+/* Schedules a probe on all paths of an LU. */
+static void probe_all_paths(uint32_t unit)
 {
 	for (uint32_t p = 0; p < all.target.portals; p++) {
 		all.session[p].path[unit].want_groups = true;
-		all.session[p].path[unit].ask_after = 0;
+		all.session[p].path[unit].probe_after = 0;
 	}
 }
 
-/* ---- answers ---- */
+/* ---- responses ---- */
 
-/* The command or question of an attempt, which is an orphan then. */
-static struct command *take_from(struct attempt *a)
+/* Detaches the command or probe from an attempt, which becomes an orphan. */
+static struct command *detach(struct attempt *a)
 {
 	struct command *command = a->command;
 
 	if (command != NULL)
 		a->path->in_flight--;
-	if (a->question != NOTHING)
-		a->path->asking = NOTHING;
+	if (a->probe != NO_PROBE)
+		a->path->probing = NO_PROBE;
 	a->command = NULL;
-	a->question = NOTHING;
+	a->probe = NO_PROBE;
 	return command;
 }
 
 void attempt_lost(struct attempt *a)
 {
-	struct command *command = take_from(a);
+	struct command *command = detach(a);
 
 	if (command == NULL)
 		return;
-	command->unsure = true;
+	command->maybe_executed = true;
 	command->held_by = a->path->session;
 	command->held_until = now_s() + all.target.limits.replacement_s;
 	command->not_before = 0;
-	wait_more(command);
+	enqueue(command);
 	count_retry("session lost");
 }
 
-/* The state that a sense tells; false for one that tells none. */
+/* Extracts the ALUA state from sense data. Returns false if there is none. */
 static bool access_of_sense(const struct scsi_sense *sense, enum access *access)
 {
 	if (sense->key != SCSI_SENSE_NOT_READY)
@@ -151,7 +151,7 @@ static void retry(struct command *command, const char *how, double pause)
 {
 	count_retry(how);
 	command->not_before = pause > 0 ? now_s() + pause : 0;
-	wait_more(command);
+	enqueue(command);
 }
 
 static void take_data(struct command *command, const struct scsi_task *task, struct path *path)
@@ -184,19 +184,19 @@ static void command_answered(struct path *path, struct command *command, const s
 		retry(command, how, RETRY_S);
 		return;
 	case SCSI_STATUS_TASK_ABORTED:
-		command->unsure = true;
+		command->maybe_executed = true;
 		retry(command, how, 0);
 		return;
 	case SCSI_STATUS_CHECK_CONDITION:
 		if (task->sense.key == SCSI_SENSE_UNIT_ATTENTION) {
 			if (task->sense.ascq == 0x2a06)
-				ask_again(command->unit);
+				probe_all_paths(command->unit);
 			retry(command, how, 0);
 			return;
 		}
 		if (access_of_sense(&task->sense, &access)) {
-			path_says(path, access);
-			ask_again(command->unit);
+			set_reported_access(path, access);
+			probe_all_paths(command->unit);
 			retry(command, how, RETRY_S);
 			return;
 		}
@@ -207,7 +207,7 @@ static void command_answered(struct path *path, struct command *command, const s
 	finish(command, path, false, how);
 }
 
-/* The unit by one of its names: the same at every portal. */
+/* Checks that an LU has the same designator at every portal. */
 static void compare_name(const struct path *path, const uint8_t *name, uint32_t size)
 {
 	struct unit_state *unit = &units[path->unit];
@@ -220,7 +220,7 @@ static void compare_name(const struct path *path, const uint8_t *name, uint32_t 
 	}
 }
 
-/* Page 83h: whose unit this is (an NAA designator, else one by vendor), and to which target port group the port belongs. */
+/* Parses VPD page 83h: the LU's designator (NAA, else T10 vendor ID) and the target port group. */
 static void identity_answered(struct path *path, const struct scsi_task *task)
 {
 	const uint8_t *page = task->datain.data, *name = NULL;
@@ -245,7 +245,7 @@ static void identity_answered(struct path *path, const struct scsi_task *task)
 	path->identified = true;
 	path->want_groups = grouped;
 	if (!grouped)
-		path_says(path, OPTIMIZED);
+		set_reported_access(path, OPTIMIZED);
 }
 
 /* The state of a group in the answer to REPORT TARGET PORT GROUPS; unavailable where it is not listed. */
@@ -259,12 +259,12 @@ static enum access listed(const struct scsi_task *task, uint16_t group)
 	return UNAVAILABLE;
 }
 
-/* Each path is believed about itself, and about those that are silent: their daemons may stand still, or be gone. */
+/* Applies the reported states to this path and to silent paths, whose daemons may be stopped or dead. */
 static void groups_answered(struct path *path, const struct scsi_task *task)
 {
 	double now = now_s();
 
-	path_says(path, listed(task, path->group));
+	set_reported_access(path, listed(task, path->group));
 	for (uint32_t p = 0; p < all.target.portals; p++) {
 		struct path *other = &all.session[p].path[path->unit];
 
@@ -273,60 +273,60 @@ static void groups_answered(struct path *path, const struct scsi_task *task)
 	}
 }
 
-static void question_answered(struct path *path, enum question question, const struct scsi_task *task)
+static void probe_answered(struct path *path, enum probe probe, const struct scsi_task *task)
 {
 	enum access access;
 
-	path->ask_after = 0;
+	path->probe_after = 0;
 	if (task->status == SCSI_STATUS_GOOD) {
-		if (question == IDENTITY)
+		if (probe == IDENTITY)
 			identity_answered(path, task);
-		else if (question == GROUPS)
+		else if (probe == GROUPS)
 			groups_answered(path, task);
 		if (path->access == TRANSITIONING) {
 			path->want_groups = true;
-			path->ask_after = now_s() + RETRY_S;
+			path->probe_after = now_s() + RETRY_S;
 		}
 		return;
 	}
-	/* Who could not answer about its groups is asked again soon; who does not know them, never. */
-	if (question == GROUPS && task->status == SCSI_STATUS_CHECK_CONDITION && task->sense.key == SCSI_SENSE_ILLEGAL_REQUEST &&
+	/* A failed probe is retried soon, unless the target does not support port groups. */
+	if (probe == GROUPS && task->status == SCSI_STATUS_CHECK_CONDITION && task->sense.key == SCSI_SENSE_ILLEGAL_REQUEST &&
 	    task->sense.ascq != SCSI_SENSE_ASCQ_LOGICAL_UNIT_NOT_SUPPORTED) {
-		path_says(path, OPTIMIZED);
+		set_reported_access(path, OPTIMIZED);
 		return;
 	}
 	path->want_groups = path->identified;
 	if (task->status == SCSI_STATUS_CHECK_CONDITION && task->sense.key == SCSI_SENSE_UNIT_ATTENTION) {
 		if (task->sense.ascq == 0x2a06)
-			ask_again(path->unit);
+			probe_all_paths(path->unit);
 		return;
 	}
 	if (task->status == SCSI_STATUS_CHECK_CONDITION && access_of_sense(&task->sense, &access))
-		path_says(path, access);
+		set_reported_access(path, access);
 	else if (task->status == SCSI_STATUS_CHECK_CONDITION)
-		path_says(path, UNAVAILABLE);
-	path->ask_after = now_s() + (question == READY ? 0 : RETRY_S);
+		set_reported_access(path, UNAVAILABLE);
+	path->probe_after = now_s() + (probe == READY ? 0 : RETRY_S);
 }
 
-void attempt_ended(struct attempt *a)
+void attempt_aborted(struct attempt *a)
 {
-	struct command *command = take_from(a);
+	struct command *command = detach(a);
 
 	if (command == NULL)
 		return;
-	command->unsure = true;
+	command->maybe_executed = true;
 	retry(command, "aborted", 0);
 }
 
 void attempt_answered(struct attempt *a)
 {
-	enum question question = a->question;
-	struct command *command = take_from(a);
+	enum probe probe = a->probe;
+	struct command *command = detach(a);
 
 	if (command != NULL)
 		command_answered(a->path, command, a->task);
-	else if (question != NOTHING)
-		question_answered(a->path, question, a->task);
+	else if (probe != NO_PROBE)
+		probe_answered(a->path, probe, a->task);
 	else
 		all.late_answers++;
 }
@@ -346,22 +346,22 @@ static struct scsi_task *groups_task(struct iscsi_context *iscsi, int lun, struc
 	return task;
 }
 
-static void ask(struct path *path, enum question question)
+static void send_probe(struct path *path, enum probe probe)
 {
 	struct attempt *a = attempt_new(path);
 	struct iscsi_context *iscsi = path->session->iscsi;
 	int lun = path_lun(path);
 	struct scsi_task *task;
 
-	a->question = question;
-	if (question == IDENTITY)
+	a->probe = probe;
+	if (probe == IDENTITY)
 		task = iscsi_inquiry_task(iscsi, lun, 1, SCSI_INQUIRY_PAGECODE_DEVICE_IDENTIFICATION, ALLOCATION, attempt_callback, a);
-	else if (question == GROUPS)
+	else if (probe == GROUPS)
 		task = groups_task(iscsi, lun, a);
 	else
 		task = iscsi_testunitready_task(iscsi, lun, attempt_callback, a);
 	if (attempt_sent(a, task))
-		path->asking = question;
+		path->probing = probe;
 }
 
 static void send_command(struct command *command, struct path *path)
@@ -384,7 +384,7 @@ static void send_command(struct command *command, struct path *path)
 	else
 		task = iscsi_readcapacity16_task(iscsi, lun, attempt_callback, a);
 	if (!attempt_sent(a, task)) {
-		wait_more(command);
+		enqueue(command);
 		return;
 	}
 	path->in_flight++;
@@ -405,10 +405,10 @@ static int rank(enum access access)
 
 static bool usable(const struct path *path)
 {
-	return path->session->state == UP && !path->session->doomed && path->known;
+	return path->session->state == UP && !path->session->failed && path->known;
 }
 
-/* A session that was lost a moment ago keeps its place until it is back or the time for it is over. */
+/* A path of a lost session stays selectable until the replacement timeout. */
 static bool awaited(const struct path *path, double now)
 {
 	const struct session *s = path->session;
@@ -416,7 +416,7 @@ static bool awaited(const struct path *path, double now)
 	return s->lost_at != 0 && now < s->lost_at + all.target.limits.replacement_s && path->access != UNKNOWN;
 }
 
-/* The path by which a unit's commands go now; NULL: they wait. */
+/* Selects the path for an LU's commands. NULL means that they must wait. */
 static struct path *best(uint32_t unit, double now)
 {
 	static uint32_t turn;
@@ -440,7 +440,7 @@ static struct path *best(uint32_t unit, double now)
 	return found == NULL || !found_usable || found->access == TRANSITIONING ? NULL : found;
 }
 
-static bool may_go(struct command *command, double now)
+static bool is_due(struct command *command, double now)
 {
 	if (command->held_by != NULL) {
 		if (now < command->held_until && !usable(&command->held_by->path[command->unit]))
@@ -459,7 +459,7 @@ static void dispatch(double now)
 			struct path *path;
 
 			next = TAILQ_NEXT(command, waiting);
-			path = may_go(command, now) ? best(u, now) : NULL;
+			path = is_due(command, now) ? best(u, now) : NULL;
 			if (path == NULL)
 				continue;
 			TAILQ_REMOVE(&units[u].waiting, command, waiting);
@@ -468,21 +468,21 @@ static void dispatch(double now)
 	}
 }
 
-void paths_ask(struct session *s, double now)
+void paths_probe(struct session *s, double now)
 {
-	for (uint32_t u = 0; u < all.target.units && !s->doomed; u++) {
+	for (uint32_t u = 0; u < all.target.units && !s->failed; u++) {
 		struct path *path = &s->path[u];
 
-		if (path->asking != NOTHING || now < path->ask_after)
+		if (path->probing != NO_PROBE || now < path->probe_after)
 			continue;
 		if (!path->identified) {
-			ask(path, IDENTITY);
+			send_probe(path, IDENTITY);
 		} else if (path->want_groups) {
 			path->want_groups = false;
-			ask(path, GROUPS);
+			send_probe(path, GROUPS);
 		} else if (path->in_flight == 0 && now - path->heard >= CHECK_S) {
 			path->want_groups = true;
-			ask(path, READY);
+			send_probe(path, READY);
 		}
 	}
 }
@@ -499,10 +499,10 @@ bool paths_turn(int wait_ms, int fd)
 void paths_submit(struct command *command)
 {
 	command->since = now_s();
-	command->unsure = false;
+	command->maybe_executed = false;
 	command->not_before = 0;
 	command->held_by = NULL;
-	wait_more(command);
+	enqueue(command);
 }
 
 static void capacity_answered(struct command *command)
@@ -520,7 +520,7 @@ static void capacity_answered(struct command *command)
 	unit->size = (last + 1) * unit->block_size;
 }
 
-/* Which path of a unit is not known, if any. */
+/* Returns a session that has an unusable path, if any. */
 static const struct session *unknown(void)
 {
 	for (uint32_t p = 0; p < all.target.portals; p++)
@@ -532,7 +532,7 @@ static const struct session *unknown(void)
 
 void paths_open(const struct paths_target *target, double wait_s)
 {
-	/* They wait in the queues of the units: the compiler cannot know that all are answered before this function ends. */
+	/* Static, because the compiler cannot know that these commands leave the queues before the return. */
 	static struct command capacity[UNITS_MAX];
 	static uint8_t data[UNITS_MAX][CAPACITY_SIZE];
 

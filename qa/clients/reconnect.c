@@ -2,7 +2,7 @@
  *
  *   reconnect PORTAL IQN LUN LOG BLOCKS FIRST same-isid|new-isid
  *
- * LOG (see book.h) covers BLOCKS blocks of 4 KiB. One run uses two ranges of 8 blocks, from block FIRST on. `stale check` and `stale image` compare the disk with LOG.
+ * LOG (see write_log.h) covers BLOCKS blocks of 4 KiB. One run uses two ranges of 8 blocks, from block FIRST on. `stale check` and `stale image` compare the disk with LOG.
  *
  * The client reads commands from stdin, and prints the first word of each when it has carried it out. It prints `ready` after the login.
  *   warm           writes both ranges several times, and waits for GOOD
@@ -12,7 +12,7 @@
  *
  * When the connection ends, the client logs in again without a delay. It repeats each unanswered write, writes newer data to the same blocks, and prints `newer`.
  * The report is {"repeated", "reconnect_ms", "newer_ms"}; the times count from the first `write`. */
-#include "book.h"
+#include "write_log.h"
 #include "common.h"
 
 #include <inttypes.h>
@@ -98,17 +98,17 @@ static uint64_t lba(const struct range *range)
 /* Fills a range with new data, and records the write. */
 static void prepare(struct range *range)
 {
-	range->sequence = book.sequence + 1;
+	range->sequence = write_log.sequence + 1;
 	range->acknowledged = false;
 	for (uint32_t i = 0; i < RANGE_BLOCKS; i++)
 		stamp_make(range->data + i * BLOCK, first_block(range) + i, range->sequence, 0);
-	book_record("S %" PRIu64 " %u %u", range->sequence, first_block(range), RANGE_BLOCKS);
+	write_log_record("S %" PRIu64 " %u %u", range->sequence, first_block(range), RANGE_BLOCKS);
 }
 
 static void acknowledge(struct range *range)
 {
 	range->acknowledged = true;
-	book_record("A %" PRIu64, range->sequence);
+	write_log_record("A %" PRIu64, range->sequence);
 }
 
 static bool is_unanswered(int status)
@@ -254,7 +254,7 @@ static void send_write(void)
 }
 
 /* Carries out one line of stdin. Returns false at the end. */
-static bool obey(void)
+static bool execute_line(void)
 {
 	char line[TEXT_SIZE];
 
@@ -283,7 +283,7 @@ static void run(void)
 
 	/* poll() cannot see lines that stdio has buffered. */
 	setvbuf(stdin, NULL, _IONBF, 0);
-	while (poll(&input, 1, host.finished ? -1 : 0) == 0 || obey()) {
+	while (poll(&input, 1, host.finished ? -1 : 0) == 0 || execute_line()) {
 		if (host.finished)
 			continue;
 		if (!host.lost && now_s() >= keep_alive_at)
@@ -307,11 +307,11 @@ int main(int argc, char **argv)
 	layout.unit_blocks = (uint32_t)number(argv[5], "BLOCKS");
 	host.first = (uint32_t)number(argv[6], "FIRST");
 	host.changes_isid = strcmp(argv[7], "new-isid") == 0;
-	book_open(argv[4], &layout);
-	if (host.first + RANGES * RANGE_BLOCKS > book.blocks)
-		die(EXIT_USAGE, "the log has only %u blocks", book.blocks);
+	write_log_open(argv[4], &layout);
+	if (host.first + RANGES * RANGE_BLOCKS > write_log.blocks)
+		die(EXIT_USAGE, "the log has only %u blocks", write_log.blocks);
 	/* Each run has its own ISIDs, so that its logins do not reinstate a session of an earlier run. */
-	host.isid = 1 + (uint32_t)((book.run + host.first) % 0x800000);
+	host.isid = 1 + (uint32_t)((write_log.run + host.first) % 0x800000);
 
 	log_in();
 	read_block_size();

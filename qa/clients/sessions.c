@@ -8,7 +8,7 @@
 #include <string.h>
 #include <sys/socket.h>
 
-#define PAUSE_MIN_S 0.05 /* before a session is made again; doubled with each failure */
+#define PAUSE_MIN_S 0.05 /* reconnection backoff; doubles with each failure */
 #define PAUSE_MAX_S 1.0
 #define UNSENT_S 1.0 /* a command that is to be aborted waits for what is queued before it */
 #define LOGOUT_S 2.0
@@ -27,7 +27,7 @@ struct management {
 
 struct sessions all;
 
-void tell(const char *format, ...)
+void log_verbose(const char *format, ...)
 {
 	va_list args;
 
@@ -40,13 +40,13 @@ void tell(const char *format, ...)
 	fputc('\n', stderr);
 }
 
-void doom(struct session *s, const char *format, ...)
+void fail_session(struct session *s, const char *format, ...)
 {
 	va_list args;
 
-	if (s->doomed)
+	if (s->failed)
 		return;
-	s->doomed = true;
+	s->failed = true;
 	va_start(args, format);
 	vsnprintf(s->why, sizeof(s->why), format, args);
 	va_end(args);
@@ -71,11 +71,11 @@ struct attempt *attempt_new(struct path *path)
 	return a;
 }
 
-/* libiscsi has taken it, or not: then the session is good for nothing. */
+/* Fails the session if libiscsi did not accept the task. */
 bool attempt_sent(struct attempt *a, struct scsi_task *task)
 {
 	if (task == NULL) {
-		doom(a->path->session, "cannot send: %s", iscsi_get_error(a->path->session->iscsi));
+		fail_session(a->path->session, "cannot send: %s", iscsi_get_error(a->path->session->iscsi));
 		free(a);
 		return false;
 	}
@@ -92,7 +92,7 @@ void attempt_callback(struct iscsi_context *iscsi, int status, void *command_dat
 	LIST_REMOVE(a, list);
 	if (status == (int)SCSI_STATUS_CANCELLED || status == (int)SCSI_STATUS_ERROR || status == (int)SCSI_STATUS_TIMEOUT) {
 		/* CANCELLED is all that libiscsi says about a connection that ended. */
-		doom(a->path->session, "%s", status == (int)SCSI_STATUS_CANCELLED ? "the connection ended" : iscsi_get_error(iscsi));
+		fail_session(a->path->session, "%s", status == (int)SCSI_STATUS_CANCELLED ? "the connection ended" : iscsi_get_error(iscsi));
 		attempt_lost(a);
 	} else {
 		a->path->heard = now_s();
@@ -102,14 +102,14 @@ void attempt_callback(struct iscsi_context *iscsi, int status, void *command_dat
 	free(a);
 }
 
-/* ---- giving up ---- */
+/* ---- timeouts and task management ---- */
 
 static bool is_orphan(const struct attempt *a)
 {
-	return a->command == NULL && a->question == NOTHING;
+	return a->command == NULL && a->probe == NO_PROBE;
 }
 
-static void managed(struct iscsi_context *iscsi, int status, void *command_data, void *private_data)
+static void tmf_completed(struct iscsi_context *iscsi, int status, void *command_data, void *private_data)
 {
 	struct management *m = private_data;
 	struct session *s = m->session;
@@ -122,11 +122,11 @@ static void managed(struct iscsi_context *iscsi, int status, void *command_data,
 		if (a->path != m->path || is_orphan(a) || (m->reset ? a->id > m->id : a->id != m->id))
 			continue;
 		if (response == ISCSI_TMR_FUNC_COMPLETE)
-			attempt_ended(a);
+			attempt_aborted(a);
 		else if (!m->reset)
 			a->step = REFUSED;
 		else
-			doom(s, "LOGICAL UNIT RESET was answered with %#x", response);
+			fail_session(s, "LOGICAL UNIT RESET was answered with %#x", response);
 	}
 	free(m);
 }
@@ -137,7 +137,7 @@ static void set_step(struct attempt *a, enum step step)
 	a->step_since = now_s();
 }
 
-static void manage(struct attempt *a, bool reset)
+static void send_tmf(struct attempt *a, bool reset)
 {
 	struct session *s = a->path->session;
 	struct management *m = calloc(1, sizeof(*m));
@@ -146,11 +146,11 @@ static void manage(struct attempt *a, bool reset)
 	if (m == NULL)
 		die(EXIT_USAGE, "out of memory");
 	*m = (struct management){ .session = s, .path = a->path, .id = reset ? all.next_id : a->id, .reset = reset };
-	tell("lun %d by %s: no answer for %.1f s: %s", path_lun(a->path), s->portal, now_s() - a->since, reset ? "LOGICAL UNIT RESET" : "ABORT TASK");
+	log_verbose("lun %d by %s: no answer for %.1f s: %s", path_lun(a->path), s->portal, now_s() - a->since, reset ? "LOGICAL UNIT RESET" : "ABORT TASK");
 	LIST_INSERT_HEAD(&s->managements, m, list);
 	if (iscsi_task_mgmt_async(s->iscsi, path_lun(a->path), reset ? ISCSI_TM_LUN_RESET : ISCSI_TM_ABORT_TASK, reset ? 0xffffffff : a->task->itt,
-				  reset ? 0 : a->task->cmdsn, managed, m) != 0)
-		doom(s, "cannot send task management: %s", iscsi_get_error(s->iscsi));
+				  reset ? 0 : a->task->cmdsn, tmf_completed, m) != 0)
+		fail_session(s, "cannot send task management: %s", iscsi_get_error(s->iscsi));
 	if (!reset) {
 		set_step(a, ABORTING);
 		all.aborts++;
@@ -162,7 +162,8 @@ static void manage(struct attempt *a, bool reset)
 			set_step(other, RESETTING);
 }
 
-/* Whether libiscsi has something to send that it has not sent. What it holds could go out after its command was ended and sent by another path. */
+/* Whether libiscsi has unsent PDUs. One could leave after its command was aborted and retried on another
+ * path. */
 static bool unsent(struct session *s, double now)
 {
 	if (iscsi_out_queue_length(s->iscsi) == 0 && (iscsi_which_events(s->iscsi) & POLLOUT) == 0) {
@@ -172,12 +173,12 @@ static bool unsent(struct session *s, double now)
 	if (s->unsent_since == 0)
 		s->unsent_since = now;
 	else if (now - s->unsent_since >= UNSENT_S)
-		doom(s, "a command is to be aborted, and not all is sent for %.1f s", now - s->unsent_since);
+		fail_session(s, "a command is to be aborted, and not all is sent for %.1f s", now - s->unsent_since);
 	return true;
 }
 
-/* One step of one attempt at a time, so that what is queued is only what the target does not take. */
-static void give_up_late(struct session *s, double now)
+/* Escalates one attempt by one step at a time, so that PDUs queue up only if the target stops reading. */
+static void escalate_timeouts(struct session *s, double now)
 {
 	const struct limits *limits = &all.target.limits;
 	struct attempt *a;
@@ -189,9 +190,9 @@ static void give_up_late(struct session *s, double now)
 		if (is_orphan(a))
 			continue;
 		if (a->step == RESETTING && now - a->step_since >= limits->reset_s)
-			doom(s, "no answer to LOGICAL UNIT RESET for %.0f s", limits->reset_s);
+			fail_session(s, "no answer to LOGICAL UNIT RESET for %.0f s", limits->reset_s);
 		else if ((abort || reset) && !unsent(s, now))
-			manage(a, reset);
+			send_tmf(a, reset);
 		else if (!abort && !reset)
 			continue;
 		return;
@@ -210,7 +211,7 @@ static void session_drop(struct session *s)
 		s->losses += !all.closing;
 		s->lost_at = now;
 		s->pause = PAUSE_MIN_S;
-		tell("%s is lost: %s", s->portal, s->why);
+		log_verbose("%s is lost: %s", s->portal, s->why);
 	} else {
 		s->pause = s->pause * 2 > PAUSE_MAX_S ? PAUSE_MAX_S : s->pause * 2;
 	}
@@ -219,7 +220,7 @@ static void session_drop(struct session *s)
 	if (s->iscsi != NULL)
 		iscsi_destroy_context(s->iscsi);
 	s->iscsi = NULL;
-	/* Those whose callbacks libiscsi did not call. */
+	/* Clean up the entries whose callbacks libiscsi did not call. */
 	while ((a = LIST_FIRST(&s->attempts)) != NULL) {
 		LIST_REMOVE(a, list);
 		scsi_free_scsi_task(a->task);
@@ -232,7 +233,7 @@ static void session_drop(struct session *s)
 	for (uint32_t u = 0; u < all.target.units; u++)
 		s->path[u].known = false;
 	s->state = DOWN;
-	s->doomed = false;
+	s->failed = false;
 	s->next_try = now + s->pause;
 }
 
@@ -244,17 +245,17 @@ static void logged_in(struct iscsi_context *iscsi, int status, void *command_dat
 	if (iscsi != s->iscsi)
 		return;
 	if (status != SCSI_STATUS_GOOD) {
-		doom(s, "login: %s", iscsi_get_error(iscsi));
+		fail_session(s, "login: %s", iscsi_get_error(iscsi));
 		return;
 	}
 	s->state = UP;
 	s->since = s->heard = now_s();
 	s->noop_since = s->unsent_since = 0;
 	s->logins++;
-	tell("%s is logged in", s->portal);
+	log_verbose("%s is logged in", s->portal);
 	for (uint32_t u = 0; u < all.target.units; u++) {
 		s->path[u].identified = s->path[u].known = false;
-		s->path[u].ask_after = 0;
+		s->path[u].probe_after = 0;
 	}
 }
 
@@ -266,12 +267,12 @@ static void connected(struct iscsi_context *iscsi, int status, void *command_dat
 	if (iscsi != s->iscsi)
 		return;
 	if (status != SCSI_STATUS_GOOD || s->state != CONNECTING) {
-		doom(s, "%s", iscsi_get_error(iscsi));
+		fail_session(s, "%s", iscsi_get_error(iscsi));
 		return;
 	}
 	s->state = LOGIN;
 	if (iscsi_login_async(iscsi, logged_in, s) != 0)
-		doom(s, "login: %s", iscsi_get_error(iscsi));
+		fail_session(s, "login: %s", iscsi_get_error(iscsi));
 }
 
 static void session_begin(struct session *s)
@@ -287,7 +288,7 @@ static void session_begin(struct session *s)
 	s->state = CONNECTING;
 	s->since = now_s();
 	if (iscsi_connect_async(s->iscsi, s->portal, connected, s) != 0)
-		doom(s, "%s", iscsi_get_error(s->iscsi));
+		fail_session(s, "%s", iscsi_get_error(s->iscsi));
 }
 
 static void ignored(struct iscsi_context *iscsi, int status, void *command_data, void *private_data)
@@ -295,8 +296,8 @@ static void ignored(struct iscsi_context *iscsi, int status, void *command_data,
 	(void)iscsi, (void)status, (void)command_data, (void)private_data;
 }
 
-/* A session that says nothing is asked, and dropped when it does not answer. */
-static void watch_silence(struct session *s, double now)
+/* Pings an idle session, and drops it if the ping times out. */
+static void keep_alive(struct session *s, double now)
 {
 	const struct limits *limits = &all.target.limits;
 
@@ -305,27 +306,27 @@ static void watch_silence(struct session *s, double now)
 	} else if (s->noop_since == 0) {
 		s->noop_since = now;
 		if (iscsi_nop_out_async(s->iscsi, ignored, NULL, 0, NULL) != 0)
-			doom(s, "cannot send NOP-Out: %s", iscsi_get_error(s->iscsi));
+			fail_session(s, "cannot send NOP-Out: %s", iscsi_get_error(s->iscsi));
 	} else if (now - s->noop_since >= limits->noop_out_s) {
-		doom(s, "no answer to NOP-Out for %.1f s", now - s->noop_since);
+		fail_session(s, "no answer to NOP-Out for %.1f s", now - s->noop_since);
 	}
 }
 
 static void session_tick(struct session *s, double now)
 {
-	if (s->doomed)
+	if (s->failed)
 		session_drop(s);
 	if (s->state == DOWN && now >= s->next_try)
 		session_begin(s);
 	else if ((s->state == CONNECTING || s->state == LOGIN) && now - s->since >= all.target.limits.login_s)
-		doom(s, "no login within %.0f s", all.target.limits.login_s);
-	if (s->state != UP || s->doomed)
+		fail_session(s, "no login within %.0f s", all.target.limits.login_s);
+	if (s->state != UP || s->failed)
 		return;
-	watch_silence(s, now);
-	if (!s->doomed)
-		give_up_late(s, now);
-	if (!s->doomed)
-		paths_ask(s, now);
+	keep_alive(s, now);
+	if (!s->failed)
+		escalate_timeouts(s, now);
+	if (!s->failed)
+		paths_probe(s, now);
 }
 
 static void session_service(struct session *s, short revents)
@@ -336,25 +337,25 @@ static void session_service(struct session *s, short revents)
 
 		/* libiscsi, told not to reconnect, does not say that a connection has ended. */
 		if (got == 0)
-			doom(s, "the target closed the connection");
+			fail_session(s, "the target closed the connection");
 		else if (got < 0 && errno != EAGAIN && errno != EINTR)
-			doom(s, "%s", strerror(errno));
+			fail_session(s, "%s", strerror(errno));
 		else if (got > 0)
 			s->heard = now_s();
 	}
-	if (!s->doomed && iscsi_service(s->iscsi, revents) != 0)
-		doom(s, "%s", iscsi_get_error(s->iscsi));
-	if (!s->doomed && s->state == UP && !iscsi_is_logged_in(s->iscsi))
-		doom(s, "logged out, as the target asked");
+	if (!s->failed && iscsi_service(s->iscsi, revents) != 0)
+		fail_session(s, "%s", iscsi_get_error(s->iscsi));
+	if (!s->failed && s->state == UP && !iscsi_is_logged_in(s->iscsi))
+		fail_session(s, "logged out, as the target asked");
 }
 
 static void logged_out(struct iscsi_context *iscsi, int status, void *command_data, void *private_data)
 {
 	(void)iscsi, (void)status, (void)command_data;
-	doom(private_data, "logged out");
+	fail_session(private_data, "logged out");
 }
 
-/* ---- all of them ---- */
+/* ---- all sessions ---- */
 
 void sessions_begin(void)
 {
@@ -389,7 +390,7 @@ bool sessions_poll(int wait_ms, int fd)
 	for (uint32_t p = 0; p < all.target.portals; p++) {
 		struct session *s = &all.session[p];
 
-		if (s->state == DOWN || s->doomed)
+		if (s->state == DOWN || s->failed)
 			continue;
 		of[count] = s;
 		fds[count++] = (struct pollfd){ .fd = iscsi_get_fd(s->iscsi), .events = (short)iscsi_which_events(s->iscsi) };
@@ -407,10 +408,10 @@ bool sessions_poll(int wait_ms, int fd)
 }
 
 /* Whether all logouts were answered, or cannot be. */
-static bool all_doomed(void)
+static bool all_failed(void)
 {
 	for (uint32_t p = 0; p < all.target.portals; p++)
-		if (!all.session[p].doomed)
+		if (!all.session[p].failed)
 			return false;
 	return true;
 }
@@ -422,8 +423,8 @@ void sessions_close(void)
 	all.closing = true;
 	for (uint32_t p = 0; p < all.target.portals; p++)
 		if (all.session[p].state != UP || iscsi_logout_async(all.session[p].iscsi, logged_out, &all.session[p]) != 0)
-			doom(&all.session[p], "not logged in");
-	while (!all_doomed() && now_s() < end)
+			fail_session(&all.session[p], "not logged in");
+	while (!all_failed() && now_s() < end)
 		sessions_poll(TURN_MS, -1);
 	for (uint32_t p = 0; p < all.target.portals; p++)
 		session_drop(&all.session[p]);

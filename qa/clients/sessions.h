@@ -1,17 +1,17 @@
-/* The sessions of paths.c: login, loss and login again, silence, and commands that are not answered. */
+/* The sessions of paths.c: login, reconnection, keepalive and command timeouts. */
 #ifndef QA_SESSIONS_H
 #define QA_SESSIONS_H
 
 #include "common.h"
 #include "paths.h"
 
-#define TURN_MS 10 /* the grain of every time here, and of the commands' */
+#define TURN_MS 10 /* the resolution of all timers */
 
 /* Asymmetric access states (SPC-4 6.35). */
 enum access { OPTIMIZED = 0, NON_OPTIMIZED = 1, STANDBY = 2, UNAVAILABLE = 3, LBA_DEPENDENT = 4, OFFLINE = 14, TRANSITIONING = 15, UNKNOWN = 16 };
 
-/* What a path is asked about itself. */
-enum question { NOTHING, IDENTITY, GROUPS, READY };
+/* The commands that find a path's state. */
+enum probe { NO_PROBE, IDENTITY, GROUPS, READY };
 
 struct path {
 	struct session *session;
@@ -20,16 +20,16 @@ struct path {
 	bool known;         /* in this session */
 	bool identified;
 	uint16_t group;
-	enum question asking;
+	enum probe probing;
 	bool want_groups;
-	double ask_after, heard;
+	double probe_after, heard;
 };
 
-/* One command, or question, that was sent and not answered. With neither it is an orphan: task management ended it, but libiscsi still has it. */
+/* A command or probe in flight. With neither it is an orphan: aborted, but still known to libiscsi. */
 struct attempt {
 	struct path *path;
 	struct command *command;
-	enum question question;
+	enum probe probe;
 	struct scsi_task *task;
 	uint64_t id;
 	double since, step_since;
@@ -44,7 +44,7 @@ struct session {
 	uint32_t index;
 	struct iscsi_context *iscsi;
 	enum { DOWN, CONNECTING, LOGIN, UP } state;
-	bool doomed; /* to be dropped as soon as libiscsi is not on the stack */
+	bool failed; /* to be dropped as soon as libiscsi is not on the stack */
 	char why[160];
 	double since, lost_at, next_try, pause, heard, noop_since, unsent_since;
 	struct path path[UNITS_MAX];
@@ -62,20 +62,21 @@ extern struct sessions {
 	bool closing;
 } all;
 
-void tell(const char *format, ...) __attribute__((format(printf, 1, 2)));
-void doom(struct session *s, const char *format, ...) __attribute__((format(printf, 2, 3)));
+void log_verbose(const char *format, ...) __attribute__((format(printf, 1, 2)));
+void fail_session(struct session *s, const char *format, ...) __attribute__((format(printf, 2, 3)));
 
 /* The number of a path's LUN. */
 int path_lun(const struct path *path);
 
-/* An attempt, to be sent with `attempt_callback`; and what came of it: without a task nothing was sent, and it is gone. */
+/* Send a new attempt with `attempt_callback`, and pass its task to `attempt_sent`, which frees the attempt
+ * if the task is NULL. */
 struct attempt *attempt_new(struct path *path);
 bool attempt_sent(struct attempt *a, struct scsi_task *task);
 void attempt_callback(struct iscsi_context *iscsi, int status, void *command_data, void *private_data);
 
 void sessions_begin(void);
 
-/* What is due by time. */
+/* Runs the expired timers. */
 void sessions_tick(void);
 
 /* As paths_turn. */
@@ -83,10 +84,11 @@ bool sessions_poll(int wait_ms, int fd);
 
 void sessions_close(void);
 
-/* Of paths.c: a session has something to ask; an attempt was answered, lost with its session, or ended by task management. */
-void paths_ask(struct session *s, double now);
+/* Callbacks into paths.c: send due probes; an attempt completed, was lost with its session, or was
+ * aborted. */
+void paths_probe(struct session *s, double now);
 void attempt_answered(struct attempt *a);
 void attempt_lost(struct attempt *a);
-void attempt_ended(struct attempt *a);
+void attempt_aborted(struct attempt *a);
 
 #endif

@@ -1,4 +1,4 @@
-/* Does a write that its host gave up on stay away when its daemon goes on?
+/* Verifies that an abandoned write does not overwrite newer data when its daemon resumes.
  *
  *   stale hold  PORTAL IQN LUN[,LUN...] LOG [--depth N]
  *   stale renew PORTAL IQN LUN[,LUN...] LOG
@@ -6,21 +6,23 @@
  *   stale check PORTAL IQN LUN[,LUN...] LOG
  *   stale image FILE[,FILE...] LOG
  *
- * `hold` is the old client: one session, N blocks of 4 KiB of each LUN, a write at most in flight to each. It goes to no other path, ends no command and never lets its
- * connection go. Lines on stdin, one of the log for each when it has been done, `M <word>`, and `M ready` when they are waited for:
- *   write   one write to each block
- *   load    writes to each block, one after the other
- *   still   no further write
- *   late    from now on no answer is expected; what is in flight has been given up on
- *   end     the report, and the end: {"blocks", "written", "good", "refused", "inside", "late_good", "late_refused", "ended"}. `inside` are writes without an answer
- *           when `late` came, those of a session that was lost included; `ended` says how it was lost, null if it was not.
+ * `hold` sends the stale writes. It uses one session and N blocks of 4 KiB on each LUN, with at most one
+ * write in flight to each block. It never changes paths, aborts or disconnects. It logs `M ready`, then
+ * reads these commands from stdin, and logs `M <command>` after each:
+ *   write   write each block once
+ *   load    write each block continuously
+ *   still   stop the load
+ *   late    treat all writes in flight as abandoned
+ *   end     print the report and exit
  *
- * `renew` writes newer data to each block and waits for GOOD, by another portal. `check` compares what is read there with LOG, and `image` what is in files with the LUNs'
- * whole content, in their order, such as `rbd export` writes; an old write that came after the newer one is found as `undone`. `plant` writes to one block what it held
- * before, past LOG, so that it can be seen that this is found.
+ * The report is {"blocks", "written", "good", "refused", "inside", "late_good", "late_refused", "ended"}.
+ * `inside` counts the writes that were in flight at `late`, including those of a lost session. `ended` is
+ * the reason why the session was lost, or null.
  *
- * EXIT_FOUND where a block is amiss. LOG is of the form that book.h describes. */
-#include "book.h"
+ * `renew` writes newer data to each block through another portal. `check` verifies the LUNs against LOG
+ * (see write_log.h), and `image` verifies one `rbd export` for each LUN. Both report a stale write as
+ * `undone`, and exit with EXIT_FOUND. `plant` reverts one block without logging the write, to test them. */
+#include "write_log.h"
 #include "common.h"
 
 #include <fcntl.h>
@@ -38,16 +40,16 @@ enum {
 	URL_SIZE = 512,
 	LINE_SIZE = 64,
 	TURN_MS = 10,
-	TIMEOUT_S = 20, /* of one command that is waited for */
+	TIMEOUT_S = 20, /* of a synchronous command */
 };
 
-#define RETRY_S 60.0 /* how long a login is retried, and a write that is to be answered with GOOD */
+#define RETRY_S 60.0 /* how long a login or a refused write is retried */
 #define PAUSE_S 0.1
 #define INITIATOR "iqn.2026-11.io.lus.qa:stale"
 
 static struct {
 	const char *portal, *iqn;
-	uint32_t lun[BOOK_UNITS_MAX], luns;
+	uint32_t lun[WRITE_LOG_UNITS_MAX], luns;
 	uint32_t depth;
 	struct unit unit;
 } disks = { .depth = 8 };
@@ -56,15 +58,15 @@ static struct {
 
 static uint64_t lba(uint32_t block)
 {
-	return (uint64_t)(block % book.unit_blocks) * (BLOCK / disks.unit.block_size);
+	return (uint64_t)(block % write_log.unit_blocks) * (BLOCK / disks.unit.block_size);
 }
 
 static int lun_of(uint32_t block)
 {
-	return (int)book.unit[block / book.unit_blocks];
+	return (int)write_log.unit[block / write_log.unit_blocks];
 }
 
-/* Whether a task that has ended was GOOD; `how` says what became of it. Frees it; NULL stands for a command without an answer. */
+/* Frees a task, describes its outcome in `how`, and returns whether it was GOOD. NULL means no response. */
 static bool was_good(struct scsi_task *task, char *how, size_t size)
 {
 	bool good = task != NULL && task->status == SCSI_STATUS_GOOD;
@@ -77,7 +79,7 @@ static bool was_good(struct scsi_task *task, char *how, size_t size)
 	return good;
 }
 
-/* Waits until a LUN can be used by this session: unit attentions, and a daemon that does not serve it yet. */
+/* Waits until the daemon serves a LUN, and clears its unit attentions. */
 static void lun_ready(int lun)
 {
 	double deadline = now_s() + RETRY_S;
@@ -101,8 +103,8 @@ static void session_begin(int timeout_s)
 	snprintf(url, sizeof(url), "iscsi://%s/%s/%u", disks.portal, disks.iqn, disks.lun[0]);
 	if (!unit_open(&target, &disks.unit, reason, sizeof(reason)))
 		die(EXIT_USAGE, "no disk at %s within %.0f s: %s", url, RETRY_S, reason);
-	if (BLOCK % disks.unit.block_size != 0 || disks.unit.blocks * disks.unit.block_size < (uint64_t)book.unit_blocks * BLOCK)
-		die(EXIT_USAGE, "%s is too small for %u blocks of %d", url, book.unit_blocks, BLOCK);
+	if (BLOCK % disks.unit.block_size != 0 || disks.unit.blocks * disks.unit.block_size < (uint64_t)write_log.unit_blocks * BLOCK)
+		die(EXIT_USAGE, "%s is too small for %u blocks of %d", url, write_log.unit_blocks, BLOCK);
 	for (uint32_t u = 0; u < disks.luns; u++)
 		lun_ready((int)disks.lun[u]);
 }
@@ -111,9 +113,9 @@ static void log_open(const char *path, bool new)
 {
 	struct layout layout = { .unit_blocks = disks.depth, .block_size = BLOCK, .units = disks.luns, .unit = disks.lun };
 
-	book_open(path, new ? &layout : NULL);
-	for (uint32_t u = 0; disks.luns != 0 && u < book.units; u++)
-		if (book.units != disks.luns || book.unit[u] != disks.lun[u])
+	write_log_open(path, new ? &layout : NULL);
+	for (uint32_t u = 0; disks.luns != 0 && u < write_log.units; u++)
+		if (write_log.units != disks.luns || write_log.unit[u] != disks.lun[u])
 			die(EXIT_USAGE, "%s is the log of other LUNs", path);
 }
 
@@ -150,12 +152,12 @@ static void written(struct iscsi_context *iscsi, int status, void *command_data,
 	}
 	if (hold.late) {
 		*(status == SCSI_STATUS_GOOD ? &hold.late_good : &hold.late_refused) += 1;
-		/* Not for the log: by now its block has newer data. */
+		/* Not logged: the block already has newer data. */
 	} else if (status == SCSI_STATUS_GOOD) {
-		book_record("A %" PRIu64, slot->sequence);
+		write_log_record("A %" PRIu64, slot->sequence);
 		hold.good++;
 	} else {
-		book_record("E %" PRIu64 " %s", slot->sequence, outcome(task, how, sizeof(how)));
+		write_log_record("E %" PRIu64 " %s", slot->sequence, outcome(task, how, sizeof(how)));
 		hold.refused++;
 	}
 	slot->sequence = 0;
@@ -164,14 +166,14 @@ static void written(struct iscsi_context *iscsi, int status, void *command_data,
 
 static void write_idle(void)
 {
-	for (uint32_t block = 0; block < book.blocks && !hold.lost; block++) {
+	for (uint32_t block = 0; block < write_log.blocks && !hold.lost; block++) {
 		struct slot *slot = &hold.slot[block];
 
 		if (slot->sequence != 0)
 			continue;
-		slot->sequence = book.sequence + 1;
+		slot->sequence = write_log.sequence + 1;
 		stamp_make(slot->data, block, slot->sequence, 0);
-		book_record("S %" PRIu64 " %u 1", slot->sequence, block);
+		write_log_record("S %" PRIu64 " %u 1", slot->sequence, block);
 		hold.written++;
 		if (iscsi_write16_task(disks.unit.iscsi, lun_of(block), lba(block), slot->data, BLOCK, (int)disks.unit.block_size, 0, 0, 0, 0, 0, written,
 				       slot) == NULL)
@@ -179,7 +181,7 @@ static void write_idle(void)
 	}
 }
 
-static bool hold_told(const char *word)
+static bool hold_execute(const char *word)
 {
 	if (strcmp(word, "write") == 0) {
 		write_idle();
@@ -189,18 +191,18 @@ static bool hold_told(const char *word)
 		hold.load = false;
 	} else if (strcmp(word, "late") == 0) {
 		hold.late = true;
-		for (uint32_t block = 0; block < book.blocks; block++)
+		for (uint32_t block = 0; block < write_log.blocks; block++)
 			hold.inside += hold.slot[block].sequence != 0;
 	} else if (strcmp(word, "end") == 0) {
 		return false;
 	} else {
 		die(EXIT_USAGE, "stdin: '%s' is not write, load, still, late or end", word);
 	}
-	book_record("M %s", word);
+	write_log_record("M %s", word);
 	return true;
 }
 
-/* What there is on stdin; false when that is the end. */
+/* Executes the available lines of stdin. Returns false at `end` or EOF. */
 static bool hold_read(void)
 {
 	static char line[LINE_SIZE];
@@ -213,14 +215,14 @@ static bool hold_read(void)
 	line[size] = '\0';
 	while (more && (end = strchr(line, '\n')) != NULL) {
 		*end = '\0';
-		more = hold_told(line);
+		more = hold_execute(line);
 		size -= (size_t)(end + 1 - line);
 		memmove(line, end + 1, size + 1);
 	}
 	return more;
 }
 
-/* One turn of the session. libiscsi, told not to reconnect, does not say that a connection has ended. */
+/* Services the session. Without automatic reconnection, libiscsi does not report a closed connection. */
 static void hold_turn(short revents)
 {
 	if (revents & (POLLIN | POLLHUP | POLLERR)) {
@@ -242,12 +244,12 @@ static int command_hold(void)
 {
 	bool more = true;
 
-	/* No command is ended by time. */
+	/* Commands have no timeout. */
 	session_begin(0);
-	hold.slot = calloc(book.blocks, sizeof(*hold.slot));
+	hold.slot = calloc(write_log.blocks, sizeof(*hold.slot));
 	if (hold.slot == NULL)
 		die(EXIT_USAGE, "out of memory");
-	book_record("M ready");
+	write_log_record("M ready");
 	while (more) {
 		struct pollfd fds[2] = { { .fd = STDIN_FILENO, .events = POLLIN }, { .fd = -1 } };
 
@@ -266,7 +268,7 @@ static int command_hold(void)
 	}
 	printf("{\"blocks\": %u, \"written\": %" PRIu64 ", \"good\": %" PRIu64 ", \"refused\": %" PRIu64 ", \"inside\": %" PRIu64 ", \"late_good\": %" PRIu64
 	       ", \"late_refused\": %" PRIu64 ", \"ended\": ",
-	       book.blocks, hold.written, hold.good, hold.refused, hold.inside, hold.late_good, hold.late_refused);
+	       write_log.blocks, hold.written, hold.good, hold.refused, hold.inside, hold.late_good, hold.late_refused);
 	if (hold.lost)
 		printf("\"%s\"}\n", hold.ended);
 	else
@@ -290,7 +292,7 @@ static void write_block(uint32_t block, uint8_t *content)
 		if (was_good(task, how, sizeof(how)))
 			return;
 		if (!answered || now_s() >= deadline)
-			die(EXIT_USAGE, "cannot write block %u of LUN %d by %s: %s", block % book.unit_blocks, lun_of(block), disks.portal, how);
+			die(EXIT_USAGE, "cannot write block %u of LUN %d by %s: %s", block % write_log.unit_blocks, lun_of(block), disks.portal, how);
 		sleep_s(PAUSE_S);
 	}
 }
@@ -300,13 +302,13 @@ static int command_renew(void)
 	uint8_t content[BLOCK];
 
 	session_begin(TIMEOUT_S);
-	for (uint32_t block = 0; block < book.blocks; block++) {
-		uint64_t sequence = book.sequence + 1;
+	for (uint32_t block = 0; block < write_log.blocks; block++) {
+		uint64_t sequence = write_log.sequence + 1;
 
 		stamp_make(content, block, sequence, 1);
-		book_record("S %" PRIu64 " %u 1", sequence, block);
+		write_log_record("S %" PRIu64 " %u 1", sequence, block);
 		write_block(block, content);
-		book_record("A %" PRIu64, sequence);
+		write_log_record("A %" PRIu64, sequence);
 	}
 	unit_close(&disks.unit);
 	return EXIT_FINE;
@@ -314,8 +316,8 @@ static int command_renew(void)
 
 static int command_plant(void)
 {
-	uint8_t content[BOOK_BLOCK_MAX];
-	uint32_t block = book_plant("undone", 1, content);
+	uint8_t content[WRITE_LOG_BLOCK_MAX];
+	uint32_t block = write_log_corrupt("undone", 1, content);
 
 	session_begin(TIMEOUT_S);
 	write_block(block, content);
@@ -327,10 +329,10 @@ static int command_plant(void)
 
 static int report_check(void)
 {
-	printf("{\"blocks\": %u", book.blocks);
+	printf("{\"blocks\": %u", write_log.blocks);
 	print_findings();
 	printf("}\n");
-	return anything_amiss() ? EXIT_FOUND : EXIT_FINE;
+	return has_findings() ? EXIT_FOUND : EXIT_FINE;
 }
 
 static int command_check(void)
@@ -338,12 +340,12 @@ static int command_check(void)
 	uint64_t sequence;
 
 	session_begin(TIMEOUT_S);
-	for (uint32_t block = 0; block < book.blocks; block++) {
+	for (uint32_t block = 0; block < write_log.blocks; block++) {
 		struct scsi_task *task = iscsi_read16_sync(disks.unit.iscsi, lun_of(block), lba(block), BLOCK, (int)disks.unit.block_size, 0, 0, 0, 0, 0);
 
 		if (task == NULL || task->status != SCSI_STATUS_GOOD || task->datain.size != BLOCK)
-			die(EXIT_USAGE, "cannot read block %u of LUN %d by %s", block % book.unit_blocks, lun_of(block), disks.portal);
-		book_judge(block, task->datain.data, &sequence);
+			die(EXIT_USAGE, "cannot read block %u of LUN %d by %s", block % write_log.unit_blocks, lun_of(block), disks.portal);
+		write_log_verify(block, task->datain.data, &sequence);
 		scsi_free_scsi_task(task);
 	}
 	unit_close(&disks.unit);
@@ -359,15 +361,15 @@ static int check_images(char *files)
 		uint8_t content[BLOCK];
 		uint64_t sequence;
 
-		for (uint32_t i = 0; i < book.unit_blocks; i++, block++) {
-			if (block == book.blocks || fd < 0 || pread(fd, content, BLOCK, (off_t)i * BLOCK) != BLOCK)
+		for (uint32_t i = 0; i < write_log.unit_blocks; i++, block++) {
+			if (block == write_log.blocks || fd < 0 || pread(fd, content, BLOCK, (off_t)i * BLOCK) != BLOCK)
 				die(EXIT_USAGE, "cannot read block %u of %s", i, name);
-			book_judge(block, content, &sequence);
+			write_log_verify(block, content, &sequence);
 		}
 		close(fd);
 	}
-	if (block != book.blocks)
-		die(EXIT_USAGE, "the log has %u LUNs", book.units);
+	if (block != write_log.blocks)
+		die(EXIT_USAGE, "the log has %u LUNs", write_log.units);
 	return report_check();
 }
 
@@ -386,8 +388,8 @@ static void parse(int argc, char **argv)
 	disks.portal = argv[2];
 	disks.iqn = argv[3];
 	for (char *word = strtok(argv[4], ","); word != NULL; word = strtok(NULL, ",")) {
-		if (disks.luns == BOOK_UNITS_MAX)
-			die(EXIT_USAGE, "more than %d LUNs", BOOK_UNITS_MAX);
+		if (disks.luns == WRITE_LOG_UNITS_MAX)
+			die(EXIT_USAGE, "more than %d LUNs", WRITE_LOG_UNITS_MAX);
 		disks.lun[disks.luns++] = (uint32_t)number(word, "LUN");
 	}
 	if (argc == 8)

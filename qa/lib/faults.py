@@ -1,7 +1,7 @@
-"""What may befall daemons while hosts use their LUs, and how it is undone.
+"""Injects daemon faults under host I/O, and recovers from them.
 
-How a daemon is killed or cut off is the caller's: teuthology's tasks (tasks/lusd.py) and clusters of tools/vstart (clusters.py) each have a `Daemons`.
-"""
+The caller supplies the means to kill or partition a daemon: tasks/lusd.py implements `Daemons` for
+teuthology, and clusters.py for tools/vstart."""
 
 import json
 import signal
@@ -11,9 +11,9 @@ from typing import Protocol
 
 SERVED_S = 90
 POLL_S = 0.3
-# A daemon that stands still or is cut off stays so for as long, when its LUs have gone on elsewhere.
+# How long a daemon stays stopped or partitioned after its LUs have failed over.
 STOPPED_S = 3
-# Hosts do not reach it for as long.
+# Duration of a partition between a daemon and the hosts.
 CUT_S = 10
 
 
@@ -23,24 +23,26 @@ class Daemons(Protocol):
     def ids(self) -> list[str]: ...
     def kill(self, id_: str) -> None: ...
     def stop(self, id_: str) -> None:
-        """SIGTERM, and a clean end."""
+        """Sends SIGTERM, and waits for a clean shutdown."""
 
     def start(self, id_: str) -> None:
-        """Until the map has it as up."""
+        """Starts the daemon, and waits until it is up in the map."""
 
     def signal(self, id_: str, number: int) -> None: ...
     def cut(self, id_: str, network: str) -> None: ...
     def heal(self, id_: str) -> None: ...
     def up_from(self, id_: str) -> int: ...
     def wait_until_up(self, id_: str, after: int) -> None:
-        """Until it has registered in a later epoch than `after`."""
+        """Waits until the daemon has registered in a later epoch than `after`."""
 
     def lus(self, *words: str) -> str:
-        """`lus WORDS`; its stdout."""
+        """Runs `lus WORDS`, and returns its stdout."""
 
 
 def served(lus: Callable[..., str], ids: Sequence[str], images: Sequence[str]) -> dict[str, list[int]]:
-    """{daemon: [numbers of its images]} once each of `images` is served by one of the daemons; RuntimeError where that is not so within SERVED_S."""
+    """Waits until all `images` are served, and returns the indices of each owner's images.
+
+    Raises RuntimeError after SERVED_S."""
     numbers = {image: number for number, image in enumerate(images)}
     end = time.monotonic() + SERVED_S
     while True:
@@ -56,25 +58,26 @@ def served(lus: Callable[..., str], ids: Sequence[str], images: Sequence[str]) -
 
 
 def leader(daemons: Daemons) -> str | None:
-    """Who leads."""
+    """The leader's id, if there is a leader."""
     return next((entry["id"] for entry in json.loads(daemons.lus("daemon", "ls", "-f", "json")) if entry["leader"]), None)
 
 
 class Fault:
-    """What befalls daemons, as path_rounds takes it: the LUNs that must go on by another path are theirs."""
+    """A daemon fault for path_rounds. A subclass implements `befall` (injection) and `undo` (recovery)."""
 
     name = ""
-    # Seconds until they do.
+    # Timeout of the failover, in seconds.
     patience = 90
-    # Whether its LUs go elsewhere.
+    # Whether the victim's LUs get another owner.
     moves = True
 
     def __init__(self, daemons: Daemons, images: Sequence[str], victims: Sequence[str] = ()) -> None:
-        """`victims`: whom it befalls; else, each time, the daemon that has most LUs."""
+        """Without `victims`, each round selects the daemon that owns the most LUs."""
         self.daemons, self.images, self.chosen = daemons, images, victims
         self.victims: dict[str, int] = {}
 
     def strike(self, mark: Callable[[], None]) -> list[int]:
+        """Calls `mark`, injects the fault, and returns the LUNs that must change paths."""
         owners = self.served()
         chosen = self.chosen or [max(owners, key=lambda id_: len(owners[id_]))]
         self.victims = {id_: self.daemons.up_from(id_) for id_ in chosen}
@@ -84,25 +87,25 @@ class Fault:
         return sorted(lun for id_ in self.victims for lun in owners[id_]) if self.moves else []
 
     def heal(self) -> None:
+        """Recovers the victims, and waits until all LUs are served."""
         for id_, before in self.victims.items():
             self.undo(id_, before)
         self.served()
 
     def served(self) -> dict[str, list[int]]:
-        """Waits until every LU is; who serves which."""
+        """Waits until all LUs are served, and returns the LUNs of each owner."""
         return served(self.daemons.lus, self.daemons.ids(), self.images)
 
-    # What each kind is.
-
     def befall(self, id_: str, luns: Sequence[int]) -> None:
+        """Injects the fault into one daemon, which owns `luns`."""
         raise NotImplementedError
 
     def undo(self, id_: str, before: int) -> None:
-        """`before` is the epoch in which the daemon had registered."""
+        """Recovers one daemon, which had registered in epoch `before`."""
 
 
 class Nothing(Fault):
-    """No fault: what is measured then is the measure."""
+    """No fault: the baseline of a measurement."""
 
     name = "left alone"
     moves = False
@@ -112,7 +115,7 @@ class Nothing(Fault):
 
 
 class Restart(Fault):
-    """A clean end and a start."""
+    """A clean shutdown and a restart."""
 
     name = "restarted"
     moves = False
@@ -123,7 +126,7 @@ class Restart(Fault):
 
 
 class Crash(Fault):
-    """A crash after which something starts it at once."""
+    """SIGKILL and an immediate restart, as under systemd."""
 
     name = "killed and started"
     moves = False
@@ -134,7 +137,7 @@ class Crash(Fault):
 
 
 class Kill(Fault):
-    """A crash."""
+    """SIGKILL. The daemon restarts only after the failover."""
 
     name = "killed"
 
@@ -146,7 +149,7 @@ class Kill(Fault):
 
 
 class Stop(Fault):
-    """It stands still, and then goes on, with what it had in its hands."""
+    """SIGSTOP. After the failover, the daemon resumes with its queued commands."""
 
     name = "stopped"
 
@@ -156,12 +159,12 @@ class Stop(Fault):
     def undo(self, id_: str, before: int) -> None:
         time.sleep(STOPPED_S)
         self.daemons.signal(id_, signal.SIGCONT)
-        # It finds that it was declared down, and registers anew.
+        # The daemon notices that it was declared down, and registers again.
         self.daemons.wait_until_up(id_, before)
 
 
 class CutCeph(Fault):
-    """Ceph does not reach it, nor it Ceph; hosts do."""
+    """A partition between the daemon and Ceph. Hosts still reach the daemon."""
 
     name = "cut off from Ceph"
     network = "ceph"
@@ -172,19 +175,19 @@ class CutCeph(Fault):
     def undo(self, id_: str, before: int) -> None:
         time.sleep(STOPPED_S)
         self.daemons.heal(id_)
-        # It finds that it was declared down, and registers anew.
+        # The daemon notices that it was declared down, and registers again.
         self.daemons.wait_until_up(id_, before)
 
 
 class CutBoth(CutCeph):
-    """Nobody reaches it."""
+    """A partition on all of the daemon's networks."""
 
     name = "cut off"
     network = "both"
 
 
 class CutPublic(Fault):
-    """Hosts do not reach it, but the other daemons know that it lives: its LUs stay, and their writes wait."""
+    """A partition between the daemon and the hosts. Its peers still reach it, so it keeps its LUs."""
 
     name = "cut off from hosts"
     moves = False
@@ -198,7 +201,7 @@ class CutPublic(Fault):
 
 
 class Move(Fault):
-    """Its LUs are given to the others, in turn."""
+    """A handover of the daemon's LUs to the other daemons, round-robin."""
 
     name = "rid of its LUs"
 
@@ -209,7 +212,7 @@ class Move(Fault):
 
 
 class Drain(Fault):
-    """It is put out, and later in."""
+    """`lus daemon drain`, and later `lus daemon in`."""
 
     name = "drained"
 

@@ -1,5 +1,5 @@
 """
-Troubles at random, while hosts write and an administrator works
+Inject random faults under host I/O and admin commands
 """
 
 import contextlib
@@ -45,15 +45,15 @@ DEFAULTS = {
 }
 IQN = "iqn.2026-11.io.lus.qa:thrash"
 IMAGE = "rbd/qa-thrash-%d"
-MADE = "rbd/qa-thrash-made-"
+CREATED_PREFIX = "rbd/qa-thrash-made-"
 SIZE_MIB = 16
-# Few enough that they are rewritten, and swapped, often.
+# Few blocks, so that overwrites and COMPARE AND WRITE hit each one often.
 BLOCKS = 512
-# A command that no path answers for so long ends the client, and the job.
-PATIENCE_SECONDS = 90
-# Between two changes of the administrator; and for how long one that fails is repeated.
+# The job fails if a command completes on no path within this time.
+IO_TIMEOUT_SECONDS = 90
+# The delay between two admin commands, and how long a failed one is retried.
 PAUSE_SECONDS = 0.5
-REPEAT_SECONDS = 60
+RETRY_SECONDS = 60
 HEALTHY = {"wait-for-healthy": False}
 
 
@@ -63,11 +63,11 @@ def task(ctx: Any, config: Any) -> None:
     and restart them, move LUs, kill OSDs and the monitor, at random and several at once,
     while a host with a path to every daemon writes, and an administrator creates, maps,
     resizes and removes LUs. Each floating portal has one more host, QEMU with a single path
-    and its own disk, and `lus portal move` is one of the disturbances.
+    and its own disk, and `lus portal move` is one of the faults.
 
-    One daemon and two copies of the data always stay. So no error may reach a host; no
+    One daemon and two replicas always stay up, so no error may reach a host; no
     acknowledged write may be lost, undone, torn or misplaced, and none may land late or
-    twice; what the administrator made is there, once; and after each round every daemon is
+    twice; the LUs and LUNs match the admin commands; and after each round every daemon is
     up, every LU served and every portal active within two minutes (qa/lib/thrash.py).
     Some of the hosts' reads must be native.
 
@@ -86,17 +86,16 @@ def task(ctx: Any, config: Any) -> None:
     Keys, all optional; `overrides: lus_thrash:` is merged into them:
 
         client: client.0        where the client runs
-        seconds: 600            rounds begin for so long
-        rounds: as many as fit  at most
+        seconds: 600            no round starts after this time
+        rounds: unlimited       the maximum number of rounds
         disks: 8
-        writers: 3              of each disk, with a command each
+        writers: 3              for each disk, each with one command in flight
         portals: 3              floating portals, each with a single-path host
         addresses: [ADDRESS/PREFIX]     for these portals: unused addresses of the hosts'
                                 network. qa/run needs none
         nvme: true              a Linux guest also runs fio over NVMe/TCP, with native multipath
-        prove: true             plant losses first, and have them found
-        seed: a random number   of all that happens; it is logged. Each round is drawn by
-                                itself
+        prove: true             first corrupt blocks, to test the verifier
+        seed: a random number   determines all faults and commands; it is logged
     """
     config = lusd.merged(ctx, config, "lus_thrash", DEFAULTS)
     role = config["client"]
@@ -109,22 +108,22 @@ def task(ctx: Any, config: Any) -> None:
     where = [portals, IQN, ",".join(str(lun) for lun in range(config["disks"]))]
     daemons = lusd.Daemons(ctx)
     if len(daemons.ids()) < 2:
-        raise ConfigError("task lus_thrash: one daemon must stay when others are gone")
-    with _told(seed), remote_client.compiled(ctx, remote, role, "multipath") as folder, remote_client.disks(remote, IQN, images, SIZE_MIB):
-        administrator = thrash.Administrator(_Patient(daemons.lus), IQN, MADE, images, seed)
+        raise ConfigError("task lus_thrash: at least two daemons are required")
+    with _reporting_seed(seed), remote_client.compiled(ctx, remote, role, "multipath") as folder, remote_client.disks(remote, IQN, images, SIZE_MIB):
+        administrator = thrash.Administrator(_RetryingLus(daemons.lus), IQN, CREATED_PREFIX, images, seed)
         thrasher = thrash.Thrasher(daemons, _Ceph(ctx), administrator, seed, log.info)
-        host = remote_client.Host(remote, folder, "multipath", config["seconds"] * 2 + REPEAT_SECONDS * 10)
-        with remote_client.kept(ctx, remote, role, folder, "multipath") as path, _beside(administrator):
+        host = remote_client.Host(remote, folder, "multipath", config["seconds"] * 2 + RETRY_SECONDS * 10)
+        with remote_client.kept(ctx, remote, role, folder, "multipath") as path, _in_background(administrator):
             rounds = path_rounds.Rounds(host, where, path, log.info, ["--noop", "1", "--noop-timeout", "2", "--replacement-timeout", "1"])
-            options = ["--blocks", BLOCKS, "--patience", PATIENCE_SECONDS]
+            options = ["--blocks", BLOCKS, "--patience", IO_TIMEOUT_SECONDS]
             if config["prove"]:
                 rounds.prove(*options)
                 rounds.prove_doubled(*options)
             writing = ["--writers", config["writers"], "--seconds", host.seconds, "--swaps", "--every-path"]
             with _single_path_hosts(ctx, config, remote, thrasher), _nvme_host(ctx, config, thrasher), native.expected(daemons, log.info) as meter:
-                numbers = _numbers(config["seconds"], config["rounds"], meter)
+                numbers = _round_numbers(config["seconds"], config["rounds"], meter)
                 rounds.run(thrasher, numbers, random.Random(seed), *options, *writing)
-        log.info("seed %d: %d rounds, healed within %.1f s; %d changes by the administrator", seed, thrasher.number, thrasher.slowest, administrator.count)
+        log.info("seed %d: %d rounds, recovered within %.1f s; %d changes by the administrator", seed, thrasher.number, thrasher.slowest, administrator.count)
 
 
 @contextlib.contextmanager
@@ -146,7 +145,7 @@ def _single_path_hosts(ctx: Any, config: Any, remote: Any, thrasher: thrash.Thra
         process.wait()
 
     addresses = floating.addresses(ctx, config["addresses"], config["portals"])
-    with floating.portals(_Patient(thrasher.daemons.lus), addresses) as portals, hosts:
+    with floating.portals(_RetryingLus(thrasher.daemons.lus), addresses) as portals, hosts:
         thrasher.portals = list(portals)
         for lun, portal in enumerate(portals.values(), config["disks"]):
             options = f"driver=iscsi,transport=tcp,portal={portal},target={IQN},lun={lun},initiator-name={IQN}-host{lun}"
@@ -172,34 +171,35 @@ def _nvme_host(ctx: Any, config: Any, thrasher: thrash.Thrasher) -> Iterator[Non
         yield
 
 
-def _numbers(seconds: float, most: int | None, meter: native.Meter) -> Iterator[int]:
+def _round_numbers(seconds: float, rounds_max: int | None, meter: native.Meter) -> Iterator[int]:
     """
-    1 and on, for as long as rounds may begin. The meter is sampled after each round, because the next one may restart daemons
+    Yield round numbers until a limit is reached. The meter is sampled after each round, because the
+    next one may restart daemons
     """
     end = time.monotonic() + seconds
     number = 0
-    while time.monotonic() < end and number != most:
+    while time.monotonic() < end and number != rounds_max:
         number += 1
         yield number
         meter.sample()
 
 
 @contextlib.contextmanager
-def _told(seed: int) -> Iterator[None]:
+def _reporting_seed(seed: int) -> Iterator[None]:
     """
-    Whatever fails says how to have it again
+    Add the command that reproduces the run to any exception
     """
     try:
         yield
     except Exception as error:
         again = f"echo 'overrides: {{lus_thrash: {{seed: {seed}}}}}' >seed.yaml && qa/run lus/thrash --override seed.yaml"
-        raise RuntimeError(f"seed {seed}: {error}\nThe same again: {again}") from error
+        raise RuntimeError(f"seed {seed}: {error}\nTo reproduce: {again}") from error
 
 
 @contextlib.contextmanager
-def _beside(administrator: thrash.Administrator) -> Iterator[None]:
+def _in_background(administrator: thrash.Administrator) -> Iterator[None]:
     """
-    The administrator at work for the length of the block, unless told to pause; what fails there fails here
+    Run admin commands in the background for the duration of the block, and propagate their failures
     """
 
     def work() -> None:
@@ -217,29 +217,29 @@ def _beside(administrator: thrash.Administrator) -> Iterator[None]:
         administrator.remove()
 
 
-class _Patient:
+class _RetryingLus:
     """
-    `lus`, repeated while it fails: each command says that it may be
+    Retry a failed `lus` command. Each command is idempotent
     """
 
     def __init__(self, lus: Callable[..., str]) -> None:
         self.lus = lus
 
     def __call__(self, *words: str) -> str:
-        end = time.monotonic() + REPEAT_SECONDS
+        end = time.monotonic() + RETRY_SECONDS
         while True:
             try:
                 return self.lus(*words)
             except CommandFailedError as error:
                 if time.monotonic() > end:
                     raise
-                log.info("`lus %s` is repeated: %s", " ".join(words), error)
+                log.info("`lus %s` is retried: %s", " ".join(words), error)
             time.sleep(PAUSE_SECONDS)
 
 
 class _Ceph:
     """
-    Daemons of Ceph as qa/lib/thrash.py takes them
+    The implementation of `thrash.Ceph` for teuthology
     """
 
     def __init__(self, ctx: Any) -> None:
@@ -254,7 +254,7 @@ class _Ceph:
     def start(self, role: str) -> None:
         self._daemon(role).restart()
 
-    def settle(self) -> None:
+    def await_recovery(self) -> None:
         ceph.healthy(self.ctx, HEALTHY)
 
     def _daemon(self, role: str) -> Any:

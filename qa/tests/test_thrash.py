@@ -1,5 +1,5 @@
 #!/usr/bin/python3 -Bs
-"""What qa/lib/thrash.py must find, planted: the suite lus/thrash then fails for it."""
+"""The verifiers of the suite lus/thrash must detect each injected error."""
 
 import json
 import pathlib
@@ -18,7 +18,7 @@ from portals import single_path  # noqa: E402
 
 
 class Lus:
-    """`lus` of a cluster that does what it is told."""
+    """A fake `lus` whose commands always succeed."""
 
     def __init__(self):
         self.units, self.luns = {"rbd/host": 16}, ["rbd/host"]
@@ -48,50 +48,50 @@ class Lus:
         return ""
 
 
-class Oracles(unittest.TestCase):
+class Verifiers(unittest.TestCase):
     def setUp(self):
         self.lus = Lus()
         self.administrator = thrash.Administrator(self.lus, "iqn", "rbd/made-", ["rbd/host"], 1)
-        self.administrator.go_on()
+        self.administrator.resume()
         while len(self.lus.luns) < 3:
             self.administrator.step()
-        self.administrator.compare()
+        self.administrator.verify()
 
-    def broken(self):
+    def assert_fails(self):
         with self.assertRaises(Broken):
-            self.administrator.compare()
+            self.administrator.verify()
 
-    def test_a_unit_that_is_lost(self):
+    def test_a_lost_lu_is_found(self):
         self.lus.units.popitem()
-        self.broken()
+        self.assert_fails()
 
-    def test_a_unit_that_came_back(self):
+    def test_an_unexpected_lu_is_found(self):
         self.lus.units["rbd/made-0"] = 4
-        self.broken()
+        self.assert_fails()
 
-    def test_a_size_that_was_undone(self):
+    def test_a_reverted_resize_is_found(self):
         self.lus.units[self.lus.luns[-1]] -= 1
-        self.broken()
+        self.assert_fails()
 
-    def test_a_lun_that_is_lost_or_there_twice(self):
+    def test_a_lost_or_duplicate_lun_is_found(self):
         self.lus.luns.append(self.lus.luns[-1])
-        self.broken()
+        self.assert_fails()
         del self.lus.luns[-2:]
-        self.broken()
+        self.assert_fails()
 
     def test_a_daemon_that_does_not_come_back(self):
         daemons = type("Daemons", (), {"lus": self.lus})()
         thrasher = thrash.Thrasher(daemons, None, self.administrator, 7, print)
-        thrash.HEALED_S = thrash.CALM_S = thrash.POLL_S = 0.01
+        thrash.RECOVERY_TIMEOUT_S = thrash.STABLE_S = thrash.POLL_S = 0.01
         thrasher._wait_until_healthy()
         self.lus.daemons[1]["state"] = "down"
-        with self.assertRaisesRegex(Broken, r"round 0: not healed .*lus\.b is down"):
+        with self.assertRaisesRegex(Broken, r"round 0: not recovered .*lus\.b is down"):
             thrasher._wait_until_healthy()
 
     def test_a_portal_that_stays_inactive(self):
         thrasher = thrash.Thrasher(type("Daemons", (), {"lus": self.lus})(), None, self.administrator, 7, print)
         thrasher.portals = ["192.0.2.100"]
-        thrash.HEALED_S = thrash.CALM_S = thrash.POLL_S = 0.01
+        thrash.RECOVERY_TIMEOUT_S = thrash.STABLE_S = thrash.POLL_S = 0.01
         thrasher._wait_until_healthy()
         self.lus.portals[0]["state"] = "starting"
         with self.assertRaisesRegex(Broken, r"portal 192\.0\.2\.100 is starting"):

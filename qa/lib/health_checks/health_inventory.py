@@ -30,7 +30,7 @@ CAUSES = (
     Cause("LUS_DAEMON_STUCK", "a shard stands still", DAEMONS, "thread_stuck"),
     Cause("LUS_DAEMON_STUCK", "a RADOS client stands still", DAEMONS, "thread_stuck"),
     Cause("LUS_DAEMON_CAPS", "no right to the map's pool", HEALTH, "caps"),
-    Cause("LUS_DAEMON_CAPS", "no right to an image's pool", "qa/checks/rights", "check"),
+    Cause("LUS_DAEMON_CAPS", "no right to an image's pool", "qa/checks/cephx-caps", "check"),
     Cause("LUS_DAEMON_KEY", "the monitors refuse the key", "qa/checks/keys", "check"),
     Cause("LUS_DAEMON_TURN", "a new key (QA_FULL=1)", DAEMONS, "waits_for_turn"),
     Cause("LUS_DAEMON_TURN", "new capabilities (QA_FULL=1)", DAEMONS, "waits_for_turn"),
