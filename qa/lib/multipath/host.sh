@@ -21,7 +21,7 @@
 set -euo pipefail
 
 BLOCK=4096
-# Of a pass: it is over within seconds, on an emulated machine too.
+# The size of one pass, which takes seconds even on an emulated machine.
 export RAW_BLOCKS=${RAW_BLOCKS:-256}
 FILES=24
 
@@ -43,8 +43,8 @@ login() {
     udevadm settle -t 200 || true
 }
 
-# The times are of the session: when a quiet connection is asked, how long the answer may take, how long commands stay with a session that is lost. Seconds.
-# Without a process for each value: there, one costs 0.1 s.
+# The last columns are the session's ping interval, ping timeout and recovery timeout, in seconds.
+# Avoids a process for each value, which costs 0.1 s in the guest.
 paths() {
     local link dev portal lun state interval timeout recovery connection session number=0
     local -A states
@@ -65,7 +65,7 @@ paths() {
     done < <(readlink -f "$@")
 }
 
-# A number into a file that others read at any moment: it is never empty.
+# Writes a number atomically, so that a concurrent reader never sees an empty file.
 count() { echo "$1" >"$2.new" && mv "$2.new" "$2"; }
 
 # One pass of fio over the first blocks of a map, each written once in random order, then read: it must be full of this pass's number and its own offset, to the last
@@ -87,7 +87,7 @@ raw_load() {
     done
 }
 
-# Files that are made, renamed over older ones, and synced; the sum of each is known apart from the disk.
+# Creates files, renames them over older ones, and syncs them. Their checksums are kept off the disk.
 files_load() {
     local folder=$1 number=0 name sum begun
     : >"$folder/files.stalls"
@@ -133,14 +133,14 @@ begin() {
 }
 
 stop() {
-    local folder=$1 what amiss=
+    local folder=$1 what failures=
     touch "$folder/stop"
     for what in raw files; do
         [ -e "$folder/$what.said" ] || continue
         until [ -e "$folder/$what.status" ]; do sleep 0.2; done
-        [ "$(cat "$folder/$what.status")" = 0 ] || amiss="$amiss $what ended with $(cat "$folder/$what.status"): $(cat "$folder/$what.said");"
+        [ "$(cat "$folder/$what.status")" = 0 ] || failures="$failures $what ended with $(cat "$folder/$what.status"): $(cat "$folder/$what.said");"
     done
-    [ -z "$amiss" ] || fail "the host's I/O failed:$amiss"
+    [ -z "$failures" ] || fail "the host's I/O failed:$failures"
 }
 
 passes() {
@@ -165,7 +165,7 @@ check() {
     mount_ext4 "$map" "$folder"
 }
 
-# Whether a check in a shell of its own fails.
+# Whether a verification fails. It runs in its own shell.
 finds() { ! ("$0" check "$@") >"$3/found" 2>&1; }
 
 copy() { dd if="$1" of="$2" bs=$BLOCK count=1 conv=notrunc oflag=direct status=none "${@:3}"; }

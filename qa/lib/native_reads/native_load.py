@@ -112,24 +112,24 @@ class Load:
                 raise qa.Failed(f"page {number} must have a version from {oldest[index]} to {newest}, but has the stamps {set(STAMP.iter_unpack(page))}")
 
     def _work(self, step: Callable[[Initiator, random.Random], None], host: Initiator, seed: int) -> None:
-        dice = random.Random(seed)
+        rng = random.Random(seed)
         try:
             while not self._stop.is_set():
-                step(host, dice)
+                step(host, rng)
                 time.sleep(PAUSE_S)
         except Exception as failure:
             self._failure = self._failure or failure
 
-    def _write_one(self, host: Initiator, dice: random.Random) -> None:
-        number = dice.randrange(len(self._issued))
+    def _write_one(self, host: Initiator, rng: random.Random) -> None:
+        number = rng.randrange(len(self._issued))
         self._issued[number] += 1
         host.write(self.disk.lun, BLOCK, number * PAGE, _page(number, self._issued[number]))
         self._acknowledged[number], self._last_written = self._issued[number], number
 
-    def _read_one(self, host: Initiator, dice: random.Random) -> None:
+    def _read_one(self, host: Initiator, rng: random.Random) -> None:
         # A stale copy is most likely to lack the latest write.
-        number = self._last_written if dice.random() < 0.5 else dice.randrange(len(self._issued))
-        if dice.random() < 0.1:
+        number = self._last_written if rng.random() < 0.5 else rng.randrange(len(self._issued))
+        if rng.random() < 0.1:
             self.read(host, number - number % PAGES_PER_OBJECT, PAGES_PER_OBJECT)
         else:
             self.read(host, number, 1)
