@@ -57,12 +57,15 @@ def main() -> int:
     return 0
 
 
+def cargo_version(root: pathlib.Path) -> str:
+    return str(tomllib.loads((root / "Cargo.toml").read_text())["workspace"]["package"]["version"])
+
+
 def version(root: pathlib.Path) -> str:
     """Cargo's version, the commit's time, by which a later commit sorts higher, and the commit's hash."""
-    cargo = tomllib.loads((root / "Cargo.toml").read_text())["workspace"]["package"]["version"]
     commit = output_of("git", "-C", root, "log", "-1", "--date=format-local:%Y%m%d%H%M%S", "--format=%cd")
     name = output_of("git", "-C", root, "describe", "--always", "--exclude=*", "--dirty=.dirty")
-    return f"{cargo}+git{commit}.{name}"
+    return f"{cargo_version(root)}+git{commit}.{name}"
 
 
 def check_abi(binaries: list[pathlib.Path], portable: bool) -> None:

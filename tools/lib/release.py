@@ -1,0 +1,112 @@
+"""Makes a release from a clean commit: the packages, the tar archive, the manual and SHA256SUMS.
+
+The version is that of Cargo.toml, and must have the first section of CHANGELOG.md. The command prints the
+release's directory. It does not test, tag or publish; CONTRIBUTING.md has the whole procedure."""
+
+import argparse
+import hashlib
+import pathlib
+import re
+import subprocess
+import sys
+import tarfile
+import tempfile
+
+import build
+import package
+from commands import output_of
+from ui import Failure, progress, report
+
+CHECKSUMS = "SHA256SUMS"
+
+
+def main() -> int:
+    """Returns the exit code."""
+    parser = argparse.ArgumentParser(prog="tools/release", description=__doc__)
+    parser.add_argument("--output", type=pathlib.Path, metavar="DIR", help="default: target/dist/VERSION")
+    parser.add_argument("--install", action="store_true", help="install missing Debian packages")
+    options = parser.parse_args()
+    try:
+        output = options.output or build.target_dir() / "dist" / package.cargo_version(build.ROOT)
+        make(build.ROOT, output.resolve(), options.install)
+    except (Failure, OSError) as error:
+        report(error if isinstance(error, Failure) else Failure(str(error)), parser.prog)
+        return 1
+    print(output)
+    return 0
+
+
+def make(root: pathlib.Path, output: pathlib.Path, install: bool) -> None:
+    """Creates `output` by a rename, so that a failed or interrupted run leaves no partial release."""
+    commit, version = _clean_commit(root), package.cargo_version(root)
+    _check_changelog((root / "CHANGELOG.md").read_text(), version)
+    if _git(root, "tag", "--list", f"v{version}") and _git(root, "rev-list", "-1", f"v{version}") != commit:
+        raise Failure(f"the tag v{version} names another commit", "check it out, or raise the version")
+    if output.exists():
+        raise Failure(f"{output} exists", "remove it, or choose another --output")
+    output.parent.mkdir(parents=True, exist_ok=True)
+    flags = ["--install"] if install else []
+    with tempfile.TemporaryDirectory(prefix=".lus-release-", dir=output.parent) as folder:
+        # The output may be inside the checkout, which must stay clean.
+        (pathlib.Path(folder) / ".gitignore").write_text("*\n")
+        files = pathlib.Path(folder) / "files"
+        files.mkdir()
+        # The manual comes first, so that a broken link does not cost a build.
+        site = pathlib.Path(_run(root / "tools/site", *flags)).parent
+        _archive(site, files / f"manual-lus-{version}.tar.gz")
+        _run(root / "tools/package", *flags, "--portable", "--output", str(files))
+        if _clean_commit(root) != commit:
+            raise Failure("HEAD moved during the build", "repeat the command")
+        sums = [f"{_sha256(path)}  {path.name}\n" for path in sorted(files.iterdir())]
+        (files / CHECKSUMS).write_text("".join(sums))
+        files.rename(output)
+    progress("release", f"LUS {version} from commit {commit}")
+
+
+def _git(root: pathlib.Path, *words: str) -> str:
+    return output_of("git", "-C", root, *words)
+
+
+def _clean_commit(root: pathlib.Path) -> str:
+    """Untracked files count as changes, because the site and the packages include whole directories."""
+    if changes := _git(root, "status", "--porcelain", "--untracked-files=normal"):
+        raise Failure(f"the checkout has uncommitted changes:\n{changes}", "commit or remove them")
+    return _git(root, "rev-parse", "HEAD")
+
+
+def _check_changelog(changelog: str, version: str) -> None:
+    short = version.removesuffix(".0")
+    heading, _, body = changelog.partition("\n## ")[2].partition("\n## ")[0].partition("\n")
+    found = re.fullmatch(r"From \S+ to (\S+)", heading)
+    if not found or found[1] not in (version, short) or not body.strip():
+        raise Failure(
+            f"the first section of CHANGELOG.md does not describe version {version}",
+            f"write the section '## From PREVIOUS to {short}', or correct the version in Cargo.toml",
+        )
+
+
+def _run(tool: pathlib.Path, *arguments: str) -> str:
+    """Returns a tool's standard output. Its progress and errors go to the terminal."""
+    done = subprocess.run([tool, *arguments], stdout=subprocess.PIPE, text=True, check=False)
+    if done.returncode != 0:
+        raise Failure(f"tools/{tool.name} failed, see above")
+    return done.stdout.strip()
+
+
+def _archive(folder: pathlib.Path, archive: pathlib.Path) -> None:
+    def normalized(member: tarfile.TarInfo) -> tarfile.TarInfo:
+        member.uid, member.gid, member.uname, member.gname = 0, 0, "root", "root"
+        member.mode = 0o755 if member.isdir() else 0o644
+        return member
+
+    with tarfile.open(archive, "w:gz") as file:
+        file.add(folder, archive.name.removesuffix(".tar.gz"), filter=normalized)
+
+
+def _sha256(path: pathlib.Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,93 @@
+"""Tests tools/release in a small repository, whose tools/site and tools/package are scripts."""
+
+import contextlib
+import io
+import pathlib
+import tarfile
+import tempfile
+import unittest
+
+import release
+from commands import output_of
+from ui import Failure
+
+SCRIPT = '#!/bin/sh -e\ncd "$(dirname "$0")/.."\n'
+SITE = SCRIPT + 'mkdir -p target/site\necho page >target/site/index.html\necho "$PWD/target/site/index.html"\n'
+PACKAGE = SCRIPT + '[ "$1 $2" = "--portable --output" ]\necho archive >"$3/lus-1.2.0.tar.gz"\n'
+
+
+class ReleaseTest(unittest.TestCase):
+    def setUp(self):
+        self.enterContext(contextlib.redirect_stderr(io.StringIO()))
+        self.root = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.output = self.root / "dist/new"
+        (self.root / "tools").mkdir()
+        self.git("init")
+        with (self.root / ".git/config").open("a") as config:
+            config.write("[user]\nname=Test\nemail=test@example.com\n[commit]\ngpgsign=no\n[tag]\ngpgsign=no\n")
+        self.commit({".gitignore": "/target\n", "tools/site": SITE, "tools/package": PACKAGE})
+        self.set_version("1.2.0", "## From 1.1 to 1.2\n\nNews.\n")
+
+    def git(self, *words):
+        output_of("git", "-C", self.root, *words)
+
+    def commit(self, files):
+        for name, text in files.items():
+            (self.root / name).write_text(text)
+            (self.root / name).chmod(0o755)
+        self.git("add", ".")
+        self.git("commit", "--allow-empty", "-m", "Change")
+
+    def set_version(self, version, sections):
+        manifest = f'[workspace.package]\nversion = "{version}"\n'
+        self.commit({"Cargo.toml": manifest, "CHANGELOG.md": f"# Changelog\n\n{sections}"})
+
+    def assert_refused(self, reason):
+        with self.assertRaisesRegex(Failure, reason):
+            release.make(self.root, self.output, False)
+        self.assertEqual(list(self.output.parent.glob("*")), [])
+
+    def test_a_release_has_the_packages_the_manual_and_valid_checksums(self):
+        self.git("tag", "-am", "Release", "v1.2.0")
+        release.make(self.root, self.output, False)
+        verified = output_of("sha256sum", "--check", "--strict", "SHA256SUMS", cwd=self.output)
+        self.assertEqual(verified.splitlines(), ["lus-1.2.0.tar.gz: OK", "manual-lus-1.2.0.tar.gz: OK"])
+        with tarfile.open(self.output / "manual-lus-1.2.0.tar.gz") as manual:
+            self.assertIn("manual-lus-1.2.0/index.html", manual.getnames())
+        # doc/install.md unpacks this pattern in /.
+        self.assertEqual(len(list(self.output.glob("lus-*.tar.gz"))), 1)
+
+    def test_a_version_that_the_changelog_lacks_is_refused(self):
+        for version, sections in (
+            ("1.2.0", ""),
+            ("1.2.1", "## From 1.1 to 1.2\nNews.\n"),
+            ("1.2.0", "## From 1.19 to 1.20\nNews.\n"),
+            ("1.2.0", "## From 1.2 to 1.3\nNews.\n## From 1.1 to 1.2\nNews.\n"),
+            ("1.2.0", "## From 1.1 to 1.2\n\n## From 1.0 to 1.1\nNews.\n"),
+        ):
+            self.set_version(version, sections)
+            self.assert_refused(f"does not describe version {version}")
+
+    def test_modified_and_untracked_files_are_refused(self):
+        for name in ("new.md", "CHANGELOG.md"):
+            (self.root / name).write_text("text")
+            self.assert_refused(f"uncommitted changes:\n.*{name}")
+
+    def test_a_version_that_another_commit_has_is_refused(self):
+        self.git("tag", "v1.2.0", "HEAD~")
+        self.assert_refused("names another commit")
+
+    def test_an_existing_release_is_kept(self):
+        output = self.root / "target/dist"
+        release.make(self.root, output, False)
+        with self.assertRaisesRegex(Failure, "exists"):
+            release.make(self.root, output, False)
+
+    def test_a_failure_or_a_change_during_the_build_leaves_no_files(self):
+        for line, reason in (
+            ("false", "tools/package failed"),
+            ("git commit --allow-empty -m Other", "HEAD moved"),
+            ("echo >>Cargo.toml", "uncommitted changes"),
+        ):
+            self.commit({"tools/package": PACKAGE + line})
+            self.assert_refused(reason)
