@@ -4,6 +4,7 @@ import errno
 import pathlib
 import re
 import tempfile
+import textwrap
 import unittest
 
 import benchmark_chart
@@ -18,6 +19,14 @@ class LinksTest(unittest.TestCase):
 
     def test_no_link_is_broken(self):
         self.assertEqual(links.problems(ROOT), [])
+
+    def test_quoted_source_paths_exist(self):
+        # Placeholders have capital letters. The changelog may name files that are gone.
+        pages = {*ROOT.glob("*.md"), *ROOT.glob("doc/**/*.md"), ROOT / "qa/README.md"} - {ROOT / "CHANGELOG.md"}
+        pattern = re.compile(r"`((?:lusd|lus-map|qa|tools)/[a-z\d_./@-]+)[` ]")
+        quoted = {(page.name, path) for page in pages for path in pattern.findall(page.read_text())}
+        self.assertGreater(len(quoted), 100)
+        self.assertEqual({(page, path) for page, path in quoted if not (ROOT / path).exists()}, set())
 
     def test_an_index_links_to_each_user_page(self):
         indexes = (ROOT / "README.md", ROOT / "doc/hosts/README.md")
@@ -50,6 +59,26 @@ class CheckTableTest(unittest.TestCase):
     def test_summary_is_the_first_paragraph(self):
         self.assertEqual(check_table.summary('#!/usr/bin/python3\n"""One\na|b.\n\nUsage."""\n'), "One a\\|b.")
         self.assertEqual(check_table.summary("#!/bin/sh\n# One\n# two.\n# tier: gate\n"), "One two.")
+
+
+class NvmeTableTest(unittest.TestCase):
+    def test_each_row_has_the_codes_of_its_module(self):
+        page = (ROOT / "doc/internals/conformance.md").read_text().partition("\n## NVMe\n")[2]
+        for row, file, module in (
+            ("Fabrics commands", "command", "fabrics"),
+            ("admin commands", "command", "admin"),
+            ("I/O commands", "command", "io"),
+            ("reservation commands", "reservation", None),
+            ("log pages", "log", "id"),
+            ("features", "feature", None),
+        ):
+            source = (ROOT / f"lusd/nvme/src/{file}.rs").read_text()
+            if module:
+                source = textwrap.dedent(source.partition(f"mod {module} {{")[2].partition("}")[0])
+            # The constants from RESCAP on are not opcodes.
+            source = source.partition("const RESCAP")[0]
+            codes = {code.upper() for code in re.findall(r"(?m)^(?:pub\S* )?const \w+: u8 = 0x(\w+);", source)}
+            self.assertEqual(set(re.findall(r"\((\w\w)h", re.search(rf"\| {row} .*", page)[0])), codes, row)
 
 
 class ChartTest(unittest.TestCase):
