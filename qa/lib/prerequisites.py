@@ -24,17 +24,22 @@ _BEYOND_GATE = (packages.NETWORK, _named("procps"))
 # For checks that build the packages, and install them on a clean system.
 _SYSTEM = (packages.PACKAGE, _named("mmdebstrap"))
 _FIO = _named("dpkg-dev", "make", "pkg-config", "zlib1g-dev")
+_REST_API = {"openssl": "openssl"}
 EXTRA: dict[str, tuple[Group, ...]] = {
+    "admin-model": (_REST_API,),
     "ansible": (*_SYSTEM, _named("ansible-core", "openssh-client")),
-    "api": (packages.DASHBOARD, packages.VENV, {"openssl": "openssl"}),
+    "api": (packages.DASHBOARD, packages.VENV, _REST_API),
     "cephadm": (*_SYSTEM, packages.BUILD),
+    "container-build": (_named("mmdebstrap"), {"podman": "podman", "crun": "crun"}),
     "daemon": (_named("prometheus"),),
     "from-source": (packages.BUILD,),
     "import-tgt": (packages.VM, _named("tgt", "tgt-rbd")),
     "manual": (packages.VM,),
+    "memory": (_named("tgt"),),
     "native-reads": (_named("prometheus"),),
     "newer-ceph": (*_SYSTEM, _FIO),
     "one-pool-hangs": (packages.BUILD,),
+    "operations": (_REST_API,),
     "packages": _SYSTEM,
     "partitions": ({"nftables": "nft"},),
     "placement": (packages.BUILD,),

@@ -16,7 +16,8 @@ import prerequisites  # noqa: E402
 import qa  # noqa: E402
 
 # A library of qa/lib, and a package that every check which imports it needs.
-LIBRARIES = {"clean_system": "debhelper", "cephadm_lab": "debhelper", "guest": "qemu-system-x86", "prometheus": "prometheus", "pypi": "python3-venv"}
+LIBRARIES = {"clean_system": "mmdebstrap", "cephadm_lab": "debhelper", "guest": "qemu-system-x86", "prometheus": "prometheus", "pypi": "python3-venv"}
+LIBRARIES |= {"rest": "openssl", "admin_model.__main__": "openssl", "tgt": "tgt"}
 
 
 class Prerequisites(unittest.TestCase):
@@ -34,6 +35,8 @@ class Prerequisites(unittest.TestCase):
         for check in tiers.Check.all():
             source = check.path.read_text()
             self.assertTrue(re.search(r"qa\.run_check|vstart-common\.sh|prerequisites\.py", source), check.path.name)
+            if "clean_system.pack" in source:
+                self.assertIn("debhelper", prerequisites.of(check.path, False), check.path.name)
             for library, package in LIBRARIES.items():
                 if re.search(rf"(?m)^(from|import) .*\b{library}\b", source):
                     self.assertIn(package, prerequisites.of(check.path, False), check.path.name)
