@@ -19,6 +19,7 @@ pub mod host;
 pub mod known;
 pub mod leader;
 mod levels;
+pub mod location;
 pub mod lu;
 pub mod lun;
 pub(crate) mod names;
@@ -86,6 +87,7 @@ pub fn create(fsid: Uuid, origin: &Origin) -> Increment {
         leader_term: 0,
         raft_incarnation: 0,
         flags: Default::default(),
+        pool_locations: Default::default(),
     };
     let change = KeyChange { key: Key::Meta, old: None, new: Some(meta.to_bytes()) };
     Increment { epoch: Epoch(1), why: "create".to_owned(), origin: origin.clone(), changes: vec![change] }

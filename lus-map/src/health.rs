@@ -10,6 +10,7 @@ mod detail;
 mod failover;
 mod images;
 pub mod limits;
+mod location;
 mod map_state;
 mod mute;
 mod numbers;

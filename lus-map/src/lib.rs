@@ -54,6 +54,7 @@ pub use map::increment::{self, INCREMENTS_KEPT, Increment, KeyChange, Origin};
 pub use map::key::{
     EPOCH_XATTR, INCREMENT_PREFIX, InvalidKey, KEY_BYTES_MAX, Key, MAP_OBJECT, increment_epoch, increment_key,
 };
+pub use map::location::LocationMembers;
 pub use map::logins::{self, Login, LoginWatermark, Logins};
 pub use map::nvme::SubsystemConflict;
 pub use map::placement::choose;
@@ -63,6 +64,7 @@ pub use model::disk_group::{DiskGroup, MEMBERS_MAX};
 pub use model::flag::Flag;
 pub use model::key::{GroupKey, HostKey, InstanceKey, LunKey};
 pub use model::limits::{self, Limits, LimitsUpdate};
+pub use model::location::POOL_LOCATIONS_MAX;
 pub use model::lun_quarantine::{LunQuarantine, PLACEHOLDER_IQN, Unmapped};
 pub use model::nvme::{self, SubsystemIdentity};
 pub use model::portal::{FLOATING_PORTALS_MAX, FloatingPortal, PortalAddress, PortalKey};
@@ -81,6 +83,7 @@ pub use value::id::{
     InvalidName, Iqn, LUN_MAX, LuId, LuName, Lun, VolatileName, Wwn,
 };
 pub use value::interval::Interval;
+pub use value::location::Location;
 pub use value::network::Network;
 pub use value::time::Timestamp;
 pub use value::{advice, size};

@@ -10,6 +10,7 @@ pub mod events;
 pub(crate) mod features;
 pub mod increment;
 pub(crate) mod key;
+pub(crate) mod location;
 pub mod logins;
 pub(crate) mod lun_quarantine;
 pub(crate) mod nvme;
@@ -481,6 +482,9 @@ impl Serialize for LusMap {
         view.serialize_field("floating_portals", &Values(&self.portals))?;
         view.serialize_field("disk_groups", &Values(&self.disk_groups))?;
         view.serialize_field("schedules", &Values(&self.schedules))?;
+        if !self.meta.pool_locations.is_empty() {
+            view.serialize_field("pool_locations", &self.meta.pool_locations)?;
+        }
         view.end()
     }
 }

@@ -5,13 +5,14 @@ pub(crate) mod disk_group;
 pub(crate) mod flag;
 pub(crate) mod key;
 pub mod limits;
+pub(crate) mod location;
 pub(crate) mod lun_quarantine;
 pub mod nvme;
 pub(crate) mod operation;
 pub(crate) mod portal;
 pub(crate) mod schedule;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::time::Duration;
@@ -29,12 +30,13 @@ use crate::value::designators::{DESIGNATORS_WRITER, Designators};
 use crate::value::id::{
     ClientAddr, DaemonId, Epoch, GroupName, ImageSpec, Iqn, LuId, LuName, Lun, VolatileName, Wwn,
 };
+use crate::value::location::Location;
 use crate::value::network::Network;
 use crate::value::time::Timestamp;
 
 /// The writer level (map format version) of this version of LUS. This version may modify only map entries whose
 /// `min_writer` is at most this level.
-pub const WRITER: u32 = 9;
+pub const WRITER: u32 = 10;
 /// The lowest writer level (map format version). Used as `min_writer` of map entries that older versions of LUS can
 /// rewrite without losing anything.
 pub(crate) const BASE_WRITER: u32 = 1;
@@ -47,6 +49,7 @@ pub const FEATURES: &[&str] = &[
     ADDRESS_RULES,
     DISK_GROUPS,
     SCHEDULES,
+    location::LOCATIONS,
     nvme::NVME,
     lun_quarantine::REUSED_LUNS,
 ];
@@ -120,6 +123,8 @@ pub struct Meta {
     pub raft_incarnation: u64,
     /// Cluster flags such as `noout`, `nomove` and `nofailover`.
     pub flags: BTreeSet<String>,
+    /// The preferred location of each pool's LUs, by the pool's name.
+    pub pool_locations: BTreeMap<String, Location>,
 }
 
 impl Meta {
@@ -261,6 +266,9 @@ pub struct DaemonInstance {
     /// The addresses on which the daemon accepts NVMe/TCP connections. Empty while the map has no subsystem.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nvme_portals: Vec<SocketAddr>,
+    /// The entries of the daemon's option `crush_location`.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub locations: BTreeSet<Location>,
 }
 
 impl DaemonInstance {
@@ -504,6 +512,11 @@ impl Backend {
         }
     }
 
+    /// The pool of an RBD image.
+    pub fn pool(&self) -> Option<&str> {
+        if let Self::Rbd { image, .. } = self { Some(image.pool()) } else { None }
+    }
+
     /// The size of a `ram:` or `null:` LU in bytes. `None` for an RBD image, whose size is not stored in the map.
     pub fn size_bytes(&self) -> Option<u64> {
         match self {
@@ -603,6 +616,9 @@ pub struct Lu {
     /// client, until an open succeeds.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub suspect: bool,
+    /// The LU's own preferred location, which overrides that of its pool.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub location: Option<Location>,
 }
 
 /// The destination image of a migration that is being aborted. The image is removed once the writes that it received
@@ -682,6 +698,7 @@ impl Lu {
     pub(crate) fn required_writer(&self) -> u32 {
         let is_aborting = self.migration.as_ref().is_some_and(|migration| migration.abort.is_some());
         match () {
+            () if self.location.is_some() => location::LOCATION_WRITER,
             () if self.uuid.is_some() => nvme::NVME_WRITER,
             () if is_aborting || !self.operations.is_empty() => OPERATION_WRITER,
             () if self.designators.is_some() => DESIGNATORS_WRITER,

@@ -76,6 +76,12 @@ pub(crate) fn start(map: &LusMap, name: &str) -> InstanceKey {
     map.daemon(&id(name)).unwrap().key()
 }
 
+/// Returns `map` after daemon `name` has announced `crush_location`.
+pub(crate) fn located(map: &LusMap, name: &str, crush_location: &str) -> LusMap {
+    let (me, (locations, _)) = (start(map, name), crate::Location::parse_list(crush_location));
+    then(map, 0, |map, origin| change::location::announce(map, origin, &me, &locations))
+}
+
 /// Returns `map` with daemon `name` as the leader.
 pub(crate) fn led_by(map: &LusMap, name: &str) -> LusMap {
     let me = start(map, name);

@@ -5,6 +5,7 @@ pub mod advice;
 pub(crate) mod designators;
 pub(crate) mod id;
 pub(crate) mod interval;
+pub(crate) mod location;
 pub(crate) mod network;
 pub mod size;
 pub(crate) mod time;

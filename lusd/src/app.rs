@@ -33,7 +33,7 @@ use lusd_control::map::reconnect::Reconnector;
 use lusd_control::map::register::{self, EndReason, Registration};
 use lusd_control::map::rolling_restart::RollingRestart;
 use lusd_control::map::view::LocalDaemon;
-use lusd_control::map::{caps, secrets};
+use lusd_control::map::{caps, location, rejoin, secrets};
 use lusd_control::mgr_reporter::MgrReporter;
 use lusd_control::portals::{self, PortalFinder};
 use lusd_control::rados::Rados;
@@ -467,6 +467,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
     let settings = LibradosSettings(running.control.clone());
     running.plane.spawn(TaskKind::Monitor, running.native.clone().run(settings, health_checks.clone()));
     running.serve_nvme(finder.clone());
+    running.announce_location();
     let announce = portals::follow(
         finder,
         store.clone(),
@@ -533,6 +534,14 @@ impl Running {
             .spawn(TaskKind::Announcer, portals::follow_nvme(finder, self.store.clone(), me, maps, open));
     }
 
+    /// Starts the task that records the daemon's `crush_location` in the map.
+    fn announce_location(&mut self) {
+        let (me, maps) = (self.plane.key().clone(), self.plane.map_watch().maps());
+        let health_checks = self.service.block.health_checks.clone();
+        let task = location::follow(self.control.clone(), self.store.clone(), me, maps, health_checks);
+        self.plane.spawn(TaskKind::Announcer, task);
+    }
+
     /// Starts the task that takes this daemon out of service while it reaches no other daemon.
     fn withdraw_when_partitioned(&mut self, helper: Arc<Helper>) {
         let Some(peers) = &self.peers else { return };
@@ -570,8 +579,9 @@ impl Running {
         self.plane.spawn(TaskKind::PortalAgent, agent.run());
     }
 
-    /// Starts a task that restarts the daemon when its cephx caps or key change, or the monitors have refused it,
-    /// because it then needs new RADOS clients. `again` is true after a re-exec.
+    /// Starts a task that restarts the daemon when its cephx caps or key change, the monitors have refused it, or it
+    /// was declared down during a partition, because it then needs new RADOS clients.
+    /// `again` is true after a re-exec.
     fn monitor_credentials(&mut self, store: &MapStore, again: bool) {
         let (options, pool) = (self.config.cluster_options(), self.config.pool.clone());
         let health_checks = self.service.block.health_checks.clone();
@@ -593,6 +603,8 @@ impl Running {
             service: self.service.block.clone(),
             turn: rolling_restart.clone(),
         };
+        let (me, service) = (self.plane.key().clone(), self.service.block.clone());
+        let down = rejoin::until_declared_down(options.clone(), pool.clone(), store.clone(), me, service);
         let search_path = self.control.conf_get("keyring").unwrap_or_default();
         let key =
             KeyWatcher { options, control: self.control.clone(), search_path, pool, turn: rolling_restart }
@@ -602,6 +614,7 @@ impl Running {
                 reason = map => reason,
                 reason = pools => reason,
                 reason = key => reason,
+                reason = down => reason,
                 reason = reconnector.watch() => reason,
             }
         });

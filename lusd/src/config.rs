@@ -442,7 +442,13 @@ impl Config {
             .option("pid_file", "")
             // The objecter pings watches once per tick. The default tick of 5 s is as long as the map watch's timeout,
             // so shorten it.
-            .option("objecter_tick_interval", "1");
+            .option("objecter_tick_interval", "1")
+            // By default librados stays with a monitor at a lost site for up to 40 s, and backs off for 15 to 30 s
+            // during an outage. Hosts would wait for that long after Ceph has recovered.
+            .option("mon_client_ping_interval", "2")
+            .option("mon_client_ping_timeout", "10")
+            .option("mon_client_hunt_interval_max_multiple", "1")
+            .option("ms_max_backoff", "2");
         options.conf.clone_from(&self.conf);
         options.cluster.clone_from(&self.cluster);
         options.keyring.clone_from(&self.keyring);

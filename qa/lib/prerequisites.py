@@ -47,6 +47,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "refused-write": (packages.VM,),
     "rpm": (*_SYSTEM, _named("rpmlint")),
     "site": (packages.MIRROR,),
+    "stretch": ({"nftables": "nft"},),
     "two-daemons": (packages.BUILD,),
     "upgrade": (packages.BUILD,),
 }

@@ -42,6 +42,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/lib/manual/production_guide.py",), ("qa manual",)),
     (("qa/lib/portals/portal_testbed.py",), (*PATHS, "qa portal-networks")),
     (("qa/lib/no_retry/*",), ("qa no-retry",)),
+    (("qa/lib/stretch/*",), ("qa stretch",)),
     (("qa/lib/cut_off/*",), ("qa partitions",)),
     (("qa/lib/portals/portal_switch.py",), ("qa portal-networks",)),
     (("qa/lib/admin_model/initiator.py", "qa/clients/session.c"), ("suite admin-model", "qa report", *PATHS)),
@@ -96,6 +97,8 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
 
 # Code, and the steps that were written for it. Every matching row adds its steps to those of RULES, so that a broad rule cannot hide them.
 WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
+    (("lus-map/src/*/location.rs", "lus-map/src/*/placement.rs", "tools/lus/src/daemons/location.rs", "doc/stretch.md"), ("qa stretch",)),
+    (("lusd/control/src/map/location.rs", "lusd/control/src/map/rejoin.rs", "lusd/control/src/watchdog.rs", "qa/lib/cut_off/hosts.py"), ("qa stretch",)),
     (("lusd/block/src/*", "lusd/tasks/src/*", "lusd/sam/src/*", "lusd/tcp/src/*", "lusd/iscsi*/src/*", "lusd/nvme*/src/*"), STALE_WRITES),
     (("lusd/block/src/*", "lusd/tasks/src/*", "lusd/nvme*/src/*", "lusd/control/src/owner*", "qa/lib/nvme_host.py", "qa/clients/session.c"), ("qa no-retry",)),
     (("lusd/tasks/src/forward*", "lusd/tasks/src/task_set/forwarding*", "lusd/iscsi-tcp/src/peer_session*"), ("suite failover",)),

@@ -23,7 +23,6 @@ use super::{Change, Draft, Refusal};
 use crate::increment::Origin;
 use crate::map::LusMap;
 use crate::map::key::Key;
-use crate::map::placement::choose;
 use crate::model::{
     ADDRESSES_MAX, BASE_WRITER, DaemonInstance, FENCED_MAX, Fenced, InstanceState, PlacementReason,
     WEIGHT_DEFAULT, WRITER, is_line_text,
@@ -99,12 +98,14 @@ pub fn register(map: &LusMap, origin: &Origin, request: &Register) -> Result<Cha
         portal_subnets: Vec::new(),
         settling_subnets: Vec::new(),
         nvme_portals: Vec::new(),
+        locations: BTreeSet::new(),
     };
     for older in map.instances(&request.id) {
         instance.to_fence.extend(older.unfenced().cloned());
         instance.fenced.extend(older.fenced.iter().cloned());
         (instance.weight, instance.out) = (older.weight, older.out);
         instance.downs.clone_from(&older.downs);
+        instance.locations.clone_from(&older.locations);
         // Discovery goes on listing these portals until the new instance has opened its own.
         instance.nvme_portals.clone_from(&older.nvme_portals);
         // If the daemon's previous run is still up in the map, it neither shut down cleanly nor was marked down. Count
@@ -174,10 +175,10 @@ fn place_on_registration(map: &LusMap, draft: &mut Draft<'_>, instance: &DaemonI
     let others = || map.daemons().filter(|daemon| daemon.is_eligible() && daemon.id != instance.id);
     let candidates = || {
         let new = Some(instance).filter(|new| new.is_eligible());
-        others().chain(new).map(|daemon| (&daemon.id, daemon.weight))
+        others().chain(new)
     };
     for lu in map.unplaced().take(PLACED_PER_STEP_MAX) {
-        let Some(owner) = choose(lu, candidates()) else { return };
+        let Some(owner) = map.lu(lu).and_then(|lu| map.choose_among(lu, candidates)) else { return };
         place(draft, *lu, owner, PlacementReason::Registered);
     }
 }

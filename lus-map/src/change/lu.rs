@@ -153,6 +153,7 @@ pub fn add(map: &LusMap, origin: &Origin, request: &AddLu) -> Result<Change, Ref
         migration: None,
         operations: Vec::new(),
         suspect: false,
+        location: None,
     };
     lu.min_writer = lu.required_writer();
     validate(&lu)?;
@@ -162,7 +163,7 @@ pub fn add(map: &LusMap, origin: &Origin, request: &AddLu) -> Result<Change, Ref
     }
     let mut draft = Draft::new(map, origin);
     draft.put(&lu);
-    if let Some(owner) = map.choose_owner(&lu.id) {
+    if let Some(owner) = map.choose_owner(&lu) {
         place(&mut draft, lu.id, owner, PlacementReason::Created);
     }
     draft.finish(format!("lu add {name}"), format!("logical unit '{name}' added"))

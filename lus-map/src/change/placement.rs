@@ -59,7 +59,7 @@ pub(super) fn replace(draft: &mut Draft<'_>, from: &Placement, to: &DaemonId, re
 pub fn place_unplaced(map: &LusMap, origin: &Origin) -> Result<Change, Refusal> {
     let mut draft = Draft::new(map, origin);
     for lu in map.unplaced().take(PLACED_PER_STEP_MAX) {
-        let Some(owner) = map.choose_owner(lu) else { break };
+        let Some(owner) = map.lu(lu).and_then(|lu| map.choose_owner(lu)) else { break };
         place(&mut draft, *lu, owner, PlacementReason::Registered);
     }
     match draft.len() {

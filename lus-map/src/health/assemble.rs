@@ -2,8 +2,8 @@
 
 use super::{
     DaemonReports, Detail, HealthCheck, Observations, Subject, daemon_down, daemon_flapping, failover,
-    flag_set, images, interrupted, limits, lu_migrating, lu_no_owner, lu_released, lu_suspect, map_state,
-    no_leader, not_served, numbers, paths, reports,
+    flag_set, images, interrupted, limits, location, lu_migrating, lu_no_owner, lu_released, lu_suspect,
+    map_state, no_leader, not_served, numbers, paths, reports,
 };
 use crate::health::code::{Code, ReportedCheck};
 use crate::map::LusMap;
@@ -39,6 +39,7 @@ pub fn assemble(map: &LusMap, seen: &Observations, now: Timestamp) -> Vec<Health
         numbers::unscanned(map, now),
         limits::near(map, &seen.logins),
         failover::no_successor(map),
+        location::empty(map),
         images::foreign_holder(map, seen),
         images::non_primary(map, seen),
         images::starting(map, seen, now),

@@ -97,7 +97,7 @@ codes! {
         "a daemon has reached a limit on open files, threads or memory, or a limit set by an option, so it cannot \
          start, accept more connections, logins or sessions, or buffer command data", "raise the limit named by lus health detail, and restart the daemon";
     DaemonOption "LUS_DAEMON_OPTION" Warn, "1 daemon option is not in effect", "{} daemon options are not in effect",
-        "a daemon does not recognize a configuration option, or is not permitted to read the monitors' configuration database", "correct the option's name, or run lus \
+        "a daemon does not recognize a configuration option or an entry of crush_location, or is not permitted to read the monitors' configuration database", "correct the option, or run lus \
          daemon auth ID; then restart the daemon";
     DaemonClock "LUS_DAEMON_CLOCK" Warn, "1 daemon has clock skew", "{} daemons have clock skew",
         "the daemons' clocks are not synchronized", "run chrony or another NTP client on all gateway machines";
@@ -214,6 +214,9 @@ codes! {
     PortalDaemon "LUS_PORTAL_DAEMON" Warn, "1 problem keeps a daemon from holding floating portals", "{} problems keep daemons from holding floating portals",
         "a daemon's lusd-portal-helper is not running or lacks privileges, or the daemon cannot listen on a floating portal", "start the daemon as root, or \
          with CAP_NET_ADMIN and CAP_NET_RAW; stop any other process that uses the portal's port";
+    LocationEmpty "LUS_LOCATION_EMPTY" Warn, "1 preferred location has no daemon", "{} preferred locations have no daemon",
+        "a disk, pool or floating portal prefers a location at which no daemon is up and in, so daemons elsewhere serve it", "start a daemon \
+         there, correct its option crush_location, or change the preference with lus location set or lus location unset";
     ScheduleBehind "LUS_SCHEDULE_BEHIND" Warn, "1 snapshot schedule is behind", "{} snapshot schedules are behind",
         "a scheduled snapshot is overdue by its interval, but at least 30 seconds and at most 10 minutes", "fix the cause that lus health detail \
          names, or remove the schedule with lus lu schedule rm";

@@ -8,6 +8,7 @@ use crate::model::{
     Backend, DaemonInstance, Fenced, Host, HostGroup, InstanceState, Leader, Lu, LunMapping,
     PhysicalBlockSize, Placement, PlacementReason,
 };
+use crate::value::location::Location;
 use crate::value::network::Network;
 
 /// Displays a slice with a separator between the elements.
@@ -90,6 +91,9 @@ impl fmt::Display for DaemonInstance {
         if let Some(peer) = self.peer {
             write!(f, " peer {peer}")?;
         }
+        if !self.locations.is_empty() {
+            write!(f, " locations [{}]", Location::join(&self.locations))?;
+        }
         match self.downs.last() {
             Some(last) => write!(f, " downs {} last {last}", self.downs.len()),
             None => Ok(()),
@@ -138,6 +142,7 @@ impl fmt::Display for Lu {
             let second_wwn = designators.second_wwn().map_or("-", |wwn| wwn.as_str());
             write!(f, " t10_id '{}' second_wwn {second_wwn}", designators.t10_id())?;
         }
+        self.location.iter().try_for_each(|location| write!(f, " location {location}"))?;
         f.write_str(match self.trashed {
             Some(_) => " trashed",
             None if self.released => " released",
@@ -221,6 +226,7 @@ impl fmt::Display for LusMap {
             self.luns(&target.iqn).try_for_each(|mapping| writeln!(f, "{mapping}"))?;
         }
         self.all_quarantined_luns().try_for_each(|mapping| writeln!(f, "{mapping}"))?;
+        meta.pool_locations.iter().try_for_each(|(pool, at)| writeln!(f, "pool '{pool}' location {at}"))?;
         self.lus().try_for_each(|lu| writeln!(f, "{lu}"))?;
         self.placements().try_for_each(|placement| writeln!(f, "{placement}"))?;
         self.disk_groups().try_for_each(|group| writeln!(f, "{group}"))?;

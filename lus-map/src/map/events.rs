@@ -384,7 +384,9 @@ impl EventCollector<'_> {
                 };
                 (kind, format!("{what}: {}", new.reason))
             }
-            (Some(old), Some(new)) if old.prefer == new.prefer => return Ok(()),
+            (Some(old), Some(new)) if old.prefer == new.prefer && old.location == new.location => {
+                return Ok(());
+            }
             _ => {
                 (EventKind::Config, self.increment.map(|increment| increment.why.clone()).unwrap_or_default())
             }

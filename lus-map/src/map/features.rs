@@ -3,9 +3,11 @@
 use crate::map::key::Key;
 use crate::map::wire::Entity;
 use crate::model::disk_group::SNAPSHOT_WRITER;
+use crate::model::location::{LOCATION_WRITER, LOCATIONS};
 use crate::model::lun_quarantine::{REUSE_WRITER, REUSED_LUNS};
 use crate::model::nvme::{NVME, NVME_WRITER};
-use crate::model::{ADDRESS_RULES, DISK_GROUPS, Host, LunMapping, SCHEDULES, Target};
+use crate::model::portal::FloatingPortal;
+use crate::model::{ADDRESS_RULES, DISK_GROUPS, Host, Lu, LunMapping, Meta, SCHEDULES, Target};
 
 /// A required feature that follows from the map's entries.
 pub(crate) struct Feature {
@@ -34,7 +36,7 @@ pub(crate) const LUN_REUSE: Feature = Feature {
     },
 };
 
-pub(crate) const DERIVED_FEATURES: [Feature; 5] = [
+pub(crate) const DERIVED_FEATURES: [Feature; 6] = [
     LUN_REUSE,
     Feature {
         name: ADDRESS_RULES,
@@ -44,6 +46,19 @@ pub(crate) const DERIVED_FEATURES: [Feature; 5] = [
         is_used_by: |key, raw| match key {
             Key::Target(_) => Target::from_bytes(raw).is_ok_and(|target| !target.allow.is_empty()),
             Key::Host(_) => Host::from_bytes(raw).is_ok_and(|host| !host.allow.is_empty()),
+            _ => false,
+        },
+    },
+    Feature {
+        name: LOCATIONS,
+        label: "preferred locations",
+        writer: LOCATION_WRITER,
+        release: "0.7",
+        is_used_by: |key, raw| match (key, raw) {
+            (Key::Lu(_), [0x08, level, ..]) if u32::from(*level) < LOCATION_WRITER => false,
+            (Key::Lu(_), _) => Lu::from_bytes(raw).is_ok_and(|lu| lu.location.is_some()),
+            (Key::Meta, _) => Meta::from_bytes(raw).is_ok_and(|meta| !meta.pool_locations.is_empty()),
+            (Key::Portal(_), _) => FloatingPortal::from_bytes(raw).is_ok_and(|it| it.location.is_some()),
             _ => false,
         },
     },

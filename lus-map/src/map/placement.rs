@@ -3,6 +3,8 @@
 //! Each daemon draws a number from a hash of the LU ID and its own ID, and the best weighted draw wins. Removing a
 //! daemon therefore moves only its own LUs, which spread over all others, and a new daemon takes its share from each.
 //! Only integer arithmetic is used, so the result is the same on every machine.
+//!
+//! An LU with a preferred location is hashed over the candidates at that location, or over all if there are none.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +12,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::map::LusMap;
 use crate::model::flag::Flag;
-use crate::model::{DaemonInstance, Placement};
+use crate::model::{DaemonInstance, Lu, Placement};
 use crate::value::id::{DaemonId, LuId};
 
 /// Number of fractional bits in the result of [`minus_log2`]. With 24, the error in a daemon's share of the LUs is
@@ -55,6 +57,19 @@ pub fn choose<'a>(lu: &LuId, daemons: impl IntoIterator<Item = (&'a DaemonId, u3
 }
 
 impl LusMap {
+    /// Chooses the owner of `lu` among the eligible `daemons`, if possible at its preferred location.
+    pub(crate) fn choose_among<'a, I: Iterator<Item = &'a DaemonInstance>>(
+        &self,
+        lu: &Lu,
+        daemons: impl Fn() -> I,
+    ) -> Option<&'a DaemonId> {
+        let weighted = |daemon: &'a DaemonInstance| (&daemon.id, daemon.weight);
+        let local = self.location_of(lu).and_then(|location| {
+            choose(&lu.id, daemons().filter(|daemon| daemon.locations.contains(location)).map(weighted))
+        });
+        local.or_else(|| choose(&lu.id, daemons().map(weighted)))
+    }
+
     /// The daemon that `lu` would fail over to if the daemons in `dead` were marked down. `None` if it would not move.
     pub fn failover_target(&self, lu: &LuId, dead: &BTreeSet<DaemonId>) -> Option<&DaemonId> {
         let placement = self.placement(lu).filter(|placement| dead.contains(&placement.owner))?;
@@ -65,7 +80,10 @@ impl LusMap {
 }
 
 /// The daemons that are eligible to own LUs.
-pub(crate) struct EligibleDaemons<'a>(Vec<&'a DaemonInstance>);
+pub(crate) struct EligibleDaemons<'a> {
+    map: &'a LusMap,
+    daemons: Vec<&'a DaemonInstance>,
+}
 
 impl<'a> EligibleDaemons<'a> {
     /// Collects all daemons in `map` that are eligible to own LUs.
@@ -75,12 +93,13 @@ impl<'a> EligibleDaemons<'a> {
 
     /// Collects the daemons in `map` that are eligible to own LUs, except those for which `exclude` returns true.
     pub(crate) fn excluding(map: &'a LusMap, exclude: impl Fn(&DaemonId) -> bool) -> Self {
-        Self(map.daemons().filter(|daemon| daemon.is_eligible() && !exclude(&daemon.id)).collect())
+        let daemons = map.daemons().filter(|daemon| daemon.is_eligible() && !exclude(&daemon.id)).collect();
+        Self { map, daemons }
     }
 
     /// Whether no daemon is eligible to own LUs.
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.daemons.is_empty()
     }
 
     /// The preferred owner of an LU: the daemon that it is pinned to if that daemon is eligible, or else the one chosen
@@ -100,17 +119,17 @@ impl<'a> EligibleDaemons<'a> {
         placement: &Placement,
         is_allowed: impl Fn(&DaemonInstance) -> bool,
     ) -> Option<&'a DaemonId> {
-        let able = || self.0.iter().copied().filter(|daemon| is_allowed(daemon));
+        let able = || self.daemons.iter().copied().filter(|daemon| is_allowed(daemon));
         let pinned = placement.pin.as_ref().and_then(|pin| able().find(|daemon| daemon.id == *pin));
-        let chosen = || choose(&placement.lu, able().map(|daemon| (&daemon.id, daemon.weight)));
+        let chosen = || self.map.choose_among(self.map.lu(&placement.lu)?, able);
         pinned.map(|daemon| &daemon.id).or_else(chosen)
     }
 }
 
 impl LusMap {
     /// Chooses an owner for `lu` by hash among the daemons that are up, are not marked out, and have a non-zero weight.
-    pub fn choose_owner(&self, lu: &LuId) -> Option<&DaemonId> {
-        choose(lu, self.daemons().filter(|d| d.is_eligible()).map(|d| (&d.id, d.weight)))
+    pub fn choose_owner(&self, lu: &Lu) -> Option<&DaemonId> {
+        self.choose_among(lu, || self.daemons().filter(|daemon| daemon.is_eligible()))
     }
 
     /// The LUs that are not assigned to any daemon.

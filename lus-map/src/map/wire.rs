@@ -17,6 +17,7 @@ use uuid::Uuid;
 use crate::limits::Limits;
 use crate::map::key::{InvalidKey, Key, MAP_OBJECT};
 use crate::model::key::InstanceKey;
+use crate::model::location::POOL_LOCATIONS_MAX;
 use crate::model::lun_quarantine::{REUSE_WRITER, SCANNED_MAX, Unmapped};
 use crate::model::nvme::SubsystemIdentity;
 use crate::model::operation::{ANCESTORS_MAX, COMMAND_BYTES_MAX, RunningOperation};
@@ -202,12 +203,22 @@ impl Entity for Meta {
             leader_term: self.leader_term,
             raft_incarnation: self.raft_incarnation,
             flags: self.flags.iter().cloned().collect(),
+            pool_locations: self
+                .pool_locations
+                .iter()
+                .map(|(pool, at)| pb::meta::PoolLocation { pool: pool.clone(), location: at.to_string() })
+                .collect(),
         }
         .encode_to_vec()
     }
 
     fn from_bytes(raw: &[u8]) -> Result<Self, String> {
         let meta: pb::Meta = message(raw)?;
+        bounded("pools with a location", meta.pool_locations.len(), POOL_LOCATIONS_MAX)?;
+        let pools = meta.pool_locations.into_iter().map(|it| match is_line_text(&it.pool) {
+            true => Ok((it.pool, name(&it.location)?)),
+            false => Err("a pool name is too long or unprintable".to_owned()),
+        });
         Ok(Self {
             min_writer: meta.min_writer,
             fsid: uuid(&meta.fsid)?,
@@ -216,6 +227,7 @@ impl Entity for Meta {
             leader_term: meta.leader_term,
             raft_incarnation: meta.raft_incarnation,
             flags: words(meta.flags)?,
+            pool_locations: pools.collect::<Result<_, String>>()?,
         })
     }
 }
@@ -489,6 +501,7 @@ impl Entity for Lu {
             }),
             operations: self.operations.iter().map(encode_running).collect(),
             suspect: self.suspect,
+            location: self.location.as_ref().map(ToString::to_string).unwrap_or_default(),
             uuid: self.uuid.map(|uuid| uuid.as_bytes().to_vec()).unwrap_or_default(),
         }
         .encode_to_vec()
@@ -531,6 +544,7 @@ impl Entity for Lu {
             migration: lu.migration.map(migration).transpose()?,
             operations: lu.operations.into_iter().map(running).collect::<Result<_, _>>()?,
             suspect: lu.suspect,
+            location: (!lu.location.is_empty()).then(|| name(&lu.location)).transpose()?,
             uuid: (!lu.uuid.is_empty()).then(|| uuid(&lu.uuid)).transpose()?,
         })
     }

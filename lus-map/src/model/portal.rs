@@ -11,6 +11,7 @@ use serde::Serialize;
 use crate::model::key::InstanceKey;
 use crate::model::{DaemonInstance, PlacementReason};
 use crate::value::id::{DaemonId, Epoch, InvalidName};
+use crate::value::location::Location;
 use crate::value::network::Network;
 use crate::value::time::Timestamp;
 
@@ -121,6 +122,9 @@ pub struct FloatingPortal {
     pub created: Timestamp,
     /// The daemon that should hold the portal whenever it can.
     pub prefer: Option<DaemonId>,
+    /// The location whose daemons come next after `prefer`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub location: Option<Location>,
     /// The daemon instance that the portal is placed on. It may no longer be up.
     pub holder: Option<InstanceKey>,
     /// The map epoch of the current placement. Sessions of earlier placements must not execute commands.
@@ -157,6 +161,11 @@ impl FloatingPortal {
         daemon.settling_subnets.contains(&self.address.subnet())
     }
 
+    /// Whether the portal prefers a location that `daemon` does not have.
+    pub fn is_away_on(&self, daemon: &DaemonInstance) -> bool {
+        self.location.as_ref().is_some_and(|location| !daemon.locations.contains(location))
+    }
+
     /// Whether the portal could be moved to `daemon`.
     pub fn can_move_to(&self, daemon: &DaemonInstance) -> bool {
         daemon.is_eligible() && self.is_reachable_from(daemon) && !self.refused.contains(&daemon.key())
@@ -171,6 +180,7 @@ impl fmt::Display for FloatingPortal {
             None => f.write_str(" unplaced")?,
         }
         write!(f, " activated {}", self.activated)?;
+        self.location.iter().try_for_each(|location| write!(f, " location {location}"))?;
         self.prefer.iter().try_for_each(|prefer| write!(f, " prefer lus.{prefer}"))
     }
 }

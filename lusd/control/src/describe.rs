@@ -145,6 +145,7 @@ pub(crate) mod tests {
             migration: None,
             operations: Vec::new(),
             suspect: false,
+            location: None,
             uuid: None,
             released: false,
             limits: lus_map::Limits::default(),

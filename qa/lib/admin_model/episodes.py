@@ -14,6 +14,7 @@ from admin_model import (  # noqa: F401 (they register the actions)
     disk_actions,
     group_actions,
     import_actions,
+    location_actions,
     long_actions,
     native_actions,
     nvme_actions,

@@ -99,6 +99,7 @@ class Host(threading.Thread):
         self.paths_lost = 0
         # When the last command completed, and the longest time between two completions.
         self.progressed, self.longest_pause = 0.0, 0.0
+        self.completions: list[float] = []
 
     def __str__(self) -> str:
         return f"{self.name} ({'logged in' if self._path else 'logging in'}, {self.paths_lost} paths lost)"
@@ -135,6 +136,7 @@ class Host(threading.Thread):
                 continue
             if received is not None:
                 now = time.monotonic()
+                self.completions.append(now)
                 self.longest_pause, self.progressed = max(self.longest_pause, now - (self.progressed or now)), now
                 return received
             time.sleep(initiator.RETRY_PAUSE_S)

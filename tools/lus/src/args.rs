@@ -6,7 +6,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use crate::access::{auth, host, lun, target};
 use crate::cli::options::Global;
 use crate::config::{import, map, spec};
-use crate::daemons::{daemon, flag, init, orch, portal, upgrade};
+use crate::daemons::{daemon, flag, init, location, orch, portal, upgrade};
 use crate::docs::{completion, man};
 use crate::status::{self, dump, events, health, quorum, report, top};
 use crate::{api, lu};
@@ -95,6 +95,9 @@ pub(crate) enum Command {
     /// Manage floating portals: iSCSI addresses that move to another daemon when theirs stops
     #[command(subcommand)]
     Portal(portal::PortalCommand),
+    /// Keep logical units and floating portals at a site or another CRUSH location
+    #[command(subcommand)]
+    Location(location::LocationCommand),
     /// Manage iSCSI targets and NVMe subsystems
     #[command(subcommand)]
     Target(target::TargetCommand),

@@ -3,6 +3,7 @@
 pub(crate) mod daemon;
 pub(crate) mod flag;
 pub(crate) mod init;
+pub(crate) mod location;
 pub(crate) mod orch;
 pub(crate) mod portal;
 pub(crate) mod upgrade;

@@ -159,6 +159,7 @@ async fn execute(session: &Session, command: Option<&Command>, format: output::F
         Some(Command::Unset(args)) => args.run(session).await,
         Some(Command::Daemon(command)) => command.run(session).await,
         Some(Command::Quorum(command)) => command.run(session).await,
+        Some(Command::Location(command)) => command.run(session).await,
         Some(Command::Portal(command)) => command.run(session).await,
         Some(Command::Target(command)) => command.run(session).await,
         Some(Command::Lu(command)) => command.run(session).await,

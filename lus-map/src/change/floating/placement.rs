@@ -45,8 +45,8 @@ impl<'a> Plan<'a> {
         })
     }
 
-    /// Chooses among the daemons that pass `filter`: the portal's preferred daemon, or else the least loaded one. A
-    /// daemon whose link is settling comes last.
+    /// Chooses among the daemons that pass `filter`: the portal's preferred daemon, or else the least loaded one, if
+    /// possible at its location. A daemon whose link is settling comes last.
     pub(super) fn best(
         &self,
         portal: &FloatingPortal,
@@ -56,6 +56,7 @@ impl<'a> Plan<'a> {
             (
                 portal.is_settling_on(daemon),
                 portal.prefer.as_ref() != Some(&daemon.id),
+                portal.is_away_on(daemon),
                 self.load(portal, daemon),
             )
         };
@@ -147,7 +148,7 @@ fn why_move(
     (holder.leaving || !holder.is_eligible() && !map.is_set(Flag::NoMove)).then_some(PlacementReason::Drained)
 }
 
-/// Moves at most one portal, to its preferred daemon or to spread the portals more evenly. Leader only.
+/// Moves at most one portal, to its preferred daemon or location, or to spread the portals more evenly. Leader only.
 ///
 /// The limits are those for LUs: nothing moves while `nomove` is set, within [`REBALANCE_PAUSE`] of the previous step,
 /// or to a daemon that is flapping or has been up for less than [`FAILBACK_UP`]. A portal also stays if it has moved
@@ -172,7 +173,9 @@ pub fn rebalance(map: &LusMap, origin: &Origin) -> Result<Change, Refusal> {
             portal.can_move_to(daemon) && !portal.is_settling_on(daemon) && is_stable(map, daemon, origin)
         })?;
         let is_preferred = portal.prefer.as_ref() == Some(&best.id);
-        (is_preferred || plan.load(portal, best) < plan.load(portal, holder)).then_some((!is_preferred, best))
+        let cost = |daemon| (portal.is_away_on(daemon), plan.load(portal, daemon));
+        let is_for_balance = !is_preferred && portal.is_away_on(best) == portal.is_away_on(holder);
+        (is_preferred || cost(best) < cost(holder)).then_some((is_for_balance, best))
     };
     let movable = map
         .floating_portals()

@@ -1,11 +1,12 @@
 use super::placement::{place, rebalance};
 use super::*;
+use crate::change::location::{LocationScope, prefer};
 use crate::change::{daemon, flags, upgrade};
 use crate::health::{self, Observations};
 use crate::logins::{Login, Logins};
 use crate::ok_to_stop::{Obstacle, UnresponsiveDaemons, hosts_losing_all_paths, obstacles};
 use crate::sessions::{LiveHost, completeness_entry};
-use crate::testing::{START, addr, id, led_by, map_of, origin, registered, start, then, without};
+use crate::testing::{START, addr, id, led_by, located, map_of, origin, registered, start, then, without};
 use crate::{Flag, Timestamp};
 
 const TARGET: &str = "iqn.2026-12.x:t";
@@ -97,6 +98,20 @@ fn portal_fails_back_only_a_minute_after_both_its_last_move_and_its_preferred_da
     assert_eq!(holders(&then(&map, 90, rebalance)), "b");
     assert!(is_idle(&then(&map, 0, |map, origin| flags::set(map, origin, Flag::NoMove)), 90, rebalance));
     assert!(is_idle(&then(&map, 0, |map, origin| move_to(map, origin, ip(1), &id("c"))), 600, rebalance));
+}
+
+#[test]
+fn portals_stay_at_their_location_despite_the_load_and_leave_it_only_if_they_must() {
+    let mut map = located(&located(&cluster(&[None, None, Some("c")]), "b", "dc=west"), "d", "dc=west");
+    let west = "dc=west".parse().unwrap();
+    for scope in [1, 2, 3].map(|last| LocationScope::Portal(ip(last))) {
+        map = then(&map, 0, |map, origin| prefer(map, origin, &scope, Some(&west)));
+    }
+    let map = then(&map, 100, rebalance);
+    assert_eq!(holders(&map), "bbc");
+    assert!(is_idle(&map, 600, rebalance));
+    assert_eq!(holders(&then(&without(&map, "c"), 101, place)), "bbb");
+    assert_eq!(holders(&then(&without(&map, "b"), 101, place)), "aac", "d is not in the subnet");
 }
 
 fn unplugged(map: &LusMap, name: &str) -> LusMap {

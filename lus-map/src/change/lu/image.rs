@@ -32,6 +32,7 @@ pub fn record_names(map: &LusMap, origin: &Origin, found: &[FoundImage]) -> Resu
     }
     let mut draft = Draft::new(map, origin);
     units.iter().for_each(|unit| draft.put(unit));
+    crate::change::location::follow_renamed_pools(&mut draft, &units);
     let names: Vec<String> = units
         .iter()
         .filter_map(|unit| {

@@ -12,6 +12,7 @@ use crate::model::{
     WEIGHT_MAX, is_line_text,
 };
 use crate::value::id::{ClientAddr, Epoch};
+use crate::value::location::DAEMON_LOCATIONS_MAX;
 use crate::value::time::Timestamp;
 
 impl Entity for DaemonInstance {
@@ -51,6 +52,7 @@ impl Entity for DaemonInstance {
             portal_subnets: texts(&self.portal_subnets),
             settling_subnets: texts(&self.settling_subnets),
             nvme_portals: texts(&self.nvme_portals),
+            locations: self.locations.iter().map(ToString::to_string).collect(),
         }
         .encode_to_vec()
     }
@@ -66,6 +68,7 @@ impl Entity for DaemonInstance {
         };
         bounded("portals", daemon.portals.len().max(daemon.ceph_portals.len()), PORTALS_MAX)?;
         bounded("NVMe portals", daemon.nvme_portals.len(), PORTALS_MAX)?;
+        bounded("locations", daemon.locations.len(), DAEMON_LOCATIONS_MAX)?;
         bounded("downs", daemon.downs_us.len(), DOWNS_MAX)?;
         bounded("fenced clients", daemon.fenced.len(), FENCED_MAX)?;
         bounded("client addresses", 1 + daemon.data_addrs.len() + daemon.to_fence.len(), ADDRESSES_MAX)?;
@@ -100,6 +103,7 @@ impl Entity for DaemonInstance {
             nvme_portals: daemon.nvme_portals.iter().map(|text| portal(text)).collect::<Result<_, _>>()?,
             peer: peer.map(portal).transpose()?,
             writer: daemon.writer,
+            locations: daemon.locations.iter().map(|text| name(text)).collect::<Result<_, _>>()?,
             portal_subnets: networks(&daemon.portal_subnets, crate::FLOATING_PORTALS_MAX)?,
             settling_subnets: networks(&daemon.settling_subnets, crate::FLOATING_PORTALS_MAX)?,
         })

@@ -97,10 +97,14 @@ pub(super) fn is_map_lost(error: &StoreError) -> bool {
 
 /// Tests whether a newly connected RADOS client can read the LUS map.
 pub(super) async fn may_read_map(options: ClusterOptions, pool: &str) -> anyhow::Result<()> {
+    read_map(options, pool).await.map(drop)
+}
+
+/// Reads the map through a new RADOS client.
+pub(super) async fn read_map(options: ClusterOptions, pool: &str) -> anyhow::Result<Arc<lus_map::LusMap>> {
     let client = Cluster::connect(options).await?;
     let store = MapStore::open(&client.pool(pool, None).await?);
-    store.load().await?;
-    Ok(())
+    Ok(store.load().await?)
 }
 
 /// Resolves when a new RADOS client can use an image pool that the daemon's existing clients cannot, and it is this

@@ -95,12 +95,17 @@ impl Reconnector {
     }
 
     async fn new_client_works(&self) -> bool {
-        let options = ["client_mount_timeout", "rados_mon_op_timeout", "rados_osd_op_timeout"]
-            .into_iter()
-            .fold(self.options.clone(), |options, name| options.option(name, PROBE_TIMEOUT_S));
+        let options = with_timeouts(self.options.clone(), PROBE_TIMEOUT_S);
         let read = may_read_map(options, &self.pool).await;
         read.inspect_err(|error| debug!(%error, "a new client cannot read the map either")).is_ok()
     }
+}
+
+/// Limits each step of a client to `seconds`.
+pub(super) fn with_timeouts(options: ClusterOptions, seconds: &str) -> ClusterOptions {
+    ["client_mount_timeout", "rados_mon_op_timeout", "rados_osd_op_timeout"]
+        .into_iter()
+        .fold(options, |options, name| options.option(name, seconds))
 }
 
 /// Resolves when one call of `ask_monitors` has stayed pending while new clients worked for a whole grace period.

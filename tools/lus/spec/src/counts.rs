@@ -15,6 +15,7 @@ use crate::{Error, Result};
 /// The key of a list's parent, its own key, the name of its entries, and their maximum number in the file.
 const LISTS: &[(&str, &str, &str, usize)] = &[
     ("", "portals", "portals", lus_map::FLOATING_PORTALS_MAX),
+    ("", "pools", "pools", lus_map::POOL_LOCATIONS_MAX),
     ("", "disks", "disks", LUS_MAX),
     ("", "disk_groups", "disk groups", DISK_GROUPS_MAX),
     ("disk_groups", "disks", "members of disk groups", LUS_MAX),

@@ -41,7 +41,7 @@ fn block(text: &mut String, value: &Value, indent: usize) {
 }
 
 fn scalar(text: &str) -> String {
-    let is_word = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/:".contains(&byte));
+    let is_word = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/:=".contains(&byte));
     let is_name = text.starts_with(|first: char| first.is_ascii_alphabetic())
         && !RESERVED.iter().any(|word| text.eq_ignore_ascii_case(word));
     // Sizes, intervals and networks begin with a digit, but cannot be read as a number or a date.

@@ -32,8 +32,14 @@ pub fn exact_size(bytes: u64) -> String {
 pub fn export(map: &LusMap, secrets: Option<&Secrets>, images: &HashMap<LuId, ImageFacts>) -> Value {
     let name_of = |id: &LuId| map.lu(id).map(Lu::name);
     let portals = map.floating_portals().map(|portal| {
-        json!({"address": portal.address.to_string(), "port": portal.port, "prefer": portal.prefer.as_ref().map(daemon)})
+        json!({
+            "address": portal.address.to_string(),
+            "port": portal.port,
+            "prefer": portal.prefer.as_ref().map(daemon),
+            "location": portal.location,
+        })
     });
+    let pools = map.meta().pool_locations.iter().map(|(name, at)| json!({"name": name, "location": at}));
     let disks: BTreeMap<_, _> = map.lus().map(|lu| (lu.name(), disk(map, lu, images.get(&lu.id)))).collect();
     let disk_groups = map.disk_groups().map(|group| {
         json!({"name": group.name, "disks": group.members.iter().filter_map(name_of).collect::<BTreeSet<_>>()})
@@ -61,6 +67,7 @@ pub fn export(map: &LusMap, secrets: Option<&Secrets>, images: &HashMap<LuId, Im
         "version": VERSION,
         "discovery": {"chap": chap(secrets, &Subject::Discovery)},
         "portals": portals.collect::<Value>(),
+        "pools": pools.collect::<Value>(),
         "disks": disks.into_values().collect::<Value>(),
         "disk_groups": disk_groups.collect::<Value>(),
         "schedules": schedules.collect::<Value>(),
@@ -107,6 +114,7 @@ fn disk(map: &LusMap, lu: &Lu, image: Option<&ImageFacts>) -> Value {
         "read_only": lu.read_only,
         "limits": limits(lu.limits),
         "pin": map.placement(&lu.id).and_then(|placement| placement.pin.as_ref()).map(daemon),
+        "location": lu.location,
         "id": lu.id,
         "wwn": wwn_of(&lu.id, lu.wwn.as_ref()),
         "t10_id": lu.designators.as_ref().map(|it| it.t10_id()),

@@ -18,6 +18,7 @@ const SYNONYMS: &[(&str, &[&str])] = &[
     ("groups", &["host_groups"]),
     ("chap", &["auth"]),
     ("secret_file", &["password"]),
+    ("location", &["crush_location", "site", "datacenter"]),
     ("every", &["interval"]),
 ];
 

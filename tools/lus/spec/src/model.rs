@@ -4,8 +4,8 @@
 use std::num::NonZeroU16;
 
 use lus_map::{
-    BlockSize, DaemonId, GroupName, Interval, Iqn, Limits, LuId, LuName, Lun, Network, PhysicalBlockSize,
-    PortalAddress, Subject, Wwn,
+    BlockSize, DaemonId, GroupName, Interval, Iqn, Limits, Location, LuId, LuName, Lun, Network,
+    PhysicalBlockSize, PortalAddress, Subject, Wwn,
 };
 
 use crate::Line;
@@ -13,6 +13,7 @@ use crate::Line;
 #[derive(Debug, Clone, Default)]
 pub struct Spec {
     pub portals: Vec<Portal>,
+    pub pools: Vec<Pool>,
     pub disks: Vec<Disk>,
     pub disk_groups: Vec<DiskGroup>,
     pub schedules: Vec<Schedule>,
@@ -29,6 +30,14 @@ pub struct Portal {
     pub address: PortalAddress,
     pub port: Option<NonZeroU16>,
     pub prefer: Option<Option<DaemonId>>,
+    pub location: Option<Option<Location>>,
+}
+
+#[derive(Debug, Clone)]
+pub struct Pool {
+    pub line: Line,
+    pub name: String,
+    pub location: Option<Option<Location>>,
 }
 
 #[derive(Debug, Clone)]
@@ -39,6 +48,7 @@ pub struct Disk {
     pub read_only: Option<bool>,
     pub limits: Option<Limits>,
     pub pin: Option<Option<DaemonId>>,
+    pub location: Option<Option<Location>>,
     pub id: Option<LuId>,
     pub wwn: Option<Wwn>,
     /// The other designators of a disk that was imported from tgt.

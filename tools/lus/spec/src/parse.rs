@@ -10,8 +10,8 @@ use lus_map::{BlockSize, Iqn, Limits, LuId, LuName, Network, PhysicalBlockSize, 
 
 use crate::fields::{Fields, Parsed, boolean, bytes, name, number, or_none, scalar};
 use crate::model::{
-    Auth, Chap, Disk, DiskGroup, Host, HostGroup, ImageRef, Layout, Mapping, Portal, Schedule, Scheduled,
-    SecretSource, Spec, State, Target,
+    Auth, Chap, Disk, DiskGroup, Host, HostGroup, ImageRef, Layout, Mapping, Pool, Portal, Schedule,
+    Scheduled, SecretSource, Spec, State, Target,
 };
 use crate::yaml::{self, Node, Value};
 use crate::{Error, Line, Result};
@@ -20,13 +20,14 @@ use crate::{Error, Line, Result};
 pub(crate) const VERSION: u64 = 1;
 
 const SPEC_KEYS: &[&str] =
-    &["version", "discovery", "portals", "disks", "disk_groups", "schedules", "targets"];
+    &["version", "discovery", "portals", "pools", "disks", "disk_groups", "schedules", "targets"];
 const DISK_KEYS: &[&str] = &[
     "name",
     "size",
     "read_only",
     "limits",
     "pin",
+    "location",
     "id",
     "wwn",
     "t10_id",
@@ -74,6 +75,7 @@ pub fn parse(text: &str) -> Result<Spec> {
             auth.borrow_mut().extend(chap(&Fields::new(node, "discovery", &["chap"])?, Subject::Discovery)?);
         }
         spec.portals.extend(fields.list("portals", portal)?);
+        spec.pools.extend(fields.list("pools", pool)?);
         spec.disks.extend(fields.list("disks", disk)?);
         spec.disk_groups.extend(fields.list("disk_groups", disk_group)?);
         spec.schedules.extend(fields.list("schedules", schedule)?);
@@ -81,6 +83,7 @@ pub fn parse(text: &str) -> Result<Spec> {
     }
     spec.auth = auth.into_inner();
     unique("this portal", spec.portals.iter().map(|it| (it.line, it.address.ip())))?;
+    unique("this pool", spec.pools.iter().map(|it| (it.line, &it.name)))?;
     unique("this disk", spec.disks.iter().map(|it| (it.line, &it.name)))?;
     unique("this disk's id", spec.disks.iter().filter_map(|it| Some((it.line, it.id?))))?;
     unique("this disk's uuid", spec.disks.iter().filter_map(|it| Some((it.line, it.uuid?))))?;
@@ -124,13 +127,23 @@ fn daemon(text: &str) -> Parsed<lus_map::DaemonId> {
 }
 
 fn portal(node: &Node) -> Result<Portal> {
-    let fields = Fields::or_scalar(node, "a portal", &["address", "port", "prefer"])?;
+    let fields = Fields::or_scalar(node, "a portal", &["address", "port", "prefer", "location"])?;
     let port = |text: &str| NonZeroU16::new(number(text)?).ok_or_else(|| "expected 1 to 65535".to_owned());
     Ok(Portal {
         line: node.line,
         address: fields.required("address", name)?,
         port: fields.optional("port", port)?,
         prefer: fields.optional("prefer", or_none(daemon))?,
+        location: fields.optional("location", or_none(name))?,
+    })
+}
+
+fn pool(node: &Node) -> Result<Pool> {
+    let fields = Fields::or_scalar(node, "a pool", &["name", "location"])?;
+    Ok(Pool {
+        line: node.line,
+        name: fields.required("name", name)?,
+        location: fields.optional("location", or_none(name))?,
     })
 }
 
@@ -150,6 +163,7 @@ fn disk(node: &Node) -> Result<Disk> {
         read_only: fields.optional("read_only", boolean)?,
         limits: limits(&fields)?,
         pin: fields.optional("pin", or_none(daemon))?,
+        location: fields.optional("location", or_none(name))?,
         id: fields.optional("id", |text| name(text).map(LuId))?,
         wwn: fields.optional("wwn", name)?,
         designators: designators(&fields, node.line)?,

@@ -3,7 +3,7 @@
 //! A plan that fits into one commit is atomic. A larger one is cut between *units*, which are ordered like this:
 //!
 //! 1. Revocations: LUNs, hosts, targets and portals that go away. Access only shrinks.
-//! 2. New disks, and disks that become read-only.
+//! 2. The locations of pools, new disks, and disks that become read-only.
 //! 3. One unit for each target, with all changes to its existing hosts, rules and LUNs. Before that unit the target
 //!    admits no more than the old configuration, and after it no more than the new one. A LUN that a host keeps is
 //!    never absent, even if it moves between the host, its group and the target.
@@ -11,6 +11,7 @@
 //! 5. Disks that become writable, disk groups, schedules, and the removal of disks.
 
 mod disks;
+mod locations;
 mod luns;
 mod target;
 
@@ -18,6 +19,7 @@ use std::collections::HashSet;
 use std::num::NonZeroU16;
 
 use lus_map::change::floating::AddPortal;
+use lus_map::change::location::LocationScope;
 use lus_map::change::lu::AddLu;
 use lus_map::{DaemonId, LuName, LusMap};
 
@@ -87,6 +89,7 @@ pub fn plan(
         planner.remove_target(&gone.iqn)?;
     }
     let portals = planner.portals(spec);
+    planner.pools(spec);
     let writable = planner.disks(new)?;
     let (mut switches, mut additions) = (Vec::new(), Vec::new());
     for target in &spec.targets {
@@ -139,6 +142,9 @@ impl Planner<'_> {
             if current.is_none() || prefer != before {
                 steps.push(Op::AddPortal(AddPortal { address, port, prefer }).at(portal.line, difference));
             }
+            let (scope, before) =
+                (LocationScope::Portal(address.ip()), current.and_then(|it| it.location.as_ref()));
+            steps.extend(self.locate(portal.line, scope, &portal.location, before));
         }
         for gone in self.map.floating_portals().filter(|it| self.prune && !kept.contains(&it.ip())) {
             let difference = Action::Remove.on("portal", gone.address, "");

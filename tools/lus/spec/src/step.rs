@@ -7,14 +7,15 @@ use std::slice::from_ref;
 
 use lus_map::change::floating::{self, AddPortal};
 use lus_map::change::group::{self, LunsOnLeave, MapGroupLun, QuarantineContext};
+use lus_map::change::location::{self, LocationScope};
 use lus_map::change::lu::{self, AddLu};
 use lus_map::change::lun::{self, MapLun, UnmapLun};
 use lus_map::change::portals::{self, RestrictionScope};
 use lus_map::change::staged::Scope;
 use lus_map::change::{allow, disk_group, host, nvme, schedule, target};
 use lus_map::{
-    Change, DaemonId, GroupName, Interval, Iqn, Limits, LimitsUpdate, Logins, LuName, Lun, LusMap, Network,
-    Origin, Refusal, SnapshotScope, SubsystemIdentity,
+    Change, DaemonId, GroupName, Interval, Iqn, Limits, LimitsUpdate, Location, Logins, LuName, Lun, LusMap,
+    Network, Origin, Refusal, SnapshotScope, SubsystemIdentity,
 };
 use serde::Serialize;
 
@@ -106,6 +107,7 @@ pub enum Op {
     DiskAccess(LuName, bool),
     DiskLimits(LuName, Limits),
     Pin(LuName, Option<DaemonId>),
+    Locate(LocationScope, Option<Location>),
     RemoveDisk(LuName),
     JoinDiskGroup(GroupName, Vec<LuName>),
     LeaveDiskGroup(GroupName, Vec<LuName>),
@@ -145,6 +147,7 @@ impl Op {
             | Self::DiskAccess(name, _)
             | Self::DiskLimits(name, _)
             | Self::Pin(name, _)
+            | Self::Locate(LocationScope::Lu(name), _)
             | Self::RemoveDisk(name)
             | Self::AddSchedule(Scheduled::Disk(name), ..) => Scope::Lus(from_ref(name)),
             Self::JoinDiskGroup(_, names) | Self::LeaveDiskGroup(_, names) => Scope::Lus(names),
@@ -175,6 +178,7 @@ impl Op {
             Self::DiskLimits(name, limits) => lu::limit(map, origin, name, &replace(limits)),
             Self::Pin(name, Some(daemon)) => lu::pin(map, origin, name, Some(daemon)),
             Self::Pin(name, None) => lu::unpin(map, origin, name),
+            Self::Locate(scope, at) => location::prefer(map, origin, scope, at.as_ref()),
             Self::RemoveDisk(name) => lu::remove(map, origin, name, false),
             Self::JoinDiskGroup(group, names) => disk_group::add(map, origin, group, names),
             Self::LeaveDiskGroup(group, names) => disk_group::leave(map, origin, group, names),

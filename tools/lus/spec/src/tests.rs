@@ -2,6 +2,7 @@
 
 mod in_use;
 mod input;
+mod locations;
 mod nvme;
 mod properties;
 

@@ -36,6 +36,23 @@ pub(crate) fn table(columns: &[Column], rows: impl IntoIterator<Item = Vec<Strin
     table.lines().fold(String::new(), |text, line| text + line.trim_end() + "\n")
 }
 
+/// Like [`table`], with a last column `heading` that appears only if one of `cells`, one for each row, is not empty.
+pub(crate) fn table_with_optional(
+    columns: &[Column],
+    rows: impl IntoIterator<Item = Vec<String>>,
+    heading: &'static str,
+    cells: Vec<String>,
+) -> String {
+    if cells.iter().all(String::is_empty) {
+        return table(columns, rows);
+    }
+    let rows = rows.into_iter().zip(cells).map(|(mut row, cell)| {
+        row.push(if cell.is_empty() { "-".to_owned() } else { cell });
+        row
+    });
+    table(&[columns, &[(heading, Align::Left)]].concat(), rows)
+}
+
 #[cfg(test)]
 mod tests {
     use super::{Align, table};

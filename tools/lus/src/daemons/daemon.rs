@@ -9,13 +9,13 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 use lus_map::caps::PoolNamespace;
-use lus_map::{Backend, DaemonId, DaemonInstance, Flag, LusMap, change};
+use lus_map::{Backend, DaemonId, DaemonInstance, Flag, Location, LusMap, change};
 use serde_json::json;
 
 use crate::cli::error::Result;
 use crate::cli::options::{Really, daemon_id};
 use crate::cli::output::{Reply, count};
-use crate::cli::table::{Align, Column, table};
+use crate::cli::table::{Align, Column, table_with_optional};
 use crate::cluster::daemon_reports::links_of;
 use crate::cluster::session::Session;
 
@@ -270,6 +270,7 @@ fn reply(map: Option<&LusMap>) -> Reply {
                 "nvme_portals": daemon.nvme_portals,
                 "version": daemon.version,
                 "hostname": daemon.hostname,
+                "locations": daemon.locations,
                 "in": !daemon.out,
                 "weight": daemon.weight,
                 "leaving": daemon.leaving,
@@ -279,5 +280,6 @@ fn reply(map: Option<&LusMap>) -> Reply {
             })
         })
         .collect();
-    Reply::data(table(&COLUMNS, rows), json)
+    let locations = daemons().map(|daemon| Location::join(&daemon.locations)).collect();
+    Reply::data(table_with_optional(&COLUMNS, rows, "LOCATION", locations), json)
 }

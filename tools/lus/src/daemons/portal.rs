@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use lus_map::change::floating::{self, AddPortal};
 use lus_map::sessions::LiveSessions;
-use lus_map::{DaemonId, FloatingPortal, LusMap, Network, PortalAddress};
+use lus_map::{DaemonId, FloatingPortal, Location, LusMap, Network, PortalAddress};
 use lusd_ceph::Errno;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::cli::error::{Failure, Result};
 use crate::cli::options::{Really, daemon_id};
 use crate::cli::output::{Reply, first_few};
-use crate::cli::table::{Align, Column, table};
+use crate::cli::table::{Align, Column, table, table_with_optional};
 use crate::cluster::session::{ChangeOutcome, Session};
 
 const ADD_EXAMPLES: &str = "\
@@ -117,7 +117,7 @@ fn port(text: &str) -> std::result::Result<NonZeroU16, String> {
 }
 
 /// Parses a portal's address in any form that `lus` prints: bare, with a prefix length, or with a port.
-fn ip(text: &str) -> std::result::Result<IpAddr, String> {
+pub(super) fn ip(text: &str) -> std::result::Result<IpAddr, String> {
     let address = text.trim().split_once('/').map_or(text.trim(), |(address, _)| address);
     let bare = address.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(address);
     let parsed = bare.parse().or_else(|_| address.parse().map(|socket: SocketAddr| socket.ip()));
@@ -265,13 +265,15 @@ fn list(map: &LusMap, live: &LiveSessions, silent: &BTreeSet<DaemonId>) -> Reply
             "since": portal.since,
             "reason": portal.reason,
             "prefer": portal.prefer,
+            "location": portal.location,
             "state": state,
             "sessions": sessions,
         });
         (row, json)
     };
+    let locations = portals.iter().map(|portal| Location::join(&portal.location)).collect();
     let (rows, json): (Vec<_>, Vec<_>) = portals.into_iter().map(describe).unzip();
-    Reply::data(table(&COLUMNS, rows), json)
+    Reply::data(table_with_optional(&COLUMNS, rows, "LOCATION", locations), json)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::fmt::Write;
 
-use lus_map::{Backend, ImageSpec, Lu, LuId, LuName, LuRecord, LunMapping, LusMap, command};
+use lus_map::{Backend, ImageSpec, Location, Lu, LuId, LuName, LuRecord, LunMapping, LusMap, command};
 use lusd_ceph::{Features, Layout, MirrorState};
 use serde_json::{Value, json};
 
@@ -14,7 +14,7 @@ use crate::cli::error::Result;
 use crate::cli::limits;
 use crate::cli::output::Reply;
 use crate::cli::size::Size;
-use crate::cli::table::{Align, Column, table};
+use crate::cli::table::{Align, Column, table, table_with_optional};
 use crate::cluster::facts::{Facts, gather_with_reports};
 use crate::cluster::pool_timeout::PoolTimeout;
 use crate::cluster::session::Session;
@@ -75,10 +75,12 @@ fn list_reply(map: &LusMap, units: &[(&Lu, &Facts)]) -> Reply {
                 "state": facts.state,
                 "luns": luns(lu),
                 "limits": lu.limits,
+                "location": map.location_of(lu),
             })
         })
         .collect();
-    Reply::data(table(&limits::columns(&COLUMNS, any), rows), json)
+    let locations = units.iter().map(|(lu, _)| Location::join(map.location_of(lu))).collect();
+    Reply::data(table_with_optional(&limits::columns(&COLUMNS, any), rows, "LOCATION", locations), json)
 }
 
 /// The result of inspecting an LU's image.
@@ -295,6 +297,10 @@ impl LuInfo<'_> {
         if let Some(pin) = self.map.placement(&lu.id).and_then(|placement| placement.pin.as_ref()) {
             line("pin", &format!("lus.{pin}"));
         }
+        if let Some(location) = self.map.location_of(lu) {
+            let source = if lu.location.is_some() { "" } else { ", from its pool" };
+            line("location", &format!("{location}{source}"));
+        }
         line("state", &self.state.to_string());
         if let Some(step) = &self.step {
             line("step", step);
@@ -350,6 +356,7 @@ impl LuInfo<'_> {
             "migration": lu.migration,
             "operations": lu.operations,
             "placement": self.map.placement(&lu.id),
+            "location": self.map.location_of(lu),
             "state": self.state,
             "step": self.step,
             "troubles": self.troubles,

@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+use lus_map::change::location::LocationScope;
 use lus_map::change::lu::AddLu;
 use lus_map::{BlockSize, Limits, Lu, LuId, LuName, LusMap, Refusal, ScheduleKey, SnapshotScope, command};
 
@@ -184,10 +185,12 @@ impl Planner<'_> {
         let limits = self.wanted(&disk.limits, &new.request.limits);
         let read_only = self.wanted(&disk.read_only, &new.request.read_only);
         let pin = self.known_daemon(disk.line, disk.pin.clone().flatten());
+        let location = disk.location.clone().flatten();
         let details = [
             Some(new.details.clone()),
             read_only.then(|| "read-only".to_owned()),
             (!limits.is_none()).then(|| limits.to_string()),
+            location.as_ref().map(|location| format!("at {location}")),
             pin.as_ref().map(|id| format!("pinned to lus.{id}")),
             (disk.state == State::Released).then(|| "released".to_owned()),
         ];
@@ -197,6 +200,7 @@ impl Planner<'_> {
             Op::AddDisk(Box::new(AddLu { read_only, limits: Limits::default(), ..new.request.clone() }));
         let more = [
             (limits != Limits::default()).then(|| Op::DiskLimits(name(), limits)),
+            location.is_some().then(|| Op::Locate(LocationScope::Lu(name()), location)),
             pin.is_some().then(|| Op::Pin(name(), pin)),
             (disk.state == State::Released).then(|| Op::ReleaseDisk(name())),
             matches!(disk.state, State::Trashed { .. }).then(|| Op::TrashDisk(name())),
@@ -232,6 +236,7 @@ impl Planner<'_> {
         if limits != lu.limits {
             unit.push(step(Op::DiskLimits(name.clone(), limits), changed("limits", lu.limits, limits)));
         }
+        unit.extend(self.locate(line, LocationScope::Lu(name.clone()), &disk.location, lu.location.as_ref()));
         let before = self.map.placement(&lu.id).and_then(|placement| placement.pin.clone());
         let pin = self.known_daemon(line, self.wanted(&disk.pin, &before));
         if pin != before {

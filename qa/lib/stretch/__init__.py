@@ -1,0 +1,1 @@
+"""The network, the Ceph cluster and the probe of the check `stretch`."""
