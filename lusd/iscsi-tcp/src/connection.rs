@@ -10,11 +10,11 @@
 
 mod change_shard;
 mod end;
+mod endpoint;
 mod history;
 mod keepalive;
 mod login;
 
-use std::io::{self, IoSlice};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::AsFd;
 use std::pin::{Pin, pin};
@@ -22,7 +22,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::BufMut;
 use lusd_block::memory::ConnectionMemory;
 use lusd_block::shard::inbox::Inbox;
 use lusd_block::shard::{Incoming, Shard};
@@ -35,20 +34,14 @@ use lusd_tasks::registry::{ConnectionHandle, Nexus, PortEpoch, Stop};
 use lusd_tasks::response;
 use lusd_tasks::session::Session;
 use lusd_tasks::task_set::{ConnectionInfo, Event, Flow, TaskContext, Tasks};
+use lusd_tcp::round;
 use lusd_tcp::stream::Stream;
-use smallvec::SmallVec;
 use tokio::sync::Notify;
 use tracing::{Instrument, debug, info, info_span, warn};
 
 use self::end::End;
 use self::history::HistoryLink;
 use crate::service::IscsiService;
-
-/// Maximum slices per vectored write. Enough for about 30 Data-In PDUs.
-const IO_SLICES: usize = 128;
-
-/// Maximum socket reads in one iteration of the connection's loop, before it yields to other tasks on the shard.
-const READS_PER_ROUND: usize = 16;
 
 /// Interval at which timers and blocked tasks are polled while the connection is busy.
 const TICK: Duration = Duration::from_millis(250);
@@ -88,14 +81,6 @@ impl Incoming for Accepted {
     fn serve(self: Box<Self>, shard: Rc<Shard>) -> Pin<Box<dyn Future<Output = ()>>> {
         Box::pin(async move { serve(&shard, *self).await })
     }
-}
-
-/// Whether an iteration (round) of the connection's loop left input unprocessed.
-enum RoundStatus {
-    /// There is nothing more to do right now.
-    Idle,
-    /// The read limit was reached, so the socket may hold more input.
-    MoreInput,
 }
 
 /// Builds a `TaskContext` from a connection's fields. A macro, so that the connection's `tasks` can be borrowed at the
@@ -297,8 +282,8 @@ impl Connection {
         let mut timer = pin!(tokio::time::sleep(TICK));
         loop {
             match self.round().await {
-                Ok(RoundStatus::Idle) => {}
-                Ok(RoundStatus::MoreInput) => {
+                Ok(false) => {}
+                Ok(true) => {
                     // The `select!` below would be ready at once, starving timers and other tasks on the shard, so
                     // yield explicitly.
                     tokio::task::yield_now().await;
@@ -338,7 +323,8 @@ impl Connection {
     }
 
     /// Runs one iteration of the connection's loop: handles completed operations, reads input and writes output.
-    async fn round(&mut self) -> Result<RoundStatus, End> {
+    /// Returns true if the socket may hold more input.
+    async fn round(&mut self) -> Result<bool, End> {
         let now = clock::now();
         if self.shard.heartbeat(now) != self.stalls {
             return Err(End::Reset(
@@ -348,24 +334,7 @@ impl Connection {
         if self.inbox.take_ping_request() {
             self.proto.ping();
         }
-        self.apply_changes(now)?;
-        let mut status = RoundStatus::MoreInput;
-        for _ in 0..READS_PER_ROUND {
-            self.events().await?;
-            // Send the responses so far, so that the host works on them while the next commands are read.
-            let responds = self.has_output() && self.output_since.is_none();
-            if responds {
-                self.write()?;
-            }
-            if !self.read()? {
-                status = RoundStatus::Idle;
-                break;
-            }
-            if responds {
-                // The input may follow those responses, and then must see every change that preceded it.
-                self.apply_changes(clock::now())?;
-            }
-        }
+        let has_more = round::receive(self, now).await?;
         loop {
             self.events().await?;
             self.dispatch(Event::AllRead, now)?;
@@ -374,7 +343,7 @@ impl Connection {
             let held_up = self.proto.is_output_full();
             self.write()?;
             if !held_up || self.proto.is_output_full() {
-                return Ok(status);
+                return Ok(has_more);
             }
         }
     }
@@ -422,71 +391,19 @@ impl Connection {
         }
     }
 
-    /// Performs one read. Returns false if the socket is empty or the protocol cannot accept more input.
-    fn read(&mut self) -> Result<bool, End> {
-        let target = self.proto.read_target();
-        if target.limit == 0 {
-            return Ok(false);
-        }
-        match self.stream.try_read_buf(&mut (&mut *target.buf).limit(target.limit)) {
-            Ok(0) => Err(End::Eof),
-            Ok(n) => {
-                if let Some((received, _)) = &mut self.replay_log {
-                    received.extend_from_slice(&target.buf[target.buf.len() - n..]);
-                }
-                self.proto.received(n);
-                Ok(true)
-            }
-            Err(err) if err.kind() == io::ErrorKind::WouldBlock => Ok(false),
-            Err(err) => Err(err.into()),
-        }
-    }
-
     /// Writes until the output queue is empty or the socket would block.
     fn write(&mut self) -> Result<(), End> {
         if self.proto.has_incidents() {
             self.count_incidents();
         }
         let waiting = self.proto.output_len();
-        let written = self.write_what_fits();
+        let timeout = self.service.limits.send_timeout;
+        let written = round::write(self, timeout);
         if let Some(tasks) = self.tasks.as_mut().filter(|tasks| tasks.has_unsent()) {
             let left = self.proto.output_len();
             tasks.record_sent(&self.service.tasks, waiting - left, left);
         }
         written
-    }
-
-    fn write_what_fits(&mut self) -> Result<(), End> {
-        let mut moved = false;
-        while self.has_output() {
-            let written = {
-                let mut slices = SmallVec::<[_; IO_SLICES]>::new();
-                slices.resize(self.proto.io_slices().min(IO_SLICES), IoSlice::new(&[]));
-                let n = self.proto.fill_io_slices(&mut slices);
-                self.stream.try_write_vectored(&slices[..n])
-            };
-            match written {
-                Ok(n) => {
-                    self.proto.sent(n);
-                    if let Some((_, sent)) = &mut self.replay_log {
-                        *sent += n;
-                    }
-                    moved = true;
-                }
-                Err(err) if err.kind() == io::ErrorKind::WouldBlock => {
-                    let now = clock::now();
-                    let since = if moved { now } else { self.output_since.unwrap_or(now) };
-                    self.output_since = Some(since);
-                    if now.duration_since(since) > self.service.limits.send_timeout {
-                        return Err(End::Reset("send timed out: the peer is not reading responses"));
-                    }
-                    return Ok(());
-                }
-                Err(err) => return Err(err.into()),
-            }
-        }
-        self.output_since = None;
-        Ok(())
     }
 
     async fn events(&mut self) -> Result<(), End> {

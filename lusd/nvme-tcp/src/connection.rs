@@ -3,22 +3,21 @@
 
 mod connect;
 mod end;
+mod endpoint;
 
-use std::io::{self, IoSlice};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::BufMut;
 use lusd_block::shard::{Incoming, Shard};
 use lusd_common::clock;
 use lusd_nvme::{Connect, Event as ProtocolEvent, Queue, Request, Status};
 use lusd_tasks::registry::{ConnectionHandle, Stop};
 use lusd_tasks::task_set::{Event, Flow};
-use smallvec::SmallVec;
-use tokio::net::TcpStream;
+use lusd_tcp::round;
+use lusd_tcp::stream::Stream;
 use tracing::{Instrument, debug, info_span, warn};
 
 use self::connect::Login;
@@ -29,10 +28,6 @@ use crate::authentication::Completion;
 use crate::io_queue::IoQueue;
 use crate::service::NvmeService;
 
-/// Maximum slices per vectored write.
-const IO_SLICES: usize = 128;
-/// Maximum socket reads in one round, before the connection yields to other tasks on the shard.
-const READS_PER_ROUND: usize = 16;
 /// Interval at which blocked tasks and unsent output are polled.
 const TICK: Duration = Duration::from_millis(250);
 /// Interval at which an idle I/O queue wakes up. The admin queue watches the host.
@@ -58,7 +53,7 @@ async fn serve(shard: Rc<Shard>, accepted: Box<Accepted>) {
         return debug!("connection closed before it could be served");
     };
     let health_checks = &service.tasks.block.health_checks;
-    let stream = match stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)) {
+    let stream = match Stream::from_std(stream) {
         Ok(stream) => stream,
         Err(error) => {
             health_checks
@@ -111,7 +106,7 @@ enum Role {
 struct Connection {
     shard: Rc<Shard>,
     service: Arc<NvmeService>,
-    stream: TcpStream,
+    stream: Stream,
     address: IpAddr,
     portal: SocketAddr,
     handle: Arc<ConnectionHandle>,
@@ -170,22 +165,7 @@ impl Connection {
 
     /// Handles completions and timers, reads input and writes output. Returns true if the socket may hold more input.
     async fn round(&mut self, now: Instant) -> Result<bool, End> {
-        self.apply_changes(now)?;
-        let mut reads = 0;
-        self.events(now).await?;
-        while reads < READS_PER_ROUND && self.read()? {
-            reads += 1;
-            let now = clock::now();
-            if reads > 1 {
-                // The input may follow early responses, and then must see every change that preceded it.
-                self.apply_changes(now)?;
-            }
-            self.events(now).await?;
-            // Early responses let the host work while the daemon reads on.
-            if self.output_since.is_none() {
-                self.write()?;
-            }
-        }
+        let has_more = round::receive(self, now).await?;
         loop {
             match &mut self.role {
                 Role::Io(io) => {
@@ -198,7 +178,7 @@ impl Connection {
             // Both steps can produce events: a finished abort, or input that a full output queue has held up.
             let unsent = self.proto.output_len();
             if !self.events(clock::now()).await? && self.proto.output_len() == unsent {
-                return Ok(reads == READS_PER_ROUND);
+                return Ok(has_more);
             }
         }
     }
@@ -292,51 +272,16 @@ impl Connection {
         Ok(())
     }
 
-    /// Performs one read. Returns false if the socket is empty or the protocol cannot accept more input.
-    fn read(&mut self) -> Result<bool, End> {
-        let target = self.proto.read_target();
-        if target.limit == 0 {
-            return Ok(false);
-        }
-        match self.stream.try_read_buf(&mut (&mut *target.buf).limit(target.limit)) {
-            Ok(0) => Err(End::Eof),
-            Ok(n) => {
-                self.proto.received(n);
-                Ok(true)
-            }
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(false),
-            Err(error) => Err(error.into()),
-        }
-    }
-
     /// Writes until the output queue is empty or the socket would block.
     fn write(&mut self) -> Result<(), End> {
         let waiting = self.proto.output_len();
-        while self.proto.output_len() > 0 {
-            let written = {
-                let mut slices = SmallVec::<[_; IO_SLICES]>::new();
-                slices.resize(self.proto.io_slices().min(IO_SLICES), IoSlice::new(&[]));
-                let n = self.proto.fill_io_slices(&mut slices);
-                self.stream.try_write_vectored(&slices[..n])
-            };
-            match written {
-                Ok(n) => self.proto.sent(n),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                Err(error) => return Err(error.into()),
-            }
-            self.output_since = None;
-        }
+        let timeout = self.service.limits.send_timeout;
+        round::write(self, timeout)?;
         let left = self.proto.output_len();
         if let Role::Io(io) = &mut self.role
             && io.tasks.has_unsent()
         {
             io.tasks.record_sent(&self.service.tasks, waiting.saturating_sub(left), left);
-        }
-        if left > 0
-            && clock::since(*self.output_since.get_or_insert_with(clock::now))
-                > self.service.limits.send_timeout
-        {
-            return Err(End::Reset("send timed out: the host is not reading responses"));
         }
         Ok(())
     }

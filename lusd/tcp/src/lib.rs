@@ -4,6 +4,7 @@
 pub mod failure_limiter;
 pub mod listener;
 pub mod login_failures;
+pub mod round;
 pub mod send_limit;
 pub mod stream;
 pub mod tcp_info;

@@ -168,7 +168,9 @@ impl Connection {
                 let _ = tokio::time::timeout(QUEUE_CLOSE_TIMEOUT, earlier.gone()).await;
             }
             controller.add_queue(*queue_id, &self.handle)?;
-            lusd_tcp::send_limit::lift(&self.stream);
+            if let Some(socket) = self.stream.tcp() {
+                lusd_tcp::send_limit::lift(socket);
+            }
             sessions.end_login(&self.handle);
             // The session is missing only if the controller has just ended, which stops this queue too.
             let _ = sessions.join(&controller.nexus(), &self.handle, seat(session_id));

@@ -2,7 +2,6 @@
 //! queues are orphans. The exception is an idle I/O queue that its host closes, since no command can follow its FIN.
 
 use std::io;
-use std::net::Shutdown;
 use std::time::Duration;
 
 use lusd_common::clock;
@@ -90,7 +89,7 @@ impl Connection {
         }
         if end.stop() == Stop::Reset {
             // A zero linger time makes `close` send a TCP reset.
-            let _ = SockRef::from(&self.stream).set_linger(Some(Duration::ZERO));
+            let _ = self.stream.tcp().map(|socket| SockRef::from(socket).set_linger(Some(Duration::ZERO)));
         } else if !end.is_by_host() && !matches!(end, End::MoveToShard(..)) {
             let _ = timeout(CLOSE_TIMEOUT, self.close_gracefully()).await;
         }
@@ -159,11 +158,12 @@ impl Connection {
             self.stream.writable().await?;
             self.write()?;
         }
-        SockRef::from(&self.stream).shutdown(Shutdown::Write)?;
+        self.stream.shutdown_write()?;
+        let Some(socket) = self.stream.tcp() else { return Ok(()) };
         let mut sink = vec![0; 16 << 10];
         loop {
-            self.stream.readable().await?;
-            match self.stream.try_read(&mut sink) {
+            socket.readable().await?;
+            match socket.try_read(&mut sink) {
                 Ok(0) => return Ok(()),
                 Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error.into()),
                 _ => tokio::task::yield_now().await,
