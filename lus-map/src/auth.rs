@@ -3,3 +3,4 @@
 pub(crate) mod dhchap;
 pub mod peer;
 pub mod secrets;
+pub mod tls;

@@ -35,8 +35,8 @@ mod value;
 
 pub use admin::{activity, backup, caps, ok_to_stop, request, upgrade};
 pub use auth::dhchap::{DhchapKey, DhchapKeys};
-pub use auth::peer;
 pub use auth::secrets::{self, Chap, Credentials, Secret, Secrets, SecretsChangeError, Subject};
+pub use auth::{peer, tls};
 pub use change::{Change, Refusal};
 pub use health::code::{Code, HealthSubject};
 pub use health::{HealthCheck, Severity};

@@ -51,6 +51,7 @@ pub const FEATURES: &[&str] = &[
     SCHEDULES,
     location::LOCATIONS,
     nvme::NVME,
+    nvme::NVME_TLS,
     lun_quarantine::REUSED_LUNS,
 ];
 /// Maximum number of networks in one address rule.
@@ -365,6 +366,9 @@ pub struct Host {
     /// The source networks that the host must log in from, in addition to the target's rule. Empty means unrestricted.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub allow: Vec<Network>,
+    /// Whether the host must connect with TLS. Its keys are in the secrets, and without one it cannot connect.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub tls: bool,
 }
 
 impl Host {

@@ -65,6 +65,7 @@ mod front_end;
 mod limits;
 mod options;
 pub mod retry;
+mod tls_health;
 
 /// How often to report suppressed log messages and check the health of the log.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
@@ -348,7 +349,7 @@ async fn register(
     let (iscsi, nvme) = (service.iscsi.clone(), service.nvme.clone());
     let checks = health_checks.clone();
     let secrets = secrets::follow(&control, &config.pool, move |secrets| {
-        limits::report(&checks, "secrets", secrets.iter().count(), lus_map::secrets::SECRETS_MAX);
+        limits::report(&checks, "secrets", secrets.count(), lus_map::secrets::SECRETS_MAX);
         nvme.authenticator.set(secrets.clone());
         iscsi.authenticator.set(secrets);
     })
@@ -423,6 +424,8 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
     let activity = metrics::top_responder(service.clone(), &registration.key);
     let follower = MapFollower::start(&store, &registration.key, Some(activity)).await?;
     service_map::register(&control, &config).await;
+    let has_plain_links = peer_listener.as_ref().is_some_and(|listener| !listener.is_secure());
+    let tls_health = tls_health::monitor(control.clone(), service.clone(), follower.maps(), has_plain_links);
     let linked =
         peer_listener.map(|listener| listener.start(registration.key.clone(), follower.maps(), &service));
     let (peers, heart) = linked.transpose()?.unzip();
@@ -466,6 +469,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
     running.monitor_credentials(&store, again);
     let settings = LibradosSettings(running.control.clone());
     running.plane.spawn(TaskKind::Monitor, running.native.clone().run(settings, health_checks.clone()));
+    running.plane.spawn(TaskKind::Monitor, tls_health);
     running.serve_nvme(finder.clone());
     running.announce_location();
     let announce = portals::follow(

@@ -84,6 +84,11 @@ impl PeerListener {
         Ok(Self { listener: lusd_peer::bind(ip, port, ports)?, key, secure })
     }
 
+    /// Whether this daemon requires encryption on its links.
+    pub fn is_secure(&self) -> bool {
+        self.secure
+    }
+
     /// Returns the bound address, to be registered in the map.
     pub fn address(&self) -> Option<SocketAddr> {
         self.listener.local_addr().ok()

@@ -264,7 +264,7 @@ impl Backup {
     /// Creates a backup of `map` that names the subjects of `secrets`, for a restore without the secrets file.
     pub fn with_subjects(map: LusMap, secrets: &Secrets) -> Self {
         let subjects: Vec<Subject> = secrets.iter().map(|(subject, _)| subject.clone()).collect();
-        Self { secrets: subjects.len(), subjects: Some(subjects), ..Self::new(map, 0) }
+        Self { secrets: secrets.count(), subjects: Some(subjects), ..Self::new(map, 0) }
     }
 
     /// The subjects that had secrets. Older backups have only their [number](Self::secrets).
@@ -288,7 +288,7 @@ impl Backup {
         &self.map
     }
 
-    /// Number of targets and hosts that had CHAP secrets. The secrets themselves are in a separate file.
+    /// Number of targets and hosts that had secrets, plus the hosts with TLS keys. The secrets themselves are in a separate file.
     pub fn secrets(&self) -> usize {
         self.secrets
     }

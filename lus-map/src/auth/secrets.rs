@@ -1,10 +1,12 @@
-//! The CHAP secrets, stored in the object [`SECRETS_OBJECT`] in the namespace [`SECRETS_NAMESPACE`] of the map's pool.
+//! The CHAP secrets and NVMe keys, stored in the object [`SECRETS_OBJECT`] in the namespace [`SECRETS_NAMESPACE`] of the map's pool.
 //! They are kept out of the map so that users without access to them can still read the map, its dumps and its history.
 //!
 //! A login to a target uses the host's secret if it has one, or else the target's. Discovery has its own secret. If a
 //! secret applies, authentication is mandatory.
 //!
 //! [`Secret`] is never printed or serialized; its bytes are only available through `expose`.
+
+mod tls_keys;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,10 +15,13 @@ use std::sync::Arc;
 use prost::Message;
 use serde::Serialize;
 
+pub use self::tls_keys::{TlsChange, TlsKeys};
 use super::dhchap::DhchapKeys;
+use super::tls::{KEYS_MAX, NAMES_BYTES_MAX};
 use crate::map::wire::{Corrupt, message, name, pb};
 use crate::model::WRITER;
-use crate::model::nvme::NVME_WRITER;
+use crate::model::key::HostKey;
+use crate::model::nvme::{NVME_WRITER, TLS_WRITER};
 use crate::value::id::{Iqn, is_nqn};
 use crate::value::time::Timestamp;
 
@@ -28,7 +33,7 @@ pub const SECRETS_OBJECT: &str = "lus_secrets";
 pub const SECRETS_VERSION_XATTR: &str = "version";
 /// Maximum size of the secrets object in bytes.
 pub const SECRETS_BYTES_MAX: usize = 16 << 20;
-/// Maximum number of CHAP entries: one per target or host that has a secret, plus one for discovery.
+/// Maximum number of entries: one per target or host that has a secret, one per host with TLS keys, and one for discovery.
 pub const SECRETS_MAX: usize = 16_384;
 /// Minimum length of a CHAP secret in bytes (RFC 7143 9.2.1: 96 bits).
 pub const SECRET_BYTES_MIN: usize = 12;
@@ -190,6 +195,14 @@ pub enum SecretsChangeError {
     /// The secret for a subsystem is not a DH-HMAC-CHAP key.
     #[error("an NVMe subsystem needs a key from nvme gen-dhchap-key: {0}")]
     Dhchap(&'static str),
+    /// The NQNs do not fit into a TLS identity.
+    #[error(
+        "the NQNs of the host and the subsystem have {0} bytes together, and TLS allows {NAMES_BYTES_MAX}; use a shorter NQN"
+    )]
+    TlsNames(usize),
+    /// The host has the maximum number of TLS keys. Holds the command that drops the old ones.
+    #[error("the host has {KEYS_MAX} TLS keys already; once it uses the newest, run: {0}")]
+    TlsKeys(String),
     /// The CHAP name is empty, too long, or contains control characters.
     #[error("a CHAP name must have 1 to {CHAP_NAME_BYTES_MAX} bytes and no control characters")]
     Name,
@@ -216,6 +229,7 @@ pub struct Secrets {
     version: u64,
     challenge_key: [u8; CHALLENGE_KEY_BYTES],
     chaps: BTreeMap<Subject, Chap>,
+    tls: BTreeMap<HostKey, TlsKeys>,
 }
 
 impl fmt::Debug for Secrets {
@@ -230,7 +244,13 @@ impl fmt::Debug for Secrets {
 impl Secrets {
     /// Creates an empty set of secrets. `challenge_key` must be random, and never changes.
     pub fn new(challenge_key: [u8; CHALLENGE_KEY_BYTES]) -> Self {
-        Self { min_writer: SECRETS_WRITER, version: 1, challenge_key, chaps: BTreeMap::new() }
+        Self {
+            min_writer: SECRETS_WRITER,
+            version: 1,
+            challenge_key,
+            chaps: BTreeMap::new(),
+            tls: BTreeMap::new(),
+        }
     }
 
     /// The version of the secrets, which is incremented on each write.
@@ -247,6 +267,11 @@ impl Secrets {
     /// The CHAP settings of discovery and of each target and host that has a secret, sorted by `Subject`.
     pub fn iter(&self) -> impl Iterator<Item = (&Subject, &Chap)> {
         self.chaps.iter()
+    }
+
+    /// The number of entries, which [`SECRETS_MAX`] limits.
+    pub fn count(&self) -> usize {
+        self.chaps.len() + self.tls.len()
     }
 
     /// The CHAP settings of exactly `subject`. For a host, this does not fall back to the target's settings.
@@ -273,9 +298,7 @@ impl Secrets {
         if let Some(other) = next.in_both_directions(subject, &chap) {
             return Err(SecretsChangeError::BothDirections(other.clone()));
         }
-        if next.chaps.len() > SECRETS_MAX || next.to_pb().encoded_len() > SECRETS_BYTES_MAX {
-            return Err(SecretsChangeError::TooMany);
-        }
+        next.check_size()?;
         Ok(next)
     }
 
@@ -301,9 +324,7 @@ impl Secrets {
         if let Some(other) = of_targets.find_map(|own| of_initiators.get(own.secret().expose())) {
             return Err(SecretsChangeError::BothDirections((*other).clone()));
         }
-        if next.chaps.len() > SECRETS_MAX || next.to_pb().encoded_len() > SECRETS_BYTES_MAX {
-            return Err(SecretsChangeError::TooMany);
-        }
+        next.check_size()?;
         Ok(next)
     }
 
@@ -330,7 +351,19 @@ impl Secrets {
             Subject::Target(of) | Subject::Host(of, _) => of != target,
             Subject::Discovery => true,
         });
-        Ok((next.chaps.len() < self.chaps.len()).then_some(next))
+        next.tls.retain(|host, _| host.target != *target);
+        Ok((next.count() < self.count()).then_some(next))
+    }
+
+    /// Like [`remove_target`](Self::remove_target), for the secret and the TLS keys of one host.
+    ///
+    /// # Errors
+    /// [`SecretsChangeError::TooOld`].
+    pub fn remove_host(&self, target: &Iqn, initiator: &Iqn) -> Result<Option<Self>, SecretsChangeError> {
+        let mut next = self.next()?;
+        next.chaps.remove(&Subject::Host(target.clone(), initiator.clone()));
+        next.tls.remove(&HostKey { target: target.clone(), initiator: initiator.clone() });
+        Ok((next.count() < self.count()).then_some(next))
     }
 
     /// Returns the next version of the secrets with `other` merged in, keeping the more recent settings for discovery
@@ -345,8 +378,24 @@ impl Secrets {
                 merged = merged.set(subject, chap.clone())?;
             }
         }
+        let is_newer = |(host, keys): &(&HostKey, &TlsKeys)| {
+            self.tls.get(*host).is_none_or(|own| own.changed < keys.changed)
+        };
+        merged
+            .tls
+            .extend(other.tls_hosts().filter(is_newer).map(|(host, keys)| (host.clone(), keys.clone())));
+        if merged.tls != self.tls {
+            merged.next()?.check_size()?;
+        }
         merged.version = self.version + 1;
-        Ok((merged.chaps != self.chaps).then_some(merged))
+        Ok((merged.chaps != self.chaps || merged.tls != self.tls).then_some(merged))
+    }
+
+    fn check_size(&self) -> Result<(), SecretsChangeError> {
+        if self.count() > SECRETS_MAX || self.to_pb().encoded_len() > SECRETS_BYTES_MAX {
+            return Err(SecretsChangeError::TooMany);
+        }
+        Ok(())
     }
 
     fn next(&self) -> Result<Self, SecretsChangeError> {
@@ -394,7 +443,10 @@ impl Secrets {
         // Older versions could not parse an NQN in `secrets`.
         let (nvme_secrets, secrets): (Vec<_>, Vec<_>) = secrets.partition(|secret| is_nqn(&secret.target));
         pb::Secrets {
-            min_writer: if nvme_secrets.is_empty() {
+            tls_keys: self.tls_hosts().map(tls_keys::encode).collect(),
+            min_writer: if !self.tls.is_empty() {
+                self.min_writer.max(TLS_WRITER)
+            } else if nvme_secrets.is_empty() {
                 self.min_writer
             } else {
                 self.min_writer.max(NVME_WRITER)
@@ -425,7 +477,7 @@ impl Secrets {
         }
         let challenge_key = stored.challenge_key.as_slice().try_into();
         let challenge_key = challenge_key.map_err(|_| "the challenge key has the wrong length".to_owned())?;
-        if stored.secrets.len() + stored.nvme_secrets.len() > SECRETS_MAX {
+        if stored.secrets.len() + stored.nvme_secrets.len() + stored.tls_keys.len() > SECRETS_MAX {
             return Err(format!("more than {SECRETS_MAX} subjects"));
         }
         let mut chaps = BTreeMap::new();
@@ -436,9 +488,14 @@ impl Secrets {
                 return Err(format!("{subject} is listed twice, also as {}", twice.initiator.name()));
             }
         }
+        let tls = stored.tls_keys.iter().map(tls_keys::decode).collect::<Result<_, _>>()?;
         // `to_pb` raises the level again while a subsystem has keys.
-        let min_writer = if stored.min_writer == NVME_WRITER { SECRETS_WRITER } else { stored.min_writer };
-        Ok(Self { min_writer, version: stored.version, challenge_key, chaps })
+        let min_writer = if matches!(stored.min_writer, NVME_WRITER | TLS_WRITER) {
+            SECRETS_WRITER
+        } else {
+            stored.min_writer
+        };
+        Ok(Self { min_writer, version: stored.version, challenge_key, chaps, tls })
     }
 }
 

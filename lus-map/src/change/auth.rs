@@ -6,10 +6,10 @@ use crate::increment::{Increment, Origin};
 use crate::map::LusMap;
 use crate::secrets::Subject;
 
-/// Builds an increment without keys, which says that the secret of `subject` was set or removed.
-pub fn record(map: &LusMap, origin: &Origin, subject: &Subject, is_set: bool) -> Change {
+/// Builds an increment without keys, which says that the secret of `subject` has changed. `verb` is one word.
+pub fn record(map: &LusMap, origin: &Origin, subject: &Subject, verb: &str) -> Change {
     let names = subject.to_words();
-    let mut why = format!("{STORED_AUTH_PREFIX}{} {names}", if is_set { "set" } else { "rm" });
+    let mut why = format!("{STORED_AUTH_PREFIX}{verb} {names}");
     truncate(&mut why);
     let mut origin = origin.clone();
     truncate(&mut origin.who);

@@ -1,4 +1,4 @@
-//! Hosts, the initiators that a target allows to log in: `lus host add|limit|rm`.
+//! Hosts, the initiators that a target allows to log in: `lus host add|limit|tls|rm`.
 
 use super::{Change, Draft, Refusal};
 use crate::increment::Origin;
@@ -40,6 +40,7 @@ pub fn add(map: &LusMap, origin: &Origin, target: &Iqn, initiator: &Iqn) -> Resu
         portals: Vec::new(),
         portals_of_group: false,
         allow: Vec::new(),
+        tls: false,
     });
     draft.finish(
         format!("host add {target} {initiator}"),
@@ -69,6 +70,35 @@ pub fn limit(
     draft.finish(
         format!("host limit {target} {initiator}: {limits}"),
         format!("limits of host '{initiator}' in target '{target}': {limits}"),
+    )
+}
+
+/// Sets whether `initiator` must connect with TLS.
+///
+/// # Errors
+/// [`Refusal::NoSuchTarget`], [`Refusal::NoSuchHost`]; [`Refusal::Invalid`] for an iSCSI target;
+/// [`Refusal::FeatureNeedsUpgrade`] or [`Refusal::Upgrading`] while an older daemon may read the map.
+pub fn require_tls(
+    map: &LusMap,
+    origin: &Origin,
+    target: &Iqn,
+    initiator: &Iqn,
+    tls: bool,
+) -> Result<Change, Refusal> {
+    map.target(target).ok_or_else(|| Refusal::NoSuchTarget(target.clone()))?;
+    if tls && !target.is_nqn() {
+        let why =
+            format!("{target} is not an NVMe subsystem; protect iSCSI with IPsec or an isolated network");
+        return Err(Refusal::Invalid { what: "target for TLS", why });
+    }
+    let no_such = || Refusal::NoSuchHost { target: target.clone(), initiator: initiator.clone() };
+    let host = map.host(target, initiator).ok_or_else(no_such)?;
+    let (verb, rule) = if tls { ("set", "must use TLS") } else { ("rm", "connects in plain text") };
+    let mut draft = Draft::new(map, origin);
+    draft.put(&Host { tls, ..host.clone() });
+    draft.finish(
+        format!("host tls {verb} {target} {initiator}"),
+        format!("host '{initiator}' of target '{target}' {rule}"),
     )
 }
 
@@ -103,4 +133,35 @@ pub fn remove(
         format!("host rm {target} {initiator}"),
         format!("host '{initiator}' removed from target '{target}'"),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::change::target;
+    use crate::model::DaemonInstance;
+    use crate::model::nvme::{NVME_TLS, TLS_WRITER};
+    use crate::testing::{id, map_of, origin, then};
+
+    #[test]
+    fn tls_excludes_older_daemons_while_a_host_requires_it() {
+        let [nqn, host]: [Iqn; 2] = ["nqn.s", "nqn.h"].map(|name| name.parse().unwrap());
+        let map = then(&map_of(&["a"]), 0, |map, origin| target::create(map, origin, &nqn, false));
+        let map = then(&map, 0, |map, origin| add(map, origin, &nqn, &host));
+        let old = then(&map, 0, |map, origin| {
+            let mut draft = Draft::new(map, origin);
+            draft.put(&DaemonInstance { writer: TLS_WRITER - 1, ..map.daemon(&id("a")).unwrap().clone() });
+            draft.finish(String::new(), String::new())
+        });
+        assert!(matches!(
+            require_tls(&old, &origin(old.epoch(), old.modified()), &nqn, &host, true),
+            Err(Refusal::FeatureNeedsUpgrade { .. })
+        ));
+        let required = then(&map, 0, |map, origin| require_tls(map, origin, &nqn, &host, true));
+        let lifted = then(&required, 0, |map, origin| require_tls(map, origin, &nqn, &host, false));
+        assert_eq!(
+            [required, lifted].map(|map| map.meta().required_features.contains(NVME_TLS)),
+            [true, false]
+        );
+    }
 }

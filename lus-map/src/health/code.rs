@@ -182,6 +182,12 @@ codes! {
     NvmeHostNoEvents "LUS_NVME_HOST_NO_EVENTS" Warn, "1 NVMe host cannot write", "{} NVMe hosts cannot write",
         "a host sends no Asynchronous Event Request, so LUS cannot tell its current writes from abandoned ones, and \
          refuses them", "reconnect the host, or use an initiator that handles asynchronous events, as Linux does";
+    TlsKeyMissing "LUS_TLS_KEY_MISSING" Warn, "1 host lacks its TLS key", "{} hosts lack their TLS keys",
+        "a host must use TLS but has no key, as after a restore without the secrets file, so it cannot connect", "give \
+         it a key with lus host tls set, or allow plain text with lus host tls rm";
+    TlsHopUnencrypted "LUS_TLS_HOP_UNENCRYPTED" Warn, "1 setting exposes the data of TLS hosts", "{} settings expose the data of TLS hosts",
+        "a host uses TLS, but its data may travel unencrypted between daemons, to the OSDs, or between OSDs", "set the \
+         option that lus health detail names to secure, and restart the daemons that it names; if that network is trusted, mute the check";
     HostRefused "LUS_HOST_REFUSED" Warn, "1 login is refused repeatedly", "{} logins are refused repeatedly",
         "a host's logins are refused repeatedly: its CHAP secret or NVMe key is wrong, it was not added to the target, its \
          address is not allowed, or the target no longer exists", "see lus health detail for the cause \

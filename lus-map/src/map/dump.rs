@@ -164,6 +164,9 @@ impl fmt::Display for Host {
         }
         write_portals(f, &self.portals)?;
         write_allow(f, &self.allow)?;
+        if self.tls {
+            f.write_str(" tls")?;
+        }
         write_limits(f, self.limits)
     }
 }

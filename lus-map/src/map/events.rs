@@ -25,7 +25,7 @@ pub(crate) const STORED_DOWN_PREFIX: &str = "down ";
 pub(crate) const STORED_FENCE_PREFIX: &str = "fence ";
 /// End of the map history entry with which a partitioned daemon withdraws. The entry is parsed back.
 pub(crate) const STORED_WITHDRAWAL_SUFFIX: &str = "reaches no other daemon";
-/// Prefix of the map history entry for a changed secret: `auth set|rm TARGET [HOST]`. The entry is parsed back.
+/// Prefix of the map history entry for a changed secret: `auth VERB TARGET [HOST]`. The entry is parsed back.
 pub(crate) const STORED_AUTH_PREFIX: &str = "auth ";
 
 /// The category of an [`Event`].

@@ -5,7 +5,7 @@ use crate::map::wire::Entity;
 use crate::model::disk_group::SNAPSHOT_WRITER;
 use crate::model::location::{LOCATION_WRITER, LOCATIONS};
 use crate::model::lun_quarantine::{REUSE_WRITER, REUSED_LUNS};
-use crate::model::nvme::{NVME, NVME_WRITER};
+use crate::model::nvme::{NVME, NVME_TLS, NVME_WRITER, TLS_WRITER};
 use crate::model::portal::FloatingPortal;
 use crate::model::{ADDRESS_RULES, DISK_GROUPS, Host, Lu, LunMapping, Meta, SCHEDULES, Target};
 
@@ -36,8 +36,18 @@ pub(crate) const LUN_REUSE: Feature = Feature {
     },
 };
 
-pub(crate) const DERIVED_FEATURES: [Feature; 6] = [
+pub(crate) const DERIVED_FEATURES: [Feature; 7] = [
     LUN_REUSE,
+    Feature {
+        name: NVME_TLS,
+        label: "TLS keys",
+        writer: TLS_WRITER,
+        release: "0.7",
+        is_used_by: |key, raw| {
+            matches!(key, Key::Host(host) if host.target.is_nqn())
+                && Host::from_bytes(raw).is_ok_and(|host| host.tls)
+        },
+    },
     Feature {
         name: ADDRESS_RULES,
         label: "address rules",

@@ -308,6 +308,7 @@ impl Entity for Host {
             group: group_text(self.group.as_ref()),
             portals: texts(&self.portals),
             portals_of_group: self.portals_of_group,
+            tls: self.tls,
             allow: texts(&self.allow),
         }
         .encode_to_vec()
@@ -324,6 +325,7 @@ impl Entity for Host {
             group: group(&host.group)?,
             portals: networks(&host.portals, NETWORKS_MAX)?,
             portals_of_group: host.portals_of_group,
+            tls: host.tls,
             allow: networks(&host.allow, ALLOWED_MAX)?,
         })
     }

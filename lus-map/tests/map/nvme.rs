@@ -219,7 +219,7 @@ fn subsystem_takes_only_dhchap_keys_and_their_removal_restores_the_writer_level(
 #[test]
 fn changed_secret_is_an_event() {
     let subject = Subject::Host(name("nqn.s"), name("nqn.x"));
-    let increment = Site::new().change(|map, o| Ok(change::auth::record(map, o, &subject, true))).unwrap();
+    let increment = Site::new().change(|map, o| Ok(change::auth::record(map, o, &subject, "set"))).unwrap();
     let events = lus_map::events::events([&increment]).unwrap();
     assert!(events[0].to_string().ends_with("config nqn.s: auth set nqn.s nqn.x"), "{events:?}");
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod grace;
 
+use std::hash::{Hash, Hasher};
 use std::net::{IpAddr, SocketAddr};
 
 use lusd_common::clock;
@@ -13,13 +14,21 @@ use tracing::warn;
 use crate::service::NvmeService;
 
 /// The two ends of a queue, by name and by address.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Path {
     pub(crate) host: String,
     pub(crate) host_id: [u8; 16],
     pub(crate) address: IpAddr,
     pub(crate) subsystem: String,
     pub(crate) portal: SocketAddr,
+    pub(crate) is_encrypted: bool,
+}
+
+/// The hash identifies a host's session across reconnects, also if the host changes to TLS.
+impl Hash for Path {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        (&self.host, self.host_id, self.address, &self.subsystem, self.portal).hash(state);
+    }
 }
 
 /// The reason why a queue is refused, with the remedy.
@@ -51,6 +60,12 @@ pub(crate) enum Refusal {
     RateLimited,
     #[error("{0}")]
     Authentication(String),
+    #[error("the host must use TLS: connect with --tls, or allow plain text with lus host tls rm")]
+    PlainText,
+    #[error(
+        "the TLS key belongs to another host or subsystem: insert the key with the NQNs that nvme connect uses"
+    )]
+    OtherIdentity,
     #[error("the daemon cannot serve I/O now")]
     Unavailable,
     #[error("lus_sessions_max is {0}")]
@@ -73,6 +88,8 @@ impl Refusal {
             Self::HostControllers(_) | Self::NamespaceMissing(_) => ConnectError::Busy,
             Self::NamespaceReplaced(_)
             | Self::Host
+            | Self::PlainText
+            | Self::OtherIdentity
             | Self::Portal(_)
             | Self::Address(_)
             | Self::Authentication(_) => ConnectError::Host,
@@ -107,7 +124,14 @@ impl Path {
             return Err(Refusal::Portal(self.portal));
         }
         target.check_source(&self.host, self.address)?;
+        if self.lacks_tls(target) {
+            return Err(Refusal::PlainText);
+        }
         Ok((target, subsystem))
+    }
+
+    pub(crate) fn lacks_tls(&self, target: &TargetView) -> bool {
+        !self.is_encrypted && target.tls_hosts.contains(&self.host)
     }
 
     pub(crate) fn attempt(&self) -> LoginAttempt<'_> {
@@ -130,8 +154,8 @@ impl Path {
                 service.login_failures.record_address(self.attempt(), *rule, clock::now())
             }
             // Linux deletes the path instead of trying again.
-            Refusal::Authentication(why) => {
-                service.login_failures.record_final(self.attempt(), why, clock::now())
+            Refusal::Authentication(_) | Refusal::PlainText | Refusal::OtherIdentity => {
+                service.login_failures.record_final(self.attempt(), &refusal.to_string(), clock::now())
             }
             _ => service.login_failures.record(self.attempt(), refusal.to_string(), clock::now()),
         }

@@ -11,7 +11,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use arc_swap::ArcSwapOption;
-use lus_map::{DhchapKey, DhchapKeys, Secrets, command};
+use lus_map::tls::TlsKey;
+use lus_map::{DhchapKey, DhchapKeys, HostKey, Secrets, command};
 use lusd_common::clock;
 use lusd_nvme::Status;
 use lusd_nvme::auth::{self, Failure, MESSAGE_BYTES_MAX, Nonces, Party, Step, Transaction};
@@ -35,6 +36,16 @@ impl Authenticator {
     /// Replaces the secrets for new transactions.
     pub fn set(&self, secrets: Secrets) {
         self.secrets.store(Some(Arc::new(secrets)));
+    }
+
+    /// Returns the host's TLS keys, newest first.
+    pub fn tls_keys(&self, subsystem: &str, host: &str) -> Vec<TlsKey> {
+        match (self.secrets.load().as_ref(), subsystem.parse(), host.parse()) {
+            (Some(secrets), Ok(target), Ok(initiator)) => {
+                secrets.tls_keys(&HostKey { target, initiator }).to_vec()
+            }
+            _ => Vec::new(),
+        }
     }
 
     fn keys(&self, subsystem: &str, host: &str) -> Option<DhchapKeys> {

@@ -4,6 +4,7 @@
 mod connect;
 mod end;
 mod endpoint;
+mod tls;
 
 use std::net::{IpAddr, SocketAddr};
 use std::pin::{Pin, pin};
@@ -39,6 +40,8 @@ pub(crate) struct Accepted {
     pub(crate) stream: std::net::TcpStream,
     /// The protocol state and the unanswered Connect, if the connection began on another shard.
     pub(crate) moved: Option<(Queue, Box<Connect>)>,
+    /// The TLS session of such a connection.
+    pub(crate) tls: Option<lusd_tcp::tls::Session>,
 }
 
 impl Incoming for Accepted {
@@ -48,12 +51,12 @@ impl Incoming for Accepted {
 }
 
 async fn serve(shard: Rc<Shard>, accepted: Box<Accepted>) {
-    let Accepted { service, stream, moved } = *accepted;
+    let Accepted { service, stream, moved, tls } = *accepted;
     let (Ok(peer), Ok(portal)) = (stream.peer_addr(), stream.local_addr()) else {
         return debug!("connection closed before it could be served");
     };
     let health_checks = &service.tasks.block.health_checks;
-    let stream = match Stream::from_std(stream) {
+    let mut stream = match Stream::from_std(stream) {
         Ok(stream) => stream,
         Err(error) => {
             health_checks
@@ -61,6 +64,7 @@ async fn serve(shard: Rc<Shard>, accepted: Box<Accepted>) {
             return warn!(%peer, %error, "cannot serve a connection");
         }
     };
+    stream.replace_tls(tls);
     let (address, max, now) = (peer.ip().to_canonical(), service.limits.logins, clock::now());
     let handle = service.tasks.sessions.register(Arc::default(), address);
     if service.tasks.sessions.begin_login(&handle, portal, address, max) {
@@ -122,8 +126,9 @@ struct Connection {
 
 impl Connection {
     async fn run(&mut self, connect: Option<Box<Connect>>) -> Result<std::convert::Infallible, End> {
-        if let Some(connect) = connect {
-            self.connect(connect).await?;
+        match connect {
+            Some(connect) => self.connect(connect).await?,
+            None => Box::pin(self.negotiate_tls()).await?,
         }
         let mut timer = pin!(tokio::time::sleep(TICK));
         loop {

@@ -100,7 +100,7 @@ impl Controllers {
     pub(crate) fn find(&self, path: &Path, id: u16) -> Option<Arc<Controller>> {
         let table = self.0.lock();
         let found = table.of_host(path).find(|it| it.id == id && it.path.host_id == path.host_id);
-        found.cloned()
+        found.filter(|it| it.path.is_encrypted == path.is_encrypted).cloned()
     }
 
     /// Ends a controller as [`Controller::end`] does, and prefers the host's next one.
@@ -185,7 +185,10 @@ impl Table {
 }
 
 fn describe_path(path: &Path) -> Value {
-    json!({"initiator": path.host, "target": path.subsystem, "address": path.address, "portal": path.portal})
+    json!({
+        "initiator": path.host, "target": path.subsystem, "address": path.address, "portal": path.portal,
+        "tls": path.is_encrypted,
+    })
 }
 
 fn describe(controller: &Controller) -> Value {

@@ -134,7 +134,7 @@ impl IoQueue {
     fn load_namespaces(&mut self) -> Result<(), Disconnect> {
         let (view, path) = (self.service.view(), &self.controller.path);
         let target = view.targets.get(&path.subsystem).filter(|target| target.admits(&path.host));
-        let target = target.ok_or(Disconnect::NoAccess)?;
+        let target = target.filter(|target| !path.lacks_tls(target)).ok_or(Disconnect::NoAccess)?;
         self.namespaces = target
             .unready_of(&path.host)
             .map(|lun| (lun.number().into(), Err(Status::ANA_INACCESSIBLE)))

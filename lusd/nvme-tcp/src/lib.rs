@@ -1,8 +1,8 @@
 //! The NVMe/TCP front end. Each TCP connection is one queue, and runs on one shard.
 //!
 //! ```text
-//!   ports ─► connection ─ Connect ─ authentication ─┬─ admin     answers from the view, sends events and pings
-//!                                                   └─ io_queue  drives a task set of `lusd-tasks`
+//!   ports ─► connection ─ TLS ─ Connect ─ authentication ─┬─ admin     answers from the view, sends events and pings
+//!                                                         └─ io_queue  drives a task set of `lusd-tasks`
 //! ```
 //!
 //! The queues of one association share a `controller`, and end together. Only an idle I/O queue can close alone.

@@ -95,6 +95,6 @@ impl Acceptor for NvmeService {
     }
 
     fn incoming(self: Arc<Self>, stream: TcpStream) -> Box<dyn Incoming> {
-        Box::new(Accepted { service: self, stream, moved: None })
+        Box::new(Accepted { service: self, stream, moved: None, tls: None })
     }
 }

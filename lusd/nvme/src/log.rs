@@ -148,6 +148,8 @@ pub struct DiscoveryEntry<'a> {
     pub address: SocketAddr,
     /// The port of the subsystem.
     pub port_id: u16,
+    /// Whether the host must connect with TLS.
+    pub requires_tls: bool,
 }
 
 /// Returns the discovery log.
@@ -157,6 +159,8 @@ pub fn discovery(generation: u64, entries: &[DiscoveryEntry<'_>]) -> Vec<u8> {
     const TCP: u8 = 3;
     const NVM_SUBSYSTEM: u8 = 2;
     const FLOW_CONTROL_OPTIONAL: u8 = 1 << 2;
+    const SECURE_CHANNEL_REQUIRED: u8 = 1;
+    const TLS_1_3: u8 = 2;
     let mut page = vec![0; RECORD_LEN * (1 + entries.len())];
     put_u64(&mut page, 0, generation);
     put_u64(&mut page, 8, entries.len() as u64);
@@ -164,6 +168,11 @@ pub fn discovery(generation: u64, entries: &[DiscoveryEntry<'_>]) -> Vec<u8> {
         let ip = entry.address.ip().to_canonical();
         let family = if ip.is_ipv4() { 1 } else { 2 };
         put(record, 0, [TCP, family, NVM_SUBSYSTEM, FLOW_CONTROL_OPTIONAL]);
+        // Otherwise TREQ stays "not specified": libnvme takes "not required" as a reason to try TLS.
+        if entry.requires_tls {
+            record[3] |= SECURE_CHANNEL_REQUIRED;
+            record[768] = TLS_1_3; // TSAS: SECTYPE
+        }
         put_u16(record, 4, entry.port_id);
         put_u16(record, 6, u16::MAX); // CNTLID: dynamic controllers
         put_u16(record, 8, 32); // ASQSZ

@@ -39,6 +39,8 @@ pub struct TargetView {
     pub allow: Vec<Network>,
     /// Allowed source networks by host name. They apply in addition to `allow`.
     pub host_allow: HashMap<String, Vec<Network>>,
+    /// Names of the hosts that must connect with TLS.
+    pub tls_hosts: BTreeSet<String>,
     /// QoS throttle by host name, shared by all of the host's sessions with this daemon.
     pub throttles: HashMap<String, Arc<Throttle>>,
     /// Present if the target is an NVMe subsystem.

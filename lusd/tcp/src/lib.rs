@@ -1,4 +1,4 @@
-//! The parts that the TCP front ends share: listeners, streams, and the handling of failed logins.
+//! The parts that the TCP front ends share: listeners, streams, TLS, and the handling of failed logins.
 #![forbid(unsafe_code)]
 
 pub mod failure_limiter;
@@ -8,3 +8,4 @@ pub mod round;
 pub mod send_limit;
 pub mod stream;
 pub mod tcp_info;
+pub mod tls;

@@ -98,6 +98,7 @@ fn read<E: Endpoint>(endpoint: &mut E) -> Result<bool, E::End> {
             Ok(true)
         }
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(false),
+        Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(true),
         Err(error) => Err(error.into()),
     }
 }

@@ -1,5 +1,6 @@
-//! The byte stream of a connection: a TCP socket, or an in-memory stream in the simulation.
+//! The byte stream of a connection: a TCP socket with or without TLS, or an in-memory stream in the simulation.
 
+use std::cell::RefCell;
 use std::io::{self, IoSlice};
 use std::net::{Shutdown, SocketAddr};
 #[cfg(feature = "simulation")]
@@ -9,13 +10,13 @@ use bytes::BufMut;
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
-use crate::tcp_info;
+use crate::{tcp_info, tls};
 
 /// A non-blocking byte stream. Methods behave and fail like those of [`TcpStream`] with the same name.
 #[derive(Debug)]
 pub enum Stream {
-    /// A socket. This is the only variant in the product.
-    Tcp(TcpStream),
+    /// A socket, and its TLS session if it has one. This is the only variant in the product.
+    Tcp(TcpStream, Option<Box<RefCell<tls::Session>>>),
     /// One end of a simulated connection.
     #[cfg(feature = "simulation")]
     Simulated(Box<dyn SimulatedStream>),
@@ -39,7 +40,7 @@ pub trait SimulatedStream: std::fmt::Debug {
 macro_rules! either {
     ($self:ident, $stream:pat => $tcp:expr, $simulated:expr) => {
         match $self {
-            Stream::Tcp($stream) => $tcp,
+            Stream::Tcp($stream, _) => $tcp,
             #[cfg(feature = "simulation")]
             Stream::Simulated($stream) => $simulated,
         }
@@ -50,10 +51,27 @@ impl Stream {
     /// Registers a socket with the runtime of the calling thread.
     pub fn from_std(stream: std::net::TcpStream) -> io::Result<Self> {
         stream.set_nonblocking(true)?;
-        TcpStream::from_std(stream).map(Self::Tcp)
+        TcpStream::from_std(stream).map(|socket| Self::Tcp(socket, None))
     }
 
-    /// Deregisters the socket, so that another thread can take it.
+    /// Sets the TLS session through which all further data passes, and returns the previous one.
+    pub fn replace_tls(&mut self, session: Option<tls::Session>) -> Option<tls::Session> {
+        match self {
+            Self::Tcp(_, tls) => {
+                std::mem::replace(tls, session.map(|it| Box::new(it.into()))).map(|it| it.into_inner())
+            }
+            #[cfg(feature = "simulation")]
+            Self::Simulated(_) => None,
+        }
+    }
+
+    /// Returns the identity of the key that the peer has proved, if the stream is encrypted.
+    pub fn tls_identity(&self) -> Option<String> {
+        let Self::Tcp(_, Some(tls)) = self else { return None };
+        Some(tls.borrow().identity().to_owned())
+    }
+
+    /// Deregisters the socket, so that another thread can take it. A TLS session must be moved separately.
     pub fn into_std(self) -> io::Result<std::net::TcpStream> {
         either!(self, _stream => _stream.into_std(), Err(io::ErrorKind::Unsupported.into()))
     }
@@ -76,6 +94,9 @@ impl Stream {
     /// Waits until a read may succeed.
     #[inline]
     pub async fn readable(&self) -> io::Result<()> {
+        if matches!(self, Self::Tcp(_, Some(tls)) if tls.borrow().has_input()) {
+            return Ok(());
+        }
         either!(self, stream => stream.readable().await, std::future::poll_fn(|cx| stream.poll_readable(cx).map(Ok)).await)
     }
 
@@ -85,20 +106,29 @@ impl Stream {
         either!(self, _stream => _stream.writable().await, Ok(()))
     }
 
-    /// Appends available input to `buf`.
+    /// Appends available input to `buf`. Fails with `Interrupted` if TLS has consumed input that yields no data yet.
     #[inline]
     pub fn try_read_buf(&self, buf: &mut impl BufMut) -> io::Result<usize> {
+        if let Self::Tcp(socket, Some(tls)) = self {
+            return tls.borrow_mut().read(socket, buf);
+        }
         either!(self, stream => stream.try_read_buf(buf), stream.try_read_buf(buf))
     }
 
-    /// Writes as much as the send buffer takes.
+    /// Writes as much as the send buffer takes. With TLS, the call after `WouldBlock` must begin with the same data.
     #[inline]
     pub fn try_write_vectored(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        if let Self::Tcp(socket, Some(tls)) = self {
+            return tls.borrow_mut().write(socket, slices);
+        }
         either!(self, stream => stream.try_write_vectored(slices), stream.try_write_vectored(slices))
     }
 
     /// Sends a FIN after the data that was written.
     pub fn shutdown_write(&self) -> io::Result<()> {
+        if let Self::Tcp(socket, Some(tls)) = self {
+            tls.borrow_mut().close(socket);
+        }
         either!(self, stream => SockRef::from(stream).shutdown(Shutdown::Write), {
             stream.shutdown_write();
             Ok(())

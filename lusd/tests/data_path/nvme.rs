@@ -12,6 +12,8 @@ mod malformed;
 mod other_hosts;
 mod reservations;
 mod stale;
+mod tls;
+mod tunnel;
 mod waiting;
 
 use std::net::{SocketAddr, TcpStream};
@@ -20,6 +22,7 @@ use std::time::Duration;
 
 use lus_load::nvme::connection::{ADMIN_DEPTH, Connection, Parameters};
 use lus_load::wire::Digests;
+use lus_map::tls::Psk;
 use lusd::data_path::Limits;
 use lusd_block::lu::Unit;
 use lusd_block::stale::limits::STALL_BOUND;
@@ -52,6 +55,8 @@ struct Fabric {
     portals: Vec<SocketAddr>,
     /// For each namespace from id 1, its owner and its LU at each daemon.
     namespaces: Vec<(usize, Vec<Arc<Unit>>)>,
+    /// If set, new connections use TLS with this key.
+    psk: Option<Psk>,
 }
 
 impl Fabric {
@@ -64,7 +69,7 @@ impl Fabric {
         let mut cluster = Cluster::start(&Limits { stall_bound: STALL_BOUND, ..limits() }.with(change));
         let portals = cluster.gateways.iter_mut().map(|gateway| gateway.listen_for_nvme()).collect();
         let namespaces = vec![(OWNER, cluster.units.clone()), (OWNER, cluster.add_disk(OWNER))];
-        let fabric = Self { cluster, portals, namespaces };
+        let fabric = Self { cluster, portals, namespaces, psk: None };
         fabric.publish(|_| {});
         fabric
     }
@@ -104,6 +109,14 @@ impl Fabric {
     }
 
     fn socket(&self, daemon: usize) -> TcpStream {
+        let stream = self.plain_socket(daemon);
+        match &self.psk {
+            Some(psk) => tunnel::open(tunnel::handshake(stream, psk).unwrap()),
+            None => stream,
+        }
+    }
+
+    fn plain_socket(&self, daemon: usize) -> TcpStream {
         let stream = TcpStream::connect(self.portals[daemon]).unwrap();
         stream.set_nodelay(true).unwrap();
         stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();

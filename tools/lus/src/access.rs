@@ -6,3 +6,4 @@ pub(crate) mod cut_off;
 pub(crate) mod host;
 pub(crate) mod lun;
 pub(crate) mod target;
+pub(crate) mod tls;

@@ -93,7 +93,8 @@ mod tests {
         let tasks = TaskService::new(block.clone(), Arc::default(), Default::default(), open_peer_session);
         let service = IscsiService::new(tasks.clone(), Default::default());
         let shard = Shard::new(0, block, CompletionQueue::new().unwrap());
-        let mut connection = Connection::new(shard, service, Stream::Tcp(stream), peer.ip(), None, None);
+        let mut connection =
+            Connection::new(shard, service, Stream::Tcp(stream, None), peer.ip(), None, None);
         let now = Instant::now();
         let sleeps = |connection: &Connection| connection.next_timer_poll(now) > now + TICK;
         assert!(!sleeps(&connection), "a login is in progress");

@@ -64,7 +64,11 @@ impl GracePeriods {
     /// Returns the answer to a refused Connect.
     pub(crate) fn error(&self, path: &Path, refusal: &Refusal, now: Instant) -> ConnectError {
         match refusal {
-            Refusal::NoSubsystem | Refusal::Host | Refusal::Portal(_) | Refusal::Address(_)
+            Refusal::NoSubsystem
+            | Refusal::Host
+            | Refusal::Portal(_)
+            | Refusal::Address(_)
+            | Refusal::PlainText
                 if self.0.lock().get(path).is_some_and(|period| now < period.until) =>
             {
                 ConnectError::Busy

@@ -17,8 +17,8 @@ const PORT_IDS_PER_DAEMON: u16 = 100;
 /// The discovery log of one controller.
 #[derive(Default)]
 pub(super) struct DiscoveryLog {
-    /// The subsystem, address and port ID of each entry.
-    entries: Vec<(Rc<str>, SocketAddr, u16)>,
+    /// The subsystem, address and port ID of each entry, and whether it requires TLS.
+    entries: Vec<(Rc<str>, SocketAddr, u16, bool)>,
     generation: u64,
     /// True if the log has changed since the host was last told.
     pub(super) needs_notice: bool,
@@ -46,7 +46,9 @@ impl DiscoveryLog {
             }
             let (name, room) = (Rc::<str>::from(name.as_str()), ENTRIES_MAX - entries.len());
             let allowed = portals.iter().filter(|(address, _)| target.admits_at(&path.host, address.ip()));
-            entries.extend(allowed.take(room).map(|(address, port_id)| (name.clone(), *address, *port_id)));
+            let tls = target.tls_hosts.contains(&path.host);
+            entries
+                .extend(allowed.take(room).map(|(address, port_id)| (name.clone(), *address, *port_id, tls)));
         }
         // A host that discovers nothing never connects, so its discovery is the only sign of a wrong rule.
         if let Some((name, rule)) = hidden.filter(|_| entries.is_empty()) {
@@ -58,10 +60,11 @@ impl DiscoveryLog {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        let entries = self.entries.iter().map(|(subsystem, address, port_id)| DiscoveryEntry {
+        let entries = self.entries.iter().map(|(subsystem, address, port_id, tls)| DiscoveryEntry {
             subsystem,
             address: *address,
             port_id: *port_id,
+            requires_tls: *tls,
         });
         log::discovery(self.generation, &entries.collect::<Vec<_>>())
     }

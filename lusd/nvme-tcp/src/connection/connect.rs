@@ -49,6 +49,7 @@ impl Connection {
             address: self.address,
             subsystem: connect.subsystem.clone(),
             portal: self.portal,
+            is_encrypted: self.stream.tls_identity().is_some(),
         };
         if let Err(refusal) = self.admit(&path, &connect).await {
             path.report(&refusal, &self.service);
@@ -64,6 +65,7 @@ impl Connection {
         if service.tasks.block.is_isolated() {
             return Err(Refusal::Unavailable);
         }
+        self.check_tls_identity(path)?;
         if !path.is_discovery() {
             let (target, _) = path.authorize(&view)?;
             service.grace_periods.try_end(path, target, clock::now())?;

@@ -93,12 +93,13 @@ impl Connection {
         } else if !end.is_by_host() && !matches!(end, End::MoveToShard(..)) {
             let _ = timeout(CLOSE_TIMEOUT, self.close_gracefully()).await;
         }
-        let Self { service, stream, mut proto, handle, role, .. } = self;
+        let Self { service, mut stream, mut proto, handle, role, .. } = self;
+        let tls = stream.replace_tls(None);
         match (end, stream.into_std()) {
             (End::MoveToShard(shard, connect), Ok(stream)) => {
                 // The other shard counts the pending login again.
                 service.tasks.sessions.end_login(&handle);
-                let moved = Accepted { service: service.clone(), stream, moved: Some((proto, connect)) };
+                let moved = Accepted { service: service.clone(), stream, moved: Some((proto, connect)), tls };
                 service.tasks.block.send_to_shard(shard, Box::new(moved));
             }
             _ => proto.close(),

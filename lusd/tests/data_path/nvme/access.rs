@@ -10,7 +10,7 @@ use super::{Fabric, HOST, OTHER_HOST, OWNER, parameters};
 use crate::clock;
 use crate::gateway::lun;
 
-fn connect_status(fabric: &Fabric, host: &str) -> u16 {
+pub(super) fn connect_status(fabric: &Fabric, host: &str) -> u16 {
     fabric.open(OWNER).execute(parameters(host).connect(ANY_CONTROLLER, 0, ADMIN_DEPTH)).unwrap().status
 }
 

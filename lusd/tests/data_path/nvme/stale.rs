@@ -16,11 +16,16 @@ use crate::clock;
 const OLD: [u8; 512] = [1; 512];
 const NEW: [u8; 512] = [2; 512];
 
-/// Runs `test` with an old and a new path of one host, for each combination of owner and forwarders.
+/// Runs `test` with an old and a new path of one host, for each combination of owner and forwarders, and with TLS.
 fn with_two_paths(test: impl Fn(&mut Fabric, Host, Host)) {
-    for (old, new) in [(OWNER, OWNER), (OWNER, FORWARDER), (FORWARDER, OWNER), (FORWARDER, 2)] {
-        eprintln!("old path at daemon {old}, new path at daemon {new}");
+    let plain =
+        [(OWNER, OWNER), (OWNER, FORWARDER), (FORWARDER, OWNER), (FORWARDER, 2)].map(|paths| (paths, false));
+    for ((old, new), tls) in plain.into_iter().chain([((OWNER, FORWARDER), true)]) {
+        eprintln!("old path at daemon {old}, new path at daemon {new}, TLS {tls}");
         let mut fabric = Fabric::start();
+        if tls {
+            fabric.require_tls();
+        }
         let (old, new) = (fabric.host(old), fabric.host(new));
         test(&mut fabric, old, new);
     }

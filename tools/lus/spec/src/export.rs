@@ -169,6 +169,7 @@ fn target(map: &LusMap, target: &Target, secrets: Option<&Secrets>, with_secret:
         json!({
             "name": host.initiator,
             "allow": host.allow,
+            "tls": host.tls.then_some(true),
             "portals": host.portals,
             "limits": limits(host.limits),
             "chap": chap_of(&host.initiator),

@@ -30,7 +30,7 @@ pub(crate) struct Fields {
 }
 
 /// The keys that restrict access, and so must have a value if they are present.
-const PROTECTIONS: [&str; 4] = ["chap", "allow", "portals", "read_only"];
+const PROTECTIONS: [&str; 6] = ["chap", "tls", "tls_key_file", "allow", "portals", "read_only"];
 
 impl Fields {
     /// Checks the keys of `node`, which describes `what`. Keys that start with `x-` are ignored, so that they can hold

@@ -133,6 +133,8 @@ pub struct Host {
     pub name: Iqn,
     pub allow: Option<Vec<Network>>,
     pub portals: Option<Vec<Network>>,
+    pub tls: Option<bool>,
+    pub tls_key_file: Option<String>,
     pub limits: Option<Limits>,
     pub luns: Vec<Mapping>,
 }

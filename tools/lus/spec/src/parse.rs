@@ -307,14 +307,25 @@ fn target(node: &Node, auth: &RefCell<Vec<Auth>>) -> Result<Target> {
 
 /// Returns `None` for an entry with `listed: false`.
 fn host(node: &Node, target: &Iqn, auth: &RefCell<Vec<Auth>>) -> Result<Option<Host>> {
-    let keys = ["name", "allow", "portals", "limits", "chap", "luns", "listed"];
+    let keys = ["name", "allow", "portals", "limits", "chap", "luns", "listed", "tls", "tls_key_file"];
     let fields = Fields::or_scalar(node, "a host", &keys)?;
     let iqn: Iqn = fields.required("name", name)?;
     auth.borrow_mut().extend(chap(&fields, Subject::Host(target.clone(), iqn.clone()))?);
     if fields.optional("listed", boolean)? == Some(false) {
         return Fields::new(node, "a host with 'listed: false'", &["name", "chap", "listed"]).map(|_| None);
     }
+    // These errors do not quote the value, which may be a key.
+    let hint = "a spec holds no keys, so name a file with 'tls_key_file'";
+    let tls = fields
+        .optional("tls", |text| boolean(text).map_err(|_| format!("expected true or false; {hint}")))?;
+    let tls_key_file = fields.optional("tls_key_file", |text| match tls {
+        _ if text.contains("NVMeTLSkey-1:") => Err(hint.to_owned()),
+        Some(false) => Err("a host with 'tls: false' has no key".to_owned()),
+        _ => Ok(text.to_owned()),
+    })?;
     Ok(Some(Host {
+        tls: tls.or(tls_key_file.is_some().then_some(true)),
+        tls_key_file,
         line: node.line,
         name: iqn,
         allow: networks(&fields, "allow")?,

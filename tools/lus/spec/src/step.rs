@@ -121,6 +121,7 @@ pub enum Op {
     RemoveTarget(Iqn),
     AddHost(Iqn, Iqn),
     AllowHost(Iqn, Iqn, Vec<Network>),
+    HostTls(Iqn, Iqn, bool),
     HostLimits(Iqn, Iqn, Limits),
     RemoveHost(Iqn, Iqn),
     Bind(Iqn, RestrictionScope, Vec<Network>),
@@ -155,7 +156,9 @@ impl Op {
             Self::Join(target, group, host) | Self::Leave(target, group, host) => {
                 Scope::Member(target, group, host)
             }
-            Self::AllowHost(target, host, _) | Self::RemoveHost(target, host) => Scope::Host(target, host),
+            Self::AllowHost(target, host, _)
+            | Self::HostTls(target, host, _)
+            | Self::RemoveHost(target, host) => Scope::Host(target, host),
             Self::Map { target, to, lu, lun, .. } | Self::Unmap { target, to, lu, lun } => match to {
                 Audience::Group(group) => Scope::GroupLun(target, group, lu, *lun),
                 to => Scope::Lun(target, to.host(), lu, *lun),
@@ -200,6 +203,7 @@ impl Op {
             Self::RemoveTarget(iqn) => target::remove(map, origin, iqn, false),
             Self::AddHost(target, name) => host::add(map, origin, target, name),
             Self::AllowHost(target, name, networks) => allow::host(map, origin, target, name, networks),
+            Self::HostTls(target, name, tls) => host::require_tls(map, origin, target, name, *tls),
             Self::HostLimits(target, name, limits) => {
                 host::limit(map, origin, target, name, &replace(limits))
             }

@@ -5,9 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use lus_map::{
-    Chap, Credentials, DhchapKey, Iqn, LusMap, Secret, Secrets, SecretsChangeError, Subject, change,
-};
+use lus_map::{Chap, Credentials, DhchapKey, Iqn, LusMap, Secret, Secrets, Subject, change};
 use serde_json::{Value, json};
 
 use crate::access::target::no_such_target;
@@ -299,7 +297,7 @@ pub(crate) async fn change_credentials(
     };
     let unacked = session.change_secrets(step).await?;
     let reply = notes.into_iter().fold(Reply::done(format!("authentication of {subject} set")), Reply::note);
-    Ok(record_event(session, subject, true, warn_unacked(reply, unacked)).await)
+    Ok(record_event(session, subject, "set", warn_unacked(reply, unacked)).await)
 }
 
 /// The credentials that apply to `subject`. Those of a host may be its target's.
@@ -345,13 +343,13 @@ pub(crate) async fn await_map_on_daemons(session: &Session) -> Result<()> {
 pub(crate) async fn remove(session: &Session, subject: Subject) -> Result<Reply> {
     let unacked = session.change_secrets(|secrets| secrets.remove(&subject).map(Some)).await?;
     let reply = warn_unacked(Reply::done(format!("authentication of {subject} removed")), unacked);
-    Ok(record_event(session, &subject, false, reply).await)
+    Ok(record_event(session, &subject, "rm", reply).await)
 }
 
 /// Records a changed secret for `lus events`. A failure only adds a note, because the secret is in effect, and a
 /// generated one must still be printed.
-async fn record_event(session: &Session, subject: &Subject, is_set: bool, reply: Reply) -> Reply {
-    match session.change(|map, origin| Ok(change::auth::record(map, origin, subject, is_set))).await {
+pub(super) async fn record_event(session: &Session, subject: &Subject, verb: &str, reply: Reply) -> Reply {
+    match session.change(|map, origin| Ok(change::auth::record(map, origin, subject, verb))).await {
         Ok(_) => reply,
         Err(failure) => reply.note(format!("lus events will not list this change: {}", failure.message)),
     }
@@ -362,10 +360,8 @@ async fn record_event(session: &Session, subject: &Subject, is_set: bool, reply:
 pub(crate) async fn purge_credentials(session: &Session, gone: &Subject, reply: Reply) -> Reply {
     let step = |secrets: &Secrets| match gone {
         Subject::Target(target) => secrets.remove_target(target),
-        gone => match secrets.remove(gone) {
-            Err(SecretsChangeError::NotSet(_)) => Ok(None),
-            step => step.map(Some),
-        },
+        Subject::Host(target, host) => secrets.remove_host(target, host),
+        Subject::Discovery => Ok(None),
     };
     let purge = async {
         if session.secrets().await?.as_ref().map(step).transpose()?.flatten().is_none() {
@@ -394,7 +390,7 @@ pub(crate) async fn purge_credentials(session: &Session, gone: &Subject, reply: 
 
 /// Adds a warning to `reply` if some daemons have not acknowledged a change of the CHAP secrets. Those daemons may
 /// accept the old secret for a few more seconds.
-fn warn_unacked(reply: Reply, unacked: usize) -> Reply {
+pub(super) fn warn_unacked(reply: Reply, unacked: usize) -> Reply {
     match unacked {
         0 => reply,
         unacked => reply.note(format!("{} did not acknowledge it yet", count(unacked, "daemon"))),
@@ -438,7 +434,7 @@ pub(crate) fn generate_for(subject: &Subject) -> Result<Secret> {
     if subject.is_nvme() { generate_dhchap_key() } else { generate_secret() }
 }
 
-fn random_bytes<const N: usize>() -> Result<[u8; N]> {
+pub(super) fn random_bytes<const N: usize>() -> Result<[u8; N]> {
     let mut random = [0; N];
     getrandom::fill(&mut random).map_err(|error| {
         Failure::new(lusd_ceph::Errno::EIO, format!("cannot generate random numbers: {error}"))

@@ -15,6 +15,7 @@ use crate::access::host::HostCommand;
 use crate::access::host::group::GroupCommand;
 use crate::access::lun::LunCommand;
 use crate::access::target::TargetCommand;
+use crate::access::tls::HostTls;
 use crate::args::Command;
 use crate::cli::error::Result;
 use crate::cli::output::{Reply, first_few, print_stderr};
@@ -31,6 +32,8 @@ enum Scope<'a> {
     Access(&'a Iqn, Option<&'a Iqn>),
     /// The key of a subsystem, or of one of its hosts.
     Key(&'a Iqn, Option<&'a Iqn>),
+    /// The old TLS keys of a host.
+    OldTlsKeys(&'a Iqn, Option<&'a Iqn>),
 }
 
 impl<'a> Scope<'a> {
@@ -60,6 +63,12 @@ impl<'a> Scope<'a> {
             Command::Host(HostCommand::Auth(HostAuth::Set { target, initiator, .. })) if target.is_nqn() => {
                 Self::Key(target, Some(initiator))
             }
+            Command::Host(HostCommand::Tls(HostTls::Set { host, .. } | HostTls::Rm(host))) => {
+                Self::Access(&host.target, Some(&host.initiator))
+            }
+            Command::Host(HostCommand::Tls(HostTls::DropOld(host))) => {
+                Self::OldTlsKeys(&host.target, Some(&host.initiator))
+            }
             _ => return None,
         })
     }
@@ -67,7 +76,7 @@ impl<'a> Scope<'a> {
     fn includes(self, live: &LiveHost) -> bool {
         match self {
             Self::All | Self::Disk(_) => true,
-            Self::Access(target, host) | Self::Key(target, host) => {
+            Self::Access(target, host) | Self::Key(target, host) | Self::OldTlsKeys(target, host) => {
                 live.target == *target && host.is_none_or(|host| host.as_str() == live.initiator)
             }
         }
@@ -94,6 +103,12 @@ impl<'a> ConnectedHosts<'a> {
     pub(crate) async fn report(self, session: &Session, reply: Result<Reply>) -> Result<Reply> {
         let only = match self.scope {
             Scope::Key(..) => return Ok(reply?.note(self.key_note())),
+            Scope::OldTlsKeys(..) => {
+                let host = &self.hosts[0].initiator;
+                return Ok(reply?.note(format!(
+                    "connected host {host} keeps its connections, but needs the newest key to reconnect"
+                )));
+            }
             Scope::Disk(name) => self.map.lu_named(name).map(|lu| lu.id),
             Scope::All | Scope::Access(..) => None,
         };

@@ -18,6 +18,7 @@ use crate::access::host::group::GroupCommand;
 use crate::access::host::portals::PortalArgs;
 pub(crate) use crate::access::host::portals::format_networks;
 use crate::access::target::no_such_target;
+use crate::access::tls::HostTls;
 use crate::cli::error::{Failure, Result};
 use crate::cli::limits::{self, LimitArgs};
 use crate::cli::options::Really;
@@ -153,6 +154,9 @@ pub(crate) enum HostCommand {
     /// Manage per-host authentication: CHAP, or DH-HMAC-CHAP for NVMe
     #[command(subcommand)]
     Auth(HostAuth),
+    /// Encrypt the connections of an NVMe host with TLS
+    #[command(subcommand)]
+    Tls(HostTls),
 }
 
 impl HostCommand {
@@ -196,6 +200,7 @@ impl HostCommand {
             }
             Self::Allow { target, initiator, rule } => rule.set(session, target, Some(initiator)).await,
             Self::Group(command) => command.run(session).await,
+            Self::Tls(command) => command.run(session).await,
             Self::Auth(command) => command.run(session).await,
         }
     }
@@ -251,6 +256,7 @@ fn list(map: Option<&LusMap>, target: &Iqn) -> Result<Reply> {
     let grouped = hosts().any(|(host, _)| host.group.is_some());
     let bound = hosts().any(|(host, _)| !map.portals_of(host).is_empty());
     let restricted = hosts().any(|(host, _)| !host.allow.is_empty());
+    let has_tls = hosts().any(|(host, _)| host.tls);
     let rows = hosts().map(|(host, luns)| {
         let row = [host.initiator.to_string(), luns.to_string(), host.created.to_string()];
         let group = host.group.as_ref().map_or("-", |group| group.as_str());
@@ -261,6 +267,7 @@ fn list(map: Option<&LusMap>, target: &Iqn) -> Result<Reply> {
             .chain(group)
             .chain(portals)
             .chain(allow)
+            .chain(has_tls.then(|| if host.tls { "required" } else { "-" }.to_owned()))
             .chain(limits::cell(host.limits, any))
             .collect()
     });
@@ -281,6 +288,9 @@ fn list(map: Option<&LusMap>, target: &Iqn) -> Result<Reply> {
         if !host.allow.is_empty() {
             json["allow"] = json!(host.allow);
         }
+        if host.tls {
+            json["tls"] = json!(true);
+        }
         json
     };
     let json: Vec<Value> = hosts().map(json).collect();
@@ -288,6 +298,7 @@ fn list(map: Option<&LusMap>, target: &Iqn) -> Result<Reply> {
         (grouped, ("GROUP", Align::Left)),
         (bound, ("PORTALS", Align::Left)),
         (restricted, ("ALLOW", Align::Left)),
+        (has_tls, ("TLS", Align::Left)),
     ];
     let more = more.into_iter().filter(|(is_there, _)| *is_there).map(|(_, column)| column);
     let columns: Vec<Column> = COLUMNS.into_iter().chain(more).collect();

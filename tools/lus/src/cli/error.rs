@@ -108,6 +108,8 @@ impl From<SecretsChangeError> for Failure {
             | SecretsChangeError::Control
             | SecretsChangeError::Name
             | SecretsChangeError::Dhchap(_)
+            | SecretsChangeError::TlsNames(_)
+            | SecretsChangeError::TlsKeys(_)
             | SecretsChangeError::BothDirections(_) => Errno::EINVAL,
         };
         let kind = if matches!(refusal, SecretsChangeError::NotSet(_)) { Kind::Absent } else { Kind::Other };

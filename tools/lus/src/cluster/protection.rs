@@ -12,7 +12,7 @@ use crate::cli::output::first_few;
 /// Describes the protections that `before` has and `after` lacks. Long lists are cut for each kind separately.
 pub(crate) fn warning(before: &LusMap, after: &LusMap) -> Option<String> {
     let kinds =
-        [host_lists, address_rules, portal_rules, read_only, schedules].map(|find| find(before, after));
+        [host_lists, address_rules, portal_rules, tls, read_only, schedules].map(|find| find(before, after));
     let lost: Vec<String> =
         kinds.into_iter().filter(|it| !it.is_empty()).map(|it| first_few(it.into_iter())).collect();
     (!lost.is_empty()).then(|| format!("this ends {}", lost.join(", ")))
@@ -55,6 +55,13 @@ fn portal_rules(before: &LusMap, after: &LusMap) -> BTreeSet<String> {
         Some(format!("the portal restriction {rule} of host '{}' of target '{}'", old.initiator, old.target))
     });
     lost.collect()
+}
+
+fn tls(before: &LusMap, after: &LusMap) -> BTreeSet<String> {
+    let hosts = before.all_hosts().filter(|old| old.tls && after.admits(&old.target, &old.initiator));
+    let lost = hosts.filter(|old| after.host(&old.target, &old.initiator).is_none_or(|new| !new.tls));
+    lost.map(|old| format!("the TLS requirement of host '{}' of target '{}'", old.initiator, old.target))
+        .collect()
 }
 
 fn read_only(before: &LusMap, after: &LusMap) -> BTreeSet<String> {

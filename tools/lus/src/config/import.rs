@@ -138,12 +138,17 @@ impl ImportArgs {
         }
         let secrets = match session.secrets().await {
             // A user who may not read secrets can still import a file that has none.
-            Err(failure) if plan.chap.is_empty() && matches!(failure.errno, Errno::EPERM | Errno::EACCES) => {
+            Err(failure)
+                if plan.chap.is_empty()
+                    && plan.tls.is_empty()
+                    && matches!(failure.errno, Errno::EPERM | Errno::EACCES) =>
+            {
                 None
             }
             secrets => secrets?,
         };
         existing::merge(&mut plan, &map)?;
+        let tls_keys = existing::missing_tls_keys(&mut plan, &map, secrets.as_ref());
         existing::report_secrets(&mut plan, &map, secrets.as_ref());
         plan.check_limits().map_err(Failure::invalid)?;
         let targets: Vec<Iqn> = plan.targets.keys().cloned().collect();
@@ -184,6 +189,10 @@ impl ImportArgs {
         let mut made = !chaps.is_empty();
         if made {
             session.change_secrets(|secrets| with_credentials(secrets, &chaps)).await?;
+        }
+        if !tls_keys.is_empty() {
+            session.change_secrets(|secrets| secrets.with_tls(&tls_keys, session.now())).await?;
+            made = true;
         }
         for step in batches(&intents) {
             made |=
@@ -263,6 +272,10 @@ impl ImportArgs {
                 group.luns.iter().map(|(lun, image)| json!({"lun": lun, "lu": image})).collect();
             json!({"target": target, "group": name, "hosts": group.hosts, "luns": luns})
         });
+        let tls = plan
+            .tls
+            .iter()
+            .map(|((target, host), key)| json!({"target": target, "host": host, "has_key": key.is_some()}));
         json!({
             "dry_run": self.dry_run,
             "targets": targets,
@@ -270,6 +283,7 @@ impl ImportArgs {
             "lus": lus.collect::<Vec<_>>(),
             "luns": luns.collect::<Vec<_>>(),
             "host_groups": groups.collect::<Vec<_>>(),
+            "tls": tls.collect::<Vec<_>>(),
             "auth": auth.collect::<Vec<_>>(),
             "left": plan.skipped,
             "changes": plan.changes,
@@ -509,7 +523,8 @@ fn rows(plan: &Plan) -> Vec<Vec<String>> {
     }
     for (target, host) in &plan.hosts {
         let chap = chap(&Subject::Host(target.clone(), host.clone()));
-        rows.push(row("host", host, format!("of {target}{chap}")));
+        let tls = if plan.tls.contains_key(&(target.clone(), host.clone())) { ", TLS" } else { "" };
+        rows.push(row("host", host, format!("of {target}{chap}{tls}")));
     }
     for (image, disk) in &plan.disks {
         let access = if disk.read_only { ", read-only" } else { "" };

@@ -248,6 +248,7 @@ impl RestoreArgs {
             format!("the backup's schedules will *PERMANENTLY DELETE* {}", count(deleted, "snapshot"));
         let mut notes = Vec::from_iter((deleted > 0).then_some(warning));
         notes.extend(secrets.warning());
+        notes.extend(secrets.tls_warning(session, backup).await?);
         let Some(current) = current else {
             if notes.is_empty() || self.really.yes {
                 return Ok(notes);

@@ -14,6 +14,7 @@ mod apply;
 mod confirm;
 mod progress;
 mod secrets;
+mod tls_keys;
 
 use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
@@ -47,7 +48,7 @@ Examples:
 
 `lus export` prints a file to start from, and doc/spec.md lists the keys. The whole file is checked before the first \
 change, and an interrupted apply can be repeated. Missing images are created and smaller ones grow. No image is deleted \
-or shrunk, and CHAP is removed only by `chap: none`.";
+or shrunk, CHAP is removed only by `chap: none`, and TLS only by `tls: false`.";
 
 /// Arguments of `lus apply`.
 #[derive(Debug, Args)]

@@ -19,7 +19,7 @@ use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, timeout_at};
 
 use self::archive::Archive;
-use crate::access::auth;
+use crate::access::{auth, tls};
 use crate::cli::container;
 use crate::cli::error::{Failure, Result};
 use crate::cli::options::{Global, reject_dash};
@@ -132,6 +132,10 @@ async fn collect(session: Session, execute: Execute, deadline: Instant, archive:
     parts.spawn_local({
         let session = session.clone();
         async move { ("chap", within(deadline, auth::list(&session, |_| true)).await.map(Reply::into_json)) }
+    });
+    parts.spawn_local({
+        let session = session.clone();
+        async move { ("tls", within(deadline, tls::list(&session, None)).await.map(Reply::into_json)) }
     });
     for (name, prefix, select) in ceph::COMMANDS {
         let session = session.clone();

@@ -12,4 +12,5 @@ mod protections;
 mod spec;
 mod support;
 mod takeover;
+mod tls;
 mod trash;

@@ -16,7 +16,7 @@ const PLAIN: &str = "iqn.2026-11.io.lus:plain";
 const SUBSYSTEM: &str = "nqn.2026-11.io.lus:store";
 
 /// Runs the commands, which are separated by semicolons. Returns the messages of the last one.
-fn run(f: &Fixture, commands: &str) -> String {
+pub(crate) fn run(f: &Fixture, commands: &str) -> String {
     commands.split(';').fold(String::new(), |_, command| {
         let output = f.lus(command);
         output.data();

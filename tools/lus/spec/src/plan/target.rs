@@ -266,6 +266,10 @@ impl Planner<'_> {
             let details = changed("allow", networks(&old_allow), networks(&allow));
             unit.push(Op::AllowHost(iqn.clone(), name(), allow).at(host.line, change(details)));
         }
+        // Like `chap`, an omitted `tls` keeps its value even with `--prune`.
+        if let Some(tls) = host.tls.filter(|tls| *tls != current.is_some_and(|it| it.tls)) {
+            unit.push(Op::HostTls(iqn.clone(), name(), tls).at(host.line, change(changed("tls", !tls, tls))));
+        }
         // A host that leaves a group inherits the group's portals, and loses those when it joins another.
         let portals = self.wanted(&host.portals, &old_portals);
         let inherited =

@@ -49,3 +49,18 @@ fn only_prune_moves_a_disk_to_the_other_protocol() {
     let map = apply(&map, &spec("nqn.s"), true).unwrap();
     assert!(map.has_subsystems() && !apply(&map, &spec("iqn.t"), true).unwrap().has_subsystems());
 }
+
+#[test]
+fn tls_survives_an_export_and_ends_only_on_request() {
+    let spec = |keys: &str| {
+        format!("targets: [{{name: nqn.s, hosts: [{{name: nqn.x, {keys}}}, {{name: nqn.y, tls: true}}]}}]")
+    };
+    let map = apply(&empty(), &spec("tls_key_file: x.key"), false).unwrap();
+    assert!(apply(&empty(), &exported(&map), false).unwrap().all_hosts().all(|host| host.tls));
+    assert_eq!(differences(&map, &spec("luns: []"), true), [""; 0]);
+    let map = apply(&map, &spec("tls: false"), false).unwrap();
+    assert_eq!(Vec::from_iter(map.all_hosts().map(|host| host.tls)), [false, true]);
+    assert!(map.meta().required_features.contains("nvme-tls"));
+    assert_error(&spec("tls: null"), "line 1: 'tls' has no value");
+    assert_error(&spec("tls_key_file: 'NVMeTLSkey-1:01:x:'"), "line 1: tls_key_file: a spec holds no keys");
+}

@@ -15,6 +15,7 @@ const NVME_ACCESS_ADVICE: &str =
     "an NVMe host keeps its paths and mounts if its access is restored within a minute";
 const NVME_REMOVAL_ADVICE: &str = "an NVMe host that is added again within a minute, with its disks, resumes its \
     queued writes; keys and address rules do not return with it, and a rejected key breaks its mounts";
+const TLS_ADVICE: &str = "such a host keeps its mounts if it connects with TLS within a minute";
 const NVME_DISK_ADVICE: &str = "an NVMe host deletes the device of a lost disk at once; if the disk is still mounted, \
     the host must unmount it, even if you map it again";
 
@@ -41,6 +42,15 @@ pub(super) fn describe(
             };
             let new = Rules::of(after, target, host);
             if only.is_none() {
+                match new.as_ref().map(|new| (old.tls, new.tls)) {
+                    Some((false, true)) => {
+                        note(Some("loses any path without TLS".to_owned()), Some(TLS_ADVICE))
+                    }
+                    Some((true, false)) => {
+                        note(Some("must reconnect without --tls once its keys are removed".to_owned()), None)
+                    }
+                    _ => {}
+                }
                 match &new {
                     Some(new) => note(old.lost_paths(new, before, &sessions), Some(NVME_ACCESS_ADVICE)),
                     None => note(Some("loses its access".to_owned()), Some(NVME_REMOVAL_ADVICE)),
@@ -69,6 +79,7 @@ struct Rules<'a> {
     /// The address rules of the target and of the host.
     sources: [&'a [Network]; 2],
     portals: &'a [Network],
+    tls: bool,
 }
 
 fn permits(rule: &[Network], address: IpAddr) -> bool {
@@ -80,8 +91,12 @@ impl<'a> Rules<'a> {
     fn of(map: &'a LusMap, target: &Iqn, host: &str) -> Option<Self> {
         let found = map.target(target)?;
         match host.parse().ok().and_then(|name| map.host(target, &name)) {
-            Some(host) => Some(Self { sources: [&found.allow, &host.allow], portals: map.portals_of(host) }),
-            None => found.open.then_some(Self { sources: [&found.allow, &[]], portals: &[] }),
+            Some(host) => Some(Self {
+                sources: [&found.allow, &host.allow],
+                portals: map.portals_of(host),
+                tls: host.tls,
+            }),
+            None => found.open.then_some(Self { sources: [&found.allow, &[]], portals: &[], tls: false }),
         }
     }
 

@@ -11,9 +11,10 @@ use std::path::Path;
 
 use lus_map::limits::{BANDWIDTH_MIN, IOPS_MIN};
 use lus_map::nvme::{NAMESPACES_MAX, NSID_MAX, is_nqn};
+use lus_map::tls::{NAMES_BYTES_MAX, TlsKey};
 use lus_map::{
-    BlockSize, Credentials, DhchapKey, ImageSpec, Iqn, Limits, PRODUCT_DEFAULT, Secret, Subject,
-    SubsystemIdentity, VENDOR_DEFAULT, command,
+    BlockSize, Credentials, DhchapKey, ImageSpec, Iqn, Limits, PRODUCT_DEFAULT, Secret, SecretsChangeError,
+    Subject, SubsystemIdentity, VENDOR_DEFAULT, command,
 };
 use lusd_ceph::{Errno, Pool};
 use ring::digest;
@@ -203,15 +204,48 @@ impl Import<'_> {
             Subject::Host(self.target.clone(), name)
         };
         let used_tls = !host.psk.is_empty() || self.requires_tls();
-        if used_tls {
-            self.plan.skip(format!("TLS of {subject}"), "LUS has no TLS, so data will travel unencrypted");
+        let loses_tls = used_tls && host.host_nqn == ANY_HOST;
+        if loses_tls {
+            self.plan.skip(
+                format!("TLS of {subject}"),
+                "only listed hosts can have TLS keys, so the data of others will travel unencrypted",
+            );
+        } else if let (true, Subject::Host(_, name)) = (used_tls, &subject) {
+            let key = self.tls_key(host).inspect_err(|why| {
+                let set = command!("lus host tls set {} {} -i FILE", self.target, name);
+                self.plan.skip(
+                    format!("the TLS key of {subject}"),
+                    format!("{why}; the host cannot connect until you run: {set}"),
+                );
+            });
+            self.plan.tls.insert((self.target.clone(), name.clone()), key.ok());
         }
         match self.keys(host) {
             Ok(Some(keys)) => drop(self.plan.chap.insert(subject, keys)),
-            Ok(None) if used_tls => self.plan.lock_out(subject, "", "TLS was the only authentication"),
+            Ok(None) if loses_tls => self.plan.lock_out(subject, "", "TLS was the only authentication"),
             Ok(None) => {}
             Err(why) => self.plan.lock_out(subject, "", &why),
         }
+    }
+
+    fn tls_key(&self, host: &Host) -> Result<TlsKey, String> {
+        let names = self.target.as_str().len() + host.host_nqn.len();
+        if names > NAMES_BYTES_MAX {
+            return Err(SecretsChangeError::TlsNames(names).to_string());
+        }
+        if host.psk.is_empty() {
+            return Err("all listeners required TLS, but the host had no key".to_owned());
+        }
+        self.decrypt(&host.psk, host.psk_encrypted)?.trim().parse::<TlsKey>().map_err(|bad| bad.to_string())
+    }
+
+    fn decrypt(&self, stored: &str, is_encrypted: bool) -> Result<String, &'static str> {
+        // A gateway without an encryption key stores plain text, whatever the flag says.
+        if !is_encrypted || stored.starts_with("DHHC-1:") || stored.starts_with("NVMeTLSkey-1:") {
+            return Ok(stored.to_owned());
+        }
+        let key = self.key.ok_or("the key is encrypted; to keep it, import again with --encryption-key")?;
+        key.decrypt(stored).ok_or("--encryption-key does not decrypt the key")
     }
 
     fn keys(&self, host: &Host) -> Result<Option<ChapSetting>, String> {
@@ -236,14 +270,7 @@ impl Import<'_> {
         if stored.is_empty() {
             return Ok(None);
         }
-        // A gateway without an encryption key stores plain text, whatever the flag says.
-        let plain = if is_encrypted && !stored.starts_with("DHHC-1:") {
-            let key =
-                self.key.ok_or("the key is encrypted; to keep it, import again with --encryption-key")?;
-            key.decrypt(stored).ok_or("--encryption-key does not decrypt the key")?
-        } else {
-            stored.to_owned()
-        };
+        let plain = self.decrypt(stored, is_encrypted)?;
         plain.parse::<DhchapKey>().map_err(|bad| bad.to_string())?;
         let credentials = Secret::new(plain.as_bytes()).and_then(|secret| Credentials::new(nqn, secret));
         credentials.map(Some).map_err(|bad| bad.to_string())

@@ -8,8 +8,10 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use lus_map::secrets::TlsChange;
 use lus_map::{
-    Credentials, Iqn, Lu, LuName, Lun, LunMapping, LusMap, Network, Secrets, Subject, Target, Wwn, command,
+    Credentials, HostKey, Iqn, Lu, LuName, Lun, LunMapping, LusMap, Network, Secrets, Subject, Target, Wwn,
+    command,
 };
 use lusd_ceph::Errno;
 
@@ -55,6 +57,29 @@ pub(super) fn merge(plan: &mut Plan, map: &LusMap) -> Result<()> {
     }
     skip_differing_groups(plan, map);
     Ok(())
+}
+
+/// Returns the TLS keys to store. A host that has keys keeps them, because the old gateway's may have been dropped.
+pub(super) fn missing_tls_keys(
+    plan: &mut Plan,
+    map: &LusMap,
+    secrets: Option<&Secrets>,
+) -> Vec<(HostKey, TlsChange)> {
+    let mut missing = Vec::new();
+    for ((target, initiator), key) in plan.tls.clone() {
+        let what = format!("TLS of host '{initiator}' of target '{target}'");
+        if map.host(&target, &initiator).is_some_and(|host| !host.tls) {
+            plan.change(&what, "the existing host can no longer connect in plain text");
+        }
+        let host = HostKey { target, initiator };
+        match (key, secrets.map_or(&[][..], |secrets| secrets.tls_keys(&host))) {
+            (Some(key), []) => missing.push((host, TlsChange::Add(key))),
+            (Some(key), stored) if stored.contains(&key) => {}
+            (None, []) => {}
+            _ => plan.change(&what, "the host keeps the keys that it has in LUS"),
+        }
+    }
+    missing
 }
 
 /// The import into one existing target.

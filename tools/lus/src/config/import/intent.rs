@@ -16,7 +16,8 @@ pub(super) enum Intent {
     /// A target, whether it is open, and its address rule.
     Target(Iqn, bool, Vec<Network>),
     Identity(Iqn, SubsystemIdentity),
-    Host(Iqn, Iqn),
+    /// A host, and whether it must use TLS.
+    Host(Iqn, Iqn, bool),
     Lu(Box<AddLu>),
     Lun(MapLun),
     /// A host group, or one of its members.
@@ -44,7 +45,14 @@ impl Intent {
                     }];
                 change::together(map, origin, "import", "imported", steps)
             }
-            Self::Host(target, host) => change::host::add(map, origin, target, host),
+            Self::Host(target, host, false) => change::host::add(map, origin, target, host),
+            Self::Host(target, host, true) => {
+                let steps: [&Step<'_>; 2] =
+                    [&|map, origin| change::host::add(map, origin, target, host), &|map, origin| {
+                        change::host::require_tls(map, origin, target, host, true)
+                    }];
+                change::together(map, origin, "import", "imported", steps)
+            }
             Self::Lu(request) => change::lu::add(map, origin, request),
             Self::Identity(nqn, identity) => change::nvme::set_identity(map, origin, nqn, identity),
             Self::Lun(request) => change::lun::map(map, origin, request, logins),
@@ -93,7 +101,10 @@ impl Intent {
 pub(super) fn intents(plan: &Plan, units: Vec<AddLu>) -> Vec<Intent> {
     let targets =
         plan.targets.iter().map(|(iqn, open)| Intent::Target(iqn.clone(), *open, plan.allowed(iqn).to_vec()));
-    let hosts = plan.hosts.iter().map(|(target, host)| Intent::Host(target.clone(), host.clone()));
+    let hosts = plan
+        .hosts
+        .iter()
+        .map(|key @ (target, host)| Intent::Host(target.clone(), host.clone(), plan.tls.contains_key(key)));
     let units = units.into_iter().map(|request| Intent::Lu(Box::new(request)));
     let luns = plan.luns.iter().map(|(key, image)| {
         let (read_only, (target, host, lun)) = (plan.read_only_luns.contains(key), key.clone());

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use lus_map::change::{group::GROUPS_MAX, host::HOSTS_MAX, lu::LUS_MAX, lun::LUNS_MAX, target::TARGETS_MAX};
+use lus_map::tls::TlsKey;
 use lus_map::{
     BlockSize, Credentials, Designators, GroupName, ImageSpec, Iqn, Limits, LuName, Lun, LusMap, Network,
     PhysicalBlockSize, Secret, Subject, SubsystemIdentity, Wwn,
@@ -49,6 +50,8 @@ pub(super) struct Plan {
     pub(super) groups: BTreeMap<(Iqn, GroupName), Group>,
     /// The CHAP settings of targets, hosts and discovery.
     pub(super) chap: BTreeMap<Subject, ChapSetting>,
+    /// The elements of `hosts` that must use TLS, each with its key if that can be imported.
+    pub(super) tls: BTreeMap<(Iqn, Iqn), Option<TlsKey>>,
     /// Items that cannot be imported.
     pub(super) skipped: Vec<ImportNote>,
     /// Items that are imported, but behave differently than on the old gateway.

@@ -21,7 +21,7 @@ pub(super) async fn read_with_map(session: &Session) -> Result<(Arc<LusMap>, Opt
         (Some(before), Some(after)) => after.merged(before)?,
         _ => None,
     };
-    Ok((map, merged.or(after).filter(|secrets| secrets.iter().next().is_some())))
+    Ok((map, merged.or(after).filter(|secrets| secrets.count() > 0)))
 }
 
 /// The change that a restore makes to the stored secrets.
@@ -87,6 +87,26 @@ impl SecretsRestore {
             );
         }
         Some(text)
+    }
+
+    /// Names the hosts of `restored` that must use TLS, and will have no key.
+    pub(super) async fn tls_warning(&self, session: &Session, restored: &LusMap) -> Result<Option<String>> {
+        let mut hosts = Vec::from_iter(restored.all_hosts().filter(|host| host.tls).map(|host| host.key()));
+        if let Self::Merge(saved) = self {
+            hosts.retain(|host| saved.tls_keys(host).is_empty());
+        }
+        if !hosts.is_empty()
+            && let Some(stored) = session.secrets().await?
+        {
+            hosts.retain(|host| stored.tls_keys(host).is_empty());
+        }
+        Ok((!hosts.is_empty()).then(|| {
+            format!(
+                "for lack of a TLS key, the restore locks out {}. To admit them, restore with the secrets file, or use \
+                 lus host tls set",
+                first_few(hosts.into_iter().map(|host| Subject::Host(host.target, host.initiator).to_string()))
+            )
+        }))
     }
 
     /// Names the subjects of `restored` that an earlier restore has locked out, and this one has no secret for. Their

@@ -13,6 +13,7 @@ use serde_json::json;
 use super::confirm::Risks;
 use super::progress::Progress;
 use super::secrets::SecretChanges;
+use super::tls_keys::KeyChanges;
 use super::{ApplyArgs, map_or_empty};
 use crate::access::{cut_off, lun};
 use crate::cli::error::{Failure, Result};
@@ -66,11 +67,16 @@ impl ApplyArgs {
             risks.add(disk.line, Errno::EPERM, format!("{} is a new, empty image; {doubt}", disk.name));
         }
         let secrets = SecretChanges::plan(session, self, &spec, &after, &mut risks).await?;
+        let keys = KeyChanges::plan(session, self, &spec, &map, &after).await?;
         let warnings = risks.confirm()?;
         let needs_confirmation = !self.really && !warnings.is_empty();
         let differences = plan.steps().filter_map(|step| step.difference.as_ref());
-        let differences: Vec<Difference> =
-            differences.chain(&found.differences).chain(&secrets.differences).cloned().collect();
+        let differences: Vec<Difference> = differences
+            .chain(&found.differences)
+            .chain(&secrets.differences)
+            .chain(&keys.differences)
+            .cloned()
+            .collect();
         let mut notes: Vec<String> = found.notes.drain(..).chain(plan.notes).chain(warnings).collect();
         notes.extend(protection::warning(&map, &after));
         if self.dry_run {
@@ -82,8 +88,10 @@ impl ApplyArgs {
                     (_, batches, _) = check(&found.new)?;
                 }
                 secrets.set(session).await?;
+                keys.add(session).await?;
                 let detached = self.commit(session, batches, &mut notes).await?;
                 change_images(session, found.growing, detached).await?;
+                keys.remove(session).await?;
                 secrets.remove_all(session).await
             };
             work.await.map_err(|failure| {

@@ -76,6 +76,7 @@ pub(super) struct Namespace {
 pub(super) struct Host {
     pub(super) host_nqn: String,
     pub(super) psk: String,
+    pub(super) psk_encrypted: bool,
     pub(super) dhchap_key: String,
     pub(super) key_encrypted: bool,
     pub(super) dhchap_ctrlr_key: String,

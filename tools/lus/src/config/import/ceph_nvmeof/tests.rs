@@ -50,8 +50,7 @@ fn namespaces_keep_their_ids_and_masks_and_skipped_items_are_named() {
         Vec::from_iter(plan.targets.iter().map(|(nqn, open)| (nqn.as_str(), *open))),
         [(CLOSED, false), (OPEN, true)]
     );
-    let skipped =
-        ["TLS of", "the secret of", "write limit", "rbd/luks", ":removed", "rbd/high", "namespace 5", "kmip"];
+    let skipped = ["write limit", "rbd/luks", ":removed", "rbd/high", "namespace 5", "kmip"];
     assert_eq!(plan.skipped.len(), skipped.len(), "{:#?}", plan.skipped);
     for (note, item) in plan.skipped.iter().zip(skipped) {
         assert!(note.what.contains(item), "{note:?} is not about {item}");
@@ -60,10 +59,23 @@ fn namespaces_keep_their_ids_and_masks_and_skipped_items_are_named() {
 
 #[test]
 fn hosts_whose_keys_cannot_be_kept_are_locked_out() {
-    let hosts = |key| ["web", "db", "tls"].map(|host| keys(&planned(&sample(), key).unwrap(), host));
-    assert_eq!(hosts(Some(KEY)), [Some([1, 2]), Some([3, 4]), None]);
+    let hosts = |key| ["web", "db"].map(|host| keys(&planned(&sample(), key).unwrap(), host));
+    assert_eq!(hosts(Some(KEY)), [Some([1, 2]), Some([3, 4])]);
     let other_signing_key = KEY.replacen('Y', "Z", 1);
-    assert_eq!([hosts(None), hosts(Some(&other_signing_key))], [[None, Some([3, 4]), None]; 2]);
+    assert_eq!([hosts(None), hosts(Some(&other_signing_key))], [[None, Some([3, 4])]; 2]);
+}
+
+#[test]
+fn tls_stays_required_even_if_its_key_cannot_be_kept() {
+    for (key, expected) in [(Some(KEY), Some(TlsKey::new(std::array::from_fn(|at| at as u8)))), (None, None)]
+    {
+        let plan = planned(&sample(), key).unwrap();
+        assert_eq!(Vec::from_iter(plan.tls.values()), [&expected]);
+        assert_eq!(plan.skipped.iter().any(|note| note.why.contains("lus host tls set")), key.is_none());
+        let map = crate::config::import::tests::made(&plan);
+        let hosts = map.all_hosts().filter(|host| host.tls).map(|host| host.initiator.as_str());
+        assert_eq!(Vec::from_iter(hosts), ["nqn.2026-11.io.lus:tls"]);
+    }
 }
 
 #[test]
