@@ -5,9 +5,12 @@ import re
 
 from commands import output_of
 
-# The newest symbol version of each family. Enterprise Linux 9 sets these limits, with glibc 2.34 and GCC 11.
-NEWEST = {"GLIBC": (2, 34), "GLIBCXX": (3, 4, 29), "CXXABI": (1, 3, 13), "GCC": (7, 0, 0), "LIBRADOS": (14, 2, 0)}
-LIBRARIES = re.compile(r"ld-linux-[\w-]+\.so\.\d|lib[cm]\.so\.6|libgcc_s\.so\.1|libstdc\+\+\.so\.6|librados\.so\.2|librbd\.so\.1|libtcmalloc_minimal\.so\.4")
+# The newest symbol version of each family. Enterprise Linux 9 sets these limits, with glibc 2.34, GCC 11 and OpenSSL 3.0.
+NEWEST = {"GLIBC": (2, 34), "GLIBCXX": (3, 4, 29), "CXXABI": (1, 3, 13), "GCC": (7, 0, 0), "LIBRADOS": (14, 2, 0), "OPENSSL": (3, 0, 0)}
+LIBRARIES = re.compile(
+    r"ld-linux-[\w-]+\.so\.\d|lib[cm]\.so\.6|libgcc_s\.so\.1|libstdc\+\+\.so\.6|librados\.so\.2|librbd\.so\.1|libtcmalloc_minimal\.so\.4"
+    r"|libssl\.so\.3|libcrypto\.so\.3"
+)
 # Ceph's C functions have no symbol versions, so only a list tells which of them a release has.
 CEPH_SYMBOLS = pathlib.Path(__file__).with_name("ceph-16.2-symbols.txt")
 _OF_CEPH = re.compile(r"rados_|rbd_|_Z\w*lib(rados|rbd)")

@@ -25,7 +25,9 @@ BUILD = {
     "librados-dev": "/usr/include/rados/librados.h",
     "libradospp-dev": "/usr/include/rados/librados.hpp",
     "librbd-dev": "/usr/include/rbd/librbd.h",
+    "libssl-dev": "/usr/include/openssl/ssl.h",
     "libtcmalloc-minimal4": "/usr/lib/*/libtcmalloc_minimal.so.4",
+    "pkg-config": "pkg-config",
     "protobuf-compiler": "protoc",
 }
 CLIENTS = {

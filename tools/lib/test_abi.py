@@ -29,7 +29,12 @@ class Symbols(unittest.TestCase):
             self.assertEqual(abi.too_new_for_system(self.binary("libc.so.6", version, "f")), [f"program needs {version} for f"])
 
     def test_unknown_library(self):
-        self.assertEqual(abi.too_new_for_system(self.binary("libssl.so.3", "", "f")), ["program needs the library libssl.so.3"])
+        self.assertEqual(abi.too_new_for_system(self.binary("libssl.so.4", "", "f")), ["program needs the library libssl.so.4"])
+
+    def test_openssl(self):
+        for library in ("libssl.so.3", "libcrypto.so.3"):
+            self.assertEqual(abi.too_new_for_system(self.binary(library, "OPENSSL_3.0.0", "f")), [])
+            self.assertEqual(abi.too_new_for_system(self.binary(library, "OPENSSL_3.2.0", "f")), ["program needs OPENSSL_3.2.0 for f"])
 
     def test_ceph(self):
         self.assertEqual(abi.too_new_for_ceph(self.binary("librbd.so.1", "", "rbd_clone3")), [])

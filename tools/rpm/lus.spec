@@ -36,6 +36,7 @@ Requires:       librados2 >= 2:16.2
 Requires:       librbd1 >= 2:16.2
 # tcmalloc.
 Requires:       gperftools-libs >= 2.7
+Requires:       openssl-libs >= 1:3.0
 # /bin/kill, for systemctl reload.
 Requires:       util-linux
 # ceph-base rotates the logs and posts crash reports. A rule of our own would duplicate its rule, which logrotate rejects.
@@ -60,6 +61,7 @@ Summary:        Settings for Linux hosts with disks of LUS
 BuildArch:      noarch
 Recommends:     device-mapper-multipath
 Recommends:     iscsi-initiator-utils
+Suggests:       ktls-utils
 Suggests:       nvme-cli
 
 %description host
