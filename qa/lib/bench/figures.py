@@ -61,6 +61,8 @@ GOALS = (
     *(Goal(row, "cpu", "lusd/spdk", True, 1.0) for row in ("null-4k-randread-qd32", "rbd-4k-randread-qd1", "rbd-4k-randread-qd32", "rbd-256k-read-qd8")),
     *(Goal(f"{backend}-{row}", "cpu", "lusd-nvme/lusd", True, 1.1) for backend in ("null", "rbd") for row in _NVME_ROWS),
     *(Goal(f"rbd-{row}", "ratio", "lusd-nvme/spdk-nvme", False, 1.0) for row in _NVME_ROWS),
+    *(Goal(f"rbd-4k-{op}-qd32", "ratio", "lusd-tls/lusd-nvme", False, 0.85) for op in ("randread", "randwrite")),
+    *(Goal(f"rbd-256k-{op}-qd8", "ratio", "lusd-tls/lusd-nvme", False, 0.7) for op in ("read", "write")),
 )
 
 
@@ -108,6 +110,6 @@ def judge(rows, idle=None, controller_kib: float | None = None):
         result.append({"goal": str(goal), "value": value, "met": None if value is None else goal.met(value)})
     if controller_kib is not None:
         result.append({"goal": f"idle NVMe controller < {CONTROLLER_KIB_MAX} KiB", "value": controller_kib, "met": controller_kib < CONTROLLER_KIB_MAX})
-    value = max((by_side[side] for by_side in (idle or {}).values() for side in ("lusd", "lusd-nvme") if side in by_side), default=None)
+    value = max((by_side[side] for by_side in (idle or {}).values() for side in ("lusd", "lusd-nvme", "lusd-tls") if side in by_side), default=None)
     result.append({"goal": f"idle lusd < {IDLE_PERCENT_MAX} % of a core", "value": value, "met": None if value is None else value < IDLE_PERCENT_MAX})
     return result

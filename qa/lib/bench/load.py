@@ -107,13 +107,13 @@ class LusLoad:
         if side.image:
             self.fio.prepare(row, side)
         else:
-            self._load([*_lus_load_words(row), side.url, "--runtime=60", "--number-ios=1"], PATIENCE_S)
+            self._load([*_lus_load_words(row), side.url, *side.load_options, "--runtime=60", "--number-ios=1"], PATIENCE_S)
 
     def run(self, row, side, runtime, watch):
         """As `Fio.run`."""
         if side.image:
             return self.fio.run(row, side, runtime, watch)
-        report = self._load([*_lus_load_words(row), side.url, f"--runtime={runtime}"], runtime + PATIENCE_S, watch, runtime / 2)
+        report = self._load([*_lus_load_words(row), side.url, *side.load_options, f"--runtime={runtime}"], runtime + PATIENCE_S, watch, runtime / 2)
         job = report["jobs"][0]
         return Outcome(job, job["cpu_us_per_io"] * sum(job[direction]["total_ios"] for direction in row.directions) / 1e6)
 

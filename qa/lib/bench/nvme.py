@@ -5,8 +5,9 @@ import os
 import pathlib
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
+import nvme_tls
 import qa
 from bench import probe
 from bench.rows import SIZE
@@ -14,7 +15,8 @@ from bench.spdk import Rpc, Spdk
 
 NQN = "nqn.2026-11.io.lus.qa"
 CONNECTIONS = 2  # of a controller: the admin queue and one I/O queue
-_IDLE_CONTROLLERS = 100
+_DEFAULT_HOST = "nqn.2026-11.io.lus:load"
+_IDLE_CONTROLLERS = 60  # a daemon allows 64 for one host
 _CONNECT_S = 60
 _SETTLE_S = 2
 _NAMESPACE = {"bdev_name": "disk", "nsid": 1}
@@ -55,11 +57,20 @@ class NvmfTgt(Spdk):
         return bool(self._call("nvmf_subsystem_get_qpairs", nqn=self.iqn))
 
 
+def require_tls(target: qa.Target, folder: pathlib.Path) -> list[str]:
+    """Gives a key to lus-load's default host, and returns the options with which lus-load uses it."""
+    path = folder / "tls.key"
+    path.write_text(nvme_tls.new_key())
+    target.cluster.lus("host", "add", target.iqn, _DEFAULT_HOST)
+    target.cluster.lus("host", "tls", "set", target.iqn, _DEFAULT_HOST, "-i", path)
+    return [f"--tls-key={path}"]
+
+
 class Host:
     """lus-load on one namespace of the target at `url`."""
 
-    def __init__(self, lus_load: pathlib.Path, url: str) -> None:
-        self._argv = [lus_load, url, f"--size={SIZE}", "--runtime=3600"]
+    def __init__(self, lus_load: pathlib.Path, url: str, options: Sequence[str] = ()) -> None:
+        self._argv = [lus_load, url, *options, f"--size={SIZE}", "--runtime=3600"]
         self._portal = url.split("/")[2]
 
     def await_namespace(self) -> None:
@@ -87,7 +98,7 @@ class Host:
 
     @contextlib.contextmanager
     def _controllers(self, pid: int, count: int, option: str) -> Iterator[None]:
-        child = qa.spawn([*self._argv, f"--sessions={count}", f"--initiator={NQN}:idle-%", option], stdout=subprocess.DEVNULL)
+        child = qa.spawn([*self._argv, f"--sessions={count}", option], stdout=subprocess.DEVNULL)
 
         def connected() -> bool:
             qa.require(child.poll() is None, f"the controllers at {self._portal} were lost")

@@ -63,6 +63,7 @@ class Side:
 
     polls = False  # whether it uses a whole core whatever it does
     nvme_host: nvme.Host | None = None  # replaces the iSCSI clients for an NVMe side
+    load_options: tuple[str, ...] = ()  # for lus-load
 
     def __init__(self, name, pid=None, url=None, image=None, env=None):
         self.name, self.pid, self.url, self.image, self.env = name, pid, url, image, env
@@ -168,7 +169,7 @@ class Bench:
         """Waits until a side that was just started serves its disk. `cold`: the OSDs have not cached the image."""
         side.resume()
         if base(side.name) in NVME_SIDES:
-            side.nvme_host = nvme.Host(self.lus_load, side.url)
+            side.nvme_host = nvme.Host(self.lus_load, side.url, side.load_options)
             side.nvme_host.await_namespace()
             if backend == "ram":
                 side.nvme_host.fill()
@@ -197,6 +198,8 @@ class Bench:
                     target.create(f"{backend}:qa-bench-{name}", f"{({'null': NULL_SIZE, 'ram': SIZE}[backend]) >> 20}M", lun=lun)
                 url = f"nvme://{self.cluster.env['LUS_NVME_PORTALS']}/{target.iqn}/{lun}" if is_nvme else target.url(lun, portal=daemons[0].portal)
                 with self._lusd_side(name, backend, daemons[0], url) as side:
+                    if name == "lusd-tls":
+                        side.load_options = tuple(nvme.require_tls(target, self.folder))
                     yield side
             finally:
                 target.remove()  # before its image goes
@@ -298,9 +301,9 @@ class Bench:
         self.cluster.rbd("bench", "--io-type", kind, "--io-size", "4M", "--io-threads", "4", "--io-total", f"{SIZE >> 20}M", "--io-pattern", "seq", image)
 
 
-NVME_SIDES = ("lusd-nvme", "spdk-nvme")
-LUSD_MODES = {"lusd-nvme": native.READS, "lusd": native.READS, "lusd-librbd": native.OFF}  # the sides that are lusd, with their values of lus_native_io
-_MAKERS = {"lusd-nvme": Bench.lusd, "spdk-nvme": Bench.spdk_side, "lusd": Bench.lusd, "lusd-librbd": Bench.lusd, "spdk": Bench.spdk_side, "tgt": Bench.tgt, "librbd": Bench.librbd}
+NVME_SIDES = ("lusd-tls", "lusd-nvme", "spdk-nvme")
+LUSD_MODES = {"lusd-tls": native.READS, "lusd-nvme": native.READS, "lusd": native.READS, "lusd-librbd": native.OFF}  # the sides that are lusd, with their values of lus_native_io
+_MAKERS = {"lusd-tls": Bench.lusd, "lusd-nvme": Bench.lusd, "spdk-nvme": Bench.spdk_side, "lusd": Bench.lusd, "lusd-librbd": Bench.lusd, "spdk": Bench.spdk_side, "tgt": Bench.tgt, "librbd": Bench.librbd}
 _BACKENDS = {**dict.fromkeys(NVME_SIDES, BACKENDS), "lusd": BACKENDS, "lusd-librbd": RBD_BACKENDS, "spdk": BACKENDS, "tgt": BACKENDS, "librbd": RBD_BACKENDS}
 SIDES = tuple(_MAKERS)
 

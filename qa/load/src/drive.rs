@@ -24,6 +24,7 @@ use crate::protocol::AnySession;
 use crate::report::Report;
 use crate::schedule::Schedule;
 use crate::session::{Command, Completion, Session, op};
+use crate::stream::Stream;
 use crate::wire::{Input, Output, Piece};
 
 /// Maximum request/response exchanges per login. A normal login needs two.
@@ -46,7 +47,7 @@ const ADMIN_QUEUE: u64 = 1 << 63;
 
 /// A session together with its socket and workload state.
 struct Connection {
-    stream: TcpStream,
+    stream: Stream,
     session: AnySession,
     input: Input,
     /// The LUNs that this session accesses, in wire format.
@@ -66,7 +67,7 @@ impl Connection {
     fn new(
         options: &Options,
         index: u16,
-        stream: TcpStream,
+        stream: Stream,
         session: AnySession,
         input: Input,
     ) -> anyhow::Result<Self> {
@@ -122,11 +123,12 @@ pub struct Capacity {
 /// # Errors
 /// Returns the first error encountered. Nothing is retried.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
+    ensure!(options.url.is_nvme || options.tls_key.is_none(), "--tls-key needs an nvme:// URL");
     let mut conns = Connections::new()?;
     let mut common = None;
     for index in 0..options.sessions {
         let connected =
-            connect(options).with_context(|| format!("cannot connect to {}", options.url.portal))?;
+            connect(options, index).with_context(|| format!("cannot connect to {}", options.url.portal))?;
         let mut conn = log_in(options, connected, index).context("cannot log in")?;
         for lun in conn.luns.clone() {
             let capacity = probe(&mut conn, lun).context("the logical unit is not ready")?;
@@ -140,13 +142,13 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     let job = Job::new(options, common.context("no session")?)?;
     let report = load(options, &job, &mut conns)?;
     for conn in &mut conns.connections {
-        conn.stream.set_nonblocking(false)?;
+        conn.stream.socket.set_nonblocking(false)?;
         log_out(conn).context("cannot log out")?;
     }
     Ok(report)
 }
 
-pub(crate) fn connect(options: &Options) -> anyhow::Result<TcpStream> {
+pub(crate) fn connect(options: &Options, session: u16) -> anyhow::Result<Stream> {
     let addresses = options.url.portal.to_socket_addrs()?;
     let mut last = None;
     for address in addresses {
@@ -156,7 +158,7 @@ pub(crate) fn connect(options: &Options) -> anyhow::Result<TcpStream> {
                 // Sockets are blocking until the workload starts, so they need timeouts.
                 stream.set_read_timeout(Some(options.patience))?;
                 stream.set_write_timeout(Some(options.patience))?;
-                return Ok(stream);
+                return Stream::new(stream, options.psk(session));
             }
             Err(err) => last = Some(err),
         }
@@ -170,22 +172,22 @@ pub(crate) fn connect(options: &Options) -> anyhow::Result<TcpStream> {
 // Setup and teardown, using blocking I/O.
 
 /// Sends all queued output on a blocking socket.
-pub(crate) fn send_all(stream: &TcpStream, output: &mut Output) -> anyhow::Result<()> {
+pub(crate) fn send_all(stream: &mut impl Write, output: &mut Output) -> anyhow::Result<()> {
     while !output.is_empty() {
-        output.write_with(|slices| (&*stream).write_vectored(slices)).context("cannot send")?;
+        output.write_with(|slices| stream.write_vectored(slices)).context("cannot send")?;
     }
     Ok(())
 }
 
 /// Performs one read from a blocking socket into `input`.
-pub(crate) fn receive(mut stream: &TcpStream, input: &mut Input) -> anyhow::Result<()> {
+pub(crate) fn receive(stream: &mut impl Read, input: &mut Input) -> anyhow::Result<()> {
     let n = stream.read(input.spare_capacity()).context("no response")?;
     ensure!(n > 0, "the target closed the connection");
     input.received(n);
     Ok(())
 }
 
-fn log_in(options: &Options, stream: TcpStream, index: u16) -> anyhow::Result<Connection> {
+fn log_in(options: &Options, mut stream: Stream, index: u16) -> anyhow::Result<Connection> {
     if options.url.is_nvme {
         let (session, stream, input) = nvme::session::Session::connect(options, stream, index)?;
         return Connection::new(options, index, stream, AnySession::Nvme(Box::new(session)), input);
@@ -211,8 +213,8 @@ fn log_in(options: &Options, stream: TcpStream, index: u16) -> anyhow::Result<Co
     let mut text = login::security_keys(&initiator, &options.url.target);
     for _ in 0..LOGIN_ROUNDS_MAX {
         output.push(request.to_bhs(), &Bytes::from(std::mem::take(&mut text)));
-        send_all(&stream, &mut output)?;
-        let (answer, response_text) = read_login_response(&stream, &mut input)?;
+        send_all(&mut stream, &mut output)?;
+        let (answer, response_text) = read_login_response(&mut stream, &mut input)?;
         ensure!(answer.status == LoginStatus::Success, "login rejected by the target: {:?}", answer.status);
         agreed.apply_response(&response_text, options.digests())?;
         request.exp_stat_sn = answer.sns.stat_sn.next();
@@ -254,7 +256,7 @@ const fn next_of(stage: Stage) -> Stage {
     }
 }
 
-fn read_login_response(stream: &TcpStream, input: &mut Input) -> anyhow::Result<(LoginResponse, Vec<u8>)> {
+fn read_login_response(stream: &mut Stream, input: &mut Input) -> anyhow::Result<(LoginResponse, Vec<u8>)> {
     let (mut answer, mut text) = (None, Vec::new());
     loop {
         match input.next_piece()? {
@@ -282,8 +284,8 @@ fn read_login_response(stream: &TcpStream, input: &mut Input) -> anyhow::Result<
 fn execute(conn: &mut Connection, command: Command) -> anyhow::Result<Completion> {
     conn.session.submit(command, Instant::now());
     loop {
-        send_all(&conn.stream, conn.session.output())?;
-        receive(&conn.stream, &mut conn.input)?;
+        send_all(&mut conn.stream, conn.session.output())?;
+        receive(&mut conn.stream, &mut conn.input)?;
         conn.session.handle_input(&mut conn.input)?;
         if let Some(answer) = conn.session.completions().pop() {
             return Ok(answer);
@@ -340,8 +342,8 @@ fn log_out(conn: &mut Connection) -> anyhow::Result<()> {
     };
     session.log_out();
     while !session.is_logged_out() {
-        send_all(&conn.stream, &mut session.output)?;
-        receive(&conn.stream, &mut conn.input)?;
+        send_all(&mut conn.stream, &mut session.output)?;
+        receive(&mut conn.stream, &mut conn.input)?;
         session.handle_input(&mut conn.input)?;
     }
     Ok(())
@@ -425,16 +427,16 @@ impl Connections {
     }
 
     fn add(&mut self, mut conn: Connection) -> anyhow::Result<()> {
-        conn.stream.set_nonblocking(true)?;
+        conn.stream.socket.set_nonblocking(true)?;
         epoll::add(
             &self.epoll,
-            &conn.stream,
+            &conn.stream.socket,
             EventData::new_u64(self.connections.len() as u64),
             conn.interest,
         )?;
         if let Some(controller) = conn.session.controller() {
             let data = EventData::new_u64(ADMIN_QUEUE | self.connections.len() as u64);
-            epoll::add(&self.epoll, &controller.admin.stream, data, EventFlags::IN)?;
+            epoll::add(&self.epoll, &controller.admin.stream.socket, data, EventFlags::IN)?;
         }
         self.connections.push(conn);
         Ok(())
@@ -622,7 +624,7 @@ fn check_timeout(options: &Options, progress: &Progress, conn: &Connection) -> a
 fn send(epoll: &OwnedFd, index: EventData, conn: &mut Connection) -> anyhow::Result<()> {
     let mut interest = EventFlags::IN;
     while !conn.session.output().is_empty() {
-        match conn.session.output().write_with(|slices| (&conn.stream).write_vectored(slices)) {
+        match conn.session.output().write_with(|slices| conn.stream.write_vectored(slices)) {
             Ok(()) => {}
             Err(err) if matches!(err.kind(), ErrorKind::WouldBlock) => {
                 interest |= EventFlags::OUT;
@@ -633,7 +635,7 @@ fn send(epoll: &OwnedFd, index: EventData, conn: &mut Connection) -> anyhow::Res
         }
     }
     if interest != conn.interest {
-        epoll::modify(epoll, &conn.stream, index, interest)?;
+        epoll::modify(epoll, &conn.stream.socket, index, interest)?;
         conn.interest = interest;
     }
     Ok(())
@@ -641,7 +643,7 @@ fn send(epoll: &OwnedFd, index: EventData, conn: &mut Connection) -> anyhow::Res
 
 /// Performs one read from a session's socket and processes the received PDUs.
 fn receive_ready(conn: &mut Connection) -> anyhow::Result<()> {
-    match (&conn.stream).read(conn.input.spare_capacity()) {
+    match conn.stream.read(conn.input.spare_capacity()) {
         Ok(0) => bail!("the target closed the connection"),
         Ok(n) => conn.input.received(n),
         Err(err) if matches!(err.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => return Ok(()),

@@ -22,4 +22,5 @@ mod protocol;
 pub mod report;
 pub mod schedule;
 pub mod session;
+mod stream;
 pub mod wire;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::{Parser, ValueEnum};
+use lus_map::tls::{Derivation, IdentityVersion, Psk, TlsKey};
 
 use crate::wire::Digests;
 
@@ -62,6 +63,9 @@ pub struct Options {
     /// Initiator name; % is replaced with the session number (default: iqn.2026-11.io.lus:load, or nqn.2026-11.io.lus:load)
     #[arg(long)]
     pub initiator: Option<String>,
+    /// Use TLS with the key in this file, in the format NVMeTLSkey-1 (NVMe only)
+    #[arg(long, value_name = "FILE", value_parser = tls_key)]
+    pub tls_key: Option<TlsKey>,
     /// Fail if the target does not respond for this many seconds
     #[arg(long, default_value = "30", value_parser = seconds)]
     pub patience: Duration,
@@ -105,6 +109,12 @@ impl Options {
     pub fn initiator_name(&self, session: u16) -> String {
         let default = if self.url.is_nvme { "nqn.2026-11.io.lus:load" } else { "iqn.2026-11.io.lus:load" };
         self.initiator.as_deref().unwrap_or(default).replace('%', &session.to_string())
+    }
+
+    /// Derives a session's pre-shared key, if it uses TLS.
+    pub(crate) fn psk(&self, session: u16) -> Option<Psk> {
+        let (key, host) = (self.tls_key.as_ref()?, self.initiator_name(session));
+        Some(key.derive(Derivation::Rfc8446, IdentityVersion::V1, &host, &self.url.target))
     }
 
     /// Returns the digests requested on the command line.
@@ -191,6 +201,10 @@ fn size(text: &str) -> anyhow::Result<u64> {
         .map_err(|_| anyhow::anyhow!("expected a size such as 4096, 4k or 1M"))?;
     ensure!(bytes > 0, "must not be 0");
     Ok(bytes)
+}
+
+fn tls_key(path: &str) -> anyhow::Result<TlsKey> {
+    Ok(std::fs::read_to_string(path)?.trim().parse()?)
 }
 
 fn seconds(text: &str) -> anyhow::Result<Duration> {

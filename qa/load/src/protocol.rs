@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use crate::nvme;
 use crate::session::{Command, Completion, Session};
+use crate::stream::Stream;
 use crate::wire::{Input, Output};
 
 pub(crate) enum AnySession {
@@ -54,7 +55,7 @@ impl AnySession {
         }
     }
 
-    pub(crate) fn controller(&mut self) -> Option<&mut nvme::connection::Controller> {
+    pub(crate) fn controller(&mut self) -> Option<&mut nvme::connection::Controller<Stream>> {
         match self {
             Self::Iscsi(_) => None,
             Self::Nvme(session) => Some(&mut session.controller),

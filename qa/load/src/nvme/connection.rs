@@ -68,18 +68,18 @@ impl Parameters {
 
 /// A queue with its socket. Every method fails on a socket error or a protocol violation.
 #[derive(Debug)]
-pub struct Connection {
+pub struct Connection<S = TcpStream> {
     /// The socket, which must be blocking.
-    pub stream: TcpStream,
+    pub stream: S,
     /// The receive buffer.
     pub input: Input,
     /// The protocol state.
     pub queue: Queue,
 }
 
-impl Connection {
+impl<S: Read + Write> Connection<S> {
     /// Exchanges ICReq and ICResp.
-    pub fn open(mut stream: TcpStream, digests: Digests, depth: u16) -> anyhow::Result<Self> {
+    pub fn open(mut stream: S, digests: Digests, depth: u16) -> anyhow::Result<Self> {
         stream.write_all(&ic_request(digests)).context("cannot send")?;
         let mut response = [0; IC_LEN];
         stream.read_exact(&mut response).context("no ICResp")?;
@@ -88,12 +88,12 @@ impl Connection {
 
     /// Sends all queued output.
     pub fn flush(&mut self) -> anyhow::Result<()> {
-        crate::drive::send_all(&self.stream, &mut self.queue.output)
+        crate::drive::send_all(&mut self.stream, &mut self.queue.output)
     }
 
     /// Reads from the socket once, and sends the data that R2Ts ask for.
     pub fn receive(&mut self) -> anyhow::Result<()> {
-        crate::drive::receive(&self.stream, &mut self.input)?;
+        crate::drive::receive(&mut self.stream, &mut self.input)?;
         self.queue.handle_input(&mut self.input)?;
         self.flush()
     }
@@ -137,9 +137,9 @@ impl Connection {
 
 /// An enabled controller with its admin queue. Every method fails if one of its commands does.
 #[derive(Debug)]
-pub struct Controller {
+pub struct Controller<S = TcpStream> {
     /// The admin queue.
-    pub admin: Connection,
+    pub admin: Connection<S>,
     /// The controller id.
     pub id: u16,
     /// The Identify Controller data.
@@ -151,9 +151,9 @@ pub struct Controller {
     event_request: Option<u16>,
 }
 
-impl Controller {
+impl<S: Read + Write> Controller<S> {
     /// Creates and enables a controller.
-    pub fn connect(stream: TcpStream, parameters: Parameters) -> anyhow::Result<Self> {
+    pub fn connect(stream: S, parameters: Parameters) -> anyhow::Result<Self> {
         let mut admin = Connection::open(stream, parameters.digests, ADMIN_DEPTH)?;
         let connected =
             admin.execute_ok(parameters.connect(ANY_CONTROLLER, 0, ADMIN_DEPTH)).context("Connect")?;
@@ -171,7 +171,7 @@ impl Controller {
     }
 
     /// Connects an I/O queue for `depth` commands, or for as many as the controller allows.
-    pub fn connect_queue(&self, stream: TcpStream, queue: u16, depth: u16) -> anyhow::Result<Connection> {
+    pub fn connect_queue(&self, stream: S, queue: u16, depth: u16) -> anyhow::Result<Connection<S>> {
         let mut connection = Connection::open(stream, self.parameters.digests, depth.min(self.depth_max))?;
         let size = depth.max(ADMIN_DEPTH).min(self.depth_max);
         connection.execute_ok(self.parameters.connect(self.id, queue, size)).context("Connect")?;

@@ -1,6 +1,5 @@
 //! A controller with one I/O queue, as a session of the load generator.
 
-use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
@@ -12,6 +11,7 @@ use super::request::{Request, op};
 use crate::drive::{Capacity, connect};
 use crate::options::Options;
 use crate::session::{Command, Completion, GOOD};
+use crate::stream::Stream;
 use crate::wire::Input;
 
 /// The interval equals Linux's default, so that an idle controller causes the same work.
@@ -20,7 +20,7 @@ pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(2500);
 const KATO: Duration = Duration::from_secs(30);
 
 pub(crate) struct Session {
-    pub controller: Controller,
+    pub controller: Controller<Stream>,
     pub queue: Queue,
     pub completions: Vec<Completion>,
     /// The commands in flight with their submission times, by slot.
@@ -38,16 +38,17 @@ impl Session {
     /// Creates a controller on `admin`. Also returns the socket and the receive buffer of its I/O queue.
     pub(crate) fn connect(
         options: &Options,
-        admin: TcpStream,
+        admin: Stream,
         index: u16,
-    ) -> anyhow::Result<(Self, TcpStream, Input)> {
+    ) -> anyhow::Result<(Self, Stream, Input)> {
         let (host, subsystem) = (options.initiator_name(index), options.url.target.clone());
         ensure!(host.len().max(subsystem.len()) <= NQN_LEN_MAX, "an NQN has at most {NQN_LEN_MAX} bytes");
         let parameters = Parameters { host, subsystem, digests: options.digests(), kato: KATO };
         let mut controller = Controller::connect(admin, parameters)?;
         controller.request_queues(1)?;
         let depth = options.iodepth.max(1) as u16;
-        let Connection { stream, input, queue } = controller.connect_queue(connect(options)?, 1, depth)?;
+        let Connection { stream, input, queue } =
+            controller.connect_queue(connect(options, index)?, 1, depth)?;
         controller.enable_events()?;
         let commands = vec![None; depth.into()];
         Ok((Self { controller, queue, completions: Vec::new(), commands, block: 512 }, stream, input))
