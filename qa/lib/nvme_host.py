@@ -11,6 +11,7 @@ import struct
 import time
 from dataclasses import dataclass
 
+import nvme_tls
 import qa
 
 FABRICS, IDENTIFY, EVENT_REQUEST = 0x7F, 0x06, 0x0C
@@ -51,6 +52,8 @@ class Host:
     kato_ms: int = 120_000
     # Gives the same NQN another host ID.
     id_suffix: str = ""
+    # With a key as `NVMeTLSkey-1:01:...`, the host connects with TLS.
+    tls_key: str = ""
 
     @property
     def id(self) -> bytes:
@@ -84,7 +87,10 @@ class Queue:
 
     def __init__(self, portal: str, subsystem: str, host: Host, admin: "Queue | None" = None) -> None:
         address, _, port = portal.rpartition(":")
-        self.socket = socket.create_connection((address.strip("[]"), int(port)), TIMEOUT_S)
+        if host.tls_key:
+            self.socket = nvme_tls.connect(portal, host.tls_key, host.nqn, subsystem, TIMEOUT_S)
+        else:
+            self.socket = socket.create_connection((address.strip("[]"), int(port)), TIMEOUT_S)
         self._data = b""
         self.socket.sendall(struct.pack("<BBBBI120x", 0, 0, 128, 0, 128))
         self.max_data_pdu: int = struct.unpack_from("<I", self._read(128), 12)[0]

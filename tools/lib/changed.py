@@ -65,7 +65,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/fuzz/*",), ("fuzz",)),
     (("qa/micro/*", "qa/bench/micro*"), ("microbench",)),
     (("qa/bench/*", "qa/simulate", "qa/fresh"), ()),
-    (("qa/load/*",), ("build lus-load", "qa two-daemons", "qa one-pool-hangs")),
+    (("qa/load/*",), ("build lus-load", "qa memory", "qa two-daemons", "qa one-pool-hangs")),
     (("tools/debian/*", "tools/rpm/*", "tools/firewalld/*", "tools/container/*", "tools/package", "tools/lib/package.py", "tools/lib/package_*.py"), PACKAGES),
     (("tools/lib/abi.py", "tools/lib/ceph-16.2-symbols.txt", "tools/needrestart/*"), PACKAGES),
     (("tools/ansible/*", "qa/lib/systems/ansible_nodes.py"), ("qa ansible",)),
@@ -78,6 +78,8 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("tools/lus/src/cluster/*",), (*LUS_COMMAND, "qa images", "qa full-osd")),
     (("tools/lus/*",), LUS_COMMAND),
     (("qa/lib/nvme_host.py",), ("qa nvme-admin", "qa import-nvmeof", "qa released", "qa slow-path")),
+    (("lusd/*tls*", "lus-map/*tls*", "tools/lus/*tls*", "qa/lib/nvme_tls.py"), ("suite nvme tls", "suite admin-model", "qa memory", "qa nvme-admin")),
+    (("lusd/tcp/*", "lusd/nvme-tcp/*", "qa/lib/nvme_linux/*", "qa/lib/vm/*", "qa/suites/lus/nvme/*", "doc/hosts/lus-nvme-*"), ("suite nvme tls",)),
     (("lusd/nvme/*",), ("fuzz", "qa import-nvmeof", "suite nvme", "suite thrash")),
     (("lusd/nvme-tcp/*",), ("qa nvme-admin", "qa import-nvmeof", "suite nvme", "suite thrash", *MONITORING)),
     (

@@ -35,6 +35,7 @@ FULL_JOBS = {
     "admin-model": ("admin-model", None),
     "nvme": ("workload/basic", None),
     "nvme procedures": ("workload/procedures", None),
+    "nvme tls": ("workload/tls", None),
     "multipath": ("fault/restart", "short"),
     "kernel": ("workload/boot", None),
     "conformance": ("block/512 one-copy roles store/ram", None),

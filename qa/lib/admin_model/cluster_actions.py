@@ -135,6 +135,10 @@ def restore_map(world: World, choices: Choices) -> None:
         return
     _await_restarts(world, epoch)
     _keep_newer_secrets(backup.targets, model.targets)
+    # A restore deletes no key, and the model has no place for the keys of hosts that are gone.
+    for iqn in model.targets.keys() - backup.targets.keys():
+        for name in (name for name, host in model.targets[iqn].hosts.items() if host.tls_key):
+            world.must("lus host tls rm", iqn, name)
     model.targets, model.portals, world.backup = backup.targets, backup.portals, None
     for disk in model.units():
         if disk.key in backup.units:
@@ -179,6 +183,7 @@ def _keep_newer_secrets(restored: dict[str, Target], present: dict[str, Target])
         restored[iqn].secret = present[iqn].secret or restored[iqn].secret
         for name in restored[iqn].hosts.keys() & present[iqn].hosts.keys():
             restored[iqn].hosts[name].secret = present[iqn].hosts[name].secret or restored[iqn].hosts[name].secret
+            restored[iqn].hosts[name].tls_key = present[iqn].hosts[name].tls_key or restored[iqn].hosts[name].tls_key
 
 
 def _drop_missing_luns(world: World, output: str) -> None:

@@ -23,6 +23,7 @@ from admin_model import (  # noqa: F401 (they register the actions)
     protection_actions,
     schedule_actions,
     spec_actions,
+    tls_actions,
 )
 from admin_model.action import ACTIONS, perform
 from admin_model.choice import Choices

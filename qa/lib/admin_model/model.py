@@ -155,6 +155,8 @@ class Host:
     group: str | None = None
     # The key of each disk that is mapped for it alone, and whether that mapping is read-only.
     disks: dict[str, bool] = dataclasses.field(default_factory=dict)
+    requires_tls: bool = False
+    tls_key: str = ""
 
 
 @dataclasses.dataclass

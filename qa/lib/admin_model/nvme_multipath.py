@@ -46,6 +46,23 @@ class NvmeHost:
         """Takes a new host ID. After a loss of access, the daemons would make the old one wait a minute for its namespaces."""
         self._host = dataclasses.replace(self._host, id_suffix=self._host.id_suffix + "+")
 
+    def use_tls_key(self, key: str) -> None:
+        """Connects with this key from now on, or in plain text without one."""
+        if key != self._host.tls_key:
+            self.disconnect()
+            self.skip_grace_period()
+            self._host = dataclasses.replace(self._host, tls_key=key)
+
+    def may_connect(self, tls_key: str) -> bool:
+        """Whether any daemon accepts a new controller with this key, or in plain text. The host disconnects first."""
+        self.disconnect()
+        self.skip_grace_period()
+        for portal in self._find_portals():
+            with contextlib.suppress(OSError, Rejected, NvmeError):
+                Controller(portal, self.subsystem, dataclasses.replace(self._host, tls_key=tls_key), scan=False).close()
+                return True
+        return False
+
     def has_access(self) -> bool:
         """Whether one of the existing controllers still answers."""
         for controller in self._controllers.values():

@@ -98,6 +98,11 @@ def _adopt_disks(world: World, source: Export, spec: Spec) -> list[Disk]:
     return dropped
 
 
+def _adopt_tls(entry: Spec, before: Host, after: Host) -> None:
+    after.requires_tls, after.tls_key = entry.get("tls", False), before.tls_key
+    qa.require(after.requires_tls or not before.requires_tls, f"an export has allowed plain text for {entry['name']}")
+
+
 def _target(world: World, entry: Spec) -> Target:
     """The target that an export describes. Apply never changes a secret that the file says to keep."""
     keys = {disk.name: disk.key for disk in world.model.units()}
@@ -112,6 +117,7 @@ def _target(world: World, entry: Spec) -> Target:
             target.reserved = luns(host)
         elif host.get("listed", True):
             target.hosts[host["name"]] = Host(before.hosts.get(host["name"], Host()).secret, host.get("limits", {}).get("iops"), disks=luns(host))
+            _adopt_tls(host, before.hosts.get(host["name"], Host()), target.hosts[host["name"]])
     for group in entry.get("groups", []):
         target.groups[group["name"]] = Group(luns(group))
         for name in group.get("hosts", []):

@@ -13,6 +13,7 @@ PHRASES = {
     "host list": ("to its listed hosts",),
     "address rule": ("the address rule",),
     "portal restriction": ("the portal restriction",),
+    "TLS requirement": ("the TLS requirement",),
     "read-only": ("the read-only",),
     "schedule": ("snapshot schedule",),
     "secret": ("authentication", "chap"),
@@ -62,6 +63,7 @@ def _of_target(world: World, dump: dict[str, Any], target: dict[str, Any], share
         secret = secrets.get(name, shared_secret)
         state["secret", iqn, name] = bool(secret)
         state["mutual secret", iqn, name] = bool(secret and secret["mutual_name"])
+        state["TLS requirement", iqn, name] = host.get("tls", False)
         state["address rule", iqn, name] = "allow" in host
         state["portal restriction", iqn, name] = "portals" in host or any("portals" in it for it in groups if it["name"] == host.get("group"))
         for lun in (it for it in luns if it["host"] in (None, name)):

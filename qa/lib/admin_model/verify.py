@@ -135,8 +135,13 @@ def _check_host(world: World, initiator: Initiator, compared: set[Disk]) -> None
 def _check_subsystem(world: World) -> None:
     target = world.model.targets.get(world.subsystem)
     namespaces: set[tuple[int, Disk]] = set()
+    if target:
+        required = {it["host"] for it in world.site.cluster.lus_json("host", "tls", "ls", target.iqn) if it["required"]}
+        _equal("hosts that must use TLS", required, {name for name, it in target.hosts.items() if it.requires_tls})
     for host in world.nvme_hosts:
         if target:
+            entry = target.hosts[host.name]
+            host.use_tls_key(entry.tls_key if entry.requires_tls else "")
             namespaces |= _check_nvme_host(world, host, target.view(host.name))
         else:
             _eventually(f"{host} has a controller", host.has_access, False)

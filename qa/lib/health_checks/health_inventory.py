@@ -122,6 +122,8 @@ CAUSES = (
     Cause("LUS_PORTAL_DAEMON", "another process has the portal's port", PORTALS, "daemon_cannot_hold"),
     Cause("LUS_NVME_PORTAL", "another process has the port", "qa/checks/nvme-admin", "port_in_use"),
     Cause("LUS_NVME_HOST_NO_EVENTS", "a host sends no event request", "qa/checks/nvme-admin", "host_ignores_pings"),
+    Cause("LUS_TLS_HOP_UNENCRYPTED", "the default connection modes", "qa/checks/nvme-admin", "tls_key_stays_secret"),
+    Cause("LUS_TLS_KEY_MISSING", "a restore without the secrets file", "qa/checks/nvme-admin", "tls_key_is_lost"),
     Cause("LUS_LUN_HIGH", "239 disks in one target", DISKS, "many_luns"),
     Cause("LUS_LUN_UNSCANNED", "a forced detach leaves a device (QA_FULL=1)", "qa/lib/rest_api/cloud.py", "forced_detach_on_linux"),
     Cause("LUS_LIMIT_NEAR", "the sessions of a daemon", DAEMONS, "no_room"),

@@ -3,6 +3,7 @@
 import collections
 import contextlib
 import json
+import pathlib
 import subprocess
 import time
 from collections.abc import Iterator
@@ -18,8 +19,8 @@ GOOD_DIGEST = "1"
 
 
 @contextlib.contextmanager
-def decoded(bed: Testbed) -> Iterator[None]:
-    """The block must cause every type of PDU but termination requests, and both digests. No PDU may be malformed."""
+def recorded(bed: Testbed) -> Iterator[pathlib.Path]:
+    """Yields the capture file, which is complete after the block."""
     portals = [portal.split(":") for portal in (*bed.portals.values(), bed.discovery_portal)]
     bridge = json.loads(qa.run(["ip", "-json", "route", "get", portals[0][0]]).stdout)[0]["dev"]
     wanted = " or ".join(f"(host {address} and tcp port {port})" for address, port in portals)
@@ -28,12 +29,18 @@ def decoded(bed: Testbed) -> Iterator[None]:
         dumpcap = qa.spawn(["dumpcap", "-q", "-B", "64", "-i", bridge, "-f", wanted, "-w", "-"], stdout=file, stderr=subprocess.DEVNULL)
     try:
         qa.await_true("dumpcap captures", lambda: path.stat().st_size, WAIT_S)
-        yield
+        yield path
         time.sleep(FLUSH_S)
     finally:
         qa.end(dumpcap)
 
-    ports = {f"-dtcp.port=={port},nvme-tcp" for _, port in portals}
+
+@contextlib.contextmanager
+def decoded(bed: Testbed) -> Iterator[None]:
+    """The block must cause every type of PDU but termination requests, and both digests. No PDU may be malformed."""
+    with recorded(bed) as path:
+        yield
+    ports = {f"-dtcp.port=={portal.rpartition(':')[2]},nvme-tcp" for portal in (*bed.portals.values(), bed.discovery_portal)}
     settings = ("nvme-tcp.check_hdgst:true", "nvme-tcp.check_ddgst:true", "tcp.reassemble_out_of_order:true")
     fields = ("frame.number", "_ws.malformed", "nvme-tcp.type", "nvme-tcp.hdgst.status", "nvme-tcp.ddgst.status")
     words = ["tshark", "-n", "-r", path, *ports, "-T", "fields", *(f"-o{setting}" for setting in settings), *(f"-e{field}" for field in fields)]

@@ -16,7 +16,7 @@ BUSY = "controller is busy"
 
 
 @contextlib.contextmanager
-def _installed(bed: Testbed) -> Iterator[None]:
+def installed(bed: Testbed) -> Iterator[None]:
     """The first discovery address of the configuration is a closed port."""
     for path in FILES:
         text = (qa.ROOT / "doc/hosts" / path.rpartition("/")[2]).read_text()
@@ -27,7 +27,7 @@ def _installed(bed: Testbed) -> Iterator[None]:
     try:
         yield
     finally:
-        bed.host.do(f"rm {' '.join(FILES)} /etc/nvme/lus.conf; udevadm control --reload")
+        bed.host.do(f"rm -f {' '.join(FILES)} /etc/nvme/lus.conf; udevadm control --reload")
 
 
 def _timeouts(host: Host) -> list[str]:
@@ -44,7 +44,7 @@ def _set_keys(bed: Testbed) -> None:
 def host_files(bed: Testbed) -> None:
     """The udev rule corrects any path. The unit connects with keys for remote-fs.target, adds a missing path, and changes keys."""
     host = bed.host
-    with _installed(bed):
+    with installed(bed):
         host.do(f"nvme connect {transport(bed.portals['a'])} -n {bed.nqn}")
         await_value("the timeout of a path with default options", lambda: _timeouts(host), ["off"])
         host.disconnect_all()
@@ -67,7 +67,7 @@ def host_files(bed: Testbed) -> None:
 def other_site(bed: Testbed) -> None:
     """A write that is queued for a lost site does not reach the next one. A relay stands for the lost site."""
     host = bed.host
-    with _installed(bed):
+    with installed(bed):
         with contextlib.closing(HoldingRelay(bed.portals["a"], lambda _: False)) as lost_site:
             host.connect(bed.nqn, lost_site.portal)
             host.write("W")

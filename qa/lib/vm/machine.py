@@ -15,7 +15,7 @@ import time
 
 import ui
 from ui import Failure, progress
-from vm import CACHE, agent, tap
+from vm import CACHE, agent, tap, trixie
 from vm.image import NET, NET6, image
 from vm.loader import KERNEL_OPTIONS
 
@@ -35,6 +35,11 @@ _KVM_CREATE_VCPU = 0xAE41
 _KVM_FAILED = CACHE / "kvm-failed"
 
 
+def image_for(kernel: str | None) -> pathlib.Path:
+    """The image for a value of --kernel. It is built if necessary."""
+    return trixie.image() if kernel == trixie.NAME else image(kernel)
+
+
 def up(folder, accelerator="auto", memory=768, disk=None, ipv6=False, systemd=False, vstart=None, kernel=None, cpus=1):
     """Starts a machine whose sockets and console are in `folder`, and returns when its initiator is ready; nothing where it runs already. `memory` in MiB.
 
@@ -49,7 +54,7 @@ def up(folder, accelerator="auto", memory=768, disk=None, ipv6=False, systemd=Fa
     if agent.answers(folder):
         return
     down(folder)
-    made = image(kernel)
+    made = image_for(kernel)
     kinds = [accelerator] if accelerator != "auto" else ["kvm", "tcg"] if _kvm_may_work() else ["tcg"]
     with tap.on_public_bridge(vstart) if vstart else contextlib.nullcontext() as public:
         _boot_first(folder, kinds, lambda kind: [*_words(made, kind, memory, disk, ipv6, systemd), "-smp", str(cpus)], public)

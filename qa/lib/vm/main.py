@@ -8,7 +8,7 @@ import tempfile
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 from vm import agent, machine  # noqa: E402  isort: skip  it makes the tools' modules known
-from vm.image import bootable, image  # noqa: E402
+from vm.image import bootable  # noqa: E402
 import packages  # noqa: E402
 import ui  # noqa: E402
 
@@ -65,7 +65,7 @@ def _parser():
     for made in (build, disk, *boots):
         made.add_argument("--install", action="store_true", help="install missing Debian packages")
     for made in (build, *boots):
-        made.add_argument("--kernel", metavar="SERIES", help="a kernel series that Debian packages, such as 6.12 (default: Debian's default kernel)")
+        made.add_argument("--kernel", metavar="SERIES", help="a kernel series that Debian packages, such as 6.12, or trixie for a Debian 13 guest (default: Debian's default kernel)")
     for made in boots:
         made.add_argument("--cpus", type=int, default=1, metavar="N", help="(default 1)")
         made.add_argument("--accel", choices=("auto", "kvm", "tcg"), default="auto", help="how the processor is made (default: kvm where it works)")
@@ -88,7 +88,7 @@ def _parser():
 
 def _build(options):
     packages.ensure(options.install, packages.VM)
-    image(options.kernel)
+    machine.image_for(options.kernel)
 
 
 def _disk(options):
