@@ -42,6 +42,13 @@ WANTED = {
     "idle session-kib": Wanted(True, 64),
     "units unit-kib": Wanted(True, 1024),
     "units image-kib": Wanted(True, 1024),
+    "idle site-cpu-percent": Wanted(True, 4),
+    "session heap-kib": Wanted(True, 256),
+    "takeover busy-pause-s": Wanted(True, 2),
+    "takeover errors": Wanted(True, 0),
+    "takeover disk-cpu-ms": Wanted(True, 4),
+    "snapshot failures": Wanted(True, 0),
+    "snapshot pause-s": Wanted(True, 0.3),
     **{
         f"{part} {digests}/none-{load}": Wanted(False, 0.9)
         for part in ("mixed", "mixed-image")
