@@ -1,10 +1,10 @@
 //! Per-nexus state of a logical unit: pending unit attentions and the access that reservations allow.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use crate::attention::{AttentionLog, NexusAttentions, UnitAttention};
 use crate::block::BlockOp;
-use crate::reservation::{Access, Member, Nexus, NexusHandle, PrState, ReservationRule};
+use crate::reservation::{Access, Member, Nexus, NexusHandle, NexusIdentity, PrState, ReservationRule};
 use crate::sense::{CheckCondition, SenseCode};
 use crate::spc::CopyResults;
 
@@ -13,7 +13,8 @@ use crate::spc::CopyResults;
 pub struct NexusLu {
     member: Arc<Member>,
     pr_state: Arc<PrState>,
-    copies: CopyResults,
+    /// Created on first use, because a session may have thousands of idle LUNs.
+    copies: OnceLock<Box<CopyResults>>,
 }
 
 impl NexusLu {
@@ -21,21 +22,18 @@ impl NexusLu {
     /// unit attention: [`UnitAttention::PowerOn`] for a new session, or [`UnitAttention::NexusLoss`] for a reinstated
     /// one.
     pub fn new(lu: &crate::LogicalUnit, nexus: Nexus, first: Option<UnitAttention>) -> NexusLu {
-        Self::with_session(lu, nexus, first, None)
+        Self::with_identity(lu, Arc::new(NexusIdentity { nexus, copies_for: None, session: None }), first)
     }
 
-    /// Like [`NexusLu::new`], for a host's session whose commands another daemon forwards to this one. Such a session
-    /// can survive the loss of the forwarding connection (see [`NexusLu::detach`]). `session` uniquely identifies the
-    /// host's session.
-    pub fn with_session(
+    /// Like [`NexusLu::new`], with an identity that the logical units of a session share.
+    pub fn with_identity(
         lu: &crate::LogicalUnit,
-        nexus: Nexus,
+        identity: Arc<NexusIdentity>,
         first: Option<UnitAttention>,
-        session: Option<u128>,
     ) -> NexusLu {
         let pr_state = lu.pr_state.clone();
-        let member = pr_state.join(nexus, NexusAttentions::new(&lu.attentions, first), session);
-        NexusLu { member, pr_state, copies: CopyResults::default() }
+        let member = pr_state.join(identity, NexusAttentions::new(&lu.attentions, first));
+        NexusLu { member, pr_state, copies: OnceLock::new() }
     }
 
     /// Records that the connection that forwarded this nexus's commands is lost, although the host's session may
@@ -46,13 +44,9 @@ impl NexusLu {
         self.pr_state.detach(&self.member, &lu.attentions);
     }
 
-    /// Makes a newly created nexus carry the EXTENDED COPY I/O of `host`, if there is one. It has the access that
-    /// reservations give `host`, and PREEMPT AND ABORT of `host` aborts its tasks. It shares no unit attentions with `host`.
-    pub fn copying_for(self, host: Option<Nexus>) -> NexusLu {
-        if let Some(host) = host {
-            self.pr_state.set_copies_for(&self.member, host);
-        }
-        self
+    /// Whether this is a nexus with `lu`.
+    pub fn is_with(&self, lu: &crate::LogicalUnit) -> bool {
+        Arc::ptr_eq(&self.pr_state, &lu.pr_state)
     }
 
     /// Sets whether a newly created nexus is read-only. Unlike `set_read_only`, raises no unit attention.
@@ -77,12 +71,12 @@ impl NexusLu {
 
     /// Whether the initiator is an NVMe host.
     pub(crate) fn is_nvme(&self) -> bool {
-        self.member.nexus.initiator.nvme_host_id().is_some()
+        self.member.identity.nexus.initiator.nvme_host_id().is_some()
     }
 
     /// The results of this nexus's EXTENDED COPY commands.
     pub(crate) fn copies(&self) -> &CopyResults {
-        &self.copies
+        self.copies.get_or_init(Box::default)
     }
 
     /// Makes a unit attention pending for this nexus alone.

@@ -18,9 +18,9 @@ use tokio::sync::Notify;
 use crate::forward::Forwarder;
 use crate::registry::ConnectionHandle;
 
-/// The LU and the I_T_L nexus state for each LUN. Only the connections hold strong references to the nexus state, so a
+/// The I_T_L nexus state for each LUN, sorted by LUN. Only the connections hold strong references to the nexus state, so a
 /// nexus is lost when the session's last connection closes.
-type Nexuses = BTreeMap<Lun, (Arc<Unit>, Weak<NexusLu>)>;
+type Nexuses = Vec<(Lun, Weak<NexusLu>)>;
 
 /// The LU and its size in bytes for each LUN.
 type LunSnapshot = BTreeMap<Lun, (Arc<Unit>, u64)>;
@@ -283,7 +283,7 @@ impl Session {
         let member = Member { connection_id, handle: handle.clone(), mailbox: mailbox.clone() };
         self.members.borrow_mut().push(member);
         self.has_had_siblings.update(|had| had || self.members.borrow().len() > 1);
-        let inherited = self.nexuses.borrow().values().filter_map(|(_, nexus)| nexus.upgrade()).collect();
+        let inherited = self.nexuses.borrow().iter().filter_map(|(_, nexus)| nexus.upgrade()).collect();
         Membership {
             session: self.clone(),
             mailbox,
@@ -351,10 +351,14 @@ impl Session {
     /// Returns the session's nexus with `unit`, creating it with `make` if no connection has one.
     pub(crate) fn nexus(&self, lun: Lun, unit: &Arc<Unit>, make: impl FnOnce() -> NexusLu) -> Rc<NexusLu> {
         let mut nexuses = self.nexuses.borrow_mut();
-        let held = nexuses.get(&lun).filter(|(held, _)| Arc::ptr_eq(held, unit));
-        held.and_then(|(_, nexus)| nexus.upgrade()).unwrap_or_else(|| {
+        let at = nexuses.binary_search_by_key(&lun, |(there, _)| *there).unwrap_or_else(|at| {
+            nexuses.insert(at, (lun, Weak::new()));
+            at
+        });
+        let held = &mut nexuses[at].1;
+        held.upgrade().filter(|nexus| nexus.is_with(&unit.scsi)).unwrap_or_else(|| {
             let nexus = Rc::new(make());
-            nexuses.insert(lun, (unit.clone(), Rc::downgrade(&nexus)));
+            *held = Rc::downgrade(&nexus);
             nexus
         })
     }

@@ -15,7 +15,7 @@ impl LogicalUnit {
     /// Computes the outcome of a reservation request from `nexus`, without changing the reservation state. The caller
     /// must serialize requests: apply one decision before asking for the next.
     pub fn decide(&self, nexus: &NexusHandle, request: &ReserveRequest) -> Decision {
-        let mut target_ports = vec![nexus.0.nexus.target_port];
+        let mut target_ports = vec![nexus.0.identity.nexus.target_port];
         self.each_port_group(|tag, _| target_ports.push(tag));
         self.pr_state.decide(&nexus.0, request, &target_ports)
     }

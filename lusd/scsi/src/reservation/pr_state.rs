@@ -1,7 +1,7 @@
 //! The live reservation state of a logical unit, and the resulting access of each connected nexus.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
@@ -66,18 +66,27 @@ pub enum Decision {
     ReleaseSpc2,
 }
 
+/// The properties of a connected nexus that are the same for all its logical units.
+#[derive(Debug)]
+pub struct NexusIdentity {
+    /// The initiator port and the target port.
+    pub nexus: Nexus,
+    /// The host's nexus, if this one carries the I/O of that host's EXTENDED COPY commands from another daemon. It has
+    /// the access that reservations give the host, and PREEMPT AND ABORT of the host aborts its tasks. The two share
+    /// no unit attentions.
+    pub copies_for: Option<Nexus>,
+    /// Id of the host's session, if another daemon forwards its commands. Such a session can survive the loss of the
+    /// forwarding connection (see [`crate::NexusLu::detach`]).
+    pub session: Option<u128>,
+}
+
 /// The reservation-related state of one connected nexus.
 #[derive(Debug)]
 pub(crate) struct Member {
     /// Identifies this connected nexus, uniquely for the lifetime of the LU. A new session of the same nexus gets a new
     /// id.
     id: u64,
-    pub(crate) nexus: Nexus,
-    /// The host's nexus, if this one carries the I/O of that host's EXTENDED COPY commands from another daemon.
-    copies_for: OnceLock<Nexus>,
-    /// Id of the host's session, if another daemon forwards its commands. Such a session can survive the loss of the
-    /// forwarding connection.
-    session: Option<u128>,
+    pub(crate) identity: Arc<NexusIdentity>,
     access: AtomicU8,
     /// Incremented when PREEMPT AND ABORT or I_T NEXUS RESET aborts the nexus's tasks. Written under the `PrState` lock.
     aborts: AtomicU64,
@@ -92,7 +101,7 @@ pub(crate) struct Member {
 impl Member {
     /// The nexus whose registration decides about this member's access and aborts.
     fn registrant(&self) -> &Nexus {
-        self.copies_for.get().unwrap_or(&self.nexus)
+        self.identity.copies_for.as_ref().unwrap_or(&self.identity.nexus)
     }
 
     #[inline]
@@ -118,7 +127,7 @@ pub struct NexusHandle(pub(crate) Arc<Member>);
 impl NexusHandle {
     /// The initiator port and target port of this nexus.
     pub fn nexus(&self) -> &Nexus {
-        &self.0.nexus
+        &self.0.identity.nexus
     }
 
     /// Whether the current reservations allow this nexus to run a command with the given rule.
@@ -167,7 +176,7 @@ impl State {
 
     fn access_of(&self, member: &Member) -> Access {
         let copies_for_holder =
-            || member.copies_for.get().is_some_and(|host| self.holder().as_ref() == Some(host));
+            || member.identity.copies_for.as_ref().is_some_and(|host| self.holder().as_ref() == Some(host));
         if self.spc2.is_some_and(|holder| holder != member.id) && !copies_for_holder() {
             return Access::ReservedBySpc2;
         }
@@ -188,14 +197,14 @@ impl State {
     }
 
     fn notify(&self, registration: &Registration, attention: UnitAttention) {
-        for member in self.members().filter(|member| registration.is_of(&member.nexus)) {
+        for member in self.members().filter(|member| registration.is_of(&member.identity.nexus)) {
             member.attentions.establish(attention);
         }
     }
 
     fn holder(&self) -> Option<Nexus> {
         let here = self.members().find(|member| self.spc2 == Some(member.id));
-        here.map(|member| member.nexus.clone()).or_else(|| self.handover.reserved.clone())
+        here.map(|member| member.identity.nexus.clone()).or_else(|| self.handover.reserved.clone())
     }
 
     /// Restores to a nexus that has just connected the SPC-2 reservation and unit attentions that were kept while it
@@ -204,15 +213,15 @@ impl State {
         if member.left.load(Ordering::Acquire) {
             return;
         }
-        if self.handover.reserved.take_if(|holder| *holder == member.nexus).is_some() {
+        if self.handover.reserved.take_if(|holder| *holder == member.identity.nexus).is_some() {
             // If the host has started a new session in the meantime, the old nexus was lost and its reservation is
             // released.
-            let same_session = self.absent.is_none_or(|session| member.session == Some(session));
+            let same_session = self.absent.is_none_or(|session| member.identity.session == Some(session));
             self.spc2 = same_session.then_some(member.id);
             self.update_access();
         }
         for (_, attentions) in
-            self.handover.pending_unit_attentions.extract_if(.., |(nexus, _)| *nexus == member.nexus)
+            self.handover.pending_unit_attentions.extract_if(.., |(nexus, _)| *nexus == member.identity.nexus)
         {
             member.attentions.inherit(&attentions);
         }
@@ -230,7 +239,7 @@ impl State {
     fn decide_spc2(&self, member: &Member, reserves: bool) -> Decision {
         let persistent = &self.persistent;
         if !persistent.registrations.is_empty() {
-            let compatible = persistent.registration(&member.nexus).is_some_and(|own| {
+            let compatible = persistent.registration(&member.identity.nexus).is_some_and(|own| {
                 own.holder || persistent.kind.is_some_and(super::ReservationType::admits_registrants)
             });
             return Decision::Answer(if compatible { Ok(()) } else { Err(Refusal::Conflict) });
@@ -265,9 +274,9 @@ impl State {
             return Decision::Answer(Err(Refusal::Conflict));
         }
         let initiators: Vec<InitiatorPort> =
-            self.members().map(|member| member.nexus.initiator.clone()).collect();
+            self.members().map(|member| member.identity.nexus.initiator.clone()).collect();
         let known = KnownPorts { initiators: &initiators, target_ports };
-        match self.persistent.apply(&member.nexus, action, known) {
+        match self.persistent.apply(&member.identity.nexus, action, known) {
             Ok(Some(change)) => Decision::Persist(change),
             Ok(None) => Decision::Answer(Ok(())),
             Err(refusal) => Decision::Answer(Err(refusal)),
@@ -284,40 +293,18 @@ impl PrState {
         self.0.lock()
     }
 
-    pub(crate) fn join(
-        &self,
-        nexus: Nexus,
-        attentions: NexusAttentions,
-        session: Option<u128>,
-    ) -> Arc<Member> {
+    pub(crate) fn join(&self, identity: Arc<NexusIdentity>, attentions: NexusAttentions) -> Arc<Member> {
         let mut state = self.state();
         state.members.retain(|member| member.strong_count() > 0);
         state.joined += 1;
         let id = state.joined;
         let (access, aborts, left) = (AtomicU8::default(), AtomicU64::new(0), AtomicBool::new(false));
         let read_only = AtomicBool::new(false);
-        let member = Arc::new(Member {
-            id,
-            nexus,
-            copies_for: OnceLock::new(),
-            session,
-            access,
-            aborts,
-            left,
-            read_only,
-            attentions,
-        });
+        let member = Arc::new(Member { id, identity, access, aborts, left, read_only, attentions });
         state.members.push(Arc::downgrade(&member));
         state.restore_member(&member);
         member.access.store(state.access_of(&member) as u8, Ordering::Release);
         member
-    }
-
-    /// Implements [`crate::NexusLu::copying_for`].
-    pub(crate) fn set_copies_for(&self, member: &Member, host: Nexus) {
-        let state = self.state();
-        member.copies_for.get_or_init(|| host);
-        member.access.store(state.access_of(member) as u8, Ordering::Release);
     }
 
     /// Marks a nexus as read-only or writable. Returns true if that is a change.
@@ -343,17 +330,17 @@ impl PrState {
     /// Keeps the nexus's SPC-2 reservation and pending unit attentions until it reconnects.
     pub(crate) fn detach(&self, member: &Member, log: &AttentionLog) {
         let mut state = self.state();
-        if member.session.is_none() || member.left.swap(true, Ordering::AcqRel) {
+        if member.identity.session.is_none() || member.left.swap(true, Ordering::AcqRel) {
             return;
         }
         if state.spc2 == Some(member.id) {
             state.spc2 = Some(ABSENT);
-            state.handover.reserved = Some(member.nexus.clone());
-            state.absent = member.session;
+            state.handover.reserved = Some(member.identity.nexus.clone());
+            state.absent = member.identity.session;
         }
         let pending = member.attentions.pending_for_handover(log);
         if !pending.is_empty() && state.handover.pending_unit_attentions.len() < DETACHED_ATTENTIONS_MAX {
-            state.handover.pending_unit_attentions.push((member.nexus.clone(), pending));
+            state.handover.pending_unit_attentions.push((member.identity.nexus.clone(), pending));
         }
     }
 
@@ -373,11 +360,12 @@ impl PrState {
         match request {
             ReserveRequest::Reserve if member.is_read_only() => write_protected(),
             ReserveRequest::Persistent(action) => persistent(action),
-            ReserveRequest::NvmeRegister(register) => match register.action(&state.persistent, &member.nexus)
-            {
-                Ok(action) => persistent(&action),
-                Err(refusal) => Decision::Answer(Err(refusal)),
-            },
+            ReserveRequest::NvmeRegister(register) => {
+                match register.action(&state.persistent, &member.identity.nexus) {
+                    Ok(action) => persistent(&action),
+                    Err(refusal) => Decision::Answer(Err(refusal)),
+                }
+            }
             ReserveRequest::Reserve => state.decide_spc2(member, true),
             ReserveRequest::Release => state.decide_spc2(member, false),
             // An SPC-2 reservation conflicts with both PERSISTENT RESERVE IN and OUT (SPC-2 5.5.1).
@@ -408,8 +396,8 @@ impl PrState {
         let mut state = self.state();
         let before = std::mem::replace(&mut state.persistent, Arc::new(next));
         for member in state.members() {
-            let was = before.registration(&member.nexus).is_some();
-            let is = state.persistent.registration(&member.nexus).is_some();
+            let was = before.registration(&member.identity.nexus).is_some();
+            let is = state.persistent.registration(&member.identity.nexus).is_some();
             if was && !is {
                 member.attentions.establish(UnitAttention::RegistrationsPreempted);
             } else if was && before.kind.is_some() && before.kind != state.persistent.kind {
@@ -466,7 +454,9 @@ impl PrState {
     pub(crate) fn take_handover_state(&self, log: &AttentionLog) -> HandoverState {
         let mut state = self.state();
         let mut left = HandoverState { reserved: state.holder(), ..std::mem::take(&mut state.handover) };
-        let told = |member: Arc<Member>| (member.nexus.clone(), member.attentions.pending_for_handover(log));
+        let told = |member: Arc<Member>| {
+            (member.identity.nexus.clone(), member.attentions.pending_for_handover(log))
+        };
         left.pending_unit_attentions
             .extend(state.members().map(told).filter(|(_, attentions)| !attentions.is_empty()));
         state.spc2 = None;

@@ -14,7 +14,9 @@ use lusd_block::qos::Throttle;
 use lusd_block::stale::{Proof, User};
 use lusd_block::stats::io::IoStats;
 use lusd_sam::Transport;
-use lusd_scsi::{CheckCondition, Lun, Nexus, NexusLu, Range, SenseFormat, SessionView, UnitAttention};
+use lusd_scsi::{
+    CheckCondition, Lun, Nexus, NexusIdentity, NexusLu, Range, SenseFormat, SessionView, UnitAttention,
+};
 
 use super::nexus::ItNexus;
 use super::task::NoAccess;
@@ -28,15 +30,32 @@ use crate::writer::RoleHandle;
 pub(super) struct Slot {
     pub(super) unit: Arc<Unit>,
     pub(super) nexus: Rc<NexusLu>,
+    /// Created on first use. Most LUNs of most hosts are idle.
+    active: OnceCell<Box<ActiveSlot>>,
+}
+
+/// The state of a LUN that the session has used.
+#[derive(Default)]
+struct ActiveSlot {
     /// For an NVMe queue, the writer role of its host on the LU. Created by the first write.
-    pub(super) role: OnceCell<Rc<RoleHandle>>,
-    /// I/O statistics, created when the first command completes. Most LUNs of most hosts are idle and never need them.
+    role: OnceCell<Rc<RoleHandle>>,
+    /// I/O statistics, created when the first command completes.
     stats: OnceCell<Arc<IoStats>>,
     /// The entry in the LU's history of uses, and the time up to which it covers new uses. Created on first use.
-    uses: OnceCell<Box<(User, Cell<Option<Instant>>)>>,
+    uses: OnceCell<(User, Cell<Option<Instant>>)>,
 }
 
 impl Slot {
+    #[inline]
+    fn active(&self) -> &ActiveSlot {
+        self.active.get_or_init(Box::default)
+    }
+
+    #[inline]
+    pub(super) fn role(&self) -> &OnceCell<Rc<RoleHandle>> {
+        &self.active().role
+    }
+
     #[inline]
     pub(super) fn scsi(&self) -> lusd_scsi::Unit<'_> {
         lusd_scsi::Unit { lu: &self.unit.scsi, nexus: &self.nexus }
@@ -60,9 +79,9 @@ impl Slot {
 
     #[inline]
     fn uses(&self, nexus: &ItNexus) -> &(User, Cell<Option<Instant>>) {
-        self.uses.get_or_init(|| {
-            Box::new((self.unit.uses.user(&nexus.initiator().name, nexus.user_id()), Cell::new(None)))
-        })
+        self.active()
+            .uses
+            .get_or_init(|| (self.unit.uses.user(&nexus.initiator().name, nexus.user_id()), Cell::new(None)))
     }
 
     /// Returns the connection's entry in the LU's history of uses.
@@ -86,7 +105,7 @@ impl Slot {
     /// Returns the I/O statistics for `host` on this LUN, creating them on first use.
     #[inline]
     pub(super) fn stats(&self, service: &TaskService, host: &str) -> &IoStats {
-        self.stats.get_or_init(|| service.block.stats.open(&self.unit, host))
+        self.active().stats.get_or_init(|| service.block.stats.open(&self.unit, host))
     }
 }
 
@@ -204,27 +223,25 @@ impl LunTable {
         self.slots.retain(|(lun, slot)| wanted.get(lun).is_some_and(|unit| Arc::ptr_eq(unit, &slot.unit)));
         let mut kept =
             std::mem::replace(&mut self.slots, Vec::with_capacity(wanted.len())).into_iter().peekable();
+        let nexus =
+            Nexus { initiator: it_nexus.registrant(), target_port: it_nexus.port().relative_target_port };
+        let identity = Arc::new(NexusIdentity {
+            copies_for: via.and_then(|via| via.copies_for).map(|host| host.nexus(&nexus.initiator.name)),
+            session: via.and_then(|via| via.session).map(|session| session.as_u128()),
+            nexus,
+        });
         for (lun, unit) in wanted {
             let (membership, read_only) =
                 (it_nexus.membership(), target.is_read_only(&it_nexus.initiator().name, lun));
             let slot = kept.next_if(|(there, _)| *there == lun).map(|(_, slot)| slot).unwrap_or_else(|| {
-                let port = Nexus {
-                    initiator: it_nexus.registrant(),
-                    target_port: it_nexus.port().relative_target_port,
-                };
-                let session = via.and_then(|via| via.session).map(|session| session.as_u128());
                 let first = it_nexus.profile().has_unit_attentions.then_some(UnitAttention::PowerOn);
-                let host = via.and_then(|via| via.copies_for).map(|host| host.nexus(&port.initiator.name));
-                let make = || {
-                    NexusLu::with_session(&unit.scsi, port, first, session)
-                        .copying_for(host)
-                        .with_read_only(read_only)
-                };
+                let make =
+                    || NexusLu::with_identity(&unit.scsi, identity.clone(), first).with_read_only(read_only);
                 let nexus = match membership {
                     Some(membership) => membership.session.nexus(lun, &unit, make),
                     None => Rc::new(make()),
                 };
-                Slot { unit, nexus, role: OnceCell::new(), stats: OnceCell::new(), uses: OnceCell::new() }
+                Slot { unit, nexus, active: OnceCell::new() }
             });
             slot.nexus.set_read_only(read_only);
             self.slots.push((lun, slot));

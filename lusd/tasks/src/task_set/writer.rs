@@ -95,7 +95,7 @@ impl Tasks {
     /// Returns the queue's handle to the writer role of an LU, or `None` for a SCSI initiator.
     fn role<'a>(&self, slot: &'a Slot, service: &TaskService) -> Option<&'a Rc<RoleHandle>> {
         let (controller, host) = (self.nexus.origin().key()?.instance, &self.nexus.initiator().name);
-        Some(slot.role.get_or_init(|| {
+        Some(slot.role().get_or_init(|| {
             Rc::new(service.writers.handle(&slot.unit, host, controller, slot.user(&self.nexus).clone()))
         }))
     }

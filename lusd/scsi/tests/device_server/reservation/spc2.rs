@@ -104,7 +104,8 @@ fn spc2_reservation_survives_a_lost_forwarding_link_only_if_the_same_session_rec
     let nexus = lu.nexuses[2].handle().nexus().clone();
     let reconnect = |lu: &mut SharedLu, session| {
         lu.nexuses.truncate(2);
-        lu.nexuses.push(NexusLu::with_session(&lu.fixture.lu, nexus.clone(), None, session));
+        let identity = lusd_scsi::NexusIdentity { nexus: nexus.clone(), copies_for: None, session };
+        lu.nexuses.push(NexusLu::with_identity(&lu.fixture.lu, identity.into(), None));
     };
     let reserve = [0x16, 0, 0, 0, 0, 0];
     for (session, back, keeps) in [(Some(7), Some(7), true), (Some(7), Some(8), false), (None, None, false)] {
