@@ -356,7 +356,9 @@ async fn register(
     .await?;
     let native = lusd_native::Service::new(config.native_reads, config.shards, process::native_sockets_max());
     native.set_paths(config.native_paths());
-    let options = options.for_images().tuned(config.data_client_threads);
+    // Each tick pings the watch of every open image. Unlike the map's watch, those last for 30 s by default.
+    let options =
+        options.for_images().tuned(config.data_client_threads).option("objecter_tick_interval", "3");
     let rados: Arc<dyn Rados> = Arc::new(Ceph { options, native: native.clone() });
     let clients = connect_clients(&rados, config.data_clients).await?;
     let ceph = control.address().to_string().parse().ok().and_then(|client| portals::ip_of(&client));

@@ -32,6 +32,8 @@ const IO_SLICES: usize = 128;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between checks that the peer is still up.
 const TICK: Duration = Duration::from_millis(250);
+/// A session without commands for this long stops polling until the next one.
+const DORMANT_AFTER: Duration = Duration::from_millis(500);
 
 struct QueuedCommand {
     id: u64,
@@ -174,6 +176,11 @@ impl IscsiPeerSession {
         handle
     }
 
+    /// Returns true if a command, a task management function or the logout is queued.
+    fn has_work(&self) -> bool {
+        !self.commands.borrow().is_empty() || !self.functions.borrow().is_empty() || self.closing.get()
+    }
+
     /// Sends a task management function to the peer. Returns true if it completed, and false if the peer rejected it or
     /// the session ended.
     async fn send_function(&self, function: TmfFunction, lun: u64, command_id: Option<u64>) -> bool {
@@ -266,8 +273,15 @@ impl Driver {
         let stream = tokio::time::timeout(PEER_RELEASE_TIMEOUT / 4, stream).await??;
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut busy = Instant::now();
+        let (mut busy, mut is_dormant) = (Instant::now(), false);
         loop {
+            if is_dormant && handle.has_work() {
+                if !router.is_up(to) {
+                    return Err(io::Error::other(NOT_UP));
+                }
+                is_dormant = false;
+                tick.reset();
+            }
             self.submit_queued(handle);
             self.write(&stream)?;
             if self.read(&stream)? {
@@ -296,6 +310,13 @@ impl Driver {
                     }
                     if busy.elapsed() > IDLE_TIMEOUT && !is_needed() {
                         handle.closing.set(true);
+                    }
+                    is_dormant = busy.elapsed() > DORMANT_AFTER
+                        && self.commands.is_empty()
+                        && self.functions.is_empty()
+                        && !handle.has_work();
+                    if is_dormant {
+                        tick.reset_at(self.last_heard + PEER_RELEASE_TIMEOUT + Duration::from_millis(1));
                     }
                 }
             }

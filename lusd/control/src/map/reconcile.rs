@@ -27,6 +27,8 @@ use crate::rados::pool_usage::PoolUsageMonitor;
 const MADE_QUEUE: usize = 1024;
 /// How often the LU states are counted, for `ceph service status` and to track the handover during shutdown.
 const COUNT_INTERVAL: Duration = Duration::from_millis(250);
+/// How often all LUs are scanned for medium errors.
+const ERROR_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Capacity of the queue of requests for the status of all LUs. Further callers block.
 const LIST_REQUEST_QUEUE: usize = 4;
@@ -173,6 +175,7 @@ impl ReconcilerState {
     ) {
         let mut maps = follow.maps();
         let mut tick = tokio::time::interval(COUNT_INTERVAL);
+        let mut error_scan = tokio::time::interval(ERROR_SCAN_INTERVAL);
         let map = maps.borrow_and_update().clone();
         self.unseen = map.lus().map(|lu| lu.id).collect();
         self.apply(map, &follow);
@@ -183,10 +186,8 @@ impl ReconcilerState {
             tokio::select! {
                 biased;
                 _ = &mut stopped => break,
-                _ = tick.tick() => {
-                    self.count();
-                    self.failing.scan(&self.units, &self.service.block.health_checks);
-                }
+                _ = tick.tick() => self.count(),
+                _ = error_scan.tick() => self.failing.scan(&self.units, &self.service.block.health_checks),
                 Some(first) = made.recv() => {
                     let mut batch = vec![first];
                     while let Ok(more) = made.try_recv() {
