@@ -24,4 +24,5 @@ pub mod shard;
 pub mod slow_ops;
 pub mod stale;
 pub mod stats;
+pub mod waiters;
 pub mod work;

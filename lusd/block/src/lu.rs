@@ -20,6 +20,7 @@ use crate::reserve::queue::PrRequestQueue;
 use crate::slow_ops::SlowOpState;
 use crate::stale::UseHistory;
 use crate::stats::errors::Errors;
+use crate::waiters::OwnerWaiters;
 
 /// A logical unit, shared by all shards. Reads and writes access it without locking.
 pub struct Unit {
@@ -39,6 +40,8 @@ pub struct Unit {
     pub errors: Errors,
     /// The time of each session's last use of the LU.
     pub uses: UseHistory,
+    /// Shows whether commands are waiting for the LU to get an owner.
+    pub waiters: OwnerWaiters,
     backend: ArcSwapOption<Box<dyn Backend>>,
     /// Id of the data pool, or [`NO_POOL`] while it is unknown.
     data_pool: AtomicI64,
@@ -86,6 +89,7 @@ impl Unit {
             pr_requests: PrRequestQueue::default(),
             errors: Errors::default(),
             uses: UseHistory::default(),
+            waiters: OwnerWaiters::default(),
             backend: ArcSwapOption::empty(),
             data_pool: AtomicI64::new(NO_POOL),
             reads_into_buffers: AtomicBool::new(false),

@@ -72,7 +72,7 @@ pub(crate) struct Inner {
     layout: Layout,
     data_pool_id: i64,
     /// The write bandwidth limit from RBD QoS, in bytes per second. See [`Image::rate_limit`].
-    rate_limit: Option<u64>,
+    rate_limit: OnceLock<Option<u64>>,
     /// Number of extent queries in flight.
     pub(crate) extent_queries: Arc<AtomicU32>,
     mode: OpenMode,
@@ -209,7 +209,7 @@ impl Inner {
             id,
             layout: Layout { object_size: 0, stripe_unit: 0, stripe_count: 0 },
             data_pool_id: -1,
-            rate_limit: None,
+            rate_limit: OnceLock::new(),
             extent_queries: Arc::default(),
             mode,
             pool,
@@ -242,7 +242,7 @@ impl Image {
     /// [`Error::UnsafeOption`] if the client is not configured [for images](crate::ClusterOptions::for_images), or if
     /// the image or its pool overrides one of those options (`rbd config image|pool set`).
     pub async fn open(pool: &Pool, name: &str, mode: OpenMode) -> Result<Image> {
-        Self::open_as(pool, name, OpenBy::Name, mode).await
+        Self::open_as(pool, name, OpenBy::Name, mode).await?.with_listed_options().await
     }
 
     /// Opens an image by its [id](Self::id), which also finds renamed and trashed images. [`Image::name`] then returns
@@ -251,7 +251,36 @@ impl Image {
     /// # Errors
     /// See [`open`](Self::open).
     pub async fn open_by_id(pool: &Pool, id: &str, mode: OpenMode) -> Result<Image> {
-        Self::open_as(pool, id, OpenBy::Id, mode).await
+        Self::open_as(pool, id, OpenBy::Id, mode).await?.with_listed_options().await
+    }
+
+    /// Like [`open_by_id`](Self::open_by_id) for writing, but cheaper for many images. `pool_options` is awaited after
+    /// the open, and must give the result of a [`Pool::image_options`] that starts no earlier. Opens can share that call.
+    ///
+    /// # Errors
+    /// See [`open`](Self::open).
+    pub async fn open_with_pool_options(
+        pool: &Pool,
+        id: &str,
+        pool_options: impl Future<Output = Result<ImageOptions>>,
+    ) -> Result<Image> {
+        let image = Self::open_as(pool, id, OpenBy::Id, OpenMode::ReadWrite).await?;
+        let header = pool.image_header(id, &[]).await?;
+        image.with_options(&pool_options.await?.with_overrides(&header))
+    }
+
+    async fn with_listed_options(self) -> Result<Image> {
+        let options = self.call("rbd_config_image_list", ImageOptions::of_image).await?;
+        self.with_options(&options)
+    }
+
+    /// Completes an open: checks that a writable image has safe options, and notes its rate limit.
+    fn with_options(self, options: &ImageOptions) -> Result<Image> {
+        if self.mode() == OpenMode::ReadWrite {
+            options.check()?;
+        }
+        self.inner.rate_limit.get_or_init(|| options.rate_limit());
+        Ok(self)
     }
 
     async fn open_as(pool: &Pool, name: &str, handle: OpenBy, mode: OpenMode) -> Result<Image> {
@@ -287,11 +316,6 @@ impl Image {
         inner.layout = read_layout(&inner)?;
         // SAFETY: live handle.
         inner.data_pool_id = unsafe { sys::rbd_get_data_pool_id(inner.raw) };
-        let options = ImageOptions::of_image(&inner)?;
-        inner.rate_limit = options.rate_limit();
-        if writes {
-            options.check()?;
-        }
         let inner = Arc::new(inner);
         if writes {
             watch_updates(&inner)?;
@@ -354,7 +378,7 @@ impl Image {
     /// Returns the write rate in bytes per second that RBD QoS allows, from the image, pool and client options at open
     /// time. `None` if unlimited.
     pub fn rate_limit(&self) -> Option<u64> {
-        self.inner.rate_limit
+        self.inner.rate_limit.get().copied().flatten()
     }
 
     /// Returns the cached size in bytes, as of the last header change that this handle has seen.

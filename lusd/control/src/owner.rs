@@ -70,6 +70,8 @@ const RETRY_MAX: Duration = Duration::from_secs(5);
 /// How long to wait for an image to close after this daemon has lost or given up its LU. After that, the close
 /// continues in the background.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// An image with more objects than this (8 TiB with the default layout) is opened in a client for large images.
+const LARGE_IMAGE_OBJECTS: u64 = 2 << 20;
 
 /// State shared by the ownership tasks of all LUs.
 pub struct Shared {
@@ -159,6 +161,10 @@ fn image_of(lu: &Lu) -> Option<&ImageSpec> {
         MapBackend::Rbd { image, .. } => Some(image),
         MapBackend::Ram { .. } | MapBackend::Null { .. } => None,
     }
+}
+
+fn has_many_objects(unit: &Unit) -> bool {
+    unit.scsi.capacity_bytes() > unit.scsi.limits().object_bytes.saturating_mul(LARGE_IMAGE_OBJECTS)
 }
 
 /// Returns the pool name of the LU's image, or an empty string for a `ram:` or `null:` LU.
@@ -297,8 +303,15 @@ impl Task {
         let access = if self.current().here { AccessState::Transitioning } else { AccessState::Standby };
         let Some(mut unit) = self.create_unit(&lu, geometry, access).await else { return };
         unit.record_size_refresh(Instant::now().into_std(), seen.is_some());
-        let mut backoff = RETRY;
+        let (mut backoff, mut has_attempted) = (RETRY, false);
         loop {
+            // After an attempt the LU record may name the LU's client, which this daemon could not take over from.
+            if !has_attempted && image_of(&lu).is_some() && has_many_objects(&unit) {
+                match self.shared.clients.assign_large(&lu.id).await {
+                    Ok(()) => client = self.shared.clients.watch(&lu.id),
+                    Err(error) => warn!(%error, "cannot connect a RADOS client for large images"),
+                }
+            }
             let wanted = self.current();
             self.early.take_if(|early| !early.is_still_useful(&wanted));
             if wanted.gone || !wanted.here {
@@ -323,6 +336,7 @@ impl Task {
                 self.set(State::Opening);
                 unit.scsi.set_access(AccessState::Transitioning);
             }
+            has_attempted = true;
             match self.try_acquire(&unit, &wanted.lu, &mut client).await {
                 Ok(held) => {
                     (backoff, self.foreign_until) = (RETRY, None);
@@ -439,7 +453,7 @@ impl Task {
         } else {
             attempt::run(
                 &self.shared,
-                lu,
+                (lu, &unit.waiters),
                 client,
                 &mut self.wanted,
                 self.served,

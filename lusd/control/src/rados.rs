@@ -139,7 +139,8 @@ pub trait OpenImage: Send + Sync + 'static {
     fn backend(&self) -> Box<dyn Backend>;
 
     /// Returns a handle to the image's snapshots, which keeps the image open. The simulation has no snapshots.
-    fn snapshots(&self) -> Option<Box<dyn ImageSnapshots>> {
+    /// `control` is the daemon's control client.
+    fn snapshots(&self, _control: &dyn RadosClient) -> Option<Box<dyn ImageSnapshots>> {
         None
     }
 }
@@ -148,6 +149,9 @@ pub trait OpenImage: Send + Sync + 'static {
 pub trait ImageSnapshots: Send + Sync + 'static {
     /// Creates a snapshot.
     fn create<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<(), Error>>;
+
+    /// Returns whether the image's header lists a snapshot. Works while librbd's threads are busy.
+    fn is_listed<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<bool, Error>>;
 
     /// Returns whether a snapshot has clones or is protected, or `None` if it does not exist.
     fn is_in_use<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<Option<bool>, Error>>;

@@ -45,6 +45,8 @@ use crate::rados::clients::{DataClient, DataClients};
 
 /// How long an I/O thread (shard) or a RADOS client may leave the watchdog's ping unanswered.
 pub const PING_TIMEOUT: Duration = Duration::from_secs(3);
+/// Replaces `PING_TIMEOUT` for a client for large images, which a group snapshot keeps busy for seconds.
+const LARGE_CLIENT_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long RADOS may be unresponsive before the other daemons are notified. They then probe this daemon through RADOS.
 const CUT_THRESHOLD: Duration = Duration::from_millis(1500);
 /// How often the watchdog pings each I/O thread and RADOS client.
@@ -111,6 +113,8 @@ struct PingState {
     /// True if the outstanding ping's timeout has been restarted because all of RADOS was stalled. That is allowed only
     /// once per ping.
     spared: bool,
+    /// The component's own timeout, if it is not `PING_TIMEOUT`.
+    timeout: Option<Duration>,
 }
 
 /// The result of one watchdog check.
@@ -157,6 +161,10 @@ impl PingTracker {
             (pulse.asked, pulse.spared) = (Some(now), false);
         }
         asks
+    }
+
+    fn set_timeout(&mut self, who: &Component, timeout: Duration) {
+        self.pulses.entry(who.clone()).or_default().timeout = Some(timeout);
     }
 
     /// Records a ping response from `who`.
@@ -209,7 +217,9 @@ impl PingTracker {
             (self.completions, self.heard, self.osd_heard) = (completions, now, now);
         }
         let silent = |pulse: &PingState| {
-            pulse.asked.is_some_and(|asked| now.saturating_duration_since(asked) >= PING_TIMEOUT)
+            pulse.asked.is_some_and(|asked| {
+                now.saturating_duration_since(asked) >= pulse.timeout.unwrap_or(PING_TIMEOUT)
+            })
         };
         let control = self.pulses.get(&Component::Control).and_then(|pulse| pulse.answered);
         // If the control client got a response to a later ping, RADOS is healthy and only this data client is stuck.
@@ -403,7 +413,13 @@ impl Watchdog {
         if found.stuck != before.stuck {
             match &found.stuck {
                 Some(who) => {
-                    let said = format!("{who} has not responded for {} s", PING_TIMEOUT.as_secs());
+                    let timeout = match who {
+                        Component::Data(addr) if self.clients.is_for_large_images(addr) => {
+                            LARGE_CLIENT_TIMEOUT
+                        }
+                        _ => PING_TIMEOUT,
+                    };
+                    let said = format!("{who} has not responded for {} s", timeout.as_secs());
                     error!("{said}: dropping the map watch, so that other daemons can take over");
                     self.service.health_checks.raise(Code::DaemonStuck, HealthSubject::Daemon, said);
                 }
@@ -450,6 +466,9 @@ impl Watchdog {
         });
         let data = clients.into_iter().map(|client| (Component::Data(client.addr().clone()), client));
         for (who, client) in data.chain([(Component::Control, self.control.clone())]) {
+            if self.clients.is_for_large_images(client.addr()) {
+                pulses.set_timeout(&who, LARGE_CLIENT_TIMEOUT);
+            }
             if pulses.start_ping(&who, now) {
                 let answer = client.ping(&self.pool);
                 pings.spawn(async move { (who, answer.await) });
@@ -509,6 +528,20 @@ mod tests {
             found.push(tracker.check(now, 0));
         }
         found
+    }
+
+    #[test]
+    fn client_for_large_images_is_reported_as_stuck_only_after_its_own_timeout() {
+        let begun = Instant::now();
+        let mut tracker = PingTracker::new(begun);
+        tracker.set_timeout(&data(), LARGE_CLIENT_TIMEOUT);
+        tracker.start_ping(&data(), begun);
+        for waited in (1..20).map(Duration::from_secs) {
+            let now = begun + waited;
+            tracker.start_ping(&Component::Control, now);
+            tracker.answered(&Component::Control, now);
+            assert_eq!(tracker.check(now, 0).stuck.is_some(), waited >= LARGE_CLIENT_TIMEOUT);
+        }
     }
 
     #[test]

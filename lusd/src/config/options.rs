@@ -268,7 +268,7 @@ pub const OPTIONS: &[OptionSpec] = &[
         "lus_open_parallel",
         Kind::Count(1, 256),
         "32",
-        "maximum number of RBD images per pool that are opened or closed concurrently",
+        "maximum number of RBD images per pool that are opened or closed concurrently; disks that hosts wait for count separately",
     ),
     row(
         "lus_metrics_port",

@@ -20,6 +20,7 @@ use lusd_block::backend::ram::{Hang, RamStore};
 use lusd_block::gate::LuEpoch;
 use lusd_block::lu::Unit;
 use lusd_block::stale::limits::PEER_RELEASE_TIMEOUT;
+use lusd_block::waiters::Urgency;
 use lusd_iscsi_tcp::connection::Accepted;
 use lusd_scsi::{AccessState, BlockSize, PortGroup, PortGroups, UnitAttention};
 use lusd_tasks::forward::{Connecting, ForwardingPeer, OWNER_LOOKUP_TIMEOUT, PARTITION_TIMEOUT, PeerRouter};
@@ -358,6 +359,28 @@ fn forwarded_commands_wait_while_the_lu_has_no_owner_and_are_answered_once_it_ha
     }
     assert_eq!(good, 1, "exactly one command gets the unit attention");
     assert!(host.run(&Command::read(0, 8)).good().data == pattern(1, 4096));
+}
+
+#[test]
+fn next_owner_learns_whether_io_or_only_a_path_check_is_waiting_at_any_daemon() {
+    for (at, command, urgency) in [
+        (2, Command::read(0, 8), Urgency::Io),
+        (1, Command::read(0, 8), Urgency::Io),
+        (1, Command::test_unit_ready(), Urgency::PathCheck),
+    ] {
+        let cluster = Cluster::start(&limits());
+        let mut host = cluster.gateways[at].session();
+        let stopped = cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby));
+        let next = &cluster.units[2];
+        next.scsi.set_access(AccessState::Transitioning);
+        stale::idle_with_pings(&mut host, Duration::from_secs(3));
+        assert_eq!(next.waiters.urgency(), Urgency::Idle);
+        let tag = host.submit(&command);
+        host.assert_stays_quiet();
+        assert_eq!(next.waiters.urgency(), urgency);
+        next.serve(cluster.next_epoch(), stopped.unwrap());
+        host.answer(tag);
+    }
 }
 
 /// If no owner can be found, the path reports standby so that the host tries its other paths. It recovers when an owner appears.

@@ -38,6 +38,12 @@ const EXPIRE_SHORT: Duration = Duration::from_secs(3600);
 
 const GEOMETRY: Geometry =
     Geometry { size: 1 << 30, object_size: 4 << 20, data_pool: None, rate_limit: None };
+/// The LU whose image has so many objects that daemons open it in a client for large images.
+pub(crate) const LARGE_LU: usize = 2;
+
+fn geometry(lu: usize) -> Geometry {
+    if lu == LARGE_LU { Geometry { size: 64 << 40, ..GEOMETRY } } else { GEOMETRY }
+}
 
 /// One daemon process's handle to the simulated RADOS.
 #[derive(Clone)]
@@ -196,7 +202,7 @@ impl RadosClient for SimClient {
 
     fn read_geometry(&self, lu: &Arc<Lu>) -> Boxed<'static, Result<Geometry, Error>> {
         let (env, client, lu) = (self.env.clone(), self.client.clone(), lu_index(&lu.id));
-        Box::pin(async move { env.query(client.submit(header(lu), |_| Ok(GEOMETRY))).await })
+        Box::pin(async move { env.query(client.submit(header(lu), move |_| Ok(geometry(lu)))).await })
     }
 
     fn open<'a>(&'a self, lu: &'a Lu) -> Boxed<'a, Result<Result<Opened, ImageUnavailable>, Error>> {
@@ -269,7 +275,7 @@ impl OpenImage for SimImage {
     }
 
     fn geometry(&self) -> Geometry {
-        GEOMETRY
+        geometry(self.image.lu)
     }
 
     fn interrupted_erase(&self) -> Boxed<'_, Operation> {
@@ -277,7 +283,7 @@ impl OpenImage for SimImage {
     }
 
     fn updates(&self) -> Box<dyn Updates> {
-        Box::new(SimUpdates(self.image.updates.clone()))
+        Box::new(SimUpdates(self.image.updates.clone(), self.geometry().size))
     }
 
     /// Makes the simulated target send the LU's I/O directly to this image. That I/O bypasses `Backend`, so the
@@ -291,13 +297,13 @@ impl OpenImage for SimImage {
     }
 }
 
-struct SimUpdates(Arc<Notify>);
+struct SimUpdates(Arc<Notify>, u64);
 
 impl Updates for SimUpdates {
     fn next(&mut self) -> Boxed<'_, Option<u64>> {
         Box::pin(async {
             self.0.notified().await;
-            Some(GEOMETRY.size)
+            Some(self.1)
         })
     }
 }

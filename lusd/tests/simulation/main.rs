@@ -48,6 +48,7 @@ mod reserve;
 mod rules;
 mod run;
 mod sim;
+mod takeover;
 mod target;
 mod tests;
 mod world;

@@ -10,12 +10,14 @@ use lus_map::{
     ClientAddr, Code, Epoch, Fenced, Handover, Holder, InstanceState, Lu, LuRecord, LuState, LusMap,
 };
 use lus_map_store::{RecordWrite, StoreError};
+use lusd_block::waiters::OwnerWaiters;
 use lusd_ceph::Errno;
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
 use super::inspect::Inspector;
+use super::pool_semaphore::Admission;
 use super::steps::{Facts, LockHolder, LockerStatus, Obstacle, Step};
 use super::{DesiredState, Shared, close, holder, image_of, is_unwanted, pool_of, until_not_wanted};
 use crate::rados::clients::{ClientError, DataClient};
@@ -38,7 +40,7 @@ const SLOW_POLL_AFTER: Duration = Duration::from_secs(3);
 /// How long to wait for the leader to fence a daemon that is down. The map is polled every `FENCE_POLL` meanwhile.
 const LEADER_FENCE_TIMEOUT: Duration = Duration::from_millis(2500);
 const FENCE_POLL: Duration = Duration::from_millis(10);
-/// After fencing an LU's previous owner, a takeover waits for the pool's other LUs to open their images. The wait ends
+/// After fencing an LU's previous owner, a takeover waits for the pool's other busy LUs to open their images. The wait ends
 /// at most this long after the takeover began. The monitors may need that long to commit the fence anyway.
 const BATCH_WINDOW: Duration = Duration::from_secs(1);
 /// After giving up an LU, the previous owner may keep the image's exclusive lock this long. It is then fenced.
@@ -181,8 +183,9 @@ struct Attempt<'a> {
     waiting: Option<(LuRecord, Instant)>,
     facts: Facts,
     image: Option<Box<dyn OpenImage>>,
-    /// The permit from the per-pool limit on concurrent image opens. It is released while waiting for another daemon.
-    permit: Option<OwnedSemaphorePermit>,
+    /// Admission by the per-pool limit on concurrent image opens. It is given up while waiting for another daemon.
+    admission: Admission,
+    waiters: &'a OwnerWaiters,
     begun: Instant,
     /// A takeover fences every running `lus lu flatten` of the LU, to make it restart. True if there is only one, and
     /// it was already fenced because it held the exclusive lock.
@@ -197,20 +200,19 @@ struct Attempt<'a> {
 /// advance. On failure the image is closed.
 pub(super) async fn run(
     shared: &Arc<Shared>,
-    lu: &Lu,
+    (lu, waiters): (&Lu, &OwnerWaiters),
     client: &DataClient,
     wanted: &mut watch::Receiver<DesiredState>,
     served: Epoch,
     early: Option<Opened>,
     foreign_until: &mut Option<Instant>,
 ) -> Result<Held, AcquireError> {
-    let begun = Instant::now();
-    let permit = tokio::select! {
+    let (begun, pool) = (Instant::now(), pool_of(lu));
+    let admission = tokio::select! {
         biased;
-        // Bypass the per-pool limit on concurrent opens in two cases: an image that was opened in advance has already
-        // passed it, and an image that is suspected of hanging librbd might hold its permit forever.
-        () = std::future::ready(()), if early.is_some() || lu.suspect => None,
-        permit = shared.pool_limit.acquire(lu) => permit,
+        // An image that is suspected of hanging librbd might hold its permit forever.
+        () = std::future::ready(()), if lu.suspect => Admission::default(),
+        admission = shared.pool_limit.admit(&pool, waiters) => admission,
         () = until_not_wanted(wanted, lu) => return Err(AcquireError::NotPlaced),
     };
     let facts = Facts::new(holder(&shared.me, client), image_of(lu).is_some(), served);
@@ -221,7 +223,8 @@ pub(super) async fn run(
         waiting: None,
         facts,
         image: None,
-        permit,
+        admission,
+        waiters,
         begun,
         has_fenced_flatten: false,
         foreign_until,
@@ -314,22 +317,7 @@ impl Attempt<'_> {
             }
             Step::AskMap => self.ask_map().await?,
             Step::AwaitRelease => self.await_release().await?,
-            Step::Fence(addr) => {
-                // Re-read the map: with a stale one we might fence the legitimate owner.
-                let map = self.still_placed().await?;
-                self.has_fenced_flatten = flattens(&map, self.lu) == [addr.clone()];
-                // Release the permit for concurrent image opens, so that other LUs can open theirs during the fence.
-                self.permit = None;
-                let fenced = match self.fenced_by_leader(map.clone(), &addr).await {
-                    Some(fenced) => fenced,
-                    None => shared.fencer.fence(&addr).await?,
-                };
-                self.facts.note_fenced(fenced.clone());
-                self.record_fence(&map, fenced);
-                // Wait for the other LUs to open their images. Otherwise host I/O on the LUs that are taken over first
-                // would load the OSDs, and slow down the takeover of the others.
-                shared.pool_limit.wait_idle(&pool_of(self.lu), self.begun + BATCH_WINDOW).await;
-            }
+            Step::Fence(addr) => self.fence(&addr).await?,
             Step::SeeOsdMap => {
                 self.client.wait_for_latest_osdmap().await?;
                 self.facts.osdmap_seen = true;
@@ -359,7 +347,7 @@ impl Attempt<'_> {
                 }
             }
             Step::AwaitForeign(locker) => {
-                self.permit = None;
+                self.admission = Admission::default();
                 self.await_unlock(&locker, FOREIGN_POLL).await?;
                 // An administrator may have fenced the lock holder meanwhile, so list the lock's holders again, and
                 // decide anew whether to wait or to break the lock.
@@ -375,6 +363,35 @@ impl Attempt<'_> {
             }
             Step::Wait(obstacle) => return Err(obstacle.into()),
             Step::Serve => {}
+        }
+        Ok(())
+    }
+
+    async fn fence(&mut self, addr: &ClientAddr) -> Result<(), AcquireError> {
+        let (shared, pool) = (self.shared, pool_of(self.lu));
+        // Re-read the map: with a stale one we might fence the legitimate owner.
+        let map = self.still_placed().await?;
+        self.has_fenced_flatten = flattens(&map, self.lu) == [addr.clone()];
+        if map.fenced_at(addr).is_none() {
+            // Other LUs can open their images during the fence.
+            self.admission.permit = None;
+        }
+        let fenced = match self.fenced_by_leader(map.clone(), addr).await {
+            Some(fenced) => fenced,
+            None => shared.fencer.fence(addr).await?,
+        };
+        self.facts.note_fenced(fenced.clone());
+        self.record_fence(&map, fenced);
+        if self.admission.permit.is_none() && !self.admission.is_for_io() && !self.lu.suspect {
+            // Otherwise all idle LUs that have waited for the fence would compete with the busy ones now.
+            self.admission = Admission::default();
+            self.admission = shared.pool_limit.admit(&pool, self.waiters).await;
+        }
+        if self.admission.is_for_io() {
+            // Wait for the other busy LUs to open their images. Otherwise host I/O on the LUs that are taken over first
+            // would load the OSDs, and slow down the takeover of the others.
+            self.admission.permit = None;
+            shared.pool_limit.wait_idle(&pool, self.begun + BATCH_WINDOW).await;
         }
         Ok(())
     }
@@ -494,8 +511,8 @@ impl Attempt<'_> {
         let lives = matches!(handover, Handover::WaitForRelease { .. });
         if lives {
             debug!(%holder, "waiting for the holder to release the LU");
-        } else {
-            // Re-read the LU record: the previous owner may have released the LU just as the wait timed out.
+        } else if map.fenced_at(&holder.addr).is_none() {
+            // Avoid a needless fence: the previous owner may have released the LU just as the wait timed out.
             let found = self.shared.records.read(&self.lu.id).await?;
             if found.as_ref() != Some(&record) {
                 self.facts.note_record(found);
@@ -512,7 +529,7 @@ impl Attempt<'_> {
     /// owner is down or has timed out, so that the map is consulted again.
     async fn await_release(&mut self) -> Result<(), AcquireError> {
         // Release the permit for concurrent image opens, so that this wait does not keep other LUs from opening theirs.
-        self.permit = None;
+        self.admission = Admission::default();
         let known = self.record()?.clone();
         let Some(holder) = known.state.holder() else { return Err(AcquireError::Endless) };
         let since = match &self.waiting {

@@ -47,8 +47,15 @@ impl Task {
             (self.wanted.clone(), self.wanted.clone(), self.foreign_until);
         let mut has_hung = false;
         let held = {
-            let mut attempt =
-                pin!(attempt::run(&shared, lu, &client, &mut wanted, self.served, None, &mut foreign));
+            let mut attempt = pin!(attempt::run(
+                &shared,
+                (lu, &unit.waiters),
+                &client,
+                &mut wanted,
+                self.served,
+                None,
+                &mut foreign
+            ));
             loop {
                 tokio::select! {
                     biased;

@@ -104,7 +104,7 @@ impl Task {
                 }
             }
             snapshots = snapshots.filter(|worker| !worker.is_stopped()).or_else(|| {
-                let image = held.image.as_ref()?.snapshots()?;
+                let image = held.image.as_ref()?.snapshots(&*self.shared.control)?;
                 let is_daemon = super::snapshots::daemon_clients(self.shared.maps.clone());
                 Some(SnapshotWorker::start(
                     &self.shared.snapshots,
@@ -295,7 +295,10 @@ impl Task {
                 match ask {
                     Some(ask) => reserve::execute(&unit, &service, ask, &mut keeper).await,
                     None => {
-                        if let Some(other) = keeper.poll_external_change().await {
+                        // An administrator can only remove registrations, so most LUs need no read.
+                        if !keeper.known.registrations.is_empty()
+                            && let Some(other) = keeper.poll_external_change().await
+                        {
                             reserve::adopt(&unit, &service, other).await;
                             service.connections.wake_all();
                         }

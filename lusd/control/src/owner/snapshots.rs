@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - A snapshot is created only between a `Hold` and its deadline, and is confirmed only if the hold lasted until the
-//!   snapshot was complete.
+//!   snapshot's content was fixed.
 //! - One LU's steps run one at a time, in the order of arrival, and none is running when the LU is handed over,
 //!   unless its RADOS client is fenced. So once the current owner has confirmed `Remove`, the snapshot cannot appear
 //!   later.
@@ -34,6 +34,9 @@ const UNHELD_TIMEOUT: Duration = Duration::from_secs(10);
 /// A step that has run for this long no longer delays a handover or release. Giving up on the step fences the RADOS
 /// client, which interrupts the client's other LUs, so the timeout outlasts a monitor election and a dead watcher.
 const HUNG_AFTER: Duration = Duration::from_secs(60);
+/// A snapshot normally takes at most one commit of the monitors. After that time, the image's header is polled for it.
+const LISTED_POLL_AFTER: Duration = Duration::from_millis(1250);
+const LISTED_POLL: Duration = Duration::from_millis(100);
 /// Maximum number of queued steps per LU.
 const QUEUE: usize = 8;
 
@@ -248,10 +251,18 @@ impl Steps {
         }
         unit.uses.record_snapshot(Instant::now().into_std());
         let mut create = pin!(self.image.create(&snapshot));
-        let in_time = timeout_at(deadline, &mut create).await;
+        let fixed = async {
+            tokio::select! {
+                biased;
+                created = &mut create => Some(created),
+                () = self.until_listed(&snapshot), if job.is_group => None,
+            }
+        };
+        let in_time = timeout_at(deadline, fixed).await;
         drop(hold);
         let result = match in_time {
-            Ok(created) => created.map_err(|error| error.to_string()),
+            Ok(Some(created)) => created.map_err(|error| error.to_string()),
+            Ok(None) => create.await.map_err(|error| error.to_string()),
             Err(_) => match create.await {
                 Ok(()) if job.is_group => {
                     Err(format!("Ceph did not complete the snapshot within the hold of {bound:?}"))
@@ -269,6 +280,15 @@ impl Steps {
             Err(why) => warn!(snapshot, "snapshot failed: {why}"),
         }
         job.finish(result);
+    }
+
+    /// Waits until the header lists a snapshot that is being created. Its content is then fixed: librbd blocks writes
+    /// before it adds the entry, and until they carry the new snapshot context. Copying a large object map takes longer.
+    async fn until_listed(&self, snapshot: &str) {
+        tokio::time::sleep(LISTED_POLL_AFTER).await;
+        while !matches!(self.image.is_listed(snapshot).await, Ok(true)) {
+            tokio::time::sleep(LISTED_POLL).await;
+        }
     }
 
     /// Removes the snapshot, if it exists. With `dry_run`, only checks that it has no clones and no readers.

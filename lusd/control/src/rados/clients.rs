@@ -1,10 +1,10 @@
 //! The RADOS clients through which this daemon opens images. Each LU always uses the same client, so fencing a client
 //! affects only the LUs on it. An LU whose image may hang a client is [isolated](DataClients::isolate) in a dedicated
-//! one.
+//! one, and [large images](DataClients::assign_large) share clients only with each other.
 //!
 //! Invariant: a client's address is recorded in the map before the client opens any image read-write.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use std::time::Duration;
 use lus_map::{ClientAddr, Epoch, InstanceKey, LuId, change};
 use lus_map_store::{MapStore, StoreError};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, OnceCell};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -105,6 +105,9 @@ pub struct DataClients {
     store: MapStore,
     fencer: Arc<Fencer>,
     slots: Vec<Arc<Slot>>,
+    /// The counterpart of each slot for large images, connected on demand.
+    large_slots: Vec<OnceCell<Arc<Slot>>>,
+    large: Mutex<HashSet<LuId>>,
     isolated: Mutex<HashMap<LuId, Arc<Slot>>>,
     /// The LUs whose images librbd is opening or locking, with the client and the time of the call.
     opening: Mutex<HashMap<LuId, (ClientAddr, Instant)>>,
@@ -146,6 +149,7 @@ impl DataClients {
             fencer.protect(client.addr().clone());
             Slot::new(client)
         };
+        let large_slots = clients.iter().map(|_| OnceCell::new()).collect();
         let slots = clients.into_iter().map(slot).collect();
         Self {
             rados,
@@ -153,6 +157,8 @@ impl DataClients {
             store,
             fencer,
             slots,
+            large_slots,
+            large: Mutex::default(),
             isolated: Mutex::default(),
             opening: Mutex::default(),
             fenced: Mutex::default(),
@@ -160,9 +166,35 @@ impl DataClients {
         }
     }
 
+    fn index(&self, lu: &LuId) -> usize {
+        (lu.0.as_u128() % self.slots.len() as u128) as usize
+    }
+
     fn slot(&self, lu: &LuId) -> Arc<Slot> {
-        let at = lu.0.as_u128() % self.slots.len() as u128;
-        locked(&self.isolated).get(lu).unwrap_or(&self.slots[at as usize]).clone()
+        let at = self.index(lu);
+        let large = self.large_slots[at].get().filter(|_| locked(&self.large).contains(lu));
+        locked(&self.isolated).get(lu).or(large).unwrap_or(&self.slots[at]).clone()
+    }
+
+    fn shared_slots(&self) -> Vec<&Arc<Slot>> {
+        self.slots.iter().chain(self.large_slots.iter().filter_map(OnceCell::get)).collect()
+    }
+
+    /// Assigns `lu` to a client for large images until the daemon restarts. For each snapshot, librbd walks the whole
+    /// object map on the thread that completes the I/O of all images of the client.
+    ///
+    /// # Errors
+    /// [`ClientError`]. The LU then keeps its client.
+    pub async fn assign_large(&self, lu: &LuId) -> Result<(), ClientError> {
+        let connect = || async { self.connect().await.map(Slot::new) };
+        self.large_slots[self.index(lu)].get_or_try_init(connect).await?;
+        locked(&self.large).insert(*lu);
+        Ok(())
+    }
+
+    /// Whether `addr` is one of the current clients for large images.
+    pub fn is_for_large_images(&self, addr: &ClientAddr) -> bool {
+        self.large_slots.iter().filter_map(OnceCell::get).any(|slot| slot.lock().addr() == addr)
     }
 
     /// Gives `lu` a dedicated RADOS client until the daemon restarts, unless it has one. The watchdog does not check
@@ -227,7 +259,7 @@ impl DataClients {
 
     /// Returns the RADOS clients that LUs currently share. Clients dedicated to a single LU are not included.
     pub fn current(&self) -> Vec<DataClient> {
-        self.slots.iter().map(|slot| slot.current()).collect()
+        self.shared_slots().into_iter().map(|slot| slot.current()).collect()
     }
 
     /// Replaces the RADOS client of `lu`, whose address is `dead`: connects a new client, records it in the map, and
@@ -253,7 +285,7 @@ impl DataClients {
         loop {
             self.fence_reported.notified().await;
             let fenced = std::mem::take(&mut *locked(&self.fenced));
-            for slot in &self.slots {
+            for slot in self.shared_slots() {
                 let addr = slot.lock().addr().clone();
                 if fenced.contains(&addr)
                     && let Err(error) = self.replace_in(slot, &addr).await
@@ -291,7 +323,8 @@ impl DataClients {
     /// Shuts down all clients. Each shutdown completes once that client's last image is closed.
     pub async fn shutdown(self) {
         let isolated = self.isolated.into_inner();
-        for slot in self.slots.into_iter().chain(isolated.into_values()) {
+        let large: Vec<_> = self.large_slots.into_iter().filter_map(OnceCell::into_inner).collect();
+        for slot in self.slots.into_iter().chain(large).chain(isolated.into_values()) {
             let client = slot.current();
             drop(slot);
             client.shutdown().await;

@@ -12,11 +12,12 @@ use lus_map_store::Boxed;
 use lusd_block::backend::Backend;
 use lusd_ceph::{
     BlocklistEntry, Chain, Cluster, ClusterOptions, Errno, Error, Features, Image, ImageOptions,
-    ImageUpdates, Locker, MirrorState, OpenMode, Pool, ReadOp,
+    ImageUpdates, Locker, MirrorState, Pool, ReadOp,
 };
 use lusd_rbd::RbdBackend;
 use lusd_rbd::native::{NativeClient, NativeReads};
 use lusd_scsi::Operation;
+use parking_lot::Mutex;
 
 use super::clients::{ClientError, DataClient};
 use super::images::{ImageUnavailable, check_image, pool_of};
@@ -49,10 +50,22 @@ impl Rados for Ceph {
     }
 }
 
+/// Coalesces the reads of each pool's librbd options, by pool ID. One read costs a quarter of the CPU time of an open.
+#[derive(Default)]
+struct PoolOptions(Mutex<HashMap<i64, Arc<SingleFlight<ImageOptions>>>>);
+
+impl PoolOptions {
+    async fn read(&self, pool: &Pool) -> Result<ImageOptions, Error> {
+        let reads = self.0.lock().entry(pool.id()).or_default().clone();
+        reads.get(pool.image_options()).await
+    }
+}
+
 struct CephClient {
     cluster: Cluster,
     addr: ClientAddr,
     osdmap: SingleFlight<()>,
+    pool_options: Arc<PoolOptions>,
     native: Option<NativeClient>,
 }
 
@@ -66,15 +79,25 @@ pub fn client(cluster: Cluster) -> Result<DataClient, lus_map::InvalidName> {
 
 fn wrap(cluster: Cluster, native: Option<NativeClient>) -> Result<DataClient, lus_map::InvalidName> {
     let addr = cluster.address().to_string().parse()?;
-    Ok(Arc::new(CephClient { cluster, addr, osdmap: SingleFlight::default(), native }))
+    Ok(Arc::new(CephClient {
+        cluster,
+        addr,
+        osdmap: SingleFlight::default(),
+        pool_options: Arc::default(),
+        native,
+    }))
 }
 
-async fn read_geometry(cluster: Cluster, lu: Arc<Lu>) -> Result<Geometry, Error> {
+async fn read_geometry(
+    cluster: Cluster,
+    pool_options: Arc<PoolOptions>,
+    lu: Arc<Lu>,
+) -> Result<Geometry, Error> {
     let MapBackend::Rbd { image: spec, image_id } = &lu.backend else { return Ok(Geometry::of_map(&lu)) };
     let pool = pool_of(&cluster, &lu, spec).await?;
     // Avoid `rbd_open`: every daemon reads every image's geometry, so an image that hangs librbd would stop them all at
     // once.
-    let (chain, options) = tokio::join!(pool.image_chain(image_id, &[]), pool.image_options());
+    let (chain, options) = tokio::join!(pool.image_chain(image_id, &[]), pool_options.read(&pool));
     let header = chain?.header;
     Ok(Geometry {
         size: header.size,
@@ -133,7 +156,7 @@ impl RadosClient for CephClient {
     }
 
     fn read_geometry(&self, lu: &Arc<Lu>) -> Boxed<'static, Result<Geometry, Error>> {
-        Box::pin(read_geometry(self.cluster.clone(), lu.clone()))
+        Box::pin(read_geometry(self.cluster.clone(), self.pool_options.clone(), lu.clone()))
     }
 
     fn open<'a>(&'a self, lu: &'a Lu) -> Boxed<'a, Result<Result<Opened, ImageUnavailable>, Error>> {
@@ -153,14 +176,15 @@ impl RadosClient for CephClient {
             if let Some(reason) = quarantine_reason(spec, &chain) {
                 return Ok(Err(ImageUnavailable::Quarantined(reason)));
             }
-            let image = match Image::open_by_id(&pool, image_id, OpenMode::ReadWrite).await {
-                Ok(image) => image,
-                Err(error) => {
-                    return option_reason(spec, &error)
-                        .map(|why| Err(ImageUnavailable::UnsafeOption(why)))
-                        .ok_or(error);
-                }
-            };
+            let image =
+                match Image::open_with_pool_options(&pool, image_id, self.pool_options.read(&pool)).await {
+                    Ok(image) => image,
+                    Err(error) => {
+                        return option_reason(spec, &error)
+                            .map(|why| Err(ImageUnavailable::UnsafeOption(why)))
+                            .ok_or(error);
+                    }
+                };
             let (features, mirror) = tokio::join!(image.features(), image.mirror_state());
             let features = features?;
             let object_map =
@@ -273,12 +297,14 @@ impl OpenImage for CephImage {
         Box::new(RbdBackend { image: self.image.clone(), native: self.native.clone().map(native) })
     }
 
-    fn snapshots(&self) -> Option<Box<dyn ImageSnapshots>> {
-        Some(Box::new(CephSnapshots { image: self.image.clone(), pool: self.pool.clone() }))
+    fn snapshots(&self, control: &dyn RadosClient) -> Option<Box<dyn ImageSnapshots>> {
+        let control = control.cluster().unwrap_or(self.pool.cluster()).clone();
+        Some(Box::new(CephSnapshots { image: self.image.clone(), pool: self.pool.clone(), control }))
     }
 }
 
 struct CephSnapshots {
+    control: Cluster,
     image: Image,
     pool: Pool,
 }
@@ -288,6 +314,13 @@ impl ImageSnapshots for CephSnapshots {
         Box::pin(async move {
             self.pool.rewind_access_time(self.image.id()).await?;
             self.image.create_snapshot(name).await
+        })
+    }
+
+    fn is_listed<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<bool, Error>> {
+        Box::pin(async move {
+            let pool = self.control.pool_by_id(self.pool.id(), Some(self.pool.namespace())).await?;
+            Ok(pool.snapshot_entries(self.image.id()).await?.iter().any(|entry| entry.name == name))
         })
     }
 

@@ -19,6 +19,7 @@ use lusd_block::lu::Unit;
 use lusd_block::shard::inbox::Outcome;
 use lusd_block::stale::limits::{PEER_RELEASE_TIMEOUT, STALL_BOUND, usable_age};
 use lusd_block::stale::{Proof, is_older};
+use lusd_block::waiters::Urgency;
 use lusd_common::clock;
 use lusd_sam::{Cdb, Command, CommandResult, TaskAttribute, TmfFunction};
 use lusd_scsi::{AccessState, Status, opcode};
@@ -215,6 +216,7 @@ impl Forwarder {
         };
         let is_lost = cache.unknown_for().is_some_and(is_long);
         if is_lost && !cache.lookup_running.get() {
+            unit.waiters.report(Urgency::PathCheck);
             let (forwarder, unit) = (self.clone(), unit.clone());
             tokio::task::spawn_local(async move {
                 let _ = tokio::time::timeout(PROBE_TIMEOUT, forwarder.owner_of(&unit, lun)).await;
@@ -287,7 +289,7 @@ impl Forwarder {
                 .unwrap_or_else(|outcome| outcome);
         }
         loop {
-            let found = match self.await_owner(&unit, command.lun, arrived, until, &cancel).await {
+            let found = match self.await_owner(&unit, &command, arrived, until, &cancel).await {
                 Ok(found) => found,
                 Err(outcome) => return outcome,
             };
@@ -338,7 +340,7 @@ impl Forwarder {
     ) -> Result<Outcome, Outcome> {
         let (cache, lun) = (self.owner_cache(&unit.id), command.lun);
         loop {
-            let found = self.await_owner(unit, lun, arrived, until, cancel).await?;
+            let found = self.await_owner(unit, &command, arrived, until, cancel).await?;
             let Some(owner) = found else { return Ok(Outcome::ExecuteLocally) };
             if controller.has_ended() {
                 return Err(Outcome::Late);
@@ -400,7 +402,7 @@ impl Forwarder {
     async fn await_owner(
         self: &Rc<Self>,
         unit: &Arc<Unit>,
-        lun: u64,
+        command: &Command,
         arrived: Instant,
         until: tokio::time::Instant,
         cancel: &CancelToken,
@@ -417,6 +419,7 @@ impl Forwarder {
                     || clock::since(arrived) < PROBE_TIMEOUT)
                 && !(clock::since(arrived) >= PARTITION_TIMEOUT && self.router.is_partitioned(&unit.id))
             {
+                unit.waiters.report(urgency_of(&command.cdb));
                 tokio::time::sleep_until(until.min(tokio::time::Instant::now() + PARTITION_POLL_INTERVAL))
                     .await;
             }
@@ -424,7 +427,7 @@ impl Forwarder {
         tokio::select! {
             biased;
             () = cancel.wait_cancelled() => Err(Outcome::Cancelled),
-            found = self.owner_of(unit, lun) => Ok(found),
+            found = self.owner_of(unit, command.lun) => Ok(found),
             () = give_up => Err(Outcome::Late),
         }
     }
@@ -516,7 +519,10 @@ impl Forwarder {
     async fn serves(self: &Rc<Self>, daemon: &InstanceKey, unit: &Unit, lun: u64) -> bool {
         let now = clock::now();
         let Some(header) = self.header(daemon, unit, Proof::acknowledged(now), now) else { return false };
-        self.inquire(daemon, header, lun).await
+        // The attribute tells a daemon that has yet to open the LU that more than a path check is waiting.
+        let is_urgent = unit.waiters.urgency() == Urgency::Io;
+        let attribute = if is_urgent { TaskAttribute::HeadOfQueue } else { TaskAttribute::Simple };
+        self.inquire(daemon, header, lun, attribute).await
     }
 
     /// Tells the LU's owner that the host has acknowledged something that was sent at `answered`. The owner then need not
@@ -525,15 +531,22 @@ impl Forwarder {
         let Some(owner) = self.owner_cache(&unit.id).owner.borrow().clone() else { return };
         let header = self.header(&owner, &unit, Proof::acknowledged(answered), clock::now());
         if let Some(header) = header.filter(|header| !header.is_confirmed) {
-            self.inquire(&owner, ForwardHeader { is_answer: true, ..header }, lun).await;
+            self.inquire(&owner, ForwardHeader { is_answer: true, ..header }, lun, TaskAttribute::Simple)
+                .await;
         }
     }
 
-    async fn inquire(self: &Rc<Self>, daemon: &InstanceKey, header: ForwardHeader, lun: u64) -> bool {
+    async fn inquire(
+        self: &Rc<Self>,
+        daemon: &InstanceKey,
+        header: ForwardHeader,
+        lun: u64,
+        attribute: TaskAttribute,
+    ) -> bool {
         let command = Command {
             lun,
             cdb: Cdb::new(&INQUIRY).expect("a short CDB"),
-            attribute: TaskAttribute::Simple,
+            attribute,
             reads: INQUIRY_BYTES.into(),
             write_data: Bytes::new(),
             note: Some(note(header)),
@@ -608,6 +621,10 @@ async fn bounded<T>(
         () = cancel.wait_cancelled() => Err(Outcome::Cancelled),
         result = tokio::time::timeout_at(until, step) => result.map_err(|_| Outcome::Late),
     }
+}
+
+fn urgency_of(cdb: &[u8]) -> Urgency {
+    if opcode::is_test_unit_ready(cdb) { Urgency::PathCheck } else { Urgency::Io }
 }
 
 /// Returns true if another daemon serves the LU or is about to.

@@ -12,9 +12,10 @@ use lusd_block::lu::Unit;
 use lusd_block::shard::inbox::Outcome;
 use lusd_block::stale::is_older;
 use lusd_block::stale::limits::ANSWER_REPORT_INTERVAL;
+use lusd_block::waiters::Urgency;
 use lusd_block::work::{TaskStamp, Work};
 use lusd_block::{buffer, qos};
-use lusd_sam::{CommandResult, DataOut, ScsiCommand, TaskTag, Transport};
+use lusd_sam::{CommandResult, DataOut, ScsiCommand, TaskAttribute, TaskTag, Transport};
 use lusd_scsi::{AccessState, Context, Fault, Lun, SenseData, SenseKey, Status, Step, UnitAttention, opcode};
 use tracing::debug;
 
@@ -69,6 +70,13 @@ impl Tasks {
                     cx,
                 );
                 return Some(Flow::Taken);
+            }
+            // Only the next owner counts a probe. Two forwarders would keep renewing each other's reports.
+            if let Some(Slot { unit, .. }) = slot.filter(|slot| Some(slot.unit.id) == wanted)
+                && unit.scsi.access() == AccessState::Transitioning
+            {
+                let is_urgent = command.attribute == TaskAttribute::HeadOfQueue;
+                unit.waiters.report(if is_urgent { Urgency::Io } else { Urgency::PathCheck });
             }
             not_here(cx.proto, command.tag);
             return Some(Flow::Taken);

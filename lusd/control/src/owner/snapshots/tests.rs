@@ -17,6 +17,8 @@ const LU: LuId = LuId(uuid::Uuid::from_u128(7));
 #[derive(Clone, Default)]
 struct Image {
     delay: Duration,
+    /// The time that a creation still takes once the snapshot is listed.
+    object_map_delay: Arc<Mutex<Duration>>,
     snapshots: Arc<Mutex<BTreeSet<String>>>,
     has_lost_lock: Arc<AtomicBool>,
 }
@@ -26,12 +28,18 @@ impl ImageSnapshots for Image {
         Box::pin(async move {
             sleep(self.delay).await;
             self.snapshots.lock().insert(name.to_owned());
+            let rest = *self.object_map_delay.lock();
+            sleep(rest).await;
             Ok(())
         })
     }
 
     fn is_in_use<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<Option<bool>, Error>> {
         Box::pin(async move { Ok(self.snapshots.lock().get(name).map(|_| false)) })
+    }
+
+    fn is_listed<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<bool, Error>> {
+        Box::pin(async move { Ok(self.snapshots.lock().contains(name)) })
     }
 
     fn readers<'a>(&'a self, _: &'a str) -> Boxed<'a, Result<(Vec<String>, bool), Error>> {
@@ -99,6 +107,19 @@ async fn group_snapshot_pauses_an_lus_io_until_its_image_snapshot_is_created() {
     sleep(Duration::from_millis(900)).await;
     assert!(owner.is_held());
     assert!(is_done(created).await && !owner.is_held() && owner.snapshots() == 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn snapshot_that_is_listed_during_the_io_pause_succeeds_when_its_object_map_is_complete() {
+    let ((owner, _worker), start) = (Owner::start(2000), Instant::now());
+    *owner.image.object_map_delay.lock() = Duration::from_secs(5);
+    assert!(is_done(owner.send(Hold, "s")).await);
+    let created = owner.send(Create, "s");
+    sleep(Duration::from_millis(1900)).await;
+    assert!(owner.is_held());
+    sleep(Duration::from_millis(300)).await;
+    assert!(!owner.is_held());
+    assert!(is_done(created).await && start.elapsed() >= Duration::from_secs(7));
 }
 
 #[tokio::test(start_paused = true)]
