@@ -376,6 +376,8 @@ fn next_owner_learns_whether_io_or_only_a_path_check_is_waiting_at_any_daemon() 
         stale::idle_with_pings(&mut host, Duration::from_secs(3));
         assert_eq!(next.waiters.urgency(), Urgency::Idle);
         let tag = host.submit(&command);
+        // The forwarder must first log in to the next owner.
+        stale::idle_with_pings(&mut host, Duration::from_secs(1));
         host.assert_stays_quiet();
         assert_eq!(next.waiters.urgency(), urgency);
         next.serve(cluster.next_epoch(), stopped.unwrap());
