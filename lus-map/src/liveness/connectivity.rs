@@ -121,17 +121,19 @@ impl Connectivity {
     /// The daemon instances that may be dead: a majority of the daemons that are up get no heartbeats from them, they
     /// refuse connections and no peer reaches them, or they report that they cannot reach RADOS.
     ///
-    /// With only two daemons, or if `majority` is false, this daemon's own observation of silence is enough.
+    /// Half of the daemons are enough if no peer reaches the instance, as when one of two equal sites is lost. If
+    /// `majority` is false, this daemon's own observation of silence is enough.
     pub fn suspects(&self, map: &LusMap, me: &InstanceKey, majority: bool) -> Vec<InstanceKey> {
         let voters = map.daemons().filter(|daemon| daemon.state.is_up()).count();
         let silent = |reach: &Reach| matches!(reach, Reach::Silent | Reach::Refused);
         let suspects = self.up(map, me).filter(|(key, seen)| {
             let reported = self.peer_reports(map, me, key);
             let agree = reported.iter().filter(|reach| silent(reach)).count();
+            let is_split = 2 * (1 + agree) == voters && !reported.contains(&Reach::Stands);
             match seen.reach {
                 _ if seen.cut.is_some() => true,
                 Reach::Refused => !reported.contains(&Reach::Stands),
-                Reach::Silent => !majority || voters == 2 || 2 * (1 + agree) > voters,
+                Reach::Silent => !majority || is_split || 2 * (1 + agree) > voters,
                 _ => false,
             }
         });
@@ -284,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn silent_peer_is_suspected_dead_only_if_a_majority_or_the_only_other_daemon_finds_it_silent() {
+    fn silent_peer_is_suspected_dead_only_if_a_majority_or_an_uncontradicted_half_finds_it_silent() {
         let suspects = |names: &[&str], reach, others: &[_]| {
             let map = map_of(names);
             !view_of_a(&map, reach, others).suspects(&map, &start(&map, "a"), true).is_empty()
@@ -295,6 +297,8 @@ mod tests {
         assert!(!suspects(&["a", "b", "c"], Silent, &[("c", FRESH, Stands)]));
         assert!(!suspects(&["a", "b", "c"], Silent, &[("c", REPORT_AGE_MAX * 2, Silent)]));
         assert!(!suspects(&["a", "b", "c", "d"], Silent, &[("c", FRESH, Silent), ("d", FRESH, Stands)]));
+        assert!(suspects(&["a", "b", "c", "d"], Silent, &[("c", FRESH, Silent)]));
+        assert!(!suspects(&["a", "b", "c", "d"], Silent, &[]));
         for other in [Unknown, Stands, Broken] {
             assert!(!suspects(&["a", "b"], other, &[]), "{other:?}");
         }
