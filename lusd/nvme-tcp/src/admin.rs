@@ -27,6 +27,8 @@ use crate::service::NvmeService;
 
 /// Added to the keep-alive timeout, for hosts that send Keep Alive only once per timeout.
 const KEEP_ALIVE_GRACE: Duration = Duration::from_secs(1);
+/// A host sets a shorter timeout to leave a dead daemon sooner. Enforcing it would only punish a busy host.
+const KEEP_ALIVE_MIN: Duration = Duration::from_secs(5);
 /// The lifetime of a discovery controller without keep-alive.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval of the checks that a Keep Alive triggers, for an I/O controller without keep-alive.
@@ -115,7 +117,7 @@ impl AdminQueue {
         let timeout = match self.features.keep_alive_ms {
             0 if self.lacks_keep_alive() => CHECK_INTERVAL,
             0 => DISCOVERY_TIMEOUT,
-            ms => Duration::from_millis(ms.into()) + KEEP_ALIVE_GRACE,
+            ms => Duration::from_millis(ms.into()).max(KEEP_ALIVE_MIN) + KEEP_ALIVE_GRACE,
         };
         self.controller.kept_alive() + timeout
     }

@@ -11,10 +11,13 @@ from collections.abc import Iterator
 import guest
 import linux_host
 import qa
+from nvme_linux import host as nvme_host
 
 # A pause that is longer counts as a hang, and ends the benchmark.
 HANG_S = 60
 PATHS_S = 90
+KERNEL = "6.12"
+TCP_ESTABLISHED = "01"
 GUEST_PROGRAM = f"{linux_host.FOLDER}/latency"
 
 
@@ -100,6 +103,7 @@ class Linux:
         self.machine, self.address = machine, address
         self.host = linux_host.LinuxHost(machine, qa.say)
         self.host.install()
+        self.nvme_host = nvme_host.Host(machine.folder)
         rules = (linux_host.HOSTS / "60-lus.rules").read_bytes()
         self._shell("mkdir -p /etc/udev/rules.d && cat >/etc/udev/rules.d/60-lus.rules && udevadm control --reload", rules)
         self._shell(f"base64 -d >{GUEST_PROGRAM} && chmod 755 {GUEST_PROGRAM}", base64.b64encode(qa.client("latency").read_bytes()))
@@ -120,6 +124,25 @@ class Linux:
             self.host.wait_for_paths(lambda: {0: [owner_portal]}, portals, PATHS_S)
         except linux_host.Broken as error:
             raise qa.Failed(str(error)) from None
+
+    @contextlib.contextmanager
+    def nvme(self, portals: list[str], nqn: str, owner_portal: str) -> Iterator[Application]:
+        """Runs the application on namespace 1, which lus-nvme-connect attaches."""
+        identity, address = nvme_host.FIRST, owner_portal.rpartition(":")[0]
+        self._shell(f"mkdir -p /etc/nvme; cd /etc/nvme; echo {identity.nqn} >hostnqn; echo {identity.id} >hostid; echo {nqn} {address} >lus.conf")
+        self._shell("cat >/run/connect && bash /run/connect", (linux_host.HOSTS / "lus-nvme-connect").read_bytes())
+        self.wait_for_nvme_paths(portals, owner_portal)
+        with self._application(self.nvme_host.device()) as application:
+            yield application
+        self.nvme_host.disconnect_all()
+
+    def wait_for_nvme_paths(self, portals: list[str], owner_portal: str) -> None:
+        wanted = {portal: "optimized" if portal == owner_portal else "non-optimized" for portal in portals}
+        nvme_host.await_value("the NVMe paths", self.nvme_host.paths, wanted)
+
+    def connections(self) -> set[str]:
+        """The local addresses of the guest's established TCP connections."""
+        return {fields[1] for fields in map(str.split, self.machine.read("cat /proc/net/tcp").splitlines()) if fields[3] == TCP_ESTABLISHED}
 
     @contextlib.contextmanager
     def one_path(self, portal: str, iqn: str) -> Iterator[Application]:
@@ -147,7 +170,7 @@ class Linux:
 @contextlib.contextmanager
 def linux(cluster_dir: pathlib.Path, address: str, folder: pathlib.Path) -> Iterator[Linux]:
     """Boots the guest on the cluster's public bridge. Its console is copied to `folder` at the end."""
-    with guest.machine("--vstart", cluster_dir) as machine:
+    with guest.machine("--vstart", cluster_dir, "--kernel", KERNEL) as machine:
         try:
             yield Linux(machine, address)
         finally:

@@ -1,6 +1,7 @@
 """Runs doc/production.md from top to bottom, on a Ceph cluster without LUS.
 
 The processes of tools/vstart stand in for systemd's units. The host is Linux in a virtual machine, or else QEMU's initiator.
+On loopback, where no address can move, the host uses the daemons' own portals as the page allows.
 A comment `# shows: A ... B` in the page is an assertion: the command must come to print A, and then B."""
 
 import re
@@ -10,12 +11,14 @@ from collections.abc import Callable
 
 import clusters
 import guest
+import network
 import qa
 from manual import user_pages
 from manual.user_pages import Command, Place
 
 PAGE = "doc/production.md"
 TARGET, HOST = "iqn.2026-11.com.example:store", "iqn.1994-05.com.redhat:web1"
+FLOATING = ("192.0.2.100", "192.0.2.101")
 # Only guards against a hang.
 WAIT_S = 180
 
@@ -26,8 +29,16 @@ class Guide:
     def __init__(self, cluster: clusters.Cluster, machine: guest.Guest | None = None, host: user_pages.Typist | None = None) -> None:
         self.cluster, self.machine, self.host = cluster, machine, host
         self.a, self.b = cluster.daemons()
-        self.folder = qa.scratch("production")
+        self.folder = qa.scratch(f"production-{cluster.dir.name}")
         self.values = {"192.0.2.10:3260": self.a.portal, "192.0.2.11:3260": self.b.portal}
+        self.is_floating = not self.a.portal.startswith("127.")
+        for index, (address, daemon) in enumerate(zip(FLOATING, (self.a, self.b), strict=True)):
+            if self.is_floating:
+                own = network.floating(network.Network(cluster.dir).find(), index)
+                self.values |= {f"{address}/24": f"{own}/{network.PREFIX[4]}", f"{address}:3260": f"{own}:3260"}
+            else:
+                self.values[f"{address}:3260"] = daemon.portal
+        self.portal = self.values[f"{FLOATING[0]}:3260"]
 
     def run(self) -> None:
         """Leaves both daemons running, and the host logged in."""
@@ -39,7 +50,7 @@ class Guide:
             place = user_pages.place_of(command)
             if stand_in:
                 stand_ins.pop(stand_in)()
-            elif place is Place.CLUSTER:
+            elif place is Place.CLUSTER or (self.is_floating and command.text.startswith("lus portal ")):
                 self._type(command, self._on_gateway)
             elif place is Place.HOST and self.machine:
                 self._type(command, self._on_host)
@@ -124,11 +135,11 @@ class Guide:
             self._on_host("while date ", lambda loop: f"sh -c {shlex.quote(loop)} </dev/null &>/dev/null & echo $! >/run/ticks.pid")
             self._await_ticks()
         else:
-            self._qemu_io(self.a.portal, "write -P 1 0 1M")
+            self._qemu_io(self.portal, "write -P 1 0 1M")
 
     def _verify_and_restart(self) -> None:
         if self.machine:
             self._await_ticks()
         else:
-            self._qemu_io(self.b.portal, "read -P 1 0 1M", "write -P 2 0 1M", "read -P 2 0 1M")
+            self._qemu_io(self.portal if self.is_floating else self.b.portal, "read -P 1 0 1M", "write -P 2 0 1M", "read -P 2 0 1M")
         self._start(self.a)

@@ -193,12 +193,13 @@ fn controller_ends_when_keep_alives_stop() {
     let mut host = Host::connect(&fabric, OWNER, Parameters { kato, ..parameters(HOST) });
     clock::coarsely(|| {
         for _ in 0..4 {
-            clock::pass(kato / 2);
+            // A short timeout counts as 5 s.
+            clock::pass(kato * 2);
             host.controller.keep_alive().unwrap();
         }
         let begun = clock::now();
         read_until_closed(&host.io.stream);
-        assert!((kato * 3 / 4..kato * 2).contains(&clock::since(begun)));
+        assert!((kato * 2..kato * 4).contains(&clock::since(begun)));
     });
 }
 
