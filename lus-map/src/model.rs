@@ -36,7 +36,7 @@ use crate::value::time::Timestamp;
 
 /// The writer level (map format version) of this version of LUS. This version may modify only map entries whose
 /// `min_writer` is at most this level.
-pub const WRITER: u32 = 10;
+pub const WRITER: u32 = 11;
 /// The lowest writer level (map format version). Used as `min_writer` of map entries that older versions of LUS can
 /// rewrite without losing anything.
 pub(crate) const BASE_WRITER: u32 = 1;

@@ -42,7 +42,7 @@ pub(crate) const DERIVED_FEATURES: [Feature; 7] = [
         name: NVME_TLS,
         label: "TLS keys",
         writer: TLS_WRITER,
-        release: "0.7",
+        release: "0.6",
         is_used_by: |key, raw| {
             matches!(key, Key::Host(host) if host.target.is_nqn())
                 && Host::from_bytes(raw).is_ok_and(|host| host.tls)
@@ -63,7 +63,7 @@ pub(crate) const DERIVED_FEATURES: [Feature; 7] = [
         name: LOCATIONS,
         label: "preferred locations",
         writer: LOCATION_WRITER,
-        release: "0.7",
+        release: "0.6",
         is_used_by: |key, raw| match (key, raw) {
             (Key::Lu(_), [0x08, level, ..]) if u32::from(*level) < LOCATION_WRITER => false,
             (Key::Lu(_), _) => Lu::from_bytes(raw).is_ok_and(|lu| lu.location.is_some()),

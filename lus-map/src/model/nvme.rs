@@ -18,7 +18,7 @@ pub(crate) const NVME_WRITER: u32 = 8;
 /// Required feature while a host must use TLS. Older daemons would admit that host in plain text.
 pub(crate) const NVME_TLS: &str = "nvme-tls";
 /// The lowest writer level that supports TLS.
-pub(crate) const TLS_WRITER: u32 = 10;
+pub(crate) const TLS_WRITER: u32 = 11;
 /// The well-known name of the discovery subsystem.
 pub const DISCOVERY_NQN: &str = "nqn.2014-08.org.nvmexpress.discovery";
 /// The highest namespace ID.
