@@ -67,7 +67,7 @@ fn old_keys_stay_until_dropped_and_no_restore_brings_them_back() {
     assert_eq!(dropped.merged(&full), Ok(None));
     assert_eq!(full.merged(&dropped).unwrap().unwrap().tls_keys(&host(HOST)), [key(2)]);
     let level = |secrets: &Secrets| message::<pb::Secrets>(&secrets.encode()).unwrap().min_writer;
-    assert_eq!([level(&full), level(&changed(&full, HOST, TlsChange::Remove).unwrap())], [10, 2]);
+    assert_eq!([level(&full), level(&changed(&full, HOST, TlsChange::Remove).unwrap())], [11, 2]);
 }
 
 #[test]
