@@ -74,7 +74,7 @@ REWORDED = {
     "nvme connect-all": ("qa/lib/nvme_linux/host.py", "nvme connect-all"),
     "nvme list-subsys ": ("qa/lib/nvme_linux/disk.py", '"list-subsys"'),
     "nvme gen-dhchap-key ": ("qa/lib/nvme_linux/access.py", "nvme gen-dhchap-key "),
-    # The cluster of qa/checks/manual is on loopback, where no daemon can hold a floating portal.
+    # No daemon can hold a floating portal on loopback. qa/checks/manual types only those of doc/production.md, and only as root.
     "lus portal add ": ("qa/checks/floating-portals", '"portal", "add"'),
     "lus portal ls": ("qa/checks/floating-portals", '"portal", "ls"'),
     "lus portal move ": ("qa/checks/floating-portals", '"portal", "move"'),
