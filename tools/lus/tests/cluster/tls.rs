@@ -82,3 +82,22 @@ fn apply_needs_a_key_and_keeps_old_ones() {
         assert_eq!(listed(&f), expected.as_slice(), "{hosts}");
     }
 }
+
+#[test]
+fn outdated_spec_needs_confirmation_to_revert_a_key_or_to_end_tls() {
+    let (f, dir) = (Fixture::new(), tempfile::tempdir().unwrap());
+    let apply = |open: bool, hosts: &str| {
+        let spec = dir.path().join("spec");
+        fs::write(&spec, format!("targets: [{{name: nqn.s, open: {open}, hosts: [{hosts}]}}]\n")).unwrap();
+        f.lus(&format!("apply -i {} --prune", spec.display()))
+    };
+    fs::write(dir.path().join("key"), TlsKey::new([1; 32]).expose()).unwrap();
+    let host = "{name: nqn.h, tls_key_file: key}";
+    apply(true, host).data();
+    run(&f, "host tls set nqn.s nqn.h");
+    assert!(apply(true, host).failure(1).contains("has an old TLS key"));
+    assert!(apply(true, "").failure(1).contains("in plain text"));
+    assert_eq!(listed(&f), [(true, 2)]);
+    apply(false, "").data();
+    assert_eq!(listed(&f), []);
+}

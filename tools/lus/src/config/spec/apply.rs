@@ -67,7 +67,7 @@ impl ApplyArgs {
             risks.add(disk.line, Errno::EPERM, format!("{} is a new, empty image; {doubt}", disk.name));
         }
         let secrets = SecretChanges::plan(session, self, &spec, &after, &mut risks).await?;
-        let keys = KeyChanges::plan(session, self, &spec, &map, &after).await?;
+        let keys = KeyChanges::plan(session, self, &spec, &map, &after, &mut risks).await?;
         let warnings = risks.confirm()?;
         let needs_confirmation = !self.really && !warnings.is_empty();
         let differences = plan.steps().filter_map(|step| step.difference.as_ref());

@@ -6,8 +6,10 @@ use lus_map::secrets::TlsChange;
 use lus_map::{HostKey, LusMap, Secrets, Subject};
 use lus_spec::model::Spec;
 use lus_spec::{Action, Difference};
+use lusd_ceph::Errno;
 
 use super::ApplyArgs;
+use super::confirm::Risks;
 use crate::access::{auth, tls};
 use crate::cli::error::{Failure, Result};
 use crate::cli::text;
@@ -33,7 +35,16 @@ impl KeyChanges {
         spec: &Spec,
         before: &LusMap,
         after: &LusMap,
+        risks: &mut Risks<'_>,
     ) -> Result<Self> {
+        for host in before.all_hosts().filter(|it| it.tls && after.admits(&it.target, &it.initiator)) {
+            if after.host(&host.target, &host.initiator).is_none() {
+                let name = subject(&host.key());
+                let why =
+                    format!("removing {name} lets it connect in plain text, because the subsystem is open");
+                risks.add(0, Errno::EPERM, why);
+            }
+        }
         let hosts =
             spec.targets.iter().flat_map(|target| target.hosts.iter().map(move |host| (target, host)));
         let hosts = Vec::from_iter(hosts.filter(|(_, host)| host.tls.is_some()));
@@ -55,6 +66,14 @@ impl KeyChanges {
                     Some(_) => (Action::Change, "old keys stay valid until lus host tls drop-old"),
                     None => (Action::Add, ""),
                 };
+                if stored.tls_keys(&host).contains(&key) {
+                    let why = format!(
+                        "{file} has an old TLS key of {}; lus host tls drop-old would then keep that key, and drop \
+                         its replacement",
+                        subject(&host)
+                    );
+                    risks.add(entry.line, Errno::EPERM, why);
+                }
                 changes.differences.push(action.on("tls key", subject(&host), details));
                 changes.added.push((host, TlsChange::Add(key)));
                 lines.push((entry.line, changes.added.len()));
