@@ -383,7 +383,7 @@ pub(crate) async fn purge_credentials(session: &Session, gone: &Subject, reply: 
         Ok(false) => reply,
         Ok(true) => reply.note("this ends its own authentication, and the open target still admits it"),
         Err(failure) => {
-            reply.note(format!("its CHAP credentials, if any, were not removed: {}", failure.message))
+            reply.note(format!("its secrets and keys, if any, were not removed: {}", failure.message))
         }
     }
 }

@@ -141,6 +141,9 @@ impl HostArgs {
             let reply = reply.note(format!("TLS key of {} set", self.subject()));
             auth::record_event(session, &self.subject(), "set-tls-key", reply).await
         };
+        if map.target(target).is_some_and(|it| it.open) {
+            reply = reply.note("the subsystem is open, so other NQNs reach its shared disks without TLS");
+        }
         if old_keys > 0 {
             let drop_old = command!("lus host tls drop-old {} {}", target, initiator);
             reply = reply.note(format!(

@@ -152,7 +152,9 @@ impl BackupArgs {
         let said = format!("backed up epoch {} with {} to {}", map.epoch(), summary(&map), path.display());
         let reply = Reply::done(said);
         Ok(match secrets {
-            Some(_) => reply.note(format!("the CHAP secrets are in {}", file::secrets_path(&path).display())),
+            Some(_) => {
+                reply.note(format!("the secrets and keys are in {}", file::secrets_path(&path).display()))
+            }
             None => reply,
         })
     }
