@@ -71,11 +71,12 @@ impl Connection {
             );
         };
         let (authenticator, Identity { host, subsystem, .. }) = (&self.service.authenticator, identity);
-        if *has_tried_keys {
-            authenticator.limiter.record_failure(self.address, &limiter_name(&identity), clock::now());
-        }
+        // An abandoned handshake is not counted: after a stall, the listen queue holds many with the right key.
         if error.kind() != ErrorKind::InvalidData {
             return warn!(host, subsystem, %error, "the host did not finish its TLS handshake: see the log of its tlshd");
+        }
+        if *has_tried_keys {
+            authenticator.limiter.record_failure(self.address, &limiter_name(&identity), clock::now());
         }
         let path = Path {
             host: host.to_owned(),

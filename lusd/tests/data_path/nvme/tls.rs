@@ -191,6 +191,19 @@ fn handshakes_are_limited_in_number_size_time_and_failures() {
 }
 
 #[test]
+fn abandoned_handshakes_do_not_lock_the_host_out() {
+    let fabric = Fabric::start().with_tls();
+    for _ in 0..32 {
+        // The client sends its ClientHello, and closes instead of waiting for the answer.
+        let socket = fabric.plain_socket(OWNER);
+        socket.set_nonblocking(true).unwrap();
+        drop(handshake(socket, &psk(1)));
+    }
+    clock::pass(clock::STEP);
+    assert!(fabric.accepts(&psk(1)));
+}
+
+#[test]
 fn no_ticket_is_sent_and_a_damaged_record_or_close_notify_ends_the_connection() {
     let fabric = Fabric::start().with_tls();
     for is_damaged in [true, false] {
