@@ -86,13 +86,18 @@ impl Connection {
             portal: self.portal,
             is_encrypted: true,
         };
+        // No key helps a host that has a mistyped name or lacks access.
+        let refusal = path.authorize(&self.service.tasks.view()).err();
+        if let Some(refusal) = refusal.filter(|_| !path.is_discovery()) {
+            return path.report(&refusal, &self.service);
+        }
         let keys = authenticator.tls_keys(subsystem, host);
         let set = command!("lus host tls set {} {} -i FILE", subsystem, host);
         let remedy = format!("insert the right key on the host, or run: {set}");
         let cause = if path.is_discovery() {
             "discovery has no TLS: discover without --tls".to_owned()
         } else if keys.is_empty() {
-            format!("LUS has no TLS key for the host; run: {set}")
+            format!("LUS has no TLS key for the host: connect without --tls, or run: {set}")
         } else if *has_tried_keys {
             format!("wrong TLS key or parameters ({error}): {remedy}")
         } else if identity.candidates(&keys).is_empty() {

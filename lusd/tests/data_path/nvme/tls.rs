@@ -133,6 +133,14 @@ fn key_opens_no_queue_of_another_host_or_subsystem() {
 }
 
 #[test]
+fn mistyped_subsystem_is_not_reported_as_a_missing_key() {
+    let fabric = Fabric::start().with_tls();
+    let mistyped = key(1).derive(Legacy, V1, HOST, &format!("{SUBSYSTEM}x"));
+    assert!((0..3).all(|_| !fabric.accepts(&mistyped)));
+    fabric.assert_reports("no such subsystem");
+}
+
+#[test]
 fn requirement_ends_plain_controllers_and_holds_without_a_key() {
     let mut fabric = Fabric::start();
     let (plain, mut other) = (fabric.host(OWNER), fabric.other_host(OWNER));
@@ -148,7 +156,7 @@ fn requirement_ends_plain_controllers_and_holds_without_a_key() {
     assert_eq!(connect_status(&fabric, HOST), status::CONTROLLER_BUSY, "the path is in its grace period");
     fabric.assert_reports("connect with --tls");
     assert!(!fabric.accepts(&psk(1)));
-    fabric.assert_reports("no TLS key for the host; run: lus host tls set");
+    fabric.assert_reports("no TLS key for the host: connect without --tls, or run: lus host tls set");
 }
 
 #[test]
