@@ -12,7 +12,7 @@ use lusd_ceph::Errno;
 use serde_json::json;
 
 use crate::access::auth;
-use crate::cli::error::{Failure, Result};
+use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::output::{Reply, count};
 use crate::cli::table::{Align, table};
 use crate::cli::text;
@@ -93,7 +93,7 @@ impl HostArgs {
     }
 
     fn has_no_key(&self) -> Failure {
-        Failure::not_found(format!("{} has no TLS key", self.subject()))
+        Failure::not_found(format!("{} has no TLS key", self.subject())).with_kind(Kind::Absent)
     }
 
     async fn is_required(&self, session: &Session) -> Result<bool> {

@@ -51,6 +51,7 @@ fn keys_are_set_replaced_restored_and_removed() {
 
     assert!(run(&f, "host tls rm nqn.s nqn.h").contains("ends the TLS requirement"));
     f.lus("host tls rm nqn.s nqn.h").failure(2);
+    run(&f, "host tls rm nqn.s nqn.h --if-exists");
     run(&f, &format!("{set}; target rm nqn.s {YES}; target create nqn.s"));
     assert_eq!(listed(&f), []);
 }
