@@ -102,6 +102,11 @@ fn unknown_key(entry: &Entry, what: &str, keys: &[&str]) -> Error {
             format!("the key '{key}' needs a colon and a space before its value"),
         );
     }
+    // An NVMe key ends with a colon, so YAML takes an unquoted one for the key of a mapping.
+    if ["NVMeTLSkey_1:", "DHHC_1:"].iter().any(|prefix| entry.key.contains(*prefix)) {
+        let why = "a spec holds no NVMe keys, so name a file with 'tls_key_file' or 'secret_file'";
+        return Error::invalid(entry.line, why.to_owned());
+    }
     let given: String = entry.key.chars().take(64).collect();
     let lower = given.to_lowercase();
     let synonym = SYNONYMS.iter().find(|(key, words)| keys.contains(key) && words.contains(&lower.as_str()));

@@ -61,6 +61,7 @@ fn tls_survives_an_export_and_ends_only_on_request() {
     let map = apply(&map, &spec("tls: false"), false).unwrap();
     assert_eq!(Vec::from_iter(map.all_hosts().map(|host| host.tls)), [false, true]);
     assert!(map.meta().required_features.contains("nvme-tls"));
+    assert_error("NVMeTLSkey-1:01:x:\n", "line 1: a spec holds no NVMe keys");
     assert_error(&spec("tls: null"), "line 1: 'tls' has no value");
     assert_error(&spec("tls_key_file: 'NVMeTLSkey-1:01:x:'"), "line 1: tls_key_file: a spec holds no keys");
 }
