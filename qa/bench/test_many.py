@@ -4,6 +4,7 @@ import importlib.machinery
 import importlib.util
 import json
 import pathlib
+import runpy
 import tempfile
 import unittest
 import unittest.mock
@@ -35,7 +36,8 @@ class Figures(unittest.TestCase):
         self.assertEqual(text[2].split(), ["many", "few-iops", "123,457", "123,457", "123,457"])
 
     def test_every_wish_is_of_a_part(self) -> None:
-        self.assertLessEqual({name.split()[0] for name in crowd.WANTED}, set(many.PARTS))
+        large_site = runpy.run_path(str(pathlib.Path(__file__).with_name("large-site")))
+        self.assertLessEqual({name.split()[0] for name in crowd.WANTED}, {*many.PARTS, *large_site["PARTS"]})
 
     def test_memory_that_grows_is_seen(self) -> None:
         self.assertEqual(crowd.flatness([1, 100, 100, 100, 100, 100, 100, 100]), 1)
