@@ -178,7 +178,7 @@ codes! {
          flatten it, and enable mirroring again; see doc/site.md";
     ImageTwice "LUS_IMAGE_TWICE" Warn, "1 image is primary at two sites", "{} images are primary at two sites",
         "a mirrored image is primary at both sites: after a forced promotion, both sites serve the disk and their \
-         data diverges; after a planned switchover, the warning clears within a minute", "serve the disk at one site only; see the section 'Site A is there again' in doc/site.md";
+         data diverges; it is only a warning because it also appears for up to a minute after a planned switchover", "serve the disk at one site only; see the section 'Site A is there again' in doc/site.md";
     NvmeHostNoEvents "LUS_NVME_HOST_NO_EVENTS" Warn, "1 NVMe host cannot write", "{} NVMe hosts cannot write",
         "a host sends no Asynchronous Event Request, so LUS cannot tell its current writes from abandoned ones, and \
          refuses them", "reconnect the host, or use an initiator that handles asynchronous events, as Linux does";
