@@ -18,7 +18,7 @@ const THREAD_CACHES: &CStr = c"tcmalloc.max_total_thread_cache_bytes";
 const THREAD_CACHES_ENV: &str = "TCMALLOC_MAX_TOTAL_THREAD_CACHE_BYTES";
 
 /// Looks up a symbol in the running process. Returns null if there is none.
-fn lookup_symbol(name: &CStr) -> *mut c_void {
+pub(crate) fn lookup_symbol(name: &CStr) -> *mut c_void {
     // SAFETY: the name is NUL-terminated.
     unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) }
 }

@@ -55,6 +55,7 @@ mod readers;
 mod reaper;
 mod snapshot;
 mod usage;
+mod version;
 mod watch;
 
 use lusd_completion::checked;
@@ -83,4 +84,5 @@ pub use pool_limit::PoolSemaphores;
 pub use reaper::exit_immediately;
 pub use snapshot::{ImageSnapshot, LinkedImage};
 pub use usage::PoolUsage;
+pub use version::snapshots_exclude_blocked_writes;
 pub use watch::{NOTIFY_MAX_BYTES, Notify, NotifyAck, NotifyReply, Watch, WatchEvent, WatcherId};

@@ -150,6 +150,9 @@ pub trait ImageSnapshots: Send + Sync + 'static {
     /// Creates a snapshot.
     fn create<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<(), Error>>;
 
+    /// Returns whether a write that is submitted once a snapshot is listed stays out of it, although `create` still runs.
+    fn is_fixed_once_listed(&self) -> bool;
+
     /// Returns whether the image's header lists a snapshot. Works while librbd's threads are busy.
     fn is_listed<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<bool, Error>>;
 

@@ -251,11 +251,12 @@ impl Steps {
         }
         unit.uses.record_snapshot(Instant::now().into_std());
         let mut create = pin!(self.image.create(&snapshot));
+        let may_end_early = job.is_group && self.image.is_fixed_once_listed();
         let fixed = async {
             tokio::select! {
                 biased;
                 created = &mut create => Some(created),
-                () = self.until_listed(&snapshot), if job.is_group => None,
+                () = self.until_listed(&snapshot), if may_end_early => None,
             }
         };
         let in_time = timeout_at(deadline, fixed).await;

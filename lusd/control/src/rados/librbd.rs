@@ -317,6 +317,10 @@ impl ImageSnapshots for CephSnapshots {
         })
     }
 
+    fn is_fixed_once_listed(&self) -> bool {
+        lusd_ceph::snapshots_exclude_blocked_writes()
+    }
+
     fn is_listed<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<bool, Error>> {
         Box::pin(async move {
             let pool = self.control.pool_by_id(self.pool.id(), Some(self.pool.namespace())).await?;

@@ -21,6 +21,7 @@ struct Image {
     object_map_delay: Arc<Mutex<Duration>>,
     snapshots: Arc<Mutex<BTreeSet<String>>>,
     has_lost_lock: Arc<AtomicBool>,
+    has_old_librbd: Arc<AtomicBool>,
 }
 
 impl ImageSnapshots for Image {
@@ -36,6 +37,10 @@ impl ImageSnapshots for Image {
 
     fn is_in_use<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<Option<bool>, Error>> {
         Box::pin(async move { Ok(self.snapshots.lock().get(name).map(|_| false)) })
+    }
+
+    fn is_fixed_once_listed(&self) -> bool {
+        !self.has_old_librbd.load(SeqCst)
     }
 
     fn is_listed<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<bool, Error>> {
@@ -120,6 +125,18 @@ async fn snapshot_that_is_listed_during_the_io_pause_succeeds_when_its_object_ma
     sleep(Duration::from_millis(300)).await;
     assert!(!owner.is_held());
     assert!(is_done(created).await && start.elapsed() >= Duration::from_secs(7));
+}
+
+#[tokio::test(start_paused = true)]
+async fn snapshot_must_complete_during_the_io_pause_with_an_old_librbd() {
+    let (owner, _worker) = Owner::start(1000);
+    owner.image.has_old_librbd.store(true, SeqCst);
+    *owner.image.object_map_delay.lock() = Duration::from_secs(5);
+    assert!(is_done(owner.send(Hold, "s")).await);
+    let created = owner.send(Create, "s");
+    sleep(Duration::from_millis(2200)).await;
+    assert!(owner.is_held());
+    assert!(!is_done(created).await);
 }
 
 #[tokio::test(start_paused = true)]
