@@ -37,6 +37,9 @@ const HUNG_AFTER: Duration = Duration::from_secs(60);
 /// A snapshot normally takes at most one commit of the monitors. After that time, the image's header is polled for it.
 const LISTED_POLL_AFTER: Duration = Duration::from_millis(1250);
 const LISTED_POLL: Duration = Duration::from_millis(100);
+/// A large image is polled from the start, at this interval. Soon after the entry appears, the OSDs walk the members'
+/// object maps, and a header in the same placement group as one of them cannot be read for seconds.
+const LISTED_POLL_LARGE: Duration = Duration::from_millis(20);
 /// Maximum number of queued steps per LU.
 const QUEUE: usize = 8;
 
@@ -286,9 +289,13 @@ impl Steps {
     /// Waits until the header lists a snapshot that is being created. Its content is then fixed: librbd blocks writes
     /// before it adds the entry, and until they carry the new snapshot context. Copying a large object map takes longer.
     async fn until_listed(&self, snapshot: &str) {
-        tokio::time::sleep(LISTED_POLL_AFTER).await;
+        let (delay, interval) = match super::has_many_objects(&self.unit) {
+            true => (LISTED_POLL_LARGE, LISTED_POLL_LARGE),
+            false => (LISTED_POLL_AFTER, LISTED_POLL),
+        };
+        tokio::time::sleep(delay).await;
         while !matches!(self.image.is_listed(snapshot).await, Ok(true)) {
-            tokio::time::sleep(LISTED_POLL).await;
+            tokio::time::sleep(interval).await;
         }
     }
 

@@ -69,7 +69,11 @@ struct Owner {
 
 impl Owner {
     fn start(delay_ms: u64) -> (Self, SnapshotWorker) {
-        let config = LogicalUnitConfig::new(Identity::new([7; 16]), 1 << 20);
+        Self::with_size(delay_ms, 1 << 20)
+    }
+
+    fn with_size(delay_ms: u64, size: u64) -> (Self, SnapshotWorker) {
+        let config = LogicalUnitConfig::new(Identity::new([7; 16]), size);
         let unit =
             Unit::new(LU, "rbd/x".to_owned(), LogicalUnit::new(config, AccessState::Standby).unwrap(), 1);
         unit.serve(LuEpoch(1), backend::shared(Null));
@@ -125,6 +129,18 @@ async fn snapshot_that_is_listed_during_the_io_pause_succeeds_when_its_object_ma
     sleep(Duration::from_millis(300)).await;
     assert!(!owner.is_held());
     assert!(is_done(created).await && start.elapsed() >= Duration::from_secs(7));
+}
+
+#[tokio::test(start_paused = true)]
+async fn io_pause_of_a_large_image_ends_as_soon_as_its_snapshot_is_listed() {
+    let (owner, _worker) = Owner::with_size(500, 64 << 40);
+    *owner.image.object_map_delay.lock() = Duration::from_secs(5);
+    assert!(is_done(owner.send(Hold, "s")).await);
+    let created = owner.send(Create, "s");
+    sleep(Duration::from_millis(490)).await;
+    assert!(owner.is_held());
+    sleep(Duration::from_millis(40)).await;
+    assert!(!owner.is_held() && is_done(created).await);
 }
 
 #[tokio::test(start_paused = true)]
