@@ -208,15 +208,17 @@ impl Forwarder {
     }
 
     /// Returns true if the owner lookup has timed out and the host should be told that the path is unavailable. Keeps
-    /// searching in the background.
-    pub fn is_owner_lost(self: &Rc<Self>, unit: &Arc<Unit>, lun: u64) -> bool {
+    /// searching in the background, with the urgency of the command `cdb`.
+    pub fn is_owner_lost(self: &Rc<Self>, unit: &Arc<Unit>, lun: u64, cdb: &[u8]) -> bool {
         let cache = self.owner_cache(&unit.id);
         let is_long = |time: Duration| {
             time > OWNER_LOOKUP_TIMEOUT || time > PARTITION_TIMEOUT && self.router.is_partitioned(&unit.id)
         };
         let is_lost = cache.unknown_for().is_some_and(is_long);
+        if is_lost {
+            unit.waiters.report(urgency_of(cdb));
+        }
         if is_lost && !cache.lookup_running.get() {
-            unit.waiters.report(Urgency::PathCheck);
             let (forwarder, unit) = (self.clone(), unit.clone());
             tokio::task::spawn_local(async move {
                 let _ = tokio::time::timeout(PROBE_TIMEOUT, forwarder.owner_of(&unit, lun)).await;

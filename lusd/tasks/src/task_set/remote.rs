@@ -85,7 +85,9 @@ impl Tasks {
         let forwarder = self.forwarding.forwarder(&slot.unit, &self.nexus, cx)?;
         // Answer discovery commands such as INQUIRY locally: every daemon gives the same response, and some hosts send
         // them while an LU has no owner.
-        if opcode::is_discovery(&command.cdb) || forwarder.is_owner_lost(&slot.unit, command.lun) {
+        if opcode::is_discovery(&command.cdb)
+            || forwarder.is_owner_lost(&slot.unit, command.lun, &command.cdb)
+        {
             return None;
         }
         if self.has_path_attention(slot) {
