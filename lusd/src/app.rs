@@ -610,7 +610,9 @@ impl Running {
             turn: rolling_restart.clone(),
         };
         let (me, service) = (self.plane.key().clone(), self.service.block.clone());
-        let down = rejoin::until_declared_down(options.clone(), pool.clone(), store.clone(), me, service);
+        let created = self.plane.map_watch().map().meta().created;
+        let down =
+            rejoin::until_declared_down(options.clone(), pool.clone(), store.clone(), created, me, service);
         let search_path = self.control.conf_get("keyring").unwrap_or_default();
         let key =
             KeyWatcher { options, control: self.control.clone(), search_path, pool, turn: rolling_restart }

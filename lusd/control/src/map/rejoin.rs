@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use lus_map::InstanceKey;
+use lus_map::{InstanceKey, LusMap, Timestamp};
 use lus_map_store::MapStore;
 use lusd_block::service::BlockService;
 use lusd_ceph::ClusterOptions;
@@ -22,11 +22,13 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of each step of a new client, in seconds. A longer one would itself wait for TCP's backoff.
 const PROBE_TIMEOUT_S: &str = "3";
 
-/// Resolves when a new client finds that the instance `me` has ended. `store` uses the daemon's own client.
+/// Resolves when a new client finds that the instance `me` has ended. `store` uses the daemon's own client, and
+/// `map_created` is the creation time of the map in which `me` registered.
 pub async fn until_declared_down(
     options: ClusterOptions,
     pool: String,
     store: MapStore,
+    map_created: Timestamp,
     me: InstanceKey,
     service: Arc<BlockService>,
 ) -> EndReason {
@@ -34,9 +36,15 @@ pub async fn until_declared_down(
     let probe = || async {
         let map = read_map(options.clone(), &pool).await;
         let map = map.inspect_err(|error| debug!(%error, "a new client cannot read the map")).ok()?;
-        register::end_reason(&map, &me)
+        end_reason(&map, map_created, &me)
     };
     probe_while_silent(|| service.is_isolated(), || store.latest(), probe).await
+}
+
+/// Leaves a replaced map to the map watch. The daemon may have the last copy of the old map, and a restart from here
+/// would drop it before [`protect`](super::restored::protect) has run.
+fn end_reason(map: &LusMap, map_created: Timestamp, me: &InstanceKey) -> Option<EndReason> {
+    register::end_reason(map, me).filter(|_| map.meta().created == map_created)
 }
 
 /// Repeats `probe` until it has a result, but only while the daemon is isolated and `own_read` hangs.
@@ -63,5 +71,50 @@ async fn probe_while_silent<T, R: Future, P: Future<Output = Option<T>>>(
             _ = own_read() => {}
             result = probes => return result,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lus_map::{Epoch, Origin, change};
+    use tokio::time::{Instant, sleep_until, timeout};
+    use uuid::Uuid;
+
+    use super::*;
+
+    const NEVER: u64 = 100_000;
+
+    /// The second at which the instance ends. Its own client is answered from the second `answered` on, and new clients
+    /// find it down from the second `down` on.
+    async fn end_at(is_isolated: bool, answered: u64, down: u64) -> Option<u64> {
+        let start = Instant::now();
+        let watch = probe_while_silent(
+            || is_isolated,
+            || sleep_until(start + Duration::from_secs(answered)),
+            || async { Some(start.elapsed().as_secs()).filter(|second| *second >= down) },
+        );
+        timeout(Duration::from_secs(600), watch).await.ok()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn isolated_instance_ends_once_a_new_client_finds_it_down() {
+        assert_eq!(end_at(true, NEVER, 60).await, Some(60));
+        assert_eq!(end_at(true, NEVER, NEVER).await, None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_clients_are_used_only_while_the_daemon_is_isolated_and_its_own_client_hangs() {
+        assert_eq!(end_at(false, NEVER, 0).await, None);
+        assert_eq!(end_at(true, 0, 0).await, None, "a withdrawn daemon still reaches RADOS");
+        assert_eq!(end_at(true, 30, 60).await, None);
+    }
+
+    #[test]
+    fn replaced_map_does_not_end_the_instance() {
+        let origin = Origin::new(Uuid::from_u128(1), Timestamp(2), "client.test");
+        let map = LusMap::create(&change::create(Uuid::from_u128(1), &origin)).unwrap();
+        let me = InstanceKey { id: "a".parse().unwrap(), up_from: Epoch(1) };
+        assert!(matches!(end_reason(&map, Timestamp(2), &me), Some(EndReason::Down { .. })));
+        assert!(end_reason(&map, Timestamp(1), &me).is_none());
     }
 }
