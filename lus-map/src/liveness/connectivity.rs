@@ -4,8 +4,8 @@
 //! - An instance is *gone* (its process has exited) if it refuses connections from this daemon and from one other, and
 //!   no peer still reaches it.
 //! - An instance is *suspect* (possibly dead) if a majority of the daemons that are up get no heartbeats from it, it
-//!   refuses connections while no peer reaches it, or it reports that it cannot reach RADOS. A suspect is then probed
-//!   through RADOS.
+//!   refuses connections while no peer reaches it, or it reports that it cannot reach RADOS. Half of the daemons
+//!   count as a majority if no peer reaches the instance. A suspect is then probed through RADOS.
 //! - No conclusion is drawn about an instance that was never reached, or that has lost its link to only one daemon.
 
 use std::collections::{BTreeMap, BTreeSet};
