@@ -120,6 +120,7 @@ fn decode_errors_name_the_object_but_not_the_secret() {
         ..pb::Secret::default()
     };
     let stored = |secrets: Vec<pb::Secret>| pb::Secrets {
+        tls_keys: Vec::new(),
         min_writer: WRITER,
         version: 1,
         challenge_key: vec![0; 32],
