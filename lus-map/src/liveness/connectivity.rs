@@ -48,7 +48,8 @@ pub enum Reach {
     /// The peer has never been heard from. It may be behind a firewall or run an older version.
     Unknown,
     /// The link is up and the peer responds.
-    Stands,
+    #[serde(rename = "stands")]
+    Connected,
     /// The link broke recently.
     Broken,
     /// No heartbeat has arrived for [`HEARTBEAT_GRACE`].
@@ -98,13 +99,13 @@ impl Connectivity {
         let heard = self
             .own
             .iter()
-            .filter(|(key, seen)| seen.reach == Reach::Stands && self.doubted_for(key).is_none());
+            .filter(|(key, seen)| seen.reach == Reach::Connected && self.doubted_for(key).is_none());
         heard.map(|(key, _)| key.clone()).collect()
     }
 
     /// Whether the instance `key` is reachable by some peer, but not by this daemon.
     pub fn is_partitioned(&self, map: &LusMap, me: &InstanceKey, key: &InstanceKey) -> bool {
-        self.reach(key) != Reach::Stands && self.peer_reports(map, me, key).contains(&Reach::Stands)
+        self.reach(key) != Reach::Connected && self.peer_reports(map, me, key).contains(&Reach::Connected)
     }
 
     /// The daemon instances whose process has exited: they refuse connections from `me` and from another daemon, and no
@@ -113,7 +114,7 @@ impl Connectivity {
         let refused = self.up(map, me).filter(|(_, seen)| seen.reach == Reach::Refused);
         let gone = refused.filter(|(key, _)| {
             let reported = self.peer_reports(map, me, key);
-            reported.contains(&Reach::Refused) && !reported.contains(&Reach::Stands)
+            reported.contains(&Reach::Refused) && !reported.contains(&Reach::Connected)
         });
         gone.map(|(key, _)| key).collect()
     }
@@ -129,10 +130,10 @@ impl Connectivity {
         let suspects = self.up(map, me).filter(|(key, seen)| {
             let reported = self.peer_reports(map, me, key);
             let agree = reported.iter().filter(|reach| silent(reach)).count();
-            let is_split = 2 * (1 + agree) == voters && !reported.contains(&Reach::Stands);
+            let is_split = 2 * (1 + agree) == voters && !reported.contains(&Reach::Connected);
             match seen.reach {
                 _ if seen.cut.is_some() => true,
-                Reach::Refused => !reported.contains(&Reach::Stands),
+                Reach::Refused => !reported.contains(&Reach::Connected),
                 Reach::Silent => !majority || is_split || 2 * (1 + agree) > voters,
                 _ => false,
             }
@@ -150,18 +151,18 @@ impl Connectivity {
             Reach::Unknown => None,
             Reach::Refused => Some(seen.since),
             Reach::Silent => Some(seen.since + HEARTBEAT_GRACE - PROBE_AFTER),
-            Reach::Stands | Reach::Broken => seen.since.checked_sub(PROBE_AFTER),
+            Reach::Connected | Reach::Broken => seen.since.checked_sub(PROBE_AFTER),
         }
     }
 
     /// The state of each reachable peer's link to the instance `key`, as recently reported by that peer. A report that
     /// the link is up does not expire.
     fn peer_reports(&self, map: &LusMap, me: &InstanceKey, key: &InstanceKey) -> Vec<Reach> {
-        let others = self.up(map, me).filter(|(other, seen)| other != key && seen.reach == Reach::Stands);
+        let others = self.up(map, me).filter(|(other, seen)| other != key && seen.reach == Reach::Connected);
         let reported = others.filter_map(|(other, _)| {
             let report = self.reports.get(&other)?;
             let reach = *report.reach.get(key)?;
-            (report.age <= REPORT_AGE_MAX || reach == Reach::Stands).then_some(reach)
+            (report.age <= REPORT_AGE_MAX || reach == Reach::Connected).then_some(reach)
         });
         reported.collect()
     }
@@ -181,7 +182,7 @@ impl Connectivity {
 mod tests {
     use proptest::prelude::*;
 
-    use super::Reach::{Broken, Refused, Silent, Stands, Unknown};
+    use super::Reach::{Broken, Connected, Refused, Silent, Unknown};
     use super::*;
     use crate::testing::{led_by, map_of, start, without};
 
@@ -195,7 +196,7 @@ mod tests {
         let mut view_of_a = Connectivity::default();
         view_of_a.own.insert(start(map, "b"), PeerStatus { reach: b, since: SINCE, cut: None });
         for (other, age, reported) in others {
-            view_of_a.own.insert(start(map, other), PeerStatus { reach: Stands, since: SINCE, cut: None });
+            view_of_a.own.insert(start(map, other), PeerStatus { reach: Connected, since: SINCE, cut: None });
             let reach = BTreeMap::from([(start(map, "b"), *reported)]);
             view_of_a.reports.insert(start(map, other), PeerReport { age: *age, reach });
         }
@@ -210,9 +211,9 @@ mod tests {
             view_of_a.own.insert(start(&map, "b"), PeerStatus { reach, since, cut });
             !view_of_a.heard().is_empty()
         };
-        assert!(heard(Stands, FRESH, None));
-        assert!(!heard(Stands, PROBE_AFTER, None), "the last heartbeat is too old");
-        assert!(!heard(Stands, FRESH, Some(FRESH)), "the peer reports losing RADOS");
+        assert!(heard(Connected, FRESH, None));
+        assert!(!heard(Connected, PROBE_AFTER, None), "the last heartbeat is too old");
+        assert!(!heard(Connected, FRESH, Some(FRESH)), "the peer reports losing RADOS");
         assert!(![Unknown, Broken, Silent, Refused].into_iter().any(|reach| heard(reach, FRESH, None)));
     }
 
@@ -222,9 +223,15 @@ mod tests {
         let (a, b) = (start(&map, "a"), start(&map, "b"));
         let partitioned =
             |own, reported| view_of_a(&map, own, &[("c", FRESH, reported)]).is_partitioned(&map, &a, &b);
-        assert!(partitioned(Silent, Stands) && partitioned(Broken, Stands) && partitioned(Unknown, Stands));
         assert!(
-            !partitioned(Stands, Stands) && !partitioned(Silent, Silent) && !partitioned(Silent, Unknown)
+            partitioned(Silent, Connected)
+                && partitioned(Broken, Connected)
+                && partitioned(Unknown, Connected)
+        );
+        assert!(
+            !partitioned(Connected, Connected)
+                && !partitioned(Silent, Silent)
+                && !partitioned(Silent, Unknown)
         );
     }
 
@@ -237,11 +244,11 @@ mod tests {
         assert_eq!(found.gone(&map, &a), [b]);
         // Daemon b refuses a's connection. Daemon a concludes that b has exited only if a third daemon was also refused
         // recently and no daemon still reaches b.
-        assert!(!gone(view_of_a(&map, Refused, &[("c", FRESH, Refused), ("d", FRESH, Stands)])));
+        assert!(!gone(view_of_a(&map, Refused, &[("c", FRESH, Refused), ("d", FRESH, Connected)])));
         assert!(!gone(view_of_a(&map, Refused, &[])));
         assert!(!gone(view_of_a(&map, Refused, &[("c", FRESH, Broken)])));
         assert!(!gone(view_of_a(&map, Refused, &[("c", REPORT_AGE_MAX * 2, Refused)])));
-        for other in [Unknown, Stands, Broken, Silent] {
+        for other in [Unknown, Connected, Broken, Silent] {
             assert!(!gone(view_of_a(&map, other, &[("c", FRESH, Refused)])), "{other:?}");
         }
         let map = without(&led_by(&map, "a"), "b");
@@ -255,16 +262,16 @@ mod tests {
             |others: &[_]| view_of_a(&map, Refused, others).suspects(&map, &start(&map, "a"), true).len();
         assert_eq!(suspects(&[]), 1);
         assert_eq!(suspects(&[("c", FRESH, Broken)]), 1);
-        assert_eq!(suspects(&[("c", FRESH, Stands)]), 0);
+        assert_eq!(suspects(&[("c", FRESH, Connected)]), 0);
     }
 
     #[test]
     fn peer_that_reports_losing_rados_is_suspect() {
         let map = map_of(&["a", "b", "c"]);
         let b = start(&map, "b");
-        let mut seen = view_of_a(&map, Stands, &[("c", FRESH, Stands)]);
+        let mut seen = view_of_a(&map, Connected, &[("c", FRESH, Connected)]);
         assert!(seen.suspects(&map, &start(&map, "a"), true).is_empty());
-        seen.own.insert(b.clone(), PeerStatus { reach: Stands, since: SINCE, cut: Some(FRESH) });
+        seen.own.insert(b.clone(), PeerStatus { reach: Connected, since: SINCE, cut: Some(FRESH) });
         assert!(seen.suspects(&map, &start(&map, "a"), true).contains(&b));
         assert_eq!(seen.doubted_for(&b), Some(FRESH));
         assert!(seen.gone(&map, &start(&map, "a")).is_empty());
@@ -279,7 +286,7 @@ mod tests {
             Connectivity { own, ..Connectivity::default() }.doubted_for(&b)
         };
         assert_eq!(doubted(Unknown, HEARTBEAT_GRACE * 9), None);
-        assert_eq!(doubted(Stands, PROBE_AFTER - FRESH), None);
+        assert_eq!(doubted(Connected, PROBE_AFTER - FRESH), None);
         assert_eq!(doubted(Broken, PROBE_AFTER + FRESH), Some(FRESH));
         assert_eq!(doubted(Silent, FRESH), Some(HEARTBEAT_GRACE - PROBE_AFTER + FRESH));
         assert_eq!(doubted(Refused, FRESH), Some(FRESH));
@@ -294,18 +301,18 @@ mod tests {
         assert!(suspects(&["a", "b"], Silent, &[]));
         assert!(!suspects(&["a", "b", "c"], Silent, &[]));
         assert!(suspects(&["a", "b", "c"], Silent, &[("c", FRESH, Silent)]));
-        assert!(!suspects(&["a", "b", "c"], Silent, &[("c", FRESH, Stands)]));
+        assert!(!suspects(&["a", "b", "c"], Silent, &[("c", FRESH, Connected)]));
         assert!(!suspects(&["a", "b", "c"], Silent, &[("c", REPORT_AGE_MAX * 2, Silent)]));
-        assert!(!suspects(&["a", "b", "c", "d"], Silent, &[("c", FRESH, Silent), ("d", FRESH, Stands)]));
+        assert!(!suspects(&["a", "b", "c", "d"], Silent, &[("c", FRESH, Silent), ("d", FRESH, Connected)]));
         assert!(suspects(&["a", "b", "c", "d"], Silent, &[("c", FRESH, Silent)]));
         assert!(!suspects(&["a", "b", "c", "d"], Silent, &[]));
-        for other in [Unknown, Stands, Broken] {
+        for other in [Unknown, Connected, Broken] {
             assert!(!suspects(&["a", "b"], other, &[]), "{other:?}");
         }
     }
 
     fn reach() -> impl Strategy<Value = Reach> {
-        prop_oneof![Just(Unknown), Just(Stands), Just(Broken), Just(Silent), Just(Refused)]
+        prop_oneof![Just(Unknown), Just(Connected), Just(Broken), Just(Silent), Just(Refused)]
     }
 
     proptest! {
@@ -322,10 +329,10 @@ mod tests {
             let view_of_a = view_of_a(&map, mine, &report);
             let a = start(&map, "a");
             let (gone, suspects) = (!view_of_a.gone(&map, &a).is_empty(), !view_of_a.suspects(&map, &a, true).is_empty());
-            let reached = reported.iter().filter(|(_, reach)| *reach == Stands).count();
+            let reached = reported.iter().filter(|(_, reach)| *reach == Connected).count();
             prop_assert!(!(gone && reached > 0));
             prop_assert!(!(suspects && (reached > 1 || mine == Refused && reached > 0)));
-            prop_assert!(!(mine == Unknown || mine == Stands) || !(gone || suspects));
+            prop_assert!(!(mine == Unknown || mine == Connected) || !(gone || suspects));
         }
     }
 }

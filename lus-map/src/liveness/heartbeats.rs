@@ -232,7 +232,7 @@ impl Connectivity {
             _ if seen.cut.is_some() => seen.cut,
             Reach::Silent => Some(seen.since + HEARTBEAT_GRACE),
             Reach::Refused => Some(seen.since),
-            Reach::Unknown | Reach::Stands | Reach::Broken => None,
+            Reach::Unknown | Reach::Connected | Reach::Broken => None,
         }
     }
 }
@@ -254,7 +254,7 @@ mod tests {
         if map.daemons().count() > 2 {
             view_of_a
                 .own
-                .insert(start(map, "c"), PeerStatus { reach: Reach::Stands, since: MOMENT, cut: None });
+                .insert(start(map, "c"), PeerStatus { reach: Reach::Connected, since: MOMENT, cut: None });
             let reach = [(start(map, "b"), c)].into();
             view_of_a.reports.insert(start(map, "c"), PeerReport { age: MOMENT, reach });
         }
@@ -305,13 +305,13 @@ mod tests {
         let then = NOW + PROBE_TIMEOUT + PROBE_DURATION_TYPICAL;
         assert_eq!(dead(&absent, then, &silent), 1);
         assert_eq!(
-            dead(&absent, then, &view_of_a(&map, Reach::Silent, Reach::Stands)),
+            dead(&absent, then, &view_of_a(&map, Reach::Silent, Reach::Connected)),
             0,
             "c still reaches b"
         );
-        assert_eq!(dead(&absent, then, &view_of_a(&map, Reach::Stands, Reach::Silent)), 0);
+        assert_eq!(dead(&absent, then, &view_of_a(&map, Reach::Connected, Reach::Silent)), 0);
         assert_eq!(dead(&absent, then + PROBE_AGE_MAX, &silent), 0, "the probe is too old");
-        let mut cut = view_of_a(&map, Reach::Stands, Reach::Stands);
+        let mut cut = view_of_a(&map, Reach::Connected, Reach::Connected);
         cut.own.get_mut(&start(&map, "b")).unwrap().cut = Some(PROBE_TIMEOUT * 2);
         assert_eq!(dead(&absent, then, &cut), 1, "b reports losing RADOS");
         let mut late = silent.clone();
@@ -427,7 +427,7 @@ mod tests {
         assert!(wants(&map, &silent));
         assert!(wants(&led_by(&map, "a"), &silent) && wants(&led_by(&map, "b"), &silent));
         assert!(!wants(&led_by(&map, "c"), &silent), "the leader c sends the probe");
-        let healthy = view_of_a(&map, Reach::Unknown, Reach::Stands);
+        let healthy = view_of_a(&map, Reach::Unknown, Reach::Connected);
         assert!(!wants(&map, &healthy));
         let wants = |present: &[&str], then| {
             detector_after_probe(&map, Ok(&probe_result(&map, present)), MOMENT).needs_probe(

@@ -76,7 +76,7 @@ fn verdict(map: &LusMap, faults: Faults, phase: Duration) -> Option<Duration> {
             let quiet = now - heard;
             let (reach, since) = match quiet.checked_sub(HEARTBEAT_GRACE) {
                 Some(since) => (Reach::Silent, since),
-                None => (Reach::Stands, quiet),
+                None => (Reach::Connected, quiet),
             };
             view.own.insert(b.clone(), PeerStatus { reach, since, cut: None });
         }

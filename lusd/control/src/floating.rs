@@ -143,7 +143,7 @@ impl PortalAgent {
         let Some(peers) = &self.peers else { return others.next().is_none() };
         let links = peers.connectivity().borrow().clone();
         peers.newest_epoch() <= map.epoch()
-            && others.all(|daemon| links.connectivity.reach(&daemon.key()) == Reach::Stands)
+            && others.all(|daemon| links.connectivity.reach(&daemon.key()) == Reach::Connected)
     }
 
     /// Keeps one task running for each placement on this daemon. Never waits for RADOS.

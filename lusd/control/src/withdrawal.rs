@@ -86,7 +86,7 @@ impl Withdrawal {
         let (map, links) = (self.maps.borrow().clone(), self.links.borrow().connectivity.clone());
         let others = map.daemons().filter(|it| it.id != self.me.id && it.state.is_up() && it.peer.is_some());
         let others: Vec<_> = others.map(|other| other.key()).collect();
-        (!others.is_empty() && others.iter().all(|other| links.reach(other) != Reach::Stands))
+        (!others.is_empty() && others.iter().all(|other| links.reach(other) != Reach::Connected))
             .then_some(others)
     }
 

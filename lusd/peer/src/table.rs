@@ -80,7 +80,7 @@ impl Link {
     fn seen(&self, now: Duration, awake: Duration) -> PeerStatus {
         let (reach, since) = self.reach(now, awake);
         // The peer's report that it is cut off from RADOS is valid only while its heartbeats are arriving.
-        let cut = self.cut.filter(|_| reach == Reach::Stands).map(|cut| now.saturating_sub(cut));
+        let cut = self.cut.filter(|_| reach == Reach::Connected).map(|cut| now.saturating_sub(cut));
         PeerStatus { reach, since, cut }
     }
 
@@ -93,7 +93,7 @@ impl Link {
         match self.open {
             _ if quiet >= HEARTBEAT_GRACE => (Reach::Silent, quiet - HEARTBEAT_GRACE),
             0 => (Reach::Broken, quiet),
-            _ => (Reach::Stands, quiet),
+            _ => (Reach::Connected, quiet),
         }
     }
 }
@@ -268,7 +268,7 @@ mod tests {
         assert_eq!(reach(&mut table, now), Reach::Unknown, "a link that was never up proves nothing");
         table.opened(&key(), true);
         receive_heartbeat(&mut table, now);
-        assert_eq!(reach(&mut table, now), Reach::Stands);
+        assert_eq!(reach(&mut table, now), Reach::Connected);
         assert_eq!(table.clock(&key()).newest(), Some(now));
         table.closed(&key());
         assert_eq!(reach(&mut table, now), Reach::Broken);
@@ -277,13 +277,13 @@ mod tests {
         // An incoming connection proves that the peer is alive.
         table.opened(&key(), false);
         table.refused(&key(), now);
-        assert_eq!(reach(&mut table, now), Reach::Stands);
+        assert_eq!(reach(&mut table, now), Reach::Connected);
         table.closed(&key());
         assert_eq!(reach(&mut table, now), Reach::Broken, "the refusal predates the close");
         table.opened(&key(), true);
         for _ in 0..7 {
             now += STEP;
-            assert_eq!(reach(&mut table, now), Reach::Stands);
+            assert_eq!(reach(&mut table, now), Reach::Connected);
         }
         assert_eq!(reach(&mut table, now + STEP), Reach::Silent);
     }
@@ -296,8 +296,8 @@ mod tests {
         table.opened(&key(), true);
         receive_heartbeat(&mut table, now);
         let late = now + HEARTBEAT_GRACE * 3;
-        assert_eq!(table.poll(late).reach(&key()), Reach::Stands);
-        assert_eq!(table.poll(late + STEP).reach(&key()), Reach::Stands);
+        assert_eq!(table.poll(late).reach(&key()), Reach::Connected);
+        assert_eq!(table.poll(late + STEP).reach(&key()), Reach::Connected);
     }
 
     /// Records a heartbeat from daemon `id` that arrives at local time `now`, carries the sender's `clock`, and echoes

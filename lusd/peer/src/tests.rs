@@ -64,7 +64,7 @@ async fn daemons_connect_to_each_other_and_detect_that_one_has_shut_down() {
     let keys: Vec<_> = all.iter().map(|daemon| daemon.me.clone()).collect();
     for (at, daemon) in all.iter().enumerate() {
         for key in keys.iter().filter(|key| **key != keys[at]) {
-            wait_for_reach(&daemon.peers, key, Reach::Stands).await;
+            wait_for_reach(&daemon.peers, key, Reach::Connected).await;
             assert!(daemon.peers.clock(key).newest().is_some());
         }
     }
@@ -75,7 +75,7 @@ async fn daemons_connect_to_each_other_and_detect_that_one_has_shut_down() {
     let gone =
         connectivity.wait_for(|snapshot| snapshot.connectivity.gone(&map, &keys[0]) == [keys[2].clone()]);
     timeout(HANG_TIMEOUT, gone).await.unwrap().unwrap();
-    assert_eq!(a.connectivity().borrow().connectivity.reach(&keys[1]), Reach::Stands);
+    assert_eq!(a.connectivity().borrow().connectivity.reach(&keys[1]), Reach::Connected);
 }
 
 /// A peer stream converts into a plain TCP connection, with and without encryption.

@@ -66,7 +66,7 @@ fn rows(map: &LusMap, links: &BTreeMap<String, Links>) -> Vec<Row> {
     let row = |daemon: &&DaemonInstance| {
         let report = links.get(daemon.id.as_str());
         let reaches = |other: &&&DaemonInstance| {
-            report.is_some_and(|links| links.reach.get(other.id.as_str()) == Some(&Reach::Stands))
+            report.is_some_and(|links| links.reach.get(other.id.as_str()) == Some(&Reach::Connected))
         };
         let others = || up.iter().filter(|other| other.id != daemon.id);
         let elected = report.and_then(|links| links.elected);
@@ -158,8 +158,8 @@ mod tests {
         let map = led(&map, "b");
         let b = map.daemon(&"b".parse().unwrap()).unwrap().up_from.0;
         let mut links = BTreeMap::from([
-            ("a".to_owned(), links_report(b, &[("b", Reach::Stands), ("c", Reach::Silent)])),
-            ("b".to_owned(), links_report(b, &[("a", Reach::Stands), ("c", Reach::Silent)])),
+            ("a".to_owned(), links_report(b, &[("b", Reach::Connected), ("c", Reach::Silent)])),
+            ("b".to_owned(), links_report(b, &[("a", Reach::Connected), ("c", Reach::Silent)])),
         ]);
         let shown = reply(Some(&map), Some(Lease { term: 1, count: 7 }), &links);
         assert_eq!(

@@ -109,7 +109,7 @@ impl Fixture {
         for node in self.nodes.iter().filter(|node| node.key != *dead) {
             let mut connectivity = Connectivity::default();
             for other in self.nodes.iter().filter(|other| other.key != node.key) {
-                let own = if other.key == *dead { reach } else { Reach::Stands };
+                let own = if other.key == *dead { reach } else { Reach::Connected };
                 connectivity.own.insert(other.key.clone(), PeerStatus { reach: own, since, cut: None });
                 if other.key != *dead {
                     let reach = [(dead.clone(), reach)].into();
@@ -128,7 +128,7 @@ impl Fixture {
     fn set_silent(&self, n: usize, quiet: Duration) {
         match quiet.checked_sub(HEARTBEAT_GRACE) {
             Some(since) => self.set_reach(n, Reach::Silent, since),
-            None => self.set_reach(n, Reach::Stands, quiet),
+            None => self.set_reach(n, Reach::Connected, quiet),
         }
     }
 

@@ -40,7 +40,7 @@ pub(super) fn reply(map: Option<&LusMap>, links: &BTreeMap<String, Links>) -> Re
     let reached = |daemon: &DaemonInstance| {
         let report = links.get(daemon.id.as_str()).filter(|_| daemon.state.is_up())?;
         let others = up.iter().filter(|other| ***other != daemon.id);
-        Some(others.filter(|other| report.reach.get(other.as_str()) == Some(&Reach::Stands)).count())
+        Some(others.filter(|other| report.reach.get(other.as_str()) == Some(&Reach::Connected)).count())
     };
     let leader = map.and_then(LusMap::leader).map(|leader| leader.instance());
     let (mut rows, mut json) = (Vec::new(), Vec::new());
@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn tree_groups_daemons_by_hostname() {
         let map = led(&with_daemon(&with_daemon(&empty(), "a", 1), "b", 2), "b");
-        let reach = [("a".to_owned(), Reach::Stands)].into();
+        let reach = [("a".to_owned(), Reach::Connected)].into();
         let links = BTreeMap::from([("b".to_owned(), Links { elected: None, reach })]);
         let shown = reply(Some(&map), &links);
         assert_eq!(
