@@ -25,6 +25,18 @@ type Nexuses = Vec<(Lun, Weak<NexusLu>)>;
 /// The LU and its size in bytes for each LUN.
 type LunSnapshot = BTreeMap<Lun, (Arc<Unit>, u64)>;
 
+/// Returns the shard's latest snapshot instead of `new` if they are equal. The hosts of a cluster see the same LUNs.
+fn deduplicate(new: LunSnapshot) -> Rc<LunSnapshot> {
+    thread_local! {
+        static LATEST: RefCell<Weak<LunSnapshot>> = const { RefCell::new(Weak::new()) };
+    }
+    let key = |(lun, (unit, size)): (&Lun, &(Arc<Unit>, u64))| (*lun, Arc::as_ptr(unit), *size);
+    let equal = LATEST.with_borrow(Weak::upgrade).filter(|old| old.iter().map(key).eq(new.iter().map(key)));
+    let snapshot = equal.unwrap_or_else(|| Rc::new(new));
+    LATEST.set(Rc::downgrade(&snapshot));
+    snapshot
+}
+
 /// Changes to a session's LUNs since one of its connections last checked.
 #[derive(Debug, Default)]
 pub(crate) struct LunChanges {
@@ -47,7 +59,7 @@ pub struct Session {
     /// Per-LU nexus state, shared by all connections.
     nexuses: RefCell<Nexuses>,
     /// The LUNs and sizes last reported to the initiator.
-    seen: RefCell<Option<LunSnapshot>>,
+    seen: RefCell<Option<Rc<LunSnapshot>>>,
     /// ORDERED and HEAD OF QUEUE tasks of all connections. May include tasks that have ended.
     announced: RefCell<Vec<Weak<Announcement>>>,
     /// Forwarder for the session's commands, created on first use.
@@ -339,7 +351,7 @@ impl Session {
                 }
             }
         }
-        *seen = Some(now);
+        *seen = Some(deduplicate(now));
         changes
     }
 
