@@ -33,7 +33,7 @@ WITH_STEPS = ("doc/migrate.md", "doc/site.md")
 # How blocks begin that are a picture, a file, or what a command prints.
 NO_COMMANDS = (
     *("/var/log/lus/*.log {", "OPTIONS=", "[lus]", "node.session.auth.", "HEALTH_OK ", "1CEPH_LUS_", "<disk "),
-    *("lus_admin:", "scrape_configs:", "portals:", '{"changed":'),
+    *("lus_admin:", "scrape_configs:", "portals:", '{"changed":', "rule east_first {"),
 )
 
 # What no test runs, and why: by page and heading, and by a command's beginning.
@@ -79,6 +79,10 @@ REWORDED = {
     "lus portal ls": ("qa/checks/floating-portals", '"portal", "ls"'),
     "lus portal move ": ("qa/checks/floating-portals", '"portal", "move"'),
     "lus portal rm ": ("qa/checks/floating-portals", '"portal", "rm"'),
+    "ceph config set client.lus.a crush_location ": ("qa/checks/stretch", 'name="crush_location"'),
+    "ceph config set client.lus.c crush_location ": ("qa/checks/stretch", 'name="crush_location"'),
+    "lus location set ": ("qa/checks/stretch", '"location", "set"'),
+    "ceph osd pool set rbd-": ("qa/lib/stretch/deployment.py", 'var="crush_rule"'),
     "rbd export rbd/db-data@": ("qa/checks/group-snapshots", '"rbd", "export"'),
     "rbd mirror pool peer bootstrap import ": ("qa/checks/site", '"bootstrap", "import", "--site-name", "b", "--direction", "rx-tx"'),
 }
