@@ -78,8 +78,6 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("tools/lus/src/cluster/*",), (*LUS_COMMAND, "qa images", "qa full-osd")),
     (("tools/lus/*",), LUS_COMMAND),
     (("qa/lib/nvme_host.py",), ("qa nvme-admin", "qa import-nvmeof", "qa released", "qa slow-path")),
-    (("lusd/*tls*", "lus-map/*tls*", "tools/lus/*tls*", "qa/lib/nvme_tls.py"), ("suite nvme tls", "suite admin-model", "qa memory", "qa nvme-admin")),
-    (("lusd/tcp/*", "lusd/nvme-tcp/*", "qa/lib/nvme_linux/*", "qa/lib/vm/*", "qa/suites/lus/nvme/*", "doc/hosts/lus-nvme-*"), ("suite nvme tls",)),
     (("lusd/nvme/*",), ("fuzz", "qa import-nvmeof", "suite nvme", "suite thrash")),
     (("lusd/nvme-tcp/*",), ("qa nvme-admin", "qa import-nvmeof", "suite nvme", "suite thrash", *MONITORING)),
     (
@@ -120,6 +118,8 @@ WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("tools/container/build", "tools/container/package", "tools/lib/packages.py"), ("qa container-build",)),
     (("lusd/rados/src/*",), ("qa newer-ceph",)),
     (("lusd/src/config*", "qa/lib/nvme_host.py"), ("qa options",)),
+    (("lusd/*tls*", "lus-map/*tls*", "tools/lus/*tls*", "qa/lib/nvme_tls.py"), ("suite nvme tls", "suite admin-model", "qa memory", "qa nvme-admin")),
+    (("lusd/tcp/*", "lusd/nvme-tcp/*", "qa/lib/nvme_linux/*", "qa/lib/vm/*", "qa/suites/lus/nvme/*", "doc/hosts/lus-nvme-*"), ("suite nvme tls",)),
 )
 
 

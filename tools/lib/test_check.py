@@ -104,6 +104,10 @@ class Changed(unittest.TestCase):
             "lusd/block/src/gate.rs": "qa paused-host",
             "lusd/tasks/src/registry/port_epochs.rs": "suite stale-write",
             "lusd/tasks/src/task_set.rs": "whole simulation",
+            "tools/lus/src/access/tls.rs": "suite nvme tls",
+            "doc/hosts/lus-nvme-connect": "suite nvme tls",
+            "lusd/tcp/src/round.rs": "hostile peers",
+            "lusd/nvme-tcp/src/admin.rs": "qa nvme-admin",
         }.items():
             self.assertIn(step, changed.covering([path], self.added), path)
 
