@@ -43,7 +43,14 @@ class Cluster(qa.Cluster):
         more = [*(("--fsid", fsid) if fsid else ()), *(("--hosts",) if hosts else ()), *(word for pool in pools for word in ("--pool", pool))]
         more += ["--profile", profile] if profile else []
         more += [word for option in options for word in ("--option", option)]
-        qa.run([VSTART, "up", "--dir", path, "--osds", osds, "--lusds", lusds, "--no-build", *more], timeout=180)
+        up = [VSTART, "up", "--dir", path, "--osds", osds, "--lusds", lusds, "--no-build", *more]
+        try:
+            qa.run(up, timeout=180)
+        except qa.Failed as error:
+            # Another check may restart its monitor on a port that was free a moment ago.
+            if "of mon.a is taken" not in str(error):
+                raise
+            qa.run(up, timeout=180)
         try:
             yield cls(_vstart_env(path))
         finally:
