@@ -81,12 +81,18 @@ def _run(world: World, choices: Choices, operation: Operation, must: bool) -> bo
     return False
 
 
+def _has_hold(world: World, disk: Disk) -> bool:
+    """Whether a snapshot of the disk or of a descendant is held. Its reader may need the disk's parent."""
+    return any(it.holds for it in disk.all_snapshots) or any(_has_hold(world, clone) for clone in world.model.clones(disk))
+
+
 @action("long", 5, overlaps=True)
 def flatten(world: World, choices: Choices) -> None:
     busy = [operation.disk for operation in world.unfinished if operation.verb == "lus lu flatten"]
     disk = world.disk(choices, lambda disk: _is_free(world, disk) and disk.parent and disk not in busy)
     can_reopen_clones = not (world.model.clones(disk) and disk.reads_removed_snapshot)
-    _run(world, choices, Operation(disk, "lus lu flatten", lambda: (disk.name,), disk.flatten), can_reopen_clones)
+    must = can_reopen_clones and not _has_hold(world, disk)
+    _run(world, choices, Operation(disk, "lus lu flatten", lambda: (disk.name,), disk.flatten), must)
 
 
 @action("long", 5, overlaps=True)
