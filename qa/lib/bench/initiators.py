@@ -111,6 +111,8 @@ class Linux:
     @contextlib.contextmanager
     def multipath(self, portals: list[str], iqn: str, owner_portal: str) -> Iterator[Application]:
         """Runs the application on the multipath device of LUN 0."""
+        # An earlier discovery may have left records for the other kind of portal. Status 21 means that there are none.
+        self._shell("iscsiadm -m node -o delete || [ $? = 21 ]")
         self.host.login(iqn, portals[0])
         self.wait_for_paths(portals, owner_portal)
         with self._application(f"/dev/mapper/{self.host.maps[0]}") as application:
