@@ -42,7 +42,8 @@ pub(crate) struct Fixture {
     pub(crate) store: MapStore,
     pub(crate) records: RecordStore,
     pub(crate) dir: tempfile::TempDir,
-    port: u16,
+    /// Reserves the portal's port. The daemons can bind it too, because this socket does not listen.
+    reserved: tokio::net::TcpSocket,
 }
 
 impl Fixture {
@@ -60,15 +61,15 @@ impl Fixture {
         let images = cluster.pool("rbd", None).await.expect("pool rbd");
         let store = MapStore::open(&map_pool);
         let records = RecordStore::new(store.objects());
-        // Any free port; the daemon binds it a moment later.
-        let port =
-            std::net::TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("a port").port();
-        Self { pool, cluster, images, store, records, dir: tempfile::tempdir().expect("a folder"), port }
+        let reserved = tokio::net::TcpSocket::new_v4().expect("a socket");
+        reserved.set_reuseaddr(true).expect("SO_REUSEADDR");
+        reserved.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
+        Self { pool, cluster, images, store, records, dir: tempfile::tempdir().expect("a folder"), reserved }
     }
 
     /// The default portal of this test's daemons.
     pub(crate) fn portal(&self) -> std::net::SocketAddr {
-        ([127, 0, 0, 1], self.port).into()
+        self.reserved.local_addr().expect("the reserved port")
     }
 
     /// Creates the Ceph user for daemon `id`, with the given monitor caps.
@@ -106,7 +107,7 @@ impl Fixture {
             .args(["-d", "-n", &self.entity(id), "--lus-pool", &self.pool, "--lus-log", "info"])
             .arg("--keyring")
             .arg(self.keyring(id))
-            .arg(format!("--lus-portal=127.0.0.1:{}", self.port))
+            .arg(format!("--lus-portal={}", self.portal()))
             .args(more)
             .env_remove("CEPH_ARGS")
             .envs(environment.iter().copied())
