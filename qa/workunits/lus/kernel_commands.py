@@ -24,7 +24,7 @@ SECOND, SECOND_INITIATOR = "second", f"{guest.INITIATOR}-2"
 # A small disk of several objects: all of it is read after each command.
 MIB, OBJECT_KIB = 4, 1024
 # What sg3-utils exit with: sg3_utils(8).
-ILLEGAL_REQUEST, MISCOMPARE, OUT_OF_RANGE, CONFLICT = 5, 14, 22, 24
+ILLEGAL_REQUEST, UNIT_ATTENTION, MISCOMPARE, OUT_OF_RANGE, CONFLICT = 5, 6, 14, 22, 24
 PAGES = {"00", "80", "83", "86", "87", "88", "8f", "b0", "b1", "b2"}
 COMMANDS = (
     "Read(16)", "Write(16)", "Compare and write", "Persistent reserve out, preempt and abort", "Extended copy(LID1)", "Sanitize, block erase", "Unmap",
@@ -204,7 +204,7 @@ def check_copy_between(twin, other):
     qa.say("EXTENDED COPY to another disk")
 
 
-def check_resets(machine, twin):
+def check_resets(machine, twin, other):
     """Task management with writes in flight: the kernel sends the lost ones again."""
     before = len(machine.console())
     for which, what in (("-d", "LOGICAL UNIT RESET"), ("-t", "TARGET RESET")):
@@ -215,6 +215,8 @@ def check_resets(machine, twin):
         )
     said = "\n".join(machine.console()[before:])
     qa.require("I/O error" not in said and "device reset occurred" in said, f"the kernel's words on resets are {said}")
+    machine.fails(f"sg_readcap --16 {other}", UNIT_ATTENTION)
+    machine.do(f"sg_readcap --16 {other}")
     qa.say("resets of the LU and the target, with writes in flight")
 
 
@@ -274,7 +276,7 @@ def main():
         check_parameters(twin)
         check_blocks(twin)
         check_copy_between(twin, node.disk(1))
-        check_resets(machine, twin)
+        check_resets(machine, twin, large.device)
         check_sanitize(twin)
         check_blocks(large)
         check_sanitize(large)
