@@ -83,6 +83,8 @@ def tls_lifecycle(bed: Testbed) -> None:
     with procedures.installed(bed):
         host.do(f"{procedures.SCRIPT}; rm /etc/nvme/lus.conf")
         qa.require(_is_data_visible(bed), "the capture does not show the data of a plain host")
+        # As the manual advises. Linux deletes the paths if the change to TLS takes more than 70 s.
+        host.do("systemctl start tlshd")
         with _verifying(host) as await_pass:
             _set_key(bed)
             first = _key_of_all_paths(bed)
