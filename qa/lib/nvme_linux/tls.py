@@ -96,6 +96,8 @@ def tls_lifecycle(bed: Testbed) -> None:
                 qa.require(remedy in said and key not in said, f"the message for a bad key file: {said}")
             qa.require(_key_of_all_paths(bed) == first, "a bad key file has changed the paths")
 
+            # The printed commands must start tlshd. Unlike the change to TLS, a key change has no deadline.
+            host.do("systemctl stop tlshd")
             _set_key(bed)
             qa.require(_key_of_all_paths(bed) != first, "the paths still have the old key")
             qa.require(host.read("nvme tls-key --export").count(bed.nqn) == 1, "old keys remain in the host's keyring")
