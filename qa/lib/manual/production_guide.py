@@ -2,8 +2,10 @@
 
 The processes of tools/vstart stand in for systemd's units. The host is Linux in a virtual machine, or else QEMU's initiator.
 On loopback, where no address can move, the host uses the daemons' own portals as the page allows.
-A comment `# shows: A ... B` in the page is an assertion: the command must come to print A, and then B."""
+A comment `# shows: A ... B` in the page is an assertion: the command must come to print A, and then B. `or` separates alternatives.
+On a cluster of two daemons, the commands for the third gateway are left out, as the page allows."""
 
+import functools
 import re
 import shlex
 import shutil
@@ -18,7 +20,9 @@ from manual.user_pages import Command, Place
 
 PAGE = "doc/production.md"
 TARGET, HOST = "iqn.2026-11.com.example:store", "iqn.1994-05.com.redhat:web1"
-FLOATING = ("192.0.2.100", "192.0.2.101")
+OWN = ("192.0.2.10", "192.0.2.11", "192.0.2.12")
+FLOATING = ("192.0.2.100", "192.0.2.101", "192.0.2.102")
+THIRD_GATEWAY = re.compile(r"\bc\.keyring|lus[.@]c\b|--prefer c\b")
 # Only guards against a hang.
 WAIT_S = 180
 
@@ -28,11 +32,14 @@ class Guide:
 
     def __init__(self, cluster: clusters.Cluster, machine: guest.Guest | None = None, host: user_pages.Typist | None = None) -> None:
         self.cluster, self.machine, self.host = cluster, machine, host
-        self.a, self.b = cluster.daemons()
+        self.daemons = cluster.daemons()
+        self.a, self.b = self.daemons[:2]
         self.folder = qa.scratch(f"production-{cluster.dir.name}")
-        self.values = {"192.0.2.10:3260": self.a.portal, "192.0.2.11:3260": self.b.portal}
+        self.values = {f"{address}:3260": daemon.portal for address, daemon in zip(OWN, self.daemons, strict=False)}
+        if len(self.daemons) == 2:
+            self.values |= {"3 up (a, b, c)": "2 up (a, b)", "active ... active ... active": "active ... active"}
         self.is_floating = not self.a.portal.startswith("127.")
-        for index, (address, daemon) in enumerate(zip(FLOATING, (self.a, self.b), strict=True)):
+        for index, (address, daemon) in enumerate(zip(FLOATING, self.daemons, strict=False)):
             if self.is_floating:
                 own = network.floating(network.Network(cluster.dir).find(), index)
                 self.values |= {f"{address}/24": f"{own}/{network.PREFIX[4]}", f"{address}:3260": f"{own}:3260"}
@@ -41,9 +48,9 @@ class Guide:
         self.portal = self.values[f"{FLOATING[0]}:3260"]
 
     def run(self) -> None:
-        """Leaves both daemons running, and the host logged in."""
+        """Leaves all daemons running, and the host logged in."""
         self._remove_lus()
-        commands = user_pages.commands(PAGE)
+        commands = [command for command in user_pages.commands(PAGE) if len(self.daemons) > 2 or not THIRD_GATEWAY.search(command.text)]
         stand_ins = self._stand_ins()
         for command in commands:
             stand_in = next((start for start in stand_ins if command.text.startswith(start)), None)
@@ -60,34 +67,39 @@ class Guide:
         qa.say(f"{PAGE}: the disk survives a killed daemon")
 
     def _remove_lus(self) -> None:
-        for daemon in (self.a, self.b):
+        for daemon in self.daemons:
             daemon.stop()
             self._on_gateway(f"ceph auth rm client.{daemon.name}")
         self._on_gateway("ceph config set mon mon_allow_pool_delete true && ceph osd pool rm .lus .lus --yes-i-really-really-mean-it")
 
     def _stand_ins(self) -> dict[str, Callable[[], object]]:
         """Replacements for the steps that need a node of their own, by the beginning of the command."""
-        keyring_a, keyring_b = (self.cluster.dir / daemon.name / "keyring" for daemon in (self.a, self.b))
+        keyring_a = self.cluster.dir / self.a.name / "keyring"
         steps: dict[str, Callable[[], object]] = {
             "lus daemon auth a": lambda: self.cluster.lus("daemon", "auth", "a", "-o", keyring_a),
-            "install -D ": lambda: shutil.copy(self.folder / "b.keyring", keyring_b),
-            "systemctl enable --now ceph-lus.target ceph-lus@a": lambda: self._start(self.a),
-            "systemctl enable --now ceph-lus.target ceph-lus@b": lambda: self._start(self.b),
+            "apt-get install ./lus-host_": lambda: self.host and self.host.type("mkdir -p /etc/multipath/", "cp 60-lus.rules "),
+            "cat /usr/share/doc/lus-host/": lambda: self.host and self.host.type("cat iscsid-lus.conf "),
             "systemctl start ceph-lus-backup": lambda: self.cluster.lus("map", "backup", self.folder / "backups", "--keep", "30"),
             "while date ": self._write,
             "systemctl kill ": self.a.kill,
             "systemctl start ceph-lus@a": self._verify_and_restart,
         }
+        for id_, daemon in zip("abc", self.daemons, strict=False):
+            steps[f"systemctl enable --now ceph-lus.target ceph-lus@{id_}"] = functools.partial(self._start, daemon)
+            if daemon is not self.a:
+                install = functools.partial(shutil.copy, self.folder / f"{id_}.keyring", self.cluster.dir / daemon.name / "keyring")
+                steps[f"install -D -o ceph -g ceph -m 600 {id_}.keyring"] = install
         return steps
 
     def _start(self, daemon: clusters.Lusd) -> None:
-        # Two daemons on one machine cannot share the page's metrics port.
+        # Daemons on one machine cannot share the page's metrics port.
         daemon.start("--lus-metrics-port", "0")
 
     def _type(self, command: Command, shell: Callable[[str], str]) -> None:
         output = shell(command.text)
         if command.shows:
-            pattern = re.compile(".*".join(map(re.escape, user_pages.filled(command.shows, self.values).split(" ... "))), re.DOTALL)
+            alternatives = user_pages.filled(command.shows, self.values).split(" or ")
+            pattern = re.compile("|".join(".*".join(map(re.escape, words.split(" ... "))) for words in alternatives), re.DOTALL)
             try:
                 output = qa.await_true(command.text, lambda: pattern.search(shell(command.text)), WAIT_S, pause=1).string
             except qa.Failed:

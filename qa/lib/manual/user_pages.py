@@ -67,6 +67,11 @@ REWORDED = {
     "tools/check": (".ci/run", "exec tools/check"),
     "tools/package --install": ("qa/lib/systems/clean_system.py", '"tools/package", "--no-build"'),
     "apt-get install open-iscsi": ("qa/lib/vm/image.py", '"open-iscsi multipath-tools '),
+    # The checks have one further node, and the virtual machine gets the files of lus-host without the package.
+    "scp ceph.conf c.keyring ": ("qa/checks/packages", '"scp ceph.conf b.keyring"'),
+    "install -D -o ceph -g ceph -m 600 c.keyring ": ("qa/checks/packages", '"install -D -o ceph -g ceph -m 600 b.keyring"'),
+    "systemctl enable --now ceph-lus.target ceph-lus@c": ("qa/checks/packages", "systemctl enable --now ceph-lus.target ceph-lus@{id_}"),
+    "cat /usr/share/doc/lus-host/": ("qa/lib/manual/production_guide.py", '"cat iscsid-lus.conf "'),
     "echo 'nqn.": ("qa/lib/nvme_linux/procedures.py", ">/etc/nvme/lus.conf"),
     "systemctl enable --now lus-nvme-connect": ("qa/lib/nvme_linux/procedures.py", "systemctl enable lus-nvme-connect"),
     "systemctl start lus-nvme-connect": ("qa/lib/nvme_linux/procedures.py", "systemctl start lus-nvme-connect"),
