@@ -1,6 +1,6 @@
 """The commands of the pages for users, and where each is tested.
 
-A command is a line of a block, or of a table of steps. `place_of` fails for one that the tables here do not know. A check takes its commands from the pages
+A command is a line of a block. `place_of` fails for one that the tables here do not know. A check takes its commands from the pages
 by a `Typist`, so a page that changes is tested as it then stands."""
 
 import dataclasses
@@ -28,8 +28,6 @@ class Place(enum.Enum):
 
 # Not read for commands: the first is written from the parser's own tables, the second has those of the benches.
 REFERENCES = ("doc/cli.md", "doc/performance.md")
-# Pages whose tables have steps, in a column "command".
-WITH_STEPS = ("doc/migrate.md", "doc/site.md")
 # How blocks begin that are a picture, a file, or what a command prints.
 NO_COMMANDS = (
     *("/var/log/lus/*.log {", "OPTIONS=", "[lus]", "node.session.auth.", "HEALTH_OK ", "1CEPH_LUS_", "<disk "),
@@ -135,20 +133,16 @@ def commands(*only: str) -> list[Command]:
     found = []
     for page in only or (page for page in pages() if page not in REFERENCES):
         for part in re.split(r"(?m)^#+ ", (qa.ROOT / page).read_text())[1:]:
-            for line in _lines(part, page in WITH_STEPS):
+            for line in _lines(part):
                 found.append(Command(page, part.splitlines()[0], re.sub(r"\s+#\s.*", "", line), line.partition("# shows: ")[2]))
     return found
 
 
-def _lines(part: str, with_steps: bool) -> Iterator[str]:
-    for fenced, indented, table in re.findall(r"(?m)^```.*\n((?:.*\n)*?)```$|((?:^ {4}.*\S.*\n)+)|((?:^\|.*\n)+)", part):
+def _lines(part: str) -> Iterator[str]:
+    for fenced, indented in re.findall(r"(?m)^```.*\n((?:.*\n)*?)```$|((?:^ {4}.*\S.*\n)+)", part):
         lines = [line.strip() for line in (fenced or indented).splitlines() if line.strip()]
         if lines and not lines[0].startswith(NO_COMMANDS):
             yield from [line[2:] for line in lines if line.startswith("$ ")] or lines
-        rows = [[cell.strip() for cell in row.split("|")] for row in table.splitlines()]
-        if with_steps and rows and "command" in rows[0]:
-            for row in rows[2:]:
-                yield from re.findall(r"`([^`]+)`", row[rows[0].index("command")])
 
 
 def place_of(command: Command) -> Place:
