@@ -11,6 +11,7 @@ import subprocess
 import sys
 import tempfile
 
+import package
 import packages
 import site_pages
 from build import ROOT
@@ -42,6 +43,7 @@ def build_site(install: bool) -> None:
         site_pages.stage(ROOT, work / "docs")
         config = {
             "INHERIT": str(SETTINGS / "mkdocs.yml"),
+            "site_name": f"LUS {package.cargo_version(ROOT)}",
             "hooks": [str(SETTINGS / "hooks.py")],
             "nav": site_pages.navigation(ROOT),
         }

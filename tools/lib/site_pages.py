@@ -11,6 +11,7 @@ import links
 from ui import Failure
 
 INDEX = "README.md"
+LEADING_COMMENT = re.compile(r"\A<!--.*-->\n+")
 FENCE_OR_ITEM = re.compile(r"(?m)^```(?s:.*?)^```|^(?P<marker>\* |\d+\. ).*\n(?:\n?  .*\n)*")
 
 # As MkDocs takes it: each entry is a page, or a title with a page or with further entries.
@@ -51,7 +52,8 @@ def stage(root: pathlib.Path, output: pathlib.Path) -> None:
         if source.suffix != ".md":
             shutil.copyfile(source, copy)
             continue
-        text = source.read_text() if source.exists() else _listing(source.parent, root)
+        # MkDocs takes a heading as the page's title only if no comment precedes it.
+        text = LEADING_COMMENT.sub("", source.read_text()) if source.exists() else _listing(source.parent)
         for link in links.relative_links(text):
             name = link.partition("#")[0] or source.name
             path = pathlib.Path(os.path.normpath(source.parent / name))
@@ -75,6 +77,13 @@ def for_mkdocs(page: str) -> str:
     return FENCE_OR_ITEM.sub(adapt, page)
 
 
-def _listing(folder: pathlib.Path, root: pathlib.Path) -> str:
-    names = sorted(path.name for path in folder.iterdir() if not path.name.startswith((".", "__")))
-    return f"# {folder.relative_to(root)}\n\n" + "".join(f"* [`{name}`]({name})\n" for name in names)
+def _listing(folder: pathlib.Path) -> str:
+    paths = sorted(path for path in folder.iterdir() if not path.name.startswith((".", "__")))
+    return f"# {folder.name.capitalize()}\n\n" + "".join(f"* [{_title(path)}]({path.name})\n" for path in paths)
+
+
+def _title(path: pathlib.Path) -> str:
+    if path.is_dir():
+        return path.name.capitalize()
+    heading = re.search(r"(?m)^# (.*)", path.read_text()) if path.suffix == ".md" else None
+    return heading[1] if heading else f"`{path.name}`"

@@ -1,6 +1,7 @@
 """The files and the navigation of the manual's site. These tests do not need MkDocs."""
 
 import pathlib
+import runpy
 import tempfile
 import unittest
 
@@ -40,6 +41,18 @@ class SiteTest(unittest.TestCase):
         self.assertEqual((self.output / "doc/in/a.md").read_text(), "[units](../../units/README.md)")
         self.assertEqual((self.output / "units/a.service").read_text(), "unit")
         self.assertFalse((self.output / "unlinked").exists())
+
+    def test_pages_and_listings_have_titles(self):
+        self.write({"doc/in/new.md": "<!-- generated -->\n\n# Health\n"})
+        site_pages.stage(self.root, self.output)
+        self.assertEqual((self.output / "doc/in/new.md").read_text(), "# Health\n")
+        self.assertEqual((self.output / "doc/in/README.md").read_text(), "# In\n\n* [A](a.md)\n* [Health](new.md)\n")
+
+    def test_inline_code_breaks_only_at_spaces(self):
+        hook = runpy.run_path(str(ROOT / "tools/mkdocs/hooks.py"))["on_post_page"]
+        span = '<span style="white-space:nowrap">{}</span>'.format
+        self.assertEqual(hook("<code>lus --dry-run</code>"), f"<code>{span('lus')} {span('--dry-run')}</code>")
+        self.assertEqual(hook("<pre><code>lus status</code></pre>"), "<pre><code>lus status</code></pre>")
 
     def test_a_missing_page_is_refused(self):
         self.write({"doc/in/a.md": "[b](b.md)"})

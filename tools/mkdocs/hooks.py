@@ -1,7 +1,8 @@
-"""MkDocs hooks for the search: it prefers the pages for users, and works without a web server."""
+"""MkDocs hooks. The search prefers the pages for users and works without a web server, and names do not break across lines."""
 
 import json
 import pathlib
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -22,6 +23,15 @@ def on_page_markdown(markdown: str, page: Any, **_: object) -> str:
     elif name != "README.md" and (name.startswith("doc/internals/") or not name.startswith("doc/")):
         page.meta["search"] = {"boost": 0.2}
     return markdown
+
+
+def on_post_page(output: str, **_: object) -> str:
+    """Lets inline code break only at spaces. The theme breaks it anywhere, and browsers also break after a hyphen."""
+
+    def keep_words(code: re.Match[str]) -> str:
+        return re.sub(r"\S+", r'<span style="white-space:nowrap">\g<0></span>', code[0])
+
+    return re.sub(r"(?<=<code>)[^<]+(?=</code>(?!</pre>))", keep_words, output)
 
 
 def on_post_build(config: Mapping[str, Any]) -> None:

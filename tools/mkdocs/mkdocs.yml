@@ -1,5 +1,4 @@
-# Settings of the manual's site. tools/site adds the pages, the navigation and hooks.py.
-site_name: LUS
+# Settings of the manual's site. tools/site adds the name, the pages, the navigation and hooks.py.
 strict: true
 validation:
   # tools/site checks this for doc/. Other linked pages need no entry in the navigation.
