@@ -1,5 +1,6 @@
-"""The documentation has no broken link, and agrees with the checks and with the exit codes of `lus`."""
+"""The documentation has no broken link, keeps its lines and cells short, and agrees with the checks and with the exit codes of `lus`."""
 
+import collections
 import errno
 import pathlib
 import re
@@ -10,6 +11,7 @@ import unittest
 import benchmark_chart
 import check_table
 import links
+import prose
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 
@@ -49,6 +51,41 @@ class LinksTest(unittest.TestCase):
                 "main.rs: there is no doc/c.md",
             ]
             self.assertEqual(links.problems(root), expected)
+
+
+class ProseTest(unittest.TestCase):
+    # Lower these numbers when you can. Never raise them.
+    LONG_LINES_MAX = 197
+    LONG_CELLS_MAX = 22
+
+    def count(self, find):
+        pages = (ROOT / "README.md", *ROOT.glob("doc/**/*.md"))
+        return collections.Counter(str(page.relative_to(ROOT)) for page in pages for _ in find(page.read_text()))
+
+    def test_long_lines_do_not_increase(self):
+        found = self.count(prose.long_lines)
+        self.assertLessEqual(found.total(), self.LONG_LINES_MAX, f"run python3 tools/lib/prose.py PAGE: {dict(found)}")
+
+    def test_long_cells_do_not_increase(self):
+        found = self.count(prose.long_cells)
+        self.assertLessEqual(found.total(), self.LONG_CELLS_MAX, f"move text out of cells of over {prose.CELL_WORDS_MAX} words: {dict(found)}")
+
+    def test_a_list_item_is_wrapped_outside_its_code_spans(self):
+        start = "1. " + "a" * 110
+        page = f"{start} `lus lu ls` b\n"
+        self.assertEqual(prose.long_lines(page), [page.rstrip()])
+        self.assertEqual(prose.wrapped(page), f"{start}\n   `lus lu ls` b\n")
+
+    def test_wrapping_starts_no_list(self):
+        start = "a" * 117
+        self.assertEqual(prose.wrapped(f"{start} by 16. It\n"), f"{start}\nby 16. It\n")
+
+    def test_code_tables_and_generated_text_are_not_wrapped(self):
+        long = "word " * 31
+        blocks = ("* a\n\n# b\n\n    {}\n", "1. a\n\n       {}\n", "```\n{}\n```\n", "| {} |\n", "a\n\n<!-- b -->\n{}\n<!-- c -->\n")
+        for page in (block.format(long) for block in blocks):
+            self.assertEqual((prose.wrapped(page), prose.long_lines(page)), (page, []))
+        self.assertEqual(prose.long_cells(f"| a | {long}|\n"), [f" {long}"])
 
 
 class CheckTableTest(unittest.TestCase):
