@@ -52,7 +52,8 @@ class SiteTest(unittest.TestCase):
         hook = runpy.run_path(str(ROOT / "tools/mkdocs/hooks.py"))["on_post_page"]
         span = '<span style="white-space:nowrap">{}</span>'.format
         self.assertEqual(hook("<code>lus --dry-run</code>"), f"<code>{span('lus')} {span('--dry-run')}</code>")
-        self.assertEqual(hook("<pre><code>lus status</code></pre>"), "<pre><code>lus status</code></pre>")
+        for unchanged in ("<pre><code>lus status</code></pre>", f"<code>{'a' * 51}</code>"):
+            self.assertEqual(hook(unchanged), unchanged)
 
     def test_a_missing_page_is_refused(self):
         self.write({"doc/in/a.md": "[b](b.md)"})

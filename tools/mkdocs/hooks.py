@@ -6,6 +6,9 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+# A longer word, such as the name of a test, must still break, or it would widen the page.
+NAME_LENGTH_MAX = 50
+
 # Browsers refuse to start a worker from a file: URL, but start one from a blob.
 SCRIPT = """if (location.protocol === "file:") {
   window.Worker = class extends Worker {
@@ -29,7 +32,7 @@ def on_post_page(output: str, **_: object) -> str:
     """Lets inline code break only at spaces. The theme breaks it anywhere, and browsers also break after a hyphen."""
 
     def keep_words(code: re.Match[str]) -> str:
-        return re.sub(r"\S+", r'<span style="white-space:nowrap">\g<0></span>', code[0])
+        return re.sub(rf"(?<!\S)\S{{1,{NAME_LENGTH_MAX}}}(?!\S)", r'<span style="white-space:nowrap">\g<0></span>', code[0])
 
     return re.sub(r"(?<=<code>)[^<]+(?=</code>(?!</pre>))", keep_words, output)
 
