@@ -52,19 +52,34 @@ impl Incoming for Accepted {
 
 async fn serve(shard: Rc<Shard>, accepted: Box<Accepted>) {
     let Accepted { service, stream, moved, tls } = *accepted;
+    let Ok(portal) = stream.local_addr() else {
+        return debug!("connection closed before it could be served");
+    };
+    match Stream::from_std(stream) {
+        Ok(mut stream) => {
+            stream.replace_tls(tls);
+            serve_stream(shard, service, stream, moved).await;
+        }
+        Err(error) => {
+            let text = format!("hosts cannot connect to {portal}: {error}");
+            service.tasks.block.health_checks.raise_full(&portal.to_string(), text);
+            warn!(%portal, %error, "cannot serve a connection");
+        }
+    }
+}
+
+/// Serves the queue on `stream` until it closes. `moved` is the protocol state and the unanswered Connect, if the connection
+/// began on another shard.
+pub async fn serve_stream(
+    shard: Rc<Shard>,
+    service: Arc<NvmeService>,
+    stream: Stream,
+    moved: Option<(Queue, Box<Connect>)>,
+) {
     let (Ok(peer), Ok(portal)) = (stream.peer_addr(), stream.local_addr()) else {
         return debug!("connection closed before it could be served");
     };
     let health_checks = &service.tasks.block.health_checks;
-    let mut stream = match Stream::from_std(stream) {
-        Ok(stream) => stream,
-        Err(error) => {
-            health_checks
-                .raise_full(&portal.to_string(), format!("hosts cannot connect to {portal}: {error}"));
-            return warn!(%peer, %error, "cannot serve a connection");
-        }
-    };
-    stream.replace_tls(tls);
     let (address, max, now) = (peer.ip().to_canonical(), service.limits.logins, clock::now());
     let handle = service.tasks.sessions.register(Arc::default(), address);
     if service.tasks.sessions.begin_login(&handle, portal, address, max) {

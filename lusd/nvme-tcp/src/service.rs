@@ -12,6 +12,7 @@ use lusd_tcp::login_failures::{LoginFailures, RecurringFailure};
 use crate::access::grace::GracePeriods;
 use crate::authentication::Authenticator;
 use crate::connection::Accepted;
+pub use crate::connection::serve_stream;
 use crate::controllers::Controllers;
 
 /// Limits and timeouts of the NVMe/TCP front end.
