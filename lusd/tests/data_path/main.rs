@@ -22,6 +22,7 @@ mod gateway;
 mod host_history;
 mod hostile;
 mod idle;
+mod independence;
 mod initiator;
 mod initiators;
 mod late_changes;
