@@ -12,7 +12,7 @@ mod cluster;
 mod disk;
 mod history;
 mod host;
-mod network;
+pub(crate) mod network;
 mod pdu;
 mod scenarios;
 mod session;

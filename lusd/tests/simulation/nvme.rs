@@ -1,19 +1,50 @@
-//! Runs the production task layer, block layer and forwarder against an NVMe host that may give up a controller at any
-//! moment and repeat its commands at once. See doc/internals/stale-writes.md.
+//! Runs the production data path against NVMe hosts that may give up a controller at any moment, and repeat its commands at once.
 //!
-//! The network, the front ends, the disk and the changes of owner are simulated. The disk completes writes in any order,
-//! and reports every change that lands after a later one.
+//! ```text
+//!   workload ─► host ─► queue ══ network ══► connection, task layer, forwarder, shards (production) ─► disk
+//!      │                                                                                                │
+//!      └─ commands, responses and barriers ──────────► history ◄────────── the changes that landed ─────┘
+//! ```
+//!
+//! | workload | promise |
+//! |---|---|
+//! | [`scenarios`], [`random`] | No change lands after a later one. See doc/internals/stale-writes.md |
+//! | [`barriers`] | A command that a barrier has ended does not start, and no later command or snapshot misses it |
+//! | [`equivalence`] | A forwarder gives the same results as the owner |
+//!
+//! After every run, no command, buffer or range lock may be left.
 
+mod access;
+mod barriers;
 mod cluster;
-mod connection;
+mod command;
 mod disk;
+mod equivalence;
+mod history;
 mod host;
+mod peers;
+mod queue;
 mod random;
 mod scenarios;
-mod wire;
+mod world;
 
 use std::time::Duration;
 
+use crate::iscsi::network::{Impairment, Link};
+use crate::tests::env_number;
+
 async fn sleep_ms(ms: u64) {
     tokio::time::sleep(Duration::from_millis(ms)).await;
+}
+
+/// Delays everything that is sent on `link` in the next `ms` milliseconds until the end of that time.
+fn hold(link: &Link, ms: u64) {
+    let duration = Duration::from_millis(ms);
+    link.impair(Impairment { duration, silence: duration, ..Impairment::default() });
+}
+
+/// Returns the seeds of a test, from `LUS_SIM_SEED` on. A test runs `of_50` seeds for every 50 of `LUS_SIM_SEEDS`.
+fn seeds(of_50: u64) -> Vec<u64> {
+    let first = env_number("LUS_SIM_SEED").unwrap_or(0);
+    (first..first + (env_number("LUS_SIM_SEEDS").unwrap_or(50) * of_50).div_ceil(50)).collect()
 }

@@ -13,31 +13,31 @@ use bytes::{BufMut, Bytes};
 use lusd_tcp::stream::SimulatedStream;
 use tokio::time::{Instant, Sleep, sleep};
 
-pub(super) const LATENCY: Duration = Duration::from_millis(1);
+pub(crate) const LATENCY: Duration = Duration::from_millis(1);
 /// The size of a segment on a trickling link.
 const TRICKLE_BYTES: usize = 500;
 
 /// A fault of one direction of a link.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Impairment {
+pub(crate) struct Impairment {
     /// All delayed bytes arrive at the end of this time.
-    pub(super) duration: Duration,
+    pub(crate) duration: Duration,
     /// Nothing arrives for this long at the start.
-    pub(super) silence: Duration,
+    pub(crate) silence: Duration,
     /// The latency of each segment.
-    pub(super) delay: Duration,
+    pub(crate) delay: Duration,
     /// The minimum interval between two segments.
-    pub(super) trickle: Duration,
+    pub(crate) trickle: Duration,
     /// A proxy acknowledges the bytes that it delays.
-    pub(super) is_proxied: bool,
+    pub(crate) is_proxied: bool,
 }
 
 /// One direction of a network path, which any number of connections share.
 #[derive(Debug, Default)]
-pub(super) struct Link(Cell<Option<(Instant, Impairment)>>);
+pub(crate) struct Link(Cell<Option<(Instant, Impairment)>>);
 
 impl Link {
-    pub(super) fn impair(&self, impairment: Impairment) {
+    pub(crate) fn impair(&self, impairment: Impairment) {
         self.0.set(Some((Instant::now(), impairment)));
     }
 
@@ -73,7 +73,7 @@ struct Pipe {
 
 /// One end of a connection. A closed end sends no RST, so the other end learns of the close only after all data.
 #[derive(Debug)]
-pub(super) struct Socket {
+pub(crate) struct Socket {
     input: Rc<Pipe>,
     output: Rc<Pipe>,
     timer: RefCell<Pin<Box<Sleep>>>,
@@ -81,7 +81,7 @@ pub(super) struct Socket {
 }
 
 /// Returns both ends of a new connection. Each end sends on the link with its index.
-pub(super) fn connect(links: [Rc<Link>; 2]) -> [Socket; 2] {
+pub(crate) fn connect(links: [Rc<Link>; 2]) -> [Socket; 2] {
     let now = Instant::now();
     let pipes = links.map(|link| {
         Rc::new(Pipe { link, segments: RefCell::default(), last_arrival: now.into(), reader: None.into() })
@@ -96,7 +96,7 @@ pub(super) fn connect(links: [Rc<Link>; 2]) -> [Socket; 2] {
 
 impl Socket {
     /// Sends `data`, and returns when its last byte will arrive.
-    pub(super) fn send(&self, mut data: Bytes) -> Instant {
+    pub(crate) fn send(&self, mut data: Bytes) -> Instant {
         let trickles = self.output.link.fault().is_some_and(|(_, fault)| !fault.trickle.is_zero());
         while trickles && data.len() > TRICKLE_BYTES {
             self.send_segment(data.split_to(TRICKLE_BYTES));
@@ -120,7 +120,7 @@ impl Socket {
     }
 
     /// Returns up to `limit` bytes that have arrived, with the time at which they were sent. No bytes mean EOF.
-    pub(super) fn receive(&self, limit: usize) -> Option<(Bytes, Instant)> {
+    pub(crate) fn receive(&self, limit: usize) -> Option<(Bytes, Instant)> {
         let mut segments = self.input.segments.borrow_mut();
         let first = segments.front_mut().filter(|segment| segment.arrival <= Instant::now())?;
         let (data, sent) = (first.data.split_to(limit.min(first.data.len())), first.sent);

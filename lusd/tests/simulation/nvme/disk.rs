@@ -1,60 +1,45 @@
-//! The disk, which is also the oracle, and the commands that change it.
+//! A disk that executes the operations in flight in any order, and logs each change. Each place holds one number.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use lusd_block::backend::{Backend, BackendFuture, Primitive, Submitted, fully_mapped};
 use lusd_block::lu::Unit;
 use lusd_block::reserve::{Boxed, ReservationStore, StoreOutcome};
 use lusd_block::shard::ShardContext;
-use lusd_sam::{Cdb, Command, TaskAttribute};
 use lusd_scsi::{Nexus, Reservations};
 
 use super::sleep_ms;
 use crate::sim::{Sim, lock};
 
-/// The size of an extent. Deallocating this much takes two steps: a query, then the discard.
-const EXTENT_BYTES: u64 = 64 << 10;
-const BLOCK_BYTES: u64 = 512;
+pub(super) const DISKS: usize = 2;
+pub(super) const BLOCK_BYTES: u64 = 512;
+/// Every command begins at the start of an extent.
+pub(super) const EXTENT_BYTES: u64 = 4 << 20;
+/// Zeroing has no data, so its number is the count of its blocks beyond these. This much takes two steps: a query, then the discard.
+pub(super) const ZEROED_BLOCKS_MIN: u64 = 128;
 
-/// A place that holds one number.
+/// Returns the data of an extent of `disk` that holds `number`.
+pub(super) fn pattern(disk: usize, number: u64, bytes: usize) -> Bytes {
+    [disk as u64, number].map(u64::to_be_bytes).concat().repeat(bytes / 16).into()
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Place {
     Extent(u64),
     ReservationKey,
 }
 
-/// A command that stores a number in a place. An extent is set to 0 by deallocating it.
+/// A change that has reached the disk.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Change(pub(super) Place, pub(super) u64);
-
-impl Change {
-    /// Returns the SCSI command that the NVMe front end would produce.
-    pub(super) fn command(self) -> Command {
-        const WRITE_16: [u8; 2] = [0x8a, 0];
-        const WRITE_SAME_16_UNMAP_NDOB: [u8; 2] = [0x93, 0x09];
-        const REPLACE_ANY_KEY: [u8; 10] = [0x5f, 0, 0x0a, 0, 0, 0, 0, 0, 16, 0];
-        let block_cdb = |start: [u8; 2], extent: u64, bytes: u64| {
-            let (lba, blocks) = (extent * EXTENT_BYTES / BLOCK_BYTES, (bytes / BLOCK_BYTES) as u32);
-            [&start[..], &lba.to_be_bytes(), &blocks.to_be_bytes()].concat()
-        };
-        let (cdb, data_bytes) = match self {
-            Self(Place::Extent(extent), 0) => (block_cdb(WRITE_SAME_16_UNMAP_NDOB, extent, EXTENT_BYTES), 0),
-            Self(Place::Extent(extent), _) => {
-                (block_cdb(WRITE_16, extent, BLOCK_BYTES), BLOCK_BYTES as usize)
-            }
-            Self(Place::ReservationKey, _) => (REPLACE_ANY_KEY.to_vec(), 16),
-        };
-        Command {
-            lun: 0,
-            cdb: Cdb::new(&cdb).unwrap(),
-            attribute: TaskAttribute::Simple,
-            reads: 0,
-            write_data: self.1.to_le_bytes().repeat(data_bytes / 8).into(),
-            note: None,
-        }
-    }
+pub(super) struct Landing {
+    pub(super) place: Place,
+    pub(super) number: u64,
+    /// When the owner submitted the first step.
+    pub(super) started: Duration,
+    pub(super) landed: Duration,
 }
 
 #[derive(Default)]
@@ -63,69 +48,91 @@ pub(super) struct Disk {
     pub(super) epoch: u64,
     /// The duration of the next operation in milliseconds, if that operation is to be slow.
     pub(super) next_delay: Option<u64>,
-    /// The numbers that may still land in each place, in the order of their commands: that of the last change there, and
-    /// all that were sent later.
-    allowed: BTreeMap<Place, Vec<u64>>,
-    pub(super) stored: BTreeMap<Place, u64>,
-    pub(super) stale: Vec<Change>,
+    /// An operation that starts before the first time ends around the second.
+    pub(super) slow: (Duration, Duration),
+    pub(super) reservations: Reservations,
+    pub(super) log: Vec<Landing>,
+    pub(super) snapshots: Vec<Duration>,
+    /// When each zeroing without a discard so far has submitted its query.
+    queried: BTreeMap<(Place, u64), Duration>,
 }
 
 impl Disk {
-    /// Records a host's command. The previous one for its place has ended or was abandoned.
-    pub(super) fn sent(&mut self, Change(place, number): Change) {
-        self.allowed.entry(place).or_default().push(number);
+    pub(super) fn number_in(&self, place: Place) -> u64 {
+        self.log.iter().rfind(|it| it.place == place).map_or(0, |it| it.number)
     }
 
-    fn apply(&mut self, change @ Change(place, number): Change) {
-        self.stored.insert(place, number);
-        let allowed = self.allowed.entry(place).or_default();
-        match allowed.iter().position(|it| *it == number) {
-            Some(position) => drop(allowed.drain(..position)),
-            None => self.stale.push(change),
-        }
+    /// Returns the changes that landed after one with a higher number.
+    pub(super) fn stale(&self) -> Vec<Landing> {
+        let mut highest = BTreeMap::new();
+        let is_stale = |landing: &Landing| {
+            let highest = highest.entry(landing.place).or_insert(0);
+            *highest = landing.number.max(*highest);
+            landing.number < *highest
+        };
+        self.log.iter().copied().filter(is_stale).collect()
     }
 }
 
-/// One owner's access to the disk.
+/// One owner's access to a disk.
 #[derive(Clone)]
 pub(super) struct Image {
     pub(super) sim: Arc<Sim>,
+    pub(super) index: usize,
     pub(super) disk: Arc<Mutex<Disk>>,
     pub(super) epoch: u64,
 }
 
 impl Image {
     fn delay(&self) -> u64 {
-        lock(&self.disk).next_delay.take().unwrap_or_else(|| self.sim.number(1..=8))
+        let (mut disk, now) = (lock(&self.disk), self.sim.now());
+        let slow_ms = if now < disk.slow.0 { (disk.slow.1 - now).as_millis() as u64 } else { 0 };
+        disk.next_delay.take().unwrap_or_else(|| slow_ms + self.sim.number(1..=8))
     }
 
-    /// Returns false if the owner is fenced.
-    fn apply(&self, change: Option<Change>) -> bool {
-        let mut disk = lock(&self.disk);
-        let is_owner = disk.epoch == self.epoch;
-        if let Some(change) = change.filter(|_| is_owner) {
-            disk.apply(change);
-        }
-        is_owner
+    fn is_fenced(&self) -> bool {
+        lock(&self.disk).epoch != self.epoch
+    }
+
+    fn land(&self, place: Place, number: u64, started: Duration) {
+        let landed = self.sim.now();
+        self.sim
+            .note(|| format!("disk {}: #{number} lands in {place:?}, started at {started:?}", self.index));
+        lock(&self.disk).log.push(Landing { place, number, started, landed });
     }
 }
 
 impl Backend for Image {
     fn submit(&self, shard: &ShardContext, op: Primitive, token: u64) -> Submitted {
-        let change = |offset: u64, number| Some(Change(Place::Extent(offset / EXTENT_BYTES), number));
-        let (change, result) = match op {
-            Primitive::Write { offset, data } => {
-                (change(offset, u64::from_le_bytes(*data.first_chunk().unwrap())), Bytes::new())
+        let (image, shard, delay, now) = (self.clone(), shard.clone(), self.delay(), self.sim.now());
+        let place = |offset: u64| Place::Extent(offset / EXTENT_BYTES);
+        let zeroing = |offset, len| (place(offset), len / BLOCK_BYTES - ZEROED_BLOCKS_MIN);
+        let change = match &op {
+            Primitive::Write { offset, data } => Some(((place(*offset), data.slice(8..).get_u64()), now)),
+            Primitive::WriteZeroes { offset, len, .. } => {
+                let change = zeroing(*offset, *len);
+                Some((change, lock(&self.disk).queried.remove(&change).unwrap_or(now)))
             }
-            Primitive::WriteZeroes { offset, .. } => (change(offset, 0), Bytes::new()),
-            Primitive::Mapped { offset, len } => (None, fully_mapped(offset, len)),
-            other => unreachable!("the host sends no {other:?}"),
+            Primitive::Mapped { offset, len } => {
+                lock(&self.disk).queried.insert(zeroing(*offset, *len), now);
+                None
+            }
+            Primitive::Read { .. } | Primitive::Flush => None,
+            Primitive::WriteSame { .. } => unreachable!("NVMe has no WRITE SAME"),
         };
-        let (image, shard, delay) = (self.clone(), shard.clone(), self.delay());
         tokio::task::spawn_local(async move {
             sleep_ms(delay).await;
             // A fenced owner's gate is revoked, so the result reaches no host.
-            image.apply(change);
+            if let Some(((place, number), started)) = change.filter(|_| !image.is_fenced()) {
+                image.land(place, number, started);
+            }
+            let result = match op {
+                Primitive::Read { offset, len } => {
+                    pattern(image.index, lock(&image.disk).number_in(place(offset)), len)
+                }
+                Primitive::Mapped { offset, len } => fully_mapped(offset, len),
+                _ => Bytes::new(),
+            };
             shard.complete_reads(vec![(token, result)].drain(..));
         });
         Submitted::Pending
@@ -136,24 +143,23 @@ impl Backend for Image {
     }
 }
 
-/// Stores the key that one reservation request changes.
-pub(super) struct KeyStore {
-    pub(super) image: Image,
-    pub(super) before: Arc<Reservations>,
-}
-
-impl ReservationStore for KeyStore {
+impl ReservationStore for Image {
     fn confirm(&mut self) -> Boxed<'_, StoreOutcome> {
-        Box::pin(async { StoreOutcome::Done })
+        Box::pin(async { if self.is_fenced() { StoreOutcome::Lost } else { StoreOutcome::Done } })
     }
 
     fn write<'a>(&'a mut self, next: &'a Reservations) -> Boxed<'a, StoreOutcome> {
         Box::pin(async move {
-            let changed = next.registrations.iter().find(|new| !self.before.registrations.contains(new));
-            if !self.image.apply(changed.map(|new| Change(Place::ReservationKey, new.key))) {
+            if self.is_fenced() {
                 return StoreOutcome::Lost;
             }
-            sleep_ms(self.image.delay()).await;
+            let before = std::mem::replace(&mut lock(&self.disk).reservations, next.clone());
+            let keys: Vec<_> = before.registrations.iter().map(|old| old.key).collect();
+            for new in next.registrations.iter().filter(|new| !keys.contains(&new.key)) {
+                self.land(Place::ReservationKey, new.key, self.sim.now());
+            }
+            let delay = lock(&self.disk).next_delay.take().unwrap_or_else(|| self.sim.number(1..=8));
+            sleep_ms(delay).await;
             StoreOutcome::Done
         })
     }

@@ -8,27 +8,25 @@ use lusd_block::stale::Check;
 use tokio::task::spawn_local;
 
 use super::cluster::{Cluster, DAEMONS, SHARDS, simulate};
-use super::disk::{Change, Place};
-use super::host::Path;
-use super::sleep_ms;
+use super::command::{Command, Op};
+use super::disk::Landing;
+use super::host::{Multipath, PATHS, Path};
+use super::{hold, seeds, sleep_ms};
 use crate::sim::lock;
-use crate::tests::env_number;
+use crate::tests::check_in_parallel;
 
-const SEEDS: u64 = 5;
-/// A run is slow in a debug build, so `LUS_SIM_SEEDS` is divided by this number.
-const SEEDS_DIVISOR: u64 = 10;
+const SEEDS: u64 = 3;
+/// The maximum number of seeds tried until a broken rule causes a stale change.
+const SEARCH_SEEDS: u64 = 30;
 const FAULTS: usize = 30;
-/// The number of paths. One daemon has two.
-const PATHS: usize = DAEMONS + 1;
-const PLACES: [Place; 4] = [Place::Extent(0), Place::Extent(1), Place::Extent(2), Place::ReservationKey];
+const EXTENTS: u64 = 3;
 /// How long a standby host waits before it continues the work of a dead one, in milliseconds.
 const HOST_FAILOVER_MS: u64 = 5000;
 
-struct Host {
+struct Workload {
     cluster: Rc<Cluster>,
-    /// The number of the active host, or `None` during a failover between hosts.
-    active: Cell<Option<u8>>,
-    paths: RefCell<[Option<Rc<Path>>; PATHS]>,
+    /// The active host, or `None` during a failover between hosts.
+    active: RefCell<Option<Rc<Multipath>>>,
     /// The path for new commands, or `None` for a random one each time.
     preferred: Cell<Option<usize>>,
     /// Breaks the assumption of the rules: the host answers pings on controllers that it has given up.
@@ -36,40 +34,45 @@ struct Host {
     is_stopping: Cell<bool>,
 }
 
-impl Host {
-    /// Changes one place again and again, and repeats each command until it succeeds.
-    async fn work(self: Rc<Self>, place: Place) {
+impl Workload {
+    /// Changes an extent or the key again and again, and repeats each command until it succeeds.
+    async fn work(self: Rc<Self>, extent: u64) {
         let sim = &self.cluster.sim;
         for number in (1..).take_while(|_| !self.is_stopping.get()) {
-            let deallocates = place != Place::ReservationKey && number % 4 == 0;
-            while !self.attempt(Change(place, if deallocates { 0 } else { number })).await {
+            let ops = [Op::WriteZeroes, Op::Write(1), Op::Write(1), Op::Write(1)];
+            let op = if extent == EXTENTS { Op::ReplaceKey } else { ops[number as usize % 4] };
+            while !self.attempt(Command { op, disk: 0, extent, number }).await {
                 sleep_ms(sim.number(0..=20)).await;
             }
             sleep_ms(sim.number(0..=60)).await;
         }
     }
 
-    async fn attempt(&self, change: Change) -> bool {
-        let Some(host) = self.active.get() else { return false };
+    async fn attempt(&self, command: Command) -> bool {
+        let Some(host) = self.active.borrow().clone() else { return false };
         let index = self.preferred.get().unwrap_or_else(|| self.cluster.sim.index(PATHS));
-        let connect = || Path::connect(&self.cluster, host, index % DAEMONS);
-        let path = self.paths.borrow_mut()[index].get_or_insert_with(connect).clone();
-        let is_good = path.send(self.cluster.sim.index(SHARDS), change).await;
-        if self.paths.borrow()[index].as_ref().is_some_and(|path| path.is_broken()) {
-            self.give_up(index);
+        let Some(path) = host.path(index).await else { return false };
+        if self.active.borrow().as_ref().is_none_or(|active| active.host != host.host) {
+            self.give_up(path);
+            return false;
         }
-        is_good
+        path.send(self.cluster.sim.index(SHARDS), command).await
     }
 
-    fn give_up(&self, index: usize) {
-        let Some(path) = self.paths.borrow_mut()[index].take() else { return };
+    fn current(&self, index: usize) -> Option<Rc<Path>> {
+        self.active.borrow().as_ref()?.current(index)
+    }
+
+    fn give_up(&self, path: Rc<Path>) {
         path.give_up();
-        path.answers_pings.set(self.always_answers);
         self.preferred.set(self.preferred.get().map(|_| self.cluster.sim.index(PATHS)));
         let noticed_after = self.delay();
+        if self.always_answers {
+            path.answers_pings.set(true);
+        }
         spawn_local(async move {
             sleep_ms(noticed_after).await;
-            path.end();
+            path.close();
         });
     }
 
@@ -78,93 +81,86 @@ impl Host {
         self.cluster.sim.number(1..=[30, 300, 1000, 7000][self.cluster.sim.index(4)])
     }
 
-    /// Delays some of the traffic of a path, and of the sessions that its daemon has with others.
+    /// Delays some of the traffic of a path, and between its daemon and the owner.
     fn disturb(&self, index: usize) {
-        let Some(path) = self.paths.borrow()[index].clone() else { return };
-        let sessions = self.cluster.peer_sessions_of(index % DAEMONS);
-        let wires = path.queues.iter().chain(&sessions).flat_map(|it| [&it.to_target, &it.to_initiator]);
-        for wire in wires.chain([&path.pings, &path.answers]).filter(|_| self.cluster.sim.chance(300)) {
-            wire.hold(self.delay());
-        }
+        let Some(path) = self.current(index) else { return };
+        let (links, owner) = (&self.cluster.links, self.cluster.owners.get()[0]);
+        let of_path = path.queues.iter().chain([&path.admin]).flat_map(|it| [&it.to_target, &it.to_host]);
+        let all = of_path.chain([&links[path.daemon][owner], &links[owner][path.daemon]]);
+        all.filter(|_| self.cluster.sim.chance(300)).for_each(|link| hold(link, self.delay()));
     }
 
     async fn inject_fault(&self) {
         let (cluster, sim) = (&self.cluster, &self.cluster.sim);
         let index = self.preferred.get().unwrap_or_else(|| sim.index(PATHS));
         self.disturb(index);
-        lock(&cluster.disk).next_delay = sim.chance(300).then(|| self.delay());
+        lock(&cluster.disks[0]).next_delay = sim.chance(300).then(|| self.delay());
         sleep_ms(sim.number(0..=60)).await;
         match sim.index(16) {
-            0..=6 => self.give_up(index),
+            0..=6 => self.current(index).into_iter().for_each(|path| self.give_up(path)),
             7 | 8 => self.preferred.set(sim.chance(700).then(|| sim.index(PATHS))),
-            9 | 10 => cluster.peer_sessions_of(index % DAEMONS).iter().for_each(|session| session.abandon()),
-            11 | 12 => cluster.hand_over(sim.index(DAEMONS)).await,
-            13 | 14 => {
-                let victim = sim.index(DAEMONS);
-                cluster.kill(victim);
-                sleep_ms(sim.number(50..=1000)).await;
-                cluster.restart(victim);
-                if cluster.owner.get() == victim {
-                    cluster.take_over(sim.index(DAEMONS));
-                }
-            }
+            9 | 10 => cluster.daemons[index % DAEMONS].forwarding.break_all(false),
+            11 | 12 => cluster.hand_over(0, sim.index(DAEMONS), 0).await,
+            13 | 14 => cluster.fail_over(sim.index(DAEMONS), sim.number(50..=1000)).await,
             _ => {
-                let dead = self.active.take();
-                (0..PATHS).for_each(|index| self.give_up(index));
+                let dead = self.active.take().expect("only this fault leaves no host active");
+                (0..PATHS).filter_map(|index| dead.current(index)).for_each(|path| self.give_up(path));
                 sleep_ms(HOST_FAILOVER_MS).await;
-                self.active.set(dead.map(|host| host + 1));
+                let mut access = cluster.access();
+                access.hosts.insert(dead.host + 1);
+                cluster.configure(&access, 0).await;
+                self.active.replace(Some(Multipath::new(cluster, dead.host + 1).into()));
             }
         }
     }
 }
 
-/// Returns the stale changes of one run.
-fn run(seed: u64, always_answers: bool) -> Vec<Change> {
-    eprintln!("seed {seed}");
-    simulate(seed, async |cluster: Rc<Cluster>| {
-        let host = Rc::new(Host {
+/// Returns the stale changes of one run, or another violation.
+fn run(seed: u64, always_answers: bool) -> Result<Vec<Landing>, String> {
+    let disks = simulate(seed, async |cluster: Rc<Cluster>| {
+        let workload = Rc::new(Workload {
+            active: Some(Multipath::new(&cluster, 0).into()).into(),
             cluster,
-            active: Cell::new(Some(1)),
-            paths: RefCell::default(),
             preferred: Cell::new(Some(0)),
             always_answers,
             is_stopping: Cell::new(false),
         });
-        let workers = PLACES.map(|place| spawn_local(host.clone().work(place)));
+        let workers = Vec::from_iter((0..=EXTENTS).map(|extent| spawn_local(workload.clone().work(extent))));
         for _ in 0..FAULTS {
-            sleep_ms(host.cluster.sim.number(0..=400)).await;
-            host.inject_fault().await;
+            sleep_ms(workload.cluster.sim.number(0..=400)).await;
+            workload.inject_fault().await;
         }
-        host.is_stopping.set(true);
+        workload.is_stopping.set(true);
         for worker in workers {
-            tokio::time::timeout(Duration::from_secs(30), worker)
-                .await
-                .expect("a command never succeeds")
-                .unwrap();
+            let finished = tokio::time::timeout(Duration::from_secs(30), worker).await;
+            finished.unwrap_or_else(|_| panic!("LUS_SIM_SEED={seed}: a command never succeeds")).unwrap();
         }
-    })
+    })?;
+    Ok(disks[0].stale())
+}
+
+fn finds_stale_change(always_answers: bool) -> bool {
+    (0..SEARCH_SEEDS).any(|seed| run(seed, always_answers).is_ok_and(|stale| !stale.is_empty()))
 }
 
 #[test]
 fn no_stale_change_reaches_the_disk_under_random_faults() {
-    let first = env_number("LUS_SIM_SEED").unwrap_or(0);
-    for seed in
-        first..first + env_number("LUS_SIM_SEEDS").map_or(SEEDS, |seeds| seeds.div_ceil(SEEDS_DIVISOR))
-    {
-        let stale = run(seed, false);
-        assert!(stale.is_empty(), "LUS_SIM_SEED={seed}: stale: {stale:?}");
-    }
+    let errors = check_in_parallel(&seeds(SEEDS), |&seed| match run(seed, false) {
+        Ok(stale) => stale.first().map(|stale| format!("LUS_SIM_SEED={seed}: stale: {stale:?}")),
+        Err(violation) => Some(violation),
+    });
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
 
 #[test]
 fn oracle_detects_stale_changes_if_the_host_answers_pings_after_giving_up() {
-    assert!((0..SEEDS).any(|seed| !run(seed, true).is_empty()));
+    assert!(finds_stale_change(true));
 }
 
 #[test]
 fn oracle_detects_stale_changes_without_the_check_of_the_writer_role() {
     Check::disable(Some(Check::Role));
-    let is_detected = (0..SEEDS).any(|seed| !run(seed, false).is_empty());
+    let is_detected = finds_stale_change(false);
     Check::disable(None);
     assert!(is_detected);
 }

@@ -3,18 +3,19 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use lusd_sam::{Cdb, Command};
 use lusd_scsi::UnitAttention;
-use lusd_tasks::forward::PeerSession;
+use tokio::time::timeout;
 
 use super::cluster::{Cluster, simulate};
-use super::disk::{Change, Place};
+use super::command::{Command, Op, reservation, reserve};
 use super::host::Path;
-use super::sleep_ms;
+use super::{hold, sleep_ms};
+use crate::iscsi::network::Impairment;
 use crate::sim::lock;
 
 /// A write to an extent that X and Y do not touch.
-const OTHER: Change = Change(Place::Extent(9), 9);
+const OTHER: Command = Command { op: Op::Write(1), disk: 0, extent: 9, number: 9 };
+const X: Command = Command { extent: 0, number: 1, ..OTHER };
 /// The daemons of the paths A and B. Daemon 0 is the owner.
 const ANY: &[[usize; 2]] = &[[0, 0], [0, 1], [1, 0], [1, 1], [1, 2]];
 const A_FORWARDS: &[[usize; 2]] = &[[1, 0], [1, 2]];
@@ -23,8 +24,8 @@ struct Scene {
     cluster: Rc<Cluster>,
     a: Rc<Path>,
     b: Rc<Path>,
-    x: Change,
-    y: Change,
+    x: Command,
+    y: Command,
 }
 
 impl Scene {
@@ -32,6 +33,15 @@ impl Scene {
     async fn send_x(&self) {
         drop(self.a.send(0, self.x));
         sleep_ms(20).await;
+    }
+
+    async fn connect(&self, host: usize, daemon: usize) -> Rc<Path> {
+        Path::connect(&self.cluster, host, daemon).await.unwrap()
+    }
+
+    /// Delays the traffic from daemon 1 to the owner.
+    fn hold_forwarded(&self, ms: u64) {
+        hold(&self.cluster.links[1][0], ms);
     }
 
     async fn fail_over(&self) {
@@ -44,14 +54,16 @@ impl Scene {
 /// the writer.
 fn check(daemons: &[[usize; 2]], scenario: impl AsyncFn(&Scene)) {
     for daemons in daemons {
-        for x in [Change(Place::Extent(0), 1), Change(Place::Extent(0), 0), Change(Place::ReservationKey, 1)]
-        {
+        for ops in [[Op::Write(1); 2], [Op::WriteZeroes, Op::Write(1)], [Op::ReplaceKey; 2]] {
+            let (x, y) = (Command { op: ops[0], ..X }, Command { op: ops[1], number: 2, ..X });
             eprintln!("paths to the daemons {daemons:?}, X = {x:?}");
-            let stale = simulate(0, async |cluster: Rc<Cluster>| {
-                let [a, b] = daemons.map(|daemon| Path::connect(&cluster, 1, daemon));
+            let disks = simulate(0, async |cluster: Rc<Cluster>| {
+                let a = Path::connect(&cluster, 0, daemons[0]).await.unwrap();
+                let b = Path::connect(&cluster, 0, daemons[1]).await.unwrap();
                 a.execute(&[OTHER]).await;
-                scenario(&Scene { cluster, a, b, x, y: Change(x.0, 2) }).await;
+                scenario(&Scene { cluster, a, b, x, y }).await;
             });
+            let stale = disks.unwrap()[0].stale();
             assert!(stale.is_empty(), "stale: {stale:?}");
         }
     }
@@ -60,7 +72,7 @@ fn check(daemons: &[[usize; 2]], scenario: impl AsyncFn(&Scene)) {
 #[test]
 fn write_delayed_in_the_network_is_refused_after_another_controller_has_written() {
     check(ANY, async |scene| {
-        scene.a.queues[0].to_target.hold(500);
+        hold(&scene.a.queues[0].to_target, 500);
         scene.send_x().await;
         scene.fail_over().await;
     });
@@ -69,7 +81,7 @@ fn write_delayed_in_the_network_is_refused_after_another_controller_has_written(
 #[test]
 fn new_writer_waits_for_a_slow_write_of_the_previous_one() {
     check(ANY, async |scene| {
-        lock(&scene.cluster.disk).next_delay = Some(500);
+        lock(&scene.cluster.disks[0]).next_delay = Some(500);
         scene.send_x().await;
         scene.fail_over().await;
     });
@@ -80,9 +92,9 @@ fn write_of_a_killed_forwarder_does_not_overtake_its_repetition() {
     for is_submitted in [false, true] {
         check(A_FORWARDS, async |scene| {
             if is_submitted {
-                lock(&scene.cluster.disk).next_delay = Some(500);
+                lock(&scene.cluster.disks[0]).next_delay = Some(500);
             } else {
-                scene.cluster.peer_sessions_of(1).iter().for_each(|session| session.to_target.hold(500));
+                scene.hold_forwarded(500);
             }
             scene.send_x().await;
             scene.cluster.kill(1);
@@ -95,9 +107,10 @@ fn write_of_a_killed_forwarder_does_not_overtake_its_repetition() {
 fn answer_to_a_ping_from_before_the_vacancy_does_not_win_the_role() {
     check(ANY, async |scene| {
         scene.b.execute(&[OTHER]).await;
-        scene.a.queues[0].to_target.hold(400);
-        scene.a.answers.hold(500);
-        scene.a.send_event();
+        hold(&scene.a.queues[0].to_target, 400);
+        hold(&scene.a.admin.to_target, 500);
+        // A move of the other disk is an event, and so a ping.
+        scene.cluster.hand_over(1, 2, 0).await;
         scene.send_x().await;
         scene.fail_over().await;
     });
@@ -108,12 +121,12 @@ fn late_answer_wins_neither_its_own_vacancy_nor_a_later_one() {
     for is_vacant_again in [false, true] {
         check(ANY, async |scene| {
             scene.b.execute(&[OTHER]).await;
-            scene.a.answers.hold(500);
+            hold(&scene.a.admin.to_target, 500);
             scene.send_x().await;
             scene.fail_over().await;
             if is_vacant_again {
-                let third = Path::connect(&scene.cluster, 1, 0);
-                third.answers.hold(1000);
+                let third = scene.connect(0, 0).await;
+                hold(&third.admin.to_target, 1000);
                 third.execute(&[OTHER]).await;
             }
         });
@@ -123,11 +136,11 @@ fn late_answer_wins_neither_its_own_vacancy_nor_a_later_one() {
 #[test]
 fn role_does_not_survive_a_move_of_the_lu_away_and_back() {
     check(ANY, async |scene| {
-        scene.a.queues[0].to_target.hold(500);
+        hold(&scene.a.queues[0].to_target, 500);
         scene.send_x().await;
-        scene.cluster.hand_over(2).await;
+        scene.cluster.hand_over(0, 2, 0).await;
         scene.fail_over().await;
-        scene.cluster.hand_over(0).await;
+        scene.cluster.hand_over(0, 0, 0).await;
     });
 }
 
@@ -138,7 +151,7 @@ fn hundred_writes_of_an_abandoned_controller_interrupt_the_writer_once() {
         scene.a.answers_pings.set(false);
         let before = scene.cluster.vacancies();
         for round in 0..100 {
-            scene.a.queues[round % 2].submit(scene.x.command());
+            drop(scene.a.send(round % 2, scene.x));
             sleep_ms(50).await;
             scene.b.execute(&[OTHER]).await;
         }
@@ -150,9 +163,11 @@ fn hundred_writes_of_an_abandoned_controller_interrupt_the_writer_once() {
 fn write_fails_after_24_seconds_if_the_host_answers_no_ping() {
     check(ANY, async |scene| {
         scene.b.answers_pings.set(false);
-        let result = tokio::time::timeout(Duration::from_millis(24_500), scene.b.send(0, scene.x)).await;
-        assert_eq!(result, Ok(false));
-        assert!(scene.b.controller.unanswered_for().is_some());
+        let begun = scene.cluster.sim.now();
+        assert!(!scene.b.send(0, scene.x).await);
+        // The owner refuses a reservation change of its own host after the stall bound.
+        let earliest = if scene.x.op == Op::ReplaceKey { 3 } else { 24 };
+        assert!((earliest..=24).contains(&(scene.cluster.sim.now() - begun).as_secs()));
     });
 }
 
@@ -160,12 +175,11 @@ fn write_fails_after_24_seconds_if_the_host_answers_no_ping() {
 fn slower_controller_gets_turns_while_another_keeps_writing() {
     check(A_FORWARDS, async |scene| {
         scene.b.execute(&[OTHER]).await;
-        for session in scene.cluster.peer_sessions_of(1) {
-            session.to_target.latency.set(Duration::from_millis(15));
-        }
+        let (duration, delay) = (Duration::from_secs(60), Duration::from_millis(15));
+        scene.cluster.links[1][0].impair(Impairment { duration, delay, ..Impairment::default() });
         let busy = async {
             loop {
-                scene.b.queues[0].submit(OTHER.command());
+                drop(scene.b.send(0, OTHER));
                 sleep_ms(1).await;
             }
         };
@@ -183,12 +197,12 @@ fn delayed_write_of_a_dead_host_does_not_overwrite_another_hosts_write() {
     for hold_ms in [2000, 4000] {
         check(ANY, async |scene| {
             // With the shorter delay, X passes its forwarder in time, and then waits on the way to the owner.
-            scene.a.queues[0].to_target.hold(hold_ms);
-            scene.cluster.peer_sessions_of(1).iter().for_each(|session| session.to_target.hold(4500));
+            hold(&scene.a.queues[0].to_target, hold_ms);
+            scene.hold_forwarded(4500);
             scene.send_x().await;
             scene.a.give_up();
             sleep_ms(3500).await;
-            Path::connect(&scene.cluster, 2, 0).execute(&[scene.y]).await;
+            scene.connect(1, 0).await.execute(&[scene.y]).await;
         });
     }
 }
@@ -198,9 +212,9 @@ fn steady_writes_do_not_wait_for_slow_pings() {
     check(ANY, async |scene| {
         for round in 0..30 {
             if round % 3 == 0 {
-                scene.a.answers.hold(550);
+                hold(&scene.a.admin.to_target, 550);
             }
-            let result = tokio::time::timeout(Duration::from_millis(30), scene.a.send(0, scene.x)).await;
+            let result = timeout(Duration::from_millis(30), scene.a.send(0, scene.x)).await;
             assert_eq!(result, Ok(true));
             sleep_ms(200).await;
         }
@@ -210,21 +224,23 @@ fn steady_writes_do_not_wait_for_slow_pings() {
 #[test]
 fn ended_controller_starts_no_write_on_a_queue_that_is_still_open() {
     check(ANY, async |scene| {
-        scene.a.queues[0].to_target.hold(500);
+        hold(&scene.a.queues[0].to_target, 500);
         scene.send_x().await;
-        scene.a.controller.end();
-        Path::connect(&scene.cluster, 2, 0).execute(&[scene.y]).await;
+        scene.a.admin.close();
+        sleep_ms(2).await;
+        scene.connect(1, 0).await.execute(&[scene.y]).await;
     });
 }
 
 #[test]
 fn write_in_a_lost_peer_session_does_not_overtake_its_repetition_on_another_queue() {
     check(A_FORWARDS, async |scene| {
-        let sessions = scene.cluster.peer_sessions_of(1);
-        sessions.iter().for_each(|session| session.to_target.hold(500));
+        scene.hold_forwarded(500);
         let first = scene.a.send(0, scene.x);
         sleep_ms(20).await;
-        sessions.iter().for_each(|session| session.abandon());
+        scene.cluster.daemons[1].forwarding.break_all(false);
+        // The next session gets through at once.
+        scene.hold_forwarded(0);
         assert!(first.await || scene.a.send(1, scene.x).await);
         assert!(scene.a.send(1, scene.y).await);
     });
@@ -234,13 +250,13 @@ fn write_in_a_lost_peer_session_does_not_overtake_its_repetition_on_another_queu
 fn forwarding_controller_survives_the_owners_death_and_only_a_plain_write_is_resent() {
     for successor in [1, 2] {
         check(&[[1, 2]], async |scene| {
-            lock(&scene.cluster.disk).next_delay = Some(1000);
+            lock(&scene.cluster.disks[0]).next_delay = Some(1000);
             let first = scene.a.send(0, scene.x);
             sleep_ms(20).await;
             scene.cluster.kill(0);
             sleep_ms(500).await;
-            scene.cluster.take_over(successor);
-            assert_eq!(first.await, matches!(scene.x, Change(Place::Extent(_), 1)));
+            scene.cluster.take_over(0, successor);
+            assert_eq!(first.await, scene.x.op == Op::Write(1));
             scene.a.execute(&[scene.x, scene.y]).await;
         });
     }
@@ -249,20 +265,15 @@ fn forwarding_controller_survives_the_owners_death_and_only_a_plain_write_is_res
 #[test]
 fn write_that_another_host_preempts_and_aborts_gets_a_status() {
     check(ANY, async |scene| {
-        const PREEMPT_AND_ABORT: [u8; 10] = [0x5f, 5, 1, 0, 0, 0, 0, 0, 16, 0];
-        let rival = Path::connect(&scene.cluster, 2, 0);
-        scene.b.execute(&[Change(Place::ReservationKey, 1)]).await;
-        rival.execute(&[Change(Place::ReservationKey, 2)]).await;
-        lock(&scene.cluster.disk).next_delay = Some(1000);
+        let rival = scene.connect(1, 0).await;
+        scene.b.execute(&[Command { op: Op::ReplaceKey, ..X }]).await;
+        rival.execute(&[Command { op: Op::ReplaceKey, number: 2, ..X }]).await;
+        lock(&scene.cluster.disks[0]).next_delay = Some(1000);
         let write = scene.a.send(0, OTHER);
         sleep_ms(100).await;
-        let write_data = [2, 1].map(u64::to_le_bytes).concat().into();
-        rival.queues[0].submit(Command {
-            cdb: Cdb::new(&PREEMPT_AND_ABORT).unwrap(),
-            write_data,
-            ..OTHER.command()
-        });
-        assert_eq!(tokio::time::timeout(Duration::from_millis(500), write).await, Ok(false));
+        let fields = reservation::PREEMPT_AND_ABORT | reservation::WRITE_EXCLUSIVE_REGISTRANTS_ONLY;
+        rival.queues[0].submit(reserve(reservation::ACQUIRE, 1, fields, [2, 1]));
+        assert_eq!(timeout(Duration::from_millis(500), write).await, Ok(false));
     });
 }
 
@@ -270,7 +281,7 @@ fn write_that_another_host_preempts_and_aborts_gets_a_status() {
 fn unit_attention_fails_no_command() {
     check(ANY, async |scene| {
         for daemon in &scene.cluster.daemons {
-            daemon.unit.scsi.reset(UnitAttention::DeviceReset, None);
+            daemon.units[0].scsi.reset(UnitAttention::DeviceReset, None);
         }
         scene.a.execute(&[scene.x]).await;
     });

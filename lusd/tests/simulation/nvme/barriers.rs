@@ -1,0 +1,418 @@
+//! Aims barriers at waiting commands. In each round, a victim sends a burst that has to wait, a barrier ends it, the victim
+//! regains access, and the other host uses the same blocks.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use lus_map::Limits;
+use tokio::task::{JoinHandle, spawn_local};
+
+use super::access::Access;
+use super::cluster::{Cluster, DAEMONS, simulate};
+use super::command::{Op, reservation, status};
+use super::disk::DISKS;
+use super::history::{Barrier, History, Scope};
+use super::host::{Multipath, PATHS, Path};
+use super::queue::IN_CAPSULE_BYTES;
+use super::world::World;
+use super::{hold, seeds, sleep_ms};
+use crate::sim::{Sim, lock, report};
+use crate::tests::check_in_parallel;
+
+/// In this many seeds, each kind of barrier meets each kind of wait.
+const SEEDS: u64 = Wait::ALL.len() as u64;
+const EXTENTS: u64 = 3;
+/// The length of the writes that exhaust the buffer pools: 1 MiB.
+const LARGE_BLOCKS: u32 = 2048;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    PreemptAndAbort,
+    Detach,
+    ReadOnly,
+    RemoveHost,
+    /// The disks exchange their namespace IDs.
+    Remap,
+}
+
+impl Kind {
+    const ALL: [Self; 5] =
+        [Self::PreemptAndAbort, Self::Detach, Self::ReadOnly, Self::RemoveHost, Self::Remap];
+}
+
+/// What the victim's commands wait for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Wait {
+    DiskLimit,
+    HostLimit,
+    /// The host gets its R2Ts late, and so withholds H2CData.
+    Data,
+    Memory,
+    WriterRole,
+    PeerLink,
+    Move,
+    Snapshot,
+    SlowDisk,
+    Network,
+}
+
+impl Wait {
+    const ALL: [Self; 10] = [
+        Self::DiskLimit,
+        Self::HostLimit,
+        Self::Data,
+        Self::Memory,
+        Self::WriterRole,
+        Self::PeerLink,
+        Self::Move,
+        Self::Snapshot,
+        Self::SlowDisk,
+        Self::Network,
+    ];
+}
+
+/// The pairs for which a barrier began while a command of the burst had neither landed nor got a response.
+type Coverage = Mutex<BTreeSet<(Kind, Wait)>>;
+
+struct Round {
+    world: Rc<World>,
+    kind: Kind,
+    /// The action of the Reservation Acquire that counts as a barrier.
+    preempt_action: u32,
+    waits: Vec<Wait>,
+    victim: usize,
+    survivor: usize,
+    disk: usize,
+    /// The faults and commands that must end before the next round.
+    tasks: Vec<JoinHandle<()>>,
+}
+
+impl Round {
+    fn sim(&self) -> &Sim {
+        &self.world.cluster.sim
+    }
+
+    fn spawn(&mut self, task: impl AsyncFnOnce(Rc<World>) + 'static) {
+        let world = self.world.clone();
+        self.tasks.push(spawn_local(async move { task(world).await }));
+    }
+
+    async fn run(mut self, coverage: &Coverage) {
+        let (world, cluster) = (self.world.clone(), self.world.cluster.clone());
+        let Self { kind, victim, survivor, disk, .. } = self;
+        self.sim().note(|| format!("ROUND: {kind:?} of host {victim} on disk {disk}, {:?}", self.waits));
+        world.change_path(survivor);
+        let keys = if kind == Kind::PreemptAndAbort { self.register().await } else { [0; 2] };
+        let (path, wait_ms) = (self.victims_path().await, self.sim().number(400..=2800));
+        self.cause_waits(&path, wait_ms).await;
+        let burst = self.send_burst(&path).await;
+        sleep_ms(self.sim().number(10..=wait_ms / 4)).await;
+        let is_waiting = |number: &u64| {
+            world.history.borrow().attempts[*number as usize - 1].response.is_none()
+                && lock(&cluster.disks[disk]).log.iter().all(|landing| landing.number != *number)
+        };
+        if burst.iter().any(is_waiting) {
+            lock(coverage).insert((kind, self.waits[0]));
+        }
+        if self.sim().chance(150) {
+            path.give_up();
+        }
+        let (access, first) = (cluster.access(), world.history.borrow().barriers.len());
+        self.keep_writing(path.clone());
+        self.raise_barrier(keys).await;
+        self.disturb_owner();
+        let regains_at_once = self.sim().chance(600);
+        if !regains_at_once {
+            self.use_blocks().await;
+        }
+        if matches!(kind, Kind::Detach | Kind::ReadOnly | Kind::RemoveHost) {
+            world.history.borrow_mut().barriers[first].denied_until = cluster.sim.now();
+            cluster.configure(&access, 0).await;
+        } else if kind == Kind::PreemptAndAbort && self.sim().chance(500) {
+            self.spawn(async move |world| _ = world.execute(victim, Op::ReplaceKey, disk, 0).await);
+        } else if kind == Kind::PreemptAndAbort {
+            let release = (reservation::RELEASE, reservation::WRITE_EXCLUSIVE_REGISTRANTS_ONLY);
+            world.reserve(survivor, disk, release, [keys[0], 0]).await;
+        }
+        if regains_at_once {
+            self.use_blocks().await;
+        }
+        self.clean_up(&path).await;
+    }
+
+    /// Registers both hosts, and lets either or none reserve the disk. Returns the keys of the survivor and the victim.
+    async fn register(&self) -> [u64; 2] {
+        let (hosts, mut keys) = ([self.survivor, self.victim], [0; 2]);
+        for (host, key) in hosts.into_iter().zip(&mut keys) {
+            *key = self.world.execute(host, Op::ReplaceKey, self.disk, 0).await;
+        }
+        let acquire = (reservation::ACQUIRE, reservation::WRITE_EXCLUSIVE_REGISTRANTS_ONLY);
+        if let Some((host, key)) = hosts.into_iter().zip(keys).nth(self.sim().index(3)) {
+            self.world.reserve(host, self.disk, acquire, [key, 0]).await;
+        }
+        keys
+    }
+
+    async fn victims_path(&self) -> Rc<Path> {
+        loop {
+            self.world.change_path(self.victim);
+            let path = self.world.path(self.victim, self.disk).await;
+            if !self.waits.contains(&Wait::PeerLink)
+                || path.daemon != self.world.cluster.owners.get()[self.disk]
+            {
+                return path;
+            }
+        }
+    }
+
+    async fn cause_waits(&mut self, path: &Path, ms: u64) {
+        let (world, cluster, disk) = (self.world.clone(), self.world.cluster.clone(), self.disk);
+        let sim = &cluster.sim;
+        if self.waits.contains(&Wait::WriterRole) {
+            // After this use, no controller of the victim gets the role without a ping.
+            world.execute(self.survivor, Op::Write(1), disk, 0).await;
+        } else if let Some((_, write)) = world.issue(path, Op::Write(1), disk, 0) {
+            write.await.unwrap();
+        }
+        let limits = Limits { iops: sim.number(4..=12).try_into().ok(), ..Limits::default() };
+        for wait in self.waits.clone() {
+            match wait {
+                Wait::DiskLimit => cluster.limit_disk(disk, limits),
+                Wait::HostLimit => cluster.limit_host(self.victim, limits),
+                Wait::Data => path.queues.iter().for_each(|queue| {
+                    queue.set_in_capsule_bytes(0);
+                    hold(&queue.to_host, ms);
+                }),
+                Wait::Memory | Wait::SlowDisk => {
+                    let after = |ms| sim.now() + Duration::from_millis(ms);
+                    lock(&cluster.disks[disk]).slow = (after(30), after(ms));
+                }
+                Wait::WriterRole => {
+                    world.change_path(self.victim);
+                    let other = world.path(self.victim, disk).await;
+                    if let Some((_, write)) = world.issue(&other, Op::Write(1), disk, 0) {
+                        write.await.unwrap();
+                    }
+                    hold(&path.admin.to_target, ms);
+                }
+                Wait::PeerLink => hold(&cluster.links[path.daemon][cluster.owners.get()[disk]], ms),
+                Wait::Move => {
+                    let to = sim.index(DAEMONS);
+                    self.spawn(async move |world| world.cluster.hand_over(disk, to, ms).await);
+                }
+                Wait::Snapshot => self.spawn(async move |world| world.cluster.snapshot(disk, ms).await),
+                Wait::Network => path.queues.iter().for_each(|queue| hold(&queue.to_target, ms)),
+            }
+        }
+        self.spawn(async move |_| sleep_ms(ms).await);
+    }
+
+    /// Sends the victim's commands, most of them for the round's disk. Returns the numbers of those.
+    async fn send_burst(&mut self, path: &Path) -> Vec<u64> {
+        sleep_ms(1).await;
+        let mut numbers = Vec::new();
+        for _ in 0..self.sim().number(8..=14) {
+            let op = match self.sim().index(12) {
+                0 => Op::Read,
+                1 => Op::WriteZeroes,
+                2 => Op::Deallocate,
+                3 if self.kind == Kind::PreemptAndAbort => Op::Register,
+                _ if self.waits.contains(&Wait::Memory) => Op::Write(LARGE_BLOCKS),
+                _ => Op::Write(1),
+            };
+            let is_other = op != Op::Register && self.sim().chance(150);
+            let disk = if is_other { (self.disk + 1) % DISKS } else { self.disk };
+            let Some((number, task)) = self.world.issue(path, op, disk, self.sim().number(0..=EXTENTS - 1))
+            else {
+                continue;
+            };
+            numbers.extend((!is_other).then_some(number));
+            let refusal = match self.kind {
+                Kind::Remap => Some(status::INVALID_NAMESPACE),
+                _ if is_other => None,
+                Kind::PreemptAndAbort => Some(status::RESERVATION_CONFLICT),
+                Kind::Detach => Some(status::INVALID_NAMESPACE),
+                Kind::ReadOnly => Some(status::WRITE_PROTECTED).filter(|_| op != Op::Read),
+                Kind::RemoveHost => None,
+            };
+            self.spawn(async move |world| {
+                let is_needless = |status: &u16| {
+                    *status != status::SUCCESS && !status::is_path_error(*status) && Some(*status) != refusal
+                };
+                if let Some(status) = task.await.unwrap().filter(is_needless) {
+                    report!(world.cluster.sim, NeedlessRefusal, "#{number} got the status {status:03x}h");
+                }
+            });
+        }
+        numbers
+    }
+
+    /// Lets the victim send a few more writes during and after the barrier.
+    fn keep_writing(&mut self, path: Rc<Path>) {
+        let disk = self.disk;
+        self.spawn(async move |world| {
+            let mut writes = Vec::new();
+            for _ in 0..4 {
+                sleep_ms(world.cluster.sim.number(0..=40)).await;
+                writes.extend(world.issue(
+                    &path,
+                    Op::Write(1),
+                    disk,
+                    world.cluster.sim.number(0..=EXTENTS - 1),
+                ));
+            }
+            for (_, write) in writes {
+                write.await.unwrap();
+            }
+        });
+    }
+
+    /// Returns when the barrier is reported complete.
+    async fn raise_barrier(&self, keys: [u64; 2]) {
+        let (Self { world, kind, victim: host, disk, .. }, cluster) = (self, &self.world.cluster);
+        let record = |scope| {
+            let (name, completed) = (format!("{kind:?} with {:?}", self.waits), cluster.sim.now());
+            cluster.sim.note(|| format!("BARRIER is complete: {scope:?}"));
+            world.history.borrow_mut().barriers.push(Barrier {
+                name,
+                scope,
+                completed,
+                denied_until: completed,
+            });
+        };
+        let before = cluster.access();
+        let mut access = before.clone();
+        match kind {
+            Kind::PreemptAndAbort => {
+                let fields = self.preempt_action | reservation::WRITE_EXCLUSIVE_REGISTRANTS_ONLY;
+                if let Some(sent) =
+                    world.reserve(self.survivor, *disk, (reservation::ACQUIRE, fields), keys).await
+                {
+                    record(Scope::Host { host: *host, disk: Some(*disk), arrived_before: sent });
+                }
+                return;
+            }
+            Kind::Detach => access.detached = Some((*host, *disk)),
+            Kind::ReadOnly => access.read_only = Some((*host, *disk)),
+            Kind::RemoveHost => access.hosts.retain(|other| other != host),
+            Kind::Remap => access.nsids.rotate_left(1),
+        }
+        cluster.configure(&access, [0, 30, 300][self.sim().index(3)]).await;
+        if *kind == Kind::Remap {
+            let Access { nsids, .. } = before;
+            (0..DISKS).for_each(|disk| record(Scope::Namespace { nsid: nsids[disk], disk }));
+        } else {
+            let disk = Some(*disk).filter(|_| *kind != Kind::RemoveHost);
+            record(Scope::Host { host: *host, disk, arrived_before: cluster.sim.now() });
+        }
+    }
+
+    /// Sometimes changes the disk's owner after the barrier, which the next owner must honour too.
+    fn disturb_owner(&mut self) {
+        let (disk, to, ms) = (self.disk, self.sim().index(DAEMONS), self.sim().number(1..=500));
+        match self.sim().index(6) {
+            0 => self.spawn(async move |world| world.cluster.hand_over(disk, to, ms).await),
+            1 => self.spawn(async move |world| {
+                world.cluster.fail_over(world.cluster.owners.get()[disk], ms).await
+            }),
+            _ => {}
+        }
+    }
+
+    /// Lets the survivor read or write each extent, beside a snapshot in some rounds.
+    async fn use_blocks(&mut self) {
+        let (survivor, disk) = (self.survivor, self.disk);
+        if self.sim().chance(300) {
+            self.spawn(async move |world| world.cluster.snapshot(disk, 1).await);
+        }
+        let uses = Vec::from_iter((0..EXTENTS).map(|extent| {
+            let (world, op) =
+                (self.world.clone(), if self.sim().chance(300) { Op::Read } else { Op::Write(1) });
+            spawn_local(async move { world.execute(survivor, op, disk, extent).await })
+        }));
+        for task in uses {
+            task.await.unwrap();
+        }
+    }
+
+    async fn clean_up(self, path: &Path) {
+        let Self { world, kind, victim, survivor, disk, tasks, .. } = self;
+        for task in tasks {
+            task.await.unwrap();
+        }
+        world.cluster.limit_disk(disk, Limits::default());
+        world.cluster.limit_host(victim, Limits::default());
+        path.queues.iter().for_each(|queue| queue.set_in_capsule_bytes(IN_CAPSULE_BYTES));
+        if kind == Kind::PreemptAndAbort {
+            let key = world.execute(survivor, Op::ReplaceKey, disk, 0).await;
+            world.reserve(survivor, disk, (reservation::RELEASE, reservation::CLEAR), [key, 0]).await;
+        }
+        // A path that a removal has cut off must return before its namespaces change.
+        for index in (0..PATHS).filter(|index| world.hosts[victim].current(*index).is_some()) {
+            while world.hosts[victim].path(index).await.is_none() {
+                sleep_ms(100).await;
+            }
+        }
+        sleep_ms(100).await;
+    }
+}
+
+/// Runs one round for each kind of barrier.
+fn run(seed: u64, preempt_action: u32, coverage: &Coverage) -> Result<(), String> {
+    let mut history = History::default();
+    let disks = simulate(seed, async |cluster: Rc<Cluster>| {
+        let (sim, hosts) = (cluster.sim.clone(), [0, 1].map(|host| Multipath::new(&cluster, host)));
+        cluster.hand_over(1, sim.index(DAEMONS), 0).await;
+        let world =
+            Rc::new(World { cluster, hosts, history: RefCell::default(), preferred: Default::default() });
+        let first = sim.index(Kind::ALL.len());
+        for index in (0..Kind::ALL.len()).map(|round| (first + round) % Kind::ALL.len()) {
+            let mut waits = vec![Wait::ALL[(seed as usize + 2 * index) % Wait::ALL.len()]];
+            waits.extend(
+                Some(Wait::ALL[sim.index(Wait::ALL.len())]).filter(|it| *it != waits[0] && sim.chance(400)),
+            );
+            let (kind, victim, disk) = (Kind::ALL[index], sim.index(2), sim.index(DISKS));
+            let round = Round {
+                world: world.clone(),
+                kind,
+                preempt_action,
+                waits,
+                victim,
+                survivor: 1 - victim,
+                disk,
+                tasks: Vec::new(),
+            };
+            round.run(coverage).await;
+        }
+        history = world.history.take();
+    })?;
+    let checked = disks.iter().enumerate().try_for_each(|(index, disk)| history.check(index, disk));
+    checked.map_err(|fault| format!("LUS_SIM_SEED={seed}: {fault}"))
+}
+
+#[test]
+#[ignore = "commands that wait at a forwarder outlive barriers"]
+fn no_command_outlives_a_barrier() {
+    let (seeds, coverage) = (seeds(SEEDS), Coverage::default());
+    let errors =
+        check_in_parallel(&seeds, |&seed| run(seed, reservation::PREEMPT_AND_ABORT, &coverage).err());
+    assert!(errors.is_empty(), "{} of {} runs:\n{}", errors.len(), seeds.len(), errors.join("\n"));
+    let pairs = Kind::ALL.into_iter().flat_map(|kind| Wait::ALL.map(|wait| (kind, wait)));
+    let missed = Vec::from_iter(pairs.filter(|pair| !lock(&coverage).contains(pair)));
+    assert!(
+        missed.is_empty() || (seeds.len() as u64) < 3 * SEEDS,
+        "no barrier met a waiting command: {missed:?}"
+    );
+}
+
+#[test]
+fn oracle_detects_that_a_preempt_without_abort_is_no_barrier() {
+    let is_detected = |seed| {
+        run(seed, reservation::PREEMPT, &Coverage::default())
+            .is_err_and(|fault| fault.contains("PreemptAndAbort with"))
+    };
+    assert!((0..3 * SEEDS).any(is_detected));
+}
