@@ -46,6 +46,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "placement": (packages.BUILD,),
     "portal-networks": ({"nftables": "nft"},),
     "refused-write": (packages.VM,),
+    "released": ({"openssl": "openssl"},),
     "rpm": (*_SYSTEM, _named("rpmlint")),
     "site": (packages.MIRROR,),
     "stretch": ({"nftables": "nft"},),

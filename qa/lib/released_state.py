@@ -8,6 +8,7 @@ import qa
 # A host with a secret of its own, and one that uses the target's secret if there is one.
 HOST, OTHER = "iqn.1993-08.org.debian:01:abc", "iqn.1991-05.com.microsoft:win1"
 SECRET = "goldensecret12345"
+SUBSYSTEM = "nqn.2026-11.io.lus:bar"
 # The command that printed each file in `answers`.
 ANSWERS = {
     **{name: name.replace("-", " ") for name in ("daemon-ls", "daemon-tree", "health-detail", "lu-ls", "quorum-status", "target-ls", "upgrade-status")},
@@ -19,7 +20,8 @@ ANSWERS = {
     "lu-snap-ls": "lu snap ls rbd/a",
     "lun-ls": "lun ls {gold}",
     "top": "top --once",
-    **{name: name.replace("-", " ") for name in ("lu-group-ls", "lu-op-ls", "lu-schedule-ls", "lu-snap-holds", "portal-ls")},
+    **{name: name.replace("-", " ") for name in ("lu-group-ls", "lu-op-ls", "lu-schedule-ls", "lu-snap-holds", "location-ls", "portal-ls")},
+    "host-tls-ls": f"host tls ls {SUBSYSTEM}",
     "lu-group-snap-ls": "lu group snap ls db",
     "apply": "apply --dry-run -i {folder}/spec.yaml",
     "native-status": "native status",

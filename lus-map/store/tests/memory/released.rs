@@ -6,7 +6,7 @@ use std::sync::Arc;
 use lus_map::backup::Backup;
 use lus_map::record::record_object;
 use lus_map::secrets::{SECRETS_NAMESPACE, Secrets};
-use lus_map::{Epoch, Iqn, LusMap};
+use lus_map::{Epoch, HostKey, Iqn, LusMap};
 use lus_map_store::memory::Memory;
 use lus_map_store::{LoginStore, MapStore, RecordStore, SecretStore};
 use serde_json::Value;
@@ -32,7 +32,7 @@ impl Release {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../qa/released");
         let paths = std::fs::read_dir(root).unwrap().map(|entry| entry.unwrap().path());
         let all: Vec<_> = paths.filter(|path| path.is_dir()).map(Self::read).collect();
-        assert!(all.len() >= 4, "a release is missing");
+        assert!(all.len() >= 5, "a release is missing");
         all
     }
 
@@ -70,10 +70,18 @@ impl Release {
         let host = "iqn.1993-08.org.debian:01:abc".parse().unwrap();
         let chap = secrets.at_login(Some(&self.target(":gold")), Some(&host)).expect("the host's secret");
         assert_eq!(chap.initiator.secret().expose(), b"goldensecret12345");
-        if let Some(nvme) = json(&self.folder.join("contents.json")).get("nvme") {
+        let contents = json(&self.folder.join("contents.json"));
+        if let Some(nvme) = contents.get("nvme") {
             let name = |field: &str| nvme[field].as_str().unwrap().parse::<Iqn>().unwrap();
             let keys = secrets.at_login(Some(&name("subsystem")), Some(&name("host"))).expect("the NVMe key");
             assert_eq!(keys.initiator.secret().expose(), nvme["key"].as_str().unwrap().as_bytes());
+            if let Some(tls) = contents.get("tls") {
+                let initiator = tls["host"].as_str().unwrap().parse().unwrap();
+                let [key] = secrets.tls_keys(&HostKey { target: name("subsystem"), initiator }) else {
+                    panic!("the TLS host must have one key");
+                };
+                assert_eq!(key.expose(), tls["key"].as_str().unwrap());
+            }
         }
     }
 }

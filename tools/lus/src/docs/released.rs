@@ -16,6 +16,8 @@ const SAMPLES: &[(&str, &str)] = &[
     ("daemons", "a"),
     ("id", "a"),
     ("interval", "1h"),
+    ("kind", "failover"),
+    ("location", "datacenter=east"),
     ("lus", "rbd/x"),
     ("path=pool/image", "/srv/x.img=rbd/x"),
     ("folder", "man"),
@@ -51,18 +53,26 @@ const SAMPLES: &[(&str, &str)] = &[
 ];
 
 /// Usage fragments whose optional arguments have a constraint that the usage line does not show, such as mutual
-/// exclusion. Each comes with its two valid forms.
-const ALTERNATIVES: &[(&str, [&str; 2])] = &[
-    ("[<target>] [--all]", ["<target> [--all]", "--all"]),
-    ("[<networks>...] [--off]", ["<networks>...", "--off"]),
-    ("[--host <initiator_iqn>] [--group <group>]", ["[--host <initiator_iqn>]", "[--group <group>]"]),
-    ("[<lu>] [--group <group>]", ["<lu>", "--group <group>"]),
-    ("[<to>] [--data-pool <pool>] [--abort]", ["<to> [--data-pool <pool>]", "--abort"]),
-    ("portal add <address>", ["portal add 192.0.2.1/24", "portal add 2001:db8::1/64"]),
-    ("group clone <source> <new>", ["group clone db@monday test", "group clone db@1 db2"]),
+/// exclusion. Each comes with its valid forms.
+const ALTERNATIVES: &[(&str, &[&str])] = &[
+    ("[<target>] [--all]", &["<target> [--all]", "--all"]),
+    ("[<networks>...] [--off]", &["<networks>...", "--off"]),
+    ("[--host <initiator_iqn>] [--group <group>]", &["[--host <initiator_iqn>]", "[--group <group>]"]),
+    ("[<lu>] [--group <group>]", &["<lu>", "--group <group>"]),
+    ("[<to>] [--data-pool <pool>] [--abort]", &["<to> [--data-pool <pool>]", "--abort"]),
+    ("portal add <address>", &["portal add 192.0.2.1/24", "portal add 2001:db8::1/64"]),
+    ("group clone <source> <new>", &["group clone db@monday test", "group clone db@1 db2"]),
+    (
+        "[--mutual] [--mutual-name <name>] [--no-mutual]",
+        &["[--mutual] [--mutual-name <name>]", "[--no-mutual]"],
+    ),
+    (
+        "[--lu <lu>] [--pool <pool>] [--portal <address>]",
+        &["--lu <lu>", "--pool <pool>", "--portal <address>"],
+    ),
 ];
 
-/// Expands a usage line into its two valid forms if it contains a fragment from [`ALTERNATIVES`]. Otherwise returns the
+/// Expands a usage line into its valid forms if it contains a fragment from [`ALTERNATIVES`]. Otherwise returns the
 /// line unchanged.
 fn variants(form: &str) -> Vec<String> {
     match ALTERNATIVES.iter().find(|(parts, _)| form.contains(parts)) {
