@@ -9,16 +9,15 @@ use lus_map::change::lu::move_to;
 use lus_map::{DaemonId, Epoch, LuState};
 use lusd_ceph::{Image, OpenMode, WriteOp};
 use rustix::process::Signal;
-use support::{Daemon, Fixture, ceph, served_by, until};
+use support::{Daemon, Fixture, ceph, reserve_port, served_by, until};
 
 const MON_CAPS: &str = "profile rbd, allow r";
 /// Time within which a foreground daemon exits if the monitors refuse its key.
 const REFUSED_MAX: Duration = Duration::from_secs(90);
 
-/// A `--lus-portal` option with a free port.
-fn portal() -> String {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    format!("--lus-portal={}", listener.local_addr().unwrap())
+/// A `--lus-portal` option with the port of `reserved`.
+fn portal(reserved: &tokio::net::TcpSocket) -> String {
+    format!("--lus-portal={}", reserved.local_addr().unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -154,7 +153,8 @@ async fn second_daemon_with_the_same_id_takes_over_the_lu_and_the_first_one_exit
     let fixture = Fixture::new().await;
     fixture.user("a", MON_CAPS);
     let lu = fixture.image("x").await;
-    let mut older = fixture.start("a", &[&portal()]);
+    let reserved = reserve_port();
+    let mut older = fixture.start("a", &[&portal(&reserved)]);
     older.until_log("serving").await;
     let mut newer = fixture.start("a", &[]);
     newer.until_log("serving").await;
@@ -169,9 +169,10 @@ async fn second_daemon_with_the_same_id_takes_over_the_lu_and_the_first_one_exit
 async fn two_daemons(fixture: &Fixture) -> (Vec<DaemonId>, Vec<Daemon>) {
     let ids: Vec<DaemonId> = ["a", "b"].map(|id| fixture.daemon(id).parse().unwrap()).to_vec();
     let mut daemons = Vec::new();
-    for id in ["a", "b"] {
+    let ports = [("a", reserve_port()), ("b", reserve_port())];
+    for (id, reserved) in &ports {
         fixture.user(id, MON_CAPS);
-        let mut daemon = fixture.start(id, &[&portal()]);
+        let mut daemon = fixture.start(id, &[&portal(reserved)]);
         daemon.until_log("ready").await;
         daemons.push(daemon);
     }

@@ -12,9 +12,12 @@ import qa
 
 sys.path.insert(0, str(qa.ROOT / "tools" / "lib"))
 import cluster as vstart  # noqa: E402
+import ports  # noqa: E402
 import procs  # noqa: E402
 
 VSTART = qa.ROOT / "tools" / "vstart"
+# Every cluster from this port on holds its block, also while it is stopped. Other clusters begin far below.
+PRIVATE_PORT_BASE = 24000
 supports_nvme = vstart.supports_nvme
 
 
@@ -43,16 +46,10 @@ class Cluster(qa.Cluster):
         more = [*(("--fsid", fsid) if fsid else ()), *(("--hosts",) if hosts else ()), *(word for pool in pools for word in ("--pool", pool))]
         more += ["--profile", profile] if profile else []
         more += [word for option in options for word in ("--option", option)]
-        up = [VSTART, "up", "--dir", path, "--osds", osds, "--lusds", lusds, "--no-build", *more]
+        qa.run([VSTART, "up", "--dir", path, "--port-base", PRIVATE_PORT_BASE, "--osds", osds, "--lusds", lusds, "--no-build", *more], timeout=180)
         try:
-            qa.run(up, timeout=180)
-        except qa.Failed as error:
-            # Another check may restart its monitor on a port that was free a moment ago.
-            if "of mon.a is taken" not in str(error):
-                raise
-            qa.run(up, timeout=180)
-        try:
-            yield cls(_vstart_env(path))
+            with ports.hold_running(vstart.Cluster(path).state["port_base"]):
+                yield cls(_vstart_env(path))
         finally:
             qa.end_children()
             qa.run([VSTART, "destroy", "--dir", path], check=False, timeout=60)

@@ -154,11 +154,16 @@ def _text(output):
     return (output or b"").decode(errors="replace") if isinstance(output, bytes | None) else output
 
 
+_reserved = []
+
+
 def free_port():
-    """A TCP port of the loopback on which nobody listens now."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
+    """A TCP port of the loopback that the kernel assigns to no other socket until this process ends. A server binds it with SO_REUSEADDR."""
+    reservation = socket.socket()
+    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reservation.bind(("127.0.0.1", 0))
+    _reserved.append(reservation)
+    return reservation.getsockname()[1]
 
 
 def port_answers(portal):

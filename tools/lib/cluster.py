@@ -533,10 +533,6 @@ class Cluster:
         base, self._hold = ports.find(first, {"127.0.0.1", self.address()})
         return base
 
-    def hold_ports(self):
-        """Keeps the ports while the whole cluster is down, until this process ends; else the next new cluster may take them."""
-        self._hold = ports.hold(self.state["port_base"])
-
     def _set_hosts(self, wanted):
         """Makes the networks of the hosts if they are `wanted`, or the cluster has them already; whether its address is another one then."""
         number = self.state.get("hosts")

@@ -2,6 +2,7 @@
 
 import collections.abc
 import socket
+import time
 
 from ui import Failure
 
@@ -13,6 +14,8 @@ PORTALS = 10
 NVME_PORTALS = 36
 OTHERS = 50
 MAX_LUSDS = 26
+# Only guards against a hang: `find` holds a block that is in use for a few system calls.
+_HOLD_SECONDS = 60
 
 
 def free(port: int, address: str = "127.0.0.1") -> bool:
@@ -45,6 +48,16 @@ def hold(base: int) -> socket.socket | None:
     except OSError:
         held.close()
         return None
+
+
+def hold_running(base: int) -> socket.socket:
+    """Holds the block of a running cluster, so that its daemons can stop and start again on the same ports."""
+    deadline = time.monotonic() + _HOLD_SECONDS
+    while (held := hold(base)) is None:
+        if time.monotonic() > deadline:
+            raise Failure(f"another process holds the ports from {base}", "see `ss -xap | grep lus-vstart`")
+        time.sleep(0.01)
+    return held
 
 
 def find(first: int, addresses: collections.abc.Set[str]) -> tuple[int, socket.socket]:

@@ -221,8 +221,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn metrics_port_in_use_raises_a_health_check_until_it_is_free() {
-        let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = taken.local_addr().unwrap().port();
+        // The server binds every address. Until it does, this socket keeps the kernel from assigning the port on any.
+        let reserved = tokio::net::TcpSocket::new_v4().unwrap();
+        reserved.set_reuseaddr(true).unwrap();
+        reserved.bind((Ipv4Addr::UNSPECIFIED, 0).into()).unwrap();
+        let port = reserved.local_addr().unwrap().port();
+        let taken = listen(port).unwrap();
         let health_checks = Arc::<HealthChecks>::default();
         let server = tokio::spawn(run(port, health_checks.clone(), || "up 1\n".to_owned()));
         sleep(OPEN_RETRY_INTERVAL / 2).await;

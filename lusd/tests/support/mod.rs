@@ -34,6 +34,14 @@ pub(crate) fn ceph(args: &[&str]) -> String {
     String::from_utf8(output.stdout).expect("text")
 }
 
+/// Reserves a port of the loopback. A daemon can bind it too, because this socket does not listen.
+pub(crate) fn reserve_port() -> tokio::net::TcpSocket {
+    let reserved = tokio::net::TcpSocket::new_v4().expect("a socket");
+    reserved.set_reuseaddr(true).expect("SO_REUSEADDR");
+    reserved.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
+    reserved
+}
+
 /// A cluster connection, a private pool for the map, and a temporary directory.
 pub(crate) struct Fixture {
     pub(crate) pool: String,
@@ -42,7 +50,7 @@ pub(crate) struct Fixture {
     pub(crate) store: MapStore,
     pub(crate) records: RecordStore,
     pub(crate) dir: tempfile::TempDir,
-    /// Reserves the portal's port. The daemons can bind it too, because this socket does not listen.
+    /// Reserves the port of the default portal.
     reserved: tokio::net::TcpSocket,
 }
 
@@ -61,9 +69,7 @@ impl Fixture {
         let images = cluster.pool("rbd", None).await.expect("pool rbd");
         let store = MapStore::open(&map_pool);
         let records = RecordStore::new(store.objects());
-        let reserved = tokio::net::TcpSocket::new_v4().expect("a socket");
-        reserved.set_reuseaddr(true).expect("SO_REUSEADDR");
-        reserved.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
+        let reserved = reserve_port();
         Self { pool, cluster, images, store, records, dir: tempfile::tempdir().expect("a folder"), reserved }
     }
 

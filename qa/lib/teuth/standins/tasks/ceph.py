@@ -12,6 +12,7 @@ import time
 
 import gevent.subprocess
 import modules
+import ports
 from asok import osd_is_up
 from cluster import MAX_OSDS, Cluster
 from network import IDS, address
@@ -179,6 +180,7 @@ def _start(ctx, osds, conf):
     if done.returncode != 0:
         raise RuntimeError(f"the cluster does not start: {done.stdout.strip().splitlines()[-1:]}")
     cluster = Cluster(local["cluster"])
+    ctx.held_ports = ports.hold_running(cluster.state["port_base"])
     if not hasattr(ctx, "daemons"):
         ctx.daemons = DaemonGroup()
     for name in cluster.names():
