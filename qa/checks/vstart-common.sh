@@ -4,6 +4,8 @@ set -u
 root=$(CDPATH='' cd -- "$(dirname "$0")/../.." && pwd)
 /usr/bin/python3 -Bs "$root/qa/lib/prerequisites.py" "$0" || exit
 vstart=$root/tools/vstart
+# Programs of packages that conflict with the installed ones (tools/lib/unpacked.py).
+PATH=$root/target/packages/bin:$PATH
 # Not below the checkout: its path might be near the limit that one of the checks is about.
 work=$(mktemp -d /tmp/vstart-check.XXXXXX)
 trap cleanup EXIT

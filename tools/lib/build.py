@@ -1,9 +1,11 @@
 """Finds cargo, and builds the daemon and the admin command."""
 
+import contextlib
 import os
 import pathlib
 import re
 import shutil
+import signal
 import subprocess
 import tomllib
 
@@ -83,6 +85,20 @@ def require_cargo():
     if tuple(map(int, version.groups())) < tuple(map(int, wanted.split(".")[:2])):
         raise Failure(f"{cargo} is {done.stdout.strip()}, too old", todo)
     return cargo
+
+
+@contextlib.contextmanager
+def meanwhile(profile):
+    """Compiles silently during the block, which installs packages. The build that follows continues from there, and reports errors."""
+    progress("build", "begins while the other packages are installed")
+    quiet = {stream: subprocess.DEVNULL for stream in ("stdin", "stdout", "stderr")}
+    cargo = subprocess.Popen([require_cargo(), "build", "--locked", *arguments(profile)], cwd=ROOT, env=environment(), process_group=0, **quiet)
+    try:
+        yield
+    finally:
+        # Until it is waited for, cargo keeps the ID of its process group, even if it has ended.
+        os.killpg(cargo.pid, signal.SIGTERM)
+        cargo.wait()
 
 
 def build(profile):

@@ -70,7 +70,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("tools/lib/abi.py", "tools/lib/ceph-16.2-symbols.txt", "tools/needrestart/*"), PACKAGES),
     (("tools/ansible/*", "qa/lib/systems/ansible_nodes.py"), ("qa ansible",)),
     (("tools/mgr/*", "tools/monitoring/*"), (*MONITORING, "qa packages")),
-    (("tools/lib/demo.py",), ("qa vstart-demo",)),
+    (("tools/lib/demo.py", "tools/lib/prebuilt.py"), ("qa vstart-demo",)),
     (("tools/lus/src/api*",), ("qa api",)),
     (("tools/lus/src/config/import*",), (*ADMIN, "qa import-*", "fuzz")),
     (("tools/lus/spec/*", "tools/lus/src/config/spec*"), (*ADMIN, "qa ansible", "fuzz")),

@@ -5,6 +5,7 @@
     DIR/keyring          client.admin; DIR/lus.a/keyring, DIR/osd.0/keyring ... each daemon's own
     DIR/run, DIR/log     sockets and process records; logs, and each daemon's stdout and stderr (NAME.out)
     DIR/mon.a, mgr.x, osd.N, lus.ID   the daemons' data
+    DIR/bin              lusd and lus, if they are installed or come from an archive (prebuilt.py)
     DIR/mgr-modules      the manager's modules, with LUS's own: `ceph mgr module enable lus`
 
 Ports of a cluster: base + 0 the monitor, + 10 to + 35 the portals of lus.a to lus.z, + 36 to + 49 their NVMe portals,
@@ -201,9 +202,13 @@ class Cluster:
         """CEPH_ARGS for Ceph's tools, beside CEPH_CONF, which names the keyring. `ceph daemon` would take `--keyring` for a part of its command."""
         return "--name client.admin"
 
+    def bin_dir(self):
+        """Where this cluster's lusd and lus are."""
+        return self.dir / "bin" if self.state.get("prebuilt") else build.bin_dir(self.state["profile"])
+
     def exports(self):
         """The environment in which Ceph's tools, `lus` and the checks speak to this cluster, as text."""
-        path = [str(build.bin_dir(self.state["profile"])), *os.environ.get("PATH", os.defpath).split(":")]
+        path = [str(self.bin_dir()), *os.environ.get("PATH", os.defpath).split(":")]
         return {
             "CEPH_CONF": str(self.conf),
             "CEPH_ARGS": self.ceph_args(),
@@ -258,11 +263,11 @@ class Cluster:
 
     # up
 
-    def prepare(self, osds, lusds, port_base, osd_size, listen, pools, profile, conf=None, hosts=None, fsid=None):
+    def prepare(self, osds, lusds, port_base, osd_size, listen, pools, profile, conf=None, hosts=None, fsid=None, prebuilt=None):
         """Writes down what is wanted (None: as it was, or the default) and makes keys and configuration. Starts nothing.
 
         `conf` is {section: {option: value}}: options for ceph.conf beside and before those that vstart writes. `hosts` makes the networks on which each LUS daemon
-        is a host of its own."""
+        is a host of its own. `prebuilt` is an origin of prebuilt.py; a `profile` without one returns to cargo's programs."""
         if len(str(self.dir)) > MAX_DIR:
             raise Failure(
                 f"{self.dir} is too long: {len(str(self.dir))} characters; a Unix socket's path below it allows {MAX_DIR}",
@@ -304,6 +309,10 @@ class Cluster:
         if profile and profile != self.state["profile"]:
             self._require_stopped("the daemons' build profile must change", self.lusd_names())
             self.state["profile"] = profile
+        if (prebuilt or profile) and prebuilt != self.state.get("prebuilt"):
+            self._require_stopped("the daemons' programs must change", self.lusd_names())
+            self.state["prebuilt"] = prebuilt
+            shutil.rmtree(self.dir / "bin", ignore_errors=True)
         if listen and self.state.get("hosts"):
             raise Failure("on hosts of their own the daemons listen at the addresses of those", "leave out --listen, or --hosts")
         if listen and listen != self.state["listen"]:

@@ -22,9 +22,9 @@ RANDOM_BYTES = 64 << 20
 SERVED_SECONDS = 30
 
 
-def run(cluster, profile):
+def run(cluster):
     """Makes target, LU and mapping where they are missing, writes and reads the disk, and prints how to use it."""
-    demo = Demo(cluster, profile)
+    demo = Demo(cluster)
     demo.create()
     demo.await_lun()
     demo.write_and_compare()
@@ -34,9 +34,9 @@ def run(cluster, profile):
 class Demo:
     """The demo on one cluster."""
 
-    def __init__(self, cluster, profile):
+    def __init__(self, cluster):
         self.cluster = cluster
-        self.lus = build.bin_dir(profile) / "lus"
+        self.lus = cluster.bin_dir() / "lus"
         self.portal = cluster.portal(cluster.lusd_names()[0])
         self.folder = cluster.dir / "demo"
         self.environment = {

@@ -13,8 +13,8 @@ SUBSYSTEM = "nqn.2026-11.io.lus:demo"
 LU = "rbd/demo-nvme"
 
 
-def run(cluster: Cluster, profile: str) -> None:
-    demo = NvmeDemo(cluster, profile)
+def run(cluster: Cluster) -> None:
+    demo = NvmeDemo(cluster)
     demo.create()
     demo.await_lun()
     print(demo.instructions())

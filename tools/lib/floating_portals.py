@@ -5,7 +5,6 @@ import subprocess
 import time
 from typing import Any
 
-import build
 import network
 import procs
 from cluster import START_SECONDS, Cluster
@@ -69,7 +68,7 @@ def _wait_active(cluster: Cluster, addresses: list[str]) -> None:
 
 
 def _lus(cluster: Cluster, *words: str) -> str:
-    lus = build.bin_dir(_state(cluster)["profile"]) / "lus"
+    lus = cluster.bin_dir() / "lus"
     argv = [str(lus), "-c", str(cluster.conf), "-n", "client.admin", "-k", str(cluster.keyring), *words]
     try:
         done = subprocess.run(argv, env=procs.clean_environment(), stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=START_SECONDS, check=False)

@@ -7,6 +7,9 @@ import pathlib
 import shutil
 import subprocess
 
+import apt_plan
+import build
+import unpacked
 from ui import Failure, progress
 
 # Package -> what proves that it is there: a command, or a path pattern. Proofs rather than dpkg's database, so that a
@@ -30,6 +33,8 @@ BUILD = {
     "pkg-config": "pkg-config",
     "protobuf-compiler": "protoc",
 }
+# What a lusd that was built elsewhere needs besides CLUSTER.
+RUNTIME = {"libtcmalloc-minimal4": BUILD["libtcmalloc-minimal4"]}
 CLIENTS = {
     "e2fsprogs": "mke2fs",
     "libiscsi-bin": "iscsi-ls",
@@ -94,6 +99,7 @@ MICRO = {"valgrind": "valgrind"}
 # What only the long runs of tools/check --soak use.
 SOAK = {"debootstrap": "debootstrap", "fence-agents": "fence_scsi", "lintian": "lintian"}
 
+_QEMU = ("qemu-utils", "qemu-block-extra")
 _POLICY = pathlib.Path("/usr/sbin/policy-rc.d")
 _POLICY_MARK = "# Placed by LUS's tools for the time of one installation: no service may start."
 _POLICY_TEXT = f"#!/bin/sh\n{_POLICY_MARK}\nexit 101\n"
@@ -102,11 +108,24 @@ _SEARCH_PATH = os.environ.get("PATH", "") + ":/usr/local/sbin:/usr/local/bin:/us
 
 def missing(*groups):
     """The names of the packages of these groups that are not there."""
-    return sorted({name for group in groups for name, proof in group.items() if not _proved(proof)})
+    wanted = {name: proof for group in groups for name, proof in group.items() if not unpacked.has(name)}
+    absent = {name for name, proof in wanted.items() if not _proved(proof)}
+    if _QEMU[1] in wanted and shutil.which("dpkg-query") and len({_installed(name) for name in _QEMU} - {None}) > 1:
+        # QEMU loads only the modules of its own build.
+        absent.add(_QEMU[1])
+    return sorted(absent)
+
+
+def announce(*groups):
+    """Says what `ensure` will install."""
+    names = missing(*groups)
+    text = f"will install {' '.join(names)}, with their dependencies; no package is downgraded or removed"
+    progress("packages", text if names else "all Debian packages are there; none will be installed")
 
 
 def ensure(install, *groups):
     """Installs what is missing of these groups, or fails with the line that would."""
+    unpacked.extend_path()
     names = missing(*groups)
     if not names:
         return
@@ -118,12 +137,19 @@ def ensure(install, *groups):
         sudo = "" if os.geteuid() == 0 else "sudo "
         raise Failure(
             f"missing packages: {' '.join(names)}",
-            f"repeat with --install, or: {sudo}apt-get install --yes --no-install-recommends {' '.join(_specify(names))}",
+            f"repeat with --install, or: {sudo}apt-get install --yes --no-remove --no-install-recommends {' '.join(_specify(names))}",
         )
-    _install(names)
+    _install({name: proof for group in groups for name, proof in group.items() if name in names})
     left = missing(*groups)
     if left:
         raise Failure(f"apt-get ended without an error, but these are still missing: {' '.join(left)}")
+
+
+def ensure_while_building(profile, *groups):
+    """As `ensure`. Cargo starts as soon as BUILD is there, and compiles while the rest is installed."""
+    ensure(True, BUILD)
+    with build.meanwhile(profile) if missing(*groups) else contextlib.nullcontext():
+        ensure(True, *groups)
 
 
 def update_lists():
@@ -157,20 +183,49 @@ def _proved(proof):
     return shutil.which(proof, path=_SEARCH_PATH) is not None
 
 
-def _install(names):
-    progress("packages", f"installs {' '.join(names)}")
-    with _no_services():
-        # A fresh machine has no package lists; one that was not updated for long has lists of versions that are gone.
-        if _apt("install", *_specify(names)) != 0:
-            update_lists()
-            if _apt("install", *_specify(names)) != 0:
+def _install(group):
+    # A fresh machine has no package lists; one that was not updated for long has lists of versions that are gone.
+    try:
+        _install_or_unpack(group)
+    except Failure:
+        update_lists()
+        _install_or_unpack(group)
+
+
+def _install_or_unpack(group):
+    """Installs the packages that cost the machine none of its own, and unpacks the others."""
+    words = _specify(sorted(group))
+    qemu = tuple(word for word in words if word.partition("=")[0] in _QEMU)
+    others = [(word,) for word in words if not word.startswith("qemu-")]
+    # QEMU is tried apart, because many machines have it from a backport.
+    emulators = [(word,) for word in words if word.startswith("qemu-") and word not in qemu]
+    safe, conflicting = apt_plan.split(others, [qemu] if qemu else [], emulators)
+    if "qemu-system-x86" in safe and (qemu in conflicting or unpacked.has(_QEMU[1])):
+        # An installed one would not find the unpacked iSCSI driver.
+        safe.remove("qemu-system-x86")
+        conflicting.append(("qemu-system-x86",))
+    if safe:
+        progress("packages", f"installs {' '.join(safe)}")
+        with _no_services():
+            if _apt("install", *safe) != 0:
                 raise Failure("apt-get failed, see above", "repair it (often: apt-get --fix-broken install), then repeat")
+    for unit in conflicting:
+        names, plan = [word.partition("=")[0] for word in unit], apt_plan.simulate(unit)
+        if plan.error:
+            raise Failure(f"apt-get cannot install {' '.join(names)}:\n{plan.error}", "resolve the conflict, then repeat")
+        conflict = f"{' '.join(names)}: apt would {', '.join(plan.losses)}" if plan.losses else f"{' '.join(names)}: conflicts with other packages"
+        # Headers, libraries and Ceph's plugins are looked up at fixed paths.
+        if unit != qemu and (group[names[0]].startswith("/") or names[0] in CLUSTER):
+            raise Failure(conflict, "install a version that suits this machine, or use a container")
+        progress("packages", f"{conflict}; unpacks into {unpacked.FOLDER} instead")
+        # apt does not fetch a package that is installed in the wanted version.
+        unpacked.add(names, sorted({*plan.fetches, *(word for word in unit if "=" in word)}))
 
 
 def _apt(verb, *names):
     options = ["--quiet", "-o", "Dpkg::Use-Pty=0", "-o", "DPkg::Lock::Timeout=300"]
     if verb == "install":
-        options += ["--yes", "--no-install-recommends", "--allow-downgrades"]
+        options += ["--yes", "--no-install-recommends", "--no-remove"]
     environment = ["env", "DEBIAN_FRONTEND=noninteractive", "LC_ALL=C", f"PATH={_SEARCH_PATH}"]
     return subprocess.run(
         [*_as_root(), *environment, "apt-get", *options, verb, *names],
@@ -182,7 +237,7 @@ def _apt(verb, *names):
 
 def _specify(names):
     """Names for apt-get. qemu-utils and qemu-block-extra only work at one version: where one is asked for, both are named."""
-    pair = ("qemu-utils", "qemu-block-extra")
+    pair = _QEMU
     names = [name for name in names if name not in pair] + [name for name in pair if set(names) & set(pair)]
     if not set(names) & set(pair):
         return names

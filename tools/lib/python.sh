@@ -29,7 +29,7 @@ install_python() {
     if [ "$(id -u)" -ne 0 ]; then as_root=sudo; fi
     echo "tools/$1: installs python3" >&2
     install="$as_root env DEBIAN_FRONTEND=noninteractive LC_ALL=C apt-get"
-    options="-o DPkg::Lock::Timeout=300 --yes --no-install-recommends --quiet"
+    options="-o DPkg::Lock::Timeout=300 --yes --no-remove --no-install-recommends --quiet"
     if ! $install install $options python3 >&2 </dev/null; then
         $install update --quiet >&2 </dev/null
         $install install $options python3 >&2 </dev/null

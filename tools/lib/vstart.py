@@ -19,8 +19,10 @@ import floating_portals
 import network
 import packages
 import ports
+import prebuilt
 import procs
 import ui
+import unpacked
 from cluster import Cluster
 from ui import Failure
 
@@ -35,6 +37,7 @@ Start here:
 
     tools/vstart demo               from nothing to a served disk, and how to attach it
     tools/vstart demo --nvme        the same with NVMe/TCP
+    tools/vstart demo --installed   with the installed lusd and lus, or with --archive FILE those of a release: needs no Rust
     tools/vstart up                 a cluster with one OSD and one daemon
     eval "$(tools/vstart env)"      then `ceph -s`, `rbd ls`, `lus status` speak to it in this shell
     tools/vstart down               stops it; `up` brings it back with its data
@@ -66,6 +69,10 @@ Each daemon's host is the network namespace lusN-ID (`tools/vstart status` says 
 and `public` (198.19.N.10 ...). This machine is 198.18.N.1, where Ceph listens, and 198.19.N.1. To look around: ip netns exec lusN-a ss -tn
 `public` also has IPv6: fd4c:5553:N::10 for lus.a and ::1 for this machine, with N in hexadecimal. Addresses from 198.19.N.100 and ::100 are for floating portals.
 """
+
+# What the demo says at its start.
+DEMO_TIME = "usually takes up to 7 min on two cores, most of it to compile; --installed and --archive FILE compile nothing"
+DEMO_TIME_BUILT = "usually takes less than 2 min, because LUS is already built"
 
 STATUS_EXIT = "Exits with 0 if everything runs, 3 if something does not, 2 if there is no cluster."
 
@@ -137,7 +144,14 @@ def _parser():
     shape.add_argument(
         "--portals", type=_number(0, network.MAX_FLOATING), metavar="K", help="floating portals, from 198.19.N.100 (default 0; needs --hosts)"
     )
-    shape.add_argument("--profile", choices=build.PROFILES, help="of the build: dev is quick to build, release is optimized (default dev)")
+    programs = shape.add_mutually_exclusive_group()
+    programs.add_argument(
+        "--installed", dest="prebuilt", action="store_const", const=prebuilt.INSTALLED, help="run the lusd and lus in PATH; needs no Rust"
+    )
+    programs.add_argument(
+        "--archive", dest="prebuilt", type=os.path.abspath, metavar="FILE", help="run the programs in a release's tar archive; needs no Rust"
+    )
+    programs.add_argument("--profile", choices=build.PROFILES, help="of the build: dev is quick to build, release is optimized (default dev)")
     shape.add_argument("--no-build", action="store_true", help="take the binaries as they are; a new cluster takes those built last")
 
     parser = argparse.ArgumentParser(prog=PROGRAM, description=ABOUT, formatter_class=raw)
@@ -176,6 +190,8 @@ def _parser():
 
 
 def _up(options, cluster):
+    if options.prebuilt:
+        prebuilt.require(options.prebuilt, cluster.dir / "bin")
     packages.ensure(options.install, packages.CLUSTER, *_for_hosts(options))
     with cluster.locked():
         _start(options, cluster, options.install)
@@ -185,7 +201,7 @@ def _up(options, cluster):
 
 def _start(options, cluster, install):
     floating_portals.require_possible(cluster, options.portals, options.hosts, options.lusds)
-    if options.no_build and not options.profile and cluster.state is None:
+    if options.no_build and not options.profile and not options.prebuilt and cluster.state is None:
         options.profile = build.default_profile(build.newest_profile())
     cluster.prepare(
         osds=options.osds,
@@ -197,18 +213,25 @@ def _start(options, cluster, install):
         profile=options.profile,
         hosts=options.hosts,
         fsid=options.fsid,
+        prebuilt=options.prebuilt,
         conf={"global": dict(options.option)} if options.option else None,
     )
     profile = cluster.state["profile"]
     missing = [name for name in cluster.lusd_names() if not cluster.process(name).pid()]
-    if missing and not options.no_build:
+    if cluster.state.get("prebuilt"):
+        packages.ensure(install, packages.RUNTIME)
+        is_stopped = missing == cluster.lusd_names()
+        if (options.prebuilt and is_stopped) or not all((cluster.bin_dir() / name).exists() for name in build.BINARIES):
+            prebuilt.require(cluster.state["prebuilt"], cluster.bin_dir())
+            prebuilt.provide(cluster.state["prebuilt"], cluster.bin_dir())
+    elif missing and not options.no_build:
         build.require_cargo()
         packages.ensure(install, packages.CLUSTER, packages.BUILD)
         build.build(profile)
     elif missing and not build.built(profile):
         raise Failure(f"{build.bin_dir(profile)} has no lusd", "leave out --no-build, or give --lusds 0")
     cluster.start_ceph()
-    cluster.start_lusds(build.bin_dir(profile) / "lusd")
+    cluster.start_lusds(cluster.bin_dir() / "lusd")
     floating_portals.ensure(cluster, options.portals)
 
 
@@ -321,6 +344,7 @@ def _daemon_status(cluster, name, cuts):
 
 def _env(_options, cluster):
     cluster.require()
+    unpacked.extend_path()
     stopped = cluster.stopped()
     if stopped:
         print(f"{PROGRAM}: not running: {' '.join(stopped)}; start with: {PROGRAM} up", file=sys.stderr)
@@ -352,17 +376,37 @@ def _demo(options, cluster):
     import demo
     import demo_nvme
 
-    if options.no_build is False:
-        build.require_cargo()
-    packages.ensure(True, packages.CLUSTER, packages.BUILD, packages.CLIENTS, *_for_hosts(options))
     if options.lusds == 0:
         raise Failure("a demo needs a daemon", "leave out --lusds 0")
+    _install_for_demo(options, cluster)
     if options.lusds is None and not (cluster.state or {}).get("lusds"):
         options.lusds = 1
     with cluster.locked():
         _start(options, cluster, install=True)
-        (demo_nvme if options.nvme else demo).run(cluster, cluster.state["profile"])
+        (demo_nvme if options.nvme else demo).run(cluster)
     return 0
+
+
+def _install_for_demo(options, cluster):
+    """Fails before anything is installed if there will be no lusd."""
+    state = cluster.state or {}
+    profile = options.profile or state.get("profile") or build.default_profile("dev")
+    builds = not (options.no_build or options.prebuilt or (state.get("prebuilt") and not options.profile))
+    if options.prebuilt:
+        prebuilt.require(options.prebuilt, cluster.dir / "bin")
+    if builds:
+        try:
+            build.require_cargo()
+        except Failure as failure:
+            other = "a release needs no Rust: repeat with --installed for its packages, or with --archive FILE"
+            raise Failure(failure.what, f"{failure.todo}\n{PROGRAM}: {other}") from None
+    groups = (packages.CLUSTER, packages.CLIENTS, packages.BUILD if builds else packages.RUNTIME, *_for_hosts(options))
+    ui.progress("demo", DEMO_TIME if builds and not build.built(profile) else DEMO_TIME_BUILT)
+    packages.announce(*groups)
+    if builds:
+        packages.ensure_while_building(profile, *groups)
+    else:
+        packages.ensure(True, *groups)
 
 
 # Types of options
