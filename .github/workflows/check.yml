@@ -5,7 +5,7 @@ on:
   push:
     branches: [main]
   pull_request:
-  # Scheduled and manual runs add --full. --soak can exceed the six hours that a hosted job may take.
+  # Scheduled and manual runs add --weekly. --soak can exceed the six hours that a hosted job may take.
   schedule:
     - cron: "17 2 * * 0"
   workflow_dispatch:
@@ -20,7 +20,7 @@ concurrency:
 jobs:
   check:
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: 330
     container:
       # Debian 12, with the version in rust-toolchain.toml.
       image: rust:1.95.0-bookworm
@@ -34,10 +34,24 @@ jobs:
           persist-credentials: false
       - name: Let root use the checkout
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      # Cargo compiles the workspace's own crates again, because their files are newer than the cache.
+      - name: Restore the dependencies and cargo-deny
+        uses: actions/cache@v4
+        with:
+          path: |
+            /usr/local/cargo/registry/cache
+            /usr/local/cargo/registry/index
+            target/debug/.fingerprint
+            target/debug/build
+            target/debug/deps
+            target/tools/bin
+          key: cargo-${{ runner.arch }}-${{ hashFiles('rust-toolchain.toml', 'Cargo.lock', 'Cargo.toml', 'tools/lib/deny.py') }}
       - name: Run the tests
-        run: .ci/run ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && '--full' || '' }}
+        run: .ci/run ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && '--weekly' || '' }}
       - name: Build the manual
         run: tools/site --install
+      - name: Leave the test programs out of the cache
+        run: find target/debug/deps -type f -executable ! -name '*.so' -delete
       - name: Keep the logs
         if: failure()
         uses: actions/upload-artifact@v4

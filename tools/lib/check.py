@@ -14,22 +14,35 @@ import schedule
 import steps
 import tiers
 import ui
+import unpacked
 from build import ROOT
 from ui import Failure
 
 PROGRAM = "tools/check"
 # The options that choose steps. The first one that is set names the tier of a run.
-SELECTION = ("only", "quick", "changed", "full", "soak")
+SELECTION = ("only", "quick", "changed", "full", "weekly", "soak", "ci")
+# What a run says at its start, by its tier.
+USUAL_TIME = {
+    "gate": "less than 18 min after the demo",
+    "quick": "less than 18 min after the demo",
+    "ci": "18 min after the demo, and up to 26 min from a clean clone",
+    "changed": "between the 18 min of --ci and the 75 min of --full",
+    "full": "75 min, plus the first builds",
+    "weekly": "longer than the 75 min of --full",
+    "soak": "many hours",
+}
 
 ABOUT = """\
-Runs the project's checks, and installs the Debian packages that they need.
+Runs the project's checks, and installs the Debian packages that they need. No package is downgraded or removed.
 
-    tools/check                      the gate: format, lints, the Rust tests, and one real cluster with two daemons
+    tools/check                      the gate: the Rust tests, and one real cluster with two daemons
     tools/check --quick              the gate without the cluster
-    tools/check --changed [REV]      the gate, and the steps of --full that cover the files changed since REV
-    tools/check --full               the gate, then qa/checks and suites against the optimized programs (about an hour)
+    tools/check --ci                 the gate, the lints, and the slower tests on that cluster: what .ci/run runs
+    tools/check --changed [REV]      --ci, and the steps of --full that cover the files changed since REV
+    tools/check --full               --ci, then qa/checks and suites against the optimized programs
+    tools/check --weekly             --full, and one job of each suite that it leaves out
     tools/check --soak               the long runs: every suite, thrashing, overload, churn, fuzzing (many hours)
-    tools/check --only clippy        only the steps of the gate or of --full with this text in their name
+    tools/check --only clippy        only the steps of --full with this text in their name
     tools/check --resume             continues the last run: repeats the steps that failed or did not run
     tools/check --full --resume      continues the last run of --full, even if other runs followed it
     tools/check --full --list        the names of the steps
@@ -61,8 +74,10 @@ def _parser():
     tier = parser.add_mutually_exclusive_group()
     tier.add_argument("--quick", action="store_true", help="run the gate without the cluster")
     tier.add_argument("--changed", nargs="?", const="", metavar="REV", help="add the steps that cover changes since REV (default: the upstream branch, or main)")
-    tier.add_argument("--full", action="store_true", help="run the gate and all checks of moderate length")
+    tier.add_argument("--full", action="store_true", help="run --ci and all checks of moderate length")
+    tier.add_argument("--weekly", action="store_true", help="run --full and one job of every other suite")
     tier.add_argument("--soak", action="store_true", help="run the long tests, without the gate")
+    parser.add_argument("--ci", action="store_true", help="add the lints and the slower tests to the gate; the larger tiers include them")
     parser.add_argument("--only", action="append", metavar="TEXT", help="only steps with TEXT in their name, and the builds they need (repeatable)")
     parser.add_argument("--resume", action="store_true", help="continue the last run, or the last run of the given tier")
     parser.add_argument("--again", action="append", default=[], metavar="TEXT", help="with --resume, also repeat passed steps with TEXT in their name (repeatable)")
@@ -74,8 +89,11 @@ def _parser():
 
 def choose(plan, options):
     """The steps that the options ask for, with those that they need."""
-    gate = [] if options.soak else plan.gate()
-    added = plan.soak() if options.soak else plan.full(on_change=not options.full)
+    is_full = options.full or options.weekly
+    gate = [] if options.soak else plan.gate(ci=bool(options.ci or is_full or options.only) or options.changed is not None)
+    added = plan.soak() if options.soak else plan.full(on_change=not is_full)
+    if options.weekly:
+        added += plan.weekly()
     names = {step.name for step in gate if not (options.quick and step.cluster)}
     if options.changed is not None:
         revision = options.changed or changed.default_revision(ROOT)
@@ -83,7 +101,7 @@ def choose(plan, options):
         covering = changed.covering(paths, [step.name for step in added])
         ui.progress("changed", f"{len(paths)} files differ from {revision}; they add {len(covering)} steps to the gate")
         names |= covering
-    elif options.full or options.soak or (options.only and not options.quick):
+    elif is_full or options.soak or (options.only and not options.quick):
         names |= {step.name for step in added}
     if options.only:
         names = {name for name in names if any(text in name for text in options.only)}
@@ -107,7 +125,7 @@ def start_or_resume(plan: tiers.Tiers, options: argparse.Namespace, folder: path
     if options.only:
         raise Failure("--resume runs all remaining steps, so it does not take --only", "to repeat a step that has passed, use --again")
     run = results.Run.last(folder, tier, commit)
-    chosen = choose(plan, argparse.Namespace(**run.selection))
+    chosen = choose(plan, argparse.Namespace(**dict.fromkeys(SELECTION) | run.selection))
     for text in options.again:
         if not any(text in step.name for step in chosen):
             raise Failure(f"no step of the resumed run has {text} in its name")
@@ -124,6 +142,8 @@ def start_or_resume(plan: tiers.Tiers, options: argparse.Namespace, folder: path
 
 
 def _run(options):
+    # Before the steps copy the environment.
+    unpacked.extend_path(even_if_empty=True)
     plan = tiers.Tiers(build.require_cargo(), options.jobs, options.keep)
     run, chosen = start_or_resume(plan, options, tiers.WORK / "runs")
     for cluster in plan.clusters:
@@ -148,10 +168,19 @@ def _run(options):
         # All at once: steps that run side by side would wait for each other's installations.
         needed += [packages.CLUSTER, packages.CLIENTS, packages.CHECKS, packages.MIRROR, packages.NETWORK, packages.PACKAGE]
         needed += [packages.VM, packages.MICRO, packages.DASHBOARD, packages.BENCH]
-        packages.ensure_lists()
-    if run.selection["soak"]:
+    if run.selection["soak"] or run.selection.get("weekly"):
         needed += [packages.SOAK]
-    packages.ensure(True, *needed)
+    if run.path.stem in USUAL_TIME and not options.resume:
+        ui.progress("check", f"on two cores this usually takes {USUAL_TIME[run.path.stem]}")
+    packages.announce(*needed)
+    if any(step.name in tiers.FETCHING_STEPS for step in chosen):
+        ui.progress("packages", "Python tools and cargo-deny are fetched into target if they are missing")
+    if beyond_gate:
+        packages.ensure_lists()
+    if any(step.name == tiers.BUILD for step in chosen):
+        packages.ensure_while_building("dev", *needed)
+    else:
+        packages.ensure(True, *needed)
     try:
         return steps.run_all(chosen, tiers.WORK / "log", run, schedule.LANES_FULL if beyond_gate else schedule.LANES)
     finally:

@@ -21,6 +21,7 @@ import results
 import schedule
 import steps
 import tiers
+from rust_tests import Program
 from steps import Outcome, Step
 from ui import Failure
 
@@ -53,10 +54,45 @@ class Tiers(unittest.TestCase):
 
     def test_each_tier_contains_the_smaller_one(self):
         self.assertLess(set(chosen("--quick")), set(chosen()))
-        self.assertLess(set(chosen()), set(chosen("--full")))
+        self.assertLess(set(chosen()), set(chosen("--ci")))
+        self.assertLess(set(chosen("--ci")), set(chosen("--full")))
+        self.assertLess(set(chosen("--full")), set(chosen("--weekly")))
+        self.assertEqual(list(chosen("--ci", "--full")), list(chosen("--full")))
+
+    def test_ci_adds_the_lints_and_the_slower_tests(self):
+        lints = {"format", "layout", "python", "clippy", "docs", "tests doc", "deny", "deny advisories"}
+        self.assertLess({*lints, "cluster tests of lus", "qa admin-model", "qa conformance"}, set(chosen("--ci")) - set(chosen()))
+        self.assertLess({"tests", "tests data path", "tests simulation", "cluster tests", "qa kill", "qa stale-write"}, set(chosen()))
+        self.assertIn("exec tools/check --ci ", (build.ROOT / ".ci" / "run").read_text())
+
+    def test_ci_runs_each_rust_test_program_once_and_with_all_seeds(self):
+        programs = [
+            Program("cluster", "of lus", str(tiers.LUS), True),
+            Program("cluster", "of ceph", str(build.ROOT / "lusd" / "ceph"), True),
+            *(Program(name, name, str(tiers.LUS), False) for name in ("lus", tiers.DATA_PATH, tiers.SIMULATION)),
+        ]
+
+        def runs(*words):
+            ran = []
+
+            def run(_tests, _context, wanted, _arguments, environment, _limit):
+                ran.extend((program.path, environment.get("LUS_SIM_SEEDS")) for program in programs if wanted(program))
+
+            with unittest.mock.patch.object(tiers.RustTests, "run", run), unittest.mock.patch.object(tiers.SharedCluster, "exports", lambda _: {}):
+                for name, step in chosen(*words).items():
+                    if "tests" in name and name != "tests doc":
+                        step.run(None)
+            return ran
+
+        self.assertCountEqual(runs("--ci"), [(program.path, None) for program in programs])
+        self.assertCountEqual(runs(), [("of ceph", None), ("lus", None), (tiers.DATA_PATH, None), (tiers.SIMULATION, "10")])
+
+    def test_the_weekly_run_has_a_job_of_every_suite(self):
+        run = {name.split()[1] for name in chosen("--weekly") if name.startswith(("suite ", "weekly "))}
+        self.assertEqual(run, {path.name for path in tiers.SUITES.glob("[!.]*/")})
 
     def test_the_gate_has_one_cluster_and_no_release_build(self):
-        gate = chosen()
+        gate = chosen("--ci")
         self.assertEqual([name for name in gate if name.endswith("starts")], ["cluster starts"])
         self.assertNotIn(tiers.BUILD_RELEASE, gate)
         self.assertTrue(all(step.cluster for name, step in gate.items() if (tiers.QA / "checks" / name.removeprefix("qa ")).exists()))
@@ -75,7 +111,7 @@ class Tiers(unittest.TestCase):
             self.assertFalse(full[name].beside, name)
 
     def test_every_tier_can_be_scheduled(self):
-        for words in ((), ("--quick",), ("--full",), ("--soak",)):
+        for words in ((), ("--quick",), ("--ci",), ("--full",), ("--weekly",), ("--soak",)):
             plan = list(chosen(*words).values())
             self.assertCountEqual(schedule.run(plan, lambda index: index, lambda: None), range(len(plan)))
 

@@ -1,4 +1,4 @@
-"""The steps of tools/check, in three tiers: the gate, `--full` and `--soak`."""
+"""The steps of tools/check, in tiers: the gate, `--ci`, `--full` and `--weekly`, each of which contains the one before, and `--soak`."""
 
 import dataclasses
 import json
@@ -22,6 +22,7 @@ from ui import Failure
 WORK = ROOT / "target" / "check"
 QA = ROOT / "qa"
 SUITES = QA / "suites" / "lus"
+LUS = ROOT / "tools" / "lus"
 PYTHON = ("/usr/bin/python3", "-B")
 
 BUILD, BUILD_RELEASE, BUILD_LAST_RELEASE = "build", "build release", "build last release"
@@ -44,10 +45,24 @@ FULL_JOBS = {
     "stale-write": ("kind/portal-move-brief", None),
     "failover": ("daemons/3 fault/kill", None),
 }
+# --weekly adds one job of each suite that --full leaves out: a text in the job's description.
+WEEKLY_JOBS = {
+    "reservations": "workload",
+    "restart": "one-copy order roles} fio what/lusd",
+    "rbd-features": "workload/clone",
+    "cluster-hosts": "workload",
+    "calm": "what/osd-stop",
+}
 # --soak runs every suite as it is, and these suites once more with a fragment that makes them harder.
 SOAK_FRAGMENTS = {"admin-model": "long", "thrash": "long", "calm": "overload", "failover": "long", "durability": "long", "stale-write": "long"}
 # Rust test programs that have a step of their own. `hostile` measures time.
 DATA_PATH, SIMULATION, HOSTILE = "data_path", "simulation", "hostile"
+# The gate runs the first of the seeds that --ci runs.
+FEW_SEEDS = {"LUS_SIM_SEEDS": "10"}
+# The first steps that install tools which are not Debian packages.
+FETCHING_STEPS = ("qa suites expand", "python", "deny")
+# The tiers whose checks share the gate's cluster.
+GATE_TIERS = ("gate", "ci")
 
 # Rust tests that assert limits on real time if LUS_TEST_TIMING is set.
 TIMING_TESTS = (
@@ -92,14 +107,14 @@ class Check:
         text = path.read_text(errors="replace")
         settings = dict(re.findall(r"^# (tier|time-limit|beside|cluster): (\S+)$", text, re.MULTILINE))
         tier, beside = settings.get("tier", "full"), settings.get("beside") == "others"
-        if tier not in ("gate", "full", "changed", "soak"):
-            raise Failure(f"{path}: unknown tier '{tier}'", "use gate, full, changed or soak")
-        shared = tier == "gate" or not (beside or settings.get("cluster") == "own")
-        return cls(path, tier, int(settings.get("time-limit", LIMIT_CHECK)), beside or tier == "gate", shared, "qa.full()" in text)
+        if tier not in (*GATE_TIERS, "full", "changed", "soak"):
+            raise Failure(f"{path}: unknown tier '{tier}'", "use gate, ci, full, changed or soak")
+        shared = tier in GATE_TIERS or not (beside or settings.get("cluster") == "own")
+        return cls(path, tier, int(settings.get("time-limit", LIMIT_CHECK)), beside or tier in GATE_TIERS, shared, "qa.full()" in text)
 
 
 class Tiers:
-    """Makes the steps. The gate uses the dev profile. The other tiers test the optimized programs."""
+    """Makes the steps. The gate and --ci use the dev profile. The other tiers test the optimized programs."""
 
     def __init__(self, cargo: str, jobs: int | None, keep: bool) -> None:
         self._cargo = cargo
@@ -112,15 +127,17 @@ class Tiers:
         self._release_cluster = SharedCluster("release cluster", WORK / "release", 1, "release", keep)
         self.clusters = (self._gate_cluster, self._release_cluster)
 
-    def gate(self) -> list[Step]:
-        """No step of the gate asserts on wall-clock time, so all of them can overlap."""
+    def gate(self, ci: bool = False) -> list[Step]:
+        """No step of the gate asserts on wall-clock time, so all of them can overlap. `ci` adds the lints and the slower tests."""
         cluster, cargo = self._gate_cluster, self._cargo
         static = {
+            "tools": self._command(*PYTHON, "-m", "unittest", "discover", "-s", ROOT / "tools" / "lib"),
+            "mgr module": self._command(*PYTHON, ROOT / "tools" / "mgr" / "test_lus.py"),
+        }
+        static_in_ci = {
             "format": self._command(cargo, "fmt", "--all", "--check"),
             "format fuzz": self._command(cargo, "fmt", "--manifest-path", QA / "fuzz" / "Cargo.toml", "--check"),
             "layout": self._layout,
-            "tools": self._command(*PYTHON, "-m", "unittest", "discover", "-s", ROOT / "tools" / "lib"),
-            "mgr module": self._command(*PYTHON, ROOT / "tools" / "mgr" / "test_lus.py"),
             "bench tools": self._command(*PYTHON, "-m", "unittest", "discover", "-s", QA / "bench"),
             "qa conformance verdicts": self._command(QA / "tests" / "test_conformance.py"),
             "qa suites expand": self._command(QA / "tests" / "test_suites.py"),
@@ -141,23 +158,33 @@ class Tiers:
             # The tests of the data path mostly wait for their virtual clocks.
             "tests data path": self._rust(lambda program: program.name == DATA_PATH, "--test-threads=6"),
             # The exhaustive tests, of every step and every rule, take minutes and are part of --full.
-            "tests simulation": self._rust(lambda program: program.name == SIMULATION, "--skip", "every_"),
+            "tests simulation": self._rust(lambda program: program.name == SIMULATION, "--skip", "every_", env=None if ci else FEW_SEEDS),
         }
 
-        def cluster_tests(context: Context) -> Outcome:
-            return self._tests.run(context, lambda program: program.needs_cluster, ["--test-threads=4"], cluster.exports(), LIMIT_TESTS)
+        def cluster_tests(name: str, of_lus: bool) -> Step:
+            def is_wanted(program: Program) -> bool:
+                return program.needs_cluster and (pathlib.Path(program.folder) == LUS) == of_lus
+
+            def run(context: Context) -> Outcome:
+                return self._tests.run(context, is_wanted, ["--test-threads=4"], cluster.exports(), LIMIT_TESTS)
+
+            return Step(name, run, cluster=cluster, beside=True, needs=(BUILD,))
+
+        def checks(tier: str) -> list[Step]:
+            return [self._check(check, cluster, self._dev, (BUILD,)) for check in Check.all() if check.tier == tier]
 
         return [
             Step(BUILD, lambda context: self._tests.build(context, LIMIT_CARGO), beside=True),
-            *_in_order(static),
-            Step("cluster tests", cluster_tests, cluster=cluster, beside=True, needs=(BUILD,)),
-            *(self._check(check, cluster, self._dev, (BUILD,)) for check in Check.all() if check.tier == "gate"),
+            *_in_order(static | static_in_ci if ci else static),
+            cluster_tests("cluster tests", of_lus=False),
+            *checks("gate"),
+            *([cluster_tests("cluster tests of lus", of_lus=True), *checks("ci")] if ci else []),
             *_in_order(tests, needs=(BUILD,)),
-            *_in_order(lints, after=(BUILD,)),
+            *_in_order(lints if ci else {}, after=(BUILD,)),
         ]
 
     def full(self, on_change: bool = False) -> list[Step]:
-        """The steps that --full adds to the gate. Steps that measure time come last and run alone.
+        """The steps that --full adds to --ci. Steps that measure time come last and run alone.
 
         `on_change` adds the steps of --soak that --changed and --only can select."""
         needs = (BUILD_RELEASE,)
@@ -201,6 +228,10 @@ class Tiers:
             Step("timing", timing, cluster=self._release_cluster, needs=(BUILD_RELEASE, BUILD)),
             *sorted((check for check in checks if not check.beside), key=lambda check: check.cluster is None),
         ]
+
+    def weekly(self) -> list[Step]:
+        """The steps that --weekly adds to --full, one at a time."""
+        return [dataclasses.replace(self._suite(f"weekly {suite}", suite, "--filter", job), beside=False) for suite, job in WEEKLY_JOBS.items()]
 
     def soak(self) -> list[Step]:
         """The long runs, one at a time."""
@@ -247,7 +278,7 @@ class Tiers:
 
         def judge(status: int, log: pathlib.Path) -> Outcome:
             # tools/check installs everything that the gate needs, so a check of the gate has no reason to skip.
-            if status == SKIPPED_STATUS and check.tier != "gate":
+            if status == SKIPPED_STATUS and check.tier not in GATE_TIERS:
                 return Outcome(skipped=1, reason=" ".join(ui.tail(log, 1)) or "no reason given")
             return steps.by_status(status, log)
 
