@@ -4,6 +4,7 @@ import contextlib
 import io
 import os
 import pathlib
+import select
 import subprocess
 import tarfile
 import tempfile
@@ -150,3 +151,28 @@ class Prebuilt(unittest.TestCase):
             prebuilt.provide(self.archive("usr/bin/lus", "usr/bin/lusd"), system)
             prebuilt.provide(prebuilt.INSTALLED, self.bin)
         self.assertEqual((self.bin / "lusd").readlink(), system / "lusd")
+
+
+class BuildDuringInstallation(unittest.TestCase):
+    def test_cargo_runs_after_its_own_packages_are_there_and_ends_with_the_installation(self):
+        folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+        os.mkfifo(folder / "compiling")
+        (folder / "cargo").write_text(f"#!/bin/sh\nsleep 600 >{folder}/compiling &\nwait\n")
+        (folder / "cargo").chmod(0o755)
+        calls, pipes = [], []
+
+        def ensure(_install, *groups):
+            calls.append(groups)
+            if groups != (packages.BUILD,):
+                pipes.append(self.enterContext((folder / "compiling").open()))
+                raise Failure("apt-get failed")
+
+        with (
+            mock.patch.multiple(packages, ensure=ensure, missing=lambda *_: ["ceph-osd"]),
+            mock.patch.object(packages.build, "require_cargo", lambda: folder / "cargo"),
+            contextlib.redirect_stderr(io.StringIO()),
+            self.assertRaises(Failure),
+        ):
+            packages.ensure_while_building("dev", packages.CLUSTER)
+        self.assertEqual(calls, [(packages.BUILD,), (packages.CLUSTER,)])
+        self.assertTrue(select.select(pipes, [], [], 120)[0], "cargo's child still has the pipe open")
