@@ -9,16 +9,11 @@ use lus_map::change::lu::move_to;
 use lus_map::{DaemonId, Epoch, LuState};
 use lusd_ceph::{Image, OpenMode, WriteOp};
 use rustix::process::Signal;
-use support::{Daemon, Fixture, ceph, reserve_port, served_by, until};
+use support::{Daemon, Fixture, ceph, served_by, until};
 
 const MON_CAPS: &str = "profile rbd, allow r";
 /// Time within which a foreground daemon exits if the monitors refuse its key.
 const REFUSED_MAX: Duration = Duration::from_secs(90);
-
-/// A `--lus-portal` option with the port of `reserved`.
-fn portal(reserved: &tokio::net::TcpSocket) -> String {
-    format!("--lus-portal={}", reserved.local_addr().unwrap())
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clean_shutdown_releases_the_lu_without_blocklisting_the_daemons_rados_client() {
@@ -153,8 +148,7 @@ async fn second_daemon_with_the_same_id_takes_over_the_lu_and_the_first_one_exit
     let fixture = Fixture::new().await;
     fixture.user("a", MON_CAPS);
     let lu = fixture.image("x").await;
-    let reserved = reserve_port();
-    let mut older = fixture.start("a", &[&portal(&reserved)]);
+    let mut older = fixture.start("a", &[&fixture.second_portal_option()]);
     older.until_log("serving").await;
     let mut newer = fixture.start("a", &[]);
     newer.until_log("serving").await;
@@ -169,10 +163,10 @@ async fn second_daemon_with_the_same_id_takes_over_the_lu_and_the_first_one_exit
 async fn two_daemons(fixture: &Fixture) -> (Vec<DaemonId>, Vec<Daemon>) {
     let ids: Vec<DaemonId> = ["a", "b"].map(|id| fixture.daemon(id).parse().unwrap()).to_vec();
     let mut daemons = Vec::new();
-    let ports = [("a", reserve_port()), ("b", reserve_port())];
-    for (id, reserved) in &ports {
+    let second_portal = fixture.second_portal_option();
+    for (id, options) in [("a", &[][..]), ("b", &[second_portal.as_str()])] {
         fixture.user(id, MON_CAPS);
-        let mut daemon = fixture.start(id, &[&portal(reserved)]);
+        let mut daemon = fixture.start(id, options);
         daemon.until_log("ready").await;
         daemons.push(daemon);
     }

@@ -35,7 +35,7 @@ pub(crate) fn ceph(args: &[&str]) -> String {
 }
 
 /// Reserves a port of the loopback. A daemon can bind it too, because this socket does not listen.
-pub(crate) fn reserve_port() -> tokio::net::TcpSocket {
+fn reserve_port() -> tokio::net::TcpSocket {
     let reserved = tokio::net::TcpSocket::new_v4().expect("a socket");
     reserved.set_reuseaddr(true).expect("SO_REUSEADDR");
     reserved.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
@@ -50,8 +50,8 @@ pub(crate) struct Fixture {
     pub(crate) store: MapStore,
     pub(crate) records: RecordStore,
     pub(crate) dir: tempfile::TempDir,
-    /// Reserves the port of the default portal.
-    reserved: tokio::net::TcpSocket,
+    /// Reserves the ports of the default portal and of a second one.
+    reserved: [tokio::net::TcpSocket; 2],
 }
 
 impl Fixture {
@@ -69,13 +69,18 @@ impl Fixture {
         let images = cluster.pool("rbd", None).await.expect("pool rbd");
         let store = MapStore::open(&map_pool);
         let records = RecordStore::new(store.objects());
-        let reserved = reserve_port();
+        let reserved = [reserve_port(), reserve_port()];
         Self { pool, cluster, images, store, records, dir: tempfile::tempdir().expect("a folder"), reserved }
     }
 
     /// The default portal of this test's daemons.
     pub(crate) fn portal(&self) -> std::net::SocketAddr {
-        self.reserved.local_addr().expect("the reserved port")
+        self.reserved[0].local_addr().expect("the reserved port")
+    }
+
+    /// The option for a daemon that runs beside the one with the default portal.
+    pub(crate) fn second_portal_option(&self) -> String {
+        format!("--lus-portal={}", self.reserved[1].local_addr().expect("the reserved port"))
     }
 
     /// Creates the Ceph user for daemon `id`, with the given monitor caps.
