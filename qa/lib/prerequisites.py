@@ -6,7 +6,7 @@ import re
 import sys
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-sys.path.append(str(ROOT / "tools" / "lib"))
+sys.path.insert(0, str(ROOT / "tools" / "lib"))
 import packages  # noqa: E402
 import ui  # noqa: E402
 
