@@ -17,12 +17,14 @@
 //! whichever RADOS client it uses. The holder's client is recorded here before it requests the image lock, and in the
 //! map before it opens any image for writing.
 
+mod barriers;
 mod handover;
 mod reservations;
 mod unsettled;
 
 use std::fmt;
 
+pub use barriers::{BARRIERS_MAX, Barrier, Barriers, Preempted};
 pub use handover::{HANDOVER_TIMEOUT, Handover, handover};
 use prost::Message;
 pub use reservations::{REGISTRATIONS_MAX, RESERVATIONS_WRITER, Registration, ReservationKind, Reservations};
@@ -199,6 +201,9 @@ pub struct LuRecord {
     /// bits set with MODE SELECT.
     #[serde(skip_serializing_if = "HandoverState::is_empty")]
     pub unsettled: HandoverState,
+    /// The resets and preemptions that have ended older commands.
+    #[serde(skip)]
+    pub barriers: Barriers,
 }
 
 impl LuRecord {
@@ -212,6 +217,7 @@ impl LuRecord {
             state: LuState::New,
             reservations: Reservations::default(),
             unsettled: HandoverState::default(),
+            barriers: Barriers::default(),
         }
     }
 
@@ -459,6 +465,7 @@ impl LuRecord {
             reserved,
             untold,
             mode: self.unsettled.mode,
+            barriers: self.barriers.encode(),
         }
         .encode_to_vec()
     }
@@ -501,6 +508,7 @@ impl LuRecord {
             state,
             reservations: Reservations::decode(record.reservations)?,
             unsettled: HandoverState::decode(record.reserved, record.untold, record.mode)?,
+            barriers: Barriers::decode(record.barriers)?,
         })
     }
 }
