@@ -25,6 +25,7 @@ use lusd_block::stats::io::{BUCKETS, Kind as Command, KindSums, Sums};
 use lusd_block::stats::registry::{NAMED_MAX, OTHERS, StatsSnapshot};
 use lusd_control::map::reconcile::Counts;
 use lusd_scsi::{AccessState, SenseKey};
+use lusd_tasks::refusal::Refusal;
 use lusd_tasks::view::View;
 
 use crate::data_path::DataPath;
@@ -142,6 +143,9 @@ const NATIVE_FALLBACK: &[Metric] = &[row(
     "",
     "Reads of RBD images that librbd served, by the reason why they were not native",
 )];
+
+const REFUSED: &[Metric] =
+    &[row("commands_total", Kind::Counter, "", "Commands that this daemon refused or aborted, by reason")];
 
 const FLOATING_PORTAL: &[Metric] = &[row(
     "active",
@@ -292,7 +296,7 @@ impl DaemonState {
         let mut groups = vec![self.gateway(), self.daemon(), self.health(), self.floating_portals(&map)];
         groups.push(all(&reading));
         let counts = self.native.counts();
-        groups.extend([native(&counts), native_fallbacks(&counts), self.nvme()]);
+        groups.extend([native(&counts), native_fallbacks(&counts), self.nvme(), self.refusals()]);
         groups.extend(of_units(&reading, &served, &map));
         groups.push(of_hosts(&reading));
         groups.push(self.host_states(&view));
@@ -352,6 +356,16 @@ impl DaemonState {
         let (controllers, queues) = self.service.nvme.controllers.counts();
         let values = [controllers as u64, queues as u64, self.service.tasks.writers.vacancies()];
         Group { name: "lus_nvme", metrics: NVME, rows: vec![(Vec::new(), values.map(Value::Number).into())] }
+    }
+
+    fn refusals(&self) -> Group {
+        let rows = Refusal::ALL.iter().map(|&reason| {
+            (
+                vec![("reason", reason.row().0.to_owned())],
+                vec![Value::Number(self.service.tasks.refusals.count(reason))],
+            )
+        });
+        Group { name: "lus_refused", metrics: REFUSED, rows: rows.collect() }
     }
 
     fn floating_portals(&self, map: &LusMap) -> Group {

@@ -8,7 +8,7 @@
 
 pub mod abort;
 
-use lusd_common::backoff::Backoff;
+use std::cell::Cell;
 use std::fmt::Debug;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -16,19 +16,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use lusd_common::backoff::Backoff;
 use lusd_common::clock;
 use lusd_scsi::{
     AccessState, BlockOp, CheckCondition, CopyStep, ExtendedCopy, Fault, LogicalUnit, NexusHandle, Range,
-    ReservationRule,
 };
 use tokio::sync::Notify;
 
 use crate::backend::{BackendError, Primitive};
+use crate::barrier::{Arrival, Denial, may_start};
 use crate::gate::stall::StallDetector;
 use crate::gate::{EnterError, Permit};
 use crate::job::{Failure, Steps, leave};
 use crate::lu::Unit;
 use crate::qos::Account;
+use crate::shard::in_flight::JobRegistration;
 use crate::stale::User;
 use crate::work::TaskStamp;
 
@@ -77,13 +79,25 @@ pub struct CopyTarget {
     pub unit: Arc<Unit>,
     /// The I_T nexus on whose behalf the LU is accessed. The LU's reservations apply to it.
     pub nexus: NexusHandle,
-    /// The nexus's abort counter when the copy began. Aborting the nexus's tasks increments the counter, so a different
-    /// value later means that the copy was aborted.
-    pub aborts: u64,
+    /// The state of this LU's barriers when the copy arrived.
+    pub arrival: Arrival,
+    /// Set once the host's LUN has been read-only since then.
+    pub is_protected: Rc<Cell<bool>>,
     /// The session's entry in the LU's history of uses.
     pub user: User,
     /// The route to the LU when another daemon serves it. `None` if forwarding is unavailable.
     pub remote: Option<Rc<dyn RemoteAccess>>,
+}
+
+impl CopyTarget {
+    /// Checks that the copy may start `step` on this LU. The owner also passes the step as a block operation.
+    fn check(&self, step: &Primitive, op: Option<&BlockOp>) -> Result<(), Failure> {
+        match may_start(&self.unit, &self.nexus, self.arrival, op) {
+            Ok(()) if step.read_len() > 0 || !self.is_protected.get() => Ok(()),
+            Err(Denial::Unmapped) => Err(Failure::Check(Fault::CopyTargetNotReachable.into())),
+            _ => Err(Failure::Check(Fault::ThirdPartyDeviceFailure.into())),
+        }
+    }
 }
 
 /// A running EXTENDED COPY command.
@@ -104,6 +118,8 @@ pub struct CopyJob<'a> {
     /// Returns whether the initiator was heard from within `STALL_BOUND` (3 s). If not, the initiator may have timed
     /// out the copy and be writing newer data over another path.
     pub is_heard: &'a dyn Fn() -> bool,
+    /// Lists a write among the shard's operations in flight, until the result is dropped.
+    pub list_write: &'a dyn Fn(&Arc<Unit>, Range) -> JobRegistration,
 }
 
 impl CopyJob<'_> {
@@ -162,9 +178,11 @@ impl CopyJob<'_> {
             let begun = clock::now();
             let elsewhere = target.remote.as_ref().filter(|elsewhere| elsewhere.is_remote(&target.unit));
             let outcome = match elsewhere {
-                Some(_) if target.nexus.has_left() => StepOutcome::NotServed,
-                // The daemon that owns the LU checks reservations, QoS limits and write protection.
-                Some(elsewhere) => elsewhere.execute(&target.unit, op.clone()).await?,
+                // The daemon that owns the LU checks its barriers, reservations and QoS limits.
+                Some(elsewhere) => {
+                    target.check(&op, None)?;
+                    elsewhere.execute(&target.unit, op.clone()).await?
+                }
                 None => self.step_local(target, range, op.clone()).await?,
             };
             match outcome {
@@ -172,10 +190,7 @@ impl CopyJob<'_> {
                 StepOutcome::Retry => lost = None,
                 StepOutcome::NotServed => {
                     let since = *lost.get_or_insert(begun);
-                    if target.remote.is_none()
-                        || target.nexus.has_left()
-                        || clock::since(since) > OWNER_TIMEOUT
-                    {
+                    if target.remote.is_none() || clock::since(since) > OWNER_TIMEOUT {
                         return Err(Failure::Check(Fault::CopyTargetNotReachable.into()));
                     }
                 }
@@ -200,36 +215,19 @@ impl CopyJob<'_> {
         let Some(mut permit) = self.enter(target, range).await? else {
             return Ok(StepOutcome::NotServed);
         };
-        let (admitted, reserved) = match op {
-            Primitive::Read { .. } => (BlockOp::Read(range), ReservationRule::WriteExclusive),
-            _ => (BlockOp::WriteAtomic(range), ReservationRule::Conflict),
-        };
-        if unit.scsi.access() != AccessState::Serving {
-            // The LU is about to be handed over to another daemon.
+        let admitted = if op.read_len() > 0 { BlockOp::Read(range) } else { BlockOp::WriteAtomic(range) };
+        if let Err(failure) = target.check(&op, Some(&admitted)) {
             leave(unit, permit, None)?;
-            return Ok(StepOutcome::NotServed);
-        }
-        let refusal = if target.nexus.has_left() {
-            // The LU is no longer mapped to this session.
-            Some(Failure::Check(Fault::CopyTargetNotReachable.into()))
-        } else if unit.scsi.admit(&admitted).is_err() || admitted.modifies() && target.nexus.is_read_only() {
-            // The LU was write-protected, or an erase (SANITIZE or FORMAT UNIT) started, after the copy segment began.
-            // This step already counts as in-flight I/O, which a starting erase waits for, so the check cannot miss an
-            // erase.
-            Some(Failure::Check(Fault::ThirdPartyDeviceFailure.into()))
-        } else if target.nexus.aborts() != target.aborts {
-            Some(Failure::Aborted)
-        } else if !target.nexus.is_allowed(reserved) {
-            Some(Failure::Check(Fault::ThirdPartyDeviceFailure.into()))
-        } else {
-            None
-        };
-        if let Some(refusal) = refusal {
-            leave(unit, permit, None)?;
-            return Err(refusal);
+            // The LU may be about to move to another daemon.
+            return if unit.scsi.access() == AccessState::Serving {
+                Err(failure)
+            } else {
+                Ok(StepOutcome::NotServed)
+            };
         }
         let changed = if op.read_len() == 0 { &[range][..] } else { &[] };
         unit.gate.lock_ranges(&mut permit, changed);
+        let _listed = admitted.modifies().then(|| (self.list_write)(unit, range));
         let result = self.steps.perform(unit, permit.epoch(), op).await;
         leave(unit, permit, result.as_ref().err().copied())?;
         result.map(StepOutcome::Done).map_err(|error| Failure::Check(aborted(error)))

@@ -120,6 +120,8 @@ pub struct Gate {
     state: AtomicU64,
     in_flight: Box<[InFlight]>,
     range_locks: RangeLocks,
+    /// Counts the changes of `state`.
+    transitions: AtomicU64,
     /// Notified on every mode change, and when an operation leaves while the gate is not open or a range is locked.
     changed: Notify,
     /// Ensures that only one task at a time quiesces the LU with `Gate::barrier`.
@@ -151,6 +153,7 @@ impl Gate {
             state: AtomicU64::new(join(LuEpoch(0), MODE_SHUT)),
             in_flight: (0..shards).map(|_| InFlight::default()).collect(),
             range_locks: RangeLocks::default(),
+            transitions: AtomicU64::new(0),
             changed: Notify::new(),
             barrier: tokio::sync::Mutex::new(()),
         }
@@ -301,7 +304,7 @@ impl Gate {
         // Any remaining range locks belong to I/O of a blocklisted RADOS client, whose writes can no longer be applied.
         self.range_locks.clear();
         self.state.store(join(epoch, MODE_OPEN), SeqCst);
-        self.changed.notify_waiters();
+        self.note_transition();
     }
 
     /// Stops admitting I/O. In-flight operations may still complete and return status. Follow with [`Gate::drained`].
@@ -321,7 +324,19 @@ impl Gate {
             // Once the LU's ownership under this epoch is lost (revoked), no mode change may undo that.
             Some(join(epoch, if old == MODE_REVOKED { MODE_REVOKED } else { mode }))
         });
+        self.note_transition();
+    }
+
+    fn note_transition(&self) {
+        self.transitions.fetch_add(1, SeqCst);
         self.changed.notify_waiters();
+    }
+
+    /// Returns a number that changes when the gate opens or shuts, or a range is unlocked. An operation that was held
+    /// need not try again before, unless a stalled shard held it. Read the number before the attempt.
+    #[inline]
+    pub fn version(&self) -> u64 {
+        self.transitions.load(SeqCst).wrapping_add(self.range_locks.releases())
     }
 
     /// Returns true if this daemon serves the LU: I/O is admitted, or is only temporarily quiesced.
@@ -401,7 +416,7 @@ impl Drop for Barrier<'_> {
             let (epoch, mode) = split(word);
             (mode == MODE_HELD).then(|| join(epoch, MODE_OPEN))
         });
-        self.gate.changed.notify_waiters();
+        self.gate.note_transition();
     }
 }
 

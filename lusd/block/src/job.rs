@@ -312,7 +312,7 @@ mod tests {
     fn now() -> TaskStamp {
         let now = Instant::now();
         TaskStamp {
-            reset_generation: 0,
+            barriers: 0,
             aborts: 0,
             arrived: now,
             begun: now,
@@ -353,8 +353,10 @@ mod tests {
     #[test]
     fn multi_step_write_changes_nothing_after_an_lu_reset_or_a_wait_beyond_the_stall_bound() {
         let unit = unit();
-        let late = TaskStamp { arrived: Instant::now() - Duration::from_secs(4), ..now() };
-        let ended = TaskStamp { reset_generation: 1, ..now() };
+        let ended = now();
+        unit.reset(lusd_scsi::UnitAttention::DeviceReset);
+        let arrived = Instant::now() - Duration::from_secs(4);
+        let late = TaskStamp { arrived, barriers: unit.barriers.last(), ..now() };
         for (entry, failure) in [(late, Failure::Late), (ended, Failure::Aborted)] {
             for op in [BlockOp::CompareAndWrite(AT), BlockOp::OrWrite(AT), BlockOp::WriteAtomic(AT)] {
                 let data: &[u8] =

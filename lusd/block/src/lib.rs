@@ -9,6 +9,7 @@
 #![forbid(unsafe_code)]
 
 pub mod backend;
+pub mod barrier;
 pub mod buffer;
 pub mod cancel;
 pub mod copy;

@@ -7,13 +7,15 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 use std::time::{Duration, Instant};
 
 use arc_swap::{ArcSwapOption, Guard};
+use lus_map::record::Barriers;
 use lus_map::{Limits, LuId};
-use lusd_scsi::{AccessState, LogicalUnit};
+use lusd_scsi::{AccessState, LogicalUnit, UnitAttention};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tracing::error;
 
 use crate::backend::{Backend, SharedBackend};
+use crate::barrier::{BarrierLog, BarrierReport};
 use crate::gate::{Gate, LuEpoch};
 use crate::qos::Throttle;
 use crate::reserve::queue::PrRequestQueue;
@@ -40,6 +42,8 @@ pub struct Unit {
     pub errors: Errors,
     /// The time of each session's last use of the LU.
     pub uses: UseHistory,
+    /// The resets and preemptions that have ended commands.
+    pub barriers: BarrierLog,
     /// Shows whether commands are waiting for the LU to get an owner.
     pub waiters: OwnerWaiters,
     backend: ArcSwapOption<Box<dyn Backend>>,
@@ -51,9 +55,6 @@ pub struct Unit {
     /// atomic load.
     is_limited: AtomicBool,
     throttle: ArcSwapOption<Throttle>,
-    /// Incremented by LOGICAL UNIT RESET, CLEAR TASK SET and similar functions. Tasks from an earlier generation are
-    /// aborted.
-    reset_generation: AtomicU64,
     /// The TAS bit of the Control mode page at the time when tasks were last aborted.
     tas_at_abort: AtomicBool,
     /// The highest ownership epoch in which this daemon lost the LU or an operation had an unknown outcome. Recorded
@@ -95,7 +96,7 @@ impl Unit {
             reads_into_buffers: AtomicBool::new(false),
             is_limited: AtomicBool::new(false),
             throttle: ArcSwapOption::empty(),
-            reset_generation: AtomicU64::new(0),
+            barriers: BarrierLog::default(),
             tas_at_abort: AtomicBool::new(true),
             lost_epoch: AtomicU64::new(0),
             lost: Notify::new(),
@@ -257,17 +258,28 @@ impl Unit {
         self.size_refresh.ended.lock()
     }
 
-    /// Returns the reset generation, a counter that is incremented whenever all tasks of the LU are aborted.
-    #[inline]
-    pub fn reset_generation(&self) -> u64 {
-        self.reset_generation.load(SeqCst)
+    /// Resets an LU that this daemon serves: aborts all tasks, and raises `attention` for every nexus.
+    pub fn reset(&self, attention: UnitAttention) {
+        self.latch_tas();
+        self.barriers.reset(self.gate.epoch());
+        self.scsi.reset(attention, None);
     }
 
-    /// Aborts all tasks of the LU by incrementing its reset generation. Latches the TAS bit of the Control mode page,
-    /// so it must be called before the mode parameters are reset.
-    pub fn raise_reset_generation(&self) -> u64 {
-        self.latch_tas();
-        self.reset_generation.fetch_add(1, SeqCst) + 1
+    /// Loads the barriers from the LU's record, before [`Unit::serve`]. Hosts get a unit attention for a reset that this
+    /// daemon did not know.
+    pub fn adopt_barriers(&self, stored: &Barriers) {
+        if self.barriers.adopt(stored) {
+            self.scsi.raise(UnitAttention::DeviceReset, None);
+        }
+    }
+
+    /// Like [`Unit::adopt_barriers`], for a report of the LU's owner. Returns true if it tells of a new reset.
+    pub fn learn_barriers(&self, report: BarrierReport) -> bool {
+        let is_reset = self.barriers.learn(report);
+        if is_reset {
+            self.scsi.raise(UnitAttention::DeviceReset, None);
+        }
+        is_reset
     }
 
     /// Latches the TAS bit of the Control mode page. Call this before one nexus aborts the tasks of others: TAS decides

@@ -30,11 +30,13 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
+use lus_map::record::Barriers;
 use lusd_common::clock;
-use lusd_scsi::{Decision, Nexus, Reservations};
-use tracing::info;
+use lusd_scsi::{Decision, Nexus, NexusHandle, Reservations};
+use tracing::{info, warn};
 
 pub use self::queue::{PrRequest, PrRequestQueue, Reply};
+use crate::barrier::may_start;
 use crate::lu::Unit;
 use crate::service::BlockService;
 use crate::stale::Verdict;
@@ -42,6 +44,9 @@ use crate::stale::Verdict;
 /// Interval at which queued reservation requests are checked, and failed if aborted or expired, while an earlier
 /// request is blocking the queue.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A reset waits this many stall bounds for the LU's record: 9 s, well within the hosts' timeouts for a reset.
+const RESET_STALL_BOUNDS: u32 = 3;
 
 impl PrRequestQueue {
     /// Checks with `store` that the in-memory reservations are still current. Skips the check if one has succeeded
@@ -77,9 +82,7 @@ impl PrRequest {
     /// Returns whether the command was aborted or its session has ended.
     fn is_aborted(&self, unit: &Unit) -> bool {
         self.answer.is_closed()
-            || self.reset_generation != unit.reset_generation()
-            || self.aborts != self.nexus.aborts()
-            || self.nexus.has_left()
+            || self.arrival.is_some_and(|arrival| may_start(unit, &self.nexus, arrival, None).is_err())
     }
 
     /// Returns the reply for a request that must not be started because it was aborted or has expired.
@@ -116,12 +119,12 @@ pub trait ReservationStore: Send {
     /// Checks that the in-memory reservations match the stored ones. Needed because this daemon may not know yet that
     /// another has taken over the LU.
     fn confirm(&mut self) -> Boxed<'_, StoreOutcome>;
-    /// Stores new persistent reservations.
-    fn write<'a>(&'a mut self, next: &'a Reservations) -> Boxed<'a, StoreOutcome>;
+    /// Stores new persistent reservations together with the LU's barriers.
+    fn write<'a>(&'a mut self, next: &'a Reservations, barriers: Barriers) -> Boxed<'a, StoreOutcome>;
     /// Stores the nexus that holds the SPC-2 reservation (RESERVE command), or `None` after a release.
     fn write_holder<'a>(&'a mut self, holder: Option<&'a Nexus>) -> Boxed<'a, StoreOutcome>;
-    /// Stores the state other than persistent reservations, if it has changed: the mode parameters, and the holder of
-    /// the SPC-2 reservation (RESERVE), which the end of a session may have cleared.
+    /// Stores the state other than persistent reservations, if it has changed: the barriers, the mode parameters, and
+    /// the holder of the SPC-2 reservation (RESERVE), which the end of a session may have cleared.
     fn sync<'a>(&'a mut self, unit: &'a Unit) -> Boxed<'a, StoreOutcome>;
 }
 
@@ -134,7 +137,7 @@ impl ReservationStore for Volatile {
         Box::pin(std::future::ready(StoreOutcome::Done))
     }
 
-    fn write<'a>(&'a mut self, _: &'a Reservations) -> Boxed<'a, StoreOutcome> {
+    fn write<'a>(&'a mut self, _: &'a Reservations, _: Barriers) -> Boxed<'a, StoreOutcome> {
         Box::pin(std::future::ready(StoreOutcome::Done))
     }
 
@@ -154,6 +157,22 @@ pub async fn serve_volatile(unit: Arc<Unit>, service: Arc<BlockService>) {
         let ask = unit.pr_requests.next().await;
         execute(&unit, &service, ask, &mut Volatile).await;
     }
+}
+
+/// Completes a [reset](Unit::reset): waits until every shard has locked the ranges of its operations in flight, and until
+/// the LU's record has the reset. Returns false if the next owner might not know of it.
+pub async fn store_reset(unit: Arc<Unit>, service: Arc<BlockService>, nexus: NexusHandle) -> bool {
+    let (answer, answered) = tokio::sync::oneshot::channel();
+    let timeout = RESET_STALL_BOUNDS * service.stall_bound;
+    let deadline = clock::now() + timeout;
+    unit.pr_requests.push(PrRequest { request: None, nexus, arrival: None, deadline, change: None, answer });
+    service.lock_in_flight_ranges(&unit).await;
+    let is_stored = matches!(tokio::time::timeout(timeout, answered).await, Ok(Ok(Reply::Answer(Ok(())))));
+    if !is_stored {
+        warn!(lu = %unit.name, "cannot store a reset in the LU's record; rejecting it");
+        unit.pr_requests.reset.notify_one();
+    }
+    is_stored
 }
 
 /// Executes one reservation request. The caller must not run two at once for the same LU.
@@ -220,7 +239,9 @@ async fn apply(
                 confirm.await
             }
         }
-        Some(Decision::Persist(change)) => store.write(&change.next).await,
+        Some(Decision::Persist(change)) => {
+            store.write(&change.next, unit.barriers.stored_with(unit.gate.epoch(), &change.abort)).await
+        }
         Some(Decision::ReserveSpc2) => store.write_holder(Some(ask.nexus.nexus())).await,
         Some(Decision::ReleaseSpc2) => store.write_holder(None).await,
     };
@@ -256,7 +277,16 @@ async fn take_effect(
             unit.scsi.release_spc2(&ask.nexus);
             false
         }
-        Decision::ReserveSpc2 if !unit.scsi.reserve_spc2(&ask.nexus, ask.aborts) => {
+        Decision::ReserveSpc2
+            if !unit.scsi.reserve_spc2(&ask.nexus, ask.arrival.map_or(0, |it| it.aborts)) =>
+        {
+            return ApplyOutcome::Unchanged(Reply::Aborted);
+        }
+        // A reset while the reservation was being stored has released it.
+        Decision::ReserveSpc2
+            if ask.arrival.is_some_and(|arrival| unit.barriers.find(arrival, None).is_some()) =>
+        {
+            unit.scsi.release_spc2(&ask.nexus);
             return ApplyOutcome::Unchanged(Reply::Aborted);
         }
         Decision::ReserveSpc2 => true,
@@ -266,6 +296,7 @@ async fn take_effect(
             let (narrows, aborts) = (change.narrows, !change.abort.is_empty());
             if aborts {
                 unit.latch_tas();
+                unit.barriers.preempt(unit.gate.epoch(), &change.abort);
             }
             unit.scsi.publish(change);
             if aborts {

@@ -8,6 +8,7 @@ use lusd_scsi::{BlockOp, Comparand, Range};
 use smallvec::{SmallVec, smallvec};
 
 use crate::backend::Primitive;
+use crate::barrier::Arrival;
 use crate::lu::Unit;
 use crate::memory::Charge;
 use crate::stale::Proof;
@@ -31,8 +32,8 @@ pub struct Work {
 /// Timestamps and abort counters recorded when a SCSI task arrives.
 #[derive(Clone, Copy, Debug)]
 pub struct TaskStamp {
-    /// The LU's reset counter when the task arrived. A different value now means that a reset aborted the task.
-    pub reset_generation: u64,
+    /// The number of the LU's last barrier that this daemon knew when the task arrived.
+    pub barriers: u64,
     /// The nexus's abort counter when the task arrived. A different value now means that PREEMPT AND ABORT aborted the
     /// task.
     pub aborts: u64,
@@ -52,10 +53,16 @@ pub struct TaskStamp {
 }
 
 impl TaskStamp {
-    /// Returns whether the LU's tasks have been aborted since this task arrived.
+    /// Returns the parts that are compared with the LU's barriers.
+    #[inline]
+    pub fn arrival(&self) -> Arrival {
+        Arrival { barriers: self.barriers, aborts: self.aborts, time: self.begun }
+    }
+
+    /// Returns whether the LU has been reset since this task arrived.
     #[inline]
     pub fn is_aborted(&self, unit: &Unit) -> bool {
-        unit.reset_generation() != self.reset_generation
+        unit.barriers.find(self.arrival(), None).is_some()
     }
 }
 

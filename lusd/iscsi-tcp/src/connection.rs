@@ -31,9 +31,8 @@ use lusd_scsi::InitiatorPort;
 use lusd_tasks::forward::ForwardingPeer;
 use lusd_tasks::login_tracker::TrackedLogin;
 use lusd_tasks::registry::{ConnectionHandle, Nexus, PortEpoch, Stop};
-use lusd_tasks::response;
 use lusd_tasks::session::Session;
-use lusd_tasks::task_set::{ConnectionInfo, Event, Flow, TaskContext, Tasks};
+use lusd_tasks::task_set::{ConnectionInfo, Event, Flow, TaskContext, Tasks, reject_bidirectional};
 use lusd_tcp::round;
 use lusd_tcp::stream::Stream;
 use tokio::sync::Notify;
@@ -455,7 +454,7 @@ impl Connection {
                 }
                 ProtocolEvent::SendTargets(request) => self.send_targets(&request),
                 ProtocolEvent::Command(command) if command.bidi_read_length.is_some() => {
-                    response::reject_bidirectional(&mut self.proto, command.tag);
+                    reject_bidirectional(&mut self.proto, command.tag);
                 }
                 ProtocolEvent::Command(command) => {
                     if self.tasks.is_none() {

@@ -30,6 +30,8 @@ const IO_SLICES: usize = 128;
 /// An idle session with a peer daemon is closed after this time, unless the peer serves one of the host's LUs. Such a
 /// session must stay open, because the host's RESERVE reservations and pending unit attentions are tied to it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of task management functions in flight. The peer rejects more than 32 immediate requests.
+const FUNCTIONS_MAX: usize = 16;
 /// Interval between checks that the peer is still up.
 const TICK: Duration = Duration::from_millis(250);
 /// A session without commands for this long stops polling until the next one.
@@ -338,7 +340,12 @@ impl Driver {
                 self.commands.insert(self.initiator.submit(command), (id, reply));
             }
         }
-        for QueuedTmf { function, lun, command_id, done } in handle.functions.take() {
+        while self.functions.len() < FUNCTIONS_MAX {
+            let Some(QueuedTmf { function, lun, command_id, done }) =
+                handle.functions.borrow_mut().pop_front()
+            else {
+                break;
+            };
             let named = command_id.map(|id| self.commands.iter().find(|(_, (held, _))| *held == id));
             match named {
                 // The command to abort has already completed, or was never sent.

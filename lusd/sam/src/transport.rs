@@ -1,5 +1,7 @@
 //! The services that a SCSI transport protocol provides to the SCSI layer (SAM-5 5.4 and 7.12).
 
+use std::time::Instant;
+
 use crate::{DataOut, Response, Serial, TaskInfo, TaskTag, TmfResponse};
 
 /// One connection of a session. Each task must be ended exactly once, by `respond` or `abandon`.
@@ -30,6 +32,12 @@ pub trait Transport {
 
     /// Looks up an outstanding task. Returns `None` if the task has ended.
     fn task(&self, tag: TaskTag) -> Option<TaskInfo>;
+
+    /// Returns when the host's command arrived, if the transport has held it before offering it as this task.
+    #[inline]
+    fn held_since(&self, _tag: TaskTag) -> Option<Instant> {
+        None
+    }
 
     /// Returns the outstanding tasks in arbitrary order.
     fn tasks(&self) -> impl Iterator<Item = TaskInfo>;

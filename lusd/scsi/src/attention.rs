@@ -302,7 +302,8 @@ impl NexusAttentions {
     #[cold]
     pub(crate) fn keep_for_path(&self, log: &AttentionLog) -> bool {
         const OF_PATH: u16 = 1 << UnitAttention::ReportedLunsDataHasChanged as u16
-            | 1 << UnitAttention::AsymmetricAccessStateChanged as u16;
+            | 1 << UnitAttention::AsymmetricAccessStateChanged as u16
+            | Pending::RESETS & !(1 << UnitAttention::PowerOn as u16);
         let latest = lock(&log.latest);
         let mut queue = lock(&self.queue);
         queue.absorb(&latest, log.generation.load(Ordering::Acquire));

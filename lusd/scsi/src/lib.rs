@@ -64,7 +64,7 @@ pub use crate::sense::{
 pub use crate::sense_data::SenseData;
 pub use crate::spc::{CopyRecord, CopyStep, ExtendedCopy, Target};
 pub use crate::status::Status;
-pub use crate::table::{Flags, Row, commands, is_repeatable};
+pub use crate::table::{Flags, Row, commands, is_repeatable, writes_medium};
 
 /// Page codes of the VPD pages that INQUIRY serves.
 pub fn vpd_pages() -> impl Iterator<Item = u8> {

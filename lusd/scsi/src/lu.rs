@@ -410,6 +410,11 @@ impl LogicalUnit {
         self.read_only.load(Ordering::Acquire) || self.software_write_protect()
     }
 
+    /// True if the configuration protects the medium against writes.
+    pub fn is_read_only(&self) -> bool {
+        self.read_only.load(Ordering::Acquire)
+    }
+
     /// Sets the configured write protection. A change raises MODE PARAMETERS CHANGED for every nexus, because MODE
     /// SENSE reports write protection in its WP bit.
     pub fn set_read_only(&self, read_only: bool) {

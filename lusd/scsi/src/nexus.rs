@@ -4,14 +4,14 @@ use std::sync::{Arc, OnceLock};
 
 use crate::attention::{AttentionLog, NexusAttentions, UnitAttention};
 use crate::block::BlockOp;
-use crate::reservation::{Access, Member, Nexus, NexusHandle, NexusIdentity, PrState, ReservationRule};
+use crate::reservation::{Access, Nexus, NexusHandle, NexusIdentity, PrState, ReservationRule};
 use crate::sense::{CheckCondition, SenseCode};
 use crate::spc::CopyResults;
 
 /// The state of one I_T nexus for one logical unit. Exists as long as the LU is mapped in the session.
 #[derive(Debug)]
 pub struct NexusLu {
-    member: Arc<Member>,
+    handle: NexusHandle,
     pr_state: Arc<PrState>,
     /// Created on first use, because a session may have thousands of idle LUNs.
     copies: OnceLock<Box<CopyResults>>,
@@ -33,7 +33,7 @@ impl NexusLu {
     ) -> NexusLu {
         let pr_state = lu.pr_state.clone();
         let member = pr_state.join(identity, NexusAttentions::new(&lu.attentions, first));
-        NexusLu { member, pr_state, copies: OnceLock::new() }
+        NexusLu { handle: NexusHandle(member), pr_state, copies: OnceLock::new() }
     }
 
     /// Records that the connection that forwarded this nexus's commands is lost, although the host's session may
@@ -41,7 +41,7 @@ impl NexusLu {
     /// [`crate::LogicalUnit::release_absent_holder`] is called. A nexus created without a session id cannot reconnect,
     /// and counts as lost.
     pub fn detach(&self, lu: &crate::LogicalUnit) {
-        self.pr_state.detach(&self.member, &lu.attentions);
+        self.pr_state.detach(&self.handle.0, &lu.attentions);
     }
 
     /// Whether this is a nexus with `lu`.
@@ -51,14 +51,14 @@ impl NexusLu {
 
     /// Sets whether a newly created nexus is read-only. Unlike `set_read_only`, raises no unit attention.
     pub fn with_read_only(self, read_only: bool) -> NexusLu {
-        self.pr_state.set_read_only(&self.member, read_only);
+        self.pr_state.set_read_only(&self.handle.0, read_only);
         self
     }
 
     /// Sets whether the nexus is read-only. A change raises MODE PARAMETERS CHANGED for this nexus, because MODE SENSE
     /// reports write protection in its WP bit.
     pub fn set_read_only(&self, read_only: bool) {
-        if self.pr_state.set_read_only(&self.member, read_only) {
+        if self.pr_state.set_read_only(&self.handle.0, read_only) {
             self.establish(UnitAttention::ModeParametersChanged);
         }
     }
@@ -66,12 +66,12 @@ impl NexusLu {
     /// Whether the host's LUN mapping is read-only. Such a nexus changes neither the medium nor any state that other nexuses share.
     #[inline]
     pub fn is_read_only(&self) -> bool {
-        self.member.is_read_only()
+        self.handle.0.is_read_only()
     }
 
     /// Whether the initiator is an NVMe host.
     pub(crate) fn is_nvme(&self) -> bool {
-        self.member.identity.nexus.initiator.nvme_host_id().is_some()
+        self.handle.0.identity.nexus.initiator.nvme_host_id().is_some()
     }
 
     /// The results of this nexus's EXTENDED COPY commands.
@@ -81,7 +81,7 @@ impl NexusLu {
 
     /// Makes a unit attention pending for this nexus alone.
     pub fn establish(&self, attention: UnitAttention) {
-        self.member.attentions.establish(attention);
+        self.handle.0.attentions.establish(attention);
     }
 
     /// Performs an I_T NEXUS RESET (SAM-5 6.3.4). Releases the nexus's SPC-2 reservation and raises I_T NEXUS LOSS
@@ -93,24 +93,24 @@ impl NexusLu {
     /// Resets only this nexus and raises `attention` for it. A logical unit reset from a host with a read-only LUN
     /// mapping does only this, so that other hosts are not affected.
     pub fn reset_as(&self, attention: UnitAttention) {
-        self.pr_state.reset(&self.member);
+        self.pr_state.reset(&self.handle.0);
         self.establish(attention);
     }
 
     /// The unit attention that would be reported next; it stays pending (QUERY ASYNCHRONOUS EVENT, SAM-5 7.9).
     pub fn pending(&self, lu: &crate::LogicalUnit) -> Option<SenseCode> {
-        self.member.attentions.pending(&lu.attentions)
+        self.handle.0.attentions.pending(&lu.attentions)
     }
 
     /// Clears the REPORTED LUNS DATA HAS CHANGED unit attention, which a REPORT LUNS command to any logical unit must
     /// do (SPC-4). This condition is only ever set on individual nexuses, never raised for the whole LU.
     pub fn clear_reported_luns(&self) {
-        self.member.attentions.forget(UnitAttention::ReportedLunsDataHasChanged);
+        self.handle.0.attentions.forget(UnitAttention::ReportedLunsDataHasChanged);
     }
 
     /// Discards the pending unit attentions that the LU's owner reports, because that is another daemon. Returns true if
-    /// this daemon must report one itself: REPORTED LUNS DATA HAS CHANGED or ASYMMETRIC ACCESS STATE CHANGED. POWER ON
-    /// stays pending for [`NexusLu::take_power_on`].
+    /// this daemon must report one itself: a reset, REPORTED LUNS DATA HAS CHANGED or ASYMMETRIC ACCESS STATE
+    /// CHANGED. POWER ON stays pending for [`NexusLu::take_power_on`].
     #[inline]
     pub fn keep_path_attentions(&self, lu: &crate::LogicalUnit) -> bool {
         !self.attentions().is_quiet(&lu.attentions) && self.attentions().keep_for_path(&lu.attentions)
@@ -126,7 +126,7 @@ impl NexusLu {
     /// The access that the current reservations allow this nexus.
     #[inline]
     pub fn access(&self) -> Access {
-        self.member.access()
+        self.handle.0.access()
     }
 
     /// Whether the current reservations allow this nexus to perform `op`. Costs one atomic load.
@@ -140,32 +140,38 @@ impl NexusLu {
     /// changed since a task arrived, that task is aborted and must not be started.
     #[inline]
     pub fn aborts(&self) -> u64 {
-        self.member.aborts()
+        self.handle.0.aborts()
     }
 
     /// Returns a shareable handle to this nexus, for the code that executes its reservation requests.
     pub fn handle(&self) -> NexusHandle {
-        NexusHandle(self.member.clone())
+        self.handle.clone()
+    }
+
+    /// Like [`NexusLu::handle`], without sharing it.
+    #[inline]
+    pub fn as_handle(&self) -> &NexusHandle {
+        &self.handle
     }
 
     /// Removes and returns the next unit attention to report. Costs two atomic loads if none is pending.
     #[inline]
     pub(crate) fn take(&self, log: &AttentionLog) -> Option<CheckCondition> {
-        self.member.attentions.take(log)
+        self.handle.0.attentions.take(log)
     }
 
     /// Removes and returns `attention` if it is pending, regardless of the reporting order.
     pub(crate) fn take_only(&self, log: &AttentionLog, attention: UnitAttention) -> Option<CheckCondition> {
-        self.member.attentions.take_only(log, attention)
+        self.handle.0.attentions.take_only(log, attention)
     }
 
     pub(crate) fn attentions(&self) -> &NexusAttentions {
-        &self.member.attentions
+        &self.handle.0.attentions
     }
 }
 
 impl Drop for NexusLu {
     fn drop(&mut self) {
-        self.pr_state.leave(&self.member);
+        self.pr_state.leave(&self.handle.0);
     }
 }

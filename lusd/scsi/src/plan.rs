@@ -10,7 +10,6 @@ use crate::reservation::{Access, PrOut, ReservationRule, ReserveRequest};
 use crate::sbc::{FormatList, OverwriteList, UnmapList, WriteSamePattern};
 use crate::sense::{CheckCondition, Fault};
 use crate::spc::{self, CopyList, ExtendedCopy, ModeSelect};
-use crate::status::Status;
 use crate::table::{self, Flags, Handler, Row};
 use crate::{AccessState, LogicalUnit, Operation, TargetPort};
 
@@ -118,8 +117,8 @@ pub enum NextStep {
     Copy(Box<ExtendedCopy>),
     /// Pass this request to the daemon's reservation handler.
     Reserve(ReserveRequest),
-    /// Complete with this status.
-    Status(Status),
+    /// Complete with RESERVATION CONFLICT.
+    Conflict,
 }
 
 impl Parameters {
@@ -146,7 +145,7 @@ impl Parameters {
             return Err(unit.lu.not_serving_sense(Some(unit.nexus)));
         }
         if !self.0.reserved().is_allowed(unit.nexus.access()) {
-            return Ok(NextStep::Status(Status::ReservationConflict));
+            return Ok(NextStep::Conflict);
         }
         match self.0 {
             ParametersKind::SendDiagnostic => spc::check_diagnostic_page(data_out),

@@ -42,8 +42,8 @@ pub(crate) use self::command::{
     release, release_6, release_10, reserve, reserve_6, reserve_10,
 };
 pub use self::nvme::NvmeRegister;
+pub(crate) use self::pr_state::PrState;
 pub use self::pr_state::{Decision, HandoverState, NexusHandle, NexusIdentity, ReserveRequest};
-pub(crate) use self::pr_state::{Member, PrState};
 pub use self::report::Report;
 pub(crate) use self::report::{read_full_status, read_keys, read_reservation, report_capabilities};
 

@@ -412,6 +412,11 @@ pub fn is_repeatable(cdb: &[u8]) -> bool {
     rows_of(opcode).iter().find(is_it).is_some_and(Row::is_repeatable)
 }
 
+/// Whether write protection forbids a command.
+pub fn writes_medium(cdb: &[u8]) -> bool {
+    find(&Cdb::new(cdb), cdb.len()).is_ok_and(|row| row.flags.has(Flags::WRITES))
+}
+
 /// Looks up the table row for a CDB of `len` bytes.
 #[inline]
 pub(crate) fn find(cdb: &Cdb, len: usize) -> Result<&'static Row, CheckCondition> {

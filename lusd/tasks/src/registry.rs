@@ -6,6 +6,7 @@
 
 mod duplicate_names;
 mod floating_connections;
+mod handle;
 mod non_optimized;
 mod pending_logins;
 mod port_epochs;
@@ -13,8 +14,8 @@ mod port_epochs;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use lusd_block::service::Connections;
 use lusd_common::clock;
@@ -23,6 +24,7 @@ use tokio::sync::{Notify, watch};
 
 use self::duplicate_names::DuplicateNameDetector;
 use self::floating_connections::FloatingConnections;
+pub use self::handle::{ConnectionHandle, Stop};
 use self::non_optimized::NonOptimizedPathStats;
 use self::pending_logins::Logins;
 pub use self::port_epochs::{Closing, PortEpoch, PortEpochs, Superseded};
@@ -84,88 +86,6 @@ pub enum JoinError {
     OtherNexus,
 }
 
-/// A request for a connection to close, in increasing order of urgency.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[repr(u8)]
-pub enum Stop {
-    /// No close was requested.
-    No = 0,
-    /// Ask the host to log out, because its LUs are now served by other daemons.
-    Logout = 1,
-    /// Close gracefully, because a Logout Request on another connection of the session has logged out this connection.
-    LoggedOut = 2,
-    /// Close gracefully: complete in-flight commands, then notify the host. Used when the daemon stops or the host
-    /// loses access.
-    Close = 3,
-    /// Send a TCP reset immediately, because there are too many pending logins.
-    Evict = 4,
-    /// Send a TCP reset immediately, because the session was reinstated or its commands must not get a response.
-    Reset = 5,
-}
-
-/// Handle through which other tasks can wake or close a connection.
-#[derive(Debug)]
-pub struct ConnectionHandle {
-    /// Identifies the handle. Unique within this run of the daemon, unlike the ID of a connection within its session.
-    pub id: u64,
-    peer: IpAddr,
-    stop: AtomicU8,
-    forwarded_io: AtomicU64,
-    /// A login from the same address has reinstated the connection's session.
-    displaced_by_same_address: AtomicBool,
-    /// Wakes the connection's task.
-    pub notify: Arc<Notify>,
-    gone: watch::Sender<bool>,
-}
-
-impl ConnectionHandle {
-    /// Returns the IP address of the connection's peer.
-    pub fn peer(&self) -> IpAddr {
-        self.peer
-    }
-
-    /// Returns the number of reads and writes that the connection has forwarded to other daemons.
-    pub fn forwarded_io(&self) -> u64 {
-        self.forwarded_io.load(Relaxed)
-    }
-
-    /// Counts a forwarded read or write.
-    pub(crate) fn count_forwarded_io(&self) {
-        self.forwarded_io.fetch_add(1, Relaxed);
-    }
-
-    /// Returns the pending close request, if any.
-    pub fn stop(&self) -> Stop {
-        match self.stop.load(SeqCst) {
-            0 => Stop::No,
-            1 => Stop::Logout,
-            2 => Stop::LoggedOut,
-            3 => Stop::Close,
-            4 => Stop::Evict,
-            _ => Stop::Reset,
-        }
-    }
-
-    /// Asks the connection to close. A more urgent earlier request takes precedence.
-    pub fn request_stop(&self, stop: Stop) {
-        self.stop.fetch_max(stop as u8, SeqCst);
-        self.notify.notify_one();
-    }
-
-    /// Returns true once the connection has closed. A closed connection starts no more commands, and any of its
-    /// operations still in flight in RADOS keep their block ranges locked against later I/O.
-    pub fn is_gone(&self) -> bool {
-        *self.gone.borrow()
-    }
-
-    /// Waits until the connection has ended.
-    pub async fn gone(&self) {
-        let mut gone = self.gone.subscribe();
-        // This cannot fail: the sender is part of the handle, which we hold.
-        let _ = gone.wait_for(|gone| *gone).await;
-    }
-}
-
 /// Registry of all connections and sessions of this daemon.
 #[derive(Debug, Default)]
 pub struct Sessions {
@@ -192,6 +112,11 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Sessions {
+    /// Returns true if no connection may start a command under a view older than `generation`.
+    pub(crate) fn enforce(&self, generation: u64) -> bool {
+        lock(&self.connections).values().all(|handle| handle.enforced.load(SeqCst) >= generation)
+    }
+
     /// Counts reads and writes of `initiator` that another daemon forwarded here.
     pub fn record_forwarded_io(&self, initiator: &str, commands: u32) {
         lock(&self.non_optimized).record(initiator, commands, clock::now());
@@ -216,15 +141,7 @@ impl Sessions {
     /// Registers a new connection from `peer`, whose task waits on `notify`.
     pub fn register(&self, notify: Arc<Notify>, peer: IpAddr) -> Arc<ConnectionHandle> {
         let id = self.next_id.fetch_add(1, SeqCst);
-        let handle = Arc::new(ConnectionHandle {
-            id,
-            peer,
-            stop: AtomicU8::new(Stop::No as u8),
-            forwarded_io: AtomicU64::new(0),
-            displaced_by_same_address: AtomicBool::new(false),
-            notify,
-            gone: watch::Sender::new(false),
-        });
+        let handle = ConnectionHandle::new(id, peer, notify);
         self.sockets.send_modify(|sockets| *sockets += 1);
         lock(&self.connections).insert(id, handle.clone());
         if self.stopping.load(SeqCst) {

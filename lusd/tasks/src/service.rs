@@ -1,13 +1,16 @@
 //! The state of the task layer that all connections share.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use lusd_block::memory::DataMemory;
 use lusd_block::service::BlockService;
+use lusd_common::backoff::Backoff;
 
 use crate::forward::{ForwardingPeer, OpenPeerSession, SharedRouter};
 use crate::login_tracker::LoginTracker;
+use crate::refusal::Refusals;
 use crate::registry::Sessions;
 use crate::scans::PendingScans;
 use crate::view::View;
@@ -15,6 +18,9 @@ use crate::writer::Writers;
 
 /// The buffer pool for peer connections is the size of the hosts' pool divided by this number.
 const PEER_POOL_DIVISOR: usize = 4;
+
+/// Interval at which [`TaskService::until_view_enforced`] polls the connections.
+const ENFORCEMENT_POLL: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
 
 /// Limits of the memory for command data.
 #[derive(Clone, Copy, Debug)]
@@ -50,6 +56,8 @@ pub struct TaskService {
     pub scans: PendingScans,
     /// The NVMe controllers that may write to this daemon's LUs.
     pub writers: Writers,
+    /// The commands that this daemon has refused.
+    pub refusals: Refusals,
     pub(crate) open_peer_session: OpenPeerSession,
     peer_router: ArcSwapOption<SharedRouter>,
     view: ArcSwap<View>,
@@ -73,6 +81,7 @@ impl TaskService {
             login_tracker: Arc::default(),
             scans: PendingScans::default(),
             writers: Writers::default(),
+            refusals: Refusals::default(),
             open_peer_session,
             peer_router: ArcSwapOption::empty(),
             view: ArcSwap::from_pointee(View::default()),
@@ -98,6 +107,15 @@ impl TaskService {
     /// Returns the current view: the targets and LUNs that hosts see.
     pub fn view(&self) -> Arc<View> {
         self.view.load_full()
+    }
+
+    /// Waits until every connection enforces the current view. No command that it has ended starts afterwards, here or at
+    /// the daemon to which it was forwarded.
+    pub async fn until_view_enforced(&self) {
+        let (generation, mut poll) = (self.block.generation(), ENFORCEMENT_POLL);
+        while !self.sessions.enforce(generation) {
+            poll.sleep().await;
+        }
     }
 
     /// Replaces the view (the targets and LUNs that hosts see) and wakes every connection to pick up the change.

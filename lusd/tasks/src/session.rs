@@ -63,9 +63,9 @@ pub struct Session {
     /// ORDERED and HEAD OF QUEUE tasks of all connections. May include tasks that have ended.
     announced: RefCell<Vec<Weak<Announcement>>>,
     /// Forwarder for the session's commands, created on first use.
-    forwarder: OnceCell<Rc<Forwarder>>,
+    pub(crate) forwarder: OnceCell<Rc<Forwarder>>,
     /// Forwarder for the session's EXTENDED COPY I/O, created on first use.
-    copy_forwarder: OnceCell<Rc<Forwarder>>,
+    pub(crate) copy_forwarder: OnceCell<Rc<Forwarder>>,
 }
 
 #[derive(Debug)]
@@ -304,16 +304,6 @@ impl Session {
         }
     }
 
-    /// Returns the forwarder for the session's commands, creating it with `make` on first use.
-    pub(crate) fn forwarder(&self, make: impl FnOnce() -> Rc<Forwarder>) -> Rc<Forwarder> {
-        self.forwarder.get_or_init(make).clone()
-    }
-
-    /// Returns the forwarder for EXTENDED COPY I/O, creating it with `make` on first use.
-    pub(crate) fn copy_forwarder(&self, make: impl FnOnce() -> Rc<Forwarder>) -> Rc<Forwarder> {
-        self.copy_forwarder.get_or_init(make).clone()
-    }
-
     fn wake_all_but(&self, id: u64) {
         for member in self.members.borrow().iter().filter(|member| member.handle.id != id) {
             member.handle.notify.notify_one();
@@ -404,52 +394,20 @@ impl Membership {
     }
 
     /// Sends a message to each other connection. `left` counts the connections that have not handled it yet.
-    fn broadcast(&self, left: &Rc<Cell<usize>>, message: impl Fn(CompletionGuard) -> SiblingMessage) {
+    pub(crate) fn broadcast(
+        &self,
+        left: &Rc<Cell<usize>>,
+        message: impl Fn(CompletionGuard) -> SiblingMessage,
+    ) {
         for member in self.session.members.borrow().iter().filter(|m| m.handle.id != self.handle.id) {
             member.mailbox.put(message(CompletionGuard::new(left, &self.handle.notify)));
             member.handle.notify.notify_one();
         }
     }
 
-    /// Asks the other connections to abort their tasks on `unit`, or on all LUs. If `before` is set, only tasks with a
-    /// lower sequence number are aborted.
-    pub(crate) fn abort(
-        &self,
-        unit: Option<&Arc<Unit>>,
-        until: Option<Instant>,
-        before: Option<Serial>,
-        left: &Rc<Cell<usize>>,
-    ) {
-        self.broadcast(left, |guard| {
-            SiblingMessage::Abort(Abort { unit: unit.cloned(), until, before, guard })
-        });
-    }
-
-    /// Asks the other connections to abort the task with this identifier and sequence number. Sets `found` if
-    /// any of them has it.
-    pub(crate) fn abort_one(
-        &self,
-        command_id: u32,
-        command_sn: Serial,
-        found: &Rc<Cell<bool>>,
-        left: &Rc<Cell<usize>>,
-    ) {
-        self.broadcast(left, |guard| {
-            SiblingMessage::AbortOne(AbortOne { command_id, command_sn, found: found.clone(), guard })
-        });
-    }
-
     /// Asks the session's other connections to get the initiator to acknowledge all statuses that they have sent.
     pub(crate) fn ask_for_acknowledgement(&self, left: &Rc<Cell<usize>>) {
         self.broadcast(left, SiblingMessage::Acknowledge);
-    }
-
-    /// Runs a task query on the other connections.
-    pub(crate) fn query(&self, query: &Query, left: &Rc<Cell<usize>>) {
-        self.broadcast(left, |guard| {
-            let Query { lun, task, ref found, .. } = *query;
-            SiblingMessage::Query(Query { lun, task, found: found.clone(), _guard: Some(guard) })
-        });
     }
 
     /// Announces an ORDERED or HEAD OF QUEUE task to the other connections, including those that join while it runs.

@@ -8,6 +8,7 @@
 
 use std::cell::Cell;
 use std::collections::HashMap;
+use std::rc::Rc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, Weak};
@@ -16,11 +17,14 @@ use std::time::{Duration, Instant};
 use lus_map::LuId;
 use lusd_block::gate::LuEpoch;
 use lusd_block::lu::Unit;
+use lusd_block::reserve::{PrRequest, Reply};
 use lusd_block::service::BlockService;
+use lusd_block::shard::inbox::Outcome;
 use lusd_block::stale::{Check, UsedBy, User};
 use lusd_common::clock;
 use lusd_sam::Cdb;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tracing::debug;
 use uuid::Uuid;
 
@@ -148,7 +152,7 @@ pub(crate) struct RoleHandle {
     /// The LU epoch and the term in which the controller was last found to be the writer.
     held: Cell<Option<(LuEpoch, Term)>>,
     /// True while an async task acquires the role or a proof for the queue's parked writes.
-    pub(crate) is_acquiring: Cell<bool>,
+    is_acquiring: Cell<bool>,
 }
 
 impl RoleHandle {
@@ -233,5 +237,73 @@ impl RoleHandle {
                 State::Held { writer: self.controller, protected_until: clock::now() + FIRST_WRITE_PERIOD };
         }
         Ok(())
+    }
+}
+
+/// The state that an async task needs to act on one queue's writer role.
+pub(crate) struct Candidate {
+    pub(crate) role: Rc<RoleHandle>,
+    /// `None` for a peer's controller.
+    pub(crate) controller: Option<Arc<Controller>>,
+    pub(crate) block: Arc<BlockService>,
+}
+
+impl Candidate {
+    /// Waits until `controller` is the writer. Never completes once the controller has ended.
+    async fn acquire(&self, controller: &Controller) {
+        while !self.role.is_held() || controller.has_ended() {
+            let proven = controller.proven(clock::now());
+            acquire(controller, |request| self.role.execute(request, proven, &self.block)).await;
+        }
+    }
+
+    /// Gets what a change lacks, the role or else a proof after `proven`, and then wakes its connection.
+    pub(crate) fn wake_when_ready(self, lacks_role: bool, proven: Instant, connection: Arc<Notify>) {
+        let Some(controller) = self.controller.clone().filter(|_| !self.role.is_acquiring.replace(true))
+        else {
+            return;
+        };
+        tokio::task::spawn_local(async move {
+            let ready = async {
+                if lacks_role {
+                    self.acquire(&controller).await
+                } else {
+                    controller.proof_after(proven).await
+                }
+            };
+            // After a timeout, the wakeup makes the waiting changes try again or expire.
+            let _ = tokio::time::timeout(self.block.stall_bound, ready).await;
+            self.role.is_acquiring.set(false);
+            connection.notify_one();
+        });
+    }
+
+    /// Queues a reservation change while the controller is the writer. The LU executes changes in order, so this one
+    /// cannot follow a change by a later writer.
+    pub(crate) async fn queue(&self, unit: &Unit, request: PrRequest) -> Result<(), Outcome> {
+        let until = request.deadline.into();
+        let mut request = Some(request);
+        loop {
+            if let Some(controller) = &self.controller {
+                tokio::time::timeout_at(until, self.acquire(controller)).await.map_err(|_| Outcome::Late)?;
+                if let Some(PrRequest { change: Some(change), .. }) = &mut request {
+                    change.proof.time = controller.proven(clock::now());
+                }
+            }
+            // The request queue opens just before the gate, which still has the previous epoch then.
+            if !unit.gate.is_serving() {
+                return Err(Outcome::Reserved(Reply::Displaced));
+            }
+            let push = || {
+                if let Some(request) = request.take() {
+                    unit.pr_requests.push(request);
+                }
+            };
+            match self.role.while_held(push) {
+                Some(()) => return Ok(()),
+                None if self.controller.is_none() => return Err(Outcome::NotWriter),
+                None => {}
+            }
+        }
     }
 }

@@ -184,9 +184,9 @@ fn lu_reset_aborts_a_waiting_compare_and_write() {
     let (zeroes, new) = (vec![0; 512], pattern(3, 512));
     let (permit, _) =
         submit_blocked(&gateway, &unit, &mut host, &compare_and_write(8, &zeroes, &new).all_immediate());
-    let before = unit.reset_generation();
+    let before = unit.barriers.last();
     let reset = host.submit_tmf(tmf::LOGICAL_UNIT_RESET, 0, 0xffff_ffff);
-    until("the reset has begun", || unit.reset_generation() > before);
+    until("the reset has begun", || unit.barriers.last() > before);
     unit.gate.leave(permit);
     assert_eq!(host.tmf_answer(reset), 0);
     host.clear_attentions(0);

@@ -4,7 +4,7 @@ use lusd_block::gate::LuEpoch;
 use lusd_scsi::{AccessState, PortGroup, PortGroups};
 
 use crate::gateway::{Gateway, OTHER_HOST, limits};
-use crate::initiator::{Command, Disconnect, op, pattern};
+use crate::initiator::{Command, Disconnect, pattern};
 
 #[test]
 fn barrier_blocks_io_until_it_is_released() {
@@ -143,48 +143,22 @@ fn on_handover_one_waiting_command_per_session_gets_a_unit_attention_and_the_res
     }
 }
 
-/// An operation is in flight on the shard's thread when another thread marks the LU as lost.
+/// Operations are in flight when another thread marks the LU as lost.
 #[test]
 fn losing_an_lu_with_a_command_in_flight_resets_the_session() {
-    /// The number of slow 16 MiB WRITE SAME commands to queue, which is enough to keep the shard continuously busy.
     const COMMANDS: usize = 16;
-    /// The maximum number of attempts to mark the LU as lost while a command is in flight. An attempt misses if it
-    /// falls between two commands.
-    const TRIES: u64 = 50;
-    let gateway = Gateway::start(limits(), 2);
-    for _ in 0..TRIES {
-        let unit = gateway.ram();
-        gateway.publish_luns(&[(0, &unit)]);
-        let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
-        for i in 0..COMMANDS {
-            host.submit(&Command::write_same(i as u32, 32_768, &pattern(i as u32, 512)));
-        }
-        while unit.gate.in_flight() == 0 {
-            std::hint::spin_loop();
-        }
-        unit.lost(LuEpoch(1), false);
-        let mut answered = 0;
-        let gone = loop {
-            match host.receive() {
-                Ok(pdu) => {
-                    assert_eq!(pdu.opcode(), op::SCSI_RESPONSE);
-                    answered += 1;
-                    if answered == COMMANDS {
-                        break None;
-                    }
-                }
-                Err(gone) => break Some(gone),
-            }
-        };
-        // A session without commands in flight is not reset.
-        assert_eq!(other.fails(&Command::read(0, 1)), (2, 0x04, 0x0a));
-        assert!(unit.was_lost(LuEpoch(1)));
-        if let Some(gone) = gone {
-            assert_eq!(gone, Disconnect::Reset);
-            let mut again = gateway.session();
-            assert_eq!(again.fails(&Command::read(0, 1)), (2, 0x04, 0x0a));
-            return;
-        }
+    let (gateway, hanging) = Gateway::with_hanging(limits(), 2);
+    let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
+    hanging.begin_everywhere();
+    for i in 0..COMMANDS {
+        host.submit(&Command::write(i as u32 * 8, &pattern(i as u32, 4096)).all_immediate());
     }
-    panic!("in {TRIES} tries the unit was never lost with a command in flight");
+    hanging.wait_hung(COMMANDS);
+    hanging.unit.lost(LuEpoch(1), false);
+    hanging.end();
+    assert_eq!(host.receive().err(), Some(Disconnect::Reset));
+    // A session without commands in flight is not reset.
+    assert_eq!(other.fails(&Command::read(0, 1)), (2, 0x04, 0x0a));
+    assert!(hanging.unit.was_lost(LuEpoch(1)));
+    assert_eq!(gateway.session().fails(&Command::read(0, 1)), (2, 0x04, 0x0a));
 }

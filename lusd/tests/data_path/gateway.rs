@@ -42,7 +42,7 @@ pub(crate) fn until(what: &str, condition: impl Fn() -> bool) {
     }
 }
 
-/// Limits with timeouts so long that none expires during a test.
+/// The real stall bound, with iSCSI timeouts so long that none expires during a test.
 pub(crate) fn limits() -> Limits {
     limits_with(|_| {})
 }
@@ -60,7 +60,6 @@ pub(crate) fn limits_with(change: impl FnOnce(&mut lusd_iscsi::Config)) -> Limit
     Limits::default().with(|limits| {
         limits.iscsi.protocol = Arc::new(iscsi);
         limits.iscsi.send_timeout = hour;
-        limits.stall_bound = hour;
     })
 }
 

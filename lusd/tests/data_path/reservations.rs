@@ -310,8 +310,8 @@ fn read_keys_and_conflict_responses_are_delayed_while_the_reservation_thread_is_
 }
 
 #[test]
-fn reservation_task_processes_mode_select_and_is_notified_of_lu_and_target_resets() {
-    let (gateway, unit) = Gateway::with_ram(limits(), 2);
+fn mode_select_and_resets_complete_only_after_the_reservation_task_has_stored_them() {
+    let (gateway, _) = Gateway::with_ram(limits(), 2);
     let mut host = gateway.session();
     let resume = block_reservation_task(&gateway);
     let select = host.submit(&select_no_tas());
@@ -319,10 +319,11 @@ fn reservation_task_processes_mode_select_and_is_notified_of_lu_and_target_reset
     resume.send(()).unwrap();
     host.answer(select).good();
     for function in [tmf::LOGICAL_UNIT_RESET, tmf::TARGET_WARM_RESET] {
-        assert_eq!(host.tmf(function, 0), 0);
-        let notification =
-            async { tokio::time::timeout(TEST_TIMEOUT, unit.pr_requests.reset.notified()).await };
-        gateway.runtime.block_on(notification).expect("the reservation task is notified of the reset");
+        let resume = block_reservation_task(&gateway);
+        let reset = host.submit_tmf(function, 0, u32::MAX);
+        host.assert_stays_quiet();
+        resume.send(()).unwrap();
+        assert_eq!(host.tmf_answer(reset), 0);
     }
 }
 

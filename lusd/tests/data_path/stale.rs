@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lusd::data_path::Limits;
 use lusd_block::stale::limits::PING_INTERVAL;
-use lusd_block::stale::limits::{INITIATOR_TIMEOUT_MIN, STALL_BOUND};
+use lusd_block::stale::limits::{INITIATOR_TIMEOUT_MIN, STALL_BOUND, wait_max};
 
 use crate::atomic::compare_and_write;
 use crate::clock::{self, pass};
@@ -49,7 +49,7 @@ fn default_options_are_the_limits_whose_relations_are_asserted() {
 }
 
 #[test]
-fn commands_blocked_at_the_gate_past_the_stall_bound_get_busy() {
+fn commands_blocked_at_the_gate_past_the_longest_wait_get_busy() {
     let (gateway, unit) = Gateway::with_ram(bounded(), 1);
     let mut host = gateway.session();
     let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
@@ -60,8 +60,8 @@ fn commands_blocked_at_the_gate_past_the_stall_bound_get_busy() {
     for tag in [write, same, read] {
         assert_busy(&mut host, tag);
     }
-    assert!(clock::since(begun) > STALL_BOUND - AGE_TOLERANCE);
-    // Submit another write, and resume the LU's I/O before that write has waited for the stall bound. The write must
+    assert!(clock::since(begun) > wait_max(STALL_BOUND) - AGE_TOLERANCE);
+    // Submit another write, and resume the LU's I/O before that write has waited too long. The write must
     // succeed.
     let young = host.submit(&Command::write(16, &pattern(3, 4096)).all_immediate());
     host.assert_quiet();

@@ -55,7 +55,13 @@ impl Daemon {
             return session.answer(tag, Answer::NotReady);
         };
         let (command, cancel) = (encode_command(session.nexus_id, lu, op), Rc::<CancelToken>::default());
+        let arrival = lusd_block::barrier::Arrival {
+            barriers: unit.barriers.last(),
+            aborts: 0,
+            time: sent_at.into_std(),
+        };
         let mut forwarding = pin!(forwarder.forward(ForwardedCommand {
+            arrival,
             unit,
             is_repeatable: lusd_scsi::is_repeatable(&command.cdb) || self.sim.is_disabled(Rule::ForwardOnce),
             command,

@@ -145,8 +145,11 @@ impl Daemon {
         unit.pr_requests.push(reserve::PrRequest {
             request: Some(request),
             nexus: nexus.handle(),
-            reset_generation: unit.reset_generation(),
-            aborts: nexus.aborts(),
+            arrival: Some(lusd_block::barrier::Arrival {
+                barriers: unit.barriers.last(),
+                aborts: nexus.aborts(),
+                time: sent_at.into_std(),
+            }),
             change: None,
             deadline: (sent_at + STALL_BOUND).into_std(),
             answer,

@@ -371,7 +371,11 @@ impl Daemon {
 
     fn execute_forwarded(self: &Arc<Self>, session: &Arc<Session>, tag: u64, header: ForwardHeader, op: Op) {
         let lu = lu_index(&header.unit);
-        let sent_at = Instant::from_std(header.proven_time(self.links.now(), Instant::now().into_std()));
+        let sent_at = Instant::from_std(ForwardHeader::local_time(
+            header.clock,
+            self.links.now(),
+            Instant::now().into_std(),
+        ));
         match op {
             _ if !self.serves(lu) => session.answer(tag, Answer::NotHere),
             Op::Access => session.answer(tag, Answer::Good),

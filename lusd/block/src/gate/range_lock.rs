@@ -39,6 +39,7 @@ struct Table {
 pub(super) struct RangeLocks {
     active: AtomicUsize,
     table: Mutex<Table>,
+    releases: AtomicU64,
     /// Index (0 or 1) of the gate's in-flight counter ("lane") in which new operations are counted.
     lane: AtomicUsize,
     /// `begun` counts the drains of the in-flight counters that `synchronize` has started, to wait for earlier
@@ -59,6 +60,12 @@ impl RangeLocks {
     #[inline]
     pub(super) fn any(&self) -> bool {
         self.active.load(SeqCst) > 0
+    }
+
+    /// Returns how often a lock has been released.
+    #[inline]
+    pub(super) fn releases(&self) -> u64 {
+        self.releases.load(SeqCst)
     }
 
     /// Returns whether any of `ranges` is locked. If so, `waker` is notified when a lock is released.
@@ -111,6 +118,7 @@ impl RangeLocks {
             let mut table = self.table();
             table.ranges.retain(|(held, _)| keep(*held));
             self.active.store(table.ranges.len(), SeqCst);
+            self.releases.fetch_add(1, SeqCst);
             std::mem::take(&mut table.waiting)
         };
         waiting.iter().for_each(|waker| waker.notify_one());

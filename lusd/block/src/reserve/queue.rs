@@ -8,6 +8,7 @@ use lusd_scsi::{NexusHandle, Refusal, ReserveRequest};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
+use crate::barrier::Arrival;
 use crate::stale::Change;
 
 /// Maximum number of queued requests per LU. Further requests get BUSY.
@@ -16,15 +17,12 @@ pub(super) const WAITING_MAX: usize = 1024;
 /// A session's request to read or change an LU's reservations.
 #[derive(Debug)]
 pub struct PrRequest {
-    /// The reservation command, or `None` to persist the settings of a MODE SELECT.
+    /// The reservation command, or `None` to persist a reset or the settings of a MODE SELECT.
     pub request: Option<ReserveRequest>,
     /// The I_T nexus that sent the command.
     pub nexus: NexusHandle,
-    /// The LU's reset counter when the command arrived. A different value now means that a reset aborted the command.
-    pub reset_generation: u64,
-    /// The nexus's abort counter when the command arrived. A different value now means that PREEMPT AND ABORT or I_T
-    /// NEXUS RESET aborted the command.
-    pub aborts: u64,
+    /// The state of the barriers when the command arrived. `None` for a request to store a reset, which nothing aborts.
+    pub arrival: Option<Arrival>,
     /// The request must start before this time, after which its initiator may have timed it out.
     pub deadline: Instant,
     /// The facts for the rule against stale writes, unless the request changes nothing.

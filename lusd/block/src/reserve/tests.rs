@@ -27,7 +27,7 @@ impl ReservationStore for ScriptedStore {
         Box::pin(std::future::ready(self.0.remove(0)))
     }
 
-    fn write<'a>(&'a mut self, _: &'a Reservations) -> Boxed<'a, StoreOutcome> {
+    fn write<'a>(&'a mut self, _: &'a Reservations, _: Barriers) -> Boxed<'a, StoreOutcome> {
         Box::pin(std::future::ready(self.0.remove(0)))
     }
 
@@ -60,10 +60,15 @@ impl Fixture {
         request: impl Into<Option<ReserveRequest>>,
     ) -> (PrRequest, oneshot::Receiver<Reply>) {
         let (answer, answered) = oneshot::channel();
-        let (nexus, reset_generation) = (self.nexuses[host].handle(), self.unit.reset_generation());
-        let (aborts, deadline) = (nexus.aborts(), Instant::now() + Duration::from_secs(60));
+        let (nexus, time) = (self.nexuses[host].handle(), Instant::now());
+        let arrival = Some(crate::barrier::Arrival {
+            barriers: self.unit.barriers.last(),
+            aborts: nexus.aborts(),
+            time,
+        });
+        let deadline = time + Duration::from_secs(60);
         let request = request.into();
-        (PrRequest { request, nexus, reset_generation, aborts, deadline, change: None, answer }, answered)
+        (PrRequest { request, nexus, arrival, deadline, change: None, answer }, answered)
     }
 
     async fn run(
@@ -230,7 +235,7 @@ impl ReservationStore for SlowStore {
         self.respond()
     }
 
-    fn write<'a>(&'a mut self, _: &'a Reservations) -> Boxed<'a, StoreOutcome> {
+    fn write<'a>(&'a mut self, _: &'a Reservations, _: Barriers) -> Boxed<'a, StoreOutcome> {
         self.respond()
     }
 
@@ -287,7 +292,7 @@ async fn io_continues_while_a_reservation_change_is_saved() {
             unreachable!("every request is a change")
         }
 
-        fn write<'a>(&'a mut self, _: &'a Reservations) -> Boxed<'a, StoreOutcome> {
+        fn write<'a>(&'a mut self, _: &'a Reservations, _: Barriers) -> Boxed<'a, StoreOutcome> {
             let permit = self.0.gate.enter(0).expect("the gate is open");
             let _ = self.0.gate.leave(permit);
             self.1 += 1;
@@ -315,7 +320,7 @@ async fn io_continues_while_a_reservation_change_is_saved() {
 async fn reservation_request_is_not_executed_if_the_lu_was_reset_or_it_expired_or_its_session_ended() {
     let fixture = Fixture::new();
     let (pr_request, answered) = fixture.new_request(0, register(1));
-    fixture.unit.raise_reset_generation();
+    fixture.unit.reset(lusd_scsi::UnitAttention::DeviceReset);
     execute(&fixture.unit, &fixture.service, pr_request, &mut Volatile).await;
     assert_eq!(answered.await, Ok(Reply::Aborted), "the LU was reset meanwhile");
     let (pr_request, answered) = fixture.new_request(0, register(1));

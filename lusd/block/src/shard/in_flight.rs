@@ -43,7 +43,7 @@ pub(super) struct JobInfo {
 }
 
 /// Removes a job from the shard's job list when dropped.
-pub(super) struct JobRegistration {
+pub struct JobRegistration {
     shard: Rc<Shard>,
     slot: usize,
 }
@@ -122,7 +122,7 @@ mod tests {
         inbox.host.set("iqn.a:host".into()).unwrap();
         let now = Instant::now();
         let entry = TaskStamp {
-            reset_generation: 0,
+            barriers: 0,
             aborts: 0,
             arrived: now,
             begun: now,

@@ -39,14 +39,8 @@ pub enum Outcome {
     Check(CheckCondition),
     /// The command succeeded and returns data whose length was not known in advance.
     Data(Bytes),
-    /// The command was not executed because of a reservation conflict.
-    Conflict,
     /// The command was not started, because its NVMe controller must first become its host's writer of the LU.
     NotWriter,
-    /// The command was not started, because its host must first answer a ping.
-    Unconfirmed,
-    /// The command was not started, because a late change of its connection must go first.
-    BehindLateChange,
     /// The result of a reservation request.
     Reserved(Reply),
     /// The command was forwarded to the daemon that owns the LU, and this is that daemon's response.

@@ -52,14 +52,14 @@ pub struct CopyRequest {
 impl Shard {
     /// Spawns a job that runs once it has exclusive access to its block range.
     #[cold]
-    pub(super) fn spawn_exclusive(
+    pub(super) fn spawn_exclusive<R>(
         &self,
         unit: &Arc<Unit>,
         permit: Permit,
         request: &mut Request,
         inbox: &Rc<Inbox>,
         tag: TaskTag,
-    ) -> Started {
+    ) -> Started<R> {
         let work = Work { op: request.work.op.clone(), data: std::mem::take(&mut request.work.data) };
         let (charge, mut entry) = (request.charge.take(), request.entry);
         if entry.may_wait {
@@ -136,7 +136,7 @@ impl Shard {
     /// Starts a SANITIZE or FORMAT UNIT in the background. The command completes when the erase finishes or, with IMMED
     /// set, once the image metadata records that an erase is in progress.
     #[cold]
-    pub(super) fn start_erasure(
+    pub(super) fn start_erasure<R>(
         &self,
         unit: &Arc<Unit>,
         epoch: LuEpoch,
@@ -144,7 +144,7 @@ impl Shard {
         inbox: &Rc<Inbox>,
         tag: TaskTag,
         entry: TaskStamp,
-    ) -> Started {
+    ) -> Started<R> {
         let before = match erase::begin(unit, erasure.kind) {
             Ok(Some(before)) => before,
             Ok(None) => return Started::Done(Outcome::Done(Ok(Bytes::new()))),
@@ -228,7 +228,20 @@ impl Shard {
                 if gone || stalled { Err(Failure::Aborted) } else { Ok(()) }
             };
             let is_heard = || abort.is_host_alive(shard.service.stall_bound);
+            let list_write = |unit: &Arc<Unit>, range| {
+                let (unit, inbox, stop) = (unit.clone(), inbox.clone(), abort.requested().clone());
+                let entry = TaskStamp { begun: clock::now(), for_data_us: 0, ..entry };
+                shard.register_job(JobInfo {
+                    unit,
+                    inbox,
+                    entry,
+                    operation: "write of a copy",
+                    range: Some(range),
+                    stop,
+                })
+            };
             let copying = CopyJob {
+                list_write: &list_write,
                 steps: &shard.steps,
                 shard: shard.index,
                 stall_detector: &shard.service.stall_detector,

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use lusd_common::clock;
 use lusd_completion::Errno;
 use lusd_sam::TaskTag;
-use lusd_scsi::{BlockOp, Operation};
+use lusd_scsi::{BlockOp, NexusHandle};
 use tokio::sync::Notify;
 use tracing::debug;
 
@@ -22,6 +22,7 @@ use super::Shard;
 use super::inbox::{Inbox, Outcome};
 use super::jobs::LbaStatusRequest;
 use crate::backend::{BackendError, Submitted};
+use crate::barrier::{Denial, may_start};
 use crate::gate::{EnterError, Permit};
 use crate::job::{self, Steps};
 use crate::lu::Unit;
@@ -127,7 +128,7 @@ enum Advanced {
 }
 
 /// Result of [`Shard::start`].
-pub enum Started {
+pub enum Started<R> {
     /// The operation completed immediately.
     Done(Outcome),
     /// The operation is in flight. Its outcome will be queued in the connection's `Inbox`.
@@ -135,11 +136,15 @@ pub enum Started {
     /// The operation runs as a multi-step job, and its outcome will be queued in the connection's `Inbox`. Setting the
     /// contained flag aborts it: no further step starts, and the job, or the command's wait for the job, soon ends.
     Stoppable(Rc<Cell<bool>>),
-    /// The blocks are range-locked or I/O on the LU is temporarily paused. The request is unchanged; retry on the next
-    /// wakeup or timer tick.
+    /// The blocks are range-locked or I/O on the LU is temporarily paused. The request is unchanged; retry once
+    /// [`Gate::version`](crate::gate::Gate::version) has changed, or on a timer tick.
     Held,
     /// This daemon does not serve the LU, or no longer does.
     Shut,
+    /// [`may_start`] has denied the operation. The request is unchanged.
+    Denied(Denial),
+    /// The caller's own check has stopped the operation. The request is unchanged.
+    Stopped(R),
 }
 
 impl Shard {
@@ -183,21 +188,18 @@ impl Shard {
         }
     }
 
-    /// Enters the LU's gate: checks ownership and range locks, and counts the operation as in flight.
-    ///
-    /// The request's reset generation is rechecked inside the gate. A reset increments the LU's generation before the
-    /// shards range-lock their operations, so an operation is either locked or sees that it was aborted. For the same
-    /// reason, `recheck` (which detects changed reservations) and the check for a running erase also run inside the
-    /// gate.
+    /// Enters the LU's gate, which checks ownership and range locks and counts the operation as in flight. Then makes the
+    /// checks that are final only inside the gate.
     #[inline(always)]
-    fn enter(
+    fn enter<R>(
         &self,
         unit: &Unit,
+        nexus: &NexusHandle,
         Request { work, entry, .. }: &Request,
         waker: &Arc<Notify>,
         is_late: bool,
-        recheck: impl FnOnce(&BlockOp) -> Option<Outcome>,
-    ) -> Result<Permit, Started> {
+        recheck: impl FnOnce() -> Result<(), R>,
+    ) -> Result<Permit, Started<R>> {
         let stall_detector = &self.service.stall_detector;
         let entered = if is_late && Check::BlockLock.is_on() || work.op.exclusive_range().is_some() {
             unit.gate.enter_exclusive(self.index, blocks_of(&work.op), waker, stall_detector)
@@ -209,34 +211,28 @@ impl Shard {
             Err(EnterError::Held) => return Err(Started::Held),
             Err(EnterError::Shut) => return Err(Started::Shut),
         };
-        let refusal = if entry.is_aborted(unit) {
-            Some(Outcome::Aborted)
-        } else if let Some(outcome) = recheck(&work.op) {
-            Some(outcome)
-        } else if unit.scsi.operation() != Operation::None {
-            unit.scsi.admit(&work.op).err().map(Outcome::Check)
-        } else {
-            None
+        let checked = may_start(unit, nexus, entry.arrival(), Some(&work.op)).map_err(Started::Denied);
+        let Err(refusal) = checked.and_then(|()| recheck().map_err(Started::Stopped)) else {
+            return Ok(permit);
         };
-        let Some(outcome) = refusal else { return Ok(permit) };
         // Nothing was submitted, so it does not matter whether this daemon still owns the LU.
         let _ = unit.gate.leave(permit);
-        Err(Started::Done(outcome))
+        Err(refusal)
     }
 
     /// Passes the request through the LU's gate (its ownership check) and submits it. An operation that completes
     /// immediately no longer counts as in flight on return. A [late change](crate::stale) locks its blocks
     /// before `recheck` runs.
-    pub fn start(
+    pub fn start<R>(
         &self,
-        unit: &Arc<Unit>,
+        (unit, nexus): (&Arc<Unit>, &NexusHandle),
         request: &mut Request,
         inbox: &Rc<Inbox>,
         tag: TaskTag,
         is_late: bool,
-        recheck: impl FnOnce(&BlockOp) -> Option<Outcome>,
-    ) -> Started {
-        let permit = match self.enter(unit, request, &inbox.notify, is_late, recheck) {
+        recheck: impl FnOnce() -> Result<(), R>,
+    ) -> Started<R> {
+        let permit = match self.enter(unit, nexus, request, &inbox.notify, is_late, recheck) {
             Ok(permit) => permit,
             Err(started) => return started,
         };
@@ -428,7 +424,10 @@ fn worse(a: Option<BackendError>, b: BackendError) -> Option<BackendError> {
 #[cfg(test)]
 mod tests {
     use lusd_completion::CompletionQueue;
-    use lusd_scsi::{AccessState, Identity, LogicalUnit, LogicalUnitConfig, Range};
+    use lusd_scsi::{
+        AccessState, Identity, InitiatorPort, LogicalUnit, LogicalUnitConfig, Nexus, NexusLu, Operation,
+        Range,
+    };
 
     use super::*;
     use crate::backend;
@@ -452,7 +451,7 @@ mod tests {
         assert_eq!(unit.scsi.admit(&op), Ok(()));
         let now = Instant::now();
         let entry = TaskStamp {
-            reset_generation: 0,
+            barriers: 0,
             aborts: 0,
             arrived: now,
             begun: now,
@@ -463,10 +462,13 @@ mod tests {
         };
         let work = Work { op, data: Bytes::from_static(&[7; 512]) };
         let request = Request { work, charge: None, entry };
-        let enter = || shard.enter(&unit, &request, &Arc::default(), false, |_| None);
+        let initiator = InitiatorPort { name: "iqn.a:host".into(), isid: [0; 6] };
+        let nexus = NexusLu::new(&unit.scsi, Nexus { initiator, target_port: 1 }, None);
+        let enter =
+            || shard.enter::<()>(&unit, nexus.as_handle(), &request, &Arc::default(), false, || Ok(()));
         unit.scsi.begin_operation(Operation::Sanitizing(0)).unwrap();
         match enter() {
-            Err(Started::Done(Outcome::Check(check))) => {
+            Err(Started::Denied(Denial::Check(check))) => {
                 assert_eq!((check.code.asc, check.code.ascq), (4, 0x1b));
             }
             Err(_) => panic!("refused for the wrong reason"),

@@ -2,7 +2,7 @@
 
 macro_rules! checks {
     ($($(#[doc = $doc:literal])* $name:ident,)*) => {
-        /// One check of the rule against stale writes. Only a build with the feature `simulation` can turn it off.
+        /// One check of the rule against stale writes, or of barriers. Only a build with the feature `simulation` can turn it off.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Check { $($(#[doc = $doc])* $name,)* }
 
@@ -48,6 +48,12 @@ checks! {
     PeerLink,
     /// An NVMe controller gets the writer role without a ping only if no other session has used the LU.
     Role,
+    /// The owner compares a forwarded change with the barriers since its arrival at the forwarder.
+    ForwardedArrival,
+    /// An LU's next owner enforces the barriers in its record.
+    StoredBarriers,
+    /// A change is refused if its host may have sent it before its LUN was mapped or became writable.
+    Mapping,
 }
 
 #[cfg(feature = "simulation")]

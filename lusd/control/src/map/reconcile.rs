@@ -378,7 +378,11 @@ impl ReconcilerState {
     /// Updates the identity, write protection and QoS limits of an existing LU.
     fn describe(&self, id: &LuId, lu: &Lu) {
         let Some(unit) = self.units.get(id) else { return };
-        unit.scsi.set_read_only(lu.read_only);
+        if unit.scsi.is_read_only() != lu.read_only {
+            unit.scsi.set_read_only(lu.read_only);
+            // Each connection ends its waiting writes.
+            self.service.block.note_change();
+        }
         unit.set_limits(lu.limits);
         match describe::identity(lu) {
             Ok(identity) => unit.scsi.set_identity(identity),

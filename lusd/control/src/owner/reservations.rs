@@ -102,11 +102,13 @@ pub struct RecordReservationStore {
 }
 
 impl RecordReservationStore {
-    async fn set(&mut self, next: &Reservations) -> StoreOutcome {
+    async fn set(&mut self, next: &Reservations, barriers: kept::Barriers) -> StoreOutcome {
         let wanted = to_stored(next);
         let written = self
             .step(
-                |record, holder| record.reserve(holder, wanted.clone()),
+                |record, holder| {
+                    Ok(LuRecord { barriers: barriers.clone(), ..record.reserve(holder, wanted.clone())? })
+                },
                 |record| record.reservations == wanted,
             )
             .await;
@@ -214,8 +216,8 @@ impl ReservationStore for RecordReservationStore {
         })
     }
 
-    fn write<'a>(&'a mut self, next: &'a Reservations) -> Boxed<'a, StoreOutcome> {
-        Box::pin(self.set(next))
+    fn write<'a>(&'a mut self, next: &'a Reservations, barriers: kept::Barriers) -> Boxed<'a, StoreOutcome> {
+        Box::pin(self.set(next, barriers))
     }
 
     fn write_holder<'a>(&'a mut self, holder: Option<&'a Nexus>) -> Boxed<'a, StoreOutcome> {
@@ -231,14 +233,23 @@ impl ReservationStore for RecordReservationStore {
 
     fn sync<'a>(&'a mut self, unit: &'a Unit) -> Boxed<'a, StoreOutcome> {
         let (reserved, mode) = (unit.scsi.spc2_holder().as_ref().map(nexus_to_stored), unit.scsi.mode());
+        let barriers = unit.barriers.stored();
         Box::pin(async move {
-            let stands =
-                |record: &LuRecord| record.unsettled.reserved == reserved && record.unsettled.mode == mode;
+            let stands = |record: &LuRecord| {
+                record.unsettled.reserved == reserved
+                    && record.unsettled.mode == mode
+                    && record.barriers == barriers
+            };
             if stands(&self.record) {
                 return StoreOutcome::Done;
             }
-            self.step(|record, holder| record.set_handover_state(holder, reserved.clone(), mode), stands)
-                .await
+            let store = |record: &LuRecord, holder: &Holder| {
+                Ok(LuRecord {
+                    barriers: barriers.clone(),
+                    ..record.set_handover_state(holder, reserved.clone(), mode)?
+                })
+            };
+            self.step(store, stands).await
         })
     }
 }

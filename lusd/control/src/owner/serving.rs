@@ -60,6 +60,7 @@ impl Task {
         // Load the reservations before the LU accepts I/O, so that hosts keep their registrations across owners.
         unit.scsi.adopt(from_stored(&held.record.reservations));
         unit.scsi.restore_handover_state(handover_from_stored(&held.record.unsettled));
+        unit.adopt_barriers(&held.record.barriers);
         self.holder_absent_since = None;
         self.expire_absent_holder(unit);
         unit.serve(epoch, Arc::new(backend));

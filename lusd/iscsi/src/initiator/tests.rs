@@ -104,7 +104,7 @@ fn command(reads: u32, write_data: Bytes) -> Command {
         attribute: TaskAttribute::Simple,
         reads,
         write_data,
-        note: Some(Box::new([9; 25])),
+        note: Some(Box::new([9; lusd_sam::NOTE_LEN])),
     }
 }
 
@@ -129,7 +129,7 @@ proptest! {
         let written = pipe.initiator_end.submit(command(0, pattern(len)));
         let read = pipe.initiator_end.submit(command(len, Bytes::new()));
         let seen = pipe.command();
-        prop_assert_eq!((seen.lun, &seen.cdb[..], seen.note.as_deref()), (5 << 48, &[7u8; 32][..], Some(&[9; 25])));
+        prop_assert_eq!((seen.lun, &seen.cdb[..], seen.note.as_deref()), (5 << 48, &[7u8; 32][..], Some(&[9; lusd_sam::NOTE_LEN])));
         let buf = BytesMut::with_capacity(len as usize);
         pipe.target_end.accept(seen.tag, crate::DataOut::Receive { len, buf });
         pipe.run().unwrap();

@@ -21,9 +21,9 @@ const CDB: usize = 32;
 
 const AHS_EXTENDED_CDB: u8 = 1;
 const AHS_BIDI_READ_LENGTH: u8 = 2;
-/// AHS type for the private metadata that a daemon attaches to a command that it forwards to another daemon. 63 is the
-/// highest reserved type code.
-const AHS_NOTE: u8 = 63;
+/// The AHS types for the private metadata of a forwarded command, each with its part of the [`Note`]. They are the highest
+/// reserved type codes. Daemons before 0.7 send and read only the first part; a missing part reads as zeros.
+const NOTE_SEGMENTS: [(u8, std::ops::Range<usize>); 2] = [(63, 0..25), (62, 25..NOTE_LEN)];
 /// Size in bytes of the AHSLength and AHSType fields.
 const AHS_PREFIX_LEN: usize = 3;
 
@@ -141,8 +141,10 @@ impl Ahs {
             out.extend_from_slice(&len.to_be_bytes());
         }
         if let Some(note) = &self.note {
-            out.extend_from_slice(&[0, NOTE_LEN as u8, AHS_NOTE]);
-            out.extend_from_slice(&note[..]);
+            for (kind, part) in NOTE_SEGMENTS {
+                out.extend_from_slice(&[0, part.len() as u8, kind]);
+                out.extend_from_slice(&note[part]);
+            }
         }
         out
     }
@@ -171,11 +173,14 @@ pub fn parse_ahs(mut bytes: &[u8]) -> Result<Ahs, WireError> {
                     return Err(WireError::AdditionalHeader);
                 }
             }
-            (AHS_NOTE, note) if note.len() == NOTE_LEN => {
-                ahs.note = note.try_into().ok().map(Box::new);
-            }
             (AHS_EXTENDED_CDB | AHS_BIDI_READ_LENGTH, _) => return Err(WireError::AdditionalHeader),
-            _ => {}
+            _ => {
+                if let Some((_, part)) =
+                    NOTE_SEGMENTS.into_iter().find(|it| it.0 == kind && it.1.len() == len)
+                {
+                    ahs.note.get_or_insert_with(|| Box::new([0; NOTE_LEN]))[part].copy_from_slice(specific);
+                }
+            }
         }
         let padded = (AHS_PREFIX_LEN + len).next_multiple_of(4) - AHS_PREFIX_LEN;
         bytes = rest.get(padded..).ok_or(WireError::AdditionalHeader)?;

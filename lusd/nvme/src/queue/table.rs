@@ -49,6 +49,8 @@ pub(super) struct Entry {
     /// Position in the order of arrival, which is also the generation of the task tag.
     pub number: Serial,
     pub arrived: Instant,
+    /// Like `arrived`, but not renewed for each step of an erase.
+    pub received: Instant,
     pub stage: Stage,
     pub transfer: Transfer,
     pub buf: BytesMut,
@@ -137,6 +139,7 @@ impl Table {
             sqe: sqe.clone(),
             number: self.next_number,
             arrived,
+            received: arrived,
             stage: Stage::Gathering,
             transfer: Transfer::NotStarted,
             buf: BytesMut::new(),

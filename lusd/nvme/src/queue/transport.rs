@@ -1,5 +1,7 @@
 //! The queue as the task layer sees it.
 
+use std::time::Instant;
+
 use bytes::BytesMut;
 use lusd_sam::{DataOut, Response, TaskInfo, TaskTag, TmfResponse, Transport};
 
@@ -104,6 +106,10 @@ impl Transport for Queue {
 
     fn tasks(&self) -> impl Iterator<Item = TaskInfo> {
         self.commands.iter().filter(|(_, entry)| entry.is_task()).map(|(slot, entry)| entry.info(slot))
+    }
+
+    fn held_since(&self, tag: TaskTag) -> Option<Instant> {
+        Some(self.commands[tag.slot()].received).filter(|received| *received < self.now)
     }
 
     fn tasks_len(&self) -> usize {

@@ -68,7 +68,8 @@ impl ReservationRule {
 
     /// Returns the reservation rule for a command that performs `op`. A flush (SYNCHRONIZE CACHE or START STOP UNIT)
     /// conflicts with the same reservations as a write.
-    pub(crate) fn of(op: &BlockOp) -> ReservationRule {
+    #[inline]
+    pub fn of(op: &BlockOp) -> ReservationRule {
         if op.modifies() || matches!(op, BlockOp::Flush) {
             ReservationRule::Conflict
         } else {

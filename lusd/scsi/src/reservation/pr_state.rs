@@ -130,22 +130,32 @@ impl NexusHandle {
         &self.0.identity.nexus
     }
 
+    /// The nexus whose registration applies: that of the host, if this one carries the I/O of the host's copies.
+    pub fn registrant(&self) -> &Nexus {
+        self.0.registrant()
+    }
+
     /// Whether the current reservations allow this nexus to run a command with the given rule.
+    #[inline]
     pub fn is_allowed(&self, rule: ReservationRule) -> bool {
-        rule.is_allowed(self.0.access())
+        let access = self.0.access();
+        access == Access::Free || rule.is_allowed(access)
     }
 
     /// Number of times that this nexus's tasks have been aborted; see [`crate::NexusLu::aborts`].
+    #[inline]
     pub fn aborts(&self) -> u64 {
         self.0.aborts()
     }
 
     /// True if the host's LUN mapping is read-only; see [`crate::NexusLu::is_read_only`].
+    #[inline]
     pub fn is_read_only(&self) -> bool {
         self.0.is_read_only()
     }
 
     /// Whether the nexus's session has ended or no longer maps the logical unit.
+    #[inline]
     pub fn has_left(&self) -> bool {
         self.0.left.load(Ordering::Acquire)
     }

@@ -426,7 +426,7 @@ fn command_table_flags_exactly_the_modifying_commands_as_writes() {
                 }
                 match parameters.finish(fixture.unit(), &list) {
                     Ok(NextStep::Block(op)) => Some(op),
-                    Ok(NextStep::Done | NextStep::Copy(_) | NextStep::Reserve(_) | NextStep::Status(_))
+                    Ok(NextStep::Done | NextStep::Copy(_) | NextStep::Reserve(_) | NextStep::Conflict)
                     | Err(_) => None,
                 }
             }

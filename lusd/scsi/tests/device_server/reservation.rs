@@ -98,7 +98,7 @@ impl SharedLu {
             Step::Reply(_) | Step::Block(_) => return Ok(()),
             Step::Parameters(parameters) => match parameters.finish(self.unit(sender), data_out)? {
                 NextStep::Reserve(request) => request,
-                NextStep::Status(Status::ReservationConflict) => return CONFLICT,
+                NextStep::Conflict => return CONFLICT,
                 other => panic!("{other:?}"),
             },
         };
@@ -636,7 +636,7 @@ fn unmap_gets_a_conflict_if_another_nexus_reserves_the_lu_before_its_parameters_
     unmap[8] = 24;
     let Step::Parameters(parameters) = lu.plan(1, &unmap).unwrap().step else { panic!("UNMAP has a list") };
     lu.out(0, RESERVE, 1, 1, 0).unwrap();
-    let conflict = NextStep::Status(Status::ReservationConflict);
+    let conflict = NextStep::Conflict;
     assert_eq!(parameters.finish(lu.unit(1), &[0; 24]), Ok(conflict));
     let (read, write) = (BlockOp::Read(Range { offset: 0, len: 512 }), BlockOp::Flush);
     assert!(

@@ -1,7 +1,7 @@
 //! EXTENDED COPY I/O to LUs that other daemons serve.
 //!
 //! A copy acts as a separate initiator, with an ISID that no host uses. It therefore neither consumes the host's unit
-//! attentions nor reinstates the host's sessions. Its login names the host's nexus ([`CopyRequester`]), whose
+//! attentions nor reinstates the host's sessions. Its login names the host's nexus ([`super::CopyRequester`]), whose
 //! reservations apply to it.
 //!
 //! A copy's writes follow the same rules as a host's: a write is resent only if the owner never started it or has
@@ -12,11 +12,11 @@ use std::ops::ControlFlow;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use lusd_block::backend::Primitive;
+use lusd_block::barrier::Arrival;
 use lusd_block::copy::abort::CopyAbort;
 use lusd_block::copy::{CHUNK_BYTES, RemoteAccess, StepFuture, StepOutcome};
 use lusd_block::job::Failure;
@@ -25,50 +25,16 @@ use lusd_block::shard::inbox::Outcome;
 use lusd_block::stale::Proof;
 use lusd_sam::{Cdb, Command, CommandResult, Residual, TaskAttribute};
 use lusd_scsi::opcode::BlockCommand;
-use lusd_scsi::{Fault, InitiatorPort, Nexus, SenseData, SenseKey, Status, UnitAttention};
+use lusd_scsi::{Fault, Lun, SenseData, SenseKey, Status, UnitAttention};
 
-use super::{ForwardedCommand, Forwarder, is_remote};
+use super::forwarder::{ForwardedCommand, Forwarder, is_remote};
+use super::wire::take_report;
 
 /// WRITE SAME length that every LU accepts, however slow its backend is.
 const SAME_BYTES_MIN: u64 = 64 << 10;
 /// Timeout for one read or write that an EXTENDED COPY forwards to the LU's owner. Needed because an owner that runs an
 /// older LUS version never responds to a command that a reset has aborted.
 const STEP_TIMEOUT: Duration = Duration::from_secs(15);
-/// The reserved ISID type (RFC 7143 11.12.5), which no host uses.
-const RESERVED_TYPE: u8 = 0xc0;
-
-/// Allocates a unique ISID for a session that carries EXTENDED COPY I/O to a peer daemon. The ISID cannot collide with
-/// a host's.
-pub(crate) fn new_copy_isid() -> [u8; 6] {
-    static LAST: AtomicU64 = AtomicU64::new(0);
-    let mut isid = [0; 6];
-    isid.copy_from_slice(&LAST.fetch_add(1, Ordering::Relaxed).to_be_bytes()[2..]);
-    isid[0] = RESERVED_TYPE;
-    isid
-}
-
-/// Returns true if `isid` belongs to a session that carries EXTENDED COPY I/O between daemons.
-pub(crate) fn is_copy_isid(isid: [u8; 6]) -> bool {
-    isid[0] == RESERVED_TYPE
-}
-
-/// Together with the initiator's name, identifies the I_T nexus on which a host has sent an EXTENDED COPY.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CopyRequester {
-    /// The ISID of the host's session.
-    pub isid: [u8; 6],
-    /// The relative identifier of the target port that the host has connected to.
-    pub target_port: u16,
-}
-
-impl CopyRequester {
-    pub(crate) fn nexus(self, initiator: &str) -> Nexus {
-        Nexus {
-            initiator: InitiatorPort { name: initiator.to_owned(), isid: self.isid },
-            target_port: self.target_port,
-        }
-    }
-}
 
 /// Gives one EXTENDED COPY access to one LU that another daemon serves.
 #[derive(Debug)]
@@ -84,9 +50,8 @@ pub(crate) struct RemoteLu {
     abort: Rc<CopyAbort>,
     /// Maximum length of one WRITE SAME, in bytes. Lowered if the LU rejects it.
     same_bytes: Cell<u64>,
-    /// Number of LU resets that had been seen when the EXTENDED COPY first wrote to the LU. Any further reset fails the
-    /// copy.
-    resets: Cell<Option<u64>>,
+    /// The state of the LU's barriers when the copy arrived. Each step carries it.
+    arrival: Arrival,
     /// Keeps the peer sessions that carry the copy's I/O open until the copy ends.
     _session_guard: Rc<()>,
 }
@@ -94,13 +59,22 @@ pub(crate) struct RemoteLu {
 impl RemoteLu {
     pub(crate) fn new(
         forwarder: Rc<Forwarder>,
-        lun: u64,
+        lun: Lun,
+        arrival: Arrival,
         lookup_timeout: Duration,
         abort: &Rc<CopyAbort>,
     ) -> Self {
         let (abort, same_bytes) = (abort.clone(), Cell::new(CHUNK_BYTES as u64));
         let _session_guard = forwarder.session_guard();
-        Self { forwarder, lun, lookup_timeout, abort, same_bytes, resets: Cell::default(), _session_guard }
+        Self {
+            forwarder,
+            lun: u64::from_be_bytes(lun.to_wire()),
+            lookup_timeout,
+            abort,
+            same_bytes,
+            arrival,
+            _session_guard,
+        }
     }
 
     /// Executes one command at the LU's owner. On success, returns `Continue` with the data that was read.
@@ -111,10 +85,6 @@ impl RemoteLu {
         command: Command,
     ) -> Result<ControlFlow<StepOutcome, Bytes>, Failure> {
         let is_read = command.reads > 0;
-        let known = self.forwarder.resets(&unit.id);
-        if !is_read && self.resets.get().is_some_and(|resets| resets != known) {
-            return Err(Failure::Check(Fault::ThirdPartyDeviceFailure.into()));
-        }
         let Some(step) = self.abort.begin(!is_read) else { return Err(Failure::Aborted) };
         let wanted = command.reads as usize;
         let forwarded = ForwardedCommand {
@@ -122,6 +92,7 @@ impl RemoteLu {
             command,
             is_repeatable: is_read,
             proof: Proof::acknowledged(self.abort.acknowledged()),
+            arrival: self.arrival,
             arrived: self.abort.acknowledged(),
             timeout: self.lookup_timeout,
             ordered_until: None,
@@ -140,25 +111,18 @@ impl RemoteLu {
                 }
             }
         };
-        let answer = match outcome {
+        let mut answer = match outcome {
             Outcome::Forwarded(answer) => answer,
             Outcome::ExecuteLocally | Outcome::Late => return Ok(ControlFlow::Break(StepOutcome::NotServed)),
             Outcome::Cancelled => return Err(Failure::Aborted),
             Outcome::Revoked => return Err(Failure::Revoked),
             outcome => unreachable!("unexpected outcome {outcome:?} for a step of a copy"),
         };
-        if is_reset_attention(&answer.sense) {
-            // A reset's unit attention reaches only one command, so record the reset for all EXTENDED COPY commands
-            // that share this peer session.
-            self.forwarder.note_reset(&unit.id);
-        }
-        match classify(&answer, is_read) {
+        // An owner before 0.7 sends no report, and shows a reset only by its unit attention.
+        let report = take_report(&mut answer).inspect(|report| _ = unit.learn_barriers(*report));
+        let is_reset = report.is_none() && is_reset_attention(&answer.sense);
+        match if is_reset { StepStatus::Failed } else { classify(&answer) } {
             StepStatus::Good if answer.data.len() == wanted && answer.residual == Residual::None => {
-                if !is_read && self.resets.get().is_none() {
-                    // Only LU resets from now on fail the copy, so remember the current count. The unit attention for
-                    // any earlier reset was reported before this response.
-                    self.resets.set(Some(self.forwarder.resets(&unit.id)));
-                }
                 Ok(ControlFlow::Continue(answer.data))
             }
             StepStatus::Retry => Ok(ControlFlow::Break(StepOutcome::Retry)),
@@ -238,16 +202,13 @@ enum StepStatus {
     Failed,
 }
 
-fn classify(answer: &CommandResult, is_read: bool) -> StepStatus {
+fn classify(answer: &CommandResult) -> StepStatus {
     const GOOD: u8 = Status::Good as u8;
     const BUSY: u8 = Status::Busy as u8;
     const TASK_SET_FULL: u8 = Status::TaskSetFull as u8;
-    const TASK_ABORTED: u8 = Status::TaskAborted as u8;
     match answer.status {
         GOOD => StepStatus::Good,
         BUSY | TASK_SET_FULL => StepStatus::Retry,
-        // Only a read can be retried: an aborted write may have been partly executed.
-        TASK_ABORTED if is_read => StepStatus::Retry,
         _ => match retryable_sense(&answer.sense) {
             Some(sense) if sense.has_key(SenseKey::UnitAttention) => StepStatus::Retry,
             Some(sense) if sense.has_key(SenseKey::IllegalRequest) => StepStatus::Illegal,
@@ -275,34 +236,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn isids_for_extended_copy_sessions_between_daemons_are_unique_and_recognizable() {
-        let (a, b) = (new_copy_isid(), new_copy_isid());
-        assert_ne!(a, b);
-        assert!(is_copy_isid(a) && is_copy_isid(b) && !is_copy_isid([0x80, 0, 0, 0, 0, 1]));
-    }
-
-    #[test]
-    fn forwarded_write_of_an_extended_copy_is_retried_only_if_its_status_shows_it_was_not_executed() {
+    fn forwarded_step_of_an_extended_copy_is_retried_only_if_its_status_shows_it_was_not_executed() {
         let answer = |status, sense: &[u8]| CommandResult {
             status,
             sense: Bytes::copy_from_slice(sense),
             data: Bytes::new(),
             residual: Residual::None,
         };
-        for (status, of_read, of_write) in [
-            (Status::Good, StepStatus::Good, StepStatus::Good),
-            (Status::Busy, StepStatus::Retry, StepStatus::Retry),
-            (Status::TaskSetFull, StepStatus::Retry, StepStatus::Retry),
-            (Status::TaskAborted, StepStatus::Retry, StepStatus::Failed),
-            (Status::ReservationConflict, StepStatus::Failed, StepStatus::Failed),
-            (Status::CheckCondition, StepStatus::Failed, StepStatus::Failed),
+        for (status, expected) in [
+            (Status::Good, StepStatus::Good),
+            (Status::Busy, StepStatus::Retry),
+            (Status::TaskSetFull, StepStatus::Retry),
+            (Status::TaskAborted, StepStatus::Failed),
+            (Status::ReservationConflict, StepStatus::Failed),
+            (Status::CheckCondition, StepStatus::Failed),
         ] {
-            let answer = answer(status as u8, &[]);
-            assert_eq!(
-                (classify(&answer, true), classify(&answer, false)),
-                (of_read, of_write),
-                "{status:?}"
-            );
+            assert_eq!(classify(&answer(status as u8, &[])), expected, "{status:?}");
         }
         for format in [SenseFormat::Fixed, SenseFormat::Descriptor] {
             for (attention, expected) in [
@@ -320,7 +269,7 @@ mod tests {
                 (Fault::WriteProtected.into(), StepStatus::Failed),
             ] {
                 let answer = answer(Status::CheckCondition as u8, &check.sense(format));
-                assert_eq!(classify(&answer, false), verdict);
+                assert_eq!(classify(&answer), verdict);
             }
         }
     }

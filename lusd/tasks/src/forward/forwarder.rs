@@ -5,8 +5,7 @@
 //! While the owner is unknown, one task probes with INQUIRY, which has no side effects and consumes no unit attention.
 //! The other tasks wait for its result.
 
-use crate::registry::PortEpoch;
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -14,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lus_map::{InstanceKey, LuId};
+use lusd_block::barrier::Arrival;
 use lusd_block::cancel::{CancelToken, FinishGuard};
 use lusd_block::lu::Unit;
 use lusd_block::shard::inbox::Outcome;
@@ -25,14 +25,13 @@ use lusd_sam::{Cdb, Command, CommandResult, TaskAttribute, TmfFunction};
 use lusd_scsi::{AccessState, Status, opcode};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
-use uuid::Uuid;
 
+use super::peer_session::{OpenPeerSession, PeerLogin, PeerSession, Reply};
 use super::role::RoleAttempts;
-use super::{
-    CopyRequester, ForwardHeader, NOT_HERE, NOT_WRITER, OpenPeerSession, PeerLogin, PeerSession, Reply,
-    SharedRouter, UNCONFIRMED, is_copy_isid, is_returned,
-};
+use super::router::SharedRouter;
+use super::wire::{ForwardHeader, NOT_HERE, NOT_WRITER, UNCONFIRMED, is_copy_isid, is_returned};
 use crate::controller::Controller;
+use crate::registry::PortEpoch;
 
 /// Minimum delay before probing a daemon again after it answered that it does not serve the LU.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -68,6 +67,8 @@ pub struct ForwardedCommand {
     pub is_repeatable: bool,
     /// The evidence that the host had not given the command up. An NVMe controller's newest proof replaces it.
     pub proof: Proof,
+    /// The state of the LU's barriers when the command arrived.
+    pub arrival: Arrival,
     /// When the command's last data arrived from the host.
     pub arrived: Instant,
     /// How long after `arrived` the command may wait for an owner to be found.
@@ -76,6 +77,12 @@ pub struct ForwardedCommand {
     pub ordered_until: Option<Instant>,
     /// Token that cancels the command.
     pub cancel: Rc<CancelToken>,
+}
+
+impl ForwardedCommand {
+    fn deadline(&self) -> tokio::time::Instant {
+        (self.arrived + self.timeout).into()
+    }
 }
 
 /// Cached owner of one LU, as known to one session.
@@ -141,23 +148,14 @@ impl Drop for LookupGuard {
 pub struct Forwarder {
     router: SharedRouter,
     open_session: OpenPeerSession,
-    initiator: String,
-    isid: [u8; 6],
-    target: String,
-    floating: Option<PortEpoch>,
+    login: PeerLogin,
     /// The controller, if the host's session is an NVMe queue.
-    controller: OnceCell<Arc<Controller>>,
-    /// ID by which peers recognize the host's session after this daemon reconnects to them.
-    session: Uuid,
+    controller: Option<Arc<Controller>>,
     sessions: RefCell<BTreeMap<InstanceKey, Rc<dyn PeerSession>>>,
     owners: RefCell<HashMap<LuId, Rc<OwnerCache>>>,
-    /// Number of reset unit attentions received, per LU.
-    resets: RefCell<HashMap<LuId, u64>>,
     /// Every running EXTENDED COPY holds a clone of this `Rc`, so the reference count shows whether any copy is
     /// running.
     copies: Rc<()>,
-    /// The host's nexus, if this forwarder carries EXTENDED COPY I/O.
-    copies_for: Cell<Option<CopyRequester>>,
 }
 
 impl Forwarder {
@@ -171,35 +169,27 @@ impl Forwarder {
         target: String,
         floating: Option<PortEpoch>,
     ) -> Rc<Self> {
+        Self::with_login(router, open_session, PeerLogin::new(initiator, isid, target, floating), None)
+    }
+
+    /// Creates a forwarder that logs in as `login`, for a queue of `controller` if there is one.
+    pub(crate) fn with_login(
+        router: SharedRouter,
+        open_session: OpenPeerSession,
+        mut login: PeerLogin,
+        controller: Option<&Arc<Controller>>,
+    ) -> Rc<Self> {
+        login.controller = controller.map(|controller| controller.key());
+        let (sessions, owners, copies) = Default::default();
         Rc::new(Self {
             router,
             open_session,
-            initiator,
-            isid,
-            target,
-            floating,
-            controller: OnceCell::new(),
-            session: Uuid::new_v4(),
-            sessions: RefCell::default(),
-            owners: RefCell::default(),
-            resets: RefCell::default(),
-            copies: Rc::default(),
-            copies_for: Cell::default(),
+            login,
+            controller: controller.cloned(),
+            sessions,
+            owners,
+            copies,
         })
-    }
-
-    /// Makes a new forwarder carry the EXTENDED COPY I/O of `host`.
-    pub(crate) fn copying_for(self: Rc<Self>, host: CopyRequester) -> Rc<Self> {
-        self.copies_for.set(Some(host));
-        self
-    }
-
-    /// Makes a new forwarder act for a queue of `controller`, if there is one.
-    pub(crate) fn with_controller(self: Rc<Self>, controller: Option<&Arc<Controller>>) -> Rc<Self> {
-        if let Some(controller) = controller {
-            self.controller.get_or_init(|| controller.clone());
-        }
-        self
     }
 
     /// Returns true if the LU's owner is not known.
@@ -232,22 +222,11 @@ impl Forwarder {
         self.owner_cache(unit).owner_changed.take()
     }
 
-    /// Returns the number of reset unit attentions received for `unit`.
-    pub(super) fn resets(&self, unit: &LuId) -> u64 {
-        self.resets.borrow().get(unit).copied().unwrap_or(0)
-    }
-
-    /// Counts a reset unit attention for `unit`.
-    pub(super) fn note_reset(&self, unit: &LuId) {
-        *self.resets.borrow_mut().entry(*unit).or_default() += 1;
-    }
-
     fn owner_cache(&self, unit: &LuId) -> Rc<OwnerCache> {
         self.owners.borrow_mut().entry(*unit).or_default().clone()
     }
 
-    /// Returns a guard that keeps the peer sessions open while an EXTENDED COPY runs. The copy learns of LU resets
-    /// through unit attentions on those sessions.
+    /// Returns a guard that keeps the peer sessions open while an EXTENDED COPY runs.
     pub(super) fn session_guard(&self) -> Rc<()> {
         self.copies.clone()
     }
@@ -255,7 +234,7 @@ impl Forwarder {
     /// Returns true if the session with `daemon` is still needed, because `daemon` is the cached owner of some LU.
     /// Sessions for EXTENDED COPY I/O hold no state at the peer, so they are needed only while a copy runs.
     fn needs(&self, daemon: &InstanceKey) -> bool {
-        (!is_copy_isid(self.isid) || Rc::strong_count(&self.copies) > 1)
+        (!is_copy_isid(self.login.isid) || Rc::strong_count(&self.copies) > 1)
             && self.owners.borrow().values().any(|cache| cache.owner.borrow().as_ref() == Some(daemon))
     }
 
@@ -263,35 +242,26 @@ impl Forwarder {
         let mut sessions = self.sessions.borrow_mut();
         sessions.retain(|_, session| !session.is_closed());
         let begin = || {
-            let login = PeerLogin {
-                initiator: self.initiator.clone(),
-                isid: self.isid,
-                target: self.target.clone(),
-                session: self.session,
-                floating: self.floating,
-                controller: self.controller.get().map(|controller| controller.key()),
-                copies_for: self.copies_for.get(),
-            };
             let (forwarder, to) = (Rc::downgrade(self), with.clone());
             let is_needed = move || forwarder.upgrade().is_some_and(|forwarder| forwarder.needs(&to));
-            (self.open_session)(self.router.clone(), with.clone(), login, Box::new(is_needed))
+            (self.open_session)(self.router.clone(), with.clone(), self.login.clone(), Box::new(is_needed))
         };
         sessions.entry(with.clone()).or_insert_with(begin).clone()
     }
 
     /// Forwards a command to the LU's owner and returns its outcome.
     pub async fn forward(self: Rc<Self>, forwarded: ForwardedCommand) -> Outcome {
-        let ForwardedCommand { unit, command, is_repeatable, proof, arrived, timeout, ordered_until, cancel } =
-            forwarded;
+        let ForwardedCommand {
+            ref unit, ref command, is_repeatable, proof, ordered_until, ref cancel, ..
+        } = forwarded;
         let _finish = FinishGuard(cancel.clone());
-        let until = tokio::time::Instant::from_std(arrived + timeout);
-        if let Some(controller) = self.controller.get().filter(|_| !is_repeatable) {
-            return Box::pin(self.forward_as_writer(controller, &unit, command, arrived, until, &cancel))
+        if let Some(controller) = self.controller.as_ref().filter(|_| !is_repeatable) {
+            return Box::pin(self.forward_as_writer(controller, &forwarded))
                 .await
                 .unwrap_or_else(|outcome| outcome);
         }
         loop {
-            let found = match self.await_owner(&unit, &command, arrived, until, &cancel).await {
+            let found = match self.await_owner(&forwarded).await {
                 Ok(found) => found,
                 Err(outcome) => return outcome,
             };
@@ -305,13 +275,13 @@ impl Forwarder {
                 // The owner would execute the write even if its host has written newer data since the R2T.
                 return Outcome::Late;
             }
-            let Some(note) = self.header(&owner, &unit, proof, arrived).map(note) else {
-                self.forget(&unit, &owner);
+            let Some(note) = self.command_header(&owner, &forwarded, proof).map(note) else {
+                self.forget(unit, &owner);
                 continue;
             };
             let session = self.session(&owner);
             let sent = session.submit(Command { note: Some(note), ..command.clone() });
-            let Some(reply) = reply_or_abort(&*session, sent, command.lun, &cancel).await else {
+            let Some(reply) = reply_or_abort(&*session, sent, command.lun, cancel).await else {
                 return Outcome::Cancelled;
             };
             match reply {
@@ -320,10 +290,10 @@ impl Forwarder {
                 }
                 Reply::Response(_) => {
                     self.owner_cache(&unit.id).last_found.borrow_mut().take_if(|last| *last == owner);
-                    self.forget(&unit, &owner);
+                    self.forget(unit, &owner);
                 }
-                Reply::Unsent => self.forget(&unit, &owner),
-                Reply::Lost if is_repeatable => self.forget(&unit, &owner),
+                Reply::Unsent => self.forget(unit, &owner),
+                Reply::Lost if is_repeatable => self.forget(unit, &owner),
                 Reply::Lost => return Outcome::Revoked,
             }
         }
@@ -334,21 +304,19 @@ impl Forwarder {
     async fn forward_as_writer(
         self: &Rc<Self>,
         controller: &Controller,
-        unit: &Arc<Unit>,
-        command: Command,
-        arrived: Instant,
-        until: tokio::time::Instant,
-        cancel: &CancelToken,
+        forwarded: &ForwardedCommand,
     ) -> Result<Outcome, Outcome> {
+        let (ForwardedCommand { unit, command, cancel, .. }, until) = (forwarded, forwarded.deadline());
         let (cache, lun) = (self.owner_cache(&unit.id), command.lun);
         loop {
-            let found = self.await_owner(unit, &command, arrived, until, cancel).await?;
+            let found = self.await_owner(forwarded).await?;
             let Some(owner) = found else { return Ok(Outcome::ExecuteLocally) };
             if controller.has_ended() {
                 return Err(Outcome::Late);
             }
             let proven = controller.proven(clock::now());
-            let Some(note) = self.header(&owner, unit, Proof::acknowledged(proven), arrived).map(note) else {
+            let Some(note) = self.command_header(&owner, forwarded, Proof::acknowledged(proven)).map(note)
+            else {
                 self.forget(unit, &owner);
                 continue;
             };
@@ -399,16 +367,14 @@ impl Forwarder {
         }
     }
 
-    /// Like [`Forwarder::owner_of`], for a command that waits at most `until`. It gives up earlier if the host should try
+    /// Like [`Forwarder::owner_of`], for a command that waits at most until its deadline. It gives up earlier if the host should try
     /// another path: the search has timed out, or this daemon is partitioned from the owner.
     async fn await_owner(
         self: &Rc<Self>,
-        unit: &Arc<Unit>,
-        command: &Command,
-        arrived: Instant,
-        until: tokio::time::Instant,
-        cancel: &CancelToken,
+        forwarded: &ForwardedCommand,
     ) -> Result<Option<InstanceKey>, Outcome> {
+        let (&ForwardedCommand { ref unit, ref command, arrived, ref cancel, .. }, until) =
+            (forwarded, forwarded.deadline());
         // A peer that keeps accepting probes but rejecting the command must not delay the command forever.
         if tokio::time::Instant::now() >= until {
             return Err(Outcome::Late);
@@ -434,26 +400,43 @@ impl Forwarder {
         }
     }
 
-    /// Builds the forwarding header for a command. The header is timestamped in the owner's clock, so this returns `None`
-    /// until the owner has reported its clock.
-    fn header(
-        &self,
-        owner: &InstanceKey,
-        unit: &Unit,
-        proof: Proof,
-        arrived: Instant,
-    ) -> Option<ForwardHeader> {
+    /// Converts a local time to one in the clock of `owner` that is not later. The outer `None` means that the owner has
+    /// not reported its clock yet, and the inner one that `time` precedes the owner's start.
+    fn owner_time(&self, owner: &InstanceKey, time: Instant) -> Option<Option<Duration>> {
         let (reported, report_age) = (self.router.clock(owner)?, self.router.clock_age(owner));
-        let clock = reported.checked_sub(clock::since(proof.time).saturating_sub(report_age));
-        // A proof from before the owner's start would look younger than it is.
-        let is_confirmed = proof.is_confirmation || clock.is_none();
+        Some((reported + report_age).checked_sub(clock::since(time)))
+    }
+
+    /// Builds the header for a probe or a report. Returns `None` until the owner has reported its clock.
+    fn header(&self, owner: &InstanceKey, unit: &Unit, proof: Proof) -> Option<ForwardHeader> {
+        let clock = self.owner_time(owner, proof.time)?;
         Some(ForwardHeader {
             unit: unit.id,
-            clock: clock.unwrap_or_default(),
-            is_confirmed,
+            // The owner's clock may have stopped since its report.
+            clock: clock.unwrap_or_default().min(self.router.clock(owner)?),
+            // A proof from before the owner's start would look younger than it is.
+            is_confirmed: proof.is_confirmation || clock.is_none(),
             may_start_late: true,
             is_answer: false,
-            waited_s: clock::since(arrived).as_secs().try_into().unwrap_or(u8::MAX),
+            waited_s: 0,
+            arrival: None,
+        })
+    }
+
+    /// Like [`Forwarder::header`], for a host's command.
+    fn command_header(
+        &self,
+        owner: &InstanceKey,
+        command: &ForwardedCommand,
+        proof: Proof,
+    ) -> Option<ForwardHeader> {
+        Some(ForwardHeader {
+            waited_s: clock::since(command.arrived).as_secs().try_into().unwrap_or(u8::MAX),
+            arrival: Some((
+                command.arrival.barriers,
+                self.owner_time(owner, command.arrival.time)?.unwrap_or_default(),
+            )),
+            ..self.header(owner, &command.unit, proof)?
         })
     }
 
@@ -519,8 +502,7 @@ impl Forwarder {
 
     /// Sends an INQUIRY to find out whether `daemon` serves the LU.
     async fn serves(self: &Rc<Self>, daemon: &InstanceKey, unit: &Unit, lun: u64) -> bool {
-        let now = clock::now();
-        let Some(header) = self.header(daemon, unit, Proof::acknowledged(now), now) else { return false };
+        let Some(header) = self.header(daemon, unit, Proof::acknowledged(clock::now())) else { return false };
         // The attribute tells a daemon that has yet to open the LU that more than a path check is waiting.
         let is_urgent = unit.waiters.urgency() == Urgency::Io;
         let attribute = if is_urgent { TaskAttribute::HeadOfQueue } else { TaskAttribute::Simple };
@@ -531,7 +513,7 @@ impl Forwarder {
     /// return the host's waiting changes for a ping.
     pub(crate) async fn report_answer(self: Rc<Self>, unit: Arc<Unit>, lun: u64, answered: Instant) {
         let Some(owner) = self.owner_cache(&unit.id).owner.borrow().clone() else { return };
-        let header = self.header(&owner, &unit, Proof::acknowledged(answered), clock::now());
+        let header = self.header(&owner, &unit, Proof::acknowledged(answered));
         if let Some(header) = header.filter(|header| !header.is_confirmed) {
             self.inquire(&owner, ForwardHeader { is_answer: true, ..header }, lun, TaskAttribute::Simple)
                 .await;
@@ -558,13 +540,13 @@ impl Forwarder {
         matches!(reply, Ok(Ok(Reply::Response(CommandResult { status: 0, .. }))))
     }
 
-    /// Forwards a task management function to the LU's owner. Used for functions that also affect other hosts. Returns
-    /// false if no owner completes the function in time. The function may be executed twice, which is harmless.
-    pub async fn forward_tmf(self: Rc<Self>, unit: Arc<Unit>, function: TmfFunction, lun: u64) -> bool {
+    /// Has the LU's owner reset it. Returns false if no owner does so in time. The reset may be executed twice, which is
+    /// harmless.
+    pub(crate) async fn forward_reset(self: Rc<Self>, unit: Arc<Unit>, lun: u64) -> bool {
         let end = tokio::time::Instant::now() + PEER_RELEASE_TIMEOUT;
         // If this daemon has become the owner, fail the function so that the host retries it.
         while let Ok(Some(owner)) = tokio::time::timeout_at(end, self.owner_of(&unit, lun)).await {
-            if self.session(&owner).send_tmf(function, lun).await {
+            if self.session(&owner).send_tmf(TmfFunction::LogicalUnitReset, lun).await {
                 return true;
             }
             self.forget(&unit, &owner);
@@ -576,7 +558,7 @@ impl Forwarder {
 
 impl std::fmt::Debug for Forwarder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Forwarder").field("initiator", &self.initiator).finish_non_exhaustive()
+        f.debug_struct("Forwarder").field("initiator", &self.login.initiator).finish_non_exhaustive()
     }
 }
 
@@ -637,7 +619,8 @@ pub(crate) fn is_remote(unit: &Unit) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::forward::{Connecting, PeerRouter, new_copy_isid};
+    use crate::forward::router::{Connecting, PeerRouter};
+    use crate::forward::wire::new_copy_isid;
 
     struct NoPeers;
 
@@ -689,7 +672,7 @@ mod tests {
                 None,
             );
             assert!(!forwarder.needs(&owner));
-            *forwarder.owner_cache(&LuId(Uuid::from_u128(7))).owner.borrow_mut() = Some(owner.clone());
+            *forwarder.owner_cache(&LuId(uuid::Uuid::from_u128(7))).owner.borrow_mut() = Some(owner.clone());
             assert_eq!(forwarder.needs(&owner), expected);
             let copy = forwarder.session_guard();
             assert!(forwarder.needs(&owner), "a copy is in progress");

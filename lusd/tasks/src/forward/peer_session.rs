@@ -1,16 +1,17 @@
 //! The interface to the protocol that carries forwarded commands. The iSCSI front end implements it.
 
-use crate::registry::PortEpoch;
 use std::pin::Pin;
 use std::rc::Rc;
 
 use lus_map::InstanceKey;
 use lusd_sam::{Command, CommandResult, TmfFunction};
+use lusd_scsi::{InitiatorPort, Nexus};
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
-use super::{CopyRequester, SharedRouter};
+use super::router::SharedRouter;
 use crate::controller::ControllerKey;
+use crate::registry::PortEpoch;
 
 /// A function that opens a session with the given peer daemon. The login runs in the background, and commands are
 /// queued until it completes.
@@ -36,6 +37,60 @@ pub struct PeerLogin {
     pub controller: Option<ControllerKey>,
     /// The host's nexus, if the session carries EXTENDED COPY I/O.
     pub copies_for: Option<CopyRequester>,
+}
+
+impl PeerLogin {
+    /// Creates the login of an iSCSI host, with a new session ID.
+    pub fn new(initiator: String, isid: [u8; 6], target: String, floating: Option<PortEpoch>) -> Self {
+        Self {
+            initiator,
+            isid,
+            target,
+            session: Uuid::new_v4(),
+            floating,
+            controller: None,
+            copies_for: None,
+        }
+    }
+}
+
+/// Together with the initiator's name, identifies the I_T nexus on which a host has sent an EXTENDED COPY.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CopyRequester {
+    /// The ISID of the host's session.
+    pub isid: [u8; 6],
+    /// The relative identifier of the target port that the host has connected to.
+    pub target_port: u16,
+}
+
+impl CopyRequester {
+    pub(crate) fn nexus(self, initiator: &str) -> Nexus {
+        Nexus {
+            initiator: InitiatorPort { name: initiator.to_owned(), isid: self.isid },
+            target_port: self.target_port,
+        }
+    }
+}
+
+/// Identifies the peer daemon that forwards a host's commands to this daemon.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ForwardingPeer {
+    /// The forwarding daemon, and which run of its process this is.
+    pub daemon: InstanceKey,
+    /// The tag of the peer's own target portal group.
+    pub group_tag: u16,
+    /// ID of the host's session on the forwarding daemon, if that daemon sent one. The ID stays the same when the two
+    /// daemons reconnect.
+    pub session: Option<Uuid>,
+    /// The host's nexus, if the session carries EXTENDED COPY I/O. Daemons before 0.6 do not send it.
+    pub copies_for: Option<CopyRequester>,
+}
+
+impl ForwardingPeer {
+    /// The peer's own target port, which a host has used unless the peer names a floating portal.
+    pub fn own_port(&self) -> PortEpoch {
+        PortEpoch { tag: self.group_tag, epoch: self.daemon.up_from, is_floating: false }
+    }
 }
 
 /// Callback that returns true while the peer serves one of the host's LUs.

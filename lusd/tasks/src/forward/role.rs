@@ -7,7 +7,7 @@ use lusd_sam::{Command, Note, TaskAttribute};
 use lusd_scsi::Status;
 use tokio::sync::Mutex;
 
-use super::{PeerSession, Reply};
+use super::peer_session::{PeerSession, Reply};
 use crate::controller::Controller;
 use crate::writer::{self, RoleRequest, Term};
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use lusd_common::clock;
 use tracing::warn;
 
-use super::ConnectionHandle;
+use super::handle::ConnectionHandle;
 
 /// Minimum interval between warnings about evicted logins.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);

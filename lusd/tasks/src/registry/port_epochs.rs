@@ -12,7 +12,7 @@ use std::time::Duration;
 use lus_map::Epoch;
 use parking_lot::Mutex;
 
-use super::{ConnectionHandle, Stop};
+use super::handle::{ConnectionHandle, Stop};
 
 /// How long to wait for connections that were reset to close. Their shard (thread) may be stalled. Proceeding is then
 /// safe, because an LU accepts no new I/O while a stalled shard has operations in flight on it.

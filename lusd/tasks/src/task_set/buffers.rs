@@ -1,160 +1,173 @@
-//! Charges buffer memory to reads and writes, and tracks the commands that are waiting for it.
+//! Charges buffer memory to tasks. [`lusd_block::memory`] describes the limits.
+//!
+//! A forwarded command may hold its buffer for long without this daemon knowing why. It therefore never pauses the
+//! connection's input, never takes the reserve, and leaves memory for other LUs if its own is slow.
 
 use std::sync::Arc;
-use std::time::Instant;
 
-use lusd_block::lu::Unit;
-use lusd_block::memory::{Charge, ConnectionMemory, PoolId, Share};
-use lusd_sam::{ScsiCommand, TaskTag, Transport};
+use lusd_block::memory::{Charge, PoolId, Share, deferrable_limit};
+use lusd_sam::Transport;
+use lusd_scsi::MAX_TRANSFER_BYTES;
 use smallvec::SmallVec;
 
-use super::table::TaskTable;
-use super::task::{ScsiTask, TaskContext, TaskState};
+use super::context::TaskContext;
+use super::state::Tasks;
+use super::task::{Halt, Intake, State, Task, Wait};
+use crate::refusal::Refusal;
 
-/// The commands of a connection that are waiting for buffer memory.
-#[derive(Default)]
-pub(super) struct BufferWaits {
-    /// A command that could not be accepted for lack of memory, with its connection's proven time. The command is
-    /// not in the task table, and the connection reads no further input until the command has been accepted.
-    command: Option<(ScsiCommand, Instant)>,
-    /// When reading first paused for such a command, since the connection last caught up with its input.
-    paused_since: Option<Instant>,
-    /// True while a task in the task table is waiting for memory.
-    has_waiting_tasks: bool,
-}
+/// Forwarded commands for a slow LU get further buffers only while they hold less than the connection's memory limit
+/// divided by this number.
+const SLOW_LU_MEMORY_DIVISOR: usize = 4;
+/// A buffer up to this size is exempt from that rule, so that a heartbeat does not wait behind large commands.
+const SMALL_BUFFER_BYTES: usize = 64 << 10;
 
-impl BufferWaits {
-    /// Returns true while any command or task is waiting for memory.
+impl Tasks {
+    /// Reserves all memory for a command with Data-Out if possible, and otherwise that for its unsolicited data.
     #[inline]
-    pub(super) fn is_waiting(&self) -> bool {
-        self.command.is_some() || self.has_waiting_tasks
-    }
-
-    #[inline]
-    pub(super) fn has_waiting_tasks(&self) -> bool {
-        self.has_waiting_tasks
-    }
-
-    /// Returns the command that could not be accepted yet for lack of buffer memory, if any.
-    #[inline]
-    pub(super) fn command(&self) -> Option<&ScsiCommand> {
-        self.command.as_ref().map(|(command, _)| command)
-    }
-
-    /// Returns true if `tag` is the command that could not be accepted yet for lack of buffer memory.
-    pub(super) fn holds_command(&self, tag: TaskTag) -> bool {
-        self.command().is_some_and(|command| command.tag == tag)
-    }
-
-    /// Returns since when a lack of memory has delayed the connection's input, which it does from `now` on at the latest.
-    pub(super) fn pause_input(&mut self, now: Instant) -> Instant {
-        *self.paused_since.get_or_insert(now)
-    }
-
-    /// Records the end of a round of reading.
-    #[inline]
-    pub(super) fn finish_round(&mut self) {
-        self.paused_since.take_if(|_| self.command.is_none());
-    }
-
-    /// Holds a command for which there is no buffer memory yet, to dispatch it again on the next wakeup.
-    pub(super) fn hold_command(&mut self, command: &ScsiCommand, since: Instant) {
-        self.command = Some((command.clone(), since));
-    }
-
-    #[inline]
-    pub(super) fn take_command(&mut self) -> Option<(ScsiCommand, Instant)> {
-        self.command.take()
-    }
-
-    /// Records that a task in the task table still lacks `bytes` of memory, which may be zero.
-    #[inline]
-    pub(super) fn note_missing(&mut self, bytes: usize) {
-        self.has_waiting_tasks |= bytes > 0;
-    }
-
-    /// Reserves buffer memory for the local tasks that are waiting for it, and returns the new reservations. The caller
-    /// must resume those tasks, and then check the forwarded tasks.
-    pub(super) fn charge_tasks(
+    pub(super) fn charge_write(
         &mut self,
-        table: &TaskTable,
-        memory: &ConnectionMemory,
-    ) -> Vec<(TaskTag, Charge)> {
-        let take = |share: &Arc<Share>, unit: &Unit, bytes| {
-            if unit.slow_ops.is_unresponsive() {
-                return share.try_charge_unresponsive(bytes);
-            }
-            share.try_charge_deferrable(bytes).or_else(|| share.try_reserve(bytes))
+        task: &mut Task,
+        cx: &TaskContext<'_, impl Transport>,
+    ) -> Result<(), Halt> {
+        let (all, at_once) = (task.missing, task.write_len.min(task.unsolicited_len) as usize);
+        let share = cx.memory.of(task.unit.data_pool());
+        let charge = if task.plan.is_some() {
+            let is_unresponsive = task.unit.slow_ops.is_unresponsive();
+            let take = |bytes| {
+                if is_unresponsive { share.try_charge_unresponsive(bytes) } else { share.try_charge(bytes) }
+            };
+            let must_wait = at_once < all && (task.stamp.is_throttled || share.is_scarce());
+            if must_wait { None } else { take(all) }.or_else(|| take(at_once))
+        } else {
+            let whole = if task.stamp.is_throttled { None } else { self.try_charge_rest(task, &share, cx) };
+            whole.or_else(|| self.try_charge_part(&share, at_once, all, cx))
         };
-        self.has_waiting_tasks = false;
-        let mut charged = Vec::new();
-        // Tasks queue for memory in groups, keyed by (Ceph data pool, whether the LU is unresponsive). This lists the
-        // groups in which a task has failed to get memory, so that later tasks of the group do not overtake it.
-        let mut exhausted: SmallVec<[(PoolId, bool); 4]> = SmallVec::new();
-        for (tag, state) in table.iter() {
-            let (unit, missing, charge) = match state {
-                TaskState::WaitDataOut { task, .. } | TaskState::WaitBuffer { task, .. }
-                    if task.stamp.is_throttled =>
-                {
-                    continue;
-                }
-                TaskState::WaitDataOut { task, missing, charge, .. } if *missing > 0 => {
-                    (&task.unit, *missing, Some(charge))
-                }
-                TaskState::WaitBuffer { task, missing, charge, .. } => {
-                    (&task.unit, *missing, charge.as_ref())
-                }
-                _ => continue,
-            };
-            let key = (unit.data_pool(), unit.slow_ops.is_unresponsive());
-            let more = match charge {
-                _ if exhausted.contains(&key) => None,
-                // Buffer memory is accounted per Ceph pool. Charge the rest to the same account as the task's first
-                // reservation. A new lookup could return another account, because the LU's pool may have become known
-                // since then.
-                Some(charge) => take(charge.share(), unit, missing),
-                None => take(&memory.of(key.0), unit, missing),
-            };
-            match more {
-                Some(more) => charged.push((tag, more)),
-                None => {
-                    self.has_waiting_tasks = true;
-                    exhausted.push(key);
-                }
-            }
+        task.add_charge(charge.ok_or_else(|| self.lack_of_memory(task, cx))?);
+        Ok(())
+    }
+
+    /// Reserves memory for the unsolicited data of a forwarded write. Commands that have only a part of their buffer must
+    /// leave enough for one of them to finish.
+    fn try_charge_part(
+        &self,
+        share: &Arc<Share>,
+        part: usize,
+        all: usize,
+        cx: &TaskContext<'_, impl Transport>,
+    ) -> Option<Charge> {
+        let limit = cx.service.buffers.connection;
+        let partial_max = deferrable_limit(limit).saturating_sub(MAX_TRANSFER_BYTES as usize).max(limit / 4);
+        let partial = self.table.iter().filter(|(task, _)| task.plan.is_none() && task.missing > 0);
+        let charges = partial.filter_map(|(task, _)| task.charge.as_ref());
+        let held: usize =
+            charges.filter(|charge| Arc::ptr_eq(charge.share(), share)).map(Charge::bytes).sum();
+        if part < all && held + part > partial_max { None } else { share.try_charge(part) }
+    }
+
+    /// Decides whether a command without memory for its unsolicited data may pause the connection's input.
+    #[cold]
+    fn lack_of_memory(&mut self, task: &Task, cx: &TaskContext<'_, impl Transport>) -> Halt {
+        self.qos.record_use(task.lun);
+        let is_receiving = |(task, state): &(Task, State)| {
+            task.intake == Intake::Receiving && matches!(state, State::Waiting(..))
+        };
+        if task.plan.is_none() {
+            Refusal::Memory.into()
+        } else if self.table.iter().any(is_receiving) {
+            Refusal::MemoryBacklog.into()
+        } else if task.unit.slow_ops.is_unresponsive() || cx.memory.uses_several_pools() {
+            Refusal::Memory.into()
+        } else {
+            self.paused_since.get_or_insert(cx.now);
+            Wait::Input.into()
         }
-        charged
     }
-}
 
-/// Reserves memory for a read buffer. Returns `None` if none is available now.
-#[inline]
-pub(super) fn charge_read(unit: &Unit, bytes: usize, cx: &TaskContext<'_, impl Transport>) -> Option<Charge> {
-    let memory = cx.memory.of(unit.data_pool());
-    if unit.slow_ops.is_unresponsive() {
-        memory.try_charge_unresponsive(bytes)
-    } else {
-        memory.try_charge_deferrable(bytes)
+    /// Reserves a read buffer. A write gets the rest of its memory only after the available input has been read.
+    #[inline]
+    pub(super) fn charge_read(
+        &self,
+        task: &mut Task,
+        cx: &TaskContext<'_, impl Transport>,
+    ) -> Result<(), Wait> {
+        if task.charge.is_some() {
+            return Err(Wait::Memory);
+        }
+        let charge = self.try_charge_rest(task, &cx.memory.of(task.unit.data_pool()), cx);
+        task.add_charge(charge.ok_or(Wait::Memory)?);
+        Ok(())
     }
-}
 
-/// Reserves buffer memory for a command with Data-Out: `all` bytes if possible, otherwise only the `at_once` bytes that
-/// arrive unsolicited. Returns the reservation and the number of bytes still missing.
-#[inline]
-pub(super) fn charge_write(
-    ScsiTask { unit, stamp, .. }: &ScsiTask,
-    all: usize,
-    at_once: usize,
-    unresponsive: bool,
-    cx: &TaskContext<'_, impl Transport>,
-) -> Option<(Charge, usize)> {
-    let memory = cx.memory.of(unit.data_pool());
-    let take = |bytes| {
-        if unresponsive { memory.try_charge_unresponsive(bytes) } else { memory.try_charge(bytes) }
-    };
-    let whole = if at_once < all && (stamp.is_throttled || memory.is_scarce()) { None } else { take(all) };
-    match whole {
-        Some(charge) => Some((charge, 0)),
-        None => Some((take(at_once)?, all - at_once)),
+    /// Reserves all memory that a task lacks, within the limits for memory that can wait.
+    #[inline]
+    fn try_charge_rest(
+        &self,
+        task: &Task,
+        share: &Arc<Share>,
+        cx: &TaskContext<'_, impl Transport>,
+    ) -> Option<Charge> {
+        match task.plan {
+            Some(_) if task.unit.slow_ops.is_unresponsive() => share.try_charge_unresponsive(task.missing),
+            None if self.exceeds_share_of_slow_lu(task, cx) => None,
+            _ => share.try_charge_deferrable(task.missing),
+        }
+    }
+
+    /// Returns true if a forwarded command may wait long, for QoS or for an owner, and older ones hold its LU's share.
+    fn exceeds_share_of_slow_lu(&self, task: &Task, cx: &TaskContext<'_, impl Transport>) -> bool {
+        let unit = &task.unit;
+        // Newer tasks do not count, because they could starve the command. Blocked tasks may be waiting for it.
+        let held = self.table.iter().filter(|(other, state)| {
+            matches!(state, State::Forwarded | State::Waiting(Wait::Quota | Wait::DataOut, _))
+                && other.missing == 0
+                && other.stamp.begun <= task.stamp.begun
+                && other.is_for(unit)
+        });
+        task.missing > SMALL_BUFFER_BYTES
+            && self.forwarder(unit, cx).is_some_and(|it| unit.is_limited() || it.is_owner_unknown(&unit.id))
+            && held.map(|(other, _)| other.charged()).sum::<usize>()
+                >= cx.service.buffers.connection / SLOW_LU_MEMORY_DIVISOR
+    }
+
+    /// Reserves memory for the tasks that wait for it, oldest first, and resumes them.
+    #[inline]
+    pub(super) fn charge_waiting(&mut self, cx: &mut TaskContext<'_, impl Transport>) {
+        if std::mem::take(&mut self.table.lacks_memory) {
+            self.charge_in_order(cx);
+        }
+    }
+
+    #[cold]
+    fn charge_in_order(&mut self, cx: &mut TaskContext<'_, impl Transport>) {
+        // Local tasks queue by Ceph pool and by whether their LU is unresponsive. These queues have a task that must go first.
+        let mut exhausted: SmallVec<[(PoolId, bool); 4]> = SmallVec::new();
+        for tag in self.table.select(|_, state| matches!(state, State::Waiting(Wait::Memory, _))) {
+            let Some((task, _)) = self.table.get(tag) else { continue };
+            let queue =
+                task.plan.is_some().then(|| (task.unit.data_pool(), task.unit.slow_ops.is_unresponsive()));
+            // The LU's pool may have become known since the first charge, which must be joined with this one.
+            let share = task
+                .charge
+                .as_ref()
+                .map_or_else(|| cx.memory.of(task.unit.data_pool()).clone(), |it| it.share().clone());
+            let more = match queue {
+                Some(queue) if exhausted.contains(&queue) => None,
+                Some((_, false)) => {
+                    self.try_charge_rest(task, &share, cx).or_else(|| share.try_reserve(task.missing))
+                }
+                _ => self.try_charge_rest(task, &share, cx),
+            };
+            let Some(more) = more else {
+                exhausted.extend(queue.filter(|queue| !exhausted.contains(queue)));
+                self.table.lacks_memory = true;
+                continue;
+            };
+            let (mut task, _) = self.table.take(tag).expect("found above");
+            task.add_charge(more);
+            if task.intake == Intake::Receiving {
+                cx.proto.solicit(tag);
+            }
+            self.resume(task, cx);
+        }
     }
 }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use lusd_sam::{DataOutFailure, ScsiCommand, TaskTag, TmfRequest};
 
-use super::task::{Lost, NoAccess};
 use crate::registry::ConnectionHandle;
 
 /// An event for a connection's SCSI layer.
@@ -46,6 +45,21 @@ pub enum Event {
     /// The connection is closing: send responses for completed operations, but start nothing new.
     Closing,
 }
+
+/// Indicates whether the SCSI layer has accepted a command.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Flow {
+    /// The command has completed or is in progress.
+    Taken,
+    /// There is no memory for the command's data. Reading pauses until there is.
+    NoMemory,
+}
+
+/// Error indicating that the session must be reset, because one of its commands must not get a response.
+pub(super) struct Lost;
+
+/// Error indicating that the host no longer has access to the target.
+pub(super) struct NoAccess;
 
 /// Reason why the SCSI layer requires the connection to close.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

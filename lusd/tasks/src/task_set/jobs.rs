@@ -3,88 +3,93 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
+use lusd_block::barrier::{Arrival, Denial, may_start};
 use lusd_block::cancel::CancelToken;
 use lusd_block::copy::abort::CopyAbort;
-use lusd_block::copy::{CHUNK_BYTES, CopyTarget};
+use lusd_block::copy::{CHUNK_BYTES, CopyTarget, RemoteAccess};
 use lusd_block::reserve::PrRequest;
 use lusd_block::shard::CopyRequest;
 use lusd_block::shard::inbox::{Inbox, Outcome};
 use lusd_block::stale::Change;
 use lusd_sam::{TaskTag, Transport};
-use lusd_scsi::{ExtendedCopy, Fault, ReserveRequest, Target};
+use lusd_scsi::{ExtendedCopy, Fault, Lun, ReserveRequest, Target};
 use tokio::sync::oneshot;
 
-use super::forwarding::remote_lu;
+use super::context::TaskContext;
 use super::luns::{LunTable, Slot};
 use super::nexus::ItNexus;
-use super::task::{ScsiTask, TaskContext};
-use super::writer::Candidate;
+use super::task::{End, Task};
+use crate::refusal::Refusal;
+use crate::writer::Candidate;
 
-/// Callback that stops a job (a command that runs in its own async task) or stops waiting for the job. It returns a
-/// token if a peer daemon is still executing part of the job. Wait for that token before reporting the abort as
-/// complete.
+/// Stops a job, or stops waiting for it. Returns a token if another daemon is still executing a step of the job.
 type StopJob = Box<dyn Fn() -> Option<Rc<CancelToken>>>;
 
-/// A connection's jobs: the commands that run in an async task of their own, each with the callback that stops it.
+/// A connection's jobs: the commands that run in an async task of their own.
 #[derive(Default)]
-pub(super) struct Jobs(Vec<(TaskTag, StopJob)>);
+pub(super) struct Jobs {
+    running: Vec<(TaskTag, StopJob)>,
+    /// The steps of stopped copies that another daemon may still be executing.
+    pub(super) cancelled_steps: Vec<Rc<CancelToken>>,
+}
 
 impl Jobs {
-    /// Registers a multi-step operation (job) that the shard has started. Setting the `stop` flag stops the job.
-    pub(super) fn register(&mut self, tag: TaskTag, stop: Rc<Cell<bool>>) {
-        let stop = move || {
-            stop.set(true);
-            None
-        };
-        self.0.push((tag, Box::new(stop)));
+    pub(super) fn register(&mut self, tag: TaskTag, stop: StopJob) {
+        self.running.push((tag, stop));
     }
 
-    /// Forgets the stop callback of a completed task, if the task ran as a multi-step operation (job).
+    /// Registers a job that the shard has started. Setting the flag `stop` stops it.
+    pub(super) fn register_flag(&mut self, tag: TaskTag, stop: Rc<Cell<bool>>) {
+        self.register(
+            tag,
+            Box::new(move || {
+                stop.set(true);
+                None
+            }),
+        );
+    }
+
+    /// Forgets the job of a completed task, if it had one.
     #[inline]
     pub(super) fn remove(&mut self, tag: TaskTag) {
-        self.0.retain(|(held, _)| *held != tag);
+        self.running.retain(|(held, _)| *held != tag);
     }
 
-    /// Stops the multi-step operation (job) of task `of`, or all jobs if `of` is `None`, so that they start no further
-    /// I/O. Returns a cancel token for each read or write that a peer daemon is still executing for these jobs.
-    pub(super) fn stop(&mut self, of: Option<TaskTag>) -> Vec<Rc<CancelToken>> {
-        let stopped = self.0.extract_if(.., |(tag, _)| of.is_none_or(|of| of == *tag));
-        stopped.filter_map(|(_, stop)| stop()).collect()
+    /// Stops the job of the task `of`, or all jobs. Returns true if another daemon is still executing a step for them. The
+    /// job's outcome then follows once that daemon has finished or dropped the step.
+    pub(super) fn stop(&mut self, of: Option<TaskTag>) -> bool {
+        self.cancelled_steps.retain(|token| !token.is_finished());
+        let before = self.cancelled_steps.len();
+        let stopped = self.running.extract_if(.., |(tag, _)| of.is_none_or(|of| of == *tag));
+        self.cancelled_steps.extend(stopped.filter_map(|(_, stop)| stop()));
+        self.cancelled_steps.len() > before
     }
 
-    /// Queues a SCSI reservation request for the async task that manages the LU's reservations. Without a `request`,
-    /// asks that task to persist the settings changed by MODE SELECT instead. With a `candidate`, the request needs the
-    /// writer role.
+    /// Queues a reservation request, or without one the storing of the settings that MODE SELECT has changed. With a
+    /// `candidate`, the request needs the writer role.
     pub(super) fn start_reservation(
         &mut self,
-        task: &ScsiTask,
+        task: &Task,
         slot: &Slot,
         request: Option<ReserveRequest>,
         change: Option<Change>,
         candidate: Option<Candidate>,
         cx: &TaskContext<'_, impl Transport>,
     ) {
-        let ScsiTask { tag, ref unit, ref stamp, .. } = *task;
         let (answer, answered) = oneshot::channel();
-        let request = PrRequest {
-            request,
-            nexus: slot.nexus.handle(),
-            reset_generation: stamp.reset_generation,
-            aborts: stamp.aborts,
-            deadline: stamp.arrived + cx.stall_bound(),
-            change,
-            answer,
-        };
+        let (nexus, arrival, deadline) =
+            (slot.nexus.handle(), Some(task.stamp.arrival()), task.stamp.arrived + cx.stall_bound());
+        let request = PrRequest { request, nexus, arrival, deadline, change, answer };
         // If the reply channel is dropped, the result is unknown and the session must be reset.
         let outcome = async move { answered.await.map_or(Outcome::Revoked, Outcome::Reserved) };
         // Aborting the waiter cancels the reservation request if it has not started. A request that is already being
         // written to RADOS still completes, ahead of any later request.
         let Some(candidate) = candidate else {
-            unit.pr_requests.push(request);
-            return self.spawn(tag, cx.inbox, outcome);
+            task.unit.pr_requests.push(request);
+            return self.spawn(task.tag, cx.inbox, outcome);
         };
-        let unit = unit.clone();
-        self.spawn(tag, cx.inbox, async move {
+        let unit = task.unit.clone();
+        self.spawn(task.tag, cx.inbox, async move {
             match candidate.queue(&unit, request).await {
                 Ok(()) => outcome.await,
                 Err(refusal) => refusal,
@@ -100,58 +105,63 @@ impl Jobs {
         outcome: impl Future<Output = Outcome> + 'static,
     ) {
         let waiter = inbox.spawn_outcome(tag, outcome);
-        self.0.push((
+        self.register(
             tag,
             Box::new(move || {
                 waiter.abort();
                 None
             }),
-        ));
+        );
     }
+}
 
-    /// Starts an EXTENDED COPY between LUs that are mapped to this session. Returns false if it is late, because it
-    /// cannot lock all of its blocks, or if there is no buffer memory for it.
-    pub(super) fn start_copy(
-        &mut self,
-        task: &ScsiTask,
-        copy: Box<ExtendedCopy>,
-        luns: &LunTable,
-        it_nexus: &ItNexus,
-        cx: &TaskContext<'_, impl Transport>,
-    ) -> bool {
-        let ScsiTask { tag, lun, ref unit, stamp } = *task;
-        let Some(charge) =
-            cx.memory.of(unit.data_pool()).try_charge_deferrable(CHUNK_BYTES).filter(|_| !cx.is_late(&stamp))
-        else {
-            copy.record.end(Err(Fault::CopyAborted.into()));
-            return false;
-        };
-        let nexus = luns.get_mapped(lun, unit).map(|slot| slot.nexus.handle());
-        let copy_unit = unit.clone();
-        let abort = CopyAbort::new(unit.clone(), cx.inbox, move || {
-            stamp.is_aborted(&copy_unit) || nexus.as_ref().is_some_and(|nexus| nexus.aborts() != stamp.aborts)
-        });
-        let find = |target: &Target| {
-            let mut slots = luns.iter();
-            let (lun, slot) = slots.find(|(_, slot)| target.matches(&slot.unit.scsi, it_nexus.port()))?;
-            let (nexus, aborts) = (slot.nexus.handle(), slot.nexus.aborts());
-            Some(CopyTarget {
-                unit: slot.unit.clone(),
-                nexus,
-                aborts,
-                user: slot.user(it_nexus).clone(),
-                remote: remote_lu(*lun, &abort, it_nexus, cx),
-            })
-        };
-        let targets = copy.targets.iter().map(find).collect();
-        let record = copy.record.clone();
-        let request = CopyRequest { copy, targets, abort: abort.clone(), charge };
-        cx.shard.spawn_copy(unit, request, cx.inbox, tag, stamp);
-        let stop = move || {
-            record.end(Err(Fault::CopyAborted.into()));
-            abort.request()
-        };
-        self.0.push((tag, Box::new(stop)));
-        true
-    }
+/// Starts an EXTENDED COPY between LUs that are mapped to this session. `remote` returns the route to another owner. A
+/// late copy is refused, because it cannot lock all of its blocks.
+pub(super) fn start_copy(
+    task: &Task,
+    copy: Box<ExtendedCopy>,
+    luns: &LunTable,
+    it_nexus: &ItNexus,
+    remote: impl Fn(Lun, Arrival, &Rc<CopyAbort>) -> Option<Rc<dyn RemoteAccess>>,
+    cx: &TaskContext<'_, impl Transport>,
+) -> Result<StopJob, End> {
+    let Task { tag, lun, ref unit, stamp, received, .. } = *task;
+    let nexus = luns.get_mapped(lun, unit).ok_or(Denial::Unmapped)?.nexus.handle();
+    let charge = cx.memory.of(unit.data_pool()).try_charge_deferrable(CHUNK_BYTES).ok_or(Refusal::Memory);
+    let charge = if cx.is_late(&stamp) { Err(Refusal::Late) } else { charge };
+    let charge = charge.inspect_err(|_| copy.record.end(Err(Fault::CopyAborted.into())))?;
+    let addressed = unit.clone();
+    let abort = CopyAbort::new(unit.clone(), cx.inbox, move || {
+        matches!(may_start(&addressed, &nexus, stamp.arrival(), None), Err(Denial::Aborted { .. }))
+    });
+    let find = |target: &Target| {
+        let (lun, slot) = luns.iter().find(|(_, slot)| target.matches(&slot.unit.scsi, it_nexus.port()))?;
+        let barriers =
+            if task.is_for(&slot.unit) { stamp.barriers } else { slot.unit.barriers.last_before(received) };
+        let arrival = Arrival { barriers, aborts: slot.nexus.aborts(), time: received };
+        Some(CopyTarget {
+            unit: slot.unit.clone(),
+            nexus: slot.nexus.handle(),
+            arrival,
+            is_protected: if luns.is_granted_after(*lun, received) {
+                Rc::new(Cell::new(true))
+            } else {
+                slot.protection()
+            },
+            user: slot.user(it_nexus).clone(),
+            remote: remote(*lun, arrival, &abort),
+        })
+    };
+    let (targets, record) = (copy.targets.iter().map(find).collect(), copy.record.clone());
+    cx.shard.spawn_copy(
+        unit,
+        CopyRequest { copy, targets, abort: abort.clone(), charge },
+        cx.inbox,
+        tag,
+        stamp,
+    );
+    Ok(Box::new(move || {
+        record.end(Err(Fault::CopyAborted.into()));
+        abort.request()
+    }))
 }

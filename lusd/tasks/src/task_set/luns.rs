@@ -1,6 +1,6 @@
 //! A session's LUN table, and the notifications that the initiator gets when it changes.
 
-use std::cell::{Cell, OnceCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,9 +18,8 @@ use lusd_scsi::{
     CheckCondition, Lun, Nexus, NexusIdentity, NexusLu, Range, SenseFormat, SessionView, UnitAttention,
 };
 
+use super::event::NoAccess;
 use super::nexus::ItNexus;
-use super::task::NoAccess;
-use crate::forward::ForwardingPeer;
 use crate::service::TaskService;
 use crate::session::Session;
 use crate::view::{TargetView, may_use};
@@ -43,6 +42,8 @@ struct ActiveSlot {
     stats: OnceCell<Arc<IoStats>>,
     /// The entry in the LU's history of uses, and the time up to which it covers new uses. Created on first use.
     uses: OnceCell<(User, Cell<Option<Instant>>)>,
+    /// See [`Slot::protection`].
+    protection: RefCell<Option<Rc<Cell<bool>>>>,
 }
 
 impl Slot {
@@ -66,7 +67,7 @@ impl Slot {
     #[inline]
     pub(super) fn stamp(&self, proven: Instant, now: Instant) -> TaskStamp {
         TaskStamp {
-            reset_generation: self.unit.reset_generation(),
+            barriers: self.unit.barriers.last(),
             aborts: self.nexus.aborts(),
             proof: Proof::acknowledged(proven),
             arrived: now,
@@ -82,6 +83,11 @@ impl Slot {
         self.active()
             .uses
             .get_or_init(|| (self.unit.uses.user(&nexus.initiator().name, nexus.user_id()), Cell::new(None)))
+    }
+
+    /// Returns a flag that is set, and stays set, when the LUN or its LU becomes read-only.
+    pub(super) fn protection(&self) -> Rc<Cell<bool>> {
+        self.active().protection.borrow_mut().get_or_insert_default().clone()
     }
 
     /// Returns the connection's entry in the LU's history of uses.
@@ -116,6 +122,15 @@ pub(super) struct LunTable {
     unscanned: Vec<(Lun, LuId)>,
     /// The entries of `unscanned` for which the host has sent commands through the device of an earlier disk.
     old_devices: Vec<(Lun, LuId)>,
+    /// The LUNs that the host may not write to, sorted by number.
+    protected: Vec<Lun>,
+    /// The LUNs that were mapped or became writable after the login, sorted by number. Each has the time before which no
+    /// change was meant for it.
+    granted: Vec<(Lun, Instant)>,
+    /// The latest of those times.
+    last_granted: Option<Instant>,
+    /// When a LUN was last unmapped or became read-only.
+    last_revoked: Option<Instant>,
     /// Version number of the target and LUN configuration ([`View`](crate::view::View)) from which this table was
     /// loaded.
     generation: u64,
@@ -142,6 +157,10 @@ impl LunTable {
             slots: Vec::new(),
             unscanned: Vec::new(),
             old_devices: Vec::new(),
+            protected: Vec::new(),
+            granted: Vec::new(),
+            last_granted: None,
+            last_revoked: None,
             generation: 0,
             local_address,
             source_address,
@@ -157,6 +176,18 @@ impl LunTable {
     #[inline]
     pub(super) fn get_mapped(&self, lun: Lun, unit: &Arc<Unit>) -> Option<&Slot> {
         self.get(lun).filter(|slot| Arc::ptr_eq(&slot.unit, unit))
+    }
+
+    /// Returns true if `lun` or its LU was read-only when the table was loaded.
+    pub(super) fn is_protected(&self, lun: Lun) -> bool {
+        self.protected.binary_search(&lun).is_ok()
+    }
+
+    /// Returns true if a change from `time` may have been sent for another disk, or before its host lost access.
+    #[inline]
+    pub(super) fn is_granted_after(&self, lun: Lun, time: Instant) -> bool {
+        self.last_granted.is_some_and(|last| time < last)
+            && find(&self.granted, lun).is_some_and(|granted| time < *granted)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &(Lun, Slot)> {
@@ -175,6 +206,10 @@ impl LunTable {
         self.slots.iter().map(|(lun, slot)| (*lun, &slot.unit))
     }
 
+    pub(super) fn generation(&self) -> u64 {
+        self.generation
+    }
+
     /// Returns true if the configuration of targets and LUNs may have changed since the table was loaded.
     #[inline]
     pub(super) fn is_stale(&self, service: &TaskService) -> bool {
@@ -182,16 +217,17 @@ impl LunTable {
     }
 
     /// Loads the host's LUNs from the current configuration (the view). Returns
-    /// the host's QoS throttle.
+    /// the host's QoS throttle. `now` is `None` at the login.
     ///
     /// # Errors
     /// Fails if the host no longer has access to the target.
     pub(super) fn load(
         &mut self,
         it_nexus: &ItNexus,
-        via: Option<&ForwardingPeer>,
         service: &TaskService,
+        now: Option<Instant>,
     ) -> Result<Option<Arc<Throttle>>, NoAccess> {
+        let via = it_nexus.peer.as_ref().map(|peer| &peer.via);
         // Read the configuration's version number (generation) before the configuration itself (the view), so that the
         // configuration is at least as new as the recorded number.
         let generation = service.block.generation();
@@ -220,7 +256,13 @@ impl LunTable {
         self.generation = generation;
         // The forwarding daemon has already applied the host's QoS limits.
         let throttle = target.throttles.get(&it_nexus.initiator().name).filter(|_| via.is_none());
+        let before = self.slots.len();
         self.slots.retain(|(lun, slot)| wanted.get(lun).is_some_and(|unit| Arc::ptr_eq(unit, &slot.unit)));
+        let is_protected = |(lun, unit): &(&Lun, &Arc<Unit>)| {
+            target.is_read_only(&it_nexus.initiator().name, **lun) || unit.scsi.is_read_only()
+        };
+        let protected = wanted.iter().filter(is_protected).map(|(lun, _)| *lun).collect();
+        self.note_access(wanted.keys().copied(), protected, self.slots.len() < before, now, via.is_some());
         let mut kept =
             std::mem::replace(&mut self.slots, Vec::with_capacity(wanted.len())).into_iter().peekable();
         let nexus =
@@ -247,6 +289,32 @@ impl LunTable {
             self.slots.push((lun, slot));
         }
         Ok(throttle.cloned())
+    }
+
+    /// Records which LUNs gain or lose write access. The table has only the LUNs that stay. A peer names the LU of each
+    /// command, so its commands need to be newer only than the last loss.
+    fn note_access(
+        &mut self,
+        mapped: impl Iterator<Item = Lun>,
+        protected: Vec<Lun>,
+        has_unmapped: bool,
+        now: Option<Instant>,
+        is_peer: bool,
+    ) {
+        if has_unmapped || protected.iter().any(|lun| !self.is_protected(*lun)) {
+            self.last_revoked = now;
+        }
+        for active in protected.iter().filter_map(|lun| self.get(*lun)?.active.get()) {
+            active.protection.take().inspect(|flag| flag.set(true));
+        }
+        let time = if is_peer { self.last_revoked } else { now };
+        let granted = mapped.filter(|lun| protected.binary_search(lun).is_err()).filter_map(|lun| {
+            let was_writable = self.get(lun).is_some() && !self.is_protected(lun);
+            Some((lun, if was_writable { *find(&self.granted, lun)? } else { time? }))
+        });
+        self.granted = granted.collect();
+        self.last_granted = self.granted.iter().map(|(_, time)| *time).max();
+        self.protected = protected;
     }
 
     /// Notes a command that was rejected for lack of an LU. At a hidden LUN, it shows that the host has an old device.

@@ -4,14 +4,14 @@
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Instant;
 
+use lusd_block::lu::Unit;
 use lusd_sam::{Serial, TaskTag, TmfFunction, TmfRequest, TmfResponse, Transport};
+use tokio::sync::Notify;
 use tracing::debug;
 
 use super::luns::LunTable;
 use super::table::TaskTable;
-use super::task::{TaskContext, TaskState};
 use crate::registry::ConnectionHandle;
 use crate::session::CompletionGuard;
 
@@ -24,8 +24,8 @@ pub(super) struct Management {
     logout: Option<Vec<Arc<ConnectionHandle>>>,
     /// Set when a TARGET COLD RESET has completed and all sessions of the target must be closed.
     cold_reset: bool,
-    /// True while any aborted task is waiting for outstanding Data-Out.
-    draining: bool,
+    /// The pending resets, each with its LU unless it is for all, and its [`Waits::left`].
+    resets: Vec<(Option<Arc<Unit>>, Rc<Cell<usize>>)>,
     /// True while a task management function is waiting for the initiator to acknowledge earlier statuses (a response
     /// fence).
     fenced: bool,
@@ -50,9 +50,23 @@ pub(super) struct Waits {
     /// Number of outstanding replies: from the session's other connections, from requests to all shards (I/O threads),
     /// and from daemons that own the LUs.
     pub(super) left: Rc<Cell<usize>>,
-    /// Set if a forwarded task management function failed, because the LU's owner was not found in time or did not
-    /// execute it.
-    pub(super) refused: Rc<Cell<bool>>,
+    /// Set if a reset has failed, because the LU's owner was not found in time or could not store it.
+    refused: Rc<Cell<bool>>,
+}
+
+impl Waits {
+    /// Runs and waits for `reset`, which returns true if it has succeeded. Then wakes the `connection`.
+    pub(super) fn spawn(&self, reset: impl Future<Output = bool> + 'static, connection: Arc<Notify>) {
+        let (left, refused) = (self.left.clone(), self.refused.clone());
+        left.update(|left| left + 1);
+        tokio::task::spawn_local(async move {
+            if !reset.await {
+                refused.set(true);
+            }
+            left.update(|left| left - 1);
+            connection.notify_one();
+        });
+    }
 }
 
 /// A search for a task on the session's other connections.
@@ -60,8 +74,14 @@ pub(super) struct Lookup {
     /// Number of connections that have not searched yet.
     pub(super) left: Rc<Cell<usize>>,
     pub(super) found: Rc<Cell<bool>>,
-    pub(super) if_found: TmfResponse,
-    pub(super) if_not_found: TmfResponse,
+    if_found: TmfResponse,
+    if_not_found: TmfResponse,
+}
+
+impl Lookup {
+    pub(super) fn new(if_found: TmfResponse, if_not_found: TmfResponse) -> Self {
+        Self { left: Rc::default(), found: Rc::default(), if_found, if_not_found }
+    }
 }
 
 /// The party to notify when a pending task management function or logout completes.
@@ -70,7 +90,7 @@ enum Requester {
     /// which means that an LU's owner did not execute the forwarded function.
     Initiator { command_id: u32, is_cold_reset: bool, refused: Rc<Cell<bool>> },
     /// The initiator, waiting for a task lookup across the session's connections.
-    Lookup { command_id: u32, found: Rc<Cell<bool>>, if_found: TmfResponse, if_not_found: TmfResponse },
+    Lookup(u32, Lookup),
     /// The initiator, waiting for the response to a logout of the connections in `others`.
     Logout { command_id: u32, others: Vec<Arc<ConnectionHandle>> },
     /// Another connection of the session, waiting for `_guard` to be dropped. The guard is held until the affected
@@ -86,9 +106,19 @@ impl Management {
     }
 
     /// Returns true if no task management function or logout is pending.
+    #[inline]
     pub(super) fn is_idle(&self) -> bool {
-        let Self { pending, logout, cold_reset, draining, fenced, resets_seen: _ } = self;
-        pending.is_empty() && logout.is_none() && !cold_reset && !draining && !fenced
+        self.pending.is_empty() && self.logout.is_none() && !self.cold_reset
+    }
+
+    /// Notes a reset of `unit`, or of all LUs.
+    pub(super) fn note_reset(&mut self, unit: Option<Arc<Unit>>, waits: &Waits) {
+        self.resets.push((unit, waits.left.clone()));
+    }
+
+    /// Returns true while a reset of `unit` may not have reached its owner. Later commands must not get there first.
+    pub(super) fn is_resetting(&self, unit: &Arc<Unit>) -> bool {
+        self.resets.iter().any(|(reset, _)| reset.as_ref().is_none_or(|reset| Arc::ptr_eq(reset, unit)))
     }
 
     /// Returns true while a logout of this connection is pending.
@@ -133,8 +163,7 @@ impl Management {
     /// Defers the response to a task management function until the session's other connections have searched for the
     /// task that it refers to.
     pub(super) fn await_lookup(&mut self, command_id: u32, lookup: Lookup) {
-        let Lookup { left, found, if_found, if_not_found } = lookup;
-        let requester = Requester::Lookup { command_id, found, if_found, if_not_found };
+        let (left, requester) = (lookup.left.clone(), Requester::Lookup(command_id, lookup));
         self.pending.push(Pending { requester, tasks: vec![], left });
     }
 
@@ -157,39 +186,14 @@ impl Management {
         self.pending.push(Pending { requester, tasks: vec![], left: Rc::default() });
     }
 
-    /// Keeps an aborted task in the table until its outstanding Data-Out has arrived, or at most until `until`.
-    pub(super) fn drain_data_out(&mut self, tag: TaskTag, until: Instant, table: &mut TaskTable) {
-        self.draining = true;
-        table.set(tag, TaskState::DrainDataOut { until });
-    }
-
-    /// Abandons aborted tasks whose outstanding Data-Out has timed out.
-    #[inline]
-    pub(super) fn expire_draining_tasks(
+    /// Sends the responses to pending task management functions and logouts that have nothing left to wait for.
+    pub(super) fn complete(
         &mut self,
         table: &mut TaskTable,
-        cx: &mut TaskContext<'_, impl Transport>,
+        luns: &mut LunTable,
+        proto: &mut impl Transport,
     ) {
-        if !std::mem::take(&mut self.draining) {
-            return;
-        }
-        for index in 0..table.slot_count() {
-            match table.at(index) {
-                Some((tag, TaskState::DrainDataOut { until })) if cx.now >= *until => {
-                    table.take(tag);
-                    cx.proto.abandon(tag);
-                }
-                Some((_, TaskState::DrainDataOut { .. })) => self.draining = true,
-                _ => {}
-            }
-        }
-    }
-
-    /// Sends the responses to pending task management functions and logouts that have nothing left to wait for.
-    pub(super) fn complete(&mut self, table: &TaskTable, luns: &mut LunTable, proto: &mut impl Transport) {
-        if self.pending.is_empty() && self.logout.is_none() {
-            return;
-        }
+        table.progress += self.resets.extract_if(.., |(_, left)| left.get() == 0).count() as u64;
         let Self { pending, cold_reset, fenced, .. } = self;
         *fenced = false;
         pending.retain_mut(|pending| {
@@ -206,7 +210,7 @@ impl Management {
                     proto.tmf_response(*command_id, response);
                     *cold_reset |= *is_cold_reset && !refused.get();
                 }
-                Requester::Lookup { command_id, found, if_found, if_not_found } => {
+                Requester::Lookup(command_id, Lookup { found, if_found, if_not_found, .. }) => {
                     proto.tmf_response(*command_id, if found.get() { *if_found } else { *if_not_found });
                 }
                 Requester::Logout { command_id, others } => {
@@ -229,7 +233,7 @@ impl Management {
             }
             false
         });
-        if self.logout.as_deref().is_some_and(are_gone) && table.is_empty() {
+        if self.logout.as_deref().is_some_and(are_gone) && table.iter().next().is_none() {
             self.logout = None;
             // Drop the nexuses first, so that their RESERVE reservations are released before the response is sent.
             luns.clear();

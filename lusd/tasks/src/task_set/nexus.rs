@@ -1,13 +1,49 @@
 //! The I_T nexus that a connection belongs to.
 
-use crate::registry::PortEpoch;
+use std::net::IpAddr;
+use std::time::Instant;
+
 use lusd_scsi::{InitiatorPort, TargetPort, TaskManagementFunctions};
 use uuid::Uuid;
 
 use crate::controller::Origin;
-use crate::forward::CopyRequester;
+use crate::forward::peer_session::{CopyRequester, ForwardingPeer, PeerLogin};
+use crate::forward::wire::is_copy_isid;
 use crate::profile::Profile;
+use crate::registry::PortEpoch;
 use crate::session::Membership;
+
+/// Describes a connection that has just logged in.
+pub struct ConnectionInfo {
+    /// The initiator port of the host, even if a peer forwards the host's commands.
+    pub initiator: InitiatorPort,
+    /// Name of the target.
+    pub target: String,
+    /// The target port that the host has connected to, even if a peer forwards the host's commands.
+    pub port: PortEpoch,
+    /// The task management functions that the transport supports.
+    pub task_management: TaskManagementFunctions,
+    /// The connection's membership in its session.
+    pub membership: Option<Membership>,
+    /// The peer daemon, if the connection carries forwarded commands.
+    pub via: Option<ForwardingPeer>,
+    /// Local address of the connection, for access control: a host may be allowed to use only certain portals.
+    pub local_address: Option<IpAddr>,
+    /// The host's address, for the address rules. `None` for a forwarded session, whose host is connected to the
+    /// forwarding daemon and is checked there.
+    pub source_address: Option<IpAddr>,
+}
+
+/// The state of a connection whose initiator is a peer daemon.
+pub(super) struct Peer {
+    pub(super) via: ForwardingPeer,
+    /// True if the peer removes [reports of barriers](crate::forward::wire) from sense data, as daemons from 0.7 on do.
+    pub(super) takes_reports: bool,
+    /// The time of the host's newest acknowledgement that the peer has reported.
+    pub(super) host_answered: Option<Instant>,
+    /// Number of reads and writes that are not yet in the statistics of I/O on non-optimized paths.
+    pub(super) forwarded_io: u32,
+}
 
 /// The two ports of a connection's I_T nexus, and the session that it shares with other connections.
 pub(super) struct ItNexus {
@@ -16,36 +52,35 @@ pub(super) struct ItNexus {
     floating: Option<PortEpoch>,
     membership: Option<Membership>,
     origin: Origin,
+    pub(super) peer: Option<Box<Peer>>,
     /// Identifies the sender of the commands in each LU's history of uses.
     user_id: Uuid,
 }
 
 impl ItNexus {
     /// Creates a nexus. Each target port has a port group of its own, so the port's tag identifies both.
-    pub(super) fn new(
-        initiator: InitiatorPort,
-        target_name: String,
-        placement: PortEpoch,
-        task_management: TaskManagementFunctions,
-        membership: Option<Membership>,
-        origin: Origin,
-        forwarded_session: Option<Uuid>,
-    ) -> Self {
+    pub(super) fn new(connection: ConnectionInfo, origin: Origin) -> Self {
+        let ConnectionInfo { initiator, target, port: placement, task_management, membership, via, .. } =
+            connection;
         let port = TargetPort {
-            target_name,
+            target_name: target,
             portal_group_tag: placement.tag,
             relative_target_port: placement.tag,
             target_port_group: placement.tag,
             task_management,
         };
+        // The connections of an iSCSI session count separately, because each has its own delay.
+        let user_id = origin.key().map(|key| key.instance).or(via.as_ref().and_then(|via| via.session));
         Self {
             initiator,
             port,
             floating: Some(placement).filter(|placement| placement.is_floating),
             membership,
-            // The connections of an iSCSI session count separately, because each has its own delay.
-            user_id: origin.key().map(|key| key.instance).or(forwarded_session).unwrap_or_else(Uuid::new_v4),
             origin,
+            peer: via.map(|via| {
+                Box::new(Peer { via, takes_reports: false, host_answered: None, forwarded_io: 0 })
+            }),
+            user_id: user_id.unwrap_or_else(Uuid::new_v4),
         }
     }
 
@@ -97,8 +132,23 @@ impl ItNexus {
         self.membership().is_some_and(|membership| membership.session.allows_multiple_connections())
     }
 
-    /// The floating portal that the host has connected to, if any.
-    pub(super) fn floating(&self) -> Option<PortEpoch> {
-        self.floating
+    /// Returns true if the session has had other connections, which an owner cannot tell from this one.
+    pub(super) fn has_had_siblings(&self) -> bool {
+        self.membership().is_some_and(|member| member.session.has_had_siblings.get())
+    }
+
+    /// Returns true if a task that another nexus aborts always gets a status: for a peer's EXTENDED COPY I/O, and for NVMe.
+    pub(super) fn reports_aborts(&self) -> bool {
+        self.profile().reports_aborts || self.peer.is_some() && is_copy_isid(self.initiator.isid)
+    }
+
+    /// Returns a login that identifies this nexus to other daemons, with a new session ID.
+    pub(super) fn peer_login(&self) -> PeerLogin {
+        PeerLogin::new(
+            self.initiator.name.clone(),
+            self.initiator.isid,
+            self.port.target_name.clone(),
+            self.floating,
+        )
     }
 }

@@ -6,13 +6,14 @@ use std::time::{Duration, Instant};
 
 use lusd_block::lu::Unit;
 use lusd_block::qos::{Account, Throttle};
-use lusd_sam::{ScsiCommand, TaskAttribute, TaskTag, Transport};
+use lusd_sam::{TaskAttribute, TaskTag, Transport};
 use lusd_scsi::{AccessState, Lun, opcode};
 use smallvec::SmallVec;
 
+use super::context::TaskContext;
 use super::luns::LunTable;
 use super::table::TaskTable;
-use super::task::{TaskContext, TaskState};
+use super::task::Task;
 use super::window::CommandWindowThrottle;
 
 /// An account without debt is closed after this long without a command.
@@ -47,14 +48,9 @@ pub(super) struct Demand {
 }
 
 impl Demand {
-    pub(super) fn new(tag: TaskTag, unit: &Arc<Unit>, bytes: u64, is_urgent: bool) -> Self {
-        Self { tag, unit: unit.clone(), bytes, is_urgent }
-    }
-
-    pub(super) fn of(command: &ScsiCommand, unit: &Arc<Unit>, bytes: u64) -> Self {
-        let is_urgent =
-            command.attribute == TaskAttribute::HeadOfQueue || opcode::is_lock_update(&command.cdb);
-        Self::new(command.tag, unit, bytes, is_urgent)
+    pub(super) fn of(task: &Task, bytes: u64) -> Self {
+        let is_urgent = task.attribute == TaskAttribute::HeadOfQueue || opcode::is_lock_update(&task.cdb);
+        Self { tag: task.tag, unit: task.unit.clone(), bytes, is_urgent }
     }
 }
 
@@ -119,7 +115,7 @@ impl Qos {
 
     /// Charges a task of `host` to the limits and returns false, or queues it for [`Qos::take_admitted`] and returns true.
     pub(super) fn throttle(&mut self, demand: Demand, host: &str, now: Instant) -> bool {
-        // The slot's last task has ended, or it is this one, which had to wait for a buffer.
+        // The slot's last task has ended.
         self.queue.retain(|other| other.tag.slot() != demand.tag.slot());
         let is_next = self.queue.is_empty() || self.next_admission.is_some_and(|next| now < next);
         if is_next && self.try_charge(&demand, host, now) {
@@ -205,8 +201,7 @@ impl Qos {
         let slot = self.window.last_lun().and_then(|lun| luns.get(lun));
         let is_limited = slot.is_some_and(|slot| slot.unit.is_limited()) || self.host_throttle.is_some();
         // Count forwarded tasks as delayed, because the LU's owner may be holding them for QoS.
-        let has_delayed_tasks =
-            !self.queue.is_empty() || table.iter().any(|(_, task)| matches!(task, TaskState::Forwarded(_)));
+        let has_delayed_tasks = !self.queue.is_empty() || table.iter().any(|(task, _)| task.plan.is_none());
         self.window.grow(is_limited, has_delayed_tasks, cx.now, cx.proto);
     }
 }

@@ -4,16 +4,13 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use lusd_block::job::TaskStamp;
-use lusd_block::reserve;
-use lusd_block::shard::inbox::Outcome;
 use lusd_block::stats::io::{IoStats, Times};
 use lusd_block::stats::op_tracker::OpSummary;
 use lusd_common::clock;
 use lusd_scsi::Lun;
 
 use super::luns::LunTable;
-use crate::response::ResponseInfo;
+use super::task::{Operation, Task};
 use crate::service::TaskService;
 
 /// A completed command whose response has not been sent yet.
@@ -42,28 +39,21 @@ impl Unsent {
     pub(super) fn record(
         &mut self,
         stats: &IoStats,
-        reply: &ResponseInfo,
-        outcome: &Outcome,
-        stamp: &TaskStamp,
-        submitted: Instant,
+        task: &Task,
+        operation: Operation,
+        good: bool,
         now: Instant,
     ) {
-        let good = matches!(
-            outcome,
-            Outcome::Done(Ok(_))
-                | Outcome::Data(_)
-                | Outcome::Reserved(reserve::Reply::Answer(Ok(())) | reserve::Reply::Report(_))
-        );
-        let for_data = Duration::from_micros(stamp.for_data_us.into());
-        let times = Times { begun: stamp.begun, for_data, submitted, ended: now };
+        let (Operation { submitted, offset, kind, .. }, bytes) = (operation, task.transfer_length());
+        let for_data = Duration::from_micros(task.stamp.for_data_us.into());
+        let times = Times { begun: task.stamp.begun, for_data, submitted, ended: now };
         if good {
-            stats.record_success(reply.kind, reply.transfer_length, times);
+            stats.record_success(kind, bytes, times);
         } else {
             stats.record_failure();
         }
-        let summary =
-            OpSummary { kind: reply.kind, offset: reply.offset, bytes: reply.transfer_length, good };
-        self.responses.push_back(UnsentResponse { lun: reply.lun, summary, times, end: None });
+        let summary = OpSummary { kind, offset, bytes, good };
+        self.responses.push_back(UnsentResponse { lun: task.lun, summary, times, end: None });
     }
 
     #[inline]

@@ -1,190 +1,331 @@
-//! Task states, and the connection context needed to advance a task.
+//! The record that a command has from its arrival to its response, and the ways in which it can wait or end.
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
-use lusd_block::job::TaskStamp;
+use lusd_block::barrier::Arrival;
+use lusd_block::cancel::CancelToken;
 use lusd_block::lu::Unit;
-use lusd_block::memory::{Charge, ConnectionMemory};
-use lusd_block::shard::Shard;
-use lusd_block::shard::inbox::Inbox;
-use lusd_block::stale::limits::wait_max;
-use lusd_block::stale::{Proof, is_older};
-use lusd_block::work::Request;
-use lusd_sam::TaskTag;
-use lusd_scsi::{Lun, Plan};
+use lusd_block::memory::Charge;
+use lusd_block::stale::{ALL_BLOCKS, LU_STATE, blocks_of};
+use lusd_block::stats::io::Kind;
+use lusd_block::work::{TaskStamp, Work};
+use lusd_sam::{Cdb, CommandResult, ScsiCommand, Serial, TaskAttribute, TaskTag};
+use lusd_scsi::{CheckCondition, Fault, Lun, MAX_TRANSFER_BYTES, Plan, Range, Step, opcode};
+use smallvec::{SmallVec, smallvec};
 
-use super::capacity::CapacityWait;
-use super::forwarding::ForwardedTask;
-use super::response_fence::Fenced;
-use crate::response::ResponseInfo;
-use crate::service::TaskService;
+use crate::refusal::Refusal;
 
-/// The parts of a connection that the SCSI layer needs in order to handle an event.
-pub struct TaskContext<'a, T> {
-    /// The shard that runs the connection.
-    pub shard: &'a Shard,
-    /// The shared state of the task layer.
-    pub service: &'a TaskService,
-    /// Queue that receives the outcomes of the connection's operations.
-    pub inbox: &'a Rc<Inbox>,
-    /// The connection's buffer memory accounting.
-    pub memory: &'a ConnectionMemory,
-    /// The transport that carries the commands.
-    pub proto: &'a mut T,
-    /// The current time.
-    pub now: Instant,
-    /// When the daemon sent the newest PDU that the initiator has acknowledged, up to and including the input now being
-    /// processed. An NVMe queue has no acknowledgements and passes the current time; its controller dates its changes.
-    pub since: Instant,
-}
+pub(super) type Blocks = SmallVec<[Range; 1]>;
 
-impl<T> TaskContext<'_, T> {
-    #[inline]
-    pub(super) fn stall_bound(&self) -> Duration {
-        self.shard.service.stall_bound
-    }
-
-    /// Returns true if `time` is longer ago than the stall bound.
-    #[inline]
-    pub(super) fn is_overdue(&self, time: Instant) -> bool {
-        is_older(time, self.stall_bound(), self.now)
-    }
-
-    /// Returns true if a change needs a verdict before it starts.
-    #[inline]
-    pub(super) fn is_late(&self, stamp: &TaskStamp) -> bool {
-        stamp.proof.is_late(self.now, self.stall_bound())
-    }
-
-    /// Returns when a change with this proof becomes late.
-    pub(super) fn late_from(&self, proof: Proof) -> Instant {
-        if proof.is_confirmation { proof.time } else { proof.time + self.stall_bound() }
-    }
-
-    /// Records that a host's last Data-Out for a task has arrived. If the daemon asked for it (`is_solicited`), it
-    /// confirms a late task.
-    #[inline]
-    pub(super) fn note_data_out(&self, stamp: &mut TaskStamp, is_solicited: bool) {
-        stamp.arrived = self.now;
-        if is_solicited && self.is_late(stamp) {
-            stamp.proof = Proof::confirmed(stamp.begun);
-        }
-    }
-
-    /// Returns how long after its arrival a task may wait.
-    pub(super) fn wait_max(&self, stamp: &TaskStamp) -> Duration {
-        if stamp.may_wait { wait_max(self.stall_bound()) } else { self.stall_bound() }
-    }
-
-    /// Returns true if a task has waited too long.
-    pub(super) fn has_expired(&self, stamp: &TaskStamp) -> bool {
-        is_older(stamp.arrived, self.wait_max(stamp), self.now)
-    }
-}
-
-/// Indicates whether the SCSI layer has accepted a command.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Flow {
-    /// The command has completed or is in progress.
-    Taken,
-    /// There is no memory for the command's data. Reading pauses until there is.
-    NoMemory,
-}
-
-/// Error indicating that the session must be reset, because one of its commands must not get a response.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Lost;
-
-/// Error indicating that the host no longer has access to the target.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct NoAccess;
-
-/// Identifies an accepted command on its way to execution: its tag, the LU that it addresses, and when it arrived.
-pub(super) struct ScsiTask {
+/// An outstanding command.
+pub(super) struct Task {
     pub(super) tag: TaskTag,
     pub(super) lun: Lun,
     pub(super) unit: Arc<Unit>,
+    pub(super) cdb: Cdb,
+    pub(super) attribute: TaskAttribute,
+    pub(super) command_sn: Serial,
+    /// Bytes of Data-In that the host expects.
+    pub(super) read_len: u32,
+    /// Bytes of Data-Out to receive.
+    pub(super) write_len: u32,
+    /// Bytes of Data-Out that the host may send without a request.
+    pub(super) unsolicited_len: u32,
     pub(super) stamp: TaskStamp,
+    /// When the command arrived at its first daemon, or earlier.
+    pub(super) received: Instant,
+    /// `None` while the command is meant for another daemon.
+    pub(super) plan: Option<Plan>,
+    pub(super) intake: Intake,
+    pub(super) data: Bytes,
+    pub(super) charge: Option<Charge>,
+    /// Bytes of buffer memory that the task has yet to reserve.
+    pub(super) missing: usize,
+    /// The last attempt to forward the command.
+    pub(super) attempt: Option<Box<Attempt>>,
 }
 
-impl ScsiTask {
-    /// Returns true if the LU was reset after the command arrived.
-    #[inline]
-    pub(super) fn is_aborted(&self) -> bool {
-        self.stamp.is_aborted(&self.unit)
+/// The progress of a command's Data-Out.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Intake {
+    /// The transport has not been told what to do with the data, and reads no further input.
+    Undecided,
+    Receiving,
+    Complete,
+}
+
+/// One attempt to have the LU's owner execute a command.
+pub(super) struct Attempt {
+    pub(super) sent: Instant,
+    pub(super) cancel: Rc<CancelToken>,
+    /// The error for the host, if this daemon has cancelled the attempt on its own.
+    pub(super) fault: Cell<Option<Fault>>,
+    /// True if the owner has returned the change until its host has answered a ping.
+    pub(super) needs_answer: bool,
+    /// True if a later command on the same blocks has not waited for this change, which must therefore not be sent again.
+    pub(super) is_overtaken: Cell<bool>,
+}
+
+impl Attempt {
+    /// Cancels the command. Its outcome follows once the owner has completed or aborted it.
+    pub(super) fn cancel(&self, fault: Option<Fault>) {
+        self.fault.set(fault);
+        self.cancel.cancel();
     }
 }
 
 /// The state of an outstanding task.
-pub(super) enum TaskState {
-    /// Waiting for Data-Out from the initiator.
-    WaitDataOut {
-        task: ScsiTask,
-        plan: Plan,
-        charge: Charge,
-        /// Bytes of buffer memory that the task has yet to reserve. The remaining Data-Out is not solicited until this
-        /// is zero.
-        missing: usize,
-        /// True if part of the data comes only on request.
-        is_solicited: bool,
-    },
-    /// Waiting for QoS quota or a read buffer. Any Data-Out has already been received and charged.
-    WaitBuffer { task: ScsiTask, plan: Plan, data: Bytes, charge: Option<Charge>, missing: usize },
-    /// Ready to submit, but blocked by the LU's gate (its ownership check), by task ordering or by the rule against stale
-    /// writes.
-    Parked { unit: Arc<Unit>, request: Request, reply: ResponseInfo },
-    /// A command without a block operation, held by the [rule against stale writes](super::stale).
-    Held { task: ScsiTask, plan: Plan, data: Bytes, charge: Option<Charge> },
-    /// Ready to be forwarded, but held by the same rule.
-    HeldForwarded(Box<ForwardedTask>),
-    /// A READ CAPACITY that is waiting for the image size to be refreshed.
-    WaitCapacity(CapacityWait),
-    /// Completed, but the response is held until the initiator has acknowledged earlier statuses on the session's other
-    /// connections.
-    Fenced(Fenced),
-    /// Submitted and in flight.
-    Running { unit: Arc<Unit>, reply: ResponseInfo, stamp: TaskStamp, submitted: Instant },
-    /// An aborted EXTENDED COPY that is waiting for a peer daemon to finish or drop the copy's current read or write.
-    /// `ended` is set if another session aborted the copy. The initiator may then get TASK ABORTED, and `ended` holds
-    /// the transfer length for that response.
-    Cancelling { unit: Arc<Unit>, ended: Option<u64> },
-    /// Being forwarded to the daemon that serves the LU.
-    Forwarded(Box<ForwardedTask>),
-    /// Aborted while the initiator was still sending requested Data-Out. The task waits for that data until `until`.
-    DrainDataOut { until: Instant },
+pub(super) enum State {
+    /// Not started. The number is the table's progress at the last attempt.
+    Waiting(Wait, u64),
+    /// Executing on this daemon.
+    Running(Operation),
+    /// Handed to the forwarder.
+    Forwarded,
+    /// An aborted EXTENDED COPY that waits for another daemon to finish or drop its current step, and then has this end.
+    Cancelling(Box<End>),
+    /// Completed with this end, once the count of the session's other connections with unacknowledged statuses is zero
+    /// (the response fence of RFC 7143 4.2.2.3.3).
+    Fenced(Rc<Cell<usize>>, Box<End>),
+    /// Ended while the initiator was sending requested Data-Out. The task waits for it until this time, and has this end.
+    Draining(Instant, Box<End>),
 }
 
-impl TaskState {
-    /// Returns the task's LU, or `None` for an aborted task that no longer records it.
-    pub(super) fn unit(&self) -> Option<&Arc<Unit>> {
+impl State {
+    /// Returns true if the task waits for anything but memory, quota, Data-Out or its outcome.
+    #[inline]
+    pub(super) fn is_blocked(&self) -> bool {
         match self {
-            Self::WaitDataOut { task, .. } | Self::WaitBuffer { task, .. } | Self::Held { task, .. } => {
-                Some(&task.unit)
+            Self::Waiting(wait, _) => {
+                !matches!(wait, Wait::Input | Wait::Quota | Wait::Memory | Wait::DataOut)
             }
-            Self::Parked { unit, .. } | Self::Running { unit, .. } | Self::Cancelling { unit, .. } => {
-                Some(unit)
-            }
-            Self::WaitCapacity(wait) => Some(wait.unit()),
-            Self::Forwarded(forwarded) | Self::HeldForwarded(forwarded) => Some(forwarded.unit()),
-            Self::Fenced(fenced) => Some(fenced.unit()),
-            Self::DrainDataOut { .. } => None,
+            Self::Fenced(..) | Self::Draining(..) => true,
+            Self::Running(_) | Self::Forwarded | Self::Cancelling(_) => false,
+        }
+    }
+}
+
+/// The things that a command can wait for, in the order in which it needs them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Wait {
+    /// Memory for unsolicited data. The connection reads no input meanwhile.
+    Input,
+    /// QoS quota.
+    Quota,
+    /// Memory for a read buffer or for solicited data.
+    Memory,
+    DataOut,
+    /// The refresh of the image size with this number, so that READ CAPACITY gives the same size on every path.
+    Capacity(u64),
+    /// An ORDERED or HEAD OF QUEUE task, or a reset that the host has sent earlier.
+    Order,
+    /// A late change of the connection on the same blocks.
+    LateChange,
+    /// The writer role of an NVMe controller.
+    Role,
+    /// The host's answer to a ping.
+    Host,
+    /// The LU's gate or a range lock, with the gate's version before the last attempt.
+    Gate(u64),
+}
+
+/// Describes a running task for its response and for the statistics.
+#[derive(Clone, Copy)]
+pub(super) struct Operation {
+    pub(super) submitted: Instant,
+    /// Byte offset of the first block accessed, for the INFORMATION field of sense data.
+    pub(super) offset: u64,
+    pub(super) kind: Kind,
+    pub(super) writes: bool,
+    /// True if the LU's queue of reservation requests executes the command.
+    pub(super) reserves: bool,
+}
+
+/// The ways in which a task ends.
+#[derive(Debug)]
+pub(super) enum End {
+    /// GOOD, with the Data-In that the plan has announced.
+    Good(Bytes),
+    /// GOOD, with Data-In whose length was not known in advance.
+    Data(Bytes),
+    Check(CheckCondition),
+    Refused(Refusal),
+    /// Another nexus has aborted the task, which certainly arrived before. The host may get no status (SAM-5 5.6).
+    Cleared,
+    /// The response of the LU's owner.
+    Relayed(Box<CommandResult>),
+    /// The command returns to its forwarder, because this daemon does not serve the LU.
+    NotHere,
+    /// The command returns to its forwarder, which alone can end this wait.
+    Returned(Wait),
+    /// No response.
+    Silent,
+}
+
+/// The reason why a task does not reach the next step.
+pub(super) enum Halt {
+    Wait(Wait),
+    End(End),
+}
+
+impl From<Wait> for Halt {
+    fn from(wait: Wait) -> Self {
+        Self::Wait(wait)
+    }
+}
+
+impl<T: Into<End>> From<T> for Halt {
+    fn from(end: T) -> Self {
+        Self::End(end.into())
+    }
+}
+
+impl From<Refusal> for End {
+    fn from(reason: Refusal) -> Self {
+        Self::Refused(reason)
+    }
+}
+
+impl From<CheckCondition> for End {
+    fn from(check: CheckCondition) -> Self {
+        Self::Check(check)
+    }
+}
+
+impl From<Fault> for End {
+    fn from(fault: Fault) -> Self {
+        Self::Check(fault.into())
+    }
+}
+
+impl Task {
+    #[inline]
+    pub(super) fn new(command: &ScsiCommand, lun: Lun, unit: Arc<Unit>, stamp: TaskStamp) -> Self {
+        let length = command.expected_data_transfer_length;
+        Self {
+            tag: command.tag,
+            lun,
+            unit,
+            cdb: command.cdb.clone(),
+            attribute: command.attribute,
+            command_sn: command.command_sn,
+            read_len: if command.read { length } else { 0 },
+            write_len: if command.write { length } else { 0 },
+            unsolicited_len: command.unsolicited_length,
+            stamp,
+            received: stamp.begun,
+            plan: None,
+            intake: Intake::Undecided,
+            data: Bytes::new(),
+            charge: None,
+            missing: 0,
+            attempt: None,
         }
     }
 
-    /// Returns true if the task still has work to do on an unresponsive LU.
-    pub(super) fn is_stuck(&self) -> bool {
-        !matches!(self, Self::Fenced(_)) && self.unit().is_some_and(|unit| unit.slow_ops.is_unresponsive())
+    /// Sets the plan, or `None` to forward the command, and works out the memory that this needs.
+    #[inline]
+    pub(super) fn set_plan(&mut self, plan: Option<Plan>) {
+        let reads = match &plan {
+            Some(Plan { step: Step::Block(op), .. }) if self.unit.reads_into_buffers() => {
+                Work::read_bytes_of(op)
+            }
+            Some(_) => 0,
+            None => {
+                self.write_len = self.write_len.min(MAX_TRANSFER_BYTES as u32);
+                self.forwarded_read_len() as usize
+            }
+        };
+        self.missing = (self.write_len as usize + reads).saturating_sub(self.charged());
+        self.plan = plan;
     }
 
-    /// Returns true while the task is executing, locally or at a peer.
-    pub(super) fn is_executing(&self) -> bool {
-        match self {
-            Self::Running { .. } => true,
-            Self::Forwarded(forwarded) => forwarded.is_sent(),
-            _ => false,
+    #[inline]
+    pub(super) fn charged(&self) -> usize {
+        self.charge.as_ref().map_or(0, Charge::bytes)
+    }
+
+    #[inline]
+    pub(super) fn add_charge(&mut self, more: Charge) {
+        self.missing -= more.bytes();
+        self.charge = Some(match self.charge.take() {
+            Some(charge) => charge.join(more),
+            None => more,
+        });
+    }
+
+    /// Returns the facts that are compared with the LU's barriers.
+    pub(super) fn arrival(&self) -> Arrival {
+        Arrival { time: self.received, ..self.stamp.arrival() }
+    }
+
+    pub(super) fn forwarded_read_len(&self) -> u32 {
+        self.read_len.min(MAX_TRANSFER_BYTES as u32)
+    }
+
+    pub(super) fn wire_lun(&self) -> u64 {
+        u64::from_be_bytes(self.lun.to_wire())
+    }
+
+    /// Returns the number of bytes that the CDB asks to transfer, for the residual count.
+    #[inline]
+    pub(super) fn transfer_length(&self) -> u64 {
+        self.plan.as_ref().map_or(0, |plan| plan.transfer_in.max(plan.transfer_out))
+    }
+
+    #[inline]
+    pub(super) fn block_op(&self) -> Option<&lusd_scsi::BlockOp> {
+        if let Some(Plan { step: Step::Block(op), .. }) = &self.plan { Some(op) } else { None }
+    }
+
+    pub(super) fn is_for(&self, unit: &Arc<Unit>) -> bool {
+        Arc::ptr_eq(&self.unit, unit)
+    }
+
+    pub(super) fn is_copy(&self) -> bool {
+        opcode::is_extended_copy(&self.cdb)
+    }
+
+    /// Returns true if a task that has not started here may change the medium, the reservations or the mode pages.
+    pub(super) fn may_change(&self) -> bool {
+        self.plan.as_ref().map_or_else(|| !lusd_scsi::is_repeatable(&self.cdb), |plan| plan.step.may_change())
+    }
+
+    pub(super) fn is_overtaken(&self) -> bool {
+        self.attempt.as_ref().is_some_and(|attempt| attempt.is_overtaken.get())
+    }
+
+    /// Returns the blocks that a task that has not started here may access.
+    pub(super) fn blocks(&self) -> Blocks {
+        if let Some(op) = self.block_op() {
+            return blocks_of(op).into();
         }
+        if opcode::is_test_unit_ready(&self.cdb) || opcode::is_flush(&self.cdb) {
+            return smallvec![];
+        }
+        if opcode::reports_state(&self.cdb) {
+            return smallvec![LU_STATE];
+        }
+        let size = self.unit.scsi.block_size().bytes();
+        let range = |(lba, count): (u64, u64)| {
+            lba.checked_add(count)?.checked_mul(size).map(|_| Range { offset: lba * size, len: count * size })
+        };
+        opcode::extents(&self.cdb, &self.data)
+            .and_then(|extents| extents.into_iter().map(range).collect())
+            .unwrap_or_else(|| smallvec![ALL_BLOCKS])
+    }
+
+    /// Returns the blocks on which older changes must go first. A write checks the reservations and the write protection
+    /// when it starts, so a change of these need not wait for it.
+    pub(super) fn awaited_blocks(&self) -> Blocks {
+        let accesses_no_block = match &self.plan {
+            Some(_) => self.block_op().is_none() && !self.is_copy(),
+            None => opcode::changes_reservation(&self.cdb),
+        };
+        if accesses_no_block { smallvec![LU_STATE] } else { self.blocks() }
     }
 }

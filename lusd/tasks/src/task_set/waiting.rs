@@ -1,183 +1,197 @@
-//! Supervises the commands that wait in this daemon: for QoS quota, for memory, at the gate or behind other commands. See
+//! Holds the tasks that cannot start, retries them, and refuses them after a timeout. See
 //! doc/internals/decisions/0009-late-commands.md.
+//!
+//! A task is retried when the thing that it waits for has changed, and by a periodic scan. The scan covers the timeouts
+//! and the changes that nothing signals, such as the end of a shard's stall.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use lusd_block::qos;
-use lusd_block::shard::inbox::Outcome;
-use lusd_block::stale::{Watch, blocks_of, is_older};
-use lusd_block::work::TaskStamp;
-use lusd_common::clock;
-use lusd_sam::{ScsiCommand, TaskTag, Transport};
-use lusd_scsi::{BlockOp, Lun, Plan, Status, Step};
-use tracing::debug;
+use lusd_block::stale::limits::input_pause_max;
+use lusd_block::stale::{blocks_of, is_older};
+use lusd_sam::Transport;
 
-use super::Tasks;
-use super::buffers::charge_read;
-use super::qos::Demand;
-use super::task::{ScsiTask, TaskContext, TaskState};
-use super::window::share_of_slow_lus;
-use crate::response::{send_hold, send_status};
+use super::context::TaskContext;
+use super::state::Tasks;
+use super::task::{End, State, Task, Wait};
+use crate::refusal::Refusal;
 
 /// The interval between two scans of the waiting tasks. A shorter wait costs no watch.
-const SCAN_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const SCAN_INTERVAL: Duration = Duration::from_millis(100);
+/// How long READ CAPACITY waits for the image size before it returns the last known one.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The watches of a connection's waiting changes. Those of ended tasks are removed lazily.
-#[derive(Default)]
-pub(super) struct Watches {
-    all: Vec<(TaskTag, Arc<Watch>)>,
-    next_scan: Option<Instant>,
-}
-
-impl Watches {
-    #[inline]
-    pub(super) fn is_empty(&self) -> bool {
-        self.all.is_empty()
-    }
-
-    pub(super) fn of(&self, tag: TaskTag) -> Option<&Watch> {
-        self.all.iter().find(|(other, _)| *other == tag).map(|(_, watch)| &**watch)
-    }
-}
-
-/// Returns the parts of a local block operation that waits for the daemon, and not just for its host.
-fn waiting_operation(state: &TaskState) -> Option<(Lun, &TaskStamp, &BlockOp)> {
-    match state {
-        TaskState::WaitDataOut { task, plan: Plan { step: Step::Block(op), .. }, missing: 1.., .. }
-        | TaskState::WaitBuffer { task, plan: Plan { step: Step::Block(op), .. }, .. } => {
-            Some((task.lun, &task.stamp, op))
+/// Returns true if a task that waits for `wait` cannot get further than an older task that has just tried in vain.
+fn is_behind(task: &Task, wait: Wait, older: &Task, older_wait: Wait) -> bool {
+    let has_same_blocks = || {
+        task.block_op().zip(older.block_op()).is_some_and(|(own, other)| blocks_of(own) == blocks_of(other))
+    };
+    task.is_for(&older.unit)
+        && match (wait, older_wait) {
+            (Wait::Order, Wait::Order) => true,
+            (Wait::Gate(_), Wait::Gate(_)) => has_same_blocks(),
+            _ => false,
         }
-        TaskState::Parked { request, reply, .. } => Some((reply.lun, &request.entry, &request.work.op)),
-        _ => None,
-    }
 }
 
 impl Tasks {
-    /// Charges a planned command to the QoS limits, or marks it as throttled.
-    #[cold]
-    pub(super) fn apply_limits(
-        &mut self,
-        command: &ScsiCommand,
-        task: &mut ScsiTask,
-        plan: &Plan,
-        now: Instant,
-    ) {
-        if let Step::Block(op) = &plan.step
-            && let Some(bytes) = qos::bytes_of(op)
-        {
-            task.stamp.is_throttled = self.throttle(Demand::of(command, &task.unit, bytes), now);
+    /// Returns the refusal for a task that has waited too long.
+    fn timeout(&self, task: &Task, wait: Wait, cx: &TaskContext<'_, impl Transport>) -> Option<Refusal> {
+        let (stamp, has_expired) = (&task.stamp, cx.has_expired(&task.stamp));
+        match wait {
+            // The unread input behind the command must not become late.
+            Wait::Input => {
+                let proven = if self.nexus.peer.is_some() { cx.since } else { stamp.proof.time };
+                let since = proven.max(self.paused_since?);
+                is_older(since, input_pause_max(cx.stall_bound()), cx.now).then_some(Refusal::Memory)
+            }
+            Wait::Quota => has_expired.then_some(Refusal::Qos),
+            Wait::Memory => has_expired.then_some(Refusal::Memory),
+            Wait::DataOut | Wait::Capacity(_) | Wait::Order => None,
+            Wait::LateChange => has_expired.then_some(Refusal::Blocked),
+            // An iSCSI host that ignores pings can only prove itself by acknowledging a refusal.
+            Wait::Role | Wait::Host => {
+                let is_silent =
+                    cx.is_overdue(stamp.arrived.max(cx.since)) && !self.nexus.profile().abandons_whole_paths;
+                (has_expired || is_silent).then_some(Refusal::NoAnswer)
+            }
+            // Without a response the host would abort the command, and may stop its whole session to do so.
+            Wait::Gate(_) => {
+                let hangs = cx.is_overdue(stamp.arrived) && task.unit.slow_ops.is_unresponsive();
+                (has_expired || hangs).then_some(Refusal::Blocked)
+            }
         }
     }
 
-    /// Returns true if a task must wait for QoS quota.
-    pub(super) fn throttle(&mut self, demand: Demand, now: Instant) -> bool {
-        self.qos.throttle(demand, &self.nexus.initiator().name, now)
+    /// Returns true if a blocked task may get further than at its last attempt. `is_scan` makes that true for most.
+    fn is_due(&self, task: &Task, state: &State, is_scan: bool, now: Instant) -> bool {
+        match *state {
+            State::Waiting(wait, progress) => match wait {
+                Wait::Input | Wait::Quota | Wait::Memory | Wait::DataOut => false,
+                Wait::Capacity(refresh) => {
+                    task.unit.is_size_refreshed(refresh) || now >= task.stamp.begun + REFRESH_TIMEOUT
+                }
+                Wait::Order if self.nexus.shares_session() => true,
+                Wait::Order | Wait::LateChange => is_scan || progress != self.table.progress,
+                Wait::Role | Wait::Host => true,
+                Wait::Gate(version) => is_scan || version != task.unit.gate.version(),
+            },
+            State::Fenced(ref left, _) => left.get() == 0,
+            State::Draining(until, _) => now >= until,
+            State::Running(_) | State::Forwarded | State::Cancelling(_) => false,
+        }
     }
 
-    /// Returns true if a throttled task must leave its place in the command window to the session's other LUs.
-    #[cold]
-    pub(super) fn too_many_throttled_tasks(&self, task: &ScsiTask, proto: &impl Transport) -> bool {
-        task.unit.is_limited()
-            && self.qos.uses_several_luns()
-            && self.nexus.profile().has_task_set_full
-            && self.qos.throttled_by_lus(&self.table) >= share_of_slow_lus(proto)
+    /// Lets a task wait, unless it has waited too long.
+    #[inline(never)]
+    pub(super) fn wait(&mut self, mut task: Task, wait: Wait, cx: &mut TaskContext<'_, impl Transport>) {
+        let needs_host = matches!(wait, Wait::Role | Wait::Host);
+        if needs_host && self.nexus.peer.is_some() {
+            return self.end(task, End::Returned(wait), cx);
+        }
+        if let Some(reason) = self.timeout(&task, wait, cx) {
+            return self.end(task, reason.into(), cx);
+        }
+        if needs_host {
+            self.ask_host(&task, wait, cx);
+        }
+        // The wait for an ORDERED task does not count towards later timeouts.
+        if wait == Wait::Order && self.nexus.peer.is_none() && task.attempt.is_none() {
+            task.stamp.arrived = cx.now;
+        }
+        self.table.put(task, State::Waiting(wait, self.table.progress));
     }
 
-    /// Resumes the tasks that have got their quota, and scans those that still wait.
+    /// Resumes the tasks that have got their quota or are no longer blocked, and scans the others if that is due.
     #[inline]
     pub(super) fn supervise_waits(&mut self, cx: &mut TaskContext<'_, impl Transport>) {
         if self.qos.is_idle()
-            && self.watches.is_empty()
-            && !self.table.has_parked()
-            && !self.buffers.has_waiting_tasks()
+            && self.watches.0.is_empty()
+            && !self.table.has_blocked
+            && !self.table.lacks_memory
         {
             return;
         }
         for tag in self.qos.take_admitted(&self.table, &self.nexus.initiator().name, cx.now) {
-            self.resume_admitted(tag, cx);
+            match self.table.take(tag) {
+                Some((mut task, State::Waiting(..))) => {
+                    task.stamp.is_throttled = false;
+                    self.resume(task, cx);
+                }
+                Some((task, state)) => self.table.put(task, state),
+                None => {}
+            }
         }
-        if self.watches.next_scan.is_none_or(|next| cx.now >= next) {
-            self.scan_waits(cx);
+        let is_scan = cx.now >= self.next_scan;
+        if is_scan {
+            self.scan(cx);
         }
+        self.retry_blocked(is_scan, cx);
     }
 
+    /// Ends the tasks that have waited too long, and watches the blocks of waiting changes.
     #[cold]
-    fn resume_admitted(&mut self, tag: TaskTag, cx: &mut TaskContext<'_, impl Transport>) {
-        let Some(mut state) = self.table.take(tag) else { return };
-        if let TaskState::WaitDataOut { task, missing, .. } | TaskState::WaitBuffer { task, missing, .. } =
-            &mut state
-        {
-            task.stamp.is_throttled = false;
-            self.buffers.note_missing(*missing);
-        }
-        // Reads get their buffers here, so that they start in order.
-        if let TaskState::WaitBuffer { task, charge: charge @ None, missing: missing @ 1.., .. } = &mut state
-            && let Some(buffer) = charge_read(&task.unit, *missing, cx)
-        {
-            (*charge, *missing) = (Some(buffer), 0);
-        }
-        match state {
-            TaskState::WaitBuffer { task, plan, data, charge, missing: 0 } => {
-                self.execute(task, plan, data, charge, cx)
-            }
-            TaskState::Forwarded(mut forwarded) => {
-                forwarded.stamp.is_throttled = false;
-                self.advance_forwarded(tag, forwarded, cx);
-            }
-            state => self.table.set(tag, state),
-        }
-    }
-
-    /// Ends the tasks that QoS has delayed too long, and watches the blocks of waiting changes.
-    #[cold]
-    fn scan_waits(&mut self, cx: &mut TaskContext<'_, impl Transport>) {
-        self.watches.next_scan = Some(cx.now + SCAN_INTERVAL);
-        self.watches.all.retain(|(tag, _)| self.table.has(*tag));
-        for index in 0..self.table.slot_count() {
-            let Some((tag, state)) = self.table.at(index) else { continue };
-            let stamp = match state {
-                TaskState::Forwarded(forwarded) => Some(&forwarded.stamp),
-                state => waiting_operation(state).map(|(_, stamp, _)| stamp),
+    fn scan(&mut self, cx: &mut TaskContext<'_, impl Transport>) {
+        self.next_scan = cx.now + SCAN_INTERVAL;
+        self.watches.0.retain(|(tag, _)| self.table.has(*tag));
+        for tag in self.table.select(|_, state| matches!(state, State::Waiting(..))) {
+            let Some((task, State::Waiting(wait, _))) = self.table.get(tag) else { continue };
+            let end = match wait {
+                Wait::Input | Wait::DataOut => None,
+                // The retry that follows the scan checks the other timeouts.
+                Wait::Quota | Wait::Memory if let Some(reason) = self.timeout(task, *wait, cx) => {
+                    Some(reason.into())
+                }
+                _ => self.watch_change(tag, cx),
             };
-            if stamp.is_some_and(|stamp| stamp.is_throttled && cx.has_expired(stamp))
-                && let Some(unit) = state.unit().cloned()
-            {
-                debug!(lu = %unit.name, "QoS delay too long; returning TASK SET FULL");
-                self.table.take(tag);
-                send_status(cx.proto, tag, Status::TaskSetFull, 0);
-                self.qos.shrink_window(&unit, cx);
-            } else if let Some(reason) = self.watch_change(index, cx)
-                && self.forwarding.is_from_peer()
-            {
-                // Only the forwarder can get what the change lacks, and the change then joins the queue again.
-                self.table.take(tag);
-                send_hold(cx.proto, tag, &reason, 0);
+            if let Some(end) = end {
+                let (task, _) = self.table.take(tag).expect("found above");
+                self.end(task, end, cx);
             }
         }
     }
 
-    /// Gives a watch to the task at `index` if it is a waiting change that could start now. If it could not, returns why.
-    fn watch_change(&mut self, index: usize, cx: &TaskContext<'_, impl Transport>) -> Option<Outcome> {
-        let (tag, state) = self.table.at(index)?;
-        let (lun, &(mut stamp), op) = waiting_operation(state)?;
-        let slot = self.luns.get_mapped(lun, state.unit()?)?;
-        if !op.modifies() || !is_older(stamp.begun, SCAN_INTERVAL, cx.now) || !slot.unit.gate.is_serving() {
-            return None;
+    /// Retries the blocked tasks that are due, in CmdSN order, until none starts or ends.
+    #[inline]
+    pub(super) fn retry_blocked(&mut self, mut is_scan: bool, cx: &mut TaskContext<'_, impl Transport>) {
+        while self.table.has_blocked || !self.order.is_idle() {
+            let progress = self.table.progress;
+            self.order.prune(&self.table);
+            self.retry_once(std::mem::take(&mut is_scan), cx);
+            if self.table.progress == progress {
+                break;
+            }
         }
-        self.renew_proof(&mut stamp, cx.now);
-        // The watch begins before the verdict, so that every use reaches one of them.
-        let watch = self
-            .watches
-            .of(tag)
-            .is_none()
-            .then(|| slot.unit.uses.watch(slot.user(&self.nexus), blocks_of(op)));
-        let reason = if self.lacks_role(slot, cx) {
-            Some(Outcome::NotWriter)
-        } else {
-            self.judge(tag, slot, stamp.proof, clock::now(), cx)
-        };
-        self.watches.all.extend(watch.filter(|_| reason.is_none()).map(|watch| (tag, watch)));
-        reason
+    }
+
+    #[cold]
+    fn retry_once(&mut self, is_scan: bool, cx: &mut TaskContext<'_, impl Transport>) {
+        let has_blocked = self.table.iter().any(|(_, state)| state.is_blocked());
+        self.table.has_blocked = has_blocked;
+        // The last task that has tried in vain. The tasks behind it need not try.
+        let mut failed = None;
+        for tag in self.table.select(|task, state| self.is_due(task, state, is_scan, cx.now)) {
+            if let Some((task, State::Waiting(wait, _))) = self.table.get(tag)
+                && let Some((older, State::Waiting(older_wait, progress))) =
+                    failed.and_then(|tag| self.table.get(tag))
+                && is_behind(task, *wait, older, *older_wait)
+                && !(is_scan && (*wait == Wait::Order || self.timeout(task, *wait, cx).is_some()))
+            {
+                self.table.set_state(tag, State::Waiting(*older_wait, *progress));
+                continue;
+            }
+            match self.table.take(tag) {
+                Some((task, State::Fenced(_, end))) => self.finish(&task, *end, cx),
+                Some((task, State::Draining(_, end))) => self.end(task, *end, cx),
+                Some((mut task, State::Waiting(Wait::Capacity(_), _))) => match self.plan(&mut task, cx) {
+                    Ok(()) => self.resume(task, cx),
+                    Err(end) => self.end(task, end, cx),
+                },
+                Some((task, _)) => self.resume(task, cx),
+                None => {}
+            }
+            failed = Some(tag)
+                .filter(|tag| matches!(self.table.get(*tag), Some((_, State::Waiting(..)))))
+                .or(failed);
+        }
     }
 }

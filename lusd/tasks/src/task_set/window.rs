@@ -17,11 +17,6 @@ const STEP: Duration = Duration::from_secs(1);
 /// host that switches from large commands to small ones.
 const WINDOW_CEILING_MIN: u32 = 16;
 
-/// Returns how many commands may wait for slow LUs before a session's other LUs need the rest of its command window.
-pub(super) fn share_of_slow_lus(proto: &impl Transport) -> usize {
-    (proto.command_window() as usize * 3).div_ceil(4)
-}
-
 /// Throttles a session's command window (MaxCmdSN) while QoS limits are rejecting commands.
 #[derive(Debug, Default)]
 pub(super) struct CommandWindowThrottle {

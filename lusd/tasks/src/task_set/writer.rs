@@ -2,94 +2,19 @@
 //! start waits if its controller belongs to this daemon, and otherwise returns to its forwarder with `NOT_WRITER`.
 
 use std::rc::Rc;
-use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::Bytes;
-use lusd_block::lu::Unit;
-use lusd_block::reserve::{PrRequest, Reply};
-use lusd_block::service::BlockService;
 use lusd_block::shard::inbox::Outcome;
-use lusd_common::clock;
 use lusd_sam::{DataOut, Transport};
 use lusd_scsi::{CheckCondition, SenseFormat, SenseKey};
-use tokio::sync::Notify;
 
-use super::Tasks;
+use super::context::TaskContext;
+use super::local::running_job;
 use super::luns::Slot;
-use super::task::{ScsiTask, TaskContext};
-use crate::controller::Controller;
+use super::state::Tasks;
+use super::task::{Intake, State, Task};
 use crate::service::TaskService;
-use crate::writer::{RoleHandle, RoleRequest, Term, acquire};
-
-/// The state that an async task needs to act on one queue's writer role.
-pub(super) struct Candidate {
-    role: Rc<RoleHandle>,
-    /// `None` for a peer's controller.
-    controller: Option<Arc<Controller>>,
-    block: Arc<BlockService>,
-}
-
-impl Candidate {
-    /// Waits until `controller` is the writer. Never completes once the controller has ended.
-    async fn acquire(&self, controller: &Controller) {
-        while !self.role.is_held() || controller.has_ended() {
-            let proven = controller.proven(clock::now());
-            acquire(controller, |request| self.role.execute(request, proven, &self.block)).await;
-        }
-    }
-
-    /// Gets what a change lacks for `reason`, the role or a proof after `proven`, and then wakes its connection.
-    pub(super) fn wake_when_ready(self, reason: &Outcome, proven: Instant, connection: Arc<Notify>) {
-        let Some(controller) = self.controller.clone().filter(|_| !self.role.is_acquiring.replace(true))
-        else {
-            return;
-        };
-        let lacks_role = matches!(reason, Outcome::NotWriter);
-        tokio::task::spawn_local(async move {
-            let ready = async {
-                if lacks_role {
-                    self.acquire(&controller).await
-                } else {
-                    controller.proof_after(proven).await
-                }
-            };
-            // After a timeout, the wakeup makes the waiting changes try again or expire.
-            let _ = tokio::time::timeout(self.block.stall_bound, ready).await;
-            self.role.is_acquiring.set(false);
-            connection.notify_one();
-        });
-    }
-
-    /// Queues a reservation change while the controller is the writer. The LU executes changes in order, so this one
-    /// cannot follow a change by a later writer.
-    pub(super) async fn queue(&self, unit: &Unit, request: PrRequest) -> Result<(), Outcome> {
-        let until = request.deadline.into();
-        let mut request = Some(request);
-        loop {
-            if let Some(controller) = &self.controller {
-                tokio::time::timeout_at(until, self.acquire(controller)).await.map_err(|_| Outcome::Late)?;
-                if let Some(PrRequest { change: Some(change), .. }) = &mut request {
-                    change.proof.time = controller.proven(clock::now());
-                }
-            }
-            // The request queue opens just before the gate, which still has the previous epoch then.
-            if !unit.gate.is_serving() {
-                return Err(Outcome::Reserved(Reply::Displaced));
-            }
-            let push = || {
-                if let Some(request) = request.take() {
-                    unit.pr_requests.push(request);
-                }
-            };
-            match self.role.while_held(push) {
-                Some(()) => return Ok(()),
-                None if self.controller.is_none() => return Err(Outcome::NotWriter),
-                None => {}
-            }
-        }
-    }
-}
+use crate::writer::{Candidate, RoleHandle, RoleRequest};
 
 impl Tasks {
     /// Returns the queue's handle to the writer role of an LU, or `None` for a SCSI initiator.
@@ -126,32 +51,33 @@ impl Tasks {
     #[cold]
     pub(super) fn start_role_request(
         &mut self,
-        task: ScsiTask,
+        task: &mut Task,
         candidate: Candidate,
         request: RoleRequest,
         cx: &mut TaskContext<'_, impl Transport>,
-    ) {
+    ) -> State {
         cx.proto.accept(task.tag, DataOut::None);
+        task.intake = Intake::Complete;
         let proven = task.stamp.proof.time;
         self.jobs.spawn(task.tag, cx.inbox, async move {
             let term = candidate.role.execute(request, proven, &candidate.block).await;
             Outcome::Data(term.map_or_else(Bytes::new, |term| Bytes::copy_from_slice(&term.to_be_bytes())))
         });
-        self.set_job_running(task, true, size_of::<Term>() as u64, cx.now);
+        running_job(true, cx)
     }
 
     /// Passes a unit attention to an NVMe front end as an event, and returns true. The caller then repeats the command.
     #[cold]
     pub(super) fn divert_attention(
         &self,
-        lun: u64,
+        task: &Task,
         check: &CheckCondition,
         proto: &mut impl Transport,
     ) -> bool {
         let is_diverted =
             check.code.key == SenseKey::UnitAttention && self.nexus.origin().controller().is_some();
         if is_diverted {
-            proto.report(lun, &check.sense(SenseFormat::Fixed));
+            proto.report(task.wire_lun(), &check.sense(SenseFormat::Fixed));
         }
         is_diverted
     }

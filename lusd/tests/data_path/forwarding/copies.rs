@@ -301,6 +301,7 @@ fn destination_reset_between_chunks_aborts_the_copy() {
     host.run(&copied).good();
     assert_eq!(other.tmf(tmf::LOGICAL_UNIT_RESET, 0), 0);
     other.clear_attentions(0);
+    clock::pass(clock::STEP);
     host.run(&copied).good();
     other.run(&write(0, 7)).good();
     // Throttle the source, so that the copy pauses between chunks.
@@ -317,6 +318,8 @@ fn copy_is_aborted_when_a_remote_write_times_out() {
     let mut fixture = Fixture::new(&limits());
     let tag = fixture.start_hung_copy();
     assert_eq!(clock::coarsely(|| fixture.host.answer(tag)).code(), (0x0a, 0, 0), "COPY ABORTED");
+    // The other host has read nothing meanwhile, so its next write would be late.
+    fixture.other.ping();
     fixture.assert_range_locked();
 }
 

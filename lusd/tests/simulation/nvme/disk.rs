@@ -148,7 +148,11 @@ impl ReservationStore for Image {
         Box::pin(async { if self.is_fenced() { StoreOutcome::Lost } else { StoreOutcome::Done } })
     }
 
-    fn write<'a>(&'a mut self, next: &'a Reservations) -> Boxed<'a, StoreOutcome> {
+    fn write<'a>(
+        &'a mut self,
+        next: &'a Reservations,
+        _: lus_map::record::Barriers,
+    ) -> Boxed<'a, StoreOutcome> {
         Box::pin(async move {
             if self.is_fenced() {
                 return StoreOutcome::Lost;

@@ -1,0 +1,185 @@
+//! The additions to SCSI that a forwarder and an owner exchange: a header on each command, statuses and sense codes for
+//! commands that return to their forwarder, and reports of barriers.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::{Buf, BufMut};
+use lus_map::LuId;
+use lusd_block::barrier::BarrierReport;
+use lusd_sam::{CommandResult, NOTE_LEN, Note};
+use lusd_scsi::{SenseCode, SenseData, SenseKey, Status};
+use uuid::Uuid;
+
+/// SCSI status that a daemon returns for a forwarded command whose LU it does not serve. The command was not started.
+/// The code is obsolete (COMMAND TERMINATED), so no LU returns it, and it never reaches a host.
+pub const NOT_HERE: u8 = 0x22;
+
+/// SCSI status for a forwarded command whose NVMe controller lacks the [writer role](crate::writer). The command was not
+/// started. The code is obsolete too (INTERMEDIATE).
+pub const NOT_WRITER: u8 = 0x10;
+
+/// Sense data of a BUSY for a forwarded change whose host must first answer a ping (INITIATOR RESPONSE TIMEOUT). The change
+/// was not started. A forwarder before 0.6 passes the BUSY on.
+pub(crate) const UNCONFIRMED: SenseCode = SenseCode { key: SenseKey::AbortedCommand, asc: 0x4b, ascq: 0x06 };
+
+/// Sense data of a BUSY for a late forwarded change whose LU has had another owner. A unit attention would be taken for a
+/// duplicate, so the forwarder makes one of this.
+pub(crate) const MOVED: SenseCode = SenseCode { key: SenseKey::AbortedCommand, asc: 0x2a, ascq: 0x06 };
+
+/// Sense data of a TASK ABORTED for which the host must get no status, because the TAS bit is clear (COMMANDS CLEARED BY
+/// ANOTHER INITIATOR). A forwarder before 0.7 passes the status on.
+pub(crate) const CLEARED: SenseCode = SenseCode { key: SenseKey::AbortedCommand, asc: 0x2f, ascq: 0 };
+
+/// Returns true if the owner has returned a change for the reason `code`.
+pub(crate) fn is_returned(answer: &CommandResult, code: SenseCode) -> bool {
+    answer.status == Status::Busy as u8
+        && SenseData::new(&answer.sense).is_some_and(|sense| sense.has_code(code))
+}
+
+/// The reserved ISID type (RFC 7143 11.12.5), which no host uses.
+const RESERVED_TYPE: u8 = 0xc0;
+
+/// Allocates a unique ISID for a session that carries EXTENDED COPY I/O to a peer daemon. The ISID cannot collide with
+/// a host's.
+pub(crate) fn new_copy_isid() -> [u8; 6] {
+    static LAST: AtomicU64 = AtomicU64::new(0);
+    let mut isid = [0; 6];
+    isid.copy_from_slice(&LAST.fetch_add(1, Ordering::Relaxed).to_be_bytes()[2..]);
+    isid[0] = RESERVED_TYPE;
+    isid
+}
+
+/// Returns true if `isid` belongs to a session that carries EXTENDED COPY I/O between daemons.
+pub(crate) fn is_copy_isid(isid: [u8; 6]) -> bool {
+    isid[0] == RESERVED_TYPE
+}
+
+/// Metadata sent with each forwarded command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ForwardHeader {
+    /// ID of the LU that the command addresses.
+    pub unit: LuId,
+    /// The command's proven time. It is given in the clock of the LU's owner, which the
+    /// forwarding daemon knows from the owner's last report.
+    pub clock: Duration,
+    /// True if the command is late whatever its age. Daemons before 0.5 send false, and ignore the flag.
+    pub is_confirmed: bool,
+    /// False from daemons before 0.6, which rely on the owner to refuse every change that is older than the stall bound.
+    pub may_start_late: bool,
+    /// True for an INQUIRY that only reports that the host has acknowledged something from the time `clock`.
+    pub is_answer: bool,
+    /// The seconds for which the command has already waited. At most 31 are encoded.
+    pub waited_s: u8,
+    /// The last barrier that the forwarder knew when the command arrived there, and that time in the owner's clock. `None`
+    /// from daemons before 0.7.
+    pub arrival: Option<(u64, Duration)>,
+}
+
+// The flags in the first byte.
+const CONFIRMED: u8 = 1;
+const MAY_START_LATE: u8 = 2;
+const ANSWER: u8 = 4;
+const WAITED_SHIFT: u8 = 3;
+
+fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
+
+impl ForwardHeader {
+    /// Encodes the header.
+    pub fn to_note(self) -> Note {
+        let mut note = [0; NOTE_LEN];
+        let (mut out, (barriers, received)) = (&mut note[..], self.arrival.unwrap_or_default());
+        out.put_u8(
+            u8::from(self.is_confirmed) * CONFIRMED
+                + u8::from(self.may_start_late) * MAY_START_LATE
+                + u8::from(self.is_answer) * ANSWER
+                + (self.waited_s.min(u8::MAX >> WAITED_SHIFT) << WAITED_SHIFT),
+        );
+        out.put_u128(self.unit.0.as_u128());
+        out.put_u64(micros(self.clock));
+        out.put_u8(self.arrival.is_some().into());
+        out.put_u64(barriers);
+        out.put_u64(micros(received));
+        note
+    }
+
+    /// Decodes a header.
+    pub fn from_note(note: &Note) -> Self {
+        let mut bytes = &note[..];
+        let flags = bytes.get_u8();
+        Self {
+            unit: LuId(Uuid::from_u128(bytes.get_u128())),
+            clock: Duration::from_micros(bytes.get_u64()),
+            is_confirmed: flags & CONFIRMED != 0,
+            may_start_late: flags & MAY_START_LATE != 0,
+            is_answer: flags & ANSWER != 0,
+            waited_s: flags >> WAITED_SHIFT,
+            arrival: (bytes.get_u8() != 0).then(|| (bytes.get_u64(), Duration::from_micros(bytes.get_u64()))),
+        }
+    }
+
+    /// Converts a `time` of a header to a local one. `own` is the clock that this daemon reports to its peers, at `now`.
+    pub fn local_time(time: Duration, own: Duration, now: Instant) -> Instant {
+        now.checked_sub(own.saturating_sub(time)).unwrap_or(now)
+    }
+}
+
+/// Ends a report of barriers, which follows the sense data of a response.
+const REPORT_MARK: &[u8] = b"LUSb";
+const REPORT_LEN: usize = 24 + REPORT_MARK.len();
+
+pub(crate) fn append_report(
+    sense: &mut Vec<u8>,
+    BarrierReport { last, last_reset, reset_age }: BarrierReport,
+) {
+    [last, last_reset, micros(reset_age)].into_iter().for_each(|number| sense.put_u64(number));
+    sense.put_slice(REPORT_MARK);
+}
+
+/// Removes the report of barriers from the owner's response, if it has one.
+pub(crate) fn take_report(answer: &mut CommandResult) -> Option<BarrierReport> {
+    let at = answer.sense.len().checked_sub(REPORT_LEN).filter(|_| answer.sense.ends_with(REPORT_MARK))?;
+    let mut bytes = answer.sense.split_off(at);
+    Some(BarrierReport {
+        last: bytes.get_u64(),
+        last_reset: bytes.get_u64(),
+        reset_age: Duration::from_micros(bytes.get_u64()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn header_round_trips_and_begins_with_the_25_bytes_of_older_daemons() {
+        let header = ForwardHeader {
+            unit: LuId(Uuid::from_u128(7)),
+            clock: Duration::from_micros(0x1234),
+            is_confirmed: true,
+            may_start_late: false,
+            is_answer: true,
+            waited_s: 23,
+            arrival: Some((5, Duration::from_micros(99))),
+        };
+        let mut old = [0; NOTE_LEN];
+        (old[0], old[16], old[23], old[24]) = (23 << 3 | 5, 7, 0x12, 0x34);
+        assert_eq!(
+            (ForwardHeader::from_note(&header.to_note()), &header.to_note()[..25]),
+            (header, &old[..25])
+        );
+        assert_eq!(ForwardHeader::from_note(&old), ForwardHeader { arrival: None, ..header });
+        let now = Instant::now();
+        let age = |own| now - ForwardHeader::local_time(header.clock, Duration::from_micros(own), now);
+        assert_eq!([age(0x1234), age(0x1234 + 100), age(1)], [0, 100, 0].map(Duration::from_micros));
+    }
+
+    #[test]
+    fn isids_for_extended_copy_sessions_between_daemons_are_unique_and_recognizable() {
+        let (a, b) = (new_copy_isid(), new_copy_isid());
+        assert_ne!(a, b);
+        assert!(is_copy_isid(a) && is_copy_isid(b) && !is_copy_isid([0x80, 0, 0, 0, 0, 1]));
+    }
+}

@@ -1,0 +1,162 @@
+//! Ends tasks. Every response to a command, and every refusal, passes [`Tasks::respond`].
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use lusd_sam::{CommandResult, DataOut, Residual, Response, TaskTag, Transport};
+use lusd_scsi::{
+    CheckCondition, Fault, SenseCode, SenseData, SenseFormat, SenseKey, Status, UnitAttention, opcode,
+};
+use tracing::debug;
+
+use super::context::TaskContext;
+use super::state::Tasks;
+use super::task::{End, Intake, State, Task, Wait};
+use crate::forward::wire::{self, CLEARED, MOVED, NOT_HERE, NOT_WRITER, UNCONFIRMED};
+use crate::refusal::Refusal;
+
+/// The sense data of every failure other than CHECK CONDITION. VirtualBox ignores the status of reads and writes, and takes
+/// a response without sense data for success. SAM-5 allows sense data with any status.
+const NOT_EXECUTED: SenseCode = SenseCode { key: SenseKey::AbortedCommand, asc: 0, ascq: 0 };
+
+/// Rejects a bidirectional command. No supported command transfers data in both directions.
+#[cold]
+pub fn reject_bidirectional(proto: &mut impl Transport, tag: TaskTag) {
+    let sense = CheckCondition::from(Fault::InvalidFieldInInformationUnit).sense(SenseFormat::Fixed);
+    proto.respond(
+        tag,
+        Response { status: Status::CheckCondition as u8, sense: &sense, ..Response::default() },
+    );
+}
+
+impl Tasks {
+    /// Ends a task that is not in the table.
+    #[inline]
+    pub(super) fn end(&mut self, task: Task, end: End, cx: &mut TaskContext<'_, impl Transport>) {
+        match end {
+            // A unit attention may report aborted tasks, so it needs a response fence (RFC 7143 4.2.2.3.4).
+            End::Check(check) if check.code.key == SenseKey::UnitAttention => self.end_fenced(task, end, cx),
+            end => self.finish(&task, end, cx),
+        }
+    }
+
+    /// Ends a task once the initiator has acknowledged the earlier statuses on the session's other connections.
+    #[cold]
+    pub(super) fn end_fenced(&mut self, mut task: Task, end: End, cx: &mut TaskContext<'_, impl Transport>) {
+        let left = Rc::default();
+        if let Some(membership) = self.nexus.membership() {
+            membership.ask_for_acknowledgement(&left);
+        }
+        if left.get() == 0 {
+            return self.finish(&task, end, cx);
+        }
+        if std::mem::replace(&mut task.intake, Intake::Complete) == Intake::Undecided {
+            cx.proto.accept(task.tag, DataOut::None);
+        }
+        self.table.put(task, State::Fenced(left, Box::new(end)));
+    }
+
+    /// Like [`Tasks::end`], without a response fence.
+    #[inline]
+    pub(super) fn finish(&mut self, task: &Task, end: End, cx: &mut TaskContext<'_, impl Transport>) {
+        self.table.progress += 1;
+        match end {
+            End::Good(data_in) if self.nexus.peer.is_none() || !opcode::is_request_sense(&task.cdb) => {
+                let (status, transfer_length) = (Status::Good as u8, task.transfer_length());
+                cx.proto.respond(task.tag, Response { status, sense: &[], data_in, transfer_length });
+            }
+            end => self.respond(task.tag, Some(task), end, cx),
+        }
+    }
+
+    /// Sends the response to a command, and counts it if it is a refusal. There is no `task` if the LUN has no LU.
+    #[inline(never)]
+    pub(super) fn respond(
+        &mut self,
+        tag: TaskTag,
+        task: Option<&Task>,
+        end: End,
+        cx: &mut TaskContext<'_, impl Transport>,
+    ) {
+        let (unit, is_peer) = (task.map(|task| &*task.unit), self.nexus.peer.is_some());
+        let reason = match end {
+            End::Refused(reason) => Some(reason),
+            End::Cleared => Some(Refusal::Aborted),
+            _ => None,
+        };
+        if let Some(reason) = reason {
+            debug!(lu = unit.map(|unit| unit.name.as_str()), ?reason, "command refused");
+            cx.service.refusals.record(reason);
+            if let (Refusal::Memory | Refusal::MemoryBacklog | Refusal::Qos, Some(unit)) = (reason, unit) {
+                self.qos.shrink_window(unit, cx);
+            }
+        }
+        let mut response =
+            Response { transfer_length: task.map_or(0, Task::transfer_length), ..Response::default() };
+        let reports_aborts =
+            self.nexus.reports_aborts() || unit.is_some_and(|unit| unit.reports_task_aborted());
+        let (status, check) = match end {
+            End::Good(data) => {
+                response.data_in = data;
+                (Status::Good as u8, None)
+            }
+            End::Data(data) => {
+                (response.transfer_length, response.data_in) = (data.len() as u64, data);
+                (Status::Good as u8, None)
+            }
+            End::Check(check) => (Status::CheckCondition as u8, Some(check)),
+            End::Refused(Refusal::Moved) if is_peer => (Status::Busy as u8, Some(CheckCondition::new(MOVED))),
+            // Even a host that retries no error repeats a command after a unit attention.
+            End::Refused(Refusal::Moved) => (
+                Status::CheckCondition as u8,
+                Some(CheckCondition::new(UnitAttention::AsymmetricAccessStateChanged.code())),
+            ),
+            End::Refused(reason) => (reason.row().1 as u8, Some(CheckCondition::new(NOT_EXECUTED))),
+            End::Cleared if reports_aborts => {
+                (Status::TaskAborted as u8, Some(CheckCondition::new(NOT_EXECUTED)))
+            }
+            End::Cleared if is_peer => (Status::TaskAborted as u8, Some(CheckCondition::new(CLEARED))),
+            End::Cleared | End::Silent => return cx.proto.abandon(tag),
+            End::Relayed(answer) => {
+                return relay(task.expect("a forwarded command has an LU"), *answer, cx.proto);
+            }
+            End::NotHere => (NOT_HERE, None),
+            End::Returned(Wait::Role) => (NOT_WRITER, None),
+            End::Returned(_) => (Status::Busy as u8, Some(CheckCondition::new(UNCONFIRMED))),
+        };
+        let mut format = SenseFormat::Fixed;
+        if let Some((unit, check)) = unit.zip(check).filter(|_| status == Status::CheckCondition as u8) {
+            unit.errors.record(check.code.key);
+            format = unit.scsi.sense_format();
+        }
+        let mut sense = check.map(|check| check.sense(format).to_vec()).unwrap_or_default();
+        // Each response that may stem from a barrier tells the forwarder about the LU's barriers.
+        if let Some(task) = task.filter(|_| self.nexus.peer.as_ref().is_some_and(|peer| peer.takes_reports))
+            && (status == Status::TaskAborted as u8
+                || check.is_some_and(|check| check.code.key == SenseKey::UnitAttention)
+                || status == Status::Good as u8 && opcode::is_request_sense(&task.cdb))
+        {
+            wire::append_report(&mut sense, task.unit.barriers.report());
+        }
+        cx.proto.respond(tag, Response { status, sense: &sense, ..response });
+    }
+}
+
+/// Sends the owner's response to the host.
+fn relay(task: &Task, answer: CommandResult, proto: &mut impl Transport) {
+    let CommandResult { status, mut sense, data: data_in, residual } = answer;
+    if SenseData::new(&sense).is_some_and(|sense| sense.has_code(CLEARED)) {
+        return proto.abandon(task.tag);
+    }
+    let expected = u64::from(task.forwarded_read_len()).max(task.data.len() as u64);
+    let transfer_length = match residual {
+        Residual::None => expected,
+        Residual::Underflow(n) => expected.saturating_sub(n.into()),
+        Residual::Overflow(n) => expected + u64::from(n),
+    };
+    if sense.is_empty() && ![Status::Good as u8, Status::ConditionMet as u8].contains(&status) {
+        // An owner before 0.6 refuses without sense data.
+        sense = Bytes::copy_from_slice(&CheckCondition::new(NOT_EXECUTED).sense(SenseFormat::Fixed));
+    }
+    proto.respond(task.tag, Response { status, sense: &sense, data_in, transfer_length });
+}

@@ -1,0 +1,95 @@
+//! Admits the commands that another daemon forwards to this one.
+
+use std::time::Duration;
+
+use lusd_block::barrier::{Arrival, may_start};
+use lusd_block::stale::{Check, Proof};
+use lusd_block::waiters::Urgency;
+use lusd_sam::{ScsiCommand, TaskAttribute, Transport};
+use lusd_scsi::{AccessState, opcode};
+
+use super::context::TaskContext;
+use super::state::Tasks;
+use super::task::{End, Halt, State, Task};
+use crate::forward::wire::{ForwardHeader, is_copy_isid};
+use crate::refusal::Refusal;
+use crate::writer::RoleRequest;
+
+/// Forwarded reads and writes are counted, to detect hosts that use non-optimized paths. The count is reported in batches
+/// of this size.
+const FORWARDED_IO_BATCH: u32 = 64;
+
+impl Tasks {
+    /// Dates and plans a peer's command. Returns the state of a request for the writer role, which starts at once.
+    #[cold]
+    pub(super) fn admit_from_peer(
+        &mut self,
+        task: &mut Task,
+        command: &ScsiCommand,
+        cx: &mut TaskContext<'_, impl Transport>,
+    ) -> Result<Option<State>, Halt> {
+        let header = command.note.as_deref().map(ForwardHeader::from_note);
+        let header = header.filter(|header| header.unit == task.unit.id).ok_or(End::NotHere)?;
+        if !task.is_served() {
+            // Only the next owner counts a probe. Two forwarders would keep renewing each other's reports.
+            if task.unit.scsi.access() == AccessState::Transitioning {
+                let is_urgent = task.attribute == TaskAttribute::HeadOfQueue;
+                task.unit.waiters.report(if is_urgent { Urgency::Io } else { Urgency::PathCheck });
+            }
+            return Err(End::NotHere.into());
+        }
+        apply_header(task, header, cx);
+        self.note_header(task, header, cx);
+        if let Some(request) = RoleRequest::from_cdb(&task.cdb)
+            && let Some(candidate) = self.candidate(self.slot(task)?, cx.service)
+        {
+            return Ok(Some(self.start_role_request(task, candidate, request, cx)));
+        }
+        self.check_order_from(cx.late_from(task.stamp.proof));
+        self.plan_arrival(task, cx)?;
+        // The task's own stamp covers the barriers from here on. A step of a copy is also ended by one on its source.
+        if let Some((barriers, _)) = header.arrival.filter(|_| Check::ForwardedArrival.is_on())
+            && (task.may_change() || is_copy_isid(self.nexus.initiator().isid))
+        {
+            let arrival = Arrival { barriers, ..task.arrival() };
+            may_start(&task.unit, self.slot(task)?.nexus.as_handle(), arrival, None)
+                .map_err(|_| Refusal::Aborted)?;
+        }
+        Ok(None)
+    }
+
+    /// Records what a command tells about the peer and its host.
+    fn note_header(&mut self, task: &Task, header: ForwardHeader, cx: &TaskContext<'_, impl Transport>) {
+        let Some(peer) = &mut self.nexus.peer else { return };
+        peer.takes_reports |= header.arrival.is_some();
+        if header.is_answer {
+            peer.host_answered = Some(task.stamp.proof.time);
+        }
+        peer.forwarded_io += u32::from(opcode::is_read_or_write(&task.cdb));
+        if peer.forwarded_io == FORWARDED_IO_BATCH {
+            peer.forwarded_io = 0;
+            cx.service.sessions.record_forwarded_io(&self.nexus.initiator().name, FORWARDED_IO_BATCH);
+        }
+    }
+}
+
+/// Dates a peer's command by its header.
+fn apply_header(task: &mut Task, header: ForwardHeader, cx: &TaskContext<'_, impl Transport>) {
+    // While forwarding is off here, the header's clock cannot be read, and the command counts as expired.
+    let own = cx.service.peer_router().map(|router| router.now());
+    let local =
+        |time| ForwardHeader::local_time(time, own.unwrap_or(header.clock + 2 * cx.stall_bound()), cx.now);
+    if let Some((_, received)) = header.arrival {
+        task.received = local(received);
+    }
+    if !Check::ForwardedProof.is_on() {
+        return;
+    }
+    let stamp = &mut task.stamp;
+    stamp.proof = Proof { time: local(header.clock), is_confirmation: header.is_confirmed };
+    if !header.may_start_late || own.is_none() {
+        (stamp.arrived, stamp.may_wait) = (stamp.arrived.min(stamp.proof.time), false);
+    } else if let Some(arrived) = stamp.arrived.checked_sub(Duration::from_secs(header.waited_s.into())) {
+        stamp.arrived = arrived;
+    }
+}
