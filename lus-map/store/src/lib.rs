@@ -56,7 +56,7 @@ pub use record::{RecordStore, RecordWrite, TransitionError};
 pub use report::ReportQueries;
 pub use request::IncomingRequest;
 pub use secrets::{SecretStore, SecretWatch, SecretsError};
-pub use snapshots::{NewSet, SnapshotCatalog, SnapshotError, TakenSet};
+pub use snapshots::{NewSet, SINGLE_CREATE_TIMEOUT, SnapshotCatalog, SnapshotError, TakenSet};
 pub use store::MapStore;
 #[cfg(any(test, feature = "memory"))]
 pub use store::StampSource;

@@ -18,7 +18,7 @@ use lus_map::snapshot_hold::{SnapshotHold, hold_prefix};
 use lus_map::snapshot_set::{PENDING_PREFIX, SNAPSHOTS_OBJECT, SetState, SnapshotSet, complete_prefix};
 use lus_map::{LusMap, SnapshotScope};
 use lusd_ceph::{Errno, Error};
-pub use protocol::{NewSet, SnapshotError, TakenSet};
+pub use protocol::{NewSet, SINGLE_CREATE_TIMEOUT, SnapshotError, TakenSet};
 
 use crate::error::StoreError;
 use crate::objects::{OmapRange, Read, ReadReply, Write};

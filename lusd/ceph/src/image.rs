@@ -17,6 +17,7 @@ use crate::{
     cluster::text,
     error::{check, cstring, name_cstring},
     pool_limit::blocking_in,
+    quiesce::QuiesceWatch,
     reaper,
 };
 
@@ -67,6 +68,7 @@ pub(crate) struct Inner {
     /// Number of header changes that librbd has reported.
     header_changes: AtomicU64,
     update_watch: OnceLock<UpdateWatch>,
+    pub(crate) quiesce_watch: OnceLock<Arc<QuiesceWatch>>,
     name: String,
     id: String,
     layout: Layout,
@@ -129,6 +131,8 @@ struct UpdateWatch {
 struct Closing {
     raw: sys::rbd_image_t,
     update_watch: Option<UpdateWatch>,
+    /// Keeps the argument of the quiesce callbacks alive until the handle is closed.
+    _quiesce_watch: Option<Arc<QuiesceWatch>>,
     /// Keeps the RADOS client alive until the handle is closed.
     _pool: Option<Pool>,
 }
@@ -160,8 +164,12 @@ impl Drop for Inner {
         if self.raw.is_null() {
             return; // unit tests
         }
-        let closing =
-            Closing { raw: self.raw, update_watch: self.update_watch.take(), _pool: self.pool.take() };
+        let closing = Closing {
+            raw: self.raw,
+            update_watch: self.update_watch.take(),
+            _quiesce_watch: self.quiesce_watch.take(),
+            _pool: self.pool.take(),
+        };
         let closed = self.closed.clone();
         reaper::run(move || {
             let rc = closing.close();
@@ -205,6 +213,7 @@ impl Inner {
             refresh_queued: AtomicBool::new(false),
             header_changes: AtomicU64::new(0),
             update_watch: OnceLock::new(),
+            quiesce_watch: OnceLock::new(),
             name,
             id,
             layout: Layout { object_size: 0, stripe_unit: 0, stripe_count: 0 },
@@ -529,6 +538,8 @@ impl Image {
     /// waits 30 s for a dead holder and then fences it; to avoid the wait, fence the holder and [break the
     /// lock](Pool::break_lock) first.
     ///
+    /// From then on, a snapshot by any client first waits for the writes that this handle has submitted.
+    ///
     /// # Errors
     /// EROFS if another client holds the lock, EACCES without the caps to blocklist, ESHUTDOWN if this client is
     /// fenced.
@@ -538,7 +549,8 @@ impl Image {
             let rc = unsafe { sys::rbd_lock_acquire(inner.raw, sys::RBD_LOCK_MODE_EXCLUSIVE) };
             check("rbd_lock_acquire", &inner.name, rc).map(drop)
         })
-        .await
+        .await?;
+        QuiesceWatch::register(&self.inner)
     }
 
     /// Releases the exclusive lock after in-flight writes have completed.

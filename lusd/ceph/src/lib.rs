@@ -50,6 +50,7 @@ mod operation;
 mod options;
 mod pool;
 mod pool_limit;
+mod quiesce;
 mod raw_operation;
 mod readers;
 mod reaper;

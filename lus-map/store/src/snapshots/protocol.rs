@@ -27,6 +27,9 @@ const READY_TIMEOUT: Duration = Duration::from_secs(10);
 const QUICK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the steps that change or read an image. A daemon gives up on a request after 10 s.
 const SLOW_TIMEOUT: Duration = Duration::from_secs(12);
+/// How long the owner of a single disk may take to create its snapshot. The snapshot first waits up to 30 s for the
+/// writes that RBD's QoS limits delay, while the disk's I/O goes on.
+pub const SINGLE_CREATE_TIMEOUT: Duration = Duration::from_secs(35);
 /// Delay before a step is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
@@ -249,9 +252,13 @@ impl MapStore {
     ) -> Result<Confirmed, SnapshotError> {
         let lus = set.members.iter().map(LuId::to_string).collect();
         let request = Request::Snapshot(SnapshotRequest { step, snapshot: set.image_snapshot(), lus });
-        let is_quick = matches!(step, SnapshotStep::Check | SnapshotStep::Hold | SnapshotStep::Release);
+        let timeout = match step {
+            SnapshotStep::Check | SnapshotStep::Hold | SnapshotStep::Release => QUICK_TIMEOUT,
+            SnapshotStep::Create if set.members.len() == 1 => SINGLE_CREATE_TIMEOUT + QUICK_TIMEOUT,
+            _ => SLOW_TIMEOUT,
+        };
         let start = Instant::now();
-        let responses = self.request(&request, if is_quick { QUICK_TIMEOUT } else { SLOW_TIMEOUT }).await?;
+        let responses = self.request(&request, timeout).await?;
         let mut confirmed = Confirmed::new();
         for id in &set.members {
             let mut error = None;

@@ -6,9 +6,9 @@ use lusd_ceph::PoolSemaphores;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lus_map::request::{PoolRef, Problem, Request, Response};
+use lus_map::request::{PoolRef, Problem, Request, Response, SnapshotStep};
 use lus_map::{InstanceKey, Lu, LuId};
-use lus_map_store::IncomingRequest;
+use lus_map_store::{IncomingRequest, SINGLE_CREATE_TIMEOUT};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
@@ -47,7 +47,8 @@ enum Work {
     ReopenImage(Arc<ServedClones>, String),
     ProbePools(Vec<DataClient>, Arc<MissingCaps>, Vec<PoolRef>),
     ProbeDisks(Vec<(Lu, DataClient)>),
-    Snapshot(PendingOutcomes),
+    /// A step of a snapshot set, and its timeout.
+    Snapshot(PendingOutcomes, Duration),
 }
 
 fn problem(lu: Option<LuId>, text: impl ToString, denied: bool) -> Problem {
@@ -63,7 +64,11 @@ impl Work {
         match request {
             Request::ReopenClones { image_id } => Self::ReopenClones(shared.clones.clone(), image_id),
             Request::ReopenImage { image_id } => Self::ReopenImage(shared.clones.clone(), image_id),
-            Request::Snapshot(request) => Self::Snapshot(shared.snapshots.submit(&request)),
+            Request::Snapshot(request) => {
+                let is_single_create = request.step == SnapshotStep::Create && request.lus.len() == 1;
+                let timeout = if is_single_create { SINGLE_CREATE_TIMEOUT } else { TIMEOUT };
+                Self::Snapshot(shared.snapshots.submit(&request), timeout)
+            }
             Request::ProbePools { pools } => {
                 Self::ProbePools(shared.clients.current(), shared.missing_caps.clone(), pools)
             }
@@ -100,8 +105,9 @@ impl Work {
                 timeout_at(end, probe_pools(&clients, &denied, &pools)).await
             }
             Self::ProbeDisks(disks) => Ok(probe_disks(disks, end).await),
-            Self::Snapshot(pending) => {
-                return Response { members: pending.collect(end).await, ..Response::new(me, Vec::new()) };
+            Self::Snapshot(pending, timeout) => {
+                let members = pending.collect(Instant::now() + timeout).await;
+                return Response { members, ..Response::new(me, Vec::new()) };
             }
         };
         Response::new(me, problems.unwrap_or_else(|_| vec![timed_out(None)]))

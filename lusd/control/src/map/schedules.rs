@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::operation::{Observed, Operation, check};
-use lus_map::snapshot_set::SnapshotSet;
+use lus_map::snapshot_set::{SetState, SnapshotSet};
 use lus_map::{Code, HealthSubject, LuId, LusMap, Schedule, ScheduleKey, SnapshotScope, Timestamp};
-use lus_map_store::{MapStore, NewSet};
+use lus_map_store::{MapStore, NewSet, SINGLE_CREATE_TIMEOUT};
 use lusd_common::health::HealthChecks;
 use tokio::sync::watch;
 use tokio::task::{self, JoinSet};
@@ -33,7 +33,8 @@ const RETRY_MAX: Duration = Duration::from_secs(60);
 const READER_POLL: Duration = Duration::from_secs(15);
 /// Interval at which the catalog is searched for pending sets.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
-/// A set that has been pending for this long is treated as abandoned. An attempt that succeeds takes at most 15 s.
+/// A set that has been pending for this long is treated as abandoned. An attempt that succeeds takes at most 15 s,
+/// except that this leader's own snapshot of a single disk may take [`SINGLE_CREATE_TIMEOUT`] longer.
 const ABANDONED_AFTER: Duration = Duration::from_secs(20);
 /// Number of consecutive failures to remove a snapshot that raise a health check.
 const FAILURES_REPORTED: u32 = 3;
@@ -201,6 +202,7 @@ impl Scheduler {
     /// Removes the sets whose coordinator has died or given up.
     async fn sweep(&self) {
         let (mut maps, mut seen) = (self.maps.clone(), HashMap::<u64, (Instant, u32)>::new());
+        let elected = self.store.origin().when;
         loop {
             let listed = self.store.snapshots().pending().await;
             if let Ok(pending) = &listed {
@@ -208,7 +210,11 @@ impl Scheduler {
                 let mut leftovers = Vec::new();
                 for set in pending {
                     let (since, failures) = seen.entry(set.id).or_insert((Instant::now(), 0));
-                    if since.elapsed() >= ABANDONED_AFTER {
+                    let is_own = set.schedule.is_some() && set.created >= elected;
+                    let may_be_throttled =
+                        is_own && set.state == SetState::Creating && set.members.len() == 1;
+                    let extra = if may_be_throttled { SINGLE_CREATE_TIMEOUT } else { Duration::ZERO };
+                    if since.elapsed() >= ABANDONED_AFTER + extra {
                         leftovers.extend(self.discard(set, failures).await);
                     }
                 }

@@ -1,0 +1,114 @@
+//! Makes a snapshot contain every write that was submitted before it began.
+//!
+//! librbd blocks writes for a snapshot below its QoS throttle (`rbd_qos_*`), and waits only for those that have passed
+//! the throttle. The others land after the snapshot, even if their host was fenced before it. A flush does wait for
+//! them. Before each snapshot, whichever client requests it, librbd asks the image's watchers to quiesce. This module
+//! answers with a flush. New writes are not held, and a snapshot with `--skip-quiesce` does not wait.
+
+use std::ffi::{c_int, c_void};
+use std::sync::{Arc, OnceLock, Weak, mpsc};
+use std::time::Duration;
+
+use lusd_ceph_sys as sys;
+
+use crate::error::check;
+use crate::image::Inner;
+use crate::{Result, reaper};
+
+/// How long a snapshot waits for earlier writes before it fails with ETIMEDOUT. Hosts time their commands out after
+/// the same time. librbd itself gives up after 50 s.
+const SNAPSHOT_FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The argument of the callbacks. It must outlive `rbd_close`.
+///
+/// The watch is never unregistered. `rbd_quiesce_unwatch` hangs if it is called during a quiesce, because it waits for
+/// an unquiesce that librbd does not deliver without a watcher. `rbd_close` waits for a running quiesce instead.
+pub(crate) struct QuiesceWatch {
+    image: Weak<Inner>,
+    raw: sys::rbd_image_t,
+    handle: OnceLock<u64>,
+}
+
+// SAFETY: librbd image handles are thread-safe.
+unsafe impl Send for QuiesceWatch {}
+// SAFETY: as above.
+unsafe impl Sync for QuiesceWatch {}
+
+impl QuiesceWatch {
+    /// Registers the watch, unless the image has one. The image must have taken the exclusive lock explicitly, or librbd
+    /// would request the lock for the flush.
+    pub(crate) fn register(inner: &Arc<Inner>) -> Result<()> {
+        let watch =
+            Arc::new(Self { image: Arc::downgrade(inner), raw: inner.raw(), handle: OnceLock::new() });
+        if inner.quiesce_watch.set(watch.clone()).is_err() {
+            return Ok(());
+        }
+        let (arg, mut handle) = (Arc::as_ptr(&watch).cast_mut().cast(), 0);
+        // SAFETY: the handle is live, the callbacks match the type behind `arg`, and the image keeps `arg` alive until it
+        // is closed.
+        let rc = unsafe {
+            sys::rbd_quiesce_watch(inner.raw(), Some(on_quiesce), Some(on_unquiesce), arg, &mut handle)
+        };
+        watch.handle.get_or_init(|| handle);
+        check("rbd_quiesce_watch", inner.name(), rc).map(drop)
+    }
+}
+
+/// Runs on a librbd thread, so it must not block.
+extern "C" fn on_quiesce(arg: *mut c_void) {
+    // SAFETY: `arg` comes from an `Arc` that lives until `rbd_close` has returned, which waits for this quiesce.
+    let watch = unsafe {
+        Arc::increment_strong_count(arg.cast::<QuiesceWatch>());
+        Arc::from_raw(arg.cast::<QuiesceWatch>())
+    };
+    reaper::run(move || {
+        // Each operation in flight holds the image, so one that is being closed has none.
+        let image = watch.image.upgrade();
+        let result = image.as_ref().map_or(0, flush);
+        // SAFETY: `rbd_close` does not return before this call, and librbd expects exactly one for each quiesce.
+        unsafe { sys::rbd_quiesce_complete(watch.raw, *watch.handle.wait(), result) };
+    });
+}
+
+extern "C" fn on_unquiesce(_: *mut c_void) {}
+
+/// The argument of [`on_flushed`]. It keeps the image open while the flush is in flight.
+type Flush = (mpsc::SyncSender<()>, Arc<Inner>);
+
+/// Waits for the writes that have been submitted, and returns the result of the quiesce.
+fn flush(image: &Arc<Inner>) -> c_int {
+    let (sender, flushed) = mpsc::sync_channel(1);
+    let arg = Box::into_raw(Box::<Flush>::new((sender, image.clone())));
+    let mut completion: sys::rbd_completion_t = std::ptr::null_mut();
+    // SAFETY: the handle is live. The callback runs once and takes ownership of `arg` and of the completion, unless librbd
+    // rejects a call.
+    unsafe {
+        let mut rc = sys::rbd_aio_create_completion(arg.cast(), Some(on_flushed), &mut completion);
+        if rc == 0 {
+            rc = sys::rbd_aio_flush(image.raw(), completion);
+            if rc != 0 {
+                sys::rbd_aio_release(completion);
+            }
+        }
+        if rc != 0 {
+            drop(Box::from_raw(arg));
+            return rc;
+        }
+    }
+    if flushed.recv_timeout(SNAPSHOT_FLUSH_TIMEOUT).is_ok() {
+        return 0;
+    }
+    tracing::warn!(image = image.name(), "snapshot refused: earlier writes have not completed");
+    -libc::ETIMEDOUT
+}
+
+/// The result is ignored: a flush fails if the lock is lost, and then no earlier write can land any more.
+extern "C" fn on_flushed(completion: sys::rbd_completion_t, arg: *mut c_void) {
+    // SAFETY: `completion` is live during its callback and is released once, here. `arg` is the box that `flush` leaked.
+    let flush = unsafe {
+        sys::rbd_aio_release(completion);
+        Box::from_raw(arg.cast::<Flush>())
+    };
+    // The quiesce may have timed out.
+    let _ = flush.0.try_send(());
+}
