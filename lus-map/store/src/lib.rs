@@ -20,6 +20,7 @@
 
 mod activity;
 mod commit;
+mod confirm;
 mod error;
 mod event_archive;
 mod lease;
@@ -36,6 +37,7 @@ mod replace;
 mod report;
 mod request;
 mod resize;
+mod revocation;
 mod secrets;
 mod snapshots;
 mod store;
@@ -43,6 +45,7 @@ mod watch;
 
 pub use activity::{ActivityReplies, ActivityReporter};
 pub use commit::{Commit, Committed, NotifyOutcome, PendingNotify, Updated};
+pub use confirm::DeferredConfirmation;
 pub use error::StoreError;
 pub use event_archive::ARCHIVED_MAX;
 pub use lease::{Acquisition, LeaseSnapshot, Renewal};
@@ -55,6 +58,7 @@ pub use rados::RadosObjects;
 pub use record::{RecordStore, RecordWrite, TransitionError};
 pub use report::ReportQueries;
 pub use request::IncomingRequest;
+pub use revocation::revoked_lus;
 pub use secrets::{SecretStore, SecretWatch, SecretsError};
 pub use snapshots::{NewSet, SINGLE_CREATE_TIMEOUT, SnapshotCatalog, SnapshotError, TakenSet};
 pub use store::MapStore;

@@ -2,6 +2,7 @@
 //!
 //! Older daemons treat the probe as a map update and reply with an epoch.
 
+use std::collections::BTreeMap;
 use std::str;
 
 use bytes::Bytes;
@@ -26,7 +27,7 @@ pub(crate) fn encode_reply(name: Option<&InstanceKey>) -> String {
     name.map(|key| format!("{} {}", key.id, key.up_from)).unwrap_or_default()
 }
 
-fn decode_reply(answer: &[u8]) -> Option<InstanceKey> {
+pub(crate) fn decode_reply(answer: &[u8]) -> Option<InstanceKey> {
     let (id, up_from) = str::from_utf8(answer).ok()?.split_once(' ')?;
     Some(InstanceKey { id: id.parse().ok()?, up_from: Epoch(up_from.parse().ok()?) })
 }
@@ -48,6 +49,14 @@ impl MapStore {
             }
         }
         Ok(roll)
+    }
+
+    /// Returns the daemons that reply to a probe, by the global ID of their RADOS client.
+    pub(crate) async fn daemons_by_client(&self) -> Result<BTreeMap<u64, InstanceKey>, StoreError> {
+        let payload = Bytes::from_static(PROBE_PAYLOAD);
+        let reply = self.inner.objects.notify(MAP_OBJECT, payload, PROBE_TIMEOUT).await?;
+        let answers = reply.clients.into_iter().zip(reply.acks);
+        Ok(answers.filter_map(|(client, answer)| Some((client, decode_reply(&answer)?))).collect())
     }
 }
 

@@ -1,5 +1,6 @@
 //! Tracks map changes with a RADOS watch, with a slow poll as a fallback.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::activity::{self, ActivityReporter};
+use crate::confirm::{self, DeferredConfirmation, Unenforced};
 use crate::error::StoreError;
 use crate::objects::{Acknowledge, ObjectEvent, ObjectWatch};
 use crate::probe;
@@ -29,7 +31,7 @@ pub enum AckWhen {
     /// Acknowledge once the new map has been read.
     Read,
     /// Acknowledge once the daemon has called [`MapWatch::applied`] for the new epoch. An admin command that waits for
-    /// the watchers then returns only after its change has taken effect.
+    /// the watchers then returns only after they have its change. [`MapStore::confirm`] also waits for commands in flight.
     Applied,
 }
 
@@ -84,6 +86,7 @@ pub struct MapWatch {
     maps: watch::Receiver<Arc<LusMap>>,
     health: watch::Receiver<WatchHealth>,
     applied: watch::Sender<Epoch>,
+    unenforced: watch::Sender<Unenforced>,
     watch_enabled: watch::Sender<bool>,
     reports: watch::Sender<Option<mpsc::Sender<report::Query>>>,
     resizes: broadcast::Sender<LuId>,
@@ -112,6 +115,7 @@ impl MapWatch {
         let (health_sender, health) = watch::channel(first);
         let (applied, applied_receiver) = watch::channel(Epoch(0));
         let (watch_enabled, held_receiver) = watch::channel(true);
+        let unenforced = watch::Sender::new(Unenforced::new());
         let reports = watch::Sender::new(None);
         let resizes = broadcast::Sender::new(RESIZES_MAX);
         let follower = Follower {
@@ -121,6 +125,7 @@ impl MapWatch {
             maps: maps_sender,
             health: health_sender,
             applied: applied_receiver,
+            unenforced: unenforced.subscribe(),
             watch_enabled: held_receiver,
             reports: reports.subscribe(),
             resizes: resizes.clone(),
@@ -130,6 +135,7 @@ impl MapWatch {
             maps,
             health,
             applied,
+            unenforced,
             watch_enabled,
             reports,
             resizes,
@@ -170,6 +176,12 @@ impl MapWatch {
         self.watch_enabled.send_if_modified(|was| std::mem::replace(was, held) != held);
     }
 
+    /// Keeps `epochs` from being [confirmed](MapStore::confirm) as soon as they are applied. Call this before
+    /// [`applied`](Self::applied).
+    pub fn defer_confirmation(&self, epochs: RangeInclusive<Epoch>) -> DeferredConfirmation {
+        DeferredConfirmation::new(&self.unenforced, epochs)
+    }
+
     /// Reports that the daemon has applied the map at `epoch`; see [`AckWhen::Applied`].
     pub fn applied(&self, epoch: Epoch) {
         self.applied.send_if_modified(|applied| {
@@ -195,6 +207,7 @@ struct Follower {
     maps: watch::Sender<Arc<LusMap>>,
     health: watch::Sender<WatchHealth>,
     applied: watch::Receiver<Epoch>,
+    unenforced: watch::Receiver<Unenforced>,
     /// Whether the RADOS watch is enabled.
     watch_enabled: watch::Receiver<bool>,
     /// The queue for the queries of `lus report`, once the daemon answers them.
@@ -264,6 +277,9 @@ impl Follower {
                 );
             }
             Event::Watch(ObjectEvent::Notify(payload, acknowledge)) => {
+                if let Some(epochs) = confirm::parse(&payload) {
+                    return self.confirm(epochs, acknowledge).await;
+                }
                 if let Some(lu) = resize::parse(&payload) {
                     let _ = self.resizes.send(lu);
                     return acknowledge(b"");
@@ -294,6 +310,21 @@ impl Follower {
                 }
             }
         }
+    }
+
+    /// Answers a request to confirm `epochs`. The reply may wait, so it has its own task.
+    async fn confirm(&mut self, epochs: RangeInclusive<Epoch>, acknowledge: Acknowledge) {
+        let Some(name) = self.options.name.clone() else { return acknowledge(b"") };
+        if self.maps.borrow().epoch() < *epochs.end() {
+            self.resync().await;
+        }
+        tokio::spawn(confirm::reply(
+            name,
+            epochs,
+            self.applied.clone(),
+            self.unenforced.clone(),
+            acknowledge,
+        ));
     }
 
     /// Acknowledges each pending map change notify whose epoch the daemon has now applied.

@@ -1,6 +1,7 @@
 //! The daemon's part in the LUS map: registration, leadership, and applying each new epoch.
 
 pub mod caps;
+mod enforce;
 pub mod fences;
 pub(crate) mod housekeeping;
 pub mod keyring;

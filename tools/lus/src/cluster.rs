@@ -10,3 +10,4 @@ pub(crate) mod pool_timeout;
 pub(crate) mod protection;
 pub(crate) mod session;
 pub(crate) mod state;
+mod unconfirmed;

@@ -9,7 +9,7 @@
 //!   operations and recorded in the map. See [`conflict_class`].
 //! - Destroying an image's data requires `--yes-i-really-mean-it`.
 
-mod access;
+pub(crate) mod access;
 mod clone;
 mod conflict_class;
 pub(crate) mod create;

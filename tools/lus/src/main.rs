@@ -32,9 +32,9 @@ use std::rc::Rc;
 use clap::{FromArgMatches, Parser};
 use lusd_ceph::{Cluster, Errno};
 
-use crate::access::cut_off::ConnectedHosts;
+use crate::access::cut_off::{self, ConnectedHosts};
 use crate::args::{Cli, Command};
-use crate::cli::error::{Failure, Result};
+use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::options::Global;
 use crate::cli::output::{self, Reply};
 use crate::cli::{if_exists, usage};
@@ -134,8 +134,16 @@ async fn with_session(global: &Global, command: Option<&Command>) -> Result<Repl
     }
     let connected = ConnectedHosts::before(&session, command).await;
     let mut reply = execute(&session, command, global.format).await;
+    // With `--if-exists`, an absent object counts as removed.
+    let has_ended = reply.as_ref().err().is_none_or(|failure| failure.kind == Kind::Absent);
+    if has_ended && command.is_some_and(cut_off::asserts_revocation) {
+        session.confirm_earlier_changes().await;
+    }
     if let Some(connected) = connected {
         reply = connected.report(&session, reply).await;
+    }
+    if let Some(warning) = session.unconfirmed_warning() {
+        reply = reply.inspect_err(|_| output::print_stderr(&warning)).map(|reply| reply.note(warning));
     }
     session.close().await;
     reply

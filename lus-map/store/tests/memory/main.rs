@@ -1,5 +1,6 @@
 //! Tests of the store on in-memory objects. They form one program, which is linked once.
 
+mod confirm;
 mod export;
 mod lease;
 mod logins;

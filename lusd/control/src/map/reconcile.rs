@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use lus_map::change::daemon;
 use lus_map::{DaemonId, Epoch, Iqn, Lu, LuId, LusMap, MapDiff, WRITER};
-use lus_map_store::{IncomingRequest, MapWatch};
+use lus_map_store::{IncomingRequest, MapWatch, revoked_lus};
 use lusd_tasks::forward::SharedRouter;
 use lusd_tasks::service::TaskService;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tracing::{debug, info, warn};
 
-use super::fences;
 use super::view::{self, LocalDaemon, Ports, Units, ViewBuilder};
+use super::{enforce, fences};
 use crate::describe;
 use crate::medium_errors::MediumErrorMonitor;
 use crate::owner::{DesiredState, NewUnit, Owner, Shared, State};
@@ -103,6 +103,7 @@ impl Reconciler {
             fences_seen: 0,
             owners: BTreeMap::new(),
             ending: JoinSet::new(),
+            enforcing: JoinSet::new(),
             units: Units::new(),
             failing: MediumErrorMonitor::default(),
             rooms,
@@ -149,6 +150,8 @@ struct ReconcilerState {
     owners: BTreeMap<LuId, Owner>,
     /// Owner tasks of removed LUs that are still shutting down.
     ending: JoinSet<()>,
+    /// One task for each change that ends access, until the daemon can confirm it.
+    enforcing: JoinSet<()>,
     units: Units,
     failing: MediumErrorMonitor,
     rooms: PoolUsageMonitor,
@@ -197,6 +200,7 @@ impl ReconcilerState {
                 }
                 () = self.rooms.changed() => self.rooms.update_units(&self.units, &self.service.block.health_checks),
                 Some(ended) = self.ending.join_next() => if let Err(error) = ended { warn!(%error, "an LU task failed") },
+                Some(ended) = self.enforcing.join_next() => if let Err(error) = ended { warn!(%error, "cannot enforce a map") },
                 changed = maps.changed() => {
                     if changed.is_err() {
                         break;
@@ -244,11 +248,23 @@ impl ReconcilerState {
             self.service.publish(self.viewer.view(&map, &self.own));
         }
         self.end_superseded_sessions(&map, &diff);
+        self.enforce(&map, &diff, follow);
         let epoch = map.epoch();
         self.map = Some(map);
         self.count();
         self.epoch.send_replace(epoch);
         follow.applied(epoch);
+    }
+
+    /// If `map` ends access, defers its confirmation until the commands that began under the previous map are done.
+    fn enforce(&mut self, map: &LusMap, diff: &MapDiff, follow: &MapWatch) {
+        let Some(lus) = self.map.as_ref().and_then(|before| revoked_lus(before, map, diff)) else { return };
+        let deferred = follow.defer_confirmation(Epoch(diff.from.0 + 1)..=diff.to);
+        let service = self.service.clone();
+        self.enforcing.spawn(async move {
+            enforce::drain(&service, &lus).await;
+            deferred.confirm();
+        });
     }
 
     /// Resets the sessions, direct or forwarded, that came through a floating portal that has since moved or been removed.
@@ -399,8 +415,9 @@ impl ReconcilerState {
                 && self.owners.contains_key(&id)
             {
                 unit.scsi.set_port_groups(view::port_groups_of(map, &self.ports, &self.own, &id));
-                unit.set_limits(map.lu(&id).map(|lu| lu.limits).unwrap_or_default());
                 self.units.insert(id, unit);
+                // The LU's task built the unit from an entry that may be older than this map.
+                map.lu(&id).into_iter().for_each(|lu| self.describe(&id, lu));
                 ids.insert(id);
             }
             self.unseen.remove(&id);

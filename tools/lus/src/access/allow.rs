@@ -50,7 +50,7 @@ impl AllowArgs {
             .filter(|host| map.address_rules_exclude(host))
             .map(|host| host.initiator.to_string())
             .collect();
-        let reply = if self.off { changed.into_reply() } else { changed.into_revoke_reply() };
+        let reply = changed.into_reply();
         Ok(match excluded.is_empty() {
             true => reply,
             false => reply.note(format!(

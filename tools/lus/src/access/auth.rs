@@ -295,9 +295,9 @@ pub(crate) async fn change_credentials(
         }
         secrets.set(subject, new).map(Some)
     };
-    let unacked = session.change_secrets(step).await?;
+    session.change_secrets(step).await?;
     let reply = notes.into_iter().fold(Reply::done(format!("authentication of {subject} set")), Reply::note);
-    Ok(record_event(session, subject, "set", warn_unacked(reply, unacked)).await)
+    Ok(record_event(session, subject, "set", reply).await)
 }
 
 /// The credentials that apply to `subject`. Those of a host may be its target's.
@@ -341,8 +341,8 @@ pub(crate) async fn await_map_on_daemons(session: &Session) -> Result<()> {
 /// # Errors
 /// ENOENT if none are set. Also fails if the secrets cannot be read or written.
 pub(crate) async fn remove(session: &Session, subject: Subject) -> Result<Reply> {
-    let unacked = session.change_secrets(|secrets| secrets.remove(&subject).map(Some)).await?;
-    let reply = warn_unacked(Reply::done(format!("authentication of {subject} removed")), unacked);
+    session.change_secrets(|secrets| secrets.remove(&subject).map(Some)).await?;
+    let reply = Reply::done(format!("authentication of {subject} removed"));
     Ok(record_event(session, &subject, "rm", reply).await)
 }
 
@@ -385,15 +385,6 @@ pub(crate) async fn purge_credentials(session: &Session, gone: &Subject, reply: 
         Err(failure) => {
             reply.note(format!("its secrets and keys, if any, were not removed: {}", failure.message))
         }
-    }
-}
-
-/// Adds a warning to `reply` if some daemons have not acknowledged a change of the CHAP secrets. Those daemons may
-/// accept the old secret for a few more seconds.
-pub(super) fn warn_unacked(reply: Reply, unacked: usize) -> Reply {
-    match unacked {
-        0 => reply,
-        unacked => reply.note(format!("{} did not acknowledge it yet", count(unacked, "daemon"))),
     }
 }
 

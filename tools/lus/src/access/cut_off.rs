@@ -22,6 +22,7 @@ use crate::cli::output::{Reply, first_few, print_stderr};
 use crate::cluster::session::Session;
 use crate::config::map::MapCommand;
 use crate::lu::LuCommand;
+use crate::lu::access::Access;
 
 /// The objects that a command can affect. A loss elsewhere comes from a concurrent command.
 #[derive(Clone, Copy)]
@@ -83,6 +84,16 @@ impl<'a> Scope<'a> {
     }
 }
 
+/// Returns whether the success of `command` says that access has ended, even if it finds nothing to change.
+pub(crate) fn asserts_revocation(command: &Command) -> bool {
+    match command {
+        Command::Lu(LuCommand::Access { access, .. }) => *access == Access::ReadOnly,
+        Command::Lu(LuCommand::Release { .. }) => true,
+        Command::Apply(args) => !args.dry_run,
+        _ => matches!(Scope::of(command), Some(Scope::Disk(_) | Scope::Access(..))),
+    }
+}
+
 /// The hosts that were connected before a command, and the map of that time.
 pub(crate) struct ConnectedHosts<'a> {
     scope: Scope<'a>,
@@ -114,7 +125,8 @@ impl<'a> ConnectedHosts<'a> {
         };
         session.follow_restore().await;
         let Ok(after) = session.map().await else { return reply };
-        let notes = losses::describe(&self.map, &after, &self.hosts, only);
+        let is_enforced = session.unconfirmed_warning().is_none();
+        let notes = losses::describe(&self.map, &after, &self.hosts, only, is_enforced);
         let reply = reply.inspect_err(|_| notes.iter().for_each(print_stderr))?;
         Ok(notes.into_iter().fold(reply, Reply::note))
     }
@@ -131,7 +143,7 @@ impl<'a> ConnectedHosts<'a> {
 
 /// Describes what connected hosts would lose if the map `before` became `after`.
 pub(crate) async fn preview(session: &Session, before: &LusMap, after: &LusMap) -> Vec<String> {
-    losses::describe(before, after, &connected(session, before, Scope::All).await, None)
+    losses::describe(before, after, &connected(session, before, Scope::All).await, None, true)
 }
 
 async fn connected(session: &Session, map: &LusMap, scope: Scope<'_>) -> Vec<LiveHost> {

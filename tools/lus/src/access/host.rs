@@ -173,7 +173,7 @@ impl HostCommand {
                     .change(|map, origin| change::host::remove(map, origin, target, initiator, really.yes))
                     .await?;
                 let gone = Subject::Host(target.clone(), initiator.clone());
-                Ok(auth::purge_credentials(session, &gone, changed.into_revoke_reply()).await)
+                Ok(auth::purge_credentials(session, &gone, changed.into_reply()).await)
             }
             Self::Limit { target, initiator, limits } => {
                 let wanted = limits.requested()?;

@@ -160,18 +160,15 @@ impl LunCommand {
                     false => add(map, origin, *lun),
                 });
                 let changed = changed.await?;
-                Ok(if *replace { changed.into_revoke_reply() } else { changed.into_reply() })
+                Ok(changed.into_reply())
             }
             Self::Unmap(Mapping { target, lu, lun, group: Some(group), .. }) => {
                 let unmap = |map: &_, origin: &_| group::unmap_lun(map, origin, (target, group), lu, *lun);
-                Ok(session.change(unmap).await?.into_revoke_reply())
+                Ok(session.change(unmap).await?.into_reply())
             }
             Self::Unmap(Mapping { target, lu, lun, host, .. }) => {
                 let ask = UnmapLun { target: target.clone(), lu: lu.clone(), lun: *lun, host: host.clone() };
-                Ok(session
-                    .change(|map, origin| change::lun::unmap(map, origin, &ask))
-                    .await?
-                    .into_revoke_reply())
+                Ok(session.change(|map, origin| change::lun::unmap(map, origin, &ask)).await?.into_reply())
             }
             Self::Ls { target, known } => {
                 let map = session.map_if_any().await?;

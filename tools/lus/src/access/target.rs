@@ -118,7 +118,7 @@ impl TargetCommand {
                     .change(|map, origin| change::target::remove(map, origin, target, really.yes))
                     .await?;
                 let gone = Subject::Target(target.clone());
-                Ok(auth::purge_credentials(session, &gone, changed.into_revoke_reply()).await)
+                Ok(auth::purge_credentials(session, &gone, changed.into_reply()).await)
             }
             Self::Allow { target, rule } => rule.set(session, target, None).await,
             Self::Auth(command) => command.run(session).await,

@@ -83,8 +83,6 @@ impl HostTls {
 struct KeyCounts {
     before: usize,
     after: usize,
-    /// The number of daemons that have not acknowledged the change.
-    unacked: usize,
 }
 
 impl HostArgs {
@@ -109,7 +107,7 @@ impl HostArgs {
             counts.after = next.as_ref().unwrap_or(secrets).tls_keys(&host).len();
             Ok(next)
         };
-        counts.unacked = session.change_secrets(step).await?;
+        session.change_secrets(step).await?;
         Ok(counts)
     }
 
@@ -136,7 +134,7 @@ impl HostArgs {
         let json = json!({"target": target, "host": initiator, "key": shown, "old_keys": old_keys, "commands": commands});
         let mut reply = Reply::data(plain, json);
         reply = if changed.modified {
-            reply.note(changed.into_revoke_reply().joined_notes())
+            reply.note(changed.into_reply().joined_notes())
         } else {
             let reply = reply.note(format!("TLS key of {} set", self.subject()));
             auth::record_event(session, &self.subject(), "set-tls-key", reply).await
@@ -151,7 +149,7 @@ impl HostArgs {
                 count(old_keys, "old key")
             ));
         }
-        Ok(auth::warn_unacked(reply, counts.unacked))
+        Ok(reply)
     }
 
     /// The same commands serve for a first key and for a replacement.
@@ -181,13 +179,7 @@ impl HostArgs {
             1 => Ok(Reply::done(format!("{subject} has no old TLS key"))),
             keys => {
                 let reply = Reply::done(format!("dropped {} of {subject}", count(keys - 1, "old TLS key")));
-                Ok(auth::record_event(
-                    session,
-                    &subject,
-                    "drop-old-tls-keys",
-                    auth::warn_unacked(reply, counts.unacked),
-                )
-                .await)
+                Ok(auth::record_event(session, &subject, "drop-old-tls-keys", reply).await)
             }
         }
     }
@@ -209,7 +201,7 @@ impl HostArgs {
             self.change_keys(session, TlsChange::Remove).await
         };
         match (lifted, removal.await) {
-            (Some(reply), Ok(counts)) => Ok(auth::warn_unacked(reply, counts.unacked)),
+            (Some(reply), Ok(_)) => Ok(reply),
             (Some(reply), Err(failure)) => Ok(reply.with_failure(failure)),
             (None, Ok(KeyCounts { before: 0, .. })) => Err(self.has_no_key()),
             (None, removed) => {

@@ -50,7 +50,7 @@ pub(super) async fn lun(
         let changed = session
             .change(|map, origin| mappings::unmap_from_host(map, origin, &target, &host, &disk))
             .await?;
-        return Ok(changed.into_revoke_reply().into());
+        return Ok(changed.into_reply().into());
     }
     let logins = quarantine_logins(session, &target).await?;
     let reuses = fields.flag(cinder::REUSE_LUNS)? == Some(true);
@@ -97,7 +97,7 @@ pub(super) async fn group(
             let part = |map: &LusMap, origin: &Origin| {
                 block_in_place(|| mappings::remove_from_group(map, origin, group, &hosts, &disks))
             };
-            Ok(session.change(part).await?.with_earlier_messages(messages).into_revoke_reply().into())
+            Ok(session.change(part).await?.with_earlier_messages(messages).into_reply().into())
         }
         other => Err(Failure::invalid(format!("invalid action '{other}': expected add or remove"))),
     }

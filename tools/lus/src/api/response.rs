@@ -46,6 +46,14 @@ impl ApiResponse {
         Self::error(status, failure.message.clone())
     }
 
+    /// Appends a warning to the message.
+    pub(super) fn with_warning(mut self, warning: Option<String>) -> Self {
+        if let Some((warning, Value::String(message))) = warning.zip(self.json.get_mut("message")) {
+            *message = format!("{message}; {warning}");
+        }
+        self
+    }
+
     /// The `message` field of the body, or an empty string.
     pub(super) fn message(&self) -> &str {
         self.json["message"].as_str().unwrap_or_default()

@@ -309,8 +309,13 @@ async fn execute(shared: &Shared, routed: &RoutedRequest, fields: &Fields, peer:
     let answer = match shared.limiter.acquire(routed.dependency(), QUEUE_TIMEOUT).await {
         Ok(_turn) => {
             shared.session.follow_restore().await;
-            let done = routed.execute(&shared.session, fields).await;
-            done.unwrap_or_else(|failure| ApiResponse::failed(routed.method, &failure))
+            let session = Arc::new(shared.session.for_request());
+            let done = routed.execute(&session, fields).await;
+            if done.is_ok() && routed.method == Method::Delete {
+                session.confirm_earlier_changes().await;
+            }
+            let answer = done.unwrap_or_else(|failure| ApiResponse::failed(routed.method, &failure));
+            answer.with_warning(session.unconfirmed_warning())
         }
         Err(refused) => refused,
     };

@@ -25,9 +25,7 @@ pub(super) async fn target(
     let target = iqn(target)?;
     if method == Method::Delete {
         let changed = session.change(|map, origin| mappings::remove(map, origin, &target)).await?;
-        return Ok(purge_credentials(session, &Subject::Target(target), changed.into_revoke_reply())
-            .await
-            .into());
+        return Ok(purge_credentials(session, &Subject::Target(target), changed.into_reply()).await.into());
     }
     fields.reject_controls()?;
     match fields.non_empty("mode") {
@@ -83,7 +81,7 @@ pub(super) async fn lun(
     if method == Method::Delete {
         let changed =
             session.change(|map, origin| mappings::remove_from_target(map, origin, &target, &disk)).await?;
-        return Ok(changed.into_revoke_reply().into());
+        return Ok(changed.into_reply().into());
     }
     let lun: Option<Lun> = fields.optional("lun_id")?;
     let map = session.load_or_create_map().await?;

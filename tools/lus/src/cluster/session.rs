@@ -1,6 +1,7 @@
 //! The CLI's connection to the cluster: one RADOS client, and access to the objects in the LUS pool.
 
 use lus_map::sessions::LiveSessions;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,19 +9,22 @@ use lus_map::ok_to_stop::UnresponsiveDaemons;
 use lus_map::operation::Operation;
 use lus_map::secrets::{CHALLENGE_KEY_BYTES, SECRETS_NAMESPACE};
 use lus_map::{
-    Change, ClientAddr, Epoch, Increment, Iqn, Lease, Logins, LuId, LuRecord, LusMap, Origin, Refusal,
-    Secrets, SecretsChangeError, Timestamp,
+    Change, ClientAddr, Epoch, Increment, InstanceKey, Iqn, Lease, Logins, LuId, LuRecord, LusMap, Origin,
+    Refusal, Secrets, SecretsChangeError, Timestamp,
 };
 use lus_map_store::{
     LoginStore, MapStore, NotifyOutcome, RecordStore, RecordWrite, SecretStore, SecretsError, StoreError,
+    revoked_lus,
 };
 use lusd_ceph::{Cluster, ClusterOptions, Errno};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::options::Global;
-use crate::cli::output::{Reply, count, print_stderr};
+use crate::cli::output::{Reply, print_stderr};
 use crate::cluster::protection;
+use crate::cluster::unconfirmed::Unconfirmed;
 
 /// Interval between "still waiting" messages while the cluster does not respond.
 const WAIT_NOTICE: Duration = Duration::from_secs(10);
@@ -47,6 +51,8 @@ pub(crate) struct Session {
     options: ClusterOptions,
     /// The LU operation, such as a migration, that this session was opened for. `None` for an ordinary session.
     claimed: Option<Claimed>,
+    /// Shared with the sessions of the command's operations.
+    unconfirmed: Arc<Mutex<Unconfirmed>>,
 }
 
 /// An admin operation on an LU, such as a migration, that may proceed because it conflicts with none of the running
@@ -112,19 +118,9 @@ impl ChangeOutcome {
         self
     }
 
-    /// The command output for a map change that needs no acknowledgement from the daemons.
+    /// The command output for a map change.
     pub(crate) fn into_reply(self) -> Reply {
         Reply::done(self.message)
-    }
-
-    /// The command output for a map change that revokes a host's access. Warns if a daemon has not acknowledged the
-    /// change yet.
-    pub(crate) fn into_revoke_reply(self) -> Reply {
-        let reply = Reply::done(self.message);
-        match self.acks.missing {
-            0 => reply,
-            behind => reply.note(format!("{} did not acknowledge it yet", count(behind, "daemon"))),
-        }
     }
 }
 
@@ -146,6 +142,7 @@ impl Session {
                     pool: global.lus_pool.clone(),
                     options: options(global),
                     claimed: None,
+                    unconfirmed: Arc::default(),
                 })
             }
             Err(error) => {
@@ -176,10 +173,23 @@ impl Session {
         let store = MapStore::open(&cluster.pool(&self.pool, None).await?).seeded_from(&self.store);
         let records = RecordStore::new(store.objects());
         let claimed = Some(Claimed { addr: Some(addr.clone()), ..claimed });
-        Ok((
-            Self { cluster, store, records, pool: self.pool.clone(), options: self.options.clone(), claimed },
-            addr,
-        ))
+        let (pool, options, unconfirmed) =
+            (self.pool.clone(), self.options.clone(), self.unconfirmed.clone());
+        Ok((Self { cluster, store, records, pool, options, claimed, unconfirmed }, addr))
+    }
+
+    /// Returns a session for one API request. It shares the RADOS client, and has its own
+    /// [warning](Self::unconfirmed_warning).
+    pub(crate) fn for_request(&self) -> Self {
+        Self {
+            cluster: self.cluster.clone(),
+            store: self.store.clone(),
+            records: self.records.clone(),
+            pool: self.pool.clone(),
+            options: self.options.clone(),
+            claimed: None,
+            unconfirmed: Arc::default(),
+        }
     }
 
     /// The LU operation that this session was opened for. A command calls this before it first modifies an existing
@@ -290,7 +300,8 @@ impl Session {
     }
 
     /// Changes the map. Calls `intent` to compute the change from the latest map, and repeats this until the change
-    /// commits. The message names each protection that the change has ended.
+    /// commits. The message names each protection that the change has ended. If the change ends access, this waits
+    /// for the daemons to confirm it.
     ///
     /// # Errors
     /// The error with which `intent` rejects the change, or ETIMEDOUT if the outcome of the commit is unknown.
@@ -307,13 +318,39 @@ impl Session {
         let updated = waiting("the LUS map", update).await?;
         let (map, mut message, modified) = (updated.map.clone(), updated.message.clone(), updated.changed());
         let before = before.filter(|_| modified);
-        if let Some(warning) = before.and_then(|before| protection::warning(&before, &map)) {
+        if let Some(warning) = before.as_ref().and_then(|before| protection::warning(before, &map)) {
             message = format!("{message}; {warning}");
         }
         // Wait until the daemons have been notified of the new epoch. If the process exited first, they would see the
         // change only on their next poll.
-        let acks = updated.wait_for_watchers().await.into();
-        Ok(ChangeOutcome { map, message, modified, acks })
+        let confirmed = async {
+            if before.is_some_and(|before| revoked_lus(&before, &map, &before.diff(&map)).is_some()) {
+                self.confirm(map.epoch(), &map, BTreeSet::new()).await;
+            }
+        };
+        let (acks, ()) = tokio::join!(updated.wait_for_watchers(), confirmed);
+        Ok(ChangeOutcome { map, message, modified, acks: acks.into() })
+    }
+
+    /// Waits for the daemons as [`MapStore::confirm`] does, and notes those that have not confirmed.
+    pub(crate) async fn confirm(&self, first: Epoch, map: &LusMap, alive: BTreeSet<InstanceKey>) {
+        let daemons = waiting("the daemons", self.store.confirm(first, map, alive)).await;
+        self.unconfirmed.lock().record_map(daemons);
+    }
+
+    /// Has the daemons confirm the whole map, unless this session has asked them already. A command that finds the
+    /// access already revoked must not claim more than the command that revoked it.
+    pub(crate) async fn confirm_earlier_changes(&self) {
+        if !self.unconfirmed.lock().has_asked()
+            && let Ok(Some(map)) = self.map_if_any().await
+        {
+            self.confirm(Epoch(0), &map, BTreeSet::new()).await;
+        }
+    }
+
+    /// Names the daemons that have not confirmed this session's changes, if there are any.
+    pub(crate) fn unconfirmed_warning(&self) -> Option<String> {
+        self.unconfirmed.lock().warning()
     }
 
     /// Probes the daemons with a notify on the map, for at most a second. Returns the number of acknowledgements and
@@ -439,7 +476,7 @@ impl Session {
         read.map_err(|error| self.secrets_failure(error.into()))
     }
 
-    /// Updates the CHAP secrets. Returns the number of daemons that did not acknowledge the update in time.
+    /// Updates the CHAP secrets. Returns the number of watchers that did not acknowledge the update in time.
     ///
     /// # Errors
     /// `step` rejects the update, or the secrets cannot be read or written.
@@ -452,8 +489,13 @@ impl Session {
             .map_err(|error| Failure::new(Errno::EIO, format!("cannot generate random numbers: {error}")))?;
         let store = self.secret_store().await?;
         let updated = waiting("the CHAP secrets", store.update(challenge_key, step)).await;
-        let notified = updated.map_err(|error| self.secrets_failure(error))?;
-        Ok(notified.map_or(0, |notified| notified.missing))
+        let Some(reply) = updated.map_err(|error| self.secrets_failure(error))? else { return Ok(0) };
+        // The secrets are stored, so a map that is missing or unreadable must not fail the command.
+        if let Ok(map) = waiting("the LUS map", self.store.latest()).await {
+            let daemons = waiting("the daemons", self.store.confirm_secrets(&map, &reply)).await;
+            self.unconfirmed.lock().record_secrets(daemons);
+        }
+        Ok(reply.missing + reply.acks.iter().filter(|version| version.is_empty()).count())
     }
 
     async fn secret_store(&self) -> Result<SecretStore> {

@@ -216,9 +216,11 @@ impl RestoreArgs {
             None => (map, Vec::new()),
         };
         let (epoch, said) = (map.epoch(), summary(&map));
-        let notified = store.replace(over, map, &increment).await?;
+        // A restore restarts the daemons. One that answers now is waited for, also while it has no watch.
+        let alive = store.probe_daemons().await.map(|probe| probe.present.into_iter().collect());
+        let notified = store.replace(over, map.clone(), &increment).await?;
         // A daemon that misses the notify picks up the new map on its next poll.
-        let _ = notified.finished().await;
+        let _ = tokio::join!(notified.finished(), session.confirm(epoch, &map, alive.unwrap_or_default()));
         let mut reply = Reply::done(format!(
             "restored {said} from epoch {}; the map is now at epoch {epoch}",
             backup.map().epoch()

@@ -59,7 +59,7 @@ pub(crate) struct ApplyArgs {
     input: PathBuf,
     /// Check the file and print the difference without changing anything
     #[arg(long)]
-    dry_run: bool,
+    pub(crate) dry_run: bool,
     /// Remove what the file does not list, and reset omitted keys to their defaults; images are kept
     #[arg(long)]
     prune: bool,

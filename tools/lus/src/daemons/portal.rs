@@ -148,10 +148,7 @@ impl PortalCommand {
                 if !really.yes {
                     require_unused(session, *address).await?;
                 }
-                Ok(session
-                    .change(|map, origin| floating::rm(map, origin, *address))
-                    .await?
-                    .into_revoke_reply())
+                Ok(session.change(|map, origin| floating::rm(map, origin, *address)).await?.into_reply())
             }
             Self::Ls => match session.map_if_any().await? {
                 Some(map) => {

@@ -61,7 +61,9 @@ Exit codes that scripts may need to distinguish:
 Other errors of Ceph and of the operating system keep their own numbers.
 
 Each change atomically creates the next epoch of the LUS map, so concurrent commands all take effect, one after another. A command
-that revokes access waits up to about a second for the daemons to acknowledge it, and warns if one does not. A command that moves
+that revokes access or changes a secret waits until the daemons enforce the change, and until the commands that had started have completed.
+It waits about a second for a daemon that does not answer, and up to 10 s for one that does. It then names the daemons that did not
+acknowledge the change, and still exits with 0. Daemons that have stopped or are fenced are not waited for. A command that moves
 logical units or marks daemons in or out returns once the map is updated; the daemons complete the work in the background.
 
 The cluster, client name and key are found as for `ceph`: from options, then `CEPH_ARGS` and `CEPH_CONF`, then

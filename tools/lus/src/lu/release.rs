@@ -39,7 +39,7 @@ pub(super) async fn release(session: &Session, name: &LuName) -> Result<Reply> {
     claim_if_image(session, name).await?;
     let changed = session.change(|map, origin| change::lu::release(map, origin, name)).await?;
     let lu = changed.map.lu_named(name).ok_or_else(|| no_such_lu(name))?;
-    let Backend::Rbd { image: spec, image_id } = &lu.backend else { return Ok(changed.into_revoke_reply()) };
+    let Backend::Rbd { image: spec, image_id } = &lu.backend else { return Ok(changed.into_reply()) };
     let reply = Reply::done(&changed.message);
     let pool = match image::pool_of(&session.cluster, lu, spec).await {
         Ok(pool) => pool,

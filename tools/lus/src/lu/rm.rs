@@ -94,8 +94,8 @@ async fn remove_lu(
         session.remove_record(&id).await?;
     }
     Ok(match remembered {
-        Ok(()) => changed.into_revoke_reply(),
-        Err(failure) => changed.into_revoke_reply().note(format!(
+        Ok(()) => changed.into_reply(),
+        Err(failure) => changed.into_reply().note(format!(
             "its block size, names, access and limits could not be stored in its image: {}",
             failure.message
         )),

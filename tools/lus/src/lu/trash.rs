@@ -72,7 +72,7 @@ pub(super) async fn trash(session: &Session, name: &LuName, really: bool) -> Res
             }
         }
     }
-    Ok(changed.into_revoke_reply().note(trash_hint(name)))
+    Ok(changed.into_reply().note(trash_hint(name)))
 }
 
 /// Restores an LU's image from the trash and serves the LU again.

@@ -41,7 +41,12 @@ fn assert_losses(f: &Fixture, target: &str, line: &str, expected: &[&str]) {
     let done = f.lus(&line.replace(" T", &format!(" {target}")));
     done.data();
     let said = done.stderr.replace(target, "T").replace(" of target T", "");
+    // The daemon exists only in the map, so it confirms nothing.
+    let is_preview = line.contains("--dry-run");
+    let when = if is_preview { "" } else { ", once all daemons have the change" };
+    let expected = Vec::from_iter(expected.iter().map(|loss| format!("{loss}{when}")));
     assert_eq!(Vec::from_iter(said.lines().filter_map(|it| it.strip_prefix("connected host "))), expected);
+    assert!(is_preview || expected.is_empty() || said.contains("lus.a did not acknowledge it yet"), "{said}");
 }
 
 #[test]

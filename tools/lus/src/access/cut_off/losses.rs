@@ -19,13 +19,16 @@ const TLS_ADVICE: &str = "such a host keeps its mounts if it connects with TLS w
 const NVME_DISK_ADVICE: &str = "an NVMe host deletes the device of a lost disk at once; if the disk is still mounted, \
     the host must unmount it, even if you map it again";
 
-/// Returns a line for each loss, and advice. With `only`, the losses of other LUs, and of access, are omitted.
+/// Returns a line for each loss, and advice. With `only`, the losses of other LUs, and of access, are omitted. Unless
+/// `is_enforced`, the lines do not claim that the access has ended.
 pub(super) fn describe(
     before: &LusMap,
     after: &LusMap,
     connected: &[LiveHost],
     only: Option<LuId>,
+    is_enforced: bool,
 ) -> Vec<String> {
+    let when = if is_enforced { "" } else { ", once all daemons have the change" };
     let mut targets: BTreeMap<&Iqn, BTreeMap<&str, Vec<&LiveHost>>> = BTreeMap::new();
     for live in connected {
         targets.entry(&live.target).or_default().entry(&live.initiator).or_default().push(live);
@@ -37,7 +40,7 @@ pub(super) fn describe(
             let Some(old) = Rules::of(before, target, host) else { continue };
             let mut note = |loss: Option<String>, for_nvme: Option<&'static str>| {
                 let Some(loss) = loss else { return };
-                notes.push(format!("connected host {host} of target {target} {loss}"));
+                notes.push(format!("connected host {host} of target {target} {loss}{when}"));
                 advice.extend(for_nvme.filter(|_| target.is_nqn()));
             };
             let new = Rules::of(after, target, host);

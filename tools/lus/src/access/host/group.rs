@@ -101,16 +101,14 @@ impl GroupCommand {
                 Ok(session.change(add).await?.into_reply())
             }
             Self::Rm { target, group, hosts, really } if hosts.is_empty() => {
-                Ok(remove(session, (target, group), LunsOnLeave::Unmap, really.yes)
-                    .await?
-                    .into_revoke_reply())
+                Ok(remove(session, (target, group), LunsOnLeave::Unmap, really.yes).await?.into_reply())
             }
             Self::Rm { target, group, hosts, .. } => {
                 let group = (target, group);
                 let (messages, last) =
                     remove_in_batches(session, group, hosts.clone(), LunsOnLeave::Unmap).await?;
                 let leave = |map: &_, origin: &_| group::leave(map, origin, group, &last, LunsOnLeave::Unmap);
-                Ok(session.change(leave).await?.with_earlier_messages(messages).into_revoke_reply())
+                Ok(session.change(leave).await?.with_earlier_messages(messages).into_reply())
             }
             Self::Portals { target, group, portals } => {
                 portals.set(session, target, &RestrictionScope::Group(group.clone())).await

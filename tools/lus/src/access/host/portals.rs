@@ -42,7 +42,7 @@ impl PortalArgs {
     pub(super) async fn set(&self, session: &Session, target: &Iqn, who: &RestrictionScope) -> Result<Reply> {
         let bind = |map: &_, origin: &_| bind(map, origin, target, who, &self.networks);
         let changed = session.change(bind).await?;
-        Ok(if self.off { changed.into_reply() } else { changed.into_revoke_reply() })
+        Ok(changed.into_reply())
     }
 }
 

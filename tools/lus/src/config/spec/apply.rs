@@ -89,7 +89,7 @@ impl ApplyArgs {
                 }
                 secrets.set(session).await?;
                 keys.add(session).await?;
-                let detached = self.commit(session, batches, &mut notes).await?;
+                let detached = self.commit(session, batches).await?;
                 change_images(session, found.growing, detached).await?;
                 keys.remove(session).await?;
                 secrets.remove_all(session).await
@@ -214,16 +214,11 @@ impl ApplyArgs {
 
     /// Commits the batches. Returns the RBD disks to remove: each of those is an operation that saves the disk's identity
     /// in its image.
-    async fn commit(
-        &self,
-        session: &Session,
-        batches: Vec<Batch>,
-        notes: &mut Vec<String>,
-    ) -> Result<Vec<LuName>> {
+    async fn commit(&self, session: &Session, batches: Vec<Batch>) -> Result<Vec<LuName>> {
         let why = format!("apply -i {}", self.input.display());
         let mut progress =
             Progress::new("changing the map", batches.iter().map(|batch| batch.steps.len()).sum());
-        let (mut detached, mut unacked) = (Vec::new(), 0);
+        let mut detached = Vec::new();
         for mut batch in batches {
             let steps = batch.steps.len();
             batch.steps.retain(|step| {
@@ -232,13 +227,9 @@ impl ApplyArgs {
                 false
             });
             let logins = logins_for(session, &batch).await?;
-            let done = session.change(|map, origin| batch.change(map, origin, &logins, &why)).await?;
-            unacked = if done.modified { done.acks.missing } else { unacked };
+            session.change(|map, origin| batch.change(map, origin, &logins, &why)).await?;
             progress.advance(steps);
         }
-        notes.extend(
-            (unacked > 0).then(|| format!("{} did not acknowledge it yet", count(unacked, "daemon"))),
-        );
         Ok(detached)
     }
 

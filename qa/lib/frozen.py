@@ -1,0 +1,29 @@
+"""Stops one thread of a daemon under test."""
+
+import contextlib
+import ctypes
+import os
+import pathlib
+from collections.abc import Iterator
+
+import qa
+
+PTRACE_DETACH, PTRACE_SEIZE, PTRACE_INTERRUPT = 17, 0x4206, 0x4207
+WAIT_FOR_THREADS = 0x40000000  # __WALL
+
+
+@contextlib.contextmanager
+def frozen_thread(pid: int, name: str) -> Iterator[None]:
+    """Stops the newest thread of that name for the length of a block, as a page fault on a dead disk would."""
+    tasks = [task for task in pathlib.Path(f"/proc/{pid}/task").iterdir() if (task / "comm").read_text().strip() == name]
+    qa.require(tasks, f"process {pid} has no thread {name}")
+    # The start time, then the id, which may have wrapped around.
+    tid = max((int((task / "stat").read_text().rpartition(")")[2].split()[19]), int(task.name)) for task in tasks)[1]
+    libc = ctypes.CDLL(None, use_errno=True)
+    for request in (PTRACE_SEIZE, PTRACE_INTERRUPT):
+        qa.require(libc.ptrace(request, tid, None, None) == 0, f"ptrace: {os.strerror(ctypes.get_errno())}")
+    os.waitpid(tid, WAIT_FOR_THREADS)
+    try:
+        yield
+    finally:
+        libc.ptrace(PTRACE_DETACH, tid, None, None)
