@@ -20,9 +20,8 @@ const POLL: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_mill
 ///
 /// Never resolves while a shard is stalled, because it may be about to submit a write that it has already admitted.
 pub(super) async fn drain(service: &TaskService, lus: &BTreeSet<LuId>) {
+    service.until_view_enforced().await;
     let block = &service.block;
-    // The first request ends each shard's current round of input. The connections that the new view has woken then run.
-    in_flight(block, lus).await;
     let mut older = in_flight(block, lus).await;
     let mut locked = HashSet::new();
     for op in older.iter().filter(|op| locked.insert(Arc::as_ptr(&op.unit).addr())) {
@@ -38,7 +37,7 @@ pub(super) async fn drain(service: &TaskService, lus: &BTreeSet<LuId>) {
 }
 
 /// Lists the operations on blocks of `lus`, once all shards answer. A whole copy or erase has no range and is left out,
-/// because it can run for a long time. A copy checks its access before each step.
+/// because it can run for a long time. The running write of a copy is listed.
 async fn in_flight(block: &BlockService, lus: &BTreeSet<LuId>) -> Vec<InFlight> {
     loop {
         let (mut operations, unresponsive) = block.broadcast.in_flight(SHARD_TIMEOUT).await;
