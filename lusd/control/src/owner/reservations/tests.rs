@@ -49,7 +49,7 @@ fn reservations_round_trip_through_the_record() {
 #[tokio::test]
 async fn persistent_reservations_are_saved_in_the_record() {
     let (_, mut store) = new_store().await;
-    assert_eq!(store.write(&state(1)).await, StoreOutcome::Done);
+    assert_eq!(store.write(&state(1), Default::default()).await, StoreOutcome::Done);
     let kept = store.records.read(&LU).await.unwrap().unwrap();
     assert_eq!((from_stored(&kept.reservations), &kept), (state(1), &store.record));
     assert_eq!(store.poll_external_change().await, None, "no external change");
@@ -85,6 +85,21 @@ async fn mode_parameters_are_saved_in_the_record() {
     }
 }
 
+#[tokio::test]
+async fn barriers_are_saved_after_a_reset_and_with_a_reservation_change() {
+    let (_, mut store) = new_store().await;
+    let config = LogicalUnitConfig::new(Identity::new([7; 16]), 1 << 20);
+    let unit =
+        Unit::new(LU, "null:test".to_owned(), LogicalUnit::new(config, AccessState::Serving).unwrap(), 1);
+    unit.reset(UnitAttention::DeviceReset);
+    assert_eq!(store.sync(&unit).await, StoreOutcome::Done);
+    let stored = store.records.read(&LU).await.unwrap().unwrap().barriers;
+    assert_eq!((stored.last_reset, stored.recent.len()), (unit.barriers.last(), 1));
+    let next = kept::Barriers { last_expired: 7, ..stored };
+    assert_eq!(store.write(&state(1), next.clone()).await, StoreOutcome::Done);
+    assert_eq!(store.records.read(&LU).await.unwrap().unwrap().barriers, next);
+}
+
 #[tokio::test(start_paused = true)]
 async fn reservation_write_succeeds_despite_a_rados_timeout() {
     let (memory, mut store) = new_store().await;
@@ -93,44 +108,44 @@ async fn reservation_write_succeeds_despite_a_rados_timeout() {
     {
         memory.fail_writes([fault]);
         let next = state(at as u32 + 1);
-        assert_eq!(store.write(&next).await, StoreOutcome::Done);
+        assert_eq!(store.write(&next, Default::default()).await, StoreOutcome::Done);
         let kept = store.records.read(&LU).await.unwrap().unwrap();
         assert_eq!((from_stored(&kept.reservations), &kept), (next, &store.record));
     }
     memory.fail_writes([WriteFault::Fails(Errno::EACCES)]);
-    assert_eq!(store.write(&state(9)).await, StoreOutcome::NotDone);
-    assert_eq!(store.write(&state(9)).await, StoreOutcome::Done);
+    assert_eq!(store.write(&state(9), Default::default()).await, StoreOutcome::NotDone);
+    assert_eq!(store.write(&state(9), Default::default()).await, StoreOutcome::Done);
 }
 
 #[tokio::test]
 async fn reservation_write_that_times_out_and_then_finds_its_client_fenced_reports_the_lu_as_lost() {
     let (memory, mut store) = new_store().await;
     memory.fail_writes([WriteFault::DroppedTimeout, WriteFault::Fails(Errno::ESHUTDOWN)]);
-    assert_eq!(store.write(&state(1)).await, StoreOutcome::Lost);
+    assert_eq!(store.write(&state(1), Default::default()).await, StoreOutcome::Lost);
 }
 
 #[tokio::test]
 async fn owner_detects_reservations_cleared_by_an_admin_and_a_takeover_by_another_daemon() {
     let (_, mut store) = new_store().await;
-    assert_eq!(store.write(&state(1)).await, StoreOutcome::Done);
+    assert_eq!(store.write(&state(1), Default::default()).await, StoreOutcome::Done);
     // Marking the record as moving to b changes it, but the owner's next reservation write still succeeds.
     let to = "b".parse().unwrap();
     store.records.transition(&LU, |record| record.begin_move(&to)).await.unwrap();
-    assert_eq!(store.write(&state(2)).await, StoreOutcome::Done);
+    assert_eq!(store.write(&state(2), Default::default()).await, StoreOutcome::Done);
     // An administrator clears the reservations, so the owner's next write is refused and returns the cleared state.
     let cleared = Reservations { generation: 3, ..Reservations::default() };
     store.records.transition(&LU, LuRecord::clear_reservations).await.unwrap();
-    assert_eq!(store.write(&state(3)).await, StoreOutcome::Other(cleared.clone()));
-    assert_eq!(store.write(&state(4)).await, StoreOutcome::Done);
+    assert_eq!(store.write(&state(3), Default::default()).await, StoreOutcome::Other(cleared.clone()));
+    assert_eq!(store.write(&state(4), Default::default()).await, StoreOutcome::Done);
     store.records.transition(&LU, LuRecord::clear_reservations).await.unwrap();
     assert_eq!(store.poll_external_change().await, Some(Reservations { generation: 5, ..cleared }));
     assert_eq!(store.poll_external_change().await, None);
     // The owner's write also detects cleared reservations if its cached record is already up to date, as it is after a
     // cancelled handover.
-    assert_eq!(store.write(&state(6)).await, StoreOutcome::Done);
+    assert_eq!(store.write(&state(6), Default::default()).await, StoreOutcome::Done);
     store.record = store.records.transition(&LU, LuRecord::clear_reservations).await.unwrap();
     let cleared = Reservations { generation: 7, ..Reservations::default() };
-    assert_eq!(store.write(&state(7)).await, StoreOutcome::Other(cleared));
+    assert_eq!(store.write(&state(7), Default::default()).await, StoreOutcome::Other(cleared));
     assert_eq!(store.confirm().await, StoreOutcome::Done);
     // Another daemon takes over the LU.
     let me = store.holder.clone();
@@ -138,7 +153,7 @@ async fn owner_detects_reservations_cleared_by_an_admin_and_a_takeover_by_anothe
     store.records.transition(&LU, |record| record.claim(&holder("b"))).await.unwrap();
     assert_eq!(store.confirm().await, StoreOutcome::Lost);
     assert_eq!(
-        (store.poll_external_change().await, store.write(&state(6)).await),
+        (store.poll_external_change().await, store.write(&state(6), Default::default()).await),
         (None, StoreOutcome::Lost)
     );
 }
