@@ -63,7 +63,7 @@ def tar(release: Release, work: pathlib.Path) -> list[pathlib.Path]:
     with tarfile.open(archive, "w:gz", compresslevel=6) as file:
         for path in sorted(tree.glob("usr/**/*")):
             name = path.relative_to(tree)
-            is_for_hosts = "udev" in name.parts or "lus-host" in name.parts or name.stem == "lus-nvme-connect"
+            is_for_hosts = "udev" in name.parts or "lus-host" in name.parts or name.stem in ("lus-nvme-connect", "tlshd-lus")
             # An entry for a shared directory such as usr/bin would change its mode, or replace a symbolic link.
             if not is_for_hosts and (path.is_file() or "lus" in name.parts):
                 file.add(path, str(name), recursive=False, filter=as_root)

@@ -30,6 +30,7 @@ FILES = {
     "usr/lib/systemd/system/ceph-lus-backup.service": TOOLS / "debian/lus.ceph-lus-backup.service",
     "usr/lib/systemd/system/ceph-lus-backup.timer": TOOLS / "debian/lus.ceph-lus-backup.timer",
     "usr/lib/systemd/system/lus-nvme-connect.service": HOSTS / "lus-nvme-connect.service",
+    "usr/lib/systemd/system/tlshd.service.d/tlshd-lus.conf": HOSTS / "tlshd-lus.conf",
     "usr/lib/udev/rules.d/60-lus.rules": HOSTS / "60-lus.rules",
     "usr/libexec/lus/lusd-of-host": TOOLS / "container/lusd-of-host",
     "usr/libexec/lus-host/lus-nvme-connect": HOSTS / "lus-nvme-connect",

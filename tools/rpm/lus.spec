@@ -154,6 +154,7 @@ fi
 %{_prefix}/lib/udev/rules.d/60-lus.rules
 %{_prefix}/libexec/lus-host
 %{units}/lus-nvme-connect.service
+%{units}/tlshd.service.d
 
 %changelog
 * %{lus_date} %{lus_packager} - %{lus_version}-1

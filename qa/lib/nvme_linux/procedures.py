@@ -11,7 +11,8 @@ from nvme_linux.relay import HoldingRelay
 from nvme_linux.testbed import SURE, Testbed
 
 SCRIPT = "/usr/libexec/lus-host/lus-nvme-connect"
-FILES = (SCRIPT, "/etc/systemd/system/lus-nvme-connect.service", "/etc/udev/rules.d/60-lus.rules")
+UNITS = "/etc/systemd/system"
+FILES = (SCRIPT, f"{UNITS}/lus-nvme-connect.service", "/etc/udev/rules.d/60-lus.rules", f"{UNITS}/tlshd.service.d/tlshd-lus.conf")
 BUSY = "controller is busy"
 
 
@@ -34,6 +35,11 @@ def _timeouts(host: Host) -> list[str]:
     return host.read("cat /dev/null /sys/class/nvme/*/ctrl_loss_tmo").split()
 
 
+def secret_modes(host: Host) -> set[str]:
+    """The modes of the sysfs files that show the controllers' DH-HMAC-CHAP keys."""
+    return set(host.read("for file in /sys/class/nvme/*/dhchap_*secret; do stat -c %a $file; done").split())
+
+
 def _set_keys(bed: Testbed) -> None:
     keys = bed.host.read(f"for _ in 1 2; do nvme gen-dhchap-key; done | tee /etc/nvme/{bed.nqn}.keys")
     with tempfile.NamedTemporaryFile("w") as file:
@@ -47,6 +53,7 @@ def host_files(bed: Testbed) -> None:
     with installed(bed):
         host.do(f"nvme connect {transport(bed.portals['a'])} -n {bed.nqn}")
         await_value("the timeout of a path with default options", lambda: _timeouts(host), ["off"])
+        await_value("the modes of the keys that the udev rule hides", lambda: secret_modes(host), {"600"})
         host.disconnect_all()
         host.do(f": >{FILES[2]}; udevadm control --reload")
 
@@ -54,6 +61,7 @@ def host_files(bed: Testbed) -> None:
         host.do("systemctl enable lus-nvme-connect; systemctl start remote-fs.target")
         qa.require(_timeouts(host) == ["off"] * len(bed.portals), f"remote-fs.target is reached with the paths {_timeouts(host)}")
         qa.require("controller authenticated" in (log := host.kernel_log()), f"the host does not check the controller's key:\n{log}")
+        qa.require(secret_modes(host) == {"600"}, "without the udev rule, other users can read the keys")
         host.write("W")
 
         _set_keys(bed)

@@ -35,7 +35,9 @@ def _set_key(bed: Testbed) -> None:
 
 def _key_of_all_paths(bed: Testbed) -> str:
     """The serial number in the host's keyring. Each daemon must have exactly one path."""
-    serials = bed.host.read("for controller in /sys/class/nvme/*; do cat $controller/tls_configured_key; done").split()
+    # tls_key is empty while a path reconnects, and Linux 7.1 has no tls_configured_key for these paths.
+    show = "until read -r serial <$controller/tls_key; do test -e $controller/tls_key; sleep 1; done; echo $serial"
+    serials = bed.host.read(f"for controller in /sys/class/nvme/*; do {show}; done").split()
     qa.require(serials and serials == serials[:1] * len(bed.portals), f"the paths have the keys {serials}")
     return serials[0]
 
@@ -76,8 +78,30 @@ def _verifying(host: Host) -> Iterator[Callable[[], None]]:
     host.do("until [ -e /run/ended ]; do sleep 1; done; cat /run/errors; test ! -s /run/errors")
 
 
+def _early_boot(bed: Testbed) -> None:
+    """The host starts without the NVMe modules, and finds no daemon at first. An unreachable route stands for the outage."""
+    host = bed.host
+    addresses = {portal.rpartition(":")[0] for portal in (bed.discovery_portal, *bed.portals.values())}
+    host.disconnect_all()
+    host.do(
+        "systemctl stop remote-fs.target tlshd; keyctl clear %:.nvme; mkdir -p /etc/modprobe.d;"
+        f"echo options nvme_tcp tls_handshake_timeout={WAIT_S} >/etc/modprobe.d/qa.conf;"
+        "until modprobe -r nvme-tcp; do sleep 1; done; test ! -e /sys/module/nvme_keyring"
+    )
+    host.do(";".join(f"ip route add unreachable {address}" for address in addresses))
+    try:
+        host.do("systemctl start remote-fs.target")
+        qa.require(not host.paths(), "the host has paths during the outage")
+    finally:
+        host.do(";".join(f"ip route del unreachable {address}" for address in addresses))
+    bed.await_paths()
+    await_value("the unit", lambda: host.read("systemctl show --value -p ActiveState lus-nvme-connect").strip(), "inactive")
+    _key_of_all_paths(bed)
+    bed.say("the host has connected after the outage")
+
+
 def tls_lifecycle(bed: Testbed) -> None:
-    """A busy host goes from plain text to TLS, survives a wrong key file, a key change and a kill, and connects as it does at boot."""
+    """A busy host goes from plain text to TLS, survives a wrong key file, a key change and a kill, and connects as it does at boot, also before the daemons."""
     host = bed.host
     _prepare(host)
     with procedures.installed(bed):
@@ -119,6 +143,8 @@ def tls_lifecycle(bed: Testbed) -> None:
         qa.require(not host.read(procedures.SCRIPT) and _key_of_all_paths(bed) == at_boot, "a repeated run changes the paths")
         qa.require(not _is_data_visible(bed), "the capture shows the data of a host with TLS")
         qa.require("NVMeTLSkey-1:01:" not in host.read("journalctl --unit=lus-nvme-connect"), "the host's journal has a key")
+        bed.say("the host has connected as it does at boot")
+        _early_boot(bed)
 
 
 def tls_clients(bed: Testbed) -> None:
