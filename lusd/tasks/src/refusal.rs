@@ -24,7 +24,7 @@ macro_rules! refusals {
 }
 
 refusals! {
-    Aborted, "aborted", TaskAborted, "A reset or a PREEMPT AND ABORT has ended the command";
+    Aborted, "aborted", TaskAborted, "A reset, a PREEMPT AND ABORT or a loss of access has ended the command";
     Backend, "backend", Busy, "Ceph has reported a temporary error";
     Blocked, "blocked", Busy, "The disk was paused, or an older command has held the blocks, for too long";
     Conflict, "conflict", ReservationConflict, "A reservation excludes the host";

@@ -165,9 +165,10 @@ impl Tasks {
         Ok(())
     }
 
-    /// Reports the loaded view as enforced, unless an owner has yet to release a command that the view has ended.
+    /// Reports the loaded view as enforced, unless an owner has yet to release a command or a copy's step that the view has ended.
     fn confirm_view(&self) {
-        if !self.attempts().any(|(_, attempt)| attempt.fault.get().is_some()) {
+        let has_remote_step = self.table.iter().any(|(_, state)| matches!(state, State::Cancelling(_)));
+        if !has_remote_step && !self.attempts().any(|(_, attempt)| attempt.fault.get().is_some()) {
             self.set_enforced(self.luns.generation());
         }
     }

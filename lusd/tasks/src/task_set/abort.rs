@@ -118,6 +118,7 @@ impl Tasks {
                         .and_then(|nexus| may_start(&task.unit, nexus, task.stamp.arrival(), None).err());
                     (task.stamp.is_aborted(&task.unit) || matches!(denial, Some(Denial::Aborted { .. })))
                         .then_some(End::Cleared)
+                        .or_else(|| self.lost_destination(tag).map(End::from))
                 }
                 State::Cancelling(_) | State::Fenced(..) | State::Draining(..) => None,
             };
@@ -144,7 +145,19 @@ impl Tasks {
         if self.slot(task).is_err() {
             return Some(Fault::LogicalUnitNotSupported);
         }
-        (self.luns.is_protected(task.lun) && lusd_scsi::writes_medium(&task.cdb))
-            .then_some(Fault::WriteProtected)
+        if self.luns.is_protected(task.lun) && lusd_scsi::writes_medium(&task.cdb) {
+            return Some(Fault::WriteProtected);
+        }
+        // A copy's other LUs are known only where it runs.
+        (task.is_copy() && self.luns.is_revoked_since(task.received)).then_some(Fault::CopyAborted)
+    }
+
+    /// Returns the error for a running copy that may no longer write to one of its LUs. A step that is on its way to
+    /// another daemon could arrive after access is back.
+    fn lost_destination(&self, tag: TaskTag) -> Option<Fault> {
+        self.jobs.destinations(tag).find_map(|(lun, unit)| match self.luns.get_mapped(*lun, unit) {
+            None => Some(Fault::CopyTargetNotReachable),
+            Some(_) => self.luns.is_protected(*lun).then_some(Fault::ThirdPartyDeviceFailure),
+        })
     }
 }

@@ -2,11 +2,13 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use lusd_block::barrier::{Arrival, Denial, may_start};
 use lusd_block::cancel::CancelToken;
 use lusd_block::copy::abort::CopyAbort;
 use lusd_block::copy::{CHUNK_BYTES, CopyTarget, RemoteAccess};
+use lusd_block::lu::Unit;
 use lusd_block::reserve::PrRequest;
 use lusd_block::shard::CopyRequest;
 use lusd_block::shard::inbox::{Inbox, Outcome};
@@ -25,17 +27,29 @@ use crate::writer::Candidate;
 /// Stops a job, or stops waiting for it. Returns a token if another daemon is still executing a step of the job.
 type StopJob = Box<dyn Fn() -> Option<Rc<CancelToken>>>;
 
+/// The LUs that a copy writes to.
+type Destinations = Vec<(Lun, Arc<Unit>)>;
+
 /// A connection's jobs: the commands that run in an async task of their own.
 #[derive(Default)]
 pub(super) struct Jobs {
-    running: Vec<(TaskTag, StopJob)>,
+    running: Vec<(TaskTag, StopJob, Destinations)>,
     /// The steps of stopped copies that another daemon may still be executing.
     pub(super) cancelled_steps: Vec<Rc<CancelToken>>,
 }
 
 impl Jobs {
-    pub(super) fn register(&mut self, tag: TaskTag, stop: StopJob) {
-        self.running.push((tag, stop));
+    fn register(&mut self, tag: TaskTag, stop: StopJob) {
+        self.running.push((tag, stop, Vec::new()));
+    }
+
+    pub(super) fn register_copy(&mut self, tag: TaskTag, (stop, destinations): (StopJob, Destinations)) {
+        self.running.push((tag, stop, destinations));
+    }
+
+    /// Returns the LUs that the task `of` writes to, if it is a copy.
+    pub(super) fn destinations(&self, of: TaskTag) -> impl Iterator<Item = &(Lun, Arc<Unit>)> {
+        self.running.iter().filter(move |(tag, ..)| *tag == of).flat_map(|(.., destinations)| destinations)
     }
 
     /// Registers a job that the shard has started. Setting the flag `stop` stops it.
@@ -52,7 +66,7 @@ impl Jobs {
     /// Forgets the job of a completed task, if it had one.
     #[inline]
     pub(super) fn remove(&mut self, tag: TaskTag) {
-        self.running.retain(|(held, _)| *held != tag);
+        self.running.retain(|(held, ..)| *held != tag);
     }
 
     /// Stops the job of the task `of`, or all jobs. Returns true if another daemon is still executing a step for them. The
@@ -60,8 +74,8 @@ impl Jobs {
     pub(super) fn stop(&mut self, of: Option<TaskTag>) -> bool {
         self.cancelled_steps.retain(|token| !token.is_finished());
         let before = self.cancelled_steps.len();
-        let stopped = self.running.extract_if(.., |(tag, _)| of.is_none_or(|of| of == *tag));
-        self.cancelled_steps.extend(stopped.filter_map(|(_, stop)| stop()));
+        let stopped = self.running.extract_if(.., |(tag, ..)| of.is_none_or(|of| of == *tag));
+        self.cancelled_steps.extend(stopped.filter_map(|(_, stop, _)| stop()));
         self.cancelled_steps.len() > before
     }
 
@@ -124,7 +138,7 @@ pub(super) fn start_copy(
     it_nexus: &ItNexus,
     remote: impl Fn(Lun, Arrival, &Rc<CopyAbort>) -> Option<Rc<dyn RemoteAccess>>,
     cx: &TaskContext<'_, impl Transport>,
-) -> Result<StopJob, End> {
+) -> Result<(StopJob, Destinations), End> {
     let Task { tag, lun, ref unit, stamp, received, .. } = *task;
     let nexus = luns.get_mapped(lun, unit).ok_or(Denial::Unmapped)?.nexus.handle();
     let charge = cx.memory.of(unit.data_pool()).try_charge_deferrable(CHUNK_BYTES).ok_or(Refusal::Memory);
@@ -134,8 +148,12 @@ pub(super) fn start_copy(
     let abort = CopyAbort::new(unit.clone(), cx.inbox, move || {
         matches!(may_start(&addressed, &nexus, stamp.arrival(), None), Err(Denial::Aborted { .. }))
     });
+    let lookup =
+        |target: &Target| luns.iter().find(|(_, slot)| target.matches(&slot.unit.scsi, it_nexus.port()));
+    let destinations =
+        copy.destinations().filter_map(lookup).map(|(lun, slot)| (*lun, slot.unit.clone())).collect();
     let find = |target: &Target| {
-        let (lun, slot) = luns.iter().find(|(_, slot)| target.matches(&slot.unit.scsi, it_nexus.port()))?;
+        let (lun, slot) = lookup(target)?;
         let barriers =
             if task.is_for(&slot.unit) { stamp.barriers } else { slot.unit.barriers.last_before(received) };
         let arrival = Arrival { barriers, aborts: slot.nexus.aborts(), time: received };
@@ -160,8 +178,9 @@ pub(super) fn start_copy(
         tag,
         stamp,
     );
-    Ok(Box::new(move || {
+    let stop = move || {
         record.end(Err(Fault::CopyAborted.into()));
         abort.request()
-    }))
+    };
+    Ok((Box::new(stop), destinations))
 }

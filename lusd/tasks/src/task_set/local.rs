@@ -89,8 +89,8 @@ impl Tasks {
             }
             Ok(NextStep::Copy(copy)) => {
                 let remote = |lun, arrival, abort: &_| self.remote_lu(lun, arrival, abort, cx);
-                let stop = super::jobs::start_copy(task, copy, &self.luns, &self.nexus, remote, cx)?;
-                self.jobs.register(task.tag, stop);
+                let job = super::jobs::start_copy(task, copy, &self.luns, &self.nexus, remote, cx)?;
+                self.jobs.register_copy(task.tag, job);
                 Ok(Some(running_job(false, cx)))
             }
             Ok(NextStep::Conflict) => Err(Refusal::Conflict.into()),

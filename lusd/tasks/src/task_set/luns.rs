@@ -190,6 +190,11 @@ impl LunTable {
             && find(&self.granted, lun).is_some_and(|granted| time < *granted)
     }
 
+    /// Returns true if some LUN has been unmapped or has become read-only since `time`.
+    pub(super) fn is_revoked_since(&self, time: Instant) -> bool {
+        self.last_revoked.is_some_and(|last| last >= time)
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = &(Lun, Slot)> {
         self.slots.iter()
     }

@@ -26,7 +26,10 @@ impl Tasks {
         match (state, outcome) {
             (State::Forwarded, outcome) => self.complete_forwarded(task, outcome, cx)?,
             // The other daemon has finished or dropped the copy's step, or is dead. The result does not matter.
-            (State::Cancelling(end), _) => self.end(task, *end, cx),
+            (State::Cancelling(end), _) => {
+                self.confirm_view();
+                self.end(task, *end, cx);
+            }
             (_, Outcome::Revoked) => return Err(Lost),
             (State::Running(_), Outcome::Reserved(Reply::Displaced)) => {
                 // Later commands have not waited for this one.

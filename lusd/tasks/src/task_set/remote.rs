@@ -178,8 +178,14 @@ impl Tasks {
             report.is_some_and(|report| report.last_reset == task.unit.barriers.report().last_reset);
         let attempt = task.attempt.as_ref().expect("the task was forwarded");
         // A cancelled command has been finished or dropped by the owner, or the owner is dead. Its result does not matter.
-        let cancelled =
-            attempt.cancel.is_cancelled().then(|| attempt.fault.get().map_or(End::Silent, End::from));
+        let cancelled = attempt.cancel.is_cancelled().then(|| match attempt.fault.get() {
+            None => End::Silent,
+            // These errors would say that nothing has changed. The host gets them when it repeats the command.
+            Some(Fault::LogicalUnitNotSupported | Fault::WriteProtected) if task.may_change() => {
+                Refusal::Aborted.into()
+            }
+            Some(fault) => fault.into(),
+        });
         if cancelled.is_some() {
             self.confirm_view();
         }

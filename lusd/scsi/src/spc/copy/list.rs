@@ -205,6 +205,11 @@ impl ExtendedCopy {
         self.segments.len()
     }
 
+    /// Returns the destination of each segment.
+    pub fn destinations(&self) -> impl Iterator<Item = &Target> {
+        self.segments.iter().filter_map(|segment| self.targets.get(usize::from(segment.destination)))
+    }
+
     /// Converts the segment with index `at` to source and destination byte ranges, or `None` if it is empty. `units`
     /// holds the LU for each target descriptor, or `None` for an unreachable one. Another daemon may own the source or
     /// the destination. The caller must then send that I/O to the owning daemon, which checks for write protection.
