@@ -7,12 +7,15 @@
 //! ```
 //!
 //! Hosts exchange only bytes with the daemons. [`host`] states what a host may do, and [`history`] what it may expect.
+//! [`barriers`] uses the same cluster to check resets, reservations and changes of access.
 
+mod barriers;
 mod cluster;
 mod disk;
 mod history;
 mod host;
 pub(crate) mod network;
+mod numbering;
 mod pdu;
 mod scenarios;
 mod session;

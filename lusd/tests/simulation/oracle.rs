@@ -31,6 +31,16 @@ pub(crate) enum Kind {
     NeedlessRefusal,
     /// A daemon sent a PDU that RFC 7143 forbids.
     Protocol,
+    /// A command starts after a barrier has ended it, or a later command misses one that had started.
+    Barrier,
+    /// A host's command succeeds although the host has not been told of a reset.
+    UnreportedReset,
+    /// A command gets no status, although nothing has aborted it.
+    MissingStatus,
+    /// A place in a command window, a buffer, a range lock or an operation remains when all commands have ended.
+    Leftover,
+    /// A host gets other results through a forwarder than at the owner.
+    PathsDiffer,
     /// Two instances or RADOS clients serve one LU in the same LU epoch.
     TwoOwners,
     /// A write of an earlier LU epoch takes effect on a block after a write of a later LU epoch.

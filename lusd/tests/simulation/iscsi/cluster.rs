@@ -1,41 +1,47 @@
-//! Three daemons with the production data path, which serve one LU without a control plane.
+//! Three daemons with the production data path. [`map`] and [`placement`] act on them as the control plane does.
+
+mod map;
+mod placement;
+mod records;
+mod router;
 
 use std::cell::{Cell, RefCell};
+use std::net::{IpAddr, Ipv4Addr};
 use std::rc::{Rc, Weak};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
-use lus_map::liveness::connectivity::HEARTBEAT_INTERVAL;
-use lus_map::{Epoch, InstanceKey, LuId};
-use lusd_block::backend;
-use lusd_block::gate::LuEpoch;
+use lus_map::{Limits, LuId};
 use lusd_block::lu::Unit;
+use lusd_block::memory::{Charge, ConnectionMemory};
 use lusd_block::service::BlockService;
 use lusd_block::shard::Shard;
+use lusd_block::stale::ALL_BLOCKS;
 use lusd_block::stale::limits::{IDLE_PING_DELAY, STALL_BOUND};
 use lusd_completion::CompletionQueue;
 use lusd_iscsi_tcp::connection::serve_stream;
-use lusd_iscsi_tcp::service::{IscsiLimits, IscsiService, open_peer_session_on};
-use lusd_scsi::{AccessState, Identity, LogicalUnit, LogicalUnitConfig, Lun, PortGroup, PortGroups};
-use lusd_tasks::forward::{
-    Connecting, ForwardingPeer, IsNeeded, PeerLogin, PeerRouter, PeerSession, SharedRouter,
-};
+use lusd_iscsi_tcp::service::{IscsiLimits, IscsiService};
+use lusd_scsi::{AccessState, Identity, LogicalUnit, LogicalUnitConfig};
+use lusd_tasks::forward::ForwardingPeer;
 use lusd_tasks::registry::Sessions;
 use lusd_tasks::service::{BufferLimits, TaskService};
-use lusd_tasks::view::{TargetView, View};
 use lusd_tcp::stream::Stream;
-use tokio::time::sleep;
 use uuid::Uuid;
 
-use super::disk::{Disk, Image};
-use super::network::{self, LATENCY, Link, Socket};
+pub(super) use self::map::{Map, Revocation};
+use self::placement::Lu;
+use self::records::Records;
+use self::router::{Router, open_peer_session};
+use super::network::{self, Link, Socket};
 use super::thread::Thread;
-use crate::sim::{Sim, lock};
+use crate::sim::Sim;
 
 pub(super) const TARGET: &str = "iqn.2026-11.io.lus:simulation";
 pub(super) const DAEMONS: usize = 3;
+pub(super) const HOSTS: usize = 2;
 const SHARDS: usize = 2;
-const LU: LuId = LuId(Uuid::from_u128(7));
+const OWN_IP: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+const FLOATING_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2));
 
 thread_local! {
     /// The running cluster, for the callbacks that the task layer takes as plain functions or shares between threads.
@@ -46,30 +52,41 @@ fn running() -> Rc<Cluster> {
     CLUSTER.with_borrow(Weak::upgrade).expect("a cluster is running")
 }
 
+pub(super) fn host_name(host: usize) -> String {
+    format!("iqn.2026-11.io.lus:host{host}")
+}
+
+fn lu_id(lu: usize) -> LuId {
+    LuId(Uuid::from_u128(7 + lu as u128))
+}
+
+pub(super) fn identity(lu: usize) -> Identity {
+    Identity::new(lu_id(lu).0.into_bytes())
+}
+
+/// Returns a limit of `bytes` per second, or no limit for 0.
+fn bandwidth(bytes: u64) -> Limits {
+    Limits { bandwidth: bytes.try_into().ok(), ..Limits::default() }
+}
+
 struct Daemon {
     service: Arc<IscsiService>,
     shards: [(Rc<Shard>, Rc<Thread>); SHARDS],
-    unit: Arc<Unit>,
+    units: Vec<Arc<Unit>>,
     is_up: Cell<bool>,
+    /// The map that the daemon has applied.
+    map: RefCell<Map>,
 }
 
 impl Daemon {
-    fn start(index: usize) -> Self {
+    fn start(index: usize, lus: usize) -> Self {
         let sessions = Arc::<Sessions>::default();
         let block = BlockService::new(SHARDS, STALL_BOUND, Arc::default(), sessions.clone());
         let tasks = TaskService::new(block.clone(), sessions, BufferLimits::default(), open_peer_session);
-        let config = LogicalUnitConfig::new(Identity::new([7; 16]), 1 << 30);
-        let unit =
-            Unit::new(LU, "disk".into(), LogicalUnit::new(config, AccessState::Standby).unwrap(), SHARDS);
-        let target =
-            TargetView { open: true, luns: [(Lun::ZERO, unit.clone())].into(), ..TargetView::default() };
-        let targets = [(TARGET.into(), target)].into();
-        tasks.publish(View {
-            targets,
-            group_tag: group_tag(index),
-            up_from: key(index).up_from,
-            ..View::default()
-        });
+        let unit = |lu| {
+            let scsi = LogicalUnit::new(LogicalUnitConfig::new(identity(lu), 1 << 30), AccessState::Standby);
+            Unit::new(lu_id(lu), format!("disk{lu}"), scsi.unwrap(), SHARDS)
+        };
         tasks.set_peer_router(Some(Arc::new(Router { own: index })));
         let shards = std::array::from_fn(|index| {
             let shard = Shard::new(index, block.clone(), CompletionQueue::new().unwrap());
@@ -77,45 +94,73 @@ impl Daemon {
             thread.spawn(async move { drop(started.spawn_background()) });
             (shard, thread)
         });
-        let limits = IscsiLimits { idle_ping_delay: IDLE_PING_DELAY, ..IscsiLimits::default() };
-        Self { service: IscsiService::new(tasks, limits), shards, unit, is_up: Cell::new(true) }
+        let protocol = Arc::new(lusd_iscsi::Config { max_connections: 2, ..Default::default() });
+        let limits = IscsiLimits { idle_ping_delay: IDLE_PING_DELAY, protocol, ..IscsiLimits::default() };
+        let (service, units) = (IscsiService::new(tasks, limits), (0..lus).map(unit).collect());
+        Self { service, shards, units, is_up: Cell::new(true), map: RefCell::default() }
     }
+
+    fn block(&self) -> &Arc<BlockService> {
+        &self.service.tasks.block
+    }
+}
+
+/// Where a connection ends. A simulated connection cannot move to the shard of its session.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Portal {
+    pub(super) daemon: usize,
+    shard: usize,
+    ip: IpAddr,
 }
 
 pub(super) struct Cluster {
     pub(super) sim: Arc<Sim>,
-    pub(super) disk: Arc<Mutex<Disk>>,
-    pub(super) owner: Cell<usize>,
-    /// The time of the last change of owner.
-    pub(super) moved: Cell<Duration>,
+    pub(super) lus: Vec<Lu>,
+    /// The newest map.
+    pub(super) map: RefCell<Map>,
+    pub(super) records: Records,
     daemons: [Daemon; DAEMONS],
     links: [[Rc<Link>; DAEMONS]; DAEMONS],
-    /// Held during a change of owner.
+    /// Held during a change of owner, and during a snapshot.
     placement: tokio::sync::Mutex<()>,
 }
 
 impl Cluster {
-    /// Starts a cluster whose daemon 0 owns the LU.
-    pub(super) fn start(sim: Arc<Sim>) -> Rc<Self> {
+    /// Starts a cluster with one LU for each of `owners`. All hosts have the first `luns` LUs.
+    pub(super) async fn start(sim: Arc<Sim>, owners: &[usize], luns: usize) -> Rc<Self> {
         let cluster = Rc::new(Self {
             sim,
-            disk: Arc::default(),
-            owner: Cell::new(0),
-            moved: Cell::default(),
-            daemons: std::array::from_fn(Daemon::start),
+            lus: owners.iter().map(|_| Lu::default()).collect(),
+            map: Map::new(luns).into(),
+            records: Records::default(),
+            daemons: std::array::from_fn(|index| Daemon::start(index, owners.len())),
             links: Default::default(),
             placement: Default::default(),
         });
         CLUSTER.set(Rc::downgrade(&cluster));
-        cluster.take_over(0);
+        (0..DAEMONS).for_each(|daemon| cluster.apply_map(daemon));
+        for (lu, owner) in owners.iter().enumerate() {
+            cluster.take_over(lu, *owner).await;
+        }
         cluster
     }
 
-    /// Connects to a random shard of the daemon `to`. The first link leads there, and the second back.
-    pub(super) fn connect(&self, to: usize, links: [Rc<Link>; 2], via: Option<ForwardingPeer>) -> Socket {
-        let [near, far] = network::connect(links);
-        let (shard, thread) = self.daemons[to].shards[self.sim.index(SHARDS)].clone();
-        let (service, stream) = (self.daemons[to].service.clone(), Stream::Simulated(Box::new(far)));
+    /// Returns a daemon's own portal, on a random shard.
+    pub(super) fn portal(&self, daemon: usize) -> Portal {
+        Portal { daemon, shard: self.sim.index(SHARDS), ip: OWN_IP }
+    }
+
+    pub(super) fn floating_portal(&self) -> Portal {
+        let (holder, _) = self.map.borrow().floating.expect("the map has a floating portal");
+        Portal { ip: FLOATING_IP, ..self.portal(holder) }
+    }
+
+    /// Connects to a portal. The first link leads there, and the second back.
+    pub(super) fn connect(&self, to: Portal, links: [Rc<Link>; 2], via: Option<ForwardingPeer>) -> Socket {
+        let ([near, mut far], daemon) = (network::connect(links), &self.daemons[to.daemon]);
+        far.local_ip = to.ip;
+        let (shard, thread) = daemon.shards[to.shard].clone();
+        let (service, stream) = (daemon.service.clone(), Stream::Simulated(Box::new(far)));
         thread.spawn(async move { serve_stream(&shard, service, stream, None, via).await });
         near
     }
@@ -125,63 +170,9 @@ impl Cluster {
         [self.links[from][to].clone(), self.links[to][from].clone()]
     }
 
-    /// Fences the previous owner, and lets the daemon `index` serve the LU.
-    fn take_over(&self, index: usize) {
-        self.sim.note(|| format!("daemon {index} owns the LU"));
-        let epoch = lock(&self.disk).epoch + 1;
-        lock(&self.disk).epoch = epoch;
-        let image = Image { sim: self.sim.clone(), disk: self.disk.clone(), epoch };
-        self.daemons[index].unit.serve(LuEpoch(epoch), backend::shared(image));
-        self.owner.set(index);
-        self.moved.set(self.sim.now());
-        for (own, Daemon { service, unit, .. }) in self.daemons.iter().enumerate() {
-            let groups = (0..DAEMONS).map(|daemon| PortGroup::of_daemon(group_tag(daemon), true)).collect();
-            unit.scsi.set_port_groups(
-                PortGroups::new(groups, group_tag(own), Some(group_tag(index))).forwarding(),
-            );
-            service.tasks.block.note_change();
-        }
-    }
-
-    /// Limits the LU to `bytes` per second. Handovers may then take seconds too.
-    pub(super) fn limit(&self, bytes: u64) {
-        let limits = lus_map::Limits { bandwidth: bytes.try_into().ok(), ..Default::default() };
-        self.daemons.iter().for_each(|daemon| daemon.unit.set_limits(limits));
-    }
-
-    fn successor(&self) -> usize {
-        (self.owner.get() + 1 + self.sim.index(DAEMONS - 1)) % DAEMONS
-    }
-
-    /// Moves the LU to the daemon `to`, by default to any other.
-    pub(super) async fn hand_over(&self, to: Option<usize>) {
-        let _placement = self.placement.lock().await;
-        self.sim.note(|| "handover".into());
-        let old = &self.daemons[self.owner.get()];
-        old.unit.stop(AccessState::Standby).await;
-        old.service.tasks.block.note_change();
-        sleep(self.sim.ms(1..=if old.unit.is_limited() { 8000 } else { 100 })).await;
-        self.take_over(to.unwrap_or_else(|| self.successor()));
-    }
-
-    /// Crashes or stops the owner, and lets another daemon take over. The old owner returns as a forwarder.
-    pub(super) async fn fail_over(&self) {
-        let _placement = self.placement.lock().await;
-        let (old, crashes) = (&self.daemons[self.owner.get()], self.sim.chance(500));
-        let (detection, absence) = (self.sim.ms(100..=1500), self.sim.ms(100..=3000));
-        self.sim.note(|| format!("the owner {}", if crashes { "crashes" } else { "stops" }));
-        if !crashes {
-            old.shards.iter().for_each(|(_, thread)| thread.stall(detection + absence));
-        }
-        old.service.tasks.block.set_isolated(true);
-        old.unit.lost(old.unit.gate.epoch(), false);
-        sleep(detection).await;
-        old.is_up.set(false);
-        self.take_over(self.successor());
-        sleep(absence).await;
-        old.unit.stop(AccessState::Standby).await;
-        old.service.tasks.block.set_isolated(false);
-        old.is_up.set(true);
+    /// Limits an LU to `bytes` per second, or lifts its limit for 0. Handovers may then take seconds too.
+    pub(super) fn limit(&self, lu: usize, bytes: u64) {
+        self.daemons.iter().for_each(|daemon| daemon.units[lu].set_limits(bandwidth(bytes)));
     }
 
     /// Stalls one shard of a daemon.
@@ -191,81 +182,49 @@ impl Cluster {
         self.daemons[daemon].shards[shard].1.stall(time);
     }
 
+    /// Takes a daemon's buffer memory, as the commands of other hosts would. Unless `is_total`, memory for unsolicited
+    /// data remains.
+    pub(super) fn exhaust_memory(&self, daemon: usize, is_total: bool) -> Vec<Charge> {
+        let (tasks, mut charges) = (&self.daemons[daemon].service.tasks, Vec::new());
+        for pool in [&tasks.memory, &tasks.peer_memory] {
+            let share = ConnectionMemory::new(pool.clone(), usize::MAX).of(None).clone();
+            let take =
+                |bytes| if is_total { share.try_charge(bytes) } else { share.try_charge_deferrable(bytes) };
+            charges.extend((0..30).rev().filter_map(|shift| take(1 << shift)));
+            charges.extend(self.sim.chance(700).then(|| share.try_reserve(0)).flatten());
+        }
+        charges
+    }
+
+    /// Describes a buffer, operation or range lock that a daemon still has.
+    pub(super) fn leftover(&self) -> Option<String> {
+        for (index, daemon) in self.daemons.iter().enumerate() {
+            let bytes = daemon.service.tasks.memory.used() + daemon.service.tasks.peer_memory.used();
+            if bytes > 0 {
+                return Some(format!("daemon {index} holds {bytes} bytes of buffers"));
+            }
+            for Unit { name, gate, .. } in daemon.units.iter().map(Arc::as_ref) {
+                if gate.in_flight() > 0 {
+                    return Some(format!("daemon {index} has operations on {name}: {gate:?}"));
+                }
+                match gate.enter_on(0, &[ALL_BLOCKS], &Arc::default(), &daemon.block().stall_detector) {
+                    Ok(permit) => drop(gate.leave(permit)),
+                    Err(_) if !gate.is_serving() => {}
+                    Err(_) => return Some(format!("daemon {index} keeps blocks of {name} locked")),
+                }
+            }
+        }
+        None
+    }
+
     /// Ends all connections, and waits for the I/O in flight.
     pub(super) async fn shut_down(&self) {
-        self.daemons.iter().for_each(|daemon| daemon.service.tasks.block.set_isolated(true));
+        self.daemons.iter().for_each(|daemon| daemon.block().set_isolated(true));
         for daemon in &self.daemons {
-            daemon.unit.stop(AccessState::Standby).await;
+            for unit in &daemon.units {
+                unit.stop(AccessState::Standby).await;
+            }
             daemon.service.tasks.sessions.all_sockets_closed().await;
         }
-    }
-}
-
-const NAMES: [&str; DAEMONS] = ["a", "b", "c"];
-
-fn key(index: usize) -> InstanceKey {
-    InstanceKey { id: NAMES[index].parse().unwrap(), up_from: Epoch(1) }
-}
-
-fn index(key: &InstanceKey) -> usize {
-    NAMES.iter().position(|name| *name == key.id.as_str()).unwrap()
-}
-
-fn group_tag(index: usize) -> u16 {
-    index as u16 + 1
-}
-
-fn open_peer_session(
-    router: SharedRouter,
-    to: InstanceKey,
-    login: PeerLogin,
-    is_needed: IsNeeded,
-) -> Rc<dyn PeerSession> {
-    let (cluster, peers) = (running(), router.candidates(&LU));
-    let from = (0..DAEMONS).find(|index| !peers.contains(&key(*index))).unwrap();
-    let via =
-        ForwardingPeer { daemon: key(from), group_tag: group_tag(from), session: None, copies_for: None };
-    let socket = cluster.connect(index(&to), cluster.links(from, index(&to)), Some(via));
-    let stream = Box::pin(async { Ok(Stream::Simulated(Box::new(socket))) });
-    open_peer_session_on(stream, router, to, login, is_needed)
-}
-
-/// Returns what the clock of a daemon shows at `time`. No two daemons agree.
-fn clock(daemon: usize, time: Duration) -> Duration {
-    time + Duration::from_secs(1000 << daemon)
-}
-
-/// Heartbeats pass even an impaired link, so the forwarder gets no warning.
-struct Router {
-    own: usize,
-}
-
-impl PeerRouter for Router {
-    fn candidates(&self, _: &LuId) -> Vec<InstanceKey> {
-        (0..DAEMONS).filter(|index| *index != self.own).map(key).collect()
-    }
-
-    fn is_up(&self, daemon: &InstanceKey) -> bool {
-        running().daemons[index(daemon)].is_up.get()
-    }
-
-    fn is_partitioned(&self, _: &LuId) -> bool {
-        false
-    }
-
-    fn connect(&self, _: &InstanceKey) -> Connecting {
-        unreachable!("simulated sessions have no socket")
-    }
-
-    fn clock(&self, of: &InstanceKey) -> Option<Duration> {
-        Some(clock(index(of), running().sim.now() - self.clock_age(of)) - LATENCY)
-    }
-
-    fn clock_age(&self, _: &InstanceKey) -> Duration {
-        Duration::from_millis((running().sim.now().as_millis() % HEARTBEAT_INTERVAL.as_millis()) as u64)
-    }
-
-    fn now(&self) -> Duration {
-        clock(self.own, running().sim.now())
     }
 }

@@ -22,7 +22,7 @@ use super::cluster::Cluster;
 use super::disk::{BLOCK_BYTES, EXTENT_BYTES};
 use super::history::{Entry, Outcome};
 use super::network::Link;
-use super::session::{Initiator, Response, Session};
+use super::session::{Initiator, Response, Session, Submitted};
 
 /// The shortest timeout that the manual allows.
 pub(super) const TIMEOUT_MIN: Duration = Duration::from_secs(5);
@@ -67,7 +67,7 @@ impl Command {
     }
 
     /// Returns the CDB, the Data-Out that stores `number`, and the length of the Data-In.
-    fn encode(&self, number: u64) -> ([u8; 10], Bytes, usize) {
+    pub(super) fn encode(&self, number: u64) -> ([u8; 10], Bytes, usize) {
         let [lba, blocks] =
             [self.extents.start, self.extents.len()].map(|it| (it * EXTENT_BYTES / BLOCK_BYTES) as u8);
         let (written, read) = match self.op {
@@ -133,12 +133,14 @@ impl Host {
         let (Path { daemon, links, session }, sim) = (&self.paths[path], &self.cluster.sim);
         let mut session = session.lock().await;
         if session.as_ref().is_none_or(|session| session.has_ended()) {
-            let (id, socket) =
-                (self.journal.next_number(), self.cluster.connect(*daemon, links.clone(), None));
+            let (id, socket) = (
+                self.journal.next_number(),
+                self.cluster.connect(self.cluster.portal(*daemon), links.clone(), None),
+            );
             let isid = path as u32 + if sim.chance(500) { (id as u32) << 8 } else { 0 };
             sim.note(|| format!("host {} opens session {id} at daemon {daemon}, ISID {isid:x}", self.index));
             let new = session.insert(Session::start(id, sim.clone(), self.initiator, socket));
-            if timeout(TIMEOUT_MIN, new.log_in(self.index, isid)).await != Ok(true) {
+            if timeout(TIMEOUT_MIN, new.log_in(self.index, isid, 1)).await != Ok(true) {
                 new.close();
             }
         }
@@ -165,7 +167,7 @@ impl Host {
         let (sim, number) = (&self.cluster.sim, self.journal.next_number());
         sim.note(|| format!("#{number}: host {}, session {}: {command:?}", self.index, session.id));
         let (issued, (cdb, data, read_bytes)) = (sim.now(), command.encode(number));
-        let (tag, response) = session.submit(&cdb, command.is_ordered, data, read_bytes);
+        let Submitted { tag, response, .. } = session.submit(0, &cdb, command.is_ordered, data, read_bytes);
         let response = timeout(command.timeout, response).await.ok().and_then(Result::ok);
         let (outcome, ended_for_others) = match &response {
             None => (Outcome::Abandoned, self.give_up(session, tag, command.recovery, issued).await),

@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
@@ -78,6 +78,7 @@ pub(crate) struct Socket {
     output: Rc<Pipe>,
     timer: RefCell<Pin<Box<Sleep>>>,
     acknowledged_at: Cell<Instant>,
+    pub(crate) local_ip: IpAddr,
 }
 
 /// Returns both ends of a new connection. Each end sends on the link with its index.
@@ -91,6 +92,7 @@ pub(crate) fn connect(links: [Rc<Link>; 2]) -> [Socket; 2] {
         output: pipes[end].clone(),
         timer: Box::pin(sleep(Duration::ZERO)).into(),
         acknowledged_at: now.into(),
+        local_ip: Ipv4Addr::LOCALHOST.into(),
     })
 }
 
@@ -133,11 +135,11 @@ impl Socket {
 
 impl SimulatedStream for Socket {
     fn local_addr(&self) -> SocketAddr {
-        (Ipv4Addr::LOCALHOST, 3260).into()
+        (self.local_ip, 3260).into()
     }
 
     fn peer_addr(&self) -> SocketAddr {
-        self.local_addr()
+        (Ipv4Addr::LOCALHOST, 3260).into()
     }
 
     fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<()> {

@@ -26,13 +26,19 @@ pub(super) mod opcode {
 pub(super) mod field {
     pub(crate) const DATA_LENGTH: usize = 4;
     pub(crate) const ISID: usize = 8;
+    pub(crate) const LUN: usize = 8;
+    /// The last two bytes of the ISID, and the TSIH.
+    pub(crate) const TSIH: usize = 12;
     pub(crate) const TASK_TAG: usize = 16;
     pub(crate) const TRANSFER_TAG: usize = 20;
     pub(crate) const TRANSFER_LENGTH: usize = 20;
     pub(crate) const REFERENCED_TAG: usize = 20;
+    pub(crate) const CID: usize = 20;
     pub(crate) const CMD_SN: usize = 24;
     pub(crate) const STAT_SN: usize = 24;
     pub(crate) const EXP_STAT_SN: usize = 28;
+    pub(crate) const EXP_CMD_SN: usize = 28;
+    pub(crate) const MAX_CMD_SN: usize = 32;
     pub(crate) const CDB: usize = 32;
     pub(crate) const REF_CMD_SN: usize = 32;
     pub(crate) const DATA_SN: usize = 36;
@@ -56,6 +62,10 @@ impl Pdu {
     pub(super) fn with(mut self, field: usize, value: u32) -> Self {
         self.header[field..field + 4].copy_from_slice(&value.to_be_bytes());
         self
+    }
+
+    pub(super) fn with_lun(self, lun: usize) -> Self {
+        self.with(field::LUN, (lun as u32) << 16)
     }
 
     pub(super) fn get(&self, field: usize) -> u32 {

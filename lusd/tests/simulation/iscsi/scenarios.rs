@@ -61,9 +61,9 @@ impl Scenario {
                 assert!(!host.execute(0, &abandoned(Recovery::Close)).await);
                 sleep(TIMEOUT_MIN / 5).await;
                 if let Self::TrickleAcrossMoves = self {
-                    cluster.hand_over(Some(2)).await;
+                    cluster.hand_over(0, Some(2)).await;
                     assert!(host.execute(1, &write).await);
-                    cluster.hand_over(Some(0)).await;
+                    cluster.hand_over(0, Some(0)).await;
                 } else if let Self::TrickleBesideOtherHost = self {
                     assert!(other.execute(0, &write).await);
                 } else {
@@ -77,7 +77,7 @@ impl Scenario {
                 host.execute(0, &read).await;
             }
             Self::DroppedThrottledWrite => {
-                cluster.limit(1024);
+                cluster.limit(0, 1024);
                 assert!(host.execute(0, &read).await);
                 assert!(!host.execute(0, &abandoned(Recovery::Forget)).await);
                 assert!(host.execute(1, &write).await);

@@ -1,4 +1,4 @@
-//! A host's end of an iSCSI session. It also checks the target's PDUs against RFC 7143.
+//! A host's end of an iSCSI session, or of one of its connections. It also checks the target's PDUs against RFC 7143.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -13,8 +13,9 @@ use lusd_tcp::stream::SimulatedStream;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep_until};
 
-use super::cluster::TARGET;
+use super::cluster::{TARGET, host_name};
 use super::network::Socket;
+use super::numbering::Numbering;
 use super::pdu::{FINAL, NO_TAG, Pdu, field, opcode};
 use crate::sim::{Sim, report};
 
@@ -48,34 +49,59 @@ struct Task {
 /// The PDU that ends a task, and the task's Data-In.
 pub(super) type Response = (Pdu, Bytes);
 
+/// A command that has been sent.
+pub(super) struct Submitted {
+    pub(super) tag: u32,
+    /// When its last unsolicited byte reaches the target.
+    pub(super) arrival: Instant,
+    /// Fails if the session ends, or the host forgets the command.
+    pub(super) response: oneshot::Receiver<Response>,
+}
+
 pub(super) struct Session {
     pub(super) id: u64,
     sim: Arc<Sim>,
     initiator: Initiator,
     socket: Socket,
-    /// The next CmdSN. A command's task tag is its CmdSN.
-    cmd_sn: Cell<u32>,
+    pub(super) numbering: Rc<Numbering>,
     exp_stat_sn: Cell<u32>,
     /// When the target sent the newest status that the host has read.
     pub(super) last_status: Cell<Duration>,
     tasks: RefCell<BTreeMap<u32, Task>>,
     paused_until: Cell<Instant>,
+    withholds_until: Cell<Instant>,
     has_ended: Cell<bool>,
     changed: Notify,
 }
 
 impl Session {
     pub(super) fn start(id: u64, sim: Arc<Sim>, initiator: Initiator, socket: Socket) -> Rc<Self> {
+        Self::start_with(id, sim, initiator, socket, Rc::default())
+    }
+
+    /// Starts a second connection of this session.
+    pub(super) fn add_connection(&self, id: u64, socket: Socket) -> Rc<Self> {
+        Self::start_with(id, self.sim.clone(), self.initiator, socket, self.numbering.clone())
+    }
+
+    fn start_with(
+        id: u64,
+        sim: Arc<Sim>,
+        initiator: Initiator,
+        socket: Socket,
+        numbering: Rc<Numbering>,
+    ) -> Rc<Self> {
         let session = Rc::new(Self {
             id,
             sim,
             initiator,
             socket,
-            cmd_sn: Cell::new(1),
+            numbering,
             exp_stat_sn: Cell::new(0),
             last_status: Cell::default(),
             tasks: RefCell::default(),
             paused_until: Instant::now().into(),
+            withholds_until: Instant::now().into(),
             has_ended: Cell::new(false),
             changed: Notify::new(),
         });
@@ -83,45 +109,53 @@ impl Session {
         session
     }
 
-    /// Returns true if the login succeeds.
-    pub(super) async fn log_in(&self, host: usize, isid: u32) -> bool {
+    /// Returns true if the login succeeds. The session may then have that many `connections`.
+    pub(super) async fn log_in(&self, host: usize, isid: u32, connections: usize) -> bool {
         const TO_FULL_FEATURE_PHASE: u8 = 0x87;
         let word = |value| if value { "Yes" } else { "No" };
-        let keys = format!(
-            "InitiatorName=iqn.2026-11.io.lus:host{host}\0TargetName={TARGET}\0SessionType=Normal\0ImmediateData={}\0\
-             InitialR2T={}\0FirstBurstLength={BURST_BYTES}\0MaxBurstLength={BURST_BYTES}\0",
-            word(self.initiator.immediate_data),
-            word(self.initiator.initial_r2t),
-        );
-        let request = Pdu::new(opcode::LOGIN, TO_FULL_FEATURE_PHASE, 0, keys.into());
-        let arrival = self.send(request.with(field::ISID, isid));
-        self.expect(0, Bytes::new(), 0, arrival).await.is_ok_and(|(pdu, _)| pdu.get(field::LOGIN_STATUS) == 0)
+        let mut keys =
+            format!("InitiatorName={}\0TargetName={TARGET}\0SessionType=Normal\0", host_name(host));
+        let tsih = self.numbering.tsih.get();
+        if tsih == 0 {
+            keys += &format!(
+                "ImmediateData={}\0InitialR2T={}\0FirstBurstLength={BURST_BYTES}\0MaxBurstLength={BURST_BYTES}\0\
+                 MaxConnections={connections}\0",
+                word(self.initiator.immediate_data),
+                word(self.initiator.initial_r2t),
+            );
+        }
+        let request = Pdu::new(opcode::LOGIN, TO_FULL_FEATURE_PHASE, 0, keys.into()).with(field::ISID, isid);
+        let request = request.with(field::TSIH, tsih).with(field::CID, u32::from(tsih != 0) << 16);
+        let Some(response) = self.request(request).await else { return false };
+        self.numbering.tsih.set(response.get(field::TSIH));
+        response.get(field::LOGIN_STATUS) == 0
     }
 
-    /// Sends a command with its unsolicited data. Returns its tag, and a receiver that fails if the session ends.
+    /// Sends a command with its unsolicited data.
     pub(super) fn submit(
         &self,
+        lun: usize,
         cdb: &[u8],
         is_ordered: bool,
         data: Bytes,
         read_bytes: usize,
-    ) -> (u32, oneshot::Receiver<Response>) {
+    ) -> Submitted {
         const READ: u8 = 0x40;
         const WRITE: u8 = 0x20;
         const SIMPLE: u8 = 1;
         const ORDERED: u8 = 2;
-        let tag = self.cmd_sn.get();
+        let tag = self.numbering.cmd_sn.get();
         let immediate = if self.initiator.immediate_data { data.len().min(SEGMENT_BYTES) } else { 0 };
         let unsolicited = if self.initiator.initial_r2t { immediate } else { data.len().min(BURST_BYTES) };
         let direction = if data.is_empty() { READ } else { WRITE };
         let attribute = if is_ordered { ORDERED } else { SIMPLE };
         let flags = direction | attribute | if unsolicited == immediate { FINAL } else { 0 };
-        let mut command = Pdu::new(opcode::COMMAND, flags, tag, data.slice(..immediate));
+        let mut command = Pdu::new(opcode::COMMAND, flags, tag, data.slice(..immediate)).with_lun(lun);
         command.header[field::CDB..][..cdb.len()].copy_from_slice(cdb);
         let arrival = self.send(command.with(field::TRANSFER_LENGTH, (data.len() + read_bytes) as u32));
-        self.cmd_sn.set(tag + 1);
+        self.numbering.cmd_sn.set(tag + 1);
         let arrival = self.send_data(tag, NO_TAG, &data, immediate..unsolicited).unwrap_or(arrival);
-        (tag, self.expect(tag, data, unsolicited, arrival))
+        Submitted { tag, arrival, response: self.expect(tag, data, unsolicited, arrival) }
     }
 
     /// Sends ABORT TASK. Returns true if the target says that the task is gone.
@@ -130,14 +164,49 @@ impl Session {
         const COMPLETE_OR_NO_SUCH_TASK: [u8; 2] = [0, 1];
         let tag = task | 1 << 30;
         let request = Pdu::new(opcode::TASK_MANAGEMENT, FINAL | ABORT_TASK, tag, Bytes::new());
-        let arrival = self.send(request.with(field::REFERENCED_TAG, task).with(field::REF_CMD_SN, task));
-        let response = self.expect(tag, Bytes::new(), 0, arrival).await;
-        response.is_ok_and(|(pdu, _)| COMPLETE_OR_NO_SUCH_TASK.contains(&pdu.header[2]))
+        let response = self.request(request.with(field::REFERENCED_TAG, task).with(field::REF_CMD_SN, task));
+        response.await.is_some_and(|pdu| COMPLETE_OR_NO_SUCH_TASK.contains(&pdu.header[2]))
+    }
+
+    /// Sends LOGICAL UNIT RESET, or TARGET WARM RESET if there is no `lun`. Returns true if the function completes.
+    pub(super) async fn reset(&self, lun: Option<usize>) -> bool {
+        const LOGICAL_UNIT_RESET: u8 = 5;
+        const TARGET_WARM_RESET: u8 = 6;
+        let function = if lun.is_some() { LOGICAL_UNIT_RESET } else { TARGET_WARM_RESET };
+        let request =
+            Pdu::new(opcode::TASK_MANAGEMENT, FINAL | function, self.numbering.immediate_tag(), Bytes::new());
+        let request = request.with_lun(lun.unwrap_or(0)).with(field::REFERENCED_TAG, NO_TAG);
+        self.request(request).await.is_some_and(|pdu| pdu.header[2] == 0)
+    }
+
+    /// Waits for the answer to a NOP-Out, which shows the target's ExpCmdSN and MaxCmdSN.
+    pub(super) async fn ping(&self) {
+        if !self.has_ended() {
+            let ping = Pdu::new(opcode::NOP_OUT, FINAL, self.numbering.immediate_tag(), Bytes::new());
+            self.request(ping.with(field::TRANSFER_TAG, NO_TAG)).await;
+        }
+    }
+
+    /// Sends a PDU that is not a command. Returns its response, unless the session ends.
+    async fn request(&self, request: Pdu) -> Option<Pdu> {
+        let (tag, arrival) = (request.get(field::TASK_TAG), self.send(request));
+        self.expect(tag, Bytes::new(), 0, arrival).await.ok().map(|(response, _)| response)
     }
 
     /// Ignores all further PDUs for a task.
     pub(super) fn forget(&self, task: u32) {
         self.tasks.borrow_mut().remove(&task);
+    }
+
+    /// Stops waiting for all responses.
+    pub(super) fn forget_all(&self) {
+        self.tasks.take();
+    }
+
+    /// Answers no R2T for a while.
+    pub(super) fn withhold_data(&self, time: Duration) {
+        self.sim.note(|| format!("session {} withholds Data-Out for {time:?}", self.id));
+        self.withholds_until.set(Instant::now() + time);
     }
 
     /// Reads nothing for a while.
@@ -179,7 +248,7 @@ impl Session {
     /// Sends a PDU with the current sequence numbers, and returns when it will have arrived.
     fn send(&self, pdu: Pdu) -> Instant {
         assert!(!self.has_ended(), "a host must not use a session that it has given up");
-        let cmd_sn = if pdu.header[0] == opcode::DATA_OUT { 0 } else { self.cmd_sn.get() };
+        let cmd_sn = if pdu.header[0] == opcode::DATA_OUT { 0 } else { self.numbering.cmd_sn.get() };
         let pdu = pdu.with(field::CMD_SN, cmd_sn).with(field::EXP_STAT_SN, self.exp_stat_sn.get());
         let arrival = self.socket.send(pdu.encode());
         self.note("sends", &pdu, arrival - Instant::now());
@@ -232,15 +301,24 @@ impl Session {
     }
 
     /// Handles a PDU that the target sent at `sent`.
-    fn handle(&self, pdu: Pdu, sent: Instant) {
+    fn handle(self: &Rc<Self>, pdu: Pdu, sent: Instant) {
         const HAS_STATUS: u8 = 1;
         self.note("gets", &pdu, sent.elapsed());
         let transfer_tag = pdu.get(field::TRANSFER_TAG);
+        self.numbering.update(&pdu, self.sim.now() - sent.elapsed());
         match pdu.header[0] {
+            opcode::NOP_IN if pdu.get(field::TASK_TAG) != NO_TAG => self.complete(pdu, sent),
             opcode::NOP_IN if transfer_tag == NO_TAG || !self.initiator.answers_pings => {}
             opcode::NOP_IN => {
                 let reply = Pdu::new(opcode::NOP_OUT, FINAL, NO_TAG, Bytes::new());
                 self.send(reply.with(field::TRANSFER_TAG, transfer_tag));
+            }
+            opcode::R2T if self.withholds_until.get() > Instant::now() => {
+                let session = self.clone();
+                tokio::task::spawn_local(async move {
+                    sleep_until(session.withholds_until.get()).await;
+                    session.answer_r2t(&pdu);
+                });
             }
             opcode::R2T => self.answer_r2t(&pdu),
             opcode::DATA_IN => {

@@ -1,6 +1,7 @@
 //! The tests: random seeds, fixed scenarios, and each of the daemon's checks disabled in turn.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use lusd_block::stale::Check;
@@ -9,7 +10,7 @@ use tokio::time::timeout;
 use super::cluster::Cluster;
 use super::host::Journal;
 use super::scenarios::Scenario;
-use super::{history, workload};
+use super::{barriers, history, workload};
 use crate::oracle::{Kind, Violation};
 use crate::sim::Sim;
 use crate::tests::{check_in_parallel, env_number, print_uncaptured};
@@ -25,75 +26,112 @@ const CHECK_SEEDS: u64 = 3000;
 /// No run takes this much simulated time.
 const RUN_TIMEOUT: Duration = Duration::from_secs(1000);
 
-/// Runs `hosts` on a new cluster. Returns a violation, preferably one of the history, and the trace.
-fn simulate(
+/// Runs `world` on a simulated clock. Returns its result and the trace.
+pub(super) fn simulate<T>(
     seed: u64,
     traced: bool,
-    hosts: impl AsyncFnOnce(Rc<Cluster>, Rc<Journal>),
-) -> (Option<Violation>, Vec<String>) {
+    world: impl AsyncFnOnce(Arc<Sim>) -> T,
+) -> (T, Vec<String>) {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     let _context = runtime.enter();
     tokio::task::LocalSet::new().block_on(&runtime, async {
-        let (sim, journal) = (Sim::new(seed, &[], traced), Rc::<Journal>::default());
-        let cluster = Cluster::start(sim.clone());
-        let run = async {
-            hosts(cluster.clone(), journal.clone()).await;
-            cluster.shut_down().await;
-        };
-        assert!(timeout(RUN_TIMEOUT, run).await.is_ok(), "seed {seed} hangs");
-        let unexplained = history::check(&journal.entries.borrow()).err();
-        let unexplained = unexplained.map(|detail| Violation { kind: Kind::History, at: sim.now(), detail });
-        (unexplained.or(sim.violation()), sim.trace())
+        let sim = Sim::new(seed, &[], traced);
+        let result = timeout(RUN_TIMEOUT, world(sim.clone())).await;
+        (result.unwrap_or_else(|_| panic!("seed {seed} hangs:\n{}", sim.trace().join("\n"))), sim.trace())
     })
 }
 
-fn run(seed: u64, traced: bool) -> (Option<Violation>, Vec<String>) {
-    simulate(seed, traced, async |cluster, journal| {
+/// A violation, and the trace.
+type Report = (Option<Violation>, Vec<String>);
+
+/// Runs `hosts` on a new cluster with one LU. Prefers a violation of the history to others.
+fn simulate_hosts(seed: u64, traced: bool, hosts: impl AsyncFnOnce(Rc<Cluster>, Rc<Journal>)) -> Report {
+    simulate(seed, traced, async |sim| {
+        let (cluster, journal) = (Cluster::start(sim.clone(), &[0], 1).await, Rc::<Journal>::default());
+        hosts(cluster.clone(), journal.clone()).await;
+        cluster.shut_down().await;
+        let unexplained = history::check(&journal.entries.borrow()).err();
+        let unexplained = unexplained.map(|detail| Violation { kind: Kind::History, at: sim.now(), detail });
+        unexplained.or(sim.violation())
+    })
+}
+
+fn run(seed: u64, traced: bool) -> Report {
+    simulate_hosts(seed, traced, async |cluster, journal| {
         if seed.is_multiple_of(LONE_HOST_SEEDS) {
             return workload::lone_host(cluster, journal).await;
         }
         if seed.is_multiple_of(THROTTLED_SEEDS) {
-            cluster.limit(1024 << cluster.sim.index(3));
+            cluster.limit(0, 1024 << cluster.sim.index(3));
         }
         workload::abandoning_hosts(cluster, journal).await;
     })
 }
 
-/// A scenario, or `None` for random faults, and a seed.
-type Plan = (Option<Scenario>, u64);
-
-/// Returns the runs of all scenarios, and then `seeds` random ones.
-fn plans(seeds: u64) -> impl Iterator<Item = Plan> {
-    let scenarios = (0..SEEDS_PER_SCENARIO).flat_map(|seed| Scenario::ALL.map(|it| (Some(it), seed)));
-    scenarios.chain((0..seeds).map(|seed| (None, seed)))
+/// A run, with its seed.
+#[derive(Clone, Copy, Debug)]
+enum Plan {
+    Scenario(Scenario, u64),
+    Faults(u64),
+    Barriers(u64),
 }
 
-fn violation((scenario, seed): Plan) -> Option<Violation> {
-    let Some(scenario) = scenario else { return run(seed, false).0 };
-    simulate(seed, false, |cluster, journal| scenario.run(seed as usize % 2, cluster, journal)).0
+fn scenarios() -> impl Iterator<Item = Plan> {
+    (0..SEEDS_PER_SCENARIO).flat_map(|seed| Scenario::ALL.map(|it| Plan::Scenario(it, seed)))
 }
 
-/// Runs `LUS_SIM_ISCSI_SEEDS` seeds, starting at `LUS_SIM_SEED`. A single seed prints its whole trace.
-#[test]
-fn hosts_see_a_valid_history_under_seeded_random_faults() {
-    let (first, count) =
-        (env_number("LUS_SIM_SEED").unwrap_or(0), env_number("LUS_SIM_ISCSI_SEEDS").unwrap_or(SEEDS));
+/// Returns the kind of violation that `check` prevents, and the runs that may show it.
+fn search(check: Check, seeds: u64) -> (Kind, Vec<Plan>) {
+    let faults = || scenarios().chain((0..seeds).map(Plan::Faults)).collect();
+    match check {
+        Check::Alone => (Kind::NeedlessRefusal, faults()),
+        Check::ForwardedArrival | Check::StoredBarriers | Check::Mapping => {
+            (Kind::Barrier, (0..seeds).map(Plan::Barriers).collect())
+        }
+        _ => (Kind::History, faults()),
+    }
+}
+
+fn violation(plan: Plan) -> Option<Violation> {
+    match plan {
+        Plan::Scenario(scenario, seed) => {
+            simulate_hosts(seed, false, |cluster, journal| scenario.run(seed as usize % 2, cluster, journal))
+                .0
+        }
+        Plan::Faults(seed) => run(seed, false).0,
+        Plan::Barriers(seed) => barriers::violation(seed),
+    }
+}
+
+/// Runs `count` seeds, starting at `LUS_SIM_SEED`. A single seed prints its whole trace. `flag` selects the test in
+/// `qa/simulate`.
+pub(super) fn check_seeds(flag: &str, count: u64, run: fn(u64, bool) -> Report) {
+    let first = env_number("LUS_SIM_SEED").unwrap_or(0);
     let errors = check_in_parallel(&Vec::from_iter(first..first + count), |&seed| {
         let (violation, trace) = run(seed, count == 1);
         trace.iter().for_each(|line| print_uncaptured(line));
-        violation.map(|violation| format!("qa/simulate --iscsi --seed {seed}: {violation}"))
+        violation.map(|violation| format!("qa/simulate {flag} --seed {seed}: {violation}"))
     });
     assert!(errors.is_empty(), "{} of {count} runs:\n{}", errors.len(), errors.join("\n"));
 }
 
-#[test]
-fn same_seed_produces_the_same_trace() {
+pub(super) fn assert_same_traces(run: fn(u64, bool) -> Report) {
     for seed in 0..6 {
         let [first, second] = [(); 2].map(|()| run(seed, true).1);
         assert!(first.len() > 20 && first.len() == second.len(), "seed {seed}");
         assert_eq!(first.iter().zip(&second).find(|(a, b)| a != b), None, "seed {seed}");
     }
+}
+
+#[test]
+fn hosts_see_a_valid_history_under_seeded_random_faults() {
+    check_seeds("--iscsi", env_number("LUS_SIM_ISCSI_SEEDS").unwrap_or(SEEDS), run);
+}
+
+#[test]
+fn same_seed_produces_the_same_trace() {
+    assert_same_traces(run);
 }
 
 /// Tries the scenarios and up to `LUS_SIM_SEARCH` seeds for each check. [`crate::nvme`] tests the writer role.
@@ -102,8 +140,8 @@ fn every_disabled_check_causes_a_violation() {
     let seeds = env_number("LUS_SIM_SEARCH").unwrap_or(CHECK_SEEDS);
     let checks: Vec<_> = Check::ALL.iter().copied().filter(|check| *check != Check::Role).collect();
     let errors = check_in_parallel(&checks, |&check| {
-        let kind = if check == Check::Alone { Kind::NeedlessRefusal } else { Kind::History };
-        for plan in plans(seeds) {
+        let (kind, plans) = search(check, seeds);
+        for plan in plans {
             Check::disable(Some(check));
             let found = violation(plan).filter(|violation| violation.kind == kind);
             Check::disable(None);
@@ -120,6 +158,6 @@ fn every_disabled_check_causes_a_violation() {
 #[test]
 fn hosts_see_a_valid_history_in_the_scenarios() {
     let errors: Vec<_> =
-        plans(0).filter_map(|plan| Some(format!("{plan:?}: {}", violation(plan)?))).collect();
+        scenarios().filter_map(|plan| Some(format!("{plan:?}: {}", violation(plan)?))).collect();
     assert!(errors.is_empty(), "{}", errors.join("\n"));
 }

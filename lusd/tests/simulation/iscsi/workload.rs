@@ -32,7 +32,7 @@ struct Workload {
     faults_end: Cell<Instant>,
 }
 
-fn pick<T: Copy>(sim: &Sim, choices: &[T]) -> T {
+pub(super) fn pick<T: Copy>(sim: &Sim, choices: &[T]) -> T {
     choices[sim.index(choices.len())]
 }
 
@@ -54,7 +54,7 @@ pub(super) async fn lone_host(cluster: Rc<Cluster>, journal: Rc<Journal>) {
     workload.insist(0, 0, Op::Read).await;
     for _ in 0..EPISODES {
         while sim.chance(400) {
-            workload.spawn(sim.ms(0..=8000), async |it| it.cluster.hand_over(None).await);
+            workload.spawn(sim.ms(0..=8000), async |it| it.cluster.hand_over(0, None).await);
         }
         sleep(sim.ms(0..=pick(sim, &[10, 4000, 8000, 20_000]))).await;
         if sim.chance(600) {
@@ -131,7 +131,7 @@ impl Workload {
             if host.execute(0, &command).await {
                 return;
             }
-            if session.has_ended() || self.cluster.moved.get() + 2 * LATENCY < informed {
+            if session.has_ended() || self.cluster.lus[0].moved.get() + 2 * LATENCY < informed {
                 break;
             }
         }
@@ -214,7 +214,8 @@ impl Workload {
     }
 
     fn inject_faults(self: &Rc<Self>, host: usize, path: usize) {
-        let (sim, daemon, owner) = (&self.sim, self.hosts[host].paths[path].daemon, self.cluster.owner.get());
+        let (sim, daemon, owner) =
+            (&self.sim, self.hosts[host].paths[path].daemon, self.cluster.lus[0].owner.get());
         let soon = || sim.ms(0..=pick(sim, &[0, 0, 0, 5, 5000]));
         let hits_peers = daemon != owner && sim.chance(400);
         if hits_peers {
@@ -233,7 +234,7 @@ impl Workload {
         }
         if sim.chance(350) {
             let delay = sim.ms(200..=pick(sim, &[1500, 3000, 8000]));
-            lock(&self.cluster.disk).next_delay = Some(delay);
+            lock(&self.cluster.lus[0].disk).next_delay = Some(delay);
         }
         if sim.chance(150) {
             self.spawn(soon(), async move |it| {
@@ -250,10 +251,10 @@ impl Workload {
             });
         }
         while sim.chance(250) {
-            self.spawn(sim.ms(0..=10_000), async |it| it.cluster.hand_over(None).await);
+            self.spawn(sim.ms(0..=10_000), async |it| it.cluster.hand_over(0, None).await);
         }
         if sim.chance(120) {
-            self.spawn(sim.ms(0..=8000), async |it| it.cluster.fail_over().await);
+            self.spawn(sim.ms(0..=8000), async |it| it.cluster.fail_over(0).await);
         }
     }
 

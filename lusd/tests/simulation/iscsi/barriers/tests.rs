@@ -1,0 +1,89 @@
+//! The tests: barriers under random waits, and scripts on both paths.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::log::Log;
+use super::{oracle, paths, workload};
+use crate::iscsi::cluster::Cluster;
+use crate::iscsi::tests::{assert_same_traces, check_seeds, simulate};
+use crate::oracle::{Kind, Violation};
+use crate::sim::{Sim, lock};
+use crate::tests::env_number;
+
+const SEEDS: u64 = 80;
+const SCRIPTS: u64 = 10;
+/// By this time, a daemon has dropped the commands of a host that has left without closing its connection.
+const DROP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Checks a run that has ended. Returns its violations, those on the disks first.
+async fn judge(cluster: &Cluster, log: &Log) -> Vec<Violation> {
+    let (sim, deadline) = (&cluster.sim, cluster.sim.now() + DROP_TIMEOUT);
+    while cluster.leftover().is_some() && sim.now() < deadline {
+        sleep(Duration::from_millis(100)).await;
+    }
+    let leftover = cluster.leftover().map(|detail| Violation { kind: Kind::Leftover, at: sim.now(), detail });
+    cluster.shut_down().await;
+    let disks: Vec<_> = cluster.lus.iter().map(|lu| lock(&lu.disk).steps.clone()).collect();
+    oracle::check(log, &disks).into_iter().chain(sim.violation()).chain(leftover).collect()
+}
+
+fn run(seed: u64, traced: bool) -> (Option<Violation>, Vec<String>) {
+    let (violations, trace) = simulate(seed, traced, async |sim: Arc<Sim>| {
+        let log = Rc::<Log>::default();
+        let cluster = workload::run(sim, log.clone()).await;
+        judge(&cluster, &log).await
+    });
+    (violations.into_iter().next(), trace)
+}
+
+pub(crate) fn violation(seed: u64) -> Option<Violation> {
+    run(seed, false).0
+}
+
+fn compare_paths(seed: u64, traced: bool) -> (Option<Violation>, Vec<String>) {
+    let [((direct, found), mut trace), ((forwarded, more), second_trace)] = [paths::OWNER, paths::FORWARDER]
+        .map(|daemon| {
+            simulate(seed, traced, async |sim: Arc<Sim>| {
+                let log = Rc::<Log>::default();
+                let (cluster, seen) = paths::run(seed, daemon, sim, log.clone()).await;
+                (seen, judge(&cluster, &log).await)
+            })
+        });
+    trace.extend(second_trace);
+    let difference = direct.iter().zip(&forwarded).enumerate().find(|(_, (a, b))| a.1 != b.1);
+    let difference = difference.map(|(index, ((step, direct), (_, forwarded)))| Violation {
+        kind: Kind::PathsDiffer,
+        at: Duration::ZERO,
+        detail: format!(
+            "step {index}, {step:?}: {direct:?} at the owner, but {forwarded:?} through a forwarder"
+        ),
+    });
+    (found.into_iter().chain(more).chain(difference).next(), trace)
+}
+
+/// Returns `LUS_SIM_BARRIER_SEEDS`, or else `default`, or more if `LUS_SIM_ISCSI_SEEDS` asks for a long run.
+fn count(default: u64) -> u64 {
+    /// The value of `LUS_SIM_ISCSI_SEEDS` from which the counts grow with it.
+    const SCALE: u64 = 200;
+    let scaled = env_number("LUS_SIM_ISCSI_SEEDS").map_or(0, |seeds| default * seeds / SCALE);
+    env_number("LUS_SIM_BARRIER_SEEDS").unwrap_or(scaled.max(default))
+}
+
+#[test]
+fn barriers_hold_under_seeded_random_waits() {
+    check_seeds("--barriers", count(SEEDS), run);
+}
+
+#[test]
+fn hosts_get_the_same_results_on_both_paths() {
+    check_seeds("--paths", count(SCRIPTS), compare_paths);
+}
+
+#[test]
+fn same_seed_produces_the_same_trace() {
+    assert_same_traces(run);
+}

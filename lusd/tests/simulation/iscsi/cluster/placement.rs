@@ -1,0 +1,214 @@
+//! The steps of `lusd_control::owner` that touch the data path: takeover, reservation requests, snapshots, release and
+//! loss. An LU's next owner knows only what the LU's record holds.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use lus_map::{Fenced, Holder, LuRecord};
+use lusd_block::backend;
+use lusd_block::gate::LuEpoch;
+use lusd_block::lu::Unit;
+use lusd_block::reserve::{self, ReservationStore};
+use lusd_control::owner::reservations::{
+    RecordReservationStore, from_stored, handover_from_stored, handover_to_stored, to_stored,
+};
+use lusd_scsi::AccessState;
+use tokio::task::{JoinHandle, spawn_local};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::router::key;
+use super::{Cluster, DAEMONS, lu_id};
+use crate::iscsi::disk::{Disk, EXTENTS, Image};
+use crate::sim::lock;
+
+/// How long a move waits for the I/O in flight before it is postponed.
+const MOVE_HOLD_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a group snapshot waits for the I/O in flight before it fails.
+const SNAPSHOT_HOLD_TIMEOUT: Duration = Duration::from_millis(2600);
+
+#[derive(Default)]
+pub(crate) struct Lu {
+    pub(crate) disk: Arc<Mutex<Disk>>,
+    pub(crate) owner: Cell<usize>,
+    /// The time of the last change of owner.
+    pub(crate) moved: Cell<Duration>,
+    /// The owner's task for reservation requests.
+    reservations: RefCell<Option<JoinHandle<()>>>,
+    /// True while that task executes a request.
+    is_updating: Cell<bool>,
+}
+
+impl Lu {
+    fn stop_reservations(&self) {
+        self.reservations.take().iter().for_each(JoinHandle::abort);
+        self.is_updating.set(false);
+    }
+}
+
+impl Cluster {
+    /// Fences the previous owner, and lets the daemon `index` serve the LU.
+    pub(super) async fn take_over(self: &Rc<Self>, lu: usize, index: usize) {
+        self.sim.note(|| format!("daemon {index} owns disk {lu}"));
+        self.apply_map(index);
+        let claim = |record: &LuRecord| {
+            let addr = format!("127.0.0.1:0/{}", record.lu_epoch.next().0).parse().unwrap();
+            let by = Holder { daemon: key(index).id, up_from: key(index).up_from, addr };
+            match record.state.holder() {
+                Some(old) => record.take_over(&by, &Fenced { addr: old.addr.clone(), osd_epoch: 1 }),
+                None => record.claim(&by),
+            }
+        };
+        let record = self.records.immediate().transition(&lu_id(lu), claim).await.unwrap();
+        let (state, unit, epoch) = (&self.lus[lu], &self.daemons[index].units[lu], record.lu_epoch.0);
+        lock(&state.disk).epoch = epoch;
+        unit.scsi.adopt(from_stored(&record.reservations));
+        unit.scsi.restore_handover_state(handover_from_stored(&record.unsettled));
+        unit.adopt_barriers(&record.barriers);
+        let image = Image { sim: self.sim.clone(), lu, disk: state.disk.clone(), epoch };
+        unit.serve(LuEpoch(epoch), backend::shared(image));
+        state.owner.set(index);
+        state.moved.set(self.sim.now());
+        state.reservations.replace(Some(spawn_local(self.clone().serve_reservations(lu, index))));
+        for (own, daemon) in self.daemons.iter().enumerate() {
+            self.set_port_groups(own, lu);
+            daemon.block().note_change();
+        }
+    }
+
+    async fn serve_reservations(self: Rc<Self>, lu: usize, index: usize) {
+        let (unit, block) = (&self.daemons[index].units[lu], self.daemons[index].block());
+        loop {
+            let request = tokio::select! {
+                biased;
+                request = unit.pr_requests.next() => Some(request),
+                () = unit.pr_requests.reset.notified() => None,
+            };
+            self.lus[lu].is_updating.set(true);
+            let record = self.records.immediate().read(&unit.id).await.unwrap().unwrap();
+            let mut store = RecordReservationStore {
+                records: self.records.delayed(),
+                holder: record.state.holder().unwrap().clone(),
+                record,
+                known: to_stored(&unit.scsi.reservations()),
+            };
+            let work = async {
+                match request {
+                    Some(request) => reserve::execute(unit, block, request, &mut store).await,
+                    None => drop(store.sync(unit).await),
+                }
+            };
+            unit.pr_requests.run_with_expiry(unit, work).await;
+            self.lus[lu].is_updating.set(false);
+        }
+    }
+
+    /// Lets the owner finish its update of the record, and start no other.
+    async fn pause_reservations(&self, lu: usize) {
+        while self.lus[lu].is_updating.get() {
+            sleep(Duration::from_millis(1)).await;
+        }
+        self.lus[lu].stop_reservations();
+    }
+
+    async fn record_release(&self, unit: &Unit) {
+        let state = handover_to_stored(&unit.scsi.take_handover_state());
+        let release =
+            |record: &LuRecord| record.release_with_state(record.state.holder().unwrap(), state.clone());
+        self.records.immediate().transition(&unit.id, release).await.unwrap();
+    }
+
+    fn successor(&self, daemon: usize) -> usize {
+        (daemon + 1 + self.sim.index(DAEMONS - 1)) % DAEMONS
+    }
+
+    /// Lets the owner release an LU. Then the daemon `to`, by default any other, takes it.
+    pub(crate) async fn hand_over(self: &Rc<Self>, lu: usize, to: Option<usize>) {
+        let _placement = self.placement.lock().await;
+        let from = self.lus[lu].owner.get();
+        self.sim.note(|| format!("daemon {from} releases disk {lu}"));
+        let unit = &self.daemons[from].units[lu];
+        self.pause_reservations(lu).await;
+        unit.stop(AccessState::Standby).await;
+        self.record_release(unit).await;
+        self.daemons[from].block().note_change();
+        sleep(self.sim.ms(1..=if unit.is_limited() { 8000 } else { 100 })).await;
+        self.take_over(lu, to.unwrap_or_else(|| self.successor(from))).await;
+    }
+
+    /// Moves an LU while commands wait at its gate. They go on after `hold`, when the next owner serves.
+    pub(crate) async fn move_held(self: &Rc<Self>, lu: usize, to: Option<usize>, hold: Duration) {
+        let _placement = self.placement.lock().await;
+        let from = self.lus[lu].owner.get();
+        self.sim.note(|| format!("daemon {from} holds disk {lu} for a move"));
+        let unit = &self.daemons[from].units[lu];
+        self.pause_reservations(lu).await;
+        if let Ok(Some(_held)) = timeout(MOVE_HOLD_TIMEOUT, unit.gate.barrier()).await {
+            self.record_release(unit).await;
+            drop(unit.retire_backend());
+            sleep(hold).await;
+            self.take_over(lu, to.unwrap_or_else(|| self.successor(from))).await;
+            sleep(self.sim.ms(10..=90)).await;
+            unit.stop(AccessState::Standby).await;
+        } else {
+            self.lus[lu].reservations.replace(Some(spawn_local(self.clone().serve_reservations(lu, from))));
+        }
+        self.daemons[from].block().connections.wake_all();
+    }
+
+    /// Crashes or stops the owner of an LU, and lets other daemons take its LUs over. It returns as a forwarder.
+    pub(crate) async fn fail_over(self: &Rc<Self>, lu: usize) {
+        let _placement = self.placement.lock().await;
+        let (index, crashes) = (self.lus[lu].owner.get(), self.sim.chance(500));
+        let (old, detection, absence) =
+            (&self.daemons[index], self.sim.ms(100..=1500), self.sim.ms(100..=3000));
+        self.sim.note(|| format!("daemon {index} {}", if crashes { "crashes" } else { "stops" }));
+        if !crashes {
+            old.shards.iter().for_each(|(_, thread)| thread.stall(detection + absence));
+        }
+        old.block().set_isolated(true);
+        let lost: Vec<_> = (0..self.lus.len()).filter(|lu| self.lus[*lu].owner.get() == index).collect();
+        for &lu in &lost {
+            self.lus[lu].stop_reservations();
+            old.units[lu].lost(old.units[lu].gate.epoch(), false);
+        }
+        sleep(detection).await;
+        old.is_up.set(false);
+        for &lu in &lost {
+            self.take_over(lu, self.successor(index)).await;
+        }
+        sleep(absence).await;
+        for &lu in &lost {
+            old.units[lu].stop(AccessState::Standby).await;
+            old.units[lu].scsi.take_handover_state();
+        }
+        old.block().set_isolated(false);
+        old.is_up.set(true);
+    }
+
+    /// Returns the contents of a snapshot, which takes `duration`. A member of a group is held at its gate meanwhile.
+    /// For a single disk, librbd waits for the writes in flight.
+    pub(crate) async fn snapshot(
+        &self,
+        lu: usize,
+        is_group: bool,
+        duration: Duration,
+    ) -> Option<[u64; EXTENTS]> {
+        let _placement = self.placement.lock().await;
+        let (disk, owner) = (&self.lus[lu].disk, &self.daemons[self.lus[lu].owner.get()]);
+        let unit = &owner.units[lu];
+        self.sim.note(|| format!("snapshot of disk {lu}, in a group: {is_group}"));
+        let contents = async {
+            let _held = if is_group { Some(unit.gate.barrier().await?) } else { None };
+            unit.uses.record_snapshot(Instant::now().into_std());
+            let flush =
+                if is_group { Duration::ZERO } else { lock(disk).busy_until.saturating_sub(self.sim.now()) };
+            sleep(flush + duration).await;
+            Some(lock(disk).numbers)
+        };
+        let contents = timeout(SNAPSHOT_HOLD_TIMEOUT, contents).await.ok().flatten();
+        owner.block().connections.wake_all();
+        contents
+    }
+}

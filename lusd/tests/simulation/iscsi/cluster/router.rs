@@ -1,0 +1,84 @@
+//! How the daemons name and reach each other.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use lus_map::liveness::connectivity::HEARTBEAT_INTERVAL;
+use lus_map::{Epoch, InstanceKey, LuId};
+use lusd_iscsi_tcp::service::open_peer_session_on;
+use lusd_tasks::forward::{
+    Connecting, ForwardingPeer, IsNeeded, PeerLogin, PeerRouter, PeerSession, SharedRouter,
+};
+use lusd_tcp::stream::Stream;
+
+use super::{DAEMONS, lu_id, running};
+use crate::iscsi::network::LATENCY;
+
+const NAMES: [&str; DAEMONS] = ["a", "b", "c"];
+
+pub(super) fn key(index: usize) -> InstanceKey {
+    InstanceKey { id: NAMES[index].parse().unwrap(), up_from: Epoch(1) }
+}
+
+fn index(key: &InstanceKey) -> usize {
+    NAMES.iter().position(|name| *name == key.id.as_str()).unwrap()
+}
+
+pub(super) fn group_tag(index: usize) -> u16 {
+    index as u16 + 1
+}
+
+pub(super) fn open_peer_session(
+    router: SharedRouter,
+    to: InstanceKey,
+    login: PeerLogin,
+    is_needed: IsNeeded,
+) -> Rc<dyn PeerSession> {
+    let (cluster, peers) = (running(), router.candidates(&lu_id(0)));
+    let from = (0..DAEMONS).find(|index| !peers.contains(&key(*index))).unwrap();
+    let via =
+        ForwardingPeer { daemon: key(from), group_tag: group_tag(from), session: None, copies_for: None };
+    let socket = cluster.connect(cluster.portal(index(&to)), cluster.links(from, index(&to)), Some(via));
+    let stream = Box::pin(async { Ok(Stream::Simulated(Box::new(socket))) });
+    open_peer_session_on(stream, router, to, login, is_needed)
+}
+
+/// Returns what the clock of a daemon shows at `time`. No two daemons agree.
+fn clock(daemon: usize, time: Duration) -> Duration {
+    time + Duration::from_secs(1000 << daemon)
+}
+
+/// Heartbeats pass even an impaired link, so the forwarder gets no warning.
+pub(super) struct Router {
+    pub(super) own: usize,
+}
+
+impl PeerRouter for Router {
+    fn candidates(&self, _: &LuId) -> Vec<InstanceKey> {
+        (0..DAEMONS).filter(|index| *index != self.own).map(key).collect()
+    }
+
+    fn is_up(&self, daemon: &InstanceKey) -> bool {
+        running().daemons[index(daemon)].is_up.get()
+    }
+
+    fn is_partitioned(&self, _: &LuId) -> bool {
+        false
+    }
+
+    fn connect(&self, _: &InstanceKey) -> Connecting {
+        unreachable!("simulated sessions have no socket")
+    }
+
+    fn clock(&self, of: &InstanceKey) -> Option<Duration> {
+        Some(clock(index(of), running().sim.now() - self.clock_age(of)) - LATENCY)
+    }
+
+    fn clock_age(&self, _: &InstanceKey) -> Duration {
+        Duration::from_millis((running().sim.now().as_millis() % HEARTBEAT_INTERVAL.as_millis()) as u64)
+    }
+
+    fn now(&self) -> Duration {
+        clock(self.own, running().sim.now())
+    }
+}
