@@ -55,6 +55,8 @@ pub struct Unit {
     /// atomic load.
     is_limited: AtomicBool,
     throttle: ArcSwapOption<Throttle>,
+    /// See [`Unit::is_withdrawn`].
+    is_withdrawn: AtomicBool,
     /// The TAS bit of the Control mode page at the time when tasks were last aborted.
     tas_at_abort: AtomicBool,
     /// The highest ownership epoch in which this daemon lost the LU or an operation had an unknown outcome. Recorded
@@ -97,6 +99,7 @@ impl Unit {
             is_limited: AtomicBool::new(false),
             throttle: ArcSwapOption::empty(),
             barriers: BarrierLog::default(),
+            is_withdrawn: AtomicBool::new(false),
             tas_at_abort: AtomicBool::new(true),
             lost_epoch: AtomicU64::new(0),
             lost: Notify::new(),
@@ -179,6 +182,19 @@ impl Unit {
     #[inline]
     pub fn reads_into_buffers(&self) -> bool {
         self.reads_into_buffers.load(SeqCst)
+    }
+
+    /// Returns true while the LU is out of service and its contents may be replaced, as by a rollback.
+    pub fn is_withdrawn(&self) -> bool {
+        self.is_withdrawn.load(SeqCst)
+    }
+
+    /// Sets the configured write protection and [`Unit::is_withdrawn`]. Returns true if either has changed, and the caller
+    /// must then have the connections end their waiting writes.
+    pub fn restrict(&self, read_only: bool, is_withdrawn: bool) -> bool {
+        let before = (self.scsi.is_read_only(), self.is_withdrawn.swap(is_withdrawn, SeqCst));
+        self.scsi.set_read_only(read_only);
+        before != (read_only, is_withdrawn)
     }
 
     /// Returns whether the LU has QoS limits.

@@ -75,6 +75,8 @@ pub enum Fault {
     LbaOutOfRange,
     /// LOGICAL UNIT NOT SUPPORTED.
     LogicalUnitNotSupported,
+    /// LOGICAL UNIT NOT READY, MANUAL INTERVENTION REQUIRED.
+    OutOfService,
     /// SAVING PARAMETERS NOT SUPPORTED.
     SavingParametersNotSupported,
     /// WRITE PROTECTED: the logical unit is read-only.
@@ -152,6 +154,7 @@ impl Fault {
             Fault::Write => SenseCode::new(MediumError, 0x0c, 0x00),
             Fault::InternalTargetFailure => SenseCode::new(HardwareError, 0x44, 0x00),
             Fault::Miscompare => SenseCode::new(SenseKey::Miscompare, 0x1d, 0x00),
+            Fault::OutOfService => SenseCode::new(NotReady, 0x04, 0x03),
             Fault::NoMedium => SenseCode::new(NotReady, 0x3a, 0x00),
             Fault::Aborted => SenseCode::new(AbortedCommand, 0x00, 0x00),
             Fault::OperationInProgress => SenseCode::new(IllegalRequest, 0x00, 0x16),

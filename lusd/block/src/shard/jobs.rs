@@ -154,7 +154,17 @@ impl Shard {
         let (immediate, stage) = (erasure.immediate, watch::Sender::new(Stage::Beginning));
         let mut seen = stage.subscribe();
         let erased = unit.clone();
+        // The erase outlasts its command, and a loss of access must not be confirmed while it runs.
+        let listed = self.register_job(JobInfo {
+            unit: unit.clone(),
+            inbox: inbox.clone(),
+            entry,
+            operation: "writes of an erase",
+            range: Some(Range { offset: 0, len: unit.scsi.capacity_bytes() }),
+            stop: Rc::default(),
+        });
         self.spawn(async move {
+            let _listed = listed;
             let (steps, index, service) = (&shard.steps, shard.index, &*shard.service);
             let stall_detector = &service.stall_detector;
             let erasing = EraseJob { steps, shard: index, unit: &erased, epoch, before, stall_detector };

@@ -37,7 +37,7 @@ pub(super) async fn drain(service: &TaskService, lus: &BTreeSet<LuId>) {
 }
 
 /// Lists the operations on blocks of `lus`, once all shards answer. A whole copy or erase has no range and is left out,
-/// because it can run for a long time. The running write of a copy is listed.
+/// because it can run for a long time. Its running writes are listed.
 async fn in_flight(block: &BlockService, lus: &BTreeSet<LuId>) -> Vec<InFlight> {
     loop {
         let (mut operations, unresponsive) = block.broadcast.in_flight(SHARD_TIMEOUT).await;

@@ -394,9 +394,8 @@ impl ReconcilerState {
     /// Updates the identity, write protection and QoS limits of an existing LU.
     fn describe(&self, id: &LuId, lu: &Lu) {
         let Some(unit) = self.units.get(id) else { return };
-        if unit.scsi.is_read_only() != lu.read_only {
-            unit.scsi.set_read_only(lu.read_only);
-            // Each connection ends its waiting writes.
+        // A migration keeps the contents, and hosts wait for it.
+        if unit.restrict(lu.read_only, lu.released && lu.migration.is_none()) {
             self.service.block.note_change();
         }
         unit.set_limits(lu.limits);

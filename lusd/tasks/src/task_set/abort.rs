@@ -146,7 +146,7 @@ impl Tasks {
             return Some(Fault::LogicalUnitNotSupported);
         }
         if self.luns.is_protected(task.lun) && lusd_scsi::writes_medium(&task.cdb) {
-            return Some(Fault::WriteProtected);
+            return Some(if task.unit.is_withdrawn() { Fault::OutOfService } else { Fault::WriteProtected });
         }
         // A copy's other LUs are known only where it runs.
         (task.is_copy() && self.luns.is_revoked_since(task.received)).then_some(Fault::CopyAborted)

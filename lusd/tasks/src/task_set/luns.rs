@@ -178,7 +178,7 @@ impl LunTable {
         self.get(lun).filter(|slot| Arc::ptr_eq(&slot.unit, unit))
     }
 
-    /// Returns true if `lun` or its LU was read-only when the table was loaded.
+    /// Returns true if `lun` was read-only, or its LU read-only or withdrawn, when the table was loaded.
     pub(super) fn is_protected(&self, lun: Lun) -> bool {
         self.protected.binary_search(&lun).is_ok()
     }
@@ -264,7 +264,9 @@ impl LunTable {
         let before = self.slots.len();
         self.slots.retain(|(lun, slot)| wanted.get(lun).is_some_and(|unit| Arc::ptr_eq(unit, &slot.unit)));
         let is_protected = |(lun, unit): &(&Lun, &Arc<Unit>)| {
-            target.is_read_only(&it_nexus.initiator().name, **lun) || unit.scsi.is_read_only()
+            target.is_read_only(&it_nexus.initiator().name, **lun)
+                || unit.scsi.is_read_only()
+                || unit.is_withdrawn()
         };
         let protected = wanted.iter().filter(is_protected).map(|(lun, _)| *lun).collect();
         self.note_access(wanted.keys().copied(), protected, self.slots.len() < before, now, via.is_some());
