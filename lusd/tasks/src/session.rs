@@ -235,7 +235,7 @@ impl Query {
 /// wakes the requesting connection. For an abort, done means that the tasks have ended.
 #[derive(Debug)]
 pub(crate) struct CompletionGuard {
-    left: Rc<Cell<usize>>,
+    pub(crate) left: Rc<Cell<usize>>,
     requester: Arc<Notify>,
 }
 

@@ -2,9 +2,9 @@
 //! management functions. State that the connections of a session share is in [`session`](crate::session).
 //!
 //! ```text
-//!                                                        ┌─ served here ─► Order, LateChange, Role, Host, Gate ─► Running ──┐
+//!                                                        ┌─ served here ─► Order, Behind, Role, Host, Gate ─► Running ──────┐
 //!   command ─► Input ─► Quota ─► Memory ─► DataOut ─► route                                                                 ├─► end
-//!                                                        └─ elsewhere ───► Order, Host, LateChange ─────────────► Forwarded ┘
+//!                                                        └─ elsewhere ───► Order, Host, Behind ─────────────────► Forwarded ┘
 //! ```
 //!
 //! A command has one record, `Task`, on either route. `pipeline` advances it to the first thing that it must wait for,

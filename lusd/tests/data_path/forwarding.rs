@@ -1,6 +1,7 @@
 //! Forwarding to a disk's owner. Three daemons run in one process, and hosts log in to any of them.
 
 mod attentions;
+mod barriers;
 mod copies;
 mod equivalence;
 mod floating;

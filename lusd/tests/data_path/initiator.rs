@@ -373,6 +373,11 @@ impl Initiator {
         tag
     }
 
+    /// Returns true until the status of the write `tag` has been received.
+    pub(crate) fn is_outstanding(&self, tag: u32) -> bool {
+        self.writes.contains_key(&tag)
+    }
+
     /// Sends `len` bytes of the data of write `tag`, starting at `offset`, as one sequence of Data-Out PDUs.
     fn send_data(&mut self, tag: u32, target_transfer_tag: u32, offset: usize, len: usize) {
         /// The most data bytes in one Data-Out PDU. Deliberately not a multiple of the block size.

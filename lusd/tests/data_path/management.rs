@@ -17,6 +17,7 @@ const LUN_DOES_NOT_EXIST: u8 = 2;
 const REASSIGN_NOT_SUPPORTED: u8 = 4;
 const NOT_SUPPORTED: u8 = 5;
 const SUCCEEDED: u8 = 7;
+pub(crate) const REJECTED: u8 = 255;
 const RFC_7144: &str = "iSCSIProtocolLevel=2\0";
 
 fn hold<'a>(gateway: &Gateway, unit: &'a Arc<Unit>) -> Barrier<'a> {
@@ -193,14 +194,14 @@ fn lu_reset_aborts_all_sessions_commands_for_that_lu_and_raises_a_unit_attention
 }
 
 #[test]
-fn lu_reset_completes_while_io_is_paused_or_the_lu_is_in_standby() {
+fn lu_reset_completes_while_io_is_paused_and_is_rejected_if_it_cannot_reach_the_owner() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let mut host = gateway.session();
     let barrier = hold(&gateway, &unit);
     assert_eq!(host.tmf(tmf::LOGICAL_UNIT_RESET, 0), COMPLETE);
     release(&gateway, barrier);
     gateway.runtime.block_on(unit.stop(lusd_scsi::AccessState::Standby));
-    assert_eq!(host.tmf(tmf::LOGICAL_UNIT_RESET, 0), COMPLETE);
+    assert_eq!(host.tmf(tmf::LOGICAL_UNIT_RESET, 0), REJECTED);
 }
 
 /// The Control mode page reports TST=001b, which means that each I_T nexus has its own task set.

@@ -546,8 +546,13 @@ impl Forwarder {
         let end = tokio::time::Instant::now() + PEER_RELEASE_TIMEOUT;
         // If this daemon has become the owner, fail the function so that the host retries it.
         while let Ok(Some(owner)) = tokio::time::timeout_at(end, self.owner_of(&unit, lun)).await {
-            if self.session(&owner).send_tmf(TmfFunction::LogicalUnitReset, lun).await {
+            let session = self.session(&owner);
+            if session.send_tmf(TmfFunction::LogicalUnitReset, lun).await {
                 return true;
+            }
+            // An owner that rejects a reset may have executed it, and each repetition would abort other hosts' commands.
+            if !session.is_closed() && self.serves(&owner, &unit, lun).await {
+                return false;
             }
             self.forget(&unit, &owner);
             tokio::time::sleep(RETRY_DELAY).await;

@@ -80,6 +80,8 @@ impl Tasks {
     ) {
         let (unit, is_peer) = (task.map(|task| &*task.unit), self.nexus.peer.is_some());
         let reason = match end {
+            // The forwarder refuses and counts it.
+            End::Refused(Refusal::Moved) if is_peer => None,
             End::Refused(reason) => Some(reason),
             End::Cleared => Some(Refusal::Aborted),
             _ => None,

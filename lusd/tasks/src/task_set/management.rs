@@ -108,12 +108,12 @@ impl Management {
     /// Returns true if no task management function or logout is pending.
     #[inline]
     pub(super) fn is_idle(&self) -> bool {
-        self.pending.is_empty() && self.logout.is_none() && !self.cold_reset
+        self.pending.is_empty() && self.logout.is_none() && !self.cold_reset && self.resets.is_empty()
     }
 
-    /// Notes a reset of `unit`, or of all LUs.
-    pub(super) fn note_reset(&mut self, unit: Option<Arc<Unit>>, waits: &Waits) {
-        self.resets.push((unit, waits.left.clone()));
+    /// Notes the session's reset of `unit`, or of all LUs, which is pending until `left` is zero.
+    pub(super) fn note_reset(&mut self, unit: Option<Arc<Unit>>, left: &Rc<Cell<usize>>) {
+        self.resets.push((unit, left.clone()));
     }
 
     /// Returns true while a reset of `unit` may not have reached its owner. Later commands must not get there first.

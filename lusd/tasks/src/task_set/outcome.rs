@@ -62,6 +62,9 @@ impl Tasks {
     ) -> End {
         let end = match outcome {
             Outcome::Done(Ok(data)) => End::Good(data),
+            Outcome::Reserved(Reply::Aborted) => {
+                self.check_barriers(task).err().unwrap_or(Refusal::Aborted.into())
+            }
             Outcome::NotWriter => return End::Returned(Wait::Role),
             outcome => end_of(task, operation, outcome),
         };
@@ -78,7 +81,7 @@ fn end_of(task: &Task, Operation { offset, writes, .. }: Operation, outcome: Out
     let error = match outcome {
         Outcome::Reserved(Reply::Answer(Ok(()))) => return End::Good(Bytes::new()),
         Outcome::Data(data) | Outcome::Reserved(Reply::Report(data)) => return End::Data(data),
-        Outcome::Aborted | Outcome::Reserved(Reply::Aborted) => return End::Cleared,
+        Outcome::Aborted => return End::Cleared,
         Outcome::Late => return Refusal::Late.into(),
         Outcome::Reserved(Reply::Busy) => return Refusal::ReservationQueue.into(),
         Outcome::Reserved(Reply::Answer(Err(lusd_scsi::Refusal::Conflict))) => {

@@ -174,14 +174,17 @@ impl Tasks {
         if report.is_some_and(|report| task.unit.learn_barriers(report)) {
             cx.shard.service.note_reset();
         }
-        let knows_reset =
-            report.is_some_and(|report| report.last_reset == task.unit.barriers.report().last_reset);
+        let knows_reset = report.is_some_and(|report| {
+            report.last_reset > 0 && report.last_reset == task.unit.barriers.report().last_reset
+        });
         let attempt = task.attempt.as_ref().expect("the task was forwarded");
         // A cancelled command has been finished or dropped by the owner, or the owner is dead. Its result does not matter.
         let cancelled = attempt.cancel.is_cancelled().then(|| match attempt.fault.get() {
             None => End::Silent,
             // These errors would say that nothing has changed. The host gets them when it repeats the command.
-            Some(Fault::LogicalUnitNotSupported | Fault::WriteProtected) if task.may_change() => {
+            Some(Fault::LogicalUnitNotSupported | Fault::WriteProtected | Fault::OutOfService)
+                if task.may_change() =>
+            {
                 Refusal::Aborted.into()
             }
             Some(fault) => fault.into(),

@@ -132,7 +132,8 @@ impl Tasks {
     /// Gives a watch to a waiting change if it could start now. If it could not and is a peer's, returns its end. Only the
     /// forwarder can get what the change lacks, and the change then joins the queue again.
     pub(super) fn watch_change(&mut self, tag: TaskTag, cx: &TaskContext<'_, impl Transport>) -> Option<End> {
-        let (task, _) = self.table.get(tag)?;
+        let (task, _) =
+            self.table.get(tag).filter(|_| self.nexus.peer.is_some() || self.watches.of(tag).is_none())?;
         let (op, slot, mut stamp) = (task.block_op()?, self.slot(task).ok()?, task.stamp);
         if !op.modifies() || !is_older(stamp.begun, SCAN_INTERVAL, cx.now) || !slot.unit.gate.is_serving() {
             return None;
@@ -168,27 +169,26 @@ impl Tasks {
         task: &Task,
         cx: &TaskContext<'_, impl Transport>,
     ) -> Result<(), Wait> {
-        if cx.now >= self.first_late.get() && self.find_late_change(task, cx) {
-            Err(Wait::LateChange)
-        } else {
-            Ok(())
+        if cx.now < self.first_late.get() {
+            return Ok(());
         }
+        self.find_late_change(task, cx).map_or(Ok(()), |tag| Err(Wait::Behind(tag)))
     }
 
-    /// Searches the table for [`Tasks::check_late_changes`], and works out when the next search is due.
+    /// Finds the newest late change that `task` must wait for, and works out when the next search is due.
     #[cold]
-    fn find_late_change(&self, task: &Task, cx: &TaskContext<'_, impl Transport>) -> bool {
+    fn find_late_change(&self, task: &Task, cx: &TaskContext<'_, impl Transport>) -> Option<TaskTag> {
         // Commands that have yet to arrive have at least the connection's present proof.
         self.first_late.set(cx.since + cx.stall_bound());
         if self.nexus.profile().abandons_whole_paths || !Check::Order.is_on() {
-            return false;
+            return None;
         }
         let late_from = |task: &Task| {
             let is_asked = task.attempt.as_ref().is_some_and(|attempt| attempt.needs_answer);
             if is_asked { cx.now } else { cx.late_from(task.stamp.proof) }
         };
         self.check_order_from(late_from(task));
-        let (blocks, mut is_found) = (task.awaited_blocks(), false);
+        let (blocks, mut found) = (task.awaited_blocks(), None::<&Task>);
         for (other, state) in self.table.iter() {
             let is_pending = match state {
                 // A copy that has become late is refused.
@@ -200,9 +200,10 @@ impl Tasks {
             if !is_pending || !other.may_change() {
                 continue;
             }
-            self.check_order_from(late_from(other));
+            let late_from = late_from(other);
+            self.check_order_from(late_from);
             // A host sends no data for a command that it has given up.
-            let must_precede = late_from(other) <= cx.now
+            let must_precede = late_from <= cx.now
                 && (other.intake == Intake::Complete || self.nexus.peer.is_some())
                 && other.is_for(&task.unit)
                 && other.command_sn.is_before(task.command_sn)
@@ -212,9 +213,14 @@ impl Tasks {
                 (State::Forwarded, Some(attempt)) if cx.is_overdue(attempt.sent) => {
                     attempt.is_overtaken.update(|is| is || must_precede)
                 }
-                _ => is_found |= must_precede,
+                _ if must_precede
+                    && found.is_none_or(|found| found.command_sn.is_before(other.command_sn)) =>
+                {
+                    found = Some(other)
+                }
+                _ => {}
             }
         }
-        is_found
+        found.map(|found| found.tag)
     }
 }

@@ -47,9 +47,8 @@ impl TaskTable {
         self.slots.get_mut(tag.slot())?.take_if(|(task, _)| task.tag == tag)
     }
 
-    /// Changes the state of a blocked task.
-    pub(super) fn set_state(&mut self, tag: TaskTag, state: State) {
-        self.slots[tag.slot()].as_mut().expect("the task is in the table").1 = state;
+    pub(super) fn get_mut(&mut self, tag: TaskTag) -> Option<&mut (Task, State)> {
+        self.slots.get_mut(tag.slot())?.as_mut().filter(|(task, _)| task.tag == tag)
     }
 
     pub(super) fn get(&self, tag: TaskTag) -> Option<&(Task, State)> {

@@ -123,8 +123,8 @@ pub(super) enum Wait {
     Capacity(u64),
     /// An ORDERED or HEAD OF QUEUE task, or a reset that the host has sent earlier.
     Order,
-    /// A late change of the connection on the same blocks.
-    LateChange,
+    /// This older task of the connection on the same blocks, which is a late change or waits at the gate.
+    Behind(TaskTag),
     /// The writer role of an NVMe controller.
     Role,
     /// The host's answer to a ping.

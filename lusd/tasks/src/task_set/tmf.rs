@@ -129,17 +129,20 @@ impl Tasks {
         cx: &TaskContext<'_, impl Transport>,
     ) {
         let (unit, notify) = (slot.unit.clone(), cx.inbox.notify.clone());
-        let (forwarder, is_served) = (self.forwarder(&unit, cx), unit.scsi.access() == AccessState::Serving);
-        if slot.nexus.is_read_only() || !is_served && forwarder.is_none() {
-            slot.nexus.reset_as(attention);
-            unit.pr_requests.reset.notify_one();
-        }
-        if let Some(forwarder) = forwarder {
-            waits.spawn(forwarder.forward_reset(unit, u64::from_be_bytes(lun.to_wire())), notify);
-        } else if is_served && !slot.nexus.is_read_only() {
+        let (access, is_read_only) = (unit.scsi.access(), slot.nexus.is_read_only());
+        let may_be_remote = matches!(access, AccessState::Standby | AccessState::Transitioning);
+        if access == AccessState::Serving && !is_read_only {
             unit.reset(attention);
             cx.shard.service.note_reset();
             waits.spawn(store_reset(unit, cx.shard.service.clone(), slot.nexus.handle()), notify);
+        } else if let Some(forwarder) = self.forwarder(&unit, cx) {
+            waits.spawn(forwarder.forward_reset(unit, u64::from_be_bytes(lun.to_wire())), notify);
+        } else if may_be_remote && !is_read_only {
+            // The commands of other hosts at the LU's owner are out of reach.
+            waits.spawn(std::future::ready(false), notify);
+        } else {
+            slot.nexus.reset_as(attention);
+            unit.pr_requests.reset.notify_one();
         }
     }
 
@@ -164,7 +167,7 @@ impl Tasks {
         }
         let tasks = self.abort_tasks(|task| unit.as_ref().is_none_or(|unit| task.is_for(unit)), until, cx);
         if !is_abort {
-            self.management.note_reset(unit, &waits);
+            self.management.note_reset(unit, &waits.left);
         }
         self.management.await_function(request, tasks, waits);
         None
@@ -257,6 +260,9 @@ impl Tasks {
             cx.proto.report_termination(task.lun);
         }
         tags.retain(|tag| self.abort_task(*tag, until, cx));
+        if before.is_none() {
+            self.management.note_reset(unit, &guard.left);
+        }
         self.management.await_acknowledgement(tags, guard);
     }
 }

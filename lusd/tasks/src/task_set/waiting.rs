@@ -4,11 +4,13 @@
 //! A task is retried when the thing that it waits for has changed, and by a periodic scan. The scan covers the timeouts
 //! and the changes that nothing signals, such as the end of a shard's stall.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use lusd_block::lu::Unit;
 use lusd_block::stale::limits::input_pause_max;
 use lusd_block::stale::{blocks_of, is_older};
-use lusd_sam::Transport;
+use lusd_sam::{TaskTag, Transport};
 
 use super::context::TaskContext;
 use super::state::Tasks;
@@ -19,19 +21,6 @@ use crate::refusal::Refusal;
 pub(super) const SCAN_INTERVAL: Duration = Duration::from_millis(100);
 /// How long READ CAPACITY waits for the image size before it returns the last known one.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Returns true if a task that waits for `wait` cannot get further than an older task that has just tried in vain.
-fn is_behind(task: &Task, wait: Wait, older: &Task, older_wait: Wait) -> bool {
-    let has_same_blocks = || {
-        task.block_op().zip(older.block_op()).is_some_and(|(own, other)| blocks_of(own) == blocks_of(other))
-    };
-    task.is_for(&older.unit)
-        && match (wait, older_wait) {
-            (Wait::Order, Wait::Order) => true,
-            (Wait::Gate(_), Wait::Gate(_)) => has_same_blocks(),
-            _ => false,
-        }
-}
 
 impl Tasks {
     /// Returns the refusal for a task that has waited too long.
@@ -47,7 +36,6 @@ impl Tasks {
             Wait::Quota => has_expired.then_some(Refusal::Qos),
             Wait::Memory => has_expired.then_some(Refusal::Memory),
             Wait::DataOut | Wait::Capacity(_) | Wait::Order => None,
-            Wait::LateChange => has_expired.then_some(Refusal::Blocked),
             // An iSCSI host that ignores pings can only prove itself by acknowledging a refusal.
             Wait::Role | Wait::Host => {
                 let is_silent =
@@ -55,7 +43,7 @@ impl Tasks {
                 (has_expired || is_silent).then_some(Refusal::NoAnswer)
             }
             // Without a response the host would abort the command, and may stop its whole session to do so.
-            Wait::Gate(_) => {
+            Wait::Behind(_) | Wait::Gate(_) => {
                 let hangs = cx.is_overdue(stamp.arrived) && task.unit.slow_ops.is_unresponsive();
                 (has_expired || hangs).then_some(Refusal::Blocked)
             }
@@ -71,7 +59,12 @@ impl Tasks {
                     task.unit.is_size_refreshed(refresh) || now >= task.stamp.begun + REFRESH_TIMEOUT
                 }
                 Wait::Order if self.nexus.shares_session() => true,
-                Wait::Order | Wait::LateChange => is_scan || progress != self.table.progress,
+                Wait::Order => is_scan || progress != self.table.progress,
+                Wait::Behind(older) => match self.table.get(older) {
+                    Some((_, State::Waiting(..))) => false,
+                    Some((_, State::Forwarded)) => is_scan,
+                    _ => true,
+                },
                 Wait::Role | Wait::Host => true,
                 Wait::Gate(version) => is_scan || version != task.unit.gate.version(),
             },
@@ -98,7 +91,25 @@ impl Tasks {
         if wait == Wait::Order && self.nexus.peer.is_none() && task.attempt.is_none() {
             task.stamp.arrived = cx.now;
         }
+        // Of the tasks that need the same blocks, only the oldest watches the gate.
+        let wait = if let Wait::Gate(_) = wait {
+            self.find_predecessor(&task).map_or(wait, Wait::Behind)
+        } else {
+            wait
+        };
         self.table.put(task, State::Waiting(wait, self.table.progress));
+    }
+
+    /// Finds the newest older task that waits at the gate for the same blocks as `task`.
+    fn find_predecessor(&self, task: &Task) -> Option<TaskTag> {
+        let blocks = task.block_op().map(blocks_of).filter(|blocks| !blocks.is_empty())?;
+        let older = self.table.iter().filter(|(other, state)| {
+            matches!(state, State::Waiting(Wait::Gate(_) | Wait::Behind(_), _))
+                && other.command_sn.is_before(task.command_sn)
+                && other.is_for(&task.unit)
+                && other.block_op().is_some_and(|op| blocks_of(op) == blocks)
+        });
+        older.min_by_key(|(other, _)| task.command_sn.since(other.command_sn)).map(|(other, _)| other.tag)
     }
 
     /// Resumes the tasks that have got their quota or are no longer blocked, and scans the others if that is due.
@@ -137,10 +148,7 @@ impl Tasks {
             let Some((task, State::Waiting(wait, _))) = self.table.get(tag) else { continue };
             let end = match wait {
                 Wait::Input | Wait::DataOut => None,
-                // The retry that follows the scan checks the other timeouts.
-                Wait::Quota | Wait::Memory if let Some(reason) = self.timeout(task, *wait, cx) => {
-                    Some(reason.into())
-                }
+                _ if let Some(reason) = self.timeout(task, *wait, cx) => Some(reason.into()),
                 _ => self.watch_change(tag, cx),
             };
             if let Some(end) = end {
@@ -167,16 +175,17 @@ impl Tasks {
     fn retry_once(&mut self, is_scan: bool, cx: &mut TaskContext<'_, impl Transport>) {
         let has_blocked = self.table.iter().any(|(_, state)| state.is_blocked());
         self.table.has_blocked = has_blocked;
-        // The last task that has tried in vain. The tasks behind it need not try.
-        let mut failed = None;
+        let before = self.table.progress;
+        // The LU of the last task that its order has blocked. Newer tasks for that LU need not try.
+        let mut ordered: Option<Arc<Unit>> = None;
         for tag in self.table.select(|task, state| self.is_due(task, state, is_scan, cx.now)) {
-            if let Some((task, State::Waiting(wait, _))) = self.table.get(tag)
-                && let Some((older, State::Waiting(older_wait, progress))) =
-                    failed.and_then(|tag| self.table.get(tag))
-                && is_behind(task, *wait, older, *older_wait)
-                && !(is_scan && (*wait == Wait::Order || self.timeout(task, *wait, cx).is_some()))
+            if let Some((task, State::Waiting(Wait::Order, progress))) = self.table.get_mut(tag)
+                && ordered.as_ref().is_some_and(|unit| task.is_for(unit))
             {
-                self.table.set_state(tag, State::Waiting(*older_wait, *progress));
+                *progress = before;
+                if self.nexus.peer.is_none() && task.attempt.is_none() {
+                    task.stamp.arrived = cx.now;
+                }
                 continue;
             }
             match self.table.take(tag) {
@@ -189,9 +198,9 @@ impl Tasks {
                 Some((task, _)) => self.resume(task, cx),
                 None => {}
             }
-            failed = Some(tag)
-                .filter(|tag| matches!(self.table.get(*tag), Some((_, State::Waiting(..)))))
-                .or(failed);
+            if let Some((task, State::Waiting(Wait::Order, _))) = self.table.get(tag) {
+                ordered = Some(task.unit.clone());
+            }
         }
     }
 }

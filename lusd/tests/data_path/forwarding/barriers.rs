@@ -1,0 +1,139 @@
+//! Barriers against commands that wait, at the owner and at a forwarder. The simulations cover their combinations.
+
+use lusd_tasks::refusal::Refusal;
+
+use super::{Cluster, drain_sense_codes, write};
+use crate::clock;
+use crate::gateway::{OTHER_HOST, limits};
+use crate::initiator::{Command, Initiator, op, pattern, tmf};
+use crate::management::{REJECTED, TASK_ABORTED};
+use crate::reservations::{
+    PREEMPT_AND_ABORT, REGISTER, REGISTRANTS_ONLY, RESERVE, block_reservation_task, pr_out,
+};
+
+const WRITES: u32 = 4;
+/// The owner's path, and a forwarder's.
+const PATHS: [usize; 2] = [0, 1];
+
+/// Submits writes, and sends their data only after `meanwhile`. Asserts that all fail and none lands.
+#[track_caller]
+fn assert_waiting_writes_end(
+    cluster: &Cluster,
+    host: &mut Initiator,
+    meanwhile: impl FnOnce(&mut Initiator),
+) {
+    host.answers_r2t = false;
+    let tags: Vec<u32> = (0..WRITES).map(|i| host.submit(&write(i * 8, i + 1).immediate(512))).collect();
+    host.assert_stays_quiet();
+    let r2ts = std::mem::take(&mut host.r2ts);
+    host.answers_r2t = true;
+    meanwhile(host);
+    for r2t in &r2ts {
+        // A write that has its status already needs no data.
+        if host.is_outstanding(r2t.tag()) {
+            host.answer_r2t(r2t);
+        }
+    }
+    for tag in tags {
+        assert_ne!(host.answer(tag).status, 0);
+    }
+    let mut reader = cluster.gateways[2].session_of("iqn.2026-11.io.lus:reader", "");
+    assert!(reader.run(&Command::read(0, WRITES as u16 * 8)).good().data.iter().all(|byte| *byte == 0));
+    drain_sense_codes(host);
+    host.run(&write(0, 9)).good();
+}
+
+#[test]
+fn preempt_and_abort_ends_waiting_writes_although_their_host_registers_again() {
+    for path in PATHS {
+        let cluster = Cluster::start(&limits());
+        let (mut host, mut rival) =
+            (cluster.gateways[path].session(), cluster.gateways[0].session_of(OTHER_HOST, ""));
+        host.run(&pr_out(REGISTER, 0, 0, 1)).good();
+        host.run(&pr_out(RESERVE, REGISTRANTS_ONLY, 1, 0)).good();
+        rival.run(&pr_out(REGISTER, 0, 0, 2)).good();
+        assert_waiting_writes_end(&cluster, &mut host, |host| {
+            rival.run(&pr_out(PREEMPT_AND_ABORT, REGISTRANTS_ONLY, 2, 1)).good();
+            assert_eq!(drain_sense_codes(host), [(6, 0x2a, 5)]);
+            host.run(&pr_out(REGISTER, 0, 0, 1)).good();
+        });
+        assert_eq!(cluster.gateways[0].service.tasks.refusals.count(Refusal::Aborted), u64::from(WRITES));
+    }
+}
+
+#[test]
+fn reset_ends_waiting_writes_and_is_reported_once() {
+    for path in PATHS {
+        let cluster = Cluster::start(&limits());
+        let (mut host, mut rival) =
+            (cluster.gateways[path].session(), cluster.gateways[2].session_of(OTHER_HOST, ""));
+        assert_waiting_writes_end(&cluster, &mut host, |host| {
+            assert_eq!(rival.tmf(tmf::LOGICAL_UNIT_RESET, 0), 0);
+            assert_eq!(drain_sense_codes(host), [(6, 0x29, 3)]);
+        });
+    }
+}
+
+#[test]
+fn waiting_writes_end_if_their_disk_was_read_only_or_out_of_service_meanwhile() {
+    for (path, is_withdrawn) in PATHS.into_iter().flat_map(|path| [(path, false), (path, true)]) {
+        let cluster = Cluster::start(&limits());
+        let mut host = cluster.gateways[path].session();
+        assert_waiting_writes_end(&cluster, &mut host, |_| {
+            for is_on in [true, false] {
+                for (unit, gateway) in cluster.units.iter().zip(&cluster.gateways) {
+                    assert!(unit.restrict(is_on && !is_withdrawn, is_on && is_withdrawn));
+                    gateway.service.block.note_change();
+                    gateway.runtime.block_on(gateway.service.tasks.until_view_enforced());
+                }
+            }
+        });
+    }
+}
+
+#[test]
+fn commands_directly_behind_a_reset_follow_it_and_get_a_status() {
+    for path in PATHS {
+        let cluster = Cluster::start(&limits());
+        let mut host = cluster.gateways[path].session();
+        let reset = host.submit_tmf(tmf::LOGICAL_UNIT_RESET, 0, u32::MAX);
+        let tags: Vec<u32> = (0..WRITES).map(|i| host.submit(&write(i * 8, i))).collect();
+        let response = host.expect_pdu(op::TASK_MANAGEMENT_RESPONSE);
+        assert_eq!((response.tag(), response.bhs[2]), (reset, 0));
+        let answers: Vec<_> = tags.into_iter().map(|tag| host.answer(tag)).collect();
+        assert_eq!(answers[0].code(), (6, 0x29, 3), "{answers:?}");
+        assert!(answers[1..].iter().all(|answer| [0, TASK_ABORTED].contains(&answer.status)), "{answers:?}");
+    }
+}
+
+#[test]
+fn target_reset_and_its_aborts_reach_an_owner_with_more_disks_than_it_accepts_functions() {
+    let mut cluster = Cluster::start(&limits());
+    (0..48).for_each(|_| drop(cluster.add_disk(0)));
+    let mut host = cluster.gateways[1].session();
+    cluster.hang.begin(0..u64::MAX);
+    (0..48).for_each(|i| _ = host.submit(&Command::write(i * 8, &pattern(i, 4096)).all_immediate()));
+    host.assert_stays_quiet();
+    assert_eq!(host.tmf(tmf::TARGET_WARM_RESET, 0), 0);
+    assert_eq!(host.fails(&Command::test_unit_ready().on(48)), (6, 0x29, 3));
+    cluster.end_hang(0);
+}
+
+#[test]
+fn reset_that_the_owner_cannot_store_is_rejected_and_not_repeated() {
+    let cluster = Cluster::start(&limits());
+    let mut host = cluster.gateways[1].session();
+    let (resume, before) = (block_reservation_task(&cluster.gateways[0]), cluster.units[0].barriers.last());
+    assert_eq!(clock::coarsely(|| host.tmf(tmf::LOGICAL_UNIT_RESET, 0)), REJECTED);
+    resume.send(()).unwrap();
+    assert_eq!(cluster.units[0].barriers.last(), before.max(1 << 32) + 1);
+}
+
+#[test]
+fn manual_lists_each_reason_for_a_refusal() {
+    let page = include_str!("../../../../doc/troubleshooting.md");
+    for (name, _, description) in Refusal::ALL.iter().map(|reason| reason.row()) {
+        let row = page.lines().find(|line| line.starts_with(&format!("| `{name}` |")));
+        assert!(row.is_some_and(|row| row.contains(description)), "{name}: {description}");
+    }
+}
