@@ -55,8 +55,8 @@ class LinksTest(unittest.TestCase):
 
 class ProseTest(unittest.TestCase):
     # Lower these numbers when you can. Never raise them.
-    LONG_LINES_MAX = 197
-    LONG_CELLS_MAX = 22
+    LONG_LINES_MAX = 26
+    LONG_CELLS_MAX = 21
 
     def count(self, find):
         pages = (ROOT / "README.md", *ROOT.glob("doc/**/*.md"))
