@@ -22,6 +22,7 @@ pub struct RecordStore {
 
 /// Outcome of a compare-and-set on an LU's ownership record.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "callers match it at once and do not store it")]
 pub enum RecordWrite {
     /// The write was applied.
     Written,

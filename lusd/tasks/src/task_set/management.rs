@@ -24,14 +24,21 @@ pub(super) struct Management {
     logout: Option<Vec<Arc<ConnectionHandle>>>,
     /// Set when a TARGET COLD RESET has completed and all sessions of the target must be closed.
     cold_reset: bool,
-    /// The pending resets, each with its LU unless it is for all, and its [`Waits::left`].
-    resets: Vec<(Option<Arc<Unit>>, Rc<Cell<usize>>)>,
+    resets: Vec<PendingReset>,
     /// True while a task management function is waiting for the initiator to acknowledge earlier statuses (a response
     /// fence).
     fenced: bool,
     /// The daemon-wide count of events that abort other sessions' tasks, such as LU resets, as of this connection's
     /// last check for aborted tasks.
     resets_seen: u64,
+}
+
+/// A reset of this session that has not completed yet.
+struct PendingReset {
+    /// The LU, or `None` for a target reset.
+    unit: Option<Arc<Unit>>,
+    /// The reset's [`Waits::left`].
+    left: Rc<Cell<usize>>,
 }
 
 /// A task management function or logout that has not completed yet.
@@ -113,12 +120,12 @@ impl Management {
 
     /// Notes the session's reset of `unit`, or of all LUs, which is pending until `left` is zero.
     pub(super) fn note_reset(&mut self, unit: Option<Arc<Unit>>, left: &Rc<Cell<usize>>) {
-        self.resets.push((unit, left.clone()));
+        self.resets.push(PendingReset { unit, left: left.clone() });
     }
 
     /// Returns true while a reset of `unit` may not have reached its owner. Later commands must not get there first.
     pub(super) fn is_resetting(&self, unit: &Arc<Unit>) -> bool {
-        self.resets.iter().any(|(reset, _)| reset.as_ref().is_none_or(|reset| Arc::ptr_eq(reset, unit)))
+        self.resets.iter().any(|reset| reset.unit.as_ref().is_none_or(|reset| Arc::ptr_eq(reset, unit)))
     }
 
     /// Returns true while a logout of this connection is pending.
@@ -193,7 +200,7 @@ impl Management {
         luns: &mut LunTable,
         proto: &mut impl Transport,
     ) {
-        table.progress += self.resets.extract_if(.., |(_, left)| left.get() == 0).count() as u64;
+        table.progress += self.resets.extract_if(.., |reset| reset.left.get() == 0).count() as u64;
         let Self { pending, cold_reset, fenced, .. } = self;
         *fenced = false;
         pending.retain_mut(|pending| {
