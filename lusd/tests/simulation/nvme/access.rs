@@ -25,12 +25,14 @@ pub(super) struct Access {
     pub(super) detached: Option<(usize, usize)>,
     /// A host, and a disk that it may only read.
     pub(super) read_only: Option<(usize, usize)>,
+    /// A host whose address rule does not allow its address.
+    pub(super) misplaced: Option<usize>,
 }
 
 impl Access {
     pub(super) fn new(hosts: usize) -> Self {
         let nsids = std::array::from_fn(|disk| disk as u32 + 1);
-        Self { hosts: (0..hosts).collect(), nsids, detached: None, read_only: None }
+        Self { hosts: (0..hosts).collect(), nsids, detached: None, read_only: None, misplaced: None }
     }
 
     pub(super) fn target(
@@ -54,6 +56,11 @@ impl Access {
                 .read_only
                 .iter()
                 .map(|&(host, disk)| (host_name(host), [lun(disk)].into()))
+                .collect(),
+            host_allow: self
+                .misplaced
+                .iter()
+                .map(|host| (host_name(*host), vec!["127.9.9.9".parse().unwrap()]))
                 .collect(),
             throttles,
             subsystem: Some(SubsystemView { namespaces, ..SubsystemView::default() }),

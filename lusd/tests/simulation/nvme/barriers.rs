@@ -13,7 +13,7 @@ use tokio::task::{JoinHandle, spawn_local};
 use super::access::Access;
 use super::cluster::{Cluster, DAEMONS, simulate};
 use super::command::{Op, reservation, status};
-use super::disk::DISKS;
+use super::disk::{DISKS, FUSED_EXTENT, Place};
 use super::history::{Barrier, History, Scope};
 use super::host::{Multipath, PATHS, Path};
 use super::queue::IN_CAPSULE_BYTES;
@@ -24,7 +24,7 @@ use crate::tests::check_in_parallel;
 
 /// In this many seeds, each kind of barrier meets each kind of wait.
 const SEEDS: u64 = Wait::ALL.len() as u64;
-const EXTENTS: u64 = 3;
+const EXTENTS: u64 = FUSED_EXTENT;
 /// The length of the writes that exhaust the buffer pools: 1 MiB.
 const LARGE_BLOCKS: u32 = 2048;
 
@@ -34,13 +34,21 @@ enum Kind {
     Detach,
     ReadOnly,
     RemoveHost,
+    /// Only the daemon that a host is connected to knows the address.
+    AddressRule,
     /// The disks exchange their namespace IDs.
     Remap,
 }
 
 impl Kind {
-    const ALL: [Self; 5] =
-        [Self::PreemptAndAbort, Self::Detach, Self::ReadOnly, Self::RemoveHost, Self::Remap];
+    const ALL: [Self; 6] = [
+        Self::PreemptAndAbort,
+        Self::Detach,
+        Self::ReadOnly,
+        Self::RemoveHost,
+        Self::AddressRule,
+        Self::Remap,
+    ];
 }
 
 /// What the victim's commands wait for.
@@ -128,7 +136,7 @@ impl Round {
         if !regains_at_once {
             self.use_blocks().await;
         }
-        if matches!(kind, Kind::Detach | Kind::ReadOnly | Kind::RemoveHost) {
+        if matches!(kind, Kind::Detach | Kind::ReadOnly | Kind::RemoveHost | Kind::AddressRule) {
             world.history.borrow_mut().barriers[first].denied_until = cluster.sim.now();
             cluster.configure(&access, 0).await;
         } else if kind == Kind::PreemptAndAbort && self.sim().chance(500) {
@@ -219,24 +227,30 @@ impl Round {
                 0 => Op::Read,
                 1 => Op::WriteZeroes,
                 2 => Op::Deallocate,
+                4 => {
+                    let disk = lock(&self.world.cluster.disks[self.disk]);
+                    Op::CompareAndWrite(disk.number_in(Place::Extent(FUSED_EXTENT)))
+                }
                 3 if self.kind == Kind::PreemptAndAbort => Op::Register,
                 _ if self.waits.contains(&Wait::Memory) => Op::Write(LARGE_BLOCKS),
                 _ => Op::Write(1),
             };
-            let is_other = op != Op::Register && self.sim().chance(150);
+            let is_fused = matches!(op, Op::CompareAndWrite(_));
+            let extent = if is_fused { FUSED_EXTENT } else { self.sim().number(0..=EXTENTS - 1) };
+            let is_other = !is_fused && op != Op::Register && self.sim().chance(150);
             let disk = if is_other { (self.disk + 1) % DISKS } else { self.disk };
-            let Some((number, task)) = self.world.issue(path, op, disk, self.sim().number(0..=EXTENTS - 1))
-            else {
+            let Some((number, task)) = self.world.issue(path, op, disk, extent) else {
                 continue;
             };
             numbers.extend((!is_other).then_some(number));
             let refusal = match self.kind {
+                _ if is_fused => Some(status::FAILED_FUSED),
                 Kind::Remap => Some(status::INVALID_NAMESPACE),
                 _ if is_other => None,
                 Kind::PreemptAndAbort => Some(status::RESERVATION_CONFLICT),
                 Kind::Detach => Some(status::INVALID_NAMESPACE),
                 Kind::ReadOnly => Some(status::WRITE_PROTECTED).filter(|_| op != Op::Read),
-                Kind::RemoveHost => None,
+                Kind::RemoveHost | Kind::AddressRule => None,
             };
             self.spawn(async move |world| {
                 let is_needless = |status: &u16| {
@@ -298,6 +312,7 @@ impl Round {
             Kind::Detach => access.detached = Some((*host, *disk)),
             Kind::ReadOnly => access.read_only = Some((*host, *disk)),
             Kind::RemoveHost => access.hosts.retain(|other| other != host),
+            Kind::AddressRule => access.misplaced = Some(*host),
             Kind::Remap => access.nsids.rotate_left(1),
         }
         cluster.configure(&access, [0, 30, 300][self.sim().index(3)]).await;
@@ -305,7 +320,7 @@ impl Round {
             let Access { nsids, .. } = before;
             (0..DISKS).for_each(|disk| record(Scope::Namespace { nsid: nsids[disk], disk }));
         } else {
-            let disk = Some(*disk).filter(|_| *kind != Kind::RemoveHost);
+            let disk = Some(*disk).filter(|_| matches!(kind, Kind::Detach | Kind::ReadOnly));
             record(Scope::Host { host: *host, disk, arrived_before: cluster.sim.now() });
         }
     }
@@ -370,7 +385,7 @@ fn run(seed: u64, preempt_action: u32, coverage: &Coverage) -> Result<(), String
             Rc::new(World { cluster, hosts, history: RefCell::default(), preferred: Default::default() });
         let first = sim.index(Kind::ALL.len());
         for index in (0..Kind::ALL.len()).map(|round| (first + round) % Kind::ALL.len()) {
-            let mut waits = vec![Wait::ALL[(seed as usize + 2 * index) % Wait::ALL.len()]];
+            let mut waits = vec![Wait::ALL[(seed as usize + 3 * index) % Wait::ALL.len()]];
             waits.extend(
                 Some(Wait::ALL[sim.index(Wait::ALL.len())]).filter(|it| *it != waits[0] && sim.chance(400)),
             );

@@ -7,6 +7,7 @@ use super::disk::{BLOCK_BYTES, EXTENT_BYTES, Place, ZEROED_BLOCKS_MIN, pattern};
 /// Statuses: the type in the high byte, the code in the low byte.
 pub(super) mod status {
     pub(crate) const SUCCESS: u16 = 0;
+    pub(crate) const FAILED_FUSED: u16 = 0x009;
     pub(crate) const INVALID_NAMESPACE: u16 = 0x00b;
     pub(crate) const WRITE_PROTECTED: u16 = 0x020;
     pub(crate) const RESERVATION_CONFLICT: u16 = 0x083;
@@ -32,6 +33,11 @@ pub(super) fn reserve(opcode: u8, nsid: u32, fields: u32, keys: [u64; 2]) -> Req
     Request::new(opcode, nsid).dword(10, fields).writing(keys.map(u64::to_le_bytes).concat())
 }
 
+fn fused(mut request: Request, half: u8) -> Request {
+    request.entry[1] |= half;
+    request
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Op {
     Read,
@@ -39,6 +45,8 @@ pub(super) enum Op {
     Write(u32),
     WriteZeroes,
     Deallocate,
+    /// A fused Compare and Write of one block, which expects this number.
+    CompareAndWrite(u64),
     /// Makes the number the host's key.
     ReplaceKey,
     /// The same, but only if the host has no key.
@@ -65,6 +73,14 @@ impl Command {
         self.extent * EXTENT_BYTES / BLOCK_BYTES
     }
 
+    /// Returns the first half of a fused command.
+    pub(super) fn compare(self, nsid: u32) -> Option<Request> {
+        let Op::CompareAndWrite(expected) = self.op else { return None };
+        let data = pattern(self.disk, expected, BLOCK_BYTES as usize);
+        Some(fused(Request::blocks(op::COMPARE, nsid, self.lba(), 1).writing(data), 1))
+    }
+
+    /// Returns the command, or the second half of a fused one.
     pub(super) fn request(self, nsid: u32) -> Request {
         let (lba, zeroed) = (self.lba(), (ZEROED_BLOCKS_MIN + self.number) as u32);
         assert!(u64::from(zeroed) * BLOCK_BYTES <= EXTENT_BYTES, "the number does not fit into a length");
@@ -74,6 +90,7 @@ impl Command {
                 let data = pattern(self.disk, self.number, blocks as usize * BLOCK_BYTES as usize);
                 Request::blocks(op::WRITE, nsid, lba, blocks).writing(data)
             }
+            Op::CompareAndWrite(_) => fused(Self { op: Op::Write(1), ..self }.request(nsid), 2),
             Op::WriteZeroes => Request::blocks(op::WRITE_ZEROES, nsid, lba, zeroed),
             Op::Deallocate => {
                 const ATTRIBUTE_DEALLOCATE: u32 = 4;

@@ -20,6 +20,8 @@ pub(super) const BLOCK_BYTES: u64 = 512;
 pub(super) const EXTENT_BYTES: u64 = 4 << 20;
 /// Zeroing has no data, so its number is the count of its blocks beyond these. This much takes two steps: a query, then the discard.
 pub(super) const ZEROED_BLOCKS_MIN: u64 = 128;
+/// In this extent, a write that follows a read is the second step of a Compare and Write.
+pub(super) const FUSED_EXTENT: u64 = 3;
 
 /// Returns the data of an extent of `disk` that holds `number`.
 pub(super) fn pattern(disk: usize, number: u64, bytes: usize) -> Bytes {
@@ -55,6 +57,8 @@ pub(super) struct Disk {
     pub(super) snapshots: Vec<Duration>,
     /// When each zeroing without a discard so far has submitted its query.
     queried: BTreeMap<(Place, u64), Duration>,
+    /// When the last read of [`FUSED_EXTENT`] was submitted.
+    compared: Option<Duration>,
 }
 
 impl Disk {
@@ -108,7 +112,14 @@ impl Backend for Image {
         let place = |offset: u64| Place::Extent(offset / EXTENT_BYTES);
         let zeroing = |offset, len| (place(offset), len / BLOCK_BYTES - ZEROED_BLOCKS_MIN);
         let change = match &op {
-            Primitive::Write { offset, data } => Some(((place(*offset), data.slice(8..).get_u64()), now)),
+            Primitive::Write { offset, data } => {
+                let compared = lock(&self.disk).compared.filter(|_| *offset == FUSED_EXTENT * EXTENT_BYTES);
+                Some(((place(*offset), data.slice(8..).get_u64()), compared.unwrap_or(now)))
+            }
+            Primitive::Read { offset, .. } if *offset == FUSED_EXTENT * EXTENT_BYTES => {
+                lock(&self.disk).compared = Some(now);
+                None
+            }
             Primitive::WriteZeroes { offset, len, .. } => {
                 let change = zeroing(*offset, *len);
                 Some((change, lock(&self.disk).queried.remove(&change).unwrap_or(now)))

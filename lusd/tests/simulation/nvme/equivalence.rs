@@ -33,8 +33,9 @@ fn draw_requests(rng: &mut Rng, cluster: &Cluster, disk: usize, number: u64) -> 
     let (nsid, extent) = (cluster.access().nsids[disk], rng.u64(..3));
     let command = |op| Command { op, disk, extent, number };
     let stored = lock(&cluster.disks[disk]).number_in(Place::Extent(extent));
-    let expected = pattern(disk, stored + rng.u64(..=1), BLOCK_BYTES as usize);
-    let compare = Request::blocks(op::COMPARE, nsid, command(Op::Read).lba(), 1).writing(expected);
+    let expected = stored + rng.u64(..=1);
+    let data = pattern(disk, expected, BLOCK_BYTES as usize);
+    let compare = Request::blocks(op::COMPARE, nsid, command(Op::Read).lba(), 1).writing(data);
     let (keys, rtype) = ([rng.u64(1..=2), rng.u64(1..=2)], rng.u32(1..=6) << 8);
     vec![match rng.u8(..20) {
         0..=2 => command(Op::Read).request(nsid),
@@ -43,9 +44,8 @@ fn draw_requests(rng: &mut Rng, cluster: &Cluster, disk: usize, number: u64) -> 
         7 => command(Op::Deallocate).request(nsid),
         8 => compare,
         9 => {
-            let mut pair = vec![compare, command(Op::Write(1)).request(nsid)];
-            pair.iter_mut().zip(1..).for_each(|(request, fuse)| request.entry[1] |= fuse);
-            return pair;
+            let fused = command(Op::CompareAndWrite(expected));
+            return fused.compare(nsid).into_iter().chain([fused.request(nsid)]).collect();
         }
         10 => Request::new(op::FLUSH, nsid),
         11 => {

@@ -128,6 +128,7 @@ impl Path {
     ) -> impl Future<Output = Option<Response>> + use<> {
         let (cluster, nsid) = (self.cluster.clone(), self.nsid(command.disk).expect("the host has the disk"));
         let Command { op, disk, extent, number } = command;
+        drop(command.compare(nsid).map(|compare| self.queues[queue].submit(compare)));
         let responded = self.queues[queue].submit(command.request(nsid));
         let arrival = self.queues[queue].last_arrival.get();
         cluster.sim.note(|| {
