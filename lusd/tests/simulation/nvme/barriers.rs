@@ -409,7 +409,6 @@ fn run(seed: u64, preempt_action: u32, coverage: &Coverage) -> Result<(), String
 }
 
 #[test]
-#[ignore = "commands that wait at a forwarder outlive barriers"]
 fn no_command_outlives_a_barrier() {
     let (seeds, coverage) = (seeds(SEEDS), Coverage::default());
     let errors =

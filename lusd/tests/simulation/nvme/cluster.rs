@@ -215,10 +215,9 @@ impl Cluster {
         self.daemons[0].access.borrow().clone()
     }
 
-    /// Applies `access` at the daemons in turn, each after at most `lag_ms`. Returns when the change is complete.
+    /// Applies `access` at each daemon after at most `lag_ms`. Returns when all have confirmed the change.
     pub(super) async fn configure(&self, access: &Access, lag_ms: u64) {
-        let first = self.sim.index(DAEMONS);
-        for index in (first..first + DAEMONS).map(|index| index % DAEMONS) {
+        let apply = async |index: usize| {
             if lag_ms > 0 {
                 sleep_ms(self.sim.number(0..=lag_ms)).await;
             }
@@ -226,10 +225,13 @@ impl Cluster {
             let daemon = &self.daemons[index];
             daemon.access.replace(access.clone());
             self.publish(index);
+            daemon.tasks.until_view_enforced().await;
             for unit in &daemon.units {
                 daemon.tasks.block.lock_in_flight_ranges(unit).await;
             }
-        }
+        };
+        let [a, b, c]: [_; DAEMONS] = std::array::from_fn(apply);
+        tokio::join!(a, b, c);
     }
 
     pub(super) fn limit_disk(&self, disk: usize, limits: Limits) {
@@ -251,6 +253,7 @@ impl Cluster {
         let (unit, epoch) = (&self.daemons[owner].units[disk], lock(&self.disks[disk]).epoch + 1);
         lock(&self.disks[disk]).epoch = epoch;
         unit.scsi.adopt(lock(&self.disks[disk]).reservations.clone());
+        unit.adopt_barriers(&lock(&self.disks[disk]).barriers);
         unit.serve(LuEpoch(epoch), backend::shared(self.image(disk, epoch)));
         let mut owners = self.owners.get();
         owners[disk] = owner;
@@ -338,7 +341,7 @@ impl Cluster {
                 || alive.find_map(|(index, it)| Some(format!("daemon {index} has {}", it.leftover()?)));
             let Some(leftover) = of_host.or_else(of_daemon) else { return };
             if self.sim.now() > begun + COMMAND_TIMEOUT {
-                return report!(self.sim, Liveness, "after the run, {leftover}");
+                return report!(self.sim, Leftover, "after the run, {leftover}");
             }
             sleep_ms(500).await;
         }

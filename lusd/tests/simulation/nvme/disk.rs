@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use lus_map::record::Barriers;
 use lusd_block::backend::{Backend, BackendFuture, Primitive, Submitted, fully_mapped};
 use lusd_block::lu::Unit;
 use lusd_block::reserve::{Boxed, ReservationStore, StoreOutcome};
@@ -53,6 +54,7 @@ pub(super) struct Disk {
     /// An operation that starts before the first time ends around the second.
     pub(super) slow: (Duration, Duration),
     pub(super) reservations: Reservations,
+    pub(super) barriers: Barriers,
     pub(super) log: Vec<Landing>,
     pub(super) snapshots: Vec<Duration>,
     /// When each zeroing without a discard so far has submitted its query.
@@ -159,16 +161,13 @@ impl ReservationStore for Image {
         Box::pin(async { if self.is_fenced() { StoreOutcome::Lost } else { StoreOutcome::Done } })
     }
 
-    fn write<'a>(
-        &'a mut self,
-        next: &'a Reservations,
-        _: lus_map::record::Barriers,
-    ) -> Boxed<'a, StoreOutcome> {
+    fn write<'a>(&'a mut self, next: &'a Reservations, barriers: Barriers) -> Boxed<'a, StoreOutcome> {
         Box::pin(async move {
             if self.is_fenced() {
                 return StoreOutcome::Lost;
             }
             let before = std::mem::replace(&mut lock(&self.disk).reservations, next.clone());
+            lock(&self.disk).barriers = barriers;
             let keys: Vec<_> = before.registrations.iter().map(|old| old.key).collect();
             for new in next.registrations.iter().filter(|new| !keys.contains(&new.key)) {
                 self.land(Place::ReservationKey, new.key, self.sim.now());
