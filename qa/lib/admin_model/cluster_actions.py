@@ -133,6 +133,7 @@ def restore_map(world: World, choices: Choices) -> None:
     result = world.run("lus map restore", backup.path, REALLY, must=not world.unfinished)
     if not result.ok:
         return
+    _require_gains_named(backup, model.targets, result.output)
     _await_restarts(world, epoch)
     _keep_newer_secrets(backup.targets, model.targets)
     # A restore deletes no key, and the model has no place for the keys of hosts that are gone.
@@ -153,6 +154,15 @@ def restore_map(world: World, choices: Choices) -> None:
         world.must("lus lu rm", backup.units[key][0], "--keep-image", REALLY)
         model.unschedule(key)
     _drop_missing_luns(world, result.output)
+
+
+def _require_gains_named(backup: Backup, before: dict[str, Target], said: str) -> None:
+    """A restore names each host that it admits again, or gives a disk."""
+    for iqn, target in backup.targets.items():
+        old = before.get(iqn, Target(iqn))
+        for name in target.hosts:
+            if name not in old.hosts or set(target.view(name)) - set(old.view(name)):
+                qa.require(f"admits host '{name}' of target '{iqn}'" in said, f"the restore has not named the access of {name} to {iqn}: {said}")
 
 
 def _await_restarts(world: World, epoch: int) -> None:

@@ -3,7 +3,9 @@
 pub(crate) mod allow;
 pub(crate) mod auth;
 pub(crate) mod cut_off;
+pub(crate) mod effective;
 pub(crate) mod host;
 pub(crate) mod lun;
 pub(crate) mod target;
 pub(crate) mod tls;
+pub(crate) mod widening;

@@ -30,6 +30,7 @@ mod request;
 mod response;
 mod server;
 mod settings;
+mod side_effects;
 mod targets;
 
 use std::net::SocketAddr;

@@ -6,6 +6,7 @@ pub(crate) mod if_exists;
 pub(crate) mod limits;
 pub(crate) mod options;
 pub(crate) mod output;
+pub(crate) mod redact;
 pub(crate) mod replace;
 pub(crate) mod signal;
 pub(crate) mod size;

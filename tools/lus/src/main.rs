@@ -37,7 +37,7 @@ use crate::args::{Cli, Command};
 use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::options::Global;
 use crate::cli::output::{self, Reply};
-use crate::cli::{if_exists, usage};
+use crate::cli::{if_exists, redact, usage};
 use crate::cluster::session::Session;
 use crate::config::spec;
 use crate::daemons::init;
@@ -88,7 +88,7 @@ fn print_usage(answer: usage::UsageOutput) -> ExitCode {
             Err(_) => ExitCode::FAILURE,
         },
         usage::UsageOutput::Invalid(text) => {
-            eprint!("{text}");
+            eprint!("{}", redact::without_keys(&text));
             ExitCode::from(Failure::invalid("").exit_code())
         }
     }

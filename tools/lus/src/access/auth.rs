@@ -365,7 +365,7 @@ pub(crate) async fn purge_credentials(session: &Session, gone: &Subject, reply: 
     };
     let purge = async {
         if session.secrets().await?.as_ref().map(step).transpose()?.flatten().is_none() {
-            return Ok(false);
+            return Ok(None);
         }
         await_map_on_daemons(session).await?;
         let map = session.map().await?;
@@ -377,11 +377,14 @@ pub(crate) async fn purge_credentials(session: &Session, gone: &Subject, reply: 
         if is_back {
             return Err(Failure::new(lusd_ceph::Errno::EEXIST, "it was added again meanwhile"));
         }
-        session.change_secrets(step).await.map(|_| is_admitted)
+        session.change_secrets(step).await.map(|_| Some(is_admitted))
     };
     match purge.await {
-        Ok(false) => reply,
-        Ok(true) => reply.note("this ends its own authentication, and the open target still admits it"),
+        Ok(Some(false)) if matches!(gone, Subject::Host(..)) => {
+            reply.note("its secrets and keys are removed too; if you add the host again, set them again")
+        }
+        Ok(None | Some(false)) => reply,
+        Ok(Some(true)) => reply.note("this ends its own authentication, and the open target still admits it"),
         Err(failure) => {
             reply.note(format!("its secrets and keys, if any, were not removed: {}", failure.message))
         }
@@ -437,17 +440,30 @@ pub(super) fn random_bytes<const N: usize>() -> Result<[u8; N]> {
 fn read_secrets(path: &Path, mutual: bool, is_nvme: bool) -> Result<Vec<Secret>> {
     let text = crate::cli::text::read_file_or_stdin(path, FILE_BYTES_MAX)?;
     let shown = path.display();
-    parse_secrets(&secret_lines(&text, is_nvme), mutual)
+    parse_secrets(&secret_lines(path, &text, is_nvme)?, mutual)
         .map_err(|failure| Failure::new(failure.errno, format!("{shown}: {}", failure.message)))
 }
 
-/// Splits a file of secrets into lines. Spaces can be part of a CHAP secret, but not of an NVMe key.
-pub(crate) fn secret_lines(text: &[u8], is_nvme: bool) -> Vec<Vec<u8>> {
+/// Splits the file of secrets at `path` into lines. Spaces can be part of a CHAP secret, but not of an NVMe key.
+///
+/// # Errors
+/// EINVAL if an NVMe key has a character outside ASCII, which is often invisible.
+pub(crate) fn secret_lines(path: &Path, text: &[u8], is_nvme: bool) -> Result<Vec<Vec<u8>>> {
     let lines = lines_of(text);
     if !is_nvme {
-        return lines;
+        return Ok(lines);
     }
-    lines.iter().map(|line| line.trim_ascii().to_vec()).filter(|line| !line.is_empty()).collect()
+    for line in &lines {
+        let Some(at) = line.iter().position(|byte| !byte.is_ascii()) else { continue };
+        let what = match &line[at..] {
+            // In UTF-8 or in Latin-1.
+            [0xc2, 0xa0, ..] | [0xa0, ..] => "a no-break space",
+            _ => "a character that is not ASCII",
+        };
+        let why = format!("{}: the key has {what} in column {}; remove it", path.display(), at + 1);
+        return Err(Failure::invalid(why));
+    }
+    Ok(lines.iter().map(|line| line.trim_ascii().to_vec()).filter(|line| !line.is_empty()).collect())
 }
 
 fn parse_secrets(lines: &[Vec<u8>], mutual: bool) -> Result<Vec<Secret>> {
@@ -516,7 +532,7 @@ mod tests {
     #[test]
     fn chap_secret_file_must_have_one_valid_secret_or_two_for_mutual_chap() {
         let of = |text: &str, mutual| {
-            let secrets = parse_secrets(&secret_lines(text.as_bytes(), false), mutual)?;
+            let secrets = parse_secrets(&secret_lines(Path::new("file"), text.as_bytes(), false)?, mutual)?;
             Ok::<_, Failure>(secrets.iter().map(|secret| secret.expose().to_vec()).collect::<Vec<_>>())
         };
         let (host, target) = (b"secret of host".to_vec(), b"secret of disk".to_vec());

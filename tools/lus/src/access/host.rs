@@ -37,7 +37,7 @@ const RM_EXAMPLES: &str = "\
 Examples:
     lus host rm iqn.2026-11.com.example:store iqn.1994-05.com.redhat:web1
 
-With --yes-i-really-mean-it, LUNs that are mapped only to this host are unmapped too. The host's CHAP secrets or NVMe keys are always removed.
+With --yes-i-really-mean-it, LUNs that are mapped only to this host are unmapped too. The host's CHAP secrets or NVMe keys, and its TLS requirement, are always removed.
 
 A connected NVMe host keeps its mounts if it gets its access, its key and its disks back within a minute.";
 
@@ -169,11 +169,19 @@ impl HostCommand {
                 Ok(changed.into_reply())
             }
             Self::Rm { target, initiator, really } => {
+                let before = session.map_if_any().await?;
+                let had_tls = before.is_some_and(|map| map.host(target, initiator).is_some_and(|it| it.tls));
                 let changed = session
                     .change(|map, origin| change::host::remove(map, origin, target, initiator, really.yes))
                     .await?;
+                // On an open target, the change has named the requirement among the protections that it ends.
+                let drops_tls = had_tls && !changed.map.admits(target, initiator);
+                let mut reply = changed.into_reply();
+                if drops_tls {
+                    reply = reply.note("its TLS requirement is removed too; a host that is added again connects in plain text");
+                }
                 let gone = Subject::Host(target.clone(), initiator.clone());
-                Ok(auth::purge_credentials(session, &gone, changed.into_reply()).await)
+                Ok(auth::purge_credentials(session, &gone, reply).await)
             }
             Self::Limit { target, initiator, limits } => {
                 let wanted = limits.requested()?;

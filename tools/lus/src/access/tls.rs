@@ -125,10 +125,14 @@ impl HostArgs {
         let shown = input.is_none().then(|| key.expose());
         let counts = self.change_keys(session, TlsChange::Add(key)).await?;
         let changed = session.change(require).await?;
-        let (commands, old_keys) = (self.host_commands(&map, shown.as_deref()), counts.after - 1);
+        let portals = self.portals(&map);
+        let (commands, old_keys) = (self.host_commands(&portals, shown.as_deref()), counts.after - 1);
+        let key_step = match &shown {
+            Some(key) => format!("key: {key}\n\n"),
+            None => format!("Save the key on the host as {}, unless it is there already.\n", self.key_file()),
+        };
         let plain = format!(
-            "{}Run on the host, which needs nvme-cli, ktls-utils and lus-host:\n    {}\n",
-            shown.as_ref().map_or_else(String::new, |key| format!("key: {key}\n\n")),
+            "{key_step}Run on the host, which needs nvme-cli, ktls-utils and lus-host:\n    {}\n",
             commands.join("\n    ")
         );
         let json = json!({"target": target, "host": initiator, "key": shown, "old_keys": old_keys, "commands": commands});
@@ -139,6 +143,12 @@ impl HostArgs {
             let reply = reply.note(format!("TLS key of {} set", self.subject()));
             auth::record_event(session, &self.subject(), "set-tls-key", reply).await
         };
+        if portals.is_empty() {
+            reply = reply.note(format!(
+                "no daemon has a portal for this host yet; once one has, add the line '{target} ADDRESS:PORT' to the \
+                 host's /etc/nvme/lus.conf"
+            ));
+        }
         if map.target(target).is_some_and(|it| it.open) {
             reply = reply.note("the subsystem is open, so other NQNs reach its shared disks without TLS");
         }
@@ -152,24 +162,36 @@ impl HostArgs {
         Ok(reply)
     }
 
-    /// The same commands serve for a first key and for a replacement.
-    fn host_commands(&self, map: &LusMap, key: Option<&str>) -> [String; 3] {
+    fn key_file(&self) -> String {
+        format!("/etc/nvme/{}.tls", self.target)
+    }
+
+    /// The portals that the host may use, separated by spaces.
+    fn portals(&self, map: &LusMap) -> String {
         let Self { target, initiator } = self;
         let allowed = map.host(target, initiator).map_or(&[][..], |host| map.portals_of(host));
         let portals = map.daemons().flat_map(|daemon| daemon.portals_for(target));
         let portals =
             portals.filter(|portal| allowed.is_empty() || allowed.iter().any(|it| it.contains(portal.ip())));
-        let portals = Vec::from_iter(portals.map(ToString::to_string)).join(" ");
-        let line = format!("{target} {}", if portals.is_empty() { "ADDRESS:PORT" } else { &portals });
-        [
-            command!("(umask 077; echo {} >{})", key.unwrap_or("KEY"), format!("/etc/nvme/{target}.tls")),
-            command!(
+        Vec::from_iter(portals.map(ToString::to_string)).join(" ")
+    }
+
+    /// The same commands serve for a first key and for a replacement. They get pasted, so none has a placeholder.
+    fn host_commands(&self, portals: &str, key: Option<&str>) -> Vec<String> {
+        let target = &self.target;
+        let mut commands = vec![match key {
+            Some(key) => command!("(umask 077; echo {} >{})", key, self.key_file()),
+            None => command!("chmod 600 {}", self.key_file()),
+        }];
+        if !portals.is_empty() {
+            commands.push(command!(
                 "grep -qs {} /etc/nvme/lus.conf || echo {} >>/etc/nvme/lus.conf",
                 format!("^{target}[[:space:]]"),
-                line
-            ),
-            "systemctl enable --now tlshd lus-nvme-connect".to_owned(),
-        ]
+                format!("{target} {portals}")
+            ));
+        }
+        commands.push("systemctl enable --now tlshd lus-nvme-connect".to_owned());
+        commands
     }
 
     async fn drop_old(&self, session: &Session) -> Result<Reply> {
@@ -216,7 +238,7 @@ impl HostArgs {
 /// # Errors
 /// EINVAL unless it is one valid key.
 pub(crate) fn parse_key_file(path: &Path, content: &[u8]) -> Result<TlsKey> {
-    let key = match &auth::secret_lines(content, true)[..] {
+    let key = match &auth::secret_lines(path, content, true)?[..] {
         [line] => String::from_utf8_lossy(line).parse::<TlsKey>().map_err(|bad| bad.to_string()),
         lines => Err(format!(
             "the file has {}; expected one with a key from nvme gen-tls-key --hmac 1",

@@ -197,7 +197,7 @@ impl RoutedRequest {
             Call::Disk => disks::disk(session, method, name(0), name(1), fields).await,
             Call::Clients => info::clients(session, name(0)).await,
             Call::ClientInfo => info::client(session, name(0), name(1)).await,
-            Call::Client => clients::client(session, method, name(0), name(1)).await,
+            Call::Client => clients::client(session, method, name(0), name(1), fields).await,
             Call::ClientAuth => auth::client(session, name(0), name(1), fields).await,
             Call::ClientLun => clients::lun(session, method, name(0), name(1), fields).await,
             Call::ClientLuns => info::client_luns(session, name(0), name(1)).await,

@@ -7,7 +7,7 @@ use tokio::task::block_in_place;
 use super::info::{self, iqn};
 use super::request::{Fields, Method};
 use super::response::ApiResponse;
-use super::{cinder, mappings};
+use super::{cinder, mappings, side_effects};
 use crate::access::host::HostCommand;
 use crate::access::host::group::{remove, remove_in_batches};
 use crate::access::lun::quarantine_logins;
@@ -22,6 +22,7 @@ pub(super) async fn client(
     method: Method,
     target: &str,
     host: &str,
+    fields: &Fields,
 ) -> Result<ApiResponse> {
     let (target, initiator) = (iqn(target)?, parse_host(host)?);
     if method == Method::Put {
@@ -33,6 +34,7 @@ pub(super) async fn client(
             lus_map::command!("lus host forget {} {} --yes-i-really-mean-it", target, initiator)
         )));
     }
+    side_effects::check_host_removal(session, &target, &initiator, fields).await?;
     Ok(HostCommand::Rm { target, initiator, really: Really { yes: true } }.run(session).await?.into())
 }
 

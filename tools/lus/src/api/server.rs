@@ -309,7 +309,7 @@ async fn execute(shared: &Shared, routed: &RoutedRequest, fields: &Fields, peer:
     let answer = match shared.limiter.acquire(routed.dependency(), QUEUE_TIMEOUT).await {
         Ok(_turn) => {
             shared.session.follow_restore().await;
-            let session = Arc::new(shared.session.for_request());
+            let session = Arc::new(shared.session.for_request(super::side_effects::guard(fields)));
             let done = routed.execute(&session, fields).await;
             if done.is_ok() && routed.method == Method::Delete {
                 session.confirm_earlier_changes().await;

@@ -6,6 +6,8 @@ use lus_map::{LuName, Refusal, SecretsChangeError, command};
 use lus_map_store::{SecretsError, StoreError};
 use lusd_ceph::Errno;
 
+use crate::cli::redact::without_keys;
+
 /// The result of a command or a part of one.
 pub(crate) type Result<T> = std::result::Result<T, Failure>;
 
@@ -76,9 +78,10 @@ impl Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let message = without_keys(&self.message);
         match self.errno.name() {
-            Some(name) => write!(f, "Error {name}: {}", self.message),
-            None => write!(f, "Error {}: {}", self.errno.raw(), self.message),
+            Some(name) => write!(f, "Error {name}: {message}"),
+            None => write!(f, "Error {}: {message}", self.errno.raw()),
         }
     }
 }

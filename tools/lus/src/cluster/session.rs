@@ -53,7 +53,11 @@ pub(crate) struct Session {
     claimed: Option<Claimed>,
     /// Shared with the sessions of the command's operations.
     unconfirmed: Arc<Mutex<Unconfirmed>>,
+    guard: Option<ChangeGuard>,
 }
+
+/// Refuses a change that would turn the first map into the second.
+pub(crate) type ChangeGuard = fn(&LusMap, &LusMap) -> Result<()>;
 
 /// An admin operation on an LU, such as a migration, that may proceed because it conflicts with none of the running
 /// operations listed in the LUS map.
@@ -143,6 +147,7 @@ impl Session {
                     options: options(global),
                     claimed: None,
                     unconfirmed: Arc::default(),
+                    guard: None,
                 })
             }
             Err(error) => {
@@ -175,12 +180,12 @@ impl Session {
         let claimed = Some(Claimed { addr: Some(addr.clone()), ..claimed });
         let (pool, options, unconfirmed) =
             (self.pool.clone(), self.options.clone(), self.unconfirmed.clone());
-        Ok((Self { cluster, store, records, pool, options, claimed, unconfirmed }, addr))
+        Ok((Self { cluster, store, records, pool, options, claimed, unconfirmed, guard: self.guard }, addr))
     }
 
     /// Returns a session for one API request. It shares the RADOS client, and has its own
-    /// [warning](Self::unconfirmed_warning).
-    pub(crate) fn for_request(&self) -> Self {
+    /// [warning](Self::unconfirmed_warning). Each change of the map must pass `guard`.
+    pub(crate) fn for_request(&self, guard: Option<ChangeGuard>) -> Self {
         Self {
             cluster: self.cluster.clone(),
             store: self.store.clone(),
@@ -189,6 +194,7 @@ impl Session {
             options: self.options.clone(),
             claimed: None,
             unconfirmed: Arc::default(),
+            guard,
         }
     }
 
@@ -310,15 +316,26 @@ impl Session {
         intent: impl Fn(&LusMap, &Origin) -> std::result::Result<Change, Refusal>,
     ) -> Result<ChangeOutcome> {
         self.load_or_create_map().await?;
-        let mut before = None;
+        let (mut before, mut verdict) = (None, Ok(()));
         let update = self.store.update(|map, origin| {
             before = Some(map.clone());
-            intent(map, origin)
+            let change = intent(map, origin)?;
+            verdict = match (self.guard, &change) {
+                // The store reports an increment that does not apply.
+                (Some(guard), Change::Make { increment, .. }) => {
+                    map.apply(increment).map_or(Ok(()), |after| guard(map, &after))
+                }
+                _ => Ok(()),
+            };
+            Ok(if verdict.is_ok() { change } else { Change::Already { message: String::new() } })
         });
         let updated = waiting("the LUS map", update).await?;
+        verdict?;
         let (map, mut message, modified) = (updated.map.clone(), updated.message.clone(), updated.changed());
         let before = before.filter(|_| modified);
-        if let Some(warning) = before.as_ref().and_then(|before| protection::warning(before, &map)) {
+        if let Some(before) = &before
+            && let Some(warning) = protection::warning(&protection::ended(before, &map, None), before, &map)
+        {
             message = format!("{message}; {warning}");
         }
         // Wait until the daemons have been notified of the new epoch. If the process exited first, they would see the
@@ -474,6 +491,17 @@ impl Session {
     pub(crate) async fn secrets(&self) -> Result<Option<Secrets>> {
         let read = self.secret_store().await?.read().await;
         read.map_err(|error| self.secrets_failure(error.into()))
+    }
+
+    /// Like [`secrets`](Self::secrets), but returns `None` if this client lacks the caps.
+    ///
+    /// # Errors
+    /// The secrets cannot be read for another reason.
+    pub(crate) async fn secrets_if_permitted(&self) -> Result<Option<Secrets>> {
+        match self.secrets().await {
+            Err(failure) if matches!(failure.errno, Errno::EPERM | Errno::EACCES) => Ok(None),
+            read => read,
+        }
     }
 
     /// Updates the CHAP secrets. Returns the number of watchers that did not acknowledge the update in time.

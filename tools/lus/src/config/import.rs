@@ -36,6 +36,7 @@ use uuid::Uuid;
 use self::intent::{batch_change, batches, intents};
 use self::plan::{ChapSetting, Disk, Plan};
 use crate::access::auth::{generate_dhchap_key, generate_secret};
+use crate::access::widening::{self, Widening};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, count};
 use crate::cli::table::{Align, Column, table};
@@ -102,6 +103,9 @@ pub(crate) struct ImportArgs {
     /// For ceph-nvmeof: the gateways' encryption_key, which decrypts the hosts' keys
     #[arg(long, value_name = "FILE")]
     encryption_key: Option<PathBuf>,
+    /// Confirm that the import ends restrictions of existing hosts, which the command lists without this flag
+    #[arg(long = "yes-i-really-mean-it")]
+    really: bool,
 }
 
 /// Parses the value of `--store`.
@@ -168,7 +172,7 @@ impl ImportArgs {
                 next = next.apply(&increment).map_err(|error| Failure::new(Errno::EIO, error.to_string()))?;
             }
         }
-        let warning = protection::warning(&map, &next);
+        let warning = self.confirm(&protection::ended(&map, &next, secrets.as_ref()))?;
         let report = |reply| warning.iter().fold(add_notes(reply, &plan), Reply::note);
         let chaps = missing_credentials(session, &plan, secrets.as_ref())?;
         let content = format!(
@@ -211,6 +215,20 @@ impl ImportArgs {
         } else {
             format!("already imported: {content}")
         }))
+    }
+
+    /// A file asks for its hosts and LUNs, but not for the end of a restriction that LUS has. Returns the warning for a
+    /// confirmed import or a dry run.
+    fn confirm(&self, ended: &[Widening]) -> Result<Option<String>> {
+        let Some(list) = widening::list("the import widens access", ended) else { return Ok(None) };
+        match (self.really, self.dry_run) {
+            (true, _) => Ok(Some(list)),
+            (false, true) => Ok(Some(list + "\nwithout --dry-run, this needs --yes-i-really-mean-it")),
+            (false, false) => Err(Failure::new(
+                Errno::EPERM,
+                list + "\nnothing was changed; correct the file, or pass --yes-i-really-mean-it",
+            )),
+        }
     }
 
     async fn read(&self, session: &Session) -> Result<Plan> {
@@ -676,8 +694,14 @@ mod tests {
     fn import_output_contains_no_chap_secret() {
         for (kind, text) in SAMPLES {
             let plan = plan(kind, text.as_bytes()).unwrap();
-            let args =
-                ImportArgs { kind, file: "x".into(), dry_run: true, store: Vec::new(), encryption_key: None };
+            let args = ImportArgs {
+                kind,
+                file: "x".into(),
+                dry_run: true,
+                store: Vec::new(),
+                encryption_key: None,
+                really: false,
+            };
             let shown = format!("{:?}{}{:?}", rows(&plan), args.json(&plan), plan.skipped);
             assert!(shown.contains("CHAP as ") && !shown.contains("from-"), "{shown}");
         }

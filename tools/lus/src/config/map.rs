@@ -1,5 +1,6 @@
 //! `lus map`: backs up and restores the LUS map.
 
+mod access;
 mod file;
 pub(crate) mod lost;
 mod mirror_ids;
@@ -39,6 +40,9 @@ Examples:
 
 On the original cluster, daemons serve the logical units again within seconds, and fenced clients stay blocklisted. Configuration \
 changes made after the backup are lost. A disk that exists in both the current map and the backup keeps its current image name, and stays released or trashed if it is.
+
+The command lists the access that the backup adds, such as a host that was removed since, and then needs --yes-i-really-mean-it. \
+If the map is lost, only the stored keys show such changes.
 
 If FILE.secrets is missing, hosts whose secrets the cluster no longer has are locked out until they get new ones.
 
@@ -196,7 +200,15 @@ impl RestoreArgs {
         };
         let configured = there.filter(|map| map.lus().next().is_some() || map.targets().next().is_some());
         let secrets = SecretsRestore::plan(session, &self.file, &backup, there).await?;
-        let warnings = self.confirm(session, configured, backup.map(), &secrets).await?;
+        let baseline = access::baseline(there, &backup);
+        let widened = access::warning(session, fsid, baseline, &backup, &secrets).await?;
+        let mut warnings = self.confirm(session, configured, backup.map(), &secrets, widened).await?;
+        if baseline.is_none() && backup.is_from_cluster(fsid) && backup.map().targets().next().is_some() {
+            warnings.push(format!(
+                "there was no map to compare with: if you have revoked any access since {}, revoke it again",
+                backup.map().modified()
+            ));
+        }
         let there = RestoreDestination { fsid, map: there, epoch };
         let origin = store.origin();
         let restored = backup.restored(&there, &origin);
@@ -237,14 +249,15 @@ impl RestoreArgs {
         Ok(missing.iter().fold(reply, |reply, name| reply.note(format!("there is no image {name} here"))))
     }
 
-    /// Requires confirmation if the restore replaces a configuration, deletes snapshots or lacks secrets. One flag
-    /// confirms all of these, so the refusal names them all. Returns the warnings for a confirmed restore.
+    /// Requires confirmation if the restore replaces a configuration, deletes snapshots, lacks secrets or widens
+    /// access. One flag confirms all of these, so the refusal names them all. Returns the warnings for a confirmed restore.
     async fn confirm(
         &self,
         session: &Session,
         current: Option<&LusMap>,
         backup: &LusMap,
         secrets: &SecretsRestore,
+        widened: Option<String>,
     ) -> Result<Vec<String>> {
         let catalog = session.store().snapshots();
         let deleted = catalog.deleted_by(current, backup).await?;
@@ -254,16 +267,16 @@ impl RestoreArgs {
         notes.extend(secrets.warning());
         notes.extend(secrets.tls_warning(session, backup).await?);
         let Some(current) = current else {
+            let errno = if deleted > 0 || notes.is_empty() { Errno::EPERM } else { Errno::ENOENT };
+            let separator = if widened.is_some() { "\n" } else { "; " };
+            notes.extend(widened);
             if notes.is_empty() || self.really.yes {
                 return Ok(notes);
             }
-            let errno = if deleted > 0 { Errno::EPERM } else { Errno::ENOENT };
-            return Err(Failure::new(
-                errno,
-                notes.join("; ") + "; to restore it, pass --yes-i-really-mean-it",
-            ));
+            let why = format!("{}{separator}to restore it, pass --yes-i-really-mean-it", notes.join("; "));
+            return Err(Failure::new(errno, why));
         };
-        notes.extend(protection::warning(current, backup));
+        notes.extend(protection::warning(&[], current, backup));
         for group in Vec::from_iter(current.disk_groups()) {
             if backup.disk_group(&group.name).is_some_and(|old| old.created == group.created) {
                 continue;
@@ -275,6 +288,7 @@ impl RestoreArgs {
                 notes.push(format!("disk group {name} is dropped, and the single disks keep its {sets}"));
             }
         }
+        notes.extend(widened);
         if self.really.yes {
             return Ok(notes);
         }

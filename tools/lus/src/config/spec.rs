@@ -11,6 +11,7 @@
 //! - Each step follows from the difference between the file and the cluster, so an interrupted apply can be repeated.
 
 mod apply;
+mod asked;
 mod confirm;
 mod progress;
 mod secrets;
@@ -63,8 +64,8 @@ pub(crate) struct ApplyArgs {
     /// Remove what the file does not list, and reset omitted keys to their defaults; images are kept
     #[arg(long)]
     prune: bool,
-    /// Confirm the risky changes that the command lists without this flag, such as deleting snapshots or removing a
-    /// disk that is in use
+    /// Confirm the risky changes that the command lists without this flag, such as deleting snapshots, removing a
+    /// disk that is in use, or lifting a restriction that the file omits
     #[arg(long = "yes-i-really-mean-it")]
     really: bool,
 }

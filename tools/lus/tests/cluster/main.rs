@@ -14,3 +14,4 @@ mod support;
 mod takeover;
 mod tls;
 mod trash;
+mod widening;

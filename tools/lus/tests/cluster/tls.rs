@@ -97,7 +97,7 @@ fn outdated_spec_needs_confirmation_to_revert_a_key_or_to_end_tls() {
     apply(true, host).data();
     run(&f, "host tls set nqn.s nqn.h");
     assert!(apply(true, host).failure(1).contains("has an old TLS key"));
-    assert!(apply(true, "").failure(1).contains("in plain text"));
+    assert!(apply(true, "").failure(1).contains("ends the TLS requirement"));
     assert_eq!(listed(&f), [(true, 2)]);
     apply(false, "").data();
     assert_eq!(listed(&f), []);

@@ -10,6 +10,7 @@ use lus_spec::{Action, Batch, Difference, ImageFacts, Op, exact_size};
 use lusd_ceph::Errno;
 use serde_json::json;
 
+use super::asked::is_asked;
 use super::confirm::Risks;
 use super::progress::Progress;
 use super::secrets::SecretChanges;
@@ -68,6 +69,10 @@ impl ApplyArgs {
         }
         let secrets = SecretChanges::plan(session, self, &spec, &after, &mut risks).await?;
         let keys = KeyChanges::plan(session, self, &spec, &map, &after, &mut risks).await?;
+        let ended = protection::ended(&map, &after, session.secrets_if_permitted().await?.as_ref());
+        let (asked, unasked): (Vec<_>, Vec<_>) =
+            ended.into_iter().partition(|it| is_asked(&spec, (&map, &after), it));
+        risks.add_widenings(&unasked);
         let warnings = risks.confirm()?;
         let needs_confirmation = !self.really && !warnings.is_empty();
         let differences = plan.steps().filter_map(|step| step.difference.as_ref());
@@ -78,7 +83,7 @@ impl ApplyArgs {
             .cloned()
             .collect();
         let mut notes: Vec<String> = found.notes.drain(..).chain(plan.notes).chain(warnings).collect();
-        notes.extend(protection::warning(&map, &after));
+        notes.extend(protection::warning(&asked, &map, &after));
         if self.dry_run {
             notes.extend(cut_off::preview(session, &map, &after).await);
         } else if !differences.is_empty() {

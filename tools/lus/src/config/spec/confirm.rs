@@ -7,6 +7,7 @@ use lus_spec::{Line, Op};
 use lusd_ceph::Errno;
 
 use super::ApplyArgs;
+use crate::access::widening::{self, Widening};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::count;
 use crate::cluster::session::Session;
@@ -28,6 +29,12 @@ impl<'a> Risks<'a> {
 
     pub(super) fn add(&mut self, line: Line, errno: Errno, why: String) {
         self.found.push(self.args.at(line, Failure::new(errno, why)));
+    }
+
+    /// Adds the widenings of access that the file does not ask for.
+    pub(super) fn add_widenings(&mut self, unasked: &[Widening]) {
+        let heading = format!("{}: the file widens access by what it omits", self.args.input.display());
+        self.found.extend(widening::list(&heading, unasked).map(|why| Failure::new(Errno::EPERM, why)));
     }
 
     /// Adds the risks of `plan`, which turns the map `before` into `after`.

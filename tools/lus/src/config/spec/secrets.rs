@@ -176,7 +176,7 @@ fn resolve(
 /// Also returns whether the file has a final line end.
 fn read_secret(path: &Path, subject: &Subject) -> Result<(Secret, bool)> {
     let raw = text::read_file(path, auth::FILE_BYTES_MAX)?;
-    match &auth::secret_lines(&raw, subject.is_nvme())[..] {
+    match &auth::secret_lines(path, &raw, subject.is_nvme())?[..] {
         [line] => Ok((auth::parse_secret(line)?, matches!(text::decoded(&raw).last(), Some(b'\n' | b'\r')))),
         lines => Err(Failure::invalid(format!(
             "{} has {}; expected one line with the secret",

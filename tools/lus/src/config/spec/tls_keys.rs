@@ -37,14 +37,6 @@ impl KeyChanges {
         after: &LusMap,
         risks: &mut Risks<'_>,
     ) -> Result<Self> {
-        for host in before.all_hosts().filter(|it| it.tls && after.admits(&it.target, &it.initiator)) {
-            if after.host(&host.target, &host.initiator).is_none() {
-                let name = subject(&host.key());
-                let why =
-                    format!("removing {name} lets it connect in plain text, because the subsystem is open");
-                risks.add(0, Errno::EPERM, why);
-            }
-        }
         let hosts =
             spec.targets.iter().flat_map(|target| target.hosts.iter().map(move |host| (target, host)));
         let hosts = Vec::from_iter(hosts.filter(|(_, host)| host.tls.is_some()));
