@@ -176,6 +176,11 @@ impl BarrierLog {
         }
     }
 
+    /// Returns true if a barrier for all hosts has ended a command.
+    pub fn has_reset_since(&self, arrival: Arrival) -> bool {
+        self.find(arrival, None).is_some()
+    }
+
     #[cold]
     fn search(&self, arrival: Arrival, nexus: Option<&Nexus>) -> Option<Denial> {
         let is_preempted = |Preempted { initiator, target_port }| {

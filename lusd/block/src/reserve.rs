@@ -47,6 +47,8 @@ const EXPIRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A reset waits this many stall bounds for the LU's record: 9 s, well within the hosts' timeouts for a reset.
 const RESET_STALL_BOUNDS: u32 = 3;
+/// A reset is announced to the other daemons after the stall bound divided by this: 1 s.
+const ANNOUNCE_AFTER_DIVISOR: u32 = 3;
 
 impl PrRequestQueue {
     /// Checks with `store` that the in-memory reservations are still current. Skips the check if one has succeeded
@@ -160,19 +162,39 @@ pub async fn serve_volatile(unit: Arc<Unit>, service: Arc<BlockService>) {
 }
 
 /// Completes a [reset](Unit::reset): waits until every shard has locked the ranges of its operations in flight, and until
-/// the LU's record has the reset. Returns false if the next owner might not know of it.
-pub async fn store_reset(unit: Arc<Unit>, service: Arc<BlockService>, nexus: NexusHandle) -> bool {
+/// the next owner will know of the reset. Returns false if it might not.
+///
+/// The reset is stored in the LU's record. If that is slow, `announcement` runs too, which resolves once all other daemons
+/// know.
+pub async fn store_reset(
+    unit: Arc<Unit>,
+    service: Arc<BlockService>,
+    nexus: NexusHandle,
+    announcement: impl Future<Output = ()>,
+) -> bool {
     let (answer, answered) = tokio::sync::oneshot::channel();
     let timeout = RESET_STALL_BOUNDS * service.stall_bound;
     let deadline = clock::now() + timeout;
     unit.pr_requests.push(PrRequest { request: None, nexus, arrival: None, deadline, change: None, answer });
     service.lock_in_flight_ranges(&unit).await;
-    let is_stored = matches!(tokio::time::timeout(timeout, answered).await, Ok(Ok(Reply::Answer(Ok(())))));
-    if !is_stored {
-        warn!(lu = %unit.name, "cannot store a reset in the LU's record; rejecting it");
-        unit.pr_requests.reset.notify_one();
+    let announced = async {
+        tokio::time::sleep(service.stall_bound / ANNOUNCE_AFTER_DIVISOR).await;
+        announcement.await;
+    };
+    let is_known = tokio::select! {
+        biased;
+        reply = tokio::time::timeout(timeout, answered) => match reply {
+            Ok(Ok(Reply::Answer(Ok(())))) => return true,
+            _ => false,
+        },
+        () = announced => true,
+    };
+    if !is_known {
+        warn!(lu = %unit.name, "cannot store a reset in the LU's record or tell all daemons; rejecting it");
     }
-    is_stored
+    // The record gets the reset when Ceph answers again.
+    unit.pr_requests.reset.notify_one();
+    is_known
 }
 
 /// Executes one reservation request. The caller must not run two at once for the same LU.

@@ -17,6 +17,7 @@
 //! * A command carries its [arrival](lusd_block::barrier), so a barrier also ends it while it waits at its forwarder.
 //! * The host learns that a command has ended only after the owner has completed or aborted it.
 
+pub(crate) mod announce;
 pub(crate) mod copy;
 pub(crate) mod forwarder;
 pub(crate) mod peer_session;

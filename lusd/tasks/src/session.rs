@@ -66,6 +66,8 @@ pub struct Session {
     pub(crate) forwarder: OnceCell<Rc<Forwarder>>,
     /// Forwarder for the session's EXTENDED COPY I/O, created on first use.
     pub(crate) copy_forwarder: OnceCell<Rc<Forwarder>>,
+    /// Forwarder that announces the session's resets, created on first use.
+    pub(crate) announcer: OnceCell<Rc<Forwarder>>,
 }
 
 #[derive(Debug)]
@@ -278,6 +280,7 @@ impl Session {
             announced: RefCell::default(),
             forwarder: OnceCell::new(),
             copy_forwarder: OnceCell::new(),
+            announcer: OnceCell::new(),
         })
     }
 

@@ -47,7 +47,7 @@ pub enum Outcome {
     Forwarded(Box<CommandResult>),
     /// Forwarding the command to another daemon did not take place after all, so this daemon must handle the command.
     ExecuteLocally,
-    /// A forwarded command was cancelled, by its initiator or because its session ended.
+    /// A forwarded command was cancelled: by its initiator, by a reset, or because its session ended.
     Cancelled,
 }
 

@@ -72,6 +72,17 @@ impl Task {
         }
     }
 
+    /// Like [`Task::create_unit`], but keeps the barriers of `old`, which the LU's record may lack.
+    async fn replace_unit(
+        &self,
+        old: &Unit,
+        lu: &Lu,
+        geometry: Geometry,
+        access: AccessState,
+    ) -> Option<Arc<Unit>> {
+        self.create_unit(lu, geometry, access).await.inspect(|new| new.adopt_barriers(&old.barriers.stored()))
+    }
+
     /// Updates `unit` to the geometry of the acquired image. Returns a new `Unit` if the block limits have changed.
     pub(super) async fn sync_geometry(&self, unit: Arc<Unit>, lu: &Lu, held: &Held) -> Arc<Unit> {
         let geometry = match &held.image {
@@ -89,7 +100,7 @@ impl Task {
         access: AccessState,
     ) -> Arc<Unit> {
         if *unit.scsi.limits() != geometry.limits()
-            && let Some(other) = self.create_unit(lu, geometry, access).await
+            && let Some(other) = self.replace_unit(&unit, lu, geometry, access).await
         {
             return other;
         }
@@ -112,7 +123,7 @@ impl Task {
             object_size: unit.scsi.limits().object_bytes,
             data_pool: unit.data_pool(),
         };
-        self.create_unit(lu, geometry, unit.scsi.access()).await.unwrap_or(unit)
+        self.replace_unit(&unit, lu, geometry, unit.scsi.access()).await.unwrap_or(unit)
     }
 
     /// Sets the LU's capacity, and notifies hosts if it has changed.

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lus_map::{InstanceKey, LuId};
-use lusd_block::barrier::Arrival;
+use lusd_block::barrier::{Arrival, BarrierReport};
 use lusd_block::cancel::{CancelToken, FinishGuard};
 use lusd_block::lu::Unit;
 use lusd_block::shard::inbox::Outcome;
@@ -29,7 +29,7 @@ use tokio::task::JoinSet;
 use super::peer_session::{OpenPeerSession, PeerLogin, PeerSession, Reply};
 use super::role::RoleAttempts;
 use super::router::SharedRouter;
-use super::wire::{ForwardHeader, NOT_HERE, NOT_WRITER, UNCONFIRMED, is_copy_isid, is_returned};
+use super::wire::{ForwardHeader, NOT_HERE, NOT_WRITER, UNCONFIRMED, is_copy_isid, is_returned, take_report};
 use crate::controller::Controller;
 use crate::registry::PortEpoch;
 
@@ -269,6 +269,10 @@ impl Forwarder {
                 return Outcome::Moved;
             }
             let Some(owner) = found else { return Outcome::ExecuteLocally };
+            // The owner may have started after the announcement of a reset that its predecessor could not store.
+            if !is_repeatable && unit.barriers.has_reset_since(forwarded.arrival) {
+                return Outcome::Cancelled;
+            }
             // An owner before 0.6 would not let a read with an old proof wait at its gate.
             let proof = if is_repeatable { Proof::acknowledged(clock::now()) } else { proof };
             if proof.is_confirmation && self.router.ignores_confirmed_flag(&owner) {
@@ -420,6 +424,7 @@ impl Forwarder {
             is_answer: false,
             waited_s: 0,
             arrival: None,
+            announces_reset: false,
         })
     }
 
@@ -506,7 +511,7 @@ impl Forwarder {
         // The attribute tells a daemon that has yet to open the LU that more than a path check is waiting.
         let is_urgent = unit.waiters.urgency() == Urgency::Io;
         let attribute = if is_urgent { TaskAttribute::HeadOfQueue } else { TaskAttribute::Simple };
-        self.inquire(daemon, header, lun, attribute).await
+        self.inquire(daemon, header, lun, attribute).await.is_some_and(|answer| answer.status == 0)
     }
 
     /// Tells the LU's owner that the host has acknowledged something that was sent at `answered`. The owner then need not
@@ -520,13 +525,33 @@ impl Forwarder {
         }
     }
 
+    /// Returns the other daemons that are up.
+    pub(super) fn peers(&self, unit: &Unit) -> Vec<InstanceKey> {
+        self.router.candidates(&unit.id)
+    }
+
+    /// Tells `daemon` about the reset `number` of an LU that this daemon serves. Returns that daemon's barriers, unless it
+    /// is older than 0.7 or serves the LU itself.
+    pub(super) async fn announce(
+        self: &Rc<Self>,
+        daemon: &InstanceKey,
+        unit: &Unit,
+        lun: u64,
+        number: u64,
+    ) -> Option<BarrierReport> {
+        let header = self.header(daemon, unit, Proof::acknowledged(clock::now()))?;
+        let header = ForwardHeader { arrival: Some((number, header.clock)), announces_reset: true, ..header };
+        let answer = self.inquire(daemon, header, lun, TaskAttribute::Simple).await;
+        take_report(&mut answer.filter(|answer| answer.status == NOT_HERE)?)
+    }
+
     async fn inquire(
         self: &Rc<Self>,
         daemon: &InstanceKey,
         header: ForwardHeader,
         lun: u64,
         attribute: TaskAttribute,
-    ) -> bool {
+    ) -> Option<CommandResult> {
         let command = Command {
             lun,
             cdb: Cdb::new(&INQUIRY).expect("a short CDB"),
@@ -536,8 +561,10 @@ impl Forwarder {
             note: Some(note(header)),
         };
         let (_, replied) = self.session(daemon).submit(command);
-        let reply = tokio::time::timeout(PROBE_TIMEOUT, replied).await;
-        matches!(reply, Ok(Ok(Reply::Response(CommandResult { status: 0, .. }))))
+        match tokio::time::timeout(PROBE_TIMEOUT, replied).await {
+            Ok(Ok(Reply::Response(answer))) => Some(answer),
+            _ => None,
+        }
     }
 
     /// Has the LU's owner reset it. Returns false if no owner does so in time. The reset may be executed twice, which is

@@ -74,6 +74,8 @@ pub struct ForwardHeader {
     /// The last barrier that the forwarder knew when the command arrived there, and that time in the owner's clock. `None`
     /// from daemons before 0.7.
     pub arrival: Option<(u64, Duration)>,
+    /// True for an INQUIRY from the LU's owner that [announces](super::announce) the reset with the number in `arrival`.
+    pub announces_reset: bool,
 }
 
 // The flags in the first byte.
@@ -81,6 +83,9 @@ const CONFIRMED: u8 = 1;
 const MAY_START_LATE: u8 = 2;
 const ANSWER: u8 = 4;
 const WAITED_SHIFT: u8 = 3;
+// The flags in the byte that follows the header of 0.6.
+const HAS_ARRIVAL: u8 = 1;
+const ANNOUNCES_RESET: u8 = 2;
 
 fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
@@ -99,7 +104,9 @@ impl ForwardHeader {
         );
         out.put_u128(self.unit.0.as_u128());
         out.put_u64(micros(self.clock));
-        out.put_u8(self.arrival.is_some().into());
+        out.put_u8(
+            u8::from(self.arrival.is_some()) * HAS_ARRIVAL + u8::from(self.announces_reset) * ANNOUNCES_RESET,
+        );
         out.put_u64(barriers);
         out.put_u64(micros(received));
         note
@@ -108,15 +115,17 @@ impl ForwardHeader {
     /// Decodes a header.
     pub fn from_note(note: &Note) -> Self {
         let mut bytes = &note[..];
-        let flags = bytes.get_u8();
+        let (flags, unit, clock, more) = (bytes.get_u8(), bytes.get_u128(), bytes.get_u64(), bytes.get_u8());
         Self {
-            unit: LuId(Uuid::from_u128(bytes.get_u128())),
-            clock: Duration::from_micros(bytes.get_u64()),
+            unit: LuId(Uuid::from_u128(unit)),
+            clock: Duration::from_micros(clock),
+            announces_reset: more & ANNOUNCES_RESET != 0,
             is_confirmed: flags & CONFIRMED != 0,
             may_start_late: flags & MAY_START_LATE != 0,
             is_answer: flags & ANSWER != 0,
             waited_s: flags >> WAITED_SHIFT,
-            arrival: (bytes.get_u8() != 0).then(|| (bytes.get_u64(), Duration::from_micros(bytes.get_u64()))),
+            arrival: (more & HAS_ARRIVAL != 0)
+                .then(|| (bytes.get_u64(), Duration::from_micros(bytes.get_u64()))),
         }
     }
 
@@ -163,6 +172,7 @@ mod tests {
             is_answer: true,
             waited_s: 23,
             arrival: Some((5, Duration::from_micros(99))),
+            announces_reset: true,
         };
         let mut old = [0; NOTE_LEN];
         (old[0], old[16], old[23], old[24]) = (23 << 3 | 5, 7, 0x12, 0x34);
@@ -170,7 +180,10 @@ mod tests {
             (ForwardHeader::from_note(&header.to_note()), &header.to_note()[..25]),
             (header, &old[..25])
         );
-        assert_eq!(ForwardHeader::from_note(&old), ForwardHeader { arrival: None, ..header });
+        assert_eq!(
+            ForwardHeader::from_note(&old),
+            ForwardHeader { arrival: None, announces_reset: false, ..header }
+        );
         let now = Instant::now();
         let age = |own| now - ForwardHeader::local_time(header.clock, Duration::from_micros(own), now);
         assert_eq!([age(0x1234), age(0x1234 + 100), age(1)], [0, 100, 0].map(Duration::from_micros));

@@ -134,7 +134,7 @@ impl Tasks {
         let mut sense = check.map(|check| check.sense(format).to_vec()).unwrap_or_default();
         // Each response that may stem from a barrier tells the forwarder about the LU's barriers.
         if let Some(task) = task.filter(|_| self.nexus.peer.as_ref().is_some_and(|peer| peer.takes_reports))
-            && (status == Status::TaskAborted as u8
+            && ([Status::TaskAborted as u8, NOT_HERE].contains(&status)
                 || check.is_some_and(|check| check.code.key == SenseKey::UnitAttention)
                 || status == Status::Good as u8 && opcode::is_request_sense(&task.cdb))
         {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lusd_block::barrier::{Arrival, may_start};
+use lusd_block::barrier::{Arrival, BarrierReport, may_start};
 use lusd_block::stale::{Check, Proof};
 use lusd_block::waiters::Urgency;
 use lusd_sam::{ScsiCommand, TaskAttribute, Transport};
@@ -30,6 +30,16 @@ impl Tasks {
     ) -> Result<Option<State>, Halt> {
         let header = command.note.as_deref().map(ForwardHeader::from_note);
         let header = header.filter(|header| header.unit == task.unit.id).ok_or(End::NotHere)?;
+        if let Some((number, _)) = header.arrival.filter(|_| header.announces_reset && !task.is_served()) {
+            self.nexus.peer.iter_mut().for_each(|peer| peer.takes_reports = true);
+            if task.unit.learn_barriers(BarrierReport {
+                last: number,
+                last_reset: number,
+                reset_age: Duration::ZERO,
+            }) {
+                cx.shard.service.note_reset();
+            }
+        }
         if !task.is_served() {
             // Only the next owner counts a probe. Two forwarders would keep renewing each other's reports.
             if task.unit.scsi.access() == AccessState::Transitioning {

@@ -22,6 +22,7 @@ use super::state::Tasks;
 use super::task::{Attempt, End, Halt, State, Task, Wait};
 use crate::forward::copy::RemoteLu;
 use crate::forward::forwarder::{ForwardedCommand, Forwarder, OWNER_LOOKUP_TIMEOUT, is_remote};
+use crate::forward::peer_session::PeerLogin;
 use crate::forward::wire::{MOVED, UNCONFIRMED, is_returned, new_copy_isid, take_report};
 use crate::refusal::Refusal;
 
@@ -59,6 +60,17 @@ impl Tasks {
             Forwarder::with_login(router, cx.service.open_peer_session, login, None)
         });
         Some(Rc::new(RemoteLu::new(forwarder.clone(), lun, arrival, cx.stall_bound(), abort)))
+    }
+
+    /// Returns the forwarder that announces the session's resets to the other daemons.
+    pub(super) fn announcer(&self, cx: &TaskContext<'_, impl Transport>) -> Option<Rc<Forwarder>> {
+        let (router, membership) = (cx.service.peer_router()?, self.nexus.membership()?);
+        let announcer = membership.session.announcer.get_or_init(|| {
+            // The host's own ISID would replace its sessions between the daemons.
+            let login = PeerLogin { isid: new_copy_isid(), floating: None, ..self.nexus.peer_login() };
+            Forwarder::with_login(router, cx.service.open_peer_session, login, None)
+        });
+        Some(announcer.clone())
     }
 
     /// Returns true if a new command for an LU that this daemon does not serve is for the LU's owner.
@@ -221,6 +233,7 @@ impl Tasks {
             // The local sense data of TEST UNIT READY reports the state of the path.
             Outcome::Late if opcode::is_test_unit_ready(&task.cdb) => self.plan_here(&mut task, cx),
             Outcome::Late => Err(Refusal::NoOwner.into()),
+            Outcome::Cancelled => Err(Refusal::Aborted.into()),
             Outcome::ExecuteLocally if !task.is_overtaken() => Ok(()),
             Outcome::ExecuteLocally | Outcome::Moved => Err(Refusal::Moved.into()),
             _ => unreachable!("outcome of a local operation for a forwarded task"),

@@ -27,6 +27,7 @@ use super::luns::Slot;
 use super::management::{Lookup, Waits};
 use super::state::Tasks;
 use super::task::Task;
+use crate::forward::announce::announce_reset;
 use crate::session::{Abort, AbortOne, Query, SiblingMessage};
 
 /// How long a task management function waits for outstanding Data-Out.
@@ -132,9 +133,15 @@ impl Tasks {
         let (access, is_read_only) = (unit.scsi.access(), slot.nexus.is_read_only());
         let may_be_remote = matches!(access, AccessState::Standby | AccessState::Transitioning);
         if access == AccessState::Serving && !is_read_only {
+            // Only the record can tell the next owner that a RESERVE is released.
+            let announcer = self.announcer(cx).filter(|_| unit.scsi.spc2_holder().is_none());
             unit.reset(attention);
             cx.shard.service.note_reset();
-            waits.spawn(store_reset(unit, cx.shard.service.clone(), slot.nexus.handle()), notify);
+            let announcement = announce_reset(announcer, unit.clone(), u64::from_be_bytes(lun.to_wire()));
+            waits.spawn(
+                store_reset(unit, cx.shard.service.clone(), slot.nexus.handle(), announcement),
+                notify,
+            );
         } else if let Some(forwarder) = self.forwarder(&unit, cx) {
             waits.spawn(forwarder.forward_reset(unit, u64::from_be_bytes(lun.to_wire())), notify);
         } else if may_be_remote && !is_read_only {

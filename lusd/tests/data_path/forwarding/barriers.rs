@@ -120,13 +120,42 @@ fn target_reset_and_its_aborts_reach_an_owner_with_more_disks_than_it_accepts_fu
 }
 
 #[test]
-fn reset_that_the_owner_cannot_store_is_rejected_and_not_repeated() {
+fn reset_that_the_owner_cannot_store_completes_and_is_reported_after_a_handover() {
+    for path in PATHS {
+        let cluster = Cluster::start(&limits());
+        let (mut host, mut rival) =
+            (cluster.gateways[2].session(), cluster.gateways[path].session_of(OTHER_HOST, ""));
+        let resume = block_reservation_task(&cluster.gateways[0]);
+        assert_eq!(clock::coarsely(|| rival.tmf(tmf::LOGICAL_UNIT_RESET, 0)), 0);
+        let known = |at: usize| cluster.units[at].barriers.report().last_reset;
+        assert!(known(0) > 0 && [known(1), known(2)] == [known(0); 2]);
+        resume.send(()).unwrap();
+        cluster.hand_over(0, 1);
+        let codes = drain_sense_codes(&mut host);
+        assert!(codes.contains(&(6, 0x29, 3)), "{codes:?}");
+    }
+}
+
+#[test]
+fn reset_that_the_owner_can_neither_store_nor_announce_is_rejected_and_not_repeated() {
     let cluster = Cluster::start(&limits());
+    cluster.delay_forwarding(0, true);
     let mut host = cluster.gateways[1].session();
     let (resume, before) = (block_reservation_task(&cluster.gateways[0]), cluster.units[0].barriers.last());
     assert_eq!(clock::coarsely(|| host.tmf(tmf::LOGICAL_UNIT_RESET, 0)), REJECTED);
+    cluster.delay_forwarding(0, false);
     resume.send(()).unwrap();
     assert_eq!(cluster.units[0].barriers.last(), before.max(1 << 32) + 1);
+}
+
+#[test]
+fn reset_that_releases_a_reserve_needs_the_record() {
+    let cluster = Cluster::start(&limits());
+    let mut host = cluster.gateways[0].session();
+    host.run(&Command::new(&[0x16])).good();
+    let resume = block_reservation_task(&cluster.gateways[0]);
+    assert_eq!(clock::coarsely(|| host.tmf(tmf::LOGICAL_UNIT_RESET, 0)), REJECTED);
+    resume.send(()).unwrap();
 }
 
 #[test]
