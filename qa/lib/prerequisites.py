@@ -48,6 +48,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "portal-networks": ({"nftables": "nft"},),
     "refused-write": (packages.VM,),
     "released": ({"openssl": "openssl"},),
+    "revocation": (_REST_API,),
     "rpm": (*_SYSTEM, _named("rpmlint")),
     "site": (packages.MIRROR,),
     "stretch": ({"nftables": "nft"},),

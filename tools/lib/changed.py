@@ -101,7 +101,7 @@ WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("lusd/control/src/map/location.rs", "lusd/control/src/map/rejoin.rs", "lusd/control/src/watchdog.rs", "qa/lib/cut_off/hosts.py"), ("qa stretch",)),
     (("lusd/block/src/*", "lusd/tasks/src/*", "lusd/sam/src/*", "lusd/tcp/src/*", "lusd/iscsi*/src/*", "lusd/nvme*/src/*"), STALE_WRITES),
     (("lusd/block/src/*", "lusd/tasks/src/*", "lusd/nvme*/src/*", "lusd/control/src/owner*", "qa/lib/nvme_host.py", "qa/clients/session.c"), ("qa no-retry",)),
-    (("lusd/tasks/src/forward*", "lusd/tasks/src/task_set/remote.rs", "lusd/tasks/src/task_set/peer.rs", "lusd/iscsi-tcp/src/peer_session*"), ("suite failover",)),
+    (("lusd/tasks/src/forward*", "lusd/tasks/src/task_set/remote*", "lusd/tasks/src/task_set/peer*", "lusd/iscsi-tcp/src/peer_session*"), ("suite failover",)),
     (("lusd/tasks/src/*", "lusd/nvme/src/*", "lusd/control/src/portals/nvme*", "tools/lus/src/access*", "tools/lus/src/daemons/daemon*"), ("qa nvme-admin",)),
     (("lusd/tasks/src/view*", "lusd/iscsi-tcp/src/connection/login*", "lusd/control/src/map/view*"), ("qa address-rules",)),
     (("tools/lus/src/lu*", "tools/lus/src/cluster/image*", "lusd/control/src/owner*"), ("qa operations",)),
