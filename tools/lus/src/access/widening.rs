@@ -9,7 +9,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use lus_map::{Iqn, Lu, LuId, LusMap, Network, PLACEHOLDER_IQN};
@@ -74,6 +74,7 @@ pub(crate) fn widenings(before: &Access<'_>, after: &Access<'_>) -> Vec<Widening
     let disks = before.map.lus().filter(is_writable);
     found.extend(disks.map(|old| Widening::DiskWritable(Disk::new(before.map, old.id))));
 
+    let mut changed_shared = BTreeMap::new();
     for &(target, host) in before.named_hosts().union(&after.named_hosts()) {
         // The REST API's placeholder only reserves LUNs, and nobody knows its secret.
         if host.is_some_and(|host| host.as_str() == PLACEHOLDER_IQN) {
@@ -82,7 +83,10 @@ pub(crate) fn widenings(before: &Access<'_>, after: &Access<'_>) -> Vec<Widening
         let Some(new) = after.grant(target, host) else { continue };
         let (old_keys, new_keys) = (before.keys(target, host), after.keys(target, host));
         let gains = match before.grant(target, host) {
-            Some(old) => gains(after.map, (&old, &old_keys), (&new, &new_keys)),
+            Some(old) => {
+                let shared = changed_shared.entry(target).or_insert_with(|| changed_shared_disks(&old, &new));
+                gains(after.map, shared, (&old, &old_keys), (&new, &new_keys))
+            }
             None => admission(after.map, &old_keys, (&new, &new_keys)),
         };
         let widening = |gain| Widening::Host { target: target.clone(), host: host.cloned(), gain };
@@ -119,16 +123,19 @@ fn admission(map: &LusMap, old_keys: &Keys<'_>, (new, new_keys): (&Grant<'_>, &K
     gains
 }
 
+/// The disks that all hosts of a target have, and that are new or have another mode.
+fn changed_shared_disks(old: &Grant<'_>, new: &Grant<'_>) -> Vec<LuId> {
+    new.shared.iter().filter(|(lu, writes)| old.shared.get(lu) != Some(writes)).map(|(lu, _)| *lu).collect()
+}
+
 /// The gains of a host that stays admitted.
 fn gains(
     map: &LusMap,
+    changed_shared: &[LuId],
     (old, old_keys): (&Grant<'_>, &Keys<'_>),
     (new, new_keys): (&Grant<'_>, &Keys<'_>),
 ) -> Vec<Gain> {
-    let mut candidates = BTreeSet::from_iter(new.own.keys());
-    if old.shared != new.shared {
-        candidates.extend(new.shared.keys());
-    }
+    let candidates = BTreeSet::from_iter(new.own.keys().chain(changed_shared));
     let (mut gains, mut disks) = (Vec::new(), Vec::new());
     for lu in candidates {
         match (old.may_write(lu), new.may_write(lu)) {

@@ -2,8 +2,10 @@
 
 use std::fs;
 
+use lus_map::secrets::SECRETS_OBJECT;
 use lus_map::tls::TlsKey;
 use lus_map::{DhchapKey, MAP_OBJECT};
+use lus_map_store::SecretStore;
 use lusd_ceph::WriteOp;
 use serde_json::json;
 
@@ -93,6 +95,37 @@ fn apply_lifts_a_restriction_without_confirmation_only_if_the_file_says_so() {
     }
     apply(strict, "").data();
     apply([""; 5], YES).data();
+}
+
+#[test]
+fn restore_after_the_loss_of_the_pool_needs_no_confirmation_although_a_daemon_has_started() {
+    let (f, dir) = (Fixture::new(), tempfile::tempdir().unwrap());
+    let file = dir.path().join("map").display().to_string();
+    run(
+        &f,
+        &format!("target create nqn.s; host add nqn.s nqn.h; host auth set nqn.s nqn.h; map backup {file}"),
+    );
+    lose_map(&f);
+    let pool = f.runtime.block_on(f.cluster().pool(&f.map_pool, None)).unwrap();
+    f.runtime.block_on(pool.write(SECRETS_OBJECT, WriteOp::new().remove())).unwrap();
+    f.runtime.block_on(SecretStore::open(&pool).read_or_create([1; 32])).unwrap();
+    assert!(!run(&f, &format!("map restore {file}")).contains("widens"));
+}
+
+#[test]
+fn apply_needs_a_confirmation_if_the_file_omits_the_portals_of_a_group() {
+    let (f, dir) = (Fixture::new(), tempfile::tempdir().unwrap());
+    let apply = |portals: &str| {
+        let (spec, host) = (dir.path().join("spec"), "iqn.2026-11.io.lus:h");
+        let entries = format!(
+            "hosts: [{{name: '{host}', portals: []}}], groups: [{{name: g, hosts: ['{host}']{portals}}}]"
+        );
+        fs::write(&spec, format!("targets: [{{name: 'iqn.2026-11.io.lus:t', {entries}}}]\n")).unwrap();
+        f.lus(&format!("apply -i {} --prune", spec.display()))
+    };
+    apply(", portals: [10.0.0.0/8]").data();
+    assert!(apply("").failure(1).contains("portal restriction"));
+    apply(", portals: []").data();
 }
 
 #[test]

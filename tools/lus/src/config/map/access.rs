@@ -55,7 +55,8 @@ pub(super) async fn warning(
     let empty = LusMap::create(&change::create(fsid, &session.store().origin()))
         .map_err(|error| Failure::new(Errno::EIO, error.to_string()))?;
     // If the secrets have survived, a key that only the backup has was removed, perhaps with its host.
-    let shows_removals = stored.is_some() && backup.is_from_cluster(fsid);
+    // A daemon replaces lost secrets with an empty first version.
+    let shows_removals = stored.as_ref().is_some_and(|it| it.version() > 1) && backup.is_from_cluster(fsid);
     let is_evident =
         |it: &Widening| it.ends_protection() || (shows_removals && it.gain() == Some(&Gain::Key));
     let found = Vec::from_iter(compare(&empty).into_iter().filter(is_evident));

@@ -35,7 +35,8 @@ pub(super) fn is_asked(spec: &Spec, (before, after): (&LusMap, &LusMap), widenin
         Gain::Portals(_) => {
             let old = host.and_then(|host| before.host(&target.name, host));
             let had_own = old.is_some_and(|it| !it.portals.is_empty() && !it.portals_of_group);
-            entry().is_some_and(|it| it.portals.is_some())
+            // An empty list, which export writes for each member of a group, only ends the host's own rule.
+            entry().and_then(|it| it.portals.as_ref()).is_some_and(|portals| had_own || !portals.is_empty())
                 || (!had_own && group().is_some_and(|it| it.portals.is_some()))
         }
         Gain::Writes(disk) => {
