@@ -338,12 +338,14 @@ mod tests {
             note: Some(Box::new([3; NOTE_LEN])),
         };
         let bytes = ahs.to_bytes();
-        assert_eq!(bytes.len(), 20 + 8 + 28);
+        assert_eq!(bytes.len(), 20 + 8 + 28 + 20);
         assert_eq!(parse_ahs(&bytes).unwrap(), ahs);
         for words in 0..bytes.len() / 4 {
             // Only truncation at a segment boundary leaves a valid list.
-            assert_eq!(parse_ahs(&bytes[..words * 4]).is_ok(), [0, 5, 7].contains(&words), "{words}");
+            assert_eq!(parse_ahs(&bytes[..words * 4]).is_ok(), [0, 5, 7, 14].contains(&words), "{words}");
         }
+        let of_older_daemon = parse_ahs(&bytes[..14 * 4]).unwrap().note.unwrap();
+        assert_eq!((&of_older_daemon[..25], &of_older_daemon[25..]), (&[3; 25][..], &[0; NOTE_LEN - 25][..]));
     }
 
     #[test]
