@@ -74,7 +74,7 @@ pub struct ForwardHeader {
     /// The last barrier that the forwarder knew when the command arrived there, and that time in the owner's clock. `None`
     /// from daemons before 0.7.
     pub arrival: Option<(u64, Duration)>,
-    /// True for an INQUIRY from the LU's owner that [announces](super::announce) the reset with the number in `arrival`.
+    /// True for an INQUIRY from the LU's owner that announces the reset with the number in `arrival`.
     pub announces_reset: bool,
 }
 
