@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use lus_map::secrets::SECRETS_OBJECT;
+use lus_map::secrets::{SECRETS_NAMESPACE, SECRETS_OBJECT};
 use lus_map::tls::TlsKey;
 use lus_map::{DhchapKey, MAP_OBJECT};
 use lus_map_store::SecretStore;
@@ -106,7 +106,7 @@ fn restore_after_the_loss_of_the_pool_needs_no_confirmation_although_a_daemon_ha
         &format!("target create nqn.s; host add nqn.s nqn.h; host auth set nqn.s nqn.h; map backup {file}"),
     );
     lose_map(&f);
-    let pool = f.runtime.block_on(f.cluster().pool(&f.map_pool, None)).unwrap();
+    let pool = f.runtime.block_on(f.cluster().pool(&f.map_pool, Some(SECRETS_NAMESPACE))).unwrap();
     f.runtime.block_on(pool.write(SECRETS_OBJECT, WriteOp::new().remove())).unwrap();
     f.runtime.block_on(SecretStore::open(&pool).read_or_create([1; 32])).unwrap();
     assert!(!run(&f, &format!("map restore {file}")).contains("widens"));
