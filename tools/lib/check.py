@@ -167,7 +167,7 @@ def _run(options):
     if beyond_gate:
         # All at once: steps that run side by side would wait for each other's installations.
         needed += [packages.CLUSTER, packages.CLIENTS, packages.CHECKS, packages.MIRROR, packages.NETWORK, packages.PACKAGE]
-        needed += [packages.VM, packages.MICRO, packages.DASHBOARD, packages.BENCH]
+        needed += [packages.VM, packages.FENCING, packages.MICRO, packages.DASHBOARD, packages.BENCH]
     if run.selection["soak"] or run.selection.get("weekly"):
         needed += [packages.SOAK]
     if run.path.stem in USUAL_TIME and not options.resume:

@@ -72,6 +72,8 @@ BENCH = {
 }
 # The virtual machine that is a Linux host (qa/vm); mke2fs, which it takes too, is among CLIENTS.
 VM = {"cpio": "cpio", "qemu-system-x86": "qemu-system-x86_64"}
+# The fence agents of the suite cluster-hosts.
+FENCING = {"fence-agents": "fence_scsi"}
 # What qa/run makes its Python environment with.
 VENV = {"python3-venv": "/usr/lib/python3.*/ensurepip/__init__.py"}
 # What the Dashboard imports (package ceph-mgr-dashboard), and a browser for its pages: for qa/checks/api.
@@ -97,7 +99,7 @@ PACKAGE = {
 # What qa/bench/micro counts instructions with.
 MICRO = {"valgrind": "valgrind"}
 # What only the long runs of tools/check --soak use.
-SOAK = {"debootstrap": "debootstrap", "fence-agents": "fence_scsi", "lintian": "lintian"}
+SOAK = {"debootstrap": "debootstrap", "lintian": "lintian"}
 
 _QEMU = ("qemu-utils", "qemu-block-extra")
 _POLICY = pathlib.Path("/usr/sbin/policy-rc.d")

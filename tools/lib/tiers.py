@@ -44,13 +44,14 @@ FULL_JOBS = {
     "boot": ("kind/ipxe", None),
     "stale-write": ("kind/portal-move-brief", None),
     "failover": ("daemons/3 fault/kill", None),
+    "cluster-hosts": ("workload/queued-writes", None),
 }
 # --weekly adds one job of each suite that --full leaves out: a text in the job's description.
 WEEKLY_JOBS = {
     "reservations": "workload",
     "restart": "one-copy order roles} fio what/lusd",
     "rbd-features": "workload/clone",
-    "cluster-hosts": "workload",
+    "cluster-hosts": "workload/agents",
     "calm": "what/osd-stop",
 }
 # --soak runs every suite as it is, and these suites once more with a fragment that makes them harder.
