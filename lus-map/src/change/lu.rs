@@ -9,6 +9,9 @@ pub use image::{
 };
 pub use place::{move_to, pin, unpin};
 
+mod settings;
+
+pub use self::settings::Settings;
 use uuid::Uuid;
 
 use super::placement::place;
@@ -58,6 +61,8 @@ pub struct AddLu {
     pub pool_id: Option<u64>,
     /// The LU's QoS limits.
     pub limits: Limits,
+    /// The settings that a disk had before it was removed.
+    pub settings: Settings,
 }
 
 impl AddLu {
@@ -77,6 +82,7 @@ impl AddLu {
             read_only: false,
             pool_id: None,
             limits: Limits::default(),
+            settings: Settings::default(),
         }
     }
 
@@ -130,6 +136,14 @@ pub fn add(map: &LusMap, origin: &Origin, request: &AddLu) -> Result<Change, Ref
             None => Ok(Change::Already { message: format!("logical unit '{name}' already exists") }),
         };
     }
+    request
+        .settings
+        .applied_after(map, origin, &name, request.id, &|map, origin| insert(map, origin, request))
+}
+
+fn insert(map: &LusMap, origin: &Origin, request: &AddLu) -> Result<Change, Refusal> {
+    let name = request.backend.name();
+
     let physical_block_size = request.physical_block_size.unwrap_or_default();
     let mut lu = Lu {
         min_writer: BASE_WRITER,

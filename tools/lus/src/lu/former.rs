@@ -2,12 +2,15 @@
 //! restore it.
 //!
 //! The Ceph Dashboard renames a target by removing and re-adding its disks. Hosts recognize a re-added disk by its WWN,
-//! so the disk must come back with the same block size, identifiers, access mode and limits.
+//! so the disk must come back with the same block size, identifiers, access mode, limits and schedules.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-use lus_map::{Backend, BlockSize, Designators, Limits, Lu, LuId, LusMap, PhysicalBlockSize, Wwn, command};
+use lus_map::change::lu::{AddLu, Settings};
+use lus_map::{
+    Backend, BlockSize, Designators, Interval, Limits, Lu, LuId, LusMap, PhysicalBlockSize, Wwn, command,
+};
 use lusd_ceph::Pool;
 use lusd_scsi::Naa;
 use serde::{Deserialize, Serialize};
@@ -54,6 +57,13 @@ pub(super) struct Former {
     iops: Option<NonZeroU64>,
     bandwidth: Option<NonZeroU64>,
     burst_s: u32,
+    /// The interval of each snapshot schedule in seconds, and the number of snapshots that it keeps.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    schedules: Vec<(u32, u32)>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    location: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pin: Option<String>,
     /// The properties of earlier LUs that used this image under other WWNs, newest first. They allow recovery after a
     /// disk was re-added without its WWN by mistake.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -66,7 +76,7 @@ pub(super) fn wwn_of(id: &LuId, given: Option<&Wwn>) -> String {
 }
 
 impl Former {
-    fn of(lu: &Lu, image_id: &str) -> Self {
+    fn of(lu: &Lu, settings: &Settings, image_id: &str) -> Self {
         Self {
             image_id: image_id.to_owned(),
             id: lu.id.0,
@@ -83,6 +93,9 @@ impl Former {
             iops: lu.limits.iops,
             bandwidth: lu.limits.bandwidth,
             burst_s: lu.limits.burst_s,
+            schedules: settings.schedules.iter().map(|(every, keep)| (every.seconds(), *keep)).collect(),
+            location: settings.location.as_ref().map(ToString::to_string),
+            pin: settings.pin.as_ref().map(|id| id.as_str().to_owned()),
             earlier: Vec::new(),
         }
     }
@@ -132,10 +145,28 @@ impl Former {
         Limits { iops: self.iops, bandwidth: self.bandwidth, burst_s: self.burst_s }
     }
 
-    /// Describes the LU's access mode and limits, where they differ from the defaults.
+    fn settings(&self) -> Settings {
+        let schedules =
+            self.schedules.iter().filter_map(|(every, keep)| Some((Interval::from_seconds(*every)?, *keep)));
+        Settings {
+            schedules: schedules.collect(),
+            location: self.location.as_ref().and_then(|it| it.parse().ok()),
+            pin: self.pin.as_ref().and_then(|it| it.parse().ok()),
+        }
+    }
+
+    /// Describes the LU's access mode, limits and settings, where they differ from the defaults.
     fn restrictions(&self) -> Vec<String> {
-        let limits = (!self.limits().is_none()).then(|| format!("limited to {}", self.limits()));
-        self.read_only.then(|| "read-only".to_owned()).into_iter().chain(limits).collect()
+        let Settings { schedules, location, pin } = self.settings();
+        let fixed = [
+            self.read_only.then(|| "read-only".to_owned()),
+            (!self.limits().is_none()).then(|| format!("limited to {}", self.limits())),
+            location.map(|at| format!("placed at {at}")),
+            pin.map(|id| format!("pinned to lus.{id}")),
+        ];
+        let schedules =
+            schedules.iter().map(|(every, keep)| format!("snapshotted every {every} (keep {keep})"));
+        fixed.into_iter().flatten().chain(schedules).collect()
     }
 }
 
@@ -143,11 +174,11 @@ impl Former {
 ///
 /// # Errors
 /// Write errors; ETIMEDOUT. A missing image is not an error.
-pub(super) async fn remember(session: &Session, lu: &Lu) -> Result<()> {
+pub(super) async fn remember(session: &Session, lu: &Lu, settings: &Settings) -> Result<()> {
     let Backend::Rbd { image: spec, image_id } = &lu.backend else { return Ok(()) };
     let write = async {
         let pool = image::pool_of(&session.cluster, lu, spec).await?;
-        let former = Former::of(lu, image_id).with_history(Former::read(&pool, image_id).await?);
+        let former = Former::of(lu, settings, image_id).with_history(Former::read(&pool, image_id).await?);
         let json = serde_json::to_string(&former).unwrap_or_default();
         Ok::<_, Failure>(pool.set_image_metadata(image_id, KEY, Some(&json)).await?)
     };
@@ -157,6 +188,14 @@ pub(super) async fn remember(session: &Session, lu: &Lu) -> Result<()> {
         Err(_) => {
             Err(Failure::new(lusd_ceph::Errno::ETIMEDOUT, format!("pool '{}' does not answer", spec.pool())))
         }
+    }
+}
+
+/// Removes the stored schedules from the image of an LU that has them back. Otherwise a disk that is later lost with
+/// the map would return with outdated schedules, which could delete snapshots. A failure only leaves that risk.
+pub(crate) async fn forget_schedules(session: &Session, map: &LusMap, added: &AddLu) {
+    if let Some(lu) = map.lu(&added.id).filter(|_| !added.settings.schedules.is_empty()) {
+        let _ = remember(session, lu, &Settings { schedules: Vec::new(), ..added.settings.clone() }).await;
     }
 }
 
@@ -206,6 +245,7 @@ impl Identity {
             identity.uuid = identity.uuid.or(identity.id.and(former.uuid));
             identity.read_only |= former.read_only;
             identity.limits = former.limits();
+            identity.settings = former.settings();
             identity.designators = identity.designators.or_else(|| former.designators());
             notes.extend((!restrictions.is_empty()).then(|| format!("it is {restrictions}, as before")));
         } else if former.is_of(image_id) {
@@ -242,6 +282,7 @@ mod tests {
         let limits = Limits { iops: NonZeroU64::new(500), ..Limits::default() };
         Former::of(
             &Lu { block_size: BlockSize::B4096, read_only: true, vendor: "LIO-ORG".into(), limits, ..lu },
+            &Settings::default(),
             "12ab",
         )
     }
@@ -276,7 +317,7 @@ mod tests {
         let designators = Designators::new("IET     00010001", "3000000100000001".parse().ok()).ok();
         let lu =
             Lu { designators: designators.clone(), ..with_lu(&empty(), 1).lu(&lu_id(1)).unwrap().clone() };
-        let json = serde_json::to_string(&Former::of(&lu, "12ab")).unwrap();
+        let json = serde_json::to_string(&Former::of(&lu, &Settings::default(), "12ab")).unwrap();
         let stored: Former = serde_json::from_str(&json).unwrap();
         assert_eq!(add_again(&Identity::default(), Some(&stored)).0.designators, None);
         let (mut identity, _) =

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use lus_map::change::lu::AddLu;
+use lus_map::change::lu::{AddLu, Settings};
 use lus_map::{Backend, BlockSize, Limits, Lu, LuId, PhysicalBlockSize, Wwn};
 use uuid::Uuid;
 
@@ -40,6 +40,9 @@ pub(crate) struct Identity {
     /// The QoS limits to restore if a removed LU is being added again.
     #[arg(skip)]
     pub(super) limits: Limits,
+    /// The schedules, location and pin to restore if a removed LU is being added again.
+    #[arg(skip)]
+    pub(super) settings: Settings,
     /// The additional designators to restore if a removed LU is being added again.
     #[arg(skip)]
     pub(super) designators: Option<lus_map::Designators>,
@@ -91,6 +94,7 @@ impl Identity {
             physical_block_size: Some(self.physical_block_size.unwrap_or_default()),
             wwn: self.wwn.clone().filter(|wwn| wwn.as_str() != former::wwn_of(&id, None)),
             limits: self.limits,
+            settings: self.settings.clone(),
             designators: self.designators.clone(),
             uuid: self.uuid,
             serial: self.serial.clone(),

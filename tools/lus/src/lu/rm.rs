@@ -84,7 +84,11 @@ async fn remove_lu(
         return Err(refusal.into());
     }
     claim_if_image(session, name).await?;
-    let remembered = if keep_image { former::remember(session, lu).await } else { Ok(()) };
+    let remembered = if keep_image {
+        former::remember(session, lu, &change::lu::Settings::of(map, lu)).await
+    } else {
+        Ok(())
+    };
     if let Some(removal) = &removal {
         let changed = session.change(|map, origin| change::lu::retire(map, origin, name, unmap)).await?;
         removal.remove(session, &changed, id).await?;
@@ -96,7 +100,7 @@ async fn remove_lu(
     Ok(match remembered {
         Ok(()) => changed.into_reply(),
         Err(failure) => changed.into_reply().note(format!(
-            "its block size, names, access and limits could not be stored in its image: {}",
+            "its block size, names, access, limits and schedules could not be stored in its image: {}",
             failure.message
         )),
     })

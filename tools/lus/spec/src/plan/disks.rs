@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use lus_map::change::location::LocationScope;
-use lus_map::change::lu::AddLu;
+use lus_map::change::lu::{AddLu, Settings};
 use lus_map::{BlockSize, Limits, Lu, LuId, LuName, LusMap, Refusal, ScheduleKey, SnapshotScope, command};
 
 use super::{NewDisk, Planner, Unit, changed, daemon};
@@ -184,8 +184,12 @@ impl Planner<'_> {
         let name = || disk.name.clone();
         let limits = self.wanted(&disk.limits, &new.request.limits);
         let read_only = self.wanted(&disk.read_only, &new.request.read_only);
-        let pin = self.known_daemon(disk.line, disk.pin.clone().flatten());
-        let location = disk.location.clone().flatten();
+        let former = &new.request.settings;
+        let pin = self.wanted(&disk.pin, &former.pin);
+        let pin = self.known_daemon(disk.line, pin);
+        let location = self.wanted(&disk.location, &former.location);
+        // The file's own schedules come in a later step.
+        let schedules = if self.prune { &[][..] } else { &former.schedules };
         let details = [
             Some(new.details.clone()),
             read_only.then(|| "read-only".to_owned()),
@@ -196,8 +200,12 @@ impl Planner<'_> {
         ];
         let details = details.into_iter().flatten().collect::<Vec<_>>().join(", ");
         // The limits are a step of their own, because only that request checks their range.
-        let add =
-            Op::AddDisk(Box::new(AddLu { read_only, limits: Limits::default(), ..new.request.clone() }));
+        let add = Op::AddDisk(Box::new(AddLu {
+            read_only,
+            limits: Limits::default(),
+            settings: Settings::default(),
+            ..new.request.clone()
+        }));
         let more = [
             (limits != Limits::default()).then(|| Op::DiskLimits(name(), limits)),
             location.is_some().then(|| Op::Locate(LocationScope::Lu(name()), location)),
@@ -205,7 +213,9 @@ impl Planner<'_> {
             (disk.state == State::Released).then(|| Op::ReleaseDisk(name())),
             matches!(disk.state, State::Trashed { .. }).then(|| Op::TrashDisk(name())),
         ];
-        let more = more.into_iter().flatten().map(|op| op.at(disk.line, None));
+        let schedules =
+            schedules.iter().map(|(every, keep)| Op::AddSchedule(Scheduled::Disk(name()), *every, *keep));
+        let more = schedules.chain(more.into_iter().flatten()).map(|op| op.at(disk.line, None));
         [add.at(disk.line, Action::Add.on("disk", name(), details))].into_iter().chain(more).collect()
     }
 
