@@ -105,6 +105,12 @@ class Test(unittest.TestCase):
         self.overview["daemons"][1]["state"] = "down"
         self.assertEqual(list(self.after(10, "a", "b", leads="a")), ["LUS_DAEMON_CAPS"])
 
+    def test_a_problem_that_both_daemons_report_counts_once_unless_it_is_their_own(self):
+        self.troubles = {name: [{"code": code, "text": "x"} for code in ("LUS_TLS_KEY_MISSING", "LUS_DAEMON_LOG")] for name in "ab"}
+        shown = self.after(10, "a", "b", leads="a")
+        self.assertEqual([shown[code]["count"] for code in ("LUS_TLS_KEY_MISSING", "LUS_DAEMON_LOG")], [1, 2])
+        self.assertIn("(lus.a, lus.b since", shown["LUS_TLS_KEY_MISSING"]["detail"][0])
+
     def test_a_cluster_without_lus(self):
         self.assertEqual(self.after(100), {})
         self.assertIn("not reported by any daemon", self.module.status()[1])

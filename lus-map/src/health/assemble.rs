@@ -55,8 +55,8 @@ pub fn assemble(map: &LusMap, seen: &Observations, now: Timestamp) -> Vec<Health
 
 /// Adds the problems that daemons report about themselves to `checks`, so that each problem appears once.
 fn merge_reports(checks: &mut Vec<HealthCheck>, map: &LusMap, daemons: &DaemonReports) {
-    for (daemon, reported) in daemons.all() {
-        let Some(detail) = reported_detail(map, daemon, reported) else { continue };
+    for (reporters, reported) in daemons.distinct() {
+        let Some(detail) = reported_detail(map, &reporters, reported) else { continue };
         match (Code::from_name(&reported.code), reported.lu()) {
             // Skip the daemon's report of an image locked from outside LUS: `checks` already has a line for that lock,
             // and that line includes the remedy.
@@ -119,7 +119,8 @@ fn remove_inferred(checks: &mut [HealthCheck], codes: &[Code], lu: LuId) {
 
 /// Formats a reported problem as `(lus.b since 2026-12-18T16:03:11.5+0000) rbd/a: cause`. The message comes last, because
 /// it may end with a command to paste. Returns `None` for an LU that has been removed.
-fn reported_detail(map: &LusMap, daemon: &str, reported: &ReportedCheck) -> Option<Detail> {
+fn reported_detail(map: &LusMap, reporters: &[&str], reported: &ReportedCheck) -> Option<Detail> {
+    let daemon = *reporters.first()?;
     let (subject, label) = match (reported.lu(), &reported.host) {
         (Some(id), _) => (Subject::Lu(id), format!("{}: ", map.lu(&id)?.name())),
         (None, Some(host)) => (Subject::Host(host.clone()), String::new()),
@@ -127,7 +128,8 @@ fn reported_detail(map: &LusMap, daemon: &str, reported: &ReportedCheck) -> Opti
     };
     // Do not print the LU's name twice if the message starts with it.
     let message = reported.text.strip_prefix(&label).unwrap_or(&reported.text);
-    let text = format!("(lus.{daemon} since {}) {label}{message}", Timestamp(reported.since));
+    let text =
+        format!("(lus.{} since {}) {label}{message}", reporters.join(", lus."), Timestamp(reported.since));
     let detail = Detail::new(subject, text).with_occurrence(daemon).with_occurrence(reported.since);
     Some(Detail { reported_by: Some(daemon.to_owned()), ..detail })
 }
@@ -189,6 +191,27 @@ mod tests {
         assert_eq!(reports.clone().distrusting_down_daemons(&map).all().count(), 3);
         let believed = reports.distrusting_down_daemons(&without(&map, "a"));
         assert_eq!(believed.all().map(|(_, it)| &*it.code).collect::<Vec<_>>(), ["LUS_DAEMON_CAPS"]);
+    }
+
+    #[test]
+    fn problem_that_several_daemons_report_counts_once_unless_it_is_their_own() {
+        let host =
+            |name: &str| HealthSubject::Host { initiator: name.to_owned(), target: None, key: String::new() };
+        let troubles = vec![
+            ReportedCheck::new(Code::TlsKeyMissing, &host("h1"), Timestamp(0), "x"),
+            ReportedCheck::new(Code::TlsKeyMissing, &host("h2"), Timestamp(0), "x"),
+            ReportedCheck::new(Code::DaemonLog, &HealthSubject::Daemon, Timestamp(0), "x"),
+        ];
+        let reports =
+            ["a", "b", "c"].map(|id| (id.to_owned(), Report { troubles: troubles.clone(), more: 0 }));
+        let mut checks = Vec::new();
+        merge_reports(
+            &mut checks,
+            &map(),
+            &DaemonReports { reports: reports.into(), ..DaemonReports::default() },
+        );
+        assert_eq!(Vec::from_iter(checks.iter().map(|it| it.detail.len())), [2, 3]);
+        assert!(checks[0].detail[0].text.starts_with("(lus.a, lus.b, lus.c since "), "{}", checks[0]);
     }
 
     #[test]

@@ -40,6 +40,26 @@ impl DaemonReports {
         })
     }
 
+    /// Like [`all`](Self::all), but a problem that several daemons report alike appears once, with all their IDs.
+    /// tools/mgr/lus/checks.py has the same rule.
+    pub(super) fn distinct(&self) -> Vec<(Vec<&str>, &ReportedCheck)> {
+        let (mut found, mut positions) = (Vec::new(), BTreeMap::new());
+        for (daemon, it) in self.all() {
+            let is_own = ["LUS_DAEMON_", "LUS_MAP_", "LUS_PORTAL_", "LUS_NVME_PORTAL"]
+                .iter()
+                .any(|prefix| it.code.starts_with(prefix));
+            let key = (is_own.then_some(daemon), &it.code, &it.lu, &it.host, &it.target, &it.text);
+            let position = *positions.entry(key).or_insert(found.len());
+            if position == found.len() {
+                found.push((Vec::new(), it));
+            }
+            if found[position].0.last() != Some(&daemon) {
+                found[position].0.push(daemon);
+            }
+        }
+        found
+    }
+
     /// The reported problems of one LU, each with the ID of the reporting daemon.
     pub fn for_lu(&self, lu: LuId) -> impl Iterator<Item = (&str, &ReportedCheck)> {
         self.all().filter(move |(_, reported)| reported.lu() == Some(lu))

@@ -6,7 +6,7 @@ each daemon's own report, and the checks for a missing leader, daemons that stop
 import datetime
 import json
 import pathlib
-from typing import Any, Dict, List, NamedTuple, Optional
+from typing import Any, Dict, List, NamedTuple, Optional, Tuple
 
 from .reports import Overview, Report
 
@@ -73,9 +73,10 @@ def find(reports: List[Report], known: Optional[Known], patient: bool, behind_s:
     elif known is not None:
         for name in known.daemons:
             _add(checks, "LUS_DAEMON_DOWN", True, f"lus.{name} does not report, nor does any other daemon; if it was removed permanently: ceph lus forget")
+    reporters = _reporters([report for report in reports if report.fresh])
     for report in reports:
         if report.fresh:
-            _of_daemon(checks, report, behind_s)
+            _of_daemon(checks, report, behind_s, reporters)
         elif overview is not None and _is_up(overview, report.id):
             _add(checks, "LUS_DAEMON_SILENT", False, f"lus.{report.id} has stopped reporting")
     return checks
@@ -118,17 +119,35 @@ def _v0_2_drop_superseded_by_text(lines: List[str], troubles: List[Dict[str, Any
     return [line for line in lines if not line.startswith(prefixes)]
 
 
-def _of_daemon(checks: Dict[str, Check], report: Report, behind_s: float) -> None:
-    """Adds a daemon's own report, and checks its clock."""
+def _problem(report: Report, trouble: Dict[str, Any]) -> Tuple[str, ...]:
+    """Identifies a problem that several daemons may report alike, as in lus-map/src/health/reports.rs."""
+    is_own = str(trouble.get("code")).startswith(("LUS_DAEMON_", "LUS_MAP_", "LUS_PORTAL_", "LUS_NVME_PORTAL"))
+    return (report.id if is_own else "", *(str(trouble.get(field)) for field in ("code", "lu", "host", "target", "text")))
+
+
+def _reporters(reports: List[Report]) -> Dict[Tuple[str, ...], List[str]]:
+    """The daemons that report each problem."""
+    found: Dict[Tuple[str, ...], List[str]] = {}
+    for report in reports:
+        for problem in {_problem(report, trouble) for trouble in report.troubles}:
+            found.setdefault(problem, []).append(f"lus.{report.id}")
+    return found
+
+
+def _of_daemon(checks: Dict[str, Check], report: Report, behind_s: float, reporters: Dict[Tuple[str, ...], List[str]]) -> None:
+    """Adds a daemon's own report, and checks its clock. Removes each problem from `reporters`, so that it appears once."""
     check = None
     for trouble in report.troubles:
+        names = reporters.pop(_problem(report, trouble), None)
+        if names is None:
+            continue
         unit = trouble.get("name")
         text = str(trouble.get("text", ""))
         # Do not print the name twice if the message starts with it.
         if unit and not text.startswith(unit + ": "):
             text = f"{unit}: {text}"
         since = datetime.datetime.fromtimestamp(trouble.get("since", 0) / 1e6, datetime.timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")
-        check = _add(checks, str(trouble.get("code")), bool(trouble.get("error")), f"(lus.{report.id} since {since}) {text}")
+        check = _add(checks, str(trouble.get("code")), bool(trouble.get("error")), f"({', '.join(names)} since {since}) {text}")
     if check:
         check.more += report.more
     ahead = report.ahead_s
