@@ -12,7 +12,7 @@ use crate::map::key::Key;
 use crate::map::wire::{Corrupt, Entity, Stored, stored};
 use crate::model::key::InstanceKey;
 use crate::model::{
-    DaemonInstance, Fenced, InstanceState, Leader, LunMapping, Meta, Placement, PlacementReason,
+    DaemonInstance, Fenced, InstanceState, Leader, Lu, LunMapping, Meta, Placement, PlacementReason,
 };
 use crate::value::id::{ClientAddr, DaemonId, Epoch, Iqn, LuId};
 use crate::value::time::Timestamp;
@@ -27,6 +27,8 @@ pub(crate) const STORED_FENCE_PREFIX: &str = "fence ";
 pub(crate) const STORED_WITHDRAWAL_SUFFIX: &str = "reaches no other daemon";
 /// Prefix of the map history entry for a changed secret: `auth VERB TARGET [HOST]`. The entry is parsed back.
 pub(crate) const STORED_AUTH_PREFIX: &str = "auth ";
+/// Prefix of the map history entry for a restore. The entry is parsed back.
+pub(crate) const STORED_RESTORE_PREFIX: &str = "restore the backup ";
 
 /// The category of an [`Event`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -51,11 +53,13 @@ pub enum EventKind {
     Flag,
     /// The configuration of a target, host, host group, LUN or LU changed.
     Config,
+    /// The map was replaced by a backup.
+    Restore,
 }
 
 impl EventKind {
     /// All kinds.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Verdict,
         Self::Leader,
         Self::Move,
@@ -66,6 +70,7 @@ impl EventKind {
         Self::Daemon,
         Self::Flag,
         Self::Config,
+        Self::Restore,
     ];
 
     /// The name of this kind on the command line and in output.
@@ -81,6 +86,7 @@ impl EventKind {
             Self::Daemon => "daemon",
             Self::Flag => "flag",
             Self::Config => "config",
+            Self::Restore => "restore",
         }
     }
 }
@@ -114,6 +120,8 @@ pub enum Subject {
     Portal(IpAddr),
     /// iSCSI discovery.
     Discovery,
+    /// The whole map.
+    Map,
 }
 
 impl fmt::Display for Subject {
@@ -126,6 +134,7 @@ impl fmt::Display for Subject {
             Self::Target(iqn) => iqn.fmt(f),
             Self::Portal(ip) => ip.fmt(f),
             Self::Discovery => f.write_str("discovery"),
+            Self::Map => f.write_str("map"),
         }
     }
 }
@@ -170,6 +179,9 @@ pub fn events<'a>(increments: impl IntoIterator<Item = &'a Increment>) -> Result
         if let Some((addr, reason)) = parse_note(increment) {
             list.push(EventKind::Fence, Subject::Client(addr), reason);
         }
+        if increment.changes.is_empty() && increment.why.starts_with(STORED_RESTORE_PREFIX) {
+            list.push(EventKind::Restore, Subject::Map, increment.why.clone());
+        }
         for change in &increment.changes {
             match &change.key {
                 Key::Meta => list.flags(change)?,
@@ -197,20 +209,47 @@ fn configured(increment: &Increment) -> Result<Option<Subject>, Corrupt> {
     }
     let mut unit = None;
     for change in &increment.changes {
-        let target = match &change.key {
-            Key::Target(target) => target,
-            Key::Host(host) => &host.target,
-            Key::Group(group) => &group.target,
-            Key::Lun(lun) if affects_live_lun(change)? => &lun.target,
-            Key::Lu(id) => {
-                unit = Some(Subject::Lu(*id));
-                continue;
-            }
-            _ => continue,
-        };
-        return Ok(Some(Subject::Target(target.clone())));
+        if let Some(target) = configured_target(change)? {
+            return Ok(Some(Subject::Target(target.clone())));
+        }
+        if let Key::Lu(id) = &change.key {
+            unit = Some(Subject::Lu(*id));
+        }
     }
     Ok(unit)
+}
+
+fn configured_target(change: &KeyChange) -> Result<Option<&Iqn>, Corrupt> {
+    Ok(match &change.key {
+        Key::Target(target) => Some(target),
+        Key::Host(host) => Some(&host.target),
+        Key::Group(group) => Some(&group.target),
+        Key::Lun(lun) if affects_live_lun(change)? => Some(&lun.target),
+        _ => None,
+    })
+}
+
+/// If `increment` changes who may access what, returns a copy with at most one key, which is enough for its
+/// configuration event. Access comprises targets with their hosts and LUNs, secrets, and whether a disk is read-only.
+///
+/// # Errors
+/// [`Corrupt`] for a value that cannot be decoded.
+pub fn access_summary(increment: &Increment) -> Result<Option<Increment>, Corrupt> {
+    let Increment { epoch, why, origin, changes } = increment;
+    let summary = |changes| Increment { epoch: *epoch, why: why.clone(), origin: origin.clone(), changes };
+    let mut of_disk = None;
+    for change in changes {
+        if configured_target(change)?.is_some() {
+            return Ok(Some(summary(vec![change.clone()])));
+        }
+        if matches!(change.key, Key::Lu(_))
+            && let (Some(old), Some(new)) = decode::<Lu>(change)?
+            && old.read_only != new.read_only
+        {
+            of_disk = Some(vec![change.clone()]);
+        }
+    }
+    Ok(of_disk.or_else(|| why.starts_with(STORED_AUTH_PREFIX).then(Vec::new)).map(summary))
 }
 
 /// Whether `change` involves a LUN that is mapped before or after it. Changes that only reserve or free the number of

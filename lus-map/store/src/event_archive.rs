@@ -1,8 +1,10 @@
-//! Keeps the increments that describe failures and moves for longer than the map does, whose history a busy cloud
-//! replaces within hours. The keys of the object `lus_events` are `CLASS.EPOCH`, so writing one twice is harmless.
+//! Keeps the increments that describe failures, moves, restores and changes of access for longer than the map does. A busy
+//! cloud replaces the map's history within hours, and a restore at once. The keys of the object `lus_events` are
+//! `CLASS.EPOCH`, so writing one twice is harmless.
 
-use lus_map::events::events;
-use lus_map::{Epoch, Event, EventKind, Increment};
+use bytes::Bytes;
+use lus_map::events::{access_summary, events};
+use lus_map::{Epoch, Event, EventKind, INCREMENTS_KEPT, Increment};
 
 use crate::error::StoreError;
 use crate::objects::{OmapRange, Read, Write, write_or_create};
@@ -13,29 +15,64 @@ const OBJECT: &str = "lus_events";
 pub const ARCHIVED_MAX: usize = 1000;
 /// Key prefix of verdicts, failovers and fences. They have their own quota, because a rebalancing takes many epochs.
 const FAILURES: &str = "failure.";
+/// Key prefix of restores.
+const RESTORES: &str = "restore.";
+/// Key prefix of the changes of access.
+const ACCESS: &str = "access.";
 /// Key prefix of all other events, except configuration changes.
 const ROUTINE: &str = "routine.";
-/// Number of increments per read.
+/// Number of archived increments per read.
 const PAGE: u64 = 64;
+/// The number of the map's increments that are in memory at once. Each can have 8 MiB.
+const HISTORY_PAGE: u64 = 16;
 
-fn class_of(increment: &Increment) -> Option<&'static str> {
+/// Returns the key and the value under which `increment` is archived, if it is.
+fn entry_of(increment: &Increment) -> Option<(String, Bytes)> {
     let kinds: Vec<EventKind> = events([increment]).ok()?.iter().map(|event| event.kind).collect();
-    if kinds.iter().any(|kind| matches!(kind, EventKind::Verdict | EventKind::Failover | EventKind::Fence)) {
-        return Some(FAILURES);
-    }
-    kinds.iter().any(|kind| *kind != EventKind::Config).then_some(ROUTINE)
+    let is_failure =
+        |kind: &EventKind| matches!(kind, EventKind::Verdict | EventKind::Failover | EventKind::Fence);
+    let (class, value) = if kinds.iter().any(is_failure) {
+        (FAILURES, increment.encode())
+    } else if kinds.contains(&EventKind::Restore) {
+        (RESTORES, increment.encode())
+    } else if kinds.iter().any(|kind| *kind != EventKind::Config) {
+        (ROUTINE, increment.encode())
+    } else {
+        (ACCESS, access_summary(increment).ok()??.encode())
+    };
+    Some((format!("{class}{:020}", increment.epoch.0), value.into()))
 }
 
 impl MapStore {
-    /// Archives `increment`, unless it only changes the configuration. Returns whether it was archived.
+    /// Archives `increment` if it belongs to a class. Returns whether it was archived.
     ///
     /// # Errors
     /// [`StoreError::Ceph`]. Safe to retry.
     pub async fn archive(&self, increment: &Increment) -> Result<bool, StoreError> {
-        let Some(class) = class_of(increment) else { return Ok(false) };
-        let set_omap = vec![(format!("{class}{:020}", increment.epoch.0), increment.encode().into())];
-        write_or_create(&*self.inner.objects, OBJECT, Write { set_omap, ..Write::default() }).await?;
+        let Some(entry) = entry_of(increment) else { return Ok(false) };
+        self.write_archive(vec![entry]).await?;
         Ok(true)
+    }
+
+    /// Archives the map's history up to epoch `newest`, which the leader may not have done yet.
+    ///
+    /// # Errors
+    /// The history cannot be read; [`StoreError::Ceph`]. Safe to retry.
+    pub async fn archive_history(&self, newest: Epoch) -> Result<(), StoreError> {
+        let mut after = Epoch(newest.0.saturating_sub(INCREMENTS_KEPT));
+        while after < newest {
+            let to = newest.min(Epoch(after.0 + HISTORY_PAGE));
+            let entries = Vec::from_iter(self.increments(after, to).await?.iter().filter_map(entry_of));
+            if !entries.is_empty() {
+                self.write_archive(entries).await?;
+            }
+            after = to;
+        }
+        Ok(())
+    }
+
+    async fn write_archive(&self, set_omap: Vec<(String, Bytes)>) -> Result<(), StoreError> {
+        Ok(write_or_create(&*self.inner.objects, OBJECT, Write { set_omap, ..Write::default() }).await?)
     }
 
     /// Removes all but the newest [`ARCHIVED_MAX`] increments of each class.
@@ -43,7 +80,7 @@ impl MapStore {
     /// # Errors
     /// [`StoreError::Ceph`]. Safe to retry.
     pub async fn trim_archive(&self) -> Result<(), StoreError> {
-        for class in [FAILURES, ROUTINE] {
+        for class in [FAILURES, RESTORES, ACCESS, ROUTINE] {
             let mut keys = Vec::new();
             self.visit_archive(class, |key, _| keys.push(key.to_owned())).await?;
             keys.truncate(keys.len().saturating_sub(ARCHIVED_MAX));

@@ -2,6 +2,7 @@
 
 use crate::change::disk_group::check_no_rollback;
 use crate::change::floating::all_daemons_support_portals;
+use crate::events::STORED_RESTORE_PREFIX;
 use crate::map::features::DERIVED_FEATURES;
 use crate::model::PlacementReason;
 use crate::model::disk_group::DiskGroup;
@@ -190,7 +191,8 @@ impl Backup {
         {
             feature.check_daemons(&map).map_err(RestoreError::Refused)?;
         }
-        let why = format!("restore the backup of epoch {} of cluster {}", self.map.epoch(), self.map.fsid());
+        let why =
+            format!("{STORED_RESTORE_PREFIX}of epoch {} of cluster {}", self.map.epoch(), self.map.fsid());
         Ok((map, Increment { epoch, why, origin: origin.clone(), changes: Vec::new() }))
     }
 

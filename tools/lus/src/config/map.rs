@@ -41,7 +41,7 @@ Examples:
 On the original cluster, daemons serve the logical units again within seconds, and fenced clients stay blocklisted. Configuration \
 changes made after the backup are lost. A disk that exists in both the current map and the backup keeps its current image name, and stays released or trashed if it is.
 
-The command lists the access that the backup adds, such as a host that was removed since, and then needs --yes-i-really-mean-it. \
+The command lists the access that the backup adds, such as a host or a key that was removed since, and then needs --yes-i-really-mean-it. \
 If the map is lost, only the stored keys show such changes.
 
 If FILE.secrets is missing, hosts whose secrets the cluster no longer has are locked out until they get new ones.
@@ -230,7 +230,14 @@ impl RestoreArgs {
         let (epoch, said) = (map.epoch(), summary(&map));
         // A restore restarts the daemons. One that answers now is waited for, also while it has no watch.
         let alive = store.probe_daemons().await.map(|probe| probe.present.into_iter().collect());
+        if let Some(replaced) = over
+            && let Err(error) = store.archive_history(replaced).await
+        {
+            warnings.push(format!("lus events may lack the last changes before the restore: {error}"));
+        }
         let notified = store.replace(over, map.clone(), &increment).await?;
+        // The leader archives it too, but the map could be lost or replaced before there is one.
+        let _ = store.archive(&increment).await;
         // A daemon that misses the notify picks up the new map on its next poll.
         let _ = tokio::join!(notified.finished(), session.confirm(epoch, &map, alive.unwrap_or_default()));
         let mut reply = Reply::done(format!(

@@ -34,10 +34,12 @@ Event kinds:
     flag       a flag such as noout was set or unset
     config     a target, host, host group, LUN, logical unit or floating portal was changed; the event's text says how
                (daemons also make such changes, for example after an image was renamed)
+    restore    the map was replaced by a backup
 
 All events of the last 500 map epochs are kept; lus dump EPOCH shows the map at \
-one of them. The leader also archives the last 1,000 epochs with a verdict, failover or fence, and the last 1,000 with any other \
-kind except config. Each event names the RADOS client that made the change.";
+one of them. An archive, which a restore does not replace, keeps the last 1,000 epochs of each of these classes: verdicts, \
+failovers and fences; restores; changes of targets, hosts, LUNs, secrets and read-only modes; and all other kinds except config. \
+Each event names the cephx user that made the change.";
 
 /// Upper limit of the NUMBER argument of `lus events`. Large enough to show every event in the stored history of the
 /// LUS map.
