@@ -21,7 +21,7 @@ use lusd_block::stats::op_tracker::{self, TrackedOp};
 use lusd_common::health::HealthChecks;
 use lusd_control::map::reconcile::{Counts, LuStatus};
 use lusd_control::owner::State;
-use lusd_tasks::registry::{Nexus, SessionSnapshot, Stop};
+use lusd_tasks::registry::{Nexus, SessionSnapshot, end_connections};
 use nix::errno::Errno;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Map, Value, json};
@@ -49,8 +49,6 @@ const OPEN_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout for an admin command's query to an I/O thread (shard) or to the task that applies LUS map changes (the
 /// reconciler). The response names the component that timed out.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long `session kill` waits for a clean close before it resets the connections.
-const SESSION_CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Version of Ceph's admin socket protocol, returned in response to a ping.
 const PROTOCOL: &str = "2";
 /// Maximum number of operations that `dump_ops_in_flight` lists. Any further ones are only counted.
@@ -364,15 +362,15 @@ impl DaemonState {
     }
 
     fn sessions(&self) -> Value {
-        let show = |SessionSnapshot {
-                        nexus: Nexus { initiator, isid, target, via, floating },
-                        session_id,
-                        shard,
-                        members,
-                    }| {
+        let sessions = &self.service.tasks.sessions;
+        let show = |SessionSnapshot { nexus, session_id, shard, members }| {
+            let connections = members.iter().map(|(cid, handle)| {
+                let keys = sessions.keys_of(&nexus, handle);
+                let (auth, tls, state) = keys.map_or((None, None, None), |it| (it.auth, it.tls, Some(it.state)));
+                json!({"cid": cid, "address": handle.peer(), "auth_key": auth, "tls_key": tls, "key_state": state})
+            });
+            let Nexus { initiator, isid, target, via, floating } = &nexus;
             let isid: String = isid.iter().map(|byte| format!("{byte:02x}")).collect();
-            let connections =
-                members.iter().map(|(cid, handle)| json!({"cid": cid, "address": handle.peer()}));
             json!({
                 "tsih": session_id,
                 "initiator": initiator,
@@ -384,7 +382,7 @@ impl DaemonState {
                 "connections": connections.collect::<Vec<_>>(),
             })
         };
-        self.service.tasks.sessions.list().into_iter().map(show).collect()
+        sessions.list().into_iter().map(show).collect()
     }
 
     async fn kill_session(&self, tsih: u16) -> Result<Value, CommandError> {
@@ -392,16 +390,8 @@ impl DaemonState {
         let SessionSnapshot { nexus, shard, members, .. } =
             found.ok_or_else(|| CommandError::new(Errno::ENOENT, format!("there is no session {tsih}")))?;
         info!(tsih, initiator = %nexus.initiator, "killing session on admin socket request");
-        for (stop, within) in [(Stop::Close, SESSION_CLOSE_TIMEOUT), (Stop::Reset, QUERY_TIMEOUT)] {
-            members.iter().for_each(|(_, handle)| handle.request_stop(stop));
-            let gone = async {
-                for (_, handle) in &members {
-                    handle.gone().await;
-                }
-            };
-            if timeout(within, gone).await.is_ok() {
-                return Ok(json!({"tsih": tsih, "initiator": nexus.initiator}));
-            }
+        if end_connections(&Vec::from_iter(members.into_iter().map(|(_, handle)| handle))).await {
+            return Ok(json!({"tsih": tsih, "initiator": nexus.initiator}));
         }
         let text = format!("cannot kill session {tsih}: shard {shard} is not responding");
         Err(CommandError::new(Errno::ETIMEDOUT, text))

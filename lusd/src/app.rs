@@ -65,7 +65,7 @@ mod front_end;
 mod limits;
 mod options;
 pub mod retry;
-mod tls_health;
+mod security_health;
 
 /// How often to report suppressed log messages and check the health of the log.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
@@ -346,12 +346,10 @@ async fn register(
     }
     process::limit_caches(config.shards, config.data_clients * config.data_client_threads);
     let service = DataPath::with_health_checks(config.limits.clone(), config.shards, health_checks.clone());
-    let (iscsi, nvme) = (service.iscsi.clone(), service.nvme.clone());
-    let checks = health_checks.clone();
+    let (data_path, checks) = (service.clone(), health_checks.clone());
     let secrets = secrets::follow(&control, &config.pool, move |secrets| {
         limits::report(&checks, "secrets", secrets.count(), lus_map::secrets::SECRETS_MAX);
-        nvme.authenticator.set(secrets.clone());
-        iscsi.authenticator.set(secrets);
+        data_path.set_secrets(secrets);
     })
     .await?;
     let native = lusd_native::Service::new(config.native_reads, config.shards, process::native_sockets_max());
@@ -427,7 +425,8 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
     let follower = MapFollower::start(&store, &registration.key, Some(activity)).await?;
     service_map::register(&control, &config).await;
     let has_plain_links = peer_listener.as_ref().is_some_and(|listener| !listener.is_secure());
-    let tls_health = tls_health::monitor(control.clone(), service.clone(), follower.maps(), has_plain_links);
+    let security_health =
+        security_health::monitor(control.clone(), service.clone(), follower.maps(), has_plain_links);
     let linked =
         peer_listener.map(|listener| listener.start(registration.key.clone(), follower.maps(), &service));
     let (peers, heart) = linked.transpose()?.unzip();
@@ -471,7 +470,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
     running.monitor_credentials(&store, again);
     let settings = LibradosSettings(running.control.clone());
     running.plane.spawn(TaskKind::Monitor, running.native.clone().run(settings, health_checks.clone()));
-    running.plane.spawn(TaskKind::Monitor, tls_health);
+    running.plane.spawn(TaskKind::Monitor, security_health);
     running.serve_nvme(finder.clone());
     running.announce_location();
     let announce = portals::follow(
@@ -691,6 +690,8 @@ impl Running {
         {
             lusd_control::map::restored::protect(MapStore::open(&pool), &self.plane.map_watch().map()).await;
         }
+        // A restore is no failure of the daemon, and must not lengthen its next pause.
+        let earlier = earlier.filter(|_| !matches!(reason, EndReason::Replaced(_)));
         Ok(RunOutcome::Restart(RestartState::next(earlier, lived, self.plane.key().up_from)))
     }
 

@@ -64,6 +64,13 @@ impl DataPath {
         Self::with_health_checks(limits, shards, Arc::default())
     }
 
+    /// Replaces the secrets. A login that gets the new ones is also compared with them.
+    pub fn set_secrets(&self, secrets: lus_map::Secrets) {
+        self.tasks.sessions.set_secrets(secrets.clone());
+        self.nvme.authenticator.set(secrets.clone());
+        self.iscsi.authenticator.set(secrets);
+    }
+
     /// Returns the numbers of failed and of rate-limited authentications, over both front ends.
     pub fn authentication_failures(&self) -> (u64, u64) {
         let (iscsi, nvme) =

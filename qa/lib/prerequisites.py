@@ -49,6 +49,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "refused-write": (packages.VM,),
     "released": ({"openssl": "openssl"},),
     "revocation": (_REST_API,),
+    "withdrawn-keys": ({"openssl": "openssl"},),
     "rpm": (*_SYSTEM, _named("rpmlint")),
     "site": (packages.MIRROR,),
     "stretch": ({"nftables": "nft"},),

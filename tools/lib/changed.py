@@ -118,6 +118,7 @@ WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("tools/container/build", "tools/container/package", "tools/lib/packages.py"), ("qa container-build",)),
     (("lusd/rados/src/*",), ("qa newer-ceph",)),
     (("lusd/src/config*", "qa/lib/nvme_host.py"), ("qa options",)),
+    (("lus-map/src/auth/*", "lusd/*/authentication.rs", "lusd/tasks/src/registry*", "lusd/src/app/*", "tools/lus/src/access*"), ("qa withdrawn-keys",)),
     (("lusd/*tls*", "lus-map/*tls*", "tools/lus/*tls*", "qa/lib/nvme_tls.py"), ("suite nvme tls", "suite admin-model", "qa memory", "qa nvme-admin")),
     (("lusd/tcp/*", "lusd/nvme-tcp/*", "qa/lib/nvme_linux/*", "qa/lib/vm/*", "qa/suites/lus/nvme/*", "doc/hosts/lus-nvme-*"), ("suite nvme tls",)),
     (("doc/hosts/tlshd-lus.conf",), ("suite nvme tls",)),

@@ -16,6 +16,7 @@ EXEMPT = {
     **dict.fromkeys(("lus completion", "lus man", "lus orch spec"), "only prints a file"),
     **dict.fromkeys(("lus orch apply", "lus orch rm"), "needs cephadm, and changes no disk; qa/checks/cephadm runs it"),
     "lus report": "only reads",
+    "lus host connections": "only reads",
     "lus lu snap holds": "only reads",
     "lus export": "only reads; the actions that apply a spec use its output",
     "lus api": "runs beside every episode; its routes have actions",

@@ -4,15 +4,19 @@
 //! notification and reply with an epoch.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
 use crate::model::key::InstanceKey;
+use crate::secrets::{KeyId, KeyState};
 
 /// Maximum size of a request or response in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of problems in one response.
 pub const PROBLEMS_MAX: usize = 100;
+/// Maximum size of the connections in one response, in bytes. That is enough for about 1,000 hosts.
+const CONNECTIONS_BYTES_MAX: usize = MESSAGE_BYTES_MAX - 1024;
 
 /// A pool and namespace.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -54,6 +58,38 @@ pub enum Request {
     },
     /// Execute one step of a [snapshot set](crate::snapshot_set) on those of its members that the daemon serves.
     Snapshot(SnapshotRequest),
+    /// List the connections of hosts to a target with their keys, or end some of them. Daemons before 0.7 do not answer.
+    Connections(ConnectionsRequest),
+}
+
+/// Selects connections by their target and host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConnectionsRequest {
+    /// The target's name.
+    pub target: String,
+    /// The host's name, or `None` for all hosts.
+    pub host: Option<String>,
+    /// End the connections whose keys are not [valid](KeyState::is_valid), and list only those.
+    pub end_invalid: bool,
+    /// The daemon reports a problem if its secrets are older than this version.
+    pub secrets_version: u64,
+}
+
+/// The connections of a host to one target that have the same address and keys.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct HostConnections {
+    /// The host's name.
+    pub host: String,
+    /// The host's address.
+    pub address: IpAddr,
+    /// The CHAP secret or DH-HMAC-CHAP key that the connections have proved.
+    pub auth_key: Option<KeyId>,
+    /// The TLS key that they have proved.
+    pub tls_key: Option<KeyId>,
+    /// How those keys compare with the stored ones.
+    pub key_state: KeyState,
+    /// The number of connections. Each NVMe queue is one.
+    pub count: usize,
 }
 
 /// One step of creating or removing a snapshot set.
@@ -126,6 +162,12 @@ pub struct Response {
     /// For [`Request::Snapshot`]: the outcome for each member that the daemon serves, by LU ID.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub members: BTreeMap<String, MemberOutcome>,
+    /// For [`Request::Connections`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub connections: Vec<HostConnections>,
+    /// The number of entries that `connections` had no room for.
+    #[serde(default)]
+    pub omitted: usize,
 }
 
 impl Response {
@@ -137,7 +179,26 @@ impl Response {
         for problem in &mut problems {
             problem.text.truncate(problem.text.floor_char_boundary(MESSAGE_BYTES_MAX / PROBLEMS_MAX / 4));
         }
-        Self { daemon: me.id.to_string(), up_from: me.up_from.0, problems, members: BTreeMap::new() }
+        Self {
+            daemon: me.id.to_string(),
+            up_from: me.up_from.0,
+            problems,
+            members: BTreeMap::new(),
+            connections: Vec::new(),
+            omitted: 0,
+        }
+    }
+
+    /// Adds as many of `connections` as a message holds. Those with the worst keys come first.
+    #[must_use]
+    pub fn with_connections(self, mut connections: Vec<HostConnections>) -> Self {
+        connections.sort_by_key(|it| std::cmp::Reverse(it.key_state));
+        let (all, mut bytes) = (connections.len(), encode(&self).len());
+        connections.retain(|it| {
+            bytes += encode(it).len() + 1;
+            bytes <= CONNECTIONS_BYTES_MAX
+        });
+        Self { omitted: all - connections.len(), connections, ..self }
     }
 
     /// Whether the response came from the daemon instance `key`.
@@ -178,5 +239,25 @@ mod tests {
         let response = Response::new(&me, vec![problem; 3 * PROBLEMS_MAX]);
         assert!(response.is_from(&me));
         assert_eq!(decode(&encode(&response)), Some(response));
+    }
+
+    #[test]
+    fn response_with_too_many_connections_keeps_the_withdrawn_ones_and_counts_the_rest() {
+        let me = InstanceKey { id: "a".parse().unwrap(), up_from: Epoch(7) };
+        let (host, address) = ("h".repeat(223), IpAddr::from([0xffff; 8]));
+        let one = HostConnections {
+            host,
+            address,
+            auth_key: None,
+            tls_key: None,
+            key_state: KeyState::Current,
+            count: 1,
+        };
+        let mut all = vec![one.clone(); 4000];
+        all.push(HostConnections { key_state: KeyState::Withdrawn, ..one });
+        let response: Response =
+            decode(&encode(&Response::new(&me, Vec::new()).with_connections(all))).unwrap();
+        assert_eq!(response.connections[0].key_state, KeyState::Withdrawn);
+        assert_eq!(response.connections.len() + response.omitted, 4001);
     }
 }

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
-use super::secrets::{Chap, Credentials, SECRET_BYTES_MAX, Secret, Secrets, SecretsChangeError};
+use super::secrets::{Chap, Credentials, Fingerprint, SECRET_BYTES_MAX, Secret, Secrets, SecretsChangeError};
 
 /// The lengths of SHA-256, SHA-384 and SHA-512 digests in bytes, which are the valid lengths of a key.
 const KEY_BYTES: [usize; 3] = [32, 48, 64];
@@ -29,6 +29,11 @@ impl DhchapKey {
     /// The hash that transforms the key before use: 0 for none, and 1 to 3 for SHA-256, SHA-384 and SHA-512.
     pub fn hash_id(&self) -> u8 {
         self.hash_id
+    }
+
+    /// Identifies the key.
+    pub fn fingerprint(&self) -> Fingerprint {
+        Fingerprint::of(&self.bytes)
     }
 
     /// The key's bytes, without the checksum.

@@ -6,7 +6,9 @@
 //!
 //! [`Secret`] is never printed or serialized; its bytes are only available through `expose`.
 
+mod fingerprint;
 mod tls_keys;
+mod withdrawn;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,7 +17,10 @@ use std::sync::Arc;
 use prost::Message;
 use serde::Serialize;
 
+pub use self::fingerprint::{Fingerprint, KeyId, KeyState, ProvenKeys};
 pub use self::tls_keys::{TlsChange, TlsKeys};
+use self::withdrawn::Withdrawals;
+pub use self::withdrawn::{ReturningKey, WITHDRAWN_MAX};
 use super::dhchap::DhchapKeys;
 use super::tls::{KEYS_MAX, NAMES_BYTES_MAX};
 use crate::map::wire::{Corrupt, message, name, pb};
@@ -230,6 +235,7 @@ pub struct Secrets {
     challenge_key: [u8; CHALLENGE_KEY_BYTES],
     chaps: BTreeMap<Subject, Chap>,
     tls: BTreeMap<HostKey, TlsKeys>,
+    withdrawn: Withdrawals,
 }
 
 impl fmt::Debug for Secrets {
@@ -250,6 +256,7 @@ impl Secrets {
             challenge_key,
             chaps: BTreeMap::new(),
             tls: BTreeMap::new(),
+            withdrawn: Withdrawals::default(),
         }
     }
 
@@ -367,7 +374,7 @@ impl Secrets {
     }
 
     /// Returns the next version of the secrets with `other` merged in, keeping the more recent settings for discovery
-    /// and for each target and host. Returns `None` if nothing would change.
+    /// and for each target and host, and the withdrawals of both. Returns `None` if nothing would change.
     ///
     /// # Errors
     /// As [`set`](Self::set).
@@ -384,11 +391,13 @@ impl Secrets {
         merged
             .tls
             .extend(other.tls_hosts().filter(is_newer).map(|(host, keys)| (host.clone(), keys.clone())));
-        if merged.tls != self.tls {
+        merged.withdrawn.merge(&other.withdrawn);
+        let has_more = merged.tls != self.tls || merged.withdrawn != self.withdrawn;
+        if has_more {
             merged.next()?.check_size()?;
         }
         merged.version = self.version + 1;
-        Ok((merged.chaps != self.chaps || merged.tls != self.tls).then_some(merged))
+        Ok((merged.chaps != self.chaps || has_more).then_some(merged))
     }
 
     fn check_size(&self) -> Result<(), SecretsChangeError> {
@@ -455,6 +464,7 @@ impl Secrets {
             challenge_key: self.challenge_key.to_vec(),
             secrets,
             nvme_secrets,
+            withdrawn: self.withdrawn.encode(),
         }
     }
 
@@ -495,7 +505,8 @@ impl Secrets {
         } else {
             stored.min_writer
         };
-        Ok(Self { min_writer, version: stored.version, challenge_key, chaps, tls })
+        let withdrawn = Withdrawals::decode(&stored.withdrawn);
+        Ok(Self { min_writer, version: stored.version, challenge_key, chaps, tls, withdrawn })
     }
 }
 

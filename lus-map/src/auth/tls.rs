@@ -11,6 +11,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use ring::hmac;
 
+use super::secrets::Fingerprint;
+
 /// Length of a key and of a PSK in bytes. OpenSSL's PSK callback supports only SHA-256.
 pub const KEY_BYTES: usize = 32;
 /// Maximum length of a key's text in bytes. A valid key has 65.
@@ -87,6 +89,11 @@ impl TlsKey {
     /// Makes a `:01:` key of random bytes.
     pub fn new(random: [u8; KEY_BYTES]) -> Self {
         Self { is_retained: false, bytes: random }
+    }
+
+    /// Identifies the key.
+    pub fn fingerprint(&self) -> Fingerprint {
+        Fingerprint::of(&self.bytes)
     }
 
     /// The text form, which contains the secret.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
 use lus_map::Secrets;
+use lus_map::secrets::Fingerprint;
 use lusd_iscsi::chap::{ChallengeKey, ChapGrant, Credentials, NONCE_LEN, Secret};
 use lusd_iscsi::{Authentication, LoginStatus};
 
@@ -23,13 +24,17 @@ impl Authenticator {
     }
 
     /// Returns the authentication required of `initiator` for `target`, or for discovery if `target` is `None`. Both
-    /// names must be lowercase.
+    /// names must be lowercase. Also returns the secret that the initiator must prove.
     ///
     /// # Errors
     /// Returns the status with which to reject the login.
-    pub fn required(&self, target: Option<&str>, initiator: &str) -> Result<Authentication, LoginStatus> {
+    pub fn required(
+        &self,
+        target: Option<&str>,
+        initiator: &str,
+    ) -> Result<(Authentication, Option<Fingerprint>), LoginStatus> {
         let secrets = self.secrets.load();
-        let Some(secrets) = secrets.as_ref() else { return Ok(Authentication::None) };
+        let Some(secrets) = secrets.as_ref() else { return Ok((Authentication::None, None)) };
         // Per-host secrets are stored under valid iSCSI names only, so a name that does not parse has none.
         let initiator = initiator.parse().ok();
         let target = match target {
@@ -37,18 +42,19 @@ impl Authenticator {
             None => None,
         };
         let Some(chap) = secrets.at_login(target.as_ref(), initiator.as_ref()) else {
-            return Ok(Authentication::None);
+            return Ok((Authentication::None, None));
         };
         let mut random = [0; NONCE_LEN + 1];
         getrandom::fill(&mut random).map_err(|_| LoginStatus::TargetError)?;
         let [identifier, nonce @ ..] = random;
-        Ok(Authentication::Chap(Box::new(ChapGrant {
+        let grant = ChapGrant {
             initiator: credentials(&chap.initiator)?,
             target: chap.target.as_ref().map(credentials).transpose()?,
             identifier,
             nonce,
             key: ChallengeKey::new(*secrets.challenge_key()),
-        })))
+        };
+        Ok((Authentication::Chap(Box::new(grant)), Some(chap.initiator.fingerprint())))
     }
 }
 
@@ -69,7 +75,7 @@ mod tests {
     #[test]
     fn chap_is_required_only_where_a_secret_is_set() {
         let authenticator = Authenticator::default();
-        assert_eq!(authenticator.required(Some(TARGET), HOST), Ok(Authentication::None));
+        assert_eq!(authenticator.required(Some(TARGET), HOST), Ok((Authentication::None, None)));
         let secret = lus_map::Secret::new(b"secret-of-host").unwrap();
         let chap = Chap {
             initiator: lus_map::Credentials::new("host", secret).unwrap(),
@@ -79,16 +85,19 @@ mod tests {
         let subject = Subject::Target(TARGET.parse().unwrap());
         authenticator.set(Secrets::new([1; 32]).set(&subject, chap).unwrap());
         let wanted = || match authenticator.required(Some(TARGET), HOST) {
-            Ok(Authentication::Chap(grant)) => grant,
+            Ok((Authentication::Chap(grant), Some(_))) => grant,
             other => panic!("{other:?}"),
         };
         let (first, second) = (wanted(), wanted());
         assert_eq!((&*first.initiator.name, &first.target), ("host", &None));
         assert_eq!(first.initiator.secret, Secret::new(b"secret-of-host").unwrap());
         assert_ne!(first.nonce, second.nonce, "a challenge is never used again");
-        assert_eq!(authenticator.required(None, HOST), Ok(Authentication::None));
-        assert_eq!(authenticator.required(Some("iqn.2026-11.io.lus:x"), HOST), Ok(Authentication::None));
+        assert_eq!(authenticator.required(None, HOST), Ok((Authentication::None, None)));
+        assert_eq!(
+            authenticator.required(Some("iqn.2026-11.io.lus:x"), HOST),
+            Ok((Authentication::None, None))
+        );
         // An invalid initiator name does not bypass CHAP.
-        assert!(matches!(authenticator.required(Some(TARGET), "?"), Ok(Authentication::Chap(_))));
+        assert!(matches!(authenticator.required(Some(TARGET), "?"), Ok((Authentication::Chap(_), _))));
     }
 }

@@ -421,6 +421,7 @@ impl Connection {
                         self.service.tasks.sessions.end_login(&self.handle);
                     }
                     let membership = self.enter_session(&info).await?;
+
                     self.track_login().await;
                     // Refresh the time: commands pipelined behind the login request have aged during the waits above.
                     now = clock::now();
@@ -450,6 +451,14 @@ impl Connection {
                     // The connection may have been superseded during the waits above.
                     if self.handle.stop() == Stop::Reset {
                         return Err(End::Reset(RESET_REQUESTED));
+                    }
+                    let sessions = &self.service.tasks.sessions;
+                    if self
+                        .nexus
+                        .as_ref()
+                        .is_some_and(|nexus| sessions.is_login_outdated(nexus, &self.handle))
+                    {
+                        return Err(End::Reset("the host's CHAP secret changed during the login"));
                     }
                 }
                 ProtocolEvent::SendTargets(request) => self.send_targets(&request),

@@ -66,6 +66,8 @@ pub(crate) enum Refusal {
         "the TLS key belongs to another host or subsystem: insert the key with the NQNs that nvme connect uses"
     )]
     OtherIdentity,
+    #[error("the host's key changed during the login")]
+    KeyChanged,
     #[error("the daemon cannot serve I/O now")]
     Unavailable,
     #[error("lus_sessions_max is {0}")]
@@ -93,9 +95,11 @@ impl Refusal {
             | Self::Portal(_)
             | Self::Address(_)
             | Self::Authentication(_) => ConnectError::Host,
-            Self::RateLimited | Self::Unavailable | Self::Sessions(_) | Self::ControllerIds => {
-                ConnectError::Busy
-            }
+            Self::RateLimited
+            | Self::KeyChanged
+            | Self::Unavailable
+            | Self::Sessions(_)
+            | Self::ControllerIds => ConnectError::Busy,
             Self::NoController => ConnectError::ControllerId,
             Self::QueueId => ConnectError::QueueId,
         }
@@ -144,7 +148,7 @@ impl Path {
         warn!(host = self.host, subsystem = self.subsystem, portal = %self.portal, "NVMe connection refused: {refusal}");
         service.controllers.record_refusal(self, refusal);
         match refusal {
-            Refusal::Unavailable | Refusal::NoController | Refusal::QueueId => {}
+            Refusal::KeyChanged | Refusal::Unavailable | Refusal::NoController | Refusal::QueueId => {}
             Refusal::Sessions(_) | Refusal::ControllerIds => {
                 let text =
                     format!("hosts cannot connect to {} at {}: {refusal}", self.subsystem, self.portal);

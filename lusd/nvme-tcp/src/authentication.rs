@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use arc_swap::ArcSwapOption;
+use lus_map::secrets::Fingerprint;
 use lus_map::tls::TlsKey;
 use lus_map::{DhchapKey, DhchapKeys, HostKey, Secrets, command};
 use lusd_common::clock;
@@ -82,6 +83,9 @@ pub(crate) struct QueueAuthentication {
     host: String,
     address: IpAddr,
     is_authenticated: bool,
+    /// The key that the latest transaction asks of the host.
+    asked: Option<Fingerprint>,
+
     commands: VecDeque<(u16, Command)>,
     transaction: Option<Box<Transaction>>,
     processing: Option<(u16, Processing)>,
@@ -108,6 +112,7 @@ impl QueueAuthentication {
             host: host.to_owned(),
             address,
             is_authenticated: !is_required,
+            asked: None,
             commands: VecDeque::new(),
             transaction: None,
             processing: None,
@@ -118,6 +123,11 @@ impl QueueAuthentication {
     /// Whether the queue may be used. Stays true while the host authenticates again.
     pub(crate) fn is_authenticated(&self) -> bool {
         self.is_authenticated
+    }
+
+    /// The key that the host has proved, if the latest transaction has just succeeded.
+    pub(crate) fn key(&self) -> Option<Fingerprint> {
+        self.asked
     }
 
     /// Queues an Authentication Send.
@@ -188,9 +198,10 @@ impl QueueAuthentication {
         }))
     }
 
-    fn new_transaction(&self) -> Result<Box<Transaction>, Status> {
+    fn new_transaction(&mut self) -> Result<Box<Transaction>, Status> {
         let nonces = Nonces::draw(getrandom::fill).map_err(|_| Status::INTERNAL.retryable())?;
         let keys = self.authenticator.keys(&self.subsystem, &self.host);
+        self.asked = keys.as_ref().map(|keys| keys.host.fingerprint());
         let party = |nqn: &str, key: Option<&DhchapKey>| {
             Party::new(nqn, key.map(|key| (key.hash_id(), key.expose())))
         };

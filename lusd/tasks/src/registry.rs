@@ -7,6 +7,7 @@
 mod duplicate_names;
 mod floating_connections;
 mod handle;
+mod keys;
 mod non_optimized;
 mod pending_logins;
 mod port_epochs;
@@ -24,7 +25,8 @@ use tokio::sync::{Notify, watch};
 
 use self::duplicate_names::DuplicateNameDetector;
 use self::floating_connections::FloatingConnections;
-pub use self::handle::{ConnectionHandle, Stop};
+pub use self::handle::{ConnectionHandle, Stop, end_connections};
+pub use self::keys::{HostConnection, KeysInUse};
 use self::non_optimized::NonOptimizedPathStats;
 use self::pending_logins::Logins;
 pub use self::port_epochs::{Closing, PortEpoch, PortEpochs, Superseded};
@@ -105,6 +107,8 @@ pub struct Sessions {
     logins: Mutex<Logins>,
     duplicate_names: Mutex<DuplicateNameDetector>,
     non_optimized: Mutex<NonOptimizedPathStats>,
+    /// `None` until the secrets are first loaded.
+    secrets: Mutex<Option<Arc<lus_map::Secrets>>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -71,6 +71,12 @@ impl Stream {
         Some(tls.borrow().identity().to_owned())
     }
 
+    /// Returns the pre-shared key that the peer has proved, if the stream is encrypted.
+    pub fn tls_psk(&self) -> Option<[u8; 32]> {
+        let Self::Tcp(_, Some(tls)) = self else { return None };
+        Some(tls.borrow().psk())
+    }
+
     /// Deregisters the socket, so that another thread can take it. A TLS session must be moved separately.
     pub fn into_std(self) -> io::Result<std::net::TcpStream> {
         either!(self, _stream => _stream.into_std(), Err(io::ErrorKind::Unsupported.into()))

@@ -34,6 +34,8 @@ thread_local! {
 pub struct Session {
     ssl: SslStream<Ciphertext>,
     identity: String,
+    psk: [u8; 32],
+
     /// The number of bytes that are encrypted, but not yet reported as written.
     unreported: usize,
     /// True once the peer's close_notify has been read.
@@ -49,6 +51,10 @@ impl fmt::Debug for Session {
 impl Session {
     pub(crate) fn identity(&self) -> &str {
         &self.identity
+    }
+
+    pub(crate) fn psk(&self) -> [u8; 32] {
+        self.psk
     }
 
     /// True if a read can make progress although the socket is empty.

@@ -9,3 +9,4 @@ pub(crate) mod lun;
 pub(crate) mod target;
 pub(crate) mod tls;
 pub(crate) mod widening;
+pub(crate) mod withdrawn;

@@ -126,6 +126,7 @@ fn decode_errors_name_the_object_but_not_the_secret() {
         challenge_key: vec![0; 32],
         secrets,
         nvme_secrets: Vec::new(),
+        withdrawn: Vec::new(),
     };
     assert!(Secrets::decode(&stored(vec![good()]).encode_to_vec()).is_ok());
     let bad = [

@@ -1,14 +1,17 @@
 //! Answers the [requests](lus_map::request) that the `lus` command sends to daemons, such as reopening an image or
 //! probing a pool.
 
+mod connections;
+
 use crate::owner::snapshots::PendingOutcomes;
 use lusd_ceph::PoolSemaphores;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lus_map::request::{PoolRef, Problem, Request, Response, SnapshotStep};
+use lus_map::request::{ConnectionsRequest, PoolRef, Problem, Request, Response, SnapshotStep};
 use lus_map::{InstanceKey, Lu, LuId};
 use lus_map_store::{IncomingRequest, SINGLE_CREATE_TIMEOUT};
+use lusd_tasks::registry::Sessions;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
@@ -49,6 +52,7 @@ enum Work {
     ProbeDisks(Vec<(Lu, DataClient)>),
     /// A step of a snapshot set, and its timeout.
     Snapshot(PendingOutcomes, Duration),
+    Connections(Arc<Sessions>, ConnectionsRequest),
 }
 
 fn problem(lu: Option<LuId>, text: impl ToString, denied: bool) -> Problem {
@@ -69,6 +73,7 @@ impl Work {
                 let timeout = if is_single_create { SINGLE_CREATE_TIMEOUT } else { TIMEOUT };
                 Self::Snapshot(shared.snapshots.submit(&request), timeout)
             }
+            Request::Connections(request) => Self::Connections(shared.sessions.clone(), request),
             Request::ProbePools { pools } => {
                 Self::ProbePools(shared.clients.current(), shared.missing_caps.clone(), pools)
             }
@@ -105,6 +110,9 @@ impl Work {
                 timeout_at(end, probe_pools(&clients, &denied, &pools)).await
             }
             Self::ProbeDisks(disks) => Ok(probe_disks(disks, end).await),
+            Self::Connections(sessions, request) => {
+                return connections::answer(me, &sessions, &request).await;
+            }
             Self::Snapshot(pending, timeout) => {
                 let members = pending.collect(Instant::now() + timeout).await;
                 return Response { members, ..Response::new(me, Vec::new()) };

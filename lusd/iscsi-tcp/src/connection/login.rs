@@ -53,11 +53,12 @@ impl Connection {
         // TargetName is ignored in a discovery session.
         let target = target.filter(|_| request.session_type == SessionType::Normal);
         // The forwarding daemon has already authenticated the host.
-        let wanted = if self.via.is_some() {
-            Authentication::None
+        let (wanted, secret) = if self.via.is_some() {
+            (Authentication::None, None)
         } else {
             authenticator.required(target, initiator)?
         };
+        self.handle.keys.lock().auth = secret;
         self.authenticates = wanted != Authentication::None;
         if self.authenticates && !self.service.failure_limiter.admits(self.address, initiator, clock::now()) {
             self.record_rejection(

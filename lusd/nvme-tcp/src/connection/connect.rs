@@ -7,7 +7,7 @@ use std::time::Duration;
 use lusd_common::clock;
 use lusd_nvme::Connect;
 use lusd_tasks::login_tracker::TrackedLogin;
-use lusd_tasks::registry::ConnectionId;
+use lusd_tasks::registry::{ConnectionId, Stop};
 use tracing::{info, warn};
 
 use super::{Connection, End, Role};
@@ -117,6 +117,9 @@ impl Connection {
             Ok(data) if !data.is_empty() => self.proto.complete_with_data(cid, data),
             other => self.proto.complete(cid, other.map(|_| 0)),
         }
+        if let (Some(Ok(())), Some(login)) = (&verdict, &self.login) {
+            self.handle.keys.lock().auth = login.authentication.key();
+        }
         let is_connecting = matches!(self.role, Role::Connecting { .. });
         let role = match verdict {
             Some(Ok(())) if is_connecting => self.establish().await,
@@ -162,6 +165,12 @@ impl Connection {
             // A discovery controller counts as a pending login until it closes.
             return Ok(admin(None));
         }
+        let check_keys = || {
+            if sessions.is_login_outdated(&controller.nexus(), &self.handle) {
+                warn!(host = path.host, "NVMe connection ended: {}", Refusal::KeyChanged);
+                self.handle.request_stop(Stop::Reset);
+            }
+        };
         let seat =
             |session_id| ConnectionId { session_id, connection_id: *queue_id, shard: self.shard.index };
         if *queue_id != 0 {
@@ -176,6 +185,7 @@ impl Connection {
             sessions.end_login(&self.handle);
             // The session is missing only if the controller has just ended, which stops this queue too.
             let _ = sessions.join(&controller.nexus(), &self.handle, seat(session_id));
+            check_keys();
             let io = IoQueue::new(
                 *queue_id,
                 path,
@@ -190,6 +200,7 @@ impl Connection {
         service.controllers.establish(controller, session_id)?;
         sessions.end_login(&self.handle);
         sessions.start_session(controller.nexus(), &self.handle, seat(session_id));
+        check_keys();
         service.login_failures.forget(path.attempt(), clock::now());
         info!(
             host = path.host,

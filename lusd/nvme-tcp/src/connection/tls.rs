@@ -108,11 +108,15 @@ impl Connection {
         path.report(&Refusal::Authentication(cause), &self.service);
     }
 
-    /// Checks that Connect has the names of the key. Otherwise one host's key would open every host's disks.
+    /// Checks that Connect has the names of the key, or one host's key would open every host's disks. Records the key.
     pub(super) fn check_tls_identity(&self, path: &Path) -> Result<(), Refusal> {
-        let matches = |text: String| {
-            Identity::parse(&text).is_some_and(|it| it.host == path.host && it.subsystem == path.subsystem)
-        };
-        if self.stream.tls_identity().is_none_or(matches) { Ok(()) } else { Err(Refusal::OtherIdentity) }
+        let Some((text, psk)) = self.stream.tls_identity().zip(self.stream.tls_psk()) else { return Ok(()) };
+        let identity =
+            Identity::parse(&text).filter(|it| it.host == path.host && it.subsystem == path.subsystem);
+        let identity = identity.ok_or(Refusal::OtherIdentity)?;
+        let keys = self.service.authenticator.tls_keys(&path.subsystem, &path.host);
+        let key = keys.iter().find(|key| identity.candidates(std::slice::from_ref(key)).contains(&psk));
+        self.handle.keys.lock().tls = Some(key.ok_or(Refusal::KeyChanged)?.fingerprint());
+        Ok(())
     }
 }

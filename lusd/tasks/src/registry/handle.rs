@@ -4,8 +4,16 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
+use std::time::Duration;
 
+use lus_map::secrets::ProvenKeys;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
+
+/// How long [`end_connections`] waits for a clean close, and then for the reset.
+const END_TIMEOUTS: [(Stop, Duration); 2] =
+    [(Stop::Close, Duration::from_secs(3)), (Stop::Reset, Duration::from_secs(2))];
 
 /// A request for a connection to close, in increasing order of urgency.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,6 +46,8 @@ pub struct ConnectionHandle {
     pub(super) displaced_by_same_address: AtomicBool,
     /// The generation of the view that the connection enforces, or `u64::MAX` while it can start no command.
     pub(crate) enforced: AtomicU64,
+    /// The keys that the host has proved on this connection.
+    pub keys: Mutex<ProvenKeys>,
     /// Wakes the connection's task.
     pub notify: Arc<Notify>,
     pub(super) gone: watch::Sender<bool>,
@@ -53,6 +63,7 @@ impl ConnectionHandle {
             forwarded_io,
             displaced_by_same_address,
             enforced: u64::MAX.into(),
+            keys: Mutex::default(),
             notify,
             gone,
         })
@@ -103,4 +114,21 @@ impl ConnectionHandle {
         // This cannot fail: the sender is part of the handle, which we hold.
         let _ = gone.wait_for(|gone| *gone).await;
     }
+}
+
+/// Closes the connections, and resets those that do not close in time. Returns false if one has not ended even then,
+/// because its shard is stalled.
+pub async fn end_connections(handles: &[Arc<ConnectionHandle>]) -> bool {
+    for (stop, within) in END_TIMEOUTS {
+        handles.iter().for_each(|handle| handle.request_stop(stop));
+        let gone = async {
+            for handle in handles {
+                handle.gone().await;
+            }
+        };
+        if timeout(within, gone).await.is_ok() {
+            return true;
+        }
+    }
+    false
 }

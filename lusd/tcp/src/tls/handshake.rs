@@ -9,7 +9,7 @@ use std::sync::{Arc, LazyLock};
 use openssl::error::ErrorStack;
 use openssl::ex_data::Index;
 use openssl::ssl::{
-    ErrorCode, Ssl, SslContext, SslMethod, SslMode, SslSessionCacheMode, SslStream, SslVersion,
+    ErrorCode, Ssl, SslContext, SslMethod, SslMode, SslOptions, SslSessionCacheMode, SslStream, SslVersion,
 };
 use tokio::net::TcpStream;
 
@@ -23,6 +23,9 @@ const INPUT_BYTES_MAX: usize = 16 << 10;
 const IDENTITIES_MAX: usize = 8;
 /// The groups for the key exchange that FIPS mode allows too. Larger ones would hold up the shard.
 const FIPS_GROUPS: &str = "P-256:P-384:ffdhe3072";
+
+/// OpenSSL's `SSL_OP_ALLOW_NO_DHE_KEX`, which the crate does not name.
+const ALLOW_NO_DHE_KEX: SslOptions = SslOptions::from_bits_retain(1 << 10);
 
 /// Returns the keys that an identity may stand for. They are tried in order.
 pub type Lookup = Arc<dyn Fn(&str) -> Vec<[u8; 32]> + Send + Sync>;
@@ -44,6 +47,8 @@ struct Selection {
     attempt: usize,
     offered: usize,
     identity: Option<String>,
+    /// The key that OpenSSL has got for `identity`.
+    psk: Option<[u8; 32]>,
     candidates: usize,
 }
 
@@ -55,7 +60,7 @@ impl Selection {
         let keys = (self.lookup)(identity);
         let key = keys.get(self.attempt).copied();
         if key.is_some() || self.identity.is_none() {
-            (self.identity, self.candidates) = (Some(identity.to_owned()), keys.len());
+            (self.identity, self.psk, self.candidates) = (Some(identity.to_owned()), key, keys.len());
         }
         key
     }
@@ -72,7 +77,11 @@ impl Server {
     fn new() -> Result<Self, ErrorStack> {
         let mut context = SslContext::builder(SslMethod::tls_server())?;
         let selection = Ssl::new_ex_index::<Selection>()?;
+        // The node's openssl.cnf may have another maximum version, or allow handshakes without a key exchange.
         context.set_min_proto_version(Some(SslVersion::TLS1_3))?;
+        context.set_max_proto_version(Some(SslVersion::TLS1_3))?;
+        context.clear_options(ALLOW_NO_DHE_KEX);
+
         context.set_ciphersuites("TLS_AES_128_GCM_SHA256")?;
         context
             .set_groups_list(&format!("X25519:{FIPS_GROUPS}"))
@@ -99,8 +108,14 @@ impl Server {
         input: Ciphertext,
     ) -> Result<SslStream<Ciphertext>, ErrorStack> {
         let mut ssl = Ssl::new(&self.context)?;
-        let selection =
-            Selection { lookup: lookup.clone(), attempt, offered: 0, identity: None, candidates: 0 };
+        let selection = Selection {
+            lookup: lookup.clone(),
+            attempt,
+            offered: 0,
+            identity: None,
+            psk: None,
+            candidates: 0,
+        };
         ssl.set_ex_data(self.selection, selection);
         SslStream::new(ssl, input)
     }
@@ -130,13 +145,13 @@ pub async fn accept(socket: &TcpStream, lookup: Lookup) -> Result<Session, Failu
         let selection = ssl.ssl().ex_data(server.selection).expect("set by begin");
         let candidates = selection.candidates;
         attempt += 1;
-        match (result, selection.identity.clone()) {
-            (Ok(()), Some(identity)) if ssl.ssl().session_reused() => {
+        match (result, selection.identity.clone(), selection.psk) {
+            (Ok(()), Some(identity), Some(psk)) if ssl.ssl().session_reused() => {
                 ssl.get_mut().release_input();
-                return Ok(Session { ssl, identity, unreported: 0, is_closed: false });
+                return Ok(Session { ssl, identity, psk, unreported: 0, is_closed: false });
             }
-            (Err(_), _) if !has_answered && attempt < candidates => input = ssl.get_mut().rewind(),
-            (result, identity) => {
+            (Err(_), ..) if !has_answered && attempt < candidates => input = ssl.get_mut().rewind(),
+            (result, identity, _) => {
                 // The alert tells the peer the reason.
                 let _ = flush(ssl.get_mut(), socket).await;
                 let error = result.err().unwrap_or_else(|| io::Error::other("no pre-shared key was used"));

@@ -1,6 +1,7 @@
 //! `lus target auth`, `lus host auth` and `lus discovery auth`: CHAP configuration. Secrets are read from a file or
 //! stdin, or generated. They are never taken from the command line, which other users can see.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -9,6 +10,7 @@ use lus_map::{Chap, Credentials, DhchapKey, Iqn, LusMap, Secret, Secrets, Subjec
 use serde_json::{Value, json};
 
 use crate::access::target::no_such_target;
+use crate::access::withdrawn;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, count};
 use crate::cli::table::{Align, Column, table};
@@ -24,6 +26,8 @@ const GENERATED_SECRET_LEN: usize = 16;
 const SECRET_ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 /// How long to wait until every daemon has a change. A dead daemon loses its watch well before that.
 pub(crate) const ACK_TIMEOUT: Duration = Duration::from_secs(30);
+/// The number of hosts up to which a file's changes of keys are recorded one by one.
+const EVENTS_MAX: usize = 16;
 /// Default CHAP name for discovery sessions.
 pub(crate) const DISCOVERY_NAME: &str = "lus";
 
@@ -33,7 +37,7 @@ Examples:
     lus target auth set iqn.2026-11.com.example:store --chap-name backup -i secret.txt
 
 From their next login, all hosts of the target must authenticate with this name and secret, except hosts that have their own \
-(lus host auth set). Existing sessions are not affected. Without -i, a secret is generated and printed only once.";
+(lus host auth set). Existing sessions continue until lus host disconnect --withdrawn. Without -i, a secret is generated and printed only once.";
 
 const HOST_EXAMPLES: &str = "\
 Examples:
@@ -69,6 +73,9 @@ pub(crate) struct SecretArgs {
     /// Remove the target's secret for mutual CHAP, which is otherwise kept
     #[arg(long, conflicts_with = "mutual")]
     no_mutual: bool,
+    /// Accept a secret in the file that was removed or replaced before
+    #[arg(long = "yes-i-really-mean-it")]
+    really: bool,
 }
 
 /// Subcommands of `lus target auth`.
@@ -250,6 +257,9 @@ async fn set(session: &Session, subject: Subject, name: &str, args: &SecretArgs)
     let own_name = args.mutual_name.as_deref().unwrap_or(default_names(&subject).1);
     let own = own.map(|own| Credentials::new(own_name, own)).transpose()?;
     let chap = Chap { initiator: Credentials::new(name, secret)?, target: own, changed: session.now() };
+    if !generated && let Some(stored) = session.secrets().await? {
+        withdrawn::confirm(&stored, &stored.set(&subject, chap.clone())?, args.really)?;
+    }
     let shown = generated.then(|| show(&chap));
     let done = change_credentials(session, &subject, chap, !args.no_mutual).await?;
     Ok(match shown {
@@ -293,7 +303,9 @@ pub(crate) async fn change_credentials(
                 new.initiator.name()
             ));
         }
-        secrets.set(subject, new).map(Some)
+        let next = secrets.set(subject, new)?;
+        notes.extend(withdrawn::list("this", secrets, &next));
+        Ok(Some(next))
     };
     session.change_secrets(step).await?;
     let reply = notes.into_iter().fold(Reply::done(format!("authentication of {subject} set")), Reply::note);
@@ -352,6 +364,26 @@ pub(super) async fn record_event(session: &Session, subject: &Subject, verb: &st
     match session.change(|map, origin| Ok(change::auth::record(map, origin, subject, verb))).await {
         Ok(_) => reply,
         Err(failure) => reply.note(format!("lus events will not list this change: {}", failure.message)),
+    }
+}
+
+/// Records for `lus events` that a file has changed the keys of `subjects`. Many are recorded by their targets, since
+/// each event takes an epoch. The keys are in effect, so a failure is ignored.
+pub(crate) async fn record_events(
+    session: &Session,
+    subjects: impl IntoIterator<Item = Subject>,
+    verb: &str,
+) {
+    let mut subjects = BTreeSet::from_iter(subjects);
+    if subjects.len() > EVENTS_MAX {
+        let widen = |subject| match subject {
+            Subject::Host(target, _) => Subject::Target(target),
+            other => other,
+        };
+        subjects = subjects.into_iter().map(widen).collect();
+    }
+    for subject in &subjects {
+        record_event(session, subject, verb, Reply::default()).await;
     }
 }
 
@@ -487,14 +519,22 @@ pub(crate) fn parse_secret(line: &[u8]) -> Result<Secret> {
     Ok(Secret::new(line)?)
 }
 
-const COLUMNS: [Column; 4] =
-    [("FOR", Align::Left), ("NAME", Align::Left), ("MUTUAL", Align::Left), ("CHANGED", Align::Left)];
+const COLUMNS: [Column; 5] = [
+    ("FOR", Align::Left),
+    ("NAME", Align::Left),
+    ("MUTUAL", Align::Left),
+    ("CHANGED", Align::Left),
+    ("KEY", Align::Left),
+];
 
-/// Lists the CHAP names and the time of each change, but no secret.
+/// Lists the CHAP names, the time of each change and the ID of each secret, but no secret.
 pub(crate) async fn list(session: &Session, wanted: impl Fn(&Subject) -> bool) -> Result<Reply> {
     let secrets = session.secrets().await?;
     let found = || secrets.iter().flat_map(Secrets::iter).filter(|(subject, _)| wanted(subject));
     let own_name = |chap: &Chap| chap.target.as_ref().map(|own| own.name().to_owned());
+    let key_id = |chap: &Chap| {
+        secrets.as_ref().filter(|_| !chap.is_lock()).map(|it| it.key_id(chap.initiator.fingerprint()))
+    };
     let rows = found().map(|(subject, chap)| {
         let name = match subject {
             Subject::Discovery => "discovery".to_owned(),
@@ -503,7 +543,13 @@ pub(crate) async fn list(session: &Session, wanted: impl Fn(&Subject) -> bool) -
         let own = own_name(chap).unwrap_or_else(|| "-".to_owned());
         let changed =
             if chap.is_lock() { "locked by a restore".to_owned() } else { chap.changed.to_string() };
-        vec![name, chap.initiator.name().to_owned(), own, changed]
+        vec![
+            name,
+            chap.initiator.name().to_owned(),
+            own,
+            changed,
+            key_id(chap).map_or_else(|| "-".to_owned(), |id| id.to_string()),
+        ]
     });
     let json: Vec<Value> = found()
         .map(|(subject, chap)| {
@@ -513,13 +559,14 @@ pub(crate) async fn list(session: &Session, wanted: impl Fn(&Subject) -> bool) -
                 Subject::Host(target, initiator) => (Some(target), Some(initiator)),
             };
             json!({
-                "target": target,
-                "host": host,
-                "name": chap.initiator.name(),
-                "mutual_name": own_name(chap),
-                "changed": chap.changed,
-                "locked": chap.is_lock(),
-            })
+                           "target": target,
+                           "host": host,
+                           "name": chap.initiator.name(),
+                           "mutual_name": own_name(chap),
+                           "changed": chap.changed,
+                           "locked": chap.is_lock(),
+            "key_id": key_id(chap),
+                       })
         })
         .collect();
     Ok(Reply::data(table(&COLUMNS, rows), json))

@@ -115,9 +115,11 @@ impl<'a> ConnectedHosts<'a> {
         let only = match self.scope {
             Scope::Key(..) => return Ok(reply?.note(self.key_note())),
             Scope::OldTlsKeys(..) => {
-                let host = &self.hosts[0].initiator;
+                let LiveHost { initiator: host, target, .. } = &self.hosts[0];
                 return Ok(reply?.note(format!(
-                    "connected host {host} keeps its connections, but needs the newest key to reconnect"
+                    "connected host {host} keeps its connections, but needs the newest key to reconnect; to end those \
+                     with a dropped key: {}",
+                    lus_map::command!("lus host disconnect {} {} --withdrawn", target, host)
                 )));
             }
             Scope::Disk(name) => self.map.lu_named(name).map(|lu| lu.id),

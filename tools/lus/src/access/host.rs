@@ -1,5 +1,6 @@
 //! `lus host`: manages the initiators that may log in to a target.
 
+mod connections;
 pub(crate) mod group;
 mod paths;
 mod portals;
@@ -124,6 +125,18 @@ pub(crate) enum HostCommand {
         #[arg(long)]
         all: bool,
     },
+    /// List the open connections to a target, and the keys that they use
+    #[command(after_long_help = connections::LIST_EXAMPLES)]
+    Connections(connections::Selection),
+    /// End the connections that use a withdrawn key, on all daemons
+    #[command(after_long_help = connections::DISCONNECT_EXAMPLES)]
+    Disconnect {
+        #[command(flatten)]
+        hosts: connections::Selection,
+        /// End only the connections with which their host could not log in now
+        #[arg(long, required = true)]
+        withdrawn: bool,
+    },
     /// Restrict the addresses that a host may log in from
     #[command(after_long_help = allow::HOST_EXAMPLES)]
     Allow {
@@ -207,6 +220,8 @@ impl HostCommand {
                 portals.set(session, target, &RestrictionScope::Host(initiator.clone())).await
             }
             Self::Allow { target, initiator, rule } => rule.set(session, target, Some(initiator)).await,
+            Self::Connections(hosts) => hosts.list(session).await,
+            Self::Disconnect { hosts, .. } => hosts.disconnect(session).await,
             Self::Group(command) => command.run(session).await,
             Self::Tls(command) => command.run(session).await,
             Self::Auth(command) => command.run(session).await,

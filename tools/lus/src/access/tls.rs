@@ -11,7 +11,7 @@ use lus_map::{HostKey, Iqn, LusMap, Secrets, Subject, change, command};
 use lusd_ceph::Errno;
 use serde_json::json;
 
-use crate::access::auth;
+use crate::access::{auth, withdrawn};
 use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::output::{Reply, count};
 use crate::cli::table::{Align, table};
@@ -50,6 +50,9 @@ pub(crate) enum HostTls {
         /// Read a key of the form NVMeTLSkey-1:01:...: from FILE (- for stdin)
         #[arg(short, long = "in-file", value_name = "FILE")]
         input: Option<PathBuf>,
+        /// Accept a key in the file that was dropped or removed before
+        #[arg(long = "yes-i-really-mean-it")]
+        really: bool,
     },
     /// Accept only a host's newest TLS key for new connections
     DropOld(HostArgs),
@@ -67,7 +70,7 @@ impl HostTls {
     /// Runs the subcommand.
     pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
         match self {
-            Self::Set { host, input } => host.set(session, input.as_deref()).await,
+            Self::Set { host, input, really } => host.set(session, input.as_deref(), *really).await,
             Self::DropOld(host) => host.drop_old(session).await,
             Self::Rm(host) => host.remove(session).await,
             Self::Ls { target } => {
@@ -90,6 +93,10 @@ impl HostArgs {
         Subject::Host(self.target.clone(), self.initiator.clone())
     }
 
+    fn key(&self) -> HostKey {
+        HostKey { target: self.target.clone(), initiator: self.initiator.clone() }
+    }
+
     fn has_no_key(&self) -> Failure {
         Failure::not_found(format!("{} has no TLS key", self.subject())).with_kind(Kind::Absent)
     }
@@ -99,7 +106,7 @@ impl HostArgs {
     }
 
     async fn change_keys(&self, session: &Session, change: TlsChange) -> Result<KeyCounts> {
-        let host = HostKey { target: self.target.clone(), initiator: self.initiator.clone() };
+        let host = self.key();
         let mut counts = KeyCounts::default();
         let step = |secrets: &Secrets| {
             let next = secrets.with_tls(&[(host.clone(), change.clone())], session.now())?;
@@ -111,7 +118,7 @@ impl HostArgs {
         Ok(counts)
     }
 
-    async fn set(&self, session: &Session, input: Option<&Path>) -> Result<Reply> {
+    async fn set(&self, session: &Session, input: Option<&Path>, really: bool) -> Result<Reply> {
         let Self { target, initiator } = self;
         let require = |map: &_, origin: &_| change::host::require_tls(map, origin, target, initiator, true);
         // A refused command must store no key, which would keep older versions from changing the secrets.
@@ -123,7 +130,13 @@ impl HostArgs {
             None => TlsKey::new(auth::random_bytes()?),
         };
         let shown = input.is_none().then(|| key.expose());
-        let counts = self.change_keys(session, TlsChange::Add(key)).await?;
+        let (add, mut returned) = (TlsChange::Add(key), None);
+        if let Some(stored) = session.secrets().await?
+            && let Some(next) = stored.with_tls(&[(self.key(), add.clone())], session.now())?
+        {
+            returned = withdrawn::confirm(&stored, &next, really)?;
+        }
+        let counts = self.change_keys(session, add).await?;
         let changed = session.change(require).await?;
         let portals = self.portals(&map);
         let (commands, old_keys) = (self.host_commands(&portals, shown.as_deref()), counts.after - 1);
@@ -136,7 +149,7 @@ impl HostArgs {
             commands.join("\n    ")
         );
         let json = json!({"target": target, "host": initiator, "key": shown, "old_keys": old_keys, "commands": commands});
-        let mut reply = Reply::data(plain, json);
+        let mut reply = returned.into_iter().fold(Reply::data(plain, json), Reply::note);
         reply = if changed.modified {
             reply.note(changed.into_reply().joined_notes())
         } else {
@@ -190,7 +203,10 @@ impl HostArgs {
                 format!("{target} {portals}")
             ));
         }
-        commands.push("systemctl enable --now tlshd lus-nvme-connect".to_owned());
+        // A tlshd that started before the module nvme-tcp was loaded cannot read the keys.
+        commands.push(
+            "systemctl enable tlshd lus-nvme-connect && systemctl restart tlshd && systemctl start lus-nvme-connect".to_owned(),
+        );
         commands
     }
 
@@ -263,18 +279,28 @@ pub(crate) async fn list(session: &Session, target: Option<&Iqn>) -> Result<Repl
     let (mut rows, mut json) = (Vec::new(), Vec::new());
     for (host, (is_required, entry)) in hosts {
         let (keys, changed) = (entry.map_or(0, |it| it.keys.len()), entry.map(|it| it.changed));
+        let valid = entry.iter().flat_map(|it| &it.keys);
+        let ids = Vec::from_iter(
+            valid.filter_map(|key| Some(secrets.as_ref()?.key_id(key.fingerprint()).to_string())),
+        );
         rows.push(vec![
             host.initiator.to_string(),
             if is_required { "required" } else { "optional" }.to_owned(),
             keys.to_string(),
             changed.map_or_else(|| "locked out: no key".to_owned(), |time| time.to_string()),
+            ids.join(" "),
         ]);
         json.push(json!({
             "target": host.target, "host": host.initiator, "required": is_required,
-            "keys": keys, "changed": changed, "locked": keys == 0,
+            "keys": keys, "changed": changed, "locked": keys == 0, "key_ids": ids,
         }));
     }
-    let columns =
-        [("HOST", Align::Left), ("TLS", Align::Left), ("KEYS", Align::Right), ("CHANGED", Align::Left)];
+    let columns = [
+        ("HOST", Align::Left),
+        ("TLS", Align::Left),
+        ("KEYS", Align::Right),
+        ("CHANGED", Align::Left),
+        ("IDS", Align::Left),
+    ];
     Ok(Reply::data(table(&columns, rows), json))
 }

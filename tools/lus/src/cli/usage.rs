@@ -326,7 +326,7 @@ mod tests {
                        target info <target>\n\
                        target rm <target> [--yes-i-really-mean-it] [--if-exists]\n\
                        target allow <target> [<networks>...] [--off]\n\
-                       target auth set <target> [--chap-name <name>] [--in-file <file>] [--mutual] [--mutual-name <name>] [--no-mutual]\n\
+                       target auth set <target> [--chap-name <name>] [--in-file <file>] [--mutual] [--mutual-name <name>] [--no-mutual] [--yes-i-really-mean-it]\n\
                        target auth rm <target> [--if-exists]\n\
                        target auth ls\n\
                        Error EINVAL: invalid command\n";

@@ -29,15 +29,19 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(240);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The responses to one request.
-struct Replies {
+pub(crate) struct Replies {
     /// The LUS map, read after the responses arrived.
     map: Arc<LusMap>,
-    responses: Vec<Response>,
+    pub(crate) responses: Vec<Response>,
     /// Daemons that are up and whose LUS version supports such requests, but did not respond.
-    unresponsive: Vec<InstanceKey>,
+    pub(crate) unresponsive: Vec<InstanceKey>,
 }
 
-async fn broadcast(session: &Session, request: &Request) -> Result<Replies> {
+/// Sends `request` to all daemons once.
+///
+/// # Errors
+/// The request cannot be sent, or the map cannot be read.
+pub(crate) async fn broadcast(session: &Session, request: &Request) -> Result<Replies> {
     let responses = session.store().request(request, RESPONSE_TIMEOUT).await?;
     let map = session.map().await?;
     let asked = map.daemons().filter(|daemon| daemon.state.is_up() && daemon.writer >= OPERATION_WRITER);

@@ -504,18 +504,20 @@ impl Session {
         }
     }
 
-    /// Updates the CHAP secrets. Returns the number of watchers that did not acknowledge the update in time.
+    /// Updates the CHAP secrets, and records those that go as withdrawn. Returns the number of watchers that did not acknowledge the update in time.
     ///
     /// # Errors
     /// `step` rejects the update, or the secrets cannot be read or written.
     pub(crate) async fn change_secrets(
         &self,
-        step: impl FnMut(&Secrets) -> std::result::Result<Option<Secrets>, SecretsChangeError>,
+        mut step: impl FnMut(&Secrets) -> std::result::Result<Option<Secrets>, SecretsChangeError>,
     ) -> Result<usize> {
         let mut challenge_key = [0; CHALLENGE_KEY_BYTES];
         getrandom::fill(&mut challenge_key)
             .map_err(|error| Failure::new(Errno::EIO, format!("cannot generate random numbers: {error}")))?;
         let store = self.secret_store().await?;
+        let now = self.now();
+        let step = |stored: &Secrets| Ok(step(stored)?.map(|next| next.recording_withdrawals(stored, now)));
         let updated = waiting("the CHAP secrets", store.update(challenge_key, step)).await;
         let Some(reply) = updated.map_err(|error| self.secrets_failure(error))? else { return Ok(0) };
         // The secrets are stored, so a map that is missing or unreadable must not fail the command.

@@ -12,6 +12,7 @@
 
 mod ceph_iscsi;
 mod ceph_nvmeof;
+mod credentials;
 mod existing;
 mod includes;
 mod intent;
@@ -26,16 +27,17 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 use lus_map::change::lu::AddLu;
 use lus_map::{
-    Backend, Change, Chap, Credentials, ImageSpec, Iqn, Lu, LuId, LuName, LusMap, Network, PhysicalBlockSize,
-    Refusal, Secrets, Subject, Timestamp, change,
+    Backend, Change, Credentials, ImageSpec, Iqn, Lu, LuId, LuName, LusMap, Network, PhysicalBlockSize,
+    Refusal, Subject, Timestamp, change,
 };
 use lusd_ceph::{Errno, Image, Pool, ReadOp};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
+use self::credentials::{missing_credentials, with_credentials, withdrawn_keys};
 use self::intent::{batch_change, batches, intents};
 use self::plan::{ChapSetting, Disk, Plan};
-use crate::access::auth::{generate_dhchap_key, generate_secret};
+use crate::access::auth::record_events;
 use crate::access::widening::{self, Widening};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, count};
@@ -67,9 +69,6 @@ const FILE_BYTES_MAX: u64 = 32 << 20;
 const CREATED_KEY: &str = "create_timestamp";
 /// The first bytes of a gzip file.
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
-/// The CHAP name that is stored when a secret could not be imported. It is paired with a random secret, so the affected
-/// logins fail until an administrator sets a new secret.
-const LOCKED_OUT_NAME: &str = "secret-missing";
 
 /// The gateway that wrote the configuration file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -103,7 +102,7 @@ pub(crate) struct ImportArgs {
     /// For ceph-nvmeof: the gateways' encryption_key, which decrypts the hosts' keys
     #[arg(long, value_name = "FILE")]
     encryption_key: Option<PathBuf>,
-    /// Confirm that the import ends restrictions of existing hosts, which the command lists without this flag
+    /// Confirm that the import ends restrictions of existing hosts or brings back withdrawn keys, which the command lists without this flag
     #[arg(long = "yes-i-really-mean-it")]
     really: bool,
 }
@@ -172,9 +171,11 @@ impl ImportArgs {
                 next = next.apply(&increment).map_err(|error| Failure::new(Errno::EIO, error.to_string()))?;
             }
         }
-        let warning = self.confirm(&protection::ended(&map, &next, secrets.as_ref()))?;
-        let report = |reply| warning.iter().fold(add_notes(reply, &plan), Reply::note);
         let chaps = missing_credentials(session, &plan, secrets.as_ref())?;
+        let returning =
+            secrets.as_ref().map(|stored| withdrawn_keys(session, stored, &chaps, &tls_keys)).transpose()?;
+        let warning = self.confirm(&protection::ended(&map, &next, secrets.as_ref()), returning.flatten())?;
+        let report = |reply| warning.iter().fold(add_notes(reply, &plan), Reply::note);
         let content = format!(
             "{}, {}, {}, {}",
             count(plan.targets.len(), "target"),
@@ -202,6 +203,8 @@ impl ImportArgs {
             made |=
                 session.change(|map, origin| batch_change(map, origin, &why, step, &logins)).await?.modified;
         }
+        let of_tls = tls_keys.into_iter().map(|(host, _)| Subject::Host(host.target, host.initiator));
+        record_events(session, chaps.into_iter().map(|(subject, _)| subject).chain(of_tls), "import").await;
         let mut reply = report(Reply::data("", self.json(&plan)));
         let map = session.map().await?;
         for spec in plan.disks.keys() {
@@ -217,10 +220,11 @@ impl ImportArgs {
         }))
     }
 
-    /// A file asks for its hosts and LUNs, but not for the end of a restriction that LUS has. Returns the warning for a
-    /// confirmed import or a dry run.
-    fn confirm(&self, ended: &[Widening]) -> Result<Option<String>> {
-        let Some(list) = widening::list("the import widens access", ended) else { return Ok(None) };
+    /// A file asks for its hosts and LUNs, but not for the end of a restriction that LUS has, or for the `returning` keys.
+    /// Returns the warning for a confirmed import or a dry run.
+    fn confirm(&self, ended: &[Widening], returning: Option<String>) -> Result<Option<String>> {
+        let lists = widening::list("the import widens access", ended).into_iter().chain(returning);
+        let Some(list) = lists.reduce(|one, other| format!("{one}\n{other}")) else { return Ok(None) };
         match (self.really, self.dry_run) {
             (true, _) => Ok(Some(list)),
             (false, true) => Ok(Some(list + "\nwithout --dry-run, this needs --yes-i-really-mean-it")),
@@ -459,47 +463,6 @@ fn explain_refusal(refusal: Refusal) -> Failure {
     };
     let failure = Failure::from(refusal);
     Failure::new(failure.errno, failure.message + &hint)
-}
-
-/// The imported CHAP credentials that are not stored in the cluster yet.
-fn missing_credentials(
-    session: &Session,
-    plan: &Plan,
-    existing: Option<&Secrets>,
-) -> Result<Vec<(Subject, Chap)>> {
-    let mut chaps = Vec::new();
-    for (subject, login) in &plan.chap {
-        let old = existing.and_then(|secrets| secrets.chap(subject));
-        let (initiator, target) = match login {
-            ChapSetting::Kept { initiator, target } => (initiator.clone(), target.clone()),
-            ChapSetting::LockedOut => {
-                let secret = if subject.is_nvme() { generate_dhchap_key() } else { generate_secret() };
-                (Credentials::new(LOCKED_OUT_NAME, secret?)?, None)
-            }
-        };
-        match old {
-            Some(_) if *login == ChapSetting::LockedOut => continue,
-            Some(old) if old.initiator == initiator && old.target == target => continue,
-            Some(old) if old.initiator.name() != LOCKED_OUT_NAME => {
-                return Err(existing::different_secret(subject, &initiator, target.as_ref()));
-            }
-            _ => chaps.push((subject.clone(), Chap { initiator, target, changed: session.now() })),
-        }
-    }
-    // Validate the new credentials against the stored ones before anything is changed.
-    if let Some(existing) = existing {
-        with_credentials(existing, &chaps)?;
-    }
-    Ok(chaps)
-}
-
-/// Returns `secrets` with the credentials `chaps` added, or `None` if `chaps` is empty.
-fn with_credentials(
-    secrets: &Secrets,
-    chaps: &[(Subject, Chap)],
-) -> std::result::Result<Option<Secrets>, lus_map::SecretsChangeError> {
-    let changes: Vec<_> = chaps.iter().map(|(subject, chap)| (subject.clone(), Some(chap.clone()))).collect();
-    (!changes.is_empty()).then(|| secrets.with_changes(&changes)).transpose()
 }
 
 /// Adds a message to `reply` for each item that behaves differently after the import or is not imported.

@@ -15,3 +15,4 @@ mod takeover;
 mod tls;
 mod trash;
 mod widening;
+mod withdrawn;

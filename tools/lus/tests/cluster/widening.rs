@@ -15,7 +15,7 @@ use crate::support::{Fixture, rbd};
 const YES: &str = "--yes-i-really-mean-it";
 const ENDS_TLS: &str = "ends the TLS requirement of host 'nqn.h' of target 'nqn.s'";
 
-fn lose_map(f: &Fixture) {
+pub(crate) fn lose_map(f: &Fixture) {
     let pool = f.runtime.block_on(f.cluster().pool(&f.map_pool, None)).unwrap();
     f.runtime.block_on(pool.write(MAP_OBJECT, WriteOp::new().remove())).unwrap();
 }

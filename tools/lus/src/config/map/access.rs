@@ -8,6 +8,7 @@ use uuid::Uuid;
 use super::secrets::SecretsRestore;
 use crate::access::effective::Access;
 use crate::access::widening::{self, Gain, Widening, widenings};
+use crate::access::withdrawn;
 use crate::cli::error::{Failure, Result};
 use crate::cluster::session::Session;
 
@@ -20,7 +21,7 @@ pub(super) fn baseline<'a>(current: Option<&'a LusMap>, backup: &Backup) -> Opti
     })
 }
 
-/// Describes the widenings that need a confirmation. `fsid` is that of this cluster. Without a [`baseline`], only the
+/// Describes the widenings and the withdrawn keys that need a confirmation. `fsid` is that of this cluster. Without a [`baseline`], only the
 /// stored keys show what has changed since the backup.
 pub(super) async fn warning(
     session: &Session,
@@ -49,8 +50,13 @@ pub(super) async fn warning(
     let restored: Option<&Secrets> = merged.as_ref().or(stored.as_ref());
     let compare =
         |before| widenings(&Access::new(before, stored.as_ref()), &Access::new(backup.map(), restored));
+    let with_keys = |widened: Option<String>| {
+        let keys =
+            stored.as_ref().zip(restored).and_then(|(old, new)| withdrawn::list("the restore", old, new));
+        widened.into_iter().chain(keys).reduce(|one, other| format!("{one}\n{other}"))
+    };
     if let Some(before) = baseline {
-        return Ok(widening::list("the restore widens access", &compare(before)));
+        return Ok(with_keys(widening::list("the restore widens access", &compare(before))));
     }
     let empty = LusMap::create(&change::create(fsid, &session.store().origin()))
         .map_err(|error| Failure::new(Errno::EIO, error.to_string()))?;
@@ -60,5 +66,8 @@ pub(super) async fn warning(
     let is_evident =
         |it: &Widening| it.ends_protection() || (shows_removals && it.gain() == Some(&Gain::Key));
     let found = Vec::from_iter(compare(&empty).into_iter().filter(is_evident));
-    Ok(widening::list("the keys that the cluster still has show that the restore widens access", &found))
+    Ok(with_keys(widening::list(
+        "the keys that the cluster still has show that the restore widens access",
+        &found,
+    )))
 }

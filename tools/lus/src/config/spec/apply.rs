@@ -16,7 +16,7 @@ use super::progress::Progress;
 use super::secrets::SecretChanges;
 use super::tls_keys::KeyChanges;
 use super::{ApplyArgs, map_or_empty};
-use crate::access::{cut_off, lun};
+use crate::access::{auth, cut_off, lun};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, count};
 use crate::cli::text;
@@ -24,6 +24,7 @@ use crate::cluster::protection;
 use crate::cluster::session::Session;
 use crate::lu::create::declared::{self, Images};
 use crate::lu::create::layout;
+use crate::lu::former;
 
 /// The state of the images, compared with the spec.
 #[derive(Default)]
@@ -95,9 +96,15 @@ impl ApplyArgs {
                 secrets.set(session).await?;
                 keys.add(session).await?;
                 let detached = self.commit(session, batches).await?;
+                let map = session.map().await?;
+                for new in found.new.iter().flatten() {
+                    former::forget_schedules(session, &map, &new.request).await;
+                }
                 change_images(session, found.growing, detached).await?;
                 keys.remove(session).await?;
-                secrets.remove_all(session).await
+                secrets.remove_all(session).await?;
+                auth::record_events(session, secrets.subjects().chain(keys.subjects()), "apply").await;
+                Ok::<_, Failure>(())
             };
             work.await.map_err(|failure| {
                 Failure::new(

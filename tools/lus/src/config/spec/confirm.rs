@@ -1,6 +1,6 @@
 //! The changes of `lus apply` that need `--yes-i-really-mean-it`.
 
-use lus_map::{Logins, LuName, LusMap};
+use lus_map::{Logins, LuName, LusMap, Secrets};
 use lus_spec::model::Spec;
 use lus_spec::plan::Plan;
 use lus_spec::{Line, Op};
@@ -8,6 +8,7 @@ use lusd_ceph::Errno;
 
 use super::ApplyArgs;
 use crate::access::widening::{self, Widening};
+use crate::access::withdrawn;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::count;
 use crate::cluster::session::Session;
@@ -35,6 +36,12 @@ impl<'a> Risks<'a> {
     pub(super) fn add_widenings(&mut self, unasked: &[Widening]) {
         let heading = format!("{}: the file widens access by what it omits", self.args.input.display());
         self.found.extend(widening::list(&heading, unasked).map(|why| Failure::new(Errno::EPERM, why)));
+    }
+
+    /// Adds the withdrawn keys that the file brings back.
+    pub(super) fn add_withdrawn(&mut self, stored: &Secrets, next: &Secrets) {
+        let list = withdrawn::list(&format!("{}: the file", self.args.input.display()), stored, next);
+        self.found.extend(list.map(|why| Failure::new(Errno::EPERM, why)));
     }
 
     /// Adds the risks of `plan`, which turns the map `before` into `after`.

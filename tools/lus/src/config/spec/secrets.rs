@@ -88,7 +88,15 @@ impl SecretChanges {
                 lines.iter().find(|(it, _)| error == SecretsChangeError::BothDirections((*it).clone()));
             return Err(args.at(culprit.map_or(*first, |(_, line)| *line), error.into()));
         }
+        if !changes.set.is_empty() {
+            risks.add_withdrawn(&stored, &stored.with_changes(&changes.set)?);
+        }
         Ok(changes)
+    }
+
+    /// The subjects whose secrets change.
+    pub(super) fn subjects(&self) -> impl Iterator<Item = Subject> {
+        self.set.iter().chain(&self.removed).map(|(subject, _)| subject.clone())
     }
 
     fn remove(&mut self, subject: &Subject) {

@@ -87,10 +87,18 @@ impl KeyChanges {
         // Bisect for the first key that the secrets refuse.
         let refusal = |count: usize| stored.with_tls(&changes.added[..count], session.now()).err();
         let first = lines.get(lines.partition_point(|(_, count)| refusal(*count).is_none()));
-        match first.and_then(|(line, count)| Some((*line, refusal(*count)?))) {
-            Some((line, error)) => Err(args.at(line, error.into())),
-            None => Ok(changes),
+        if let Some((line, error)) = first.and_then(|(line, count)| Some((*line, refusal(*count)?))) {
+            return Err(args.at(line, error.into()));
         }
+        if let Ok(Some(next)) = stored.with_tls(&changes.added, session.now()) {
+            risks.add_withdrawn(&stored, &next);
+        }
+        Ok(changes)
+    }
+
+    /// The hosts whose keys change.
+    pub(super) fn subjects(&self) -> impl Iterator<Item = Subject> {
+        self.added.iter().chain(&self.removed).map(|(host, _)| subject(host))
     }
 
     /// Stores the new keys, before the map requires them.

@@ -1,8 +1,10 @@
-//! Health checks for hosts that must use TLS: missing keys, and later hops on which their data is not encrypted.
+//! Health checks for keys that are missing or withdrawn, and for the hops on which the data of TLS hosts is not encrypted.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lus_map::secrets::KeyState;
 use lus_map::{Code, HealthSubject, LusMap, command};
 use lusd_ceph::Cluster;
 use serde_json::{Value, json};
@@ -12,27 +14,32 @@ use crate::data_path::DataPath;
 
 /// Interval between checks. Each sends one command to the monitors, but only while a host must use TLS.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum number of hosts without a key that are reported.
+/// Maximum number of hosts that each check reports.
 const HOSTS_MAX: usize = 32;
 
-/// Keeps both checks up to date, until it is dropped.
+/// Keeps the checks up to date, until it is dropped.
 pub(super) async fn monitor(
     control: Cluster,
     service: DataPath,
     maps: watch::Receiver<Arc<LusMap>>,
     has_plain_links: bool,
 ) {
-    // Open connections keep the mode that they began with.
-    let [client_mode, own_cluster_mode] =
-        ["ms_client_mode", "ms_cluster_mode"].map(|name| control.conf_get(name).unwrap_or_default());
-    let (checks, mut cluster_mode) = (&service.block.health_checks, own_cluster_mode.clone());
+    let option = |name| control.conf_get(name).unwrap_or_default();
+    let (mut client_mode, mut cluster_mode) = (option("ms_client_mode"), option("ms_cluster_mode"));
+    let checks = &service.block.health_checks;
     loop {
+        // librados follows the option for new connections, and open ones keep the mode that they began with.
+        if is_secure(&client_mode) {
+            client_mode = option("ms_client_mode");
+        }
+        checks.replace(Code::WithdrawnKeyInUse, invalid_keys(&service));
+
         checks.replace(Code::TlsKeyMissing, missing_keys(&service));
         let mut hops = Vec::new();
         if service.tasks.view().targets.values().any(|target| !target.tls_hosts.is_empty()) {
             if let Some(options) = osd_options(&control).await {
-                cluster_mode =
-                    options["ms_cluster_mode"]["value"].as_str().unwrap_or(&own_cluster_mode).to_owned();
+                let of_osds = options["ms_cluster_mode"]["value"].as_str();
+                cluster_mode = of_osds.map_or_else(|| option("ms_cluster_mode"), str::to_owned);
             }
             hops = plain_hops(
                 has_plain_links && maps.borrow().daemons().count() > 1,
@@ -63,11 +70,37 @@ fn missing_keys(service: &DataPath) -> Vec<(HealthSubject, String)> {
     checks.collect()
 }
 
+/// The hosts that have a connection with which they could not log in again. The texts are the same on all daemons.
+fn invalid_keys(service: &DataPath) -> Vec<(HealthSubject, String)> {
+    let mut worst = BTreeMap::new();
+    for it in service.tasks.sessions.host_connections().into_iter().filter(|it| !it.keys.state.is_valid()) {
+        let state = worst.entry((it.target, it.host)).or_insert(it.keys.state);
+        *state = it.keys.state.max(*state);
+    }
+    let checks = worst.into_iter().take(HOSTS_MAX).map(|((target, host), state)| {
+        let how = if state == KeyState::Missing {
+            "without the key that it now needs"
+        } else {
+            "with a withdrawn key"
+        };
+        let end = command!("lus host disconnect {} {} --withdrawn", target, host);
+        let text = format!(
+            "{host} is connected {how}, and could not reconnect; give it its current key, then run: {end}"
+        );
+        (HealthSubject::Host { initiator: host, target: Some(target), key: String::new() }, text)
+    });
+    checks.collect()
+}
+
+fn is_secure(mode: &str) -> bool {
+    mode.trim() == "secure"
+}
+
 fn plain_hops(has_plain_links: bool, client_mode: &str, cluster_mode: &str) -> Vec<(HealthSubject, String)> {
     let hops = [
         (has_plain_links, "lus_peer_mode", "to other daemons", "the daemon"),
-        (client_mode.trim() != "secure", "ms_client_mode", "to the OSDs", "the daemon"),
-        (cluster_mode.trim() != "secure", "ms_cluster_mode", "between OSDs", "the OSDs"),
+        (!is_secure(client_mode), "ms_client_mode", "to the OSDs", "the daemon"),
+        (!is_secure(cluster_mode), "ms_cluster_mode", "between OSDs", "the OSDs"),
     ];
     let checks = hops.into_iter().filter(|hop| hop.0).map(|(_, option, hop, who)| {
         let text = format!("data may travel unencrypted {hop}: set {option} to secure, and restart {who}");
