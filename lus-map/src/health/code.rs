@@ -190,8 +190,8 @@ codes! {
          option that lus health detail names to secure, and restart the daemons that it names; if that network is trusted, mute the check";
     WithdrawnKeyInUse "LUS_WITHDRAWN_KEY_IN_USE" Warn, "1 host is connected without a valid key", "{} hosts are connected without valid keys",
         "a connection began with a CHAP secret or NVMe key that is no longer valid, or before its host needed one. It \
-         keeps its access, and its host could not reconnect in the same way", "give the host its current key, and then end \
-         those connections with lus host disconnect TARGET HOST --withdrawn";
+         keeps its access, and its host may be refused at the next login", "give the host its current key, and log its paths out \
+         and in one at a time; then end the remaining connections with lus host disconnect TARGET HOST --withdrawn";
     HostRefused "LUS_HOST_REFUSED" Warn, "1 login is refused repeatedly", "{} logins are refused repeatedly",
         "a host's logins are refused repeatedly: its CHAP secret or NVMe key is wrong, it was not added to the target, its \
          address is not allowed, or the target no longer exists", "see lus health detail for the cause \

@@ -230,17 +230,19 @@ fn configured_target(change: &KeyChange) -> Result<Option<&Iqn>, Corrupt> {
 }
 
 /// If `increment` changes who may access what, returns a copy with at most one key, which is enough for its
-/// configuration event. Access comprises targets with their hosts and LUNs, secrets, and whether a disk is read-only.
+/// configuration event, and which is a LUN's only if nothing else of a target changes. Access comprises targets with their hosts and LUNs, secrets, and whether a disk is read-only.
 ///
 /// # Errors
 /// [`Corrupt`] for a value that cannot be decoded.
 pub fn access_summary(increment: &Increment) -> Result<Option<Increment>, Corrupt> {
     let Increment { epoch, why, origin, changes } = increment;
     let summary = |changes| Increment { epoch: *epoch, why: why.clone(), origin: origin.clone(), changes };
-    let mut of_disk = None;
+    let (mut of_lun, mut of_disk) = (None, None);
     for change in changes {
-        if configured_target(change)?.is_some() {
-            return Ok(Some(summary(vec![change.clone()])));
+        match (configured_target(change)?, &change.key) {
+            (Some(_), Key::Lun(_)) => of_lun = of_lun.or_else(|| Some(vec![change.clone()])),
+            (Some(_), _) => return Ok(Some(summary(vec![change.clone()]))),
+            (None, _) => {}
         }
         if matches!(change.key, Key::Lu(_))
             && let (Some(old), Some(new)) = decode::<Lu>(change)?
@@ -249,7 +251,7 @@ pub fn access_summary(increment: &Increment) -> Result<Option<Increment>, Corrup
             of_disk = Some(vec![change.clone()]);
         }
     }
-    Ok(of_disk.or_else(|| why.starts_with(STORED_AUTH_PREFIX).then(Vec::new)).map(summary))
+    Ok(of_lun.or(of_disk).or_else(|| why.starts_with(STORED_AUTH_PREFIX).then(Vec::new)).map(summary))
 }
 
 /// Whether `change` involves a LUN that is mapped before or after it. Changes that only reserve or free the number of

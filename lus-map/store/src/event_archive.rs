@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use lus_map::events::{access_summary, events};
-use lus_map::{Epoch, Event, EventKind, INCREMENTS_KEPT, Increment};
+use lus_map::{Epoch, Event, EventKind, INCREMENTS_KEPT, Increment, Key};
 
 use crate::error::StoreError;
 use crate::objects::{OmapRange, Read, Write, write_or_create};
@@ -17,7 +17,9 @@ pub const ARCHIVED_MAX: usize = 1000;
 const FAILURES: &str = "failure.";
 /// Key prefix of restores.
 const RESTORES: &str = "restore.";
-/// Key prefix of the changes of access.
+/// Key prefix of the changes of LUNs, which a cloud makes all the time.
+const LUNS: &str = "lun.";
+/// Key prefix of the other changes of access.
 const ACCESS: &str = "access.";
 /// Key prefix of all other events, except configuration changes.
 const ROUTINE: &str = "routine.";
@@ -38,7 +40,9 @@ fn entry_of(increment: &Increment) -> Option<(String, Bytes)> {
     } else if kinds.iter().any(|kind| *kind != EventKind::Config) {
         (ROUTINE, increment.encode())
     } else {
-        (ACCESS, access_summary(increment).ok()??.encode())
+        let summary = access_summary(increment).ok()??;
+        let is_of_lun = summary.changes.iter().any(|change| matches!(change.key, Key::Lun(_)));
+        (if is_of_lun { LUNS } else { ACCESS }, summary.encode())
     };
     Some((format!("{class}{:020}", increment.epoch.0), value.into()))
 }
@@ -80,7 +84,7 @@ impl MapStore {
     /// # Errors
     /// [`StoreError::Ceph`]. Safe to retry.
     pub async fn trim_archive(&self) -> Result<(), StoreError> {
-        for class in [FAILURES, RESTORES, ACCESS, ROUTINE] {
+        for class in [FAILURES, RESTORES, LUNS, ACCESS, ROUTINE] {
             let mut keys = Vec::new();
             self.visit_archive(class, |key, _| keys.push(key.to_owned())).await?;
             keys.truncate(keys.len().saturating_sub(ARCHIVED_MAX));

@@ -85,7 +85,6 @@ pub(crate) struct QueueAuthentication {
     is_authenticated: bool,
     /// The key that the latest transaction asks of the host.
     asked: Option<Fingerprint>,
-
     commands: VecDeque<(u16, Command)>,
     transaction: Option<Box<Transaction>>,
     processing: Option<(u16, Processing)>,

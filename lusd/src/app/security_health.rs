@@ -1,10 +1,9 @@
 //! Health checks for keys that are missing or withdrawn, and for the hops on which the data of TLS hosts is not encrypted.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lus_map::secrets::KeyState;
 use lus_map::{Code, HealthSubject, LusMap, command};
 use lusd_ceph::Cluster;
 use serde_json::{Value, json};
@@ -70,26 +69,28 @@ fn missing_keys(service: &DataPath) -> Vec<(HealthSubject, String)> {
     checks.collect()
 }
 
-/// The hosts that have a connection with which they could not log in again. The texts are the same on all daemons.
+/// The hosts that have a connection without a valid key. The texts are the same on all daemons.
 fn invalid_keys(service: &DataPath) -> Vec<(HealthSubject, String)> {
-    let mut worst = BTreeMap::new();
-    for it in service.tasks.sessions.host_connections().into_iter().filter(|it| !it.keys.state.is_valid()) {
-        let state = worst.entry((it.target, it.host)).or_insert(it.keys.state);
-        *state = it.keys.state.max(*state);
-    }
-    let checks = worst.into_iter().take(HOSTS_MAX).map(|((target, host), state)| {
-        let how = if state == KeyState::Missing {
-            "without the key that it now needs"
-        } else {
-            "with a withdrawn key"
-        };
-        let end = command!("lus host disconnect {} {} --withdrawn", target, host);
+    let invalid =
+        service.tasks.sessions.host_connections().into_iter().filter(|it| !it.keys.state.is_valid());
+    let mut hosts = BTreeSet::from_iter(invalid.map(|it| (it.target, it.host))).into_iter();
+    let named = hosts.by_ref().take(HOSTS_MAX).map(|(target, host)| {
+        let list = command!("lus host connections {} {}", target, host);
         let text = format!(
-            "{host} is connected {how}, and could not reconnect; give it its current key, then run: {end}"
+            "{host} is connected without a valid key, and may be refused at its next login; see: {list}"
         );
         (HealthSubject::Host { initiator: host, target: Some(target), key: String::new() }, text)
     });
-    checks.collect()
+    let mut checks = Vec::from_iter(named);
+    let targets = BTreeSet::from_iter(hosts.map(|(target, _)| target));
+    checks.extend(targets.into_iter().take(HOSTS_MAX).map(|target| {
+        let text = format!(
+            "more hosts are connected without a valid key; see: {}",
+            command!("lus host connections {}", target)
+        );
+        (HealthSubject::Named(target), text)
+    }));
+    checks
 }
 
 fn is_secure(mode: &str) -> bool {

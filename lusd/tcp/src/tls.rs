@@ -35,7 +35,6 @@ pub struct Session {
     ssl: SslStream<Ciphertext>,
     identity: String,
     psk: [u8; 32],
-
     /// The number of bytes that are encrypted, but not yet reported as written.
     unreported: usize,
     /// True once the peer's close_notify has been read.

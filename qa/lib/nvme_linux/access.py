@@ -73,7 +73,7 @@ def reservations(bed: Testbed) -> None:
 def authentication(bed: Testbed) -> None:
     """Keys of each hash, in one and both directions. Wrong and missing keys are refused."""
     host = bed.host
-    keys = host.read(f"for hash in 0 1 2 3; do nvme gen-dhchap-key --hmac=$hash --nqn={FIRST.nqn}; done").split()
+    keys = host.read(f"for hash in 0 1 2 3 0; do nvme gen-dhchap-key --hmac=$hash --nqn={FIRST.nqn}; done").split()
 
     def connects(id_: str, *secrets: str) -> bool:
         host.disconnect_all()
@@ -93,7 +93,7 @@ def authentication(bed: Testbed) -> None:
     qa.require(not connects("a", keys[1]), "a host with a wrong key is admitted")
     use("b", "X", keys[1], keys[2])
     qa.require(not connects("b", keys[1], keys[3]), "the host accepts a controller with a wrong key")
-    use("c", "Y", keys[3], keys[0])
+    use("c", "Y", keys[3], keys[4])
     # Writing the key makes Linux authenticate all queues again.
     host.do(f"printf %s {keys[3]} | tee /sys/class/nvme/*/dhchap_secret")
     await_value("a second authentication", lambda: "authenticated" in host.kernel_log(), True)

@@ -16,7 +16,7 @@ pub(crate) mod create;
 mod disk;
 mod family;
 mod flatten;
-pub(crate) mod former;
+mod former;
 mod free_space;
 mod group;
 mod hold;

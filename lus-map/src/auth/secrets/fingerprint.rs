@@ -79,7 +79,7 @@ pub enum KeyState {
 }
 
 impl KeyState {
-    /// Whether a new login with the same keys would succeed.
+    /// Whether the connection has valid keys, and all that it needs.
     pub fn is_valid(self) -> bool {
         self <= Self::Old
     }
@@ -106,10 +106,11 @@ impl Secrets {
     pub fn key_state(&self, target: &str, host: &str, proven: ProvenKeys) -> KeyState {
         let Ok(target) = target.parse() else { return KeyState::Current };
         let host = host.parse().ok();
-        let of_auth = match (self.at_login(Some(&target), host.as_ref()), proven.auth) {
-            (Some(_), None) => KeyState::Missing,
-            (Some(chap), Some(key)) if chap.initiator.fingerprint() != key => KeyState::Withdrawn,
-            _ => KeyState::Current,
+        let needed = self.at_login(Some(&target), host.as_ref()).map(|chap| chap.initiator.fingerprint());
+        let of_auth = match proven.auth {
+            key if key == needed => KeyState::Current,
+            Some(_) => KeyState::Withdrawn,
+            None => KeyState::Missing,
         };
         let Some(key) = proven.tls else { return of_auth };
         let valid = host.map_or(&[][..], |initiator| self.tls_keys(&HostKey { target, initiator }));

@@ -34,7 +34,7 @@ impl Settings {
     }
 
     /// Joins the change `add`, which adds the LU, with those that give it these settings. A pin to a daemon that has
-    /// been removed is left out.
+    /// been removed is left out. The schedules count as new, so an outdated one cannot delete earlier snapshots.
     pub(super) fn applied_after(
         &self,
         map: &LusMap,

@@ -258,7 +258,8 @@ async fn set(session: &Session, subject: Subject, name: &str, args: &SecretArgs)
     let own = own.map(|own| Credentials::new(own_name, own)).transpose()?;
     let chap = Chap { initiator: Credentials::new(name, secret)?, target: own, changed: session.now() };
     if !generated && let Some(stored) = session.secrets().await? {
-        withdrawn::confirm(&stored, &stored.set(&subject, chap.clone())?, args.really)?;
+        let needs_key = in_effect(&stored, &subject).is_some();
+        withdrawn::confirm(&stored, &stored.set(&subject, chap.clone())?, needs_key, args.really)?;
     }
     let shown = generated.then(|| show(&chap));
     let done = change_credentials(session, &subject, chap, !args.no_mutual).await?;
@@ -367,7 +368,7 @@ pub(super) async fn record_event(session: &Session, subject: &Subject, verb: &st
     }
 }
 
-/// Records for `lus events` that a file has changed the keys of `subjects`. Many are recorded by their targets, since
+/// Records for `lus events` that a file has changed the keys of `subjects`. Many are recorded by their targets or counted, since
 /// each event takes an epoch. The keys are in effect, so a failure is ignored.
 pub(crate) async fn record_events(
     session: &Session,
@@ -382,8 +383,12 @@ pub(crate) async fn record_events(
         };
         subjects = subjects.into_iter().map(widen).collect();
     }
-    for subject in &subjects {
-        record_event(session, subject, verb, Reply::default()).await;
+    let (listed, verb) = match subjects.len() {
+        0..=EVENTS_MAX => (EVENTS_MAX, verb.to_owned()),
+        targets => (1, format!("{verb}-to-{targets}-targets")),
+    };
+    for subject in subjects.iter().take(listed) {
+        record_event(session, subject, &verb, Reply::default()).await;
     }
 }
 

@@ -133,7 +133,7 @@ pub(crate) enum HostCommand {
     Disconnect {
         #[command(flatten)]
         hosts: connections::Selection,
-        /// End only the connections with which their host could not log in now
+        /// End only the connections whose key is withdrawn or missing
         #[arg(long, required = true)]
         withdrawn: bool,
     },

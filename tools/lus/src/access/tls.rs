@@ -134,7 +134,8 @@ impl HostArgs {
         if let Some(stored) = session.secrets().await?
             && let Some(next) = stored.with_tls(&[(self.key(), add.clone())], session.now())?
         {
-            returned = withdrawn::confirm(&stored, &next, really)?;
+            let needs_key = map.host(target, initiator).is_some_and(|host| host.tls);
+            returned = withdrawn::confirm(&stored, &next, needs_key, really)?;
         }
         let counts = self.change_keys(session, add).await?;
         let changed = session.change(require).await?;

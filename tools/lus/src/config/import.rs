@@ -199,12 +199,12 @@ impl ImportArgs {
             session.change_secrets(|secrets| secrets.with_tls(&tls_keys, session.now())).await?;
             made = true;
         }
+        let of_tls = tls_keys.into_iter().map(|(host, _)| Subject::Host(host.target, host.initiator));
+        record_events(session, chaps.into_iter().map(|(subject, _)| subject).chain(of_tls), "import").await;
         for step in batches(&intents) {
             made |=
                 session.change(|map, origin| batch_change(map, origin, &why, step, &logins)).await?.modified;
         }
-        let of_tls = tls_keys.into_iter().map(|(host, _)| Subject::Host(host.target, host.initiator));
-        record_events(session, chaps.into_iter().map(|(subject, _)| subject).chain(of_tls), "import").await;
         let mut reply = report(Reply::data("", self.json(&plan)));
         let map = session.map().await?;
         for spec in plan.disks.keys() {

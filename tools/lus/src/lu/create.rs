@@ -100,9 +100,7 @@ pub(super) async fn register_lu(
     }
     let mut ask = identity.add_request(fit.backend);
     ask.pool_id = fit.pool_id;
-    let changed = session.change(|map, origin| change::lu::add(map, origin, &ask)).await?;
-    former::forget_schedules(session, &changed.map, &ask).await;
-    Ok(changed)
+    session.change(|map, origin| change::lu::add(map, origin, &ask)).await
 }
 
 /// Waits until the daemon that served a removed LU has released it, because the LU's id is about to be reused.

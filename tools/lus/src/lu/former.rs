@@ -7,7 +7,7 @@
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-use lus_map::change::lu::{AddLu, Settings};
+use lus_map::change::lu::Settings;
 use lus_map::{
     Backend, BlockSize, Designators, Interval, Limits, Lu, LuId, LusMap, PhysicalBlockSize, Wwn, command,
 };
@@ -162,7 +162,7 @@ impl Former {
             self.read_only.then(|| "read-only".to_owned()),
             (!self.limits().is_none()).then(|| format!("limited to {}", self.limits())),
             location.map(|at| format!("placed at {at}")),
-            pin.map(|id| format!("pinned to lus.{id}")),
+            pin.map(|id| format!("pinned to lus.{id} if that daemon exists")),
         ];
         let schedules =
             schedules.iter().map(|(every, keep)| format!("snapshotted every {every} (keep {keep})"));
@@ -188,14 +188,6 @@ pub(super) async fn remember(session: &Session, lu: &Lu, settings: &Settings) ->
         Err(_) => {
             Err(Failure::new(lusd_ceph::Errno::ETIMEDOUT, format!("pool '{}' does not answer", spec.pool())))
         }
-    }
-}
-
-/// Removes the stored schedules from the image of an LU that has them back. Otherwise a disk that is later lost with
-/// the map would return with outdated schedules, which could delete snapshots. A failure only leaves that risk.
-pub(crate) async fn forget_schedules(session: &Session, map: &LusMap, added: &AddLu) {
-    if let Some(lu) = map.lu(&added.id).filter(|_| !added.settings.schedules.is_empty()) {
-        let _ = remember(session, lu, &Settings { schedules: Vec::new(), ..added.settings.clone() }).await;
     }
 }
 
@@ -248,6 +240,12 @@ impl Identity {
             identity.settings = former.settings();
             identity.designators = identity.designators.or_else(|| former.designators());
             notes.extend((!restrictions.is_empty()).then(|| format!("it is {restrictions}, as before")));
+            if !former.schedules.is_empty() {
+                notes.push(
+                    "its earlier scheduled snapshots no longer expire; remove them with lus lu snap rm"
+                        .to_owned(),
+                );
+            }
         } else if former.is_of(image_id) {
             let lost =
                 if restrictions.is_empty() { String::new() } else { format!(", and it was {restrictions}") };

@@ -38,7 +38,7 @@ Event kinds:
 
 All events of the last 500 map epochs are kept; lus dump EPOCH shows the map at \
 one of them. An archive, which a restore does not replace, keeps the last 1,000 epochs of each of these classes: verdicts, \
-failovers and fences; restores; changes of targets, hosts, LUNs, secrets and read-only modes; and all other kinds except config. \
+failovers and fences; restores; changes of LUNs; changes of targets, hosts, secrets and read-only modes; and all other kinds except config. \
 Each event names the cephx user that made the change.";
 
 /// Upper limit of the NUMBER argument of `lus events`. Large enough to show every event in the stored history of the

@@ -179,6 +179,9 @@ fn errors_and_printed_commands_neither_reveal_nor_destroy_a_key() {
     let commands = &f.lus(&format!("host tls set nqn.s nqn.h -i {file} -f json")).json()["commands"];
     assert_eq!(
         *commands,
-        json!(["chmod 600 /etc/nvme/nqn.s.tls", "systemctl enable --now tlshd lus-nvme-connect"])
+        json!([
+            "chmod 600 /etc/nvme/nqn.s.tls",
+            "systemctl enable tlshd lus-nvme-connect && systemctl restart tlshd && systemctl start lus-nvme-connect"
+        ])
     );
 }

@@ -41,7 +41,17 @@ fn each_kind_of_withdrawn_key_needs_a_confirmation_in_a_key_file_a_spec_and_a_ba
         );
 
         let set = format!("host {noun} set {target} {host} -i {file}");
-        for command in [set, format!("apply -i {spec}"), format!("map restore {backup}")] {
+        run(&f, &format!("host {noun} set {target} {host}"));
+        if noun == "tls" {
+            run(&f, &format!("host tls drop-old {target} {host}"));
+        }
+        assert!(f.lus(&set).failure(1).contains(&named));
+        assert_ne!(id().as_ref(), Some(&leaked));
+        assert!(run(&f, &format!("{set} {YES}")).contains(&named));
+        // A refusal would leave this host without any key.
+        assert!(run(&f, &format!("host {noun} rm {target} {host}; {set}")).contains(&named));
+
+        for command in [format!("apply -i {spec}"), format!("map restore {backup}")] {
             run(&f, &format!("host {noun} rm {target} {host}"));
             if command.starts_with("map") {
                 lose_map(&f);
@@ -93,10 +103,16 @@ fn events_keep_restores_and_changes_of_access_across_restores() {
         assert!(event["who"].as_str().unwrap().starts_with("client.admin "), "{event}");
     }
     assert_eq!(f.lus("events --kind restore").data().lines().count(), 2);
+
+    let spec = dir.path().join("spec");
+    fs::write(&spec, json!({"targets": [{"name": TARGET}]}).to_string()).unwrap();
+    run(&f, &format!("apply -i {} --prune {YES}; map restore {backup} {YES}", spec.display()));
+    let events = f.lus("events 100").data().to_owned();
+    assert!(events.lines().any(|line| line.contains("apply -i") && line.contains(HOST)), "{events}");
 }
 
 #[test]
-fn disk_that_is_added_again_has_its_schedules_and_location_once() {
+fn disk_that_is_added_again_has_its_schedules_and_location() {
     let (f, dir) = (Fixture::new(), tempfile::tempdir().unwrap());
     let (spec, disk) = (dir.path().join("spec"), format!("{}/a", f.map_pool));
     run(
@@ -117,8 +133,4 @@ fn disk_that_is_added_again_has_its_schedules_and_location_once() {
         assert!(said.contains("snapshotted every 1h (keep 24), as before"), "{said}");
         assert_eq!(has_settings(), [true, true], "{command}");
     }
-    // The schedule may have changed since, and an outdated one could delete snapshots.
-    lose_map(&f);
-    run(&f, &add);
-    assert_eq!(has_settings(), [false, true]);
 }

@@ -102,7 +102,7 @@ fn stored_fingerprint_stays_the_same() {
 }
 
 #[test]
-fn keys_of_a_connection_are_judged_as_a_new_login_would_be() {
+fn keys_of_a_connection_are_compared_with_the_stored_ones() {
     let (old, new) = (TlsKey::new([1; 32]), TlsKey::new([2; 32]));
     let [key, other] =
         [3, 4].map(|byte| chap(str::from_utf8(DhchapKey::encode(&[byte; 32]).expose()).unwrap()));
@@ -112,7 +112,7 @@ fn keys_of_a_connection_are_judged_as_a_new_login_would_be() {
         tls(&two_keys, TlsChange::DropOld).set(&Subject::from_words("nqn.s").unwrap(), key.clone()).unwrap();
     for (secrets, auth, tls, state) in [
         (&two_keys, None, Some(&new), KeyState::Current),
-        (&two_keys, Some(&other), None, KeyState::Current),
+        (&two_keys, Some(&other), None, KeyState::Withdrawn),
         (&two_keys, None, Some(&old), KeyState::Old),
         (&guarded, Some(&key), Some(&new), KeyState::Current),
         (&guarded, None, Some(&new), KeyState::Missing),

@@ -31,8 +31,10 @@ Examples:
     lus host disconnect nqn.2026-11.com.example:store nqn.2026-11.com.example:web1 --withdrawn
 
 A connection outlasts its key. This command ends those that lus host connections shows as withdrawn or missing, on all \
-daemons. Give the host its current key first: it then reconnects by itself, and its I/O only pauses. The command fails if \
-a daemon does not confirm, and can be repeated.";
+daemons at once. Move the host's own paths to the new key first, one at a time: Linux reconnects a session with the key that \
+it began with, and would lose all its paths. See doc/security.md.
+
+The command fails if a daemon does not confirm, and can be repeated.";
 
 const COLUMNS: [Column; 7] = [
     ("HOST", Align::Left),
@@ -82,8 +84,8 @@ impl Found {
         match self.omitted {
             0 => reply,
             omitted => reply.note(format!(
-                "the list lacks {}; name a host to see its connections",
-                count(omitted, "row")
+                "not shown: {}; name a host to see its connections",
+                count(omitted, "more row")
             )),
         }
     }
@@ -91,7 +93,8 @@ impl Found {
 
 impl Selection {
     async fn ask(&self, session: &Session, end_invalid: bool) -> Result<Found> {
-        auth::check_target(&*session.map().await?, &self.target)?;
+        let map = session.map().await?;
+        auth::check_target(&map, &self.target)?;
         let request = ConnectionsRequest {
             target: self.target.to_string(),
             host: self.initiator.as_ref().map(Iqn::to_string),
@@ -109,6 +112,12 @@ impl Selection {
             found.omitted += response.omitted;
             found.doubts.extend(response.problems.iter().map(|it| format!("lus.{daemon} {}", it.text)));
             found.connections.extend(response.connections.into_iter().map(|it| (daemon.clone(), it)));
+        }
+        // A mistyped name must not look like a host that has no such connection.
+        if let Some(host) = self.initiator.as_ref().filter(|_| found.connections.is_empty())
+            && !map.admits(&self.target, host)
+        {
+            return Err(Failure::not_found(format!("host '{host}' is not one of target '{}'", self.target)));
         }
         found.connections.sort_by(|(one, a), (other, b)| (&a.host, one, a).cmp(&(&b.host, other, b)));
         Ok(found)
@@ -140,7 +149,7 @@ impl Selection {
             return Ok(reply.with_failure(Failure::new(Errno::EAGAIN, why)));
         }
         Ok(reply.note(match ended {
-            0 => "no such connection has a withdrawn key".to_owned(),
+            0 => "none of these connections uses a withdrawn key".to_owned(),
             ended => format!("ended {}", count(ended, "connection")),
         }))
     }

@@ -18,13 +18,12 @@ use super::tls_keys::KeyChanges;
 use super::{ApplyArgs, map_or_empty};
 use crate::access::{auth, cut_off, lun};
 use crate::cli::error::{Failure, Result};
-use crate::cli::output::{Reply, count};
+use crate::cli::output::{Reply, count, first_few};
 use crate::cli::text;
 use crate::cluster::protection;
 use crate::cluster::session::Session;
 use crate::lu::create::declared::{self, Images};
 use crate::lu::create::layout;
-use crate::lu::former;
 
 /// The state of the images, compared with the spec.
 #[derive(Default)]
@@ -95,16 +94,12 @@ impl ApplyArgs {
                 }
                 secrets.set(session).await?;
                 keys.add(session).await?;
+                // An interrupted command would not see these changes again.
+                auth::record_events(session, secrets.subjects().chain(keys.subjects()), "apply").await;
                 let detached = self.commit(session, batches).await?;
-                let map = session.map().await?;
-                for new in found.new.iter().flatten() {
-                    former::forget_schedules(session, &map, &new.request).await;
-                }
                 change_images(session, found.growing, detached).await?;
                 keys.remove(session).await?;
-                secrets.remove_all(session).await?;
-                auth::record_events(session, secrets.subjects().chain(keys.subjects()), "apply").await;
-                Ok::<_, Failure>(())
+                secrets.remove_all(session).await
             };
             work.await.map_err(|failure| {
                 Failure::new(
@@ -227,12 +222,12 @@ impl ApplyArgs {
     /// Commits the batches. Returns the RBD disks to remove: each of those is an operation that saves the disk's identity
     /// in its image.
     async fn commit(&self, session: &Session, batches: Vec<Batch>) -> Result<Vec<LuName>> {
-        let why = format!("apply -i {}", self.input.display());
         let mut progress =
             Progress::new("changing the map", batches.iter().map(|batch| batch.steps.len()).sum());
         let mut detached = Vec::new();
         for mut batch in batches {
-            let steps = batch.steps.len();
+            let (steps, why) =
+                (batch.steps.len(), format!("apply -i {}{}", self.input.display(), access_changes(&batch)));
             batch.steps.retain(|step| {
                 let Op::RemoveDisk(name @ LuName::Rbd(_)) = &step.op else { return true };
                 detached.push(name.clone());
@@ -290,6 +285,17 @@ async fn doubtful_names<'a>(
         doubts.extend(doubt.map(|doubt| (*disk, doubt)));
     }
     Ok(doubts)
+}
+
+/// Names the targets and hosts that a batch changes, for `lus events`. Removals come first, because the list is cut.
+fn access_changes(batch: &Batch) -> String {
+    let differences = batch.steps.iter().filter_map(|step| step.difference.as_ref());
+    let mut found = Vec::from_iter(differences.filter(|it| ["target", "host"].contains(&it.kind)));
+    found.sort_by_key(|it| it.action != Action::Remove);
+    match found.is_empty() {
+        true => String::new(),
+        false => format!(": {}", first_few(found.iter().map(ToString::to_string))),
+    }
 }
 
 /// Reads the logins that decide whether the batch may reuse a LUN number, as `lus lun map` does.
