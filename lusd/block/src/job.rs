@@ -158,7 +158,7 @@ impl From<BackendError> for Failure {
 ///
 /// # Errors
 /// [`Failure::Revoked`] if no status may be sent.
-#[inline]
+#[inline(always)]
 pub fn leave(unit: &Unit, permit: Permit, error: Option<BackendError>) -> Result<(), Failure> {
     let lost = matches!(error, Some(BackendError::Lost | BackendError::Unknown));
     if lost {

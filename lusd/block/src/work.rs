@@ -78,6 +78,41 @@ pub struct Request {
     pub entry: TaskStamp,
 }
 
+/// The parts of a [`Request`] while they are still in their task's record. They are moved out only if the operation starts.
+#[derive(Debug)]
+pub struct RequestRef<'a> {
+    /// See [`Work::op`].
+    pub op: &'a mut BlockOp,
+    /// See [`Work::data`].
+    pub data: &'a mut Bytes,
+    /// See [`Request::charge`].
+    pub charge: &'a mut Option<Charge>,
+    /// See [`Request::entry`].
+    pub entry: &'a TaskStamp,
+}
+
+impl RequestRef<'_> {
+    /// Fast path for a plain read or write: returns its single backend operation and moves the data out of the task.
+    /// Returns `None` for other operations.
+    #[inline]
+    pub(crate) fn take_single(&mut self) -> Option<Primitive> {
+        match *self.op {
+            BlockOp::Read(range) => Some(read(range.offset, range.len)),
+            BlockOp::Write { range, .. } => {
+                Some(Primitive::Write { offset: range.offset, data: std::mem::take(self.data) })
+            }
+            _ => None,
+        }
+    }
+
+    /// Moves the request out of the task, which keeps a flush in place of its operation.
+    #[inline]
+    pub(crate) fn take(self) -> Request {
+        let work = Work { op: std::mem::replace(self.op, BlockOp::Flush), data: std::mem::take(self.data) };
+        Request { work, charge: self.charge.take(), entry: *self.entry }
+    }
+}
+
 /// Backend operations that are submitted together.
 pub type Parts = SmallVec<[Primitive; 1]>;
 
@@ -120,19 +155,6 @@ impl Work {
             _ => 0,
         };
         bytes as usize
-    }
-
-    /// Fast path for a plain read or write: returns its single backend operation and moves the data out of `self`.
-    /// Returns `None` for other operations.
-    #[inline]
-    pub fn take_single(&mut self) -> Option<Primitive> {
-        match self.op {
-            BlockOp::Read(range) => Some(read(range.offset, range.len)),
-            BlockOp::Write { range, .. } => {
-                Some(Primitive::Write { offset: range.offset, data: std::mem::take(&mut self.data) })
-            }
-            _ => None,
-        }
     }
 
     /// Starts an operation other than a plain read or write: returns the first backend operations to submit, and the

@@ -306,6 +306,7 @@ impl LogicalUnit {
     }
 
     /// The LU's access state on this daemon.
+    #[inline]
     pub fn access(&self) -> AccessState {
         AccessState::from_discriminant(self.access.load(Ordering::Acquire))
     }
@@ -344,6 +345,9 @@ impl LogicalUnit {
     #[inline]
     pub(crate) fn check_operation(&self, opcode: u8) -> Result<(), CheckCondition> {
         let operation = self.operation();
+        if operation == Operation::None {
+            return Ok(());
+        }
         match operation.check() {
             Some(check) if !operation.is_cleared_by(opcode) => Err(check),
             _ => Ok(()),

@@ -68,6 +68,8 @@ pub struct Plan {
 
 /// The action that a planned command needs once its data-out has been received.
 #[derive(Debug, PartialEq, Eq)]
+// An explicit tag is cheaper to test than one that the compiler encodes in a field.
+#[repr(u8)]
 pub enum Step {
     /// Complete with GOOD status and this data-in, already truncated to the allocation length.
     Reply(Bytes),

@@ -133,7 +133,7 @@ impl Tasks {
                 self.begin_round(cx);
                 self.outcomes(cx)?;
             }
-            Event::Command(command) => return Ok(self.command(&command, cx)),
+            Event::Command(ref command) => return Ok(self.command(command, cx)),
             Event::DataOut { tag, data } => self.data_out(tag, data, cx),
             Event::DataOutFailed { tag, condition } => self.data_out_failed(tag, condition, cx),
             Event::TaskManagement(request) => self.task_management(&request, cx),

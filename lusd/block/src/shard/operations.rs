@@ -29,7 +29,7 @@ use crate::lu::Unit;
 use crate::memory::Charge;
 use crate::stale::limits::RANGE_LOCK_AFTER;
 use crate::stale::{Check, blocks_of, is_older};
-use crate::work::{Continuation, Next, Parts, Request, TaskStamp};
+use crate::work::{Continuation, Next, Parts, Request, RequestRef, TaskStamp};
 
 /// An in-flight block operation.
 pub(super) struct Op {
@@ -195,23 +195,23 @@ impl Shard {
         &self,
         unit: &Unit,
         nexus: &NexusHandle,
-        Request { work, entry, .. }: &Request,
+        RequestRef { op, entry, .. }: &RequestRef<'_>,
         waker: &Arc<Notify>,
         is_late: bool,
         recheck: impl FnOnce() -> Result<(), R>,
     ) -> Result<Permit, Started<R>> {
         let stall_detector = &self.service.stall_detector;
-        let entered = if is_late && Check::BlockLock.is_on() || work.op.exclusive_range().is_some() {
-            unit.gate.enter_exclusive(self.index, blocks_of(&work.op), waker, stall_detector)
+        let entered = if is_late && Check::BlockLock.is_on() || op.exclusive_range().is_some() {
+            unit.gate.enter_exclusive(self.index, blocks_of(op), waker, stall_detector)
         } else {
-            unit.gate.enter_on(self.index, work.op.ranges(), waker, stall_detector)
+            unit.gate.enter_on(self.index, op.ranges(), waker, stall_detector)
         };
         let permit = match entered {
             Ok(permit) => permit,
             Err(EnterError::Held) => return Err(Started::Held),
             Err(EnterError::Shut) => return Err(Started::Shut),
         };
-        let checked = may_start(unit, nexus, entry.arrival(), Some(&work.op)).map_err(Started::Denied);
+        let checked = may_start(unit, nexus, entry.arrival(), Some(op)).map_err(Started::Denied);
         let Err(refusal) = checked.and_then(|()| recheck().map_err(Started::Stopped)) else {
             return Ok(permit);
         };
@@ -223,39 +223,53 @@ impl Shard {
     /// Passes the request through the LU's gate (its ownership check) and submits it. An operation that completes
     /// immediately no longer counts as in flight on return. A [late change](crate::stale) locks its blocks
     /// before `recheck` runs.
+    #[inline(always)]
     pub fn start<R>(
         &self,
         (unit, nexus): (&Arc<Unit>, &NexusHandle),
-        request: &mut Request,
+        mut request: RequestRef<'_>,
         inbox: &Rc<Inbox>,
         tag: TaskTag,
         is_late: bool,
         recheck: impl FnOnce() -> Result<(), R>,
     ) -> Started<R> {
-        let permit = match self.enter(unit, nexus, request, &inbox.notify, is_late, recheck) {
+        let permit = match self.enter(unit, nexus, &request, &inbox.notify, is_late, recheck) {
             Ok(permit) => permit,
             Err(started) => return started,
         };
-        let Request { work, charge, entry } = request;
-        if let Some(primitive) = work.take_single() {
-            // Pick the slot in the operation table before submitting, because its index is the completion token. The
-            // slot is filled only if the operation does not complete immediately.
-            let (token, read_len) = (self.ops.borrow().vacant_key(), primitive.read_len());
-            let submitted = match unit.backend().as_ref() {
-                Some(backend) => backend.submit(&self.context, primitive, token as u64),
-                None => Submitted::Done(Err(BackendError::Lost)),
-            };
-            if let Submitted::Done(ended) = submitted {
-                return Started::Done(finish(unit, permit, entry, ended, charge));
-            }
-            let op = Op {
-                outstanding: 1,
-                read_len,
-                ..Op::new(unit, permit, request, inbox, tag, Continuation::Answer)
-            };
-            self.track(op, token);
-            return Started::Pending;
+        let Some(primitive) = request.take_single() else {
+            return self.start_other(unit, permit, &mut request.take(), inbox, tag);
+        };
+        // Pick the slot in the operation table before submitting, because its index is the completion token. The slot
+        // is filled only if the operation does not complete immediately.
+        let (token, read_len) = (self.ops.borrow().vacant_key(), primitive.read_len());
+        let submitted = match unit.backend().as_ref() {
+            Some(backend) => backend.submit(&self.context, primitive, token as u64),
+            None => Submitted::Done(Err(BackendError::Lost)),
+        };
+        if let Submitted::Done(ended) = submitted {
+            return Started::Done(finish(unit, permit, request.entry, ended, request.charge));
         }
+        let op = Op {
+            outstanding: 1,
+            read_len,
+            ..Op::new(unit, permit, &mut request.take(), inbox, tag, Continuation::Answer)
+        };
+        self.track(op, token);
+        Started::Pending
+    }
+
+    /// Starts an operation other than a plain read or write, which has entered the gate.
+    #[inline(never)]
+    fn start_other<R>(
+        &self,
+        unit: &Arc<Unit>,
+        permit: Permit,
+        request: &mut Request,
+        inbox: &Rc<Inbox>,
+        tag: TaskTag,
+    ) -> Started<R> {
+        let Request { work, entry, .. } = request;
         if let BlockOp::LbaStatus { range, allocation_length } = work.op {
             let request = LbaStatusRequest { range, allocation_length };
             self.spawn_lba_status(unit, permit, request, inbox, tag, *entry);
@@ -370,7 +384,7 @@ impl Shard {
 
 /// Rechecks the LU's ownership after an operation has completed, and builds the outcome. Read data keeps its buffer
 /// reservation until it has been sent.
-#[inline]
+#[inline(always)]
 fn finish(
     unit: &Unit,
     permit: Permit,
@@ -389,7 +403,7 @@ fn finish(
 
 /// Rechecks the LU's ownership for an operation that completed with `error`. Returns an overriding outcome if the real
 /// result must not be reported, for example after a loss of ownership or a reset.
-#[inline]
+#[inline(always)]
 pub(super) fn leave(
     unit: &Unit,
     permit: Permit,
@@ -434,7 +448,6 @@ mod tests {
     use crate::backend::ram::RamStore;
     use crate::gate::LuEpoch;
     use crate::service::BlockService;
-    use crate::work::Work;
 
     /// An erase starts after a write has passed the SCSI checks, but before the write enters the gate. The erase cannot
     /// wait for such a write, so the write must be refused.
@@ -447,7 +460,7 @@ mod tests {
         unit.serve(LuEpoch(1), backend::shared(RamStore::new(CAPACITY)));
         let service = BlockService::without_front_end(1);
         let shard = Shard::new(0, service, CompletionQueue::new().unwrap());
-        let op = BlockOp::Write { range: Range { offset: 0, len: 512 }, fua: false };
+        let mut op = BlockOp::Write { range: Range { offset: 0, len: 512 }, fua: false };
         assert_eq!(unit.scsi.admit(&op), Ok(()));
         let now = Instant::now();
         let entry = TaskStamp {
@@ -460,8 +473,8 @@ mod tests {
             is_throttled: false,
             proof: crate::stale::Proof::acknowledged(now),
         };
-        let work = Work { op, data: Bytes::from_static(&[7; 512]) };
-        let request = Request { work, charge: None, entry };
+        let mut data = Bytes::from_static(&[7; 512]);
+        let request = RequestRef { op: &mut op, data: &mut data, charge: &mut None, entry: &entry };
         let initiator = InitiatorPort { name: "iqn.a:host".into(), isid: [0; 6] };
         let nexus = NexusLu::new(&unit.scsi, Nexus { initiator, target_port: 1 }, None);
         let enter =

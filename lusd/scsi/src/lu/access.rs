@@ -52,7 +52,10 @@ impl AccessState {
     /// Fails if a command with these flags is not allowed in this state.
     #[inline]
     pub(crate) fn check_command(self, flags: Flags) -> Result<(), CheckCondition> {
-        if flags.has(Flags::NOT_SERVING) || (self == AccessState::Standby && flags.has(Flags::STANDBY)) {
+        if self == AccessState::Serving
+            || flags.has(Flags::NOT_SERVING)
+            || (self == AccessState::Standby && flags.has(Flags::STANDBY))
+        {
             return Ok(());
         }
         self.check()
@@ -67,7 +70,12 @@ impl AccessState {
         }
     }
 
+    #[inline]
     pub(crate) fn from_discriminant(discriminant: u8) -> AccessState {
+        // Every command asks for this state several times, so it needs no look-up.
+        if discriminant == AccessState::Serving as u8 {
+            return AccessState::Serving;
+        }
         AccessState::ALL[usize::from(discriminant)]
     }
 }

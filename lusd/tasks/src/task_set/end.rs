@@ -57,7 +57,7 @@ impl Tasks {
     }
 
     /// Like [`Tasks::end`], without a response fence.
-    #[inline]
+    #[inline(always)]
     pub(super) fn finish(&mut self, task: &Task, end: End, cx: &mut TaskContext<'_, impl Transport>) {
         self.table.progress += 1;
         match end {

@@ -9,6 +9,8 @@ use crate::registry::ConnectionHandle;
 
 /// An event for a connection's SCSI layer.
 #[derive(Debug)]
+// With an explicit tag, the compiler resolves the match in `Tasks::handle` at each caller.
+#[repr(u8)]
 pub enum Event {
     /// The connection's task was woken. This event starts a round: one pass of reading input and writing responses.
     Woken,

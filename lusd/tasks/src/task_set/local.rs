@@ -8,7 +8,7 @@ use lusd_block::shard::inbox::Outcome;
 use lusd_block::shard::operations::Started;
 use lusd_block::stale::{ALL_BLOCKS, Check, blocks_of};
 use lusd_block::stats::io::Kind;
-use lusd_block::work::{Request, Work};
+use lusd_block::work::RequestRef;
 use lusd_sam::Transport;
 use lusd_scsi::{BlockOp, NextStep, Parameters, Plan, ReserveRequest, SenseKey, Step};
 
@@ -27,19 +27,18 @@ impl Task {
     fn replace_step(&mut self, step: Step) -> Step {
         replace(&mut self.plan.as_mut().expect("the task is planned").step, step)
     }
+}
 
-    #[inline]
-    fn block_op_mut(&mut self) -> &mut BlockOp {
-        let Some(Plan { step: Step::Block(op), .. }) = &mut self.plan else {
-            unreachable!("not a block operation")
-        };
-        op
-    }
+/// Returns the block operation of a task's plan.
+#[inline]
+fn block_op_mut(plan: &mut Option<Plan>) -> &mut BlockOp {
+    let Some(Plan { step: Step::Block(op), .. }) = plan else { unreachable!("not a block operation") };
+    op
 }
 
 impl Tasks {
     /// Executes a planned task that has all of its memory and Data-Out. Returns `None` if the plan has changed instead.
-    #[inline]
+    #[inline(always)]
     pub(super) fn execute(
         &mut self,
         task: &mut Task,
@@ -136,7 +135,7 @@ impl Tasks {
     }
 
     /// Submits a block operation.
-    #[inline]
+    #[inline(always)]
     fn submit(
         &mut self,
         task: &mut Task,
@@ -149,7 +148,7 @@ impl Tasks {
         self.qos.record_use(task.lun);
         self.order.check(task, &self.table)?;
         let slot = self.luns.get_mapped(task.lun, &task.unit).ok_or(Denial::Unmapped)?;
-        let op = task.block_op_mut();
+        let op = block_op_mut(&mut task.plan);
         let (offset, kind, writes) =
             (op.ranges().first().map_or(0, |range| range.offset), Kind::of(op), op.modifies());
         if writes {
@@ -157,56 +156,43 @@ impl Tasks {
             self.check_link(&task.stamp, cx)?;
         }
         self.check_late_changes(task, cx)?;
-        let (tag, proof, is_late) =
-            (task.tag, task.stamp.proof, writes && self.needs_verdict(&task.stamp, cx));
+        let (tag, is_late) = (task.tag, writes && self.needs_verdict(&task.stamp, cx));
         let judge = || {
             if writes && self.lacks_role(slot, cx) {
                 return Err(Wait::Role.into());
             }
-            if is_late { self.judge(tag, slot, proof, cx.now, cx) } else { Ok(()) }
+            if is_late { self.judge(tag, slot, task.stamp.proof, cx.now, cx) } else { Ok(()) }
         };
         // Only the verdict inside the gate is final. This one keeps a stale change from locking blocks and counting as a use.
         if is_late {
             judge()?;
         }
-        let work = Work { op: replace(task.block_op_mut(), BlockOp::Flush), data: take(&mut task.data) };
+        let op = block_op_mut(&mut task.plan);
         if writes || Check::Reads.is_on() {
-            slot.record_use(&self.nexus, || blocks_of(&work.op), cx.now);
+            slot.record_use(&self.nexus, || blocks_of(op), cx.now);
         }
-        let mut request = Request { work, charge: task.charge.take(), entry: task.stamp };
-        let (version, operation) = (
-            task.unit.gate.version(),
-            Operation { submitted: cx.now, offset, kind, writes, reserves: false },
-        );
-        let stopped = match cx.shard.start(
-            (&task.unit, slot.nexus.as_handle()),
-            &mut request,
-            cx.inbox,
-            tag,
-            is_late,
-            judge,
-        ) {
-            Started::Pending => return Ok(Some(State::Running(operation))),
+        let request = RequestRef { op, data: &mut task.data, charge: &mut task.charge, entry: &task.stamp };
+        let version = task.unit.gate.version();
+        let operation = || Operation { submitted: cx.now, offset, kind, writes, reserves: false };
+        match cx.shard.start((&task.unit, slot.nexus.as_handle()), request, cx.inbox, tag, is_late, judge) {
+            Started::Pending => Ok(Some(State::Running(operation()))),
             Started::Stoppable(stop) => {
                 self.jobs.register_flag(tag, stop);
-                return Ok(Some(State::Running(operation)));
+                Ok(Some(State::Running(operation())))
             }
             Started::Done(Outcome::Revoked) => {
                 // The result must not be reported. The session is reset when the connection next looks for outcomes.
                 cx.inbox.revoke();
-                return Ok(Some(State::Running(operation)));
+                task.charge = None;
+                Ok(Some(State::Running(operation())))
             }
             // Fast path: a command that completed as soon as it arrived has no latency to record.
             Started::Done(Outcome::Done(Ok(data))) if cx.now == task.stamp.begun => {
                 slot.stats(cx.service, &self.nexus.initiator().name)
                     .record_immediate(kind, task.transfer_length());
-                return Err(End::Good(data).into());
+                Err(End::Good(data).into())
             }
-            Started::Done(outcome) => return Err(self.conclude(task, operation, outcome, cx).into()),
-            stopped => stopped,
-        };
-        (*task.block_op_mut(), task.data, task.charge) = (request.work.op, request.work.data, request.charge);
-        match stopped {
+            Started::Done(outcome) => Err(self.conclude(task, operation(), outcome, cx).into()),
             Started::Stopped(halt) => Err(halt),
             _ if !task.is_served() => Ok(self.follow_lu(task, cx).map(|()| None)?),
             Started::Denied(denial) => {
@@ -214,7 +200,7 @@ impl Tasks {
                 Err(denial.into())
             }
             // The gate and the access state change one after the other, so a shut gate is waited for too.
-            _ => Err(Wait::Gate(version).into()),
+            Started::Held | Started::Shut => Err(Wait::Gate(version).into()),
         }
     }
 }

@@ -109,7 +109,7 @@ impl Slot {
     }
 
     /// Returns the I/O statistics for `host` on this LUN, creating them on first use.
-    #[inline]
+    #[inline(always)]
     pub(super) fn stats(&self, service: &TaskService, host: &str) -> &IoStats {
         self.active().stats.get_or_init(|| service.block.stats.open(&self.unit, host))
     }

@@ -40,11 +40,15 @@ impl TaskOrder {
     /// Registers a new command if it is ORDERED or HEAD OF QUEUE.
     #[inline]
     pub(super) fn register(&mut self, task: &Task, membership: Option<&Membership>) {
-        let kind = match task.attribute {
-            TaskAttribute::Ordered => Kind::Ordered,
-            TaskAttribute::HeadOfQueue => Kind::Head,
-            TaskAttribute::Untagged | TaskAttribute::Simple | TaskAttribute::Aca => return,
-        };
+        match task.attribute {
+            TaskAttribute::Ordered => self.add(task, Kind::Ordered, membership),
+            TaskAttribute::HeadOfQueue => self.add(task, Kind::Head, membership),
+            TaskAttribute::Untagged | TaskAttribute::Simple | TaskAttribute::Aca => {}
+        }
+    }
+
+    #[cold]
+    fn add(&mut self, task: &Task, kind: Kind, membership: Option<&Membership>) {
         self.own.push((
             task.tag,
             membership.and_then(|membership| membership.announce(task.command_sn, &task.unit, kind)),

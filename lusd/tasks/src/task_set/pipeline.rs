@@ -52,8 +52,11 @@ impl Tasks {
         };
         let since = if Check::Acknowledgement.is_on() { cx.since } else { cx.now };
         let mut task = Task::new(command, lun, slot.unit.clone(), slot.stamp(since, cx.now));
-        let result = self.admit(&mut task, command, cx);
-        self.settle(task, result, cx);
+        match self.admit(&mut task, command, cx) {
+            // `settle` would do the same, but passing the task by value copies it.
+            Err(Halt::End(End::Good(data))) => self.finish(&task, End::Good(data), cx),
+            result => self.settle(task, result, cx),
+        }
         if self.table.pausing.is_some() { Flow::NoMemory } else { Flow::Taken }
     }
 
@@ -96,7 +99,7 @@ impl Tasks {
                 return Ok(state);
             }
         } else if !task.is_served() && self.may_forward(task, cx) {
-            task.set_plan(None);
+            task.clear_plan();
         } else {
             self.plan_arrival(task, cx)?;
         }
@@ -112,6 +115,7 @@ impl Tasks {
         }
         self.order.register(task, self.nexus.membership());
         if task.plan.is_some()
+            && task.block_op().is_none()
             && opcode::is_read_capacity(&task.cdb)
             && let Some(refresh) = task.unit.request_size_refresh(cx.now)
         {
@@ -139,7 +143,7 @@ impl Tasks {
                 if !self.may_forward(task, cx) {
                     return Err(check.into());
                 }
-                task.set_plan(None);
+                task.clear_plan();
                 Ok(())
             }
             planned => Ok(planned?),
@@ -147,34 +151,29 @@ impl Tasks {
     }
 
     /// Has the local device server decode a command. This reports a pending unit attention.
-    #[inline]
+    #[inline(always)]
     pub(super) fn plan(&self, task: &mut Task, cx: &mut TaskContext<'_, impl Transport>) -> Result<(), End> {
         let slot = self.slot(task)?;
         let context = Context { lun: Some(task.lun), port: self.nexus.port(), session: &self.luns };
-        let mut plan = loop {
+        let plan = loop {
             match lusd_scsi::plan(&task.cdb, &context, Some(slot.scsi())) {
-                Ok(plan) => break plan,
+                Ok(_) if task.attribute == TaskAttribute::Aca => {
+                    return Err(CheckCondition::new(INVALID_MESSAGE_ERROR).into());
+                }
+                Ok(plan) => break task.plan.insert(plan),
                 Err(check) if self.divert_attention(task, &check, cx.proto) => {}
                 Err(check) => return Err(check.into()),
             }
         };
-        if task.attribute == TaskAttribute::Aca {
-            return Err(CheckCondition::new(INVALID_MESSAGE_ERROR).into());
-        }
         let available = u64::from(task.write_len);
         if available != plan.transfer_out {
             let takes_data = plan.transfer_out > 0 || plan.exact_at.is_some();
-            match if takes_data { plan.limit_data_out(&task.unit.scsi, available) } else { Ok(0) } {
-                Ok(wanted) => task.write_len = wanted as u32,
-                Err(check) => {
-                    task.plan = Some(plan);
-                    return Err(check.into());
-                }
-            }
+            task.write_len =
+                if takes_data { plan.limit_data_out(&task.unit.scsi, available)? as u32 } else { 0 };
             task.data.truncate(task.write_len as usize);
         }
         plan.limit_data_in(&task.unit.scsi, task.read_len.into());
-        task.set_plan(Some(plan));
+        task.update_missing();
         Ok(())
     }
 
@@ -197,7 +196,7 @@ impl Tasks {
 
     /// Takes a task as far as it can go: to the first thing that it must wait for, to its end, or to its start. The
     /// route is chosen last, so a task follows a move of its LU by advancing again.
-    #[inline]
+    #[inline(always)]
     fn advance(&mut self, task: &mut Task, cx: &mut TaskContext<'_, impl Transport>) -> Result<State, Halt> {
         loop {
             if task.intake == Intake::Undecided {
@@ -270,19 +269,25 @@ impl Tasks {
         if !task.is_served() && self.forwarder(&task.unit, cx).is_none() {
             return Err(task.unit.scsi.not_serving_sense(Some(&self.slot(task)?.nexus)).into());
         }
-        task.set_plan(None);
+        task.clear_plan();
         Ok(())
     }
 
     /// Tells the transport what to do with a task's Data-Out, once there is memory for the unsolicited part.
-    #[inline]
+    #[inline(always)]
     fn accept(&mut self, task: &mut Task, cx: &mut TaskContext<'_, impl Transport>) -> Result<(), Halt> {
-        let (tag, len) = (task.tag, task.write_len);
-        if len == 0 {
-            cx.proto.accept(tag, DataOut::None);
-            task.intake = Intake::Complete;
-            return Ok(());
+        if task.write_len > 0 {
+            return self.accept_data(task, cx);
         }
+        cx.proto.accept(task.tag, DataOut::None);
+        task.intake = Intake::Complete;
+        Ok(())
+    }
+
+    /// Like [`Tasks::accept`], for a task that has Data-Out.
+    #[inline]
+    fn accept_data(&mut self, task: &mut Task, cx: &mut TaskContext<'_, impl Transport>) -> Result<(), Halt> {
+        let (tag, len) = (task.tag, task.write_len);
         self.charge_write(task, cx)?;
         if task.missing == 0
             && let Some(data) = cx.proto.accept_whole(tag, len)

@@ -227,21 +227,24 @@ impl Task {
         }
     }
 
-    /// Sets the plan, or `None` to forward the command, and works out the memory that this needs.
-    #[inline]
-    pub(super) fn set_plan(&mut self, plan: Option<Plan>) {
-        let reads = match &plan {
+    /// Prepares the command for being forwarded.
+    pub(super) fn clear_plan(&mut self) {
+        self.plan = None;
+        self.write_len = self.write_len.min(MAX_TRANSFER_BYTES as u32);
+        self.update_missing();
+    }
+
+    /// Works out the memory that the task lacks, after its plan has changed.
+    #[inline(always)]
+    pub(super) fn update_missing(&mut self) {
+        let reads = match &self.plan {
             Some(Plan { step: Step::Block(op), .. }) if self.unit.reads_into_buffers() => {
                 Work::read_bytes_of(op)
             }
             Some(_) => 0,
-            None => {
-                self.write_len = self.write_len.min(MAX_TRANSFER_BYTES as u32);
-                self.forwarded_read_len() as usize
-            }
+            None => self.forwarded_read_len() as usize,
         };
         self.missing = (self.write_len as usize + reads).saturating_sub(self.charged());
-        self.plan = plan;
     }
 
     #[inline]
