@@ -143,7 +143,6 @@ pub fn add(map: &LusMap, origin: &Origin, request: &AddLu) -> Result<Change, Ref
 
 fn insert(map: &LusMap, origin: &Origin, request: &AddLu) -> Result<Change, Refusal> {
     let name = request.backend.name();
-
     let physical_block_size = request.physical_block_size.unwrap_or_default();
     let mut lu = Lu {
         min_writer: BASE_WRITER,

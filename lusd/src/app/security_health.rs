@@ -32,7 +32,6 @@ pub(super) async fn monitor(
             client_mode = option("ms_client_mode");
         }
         checks.replace(Code::WithdrawnKeyInUse, invalid_keys(&service));
-
         checks.replace(Code::TlsKeyMissing, missing_keys(&service));
         let mut hops = Vec::new();
         if service.tasks.view().targets.values().any(|target| !target.tls_hosts.is_empty()) {

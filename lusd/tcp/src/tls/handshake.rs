@@ -81,7 +81,6 @@ impl Server {
         context.set_min_proto_version(Some(SslVersion::TLS1_3))?;
         context.set_max_proto_version(Some(SslVersion::TLS1_3))?;
         context.clear_options(ALLOW_NO_DHE_KEX);
-
         context.set_ciphersuites("TLS_AES_128_GCM_SHA256")?;
         context
             .set_groups_list(&format!("X25519:{FIPS_GROUPS}"))
