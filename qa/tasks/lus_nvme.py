@@ -22,7 +22,7 @@ SCENARIOS = {
     scenario.__name__.replace("_", "-"): scenario
     for scenario in (
         *(disk.protocol, disk.commands, disk.events, disk.discovery_events, disk.limits, disk.file_system, disk.administration),
-        *(access.reservations, access.authentication, tls.tls_lifecycle, tls.tls_clients, protocols.properties),
+        *(access.reservations, access.authentication, tls.tls_lifecycle, tls.tls_reboot, tls.tls_clients, protocols.properties),
         *(procedures.host_files, procedures.other_site, procedures.access_changes),
         *(stale.control, stale.held_write, stale.held_first_write, stale.held_across_move, stale.held_two_hosts),
         *(multipath.policies, multipath.dirty_disconnect, multipath.pauses, multipath.no_path),
@@ -41,7 +41,7 @@ def task(ctx: Any, config: Any) -> None:
     Keys; `overrides: lus_nvme:` is merged into them:
 
         scenarios: [protocol, held-write]
-        kernel: "6.12"          by default, Debian's default kernel; trixie is a Debian 13 guest
+        kernel: "6.12"          by default, Debian's default kernel; trixie and forky are guests of those releases
         cpus: 1                 Linux connects one I/O queue for each
         systemd: false          whether the guest runs systemd
     """

@@ -46,13 +46,14 @@ FULL_JOBS = {
     "failover": ("daemons/3 fault/kill", None),
     "cluster-hosts": ("workload/queued-writes", None),
 }
-# --weekly adds one job of each suite that --full leaves out: a text in the job's description.
+# --weekly adds one job of each suite that --full leaves out, and of some others: a text in the job's description.
 WEEKLY_JOBS = {
     "reservations": "workload",
     "restart": "one-copy order roles} fio what/lusd",
     "rbd-features": "workload/clone",
     "cluster-hosts": "workload/agents",
     "calm": "what/osd-stop",
+    "nvme": "workload/forky",
 }
 # --soak runs every suite as it is, and these suites once more with a fragment that makes them harder.
 SOAK_FRAGMENTS = {"admin-model": "long", "thrash": "long", "calm": "overload", "failover": "long", "durability": "long", "stale-write": "long"}

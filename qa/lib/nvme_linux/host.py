@@ -12,7 +12,7 @@ from typing import Any
 
 import guest
 import qa
-from vm import agent, machine
+from vm import agent, machine, tap
 
 NQN = "nqn.2026-11.io.lus.qa"
 IO_PORT, DISCOVERY_PORT = 4420, 8009
@@ -21,6 +21,18 @@ BLOCK = 4096
 WAIT_S = 90
 # Linux logs these lines when a target violates the protocol.
 PROTOCOL_ERRORS = re.compile(r"digest (error|flag)|bad cqe|unsupported pdu|exceeded data len|Duplicate cntlid|IDs don't match|ANATT|WARNING:|BUG:")
+# The guest boots into its agent's unit. This unit adds what a real host has: a configured network, and remote-fs.target.
+BOOT_UNIT = """[Unit]
+Wants=remote-fs.target
+Before=network-online.target
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStart=ip address add {address} dev {interface}
+ExecStart=ip link set {interface} up
+[Install]
+WantedBy=qemu-guest-agent.service
+"""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -72,6 +84,19 @@ class Host(guest.Guest):
             f"echo {FIRST.nqn} >/etc/nvme/hostnqn; echo {FIRST.id} >/etc/nvme/hostid;"
             f"for letter in W X Y; do head -c {BLOCK} /dev/zero | tr '\\0' $letter >/run/$letter; done"
         )
+
+    def reboot(self) -> None:
+        """Reboots a guest with systemd, which then starts the enabled units of remote-fs.target. It does not wait for them, or repeat `prepare`."""
+        self.kernel_log()
+        boot_id = "cat /proc/sys/kernel/random/boot_id"
+        before = self.read(boot_id)
+        address = self.read(f"ip -4 -brief address show {tap.GUEST_INTERFACE}").split()[2]
+        unit = BOOT_UNIT.format(address=address, interface=tap.GUEST_INTERFACE)
+        self.do(f"echo '{unit}' >/etc/systemd/system/qa-boot.service; systemctl enable --no-reload qa-boot")
+        # The animation of a running job is slow on the emulated console.
+        self.do(r"printf '[Manager]\nShowStatus=no\n' >/etc/systemd/system.conf")
+        machine.reboot(self.folder)
+        qa.require(self.read(boot_id) != before, "the guest has not rebooted")
 
     def nvme(self, words: str) -> Any:
         """The decoded JSON output of nvme-cli."""

@@ -40,6 +40,14 @@ def secret_modes(host: Host) -> set[str]:
     return set(host.read("for file in /sys/class/nvme/*/dhchap_*secret; do stat -c %a $file; done").split())
 
 
+def _require_hidden_keys(host: Host) -> None:
+    """Root reads each key in sysfs, and an ordinary user is refused."""
+    user = "setpriv --reuid=65534 --regid=65534 --clear-groups"
+    files = host.read("grep -l ^DHHC-1: /dev/null /sys/class/nvme/*/dhchap_*secret").split()
+    said = host.fails(f"{user} cat {' '.join(files)}")
+    qa.require(said.splitlines() == [f"cat: {file}: Permission denied" for file in files], f"an ordinary user who reads the keys gets: {said}")
+
+
 def _set_keys(bed: Testbed) -> None:
     keys = bed.host.read(f"for _ in 1 2; do nvme gen-dhchap-key; done | tee /etc/nvme/{bed.nqn}.keys")
     with tempfile.NamedTemporaryFile("w") as file:
@@ -62,6 +70,7 @@ def host_files(bed: Testbed) -> None:
         qa.require(_timeouts(host) == ["off"] * len(bed.portals), f"remote-fs.target is reached with the paths {_timeouts(host)}")
         qa.require("controller authenticated" in (log := host.kernel_log()), f"the host does not check the controller's key:\n{log}")
         qa.require(secret_modes(host) == {"600"}, "without the udev rule, other users can read the keys")
+        _require_hidden_keys(host)
         host.write("W")
 
         _set_keys(bed)

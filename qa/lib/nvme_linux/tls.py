@@ -1,4 +1,4 @@
-"""TLS with pre-shared keys. The scenarios need the guest of qa/lib/vm/trixie.py."""
+"""TLS with pre-shared keys. The scenarios need a guest of qa/lib/vm/releases.py."""
 
 import contextlib
 import re
@@ -10,17 +10,22 @@ import qa
 from nvme_linux import capture, procedures
 from nvme_linux.host import BLOCK, FIRST, WAIT_S, Host, await_value, transport
 from nvme_linux.testbed import Testbed
-from vm.trixie import FORKY_PATH
+from vm.releases import FORKY_PATH
 
 # A pass spans many TLS records, and needs an R2T.
 PASS_BYTES = 256 << 10
+# The data of the last pass. The file survives a reboot.
+PASS_FILE = "/root/pass"
 # Twice the TLS record size.
 MARKED_BYTES = 32 << 10
 
 
 def _prepare(host: Host) -> None:
     """The guest has no DNS server, and emulation on a busy machine can exceed Linux's 10 s for a handshake."""
-    host.do(f"echo 'hosts: files' >/etc/nsswitch.conf; echo {WAIT_S} >/sys/module/nvme_tcp/parameters/tls_handshake_timeout")
+    host.do(
+        f"echo 'hosts: files' >/etc/nsswitch.conf; echo {WAIT_S} >/sys/module/nvme_tcp/parameters/tls_handshake_timeout;"
+        f"mkdir -p /etc/modprobe.d; echo options nvme_tcp tls_handshake_timeout={WAIT_S} >/etc/modprobe.d/qa.conf"
+    )
 
 
 def _set_key(bed: Testbed) -> None:
@@ -42,6 +47,28 @@ def _key_of_all_paths(bed: Testbed) -> str:
     return serials[0]
 
 
+def _await_unit(host: Host, unit: str, name: str, pattern: str) -> None:
+    """Waits until a property of a unit matches a shell pattern. Frequent polls would slow an emulated guest down."""
+    host.do(f"until [[ $(systemctl show --value -p {name} {unit}) == {pattern} ]]; do sleep 4; done")
+
+
+def _reboot(host: Host) -> None:
+    host.reboot()
+    _await_unit(host, "remote-fs.target", "ActiveState", "active")
+
+
+def _await_connected(bed: Testbed) -> None:
+    """Waits until the unit has connected all paths with TLS, and has ended."""
+    _await_unit(bed.host, "lus-nvme-connect", "ActiveState", "inactive")
+    bed.await_paths()
+    _key_of_all_paths(bed)
+
+
+def _require_last_pass(host: Host) -> None:
+    """The disk must have the data that `_verifying` wrote last."""
+    host.do(f"dd if={host.device()} bs={PASS_BYTES} skip=1 count=1 iflag=direct | cmp - {PASS_FILE}")
+
+
 def _is_data_visible(bed: Testbed) -> bool:
     """Whether a capture of the NVMe ports shows data that the host writes and reads back."""
     host, device = bed.host, bed.host.device()
@@ -60,8 +87,8 @@ def _is_data_visible(bed: Testbed) -> bool:
 def _verifying(host: Host) -> Iterator[Callable[[], None]]:
     """Writes random data and reads it back, through a device that stays open. Yields a function that waits for a further pass."""
     one_pass = (
-        f"head -c {PASS_BYTES} /dev/urandom >/run/pass && dd if=/run/pass of=/dev/fd/9 bs={PASS_BYTES} seek=1 oflag=direct status=none && sleep 1 &&"
-        f" dd if=/dev/fd/9 bs={PASS_BYTES} skip=1 count=1 iflag=direct status=none | cmp - /run/pass"
+        f"head -c {PASS_BYTES} /dev/urandom >{PASS_FILE} && dd if={PASS_FILE} of=/dev/fd/9 bs={PASS_BYTES} seek=1 oflag=direct status=none && sleep 1 &&"
+        f" dd if=/dev/fd/9 bs={PASS_BYTES} skip=1 count=1 iflag=direct status=none | cmp - {PASS_FILE}"
     )
     loop = f"while [ ! -e /run/stop ] && {one_pass}; do : >/run/passed; done; : >/run/ended"
     host.do(f"rm -f /run/stop /run/ended; ({loop}) 9<{host.device()} &>/run/errors &")
@@ -83,20 +110,14 @@ def _early_boot(bed: Testbed) -> None:
     host = bed.host
     addresses = {portal.rpartition(":")[0] for portal in (bed.discovery_portal, *bed.portals.values())}
     host.disconnect_all()
-    host.do(
-        "systemctl stop remote-fs.target tlshd; keyctl clear %:.nvme; mkdir -p /etc/modprobe.d;"
-        f"echo options nvme_tcp tls_handshake_timeout={WAIT_S} >/etc/modprobe.d/qa.conf;"
-        "until modprobe -r nvme-tcp; do sleep 1; done; test ! -e /sys/module/nvme_keyring"
-    )
+    host.do("systemctl stop remote-fs.target tlshd; keyctl clear %:.nvme; until modprobe -r nvme-tcp; do sleep 1; done; test ! -e /sys/module/nvme_keyring")
     host.do(";".join(f"ip route add unreachable {address}" for address in addresses))
     try:
         host.do("systemctl start remote-fs.target")
         qa.require(not host.paths(), "the host has paths during the outage")
     finally:
         host.do(";".join(f"ip route del unreachable {address}" for address in addresses))
-    bed.await_paths()
-    await_value("the unit", lambda: host.read("systemctl show --value -p ActiveState lus-nvme-connect").strip(), "inactive")
-    _key_of_all_paths(bed)
+    _await_connected(bed)
     bed.say("the host has connected after the outage")
 
 
@@ -139,12 +160,73 @@ def tls_lifecycle(bed: Testbed) -> None:
         host.disconnect_all()
         host.do("keyctl clear %:.nvme; systemctl stop tlshd; systemctl start remote-fs.target")
         at_boot = _key_of_all_paths(bed)
-        host.do(f"dd if={host.device()} bs={PASS_BYTES} skip=1 count=1 iflag=direct | cmp - /run/pass")
+        _require_last_pass(host)
         qa.require(not host.read(procedures.SCRIPT) and _key_of_all_paths(bed) == at_boot, "a repeated run changes the paths")
         qa.require(not _is_data_visible(bed), "the capture shows the data of a host with TLS")
         qa.require("NVMeTLSkey-1:01:" not in host.read("journalctl --unit=lus-nvme-connect"), "the host's journal has a key")
         bed.say("the host has connected as it does at boot")
         _early_boot(bed)
+
+
+def _change_key(bed: Testbed) -> None:
+    """Replaces the key as the manual says. A further start of the unit must then keep the same controllers."""
+    host, old = bed.host, _key_of_all_paths(bed)
+    _set_key(bed)
+    qa.require(_key_of_all_paths(bed) != old, "the paths still have the old key")
+    qa.require(host.read("nvme tls-key --export").count(bed.nqn) == 1, "old keys remain in the host's keyring")
+    bed.lus("host", "tls", "drop-old", bed.nqn, FIRST.nqn)
+    controllers = "cat /sys/class/nvme/*/cntlid"
+    before = host.read(controllers)
+    host.do("systemctl start lus-nvme-connect")
+    qa.require(host.read(controllers) == before, "a further start of the unit changes the paths")
+
+
+def _boot_before_daemons(bed: Testbed) -> None:
+    """The host's boot ends while all daemons are stopped. It connects to the first that starts, and later to the others."""
+    host = bed.host
+    first, *others = stopped = bed.daemons.ids()
+    host.disconnect_all()
+    for id_ in stopped:
+        bed.daemons.stop(id_)
+    try:
+        _reboot(host)
+        _await_unit(host, "lus-nvme-connect", "NRestarts", "[1-9]*")
+        bed.daemons.start(first)
+        stopped = others
+        await_value("the paths", lambda: list(host.paths()), [bed.portals[first]])
+    finally:
+        for id_ in stopped:
+            bed.daemons.start(id_)
+    _await_connected(bed)
+
+
+def tls_reboot(bed: Testbed) -> None:
+    """A new host gets a key and changes it twice under I/O. It connects by itself after a reboot, also before the daemons."""
+    host = bed.host
+    _prepare(host)
+    with procedures.installed(bed):
+        try:
+            host.do("rm /etc/nvme/lus.conf")
+            _set_key(bed)
+            bed.say("the host has connected with its first key")
+            with _verifying(host) as await_pass:
+                for _ in range(2):
+                    _change_key(bed)
+                    await_pass()
+                    bed.say("the host has changed its key")
+
+            _reboot(host)
+            _await_connected(bed)
+            _require_last_pass(host)
+            bed.say("the host has connected after a reboot")
+
+            _boot_before_daemons(bed)
+            _require_last_pass(host)
+            bed.say("the host has booted before the daemons, and has connected")
+        except qa.Failed as error:
+            raise qa.Failed(f"{error}\n{host.read('journalctl --lines=60')}") from None
+        # Only now, because it loads nvme-tcp.
+        host.prepare()
 
 
 def tls_clients(bed: Testbed) -> None:

@@ -8,6 +8,7 @@ import contextlib
 import fcntl
 import json
 import os
+import pathlib
 import select
 import signal
 import time
@@ -19,6 +20,8 @@ LINE = ("agent.in", "agent.out")
 # The agent answers at once; under emulation on a loaded machine "at once" has taken seconds.
 ANSWER_SECONDS = 120
 POLL_SECONDS = (0.05, 0.3)
+# The agent logs each poll, which can take half of a slow guest's processor. A long command is polled after a tenth of its run time, up to this limit.
+LONG_POLL_SECONDS = 2
 # What a command's own limit is exceeded by before its guest is believed to be gone.
 GRACE_SECONDS = 60
 KILL_AFTER_SECONDS = 5
@@ -49,7 +52,7 @@ def run(folder, words, stdin=b"", seconds=None):
         request["input-data"] = base64.b64encode(stdin).decode()
     pid = _ask(folder, "guest-exec", request)["pid"]
     end = None if seconds is None else time.monotonic() + seconds + GRACE_SECONDS
-    pause = POLL_SECONDS[0]
+    begun, pause = time.monotonic(), POLL_SECONDS[0]
     while True:
         state = _ask(folder, "guest-exec-status", {"pid": pid})
         if state["exited"]:
@@ -57,7 +60,12 @@ def run(folder, words, stdin=b"", seconds=None):
         if end is not None and time.monotonic() > end:
             raise Silent(f"the guest does not end `{' '.join(words)}`")
         time.sleep(pause)
-        pause = min(pause * 1.5, POLL_SECONDS[1])
+        pause = min(pause * 1.5, max(POLL_SECONDS[1], (time.monotonic() - begun) / 10), LONG_POLL_SECONDS)
+
+
+def start(folder: pathlib.Path, words: list[str]) -> None:
+    """Starts a command as root in the guest, and does not wait for it."""
+    _ask(folder, "guest-exec", {"path": words[0], "arg": words[1:]})
 
 
 def _status(state):

@@ -15,7 +15,7 @@ import time
 
 import ui
 from ui import Failure, progress
-from vm import CACHE, agent, tap, trixie
+from vm import CACHE, agent, releases, tap
 from vm.image import NET, NET6, image
 from vm.loader import KERNEL_OPTIONS
 
@@ -37,7 +37,7 @@ _KVM_FAILED = CACHE / "kvm-failed"
 
 def image_for(kernel: str | None) -> pathlib.Path:
     """The image for a value of --kernel. It is built if necessary."""
-    return trixie.image() if kernel == trixie.NAME else image(kernel)
+    return releases.image(kernel) if kernel in releases.SUITES else image(kernel)
 
 
 def up(folder, accelerator="auto", memory=768, disk=None, ipv6=False, systemd=False, vstart=None, kernel=None, cpus=1):
@@ -74,6 +74,37 @@ def _boot_first(folder, kinds, words, public):
                 raise
             _KVM_FAILED.write_text(_boot_id())
             progress("vm", f"{failure.what}: now without {kind}, and from now on")
+
+
+def reboot(folder: pathlib.Path) -> None:
+    """Reboots a guest that runs systemd, and returns when its agent answers again. The root disk keeps its changes."""
+    seconds = BOOT_SECONDS["tcg"]
+    with _connected(folder) as connection, connection.makefile("rb") as messages:
+        connection.settimeout(seconds)
+
+        def await_message(key: str, value: object) -> None:
+            try:
+                if not any(json.loads(line).get(key) == value for line in messages):
+                    raise ConnectionError("the machine has ended")
+            except OSError as error:
+                raise Failure(f"the guest does not reboot: {error}", f"its console is {folder}/console") from None
+
+        def execute(command: str, **arguments: str) -> None:
+            connection.sendall(json.dumps({"execute": command, "arguments": arguments}).encode())
+            await_message("return", {})
+
+        execute("qmp_capabilities")
+        # At all other times a reset ends QEMU, so that a kernel panic is noticed.
+        execute("set-action", reboot="reset")
+        # Without --force, systemd would stop the agent's unit, which powers the guest off.
+        agent.start(folder, ["sh", "-c", "sleep 1; systemctl reboot --force"])
+        await_message("event", "RESET")
+        end = time.monotonic() + seconds
+        while not agent.answers(folder):
+            if time.monotonic() > end:
+                raise Failure(f"the guest is not ready {seconds} s after its reboot", f"its console is {folder}/console")
+            time.sleep(POLL_SECONDS)
+        execute("set-action", reboot="shutdown")
 
 
 def down(folder):
