@@ -52,7 +52,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/lib/native*",), NATIVE),
     # The gate covers these completely.
     (("qa/lib/health_checks/health_inventory.py",), ()),
-    (("*/tests/*", "*/test_*.py", "doc/internals/*", "qa/*.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "lusd/*.md", "LICENSE"), ()),
+    (("*/tests/*", "*/test_*.py", "doc/internals/*", "qa/*.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "lusd/*.md", "lus-map/*.md", "LICENSE"), ()),
     ((".ci/*", ".gitignore", "clippy.toml", "deny.toml", "pyproject.toml", "rustfmt.toml", "tools/lib/lint.py", "tools/lib/layout.py"), ()),
     (("tools/release", "tools/lib/release.py"), ()),
     (("SECURITY.md", ".github/*", "tools/site", "tools/mkdocs/*", "tools/lib/site_*.py", "tools/lib/benchmark_chart.py"), ()),
