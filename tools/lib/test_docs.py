@@ -14,6 +14,8 @@ import links
 import prose
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
+# The parts of the manual that stand next to their code.
+CODE_PAGES = (*ROOT.glob("lus*/**/README.md"), ROOT / "tools/README.md", ROOT / "qa/bench/README.md", ROOT / "qa/CONFORMANCE.md")
 
 
 class LinksTest(unittest.TestCase):
@@ -24,11 +26,28 @@ class LinksTest(unittest.TestCase):
 
     def test_quoted_source_paths_exist(self):
         # Placeholders have capital letters. The changelog may name files that are gone.
-        pages = {*ROOT.glob("*.md"), *ROOT.glob("doc/**/*.md"), ROOT / "qa/README.md"} - {ROOT / "CHANGELOG.md"}
+        pages = {*ROOT.glob("*.md"), *ROOT.glob("doc/**/*.md"), *CODE_PAGES, ROOT / "qa/README.md"} - {ROOT / "CHANGELOG.md"}
         pattern = re.compile(r"`((?:lusd|lus-map|qa|tools)/[a-z\d_./@-]+)[` ]")
         quoted = {(page.name, path) for page in pages for path in pattern.findall(page.read_text())}
         self.assertGreater(len(quoted), 100)
         self.assertEqual({(page, path) for page, path in quoted if not (ROOT / path).exists()}, set())
+
+    def test_cited_tests_exist(self):
+        # A citation is `file::item`, `folder::file` or `name::*`. lusd/tests/conformance checks those of conformance.md.
+        sources = {path: path.read_text() for path in ROOT.glob("lusd/**/*.rs")}
+
+        def exists(file, item):
+            texts = [text for path, text in sources.items() if path.stem == file]
+            stems = [path.stem for path in sources if path.parent.name == file]
+            if item == "*":
+                return bool(texts or stems)
+            return item in stems or any(kind in text for text in texts for kind in (f"fn {item}(", f"static {item}:", f"mod {item};"))
+
+        pages = ("lusd/scsi/README.md", "lusd/tests/data_path/initiators/README.md", "qa/CONFORMANCE.md")
+        cited = {name for page in pages for name in re.findall(r"`(?:\w+::)*(\w+)::(\w+|\*)`", (ROOT / page).read_text())}
+        self.assertGreater(len(cited), 30)
+        self.assertFalse(exists("esxi", "no_such_test"))
+        self.assertEqual({name for name in cited if not exists(*name)}, set())
 
     def test_an_index_links_to_each_user_page(self):
         indexes = (ROOT / "README.md", ROOT / "doc/hosts/README.md")
@@ -55,11 +74,11 @@ class LinksTest(unittest.TestCase):
 
 class ProseTest(unittest.TestCase):
     # Lower these numbers when you can. Never raise them.
-    LONG_LINES_MAX = 26
-    LONG_CELLS_MAX = 21
+    LONG_LINES_MAX = 0
+    LONG_CELLS_MAX = 4
 
     def count(self, find):
-        pages = (ROOT / "README.md", *ROOT.glob("doc/**/*.md"))
+        pages = (ROOT / "README.md", *ROOT.glob("doc/**/*.md"), *CODE_PAGES)
         return collections.Counter(str(page.relative_to(ROOT)) for page in pages for _ in find(page.read_text()))
 
     def test_long_lines_do_not_increase(self):
