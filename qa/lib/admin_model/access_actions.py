@@ -1,5 +1,7 @@
 """Commands on targets, hosts, groups and LUNs, through `lus` and the REST API."""
 
+import secrets
+
 import qa
 from admin_model.action import action
 from admin_model.choice import Choices, NotApplicable
@@ -168,6 +170,11 @@ def restrict_addresses(world: World, choices: Choices) -> None:
     world.must("lus host allow", target.iqn, name, "--off")
 
 
+def new_secret() -> str:
+    """The cluster remembers the withdrawn secrets of earlier episodes, so a secret cannot depend on the seed."""
+    return secrets.token_hex(8)
+
+
 def secret_options(world: World, secret: str) -> tuple[object, ...]:
     path = world.site.folder / "secret"
     path.write_text(f"{secret}\n")
@@ -181,7 +188,7 @@ def change_secret(world: World, choices: Choices) -> None:
     of_target = target.iqn != world.main_target and choices.chance("of the target", 0.5)
     owner: Target | Host = target if of_target else target.hosts[name]
     names = (target.iqn,) if of_target else (target.iqn, name)
-    secret = None if owner.secret and choices.chance("remove", 0.6) else f"secret-{world.step:0>7}"
+    secret = None if owner.secret and choices.chance("remove", 0.6) else new_secret()
     if choices.chance("rest", 0.4):
         world.must("PUT targetauth" if of_target else "PUT clientauth", *names, f"username={CHAP_NAME if secret else ''}", f"password={secret or ''}")
     elif secret:

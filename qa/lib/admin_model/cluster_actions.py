@@ -7,11 +7,12 @@ import time
 from collections.abc import Iterator
 
 import qa
-from admin_model.access_actions import secret_options
+from admin_model.access_actions import new_secret, secret_options
 from admin_model.action import action
 from admin_model.choice import Choices, NotApplicable
 from admin_model.disk_actions import is_unit
 from admin_model.initiator import CHAP_NAME
+from admin_model.ledger import Kind, held_keys
 from admin_model.model import Disk, State, Target
 from admin_model.site import COMMAND_S
 from admin_model.verify import listed_group_snapshots
@@ -96,7 +97,7 @@ def daemon_fails_meanwhile(world: World, choices: Choices) -> Iterator[None]:
 @action("cluster", 1.5, overlaps=True)
 def change_cluster_settings(world: World, choices: Choices) -> None:
     require_whole_cluster(world)
-    flag, secret = choices.one("flag", ("nomove", "nofailover")), "secret-discovery"
+    flag, secret = choices.one("flag", ("nomove", "nofailover")), new_secret()
     sequences: list[list[tuple[object, ...]]] = [
         [("lus set", flag), ("lus unset", flag)],
         [("lus health mute", "LUS_FLAG_SET", "--sticky"), ("lus health unmute",)],
@@ -130,16 +131,13 @@ def restore_map(world: World, choices: Choices) -> None:
         raise NotApplicable
     world.unmount_all()
     epoch = world.site.cluster.lus_json("dump")["epoch"]
-    result = world.run("lus map restore", backup.path, REALLY, must=not world.unfinished)
+    result = world.use_file("lus map restore", backup.path, must=not world.unfinished)
     if not result.ok:
         return
-    _require_gains_named(backup, model.targets, result.output)
+    world.ledger.restores.append(epoch)
     _await_restarts(world, epoch)
     _keep_newer_secrets(backup.targets, model.targets)
-    # A restore deletes no key, and the model has no place for the keys of hosts that are gone.
-    for iqn in model.targets.keys() - backup.targets.keys():
-        for name in (name for name, host in model.targets[iqn].hosts.items() if host.tls_key):
-            world.must("lus host tls rm", iqn, name)
+    _remove_keys_of_lost_hosts(world, backup.targets)
     model.targets, model.portals, world.backup = backup.targets, backup.portals, None
     for disk in model.units():
         if disk.key in backup.units:
@@ -156,13 +154,12 @@ def restore_map(world: World, choices: Choices) -> None:
     _drop_missing_luns(world, result.output)
 
 
-def _require_gains_named(backup: Backup, before: dict[str, Target], said: str) -> None:
-    """A restore names each host that it admits again, or gives a disk."""
-    for iqn, target in backup.targets.items():
-        old = before.get(iqn, Target(iqn))
-        for name in target.hosts:
-            if name not in old.hosts or set(target.view(name)) - set(old.view(name)):
-                qa.require(f"admits host '{name}' of target '{iqn}'" in said, f"the restore has not named the access of {name} to {iqn}: {said}")
+def _remove_keys_of_lost_hosts(world: World, restored: dict[str, Target]) -> None:
+    """A restore deletes no key, and the model has no place for the keys of hosts that are gone."""
+    for key in held_keys(world.model):
+        if key.target not in restored or (key.host and key.host not in restored[key.target].hosts):
+            verb = "lus host tls rm" if key.kind is Kind.TLS else "lus host auth rm" if key.host else "lus target auth rm"
+            world.must(verb, key.target, *filter(None, [key.host]))
 
 
 def _await_restarts(world: World, epoch: int) -> None:

@@ -329,11 +329,23 @@ def add_again(world: World, choices: Choices) -> None:
         blocks = ("--block-size", disk.block_size, "--physical-block-size", disk.physical_block_size) if disk.is_forgotten else ()
         world.must("lus lu add", disk.name, *blocks)
         disk.wwn, disk.serial, disk.vendor, disk.product, disk.read_only, disk.iops = "", "", "CEPH", "LUS", False, None
-    elif choices.chance("rest", 0.5):
+        disk.former_schedules = {}
+    else:
+        add_with_wwn(world, choices, disk)
+    record_return(world, disk)
+
+
+def add_with_wwn(world: World, choices: Choices, disk: Disk) -> None:
+    if choices.chance("rest", 0.5):
         world.must("PUT disk", disk.name, "mode=create", f"wwn={disk.wwn}")
     else:
         world.must("lus lu add", disk.name, "--wwn", disk.wwn)
+
+
+def record_return(world: World, disk: Disk) -> None:
     disk.state, disk.is_forgotten, world.backup = State.SERVED, False, None
+    world.model.schedules.update(disk.former_schedules)
+    world.site.checked["schedules of disks that were added again"] += len(disk.former_schedules)
     _register(world, disk)
 
 

@@ -14,6 +14,7 @@ from admin_model import (  # noqa: F401 (they register the actions)
     disk_actions,
     group_actions,
     import_actions,
+    key_actions,
     location_actions,
     long_actions,
     native_actions,
@@ -25,25 +26,34 @@ from admin_model import (  # noqa: F401 (they register the actions)
     spec_actions,
     tls_actions,
 )
+from admin_model.access_oracle import AccessOracle
 from admin_model.action import ACTIONS, perform
 from admin_model.choice import Choices
+from admin_model.history import History
 from admin_model.protections import Watch
 from admin_model.site import Site
 from admin_model.verify import verify
 from admin_model.world import World
 
 _FEW = {"groups": 0.3, "schedules": 0.3, "backups": 0.3, "holds": 0.3, "native": 0.3}
-_RARE = {"access": 0.1, "cluster": 0.1, "disks": 0.3, "long": 0.3, "placement": 0.5, "snapshots": 0.15}
+_RARE = {"keys": 0.1, "access": 0.1, "cluster": 0.1, "disks": 0.3, "long": 0.3, "placement": 0.5, "snapshots": 0.15}
 # Each episode stresses one area: the actions of its first steps, and factors for the weights of the others.
 PROFILES: dict[str, tuple[tuple[str, ...], dict[str, float]]] = {
-    "chains": (("create", "clone", "clone"), {"access": 0, "cluster": 0, "disks": 0.25, "placement": 0.5, "specs": 0, "schedules": 0.1, "groups": 0.3}),
-    "everything": (("create", "clone"), {"access": 0.25}),
+    "chains": (
+        ("create", "clone", "clone"),
+        {"access": 0, "keys": 0, "cluster": 0, "disks": 0.25, "placement": 0.5, "specs": 0, "schedules": 0.1, "groups": 0.3},
+    ),
+    "everything": (("create", "clone"), {"access": 0.25, "keys": 0.25}),
     "access": (("create", "create", "add_host", "back_up_map"), {"snapshots": 0.1, "long": 0.15, "disks": 0.3, "placement": 0.3, "cluster": 1.5, **_FEW}),
-    "disks": (("create", "create"), {"access": 0.05, "disks": 1.5, **_FEW}),
+    "disks": (("create", "create"), {"access": 0.05, "keys": 0.05, "disks": 1.5, **_FEW}),
     "specs": (("create", "create", "save_export"), {**_RARE, **_FEW, "specs": 5, "save_export": 2, "rename": 6, "detach": 4, "remove": 2, "cluster": 0.5}),
     "backups": (("create", "create", "add_schedule"), {**_RARE, "backups": 3, "specs": 0.3, "back_up_map": 1, "restore_map": 1, "snapshots": 0.4}),
     "native": (("create", "snapshot"), {**_RARE, "native": 3, "snapshots": 0.6, "specs": 0, "schedules": 0, "groups": 0.1, "backups": 0.3}),
     "nvme": (("create", "create", "create_or_remove_subsystem", "map_namespace"), {**_RARE, **_FEW, "nvme": 2, "back_up_map": 1, "restore_map": 1}),
+    "keys": (
+        ("create", "add_host", "create_or_remove_subsystem", "set_keys", "back_up_map"),
+        {**_RARE, **_FEW, "keys": 2, "access": 0.4, "remove_host": 4, "remove_tls_key": 3, "nvme": 0.5, "back_up_map": 4, "restore_map": 2},
+    ),
 }
 FAULT_CHANCE = 0.07
 
@@ -82,14 +92,18 @@ class Runner:
         factors = {**PROFILES[self.profile_of(seed)][1], **self.factors}
         try:
             world.begin()
-            protections = Watch(world)
+            protections, access, history = Watch(world), AccessOracle(world), History(world)
+            access.check()
             for number, name in steps:
                 self._step(world, Choices(f"{seed}/{number}"), (number, name), {name: 1} if name else factors, outcome)
                 protections.check()
+                access.check()
+                history.check()
             world.step, world.is_disturbed = "end", False
             long_actions.resume_all(world)
             backup_actions.finish_all(world)
             verify(world, True)
+            access.check(everything=True)
             native_actions.compare_all(world)
         except qa.Failed as failure:
             outcome.failure = str(failure)

@@ -84,6 +84,8 @@ class Disk:
     scheduled: list[Snapshot] = dataclasses.field(default_factory=list)
     # The fingerprint of each earlier content that an unseen scheduled snapshot may have.
     past: set[int] = dataclasses.field(default_factory=set)
+    # The schedules that it had when it was detached, and gets back with its WWN.
+    former_schedules: dict[ScheduleKey, int] = dataclasses.field(default_factory=dict)
 
     def __str__(self) -> str:
         return self.key
@@ -245,6 +247,9 @@ class Model:
     def is_scheduled(self, disk: Disk) -> bool:
         return any(disk in self.covered_by(scope) for scope, _ in self.schedules)
 
+    def schedules_of(self, disk: Disk) -> dict[ScheduleKey, int]:
+        return {key: keep for key, keep in self.schedules.items() if key[0] == disk.key}
+
     def unschedule(self, scope: str) -> None:
         self.schedules = {key: keep for key, keep in self.schedules.items() if key[0] != scope}
 
@@ -259,7 +264,7 @@ class Model:
             self.unschedule(GROUP_SCOPE)
 
     def detach(self, disk: Disk) -> None:
-        disk.state = State.DETACHED
+        disk.state, disk.former_schedules = State.DETACHED, self.schedules_of(disk)
         self.unmap(disk)
         self.unschedule(disk.key)
 

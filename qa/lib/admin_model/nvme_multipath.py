@@ -53,6 +53,10 @@ class NvmeHost:
             self.skip_grace_period()
             self._host = dataclasses.replace(self._host, tls_key=key)
 
+    def use_key(self, key: str) -> None:
+        """Authenticates new connections with this DH-HMAC-CHAP key."""
+        self._host = dataclasses.replace(self._host, key=key)
+
     def may_connect(self, tls_key: str) -> bool:
         """Whether any daemon accepts a new controller with this key, or in plain text. The host disconnects first."""
         self.disconnect()

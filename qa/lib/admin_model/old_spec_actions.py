@@ -37,17 +37,18 @@ def _options(choices: Choices) -> list[str]:
     return [option for option in ("--prune", REALLY) if choices.chance(option, 0.5)]
 
 
-def _run(world: World, label: str, text: str, options: list[str], must: bool = False) -> bool:
+def _run(world: World, source: Export, label: str, text: str, options: list[str], must: bool = False) -> bool:
     path = world.site.folder / label
     path.write_text(text)
-    return world.run("lus apply", "-i", path, *options, must=must).ok
+    words = ("-i", path, *(option for option in options if option != REALLY))
+    return world.use_file("lus apply", *words, targets=source.targets, disks=source.units, confirms=REALLY in options, must=must).ok
 
 
 def _apply(world: World, source: Export, label: str, text: str, options: list[str], must: bool = False) -> bool:
     """Applies a text that was made from `source`. The hosts stay logged in."""
     model = world.model
     world.unmount_all()
-    if not _run(world, label, text, options, must):
+    if not _run(world, source, label, text, options, must):
         return False
     spec, before = world.site.cluster.lus_json("export"), model.targets
     mounted = {key for view in _views(before).values() for key in view}
@@ -93,7 +94,8 @@ def _adopt_disks(world: World, source: Export, spec: Spec) -> list[Disk]:
             disk.read_only, disk.iops = entry.get("read_only", False), entry.get("limits", {}).get("iops")
     dropped = [disk for disk in world.model.units() if disk not in present]
     for disk in dropped:
-        disk.state, world.backup = State.DETACHED, None
+        # --prune has removed its schedules first, and has said so.
+        disk.state, disk.former_schedules, world.backup = State.DETACHED, {}, None
     world.touched += dropped
     return dropped
 
@@ -191,7 +193,7 @@ def apply_truncated(world: World, choices: Choices) -> None:
     cut = text[: int(len(text) * choices.fraction("length"))]
     if choices.chance("at the end of a line", 0.7):
         cut = cut[: cut.rfind("\n") + 1]
-    qa.require(not _run(world, "truncated-export", cut, _options(choices)), f"an export was accepted that is cut after {cut[-60:]!r}")
+    qa.require(not _run(world, source, "truncated-export", cut, _options(choices)), f"an export was accepted that is cut after {cut[-60:]!r}")
     world.site.checked["truncated exports"] += 1
     if any(_views(world.model.targets).values()):
-        qa.require(not _run(world, "empty-spec", "{}\n", ["--prune"]), "an empty spec has removed a target that is in use, without confirmation")
+        qa.require(not _run(world, source, "empty-spec", "{}\n", ["--prune"]), "an empty spec has removed a target that is in use, without confirmation")

@@ -47,6 +47,11 @@ def add_schedule(world: World, choices: Choices) -> None:
     every, keep = OFTEN if choices.chance("often", 0.85) else ONCE, choices.one("keep", (1, 2, 24), lambda it: 2 if it == 1 else 1)
     if (scope, every) in model.schedules or len(model.schedules) >= SCHEDULES_MAX:
         raise NotApplicable
+    start_schedule(world, (scope, every), keep)
+
+
+def start_schedule(world: World, key: ScheduleKey, keep: int) -> None:
+    model, (scope, every) = world.model, key
     for disk in model.covered_by(scope):
         disk.was_scheduled = True
         world.touched.append(disk)

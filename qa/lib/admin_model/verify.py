@@ -141,6 +141,7 @@ def _check_subsystem(world: World) -> None:
     for host in world.nvme_hosts:
         if target:
             entry = target.hosts[host.name]
+            host.use_key(entry.secret or "")
             host.use_tls_key(entry.tls_key if entry.requires_tls else "")
             namespaces |= _check_nvme_host(world, host, target.view(host.name))
         else:

@@ -3,12 +3,13 @@
 import dataclasses
 import os
 import shlex
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import qa
 from admin_model.choice import Choices
 from admin_model.initiator import Initiator
+from admin_model.ledger import FileUse, Ledger
 from admin_model.model import Disk, Host, Model, Portal, ScheduleKey, Snapshot, State, Target
 from admin_model.nvme_multipath import NvmeHost
 from admin_model.reader import Reader
@@ -102,6 +103,9 @@ class World:
         self.identities: dict[str, Disk] = {}
         # The schedules as they were before this step.
         self.earlier_schedules: dict[ScheduleKey, int] = {}
+        self.ledger = Ledger()
+        # The daemons' NVMe portals at the last lookup. The map has none while there is no subsystem.
+        self.known_nvme_portals: list[str] = []
 
     def begin(self) -> None:
         self.must("lus target create", self.main_target)
@@ -113,7 +117,8 @@ class World:
             return [daemon["nvme_portals"] for daemon in self.site.cluster.lus_json("daemon", "ls")]
 
         qa.await_true("all daemons have an NVMe portal", lambda: all(listed()), COMMAND_S, pause=0.2)
-        return [portals[0] for portals in listed()]
+        self.known_nvme_portals = [portals[0] for portals in listed()]
+        return self.known_nvme_portals
 
     def note(self, text: str) -> None:
         line = f"{self.step:>4}  {text}".replace(f"{qa.IQN}:", "").replace(f"{self.prefix}-", "").replace(f"{self.site.folder}/", "")
@@ -146,6 +151,17 @@ class World:
 
     def must(self, verb: str, *words: object) -> Result:
         return self.run(verb, *words, must=True)
+
+    def use_file(
+        self, verb: str, *words: object, targets: dict[str, Target] | None = None, disks: Iterable[Disk] = (), confirms: bool = True, must: bool = False
+    ) -> Result:
+        """Runs a command whose file may widen access: first without confirmation, and then with it. The file lists `targets` and `disks`."""
+        result, refusal = self.run(verb, *words, must=must and not confirms), ""
+        if confirms and not result.ok:
+            result, refusal = self.run(verb, *words, REALLY, must=must), result.output
+        if result.ok:
+            self.ledger.file = FileUse(verb, refusal, targets or {}, {disk.key for disk in disks if not disk.read_only})
+        return result
 
     def on_image(self, disk: Disk, verb: str, *words: object, must: bool = True) -> bool:
         """Runs a command on a disk's image. It must succeed if `must` holds and no operation is in its way."""
