@@ -28,14 +28,14 @@ class Images:
         self._client.shutdown()
 
     @contextlib.contextmanager
-    def _open(self, name: str) -> Iterator[Any]:
+    def _open(self, name: str, read_only: bool = True) -> Iterator[Any]:
         """`name` is POOL/[NAMESPACE/]IMAGE[@SNAPSHOT]."""
         path, _, snapshot = name.partition("@")
         pool, *namespace, image = path.split("/")
         try:
             with self._client.open_ioctx(pool) as context:
                 context.set_namespace("".join(namespace))
-                with rbd.Image(context, image, snapshot or None, read_only=True) as opened:
+                with rbd.Image(context, image, snapshot or None, read_only=read_only) as opened:
                     yield opened
         except (rados.Error, rbd.Error) as error:
             raise qa.Failed(f"librbd cannot read {name}: {error}") from None
@@ -43,6 +43,14 @@ class Images:
     def read(self, name: str) -> bytes:
         with self._open(name) as image:
             return image.read(0, image.size())
+
+    def read_as_owner(self, name: str) -> bytes:
+        """Reads a released image with its lock. Only then does librbd consult the object map, which can differ from the objects."""
+        with self._open(name, read_only=False) as image:
+            image.lock_acquire(rbd.RBD_LOCK_MODE_EXCLUSIVE)
+            data = image.read(0, image.size())
+            image.lock_release()
+            return data
 
     def snapshot_names(self, name: str) -> list[str]:
         with self._open(name) as image:

@@ -144,11 +144,12 @@ def interrupt_rbd(world: World, choices: Choices) -> None:
     _kill(world, disk, verb, *commands[verb])
     # The repetition is refused if the first command had finished.
     is_repeated = choices.chance("repeated", 0.6) and world.run(verb, "--no-progress", *commands[verb]).ok
+    left = world.site.images.read_as_owner(disk.name)
     world.must("lus lu reacquire", disk.name)
     if verb == "rbd flatten" and "parent" not in world.site.cluster.rbd_json("info", disk.name):
         disk.flatten()
     if verb != "rbd sparsify":
-        disk.replace(snapshot.data if snapshot and is_repeated and verb == "rbd snap rollback" else world.site.images.read(disk.name))
+        disk.replace(snapshot.data if snapshot and is_repeated and verb == "rbd snap rollback" else left)
     if choices.chance("discard", 0.3) and not disk.parent:
         _discard(world, choices, disk, path)
     _compare(world, {disk: path})
