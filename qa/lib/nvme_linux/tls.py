@@ -110,7 +110,9 @@ def _early_boot(bed: Testbed) -> None:
     host = bed.host
     addresses = {portal.rpartition(":")[0] for portal in (bed.discovery_portal, *bed.portals.values())}
     host.disconnect_all()
-    host.do("systemctl stop remote-fs.target tlshd; keyctl clear %:.nvme; until modprobe -r nvme-tcp; do sleep 1; done; test ! -e /sys/module/nvme_keyring")
+    host.do("systemctl stop remote-fs.target lus-nvme-connect tlshd; keyctl clear %:.nvme")
+    # modprobe silently keeps a dependency that is still in use.
+    host.do("until modprobe -r nvme-tcp nvme-fabrics nvme-keyring; do sleep 1; done; test ! -e /sys/module/nvme_keyring")
     host.do(";".join(f"ip route add unreachable {address}" for address in addresses))
     try:
         host.do("systemctl start remote-fs.target")
