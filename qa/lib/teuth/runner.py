@@ -26,8 +26,8 @@ from ui import Failure
 
 ARCHIVE = BUILD / "archive"
 WORK = BUILD / "w"
-# Runs of which the logs stay.
-_RUNS_KEPT = 5
+# Runs of which the logs stay. tools/check --weekly makes about 25.
+_RUNS_KEPT = 40
 # From SIGTERM to SIGKILL for a job: its tasks unwind in it. Who interrupts a run (tools/check) does not wait long.
 _GRACE_SECONDS = 30
 _GRACE_SECONDS_INTERRUPTED = 10
