@@ -70,11 +70,11 @@ pub struct ProvenKeys {
 pub enum KeyState {
     /// The connection has the newest keys, or needs none.
     Current,
-    /// Its TLS key has a successor, but is still valid.
+    /// The TLS key has a successor, but is still valid.
     Old,
-    /// It has not authenticated, and a new login would have to.
+    /// The connection has not authenticated, and a new login would have to.
     Missing,
-    /// One of its keys is no longer valid for the host.
+    /// One of the keys is no longer valid for the host.
     Withdrawn,
 }
 
