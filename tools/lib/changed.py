@@ -54,7 +54,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/lib/health_checks/health_inventory.py",), ()),
     (("*/tests/*", "*/test_*.py", "doc/internals/*", "qa/*.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "lusd/*.md", "lus-map/*.md", "LICENSE"), ()),
     ((".ci/*", ".gitignore", "clippy.toml", "deny.toml", "pyproject.toml", "rustfmt.toml", "tools/lib/lint.py", "tools/lib/layout.py"), ()),
-    (("tools/release", "tools/lib/release.py", "tools/README.md"), ()),
+    (("tools/release", "tools/lib/release.py", "tools/README.md", "tools/lus/*README.md"), ()),
     (("SECURITY.md", ".github/*", "tools/site", "tools/mkdocs/*", "tools/lib/site_*.py", "tools/lib/benchmark_chart.py"), ()),
     (("doc/*", "README.md", "CHANGELOG.md"), ("qa manual", "qa packages", "qa api", "qa site")),
     (("qa/checks/vstart-common.sh",), ("qa vstart-*",)),

@@ -15,7 +15,7 @@ import prose
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 # The parts of the manual that stand next to their code.
-CODE_PAGES = (*ROOT.glob("lus*/**/README.md"), ROOT / "tools/README.md", ROOT / "qa/bench/README.md", ROOT / "qa/CONFORMANCE.md")
+CODE_PAGES = (*ROOT.glob("lus*/**/README.md"), *ROOT.glob("tools/**/README.md"), ROOT / "qa/bench/README.md", ROOT / "qa/CONFORMANCE.md")
 
 
 class LinksTest(unittest.TestCase):
