@@ -75,7 +75,7 @@ class LinksTest(unittest.TestCase):
 class ProseTest(unittest.TestCase):
     # Lower these numbers when you can. Never raise them.
     LONG_LINES_MAX = 0
-    LONG_CELLS_MAX = 4
+    LONG_CELLS_MAX = 1
 
     def count(self, find):
         pages = (ROOT / "README.md", *ROOT.glob("doc/**/*.md"), *CODE_PAGES)
@@ -105,6 +105,18 @@ class ProseTest(unittest.TestCase):
         for page in (block.format(long) for block in blocks):
             self.assertEqual((prose.wrapped(page), prose.long_lines(page)), (page, []))
         self.assertEqual(prose.long_cells(f"| a | {long}|\n"), [f" {long}"])
+
+
+class ReadmeTest(unittest.TestCase):
+    maxDiff = None
+
+    def test_status_is_what_lus_prints(self):
+        # A unit test of lus compares this string with the command's output.
+        source = (ROOT / "tools/lus/src/status.rs").read_text()
+        literal = re.search(r'"(  cluster:[^"]*HEALTH_OK[^"]*)"', source)[1]
+        printed = re.sub(r"\\\n\s*", "", literal).replace("\\n", "\n")
+        shown = (ROOT / "README.md").read_text().partition("$ lus status\n")[2].partition("```")[0]
+        self.assertEqual(shown, printed)
 
 
 class CheckTableTest(unittest.TestCase):
