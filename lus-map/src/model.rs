@@ -579,7 +579,7 @@ pub struct Lu {
     pub block_size: BlockSize,
     /// The physical block size.
     pub physical_block_size: PhysicalBlockSize,
-    /// An explicitly assigned world wide name. If `None`, an NAA 3 name is derived from `id`.
+    /// The world wide name. If `None`, as for LUs from before LUS 0.7, an NAA 3 name is derived from `id`.
     pub wwn: Option<Wwn>,
     /// The other designators that an imported disk had on its former target.
     #[serde(skip_serializing_if = "Option::is_none")]

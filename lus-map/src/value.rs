@@ -2,6 +2,7 @@
 //! the shell.
 
 pub mod advice;
+mod default_wwn;
 pub(crate) mod designators;
 pub(crate) mod id;
 pub(crate) mod interval;

@@ -35,7 +35,7 @@ pub const LUS_MAX: usize = 50_000;
 /// Arguments of `lus lu add`. The image must already exist.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddLu {
-    /// A fresh random id (RFC 9562, version 4).
+    /// A fresh id from [`LuId::from_random`], or that of a removed LU.
     pub id: LuId,
     /// The LU's backing store.
     pub backend: Backend,
@@ -84,6 +84,11 @@ impl AddLu {
             limits: Limits::default(),
             settings: Settings::default(),
         }
+    }
+
+    /// The WWN that the map stores for the new LU: the given one, or else the default of its id.
+    pub fn stored_wwn(&self) -> Option<Wwn> {
+        self.wwn.clone().or_else(|| self.id.default_wwn())
     }
 
     /// Names the first property of `lu` that differs from this request. Properties that the request leaves unset match
@@ -150,7 +155,7 @@ fn insert(map: &LusMap, origin: &Origin, request: &AddLu) -> Result<Change, Refu
         backend: request.backend.clone(),
         block_size: request.block_size,
         physical_block_size,
-        wwn: request.wwn.clone(),
+        wwn: request.stored_wwn(),
         designators: request.designators.clone(),
         uuid: request.uuid.filter(|uuid| *uuid != request.id.0),
         serial: request.serial.clone().unwrap_or_else(|| request.id.0.simple().to_string()),

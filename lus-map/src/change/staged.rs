@@ -217,7 +217,8 @@ impl<'a> Staged<'a> {
             Scope::All => return None,
             Scope::NewLu(new) => {
                 let serial = new.serial.clone().unwrap_or_else(|| new.id.0.simple().to_string());
-                let same = uniques(&new.backend, new.wwn.as_ref(), serial).filter_map(|it| self.lus.get(&it));
+                let same = uniques(&new.backend, new.stored_wwn().as_ref(), serial)
+                    .filter_map(|it| self.lus.get(&it));
                 (same.copied().chain([new.id]).collect(), Vec::new())
             }
             Scope::Lus(names) => {

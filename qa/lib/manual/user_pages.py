@@ -30,7 +30,7 @@ class Place(enum.Enum):
 REFERENCES = ("doc/cli.md", "doc/performance.md")
 # How blocks begin that are a picture, a file, or what a command prints.
 NO_COMMANDS = (
-    *("/var/log/lus/*.log {", "OPTIONS=", "[lus]", "node.session.auth.", "HEALTH_OK ", "1CEPH_LUS_", "<disk "),
+    *("/var/log/lus/*.log {", "OPTIONS=", "[lus]", "node.session.auth.", "HEALTH_OK ", "36024c550", "<disk "),
     *("lus_admin:", "scrape_configs:", "portals:", '{"changed":', "rule east_first {"),
 )
 

@@ -142,7 +142,7 @@ type Page = (u8, u8, &'static str, &'static str, &'static [&'static str]);
 const VPD: &[Page] = &[
     (0x00, 0, "Supported VPD Pages", "", &["identity::exactly_the_listed_vpd_pages_are_supported"]),
     (0x80, 0, "Unit Serial Number", "", &["identity::default_serial_number_is_the_lu_id_in_hex", "suite clients", "qa two-daemons"]),
-    (0x83, 0, "Device Identification", "NAA (type 3, or the configured WWN), T10 vendor, UUID; relative port, port group, port and device name", &["identity::vpd_page_83_has_designators_for_the_lu_the_target_port_its_group_and_the_target", "identity::vpd_page_83_is_well_formed_with_a_custom_wwn_the_longest_serial_and_an_overlong_target_name", "alua::port_and_group_in_vpd_page_83_match_report_target_port_groups", "qa two-daemons"]),
+    (0x83, 0, "Device Identification", "NAA (the WWN), T10 vendor, UUID; relative port, port group, port and device name", &["identity::vpd_page_83_has_designators_for_the_lu_the_target_port_its_group_and_the_target", "identity::vpd_page_83_is_well_formed_with_a_custom_wwn_the_longest_serial_and_an_overlong_target_name", "alua::port_and_group_in_vpd_page_83_match_report_target_port_groups", "qa two-daemons"]),
     (0x86, 0, "Extended INQUIRY Data", "", &["identity::provisioning_and_capability_pages_match_the_configuration"]),
     (0x87, 0, "Mode Page Policy", "all pages are shared", &["identity::provisioning_and_capability_pages_match_the_configuration"]),
     (0x88, 0, "SCSI Ports", "the ports of all daemons", &["identity::scsi_ports_vpd_page_lists_the_target_port_of_every_daemon"]),

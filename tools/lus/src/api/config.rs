@@ -69,7 +69,7 @@ pub(super) fn disk(lu: &Lu, image: &ImageSpec) -> Value {
 }
 
 /// The value of a disk's `wwn` field, with which an API client can recreate the LU with the same SCSI identity: the
-/// LU's explicit WWN if set, otherwise the LU id, from which the default identifiers are derived.
+/// LU's stored WWN if it has one, otherwise the LU id, from which the default identifiers are derived.
 fn wwn(lu: &Lu) -> String {
     lu.wwn.as_ref().map_or_else(|| lu.id.to_string(), ToString::to_string)
 }

@@ -1,8 +1,7 @@
 //! API endpoints that create, resize and remove LUs.
 
-use lus_map::{LuName, Wwn};
+use lus_map::{LuId, LuName, Wwn};
 use lusd_ceph::Errno;
-use lusd_scsi::Naa;
 use uuid::Uuid;
 
 use super::info;
@@ -14,6 +13,7 @@ use crate::cli::options::Really;
 use crate::cli::size::Size;
 use crate::cluster::image;
 use crate::cluster::session::Session;
+use crate::lu::default_wwn_of;
 use crate::lu::{Identity, LuCommand, Shape, remove_unmapped};
 
 /// Handles `api/disk/{pool}/{image}`.
@@ -115,13 +115,11 @@ async fn is_leftover_image(session: &Session, lu: &LuName, size: Size) -> Result
 /// so that a removed LU can be recreated with the same identity.
 fn identity(text: &str) -> Result<Identity> {
     let id = Uuid::try_parse(text).ok().filter(|id| id.hyphenated().to_string() == text.to_ascii_lowercase());
-    let (wwn, serial) = match id {
-        Some(id) => (Naa::from_id(*id.as_bytes()).to_string(), Some(id.simple().to_string())),
-        None => (text.to_owned(), None),
-    };
-    let wwn: Wwn = wwn
+    let wwn: Wwn = id
+        .map_or_else(|| text.to_owned(), |id| default_wwn_of(&LuId(id)))
         .parse()
         .map_err(|bad: lus_map::InvalidName| Failure::invalid(format!("the field 'wwn': {bad}")))?;
+    let serial = id.or(wwn.default_of().map(|id| id.0)).map(|id| id.simple().to_string());
     Ok(Identity::known(wwn, serial))
 }
 
@@ -153,6 +151,8 @@ mod tests {
             "{of_id}"
         );
         assert!(shown("60014050b7c2a5591f34f0ea6d43d1c5").contains("60014050b7c2a5591f34f0ea6d43d1c5"));
+        let (id, wwn) = ("6ba7b810-9dad-41d1-80b4-00c03aebaa37", "6024c5506ba7b8109dad41d180b400c0");
+        assert!(shown(id).contains(wwn) && shown(id) == shown(wwn), "{}", shown(wwn));
         assert!(identity("my disk").unwrap_err().message.contains("'wwn'"));
     }
 }

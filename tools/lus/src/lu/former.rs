@@ -37,7 +37,7 @@ pub(super) struct Former {
     /// but have a different id.
     image_id: String,
     id: Uuid,
-    /// The explicitly set WWN. `None` if the WWN is derived from the LU's id.
+    /// The stored WWN. `None` for the NAA 3 name that is derived from the LU's id.
     wwn: Option<String>,
     /// The T10 designator of a disk that was imported from tgt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -70,9 +70,14 @@ pub(super) struct Former {
     earlier: Vec<Former>,
 }
 
-/// Returns the WWN that hosts see: `given`, or one derived from the LU's id.
-pub(super) fn wwn_of(id: &LuId, given: Option<&Wwn>) -> String {
-    given.map_or_else(|| Naa::from_id(*id.0.as_bytes()).to_string(), ToString::to_string)
+/// Returns the WWN that hosts see: the one that the map has `stored`, or the NAA 3 name of the LU's id.
+pub(super) fn wwn_of(id: &LuId, stored: Option<&Wwn>) -> String {
+    stored.map_or_else(|| Naa::from_id(*id.0.as_bytes()).to_string(), ToString::to_string)
+}
+
+/// Returns the WWN that hosts see if an LU is added with `id` and without a WWN.
+pub(crate) fn default_wwn_of(id: &LuId) -> String {
+    wwn_of(id, id.default_wwn().as_ref())
 }
 
 impl Former {
@@ -209,7 +214,7 @@ impl Identity {
             // The image holds no saved LU properties, but the removed LU's id can be recovered from the requested
             // serial: an LU's default serial is its id, and its default WWN is derived from that id.
             let id = self.serial.as_deref().and_then(|serial| Uuid::try_parse(serial).ok()).map(LuId);
-            identity.id = id.filter(|id| asked == Some(wwn_of(id, None)));
+            identity.id = id.filter(|id| asked == Some(default_wwn_of(id)));
             return (identity, Vec::new());
         };
         let former = former.earlier.iter().find(|earlier| asked == Some(earlier.wwn())).unwrap_or(former);
@@ -339,6 +344,26 @@ mod tests {
             (None, Some(BlockSize::B4096), false)
         );
         assert!(notes.contains("it was read-only") && notes.ends_with("--wwn 3000000000000001"), "{notes}");
+    }
+
+    #[test]
+    fn new_disk_gets_an_naa_6_name_and_a_re_added_one_keeps_its_name() {
+        let name_of = |identity: &Identity| {
+            let request =
+                identity.add_request(Backend::Null { name: "a".parse().unwrap(), size_bytes: 4096 });
+            wwn_of(&request.id, request.stored_wwn().as_ref())
+        };
+        assert!(name_of(&Identity::default()).starts_with("6024c550"));
+        let new_id = LuId::from_random(Uuid::from_u128(1 << 64));
+        // LUS 0.6 gives an NAA 3 name to every id that a spec lists without a WWN.
+        for (id, stored) in [(lu_id(1), None), (new_id, new_id.default_wwn()), (new_id, None)] {
+            let before = Former { id: id.0, wwn: stored.map(|wwn| wwn.to_string()), ..former() };
+            let (again, _) = add_again(&Identity::known(before.wwn().parse().unwrap(), None), Some(&before));
+            assert_eq!((again.id, name_of(&again)), (Some(id), before.wwn()));
+        }
+        let by_id = |id| name_of(&Identity { id: Some(id), ..Identity::default() });
+        assert_eq!(by_id(lu_id(1)), "3000000000000001");
+        assert_eq!(by_id(new_id), "6024c550000000000000000100000000");
     }
 
     #[test]

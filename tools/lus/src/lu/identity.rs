@@ -88,11 +88,13 @@ impl Identity {
 
     /// Builds the request to add an LU with this identity on `backend`.
     pub(super) fn add_request(&self, backend: Backend) -> AddLu {
-        let id = self.id.unwrap_or_else(|| LuId(Uuid::new_v4()));
+        let id = self.id.unwrap_or_else(|| LuId::from_random(Uuid::new_v4()));
+        // The NAA 3 name of an older LU is not stored, so that the LU returns exactly as it was.
+        let is_implied = |wwn: &Wwn| id.default_wwn().is_none() && wwn.as_str() == former::wwn_of(&id, None);
         AddLu {
             block_size: self.block_size(),
             physical_block_size: Some(self.physical_block_size.unwrap_or_default()),
-            wwn: self.wwn.clone().filter(|wwn| wwn.as_str() != former::wwn_of(&id, None)),
+            wwn: self.wwn.clone().filter(|wwn| !is_implied(wwn)),
             limits: self.limits,
             settings: self.settings.clone(),
             designators: self.designators.clone(),

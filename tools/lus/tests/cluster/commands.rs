@@ -226,7 +226,7 @@ fn rbd_disk_is_created_resized_removed_with_or_without_its_image_and_re_added() 
     ] {
         assert_eq!(info[key], value, "{key}");
     }
-    assert!(info["wwn"].as_str().is_some_and(|wwn| wwn.len() == 16 && wwn.starts_with('3')), "{info}");
+    assert!(info["wwn"].as_str().is_some_and(|wwn| wwn.len() == 32 && wwn.starts_with("6024c550")), "{info}");
     assert_eq!(info["image"]["object_size"], json!(4 << 20));
     let list = f.lus("lu ls -f json").json();
     assert_eq!(

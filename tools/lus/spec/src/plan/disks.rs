@@ -168,7 +168,7 @@ impl Planner<'_> {
                         self.skipped.insert(disk.name.clone());
                         continue;
                     };
-                    let wwn = wwn_of(&new.request.id, new.request.wwn.as_ref());
+                    let wwn = wwn_of(&new.request.id, new.request.stored_wwn().as_ref());
                     if let Some(holder) = wwns.insert(wwn.clone(), disk.name.clone()) {
                         return Err(Error::invalid(disk.line, format!("the WWN {wwn} belongs to {holder}")));
                     }

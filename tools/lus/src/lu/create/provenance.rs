@@ -20,7 +20,7 @@ use crate::access::lun::quarantine_logins;
 use crate::cli::error::{Failure, Result};
 use crate::cluster::image;
 use crate::cluster::session::Session;
-use crate::lu::former::{self, Former, wwn_of};
+use crate::lu::former::{self, Former, default_wwn_of, wwn_of};
 use crate::lu::release::LU_ID_KEY;
 
 /// The number of increments that are in memory at once. Each can have 8 MiB.
@@ -95,7 +95,7 @@ impl<'a> Provenance<'a> {
             let logins = session.logins(std::slice::from_ref(target)).await?;
             for mapping in map.quarantined_luns(target) {
                 if map.quarantine_status(mapping, &logins) != LunQuarantine::Free {
-                    cached.extend([Key::Id(mapping.lu), Key::Wwn(wwn_of(&mapping.lu, None))]);
+                    cached.extend([Key::Id(mapping.lu), Key::Wwn(default_wwn_of(&mapping.lu))]);
                 }
             }
         }
@@ -255,7 +255,7 @@ impl<'a> Provenance<'a> {
 }
 
 fn keys_of(disk: &Disk) -> Vec<Key> {
-    let wwn = disk.wwn.as_ref().map(ToString::to_string).or(disk.id.map(|id| wwn_of(&id, None)));
+    let wwn = disk.wwn.as_ref().map(ToString::to_string).or(disk.id.as_ref().map(default_wwn_of));
     disk.id.into_iter().chain(disk.uuid.map(LuId)).map(Key::Id).chain(wwn.map(Key::Wwn)).collect()
 }
 
