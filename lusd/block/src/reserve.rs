@@ -8,8 +8,9 @@
 //!
 //! PERSISTENT RESERVE IN and commands that hit a reservation conflict change nothing, and only need a confirmation that
 //! the in-memory state still matches the stored one. One confirmation covers all requests that were queued when it
-//! began. If the store hangs, only a change that is already being written waits for it; all other requests get BUSY
-//! before they time out.
+//! began. If the store hangs or fails, these queries wait as long as a write would, because a cluster's watchdog reboots
+//! a node that cannot read its key. A change that is already being written waits for its outcome. Every other request
+//! gets BUSY at its deadline.
 //!
 //! A change never waits for in-flight I/O, which might never complete. If it reduces a nexus's access, the in-flight
 //! I/O has its ranges locked instead, so later commands on those blocks wait for it. Later and queued commands are
@@ -32,7 +33,7 @@ use std::time::Duration;
 
 use lus_map::record::Barriers;
 use lusd_common::clock;
-use lusd_scsi::{Decision, Nexus, NexusHandle, Reservations};
+use lusd_scsi::{Decision, Nexus, NexusHandle, Reservations, ReserveRequest};
 use tracing::{info, warn};
 
 pub use self::queue::{PrRequest, PrRequestQueue, Reply};
@@ -42,13 +43,18 @@ use crate::service::BlockService;
 use crate::stale::Verdict;
 
 /// Interval at which queued reservation requests are checked, and failed if aborted or expired, while an earlier
-/// request is blocking the queue.
+/// request is blocking the queue. Also the delay before a failed confirmation is repeated.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A reset waits this many stall bounds for the LU's record: 9 s, well within the hosts' timeouts for a reset.
 const RESET_STALL_BOUNDS: u32 = 3;
 /// A reset is announced to the other daemons after the stall bound divided by this: 1 s.
 const ANNOUNCE_AFTER_DIVISOR: u32 = 3;
+
+/// Returns whether `request` only needs the current state: PERSISTENT RESERVE IN, or a command that met a conflict.
+pub fn is_query(request: &ReserveRequest) -> bool {
+    matches!(request, ReserveRequest::Report(_) | ReserveRequest::Refused)
+}
 
 impl PrRequestQueue {
     /// Checks with `store` that the in-memory reservations are still current. Skips the check if one has succeeded
@@ -81,6 +87,10 @@ impl PrRequestQueue {
 }
 
 impl PrRequest {
+    fn is_query(&self) -> bool {
+        self.request.as_ref().is_some_and(is_query)
+    }
+
     /// Returns whether the command was aborted or its session has ended.
     fn is_aborted(&self, unit: &Unit) -> bool {
         self.answer.is_closed()
@@ -219,6 +229,9 @@ pub async fn execute(
         is_changed |= matches!(outcome, ApplyOutcome::Applied | ApplyOutcome::Conflict);
         match outcome {
             ApplyOutcome::Applied => break Reply::Answer(Ok(())),
+            ApplyOutcome::Unchanged(Reply::Busy) if ask.is_query() && unit.gate.is_serving() => {
+                tokio::time::sleep(EXPIRY_INTERVAL).await;
+            }
             ApplyOutcome::Unchanged(reply) => break reply,
             ApplyOutcome::Conflict if unit.gate.is_serving() => {}
             ApplyOutcome::Conflict => break Reply::Displaced,
@@ -252,7 +265,7 @@ async fn apply(
         None => store.sync(unit).await,
         Some(Decision::Answer(_) | Decision::Report(_)) => {
             let mut confirm = pin!(unit.pr_requests.confirm(store));
-            if let Ok(written) = tokio::time::timeout(service.stall_bound, &mut confirm).await {
+            if let Ok(written) = tokio::time::timeout_at(ask.deadline.into(), &mut confirm).await {
                 written
             } else {
                 ask.reply_early(Reply::Busy);

@@ -194,7 +194,7 @@ async fn daemon_that_lost_the_lu_does_not_answer_a_repeated_reserve() {
 }
 
 /// Before answering RESERVATION CONFLICT, the daemon checks that it still owns the LU. One check covers all commands
-/// that were queued when it began. A later command needs a new check.
+/// that were queued when it began. A later command needs a new check, and a failed check is repeated.
 #[tokio::test]
 async fn one_ownership_check_covers_all_requests_already_queued() {
     let fixture = Fixture::new();
@@ -207,13 +207,13 @@ async fn one_ownership_check_covers_all_requests_already_queued() {
     let mut store = ScriptedStore(vec![StoreOutcome::NotDone, StoreOutcome::Done, StoreOutcome::Lost]);
     for turn in 0..5 {
         execute(&fixture.unit, &fixture.service, fixture.unit.pr_requests.next().await, &mut store).await;
-        if turn == 1 {
+        if turn == 0 {
             answers.push(enqueue());
         }
     }
     let answers: Vec<_> = answers.iter_mut().map(|answered| answered.try_recv().ok()).collect();
     let conflict = || Some(Reply::Answer(Err(Refusal::Conflict)));
-    assert_eq!(answers, [Some(Reply::Busy), conflict(), conflict(), conflict(), None]);
+    assert_eq!(answers, [conflict(), conflict(), conflict(), conflict(), None]);
 }
 
 /// A store whose first call takes a minute, while later calls return at once. The field counts the calls.
@@ -252,7 +252,7 @@ impl ReservationStore for SlowStore {
 /// stall its session. A change that is already being saved must not get BUSY, because it may take effect.
 #[tokio::test(start_paused = true)]
 async fn overdue_reservation_requests_get_busy_unless_their_change_is_being_saved() {
-    for (first, expected) in [(ReserveRequest::Refused, (Some(Reply::Busy), 3)), (register(1), (GOOD, 60))] {
+    for (first, expected) in [(ReserveRequest::Refused, (Some(Reply::Busy), 1)), (register(1), (GOOD, 60))] {
         let (fixture, begun, mut store) = (Fixture::new(), tokio::time::Instant::now(), SlowStore(0));
         let Fixture { unit, service, .. } = &fixture;
         let enqueue = |request, timeout_s| {

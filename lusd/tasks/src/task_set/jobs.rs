@@ -9,7 +9,7 @@ use lusd_block::cancel::CancelToken;
 use lusd_block::copy::abort::CopyAbort;
 use lusd_block::copy::{CHUNK_BYTES, CopyTarget, RemoteAccess};
 use lusd_block::lu::Unit;
-use lusd_block::reserve::PrRequest;
+use lusd_block::reserve::{PrRequest, is_query};
 use lusd_block::shard::CopyRequest;
 use lusd_block::shard::inbox::{Inbox, Outcome};
 use lusd_block::stale::Change;
@@ -91,8 +91,10 @@ impl Jobs {
         cx: &TaskContext<'_, impl Transport>,
     ) {
         let (answer, answered) = oneshot::channel();
+        let may_wait =
+            if request.as_ref().is_some_and(is_query) { cx.wait_max(&task.stamp) } else { cx.stall_bound() };
         let (nexus, arrival, deadline) =
-            (slot.nexus.handle(), Some(task.stamp.arrival()), task.stamp.arrived + cx.stall_bound());
+            (slot.nexus.handle(), Some(task.stamp.arrival()), task.stamp.arrived + may_wait);
         let request = PrRequest { request, nexus, arrival, deadline, change, answer };
         // If the reply channel is dropped, the result is unknown and the session must be reset.
         let outcome = async move { answered.await.map_or(Outcome::Revoked, Outcome::Reserved) };

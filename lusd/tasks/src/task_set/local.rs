@@ -4,6 +4,7 @@ use std::mem::{replace, take};
 
 use bytes::Bytes;
 use lusd_block::barrier::Denial;
+use lusd_block::reserve::is_query;
 use lusd_block::shard::inbox::Outcome;
 use lusd_block::shard::operations::Started;
 use lusd_block::stale::{ALL_BLOCKS, Check, blocks_of};
@@ -115,8 +116,8 @@ impl Tasks {
         cx: &mut TaskContext<'_, impl Transport>,
     ) -> Result<State, Halt> {
         let slot = self.luns.get_mapped(task.lun, &task.unit).ok_or(Denial::Unmapped)?;
-        let changes = !matches!(request, Some(ReserveRequest::Report(_) | ReserveRequest::Refused));
-        if task.stamp.may_wait && !cx.has_expired(&task.stamp) {
+        let changes = !request.as_ref().is_some_and(is_query);
+        if changes && task.stamp.may_wait && !cx.has_expired(&task.stamp) {
             // The time in the LU's queue of requests has its own limit.
             task.stamp.arrived = cx.now;
         }
