@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use crate::command::{admin, io};
 use crate::wire::{put, put_text, put_u16, put_u32, put_u64};
-use crate::{Status, identify};
+use crate::{DISCOVERY_NQN, Status, identify};
 
 /// Log page identifiers.
 #[expect(missing_docs, reason = "the names are the specification's")]
@@ -139,7 +139,7 @@ pub fn ana(change_count: u64, groups: &[AnaGroup], groups_only: bool) -> Vec<u8>
     page
 }
 
-/// One path to a subsystem.
+/// One path to a subsystem. An entry with the [`DISCOVERY_NQN`] describes the discovery controller that returns the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiscoveryEntry<'a> {
     /// The subsystem's NQN.
@@ -158,6 +158,11 @@ pub fn discovery(generation: u64, entries: &[DiscoveryEntry<'_>]) -> Vec<u8> {
     const RECORD_LEN: usize = 1024;
     const TCP: u8 = 3;
     const NVM_SUBSYSTEM: u8 = 2;
+    const CURRENT_DISCOVERY_SUBSYSTEM: u8 = 3;
+    /// Keeps hosts from following the entry to read the same log again.
+    const DUPLICATE_INFORMATION: u16 = 1;
+    /// Without this flag, newer hosts poll the log instead of staying connected for change notices.
+    const PERSISTENT_CONNECTIONS: u16 = 1 << 1;
     const FLOW_CONTROL_OPTIONAL: u8 = 1 << 2;
     const SECURE_CHANNEL_REQUIRED: u8 = 1;
     const TLS_1_3: u8 = 2;
@@ -168,6 +173,10 @@ pub fn discovery(generation: u64, entries: &[DiscoveryEntry<'_>]) -> Vec<u8> {
         let ip = entry.address.ip().to_canonical();
         let family = if ip.is_ipv4() { 1 } else { 2 };
         put(record, 0, [TCP, family, NVM_SUBSYSTEM, FLOW_CONTROL_OPTIONAL]);
+        if entry.subsystem == DISCOVERY_NQN {
+            record[2] = CURRENT_DISCOVERY_SUBSYSTEM;
+            put_u16(record, 10, DUPLICATE_INFORMATION | PERSISTENT_CONNECTIONS); // EFLAGS
+        }
         // Otherwise TREQ stays "not specified": libnvme takes "not required" as a reason to try TLS.
         if entry.requires_tls {
             record[3] |= SECURE_CHANNEL_REQUIRED;

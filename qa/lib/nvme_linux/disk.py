@@ -26,7 +26,9 @@ def protocol(bed: Testbed) -> None:
 
 def _discovery(bed: Testbed) -> None:
     await_value("the discovery log of an I/O port", lambda: bed.discovered(bed.portals["a"]), sorted(bed.portals.values()))
-    qa.require(bed.discovered(options=str(STRANGER)) == [], "an unknown host does not get an empty discovery log")
+    qa.require(bed.discovered(options=str(STRANGER)) == [], "an unknown host discovers the subsystem")
+    own = bed.host.nvme(f"discover {transport(bed.discovery_portal)}")["records"][-1]
+    qa.require(f"{own['traddr']}:{own['trsvcid']}" == bed.discovery_portal and "explicit" in own["eflags"], f"the log's own entry is {own}")
     for options, reason in {f"-n {bed.nqn} {STRANGER}": "is not allowed", f"-n {NQN}:missing": "Invalid Data Parameter, subsysnqn"}.items():
         bed.host.fails(f"nvme connect {transport(bed.portals['a'])} {options}")
         qa.require(reason in (log := bed.host.kernel_log()), f"the kernel does not log '{reason}':\n{log}")

@@ -1,9 +1,10 @@
-//! The discovery log: the subsystems that a host may use, at each portal of each daemon.
+//! The discovery log: the subsystems that a host may use, at each portal of each daemon, and the log's own entry.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
+use lusd_nvme::DISCOVERY_NQN;
 use lusd_nvme::log::{self, DiscoveryEntry};
 
 use crate::access::Path;
@@ -13,6 +14,8 @@ use crate::service::NvmeService;
 const ENTRIES_MAX: usize = 4096;
 /// A port ID is the daemon's slot times this number, plus the portal's position among those of the daemon.
 const PORT_IDS_PER_DAEMON: u16 = 100;
+/// The port ID of a discovery portal that no subsystem's entry has.
+const UNLISTED_PORT_ID: u16 = 0;
 
 /// The discovery log of one controller.
 #[derive(Default)]
@@ -59,13 +62,18 @@ impl DiscoveryLog {
         }
     }
 
-    pub(super) fn encode(&self) -> Vec<u8> {
+    /// Encodes the log for the controller at `portal`. Its own entry is the last, so that scripts which take the first
+    /// one get a subsystem.
+    pub(super) fn encode(&self, portal: SocketAddr) -> Vec<u8> {
+        let listed = self.entries.iter().find(|(_, address, ..)| *address == portal);
+        let port_id = listed.map_or(UNLISTED_PORT_ID, |(_, _, port_id, _)| *port_id);
+        let own = DiscoveryEntry { subsystem: DISCOVERY_NQN, address: portal, port_id, requires_tls: false };
         let entries = self.entries.iter().map(|(subsystem, address, port_id, tls)| DiscoveryEntry {
             subsystem,
             address: *address,
             port_id: *port_id,
             requires_tls: *tls,
         });
-        log::discovery(self.generation, &entries.collect::<Vec<_>>())
+        log::discovery(self.generation, &entries.chain([own]).collect::<Vec<_>>())
     }
 }

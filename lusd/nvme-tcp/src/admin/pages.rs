@@ -118,7 +118,7 @@ impl AdminQueue {
     pub(super) fn log_page(&mut self, request: &LogRequest) -> Result<Vec<u8>, Status> {
         let is_discovery = self.controller.path.is_discovery();
         let page = match request.id {
-            log::id::DISCOVERY if is_discovery => self.discovery.encode(),
+            log::id::DISCOVERY if is_discovery => self.discovery.encode(self.controller.path.portal),
             _ if is_discovery => return Err(Status::INVALID_LOG_PAGE),
             Notifications::LOG => self.controller.reservation_notices.lock().read(request.retain_event),
             log::id::ERROR => log::error(),

@@ -89,6 +89,22 @@ fn discovery_lists_every_portal_but_only_to_allowed_hosts() {
 }
 
 #[test]
+fn discovery_log_ends_with_its_own_entry_which_offers_a_persistent_connection() {
+    let fabric = Fabric::start();
+    for host in [HOST, "nqn.2026-11.io.lus:stranger"] {
+        let subsystem = "nqn.2014-08.org.nvmexpress.discovery".to_owned();
+        let parameters = Parameters { subsystem: subsystem.clone(), ..parameters(host) };
+        let mut controller = Controller::connect(fabric.socket(FORWARDER), parameters).unwrap();
+        let log = controller.admin.execute_ok(Request::get_log(DISCOVERY_LOG, 16 << 10)).unwrap().data;
+        let own = log.chunks(1024).nth(log[8].into()).unwrap();
+        let text = |field: &[u8]| String::from_utf8_lossy(field).trim_matches([' ', '\0']).to_owned();
+        // SUBTYPE 3 is the current discovery subsystem. EFLAGS has DUPRETINFO and EPCSD.
+        assert_eq!((own[2], own[10], text(&own[256..512])), (3, 3, subsystem));
+        assert_eq!(text(&own[32..64]), fabric.portals[FORWARDER].port().to_string());
+    }
+}
+
+#[test]
 fn move_changes_the_ana_states_and_both_paths_keep_working() {
     let mut fabric = Fabric::start();
     let (mut first, mut second) = (fabric.host(OWNER), fabric.host(FORWARDER));
