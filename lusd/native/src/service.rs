@@ -72,6 +72,8 @@ impl Client {
 pub struct Paths {
     /// Reads from erasure-coded pools.
     pub erasure: bool,
+    /// Reads from OSDs of Ceph 21, with which the fence of native connections is untested.
+    pub ceph_21: bool,
 }
 
 /// A read of one object.
@@ -167,6 +169,7 @@ pub struct Service {
     /// A copy of `switch` that the data path can read without a lock.
     enabled: AtomicBool,
     reads_erasure: AtomicBool,
+    reads_ceph_21: AtomicBool,
     pub(crate) switch: watch::Sender<bool>,
     /// `None` while there is no working monitor session.
     pub(crate) view: watch::Sender<Option<Arc<ClusterView>>>,
@@ -191,6 +194,7 @@ impl Service {
         Arc::new(Self {
             enabled: AtomicBool::new(enabled),
             reads_erasure: AtomicBool::new(false),
+            reads_ceph_21: AtomicBool::new(false),
             switch: watch::Sender::new(enabled),
             view: watch::Sender::new(None),
             has_map: AtomicBool::new(false),
@@ -236,12 +240,13 @@ impl Service {
     /// Returns the optional paths that are enabled. None is at first.
     #[inline]
     pub fn paths(&self) -> Paths {
-        Paths { erasure: self.reads_erasure.load(Relaxed) }
+        Paths { erasure: self.reads_erasure.load(Relaxed), ceph_21: self.reads_ceph_21.load(Relaxed) }
     }
 
     /// Selects the optional paths for all later reads.
     pub fn set_paths(&self, paths: Paths) {
         self.reads_erasure.store(paths.erasure, Relaxed);
+        self.reads_ceph_21.store(paths.ceph_21, Relaxed);
         let view = self.view.borrow().clone();
         if let Some(view) = view {
             self.forget_supported_pools(&view.map);

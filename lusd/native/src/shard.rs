@@ -96,7 +96,7 @@ impl Driver {
             offset: read.offset,
             len: read.len,
         };
-        connection.borrow_mut().send(&op, request)
+        connection.borrow_mut().send(&op, request, self.service.paths())
     }
 
     async fn run(self: Rc<Self>, mut views: watch::Receiver<Option<Arc<ClusterView>>>) {

@@ -7,7 +7,7 @@ use lusd_rados::address::{AddressType, EntityAddress};
 use lusd_rados::cephx::{Key, Method, Tickets};
 use lusd_rados::msgr::{Error, Mode};
 use lusd_rados::pg::PgId;
-use lusd_rados::{monitor, osd};
+use lusd_rados::{features, monitor, osd};
 
 /// The cephx test keys used in the recordings, in base64. Their secrets are the bytes 0, 1, 2 and so on.
 const AES: &str = "AQAAAAAAAAAAABAAAAECAwQFBgcICQoLDA0ODw==";
@@ -37,6 +37,7 @@ fn address(text: &str) -> EntityAddress {
 struct Events {
     monitor: Vec<monitor::Event>,
     osd: Vec<osd::Event>,
+    osd_features: Option<u64>,
 }
 
 impl Events {
@@ -142,7 +143,7 @@ fn replay(
             _ => panic!("unknown line {word}"),
         }
     }
-    Ok(events)
+    Ok(Events { osd_features: to_osd.and_then(|session| session.peer_features()), ..events })
 }
 
 fn whole(dialogue: (&str, &str)) -> Events {
@@ -219,6 +220,27 @@ fn downgrade_from_secure_to_crc_mode_is_refused() {
         });
         assert_eq!(result, Err(Error::ModeNotOffered(1)));
     }
+}
+
+/// Imitates Ceph 21 by setting its feature bit in the OSD's SERVER_IDENT frame. This proves the switch, not the fence.
+#[test]
+fn osd_with_the_feature_of_ceph_21_answers_reads_but_is_accepted_only_on_request() {
+    let accepted = |bit: Option<u32>| {
+        let events = replay(CEPH20_CRC, usize::MAX, |connection, frame| {
+            const SERVER_IDENT: [u8; 2] = [9, 1];
+            if let Some(bit) = bit.filter(|_| connection == 3 && frame.starts_with(&SERVER_IDENT)) {
+                // The offered features are followed by the required ones, the flags and the cookie, of 8 bytes each.
+                let end = 32 + usize::from(u16::from_le_bytes([frame[2], frame[3]]));
+                frame[end - 32 + bit as usize / 8] |= 1 << (bit % 8);
+                let crc = !crc32c::crc32c(&frame[32..end]);
+                frame[end..end + 4].copy_from_slice(&crc.to_le_bytes());
+            }
+        })
+        .unwrap();
+        assert_eq!(events.osd, whole(CEPH20_CRC).osd);
+        [false, true].map(|ceph_21| features::is_accepted_release(events.osd_features.unwrap(), ceph_21))
+    };
+    assert_eq!([None, Some(52), Some(53)].map(accepted), [[true, true], [false, true], [false, false]]);
 }
 
 #[test]

@@ -19,7 +19,7 @@ use lusd_common::clock;
 use lusd_completion::Errno;
 use lusd_rados::address::EntityAddress;
 use lusd_rados::encoding::DecodeError;
-use lusd_rados::features;
+use lusd_rados::features::is_accepted_release;
 use lusd_rados::msgr::Mode;
 use lusd_rados::osd::{self, Event, Session};
 use lusd_rados::osdmap::OsdMap;
@@ -31,7 +31,7 @@ use super::in_flight::{InFlight, Lost, PendingRead};
 use super::suspensions::{SUSPENSION, Suspensions};
 use super::{Driver, socket};
 use crate::counters::Reason;
-use crate::service::{Client, ClusterView, Request, random};
+use crate::service::{Client, ClusterView, Paths, Request, random};
 
 /// Reads from this length on are sparse. It is the default of librbd's `rbd_sparse_read_threshold_bytes`.
 const SPARSE_MIN_BYTES: u32 = 64 << 10;
@@ -146,7 +146,7 @@ impl Connection {
     }
 
     /// Queues a read. The socket's task runs after the submitting task, so one write carries all reads of a batch.
-    pub(super) fn send(&mut self, op: &osd::Read<'_>, request: Request) -> Result<(), Reason> {
+    pub(super) fn send(&mut self, op: &osd::Read<'_>, request: Request, paths: Paths) -> Result<(), Reason> {
         self.last_used = clock::now();
         let session = self.open.as_mut().map(|open| &mut open.session);
         let Some(session) = session.filter(|session| session.is_ready()) else {
@@ -156,8 +156,8 @@ impl Connection {
                 Reason::OsdUnreachable
             });
         };
-        // Ceph does not promise that a fence covers these connections, so a release that was not tested gets no reads.
-        if session.peer_features().is_none_or(|offered| offered & !features::SUPPORTED != 0) {
+        // Ceph does not promise that a fence covers these connections, so an untested release gets reads only on request.
+        if !session.peer_features().is_some_and(|offered| is_accepted_release(offered, paths.ceph_21)) {
             return Err(Reason::OsdUnsupported);
         }
         self.suspensions.admit(op.pg, self.last_used)?;
