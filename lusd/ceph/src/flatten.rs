@@ -6,15 +6,13 @@
 //! [`Image::finish_copyups`] must therefore run before each attempt to flatten.
 
 use std::ffi::{c_int, c_void};
-use std::ptr;
 
 use lusd_ceph_sys as sys;
 use tokio::task::JoinSet;
 
-use crate::error::{check, name_cstring};
+use crate::error::check;
 use crate::object_map::{MAP_CHUNK, MAP_HEADER_BYTES, STATES_PER_BYTE, listed};
-use crate::pool_limit::blocking_in;
-use crate::{Error, Image, ImageHeader, Pool, ReadOp, Result};
+use crate::{Error, Image, ImageHeader, Pool, ReadOp, Result, WriteOp};
 
 /// Maximum number of concurrent object lookups.
 const LOOKUPS: usize = 64;
@@ -52,26 +50,7 @@ async fn missing(data: &Pool, header: &ImageHeader, numbers: Vec<u64>) -> Result
 /// Creates a data object with `content`, unless it exists. No snapshot context is set, so the content also applies to
 /// all snapshots.
 async fn copy_up(data: &Pool, name: String, content: Vec<u8>) -> Result<()> {
-    let (inner, object) = (data.inner.clone(), name_cstring("object name", &name)?);
-    blocking_in(data.id(), "copyup", move || {
-        let (class, method, input) = (c"rbd".as_ptr(), c"copyup".as_ptr(), content.as_ptr().cast());
-        // SAFETY: the ioctx is live, the names are NUL-terminated, `input` is valid for `content.len()` bytes, and
-        // there is no output buffer.
-        let rc = unsafe {
-            sys::rados_exec(
-                inner.raw(),
-                object.as_ptr(),
-                class,
-                method,
-                input,
-                content.len(),
-                ptr::null_mut(),
-                0,
-            )
-        };
-        check("copyup", &name, rc).map(drop)
-    })
-    .await
+    data.write(&name, WriteOp::new().exec(c"rbd", c"copyup", content)).await.map(drop)
 }
 
 impl Image {

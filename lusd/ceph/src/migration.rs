@@ -8,15 +8,12 @@
 //!
 //! The header of each image records the migration state and names the other image.
 
-use std::{
-    ffi::{c_char, c_int, c_void},
-    ptr,
-};
+use std::ffi::{c_char, c_int, c_void};
 
 use lusd_ceph_sys as sys;
 
 use crate::{
-    CreateOptions, Error, Image, Pool, ReadOp, Result,
+    CreateOptions, Error, Image, Pool, ReadOp, Result, WriteOp,
     admin::{RawOptions, on_progress},
     error::{check, name_cstring},
     pool_limit::blocking_in,
@@ -176,26 +173,8 @@ impl Pool {
     /// # Errors
     /// ENOENT for a missing image; EINVAL if there is no migration.
     pub async fn clear_migration(&self, image_id: &str) -> Result<()> {
-        let (inner, object) =
-            (self.inner.clone(), name_cstring("image id", &Image::header_object_of(image_id))?);
-        blocking_in(self.id(), "migration_remove", move || {
-            // SAFETY: the ioctx is live, the names are NUL-terminated, and there are no input or output buffers.
-            let rc = unsafe {
-                let (class, method) = (c"rbd".as_ptr(), c"migration_remove".as_ptr());
-                sys::rados_exec(
-                    inner.raw(),
-                    object.as_ptr(),
-                    class,
-                    method,
-                    ptr::null(),
-                    0,
-                    ptr::null_mut(),
-                    0,
-                )
-            };
-            check("migration_remove", &object.to_string_lossy(), rc).map(drop)
-        })
-        .await
+        let remove = WriteOp::new().exec(c"rbd", c"migration_remove", Vec::new());
+        self.write(&Image::header_object_of(image_id), remove).await.map(drop)
     }
 
     async fn migrate(

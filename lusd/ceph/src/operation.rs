@@ -1,5 +1,7 @@
 //! Compound operations on one RADOS object: lists of steps that are applied atomically.
 
+use std::ffi::CStr;
+
 use bytes::Bytes;
 
 /// An atomic write to one object. The steps run in the order in which they were added. If one fails, such as a
@@ -28,6 +30,7 @@ pub(crate) enum WriteStep {
     OmapRmKeys(Vec<String>),
     OmapClear,
     Remove,
+    Exec { class: &'static CStr, method: &'static CStr, input: Bytes },
 }
 
 impl WriteOp {
@@ -109,6 +112,17 @@ impl WriteOp {
     /// Removes the object; ENOENT if there is none.
     pub fn remove(self) -> WriteOp {
         self.step(WriteStep::Remove)
+    }
+
+    /// Calls a method of an object class that changes the object. `rados_exec` sends a call as a read, which newer OSDs
+    /// may refuse for such a method.
+    pub(crate) fn exec(
+        self,
+        class: &'static CStr,
+        method: &'static CStr,
+        input: impl Into<Bytes>,
+    ) -> WriteOp {
+        self.step(WriteStep::Exec { class, method, input: input.into() })
     }
 }
 

@@ -139,6 +139,18 @@ impl RawWrite {
             WriteStep::OmapClear => unsafe { sys::rados_write_op_omap_clear(op) },
             // SAFETY: a live operation.
             WriteStep::Remove => unsafe { sys::rados_write_op_remove(op) },
+            // SAFETY: the names are NUL-terminated, and the input is passed with its length. The per-step result
+            // pointer may be null.
+            WriteStep::Exec { class, method, input } => unsafe {
+                sys::rados_write_op_exec(
+                    op,
+                    class.as_ptr(),
+                    method.as_ptr(),
+                    input.as_ptr().cast(),
+                    input.len(),
+                    ptr::null_mut(),
+                )
+            },
         }
         Ok(())
     }

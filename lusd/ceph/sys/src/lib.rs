@@ -17,7 +17,7 @@ pub use ceph::rados::{
     rados_aio_get_return_value, rados_aio_read_op_operate, rados_aio_release, rados_aio_write_op_operate,
     rados_break_lock, rados_buffer_free, rados_callback_t, rados_cluster_fsid, rados_completion_t,
     rados_conf_get, rados_conf_parse_argv_remainder, rados_conf_parse_env, rados_conf_read_file,
-    rados_conf_set, rados_connect, rados_create_read_op, rados_create_write_op, rados_create2, rados_exec,
+    rados_conf_set, rados_connect, rados_create_read_op, rados_create_write_op, rados_create2,
     rados_get_instance_id, rados_getxattrs_end, rados_getxattrs_next, rados_ioctx_create,
     rados_ioctx_destroy, rados_ioctx_get_id, rados_ioctx_set_namespace, rados_ioctx_t, rados_list_ctx_t,
     rados_list_lockers, rados_mon_command, rados_nobjects_list_close, rados_nobjects_list_open,
@@ -27,9 +27,9 @@ pub use ceph::rados::{
     rados_release_write_op, rados_shutdown, rados_t, rados_unwatch2, rados_version,
     rados_wait_for_latest_osdmap, rados_watch_check, rados_watch_flush, rados_watchcb2_t, rados_watcherrcb_t,
     rados_write_op_assert_exists, rados_write_op_assert_version, rados_write_op_cmpxattr,
-    rados_write_op_create, rados_write_op_omap_clear, rados_write_op_remove, rados_write_op_setxattr,
-    rados_write_op_t, rados_write_op_truncate, rados_write_op_write, rados_write_op_write_full,
-    rados_xattrs_iter_t,
+    rados_write_op_create, rados_write_op_exec, rados_write_op_omap_clear, rados_write_op_remove,
+    rados_write_op_setxattr, rados_write_op_t, rados_write_op_truncate, rados_write_op_write,
+    rados_write_op_write_full, rados_xattrs_iter_t,
 };
 
 /// `rados_write_op_create`: the object may exist already.
