@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use lus_map::change::lu::FoundImage;
-use lus_map::{Backend, ImageSpec, Lu, LuName, LusMap, change, command};
+use lus_map::{Backend, ImageSpec, Lu, LuName, LunMapping, LusMap, change, command};
 use lusd_ceph::{Errno, Image, ImageLocation, OpenMode, Pool, TrashSource};
 use tokio::time::Instant;
 
@@ -40,7 +40,7 @@ pub(super) async fn release(session: &Session, name: &LuName) -> Result<Reply> {
     let changed = session.change(|map, origin| change::lu::release(map, origin, name)).await?;
     let lu = changed.map.lu_named(name).ok_or_else(|| no_such_lu(name))?;
     let Backend::Rbd { image: spec, image_id } = &lu.backend else { return Ok(changed.into_reply()) };
-    let reply = Reply::done(&changed.message);
+    let reply = pool_warning(&changed.map, lu).into_iter().fold(Reply::done(&changed.message), Reply::note);
     let pool = match image::pool_of(&session.cluster, lu, spec).await {
         Ok(pool) => pool,
         Err(failure) => {
@@ -56,6 +56,22 @@ pub(super) async fn release(session: &Session, name: &LuName) -> Result<Reply> {
         Err(failure) => reply
             .note(format!("its image could not be tagged with the logical unit's id: {}", failure.message)),
     })
+}
+
+/// Warns if a host can see the released `lu` beside other disks of an iSCSI target. The clients that list a target
+/// with libiscsi stop at the first LUN that is not ready.
+fn pool_warning(map: &LusMap, lu: &Lu) -> Option<String> {
+    let hides_others = |own: &&LunMapping| {
+        let shares_host =
+            |other: &LunMapping| own.host.is_none() || other.host.is_none() || own.host == other.host;
+        !own.target.is_nqn() && map.luns(&own.target).any(|other| other.lu != lu.id && shares_host(other))
+    };
+    let mapping = map.all_luns().filter(|mapping| mapping.lu == lu.id).find(hides_others)?;
+    Some(format!(
+        "{} has other disks: until this one is reacquired or unmapped, a refresh stops a libvirt pool of the type \
+         iscsi-direct on that target, and Proxmox VE's iscsidirect omits the later LUNs",
+        mapping.target
+    ))
 }
 
 /// If `name` is an RBD-backed LU, calls [`Session::claimed`] so that the command is recorded in the map before it

@@ -47,3 +47,19 @@ fn unfilled_template_in_the_name_of_a_new_image_gets_a_warning() {
         assert_eq!(planned.stderr.contains(&format!("{name}' looks like a template")), warns, "{planned:?}");
     }
 }
+
+#[test]
+fn release_warns_if_the_disk_can_hide_others_of_an_iscsi_target() {
+    const TARGET: &str = "iqn.2026-11.io.lus:pool";
+    let (f, disk) = (Fixture::new(), format!("{IMAGES}/{}", unique("pooled")));
+    f.lus(&format!("lu create {disk} 4M")).data();
+    f.lus("lu create null:other 4M").data();
+    f.lus(&format!("target create {TARGET}")).data();
+    for (mapped, warns) in [(disk.as_str(), false), ("null:other", true)] {
+        f.lus(&format!("lun map {TARGET} {mapped}")).data();
+        let released = f.lus(&format!("lu release {disk}"));
+        assert_eq!(released.message().contains("stops a libvirt pool"), warns, "{released:?}");
+    }
+    f.lus(&format!("target rm {TARGET} --yes-i-really-mean-it")).data();
+    f.lus(&format!("lu rm {disk} --yes-i-really-mean-it")).data();
+}
