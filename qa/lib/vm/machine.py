@@ -15,7 +15,7 @@ import time
 
 import ui
 from ui import Failure, progress
-from vm import CACHE, agent, releases, tap
+from vm import CACHE, agent, platforms, releases, tap
 from vm.image import NET, NET6, image
 from vm.loader import KERNEL_OPTIONS
 
@@ -37,6 +37,8 @@ _KVM_FAILED = CACHE / "kvm-failed"
 
 def image_for(kernel: str | None) -> pathlib.Path:
     """The image for a value of --kernel. It is built if necessary."""
+    if kernel == platforms.NAME:
+        return platforms.image()
     return releases.image(kernel) if kernel in releases.SUITES else image(kernel)
 
 

@@ -1,0 +1,1 @@
+.qa/lus/one-copy.yaml
