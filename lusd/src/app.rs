@@ -28,12 +28,11 @@ use lusd_control::control_plane::{
     ControlPlane, DisabledRules, MapFollower, SHUTDOWN_TIMEOUT, Settings, Setup, TaskKind,
 };
 use lusd_control::links::PeerLinks;
-use lusd_control::map::keyring::KeyWatcher;
 use lusd_control::map::reconnect::Reconnector;
 use lusd_control::map::register::{self, EndReason, Registration};
 use lusd_control::map::rolling_restart::RollingRestart;
 use lusd_control::map::view::LocalDaemon;
-use lusd_control::map::{caps, location, rejoin, secrets};
+use lusd_control::map::{location, secrets};
 use lusd_control::mgr_reporter::MgrReporter;
 use lusd_control::portals::{self, PortalFinder};
 use lusd_control::rados::Rados;
@@ -467,7 +466,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
         heart,
         config,
     };
-    running.monitor_credentials(&store, again);
+    running.start_reconnector(&store, again);
     let settings = LibradosSettings(running.control.clone());
     running.plane.spawn(TaskKind::Monitor, running.native.clone().run(settings, health_checks.clone()));
     running.plane.spawn(TaskKind::Monitor, security_health);
@@ -584,47 +583,22 @@ impl Running {
         self.plane.spawn(TaskKind::PortalAgent, agent.run());
     }
 
-    /// Starts a task that restarts the daemon when its cephx caps or key change, the monitors have refused it, or it
-    /// was declared down during a partition, because it then needs new RADOS clients.
-    /// `again` is true after a re-exec.
-    fn monitor_credentials(&mut self, store: &MapStore, again: bool) {
-        let (options, pool) = (self.config.cluster_options(), self.config.pool.clone());
-        let health_checks = self.service.block.health_checks.clone();
-        let follow = self.plane.map_watch().clone();
-        let map = caps::monitor_map_caps(follow, health_checks.clone(), options.clone(), pool.clone());
-        let rolling_restart =
-            RollingRestart { store: store.clone(), me: self.plane.key().clone(), health_checks };
-        let pools = caps::monitor_pool_caps(
-            self.plane.missing_caps(),
-            options.clone(),
-            again,
-            rolling_restart.clone(),
-        );
+    /// Starts the task that restarts the daemon when it needs new RADOS clients.
+    fn start_reconnector(&mut self, store: &MapStore, has_restarted: bool) {
+        let service = self.service.block.clone();
+        let (store, me) = (store.clone(), self.plane.key().clone());
         let reconnector = Reconnector {
-            options: options.clone(),
-            pool: pool.clone(),
+            options: self.config.cluster_options(),
+            pool: self.config.pool.clone(),
             control: self.control.clone(),
             clients: self.plane.data_clients(),
-            service: self.service.block.clone(),
-            turn: rolling_restart.clone(),
+            follow: self.plane.map_watch().clone(),
+            missing_caps: self.plane.missing_caps(),
+            turn: RollingRestart { store, me, health_checks: service.health_checks.clone() },
+            service,
+            has_restarted,
         };
-        let (me, service) = (self.plane.key().clone(), self.service.block.clone());
-        let created = self.plane.map_watch().map().meta().created;
-        let down =
-            rejoin::until_declared_down(options.clone(), pool.clone(), store.clone(), created, me, service);
-        let search_path = self.control.conf_get("keyring").unwrap_or_default();
-        let key =
-            KeyWatcher { options, control: self.control.clone(), search_path, pool, turn: rolling_restart }
-                .watch();
-        self.plane.end_on(TaskKind::Monitor, async move {
-            tokio::select! {
-                reason = map => reason,
-                reason = pools => reason,
-                reason = key => reason,
-                reason = down => reason,
-                reason = reconnector.watch() => reason,
-            }
-        });
+        self.plane.end_on(TaskKind::Monitor, reconnector.run());
     }
 
     /// Starts reporting the daemon's status to Ceph's service map.

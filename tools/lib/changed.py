@@ -98,7 +98,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
 # Code, and the steps that were written for it. Every matching row adds its steps to those of RULES, so that a broad rule cannot hide them.
 WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("lus-map/src/*/location.rs", "lus-map/src/*/placement.rs", "tools/lus/src/daemons/location.rs", "doc/stretch.md"), ("qa stretch",)),
-    (("lusd/control/src/map/location.rs", "lusd/control/src/map/rejoin.rs", "lusd/control/src/watchdog.rs", "qa/lib/cut_off/hosts.py"), ("qa stretch",)),
+    (("lusd/control/src/map/location.rs", "lusd/control/src/map/reconnect*", "lusd/control/src/watchdog.rs", "qa/lib/cut_off/hosts.py"), ("qa stretch",)),
     (("lusd/block/src/*", "lusd/tasks/src/*", "lusd/sam/src/*", "lusd/tcp/src/*", "lusd/iscsi*/src/*", "lusd/nvme*/src/*"), STALE_WRITES),
     (("lusd/block/src/*", "lusd/tasks/src/*", "lusd/nvme*/src/*", "lusd/control/src/owner*", "qa/lib/nvme_host.py", "qa/clients/session.c"), ("qa no-retry",)),
     (("lusd/tasks/src/forward*", "lusd/tasks/src/task_set/remote*", "lusd/tasks/src/task_set/peer*", "lusd/iscsi-tcp/src/peer_session*"), ("suite failover",)),

@@ -1,10 +1,9 @@
 //! The daemon's part in the LUS map: registration, leadership, and applying each new epoch.
 
-pub mod caps;
 mod enforce;
+pub mod errors;
 pub mod fences;
 pub(crate) mod housekeeping;
-pub mod keyring;
 pub mod leader;
 pub mod location;
 pub mod logins;
@@ -12,7 +11,6 @@ pub(crate) mod readiness;
 pub mod reconcile;
 pub mod reconnect;
 pub mod register;
-pub mod rejoin;
 pub mod requests;
 pub(crate) mod resizes;
 pub mod restored;

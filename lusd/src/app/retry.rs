@@ -10,7 +10,7 @@ use lus_map::{Code, HealthSubject};
 use lus_map_store::StoreError;
 use lusd_ceph::{Cluster, Errno, Error};
 use lusd_common::health::HealthChecks;
-use lusd_control::map::caps::health_check_for;
+use lusd_control::map::errors::health_check_for;
 use lusd_control::map::register::{Disabled, EndReason};
 use lusd_control::rados::clients::ClientError;
 use lusd_control::rados::fencer::FenceError;

@@ -35,7 +35,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::{debug, info, warn};
 
-use super::caps::is_map_lost;
+use super::errors::is_map_lost;
 use crate::owner::Suspects;
 use crate::rados::fencer::FenceError;
 

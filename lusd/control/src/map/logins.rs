@@ -29,7 +29,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
-use super::caps::is_map_lost;
+use super::errors::is_map_lost;
 
 /// Delay before a failed operation is retried.
 const RETRY: Duration = Duration::from_secs(1);

@@ -1,34 +1,29 @@
-//! Restarts a daemon whose RADOS clients have given up on the monitors.
+//! The one task that restarts a daemon because it needs new RADOS clients.
 //!
-//! Once every monitor has refused a client, librados stops looking for one. That happens if a new key reaches the
-//! keyring late, or if the tickets expire while Ceph is down. Only a new client can tell this state from an outage.
+//! A client keeps the key, the caps and the TCP connections that it started with. When these no longer work, only a new
+//! client can show whether a restart would help. The module `causes` has the table of these cases.
+
+mod caps;
+mod causes;
+mod declared_down;
+mod key;
+mod monitors;
 
 use std::sync::Arc;
-use std::time::Duration;
 
+use lus_map::LusMap;
+use lus_map_store::{MapStore, MapWatch};
 use lusd_block::service::BlockService;
 use lusd_ceph::{Cluster, ClusterOptions};
-use tokio::time::{Instant, sleep, timeout};
-use tracing::{debug, info, warn};
+use tracing::debug;
 
-use super::caps::may_read_map;
+use self::causes::Cause;
 use super::register::EndReason;
 use super::rolling_restart::RollingRestart;
+use crate::owner::missing_caps::MissingCaps;
 use crate::rados::clients::DataClients;
 
-/// How often the daemon's clients are tested, and a new client while they are silent.
-const INTERVAL: Duration = Duration::from_secs(5);
-/// The timeout of each step of a new client, in seconds.
-const PROBE_TIMEOUT_S: &str = "10";
-/// How long new clients must succeed before an isolated daemon restarts. After an outage, librados takes up to 30 s to
-/// try the monitors again.
-const ISOLATED_GRACE: Duration = Duration::from_secs(35);
-/// The same for a daemon that still serves hosts. librados takes another 30 s to leave a monitor that hangs.
-const SERVING_GRACE: Duration = Duration::from_secs(90);
-/// How long a serving daemon waits for its turn to restart. The request may hang in the disconnected client.
-const TURN_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// Watches the monitor sessions of the daemon's RADOS clients.
+/// Watches for each cause of a restart.
 pub struct Reconnector {
     /// Connection options of the daemon's RADOS clients.
     pub options: ClusterOptions,
@@ -38,131 +33,42 @@ pub struct Reconnector {
     pub control: Cluster,
     /// The RADOS clients for images.
     pub clients: Arc<DataClients>,
-    /// Tells whether the daemon is isolated.
+    /// The watch on the map, whose errors show missing caps.
+    pub follow: Arc<MapWatch>,
+    /// The LUs and pools for which the daemon's clients lack caps.
+    pub missing_caps: Arc<MissingCaps>,
+    /// Tells whether the daemon is isolated, and has its health checks.
     pub service: Arc<BlockService>,
     /// Coordinates the restart with the other daemons.
     pub turn: RollingRestart,
+    /// True if this instance has started by a restart in place.
+    pub has_restarted: bool,
 }
 
 impl Reconnector {
-    /// Resolves when only a restart can reconnect the daemon.
-    pub async fn watch(self) -> EndReason {
-        let is_isolated = || self.service.is_isolated();
-        loop {
-            until_disconnected(|| self.ask_monitors(), || self.new_client_works(), is_isolated).await;
-            warn!("the monitors answer new RADOS clients, but not those of this daemon: it has to restart");
-            let isolation = async {
-                while !is_isolated() {
-                    sleep(INTERVAL).await;
-                }
-            };
-            let reason = tokio::select! {
-                biased;
-                () = isolation => Some(EndReason::Disconnected { can_hand_over: false }),
-                reason = self.wait_for_turn() => reason,
-            };
-            if let Some(reason) = reason {
-                return reason;
-            }
-            info!("restart cancelled: the clients have reconnected, or new ones fail too");
-        }
-    }
-
-    /// Waits until a serving daemon may restart. Returns `None` if a restart no longer helps. The wait can take minutes,
-    /// so a new client is tested again: a daemon that cannot connect would not come back.
-    async fn wait_for_turn(&self) -> Option<EndReason> {
-        let turn = self.turn.acquire(TURN_TIMEOUT / 2, "it has lost the monitors", || self.restart_helps());
-        if let Ok(is_taken) = timeout(TURN_TIMEOUT, turn).await {
-            return is_taken.then_some(EndReason::Disconnected { can_hand_over: true });
-        }
-        while !self.new_client_works().await {
-            sleep(INTERVAL).await;
-        }
-        Some(EndReason::Disconnected { can_hand_over: false })
-    }
-
-    async fn restart_helps(&self) -> bool {
-        timeout(INTERVAL, self.ask_monitors()).await.is_err() && self.new_client_works().await
-    }
-
-    /// Resolves when the monitors have answered every client. The control client is first, so that during an outage no
-    /// request is pending that would keep a data client from shutting down.
-    async fn ask_monitors(&self) {
-        let _ = self.control.wait_for_latest_osdmap().await;
-        for client in self.clients.current() {
-            let _ = client.wait_for_latest_osdmap().await;
-        }
-    }
-
-    async fn new_client_works(&self) -> bool {
-        let options = with_timeouts(self.options.clone(), PROBE_TIMEOUT_S);
-        let read = may_read_map(options, &self.pool).await;
-        read.inspect_err(|error| debug!(%error, "a new client cannot read the map either")).is_ok()
-    }
-}
-
-/// Limits each step of a client to `seconds`.
-pub(super) fn with_timeouts(options: ClusterOptions, seconds: &str) -> ClusterOptions {
-    ["client_mount_timeout", "rados_mon_op_timeout", "rados_osd_op_timeout"]
-        .into_iter()
-        .fold(options, |options, name| options.option(name, seconds))
-}
-
-/// Resolves when one call of `ask_monitors` has stayed pending while new clients worked for a whole grace period.
-async fn until_disconnected<A: Future<Output = ()>, N: Future<Output = bool>>(
-    ask_monitors: impl Fn() -> A,
-    new_client_works: impl Fn() -> N,
-    is_isolated: impl Fn() -> bool,
-) {
-    loop {
-        sleep(INTERVAL).await;
-        let grace_period = async {
-            let mut working_since = None;
-            loop {
-                sleep(INTERVAL).await;
-                working_since = new_client_works().await.then(|| working_since.unwrap_or_else(Instant::now));
-                let grace = if is_isolated() { ISOLATED_GRACE } else { SERVING_GRACE };
-                if working_since.is_some_and(|since| since.elapsed() >= grace) {
-                    break;
-                }
-            }
-        };
+    /// Resolves when the daemon must restart, and may do so.
+    pub async fn run(self) -> EndReason {
         tokio::select! {
-            biased;
-            () = ask_monitors() => {}
-            () = grace_period => return,
+            reason = self.until_map_is_allowed() => reason,
+            reason = self.until_pool_is_allowed() => reason,
+            reason = self.until_key_changes() => reason,
+            reason = self.until_monitors_are_lost() => reason,
+            reason = self.until_declared_down() => reason,
         }
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const NEVER: u64 = 100_000;
-
-    /// The second at which the daemon restarts, if its own clients are answered from the second `answered` on.
-    async fn restart_at(answered: u64, new_works: fn(u64) -> bool, is_isolated: bool) -> Option<u64> {
-        let start = Instant::now();
-        let watch = until_disconnected(
-            || tokio::time::sleep_until(start + Duration::from_secs(answered)),
-            || async { new_works(start.elapsed().as_secs()) },
-            || is_isolated,
-        );
-        timeout(Duration::from_secs(3600), watch).await.ok().map(|()| start.elapsed().as_secs())
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn daemon_restarts_once_only_new_clients_are_answered() {
-        assert_eq!(restart_at(NEVER, |second| second >= 1000, true).await, Some(1035));
-        assert_eq!(restart_at(NEVER, |second| second >= 1000, false).await, Some(1090));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn outage_and_slow_recovery_cause_no_restart() {
-        assert_eq!(restart_at(0, |_| panic!("a healthy daemon needs no new client"), false).await, None);
-        assert_eq!(restart_at(NEVER, |_| false, true).await, None);
-        assert_eq!(restart_at(1030, |second| second >= 1000, true).await, None);
-        assert_eq!(restart_at(NEVER, |second| second % 60 < 20, true).await, None);
+    /// Reads the map through a new RADOS client.
+    async fn read_with_new_client(&self, cause: &Cause) -> Option<Arc<LusMap>> {
+        let mut options = self.options.clone();
+        if let Some(timeout) = cause.step_timeout {
+            for name in ["client_mount_timeout", "rados_mon_op_timeout", "rados_osd_op_timeout"] {
+                options = options.option(name, timeout.as_secs().to_string());
+            }
+        }
+        let read = async {
+            let client = Cluster::connect(options).await?;
+            anyhow::Ok(MapStore::open(&client.pool(&self.pool, None).await?).load().await?)
+        };
+        read.await.inspect_err(|error| debug!(%error, "a new client cannot read the map")).ok()
     }
 }

@@ -12,7 +12,7 @@ use lus_map_store::{LoginStore, MapStore, StoreError};
 use lusd_tasks::service::TaskService;
 use tokio::sync::watch;
 
-use super::caps::is_map_lost;
+use super::errors::is_map_lost;
 
 /// Minimum interval between two writes, which bounds the load from many logins.
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);

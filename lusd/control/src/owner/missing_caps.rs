@@ -1,5 +1,5 @@
 //! Tracks LUs that this daemon cannot serve because it lacks the cephx caps for their images. The
-//! [`caps`](crate::map::caps) module checks whether a new RADOS client would have the caps.
+//! [`reconnect`](crate::map::reconnect) task checks whether a new RADOS client would have the caps.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

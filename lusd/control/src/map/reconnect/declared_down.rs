@@ -3,46 +3,27 @@
 //! After a long partition, TCP's backoff keeps the daemon's connections silent for up to two minutes more. A new RADOS
 //! client has new connections, and reads the map as soon as the network is back.
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use lus_map::{InstanceKey, LusMap, Timestamp};
-use lus_map_store::MapStore;
-use lusd_block::service::BlockService;
-use lusd_ceph::ClusterOptions;
 use tokio::time::sleep;
-use tracing::debug;
 
-use super::caps::read_map;
-use super::reconnect::with_timeouts;
-use super::register::{self, EndReason};
+use super::Reconnector;
+use super::causes::DECLARED_DOWN;
+use crate::map::register::{self, EndReason};
 
-/// The pause before each new client.
-const INTERVAL: Duration = Duration::from_secs(1);
-/// The timeout of each step of a new client, in seconds. A longer one would itself wait for TCP's backoff.
-const PROBE_TIMEOUT_S: &str = "3";
-
-/// Resolves when a new client finds that the instance `me` has ended. `store` uses the daemon's own client, and
-/// `map_created` is the creation time of the map in which `me` registered.
-pub async fn until_declared_down(
-    options: ClusterOptions,
-    pool: String,
-    store: MapStore,
-    map_created: Timestamp,
-    me: InstanceKey,
-    service: Arc<BlockService>,
-) -> EndReason {
-    let options = with_timeouts(options, PROBE_TIMEOUT_S);
-    let probe = || async {
-        let map = read_map(options.clone(), &pool).await;
-        let map = map.inspect_err(|error| debug!(%error, "a new client cannot read the map")).ok()?;
-        end_reason(&map, map_created, &me)
-    };
-    probe_while_silent(|| service.is_isolated(), || store.latest(), probe).await
+impl Reconnector {
+    /// Resolves when a new client finds that this instance has ended.
+    pub(super) async fn until_declared_down(&self) -> EndReason {
+        let map_created = self.follow.map().meta().created;
+        let probe = || async {
+            let map = self.read_with_new_client(&DECLARED_DOWN).await?;
+            end_reason(&map, map_created, &self.turn.me)
+        };
+        probe_while_silent(|| self.service.is_isolated(), || self.turn.store.latest(), probe).await
+    }
 }
 
 /// Leaves a replaced map to the map watch. The daemon may have the last copy of the old map, and a restart from here
-/// would drop it before [`protect`](super::restored::protect) has run.
+/// would drop it before [`protect`](crate::map::restored::protect) has run.
 fn end_reason(map: &LusMap, map_created: Timestamp, me: &InstanceKey) -> Option<EndReason> {
     register::end_reason(map, me).filter(|_| map.meta().created == map_created)
 }
@@ -54,13 +35,13 @@ async fn probe_while_silent<T, R: Future, P: Future<Output = Option<T>>>(
     probe: impl Fn() -> P,
 ) -> T {
     loop {
-        sleep(INTERVAL).await;
+        sleep(DECLARED_DOWN.interval).await;
         if !is_isolated() {
             continue;
         }
         let probes = async {
             loop {
-                sleep(INTERVAL).await;
+                sleep(DECLARED_DOWN.interval).await;
                 if let Some(result) = probe().await {
                     return result;
                 }
@@ -76,6 +57,8 @@ async fn probe_while_silent<T, R: Future, P: Future<Output = Option<T>>>(
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use lus_map::{Epoch, Origin, change};
     use tokio::time::{Instant, sleep_until, timeout};
     use uuid::Uuid;

@@ -26,19 +26,16 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::{debug, info, warn};
 
-use super::register::EndReason;
-use super::rolling_restart::RollingRestart;
+use super::Reconnector;
+use super::causes::KEY;
+use crate::map::register::EndReason;
+use crate::map::rolling_restart::RollingRestart;
 
-/// How often the keyring is read, and how often a rejected key is tested again.
-const KEY_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a working key is tested, in case it has changed on the monitors. Each test creates a full RADOS client.
 const TRIAL_INTERVAL: Duration = Duration::from_secs(600);
 /// How long the monitors may reject the daemon's key before a health check is raised. This leaves an administrator time
 /// to update both the monitors and the keyring.
 const REFUSED_MAX: Duration = Duration::from_secs(300);
-/// How long the restart after a key change may be postponed to avoid disrupting hosts. The monitors accept the old key
-/// for longer than this.
-const RESTART_DEFERRAL_MAX: Duration = Duration::from_secs(600);
 /// How long the monitors may take to answer before they are assumed to have no quorum.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -95,27 +92,13 @@ trait Monitors {
     fn has_quorum(&self) -> impl Future<Output = bool>;
 }
 
-/// Watches the daemon's keyring, and triggers a restart when the key changes.
-pub struct KeyWatcher {
-    /// Connection options of the daemon's RADOS clients.
-    pub options: ClusterOptions,
-    /// The daemon's RADOS client for the map.
-    pub control: Cluster,
-    /// Ceph's keyring search path.
-    pub search_path: String,
-    /// The pool that holds the LUS map.
-    pub pool: String,
-    /// Coordinates the restart with the other daemons.
-    pub turn: RollingRestart,
-}
-
-impl KeyWatcher {
+impl Reconnector {
     /// Resolves when a restart would give the daemon a new key, and this daemon may restart.
-    pub async fn watch(self) -> EndReason {
-        let keyring = Keyring::new(&self.options, &self.search_path);
+    pub(super) async fn until_key_changes(&self) -> EndReason {
+        let keyring = Keyring::new(&self.options, &self.control.conf_get("keyring").unwrap_or_default());
         let remedy = caps::auth_command(&self.turn.me.id, &self.pool, &[]);
-        let monitors =
-            LiveMonitors { options: self.options, control: self.control, idle: Arc::new(Semaphore::new(1)) };
+        let (options, control) = (self.options.clone(), self.control.clone());
+        let monitors = LiveMonitors { options, control, idle: Arc::new(Semaphore::new(1)) };
         wait_for_restart_slot(&keyring, &self.turn, &remedy, &monitors).await;
         EndReason::Rekeyed
     }
@@ -145,7 +128,7 @@ impl Monitors for LiveMonitors {
     }
 }
 
-/// Waits until there is a new key, and it is this daemon's turn to restart. Implements [`KeyWatcher::watch`].
+/// Waits until there is a new key, and it is this daemon's turn to restart.
 async fn wait_for_restart_slot(
     keyring: &Keyring,
     turn: &RollingRestart,
@@ -158,7 +141,7 @@ async fn wait_for_restart_slot(
         // The key may change again during a long wait. Test it again, or the restarted daemon might be unable to
         // connect.
         let is_due = || async { keyring.keys().await != first && monitors.try_connect().await.is_ok() };
-        if turn.acquire(RESTART_DEFERRAL_MAX, "its key was changed", is_due).await {
+        if KEY.take_turn(turn, is_due).await {
             return;
         }
         info!("the key in the keyring has changed again, or is rejected by the monitors");
@@ -190,7 +173,7 @@ async fn until_changed(
 ) -> NewKey {
     let health_checks = &turn.health_checks;
     let (mut tried, mut refused, mut was_unlinked) = (Instant::now(), None, false);
-    let mut tick = tokio::time::interval(KEY_INTERVAL);
+    let mut tick = tokio::time::interval(KEY.interval);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
@@ -369,14 +352,14 @@ mod tests {
             } else {
                 fixture.monitors.set("new")
             }
-            assert!(!fixture.ends_within(&mut watch, REFUSED_MAX - KEY_INTERVAL).await);
+            assert!(!fixture.ends_within(&mut watch, REFUSED_MAX - KEY.interval).await);
             assert_eq!(fixture.reported(), None);
             if keyring_first {
                 fixture.monitors.set("new")
             } else {
                 fixture.write("new")
             }
-            assert!(fixture.ends_within(&mut watch, 2 * KEY_INTERVAL).await);
+            assert!(fixture.ends_within(&mut watch, 2 * KEY.interval).await);
             assert_eq!(fixture.reported(), None);
         }
     }
@@ -386,20 +369,20 @@ mod tests {
         let fixture = Fixture::new();
         let mut watch = std::pin::pin!(fixture.watch());
         fixture.monitors.set("new");
-        assert!(!fixture.ends_within(&mut watch, REFUSED_MAX + TRIAL_INTERVAL + 2 * KEY_INTERVAL).await);
+        assert!(!fixture.ends_within(&mut watch, REFUSED_MAX + TRIAL_INTERVAL + 2 * KEY.interval).await);
         let text = fixture.reported().unwrap();
         assert!(text.contains("/keyring, ") && text.contains(": lus daemon auth a -o - ("), "{text}");
         // The monitor accepts the old key again, so the warning clears without a restart.
         fixture.monitors.set("old");
-        assert!(!fixture.ends_within(&mut watch, 2 * KEY_INTERVAL).await);
+        assert!(!fixture.ends_within(&mut watch, 2 * KEY.interval).await);
         assert_eq!(fixture.reported(), None);
         // A missing keyring file raises the warning too, because the daemon could not authenticate at its next start.
         std::fs::remove_file(fixture.file()).unwrap();
-        assert!(!fixture.ends_within(&mut watch, REFUSED_MAX + 2 * KEY_INTERVAL).await);
+        assert!(!fixture.ends_within(&mut watch, REFUSED_MAX + 2 * KEY.interval).await);
         assert!(fixture.reported().is_some());
         fixture.write("new");
         fixture.monitors.set("new");
-        assert!(fixture.ends_within(&mut watch, 2 * KEY_INTERVAL).await);
+        assert!(fixture.ends_within(&mut watch, 2 * KEY.interval).await);
         assert_eq!(fixture.reported(), None);
     }
 
@@ -418,7 +401,7 @@ mod tests {
         let mut watch =
             std::pin::pin!(wait_for_restart_slot(&keyring, &restart, "lus daemon auth a", &fixture));
         let leaving = async || store.latest().await.unwrap().daemon(&a.id).unwrap().leaving;
-        assert!(!fixture.ends_within(&mut watch, KEY_INTERVAL).await);
+        assert!(!fixture.ends_within(&mut watch, KEY.interval).await);
         // The new key is valid, but daemon `a` must not restart yet, because daemon `b` is restarting.
         fixture.write("new");
         fixture.monitors.set("new");
@@ -426,10 +409,10 @@ mod tests {
         fixture.monitors.set("newer");
         let retire = |map: &lus_map::LusMap, origin: &_| daemon::retire(map, origin, (&b.id, b.up_from));
         store.update(retire).await.unwrap();
-        assert!(!fixture.ends_within(&mut watch, REFUSED_MAX + 4 * KEY_INTERVAL).await);
+        assert!(!fixture.ends_within(&mut watch, REFUSED_MAX + 4 * KEY.interval).await);
         assert!(!leaving().await && fixture.reported().is_some(), "no restart with a rejected key");
         fixture.write("newer");
-        assert!(fixture.ends_within(&mut watch, 3 * KEY_INTERVAL).await);
+        assert!(fixture.ends_within(&mut watch, 3 * KEY.interval).await);
         assert!(leaving().await && fixture.reported().is_none());
     }
 
@@ -443,15 +426,15 @@ mod tests {
             RollingRestart { store: store.clone(), me: a, health_checks: fixture.health_checks.clone() };
         let keyring = fixture.keyring();
         let mut watch = std::pin::pin!(wait_for_restart_slot(&keyring, &restart, "", &fixture));
-        assert!(!fixture.ends_within(&mut watch, KEY_INTERVAL).await);
+        assert!(!fixture.ends_within(&mut watch, KEY.interval).await);
         fixture.monitors.set("new");
         fixture.replace("new");
-        assert!(!fixture.ends_within(&mut watch, 6 * KEY_INTERVAL).await, "lus.b is restarting");
+        assert!(!fixture.ends_within(&mut watch, 6 * KEY.interval).await, "lus.b is restarting");
         store.update(|map, origin| daemon::retire(map, origin, (&b.id, b.up_from))).await.unwrap();
-        assert!(!fixture.ends_within(&mut watch, 3 * RESTART_DEFERRAL_MAX).await, "lus.b has not returned");
+        assert!(!fixture.ends_within(&mut watch, 3 * KEY.deferral_max).await, "lus.b has not returned");
         assert!(fixture.reported().is_some());
         register(&store, "b", 4).await;
-        assert!(fixture.ends_within(&mut watch, 6 * KEY_INTERVAL).await);
+        assert!(fixture.ends_within(&mut watch, 6 * KEY.interval).await);
     }
 
     #[tokio::test(start_paused = true)]
@@ -460,7 +443,7 @@ mod tests {
         let mut watch = std::pin::pin!(fixture.watch());
         fixture.monitors.set("new");
         fixture.replace("old");
-        assert!(!fixture.ends_within(&mut watch, 3 * RESTART_DEFERRAL_MAX).await);
+        assert!(!fixture.ends_within(&mut watch, 3 * KEY.deferral_max).await);
         assert!(fixture.reported().unwrap().contains("ceph orch daemon restart"));
     }
 
