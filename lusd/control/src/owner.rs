@@ -447,9 +447,9 @@ impl Task {
         // If the image may have hung librbd before (`suspect`), open it in a dedicated RADOS client. But do not switch
         // after a failed attempt through the shared client: the LU's ownership record may name the shared client, and
         // taking over would require fencing it, which this daemon must not do.
-        let held = if lu.suspect && (!self.claimed || self.shared.clients.is_isolated(&lu.id)) {
+        let held = if lu.suspect && (!self.claimed || self.shared.clients.has_dedicated(&lu.id)) {
             drop(early);
-            self.try_isolated(unit, lu, client_watch).await
+            self.try_in_dedicated_client(unit, lu, client_watch).await
         } else {
             attempt::run(
                 &self.shared,

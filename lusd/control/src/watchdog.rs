@@ -117,13 +117,37 @@ struct PingState {
     timeout: Option<Duration>,
 }
 
+/// The reason why a daemon resets its sessions and refuses logins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Isolation {
+    /// Neither monitors nor OSDs have responded for `PING_TIMEOUT`.
+    RadosSilent,
+    /// The OSDs have not responded for `PING_TIMEOUT`, but respond to another daemon.
+    OsdsSilent,
+    /// The daemon has [withdrawn](crate::withdrawal).
+    Withdrawn,
+}
+
+impl std::fmt::Display for Isolation {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let seconds = PING_TIMEOUT.as_secs();
+        match self {
+            Self::RadosSilent => write!(f, "no answer from RADOS for {seconds} s"),
+            Self::OsdsSilent => {
+                write!(f, "no answer from the OSDs for {seconds} s, which answer another daemon")
+            }
+            Self::Withdrawn => f.write_str("no link to another daemon"),
+        }
+    }
+}
+
 /// The result of one watchdog check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Findings {
     /// An I/O thread or RADOS client that has stopped answering pings, if any.
     pub stuck: Option<Component>,
-    /// True if RADOS has been completely unresponsive for `PING_TIMEOUT`.
-    pub isolated: bool,
+    /// Set if the daemon must not serve.
+    pub isolation: Option<Isolation>,
     /// True if RADOS has been completely unresponsive for `CUT_THRESHOLD`.
     pub cut: bool,
 }
@@ -234,7 +258,8 @@ impl PingTracker {
         });
         Findings {
             stuck: stuck.map(|(who, _)| who.clone()),
-            isolated: now.saturating_duration_since(self.heard) >= PING_TIMEOUT,
+            isolation: (now.saturating_duration_since(self.heard) >= PING_TIMEOUT)
+                .then_some(Isolation::RadosSilent),
             cut: now.saturating_duration_since(self.heard) >= CUT_THRESHOLD,
         }
     }
@@ -295,7 +320,7 @@ impl Watchdog {
                 }
                 Some(Ok(read)) = reading.join_next() => {
                     match read {
-                        Ok(map) if self.is_up(&map) && findings.isolated => {}
+                        Ok(map) if self.is_up(&map) && findings.isolation.is_some() => {}
                         Ok(map) if self.is_up(&map) => {
                             info!("RADOS is responding again and this instance is still up in the map: serving again");
                             self.service.set_isolated(false);
@@ -318,7 +343,8 @@ impl Watchdog {
             let mut found = pulses.check(now, self.service.completions());
             let lacks_osds = self.check_osds(&pulses, now);
             found.cut |= lacks_osds;
-            found.isolated |= lacks_osds || self.condition.is_withdrawn.load(Relaxed);
+            let withdrawn = self.condition.is_withdrawn.load(Relaxed).then_some(Isolation::Withdrawn);
+            found.isolation = withdrawn.or(found.isolation).or(lacks_osds.then_some(Isolation::OsdsSilent));
             self.check_monitors(&pulses, now);
             match (&found.stuck, &suspects) {
                 (Some(Component::Data(addr)), None) if found.stuck != findings.stuck => {
@@ -341,7 +367,7 @@ impl Watchdog {
                 // promptly check whether this daemon is alive, although its links to them are up.
                 peers.set_cut(found.cut || found.stuck.is_some());
             }
-            if !found.isolated && self.service.is_isolated() && reading.is_empty() {
+            if found.isolation.is_none() && self.service.is_isolated() && reading.is_empty() {
                 let store = self.store.clone();
                 reading.spawn(async move { store.latest().await });
             }
@@ -430,11 +456,7 @@ impl Watchdog {
             }
             self.follow.set_watch_enabled(found.stuck.is_none());
         }
-        if found.isolated && !before.isolated {
-            let why = match self.condition.is_withdrawn.load(Relaxed) {
-                true => "no link to another daemon".to_owned(),
-                false => format!("no answer from RADOS for {} s", PING_TIMEOUT.as_secs()),
-            };
+        if let (None, Some(why)) = (before.isolation, found.isolation) {
             error!(
                 connections = self.service.connections.count(),
                 "{why}: sessions are reset, logins refused"
@@ -560,7 +582,7 @@ mod tests {
             (None, Some(Component::Shard(0)), Some(Component::Shard(0)))
         );
         assert_eq!(stuck(9), None);
-        assert!(found.iter().all(|found| !found.isolated));
+        assert!(found.iter().all(|found| found.isolation.is_none()));
     }
 
     #[test]
@@ -608,12 +630,20 @@ mod tests {
         let cut = run_watchdog(10, |component, second| {
             *component == Component::Shard(0) || !(2..7).contains(&second)
         });
-        assert!(!cut[3 * 4].isolated && cut[5 * 4].isolated && cut[6 * 4].isolated && !cut[8 * 4].isolated);
+        assert!(
+            cut[3 * 4].isolation.is_none()
+                && cut[5 * 4].isolation.is_some()
+                && cut[6 * 4].isolation.is_some()
+                && cut[8 * 4].isolation.is_none()
+        );
         assert!(cut.iter().all(|found| found.stuck.is_none()));
         let begun = Instant::now();
         let mut tracker = PingTracker::new(begun);
         for n in 0u32..40 {
-            assert!(!tracker.check(begun + TICK * n, n.into()).isolated, "host I/O still completes");
+            assert!(
+                tracker.check(begun + TICK * n, n.into()).isolation.is_none(),
+                "host I/O still completes"
+            );
         }
     }
 
@@ -649,6 +679,6 @@ mod tests {
             tracker.check(later + TICK * n, 0);
         }
         let found = tracker.check(later + PING_TIMEOUT, 0);
-        assert!(found.isolated && found.stuck == Some(Component::Shard(0)));
+        assert!(found.isolation.is_some() && found.stuck == Some(Component::Shard(0)));
     }
 }

@@ -33,14 +33,14 @@ pub(super) fn hang_message(lu: &LuName) -> String {
 impl Task {
     /// Makes one attempt to acquire the LU through a dedicated RADOS client. If opening the image hangs, the LU is
     /// reported as quarantined (not served because of its image) until it is no longer placed on this daemon.
-    pub(super) async fn try_isolated(
+    pub(super) async fn try_in_dedicated_client(
         &mut self,
         unit: &Unit,
         lu: &Lu,
         client_watch: &mut ClientWatch,
     ) -> Result<Held, AcquireError> {
         let shared = self.shared.clone();
-        shared.clients.isolate(&lu.id).await?;
+        shared.clients.dedicate(&lu.id).await?;
         *client_watch = shared.clients.watch(&lu.id);
         let client = client_watch.current();
         let (mut wanted, mut watched, mut foreign) =

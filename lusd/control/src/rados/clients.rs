@@ -1,5 +1,5 @@
 //! The RADOS clients through which this daemon opens images. Each LU always uses the same client, so fencing a client
-//! affects only the LUs on it. An LU whose image may hang a client is [isolated](DataClients::isolate) in a dedicated
+//! affects only the LUs on it. An LU whose image may hang a client gets a [dedicated](DataClients::dedicate)
 //! one, and [large images](DataClients::assign_large) share clients only with each other.
 //!
 //! Invariant: a client's address is recorded in the map before the client opens any image read-write.
@@ -108,7 +108,7 @@ pub struct DataClients {
     /// The counterpart of each slot for large images, connected on demand.
     large_slots: Vec<OnceCell<Arc<Slot>>>,
     large: Mutex<HashSet<LuId>>,
-    isolated: Mutex<HashMap<LuId, Arc<Slot>>>,
+    dedicated: Mutex<HashMap<LuId, Arc<Slot>>>,
     /// The LUs whose images librbd is opening or locking, with the client and the time of the call.
     opening: Mutex<HashMap<LuId, (ClientAddr, Instant)>>,
     /// The shared clients that were reported as blocklisted and await their replacement.
@@ -159,7 +159,7 @@ impl DataClients {
             slots,
             large_slots,
             large: Mutex::default(),
-            isolated: Mutex::default(),
+            dedicated: Mutex::default(),
             opening: Mutex::default(),
             fenced: Mutex::default(),
             fence_reported: Notify::new(),
@@ -173,7 +173,7 @@ impl DataClients {
     fn slot(&self, lu: &LuId) -> Arc<Slot> {
         let at = self.index(lu);
         let large = self.large_slots[at].get().filter(|_| locked(&self.large).contains(lu));
-        locked(&self.isolated).get(lu).or(large).unwrap_or(&self.slots[at]).clone()
+        locked(&self.dedicated).get(lu).or(large).unwrap_or(&self.slots[at]).clone()
     }
 
     fn shared_slots(&self) -> Vec<&Arc<Slot>> {
@@ -202,17 +202,17 @@ impl DataClients {
     ///
     /// # Errors
     /// [`ClientError`].
-    pub async fn isolate(&self, lu: &LuId) -> Result<(), ClientError> {
-        if !self.is_isolated(lu) {
+    pub async fn dedicate(&self, lu: &LuId) -> Result<(), ClientError> {
+        if !self.has_dedicated(lu) {
             let slot = Slot::new(self.connect().await?);
-            locked(&self.isolated).insert(*lu, slot);
+            locked(&self.dedicated).insert(*lu, slot);
         }
         Ok(())
     }
 
     /// Whether `lu` has a RADOS client that it shares with no other LU.
-    pub fn is_isolated(&self, lu: &LuId) -> bool {
-        locked(&self.isolated).contains_key(lu)
+    pub fn has_dedicated(&self, lu: &LuId) -> bool {
+        locked(&self.dedicated).contains_key(lu)
     }
 
     /// Notes that librbd is opening or locking the image of `lu` in `client`.
@@ -322,9 +322,9 @@ impl DataClients {
 
     /// Shuts down all clients. Each shutdown completes once that client's last image is closed.
     pub async fn shutdown(self) {
-        let isolated = self.isolated.into_inner();
+        let dedicated = self.dedicated.into_inner();
         let large: Vec<_> = self.large_slots.into_iter().filter_map(OnceCell::into_inner).collect();
-        for slot in self.slots.into_iter().chain(large).chain(isolated.into_values()) {
+        for slot in self.slots.into_iter().chain(large).chain(dedicated.into_values()) {
             let client = slot.current();
             drop(slot);
             client.shutdown().await;
