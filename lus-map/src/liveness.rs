@@ -4,4 +4,5 @@ pub mod candidate;
 pub mod connectivity;
 pub mod heartbeats;
 pub mod lease;
+pub mod limits;
 pub mod watchers;

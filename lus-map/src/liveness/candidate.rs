@@ -1,7 +1,7 @@
 //! Decides when a daemon takes, renews or resigns leadership. The caller supplies the time.
 //!
 //! Every daemon polls the lease and the map's watchers once per
-//! [`LEASE_POLL_INTERVAL`](crate::liveness::lease::LEASE_POLL_INTERVAL).
+//! [`LEASE_POLL_INTERVAL`](crate::liveness::limits::LEASE_POLL_INTERVAL).
 //! Leadership is vacant if:
 //! - there is no leader, or the leader's instance is no longer up,
 //! - the lease has not changed for [`LEASE`] on the candidate's own clock, with RADOS responding throughout,
@@ -17,15 +17,13 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::liveness::lease::{LEASE, Lease, POLL_DURATION_MAX, POLL_GAP_MAX};
+use crate::liveness::lease::Lease;
+use crate::liveness::limits::{LEASE, POLL_DURATION_MAX, POLL_GAP_MAX, RANK_DELAY};
 use crate::liveness::watchers::WatchDetector;
 use crate::map::LusMap;
 use crate::model::key::InstanceKey;
 use crate::value::id::{ClientAddr, DaemonId};
 
-/// When there is no leader, daemons try to take over one after another, so that they rarely race. This is the delay
-/// between one daemon's attempt and the next one's.
-pub const RANK_DELAY: Duration = Duration::from_millis(200);
 /// Before taking over as leader, a daemon waits `RANK_DELAY` for each daemon ahead of it in the takeover order. This
 /// caps the number of daemons counted, and so the wait.
 const RANKS_MAX: u32 = 8;

@@ -13,18 +13,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::liveness::limits::{HEARTBEAT_GRACE, PROBE_AFTER, REPORT_AGE_MAX};
 use crate::map::LusMap;
 use crate::model::key::InstanceKey;
-
-/// Interval between peer heartbeats.
-pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
-/// Time without heartbeats after which a peer counts as silent: eight heartbeat intervals.
-pub const HEARTBEAT_GRACE: Duration = Duration::from_secs(2);
-/// Time without heartbeats after which a peer is probed with a RADOS notify. Early enough for two probes to finish by
-/// the time [`HEARTBEAT_GRACE`] expires.
-pub const PROBE_AFTER: Duration = Duration::from_secs(1);
-/// How long another daemon's report about its own links to other daemons remains valid.
-pub const REPORT_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// Key of the JSON-encoded [`Links`] in a daemon's status in Ceph's service map.
 pub const LINKS_KEY: &str = "links";

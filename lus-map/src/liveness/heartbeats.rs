@@ -16,21 +16,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::liveness::connectivity::{Connectivity, HEARTBEAT_GRACE, HEARTBEAT_INTERVAL, PeerStatus, Reach};
+use crate::liveness::connectivity::{Connectivity, PeerStatus, Reach};
+use crate::liveness::limits::{
+    HEARTBEAT_GRACE, HEARTBEAT_INTERVAL, PROBE_AGE_MAX, PROBE_DURATION_MAX, PROBE_DURATION_TYPICAL,
+};
 use crate::liveness::watchers::Verdict;
 use crate::map::LusMap;
 use crate::model::flag::Flag;
 use crate::model::key::InstanceKey;
-
-/// How long the result of a liveness probe (a RADOS notify on the map object) remains valid.
-pub const PROBE_AGE_MAX: Duration = Duration::from_secs(1);
-/// Timeout of the RADOS notify that probes which daemons are alive. One second is the shortest that RADOS supports.
-pub const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// If a liveness probe (a RADOS notify) takes longer than this, its result is too stale to be used.
-const PROBE_DURATION_MAX: Duration = Duration::from_millis(2500);
-/// Time within which a liveness probe (a RADOS notify) normally completes if all daemons acknowledge it. Also the
-/// minimum interval between probes.
-const PROBE_DURATION_TYPICAL: Duration = Duration::from_millis(100);
 
 /// The result of a liveness probe: the daemons that acknowledged a RADOS notify on the map object.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -242,6 +235,7 @@ mod tests {
     use super::*;
     use crate::change::flags;
     use crate::liveness::connectivity::{PeerReport, PeerStatus};
+    use crate::liveness::limits::PROBE_TIMEOUT;
     use crate::testing::{led_by, map_of, start, then, without};
 
     const NOW: Duration = Duration::from_secs(100);

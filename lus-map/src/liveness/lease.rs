@@ -6,24 +6,11 @@
 
 use std::fmt;
 use std::str::FromStr;
-use std::time::Duration;
 
 use crate::value::id::InvalidName;
 
 /// Name of the map object's xattr that holds the lease.
 pub const LEASE_XATTR: &str = "leader";
-/// How long the leader's lease must go unrenewed before another daemon may take over leadership. That daemon measures
-/// the time on its own clock.
-pub const LEASE: Duration = Duration::from_secs(5);
-/// Interval at which the leader renews its lease, and every daemon reads the lease and lists the map's watchers.
-pub const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long RADOS keeps the watch of an unresponsive client.
-pub const WATCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// If a poll of the leader's lease and the map's watchers takes longer than this, its result is too stale to be used.
-pub const POLL_DURATION_MAX: Duration = Duration::from_secs(1);
-/// Maximum time between two polls of the leader's lease. A longer gap means that the polling daemon was stalled and may
-/// have missed changes.
-pub const POLL_GAP_MAX: Duration = Duration::from_millis(2500);
 
 /// The value of the leader's lease. It changes with every renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -1,7 +1,7 @@
 //! Failure detector based on the watchers of the map object. The caller polls the watchers and supplies the time.
 //!
 //! Each daemon holds a RADOS watch on the map object, and RADOS drops the watch of a client that is unresponsive for
-//! [`WATCH_TIMEOUT`]. Every daemon lists (polls) the watchers once per [`LEASE_POLL_INTERVAL`] and runs its own
+//! [`WATCH_TIMEOUT`]. Every daemon lists (polls) the watchers once per [`LEASE_POLL_INTERVAL`](crate::liveness::limits::LEASE_POLL_INTERVAL) and runs its own
 //! detector, so that a new leader already has a history. Only the leader marks daemons down in the map.
 //!
 //! An instance is declared dead when its watch is missing in two consecutive polls.
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::liveness::lease::{LEASE_POLL_INTERVAL, POLL_DURATION_MAX, POLL_GAP_MAX, WATCH_TIMEOUT};
+use crate::liveness::limits::{POLL_DURATION_MAX, POLL_GAP_MAX, POLL_SPACING_MIN, WATCH_TIMEOUT};
 use crate::map::LusMap;
 use crate::model::flag::Flag;
 use crate::model::key::InstanceKey;
@@ -26,13 +26,6 @@ use crate::value::id::{ClientAddr, DaemonId, Epoch};
 /// Number of consecutive polls in which a daemon's RADOS watch on the map must be missing before the daemon is declared
 /// dead.
 const MISSED_POLLS: u32 = 2;
-/// Minimum time between two polls of the map's watchers for a missing watch to count as two separate misses.
-const POLL_SPACING_MIN: Duration = Duration::from_millis(800);
-
-// The normal poll interval must be long enough for each poll to count, and short enough not to look like a stall of the
-// polling daemon.
-const _: () = assert!(POLL_SPACING_MIN.as_millis() < LEASE_POLL_INTERVAL.as_millis());
-const _: () = assert!(POLL_GAP_MAX.as_millis() > 2 * LEASE_POLL_INTERVAL.as_millis());
 
 /// A failure detector's conclusion that a daemon instance is dead.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

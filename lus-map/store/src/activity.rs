@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use lus_map::MAP_OBJECT;
 use lus_map::activity::LoadReport;
-use lus_map::liveness::heartbeats::PROBE_TIMEOUT;
+use lus_map::liveness::limits::PROBE_TIMEOUT;
 
 use crate::error::StoreError;
 use crate::store::MapStore;

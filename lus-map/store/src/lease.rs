@@ -18,7 +18,7 @@ const RENEW_ATTEMPTS: u32 = 3;
 const ACQUIRE_ATTEMPTS: u32 = 16;
 
 /// The leader's lease and the map's watchers, which every daemon polls once per
-/// [`LEASE_POLL_INTERVAL`](lus_map::liveness::lease::LEASE_POLL_INTERVAL).
+/// [`LEASE_POLL_INTERVAL`](lus_map::liveness::limits::LEASE_POLL_INTERVAL).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaseSnapshot {
     /// The current lease, or `None` if there has never been a leader.

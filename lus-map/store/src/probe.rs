@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::str;
 
 use bytes::Bytes;
-use lus_map::liveness::heartbeats::PROBE_TIMEOUT;
+use lus_map::liveness::limits::PROBE_TIMEOUT;
 use lus_map::{Epoch, InstanceKey, MAP_OBJECT, NotifyProbe};
 
 use crate::error::StoreError;

@@ -1,7 +1,7 @@
 //! The notify with which an LU's owner tells the other daemons that the image's size has changed.
 
 use bytes::Bytes;
-use lus_map::liveness::heartbeats::PROBE_TIMEOUT;
+use lus_map::liveness::limits::PROBE_TIMEOUT;
 use lus_map::{LuId, MAP_OBJECT};
 
 use crate::error::StoreError;

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use lus_map::change::daemon::{self, Register};
 use lus_map::change::{self, Change};
-use lus_map::liveness::connectivity::{Connectivity, HEARTBEAT_GRACE, HEARTBEAT_INTERVAL, PeerStatus, Reach};
-use lus_map::liveness::heartbeats::PROBE_TIMEOUT;
+use lus_map::liveness::connectivity::{Connectivity, PeerStatus, Reach};
+use lus_map::liveness::limits::PROBE_TIMEOUT;
+use lus_map::liveness::limits::{HEARTBEAT_GRACE, HEARTBEAT_INTERVAL};
 use lus_map::{HeartbeatDetector, InstanceKey, LusMap, NotifyProbe, Origin, Timestamp};
 use uuid::Uuid;
 

@@ -41,9 +41,9 @@ pub const CHUNK_BYTES: usize = 1 << 20;
 /// silent initiator. Polling is needed because not all of these events send a wakeup.
 const HELD_RETRY: Duration = Duration::from_millis(20);
 
-/// How long a copy waits for a new daemon to take over an LU. Longer than a failover, but shorter than the initiators'
-/// command timeouts.
-const OWNER_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a copy or a forwarded command waits for a new daemon to take over an LU. Longer than a failover, but shorter
+/// than the initiators' command timeouts.
+pub const OWNER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Initial and maximum backoff for retrying a step.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(320));

@@ -30,6 +30,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use lus_map::change::operation;
+use lus_map::liveness::limits::{CUT_THRESHOLD, PING_TIMEOUT};
 use lus_map::{ClientAddr, Code, HealthSubject, InstanceKey, LuId, LusMap};
 use lus_map_store::{MapStore, MapWatch, StoreError};
 use lusd_block::service::BlockService;
@@ -43,12 +44,8 @@ use crate::map::register::{self, EndReason};
 use crate::rados::PingReply;
 use crate::rados::clients::{DataClient, DataClients};
 
-/// How long an I/O thread (shard) or a RADOS client may leave the watchdog's ping unanswered.
-pub const PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// Replaces `PING_TIMEOUT` for a client for large images, which a group snapshot keeps busy for seconds.
 const LARGE_CLIENT_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long RADOS may be unresponsive before the other daemons are notified. They then probe this daemon through RADOS.
-const CUT_THRESHOLD: Duration = Duration::from_millis(1500);
 /// How often the watchdog pings each I/O thread and RADOS client.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the ping timeouts are checked.

@@ -9,6 +9,7 @@ use lusd_block::lu::Unit;
 use lusd_block::memory::ConnectionMemory;
 use lusd_block::shard::Shard;
 use lusd_block::shard::inbox::Inbox;
+use lusd_block::stale::limits::{STALL_BOUND, wait_max};
 use lusd_common::clock;
 use lusd_nvme::{Abort, NamespaceLimits, Queue, Status};
 use lusd_sam::{Referenced, TaskInfo, TaskTag, TmfFunction, TmfRequest, Transport};
@@ -24,7 +25,7 @@ use crate::controller::{AbortRequest, Controller, Retry};
 
 /// A command gets a path error after this long. At 30 s Linux would give up the whole controller, and with it the
 /// namespaces whose pools work.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(24);
+const COMMAND_TIMEOUT: Duration = wait_max(STALL_BOUND);
 /// How long the commands of an unresponsive LU may keep a queue full, while other namespaces need it.
 const UNRESPONSIVE_FULL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same if only some of the busy LUs are unresponsive, or if another daemon serves one, which hides the cause.

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use lus_map::InstanceKey;
-use lus_map::liveness::connectivity::REPORT_AGE_MAX;
+use lus_map::liveness::limits::REPORT_AGE_MAX;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 

@@ -12,7 +12,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use lus_map::InstanceKey;
-use lus_map::liveness::connectivity::{HEARTBEAT_INTERVAL, Reach};
+use lus_map::liveness::connectivity::Reach;
+use lus_map::liveness::limits::HEARTBEAT_INTERVAL;
 use nix::sys::socket::{getsockopt, sockopt};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};

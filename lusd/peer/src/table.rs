@@ -7,9 +7,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use lus_map::liveness::connectivity::{
-    Connectivity, HEARTBEAT_GRACE, HEARTBEAT_INTERVAL, PeerReport, PeerStatus, Reach,
-};
+use lus_map::liveness::connectivity::{Connectivity, PeerReport, PeerStatus, Reach};
+use lus_map::liveness::limits::{HEARTBEAT_GRACE, HEARTBEAT_INTERVAL};
 use lus_map::{InstanceKey, LusMap};
 
 /// If a periodic poll of the links is overdue by more than this, this daemon itself was stalled, and cannot tell which

@@ -11,7 +11,8 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lus_map::liveness::connectivity::{HEARTBEAT_INTERVAL, Reach};
+use lus_map::liveness::connectivity::Reach;
+use lus_map::liveness::limits::HEARTBEAT_INTERVAL;
 use lus_map::{Epoch, InstanceKey};
 use lusd_control::links::PeerLinks;
 use lusd_peer::LinkSnapshot;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lus_map::liveness::connectivity::HEARTBEAT_INTERVAL as PEER_HEARTBEAT_INTERVAL;
+use lus_map::liveness::limits::HEARTBEAT_INTERVAL as PEER_HEARTBEAT_INTERVAL;
 
 /// The shortest time after which a supported host gives up a command without an abort.
 pub const INITIATOR_TIMEOUT_MIN: Duration = Duration::from_secs(5);

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use lus_map::change::{daemon, floating, leader, placement};
 use lus_map::liveness::candidate;
-use lus_map::liveness::lease::LEASE_POLL_INTERVAL;
+use lus_map::liveness::limits::LEASE_POLL_INTERVAL;
 use lus_map::{
     Candidate, Change, ClientAddr, Code, Fenced, HeartbeatDetector, InstanceKey, InstanceState, Lease,
     LusMap, NotifyProbe, Origin, Refusal, Verdict, WatchDetector,

@@ -43,8 +43,8 @@ const RETRY_DELAY_MAX: Duration = Duration::from_millis(200);
 /// Timeout for the INQUIRY that probes whether a peer serves an LU.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// If no owner is found within this time, the LU is reported as standby on this path, since the host may have another
-/// path to the owner. Longer than a failover, and shorter than the hosts' command timeout.
-pub const OWNER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
+/// path to the owner.
+pub const OWNER_LOOKUP_TIMEOUT: Duration = lusd_block::copy::OWNER_TIMEOUT;
 /// How long a failed search for an LU's owner is remembered. Longer than the interval at which hosts check a path,
 /// which is at most 20 s.
 const LOOKUP_RESULT_TTL: Duration = Duration::from_secs(30);

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::BufMut;
-use lus_map::liveness::connectivity::HEARTBEAT_INTERVAL;
+use lus_map::liveness::limits::HEARTBEAT_INTERVAL;
 use lus_map::{Epoch, InstanceKey, LuId};
 use lusd_iscsi_tcp::connection::serve_stream;
 use lusd_iscsi_tcp::service::open_peer_session_on;

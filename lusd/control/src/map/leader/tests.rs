@@ -5,9 +5,8 @@ use std::sync::Mutex;
 use lus_map::change::daemon::Register;
 use lus_map::change::flags;
 use lus_map::change::lu::{self, AddLu};
-use lus_map::liveness::connectivity::{
-    Connectivity, HEARTBEAT_GRACE, HEARTBEAT_INTERVAL, PeerReport, PeerStatus, Reach,
-};
+use lus_map::liveness::connectivity::{Connectivity, PeerReport, PeerStatus, Reach};
+use lus_map::liveness::limits::{HEARTBEAT_GRACE, HEARTBEAT_INTERVAL};
 use lus_map::{Backend, Flag, LuId};
 use lus_map_store::memory::Memory;
 use lus_map_store::{MapWatch, WatchOptions};

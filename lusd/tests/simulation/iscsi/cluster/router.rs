@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use lus_map::liveness::connectivity::HEARTBEAT_INTERVAL;
+use lus_map::liveness::limits::HEARTBEAT_INTERVAL;
 use lus_map::{Epoch, InstanceKey, LuId};
 use lusd_iscsi_tcp::service::open_peer_session_on;
 use lusd_tasks::forward::{
