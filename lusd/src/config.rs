@@ -536,10 +536,11 @@ impl Config {
                 sessions: s.number("lus_sessions_max"),
                 redirect: redirect(s.text("lus_login_redirect"))?,
                 send_timeout: s.time("lus_send_timeout"),
-                // By default, idle initiators get their NOP-In pings after an extra delay. If either NOP option is set
-                // explicitly, apply it exactly, without that delay.
-                idle_ping_delay: match ["lus_nop_interval", "lus_nop_timeout"].map(|name| s.source(name)) {
-                    [Source::Default, Source::Default] => IDLE_PING_DELAY,
+                // By default, idle initiators get their NOP-In pings after an extra delay. Other values of the NOP options
+                // apply exactly, without that delay.
+                idle_ping_delay: match ["lus_nop_interval", "lus_nop_timeout"].map(|name| s.is_default(name))
+                {
+                    [true, true] => IDLE_PING_DELAY,
                     _ => Duration::ZERO,
                 },
                 protocol: Arc::new(iscsi),
@@ -631,6 +632,12 @@ impl Settings {
 
     fn value(&self, name: &str) -> &Value {
         &self.values.get(name).expect("every row of the table has a value").0
+    }
+
+    /// Whether an option has its default value, even if it is set explicitly.
+    fn is_default(&self, name: &str) -> bool {
+        options::find(name)
+            .is_some_and(|spec| spec.parse(spec.default).is_ok_and(|it| it == *self.value(name)))
     }
 
     fn source(&self, name: &str) -> Source {
@@ -841,10 +848,11 @@ mod tests {
     }
 
     #[test]
-    fn setting_lus_nop_interval_or_lus_nop_timeout_sets_the_idle_ping_delay_to_zero() {
+    fn changing_lus_nop_interval_or_lus_nop_timeout_sets_the_idle_ping_delay_to_zero() {
         let rest = |file: &str| config("-i a", file).unwrap().limits.iscsi.idle_ping_delay;
         assert_eq!(rest(""), IDLE_PING_DELAY);
-        assert_eq!(rest("[client]\nlus_nop_interval = 1\n"), Duration::ZERO);
+        assert_eq!(rest("[client]\nlus_nop_interval = 1\n"), IDLE_PING_DELAY);
+        assert_eq!(rest("[client]\nlus_nop_interval = 2\n"), Duration::ZERO);
         assert_eq!(rest("[client]\nlus_nop_timeout = 2\n"), Duration::ZERO);
     }
 

@@ -148,10 +148,10 @@ pub const OPTIONS: &[OptionSpec] = &[
     ),
     row(
         NATIVE_PATHS,
-        Kind::Choices(&["clones", "erasure", "ceph21"]),
+        Kind::Choices(&["erasure", "ceph21"]),
         "erasure",
         "use native reads also for erasure-coded pools (erasure), and for OSDs of Ceph 21, with which they are \
-         untested (ceph21); clones is accepted but has no effect. The admin socket can change this while the daemon runs",
+         untested (ceph21); the admin socket can change this while the daemon runs",
     ),
     row("lus_data_memory", Kind::Bytes(8 * MI, 1 << 44), "1G", "maximum I/O buffer memory of the daemon"),
     row(
@@ -224,7 +224,7 @@ pub const OPTIONS: &[OptionSpec] = &[
         Kind::Seconds(1, 3600),
         "1",
         "send a NOP-In ping after a connection has been quiet for this long; unless this option or lus_nop_timeout \
-         is set, idle hosts are pinged only after 2 s",
+         is changed, idle hosts are pinged only after 2 s",
     ),
     row(
         "lus_nop_timeout",
@@ -363,6 +363,9 @@ pub enum BadValue {
     Range(String, String),
 }
 
+/// A value of `lus_native_paths` that older releases had. It is accepted, and has no effect.
+const RETIRED_CHOICE: &str = "clones";
+
 /// Splits a value of [`Kind::Choices`].
 pub fn list_words(text: &str) -> impl Iterator<Item = &str> {
     text.split([',', ' ']).filter(|word| !word.is_empty())
@@ -378,7 +381,10 @@ impl OptionSpec {
         match self.kind {
             Kind::Text => Ok(Value::Text(text.to_owned())),
             Kind::Choice(words) if words.contains(&text) => Ok(Value::Text(text.to_owned())),
-            Kind::Choices(words) if text == "none" || list_words(text).all(|word| words.contains(&word)) => {
+            Kind::Choices(words)
+                if text == "none"
+                    || list_words(text).all(|word| words.contains(&word) || word == RETIRED_CHOICE) =>
+            {
                 Ok(Value::Text(text.to_owned()))
             }
             Kind::Choice(words) | Kind::Choices(words) => Err(BadValue::Choice(words)),
