@@ -62,7 +62,7 @@ EXTRA_IN_LONG_FORM: dict[str, tuple[Group, ...]] = {"api": (packages.BROWSER,), 
 
 def of(check: pathlib.Path, is_long_form: bool) -> Group:
     groups = [*_EVERY_CHECK, *EXTRA.get(check.name, ())]
-    if not re.search(r"(?m)^# tier: (gate|ci)$", check.read_text()):
+    if not re.search(r"(?m)^# tier: (default|ci)$", check.read_text()):
         groups += _BEYOND_GATE
     if is_long_form:
         groups += EXTRA_IN_LONG_FORM.get(check.name, ())

@@ -50,7 +50,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/lib/placement/*", "lusd/rados/examples/placement.rs", "lusd/rados/tests/placement/describe.rs"), ("qa placement",)),
     (("qa/lib/cephadm_lab/*",), ()),
     (("qa/lib/native*",), NATIVE),
-    # The gate covers these completely.
+    # The default tier covers these completely.
     (("qa/lib/health_checks/health_inventory.py",), ()),
     (("*/tests/*", "*/test_*.py", "doc/internals/*", "qa/*.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "lusd/*.md", "lus-map/*.md", "LICENSE"), ()),
     ((".ci/*", ".gitignore", "clippy.toml", "deny.toml", "pyproject.toml", "rustfmt.toml", "tools/lib/lint.py", "tools/lib/layout.py"), ()),

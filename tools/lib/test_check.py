@@ -92,10 +92,10 @@ class Tiers(unittest.TestCase):
         self.assertEqual(run, {path.name for path in tiers.SUITES.glob("[!.]*/")})
 
     def test_the_gate_has_one_cluster_and_no_release_build(self):
-        gate = chosen("--ci")
-        self.assertEqual([name for name in gate if name.endswith("starts")], ["cluster starts"])
-        self.assertNotIn(tiers.BUILD_RELEASE, gate)
-        self.assertTrue(all(step.cluster for name, step in gate.items() if (tiers.QA / "checks" / name.removeprefix("qa ")).exists()))
+        ci = chosen("--ci")
+        self.assertEqual([name for name in ci if name.endswith("starts")], ["cluster starts"])
+        self.assertNotIn(tiers.BUILD_RELEASE, ci)
+        self.assertTrue(all(step.cluster for name, step in ci.items() if (tiers.QA / "checks" / name.removeprefix("qa ")).exists()))
         self.assertFalse(any(step.cluster for step in chosen("--quick").values()))
 
     def test_only_adds_the_build_and_the_cluster(self):

@@ -1,4 +1,4 @@
-"""The steps of tools/check, in tiers: the gate, `--ci`, `--full` and `--weekly`, each of which contains the one before, and `--soak`."""
+"""The steps of tools/check, in tiers: the default, `--ci`, `--full` and `--weekly`, each of which contains the one before, and `--soak`."""
 
 import dataclasses
 import json
@@ -62,12 +62,12 @@ WEEKLY_JOBS = {
 SOAK_FRAGMENTS = {"admin-model": "long", "thrash": "long", "calm": "overload", "failover": "long", "durability": "long", "stale-write": "long"}
 # Rust test programs that have a step of their own. `hostile` measures time.
 DATA_PATH, SIMULATION, HOSTILE = "data_path", "simulation", "hostile"
-# The gate runs the first of the seeds that --ci runs.
+# The default tier runs the first of the seeds that --ci runs.
 FEW_SEEDS = {"LUS_SIM_SEEDS": "10"}
 # The first steps that install tools which are not Debian packages.
 FETCHING_STEPS = ("qa suites expand", "python", "deny")
-# The tiers whose checks share the gate's cluster.
-GATE_TIERS = ("gate", "ci")
+# The tiers whose checks share one cluster with the dev build.
+DEV_TIERS = ("default", "ci")
 
 # Rust tests that assert limits on real time if LUS_TEST_TIMING is set.
 TIMING_TESTS = (
@@ -112,14 +112,14 @@ class Check:
         text = path.read_text(errors="replace")
         settings = dict(re.findall(r"^# (tier|time-limit|beside|cluster): (\S+)$", text, re.MULTILINE))
         tier, beside = settings.get("tier", "full"), settings.get("beside") == "others"
-        if tier not in (*GATE_TIERS, "full", "changed", "soak"):
-            raise Failure(f"{path}: unknown tier '{tier}'", "use gate, ci, full, changed or soak")
-        shared = tier in GATE_TIERS or not (beside or settings.get("cluster") == "own")
-        return cls(path, tier, int(settings.get("time-limit", LIMIT_CHECK)), beside or tier in GATE_TIERS, shared, "qa.full()" in text)
+        if tier not in (*DEV_TIERS, "full", "changed", "soak"):
+            raise Failure(f"{path}: unknown tier '{tier}'", "use default, ci, full, changed or soak")
+        shared = tier in DEV_TIERS or not (beside or settings.get("cluster") == "own")
+        return cls(path, tier, int(settings.get("time-limit", LIMIT_CHECK)), beside or tier in DEV_TIERS, shared, "qa.full()" in text)
 
 
 class Tiers:
-    """Makes the steps. The gate and --ci use the dev profile. The other tiers test the optimized programs."""
+    """Makes the steps. The default tier and --ci use the dev profile. The other tiers test the optimized programs."""
 
     def __init__(self, cargo: str, jobs: int | None, keep: bool) -> None:
         self._cargo = cargo
@@ -128,13 +128,13 @@ class Tiers:
             self._dev["CARGO_BUILD_JOBS"] = str(jobs)
         self._release = {**self._dev, build.PROFILE_VARIABLE: "release"}
         self._tests = RustTests(cargo, self._dev)
-        self._gate_cluster = SharedCluster("cluster", WORK / "cluster", 2, "dev", keep)
+        self._dev_cluster = SharedCluster("cluster", WORK / "cluster", 2, "dev", keep)
         self._release_cluster = SharedCluster("release cluster", WORK / "release", 1, "release", keep)
-        self.clusters = (self._gate_cluster, self._release_cluster)
+        self.clusters = (self._dev_cluster, self._release_cluster)
 
     def gate(self, ci: bool = False) -> list[Step]:
-        """No step of the gate asserts on wall-clock time, so all of them can overlap. `ci` adds the lints and the slower tests."""
-        cluster, cargo = self._gate_cluster, self._cargo
+        """No step of this tier asserts on wall-clock time, so all of them can overlap. `ci` adds the lints and the slower tests."""
+        cluster, cargo = self._dev_cluster, self._cargo
         static = {
             "tools": self._command(*PYTHON, "-m", "unittest", "discover", "-s", ROOT / "tools" / "lib"),
             "mgr module": self._command(*PYTHON, ROOT / "tools" / "mgr" / "test_lus.py"),
@@ -182,7 +182,7 @@ class Tiers:
             Step(BUILD, lambda context: self._tests.build(context, LIMIT_CARGO), beside=True),
             *_in_order(static | static_in_ci if ci else static),
             cluster_tests("cluster tests", of_lus=False),
-            *checks("gate"),
+            *checks("default"),
             *([cluster_tests("cluster tests of lus", of_lus=True), *checks("ci")] if ci else []),
             *_in_order(tests, needs=(BUILD,)),
             *_in_order(lints if ci else {}, after=(BUILD,)),
@@ -282,8 +282,8 @@ class Tiers:
         cluster = shared if check.uses_shared_cluster else None
 
         def judge(status: int, log: pathlib.Path) -> Outcome:
-            # tools/check installs everything that the gate needs, so a check of the gate has no reason to skip.
-            if status == SKIPPED_STATUS and check.tier not in GATE_TIERS:
+            # tools/check installs everything that these tiers need, so their checks have no reason to skip.
+            if status == SKIPPED_STATUS and check.tier not in DEV_TIERS:
                 return Outcome(skipped=1, reason=" ".join(ui.tail(log, 1)) or "no reason given")
             return steps.by_status(status, log)
 

@@ -1,6 +1,6 @@
 """The causes that doc/health.md names, each with the test that produces it on a real cluster.
 
-tools/lib/test_health_inventory.py, in the gate, fails if a code of lus-map/src/health/code.rs has no row here, or if a row's test is gone.
+tools/lib/test_health_inventory.py, in the default tier, fails if a code of lus-map/src/health/code.rs has no row here, or if a row's test is gone.
 A new code, or a new cause of a code, gets one row."""
 
 from typing import NamedTuple
