@@ -293,7 +293,7 @@ fn check_operation(row: &Row, unit: Unit<'_>) -> Result<(), CheckCondition> {
 /// reservations, write protection, the command's own fields, and its LBA range. An `Err` means CHECK CONDITION, with
 /// sense data to be sent in the LU's [`LogicalUnit::sense_format`].
 pub fn plan(cdb: &[u8], context: &Context<'_>, unit: Option<Unit<'_>>) -> Result<Plan, CheckCondition> {
-    let len = cdb.len();
+    let (bytes, len) = (cdb, cdb.len());
     let cdb = Cdb::new(cdb);
     let row = table::find(&cdb, len);
     match unit {
@@ -322,7 +322,14 @@ pub fn plan(cdb: &[u8], context: &Context<'_>, unit: Option<Unit<'_>>) -> Result
             {
                 return Err(attention);
             }
-            unit.lu.access().check_command(row.flags)?;
+            let state = unit.lu.access();
+            if let Err(not_ready) = state.check_command(row.flags) {
+                // Linux takes a failed READ CAPACITY for the size 0, and does not ask again when the LU returns.
+                if state != AccessState::ManualInterventionRequired || !crate::opcode::is_read_capacity(bytes)
+                {
+                    return Err(not_ready);
+                }
+            }
             let access = unit.nexus.access();
             // Only the daemon that owns the LU reports RESERVATION CONFLICT: on other daemons the reservation state may
             // be stale.

@@ -39,7 +39,7 @@ def _require_one_name(bed: Testbed, image: str) -> str:
 
 
 def resize(bed: Testbed) -> None:
-    """A map that is in use grows without any command on the host."""
+    """A map that is in use grows without any command on the host, also if the disk grows while it is released."""
     image = bed.create()
     bed.login()
     device = bed.map_of(image)
@@ -48,6 +48,15 @@ def resize(bed: Testbed) -> None:
         bed.lus("lu", "resize", image, f"{2 * SIZE_MIB}M")
         await_value("the map's size", lambda: bed.size_mib(device), 2 * SIZE_MIB)
         bed.write(device, SIZE_MIB + 1, "W")
+        bed.require_data(device, SIZE_MIB + 1, "W")
+
+        bed.lus("lu", "release", image)
+        bed.daemons.run_beside(bed.daemons.ids()[0], "rbd", "resize", "--no-progress", "--size", f"{3 * SIZE_MIB}M", image)
+        bed.host.do("iscsiadm -m session --rescan")
+        sizes = bed.host.read("cat /sys/block/sd*/size").split()
+        qa.require("0" not in sizes, f"a rescan of the released disk has left the paths with the sizes {sizes}")
+        bed.lus("lu", "reacquire", image)
+        await_value("the map's size", lambda: bed.size_mib(device), 3 * SIZE_MIB)
         bed.require_data(device, SIZE_MIB + 1, "W")
     finally:
         bed.host.do(f"kill {user}")

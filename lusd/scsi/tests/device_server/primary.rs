@@ -233,7 +233,10 @@ fn non_serving_lu_returns_not_ready_except_for_the_commands_that_its_access_stat
         for row in commands() {
             let unit = Unit { lu: &fixture.lu, nexus: &nexus };
             let result = plan(&crate::table::minimal_cdb(row), &fixture.context(Some(Lun::ZERO)), Some(unit));
-            if ALWAYS.contains(&row.name) || state == AccessState::Standby && STANDBY.contains(&row.name) {
+            if ALWAYS.contains(&row.name)
+                || state == AccessState::Standby && STANDBY.contains(&row.name)
+                || state == AccessState::ManualInterventionRequired && row.name.starts_with("READ CAPACITY")
+            {
                 assert!(result.is_ok(), "{state:?}: {}: {result:?}", row.name);
             } else {
                 let code = result.unwrap_err().code;
