@@ -36,13 +36,6 @@ impl LuId {
     }
 }
 
-impl Wwn {
-    /// The ID that has this WWN as its [default](LuId::default_wwn), if there is one.
-    pub fn default_of(&self) -> Option<LuId> {
-        u128::from_str_radix(self.as_str().strip_prefix(PREFIX)?, 16).ok().map(with_checksum)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -56,17 +49,13 @@ mod tests {
             (id.to_string().as_str(), id.0.get_version_num()),
             ("6ba7b810-9dad-41d1-80b4-00c03aebaa37", 4)
         );
-        let wwn = id.default_wwn().unwrap();
-        assert_eq!((wwn.as_str(), wwn.default_of()), ("6024c5506ba7b8109dad41d180b400c0", Some(id)));
+        assert_eq!(id.default_wwn().unwrap().as_str(), "6024c5506ba7b8109dad41d180b400c0");
     }
 
     #[test]
-    fn other_ids_and_wwns_are_not_related() {
+    fn other_ids_have_no_default_wwn() {
         for id in [RANDOM, Uuid::nil(), Uuid::max(), Uuid::from_u128(1)] {
             assert_eq!(LuId(id).default_wwn(), None);
-        }
-        for wwn in ["60014050b7c2a5591f34f0ea6d43d1c5", "3000000000000001"] {
-            assert_eq!(wwn.parse::<Wwn>().unwrap().default_of(), None);
         }
     }
 }

@@ -41,7 +41,7 @@ mod step;
 mod takeover;
 mod trash;
 
-pub(crate) use former::default_wwn_of;
+pub(crate) use former::{default_wwn_of, wwn_of};
 pub(crate) use identity::Identity;
 pub(crate) use release::found_in;
 pub(crate) use rm::remove_unmapped;

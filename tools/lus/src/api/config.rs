@@ -69,9 +69,12 @@ pub(super) fn disk(lu: &Lu, image: &ImageSpec) -> Value {
 }
 
 /// The value of a disk's `wwn` field, with which an API client can recreate the LU with the same SCSI identity: the
-/// LU's stored WWN if it has one, otherwise the LU id, from which the default identifiers are derived.
+/// LU's id if its WWN is not stored and follows from that id, otherwise the WWN.
 fn wwn(lu: &Lu) -> String {
-    lu.wwn.as_ref().map_or_else(|| lu.id.to_string(), ToString::to_string)
+    match (&lu.wwn, lu.id.default_wwn()) {
+        (None, None) => lu.id.to_string(),
+        (stored, _) => crate::lu::wwn_of(&lu.id, stored.as_ref()),
+    }
 }
 
 fn target(map: &LusMap, secrets: Option<&Secrets>, target: &Target, addresses: &[IpAddr]) -> Value {

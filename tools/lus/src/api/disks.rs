@@ -119,7 +119,7 @@ fn identity(text: &str) -> Result<Identity> {
         .map_or_else(|| text.to_owned(), |id| default_wwn_of(&LuId(id)))
         .parse()
         .map_err(|bad: lus_map::InvalidName| Failure::invalid(format!("the field 'wwn': {bad}")))?;
-    let serial = id.or(wwn.default_of().map(|id| id.0)).map(|id| id.simple().to_string());
+    let serial = id.map(|id| id.simple().to_string());
     Ok(Identity::known(wwn, serial))
 }
 
@@ -152,7 +152,7 @@ mod tests {
         );
         assert!(shown("60014050b7c2a5591f34f0ea6d43d1c5").contains("60014050b7c2a5591f34f0ea6d43d1c5"));
         let (id, wwn) = ("6ba7b810-9dad-41d1-80b4-00c03aebaa37", "6024c5506ba7b8109dad41d180b400c0");
-        assert!(shown(id).contains(wwn) && shown(id) == shown(wwn), "{}", shown(wwn));
+        assert!(shown(id).contains(wwn), "{}", shown(id));
         assert!(identity("my disk").unwrap_err().message.contains("'wwn'"));
     }
 }

@@ -71,7 +71,7 @@ pub(super) struct Former {
 }
 
 /// Returns the WWN that hosts see: the one that the map has `stored`, or the NAA 3 name of the LU's id.
-pub(super) fn wwn_of(id: &LuId, stored: Option<&Wwn>) -> String {
+pub(crate) fn wwn_of(id: &LuId, stored: Option<&Wwn>) -> String {
     stored.map_or_else(|| Naa::from_id(*id.0.as_bytes()).to_string(), ToString::to_string)
 }
 

@@ -212,6 +212,11 @@ impl<'a> Images<'a> {
                 found.notes.extend(
                     known.then(|| format!("{spec} gets a new, empty image under the identity in the file")),
                 );
+                if disk.wwn.is_none() && disk.id.is_some_and(|id| id.default_wwn().is_none()) {
+                    found
+                        .notes
+                        .push(format!("{spec} gets a short WWN from its id; for a new disk, omit the id"));
+                }
                 found.new = new(
                     &given,
                     &format!("line{}-{}", disk.line, uuid::Uuid::new_v4()),
