@@ -2,9 +2,12 @@
 Scenarios with the storage tools of OpenStack, libvirt and Pacemaker
 """
 
+import contextlib
 import logging
 import pathlib
+import signal
 import sys
+from collections.abc import Iterator
 from typing import Any
 
 from teuthology.exceptions import ConfigError
@@ -29,6 +32,29 @@ SCENARIOS = {
 }
 
 
+class Ceph:
+    """
+    Ceph as qa/lib/platforms takes it
+    """
+
+    def __init__(self, ctx: Any) -> None:
+        self._ctx = ctx
+
+    def run(self, *words: str) -> None:
+        lusd._first_mon(self._ctx).run(args=["sudo", *words])
+
+    @contextlib.contextmanager
+    def stopped(self) -> Iterator[None]:
+        daemons = [daemon for role in ("mon", "osd") for daemon in self._ctx.daemons.iter_daemons_of_role(role)]
+        try:
+            for daemon in daemons:
+                daemon.signal(signal.SIGSTOP)
+            yield
+        finally:
+            for daemon in daemons:
+                daemon.signal(signal.SIGCONT)
+
+
 def task(ctx: Any, config: Any) -> None:
     """
     Boot one Linux guest, and run scenarios of qa/lib/platforms in it, each with a target
@@ -49,11 +75,7 @@ def task(ctx: Any, config: Any) -> None:
         raise ConfigError("task lus_platforms runs only under qa/run")
     daemons, failures = lusd.Daemons(ctx), []
     addresses = floating.addresses(ctx, config["addresses"], len(daemons.ids()))
-
-    def ceph(*words: str) -> None:
-        lusd._first_mon(ctx).run(args=["sudo", "ceph", *words])
-
-    with testbed.started(daemons, ceph, addresses, pathlib.Path(ctx.archive), pathlib.Path(ctx.local["cluster"]), log.info) as bed:
+    with testbed.started(daemons, Ceph(ctx), addresses, pathlib.Path(ctx.archive), pathlib.Path(ctx.local["cluster"]), log.info) as bed:
         for name in config["scenarios"]:
             try:
                 with bed.scenario(name):

@@ -229,8 +229,11 @@ pub async fn execute(
         is_changed |= matches!(outcome, ApplyOutcome::Applied | ApplyOutcome::Conflict);
         match outcome {
             ApplyOutcome::Applied => break Reply::Answer(Ok(())),
-            ApplyOutcome::Unchanged(Reply::Busy) if ask.is_query() && unit.gate.is_serving() => {
+            ApplyOutcome::Unchanged(Reply::Busy) if ask.is_query() && !is_changed => {
                 tokio::time::sleep(EXPIRY_INTERVAL).await;
+                // Return to the queue, so that the caller can hand the LU over or release it meanwhile.
+                unit.pr_requests.push(ask);
+                return;
             }
             ApplyOutcome::Unchanged(reply) => break reply,
             ApplyOutcome::Conflict if unit.gate.is_serving() => {}

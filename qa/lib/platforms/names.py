@@ -51,7 +51,7 @@ def resize(bed: Testbed) -> None:
         bed.require_data(device, SIZE_MIB + 1, "W")
 
         bed.lus("lu", "release", image)
-        bed.daemons.run_beside(bed.daemons.ids()[0], "rbd", "resize", "--no-progress", "--size", f"{3 * SIZE_MIB}M", image)
+        bed.ceph.run("rbd", "resize", "--no-progress", "--size", f"{3 * SIZE_MIB}M", image)
         bed.host.do("iscsiadm -m session --rescan")
         sizes = bed.host.read("cat /sys/block/sd*/size").split()
         qa.require("0" not in sizes, f"a rescan of the released disk has left the paths with the sizes {sizes}")

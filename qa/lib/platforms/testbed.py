@@ -6,7 +6,7 @@ import json
 import pathlib
 import shlex
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, Protocol
 
 import faults
 import qa
@@ -21,12 +21,19 @@ MEMORY_MIB = 1280
 SIZE_MIB = 64
 
 
+class Ceph(Protocol):
+    def run(self, *words: str) -> None:
+        """Runs a command such as `ceph` or `rbd` as Ceph's administrator."""
+
+    def stopped(self) -> contextlib.AbstractContextManager[None]:
+        """Suspends all monitors and OSDs for the length of a block."""
+
+
 @dataclasses.dataclass
 class Testbed:
     daemons: Daemons
     host: Host
-    # Runs `ceph WORDS`.
-    ceph: Callable[..., object]
+    ceph: Ceph
     # Unused addresses for floating portals, as ADDRESS/PREFIX.
     floating: list[str]
     say: Callable[[str], None]
@@ -101,7 +108,7 @@ class Testbed:
 
 
 @contextlib.contextmanager
-def started(daemons: Daemons, ceph: Callable[..., object], floating: list[str], archive: pathlib.Path, vstart: pathlib.Path, say: Callable[[str], None]) -> Iterator[Testbed]:
+def started(daemons: Daemons, ceph: Ceph, floating: list[str], archive: pathlib.Path, vstart: pathlib.Path, say: Callable[[str], None]) -> Iterator[Testbed]:
     """Boots the guest, and gives it the files of the package lus-host."""
     with booted(archive / "platforms.console", kernel=platforms.NAME, memory=MEMORY_MIB, vstart=vstart) as host:
         bed = Testbed(daemons, host, ceph, floating, say)

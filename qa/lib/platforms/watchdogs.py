@@ -47,6 +47,11 @@ def watchdogs(bed: Testbed) -> None:
             bed.map_of(image)
         control = _stall_ceph(bed)
         _await_checks(bed)
+        # Without monitors and OSDs, the daemons reset their sessions, and the host has no path.
+        with bed.ceph.stopped():
+            time.sleep(STALL_S)
+        bed.require_data(sanlock, 32, "W")
+        _await_checks(bed)
 
         qa.require(control != 0, "fence_scsi_check passes with its defaults during the stall, so the stall proves nothing")
         resets = {name: _sbd_resets(bed, name) for name in ("tested", "defaults")}
@@ -103,11 +108,11 @@ def _await_checks(bed: Testbed) -> None:
 def _stall_ceph(bed: Testbed) -> int:
     """Returns the exit status of a fence_scsi_check with default settings that runs during the stall."""
     defaults = "mount --bind /dev/null /etc/sysconfig/stonith; /usr/share/cluster/fence_scsi_check test; echo $? >/run/control"
-    bed.ceph("osd", "pause")
+    bed.ceph.run("ceph", "osd", "pause")
     try:
         end = time.monotonic() + STALL_S
         bed.host.do(f"setsid unshare --mount bash -c '{defaults}' </dev/null &>/dev/null &")
         time.sleep(max(0, end - time.monotonic()))
     finally:
-        bed.ceph("osd", "unpause")
+        bed.ceph.run("ceph", "osd", "unpause")
     return int(bed.host.read("until [ -s /run/control ]; do sleep 1; done; cat /run/control"))

@@ -205,9 +205,9 @@ async fn one_ownership_check_covers_all_requests_already_queued() {
     };
     let mut answers = vec![enqueue(), enqueue(), enqueue(), enqueue()];
     let mut store = ScriptedStore(vec![StoreOutcome::NotDone, StoreOutcome::Done, StoreOutcome::Lost]);
-    for turn in 0..5 {
+    for turn in 0..6 {
         execute(&fixture.unit, &fixture.service, fixture.unit.pr_requests.next().await, &mut store).await;
-        if turn == 0 {
+        if turn == 1 {
             answers.push(enqueue());
         }
     }
