@@ -143,6 +143,10 @@ impl Tasks {
                 notify,
             );
         } else if let Some(forwarder) = self.forwarder(&unit, cx) {
+            if is_read_only {
+                // This reset is no barrier, so the owner's unit attention could pass for that of an earlier one.
+                slot.nexus.reset_as(attention);
+            }
             waits.spawn(forwarder.forward_reset(unit, u64::from_be_bytes(lun.to_wire())), notify);
         } else if may_be_remote && !is_read_only {
             // The commands of other hosts at the LU's owner are out of reach.

@@ -37,8 +37,29 @@ pub(super) struct Observation {
     disks: Vec<[usize; EXTENTS]>,
 }
 
+/// Returns the index of the first step after which the runs differ.
+///
+/// Both daemons raise MODE PARAMETERS CHANGED for a change of access, and the second one may report it only some steps
+/// later. A forwarder may therefore repeat that unit attention.
+pub(super) fn first_difference(
+    direct: &[(Step, Observation)],
+    forwarded: &[(Step, Observation)],
+) -> Option<usize> {
+    const MODE_CHANGED: (u8, u8) = (0x2a, 0x01);
+    let mut was_reported = false;
+    direct.iter().zip(forwarded).position(|((_, direct), (_, forwarded))| {
+        let mut expected = direct.attentions.clone();
+        if was_reported && forwarded.attentions.contains(&MODE_CHANGED) {
+            expected.insert(MODE_CHANGED);
+        }
+        was_reported |= direct.attentions.contains(&MODE_CHANGED);
+        (&expected, &direct.results, &direct.disks)
+            != (&forwarded.attentions, &forwarded.results, &forwarded.disks)
+    })
+}
+
 impl Observation {
-    /// Records a result. This function lists the permitted differences between the paths.
+    /// Records a result. This function and [`first_difference`] list the permitted differences between the paths.
     fn add(&mut self, end: End, has_waited: bool) {
         // A forwarder sees a command's refusal only once it has the data. Until then a barrier may end the command, or
         // leave a unit attention for it. Only whether the command is executed must be equal.

@@ -54,8 +54,8 @@ fn compare_paths(seed: u64, traced: bool) -> (Option<Violation>, Vec<String>) {
             })
         });
     trace.extend(second_trace);
-    let difference = direct.iter().zip(&forwarded).enumerate().find(|(_, (a, b))| a.1 != b.1);
-    let difference = difference.map(|(index, ((step, direct), (_, forwarded)))| Violation {
+    let difference = paths::first_difference(&direct, &forwarded).map(|at| (at, &direct[at], &forwarded[at]));
+    let difference = difference.map(|(index, (step, direct), (_, forwarded))| Violation {
         kind: Kind::PathsDiffer,
         at: Duration::ZERO,
         detail: format!(
