@@ -20,7 +20,7 @@ use super::inspect::Inspector;
 use super::pool_semaphore::Admission;
 use super::steps::{Facts, LockHolder, LockerStatus, Obstacle, Step};
 use super::{DesiredState, Shared, close, holder, image_of, is_unwanted, pool_of, until_not_wanted};
-use crate::rados::clients::{ClientError, DataClient};
+use crate::rados::clients::{ClientError, ClientWatch, DataClient};
 use crate::rados::fencer::FenceError;
 use crate::rados::images::ImageUnavailable;
 use crate::rados::{Header, OpenImage, Opened};
@@ -207,7 +207,7 @@ pub(super) async fn run(
     early: Option<Opened>,
     foreign_until: &mut Option<Instant>,
 ) -> Result<Held, AcquireError> {
-    let (begun, pool) = (Instant::now(), pool_of(lu));
+    let (begun, pool, mut replacement) = (Instant::now(), pool_of(lu), shared.clients.watch(&lu.id));
     let admission = tokio::select! {
         biased;
         // An image that is suspected of hanging librbd might hold its permit forever.
@@ -235,7 +235,7 @@ pub(super) async fn run(
         (attempt.image, attempt.facts.image, attempt.facts.stale) = (Some(image), Some(facts), true);
     }
     let acquired = async {
-        attempt.steps(wanted).await?;
+        attempt.steps(wanted, &mut replacement).await?;
         Ok(shared.end_superseded_sessions().await?)
     };
     match acquired.await {
@@ -276,7 +276,11 @@ fn flattens(map: &LusMap, lu: &Lu) -> Vec<ClientAddr> {
 }
 
 impl Attempt<'_> {
-    async fn steps(&mut self, wanted: &mut watch::Receiver<DesiredState>) -> Result<(), AcquireError> {
+    async fn steps(
+        &mut self,
+        wanted: &mut watch::Receiver<DesiredState>,
+        replacement: &mut ClientWatch,
+    ) -> Result<(), AcquireError> {
         let lu = self.lu;
         for _ in 0..STEPS_MAX {
             let step = self.facts.next();
@@ -287,16 +291,15 @@ impl Attempt<'_> {
             if step == Step::Serve {
                 return Ok(());
             }
+            let (is_cancellable, writes_record) = (step.is_cancellable(), matches!(step, Step::Write(_)));
             let _opening =
                 step.calls_librbd().then(|| self.shared.clients.opening(&lu.id, self.client.addr()));
-            if step.is_cancellable() {
-                tokio::select! {
-                    biased;
-                    taken = self.take(step) => taken?,
-                    () = until_not_wanted(wanted, lu) => return Err(AcquireError::NotPlaced),
-                }
-            } else {
-                self.take(step).await?;
+            tokio::select! {
+                biased;
+                taken = self.take(step) => taken?,
+                () = until_not_wanted(wanted, lu), if is_cancellable => return Err(AcquireError::NotPlaced),
+                // Another LU has had the client replaced and fenced. A call of librbd in it may never return.
+                () = replacement.changed(), if !writes_record => return Err(AcquireError::ClientReplaced),
             }
         }
         Err(AcquireError::Endless)
