@@ -1,5 +1,9 @@
 meta:
 - desc: fence_scsi fences a node whose writes wait at a forwarder, and the node returns
+overrides:
+  lusd:
+    conf:
+      lus_command_window: 512
 tasks:
 - workunit:
     timeout: 15m
