@@ -22,9 +22,9 @@ PACKAGES = (
 ).split()
 PYTHON = re.compile(r"python3|libpython3|libsqlite")
 # The other guests have nothing below /usr/share.
-SHARED = ("usr/share/cluster/*", "usr/share/fence/*")
+SHARED = ("usr/share/cluster/*", "usr/share/fence/*", "usr/share/ca-certificates/*")
 # Directories that maintainer scripts or systemd would create.
-DIRECTORIES = ("var/lib/iscsi", "var/log", "var/tmp", "etc/sysconfig", "etc/udev/rules.d")
+DIRECTORIES = ("var/lib/iscsi", "var/log", "var/tmp", "etc/sysconfig", "etc/udev/rules.d", "etc/ssl/certs")
 
 
 def image() -> pathlib.Path:
@@ -52,13 +52,15 @@ def _build(work: pathlib.Path) -> pathlib.Path:
     packages += [path for path in (work / SUITE / "archives").glob("*.deb") if PYTHON.match(path.name)]
     base._unpack(packages, root)
     for package in packages:
-        if package.name.startswith("fence-agents"):
+        if package.name.startswith(("fence-agents", "ca-certificates")):
             _unpack_shared(package, root)
     base._settle(root)
     for name in DIRECTORIES:
         (root / name).mkdir(parents=True, exist_ok=True)
     shutil.rmtree(root / "var/run", ignore_errors=True)
     (root / "var/run").symlink_to("/run")
+    # os-brick imports `requests`, which loads these certificates.
+    (root / "etc/ssl/certs/ca-certificates.crt").write_bytes(b"".join(path.read_bytes() for path in sorted(root.glob("usr/share/ca-certificates/*/*.crt"))))
     # The emulated guest would take minutes to compile these modules at each boot.
     base._run(["chroot", root, "python3", "-c", "import os_brick.initiator.connectors.iscsi, os_brick.initiator.connectors.nvmeof, os_brick.initiator.connector"])
     base._run(["chroot", root, "python3", "-c", "import sys; sys.path.append('/usr/share/fence'); import fencing"])
