@@ -123,7 +123,7 @@ WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("lusd/*tls*", "lus-map/*tls*", "tools/lus/*tls*", "qa/lib/nvme_tls.py"), ("suite nvme tls", "suite admin-model", "qa memory", "qa nvme-admin")),
     (("lusd/tcp/*", "lusd/nvme-tcp/*", "qa/lib/nvme_linux/*", "qa/lib/vm/*", "qa/suites/lus/nvme/*", "doc/hosts/lus-nvme-*"), ("suite nvme tls",)),
     (("doc/hosts/tlshd-lus.conf",), ("suite nvme tls",)),
-    (("qa/lib/platforms/*", "qa/lib/vm/platforms.py", "qa/tasks/lus_platforms.py"), ("suite platforms", "suite platforms libvirt", "suite platforms watchdogs")),
+    (("qa/lib/platforms/*", "qa/lib/vm/platforms.py", "qa/tasks/lus_plat*"), ("suite platforms", "suite platforms libvirt", "suite platforms watchdogs")),
     (("doc/hosts/*.rules", "lus-map/src/value/default_wwn.rs"), ("suite platforms", "suite platforms libvirt")),
     (("doc/hosts/clusters.md", "lusd/block/src/reserve*"), ("suite platforms watchdogs",)),
 )

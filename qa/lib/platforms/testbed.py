@@ -116,6 +116,7 @@ def started(daemons: Daemons, ceph: Ceph, floating: list[str], archive: pathlib.
         bed.put("/etc/udev/rules.d/60-lus.rules", (HOST_FILES / "60-lus.rules").read_text())
         bed.put("/etc/iscsi/iscsid.conf", (HOST_FILES / "iscsid-lus.conf").read_text(), append=True)
         # `booted` has told multipathd to stop.
-        host.do("while pgrep -x multipathd >/dev/null; do sleep 0.2; done; udevadm control --reload; busybox syslogd -O /run/syslog -s 0; multipathd &>/dev/null")
+        host.do("while pgrep -x multipathd >/dev/null; do sleep 0.2; done; udevadm control --reload")
+        host.do("busybox syslogd -O /run/syslog -s 0; multipathd &>/dev/null")
         await_value("multipathd answers", lambda: host.status("multipathd show daemon")[0], 0)
         yield bed

@@ -62,8 +62,8 @@ def _build(work: pathlib.Path) -> pathlib.Path:
     # os-brick imports `requests`, which loads these certificates.
     (root / "etc/ssl/certs/ca-certificates.crt").write_bytes(b"".join(path.read_bytes() for path in sorted(root.glob("usr/share/ca-certificates/*/*.crt"))))
     # The emulated guest would take minutes to compile these modules at each boot.
-    base._run(["chroot", root, "python3", "-c", "import os_brick.initiator.connectors.iscsi, os_brick.initiator.connectors.nvmeof, os_brick.initiator.connector"])
-    base._run(["chroot", root, "python3", "-c", "import sys; sys.path.append('/usr/share/fence'); import fencing"])
+    for script in ("import os_brick.initiator.connector", "import sys; sys.path.append('/usr/share/fence'); import fencing"):
+        base._run(["chroot", root, "python3", "-c", script])
 
     (modules,) = (root / "usr/lib/modules").iterdir()
     (kernel,) = (*root.glob("boot/vmlinuz-*"), *modules.glob("vmlinuz"))

@@ -4,7 +4,8 @@ registers again at once, and the survivor's data stays intact.
 
 One guest is both nodes, with an initiator name for each. A write that the node repeats is a new command, which may succeed once
 the node is registered again. So the node writes through the `sg` driver, which does not repeat an aborted command. It does repeat one after BUSY. The
-node has one session, because the rule against stale writes refuses a waiting write if its host uses another. A round in which repeated writes may have landed proves nothing.
+node has one session, because the rule against stale writes refuses a waiting write if its host uses another.
+A round in which repeated writes may have landed proves nothing.
 
 Environment: none. Takes a `lus_command_window` of 512, root where it runs, and the package fence-agents."""
 
