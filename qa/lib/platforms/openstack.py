@@ -96,6 +96,8 @@ def os_brick_nvme(bed: Testbed) -> None:
         properties = {"target_nqn": subsystem, "vol_uuid": bed.info(image)["id"], "portals": [(address, IO_PORT, "tcp") for address in addresses]}
         volume = Volume(bed, image, "NVMEOF", True, properties)
         attached = volume.call("connect_volume")
+        # Nova stores the device in the connection properties.
+        properties["device_path"] = attached["path"]
         await_value("the number of paths", lambda: len(bed.host.paths()), len(ids))
         volume.extend(attached["path"])
         volume.survive_kill(attached["path"], ids[0])
