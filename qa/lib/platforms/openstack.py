@@ -103,7 +103,7 @@ def os_brick_nvme(bed: Testbed) -> None:
         volume.survive_kill(attached["path"], ids[0])
         # os-brick leaves the controllers to the kernel until their subsystem has no namespace.
         volume.call("disconnect_volume", attached)
-        bed.lus("lun", "unmap", subsystem, image, SURE)
+        bed.lus("lun", "unmap", subsystem, image)
         await_value("the host's namespaces", bed.host.devices, {})
     finally:
         bed.host.disconnect_all()
