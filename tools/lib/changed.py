@@ -124,8 +124,8 @@ WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("lusd/tcp/*", "lusd/nvme-tcp/*", "qa/lib/nvme_linux/*", "qa/lib/vm/*", "qa/suites/lus/nvme/*", "doc/hosts/lus-nvme-*"), ("suite nvme tls",)),
     (("doc/hosts/tlshd-lus.conf",), ("suite nvme tls",)),
     (("qa/lib/platforms/*", "qa/lib/vm/platforms.py", "qa/tasks/lus_plat*"), ("suite platforms", "suite platforms libvirt", "suite platforms watchdogs")),
-    (("doc/hosts/*.rules", "lus-map/src/value/default_wwn.rs"), ("suite platforms", "suite platforms libvirt")),
-    (("doc/hosts/clusters.md", "lusd/block/src/reserve*"), ("suite platforms watchdogs",)),
+    (("lus-map/src/value/default_wwn.rs", "doc/hosts/*.rules"), ("suite platforms", "suite platforms libvirt")),
+    (("lusd/block/src/reserve*", "doc/hosts/clusters.md"), ("suite platforms watchdogs",)),
 )
 
 
