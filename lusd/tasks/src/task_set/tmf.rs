@@ -143,8 +143,8 @@ impl Tasks {
                 notify,
             );
         } else if let Some(forwarder) = self.forwarder(&unit, cx) {
-            if is_read_only {
-                // This reset is no barrier, so the owner's unit attention could pass for that of an earlier one.
+            if is_read_only && unit.barriers.report().last_reset > 0 {
+                // This reset is no barrier, so the owner's unit attention would pass for that of the earlier one.
                 slot.nexus.reset_as(attention);
             }
             waits.spawn(forwarder.forward_reset(unit, u64::from_be_bytes(lun.to_wire())), notify);
