@@ -15,7 +15,7 @@ use crate::map::register::EndReason;
 /// How long new clients must succeed before an isolated daemon restarts. After an outage, librados takes up to 30 s to
 /// try the monitors again.
 const ISOLATED_GRACE: Duration = Duration::from_secs(35);
-/// The same for a daemon that still serves hosts. librados takes another 30 s to leave a monitor that hangs.
+/// The grace period of a daemon that still serves hosts. librados takes another 30 s to leave a monitor that hangs.
 const SERVING_GRACE: Duration = Duration::from_secs(90);
 
 impl Reconnector {
