@@ -58,7 +58,10 @@ def watchdogs(bed: Testbed) -> None:
         qa.require(resets["defaults"], "sbd passes with its defaults, so the faults prove nothing")
         qa.require(not resets["tested"], f"sbd would have reset the node:\n{host.read('tail -n 40 /run/syslog')}")
         host.do(f"sanlock client inq_lockspace -s {lockspace}")
-        qa.require("check_our_lease" not in (log := host.read("sanlock client log_dump")), f"sanlock has nearly lost its lease:\n{log}")
+        # `log_dump` exits with 1 although it prints the log.
+        log = host.read("sanlock client log_dump || true")
+        qa.require("add_lockspace" in log, f"sanlock's log is incomplete:\n{log}")
+        qa.require("check_our_lease" not in log, f"sanlock has nearly lost its lease:\n{log}")
         for check in CHECKS:
             runs = [tuple(map(int, line.split())) for line in host.read(f"cat /run/{check}").splitlines()]
             bed.say(f"{check} ran {len(runs)} times, for at most {max(seconds for _, seconds in runs)} s")
