@@ -8,6 +8,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::host_test::Observations;
 use crate::model::key::InstanceKey;
 use crate::secrets::{KeyId, KeyState};
 
@@ -60,6 +61,11 @@ pub enum Request {
     Snapshot(SnapshotRequest),
     /// List the connections of hosts to a target with their keys, or end some of them. Daemons before 0.7 do not answer.
     Connections(ConnectionsRequest),
+    /// Report the commands for a scratch disk of `lus host test`. Daemons before 0.7 do not answer.
+    ScratchDisk {
+        /// The LU's ID.
+        lu: String,
+    },
 }
 
 /// Selects connections by their target and host.
@@ -168,6 +174,9 @@ pub struct Response {
     /// The number of entries that `connections` had no room for.
     #[serde(default)]
     pub omitted: usize,
+    /// For [`Request::ScratchDisk`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scratch_disk: Option<Observations>,
 }
 
 impl Response {
@@ -186,6 +195,7 @@ impl Response {
             members: BTreeMap::new(),
             connections: Vec::new(),
             omitted: 0,
+            scratch_disk: None,
         }
     }
 

@@ -4,3 +4,4 @@ pub mod errors;
 pub mod io;
 pub mod op_tracker;
 pub mod registry;
+pub mod scratch;

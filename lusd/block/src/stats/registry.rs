@@ -25,6 +25,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::errors::Errors;
 use super::io::{IoStats, Kind, SENSE_KEYS, Sums};
+use super::scratch::ScratchDisks;
 use crate::lu::Unit;
 
 /// Maximum number of hosts, and of LUs, that get their own label in the metrics.
@@ -50,6 +51,8 @@ struct ShardCounters {
 /// Registry of the I/O statistics of all connections and LUs.
 #[derive(Debug)]
 pub struct StatsRegistry {
+    /// The commands for the scratch disks of `lus host test`.
+    pub scratch_disks: ScratchDisks,
     state: Mutex<RegistryState>,
     shards: Box<[ShardCounters]>,
     moves: AtomicU64,
@@ -216,7 +219,12 @@ impl StatsRegistry {
     /// Creates a registry for a daemon with `shards` shards.
     pub fn new(shards: usize) -> Self {
         let shards = (0..shards).map(|_| ShardCounters::default()).collect();
-        Self { state: Mutex::default(), shards, moves: AtomicU64::new(0) }
+        Self {
+            scratch_disks: ScratchDisks::default(),
+            state: Mutex::default(),
+            shards,
+            moves: AtomicU64::new(0),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, RegistryState> {

@@ -8,6 +8,7 @@ use lusd_ceph::PoolSemaphores;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lus_map::host_test::Observations;
 use lus_map::request::{ConnectionsRequest, PoolRef, Problem, Request, Response, SnapshotStep};
 use lus_map::{InstanceKey, Lu, LuId};
 use lus_map_store::{IncomingRequest, SINGLE_CREATE_TIMEOUT};
@@ -53,6 +54,7 @@ enum Work {
     /// A step of a snapshot set, and its timeout.
     Snapshot(PendingOutcomes, Duration),
     Connections(Arc<Sessions>, ConnectionsRequest),
+    ScratchDisk(Option<Observations>),
 }
 
 fn problem(lu: Option<LuId>, text: impl ToString, denied: bool) -> Problem {
@@ -74,6 +76,10 @@ impl Work {
                 Self::Snapshot(shared.snapshots.submit(&request), timeout)
             }
             Request::Connections(request) => Self::Connections(shared.sessions.clone(), request),
+            Request::ScratchDisk { lu } => {
+                let disks = &shared.service.stats.scratch_disks;
+                Self::ScratchDisk(lu.parse().ok().map(|lu| disks.observations(lu, lusd_common::clock::now())))
+            }
             Request::ProbePools { pools } => {
                 Self::ProbePools(shared.clients.current(), shared.missing_caps.clone(), pools)
             }
@@ -112,6 +118,9 @@ impl Work {
             Self::ProbeDisks(disks) => Ok(probe_disks(disks, end).await),
             Self::Connections(sessions, request) => {
                 return connections::answer(me, &sessions, &request).await;
+            }
+            Self::ScratchDisk(scratch_disk) => {
+                return Response { scratch_disk, ..Response::new(me, Vec::new()) };
             }
             Self::Snapshot(pending, timeout) => {
                 let members = pending.collect(Instant::now() + timeout).await;

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
+use lus_map::host_test::is_scratch_name;
 use lusd_sam::{CommandResult, DataOut, Residual, Response, TaskTag, Transport};
 use lusd_scsi::{
     CheckCondition, Fault, SenseCode, SenseData, SenseFormat, SenseKey, Status, UnitAttention, opcode,
@@ -63,6 +64,9 @@ impl Tasks {
         match end {
             End::Good(data_in) if self.nexus.peer.is_none() || !opcode::is_request_sense(&task.cdb) => {
                 let (status, transfer_length) = (Status::Good as u8, task.transfer_length());
+                if self.luns.has_scratch_disk {
+                    record_if_scratch(task, Some(status), &[], cx);
+                }
                 cx.proto.respond(task.tag, Response { status, sense: &[], data_in, transfer_length });
             }
             end => self.respond(task.tag, Some(task), end, cx),
@@ -79,6 +83,7 @@ impl Tasks {
         cx: &mut TaskContext<'_, impl Transport>,
     ) {
         let (unit, is_peer) = (task.map(|task| &*task.unit), self.nexus.peer.is_some());
+        let observed = task.filter(|_| self.luns.has_scratch_disk);
         let reason = match end {
             // The forwarder refuses and counts it.
             End::Refused(Refusal::Moved) if is_peer => None,
@@ -118,8 +123,13 @@ impl Tasks {
                 (Status::TaskAborted as u8, Some(CheckCondition::new(NOT_EXECUTED)))
             }
             End::Cleared if is_peer => (Status::TaskAborted as u8, Some(CheckCondition::new(CLEARED))),
-            End::Cleared | End::Silent => return cx.proto.abandon(tag),
+            End::Cleared | End::Silent => {
+                let status = matches!(end, End::Cleared).then_some(Status::TaskAborted as u8);
+                observed.inspect(|task| record_if_scratch(task, status, &[], cx));
+                return cx.proto.abandon(tag);
+            }
             End::Relayed(answer) => {
+                observed.inspect(|task| record_if_scratch(task, Some(answer.status), &answer.sense, cx));
                 return relay(task.expect("a forwarded command has an LU"), *answer, cx.proto);
             }
             End::NotHere => (NOT_HERE, None),
@@ -140,7 +150,17 @@ impl Tasks {
         {
             wire::append_report(&mut sense, task.unit.barriers.report());
         }
+        observed.inspect(|task| record_if_scratch(task, Some(status), &sense, cx));
         cx.proto.respond(tag, Response { status, sense: &sense, ..response });
+    }
+}
+
+/// Records the end of a command for `lus host test`.
+#[cold]
+#[inline(never)]
+fn record_if_scratch<T>(task: &Task, status: Option<u8>, sense: &[u8], cx: &TaskContext<'_, T>) {
+    if is_scratch_name(&task.unit.name) {
+        cx.service.block.stats.scratch_disks.record(task.unit.id, &task.cdb, status, sense, cx.now);
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use lus_map::change::attach::Scan;
+use lus_map::host_test::is_scratch_name;
 use lus_map::{LuId, LunKey};
 use lusd_block::job::TaskStamp;
 use lusd_block::lu::Unit;
@@ -138,6 +139,8 @@ pub(super) struct LunTable {
     local_address: Option<IpAddr>,
     /// The host's address, which the address rules must allow. `None` for a forwarded session.
     source_address: Option<IpAddr>,
+    /// True if a host's own session has a scratch disk of `lus host test`.
+    pub(super) has_scratch_disk: bool,
 }
 
 /// Looks up `lun` in a sorted list. LUNs are usually numbered from 0 without gaps, so the number is first tried as an
@@ -164,6 +167,7 @@ impl LunTable {
             generation: 0,
             local_address,
             source_address,
+            has_scratch_disk: false,
         }
     }
 
@@ -295,6 +299,7 @@ impl LunTable {
             slot.nexus.set_read_only(read_only);
             self.slots.push((lun, slot));
         }
+        self.has_scratch_disk = via.is_none() && self.slots().any(|slot| is_scratch_name(&slot.unit.name));
         Ok(throttle.cloned())
     }
 
