@@ -33,6 +33,7 @@ use clap::{FromArgMatches, Parser};
 use lusd_ceph::{Cluster, Errno};
 
 use crate::access::cut_off::{self, ConnectedHosts};
+use crate::access::host::HostCommand;
 use crate::args::{Cli, Command};
 use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::options::Global;
@@ -127,6 +128,9 @@ async fn with_session(global: &Global, command: Option<&Command>) -> Result<Repl
     }
     if let Some(Command::Report(args)) = command {
         return args.run(global, |session, line| Box::pin(execute_line(session, line))).await;
+    }
+    if let Some(Command::Host(HostCommand::Test(args))) = command {
+        return Box::pin(args.run(global, |session, line| Box::pin(execute_line(session, line)))).await;
     }
     let session = Session::open(global).await?;
     if let Some(Command::Api(args)) = command {

@@ -4,6 +4,7 @@ mod connections;
 pub(crate) mod group;
 mod paths;
 mod portals;
+mod test;
 
 use crate::access::allow::{self, AllowArgs};
 use std::collections::BTreeSet;
@@ -137,6 +138,9 @@ pub(crate) enum HostCommand {
         #[arg(long, required = true)]
         withdrawn: bool,
     },
+    /// Test a host's paths, failover and offloads on a scratch disk
+    #[command(after_long_help = test::EXAMPLES)]
+    Test(test::TestArgs),
     /// Restrict the addresses that a host may log in from
     #[command(after_long_help = allow::HOST_EXAMPLES)]
     Allow {
@@ -222,6 +226,8 @@ impl HostCommand {
             Self::Allow { target, initiator, rule } => rule.set(session, target, Some(initiator)).await,
             Self::Connections(hosts) => hosts.list(session).await,
             Self::Disconnect { hosts, .. } => hosts.disconnect(session).await,
+            // `with_session` handles the test, which opens its own sessions.
+            Self::Test(_) => Ok(Reply::default()),
             Self::Group(command) => command.run(session).await,
             Self::Tls(command) => command.run(session).await,
             Self::Auth(command) => command.run(session).await,

@@ -14,6 +14,9 @@ use crate::cli::error::Failure;
 /// Maximum number of names that a message lists.
 const NAMED_MAX: usize = 8;
 
+/// The width that output is laid out for.
+pub(crate) const COLUMNS: usize = 80;
+
 /// The output format selected by `--format`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub(crate) enum Format {
@@ -174,6 +177,19 @@ pub(crate) fn first_few(names: impl ExactSizeIterator<Item = String>) -> String 
     let more = names.len().saturating_sub(NAMED_MAX);
     let first = names.take(NAMED_MAX).collect::<Vec<_>>().join(", ");
     if more > 0 { format!("{first} and {more} more") } else { first }
+}
+
+/// Formats `text` in lines of at most [`COLUMNS`]. The first begins with `head`, and the others are indented to match.
+pub(crate) fn wrap(head: &str, text: &str) -> String {
+    let (mut lines, mut line) = (String::new(), head.to_owned());
+    for word in text.split(' ') {
+        if line.len() > head.len() && line.len() + word.len() > COLUMNS {
+            lines += &format!("{}\n", line.trim_end());
+            line = " ".repeat(head.len());
+        }
+        line += &format!("{word} ");
+    }
+    format!("{lines}{}\n", line.trim_end())
 }
 
 #[cfg(test)]

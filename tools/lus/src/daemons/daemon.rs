@@ -1,7 +1,7 @@
 //! `lus daemon`: lists the daemons in the map and controls which of them may own LUs.
 
 pub(super) mod auth;
-pub(super) mod stop;
+pub(crate) mod stop;
 mod tree;
 
 use std::collections::HashMap;

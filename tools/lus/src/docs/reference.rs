@@ -41,8 +41,8 @@ Exit codes that scripts may need to distinguish:
 |---|---|---|
 | 1 | EPERM | `--yes-i-really-mean-it` is missing, and the command would destroy data, blocklist a client or forget a client that is not fenced yet; or the map was written by a newer version of LUS |
 | 2 | ENOENT | no such target, host, logical unit, daemon, image, pool or epoch; or the LUS pool does not exist |
-| 4 | EINTR | a migration or a snapshot rollback was interrupted; after an interrupted rollback, the disk is not served |
-| 5 | EIO | Ceph or a stored object gave an unexpected result, or the output could not be written |
+| 4 | EINTR | a migration, a snapshot rollback or a host test was interrupted; after an interrupted rollback, the disk is not served |
+| 5 | EIO | Ceph or a stored object gave an unexpected result, or the output could not be written; a host has failed `lus host test` |
 | 11 | EAGAIN | a concurrent change interfered, or a group snapshot could not be taken in time; repeat the command |
 | 13 | EACCES | this client or the daemons lack the required cephx capabilities |
 | 16 | EBUSY | [another operation](operations.md#commands-that-overlap) conflicts with the command; the disk is mapped, pinned or locked by another client; the target, host or group to remove is in use; the daemon is still up, or no other daemon can take over its disks; an upgrade is in progress |
@@ -52,6 +52,7 @@ Exit codes that scripts may need to distinguish:
 | 28 | ENOSPC | the pool has too little free space for a migration, a flatten, a rollback or new images |
 | 30 | EROFS | the image is a non-primary mirror copy |
 | 39 | ENOTEMPTY | the image has snapshots and was not removed |
+| 61 | ENODATA | `lus host test` has not seen a required item |
 | 95 | ENOTSUP | a daemon cannot take part in a migration: it is too old, or has no address for links |
 | 108 | ESHUTDOWN | the RADOS client of the command was fenced or blocklisted |
 | 110 | ETIMEDOUT | the operation timed out; if the command was making a change, the change may or may not have been applied |

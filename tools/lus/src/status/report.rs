@@ -7,14 +7,14 @@ mod archive;
 mod ceph;
 mod daemons;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
 use clap::Args;
 use lusd_ceph::{Cluster, Errno};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, timeout_at};
 
@@ -54,6 +54,9 @@ const COMMANDS: [(&str, &str); 12] = [
     ("schedules", "lu schedule ls"),
 ];
 
+/// The default of `--timeout`.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Executes a `lus` command line in a session.
 pub(crate) type Execute = fn(Rc<Session>, &'static str) -> Pin<Box<dyn Future<Output = Result<Reply>>>>;
 
@@ -65,24 +68,57 @@ pub(crate) struct ReportArgs {
     #[arg(value_name = "FILE")]
     file: Option<PathBuf>,
     /// How long to wait for the monitors, and then for all other sources
-    #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(long, value_name = "SECONDS", default_value_t = TIMEOUT.as_secs(), value_parser = clap::value_parser!(u64).range(1..=3600))]
     timeout: u64,
 }
 
 impl ReportArgs {
     /// Collects the report and writes the archive, even if the cluster is unreachable.
     pub(crate) async fn run(&self, global: &Global, execute: Execute) -> Result<Reply> {
-        let now = jiff::Timestamp::now();
-        let name = format!("lus-report-{}", now.strftime("%Y%m%dT%H%M%SZ"));
-        let path = self.file.clone().unwrap_or_else(|| format!("{name}.tar.gz").into());
+        let file = ReportFile::new(self.file.as_deref())?;
+        file.write(global, execute, Duration::from_secs(self.timeout), None).await
+    }
+}
+
+/// An archive that is yet to be written.
+pub(crate) struct ReportFile {
+    path: PathBuf,
+    /// The folder into which the archive unpacks.
+    name: String,
+}
+
+impl ReportFile {
+    /// Checks `path`, or chooses one.
+    pub(crate) fn new(path: Option<&Path>) -> Result<Self> {
+        let name = format!("lus-report-{}", jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ"));
+        let path = path.map_or_else(|| format!("{name}.tar.gz").into(), Path::to_owned);
         reject_dash(&path, "the command prints the archive's name")?;
         if path.symlink_metadata().is_ok() {
             return Err(Failure::new(Errno::EEXIST, format!("{} exists; name another file", path.display())));
         }
         container::require_persistent(&path)?;
+        Ok(Self { path, name })
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Collects the report and writes the archive, with one more part if there is an `extra`.
+    pub(crate) async fn write(
+        &self,
+        global: &Global,
+        execute: Execute,
+        timeout: Duration,
+        extra: Option<(&str, &Value)>,
+    ) -> Result<Reply> {
         print_stderr("collecting the report ...");
-        let deadline = || Instant::now() + Duration::from_secs(self.timeout);
+        let (Self { path, name }, now) = (self, jiff::Timestamp::now());
+        let deadline = || Instant::now() + timeout;
         let mut archive = Archive::default();
+        if let Some((name, json)) = extra {
+            archive.add(name, json);
+        }
         let failure = match within(deadline(), Session::open(global)).await {
             Ok(session) => {
                 LocalSet::new().run_until(collect(session, execute, deadline(), &mut archive)).await;
@@ -104,7 +140,7 @@ impl ReportArgs {
             "missing": missing,
         });
         archive.add("report", &summary);
-        archive.write(&path, &name, now)?;
+        archive.write(path, name, now)?;
         let file = path.display().to_string();
         let mut reply = Reply::data(format!("{file}\n"), json!({"file": file, "missing": missing}));
         for (part, reason) in missing {

@@ -1,0 +1,361 @@
+//! The steps of a test: the prompts, the moves, and the polling of the daemons meanwhile.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io::{self, BufRead, Read};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lus_map::host_test::CommandKind;
+use lus_map::request::Request;
+use lus_map::{DaemonId, DaemonInstance, LuId, LusMap, Refusal, change, command};
+use lusd_ceph::Errno;
+use serde::Serialize;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::scratch::{Disk, Subject, gone};
+use super::traffic::{Sample, Split, Traffic};
+use super::{TestArgs, commands, seconds};
+use crate::access::target::no_such_target;
+use crate::cli::error::{Failure, Result};
+use crate::cli::output::print_stderr;
+use crate::cluster::daemons;
+use crate::cluster::session::Session;
+use crate::cluster::state::State;
+use crate::daemons::daemon::stop;
+
+/// Interval between requests for the daemons' records.
+const POLL: Duration = Duration::from_secs(1);
+/// How long the daemons have to answer. A later report makes up for a missing one.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval between progress messages.
+const NOTICE_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a daemon has to take the disk, or to come back from its restart.
+const DAEMON_TIMEOUT: Duration = Duration::from_secs(120);
+/// The load has begun when this many of the last [`RECENT_POLLS`] have found new writes. It has ended when none has.
+const STEADY_POLLS: usize = 3;
+const RECENT_POLLS: usize = 5;
+/// Maximum length of an answer in bytes.
+const ANSWER_BYTES_MAX: u64 = 1024;
+
+/// The facts that a test has collected.
+#[derive(Debug)]
+pub(super) struct Evidence {
+    pub(super) disk: Disk,
+    pub(super) paths: Paths,
+    pub(super) moves: Vec<Move>,
+    /// `None` if the disk has not moved under load.
+    pub(super) longest_pause_ms: Option<u64>,
+    pub(super) restarted: Option<DaemonId>,
+    pub(super) commands: BTreeMap<CommandKind, u64>,
+    pub(super) omitted_commands: u64,
+    /// The user's answer, if any.
+    pub(super) checksums_match: Option<bool>,
+}
+
+/// The sessions or controllers of the host.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Paths {
+    /// The daemons that they end at.
+    pub(super) daemons: BTreeSet<DaemonId>,
+    pub(super) floating_portals: BTreeSet<IpAddr>,
+    /// The daemons that can own disks, and that the host has no path to.
+    pub(super) unreached: BTreeSet<DaemonId>,
+    /// Whether a path remains if any one daemon fails.
+    pub(super) is_redundant: bool,
+}
+
+/// The host's reaction to one move of the disk.
+#[derive(Debug, Serialize)]
+pub(super) struct Move {
+    pub(super) to: DaemonId,
+    pub(super) has_path: bool,
+    /// The last reads and writes with this owner. `None` if there were too few.
+    pub(super) io: Option<Split>,
+    /// The time from the move to the end of `io`.
+    pub(super) seconds: u64,
+}
+
+/// Fails, before anything is created, if the test could not work.
+pub(super) async fn check_preconditions(session: &Session, Subject { target, host }: &Subject) -> Result<()> {
+    let map = session.map().await?;
+    map.target(target).ok_or_else(|| no_such_target(target))?;
+    if map.host(target, host).is_none() {
+        let mut failure = Failure::from(Refusal::NoSuchHost { target: target.clone(), initiator: host.clone() });
+        failure.message += &format!("; add it with: {}", command!("lus host add {} {}", target, host));
+        return Err(failure);
+    }
+    if !map.daemons().any(DaemonInstance::is_eligible) {
+        return Err(Failure::new(Errno::EHOSTDOWN, "no daemon is up and in"));
+    }
+    let replies = daemons::broadcast(session, &request(LuId(uuid::Uuid::nil()))).await?;
+    let has_answered = |daemon: &&DaemonInstance| replies.responses.iter().any(|it| it.is_from(&daemon.key()));
+    match map.daemons().filter(|daemon| daemon.state.is_up()).find(|daemon| !has_answered(daemon)) {
+        Some(daemon) => {
+            Err(Failure::new(Errno::EAGAIN, format!("lus.{} does not answer, or is older than 0.7", daemon.id)))
+        }
+        None => Ok(()),
+    }
+}
+
+fn request(lu: LuId) -> Request {
+    Request::ScratchDisk { lu: lu.to_string() }
+}
+
+/// Returns the lines of standard input. The thread blocks in a read that cannot be cancelled, until the process exits.
+fn read_answers() -> mpsc::Receiver<String> {
+    let (sender, receiver) = mpsc::channel(1);
+    std::thread::spawn(move || {
+        let mut line = Vec::new();
+        while io::stdin().lock().take(ANSWER_BYTES_MAX).read_until(b'\n', &mut line).is_ok_and(|len| len > 0)
+            && sender.blocking_send(String::from_utf8_lossy(&line).trim().to_lowercase()).is_ok()
+        {
+            line.clear();
+        }
+    });
+    receiver
+}
+
+/// A running test.
+pub(super) struct Script<'a> {
+    session: &'a Session,
+    disk: &'a Disk,
+    args: &'a TestArgs,
+    answers: mpsc::Receiver<String>,
+    start: Instant,
+    last_notice: Instant,
+    traffic: Traffic,
+    /// The state at the last poll.
+    sample: Sample,
+    /// The number of successful writes at each of the last polls.
+    writes: VecDeque<u64>,
+}
+
+impl<'a> Script<'a> {
+    pub(super) fn new(session: &'a Session, disk: &'a Disk, args: &'a TestArgs) -> Self {
+        let (start, traffic, sample) = (Instant::now(), Traffic::default(), Sample::default());
+        let (answers, writes) = (read_answers(), VecDeque::new());
+        Self { session, disk, args, answers, start, last_notice: start, traffic, sample, writes }
+    }
+
+    pub(super) async fn run(mut self) -> Result<Evidence> {
+        let (mut moves, mut longest_pause_ms, mut restarted) = (Vec::new(), None, None);
+        let has_load = self.wait_for_load().await?;
+        let daemons = if has_load { self.itinerary().await? } else { Vec::new() };
+        if let [_, .., last] = &daemons[..] {
+            let (from_ms, before) = (self.sample.at_ms, self.paths().await?);
+            for (number, daemon) in (1..).zip(&daemons) {
+                print_stderr(format_args!("move {number} of {}: to lus.{daemon} ...", daemons.len()));
+                moves.push(self.move_to(daemon, before.daemons.contains(daemon)).await?);
+            }
+            if self.args.restart && self.offer_restart(last).await? {
+                print_stderr(format_args!("moving back to lus.{last} ..."));
+                // A floating portal stays with its new holder for a while.
+                let has_path = before.daemons.contains(last) && before.floating_portals.is_empty();
+                moves.push(self.move_to(last, has_path).await?);
+                restarted = Some(last.clone());
+            }
+            longest_pause_ms = Some(self.traffic.longest_pause_ms(from_ms, self.sample.at_ms));
+        }
+        let paths = self.paths().await?;
+        let checksums_match = if has_load { self.wait_for_end().await? } else { None };
+        Ok(Evidence {
+            disk: self.disk.clone(),
+            paths,
+            moves,
+            longest_pause_ms,
+            restarted,
+            commands: self.traffic.commands(),
+            omitted_commands: self.traffic.omitted(),
+            checksums_match,
+        })
+    }
+
+    /// Fetches the daemons' records, and returns the current map.
+    async fn poll(&mut self) -> Result<Arc<LusMap>> {
+        let sent_ms = self.start.elapsed().as_millis() as u64;
+        for response in self.session.store().request(&request(self.disk.id), RESPONSE_TIMEOUT).await? {
+            if let Some(report) = response.scratch_disk {
+                self.traffic.add(response.daemon, response.up_from, sent_ms, report);
+            }
+        }
+        self.sample = self.traffic.sample(sent_ms);
+        let writes = self.traffic.commands().into_iter().filter(|(kind, _)| commands::is_good_write(*kind));
+        self.writes.push_front(writes.map(|(_, count)| count).sum());
+        self.writes.truncate(RECENT_POLLS + 1);
+        let map = self.session.map().await?;
+        let is_mapped = map.luns(&self.disk.subject.target).any(|it| it.lu == self.disk.id);
+        if is_mapped { Ok(map) } else { Err(gone(&self.disk.name)) }
+    }
+
+    /// Polls after a pause, and says from time to time that the test is waiting for `what`.
+    async fn wait(&mut self, what: &str) -> Result<Arc<LusMap>> {
+        sleep(POLL).await;
+        let map = self.poll().await?;
+        if self.last_notice.elapsed() >= NOTICE_INTERVAL {
+            self.last_notice = Instant::now();
+            print_stderr(format_args!("  waiting for {what}; {} reads and writes so far", self.sample.total()));
+        }
+        Ok(map)
+    }
+
+    /// Polls until the user answers. Returns `None` at the end of the input.
+    async fn ask(&mut self, prompt: &str) -> Result<Option<String>> {
+        print_stderr(prompt);
+        loop {
+            let answer = timeout(POLL, self.answers.recv()).await;
+            self.poll().await?;
+            if let Ok(answer) = answer {
+                self.last_notice = Instant::now();
+                return Ok(answer);
+            }
+        }
+    }
+
+    fn polls_with_writes(&self) -> usize {
+        self.writes.iter().zip(self.writes.iter().skip(1)).filter(|(later, earlier)| later > earlier).count()
+    }
+
+    /// Returns false if the host does not begin to write in time.
+    async fn wait_for_load(&mut self) -> Result<bool> {
+        let (map, Disk { name, lun, id, subject }) = (self.poll().await?, self.disk);
+        let (lu, size) = (map.lu(id).ok_or_else(|| gone(name))?, self.args.size);
+        let identity = match subject.target.is_nqn() {
+            true => format!("namespace {lun}, {size}, UUID {}", lu.namespace_uuid()),
+            false => format!("LUN {lun}, {size}, serial number {}", lu.serial),
+        };
+        self.ask(&format!(
+            "created the scratch disk {name}:\n  {identity}\n\n\
+             On the host:\n  \
+             1. Rescan, and format that disk and no other.\n  \
+             2. Copy some files to it, and note their checksums.\n  \
+             3. Start a load that writes to it without a break.\n\
+             Press Enter when the load runs."
+        ))
+        .await?;
+        let deadline = Instant::now() + seconds(self.args.wait);
+        while self.polls_with_writes() < STEADY_POLLS {
+            if Instant::now() >= deadline {
+                return Ok(false);
+            }
+            self.wait("steady writes").await?;
+        }
+        Ok(true)
+    }
+
+    /// The daemons that can own the disk. The current owner is last, so that each one takes the disk over.
+    async fn itinerary(&mut self) -> Result<Vec<DaemonId>> {
+        let map = self.poll().await?;
+        let mut daemons: Vec<_> = map.daemons().filter(|it| it.is_eligible()).map(|it| it.id.clone()).collect();
+        daemons.sort_by_key(|daemon| self.owner(&map) == Some(daemon));
+        Ok(daemons)
+    }
+
+    fn owner<'m>(&self, map: &'m LusMap) -> Option<&'m DaemonId> {
+        map.placement(&self.disk.id).map(|placement| &placement.owner)
+    }
+
+    /// Moves the disk, and watches until the host's I/O takes the best path that the host has.
+    async fn move_to(&mut self, to: &DaemonId, has_path: bool) -> Result<Move> {
+        let (session, Disk { name, id, .. }) = (self.session, self.disk);
+        let begun = Instant::now();
+        self.last_notice = begun;
+        session.change(|map, origin| change::lu::move_to(map, origin, name, to)).await?;
+        loop {
+            let (map, record) = (self.wait("the handover").await?, session.record(id).await?);
+            let state = State::of(&map, map.lu(id).ok_or_else(|| gone(name))?, record.as_ref());
+            if state == State::Serving && self.owner(&map) == Some(to) {
+                break;
+            }
+            if begun.elapsed() >= DAEMON_TIMEOUT {
+                let why = format!("lus.{to} has not taken the scratch disk; see lus health detail");
+                return Err(Failure::new(Errno::EBUSY, why));
+            }
+        }
+        let (deadline, mut samples) = (Instant::now() + seconds(self.args.settle), vec![self.sample.clone()]);
+        let io = loop {
+            let map = self.wait(if has_path { "I/O on the optimized path" } else { "I/O" }).await?;
+            if self.owner(&map) != Some(to) {
+                let why = format!("the scratch disk has left lus.{to}; see lus events, and repeat the test");
+                return Err(Failure::new(Errno::EAGAIN, why));
+            }
+            samples.push(self.sample.clone());
+            let io = Split::latest(&samples, to.as_str());
+            if io.is_some_and(|io| !has_path || io.is_optimized()) || Instant::now() >= deadline {
+                break io;
+            }
+        };
+        print_stderr(match io {
+            Some(Split { direct, forwarded }) => {
+                format!("  the last reads and writes: {direct} to lus.{to}, {forwarded} through other daemons")
+            }
+            None => "  the host has sent almost no I/O".to_owned(),
+        });
+        Ok(Move { to: to.clone(), has_path, io, seconds: begun.elapsed().as_secs() })
+    }
+
+    /// Lets the user restart `daemon`, unless that would stall any host. Returns true if a new instance is up.
+    async fn offer_restart(&mut self, daemon: &DaemonId) -> Result<bool> {
+        let check = stop::run(self.session, std::slice::from_ref(daemon)).await?.into_json();
+        if check["ok_to_stop"] != true || check["hosts_that_wait"].as_array().is_none_or(|it| !it.is_empty()) {
+            let why = command!("lus daemon ok-to-stop {}", daemon);
+            print_stderr(format_args!("skipping the restart, which could stall hosts; see: {why}"));
+            return Ok(false);
+        }
+        let before = self.poll().await?.daemon(daemon).map(DaemonInstance::key);
+        let restart = command!("systemctl restart ceph-lus@{}", daemon);
+        let prompt = format!(
+            "\nlus.{daemon} is ok to stop. Restart it on its node, for example with:\n  {restart}\n\
+             Its other disks move too. Press Enter afterwards, or now to skip this step."
+        );
+        self.ask(&prompt).await?;
+        let deadline = Instant::now() + DAEMON_TIMEOUT;
+        loop {
+            match self.wait("the daemon to start").await?.daemon(daemon).filter(|it| it.is_eligible()) {
+                Some(now) => return Ok(Some(now.key()) != before),
+                None if Instant::now() < deadline => {}
+                None => return Err(Failure::new(Errno::EHOSTDOWN, format!("lus.{daemon} has not come back"))),
+            }
+        }
+    }
+
+    async fn paths(&self) -> Result<Paths> {
+        let Subject { target, host } = &self.disk.subject;
+        let logins = self.session.logins_and_sessions(std::slice::from_ref(target)).await?;
+        let map = self.session.map().await?;
+        let found = logins.paths(&map, target).remove(host.as_str()).unwrap_or_default();
+        let daemons: BTreeSet<DaemonId> = found.all_daemons(&map).into_iter().cloned().collect();
+        let unreached = map.daemons().filter(|it| it.is_eligible() && !daemons.contains(&it.id));
+        Ok(Paths {
+            is_redundant: !daemons.is_empty()
+                && daemons.iter().all(|failed| found.survives(&map, |daemon| daemon.id != *failed)),
+            unreached: unreached.map(|it| it.id.clone()).collect(),
+            floating_portals: found.floating.clone(),
+            daemons,
+        })
+    }
+
+    /// Waits until the host has finished with the disk. Returns whether the user has found the data intact.
+    async fn wait_for_end(&mut self) -> Result<Option<bool>> {
+        let mut prompt = "\nOn the host:\n  \
+            4. Stop the load.\n  \
+            5. Try what else the host will do: trim, clone a VM, validate a cluster.\n  \
+            6. Mount the disk anew, and compare the checksums.\n  \
+            7. Unmount the disk. It is removed after your answer.\n\
+            Do the checksums match? Answer yes or no, or just press Enter.";
+        while let Some(answer) = self.ask(prompt).await? {
+            match answer.as_str() {
+                "y" | "yes" => return Ok(Some(true)),
+                "n" | "no" => return Ok(Some(false)),
+                "" => return Ok(None),
+                _ => prompt = "Answer yes or no, or just press Enter.",
+            }
+        }
+        let deadline = Instant::now() + seconds(self.args.settle);
+        while self.polls_with_writes() > 0 && Instant::now() < deadline {
+            self.wait("the load to stop").await?;
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,360 @@
+//! Judges the evidence of a test, and formats the result.
+
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use clap::ValueEnum;
+use lus_map::DaemonId;
+use lus_map::host_test::CommandKind;
+use lusd_ceph::Errno;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::commands::{self, Outcome, Purpose};
+use super::script::{Evidence, Move};
+use crate::cli::error::Failure;
+use crate::cli::output::{count, first_few, wrap};
+
+const SEND_REPORT: &str = "see lus health detail, and send the report in";
+const KEEP_WRITING: &str = "repeat the test with a load that writes without a break";
+const ADD_DAEMON: &str = "start a second daemon, and repeat the test";
+
+/// The items that get a verdict. Those that `--require` cannot name are always required.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ValueEnum)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Item {
+    #[value(skip)]
+    Paths,
+    #[value(skip)]
+    OptimizedPath,
+    #[value(skip)]
+    LongestPause,
+    Ats,
+    Unmap,
+    Xcopy,
+    Reservations,
+    #[value(skip)]
+    RefusedCommands,
+    Data,
+}
+
+impl Item {
+    fn label(self) -> &'static str {
+        match self {
+            Self::Paths => "paths",
+            Self::OptimizedPath => "optimized path",
+            Self::LongestPause => "longest pause",
+            Self::Ats => "ATS",
+            Self::Unmap => "UNMAP",
+            Self::Xcopy => "XCOPY",
+            Self::Reservations => "reservations",
+            Self::RefusedCommands => "refused commands",
+            Self::Data => "data",
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Grade {
+    Pass,
+    Fail,
+    /// The host has not done what the item needs.
+    NotSeen,
+    /// The item has no meaning for this host.
+    NotApplicable,
+}
+
+/// A grade with its reason, and the remedy unless there is nothing to do.
+#[derive(Debug, Serialize)]
+struct Finding {
+    verdict: Grade,
+    detail: String,
+    remedy: Option<&'static str>,
+}
+
+impl Grade {
+    fn because(self, detail: impl Into<String>) -> Finding {
+        Finding { verdict: self, detail: detail.into(), remedy: None }
+    }
+
+    fn with_remedy(self, detail: impl Into<String>, remedy: &'static str) -> Finding {
+        Finding { remedy: Some(remedy), ..self.because(detail) }
+    }
+
+    fn label(self) -> &'static str {
+        match self {
+            Self::Pass => "pass",
+            Self::Fail => "FAIL",
+            Self::NotSeen => "not seen",
+            Self::NotApplicable => "n/a",
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Verdict {
+    item: Item,
+    required: bool,
+    #[serde(flatten)]
+    finding: Finding,
+}
+
+/// The verdicts of all items.
+#[derive(Debug)]
+pub(super) struct Verdicts(Vec<Verdict>);
+
+impl Verdicts {
+    pub(super) fn of(seen: &Evidence, required: &[Item], max_pause: Duration) -> Self {
+        let findings = [
+            (Item::Paths, paths(seen)),
+            (Item::OptimizedPath, optimized_path(seen)),
+            (Item::LongestPause, longest_pause(seen, max_pause)),
+            (Item::Ats, ats(seen)),
+            (Item::Unmap, unmap(seen)),
+            (Item::Xcopy, xcopy(seen)),
+            (Item::Reservations, reservations(seen)),
+            (Item::RefusedCommands, refused_commands(seen)),
+            (Item::Data, data(seen)),
+        ];
+        let verdict = |(item, finding): (Item, Finding)| {
+            let required = item.to_possible_value().is_none() || required.contains(&item);
+            Verdict { item, required, finding }
+        };
+        Self(findings.map(verdict).into())
+    }
+
+    /// The error with which the command ends, unless the host has passed.
+    pub(super) fn failure(&self) -> Option<Failure> {
+        let items = |is_wanted: fn(&Verdict) -> bool| {
+            let labels: Vec<_> = self.0.iter().filter(|it| is_wanted(it)).map(|it| it.item.label()).collect();
+            (!labels.is_empty()).then(|| labels.join(", "))
+        };
+        if let Some(failed) = items(|it| it.finding.verdict == Grade::Fail) {
+            return Some(Failure::new(Errno::EIO, format!("the host has failed the test: {failed}")));
+        }
+        let unseen = items(|it| it.required && it.finding.verdict == Grade::NotSeen)?;
+        Some(Failure::new(Errno::ENODATA, format!("the test is incomplete; not seen: {unseen}")))
+    }
+
+    fn result(&self) -> &'static str {
+        match self.failure() {
+            None => "pass",
+            Some(failure) if failure.errno == Errno::ENODATA => "incomplete",
+            Some(_) => "fail",
+        }
+    }
+
+    pub(super) fn plain(&self) -> String {
+        let mut text = String::new();
+        for Verdict { item, finding, .. } in &self.0 {
+            let head = format!("{:<18}{:<10}", item.label(), finding.verdict.label());
+            text += &wrap(&head, &finding.detail);
+            if let Some(remedy) = finding.remedy {
+                text += &wrap(&" ".repeat(head.len()), &format!("remedy: {remedy}"));
+            }
+        }
+        let unseen = self.0.iter().filter(|it| it.finding.verdict == Grade::NotSeen).count();
+        let unproven = if unseen > 0 { format!(" ({} not seen)", count(unseen, "item")) } else { String::new() };
+        text + &format!("\nresult: {}{unproven}\n", self.result())
+    }
+
+    pub(super) fn json(&self, seen: &Evidence) -> Value {
+        let command = |(kind, count): (&CommandKind, &u64)| {
+            json!({"command": commands::name(*kind), "result": commands::result(*kind), "count": count})
+        };
+        json!({
+            "target": seen.disk.subject.target,
+            "host": seen.disk.subject.host,
+            "lu": seen.disk.name.to_string(),
+            "lun": seen.disk.lun,
+            "result": self.result(),
+            "verdicts": self.0,
+            "paths": seen.paths,
+            "moves": seen.moves,
+            "restarted": seen.restarted,
+            "longest_pause_ms": seen.longest_pause_ms,
+            "commands": seen.commands.iter().map(command).collect::<Value>(),
+        })
+    }
+}
+
+impl Evidence {
+    fn is_nvme(&self) -> bool {
+        self.disk.subject.target.is_nqn()
+    }
+
+    fn has_one_daemon(&self) -> bool {
+        self.paths.daemons.len() + self.paths.unreached.len() < 2
+    }
+
+    fn number(&self, is_wanted: impl Fn(CommandKind) -> bool) -> u64 {
+        self.commands.iter().filter(|(kind, _)| is_wanted(**kind)).map(|(_, count)| count).sum()
+    }
+
+    /// Lists the commands that `is_wanted` selects. Returns `None` if there are none.
+    fn list(&self, is_wanted: impl Fn(Purpose, Outcome) -> bool) -> Option<String> {
+        let found = self.commands.iter().filter(|(it, _)| is_wanted(commands::purpose(**it), commands::outcome(**it)));
+        let found: Vec<_> = found
+            .map(|(kind, count)| format!("{count} x {} ({})", commands::name(*kind), commands::result(*kind)))
+            .collect();
+        (!found.is_empty()).then(|| first_few(found.into_iter()))
+    }
+}
+
+fn daemons<'a>(ids: impl IntoIterator<Item = &'a DaemonId>) -> String {
+    ids.into_iter().map(|id| format!("lus.{id}")).collect::<Vec<_>>().join(", ")
+}
+
+fn paths(seen: &Evidence) -> Finding {
+    let paths = &seen.paths;
+    if paths.daemons.is_empty() {
+        let remedy = "connect the host; lus host ls --all shows why a login was refused";
+        return Grade::Fail.with_remedy("the host is not connected", remedy);
+    }
+    let mut detail = format!("connected to {}", daemons(&paths.daemons));
+    if !paths.floating_portals.is_empty() {
+        detail += &format!(" through {}", count(paths.floating_portals.len(), "floating portal"));
+    } else if !paths.unreached.is_empty() {
+        detail += &format!(", but not to {}", daemons(&paths.unreached));
+    }
+    if paths.is_redundant {
+        return Grade::Pass.because(detail);
+    }
+    let remedy = match () {
+        () if seen.has_one_daemon() => ADD_DAEMON,
+        () if !paths.floating_portals.is_empty() => "give a second daemon an interface in the portal's subnet",
+        () if seen.is_nvme() => "connect to every daemon; on Linux: systemctl start lus-nvme-connect",
+        () => "log in to every daemon and use multipath, or use a floating portal",
+    };
+    Grade::Fail.with_remedy(detail + "; the host loses its disks if that daemon fails", remedy)
+}
+
+/// The finding for an item that needs moves under load, if there were none.
+fn without_moves(seen: &Evidence) -> Finding {
+    match seen.has_one_daemon() {
+        true => Grade::NotSeen.with_remedy("the disk has no daemon to move to", ADD_DAEMON),
+        false => Grade::NotSeen.with_remedy("the host has not written steadily", KEEP_WRITING),
+    }
+}
+
+fn optimized_path(seen: &Evidence) -> Finding {
+    if seen.moves.is_empty() {
+        return without_moves(seen);
+    }
+    let judged: Vec<&Move> = seen.moves.iter().filter(|it| it.has_path).collect();
+    if judged.iter().all(|it| it.to == judged[0].to) {
+        return Grade::NotApplicable.because("the host reaches one daemon, which forwards I/O to the owner");
+    }
+    let remedy = match seen.is_nvme() {
+        true => "use the multipath device, with ANA; on Linux, nvme_core.multipath must be Y",
+        false => "use the multipath device, with ALUA and automatic failback, as the host's guide in the manual says",
+    };
+    if let Some((missed, io)) = judged.iter().find_map(|it| Some((it, it.io.filter(|io| !io.is_optimized())?))) {
+        let (percent, seconds, to) = (100 * io.forwarded / (io.direct + io.forwarded), missed.seconds, &missed.to);
+        let detail = format!("{seconds} s after the move to lus.{to}, {percent}% of the I/O went to other daemons");
+        return Grade::Fail.with_remedy(detail, remedy);
+    }
+    if let Some(idle) = judged.iter().find(|it| it.io.is_none()) {
+        return Grade::NotSeen.with_remedy(format!("almost no I/O after the move to lus.{}", idle.to), KEEP_WRITING);
+    }
+    // A host that changes its path after a fixed number of commands can be on the right one by chance.
+    if !seen.is_nvme() && seen.number(commands::is_alua_query) == 0 {
+        return Grade::Fail.with_remedy("the host has never asked which path is optimized", remedy);
+    }
+    let slowest = judged.iter().map(|it| it.seconds).max().unwrap_or_default();
+    Grade::Pass.because(format!("I/O followed {} within {slowest} s each", count(judged.len(), "move")))
+}
+
+fn longest_pause(seen: &Evidence, max_pause: Duration) -> Finding {
+    let Some(pause) = seen.longest_pause_ms.map(Duration::from_millis) else { return without_moves(seen) };
+    let restart = seen.restarted.as_ref().map(|id| format!(" and a restart of lus.{id}")).unwrap_or_default();
+    let detail = format!("{:.1} s in {}{restart}", pause.as_secs_f64(), count(seen.moves.len(), "move"));
+    if pause > max_pause {
+        let remedy = "if the load had no break, set the timeouts of the host's guide, and see lus health detail";
+        return Grade::Fail.with_remedy(format!("{detail}; the limit is {} s", max_pause.as_secs()), remedy);
+    }
+    match seen.moves.iter().find(|it| it.io.is_none()) {
+        Some(idle) => {
+            Grade::NotSeen.with_remedy(format!("almost no I/O after the move to lus.{}", idle.to), KEEP_WRITING)
+        }
+        None => Grade::Pass.because(detail),
+    }
+}
+
+/// Judges the commands of one purpose. `how` tells the user how to make the host send them.
+fn feature(seen: &Evidence, wanted: Purpose, how: &'static str) -> Finding {
+    let has_failed = |purpose: Purpose, outcome: Outcome| purpose == wanted && matches!(outcome, Outcome::Unsupported | Outcome::Error);
+    if let Some(failed) = seen.list(has_failed) {
+        return Grade::Fail.with_remedy(failed, SEND_REPORT);
+    }
+    match seen.number(|kind| commands::purpose(kind) == wanted && commands::outcome(kind) == Outcome::Good) {
+        0 => Grade::NotSeen.with_remedy("no such command has succeeded", how),
+        good => Grade::Pass.because(format!("{} succeeded", count(good as usize, "command"))),
+    }
+}
+
+fn ats(seen: &Evidence) -> Finding {
+    feature(seen, Purpose::Ats, "only ESXi needs it: create a VMFS datastore, with HardwareAcceleratedLocking on")
+}
+
+fn unmap(seen: &Evidence) -> Finding {
+    let how = "delete files, and run fstrim, Optimize-Volume -ReTrim or esxcli storage vmfs unmap";
+    feature(seen, Purpose::Unmap, how)
+}
+
+fn xcopy(seen: &Evidence) -> Finding {
+    if seen.is_nvme() {
+        return Grade::NotApplicable.because("NVMe has no XCOPY");
+    }
+    feature(seen, Purpose::Xcopy, "only ESXi needs it: clone a VM within the datastore, with HardwareAcceleratedMove on")
+}
+
+fn reservations(seen: &Evidence) -> Finding {
+    // No other host sees the disk, so the host has locked one of its own paths out.
+    if let Some(conflicts) = seen.list(|purpose, outcome| purpose == Purpose::Io && outcome == Outcome::Conflict) {
+        let remedy = "register the key on every path (Linux: mpathpersist), unless a validation provoked the conflict";
+        return Grade::Fail.with_remedy(conflicts, remedy);
+    }
+    let how = "only clusters need them: register a key and reserve the disk, as with mpathpersist";
+    let mut finding = feature(seen, Purpose::Reservation, how);
+    if finding.verdict == Grade::NotSeen && seen.number(commands::is_reservation_query) > 0 {
+        finding.detail = "the host has only read the reservations".to_owned();
+    }
+    finding
+}
+
+fn refused_commands(seen: &Evidence) -> Finding {
+    let is_error = |purpose: Purpose, outcome: Outcome| {
+        outcome == Outcome::Error || (outcome == Outcome::Unsupported && purpose != Purpose::Other)
+    };
+    if let Some(errors) = seen.list(is_error) {
+        return Grade::Fail.with_remedy(errors, SEND_REPORT);
+    }
+    if let Some(aborts) = seen.list(|purpose, outcome| purpose != Purpose::Other && outcome == Outcome::Aborted) {
+        return Grade::Fail.with_remedy(aborts, "raise the host's command timeout, and see lus health detail");
+    }
+    if seen.omitted_commands > 0 {
+        let detail = format!("{} not recorded", count(seen.omitted_commands as usize, "command"));
+        return Grade::NotSeen.with_remedy(detail, "repeat the test without tools that try every command");
+    }
+    if seen.number(commands::is_good_io) == 0 {
+        return Grade::NotSeen.with_remedy("the host has sent no read or write", KEEP_WRITING);
+    }
+    let harmless = [(Outcome::Temporary, "for the host to retry"), (Outcome::Unsupported, "probes for optional features")];
+    let harmless = harmless.into_iter().filter_map(|(wanted, what)| {
+        seen.list(|_, outcome| outcome == wanted).map(|list| format!("{what}: {list}"))
+    });
+    Grade::Pass.because(harmless.reduce(|all, next| format!("{all}; {next}")).unwrap_or_else(|| "none".to_owned()))
+}
+
+fn data(seen: &Evidence) -> Finding {
+    match seen.checksums_match {
+        Some(true) => Grade::Pass.because("you have found equal checksums"),
+        Some(false) => Grade::Fail
+            .with_remedy("you have found different checksums", "keep this host out of production, and send the report in"),
+        None => Grade::NotSeen.with_remedy("the gateway cannot see lost data", "compare checksums on the host"),
+    }
+}
