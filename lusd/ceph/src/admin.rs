@@ -247,6 +247,7 @@ impl Pool {
 /// Wraps `progress` as a librbd progress callback and its argument. Both are valid as long as `progress` is.
 pub(crate) fn on_progress<F: FnMut(u64, u64)>(progress: &mut F) -> (sys::librbd_progress_fn_t, *mut c_void) {
     extern "C" fn call<F: FnMut(u64, u64)>(offset: u64, total: u64, arg: *mut c_void) -> c_int {
+        crate::pending::note_progress();
         // SAFETY: `arg` points to the `progress` closure. librbd calls it from one thread at a time, and never after
         // the operation has returned.
         unsafe { (*arg.cast::<F>())(offset, total) };

@@ -16,8 +16,9 @@ use tokio::sync::watch;
 use crate::{
     ClientAddr, ClusterOptions, Errno, Error, Pool, Result,
     config_file::check_config_files,
-    error::{blocking, check, cstring, name_cstring},
+    error::{blocking, blocking_untracked, check, cstring, name_cstring},
     options::{IMAGE_SAFETY, MISSING_IN_OLD_RELEASES, READ_AHEAD, THROTTLES},
+    pending::Pending,
     reaper,
 };
 
@@ -97,7 +98,7 @@ impl Cluster {
     /// [`Errno::ENOENT`] for a missing file or key, `EINVAL` for a bad value). Also fails for unknown arguments, and if
     /// an option required by [`ClusterOptions::for_images`] has another value.
     pub async fn connect(options: ClusterOptions) -> Result<Cluster> {
-        blocking("rados_connect", move || Cluster::connect_blocking(&options)).await
+        blocking_untracked("rados_connect", move || Cluster::connect_blocking(&options)).await
     }
 
     fn connect_blocking(options: &ClusterOptions) -> Result<Cluster> {
@@ -138,6 +139,7 @@ impl Cluster {
 
     /// Shuts this client down. Completes only after every clone, pool, watch and image of the client has been dropped.
     pub async fn shutdown(self) {
+        let _pending = Pending::begin("rados_shutdown");
         let mut closed = self.inner.closed.subscribe();
         drop(self);
         // This wait cannot fail early: the background job that shuts the client down keeps a sender until it has sent

@@ -1,6 +1,7 @@
 //! Errors of control-path calls. The data path uses smaller types: [`SubmitError`](crate::SubmitError) and [`Errno`].
 
 use crate::Errno;
+use crate::pending::Pending;
 
 /// Result of a control call.
 pub type Result<T> = std::result::Result<T, Error>;
@@ -158,6 +159,15 @@ pub(crate) fn check(op: &'static str, object: &str, rc: i32) -> Result<u32> {
 /// # Panics
 /// Outside a tokio runtime.
 pub(crate) async fn blocking<T: Send + 'static>(
+    op: &'static str,
+    call: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let _pending = Pending::begin(op);
+    blocking_untracked(op, call).await
+}
+
+/// Like [`blocking`], for a call that has a timeout of its own.
+pub(crate) async fn blocking_untracked<T: Send + 'static>(
     op: &'static str,
     call: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {

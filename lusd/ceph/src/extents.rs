@@ -67,6 +67,7 @@ pub enum Counted {
 
 /// Adds up the lengths of extents, on the thread that calls `rbd_diff_iterate2`.
 extern "C" fn on_counted(_: u64, len: usize, _: c_int, arg: *mut c_void) -> c_int {
+    crate::pending::note_progress();
     // SAFETY: `arg` is the sum passed to the running `rbd_diff_iterate2` call, and nothing else accesses it.
     let sum = unsafe { &mut *arg.cast::<u64>() };
     *sum = sum.saturating_add(len as u64);

@@ -126,6 +126,7 @@ impl Image {
         self.call("rbd_flatten_with_progress", move |inner| {
             let mut last = None;
             let mut report: Report<'_> = &mut |offset, total| {
+                crate::pending::note_progress();
                 progress(offset, total);
                 if last.replace(offset).is_some_and(|last| offset <= last) { -libc::ECANCELED } else { 0 }
             };

@@ -340,6 +340,7 @@ impl Image {
     /// Any librbd error. The handle is closed regardless.
     pub async fn close(self) -> Result<()> {
         let name = self.inner.name.clone();
+        let _pending = crate::pending::Pending::begin("rbd_close");
         let mut closed = self.inner.closed.subscribe();
         drop(self);
         // `wait_for` cannot fail: the background job that closes the image keeps the sender alive until it has sent the

@@ -48,6 +48,7 @@ mod mirror;
 mod object_map;
 mod operation;
 mod options;
+mod pending;
 mod pool;
 mod pool_limit;
 mod quiesce;
@@ -80,6 +81,7 @@ pub use lusd_completion::{Completed, CompletionQueue, Errno, Mapped, OpBuffers, 
 pub use migration::{Migration, MigrationState};
 pub use operation::{ReadOp, ReadReply, Snapshot, Stat, WriteOp};
 pub use options::ClusterOptions;
+pub use pending::longest_wait;
 pub use pool::{Locker, Pool, READ_MAX_BYTES};
 pub use pool_limit::PoolSemaphores;
 pub use reaper::exit_immediately;

@@ -133,6 +133,7 @@ impl Pool {
     /// The error of a failed step (see [`WriteOp`]), or any RADOS error. [`Errno::ETIMEDOUT`] means that the outcome is
     /// unknown.
     pub async fn write(&self, oid: &str, op: WriteOp) -> Result<u64> {
+        let _pending = crate::pending::Pending::begin("rados_write_op_operate");
         let receiver = self.start_write(oid, op)?;
         let done = receiver.await.map_err(|_| Error::Shutdown { op: "rados_write_op_operate" })?;
         check("rados_write_op_operate", oid, done.rc)?;
@@ -163,6 +164,7 @@ impl Pool {
     /// The error of a failed step (see [`ReadOp`]), such as ENOENT for a missing object; any RADOS error;
     /// [`Error::Malformed`] for keys that are not UTF-8.
     pub async fn read(&self, oid: &str, op: ReadOp) -> Result<ReadReply> {
+        let _pending = crate::pending::Pending::begin("rados_read_op_operate");
         let receiver = self.start_read(oid, op)?;
         let done = receiver.await.map_err(|_| Error::Shutdown { op: "rados_read_op_operate" })?;
         check("rados_read_op_operate", oid, done.rc)?;

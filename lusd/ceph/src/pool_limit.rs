@@ -57,6 +57,7 @@ pub(crate) async fn blocking_in<T: Send + 'static>(
     op: &'static str,
     call: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
+    let _pending = crate::pending::Pending::begin(op);
     // The semaphore is never closed.
     let permit = SEMAPHORES.of(pool).acquire_owned().await.map_err(|_| Error::Shutdown { op })?;
     blocking(op, move || {

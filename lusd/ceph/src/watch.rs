@@ -409,6 +409,7 @@ impl Pool {
         timeout: Duration,
     ) -> Result<NotifyReply> {
         const OP: &str = "rados_aio_notify";
+        let _pending = crate::pending::Pending::begin(OP);
         let receiver = self.start_notify(oid, payload.into(), timeout)?;
         let mut done = receiver.await.map_err(|_| Error::Shutdown { op: OP })?;
         let bytes = done.state.reply.first_mut().map(RawReply::take).unwrap_or_default();

@@ -12,4 +12,5 @@ pub(crate) mod signal;
 pub(crate) mod size;
 pub(crate) mod table;
 pub(crate) mod text;
+pub(crate) mod timeout;
 pub(crate) mod usage;

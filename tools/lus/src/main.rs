@@ -38,7 +38,7 @@ use crate::args::{Cli, Command};
 use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::options::Global;
 use crate::cli::output::{self, Reply};
-use crate::cli::{if_exists, redact, usage};
+use crate::cli::{if_exists, redact, timeout, usage};
 use crate::cluster::session::Session;
 use crate::config::spec;
 use crate::daemons::init;
@@ -120,6 +120,7 @@ fn run(cli: &Cli) -> Result<Reply> {
 }
 
 async fn with_session(global: &Global, command: Option<&Command>) -> Result<Reply> {
+    timeout::enforce(global, command);
     if let Some(Command::Init) = command {
         return init::run(global).await;
     }

@@ -45,6 +45,10 @@ pub(crate) struct Global {
     /// Timeout for connecting to the cluster [default: Ceph's client_mount_timeout, 300]
     #[arg(long, value_name = "SECONDS", global = true, value_parser = clap::value_parser!(u32).range(1..=86_400))]
     pub(crate) connect_timeout: Option<u32>,
+    /// Give up if Ceph neither answers a request nor reports progress for this long; 0 means never [default: 120; never
+    /// for api, top and events --follow]
+    #[arg(long, value_name = "SECONDS", global = true, env = "LUS_CEPH_TIMEOUT")]
+    pub(crate) ceph_timeout: Option<u32>,
     /// Pool that holds the LUS map (the gateway configuration)
     #[arg(long, value_name = "POOL", global = true, env = "LUS_POOL", default_value = LUS_POOL)]
     pub(crate) lus_pool: String,

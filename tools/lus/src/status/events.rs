@@ -58,7 +58,7 @@ pub(crate) struct EventsArgs {
     number: u32,
     /// Keep printing new events until interrupted
     #[arg(long)]
-    follow: bool,
+    pub(crate) follow: bool,
     /// Show only events of these kinds, separated by commas
     #[arg(long, value_name = "KIND", value_delimiter = ',', value_parser = parse_kind)]
     kind: Vec<EventKind>,

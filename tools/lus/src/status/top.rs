@@ -51,7 +51,7 @@ const OTHERS: &str = "(others)";
 pub(crate) struct TopArgs {
     /// Print one sample and exit
     #[arg(long)]
-    once: bool,
+    pub(crate) once: bool,
     /// Show one row per host/disk pair, per host, per logical unit or per daemon
     #[arg(long, value_name = "WHAT", value_enum, default_value_t)]
     by: By,
