@@ -60,6 +60,7 @@ use crate::process::{self, Detached, RestartState};
 use crate::service_map::{self, Sources};
 use crate::serving::DaemonState;
 
+mod connect;
 mod front_end;
 mod limits;
 mod options;
@@ -315,9 +316,7 @@ async fn register(
     listeners: Vec<TcpListener>,
 ) -> anyhow::Result<Registered> {
     let options = config.cluster_options();
-    let control = step("the monitors", Cluster::connect(options.clone()))
-        .await
-        .with_context(|| format!("cannot connect to cluster '{}' as {}", config.cluster, config.name))?;
+    let control = step("the monitors", connect::connect(&config, &options)).await?;
     *connected = Some(control.clone());
     let mut config = options::with_central(config, &control, environment, health_checks).await?;
     if config.differences().all(|(name, ..)| name != "lus_portal") {

@@ -101,6 +101,26 @@ impl Cluster {
         blocking_untracked("rados_connect", move || Cluster::connect_blocking(&options)).await
     }
 
+    /// Returns the values that a client with `options` has before it connects, to explain why it could not.
+    ///
+    /// # Errors
+    /// As [`Cluster::connect`] for a bad configuration; [`Errno::ENOENT`] for an option that Ceph does not know.
+    pub async fn configured<const N: usize>(
+        options: ClusterOptions,
+        names: [&'static str; N],
+    ) -> Result<[String; N]> {
+        blocking("rados_conf_get", move || {
+            let handle = create(&options)?;
+            configure(&handle, &options)?;
+            let mut values = [const { String::new() }; N];
+            for (value, name) in values.iter_mut().zip(names) {
+                *value = conf_get(handle.0, name)?;
+            }
+            Ok(values)
+        })
+        .await
+    }
+
     fn connect_blocking(options: &ClusterOptions) -> Result<Cluster> {
         reaper::start().map_err(|error| Error::Os {
             op: "pthread_create",
