@@ -469,6 +469,8 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
     let settings = LibradosSettings(running.control.clone());
     running.plane.spawn(TaskKind::Monitor, running.native.clone().run(settings, health_checks.clone()));
     running.plane.spawn(TaskKind::Monitor, security_health);
+    let watch_timeout = options::monitor_watch_timeout(running.control.clone(), health_checks.clone());
+    running.plane.spawn(TaskKind::Monitor, watch_timeout);
     running.serve_nvme(finder.clone());
     running.announce_location();
     let announce = portals::follow(

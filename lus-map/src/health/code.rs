@@ -97,7 +97,8 @@ codes! {
         "a daemon has reached a limit on open files, threads or memory, or a limit set by an option, so it cannot \
          start, accept more connections, logins or sessions, or buffer command data", "raise the limit named by lus health detail, and restart the daemon";
     DaemonOption "LUS_DAEMON_OPTION" Warn, "1 daemon option is not in effect", "{} daemon options are not in effect",
-        "a daemon does not recognize a configuration option or an entry of crush_location, or is not permitted to read the monitors' configuration database", "correct the option, or run lus \
+        "a daemon does not recognize a configuration option or an entry of crush_location, or is not permitted to read the monitors' configuration database; \
+         or osd_client_watch_timeout is below 5", "correct the option, or run lus \
          daemon auth ID; then restart the daemon";
     DaemonClock "LUS_DAEMON_CLOCK" Warn, "1 daemon has clock skew", "{} daemons have clock skew",
         "the daemons' clocks are not synchronized", "run chrony or another NTP client on all gateway machines";

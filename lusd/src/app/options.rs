@@ -1,15 +1,25 @@
 //! Loads options from the monitors' configuration database at startup, and reports non-default and unknown options.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use anyhow::Context;
 use lus_map::{Code, HealthSubject};
 use lusd_ceph::Cluster;
 use lusd_common::health::HealthChecks;
 use tracing::{info, warn};
 
+use super::security_health::osd_options;
 use crate::config::{Config, Environment};
 
 /// Subject of the health check that is raised when the monitors' configuration cannot be read.
 const CENTRAL: &str = "monitors";
+/// The OSDs drop the watch of an image after this many seconds without a ping.
+const WATCH_TIMEOUT: &str = "osd_client_watch_timeout";
+/// The daemon pings those watches every 3 s.
+const WATCH_TIMEOUT_MIN_S: u64 = 5;
+/// Interval at which [`WATCH_TIMEOUT`] is read from the monitors.
+const WATCH_TIMEOUT_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Merges in the options from the monitors' configuration database. If the daemon lacks the caps to read it, the local
 /// configuration is used alone.
@@ -34,6 +44,30 @@ pub(super) async fn with_central(
             Ok(config)
         }
         Err(error) => Err(error).context("cannot read the monitors' configuration"),
+    }
+}
+
+/// Reports a watch timeout that is too short, until it is dropped. The value comes from the monitors' options for all
+/// OSDs, or else from this node's ceph.conf.
+pub(super) async fn monitor_watch_timeout(control: Cluster, health_checks: Arc<HealthChecks>) {
+    loop {
+        let of_osds = osd_options(&control).await.unwrap_or_default();
+        let central = of_osds[WATCH_TIMEOUT]["value"].as_str().map(str::to_owned);
+        let value = central.or_else(|| control.conf_get(WATCH_TIMEOUT).ok());
+        report_watch_timeout(value.and_then(|value| value.parse().ok()), &health_checks);
+        tokio::time::sleep(WATCH_TIMEOUT_INTERVAL).await;
+    }
+}
+
+fn report_watch_timeout(seconds: Option<u64>, health_checks: &HealthChecks) {
+    let about = HealthSubject::Named(WATCH_TIMEOUT.to_owned());
+    if let Some(seconds) = seconds.filter(|seconds| *seconds < WATCH_TIMEOUT_MIN_S) {
+        let text = format!(
+            "{WATCH_TIMEOUT} is {seconds}, so the watches of images expire; set it to {WATCH_TIMEOUT_MIN_S} or more"
+        );
+        health_checks.raise(Code::DaemonOption, about, text);
+    } else {
+        health_checks.clear(Code::DaemonOption, &about);
     }
 }
 
@@ -65,6 +99,15 @@ fn report_unknown(names: &[String], health_checks: &HealthChecks) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn watch_timeout_is_reported_while_it_is_below_five_seconds() {
+        let health_checks = HealthChecks::default();
+        for (seconds, reported) in [(Some(4), 1), (Some(5), 0), (Some(0), 1), (None, 0)] {
+            report_watch_timeout(seconds, &health_checks);
+            assert_eq!(health_checks.report().troubles.len(), reported, "{seconds:?}");
+        }
+    }
 
     #[test]
     fn correcting_an_unknown_option_clears_its_health_check() {

@@ -51,7 +51,7 @@ pub(super) async fn monitor(
 }
 
 /// The options that the monitors' database sets for OSDs.
-async fn osd_options(control: &Cluster) -> Option<Value> {
+pub(super) async fn osd_options(control: &Cluster) -> Option<Value> {
     let command = json!({"prefix": "config get", "who": "osd", "format": "json"});
     serde_json::from_slice(&control.mon_command(command.to_string()).await.ok()?.0).ok()
 }
