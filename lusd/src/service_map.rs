@@ -4,10 +4,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use lus_map::health::code::{CLOCK_KEY, ID_KEY, NOT_NATIVE_KEY, STATUS_KEY};
+use lus_map::health::code::{CLOCK_KEY, ID_KEY, IO_KEY, IoRates, NOT_NATIVE_KEY, STATUS_KEY};
 use lus_map::health::overview::OVERVIEW_KEY;
 use lus_map::liveness::connectivity::{LINKS_KEY, Links};
 use lus_map::{Code, DaemonId, Epoch, HealthSubject, LusMap};
+use lusd_block::stats::io::{Kind, Sums};
 use lusd_ceph::Cluster;
 use lusd_common::health::HealthChecks;
 use lusd_control::map::reconcile::Counts;
@@ -21,6 +22,8 @@ use crate::data_path::DataPath;
 
 /// How often the status is refreshed. librados sends it with its beacon, every 5 s.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+/// The I/O rates are averages over this long.
+const IO_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Registers the daemon in the service map. A failure is logged, and is not fatal.
 pub async fn register(cluster: &Cluster, config: &Config) {
@@ -96,6 +99,18 @@ fn now() -> u128 {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros()
 }
 
+/// Converts the I/O of an `interval` into rates.
+fn io_rates(io: &Sums, interval: Duration) -> IoRates {
+    let per_second = |number: u64| (number as f64 / interval.as_secs_f64()).round() as u64;
+    let (reads, writes) = (io.of(Kind::Read), io.of(Kind::Write));
+    IoRates {
+        read_bytes_sec: per_second(reads.bytes),
+        write_bytes_sec: per_second(writes.bytes),
+        read_op_per_sec: per_second(reads.count()),
+        write_op_per_sec: per_second(writes.count()),
+    }
+}
+
 /// Publishes the health checks of a daemon that is still starting.
 pub fn publish_health(cluster: &Cluster, id: &DaemonId, health_checks: &HealthChecks) {
     let report = serde_json::to_string(&health_checks.report()).unwrap_or_default();
@@ -130,7 +145,12 @@ pub struct Sources {
 pub async fn report(cluster: Cluster, sources: Sources) {
     let Sources { id, service, maps, epoch, counts, leads, overview, native, connectivity } = sources;
     let mut last = Vec::new();
+    let (mut rates, mut sampled, mut total) = (IoRates::default(), Instant::now(), service.block.stats.total());
     loop {
+        if sampled.elapsed() >= IO_INTERVAL {
+            let before = std::mem::replace(&mut total, service.block.stats.total());
+            (rates, sampled) = (io_rates(&(total - &before), sampled.elapsed()), Instant::now());
+        }
         update_health_checks(&service);
         service.block.op_tracker.expire(Instant::now());
         let Counts { serving, waiting } = *counts.borrow();
@@ -151,6 +171,7 @@ pub async fn report(cluster: Cluster, sources: Sources) {
                 connectivity.as_ref().map(|connectivity| links(&connectivity.borrow())).unwrap_or_default(),
             ),
             (NOT_NATIVE_KEY, serde_json::to_string(&native.lasting_reasons()).unwrap_or_default()),
+            (IO_KEY, serde_json::to_string(&rates).unwrap_or_default()),
             (CLOCK_KEY, now().to_string()),
             (STATUS_KEY, serde_json::to_string(&health_checks).unwrap_or_default()),
             (OVERVIEW_KEY, overview.borrow().clone()),

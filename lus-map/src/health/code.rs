@@ -21,10 +21,25 @@ pub const CLOCK_KEY: &str = "clock";
 /// Key of the lasting reasons why reads are not native, in a daemon's status in Ceph's service map. The value is a JSON
 /// object with a description for each reason.
 pub const NOT_NATIVE_KEY: &str = "reads_not_native";
+/// Key of the JSON-encoded [`IoRates`] in a daemon's status in Ceph's service map.
+pub const IO_KEY: &str = "io";
 /// Maximum number of problems listed in one health report. The rest are only counted.
 pub const REPORTED_MAX: usize = 200;
 /// Maximum length of one problem's text in a health report, in bytes.
 pub const TEXT_BYTES_MAX: usize = 400;
+
+/// The reads and writes that a daemon has executed in the last seconds. The names are those of `ceph -s`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IoRates {
+    /// Bytes read per second.
+    pub read_bytes_sec: u64,
+    /// Bytes written per second.
+    pub write_bytes_sec: u64,
+    /// Reads per second.
+    pub read_op_per_sec: u64,
+    /// Writes per second.
+    pub write_op_per_sec: u64,
+}
 
 macro_rules! codes {
     ($($(#[$doc:meta])* $code:ident $name:literal $severity:ident, $one:literal, $many:literal, $cause:literal, $remedy:literal;)+) => {

@@ -4,6 +4,7 @@
 pub(crate) mod dump;
 pub(crate) mod events;
 pub(crate) mod health;
+mod io;
 mod native;
 pub(crate) mod quorum;
 pub(crate) mod report;
@@ -13,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
 use clap::Args;
-use lus_map::health::code::Code;
+use lus_map::health::code::{Code, IoRates};
 use lus_map::health::{Subject, status};
 use lus_map::{DaemonId, DaemonInstance, HealthCheck, Leader, LusMap};
 use serde_json::{Map, Value, json};
@@ -32,7 +33,9 @@ Examples:
     lus status -f json-pretty
 
 The status is HEALTH_OK when every logical unit is served by its assigned daemon, every daemon is up and responding, and one daemon is \
-the leader. Otherwise the problems are listed. lus health detail names the affected daemons and logical units.";
+the leader. Otherwise the problems are listed. lus health detail names the affected daemons and logical units.
+
+While hosts read or write, the last line shows their I/O. It lags by up to 10 s.";
 
 /// Maximum number of names listed on one line.
 const NAMED_MAX: usize = 3;
@@ -51,7 +54,9 @@ pub(crate) async fn run(session: &Session) -> Result<Reply> {
     let Health { map, facts, checks } = health?;
     let mut status = Status::of(session.cluster.fsid().to_owned(), map.as_deref(), &facts, checks);
     status.mutes = Mutes::load_active(session, &status.checks).await;
-    status.fallbacks = native::fallbacks(&services.unwrap_or_default(), &status.up);
+    let services = services.unwrap_or_default();
+    status.fallbacks = native::fallbacks(&services, &status.up);
+    status.io = io::rates(&services, &status.up);
     Ok(Reply::data(status.plain(), status.json()))
 }
 
@@ -80,6 +85,7 @@ struct Status {
     /// The number of floating portals in each state.
     portals: BTreeMap<&'static str, usize>,
     fallbacks: BTreeMap<String, native::Fallback>,
+    io: Option<IoRates>,
     targets: usize,
     hosts: usize,
     luns: usize,
@@ -104,6 +110,7 @@ impl Status {
         Self {
             portals,
             fallbacks: BTreeMap::new(),
+            io: None,
             fsid,
             epoch: map.map(|map| map.epoch().0),
             checks,
@@ -175,7 +182,7 @@ impl Status {
             count(self.hosts, "host"),
             count(self.luns, "lun")
         );
-        text
+        text + &io::section(self.io)
     }
 
     fn json(&self) -> Value {
@@ -201,6 +208,7 @@ impl Status {
                 "lus_by_state": states,
             },
             "reads_not_native": self.fallbacks,
+            "io": self.io,
         })
     }
 }
@@ -254,7 +262,7 @@ mod tests {
                 + r#""up_from":3,"term":1,"taken":"2026-11-21T00:00:00.000000+0000"},"flags":[],"#
                 + r#""num_floating_portals":0,"floating_portals_by_state":{},"num_targets":1,"#
                 + r#""num_hosts":0,"num_luns":0,"num_lus":2,"lu_bytes":2147483648,"lus_by_state":{"serving":2}},"#
-                + r#""reads_not_native":{}}"#
+                + r#""reads_not_native":{},"io":null}"#
         );
     }
 

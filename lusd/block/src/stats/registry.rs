@@ -256,6 +256,14 @@ impl StatsRegistry {
         reading
     }
 
+    /// Returns [`StatsSnapshot::all`] without the cost of a snapshot.
+    pub fn total(&self) -> Sums {
+        let state = self.state();
+        let mut all = state.past.all;
+        state.open.iter().for_each(|open| all += &open.count.sums());
+        all
+    }
+
     /// Returns the I/O load since the previous call, for `lus top`. The first call only takes a baseline, so `lus top`
     /// has to query again.
     pub fn sample_load(&self, daemon: &str, now: Instant) -> LoadReport {
