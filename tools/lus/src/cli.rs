@@ -11,6 +11,7 @@ pub(crate) mod replace;
 pub(crate) mod signal;
 pub(crate) mod size;
 pub(crate) mod table;
+pub(crate) mod terminal;
 pub(crate) mod text;
 pub(crate) mod timeout;
 pub(crate) mod usage;

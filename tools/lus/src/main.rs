@@ -38,7 +38,7 @@ use crate::args::{Cli, Command};
 use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::options::Global;
 use crate::cli::output::{self, Reply};
-use crate::cli::{if_exists, redact, timeout, usage};
+use crate::cli::{if_exists, redact, terminal, timeout, usage};
 use crate::cluster::session::Session;
 use crate::config::spec;
 use crate::daemons::init;
@@ -46,6 +46,7 @@ use crate::daemons::init;
 fn main() -> ExitCode {
     let given: Vec<OsString> = std::env::args_os().map(strip_cr).collect();
     let words: Vec<String> = given.iter().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
+    terminal::fit_output();
     let root = args::command();
     let parsed = root
         .clone()

@@ -14,9 +14,6 @@ use crate::cli::error::Failure;
 /// Maximum number of names that a message lists.
 const NAMED_MAX: usize = 8;
 
-/// The width that output is laid out for.
-pub(crate) const COLUMNS: usize = 80;
-
 /// The output format selected by `--format`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub(crate) enum Format {
@@ -179,11 +176,11 @@ pub(crate) fn first_few(names: impl ExactSizeIterator<Item = String>) -> String 
     if more > 0 { format!("{first} and {more} more") } else { first }
 }
 
-/// Formats `text` in lines of at most [`COLUMNS`]. The first begins with `head`, and the others are indented to match.
-pub(crate) fn wrap(head: &str, text: &str) -> String {
+/// Formats `text` in lines of at most `width`. The first begins with `head`, and the others are indented to match.
+pub(crate) fn wrap(head: &str, text: &str, width: usize) -> String {
     let (mut lines, mut line) = (String::new(), head.to_owned());
     for word in text.split(' ') {
-        if line.len() > head.len() && line.len() + word.len() > COLUMNS {
+        if line.len() > head.len() && line.len() + word.len() > width {
             lines += &format!("{}\n", line.trim_end());
             line = " ".repeat(head.len());
         }

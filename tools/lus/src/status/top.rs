@@ -16,14 +16,15 @@ use lusd_ceph::Errno;
 use serde_json::{Value, json};
 
 use crate::cli::error::{Failure, Result};
-use crate::cli::output::{Format, Reply, count};
+use crate::cli::output::{Format, Reply, count, wrap};
 use crate::cli::size::Size;
-use crate::cli::table::{Align, Column, table};
+use crate::cli::table::{Align, Column, unfitted, widest};
+use crate::cli::terminal;
 use crate::cluster::session::Session;
 
 const EXAMPLES: &str = "\
 Examples:
-    lus top                                 one row per host and disk, busiest first, until Ctrl-C
+    lus top                                 one row per host and disk, busiest first, until you press q
     lus top --by lu --sort bytes            one row per disk, sorted by throughput
     lus top --by host --once -f json        a single sample, for scripts
 
@@ -36,10 +37,15 @@ The columns cover the commands completed since the previous sample:
              for buffer space, for overlapping I/O or for QoS limits
     FAIL/S   failed commands per second (shown if nonzero)
 
-Each daemon reports its 100 busiest host/disk pairs and sums up the rest in a row labeled (others).";
+Each daemon reports its 100 busiest host/disk pairs and sums up the rest in a row labeled (others). A narrow terminal \
+gets shorter names and fewer columns.";
 
 /// Maximum width of a name in the table. Longer names are truncated at the start.
 const NAME_CHARS: usize = 28;
+/// In a narrow terminal, names are first truncated to this width.
+const NARROW_NAME_CHARS: usize = 16;
+/// The columns that are then omitted, in this order, until the table fits.
+const OPTIONAL_COLUMNS: [&str; 6] = ["RADOS", "DAEMON", "OTHER/S", "QD", "READ", "WRITTEN"];
 /// ANSI sequence that clears the terminal and moves the cursor to the top.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 /// Label of the row that sums up the less busy host/LU pairs, which daemons do not report individually.
@@ -190,8 +196,15 @@ fn average(sum: f64, number: f64) -> f64 {
 }
 
 impl TopArgs {
-    /// Prints the statistics. Without `--once`, repeats until stdout is closed.
+    /// Prints the statistics. Without `--once`, repeats until the user quits or stdout is closed.
     pub(crate) async fn run(&self, session: &Session, format: Format) -> Result<Reply> {
+        tokio::select! {
+            shown = self.show_samples(session, format) => shown,
+            () = terminal::until_quit(), if !self.once => Ok(Reply::default()),
+        }
+    }
+
+    async fn show_samples(&self, session: &Session, format: Format) -> Result<Reply> {
         let mut all = query_daemons(session).await?;
         if all.daemons.iter().any(|busy| busy.ms == 0) {
             tokio::time::sleep(self.interval()).await;
@@ -306,10 +319,10 @@ struct Sample {
 
 impl Sample {
     fn reply(&self) -> Reply {
-        Reply::data(self.plain(), self.json())
+        Reply::data(self.plain(terminal::width().unwrap_or(usize::MAX)), self.json())
     }
 
-    fn plain(&self) -> String {
+    fn plain(&self, width: usize) -> String {
         let total = &self.total;
         let mut text = format!(
             "{}: {} commands/s, {}/s read, {}/s written, {} in flight",
@@ -325,10 +338,20 @@ impl Sample {
         if self.older > 0 {
             text += &format!("; {} too old to report", self.older);
         }
-        text += "\n\n";
+        let mut table = self.table(NAME_CHARS, &[]);
+        for omitted in 0..=OPTIONAL_COLUMNS.len() {
+            if widest(&table) > width {
+                table = self.table(NARROW_NAME_CHARS, &OPTIONAL_COLUMNS[..omitted]);
+            }
+        }
+        format!("{}\n{table}", wrap("", &text, width))
+    }
+
+    fn table(&self, name_chars: usize, omitted: &[&str]) -> String {
+        let total = &self.total;
         let (lines, rest) = self.lines.split_at(self.rows.min(self.lines.len()));
         let cells = |key: &Key, rates| {
-            let names = key.iter().flatten().map(|name| truncate_start(name));
+            let names = key.iter().flatten().map(|name| truncate_start(name, name_chars));
             names.chain(numbers(rates, total).map(|(_, cell)| cell)).collect()
         };
         let mut rows: Vec<Vec<String>> = lines.iter().map(|(key, rates)| cells(key, rates)).collect();
@@ -341,7 +364,15 @@ impl Sample {
             }
             rows.push(cells(&key, &sum));
         }
-        text + &table(&self.by.columns(total), rows)
+        let mut columns = self.by.columns(total);
+        // The first column names the row, so it always stays.
+        for at in (1..columns.len()).rev() {
+            if omitted.contains(&columns[at].0) {
+                columns.remove(at);
+                rows.iter_mut().for_each(|row| drop(row.remove(at)));
+            }
+        }
+        unfitted(&columns, rows)
     }
 
     fn json(&self) -> Value {
@@ -389,12 +420,12 @@ fn numbers(rates: &Rates, total: &Rates) -> impl Iterator<Item = (&'static str, 
 }
 
 /// Truncates a long name at the start, because IQNs such as `iqn.1994-05.com.redhat:web1` differ at the end.
-fn truncate_start(name: &str) -> String {
+fn truncate_start(name: &str, max: usize) -> String {
     let chars = name.chars().count();
-    if chars <= NAME_CHARS {
+    if chars <= max {
         return name.to_owned();
     }
-    let end: String = name.chars().skip(chars - NAME_CHARS + 2).collect();
+    let end: String = name.chars().skip(chars - max + 2).collect();
     format!("..{end}")
 }
 
@@ -452,13 +483,25 @@ mod tests {
     #[test]
     fn top_prints_totals_and_the_busiest_host_lu_pairs_and_sums_the_rest_in_one_row() {
         assert_eq!(
-            args(By::Pair, Sort::Time).show(&sample_replies()).plain(),
+            args(By::Pair, Sort::Time).show(&sample_replies()).plain(usize::MAX),
             "2 daemons: 1103 commands/s, 4.3 MiB/s read, 0/s written, 0.30 in flight; 1 did not answer\n\n\
              HOST       LU     DAEMON    QD  READ/S  WRITE/S     READ  WRITTEN  R MS  W MS  RADOS\n\
              iqn.x:web  rbd/a  a       0.20     100        0  400 KiB        0   2.0     -    50%\n\
              iqn.x:db   rbd/b  a       0.10    1000        0  3.9 MiB        0  0.10     -    50%\n\
              (2 more)                     0     1.0      2.0    4 KiB        0     0     0      -\n"
         );
+    }
+
+    #[test]
+    fn every_view_fits_80_columns_with_long_names_and_all_counters() {
+        let mut all = sample_replies();
+        let mut busy = row("iqn.1994-05.com.redhat:web1", "fast-pool/a-disk-with-a-long-name", 9_000_000, 7_000_000);
+        (busy.load.others, busy.load.failed, busy.load.writes, busy.load.written_bytes) = (9, 9, 9, 1 << 31);
+        all.daemons[0].rows.push(busy);
+        for (by, first) in [(By::Pair, "HOST"), (By::Host, "HOST"), (By::Lu, "LU"), (By::Daemon, "DAEMON")] {
+            let text = args(by, Sort::Time).show(&all).plain(80);
+            assert!(widest(&text) <= 80 && text.contains(&format!("\n{first} ")) && text.contains("FAIL/S"), "{text}");
+        }
     }
 
     #[test]
@@ -492,7 +535,7 @@ mod tests {
     #[test]
     fn long_names_are_shortened_by_dropping_their_beginning() {
         let name = format!("iqn.1994-05.com.redhat:{}", "x".repeat(40));
-        assert_eq!(truncate_start(&name).len(), NAME_CHARS);
-        assert_eq!(truncate_start("iqn.x:web"), "iqn.x:web");
+        assert_eq!(truncate_start(&name, NAME_CHARS).len(), NAME_CHARS);
+        assert_eq!(truncate_start("iqn.x:web", NAME_CHARS), "iqn.x:web");
     }
 }

@@ -17,6 +17,8 @@ use super::script::{Evidence, Move};
 use crate::cli::error::Failure;
 use crate::cli::output::{count, first_few, wrap};
 
+/// The width of the plain output.
+const WIDTH: usize = 80;
 const SEND_REPORT: &str = "see lus health detail, and send the report in";
 const KEEP_WRITING: &str = "repeat the test with a load that writes without a break";
 const ADD_DAEMON: &str = "start a second daemon, and repeat the test";
@@ -151,9 +153,9 @@ impl Verdicts {
         let mut text = String::new();
         for Verdict { item, finding, .. } in &self.0 {
             let head = format!("{:<18}{:<10}", item.label(), finding.verdict.label());
-            text += &wrap(&head, &finding.detail);
+            text += &wrap(&head, &finding.detail, WIDTH);
             if let Some(remedy) = finding.remedy {
-                text += &wrap(&" ".repeat(head.len()), &format!("remedy: {remedy}"));
+                text += &wrap(&" ".repeat(head.len()), &format!("remedy: {remedy}"), WIDTH);
             }
         }
         let unseen = self.0.iter().filter(|it| it.finding.verdict == Grade::NotSeen).count();
