@@ -132,6 +132,8 @@ pub(crate) enum Command {
     /// Run a REST API server compatible with ceph-iscsi
     #[command(after_long_help = api::EXAMPLES)]
     Api(api::ApiArgs),
+    /// Print the version
+    Version,
     /// Print a shell completion script
     Completion(completion::CompletionArgs),
     /// Generate the man pages

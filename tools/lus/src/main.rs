@@ -31,6 +31,7 @@ use std::rc::Rc;
 
 use clap::{FromArgMatches, Parser};
 use lusd_ceph::{Cluster, Errno};
+use serde_json::{Value, json};
 
 use crate::access::cut_off::{self, ConnectedHosts};
 use crate::access::host::HostCommand;
@@ -96,14 +97,25 @@ fn print_usage(answer: usage::UsageOutput) -> ExitCode {
     }
 }
 
+/// The versions of this program and of librados, as text and as JSON.
+fn version() -> (String, Value) {
+    let (major, minor, patch) = Cluster::librados_version();
+    let (version, librados) = (env!("CARGO_PKG_VERSION"), format!("{major}.{minor}.{patch}"));
+    (format!("lus version {version} (librados {librados})\n"), json!({"version": version, "librados": librados}))
+}
+
+fn version_reply() -> Reply {
+    let (text, json) = version();
+    Reply::data(text, json)
+}
+
 fn run(cli: &Cli) -> Result<Reply> {
     if cli.global.version {
-        let (major, minor, patch) = Cluster::librados_version();
-        let version = env!("CARGO_PKG_VERSION");
-        return Ok(Reply::text(format!("lus version {version} (librados {major}.{minor}.{patch})\n")));
+        return Ok(Reply::text(version().0));
     }
     let command = match (&cli.command, cli.global.status) {
         (Some(Command::Completion(args)), _) => return Ok(args.run(args::command())),
+        (Some(Command::Version), _) => return Ok(version_reply()),
         (Some(Command::Man(args)), _) => return args.run(args::command()),
         (Some(command), false) => Some(command),
         (Some(_), true) => return Err(Failure::invalid("-s cannot be combined with a command")),
@@ -188,6 +200,7 @@ async fn execute(session: &Session, command: Option<&Command>, format: output::F
         // `with_session` handles these: `api` takes ownership of the session, and the others open their own.
         Some(Command::Init | Command::Orch(_) | Command::Report(_) | Command::Api(_)) => Ok(Reply::default()),
         Some(Command::Completion(args)) => Ok(args.run(args::command())),
+        Some(Command::Version) => Ok(version_reply()),
         Some(Command::Man(args)) => args.run(args::command()),
     }
 }

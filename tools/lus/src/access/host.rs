@@ -54,7 +54,7 @@ host that uses paths to two daemons can reach twice the limit. To limit a disk a
 const LS_EXAMPLES: &str = "\
 Examples:
     lus host ls iqn.2026-11.com.example:store
-    lus host ls --all                       hosts of all targets, and their paths
+    lus host ls                             hosts of all targets, and their paths
 
 A host counts as logged in to a daemon until it logs out explicitly. A crashed host stays listed, as having no path, until you run lus host forget.";
 
@@ -119,8 +119,8 @@ pub(crate) enum HostCommand {
     /// List the hosts of a target
     #[command(after_long_help = LS_EXAMPLES)]
     Ls {
-        /// Target IQN or subsystem NQN (optional with --all)
-        #[arg(value_name = "IQN", required_unless_present = "all")]
+        /// Target IQN or subsystem NQN [default: all targets, as with --all]
+        #[arg(value_name = "IQN")]
         target: Option<Iqn>,
         /// Show which daemons each host is logged in to, since when, and any path problems
         #[arg(long)]

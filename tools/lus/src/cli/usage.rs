@@ -4,8 +4,8 @@
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 use clap::{Arg, ArgAction, Command};
 
-/// Maximum number of suggestions for an unknown command, as in Ceph.
-const CLOSEST_MAX: usize = 10;
+/// Maximum number of suggestions for an unknown command.
+const SUGGESTIONS_MAX: usize = 3;
 
 /// The text to print when clap does not return parsed arguments.
 #[derive(Debug, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub(crate) fn render_error(root: &Command, words: &[String], error: &Error) -> U
             return UsageOutput::Help(error.render().to_string());
         }
         _ if named.is_incomplete() => {
-            return UsageOutput::Invalid(no_such_command(&root, &named.path, words));
+            return UsageOutput::Invalid(no_such_command(&root, &named, words));
         }
         kind => problem(kind, named.command, error),
     };
@@ -134,36 +134,52 @@ fn problem(kind: ErrorKind, command: &Command, error: &Error) -> String {
     }
 }
 
-/// Formats the `no valid command found; 3 closest matches:` error with the closest usage lines. If `path` names a
-/// command, only that command's subcommands are suggested.
-fn no_such_command(root: &Command, path: &str, words: &[String]) -> String {
-    let words = plain_words(root, words);
-    let mut ranked: Vec<(usize, usize, String)> = leaves(root)
+/// Formats the `no valid command found; 3 closest matches:` error. If the words only lack a subcommand, it lists the
+/// subcommands of `path`. Otherwise it suggests the commands whose names are near the words, if there are any.
+fn no_such_command(root: &Command, named: &MatchedCommand<'_>, words: &[String]) -> String {
+    let (words, prefix) = (plain_words(root, words), format!("{} ", named.path));
+    let mut ranked: Vec<(usize, String)> = leaves(root)
         .into_iter()
-        .filter(|(leaf, _)| path.is_empty() || leaf.split(' ').next() == Some(path))
-        .enumerate()
-        .map(|(index, (leaf, command))| (distance(&words, &leaf), index, usage(&leaf, command)))
+        .filter(|(leaf, _)| leaf.starts_with(prefix.trim_start()))
+        .filter_map(|(leaf, command)| Some((distance(&words, &leaf)?, usage(&leaf, command))))
         .collect();
-    ranked.sort();
-    let closest: Vec<String> = ranked.into_iter().take(CLOSEST_MAX).map(|(_, _, usage)| usage).collect();
-    format!(
-        "no valid command found; {} closest matches:\n{}\nError EINVAL: invalid command\n",
-        closest.len(),
-        closest.join("\n")
+    ranked.sort_by_key(|(distance, _)| *distance);
+    ranked.truncate(if named.unknown { SUGGESTIONS_MAX } else { usize::MAX });
+    let lines: String = ranked.iter().map(|(_, usage)| format!("\n{usage}")).collect();
+    let found = match ranked.len() {
+        0 => format!("see lus {}--help", prefix.trim_start()),
+        number => format!("{number} closest matches:{lines}"),
+    };
+    format!("no valid command found; {found}\nError EINVAL: invalid command\n")
+}
+
+/// How much the typed `words` differ from the command name `path`: the sum of the edit distances of the words. Prefixes
+/// and synonyms are near. Returns `None` if some word has more wrong letters than one, or one in three.
+fn distance(words: &[String], path: &str) -> Option<usize> {
+    let pairs = words.iter().zip(path.split(' '));
+    pairs
+        .map(|(word, wanted)| match wanted.starts_with(word.as_str()) || is_synonym(word, wanted) {
+            true => Some(usize::from(word != wanted)),
+            false => Some(typos(word, wanted)).filter(|edits| *edits <= (wanted.len() / 3).max(1)).map(|it| it + 1),
+        })
+        .sum()
+}
+
+fn is_synonym(word: &str, wanted: &str) -> bool {
+    matches!(
+        (word, wanted),
+        ("list", "ls") | ("delete" | "remove", "rm") | ("show", "info") | ("disk" | "image", "lu") | ("gateway", "daemon")
     )
 }
 
-/// How much the typed `words` differ from the command name `path`, for ranking suggestions: the sum of per-word edit
-/// distances. Prefixes count as close matches.
-fn distance(words: &[String], path: &str) -> usize {
-    let wanted = path.split(' ').enumerate();
-    wanted
-        .map(|(at, wanted)| match words.get(at) {
-            Some(word) if wanted.starts_with(word.as_str()) => usize::from(word != wanted),
-            Some(word) => edits(word, wanted) + 1,
-            None => 0,
-        })
-        .sum()
+/// Like [`edits`], but two swapped letters count as one.
+fn typos(word: &str, wanted: &str) -> usize {
+    let is_swap = |at: usize| {
+        let mut letters = word.as_bytes().to_vec();
+        letters.swap(at - 1, at);
+        letters == wanted.as_bytes()
+    };
+    if (1..word.len()).any(is_swap) { 1 } else { edits(word, wanted) }
 }
 
 /// The Levenshtein distance.
@@ -332,12 +348,20 @@ mod tests {
                        Error EINVAL: invalid command\n";
         assert_eq!(invalid("target"), targets);
         assert_eq!(invalid("-f json --id admin target"), targets);
-        let verbs = invalid("target lss");
-        assert!(verbs.starts_with("no valid command found; 8 closest matches:\ntarget ls\n"), "{verbs}");
-        let nouns = invalid("tagret create iqn.2026-11.x:y");
-        assert!(nouns.starts_with("no valid command found; 10 closest matches:\ntarget create "), "{nouns}");
-        let nouns = invalid("lus ls");
-        assert!(nouns.starts_with("no valid command found; 10 closest matches:\nlu ls\n"), "{nouns}");
+        for (line, start) in [
+            ("target lss", "1 closest matches:\ntarget ls\nError"),
+            ("tagret create iqn.2026-11.x:y", "1 closest matches:\ntarget create "),
+            ("lus ls", "2 closest matches:\nlu ls\nlun ls "),
+            ("disk list", "1 closest matches:\nlu ls\n"),
+            ("lu snap craete", "1 closest matches:\nlu snap create "),
+            ("hots add", "1 closest matches:\nhost add "),
+            ("hos", "3 closest matches:\nhost add "),
+            ("doctor", "see lus --help\n"),
+            ("target frobnicate", "see lus target --help\n"),
+        ] {
+            let text = invalid(line);
+            assert!(text.starts_with(&format!("no valid command found; {start}")), "{line}: {text}");
+        }
     }
 
     #[test]

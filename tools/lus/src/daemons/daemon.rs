@@ -5,6 +5,7 @@ pub(crate) mod stop;
 mod tree;
 
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::Subcommand;
@@ -244,19 +245,24 @@ fn reply(map: Option<&LusMap>) -> Reply {
     let leads = |daemon: &DaemonInstance| {
         map.and_then(LusMap::leader).is_some_and(|leader| leader.instance() == daemon.key())
     };
+    let has_nvme = daemons().any(|daemon| !daemon.nvme_portals.is_empty());
+    let joined = |portals: &[SocketAddr]| match portals {
+        [] => "-".to_owned(),
+        portals => portals.iter().map(ToString::to_string).collect::<Vec<_>>().join(","),
+    };
     let rows = daemons().map(|daemon| {
-        let portals: Vec<String> = daemon.portals.iter().map(ToString::to_string).collect();
-        vec![
+        let row = [
             daemon.id.to_string(),
             daemon.state.to_string(),
             in_state(daemon).to_owned(),
             units(daemon).to_string(),
             daemon.up_from.to_string(),
             daemon.portal_group_tag.to_string(),
-            if portals.is_empty() { "-".to_owned() } else { portals.join(",") },
+            joined(&daemon.portals),
             daemon.version.clone(),
             daemon.hostname.clone(),
-        ]
+        ];
+        row.into_iter().chain(has_nvme.then(|| joined(&daemon.nvme_portals))).collect()
     });
     let json: Vec<_> = daemons()
         .map(|daemon| {
@@ -281,5 +287,6 @@ fn reply(map: Option<&LusMap>) -> Reply {
         })
         .collect();
     let locations = daemons().map(|daemon| Location::join(&daemon.locations)).collect();
-    Reply::data(table_with_optional(&COLUMNS, rows, "LOCATION", locations), json)
+    let columns: Vec<Column> = COLUMNS.into_iter().chain(has_nvme.then_some(("NVME", Align::Left))).collect();
+    Reply::data(table_with_optional(&columns, rows, "LOCATION", locations), json)
 }
