@@ -16,6 +16,8 @@ EXEMPT = {
     **dict.fromkeys(("lus completion", "lus man", "lus orch spec"), "only prints a file"),
     **dict.fromkeys(("lus orch apply", "lus orch rm"), "needs cephadm, and changes no disk; qa/checks/cephadm runs it"),
     "lus report": "only reads",
+    "lus version": "only reads",
+    "lus host test": "changes only its own scratch disk, with the code of modelled commands; qa/checks/host-test runs it",
     "lus host connections": "only reads",
     "lus lu snap holds": "only reads",
     "lus export": "only reads; the actions that apply a spec use its output",
