@@ -215,6 +215,9 @@ const HOST_STATE: &[Metric] = &[row(
     "1 if the host is logged in to this daemon, 0 if it is configured but not logged in",
 )];
 
+const HOST_FLOATING: &[Metric] =
+    &[row("floating_sessions", Kind::Gauge, "", "Sessions of the host through this daemon's floating portals")];
+
 const TARGET_METADATA: &[Metric] = &[row("metadata", Kind::Gauge, "", "Targets")];
 const TARGET: &[Metric] = &[
     row("listener_count", Kind::Gauge, "", "Portals of all daemons"),
@@ -299,7 +302,7 @@ impl DaemonState {
         groups.extend([native(&counts), native_fallbacks(&counts), self.nvme(), self.refusals()]);
         groups.extend(of_units(&reading, &served, &map));
         groups.push(of_hosts(&reading));
-        groups.push(self.host_states(&view));
+        groups.extend([self.host_states(&view), self.floating_sessions()]);
         groups.extend(self.targets(&view, &map));
         groups
     }
@@ -420,6 +423,21 @@ impl DaemonState {
         Group { name: "lus_host", metrics: HOST_STATE, rows: rows.collect() }
     }
 
+    /// Counts the sessions through floating portals. A host that has one needs no second path.
+    fn floating_sessions(&self) -> Group {
+        let mut hosts: BTreeMap<(String, String), u64> = BTreeMap::new();
+        for nexus in self.service.tasks.sessions.list().into_iter().map(|session| session.nexus) {
+            if let (Some(target), Some(_), None) = (nexus.target, nexus.floating, nexus.via) {
+                *hosts.entry((target, nexus.initiator)).or_default() += 1;
+            }
+        }
+        let rows = hosts.into_iter().take(NAMED_MAX).map(|((target, host), sessions)| {
+            let labels = vec![("gw_name", self.config.name.clone()), ("nqn", target), ("host_nqn", host)];
+            (labels, vec![Value::Number(sessions)])
+        });
+        Group { name: "lus_host", metrics: HOST_FLOATING, rows: rows.collect() }
+    }
+
     fn targets(&self, view: &View, map: &LusMap) -> [Group; 3] {
         let targets = || view.targets.iter().take(NAMED_MAX);
         let nqn = |target: &String| ("nqn", target.clone());
@@ -531,7 +549,7 @@ mod tests {
         for (group, tables) in [
             ("lus", [DAEMON, HEALTH, IO].as_slice()),
             ("lus_bdev", &[BDEV_METADATA, BDEV_CAPACITY, BDEV_ERRORS, IO]),
-            ("lus_host", &[HOST_STATE, IO]),
+            ("lus_host", &[HOST_STATE, HOST_FLOATING, IO]),
             ("lus_subsystem", &[TARGET_METADATA, TARGET, LUNS]),
         ] {
             let names: Vec<&str> = tables.iter().copied().flatten().map(|metric| metric.name).collect();

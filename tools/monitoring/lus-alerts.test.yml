@@ -4,7 +4,7 @@ rule_files:
 evaluation_interval: 1m
 
 tests:
-  # Two healthy daemons, and a host with both paths.
+  # Two healthy daemons, a host with both paths, and one on a floating portal.
   - interval: 1m
     input_series:
       - {series: 'up{job="lus",instance="a"}', values: "1x30"}
@@ -16,6 +16,8 @@ tests:
       - {series: 'ceph_lus_units_waiting{instance="a"}', values: "0x30"}
       - {series: 'ceph_lus_host_connection_state{instance="a",nqn="t",host_nqn="h"}', values: "1x30"}
       - {series: 'ceph_lus_host_connection_state{instance="b",nqn="t",host_nqn="h"}', values: "1x30"}
+      - {series: 'ceph_lus_host_connection_state{instance="a",nqn="t",host_nqn="vm"}', values: "1x30"}
+      - {series: 'ceph_lus_host_floating_sessions{instance="a",nqn="t",host_nqn="vm"}', values: "1x30"}
       - {series: 'ceph_lus_bdev_reads_completed_total{instance="a",bdev_name="rbd/a"}', values: "0+1000x30"}
       - {series: 'ceph_lus_bdev_read_seconds_total{instance="a",bdev_name="rbd/a"}', values: "0+1x30"}
       - {series: 'ceph_lus_bdev_errors_total{instance="a",bdev_name="rbd/a",sense="unit_attention"}', values: "0+1x30"}

@@ -81,12 +81,13 @@ groups:
         expr: |
           count by (nqn, host_nqn) (max by (instance, nqn, host_nqn) (ceph_lus_host_connection_state) == 1) == 1
             and on () count(ceph_lus_gateway_info) > 1
+            unless on (nqn, host_nqn) ceph_lus_host_floating_sessions
         for: 15m
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.host_nqn }} has one path to {{ $labels.nqn }}"
-          description: "The host loses access to its disks if that path fails. Log it in to the other daemons' portals, and use multipath."
+          description: "The host loses access to its disks if that path fails. Log it in to the other daemons' portals, and use multipath. Or use a floating portal."
 
       - alert: LUSMemoryShort
         expr: ceph_lus_data_memory_bytes / ceph_lus_data_memory_limit_bytes > 0.9
