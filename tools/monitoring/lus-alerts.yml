@@ -27,7 +27,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.name }} on {{ $labels.instance }}"
-          description: "See `lus health detail` for the cause, and doc/health.md for the remedy."
+          description: "See `lus health detail` for the cause, and health.md#{{ $labels.name | toLower }} in the manual for the remedy."
 
       - alert: LUSHealthWarning
         expr: sum by (instance, name) (ceph_lus_health_detail{severity="HEALTH_WARN"}) > 0
@@ -36,7 +36,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.name }} on {{ $labels.instance }}"
-          description: "See `lus health detail` for the cause, and doc/health.md for the remedy."
+          description: "See `lus health detail` for the cause, and health.md#{{ $labels.name | toLower }} in the manual for the remedy."
 
       - alert: LUSDiskNotServed
         expr: ceph_lus_units_waiting > 0

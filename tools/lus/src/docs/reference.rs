@@ -173,9 +173,9 @@ fn health() -> String {
             Severity::Warn => "warning",
             Severity::Err => "error",
         };
-        let _ = writeln!(text, "| `{code}` | {severity} | {} | {} |", code.cause(), code.remedy());
+        let _ = writeln!(text, "\n## {code}\n\n* Severity: {severity}.\n* Cause: {}.\n* Remedy: {}.", code.cause(), code.remedy());
     }
-    text + HEALTH_TAIL
+    text
 }
 
 const HEALTH_HEAD: &str = "\
@@ -190,12 +190,7 @@ one logical unit.
     HEALTH_WARN    something needs attention; under some warnings, such as LUS_LU_RELEASED, hosts may have to wait
     HEALTH_ERR     host I/O is blocked, or data is at risk
 
-| code | severity | cause | remedy |
-|---|---|---|---|
-";
-
-const HEALTH_TAIL: &str = "
-The table shows the default severity. `LUS_DAEMON_DOWN` is an error when no daemon is up.
+Each section below gives the default severity of its check. `LUS_DAEMON_DOWN` is an error when no daemon is up.
 
 Daemons report their own health checks through the Ceph manager every few seconds. Without a manager, `lus health` shows only the checks derived from the map and the images.
 Scripts can read `lus health detail -f json`. `lus health mute` [silences a known problem](monitoring.md#mute-a-check).
