@@ -34,6 +34,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "container-build": (_named("mmdebstrap"), {"podman": "podman", "crun": "crun"}),
     "daemon": (_named("prometheus"),),
     "from-source": (packages.BUILD,),
+    "host-test": (packages.VM,),
     "import-tgt": (packages.VM, _named("tgt", "tgt-rbd")),
     "manual": (packages.VM,),
     "memory": (packages.BUILD, _named("tgt")),

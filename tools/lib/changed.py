@@ -41,6 +41,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/lib/admin.py", "qa/clients/hang_open.c"), ("qa operations", "qa quarantine", *PATHS)),
     (("qa/lib/manual/production_guide.py",), ("qa manual",)),
     (("qa/lib/portals/portal_testbed.py",), (*PATHS, "qa portal-networks")),
+    (("qa/lib/host_test/*",), ("qa host-test",)),
     (("qa/lib/no_retry/*",), ("qa no-retry",)),
     (("qa/lib/stretch/*",), ("qa stretch",)),
     (("qa/lib/cut_off/*",), ("qa partitions",)),
@@ -126,6 +127,8 @@ WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/lib/platforms/*", "qa/lib/vm/platforms.py", "qa/tasks/lus_plat*"), ("suite platforms", "suite platforms libvirt", "suite platforms watchdogs")),
     (("lus-map/src/value/default_wwn.rs", "doc/hosts/*.rules"), ("suite platforms", "suite platforms libvirt")),
     (("lusd/block/src/reserve*", "doc/hosts/clusters.md"), ("suite platforms watchdogs",)),
+    (("*/host_test*", "tools/lus/src/access/host/test*", "lusd/block/src/stats/scratch.rs", "lusd/tasks/src/task_set/end.rs"), ("qa host-test",)),
+    (("lusd/ceph/src/pending.rs", "tools/lus/src/cli/timeout.rs"), ("qa ceph-timeout",)),
 )
 
 

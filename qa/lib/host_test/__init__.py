@@ -1,0 +1,1 @@
+"""The administrator of `lus host test`, for qa/checks/host-test."""
