@@ -48,6 +48,7 @@ CAUSES = (
     Cause("LUS_DAEMON_NATIVE", "the keyring is gone", "qa/checks/native-reads", "failing"),
     Cause("LUS_DAEMON_OPTION", "an unknown option", HEALTH, "misspelled"),
     Cause("LUS_DAEMON_OPTION", "no right to read the configuration", DAEMONS, "badly_set_up"),
+    Cause("LUS_DAEMON_OPTION", "a short watch timeout", HEALTH, "check_watch_timeout"),
     Cause("LUS_DAEMON_OPTION", "an invalid crush_location", "qa/checks/stretch", "register_locations"),
     Cause("LUS_LOCATION_EMPTY", "no daemon has the location", "qa/checks/stretch", "configure"),
     Cause("LUS_LOCATION_EMPTY", "the site is lost", "qa/checks/stretch", "_fail_over"),
