@@ -82,7 +82,7 @@ pub enum ConfigError {
     #[error(transparent)]
     Id(#[from] lus_map::InvalidName),
     /// The configuration file cannot be read.
-    #[error("cannot read {path}: {error}")]
+    #[error("cannot read {path}: {error}; the daemon's user must be able to read a ceph.conf: ceph config generate-minimal-conf writes one")]
     Read {
         /// Path of the file.
         path: PathBuf,
