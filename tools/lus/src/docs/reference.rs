@@ -67,6 +67,8 @@ It waits about a second for a daemon that does not answer, and up to 10 s for on
 acknowledge the change, and still exits with 0. Daemons that have stopped or are fenced are not waited for. A command that moves
 logical units or marks daemons in or out returns once the map is updated; the daemons complete the work in the background.
 
+In a terminal that is too narrow for a listing, times are shortened and rows continue on further lines. A file or a pipe always gets one line for each row.
+
 A command ends with ETIMEDOUT if Ceph neither answers a request nor reports progress for 120 s. The request may still take effect,
 so treat the command as interrupted, and repeat it. Long work, such as a migration, continues while it makes progress. `lus api`, `lus top` and
 `lus events --follow` wait for Ceph to return. `--ceph-timeout` or `LUS_CEPH_TIMEOUT` sets the limit for any command.
