@@ -82,7 +82,9 @@ pub enum ConfigError {
     #[error(transparent)]
     Id(#[from] lus_map::InvalidName),
     /// The configuration file cannot be read.
-    #[error("cannot read {path}: {error}; the daemon's user must be able to read a ceph.conf: ceph config generate-minimal-conf writes one")]
+    #[error(
+        "cannot read {path}: {error}; the daemon's user must be able to read a ceph.conf: ceph config generate-minimal-conf writes one"
+    )]
     Read {
         /// Path of the file.
         path: PathBuf,

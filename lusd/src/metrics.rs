@@ -215,8 +215,12 @@ const HOST_STATE: &[Metric] = &[row(
     "1 if the host is logged in to this daemon, 0 if it is configured but not logged in",
 )];
 
-const HOST_FLOATING: &[Metric] =
-    &[row("floating_sessions", Kind::Gauge, "", "Sessions of the host through this daemon's floating portals")];
+const HOST_FLOATING: &[Metric] = &[row(
+    "floating_sessions",
+    Kind::Gauge,
+    "",
+    "Sessions of the host through this daemon's floating portals",
+)];
 
 const TARGET_METADATA: &[Metric] = &[row("metadata", Kind::Gauge, "", "Targets")];
 const TARGET: &[Metric] = &[

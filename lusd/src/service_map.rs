@@ -145,7 +145,8 @@ pub struct Sources {
 pub async fn report(cluster: Cluster, sources: Sources) {
     let Sources { id, service, maps, epoch, counts, leads, overview, native, connectivity } = sources;
     let mut last = Vec::new();
-    let (mut rates, mut sampled, mut total) = (IoRates::default(), Instant::now(), service.block.stats.total());
+    let (mut rates, mut sampled, mut total) =
+        (IoRates::default(), Instant::now(), service.block.stats.total());
     loop {
         if sampled.elapsed() >= IO_INTERVAL {
             let before = std::mem::replace(&mut total, service.block.stats.total());

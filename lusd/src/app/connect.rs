@@ -65,9 +65,10 @@ impl Attempt {
         let is_refusal = matches!(errno, Errno::EACCES | Errno::EPERM);
         match (!self.has_other_key).then(|| self.keyring()) {
             Some(Err(problem)) => Some(problem),
-            Some(Ok(path)) if is_refusal => {
-                Some(format!("the monitors refuse the key in the keyring {path} ({})", self.new_keyring(path)))
-            }
+            Some(Ok(path)) if is_refusal => Some(format!(
+                "the monitors refuse the key in the keyring {path} ({})",
+                self.new_keyring(path)
+            )),
             _ => self.mon_host.is_empty().then(|| format!("{source} has no mon_host ({remedy})")),
         }
     }
@@ -81,7 +82,9 @@ impl Attempt {
                 Ok(text) if text.lines().any(|line| line.trim() == entry) => return Ok(path),
                 Ok(_) => {
                     let problem = format!("the keyring {path} has no key for {}", self.name);
-                    return Err(unreadable.unwrap_or_else(|| format!("{problem} ({})", self.new_keyring(path))));
+                    return Err(
+                        unreadable.unwrap_or_else(|| format!("{problem} ({})", self.new_keyring(path)))
+                    );
                 }
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error) => {
@@ -96,7 +99,8 @@ impl Attempt {
             [only] => (only, only.to_owned()),
             _ => (own.as_str(), [&[own.as_str()], &paths[..]].concat().join(", ")),
         };
-        Err(unreadable.unwrap_or_else(|| format!("there is no keyring at {tried} ({})", self.new_keyring(first))))
+        Err(unreadable
+            .unwrap_or_else(|| format!("there is no keyring at {tried} ({})", self.new_keyring(first))))
     }
 
     fn new_keyring(&self, path: &str) -> String {

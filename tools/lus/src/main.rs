@@ -101,7 +101,10 @@ fn print_usage(answer: usage::UsageOutput) -> ExitCode {
 fn version() -> (String, Value) {
     let (major, minor, patch) = Cluster::librados_version();
     let (version, librados) = (env!("CARGO_PKG_VERSION"), format!("{major}.{minor}.{patch}"));
-    (format!("lus version {version} (librados {librados})\n"), json!({"version": version, "librados": librados}))
+    (
+        format!("lus version {version} (librados {librados})\n"),
+        json!({"version": version, "librados": librados}),
+    )
 }
 
 fn version_reply() -> Reply {

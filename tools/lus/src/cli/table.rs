@@ -46,7 +46,8 @@ fn fitted(columns: &[Column], mut rows: Vec<Vec<String>>, width: usize) -> Strin
     rows.iter_mut().flatten().for_each(shorten_time);
     let (mut parts, mut start) = (Vec::new(), 0);
     while start < columns.len() {
-        let part = |end: usize| unfitted(&columns[start..end], rows.iter().map(|row| row[start..end].to_vec()));
+        let part =
+            |end: usize| unfitted(&columns[start..end], rows.iter().map(|row| row[start..end].to_vec()));
         let room = if start == 0 { width } else { width.saturating_sub(INDENT.len()) };
         let end = (start + 2..=columns.len()).rfind(|end| widest(&part(*end)) <= room).unwrap_or(start + 1);
         parts.push(part(end).lines().map(str::to_owned).collect::<Vec<_>>());
@@ -54,7 +55,8 @@ fn fitted(columns: &[Column], mut rows: Vec<Vec<String>>, width: usize) -> Strin
     }
     let mut text = String::new();
     for row in 0..=rows.len() {
-        for (number, line) in parts.iter().map(|part| &part[row]).enumerate().filter(|(_, it)| !it.is_empty()) {
+        for (number, line) in parts.iter().map(|part| &part[row]).enumerate().filter(|(_, it)| !it.is_empty())
+        {
             text += &wrap(if number == 0 { "" } else { INDENT }, line, width);
         }
     }
@@ -113,10 +115,16 @@ mod tests {
     #[test]
     fn wide_table_gets_short_times_and_then_further_lines() {
         let columns = ["HOST", "SINCE", "PROBLEM"].map(|heading| (heading, Align::Left));
-        let rows = [["iqn.x:web", "2026-11-21T03:07:10.079378+0000", ""], ["iqn.x:db", "-", "it has no path to lus.b"]];
-        let within = |width| fitted(&columns, rows.map(|row| row.map(str::to_owned).to_vec()).to_vec(), width);
+        let rows = [
+            ["iqn.x:web", "2026-11-21T03:07:10.079378+0000", ""],
+            ["iqn.x:db", "-", "it has no path to lus.b"],
+        ];
+        let within =
+            |width| fitted(&columns, rows.map(|row| row.map(str::to_owned).to_vec()).to_vec(), width);
         assert!(within(80).contains("07:10.079378+0000\n"));
-        assert!(within(60).starts_with("HOST       SINCE              PROBLEM\niqn.x:web  2026-11-21T03:07Z\n"));
+        assert!(
+            within(60).starts_with("HOST       SINCE              PROBLEM\niqn.x:web  2026-11-21T03:07Z\n")
+        );
         assert_eq!(
             within(28),
             "HOST       SINCE\n    PROBLEM\niqn.x:web  2026-11-21T03:07Z\niqn.x:db   -\n    it has no path to lus.b\n"

@@ -31,7 +31,8 @@ impl SingleKeys {
     /// Returns `None` unless this process is in the foreground of the terminal. A change would stop any other.
     fn enable() -> Option<Self> {
         let is_foreground = termios::tcgetpgrp(io::stdin()).ok()? == rustix::process::getpgrp();
-        let before = termios::tcgetattr(io::stdin()).ok().filter(|_| is_foreground && io::stdout().is_terminal())?;
+        let before =
+            termios::tcgetattr(io::stdin()).ok().filter(|_| is_foreground && io::stdout().is_terminal())?;
         // Echo stays on, so that a kill leaves a usable terminal.
         let mut modes = before.clone();
         modes.local_modes.remove(LocalModes::ICANON);

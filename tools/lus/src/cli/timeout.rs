@@ -43,7 +43,10 @@ pub(crate) fn enforce(global: &Global, command: Option<&Command>) {
 }
 
 /// Counts polls as well as time, so that a process that was suspended first gets to read its answers.
-async fn until_exceeded(limit: Duration, longest_wait: impl Fn() -> Option<(&'static str, Duration)>) -> Failure {
+async fn until_exceeded(
+    limit: Duration,
+    longest_wait: impl Fn() -> Option<(&'static str, Duration)>,
+) -> Failure {
     let mut observed = Duration::ZERO;
     loop {
         tokio::time::sleep(POLL).await;

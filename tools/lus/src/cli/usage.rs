@@ -160,7 +160,9 @@ fn distance(words: &[String], path: &str) -> Option<usize> {
     pairs
         .map(|(word, wanted)| match wanted.starts_with(word.as_str()) || is_synonym(word, wanted) {
             true => Some(usize::from(word != wanted)),
-            false => Some(typos(word, wanted)).filter(|edits| *edits <= (wanted.len() / 3).max(1)).map(|it| it + 1),
+            false => {
+                Some(typos(word, wanted)).filter(|edits| *edits <= (wanted.len() / 3).max(1)).map(|it| it + 1)
+            }
         })
         .sum()
 }
@@ -168,7 +170,11 @@ fn distance(words: &[String], path: &str) -> Option<usize> {
 fn is_synonym(word: &str, wanted: &str) -> bool {
     matches!(
         (word, wanted),
-        ("list", "ls") | ("delete" | "remove", "rm") | ("show", "info") | ("disk" | "image", "lu") | ("gateway", "daemon")
+        ("list", "ls")
+            | ("delete" | "remove", "rm")
+            | ("show", "info")
+            | ("disk" | "image", "lu")
+            | ("gateway", "daemon")
     )
 }
 

@@ -175,7 +175,12 @@ fn health() -> String {
             Severity::Warn => "warning",
             Severity::Err => "error",
         };
-        let _ = writeln!(text, "\n## {code}\n\n* Severity: {severity}.\n* Cause: {}.\n* Remedy: {}.", code.cause(), code.remedy());
+        let _ = writeln!(
+            text,
+            "\n## {code}\n\n* Severity: {severity}.\n* Cause: {}.\n* Remedy: {}.",
+            code.cause(),
+            code.remedy()
+        );
     }
     text
 }

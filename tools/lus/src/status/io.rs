@@ -9,7 +9,8 @@ use crate::cluster::daemon_reports::daemons_of;
 /// Adds up the rates of the daemons `up` in `ceph service status`. Returns `None` if none of them has published any.
 pub(super) fn rates(services: &Value, up: &[String]) -> Option<IoRates> {
     let published = daemons_of(services).filter(|(id, _)| up.iter().any(|up| up == id));
-    let rates = published.filter_map(|(_, entry)| serde_json::from_str(entry["status"][IO_KEY].as_str()?).ok());
+    let rates =
+        published.filter_map(|(_, entry)| serde_json::from_str(entry["status"][IO_KEY].as_str()?).ok());
     rates.reduce(|sum: IoRates, more| IoRates {
         read_bytes_sec: sum.read_bytes_sec.saturating_add(more.read_bytes_sec),
         write_bytes_sec: sum.write_bytes_sec.saturating_add(more.write_bytes_sec),
@@ -38,7 +39,8 @@ mod tests {
 
     #[test]
     fn io_is_summed_over_the_daemons_that_are_up() {
-        let io = r#"{"read_bytes_sec":1048576,"write_bytes_sec":2048,"read_op_per_sec":256,"write_op_per_sec":1}"#;
+        let io =
+            r#"{"read_bytes_sec":1048576,"write_bytes_sec":2048,"read_op_per_sec":256,"write_op_per_sec":1}"#;
         let entry = json!({"status": {"io": io}});
         let services = json!({"lus": {"a": entry, "b": entry, "down": entry, "old": {"status": {}}}});
         let sum = rates(&services, &["a", "b", "old"].map(str::to_owned));

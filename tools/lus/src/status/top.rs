@@ -495,12 +495,16 @@ mod tests {
     #[test]
     fn every_view_fits_80_columns_with_long_names_and_all_counters() {
         let mut all = sample_replies();
-        let mut busy = row("iqn.1994-05.com.redhat:web1", "fast-pool/a-disk-with-a-long-name", 9_000_000, 7_000_000);
+        let mut busy =
+            row("iqn.1994-05.com.redhat:web1", "fast-pool/a-disk-with-a-long-name", 9_000_000, 7_000_000);
         (busy.load.others, busy.load.failed, busy.load.writes, busy.load.written_bytes) = (9, 9, 9, 1 << 31);
         all.daemons[0].rows.push(busy);
         for (by, first) in [(By::Pair, "HOST"), (By::Host, "HOST"), (By::Lu, "LU"), (By::Daemon, "DAEMON")] {
             let text = args(by, Sort::Time).show(&all).plain(80);
-            assert!(widest(&text) <= 80 && text.contains(&format!("\n{first} ")) && text.contains("FAIL/S"), "{text}");
+            assert!(
+                widest(&text) <= 80 && text.contains(&format!("\n{first} ")) && text.contains("FAIL/S"),
+                "{text}"
+            );
         }
     }
 

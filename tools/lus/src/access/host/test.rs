@@ -99,7 +99,9 @@ impl TestArgs {
             let session = Session::open(global).await?;
             let removed = scratch::remove_leftover(&session, &subject).await;
             session.close().await;
-            return Ok(Reply::done(removed?.unwrap_or_else(|| "no test of this host has left anything".into())));
+            return Ok(Reply::done(
+                removed?.unwrap_or_else(|| "no test of this host has left anything".into()),
+            ));
         }
         let file = ReportFile::new(self.report.as_deref())?;
         let session = Session::open(global).await?;
@@ -131,7 +133,11 @@ impl TestArgs {
     }
 
     /// Creates the scratch disk, watches the host, and removes the disk. Returns the result of that removal too.
-    async fn observe(&self, session: &Session, subject: Subject) -> Result<(Evidence, Result<()>, Interrupts)> {
+    async fn observe(
+        &self,
+        session: &Session,
+        subject: Subject,
+    ) -> Result<(Evidence, Result<()>, Interrupts)> {
         script::check_preconditions(session, &subject).await?;
         // From here on a signal only ends the script. Creating and removing the disk run to their end.
         let mut interrupts = Interrupts::catch();

@@ -59,7 +59,8 @@ pub(super) fn purpose(kind: CommandKind) -> Purpose {
 
 pub(super) fn outcome(kind: CommandKind) -> Outcome {
     let Some(status) = kind.status else { return Outcome::Aborted };
-    let has_key = |keys: &[SenseKey]| kind.sense.is_some_and(|[key, ..]| keys.iter().any(|it| *it as u8 == key));
+    let has_key =
+        |keys: &[SenseKey]| kind.sense.is_some_and(|[key, ..]| keys.iter().any(|it| *it as u8 == key));
     match Status::from_code(status) {
         Some(Status::Good | Status::ConditionMet) => Outcome::Good,
         Some(Status::Busy | Status::TaskSetFull | Status::TaskAborted) => Outcome::Temporary,

@@ -157,10 +157,15 @@ pub(super) async fn remove_leftover(session: &Session, subject: &Subject) -> Res
         return Err(subject.busy());
     }
     let text = |key: &str| xattrs.get(key).map(|value| String::from_utf8_lossy(value).into_owned());
-    let name = text(NAME_XATTR).filter(|name| is_scratch_name(name)).and_then(|name| name.parse::<LuName>().ok());
-    let (Some(LuName::Rbd(image)), Ok(id)) = (name, text(ID_XATTR).map(|id| id.parse::<LuId>()).transpose()) else {
+    let name =
+        text(NAME_XATTR).filter(|name| is_scratch_name(name)).and_then(|name| name.parse::<LuName>().ok());
+    let (Some(LuName::Rbd(image)), Ok(id)) = (name, text(ID_XATTR).map(|id| id.parse::<LuId>()).transpose())
+    else {
         let remove = command!("rados -p {} rm {}", pool.name(), object);
-        return Err(Failure::new(Errno::EIO, format!("the record of a test is damaged; remove it: {remove}")));
+        return Err(Failure::new(
+            Errno::EIO,
+            format!("the record of a test is damaged; remove it: {remove}"),
+        ));
     };
     let claim = Claim { pool, subject: subject.clone(), image, id };
     Ok(Some(match claim.remove(session).await? {
@@ -185,15 +190,22 @@ impl Claim {
         let (object, name) = (self.subject.object(), LuName::Rbd(self.image.clone()));
         let watch = self.pool.watch(&object, WATCH_TIMEOUT).await?;
         responder.spawn(respond(self.pool.clone(), object.clone(), watch));
-        let create = LuCommand::Create { lu: name.clone(), size: args.size, identity: Identity::default(), shape };
+        let create =
+            LuCommand::Create { lu: name.clone(), size: args.size, identity: Identity::default(), shape };
         create.run(session).await?;
         let id = session.map().await?.lu_by_current_name(&name).ok_or_else(|| gone(&name))?.id;
         self.id = Some(id);
         self.pool.write(&object, self.guarded().setxattr(ID_XATTR, id.to_string())).await?;
         let Subject { target, host } = self.subject.clone();
         let logins = quarantine_logins(session, &target).await?;
-        let request =
-            MapLun { target, lu: name.clone(), lun: None, host: Some(host), deleted: false, read_only: false };
+        let request = MapLun {
+            target,
+            lu: name.clone(),
+            lun: None,
+            host: Some(host),
+            deleted: false,
+            read_only: false,
+        };
         let map = session.change(|map, origin| change::lun::map(map, origin, &request, &logins)).await?.map;
         let lun = map.luns(&request.target).find(|it| it.lu == id).ok_or_else(|| gone(&name))?.lun.number();
         Ok(Disk { subject: self.subject.clone(), name, id, lun })
@@ -211,7 +223,10 @@ impl Claim {
         removed.await.map_err(|failure: Failure| {
             let again = command!("lus host test {} {} --cleanup", self.subject.target, self.subject.host);
             let (image, why) = (&self.image, failure.message);
-            Failure::new(failure.errno, format!("the scratch disk {image} may remain: {why}; then run: {again}"))
+            Failure::new(
+                failure.errno,
+                format!("the scratch disk {image} may remain: {why}; then run: {again}"),
+            )
         })
     }
 
@@ -231,7 +246,8 @@ impl Claim {
             return Err(Failure::new(Errno::EBUSY, why));
         }
         if !own.is_empty() {
-            let request = UnmapLun { target: target.clone(), lu: name.clone(), lun: None, host: Some(host.clone()) };
+            let request =
+                UnmapLun { target: target.clone(), lu: name.clone(), lun: None, host: Some(host.clone()) };
             session.change(|map, origin| change::lun::unmap(map, origin, &request)).await?;
         }
         Box::pin(remove_unmapped(session, &name)).await.map(|_| true)

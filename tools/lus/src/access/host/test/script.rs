@@ -82,7 +82,8 @@ pub(super) async fn check_preconditions(session: &Session, Subject { target, hos
     let map = session.map().await?;
     map.target(target).ok_or_else(|| no_such_target(target))?;
     if map.host(target, host).is_none() {
-        let mut failure = Failure::from(Refusal::NoSuchHost { target: target.clone(), initiator: host.clone() });
+        let mut failure =
+            Failure::from(Refusal::NoSuchHost { target: target.clone(), initiator: host.clone() });
         failure.message += &format!("; add it with: {}", command!("lus host add {} {}", target, host));
         return Err(failure);
     }
@@ -90,11 +91,13 @@ pub(super) async fn check_preconditions(session: &Session, Subject { target, hos
         return Err(Failure::new(Errno::EHOSTDOWN, "no daemon is up and in"));
     }
     let replies = daemons::broadcast(session, &request(LuId(uuid::Uuid::nil()))).await?;
-    let has_answered = |daemon: &&DaemonInstance| replies.responses.iter().any(|it| it.is_from(&daemon.key()));
+    let has_answered =
+        |daemon: &&DaemonInstance| replies.responses.iter().any(|it| it.is_from(&daemon.key()));
     match map.daemons().filter(|daemon| daemon.state.is_up()).find(|daemon| !has_answered(daemon)) {
-        Some(daemon) => {
-            Err(Failure::new(Errno::EAGAIN, format!("lus.{} does not answer, or is older than 0.7", daemon.id)))
-        }
+        Some(daemon) => Err(Failure::new(
+            Errno::EAGAIN,
+            format!("lus.{} does not answer, or is older than 0.7", daemon.id),
+        )),
         None => Ok(()),
     }
 }
@@ -195,7 +198,10 @@ impl<'a> Script<'a> {
         let map = self.poll().await?;
         if self.last_notice.elapsed() >= NOTICE_INTERVAL {
             self.last_notice = Instant::now();
-            print_stderr(format_args!("  waiting for {what}; {} reads and writes so far", self.sample.total()));
+            print_stderr(format_args!(
+                "  waiting for {what}; {} reads and writes so far",
+                self.sample.total()
+            ));
         }
         Ok(map)
     }
@@ -247,7 +253,8 @@ impl<'a> Script<'a> {
     /// The daemons that can own the disk. The current owner is last, so that each one takes the disk over.
     async fn itinerary(&mut self) -> Result<Vec<DaemonId>> {
         let map = self.poll().await?;
-        let mut daemons: Vec<_> = map.daemons().filter(|it| it.is_eligible()).map(|it| it.id.clone()).collect();
+        let mut daemons: Vec<_> =
+            map.daemons().filter(|it| it.is_eligible()).map(|it| it.id.clone()).collect();
         daemons.sort_by_key(|daemon| self.owner(&map) == Some(daemon));
         Ok(daemons)
     }
@@ -288,7 +295,9 @@ impl<'a> Script<'a> {
         };
         print_stderr(match io {
             Some(Split { direct, forwarded }) => {
-                format!("  the last reads and writes: {direct} to lus.{to}, {forwarded} through other daemons")
+                format!(
+                    "  the last reads and writes: {direct} to lus.{to}, {forwarded} through other daemons"
+                )
             }
             None => "  the host has sent almost no I/O".to_owned(),
         });
@@ -298,7 +307,8 @@ impl<'a> Script<'a> {
     /// Lets the user restart `daemon`, unless that would stall any host. Returns true if a new instance is up.
     async fn offer_restart(&mut self, daemon: &DaemonId) -> Result<bool> {
         let check = stop::run(self.session, std::slice::from_ref(daemon)).await?.into_json();
-        if check["ok_to_stop"] != true || check["hosts_that_wait"].as_array().is_none_or(|it| !it.is_empty()) {
+        if check["ok_to_stop"] != true || check["hosts_that_wait"].as_array().is_none_or(|it| !it.is_empty())
+        {
             let why = command!("lus daemon ok-to-stop {}", daemon);
             print_stderr(format_args!("skipping the restart, which could stall hosts; see: {why}"));
             return Ok(false);
@@ -315,7 +325,9 @@ impl<'a> Script<'a> {
             match self.wait("the daemon to start").await?.daemon(daemon).filter(|it| it.is_eligible()) {
                 Some(now) => return Ok(Some(now.key()) != before),
                 None if Instant::now() < deadline => {}
-                None => return Err(Failure::new(Errno::EHOSTDOWN, format!("lus.{daemon} has not come back"))),
+                None => {
+                    return Err(Failure::new(Errno::EHOSTDOWN, format!("lus.{daemon} has not come back")));
+                }
             }
         }
     }

@@ -108,8 +108,9 @@ impl Split {
     pub(super) fn latest(samples: &[Sample], owner: &str) -> Option<Self> {
         let last = samples.last()?;
         let since = |first: &Sample| last.total().saturating_sub(first.total());
-        let first =
-            samples.iter().rfind(|first| last.at_ms - first.at_ms >= WINDOW_MS && since(first) >= WINDOW_COMMANDS)?;
+        let first = samples
+            .iter()
+            .rfind(|first| last.at_ms - first.at_ms >= WINDOW_MS && since(first) >= WINDOW_COMMANDS)?;
         let direct = last.through(owner).saturating_sub(first.through(owner));
         Some(Self { direct, forwarded: since(first).saturating_sub(direct) })
     }

@@ -159,14 +159,13 @@ impl Verdicts {
             }
         }
         let unseen = self.0.iter().filter(|it| it.finding.verdict == Grade::NotSeen).count();
-        let unproven = if unseen > 0 { format!(" ({} not seen)", count(unseen, "item")) } else { String::new() };
+        let unproven =
+            if unseen > 0 { format!(" ({} not seen)", count(unseen, "item")) } else { String::new() };
         text + &format!("\nresult: {}{unproven}\n", self.result())
     }
 
     pub(super) fn json(&self, seen: &Evidence) -> Value {
-        let command = |(kind, count): (&CommandKind, &u64)| {
-            json!({"command": commands::name(*kind), "result": commands::result(*kind), "count": count})
-        };
+        let command = |(kind, count): (&CommandKind, &u64)| json!({"command": commands::name(*kind), "result": commands::result(*kind), "count": count});
         json!({
             "target": seen.disk.subject.target,
             "host": seen.disk.subject.host,
@@ -198,7 +197,10 @@ impl Evidence {
 
     /// Lists the commands that `is_wanted` selects. Returns `None` if there are none.
     fn list(&self, is_wanted: impl Fn(Purpose, Outcome) -> bool) -> Option<String> {
-        let found = self.commands.iter().filter(|(it, _)| is_wanted(commands::purpose(**it), commands::outcome(**it)));
+        let found = self
+            .commands
+            .iter()
+            .filter(|(it, _)| is_wanted(commands::purpose(**it), commands::outcome(**it)));
         let found: Vec<_> = found
             .map(|(kind, count)| format!("{count} x {} ({})", commands::name(*kind), commands::result(*kind)))
             .collect();
@@ -227,7 +229,9 @@ fn paths(seen: &Evidence) -> Finding {
     }
     let remedy = match () {
         () if seen.has_one_daemon() => ADD_DAEMON,
-        () if !paths.floating_portals.is_empty() => "give a second daemon an interface in the portal's subnet",
+        () if !paths.floating_portals.is_empty() => {
+            "give a second daemon an interface in the portal's subnet"
+        }
         () if seen.is_nvme() => "connect to every daemon; on Linux: systemctl start lus-nvme-connect",
         () => "log in to every daemon and use multipath, or use a floating portal",
     };
@@ -252,15 +256,22 @@ fn optimized_path(seen: &Evidence) -> Finding {
     }
     let remedy = match seen.is_nvme() {
         true => "use the multipath device, with ANA; on Linux, nvme_core.multipath must be Y",
-        false => "use the multipath device, with ALUA and automatic failback, as the host's guide in the manual says",
+        false => {
+            "use the multipath device, with ALUA and automatic failback, as the host's guide in the manual says"
+        }
     };
-    if let Some((missed, io)) = judged.iter().find_map(|it| Some((it, it.io.filter(|io| !io.is_optimized())?))) {
-        let (percent, seconds, to) = (100 * io.forwarded / (io.direct + io.forwarded), missed.seconds, &missed.to);
-        let detail = format!("{seconds} s after the move to lus.{to}, {percent}% of the I/O went to other daemons");
+    if let Some((missed, io)) =
+        judged.iter().find_map(|it| Some((it, it.io.filter(|io| !io.is_optimized())?)))
+    {
+        let (percent, seconds, to) =
+            (100 * io.forwarded / (io.direct + io.forwarded), missed.seconds, &missed.to);
+        let detail =
+            format!("{seconds} s after the move to lus.{to}, {percent}% of the I/O went to other daemons");
         return Grade::Fail.with_remedy(detail, remedy);
     }
     if let Some(idle) = judged.iter().find(|it| it.io.is_none()) {
-        return Grade::NotSeen.with_remedy(format!("almost no I/O after the move to lus.{}", idle.to), KEEP_WRITING);
+        return Grade::NotSeen
+            .with_remedy(format!("almost no I/O after the move to lus.{}", idle.to), KEEP_WRITING);
     }
     // A host that changes its path after a fixed number of commands can be on the right one by chance.
     if !seen.is_nvme() && seen.number(commands::is_alua_query) == 0 {
@@ -275,20 +286,22 @@ fn longest_pause(seen: &Evidence, max_pause: Duration) -> Finding {
     let restart = seen.restarted.as_ref().map(|id| format!(" and a restart of lus.{id}")).unwrap_or_default();
     let detail = format!("{:.1} s in {}{restart}", pause.as_secs_f64(), count(seen.moves.len(), "move"));
     if pause > max_pause {
-        let remedy = "if the load had no break, set the timeouts of the host's guide, and see lus health detail";
+        let remedy =
+            "if the load had no break, set the timeouts of the host's guide, and see lus health detail";
         return Grade::Fail.with_remedy(format!("{detail}; the limit is {} s", max_pause.as_secs()), remedy);
     }
     match seen.moves.iter().find(|it| it.io.is_none()) {
-        Some(idle) => {
-            Grade::NotSeen.with_remedy(format!("almost no I/O after the move to lus.{}", idle.to), KEEP_WRITING)
-        }
+        Some(idle) => Grade::NotSeen
+            .with_remedy(format!("almost no I/O after the move to lus.{}", idle.to), KEEP_WRITING),
         None => Grade::Pass.because(detail),
     }
 }
 
 /// Judges the commands of one purpose. `how` tells the user how to make the host send them.
 fn feature(seen: &Evidence, wanted: Purpose, how: &'static str) -> Finding {
-    let has_failed = |purpose: Purpose, outcome: Outcome| purpose == wanted && matches!(outcome, Outcome::Unsupported | Outcome::Error);
+    let has_failed = |purpose: Purpose, outcome: Outcome| {
+        purpose == wanted && matches!(outcome, Outcome::Unsupported | Outcome::Error)
+    };
     if let Some(failed) = seen.list(has_failed) {
         return Grade::Fail.with_remedy(failed, SEND_REPORT);
     }
@@ -299,7 +312,11 @@ fn feature(seen: &Evidence, wanted: Purpose, how: &'static str) -> Finding {
 }
 
 fn ats(seen: &Evidence) -> Finding {
-    feature(seen, Purpose::Ats, "only ESXi needs it: create a VMFS datastore, with HardwareAcceleratedLocking on")
+    feature(
+        seen,
+        Purpose::Ats,
+        "only ESXi needs it: create a VMFS datastore, with HardwareAcceleratedLocking on",
+    )
 }
 
 fn unmap(seen: &Evidence) -> Finding {
@@ -311,13 +328,20 @@ fn xcopy(seen: &Evidence) -> Finding {
     if seen.is_nvme() {
         return Grade::NotApplicable.because("NVMe has no XCOPY");
     }
-    feature(seen, Purpose::Xcopy, "only ESXi needs it: clone a VM within the datastore, with HardwareAcceleratedMove on")
+    feature(
+        seen,
+        Purpose::Xcopy,
+        "only ESXi needs it: clone a VM within the datastore, with HardwareAcceleratedMove on",
+    )
 }
 
 fn reservations(seen: &Evidence) -> Finding {
     // No other host sees the disk, so the host has locked one of its own paths out.
-    if let Some(conflicts) = seen.list(|purpose, outcome| purpose == Purpose::Io && outcome == Outcome::Conflict) {
-        let remedy = "register the key on every path (Linux: mpathpersist), unless a validation provoked the conflict";
+    if let Some(conflicts) =
+        seen.list(|purpose, outcome| purpose == Purpose::Io && outcome == Outcome::Conflict)
+    {
+        let remedy =
+            "register the key on every path (Linux: mpathpersist), unless a validation provoked the conflict";
         return Grade::Fail.with_remedy(conflicts, remedy);
     }
     let how = "only clusters need them: register a key and reserve the disk, as with mpathpersist";
@@ -335,8 +359,11 @@ fn refused_commands(seen: &Evidence) -> Finding {
     if let Some(errors) = seen.list(is_error) {
         return Grade::Fail.with_remedy(errors, SEND_REPORT);
     }
-    if let Some(aborts) = seen.list(|purpose, outcome| purpose != Purpose::Other && outcome == Outcome::Aborted) {
-        return Grade::Fail.with_remedy(aborts, "raise the host's command timeout, and see lus health detail");
+    if let Some(aborts) =
+        seen.list(|purpose, outcome| purpose != Purpose::Other && outcome == Outcome::Aborted)
+    {
+        return Grade::Fail
+            .with_remedy(aborts, "raise the host's command timeout, and see lus health detail");
     }
     if seen.omitted_commands > 0 {
         let detail = format!("{} not recorded", count(seen.omitted_commands as usize, "command"));
@@ -345,18 +372,26 @@ fn refused_commands(seen: &Evidence) -> Finding {
     if seen.number(commands::is_good_io) == 0 {
         return Grade::NotSeen.with_remedy("the host has sent no read or write", KEEP_WRITING);
     }
-    let harmless = [(Outcome::Temporary, "for the host to retry"), (Outcome::Unsupported, "probes for optional features")];
+    let harmless = [
+        (Outcome::Temporary, "for the host to retry"),
+        (Outcome::Unsupported, "probes for optional features"),
+    ];
     let harmless = harmless.into_iter().filter_map(|(wanted, what)| {
         seen.list(|_, outcome| outcome == wanted).map(|list| format!("{what}: {list}"))
     });
-    Grade::Pass.because(harmless.reduce(|all, next| format!("{all}; {next}")).unwrap_or_else(|| "none".to_owned()))
+    Grade::Pass
+        .because(harmless.reduce(|all, next| format!("{all}; {next}")).unwrap_or_else(|| "none".to_owned()))
 }
 
 fn data(seen: &Evidence) -> Finding {
     match seen.checksums_match {
         Some(true) => Grade::Pass.because("you have found equal checksums"),
-        Some(false) => Grade::Fail
-            .with_remedy("you have found different checksums", "keep this host out of production, and send the report in"),
-        None => Grade::NotSeen.with_remedy("the gateway cannot see lost data", "compare checksums on the host"),
+        Some(false) => Grade::Fail.with_remedy(
+            "you have found different checksums",
+            "keep this host out of production, and send the report in",
+        ),
+        None => {
+            Grade::NotSeen.with_remedy("the gateway cannot see lost data", "compare checksums on the host")
+        }
     }
 }

@@ -21,10 +21,17 @@ fn check(opcode: u8, action: u8, sense: [u8; 3]) -> CommandKind {
 
 /// An iSCSI host with ALUA and two paths, which only writes.
 fn good_host() -> Evidence {
-    let [target, host] = ["store", "web"].map(|name| format!("iqn.2026-11.com.example:{name}").parse().unwrap());
-    let followed = |to| Move { to: id(to), has_path: true, io: Some(Split { direct: 99, forwarded: 1 }), seconds: 7 };
+    let [target, host] =
+        ["store", "web"].map(|name| format!("iqn.2026-11.com.example:{name}").parse().unwrap());
+    let followed =
+        |to| Move { to: id(to), has_path: true, io: Some(Split { direct: 99, forwarded: 1 }), seconds: 7 };
     Evidence {
-        disk: Disk { subject: Subject { target, host }, name: "rbd/x".parse().unwrap(), id: lu_id(1), lun: 1 },
+        disk: Disk {
+            subject: Subject { target, host },
+            name: "rbd/x".parse().unwrap(),
+            id: lu_id(1),
+            lun: 1,
+        },
         paths: Paths { daemons: [id("a"), id("b")].into(), is_redundant: true, ..Paths::default() },
         moves: vec![followed("b"), followed("a")],
         longest_pause_ms: Some(400),
@@ -38,7 +45,11 @@ fn good_host() -> Evidence {
 fn judge(seen: &Evidence) -> Verdicts {
     let verdicts = Verdicts::of(seen, &[], Duration::from_secs(30));
     for Verdict { finding, .. } in &verdicts.0 {
-        assert_eq!(finding.remedy.is_some(), matches!(finding.verdict, Grade::Fail | Grade::NotSeen), "{finding:?}");
+        assert_eq!(
+            finding.remedy.is_some(),
+            matches!(finding.verdict, Grade::Fail | Grade::NotSeen),
+            "{finding:?}"
+        );
     }
     assert!(verdicts.plain().lines().all(|line| line.len() <= 80), "{}", verdicts.plain());
     verdicts
@@ -51,7 +62,10 @@ fn items(seen: &Evidence, grade: Grade) -> Vec<Item> {
 #[test]
 fn unused_features_are_not_seen_and_fail_the_command_only_if_required() {
     let seen = good_host();
-    assert_eq!(items(&seen, Grade::NotSeen), [Item::Ats, Item::Unmap, Item::Xcopy, Item::Reservations, Item::Data]);
+    assert_eq!(
+        items(&seen, Grade::NotSeen),
+        [Item::Ats, Item::Unmap, Item::Xcopy, Item::Reservations, Item::Data]
+    );
     assert!(judge(&seen).plain().ends_with("result: pass (5 items not seen)\n"));
     let failure = Verdicts::of(&seen, &[Item::Unmap], Duration::from_secs(30)).failure().unwrap();
     assert_eq!(failure.to_string(), "Error ENODATA: the test is incomplete; not seen: UNMAP");
@@ -73,7 +87,10 @@ fn host_with_one_path_passes_only_if_that_path_can_move() {
     (seen.moves[0].has_path, seen.moves[0].io) = (false, Some(Split { direct: 0, forwarded: 50 }));
     assert_eq!(items(&seen, Grade::Fail), [Item::Paths]);
     seen.paths.is_redundant = true;
-    assert_eq!((items(&seen, Grade::NotApplicable), judge(&seen).result()), (vec![Item::OptimizedPath], "pass"));
+    assert_eq!(
+        (items(&seen, Grade::NotApplicable), judge(&seen).result()),
+        (vec![Item::OptimizedPath], "pass")
+    );
 }
 
 #[test]
