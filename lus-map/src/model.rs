@@ -38,7 +38,7 @@ use crate::value::time::Timestamp;
 
 /// The writer level (map format version) of this version of LUS. This version may modify only map entries whose
 /// `min_writer` is at most this level.
-pub const WRITER: u32 = 11;
+pub const WRITER: u32 = 12;
 /// The lowest writer level (map format version). Used as `min_writer` of map entries that older versions of LUS can
 /// rewrite without losing anything.
 pub(crate) const BASE_WRITER: u32 = 1;
@@ -55,6 +55,7 @@ pub const FEATURES: &[&str] = &[
     nvme::NVME,
     nvme::NVME_TLS,
     lun_quarantine::REUSED_LUNS,
+    limits::READ_WRITE_LIMITS,
 ];
 /// Maximum number of networks in one address rule.
 pub const ALLOWED_MAX: usize = 256;
@@ -337,6 +338,9 @@ pub struct Target {
     /// The serial number and model of a subsystem, unless they are the defaults.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub identity: Option<nvme::SubsystemIdentity>,
+    /// Whether the controllers of a subsystem offer the NVMe Copy command.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub copy: bool,
 }
 
 /// An initiator that is allowed to log in to a target.
@@ -382,8 +386,13 @@ impl Host {
     /// Sets `min_writer` to the map format version that the host's fields require. A higher value, set by a newer
     /// version of LUS, is kept.
     pub(crate) fn update_min_writer(&mut self) {
-        let needs = if self.group.is_some() || !self.portals.is_empty() { GROUP_WRITER } else { BASE_WRITER };
-        self.min_writer = if self.min_writer == GROUP_WRITER { needs } else { self.min_writer.max(needs) };
+        let needs = match () {
+            () if self.limits.is_directional() => limits::READ_WRITE_LIMITS_WRITER,
+            () if self.group.is_some() || !self.portals.is_empty() => GROUP_WRITER,
+            () => BASE_WRITER,
+        };
+        let is_derived = [GROUP_WRITER, limits::READ_WRITE_LIMITS_WRITER].contains(&self.min_writer);
+        self.min_writer = if is_derived { needs } else { self.min_writer.max(needs) };
     }
 }
 
@@ -563,6 +572,9 @@ pub(crate) const LIMITS_WRITER: u32 = 4;
 /// the migration state. While the migration briefly takes the LU out of service, daemons that support this version make
 /// hosts wait, whereas older daemons report NOT READY.
 pub const MIGRATION_WRITER: u32 = 6;
+/// Writer level needed to modify an LU with zero detection, which older versions would drop. No feature is required,
+/// because an older owner stores the same data.
+pub(crate) const DETECT_ZEROES_WRITER: u32 = 12;
 /// Number of former names kept per LU. An LU's name changes when its image or pool is renamed.
 pub(crate) const FORMER_NAMES_MAX: usize = 4;
 
@@ -625,6 +637,9 @@ pub struct Lu {
     /// The LU's own preferred location, which overrides that of its pool.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub location: Option<Location>,
+    /// Whether a write of zeroes to an unallocated range of the image leaves that range unallocated.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub detect_zeroes: bool,
 }
 
 impl Lu {
@@ -651,6 +666,8 @@ impl Lu {
     pub(crate) fn required_writer(&self) -> u32 {
         let is_aborting = self.migration.as_ref().is_some_and(|migration| migration.abort.is_some());
         match () {
+            () if self.limits.is_directional() => limits::READ_WRITE_LIMITS_WRITER,
+            () if self.detect_zeroes => DETECT_ZEROES_WRITER,
             () if self.location.is_some() => location::LOCATION_WRITER,
             () if self.uuid.is_some() => nvme::NVME_WRITER,
             () if is_aborting || !self.operations.is_empty() => OPERATION_WRITER,

@@ -13,15 +13,23 @@ impl Feature {
     /// Checks that every daemon can read a map with this feature. Daemons that are down count too, because they could
     /// not start again.
     pub(crate) fn check_daemons(&self, map: &LusMap) -> Result<(), Refusal> {
-        let old = map.daemons().filter(|daemon| daemon.writer < self.writer);
-        let daemons: Vec<DaemonId> = old.map(|daemon| daemon.id.clone()).collect();
-        match map.upgrade_writer_limit() {
-            Some(limit) if limit < self.writer => Err(Refusal::Upgrading),
-            _ if !daemons.is_empty() => {
-                Err(Refusal::FeatureNeedsUpgrade { feature: self.label, release: self.release, daemons })
-            }
-            _ => Ok(()),
-        }
+        require_writer(map, self.writer, self.label, self.release)
+    }
+}
+
+/// Checks that every daemon has the level `writer`, which `release` introduced for `feature`.
+pub(super) fn require_writer(
+    map: &LusMap,
+    writer: u32,
+    feature: &'static str,
+    release: &'static str,
+) -> Result<(), Refusal> {
+    let old = map.daemons().filter(|daemon| daemon.writer < writer);
+    let daemons: Vec<DaemonId> = old.map(|daemon| daemon.id.clone()).collect();
+    match map.upgrade_writer_limit() {
+        Some(limit) if limit < writer => Err(Refusal::Upgrading),
+        _ if !daemons.is_empty() => Err(Refusal::FeatureNeedsUpgrade { feature, release, daemons }),
+        _ => Ok(()),
     }
 }
 

@@ -51,7 +51,8 @@ pub fn add(map: &LusMap, origin: &Origin, target: &Iqn, initiator: &Iqn) -> Resu
 /// Sets the QoS limits of `initiator`. Each daemon enforces them separately.
 ///
 /// # Errors
-/// [`Refusal::NoSuchTarget`], [`Refusal::NoSuchHost`], [`Refusal::Invalid`].
+/// [`Refusal::NoSuchTarget`], [`Refusal::NoSuchHost`], [`Refusal::Invalid`]; for a read or write limit,
+/// [`Refusal::FeatureNeedsUpgrade`] or [`Refusal::Upgrading`] while an older daemon may read the map.
 pub fn limit(
     map: &LusMap,
     origin: &Origin,
@@ -65,8 +66,10 @@ pub fn limit(
     let no_such = || Refusal::NoSuchHost { target: target.clone(), initiator: initiator.clone() };
     let host = map.host(target, initiator).ok_or_else(no_such)?;
     let limits = new.apply_to(host.limits)?;
+    let mut host = Host { limits, ..host.clone() };
+    host.update_min_writer();
     let mut draft = Draft::new(map, origin);
-    draft.put(&Host { limits, ..host.clone() });
+    draft.put(&host);
     draft.finish(
         format!("host limit {target} {initiator}: {limits}"),
         format!("limits of host '{initiator}' in target '{target}': {limits}"),

@@ -10,8 +10,10 @@ pub use image::{
 pub use place::{move_to, pin, unpin};
 
 mod settings;
+mod zeroes;
 
 pub use self::settings::Settings;
+pub use self::zeroes::set_detect_zeroes;
 use uuid::Uuid;
 
 use super::placement::place;
@@ -61,6 +63,8 @@ pub struct AddLu {
     pub pool_id: Option<u64>,
     /// The LU's QoS limits.
     pub limits: Limits,
+    /// Whether writes of zeroes leave unallocated ranges unallocated.
+    pub detect_zeroes: bool,
     /// The settings that a disk had before it was removed.
     pub settings: Settings,
 }
@@ -82,6 +86,7 @@ impl AddLu {
             read_only: false,
             pool_id: None,
             limits: Limits::default(),
+            detect_zeroes: false,
             settings: Settings::default(),
         }
     }
@@ -121,6 +126,9 @@ impl AddLu {
         }
         if other(&self.product, &lu.product) {
             return Some("product");
+        }
+        if self.detect_zeroes && !lu.detect_zeroes {
+            return Some("zero detection setting");
         }
         (self.read_only != lu.read_only).then_some("access")
     }
@@ -172,6 +180,7 @@ fn insert(map: &LusMap, origin: &Origin, request: &AddLu) -> Result<Change, Refu
         operations: Vec::new(),
         suspect: false,
         location: None,
+        detect_zeroes: request.detect_zeroes,
     };
     lu.min_writer = lu.required_writer();
     validate(&lu)?;
@@ -213,6 +222,7 @@ fn validate(lu: &Lu) -> Result<(), Refusal> {
         let why = format!("{} is smaller than the logical block size", lu.physical_block_size.bytes());
         return Err(Refusal::Invalid { what: "physical block size", why });
     }
+    zeroes::validate(lu)?;
     lu.uuid.map_or(Ok(()), super::nvme::validate_uuid)?;
     validate_size(&lu.backend, lu.block_size)
 }
@@ -350,7 +360,8 @@ pub fn set_read_only(
 /// Sets the QoS limits of an LU, which apply to all hosts combined.
 ///
 /// # Errors
-/// [`Refusal::NoSuchLu`], [`Refusal::Invalid`].
+/// [`Refusal::NoSuchLu`], [`Refusal::Invalid`]; for a read or write limit, [`Refusal::FeatureNeedsUpgrade`] or
+/// [`Refusal::Upgrading`] while an older daemon may read the map.
 pub fn limit(map: &LusMap, origin: &Origin, name: &LuName, new: &LimitsUpdate) -> Result<Change, Refusal> {
     let found = map.lu_named(name).ok_or_else(|| Refusal::NoSuchLu(name.clone()))?;
     let limits = new.apply_to(found.limits)?;

@@ -1,14 +1,15 @@
-//! Changes that only NVMe needs: the identity of subsystems and namespaces, and the check of their rules.
+//! Changes that only NVMe needs: the identity of subsystems and namespaces, the Copy setting, and the check of their rules.
 
 use uuid::Uuid;
 
+use super::features::require_writer;
 use super::{Change, Draft, Refusal};
 use crate::increment::Origin;
 use crate::map::LusMap;
 use crate::map::key::Key;
 use crate::map::nvme::check_distinct_uuids;
-use crate::model::Target;
-use crate::model::nvme::SubsystemIdentity;
+use crate::model::nvme::{COPY_WRITER, SubsystemIdentity};
+use crate::model::{BASE_WRITER, GROUP_WRITER, Target};
 use crate::value::id::{Iqn, LuName};
 
 /// Sets the serial number and model of a subsystem.
@@ -37,6 +38,35 @@ pub fn set_identity(
     let stored = (*identity != SubsystemIdentity::default_for(nqn)).then(|| identity.clone());
     draft.put(&Target { identity: stored, ..target.clone() });
     draft.finish(describe(identity), describe(identity))
+}
+
+/// Enables or disables the Copy command in a subsystem.
+///
+/// # Errors
+/// [`Refusal::NoSuchTarget`]; [`Refusal::Invalid`] for an iSCSI target; [`Refusal::FeatureNeedsUpgrade`] or
+/// [`Refusal::Upgrading`] while the map has an older daemon, whose paths would reject the command.
+pub fn set_copy(map: &LusMap, origin: &Origin, nqn: &Iqn, copy: bool) -> Result<Change, Refusal> {
+    let target = map.target(nqn).ok_or_else(|| Refusal::NoSuchTarget(nqn.clone()))?;
+    if !nqn.is_nqn() {
+        let why = format!("{nqn} is not an NVMe subsystem; iSCSI targets always offer EXTENDED COPY");
+        return Err(Refusal::Invalid { what: "target for NVMe Copy", why });
+    }
+    let state = if copy { "on" } else { "off" };
+    let message = format!("NVMe Copy is {state} in subsystem '{nqn}'");
+    if target.copy == copy {
+        return Ok(Change::Already { message });
+    }
+    let min_writer = if copy {
+        require_writer(map, COPY_WRITER, "NVMe Copy commands", "0.7")?;
+        COPY_WRITER
+    } else if map.groups(nqn).next().is_some() {
+        GROUP_WRITER
+    } else {
+        BASE_WRITER
+    };
+    let mut draft = Draft::new(map, origin);
+    draft.put(&Target { min_writer, copy, ..target.clone() });
+    draft.finish(format!("target copy {nqn} {state}"), message)
 }
 
 /// Sets the UUID that an LU has as a namespace.

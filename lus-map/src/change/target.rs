@@ -36,6 +36,7 @@ pub fn create(map: &LusMap, origin: &Origin, iqn: &Iqn, open: bool) -> Result<Ch
         created: origin.when,
         allow: Vec::new(),
         identity: None,
+        copy: false,
     });
     let why = format!("target create {iqn}{}", if open { " --open" } else { "" });
     draft.finish(why, format!("target '{iqn}' created"))

@@ -143,6 +143,7 @@ impl fmt::Display for Lu {
             write!(f, " t10_id '{}' second_wwn {second_wwn}", designators.t10_id())?;
         }
         self.location.iter().try_for_each(|location| write!(f, " location {location}"))?;
+        f.write_str(if self.detect_zeroes { " detect_zeroes" } else { "" })?;
         f.write_str(match self.trashed {
             Some(_) => " trashed",
             None if self.released => " released",

@@ -3,6 +3,7 @@
 use crate::map::key::Key;
 use crate::map::wire::Entity;
 use crate::model::disk_group::SNAPSHOT_WRITER;
+use crate::model::limits::{READ_WRITE_LIMITS, READ_WRITE_LIMITS_WRITER};
 use crate::model::location::{LOCATION_WRITER, LOCATIONS};
 use crate::model::lun_quarantine::{REUSE_WRITER, REUSED_LUNS};
 use crate::model::nvme::{NVME, NVME_TLS, NVME_WRITER, TLS_WRITER};
@@ -36,8 +37,20 @@ pub(crate) const LUN_REUSE: Feature = Feature {
     },
 };
 
-pub(crate) const DERIVED_FEATURES: [Feature; 7] = [
+pub(crate) const DERIVED_FEATURES: [Feature; 8] = [
     LUN_REUSE,
+    Feature {
+        name: READ_WRITE_LIMITS,
+        label: "separate read and write limits",
+        writer: READ_WRITE_LIMITS_WRITER,
+        release: "0.7",
+        is_used_by: |key, raw| match (key, raw) {
+            (_, [0x08, level, ..]) if u32::from(*level) < READ_WRITE_LIMITS_WRITER => false,
+            (Key::Lu(_), _) => Lu::from_bytes(raw).is_ok_and(|lu| lu.limits.is_directional()),
+            (Key::Host(_), _) => Host::from_bytes(raw).is_ok_and(|host| host.limits.is_directional()),
+            _ => false,
+        },
+    },
     Feature {
         name: NVME_TLS,
         label: "TLS keys",

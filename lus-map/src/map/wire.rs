@@ -274,6 +274,7 @@ impl Entity for Target {
             allow: texts(&self.allow),
             serial: self.identity.as_ref().map_or("", SubsystemIdentity::serial).to_owned(),
             model: self.identity.as_ref().map_or("", SubsystemIdentity::model).to_owned(),
+            copy: self.copy,
         }
         .encode_to_vec()
     }
@@ -289,6 +290,7 @@ impl Entity for Target {
             created: Timestamp(target.created_us),
             allow: networks(&target.allow, ALLOWED_MAX)?,
             identity: identity.transpose().map_err(|bad| bad.to_string())?,
+            copy: target.copy,
         })
     }
 }
@@ -503,6 +505,7 @@ impl Entity for Lu {
             }),
             operations: self.operations.iter().map(encode_running).collect(),
             suspect: self.suspect,
+            detect_zeroes: self.detect_zeroes,
             location: self.location.as_ref().map(ToString::to_string).unwrap_or_default(),
             uuid: self.uuid.map(|uuid| uuid.as_bytes().to_vec()).unwrap_or_default(),
         }
@@ -546,6 +549,7 @@ impl Entity for Lu {
             migration: lu.migration.map(migration).transpose()?,
             operations: lu.operations.into_iter().map(running).collect::<Result<_, _>>()?,
             suspect: lu.suspect,
+            detect_zeroes: lu.detect_zeroes,
             location: (!lu.location.is_empty()).then(|| name(&lu.location)).transpose()?,
             uuid: (!lu.uuid.is_empty()).then(|| uuid(&lu.uuid)).transpose()?,
         })
@@ -564,17 +568,26 @@ fn encode_limits(limits: Limits) -> Option<pb::Limits> {
     (!limits.is_none()).then(|| pb::Limits {
         iops: number(limits.iops),
         bandwidth: number(limits.bandwidth),
+        read_iops: number(limits.read_iops),
+        write_iops: number(limits.write_iops),
+        read_bandwidth: number(limits.read_bandwidth),
+        write_bandwidth: number(limits.write_bandwidth),
         burst_s: limits.burst_s,
     })
 }
 
 fn limits(limits: Option<pb::Limits>) -> Limits {
-    let limits = limits.unwrap_or_default();
-    let (iops, bandwidth) = (NonZeroU64::new(limits.iops), NonZeroU64::new(limits.bandwidth));
-    match (iops, bandwidth) {
-        (None, None) => Limits::default(),
-        _ => Limits { iops, bandwidth, burst_s: limits.burst_s },
-    }
+    let stored = limits.unwrap_or_default();
+    let limits = Limits {
+        iops: NonZeroU64::new(stored.iops),
+        bandwidth: NonZeroU64::new(stored.bandwidth),
+        read_iops: NonZeroU64::new(stored.read_iops),
+        write_iops: NonZeroU64::new(stored.write_iops),
+        read_bandwidth: NonZeroU64::new(stored.read_bandwidth),
+        write_bandwidth: NonZeroU64::new(stored.write_bandwidth),
+        burst_s: stored.burst_s,
+    };
+    if limits.is_none() { Limits::default() } else { limits }
 }
 
 fn migration(migration: pb::lu::Migration) -> Result<Migration, String> {

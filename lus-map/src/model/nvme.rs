@@ -19,6 +19,8 @@ pub(crate) const NVME_WRITER: u32 = 8;
 pub(crate) const NVME_TLS: &str = "nvme-tls";
 /// The lowest writer level that supports TLS.
 pub(crate) const TLS_WRITER: u32 = 11;
+/// The lowest writer level that supports the Copy setting of a subsystem.
+pub(crate) const COPY_WRITER: u32 = 12;
 /// The well-known name of the discovery subsystem.
 pub const DISCOVERY_NQN: &str = "nqn.2014-08.org.nvmexpress.discovery";
 /// The highest namespace ID.

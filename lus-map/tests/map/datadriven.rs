@@ -363,7 +363,15 @@ impl Args<'_> {
         if self.has("off") {
             return LimitsUpdate::NONE;
         }
-        LimitsUpdate { iops: limit("iops"), bandwidth: limit("bandwidth"), burst_s: self.option("burst") }
+        LimitsUpdate {
+            iops: limit("iops"),
+            bandwidth: limit("bandwidth"),
+            read_iops: limit("read-iops"),
+            write_iops: limit("write-iops"),
+            read_bandwidth: limit("read-bandwidth"),
+            write_bandwidth: limit("write-bandwidth"),
+            burst_s: self.option("burst"),
+        }
     }
 
     fn add_lu(&self) -> AddLu {

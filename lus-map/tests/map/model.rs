@@ -126,8 +126,13 @@ fn limits() -> impl Strategy<Value = LimitsUpdate> {
         ))
     };
     let burst = proptest::option::of(prop_oneof![Just(0u32), Just(60), Just(9999)]);
-    (limit(&[0, 10, 1000]), limit(&[1, 8 << 20, 1 << 40]), burst)
-        .prop_map(|(iops, bandwidth, burst_s)| LimitsUpdate { iops, bandwidth, burst_s })
+    let rates = || (limit(&[0, 10, 1000]), limit(&[1, 8 << 20, 1 << 40]));
+    let directional = || (limit(&[10, 1000]), limit(&[8 << 20]));
+    (rates(), directional(), directional(), burst).prop_map(
+        |((iops, bandwidth), (read_iops, read_bandwidth), (write_iops, write_bandwidth), burst_s)| {
+            LimitsUpdate { iops, bandwidth, read_iops, write_iops, read_bandwidth, write_bandwidth, burst_s }
+        },
+    )
 }
 
 fn intent() -> impl Strategy<Value = Intent> {

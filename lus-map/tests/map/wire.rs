@@ -192,7 +192,7 @@ fn lu_requires_writer_level_4_while_it_has_a_read_only_lun() {
     assert_eq!(level(&written), 1);
     let mut map = step(&before, &|map, o| lun::map(map, o, &for_host(true), &Logins::default()));
     assert_eq!(level(&map), 4);
-    let limits = LimitsUpdate { iops: Some(Some(1000)), bandwidth: None, burst_s: None };
+    let limits = LimitsUpdate { iops: Some(Some(1000)), ..LimitsUpdate::default() };
     let meanwhile: [ChangeFn<'_>; 4] = [
         &|map, o| lu::limit(map, o, &name, &limits),
         &|map, o| lu::limit(map, o, &name, &LimitsUpdate::NONE),
@@ -269,7 +269,12 @@ fn lu_requires_writer_level_4_only_while_it_has_limits() {
     let map = load(&entries()).unwrap();
     let (name, key) = ("ram:r".parse().unwrap(), "lu.00000000-0000-0000-0000-000000000002");
     let stored = |map: &LusMap| map.raw(&key.parse().unwrap()).unwrap().to_vec();
-    let limits = LimitsUpdate { iops: Some(Some(1000)), bandwidth: Some(Some(8 << 20)), burst_s: Some(7) };
+    let limits = LimitsUpdate {
+        iops: Some(Some(1000)),
+        bandwidth: Some(Some(8 << 20)),
+        burst_s: Some(7),
+        ..LimitsUpdate::default()
+    };
     let limited = map.apply(&make(lu::limit(&map, &origin(10), &name, &limits))).unwrap();
     let field = bytes(17, &[varint(1, 1000), varint(2, 8 << 20), varint(3, 7)].concat());
     assert_eq!(stored(&limited), [varint(1, 4), entries()[key][2..].to_vec(), field].concat());

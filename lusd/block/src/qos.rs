@@ -237,7 +237,12 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     fn throttle(iops: u64, bandwidth: u64, burst_s: u32) -> Arc<Throttle> {
-        let limits = Limits { iops: NonZeroU64::new(iops), bandwidth: NonZeroU64::new(bandwidth), burst_s };
+        let limits = Limits {
+            iops: NonZeroU64::new(iops),
+            bandwidth: NonZeroU64::new(bandwidth),
+            burst_s,
+            ..Limits::default()
+        };
         Arc::new(Throttle::new(limits).unwrap())
     }
 

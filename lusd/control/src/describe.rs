@@ -145,6 +145,7 @@ pub(crate) mod tests {
             migration: None,
             operations: Vec::new(),
             suspect: false,
+            detect_zeroes: false,
             location: None,
             uuid: None,
             released: false,

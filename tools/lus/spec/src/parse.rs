@@ -243,12 +243,23 @@ fn limits(parent: &Fields) -> Result<Option<Limits>> {
     if parent.is_none("limits") {
         return Ok(Some(Limits::default()));
     }
-    let fields = Fields::new(node, "limits", &["iops", "bandwidth", "burst"])?;
+    let fields = Fields::new(
+        node,
+        "limits",
+        &["iops", "bandwidth", "read_iops", "write_iops", "read_bandwidth", "write_bandwidth", "burst"],
+    )?;
     let zero = || "0 would block all I/O; use none to remove the limit".to_owned();
     let iops = |text: &str| NonZeroU64::new(number(text)?).ok_or_else(zero);
+    let iops = |key| fields.optional(key, or_none(iops)).map(Option::flatten);
+    let bandwidth =
+        |key| fields.optional(key, or_none(bytes)).map(|it| it.flatten().and_then(NonZeroU64::new));
     Ok(Some(Limits {
-        iops: fields.optional("iops", or_none(iops))?.flatten(),
-        bandwidth: fields.optional("bandwidth", or_none(bytes))?.flatten().and_then(NonZeroU64::new),
+        iops: iops("iops")?,
+        bandwidth: bandwidth("bandwidth")?,
+        read_iops: iops("read_iops")?,
+        write_iops: iops("write_iops")?,
+        read_bandwidth: bandwidth("read_bandwidth")?,
+        write_bandwidth: bandwidth("write_bandwidth")?,
         burst_s: fields
             .optional("burst", |text| number(text.strip_suffix('s').unwrap_or(text)))?
             .unwrap_or(0),

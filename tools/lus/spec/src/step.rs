@@ -244,6 +244,10 @@ fn replace(limits: &Limits) -> LimitsUpdate {
     LimitsUpdate {
         iops: Some(limits.iops.map(NonZeroU64::get)),
         bandwidth: Some(limits.bandwidth.map(NonZeroU64::get)),
+        read_iops: Some(limits.read_iops.map(NonZeroU64::get)),
+        write_iops: Some(limits.write_iops.map(NonZeroU64::get)),
+        read_bandwidth: Some(limits.read_bandwidth.map(NonZeroU64::get)),
+        write_bandwidth: Some(limits.write_bandwidth.map(NonZeroU64::get)),
         burst_s: Some(limits.burst_s),
     }
 }

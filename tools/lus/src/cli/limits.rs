@@ -19,6 +19,18 @@ pub(crate) struct LimitArgs {
     /// Maximum bytes per second, such as 100M or 1G (at least 8M), or none for unlimited
     #[arg(long, value_name = "SIZE", value_parser = bandwidth)]
     bandwidth: Option<Limit>,
+    /// Maximum reads per second (at least 10), or none
+    #[arg(long, value_name = "NUMBER", value_parser = iops)]
+    read_iops: Option<Limit>,
+    /// Maximum writes per second (at least 10), or none. Commands that unmap or zero blocks count as writes
+    #[arg(long, value_name = "NUMBER", value_parser = iops)]
+    write_iops: Option<Limit>,
+    /// Maximum bytes read per second (at least 8M), or none
+    #[arg(long, value_name = "SIZE", value_parser = bandwidth)]
+    read_bandwidth: Option<Limit>,
+    /// Maximum bytes written per second (at least 8M), or none
+    #[arg(long, value_name = "SIZE", value_parser = bandwidth)]
+    write_bandwidth: Option<Limit>,
     /// Allow bursts above the limits by saving up to this many seconds of unused quota (0 to 3600)
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     burst: Option<u32>,
@@ -69,6 +81,10 @@ impl LimitArgs {
         let new = LimitsUpdate {
             iops: self.iops.map(|limit| limit.0),
             bandwidth: self.bandwidth.map(|limit| limit.0),
+            read_iops: self.read_iops.map(|limit| limit.0),
+            write_iops: self.write_iops.map(|limit| limit.0),
+            read_bandwidth: self.read_bandwidth.map(|limit| limit.0),
+            write_bandwidth: self.write_bandwidth.map(|limit| limit.0),
             burst_s: self.burst,
         };
         match self.off {

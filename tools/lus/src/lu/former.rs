@@ -56,6 +56,14 @@ pub(super) struct Former {
     read_only: bool,
     iops: Option<NonZeroU64>,
     bandwidth: Option<NonZeroU64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    read_iops: Option<NonZeroU64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    write_iops: Option<NonZeroU64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    read_bandwidth: Option<NonZeroU64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    write_bandwidth: Option<NonZeroU64>,
     burst_s: u32,
     /// The interval of each snapshot schedule in seconds, and the number of snapshots that it keeps.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -97,6 +105,10 @@ impl Former {
             read_only: lu.read_only,
             iops: lu.limits.iops,
             bandwidth: lu.limits.bandwidth,
+            read_iops: lu.limits.read_iops,
+            write_iops: lu.limits.write_iops,
+            read_bandwidth: lu.limits.read_bandwidth,
+            write_bandwidth: lu.limits.write_bandwidth,
             burst_s: lu.limits.burst_s,
             schedules: settings.schedules.iter().map(|(every, keep)| (every.seconds(), *keep)).collect(),
             location: settings.location.as_ref().map(ToString::to_string),
@@ -147,7 +159,9 @@ impl Former {
     }
 
     fn limits(&self) -> Limits {
-        Limits { iops: self.iops, bandwidth: self.bandwidth, burst_s: self.burst_s }
+        let Self { iops, bandwidth, read_iops, write_iops, read_bandwidth, write_bandwidth, burst_s, .. } =
+            *self;
+        Limits { iops, bandwidth, read_iops, write_iops, read_bandwidth, write_bandwidth, burst_s }
     }
 
     fn settings(&self) -> Settings {

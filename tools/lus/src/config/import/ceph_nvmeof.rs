@@ -332,21 +332,20 @@ impl Import<'_> {
     }
 
     fn add_limits(&mut self, image: &ImageSpec, qos: &Qos) {
-        let (iops, bandwidth) = (qos.rw_ios_per_second, qos.rw_mbytes_per_second.saturating_mul(1 << 20));
-        let at_least = |limit: u64, min: u64| NonZeroU64::new(limit).and(NonZeroU64::new(limit.max(min)));
-        let limits = Limits {
-            iops: at_least(iops, IOPS_MIN),
-            bandwidth: at_least(bandwidth, BANDWIDTH_MIN),
-            burst_s: 0,
-        };
-        if (limits.iops, limits.bandwidth) != (NonZeroU64::new(iops), NonZeroU64::new(bandwidth)) {
-            self.plan.change(format!("limits of disk {image}"), format!("raised to LUS's minimum: {limits}"));
-        }
-        for (kind, limit) in [("read", qos.r_mbytes_per_second), ("write", qos.w_mbytes_per_second)] {
-            if limit > 0 {
-                let what = format!("{kind} limit of disk {image}, {limit} MiB/s");
-                self.plan.skip(what, "LUS limits reads and writes together; see lus lu limit");
+        let with_minimum = |iops_min: u64, bandwidth_min: u64| {
+            let at_least = |limit: u64, min: u64| NonZeroU64::new(limit).and(NonZeroU64::new(limit.max(min)));
+            let bandwidth = |mib: u64| at_least(mib.saturating_mul(1 << 20), bandwidth_min);
+            Limits {
+                iops: at_least(qos.rw_ios_per_second, iops_min),
+                bandwidth: bandwidth(qos.rw_mbytes_per_second),
+                read_bandwidth: bandwidth(qos.r_mbytes_per_second),
+                write_bandwidth: bandwidth(qos.w_mbytes_per_second),
+                ..Limits::default()
             }
+        };
+        let limits = with_minimum(IOPS_MIN, BANDWIDTH_MIN);
+        if limits != with_minimum(0, 0) {
+            self.plan.change(format!("limits of disk {image}"), format!("raised to LUS's minimum: {limits}"));
         }
         self.plan.limits.insert(image.clone(), limits);
     }
