@@ -29,7 +29,7 @@ use crate::gate::stall::StallDetector;
 use crate::gate::{EnterError, Permit};
 use crate::job::{Failure, Steps, leave};
 use crate::lu::Unit;
-use crate::qos::Account;
+use crate::qos::{Account, Cost};
 use crate::shard::in_flight::JobRegistration;
 use crate::stale::User;
 use crate::work::TaskStamp;
@@ -210,7 +210,8 @@ impl CopyJob<'_> {
         let unit = &target.unit;
         let moved = if matches!(op, Primitive::WriteZeroes { .. }) { 0 } else { range.len };
         if let Some(throttle) = unit.throttle() {
-            self.wait_for_qos(throttle.account(target.user.host()), moved).await?;
+            let cost = if op.read_len() > 0 { Cost::read(moved) } else { Cost::write(moved) };
+            self.wait_for_qos(throttle.account(target.user.host()), cost).await?;
         }
         let Some(mut permit) = self.enter(target, range).await? else {
             return Ok(StepOutcome::NotServed);
@@ -234,8 +235,8 @@ impl CopyJob<'_> {
     }
 
     /// Pays for one chunk from the host's share of the LU's QoS limits.
-    async fn wait_for_qos(&self, mut account: Account, bytes: u64) -> Result<(), Failure> {
-        account.spend(bytes);
+    async fn wait_for_qos(&self, mut account: Account, cost: Cost) -> Result<(), Failure> {
+        account.spend(cost);
         while let Some(due) = account.repay(clock::now()) {
             self.check_not_aborted()?;
             tokio::time::sleep(due.saturating_duration_since(clock::now()).min(HELD_RETRY)).await;

@@ -4,7 +4,8 @@
 //! [`Account`], and refills it in turns of at most [`TURN`], one reservation at a time. Busy hosts therefore alternate,
 //! whatever their queue depths and command sizes, and a host that was idle waits for one turn of each.
 //!
-//! A command starts as soon as its account has any credit. The rest of its cost delays only its own connection.
+//! A command starts as soon as its account has any credit. The rest of its cost delays only its own connection. A
+//! command needs credit in the buckets of the totals and in those of its [`Direction`].
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -24,6 +25,48 @@ const SLACK: Duration = Duration::from_millis(50);
 
 /// Nanoseconds in a second.
 const SECOND: u128 = 1_000_000_000;
+
+/// Whether a command counts against the read limits or the write limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    /// The command leaves the medium unchanged.
+    Read,
+    /// The command may change the medium.
+    Write,
+}
+
+/// The charge for one operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Cost {
+    /// The limits that apply in addition to the totals.
+    pub direction: Direction,
+    /// The bytes that count against the bandwidth.
+    pub bytes: u64,
+}
+
+impl Cost {
+    /// The cost of reading `bytes`.
+    pub fn read(bytes: u64) -> Self {
+        Self { direction: Direction::Read, bytes }
+    }
+
+    /// The cost of writing `bytes`.
+    pub fn write(bytes: u64) -> Self {
+        Self { direction: Direction::Write, bytes }
+    }
+
+    /// The amount for each of a throttle's buckets, or `None` where the operation needs no credit.
+    fn amounts(self) -> [Option<u64>; BUCKETS] {
+        let bytes = (self.bytes > 0).then_some(self.bytes);
+        match self.direction {
+            Direction::Read => [Some(1), bytes, Some(1), bytes, None, None],
+            Direction::Write => [Some(1), bytes, None, None, Some(1), bytes],
+        }
+    }
+}
+
+/// A throttle has a pair of buckets, for operations and for bytes, for each of: the totals, reads, writes.
+const BUCKETS: usize = 6;
 
 /// A lock-free rate limiter for one quantity, shared by all shards. Times and quota are in nanoseconds.
 #[derive(Debug)]
@@ -57,17 +100,24 @@ impl Bucket {
 pub struct Throttle {
     limits: Limits,
     origin: Instant,
-    /// For operations and for bytes.
-    buckets: [Option<Bucket>; 2],
-    /// Each account holds a clone of its host's name, so the reference count tells how many share the host's turn.
-    hosts: Mutex<Vec<Arc<str>>>,
+    buckets: [Option<Bucket>; BUCKETS],
+    hosts: Mutex<Vec<Arc<HostTurn>>>,
+}
+
+/// Each account of a host holds a clone, so the reference count tells how many share the host's turn.
+#[derive(Debug)]
+struct HostTurn {
+    name: Box<str>,
+    /// The same count for each direction's limits. An account that only reads takes no part of the turn for writes.
+    directions: [Arc<()>; 2],
 }
 
 impl Throttle {
     /// Creates a throttle, or returns `None` if `limits` sets no limit.
     pub fn new(limits: Limits) -> Option<Self> {
         let burst = Duration::from_secs(limits.burst_s.into()).max(SLACK).as_nanos() as u64;
-        let buckets = [limits.iops, limits.bandwidth]
+        let Limits { iops, bandwidth, read_iops, read_bandwidth, write_iops, write_bandwidth, .. } = limits;
+        let buckets = [iops, bandwidth, read_iops, read_bandwidth, write_iops, write_bandwidth]
             .map(|rate| Some(Bucket { rate: rate?.get(), burst, reserved_until: AtomicU64::new(0) }));
         (!limits.is_none()).then(|| Self { limits, origin: clock::now(), buckets, hosts: Mutex::default() })
     }
@@ -77,16 +127,21 @@ impl Throttle {
         self.limits
     }
 
+    /// Returns true if an operation of this cost counts against any limit.
+    pub fn applies_to(&self, cost: Cost) -> bool {
+        self.buckets.iter().zip(cost.amounts()).any(|(bucket, amount)| bucket.is_some() && amount.is_some())
+    }
+
     /// Opens an account for a connection or a copy of `host`. Drop it when it is idle, because it takes a part of the
     /// host's turn.
     pub fn account(self: &Arc<Self>, host: &str) -> Account {
         let mut hosts = self.hosts.lock();
-        hosts.retain(|name| Arc::strong_count(name) > 1);
-        let at = hosts.iter().position(|name| **name == *host).unwrap_or_else(|| {
-            hosts.push(host.into());
+        hosts.retain(|turn| Arc::strong_count(turn) > 1);
+        let at = hosts.iter().position(|turn| *turn.name == *host).unwrap_or_else(|| {
+            hosts.push(Arc::new(HostTurn { name: host.into(), directions: Default::default() }));
             hosts.len() - 1
         });
-        Account { throttle: self.clone(), host: hosts[at].clone(), balances: Default::default() }
+        Account { throttle: self.clone(), host: hosts[at].clone(), directions: Default::default(), balances: Default::default() }
     }
 
     fn time(&self, now: Instant) -> u64 {
@@ -124,8 +179,10 @@ impl Balance {
 #[derive(Debug)]
 pub struct Account {
     throttle: Arc<Throttle>,
-    host: Arc<str>,
-    balances: [Balance; 2],
+    host: Arc<HostTurn>,
+    /// Clones of [`HostTurn::directions`], for the directions that the account has been used for.
+    directions: [Option<Arc<()>>; 2],
+    balances: [Balance; BUCKETS],
 }
 
 impl Account {
@@ -134,36 +191,42 @@ impl Account {
         Arc::ptr_eq(&self.throttle, throttle)
     }
 
-    /// Returns `None` if an operation of `bytes` may start, and otherwise the time to ask again.
-    pub fn delay(&mut self, bytes: u64, now: Instant) -> Option<Instant> {
-        self.refill([Some(1), (bytes > 0).then_some(bytes)], now)
+    /// Returns `None` if an operation may start, and otherwise the time to ask again.
+    pub fn delay(&mut self, cost: Cost, now: Instant) -> Option<Instant> {
+        self.join(cost.direction);
+        self.refill(cost.amounts(), now)
     }
 
-    /// Charges an operation of `bytes`.
-    pub fn spend(&mut self, bytes: u64) {
-        for ((balance, bucket), amount) in
-            self.balances.iter_mut().zip(&self.throttle.buckets).zip([1, bytes])
-        {
-            balance.spent =
-                balance.spent.saturating_add(bucket.as_ref().map_or(0, |bucket| bucket.price(amount)));
+    /// Charges an operation.
+    pub fn spend(&mut self, cost: Cost) {
+        self.join(cost.direction);
+        for ((balance, bucket), amount) in self.balances.iter_mut().zip(&self.throttle.buckets).zip(cost.amounts()) {
+            if let (Some(bucket), Some(amount)) = (bucket, amount) {
+                balance.spent = balance.spent.saturating_add(bucket.price(amount));
+            }
         }
     }
 
     /// Pays for earlier operations. Returns the time of the next payment while a debt remains.
     pub fn repay(&mut self, now: Instant) -> Option<Instant> {
-        self.refill([Some(0); 2], now)
+        self.refill([Some(0); BUCKETS], now)
     }
 
-    fn refill(&mut self, amounts: [Option<u64>; 2], now: Instant) -> Option<Instant> {
-        let Self { throttle, host, balances } = self;
-        let (turn, now) =
-            ((TURN.as_nanos() as u64).div_ceil(Arc::strong_count(host) as u64 - 1), throttle.time(now));
-        let waits = balances.iter_mut().zip(&throttle.buckets).zip(amounts).filter_map(
-            |((balance, bucket), amount)| {
-                let bucket = bucket.as_ref()?;
-                balance.refill(bucket, bucket.price(amount?), turn, now)
-            },
-        );
+    /// Takes a part of the host's turn for `direction`.
+    fn join(&mut self, direction: Direction) {
+        let at = direction as usize;
+        self.directions[at].get_or_insert_with(|| self.host.directions[at].clone());
+    }
+
+    fn refill(&mut self, amounts: [Option<u64>; BUCKETS], now: Instant) -> Option<Instant> {
+        let Self { throttle, host, balances, .. } = self;
+        let [readers, writers] = host.directions.each_ref().map(Arc::strong_count);
+        let (references, now) = ([Arc::strong_count(host), readers, writers], throttle.time(now));
+        let waits = balances.iter_mut().zip(&throttle.buckets).enumerate().filter_map(|(at, (balance, bucket))| {
+            let (bucket, amount) = (bucket.as_ref()?, amounts[at]?);
+            let accounts = (references[at / 2] as u64 - 1).max(1);
+            balance.refill(bucket, bucket.price(amount), (TURN.as_nanos() as u64).div_ceil(accounts), now)
+        });
         waits.min().map(|due| throttle.origin + Duration::from_nanos(due))
     }
 }
@@ -182,156 +245,37 @@ impl Drop for Account {
     }
 }
 
-/// Returns the bytes that an operation is charged for, or `None` if it is exempt from QoS. Unmapping and zeroing count
-/// as 0 bytes.
-pub fn bytes_of(op: &BlockOp) -> Option<u64> {
+/// Returns the cost of an operation, or `None` if it is exempt from QoS. Unmapping and zeroing count as writes of 0
+/// bytes.
+pub fn cost_of(op: &BlockOp) -> Option<Cost> {
     match op {
-        BlockOp::Read(range)
-        | BlockOp::Write { range, .. }
+        BlockOp::Read(range) | BlockOp::VerifyMedium(range) | BlockOp::Compare { range, .. } => {
+            Some(Cost::read(range.len))
+        }
+        BlockOp::Write { range, .. }
         | BlockOp::WriteVerify { range, .. }
         | BlockOp::WriteSame(range)
-        | BlockOp::VerifyMedium(range)
-        | BlockOp::Compare { range, .. }
         | BlockOp::CompareAndWrite(range)
         | BlockOp::OrWrite(range)
-        | BlockOp::WriteAtomic(range) => Some(range.len),
-        BlockOp::Unmap(_) | BlockOp::WriteZeroes { .. } => Some(0),
+        | BlockOp::WriteAtomic(range) => Some(Cost::write(range.len)),
+        BlockOp::Unmap(_) | BlockOp::WriteZeroes { .. } => Some(Cost::write(0)),
         BlockOp::Flush | BlockOp::LbaStatus { .. } | BlockOp::Erase(_) => None,
     }
 }
 
-/// Returns the bytes that QoS charges for a command that is forwarded to another daemon, or `None` if it is exempt.
-/// Unlike [`bytes_of`], decides by opcode alone, so every WRITE SAME counts as 0 bytes.
-pub fn bytes_of_command(cdb: &[u8], data_len: u32) -> Option<u64> {
+/// Returns the cost of a command that is forwarded to another daemon, or `None` if it is exempt. Unlike [`cost_of`],
+/// decides by opcode alone, so every WRITE SAME counts as 0 bytes. The direction is the same.
+pub fn cost_of_command(cdb: &[u8], data_len: u32) -> Option<Cost> {
     match cdb.first()? {
-        // READ, WRITE, WRITE AND VERIFY and VERIFY of all lengths; COMPARE AND WRITE, ORWRITE, WRITE ATOMIC.
-        0x08
-        | 0x0a
-        | 0x28
-        | 0x2a
-        | 0x2e
-        | 0x2f
-        | 0x88..=0x8b
-        | 0x8e
-        | 0x8f
-        | 0x9c
-        | 0xa8
-        | 0xaa
-        | 0xae
-        | 0xaf => Some(data_len.into()),
+        // READ and VERIFY of all lengths.
+        0x08 | 0x28 | 0x88 | 0xa8 | 0x2f | 0x8f | 0xaf => Some(Cost::read(data_len.into())),
+        // WRITE and WRITE AND VERIFY of all lengths; COMPARE AND WRITE, ORWRITE, WRITE ATOMIC.
+        0x0a | 0x2a | 0x8a | 0xaa | 0x2e | 0x8e | 0xae | 0x89 | 0x8b | 0x9c => Some(Cost::write(data_len.into())),
         // WRITE SAME, UNMAP.
-        0x41 | 0x42 | 0x93 => Some(0),
+        0x41 | 0x42 | 0x93 => Some(Cost::write(0)),
         _ => None,
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use std::num::NonZeroU64;
-
-    use proptest::prelude::*;
-
-    use super::*;
-
-    const MS: Duration = Duration::from_millis(1);
-    const MIB: u64 = 1 << 20;
-
-    fn throttle(iops: u64, bandwidth: u64, burst_s: u32) -> Arc<Throttle> {
-        let limits = Limits {
-            iops: NonZeroU64::new(iops),
-            bandwidth: NonZeroU64::new(bandwidth),
-            burst_s,
-            ..Limits::default()
-        };
-        Arc::new(Throttle::new(limits).unwrap())
-    }
-
-    /// Runs connections that always have a command, each given by its host and command size, with timers that fire
-    /// `late`. Returns the account of each and the number of commands that it has started.
-    fn saturate(
-        throttle: &Arc<Throttle>,
-        loads: &[(&str, u64)],
-        time: Duration,
-        late: Duration,
-    ) -> Vec<(Account, u64)> {
-        let mut connections: Vec<_> = loads.iter().map(|(host, _)| (throttle.account(host), 0)).collect();
-        let mut wakeups = vec![throttle.origin; loads.len()];
-        loop {
-            let (at, &now) = wakeups.iter().enumerate().min_by_key(|(_, time)| **time).unwrap();
-            if now >= throttle.origin + time {
-                return connections;
-            }
-            let ((account, started), bytes) = (&mut connections[at], loads[at].1);
-            if let Some(due) = account.delay(bytes, now) {
-                wakeups[at] = due + late;
-            } else {
-                account.spend(bytes);
-                *started += 1;
-            }
-        }
-    }
-
-    #[test]
-    fn throughput_matches_the_limit_even_if_timers_fire_20_ms_late() {
-        for (rate, late) in [(10, 0), (100, 1), (1000, 20), (20_000, 20)] {
-            let started =
-                saturate(&throttle(rate, 1000 * MIB, 0), &[("a", 4096)], 10_000 * MS, late * MS)[0].1;
-            assert!(started.abs_diff(10 * rate) <= rate / 10, "{started} at {rate} per second");
-        }
-    }
-
-    #[test]
-    fn hosts_get_equal_bandwidth_whatever_their_command_sizes_and_connections() {
-        let loads = [("a", 4096), ("b", MIB), ("c", 65536), ("c", 65536), ("c", 65536)];
-        let started = saturate(&throttle(0, 30 * MIB, 0), &loads, 10_000 * MS, MS);
-        for (at, share) in [100, 100, 33, 33, 33].into_iter().enumerate() {
-            let mib = started[at].1 * loads[at].1 / MIB;
-            assert!(mib.abs_diff(share) <= 3, "connection {at}: {mib} MiB");
-        }
-    }
-
-    #[test]
-    fn quiet_host_waits_one_turn_for_each_host_that_sends_the_largest_commands() {
-        let (throttle, time) = (throttle(0, 8 * MIB, 0), 5000 * MS);
-        let _busy = saturate(&throttle, &["a", "b", "c", "d"].map(|host| (host, 8 * MIB)), time, MS);
-        let (mut quiet, now) = (throttle.account("quiet"), throttle.origin + time);
-        let due = quiet.delay(512, now).unwrap();
-        assert!(due <= now + 5 * TURN && quiet.delay(512, due).is_none());
-    }
-
-    #[test]
-    fn idle_time_earns_burst_credit_up_to_the_limit() {
-        let throttle = throttle(100, 0, 3);
-        let mut account = throttle.account("a");
-        let at_once = [10_000, 11_000, 100_000].map(|ms| {
-            let now = throttle.origin + ms * MS;
-            std::iter::from_fn(|| account.delay(0, now).is_none().then(|| account.spend(0))).count()
-        });
-        // The last burst also has the turn that was reserved at the end of the one before.
-        assert_eq!(at_once, [301, 100, 302]);
-    }
-
-    #[test]
-    fn closing_a_connection_does_not_cancel_its_debt() {
-        let throttle = throttle(0, 8 * MIB, 0);
-        throttle.account("a").spend(8 * MIB);
-        assert!(throttle.account("a").delay(1, throttle.origin).unwrap() > throttle.origin + 900 * MS);
-        assert_eq!(throttle.hosts.lock().len(), 1);
-    }
-
-    proptest! {
-        /// Apart from the last command of each connection.
-        #[test]
-        fn rate_and_burst_are_never_exceeded(
-            rate in 8 * MIB..32 * MIB,
-            burst_s in 0u32..3,
-            ms in 1u32..3000,
-            loads in proptest::collection::vec((prop_oneof![Just("a"), Just("b")], 65536..8 * MIB), 1..6),
-        ) {
-            let started = saturate(&throttle(0, rate, burst_s), &loads, ms * MS, MS);
-            let bytes: u64 = started.iter().zip(&loads).map(|((_, n), (_, size))| n.saturating_sub(1) * size).sum();
-            let time = (ms + 1000 * burst_s) * MS + SLACK + TURN;
-            prop_assert!(u128::from(bytes) <= u128::from(rate) * time.as_nanos() / SECOND);
-        }
-    }
-}
+mod tests;

@@ -1,6 +1,8 @@
 //! Tests of the QoS limits of LUs and hosts: I/O runs at the configured rate, LUs and hosts without a limit are not
 //! slowed, and throttled commands can be aborted.
 
+mod directions;
+
 use std::collections::{HashMap, VecDeque};
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -27,6 +29,10 @@ pub(crate) fn iops(iops: u64) -> Limits {
 
 pub(crate) fn bandwidth(bytes: u64) -> Limits {
     Limits { bandwidth: NonZeroU64::new(bytes), ..Limits::default() }
+}
+
+pub(crate) fn write_iops(iops: u64) -> Limits {
+    Limits { write_iops: NonZeroU64::new(iops), ..Limits::default() }
 }
 
 /// Builds a target with the LUNs in `units`, in which the QoS `limits` apply to [`HOST`] only.

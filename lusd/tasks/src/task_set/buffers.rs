@@ -11,12 +11,13 @@ use lusd_scsi::MAX_TRANSFER_BYTES;
 use smallvec::SmallVec;
 
 use super::context::TaskContext;
+use super::slow_lus::queues_with;
 use super::state::Tasks;
 use super::task::{Halt, Intake, State, Task, Wait};
 use crate::refusal::Refusal;
 
 /// Forwarded commands for a slow LU get further buffers only while they hold less than the connection's memory limit
-/// divided by this number.
+/// divided by this number. Under separate limits for reads and writes, each direction has such a share.
 const SLOW_LU_MEMORY_DIVISOR: usize = 4;
 /// A buffer up to this size is exempt from that rule, so that a heartbeat does not wait behind large commands.
 const SMALL_BUFFER_BYTES: usize = 64 << 10;
@@ -116,17 +117,20 @@ impl Tasks {
     /// Returns true if a forwarded command may wait long, for QoS or for an owner, and older ones hold its LU's share.
     fn exceeds_share_of_slow_lu(&self, task: &Task, cx: &TaskContext<'_, impl Transport>) -> bool {
         let unit = &task.unit;
+        let has_share = task.missing > SMALL_BUFFER_BYTES
+            && self.forwarder(unit, cx).is_some_and(|it| unit.is_limited() || it.is_owner_unknown(&unit.id));
+        if !has_share {
+            return false;
+        }
         // Newer tasks do not count, because they could starve the command. Blocked tasks may be waiting for it.
+        let is_in_queue = queues_with(task);
         let held = self.table.iter().filter(|(other, state)| {
             matches!(state, State::Forwarded | State::Waiting(Wait::Quota | Wait::DataOut, _))
                 && other.missing == 0
                 && other.stamp.begun <= task.stamp.begun
-                && other.is_for(unit)
+                && is_in_queue(other)
         });
-        task.missing > SMALL_BUFFER_BYTES
-            && self.forwarder(unit, cx).is_some_and(|it| unit.is_limited() || it.is_owner_unknown(&unit.id))
-            && held.map(|(other, _)| other.charged()).sum::<usize>()
-                >= cx.service.buffers.connection / SLOW_LU_MEMORY_DIVISOR
+        held.map(|(other, _)| other.charged()).sum::<usize>() >= cx.service.buffers.connection / SLOW_LU_MEMORY_DIVISOR
     }
 
     /// Reserves memory for the tasks that wait for it, oldest first, and resumes them.

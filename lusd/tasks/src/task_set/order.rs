@@ -60,6 +60,13 @@ impl TaskOrder {
         self.siblings.push(sibling);
     }
 
+    /// Returns true if `task` or another outstanding task of its LU is ORDERED or HEAD OF QUEUE.
+    pub(super) fn constrains(&self, task: &Task, table: &TaskTable) -> bool {
+        let is_of_lu = |tag: TaskTag| table.get(tag).is_some_and(|(other, _)| other.is_for(&task.unit));
+        self.own.iter().any(|(tag, _)| *tag == task.tag || is_of_lu(*tag))
+            || self.siblings.iter().any(|sibling| task.is_for(&sibling.announcement.unit))
+    }
+
     /// Fails unless the ordering rules let a task start. The task must not be in the table.
     #[inline]
     pub(super) fn check(&self, task: &Task, table: &TaskTable) -> Result<(), Wait> {

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use lusd_block::qos::{bytes_of, bytes_of_command};
+use lusd_block::qos::{Cost, cost_of, cost_of_command};
 use lusd_block::stale::is_older;
 use lusd_sam::Transport;
 use lusd_scsi::opcode;
@@ -17,20 +17,30 @@ use crate::refusal::Refusal;
 /// A command that has been at a limited LU's owner for this long is taken to be throttled.
 const THROTTLED_AFTER: Duration = Duration::from_millis(250);
 
-/// Returns the bytes that count against QoS limits, or `None` for a command that is exempt or not decoded yet.
-fn cost(task: &Task) -> Option<u64> {
+/// Returns the charge against QoS limits, or `None` for a command that is exempt or not decoded yet.
+fn cost(task: &Task) -> Option<Cost> {
     match task.plan {
-        Some(_) => bytes_of(task.block_op()?),
-        None => bytes_of_command(&task.cdb, task.write_len.max(task.forwarded_read_len())),
+        Some(_) => cost_of(task.block_op()?),
+        None => cost_of_command(&task.cdb, task.write_len.max(task.forwarded_read_len())),
     }
+}
+
+/// Returns a test for the tasks that queue together with `task` at its LU's owner. Under separate limits for reads and
+/// writes, those are the tasks of the same direction.
+pub(super) fn queues_with(task: &Task) -> impl Fn(&Task) -> bool + use<> {
+    let direction_of = |task: &Task| cost(task).map(|cost| cost.direction);
+    let is_directional = task.unit.throttle().is_some_and(|throttle| throttle.limits().is_directional());
+    let (unit, direction) = (task.unit.clone(), direction_of(task).filter(|_| is_directional));
+    move |other| other.is_for(&unit) && (direction.is_none() || direction_of(other) == direction)
 }
 
 impl Tasks {
     /// Charges a task to the QoS limits, or marks it as throttled.
     pub(super) fn charge_quota(&mut self, task: &mut Task, now: Instant) {
-        if let Some(bytes) = cost(task).filter(|_| self.qos.is_limited(&task.unit)) {
+        if let Some(cost) = cost(task).filter(|_| self.qos.is_limited(&task.unit)) {
+            let demand = Demand::of(task, cost, self.order.constrains(task, &self.table));
             task.stamp.is_throttled =
-                self.qos.throttle(Demand::of(task, bytes), &self.nexus.initiator().name, now);
+                self.qos.throttle(demand, &self.nexus.initiator().name, now);
         }
     }
 
@@ -93,8 +103,9 @@ impl Tasks {
         let is_slow = if others().count() < share {
             false
         } else if self.qos.is_limited(unit) {
+            let is_in_queue = queues_with(task);
             let is_throttled =
-                |other: &Task| other.is_for(unit) && is_older(other.stamp.begun, THROTTLED_AFTER, cx.now);
+                |other: &Task| is_in_queue(other) && is_older(other.stamp.begun, THROTTLED_AFTER, cx.now);
             unit.is_limited() && self.nexus.profile().has_task_set_full && others().any(is_throttled)
         } else {
             task.stamp.may_wait = false;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::host::{read, write};
 use super::{FORWARDER, Fabric, OWNER};
 use crate::clock;
-use crate::throttle::iops;
+use crate::throttle::{iops, write_iops};
 
 #[test]
 fn throttled_commands_succeed_although_their_disk_moves_after_seconds() {
@@ -22,6 +22,28 @@ fn throttled_commands_succeed_although_their_disk_moves_after_seconds() {
             assert_eq!(host.wait(id).status, 0, "at daemon {daemon}, moved to {next_owner}");
         }
         host.assert_reads(0, &[[1; 512], [0; 512]].concat().repeat(60));
+    }
+}
+
+#[test]
+fn write_limit_delays_no_read_of_the_same_host_or_of_another() {
+    for daemon in [OWNER, FORWARDER] {
+        let fabric = Fabric::start();
+        let (mut host, mut other) = (fabric.host(daemon), fabric.other_host(daemon));
+        host.good(write(0, &[1; 512]));
+        other.good(read(0, 1));
+        fabric.cluster.units.iter().for_each(|unit| unit.set_limits(write_iops(20)));
+        let begun = clock::now();
+        let ids: Vec<_> = (1..=60).map(|lba| host.submit(write(lba, &[1; 512]))).collect();
+        for _ in 0..40 {
+            host.good(read(100, 8));
+            other.good(read(100, 8));
+        }
+        assert!(clock::since(begun) < Duration::from_secs(1), "at daemon {daemon}");
+        for id in ids {
+            assert_eq!(host.wait(id).status, 0, "at daemon {daemon}");
+        }
+        assert!(clock::since(begun) > Duration::from_millis(2800), "at daemon {daemon}");
     }
 }
 

@@ -64,9 +64,15 @@ pub(super) fn identity(lu: usize) -> Identity {
     Identity::new(lu_id(lu).0.into_bytes())
 }
 
-/// Returns a limit of `bytes` per second, or no limit for 0.
+/// Returns a limit of `bytes` per second, or no limit for 0. The power of two selects the kind of limit, so that all
+/// daemons agree on it: for all I/O, for writes alone, or for each direction.
 fn bandwidth(bytes: u64) -> Limits {
-    Limits { bandwidth: bytes.try_into().ok(), ..Limits::default() }
+    let (rate, none) = (bytes.try_into().ok(), Limits::default());
+    match bytes.trailing_zeros() % 3 {
+        1 => Limits { bandwidth: rate, ..none },
+        2 => Limits { write_bandwidth: rate, ..none },
+        _ => Limits { read_bandwidth: rate, write_bandwidth: rate, ..none },
+    }
 }
 
 struct Daemon {

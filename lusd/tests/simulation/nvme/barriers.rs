@@ -185,7 +185,9 @@ impl Round {
         } else if let Some((_, write)) = world.issue(path, Op::Write(1), disk, 0) {
             write.await.unwrap();
         }
-        let limits = Limits { iops: sim.number(4..=12).try_into().ok(), ..Limits::default() };
+        let (number, none) = (sim.number(4..=12), Limits::default());
+        let rate = number.try_into().ok();
+        let limits = if number.is_multiple_of(2) { Limits { iops: rate, ..none } } else { Limits { write_iops: rate, ..none } };
         for wait in self.waits.clone() {
             match wait {
                 Wait::DiskLimit => cluster.limit_disk(disk, limits),

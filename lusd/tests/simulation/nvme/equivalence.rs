@@ -62,8 +62,8 @@ fn draw_requests(rng: &mut Rng, cluster: &Cluster, disk: usize, number: u64) -> 
 /// Changes the hosts' access or a QoS limit, or takes a snapshot.
 async fn administer(rng: &mut Rng, cluster: &Cluster, host: usize, disk: usize) {
     let mut access = cluster.access();
-    let limits =
-        Limits { iops: rng.choice([0, 0, 20]).and_then(std::num::NonZero::new), ..Limits::default() };
+    let mut rate = || rng.choice([0, 0, 0, 0, 20]).and_then(std::num::NonZero::new);
+    let limits = Limits { iops: rate(), read_iops: rate(), write_iops: rate(), ..Limits::default() };
     match rng.u8(..5) {
         0 => access.detached = access.detached.is_none().then_some((host, disk)),
         1 => access.read_only = access.read_only.is_none().then_some((host, disk)),
