@@ -66,6 +66,13 @@ pub(crate) struct Really {
     pub(crate) yes: bool,
 }
 
+/// The state of a setting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Switch {
+    On,
+    Off,
+}
+
 /// Parses a daemon id given as `a`, `lus.a` or `client.lus.a`.
 ///
 /// # Errors
