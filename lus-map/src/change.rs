@@ -205,6 +205,8 @@ pub fn writable(map: &LusMap, increment: &Increment) -> Result<(), Refusal> {
 
 #[cfg(test)]
 mod tests {
+    mod settings;
+
     use super::*;
 
     #[test]

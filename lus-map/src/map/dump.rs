@@ -224,6 +224,7 @@ impl fmt::Display for LusMap {
             let open = if target.open { "open" } else { "closed" };
             write!(f, "target {} {open}", target.iqn)?;
             write_allow(f, &target.allow)?;
+            f.write_str(if target.copy { " copy" } else { "" })?;
             writeln!(f)?;
             self.hosts(&target.iqn).try_for_each(|host| writeln!(f, "{host}"))?;
             self.groups(&target.iqn).try_for_each(|group| writeln!(f, "{group}"))?;

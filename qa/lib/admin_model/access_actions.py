@@ -197,12 +197,3 @@ def change_secret(world: World, choices: Choices) -> None:
         world.must("lus target auth rm" if of_target else "lus host auth rm", *names)
     owner.secret = secret
     check_login(world, target, name)
-
-
-@action("access", 0.7, overlaps=True)
-def limit_host(world: World, choices: Choices) -> None:
-    target = _target(world, choices)
-    name = choices.one("host", target.hosts)
-    host = target.hosts[name]
-    host.iops = None if host.iops else 3000
-    world.must("lus host limit", target.iqn, name, *(("--iops", host.iops) if host.iops else ("--off",)))

@@ -117,7 +117,7 @@ def back_up_map(world: World, choices: Choices) -> None:
         raise NotApplicable
     path = str(world.site.folder / "backup.json")
     world.must("lus map backup", path)
-    units = {disk.key: (disk.name, disk.read_only, disk.iops) for disk in world.model.units()}
+    units = {disk.key: (disk.name, disk.read_only, disk.limits, disk.detect_zeroes) for disk in world.model.units()}
     model = world.model
     world.backup = Backup(path, copy.deepcopy(model.targets), units, copy.deepcopy(model.portals), copy.copy(model.members), dict(model.schedules))
 
@@ -141,7 +141,7 @@ def restore_map(world: World, choices: Choices) -> None:
     model.targets, model.portals, world.backup = backup.targets, backup.portals, None
     for disk in model.units():
         if disk.key in backup.units:
-            _, disk.read_only, disk.iops = backup.units[disk.key]
+            _, disk.read_only, disk.limits, disk.detect_zeroes = backup.units[disk.key]
         else:
             disk.state, disk.is_forgotten = State.DETACHED, True
     _restore_group_and_schedules(world, backup)

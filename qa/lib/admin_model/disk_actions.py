@@ -43,8 +43,11 @@ def _shape(world: World, choices: Choices) -> tuple[Disk, list[str]]:
     return disk, options
 
 
-def _identity(disk: Disk, choices: Choices) -> list[str]:
+def _identity(world: World, disk: Disk, choices: Choices) -> list[str]:
     options = []
+    if world.site.daemons is not None and choices.chance("--detect-zeroes", 0.3):
+        disk.detect_zeroes = True
+        options.append("--detect-zeroes")
     if choices.chance("4096", 0.3):
         disk.block_size, disk.physical_block_size = 4096, 16384
         options += ["--block-size", "4096", "--physical-block-size", "16384"]
@@ -68,7 +71,7 @@ def create(world: World, choices: Choices) -> None:
     disk, options = _shape(world, choices)
     size, way = f"{len(disk.data) // qa.MIB}M", choices.one("way", ("create", "add", "rest"), lambda way: 1 if way == "rest" else 4)
     if way == "create":
-        world.must("lus lu create", disk.name, size, *options, *_identity(disk, choices))
+        world.must("lus lu create", disk.name, size, *options, *_identity(world, disk, choices))
     elif way == "rest":
         disk.data_pool = None
         world.must("PUT disk", disk.name, "mode=create", f"size={size}")
@@ -76,7 +79,7 @@ def create(world: World, choices: Choices) -> None:
         features = choices.one("features", ("", "layering,exclusive-lock", "layering,exclusive-lock,object-map,fast-diff"))
         disk.deep_flatten, disk.read_only = not features, choices.chance("read-only", 0.15)
         _import_image(world, disk, [*options, *(("--image-feature", features) if features else ())])
-        world.must("lus lu add", disk.name, *_identity(disk, choices), *(["--read-only"] if disk.read_only else []))
+        world.must("lus lu add", disk.name, *_identity(world, disk, choices), *(["--read-only"] if disk.read_only else []))
     world.site.cluster.rbd("config", "image", "set", disk.name, "rbd_concurrent_management_ops", "1")
     _register(world, disk)
     if way != "add":
@@ -173,7 +176,7 @@ def purge_snapshots(world: World, choices: Choices) -> None:
 def register_clone(world: World, parent: Snapshot, key: str, name: str, data_pool: str | None = None) -> None:
     new = copy.copy(parent.disk)
     new.key, new.name, new.data, new.parent, new.snapshots, new.journal = key, name, bytearray(parent.data), parent, [], []
-    new.wwn, new.serial, new.read_only, new.iops, new.mirrored, new.state, new.destination = "", "", False, None, False, State.SERVED, None
+    new.wwn, new.serial, new.read_only, new.limits, new.mirrored, new.state, new.destination = "", "", False, {}, False, State.SERVED, None
     new.was_scheduled, new.scheduled, new.past = False, [], set()
     new.data_pool = data_pool or (parent.disk.data_pool if new.pool == parent.disk.pool else None)
     _register(world, new)
@@ -236,13 +239,6 @@ def set_access(world: World, choices: Choices) -> None:
     world.writer.unmount(disk)
     world.must("lus lu access", disk.name, "read-write" if disk.read_only else "read-only")
     disk.read_only = not disk.read_only
-
-
-@action("disks", 1, overlaps=True)
-def limit(world: World, choices: Choices) -> None:
-    disk = world.disk(choices, lambda disk: is_unit(disk) and not any(it.disk is disk and it.is_destructive for it in world.unfinished))
-    disk.iops = None if disk.iops else 2000
-    world.must("lus lu limit", disk.name, *(("--iops", disk.iops) if disk.iops else ("--off",)))
 
 
 @action("disks", 0.6)
@@ -328,8 +324,8 @@ def add_again(world: World, choices: Choices) -> None:
     if disk.is_forgotten or choices.chance("as a new disk", 0.25):
         blocks = ("--block-size", disk.block_size, "--physical-block-size", disk.physical_block_size) if disk.is_forgotten else ()
         world.must("lus lu add", disk.name, *blocks)
-        disk.wwn, disk.serial, disk.vendor, disk.product, disk.read_only, disk.iops = "", "", "CEPH", "LUS", False, None
-        disk.former_schedules = {}
+        disk.wwn, disk.serial, disk.vendor, disk.product, disk.read_only = "", "", "CEPH", "LUS", False
+        disk.limits, disk.detect_zeroes, disk.former_schedules = {}, False, {}
     else:
         add_with_wwn(world, choices, disk)
     record_return(world, disk)

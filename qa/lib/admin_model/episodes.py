@@ -23,6 +23,7 @@ from admin_model import (  # noqa: F401 (they register the actions)
     portal_actions,
     protection_actions,
     schedule_actions,
+    setting_actions,
     spec_actions,
     tls_actions,
 )

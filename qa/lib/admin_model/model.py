@@ -9,6 +9,8 @@ from collections.abc import Iterator
 GROUP_SCOPE = "group"
 # A scope and an interval.
 ScheduleKey = tuple[str, str]
+# QoS limits, with the keys and values of a spec. A change replaces the whole dictionary.
+Limits = dict[str, int | str]
 
 
 class State(enum.Enum):
@@ -65,7 +67,8 @@ class Disk:
     wwn: str = ""
     serial: str = ""
     read_only: bool = False
-    iops: int | None = None
+    limits: Limits = dataclasses.field(default_factory=dict)
+    detect_zeroes: bool = False
     data_pool: str | None = None
     deep_flatten: bool = True
     mirrored: bool = False
@@ -153,7 +156,7 @@ class Disk:
 @dataclasses.dataclass
 class Host:
     secret: str | None = None
-    iops: int | None = None
+    limits: Limits = dataclasses.field(default_factory=dict)
     group: str | None = None
     # The key of each disk that is mapped for it alone, and whether that mapping is read-only.
     disks: dict[str, bool] = dataclasses.field(default_factory=dict)
@@ -175,6 +178,7 @@ class Target:
     disks: dict[str, bool] = dataclasses.field(default_factory=dict)
     # Disks that the REST API has given to the target and to no host.
     reserved: dict[str, bool] = dataclasses.field(default_factory=dict)
+    offers_copy: bool = False
 
     def __str__(self) -> str:
         return self.iqn.rpartition("-")[2]

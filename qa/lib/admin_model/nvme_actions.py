@@ -35,6 +35,13 @@ def create_or_remove_subsystem(world: World, choices: Choices) -> None:
     world.model.targets[world.subsystem] = Target(world.subsystem, hosts={single: Host(), member: Host(group=GROUP)}, groups={GROUP: Group()})
 
 
+@action("nvme", 1)
+def switch_copy(world: World, choices: Choices) -> None:
+    target = _subsystem(world)
+    target.offers_copy = choices.chance("on", 0.7)
+    world.must("lus target copy", target.iqn, "on" if target.offers_copy else "off")
+
+
 @action("nvme", 4)
 def map_namespace(world: World, choices: Choices) -> None:
     """A disk that iSCSI hosts have is refused until it is unmapped there."""

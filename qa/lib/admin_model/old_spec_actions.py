@@ -91,7 +91,7 @@ def _adopt_disks(world: World, source: Export, spec: Spec) -> list[Disk]:
                 world.site.checked["disks that an export brought back"] += 1
             if disk.state is not State.TRASHED:
                 disk.resize(max(len(disk.data), len(listed.data)))
-            disk.read_only, disk.iops = entry.get("read_only", False), entry.get("limits", {}).get("iops")
+            disk.read_only, disk.limits, disk.detect_zeroes = entry.get("read_only", False), entry.get("limits", {}), entry.get("detect_zeroes", False)
     dropped = [disk for disk in world.model.units() if disk not in present]
     for disk in dropped:
         # --prune has removed its schedules first, and has said so.
@@ -113,12 +113,12 @@ def _target(world: World, entry: Spec) -> Target:
         return {keys[lun["disk"]]: lun.get("read_only", False) for lun in owner.get("luns", [])}
 
     before = world.model.targets.get(entry["name"], Target(entry["name"]))
-    target = Target(before.iqn, before.secret, disks=luns(entry))
+    target = Target(before.iqn, before.secret, disks=luns(entry), offers_copy=entry.get("copy", False))
     for host in entry.get("hosts", []):
         if host["name"].endswith(":nobody"):
             target.reserved = luns(host)
         elif host.get("listed", True):
-            target.hosts[host["name"]] = Host(before.hosts.get(host["name"], Host()).secret, host.get("limits", {}).get("iops"), disks=luns(host))
+            target.hosts[host["name"]] = Host(before.hosts.get(host["name"], Host()).secret, host.get("limits", {}), disks=luns(host))
             _adopt_tls(host, before.hosts.get(host["name"], Host()), target.hosts[host["name"]])
     for group in entry.get("groups", []):
         target.groups[group["name"]] = Group(luns(group))

@@ -9,6 +9,7 @@ from admin_model.action import action
 from admin_model.choice import Choices, NotApplicable
 from admin_model.cluster_actions import require_whole_cluster
 from admin_model.model import Host, State
+from admin_model.setting_actions import draw_limits
 from admin_model.verify import check_login
 from admin_model.world import REALLY, World
 
@@ -57,14 +58,15 @@ def apply_export(world: World, choices: Choices) -> None:
 
 @action("disks", 1)
 def apply_disk(world: World, choices: Choices) -> None:
-    """Grows a disk and changes its limit."""
+    """Grows a disk and changes its limits and its zero detection."""
     disk = world.disk(choices, lambda it: it.state is State.SERVED and it.destination is None)
-    spec, size, iops = export(world), len(disk.data) + 65536, choices.one("iops", (None, 20000, 50000))
-    _named(spec["disks"], disk.name).update(size=f"{size}B", limits={"iops": iops} if iops else "none")
+    spec, size = export(world), len(disk.data) + 65536
+    limits, detect_zeroes = draw_limits(world, choices), choices.chance("detect_zeroes", 0.5)
+    _named(spec["disks"], disk.name).update(size=f"{size}B", limits=limits or "none", detect_zeroes=detect_zeroes)
     _apply(world, spec, *_maybe_prune(choices), changes=True)
     world.writer.unmount(disk)
     disk.resize(size)
-    disk.iops = iops
+    disk.limits, disk.detect_zeroes = limits, detect_zeroes
 
 
 @action("access", 1.5)

@@ -7,7 +7,7 @@ from typing import Any
 import qa
 from admin_model import retention
 from admin_model.initiator import DATA_PROTECT, NOT_READY, Initiator, IoError
-from admin_model.model import GROUP_SCOPE, Disk, ScheduleKey, State, Target, difference, stamp
+from admin_model.model import GROUP_SCOPE, Disk, Limits, ScheduleKey, State, Target, difference, stamp
 from admin_model.nvme_multipath import NvmeHost
 from admin_model.world import World
 
@@ -56,6 +56,17 @@ def _same_data(what: str, found: bytes, expected: bytes | bytearray) -> None:
         raise qa.Failed(f"{what} {difference(found, bytes(expected))}")
 
 
+def listed_limits(entry: dict[str, Any]) -> Limits:
+    """Converts the limits of a disk or a host from a listing. The actions set only whole gibibytes per second."""
+    limits: Limits = {}
+    for key, value in (entry.get("limits") or {}).items():
+        if value and key.endswith("bytes_per_second"):
+            limits[key.replace("bytes_per_second", "bandwidth")] = f"{value / (1 << 30):g}G"
+        elif value:
+            limits[key] = value
+    return limits
+
+
 def _check_map(world: World) -> None:
     units: dict[str, dict[str, Any]] = {}
 
@@ -71,8 +82,9 @@ def _check_map(world: World) -> None:
             disk.wwn, disk.serial = world.site.cluster.lus_json("lu", "info", disk.name)["wwn"], lu["serial"]
         qa.require(world.identities.setdefault(disk.wwn, disk) is disk, f"{disk.name} has the WWN of {world.identities[disk.wwn].name}")
         state = State.TRASHED if lu.get("trashed") else State.RELEASED if lu["released"] else State.SERVED
-        found = (state, lu["read_only"], (lu.get("limits") or {}).get("iops"), lu["serial"], lu["block_size"])
-        _equal(f"state, access, limit, serial and block size of {disk.name}", found, (disk.state, disk.read_only, disk.iops, disk.serial, disk.block_size))
+        found = (state, lu["read_only"], lu["serial"], lu["block_size"])
+        _equal(f"state, access, serial and block size of {disk.name}", found, (disk.state, disk.read_only, disk.serial, disk.block_size))
+        _equal(f"limits and zero detection of {disk.name}", (listed_limits(lu), lu.get("detect_zeroes", False)), (disk.limits, disk.detect_zeroes))
         if world.is_idle(disk):
             _equal(f"operations on record for {disk.name}", (lu.get("operations") or None, lu.get("migration")), (None, None))
 
@@ -136,6 +148,7 @@ def _check_subsystem(world: World) -> None:
     target = world.model.targets.get(world.subsystem)
     namespaces: set[tuple[int, Disk]] = set()
     if target:
+        _equal("NVMe Copy", world.site.cluster.lus_json("target", "info", target.iqn).get("copy", False), target.offers_copy)
         required = {it["host"] for it in world.site.cluster.lus_json("host", "tls", "ls", target.iqn) if it["required"]}
         _equal("hosts that must use TLS", required, {name for name, it in target.hosts.items() if it.requires_tls})
     for host in world.nvme_hosts:

@@ -10,7 +10,7 @@ import qa
 from admin_model.choice import Choices
 from admin_model.initiator import Initiator
 from admin_model.ledger import FileUse, Ledger
-from admin_model.model import Disk, Host, Model, Portal, ScheduleKey, Snapshot, State, Target
+from admin_model.model import Disk, Host, Limits, Model, Portal, ScheduleKey, Snapshot, State, Target
 from admin_model.nvme_multipath import NvmeHost
 from admin_model.reader import Reader
 from admin_model.site import COMMAND_S, Process, Result, Site
@@ -44,8 +44,8 @@ class Operation:
 class Backup:
     path: str
     targets: dict[str, Target]
-    # The name, the access and the limit of each logical unit, by the disk's key.
-    units: dict[str, tuple[str, bool, int | None]]
+    # The name, the access, the limits and the zero detection of each logical unit, by the disk's key.
+    units: dict[str, tuple[str, bool, Limits, bool]]
     portals: dict[str, Portal]
     members: set[str] | None
     schedules: dict[ScheduleKey, int]

@@ -52,11 +52,15 @@ class Writer:
         stripe = draw.randrange(sum(disk.key.encode()) % STRIPE_SETS, len(disk.data) // STRIPE, STRIPE_SETS) * STRIPE
         start = draw.randrange(0, STRIPE, draw.choice((block, 16 << 10)))
         offset, size = stripe + start, min(STRIPE - start, draw.choice((block, 4 << 10, 16 << 10, 40 << 10)))
-        kind = "read" if disk.read_only else draw.choices(("write", "discard", "read"), (6, 1, 3))[0]
+        kind = "read" if disk.read_only else draw.choices(("write", "zeroes", "discard", "read"), (6, 1, 1, 3))[0]
         if kind == "write":
             data = stamp(f"{disk} write {count}", offset, size)
             self._host.write(lun, block, offset, data)
             disk.write(offset, data)
+        elif kind == "zeroes":
+            # A whole stripe is large enough for zero detection.
+            self._host.write(lun, block, stripe, bytes(STRIPE))
+            disk.write(stripe, bytes(STRIPE))
         elif kind == "discard":
             self._host.discard(lun, block, offset, size)
             disk.write(offset, bytes(size))

@@ -40,6 +40,7 @@ mod snap;
 mod step;
 mod takeover;
 mod trash;
+mod zeroes;
 
 pub(crate) use former::{default_wwn_of, wwn_of};
 pub(crate) use identity::Identity;
@@ -52,7 +53,7 @@ use lus_map::{DaemonId, LuName, change};
 
 use crate::cli::error::Result;
 use crate::cli::limits::LimitArgs;
-use crate::cli::options::{Really, daemon_id};
+use crate::cli::options::{Really, Switch, daemon_id};
 use crate::cli::output::Reply;
 use crate::cli::size::Size;
 use crate::cluster::session::Session;
@@ -76,7 +77,7 @@ const ADD_EXAMPLES: &str = "Examples:\
  \n\nThe image must have the exclusive-lock feature. When you move a disk from another array, pass its --wwn, \
  --serial, --vendor and --product so that hosts recognize it as the same disk.\
  \n\nIf you re-add an image after `lus lu rm --keep-image`, the disk keeps its block size. Pass the disk's \
- former WWN with --wwn to also restore its serial number, vendor, product, access mode and I/O limits.";
+ former WWN with --wwn to also restore its serial number, vendor, product, access mode, I/O limits and zero detection.";
 
 const UNRESERVE_EXAMPLES: &str = "Examples:\
  \n    lus lu unreserve rbd/web1                           only show the reservation and registered hosts\
@@ -99,12 +100,14 @@ const ACCESS_EXAMPLES: &str = "Examples:\
 
 const LIMIT_EXAMPLES: &str = "Examples:\
  \n    lus lu limit rbd/web1 --iops 1000 --bandwidth 100M\
+ \n    lus lu limit rbd/web1 --write-bandwidth 50M\
  \n    lus lu limit rbd/web1 --burst 60        at 1000 IOPS, allow a burst of 60,000 I/Os after an idle minute\
  \n    lus lu limit rbd/web1 --iops none       remove only the IOPS limit\
  \n    lus lu limit rbd/web1 --off\
  \n    lus lu limit rbd/web1                   show the current limits\
- \n\nThe limits take effect immediately and apply to all hosts and paths combined. Discard and write-zeroes \
- commands count toward IOPS but not toward bandwidth. Busy hosts get equal shares. A command \
+ \n\nThe limits take effect immediately and apply to all hosts and paths combined. A command must stay within \
+ the total limits and those of its direction. Discard and write-zeroes commands count as writes, toward IOPS but \
+ not toward bandwidth. Busy hosts get equal shares. A command \
  waits for up to 24 seconds, and is then refused so that the host retries it. To limit a single host, use `lus host limit`.";
 
 const RM_EXAMPLES: &str = "Examples:\
@@ -162,8 +165,8 @@ const CLONE_EXAMPLES: &str = "Examples:\
  \n    lus lu clone rbd/web1@monday rbd/web2\
  \n    lus lu clone rbd/web1 rbd/web2          clone the current contents\
  \n\nThe clone is a separate disk with its own WWN and serial number. It inherits the source's block size, \
- vendor and product. A clone in the same pool as its source also inherits the data pool. The clone is writable, \
- has no I/O limits and is not mirrored.\
+ vendor, product and zero detection. A clone in the same pool as its source also inherits the data pool. \
+ The clone is writable, has no I/O limits and is not mirrored.\
  \n\nWithout @SNAPSHOT, the command creates a snapshot first. The clone depends on the snapshot until you run \
  `lus lu flatten`.\
  \n\nA disk cannot be cloned while it is being migrated or flattened.";
@@ -377,6 +380,16 @@ pub(crate) enum LuCommand {
         #[command(flatten)]
         limits: LimitArgs,
     },
+    /// Set whether writes of zeroes leave a logical unit's unallocated space unallocated
+    #[command(after_long_help = zeroes::EXAMPLES)]
+    DetectZeroes {
+        /// Logical unit to change
+        #[arg(value_name = "LU")]
+        lu: LuName,
+        /// New setting
+        #[arg(value_name = "STATE")]
+        state: Switch,
+    },
     /// Manage snapshots of a logical unit
     #[command(subcommand)]
     Snap(snap::SnapCommand),
@@ -487,6 +500,7 @@ impl LuCommand {
                     session.change(|map, origin| change::lu::limit(map, origin, lu, &wanted)).await?;
                 Ok(changed.into_reply())
             }
+            Self::DetectZeroes { lu, state } => zeroes::set(session, lu, *state == Switch::On).await,
             Self::Snap(command) => command.run(session).await,
             Self::Group(command) => command.run(session).await,
             Self::Schedule(command) => command.run(session).await,

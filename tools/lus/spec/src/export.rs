@@ -1,6 +1,7 @@
 //! Describes a map as a spec.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::num::NonZeroU64;
 
 use lus_map::size::UNITS;
 use lus_map::{
@@ -112,6 +113,7 @@ fn disk(map: &LusMap, lu: &Lu, image: Option<&ImageFacts>) -> Value {
         "name": lu.name(),
         "size": lu.backend.size_bytes().or(image.map(|it| it.size)).map(exact_size),
         "read_only": lu.read_only,
+        "detect_zeroes": lu.detect_zeroes,
         "limits": limits(lu.limits),
         "pin": map.placement(&lu.id).and_then(|placement| placement.pin.as_ref()).map(daemon),
         "location": lu.location,
@@ -136,8 +138,16 @@ fn disk(map: &LusMap, lu: &Lu, image: Option<&ImageFacts>) -> Value {
 }
 
 fn limits(limits: Limits) -> Value {
-    let bandwidth = limits.bandwidth.map(|bytes| exact_size(bytes.get()));
-    json!({"iops": limits.iops, "bandwidth": bandwidth, "burst": Some(limits.burst_s).filter(|burst| *burst > 0)})
+    let size = |bytes: Option<NonZeroU64>| bytes.map(|bytes| exact_size(bytes.get()));
+    json!({
+        "iops": limits.iops,
+        "bandwidth": size(limits.bandwidth),
+        "read_iops": limits.read_iops,
+        "write_iops": limits.write_iops,
+        "read_bandwidth": size(limits.read_bandwidth),
+        "write_bandwidth": size(limits.write_bandwidth),
+        "burst": Some(limits.burst_s).filter(|burst| *burst > 0),
+    })
 }
 
 fn chap(secrets: Option<&Secrets>, subject: &Subject) -> Option<Value> {
@@ -191,6 +201,7 @@ fn target(map: &LusMap, target: &Target, secrets: Option<&Secrets>, with_secret:
         "open": target.open,
         "serial": target.identity.as_ref().map(|it| it.serial()),
         "model": target.identity.as_ref().map(|it| it.model()),
+        "copy": target.copy,
         "allow": target.allow,
         "chap": chap(secrets, &Subject::Target(iqn.clone())),
         "luns": luns.get(&None),

@@ -46,6 +46,7 @@ pub struct Disk {
     pub name: LuName,
     pub size: Option<u64>,
     pub read_only: Option<bool>,
+    pub detect_zeroes: Option<bool>,
     pub limits: Option<Limits>,
     pub pin: Option<Option<DaemonId>>,
     pub location: Option<Option<Location>>,
@@ -120,6 +121,7 @@ pub struct Target {
     pub open: Option<bool>,
     pub serial: Option<String>,
     pub model: Option<String>,
+    pub copy: Option<bool>,
     pub allow: Option<Vec<Network>>,
     pub luns: Vec<Mapping>,
     /// The hosts, except those with `listed: false`.

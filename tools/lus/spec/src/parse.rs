@@ -25,6 +25,7 @@ const DISK_KEYS: &[&str] = &[
     "name",
     "size",
     "read_only",
+    "detect_zeroes",
     "limits",
     "pin",
     "location",
@@ -161,6 +162,7 @@ fn disk(node: &Node) -> Result<Disk> {
         name: fields.required("name", name)?,
         size: fields.optional("size", bytes)?,
         read_only: fields.optional("read_only", boolean)?,
+        detect_zeroes: fields.optional("detect_zeroes", boolean)?,
         limits: limits(&fields)?,
         pin: fields.optional("pin", or_none(daemon))?,
         location: fields.optional("location", or_none(name))?,
@@ -295,7 +297,7 @@ fn networks(fields: &Fields, key: &str) -> Result<Option<Vec<Network>>> {
 }
 
 fn target(node: &Node, auth: &RefCell<Vec<Auth>>) -> Result<Target> {
-    let keys = ["name", "open", "allow", "chap", "luns", "hosts", "groups", "serial", "model"];
+    let keys = ["name", "open", "allow", "chap", "luns", "hosts", "groups", "serial", "model", "copy"];
     let fields = Fields::or_scalar(node, "a target", &keys)?;
     let iqn: Iqn = fields.required("name", name)?;
     auth.borrow_mut().extend(chap(&fields, Subject::Target(iqn.clone()))?);
@@ -304,6 +306,7 @@ fn target(node: &Node, auth: &RefCell<Vec<Auth>>) -> Result<Target> {
         open: fields.optional("open", boolean)?,
         serial: fields.optional("serial", name)?,
         model: fields.optional("model", name)?,
+        copy: fields.optional("copy", boolean)?,
         allow: networks(&fields, "allow")?,
         luns: mappings(&fields)?,
         hosts: fields.list("hosts", |node| host(node, &iqn, auth))?.into_iter().flatten().collect(),

@@ -106,6 +106,7 @@ pub enum Op {
     ResizeVolatile(LuName, u64),
     DiskAccess(LuName, bool),
     DiskLimits(LuName, Limits),
+    DetectZeroes(LuName, bool),
     Pin(LuName, Option<DaemonId>),
     Locate(LocationScope, Option<Location>),
     RemoveDisk(LuName),
@@ -116,6 +117,7 @@ pub enum Op {
     RemoveSchedule(SnapshotScope, Interval),
     CreateTarget(Iqn),
     IdentifySubsystem(Iqn, SubsystemIdentity),
+    OfferCopy(Iqn, bool),
     OpenTarget(Iqn, bool),
     AllowTarget(Iqn, Vec<Network>),
     RemoveTarget(Iqn),
@@ -147,6 +149,7 @@ impl Op {
             | Self::ResizeVolatile(name, _)
             | Self::DiskAccess(name, _)
             | Self::DiskLimits(name, _)
+            | Self::DetectZeroes(name, _)
             | Self::Pin(name, _)
             | Self::Locate(LocationScope::Lu(name), _)
             | Self::RemoveDisk(name)
@@ -179,6 +182,7 @@ impl Op {
             Self::ResizeVolatile(name, bytes) => lu::resize_volatile(map, origin, name, *bytes),
             Self::DiskAccess(name, read_only) => lu::set_read_only(map, origin, name, *read_only),
             Self::DiskLimits(name, limits) => lu::limit(map, origin, name, &replace(limits)),
+            Self::DetectZeroes(name, is_on) => lu::set_detect_zeroes(map, origin, name, *is_on),
             Self::Pin(name, Some(daemon)) => lu::pin(map, origin, name, Some(daemon)),
             Self::Pin(name, None) => lu::unpin(map, origin, name),
             Self::Locate(scope, at) => location::prefer(map, origin, scope, at.as_ref()),
@@ -198,6 +202,7 @@ impl Op {
             Self::RemoveSchedule(scope, every) => schedule::remove(map, origin, scope, Some(*every)),
             Self::CreateTarget(iqn) => target::create(map, origin, iqn, false),
             Self::IdentifySubsystem(nqn, identity) => nvme::set_identity(map, origin, nqn, identity),
+            Self::OfferCopy(nqn, is_on) => nvme::set_copy(map, origin, nqn, *is_on),
             Self::OpenTarget(iqn, open) => target::set_open(map, origin, iqn, *open),
             Self::AllowTarget(iqn, networks) => allow::target(map, origin, iqn, networks),
             Self::RemoveTarget(iqn) => target::remove(map, origin, iqn, false),

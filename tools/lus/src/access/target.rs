@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::access::auth::{self, TargetAuth};
 use crate::access::lun::{lun_json, lun_rows};
 use crate::cli::error::{Failure, Result};
-use crate::cli::options::Really;
+use crate::cli::options::{Really, Switch};
 use crate::cli::output::{Reply, count};
 use crate::cli::table::{Align, Column, table};
 use crate::cluster::session::Session;
@@ -32,6 +32,14 @@ Examples:
     lus target rm iqn.2026-11.com.example:store
 
 With --yes-i-really-mean-it, the target's hosts and LUN mappings are removed too. The logical units are kept.";
+
+const COPY_EXAMPLES: &str = "\
+Examples:
+    lus target copy nqn.2026-11.com.example:fast on
+
+With NVMe Copy, a host copies blocks within or between the subsystem's namespaces without transferring the data. It is \
+off by default. A host reads a controller's capabilities when it connects, so connected hosts may have to reconnect. \
+iSCSI targets always offer EXTENDED COPY.";
 
 /// Subcommands of `lus target`.
 #[derive(Debug, Subcommand)]
@@ -78,6 +86,16 @@ pub(crate) enum TargetCommand {
         #[command(flatten)]
         rule: AllowArgs,
     },
+    /// Set whether an NVMe subsystem offers the Copy command
+    #[command(after_long_help = COPY_EXAMPLES)]
+    Copy {
+        /// Subsystem NQN
+        #[arg(value_name = "NQN")]
+        target: Iqn,
+        /// New setting
+        #[arg(value_name = "STATE")]
+        state: Switch,
+    },
     /// Manage authentication for all hosts of a target: CHAP, or DH-HMAC-CHAP for NVMe
     #[command(subcommand)]
     Auth(TargetAuth),
@@ -121,6 +139,10 @@ impl TargetCommand {
                 Ok(auth::purge_credentials(session, &gone, changed.into_reply()).await)
             }
             Self::Allow { target, rule } => rule.set(session, target, None).await,
+            Self::Copy { target, state } => {
+                let set = |map: &_, origin: &_| change::nvme::set_copy(map, origin, target, *state == Switch::On);
+                Ok(session.change(set).await?.into_reply())
+            }
             Self::Auth(command) => command.run(session).await,
         }
     }
@@ -214,6 +236,7 @@ fn list(map: Option<&LusMap>) -> Reply {
                 "protocol": protocol(&target.iqn),
                 "open": target.open,
                 "allow": target.allow,
+                "copy": target.iqn.is_nqn().then_some(target.copy),
                 "hosts": map.hosts(&target.iqn).count(),
                 "luns": map.luns(&target.iqn).count(),
                 "created": target.created,
@@ -242,6 +265,7 @@ fn info(map: Option<&LusMap>, iqn: &Iqn) -> Result<Reply> {
     let identity = iqn.is_nqn().then(|| target.subsystem_identity());
     if let Some(identity) = &identity {
         let _ = writeln!(text, "    serial:   {}\n    model:    {}", identity.serial(), identity.model());
+        let _ = writeln!(text, "    copy:     {}", if target.copy { "on" } else { "off" });
     }
     let floating = || map.floating_portals().filter(|_| !iqn.is_nqn());
     for daemon in up() {
@@ -271,6 +295,7 @@ fn info(map: Option<&LusMap>, iqn: &Iqn) -> Result<Reply> {
         "protocol": protocol(iqn),
         "serial": identity.as_ref().map(SubsystemIdentity::serial),
         "model": identity.as_ref().map(SubsystemIdentity::model),
+        "copy": iqn.is_nqn().then_some(target.copy),
         "open": target.open,
         "allow": target.allow,
         "created": target.created,

@@ -236,7 +236,8 @@ async fn register_clone(
     for key in [LU_ID_KEY, ROLLBACK, former::KEY] {
         pool.set_image_metadata(&id, key, None).await?;
     }
-    let changed = create::register_lu(session, pool, spec, &Identity::default().or_like(&disk.lu)).await?;
+    let identity = Identity { detect_zeroes: disk.lu.detect_zeroes, ..Identity::default() }.or_like(&disk.lu);
+    let changed = create::register_lu(session, pool, spec, &identity).await?;
     let said = format!("logical unit '{spec}' cloned from '{}@{snapshot}'", disk.spec);
     Ok(create::reply(&changed, &LuName::Rbd(spec.clone()), said))
 }

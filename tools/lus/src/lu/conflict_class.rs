@@ -38,6 +38,7 @@ impl LuCommand {
             | Self::Unreserve { .. }
             | Self::Access { .. }
             | Self::Limit { .. }
+            | Self::DetectZeroes { .. }
             | Self::Op(_)
             | Self::Schedule(_)
             | Self::Snap(

@@ -65,6 +65,8 @@ pub(super) struct Former {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     write_bandwidth: Option<NonZeroU64>,
     burst_s: u32,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    detect_zeroes: bool,
     /// The interval of each snapshot schedule in seconds, and the number of snapshots that it keeps.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     schedules: Vec<(u32, u32)>,
@@ -110,6 +112,7 @@ impl Former {
             read_bandwidth: lu.limits.read_bandwidth,
             write_bandwidth: lu.limits.write_bandwidth,
             burst_s: lu.limits.burst_s,
+            detect_zeroes: lu.detect_zeroes,
             schedules: settings.schedules.iter().map(|(every, keep)| (every.seconds(), *keep)).collect(),
             location: settings.location.as_ref().map(ToString::to_string),
             pin: settings.pin.as_ref().map(|id| id.as_str().to_owned()),
@@ -180,6 +183,7 @@ impl Former {
         let fixed = [
             self.read_only.then(|| "read-only".to_owned()),
             (!self.limits().is_none()).then(|| format!("limited to {}", self.limits())),
+            self.detect_zeroes.then(|| "set to detect zeroes".to_owned()),
             location.map(|at| format!("placed at {at}")),
             pin.map(|id| format!("pinned to lus.{id} if that daemon exists")),
         ];
@@ -255,6 +259,7 @@ impl Identity {
             identity.id = (identity.block_size == before).then_some(LuId(former.id));
             identity.uuid = identity.uuid.or(identity.id.and(former.uuid));
             identity.read_only |= former.read_only;
+            identity.detect_zeroes |= former.detect_zeroes;
             identity.limits = former.limits();
             identity.settings = former.settings();
             identity.designators = identity.designators.or_else(|| former.designators());

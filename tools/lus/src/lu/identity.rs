@@ -34,6 +34,9 @@ pub(crate) struct Identity {
     /// Make the logical unit read-only (write-protected)
     #[arg(long)]
     pub(super) read_only: bool,
+    /// Keep unallocated space unallocated when a host writes zeroes to it; see `lus lu detect-zeroes`
+    #[arg(long)]
+    pub(super) detect_zeroes: bool,
     /// The id to reuse if a removed LU is being added again.
     #[arg(skip)]
     pub(super) id: Option<LuId>,
@@ -103,6 +106,7 @@ impl Identity {
             vendor: self.vendor.clone(),
             product: self.product.clone(),
             read_only: self.read_only,
+            detect_zeroes: self.detect_zeroes,
             ..AddLu::new(id, backend)
         }
     }

@@ -75,6 +75,7 @@ fn list_reply(map: &LusMap, units: &[(&Lu, &Facts)]) -> Reply {
                 "state": facts.state,
                 "luns": luns(lu),
                 "limits": lu.limits,
+                "detect_zeroes": lu.detect_zeroes,
                 "location": map.location_of(lu),
             })
         })
@@ -270,6 +271,9 @@ impl LuInfo<'_> {
         );
         line("access", if lu.read_only { "read-only" } else { "read-write" });
         line("limits", &lu.limits.to_string());
+        if lu.detect_zeroes {
+            line("zeroes", "detected");
+        }
         line("wwn", &format!("naa.{}", self.wwn()));
         line("serial", &lu.serial);
         if lu.uuid.is_some() || self.luns().any(|mapping| mapping.target.is_nqn()) {
@@ -346,6 +350,7 @@ impl LuInfo<'_> {
             "physical_block_size": lu.physical_block_size,
             "read_only": lu.read_only,
             "limits": lu.limits,
+            "detect_zeroes": lu.detect_zeroes,
             "wwn": self.wwn(),
             "serial": lu.serial,
             "uuid": lu.namespace_uuid(),

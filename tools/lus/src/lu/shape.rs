@@ -22,7 +22,7 @@ pub(crate) struct Shape {
     /// Separate pool for the image's data, such as an erasure-coded pool
     #[arg(long, value_name = "POOL")]
     data_pool: Option<String>,
-    /// Copy the block sizes, vendor, product, object size and data pool from this logical unit, unless set by other
+    /// Copy the block sizes, vendor, product, zero detection, object size and data pool from this logical unit, unless set by other
     /// options
     #[arg(long, value_name = "LU")]
     like: Option<LuName>,
@@ -69,6 +69,7 @@ impl Shape {
             let lu = map.as_ref().and_then(|map| map.lu_named(model)).ok_or_else(|| no_such_lu(model))?;
             identity = identity.or_like(lu);
             if matches!((&lu.backend, of), (Backend::Rbd { .. }, LuName::Rbd(_))) {
+                identity.detect_zeroes |= lu.detect_zeroes;
                 self.take_layout(session, model, &mut options).await?;
             }
         }

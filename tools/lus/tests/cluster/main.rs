@@ -9,6 +9,7 @@ mod if_exists;
 mod input;
 mod nvme;
 mod protections;
+mod settings;
 mod spec;
 mod support;
 mod takeover;

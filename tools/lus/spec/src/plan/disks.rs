@@ -184,6 +184,7 @@ impl Planner<'_> {
         let name = || disk.name.clone();
         let limits = self.wanted(&disk.limits, &new.request.limits);
         let read_only = self.wanted(&disk.read_only, &new.request.read_only);
+        let detect_zeroes = self.wanted(&disk.detect_zeroes, &new.request.detect_zeroes);
         let former = &new.request.settings;
         let pin = self.wanted(&disk.pin, &former.pin);
         let pin = self.known_daemon(disk.line, pin);
@@ -193,6 +194,7 @@ impl Planner<'_> {
         let details = [
             Some(new.details.clone()),
             read_only.then(|| "read-only".to_owned()),
+            detect_zeroes.then(|| "detects zeroes".to_owned()),
             (!limits.is_none()).then(|| limits.to_string()),
             location.as_ref().map(|location| format!("at {location}")),
             pin.as_ref().map(|id| format!("pinned to lus.{id}")),
@@ -202,6 +204,7 @@ impl Planner<'_> {
         // The limits are a step of their own, because only that request checks their range.
         let add = Op::AddDisk(Box::new(AddLu {
             read_only,
+            detect_zeroes,
             limits: Limits::default(),
             settings: Settings::default(),
             ..new.request.clone()
@@ -245,6 +248,11 @@ impl Planner<'_> {
         let limits = self.wanted(&disk.limits, &lu.limits);
         if limits != lu.limits {
             unit.push(step(Op::DiskLimits(name.clone(), limits), changed("limits", lu.limits, limits)));
+        }
+        let detect_zeroes = self.wanted(&disk.detect_zeroes, &lu.detect_zeroes);
+        if detect_zeroes != lu.detect_zeroes {
+            let details = changed("detect_zeroes", lu.detect_zeroes, detect_zeroes);
+            unit.push(step(Op::DetectZeroes(name.clone(), detect_zeroes), details));
         }
         unit.extend(self.locate(line, LocationScope::Lu(name.clone()), &disk.location, lu.location.as_ref()));
         let before = self.map.placement(&lu.id).and_then(|placement| placement.pin.clone());

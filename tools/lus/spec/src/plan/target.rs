@@ -65,6 +65,7 @@ impl Planner<'_> {
             open: None,
             serial: None,
             model: None,
+            copy: None,
             allow: None,
             luns,
             hosts,
@@ -90,6 +91,11 @@ impl Planner<'_> {
             steps.switch.push(Op::CreateTarget(iqn.clone()).at(line, Action::Add.on("target", iqn, "")));
         }
         steps.switch.extend(self.identity(target)?);
+        let had_copy = current.is_some_and(|it| it.copy);
+        let copy = self.wanted(&target.copy, &had_copy);
+        if copy != had_copy {
+            steps.switch.push(Op::OfferCopy(iqn.clone(), copy).at(line, change(changed("copy", had_copy, copy))));
+        }
         if allow != old_allow {
             let details = changed("allow", networks(&old_allow), networks(&allow));
             steps.switch.push(Op::AllowTarget(iqn.clone(), allow).at(line, change(details)));

@@ -13,12 +13,13 @@ use super::site::Site;
 const SETUP: &str = "
     rbd create POOL/striped --size 8M --object-size 2M --stripe-unit 64K --stripe-count 4 --image-feature exclusive-lock;
     lu add POOL/striped --block-size 4096 --physical-block-size 65536 --wwn 5001405000000002 --serial s --vendor v
-        --product p --read-only;
+        --product p --read-only --detect-zeroes;
     lu create POOL/like 8M --like POOL/striped;
     lu create POOL/all 12M --block-size 4096 --physical-block-size 16384 --wwn 5001405000000001 --serial 0123
-        --vendor no --product 1e3 --read-only --object-size 1M --data-pool rbd;
+        --vendor no --product 1e3 --read-only --object-size 1M --data-pool rbd --detect-zeroes;
     lu create ram:r 8M;
-    lu limit POOL/all --iops 500 --bandwidth 10M --burst 3;
+    lu limit POOL/all --iops 500 --bandwidth 10M --burst 3
+        --read-iops 400 --write-iops 300 --read-bandwidth 9M --write-bandwidth 8M;
     lu group add db POOL/all POOL/like;
     lu schedule add --group db --every 1h --keep 5;
     lu schedule add POOL/striped --every 1d --keep 2;
@@ -27,12 +28,14 @@ const SETUP: &str = "
     target allow STORE 127.0.0.0/8;
     host add STORE WEB;
     host allow STORE WEB 127.0.0.0/16;
-    host limit STORE WEB --iops 600 --bandwidth 20M --burst 4;
+    host limit STORE WEB --iops 600 --bandwidth 20M --burst 4
+        --read-iops 200 --write-iops 100 --read-bandwidth 12M --write-bandwidth 11M;
     host group add STORE g WEB;
     lun map STORE POOL/all --lun 7 --host WEB --read-only;
     lun map STORE POOL/like --group g;
     lun map STORE ram:r;
-    target create nqn.2026-11.com.example:nvme --serial 0123 --model no";
+    target create nqn.2026-11.com.example:nvme --serial 0123 --model no;
+    target copy nqn.2026-11.com.example:nvme on";
 
 const NOT_PROPERTIES: [&str; 3] = ["--off", "--replace", "--yes-i-really-mean-it"];
 
