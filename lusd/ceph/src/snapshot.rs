@@ -182,7 +182,7 @@ impl Image {
 
 impl Pool {
     /// Clones a snapshot of image `parent` in this pool to a new image `name` in pool `into`, with the parent's
-    /// features and metadata. The parent's data pool is not inherited; pass `data_pool` to give the clone one.
+    /// features and metadata. `options` override the parent's layout. The parent's data pool is not inherited.
     ///
     /// # Errors
     /// EEXIST; ENOENT; EINVAL if the parent lacks the feature layering.
@@ -192,9 +192,9 @@ impl Pool {
         snapshot: &str,
         into: &Pool,
         name: &str,
-        data_pool: Option<&str>,
+        options: Option<CreateOptions>,
     ) -> Result<()> {
-        let options = CreateOptions { data_pool: data_pool.map(str::to_owned), ..CreateOptions::default() };
+        let options = options.unwrap_or_default();
         let (from, to) = (self.inner.clone(), into.inner.clone());
         let c_parent = name_cstring("image name", parent)?;
         let c_snapshot = name_cstring("snapshot name", snapshot)?;

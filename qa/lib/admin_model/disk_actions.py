@@ -173,6 +173,10 @@ def purge_snapshots(world: World, choices: Choices) -> None:
             record_removal(world, snapshot)
 
 
+def clone_object_size(choices: Choices) -> list[str]:
+    return ["--object-size", choices.one("object size", OBJECT_SIZES)] if choices.chance("has object size", 0.4) else []
+
+
 def register_clone(world: World, parent: Snapshot, key: str, name: str, data_pool: str | None = None) -> None:
     new = copy.copy(parent.disk)
     new.key, new.name, new.data, new.parent, new.snapshots, new.journal = key, name, bytearray(parent.data), parent, [], []
@@ -189,7 +193,8 @@ def clone(world: World, choices: Choices) -> None:
     source = choices.one("snapshot", [None, *disk.snapshots])
     name = world.new_name(choices, disk.name.rpartition("/")[0] if choices.chance("same place", 0.6) else None)
     asked = choices.one("data pool", world.site.data_pools) if world.site.data_pools and choices.chance("has data pool", 0.1) else None
-    mark, options = journal_mark(world, disk), ("--data-pool", asked) if asked else ()
+    mark, options = journal_mark(world, disk), ["--data-pool", asked] if asked else []
+    options += clone_object_size(choices)
     if not world.on_image(disk, "lus lu clone", f"{disk.name}@{source}" if source else disk.name, name, *options):
         return
     parent = source or record_snapshot(world, disk, world.site.cluster.rbd_json("info", name)["parent"]["snapshot"], mark)

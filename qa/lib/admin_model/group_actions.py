@@ -3,7 +3,7 @@
 import qa
 from admin_model.action import action
 from admin_model.choice import Choices, NotApplicable
-from admin_model.disk_actions import journal_mark, record_removal, record_snapshot, register_clone
+from admin_model.disk_actions import clone_object_size, journal_mark, record_removal, record_snapshot, register_clone
 from admin_model.model import GROUP_SCOPE, Disk, GroupSnapshot, State
 from admin_model.verify import listed_group_snapshots
 from admin_model.world import DISKS_MAX, REALLY, World
@@ -131,7 +131,7 @@ def clone_group(world: World, choices: Choices) -> None:
     snapshot, copy = choices.one("snapshot", _usable_snapshots(world)), f"{world.prefix}-copy"
     if world.is_disturbed or len(world.model.disks) + len(snapshot.parts) > DISKS_MAX:
         raise NotApplicable
-    world.must("lus lu group clone", f"{world.group}@{snapshot}", copy)
+    world.must("lus lu group clone", f"{world.group}@{snapshot}", copy, *clone_object_size(choices))
     world.must("lus lu group rm", copy)
     for number, part in enumerate(snapshot.parts):
         place, _, image = part.disk.name.rpartition("/")

@@ -164,11 +164,14 @@ const TRASH_EXAMPLES: &str = "Examples:\
 const CLONE_EXAMPLES: &str = "Examples:\
  \n    lus lu clone rbd/web1@monday rbd/web2\
  \n    lus lu clone rbd/web1 rbd/web2          clone the current contents\
+ \n    lus lu clone rbd/gold@v1 rbd/vm1 --object-size 1M\
  \n\nThe clone is a separate disk with its own WWN and serial number. It inherits the source's block size, \
  vendor, product and zero detection. A clone in the same pool as its source also inherits the data pool. \
  The clone is writable, has no I/O limits and is not mirrored.\
  \n\nWithout @SNAPSHOT, the command creates a snapshot first. The clone depends on the snapshot until you run \
  `lus lu flatten`.\
+ \n\nThe first write to each object of a clone copies the whole object from the parent. With --object-size 1M, that \
+ is a quarter of the usual 4 MiB, but the clone has four times as many objects.\
  \n\nA disk cannot be cloned while it is being migrated or flattened.";
 
 const FLATTEN_EXAMPLES: &str = "Examples:\
@@ -414,6 +417,10 @@ pub(crate) enum LuCommand {
         /// Separate pool for the clone's data [default: the parent's data pool, if the clone is in the parent's pool]
         #[arg(long, value_name = "POOL")]
         data_pool: Option<String>,
+        /// RADOS object size: a power of two from 4K to 32M. A first write to an object copies it from the parent
+        /// [default: the parent's object size]
+        #[arg(long, value_name = "SIZE", value_parser = shape::object_size)]
+        object_size: Option<Size>,
     },
     /// Make a clone independent of its parent
     #[command(after_long_help = FLATTEN_EXAMPLES)]
@@ -505,8 +512,8 @@ impl LuCommand {
             Self::Group(command) => command.run(session).await,
             Self::Schedule(command) => command.run(session).await,
             Self::Op(command) => command.run(session).await,
-            Self::Clone { source, new, data_pool } => {
-                clone::clone(session, source, new, data_pool.as_deref()).await
+            Self::Clone { source, new, data_pool, object_size } => {
+                clone::clone(session, source, new, data_pool.as_deref(), *object_size).await
             }
             Self::Flatten { lu } => flatten::flatten(session, lu).await,
             Self::Rename { lu, new } => rename::rename(session, lu, new).await,

@@ -7,7 +7,7 @@ use std::fmt;
 
 use lus_map::caps::{PoolAccess, PoolNamespace};
 use lus_map::{ImageSpec, LuName, change, command};
-use lusd_ceph::{Counted, Errno, ImageHeader, ImageLocation, OpenMode, Pool};
+use lusd_ceph::{Counted, CreateOptions, Errno, ImageHeader, ImageLocation, OpenMode, Pool};
 
 use super::disk::Disk;
 use super::observe::FLATTENING;
@@ -16,6 +16,7 @@ use super::snap::snapshot_name;
 use super::{Identity, create, former};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::Reply;
+use crate::cli::size::Size;
 use crate::cluster::session::Session;
 use crate::cluster::{caps, image};
 
@@ -57,13 +58,14 @@ pub(super) async fn clone(
     source: &Source,
     new: &LuName,
     data_pool: Option<&str>,
+    object_size: Option<Size>,
 ) -> Result<Reply> {
     let LuName::Rbd(spec) = new else {
         return Err(Failure::invalid(format!("{new} is not an image name: name the clone POOL/IMAGE")));
     };
     let disk = Disk::find(session, &source.lu).await?;
     if disk.map.lu_by_current_name(new).is_some() {
-        return existing(session, &disk, source, new).await;
+        return existing(session, &disk, source, new, object_size).await;
     }
     let pool = image::pool(&session.cluster, spec).await?;
     if let Some(id) = pool.image_id(spec.image()).await? {
@@ -74,6 +76,7 @@ pub(super) async fn clone(
             );
             return Err(Failure::new(Errno::EEXIST, why));
         };
+        check_object_size(&pool, spec, &id, object_size).await?;
         session.claimed()?;
         return register_clone(session, &disk, &snapshot, &pool, spec).await;
     }
@@ -102,7 +105,11 @@ pub(super) async fn clone(
         }
     };
     session.claimed()?;
-    let made = create_clone(session, &disk, &snapshot, (&pool, spec), data_pool.as_deref()).await;
+    let object_size = object_size.map(|size| size.0);
+    // librbd would otherwise inherit the parent's striping, and refuse a stripe unit that exceeds the object size.
+    let (stripe_unit, stripe_count) = (object_size, object_size.and(Some(1)));
+    let options = CreateOptions { data_pool, object_size, stripe_unit, stripe_count, ..CreateOptions::default() };
+    let made = create_clone(session, &disk, &snapshot, (&pool, spec), options).await;
     let made = made.map(|reply| data_note.into_iter().chain(not_inherited(&disk)).fold(reply, Reply::note));
     let parent = format!("{}@{snapshot}", disk.spec);
     match (made, &source.snapshot) {
@@ -122,6 +129,20 @@ pub(super) async fn clone(
             Err(failure)
         }
     }
+}
+
+/// Checks that a clone which an earlier run has made has the requested object size.
+///
+/// # Errors
+/// EEXIST.
+pub(super) async fn check_object_size(pool: &Pool, spec: &ImageSpec, id: &str, wanted: Option<Size>) -> Result<()> {
+    let Some(wanted) = wanted else { return Ok(()) };
+    let found = Size(pool.image_header(id, &[]).await?.layout.object_size);
+    if found == wanted {
+        return Ok(());
+    }
+    let why = format!("clone {spec} already exists with objects of {found}: choose another name, or remove it first");
+    Err(Failure::new(Errno::EEXIST, why))
 }
 
 /// Chooses the clone's data pool. Also returns a note for the user if the clone does not inherit its parent's data
@@ -194,14 +215,14 @@ async fn create_clone(
     disk: &Disk,
     snapshot: &str,
     (pool, spec): (&Pool, &ImageSpec),
-    data_pool: Option<&str>,
+    options: CreateOptions,
 ) -> Result<Reply> {
     // Look up the parent's current name, because librbd cannot clone by image id.
     let found = disk.pool.find_images(std::slice::from_ref(&disk.image_id)).await?.pop();
     let Some(ImageLocation::Named(parent)) = found else {
         return Err(Failure::not_found(format!("no such image {}", disk.spec)));
     };
-    disk.pool.clone_image(&parent, snapshot, pool, spec.image(), data_pool).await?;
+    disk.pool.clone_image(&parent, snapshot, pool, spec.image(), Some(options)).await?;
     match register_clone(session, disk, snapshot, pool, spec).await {
         Ok(reply) => Ok(image::template_warning(spec).into_iter().fold(reply, Reply::note)),
         Err(failure) => Err(create::undo(session, pool, spec, failure).await),
@@ -243,7 +264,7 @@ async fn register_clone(
 }
 
 /// Handles the case that an LU with the clone's name already exists. Succeeds if that LU is the requested clone.
-async fn existing(session: &Session, disk: &Disk, source: &Source, new: &LuName) -> Result<Reply> {
+async fn existing(session: &Session, disk: &Disk, source: &Source, new: &LuName, object_size: Option<Size>) -> Result<Reply> {
     let there = Disk::find(session, new).await?;
     change::lu::not_in_trash(&there.lu)?;
     let parent = there.with(OpenMode::ReadOnly, async |image| Ok(image.parent().await?)).await?;
@@ -251,7 +272,10 @@ async fn existing(session: &Session, disk: &Disk, source: &Source, new: &LuName)
         parent.id == disk.image_id && source.snapshot.as_ref().is_none_or(|wanted| *wanted == snapshot)
     });
     match is_it {
-        true => Ok(Reply::done(format!("logical unit '{new}' already exists"))),
+        true => {
+            check_object_size(&there.pool, &there.spec, &there.image_id, object_size).await?;
+            Ok(Reply::done(format!("logical unit '{new}' already exists")))
+        }
         false => Err(Failure::new(
             Errno::EEXIST,
             format!(

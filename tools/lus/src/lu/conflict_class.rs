@@ -90,13 +90,14 @@ impl LuCommand {
                 Operation::Rollback,
                 with_confirmation(command!("lus lu snap rollback {} {}", lu, snapshot), really.yes),
             ),
-            Self::Clone { source, new, data_pool } => {
+            Self::Clone { source, new, data_pool, object_size } => {
                 let command = with_option(
                     command!("lus lu clone {} {}", source, new),
                     "--data-pool",
                     data_pool.as_ref(),
                 );
-                (&source.lu, Operation::Clone, command)
+                let size = object_size.map(|size| format!("{}B", size.0));
+                (&source.lu, Operation::Clone, with_option(command, "--object-size", size))
             }
             Self::Flatten { lu } => (lu, Operation::Flatten, command!("lus lu flatten {}", lu)),
             Self::Rename { lu, new } => (lu, Operation::Rename, command!("lus lu rename {} {}", lu, new)),

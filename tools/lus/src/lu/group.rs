@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use crate::cli::error::{Failure, Result};
 use crate::cli::options::Really;
 use crate::cli::output::{Reply, count};
+use crate::cli::size::Size;
 use crate::cli::table::{Align, Column, table};
 use crate::cluster::session::Session;
 
@@ -74,6 +75,10 @@ pub(crate) enum GroupCommand {
         /// Pool for the clones [default: the pool of each member]
         #[arg(long, value_name = "POOL")]
         pool: Option<String>,
+        /// RADOS object size: a power of two from 4K to 32M. A first write to an object copies it from the parent
+        /// [default: the object size of each member]
+        #[arg(long, value_name = "SIZE", value_parser = super::shape::object_size)]
+        object_size: Option<Size>,
     },
 }
 
@@ -91,8 +96,8 @@ impl GroupCommand {
                 .await?
                 .into_reply()),
             Self::Snap(command) => command.run(session).await,
-            Self::Clone { source: (group, snapshot), new, pool } => {
-                clone::clone(session, group, snapshot, new, pool.as_deref()).await
+            Self::Clone { source: (group, snapshot), new, pool, object_size } => {
+                clone::clone(session, group, snapshot, new, pool.as_deref(), *object_size).await
             }
         }
     }

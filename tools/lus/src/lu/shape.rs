@@ -28,7 +28,8 @@ pub(crate) struct Shape {
     like: Option<LuName>,
 }
 
-fn object_size(text: &str) -> std::result::Result<Size, String> {
+/// Parses the value of `--object-size`.
+pub(super) fn object_size(text: &str) -> std::result::Result<Size, String> {
     let size: Size = text.parse().map_err(|error: crate::cli::size::BadSize| error.to_string())?;
     match size.0.is_power_of_two() && OBJECT_BYTES.contains(&size.0) {
         true => Ok(size),

@@ -8,6 +8,7 @@ mod explanations;
 mod if_exists;
 mod input;
 mod nvme;
+mod object_size;
 mod protections;
 mod settings;
 mod spec;

@@ -7,9 +7,10 @@ use lusd_ceph::Errno;
 use super::snap::{find_group, find_set, member_disks, set_name};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, print_stderr};
+use crate::cli::size::Size;
 use crate::cluster::image;
 use crate::cluster::session::Session;
-use crate::lu::clone::Source;
+use crate::lu::clone::{Source, check_object_size};
 use crate::lu::{LuCommand, free_space};
 
 /// Parses `GROUP@SNAPSHOT`.
@@ -26,6 +27,7 @@ pub(super) async fn clone(
     snapshot: &str,
     new: &GroupName,
     pool: Option<&str>,
+    object_size: Option<Size>,
 ) -> Result<Reply> {
     let (map, _) = find_group(session, name).await?;
     let set = find_set(session, name, snapshot).await?;
@@ -61,6 +63,7 @@ pub(super) async fn clone(
                     format!("image {spec} already exists: choose another group name"),
                 ));
             }
+            check_object_size(&into, &spec, &id, object_size).await?;
         } else {
             new_in.push(into);
         }
@@ -76,7 +79,7 @@ pub(super) async fn clone(
     }
     free_space::require_new_images(session, "the group clone", &new_in).await?;
     for (source, new) in clones {
-        let reply = Box::pin(LuCommand::Clone { source, new, data_pool: None }.run(session)).await?;
+        let reply = Box::pin(LuCommand::Clone { source, new, data_pool: None, object_size }.run(session)).await?;
         print_stderr(reply.joined_notes());
     }
     Ok(session.change(|map, origin| disk_group::add(map, origin, new, &names)).await?.into_reply())
