@@ -1,12 +1,14 @@
 //! Translates a SCSI block operation into backend primitives, and decides what follows when they complete.
 
+mod deallocate;
+
 use std::time::Instant;
 
 use bytes::Bytes;
-use lusd_completion::Mapped;
-use lusd_scsi::{BlockOp, Comparand, Range};
+use lusd_scsi::{BlockOp, Comparand};
 use smallvec::{SmallVec, smallvec};
 
+use self::deallocate::Deallocation;
 use crate::backend::Primitive;
 use crate::barrier::Arrival;
 use crate::lu::Unit;
@@ -15,10 +17,6 @@ use crate::stale::Proof;
 
 /// Bytes read per step of a VERIFY without data-out. The steps run one after another.
 const VERIFY_STEP: u64 = 1 << 20;
-
-/// A range of at least this many bytes has its allocated extents queried before it is deallocated, so that holes can be
-/// skipped. For shorter ranges the query costs more than it saves.
-const EXTENT_QUERY_MIN_BYTES: u64 = 64 << 10;
 
 /// A block operation together with the Data-Out of its SCSI command.
 #[derive(Debug)]
@@ -128,9 +126,8 @@ pub enum Continuation {
     ReadBack { offset: u64, len: u64, expected: Option<Bytes> },
     /// Read the next part of a medium verification.
     Verify { offset: u64, end: u64 },
-    /// Deallocate the allocated extents that were just reported for the range `queried`, if any. Then query the next
-    /// range in `rest`.
-    Deallocate { queried: Option<Range>, rest: Vec<Range> },
+    /// Query the extents of further ranges, or discard the allocated ones.
+    Deallocate(Box<Deallocation>),
 }
 
 /// The result of [`Continuation::next`].
@@ -168,10 +165,11 @@ impl Work {
                 (smallvec![Primitive::Write { offset: range.offset, data }], then)
             }
             BlockOp::Flush => (smallvec![Primitive::Flush], Continuation::Answer),
-            BlockOp::Unmap(ref ranges) => deallocate(ranges.iter().copied()),
-            BlockOp::WriteZeroes { range, may_unmap: true } => deallocate([range]),
+            BlockOp::Unmap(ref ranges) => Deallocation::new(ranges).next(),
+            BlockOp::WriteZeroes { range, may_unmap: true } => Deallocation::new(&[range]).next(),
             BlockOp::WriteZeroes { range, may_unmap: false } => {
-                (smallvec![zero(range.offset, range.len, false)], Continuation::Answer)
+                let zero = Primitive::WriteZeroes { offset: range.offset, len: range.len, may_unmap: false };
+                (smallvec![zero], Continuation::Answer)
             }
             BlockOp::WriteSame(range) => {
                 let same = Primitive::WriteSame { offset: range.offset, len: range.len, pattern: data };
@@ -195,6 +193,14 @@ impl Work {
 }
 
 impl Continuation {
+    /// Takes note of the result of one of the backend operations that were submitted together.
+    #[inline]
+    pub fn note_result(&mut self, data: &[u8]) {
+        if let Self::Deallocate(deallocation) = self {
+            deallocation.add_extents(data);
+        }
+    }
+
     /// Advances the block operation after its in-flight backend operations have succeeded. `read_back` is the data that
     /// the last backend operation returned.
     pub fn next(self, read_back: &Bytes) -> Next {
@@ -213,53 +219,12 @@ impl Continuation {
                 Next::Submit(parts, then)
             }
             Self::Verify { .. } => Next::Done,
-            Self::Deallocate { queried: None, rest } => {
-                let (parts, then) = query_next(rest);
-                Next::Submit(parts, then)
-            }
-            Self::Deallocate { queried: Some(range), rest } => {
-                let there = Mapped::read(read_back).filter_map(|(offset, len)| {
-                    let start = offset.max(range.offset);
-                    let end = (offset + len).min(range.end());
-                    (start < end).then(|| zero(start, end - start, true))
-                });
-                let then =
-                    if rest.is_empty() { Self::Answer } else { Self::Deallocate { queried: None, rest } };
+            Self::Deallocate(deallocation) => {
                 // Return `Submit` even if there is nothing to deallocate: `Done` would send the result of the extent
                 // query to the initiator as the command's data.
-                Next::Submit(there.collect(), then)
+                let (parts, then) = deallocation.next();
+                Next::Submit(parts, then)
             }
-        }
-    }
-}
-
-/// Zeroes and deallocates `ranges`. RBD QoS counts discarded bytes as written even where nothing is allocated, so for
-/// ranges of at least [`EXTENT_QUERY_MIN_BYTES`] the allocated extents are queried first, and only those are discarded.
-/// The query sees all completed writes; a concurrent write is ordered before or after the command, as SCSI permits.
-fn deallocate(ranges: impl IntoIterator<Item = Range>) -> (Parts, Continuation) {
-    let (large, small): (Vec<_>, Vec<_>) =
-        ranges.into_iter().partition(|range| range.len >= EXTENT_QUERY_MIN_BYTES);
-    match (small.is_empty(), large.is_empty()) {
-        (true, false) => query_next(large),
-        (_, none_large) => {
-            let parts = small.iter().map(|range| zero(range.offset, range.len, true)).collect();
-            let then = if none_large {
-                Continuation::Answer
-            } else {
-                Continuation::Deallocate { queried: None, rest: large }
-            };
-            (parts, then)
-        }
-    }
-}
-
-/// Queries the extents of the next range in `rest`.
-fn query_next(mut rest: Vec<Range>) -> (Parts, Continuation) {
-    match rest.pop() {
-        None => (Parts::new(), Continuation::Answer),
-        Some(range) => {
-            let parts = smallvec![Primitive::Mapped { offset: range.offset, len: range.len }];
-            (parts, Continuation::Deallocate { queried: Some(range), rest })
         }
     }
 }
@@ -271,10 +236,6 @@ fn verify(offset: u64, end: u64) -> (Parts, Continuation) {
 
 fn read(offset: u64, len: u64) -> Primitive {
     Primitive::Read { offset, len: len as usize }
-}
-
-fn zero(offset: u64, len: u64, may_unmap: bool) -> Primitive {
-    Primitive::WriteZeroes { offset, len, may_unmap }
 }
 
 /// Returns the offset of the first byte at which `found` differs from the repeating pattern `expected`.
@@ -292,6 +253,8 @@ pub(crate) fn difference(expected: &[u8], found: &[u8]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use lusd_scsi::Range;
+
     use super::*;
 
     fn steps(mut work: Work, read: &[u8]) -> (Vec<Primitive>, Option<u64>) {
@@ -313,29 +276,6 @@ mod tests {
         let (parts, difference) = steps(Work { op: BlockOp::VerifyMedium(range), data: Bytes::new() }, b"");
         assert_eq!((parts.len(), difference), (3, None));
         assert!(matches!(parts[2], Primitive::Read { offset, len: 512 } if offset == 4096 + 2 * VERIFY_STEP));
-    }
-
-    #[test]
-    fn scsi_unmap_deallocates_only_the_allocated_parts_of_its_ranges() {
-        const MIB: u64 = 1 << 20;
-        let range = |offset, len| Range { offset, len };
-        let zeroes = |parts: &[Primitive]| -> Vec<(u64, u64)> {
-            let zero = |part: &Primitive| match part {
-                Primitive::WriteZeroes { offset, len, may_unmap: true } => Some((*offset, *len)),
-                _ => None,
-            };
-            parts.iter().filter_map(zero).collect()
-        };
-        let unmap = |ranges: &[Range]| Work { op: BlockOp::Unmap(ranges.into()), data: Bytes::new() };
-        let mapped = Mapped::write([(0, 4 * MIB), (8 * MIB, 4 * MIB)]);
-        let (parts, _) = steps(unmap(&[range(MIB, 9 * MIB)]), &mapped);
-        assert_eq!(zeroes(&parts), [(MIB, 3 * MIB), (8 * MIB, 2 * MIB)], "{parts:?}");
-        let (parts, _) = steps(unmap(&[range(20 * MIB, MIB), range(512, 512), range(9 * MIB, MIB)]), &mapped);
-        assert_eq!(zeroes(&parts), [(512, 512), (9 * MIB, MIB)], "{parts:?}");
-        let op = BlockOp::WriteZeroes { range: range(4 * MIB, MIB), may_unmap: true };
-        let (parts, _) = steps(Work { op, data: Bytes::new() }, &mapped);
-        assert!(zeroes(&parts).is_empty() && parts.len() == 1, "{parts:?}");
-        assert!(steps(unmap(&[]), &mapped).0.is_empty());
     }
 
     #[test]

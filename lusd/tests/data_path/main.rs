@@ -40,5 +40,6 @@ mod sessions;
 mod stale;
 mod stats;
 mod throttle;
+mod unmap;
 mod views;
 mod waiting;

@@ -9,7 +9,7 @@
 //! But the operation increments before it checks the range locks, so it sees the lock of any waiter that did not count
 //! it.
 //!
-//! An in-flight operation that locks its ranges later (an aborted write, for example) leaves its lane, so that it
+//! An in-flight operation that locks its ranges later (an aborted write or an UNMAP, for example) leaves its lane, so that it
 //! delays only overlapping operations. Its ranges are locked even if they overlap existing locks, and an exclusive
 //! operation on them waits for it.
 

@@ -290,6 +290,10 @@ impl Shard {
         match self.advance(&mut op, parts) {
             Advanced::Ended(outcome) => Started::Done(outcome),
             Advanced::Pending(token) => {
+                // An UNMAP can take seconds. With its ranges locked, a COMPARE AND WRITE on other blocks does not wait.
+                if matches!(op.op, BlockOp::Unmap(_)) {
+                    op.lock_range();
+                }
                 self.track(op, token);
                 Started::Pending
             }
@@ -330,12 +334,15 @@ impl Shard {
             op.error = Some(BackendError::Lost);
             return data;
         };
-        // The submission order does not matter: only UNMAP submits more than one backend operation at a time.
+        // The submission order does not matter: only a deallocation submits more than one backend operation at a time.
         while let Some(part) = parts.pop() {
             op.read_len = part.read_len();
             match backend.submit(&self.context, part, token) {
                 Submitted::Pending => op.outstanding += 1,
-                Submitted::Done(Ok(bytes)) => data = bytes,
+                Submitted::Done(Ok(bytes)) => {
+                    op.then.note_result(&bytes);
+                    data = bytes;
+                }
                 Submitted::Done(Err(err)) => op.error = worse(op.error, err),
             }
         }
@@ -358,7 +365,7 @@ impl Shard {
             }
             // The image shrank during the read. Fail the command rather than invent data past the end.
             Ok(data) if data.len() < op.read_len => op.error = worse(op.error, BackendError::OutOfRange),
-            Ok(_) => {}
+            Ok(data) => op.then.note_result(data),
         }
         let data = result.unwrap_or_default();
         if op.outstanding > 0 {
