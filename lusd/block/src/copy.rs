@@ -7,6 +7,7 @@
 //! and paused while the initiator is unresponsive ([`CopyJob::is_heard`]).
 
 pub mod abort;
+mod chunks;
 
 use std::cell::Cell;
 use std::fmt::Debug;
@@ -23,6 +24,8 @@ use lusd_scsi::{
 };
 use tokio::sync::Notify;
 
+pub use self::chunks::{CHUNK_BYTES_MAX, CHUNK_BYTES_MIN};
+use self::chunks::{chunks, writes};
 use crate::backend::{BackendError, Primitive};
 use crate::barrier::{Arrival, Denial, may_start};
 use crate::gate::stall::StallDetector;
@@ -33,9 +36,6 @@ use crate::qos::{Account, Cost};
 use crate::shard::in_flight::JobRegistration;
 use crate::stale::User;
 use crate::work::TaskStamp;
-
-/// Bytes copied per step. This is also the buffer space that one copy needs.
-pub const CHUNK_BYTES: usize = 1 << 20;
 
 /// Polling interval while an EXTENDED COPY waits for an LU to accept I/O again, for QoS admission, or for input from a
 /// silent initiator. Polling is needed because not all of these events send a wakeup.
@@ -112,6 +112,8 @@ pub struct CopyJob<'a> {
     pub unit: &'a Unit,
     /// The command's timestamps, and the counter values from its arrival that reveal a later reset or abort.
     pub entry: TaskStamp,
+    /// The most bytes of a chunk. The copy has this much buffer memory.
+    pub chunk_bytes: u64,
     /// Checks before each chunk whether the copy may continue; an error ends the copy. Must fail once the initiator is
     /// gone or the shard's thread has stalled.
     pub check_alive: &'a dyn Fn() -> Result<(), Failure>,
@@ -151,20 +153,14 @@ impl CopyJob<'_> {
         destination: &CopyTarget,
     ) -> Result<(), Failure> {
         let backward = Arc::ptr_eq(&source.unit, &destination.unit) && step.to.offset > step.from.offset;
-        for at in chunk_offsets(step.from.len, backward) {
-            let len = (step.from.len - at).min(CHUNK_BYTES as u64);
-            let from = Range { offset: step.from.offset + at, len };
-            let read = Primitive::Read { offset: from.offset, len: len as usize };
+        for from in chunks(step.from, source.unit.scsi.limits().object_bytes, self.chunk_bytes, backward) {
+            let read = Primitive::Read { offset: from.offset, len: from.len as usize };
             let data = self.step(source, from, read).await?;
-            let to = Range { offset: step.to.offset + at, len };
-            let write = if destination.unit.scsi.is_thin() && data.iter().all(|byte| *byte == 0) {
-                // Deallocate instead of writing zeroes, to keep the destination thin.
-                Primitive::WriteZeroes { offset: to.offset, len, may_unmap: true }
-            } else {
-                Primitive::Write { offset: to.offset, data }
-            };
-            self.step(destination, to, write).await?;
-            copy.record.add_bytes(len);
+            let offset = step.to.offset + (from.offset - step.from.offset);
+            for (to, write) in writes(offset, &data, destination.unit.scsi.is_thin()) {
+                self.step(destination, to, write).await?;
+                copy.record.add_bytes(to.len);
+            }
         }
         Ok(())
     }
@@ -280,35 +276,9 @@ impl CopyJob<'_> {
     }
 }
 
-/// Returns the offsets of the chunks of `len` bytes. `backward` reverses the order, so that an overlapping copy reads
-/// each chunk before overwriting it.
-fn chunk_offsets(len: u64, backward: bool) -> impl Iterator<Item = u64> {
-    let count = len.div_ceil(CHUNK_BYTES as u64);
-    (0..count).map(move |i| if backward { count - 1 - i } else { i } * CHUNK_BYTES as u64)
-}
-
 fn aborted(error: BackendError) -> CheckCondition {
     match error {
         BackendError::OutOfRange => Fault::CopyAborted.into(),
         _ => Fault::ThirdPartyDeviceFailure.into(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn copy_chunk_offsets_cover_the_whole_length_in_ascending_or_descending_order() {
-        const PIECE: u64 = CHUNK_BYTES as u64;
-        for (len, expected) in [
-            (1, vec![0]),
-            (PIECE, vec![0]),
-            (PIECE + 1, vec![0, PIECE]),
-            (3 * PIECE, vec![0, PIECE, 2 * PIECE]),
-        ] {
-            assert!(chunk_offsets(len, false).eq(expected.iter().copied()));
-            assert!(chunk_offsets(len, true).eq(expected.iter().rev().copied()));
-        }
     }
 }

@@ -14,6 +14,7 @@ mod initiator;
 mod management;
 mod serial;
 mod transport;
+mod zeroes;
 
 pub use command::{
     CDB_LEN_INLINE, CDB_LEN_MAX, Cdb, DataOut, DataOutFailure, NOTE_LEN, Note, Response, ScsiCommand,
@@ -23,3 +24,4 @@ pub use initiator::{Command, CommandResult, Residual};
 pub use management::{Referenced, TmfFunction, TmfRequest, TmfResponse};
 pub use serial::Serial;
 pub use transport::Transport;
+pub use zeroes::is_zero;

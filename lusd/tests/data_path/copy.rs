@@ -1,11 +1,16 @@
 //! EXTENDED COPY within one LU and between two LUs on the same daemon.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
+use lusd_block::backend::ram::RamStore;
+use lusd_block::backend::{Backend, BackendFuture, Primitive, Submitted};
 use lusd_block::lu::Unit;
+use lusd_block::shard::ShardContext;
+use lusd_scsi::BlockSize;
 
 use crate::gateway::{Gateway, OTHER_HOST, limits, until};
 use crate::initiator::{Command, Initiator, pattern, tmf};
+use crate::throttle::iops;
 
 const COPY_ABORTED: u8 = 0x0a;
 
@@ -72,8 +77,8 @@ fn extended_copy_copies_blocks_within_an_lu_and_between_lus() {
     let (first, second) = (gateway.ram(), gateway.ram());
     gateway.publish_luns(&[(0, &first), (3, &second)]);
     let mut host = gateway.session();
-    // The daemon copies 2048 blocks at a time, so this length gives two full chunks and a partial one.
-    let blocks = 2 * 2048 + 77;
+    // The daemon copies at most 8192 blocks at a time, so this length gives two chunks.
+    let blocks = 8192 + 77;
     let data = pattern(1, blocks * 512);
     host.run(&Command::write(1000, &data)).good();
     let within = copy(&[&first], &[(blocks as u16, 1000, 20_001)]);
@@ -100,7 +105,7 @@ fn extended_copy_copies_blocks_within_an_lu_and_between_lus() {
 fn copy_between_overlapping_ranges_preserves_the_data() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
-    let blocks = 3 * 2048 + 5;
+    let blocks = 7 * 2048 + 5;
     let data = pattern(1, blocks * 512);
     for (from, to) in [(5000, 5001), (5000, 4999), (5000, 7050), (5000, 3001), (5000, 5000)] {
         host.run(&Command::write(from, &data)).good();
@@ -235,4 +240,49 @@ fn copy_fails_if_the_destination_is_in_standby() {
     gateway.runtime.block_on(second.stop(lusd_scsi::AccessState::Standby)).expect("the LU was being served");
     assert_eq!(host.fails(&copy(&[&first, &second], &[(8, 0, 0)])), (COPY_ABORTED, 0x0d, 0x02));
     assert_eq!(first.gate.in_flight(), 0);
+}
+
+/// The operation, the offset and the length in MiB of each back end operation.
+type Log = Arc<Mutex<Vec<(&'static str, u64, u64)>>>;
+
+/// A disk in RAM that logs its operations.
+struct Logged(RamStore, Log);
+
+impl Backend for Logged {
+    fn submit(&self, shard: &ShardContext, op: Primitive, token: u64) -> Submitted {
+        let (name, offset, len) = match &op {
+            Primitive::Read { offset, len } => ("read", *offset, *len as u64),
+            Primitive::Write { offset, data } => ("write", *offset, data.len() as u64),
+            Primitive::WriteZeroes { offset, len, .. } => ("zero", *offset, *len),
+            other => panic!("{other:?}"),
+        };
+        self.1.lock().unwrap().push((name, offset >> 20, len >> 20));
+        self.0.submit(shard, op, token)
+    }
+
+    fn extents(&self, offset: u64, len: u64) -> BackendFuture<Vec<(u64, u64)>> {
+        Backend::extents(&self.0, offset, len)
+    }
+}
+
+#[test]
+fn copy_reads_whole_objects_and_deallocates_their_zeroes_unless_the_disk_is_throttled() {
+    const CAPACITY: u64 = 64 << 20;
+    let (gateway, log, store) = (Gateway::start(limits(), 1), Log::default(), RamStore::new(CAPACITY));
+    let data = [pattern(1, 6 << 20), vec![0; 2 << 20]].concat();
+    store.write(0, &data);
+    store.write(16 << 20, &vec![0xff; 8 << 20]);
+    let unit = gateway.unit(CAPACITY, BlockSize::B512, Logged(store, log.clone()));
+    gateway.publish_luns(&[(0, &unit)]);
+    let mut host = gateway.session();
+    let mut operations = |blocks| {
+        log.lock().unwrap().clear();
+        host.run(&copy(&[&unit], &[(blocks, 0, 16 * 2048)])).good();
+        log.lock().unwrap().clone()
+    };
+    let expected = [("read", 0, 4), ("write", 16, 4), ("read", 4, 4), ("write", 20, 2), ("zero", 22, 2)];
+    assert_eq!(operations(8 * 2048), expected);
+    unit.set_limits(iops(100_000));
+    assert_eq!(operations(2 * 2048), [("read", 0, 1), ("write", 16, 1), ("read", 1, 1), ("write", 17, 1)]);
+    assert!(host.run(&Command::read(16 * 2048, 8 * 2048)).good().data == data);
 }

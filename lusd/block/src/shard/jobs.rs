@@ -45,7 +45,7 @@ pub struct CopyRequest {
     pub targets: Vec<Option<CopyTarget>>,
     /// Stops the copy when its task is aborted.
     pub abort: Rc<CopyAbort>,
-    /// Buffer memory for one chunk, held until the copy ends.
+    /// Buffer memory for one chunk, held until the copy ends. Its size limits the chunks.
     pub charge: Charge,
 }
 
@@ -257,6 +257,7 @@ impl Shard {
                 stall_detector: &shard.service.stall_detector,
                 unit: &unit,
                 entry,
+                chunk_bytes: charge.bytes() as u64,
                 check_alive: &check_alive,
                 is_heard: &is_heard,
             };

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use lusd_block::backend::Primitive;
 use lusd_block::barrier::Arrival;
 use lusd_block::copy::abort::CopyAbort;
-use lusd_block::copy::{CHUNK_BYTES, RemoteAccess, StepFuture, StepOutcome};
+use lusd_block::copy::{CHUNK_BYTES_MAX, RemoteAccess, StepFuture, StepOutcome};
 use lusd_block::job::Failure;
 use lusd_block::lu::Unit;
 use lusd_block::shard::inbox::Outcome;
@@ -64,7 +64,7 @@ impl RemoteLu {
         lookup_timeout: Duration,
         abort: &Rc<CopyAbort>,
     ) -> Self {
-        let (abort, same_bytes) = (abort.clone(), Cell::new(CHUNK_BYTES as u64));
+        let (abort, same_bytes) = (abort.clone(), Cell::new(CHUNK_BYTES_MAX as u64));
         let _session_guard = forwarder.session_guard();
         Self {
             forwarder,

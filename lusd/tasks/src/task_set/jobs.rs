@@ -7,9 +7,10 @@ use std::sync::Arc;
 use lusd_block::barrier::{Arrival, Denial, may_start};
 use lusd_block::cancel::CancelToken;
 use lusd_block::copy::abort::CopyAbort;
-use lusd_block::copy::{CHUNK_BYTES, CopyTarget, RemoteAccess};
+use lusd_block::copy::{CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, CopyTarget, RemoteAccess};
 use lusd_block::lu::Unit;
 use lusd_block::reserve::{PrRequest, is_query};
+use lusd_block::memory::{Charge, Share};
 use lusd_block::shard::CopyRequest;
 use lusd_block::shard::inbox::{Inbox, Outcome};
 use lusd_block::stale::Change;
@@ -131,6 +132,17 @@ impl Jobs {
     }
 }
 
+/// Reserves the buffer of a copy between `units`. Large chunks save round trips, but would take memory from other
+/// commands, and would make the steps on a throttled LU long.
+fn charge_chunk<'a>(share: &Arc<Share>, mut units: impl Iterator<Item = &'a Unit>) -> Option<Charge> {
+    // An RBD rate limit lowers the limit of WRITE SAME.
+    let is_throttled = units
+        .any(|unit| unit.is_limited() || unit.scsi.limits().write_same_bytes_max < CHUNK_BYTES_MAX as u64);
+    let large =
+        if is_throttled || share.is_scarce() { None } else { share.try_charge_deferrable(CHUNK_BYTES_MAX) };
+    large.or_else(|| share.try_charge_deferrable(CHUNK_BYTES_MIN))
+}
+
 /// Starts an EXTENDED COPY between LUs that are mapped to this session. `remote` returns the route to another owner. A
 /// late copy is refused, because it cannot lock all of its blocks.
 pub(super) fn start_copy(
@@ -143,15 +155,16 @@ pub(super) fn start_copy(
 ) -> Result<(StopJob, Destinations), End> {
     let Task { tag, lun, ref unit, stamp, received, .. } = *task;
     let nexus = luns.get_mapped(lun, unit).ok_or(Denial::Unmapped)?.nexus.handle();
-    let charge = cx.memory.of(unit.data_pool()).try_charge_deferrable(CHUNK_BYTES).ok_or(Refusal::Memory);
+    let lookup =
+        |target: &Target| luns.iter().find(|(_, slot)| target.matches(&slot.unit.scsi, it_nexus.port()));
+    let units = copy.targets.iter().filter_map(lookup).map(|(_, slot)| &*slot.unit);
+    let charge = charge_chunk(&cx.memory.of(unit.data_pool()), units).ok_or(Refusal::Memory);
     let charge = if cx.is_late(&stamp) { Err(Refusal::Late) } else { charge };
     let charge = charge.inspect_err(|_| copy.record.end(Err(Fault::CopyAborted.into())))?;
     let addressed = unit.clone();
     let abort = CopyAbort::new(unit.clone(), cx.inbox, move || {
         matches!(may_start(&addressed, &nexus, stamp.arrival(), None), Err(Denial::Aborted { .. }))
     });
-    let lookup =
-        |target: &Target| luns.iter().find(|(_, slot)| target.matches(&slot.unit.scsi, it_nexus.port()));
     let destinations =
         copy.destinations().filter_map(lookup).map(|(lun, slot)| (*lun, slot.unit.clone())).collect();
     let find = |target: &Target| {

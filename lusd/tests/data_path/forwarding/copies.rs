@@ -23,8 +23,8 @@ use crate::throttle::iops;
 
 /// COPY ABORTED, THIRD PARTY DEVICE FAILURE.
 const FAILED: (u8, u8, u8) = (0x0a, 0x0d, 0x01);
-/// The length of a test copy: two full chunks of 2048 blocks and a partial one.
-const BLOCKS: u16 = 2 * 2048 + 77;
+/// The length of a test copy: more than one chunk of 8192 blocks.
+const BLOCKS: u16 = 8192 + 77;
 
 /// The minimum time before an LU's owner closes its session with a silent forwarder: half of [`PEER_RELEASE_TIMEOUT`],
 /// less a margin for the timer granularity of both daemons.
@@ -96,7 +96,7 @@ fn copy_between_lus_with_different_owners_succeeds_whichever_daemon_and_lun_rece
                 let found = host.run(&Command::read(to as u32, BLOCKS).on(on)).good().data;
                 assert!(found == data, "at {at}, sent to {sent_to}, written on {on}");
             }
-            to += 6000;
+            to += 9000;
         }
     }
     drop((owner, cluster));
