@@ -30,6 +30,8 @@ pub enum Primitive {
     /// Query the allocated extents of a range; the result is encoded as [`Mapped`]. The query only serves to skip
     /// discards of unallocated space, so a backend on which those cost nothing reports the whole range as allocated.
     Mapped { offset: u64, len: u64 },
+    /// Query whether a range is certainly unallocated. The result is the range, encoded as [`Mapped`], or else empty.
+    Hole { offset: u64, len: u64 },
     /// Repeat `pattern` over `len` bytes, a multiple of its length.
     WriteSame { offset: u64, len: u64, pattern: Bytes },
 }
@@ -70,7 +72,7 @@ impl Primitive {
     /// Returns the offset and length of the range that the operation modifies, if any.
     pub(crate) fn modified_range(&self) -> Option<(u64, u64)> {
         match self {
-            Self::Read { .. } | Self::Mapped { .. } | Self::Flush => None,
+            Self::Read { .. } | Self::Mapped { .. } | Self::Hole { .. } | Self::Flush => None,
             Self::Write { offset, data } => Some((*offset, data.len() as u64)),
             Self::WriteZeroes { offset, len, .. } | Self::WriteSame { offset, len, .. } => {
                 Some((*offset, *len))

@@ -55,6 +55,8 @@ pub struct Unit {
     /// atomic load.
     is_limited: AtomicBool,
     throttle: ArcSwapOption<Throttle>,
+    /// See [`Unit::detects_zeroes`].
+    detects_zeroes: AtomicBool,
     /// See [`Unit::is_withdrawn`].
     is_withdrawn: AtomicBool,
     /// The TAS bit of the Control mode page at the time when tasks were last aborted.
@@ -98,6 +100,7 @@ impl Unit {
             reads_into_buffers: AtomicBool::new(false),
             is_limited: AtomicBool::new(false),
             throttle: ArcSwapOption::empty(),
+            detects_zeroes: AtomicBool::new(false),
             barriers: BarrierLog::default(),
             is_withdrawn: AtomicBool::new(false),
             tas_at_abort: AtomicBool::new(true),
@@ -182,6 +185,17 @@ impl Unit {
     #[inline]
     pub fn reads_into_buffers(&self) -> bool {
         self.reads_into_buffers.load(SeqCst)
+    }
+
+    /// Returns whether a large write of zeroes to an unallocated range leaves that range unallocated.
+    #[inline]
+    pub fn detects_zeroes(&self) -> bool {
+        self.detects_zeroes.load(SeqCst)
+    }
+
+    /// Turns zero detection on or off for new writes.
+    pub fn set_detect_zeroes(&self, detects: bool) {
+        self.detects_zeroes.store(detects, SeqCst);
     }
 
     /// Returns true while the LU is out of service and its contents may be replaced, as by a rollback.

@@ -5,6 +5,7 @@ mod deallocate;
 use std::time::Instant;
 
 use bytes::Bytes;
+use lusd_sam::is_zero;
 use lusd_scsi::{BlockOp, Comparand};
 use smallvec::{SmallVec, smallvec};
 
@@ -17,6 +18,9 @@ use crate::stale::Proof;
 
 /// Bytes read per step of a VERIFY without data-out. The steps run one after another.
 const VERIFY_STEP: u64 = 1 << 20;
+
+/// Zero detection ignores a shorter write, because asking an OSD about its range costs about as much as writing it.
+const DETECTED_ZEROES_MIN_BYTES: usize = 64 << 10;
 
 /// A block operation together with the Data-Out of its SCSI command.
 #[derive(Debug)]
@@ -91,11 +95,18 @@ pub struct RequestRef<'a> {
 
 impl RequestRef<'_> {
     /// Fast path for a plain read or write: returns its single backend operation and moves the data out of the task.
-    /// Returns `None` for other operations.
+    /// Returns `None` for other operations, and for a write in which `unit` detects zeroes.
     #[inline]
-    pub(crate) fn take_single(&mut self) -> Option<Primitive> {
+    pub(crate) fn take_single(&mut self, unit: &Unit) -> Option<Primitive> {
         match *self.op {
             BlockOp::Read(range) => Some(read(range.offset, range.len)),
+            BlockOp::Write { .. }
+                if self.data.len() >= DETECTED_ZEROES_MIN_BYTES
+                    && unit.detects_zeroes()
+                    && is_zero(self.data) =>
+            {
+                None
+            }
             BlockOp::Write { range, .. } => {
                 Some(Primitive::Write { offset: range.offset, data: std::mem::take(self.data) })
             }
@@ -126,6 +137,9 @@ pub enum Continuation {
     ReadBack { offset: u64, len: u64, expected: Option<Bytes> },
     /// Read the next part of a medium verification.
     Verify { offset: u64, end: u64 },
+    /// Write `zeroes`, or deallocate their range if the query has found a hole. Allocated blocks stay allocated, since a
+    /// deallocation would undo thick provisioning. The backend gets an operation in both cases.
+    Zero { offset: u64, zeroes: Bytes },
     /// Query the extents of further ranges, or discard the allocated ones.
     Deallocate(Box<Deallocation>),
 }
@@ -180,7 +194,12 @@ impl Work {
                 debug_assert!(comparand == Comparand::OneBlock || data.len() as u64 == range.len);
                 (smallvec![read(range.offset, range.len)], Continuation::Compare { expected: data })
             }
-            BlockOp::Read(_) | BlockOp::Write { .. } => unreachable!("one primitive"),
+            BlockOp::Write { range, .. } => {
+                debug_assert!(is_zero(&data), "any other write is one primitive");
+                let then = Continuation::Zero { offset: range.offset, zeroes: data };
+                (smallvec![Primitive::Hole { offset: range.offset, len: range.len }], then)
+            }
+            BlockOp::Read(_) => unreachable!("one primitive"),
             BlockOp::CompareAndWrite(_)
             | BlockOp::OrWrite(_)
             | BlockOp::WriteAtomic(_)
@@ -219,6 +238,14 @@ impl Continuation {
                 Next::Submit(parts, then)
             }
             Self::Verify { .. } => Next::Done,
+            Self::Zero { offset, zeroes } => {
+                let write = if read_back.is_empty() {
+                    Primitive::Write { offset, data: zeroes }
+                } else {
+                    Primitive::WriteZeroes { offset, len: zeroes.len() as u64, may_unmap: true }
+                };
+                Next::Submit(smallvec![write], Self::Answer)
+            }
             Self::Deallocate(deallocation) => {
                 // Return `Submit` even if there is nothing to deallocate: `Done` would send the result of the extent
                 // query to the initiator as the command's data.

@@ -3,28 +3,42 @@
 #![forbid(unsafe_code)]
 
 mod data_objects;
+mod holes;
 mod listed_objects;
 pub mod native;
 mod object_ends;
 pub mod settings;
 mod write_tracker;
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use lusd_block::backend::{Backend, BackendError, BackendFuture, Primitive, Submitted, fully_mapped};
 use lusd_block::shard::ShardContext;
 use lusd_block::{buffer, erase};
-use lusd_ceph::Image;
+use lusd_ceph::{Image, Pool};
 use lusd_scsi::Operation;
 use smallvec::{SmallVec, smallvec};
 
-use self::native::NativeReads;
+use self::holes::Holes;
+use self::native::{NativeClient, NativeReads};
 
 /// An RBD image that is open read-write, with its exclusive lock held.
 pub struct RbdBackend {
-    /// The image.
-    pub image: Image,
+    image: Image,
     /// The image's native reads. `None` if its RADOS client has none.
-    pub native: Option<NativeReads>,
+    native: Option<NativeReads>,
+    holes: Arc<Holes>,
+}
+
+impl RbdBackend {
+    /// Serves `image`, which is in `pool`. The caller must hold the exclusive lock, and must have fenced the previous
+    /// owner.
+    pub fn new(image: Image, pool: Pool, native: Option<NativeClient>) -> Self {
+        let holes = Holes::new(pool.clone(), image.id().to_owned());
+        let native = native.map(|client| NativeReads::new(client, pool, image.clone()));
+        Self { image, native, holes }
+    }
 }
 
 impl Backend for RbdBackend {
@@ -47,6 +61,15 @@ impl Backend for RbdBackend {
                 image.mapped(queue, token, offset, len)
             }
             Primitive::Mapped { offset, len } => return Submitted::Done(Ok(fully_mapped(offset, len))),
+            Primitive::Hole { offset, len }
+                if self.native.as_ref().is_some_and(|it| it.lists_any(offset, len)) =>
+            {
+                return Submitted::Done(Ok(Bytes::new()));
+            }
+            Primitive::Hole { offset, len } => {
+                self.holes.query(queue, token, (offset, len), image.header_changes());
+                Ok(())
+            }
             Primitive::WriteZeroes { offset, len, may_unmap } => {
                 image.write_zeroes(queue, tracked, offset, len, !may_unmap)
             }

@@ -30,6 +30,12 @@ impl ListedObjects {
         self.position(object).is_some_and(|(word, bit)| word.load(Relaxed) & bit != 0)
     }
 
+    /// Whether any object of a range of the image is listed.
+    pub(crate) fn contains_any(&self, offset: u64, len: u64) -> bool {
+        (offset / self.object_size..(offset + len).div_ceil(self.object_size))
+            .any(|object| self.contains(object))
+    }
+
     pub(crate) fn insert(&self, object: u64) {
         // Most calls change nothing, and then must not take the cache line from the shards.
         if let Some((word, bit)) = self.position(object).filter(|_| !self.contains(object)) {
@@ -65,5 +71,6 @@ mod tests {
         assert_eq!(listed(), [62, 63, 64, 65]);
         objects.note_discard(62 * 4096 + 1, 4 * 4096 - 2);
         assert_eq!(listed(), [62, 65]);
+        assert!(!objects.contains_any(63 * 4096, 2 * 4096) && objects.contains_any(63 * 4096, 2 * 4096 + 1));
     }
 }

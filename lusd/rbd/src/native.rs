@@ -111,7 +111,9 @@ impl NativeReads {
     /// Returns the token under which `op` must be submitted to librbd if it changes data.
     pub(crate) fn track(&self, op: &Primitive, token: u64) -> Token {
         let (offset, len, change) = match *op {
-            Primitive::Read { .. } | Primitive::Flush | Primitive::Mapped { .. } => return token.into(),
+            Primitive::Read { .. } | Primitive::Flush | Primitive::Mapped { .. } | Primitive::Hole { .. } => {
+                return token.into();
+            }
             Primitive::Write { offset, ref data } => (offset, data.len() as u64, Change::Data),
             Primitive::WriteSame { offset, len, ref pattern } if pattern.iter().any(|byte| *byte != 0) => {
                 (offset, len, Change::Data)
@@ -130,6 +132,11 @@ impl NativeReads {
             }
         }
         self.shared.writes.begin(change, offset, len, token)
+    }
+
+    /// Returns true if the object map is known to list an object of the range.
+    pub(crate) fn lists_any(&self, offset: u64, len: u64) -> bool {
+        self.shared.writes.listed.load().as_ref().is_some_and(|listed| listed.contains_any(offset, len))
     }
 
     fn read(&self, shard: &ShardContext, token: u64, offset: u64, len: usize) -> Result<(), Reason> {

@@ -43,3 +43,4 @@ mod throttle;
 mod unmap;
 mod views;
 mod waiting;
+mod zeroes;

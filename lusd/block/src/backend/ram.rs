@@ -6,7 +6,7 @@ use std::future::ready;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use lusd_completion::CompletionQueue;
+use lusd_completion::{CompletionQueue, Mapped};
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use super::{Backend, BackendFuture, Primitive, Submitted, fully_mapped};
@@ -237,6 +237,9 @@ fn submit_ram(store: &RamStore, op: Primitive) -> Bytes {
         Primitive::Write { offset, data } => store.write(offset, &data),
         Primitive::Flush => {}
         Primitive::Mapped { offset, len } => return fully_mapped(offset, len),
+        Primitive::Hole { offset, len } => {
+            return Mapped::write(store.extents(offset, len).is_empty().then_some((offset, len)));
+        }
         Primitive::WriteZeroes { offset, len, .. } => store.zero(offset, len),
         Primitive::WriteSame { offset, len, pattern } => {
             let mut done = 0;

@@ -90,6 +90,10 @@ impl Op {
         if self.error.is_some() || self.is_orphan || matches!(self.then, Continuation::Answer) {
             return Err(None);
         }
+        // The scan for revoked operations may not have run yet, and the LU may already have the back end of a new epoch.
+        if self.permit.as_ref().is_none_or(|permit| self.unit.gate.is_revoked(permit.epoch())) {
+            return Err(None);
+        }
         match std::mem::replace(&mut self.then, Continuation::Answer).next(data) {
             Next::Submit(parts, then) => {
                 self.then = then;
@@ -237,7 +241,7 @@ impl Shard {
             Ok(permit) => permit,
             Err(started) => return started,
         };
-        let Some(primitive) = request.take_single() else {
+        let Some(primitive) = request.take_single(unit) else {
             return self.start_other(unit, permit, &mut request.take(), inbox, tag);
         };
         // Pick the slot in the operation table before submitting, because its index is the completion token. The slot

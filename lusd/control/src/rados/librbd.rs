@@ -15,7 +15,7 @@ use lusd_ceph::{
     ImageUpdates, Locker, MirrorState, Pool, ReadOp,
 };
 use lusd_rbd::RbdBackend;
-use lusd_rbd::native::{NativeClient, NativeReads};
+use lusd_rbd::native::NativeClient;
 use lusd_scsi::Operation;
 use parking_lot::Mutex;
 
@@ -293,8 +293,7 @@ impl OpenImage for CephImage {
     }
 
     fn backend(&self) -> Box<dyn Backend> {
-        let native = |client| NativeReads::new(client, self.pool.clone(), self.image.clone());
-        Box::new(RbdBackend { image: self.image.clone(), native: self.native.clone().map(native) })
+        Box::new(RbdBackend::new(self.image.clone(), self.pool.clone(), self.native.clone()))
     }
 
     fn snapshots(&self, control: &dyn RadosClient) -> Option<Box<dyn ImageSnapshots>> {

@@ -130,7 +130,7 @@ impl Backend for Image {
                 lock(&self.disk).queried.insert(zeroing(*offset, *len), now);
                 None
             }
-            Primitive::Read { .. } | Primitive::Flush => None,
+            Primitive::Read { .. } | Primitive::Hole { .. } | Primitive::Flush => None,
             Primitive::WriteSame { .. } => unreachable!("NVMe has no WRITE SAME"),
         };
         tokio::task::spawn_local(async move {
