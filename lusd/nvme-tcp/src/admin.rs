@@ -276,6 +276,12 @@ impl AdminQueue {
             {
                 Err(Status::INVALID_FIELD)
             }
+            Request::GetFeatures { id: feature::HOST_BEHAVIOR, select: select @ 0..=2, .. } => {
+                Ok(Reply::Data(self.features.host_behavior(select)))
+            }
+            Request::SetHostBehavior { save, data } => {
+                self.features.set_host_behavior(save, &data).map(Reply::Value)
+            }
             Request::GetFeatures { id, select, .. } => self.features.get(id, select).map(Reply::Value),
             Request::SetFeatures { id, save, value, .. } => self.set_feature(id, save, value, now),
             Request::Abort { queue_id, cid: aborted } => {

@@ -9,9 +9,8 @@ use lusd_block::lu::Unit;
 use lusd_block::memory::ConnectionMemory;
 use lusd_block::shard::Shard;
 use lusd_block::shard::inbox::Inbox;
-use lusd_block::stale::limits::{STALL_BOUND, wait_max};
 use lusd_common::clock;
-use lusd_nvme::{Abort, NamespaceLimits, Queue, Status};
+use lusd_nvme::{Abort, COMMAND_TIMEOUT, NamespaceLimits, Queue, Status};
 use lusd_sam::{Referenced, TaskInfo, TaskTag, TmfFunction, TmfRequest, Transport};
 use lusd_scsi::{AccessState, InitiatorPort, TaskManagementFunctions};
 use lusd_tasks::controller::{Origin, queue_isid};
@@ -23,9 +22,6 @@ use lusd_tasks::task_set::{ConnectionInfo, Disconnect, Event, Flow, TaskContext,
 use crate::access::Path;
 use crate::controller::{AbortRequest, Controller, Retry};
 
-/// A command gets a path error after this long. At 30 s Linux would give up the whole controller, and with it the
-/// namespaces whose pools work.
-const COMMAND_TIMEOUT: Duration = wait_max(STALL_BOUND);
 /// How long the commands of an unresponsive LU may keep a queue full, while other namespaces need it.
 const UNRESPONSIVE_FULL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same if only some of the busy LUs are unresponsive, or if another daemon serves one, which hides the cause.
@@ -120,7 +116,7 @@ impl IoQueue {
         self.handle(Event::Woken, proto, now)?;
         if self.loaded != Some((self.service.block.generation(), version)) {
             self.loaded = Some((generation, version));
-            self.load_namespaces()?;
+            self.load_namespaces(proto)?;
             proto.recheck_namespaces(|nsid| self.limits(nsid));
             proto.withhold_path_errors(self.controller.retry() == Retry::AfterReconnect);
             self.start_aborts(proto, now)?;
@@ -132,10 +128,12 @@ impl IoQueue {
     }
 
     #[cold]
-    fn load_namespaces(&mut self) -> Result<(), Disconnect> {
+    fn load_namespaces(&mut self, proto: &mut Queue) -> Result<(), Disconnect> {
         let (view, path) = (self.service.view(), &self.controller.path);
         let target = view.targets.get(&path.subsystem).filter(|target| target.admits(&path.host));
         let target = target.filter(|target| !path.lacks_tls(target)).ok_or(Disconnect::NoAccess)?;
+        let has_copy = target.subsystem.as_ref().is_some_and(|subsystem| subsystem.has_copy);
+        proto.allow_copy(has_copy, self.service.buffers.connection);
         self.namespaces = target
             .unready_of(&path.host)
             .map(|lun| (lun.number().into(), Err(Status::ANA_INACCESSIBLE)))
@@ -206,7 +204,9 @@ impl IoQueue {
             kept = kept.min(proto.command_window() as usize / 2);
         }
         for (rank, task) in tasks.into_iter().enumerate() {
-            let mut seen = before.get(&task.tag).copied().unwrap_or(Some(now));
+            // The steps of a Copy share its time.
+            let mut seen =
+                before.get(&task.tag).copied().unwrap_or(proto.copy_received(task.tag).or(Some(now)));
             if seen.take_if(|seen| rank >= kept || now >= *seen + COMMAND_TIMEOUT).is_some()
                 && proto.task(task.tag).is_some()
             {
@@ -255,6 +255,7 @@ impl IoQueue {
 fn limits_of(unit: &Unit) -> NamespaceLimits {
     let (block_bytes, limits) = (unit.scsi.block_size().bytes(), unit.scsi.limits());
     NamespaceLimits {
+        disk: unit.id.0.as_u128(),
         block_bytes: block_bytes as u32,
         write_zeroes_blocks_max: (limits.write_same_bytes_max / block_bytes) as u32,
         deallocate_blocks_max: (limits.unmap_bytes_max / block_bytes) as u32,

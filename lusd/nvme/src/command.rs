@@ -22,6 +22,7 @@ pub(crate) mod io {
     pub(crate) const COMPARE: u8 = 0x05;
     pub(crate) const WRITE_ZEROES: u8 = 0x08;
     pub(crate) const DATASET_MANAGEMENT: u8 = 0x09;
+    pub(crate) const COPY: u8 = 0x19;
 }
 
 /// The opcode and the types of Fabrics commands.

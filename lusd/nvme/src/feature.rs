@@ -14,6 +14,8 @@ const WRITE_ATOMICITY: u8 = 0x0a;
 pub const EVENT_CONFIGURATION: u8 = 0x0b;
 /// Keep Alive Timer.
 pub const KEEP_ALIVE_TIMER: u8 = 0x0f;
+/// Host Behavior Support, whose value is a data structure. See [`Features::host_behavior`].
+pub const HOST_BEHAVIOR: u8 = 0x16;
 /// Host Identifier. The caller answers Get Features, whose data is the identifier from Connect.
 pub const HOST_ID: u8 = 0x81;
 /// Reservation Persistence, which is always on. The caller checks the namespace.
@@ -28,6 +30,10 @@ const ON_DEMAND_QUEUES: u16 = 128;
 const NO_BURST_LIMIT: u32 = 7;
 /// The bit of Error Recovery that makes reads of deallocated blocks fail (DULBE), which is not supported.
 const DEALLOCATED_ERROR: u32 = 1 << 16;
+
+/// Bytes of the Host Behavior Support data structure, and of its defined fields.
+const HOST_BEHAVIOR_LEN: usize = 512;
+const HOST_BEHAVIOR_FIELDS_LEN: usize = 6;
 
 /// An asynchronous event of the type Notice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,10 +88,11 @@ pub struct Features {
     pub io_queues: u16,
     /// The Asynchronous Event Configuration.
     pub event_mask: u32,
-    // These three are hints, which only Get Features reads.
+    // These four are hints, which only Get Features reads.
     arbitration: u32,
     error_recovery: u32,
     write_atomicity: u32,
+    host_behavior: [u8; HOST_BEHAVIOR_FIELDS_LEN],
     initial_keep_alive_ms: u32,
     io_queues_max: u16,
 }
@@ -101,6 +108,7 @@ impl Features {
             arbitration: NO_BURST_LIMIT,
             error_recovery: 0,
             write_atomicity: 0,
+            host_behavior: [0; HOST_BEHAVIOR_FIELDS_LEN],
             initial_keep_alive_ms: keep_alive_ms,
             io_queues_max,
         }
@@ -124,6 +132,7 @@ impl Features {
             ARBITRATION => (self.arbitration, CHANGEABLE),
             ERROR_RECOVERY => (self.error_recovery, CHANGEABLE),
             WRITE_ATOMICITY => (self.write_atomicity, CHANGEABLE),
+            HOST_BEHAVIOR => (0, CHANGEABLE),
             RESERVATION_PERSISTENCE => (1, PER_NAMESPACE),
             POWER_MANAGEMENT | TEMPERATURE_THRESHOLD | VOLATILE_WRITE_CACHE => (0, 0),
             _ => return Err(Status::INVALID_FIELD),
@@ -134,6 +143,23 @@ impl Features {
             3 => Ok(capabilities),
             _ => Err(Status::INVALID_FIELD),
         }
+    }
+
+    /// Returns the data of Get Features for Host Behavior Support, if `select` asks for a value.
+    #[must_use]
+    pub fn host_behavior(&self, select: u8) -> Vec<u8> {
+        if select == 0 { self.host_behavior.into() } else { Vec::new() }
+    }
+
+    /// Executes Set Features for Host Behavior Support. A host enables the format 2 of Copy with it. Some hosts do not, so
+    /// that format works in any case.
+    pub fn set_host_behavior(&mut self, save: bool, data: &[u8]) -> Result<u64, Status> {
+        if save {
+            return Err(Status::FEATURE_NOT_SAVEABLE);
+        }
+        let fields = data.first_chunk().filter(|_| data.len() >= HOST_BEHAVIOR_LEN);
+        self.host_behavior = *fields.ok_or(Status::SGL_LENGTH_INVALID)?;
+        Ok(0)
     }
 
     /// Executes Set Features. The keep-alive timer cannot be turned off.

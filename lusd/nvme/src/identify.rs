@@ -2,7 +2,7 @@
 
 use crate::config::VERSION;
 use crate::wire::{put, put_text, put_u16, put_u32, put_u64};
-use crate::{Config, DISCOVERY_NQN, NSID_MAX, Notice, TRANSFER_BYTES_MAX};
+use crate::{Config, DISCOVERY_NQN, NSID_MAX, Notice, TRANSFER_BYTES_MAX, copy};
 
 /// Values of the CNS field, which selects the structure.
 #[expect(missing_docs, reason = "the names are the specification's")]
@@ -51,6 +51,8 @@ pub struct Controller<'a> {
     pub ana_groups: u32,
     /// The most namespaces that the ANA log can list. Linux sizes its buffer by this number.
     pub namespaces_max: u32,
+    /// True if the subsystem offers Copy.
+    pub has_copy: bool,
 }
 
 impl Controller<'_> {
@@ -96,6 +98,10 @@ impl Controller<'_> {
         put(page, 512, [0x66, 0x44]); // SQES, CQES
         put_u32(page, 516, NSID_MAX); // NN
         put_u16(page, 520, 0b11_1101); // ONCS: Compare, Dataset Management, Write Zeroes, Select, reservations
+        if self.has_copy {
+            page[521] |= 0b11; // ONCS: Copy, whose destination is written as atomically as by one Write
+            put_u16(page, 534, copy::FORMATS); // OCFS
+        }
         put_u16(page, 522, 1); // FUSES: Compare and Write
         page[525] = 0b100; // VWC: no cache, and no Flush of all namespaces
         put_u32(page, 540, self.namespaces_max.clamp(1, NSID_MAX)); // MNAN
@@ -143,6 +149,8 @@ pub struct Namespace {
     pub deallocate_bytes_max: u64,
     /// True if the host may not write.
     pub read_only: bool,
+    /// True if the subsystem offers Copy.
+    pub has_copy: bool,
     /// The ANA group id.
     pub ana_group: u32,
     /// The UUID, which is also the NGUID.
@@ -174,6 +182,12 @@ impl Namespace {
         put_u16(&mut page, 68, last_block(self.object_bytes)); // NPDG
         put_u16(&mut page, 70, last_block(self.object_bytes)); // NPDA
         put_u16(&mut page, 72, last_block(self.optimal_bytes)); // NOWS
+        if self.has_copy {
+            let blocks_max = copy::BYTES_MAX / self.block_bytes;
+            put_u16(&mut page, 74, blocks_max as u16); // MSSRL
+            put_u32(&mut page, 76, blocks_max); // MCL
+            page[80] = (copy::RANGES_MAX - 1) as u8; // MSRC
+        }
         put_u32(&mut page, 92, self.ana_group); // ANAGRPID
         page[99] = self.read_only.into(); // NSATTR
         put(&mut page, 104, self.uuid); // NGUID

@@ -13,7 +13,8 @@
 //! - No clock, randomness, I/O or locks: the same calls produce the same bytes.
 //! - Each command gets one completion, unless its controller ends, and never while the host is still sending its data.
 //! - All state that a host can grow is bounded by [`Config`] or a constant.
-//! - Write data is copied only if it arrived in the same read as other bytes. Read data is not copied.
+//! - Write data is copied only if it arrived in the same read as other bytes. Read data is not copied, except
+//!   into the write of a Copy command.
 
 #![forbid(unsafe_code)]
 
@@ -21,6 +22,7 @@ pub mod auth;
 mod command;
 mod config;
 mod connect;
+mod copy;
 mod event;
 pub mod feature;
 mod framer;
@@ -36,7 +38,7 @@ mod status;
 mod translate;
 mod wire;
 
-pub use config::{Config, NSID_MAX, TRANSFER_BYTES_MAX};
+pub use config::{COMMAND_TIMEOUT, Config, NSID_MAX, TRANSFER_BYTES_MAX};
 pub use connect::{Connect, ConnectError, DISCOVERY_NQN};
 pub use event::{Abort, CloseReason, Event};
 pub use feature::{Features, Notice};

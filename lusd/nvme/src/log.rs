@@ -74,7 +74,7 @@ pub fn firmware(revision: &str) -> Vec<u8> {
 
 /// Returns the Commands Supported and Effects log.
 #[must_use]
-pub fn effects() -> Vec<u8> {
+pub fn effects(has_copy: bool) -> Vec<u8> {
     use crate::reservation::{ACQUIRE, REGISTER, RELEASE, REPORT};
     use admin::{ABORT, ASYNC_EVENT, GET_FEATURES, GET_LOG_PAGE, IDENTIFY, KEEP_ALIVE, SET_FEATURES};
     const SUPPORTED: u8 = 1;
@@ -89,6 +89,9 @@ pub fn effects() -> Vec<u8> {
     list(0, SUPPORTED, &[GET_LOG_PAGE, IDENTIFY, ABORT, SET_FEATURES, GET_FEATURES, ASYNC_EVENT, KEEP_ALIVE]);
     list(IO_TABLE, SUPPORTED, &[io::FLUSH, io::READ, io::COMPARE, REGISTER, REPORT, ACQUIRE, RELEASE]);
     list(IO_TABLE, SUPPORTED | CHANGES_BLOCKS, &[io::WRITE, io::WRITE_ZEROES, io::DATASET_MANAGEMENT]);
+    if has_copy {
+        list(IO_TABLE, SUPPORTED | CHANGES_BLOCKS, &[io::COPY]);
+    }
     page
 }
 

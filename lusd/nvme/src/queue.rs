@@ -1,6 +1,7 @@
 //! The [`Queue`] state machine: its state, the receive loop, and the methods that move bytes.
 
 mod completion;
+mod copy;
 mod data_out;
 mod erase;
 mod fused;
@@ -18,6 +19,7 @@ use crate::framer::Framer;
 use crate::output::Output;
 use crate::pdu::{self, Pdu};
 use crate::{CloseReason, Config, Digests, Event, ProtocolError, Status};
+use copy::CopyLimits;
 use table::{Slot, Table};
 
 /// The rest of a PDU is read directly into the task's buffer only if at least this many bytes remain. For less data,
@@ -30,6 +32,8 @@ const ENTRIES_UNUSED_MAX: usize = 2;
 /// The properties of a namespace that the translation of its commands depends on.
 #[derive(Clone, Copy, Debug)]
 pub struct NamespaceLimits {
+    /// Identifies the disk that has the namespace ID at present.
+    pub disk: u128,
     /// The block size, 512 or more.
     pub block_bytes: u32,
     /// The most blocks that one task zeroes, at least 1.
@@ -91,8 +95,10 @@ pub struct Queue {
     next_timeout: Option<Instant>,
     /// Commands that the task layer has abandoned, until it answers the request to abort them.
     aborted: Vec<u16>,
-    /// False if no Deallocate or Write Zeroes waits for its next step.
-    may_have_erase_step: bool,
+    /// False if no Deallocate, Write Zeroes or Copy can take its next step.
+    may_have_step: bool,
+    allows_copy: bool,
+    copy_limits: CopyLimits,
     withholds_path_errors: bool,
 }
 
@@ -120,7 +126,9 @@ impl Queue {
             fused: fused::Expected::Nothing,
             next_timeout: None,
             aborted: Vec::new(),
-            may_have_erase_step: false,
+            may_have_step: false,
+            allows_copy: false,
+            copy_limits: CopyLimits::new(0),
             withholds_path_errors: false,
         }
     }
@@ -187,8 +195,8 @@ impl Queue {
         if let Some(slot) = self.receiving {
             return Ok(self.receive_data(slot));
         }
-        if self.may_have_erase_step {
-            self.offer_erase_step(namespaces);
+        if self.may_have_step {
+            self.may_have_step = self.offer_erase_step(namespaces) || self.offer_copy_step(namespaces);
             return Ok(true);
         }
         let Some(head) = pdu::parse(self.framer.buffered(), self.framer.digests)? else { return Ok(false) };
@@ -251,9 +259,9 @@ impl Queue {
         self.commands.iter().map(|(_, entry)| entry.arrived).max()
     }
 
-    /// Returns the namespace id of each outstanding command.
+    /// Returns the namespace id of each outstanding command, or of its current step.
     pub fn busy_namespaces(&self) -> impl Iterator<Item = u32> {
-        self.commands.iter().map(|(_, entry)| entry.sqe.nsid())
+        self.commands.iter().map(|(_, entry)| entry.nsid())
     }
 
     /// Fills `slices` with pending output for one vectored write. Returns the number of slices filled.

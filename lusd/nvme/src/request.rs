@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::command::{Sqe, admin, fabrics};
 use crate::log::LogRequest;
-use crate::{Status, identify};
+use crate::{Status, feature, identify};
 
 /// A command for [`crate::Queue::complete`]. An I/O queue delivers only the two for authentication.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,6 +18,7 @@ pub enum Request {
     GetLogPage(LogRequest),
     GetFeatures { id: u8, select: u8, nsid: u32, cdw11: u32 },
     SetFeatures { id: u8, save: bool, nsid: u32, value: u32 },
+    SetHostBehavior { save: bool, data: Bytes },
     KeepAlive,
     AsyncEvent,
     Abort { queue_id: u16, cid: u16 },
@@ -59,6 +60,9 @@ impl Request {
                 })
             }
             (admin::GET_FEATURES, _) => Self::GetFeatures { id, select: specific & 7, nsid, cdw11 },
+            (admin::SET_FEATURES, _) if id == feature::HOST_BEHAVIOR => {
+                Self::SetHostBehavior { save: cdw10 >> 31 != 0, data }
+            }
             (admin::SET_FEATURES, _) => Self::SetFeatures { id, save: cdw10 >> 31 != 0, nsid, value: cdw11 },
             (admin::KEEP_ALIVE, _) => Self::KeepAlive,
             (admin::ASYNC_EVENT, _) => Self::AsyncEvent,

@@ -38,7 +38,10 @@ impl Status {
     pub const CONNECT_FORMAT: Self = Self(DNR | 0x180);
     pub const CONTROLLER_BUSY: Self = Self(0x181);
     pub const CONNECT_INVALID_PARAMETERS: Self = Self(DNR | 0x182);
+    pub const SIZE_LIMIT_EXCEEDED: Self = Self(DNR | 0x183);
     pub const CONNECT_INVALID_HOST: Self = Self(DNR | 0x184);
+    pub const INCOMPATIBLE_NAMESPACE: Self = Self(DNR | 0x185);
+    pub const OVERLAPPING_RANGE: Self = Self(DNR | 0x187);
     pub const AUTHENTICATION_REQUIRED: Self = Self(DNR | 0x191);
     pub const WRITE_FAULT: Self = Self(0x280);
     pub const UNRECOVERED_READ: Self = Self(0x281);

@@ -47,6 +47,8 @@ pub(crate) enum Translation {
     Deallocate,
     /// The blocks must be given to [`write_zeroes`].
     WriteZeroes(Extent),
+    /// The command is a [`crate::copy::CopyCommand`].
+    Copy,
     /// The command is only a hint.
     Nothing,
 }
@@ -74,8 +76,8 @@ pub(crate) fn command(sqe: &Sqe, block_bytes: u32) -> Result<Translation, Status
     let extent = extent(sqe);
     let bytes = u64::from(extent.1) * u64::from(block_bytes);
     let (cdb, bytes) = match sqe.opcode() {
-        io::READ => (cdb_16(READ_16, 0, extent), bytes),
-        io::WRITE => (cdb_16(WRITE_16, 0, extent), bytes),
+        io::READ => (read(extent), bytes),
+        io::WRITE => (write(extent), bytes),
         io::COMPARE => (cdb_16(VERIFY_16, BYTCHK, extent), bytes),
         io::FLUSH => (cdb_16(SYNCHRONIZE_CACHE_16, 0, (0, 0)), 0),
         io::WRITE_ZEROES if sqe.data_len() != 0 => return Err(Status::SGL_LENGTH_INVALID),
@@ -88,6 +90,7 @@ pub(crate) fn command(sqe: &Sqe, block_bytes: u32) -> Result<Translation, Status
             return Ok(Translation::Nothing);
         }
         io::DATASET_MANAGEMENT => return Ok(Translation::Deallocate),
+        io::COPY => return Ok(Translation::Copy),
         opcode => {
             let command = reservation::translate(opcode, sqe.dword(10), sqe.dword(11))?;
             // Linux 6.1 sends 16 bytes for the 8 of Reservation Release. The excess is limited, because the queue
@@ -101,6 +104,16 @@ pub(crate) fn command(sqe: &Sqe, block_bytes: u32) -> Result<Translation, Status
     } else {
         Err(Status::SGL_LENGTH_INVALID)
     }
+}
+
+#[inline]
+pub(crate) fn read(extent: Extent) -> [u8; 16] {
+    cdb_16(READ_16, 0, extent)
+}
+
+#[inline]
+pub(crate) fn write(extent: Extent) -> [u8; 16] {
+    cdb_16(WRITE_16, 0, extent)
 }
 
 /// Returns the CDB that zeroes blocks. A thin LU deallocates even without the UNMAP bit, and other LUs reject that bit.

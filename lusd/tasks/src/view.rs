@@ -63,6 +63,8 @@ pub struct SubsystemView {
     pub serial: String,
     /// The model number.
     pub model: String,
+    /// True if the subsystem offers the Copy command.
+    pub has_copy: bool,
     /// The namespaces of all hosts, by namespace ID.
     pub namespaces: BTreeMap<Lun, NamespaceView>,
 }

@@ -7,6 +7,7 @@ mod bounds;
 mod commands;
 mod containment;
 mod controller;
+mod copy;
 mod host;
 mod malformed;
 mod other_hosts;
@@ -57,6 +58,8 @@ struct Fabric {
     namespaces: Vec<(usize, Vec<Arc<Unit>>)>,
     /// If set, new connections use TLS with this key.
     psk: Option<Psk>,
+    /// Whether the subsystem that is published next offers Copy.
+    has_copy: bool,
 }
 
 impl Fabric {
@@ -69,7 +72,7 @@ impl Fabric {
         let mut cluster = Cluster::start(&Limits { stall_bound: STALL_BOUND, ..limits() }.with(change));
         let portals = cluster.gateways.iter_mut().map(|gateway| gateway.listen_for_nvme()).collect();
         let namespaces = vec![(OWNER, cluster.units.clone()), (OWNER, cluster.add_disk(OWNER))];
-        let fabric = Self { cluster, portals, namespaces, psk: None };
+        let fabric = Self { cluster, portals, namespaces, psk: None, has_copy: false };
         fabric.publish(|_| {});
         fabric
     }
@@ -79,7 +82,7 @@ impl Fabric {
         for (daemon, gateway) in self.cluster.gateways.iter().enumerate() {
             let mut target =
                 TargetView { hosts: [HOST, OTHER_HOST].map(str::to_owned).into(), ..TargetView::default() };
-            let mut subsystem = SubsystemView::default();
+            let mut subsystem = SubsystemView { has_copy: self.has_copy, ..SubsystemView::default() };
             for ((owner, units), id) in self.namespaces.iter().zip(1..) {
                 let namespace =
                     NamespaceView { uuid: *units[daemon].id.0.as_bytes(), ana_group: *owner as u16 + 1 };

@@ -40,6 +40,7 @@ pub(super) struct Namespace {
     pub(super) unit: Arc<Unit>,
     blocks: u64,
     read_only: bool,
+    has_copy: bool,
     uuid: [u8; 16],
     ana_group: u16,
 }
@@ -57,13 +58,14 @@ impl Namespace {
             write_zeroes_bytes_max: scsi.limits().write_same_bytes_max,
             deallocate_bytes_max: scsi.limits().unmap_bytes_max,
             read_only: self.read_only,
+            has_copy: self.has_copy,
             ana_group: self.ana_group.into(),
             uuid: self.uuid,
         }
     }
 
-    fn attributes(&self) -> (u64, bool, [u8; 16], Limits) {
-        (self.blocks, self.read_only, self.uuid, *self.unit.scsi.limits())
+    fn attributes(&self) -> (u64, [bool; 2], [u8; 16], Limits) {
+        (self.blocks, [self.read_only, self.has_copy], self.uuid, *self.unit.scsi.limits())
     }
 }
 
@@ -174,6 +176,7 @@ impl Namespaces {
                 blocks: unit.scsi.blocks(),
                 unit,
                 read_only,
+                has_copy: subsystem.has_copy,
                 uuid: mapped.uuid,
                 ana_group: mapped.ana_group,
             };

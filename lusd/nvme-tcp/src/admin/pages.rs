@@ -76,6 +76,13 @@ impl AdminQueue {
         Ok(Reply::Data(data))
     }
 
+    fn has_copy(&self) -> bool {
+        self.controller
+            .path
+            .authorize(&self.service.tasks.view())
+            .is_ok_and(|(_, subsystem)| subsystem.has_copy)
+    }
+
     fn identify_controller(&self) -> Result<Vec<u8>, Status> {
         let (view, path) = (self.service.tasks.view(), &self.controller.path);
         let (serial, model) = if path.is_discovery() {
@@ -92,6 +99,7 @@ impl AdminQueue {
             firmware: FIRMWARE,
             ana_groups: UNREADY_GROUP.into(),
             namespaces_max: NAMESPACES_MAX,
+            has_copy: self.has_copy(),
         };
         Ok(controller.encode(&self.service.limits.protocol))
     }
@@ -124,7 +132,7 @@ impl AdminQueue {
             log::id::ERROR => log::error(),
             log::id::SMART => log::smart(),
             log::id::FIRMWARE => log::firmware(FIRMWARE),
-            log::id::EFFECTS => log::effects(),
+            log::id::EFFECTS => log::effects(self.has_copy()),
             log::id::ANA => self.namespaces.ana_log(request.specific & RETURN_GROUPS_ONLY != 0),
             log::id::CHANGED_NAMESPACES => self.namespaces.changed_log(
                 request.retain_event,

@@ -148,10 +148,13 @@ impl Queue {
     /// even if it is still sending from the request's pages.
     pub(super) fn complete_when(&mut self, slot: Slot, status: Status, due: Instant) {
         let entry = &mut self.commands[slot];
+        // Another copy may wait for the memory of this one.
+        self.may_have_step |= entry.copy.is_some();
+        let result = entry.copy.as_mut().map_or(0, |copy| copy.stop());
         if due > self.now {
             self.next_timeout = Some(self.next_timeout.map_or(due, |next| next.min(due)));
         } else if !entry.is_host_sending() {
-            return self.send_completion(slot, status, 0);
+            return self.send_completion(slot, status, result);
         }
         entry.stage = Stage::Ended { status, due };
         entry.buf = BytesMut::new();

@@ -44,34 +44,34 @@ impl Queue {
     pub(super) fn begin_erase(&mut self, slot: Slot, mut extents: Vec<Extent>) {
         extents.sort_by_key(|(lba, blocks)| lba.saturating_add((*blocks).into()));
         self.commands[slot].remainder = Some(Box::new(Remainder { extents, failure: None }));
-        self.may_have_erase_step = true;
+        self.may_have_step = true;
     }
 
-    /// Continues a command whose step has succeeded, and which has a remainder.
+    /// Continues a command whose step has succeeded, and which needs another.
     #[cold]
-    pub(super) fn continue_erase(&mut self, slot: Slot) {
+    pub(super) fn await_step(&mut self, slot: Slot) {
         if self.commands[slot].is_abort_requested {
             return self.end_aborted(slot);
         }
         self.commands.renew(slot, self.now);
-        self.may_have_erase_step = true;
+        self.may_have_step = true;
     }
 
-    /// Offers the next step of one command, if any has a step due.
+    /// Offers the next step of one command, or ends that command. Returns false if none has a step due.
     #[cold]
-    pub(super) fn offer_erase_step(&mut self, namespaces: Namespaces<'_>) {
+    pub(super) fn offer_erase_step(&mut self, namespaces: Namespaces<'_>) -> bool {
         let due = self
             .commands
             .iter_mut()
             .filter(|(_, entry)| entry.stage == Stage::Gathering)
             .find_map(|(slot, entry)| Some((slot, entry.remainder.take()?)));
-        let Some((slot, mut remainder)) = due else {
-            self.may_have_erase_step = false;
-            return;
-        };
+        let Some((slot, mut remainder)) = due else { return false };
         let entry = &mut self.commands[slot];
         let cdb = match remainder.failure.map_or_else(|| namespaces(entry.sqe.nsid()), Err) {
-            Err(status) => return self.end(slot, status),
+            Err(status) => {
+                self.end(slot, status);
+                return true;
+            }
             Ok(limits) if entry.sqe.opcode() == io::WRITE_ZEROES => {
                 translate::write_zeroes(remainder.take(limits.write_zeroes_blocks_max)[0])
             }
@@ -83,5 +83,6 @@ impl Queue {
         };
         entry.remainder = (!remainder.extents.is_empty()).then_some(remainder);
         self.offer_task(slot, &cdb);
+        true
     }
 }

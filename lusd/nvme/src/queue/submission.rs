@@ -6,6 +6,7 @@ use super::table::{Slot, Stage, Transfer};
 use super::{NamespaceLimits, Namespaces, Phase, Queue};
 use crate::command::{Sqe, admin, fabrics};
 use crate::config::ADMIN_IN_CAPSULE_BYTES;
+use crate::copy::CopyCommand;
 use crate::pdu::field;
 use crate::translate::{self, Translation};
 use crate::{Connect, ConnectError, Event, NSID_MAX, ProtocolError, Request, Status};
@@ -66,11 +67,17 @@ impl Queue {
         if !(1..=NSID_MAX).contains(&sqe.nsid()) {
             return Err(Status::INVALID_NAMESPACE);
         }
-        match translate::command(sqe, namespaces(sqe.nsid())?.block_bytes)? {
+        let limits = namespaces(sqe.nsid())?;
+        match translate::command(sqe, limits.block_bytes)? {
             _ if sqe.fuse() != 0 => self.gather(slot).map_err(|_| Status::ATOMIC_WRITE_UNIT_EXCEEDED)?,
             Translation::Scsi(cdb) => self.offer_task(slot, &cdb),
             Translation::Deallocate => self.gather(slot)?,
             Translation::WriteZeroes(extent) => self.begin_erase(slot, vec![extent]),
+            Translation::Copy if self.allows_copy => {
+                self.commands[slot].copy = Some(Box::new(CopyCommand::new(sqe, limits)?));
+                self.gather(slot)?;
+            }
+            Translation::Copy => return Err(Status::INVALID_OPCODE),
             Translation::Nothing => self.end(slot, Status::SUCCESS),
         }
         Ok(())
@@ -82,6 +89,10 @@ impl Queue {
         for (_, entry) in self.commands.iter_mut() {
             if let Some(remainder) = &mut entry.remainder {
                 remainder.failure = remainder.failure.or_else(|| namespaces(entry.sqe.nsid()).err());
+            }
+            if let Some(copy) = &mut entry.copy {
+                copy.recheck(&namespaces);
+                self.may_have_step = true;
             }
         }
         // Ending one half of a fused operation ends the other too, so each search starts again.
@@ -128,6 +139,8 @@ impl Queue {
             self.end(slot, Status::TRANSIENT_TRANSPORT_ERROR);
         } else if entry.sqe.fuse() != 0 {
             self.offer_fused(slot);
+        } else if entry.copy.is_some() {
+            self.may_have_step = true;
         } else if self.is_io(&entry.sqe) {
             self.begin_erase(slot, translate::ranges(&entry.sqe, &entry.buf));
         } else if let Err(status) = self.offer_request(slot) {
@@ -135,14 +148,28 @@ impl Queue {
         }
     }
 
+    /// Offers a task that transfers the host's buffer, or the data that the queue has made of it.
     pub(super) fn offer_task(&mut self, slot: Slot, cdb: &[u8; 16]) {
-        let entry = &mut self.commands[slot];
-        entry.stage = Stage::Task;
+        let entry = &self.commands[slot];
         let (len, unsolicited_length) = match entry.transfer {
             Transfer::NotStarted => (entry.sqe.data_len(), 0),
             Transfer::Active(len) => (len, len),
             Transfer::Complete => (entry.buf.len() as u32, entry.buf.len() as u32),
         };
+        self.offer(slot, cdb, entry.sqe.sends_data(), len, unsolicited_length);
+    }
+
+    #[inline]
+    pub(super) fn offer(
+        &mut self,
+        slot: Slot,
+        cdb: &[u8; 16],
+        writes: bool,
+        len: u32,
+        unsolicited_length: u32,
+    ) {
+        let entry = &mut self.commands[slot];
+        entry.stage = Stage::Task;
         let TaskInfo { tag, command_id, lun, command_sn, immediate, .. } = entry.info(slot);
         self.events.push_back(Event::Command(ScsiCommand {
             tag,
@@ -150,8 +177,8 @@ impl Queue {
             lun,
             cdb: Cdb::from_parts(cdb, None),
             attribute: TaskAttribute::Simple,
-            read: len > 0 && !entry.sqe.sends_data(),
-            write: len > 0 && entry.sqe.sends_data(),
+            read: len > 0 && !writes,
+            write: len > 0 && writes,
             expected_data_transfer_length: len,
             unsolicited_length,
             bidi_read_length: None,

@@ -8,6 +8,7 @@ use slab::Slab;
 
 use super::erase::Remainder;
 use crate::command::Sqe;
+use crate::copy::CopyCommand;
 use crate::{Status, translate};
 
 /// The index of a command in its table. R2Ts carry it as their transfer tag.
@@ -19,7 +20,7 @@ const VACANT: u32 = u32::MAX;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
     /// The queue needs the command's data, or the other half of a fused operation, before it can report the command.
-    /// An erase also waits here for its next step.
+    /// An erase or a copy also waits here for its next step.
     Gathering,
     /// The controller has the command.
     Request,
@@ -49,7 +50,7 @@ pub(super) struct Entry {
     /// Position in the order of arrival, which is also the generation of the task tag.
     pub number: Serial,
     pub arrived: Instant,
-    /// Like `arrived`, but not renewed for each step of an erase.
+    /// Like `arrived`, but not renewed for each step of an erase or a copy.
     pub received: Instant,
     pub stage: Stage,
     pub transfer: Transfer,
@@ -60,6 +61,7 @@ pub(super) struct Entry {
     pub partner: Option<Slot>,
     /// The further steps of a Deallocate or Write Zeroes.
     pub remainder: Option<Box<Remainder>>,
+    pub copy: Option<Box<CopyCommand>>,
 }
 
 impl Entry {
@@ -76,11 +78,16 @@ impl Entry {
         matches!(self.transfer, Transfer::Active(_))
     }
 
+    /// Returns the namespace of the command's task.
+    pub(super) fn nsid(&self) -> u32 {
+        self.copy.as_ref().map_or_else(|| self.sqe.nsid(), |copy| copy.nsid())
+    }
+
     pub(super) fn info(&self, slot: Slot) -> TaskInfo {
         TaskInfo {
             tag: TaskTag::new(slot as u32, self.number.0),
             command_id: self.sqe.cid().into(),
-            lun: translate::lun(self.sqe.nsid()),
+            lun: translate::lun(self.nsid()),
             command_sn: self.number,
             immediate: false,
             receiving: matches!(self.stage, Stage::Receiving { .. }),
@@ -147,6 +154,7 @@ impl Table {
             is_abort_requested: false,
             partner: None,
             remainder: None,
+            copy: None,
         });
         self.next_number = self.next_number.next();
         if slot >= self.cids.len() {

@@ -21,7 +21,10 @@ impl Queue {
 
     #[cold]
     fn fail_task(&mut self, slot: Slot, response: &Response<'_>) {
-        let status = translate::failure(response.status, response.sense);
+        let mut status = translate::failure(response.status, response.sense);
+        if let Some(copy) = &self.commands[slot].copy {
+            status = copy.status_for(copy.nsid(), status);
+        }
         self.report(self.commands[slot].info(slot).lun, response.sense);
         if response.status == translate::TASK_SET_FULL {
             self.end_at(slot, status, self.commands[slot].arrived + self.config.queue_full_delay);
@@ -41,6 +44,9 @@ impl Transport for Queue {
         if entry.transfer != Transfer::Complete {
             entry.buf = buf;
             entry.buf.reserve(entry.sqe.data_len() as usize);
+        } else if let Some(copy) = &mut entry.copy {
+            entry.buf = buf;
+            copy.take_data(&mut entry.buf);
         }
         if !held {
             self.request_data(slot);
@@ -83,7 +89,9 @@ impl Transport for Queue {
             // Padding would pass for the contents of the disk.
             self.end(slot, Status::INTERNAL);
         } else if self.commands[slot].remainder.is_some() {
-            self.continue_erase(slot);
+            self.await_step(slot);
+        } else if self.commands[slot].copy.is_some() {
+            self.continue_copy(slot, response.data_in);
         } else {
             self.succeed(slot, Payload::Shared(response.data_in));
         }

@@ -38,6 +38,7 @@ fn controller_reports_the_lowest_limits_of_its_namespaces() {
         write_zeroes_bytes_max: 16 << 20,
         deallocate_bytes_max: 512 << 20,
         read_only: false,
+        has_copy: false,
         ana_group: 1,
         uuid: [1; 16],
     };

@@ -9,9 +9,33 @@ use lusd_nvme::{Config, Event, NamespaceLimits, Queue, Status};
 pub(crate) const WRITE: u8 = 1;
 pub(crate) const READ: u8 = 2;
 pub(crate) const COMPARE: u8 = 5;
+pub(crate) const COPY: u8 = 0x19;
+pub(crate) const LARGE_BLOCK_NSID: u32 = 7;
+pub(crate) const INACTIVE_NSID: u32 = 8;
 pub(crate) const INACCESSIBLE_NSID: u32 = 9;
-pub(crate) const LIMITS: NamespaceLimits =
-    NamespaceLimits { block_bytes: 512, write_zeroes_blocks_max: 1 << 16, deallocate_blocks_max: 1 << 30 };
+pub(crate) const LIMITS: NamespaceLimits = NamespaceLimits {
+    disk: 1,
+    block_bytes: 512,
+    write_zeroes_blocks_max: 1 << 16,
+    deallocate_blocks_max: 1 << 30,
+};
+/// The default of a connection's buffer memory.
+const MEMORY_BYTES: usize = 32 << 20;
+
+pub(crate) fn limits(nsid: u32) -> Result<NamespaceLimits, Status> {
+    let block_bytes = if nsid == LARGE_BLOCK_NSID { 4096 } else { 512 };
+    match nsid {
+        INACTIVE_NSID => Err(Status::INVALID_NAMESPACE),
+        INACCESSIBLE_NSID => Err(Status::ANA_INACCESSIBLE),
+        _ => Ok(NamespaceLimits { disk: nsid.into(), block_bytes, ..LIMITS }),
+    }
+}
+
+/// Encodes the source ranges of a Copy, each given as a namespace, a first block and a number of blocks.
+pub(crate) fn copy_entries(sources: &[(u32, u64, u32)]) -> Vec<u8> {
+    let encode = |&(nsid, lba, blocks): &(u32, u64, u32)| [nsid.into(), lba, u64::from(blocks - 1), 0];
+    sources.iter().flat_map(encode).flat_map(u64::to_le_bytes).collect()
+}
 
 #[derive(Clone, Copy)]
 pub(crate) struct Command(pub [u8; 64]);
@@ -26,6 +50,13 @@ impl Command {
     /// A transfer of 512-byte blocks from LBA 7.
     pub(crate) fn io(opcode: u8, cid: u16, blocks: u32) -> Self {
         Self::new(opcode, cid, blocks * 512).dword(10, 7).dword(12, blocks - 1)
+    }
+
+    /// A Copy of `ranges` source ranges to `lba`.
+    pub(crate) fn copy(cid: u16, format: u32, lba: u64, ranges: usize) -> Self {
+        let command =
+            Self::new(COPY, cid, 32 * ranges as u32).dword(10, lba as u32).dword(11, (lba >> 32) as u32);
+        command.dword(12, format << 8 | (ranges as u32 - 1))
     }
 
     pub(crate) fn connect(queue_id: u32) -> Self {
@@ -79,8 +110,10 @@ impl Host {
     /// A host whose ICReq is still unread. Bit 0 of `digests` is for headers, and bit 1 for data.
     pub(crate) fn new(digests: u8, hpda: u8) -> Self {
         let now = Instant::now();
+        let mut queue = Queue::new(Config::default(), now);
+        queue.allow_copy(true, MEMORY_BYTES);
         Self {
-            queue: Queue::new(Config::default(), now),
+            queue,
             unread: ic_req(digests, hpda)[..].into(),
             chunk: usize::MAX,
             completion: (0, 0),
@@ -133,10 +166,8 @@ impl Host {
 
     /// Lets the queue read until it has an event or takes no more input.
     pub(crate) fn poll(&mut self) -> Option<Event> {
-        let namespace =
-            |nsid| if nsid == INACCESSIBLE_NSID { Err(Status::ANA_INACCESSIBLE) } else { Ok(LIMITS) };
         loop {
-            if let Some(event) = self.queue.poll(self.now, namespace) {
+            if let Some(event) = self.queue.poll(self.now, limits) {
                 return Some(event);
             }
             let target = self.queue.read_target();

@@ -2,6 +2,7 @@
 
 mod admin;
 mod commands;
+mod copy;
 mod erase;
 mod host;
 mod malformed;

@@ -1,14 +1,16 @@
 //! Drives a queue with a host and a task layer whose choices come from a byte string. The fuzz target `nvme` includes
 //! this file.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::BytesMut;
 use lusd_nvme::{Abort, ConnectError, Event, Status};
 use lusd_sam::{DataOut, Referenced, Response, ScsiCommand, TaskTag, TmfResponse, Transport};
 
-use crate::host::{COMPARE, Command, Host, INACCESSIBLE_NSID, READ, Reply, WRITE, connect_data};
+use crate::host::{
+    COMPARE, COPY, Command, Host, INACCESSIBLE_NSID, READ, Reply, WRITE, connect_data, copy_entries,
+};
 
 /// The data of a command.
 fn pattern(cid: u16, len: u32) -> Vec<u8> {
@@ -28,6 +30,8 @@ struct Run<'a> {
     /// The transfer tag and the unsent bytes of each R2T.
     requested: BTreeMap<u16, (u16, Range<usize>)>,
     tasks: Vec<ScsiCommand>,
+    /// The identifiers of the Copy commands.
+    copies: BTreeSet<u16>,
 }
 
 pub(crate) fn run(choices: &[u8], damages: bool) {
@@ -37,8 +41,8 @@ pub(crate) fn run(choices: &[u8], damages: bool) {
         let connect = Command::connect((!damages || queue & 3 != 1).into());
         host = host.connect(connect.dword(11, u32::from(queue & 4) << 16 | 127));
     }
-    let (outstanding, requested, tasks) = Default::default();
-    let mut run = Run { choices, damages, host, next_cid: 0, outstanding, requested, tasks };
+    let (outstanding, requested, tasks, copies) = Default::default();
+    let mut run = Run { choices, damages, host, next_cid: 0, outstanding, requested, tasks, copies };
     while !run.choices.is_empty() {
         run.step();
     }
@@ -76,7 +80,7 @@ impl Run<'_> {
     fn send_commands(&mut self) {
         let blocks = [1, 8, 2, 40][self.choose(4)];
         let (any_opcode, any_fuse) =
-            ([0, 1, 2, 5, 6, 8, 9, 0x0a, 0x0c, 0x0d, 0x0e, 0x7f][self.choose(12)], self.choose(4));
+            ([0, 1, 2, 5, 6, 8, 9, 0x0a, 0x0c, 0x0d, 0x0e, 0x7f, COPY][self.choose(13)], self.choose(4));
         match self.choose(8) {
             0 | 1 => self.send(READ, blocks, 0),
             2 => {
@@ -85,8 +89,30 @@ impl Run<'_> {
             }
             3 => self.send(any_opcode, blocks, any_fuse as u8),
             4 => self.send(any_opcode, blocks, 0),
+            5 => self.send_copy(),
             _ => self.send(WRITE, blocks, 0),
         }
+    }
+
+    /// Sends a Copy whose ranges are mostly valid.
+    fn send_copy(&mut self) {
+        self.next_cid += 1;
+        let (cid, count, lba) = (self.next_cid, 1 + self.choose(4), [0, 2040, u64::MAX - 9][self.choose(3)]);
+        let sources = Vec::from_iter((0..count).map(|_| {
+            let nsid = if self.choose(8) == 1 { self.choose(10) } else { 1 + self.choose(3) };
+            (nsid as u32, [9000, 9000, 5, u64::MAX - 9][self.choose(4)], [1, 8, 40, 300][self.choose(4)])
+        }));
+        let (command, mut data) =
+            (Command::copy(cid, 2 * self.choose(2) as u32, lba, count), copy_entries(&sources));
+        while self.choose(4) == 1 {
+            let at = self.choose(data.len());
+            data[at] = self.choose(256) as u8;
+        }
+        let start = self.host.unread.len();
+        self.host.send(command, &data);
+        self.damage(start);
+        self.outstanding.insert(cid, data.len() as u32);
+        self.copies.insert(cid);
     }
 
     fn send(&mut self, opcode: u8, blocks: u32, fuse: u8) {
@@ -110,6 +136,7 @@ impl Run<'_> {
         self.host.send(command, &data);
         self.damage(start);
         self.outstanding.insert(cid, len);
+        self.copies.extend((opcode == COPY).then_some(cid));
     }
 
     fn damage(&mut self, start: usize) {
@@ -195,6 +222,8 @@ impl Run<'_> {
         assert_eq!(data.len(), len as usize);
         match task.cdb[0] {
             _ if self.damages => {}
+            // The reads of a copy have all returned the start of its pattern.
+            _ if self.copies.contains(&cid) => assert!(data.iter().any(|byte| *byte != 0)),
             0x89 => assert!(data == [pattern(cid, len / 2), pattern(cid + 1, len / 2)].concat()),
             0x8a | 0x8f => assert!(data == pattern(cid, len)),
             _ => {}

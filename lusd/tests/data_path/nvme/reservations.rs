@@ -14,11 +14,11 @@ const NOTIFICATION_LOG: u8 = 0x80;
 /// Fields of dword 10.
 const UNREGISTER: u32 = 1;
 const REPLACE: u32 = 2;
-const PREEMPT_AND_ABORT: u32 = 2;
+pub(super) const PREEMPT_AND_ABORT: u32 = 2;
 const CLEAR: u32 = 1;
 const IGNORE_KEY: u32 = 8;
 const PERSIST: u32 = 3 << 30;
-const WRITE_EXCLUSIVE: u32 = 1 << 8;
+pub(super) const WRITE_EXCLUSIVE: u32 = 1 << 8;
 
 fn command(opcode: u8, fields: u32, keys: &[u64]) -> Request {
     Request::new(opcode, 1)
@@ -26,11 +26,11 @@ fn command(opcode: u8, fields: u32, keys: &[u64]) -> Request {
         .writing(Vec::from_iter(keys.iter().flat_map(|key| key.to_le_bytes())))
 }
 
-fn register(fields: u32, key: u64, new_key: u64) -> Request {
+pub(super) fn register(fields: u32, key: u64, new_key: u64) -> Request {
     command(0x0d, fields, &[key, new_key])
 }
 
-fn acquire(fields: u32, key: u64, victim: u64) -> Request {
+pub(super) fn acquire(fields: u32, key: u64, victim: u64) -> Request {
     command(0x11, fields, &[key, victim])
 }
 

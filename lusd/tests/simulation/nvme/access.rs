@@ -63,7 +63,7 @@ impl Access {
                 .map(|host| (host_name(*host), vec!["127.9.9.9".parse().unwrap()]))
                 .collect(),
             throttles,
-            subsystem: Some(SubsystemView { namespaces, ..SubsystemView::default() }),
+            subsystem: Some(SubsystemView { namespaces, has_copy: true, ..SubsystemView::default() }),
             ..TargetView::default()
         }
     }

@@ -233,6 +233,10 @@ impl Round {
                     let disk = lock(&self.world.cluster.disks[self.disk]);
                     Op::CompareAndWrite(disk.number_in(Place::Extent(FUSED_EXTENT)))
                 }
+                5 | 6 => {
+                    let disk = self.sim().index(DISKS);
+                    path.nsid(disk).map_or(Op::Write(1), |nsid| Op::Copy { disk, nsid })
+                }
                 3 if self.kind == Kind::PreemptAndAbort => Op::Register,
                 _ if self.waits.contains(&Wait::Memory) => Op::Write(LARGE_BLOCKS),
                 _ => Op::Write(1),
@@ -254,10 +258,12 @@ impl Round {
                 Kind::ReadOnly => Some(status::WRITE_PROTECTED).filter(|_| op != Op::Read),
                 Kind::RemoveHost | Kind::AddressRule => None,
             };
+            let loses_source =
+                matches!(op, Op::Copy { .. }) && matches!(self.kind, Kind::Detach | Kind::Remap);
+            let expected = [Some(status::SUCCESS), refusal, loses_source.then_some(status::INVALID_FIELD)];
             self.spawn(async move |world| {
-                let is_needless = |status: &u16| {
-                    *status != status::SUCCESS && !status::is_path_error(*status) && Some(*status) != refusal
-                };
+                let is_needless =
+                    |status: &u16| !status::is_path_error(*status) && !expected.contains(&Some(*status));
                 if let Some(status) = task.await.unwrap().filter(is_needless) {
                     report!(world.cluster.sim, NeedlessRefusal, "#{number} got the status {status:03x}h");
                 }

@@ -2,11 +2,12 @@
 
 use lus_load::nvme::request::{Request, op};
 
-use super::disk::{BLOCK_BYTES, EXTENT_BYTES, Place, ZEROED_BLOCKS_MIN, pattern};
+use super::disk::{BLOCK_BYTES, EXTENT_BYTES, Place, ZEROED_BLOCKS_MIN, pattern, source_lba};
 
 /// Statuses: the type in the high byte, the code in the low byte.
 pub(super) mod status {
     pub(crate) const SUCCESS: u16 = 0;
+    pub(crate) const INVALID_FIELD: u16 = 0x002;
     pub(crate) const FAILED_FUSED: u16 = 0x009;
     pub(crate) const INVALID_NAMESPACE: u16 = 0x00b;
     pub(crate) const WRITE_PROTECTED: u16 = 0x020;
@@ -47,10 +48,20 @@ pub(super) enum Op {
     Deallocate,
     /// A fused Compare and Write of one block, which expects this number.
     CompareAndWrite(u64),
+    /// Copies two ranges of one block from this disk, which has this namespace ID.
+    Copy {
+        disk: usize,
+        nsid: u32,
+    },
     /// Makes the number the host's key.
     ReplaceKey,
     /// The same, but only if the host has no key.
     Register,
+}
+
+impl Op {
+    /// A Copy from the second disk, for workloads that change no namespace ID.
+    pub(super) const COPY: Self = Self::Copy { disk: 1, nsid: 2 };
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -96,6 +107,9 @@ impl Command {
                 const ATTRIBUTE_DEALLOCATE: u32 = 4;
                 let range = [&[0; 4][..], &zeroed.to_le_bytes(), &lba.to_le_bytes()].concat();
                 Request::new(op::DATASET_MANAGEMENT, nsid).dword(11, ATTRIBUTE_DEALLOCATE).writing(range)
+            }
+            Op::Copy { disk, nsid: source } => {
+                Request::copy(nsid, lba, &[(source, source_lba(disk, self.number), 1); 2])
             }
             Op::ReplaceKey => {
                 reserve(reservation::REGISTER, nsid, reservation::REPLACE_ANY_KEY, [0, self.number])

@@ -13,7 +13,7 @@ use lusd_block::shard::ShardContext;
 use lusd_scsi::{Nexus, Reservations};
 
 use super::sleep_ms;
-use crate::sim::{Sim, lock};
+use crate::sim::{Sim, lock, report};
 
 pub(super) const DISKS: usize = 2;
 pub(super) const BLOCK_BYTES: u64 = 512;
@@ -23,6 +23,14 @@ pub(super) const EXTENT_BYTES: u64 = 4 << 20;
 pub(super) const ZEROED_BLOCKS_MIN: u64 = 128;
 /// In this extent, a write that follows a read is the second step of a Compare and Write.
 pub(super) const FUSED_EXTENT: u64 = 3;
+
+/// The blocks from here on are only read. They hold the numbers of the Copy commands.
+const SOURCE_LBA: u64 = 1 << 20;
+
+/// Returns a block that holds `number` on `disk`, and that no Copy may read on another disk.
+pub(super) fn source_lba(disk: usize, number: u64) -> u64 {
+    SOURCE_LBA + number * DISKS as u64 + disk as u64
+}
 
 /// Returns the data of an extent of `disk` that holds `number`.
 pub(super) fn pattern(disk: usize, number: u64, bytes: usize) -> Bytes {
@@ -140,6 +148,13 @@ impl Backend for Image {
                 image.land(place, number, started);
             }
             let result = match op {
+                Primitive::Read { offset, len } if offset >= SOURCE_LBA * BLOCK_BYTES => {
+                    let number = (offset / BLOCK_BYTES - SOURCE_LBA) / DISKS as u64;
+                    if offset != source_lba(image.index, number) * BLOCK_BYTES {
+                        report!(image.sim, Protocol, "#{number} has read the wrong disk {}", image.index);
+                    }
+                    pattern(image.index, number, len)
+                }
                 Primitive::Read { offset, len } => {
                     pattern(image.index, lock(&image.disk).number_in(place(offset)), len)
                 }

@@ -39,7 +39,11 @@ fn draw_requests(rng: &mut Rng, cluster: &Cluster, disk: usize, number: u64) -> 
     let (keys, rtype) = ([rng.u64(1..=2), rng.u64(1..=2)], rng.u32(1..=6) << 8);
     vec![match rng.u8(..20) {
         0..=2 => command(Op::Read).request(nsid),
-        3..=5 => command(Op::Write([1, 8, 512][rng.usize(..3)])).request(nsid),
+        3 => {
+            let source = rng.usize(..DISKS);
+            command(Op::Copy { disk: source, nsid: cluster.access().nsids[source] }).request(nsid)
+        }
+        4 | 5 => command(Op::Write([1, 8, 512][rng.usize(..3)])).request(nsid),
         6 => command(Op::WriteZeroes).request(nsid),
         7 => command(Op::Deallocate).request(nsid),
         8 => compare,

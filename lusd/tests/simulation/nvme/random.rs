@@ -39,7 +39,7 @@ impl Workload {
     async fn work(self: Rc<Self>, extent: u64) {
         let sim = &self.cluster.sim;
         for number in (1..).take_while(|_| !self.is_stopping.get()) {
-            let ops = [Op::WriteZeroes, Op::Write(1), Op::Write(1), Op::Write(1)];
+            let ops = [Op::WriteZeroes, Op::Write(1), Op::COPY, Op::Write(1)];
             let op = if extent == EXTENTS { Op::ReplaceKey } else { ops[number as usize % 4] };
             while !self.attempt(Command { op, disk: 0, extent, number }).await {
                 sleep_ms(sim.number(0..=20)).await;

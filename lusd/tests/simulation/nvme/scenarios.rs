@@ -50,11 +50,16 @@ impl Scene {
     }
 }
 
-/// Runs a scenario for each pair of daemons, with X as a write, a deallocation and a reservation change. A starts as
-/// the writer.
+/// Runs a scenario for each pair of daemons, with X as a write, a deallocation, a copy and a reservation change. A
+/// starts as the writer.
 fn check(daemons: &[[usize; 2]], scenario: impl AsyncFn(&Scene)) {
     for daemons in daemons {
-        for ops in [[Op::Write(1); 2], [Op::WriteZeroes, Op::Write(1)], [Op::ReplaceKey; 2]] {
+        for ops in [
+            [Op::Write(1); 2],
+            [Op::WriteZeroes, Op::Write(1)],
+            [Op::COPY, Op::Write(1)],
+            [Op::ReplaceKey; 2],
+        ] {
             let (x, y) = (Command { op: ops[0], ..X }, Command { op: ops[1], number: 2, ..X });
             eprintln!("paths to the daemons {daemons:?}, X = {x:?}");
             let disks = simulate(0, async |cluster: Rc<Cluster>| {

@@ -13,6 +13,7 @@ pub mod op {
     pub const COMPARE: u8 = 0x05;
     pub const WRITE_ZEROES: u8 = 0x08;
     pub const DATASET_MANAGEMENT: u8 = 0x09;
+    pub const COPY: u8 = 0x19;
 
     pub const GET_LOG_PAGE: u8 = 0x02;
     pub const IDENTIFY: u8 = 0x06;
@@ -68,6 +69,18 @@ impl Request {
     #[must_use]
     pub fn blocks(opcode: u8, namespace: u32, lba: u64, count: u32) -> Self {
         Self::new(opcode, namespace).dword(10, lba as u32).dword(11, (lba >> 32) as u32).dword(12, count - 1)
+    }
+
+    /// Creates a Copy to `lba` in the format 2. Each source range is a namespace, a first block and a number of blocks.
+    #[must_use]
+    pub fn copy(namespace: u32, lba: u64, sources: &[(u32, u64, u32)]) -> Self {
+        const FORMAT: u32 = 2 << 8;
+        let entry =
+            |&(namespace, lba, count): &(u32, u64, u32)| [namespace.into(), lba, u64::from(count - 1), 0];
+        let entries = Vec::from_iter(sources.iter().flat_map(entry).flat_map(u64::to_le_bytes));
+        Self::blocks(op::COPY, namespace, lba, 1)
+            .dword(12, FORMAT | (sources.len() as u32 - 1))
+            .writing(entries)
     }
 
     /// Creates a Fabrics command. The command type has the place of the namespace id.

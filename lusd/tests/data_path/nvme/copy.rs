@@ -1,0 +1,241 @@
+//! Copy, at the owners of its namespaces and through forwarders.
+
+use lus_load::nvme::field;
+use lus_load::nvme::request::{Request, op};
+use lusd_tasks::view::TargetView;
+
+use super::host::{Host, read, status, write};
+use super::reservations::{PREEMPT_AND_ABORT, WRITE_EXCLUSIVE, acquire, register};
+use super::{FORWARDER, Fabric, HOST, OWNER};
+use crate::clock;
+use crate::gateway::lun;
+use crate::initiator::pattern;
+
+const INVALID_FIELD: u16 = 0x002;
+const CONFLICT: u16 = 0x083;
+/// Blocks in 1 MiB.
+const MIB: u32 = 2048;
+/// The namespace that [`fabric`] adds, and its owner.
+const SOURCE: u32 = 3;
+const SOURCE_OWNER: usize = 2;
+
+/// Starts daemons whose subsystem offers Copy, and has a third namespace of another owner.
+fn fabric() -> Fabric {
+    let mut fabric = Fabric::start();
+    fabric.namespaces.push((SOURCE_OWNER, fabric.cluster.add_disk(SOURCE_OWNER)));
+    fabric.has_copy = true;
+    fabric.publish(|_| {});
+    fabric
+}
+
+fn store(host: &mut Host, nsid: u32, lba: u64, data: &[u8]) {
+    for (part, lba) in data.chunks(1 << 20).zip((lba..).step_by(MIB as usize)) {
+        host.good(write(lba, part).dword(1, nsid));
+    }
+}
+
+#[track_caller]
+fn assert_holds(host: &mut Host, lba: u64, data: &[u8]) {
+    for (part, lba) in data.chunks(1 << 20).zip((lba..).step_by(MIB as usize)) {
+        host.assert_reads(lba, part);
+    }
+}
+
+#[test]
+fn copy_is_announced_and_accepted_only_while_the_subsystem_enables_it() {
+    let mut fabric = Fabric::start();
+    let mut host = fabric.host(OWNER);
+    for has_copy in [false, true, false] {
+        fabric.has_copy = has_copy;
+        fabric.publish(|_| {});
+        host.serve_for(2 * clock::STEP);
+        let controller = host.admin(Request::identify(1, 0)).data;
+        let namespace = host.admin(Request::identify(0, 1)).data;
+        let effects = host.admin(Request::get_log(5, 4096)).data;
+        let announced = [
+            field(&controller, 521, 1),
+            field(&controller, 534, 2),
+            field(&namespace, 74, 2),
+            field(&namespace, 76, 4),
+            field(&namespace, 80, 1),
+            field(&effects, 1024 + 4 * usize::from(op::COPY), 4),
+        ];
+        assert_eq!(announced, if has_copy { [3, 5, 32768, 32768, 127, 3] } else { [0; 6] });
+        let expected = if has_copy { 0 } else { status::INVALID_OPCODE };
+        assert_eq!(host.run(Request::copy(1, 0, &[(2, 0, 1)])).status, expected);
+    }
+}
+
+#[test]
+fn host_reads_back_the_copy_formats_that_it_has_enabled() {
+    const HOST_BEHAVIOR: u8 = 0x16;
+    const GET_FEATURES: u8 = 0x0a;
+    let fabric = fabric();
+    let (mut host, mut data) = (fabric.host(OWNER), vec![0; 512]);
+    data[4] = 1 << 2;
+    host.admin(Request::set_feature(HOST_BEHAVIOR, 0).writing(data.clone()));
+    let get = Request::new(GET_FEATURES, 0).dword(10, HOST_BEHAVIOR.into()).reading(512);
+    assert_eq!(host.admin(get).data, data);
+}
+
+#[test]
+fn copy_joins_ranges_of_namespaces_with_different_owners_on_every_path() {
+    let fabric = fabric();
+    let (far, near) = (pattern(1, (5 << 20) + 512), pattern(2, 4096));
+    for (daemon, lba) in [(OWNER, 100), (FORWARDER, 20_000), (SOURCE_OWNER, 20 * u64::from(MIB))] {
+        let mut host = fabric.host(daemon);
+        let expected = [&near[..], &far, &vec![0; 2 << 20], &near[512..1024]].concat();
+        store(&mut host, SOURCE, 7, &far);
+        store(&mut host, 2, 0, &near);
+        store(&mut host, 1, lba - 1, &vec![0xff; expected.len() + 1024]);
+        let sources = [(2, 0, 8), (SOURCE, 7, 5 * MIB + 1), (SOURCE, 20_000, 2 * MIB), (2, 1, 1)];
+        host.good(Request::copy(1, lba, &sources));
+        assert_holds(&mut host, lba - 1, &[&[0xff; 512], &expected[..], &[0xff; 512]].concat());
+        fabric.cluster.gateways[daemon].wait_memory_freed();
+    }
+}
+
+#[test]
+fn copy_with_a_range_beyond_the_capacity_writes_nothing() {
+    let fabric = fabric();
+    let last = fabric.cluster.units[OWNER].scsi.blocks() - 1;
+    for daemon in [OWNER, FORWARDER] {
+        let mut host = fabric.host(daemon);
+        store(&mut host, SOURCE, 0, &pattern(1, 4096));
+        for (lba, sources) in [
+            (0, vec![(SOURCE, 0, MIB), (SOURCE, last, 2)]),
+            (0, vec![(SOURCE, 0, 1), (2, last, 2)]),
+            (last - u64::from(MIB), vec![(SOURCE, 0, 2 * MIB)]),
+        ] {
+            assert_eq!(host.run(Request::copy(1, lba, &sources)).status, status::LBA_OUT_OF_RANGE);
+            host.assert_reads(lba, &[0; 4096]);
+        }
+        host.good(Request::copy(1, last, &[(SOURCE, last, 1)]));
+    }
+}
+
+#[test]
+fn many_large_copies_share_the_memory_of_their_queue() {
+    let fabric = fabric();
+    let data = pattern(1, 8 << 20);
+    for daemon in [OWNER, FORWARDER, SOURCE_OWNER] {
+        let mut host = fabric.host(daemon);
+        store(&mut host, SOURCE, 0, &data);
+        let whole = Request::copy(1, 0, &[(SOURCE, 0, 8 * MIB)]);
+        let gathered = Request::copy(1, 0, &[(SOURCE, 0, MIB - 1), (SOURCE, u64::from(MIB) - 1, 1)]);
+        let requests = std::iter::repeat_n(whole, 16).chain(std::iter::repeat_n(gathered, 48));
+        for id in Vec::from_iter(requests.map(|request| host.submit(request))) {
+            assert_eq!(host.wait(id).status, 0, "at daemon {daemon}");
+        }
+        assert_holds(&mut host, 0, &data);
+    }
+}
+
+#[test]
+fn copy_obeys_the_reservations_and_the_write_protection_of_its_namespaces() {
+    const EXCLUSIVE_ACCESS: u32 = 2 << 8;
+    let fabric = fabric();
+    let (mut host, mut holder) = (fabric.host(OWNER), fabric.other_host(FORWARDER));
+    holder.good(register(0, 0, 0xa).dword(1, SOURCE));
+    holder.good(acquire(EXCLUSIVE_ACCESS, 0xa, 0).dword(1, SOURCE));
+    assert_eq!(host.run(Request::copy(1, 0, &[(SOURCE, 0, 1)])).status, CONFLICT);
+    assert_eq!(host.run(Request::copy(SOURCE, 0, &[(1, 0, 1)])).status, CONFLICT);
+    holder.good(Request::copy(1, 0, &[(SOURCE, 0, 1)]));
+    fabric.publish(|target| target.read_only = [(String::new(), [lun(2)].into())].into());
+    host.serve_for(2 * clock::STEP);
+    assert_eq!(host.run(Request::copy(2, 0, &[(1, 0, 1)])).status, status::WRITE_PROTECTED);
+    host.good(Request::copy(1, 0, &[(2, 0, 1)]));
+}
+
+/// Starts a copy to namespace 1, and runs `meanwhile` while its read waits. Asserts that nothing is written, and returns
+/// the copy's status.
+fn interrupt(daemon: usize, meanwhile: impl FnOnce(&Fabric, &mut Host, u16)) -> u16 {
+    let fabric = fabric();
+    let mut host = fabric.host(daemon);
+    store(&mut host, SOURCE, 0, &pattern(1, 4096));
+    host.good(register(0, 0, 0xa));
+    let (gateway, source) = (&fabric.cluster.gateways[SOURCE_OWNER], &fabric.namespaces[2].1[SOURCE_OWNER]);
+    let pause = gateway.runtime.block_on(source.gate.barrier());
+    let id = host.submit(Request::copy(1, 0, &[(SOURCE, 0, 8)]));
+    host.serve_for(5 * clock::STEP);
+    meanwhile(&fabric, &mut host, id);
+    drop(pause);
+    gateway.service.tasks.sessions.wake_all();
+    let status = clock::coarsely(|| host.wait(id)).status;
+    host.serve_for(50 * clock::STEP);
+    assert!(
+        fabric.other_host(OWNER).good(read(0, 8)) == [0; 4096],
+        "the copy has written, at daemon {daemon}"
+    );
+    status
+}
+
+/// Applies `change` to the subsystem, and takes it back.
+fn change_briefly(fabric: &Fabric, host: &mut Host, change: impl Fn(&mut TargetView)) {
+    fabric.publish(change);
+    host.serve_for(2 * clock::STEP);
+    fabric.publish(|_| {});
+    host.serve_for(2 * clock::STEP);
+}
+
+#[test]
+fn abort_ends_a_copy() {
+    for daemon in [OWNER, SOURCE_OWNER] {
+        let status = interrupt(daemon, |_, host, id| {
+            host.admin(Request::new(op::ABORT, 0).dword(10, u32::from(id) << 16 | 1));
+        });
+        assert_eq!(status, status::ABORT_REQUESTED);
+    }
+}
+
+#[test]
+fn preemption_ends_a_copy_although_its_host_may_still_write() {
+    for daemon in [OWNER, FORWARDER] {
+        let status = interrupt(daemon, |fabric, _, _| {
+            let mut winner = fabric.other_host(OWNER);
+            winner.good(register(0, 0, 0xb));
+            winner.good(acquire(WRITE_EXCLUSIVE | PREEMPT_AND_ABORT, 0xb, 0xa));
+        });
+        assert_eq!(status >> 8, 3, "{status:x}");
+    }
+}
+
+#[test]
+fn loss_of_access_ends_a_copy_although_the_access_is_back() {
+    let read_only = |target: &mut TargetView| {
+        target.host_luns.insert(HOST.to_owned(), target.luns.clone());
+        target.read_only.insert(HOST.to_owned(), [lun(1)].into());
+    };
+    for daemon in [OWNER, FORWARDER] {
+        assert_eq!(interrupt(daemon, |fabric, host, _| change_briefly(fabric, host, read_only)) >> 8, 3);
+        for (nsid, expected) in [(1, status::INVALID_NAMESPACE), (SOURCE as u16, INVALID_FIELD)] {
+            let detach = |target: &mut TargetView| drop(target.luns.remove(&lun(nsid)));
+            assert_eq!(interrupt(daemon, |fabric, host, _| change_briefly(fabric, host, detach)), expected);
+        }
+    }
+}
+
+#[test]
+fn copy_of_an_abandoned_controller_does_not_write() {
+    for (old, new) in [(OWNER, FORWARDER), (FORWARDER, OWNER)] {
+        let status = interrupt(old, |fabric, host, _| {
+            host.answers_events = false;
+            fabric.host(new).good(write(0, &[0; 4096]));
+        });
+        assert_eq!(status >> 8, 3, "{status:x}");
+    }
+}
+
+#[test]
+fn copy_continues_when_its_destination_moves() {
+    let mut fabric = fabric();
+    let (mut host, data) = (fabric.host(OWNER), pattern(1, 4096));
+    store(&mut host, SOURCE, 0, &data);
+    fabric.cluster.delay_forwarding(OWNER, true);
+    let id = host.submit(Request::copy(1, 0, &[(SOURCE, 0, 8)]));
+    host.serve_for(5 * clock::STEP);
+    fabric.move_to(FORWARDER);
+    fabric.cluster.delay_forwarding(OWNER, false);
+    assert_eq!(host.wait(id).status, 0);
+    host.assert_reads(0, &data);
+}
