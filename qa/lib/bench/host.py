@@ -26,7 +26,7 @@ def about(settings, load, lusd=None, env=None, spdk=None):
             "ceph": _first("ceph", "--version", env=env),
             "librbd": _package("librbd1"),
             "libiscsi": _package("libiscsi7"),
-            "fio": _first(load.binary, "--version"),
+            "fio": _first(load.binary, "--version") if load else None,
         },
         "commit": _first("git", "-C", qa.ROOT, "rev-parse", "HEAD"),
         "changed": bool(_first("git", "-C", qa.ROOT, "status", "--porcelain", "--untracked-files=no")),
