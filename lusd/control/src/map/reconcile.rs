@@ -391,7 +391,7 @@ impl ReconcilerState {
         }
     }
 
-    /// Updates the identity, write protection and QoS limits of an existing LU.
+    /// Updates the identity, write protection, QoS limits and zero detection of an existing LU.
     fn describe(&self, id: &LuId, lu: &Lu) {
         let Some(unit) = self.units.get(id) else { return };
         // A migration keeps the contents, and hosts wait for it.
@@ -399,6 +399,7 @@ impl ReconcilerState {
             self.service.block.note_change();
         }
         unit.set_limits(lu.limits);
+        unit.set_detect_zeroes(lu.detect_zeroes);
         match describe::identity(lu) {
             Ok(identity) => unit.scsi.set_identity(identity),
             Err(error) => warn!(lu = %lu.name(), %error, "cannot apply the LU's new identity"),

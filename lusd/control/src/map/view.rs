@@ -165,7 +165,7 @@ fn subsystem_view(map: &LusMap, target: &Target) -> SubsystemView {
     SubsystemView {
         serial: identity.serial().to_owned(),
         model: identity.model().to_owned(),
-        has_copy: false,
+        has_copy: target.copy,
         namespaces: map.luns(&target.iqn).filter_map(namespace).collect(),
     }
 }
