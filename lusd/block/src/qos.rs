@@ -141,7 +141,12 @@ impl Throttle {
             hosts.push(Arc::new(HostTurn { name: host.into(), directions: Default::default() }));
             hosts.len() - 1
         });
-        Account { throttle: self.clone(), host: hosts[at].clone(), directions: Default::default(), balances: Default::default() }
+        Account {
+            throttle: self.clone(),
+            host: hosts[at].clone(),
+            directions: Default::default(),
+            balances: Default::default(),
+        }
     }
 
     fn time(&self, now: Instant) -> u64 {
@@ -200,7 +205,9 @@ impl Account {
     /// Charges an operation.
     pub fn spend(&mut self, cost: Cost) {
         self.join(cost.direction);
-        for ((balance, bucket), amount) in self.balances.iter_mut().zip(&self.throttle.buckets).zip(cost.amounts()) {
+        for ((balance, bucket), amount) in
+            self.balances.iter_mut().zip(&self.throttle.buckets).zip(cost.amounts())
+        {
             if let (Some(bucket), Some(amount)) = (bucket, amount) {
                 balance.spent = balance.spent.saturating_add(bucket.price(amount));
             }
@@ -222,11 +229,12 @@ impl Account {
         let Self { throttle, host, balances, .. } = self;
         let [readers, writers] = host.directions.each_ref().map(Arc::strong_count);
         let (references, now) = ([Arc::strong_count(host), readers, writers], throttle.time(now));
-        let waits = balances.iter_mut().zip(&throttle.buckets).enumerate().filter_map(|(at, (balance, bucket))| {
-            let (bucket, amount) = (bucket.as_ref()?, amounts[at]?);
-            let accounts = (references[at / 2] as u64 - 1).max(1);
-            balance.refill(bucket, bucket.price(amount), (TURN.as_nanos() as u64).div_ceil(accounts), now)
-        });
+        let waits =
+            balances.iter_mut().zip(&throttle.buckets).enumerate().filter_map(|(at, (balance, bucket))| {
+                let (bucket, amount) = (bucket.as_ref()?, amounts[at]?);
+                let accounts = (references[at / 2] as u64 - 1).max(1);
+                balance.refill(bucket, bucket.price(amount), (TURN.as_nanos() as u64).div_ceil(accounts), now)
+            });
         waits.min().map(|due| throttle.origin + Duration::from_nanos(due))
     }
 }
@@ -270,7 +278,9 @@ pub fn cost_of_command(cdb: &[u8], data_len: u32) -> Option<Cost> {
         // READ and VERIFY of all lengths.
         0x08 | 0x28 | 0x88 | 0xa8 | 0x2f | 0x8f | 0xaf => Some(Cost::read(data_len.into())),
         // WRITE and WRITE AND VERIFY of all lengths; COMPARE AND WRITE, ORWRITE, WRITE ATOMIC.
-        0x0a | 0x2a | 0x8a | 0xaa | 0x2e | 0x8e | 0xae | 0x89 | 0x8b | 0x9c => Some(Cost::write(data_len.into())),
+        0x0a | 0x2a | 0x8a | 0xaa | 0x2e | 0x8e | 0xae | 0x89 | 0x8b | 0x9c => {
+            Some(Cost::write(data_len.into()))
+        }
         // WRITE SAME, UNMAP.
         0x41 | 0x42 | 0x93 => Some(Cost::write(0)),
         _ => None,

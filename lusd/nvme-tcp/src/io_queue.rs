@@ -9,6 +9,7 @@ use lusd_block::lu::Unit;
 use lusd_block::memory::ConnectionMemory;
 use lusd_block::shard::Shard;
 use lusd_block::shard::inbox::Inbox;
+use lusd_block::stale::limits::{STALL_BOUND, wait_max};
 use lusd_common::clock;
 use lusd_nvme::{Abort, COMMAND_TIMEOUT, NamespaceLimits, Queue, Status};
 use lusd_sam::{Referenced, TaskInfo, TaskTag, TmfFunction, TmfRequest, Transport};
@@ -21,6 +22,8 @@ use lusd_tasks::task_set::{ConnectionInfo, Disconnect, Event, Flow, TaskContext,
 
 use crate::access::Path;
 use crate::controller::{AbortRequest, Controller, Retry};
+
+const _: () = assert!(COMMAND_TIMEOUT.as_millis() == wait_max(STALL_BOUND).as_millis());
 
 /// How long the commands of an unresponsive LU may keep a queue full, while other namespaces need it.
 const UNRESPONSIVE_FULL_TIMEOUT: Duration = Duration::from_secs(1);

@@ -2,13 +2,15 @@
 
 use uuid::Uuid;
 
+use crate::backup::{Backup, RestoreDestination};
 use crate::change::group::{self, LunsOnLeave, QuarantineContext};
 use crate::change::lu::AddLu;
 use crate::change::{Change, Draft, Refusal, host, lu, nvme, target, upgrade};
-use crate::backup::{Backup, RestoreDestination};
 use crate::limits::READ_WRITE_LIMITS;
 use crate::testing::{START, id, map_of, origin, then};
-use crate::{Backend, DaemonInstance, Epoch, ImageSpec, Iqn, Key, LimitsUpdate, Logins, LuId, LuName, LusMap, Origin};
+use crate::{
+    Backend, DaemonInstance, Epoch, ImageSpec, Iqn, Key, LimitsUpdate, Logins, LuId, LuName, LusMap, Origin,
+};
 
 type Intent = fn(&LusMap, &Origin, bool) -> Result<Change, Refusal>;
 
@@ -24,7 +26,8 @@ fn disk() -> LuName {
 
 /// A map with a daemon, a disk, and a subsystem with a host.
 fn plain() -> LusMap {
-    let backend = Backend::Rbd { image: ImageSpec::new("rbd", "", "a").unwrap(), image_id: "12ab".to_owned() };
+    let backend =
+        Backend::Rbd { image: ImageSpec::new("rbd", "", "a").unwrap(), image_id: "12ab".to_owned() };
     let map = then(&map_of(&["a"]), 0, |map, origin| lu::add(map, origin, &AddLu::new(LU_ID, backend)));
     let map = then(&map, 0, |map, origin| target::create(map, origin, &nqn("s"), false));
     then(&map, 0, |map, origin| host::add(map, origin, &nqn("s"), &nqn("h")))
@@ -39,7 +42,10 @@ fn settings() -> [(Intent, Key); 4] {
     let host = plain().host(&nqn("s"), &nqn("h")).unwrap().key();
     [
         (|map, origin, is_on| lu::limit(map, origin, &disk(), &write_limit(is_on)), Key::Lu(LU_ID)),
-        (|map, origin, is_on| host::limit(map, origin, &nqn("s"), &nqn("h"), &write_limit(is_on)), Key::Host(host)),
+        (
+            |map, origin, is_on| host::limit(map, origin, &nqn("s"), &nqn("h"), &write_limit(is_on)),
+            Key::Host(host),
+        ),
         (|map, origin, is_on| nvme::set_copy(map, origin, &nqn("s"), is_on), Key::Target(nqn("s"))),
         (|map, origin, is_on| lu::set_detect_zeroes(map, origin, &disk(), is_on), Key::Lu(LU_ID)),
     ]

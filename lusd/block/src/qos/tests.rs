@@ -79,7 +79,10 @@ fn idle_time_earns_burst_credit_up_to_the_limit() {
     let mut account = throttle.account("a");
     let at_once = [10_000, 11_000, 100_000].map(|ms| {
         let now = throttle.origin + ms * MS;
-        std::iter::from_fn(|| account.delay(Cost::read(0), now).is_none().then(|| account.spend(Cost::read(0)))).count()
+        std::iter::from_fn(|| {
+            account.delay(Cost::read(0), now).is_none().then(|| account.spend(Cost::read(0)))
+        })
+        .count()
     });
     // The last burst also has the turn that was reserved at the end of the one before.
     assert_eq!(at_once, [301, 100, 302]);
@@ -89,7 +92,9 @@ fn idle_time_earns_burst_credit_up_to_the_limit() {
 fn closing_a_connection_does_not_cancel_its_debt() {
     let throttle = throttle(0, 8 * MIB, 0);
     throttle.account("a").spend(Cost::write(8 * MIB));
-    assert!(throttle.account("a").delay(Cost::read(1), throttle.origin).unwrap() > throttle.origin + 900 * MS);
+    assert!(
+        throttle.account("a").delay(Cost::read(1), throttle.origin).unwrap() > throttle.origin + 900 * MS
+    );
     assert_eq!(throttle.hosts.lock().len(), 1);
 }
 
@@ -115,9 +120,11 @@ fn each_direction_keeps_to_its_own_limit_and_both_to_the_total() {
 #[test]
 fn connections_that_only_read_do_not_reduce_their_hosts_share_of_the_write_limit() {
     let rate = NonZeroU64::new(1000);
-    let throttle = Arc::new(Throttle::new(Limits { read_iops: rate, write_iops: rate, ..Limits::default() }).unwrap());
+    let throttle =
+        Arc::new(Throttle::new(Limits { read_iops: rate, write_iops: rate, ..Limits::default() }).unwrap());
     let (read, write) = (Cost::read(4096), Cost::write(4096));
-    let started = saturate(&throttle, &[("a", write), ("b", write), ("a", read), ("a", read)], 10_000 * MS, MS);
+    let started =
+        saturate(&throttle, &[("a", write), ("b", write), ("a", read), ("a", read)], 10_000 * MS, MS);
     assert!(started[0].1.abs_diff(started[1].1) <= 100, "{} and {}", started[0].1, started[1].1);
 }
 

@@ -130,7 +130,8 @@ impl Tasks {
                 && other.stamp.begun <= task.stamp.begun
                 && is_in_queue(other)
         });
-        held.map(|(other, _)| other.charged()).sum::<usize>() >= cx.service.buffers.connection / SLOW_LU_MEMORY_DIVISOR
+        held.map(|(other, _)| other.charged()).sum::<usize>()
+            >= cx.service.buffers.connection / SLOW_LU_MEMORY_DIVISOR
     }
 
     /// Reserves memory for the tasks that wait for it, oldest first, and resumes them.

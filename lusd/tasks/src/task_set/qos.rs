@@ -54,7 +54,13 @@ pub(super) struct Demand {
 impl Demand {
     pub(super) fn of(task: &Task, cost: Cost, is_ordered: bool) -> Self {
         let is_urgent = task.attribute == TaskAttribute::HeadOfQueue || opcode::is_lock_update(&task.cdb);
-        Self { tag: task.tag, unit: task.unit.clone(), cost, is_urgent, keeps_order: is_ordered && !is_urgent }
+        Self {
+            tag: task.tag,
+            unit: task.unit.clone(),
+            cost,
+            is_urgent,
+            keeps_order: is_ordered && !is_urgent,
+        }
     }
 
     /// Returns true if the task must stay behind one of the `older` throttled tasks.

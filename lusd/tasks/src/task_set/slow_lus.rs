@@ -39,8 +39,7 @@ impl Tasks {
     pub(super) fn charge_quota(&mut self, task: &mut Task, now: Instant) {
         if let Some(cost) = cost(task).filter(|_| self.qos.is_limited(&task.unit)) {
             let demand = Demand::of(task, cost, self.order.constrains(task, &self.table));
-            task.stamp.is_throttled =
-                self.qos.throttle(demand, &self.nexus.initiator().name, now);
+            task.stamp.is_throttled = self.qos.throttle(demand, &self.nexus.initiator().name, now);
         }
     }
 

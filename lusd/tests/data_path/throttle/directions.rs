@@ -77,11 +77,15 @@ fn reads_pass_throttled_writes_of_their_own_session() {
         let cluster = Cluster::start(&limits());
         let mut host = session_without_write_quota(&cluster, at);
         // A forwarder holds the data of these writes, which fill the disk's share of the connection's memory.
-        let writes: Vec<u32> = (1..=10).map(|n| host.submit(&Command::write(n * 2048, &pattern(n, 1 << 20)))).collect();
+        let writes: Vec<u32> =
+            (1..=10).map(|n| host.submit(&Command::write(n * 2048, &pattern(n, 1 << 20)))).collect();
         (0..16).for_each(|_| host.ping());
         let begun = clock::now();
         assert!(host.run(&Command::read(0, 2048)).good().data == pattern(0, 1 << 20));
-        assert!(clock::since(begun) < SECOND && writes.iter().all(|tag| host.is_outstanding(*tag)), "at {at}");
+        assert!(
+            clock::since(begun) < SECOND && writes.iter().all(|tag| host.is_outstanding(*tag)),
+            "at {at}"
+        );
         limit(&cluster, Limits::default());
         writes.into_iter().for_each(|tag| drop(host.answer(tag).good()));
     }
@@ -144,7 +148,8 @@ fn reads_behind_a_throttled_ordered_write_hold_no_buffer() {
 /// The owner classifies a decoded command, and a forwarder its opcode.
 #[test]
 fn host_limits_give_each_command_the_same_direction_at_the_owner_and_at_a_forwarder() {
-    let with_data = |cdb: &[u8], data: &[u8]| Command { data: data.to_vec(), ..Command::new(cdb) }.all_immediate();
+    let with_data =
+        |cdb: &[u8], data: &[u8]| Command { data: data.to_vec(), ..Command::new(cdb) }.all_immediate();
     let unmap_list = [&[0, 22, 0, 16][..], &[0; 15], &[8], &[0; 4]].concat();
     let commands = [
         ("READ", false, Command::read(0, 1)),
@@ -165,7 +170,11 @@ fn host_limits_give_each_command_the_same_direction_at_the_owner_and_at_a_forwar
                 let view = host_limited(&[(0, &cluster.units[at])], limits);
                 cluster.gateways[at].publish_as(at as u16 + 1, [(TARGET.to_owned(), view)].into());
                 let is_throttled = run(&mut host, command, 1, 8) > SECOND / 2;
-                assert_eq!(is_throttled, *is_write == limits.write_iops.is_some(), "{name} at {at} under {limits}");
+                assert_eq!(
+                    is_throttled,
+                    *is_write == limits.write_iops.is_some(),
+                    "{name} at {at} under {limits}"
+                );
             }
         }
     }
@@ -180,7 +189,9 @@ fn copy_counts_as_reads_of_its_source_and_writes_of_its_destination() {
     host.run(&Command::write(0, &pattern(1, 4 << 20))).good();
     let (none, writes) = (Limits::default(), write_bandwidth(2 * MIB));
     let reads = Limits { read_bandwidth: NonZeroU64::new(2 * MIB), ..none };
-    for (source, destination, is_throttled) in [(reads, none, true), (none, writes, true), (writes, reads, false)] {
+    for (source, destination, is_throttled) in
+        [(reads, none, true), (none, writes, true), (writes, reads, false)]
+    {
         units[0].set_limits(source);
         units[1].set_limits(destination);
         let took = run(&mut host, &copy(&[&units[0], &units[1]], &[(8192, 0, 0)]), 1, 1);

@@ -187,7 +187,11 @@ impl Round {
         }
         let (number, none) = (sim.number(4..=12), Limits::default());
         let rate = number.try_into().ok();
-        let limits = if number.is_multiple_of(2) { Limits { iops: rate, ..none } } else { Limits { write_iops: rate, ..none } };
+        let limits = if number.is_multiple_of(2) {
+            Limits { iops: rate, ..none }
+        } else {
+            Limits { write_iops: rate, ..none }
+        };
         for wait in self.waits.clone() {
             match wait {
                 Wait::DiskLimit => cluster.limit_disk(disk, limits),

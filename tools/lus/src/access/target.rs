@@ -140,7 +140,8 @@ impl TargetCommand {
             }
             Self::Allow { target, rule } => rule.set(session, target, None).await,
             Self::Copy { target, state } => {
-                let set = |map: &_, origin: &_| change::nvme::set_copy(map, origin, target, *state == Switch::On);
+                let set =
+                    |map: &_, origin: &_| change::nvme::set_copy(map, origin, target, *state == Switch::On);
                 Ok(session.change(set).await?.into_reply())
             }
             Self::Auth(command) => command.run(session).await,

@@ -108,7 +108,8 @@ pub(super) async fn clone(
     let object_size = object_size.map(|size| size.0);
     // librbd would otherwise inherit the parent's striping, and refuse a stripe unit that exceeds the object size.
     let (stripe_unit, stripe_count) = (object_size, object_size.and(Some(1)));
-    let options = CreateOptions { data_pool, object_size, stripe_unit, stripe_count, ..CreateOptions::default() };
+    let options =
+        CreateOptions { data_pool, object_size, stripe_unit, stripe_count, ..CreateOptions::default() };
     let made = create_clone(session, &disk, &snapshot, (&pool, spec), options).await;
     let made = made.map(|reply| data_note.into_iter().chain(not_inherited(&disk)).fold(reply, Reply::note));
     let parent = format!("{}@{snapshot}", disk.spec);
@@ -135,13 +136,20 @@ pub(super) async fn clone(
 ///
 /// # Errors
 /// EEXIST.
-pub(super) async fn check_object_size(pool: &Pool, spec: &ImageSpec, id: &str, wanted: Option<Size>) -> Result<()> {
+pub(super) async fn check_object_size(
+    pool: &Pool,
+    spec: &ImageSpec,
+    id: &str,
+    wanted: Option<Size>,
+) -> Result<()> {
     let Some(wanted) = wanted else { return Ok(()) };
     let found = Size(pool.image_header(id, &[]).await?.layout.object_size);
     if found == wanted {
         return Ok(());
     }
-    let why = format!("clone {spec} already exists with objects of {found}: choose another name, or remove it first");
+    let why = format!(
+        "clone {spec} already exists with objects of {found}: choose another name, or remove it first"
+    );
     Err(Failure::new(Errno::EEXIST, why))
 }
 
@@ -264,7 +272,13 @@ async fn register_clone(
 }
 
 /// Handles the case that an LU with the clone's name already exists. Succeeds if that LU is the requested clone.
-async fn existing(session: &Session, disk: &Disk, source: &Source, new: &LuName, object_size: Option<Size>) -> Result<Reply> {
+async fn existing(
+    session: &Session,
+    disk: &Disk,
+    source: &Source,
+    new: &LuName,
+    object_size: Option<Size>,
+) -> Result<Reply> {
     let there = Disk::find(session, new).await?;
     change::lu::not_in_trash(&there.lu)?;
     let parent = there.with(OpenMode::ReadOnly, async |image| Ok(image.parent().await?)).await?;

@@ -23,7 +23,8 @@ pub(super) const EXAMPLES: &str = "Examples:\
 /// # Errors
 /// ENOENT; EINVAL for an LU without an image; EBUSY during an upgrade.
 pub(super) async fn set(session: &Session, name: &LuName, is_on: bool) -> Result<Reply> {
-    let changed = session.change(|map, origin| change::lu::set_detect_zeroes(map, origin, name, is_on)).await?;
+    let changed =
+        session.change(|map, origin| change::lu::set_detect_zeroes(map, origin, name, is_on)).await?;
     let reply = changed.into_reply();
     if !is_on {
         return Ok(reply);

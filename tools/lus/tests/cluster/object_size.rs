@@ -31,7 +31,8 @@ fn with_image<T>(f: &Fixture, image: &str, work: impl AsyncFnOnce(&Image) -> T) 
 
 /// Writes `len` bytes to an image and to `model`. No two blocks of one `seed` are equal.
 fn write(f: &Fixture, image: &str, model: &mut [u8], (offset, len): (usize, usize), seed: u32) {
-    let data: Vec<u8> = (offset / 4..(offset + len) / 4).flat_map(|at| (at as u32 ^ (seed << 24)).to_le_bytes()).collect();
+    let data: Vec<u8> =
+        (offset / 4..(offset + len) / 4).flat_map(|at| (at as u32 ^ (seed << 24)).to_le_bytes()).collect();
     model[offset..offset + len].copy_from_slice(&data);
     with_image(f, image, async |image| image.write_at(offset as u64, data).await.unwrap());
 }
@@ -82,7 +83,9 @@ fn first_small_write_to_a_clone_copies_one_of_its_own_objects() {
         assert_content(&f, clone, &data);
     }
     assert!(f.lus(&format!("lu clone {gold} {small} --object-size 1M")).message().contains("already exists"));
-    assert!(f.lus(&format!("lu clone {gold} {usual} --object-size 1M")).failure(EEXIST).contains("objects of 4"));
+    assert!(
+        f.lus(&format!("lu clone {gold} {usual} --object-size 1M")).failure(EEXIST).contains("objects of 4")
+    );
     [small, usual, gold].iter().for_each(|lu| remove(&f, lu));
 }
 

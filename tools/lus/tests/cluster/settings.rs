@@ -42,7 +42,10 @@ fn disk_that_is_added_again_under_its_wwn_regains_zero_detection_and_its_limits(
     let disk = format!("{IMAGES}/{}", unique("disk"));
     rbd(&format!("create {disk} --size 4M"));
     f.lus(&format!("lu add {disk} --detect-zeroes")).message();
-    f.lus(&format!("lu limit {disk} --read-iops 10 --write-iops 20 --read-bandwidth 8M --write-bandwidth 1G")).message();
+    f.lus(&format!(
+        "lu limit {disk} --read-iops 10 --write-iops 20 --read-bandwidth 8M --write-bandwidth 1G"
+    ))
+    .message();
     let before = info(&f, &disk);
     let limits = json!({
         "iops": null, "bytes_per_second": null, "burst_seconds": 0, "read_iops": 10, "write_iops": 20,

@@ -94,7 +94,9 @@ impl Planner<'_> {
         let had_copy = current.is_some_and(|it| it.copy);
         let copy = self.wanted(&target.copy, &had_copy);
         if copy != had_copy {
-            steps.switch.push(Op::OfferCopy(iqn.clone(), copy).at(line, change(changed("copy", had_copy, copy))));
+            steps
+                .switch
+                .push(Op::OfferCopy(iqn.clone(), copy).at(line, change(changed("copy", had_copy, copy))));
         }
         if allow != old_allow {
             let details = changed("allow", networks(&old_allow), networks(&allow));

@@ -79,7 +79,8 @@ pub(super) async fn clone(
     }
     free_space::require_new_images(session, "the group clone", &new_in).await?;
     for (source, new) in clones {
-        let reply = Box::pin(LuCommand::Clone { source, new, data_pool: None, object_size }.run(session)).await?;
+        let reply =
+            Box::pin(LuCommand::Clone { source, new, data_pool: None, object_size }.run(session)).await?;
         print_stderr(reply.joined_notes());
     }
     Ok(session.change(|map, origin| disk_group::add(map, origin, new, &names)).await?.into_reply())

@@ -59,7 +59,8 @@ fn namespaces_keep_their_ids_and_masks_and_skipped_items_are_named() {
 
 #[test]
 fn read_and_write_limits_are_kept_and_raised_to_the_minimum() {
-    let text = SAMPLE.replace(r#""w_mbytes_per_second""#, r#""r_mbytes_per_second": "30", "w_mbytes_per_second""#);
+    let text =
+        SAMPLE.replace(r#""w_mbytes_per_second""#, r#""r_mbytes_per_second": "30", "w_mbytes_per_second""#);
     let plan = planned(&serde_json::from_str(&text).unwrap(), Some(KEY)).unwrap();
     let limits = Vec::from_iter(plan.limits.values().map(ToString::to_string));
     assert_eq!(limits, ["2000 IOPS, 8 MiB/s, read 30 MiB/s, write 8 MiB/s"]);
