@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use lus_map::LuId;
 use lusd_common::clock;
+use lusd_common::observed::Observed;
 use lusd_nvme::reservation::Notifications;
 use lusd_nvme::{Features, Notice};
 use lusd_tasks::controller::queue_isid;
 use lusd_tasks::registry::{ConnectionHandle, Nexus, Stop};
 use parking_lot::Mutex;
-use tokio::sync::watch;
 
 use crate::access::{Path, Refusal};
 
@@ -59,7 +59,7 @@ pub(crate) struct Controller {
     version: AtomicU64,
     end_reason: OnceLock<String>,
     /// The number of I/O queues that may still have writes which are not orphans.
-    active_queues: watch::Sender<usize>,
+    active_queues: Observed<usize>,
     state: Mutex<State>,
 }
 
@@ -87,7 +87,7 @@ impl Controller {
             reservation_notices: Mutex::default(),
             version: AtomicU64::new(0),
             end_reason: OnceLock::new(),
-            active_queues: watch::Sender::new(0),
+            active_queues: Observed::default(),
             state: Mutex::new(State {
                 queues_granted: 0,
                 retry: Retry::Unknown,
@@ -159,7 +159,7 @@ impl Controller {
         state.queues.insert(queue_id, handle.clone());
         // Linux 6.1 sends its first Keep Alive only after it has connected all queues.
         state.kept_alive = clock::now();
-        self.active_queues.send_modify(|count| *count += 1);
+        self.active_queues.update(|count| *count += 1);
         Ok(())
     }
 
@@ -241,13 +241,12 @@ impl Controller {
 
     /// Records that the remaining writes of an I/O queue are orphans at their owners.
     pub(crate) fn queue_quiesced(&self) {
-        self.active_queues.send_modify(|count| *count -= 1);
+        self.active_queues.update(|count| *count -= 1);
     }
 
     /// Waits until the remaining writes of all queues are orphans. The host must not learn of the controller's end
     /// earlier, because it repeats those writes on another path at once.
     pub(crate) async fn quiesced(&self) {
-        let mut active = self.active_queues.subscribe();
-        let _ = tokio::time::timeout(QUIESCE_TIMEOUT, active.wait_for(|count| *count == 0)).await;
+        let _ = tokio::time::timeout(QUIESCE_TIMEOUT, self.active_queues.wait_for(|count| count == 0)).await;
     }
 }

@@ -341,7 +341,7 @@ impl Sessions {
                 }
             }
         }
-        handle.gone.send_replace(true);
+        handle.gone.update(|gone| *gone = true);
     }
 
     /// Wakes every connection so that it notices a change to the visible targets and LUNs, to an LU, or to an LU's gate

@@ -17,8 +17,9 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
+use lusd_common::observed::Observed;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::in_flight::InFlight;
@@ -48,7 +49,7 @@ struct Mailbox {
     requests: Mutex<Requests>,
     wakeup: Notify,
     /// Sequence number of the last request that the shard has handled.
-    done: watch::Sender<u64>,
+    done: Observed<u64>,
     /// Number of EXTENDED COPY commands running on the shard.
     copies: AtomicUsize,
 }
@@ -106,10 +107,9 @@ impl ShardBroadcast {
         let requests: Vec<_> = self.0.iter().map(|mailbox| mailbox.request_lock(unit)).collect();
         for (shard, (mailbox, requests)) in self.0.iter().zip(requests).enumerate() {
             let Some((sequence, mut completed)) = requests else { continue };
-            let mut done = mailbox.done.subscribe();
+            let done = &mailbox.done;
             let mut is_stalled = false;
-            while tokio::time::timeout(POLL_INTERVAL, done.wait_for(|done| *done >= sequence)).await.is_err()
-            {
+            while tokio::time::timeout(POLL_INTERVAL, done.wait_for(|done| done >= sequence)).await.is_err() {
                 is_stalled = stall_detector.is_stalled(shard);
                 if is_stalled {
                     break;
@@ -169,7 +169,7 @@ impl ShardBroadcast {
                 })),
                 None => drop(completions),
             }
-            mailbox.done.send_replace(sequence);
+            mailbox.done.update(|done| *done = sequence);
             for query in queries {
                 // The requester may have timed out.
                 let _ = query.send(list());
@@ -187,7 +187,7 @@ impl ShardBroadcast {
             requests.queries.clear();
             requests.completions.clear();
         }
-        mailbox.done.send_replace(u64::MAX);
+        mailbox.done.update(|done| *done = u64::MAX);
     }
 }
 

@@ -120,6 +120,7 @@ impl Shard {
         self.spawn(async move {
             let _registration = registration;
             let result = tokio::select! {
+                biased;
                 result = job::mapped(&unit, range) => result,
                 () = unit.gate.revoked(permit.epoch()) => Err(BackendError::Lost),
             };

@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
 use std::time::Duration;
 
 use lus_map::secrets::ProvenKeys;
+use lusd_common::observed::Observed;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tokio::time::timeout;
 
 /// How long [`end_connections`] waits for a clean close, and then for the reset.
@@ -50,7 +51,7 @@ pub struct ConnectionHandle {
     pub keys: Mutex<ProvenKeys>,
     /// Wakes the connection's task.
     pub notify: Arc<Notify>,
-    pub(super) gone: watch::Sender<bool>,
+    pub(super) gone: Observed<bool>,
 }
 
 impl ConnectionHandle {
@@ -105,14 +106,12 @@ impl ConnectionHandle {
     /// Returns true once the connection has closed. A closed connection starts no more commands, and any of its
     /// operations still in flight in RADOS keep their block ranges locked against later I/O.
     pub fn is_gone(&self) -> bool {
-        *self.gone.borrow()
+        self.gone.get()
     }
 
     /// Waits until the connection has ended.
     pub async fn gone(&self) {
-        let mut gone = self.gone.subscribe();
-        // This cannot fail: the sender is part of the handle, which we hold.
-        let _ = gone.wait_for(|gone| *gone).await;
+        self.gone.wait_for(|gone| gone).await;
     }
 }
 

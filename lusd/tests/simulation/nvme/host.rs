@@ -97,9 +97,10 @@ impl Path {
         let list = self.admin.execute(Request::identify(ACTIVE_NAMESPACES, 0)).await?.data;
         let mut found = BTreeMap::new();
         for nsid in list.chunks(4).map(|id| field(id, 0, 4) as u32).take_while(|id| *id != 0) {
-            if let Some(Response { data, .. }) =
-                self.admin.execute(Request::identify(DESCRIPTORS, nsid)).await
-            {
+            // A namespace may have been removed since the list. The scan fails only if the controller has ended.
+            let Response { status, data, .. } =
+                self.admin.submit(Request::identify(DESCRIPTORS, nsid)).await.ok()?;
+            if status == status::SUCCESS {
                 found.insert(nsid, (0..DISKS).find(|disk| lu_id(*disk).0.as_bytes() == &data[4..20])?);
             }
         }

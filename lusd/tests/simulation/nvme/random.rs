@@ -9,7 +9,7 @@ use tokio::task::spawn_local;
 
 use super::cluster::{Cluster, DAEMONS, SHARDS, simulate};
 use super::command::{Command, Op};
-use super::disk::Landing;
+use super::disk::{DISKS, Disk, Landing};
 use super::host::{Multipath, PATHS, Path};
 use super::{hold, seeds, sleep_ms};
 use crate::sim::lock;
@@ -115,9 +115,9 @@ impl Workload {
     }
 }
 
-/// Returns the stale changes of one run, or another violation.
-fn run(seed: u64, always_answers: bool) -> Result<Vec<Landing>, String> {
-    let disks = simulate(seed, async |cluster: Rc<Cluster>| {
+/// Returns the disks after one run, or a violation.
+fn disks_after(seed: u64, always_answers: bool) -> Result<[Disk; DISKS], String> {
+    simulate(seed, async |cluster: Rc<Cluster>| {
         let workload = Rc::new(Workload {
             active: Some(Multipath::new(&cluster, 0).into()).into(),
             cluster,
@@ -135,8 +135,12 @@ fn run(seed: u64, always_answers: bool) -> Result<Vec<Landing>, String> {
             let finished = tokio::time::timeout(Duration::from_secs(30), worker).await;
             finished.unwrap_or_else(|_| panic!("LUS_SIM_SEED={seed}: a command never succeeds")).unwrap();
         }
-    })?;
-    Ok(disks[0].stale())
+    })
+}
+
+/// Returns the stale changes of one run, or another violation.
+fn run(seed: u64, always_answers: bool) -> Result<Vec<Landing>, String> {
+    Ok(disks_after(seed, always_answers)?[0].stale())
 }
 
 fn finds_stale_change(always_answers: bool) -> bool {
@@ -163,4 +167,12 @@ fn oracle_detects_stale_changes_without_the_check_of_the_writer_role() {
     let is_detected = finds_stale_change(false);
     Check::disable(None);
     assert!(is_detected);
+}
+
+#[test]
+fn same_seed_lands_the_same_changes_at_the_same_times() {
+    for seed in seeds(SEEDS) {
+        let [first, second] = [(); 2].map(|()| format!("{:?}", disks_after(seed, false).unwrap()[0].log));
+        assert!(first.len() > 1000 && first == second, "LUS_SIM_SEED={seed}");
+    }
 }
