@@ -36,6 +36,7 @@ FULL_JOBS = {
     "admin-model": ("admin-model", None),
     "nvme": ("workload/basic", None),
     "nvme procedures": ("workload/procedures", None),
+    "nvme copy": ("workload/copy", None),
     "nvme tls": ("workload/tls", None),
     "platforms": ("workload/os-brick", None),
     "platforms libvirt": ("workload/libvirt", None),
