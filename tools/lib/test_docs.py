@@ -33,7 +33,7 @@ class LinksTest(unittest.TestCase):
         self.assertEqual({(page, path) for page, path in quoted if not (ROOT / path).exists()}, set())
 
     def test_cited_tests_exist(self):
-        # A citation is `file::item`, `folder::file` or `name::*`. lusd/tests/conformance checks those of conformance.md.
+        # A citation is `file::item`, `folder::file` or `name::*`. lusd/tests/conformance checks the generated ones.
         sources = {path: path.read_text() for path in ROOT.glob("lusd/**/*.rs")}
 
         def exists(file, item):

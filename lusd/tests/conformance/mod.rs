@@ -1,5 +1,5 @@
-//! Helpers that generate and check sections of doc/internals/conformance.md. The iSCSI and SCSI tests both include this
-//! file.
+//! Helpers that generate and check the conformance tables in a crate's README.md. The iSCSI and SCSI tests both include
+//! this file.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,12 +14,12 @@ fn root() -> PathBuf {
     current.to_owned()
 }
 
-/// Asserts that the section `part` of conformance.md equals `text`, or rewrites the section if `LUS_BLESS` is set.
+/// Asserts that the section `part` of the crate's README.md equals `text`, or rewrites it if `LUS_BLESS` is set.
 pub(crate) fn check_part(part: &str, text: &str) {
     // Tests run in parallel, and each may rewrite the whole document.
     static DOCUMENT_LOCK: Mutex<()> = Mutex::new(());
     let _guard = DOCUMENT_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
-    let path = root().join("doc/internals/conformance.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("README.md");
     let (begin, end) = (format!("<!-- {part}: made by a test -->\n"), format!("<!-- {part}: end -->\n"));
     let document = fs::read_to_string(&path).expect("the document");
     let (head, rest) = document.split_once(&begin).expect("the part begins");
@@ -28,10 +28,10 @@ pub(crate) fn check_part(part: &str, text: &str) {
         fs::write(&path, [head, &begin, text, &end, tail].concat()).expect("writable");
         return;
     }
-    assert_eq!(found, text, "doc/internals/conformance.md is stale: run this test with LUS_BLESS=1");
+    assert_eq!(found, text, "{} is stale: run this test with LUS_BLESS=1", path.display());
 }
 
-/// Formats test references for conformance.md, and panics if a cited test does not exist. A reference is `file::test`
+/// Formats test references for a README.md, and panics if a cited test does not exist. A reference is `file::test`
 /// or a file name (in this crate), `lusd: file::test` (anywhere under `lusd`), `qa NAME` (in `qa/checks`) or `suite
 /// NAME` (in `qa/suites/lus`).
 pub(crate) fn format_test_references(tests: &[&str]) -> String {
@@ -81,11 +81,12 @@ fn contains_test(folder: &Path, file: &str, function: Option<&str>) -> bool {
     })
 }
 
-/// Returns the Rust paths cited in conformance.md that match no source under `lusd`. A citation has the form
+/// Returns the Rust paths cited in the conformance pages that match no source under `lusd`. A citation has the form
 /// `file::item`, `folder::file`, or `name::*` for a whole file or folder.
 #[allow(dead_code, reason = "one crate's test looks for all names")]
 pub(crate) fn missing_names() -> Vec<String> {
-    let document = fs::read_to_string(root().join("doc/internals/conformance.md")).expect("the document");
+    let pages = ["doc/internals/conformance.md", "lusd/iscsi/README.md", "lusd/scsi/README.md"];
+    let document = pages.map(|page| fs::read_to_string(root().join(page)).expect(page)).concat();
     let mut sources = Vec::new();
     collect(&root().join("lusd"), &mut sources);
     let is_name = |name: &&str| {

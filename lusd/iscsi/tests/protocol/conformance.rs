@@ -1,4 +1,4 @@
-//! Generates the iSCSI part of doc/internals/conformance.md from the negotiation's key table and the codes that the PDU
+//! Generates the tables in lusd/iscsi/README.md from the negotiation's key table and the codes that the PDU
 //! parsers accept. This file adds a note and the covering tests to each row.
 
 #[path = "../../../tests/conformance/mod.rs"]

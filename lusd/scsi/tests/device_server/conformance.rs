@@ -1,4 +1,4 @@
-//! Generates the SCSI part of doc/internals/conformance.md from the device server's tables. This file adds a note and
+//! Generates the lists in lusd/scsi/README.md from the device server's tables. This file adds a note and
 //! the covering tests to each command and page.
 
 #[path = "../../../tests/conformance/mod.rs"]
@@ -261,7 +261,7 @@ fn conformance_notes_name_only_existing_commands_and_cover_every_vpd_mode_and_lo
 fn conformance_md_matches_the_tables_of_scsi_commands_pages_and_unit_attentions() {
     let mut text = String::from(
         "## SCSI commands\n\n\
-         [lusd/scsi/COMMANDS.md](../../lusd/scsi/COMMANDS.md) has their CDB usage, timeouts and flags. These tests also cover every command:\n\
+         [COMMANDS.md](COMMANDS.md) has their CDB usage, timeouts and flags. These tests also cover every command:\n\
          `table::minimal_cdb_of_every_supported_command_is_accepted`, `table::each_reserved_bit_is_refused_with_a_field_pointer`, `table::ignored_cdb_bits_do_not_change_the_plan`, `table::report_supported_operation_codes_for_one_command_returns_its_cdb_usage_mask`,\n\
          `attention::only_inquiry_report_luns_and_request_sense_bypass_unit_attentions`, `primary::non_serving_lu_returns_not_ready_except_for_the_commands_that_its_access_state_allows`.\n\n",
     );
@@ -295,6 +295,6 @@ fn conformance_md_matches_the_tables_of_scsi_commands_pages_and_unit_attentions(
 }
 
 #[test]
-fn every_test_cited_in_conformance_md_exists() {
+fn every_test_cited_in_the_conformance_pages_exists() {
     assert_eq!(missing_names(), Vec::<String>::new());
 }
