@@ -24,7 +24,7 @@
 //! when every task is idle. Every `select!` is biased, no effect depends on the iteration order of a `HashMap`, and tasks that share
 //! a `watch` channel are spawned through their [`process::Process`], which wakes them in a fixed order.
 //!
-//! `doc/internals/development.md` explains how to run the simulation and how to replay a seed.
+//! `README.md` in this folder explains how to run the simulation and how to replay a seed.
 
 mod ceph;
 mod daemon;
