@@ -146,7 +146,7 @@ class NvmeTableTest(unittest.TestCase):
             # The constants from RESCAP on are not opcodes.
             source = source.partition("const RESCAP")[0]
             codes = {code.upper() for code in re.findall(r"(?m)^(?:pub\S* )?const \w+: u8 = 0x(\w+);", source)}
-            self.assertEqual(set(re.findall(r"\((\w\w)h", re.search(rf"\| {row} .*", page)[0])), codes, row)
+            self.assertEqual(set(re.findall(r"\((\w\w)h", "".join(re.findall(rf"(?m)^\| {row} .*", page)))), codes, row)
 
 
 class ChartTest(unittest.TestCase):

@@ -77,6 +77,7 @@ REWORDED = {
     "systemctl start lus-nvme-connect": ("qa/lib/nvme_linux/procedures.py", "systemctl start lus-nvme-connect"),
     "install -m 600 keys ": ("qa/lib/nvme_linux/procedures.py", "/etc/nvme/{bed.nqn}.keys"),
     "nvme connect-all": ("qa/lib/nvme_linux/host.py", "nvme connect-all"),
+    "nvme copy ": ("qa/lib/nvme_linux/copies.py", "nvme copy {destination} --format=2 "),
     "nvme list-subsys ": ("qa/lib/nvme_linux/disk.py", '"list-subsys"'),
     "nvme gen-dhchap-key ": ("qa/lib/nvme_linux/access.py", "nvme gen-dhchap-key "),
     # No daemon can hold a floating portal on loopback. qa/checks/manual types only those of doc/production.md, and only as root.
