@@ -87,6 +87,7 @@ REWORDED = {
     "lus portal rm ": ("qa/checks/floating-portals", '"portal", "rm"'),
     "ceph config set client.lus.a crush_location ": ("qa/checks/stretch", 'name="crush_location"'),
     "ceph config set client.lus.c crush_location ": ("qa/checks/stretch", 'name="crush_location"'),
+    "lus host test ": ("qa/checks/host-test", '"host", "test"'),
     "lus location set ": ("qa/checks/stretch", '"location", "set"'),
     "ceph osd pool set rbd-": ("qa/lib/stretch/deployment.py", 'var="crush_rule"'),
     "rbd export rbd/db-data@": ("qa/checks/group-snapshots", '"rbd", "export"'),
