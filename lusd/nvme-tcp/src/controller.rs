@@ -70,6 +70,10 @@ struct State {
     kept_alive: Instant,
     /// The LU that the host may associate with each namespace ID.
     namespaces: BTreeMap<u32, LuId>,
+    /// The last LU of each namespace ID that has been released.
+    released: BTreeMap<u32, LuId>,
+    /// How often each namespace ID has passed to another LU.
+    reuses: BTreeMap<u32, u64>,
     /// The size of the admin queue bounds both lists of aborts.
     aborts: Vec<AbortRequest>,
     finished_aborts: Vec<(u16, bool)>,
@@ -94,6 +98,8 @@ impl Controller {
                 queues: BTreeMap::new(),
                 kept_alive: clock::now(),
                 namespaces: BTreeMap::new(),
+                released: BTreeMap::new(),
+                reuses: BTreeMap::new(),
                 aborts: Vec::new(),
                 finished_aborts: Vec::new(),
             }),
@@ -107,6 +113,7 @@ impl Controller {
             successor.session_id.get_or_init(|| *session_id);
         }
         successor.state.lock().namespaces.clone_from(&self.state.lock().namespaces);
+        successor.state.lock().released.clone_from(&self.state.lock().released);
         successor
     }
 
@@ -187,7 +194,16 @@ impl Controller {
 
     /// Associates `nsid` with `lu`. Returns false if the host may still take that ID for another LU.
     pub(crate) fn bind_namespace(&self, nsid: u32, lu: LuId) -> bool {
-        *self.state.lock().namespaces.entry(nsid).or_insert(lu) == lu
+        let mut state = self.state.lock();
+        if state.released.remove(&nsid).is_some_and(|former| former != lu) {
+            *state.reuses.entry(nsid).or_default() += 1;
+        }
+        *state.namespaces.entry(nsid).or_insert(lu) == lu
+    }
+
+    /// Returns how often each namespace ID has passed to another LU.
+    pub(crate) fn namespace_reuses(&self) -> BTreeMap<u32, u64> {
+        self.state.lock().reuses.clone()
     }
 
     pub(crate) fn bound_namespaces(&self) -> Vec<u32> {
@@ -196,7 +212,10 @@ impl Controller {
 
     /// Frees a namespace ID for another LU, because the host has removed its namespace.
     pub(crate) fn release_namespace(&self, nsid: u32) {
-        self.state.lock().namespaces.remove(&nsid);
+        let mut state = self.state.lock();
+        if let Some(lu) = state.namespaces.remove(&nsid) {
+            state.released.insert(nsid, lu);
+        }
         self.version.fetch_add(1, SeqCst);
     }
 

@@ -1,6 +1,6 @@
 //! An I/O queue: the task set that executes its commands, its namespaces, and aborts.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -43,6 +43,8 @@ pub(crate) struct IoQueue {
     inbox: Rc<Inbox>,
     /// The ID of each active namespace in ascending order, with its limits or the status of its commands.
     namespaces: Vec<(u32, Result<NamespaceLimits, Status>)>,
+    /// The controller's [reuses of namespace IDs](Controller::namespace_reuses) that are older than the queue, or known to it.
+    reuses: BTreeMap<u32, u64>,
     /// The generation of the view and the version of the controller that `namespaces` reflects.
     loaded: Option<(u64, u64)>,
     /// The Abort commands that wait for the task set.
@@ -77,6 +79,7 @@ impl IoQueue {
         Self {
             id,
             tasks: Tasks::with_origin(&service, connection, Origin::Controller(controller.writes.clone())),
+            reuses: controller.namespace_reuses(),
             controller,
             memory: ConnectionMemory::new(service.memory_for(None), service.buffers.connection),
             shard,
@@ -148,6 +151,11 @@ impl IoQueue {
             }
         }
         self.namespaces.sort_unstable_by_key(|(nsid, _)| *nsid);
+        for (nsid, count) in self.controller.namespace_reuses() {
+            if self.reuses.insert(nsid, count) != Some(count) {
+                proto.note_reused_namespace(nsid);
+            }
+        }
         Ok(())
     }
 

@@ -11,7 +11,7 @@
 //! * Data is cut only at multiples of [`BOUNDARY_BYTES`] of the destination, so it is as atomic as one Write.
 //! * No source overlaps the destination, so a host can repeat a copy that has ended halfway.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
@@ -84,6 +84,8 @@ pub(crate) struct CopyCommand {
     limits: NamespaceLimits,
     format: u8,
     entries: usize,
+    /// The namespace IDs that may have meant another disk when the host sent the command.
+    forbidden: BTreeSet<u32>,
     /// Empty until the source range entries are parsed.
     sources: Vec<Blocks>,
     /// The blocks of the current chunk, counted from the start of the destination. Earlier blocks have been copied.
@@ -98,8 +100,9 @@ pub(crate) struct CopyCommand {
 }
 
 impl CopyCommand {
-    /// Checks the submission queue entry of a Copy to a namespace with these `limits`.
-    pub(crate) fn new(sqe: &Sqe, limits: NamespaceLimits) -> Result<Self, Status> {
+    /// Checks the submission queue entry of a Copy to a namespace with these `limits`. The `forbidden` namespaces count as
+    /// inactive.
+    pub(crate) fn new(sqe: &Sqe, limits: NamespaceLimits, forbidden: BTreeSet<u32>) -> Result<Self, Status> {
         let (entries, format) = (usize::from(sqe.dword(12) as u8) + 1, (sqe.dword(12) >> 8) as u8 & 0xf);
         if FORMATS & 1 << format == 0 {
             return Err(Status::INVALID_FIELD);
@@ -113,6 +116,7 @@ impl CopyCommand {
             limits,
             format,
             entries,
+            forbidden,
             sources: Vec::new(),
             blocks: 0..0,
             chunk: None,
@@ -120,6 +124,11 @@ impl CopyCommand {
             data: Vec::new(),
             failure: None,
         })
+    }
+
+    /// Makes `nsid` count as inactive when the source ranges are parsed.
+    pub(crate) fn forbid_source(&mut self, nsid: u32) {
+        self.forbidden.insert(nsid);
     }
 
     pub(crate) fn is_parsed(&self) -> bool {
@@ -139,6 +148,8 @@ impl CopyCommand {
             let nsid = if has_nsid { u32_at(entry, 0) } else { self.destination.nsid };
             if !(1..=NSID_MAX).contains(&nsid) {
                 return Err(Status::INVALID_NAMESPACE);
+            } else if self.forbidden.contains(&nsid) {
+                return Err(self.status_for(nsid, Status::INVALID_NAMESPACE));
             }
             let limits = namespaces(nsid).map_err(|status| self.status_for(nsid, status))?;
             if limits.block_bytes != self.limits.block_bytes {

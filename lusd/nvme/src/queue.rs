@@ -9,7 +9,7 @@ mod submission;
 mod table;
 mod transport;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io::IoSlice;
 use std::time::Instant;
 
@@ -99,6 +99,8 @@ pub struct Queue {
     may_have_step: bool,
     allows_copy: bool,
     copy_limits: CopyLimits,
+    /// See [`Queue::note_reused_namespace`].
+    reused_namespaces: BTreeSet<u32>,
     withholds_path_errors: bool,
 }
 
@@ -129,6 +131,7 @@ impl Queue {
             may_have_step: false,
             allows_copy: false,
             copy_limits: CopyLimits::new(0),
+            reused_namespaces: BTreeSet::new(),
             withholds_path_errors: false,
         }
     }

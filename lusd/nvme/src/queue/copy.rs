@@ -52,6 +52,18 @@ impl Queue {
         (self.allows_copy, self.copy_limits) = (allows, CopyLimits::new(memory_bytes));
     }
 
+    /// Records that `nsid` now means another disk. No Copy may read it until the queue has had a command for that namespace.
+    ///
+    /// A host ends its commands for a namespace before it takes the ID for another disk, but not a Copy that only reads
+    /// from it. Such a Copy may still be in the network. A queue's commands arrive in order, so a Copy behind a command for
+    /// the new disk is meant for the new disk too.
+    pub fn note_reused_namespace(&mut self, nsid: u32) {
+        self.reused_namespaces.insert(nsid);
+        for copy in self.commands.iter_mut().filter_map(|(_, entry)| entry.copy.as_mut()) {
+            copy.forbid_source(nsid);
+        }
+    }
+
     /// Returns when a Copy arrived, if the task is one of its steps.
     #[must_use]
     pub fn copy_received(&self, tag: TaskTag) -> Option<Instant> {

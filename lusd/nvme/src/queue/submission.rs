@@ -68,13 +68,17 @@ impl Queue {
             return Err(Status::INVALID_NAMESPACE);
         }
         let limits = namespaces(sqe.nsid())?;
+        if !self.reused_namespaces.is_empty() {
+            self.reused_namespaces.remove(&sqe.nsid());
+        }
         match translate::command(sqe, limits.block_bytes)? {
             _ if sqe.fuse() != 0 => self.gather(slot).map_err(|_| Status::ATOMIC_WRITE_UNIT_EXCEEDED)?,
             Translation::Scsi(cdb) => self.offer_task(slot, &cdb),
             Translation::Deallocate => self.gather(slot)?,
             Translation::WriteZeroes(extent) => self.begin_erase(slot, vec![extent]),
             Translation::Copy if self.allows_copy => {
-                self.commands[slot].copy = Some(Box::new(CopyCommand::new(sqe, limits)?));
+                let copy = CopyCommand::new(sqe, limits, self.reused_namespaces.clone())?;
+                self.commands[slot].copy = Some(Box::new(copy));
                 self.gather(slot)?;
             }
             Translation::Copy => return Err(Status::INVALID_OPCODE),

@@ -229,6 +229,19 @@ fn no_step_follows_once_a_namespace_has_been_inactive_or_has_another_disk() {
 }
 
 #[test]
+fn copy_whose_ranges_arrive_after_the_reuse_of_its_source_fails_despite_a_newer_command() {
+    let mut host = io_queue(0);
+    host.send(Command::copy(1, 2, 0, 1), &[]);
+    let [R2t { tag, .. }] = replies(&mut host)[..] else { panic!("no R2T") };
+    host.queue.note_reused_namespace(2);
+    host.send(Command::copy(2, 0, 100, 1).dword(1, 2), &copy_entries(&[(0, 0, 8)]));
+    let write = run_until(&mut host, |step| step.0 == WRITE);
+    execute(&mut host, &write);
+    host.send_data(1, tag, 0, &copy_entries(&[(2, 0, 8)]));
+    assert_eq!(replies(&mut host), [Completed(2, Status::SUCCESS), Completed(1, Status::INVALID_FIELD)]);
+}
+
+#[test]
 fn each_step_is_dated_with_the_arrival_of_the_copy_until_that_times_out() {
     let mut host = io_queue(0);
     send(&mut host, 1, 0, &[(2, 0, 8)]);

@@ -11,6 +11,7 @@ use crate::clock;
 use crate::gateway::lun;
 use crate::initiator::pattern;
 
+const CHANGED_NAMESPACES_LOG: u8 = 0x04;
 const INVALID_FIELD: u16 = 0x002;
 const CONFLICT: u16 = 0x083;
 /// Blocks in 1 MiB.
@@ -212,6 +213,34 @@ fn loss_of_access_ends_a_copy_although_the_access_is_back() {
             let detach = |target: &mut TargetView| drop(target.luns.remove(&lun(nsid)));
             assert_eq!(interrupt(daemon, |fabric, host, _| change_briefly(fabric, host, detach)), expected);
         }
+    }
+}
+
+/// To the daemon, the first copy looks like one that has been in the network since the old disk had the ID.
+#[test]
+fn copy_reads_a_reused_namespace_id_only_behind_a_command_for_the_new_disk() {
+    for daemon in [OWNER, FORWARDER] {
+        let (mut fabric, data) = (fabric(), pattern(1, 4096));
+        let new_disk = fabric.cluster.add_disk(SOURCE_OWNER);
+        fabric.publish(|_| {});
+        let mut host = fabric.host(daemon);
+        host.good(Request::copy(1, 0, &[(SOURCE, 0, 8)]));
+        fabric.namespaces[2].1 = new_disk;
+        fabric.publish(|_| {});
+        let mut newer = fabric.other_host(daemon);
+        store(&mut newer, SOURCE, 0, &data);
+        newer.good(Request::copy(2, 0, &[(SOURCE, 0, 8)]));
+        for listed in [0, SOURCE.into()] {
+            host.wait_for_event(CHANGED_NAMESPACES_LOG);
+            assert_eq!(field(&host.admin(Request::identify(2, 0)).data, 8, 4), listed);
+        }
+        for _ in 0..2 {
+            assert_eq!(host.run(Request::copy(1, 0, &[(SOURCE, 0, 8)])).status, INVALID_FIELD);
+        }
+        host.assert_reads(0, &[0; 4096]);
+        host.good(read(0, 1).dword(1, SOURCE));
+        host.good(Request::copy(1, 0, &[(SOURCE, 0, 8)]));
+        host.assert_reads(0, &data);
     }
 }
 
