@@ -137,8 +137,8 @@ pub enum Continuation {
     ReadBack { offset: u64, len: u64, expected: Option<Bytes> },
     /// Read the next part of a medium verification.
     Verify { offset: u64, end: u64 },
-    /// Write `zeroes`, or deallocate their range if the query has found a hole. Allocated blocks stay allocated, since a
-    /// deallocation would undo thick provisioning. The backend gets an operation in both cases.
+    /// Write `zeroes`, unless the query has found a hole. Allocated blocks stay allocated, since a deallocation would undo
+    /// thick provisioning.
     Zero { offset: u64, zeroes: Bytes },
     /// Query the extents of further ranges, or discard the allocated ones.
     Deallocate(Box<Deallocation>),
@@ -239,12 +239,9 @@ impl Continuation {
             }
             Self::Verify { .. } => Next::Done,
             Self::Zero { offset, zeroes } => {
-                let write = if read_back.is_empty() {
-                    Primitive::Write { offset, data: zeroes }
-                } else {
-                    Primitive::WriteZeroes { offset, len: zeroes.len() as u64, may_unmap: true }
-                };
-                Next::Submit(smallvec![write], Self::Answer)
+                // `Done` would send the result of the query to the initiator as the command's data.
+                let write = read_back.is_empty().then_some(Primitive::Write { offset, data: zeroes });
+                Next::Submit(Parts::from_iter(write), Self::Answer)
             }
             Self::Deallocate(deallocation) => {
                 // Return `Submit` even if there is nothing to deallocate: `Done` would send the result of the extent

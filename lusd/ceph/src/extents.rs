@@ -1,18 +1,16 @@
 //! Queries the allocated extents of an image.
 
-use lusd_completion::{Mapped, Op, OpBuffers};
 use std::ffi::{c_int, c_void};
 use std::ptr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use bytes::BytesMut;
 use lusd_ceph_sys as sys;
 
-use crate::{CompletionQueue, Image, Result, SubmitError, error::check};
+use crate::{Image, Result, error::check};
 
-/// Timeout for an extent query, after which [`Image::mapped`] reports the whole range as allocated. Shorter than the
+/// Timeout for an extent query, after which [`Image::extents_or_all`] reports the whole range as allocated. Shorter than the
 /// timeouts of that function's callers.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent extent queries per image. Each one occupies a thread.
@@ -114,43 +112,23 @@ impl Image {
         .await
     }
 
-    /// Data path version of [`extents`](Self::extents): completes on `queue` with a read buffer encoded as [`Mapped`].
-    /// If the query fails or takes more than a second, the whole range is reported as allocated. Call it inside a tokio
-    /// runtime.
-    ///
-    /// # Errors
-    /// Currently never fails.
-    pub fn mapped(
-        &self,
-        queue: &Arc<CompletionQueue>,
-        token: u64,
-        offset: u64,
-        len: u64,
-    ) -> std::result::Result<(), SubmitError> {
-        let whole = BytesMut::from(Mapped::write([(offset, len)]));
-        let mut op = Op::new(queue, token, Some(self.inner.clone()), OpBuffers::Read(whole), 0);
-        let guard = QueryGuard::begin(&self.inner.extent_queries);
-        let (Ok(runtime), Some(guard)) = (tokio::runtime::Handle::try_current(), guard) else {
-            op.end(0);
-            return Ok(());
-        };
-        let image = self.clone();
-        runtime.spawn(async move {
+    /// Data path version of [`extents`](Self::extents). If the query fails or takes more than a second, the whole range is
+    /// reported as allocated.
+    pub async fn extents_or_all(&self, offset: u64, len: u64) -> Vec<(u64, u64)> {
+        if let Some(guard) = QueryGuard::begin(&self.inner.extent_queries) {
+            let image = self.clone();
             // Run the query in a separate task, so that it still counts toward `QUERIES_MAX` after the timeout.
             let query = tokio::spawn(async move {
                 let _guard = guard;
                 image.extents(offset, len).await
             });
             match tokio::time::timeout(QUERY_TIMEOUT, query).await {
-                Ok(Ok(Ok(extents))) => {
-                    op.set_buffers(OpBuffers::Read(BytesMut::from(Mapped::write(extents))))
-                }
+                Ok(Ok(Ok(extents))) => return extents,
                 Ok(Ok(Err(error))) => tracing::debug!(%error, "extent query failed"),
                 Ok(Err(_)) | Err(_) => tracing::debug!("extent query timed out"),
             }
-            op.end(0);
-        });
-        Ok(())
+        }
+        vec![(offset, len)]
     }
 
     /// Returns the allocated extents within `len` bytes at `offset` as sorted (offset, length) pairs, at object

@@ -232,6 +232,17 @@ impl Pool {
         Ok(self.read_header(image_id, metadata, None).await?.0)
     }
 
+    /// Returns whether a snapshot of an image has ever been taken.
+    ///
+    /// # Errors
+    /// ENOENT for a missing image.
+    pub async fn has_had_snapshot(&self, image_id: &str) -> Result<bool> {
+        const KEY: &str = "snap_seq";
+        let op = ReadOp::new().omap_vals_by_keys([KEY]);
+        let reply = self.read(&Image::header_object_of(image_id), op).await?;
+        Ok(reply.omap.get(KEY).and_then(|raw| Decoder(raw).u64()) != Some(0))
+    }
+
     /// Reads the header of an image and the entry of one snapshot, in one operation.
     pub(crate) async fn read_header(
         &self,

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use lusd_ceph_sys as sys;
 use smallvec::SmallVec;
+use tokio::sync::oneshot;
 
 use crate::{CompletionQueue, Errno, Image};
 
@@ -47,6 +48,13 @@ type Callback = extern "C" fn(sys::rbd_completion_t, *mut c_void);
 struct Observed<F> {
     op: *mut Op,
     observer: F,
+}
+
+/// The argument of librbd's callback for an operation whose result goes to a future.
+struct Awaited {
+    sender: oneshot::Sender<Result<(), Errno>>,
+    /// Keeps the image open. Dropping the last reference closes it on a background thread.
+    image: Image,
 }
 
 /// Hides the type of the closure in an [`Observed`].
@@ -207,6 +215,40 @@ impl Image {
         })
     }
 
+    /// Like [`Image::write_zeroes`], but the result goes to the returned future. Dropping that cancels nothing.
+    ///
+    /// # Errors
+    /// As [`SubmitError::errno`].
+    pub fn zero(
+        &self,
+        offset: u64,
+        len: u64,
+        thick: bool,
+    ) -> Result<impl Future<Output = Result<(), Errno>> + Send + use<>, Errno> {
+        self.check_long_range(offset, len).map_err(|error| error.errno)?;
+        let flags = if thick { sys::RBD_WRITE_ZEROES_FLAG_THICK_PROVISION } else { 0 };
+        let (sender, receiver) = oneshot::channel();
+        let awaited = Box::into_raw(Box::new(Awaited { sender, image: self.clone() }));
+        let mut completion: sys::rbd_completion_t = std::ptr::null_mut();
+        // SAFETY: the callback runs once and takes ownership of `awaited`, unless librbd rejects the operation. The handle
+        // is live, and the range is inside the image.
+        unsafe {
+            let mut rc =
+                sys::rbd_aio_create_completion(awaited.cast(), Some(complete_awaited), &mut completion);
+            if rc == 0 {
+                rc = sys::rbd_aio_write_zeroes(self.inner.raw(), offset, len as usize, completion, flags, 0);
+                if rc != 0 {
+                    sys::rbd_aio_release(completion);
+                }
+            }
+            if rc != 0 {
+                drop(Box::from_raw(awaited));
+                return Err(Errno::from_raw(rc));
+            }
+        }
+        Ok(async { receiver.await.unwrap_or(Err(Errno::ECANCELED)) })
+    }
+
     /// Fills a range with a pattern, whose length must divide `len`. A pattern of zeroes becomes a thin [`Image::write_zeroes`].
     ///
     /// # Errors
@@ -304,4 +346,18 @@ extern "C" fn complete_observed<F: FnOnce(bool)>(completion: sys::rbd_completion
     // SAFETY: `completion` is live during its callback.
     observer(unsafe { sys::rbd_aio_get_return_value(completion) } >= 0);
     complete(completion, op.cast());
+}
+
+/// Completion callback of [`Image::zero`].
+extern "C" fn complete_awaited(completion: sys::rbd_completion_t, arg: *mut c_void) {
+    // SAFETY: `completion` is live during its callback, and is released exactly once, here. `arg` is the box that was
+    // leaked for it.
+    let (result, Awaited { sender, image }) = unsafe {
+        let result = sys::rbd_aio_get_return_value(completion);
+        sys::rbd_aio_release(completion);
+        (result, *Box::from_raw(arg.cast::<Awaited>()))
+    };
+    let errno = || Errno::from_raw(i32::try_from(result).unwrap_or(i32::MIN));
+    let _ = sender.send(if result >= 0 { Ok(()) } else { Err(errno()) });
+    drop(image);
 }

@@ -108,11 +108,11 @@ impl NativeReads {
         sent.inspect_err(|reason| self.shared.client.service.count_librbd(shard, *reason)).is_ok()
     }
 
-    /// Returns the token under which `op` must be submitted to librbd if it changes data.
-    pub(crate) fn track(&self, op: &Primitive, token: u64) -> Token {
+    /// If `op` changes data, returns the observer that must learn its result before it completes.
+    pub(crate) fn track(&self, op: &Primitive) -> Option<impl FnOnce(bool) + Send + use<>> {
         let (offset, len, change) = match *op {
             Primitive::Read { .. } | Primitive::Flush | Primitive::Mapped { .. } | Primitive::Hole { .. } => {
-                return token.into();
+                return None;
             }
             Primitive::Write { offset, ref data } => (offset, data.len() as u64, Change::Data),
             Primitive::WriteSame { offset, len, ref pattern } if pattern.iter().any(|byte| *byte != 0) => {
@@ -131,12 +131,12 @@ impl NativeReads {
                 checked.ends.note_write(offset, last)
             }
         }
-        self.shared.writes.begin(change, offset, len, token)
+        Some(self.shared.writes.begin(change, offset, len))
     }
 
-    /// Returns true if the object map is known to list an object of the range.
-    pub(crate) fn lists_any(&self, offset: u64, len: u64) -> bool {
-        self.shared.writes.listed.load().as_ref().is_some_and(|listed| listed.contains_any(offset, len))
+    /// Returns the objects that the object map is known to list.
+    pub(crate) fn listed(&self) -> Option<Arc<ListedObjects>> {
+        self.shared.writes.listed.load_full()
     }
 
     fn read(&self, shard: &ShardContext, token: u64, offset: u64, len: usize) -> Result<(), Reason> {

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
-use lusd_ceph::Token;
 use lusd_native::{ImageRange, Service};
 
 use crate::listed_objects::ListedObjects;
@@ -40,19 +39,24 @@ impl WriteTracker {
         Arc::new(Self { image: service.recent_writes.new_image(), service, listed: ArcSwapOption::empty() })
     }
 
-    /// Records the start of a change, and returns the token under which it must be submitted.
-    pub(crate) fn begin(self: &Arc<Self>, change: Change, offset: u64, len: u64, token: u64) -> Token {
+    /// Records the start of a change, and returns the observer that must be told whether it has succeeded.
+    pub(crate) fn begin(
+        self: &Arc<Self>,
+        change: Change,
+        offset: u64,
+        len: u64,
+    ) -> impl FnOnce(bool) + Send + use<> {
         let range = ImageRange { image: self.image, offset, len };
         self.service.recent_writes.begin(range);
         let in_flight = InFlight(self.clone(), range);
-        Token::observed(token, move |has_succeeded| {
+        move |has_succeeded| {
             match (&*in_flight.0.listed.load(), change) {
                 (Some(listed), Change::Data) if has_succeeded => listed.note_written(offset, len),
                 (Some(listed), Change::Discard) if has_succeeded => listed.note_discard(offset, len),
                 _ => {}
             }
             drop(in_flight);
-        })
+        }
     }
 
     /// Returns the oldest OSD map epoch with which a range may be read, or `None` if that is not known yet.

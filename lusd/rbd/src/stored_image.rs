@@ -1,0 +1,92 @@
+//! Asks the OSDs about an image's objects, past librbd and its object map.
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use lusd_ceph::{Errno, Features, Image, Pool, ReadOp, Result};
+use tokio::sync::{Mutex, OnceCell};
+
+use crate::data_objects::{DataObjects, is_plain, object_name};
+
+/// What follows from an image's header.
+pub(crate) struct Description {
+    /// The value of [`Image::header_changes`] before the header was read.
+    header_changes: u64,
+    pub(crate) objects: DataObjects,
+    data_pool: Pool,
+    /// Whether a missing data object is a hole. In a clone or a migrating image, it stands for the parent's data.
+    pub(crate) has_holes: bool,
+    /// Whether objects may exist that the object map denies. Only a rollback leaves them, so the image must have had a
+    /// snapshot.
+    pub(crate) may_have_unlisted: bool,
+}
+
+impl Description {
+    /// Asks the OSD whether a data object exists.
+    pub(crate) async fn exists(self: Arc<Self>, object: u64) -> Result<bool> {
+        let name = String::from_utf8_lossy(&object_name(&self.objects.prefix, object)).into_owned();
+        match self.data_pool.read(&name, ReadOp::new().stat()).await {
+            Err(error) if error.is_not_found() => Ok(false),
+            reply => reply.map(|_| true),
+        }
+    }
+}
+
+/// A request to the header's OSD, which all callers share that have arrived before it was sent.
+type Probe = OnceCell<std::result::Result<(), Errno>>;
+
+/// One image in RADOS. It holds no reference to the open image, so it cannot delay a close.
+pub(crate) struct StoredImage {
+    /// The pool of the image's header, through the RADOS client that holds the lock.
+    pool: Pool,
+    image_id: String,
+    description: Mutex<Option<Arc<Description>>>,
+    next_probe: ArcSwap<Probe>,
+}
+
+impl StoredImage {
+    pub(crate) fn new(pool: Pool, image_id: String) -> Arc<Self> {
+        Arc::new(Self { pool, image_id, description: Mutex::default(), next_probe: ArcSwap::default() })
+    }
+
+    /// Reads the header, unless it is unchanged since the last call.
+    pub(crate) async fn describe(&self, header_changes: u64) -> Result<Arc<Description>> {
+        let mut cached = self.description.lock().await;
+        if let Some(description) = cached.as_ref().filter(|it| it.header_changes >= header_changes) {
+            return Ok(description.clone());
+        }
+        let (header, has_had_snapshot) = tokio::try_join!(
+            self.pool.image_header(&self.image_id, &[]),
+            self.pool.has_had_snapshot(&self.image_id)
+        )?;
+        let objects = DataObjects::of(&self.pool, &header);
+        let data_pool = match header.data_pool_id {
+            Some(id) => self.pool.cluster().pool_by_id(id, Some(&objects.namespace)).await?,
+            None => self.pool.clone(),
+        };
+        let description = Description {
+            header_changes,
+            objects,
+            data_pool,
+            has_holes: is_plain(&header) && header.head_parent().is_none(),
+            may_have_unlisted: has_had_snapshot && header.features.contains(Features::OBJECT_MAP),
+        };
+        Ok(cached.insert(Arc::new(description)).clone())
+    }
+
+    /// Returns a future that fails if another owner had taken the image over when this function was called. That owner
+    /// has locked the header with an OSD map that contains the fence, so the header's OSD rejects this client.
+    pub(crate) fn check_fence(
+        self: &Arc<Self>,
+    ) -> impl Future<Output = std::result::Result<(), Errno>> + use<> {
+        let (image, probe) = (self.clone(), self.next_probe.load_full());
+        async move {
+            let send = || async {
+                image.next_probe.store(Arc::default());
+                let header = Image::header_object_of(&image.image_id);
+                image.pool.read(&header, ReadOp::new().stat()).await.map(drop).map_err(|error| error.errno())
+            };
+            *probe.get_or_init(send).await
+        }
+    }
+}
