@@ -280,9 +280,10 @@ fn copy_reads_whole_objects_and_deallocates_their_zeroes_unless_the_disk_is_thro
         host.run(&copy(&[&unit], &[(blocks, 0, 16 * 2048)])).good();
         log.lock().unwrap().clone()
     };
-    let expected = [("read", 0, 4), ("write", 16, 4), ("read", 4, 4), ("write", 20, 2), ("zero", 22, 2)];
+    // A copy to higher blocks of the same disk begins at the end.
+    let expected = [("read", 4, 4), ("write", 20, 2), ("zero", 22, 2), ("read", 0, 4), ("write", 16, 4)];
     assert_eq!(operations(8 * 2048), expected);
     unit.set_limits(iops(100_000));
-    assert_eq!(operations(2 * 2048), [("read", 0, 1), ("write", 16, 1), ("read", 1, 1), ("write", 17, 1)]);
+    assert_eq!(operations(2 * 2048), [("read", 1, 1), ("write", 17, 1), ("read", 0, 1), ("write", 16, 1)]);
     assert!(host.run(&Command::read(16 * 2048, 8 * 2048)).good().data == data);
 }

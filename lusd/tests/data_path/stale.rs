@@ -243,18 +243,21 @@ pub(crate) fn session_over(relay: &Relay, keys: &str) -> Initiator {
     host
 }
 
+/// The blocks that a copy writes in one step.
+const CHUNK_BLOCKS: u32 = (lusd_block::copy::CHUNK_BYTES_MAX / 512) as u32;
+
 /// The owner executes the copy but is connected only to the forwarder, so the forwarder must detect that the host is
 /// silent.
 #[test]
 fn forwarded_extended_copy_is_aborted_if_its_host_is_unreachable_past_the_stall_bound() {
-    const PIECE: u32 = 2048;
     let cluster = Cluster::start(&Limits { stall_bound: STALL_BOUND, ..crate::gateway::limits() });
     let relay = Relay::before(cluster.gateways[1].address);
     let mut host = session_over(&relay, "");
-    let data = pattern(1, 2 * PIECE as usize * 512);
-    host.run(&Command::write(4 * PIECE, &data)).good();
+    let data = pattern(1, 2 * CHUNK_BLOCKS as usize * 512);
+    host.run(&Command::write(4 * CHUNK_BLOCKS, &data)).good();
     cluster.hang.begin(0..8 * 512);
-    let copied = host.submit(&copy(&[&cluster.units[1]], &[(2 * PIECE as u16, 4 * u64::from(PIECE), 0)]));
+    let copied = host
+        .submit(&copy(&[&cluster.units[1]], &[(2 * CHUNK_BLOCKS as u16, 4 * u64::from(CHUNK_BLOCKS), 0)]));
     until("the first chunk hangs", || cluster.hang.count() == 1);
     relay.cut();
     pass(SILENCE);
@@ -262,7 +265,7 @@ fn forwarded_extended_copy_is_aborted_if_its_host_is_unreachable_past_the_stall_
     pass(AGE_TOLERANCE);
     let mut other = cluster.gateways[0].session_of(OTHER_HOST, "");
     assert!(
-        other.run(&Command::read(PIECE, 8)).good().data == [0; 4096],
+        other.run(&Command::read(CHUNK_BLOCKS, 8)).good().data == [0; 4096],
         "the second chunk must not be written"
     );
     relay.restore();
@@ -299,16 +302,16 @@ fn delayed_writes_to_a_shared_disk_get_busy_if_the_host_answers_only_an_old_ping
 /// newer data through another path.
 #[test]
 fn copy_pauses_while_its_host_is_silent_and_completes_when_the_host_responds() {
-    const PIECE: u32 = 2048;
     // Periodic pings are off, so the target pings only to check that the host still waits for the EXTENDED COPY.
     let limits = Limits { stall_bound: STALL_BOUND, ..crate::gateway::limits() };
     let (gateway, hanging) = Gateway::with_hanging(limits, 1);
     let relay = Relay::before(gateway.address);
     let mut host = session_over(&relay, "");
-    let data = pattern(1, 2 * PIECE as usize * 512);
-    host.run(&Command::write(4 * PIECE, &data)).good();
+    let data = pattern(1, 2 * CHUNK_BLOCKS as usize * 512);
+    host.run(&Command::write(4 * CHUNK_BLOCKS, &data)).good();
     hanging.begin(0);
-    let copied = host.submit(&copy(&[&hanging.unit], &[(2 * PIECE as u16, 4 * u64::from(PIECE), 0)]));
+    let copied =
+        host.submit(&copy(&[&hanging.unit], &[(2 * CHUNK_BLOCKS as u16, 4 * u64::from(CHUNK_BLOCKS), 0)]));
     hanging.wait_hung(1);
     relay.cut();
     pass(SILENCE);
@@ -320,13 +323,13 @@ fn copy_pauses_while_its_host_is_silent_and_completes_when_the_host_responds() {
         "the first chunk was already in flight"
     );
     assert!(
-        other.run(&Command::read(PIECE, 8)).good().data == [0; 4096],
+        other.run(&Command::read(CHUNK_BLOCKS, 8)).good().data == [0; 4096],
         "the second chunk must not be written"
     );
     relay.restore();
     host.answer(copied).good();
     assert!(
-        other.run(&Command::read(0, 2 * PIECE as u16)).good().data == data,
+        other.run(&Command::read(0, 2 * CHUNK_BLOCKS as u16)).good().data == data,
         "the copy completes when the host responds again"
     );
 }

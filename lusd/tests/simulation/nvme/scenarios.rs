@@ -219,7 +219,9 @@ fn steady_writes_do_not_wait_for_slow_pings() {
             if round % 3 == 0 {
                 hold(&scene.a.admin.to_target, 550);
             }
-            let result = timeout(Duration::from_millis(30), scene.a.send(0, scene.x)).await;
+            // A copy checks its namespaces and reads before it writes.
+            let limit = Duration::from_millis(if scene.x.op == Op::COPY { 90 } else { 30 });
+            let result = timeout(limit, scene.a.send(0, scene.x)).await;
             assert_eq!(result, Ok(true));
             sleep_ms(200).await;
         }
@@ -261,7 +263,8 @@ fn forwarding_controller_survives_the_owners_death_and_only_a_plain_write_is_res
             scene.cluster.kill(0);
             sleep_ms(500).await;
             scene.cluster.take_over(0, successor);
-            assert_eq!(first.await, scene.x.op == Op::Write(1));
+            // The steps of a copy are plain reads and writes.
+            assert_eq!(first.await, [Op::Write(1), Op::COPY].contains(&scene.x.op));
             scene.a.execute(&[scene.x, scene.y]).await;
         });
     }
