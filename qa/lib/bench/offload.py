@@ -258,6 +258,7 @@ def run(
     """Measures, prints the results, writes them to `out`, and returns the judged goals. `delay_ms` replaces the rows' delays."""
     folder = qa.scratch("bench")
     conf = sides.Bench(cluster, folder, librbd=offload_disks.LIBRBD).conf
+    assert conf is not None, "a bench with a cluster has a configuration file"
     delays = {name: ROWS[name].delay_ms if delay_ms is None else delay_ms for name in rows}
     results: Results = {name: {side: [] for side in sides_of(name, names)} for name in rows if sides_of(name, names)}
     for name, row in results.items():
