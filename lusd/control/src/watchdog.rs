@@ -22,8 +22,6 @@
 //! clients' timeouts also restart when the control client responds after a long delay: RADOS was stalled, and clients
 //! resume one by one.
 
-use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -31,7 +29,7 @@ use std::time::Duration;
 
 use lus_map::change::operation;
 use lus_map::liveness::limits::{CUT_THRESHOLD, PING_TIMEOUT};
-use lus_map::{ClientAddr, Code, HealthSubject, InstanceKey, LuId, LusMap};
+use lus_map::{Code, HealthSubject, InstanceKey, LuId, LusMap};
 use lus_map_store::{MapStore, MapWatch, StoreError};
 use lusd_block::service::BlockService;
 use lusd_block::shard::Pinger;
@@ -39,19 +37,16 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::{error, info, warn};
 
+use self::tracker::{Component, Findings, GAP, Isolation, LARGE_CLIENT_TIMEOUT, PING_INTERVAL, PingTracker};
 use crate::links::PeerLinks;
 use crate::map::register::{self, EndReason};
 use crate::rados::PingReply;
 use crate::rados::clients::{DataClient, DataClients};
 
-/// Replaces `PING_TIMEOUT` for a client for large images, which a group snapshot keeps busy for seconds.
-const LARGE_CLIENT_TIMEOUT: Duration = Duration::from_secs(15);
-/// How often the watchdog pings each I/O thread and RADOS client.
-const PING_INTERVAL: Duration = Duration::from_secs(1);
+mod tracker;
+
 /// How often the ping timeouts are checked.
 const TICK: Duration = Duration::from_millis(250);
-/// If more than this time passes between two watchdog checks, the watchdog itself was stalled.
-const GAP: Duration = Duration::from_millis(1500);
 
 /// How long a RADOS client may stay hung in opening an image before the daemon restarts itself. The restart is needed
 /// because a lone daemon has no peer to declare it down.
@@ -68,198 +63,6 @@ pub struct Condition {
     pub(crate) lacks_monitors: AtomicBool,
     /// While this is set, the watchdog keeps the daemon isolated.
     pub(crate) is_withdrawn: AtomicBool,
-}
-
-/// A component that the watchdog pings.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Component {
-    /// An I/O thread (shard), identified by its index.
-    Shard(usize),
-    /// A RADOS client for image I/O, pinged with an operation on the map object.
-    Data(ClientAddr),
-    /// The RADOS client for the map and for fencing (the control client), pinged with an operation on the map object.
-    Control,
-    /// The monitors, pinged through the control client.
-    Monitors,
-}
-
-impl Component {
-    fn is_of_rados(&self) -> bool {
-        !matches!(self, Self::Shard(_))
-    }
-}
-
-impl std::fmt::Display for Component {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Shard(index) => write!(f, "shard {index}"),
-            Self::Data(addr) => write!(f, "the RADOS data client {addr}"),
-            Self::Control => f.write_str("the RADOS control client"),
-            Self::Monitors => f.write_str("the monitors"),
-        }
-    }
-}
-
-/// The ping state of one component.
-#[derive(Clone, Copy, Debug, Default)]
-struct PingState {
-    /// When the outstanding ping was sent, if there is one.
-    asked: Option<Instant>,
-    /// When the most recently answered ping was sent.
-    answered: Option<Instant>,
-    /// True if the outstanding ping's timeout has been restarted because all of RADOS was stalled. That is allowed only
-    /// once per ping.
-    spared: bool,
-    /// The component's own timeout, if it is not `PING_TIMEOUT`.
-    timeout: Option<Duration>,
-}
-
-/// The reason why a daemon resets its sessions and refuses logins.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Isolation {
-    /// Neither monitors nor OSDs have responded for `PING_TIMEOUT`.
-    RadosSilent,
-    /// The OSDs have not responded for `PING_TIMEOUT`, but respond to another daemon.
-    OsdsSilent,
-    /// The daemon has [withdrawn](crate::withdrawal).
-    Withdrawn,
-}
-
-impl std::fmt::Display for Isolation {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let seconds = PING_TIMEOUT.as_secs();
-        match self {
-            Self::RadosSilent => write!(f, "no answer from RADOS for {seconds} s"),
-            Self::OsdsSilent => {
-                write!(f, "no answer from the OSDs for {seconds} s, which answer another daemon")
-            }
-            Self::Withdrawn => f.write_str("no link to another daemon"),
-        }
-    }
-}
-
-/// The result of one watchdog check.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Findings {
-    /// An I/O thread or RADOS client that has stopped answering pings, if any.
-    pub stuck: Option<Component>,
-    /// Set if the daemon must not serve.
-    pub isolation: Option<Isolation>,
-    /// True if RADOS has been completely unresponsive for `CUT_THRESHOLD`.
-    pub cut: bool,
-}
-
-/// Tracks the outstanding pings and derives the watchdog's findings. It reads no clock and does no I/O.
-#[derive(Debug)]
-pub struct PingTracker {
-    pulses: BTreeMap<Component, PingState>,
-    /// When any client last got a response from RADOS.
-    heard: Instant,
-    /// When any client last got a response from an OSD.
-    osd_heard: Instant,
-    /// The send times of the first and last ping in the control client's latest series of promptly answered pings.
-    prompt: Option<RangeInclusive<Instant>>,
-    completions: u64,
-    last: Instant,
-}
-
-impl PingTracker {
-    /// Creates a tracker in which every component is healthy at `now`.
-    pub fn new(now: Instant) -> Self {
-        Self { pulses: BTreeMap::new(), heard: now, osd_heard: now, prompt: None, completions: 0, last: now }
-    }
-
-    /// Stops tracking the components for which `keep` returns false.
-    pub fn retain(&mut self, keep: impl Fn(&Component) -> bool) {
-        self.pulses.retain(|who, _| keep(who));
-    }
-
-    /// Records a ping to `who` and returns true, unless a ping is still outstanding.
-    pub fn start_ping(&mut self, who: &Component, now: Instant) -> bool {
-        let pulse = self.pulses.entry(who.clone()).or_default();
-        let asks = pulse.asked.is_none();
-        if asks {
-            (pulse.asked, pulse.spared) = (Some(now), false);
-        }
-        asks
-    }
-
-    fn set_timeout(&mut self, who: &Component, timeout: Duration) {
-        self.pulses.entry(who.clone()).or_default().timeout = Some(timeout);
-    }
-
-    /// Records a ping response from `who`.
-    pub fn answered(&mut self, who: &Component, now: Instant) {
-        if who.is_of_rados() {
-            self.heard = now;
-        }
-        if matches!(who, Component::Control | Component::Data(_)) {
-            self.osd_heard = now;
-        }
-        let Some(pulse) = self.pulses.get_mut(who) else { return };
-        let asked = pulse.asked.take();
-        pulse.answered = asked;
-        let waited = asked.map_or(Duration::ZERO, |asked| now.saturating_duration_since(asked));
-        if let (Component::Control, Some(asked)) = (who, asked) {
-            let start = self.prompt.as_ref().map_or(asked, |period| *period.start());
-            self.prompt = (waited < PING_INTERVAL).then_some(start..=asked);
-        }
-        if *who == Component::Control && waited >= CUT_THRESHOLD {
-            for (_, pulse) in self.pulses.iter_mut().filter(|(who, _)| matches!(who, Component::Data(_))) {
-                if !std::mem::replace(&mut pulse.spared, true) {
-                    pulse.asked = pulse.asked.map(|_| now);
-                }
-            }
-        }
-    }
-
-    /// How long the outstanding ping to `who` has been waiting.
-    fn waiting(&self, who: &Component, now: Instant) -> Duration {
-        self.pulses.get(who).and_then(|pulse| pulse.asked).map_or(Duration::ZERO, |asked| now - asked)
-    }
-
-    /// If no OSD has responded for [`PING_TIMEOUT`] since a ping, returns the first `PING_TIMEOUT` of that silence.
-    fn osd_silence(&self, now: Instant) -> Option<RangeInclusive<Instant>> {
-        let start = self.pulses.get(&Component::Control)?.asked?.max(self.osd_heard);
-        (now >= start + PING_TIMEOUT).then(|| start..=start + PING_TIMEOUT)
-    }
-
-    /// Checks the ping timeouts at `now`. A change in `completions`, the count of completed initiator I/O, shows that
-    /// RADOS is responding.
-    pub fn check(&mut self, now: Instant, completions: u64) -> Findings {
-        if now.saturating_duration_since(self.last) > GAP {
-            (self.heard, self.prompt) = (now, None);
-            for pulse in self.pulses.values_mut() {
-                pulse.asked = pulse.asked.map(|_| now);
-            }
-        }
-        self.last = now;
-        if self.completions != completions {
-            (self.completions, self.heard, self.osd_heard) = (completions, now, now);
-        }
-        let silent = |pulse: &PingState| {
-            pulse.asked.is_some_and(|asked| {
-                now.saturating_duration_since(asked) >= pulse.timeout.unwrap_or(PING_TIMEOUT)
-            })
-        };
-        let control = self.pulses.get(&Component::Control).and_then(|pulse| pulse.answered);
-        // If the control client got a response to a later ping, RADOS is healthy and only this data client is stuck.
-        let alone = |pulse: &PingState| match (pulse.asked, control) {
-            (Some(asked), Some(answered)) => answered > asked,
-            _ => false,
-        };
-        let stuck = self.pulses.iter().find(|(who, pulse)| match who {
-            Component::Shard(_) => silent(pulse),
-            Component::Data(_) => silent(pulse) && alone(pulse),
-            Component::Control | Component::Monitors => false,
-        });
-        Findings {
-            stuck: stuck.map(|(who, _)| who.clone()),
-            isolation: (now.saturating_duration_since(self.heard) >= PING_TIMEOUT)
-                .then_some(Isolation::RadosSilent),
-            cut: now.saturating_duration_since(self.heard) >= CUT_THRESHOLD,
-        }
-    }
 }
 
 /// The watchdog task, with the components that it pings and notifies.
@@ -517,165 +320,4 @@ async fn check_fence(control: DataClient, mut checked: Option<u64>) -> Result<Op
     }
     tokio::time::sleep(PING_INTERVAL).await;
     Ok(checked)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn data() -> Component {
-        Component::Data("10.0.0.1:0/1".parse().unwrap())
-    }
-
-    /// Runs the watchdog for `seconds`, and returns the findings of each check (four per second). Each component is
-    /// pinged every second, and responds at once if `answers` returns true.
-    fn run_watchdog(seconds: u64, answers: impl Fn(&Component, u64) -> bool) -> Vec<Findings> {
-        let begun = Instant::now();
-        let mut tracker = PingTracker::new(begun);
-        let all = [Component::Shard(0), data(), Component::Control, Component::Monitors];
-        let mut found = Vec::new();
-        for quarter in 0..=seconds * 4 {
-            let now = begun + TICK * u32::try_from(quarter).unwrap();
-            if quarter % 4 == 0 {
-                for component in &all {
-                    tracker.start_ping(component, now);
-                    if answers(component, quarter / 4) {
-                        tracker.answered(component, now + Duration::from_millis(1));
-                    }
-                }
-            }
-            found.push(tracker.check(now, 0));
-        }
-        found
-    }
-
-    #[test]
-    fn client_for_large_images_is_reported_as_stuck_only_after_its_own_timeout() {
-        let begun = Instant::now();
-        let mut tracker = PingTracker::new(begun);
-        tracker.set_timeout(&data(), LARGE_CLIENT_TIMEOUT);
-        tracker.start_ping(&data(), begun);
-        for waited in (1..20).map(Duration::from_secs) {
-            let now = begun + waited;
-            tracker.start_ping(&Component::Control, now);
-            tracker.answered(&Component::Control, now);
-            assert_eq!(tracker.check(now, 0).stuck.is_some(), waited >= LARGE_CLIENT_TIMEOUT);
-        }
-    }
-
-    #[test]
-    fn watchdog_reports_nothing_while_all_components_respond() {
-        assert!(run_watchdog(60, |_, _| true).iter().all(|found| *found == Findings::default()));
-    }
-
-    #[test]
-    fn shard_that_answers_no_ping_for_3_s_is_reported_as_stuck_until_it_answers() {
-        let found = run_watchdog(12, |component, second| {
-            *component != Component::Shard(0) || !(2..8).contains(&second)
-        });
-        let stuck = |second: usize| found[second * 4].stuck.clone();
-        assert_eq!(
-            (stuck(4), stuck(5), stuck(7)),
-            (None, Some(Component::Shard(0)), Some(Component::Shard(0)))
-        );
-        assert_eq!(stuck(9), None);
-        assert!(found.iter().all(|found| found.isolation.is_none()));
-    }
-
-    #[test]
-    fn unresponsive_rados_data_client_is_reported_as_stuck_only_if_the_control_client_responds() {
-        let alone = run_watchdog(8, |component, second| *component != data() || second < 2);
-        assert_eq!(alone[5 * 4].stuck, Some(data()));
-        // During `ceph osd pause` the monitors answer but no OSD does. Both clients hang, so neither counts as stuck.
-        let paused = run_watchdog(70, |component, second| {
-            *component == Component::Monitors || *component == Component::Shard(0) || second < 2
-        });
-        assert!(paused.iter().all(|found| *found == Findings::default()));
-        // No client counts as stuck if the OSDs pause between the pings of the control client and the data client.
-        let between = run_watchdog(70, |component, second| {
-            *component == Component::Monitors
-                || *component == Component::Shard(0)
-                || second < 2
-                || second == 2 && *component == Component::Control
-        });
-        assert!(between.iter().all(|found| *found == Findings::default()));
-        // No client counts as stuck if, after an OSD pause, the data client recovers 2 s later than the control client.
-        let ends = run_watchdog(30, |component, second| match component {
-            Component::Monitors | Component::Shard(_) => true,
-            Component::Control => !(2..20).contains(&second),
-            Component::Data(_) => !(2..22).contains(&second),
-        });
-        assert!(ends.iter().all(|found| *found == Findings::default()));
-        // A data client that never responds counts as stuck even if the control client responds only slowly.
-        let begun = Instant::now();
-        let (mut tracker, mut found) = (PingTracker::new(begun), false);
-        for second in (0..20).step_by(2) {
-            let now = begun + Duration::from_secs(second);
-            let all = [data(), Component::Control];
-            for component in &all {
-                tracker.start_ping(component, now);
-            }
-            tracker.check(now + PING_INTERVAL, 0);
-            tracker.answered(&Component::Control, now + CUT_THRESHOLD);
-            found |= tracker.check(now + CUT_THRESHOLD, 0).stuck == Some(data());
-        }
-        assert!(found);
-    }
-
-    #[test]
-    fn watchdog_reports_isolation_while_no_rados_ping_is_answered_and_no_host_io_completes() {
-        let cut = run_watchdog(10, |component, second| {
-            *component == Component::Shard(0) || !(2..7).contains(&second)
-        });
-        assert!(
-            cut[3 * 4].isolation.is_none()
-                && cut[5 * 4].isolation.is_some()
-                && cut[6 * 4].isolation.is_some()
-                && cut[8 * 4].isolation.is_none()
-        );
-        assert!(cut.iter().all(|found| found.stuck.is_none()));
-        let begun = Instant::now();
-        let mut tracker = PingTracker::new(begun);
-        for n in 0u32..40 {
-            assert!(
-                tracker.check(begun + TICK * n, n.into()).isolation.is_none(),
-                "host I/O still completes"
-            );
-        }
-    }
-
-    #[test]
-    fn osd_silence_ignores_the_monitors_and_a_slow_response_ends_a_prompt_series() {
-        let begun = Instant::now();
-        let (mut tracker, at) = (PingTracker::new(begun), |second| begun + Duration::from_secs(second));
-        let ping = |tracker: &mut PingTracker, asked, answered| {
-            tracker.start_ping(&Component::Control, at(asked));
-            tracker.answered(&Component::Control, at(answered));
-            tracker.prompt.clone()
-        };
-        ping(&mut tracker, 0, 0);
-        assert_eq!(ping(&mut tracker, 1, 1), Some(at(0)..=at(1)));
-        ping(&mut tracker, 2, 4);
-        assert_eq!(ping(&mut tracker, 5, 5), Some(at(5)..=at(5)));
-        tracker.start_ping(&Component::Control, at(6));
-        tracker.answered(&Component::Monitors, at(8));
-        assert_eq!([8, 9].map(|second| tracker.osd_silence(at(second))), [None, Some(at(6)..=at(9))]);
-        tracker.answered(&data(), at(9));
-        assert_eq!(tracker.osd_silence(at(10)), None);
-    }
-
-    #[test]
-    fn watchdog_restarts_its_ping_timeouts_if_it_has_not_run_for_15_s() {
-        let begun = Instant::now();
-        let mut tracker = PingTracker::new(begun);
-        tracker.start_ping(&Component::Shard(0), begun);
-        let later = begun + Duration::from_secs(15);
-        assert_eq!(tracker.check(later, 0), Findings::default());
-        assert_eq!(tracker.check(later + TICK, 0), Findings::default());
-        for n in 2..12u32 {
-            tracker.check(later + TICK * n, 0);
-        }
-        let found = tracker.check(later + PING_TIMEOUT, 0);
-        assert!(found.isolation.is_some() && found.stuck == Some(Component::Shard(0)));
-    }
 }

@@ -1,0 +1,211 @@
+//! The watchdog's decisions, without a clock and without I/O.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use lus_map::ClientAddr;
+use lus_map::liveness::limits::{CUT_THRESHOLD, PING_TIMEOUT};
+use tokio::time::Instant;
+
+/// Replaces `PING_TIMEOUT` for a client for large images, which a group snapshot keeps busy for seconds.
+pub(super) const LARGE_CLIENT_TIMEOUT: Duration = Duration::from_secs(15);
+/// How often the watchdog pings each I/O thread and RADOS client.
+pub(super) const PING_INTERVAL: Duration = Duration::from_secs(1);
+/// If more than this time passes between two watchdog checks, the watchdog itself was stalled.
+pub(super) const GAP: Duration = Duration::from_millis(1500);
+
+/// A component that the watchdog pings.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Component {
+    /// An I/O thread (shard), identified by its index.
+    Shard(usize),
+    /// A RADOS client for image I/O, pinged with an operation on the map object.
+    Data(ClientAddr),
+    /// The RADOS client for the map and for fencing (the control client), pinged with an operation on the map object.
+    Control,
+    /// The monitors, pinged through the control client.
+    Monitors,
+}
+
+impl Component {
+    fn is_of_rados(&self) -> bool {
+        !matches!(self, Self::Shard(_))
+    }
+}
+
+impl std::fmt::Display for Component {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Shard(index) => write!(f, "shard {index}"),
+            Self::Data(addr) => write!(f, "the RADOS data client {addr}"),
+            Self::Control => f.write_str("the RADOS control client"),
+            Self::Monitors => f.write_str("the monitors"),
+        }
+    }
+}
+
+/// The ping state of one component.
+#[derive(Clone, Copy, Debug, Default)]
+struct PingState {
+    /// When the outstanding ping was sent, if there is one.
+    asked: Option<Instant>,
+    /// When the most recently answered ping was sent.
+    answered: Option<Instant>,
+    /// True if the outstanding ping's timeout has been restarted because all of RADOS was stalled. That is allowed only
+    /// once per ping.
+    spared: bool,
+    /// The component's own timeout, if it is not `PING_TIMEOUT`.
+    timeout: Option<Duration>,
+}
+
+/// The reason why a daemon resets its sessions and refuses logins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Isolation {
+    /// Neither monitors nor OSDs have responded for `PING_TIMEOUT`.
+    RadosSilent,
+    /// The OSDs have not responded for `PING_TIMEOUT`, but respond to another daemon.
+    OsdsSilent,
+    /// The daemon has [withdrawn](crate::withdrawal).
+    Withdrawn,
+}
+
+impl std::fmt::Display for Isolation {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let seconds = PING_TIMEOUT.as_secs();
+        match self {
+            Self::RadosSilent => write!(f, "no answer from RADOS for {seconds} s"),
+            Self::OsdsSilent => {
+                write!(f, "no answer from the OSDs for {seconds} s, which answer another daemon")
+            }
+            Self::Withdrawn => f.write_str("no link to another daemon"),
+        }
+    }
+}
+
+/// The result of one watchdog check.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Findings {
+    /// An I/O thread or RADOS client that has stopped answering pings, if any.
+    pub(super) stuck: Option<Component>,
+    /// Set if the daemon must not serve.
+    pub(super) isolation: Option<Isolation>,
+    /// True if RADOS has been completely unresponsive for `CUT_THRESHOLD`.
+    pub(super) cut: bool,
+}
+
+/// Tracks the outstanding pings and derives the watchdog's findings. It reads no clock and does no I/O.
+#[derive(Debug)]
+pub(super) struct PingTracker {
+    pulses: BTreeMap<Component, PingState>,
+    /// When any client last got a response from RADOS.
+    heard: Instant,
+    /// When any client last got a response from an OSD.
+    osd_heard: Instant,
+    /// The send times of the first and last ping in the control client's latest series of promptly answered pings.
+    pub(super) prompt: Option<RangeInclusive<Instant>>,
+    completions: u64,
+    last: Instant,
+}
+
+impl PingTracker {
+    /// Creates a tracker in which every component is healthy at `now`.
+    pub(super) fn new(now: Instant) -> Self {
+        Self { pulses: BTreeMap::new(), heard: now, osd_heard: now, prompt: None, completions: 0, last: now }
+    }
+
+    /// Stops tracking the components for which `keep` returns false.
+    pub(super) fn retain(&mut self, keep: impl Fn(&Component) -> bool) {
+        self.pulses.retain(|who, _| keep(who));
+    }
+
+    /// Records a ping to `who` and returns true, unless a ping is still outstanding.
+    pub(super) fn start_ping(&mut self, who: &Component, now: Instant) -> bool {
+        let pulse = self.pulses.entry(who.clone()).or_default();
+        let asks = pulse.asked.is_none();
+        if asks {
+            (pulse.asked, pulse.spared) = (Some(now), false);
+        }
+        asks
+    }
+
+    pub(super) fn set_timeout(&mut self, who: &Component, timeout: Duration) {
+        self.pulses.entry(who.clone()).or_default().timeout = Some(timeout);
+    }
+
+    /// Records a ping response from `who`.
+    pub(super) fn answered(&mut self, who: &Component, now: Instant) {
+        if who.is_of_rados() {
+            self.heard = now;
+        }
+        if matches!(who, Component::Control | Component::Data(_)) {
+            self.osd_heard = now;
+        }
+        let Some(pulse) = self.pulses.get_mut(who) else { return };
+        let asked = pulse.asked.take();
+        pulse.answered = asked;
+        let waited = asked.map_or(Duration::ZERO, |asked| now.saturating_duration_since(asked));
+        if let (Component::Control, Some(asked)) = (who, asked) {
+            let start = self.prompt.as_ref().map_or(asked, |period| *period.start());
+            self.prompt = (waited < PING_INTERVAL).then_some(start..=asked);
+        }
+        if *who == Component::Control && waited >= CUT_THRESHOLD {
+            for (_, pulse) in self.pulses.iter_mut().filter(|(who, _)| matches!(who, Component::Data(_))) {
+                if !std::mem::replace(&mut pulse.spared, true) {
+                    pulse.asked = pulse.asked.map(|_| now);
+                }
+            }
+        }
+    }
+
+    /// How long the outstanding ping to `who` has been waiting.
+    pub(super) fn waiting(&self, who: &Component, now: Instant) -> Duration {
+        self.pulses.get(who).and_then(|pulse| pulse.asked).map_or(Duration::ZERO, |asked| now - asked)
+    }
+
+    /// If no OSD has responded for [`PING_TIMEOUT`] since a ping, returns the first `PING_TIMEOUT` of that silence.
+    pub(super) fn osd_silence(&self, now: Instant) -> Option<RangeInclusive<Instant>> {
+        let start = self.pulses.get(&Component::Control)?.asked?.max(self.osd_heard);
+        (now >= start + PING_TIMEOUT).then(|| start..=start + PING_TIMEOUT)
+    }
+
+    /// Checks the ping timeouts at `now`. A change in `completions`, the count of completed initiator I/O, shows that
+    /// RADOS is responding.
+    pub(super) fn check(&mut self, now: Instant, completions: u64) -> Findings {
+        if now.saturating_duration_since(self.last) > GAP {
+            (self.heard, self.prompt) = (now, None);
+            for pulse in self.pulses.values_mut() {
+                pulse.asked = pulse.asked.map(|_| now);
+            }
+        }
+        self.last = now;
+        if self.completions != completions {
+            (self.completions, self.heard, self.osd_heard) = (completions, now, now);
+        }
+        let silent = |pulse: &PingState| {
+            pulse.asked.is_some_and(|asked| {
+                now.saturating_duration_since(asked) >= pulse.timeout.unwrap_or(PING_TIMEOUT)
+            })
+        };
+        let control = self.pulses.get(&Component::Control).and_then(|pulse| pulse.answered);
+        // If the control client got a response to a later ping, RADOS is healthy and only this data client is stuck.
+        let alone = |pulse: &PingState| match (pulse.asked, control) {
+            (Some(asked), Some(answered)) => answered > asked,
+            _ => false,
+        };
+        let stuck = self.pulses.iter().find(|(who, pulse)| match who {
+            Component::Shard(_) => silent(pulse),
+            Component::Data(_) => silent(pulse) && alone(pulse),
+            Component::Control | Component::Monitors => false,
+        });
+        Findings {
+            stuck: stuck.map(|(who, _)| who.clone()),
+            isolation: (now.saturating_duration_since(self.heard) >= PING_TIMEOUT)
+                .then_some(Isolation::RadosSilent),
+            cut: now.saturating_duration_since(self.heard) >= CUT_THRESHOLD,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
